@@ -149,7 +149,12 @@ impl Bed {
     fn was_lost_late_enough(&self) {
         let term = read(&open(&self.nodes[self.owner].data().join("deadline")).unwrap()).unwrap();
         let ended_ms = system_millis().unwrap() - (HostClock.now_ns() - term.ends_ns) / 1_000_000;
-        let lost = self.nodes[self.other].value(&format!("nodes/{}/status", NAMES[self.owner]), "changed").unwrap();
+        // By the entry's own stamp: the cluster's time, which `status` shows, is behind by as much as most voters have been silent.
+        let other = &self.nodes[self.other];
+        let owner = other.value(&format!("nodes/{}/status", NAMES[self.owner]), "id").unwrap();
+        let (log, expiry) = (other.read("log"), format!("result=done command='node {owner} lease expire"));
+        let line = log.lines().rfind(|line| line.contains(&expiry)).unwrap_or_else(|| panic!("{log}"));
+        let lost = line.split(' ').nth(1).unwrap().to_owned();
         assert!(lost >= rfc3339(ended_ms + BESIDES_MS), "it ended at {}, and was lost at {lost}", rfc3339(ended_ms));
     }
 
