@@ -9,7 +9,7 @@ use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 /// The current file is closed and compressed when it has so many bytes.
 pub(super) const FILE_BYTES_MAX: u64 = 16 * 1024 * 1024;
@@ -17,7 +17,7 @@ pub(super) const FILE_BYTES_MAX: u64 = 16 * 1024 * 1024;
 const HURRY_BYTES: u64 = 256 * 1024;
 /// All files together: the oldest go beyond this.
 const ALL_BYTES_MAX: u64 = 1024 * 1024 * 1024;
-/// Files whose last line is older than this go.
+/// Files are kept so long at least, if there is room.
 const AGE_MAX: Duration = Duration::from_secs(90 * 24 * 3600);
 /// The fastest: text packs well at any level.
 const COMPRESSION_LEVEL: i32 = 1;
@@ -43,7 +43,7 @@ impl Writer {
     /// Opens the trail; a line that was cut off at the end is taken away.
     pub(super) fn open(folder: &Path, file_bytes_max: u64) -> std::io::Result<Writer> {
         std::fs::DirBuilder::new().recursive(true).mode(0o700).create(folder)?;
-        drop_oldest(folder, ALL_BYTES_MAX, SystemTime::now())?;
+        drop_oldest(folder, ALL_BYTES_MAX)?;
         let files = list(folder)?;
         let (path, newest) = match files.last() {
             Some(file) if !file.packed => (file.path.clone(), repair(file)?),
@@ -117,7 +117,7 @@ impl Writer {
         let folder = self.folder.clone();
         self.packing = Packing::begin(move || {
             old.iter().try_for_each(|file| pack(&file.path))?;
-            drop_oldest(&folder, ALL_BYTES_MAX, SystemTime::now())
+            drop_oldest(&folder, ALL_BYTES_MAX)
         });
         Ok(())
     }
@@ -284,13 +284,15 @@ fn pack(path: &Path) -> std::io::Result<()> {
     std::fs::remove_file(path)
 }
 
-/// Lets the oldest packed files go until all together are within the bounds.
-fn drop_oldest(folder: &Path, bytes_max: u64, now: SystemTime) -> std::io::Result<()> {
+/// Lets the oldest packed files go until all together are within the bounds. Their age is counted up to the earlier of the times at which the last
+/// two were packed, and not up to now: a host that boots with its clock years ahead must not take all for old.
+fn drop_oldest(folder: &Path, bytes_max: u64) -> std::io::Result<()> {
     let mut files = Vec::new();
     for file in list(folder)?.into_iter().filter(|file| file.packed) {
         let metadata = std::fs::metadata(&file.path)?;
         files.push((file.path, metadata.len(), metadata.modified()?));
     }
+    let Some(now) = files.iter().rev().take(2).map(|(.., packed)| *packed).min() else { return Ok(()) };
     let mut all: u64 = files.iter().map(|(_, bytes, _)| bytes).sum();
     for (path, bytes, modified) in files {
         let age = now.duration_since(modified).unwrap_or_default();
@@ -482,11 +484,27 @@ mod tests {
         let mut writer = Writer::open(folder.path(), 300).unwrap();
         fill(&mut writer, 1..=100);
         writer.packing.finish();
-        drop_oldest(folder.path(), 300, SystemTime::now()).unwrap();
+        drop_oldest(folder.path(), 300).unwrap();
         let (begins, lines) = read_after(folder.path(), &LeftOff::default(), 0, 1000).unwrap();
         assert!(begins > 1);
         assert_eq!(line::seq(&lines[0]), Some(begins));
-        drop_oldest(folder.path(), u64::MAX, SystemTime::now() + AGE_MAX * 2).unwrap();
-        assert!(list(folder.path()).unwrap().iter().all(|file| !file.packed));
+    }
+
+    #[test]
+    fn one_wrong_time_makes_none_old() {
+        let folder = tempfile::tempdir().unwrap();
+        fill(&mut Writer::open(folder.path(), 300).unwrap(), 1..=100);
+        let packed = || list(folder.path()).unwrap().into_iter().filter(|file| file.packed).collect::<Vec<_>>();
+        let all = packed();
+        assert!(all.len() > 2);
+        let now = std::time::SystemTime::now();
+        // So many of the newest were packed now, and the others long ago.
+        for (new, stay) in [(0, all.len()), (1, all.len()), (2, 2)] {
+            for (nth, file) in all.iter().rev().enumerate() {
+                File::open(&file.path).unwrap().set_modified(if nth < new { now } else { now - AGE_MAX * 2 }).unwrap();
+            }
+            Writer::open(folder.path(), 300).unwrap();
+            assert_eq!(packed().len(), stay, "with {new} new ones");
+        }
     }
 }
