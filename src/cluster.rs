@@ -264,9 +264,9 @@ pub async fn join(token: &str, joiner: Joiner<'_>) -> Result<Member, ClusterErro
         keep_secret(&folder, secret).map_err(|source| ClusterError::Io { path: folder, source })?;
     }
     ca::keep(data, &key, &welcome.certificates, welcome.authority_key.as_deref())?;
-    let Welcome { cluster, node, raft, secret, peers, .. } = welcome;
+    let Welcome { cluster, node, raft, secret, peers, removed, .. } = welcome;
     let (name, worker) = (name.to_owned(), secret.is_none());
-    let member = Member { cluster, name, node, raft, address, formed: false, worker, peers };
+    let member = Member { cluster, name, node, raft, address, formed: false, worker, removed, peers };
     member.write(data)?;
     Ok(member)
 }

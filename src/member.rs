@@ -7,6 +7,7 @@ use crate::durable;
 use crate::peers::Peer;
 use crate::text::{Dial, Refusal, name};
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
 
@@ -71,6 +72,9 @@ pub struct Member {
     /// It is not part of Raft, and follows the log of a member.
     #[serde(default)]
     pub worker: bool,
+    /// The numbers of the nodes that were removed: they are not to be heard also before the log is open, which says so.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub removed: BTreeSet<u64>,
     /// The other members, as they were when this was written last.
     #[serde(default, rename = "peer", skip_serializing_if = "Vec::is_empty")]
     pub peers: Vec<Peer>,
@@ -95,6 +99,7 @@ impl Member {
             address: address.to_owned(),
             formed: false,
             worker: false,
+            removed: BTreeSet::new(),
             peers: Vec::new(),
         })
     }

@@ -102,6 +102,7 @@ pub fn run(
         address,
         formed: true,
         worker: false,
+        removed: state.nodes_gone().collect(),
         peers: Vec::new(),
     };
     write(&data, &member, &state)?;

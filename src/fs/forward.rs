@@ -112,14 +112,15 @@ impl Forwarded {
                 return Err(Refusal::new(Code::HostDown, format!("node '{}' has no address for others", node.name)));
             }
             let dial = format!("tls!{}", node.address).parse()?;
-            let to = To { dial, user: self.open.who.user.clone() };
+            let server = &self.open.server;
+            let removed = server.engine().state().nodes_gone().collect();
+            let to = To { dial, user: self.open.who.user.clone(), removed };
             let flags = match self.how {
                 OpenMode { read: true, write: true, .. } => flags::READ_WRITE,
                 OpenMode { write: true, .. } => flags::WRITE_ONLY,
                 _ => flags::READ_ONLY,
             };
             let nonblock = if self.how.nonblock { flags::NONBLOCK } else { 0 };
-            let server = &self.open.server;
             let opened = server.lines().open(&to, server.identity(), &self.path, flags | nonblock);
             let opened = match node.is_there() {
                 true => opened.await,

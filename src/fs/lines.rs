@@ -2,10 +2,11 @@
 //! place among those that the other node has for this one.
 
 use crate::ninep::client::{Client, ClientError, File, Options};
+use crate::ninep::removed::Removed;
 use crate::text::Dial;
 use futures::FutureExt;
 use futures::future::{BoxFuture, Shared};
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -19,6 +20,8 @@ const FILES_MAX: usize = 480;
 pub(super) struct To {
     pub dial: Dial,
     pub user: String,
+    /// The nodes that it must not lead to. So none that was made before a node was removed is used after.
+    pub removed: BTreeSet<u64>,
 }
 
 /// A connection, or its beginning: all who wait for it hear of its failure together.
@@ -27,8 +30,9 @@ pub(super) struct Line(Shared<BoxFuture<'static, Result<Arc<Client>, Arc<ClientE
 impl Line {
     fn new(to: &To, identity: &Path) -> Line {
         let (dial, uname, identity) = (to.dial.clone(), to.user.clone(), Some(identity.to_owned()));
+        let removed = Removed::new(to.removed.clone());
         let connecting = async move {
-            let options = Options { identity, uname, ..Options::default() };
+            let options = Options { identity, uname, removed, ..Options::default() };
             Client::connect_with(&dial, &options).await.map(Arc::new).map_err(Arc::new)
         };
         Line(connecting.boxed().shared())

@@ -1,6 +1,7 @@
 //! An identity: who one is to others, in one PEM file with a private key, its certificate, and the authority's certificates.
 
 use super::holder::{Holder, Purpose};
+use super::removed::Removed;
 use crate::clock::system_millis;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
@@ -56,6 +57,7 @@ pub struct Identity {
     chain: Vec<CertificateDer<'static>>,
     authorities: Vec<CertificateDer<'static>>,
     key: PrivateKeyDer<'static>,
+    removed: Removed,
 }
 
 impl std::fmt::Debug for Identity {
@@ -116,7 +118,17 @@ impl Identity {
         holder.check_time(now_ms).map_err(|why| {
             invalid(format!("its certificate, of '{}', is out of date: {why}; issue a new one", holder.name))
         })?;
-        Ok(Identity { path: path.to_owned(), holder, chain: vec![own], authorities, key })
+        Ok(Identity { path: path.to_owned(), holder, chain: vec![own], authorities, key, removed: Removed::default() })
+    }
+
+    /// The same, which takes none of these for a server, whatever host its certificate names.
+    pub fn refusing(self, removed: Removed) -> Identity {
+        Identity { removed, ..self }
+    }
+
+    /// Whom it refuses.
+    pub fn removed(&self) -> &Removed {
+        &self.removed
     }
 
     /// Whose it is.

@@ -9,7 +9,7 @@
 //! - [`print`]: messages as lines of text
 //! - [`linux`]: the numbers that .L takes from Linux: open flags, attribute masks, modes
 //! - [`client`]: a client
-//! - [`tls`], with [`identity`] and [`holder`]: who is who, by certificates
+//! - [`tls`], with [`identity`], [`holder`] and [`removed`]: who is who, by certificates
 //!
 //! Protocol: intro(5) of Plan 9's manual and the files beside it; for .u its draft by E. Van Hensbergen; for .L diod's `protocol.md` and Linux's `net/9p/client.c`.
 
@@ -23,6 +23,7 @@ pub mod identity;
 pub mod linux;
 pub mod message;
 pub mod print;
+pub mod removed;
 pub mod sockets;
 pub mod stat;
 pub mod tls;

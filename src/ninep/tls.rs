@@ -150,7 +150,7 @@ where
 {
     let mut config = client_config(identity).map_err(|error| error.to_string())?;
     config.alpn_protocols = vec![protocol.to_vec()];
-    shake_hands(config, host, stream).await
+    unless_removed(identity, shake_hands(config, host, stream).await?)
 }
 
 /// Connects without an identity, to a server whose authority's certificate has this SHA-256.
@@ -248,7 +248,21 @@ pub async fn connect<S>(identity: &Identity, host: &str, stream: S) -> Result<cl
 where
     S: AsyncRead + AsyncWrite + Unpin,
 {
-    shake_hands(client_config(identity).map_err(|error| error.to_string())?, host, stream).await
+    let config = client_config(identity).map_err(|error| error.to_string())?;
+    unless_removed(identity, shake_hands(config, host, stream).await?)
+}
+
+/// A machine that is replaced leaves its address to the next one, and has a certificate for it still.
+fn unless_removed<S>(identity: &Identity, stream: client::TlsStream<S>) -> Result<client::TlsStream<S>, String> {
+    let shown = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
+    let server = Holder::of(shown.ok_or("the server has shown no certificate")?)?;
+    if identity.removed().has(&server) {
+        return Err(format!(
+            "the server's certificate is not taken: it is of a node '{}' that was removed",
+            server.name
+        ));
+    }
+    Ok(stream)
 }
 
 /// What the end of a connection was, as a sentence. In TLS 1.3 a server looks at the client's certificate when the client has done

@@ -8,6 +8,7 @@ use crate::ninep::identity::Identity;
 use crate::ninep::tls;
 use crate::text::{Code, Refusal};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::time::timeout;
@@ -111,6 +112,8 @@ pub struct Welcome {
     pub secret: Option<String>,
     /// The other members.
     pub peers: Vec<Peer>,
+    /// The numbers of the nodes that were removed.
+    pub removed: BTreeSet<u64>,
 }
 
 /// Asks a member. `identity` is this node's.

@@ -1,6 +1,7 @@
 //! What a node is to other nodes: the port where they come in, the ways by which it reaches them, and the answers to what they ask.
 
 use super::ServeError;
+use super::acceptable::acceptable;
 use super::moved::Moved;
 use super::node::start_once;
 use crate::ca;
@@ -9,13 +10,14 @@ use crate::engine::Engine;
 use crate::engine::agent::Supervisor;
 use crate::engine::log::forward::{Answered, FORWARDED_BYTES_MAX, Forward, Forwarded, Whose};
 use crate::engine::log::raft::MESSAGE_BYTES_MAX;
-use crate::engine::log::{AppendError, BATCH_BYTES_MAX, BATCH_RECORDS_MAX, Ear, RECORD_BYTES_MAX, RaftLog};
+use crate::engine::log::{AppendError, Ear, RaftLog};
 use crate::engine::state::membership::unknown_token;
-use crate::engine::state::{By, Command, Entry, Node, NodeId, NodeRole, RaftId, Reply, STATE_FORMAT, Schedule, State};
+use crate::engine::state::{By, Command, Node, NodeId, NodeRole, RaftId, Reply, STATE_FORMAT, Schedule, State};
 use crate::fs::ninep::Door;
 use crate::member::Member;
 use crate::ninep::holder::{Holder, Purpose};
 use crate::ninep::identity::Identity;
+use crate::ninep::removed::Removed;
 use crate::ninep::tls::{PeerAcceptor, ServerStream};
 use crate::peers::ask::{Answer, Question, Welcome};
 use crate::peers::entrance::{self, Served};
@@ -24,7 +26,6 @@ use crate::peers::wires::Wires;
 use crate::peers::{Peer, Service, host_and_port};
 use crate::text::dial::ANY_HOST;
 use crate::text::{Code, Dial, Refusal};
-use bytes::Bytes;
 use futures::future::BoxFuture;
 use sha2::{Digest, Sha256};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -57,6 +58,7 @@ struct Inner {
     /// The others, as the member file has them.
     peers: watch::Sender<Vec<Peer>>,
     moved: Arc<Moved>,
+    removed: Removed,
     /// The entry that last changed which nodes there are.
     nodes: watch::Sender<u64>,
     opened: OnceLock<Opened>,
@@ -81,7 +83,7 @@ impl Between {
         listen: &[Dial],
         supervisor: &Supervisor,
     ) -> Result<Between, ServeError> {
-        let identity = Arc::new(Identity::read(&ca::node_identity(data)).map_err(ServeError::Identity)?);
+        let identity = Arc::new(identity(data, member)?);
         check_identity(&identity, member)?;
         let peers = watch::Sender::new(member.peers.clone());
         let hall = Hall(Arc::new(Inner {
@@ -89,6 +91,7 @@ impl Between {
             ear: Ear::default(),
             peers: peers.clone(),
             moved: Arc::default(),
+            removed: identity.removed().clone(),
             nodes: watch::Sender::new(0),
             opened: OnceLock::new(),
             door: OnceLock::new(),
@@ -172,8 +175,11 @@ impl Hall {
 
     /// One that has just joined, of which this node has not heard yet, may be the very one from which it is to hear of it.
     fn is_gone(&self, node: &Holder) -> bool {
-        let is_gone = |state: &State| node.node.is_none_or(|number| state.node_is_gone(NodeId(number)));
-        self.0.opened.get().is_some_and(|opened| is_gone(&opened.engine.state()))
+        let Some(number) = node.node else { return true };
+        match self.0.opened.get() {
+            Some(opened) => opened.engine.state().node_is_gone(NodeId(number)),
+            None => self.0.removed.has(node),
+        }
     }
 
     async fn join(&self, opened: &Opened, question: Question) -> Result<Answer, Refusal> {
@@ -229,6 +235,7 @@ impl Hall {
             authority_key,
             secret,
             peers: peers_of(&state, node.id.0),
+            removed: state.nodes_gone().collect(),
         })))
     }
 
@@ -338,6 +345,12 @@ fn gone(who: &Holder) -> Refusal {
     Refusal::not_found(format!("node '{}' was not found: it has been removed", who.name))
 }
 
+/// Who this node is to others, and whom it refuses as far as its member file knows.
+pub(super) fn identity(data: &Path, member: &Member) -> Result<Identity, ServeError> {
+    let identity = Identity::read(&ca::node_identity(data)).map_err(ServeError::Identity)?;
+    Ok(identity.refusing(Removed::new(member.removed.clone())))
+}
+
 /// Whoever came as another node would be told that it has been removed, and would end what it has.
 fn check_identity(identity: &Identity, member: &Member) -> Result<(), ServeError> {
     let Holder { name, node, .. } = identity.holder();
@@ -387,36 +400,6 @@ pub(super) fn peers_of(state: &State, own: u64) -> Vec<Peer> {
     let is_member = |node: &&Node| node.role != NodeRole::Worker && !node.address.is_empty();
     let others = state.nodes().filter(|node| node.id.0 != own).filter(is_member);
     others.map(|node| Peer { raft: node.raft.0, address: node.address.clone() }).collect()
-}
-
-/// May this node have this appended? What can't be read must not get into the log, where nobody could go on behind it; and a machine that has no
-/// part in the log speaks for itself alone. A member may relay what another has submitted.
-fn acceptable(state: &State, of: &Holder, question: &Forwarded) -> Result<(), String> {
-    let records = match question {
-        Forwarded::Append(records) => records,
-        Forwarded::Relayed(question) => return acceptable(state, of, question),
-        Forwarded::Newest | Forwarded::Clock => return Ok(()),
-        Forwarded::Enter(raft) => {
-            // A member may relay it: the state says who is to be in.
-            let is_to_be_in = state.node_of_raft(RaftId(*raft)).is_some_and(|node| node.role != NodeRole::Worker);
-            return if is_to_be_in { Ok(()) } else { Err(format!("no member is number {raft} in Raft")) };
-        }
-    };
-    let asker = certified(state, of).ok_or_else(|| format!("node '{}' is not in this cluster", of.name))?;
-    let size = records.iter().map(Bytes::len).sum::<usize>();
-    if records.len() > BATCH_RECORDS_MAX || size > BATCH_BYTES_MAX {
-        return Err(format!(
-            "invalid append: {} records of {size} bytes; {BATCH_RECORDS_MAX} and {BATCH_BYTES_MAX} are the most",
-            records.len()
-        ));
-    }
-    for record in records {
-        let entry = Entry::decode(record).map_err(|error| format!("invalid entry: {error}"))?;
-        if record.len() > RECORD_BYTES_MAX || (asker.role == NodeRole::Worker && entry.id.node != asker.id) {
-            return Err(format!("invalid entry {}: not from node {}, or too large", entry.id, asker.id));
-        }
-    }
-    Ok(())
 }
 
 /// The way of questions to the node that leads, and of what Raft says to the others.
@@ -517,73 +500,5 @@ impl Served for Hall {
             };
             answer.unwrap_or_else(Answer::Refused)
         })
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::clock::HybridTime;
-    use crate::engine::state::EntryId;
-
-    fn entry(node: u64, n: u64, by: By, commands: Vec<Command>) -> Entry {
-        Entry { id: EntryId { node: NodeId(node), boot: 1, n }, at: HybridTime::from_millis(1_000), by, commands }
-    }
-
-    /// Alpha, which has founded the cluster, and the worker of this name.
-    fn state(worker: &str) -> State {
-        let (secret_sha256, admin) = ([7; 32], By::User("root".to_owned()));
-        let init = Command::Init {
-            cluster: "lab".to_owned(),
-            node: "alpha".to_owned(),
-            admin: "root".to_owned(),
-            admin_uid: 0,
-        };
-        let invite = Command::InviteNew { secret_sha256, role: NodeRole::Worker, expires_ms: 60_000 };
-        let join = Command::NodeJoin {
-            secret_sha256,
-            name: worker.to_owned(),
-            address: "w!5640".to_owned(),
-            entry_format: crate::engine::state::ENTRY_FORMAT,
-            release: "1".to_owned(),
-        };
-        let entries =
-            [entry(1, 1, By::Agent, vec![init]), entry(1, 2, admin, vec![invite]), entry(1, 3, By::Agent, vec![join])];
-        (1..).zip(entries).fold(State::new(), |state, (seq, entry)| {
-            let (next, outcome, _events) = state.apply(seq, &entry);
-            outcome.unwrap();
-            next
-        })
-    }
-
-    #[test]
-    fn what_is_appended_for_others_can_be_read_and_is_their_own() {
-        let state = state("w");
-        let of = |name: &str| Holder {
-            name: name.to_owned(),
-            node: Some(if name == "alpha" { 1 } else { 2 }),
-            purpose: Purpose::Node,
-            serial: "1".to_owned(),
-            issued_ms: 0,
-            expires_ms: u64::MAX,
-            hosts: Vec::new(),
-        };
-        let append = |bytes: Vec<u8>| Forwarded::Append(vec![bytes.into()]);
-        let of_node = |node| entry(node, 9, By::User("root".to_owned()), vec![Command::NodeDown]).encode();
-        let refused = |name: &str, question: Forwarded| acceptable(&state, &of(name), &question).unwrap_err();
-        for name in ["alpha", "w"] {
-            assert!(refused(name, append(b"x".to_vec())).contains("invalid entry"));
-            let large = vec![of_node(2).into(); BATCH_RECORDS_MAX + 1];
-            assert!(refused(name, Forwarded::Append(large)).contains("invalid append"));
-        }
-        let relayed = |bytes| Forwarded::Relayed(Box::new(append(bytes)));
-        assert_eq!(acceptable(&state, &of("w"), &relayed(of_node(2))), Ok(()));
-        assert!(refused("w", relayed(of_node(1))).contains("not from node 2"));
-        assert_eq!(acceptable(&state, &of("alpha"), &append(of_node(2))), Ok(()), "a member relays");
-        assert!(refused("x", append(of_node(2))).contains("not in this cluster"));
-        assert_eq!(acceptable(&state, &of("alpha"), &Forwarded::Enter(1)), Ok(()));
-        for no_member in [2, 9] {
-            assert!(refused("w", Forwarded::Enter(no_member)).contains("no member"));
-        }
     }
 }

@@ -5,6 +5,7 @@ use crate::engine::agent::DiskOf;
 use crate::engine::state::{NodeId, VmId};
 use crate::ninep::client::{Client, ClientError, File, Options};
 use crate::ninep::linux::open;
+use crate::ninep::removed::Removed;
 use crate::text::{Code, Dial, Refusal};
 use bytes::Bytes;
 use futures::{StreamExt, stream};
@@ -40,7 +41,8 @@ async fn begin(engine: &Engine, identity: &Path, node: NodeId, vm: VmId) -> Resu
     let gone = || Refusal::new(Code::HostDown, format!("node {node} is not in this cluster any more"));
     let address = engine.state().node(node).map(|node| node.address.clone()).ok_or_else(gone)?;
     let dial: Dial = format!("tls!{address}").parse()?;
-    let options = Options { identity: Some(identity.to_owned()), ..Options::default() };
+    let removed = Removed::new(engine.state().nodes_gone().collect());
+    let options = Options { identity: Some(identity.to_owned()), removed, ..Options::default() };
     let line = Client::connect_with(&dial, &options).await.map_err(|error| refusal(&error))?;
     let file = line.open(&format!("vms/{vm}/disk"), open::READ_ONLY).await.map_err(|error| refusal(&error))?;
     Ok(Reading { file, _line: line, offset: 0 })

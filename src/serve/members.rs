@@ -55,7 +55,7 @@ impl Follower {
     /// Until `stop`.
     pub(super) async fn run(self, stop: CancellationToken) -> Result<(), String> {
         let mut changes = self.engine.gathered_changes();
-        let mut written = self.member.peers.clone();
+        let mut written = Member { formed: true, ..self.member.clone() };
         loop {
             changes.see();
             let (state, looked) = (self.engine.state(), Instant::now());
@@ -66,6 +66,8 @@ impl Follower {
             let changed = state.directory(Kind::Node).members.seq;
             self.nodes.send_if_modified(|known| std::mem::replace(known, changed) != changed);
             self.keep_peers(&state, &mut written).await?;
+            // Not before: one that has just left had to be told so.
+            self.identity.removed().set(written.removed.clone());
             let next = self.reconcile(&state).await;
             drop(state);
             loop {
@@ -84,13 +86,13 @@ impl Follower {
     }
 
     /// One that has left is a peer for a moment more: the record that tells it so is on its way.
-    async fn keep_peers(&self, state: &State, written: &mut Vec<Peer>) -> Result<(), String> {
+    async fn keep_peers(&self, state: &State, written: &mut Member) -> Result<(), String> {
         let peers = self.moved.applied(peers_of(state, self.member.node));
         // One that has moved has said so itself, and is known here before the file has it.
-        if *written != peers {
-            let member = Member { peers: peers.clone(), formed: true, ..self.member.clone() };
+        let member = Member { peers: peers.clone(), removed: state.nodes_gone().collect(), ..written.clone() };
+        if *written != member {
             member.write(&self.data).map_err(|error| error.to_string())?;
-            written.clone_from(&peers);
+            *written = member;
         }
         if *self.peers.borrow() == peers {
             return Ok(());

@@ -3,6 +3,7 @@
 //! Up: trace, data folder, the other nodes, log, engine, agent, tree, sockets, mount; then one line on stdout says that it is ready. Down: the same the
 //! other way round. It is crash-only: when a part can't go on the process ends with an error, and its next start finds everything.
 
+mod acceptable;
 mod between;
 mod certified;
 mod disks;
@@ -25,7 +26,8 @@ use crate::engine::state::{By, Command, ENTRY_FORMAT, NodeId, STATE_FORMAT};
 use crate::engine::{self, DataFolder, Engine};
 use crate::fs::{fuse, ninep};
 use crate::member::{self, Member, MemberError};
-use crate::ninep::identity::{Identity, IdentityError};
+use crate::ninep::client;
+use crate::ninep::identity::IdentityError;
 use crate::signals::Ends;
 use crate::text::{Refusal, name, trace_level};
 use between::Between;
@@ -400,7 +402,7 @@ async fn member(config: &Config, data: &Path, start: &Start) -> Result<Member, S
             if ca::is_here(data) {
                 ca::issue_own(data, cluster::named(&member), &hosts).map_err(ClusterError::from)?;
             } else {
-                let identity = Identity::read(&ca::node_identity(data)).map_err(ServeError::Identity)?;
+                let identity = between::identity(data, &member)?;
                 let certified = certified::certify(data, &member.name, &address, &identity, &member.peers).await;
                 certified.map_err(ClusterError::Refused)?;
             }
@@ -436,9 +438,10 @@ async fn follow_members_log(
     between: &Between,
     (supervisor, start): (&Supervisor, &Start),
 ) -> Result<Opened, ServeError> {
-    let identity = ca::node_identity(data.path());
+    let (identity, removed) = (Some(ca::node_identity(data.path())), between.identity.removed().clone());
+    let options = client::Options { identity, removed, ..client::Options::default() };
     let own = (member.name.as_str(), member.node);
-    let members = Arc::new(worker::Members::new(own, identity, between.lines(), between.peers.subscribe()));
+    let members = Arc::new(worker::Members::new(own, options, between.lines(), between.peers.subscribe()));
     let (log, publisher, committed) = FollowedLog::open(members.clone());
     let follows = log.follows();
     let follow = move |stop: CancellationToken| members.clone().follow(follows.clone(), publisher.clone(), stop);

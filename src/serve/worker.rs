@@ -8,7 +8,6 @@ use crate::ninep::client::{Client, File, Options};
 use crate::ninep::linux::open as flags;
 use crate::peers::Peer;
 use crate::peers::lead::{self, Lines, NoAnswer};
-use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -27,8 +26,8 @@ const AGAIN_AFTER: Duration = Duration::from_millis(250);
 pub(super) struct Members {
     /// This machine's name among the nodes.
     name: String,
-    /// The file of its identity.
-    identity: PathBuf,
+    /// As whom it connects to them.
+    options: Options,
     lines: Lines,
     peers: watch::Receiver<Vec<Peer>>,
     /// Which of them is followed: counts on when one falls silent.
@@ -42,7 +41,7 @@ impl Members {
     /// For the worker of this name and number.
     pub(super) fn new(
         (name, node): (&str, u64),
-        identity: PathBuf,
+        options: Options,
         lines: Lines,
         peers: watch::Receiver<Vec<Peer>>,
     ) -> Members {
@@ -50,7 +49,7 @@ impl Members {
         let turn = watch::Sender::new(usize::try_from(node).unwrap_or_default());
         Members {
             name: name.to_owned(),
-            identity,
+            options,
             lines,
             peers,
             turn,
@@ -89,8 +88,7 @@ impl Members {
     async fn connect(&self, turn: usize) -> Result<Client, String> {
         let Peer { address, .. } = self.followed(turn)?;
         let dial = format!("tls!{address}").parse().map_err(|error| format!("{address}: {error}"))?;
-        let options = Options { identity: Some(self.identity.clone()), ..Options::default() };
-        Client::connect_with(&dial, &options).await.map_err(|error| error.to_string())
+        Client::connect_with(&dial, &self.options).await.map_err(|error| error.to_string())
     }
 
     /// The member's `work`, to be read after a record.

@@ -1,6 +1,6 @@
 //! Who goes and who comes back: removal, a store that is lost, and what is refused because the others could not go on.
 
-use crate::lab::{Lab, NAMES, Node, await_same, await_voters, cluster, leader, until};
+use crate::lab::{Lab, NAMES, Node, await_same, await_voters, cluster, cluster_with, leader, until};
 use rustix::io::Errno;
 use std::path::Path;
 
@@ -41,6 +41,30 @@ fn a_node_is_removed_and_comes_in_again() {
     assert!(new.status.success(), "{new:?}");
     assert!(!old.status.success(), "{old:?}");
     await_same(&nodes);
+}
+
+/// Its folder is found again, and started at the address that its successor has, while the only voter left waits for a majority.
+#[test]
+fn who_was_removed_is_nobody_to_a_node_whose_log_is_not_open_yet() {
+    let lab = Lab::new(2);
+    let mut nodes = cluster_with("[trace]\nlevel = \"debug\"\n", "simulated", &lab, 2);
+    let (old, data) = (nodes[1].data().with_file_name("old"), nodes[1].data().to_owned());
+    nodes[1].stop();
+    assert!(std::process::Command::new("cp").arg("-a").args([&data, &old]).status().unwrap().success());
+    nodes[1].start(&[]);
+    nodes[0].write("nodes/beta/ctl", "remove\n").unwrap();
+    nodes[1].await_end();
+    let (alpha, beta) = nodes.split_at_mut(1);
+    beta[0].join(&alpha[0]);
+    await_voters(&nodes, 2);
+    nodes.iter_mut().for_each(Node::kill);
+    std::fs::remove_dir_all(&data).unwrap();
+    std::fs::rename(&old, &data).unwrap();
+    let before = nodes[0].trace_text().len();
+    nodes.iter_mut().for_each(|node| node.spawn(&[]));
+    for said in ["the node was removed", "it is of a node 'beta' that was removed"] {
+        until(said, || nodes[0].trace_text()[before..].contains(said));
+    }
 }
 
 #[test]

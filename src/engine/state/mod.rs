@@ -280,6 +280,11 @@ impl State {
         id.0 <= self.last_node && !self.nodes.contains_key(&id)
     }
 
+    /// The numbers of all nodes that are gone.
+    pub fn nodes_gone(&self) -> impl Iterator<Item = u64> {
+        (1..=self.last_node).filter(|number| self.node_is_gone(NodeId(*number)))
+    }
+
     /// All nodes, by number.
     pub fn nodes(&self) -> impl ExactSizeIterator<Item = &Node> {
         self.nodes.values()

@@ -19,6 +19,7 @@ pub use path::Follow;
 use super::field::Malformed;
 use super::identity::{Identity, IdentityError};
 use super::linux::{Attributes, getattr, mode, open};
+use super::removed::Removed;
 use super::{MSIZE_MAX, MSIZE_MIN, NOFID, NumericId, Qid, Reply, Request, VERSION_L, sockets, tls};
 use crate::text::Dial;
 use connection::Connection;
@@ -124,6 +125,8 @@ pub struct Options {
     pub uname: String,
     /// Print every message to the standard error, as fcall(3) has it.
     pub prints: bool,
+    /// Nodes that are not taken for the server, over TLS.
+    pub removed: Removed,
 }
 
 /// A connection to a server, attached to its root. When it is dropped, everything that was opened over it is closed.
@@ -187,7 +190,7 @@ impl Client {
                 }
                 Dial::Tls { host, port } => {
                     let identity = options.identity.clone().unwrap_or_else(Identity::usual_path);
-                    let identity = Identity::read(&identity)?;
+                    let identity = Identity::read(&identity)?.refusing(options.removed.clone());
                     let stream = tcp(host, *port).await.map_err(unreachable)?;
                     let insecure = |why| ClientError::Insecure { dial: dial.clone(), why };
                     let stream = tls::connect(&identity, host, stream).await.map_err(insecure)?;
