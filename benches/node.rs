@@ -209,7 +209,7 @@ fn median(mut times: Vec<f64>) -> f64 {
 fn our_start(node: &Node, id: u64, generation: u64) -> f64 {
     let begun = Instant::now();
     node.write(&format!("vms/{id}/ctl"), "start\n");
-    first_byte(&node.data().join(format!("vms/{id}/{generation}/console.log")));
+    first_byte(&node.data().join(format!("vms/{id}/{generation}/console.out")));
     let took = begun.elapsed().as_secs_f64() * 1e3;
     node.write(&format!("vms/{id}/ctl"), "kill\n");
     assert_eq!(node.read(&format!("vms/{id}/wait")).trim(), "stopped");
@@ -235,11 +235,10 @@ fn plain_arguments(node: &Node, id: u64, folder: &Path) -> Vec<String> {
             "/proc/self/fd/3" => format!("{images}/tiny/kernel"),
             "/proc/self/fd/4" => format!("{images}/tiny/initrd"),
             word if word.starts_with("tap,") => "user,id=net".to_owned(),
+            word if word.starts_with("pipe,") => format!("file,id=console,path={}/console.log", folder.display()),
             word if word.starts_with("socket,id=") => {
                 let id = word.split(['=', ',']).nth(2).unwrap();
-                let log =
-                    if id == "console" { format!(",logfile={}/console.log", folder.display()) } else { String::new() };
-                format!("socket,id={id},path={}/{id},server=on,wait=off{log}", folder.display())
+                format!("socket,id={id},path={}/{id},server=on,wait=off", folder.display())
             }
             word => word.to_owned(),
         })

@@ -104,7 +104,7 @@ impl Handle for ConsoleHandle {
 }
 
 impl Output {
-    /// Up to `count` bytes of what there is; none at the machine's end. A piece has a few, and whoever is far away would get one a round trip.
+    /// Up to `count` bytes of what there is; none at the machine's end. A piece may have a few, and whoever is far away would get one a round trip.
     async fn read(&mut self, count: usize, nonblock: bool) -> Bytes {
         if self.rest.is_empty() {
             self.rest = self.next(nonblock).await;

@@ -1,24 +1,30 @@
 //! Real guests: a Debian kernel under QEMU, one process each.
 
-use crate::support::{Node, images};
+use crate::support::{Node, PATIENCE_S, images};
 use blixard::engine::host::GUEST_UID_BASE;
 use rustix::process::{Pid, Signal, kill_process};
 use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader};
 use std::process::{Command, Stdio};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 mod fence;
 
+/// The console's log, when this is in it.
+fn until_logged(node: &Node, id: u64, wanted: &str) -> String {
+    let deadline = Instant::now() + Duration::from_secs(PATIENCE_S);
+    loop {
+        let log = node.read(&format!("vms/{id}/log"));
+        if log.contains(wanted) {
+            return log;
+        }
+        assert!(Instant::now() < deadline, "vm {id} has not printed {wanted:?}:\n{log}");
+        std::thread::sleep(Duration::from_millis(20));
+    }
+}
+
 mod slow {
     use super::*;
-
-    /// Without letters that follow themselves: on a host that is busy with eight guests, QEMU's emulated processor now and then sends one twice.
-    fn once_each(text: &str) -> String {
-        let mut letters: Vec<char> = text.chars().collect();
-        letters.dedup();
-        letters.into_iter().collect()
-    }
 
     #[test]
     fn eight_at_once_and_nothing_left() {
@@ -48,13 +54,9 @@ mod slow {
                 assert!(process.contains(line), "vm {id} has no {line:?}:\n{process}");
             }
             // The guest answers when it is ready, and prints it besides: which of the two comes first nobody has promised.
-            let mut log = String::new();
-            crate::secure::until("the ready line", || {
-                log = once_each(&node.read(&format!("vms/{id}/log")));
-                log.contains("blixard: ready")
-            });
+            let log = until_logged(&node, *id, "blixard: ready");
             let ip = status(id, "ip").unwrap();
-            assert!(log.contains(&once_each(&ip)), "vm {id}: its console does not show its own address {ip}:\n{log}");
+            assert!(log.contains(&ip), "vm {id}: its console does not show its own address {ip}:\n{log}");
         }
 
         for id in &ids {
@@ -78,6 +80,20 @@ mod slow {
         ));
         assert!(!host.lines().any(|l| l.starts_with("leftover ")), "{host}");
     }
+}
+
+#[test]
+fn a_guest_prints_on_while_its_daemon_stands_still_and_each_byte_is_logged_once() {
+    let node = Node::qemu();
+    let id = node.new_vm("image=tiny memory=128M").unwrap();
+    node.write(&format!("vms/{id}/ctl"), "start\n").unwrap();
+    node.wait_line(&format!("vms/{id}/events"), "guest ready");
+    node.type_at_console(id, "echo on-$((40 + 2)); sleep 2; seq 5000; echo end-$((40 + 2))", "on-42");
+    let (frozen, file) = (node.freeze(), node.data().join(format!("vms/{id}/1/console.out")));
+    crate::secure::until("its last line", || std::fs::read_to_string(&file).unwrap().contains("end-42"));
+    drop(frozen);
+    let log = node.read(&format!("vms/{id}/log")).replace('\r', "");
+    assert!(log.contains(&(1..=5000).map(|line| format!("{line}\n")).collect::<String>()), "{log}");
 }
 
 #[test]

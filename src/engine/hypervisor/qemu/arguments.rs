@@ -8,9 +8,8 @@ use ipnetwork::{IpNetwork, Ipv4Network, Ipv6Network};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::{Path, PathBuf};
 
-/// Descriptors that the process is started with (`launch.rs`): three listening sockets and the files to boot.
+/// Descriptors that the process is started with (`launch.rs`): two listening sockets and the files to boot.
 pub(super) const MONITOR_FD: u32 = 0;
-pub(super) const CONSOLE_FD: u32 = 1;
 pub(super) const CHANNEL_FD: u32 = 5;
 pub(super) const KERNEL_FD: u32 = 3;
 pub(super) const INITRD_FD: u32 = 4;
@@ -35,8 +34,7 @@ pub(super) fn arguments(machine: &Machine, accelerator: Accelerator) -> Vec<Stri
     line.add("-append", kernel_arguments(machine, accelerator));
     line.add("-chardev", format!("socket,id=monitor,fd={MONITOR_FD},server=on,wait=off"));
     line.add("-mon", "chardev=monitor,mode=control");
-    let log = format!("logfile={},logappend=on", files::CONSOLE_LOG);
-    line.add("-chardev", format!("socket,id=console,fd={CONSOLE_FD},server=on,wait=off,{log}"));
+    line.add("-chardev", format!("pipe,id=console,path={}", files::CONSOLE));
     line.add("-serial", "chardev:console");
     line.add("-chardev", format!("socket,id=channel,fd={CHANNEL_FD},server=on,wait=off"));
     // Port 0 is for a console.

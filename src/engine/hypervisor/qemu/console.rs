@@ -1,22 +1,26 @@
 //! The serial console: live to any number of readers, and its past in a file of bounded size.
 //!
-//! QEMU appends everything to the file itself, also while we are away. We are always connected, and whenever the file has grown
-//! by a part of what is kept, the blocks before that are given back (a hole): nothing is lost between, as it
-//! would be by rewriting the file. While we are away nobody punches: a guest that chatters then fills as much as it
-//! says.
+//! QEMU writes what the guest prints to the file, and to nothing else; we follow the file. So a guest never waits for us, whether we are slow,
+//! stopped or away. What is typed goes through a named pipe.
+//!
+//! Whenever the file has grown by a part of what is kept, the blocks before that are given back (a hole): nothing is lost between, as it
+//! would be by rewriting the file. While we are away nobody punches: a guest that chatters then fills as much as it says.
 
 use super::files;
+use super::growth::{Growing, Growth};
 use crate::engine::hypervisor::{CONSOLE_LOG_BYTES_MAX, Console, HypervisorError};
 use bytes::Bytes;
-use std::io::{Read, Seek, SeekFrom};
+use rustix::fs::{CWD, Mode, mkfifoat};
+use std::fs::File;
+use std::io::{self, Read, Seek, SeekFrom};
+use std::os::unix::fs::{FileExt, FileTypeExt, lchown};
 use std::path::{Path, PathBuf};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::UnixStream;
+use tokio::io::{AsyncWriteExt, Interest};
+use tokio::net::unix::pipe;
 use tokio::sync::{broadcast, mpsc};
 use tokio_util::task::AbortOnDropHandle;
 
-/// Pieces of output that a slow reader may be behind. A serial port's are a few bytes each, so these are some dozen KiB; at the
-/// very most [`PIECE_BYTES_MAX`] each.
+/// Pieces of output that a slow reader may be behind, of [`PIECE_BYTES_MAX`] at the most.
 const PIECES_MAX: usize = 4096;
 /// A piece of output, in bytes.
 const PIECE_BYTES_MAX: usize = 4096;
@@ -24,6 +28,15 @@ const PIECE_BYTES_MAX: usize = 4096;
 const TYPED_MAX: usize = 16;
 /// The file is trimmed after so much output, in bytes.
 const TRIM_EVERY_BYTES: u64 = CONSOLE_LOG_BYTES_MAX / 4;
+
+/// Makes the two files of a console, for this user. Before the folder is that user's.
+pub(super) fn make(run_dir: &Path, owner: Option<(u32, u32)>) -> io::Result<()> {
+    let (typed, log) = (run_dir.join(files::CONSOLE_TYPED), run_dir.join(files::CONSOLE_LOG));
+    mkfifoat(CWD, &typed, Mode::RUSR | Mode::WUSR)?;
+    File::create_new(&log)?;
+    let (uid, gid) = owner.unzip();
+    lchown(typed, uid, gid).and_then(|()| lchown(log, uid, gid))
+}
 
 /// The connection to a console.
 #[derive(Debug)]
@@ -34,11 +47,21 @@ pub(super) struct ConsoleLine {
 }
 
 impl ConsoleLine {
-    pub(super) fn new(stream: UnixStream, log: PathBuf) -> ConsoleLine {
+    /// To that of the machine which runs in this folder.
+    pub(super) fn new(growth: &Growth, run_dir: &Path) -> io::Result<ConsoleLine> {
+        let keys =
+            files::open_as(&run_dir.join(files::CONSOLE_TYPED), File::options().write(true), FileTypeExt::is_fifo)?;
+        let keys = pipe::Sender::from_file(keys)?;
         let (output, _) = broadcast::channel(PIECES_MAX);
         let (input, typed) = mpsc::channel(TYPED_MAX);
-        let task = tokio::spawn(carry(stream, log, output.clone(), typed));
-        ConsoleLine { output, input, _task: AbortOnDropHandle::new(task) }
+        let mut log = Followed::open(growth, run_dir.join(files::CONSOLE_LOG), output.clone())?;
+        let task = tokio::spawn(async move {
+            tokio::select! {
+                Err(error) = log.follow() => tracing::warn!(%error, "a console can't be read any more"),
+                () = type_in(keys, typed) => {}
+            }
+        });
+        Ok(ConsoleLine { output, input, _task: AbortOnDropHandle::new(task) })
     }
 
     pub(super) fn open(&self) -> Result<Console, HypervisorError> {
@@ -49,40 +72,76 @@ impl ConsoleLine {
     }
 }
 
-async fn carry(stream: UnixStream, log: PathBuf, output: broadcast::Sender<Bytes>, mut typed: mpsc::Receiver<Bytes>) {
-    files::trim(&log, CONSOLE_LOG_BYTES_MAX);
-    let (mut reader, mut writer) = stream.into_split();
-    let printing = async {
-        let mut since_trim = 0;
-        let mut buffer = vec![0; PIECE_BYTES_MAX];
-        while let Ok(n @ 1..) = reader.read(&mut buffer).await {
-            let piece = buffer.get(..n).unwrap_or_default();
+/// Until the machine is gone.
+async fn type_in(mut keys: pipe::Sender, mut typed: mpsc::Receiver<Bytes>) {
+    loop {
+        let piece = tokio::select! {
+            Some(piece) = typed.recv() => piece,
+            _no_reader = keys.ready(Interest::ERROR) => return,
+        };
+        if keys.write_all(&piece).await.is_err() {
+            return;
+        }
+    }
+}
+
+/// The log, and how far its readers have it.
+struct Followed {
+    path: PathBuf,
+    file: File,
+    growing: Growing,
+    output: broadcast::Sender<Bytes>,
+    offset: u64,
+}
+
+impl Followed {
+    /// At its end.
+    fn open(growth: &Growth, path: PathBuf, output: broadcast::Sender<Bytes>) -> io::Result<Followed> {
+        let (file, growing) = (files::open(&path, File::options().read(true))?, growth.of(&path)?);
+        Ok(Followed { offset: file.metadata()?.len(), path, file, growing, output })
+    }
+
+    async fn follow(&mut self) -> io::Result<()> {
+        loop {
+            files::trim(&self.path, CONSOLE_LOG_BYTES_MAX);
+            let trimmed_at = self.offset;
+            while self.offset - trimmed_at < TRIM_EVERY_BYTES {
+                if !self.growing.grows().await {
+                    return Ok(());
+                }
+                self.pass_on()?;
+            }
+        }
+    }
+
+    /// What is new, and no more of it than is kept.
+    fn pass_on(&mut self) -> io::Result<()> {
+        let length = self.file.metadata()?.len();
+        self.offset = self.offset.max(length.saturating_sub(CONSOLE_LOG_BYTES_MAX));
+        while self.offset < length {
+            let mut piece = vec![0; usize::try_from(length - self.offset).unwrap_or(usize::MAX).min(PIECE_BYTES_MAX)];
+            self.file.read_exact_at(&mut piece, self.offset)?;
+            self.offset += piece.len() as u64;
             // Nobody reading is no fault.
-            let _ = output.send(Bytes::copy_from_slice(piece));
-            since_trim += piece.len() as u64;
-            if since_trim >= TRIM_EVERY_BYTES {
-                since_trim = 0;
-                files::trim(&log, CONSOLE_LOG_BYTES_MAX);
-            }
+            let _ = self.output.send(piece.into());
         }
-    };
-    let typing = async {
-        while let Some(piece) = typed.recv().await {
-            if writer.write_all(&piece).await.is_err() {
-                return;
-            }
+        Ok(())
+    }
+}
+
+impl Drop for Followed {
+    /// A machine's end may be known before its last words are.
+    fn drop(&mut self) {
+        if let Err(error) = self.pass_on() {
+            tracing::debug!(%error, "the last of a console can't be read");
         }
-    };
-    tokio::select! {
-        () = printing => {}
-        () = typing => {}
     }
 }
 
 /// The last [`CONSOLE_LOG_BYTES_MAX`] bytes of output, from the beginning of a line if anything is left out.
-pub(super) fn past(log: &Path) -> std::io::Result<Vec<u8>> {
-    let mut file = match files::open(log, std::fs::File::options().read(true)) {
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(Vec::new()),
+pub(super) fn past(log: &Path) -> io::Result<Vec<u8>> {
+    let mut file = match files::open(log, File::options().read(true)) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
         other => other?,
     };
     let surplus = file.metadata()?.len().saturating_sub(CONSOLE_LOG_BYTES_MAX);
@@ -102,12 +161,30 @@ mod tests {
     use std::io::Write;
     use std::os::unix::fs::MetadataExt;
 
+    #[tokio::test]
+    async fn a_reader_has_what_is_new_up_to_the_last_words() {
+        let folder = tempfile::tempdir().unwrap();
+        make(folder.path(), None).unwrap();
+        let as_qemu = |name| File::options().read(true).write(true).open(folder.path().join(name)).unwrap();
+        let (keys, mut log) = (as_qemu(files::CONSOLE_TYPED), as_qemu(files::CONSOLE_LOG));
+        log.write_all(b"old").unwrap();
+        let line = ConsoleLine::new(&Growth::default(), folder.path()).unwrap();
+        let mut console = line.open().unwrap();
+        log.write_all(b"new").unwrap();
+        assert_eq!(console.output.recv().await.unwrap(), "new");
+        log.write_all(b"last").unwrap();
+        drop(keys);
+        console.input.closed().await;
+        assert!(matches!(line.open(), Err(HypervisorError::Gone)));
+        assert_eq!(console.output.try_recv().unwrap(), "last");
+    }
+
     #[test]
     fn the_log_is_bounded_on_disk_and_in_what_is_read() {
         let folder = tempfile::tempdir().unwrap();
         let log = folder.path().join("log");
         assert_eq!(past(&log).unwrap(), b"");
-        let mut file = std::fs::File::options().create(true).append(true).open(&log).unwrap();
+        let mut file = File::options().create(true).append(true).open(&log).unwrap();
         let line = [b'x'; 99];
         for _ in 0..(3 * CONSOLE_LOG_BYTES_MAX / 100) {
             file.write_all(&line).unwrap();

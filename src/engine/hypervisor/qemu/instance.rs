@@ -32,7 +32,9 @@ pub(super) struct Parts {
     pub(super) process: Process,
     pub(super) fence: Option<FenceProcess>,
     pub(super) monitor: Monitor,
-    pub(super) console: ConsoleLine,
+    /// A machine that has none runs all the same.
+    pub(super) console: Result<ConsoleLine, HypervisorError>,
+    pub(super) complaints: AbortOnDropHandle<()>,
     pub(super) channel: Channel,
 }
 
@@ -43,7 +45,8 @@ pub(super) struct QemuInstance {
     process: Arc<Process>,
     fence: Option<Arc<FenceProcess>>,
     monitor: Arc<Monitor>,
-    console: ConsoleLine,
+    console: Result<ConsoleLine, HypervisorError>,
+    _complaints: AbortOnDropHandle<()>,
     channel: Channel,
     killed: Arc<AtomicBool>,
     exit: watch::Receiver<Option<Exit>>,
@@ -52,7 +55,8 @@ pub(super) struct QemuInstance {
 
 impl QemuInstance {
     pub(super) async fn new(parts: Parts) -> Result<QemuInstance, HypervisorError> {
-        let Parts { record, run_dir, cgroups, process, fence, monitor, console, channel } = parts;
+        let Parts { record, run_dir, cgroups, process, fence, monitor, console, complaints: _complaints, channel } =
+            parts;
         // Listening before asking: an end between the two is seen by one of them.
         let events = monitor.events();
         let found = stopped_for_good(&status(&monitor).await?);
@@ -76,7 +80,7 @@ impl QemuInstance {
             ended.send_replace(Some(exit));
         });
         let _watcher = AbortOnDropHandle::new(watcher);
-        Ok(QemuInstance { record, process, fence, monitor, console, channel, killed, exit, _watcher })
+        Ok(QemuInstance { record, process, fence, monitor, console, _complaints, channel, killed, exit, _watcher })
     }
 }
 
@@ -272,7 +276,7 @@ impl Instance for QemuInstance {
     }
 
     async fn console(&self) -> Result<Console, HypervisorError> {
-        self.console.open()
+        self.console.as_ref().map_err(Clone::clone)?.open()
     }
 }
 

@@ -1,17 +1,18 @@
 //! From a machine to a process whose monitor answers, and back to one that runs already.
 //!
-//! The three sockets are made here and handed down as descriptors: who connects is queued by the kernel from the first moment on, so
+//! The sockets are made here and handed down as descriptors: who connects is queued by the kernel from the first moment on, so
 //! nothing has to be waited for but the monitor's greeting. A shell opens the files to boot, then becomes `setsid`, `setpriv`
 //! and QEMU in turn: one process, one pid, and no descriptor that a process started at the same moment might inherit. With a fence
 //! (`fence.rs`) that shell is the fence's child.
 
 use super::arguments::{CHANNEL_FD, INITRD_FD, KERNEL_FD, arguments};
 use super::channel::Channel;
-use super::console::ConsoleLine;
+use super::console::{self, ConsoleLine};
 use super::fence::{self, FenceProcess, Pipe};
+use super::growth::Growth;
 use super::instance::{Parts, QemuInstance};
 use super::monitor::Monitor;
-use super::{Accelerator, as_user, files, record_of};
+use super::{Accelerator, as_user, complaints, files, record_of};
 use crate::engine::blocking;
 use crate::engine::host::command::package;
 use crate::engine::host::process::{Process, boot_id};
@@ -40,6 +41,7 @@ pub(super) struct Programs<'p> {
 pub(super) async fn launch(
     programs: &Programs<'_>,
     accelerator: Accelerator,
+    growth: &Growth,
     machine: &Machine,
     spawned: Spawned<'_>,
 ) -> Result<Arc<dyn Instance>, HypervisorError> {
@@ -86,7 +88,7 @@ pub(super) async fn launch(
         spawned(&record).map_err(|error| no_record(&error))?;
         let process = processes.last().ok_or(HypervisorError::Gone)?;
         tokio::select! {
-            attached = attach(machine, &record) => attached,
+            attached = attach(growth, machine, &record) => attached,
             () = process.ended() => Err(HypervisorError::Gone),
         }
     };
@@ -124,7 +126,11 @@ fn gone_or(error: HypervisorError, binary: &str, machine: &Machine) -> Hyperviso
 }
 
 /// Connects to a machine that runs.
-pub(super) async fn attach(machine: &Machine, record: &Record) -> Result<Arc<dyn Instance>, HypervisorError> {
+pub(super) async fn attach(
+    growth: &Growth,
+    machine: &Machine,
+    record: &Record,
+) -> Result<Arc<dyn Instance>, HypervisorError> {
     if boot_id().is_ok_and(|id| id != record.boot_id) {
         return Err(HypervisorError::Gone);
     }
@@ -145,11 +151,19 @@ pub(super) async fn attach(machine: &Machine, record: &Record) -> Result<Arc<dyn
     if uuid.get("UUID").and_then(serde_json::Value::as_str) != Some(machine.uuid.as_str()) {
         return Err(HypervisorError::Gone);
     }
-    let console = ConsoleLine::new(connect(&folder, files::CONSOLE).await?, machine.run_dir.join(files::CONSOLE_LOG));
+    let console = ConsoleLine::new(growth, &machine.run_dir).map_err(|error| no_console(&machine.run_dir, &error));
+    if let Err(error) = &console {
+        tracing::warn!(vm = machine.vm, %error, "it runs without a console, and its log may grow");
+    }
+    let complaints = complaints::bound(growth, &machine.run_dir);
     let channel = Channel::new(folder);
     let (record, run_dir, cgroups) = (record.clone(), machine.run_dir.clone(), machine.cgroups.clone());
-    let parts = Parts { record, run_dir, cgroups, process, fence, monitor, console, channel };
+    let parts = Parts { record, run_dir, cgroups, process, fence, monitor, console, complaints, channel };
     Ok(Arc::new(QemuInstance::new(parts).await?))
+}
+
+fn no_console(run_dir: &Path, error: &io::Error) -> HypervisorError {
+    HypervisorError::Transient(format!("the console in {}: {error}", run_dir.display()))
 }
 
 pub(super) fn open(record: &Record) -> Result<Process, HypervisorError> {
@@ -200,6 +214,8 @@ fn command(
 ) -> Result<Command, HypervisorError> {
     let run_dir = &machine.run_dir;
     let folder = folder(run_dir)?;
+    let (monitor, channel) = (listen(&folder, run_dir, files::MONITOR)?, listen(&folder, run_dir, files::CHANNEL)?);
+    console::make(run_dir, machine.run_as).map_err(|error| no_console(run_dir, &error))?;
     // The redirections follow the order of the descriptors in `arguments.rs`.
     let script = format!(
         "kernel=$1 initrd=$2; shift 2; exec \"$@\" {KERNEL_FD}<\"$kernel\" {INITRD_FD}<\"$initrd\" {CHANNEL_FD}<&2 2>{}",
@@ -227,13 +243,11 @@ fn command(
     let mut command = Command::new(words.next().unwrap_or_default());
     let (option, value) = fence::SMALL;
     command.args(words).current_dir(run_dir).env(option, value);
-    command.stdin(listen(&folder, run_dir, files::MONITOR)?);
-    command.stdout(listen(&folder, run_dir, files::CONSOLE)?);
-    command.stderr(listen(&folder, run_dir, files::CHANNEL)?);
+    command.stdin(monitor).stdout(Stdio::null()).stderr(channel);
     Ok(command)
 }
 
-/// The process works in its run folder and writes the console's log there.
+/// The process works in its run folder and makes files there.
 fn own(run_dir: &Path, uid: u32, gid: u32) -> Result<(), HypervisorError> {
     let failed = |e: io::Error| HypervisorError::Transient(format!("{}: {e}", run_dir.display()));
     std::os::unix::fs::chown(run_dir, Some(uid), Some(gid)).map_err(failed)?;

@@ -3,7 +3,7 @@
 //! - `arguments.rs`: the command line
 //! - `launch.rs`: from a [`Machine`] to a process whose monitor answers; `fence.rs`: with a fence around it
 //! - `instance.rs`: a running one
-//! - `monitor.rs` (QMP), `console.rs`, `channel.rs`: its three sockets; `complaints.rs`: its standard error
+//! - `monitor.rs` (QMP), `channel.rs`: its sockets; `console.rs`, `complaints.rs`: what it prints, into files that `growth.rs` watches
 //! - `probe.rs`: what works on this host
 
 mod arguments;
@@ -11,6 +11,7 @@ mod channel;
 mod complaints;
 mod console;
 mod fence;
+mod growth;
 mod instance;
 mod launch;
 mod monitor;
@@ -42,14 +43,13 @@ pub struct Qemu {
     fence: Option<PathBuf>,
     /// What the last probe found; TCG, which always works, before the first.
     accelerator: OnceLock<Accelerator>,
-    complaints: complaints::Complaints,
+    growth: growth::Growth,
 }
 
 impl Qemu {
     /// QEMU by the name or path of its binary, as `qemu-system-x86_64`.
     pub fn new(binary: impl Into<String>) -> Qemu {
-        let (accelerator, complaints) = (OnceLock::new(), complaints::Complaints::default());
-        Qemu { binary: binary.into(), fence: None, accelerator, complaints }
+        Qemu { binary: binary.into(), fence: None, accelerator: OnceLock::new(), growth: growth::Growth::default() }
     }
 
     /// With this program, a blixard, for fences; without one machines that are to be fenced can't be started.
@@ -130,11 +130,20 @@ mod files {
 
     /// Opens one of them: a file of that folder alone, and not what a link or a pipe leads to.
     pub fn open(path: &Path, options: &mut std::fs::OpenOptions) -> io::Result<std::fs::File> {
+        open_as(path, options, std::fs::FileType::is_file)
+    }
+
+    /// The same of a file of this kind.
+    pub fn open_as(
+        path: &Path,
+        options: &mut std::fs::OpenOptions,
+        is: fn(&std::fs::FileType) -> bool,
+    ) -> io::Result<std::fs::File> {
         let flags = rustix::fs::OFlags::NOFOLLOW | rustix::fs::OFlags::NONBLOCK;
         let flags = i32::try_from(flags.bits()).map_err(io::Error::other)?;
         let file = options.custom_flags(flags).open(path)?;
         let metadata = file.metadata()?;
-        if metadata.is_file() && metadata.nlink() == 1 {
+        if is(&metadata.file_type()) && metadata.nlink() == 1 {
             return Ok(file);
         }
         Err(io::Error::other(format!("{} is not a file of this machine alone", path.display())))
@@ -159,11 +168,13 @@ mod files {
     }
 
     pub const MONITOR: &str = "qmp";
+    /// QEMU is told this name, and opens the next two (`-chardev pipe`).
     pub const CONSOLE: &str = "console";
+    pub const CONSOLE_TYPED: &str = "console.in";
+    pub const CONSOLE_LOG: &str = "console.out";
     pub const CHANNEL: &str = "channel";
     /// With a number: a channel for a job that runs in the machine.
     pub const VISIT: &str = "visit";
-    pub const CONSOLE_LOG: &str = "console.log";
     pub const ERRORS: &str = "errors";
 }
 
@@ -186,9 +197,7 @@ impl Hypervisor for Qemu {
 
     async fn launch(&self, machine: &Machine, spawned: Spawned<'_>) -> Result<Arc<dyn Instance>, HypervisorError> {
         let programs = launch::Programs { qemu: &self.binary, fence: self.fence.as_deref() };
-        let launched = launch::launch(&programs, self.accelerator(), machine, spawned).await?;
-        self.complaints.bound(&machine.run_dir);
-        Ok(launched)
+        launch::launch(&programs, self.accelerator(), &self.growth, machine, spawned).await
     }
 
     async fn adopt(&self, machine: &Machine, record: Option<&Record>) -> Result<Arc<dyn Instance>, HypervisorError> {
@@ -197,7 +206,7 @@ impl Hypervisor for Qemu {
             None => unrecorded(&machine.run_dir)?,
         };
         let attached = match &found {
-            Some(record) => launch::attach(machine, record).await.inspect(|_| self.complaints.bound(&machine.run_dir)),
+            Some(record) => launch::attach(&self.growth, machine, record).await,
             None => Err(HypervisorError::Gone),
         };
         if machine.fence.is_some() && attached.as_ref().is_err_and(|error| *error == HypervisorError::Gone) {
