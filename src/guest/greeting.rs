@@ -13,6 +13,7 @@
 
 use super::MSIZE;
 use std::io;
+use std::time::Duration;
 use tokio::io::{AsyncBufRead, AsyncBufReadExt, AsyncRead, AsyncWrite, AsyncWriteExt, BufReader};
 
 /// What the guest says whenever it is ready for a conversation, before its version.
@@ -27,11 +28,13 @@ const HELLO: &str = "hello ";
 const LINE_BYTES_MAX: usize = 128;
 /// What is passed over at most before the other end is given up, in bytes: far more than channels hold.
 const PASSED_BYTES_MAX: usize = 16 << 20;
+/// How long a guest that has invited may take to greet back. One that has begun anew in between has lost the greeting, and never does.
+const ECHO_WITHIN: Duration = Duration::from_secs(45);
 
-/// The host's side. `resumes`: there may have been a conversation before. The caller sets the deadline.
+/// The host's side. `resumes`: there may have been a conversation before. The caller says how long a guest may take to come.
 ///
 /// # Errors
-/// The channel has ended, or nothing on it makes sense.
+/// The channel has ended, nothing on it makes sense, or the guest falls silent half-way.
 pub async fn greet<S: AsyncRead + AsyncWrite + Unpin>(stream: S, resumes: bool) -> io::Result<BufReader<S>> {
     let mut marker = [0_u8; 16];
     rustix::rand::getrandom(&mut marker, rustix::rand::GetRandomFlags::empty())?;
@@ -51,7 +54,8 @@ pub async fn greet<S: AsyncRead + AsyncWrite + Unpin>(stream: S, resumes: bool) 
     }
     let hello = format!("{HELLO}{marker}");
     stream.write_all(format!("\n{hello}\n").as_bytes()).await?;
-    until(&mut stream, |line| line == hello).await?;
+    let late = |_| io::Error::new(io::ErrorKind::TimedOut, "its agent was there, and does not greet back");
+    tokio::time::timeout(ECHO_WITHIN, until(&mut stream, |line| line == hello)).await.map_err(late)??;
     Ok(stream)
 }
 
@@ -147,6 +151,13 @@ mod tests {
         guest.write_all(b"\nblixard guest 7\n").await.unwrap();
         let why = greet(host, false).await.map(drop).unwrap_err().to_string();
         assert!(why.contains("version '7', and this blixard knows 1"), "{why}");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn one_that_has_lost_the_greeting_is_not_waited_for() {
+        let (host, mut guest) = duplex(1 << 16);
+        guest.write_all(b"\nblixard guest 1\n\nblixard guest 1\n").await.unwrap();
+        assert_eq!(greet(host, false).await.map(drop).unwrap_err().kind(), io::ErrorKind::TimedOut);
     }
 
     #[tokio::test]
