@@ -1,13 +1,18 @@
 //! A job as text: `status`, `spec`, `result`, `json`, a line of `list`.
 
 use super::table::Asked;
-use crate::engine::state::{Ending, Job, JobId, JobInput, JobState, State};
+use crate::engine::state::{Ending, Job, JobExit, JobId, JobInput, JobState, State};
 use crate::text::{Refusal, columns::Table, duration, kv::KeyValues, size, time::rfc3339};
 use serde_json::{Value, json};
 
 /// The job that is asked for.
 pub(super) fn job<'a>(asked: &'a Asked<'_>) -> Result<&'a Job, Refusal> {
     asked.state.job(JobId(asked.object)).map(AsRef::as_ref).ok_or_else(super::tree::gone)
+}
+
+/// What it has used in a VM that was there only the guest knows, and may not have said.
+fn is_measured(job: &Job, exit: &JobExit) -> bool {
+    job.spec.vm.is_none() || exit.memory_peak_bytes > 0
 }
 
 fn node_name<'a>(state: &'a State, job: &Job) -> Option<&'a str> {
@@ -98,9 +103,8 @@ pub(super) fn result(asked: &Asked<'_>) -> Result<String, Refusal> {
         text = text
             .line("exit", exit.how)
             .maybe("memory-limit", exit.out_of_memory.then_some("reached"))
-            // What it takes in a VM that was there is the VM's.
-            .maybe("cpu", job.spec.vm.is_none().then(|| duration::print(exit.cpu_ms)))
-            .maybe("memory-peak", Some(exit.memory_peak_bytes).filter(|bytes| *bytes > 0 && job.spec.vm.is_none()))
+            .maybe("cpu", is_measured(job, exit).then(|| duration::print(exit.cpu_ms)))
+            .maybe("memory-peak", Some(exit.memory_peak_bytes).filter(|bytes| *bytes > 0))
             .line("started", rfc3339(exit.started_ms))
             .line("ended", rfc3339(exit.ended_ms))
             .line("took", duration::print(exit.ended_ms.saturating_sub(exit.started_ms)))
@@ -207,8 +211,8 @@ fn json_of(state: &State, job: &Job) -> Value {
         "exit": job.exit.as_ref().map(|exit| json!({
             "how": exit.how.to_string(),
             "memory_limit_reached": exit.out_of_memory,
-            "cpu_ms": job.spec.vm.is_none().then_some(exit.cpu_ms),
-            "memory_peak": job.spec.vm.is_none().then_some(exit.memory_peak_bytes),
+            "cpu_ms": is_measured(job, exit).then_some(exit.cpu_ms),
+            "memory_peak": is_measured(job, exit).then_some(exit.memory_peak_bytes),
             "started": rfc3339(exit.started_ms),
             "ended": rfc3339(exit.ended_ms),
             "out": exit.out_bytes,

@@ -66,7 +66,16 @@ pub enum End {
     Refused(String),
 }
 
-/// That, and what is known beside it.
+/// What a command has used, with all processes that it has waited for (wait4(2)).
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Used {
+    /// Time on the guest's CPUs, in milliseconds.
+    pub cpu_ms: u64,
+    /// The most memory that one of them had, in bytes.
+    pub memory_peak_bytes: u64,
+}
+
+/// How it has ended, and what is known beside that.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Ended {
     /// How.
@@ -75,6 +84,8 @@ pub struct Ended {
     pub out_of_memory: bool,
     /// There is something in the folder in which it began.
     pub leaves_files: bool,
+    /// None: it never ran.
+    pub used: Option<Used>,
 }
 
 impl Ended {
@@ -87,7 +98,8 @@ impl Ended {
         };
         let more = [(self.out_of_memory, " out-of-memory"), (self.leaves_files, " leaves-files")];
         let more = more.iter().filter(|(is_so, _)| *is_so).map(|(_, word)| *word);
-        std::iter::once(how.as_str()).chain(more).collect()
+        let used = self.used.map(|used| format!(" cpu-ms={} memory-peak={}", used.cpu_ms, used.memory_peak_bytes));
+        std::iter::once(how.as_str()).chain(more).chain(used.as_deref()).collect()
     }
 
     /// None: it makes no sense.
@@ -102,7 +114,10 @@ impl Ended {
             _ => return None,
         };
         let says = |wanted: &str| rest.iter().any(|word| word.key == wanted);
-        Some(Ended { how, out_of_memory: says("out-of-memory"), leaves_files: says("leaves-files") })
+        let number = |wanted: &str| rest.iter().find(|word| word.key == wanted)?.value.as_ref()?.parse().ok();
+        let used = number("cpu-ms").zip(number("memory-peak"));
+        let used = used.map(|(cpu_ms, memory_peak_bytes)| Used { cpu_ms, memory_peak_bytes });
+        Some(Ended { how, out_of_memory: says("out-of-memory"), leaves_files: says("leaves-files"), used })
     }
 }
 
@@ -124,9 +139,10 @@ mod tests {
         }
 
         #[test]
-        fn so_are_ends(code: u8, signal: u8, sentence in "[^\0]{0,40}", out_of_memory: bool, leaves_files: bool) {
+        fn so_are_ends(code: u8, signal: u8, sentence in "[^\0]{0,40}", out_of_memory: bool, leaves_files: bool, used: Option<(u64, u64)>) {
+            let used = used.map(|(cpu_ms, memory_peak_bytes)| Used { cpu_ms, memory_peak_bytes });
             for how in [End::Code(code), End::Signal(signal), End::Refused(sentence)] {
-                let ended = Ended { how, out_of_memory, leaves_files };
+                let ended = Ended { how, out_of_memory, leaves_files, used };
                 prop_assert_eq!(Ended::parse(&ended.print()), Some(ended));
             }
         }

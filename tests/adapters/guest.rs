@@ -11,14 +11,15 @@ use tokio_util::sync::CancellationToken;
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn it_runs_as_any_other_job_does() {
     let Some(bed) = Bed::of_machines() else { return };
-    let mut order = bed.order("echo out $A $BLIXARD_JOB; echo err >&2; pwd; uname -r >&2; exit 7");
+    let mut order = bed.order("dd if=/dev/zero of=/dev/null bs=20M count=2 2>/dev/null; echo out $A $BLIXARD_JOB; echo err >&2; pwd; uname -r >&2; exit 7");
     order.env = vec![("A".into(), "it's \n two lines".into())];
     let (exit, out, err) = bed.run(&order).await;
     let host = rustix::system::uname().release().to_string_lossy().into_owned();
     assert_eq!(exit.how, How::Code(7), "{exit:?} {}", text(&err));
     assert_eq!(text(&out), format!("out it's two lines {}\n/work\n", order.job));
     assert!(text(&err).starts_with("err\n") && !text(&err).contains(&host), "a kernel of its own: {}", text(&err));
-    assert!(exit.cpu_ms > 0 && exit.memory_peak_bytes.unwrap() > 16 * MIB, "{exit:?}");
+    // What dd has used, and not QEMU.
+    assert!(exit.cpu_ms > 0 && (19 * MIB..24 * MIB).contains(&exit.memory_peak_bytes.unwrap()), "{exit:?}");
     bed.nothing_is_left_of(&order).await;
 }
 

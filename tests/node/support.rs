@@ -151,6 +151,13 @@ impl Node {
         kill_process(Pid::from_child(self.process.as_ref().unwrap()), signal).unwrap();
     }
 
+    /// The child of the daemon's that is `blixard VERB`.
+    pub fn child(&self, verb: &str) -> Pid {
+        let daemon = self.process.as_ref().unwrap().id().to_string();
+        let found = Command::new("pgrep").args(["-P", &daemon, "-f", &format!("blixard {verb}$")]).output().unwrap();
+        Pid::from_raw(String::from_utf8(found.stdout).unwrap().trim().parse().unwrap()).unwrap()
+    }
+
     /// What of it is in memory, in bytes.
     pub fn resident_bytes(&self) -> u64 {
         let path = format!("/proc/{}/statm", self.process.as_ref().unwrap().id());

@@ -1,7 +1,7 @@
 //! A command in the guest: its processes, what it reads and prints, and how it has ended.
 
 use super::printed::Printed;
-use crate::guest::ask::{Ask, End, Ended};
+use crate::guest::ask::{Ask, End, Ended, Used};
 use crate::text::{Code, Refusal};
 use nix::sys::signal::{Signal, kill, killpg};
 use nix::unistd::{Pid, getpgid};
@@ -9,16 +9,17 @@ use std::collections::BTreeSet;
 use std::io;
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::MetadataExt;
-use std::os::unix::process::ExitStatusExt;
+use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::path::{Path, PathBuf};
-use std::process::Stdio;
+use std::process::{Child, Command as Process, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use tokio::net::unix::pipe;
-use tokio::process::{Child, Command as Process};
+use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{Mutex, watch};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
+use wait4::{ResUse, Wait4};
 
 /// What a command finds in its environment unless it says otherwise.
 const VARIABLES: &[(&str, &str)] = &[
@@ -121,7 +122,7 @@ impl Command {
             Err(error) => {
                 outputs.iter().for_each(|output| output.end());
                 let how = End::Refused(error.to_string());
-                tell.send_replace(Some(Ended { how, out_of_memory: false, leaves_files: false }));
+                tell.send_replace(Some(Ended { how, out_of_memory: false, leaves_files: false, used: None }));
                 (None, None)
             }
         };
@@ -192,10 +193,10 @@ impl Started {
         let named = |error: io::Error| io::Error::new(error.kind(), format!("{program}: {error}"));
         let mut child = process.spawn().map_err(named)?;
         let missing = || io::Error::other("a pipe is missing");
-        let out = receiver(child.stdout.take().ok_or_else(missing)?.into_owned_fd()?)?;
-        let err = receiver(child.stderr.take().ok_or_else(missing)?.into_owned_fd()?)?;
-        let input = child.stdin.take().map(|pipe| pipe::Sender::from_owned_fd(pipe.into_owned_fd()?)).transpose()?;
-        let pid = child.id().and_then(|pid| i32::try_from(pid).ok()).ok_or_else(missing)?;
+        let out = receiver(child.stdout.take().ok_or_else(missing)?.into())?;
+        let err = receiver(child.stderr.take().ok_or_else(missing)?.into())?;
+        let input = child.stdin.take().map(|pipe| pipe::Sender::from_owned_fd(pipe.into())).transpose()?;
+        let pid = i32::try_from(child.id()).map_err(io::Error::other)?;
         let processes = Processes { group: Pid::from_raw(pid), mark: format!("{MARK}={number}") };
         Ok(Started { child, processes, input, pipes: [out, err] })
     }
@@ -223,14 +224,19 @@ fn make_folder(ask: &Ask) -> io::Result<()> {
 
 /// When its first process has ended, the others are ended, too.
 async fn watch_end(
-    mut child: Child,
+    child: Child,
     processes: Processes,
     gone: CancellationToken,
     tell: watch::Sender<Option<Ended>>,
     dir: String,
 ) {
     let before = killed_for_memory();
-    let status = child.wait().await;
+    let reaped = reap(child).await;
+    let used = reaped.as_ref().ok().map(|ResUse { rusage, .. }| Used {
+        cpu_ms: u64::try_from((rusage.utime + rusage.stime).as_millis()).unwrap_or(u64::MAX),
+        memory_peak_bytes: rusage.maxrss,
+    });
+    let status = reaped.map(|reaped| reaped.status);
     processes.end();
     gone.cancel();
     let byte = |number: i32| u8::try_from(number).ok();
@@ -240,7 +246,18 @@ async fn watch_end(
     };
     let how = how.unwrap_or_else(|| End::Refused(format!("the guest's kernel says of its end: {status:?}")));
     let leaves_files = std::fs::read_dir(dir).is_ok_and(|mut entries| entries.next().is_some());
-    tell.send_replace(Some(Ended { how, out_of_memory: killed_for_memory() > before, leaves_files }));
+    tell.send_replace(Some(Ended { how, out_of_memory: killed_for_memory() > before, leaves_files, used }));
+}
+
+/// Waits for its end without a thread, of which a guest that is full of processes has none to give.
+async fn reap(mut child: Child) -> io::Result<ResUse> {
+    let mut ends = signal(SignalKind::child())?;
+    loop {
+        if let Some(reaped) = child.try_wait4()? {
+            return Ok(reaped);
+        }
+        ends.recv().await;
+    }
 }
 
 /// So many processes the kernel has ended so far for want of memory; 0 if it does not say.

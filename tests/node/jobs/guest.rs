@@ -2,12 +2,18 @@
 
 use super::{end_of, leaves_nothing, new_job, nothing_is_left, number, out, text, until};
 use crate::support::{Node, Random};
+use rustix::process::{Signal, kill_process};
+use std::path::PathBuf;
 use std::time::Duration;
 
 /// The folders of machines that wait for jobs.
-fn warm(node: &Node) -> usize {
+fn warm_folders(node: &Node) -> Vec<PathBuf> {
     let entries = std::fs::read_dir(node.data().join("jobs")).unwrap().flatten();
-    entries.filter(|entry| entry.file_name().to_str().unwrap().starts_with("warm-")).count()
+    entries.filter(|entry| entry.file_name().to_str().unwrap().starts_with("warm-")).map(|entry| entry.path()).collect()
+}
+
+fn warm(node: &Node) -> usize {
+    warm_folders(node).len()
 }
 
 #[test]
@@ -50,6 +56,8 @@ fn several_jobs_run_in_a_vm_that_is_there() {
     until(&node, "the folder of the other", || out_now(&node, other).starts_with("/work/"));
     let third = new_job(&node, "cmd='cat /seen' vm=web in=none");
     assert_eq!((end_of(&node, third), out(&node, third)), ("succeeded".to_owned(), "7\n".to_owned()));
+    let result = text(&node, &format!("jobs/{third}/result"));
+    assert!(result.contains("\ncpu ") && result.contains("\nmemory-peak "), "{result}");
     // It goes on without the daemon, and ends by its input.
     node.kill();
     node.start();
@@ -63,6 +71,8 @@ fn several_jobs_run_in_a_vm_that_is_there() {
     let looks = new_job(&node, "cmd='ls /work; ps | grep \"[s]leep 1000\"; true' vm=web in=none");
     assert_eq!(end_of(&node, looks), "succeeded");
     assert_eq!(out(&node, looks), format!("{looks}-1\n"), "there is nothing but its own folder");
+    // An agent that is killed has a successor.
+    node.type_at_console(vm, "killall -KILL blixard-guest; echo killed-$((40 + 2))", "killed-42");
     let lost = new_job(&node, "cmd='echo on; exec sleep 1000' vm=web in=none retries=0 on-lost=fail");
     until(&node, "that it runs", || out_now(&node, lost) == "on\n");
     node.write(&format!("vms/{vm}/ctl"), "kill\n").unwrap();
@@ -138,6 +148,25 @@ mod slow {
     #[test]
     fn some_machines_through_some_kills() {
         many(8, 4_000);
+    }
+
+    /// The shim is made when the daemon is dead already, of what that has handed over.
+    #[test]
+    fn a_machine_that_was_to_wait_goes_though_its_daemon_never_saw_it() {
+        let mut node = Node::qemu();
+        let nursery = node.child("shim");
+        kill_process(nursery, Signal::STOP).unwrap();
+        new_job(&node, "cmd=true image=tiny isolation=pool memory=128M");
+        let has = |node: &Node, name: &str| warm_folders(node).iter().any(|folder| folder.join(name).exists());
+        until(&node, "a machine that is asked for", || has(&node, "socket"));
+        // To hand it over is the next thing that the daemon does, and nothing shows it.
+        std::thread::sleep(Duration::from_secs(2));
+        node.kill();
+        kill_process(nursery, Signal::CONT).unwrap();
+        until(&node, "its end", || has(&node, "exit"));
+        node.start();
+        end_of(&node, 1);
+        leaves_nothing_but_warm(&mut node);
     }
 
     #[test]

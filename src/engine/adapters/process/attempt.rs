@@ -14,7 +14,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 use tokio::sync::{Mutex, OnceCell};
-use tokio_util::task::AbortOnDropHandle;
 
 pub(super) struct Started {
     run_dir: PathBuf,
@@ -144,18 +143,6 @@ impl Started {
 
     fn odd(&self, reply: Reply) -> AdapterError {
         failed(&self.run_dir, format!("the job's shim answered '{reply}'"))
-    }
-
-    /// Nobody wants it any more when this is dropped before its time has begun, or when this process ends.
-    ///
-    /// # Errors
-    /// It has ended.
-    pub(super) async fn hold(&self) -> Result<AbortOnDropHandle<()>, AdapterError> {
-        let mut link = Link::open(&self.run_dir).await?.ok_or(AdapterError::Ended)?;
-        Ok(AbortOnDropHandle::new(tokio::spawn(async move {
-            // The answer comes when its time begins, or never.
-            let _ = link.ask(Request::Hold, &[]).await;
-        })))
     }
 
     /// Its time begins now, as this order has it.

@@ -44,15 +44,15 @@ use nursery::Nursery;
 use output::Printed;
 use plan::{FILES, PLAN, Plan, SOCKET};
 use std::fs::DirBuilder;
-use std::io;
+use std::io::{self, Write};
 use std::os::fd::{AsFd, AsRawFd};
 use std::os::unix::fs::DirBuilderExt;
-use std::os::unix::net::UnixListener;
+use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use tokio::sync::OnceCell;
-use tokio_util::task::AbortOnDropHandle;
+use wire::Request;
 
 /// What the names of folders in which it is tried out begin with.
 const PROBE: &str = "probe-";
@@ -62,7 +62,17 @@ const SHIMS: &str = "shims";
 /// Keeps a process that has no job yet. Without it, or without this daemon, that ends.
 #[derive(Debug)]
 pub(super) struct Held {
-    _held: AbortOnDropHandle<()>,
+    _connection: UnixStream,
+}
+
+impl Held {
+    /// At a socket that has no shim yet: what is said waits there, and is the first that the shim hears. So there is no moment in which the daemon
+    /// could die and leave a machine that nobody holds.
+    fn at(socket: &Path) -> io::Result<Held> {
+        let mut connection = UnixStream::connect(socket)?;
+        connection.write_all(format!("{}\n", Request::Hold).as_bytes())?;
+        Ok(Held { _connection: connection })
+    }
 }
 
 /// Commands on this host.
@@ -161,11 +171,9 @@ impl Process {
 
     /// A machine that waits for a job in this folder: it is there until `Held` is dropped, or [`Process::hand_over`] has given it one.
     pub(super) async fn hold(&self, order: &Order, machine: Machine) -> Result<Held, AdapterError> {
-        self.begin(order, Some(machine)).await?;
-        let plan = plan::read::<Plan>(&order.run_dir, PLAN).map_err(|error| failed(&order.run_dir, error))?;
-        let plan = plan.ok_or(AdapterError::Ended)?;
-        let held = Started::new(&order.run_dir, plan, self.groups.clone()).hold().await?;
-        Ok(Held { _held: held })
+        let (started, held) = self.launch(order, Some(machine), Held::at).await?;
+        started.begun(START_WITHIN).await?;
+        Ok(held)
     }
 
     /// Moves what is held into the run folder of an order, whose time begins.
@@ -184,20 +192,29 @@ impl Process {
         order: &Order,
         machine: Option<Machine>,
     ) -> Result<Arc<dyn Attempt>, AdapterError> {
-        check(order)?;
-        let groups = self.groups.clone();
-        let plan = Process::plan(order, &groups, machine)?;
-        let started = Started::new(&order.run_dir, plan.clone(), groups.clone());
-        let nursery = self.nursery.clone();
-        let launching = plan.clone();
-        let launched = blocking::run(move || launch(&nursery, &groups, &launching)).await;
-        launched.map_err(AdapterError::Failed)??;
+        let is_machine = machine.is_some();
+        let (started, ()) = self.launch(order, machine, |_socket| Ok(())).await?;
         match started.begun(START_WITHIN).await {
             Ok(()) => Ok(Arc::new(started)),
             // A machine is told later what it is for.
-            Err(error) if plan.machine.is_some() => Err(error),
+            Err(error) if is_machine => Err(error),
             Err(error) => Err(started.never_begun(error).await),
         }
+    }
+
+    /// Has a shim made. `first` is done with its socket before there is one.
+    async fn launch<T: Send + 'static>(
+        &self,
+        order: &Order,
+        machine: Option<Machine>,
+        first: fn(&Path) -> io::Result<T>,
+    ) -> Result<(Started, T), AdapterError> {
+        check(order)?;
+        let (nursery, groups) = (self.nursery.clone(), self.groups.clone());
+        let plan = Process::plan(order, &groups, machine)?;
+        let started = Started::new(&order.run_dir, plan.clone(), groups.clone());
+        let launched = blocking::run(move || launch(&nursery, &groups, &plan, first)).await;
+        Ok((started, launched.map_err(AdapterError::Failed)??))
     }
 
     fn plan(order: &Order, groups: &Groups, machine: Option<Machine>) -> Result<Plan, AdapterError> {
@@ -228,7 +245,12 @@ fn groups(tag: &str) -> Result<Groups, String> {
 }
 
 /// All of a start that blocks: the plan, the cgroups, the socket, the shim's process.
-fn launch(nursery: &Nursery, groups: &Groups, plan: &Plan) -> Result<(), AdapterError> {
+fn launch<T>(
+    nursery: &Nursery,
+    groups: &Groups,
+    plan: &Plan,
+    first: fn(&Path) -> io::Result<T>,
+) -> Result<T, AdapterError> {
     let order = &plan.order;
     let run_dir = &order.run_dir;
     let wrong = |error: io::Error| failed(run_dir, error);
@@ -256,8 +278,11 @@ fn launch(nursery: &Nursery, groups: &Groups, plan: &Plan) -> Result<(), Adapter
     let made = groups.make(&plan.group, &limits).and_then(|_| groups.make(SHIMS, &Limits::default()));
     made.map_err(|error| AdapterError::Failed(error.to_string()))?;
     // The folder's path may be longer than a socket's may be.
-    let listener = UnixListener::bind(format!("/proc/self/fd/{}/{SOCKET}", folder.as_raw_fd())).map_err(wrong)?;
-    nursery.start_shim(folder.as_fd(), listener.as_fd()).map_err(wrong)
+    let socket = PathBuf::from(format!("/proc/self/fd/{}/{SOCKET}", folder.as_raw_fd()));
+    let listener = UnixListener::bind(&socket).map_err(wrong)?;
+    let done = first(&socket).map_err(wrong)?;
+    nursery.start_shim(folder.as_fd(), listener.as_fd()).map_err(wrong)?;
+    Ok(done)
 }
 
 fn check(order: &Order) -> Result<(), AdapterError> {

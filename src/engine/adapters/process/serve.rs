@@ -281,8 +281,6 @@ impl Serve {
                 self.want(index, Wants::Feed { offset, count });
                 None
             }
-            // It was given a job before this was heard.
-            Request::Hold if self.begun_ms.is_some() => Some(Reply::Done),
             Request::Hold => {
                 self.want(index, Wants::Begun);
                 None

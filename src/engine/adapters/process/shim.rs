@@ -225,8 +225,13 @@ impl Running {
         let usage = self.cgroup.usage();
         let files_lost = [verdict.files_lost, self.keep_files()].concat();
         let started_ms = self.serve.begun_ms().unwrap_or(self.started_ms);
-        let (out_of_memory, cpu_ms, memory_peak_bytes) =
-            (usage.oom_kills > 0 || verdict.out_of_memory, usage.cpu_ms, usage.memory_peak_bytes);
+        let out_of_memory = usage.oom_kills > 0 || verdict.out_of_memory;
+        let (cpu_ms, memory_peak_bytes) = match verdict.used {
+            Some((cpu_ms, memory_peak_bytes)) => (cpu_ms, Some(memory_peak_bytes)),
+            // Here was only who carried its streams.
+            None if self.plan.order.visits.is_some() => (0, None),
+            None => (usage.cpu_ms, usage.memory_peak_bytes),
+        };
         Ok(Exit {
             how,
             out_of_memory,

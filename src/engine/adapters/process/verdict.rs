@@ -31,6 +31,8 @@ pub(in crate::engine::adapters) struct Verdict {
     pub by_itself: Option<How>,
     /// The guest's kernel ended processes for want of memory.
     pub out_of_memory: bool,
+    /// What the command has used, as its guest says: time on CPUs in milliseconds, and memory in bytes.
+    pub used: Option<(u64, u64)>,
     /// What of the job's folder could not be kept.
     pub files_lost: Vec<String>,
 }

@@ -63,8 +63,9 @@ pub fn run(command: &[OsString]) -> ExitCode {
 type Done = (Verdict, u8);
 
 /// `told`: somebody has told it to end.
-fn verdict_of(Ended { how, out_of_memory, .. }: Ended, told: bool) -> Done {
-    let said = Verdict { out_of_memory, ..Verdict::default() };
+fn verdict_of(Ended { how, out_of_memory, used, .. }: Ended, told: bool) -> Done {
+    let used = used.map(|used| (used.cpu_ms, used.memory_peak_bytes));
+    let said = Verdict { out_of_memory, used, ..Verdict::default() };
     let by_itself = |how| Some(how).filter(|_| !told);
     match how {
         End::Code(code) => (Verdict { by_itself: by_itself(How::Code(code)), ..said }, code),
