@@ -2,7 +2,7 @@
 # machine.sh BLIXARD [IMAGES]: prints an archive (cpio) of what a node and its jobs need of a Debian machine, taken from this one, and the program itself.
 # With IMAGES there are systemd and QEMU as well, and the image tiny.
 set -euo pipefail
-programs="awk bash bwrap cat chmod chown cp dash dd env false fusermount3 grep head id ip kill ls mkdir mount mv nice nsenter ps rm sed seq setpriv
+programs="awk bash cat chmod chown cp dash dd env false fusermount3 grep head id ip kill ls mkdir mount mv nice nsenter ps rm sed seq setpriv
     setsid sh sleep sort stat tail tar timeout tr true umount wc"
 here=$(dirname "$(readlink -f "$0")")
 
@@ -23,7 +23,10 @@ if [ $# -gt 1 ]; then
     (cd /usr/lib && cp --parents ./*/qemu/accel-tcg-*.so "$root/usr/lib/")
     cp -r "$2/tiny" "$root/usr/share/"
 fi
-for program in $programs; do cp -L "$(type -P "$program")" "$root/usr/bin/"; done
+for program in $programs; do
+    found=$(type -P "$program") || { echo "$program is not installed: its package belongs into setup/lib.sh" >&2; exit 1; }
+    cp -L "$found" "$root/usr/bin/"
+done
 { find "$root/usr" -type f -perm -100 -exec ldd {} + || true; } | grep -o '/[^ ]*\.so[^ :]*' | grep -v "^$root" | sort -u |
     while read -r library; do install -D -m 755 "$library" "$root/usr${library#/usr}"; done
 cd "$root"
