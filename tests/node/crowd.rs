@@ -52,6 +52,15 @@ impl Client {
         body
     }
 
+    /// All at once, and then their answers, each of which must be yes.
+    fn ask_all(&mut self, batch: &Batch) {
+        self.0.write_all(&batch.bytes).unwrap();
+        for _ in 0..batch.count {
+            let (kind, _, body) = self.receive();
+            assert_eq!(kind, batch.kind + 1, "{:?}", Reply::decode(Dialect::L, kind, &body));
+        }
+    }
+
     fn walk(&mut self, fid: u32, path: &[&str]) {
         let scratch = &mut BytesMut::new();
         self.ask(1, &Request::Walk { fid: 0, newfid: fid, names: List::of(path, scratch).unwrap() });
@@ -68,6 +77,21 @@ impl Client {
         let text = self.ask(1, &Request::Read { fid: 99_999, offset: 0, count: 4096 });
         assert!(text.len() > 100);
         self.ask(1, &Request::Clunk { fid: 99_999 });
+    }
+}
+
+/// Requests of one kind: on a busy machine a million round trips take ten minutes.
+#[derive(Default)]
+struct Batch {
+    bytes: BytesMut,
+    kind: u8,
+    count: u16,
+}
+
+impl Batch {
+    fn add(&mut self, request: &Request<'_>) {
+        request.encode(Dialect::L, self.count, &mut self.bytes).unwrap();
+        (self.kind, self.count) = (request.kind(), self.count + 1);
     }
 }
 
@@ -113,10 +137,14 @@ mod slow {
         let before = node.resident_bytes();
         let mut all: Vec<Client> = (0..CONNECTIONS).map(|_| Client::attach(node)).collect();
         let connected = node.resident_bytes();
+        let (mut walks, mut opens) = (Batch::default(), Batch::default());
+        for newfid in 1..=FIDS {
+            walks.add(&Request::Walk { fid: 0, newfid, names: List::of(STATUS, &mut BytesMut::new()).unwrap() });
+        }
+        (1..=FIDS).step_by(2).for_each(|fid| opens.add(&Request::Lopen { fid, flags: open::READ_ONLY }));
         for client in &mut all {
-            for fid in 1..=FIDS {
-                if fid % 2 == 0 { client.walk(fid, STATUS) } else { client.open(fid, STATUS) }
-            }
+            client.ask_all(&walks);
+            client.ask_all(&opens);
         }
         for client in &mut all {
             client.look();
