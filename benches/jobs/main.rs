@@ -1,6 +1,6 @@
 //! What jobs cost, beside their peers, in one run.
 //!
-//! `./bench jobs` installs the peers and runs this. `cargo bench --bench jobs [-- --seconds N] [-- --only WORD]`, where WORD is queue, processes or memory.
+//! `./bench jobs` installs the peers and runs this. `cargo bench --bench jobs [-- --seconds N] [-- --only WORD]`, where WORD is queue, processes, memory or lists.
 //! Figures are for ratios. Peers: beanstalkd with fsync on every write (the queue alone), task-spooler and nq (1,000 × `true`), plain fork and
 //! exec, and QEMU alone (what a job costs beside these). Two figures say what can be had at all: how often one thread can wait for the disk, and what
 //! sandboxes alone take.
@@ -8,6 +8,7 @@
 
 #[path = "../alone/mod.rs"]
 mod alone;
+mod lists;
 mod starts;
 
 use blixard::clock::HybridTime;
@@ -49,7 +50,7 @@ impl Drop for Ends {
 
 /// A node of its own.
 struct Daemon {
-    _process: Ends,
+    process: Ends,
     folder: tempfile::TempDir,
 }
 
@@ -75,7 +76,7 @@ impl Daemon {
         let mut ready = String::new();
         std::io::BufRead::read_line(&mut std::io::BufReader::new(child.stdout.take().unwrap()), &mut ready).unwrap();
         assert!(ready.starts_with("ready "), "{ready}");
-        Daemon { _process: Ends(child), folder }
+        Daemon { process: Ends(child), folder }
     }
 
     /// As many jobs at a time as there are clients: what is measured is the queue, not how many CPUs there are.
@@ -389,13 +390,10 @@ fn jobs_in_memory(count: u64, finished: bool) {
         }
     }
     let bytes = (resident_bytes() - before) / count as f64;
-    let listed = Instant::now();
-    let lines: usize = state.jobs().map(|job| job.state.to_string().len()).sum();
     let what = if finished { "finished" } else { "waiting" };
     println!(
-        "{count} {what} jobs: {bytes:.0} bytes each; {:.1} us to make each; all looked at in {:.0} ms ({lines} letters); target 1024 for a waiting one",
+        "{count} {what} jobs: {bytes:.0} bytes each; {:.1} us to make each; target 1024 for a waiting one",
         start.elapsed().as_secs_f64() * 1e6 / count as f64,
-        listed.elapsed().as_secs_f64() * 1e3
     );
 }
 
@@ -413,5 +411,8 @@ fn main() {
     if wanted("memory") {
         jobs_in_memory(100_000, false);
         jobs_in_memory(1_000_000, true);
+    }
+    if wanted("lists") {
+        runtime.block_on(lists::lists());
     }
 }

@@ -1,5 +1,6 @@
 //! Open files: texts, ctls and clone files; and what holds for every open file.
 
+use super::listing::Pages;
 use super::open_files::Counted;
 use super::refused::Refused;
 use super::server::Server;
@@ -11,6 +12,7 @@ use crate::text::{Code, Refusal, attrs};
 use bytes::Bytes;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use tokio::runtime::{Handle as Runtime, RuntimeFlavor};
 
 /// A part that is shorter than one of so many of a text is a copy of its own: else an answer that nobody fetches would keep all of it.
 const PARTS_COPIED: usize = 4;
@@ -117,6 +119,7 @@ enum Made {
     NotYet(Arc<State>),
     /// With the entry that it is dated by, if one does.
     Kept(Option<u64>, Bytes),
+    Long(Box<Pages>),
 }
 
 impl TextHandle {
@@ -130,43 +133,67 @@ impl TextHandle {
         TextHandle { open, place, file, text: Mutex::new(Made::NotYet(state)), counted }
     }
 
-    fn text(&self, anew: bool) -> Result<Bytes, Refusal> {
+    /// What is to be read of this state.
+    fn make(&self, state: Arc<State>) -> Result<Made, Refusal> {
+        if let Content::All(listing) = self.file.content
+            && listing.is_long(&state)
+        {
+            return Ok(Made::Long(Box::new(Pages::new(listing, state))));
+        }
+        let text = self.open.server.text_of(&self.open.asked(&state), self.place, self.file)?;
+        self.keep(text.len())?;
+        Ok(Made::Kept(Server::dated_by(&state, self.place, self.file), text))
+    }
+
+    fn keep(&self, bytes: usize) -> Result<(), Refusal> {
+        self.open.noted(self.counted.as_ref().map_or(Ok(()), |counted| counted.keep(bytes)))
+    }
+
+    /// What takes the place of what was made, for a read from there.
+    fn newer(&self, made: &Made, offset: u64) -> Result<Option<Made>, Refusal> {
+        let now = || self.open.server.state();
+        let is_current = |seq: u64| Some(seq) == Server::dated_by(&now(), self.place, self.file);
+        match made {
+            Made::NotYet(_) => Ok(None),
+            Made::Kept(Some(seq), _) if offset > 0 || is_current(*seq) => Ok(None),
+            _ if offset == 0 => self.make(now()).map(Some),
+            // What a machine has printed gets longer: who has read all of it, as `tail -f` does, reads on, unless its beginning is gone by now.
+            Made::Kept(_, read) if matches!(self.file.content, Content::Owned(_)) && offset == read.len() as u64 => {
+                Ok(Some(self.make(now())?).filter(|new| matches!(new, Made::Kept(_, text) if text.starts_with(read))))
+            }
+            _ => Ok(None),
+        }
+    }
+
+    fn part(&self, offset: u64, count: usize) -> Result<Bytes, Refusal> {
         let mut made = self.text.lock().unwrap_or_else(PoisonError::into_inner);
-        let server = &self.open.server;
-        let state = match &*made {
-            Made::Kept(_, text) if !anew => return Ok(text.clone()),
-            Made::Kept(..) => server.state(),
-            Made::NotYet(state) => state.clone(),
-        };
-        let seq = Server::dated_by(&state, self.place, self.file);
-        match &*made {
-            Made::Kept(kept, text) if kept.is_some() && *kept == seq => Ok(text.clone()),
-            _ => {
-                let text = server.text_of(&self.open.asked(&state), self.place, self.file)?;
-                self.open.noted(self.counted.as_ref().map_or(Ok(()), |counted| counted.keep(text.len())))?;
-                *made = Made::Kept(seq, text.clone());
-                Ok(text)
+        if let Some(newer) = self.newer(&made, offset)? {
+            *made = newer;
+        }
+        loop {
+            match &mut *made {
+                Made::NotYet(state) => *made = self.make(state.clone())?,
+                Made::Kept(_, text) => return Ok(slice(text, offset, count)),
+                Made::Long(pages) => {
+                    let part = aside(|| pages.read(offset, count));
+                    return self.keep(pages.kept_bytes()).map(|()| part).inspect_err(|_| pages.rewind());
+                }
             }
         }
     }
 }
 
-impl TextHandle {
-    /// What a machine has printed gets longer: who has read all of it, as `tail -f` does, reads on, unless its beginning is gone by now.
-    fn grown(&self, read: Bytes) -> Result<Bytes, Refusal> {
-        let now = self.text(true)?;
-        if now.starts_with(&read) {
-            return Ok(now);
-        }
-        *self.text.lock().unwrap_or_else(PoisonError::into_inner) = Made::Kept(None, read.clone());
-        Ok(read)
-    }
+/// Does what may take long. What else is to be done by this thread, commits among it, another one does meanwhile.
+fn aside<T>(work: impl FnOnce() -> T) -> T {
+    let runtime = Runtime::try_current().map(|runtime| runtime.runtime_flavor());
+    if matches!(runtime, Ok(RuntimeFlavor::MultiThread)) { tokio::task::block_in_place(work) } else { work() }
 }
 
 /// The text of a finite file.
 pub(super) fn render(file: &File, asked: &Asked<'_>) -> Result<Bytes, Refusal> {
     match &file.content {
         Content::Text(text) | Content::Live(text) | Content::Owned(text) => text(asked).map(Bytes::from),
+        Content::All(listing) => Ok(listing.whole(asked.state).into()),
         Content::Ctl(verbs) => Ok(usage(verbs)),
         Content::Whole(whole) => Ok((whole.text)(asked.state).into()),
         Content::New(_) | Content::Stream(..) | Content::Private(..) | Content::Kept(_) => Ok(Bytes::new()),
@@ -175,11 +202,7 @@ pub(super) fn render(file: &File, asked: &Asked<'_>) -> Result<Bytes, Refusal> {
 
 impl Handle for TextHandle {
     fn read(&self, offset: u64, count: usize) -> Answer<Bytes> {
-        let text = self.text(offset == 0).and_then(|text| match self.file.content {
-            Content::Owned(_) if offset > 0 && offset == text.len() as u64 => self.grown(text),
-            _ => Ok(text),
-        });
-        Answer::Now(text.map(|text| slice(&text, offset, count)))
+        Answer::Now(self.part(offset, count))
     }
 
     fn write(&self, _offset: u64, _data: Bytes) -> Answer<usize> {

@@ -1,8 +1,9 @@
 //! A job as text: `status`, `spec`, `result`, `json`, a line of `list`.
 
+use super::listing::{Form, Listing};
 use super::table::Asked;
 use crate::engine::state::{Ending, Job, JobExit, JobId, JobInput, JobState, State};
-use crate::text::{Refusal, columns::Table, duration, kv::KeyValues, size, time::rfc3339};
+use crate::text::{Refusal, duration, kv::KeyValues, size, time::rfc3339};
 use serde_json::{Value, json};
 
 /// The job that is asked for.
@@ -227,23 +228,28 @@ pub(super) fn json(asked: &Asked<'_>) -> Result<String, Refusal> {
     Ok(format!("{}\n", json_of(asked.state, job(asked)?)))
 }
 
-/// All jobs.
-pub(super) fn all_json(asked: &Asked<'_>) -> Result<String, Refusal> {
-    Ok(super::vm_text::array(asked.state.jobs().map(|job| json_of(asked.state, job))))
-}
+pub(super) static ALL_JSON: Listing = Listing {
+    count: |state| state.jobs().len(),
+    form: Form::Json(|state, after| {
+        Box::new(state.jobs_after(JobId(after)).map(|job| (job.id.0, json_of(state, job))))
+    }),
+};
 
-pub(super) fn list(asked: &Asked<'_>) -> Result<String, Refusal> {
-    let mut table = Table::new(&["id", "state", "attempt", "node", "owner", "created", "command"]);
-    for job in asked.state.jobs() {
-        table.row([
-            job.id.to_string(),
-            job.state.to_string(),
-            job.attempt.to_string(),
-            node_name(asked.state, job).unwrap_or_default().to_owned(),
-            job.owner.to_string(),
-            rfc3339(job.created.millis()),
-            command(job),
-        ]);
-    }
-    Ok(table.print())
+pub(super) static LIST: Listing = Listing {
+    count: |state| state.jobs().len(),
+    form: Form::Columns(&["id", "state", "attempt", "node", "owner", "created", "command"], |state, after| {
+        Box::new(state.jobs_after(JobId(after)).map(|job| (job.id.0, row(state, job))))
+    }),
+};
+
+fn row(state: &State, job: &Job) -> Vec<String> {
+    vec![
+        job.id.to_string(),
+        job.state.to_string(),
+        job.attempt.to_string(),
+        node_name(state, job).unwrap_or_default().to_owned(),
+        job.owner.to_string(),
+        rfc3339(job.created.millis()),
+        command(job),
+    ]
 }

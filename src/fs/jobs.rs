@@ -9,8 +9,8 @@ use crate::text::Refusal;
 
 static FILES: &[File] = &[
     File { number: 1, name: "new", content: Content::New(&MAKER), help: "write attributes, read the new job's number" },
-    File { number: 2, name: "list", content: Content::Text(job_text::list), help: "one line a job" },
-    File { number: 3, name: "json", content: Content::Text(job_text::all_json), help: "all jobs as a JSON array" },
+    File { number: 2, name: "list", content: Content::All(&job_text::LIST), help: "one line a job" },
+    File { number: 3, name: "json", content: Content::All(&job_text::ALL_JSON), help: "all jobs as a JSON array" },
     File {
         number: 4,
         name: "events",

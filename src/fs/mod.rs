@@ -5,7 +5,7 @@
 //! - `place.rs`: places packed into qid paths and inode numbers
 //! - `fuse/`, `ninep/`: the fronts; `remote/`: another node's tree, for the FUSE front
 //! - `server.rs`, `directories.rs`: walk, stat, readdir, open and remove, all derived from the tables
-//! - `handles.rs`: open files; `streams.rs` with `events.rs`, `console.rs`, `job_streams.rs` and `job_files.rs`: those that wait; `refused.rs`: what is written again at once; `late.rs`: what follows from a close; `forward.rs`, `lines.rs`: those that another node has; `lent.rs`: one reader at a time; `texts.rs`: texts, kept
+//! - `handles.rs`: open files; `streams.rs` with `events.rs`, `console.rs`, `job_streams.rs` and `job_files.rs`: those that wait; `refused.rs`: what is written again at once; `late.rs`: what follows from a close; `forward.rs`, `lines.rs`: those that another node has; `lent.rs`: one reader at a time; `texts.rs`: texts, kept; `listing.rs`: long ones, page by page
 //! - `confinement.rs`: what users see who are confined; `sessions.rs`: who is connected; `watch.rs`: who is not to be any more
 //! - `verbs.rs`: what is written to a ctl; `errors.rs`: `/err`
 
@@ -33,6 +33,7 @@ mod jobs;
 mod late;
 mod lent;
 mod lines;
+mod listing;
 pub mod ninep;
 mod node_text;
 mod nodes;

@@ -12,7 +12,7 @@ use super::place::{LINK, Parts, ROOT};
 use super::root::{FILES as ROOT_FILES, KINDS};
 use super::sessions::Sessions;
 use super::table::{Asked, Content, File, Kind as ObjectKind, Object};
-use super::texts::{Texts, is_long};
+use super::texts::Texts;
 use super::tree::{
     Answer, BY_A_NODE, Caller, Creation, Credential, DirEntry, Handle, Identity, Kind, OpenMode, Opened, Place, Stat,
     Tree, gone,
@@ -203,7 +203,7 @@ impl Server {
     /// The right that writing a file needs; None: nobody can.
     fn write_right(file: &File, in_object: bool) -> Option<Operation> {
         match &file.content {
-            Content::Text(_) | Content::Live(_) | Content::Owned(_) => None,
+            Content::Text(_) | Content::All(_) | Content::Live(_) | Content::Owned(_) => None,
             Content::Private(_, false) | Content::Kept(_) => None,
             Content::Private(_, true) => Some(Operation::Administer),
             Content::Ctl(_) if in_object => Some(Operation::Control),
@@ -311,8 +311,10 @@ impl Server {
             }
             Content::Owned(_) if forward::is_elsewhere(asked) => ((Kind::Stream, 0), dated.version),
             // `ls -l` is not to wait until a hundred thousand objects are written out, and then thrown away.
-            Content::Text(_) if is_long(asked, place) => ((Kind::File, 0), dated.version),
-            Content::Text(_) | Content::Ctl(_) => (finite(&self.text_of(asked, place, file)?), dated.version),
+            Content::All(listing) if listing.is_long(asked.state) => ((Kind::File, 0), dated.version),
+            Content::Text(_) | Content::All(_) | Content::Ctl(_) => {
+                (finite(&self.text_of(asked, place, file)?), dated.version)
+            }
             Content::Live(_) | Content::Owned(_) | Content::Whole(_) => {
                 let text = self.text_of(asked, place, file)?;
                 let mut hasher = DefaultHasher::new();
@@ -342,7 +344,7 @@ impl Server {
         }
         let text = || TextHandle::new(open.clone(), place, file, asked.state.clone(), counted.clone());
         let handle: Arc<dyn Handle> = match &file.content {
-            Content::Text(_) | Content::Live(_) | Content::Owned(_) => Arc::new(text()),
+            Content::Text(_) | Content::All(_) | Content::Live(_) | Content::Owned(_) => Arc::new(text()),
             Content::Ctl(verbs) => Arc::new(CtlHandle::new(text(), verbs)),
             Content::Whole(whole) => Arc::new(WholeHandle::new(text(), whole, how)),
             Content::New(maker) => Arc::new(NewHandle::new(open.clone(), maker, how)),
@@ -413,6 +415,7 @@ impl Server {
         }
         let sentence = match &file.content {
             Content::Text(_)
+            | Content::All(_)
             | Content::Live(_)
             | Content::Owned(_)
             | Content::Private(_, false)

@@ -1,5 +1,6 @@
 //! What the tables of the directories are made of: a file is a line, a kind of object is a table.
 
+use super::listing::Listing;
 use super::server::Server;
 use super::tree::{self, Caller, Handle, OpenMode};
 use super::verbs::Verb;
@@ -25,9 +26,12 @@ impl File {
     pub(super) fn kind(&self) -> tree::Kind {
         match self.content {
             Content::New(_) | Content::Stream(..) | Content::Private(..) | Content::Kept(_) => tree::Kind::Stream,
-            Content::Text(_) | Content::Live(_) | Content::Owned(_) | Content::Ctl(_) | Content::Whole(_) => {
-                tree::Kind::File
-            }
+            Content::Text(_)
+            | Content::All(_)
+            | Content::Live(_)
+            | Content::Owned(_)
+            | Content::Ctl(_)
+            | Content::Whole(_) => tree::Kind::File,
         }
     }
 }
@@ -36,6 +40,8 @@ impl File {
 pub(super) enum Content {
     /// Text of nothing but the objects that it is about: it changes when they do. Made when it is read.
     Text(MakeText),
+    /// The same of all objects of a kind, which may be millions.
+    All(&'static Listing),
     /// Text of something else as well: of who asks, of this host, of other objects.
     Live(MakeText),
     /// Text that only the node knows where the VM is. Elsewhere it is fetched from there as it is read, and has no size before that.

@@ -5,14 +5,12 @@ use super::handles::render;
 use super::place::Parts;
 use super::root::KINDS;
 use super::server::Server;
-use super::table::{Asked, Content, File, Kind};
+use super::table::{Asked, Content, File};
 use super::tree::Place;
-use super::{jobs, vms};
 use crate::engine::state::State;
 use crate::text::Refusal;
 use bytes::Bytes;
 use std::sync::{Mutex, PoisonError};
-use tokio::runtime::{Handle as Runtime, RuntimeFlavor};
 
 /// From here on a text is long, in bytes: few are kept, and each costs much to make.
 const LONG_BYTES_MIN: usize = 16 << 10;
@@ -23,9 +21,6 @@ const LONG_KEPT: usize = 4;
 /// How many places there are for short texts. Each is that of many files, so that they never lock out each other; with texts of
 /// some hundred bytes all together come to a quarter of a MiB, and to 8 MiB at the most.
 const SHORT_KEPT: usize = 512;
-
-/// A text about more VMs and jobs than these takes milliseconds to make.
-const MANY: usize = 5_000;
 
 /// A text, and the entry that its objects last changed with.
 type Made = (Place, u64, Bytes);
@@ -94,8 +89,10 @@ impl Server {
     /// The entry that dates a text: the last that changed what it is about. None: nothing does.
     pub(super) fn dated_by(state: &State, place: Place, file: &File) -> Option<u64> {
         let parts = Parts::of(place);
-        let kind =
-            KINDS.iter().find(|k| k.number == parts.kind).filter(|_| matches!(file.content, Content::Text(_)))?;
+        let kind = KINDS
+            .iter()
+            .find(|k| k.number == parts.kind)
+            .filter(|_| matches!(file.content, Content::Text(_) | Content::All(_)))?;
         match parts.object {
             0 => Some(state.directory(kind.entity).objects.seq),
             id => (kind.object)(state, id).map(|object| object.changed_seq),
@@ -104,29 +101,15 @@ impl Server {
 
     /// The text of a finite file.
     pub(super) fn text_of(&self, asked: &Asked<'_>, place: Place, file: &'static File) -> Result<Bytes, Refusal> {
-        let render = || if is_long(asked, place) { aside(|| render(file, asked)) } else { render(file, asked) };
         // What nothing dates is made anew.
-        let Some(seq) = Server::dated_by(asked.state, place, file) else { return render() };
+        let Some(seq) = Server::dated_by(asked.state, place, file) else { return render(file, asked) };
         if let Some(text) = self.texts().find(place, seq) {
             return Ok(text);
         }
-        let text = render()?;
+        let text = render(file, asked)?;
         self.texts().keep(place, seq, &text);
         Ok(text)
     }
-}
-
-/// Is it a text about all VMs or jobs, and are these many?
-pub(super) fn is_long(asked: &Asked<'_>, place: Place) -> bool {
-    let parts = Parts::of(place);
-    let of = |kind: &Kind| parts.object == 0 && parts.kind == kind.number;
-    of(&vms::KIND) && asked.state.vms().len() > MANY || of(&jobs::KIND) && asked.state.jobs().len() > MANY
-}
-
-/// Does what takes long. What else is to be done by this thread, commits among it, another one does meanwhile.
-fn aside<T>(work: impl FnOnce() -> T) -> T {
-    let runtime = Runtime::try_current().map(|runtime| runtime.runtime_flavor());
-    if matches!(runtime, Ok(RuntimeFlavor::MultiThread)) { tokio::task::block_in_place(work) } else { work() }
 }
 
 #[cfg(test)]

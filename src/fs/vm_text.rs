@@ -1,10 +1,10 @@
 //! A VM as text: `status`, `spec`, `json`, a line of `list`.
 
+use super::listing::{Form, Listing};
 use super::table::Asked;
 use crate::engine::state::{State, Vm, VmId, VmSpec};
-use crate::text::{Refusal, columns::Table, duration, kv::KeyValues, size, time::rfc3339};
+use crate::text::{Refusal, duration, kv::KeyValues, size, time::rfc3339};
 use serde_json::{Value, json};
-use std::fmt::Write;
 
 /// The VM that is asked for.
 pub(super) fn vm<'a>(asked: &'a Asked<'_>) -> Result<&'a Vm, Refusal> {
@@ -140,34 +140,25 @@ pub(super) fn json(asked: &Asked<'_>) -> Result<String, Refusal> {
     Ok(format!("{}\n", json_of(asked.state, vm(asked)?)))
 }
 
-/// An array, an object a line: of many no more is in memory at once than the text and one of them.
-pub(super) fn array(objects: impl Iterator<Item = Value>) -> String {
-    let mut text = String::from("[");
-    for object in objects {
-        let between = if text.len() > 1 { ",\n" } else { "" };
-        // Writing to a String never fails.
-        let _ = write!(text, "{between}{object}");
-    }
-    text.push_str("]\n");
-    text
-}
+pub(super) static ALL_JSON: Listing = Listing {
+    count: |state| state.vms().len(),
+    form: Form::Json(|state, after| Box::new(state.vms_after(VmId(after)).map(|vm| (vm.id.0, json_of(state, vm))))),
+};
 
-/// All VMs.
-pub(super) fn all_json(asked: &Asked<'_>) -> Result<String, Refusal> {
-    Ok(array(asked.state.vms().map(|vm| json_of(asked.state, vm))))
-}
+pub(super) static LIST: Listing = Listing {
+    count: |state| state.vms().len(),
+    form: Form::Columns(&["id", "name", "state", "node", "ip", "created"], |state, after| {
+        Box::new(state.vms_after(VmId(after)).map(|vm| (vm.id.0, row(state, vm))))
+    }),
+};
 
-pub(super) fn list(asked: &Asked<'_>) -> Result<String, Refusal> {
-    let mut table = Table::new(&["id", "name", "state", "node", "ip", "created"]);
-    for vm in asked.state.vms() {
-        table.row([
-            vm.id.to_string(),
-            vm.name.as_deref().unwrap_or_default().to_owned(),
-            vm.actual.to_string(),
-            node_name(asked.state, vm).unwrap_or_default().to_owned(),
-            vm.ip.map(|ip| ip.to_string()).unwrap_or_default(),
-            rfc3339(vm.created.millis()),
-        ]);
-    }
-    Ok(table.print())
+fn row(state: &State, vm: &Vm) -> Vec<String> {
+    vec![
+        vm.id.to_string(),
+        vm.name.as_deref().unwrap_or_default().to_owned(),
+        vm.actual.to_string(),
+        node_name(state, vm).unwrap_or_default().to_owned(),
+        vm.ip.map(|ip| ip.to_string()).unwrap_or_default(),
+        rfc3339(vm.created.millis()),
+    ]
 }

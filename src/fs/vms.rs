@@ -8,8 +8,8 @@ use crate::text::{Refusal, duration};
 
 static FILES: &[File] = &[
     File { number: 1, name: "new", content: Content::New(&MAKER), help: "write attributes, read the new VM's number" },
-    File { number: 2, name: "list", content: Content::Text(vm_text::list), help: "one line a VM" },
-    File { number: 3, name: "json", content: Content::Text(vm_text::all_json), help: "all VMs as a JSON array" },
+    File { number: 2, name: "list", content: Content::All(&vm_text::LIST), help: "one line a VM" },
+    File { number: 3, name: "json", content: Content::All(&vm_text::ALL_JSON), help: "all VMs as a JSON array" },
     File {
         number: 4,
         name: "events",

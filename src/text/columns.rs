@@ -45,6 +45,13 @@ impl Table {
         }
         text
     }
+
+    /// Prints the rows so far and forgets them. Those that follow have columns that are at least as wide.
+    pub fn flush(&mut self) -> String {
+        let text = self.print();
+        self.rows.clear();
+        text
+    }
 }
 
 #[cfg(test)]

@@ -16,8 +16,12 @@ pub fn blocked_cat_of(path: &Path) -> Child {
     let mut child = Command::new("cat").arg(path).stdout(Stdio::piped()).spawn().unwrap();
     // The kernel shows where a process waits; there is no event for "is now blocked in a read".
     for _ in 0..PATIENCE_S * 100 {
-        let at = std::fs::read_to_string(format!("/proc/{}/wchan", child.id())).unwrap_or_default();
-        if at.contains("fuse") || at.contains("request_wait") {
+        let of = |name: &str| std::fs::read_to_string(format!("/proc/{}/{name}", child.id())).unwrap_or_default();
+        let is_file = |fd: std::fs::DirEntry| fd.path().read_link().is_ok_and(|to| to.file_name() == path.file_name());
+        // It waits at the same place while it opens the file.
+        let is_open = std::fs::read_dir(format!("/proc/{}/fd", child.id())).unwrap().flatten().any(is_file);
+        let (reads, at) = (of("syscall").starts_with("0 "), of("wchan"));
+        if is_open && reads && (at.contains("fuse") || at.contains("request_wait")) {
             return child;
         }
         std::thread::sleep(std::time::Duration::from_millis(10));
@@ -45,6 +49,15 @@ fn lists_of_thousands_have_an_end() {
     assert_eq!(std::fs::metadata(node.mount().join("vms/json")).unwrap().len(), 0);
     assert_eq!(node.read("vms/list").lines().count(), 5_002);
     assert_eq!(node.read("vms/json").lines().count(), 5_001);
+    // Though it is made as it is read, it is of one moment; and of another one from its beginning.
+    let (mut file, mut text) = (std::fs::File::open(node.mount().join("vms/json")).unwrap(), vec![0; 100]);
+    let count = |text: &[u8]| serde_json::from_slice::<Vec<serde_json::Value>>(text).unwrap().len();
+    file.read_exact(&mut text).unwrap();
+    node.new_vm("image=tiny").unwrap();
+    file.read_to_end(&mut text).unwrap();
+    assert_eq!(count(&text), 5_001);
+    std::io::Seek::rewind(&mut file).unwrap();
+    assert_eq!(count(std::io::read_to_string(file).unwrap().as_bytes()), 5_002);
 }
 
 #[test]

@@ -1,0 +1,55 @@
+//! A whole node with very many jobs: what it takes of memory, and how long their lists take to be read at its mount.
+
+use super::Daemon;
+use blixard::ninep::linux::open;
+use std::io::{BufRead, BufReader, Read};
+use std::time::Instant;
+
+/// As many as may wait in a queue.
+const WAITING: usize = 100_000;
+const FINISHED: usize = 1_000_000;
+const IN_ONE_WRITE: usize = 1_000;
+
+/// A line of proc_pid_status(5).
+fn mib(daemon: &Daemon, key: &str) -> u64 {
+    let status = std::fs::read_to_string(format!("/proc/{}/status", daemon.process.0.id())).unwrap();
+    let kib = status.lines().find_map(|line| line.strip_prefix(key)?.split_whitespace().next()).unwrap();
+    kib.parse::<u64>().unwrap() >> 10
+}
+
+fn show(daemon: &Daemon, count: usize, what: &str) {
+    println!("a node with {count} {what} jobs: {} MiB, and {} at most", mib(daemon, "VmRSS:"), mib(daemon, "VmHWM:"));
+    for (name, heading) in [("list", 1), ("json", 0)] {
+        let (start, path) = (Instant::now(), daemon.folder.path().join("n/jobs").join(name));
+        // In pieces as cat(1) takes them.
+        let mut file = BufReader::with_capacity(128 << 10, std::fs::File::open(path).unwrap());
+        file.fill_buf().unwrap();
+        let first = start.elapsed();
+        assert_eq!(file.by_ref().split(b'\n').map(Result::unwrap).count(), count + heading);
+        let (all, resident) = (start.elapsed(), mib(daemon, "VmRSS:"));
+        println!(
+            "  jobs/{name}: its first line after {first:.1?}, all after {all:.1?}; {resident} MiB while it is open"
+        );
+    }
+}
+
+/// Prints both for jobs that wait, and for those that have ended: by a purge, which is the fastest way.
+pub async fn lists() {
+    let daemon = Daemon::start("simulated");
+    let client = daemon.client().await;
+    let write = async |path: &str, text: &str| {
+        client.open(path, open::WRITE_ONLY).await.unwrap().write(0, text.as_bytes()).await.unwrap();
+    };
+    write("jobs/queues/default/ctl", "pause").await;
+    for made in (WAITING..=FINISHED).step_by(WAITING) {
+        for _ in 0..WAITING / IN_ONE_WRITE {
+            write("jobs/new", &"cmd=true\n".repeat(IN_ONE_WRITE)).await;
+        }
+        if made == WAITING {
+            show(&daemon, WAITING, "waiting");
+        }
+        write("jobs/queues/default/ctl", "purge").await;
+        assert_eq!(client.read_all(&format!("jobs/{made}/wait")).await.unwrap(), b"cancelled\n");
+    }
+    show(&daemon, FINISHED, "finished");
+}
