@@ -28,7 +28,7 @@ fn goes_on(node: &Node) {
 #[test]
 fn a_fork_bomb_and_one_that_does_not_obey() {
     let node = Node::qemu();
-    ended(&node, "cmd='f() { f | f & }; f; sleep 1000' timeout=1s grace=0s", "timed-out");
+    ended(&node, "cmd='f() { f | f & }; f & exec sleep 1000' timeout=1s grace=0s", "timed-out");
     let command = "trap \"\" TERM; echo on; while :; do sleep 1; done";
     let id = new_job(&node, &format!("cmd='{command}' in=none grace=100ms"));
     let path = node.mount().join(format!("jobs/{id}/out"));
@@ -43,7 +43,12 @@ fn a_fork_bomb_and_one_that_does_not_obey() {
 #[test]
 fn endless_output_and_too_much_of_memory_or_disk() {
     let node = Node::qemu();
-    let (id, result) = ended(&node, "cmd='yes endless' output=64K timeout=1s grace=0s", "timed-out");
+    // More than the limit and a pipe hold has been printed when it says so.
+    let id = new_job(&node, "cmd='yes endless | head -c 1M; echo on >&2; exec yes' in=none output=64K grace=0s");
+    node.wait_line(&format!("jobs/{id}/err"), "on");
+    node.write(&format!("jobs/{id}/ctl"), "cancel\n").unwrap();
+    assert_eq!(end_of(&node, id), "cancelled");
+    let result = node.read(&format!("jobs/{id}/result"));
     let printed = whole(&node, &format!("jobs/{id}/out"));
     assert_eq!(&printed[..65_536], &"endless\n".repeat(8_192).as_bytes()[..65_536]);
     assert!(printed[65_536..].starts_with(b"\n# cut: ") && printed.len() < 65_600, "{} bytes", printed.len());
@@ -84,4 +89,16 @@ fn who_looks_for_the_host_s_files_or_for_its_network() {
     let (id, _) = ended(&node, &format!("{connect} network=yes"), "succeeded");
     assert_eq!(out(&node, id), "open", "it was asked for");
     goes_on(&node);
+}
+
+#[test]
+fn a_node_that_ends_with_results_that_it_keeps_leaves_no_cgroup() {
+    let mut node = Node::qemu();
+    let (id, _) = ended(&node, "cmd='echo kept'", "succeeded");
+    super::until(&node, "the end of its shim", || node.job_processes().is_empty());
+    node.stop();
+    assert!(node.host_objects().is_empty(), "{:?}", node.host_objects());
+    node.start();
+    assert_eq!(out(&node, id), "kept\n");
+    leaves_nothing(&node);
 }

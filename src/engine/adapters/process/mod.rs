@@ -52,6 +52,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use tokio::sync::OnceCell;
+use tokio_util::sync::CancellationToken;
 use wire::Request;
 
 /// What the names of folders in which it is tried out begin with.
@@ -369,6 +370,12 @@ impl Adapter for Process {
             return removed.await.map_err(AdapterError::Failed)?;
         }
         leftover::remove_folder(run_dir.to_owned()).await.map_err(wrong)
+    }
+
+    /// Results may be kept for longer than the daemon lives: the shims' group is not to wait for their removal.
+    async fn tend(&self, stop: CancellationToken) {
+        stop.cancelled().await;
+        self.groups.remove_if_alone(SHIMS);
     }
 
     async fn output(&self, run_dir: &Path, which: Which) -> Result<Box<dyn Output>, AdapterError> {
