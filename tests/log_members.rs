@@ -23,7 +23,9 @@ struct Net {
     /// Nothing comes from these, or to them.
     cut: Mutex<BTreeSet<u64>>,
     /// How long a message takes.
-    delay: Mutex<Duration>,
+    delay: Duration,
+    /// No message passes while somebody has it for himself.
+    gate: tokio::sync::RwLock<()>,
 }
 
 impl Net {
@@ -47,8 +49,8 @@ impl Forward for Ways {
     }
 
     async fn tell(&self, member: u64, message: Vec<u8>, within: Duration) -> Result<Vec<u8>, String> {
-        let delay = *self.0.delay.lock().unwrap();
-        tokio::time::sleep(delay).await;
+        tokio::time::sleep(self.0.delay).await;
+        drop(self.0.gate.read().await);
         let ear = self.0.ears.lock().unwrap().get(&member).cloned();
         let Some(ear) = ear.filter(|_| !self.0.is_cut(self.1, member)) else {
             tokio::time::sleep(within).await;
@@ -68,12 +70,12 @@ struct Bed {
 impl Bed {
     /// The first one founds the cluster, the others come in; all of them vote.
     async fn of(voters: u64) -> Bed {
-        let OpenOptions { heartbeat, .. } = OpenOptions::default();
-        Bed::with(voters, heartbeat, Duration::ZERO).await
+        // Slow enough that a busy host is no reason for an election.
+        Bed::with(voters, Duration::from_millis(500), Duration::ZERO).await
     }
 
     async fn with(voters: u64, heartbeat: Duration, delay: Duration) -> Bed {
-        let net = Arc::new(Net { delay: Mutex::new(delay), ..Net::default() });
+        let net = Arc::new(Net { delay, ..Net::default() });
         let mut bed = Bed { heartbeat, net, folders: BTreeMap::new(), committed: BTreeMap::new() };
         for raft in 1..=voters {
             bed.start(raft).await;
@@ -235,17 +237,15 @@ async fn a_change_of_the_members_whose_leader_ends_half_way_is_finished_by_the_n
     let leads = bed.leader().await;
     let leader = bed.log(leads);
     until("a learner that has nearly all", || leader.voters().is_some_and(|all| all.near.contains(&4))).await;
-    *bed.net.delay.lock().unwrap() = Duration::from_millis(20);
-    let changing = tokio::spawn({
-        let leader = leader.clone();
-        async move { leader.change_members(MemberChange::Promote(4)).await }
-    });
+    let held = bed.net.gate.write().await;
     // Whoever has asked is gone before he could write the second.
-    until("the first half", || leader.voters().is_none()).await;
-    changing.abort();
+    tokio::select! {
+        changed = leader.change_members(MemberChange::Promote(4)) => panic!("with nobody's word: {changed:?}"),
+        () = until("the first half", || leader.voters().is_none()) => {}
+    }
+    drop(held);
     until("that it is committed", || leader.is_halfway()).await;
     bed.net.cut.lock().unwrap().insert(leads);
-    *bed.net.delay.lock().unwrap() = Duration::ZERO;
     let next = bed.log(bed.leader().await);
     until("that it knows", || next.is_halfway() || next.voters().is_some()).await;
     assert!(next.is_halfway() && next.voters().is_none(), "{:?}", next.voters());

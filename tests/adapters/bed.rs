@@ -151,6 +151,21 @@ impl Bed {
         text(&out)
     }
 
+    /// Runs it until its time is over: with more of it each time, until that was enough for it to get so far on this host.
+    pub async fn run_out(&self, order: &mut Order, so_far: fn(&Exit) -> bool) -> (Exit, Vec<u8>, Vec<u8>) {
+        for timeout_ms in [500, 2_000, 8_000, 32_000] {
+            order.timeout_ms = Some(timeout_ms);
+            let ran = self.run(order).await;
+            assert_eq!(ran.0.how, How::TimedOut);
+            if so_far(&ran.0) {
+                return ran;
+            }
+            self.nothing_is_left_of(order).await;
+            std::fs::create_dir(&order.run_dir).unwrap();
+        }
+        panic!("{:?} does not get so far", order.argv);
+    }
+
     /// All that it prints, from the beginning until there will be no more.
     pub async fn printed(&self, run_dir: &Path, which: Which) -> Vec<u8> {
         soon(async {
@@ -185,6 +200,13 @@ impl Bed {
     /// The cgroups that there are.
     pub fn groups(&self) -> Vec<String> {
         Groups::detect(&format!("{}.jobs", self.tag)).unwrap().list()
+    }
+
+    /// A file of a job's cgroup.
+    pub fn of_group(&self, order: &Order, file: &str) -> String {
+        let groups = Groups::detect(&format!("{}.jobs", self.tag)).unwrap();
+        let folders = groups.folders(&format!("{}-{}", order.job, order.attempt));
+        folders.iter().find_map(|folder| std::fs::read_to_string(folder.join(file)).ok()).unwrap()
     }
 
     /// The processes of a job, by its user.

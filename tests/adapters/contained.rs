@@ -10,24 +10,20 @@ use std::os::unix::net::{SocketAddr, UnixListener};
 #[tokio::test]
 async fn a_fork_bomb_hits_its_limit_and_is_gone_with_the_job() {
     let Some(bed) = Bed::new() else { return };
-    let mut order = bed.order("f() { f | f & }; f; sleep 1000");
-    order.timeout_ms = Some(1_500);
-    order.grace_ms = 0;
+    let mut order = bed.order("f() { f | f & }; f & exec sleep 1000");
+    // So that this is not what it runs out of.
+    order.memory_bytes = 1_024 * MIB;
     let attempt = bed.start(&order).await;
-    let most = soon(async {
-        let mut most = 0;
-        loop {
-            tokio::select! {
-                exit = attempt.ended() => return (exit.unwrap(), most),
-                () = tokio::time::sleep(std::time::Duration::from_millis(50)) => most = most.max(bed.processes(&order).len()),
-            }
+    assert_eq!(bed.of_group(&order, "pids.max"), "512\n");
+    soon(async {
+        // The kernel counts the forks that it has refused.
+        while bed.of_group(&order, "pids.events").starts_with("max 0") {
+            tokio::time::sleep(std::time::Duration::from_millis(10)).await;
         }
     })
     .await;
-    let (exit, most) = most;
-    assert_eq!(exit.how, How::TimedOut);
-    // Its init is beside the limit.
-    assert!((50..=513).contains(&most), "{most}");
+    soon(attempt.cancel(0)).await.unwrap();
+    assert_eq!(soon(attempt.ended()).await.unwrap().how, How::Cancelled);
     assert_eq!(bed.processes(&order), Vec::<u32>::new());
     bed.nothing_is_left_of(&order).await;
 }

@@ -2,7 +2,7 @@
 
 use crate::bed::{Bed, MIB, soon, text};
 use blixard::engine::adapters::{AdapterError, How, Which};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 #[tokio::test]
 async fn codes_and_signals_are_told_exactly() {
@@ -124,11 +124,10 @@ async fn a_job_knows_who_it_is() {
 async fn its_time_ends_and_sigterm_comes_first() {
     let Some(bed) = Bed::new() else { return };
     let mut order = bed.order("trap 'echo bye; exit 0' TERM; echo ready; sleep 60 & wait");
-    (order.timeout_ms, order.grace_ms) = (Some(2_000), 60_000);
-    let begun = Instant::now();
-    let (exit, out, _) = bed.run(&order).await;
-    assert_eq!((exit.how, text(&out).as_str()), (How::TimedOut, "ready\nbye\n"));
-    assert!(begun.elapsed() >= Duration::from_millis(2_000));
+    order.grace_ms = 60_000;
+    let (exit, out, _) = bed.run_out(&mut order, |exit| exit.out_bytes > "bye\n".len() as u64).await;
+    assert_eq!(text(&out), "ready\nbye\n");
+    assert!(Some(exit.ended_ms - exit.started_ms) >= order.timeout_ms, "{exit:?}");
     bed.nothing_is_left_of(&order).await;
 }
 
@@ -137,10 +136,9 @@ async fn who_ignores_sigterm_is_killed_after_the_grace_time() {
     let Some(bed) = Bed::new() else { return };
     let stubborn = "trap '' TERM; echo ready; (trap '' TERM; sleep 60) & while :; do sleep 1; done";
     let mut order = bed.order(stubborn);
-    (order.timeout_ms, order.grace_ms) = (Some(2_000), 400);
-    let (exit, ..) = bed.run(&order).await;
-    assert_eq!(exit.how, How::TimedOut);
-    assert!(exit.ended_ms - exit.started_ms >= 2_400, "{exit:?}");
+    order.grace_ms = 400;
+    let (exit, ..) = bed.run_out(&mut order, |exit| exit.out_bytes > 0).await;
+    assert!(exit.ended_ms - exit.started_ms >= order.timeout_ms.unwrap() + 400, "{exit:?}");
     bed.nothing_is_left_of(&order).await;
 
     let order = bed.order(stubborn);

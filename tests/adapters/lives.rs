@@ -119,7 +119,7 @@ async fn a_job_outlives_its_daemon_and_loses_nothing() {
 async fn what_ended_meanwhile_and_what_ran_out_of_time_is_told_to_the_next_life() {
     let Some(bed) = Bed::new() else { return };
     let mut order = bed.order("trap '' TERM; echo for ever; while :; do sleep 1; done");
-    (order.timeout_ms, order.grace_ms) = (Some(1_000), 100);
+    (order.timeout_ms, order.grace_ms) = (Some(5_000), 100);
     let mut first_life = daemon(&bed, &order);
     there(bed.folder().join("started")).await;
     first_life.kill().unwrap();

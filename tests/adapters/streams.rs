@@ -43,11 +43,9 @@ async fn endless_output_is_cut_and_takes_no_more_room() {
     let Some(bed) = Bed::new() else { return };
     let mut order = bed.order("yes & yes no >&2; wait");
     order.output_bytes_max = 100_000;
-    order.timeout_ms = Some(700);
-    let (exit, out, err) = bed.run(&order).await;
-    assert_eq!(exit.how, How::TimedOut);
+    // Both go on after the cut.
+    let (exit, out, err) = bed.run_out(&mut order, |exit| exit.out_bytes.min(exit.err_bytes) > 200_000).await;
     for (printed, bytes, word) in [(out, exit.out_bytes, "y\n"), (err, exit.err_bytes, "no\n")] {
-        assert!(bytes > 200_000, "{bytes}: it went on after the cut");
         assert_eq!(text(&printed[..100_000]), word.repeat(100_000 / word.len() + 1)[..100_000]);
         assert_eq!(text(&printed[100_000..]), format!("\n# cut: {} bytes more\n", bytes - 100_000));
     }

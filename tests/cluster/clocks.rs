@@ -4,7 +4,7 @@
 use crate::lab::{Lab, NAMES, Node, await_same, await_voters, until};
 
 /// Leases that are over soon.
-const SHORT: &str = "[lease]\nlength = \"2s\"\ndrift = \"20%\"\ngrace = \"1s\"\n";
+const SHORT: &str = "[lease]\nlength = \"5s\"\ndrift = \"20%\"\ngrace = \"1s\"\n";
 const MINUTE: i64 = 60;
 const HOUR: i64 = 60 * MINUTE;
 
@@ -60,7 +60,7 @@ fn all_is_well(nodes: &[Node], round: &str) {
         }
     }
     // Longer than a lease is waited for.
-    std::thread::sleep(std::time::Duration::from_secs(4));
+    std::thread::sleep(std::time::Duration::from_secs(8));
     await_same(nodes);
     for node in nodes {
         for name in NAMES.iter().take(nodes.len()) {

@@ -68,7 +68,7 @@ fn who_is_cut_off_says_so_and_goes_on_reading() {
     assert!(polls.contains(&first) && first == second, "{first:?} {second:?}");
     assert!(begun.elapsed() < crate::lab::PATIENCE, "in bounded time");
     until("another leader", || nodes[others[0]].write("users/new", "name=majority\n").is_ok());
-    assert_eq!(nodes[others[1]].value("status", "quorum").unwrap(), "yes");
+    until("a quorum", || nodes[others[1]].value("status", "quorum").unwrap() == "yes");
     lab.carry_all();
     until("that it is back", || {
         nodes[alone].value("status", "quorum").unwrap() == "yes" && nodes[alone].try_read("sync").is_ok()

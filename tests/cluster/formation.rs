@@ -17,10 +17,8 @@ fn three_machines_are_one_tree() {
     assert_eq!(gamma.value("vms/web/status", "state").unwrap(), "running");
     for node in &nodes {
         assert_eq!(node.value("status", "nodes").unwrap(), "3 up of 3");
-        assert_eq!(
-            (node.value("status", "voters").unwrap(), node.value("status", "quorum").unwrap()),
-            ("3".into(), "yes".into())
-        );
+        assert_eq!(node.value("status", "voters").unwrap(), "3");
+        until("a quorum", || node.value("status", "quorum").unwrap() == "yes");
     }
     for file in std::fs::read_dir(alpha.path("nodes/beta")).unwrap() {
         file.unwrap().metadata().unwrap();

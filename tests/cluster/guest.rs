@@ -48,7 +48,7 @@ fn what_only_the_owner_knows_is_asked_of_it() {
     }
     let elsewhere = NAMES[nodes[other].at];
     assert_eq!(nodes[owner].value(&format!("nodes/{elsewhere}/stats"), "machines").as_deref(), Some("0"));
-    assert_eq!(nodes[owner].value(&format!("nodes/{elsewhere}/stats"), "quorum").as_deref(), Some("yes"));
+    until("a quorum", || nodes[owner].value(&format!("nodes/{elsewhere}/stats"), "quorum").unwrap() == "yes");
 
     // With the rights of who asks: a viewer reads, and does not type.
     nodes[owner].blixard(&["new", "users", "name=eve", "role=viewer"]);
@@ -95,6 +95,7 @@ fn a_drained_node_ends_up_empty() {
     assert_eq!(alpha.value("vms/web/status", "state").unwrap(), "running", "nobody is stopped who has nowhere to go");
     alpha.write("vms/web/ctl", "set node=\n").unwrap();
     until("the move", || alpha.value("vms/web/status", "node").is_some_and(|node| node == "alpha"));
+    beta.read("sync");
     assert_eq!(beta.read(&format!("vms/{id}/wait")), "running\n");
     until("the drain", || alpha.value("nodes/beta/status", "schedule").is_some_and(|schedule| schedule == "drained"));
     assert_eq!(alpha.value("nodes/beta/status", "vms").unwrap(), "0");

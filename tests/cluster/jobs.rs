@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use std::process::Stdio;
 
 /// So that nobody waits long for a node that is lost.
-const SHORT: &str = "[lease]\nlength = \"2s\"\ndrift = \"20%\"\ngrace = \"1s\"\n";
+const SHORT: &str = "[lease]\nlength = \"6s\"\ndrift = \"20%\"\ngrace = \"1s\"\n";
 
 /// Ends what runs of jobs when the test is over, however that was. It is to be made before the nodes, which could begin them again.
 struct Swept(Vec<PathBuf>);

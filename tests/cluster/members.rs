@@ -30,6 +30,7 @@ fn a_node_is_removed_and_comes_in_again() {
     let (others, gamma) = nodes.split_at_mut(2);
     gamma[0].join(&others[1]);
     await_voters(&nodes, 3);
+    nodes[0].read("sync");
     assert_eq!(nodes[0].value("nodes/gamma/status", "id").unwrap(), "4", "a number is never used again");
     // Whoever has kept what the first gamma was known by is not taken for the second.
     let dial = format!("tls!{}", nodes[0].address());
@@ -252,7 +253,7 @@ fn a_node_whose_store_is_lost_or_damaged_begins_anew_as_another() {
         nodes[other].new_object("vms/new", "image=tiny").unwrap();
         damage(&nodes[at], lost);
         nodes[at].start(&[]);
-        assert!(raft(&nodes).parse::<u64>().unwrap() > before, "never the same identity again");
+        until("an identity that it never had", || raft(&nodes).parse::<u64>().unwrap() > before);
         await_its_vote(&nodes, at);
     }
 }

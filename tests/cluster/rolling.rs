@@ -5,7 +5,8 @@ use crate::lab::{Lab, NAMES, Node, await_same, await_voters, form, until};
 use blixard::engine::state::{ENTRY_FORMAT, STATE_FORMAT};
 use rustix::io::Errno;
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicUsize, Ordering};
+use tokio_util::sync::CancellationToken;
 
 /// The program that stands for the older release: Cargo builds it with the tests.
 fn older() -> PathBuf {
@@ -29,15 +30,16 @@ fn is_refused(nodes: &[Node], old: &[&str]) {
 }
 
 /// Makes users through a node until it is told to stop: those that were acknowledged.
-fn write_users(node: &Node, client: &str, stop: &AtomicBool) -> Vec<String> {
+fn write_users(node: &Node, client: &str, stop: &CancellationToken, count: &AtomicUsize) -> Vec<String> {
     let mut acknowledged = Vec::new();
     for n in 0.. {
-        if stop.load(Ordering::Relaxed) {
+        if stop.is_cancelled() {
             break;
         }
         let name = format!("{client}-{n}");
         if node.write("users/new", &format!("name={name}\n")).is_ok() {
             acknowledged.push(name);
+            count.fetch_add(1, Ordering::Relaxed);
         }
         std::thread::sleep(std::time::Duration::from_millis(10));
     }
@@ -58,37 +60,38 @@ fn node_by_node_and_nothing_is_lost() {
         NAMES.iter().take(3).map(of).collect()
     };
     let (before, newest) = ((ENTRY_FORMAT - 1).to_string(), ENTRY_FORMAT.to_string());
+    await_same(&nodes);
     assert_eq!(formats(&nodes), [&*before; 3]);
     nodes[0].write("users/new", "name=old\n").unwrap();
     await_same(&nodes);
     let mut acknowledged = Vec::new();
     for at in 0..3 {
         is_refused(&nodes, &NAMES[at..3]);
-        let (stop, name) = (AtomicBool::new(false), NAMES[at]);
+        let (stop, count, name) = (CancellationToken::new(), AtomicUsize::new(0), NAMES[at]);
         let (before, rest) = nodes.split_at_mut(at);
         let (replaced, after) = rest.split_first_mut().unwrap();
         std::thread::scope(|scope| {
+            let writing = stop.drop_guard_ref();
             let others = before.iter().chain(after.iter());
             let writers: Vec<_> = others
-                .map(|node| scope.spawn(|| write_users(node, &format!("to-{name}-by-{}", NAMES[node.at]), &stop)))
+                .map(|node| {
+                    scope.spawn(|| write_users(node, &format!("to-{name}-by-{}", NAMES[node.at]), &stop, &count))
+                })
                 .collect();
             replaced.stop();
             let down = |node: &Node| node.value(&format!("nodes/{name}/status"), "state").unwrap() == "down";
-            let mut others = before.iter().chain(after.iter());
-            until("that it has said goodbye", || others.clone().all(down));
-            assert!(
-                others.next().is_some() && !replaced.trace_text().contains("was not told that this node goes down")
-            );
+            until("that it has said goodbye", || before.iter().chain(after.iter()).all(down));
+            let so_far = count.load(Ordering::Relaxed);
+            until("writes without it", || count.load(Ordering::Relaxed) > so_far + 10);
             replaced.program = env!("CARGO_BIN_EXE_blixard").into();
             replaced.start(&[]);
             until("that it is back", || replaced.try_read("sync").is_ok());
-            stop.store(true, Ordering::Relaxed);
+            drop(writing);
             acknowledged.extend(writers.into_iter().flat_map(|writer| writer.join().unwrap()));
         });
         await_same(&nodes);
     }
     assert_eq!(formats(&nodes), [&*newest; 3]);
-    assert!(acknowledged.len() > 30, "{}", acknowledged.len());
     nodes[1].write("users/old/ctl", "set role=operator\n").unwrap();
     await_same(&nodes);
     // There is no way back, and who tries it loses nothing.

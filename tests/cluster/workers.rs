@@ -13,6 +13,7 @@ fn a_worker_runs_vms_and_outlives_the_member_that_it_follows() {
     nodes.push(worker);
     await_voters(&nodes, 3);
     let name = NAMES[3];
+    nodes[1].read("sync");
     assert_eq!(nodes[1].value(&format!("nodes/{name}/status"), "role").unwrap(), "worker");
     assert_eq!(nodes[3].value(&format!("nodes/{name}/status"), "raft-role").unwrap(), "worker");
     assert!(!nodes[3].data().join("log").exists(), "it has no log");

@@ -184,9 +184,9 @@ fn after_a_pause_a_guest_has_the_time() {
     tell("pause");
     assert_eq!(node.wait(id), "paused");
     std::thread::sleep(Duration::from_secs(5));
+    let before = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap().as_secs();
     tell("resume");
     assert_eq!(node.wait(id), "running");
-    let before = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap().as_secs();
     node.type_at_console(id, "echo at-$(date +%s)-$((40 + 2))", "-42");
     let log = node.read(&format!("vms/{id}/log"));
     let at = log.lines().rev().find_map(|line| line.split_once("at-")?.1.strip_suffix("-42")?.parse::<u64>().ok());

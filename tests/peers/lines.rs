@@ -23,7 +23,7 @@ use tokio_util::sync::CancellationToken;
 /// The longest question, in bytes.
 const QUESTION_BYTES_MAX: u32 = 1024;
 /// What a busy machine may add to a deadline.
-const SLACK: Duration = Duration::from_secs(2);
+const SLACK: Duration = Duration::from_secs(6);
 
 /// A node that answers each question with itself; but for one, to which there never is an answer.
 struct Echo {

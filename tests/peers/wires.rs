@@ -144,7 +144,10 @@ async fn who_gives_up_leaves_a_connection_that_can_be_used() {
     assert_eq!(bed.ask(ANSWERS, b"one", WITHIN).await.unwrap(), b"one");
     for _ in 0..3 {
         bed.ask(ANSWERS, SLOW, SLOW_FOR / 4).await.unwrap_err();
-        tokio::time::sleep(2 * SLOW_FOR).await;
+        // In steps: on a host that stands still one long pause would end together with that of who answers.
+        for _ in 0..20 {
+            tokio::time::sleep(SLOW_FOR / 10).await;
+        }
     }
     assert_eq!(bed.ask(ANSWERS, b"two", WITHIN).await.unwrap(), b"two", "the answer to this, and to nothing before");
     assert_eq!(bed.handshakes(), 1, "a slow disk is no reason for a handshake");

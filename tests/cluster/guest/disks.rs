@@ -38,6 +38,7 @@ fn a_disk_goes_along_when_its_node_is_to_be_empty() {
         until("its folder", || !beta.data().join("vms").join(id).exists());
     }
     assert!(disk("vms/rests/disk").unwrap() == before, "not a byte is another one");
+    beta.read("sync");
     assert_eq!(beta.read("vms/runs/wait"), "running\n");
     alpha.write("vms/rests/ctl", "start\n").unwrap();
     for (name, word) in [("rests", "sleep"), ("runs", "awake")] {

@@ -14,8 +14,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-/// A lease that is over soon: the others wait for five seconds.
-const SHORT: &str = "[lease]\nlength = \"3s\"\ndrift = \"20%\"\ngrace = \"1s\"\n";
+/// A lease that is over soon: the others wait for eight seconds.
+const SHORT: &str = "[lease]\nlength = \"6s\"\ndrift = \"10%\"\ngrace = \"1s\"\n";
 /// What of that comes after the lease itself, for clocks of another speed and as grace, in milliseconds; less what a time service may do meanwhile. It
 /// is more than either of them.
 const BESIDES_MS: u64 = 600 + 1_000 - 450;

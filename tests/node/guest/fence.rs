@@ -16,10 +16,10 @@ struct Pair {
 }
 
 impl Pair {
-    fn new() -> Pair {
+    fn new(lease_s: u64) -> Pair {
         let node = Node::prepared(|folder| {
             let config = folder.join("config.toml");
-            std::fs::write(&config, "[lease]\nlength = \"4s\"\n").unwrap();
+            std::fs::write(&config, format!("[lease]\nlength = \"{lease_s}s\"\n")).unwrap();
             let (config, images) = (config.display().to_string(), images().display().to_string());
             ["--hypervisor", "qemu", "--images", &images, "--config", &config].map(str::to_owned).to_vec()
         });
@@ -64,7 +64,7 @@ impl Pair {
 
 #[test]
 fn of_a_stopped_daemon_it_dies_and_is_begun_again() {
-    let pair = Pair::new();
+    let pair = Pair::new(6);
     let frozen = pair.node.freeze();
     pair.ends_with_the_lease(pair.term());
     drop(frozen);
@@ -73,7 +73,7 @@ fn of_a_stopped_daemon_it_dies_and_is_begun_again() {
 
 #[test]
 fn of_a_killed_daemon_it_dies_and_the_next_one_begins_it_again() {
-    let mut pair = Pair::new();
+    let mut pair = Pair::new(6);
     pair.node.kill();
     pair.ends_with_the_lease(pair.term());
     let stays = pair.pid(pair.stays);
@@ -84,16 +84,19 @@ fn of_a_killed_daemon_it_dies_and_the_next_one_begins_it_again() {
 
 #[test]
 fn of_a_daemon_that_is_started_again_it_lives_on() {
-    let mut pair = Pair::new();
+    let mut pair = Pair::new(15);
     let (pid, begun) = (pair.pid(pair.fenced), pair.term());
+    let mut left_ns = 0;
     for end in [Node::kill, Node::stop] {
         end(&mut pair.node);
+        left_ns = pair.term().ends_ns;
         pair.node.start();
         let before = pair.term();
-        until("three renewals", || pair.term().ends_ns > before.ends_ns + 4_000_000_000);
-        assert_eq!(pair.term().tenure, begun.tenure);
-        assert_eq!(pair.pid(pair.fenced), pid);
+        until("a renewal", || pair.term().ends_ns > before.ends_ns);
     }
+    until("the end of what former lives had got", || HostClock.now_ns() > left_ns + 1_000_000_000);
+    assert_eq!(pair.term().tenure, begun.tenure);
+    assert_eq!(pair.pid(pair.fenced), pid);
     // Its fence is not taken for it: what is asked for reaches the machine, and nothing of it stays.
     pair.node.write(&format!("vms/{}/ctl", pair.fenced), "stop\n").unwrap();
     assert_eq!(pair.node.wait(pair.fenced), "stopped");
@@ -107,7 +110,7 @@ fn of_a_daemon_that_is_started_again_it_lives_on() {
 
 #[test]
 fn with_its_fence_it_dies_and_is_retried() {
-    let pair = Pair::new();
+    let pair = Pair::new(6);
     let fence = parent(pair.pid(pair.fenced).unwrap()).unwrap().unwrap();
     let pid = rustix::process::Pid::from_raw(fence as i32).unwrap();
     rustix::process::kill_process(pid, Signal::KILL).unwrap();

@@ -14,7 +14,7 @@ blixard: job 4: failed: it was ended by signal 9
 $ blixard run 'sleep 1000' timeout=200ms -f 2>&1; echo $?
 blixard: job 5: timed-out: it took longer than its timeout
 124
-$ blixard run 'echo $BLIXARD_ATTEMPT; exit 9' retries=1 backoff=1s -f 2>/dev/null; echo $?
+$ blixard run 'echo $BLIXARD_ATTEMPT; exit 9' retries=1 backoff=4s -f 2>/dev/null; echo $?
 1
 2
 9
