@@ -179,7 +179,7 @@ const PARTS: [(&str, &str); 3] = [("raft log", "log/raft"), ("snapshots", "log/s
 fn taken(tree: &Tree, etcd: &Etcd) -> Vec<(String, Taken)> {
     let ours = (0..3).map(|at| {
         let node = &tree.nodes[at];
-        let parts = PARTS.map(|(what, folder)| (what, rest::disk_kib(&node.data().join(folder))));
+        let parts = PARTS.map(|(what, folder)| (what, rest::written_kib(&node.data().join(folder))));
         let entries = node.value("status", "seq").unwrap().parse().unwrap();
         let all = [("memory", rest::rss_kib(node.pid())), ("disk", rest::disk_kib(node.data()))];
         let taken = all.into_iter().chain(parts).chain([("entries", entries)]).collect();

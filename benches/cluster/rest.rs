@@ -20,3 +20,10 @@ pub fn disk_kib(folder: &Path) -> u64 {
     };
     entries.flatten().map(of).sum()
 }
+
+/// What the files of a folder have in them, in KiB: without the zeros at their ends, over which a log is yet to be written.
+pub fn written_kib(folder: &Path) -> u64 {
+    let Ok(entries) = std::fs::read_dir(folder) else { return 0 };
+    let files = entries.flatten().filter_map(|entry| std::fs::read(entry.path()).ok());
+    files.filter_map(|bytes| bytes.iter().rposition(|byte| *byte != 0)).sum::<usize>() as u64 >> 10
+}

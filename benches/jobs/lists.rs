@@ -40,6 +40,8 @@ pub async fn lists() {
     let write = async |path: &str, text: &str| {
         client.open(path, open::WRITE_ONLY).await.unwrap().write(0, text.as_bytes()).await.unwrap();
     };
+    println!("a node without jobs: {} MiB", mib(&daemon, "VmRSS:"));
+    write("jobs/queues/new", "name=default").await;
     write("jobs/queues/default/ctl", "pause").await;
     for made in (WAITING..=FINISHED).step_by(WAITING) {
         for _ in 0..WAITING / IN_ONE_WRITE {

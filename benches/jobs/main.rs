@@ -30,6 +30,10 @@ use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 
+/// As in what is shipped: it rounds sizes up in its own way.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 const CLIENTS: [usize; 2] = [1, 64];
 /// Jobs that do nothing, one after the other.
 const TRUES: usize = 1_000;
@@ -260,7 +264,7 @@ async fn queue(seconds: f64) {
             engine.submit(by, commands).await.unwrap();
         }
         let ours = rate(vec![engine.clone(); count], seconds, cycle_alone).await;
-        row("submit, claim, finish, by the queue alone", count, ours, peer, targets[1][nth]);
+        row("(the same in one process, with no socket)", count, ours, peer, "-");
         engine.close().await;
     }
 }
@@ -305,7 +309,7 @@ async fn processes() {
         seconds.map_or("-".to_owned(), |seconds| format!("{seconds:.2} s ({:.2})", ours / seconds))
     };
     println!(
-        "{TRUES} x true: {ours:.2} s; task-spooler: {}; nq: {} (target: no slower than task-spooler)",
+        "{TRUES} x true, in one write: {ours:.2} s; by a client's process each, task-spooler: {}; nq: {} (target: no slower than task-spooler)",
         shown(spooler),
         shown(nq)
     );
@@ -365,7 +369,7 @@ async fn cycle_alone(engine: Engine) -> Engine {
 }
 
 /// A state with so many jobs, made by entries as the log has them.
-fn jobs_in_memory(count: u64, finished: bool) {
+fn jobs_in_memory(count: u64, finished: bool) -> State {
     let mut state = State::new();
     let mut n = 0;
     let mut apply = |state: &mut State, by: By, commands: Vec<Asked>| {
@@ -377,8 +381,8 @@ fn jobs_in_memory(count: u64, finished: bool) {
         *state = next;
     };
     founding().into_iter().for_each(|(by, commands)| apply(&mut state, by, commands));
-    let spec =
-        JobSpec { argv: JobSpec::shell("true"), at_ms: (!finished).then_some(u64::MAX >> 16), ..JobSpec::default() };
+    // Those that are not finished wait for room, but for the first few.
+    let spec = JobSpec { argv: JobSpec::shell("true"), ..JobSpec::default() };
     let before = resident_bytes();
     let start = Instant::now();
     for batch in 0..count / 50 {
@@ -395,22 +399,23 @@ fn jobs_in_memory(count: u64, finished: bool) {
         "{count} {what} jobs: {bytes:.0} bytes each; {:.1} us to make each; target 1024 for a waiting one",
         start.elapsed().as_secs_f64() * 1e6 / count as f64,
     );
+    state
 }
 
 fn main() {
     let seconds = argument("--seconds").map_or(2.0, |text| text.parse().unwrap());
     let only = argument("--only");
     let wanted = |word: &str| only.as_deref().is_none_or(|only| only == word);
+    // First, and one is kept while the other is made: memory that was given back would be used again unseen.
+    if wanted("memory") {
+        let _both = [jobs_in_memory(100_000, false), jobs_in_memory(1_000_000, true)];
+    }
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().unwrap();
     if wanted("queue") {
         runtime.block_on(queue(seconds));
     }
     if wanted("processes") {
         runtime.block_on(processes());
-    }
-    if wanted("memory") {
-        jobs_in_memory(100_000, false);
-        jobs_in_memory(1_000_000, true);
     }
     if wanted("lists") {
         runtime.block_on(lists::lists());

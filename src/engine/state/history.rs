@@ -3,7 +3,6 @@
 use super::What;
 use super::encoding::append;
 use crate::clock::HybridTime;
-use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 /// How many events of its own an object keeps.
@@ -23,8 +22,8 @@ pub struct History {
     /// (seq, milliseconds) of the last event.
     last: (u64, u64),
     count: u16,
-    /// Shared by the versions of the object: most of its changes only add to it.
-    packed: Bytes,
+    #[serde(with = "serde_bytes")]
+    packed: Box<[u8]>,
 }
 
 impl History {

@@ -352,6 +352,10 @@ impl Work<'_> {
             self.touch_members(Kind::Job);
             self.count_in_queue(&job.spec.queue, |jobs| jobs.saturating_add(1));
             self.state.jobs.take_share(&job.owner, Share::of(&job.spec, 1));
+            // One copy of the name for all jobs of a user.
+            if let Some((name, _)) = self.state.jobs.shares.get_key_value(&job.owner) {
+                job.owner = name.clone();
+            }
         }
         if job.state == JobState::Succeeded {
             self.state.jobs.forget_input(job.id);
