@@ -138,6 +138,7 @@ impl TextHandle {
         if let Content::All(listing) = self.file.content
             && listing.is_long(&state)
         {
+            self.keep(Pages::COUNTS_AS_BYTES)?;
             return Ok(Made::Long(Box::new(Pages::new(listing, state))));
         }
         let text = self.open.server.text_of(&self.open.asked(&state), self.place, self.file)?;
@@ -174,10 +175,7 @@ impl TextHandle {
             match &mut *made {
                 Made::NotYet(state) => *made = self.make(state.clone())?,
                 Made::Kept(_, text) => return Ok(slice(text, offset, count)),
-                Made::Long(pages) => {
-                    let part = aside(|| pages.read(offset, count));
-                    return self.keep(pages.kept_bytes()).map(|()| part).inspect_err(|_| pages.rewind());
-                }
+                Made::Long(pages) => return Ok(aside(|| pages.read(offset, count))),
             }
         }
     }

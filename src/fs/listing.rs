@@ -95,6 +95,10 @@ pub(super) struct Pages {
 }
 
 impl Pages {
+    /// What one counts as among the texts that its user has open, in bytes. It is more than a read and a page take, so that nobody has many: each
+    /// keeps a version of the state alive, and may keep a thread busy.
+    pub(super) const COUNTS_AS_BYTES: usize = 8 << 20;
+
     pub(super) fn new(listing: &'static Listing, state: Arc<State>) -> Pages {
         Pages { listing, state, marks: Vec::new(), window: BytesMut::new(), next: Mark::default() }
     }
@@ -116,16 +120,6 @@ impl Pages {
             self.marks.push(self.next.clone());
             self.window.extend_from_slice(self.listing.page(&self.state, &mut self.next, PAGE_OBJECTS).as_bytes());
         }
-    }
-
-    /// What it takes beside its state, roughly.
-    pub(super) fn kept_bytes(&self) -> usize {
-        self.window.capacity() + size_of_val(self.marks.as_slice())
-    }
-
-    /// Gives that back. It is the same text afterwards.
-    pub(super) fn rewind(&mut self) {
-        *self = Pages::new(self.listing, self.state.clone());
     }
 
     fn window_begins(&self) -> u64 {
@@ -174,7 +168,7 @@ mod tests {
         let mut pages = pages(&ENDLESS);
         assert_eq!(pages.read(0, 6), "[1,\n2,");
         assert_eq!(pages.read(1 << 20, 100).len(), 100);
-        assert!(pages.kept_bytes() < 64 << 10, "{}", pages.kept_bytes());
+        assert!(pages.window.capacity() < 64 << 10, "{}", pages.window.capacity());
     }
 
     proptest! {

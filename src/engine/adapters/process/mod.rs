@@ -375,7 +375,10 @@ impl Adapter for Process {
     /// Results may be kept for longer than the daemon lives: the shims' group is not to wait for their removal.
     async fn tend(&self, stop: CancellationToken) {
         stop.cancelled().await;
-        self.groups.remove_if_alone(SHIMS);
+        let groups = self.groups.clone();
+        if let Err(why) = blocking::run(move || groups.remove_if_alone(SHIMS)).await {
+            tracing::warn!(why, "the shims' cgroup is left for the next start");
+        }
     }
 
     async fn output(&self, run_dir: &Path, which: Which) -> Result<Box<dyn Output>, AdapterError> {
