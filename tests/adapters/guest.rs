@@ -73,10 +73,16 @@ mod slow {
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn what_it_does_is_done_to_its_machine() {
         let Some(bed) = Bed::of_machines() else { return };
-        // A fork bomb, until its time is over.
-        let mut order = bed.order("f() { f | f & }; f; while :; do :; done");
-        (order.timeout_ms, order.grace_ms) = (Some(8_000), 0);
-        assert_eq!(bed.run(&order).await.0.how, How::TimedOut);
+        // A fork bomb. It is lit when the machine is up, and has some seconds: a guest in which it rages tells of nothing any more.
+        let mut order = bed.order("f() { f | f & }; echo on; read lit; f & while :; do :; done");
+        order.input = true;
+        let attempt = bed.start(&order).await;
+        bed.has_printed(&order.run_dir, "on\n").await;
+        soon(attempt.feed(0, b"\n")).await.unwrap();
+        tokio::time::sleep(Duration::from_secs(4)).await;
+        soon(attempt.cancel(0)).await.unwrap();
+        let exit = soon(attempt.ended()).await.unwrap();
+        assert!(exit.how == How::Cancelled || exit.out_of_memory, "{exit:?}");
         bed.nothing_is_left_of(&order).await;
         // All of its memory.
         let (exit, ..) = bed.run(&bed.order("exec tail /dev/zero")).await;

@@ -313,7 +313,7 @@ mod slow {
         all(&adapter, &orders).await;
     }
 
-    /// Each job runs once, and its code and each byte are right, however often the daemon is killed.
+    /// Each job's code and each byte are right, however often the daemon is killed.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn many_jobs_and_a_daemon_that_is_killed_again_and_again() {
         let Some(bed) = Bed::new() else { return };

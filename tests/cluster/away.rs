@@ -1,6 +1,7 @@
 //! A node that was away for longer than the log is kept comes back by itself, with a snapshot of what the others have.
 
 use crate::lab::{Lab, NAMES, Node, await_same, await_voters, cluster_with, leader, until};
+use crate::states::check_states;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
@@ -80,7 +81,7 @@ fn away(keep: u64, least: Duration) {
     assert!(begins.starts_with("snapshot "), "the log had everything: nothing was tested: {begins}");
     assert_eq!(nodes[follower].value(&status, "raft-id").unwrap(), raft_was, "it is who it was");
     assert!(nodes[follower].write("users/new", "name=after\n").is_ok(), "it takes part");
-    await_same(&nodes);
+    check_states(&lab, &nodes);
 }
 
 mod slow {

@@ -1,6 +1,7 @@
-//! Disks that are full, and disks that hang: the others go on, who can't says so, and is back by itself when the disk is.
+//! Disks that are full, hang or fail: the others go on, who can't says so, and is back by itself when the disk is.
 
 use crate::lab::{Lab, NAMES, Node, await_same, form, leader, until};
+use crate::states::check_states;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
@@ -105,8 +106,8 @@ fn full(nodes: &[Node], disk: &Disk, victim: usize) -> Vec<String> {
     }
     let mut there = write_users(other, &format!("little{victim}"), 10);
     assert_eq!(there.len(), 10, "through the others all goes on");
-    // Longer than its lease.
-    std::thread::sleep(Duration::from_secs(13));
+    // Longer than its lease is waited for, which is 14 s.
+    std::thread::sleep(Duration::from_secs(16));
     assert_eq!(other.value(&format!("nodes/{name}/status"), "state").as_deref(), Some("up"), "it has a say itself");
     disk.make_room();
     until("that it takes writes again", || node.write("users/new", &format!("name=again-{victim}\n")).is_ok());
@@ -166,4 +167,34 @@ fn a_disk_that_hangs_is_its_nodes_own_trouble() {
         there.extend(write_users(&nodes[victim], &format!("{role}-after"), 5));
         check_users(&nodes, &there);
     }
+}
+
+/// No warning comes before it, as it does before a full disk: Raft itself ends.
+#[test]
+fn whose_log_can_not_be_written_says_so_and_is_back_when_it_can() {
+    let lab = Lab::new(3);
+    let nodes: Vec<Node> = (0..3).map(|at| Node::new(&lab, at)).collect();
+    let _disks: Vec<Disk> = nodes.iter().map(|node| Disk::of_file(node, &node.data().with_file_name("disk"))).collect();
+    let nodes = form(nodes);
+    let mut there = Vec::new();
+    for (role, after_leader) in [("follower", 1), ("leader", 0)] {
+        let at = (leader(&nodes) + after_leader) % 3;
+        let (victim, other) = (&nodes[at], &nodes[(at + 1) % 3]);
+        let (log, traced) = (victim.data().join("log/raft"), victim.trace_text().len());
+        // ext4 refuses writes to an immutable file also to who has it open.
+        run("chattr", &["-R", "+i", log.to_str().unwrap()]);
+        there.extend(write_users(victim, &format!("{role}-itself"), 1));
+        // The second time it has found that it still can't.
+        until("that it begins anew", || victim.trace_text()[traced..].matches("starting anew").count() >= 2);
+        let said = victim.trace_text().split_off(traced);
+        assert!(said.contains("the log has ended") && said.contains("Operation not permitted"), "{said}");
+        until("that the others go on", || other.try_read("sync").is_ok());
+        let wrote = write_users(other, &format!("{role}-fails"), 20);
+        assert!(wrote.len() >= 19, "{role}: {wrote:?}");
+        there.extend(wrote);
+        run("chattr", &["-R", "-i", log.to_str().unwrap()]);
+        until("that it is back", || victim.try_read("sync").is_ok());
+        check_users(&nodes, &there);
+    }
+    check_states(&lab, &nodes);
 }

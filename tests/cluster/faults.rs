@@ -66,7 +66,7 @@ fn who_is_cut_off_says_so_and_goes_on_reading() {
     let [first, second] = [(); 2].map(|()| file.write(b"name=twice\n").unwrap_err().raw_os_error());
     let polls = [rustix::io::Errno::BUSY, rustix::io::Errno::TIMEDOUT].map(|e| Some(e.raw_os_error()));
     assert!(polls.contains(&first) && first == second, "{first:?} {second:?}");
-    assert!(begun.elapsed() < crate::lab::PATIENCE, "in bounded time");
+    assert!(begun.elapsed() < Duration::from_secs(90), "each of these four has a deadline of ten seconds");
     until("another leader", || nodes[others[0]].write("users/new", "name=majority\n").is_ok());
     until("a quorum", || nodes[others[1]].value("status", "quorum").unwrap() == "yes");
     lab.carry_all();
@@ -120,7 +120,7 @@ fn stands_still(least: Duration) {
 /// The long form: a thousand acknowledged writes while machines die and lines break, at random.
 mod slow {
     use super::*;
-    use std::collections::BTreeSet;
+    use crate::states::check_states;
 
     /// Who was told that it is not known, or that nothing was done, may have done it elsewhere by the time the lines are back.
     #[test]
@@ -185,24 +185,6 @@ mod slow {
             Fault::Stopped => node.signal(Signal::CONT),
             Fault::CutOff | Fault::HalfHeard | Fault::Flapping => lab.carry_all(),
         }
-    }
-
-    /// What each node has is whole, with every invariant of the state, and the same to the last byte: a backup is made of a node's own state.
-    fn check_states(lab: &Lab, nodes: &[Node]) {
-        let (file, mut backups) = (lab.folder().join("backup"), Vec::<Vec<u8>>::new());
-        // Leases are renewed meanwhile: it may take some tries until all are of one entry.
-        until("backups of one entry", || {
-            backups = nodes.iter().map(|node| std::fs::read(node.path("backup")).unwrap()).collect();
-            let mut found = BTreeSet::new();
-            for (node, backup) in nodes.iter().zip(&backups) {
-                std::fs::write(&file, backup).unwrap();
-                let said = node.blixard(&["restore", file.to_str().unwrap(), "--check"]);
-                assert!(said.contains("a whole backup of cluster 'lab' at entry "), "{said}");
-                found.insert(said);
-            }
-            found.len() == 1
-        });
-        assert!(backups.iter().all(|backup| *backup == backups[0]), "they have come to different states");
     }
 
     /// A client writes through each node the whole time, also through the one that something happens to.

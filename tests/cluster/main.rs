@@ -18,4 +18,5 @@ mod lab;
 mod members;
 mod restored;
 mod rolling;
+mod states;
 mod workers;

@@ -113,19 +113,21 @@ fn node_by_node_and_nothing_is_lost() {
 
 /// It would stop at the first entry, or the first snapshot, that it can't read.
 #[test]
-fn who_is_too_old_to_join_is_told_so_and_is_no_member() {
+fn who_is_too_old_or_too_new_to_join_is_told_so_and_is_no_member() {
     let lab = Lab::new(2);
     let (mut alpha, mut beta) = (Node::new(&lab, 0), Node::new(&lab, 1));
     alpha.found();
     let (token, address) = (alpha.token("voter"), beta.address());
     let joins = ["--name", "beta", "--join", &token, "--advertise", &address];
     let (entries, snapshots) = (ENTRY_FORMAT - 1, (STATE_FORMAT - 1).to_string());
-    let too_old: [(&[&str], String); 2] = [
+    let newer = (STATE_FORMAT + 1).to_string();
+    let others: [(&[&str], String); 3] = [
+        (&["--snapshots", &newer], format!("this cluster's snapshots have format {STATE_FORMAT}, and blixard ")),
         (&[], format!("knows entries up to format {entries}, and this cluster writes format {ENTRY_FORMAT}: upgrade")),
         (&["--snapshots", &snapshots], format!("this cluster's snapshots have format {STATE_FORMAT}, and blixard ")),
     ];
     beta.program = older();
-    for (more, why) in too_old {
+    for (more, why) in others {
         let said = beta.refused(&[&joins[..], more].concat());
         assert!(said.contains("invalid version: ") && said.contains(&why), "{said}");
         assert!(!beta.data().join("member.toml").exists(), "half joined: {said}");

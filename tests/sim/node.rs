@@ -370,7 +370,12 @@ async fn serve(
         images: folder.parent().map(|above| above.join("images")).unwrap_or_default(),
         memory_bytes: None,
         cpus: Some(8).filter(|_| !world.plan.is_large),
-        lease: lease::Options { length_ms: 10_000, drift_percent: 1, grace_ms: 2_000 },
+        // Of a large cluster times are told: those of a node's defaults. Else no more is allowed than clocks do here.
+        lease: lease::Options {
+            length_ms: 10_000,
+            drift_percent: if world.plan.is_large { 20 } else { 1 },
+            grace_ms: 2_000,
+        },
         set_trace_level: Arc::new(|_| Ok(())),
         invite: Arc::new(|| Err(Refusal::fault("nobody joins here"))),
         disk_of: disks::way(world),

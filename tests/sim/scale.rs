@@ -88,7 +88,7 @@ pub fn run(size: Size, folder: &Path) -> Result<bool, Failed> {
     large.part(&format!("{lost} workers and a voter died"), FAILOVER_WITHIN_MS, |large| large.lose(lost))?;
     large.part("a worker was drained", WITHIN_MS, Large::drain)?;
     println!("peak RSS {} MiB", memory_mib("VmHWM"));
-    large.check_ends();
+    large.check_ends()?;
     let violations = world.violations();
     violations.iter().for_each(|violation| println!("violation {violation}"));
     Ok(violations.is_empty())
@@ -272,16 +272,14 @@ impl Large {
     }
 
     /// All voters that are up have come to the same.
-    fn check_ends(&mut self) {
+    fn check_ends(&mut self) -> Result<(), Failed> {
         let engines: Vec<Engine> = self.simulation.nodes.iter().filter_map(|node| node.engine()).collect();
+        self.until("all at one entry", |_, state| engines.iter().all(|engine| engine.state().seq() == state.seq()))?;
         let hash = self.world().reference().state.hash();
-        let seq = self.world().reference().state.seq();
-        for engine in engines {
-            let state = engine.state();
-            if state.seq() == seq && state.hash() != hash {
-                self.world().violation("a voter ends with another state than the log leads to".to_owned());
-            }
+        if engines.iter().any(|engine| engine.state().hash() != hash) {
+            self.world().violation("a voter ends with another state than the log leads to".to_owned());
         }
+        Ok(())
     }
 }
 

@@ -128,6 +128,9 @@ fn act(arguments: &Arguments) -> Result<bool, Failed> {
     let wanted = Wanted { seeds, first: arguments.first, within, mutant, first_failure: mutant.is_some() };
     let sum = driver::run_many(wanted)?;
     print_sum(&sum, began.elapsed());
+    if sum.failed.is_empty() && within.is_none() && sum.counted < seeds {
+        return Err(format!("only {} of {} seeds count: too little happens in them", sum.counted, sum.run).into());
+    }
     Ok(sum.failed.is_empty())
 }
 

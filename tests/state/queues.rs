@@ -441,9 +441,9 @@ fn resident() -> u64 {
     pages.split(' ').nth(1).unwrap().parse::<u64>().unwrap() * 4_096
 }
 
-/// A job that waits costs less than 1 KiB: of few users, of as many as jobs, and read from a snapshot.
+/// The place alone, without its job (`./bench jobs` has both): of few users, of as many as jobs, and read from a snapshot.
 #[test]
-fn a_job_that_waits_costs_little() {
+fn a_place_in_a_queue_costs_little() {
     const JOBS: u64 = 100_000;
     let mut kept = Vec::new();
     for users in [10, JOBS] {

@@ -7,6 +7,8 @@ use blixard::text::Code::{self, Busy, Invalid, NotFound, Stale};
 type Rows = &'static [(&'static str, Code, &'static str)];
 
 const VALUES: Rows = &[
+    ("id=''", Invalid, "1 to 128"),
+    (r"id='a\nb'", Invalid, "1 to 128"),
     ("cpus=0", Invalid, "1 to 64"),
     ("cpus=65", Invalid, "1 to 64"),
     ("cpus=two", Invalid, "whole number"),

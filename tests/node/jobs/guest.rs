@@ -128,6 +128,7 @@ fn many(jobs: u64, pause_ms: u64) {
         let (code, lines): (u64, String) = (codes[n], (n..=n + 3000).map(|line| format!("{line}\n")).collect());
         let result = text(&node, &format!("jobs/{id}/result"));
         assert!(result.contains(&format!("\nexit code {code}\n")), "{id}: {result}");
+        assert!(result.contains("\nattempt 1\n"), "it was lost, and run again: {}", node.trace_text());
         assert!(out(&node, id) == lines, "{id}: {result}");
         assert_eq!(text(&node, &format!("jobs/{id}/err")), format!("{n}\n"));
     }

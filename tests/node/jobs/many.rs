@@ -159,6 +159,7 @@ impl Client<'_> {
         let about = || format!("job {id}, {}: {result}", plan.line);
         assert_eq!(state, if plan.code == 0 { &b"succeeded\n"[..] } else { b"failed\n" }, "{}", about());
         assert!(result.contains(&format!("\nexit code {}\n", plan.code)), "{}", about());
+        assert!(result.contains("\nattempt 1\n"), "it was lost, and run again: {}", about());
         for (name, expected) in [("out", &plan.out), ("err", &plan.err)] {
             let seen = self.read(id, name);
             assert!(seen == *expected, "{name}: {} bytes instead of {}: {}", seen.len(), expected.len(), about());
