@@ -53,6 +53,7 @@ fn a_job_for_a_pool_goes_where_only_machines_of_its_own_are() {
     assert_eq!(cluster.refused(user("ann"), ask(pool())).0, Code::NoSpace);
     cluster.done(By::Agent, offers(&["vm"], &[]));
     assert!(cluster.refused(user("ann"), ask(small)).1.contains("at least 96M"));
+    assert!(cluster.refused(user("ann"), ask(JobSpec { image: None, ..pool() })).1.contains("image= is missing"));
     let job = cluster.job(pool());
     assert_eq!(cluster.in_state(job), JobState::Assigned);
     assert_eq!(cluster.state.adapters_on(NODE, &pool()), ["pool", "vm"]);

@@ -246,7 +246,7 @@ pub(super) fn changed<'a, K: Ord, V: PartialEq>(
     now: &'a OrdMap<K, V>,
     before: &'a OrdMap<K, V>,
 ) -> impl Iterator<Item = (&'a K, &'a V)> {
-    now.diff(before).filter_map(|difference| match difference {
+    before.diff(now).filter_map(|difference| match difference {
         DiffItem::Add(key, value) | DiffItem::Update { new: (key, value), .. } => Some((key, value)),
         DiffItem::Remove(..) => None,
     })
@@ -276,4 +276,40 @@ fn is_whole(history: &History, seq: u64) -> bool {
         (count, last) = (count + 1, at);
     }
     count == history.len() && count <= HISTORY_MAX
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::{By, Command, Entry, EntryId, JobId, JobSpec};
+    use super::*;
+    use crate::clock::HybridTime;
+
+    #[test]
+    fn what_has_changed_is_given_as_it_is_now() {
+        let before: OrdMap<u8, char> = [(1_u8, 'a'), (2, 'b'), (3, 'c')].into_iter().collect();
+        let now = before.without(&1).update(3, 'x').update(4, 'd');
+        assert_eq!(changed(&now, &before).collect::<Vec<_>>(), [(&3, &'x'), (&4, &'d')]);
+    }
+
+    #[test]
+    fn an_object_that_breaks_a_rule_is_found() {
+        let (text, mut whole) = (str::to_owned, State::new());
+        let ask = Box::new(JobSpec { argv: JobSpec::shell("true"), ..JobSpec::default() }.into());
+        for (n, (by, command)) in (1..).zip([
+            (By::Agent, Command::Init { cluster: text("c"), node: text("n"), admin: text("root"), admin_uid: 0 }),
+            (By::Agent, Command::NodeAdapters { adapters: vec![text("process")], broken: Vec::new() }),
+            (By::User(text("root")), Command::JobNew { ask, key: None }),
+        ]) {
+            let (id, at) = (EntryId { node: NodeId(1), boot: 1, n }, HybridTime::from_millis(n));
+            let (next, outcome, _) = whole.apply(n, &Entry { id, at, by, commands: vec![command] });
+            outcome.unwrap();
+            whole = next;
+        }
+        whole.check().unwrap();
+        let mut broken = whole.clone();
+        Arc::make_mut(broken.jobs.all.get_mut(&JobId(1)).unwrap()).failures = 7;
+        for found in [broken.check(), broken.check_since(&whole)] {
+            assert!(found.unwrap_err().contains("it is tried as often as it may"));
+        }
+    }
 }
