@@ -111,7 +111,12 @@ pub fn way(world: &Arc<World>) -> DiskOf {
                 return Err(Refusal::new(Code::HostDown, format!("node {node} can't be asked")));
             }
             if world.machines().running().iter().any(|(at, of, _)| (*at, *of) == (host, vm.0)) {
-                world.violation(format!("the disk of vm {vm} is copied from node {node} while it runs there"));
+                let wanted = world.reference().state.vm(vm).and_then(|vm| vm.disk_move);
+                if wanted.is_some_and(|disk| disk.from == node) {
+                    world.violation(format!("the disk of vm {vm} is copied from node {node} while it runs there"));
+                }
+                // Who asks has not heard that the move was taken back. It gets what no machine has written, and none may begin with.
+                return Ok(Some(Bytes::copy_from_slice(&u64::MAX.to_le_bytes())));
             }
             Ok(world.shelf().on.get(&(host, vm.0)).map(|number| Bytes::copy_from_slice(&number.to_le_bytes())))
         };
