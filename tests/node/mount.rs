@@ -299,13 +299,6 @@ fn a_write_arrives_whole_or_is_refused_whole_far_away() {
 }
 
 #[test]
-fn bad_input_over_a_remote_mount() {
-    let node = simulated();
-    let remote = Remote::of(&node);
-    run(&mut Fuse(remote.path()));
-}
-
-#[test]
 fn the_mount_survives_its_server() {
     let mut node = simulated();
     let remote = Remote::of(&node);
@@ -408,6 +401,13 @@ async fn writes_in_flight_take_effect_at_most_once() {
 
 mod slow {
     use super::*;
+
+    #[test]
+    fn bad_input_over_a_remote_mount() {
+        let node = simulated();
+        let remote = Remote::of(&node);
+        run(&mut Fuse(remote.path()));
+    }
 
     #[test]
     fn a_server_that_is_stopped_hangs_nobody() {
