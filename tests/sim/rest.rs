@@ -34,6 +34,12 @@ impl Closer {
     }
 }
 
+/// Was the cluster's time set by clocks that were ahead, so that it waits for those of its voters?
+fn time_stands(world: &World, state: &State) -> bool {
+    let shows = state.voters().map(|node| world.hosts[node.id.0 as usize - 1].wall_ms.load(Ordering::Relaxed));
+    2 * shows.filter(|ms| *ms < state.now().millis()).count() >= state.voters().count()
+}
+
 fn endless(world: &World) -> Vec<Command> {
     let reference = world.reference();
     let attempts = world.attempts();
@@ -45,7 +51,8 @@ fn endless(world: &World) -> Vec<Command> {
             commands.push(verb(job.id, JobVerb::Go));
         }
         if job.spec.schedule.is_some() {
-            if reference.schedules.is_up_to_date(&reference.state, job.id) {
+            let (state, schedules) = (&reference.state, &reference.schedules);
+            if schedules.is_up_to_date(state, job.id) || (schedules.rests(state, job.id) && time_stands(world, state)) {
                 commands.push(verb(job.id, JobVerb::Cancel));
             }
             continue;

@@ -9,6 +9,8 @@ use std::collections::BTreeMap;
 const LATE_MS: u64 = 60_000;
 /// When nothing is wrong, what is due is made within this time.
 const SOON_MS: u64 = 5_000;
+/// A schedule that has found its queue full looks again after this time.
+const FULL_AGAIN_MS: u64 = 30_000;
 
 /// When a schedule is due, and how far it was carried out.
 #[derive(Debug, Clone)]
@@ -21,6 +23,8 @@ struct Timetable {
     /// All that was due until then is made or left out.
     done_ms: u64,
     last: Option<JobId>,
+    /// It has found its queue full, and rests until then.
+    rests_until_ms: u64,
 }
 
 /// The value of a key among words as they were said.
@@ -47,7 +51,7 @@ impl Timetable {
         };
         let missed = said(&ask.times, "missed").unwrap_or("once").to_owned();
         let may_overlap = said(&ask.times, "overlap") == Some("yes");
-        Some(Timetable { first_ms, every_ms, missed, may_overlap, done_ms: now_ms, last: None })
+        Some(Timetable { first_ms, every_ms, missed, may_overlap, done_ms: now_ms, last: None, rests_until_ms: 0 })
     }
 
     /// How many of its times there are until then.
@@ -151,7 +155,7 @@ impl Timetables {
         });
         if is_full && made.is_empty() && wanted > 0 {
             // It stays due until there is room.
-            table.done_ms = was.done_ms;
+            (table.done_ms, table.rests_until_ms) = (was.done_ms, now + FULL_AGAIN_MS);
         }
         let may_be_less = is_full || was.last.is_some_and(again);
         if count > wanted || (count < wanted && !may_be_less) {
@@ -162,6 +166,11 @@ impl Timetables {
         let runs = after.jobs().filter(|job| job.run_of == Some(of) && !job.state.is_final() && !again(job.id));
         let together = if made.is_empty() || was.may_overlap { 0 } else { runs.count() };
         (together > 1).then(|| format!("{together} jobs of the schedule of job {of} are there at once: {was:?}"))
+    }
+
+    /// Has it found its queue full, and is it not yet time to look again?
+    pub fn rests(&self, state: &State, of: JobId) -> bool {
+        self.all.get(&of).is_some_and(|table| table.rests_until_ms > state.now().millis())
     }
 
     /// Was all made that is due, or does the last one hold the next one back?

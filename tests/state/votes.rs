@@ -166,6 +166,22 @@ fn who_has_joined_and_never_comes_up_does_not_stop_the_clusters_time() {
 }
 
 #[test]
+fn one_fast_clock_does_not_move_the_clusters_time_while_votes_change_hands() {
+    let mut both = Both::new(3);
+    both.verb(2, NodeVerb::Demote);
+    both.rest();
+    let right_ms = both.cluster.now_ms;
+    both.cluster.now_ms += 38 * 60_000;
+    both.said_by(NodeId(1), By::Agent, Command::JobsDue).unwrap();
+    both.cluster.now_ms = right_ms;
+    both.verb(2, NodeVerb::Promote);
+    both.verb(3, NodeVerb::Demote);
+    both.rest();
+    assert_eq!(both.raft.voters, BTreeSet::from([RaftId(1), RaftId(2)]));
+    assert!(both.cluster.state.now().millis() <= right_ms);
+}
+
+#[test]
 fn a_removal_can_be_taken_back_until_then() {
     let mut both = Both::new(3);
     both.verb(2, NodeVerb::Remove);

@@ -137,9 +137,10 @@ impl State {
         self.keys.forget(now, |id| jobs.all.get(&id).is_some_and(|job| !job.state.is_final()));
     }
 
-    /// The lower median of the voters', so that no minority of fast clocks moves it. One to whom Raft has not given its vote yet may never come up.
+    /// The lower median of those whom Raft counts, so that no minority of fast clocks moves it. What is wanted of a node does not matter: one that is to get
+    /// a vote may never come up, and without one that is to lose its vote a minority could be left to count alone.
     fn median_stamp(&self) -> HybridTime {
-        let voters = self.voters().filter(|node| self.is_counted(node));
+        let voters = self.nodes.values().filter(|node| self.is_counted(node));
         let mut stamps: Vec<_> = voters.filter_map(|node| self.newest_stamp(node.id)).collect();
         stamps.sort_unstable();
         stamps.get(stamps.len().saturating_sub(1) / 2).copied().unwrap_or_default()

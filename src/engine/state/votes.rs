@@ -129,7 +129,11 @@ impl State {
     /// Does Raft count it, as far as is known?
     pub(super) fn is_counted(&self, node: &Node) -> bool {
         let voters = &self.votes.voters;
-        if voters.is_empty() { self.last_of(node.id) != Some((0, 0)) } else { voters.contains(&node.raft) }
+        match node.role {
+            NodeRole::Worker => false,
+            role if voters.is_empty() => role == NodeRole::Voter && self.last_of(node.id) != Some((0, 0)),
+            _ => voters.contains(&node.raft),
+        }
     }
 }
 
