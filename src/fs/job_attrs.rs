@@ -143,7 +143,7 @@ fn later(at_ms: u64, now_ms: u64) -> Result<u64, Refusal> {
 }
 
 /// A command, given as a line or as words.
-fn argv(attributes: &Attributes<'_>) -> Result<Vec<String>, Refusal> {
+fn argv(attributes: &Attributes<'_>) -> Result<Box<[String]>, Refusal> {
     match (attributes.text("cmd"), attributes.text("argv")) {
         (Some(""), _) | (_, Some("")) | (None, None) => Err(Refusal::invalid(
             "invalid job: cmd= is missing, as in cmd='sort | uniq -c'; reading jobs/new shows what it takes",
@@ -196,7 +196,7 @@ pub(super) fn ask(asked: &Asked<'_>, attrs: &[Attr], how: OpenMode, of: &str) ->
         priority: attributes.number("priority")?.unwrap_or(default.priority),
         keep_ms: attributes.parsed("keep", duration::parse)?.unwrap_or(default.keep_ms),
         need: attributes.parsed("need", parse_labels)?.unwrap_or_default().into(),
-        node: attributes.parsed("node", legal_name)?,
+        node: attributes.parsed("node", legal_name)?.map(Into::into),
         vm: attributes.parsed("vm", |text| vm(asked.state, text))?,
         ..default
     };

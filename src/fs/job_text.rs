@@ -22,7 +22,7 @@ fn node_name<'a>(state: &'a State, job: &Job) -> Option<&'a str> {
 
 /// What the user sees of its command.
 pub(super) fn command(job: &Job) -> String {
-    match job.spec.argv.as_slice() {
+    match &*job.spec.argv {
         [sh, c, line] if sh == "/bin/sh" && c == "-c" => line.clone(),
         words => words.join(" "),
     }

@@ -123,7 +123,7 @@ fn reports_on(entry: &Entry, id: JobId) -> impl Iterator<Item = &JobReport> {
 
 /// Is it, which had ended, to begin anew: by itself, or as one of the dead of its queue?
 fn is_retried(entry: &Entry, old: &Job) -> bool {
-    let of_queue = |command: &Command| matches!(command, Command::Queue { name, verb: QueueVerb::Retry } if *name == old.spec.queue);
+    let of_queue = |command: &Command| matches!(command, Command::Queue { name, verb: QueueVerb::Retry } if **name == *old.spec.queue);
     let is_told = |job| tells(entry, job, &JobVerb::Retry);
     let (of_queue, is_array) = (entry.commands.iter().any(of_queue), old.members().next().is_some());
     is_told(old.id) || old.members().any(is_told) || ((old.is_dead_letter() || is_array) && of_queue)
@@ -190,7 +190,7 @@ impl JobLog {
 
     /// What is said to a queue is said to its jobs: to those that wait in it, or to its dead ones.
     fn queue_told(&mut self, before: &State, after: &State, name: &str, verb: QueueVerb) {
-        for job in before.jobs().filter(|job| job.spec.queue == name) {
+        for job in before.jobs().filter(|job| job.spec.queue.as_ref() == name) {
             let Some(known) = self.all.get_mut(&job.id.0) else { continue };
             known.cancelled |= verb == QueueVerb::Purge && job.state == JobState::Ready;
             let is_open = after.job(job.id).is_some_and(|job| !job.state.is_final());

@@ -76,11 +76,11 @@ pub struct QueueLog {
 }
 
 fn waiting_in(state: &State, queue: &str) -> u64 {
-    state.jobs().filter(|job| job.state == JobState::Ready && job.spec.queue == queue).count() as u64
+    state.jobs().filter(|job| job.state == JobState::Ready && job.spec.queue.as_ref() == queue).count() as u64
 }
 
 fn running_in(state: &State, queue: &str, user: Option<&str>) -> u64 {
-    let is_of = |job: &Job| job.spec.queue == queue && user.is_none_or(|user| *job.owner == *user);
+    let is_of = |job: &Job| job.spec.queue.as_ref() == queue && user.is_none_or(|user| *job.owner == *user);
     state.jobs().filter(|job| job.active() && is_of(job)).count() as u64
 }
 
@@ -141,7 +141,7 @@ impl QueueLog {
             (Command::JobNew { ask, .. }, Reply::Created(id)) => {
                 let id = JobId(*id);
                 let job = after.job(id).filter(|_| before.job(id).is_none())?;
-                let (asked, is_in) = (ask.queue.as_deref().unwrap_or(DEFAULT), &job.spec.queue);
+                let (asked, is_in) = (ask.queue.as_deref().unwrap_or(DEFAULT), &*job.spec.queue);
                 if is_in != asked {
                     return Some(format!("job {id} is in queue {is_in}, and asked for {asked}"));
                 }
@@ -158,7 +158,7 @@ impl QueueLog {
         self.passed.clear();
         let now = after.now().millis();
         let queue = self.queues.entry(name.to_owned()).or_default();
-        let mut of_it = before.jobs().filter(|job| job.spec.queue == name);
+        let mut of_it = before.jobs().filter(|job| job.spec.queue.as_ref() == name);
         let is = |job: &Job, state| after.job(job.id).is_some_and(|job| job.state == state);
         match verb {
             QueueVerb::Set(changes) => queue.set(changes),
@@ -192,7 +192,7 @@ impl QueueLog {
     /// A job was given to a node. Those that run only get more while an entry gives them out, so what holds at its end held at each.
     fn begins(&mut self, after: &State, job: &Job, wrong: &mut Vec<String>) {
         let (name, now) = (&job.spec.queue, after.now().millis());
-        let queue = self.queues.entry(name.clone()).or_default();
+        let queue = self.queues.entry(name.to_string()).or_default();
         let mut say = |what: String| wrong.push(format!("job {} of queue {name} begins, {what}", job.id));
         if queue.paused {
             say("which is paused".to_owned());
@@ -240,8 +240,8 @@ impl QueueLog {
         for waits in after.jobs().filter(|job| self.may_begin(after, job)) {
             let own = self.of(&waits.spec.queue);
             let had = begun.iter().filter(|job| job.spec.queue == waits.spec.queue).count();
-            for name in queues.iter().filter(|name| **name != waits.spec.queue) {
-                let is_such = |job: &&Arc<Job>| job.spec.queue == *name && same_wishes(&job.spec, &waits.spec);
+            for name in queues.iter().filter(|name| **name != &*waits.spec.queue) {
+                let is_such = |job: &&Arc<Job>| job.spec.queue.as_ref() == *name && same_wishes(&job.spec, &waits.spec);
                 let (got, other) = (begun.iter().filter(is_such).count(), self.of(name));
                 if cost(got.saturating_sub(1), other) > cost(had, own) + 2.0 {
                     return Some(format!(
@@ -266,7 +266,7 @@ impl QueueLog {
         for waits in waiting {
             let by_queue = passed.entry(waits.id).or_default();
             for job in begun.iter().filter(|job| same_wishes(&job.spec, &waits.spec)) {
-                *by_queue.entry(job.spec.queue.clone()).or_default() += 1;
+                *by_queue.entry(job.spec.queue.to_string()).or_default() += 1;
             }
         }
         self.passed = passed;

@@ -37,7 +37,7 @@ fn what_a_node_leaves_alone_gets_no_job_until_it_works_again() {
     let beta = join(&mut cluster, "beta");
     by(&mut cluster, beta, offers(&["process"], &[])).unwrap();
     assert_eq!(cluster.job_is(job).node, Some(NodeId(beta)), "another node takes it");
-    let only = cluster.job(JobSpec { node: Some("alpha".to_owned()), ..job_spec() });
+    let only = cluster.job(JobSpec { node: Some("alpha".into()), ..job_spec() });
     assert_eq!(cluster.in_state(only), JobState::Ready);
     cluster.done(By::Agent, offers(&["process"], &[]));
     assert_eq!(cluster.in_state(only), JobState::Assigned);
@@ -47,7 +47,7 @@ fn what_a_node_leaves_alone_gets_no_job_until_it_works_again() {
 fn a_job_for_a_pool_goes_where_only_machines_of_its_own_are() {
     let mut cluster = cluster();
     let memory_bytes = 96 << 20;
-    let pool = || JobSpec { isolation: Isolation::Pool, image: Some("tiny".to_owned()), memory_bytes, ..job_spec() };
+    let pool = || JobSpec { isolation: Isolation::Pool, image: Some("tiny".into()), memory_bytes, ..job_spec() };
     let small = JobSpec { memory_bytes: memory_bytes - 1, ..pool() };
     let ask = |spec: JobSpec| Command::JobNew { ask: Box::new(spec.into()), key: None };
     assert_eq!(cluster.refused(user("ann"), ask(pool())).0, Code::NoSpace);
@@ -108,7 +108,7 @@ fn what_a_node_can_t_begin_comes_to_each_other_one_before_it_is_there_again() {
         by(&mut cluster, node, adapters).unwrap();
     }
     // The first node has less room than the others: left to that it would never get the job.
-    cluster.job(JobSpec { cpus: 1, node: Some("alpha".to_owned()), ..job_spec() });
+    cluster.job(JobSpec { cpus: 1, node: Some("alpha".into()), ..job_spec() });
     let job = cluster.job(job_spec());
     let mut been = Vec::new();
     for attempt in 1..=6 {

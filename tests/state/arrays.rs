@@ -105,7 +105,7 @@ fn arrays_are_bounded_and_made_whole_or_not_at_all() {
     let verb = blixard::engine::state::QueueVerb::Set(most);
     cluster.done(user("root"), Command::Queue { name: "small".to_owned(), verb });
     let before = cluster.state.jobs().count();
-    let small = JobSpec { queue: "small".to_owned(), ..of(6) };
+    let small = JobSpec { queue: "small".into(), ..of(6) };
     assert_eq!(cluster.refused(user("ann"), ask(small)).0, Code::NoSpace);
     assert_eq!(cluster.state.jobs().count(), before);
 }

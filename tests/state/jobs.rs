@@ -307,7 +307,7 @@ fn what_a_schedule_finds_no_room_for_is_made_when_there_is_some() {
     let changes = QueueChanges { waiting_max: Some(1), ..QueueChanges::default() };
     cluster.done(user("root"), queue_verb("night", QueueVerb::Set(changes)));
     cluster.done(user("root"), queue_verb("night", QueueVerb::Pause));
-    let spec = JobSpec { queue: "night".to_owned(), ..job_spec() };
+    let spec = JobSpec { queue: "night".into(), ..job_spec() };
     let every = Schedule::parse(None, Some("1h"), Missed::Once, Overlap::Yes, cluster.now_ms).unwrap().unwrap();
     let of = cluster.job(JobSpec { schedule: Some(Box::new(every)), ..spec.clone() });
     let waits = cluster.job(spec);
@@ -348,7 +348,7 @@ fn a_schedule_goes_by_the_clusters_time_and_stops_with_its_user() {
         cluster.pass(60_000);
         assert_eq!((says(&mut cluster, 0), jobs(&cluster)), (Reply::Done, made), "{rule}");
     }
-    let queues: Vec<_> = cluster.state.jobs().map(|job| job.spec.queue.clone()).collect();
+    let queues: Vec<_> = cluster.state.jobs().map(|job| job.spec.queue.to_string()).collect();
     assert_eq!(queues, ["default", "default", "night", "default"]);
     assert!(cluster.job_is(of).events().any(|event| event.to_string().contains("not now")));
     cluster.done(user("root"), Command::UserDelete { name: "ann".to_owned() });
@@ -751,7 +751,7 @@ fn queue_verb(name: &str, verb: QueueVerb) -> Command {
 #[test]
 fn a_queue_has_limits_is_paused_purged_and_its_dead_are_tried_again() {
     let mut cluster = cluster();
-    let of = |queue: &str| JobSpec { queue: queue.to_owned(), ..job_spec() };
+    let of = |queue: &str| JobSpec { queue: queue.into(), ..job_spec() };
     let limits = QueueChanges { running_max: Some(Some(1)), waiting_max: Some(2), ..QueueChanges::default() };
     assert_eq!(cluster.done(user("root"), queue_verb("slow", QueueVerb::Set(limits))), Reply::Created(1));
     let jobs = [cluster.job(of("slow")), cluster.job(of("slow")), cluster.job(of("slow"))];
@@ -797,7 +797,7 @@ fn a_queue_has_limits_is_paused_purged_and_its_dead_are_tried_again() {
 #[test]
 fn a_queue_that_nobody_needs_makes_room_for_another_one() {
     let mut cluster = cluster();
-    let of = |queue: String| JobSpec { queue, keep_ms: 0, ..job_spec() };
+    let of = |queue: String| JobSpec { queue: queue.into(), keep_ms: 0, ..job_spec() };
     cluster
         .done(user("root"), queue_verb("set", QueueVerb::Set(QueueChanges { weight: Some(2), ..Default::default() })));
     for n in 0..QUEUES_MAX + 10 {
@@ -818,7 +818,7 @@ mod slow {
         const ARRAYS: u64 = 20;
         let mut cluster = cluster();
         cluster.done(user("root"), queue_verb("crowd", QueueVerb::Pause));
-        let of_crowd = |count| JobSpec { queue: "crowd".to_owned(), count, ..job_spec() };
+        let of_crowd = |count| JobSpec { queue: "crowd".into(), count, ..job_spec() };
         let arrays: Vec<u64> = (0..ARRAYS).map(|_| cluster.job(of_crowd(Some(1_000)))).collect();
         assert_eq!(cluster.state.queue_counts("crowd").0, 1_000 * ARRAYS);
         cluster.done(user("root"), queue_verb("crowd", QueueVerb::Purge));
@@ -842,7 +842,7 @@ fn a_queue_is_deleted_once_no_job_is_of_it_and_its_number_is_never_anothers() {
     let mut cluster = cluster();
     let paused = queue_verb("night", QueueVerb::Pause);
     assert_eq!(cluster.done(user("root"), paused.clone()), Reply::Created(1));
-    let job = cluster.job(JobSpec { queue: "night".to_owned(), ..job_spec() });
+    let job = cluster.job(JobSpec { queue: "night".into(), ..job_spec() });
     let delete = || queue_verb("night", QueueVerb::Delete);
     assert_eq!(cluster.refused(user("ann"), delete()).0, Code::Denied);
     let (code, sentence) = cluster.refused(user("root"), delete());
@@ -853,7 +853,7 @@ fn a_queue_is_deleted_once_no_job_is_of_it_and_its_number_is_never_anothers() {
     cluster.done(user("root"), delete());
     assert_eq!(cluster.state.queue_named("night"), None);
     assert_eq!(cluster.refused(user("root"), delete()).0, Code::NotFound);
-    let job = cluster.job(JobSpec { queue: "night".to_owned(), ..job_spec() });
+    let job = cluster.job(JobSpec { queue: "night".into(), ..job_spec() });
     assert_eq!(cluster.in_state(job), JobState::Assigned, "nothing is left of what was set");
     assert_eq!(cluster.state.queue_named("night"), Some(2));
 }
@@ -879,22 +879,18 @@ fn what_keeps_a_job_waiting_is_named() {
     let mut cluster = cluster();
     let limits = QueueChanges { per_user_max: Some(Some(1)), ..QueueChanges::default() };
     cluster.done(user("root"), queue_verb("fair", QueueVerb::Set(limits)));
-    let fair = || JobSpec { queue: "fair".to_owned(), ..job_spec() };
+    let fair = || JobSpec { queue: "fair".into(), ..job_spec() };
     cluster.job(fair());
     cluster.done(user("root"), Command::Routes { text: "queue=far -> nodes=beta".to_owned(), add: false });
-    let far = JobSpec { queue: "far".to_owned(), ..job_spec() };
+    let far = JobSpec { queue: "far".into(), ..job_spec() };
     cluster.done(
         By::Agent,
         Command::NodeAdapters { adapters: vec!["process".to_owned(), "vm".to_owned()], broken: Vec::new() },
     );
     let beta = join(&mut cluster, "beta");
     by(&mut cluster, beta, image("only-there")).unwrap();
-    let boots = JobSpec {
-        isolation: Isolation::Vm,
-        image: Some("only-there".to_owned()),
-        memory_bytes: 96 << 20,
-        ..job_spec()
-    };
+    let boots =
+        JobSpec { isolation: Isolation::Vm, image: Some("only-there".into()), memory_bytes: 96 << 20, ..job_spec() };
     let waits = [
         (fair(), "its queue 'fair' runs 1 jobs of ann, and 1 are the most at once of a user\n"),
         (far, "alpha is none of those to which its route leads\n"),
@@ -938,5 +934,17 @@ fn how_a_job_ended_is_said_in_words() {
         let job = cluster.job(job_spec());
         cluster.job_report(job, ended(how)).unwrap();
         assert_eq!((how.to_string().as_str(), cluster.job_is(job).error.as_deref()), (short, Some(sentence)));
+    }
+}
+
+#[test]
+fn jobs_share_their_owners_name_after_a_snapshot_too() {
+    let mut cluster = Cluster::new();
+    cluster.job(job_spec());
+    cluster.job(job_spec());
+    let loaded = blixard::engine::state::State::decode(&cluster.state.encode()).unwrap();
+    for state in [&cluster.state, &loaded] {
+        let owners: Vec<_> = state.jobs().map(|job| &job.owner).collect();
+        assert!(std::sync::Arc::ptr_eq(owners[0], owners[1]));
     }
 }

@@ -69,7 +69,7 @@ fn room_is_given_back_when_nobody_waits_for_it() {
     ];
     for way in ways {
         let (mut cluster, _) = full(None);
-        let big = cluster.job(JobSpec { cpus: 4, queue: "big".to_owned(), priority: 9, ..job_spec() });
+        let big = cluster.job(JobSpec { cpus: 4, queue: "big".into(), priority: 9, ..job_spec() });
         let is_kept = |cluster: &Cluster| {
             let waits = cluster.state.jobs().find(|job| job.state == JobState::Ready && job.spec.cpus == 1);
             waits.is_some_and(|job| cluster.state.explain_job(job).contains(&format!("for job {big}, ")))
@@ -143,7 +143,7 @@ fn who_fits_beside_it_goes_on_and_who_begins_elsewhere_needs_it_no_more() {
     let why = cluster.state.explain_job(cluster.job_is(big));
     assert!(why.starts_with("alpha keeps what becomes free for it\n"), "{why}");
     // Beside its three there is room for one.
-    let of_alpha = || JobSpec { node: Some("alpha".to_owned()), priority: 0, ..job_spec() };
+    let of_alpha = || JobSpec { node: Some("alpha".into()), priority: 0, ..job_spec() };
     let beside: Vec<u64> = (0..2).map(|_| cluster.job(of_alpha())).collect();
     end(&mut cluster, on_alpha[1]);
     assert_eq!((at(&cluster, beside[0]), cluster.in_state(beside[1])), (1, JobState::Ready));
@@ -165,7 +165,7 @@ fn it_has_its_turn_in_a_queue_that_is_at_its_limit() {
 #[test]
 fn it_has_its_turn_beside_a_queue_of_larger_ones() {
     let mut cluster = cluster();
-    let large = || JobSpec { cpus: 3, queue: "large".to_owned(), ..job_spec() };
+    let large = || JobSpec { cpus: 3, queue: "large".into(), ..job_spec() };
     for _ in 0..4 {
         cluster.job(large());
         cluster.job(job_spec());
@@ -292,7 +292,7 @@ fn play(cluster: &mut Cluster, step: &Step) {
         Step::New { cpus, timeout_min, queue, priority } => {
             let timeout_ms = timeout_min.map(|minutes| minutes * MINUTE_MS);
             let queue = (*queue).to_owned();
-            cluster.job(JobSpec { cpus: *cpus, timeout_ms, queue, priority: *priority, ..job_spec() });
+            cluster.job(JobSpec { cpus: *cpus, timeout_ms, queue: queue.into(), priority: *priority, ..job_spec() });
         }
         Step::End => oldest(cluster).into_iter().for_each(|job| end(cluster, job)),
         Step::Pass(minutes) => pass(cluster, minutes * MINUTE_MS),
@@ -322,7 +322,7 @@ proptest! {
         while waits(&cluster) > 0 {
             rounds += 1;
             prop_assert!(rounds < 400, "{} wait for ever", waits(&cluster));
-            cluster.job(JobSpec { queue: "small".to_owned(), ..job_spec() });
+            cluster.job(JobSpec { queue: "small".into(), ..job_spec() });
             play(&mut cluster, &Step::End);
             pass(&mut cluster, MINUTE_MS / 2);
         }

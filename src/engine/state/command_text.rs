@@ -255,7 +255,7 @@ impl fmt::Display for VmReport {
 impl fmt::Display for super::JobAsk {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (spec, list) = (&self.spec, |words: &[String]| Some(words.join(",")).filter(|list| !list.is_empty()));
-        match spec.argv.as_slice() {
+        match &*spec.argv {
             [sh, c, line] if sh == "/bin/sh" && c == "-c" => write!(f, "cmd={}", quote(line))?,
             words => write!(f, "argv={}", quote(&words.join("\n")))?,
         }

@@ -89,7 +89,11 @@ impl State {
         let rest = of_format(bytes, STATE_FORMAT)?;
         // The hash comes first: a map that is told a damaged length would reserve memory for it.
         match rest.split_first_chunk::<HASH_BYTES>() {
-            Some((hash, body)) if Sha256::digest(body).as_slice() == hash => decode(body),
+            Some((hash, body)) if Sha256::digest(body).as_slice() == hash => {
+                let mut state: State = decode(body)?;
+                state.jobs.share_names();
+                Ok(state)
+            }
             Some(_) => Err(DecodeError::Damaged("its hash does not match".to_owned())),
             None => Err(DecodeError::Damaged("it is too short".to_owned())),
         }

@@ -56,7 +56,7 @@ impl State {
         }
         let mut of_queue: OrdMap<u64, (&str, u64)> = OrdMap::new();
         for job in each() {
-            let number = jobs.queue_numbers.get(job.spec.queue.as_str()).copied().unwrap_or_default();
+            let number = jobs.queue_numbers.get(&*job.spec.queue).copied().unwrap_or_default();
             of_queue.entry(number).or_insert((&job.spec.queue, 0)).1 += 1;
         }
         let waits = |(by, id): &(JobId, JobId)| {
@@ -78,7 +78,7 @@ impl State {
                 "nobody else waits or is counted",
             ),
             (
-                each().all(|job| jobs.dead.contains(&(job.spec.queue.as_str().into(), job.id)) == job.is_dead_letter()),
+                each().all(|job| jobs.dead.contains(&(job.spec.queue.as_ref().into(), job.id)) == job.is_dead_letter()),
                 "the dead are known",
             ),
             (

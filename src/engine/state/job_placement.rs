@@ -133,8 +133,8 @@ impl State {
             return Some(Obstacle::Resting(spec.isolation));
         }
         // A process sees its node's own files, and boots nothing.
-        let image = spec.image.as_ref().filter(|_| spec.isolation != Isolation::Process);
-        let is_there = |image: &&String| self.images.get(*image).is_some_and(|known| known.nodes.contains(&node.id));
+        let image = spec.image.as_deref().filter(|_| spec.isolation != Isolation::Process);
+        let is_there = |image: &&str| self.images.get(*image).is_some_and(|known| known.nodes.contains(&node.id));
         if let Some(image) = image.filter(|image| !is_there(image)) {
             return Some(Obstacle::Image(image));
         }
@@ -247,16 +247,11 @@ mod tests {
     fn jobs_of_a_kind_want_the_same_of_a_node() {
         let text = || Some("x".to_owned());
         let same = |spec: JobSpec| spec.wishes() == JobSpec::default().wishes();
-        assert!(same(JobSpec {
-            priority: 9,
-            argv: vec!["true".to_owned()],
-            queue: "x".to_owned(),
-            ..JobSpec::default()
-        }));
+        assert!(same(JobSpec { priority: 9, argv: JobSpec::shell("true"), queue: "x".into(), ..JobSpec::default() }));
         let others = [
-            JobSpec { node: text(), ..JobSpec::default() },
-            JobSpec { image: text(), ..JobSpec::default() },
-            JobSpec { adapter: text(), ..JobSpec::default() },
+            JobSpec { node: Some("x".into()), ..JobSpec::default() },
+            JobSpec { image: Some("x".into()), ..JobSpec::default() },
+            JobSpec { adapter: Some("x".into()), ..JobSpec::default() },
             JobSpec { nodes: text().into_iter().collect(), ..JobSpec::default() },
             JobSpec { need: text().into_iter().collect(), ..JobSpec::default() },
             JobSpec { isolation: Isolation::Shared, ..JobSpec::default() },

@@ -147,7 +147,7 @@ impl Work<'_> {
     /// One with a schedule. When it is due first, whoever looks at it next says: that is due now.
     pub(super) fn schedule(&mut self, mut job: Job, ask: &JobAsk) {
         let done_ms = self.state.now.millis();
-        let spec = JobSpec { argv: Vec::new(), env: ThinVec::new(), ..ask.spec.clone() };
+        let spec = JobSpec { argv: Box::default(), env: ThinVec::new(), ..ask.spec.clone() };
         let ask = Arc::new(JobAsk { spec, ..ask.clone() });
         job.runs = Some(Arc::new(Runs { done_ms, next_ms: Some(done_ms), ask, ..Runs::default() }));
         debug_assert_eq!(job.state, JobState::Pending);

@@ -87,6 +87,18 @@ impl Jobs {
         self.shares.get(owner).copied().unwrap_or_default()
     }
 
+    /// Decoding gives each job a copy of its owner's name: one for all of them is enough.
+    pub(super) fn share_names(&mut self) {
+        let ids: Vec<JobId> = self.all.keys().copied().collect();
+        for id in ids {
+            if let Some(job) = self.all.get_mut(&id)
+                && let Some((name, _)) = self.shares.get_key_value(&job.owner)
+            {
+                Arc::make_mut(job).owner = name.clone();
+            }
+        }
+    }
+
     fn change_share(&mut self, owner: &Arc<str>, change: impl Fn(Share) -> Share) {
         self.all_shares = change(self.all_shares);
         let own = change(self.share_of(owner));

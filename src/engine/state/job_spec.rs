@@ -9,6 +9,7 @@ use super::words::words;
 use super::{Isolation, JobId, VmId};
 use crate::text::attrs::shown;
 use crate::text::{Refusal, duration, name, size};
+use arcstr::ArcStr;
 use serde::{Deserialize, Serialize};
 use std::ops::RangeInclusive;
 use thin_vec::ThinVec;
@@ -88,7 +89,7 @@ words!(
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JobSpec {
     /// The command: its program and its words. `cmd=LINE` is `/bin/sh -c LINE`.
-    pub argv: Vec<String>,
+    pub argv: Box<[String]>,
     /// Variables, sorted by name, each once.
     pub env: ThinVec<(String, String)>,
     /// CPUs, within [`JOB_CPUS`].
@@ -132,22 +133,25 @@ pub struct JobSpec {
     /// Only on nodes that have all of these labels: sorted, each once.
     pub need: ThinVec<String>,
     /// Only on this node.
-    pub node: Option<String>,
+    pub node: Option<ArcStr>,
     /// Only on these, by name; none: on all.
     pub nodes: ThinVec<String>,
     /// Its queue.
-    pub queue: String,
+    pub queue: Box<str>,
     /// What it is labelled with, for the routes: sorted, each once.
     pub labels: ThinVec<String>,
     /// The image that it runs in.
-    pub image: Option<String>,
+    pub image: Option<ArcStr>,
     /// What it is apart in.
     pub isolation: Isolation,
     /// The VM in which it runs, beside others, with [`Isolation::Shared`].
     pub vm: Option<VmId>,
     /// Only with this adapter.
-    pub adapter: Option<String>,
+    pub adapter: Option<ArcStr>,
 }
+
+// Each job has one, in an Arc. The allocator's next size after 256 bytes is 320, and with that a waiting job takes more than a kibibyte.
+const _: () = assert!(size_of::<JobSpec>() <= 240);
 
 /// What somebody asks for. What the routes have a say in is there only if it was said; the same fields of `spec` mean nothing then.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -179,8 +183,8 @@ impl From<JobSpec> for JobAsk {
     fn from(spec: JobSpec) -> JobAsk {
         JobAsk {
             says_input: true,
-            queue: Some(spec.queue.clone()),
-            image: spec.image.clone(),
+            queue: Some(spec.queue.to_string()),
+            image: spec.image.as_deref().map(str::to_owned),
             isolation: Some(spec.isolation),
             cpus: Some(spec.cpus),
             memory_bytes: Some(spec.memory_bytes),
@@ -216,14 +220,14 @@ impl JobAsk {
         need.sort_unstable();
         need.dedup();
         JobSpec {
-            queue: route.queue.clone(),
-            image: route.image.clone(),
+            queue: route.queue.as_str().into(),
+            image: route.image.as_ref().map(ArcStr::from),
             isolation: route.isolation,
             cpus: route.cpus_or(default.cpus),
             memory_bytes: route.memory_bytes_or(default.memory_bytes),
             disk_bytes: route.disk_bytes_or(default.disk_bytes),
             timeout_ms: route.timeout_ms,
-            adapter: route.adapter.clone(),
+            adapter: route.adapter.as_ref().map(ArcStr::from),
             nodes: route.nodes.iter().cloned().collect(),
             need: need.into(),
             ..self.spec.clone()
@@ -234,7 +238,7 @@ impl JobAsk {
 impl Default for JobSpec {
     fn default() -> JobSpec {
         JobSpec {
-            argv: Vec::new(),
+            argv: Box::default(),
             env: ThinVec::new(),
             cpus: 1,
             memory_bytes: 256 << 20,
@@ -258,7 +262,7 @@ impl Default for JobSpec {
             need: ThinVec::new(),
             node: None,
             nodes: ThinVec::new(),
-            queue: DEFAULT_QUEUE.to_owned(),
+            queue: DEFAULT_QUEUE.into(),
             labels: ThinVec::new(),
             image: None,
             isolation: Isolation::Process,
@@ -270,7 +274,7 @@ impl Default for JobSpec {
 
 impl JobSpec {
     /// A line for the shell as a command.
-    pub fn shell(line: &str) -> Vec<String> {
+    pub fn shell(line: &str) -> Box<[String]> {
         ["/bin/sh", "-c", line].map(str::to_owned).into()
     }
 

@@ -419,9 +419,8 @@ impl Work<'_> {
     /// Puts a job where it belongs in its queue. What has begun, its queue has begun.
     fn enqueue(&mut self, old: Option<&Job>, new: Option<&Job>) {
         let (now_ms, jobs) = (self.state.now.millis(), &mut self.state.jobs);
-        let dead = |job: Option<&Job>| {
-            job.filter(|job| job.is_dead_letter()).map(|job| (Arc::from(job.spec.queue.as_str()), job.id))
-        };
+        let dead =
+            |job: Option<&Job>| job.filter(|job| job.is_dead_letter()).map(|job| (Arc::from(&*job.spec.queue), job.id));
         exchange(&mut jobs.dead, dead(old), dead(new));
         let Some(id) = old.or(new).map(|job| job.id.0) else { return };
         let was = |state: JobState| old.is_some_and(|old| old.state == state);

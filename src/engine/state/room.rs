@@ -139,7 +139,7 @@ impl State {
         };
         let ends = ends.iter().filter(|(node, _)| lacks_room(node));
         let (until_ms, node) = first_room(ends, |node, gone| self.job_shortage(node, wants, gone).is_none())?;
-        let kind = Some((spec.queue.as_str().into(), spec.wishes()));
+        let kind = Some((Arc::from(&*spec.queue), spec.wishes()));
         Some(KeptRoom { who: Waits::Job(job.id), kind, wants, node, until_ms })
     }
 

@@ -204,7 +204,7 @@ impl Actor {
         };
         // A VM that does not answer says nothing of what jobs are run with.
         if job.spec.vm.is_none() {
-            let boots = boots(&job.spec).map(|image| (image.clone(), job.spec.memory_bytes, job.spec.cpus));
+            let boots = boots(&job.spec).map(|image| (image.to_owned(), job.spec.memory_bytes, job.spec.cpus));
             self.shared.adapters.ended(adapter, &exit.how, boots);
         }
         if exit.how == How::Cancelled && self.has_cut_archive() {
@@ -324,8 +324,8 @@ pub(super) async fn clear_folder(
 }
 
 /// The image that it boots. A process sees its node's own files, and boots nothing.
-fn boots(spec: &JobSpec) -> Option<&String> {
-    spec.image.as_ref().filter(|_| spec.isolation != Isolation::Process)
+fn boots(spec: &JobSpec) -> Option<&str> {
+    spec.image.as_deref().filter(|_| spec.isolation != Isolation::Process)
 }
 
 /// What is run: with `in=files` its folder is unpacked first, by the tar(1) of wherever that is.
