@@ -60,6 +60,17 @@ async fn what_was_submitted_is_seen_at_once_and_after_a_restart() {
     assert_eq!(engine.state().hash(), hash);
 }
 
+#[tokio::test(start_paused = true)]
+async fn what_carries_the_log_ends_when_the_queue_has_come_through() {
+    let (engine, log) = cluster().await;
+    log.inject([Fault::LoseRequest, Fault::LoseRequest]);
+    let mut had_come = None;
+    let closing = engine.close_with(async { had_come = Some(engine.state().user_named("ann").is_some()) });
+    let (submitted, ()) = tokio::join!(biased; engine.submit(root(), user("ann")), closing);
+    submitted.unwrap();
+    assert_eq!(had_come, Some(true));
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn writers_that_come_together_share_appends_and_each_gets_its_own_answer() {
     let (engine, log) = cluster().await;

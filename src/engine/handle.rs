@@ -407,13 +407,19 @@ impl Engine {
 
     /// Ends it: takes no more submissions, lets those that are in the queue come through, closes the log. Bounded in time.
     pub async fn close(&self) {
+        self.close_with(async {}).await;
+    }
+
+    /// The same, and ends what brings the log here: when the queue has come through, which it can't without that, and before the log is closed.
+    pub async fn close_with(&self, end_carriers: impl Future<Output = ()>) {
         // The queue ends when its last sender goes: submitters that are waiting for a place keep it open until they have it.
         self.shared.submissions.lock().unwrap_or_else(PoisonError::into_inner).take();
         let tasks = self.shared.tasks.lock().unwrap_or_else(PoisonError::into_inner).take();
-        let Some(Tasks { appender, applier, snapshots, scribe }) = tasks else { return };
+        let Some(Tasks { appender, applier, snapshots, scribe }) = tasks else { return end_carriers.await };
         if tokio::time::timeout(CLOSE_WITHIN, appender).await.is_err() {
             tracing::warn!("closing with commands still on their way; the next start will show what became of them");
         }
+        end_carriers.await;
         drop((applier, snapshots));
         // It ends when the tasks that record are gone, and has written everything by then.
         if tokio::time::timeout(CLOSE_WITHIN, scribe).await.is_err() {

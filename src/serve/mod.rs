@@ -307,8 +307,9 @@ async fn run(
         entry_format: start.entry_format,
     };
     let served = node.with_engine(&between, set_trace_level, ends).await;
-    supervisor.stop().await;
-    engine.close().await;
+    // A start that was cut short has not ended them, and they would wait for a log that takes nothing more.
+    supervisor.stop_first().await;
+    engine.close_with(supervisor.stop()).await;
     tokio::select! {
         biased;
         ended = node.after(served) => ended,

@@ -8,7 +8,7 @@ use super::{ServeError, disks, has_others, removed, room, stale_store};
 use crate::ca;
 use crate::cluster;
 use crate::config::Config;
-use crate::engine::agent::{self, Agent, Policy, SetTraceLevel, Supervisor};
+use crate::engine::agent::{self, Agent, AgentError, Policy, SetTraceLevel, Supervisor};
 use crate::engine::log::{Log, RaftLog};
 use crate::engine::state::{By, Command, NodeId};
 use crate::engine::{self, Engine};
@@ -17,7 +17,7 @@ use crate::fs::ninep;
 use crate::fs::tree::Tree;
 use crate::member::Member;
 use crate::signals::Ends;
-use crate::text::Dial;
+use crate::text::{Code, Dial};
 use std::future::Future;
 use std::io::Write;
 use std::path::Path;
@@ -55,6 +55,13 @@ impl Node<'_> {
         let Err(error) = served else { return Ok(()) };
         if self.verdict.get() == Some(&Verdict::Removed) {
             return Err(removed(self.config, self.data).await);
+        }
+        if let ServeError::Agent(AgentError::Refused(refusal)) = &error
+            && matches!(refusal.code, Code::Again | Code::TimedOut)
+            && has_others(self.config)
+        {
+            // The others have lost their leader while this node came up.
+            return Err(ServeError::Again(error.to_string()));
         }
         if self.member.worker {
             // It has nothing that could be stale: it begins with what a member tells.
@@ -119,7 +126,7 @@ impl Node<'_> {
             entry_format: self.entry_format,
             release: env!("CARGO_PKG_VERSION").to_owned(),
         };
-        engine.submit(By::Agent, vec![reach]).await.map_err(ServeError::Init)?;
+        engine.submit(By::Agent, vec![reach]).await.map_err(AgentError::Refused)?;
         let Hands { hypervisor, host, adapters, adapters_missing, guests_uids } = Hands::detect(config, data).await;
         let (identity, members) = (between.identity.clone(), engine.clone());
         let invite = move || {

@@ -7,7 +7,7 @@ use super::world::Fault;
 use blixard::engine::hypervisor::Exit;
 use blixard::engine::log::AppendError;
 use blixard::engine::log::memory::Fault as LogFault;
-use blixard::engine::state::{Actual, Desired, Restart, Vm, VmId, VmSpec, VmVerb};
+use blixard::engine::state::{Actual, Desired, Ha, Restart, Vm, VmId, VmSpec, VmVerb};
 use blixard::text::Code;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -195,4 +195,20 @@ async fn whenever_the_agent_dies_its_next_life_goes_on_where_it_was() {
     }
     println!("{SEEDS} seeds, {lives} lives, {launches} launches");
     assert!(lives > 500 && launches > 500, "{lives} lives, {launches} launches");
+}
+
+#[tokio::test(start_paused = true)]
+async fn its_end_does_not_wait_for_a_renewal_that_has_no_answer() {
+    let bed = Bed::new().await;
+    let vm = bed.new_vm(VmSpec { ha: Ha::Restart, disk_bytes: None, ..spec() }).await;
+    bed.start(vm).await;
+    bed.is(vm, Actual::Running).await;
+    pass(Duration::from_secs(1)).await;
+    let appends = bed.log.appends();
+    bed.log.inject((0..100).map(|_| LogFault::LoseRequest));
+    pass(Duration::from_secs(4)).await;
+    assert!(bed.log.appends() > appends, "a renewal is on its way");
+    let asked = tokio::time::Instant::now();
+    bed.supervisor.stop().await;
+    assert_eq!(asked.elapsed(), Duration::ZERO, "by the runtime's clock");
 }

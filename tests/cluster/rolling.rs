@@ -79,8 +79,12 @@ fn node_by_node_and_nothing_is_lost() {
                 })
                 .collect();
             replaced.stop();
-            let down = |node: &Node| node.value(&format!("nodes/{name}/status"), "state").unwrap() == "down";
-            until("that it has said goodbye", || before.iter().chain(after.iter()).all(down));
+            for trouble in ["that this node goes down", "commands still on their way"] {
+                assert!(!replaced.trace_text().contains(trouble), "it has not said goodbye");
+            }
+            // It is down, and lost as soon as its lease is over.
+            let down = |node: &Node| node.value(&format!("nodes/{name}/status"), "state").unwrap() != "up";
+            until("that the others know it to be gone", || before.iter().chain(after.iter()).all(down));
             let so_far = count.load(Ordering::Relaxed);
             until("writes without it", || count.load(Ordering::Relaxed) > so_far + 10);
             replaced.program = env!("CARGO_BIN_EXE_blixard").into();

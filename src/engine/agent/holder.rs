@@ -136,33 +136,29 @@ impl Holder {
 
     /// Renews it until `stop`. A node that is alone, and has no machine that depends on it, needs none.
     pub(super) async fn keep(&self, engine: Engine, node: NodeId, stop: CancellationToken) -> Result<(), String> {
-        let keeping = self.renew_on(engine, node, stop.clone());
-        match self.given_up.run_until_cancelled(keeping).await {
-            Some(ended) => ended,
-            None => {
-                stop.cancelled().await;
-                Ok(())
+        let keeping = async {
+            match self.given_up.run_until_cancelled(self.renew_on(engine, node)).await {
+                Some(ended) => ended,
+                None => std::future::pending().await,
             }
-        }
+        };
+        // A renewal on its way is not waited for: should it come through, others wait for longer than the fences, which is safe.
+        stop.run_until_cancelled(keeping).await.unwrap_or(Ok(()))
     }
 
-    async fn renew_on(&self, engine: Engine, node: NodeId, stop: CancellationToken) -> Result<(), String> {
+    async fn renew_on(&self, engine: Engine, node: NodeId) -> Result<(), String> {
         let (mut changes, mut is_wanted) = (engine.gathered_changes(), self.is_wanted.subscribe());
         loop {
             let wanted = *is_wanted.borrow_and_update();
             let Some(lease) = renewable(&engine.state(), node, wanted) else {
                 tokio::select! {
-                    () = stop.cancelled() => return Ok(()),
                     changed = changes.changed() => changed?,
                     changed = is_wanted.changed() => changed.map_err(|_| "nobody holds the lease".to_owned())?,
                 }
                 continue;
             };
             let pause = self.renew(&engine, lease.counter + 1).await;
-            tokio::select! {
-                () = stop.cancelled() => return Ok(()),
-                () = tokio::time::sleep(pause) => {}
-            }
+            tokio::time::sleep(pause).await;
         }
     }
 
