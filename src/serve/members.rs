@@ -100,7 +100,8 @@ impl Follower {
         let known = self.peers.borrow().clone();
         let has_left = |old: &Peer| peers.iter().all(|peer| peer.address != old.address);
         let gone: Vec<Peer> = known.into_iter().filter(has_left).collect();
-        if !gone.is_empty() {
+        // A worker tells it nothing, and is not to ask it.
+        if !gone.is_empty() && self.store.is_some() {
             self.publish(state, &gone);
             tokio::time::sleep(HEARS_WITHIN).await;
         }

@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use tokio::sync::watch;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 
 /// How long a member may say nothing before it is asked whether there is something to say.
@@ -134,9 +134,29 @@ impl Members {
         gathering.part()
     }
 
+    /// Asks the member that is followed, and turns to another if that one does not answer.
+    async fn ask_followed(&self, question: &Forwarded) -> Result<Answered, AppendError> {
+        let turn = self.turn();
+        let member = self.followed(turn).map_err(AppendError::NotDone)?;
+        let bytes = postcard::to_stdvec(question).map_err(|error| AppendError::NotDone(error.to_string()))?;
+        let is_read = question.is_read();
+        let line = if is_read { lead::Line::Read } else { lead::Line::Append };
+        let error = match self.lines.ask(member.raft, line, &bytes, FORWARDED_BYTES_MAX).await {
+            Ok(answer) => {
+                return postcard::from_bytes(&answer).map_err(|error| AppendError::Unknown(error.to_string()));
+            }
+            Err(NoAnswer::NotSent(why)) => AppendError::NotDone(why),
+            // A read has changed nothing.
+            Err(NoAnswer::Lost(why)) if is_read => AppendError::NotDone(why),
+            Err(NoAnswer::Lost(why)) => AppendError::Unknown(why),
+        };
+        self.turn_to_another(turn);
+        Err(error)
+    }
+
     /// Is this the newest record, as whoever leads says through the member that is followed?
     async fn has_no_more(&self, last: u64) -> bool {
-        matches!(self.ask(Forwarded::Relayed(Box::new(Forwarded::Newest))).await, Ok(Answered::Newest(newest)) if newest <= last)
+        matches!(self.ask_followed(&Forwarded::Relayed(Box::new(Forwarded::Newest))).await, Ok(Answered::Newest(newest)) if newest <= last)
     }
 
     /// Follows a member's log from after a record, until it falls silent. `patience`: for its first word. That may be a snapshot, which takes time to
@@ -266,23 +286,16 @@ impl Upstream for Members {
         part
     }
 
+    /// One member that is gone is no reason to refuse anything: what has not reached it goes to the next.
     async fn ask(&self, question: Forwarded) -> Result<Answered, AppendError> {
-        let turn = self.turn();
-        let member = self.followed(turn).map_err(AppendError::NotDone)?;
-        let bytes = postcard::to_stdvec(&question).map_err(|error| AppendError::NotDone(error.to_string()))?;
-        let is_read = question.is_read();
-        let line = if is_read { lead::Line::Read } else { lead::Line::Append };
-        let error = match self.lines.ask(member.raft, line, &bytes, FORWARDED_BYTES_MAX).await {
-            Ok(answer) => {
-                return postcard::from_bytes(&answer).map_err(|error| AppendError::Unknown(error.to_string()));
+        let (begun, members) = (Instant::now(), self.peers.borrow().len());
+        for _ in 1..members {
+            match self.ask_followed(&question).await {
+                Err(AppendError::NotDone(_)) if begun.elapsed() < STEP_WITHIN => {}
+                answer => return answer,
             }
-            Err(NoAnswer::NotSent(why)) => AppendError::NotDone(why),
-            // A read has changed nothing.
-            Err(NoAnswer::Lost(why)) if is_read => AppendError::NotDone(why),
-            Err(NoAnswer::Lost(why)) => AppendError::Unknown(why),
-        };
-        self.turn_to_another(turn);
-        Err(error)
+        }
+        self.ask_followed(&question).await
     }
 
     fn is_there(&self) -> bool {
