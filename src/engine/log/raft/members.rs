@@ -57,8 +57,8 @@ pub(super) fn health(metrics: &RaftMetrics<Types>, heartbeat: Duration, ear: &Ea
         term: metrics.current_term,
         leader: metrics.current_leader,
         quorum,
-        // While they change both the old ones and the new ones must agree: it is done when there are no old ones any more.
-        voters: metrics.membership_config.membership().get_joint_config().first().map_or(0, BTreeSet::len),
+        // While they change both the old ones and the new ones must agree: it is done when there are no old ones any more, and a majority knows that.
+        voters: metrics.committed_membership_config.membership().get_joint_config().first().map_or(0, BTreeSet::len),
         lag: metrics.last_log_index.unwrap_or(0).saturating_sub(applied),
         dead: metrics.running_state.as_ref().err().map(ToString::to_string),
     }
