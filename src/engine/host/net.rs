@@ -142,7 +142,11 @@ impl Bridges {
                 )));
             }
         }
-        self.check_routes(own).await
+        // `ip` looks up names after routes: another node's bridge that goes in between has none, and looks like a stranger's.
+        match self.check_routes(own).await {
+            Ok(()) => Ok(()),
+            Err(_once) => self.check_routes(own).await,
+        }
     }
 
     /// A network that is reached by a route would be cut off. What leads to a part of it may be for other nodes' guests, and to a larger one goes on
