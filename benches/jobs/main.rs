@@ -60,6 +60,11 @@ struct Daemon {
 
 impl Daemon {
     fn start(hypervisor: &str) -> Daemon {
+        Daemon::start_with(hypervisor, None)
+    }
+
+    /// `attempts`: where the folders of attempts lie, if not beside the log.
+    fn start_with(hypervisor: &str, attempts: Option<&Path>) -> Daemon {
         let folder = tempfile::tempdir().unwrap();
         let path = |name: &str| folder.path().join(name).display().to_string();
         std::fs::create_dir(folder.path().join("n")).unwrap();
@@ -68,6 +73,9 @@ impl Daemon {
         let program = env!("CARGO_BIN_EXE_blixard");
         let init = Command::new(program).args(["cluster", "init", "bench", "--data", &path("data")]).output().unwrap();
         assert!(init.status.success(), "{}", String::from_utf8_lossy(&init.stderr));
+        if let Some(attempts) = attempts {
+            std::os::unix::fs::symlink(attempts, path("data/jobs")).unwrap();
+        }
         let flags = ["--data", &path("data"), "--mount", &path("n"), "--images", &images].map(str::to_owned);
         let mut child = Command::new(program)
             .arg("serve")
@@ -196,9 +204,11 @@ async fn submit((client, file): (Client, Arc<File>)) -> (Client, Arc<File>) {
 /// A job from its submission to its end.
 async fn cycle((client, file): (Client, Arc<File>)) -> (Client, Arc<File>) {
     file.write(0, b"cmd=true in=none keep=10s\n").await.unwrap();
-    let number = file.read_all().await.unwrap();
+    // A line each, as of beanstalkd: nobody asks for the end of the file after it.
+    let number = file.read(0).await.unwrap();
     let id = String::from_utf8_lossy(&number).trim().to_owned();
-    assert_eq!(client.read_all(&format!("jobs/{id}/wait")).await.unwrap(), b"succeeded\n");
+    let wait = client.open(&format!("jobs/{id}/wait"), open::READ_ONLY).await.unwrap();
+    assert_eq!(wait.read(0).await.unwrap(), "succeeded\n");
     (client, file)
 }
 
@@ -216,6 +226,14 @@ fn row(what: &str, clients: usize, ours: f64, peer: Option<f64>, target: &str) {
     let ratio = peer.map_or("-".to_owned(), |peer| format!("{:.2}", ours / peer));
     let peer = peer.map_or("-".to_owned(), |peer| format!("{peer:.0}"));
     println!("{what:<42} {clients:>7} {ours:>10.0} {peer:>10} {ratio:>7} {target:>8}");
+}
+
+/// Cycles a second of a node that has the folders for its jobs' output in memory: beanstalkd keeps no output.
+async fn cycles_by_the_log(count: usize, seconds: f64) -> f64 {
+    let attempts = tempfile::tempdir_in("/dev/shm").unwrap();
+    let daemon = Daemon::start_with("simulated", Some(attempts.path()));
+    daemon.has_room().await;
+    rate(clients(&daemon, count).await, seconds, cycle).await
 }
 
 /// The queue alone: simulated processes, which cost nothing.
@@ -258,6 +276,7 @@ async fn queue(seconds: f64) {
         }
         row("submit, claim, finish, by a whole node", count, ours, peer, targets[1][nth]);
         drop(daemon);
+        row("(the same, with only the log on the disk)", count, cycles_by_the_log(count, seconds).await, peer, "-");
         let folder = tempfile::tempdir().unwrap();
         let engine = alone::engine(folder.path()).await;
         for (by, commands) in founding() {

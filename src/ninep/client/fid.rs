@@ -157,6 +157,12 @@ impl Fid {
         Ok((to, seen(looked)?))
     }
 
+    /// Opens the file under this very fid, which spares a walk and a clunk.
+    pub(super) async fn into_file(self, flags: u32) -> Result<File, ClientError> {
+        is_opened(self.ask(&Request::Lopen { fid: self.number, flags }).await)?;
+        Ok(File::new(self))
+    }
+
     /// Opens the file under a fid of its own, with the flags of [`crate::ninep::linux::open`].
     ///
     /// # Errors

@@ -268,7 +268,7 @@ impl Client {
     /// # Errors
     /// As for every request.
     pub async fn open(&self, path: &str, flags: u32) -> Result<File, ClientError> {
-        self.walk(path, Follow::Last).await?.fid.open(flags).await
+        self.walk(path, Follow::Last).await?.fid.into_file(flags).await
     }
 
     /// The entries of a directory but `.` and `..`, in the server's order.
