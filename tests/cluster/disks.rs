@@ -91,11 +91,11 @@ fn check_users(nodes: &[Node], names: &[String]) {
 }
 
 /// What is below, of a full disk on this node.
-fn full(nodes: &[Node], disk: &Disk, victim: usize) -> Vec<String> {
+fn full(nodes: &[Node], disk: &Disk, victim: usize, round: u32) -> Vec<String> {
     let (node, other) = (&nodes[victim], &nodes[(victim + 1) % 3]);
-    let name = NAMES[victim];
+    let (name, traced) = (NAMES[victim], node.trace_text().len());
     disk.fill(100);
-    let refused = node.write("users/new", &format!("name=little-{victim}\n")).unwrap_err();
+    let refused = node.write("users/new", &format!("name=little-{round}\n")).unwrap_err();
     assert_eq!(refused.raw_os_error(), Some(rustix::io::Errno::NOSPC.raw_os_error()), "{refused}");
     for path in ["status", &format!("nodes/{name}/status")] {
         let said = node.value(path, "disk-full").unwrap_or_default();
@@ -104,27 +104,27 @@ fn full(nodes: &[Node], disk: &Disk, victim: usize) -> Vec<String> {
             "{said}"
         );
     }
-    let mut there = write_users(other, &format!("little{victim}"), 10);
+    let mut there = write_users(other, &format!("little{round}"), 10);
     assert_eq!(there.len(), 10, "through the others all goes on");
     // Longer than its lease is waited for, which is 14 s.
     std::thread::sleep(Duration::from_secs(16));
     assert_eq!(other.value(&format!("nodes/{name}/status"), "state").as_deref(), Some("up"), "it has a say itself");
     disk.make_room();
-    until("that it takes writes again", || node.write("users/new", &format!("name=again-{victim}\n")).is_ok());
+    until("that it takes writes again", || node.write("users/new", &format!("name=again-{round}\n")).is_ok());
     assert_eq!(node.value("status", "disk-full"), None);
 
     // Hardly any room: it ends, and others lead if it did.
     disk.fill(8);
     until("that it waits for room", || {
-        let _ = other.write("users/new", &format!("name=so-that-something-comes-to-{victim}\n"));
-        node.trace_text().contains("this node waits for room on its disk")
+        let _ = other.write("users/new", &format!("name=so-that-something-comes-to-{round}\n"));
+        node.trace_text()[traced..].contains("this node waits for room on its disk")
     });
     until("that the others go on", || other.try_read("sync").is_ok());
-    there.extend(write_users(other, &format!("none{victim}"), 50));
+    there.extend(write_users(other, &format!("none{round}"), 50));
     assert!(there.len() >= 59, "{}", there.len());
     disk.make_room();
     until("that it is back", || node.try_read("sync").is_ok());
-    there.extend(write_users(node, &format!("back{victim}"), 5));
+    there.extend(write_users(node, &format!("back{round}"), 5));
     check_users(nodes, &there);
     there
 }
@@ -137,9 +137,9 @@ fn a_full_disk_is_its_nodes_own_trouble() {
     let nodes = form(nodes);
     let leads = leader(&nodes);
     let follower = (leads + 1) % 3;
-    let mut there = full(&nodes, &disks[follower], follower);
+    let mut there = full(&nodes, &disks[follower], follower, 1);
     let leads = leader(&nodes);
-    there.extend(full(&nodes, &disks[leads], leads));
+    there.extend(full(&nodes, &disks[leads], leads, 2));
     check_users(&nodes, &there);
 }
 

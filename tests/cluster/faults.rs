@@ -67,7 +67,7 @@ fn who_is_cut_off_says_so_and_goes_on_reading() {
     let polls = [rustix::io::Errno::BUSY, rustix::io::Errno::TIMEDOUT].map(|e| Some(e.raw_os_error()));
     assert!(polls.contains(&first) && first == second, "{first:?} {second:?}");
     assert!(begun.elapsed() < Duration::from_secs(90), "each of these four has a deadline of ten seconds");
-    until("another leader", || nodes[others[0]].write("users/new", "name=majority\n").is_ok());
+    until("another leader", || nodes[others[0]].makes_user("majority"));
     until("a quorum", || nodes[others[1]].value("status", "quorum").unwrap() == "yes");
     lab.carry_all();
     until("that it is back", || {
@@ -108,7 +108,7 @@ fn stands_still(least: Duration) {
     let other = (leads + 1) % 3;
     let begun = Instant::now();
     nodes[leads].signal(Signal::STOP);
-    until("another leader", || nodes[other].write("users/new", "name=meanwhile\n").is_ok());
+    until("another leader", || nodes[other].makes_user("meanwhile"));
     let wrote = write_jobs(&nodes[other], "s", 50);
     std::thread::sleep(least.saturating_sub(begun.elapsed()));
     nodes[leads].signal(Signal::CONT);

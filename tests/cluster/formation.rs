@@ -33,6 +33,7 @@ fn three_machines_are_one_tree() {
     let identity = lab.folder().join("ann.pem");
     alpha.blixard(&["ca", "issue", "ann", "--out", identity.to_str().unwrap()]);
     let dial = format!("tls!{}!5640", beta.address());
+    beta.read("sync");
     let me = gamma.blixard(&["--at", &dial, "--identity", identity.to_str().unwrap(), "cat", "me"]);
     assert!(me.starts_with("user ann\nrole operator\n"), "{me}");
 }

@@ -55,6 +55,7 @@ fn what_only_the_owner_knows_is_asked_of_it() {
     let identity = lab.folder().join("eve.pem");
     nodes[0].blixard(&["ca", "issue", "eve", "--out", identity.to_str().unwrap()]);
     let dial = format!("tls!{}!5640", nodes[other].address());
+    nodes[other].read("sync");
     let as_eve = ["--at", &dial, "--identity", identity.to_str().unwrap()];
     assert!(ready(&nodes[owner].blixard(&[&as_eve[..], &["cat", "vms/web/log"]].concat())));
     let typed = nodes[owner].command(&[&as_eve[..], &["write", "vms/web/console", "x"]].concat()).output().unwrap();

@@ -339,6 +339,12 @@ impl Node {
         Ok(())
     }
 
+    /// Does the cluster take a write through this node? An earlier try that had no answer may have made the user.
+    pub fn makes_user(&self, name: &str) -> bool {
+        let refused = self.write("users/new", &format!("name={name}\n")).err();
+        refused.is_none_or(|error| error.kind() == std::io::ErrorKind::AlreadyExists)
+    }
+
     /// What a file that blocks has first when this was written to it.
     pub fn answer(&self, path: &str, text: &str) -> String {
         let mut file = std::fs::File::options().read(true).write(true).open(self.mount.join(path)).unwrap();

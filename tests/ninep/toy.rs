@@ -278,8 +278,10 @@ impl Drop for Counted {
 
 impl Open {
     fn wait<T: Send + 'static>(&self, value: T) -> Answer<T> {
-        let (mut released, counted) = (self.released.clone(), Counted::new(&self.waiting));
+        let mut released = self.released.clone();
         released.mark_unchanged();
+        // Not before: whoever sees it wait may release it at once.
+        let counted = Counted::new(&self.waiting);
         let wait = async move {
             let _counted = counted;
             released.changed().await.map_err(|_| gone())?;

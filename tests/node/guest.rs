@@ -189,7 +189,10 @@ fn after_a_pause_a_guest_has_the_time() {
     assert_eq!(node.wait(id), "running");
     node.type_at_console(id, "echo at-$(date +%s)-$((40 + 2))", "-42");
     let log = node.read(&format!("vms/{id}/log"));
-    let at = log.lines().rev().find_map(|line| line.split_once("at-")?.1.strip_suffix("-42")?.parse::<u64>().ok());
+    let at = log
+        .lines()
+        .rev()
+        .find_map(|line| line.split_once("at-")?.1.trim_end().strip_suffix("-42")?.parse::<u64>().ok());
     assert!(at.unwrap() + 1 >= before, "{at:?} and {before}");
     tell("kill");
     assert_eq!(node.wait(id), "stopped");

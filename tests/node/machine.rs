@@ -80,6 +80,7 @@ blixard new vms name=web image=tiny memory=64M grace=1s
 echo start > $tree/vms/web/ctl
 job=$(blixard new jobs cmd='echo on; read line; echo "it read $line"; exit 5' in=open)
 grep -m 1 on $tree/jobs/$job/out
+until grep -q '^pid [0-9]' $tree/jobs/$job/status; do sleep 1; done
 state first
 before=$(pids)
 # Emulated by what is emulated, it would take most of the time.

@@ -382,7 +382,8 @@ impl Drop for Node {
             if object.starts_with("/sys/class/net") {
                 let _ = Command::new("ip").args(["link", "delete"]).arg(object.file_name().unwrap()).output();
             } else {
-                let _ = std::fs::remove_dir(object);
+                // A fence ends after its machine.
+                let _ = blixard::engine::host::cgroups::remove_left(|| std::fs::remove_dir(&object));
             }
         }
     }

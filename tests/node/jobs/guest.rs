@@ -128,7 +128,12 @@ fn many(jobs: u64, pause_ms: u64) {
         let (code, lines): (u64, String) = (codes[n], (n..=n + 3000).map(|line| format!("{line}\n")).collect());
         let result = text(&node, &format!("jobs/{id}/result"));
         assert!(result.contains(&format!("\nexit code {code}\n")), "{id}: {result}");
-        assert!(result.contains("\nattempt 1\n"), "it was lost, and run again: {}", node.trace_text());
+        // The one moment at which a kill costs an attempt; nothing of that has run.
+        let events = node.shell("sh", &format!("sed -E '/ (succeeded|failed)/q' jobs/{id}/events")).stdout;
+        let cut_short =
+            String::from_utf8(events).unwrap().matches("the daemon went while it gave the job its machine").count();
+        let attempt = format!("\nattempt {}\n", 1 + cut_short);
+        assert!(result.contains(&attempt), "it was lost, and run again: {}", node.trace_text());
         assert!(out(&node, id) == lines, "{id}: {result}");
         assert_eq!(text(&node, &format!("jobs/{id}/err")), format!("{n}\n"));
     }
