@@ -417,7 +417,8 @@ mod tests {
         prop_oneof![
             (-100_000_i64..100_000).prop_map(Step::Physical),
             Just(Step::Now),
-            (-2_000_i64..2_000, any::<u16>()).prop_map(|(ms, c)| Step::Observe(ms, c)),
+            // A counter that is full at the bound is rightly an error.
+            (-2_000_i64..2_000, 0_u16..60_000).prop_map(|(ms, c)| Step::Observe(ms, c)),
         ]
     }
 

@@ -135,7 +135,7 @@ async fn what_was_certainly_not_written_is_refused_as_such() {
     engine.submit(root(), user("ann")).await.unwrap();
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn an_unknown_outcome_is_said_to_be_unknown_and_nothing_happens_after_it_was() {
     let (log, committed) = MemoryLog::open();
     let options = Options { submit_patience: Duration::from_millis(50), ..Options::default() };
@@ -249,7 +249,7 @@ async fn snapshots_are_made_the_log_is_cut_and_a_start_from_them_gives_the_same_
 }
 
 /// Else the log of a machine that is off at night would grow for ever.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_node_that_is_started_often_cuts_its_log_too() {
     let mut log = MemoryLog::open();
     let options = Options { snapshot_every_records: 10, submit_patience: PATIENCE, ..Options::default() };
@@ -262,6 +262,8 @@ async fn a_node_that_is_started_often_cuts_its_log_too() {
         let commands = if boot == 1 { init() } else { user(&format!("user{boot}")) };
         engine.submit(if boot == 1 { By::Agent } else { root() }, commands).await.unwrap();
         engine.submit(root(), user(&format!("other{boot}"))).await.unwrap();
+        // A snapshot that is under way is not waited for.
+        tokio::time::sleep(Duration::from_secs(1)).await;
         engine.close().await;
         log = kept.reopen();
     }

@@ -240,7 +240,11 @@ fn places(length: usize, count: usize) -> impl Iterator<Item = usize> {
 /// Flips one byte each at `count` places of the files, and looks what a start makes of it.
 fn flip_and_check(of: impl Fn(&Path) -> bool + Copy, count: usize, entries: usize) {
     let folder = tempfile::tempdir().unwrap();
-    let acknowledged = write_and_kill(folder.path(), entries);
+    let mut acknowledged = write_and_kill(folder.path(), entries);
+    // On a busy disk the kill may come before the first snapshot.
+    for _ in (0..10).take_while(|_| files(folder.path(), of).is_empty()) {
+        acknowledged.extend(write_and_kill(folder.path(), entries));
+    }
     let whole = tempfile::tempdir().unwrap();
     copy(folder.path(), whole.path());
     let before = found("check", whole.path());

@@ -279,11 +279,15 @@ async fn whose_disk_has_lost_what_it_had_said_votes_for_nobody() {
         bed.log(bed.leader().await).append(vec![Bytes::from(vec![7; 100]), bytes(number)]).await.unwrap();
     }
     let log = bed.log(loser);
-    until("that it has all", || log.health().lag == 0).await;
-    assert_eq!(log.newest().await.unwrap(), 600);
+    let late = tokio::time::Instant::now() + PATIENCE;
+    while log.read(599, 1).await.unwrap().is_empty() {
+        assert!(tokio::time::Instant::now() < late, "the last record does not come");
+        tokio::time::sleep(Duration::from_millis(5)).await;
+    }
+    // Only then all is on its disk, and no mark is set before that.
+    bed.stop(loser).await;
     log.mark(600, Default::default()).unwrap();
     drop(log);
-    bed.stop(loser).await;
     let folder = bed.folders[&loser].path().join("raft");
     let newest = std::fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path()).min().unwrap();
     let mut bytes = std::fs::read(&newest).unwrap();

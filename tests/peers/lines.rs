@@ -157,10 +157,8 @@ async fn who_gives_up_tells_those_who_wait_behind() {
     let begun = Instant::now();
     let own = Duration::from_millis(500);
     // The first is dropped by whoever asked, before its own deadline.
-    let (first, second) = tokio::join!(timeout(own, bed.ask(SILENT, Line::Append, b"?")), async {
-        tokio::time::sleep(own / 5).await;
-        bed.ask(SILENT, Line::Append, b"?").await
-    });
+    let ask = || bed.ask(SILENT, Line::Append, b"?");
+    let (first, second) = tokio::join!(biased; timeout(own, ask()), ask());
     assert!(first.is_err(), "{first:?}");
     assert!(matches!(second, Err(NoAnswer::NotSent(_))), "{second:?}");
     assert!(begun.elapsed() < ANSWER_WITHIN, "{:?}", begun.elapsed());

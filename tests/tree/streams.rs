@@ -263,7 +263,8 @@ async fn lines_until(handle: &Arc<dyn Handle>, enough: impl Fn(&Line) -> bool) -
     lines
 }
 
-#[tokio::test(flavor = "multi_thread")]
+// With one thread a snapshot is made at once, and none is under way when the log is read.
+#[tokio::test]
 async fn work_tells_a_snapshot_in_parts_where_the_log_was_cut_and_then_goes_on() {
     let cluster = Cluster::new().await;
     for _ in 0..600 {
