@@ -939,7 +939,7 @@ fn how_a_job_ended_is_said_in_words() {
 
 #[test]
 fn jobs_share_their_owners_name_after_a_snapshot_too() {
-    let mut cluster = Cluster::new();
+    let mut cluster = cluster();
     cluster.job(job_spec());
     cluster.job(job_spec());
     let loaded = blixard::engine::state::State::decode(&cluster.state.encode()).unwrap();
