@@ -104,6 +104,9 @@ impl Jobs {
         let own = change(self.share_of(owner));
         if own == Share::default() {
             self.shares.remove(owner);
+        } else if let Some(share) = self.shares.get_mut(owner) {
+            // `insert` would replace the key too, which is the copy of the name that the user's jobs share.
+            *share = own;
         } else {
             self.shares.insert(owner.clone(), own);
         }
