@@ -1,6 +1,6 @@
 //! Room that is kept for a VM, or for a job that wants much of a node, among small jobs that never cease.
 
-use super::cluster::{Cluster, NODE_MEMORY_BYTES, node_verb, user};
+use super::cluster::{Cluster, NODE_MEMORY_BYTES, node_up, node_verb, spec, user};
 use super::jobs::{cluster, ended, job_spec, job_verb};
 use super::moves::{by, fenced, join, lose, placed_at};
 use blixard::engine::state::{
@@ -196,10 +196,10 @@ fn nobody_waits_for_what_takes_a_week() {
 }
 
 /// Alpha is full of jobs that have a quarter of its memory each, of which others wait; beta has a VM that wants half of it.
-fn full_of_memory() -> (Cluster, u64) {
+fn full_of_memory(spec: VmSpec) -> (Cluster, u64) {
     let mut cluster = cluster();
     join(&mut cluster, "beta");
-    let vm = placed_at(&mut cluster, "beta", VmSpec { memory_bytes: NODE_MEMORY_BYTES / 2, ..fenced() });
+    let vm = placed_at(&mut cluster, "beta", VmSpec { memory_bytes: NODE_MEMORY_BYTES / 2, ..spec });
     for _ in 0..8 {
         cluster.job(quarter());
     }
@@ -225,7 +225,7 @@ fn ends_until(cluster: &mut Cluster, is_so: impl Fn(&Cluster) -> bool) -> Option
 
 #[test]
 fn a_vm_whose_node_is_lost_comes_before_jobs() {
-    let (mut cluster, vm) = full_of_memory();
+    let (mut cluster, vm) = full_of_memory(fenced());
     lose(&mut cluster, 2);
     assert_eq!(cluster.is(vm).actual, Actual::Waiting);
     let begins = ends_until(&mut cluster, |cluster| cluster.is(vm).actual == Actual::Starting);
@@ -238,7 +238,7 @@ fn a_vm_whose_node_is_lost_comes_before_jobs() {
 
 #[test]
 fn whose_room_is_kept_is_told_to_those_who_ask() {
-    let (mut cluster, vm) = full_of_memory();
+    let (mut cluster, vm) = full_of_memory(fenced());
     lose(&mut cluster, 2);
     ends_until(&mut cluster, |_| true);
     let explained = cluster.state.explain(cluster.is(vm));
@@ -252,12 +252,26 @@ fn whose_room_is_kept_is_told_to_those_who_ask() {
 
 #[test]
 fn a_drain_comes_before_jobs() {
-    let (mut cluster, vm) = full_of_memory();
+    let (mut cluster, vm) = full_of_memory(fenced());
     cluster.done(user("root"), node_verb(2, NodeVerb::Drain));
     assert_eq!(cluster.is(vm).actual, Actual::Running, "there is no room for it yet");
     let moves = ends_until(&mut cluster, |cluster| cluster.is(vm).actual == Actual::Stopping);
     assert_eq!(moves, Some(1));
     assert_eq!(cluster.state.explain(cluster.is(vm)).matches("keeps what").count(), 0);
+}
+
+#[test]
+fn no_room_stays_kept_for_a_vm_whose_disk_can_not_come() {
+    let (mut cluster, vm) = full_of_memory(VmSpec { disk_bytes: Some(1 << 20), ..spec() });
+    cluster.done(user("root"), node_verb(2, NodeVerb::Drain));
+    by(&mut cluster, 2, node_up("boot-2")).unwrap();
+    ends_until(&mut cluster, |_| true);
+    assert_eq!((cluster.is(vm).actual, cluster.state.jobs_on(NodeId(1)).count()), (Actual::Waiting, 3));
+    // The disk is given away no more. Then there is room on alpha, which is of no use to it.
+    cluster.done(user("root"), node_verb(2, NodeVerb::Cordon));
+    ends_until(&mut cluster, |_| true);
+    pass(&mut cluster, 20_000);
+    assert_eq!((cluster.is(vm).actual, cluster.state.jobs_on(NodeId(1)).count()), (Actual::Waiting, 4));
 }
 
 #[derive(Debug, Clone)]

@@ -151,14 +151,16 @@ impl State {
         Some(KeptRoom { who: Waits::Vm(vm.id), kind: None, wants, node, until_ms })
     }
 
-    /// Is room all that this VM lacks on a node? One that a drain is to move lacks a place anywhere else, and one with a disk has none there.
+    /// Could this VM begin on a node, if that will do? One that a drain is to move can anywhere else, and one with a disk only if it is given away.
+    fn may_come_to(&self, node: &Node, vm: &Vm) -> bool {
+        let is_its_place = vm.disk_at().is_none_or(|at| at == node.id || self.gives_disks(at));
+        is_its_place && (vm.node != Some(node.id) || vm.actual == Actual::Waiting)
+    }
+
+    /// Is room all that this VM lacks on a node?
     fn lacks_room(&self, node: &Node, vm: &Vm) -> bool {
-        let may_be_here = match vm.node {
-            Some(at) if at == node.id => vm.actual == Actual::Waiting,
-            Some(_) => vm.disk_at().is_none_or(|at| self.gives_disks(at)),
-            None => true,
-        };
-        may_be_here && matches!(self.obstacle(node, vm), Some(Obstacle::Memory { .. } | Obstacle::Cpus { .. }))
+        self.may_come_to(node, vm)
+            && matches!(self.obstacle(node, vm), Some(Obstacle::Memory { .. } | Obstacle::Cpus { .. }))
     }
 
     /// Is there a node where it is?
@@ -191,7 +193,7 @@ impl State {
         let Some(node) = self.nodes.get(&kept.node) else { return false };
         let gone = || all_of(&self.ends_on(node));
         match kept.who {
-            Waits::Vm(vm) => self.vm(vm).is_some_and(|vm| {
+            Waits::Vm(vm) => self.vm(vm).filter(|vm| self.may_come_to(node, vm)).is_some_and(|vm| {
                 self.obstacle(node, vm).is_none()
                     || self.lacks_room(node, vm) && self.shortage(node, vm, gone()).is_none()
             }),
