@@ -3,8 +3,9 @@
 use super::cluster::{Cluster, NODE, NODE_MEMORY_BYTES, image, node_up, node_verb, spec, user, verb};
 use blixard::clock::HybridTime;
 use blixard::engine::state::{
-    Actual, By, Command, Conditions, Constraints, ENTRY_FORMAT, Entry, EntryId, Ha, NodeChanges, NodeId, NodeRole,
-    NodeVerb, Outcome, Reply, Restart, Schedule, SpecChanges, State, Vm, VmId, VmReport, VmSpec, VmVerb,
+    Actual, By, Command, Conditions, ConstraintChanges, Constraints, ENTRY_FORMAT, Entry, EntryId, Ha, NodeChanges,
+    NodeId, NodeRole, NodeVerb, Outcome, Reply, Restart, Schedule, SpecChanges, State, Vm, VmId, VmReport, VmSpec,
+    VmVerb,
 };
 use blixard::text::Code;
 use proptest::prelude::*;
@@ -93,30 +94,36 @@ pub fn node_of(cluster: &Cluster, vm: u64) -> Option<u64> {
 pub fn placed_at(cluster: &mut Cluster, name: &str, spec: VmSpec) -> u64 {
     let constraints = Constraints { node: Some(name.to_owned()), ..Constraints::default() };
     let vm = runs(cluster, VmSpec { constraints, ..spec });
-    let free = blixard::engine::state::ConstraintChanges { node: Some(String::new()), ..Default::default() };
-    cluster
-        .verb(vm, VmVerb::Set { name: None, changes: SpecChanges { constraints: free, ..Default::default() } })
-        .unwrap();
+    constrain(cluster, vm, ConstraintChanges { node: Some(String::new()), ..Default::default() });
     vm
+}
+
+fn constrain(cluster: &mut Cluster, vm: u64, constraints: ConstraintChanges) {
+    let changes = SpecChanges { constraints, ..Default::default() };
+    cluster.verb(vm, VmVerb::Set { name: None, changes }).unwrap();
 }
 
 /// A host that was booted anew: all of its VMs are looked at in one entry.
 #[test]
 fn who_begins_again_goes_by_those_that_stay() {
-    let mut cluster = Cluster::new();
-    renew_first(&mut cluster);
-    let beta = join(&mut cluster, "beta");
-    let vms = ["beta", "beta", "alpha"].map(|node| placed_at(&mut cluster, node, quarter()));
-    for vm in vms {
-        let constraints =
-            blixard::engine::state::ConstraintChanges { affinity: Some("db".into()), ..Default::default() };
-        let changes = SpecChanges { constraints, ..Default::default() };
-        cluster.verb(vm, VmVerb::Set { name: None, changes }).unwrap();
+    type Way = fn(&mut Cluster, u64);
+    let ways_not_to_stay: [Way; 2] = [
+        |cluster, vm| assert_eq!(cluster.verb(vm, VmVerb::Stop { grace_ms: None }), Ok(Reply::Done)),
+        |cluster, vm| constrain(cluster, vm, ConstraintChanges { node: Some("alpha".into()), ..Default::default() }),
+    ];
+    for way in ways_not_to_stay {
+        let mut cluster = Cluster::new();
+        renew_first(&mut cluster);
+        let beta = join(&mut cluster, "beta");
+        let vms = ["beta", "beta", "alpha"].map(|node| placed_at(&mut cluster, node, quarter()));
+        for vm in vms {
+            constrain(&mut cluster, vm, ConstraintChanges { affinity: Some("db".into()), ..Default::default() });
+        }
+        way(&mut cluster, vms[1]);
+        by(&mut cluster, beta, node_up("boot-2")).unwrap();
+        assert!(cluster.is(vms[1]).actual == Actual::Stopped || cluster.is(vms[1]).node == Some(NODE));
+        assert_eq!(cluster.is(vms[0]).node, Some(NODE), "its group is there alone");
     }
-    cluster.verb(vms[1], VmVerb::Stop { grace_ms: None }).unwrap();
-    by(&mut cluster, beta, node_up("boot-2")).unwrap();
-    assert_eq!(cluster.is(vms[1]).actual, Actual::Stopped);
-    assert_eq!(cluster.is(vms[0]).node, Some(NODE), "its group is there alone");
 }
 
 #[test]
@@ -443,7 +450,7 @@ fn a_vm_whose_disk_is_elsewhere_than_it_asks_for_is_not_begun() {
     let vm = placed_at(&mut cluster, "beta", VmSpec { disk_bytes: Some(1 << 20), ..quarter() });
     cluster.verb(vm, VmVerb::Kill).unwrap();
     says(&mut cluster, vm, VmReport::Ended).unwrap();
-    let gamma = blixard::engine::state::ConstraintChanges { node: Some("gamma".to_owned()), ..Default::default() };
+    let gamma = ConstraintChanges { node: Some("gamma".to_owned()), ..Default::default() };
     let changes = SpecChanges { constraints: gamma, ..Default::default() };
     cluster.verb(vm, VmVerb::Set { name: None, changes }).unwrap();
     let refusal = cluster.verb(vm, VmVerb::Start).unwrap_err();

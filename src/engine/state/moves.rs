@@ -317,7 +317,12 @@ impl Work<'_> {
         });
         // Where one begins goes by the others of its group: those that are none there any more come first.
         let (begin, others): (Vec<_>, Vec<_>) = changed.partition(|(_, change)| matches!(change, Change::Begin));
-        for (vm, change) in others.into_iter().chain(begin) {
+        // And then those that can't begin there again, so that nobody stays for their sake.
+        let is_open = self.state.node(id).is_some_and(|node| node.is_open().is_ok());
+        let stays = |vm: &Vm| place(self.state, vm, None).is_ok_and(|placed| placed.node == id);
+        let (leave, begin): (Vec<_>, Vec<_>) =
+            begin.into_iter().partition(|(vm, _)| is_open && vm.spec.constraints.affinity.is_some() && !stays(vm));
+        for (vm, change) in others.into_iter().chain(leave).chain(begin) {
             self.carry_out(vm, change, WithoutRoom::Wait)?;
         }
         Ok(())
