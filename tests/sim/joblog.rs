@@ -402,6 +402,8 @@ impl JobLog {
                 JobState::Pending if known.paused_until_ms.max(known.spec.at_ms.unwrap_or(0)) > now => {}
                 JobState::Assigned | JobState::Running if known.spec.deadline_ms.is_some_and(|at| at > now) => {}
                 JobState::Ready if queues.waits_for_time(state, &job.spec.queue) => {}
+                // Those that run are looked at themselves: they may go on until a deadline that is far.
+                JobState::Ready if queues.waits_for_others(state, job) => {}
                 JobState::Ready => {
                     let fits = |node: &&Node| {
                         let (cpus, memory) = room(node);

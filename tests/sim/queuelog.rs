@@ -111,6 +111,13 @@ impl QueueLog {
         self.of(queue).per_user_max.is_none_or(|most| running_in(state, queue, Some(&job.owner)) < most)
     }
 
+    /// Do as many run as may, of its queue or of its user there?
+    pub fn waits_for_others(&self, state: &State, job: &Job) -> bool {
+        let queue = &job.spec.queue;
+        self.of(queue).running_max.is_some_and(|most| running_in(state, queue, None) >= most)
+            || !self.user_may(state, job)
+    }
+
     /// An entry has led from one state to the next: what is wrong with what it says of queues.
     pub fn look(&mut self, before: &State, after: &State, entry: &Entry, outcome: &Outcome) -> Vec<String> {
         let mut wrong = Vec::new();
@@ -220,9 +227,7 @@ impl QueueLog {
             return false;
         }
         let queue = self.of(&job.spec.queue);
-        let is_below = |most: u64| running_in(state, &job.spec.queue, None) < most;
-        let is_free = queue.per_second.is_none() && queue.running_max.is_none_or(is_below);
-        !queue.paused && is_free && self.user_may(state, job)
+        !queue.paused && queue.per_second.is_none() && !self.waits_for_others(state, job)
     }
 
     /// A queue got more than its share beside another one, in which a job of the same wishes still waits.

@@ -36,8 +36,8 @@ impl Closer {
 
 /// Was the cluster's time set by clocks that were ahead, so that it waits for those of its voters?
 fn time_stands(world: &World, state: &State) -> bool {
-    let shows = state.voters().map(|node| world.hosts[node.id.0 as usize - 1].wall_ms.load(Ordering::Relaxed));
-    2 * shows.filter(|ms| *ms < state.now().millis()).count() >= state.voters().count()
+    let hosts: Vec<_> = state.voters().filter_map(|node| world.hosts.get(node.id.0 as usize - 1)).collect();
+    2 * hosts.iter().filter(|host| host.wall_ms.load(Ordering::Relaxed) < state.now().millis()).count() >= hosts.len()
 }
 
 fn endless(world: &World) -> Vec<Command> {

@@ -489,6 +489,9 @@ pub fn run(seed: u64, folder: &Path, printed: bool) -> Report {
         world.violation(panic);
     }
     let (history, reference, machines) = (world.history(), world.reference(), world.machines());
+    if printed && !world.violations().is_empty() {
+        eprintln!("{:#?}", reference.state);
+    }
     Report {
         hash: world.trace_hash(),
         counts: Counts {

@@ -10,6 +10,8 @@ use std::collections::BTreeMap;
 const AGAIN_AFTER_MS: u64 = 3_000;
 /// The longest time after which a node that was removed hears of it.
 const HEARS_WITHIN_MS: u64 = 3_000;
+/// The time of a join that is not asked for any more.
+const NEVER: u64 = u64::MAX;
 
 /// See the module.
 #[derive(Default)]
@@ -62,13 +64,14 @@ impl Steward {
     /// Nobody joins or leaves any more; what is dead is still to be forgotten.
     pub fn finish(&mut self, world: &World) {
         let known = |index: usize| world.reference().state.node(id_of(index)).is_some();
-        self.joins.retain(|(_, index, _)| known(*index));
+        // What was asked for may still come through, and then the machine has to be there.
+        self.joins.iter_mut().filter(|(_, index, _)| !known(*index)).for_each(|(at, ..)| *at = NEVER);
         (self.leaves_at, self.dies_at) = (None, None);
     }
 
     /// Is everything done?
     pub fn is_done(&self) -> bool {
-        self.joins.is_empty() && self.dead.is_none() && self.gone_at.is_empty()
+        self.joins.iter().all(|(at, ..)| *at == NEVER) && self.dead.is_none() && self.gone_at.is_empty()
     }
 
     pub fn step(&mut self, simulation: &mut Simulation) {
