@@ -1,6 +1,6 @@
 //! What is written: clone files, verbs, transactions, conditions, rights.
 
-use crate::harness::{Cluster, next, read_all, write};
+use crate::harness::{Cluster, answer, next, read_all, write};
 use blixard::engine::state::{Command, Role};
 use blixard::fs::tree::{OpenMode, Tree};
 use blixard::text::Code;
@@ -44,12 +44,27 @@ async fn two_thousand_machines_in_one_write() {
 
 /// So many that their list is made aside of what else the thread has to do.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_list_of_six_thousand_is_whole() {
+async fn a_list_of_six_thousand_is_whole_and_a_user_reads_few_of_them_at_once() {
     let cluster = Cluster::new().await;
     for _ in 0..3 {
         cluster.write("vms/new", &"image=tiny memory=64M\n".repeat(2_000)).await.unwrap();
     }
     assert_eq!(cluster.read("vms/list").await.lines().count(), 6_001);
+
+    let (ann, how) = (cluster.caller(1001), OpenMode { read: true, ..OpenMode::default() });
+    let begin = async |who| {
+        let handle = cluster.open(who, "vms/list", how)?.handle;
+        answer(handle.read(0, 100)).await.map(|_| handle)
+    };
+    let mut begun = Vec::new();
+    for _ in 0..32 {
+        begun.push(begin(&ann).await.unwrap());
+    }
+    assert_eq!(begin(&ann).await.err().map(|refusal| refusal.code), Some(Code::Again));
+    let other = cluster.caller(1002);
+    assert!(begin(&other).await.is_ok(), "the limit is each user's own");
+    begun.pop();
+    assert!(begin(&ann).await.is_ok(), "one that was closed counts no more");
 }
 
 #[tokio::test(flavor = "multi_thread")]
