@@ -18,6 +18,8 @@ const TWICE_EVERY: u64 = 20;
 pub const MUTANT_SEEDS: u64 = 400;
 /// Seeds that have found something once: they come first. One a line, and what it was.
 const REGRESSIONS: &str = include_str!("regressions.txt");
+/// For planted faults that few seeds find, one that did: a seed a line, and the fault's name.
+const FINDERS: &str = include_str!("finders.txt");
 
 /// The line by which a run tells its driver what came of it.
 pub fn line_of(report: &Report) -> Result<String, serde_json::Error> {
@@ -89,17 +91,27 @@ impl Sum {
     }
 }
 
-/// Those that have found something, once.
-pub fn regressions() -> Vec<u64> {
-    let seeds = REGRESSIONS.lines().filter_map(|line| line.split_whitespace().next()?.parse().ok());
-    seeds.collect()
+/// The seeds that lines begin with, each with the next word.
+fn seeds_in(text: &str) -> impl Iterator<Item = (u64, &str)> {
+    text.lines().filter_map(|line| {
+        let mut words = line.split_whitespace();
+        Some((words.next()?.parse().ok()?, words.next()?))
+    })
+}
+
+/// The seeds that come first. Of those that have found a planted fault only such as the search would come to anyhow: they spare the way there, and
+/// one that finds nothing any more costs a run.
+fn ahead(wanted: Wanted) -> VecDeque<u64> {
+    let Some(mutant) = wanted.mutant else { return seeds_in(REGRESSIONS).map(|(seed, _)| seed).collect() };
+    let searched = wanted.first..wanted.first.saturating_add(wanted.seeds);
+    let finders = seeds_in(FINDERS).filter(|(seed, name)| *name == mutant.describe().0 && searched.contains(seed));
+    finders.map(|(seed, _)| seed).collect()
 }
 
 /// Runs seeds until enough of them count, or the time is over.
 pub fn run_many(wanted: Wanted) -> io::Result<Sum> {
     let deadline = wanted.within.map(|within| Instant::now() + within);
-    let ahead: VecDeque<u64> = if wanted.mutant.is_none() { regressions().into() } else { VecDeque::new() };
-    let queue = Mutex::new((ahead, wanted.first));
+    let queue = Mutex::new((ahead(wanted), wanted.first));
     let sum = Mutex::new(Sum::default());
     let lock = || sum.lock().unwrap_or_else(PoisonError::into_inner);
     let next = || {

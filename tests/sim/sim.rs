@@ -62,7 +62,7 @@ struct Arguments {
     /// One seed: prints what came of it.
     #[arg(long)]
     seed: Option<u64>,
-    /// Prints the trace of that one seed.
+    /// Prints the trace of that one seed, and the last state if something was wrong.
     #[arg(long)]
     trace: bool,
     /// Plants a fault, and looks for it.
