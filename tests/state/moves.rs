@@ -450,9 +450,7 @@ fn a_vm_whose_disk_is_elsewhere_than_it_asks_for_is_not_begun() {
     let vm = placed_at(&mut cluster, "beta", VmSpec { disk_bytes: Some(1 << 20), ..quarter() });
     cluster.verb(vm, VmVerb::Kill).unwrap();
     says(&mut cluster, vm, VmReport::Ended).unwrap();
-    let gamma = ConstraintChanges { node: Some("gamma".to_owned()), ..Default::default() };
-    let changes = SpecChanges { constraints: gamma, ..Default::default() };
-    cluster.verb(vm, VmVerb::Set { name: None, changes }).unwrap();
+    constrain(&mut cluster, vm, ConstraintChanges { node: Some("gamma".to_owned()), ..Default::default() });
     let refusal = cluster.verb(vm, VmVerb::Start).unwrap_err();
     assert!(
         refusal.sentence.contains("beta is not gamma") && refusal.sentence.contains("its disk is there"),
