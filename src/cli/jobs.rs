@@ -99,8 +99,7 @@ pub(super) async fn run(client: &Client, run: &Run) -> Result<ExitCode, Failure>
     };
     let mut ends = Ends::listen().map_err(Failure::Runtime)?;
     let file = client.open("jobs/new", open::READ_WRITE).await.map_err(at("jobs/new"))?;
-    file.write(0, line.as_bytes()).await.map_err(at("jobs/new"))?;
-    let number = file.read_all().await.map_err(at("jobs/new"))?;
+    let number = file.ask(line.as_bytes()).await.map_err(at("jobs/new"))?;
     let job = String::from_utf8_lossy(&number).trim().to_owned();
     let work = async {
         if !run.follow {
@@ -141,9 +140,8 @@ static PRINTED: AtomicU64 = AtomicU64::new(0);
 
 /// Returns when a job has ended that was cancelled, and what it had printed is not read any more.
 async fn nobody_reads(client: &Client, job: &str) {
-    let ended = async { client.open(&format!("jobs/{job}/wait"), open::READ_ONLY).await?.read(0).await };
     // If that can't be heard, nothing of it comes either.
-    let _ended = ended.await;
+    let _ended = client.read_first(&format!("jobs/{job}/wait")).await;
     let mut before = None;
     while before != Some(PRINTED.load(Ordering::Relaxed)) {
         before = Some(PRINTED.load(Ordering::Relaxed));

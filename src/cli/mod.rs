@@ -276,8 +276,7 @@ async fn new(client: &Client, kind: &str, words: &[String], wait: Option<Wait>) 
     }
     line.push('\n');
     let file = client.open(&path, open::READ_WRITE).await.map_err(at(&path))?;
-    file.write(0, line.as_bytes()).await.map_err(at(&path))?;
-    let numbers = file.read_all().await.map_err(at(&path))?;
+    let numbers = file.ask(line.as_bytes()).await.map_err(at(&path))?;
     print(&numbers)?;
     let Some(wait) = wait else { return Ok(()) };
     for number in String::from_utf8_lossy(&numbers).split_whitespace() {

@@ -1,5 +1,6 @@
 //! Open files: texts, ctls and clone files; and what holds for every open file.
 
+use super::answers::Answers;
 use super::listing::Pages;
 use super::open_files::Counted;
 use super::refused::Refused;
@@ -11,7 +12,7 @@ use crate::engine::state::{By, Command, Reply, State};
 use crate::text::{Code, Refusal, attrs};
 use bytes::Bytes;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError};
 use tokio::runtime::{Handle as Runtime, RuntimeFlavor};
 
 /// A part that is shorter than one of so many of a text is a copy of its own: else an answer that nobody fetches would keep all of it.
@@ -258,7 +259,7 @@ fn of_line(refusal: Refusal, number: usize, lines: usize) -> Refusal {
 }
 
 /// Submits what the lines of a write ask for; a refusal of one of several names its line.
-async fn submit(open: &Open, lines: Vec<(usize, Command)>) -> Result<Vec<Reply>, Refusal> {
+pub(super) async fn submit(open: &Open, lines: Vec<(usize, Command)>) -> Result<Vec<Reply>, Refusal> {
     let (numbers, commands): (Vec<usize>, Vec<Command>) = lines.into_iter().unzip();
     let by = By::User(open.who.user.clone());
     let outcome = open.server.engine().submit(by, commands).await.map_err(|refusal| {
@@ -360,53 +361,10 @@ impl NewHandle {
     }
 }
 
-/// What is read back from a file that answers: one cursor, set back by a write. Before the first one its usage is read.
-#[derive(Clone, Default)]
-pub(super) struct Answers(Arc<Mutex<(Option<Bytes>, usize)>>);
-
-impl Answers {
-    fn lock(&self) -> MutexGuard<'_, (Option<Bytes>, usize)> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    pub(super) fn set(&self, text: String) {
-        *self.lock() = (Some(Bytes::from(text)), 0);
-    }
-
-    pub(super) fn read(&self, count: usize, usage: impl FnOnce() -> Bytes) -> Bytes {
-        let mut answer = self.lock();
-        let text = answer.0.clone().unwrap_or_else(usage);
-        let part = slice(&text, answer.1 as u64, count);
-        *answer = (Some(text), answer.1 + part.len());
-        part
-    }
-
-    /// Submits what was written, and answers with what `answer` makes of the replies.
-    pub(super) fn submit(
-        &self,
-        open: &Open,
-        size: usize,
-        commands: Result<Vec<(usize, Command)>, Refusal>,
-        answer: impl FnOnce(Vec<Reply>) -> String + Send + 'static,
-    ) -> Answer<usize> {
-        // After a refusal there is nothing to be read, least of all what an earlier write was answered.
-        self.set(String::new());
-        let (open, answers) = (open.clone(), self.clone());
-        match open.noted(commands) {
-            Err(refusal) => Answer::Now(Err(refusal)),
-            Ok(commands) => Answer::Later(Box::pin(async move {
-                let replies = submit(&open, commands).await?;
-                answers.set(answer(replies));
-                Ok(size)
-            })),
-        }
-    }
-}
-
 impl Handle for NewHandle {
     fn read(&self, _offset: u64, count: usize) -> Answer<Bytes> {
         let usage = || Bytes::from((self.maker.usage)(&self.open.server.state()));
-        Answer::Now(Ok(self.answer.read(count, usage)))
+        self.answer.read(count, usage)
     }
 
     fn write(&self, _offset: u64, data: Bytes) -> Answer<usize> {

@@ -1,7 +1,8 @@
 //! `/nodes/new`: an invitation is written, the token is read back on the same open. The token is nowhere else: the cluster keeps the
 //! hash of its secret alone.
 
-use super::handles::{Answers, Open};
+use super::answers::Answers;
+use super::handles::Open;
 use super::table::Asked;
 use super::tree::{Answer, Handle, OpenMode};
 use super::verbs::Attributes;
@@ -48,7 +49,7 @@ impl Invitation {
 
 impl Handle for Invitation {
     fn read(&self, _offset: u64, count: usize) -> Answer<Bytes> {
-        Answer::Now(Ok(self.answer.read(count, || Bytes::from_static(USAGE.as_bytes()))))
+        self.answer.read(count, || Bytes::from_static(USAGE.as_bytes()))
     }
 
     fn write(&self, _offset: u64, data: Bytes) -> Answer<usize> {

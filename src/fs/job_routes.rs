@@ -1,6 +1,7 @@
 //! `jobs/ctl`: where a job would go, and why, without making it.
 
-use super::handles::{Answers, Open};
+use super::answers::Answers;
+use super::handles::Open;
 use super::job_attrs;
 use super::table::Asked;
 use super::tree::{Answer, Handle, OpenMode};
@@ -49,7 +50,7 @@ impl Handle for Explains {
     fn read(&self, _offset: u64, count: usize) -> Answer<Bytes> {
         // Whoever has asked by another open, as two commands of a shell do, finds the answer below the usage.
         let usage = || Bytes::from(format!("{USAGE}{}", self.open.server.explained().of(&self.open.who)));
-        Answer::Now(Ok(self.answers.read(count, usage)))
+        self.answers.read(count, usage)
     }
 
     fn write(&self, _offset: u64, data: Bytes) -> Answer<usize> {

@@ -10,6 +10,7 @@
 //! - `verbs.rs`: what is written to a ctl; `errors.rs`: `/err`
 
 mod adapters;
+mod answers;
 mod backup;
 mod confinement;
 mod console;

@@ -39,6 +39,38 @@ async fn links_are_followed() {
 }
 
 #[tokio::test]
+async fn what_is_read_for_one_journey_is_the_same_and_is_closed() {
+    let running = Running::start();
+    let client = Client::connect(&running.unix()).await.unwrap();
+    let deep = "dir/../".repeat(20) + "README";
+    for path in ["README", "dir/up", "link/up", &deep] {
+        assert_eq!(client.read_first(path).await.unwrap(), README, "{path}");
+    }
+    for (path, errno) in [("nowhere", 2), ("dir/nowhere", 2), ("secret", 13)] {
+        let refused = client.read_first(path).await.unwrap_err();
+        assert!(matches!(refused, ClientError::Refused { errno: said } if said == errno), "{path}: {refused}");
+    }
+    let (open, waiting) = (|| running.toy.open.load(Ordering::SeqCst), || running.toy.waiting.load(Ordering::SeqCst));
+    let comes = async |what: &dyn Fn() -> bool| {
+        let seen = async {
+            while !what() {
+                tokio::task::yield_now().await;
+            }
+        };
+        tokio::time::timeout(PATIENCE, seen).await.unwrap();
+    };
+    let waits = || waiting() == 1;
+    tokio::select! {
+        read = client.read_first("block") => panic!("{read:?}"),
+        () = comes(&waits) => {}
+    }
+    comes(&|| (open(), waiting()) == (0, 0)).await;
+    // Nothing is asked after it with which its Tclunk could go.
+    assert_eq!(client.read_first("echo").await.unwrap(), "");
+    comes(&|| open() == 0).await;
+}
+
+#[tokio::test]
 async fn writes_and_refusals() {
     let running = Running::start();
     let client = Client::connect(&running.unix()).await.unwrap();

@@ -55,6 +55,23 @@ async fn output_and_wait_block_until_there_is_something_and_say_so_when_nobody_w
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_read_of_new_that_comes_right_behind_a_write_has_that_one_s_answer() {
+    let cluster = Cluster::new().await;
+    let new = cluster.both("jobs/new");
+    let both = |line: &'static str| (new.write(0, line.into()), tokio::spawn(answer(new.read(0, 100))));
+    // The last is refused by the state machine, and the one before it at once.
+    for (line, number) in [("cmd=true\n", "1\n"), ("cmd=true\n", "2\n"), ("cnd=true\n", ""), ("cmd=true after=9\n", "")]
+    {
+        let (written, read) = both(line);
+        assert_eq!(answer(written).await.is_ok(), !number.is_empty(), "{line}");
+        assert_eq!(read.await.unwrap().unwrap(), number, "{line}");
+    }
+    let (dropped, read) = both("cmd=true\n");
+    drop(dropped);
+    assert_eq!(read.await.unwrap().unwrap(), "", "nobody waits for a write that is no more");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn what_is_written_to_in_is_kept_and_its_close_is_the_end() {
     let cluster = Cluster::new().await;
     cluster.write("jobs/new", "cmd=cat in=open").await.unwrap();

@@ -260,6 +260,15 @@ impl Connection {
 
     /// Forgets a fid, without waiting for the answer.
     pub fn clunk_later(&self, fid: u32) {
+        self.clunk(fid, State::send);
+    }
+
+    /// The same for one whose close means nothing to anybody: it goes with what its task asks next, if that is at once.
+    pub fn clunk_with_next(&self, fid: u32) {
+        self.clunk(fid, |state| state.driver.iter().for_each(Waker::wake_by_ref));
+    }
+
+    fn clunk(&self, fid: u32, send: fn(&mut State)) {
         let mut state = self.state();
         if state.closed.is_none() && !self.try_clunk(&mut state, fid) {
             state.to_clunk.push(fid);
@@ -267,7 +276,7 @@ impl Connection {
         if state.to_clunk.len() > CLUNKS_MAX {
             self.finish(state, "the server answers nothing any more");
         } else {
-            state.send();
+            send(&mut state);
         }
     }
 

@@ -4,9 +4,9 @@ use super::connection::{Answered, Connection};
 use super::file::{Ahead, File};
 use super::{ANSWER_WITHIN, CHANGE_WITHIN, ClientError, unexpected};
 use crate::ninep::field::{Cursor, DirEntry, Field};
-use crate::ninep::linux::{AT_REMOVEDIR, Attributes, mode, setattr};
+use crate::ninep::linux::{AT_REMOVEDIR, Attributes, mode, open, setattr};
 use crate::ninep::{Data, Dialect, List, Qid, Reply, Request};
-use bytes::BytesMut;
+use bytes::{Bytes, BytesMut};
 use std::sync::Arc;
 
 /// A fid of ours. Dropped, it is clunked.
@@ -198,6 +198,27 @@ impl Fid {
         walked?;
         is_opened(opened)?;
         Ok((File::new(to), Ahead { seen: seen(looked)?, data: super::file::data(read, count)? }))
+    }
+
+    /// The first bytes of the file that these names lead to, at most 16, for one journey, however long it takes. None: they lead to a link, or not
+    /// all the way; nothing was read.
+    pub(super) async fn walk_and_read(&self, names: &[&str]) -> Result<Option<Bytes>, ClientError> {
+        let (mut to, mut scratch) = (self.fresh(), BytesMut::new());
+        let (fid, count) = (to.number, self.connection.data_max());
+        let walking = walk(self.number, fid, names, &mut scratch)?;
+        let (opening, reading) =
+            (Request::Lopen { fid, flags: open::READ_ONLY }, Request::Read { fid, offset: 0, count });
+        to.known = true;
+        let [walked, opened, read] = self.connection.ask_all(None, [&walking, &opening, &reading]).await?;
+        let walked = reached(walked, names.len());
+        to.known = still_known(&walked, names.len());
+        if walked?.last().is_some_and(|qid| qid.kind == Qid::LINK) || !to.known {
+            return Ok(None);
+        }
+        to.known = false;
+        self.connection.clunk_with_next(fid);
+        is_opened(opened)?;
+        super::file::data(read, count).map(Some)
     }
 
     /// The entries after the one with this offset (0: from the start) of a directory that is open under this fid; none: the end.

@@ -43,6 +43,16 @@ pub(super) fn data(answered: Result<Answered, ClientError>, count: u32) -> Resul
     }
 }
 
+/// Is it the Rwrite for all of so many bytes?
+fn is_written(answered: Result<Answered, ClientError>, length: usize) -> Result<(), ClientError> {
+    let answered = answered?;
+    match answered.reply()? {
+        Reply::Write { count } if count as usize == length => Ok(()),
+        Reply::Write { count } => Err(ClientError::Protocol(format!("it took {count} bytes of {length}"))),
+        other => Err(unexpected(&other)),
+    }
+}
+
 impl File {
     pub(super) fn new(fid: Fid) -> File {
         File { reading: Mutex::default(), fid }
@@ -125,18 +135,33 @@ impl File {
     /// # Errors
     /// As [`File::write`].
     pub async fn write_within(&self, limit: Option<Duration>, offset: u64, data: &[u8]) -> Result<(), ClientError> {
+        let request = self.writing(offset, data)?;
+        is_written(self.fid.connection.ask(limit, &request).await, data.len())
+    }
+
+    /// Writes to a file that answers, as a clone file of blixard's does, and reads the answer, for one journey: as much of it as a message holds.
+    ///
+    /// # Errors
+    /// As [`File::write`].
+    pub async fn ask(&self, question: &[u8]) -> Result<Bytes, ClientError> {
+        let (connection, count) = (&self.fid.connection, self.fid.connection.data_max());
+        let (writing, reading) = (self.writing(0, question)?, Request::Read { fid: self.fid.number, offset: 0, count });
+        let [written, read] = connection.ask_all(Some(CHANGE_WITHIN), [&writing, &reading]).await?;
+        is_written(written, question.len())?;
+        match data(read, count)? {
+            // 9P promises no order among requests that are on their way together: the read may have come first.
+            answer if answer.is_empty() => self.read_some(0, count, Some(ANSWER_WITHIN)).await,
+            answer => Ok(answer),
+        }
+    }
+
+    fn writing<'d>(&self, offset: u64, data: &'d [u8]) -> Result<Request<'d>, ClientError> {
         let most = self.write_max();
         if data.len() > most {
             let sentence = format!("{} bytes are too long for one write; {most} is the most", data.len());
             return Err(ClientError::TooLong(sentence));
         }
-        let request = Request::Write { fid: self.fid.number, offset, data: Data(data) };
-        let answered = self.fid.connection.ask(limit, &request).await?;
-        match answered.reply()? {
-            Reply::Write { count } if count as usize == data.len() => Ok(()),
-            Reply::Write { count } => Err(ClientError::Protocol(format!("it took {count} bytes of {}", data.len()))),
-            other => Err(unexpected(&other)),
-        }
+        Ok(Request::Write { fid: self.fid.number, offset, data: Data(data) })
     }
 
     /// The entries of a directory: see [`Fid::list`].

@@ -1,7 +1,9 @@
 //! From a path to a fid: walks of any length, and symbolic links, which a 9P server leaves to its clients.
 
 use super::{Client, ClientError, Fid};
+use crate::ninep::linux::open;
 use crate::ninep::{Qid, WALK_NAMES_MAX};
+use bytes::Bytes;
 
 /// Links in one path; more is taken for a circle, as Linux does with 40.
 const LINKS_MAX: usize = 16;
@@ -32,7 +34,7 @@ struct Reached {
 
 impl Client {
     pub(super) async fn walk(&self, path: &str, follow: Follow) -> Result<Found, ClientError> {
-        let mut names: Vec<String> = parts(path).collect();
+        let mut names: Vec<String> = parts(path).map(str::to_owned).collect();
         for _ in 0..LINKS_MAX {
             let Reached { fid, qids } = self.walk_as_far(&names).await?;
             let last = qids.last().copied();
@@ -48,6 +50,21 @@ impl Client {
         }
         const ELOOP: i32 = 40;
         Err(ClientError::Refused { errno: ELOOP })
+    }
+
+    /// Opens a file for reading, following links, and reads its first bytes, however long that takes: dropping the future cancels it. Where the
+    /// path has no link that is one journey, and not three.
+    ///
+    /// # Errors
+    /// As for every request.
+    pub async fn read_first(&self, path: &str) -> Result<Bytes, ClientError> {
+        let names: Vec<&str> = parts(path).collect();
+        if names.len() <= WALK_NAMES_MAX
+            && let Some(data) = self.root().walk_and_read(&names).await?
+        {
+            return Ok(data);
+        }
+        self.open(path, open::READ_ONLY).await?.read(0).await
     }
 
     /// Walks to names in which there are no links.
@@ -71,7 +88,7 @@ impl Client {
         let target = fid.readlink().await?;
         let parent = before.split_last().map(|(_, parent)| parent).unwrap_or_default();
         let parent = if target.starts_with('/') { &[] } else { parent };
-        Ok(parent.iter().cloned().chain(parts(&target)).chain(after.iter().cloned()).collect())
+        Ok(parent.iter().cloned().chain(parts(&target).map(str::to_owned)).chain(after.iter().cloned()).collect())
     }
 
     /// A partial walk says how far it came, but not why: asking for the next name alone does.
@@ -111,6 +128,6 @@ impl Client {
 }
 
 /// The names in a path.
-fn parts(path: &str) -> impl Iterator<Item = String> {
-    path.split('/').filter(|name| !matches!(*name, "" | ".")).map(str::to_owned)
+fn parts(path: &str) -> impl Iterator<Item = &str> {
+    path.split('/').filter(|name| !matches!(*name, "" | "."))
 }
