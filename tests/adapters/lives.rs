@@ -230,7 +230,7 @@ async fn what_was_never_started_is_not_there() {
     // A daemon that was killed between the plan and the shim.
     let attempt = bed.start(&order).await;
     soon(attempt.ended()).await.unwrap();
-    for name in ["exit", "socket", "shim", "out", "err"] {
+    for name in ["exit", "socket", "shim"] {
         std::fs::remove_file(order.run_dir.join(name)).unwrap();
     }
     assert!(soon(bed.adapter().adopt(&order.run_dir)).await.unwrap().is_none());
@@ -258,15 +258,15 @@ async fn a_job_of_an_earlier_life_of_the_host_is_lost() {
 async fn a_start_that_fails_says_why_and_leaves_nothing() {
     let Some(bed) = Bed::new() else { return };
     let order = bed.order("true");
-    // The job's folder can't be there.
-    std::fs::write(order.run_dir.join("out"), "").unwrap();
+    // Its shim can't write down who it is.
+    std::fs::write(order.run_dir.join("shim"), "").unwrap();
     match soon(bed.adapter().start(&order)).await {
-        Err(AdapterError::Failed(why)) => assert!(why.contains("can't be contained: out"), "{why}"),
+        Err(AdapterError::Failed(why)) => assert!(why.contains("can't be contained: shim"), "{why}"),
         other => panic!("{:?}", other.map(|_| "started")),
     }
     let found = soon(bed.adapter().adopt(&order.run_dir)).await.unwrap().unwrap();
     let exit = soon(found.ended()).await.unwrap();
-    assert!(matches!(&exit.how, How::HostFault(why) if why.contains("out")), "{exit:?}");
+    assert!(matches!(&exit.how, How::HostFault(why) if why.contains("shim")), "{exit:?}");
     bed.nothing_is_left_of(&order).await;
     let nowhere = Process::detect(Path::new("/nonexistent/blixard"), bed.folder(), bed.tag()).unwrap();
     let order = bed.order("true");

@@ -242,7 +242,7 @@ pub async fn pass(time: Duration) {
     tokio::time::sleep(time).await;
 }
 
-/// Takes its time, and fails as often as it is to.
+/// Takes its time, and fails as often as it is to. It outlives the agent, as a real one does, and so its attempts have folders.
 struct Failing {
     of: Simulated,
     fails: Arc<AtomicU64>,

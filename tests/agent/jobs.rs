@@ -1,12 +1,12 @@
 //! Jobs on one host, whose agent is cut off at any moment.
 
 use super::bed::{Bed, pass, root};
-use blixard::engine::LocalHost;
 use blixard::engine::adapters::Which;
 use blixard::engine::state::schedule::{Missed, Overlap, Schedule};
 use blixard::engine::state::{
-    By, Command, Conditions, Input, Job, JobId, JobSpec, JobState, JobVerb, NodeId, OnLost, Reply,
+    By, Command, Conditions, Event, Input, Job, JobId, JobSpec, JobState, JobVerb, NodeId, OnLost, Reply, Subject, What,
 };
+use blixard::engine::{Events, LocalHost};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -59,10 +59,11 @@ impl Bed {
     }
 
     fn attempts_kept(&self, job: JobId) -> Vec<String> {
-        let folder = self.folder.path().join("data/jobs").join(job.to_string());
-        let mut names: Vec<String> = std::fs::read_dir(folder)
-            .map(|entries| entries.map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect())
-            .unwrap_or_default();
+        let entries = std::fs::read_dir(self.folder.path().join("data/jobs")).unwrap();
+        let attempt =
+            |name: &str| Some(name.strip_prefix(&format!("{job}-"))?.strip_suffix("-simulated").unwrap().to_owned());
+        let mut names: Vec<String> =
+            entries.filter_map(|entry| attempt(entry.unwrap().file_name().to_str().unwrap())).collect();
         names.sort();
         names
     }
@@ -79,8 +80,21 @@ async fn a_job_runs_once_and_what_it_printed_stays_until_it_is_deleted() {
     bed.tell_job(id, JobVerb::Delete).await;
     pass(Duration::from_secs(1)).await;
     assert_eq!(bed.attempts_kept(id), Vec::<String>::new());
-    assert!(!bed.folder.path().join("data/jobs").join(id.to_string()).exists());
     assert_eq!(bed.printed(&job, Which::Out).await, None);
+}
+
+#[tokio::test(start_paused = true)]
+async fn that_it_has_begun_is_told_with_its_end_if_that_comes_at_once() {
+    let bed = Bed::new().await;
+    for (line, together) in [("true", true), ("sleep 5ms", true), ("sleep 50ms", false)] {
+        let before = bed.engine.state().seq();
+        let id = bed.job(spec(line)).await;
+        let job = bed.job_becomes(id, JobState::Succeeded).await;
+        let Events::Some(events) = bed.engine.events_after(before, 100) else { panic!("events are lost") };
+        let is_begin = |event: &&Event| event.subject == Subject::Job(id) && matches!(event.what, What::Running { .. });
+        let begins: Vec<bool> = events.iter().filter(is_begin).map(|event| event.seq == job.changed_seq).collect();
+        assert_eq!((begins, job.adapter.as_deref()), (vec![together], Some("simulated")), "{line}");
+    }
 }
 
 #[tokio::test(start_paused = true)]
@@ -198,7 +212,7 @@ async fn what_is_left_of_jobs_that_are_no_more_goes_at_the_next_start() {
     assert_eq!(bed.attempts_kept(id).len(), 1);
     bed.start_agent().await;
     pass(Duration::from_secs(1)).await;
-    assert!(!bed.folder.path().join("data/jobs").join(id.to_string()).exists());
+    assert_eq!(bed.attempts_kept(id), Vec::<String>::new());
 }
 
 fn every(text: &str, overlap: Overlap, now_ms: u64) -> Option<Box<Schedule>> {
@@ -322,7 +336,7 @@ async fn what_is_left_of_one_that_has_gone_is_removed_also_when_that_fails_often
     bed.adapter_fails.store(12, Ordering::SeqCst);
     bed.tell_job(id, JobVerb::Delete).await;
     pass(Duration::from_secs(600)).await;
-    assert!(!bed.folder.path().join("data/jobs").join(id.to_string()).exists());
+    assert_eq!(bed.attempts_kept(id), Vec::<String>::new());
 }
 
 #[tokio::test(start_paused = true)]

@@ -156,9 +156,11 @@ fn what_is_lost_with_its_node_begins_elsewhere_or_has_failed() {
     let status = nodes[2].read(&format!("jobs/{again}/status"));
     assert!(status.contains("\nattempt 2\n") && status.contains("\nlosses 1\n"), "{status}");
     // Its daemon was away and nobody else could reach the machine: what runs there is ended when it is back, and changes nothing.
+    let folder = nodes[1].data().join(format!("jobs/{again}-1-process"));
+    assert!(folder.is_dir());
     nodes[1].start(&[]);
     until("that what was given up is ended", || job_processes(nodes[1].data()).is_empty());
-    until("that its folder is gone", || !nodes[1].data().join("jobs").join(&again).exists());
+    until("that its folder is gone", || !folder.exists());
     for node in &nodes {
         assert_eq!((end_of(node, &again), end_of(node, &once)), ("succeeded".to_owned(), "failed".to_owned()));
         assert_eq!(node.value(&format!("jobs/{once}/status"), "attempt").as_deref(), Some("1"));

@@ -93,22 +93,16 @@ pub fn unsettled(simulation: &Simulation) -> Option<String> {
     None
 }
 
-fn names(folder: &Path) -> Vec<String> {
-    let entries = std::fs::read_dir(folder).into_iter().flatten().flatten();
-    entries.filter_map(|entry| entry.file_name().into_string().ok()).collect()
-}
-
 /// A folder that is no result that is kept.
 fn left_over(state: &State, index: usize, folder: &Path) -> Option<String> {
-    for job in names(folder) {
-        let there = job.parse().ok().and_then(|id| state.job(JobId(id))).filter(|job| job.node == Some(id_of(index)));
-        let wanted: BTreeSet<String> = there.map(|job| job.attempt.to_string()).into_iter().collect();
-        let found: BTreeSet<String> = names(&folder.join(&job)).into_iter().collect();
-        if found.is_empty() || !found.is_subset(&wanted) {
-            return Some(format!("node {} has attempts {found:?} of job {job}: {there:?}", index + 1));
-        }
-    }
-    None
+    let entries = std::fs::read_dir(folder).into_iter().flatten().flatten();
+    let names: BTreeSet<String> = entries.filter_map(|entry| entry.file_name().into_string().ok()).collect();
+    names.iter().find_map(|name| {
+        let job = name.split('-').next().and_then(|id| state.job(JobId(id.parse().ok()?)));
+        let there = job.filter(|job| job.node == Some(id_of(index)));
+        let is_kept = there.is_some_and(|job| name.starts_with(&format!("{}-{}-", job.id, job.attempt)));
+        (!is_kept).then(|| format!("node {} has the attempt {name}: {there:?}", index + 1))
+    })
 }
 
 /// What was kept of each that succeeded is read where it is, through the tree: `state`, `result` and `out`. Gives how many there were.

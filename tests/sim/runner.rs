@@ -106,6 +106,7 @@ impl HostJobs {
     }
 }
 
+/// It outlives the agent, as a real one does, and so its attempts have folders.
 #[async_trait]
 impl Adapter for HostJobs {
     fn name(&self) -> &'static str {

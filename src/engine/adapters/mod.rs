@@ -5,6 +5,7 @@
 //! what it leaves lies in its run folder.
 
 pub mod breaker;
+mod places;
 pub mod process;
 pub mod registry;
 pub mod simulated;
@@ -22,6 +23,9 @@ use std::hash::{BuildHasher, Hasher, RandomState};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, LazyLock};
 use tokio_util::sync::CancellationToken;
+
+/// In a run folder: what the job has left in its work folder. It is there after the job's end, unless that was nothing.
+pub const FILES: &str = "files";
 
 /// What a machine boots from: an image, as this host has it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -69,8 +73,7 @@ pub struct Order {
     pub boot: Option<Boot>,
     /// The run folder of the machine in which it runs beside others, if it does.
     pub visits: Option<PathBuf>,
-    /// A folder of this attempt alone, 0700, that exists. After the job's end `files` in it has what the job has
-    /// left in its work folder.
+    /// A folder of this attempt alone, 0700, that exists if its adapter [`Adapter::outlives`] the daemon.
     pub run_dir: PathBuf,
 }
 
@@ -192,6 +195,12 @@ fn life() -> u32 {
 pub trait Adapter: Send + Sync + 'static {
     /// `process`.
     fn name(&self) -> &'static str;
+
+    /// Is what it has begun still there for a later life of the daemon? That finds an attempt by its folder. Else no folder is made, and its path is
+    /// only the attempt's name.
+    fn outlives(&self) -> bool {
+        true
+    }
 
     /// Can it work here? Bounded in time; may be called again.
     ///

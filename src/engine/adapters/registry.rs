@@ -1,15 +1,17 @@
 //! The adapters of one host, by name: which of them begins an attempt, and with which one an attempt is.
 //!
-//! An attempt's folder has one in it that is called as its adapter is, and this one is the adapter's. So whoever looks at the attempt
-//! later, in whatever life of the daemon, asks the same adapter.
+//! An attempt's folder has its adapter's name in its own (`places.rs`). So whoever looks at the attempt later, in whatever life of the daemon, asks
+//! the same adapter.
 //!
 //! An adapter that fails several times in a row is left alone for a while (`breaker.rs`): the next one begins what it would have, and who asks
 //! what this host has to offer is not told of it.
 
 use super::breaker::Breaker;
+use super::places::{Place, Places};
 use super::{Adapter, AdapterError, Attempt, How, Order, Output, Which};
+use arcstr::ArcStr;
 use futures::future::join_all;
-use std::collections::HashSet;
+use std::collections::{BTreeSet, HashSet};
 use std::io;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
@@ -21,6 +23,8 @@ use tokio_util::sync::CancellationToken;
 /// An adapter, and whether it is left alone now.
 struct Listed {
     adapter: Arc<dyn Adapter>,
+    /// Its name, for all of its places.
+    name: ArcStr,
     breaker: Mutex<Breaker>,
     /// Machines that have come up here. Of any other one that does not, it may be its own fault.
     proven: Mutex<HashSet<Boots>>,
@@ -58,6 +62,7 @@ pub struct Offer {
 /// What jobs can be run with on this host.
 pub struct Registry {
     listed: Vec<Listed>,
+    places: Places,
     /// Why there are no others, in sentences.
     missing: Vec<String>,
     offer: watch::Sender<Offer>,
@@ -67,30 +72,40 @@ fn failed(folder: &Path, error: impl std::fmt::Display) -> AdapterError {
     AdapterError::Failed(format!("{}: {error}", folder.display()))
 }
 
-/// The adapters with which something was begun in this attempt's folder; none if it is not there.
-fn begun_in(folder: &Path) -> Result<Vec<String>, AdapterError> {
-    let unreadable = |error: io::Error| failed(folder, error);
-    let entries = match std::fs::read_dir(folder) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-        entries => entries.map_err(unreadable)?,
-    };
-    let mut names = Vec::new();
-    for entry in entries {
-        names.extend(entry.map_err(unreadable)?.file_name().into_string().ok());
-    }
-    Ok(names)
-}
-
 impl Registry {
-    /// Tries them out, all at a time. `missing`: why there are no others, in sentences.
-    pub async fn tried(adapters: Vec<Arc<dyn Adapter>>, missing: Vec<String>) -> Registry {
-        let listed = adapters
-            .into_iter()
-            .map(|adapter| Listed { adapter, breaker: Mutex::default(), proven: Mutex::default() })
-            .collect();
-        let registry = Registry { listed, missing, offer: watch::Sender::default() };
+    /// Finds the attempts in `folder`, which is made if need be, and tries the adapters out, all at a time. `missing`: why there are no others, in
+    /// sentences.
+    ///
+    /// # Errors
+    /// The folder can't be made or read.
+    pub async fn open(folder: &Path, adapters: Vec<Arc<dyn Adapter>>, missing: Vec<String>) -> io::Result<Registry> {
+        let listed = |adapter: Arc<dyn Adapter>| Listed {
+            name: adapter.name().into(),
+            adapter,
+            breaker: Mutex::default(),
+            proven: Mutex::default(),
+        };
+        let (listed, places) = (adapters.into_iter().map(listed).collect(), Places::open(folder.to_owned())?);
+        let registry = Registry { listed, places, missing, offer: watch::Sender::default() };
         join_all(registry.listed.iter().map(|listed| registry.try_out(listed))).await;
-        registry
+        Ok(registry)
+    }
+
+    /// The jobs of which there is something here.
+    pub fn jobs(&self) -> BTreeSet<u64> {
+        self.places.jobs()
+    }
+
+    /// The attempts of a job of which there is something here, in their order.
+    pub fn attempts(&self, job: u64) -> Vec<u64> {
+        let mut attempts: Vec<u64> = self.places.of(job).iter().map(|place| place.attempt).collect();
+        attempts.dedup();
+        attempts
+    }
+
+    /// One at most, unless a host that fell has brought back the folder of an adapter that could not begin it.
+    fn places_of(&self, job: u64, attempt: u64) -> impl Iterator<Item = Place> + use<> {
+        self.places.of(job).into_iter().filter(move |place| place.attempt == attempt)
     }
 
     /// What is done beside the attempts, until `stop`; after that nothing of it is left.
@@ -171,43 +186,49 @@ impl Registry {
         })
     }
 
-    /// Starts an attempt with the first of these that can, as [`Adapter::start`]. `run_dir` is the attempt's folder; its adapter is handed
-    /// one in it.
+    /// Starts an attempt with the first of these that can, as [`Adapter::start`]. The order's `run_dir` is chosen here.
     ///
     /// # Errors
     /// The order's fault, or that of the last one that was tried. What [`Registry::remove`] removes may be left.
-    pub async fn start(&self, among: &[&str], order: &Order) -> Result<Begun, AdapterError> {
-        let mut fault = AdapterError::Unavailable("this host has no adapter for it".to_owned());
+    pub async fn start(&self, among: &[&str], mut order: Order) -> Result<Begun, AdapterError> {
+        let mut fault = None;
         for name in among {
             let listed = match self.usable(name) {
                 Ok(listed) => listed,
                 Err(error) => {
-                    fault = error;
+                    fault = Some(error);
                     continue;
                 }
             };
-            let run_dir = order.run_dir.join(name);
-            std::fs::DirBuilder::new().mode(0o700).create(&run_dir).map_err(|error| failed(&run_dir, error))?;
-            match listed.adapter.start(&Order { run_dir: run_dir.clone(), ..order.clone() }).await {
+            let place = Place { job: order.job, attempt: order.attempt, adapter: listed.name.clone() };
+            order.run_dir = self.places.folder(&place);
+            self.places.note(place.clone());
+            if listed.adapter.outlives() {
+                let made = std::fs::DirBuilder::new().mode(0o700).create(&order.run_dir);
+                made.map_err(|error| failed(&order.run_dir, error))?;
+            }
+            let error = match listed.adapter.start(&order).await {
                 Ok(attempt) => return Ok(Begun { attempt, adapter: (*name).to_owned() }),
                 Err(AdapterError::Refused(why)) => return Err(AdapterError::Refused(why)),
-                Err(error) => fault = error,
-            }
+                Err(error) => error,
+            };
             // A VM that is visited may just have gone, which says nothing of the host.
             if order.visits.is_none() {
-                listed.breaker().failed(&fault.to_string(), Instant::now());
+                listed.breaker().failed(&error.to_string(), Instant::now());
                 self.tell();
             }
             // What is there of it stays until that is told: without it nobody would know that it may have begun.
-            if matches!(fault, AdapterError::Unsure(_)) {
-                return Err(fault);
+            if matches!(error, AdapterError::Unsure(_)) {
+                return Err(error);
             }
             // Only when nothing is left of it may another one begin it.
-            if let Err(left) = listed.adapter.remove(&run_dir).await {
-                return Err(AdapterError::Failed(format!("{fault}; and then: {left}")));
+            if let Err(left) = listed.adapter.remove(&order.run_dir).await {
+                return Err(AdapterError::Failed(format!("{error}; and then: {left}")));
             }
+            self.places.forget(&place);
+            fault = Some(error);
         }
-        Err(fault)
+        Err(fault.unwrap_or_else(|| AdapterError::Unavailable("this host has no adapter for it".to_owned())))
     }
 
     /// An attempt with this adapter has ended like this. Only now it is known whether it has worked: a machine may be started, and never boot. That is the
@@ -233,62 +254,49 @@ impl Registry {
         }
     }
 
-    /// The attempt of this folder, as [`Adapter::adopt`].
+    /// An attempt of a job, as [`Adapter::adopt`].
     ///
     /// # Errors
     /// Its adapter's, or that this host has it no more.
-    pub async fn adopt(&self, folder: &Path) -> Result<Option<Begun>, AdapterError> {
-        for adapter in begun_in(folder)? {
-            if let Some(attempt) = self.named(&adapter)?.adapter.adopt(&folder.join(&adapter)).await? {
-                return Ok(Some(Begun { attempt, adapter }));
+    pub async fn adopt(&self, job: u64, attempt: u64) -> Result<Option<Begun>, AdapterError> {
+        for place in self.places_of(job, attempt) {
+            if let Some(attempt) = self.named(&place.adapter)?.adapter.adopt(&self.places.folder(&place)).await? {
+                return Ok(Some(Begun { attempt, adapter: place.adapter.to_string() }));
             }
         }
         Ok(None)
     }
 
-    /// Ends what runs of the attempt of this folder, and removes all of it, as [`Adapter::remove`]. What is of an adapter that this host has
-    /// no more stays, until it has it again.
+    /// Ends what runs of an attempt, and removes all of it, as [`Adapter::remove`]. What is of an adapter that this host has no more stays, until it
+    /// has it again.
     ///
     /// # Errors
     /// Something is still there.
-    pub async fn remove(&self, folder: &Path) -> Result<(), AdapterError> {
-        let mut stays = false;
-        for name in begun_in(folder)? {
-            match self.named(&name) {
-                Ok(listed) => listed.adapter.remove(&folder.join(&name)).await?,
-                Err(why) => {
-                    tracing::warn!(folder = %folder.display(), %why, "an attempt can't be removed");
-                    stays = true;
+    pub async fn remove(&self, job: u64, attempt: u64) -> Result<(), AdapterError> {
+        for place in self.places_of(job, attempt) {
+            match self.named(&place.adapter) {
+                Ok(listed) => {
+                    listed.adapter.remove(&self.places.folder(&place)).await?;
+                    self.places.forget(&place);
                 }
+                Err(why) => tracing::warn!(job, attempt, %why, "an attempt can't be removed"),
             }
         }
-        if stays {
-            return Ok(());
-        }
-        match std::fs::remove_dir(folder) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(failed(folder, error)),
-            _ => Ok(()),
-        }
+        Ok(())
     }
 
-    /// The work folder of the attempt of this folder, as it was when that had ended; None: there is nothing of it.
-    ///
-    /// # Errors
-    /// It can't be seen.
-    pub fn files(&self, folder: &Path) -> Result<Option<PathBuf>, AdapterError> {
-        let files = begun_in(folder)?.first().map(|name| folder.join(name).join("files"));
-        Ok(files.filter(|files| files.is_dir()))
+    /// The run folder of an attempt; None: there is nothing of it.
+    pub fn folder(&self, job: u64, attempt: u64) -> Option<PathBuf> {
+        self.places_of(job, attempt).next().map(|place| self.places.folder(&place))
     }
 
-    /// What the attempt of this folder prints, as [`Adapter::output`]; None: there is nothing of it.
+    /// What an attempt prints, as [`Adapter::output`]; None: there is nothing of it.
     ///
     /// # Errors
     /// Its adapter's, or that this host has it no more.
-    pub async fn output(&self, folder: &Path, which: Which) -> Result<Option<Box<dyn Output>>, AdapterError> {
-        match begun_in(folder)?.first() {
-            Some(name) => self.named(name)?.adapter.output(&folder.join(name), which).await.map(Some),
-            None => Ok(None),
-        }
+    pub async fn output(&self, job: u64, attempt: u64, which: Which) -> Result<Option<Box<dyn Output>>, AdapterError> {
+        let Some(place) = self.places_of(job, attempt).next() else { return Ok(None) };
+        self.named(&place.adapter)?.adapter.output(&self.places.folder(&place), which).await.map(Some)
     }
 }
 
@@ -348,10 +356,10 @@ mod tests {
         }
     }
 
-    fn order(run_dir: &Path) -> Order {
+    fn order(attempt: u64) -> Order {
         Order {
             job: 7,
-            attempt: 1,
+            attempt,
             index: None,
             run_for_ms: None,
             argv: ["echo", "here"].map(str::to_owned).into(),
@@ -366,12 +374,21 @@ mod tests {
             input: false,
             boot: None,
             visits: None,
-            run_dir: run_dir.to_owned(),
+            run_dir: PathBuf::new(),
         }
     }
 
-    async fn printed(registry: &Registry, folder: &Path) -> Option<String> {
-        let mut output = registry.output(folder, Which::Out).await.unwrap()?;
+    async fn open(folder: &Path, adapters: &[&Arc<Named>]) -> Registry {
+        let adapters = adapters.iter().map(|adapter| Arc::clone(adapter) as Arc<dyn Adapter>).collect();
+        Registry::open(folder, adapters, Vec::new()).await.unwrap()
+    }
+
+    fn names_in(folder: &Path) -> Vec<String> {
+        std::fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect()
+    }
+
+    async fn printed(registry: &Registry) -> Option<String> {
+        let mut output = registry.output(7, 1, Which::Out).await.unwrap()?;
         Some(String::from_utf8(output.read(0, 100).await.unwrap().to_vec()).unwrap())
     }
 
@@ -380,14 +397,12 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let (pool, vm) =
             (Named::new("pool", Err(AdapterError::Unsure("no answer".to_owned()))), Named::new("vm", Ok(())));
-        let registry = Registry::tried(vec![pool.clone(), vm.clone()], Vec::new()).await;
-        for nth in 0..FAULTS_MAX + 1 {
-            let run_dir = folder.path().join(nth.to_string());
-            std::fs::create_dir(&run_dir).unwrap();
-            let order = Order { visits: Some(folder.path().to_owned()), ..order(&run_dir) };
-            let begun = registry.start(&["pool", "vm"], &order).await;
+        let registry = open(folder.path(), &[&pool, &vm]).await;
+        for attempt in 0..=u64::from(FAULTS_MAX) {
+            let order = Order { visits: Some(folder.path().to_owned()), ..order(attempt) };
+            let begun = registry.start(&["pool", "vm"], order).await;
             assert!(matches!(begun, Err(AdapterError::Unsure(_))));
-            assert!(run_dir.join("pool").is_dir(), "what may have begun is still to be seen");
+            assert!(registry.folder(7, attempt).unwrap().is_dir(), "what may have begun is still to be seen");
         }
         assert_eq!(vm.of.starts_of(7), 0);
         assert_eq!(registry.offers().borrow().adapters, ["pool", "vm"]);
@@ -396,26 +411,35 @@ mod tests {
     #[tokio::test]
     async fn the_next_one_begins_what_the_first_can_t_and_every_later_life_asks_that_one() {
         let folder = tempfile::tempdir().unwrap();
-        let failed = || Err(AdapterError::Failed("no room".to_owned()));
-        let gone = || Err(AdapterError::Unavailable("no KVM".to_owned()));
-        for (nth, first) in [failed(), gone()].into_iter().enumerate() {
-            let run_dir = folder.path().join(nth.to_string());
-            std::fs::create_dir(&run_dir).unwrap();
-            let (pool, vm) = (Named::new("pool", first), Named::new("vm", Ok(())));
-            let both = || -> Vec<Arc<dyn Adapter>> { vec![pool.clone(), vm.clone()] };
-            let registry = Registry::tried(both(), Vec::new()).await;
-            registry.start(&["pool", "vm"], &order(&run_dir)).await.unwrap();
-            assert_eq!(begun_in(&run_dir).unwrap(), ["vm"], "nothing is left of the first");
+        for first in [AdapterError::Failed("no room".to_owned()), AdapterError::Unavailable("no KVM".to_owned())] {
+            let (pool, vm) = (Named::new("pool", Err(first)), Named::new("vm", Ok(())));
+            let registry = open(folder.path(), &[&pool, &vm]).await;
+            registry.start(&["pool", "vm"], order(1)).await.unwrap();
+            assert_eq!(names_in(folder.path()), ["7-1-vm"], "nothing is left of the first");
+            assert_eq!(printed(&registry).await.as_deref(), Some("here\n"));
             *pool.starts.lock().unwrap() = Ok(());
-            let later = Registry::tried(both(), Vec::new()).await;
+            let later = open(folder.path(), &[&pool, &vm]).await;
             assert_eq!(later.offers().borrow().adapters, ["pool", "vm"]);
-            assert!(later.adopt(&run_dir).await.unwrap().is_some());
-            assert_eq!(printed(&later, &run_dir).await.as_deref(), Some("here\n"));
+            assert!(later.adopt(7, 1).await.unwrap().is_some());
+            assert_eq!(printed(&later).await.as_deref(), Some("here\n"));
             assert_eq!((pool.of.starts_of(7), vm.of.starts_of(7)), (0, 1));
-            later.remove(&run_dir).await.unwrap();
-            assert!(!run_dir.exists() && later.adopt(&run_dir).await.unwrap().is_none());
-            assert_eq!(printed(&later, &run_dir).await, None);
+            later.remove(7, 1).await.unwrap();
+            assert!(names_in(folder.path()).is_empty() && later.jobs().is_empty());
+            assert!(later.adopt(7, 1).await.unwrap().is_none());
+            assert_eq!(printed(&later).await, None);
         }
+    }
+
+    #[tokio::test]
+    async fn what_ends_with_the_daemon_has_no_folder_and_is_known_while_that_lives() {
+        let folder = tempfile::tempdir().unwrap();
+        let simulated = Arc::new(Simulated::new(Arc::new(HostClock)));
+        let registry = Registry::open(folder.path(), vec![simulated.clone()], Vec::new()).await.unwrap();
+        registry.start(&[simulated.name()], order(1)).await.unwrap();
+        assert!(names_in(folder.path()).is_empty());
+        assert_eq!((registry.attempts(7), printed(&registry).await.as_deref()), (vec![1], Some("here\n")));
+        registry.remove(7, 1).await.unwrap();
+        assert!(registry.jobs().is_empty());
     }
 
     #[tokio::test]
@@ -423,32 +447,32 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let refused = AdapterError::Refused("no command".to_owned());
         let (pool, vm) = (Named::new("pool", Err(refused.clone())), Named::new("vm", Ok(())));
-        let registry = Registry::tried(vec![pool, vm.clone()], Vec::new()).await;
-        let error = registry.start(&["pool", "vm"], &order(folder.path())).await.err();
+        let registry = open(folder.path(), &[&pool, &vm]).await;
+        let error = registry.start(&["pool", "vm"], order(1)).await.err();
         assert_eq!((error, vm.of.starts_of(7)), (Some(refused), 0));
     }
 
     #[tokio::test]
     async fn what_was_begun_with_an_adapter_that_is_no_more_stays_until_it_is_back() {
-        let folder = tempfile::tempdir().unwrap();
-        let (run_dir, vm) = (folder.path().join("1"), Named::new("vm", Ok(())));
-        std::fs::create_dir(&run_dir).unwrap();
-        let registry = Registry::tried(vec![vm.clone()], Vec::new()).await;
-        registry.start(&["vm"], &order(&run_dir)).await.unwrap();
-        let without = Registry::tried(Vec::new(), vec!["/dev/kvm is not there".to_owned()]).await;
-        let Err(AdapterError::Unavailable(why)) = without.adopt(&run_dir).await else { panic!("it is found") };
+        let (folder, vm) = (tempfile::tempdir().unwrap(), Named::new("vm", Ok(())));
+        open(folder.path(), &[&vm]).await.start(&["vm"], order(1)).await.unwrap();
+        let missing = vec!["/dev/kvm is not there".to_owned()];
+        let without = Registry::open(folder.path(), Vec::new(), missing).await.unwrap();
+        let Err(AdapterError::Unavailable(why)) = without.adopt(7, 1).await else { panic!("it is found") };
         assert_eq!(why, "this host has no adapter vm; /dev/kvm is not there");
-        assert!(without.start(&["vm"], &order(&run_dir)).await.is_err());
-        without.remove(&run_dir).await.unwrap();
-        assert!(registry.adopt(&run_dir).await.unwrap().is_some());
-        registry.remove(&run_dir).await.unwrap();
-        assert!(!run_dir.exists());
+        assert!(without.start(&["vm"], order(1)).await.is_err());
+        without.remove(7, 1).await.unwrap();
+        assert_eq!(without.attempts(7), [1]);
+        let back = open(folder.path(), &[&vm]).await;
+        assert!(back.adopt(7, 1).await.unwrap().is_some());
+        back.remove(7, 1).await.unwrap();
+        assert!(names_in(folder.path()).is_empty());
     }
 
     #[tokio::test]
     async fn machines_that_never_come_up_are_faults_in_a_row() {
         let folder = tempfile::tempdir().unwrap();
-        let registry = Registry::tried(vec![Named::new("vm", Ok(()))], Vec::new()).await;
+        let registry = open(folder.path(), &[&Named::new("vm", Ok(()))]).await;
         let fault = How::HostFault("it does not boot".to_owned());
         let boots = |image: &str| Some((image.to_owned(), 64 << 20, 1));
         for _ in 0..2 * FAULTS_MAX {
@@ -456,9 +480,7 @@ mod tests {
         }
         assert!(registry.offers().borrow().broken.is_empty(), "it may be the image's fault");
         for (nth, how) in [&fault, &How::Code(1), &fault, &How::Cancelled, &fault, &fault].into_iter().enumerate() {
-            let run_dir = folder.path().join(nth.to_string());
-            std::fs::create_dir(&run_dir).unwrap();
-            registry.start(&["vm"], &order(&run_dir)).await.unwrap();
+            registry.start(&["vm"], order(nth as u64)).await.unwrap();
             registry.ended("vm", how, boots("tiny"));
         }
         assert_eq!(registry.offers().borrow().broken, [("vm".to_owned(), "it does not boot".to_owned())]);
@@ -468,7 +490,7 @@ mod tests {
     async fn what_fails_several_times_is_left_alone_and_tried_out_later() {
         let folder = tempfile::tempdir().unwrap();
         let vm = Named::new("vm", Ok(()));
-        let registry = Arc::new(Registry::tried(vec![vm.clone()], Vec::new()).await);
+        let registry = Arc::new(open(folder.path(), &[&vm]).await);
         let mut offers = registry.offers();
         let tended = tokio::spawn({
             let registry = registry.clone();
@@ -476,14 +498,14 @@ mod tests {
         });
         *vm.starts.lock().unwrap() = Err(AdapterError::Unavailable("no KVM".to_owned()));
         for nth in 1..=FAULTS_MAX {
-            assert!(registry.start(&["vm"], &order(folder.path())).await.is_err());
+            assert!(registry.start(&["vm"], order(1)).await.is_err());
             assert_eq!(offers.borrow_and_update().adapters.is_empty(), nth == FAULTS_MAX, "after {nth}");
         }
         let begun = Instant::now();
-        let Err(AdapterError::Unavailable(why)) = registry.start(&["vm"], &order(folder.path())).await else {
+        let Err(AdapterError::Unavailable(why)) = registry.start(&["vm"], order(1)).await else {
             panic!("it is let through");
         };
-        assert!(why.contains("rests: no KVM") && begun_in(folder.path()).unwrap().is_empty(), "{why}");
+        assert!(why.contains("rests: no KVM") && names_in(folder.path()).is_empty(), "{why}");
         // Tried out in vain after 10 and 20 s more; then it works.
         tokio::time::sleep(PAUSE_FIRST * 4).await;
         assert!(!offers.has_changed().unwrap());
@@ -491,7 +513,7 @@ mod tests {
         offers.changed().await.unwrap();
         assert_eq!(begun.elapsed().as_secs(), (PAUSE_FIRST * 7).as_secs(), "10, 20 and 40 s");
         assert_eq!(*offers.borrow_and_update(), Offer { adapters: vec!["vm".to_owned()], broken: Vec::new() });
-        registry.start(&["vm"], &order(folder.path())).await.unwrap();
+        registry.start(&["vm"], order(1)).await.unwrap();
         tended.abort();
     }
 }

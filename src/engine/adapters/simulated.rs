@@ -9,7 +9,8 @@ use crate::text::duration;
 use async_trait::async_trait;
 use bytes::Bytes;
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
+use std::ffi::OsString;
+use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::watch;
 
@@ -22,8 +23,8 @@ const RUNS_MAX: usize = 1 << 20;
 #[derive(Clone)]
 pub struct Simulated {
     clock: Arc<dyn BootClock>,
-    /// By run folder; None: it was started, and the host has fallen since.
-    runs: Arc<Mutex<BTreeMap<PathBuf, Option<Arc<Run>>>>>,
+    /// By run folder, as bytes, which are compared faster than paths; None: it was started, and the host has fallen since.
+    runs: Arc<Mutex<BTreeMap<OsString, Option<Arc<Run>>>>>,
     /// By job: how often one was started.
     starts: Arc<Mutex<BTreeMap<u64, u64>>>,
 }
@@ -76,7 +77,7 @@ impl Simulated {
         Simulated { clock, runs: Arc::default(), starts: Arc::default() }
     }
 
-    fn runs(&self) -> MutexGuard<'_, BTreeMap<PathBuf, Option<Arc<Run>>>> {
+    fn runs(&self) -> MutexGuard<'_, BTreeMap<OsString, Option<Arc<Run>>>> {
         self.runs.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -109,6 +110,10 @@ impl Adapter for Simulated {
         SIMULATED
     }
 
+    fn outlives(&self) -> bool {
+        false
+    }
+
     async fn probe(&self) -> Result<(), AdapterError> {
         Ok(())
     }
@@ -118,13 +123,13 @@ impl Adapter for Simulated {
         if runs.len() >= RUNS_MAX {
             return Err(AdapterError::Failed(format!("no capacity: {RUNS_MAX} attempts are the most")));
         }
-        if runs.contains_key(&order.run_dir) {
+        if runs.contains_key(order.run_dir.as_os_str()) {
             return Err(AdapterError::Refused(format!("{}: something was started there", order.run_dir.display())));
         }
         let (clock, program) = (self.clock.clone(), Program::of(&order.argv));
         let begun_ns = clock.now_ns();
         let run = Arc::new(Run { clock, order: order.clone(), program, begun_ns, told: watch::Sender::default() });
-        runs.insert(order.run_dir.clone(), Some(run.clone()));
+        runs.insert(order.run_dir.clone().into(), Some(run.clone()));
         let mut starts = self.starts();
         if starts.len() < RUNS_MAX || starts.contains_key(&order.job) {
             *starts.entry(order.job).or_default() += 1;
@@ -133,11 +138,11 @@ impl Adapter for Simulated {
     }
 
     async fn adopt(&self, run_dir: &Path) -> Result<Option<Arc<dyn Attempt>>, AdapterError> {
-        Ok(self.runs().get(run_dir).map(|run| Arc::new(Watched(run.clone())) as Arc<dyn Attempt>))
+        Ok(self.runs().get(run_dir.as_os_str()).map(|run| Arc::new(Watched(run.clone())) as Arc<dyn Attempt>))
     }
 
     async fn remove(&self, run_dir: &Path) -> Result<(), AdapterError> {
-        self.runs().remove(run_dir);
+        self.runs().remove(run_dir.as_os_str());
         match std::fs::remove_dir_all(run_dir) {
             Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
                 Err(AdapterError::Failed(format!("{}: {error}", run_dir.display())))
@@ -147,7 +152,7 @@ impl Adapter for Simulated {
     }
 
     async fn output(&self, run_dir: &Path, which: Which) -> Result<Box<dyn Output>, AdapterError> {
-        let run = self.runs().get(run_dir).cloned().flatten();
+        let run = self.runs().get(run_dir.as_os_str()).cloned().flatten();
         Ok(Box::new(Printed { run, which }))
     }
 }

@@ -198,19 +198,20 @@ struct Shared {
     instances: Mutex<HashMap<VmId, Arc<dyn Instance>>>,
 }
 
-/// Reports, again and again until the log has it: a report is idempotent. A refusal is an answer.
-async fn report(engine: &Engine, command: Command) -> Result<(), Refusal> {
-    report_while(engine, command, |code| matches!(code, Code::Again | Code::TimedOut | Code::NoSpace)).await
+/// Reports in one entry, again and again until the log has it: a report is idempotent. A refusal is an answer.
+async fn report(engine: &Engine, commands: &[Command]) -> Result<(), Refusal> {
+    report_while(engine, commands, |code| matches!(code, Code::Again | Code::TimedOut | Code::NoSpace)).await
 }
 
 /// As [`report`], again only if it is refused for such a reason.
-async fn report_while(engine: &Engine, command: Command, passes: fn(Code) -> bool) -> Result<(), Refusal> {
+async fn report_while(engine: &Engine, commands: &[Command], passes: fn(Code) -> bool) -> Result<(), Refusal> {
     let mut pause = SUBMIT_PAUSE_FIRST;
     loop {
-        match engine.submit(By::Agent, vec![command.clone()]).await {
+        match engine.submit(By::Agent, commands.to_vec()).await {
             Ok(_replies) => return Ok(()),
             Err(refusal) if passes(refusal.code) => {
-                tracing::warn!(%command, %refusal, "a report could not be made; it will be tried again");
+                let command = commands.last().map(tracing::field::display);
+                tracing::warn!(command, %refusal, "a report could not be made; it will be tried again");
                 tokio::time::sleep(pause).await;
                 pause = (pause * 2).min(SUBMIT_PAUSE_MOST);
             }
@@ -226,7 +227,7 @@ fn pools_of(state: &State) -> Vec<u64> {
 
 impl Shared {
     async fn report(&self, command: Command) -> Result<(), Refusal> {
-        report(&self.engine, command).await
+        report(&self.engine, &[command]).await
     }
 
     fn instances(&self) -> std::sync::MutexGuard<'_, HashMap<VmId, Arc<dyn Instance>>> {
@@ -443,7 +444,8 @@ async fn register_images(engine: &Engine, node: NodeId, found: Vec<images::Found
     let mut faults = Vec::new();
     for (what, command) in commands {
         // There may be as many images as the cluster takes: that does not pass.
-        let registered = report_while(engine, command, |code| matches!(code, Code::Again | Code::TimedOut));
+        let commands = [command];
+        let registered = report_while(engine, &commands, |code| matches!(code, Code::Again | Code::TimedOut));
         if let Err(refusal) = registered.await {
             faults.push(format!("{what}: {refusal}"));
         }

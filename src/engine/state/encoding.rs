@@ -11,7 +11,7 @@ pub const ENTRY_FORMAT: u8 = 16;
 /// The oldest one that is read.
 pub const ENTRY_FORMAT_MIN: u8 = 15;
 /// The format of an encoded [`State`], its first byte.
-pub const STATE_FORMAT: u8 = 21;
+pub const STATE_FORMAT: u8 = 22;
 
 /// So much room a new entry is given at once: few need more.
 const ENTRY_BYTES_USUAL: usize = 256;

@@ -2,7 +2,9 @@
 
 use super::{end_of, follows, leaves_nothing, line_of, new_job, out, text, until, whole};
 use crate::support::Node;
+use rustix::process::{Signal, kill_process};
 use std::io::{BufReader, Write};
+use std::os::unix::net::UnixStream;
 
 /// A file of the tree for writing.
 fn writes(node: &Node, path: &str) -> std::fs::File {
@@ -174,16 +176,21 @@ fn what_was_made_is_run() {
 /// The daemon dies when it has written down what is to be begun, and before there is a process: nothing has run, so it is begun.
 #[test]
 fn what_was_written_down_and_has_no_process_is_begun() {
-    let node = Node::qemu();
-    let before = new_job(&node, "cmd=true in=none");
-    assert_eq!(end_of(&node, before), "succeeded");
-    for (next, how) in [(before + 1, "retry"), (before + 2, "fail")] {
-        let folder = |id: u64| node.data().join(format!("jobs/{id}/1/process"));
-        std::fs::create_dir_all(folder(next)).unwrap();
-        std::fs::copy(folder(before).join("plan"), folder(next).join("plan")).unwrap();
-        assert_eq!(new_job(&node, &format!("cmd='echo begun' in=none on-lost={how}")), next);
-        assert_eq!(end_of(&node, next), "succeeded", "{}", node.read(&format!("jobs/{next}/status")));
-        assert_eq!(out(&node, next), "begun\n");
+    let mut node = Node::qemu();
+    for how in ["retry", "fail"] {
+        // It makes the shims, and will not make this one.
+        let nursery = node.child("shim");
+        kill_process(nursery, Signal::STOP).unwrap();
+        let id = new_job(&node, &format!("cmd='echo begun' in=none on-lost={how}"));
+        let socket = node.data().join(format!("jobs/{id}-1-process/socket"));
+        until(&node, "that it is written down", || socket.exists());
+        node.kill();
+        kill_process(nursery, Signal::KILL).unwrap();
+        until(&node, "that nobody has its socket", || UnixStream::connect(&socket).is_err());
+        node.start();
+        assert_eq!(end_of(&node, id), "succeeded", "{}", node.read(&format!("jobs/{id}/status")));
+        assert_eq!(node.value(&format!("jobs/{id}/result"), "attempt").as_deref(), Some("1"));
+        assert_eq!(out(&node, id), "begun\n");
     }
     leaves_nothing(&node);
 }

@@ -1,8 +1,42 @@
 //! An output as it is kept: up to its limit, and then a line that says how much more there was.
 
 use super::files::check_room;
+use crate::engine::adapters::Which;
+use rustix::fs::{Mode, OFlags, openat};
 use std::fs::File;
-use std::io::Write;
+use std::io::{self, Write};
+use std::os::fd::OwnedFd;
+use std::rc::Rc;
+
+/// The file of an output in the run folder. It is made with its first byte: most jobs have nothing for one of the two, and to make a file costs more
+/// than to write to it.
+#[derive(Debug)]
+pub(super) struct OutputFile {
+    run_dir: Rc<OwnedFd>,
+    which: Which,
+    file: Option<File>,
+}
+
+impl OutputFile {
+    pub(super) fn new(run_dir: Rc<OwnedFd>, which: Which) -> OutputFile {
+        OutputFile { run_dir, which, file: None }
+    }
+}
+
+impl Write for OutputFile {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::APPEND | OFlags::CLOEXEC;
+        let file = match self.file.take() {
+            Some(file) => file,
+            None => openat(&self.run_dir, self.which.name(), flags, Mode::RUSR | Mode::WUSR)?.into(),
+        };
+        self.file.insert(file).write(bytes)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
 
 /// Takes all that a job prints, and keeps the beginning.
 #[derive(Debug)]
@@ -31,7 +65,7 @@ impl<W: Write> Kept<W> {
                     self.kept += u64::try_from(written).unwrap_or(0);
                     rest = rest.get(written..).unwrap_or_default();
                 }
-                Err(error) if error.kind() == std::io::ErrorKind::Interrupted => {}
+                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                 // A gap in the middle would be worse than a cut.
                 Ok(_) | Err(_) => self.broken = true,
             }
@@ -59,10 +93,10 @@ impl<W: Write> Kept<W> {
     }
 }
 
-impl Kept<File> {
+impl Kept<OutputFile> {
     /// The same, as long as there is room on the host's disk.
     pub(super) fn take_if_room(&mut self, bytes: &[u8]) {
-        if self.kept < self.bytes_max && check_room(&self.into, bytes.len() as u64).is_err() {
+        if self.kept < self.bytes_max && check_room(&self.into.run_dir, bytes.len() as u64).is_err() {
             self.limit(0);
         }
         self.take(bytes);
@@ -78,7 +112,6 @@ fn mark(bytes: u64) -> String {
 mod tests {
     use super::*;
     use proptest::prelude::*;
-    use std::io;
 
     /// A disk with so much room, that takes so much at once.
     struct Disk {

@@ -9,12 +9,12 @@ use std::io::{
 };
 use std::os::fd::AsRawFd;
 use std::path::Path;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::io::{AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::UnixStream;
 
 /// A connection. An answer that was not waited for ends it: drop it then.
 #[derive(Debug)]
-pub(super) struct Link(UnixStream);
+pub(super) struct Link(BufReader<UnixStream>);
 
 impl Link {
     /// Connects to the shim of this run folder; None: there is none any more, and there will be none.
@@ -29,7 +29,7 @@ impl Link {
         // The folder's path may be longer than a socket's may be.
         let path = format!("/proc/self/fd/{}/{SOCKET}", folder.as_raw_fd());
         match UnixStream::connect(path).await {
-            Ok(stream) => Ok(Some(Link(stream))),
+            Ok(stream) => Ok(Some(Link(BufReader::with_capacity(LINE_BYTES_MAX, stream)))),
             // The last: the shim went while this connection waited to be taken.
             Err(error) if matches!(error.kind(), NotFound | ConnectionRefused | ConnectionReset) => Ok(None),
             Err(error) => Err(failed(run_dir, error)),

@@ -42,7 +42,7 @@ use limits::{ARGUMENT_BYTES_MAX, DISK_BYTES_MAX, MEMORY_BYTES_MIN, ONE_ARGUMENT_
 use link::failed;
 use nursery::Nursery;
 use output::Printed;
-use plan::{FILES, PLAN, Plan, SOCKET};
+use plan::{PLAN, Plan, SOCKET};
 use std::fs::DirBuilder;
 use std::io::{self, Write};
 use std::os::fd::{AsFd, AsRawFd};
@@ -261,10 +261,6 @@ fn launch<T>(
             return Err(failed(run_dir, "something was started in this folder before"));
         }
         written => written.map_err(wrong)?,
-    }
-    match std::fs::create_dir(run_dir.join(FILES)) {
-        Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(wrong(error)),
-        _ => {}
     }
     let limits = Limits {
         memory_bytes: Some(

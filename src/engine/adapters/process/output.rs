@@ -32,7 +32,7 @@ impl Printed {
             Some(file) => file.clone(),
             None => match File::open(self.run_dir.join(self.which.name())) {
                 Ok(file) => self.file.insert(Arc::new(file)).clone(),
-                // There is nothing before the job is started.
+                // The job has printed nothing so far.
                 Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Bytes::new()),
                 Err(error) => return Err(error),
             },

@@ -19,9 +19,7 @@ pub(super) const SHIM: &str = "shim";
 pub(super) const EXIT: &str = "exit";
 /// Why it was never started, where that is no fault of the job's.
 pub(super) const FAULT: &str = "fault";
-/// The job's work folder, before its start and after its end.
-pub(super) const FILES: &str = "files";
-/// The work folder as it is being written after the end; what was there before the start, once that is done.
+/// The work folder as it is being written after the end.
 pub(super) const FILES_NEW: &str = "files.new";
 
 /// The largest of these files, in bytes: a plan holds the job's arguments and variables.

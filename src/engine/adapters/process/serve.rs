@@ -3,19 +3,19 @@
 
 use super::super::{How, Which};
 use super::init::{self, Children};
-use super::kept::Kept;
+use super::kept::{Kept, OutputFile};
 use super::limits::{CHUNK_BYTES, CONNECTIONS_MAX, FOLLOWERS_MAX};
 use super::plan;
 use super::talk::{Talk, Wants};
 use super::wire::{Reply, Request};
 use crate::engine::host::{BootClock, HostClock};
+use rustix::buffer::spare_capacity;
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::io::Errno;
 use rustix::process::{Pid, WaitStatus};
 use rustix::time::{
     Itimerspec, TimerfdClockId, TimerfdFlags, TimerfdTimerFlags, Timespec, timerfd_create, timerfd_settime,
 };
-use std::fs::File;
 use std::io;
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixListener;
@@ -33,7 +33,7 @@ pub(super) struct Job {
 pub(super) struct Streams {
     pub(super) input: Option<OwnedFd>,
     /// Standard output and error, and where they go.
-    pub(super) outputs: [(OwnedFd, Kept<File>); 2],
+    pub(super) outputs: [(OwnedFd, Kept<OutputFile>); 2],
 }
 
 /// One of the job's outputs.
@@ -41,7 +41,7 @@ struct Stream {
     which: Which,
     /// None: it is at its end.
     pipe: Option<OwnedFd>,
-    kept: Kept<File>,
+    kept: Kept<OutputFile>,
 }
 
 /// The job's input.
@@ -72,6 +72,7 @@ pub(super) struct Serve {
     outputs: [Stream; 2],
     times: Times,
     talks: Vec<Talk>,
+    /// Room for what is read; empty between two reads. No more of it is touched than has come: each page that a shim writes to is a fault.
     chunk: Vec<u8>,
     /// When its time began, if that was said.
     begun_ms: Option<u64>,
@@ -116,7 +117,7 @@ impl Serve {
             ],
             times,
             talks: Vec::new(),
-            chunk: vec![0; CHUNK_BYTES],
+            chunk: Vec::with_capacity(CHUNK_BYTES),
             begun_ms: None,
         })
     }
@@ -244,7 +245,7 @@ impl Serve {
 
     fn talk(&mut self, index: usize, flags: PollFlags) -> io::Result<()> {
         let Some(talk) = self.talks.get_mut(index) else { return Ok(()) };
-        talk.hear(flags, &mut self.chunk);
+        talk.hear(flags, self.chunk.spare_capacity_mut());
         loop {
             let Some(asked) = self.talks.get_mut(index).and_then(Talk::next) else { return Ok(()) };
             let reply = match asked {
@@ -317,10 +318,13 @@ impl Serve {
 
 impl Stream {
     /// The next that is there. 0: it is at its end.
-    fn take(&mut self, chunk: &mut [u8]) -> Result<usize, Errno> {
+    fn take(&mut self, chunk: &mut Vec<u8>) -> Result<usize, Errno> {
         let Some(pipe) = &self.pipe else { return Ok(0) };
-        let count = rustix::io::read(pipe, &mut *chunk)?;
-        self.kept.take_if_room(chunk.get(..count).unwrap_or_default());
+        let count = rustix::io::read(pipe, spare_capacity(chunk))?;
+        if count > 0 {
+            self.kept.take_if_room(chunk);
+            chunk.clear();
+        }
         Ok(count)
     }
 }

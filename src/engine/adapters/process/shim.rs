@@ -16,26 +16,27 @@ use super::files::{self, Copy};
 use super::fork::{self, OneThread};
 use super::init::{self, Children};
 use super::job::{self, Handed, Why, become_job};
-use super::kept::Kept;
+use super::kept::{Kept, OutputFile};
 use super::limits::SENTENCE_BYTES_MAX;
 use super::nursery::{self, ALL_ENDED, Given};
-use super::plan::{self, EXIT, FAULT, FILES, FILES_NEW, Plan, SHIM};
+use super::plan::{self, EXIT, FAULT, FILES_NEW, Plan, SHIM};
 use super::ready::Ready;
 use super::root::named;
 use super::sandbox;
 use super::serve::{Job, Serve, Streams};
 use super::verdict::Verdict;
-use crate::engine::adapters::{Exit, How, Which};
+use crate::engine::adapters::{Exit, FILES, How, Which};
 use crate::engine::host::process::start_ticks;
-use rustix::fs::{Mode, OFlags, RenameFlags, fchown, fcntl_setfl, mkdirat, openat, readlinkat, renameat_with};
+use rustix::fs::{Mode, OFlags, fchown, fcntl_setfl, mkdirat, openat, readlinkat, renameat};
 use rustix::pipe::{PipeFlags, pipe_with};
 use rustix::process::{Gid, Uid, WaitStatus};
 use std::fs::File;
 use std::io;
-use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::UnixListener;
 use std::path::Path;
 use std::process::ExitCode;
+use std::rc::Rc;
 
 /// Makes shims until there is no daemon any more. Standard input is the connection to it.
 pub fn run() -> ExitCode {
@@ -60,7 +61,8 @@ fn keep(one_thread: &mut OneThread, given: Given) -> io::Result<bool> {
     let Given { run_dir, socket, ready, children } = given;
     // Open until all is written down: who finds it closed reads what is there.
     let listener = UnixListener::from(socket);
-    match begin(one_thread, run_dir.as_fd(), &listener, ready, children) {
+    let run_dir = Rc::new(run_dir);
+    match begin(one_thread, &run_dir, &listener, ready, children) {
         Ok(Begun::Runs(mut running)) => {
             let started_ms = running.started_ms;
             let stayed = running.stay();
@@ -93,7 +95,7 @@ enum Begun {
 /// A job with its shim around.
 struct Running {
     plan: Plan,
-    run_dir: OwnedFd,
+    run_dir: Rc<OwnedFd>,
     work: OwnedFd,
     cgroup: Cgroup,
     serve: Serve,
@@ -102,7 +104,7 @@ struct Running {
 
 fn begin(
     one_thread: &mut OneThread,
-    run_dir: BorrowedFd<'_>,
+    run_dir: &Rc<OwnedFd>,
     listener: &UnixListener,
     ready: Ready,
     children: Children,
@@ -114,10 +116,10 @@ fn begin(
     Cgroup::open(&plan.shim_cgroups)?.join()?;
     let pid = host_pid(&ready.proc)?;
     let start_ticks = start_ticks(pid)?.ok_or_else(|| io::Error::other("/proc does not know this process"))?;
-    plan::write_alone(run_dir, SHIM, &plan::Shim { pid, start_ticks })?;
+    plan::write_alone(run_dir.as_fd(), SHIM, &plan::Shim { pid, start_ticks }).map_err(named(SHIM))?;
     let cgroup = Cgroup::open(&plan.cgroups)?;
-    let [out, err] = [Which::Out, Which::Err].map(|which| kept(run_dir, which, plan.order.output_bytes_max));
-    let (out, err) = (out?, err?);
+    let kept = |which| Kept::new(OutputFile::new(run_dir.clone(), which), plan.order.output_bytes_max);
+    let [out, err] = [Which::Out, Which::Err].map(kept);
     let (proc, filter) = (ready.proc.clone(), ready.filter.clone());
     let work = sandbox::enter(&plan, ready)?;
     let Pipes { job: streams, input, out: from_out, err: from_err } = Pipes::make(plan.order.input, plan.uid)?;
@@ -136,7 +138,7 @@ fn begin(
             let streams = Streams { input, outputs: [(from_out, out), (from_err, err)] };
             let job = Job { pid, host_pid: job_host_pid? };
             let serve = Serve::new(listener.try_clone()?, children, job, streams, timeout)?;
-            let run_dir = run_dir.try_clone_to_owned()?;
+            let run_dir = run_dir.clone();
             Ok(Begun::Runs(Box::new(Running { plan, run_dir, work, cgroup, serve, started_ms })))
         }
         Some(why) => {
@@ -160,12 +162,6 @@ fn host_pid(proc: &File) -> io::Result<u32> {
     let myself = readlinkat(proc, "self", Vec::new())?;
     let pid = myself.to_str().ok().and_then(|pid| pid.parse().ok());
     pid.ok_or_else(|| io::Error::other("/proc does not know this process"))
-}
-
-fn kept(run_dir: BorrowedFd<'_>, which: Which, bytes_max: u64) -> io::Result<Kept<File>> {
-    let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::APPEND | OFlags::CLOEXEC;
-    let file = openat(run_dir, which.name(), flags, Mode::RUSR | Mode::WUSR).map_err(named(which.name()))?;
-    Ok(Kept::new(File::from(file), bytes_max))
 }
 
 /// The ends of the job's streams.
@@ -257,7 +253,7 @@ impl Running {
             let flags = OFlags::DIRECTORY | OFlags::RDONLY | OFlags::CLOEXEC;
             let new = openat(&self.run_dir, FILES_NEW, flags, Mode::empty())?;
             let lost = Copy::all(rustix::process::geteuid().as_raw(), self.work.as_fd(), new.as_fd());
-            renameat_with(&self.run_dir, FILES_NEW, &self.run_dir, FILES, RenameFlags::EXCHANGE)?;
+            renameat(&self.run_dir, FILES_NEW, &self.run_dir, FILES)?;
             Ok(lost)
         });
         kept.unwrap_or_else(|error| vec![format!("the job's files: {error}")])

@@ -5,7 +5,8 @@ use super::super::Which;
 use super::wire::{FEED_BYTES_MAX, LINE_BYTES_MAX, Reply, Request};
 use rustix::event::PollFlags;
 use rustix::io::Errno;
-use std::io::{self, Read, Write};
+use std::io::Write;
+use std::mem::MaybeUninit;
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
 
@@ -69,15 +70,16 @@ impl Talk {
     }
 
     /// Takes what has come, by way of `piece`. What is not fed yet when its feeder goes is not fed: it is not counted as taken.
-    pub(super) fn hear(&mut self, flags: PollFlags, piece: &mut [u8]) {
+    pub(super) fn hear(&mut self, flags: PollFlags, piece: &mut [MaybeUninit<u8>]) {
         if self.waits() {
             self.over |= flags.intersects(PollFlags::HUP | PollFlags::ERR);
             return;
         }
         let room = (LINE_BYTES_MAX + FEED_BYTES_MAX).saturating_sub(self.heard.len()).min(PIECE_BYTES);
-        match self.stream.read(piece.get_mut(..room).unwrap_or_default()) {
-            Ok(count) if count > 0 => self.heard.extend_from_slice(piece.get(..count).unwrap_or_default()),
-            Err(error) if matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::Interrupted) => {}
+        let room = room.min(piece.len());
+        match rustix::io::read(&self.stream, piece.get_mut(..room).unwrap_or_default()) {
+            Ok((come, _rest)) if !come.is_empty() => self.heard.extend_from_slice(come),
+            Err(Errno::AGAIN | Errno::INTR) => {}
             Ok(_) | Err(_) => self.over = true,
         }
     }

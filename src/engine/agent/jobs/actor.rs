@@ -1,7 +1,6 @@
 //! One job: begins its attempt here or takes it back, gives it what it is to read, ends it when it is told to, says how it ended, and
 //! clears up what is no more wanted of it. It can be cut off at any point and begun again.
 
-use super::folders::Folders;
 use super::{Running, Shared, files};
 use crate::engine::adapters::registry::{Begun, Registry};
 use crate::engine::adapters::{AdapterError, Attempt, Exit, How, Order, vm};
@@ -10,12 +9,17 @@ use crate::engine::state::{ExitHow, Input, Isolation, Job, JobExit, JobId, JobRe
 use crate::mutants::{Mutant, planted};
 use crate::text::{Code, Refusal};
 use futures::FutureExt;
+use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::Duration;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
 /// The longest that is said of files which could not be kept, in bytes.
 const LOST_BYTES_MAX: usize = 1 << 10;
+
+/// That an attempt has begun is told so long after: of one that is over by then one entry tells both, and a commit is spared.
+const BEGIN_TOLD_AFTER: Duration = Duration::from_millis(10);
 
 // What would be refused here is refused when it is asked for.
 const _: () = assert!(vm::MEMORY_BYTES_MIN == MACHINE_MEMORY_BYTES_MIN);
@@ -53,7 +57,7 @@ impl Actor {
         let job = state.job(self.id).cloned();
         let stays = self.shared.stays(job.as_ref());
         drop(state);
-        clear(&self.shared, self.id, stays).await?;
+        clear(&self.shared.adapters, self.id, stays).await?;
         match job {
             Some(job) if self.shared.is_active_here(&job) => self.attempt(&job).await,
             Some(job) if self.shared.is_given_up_here(&job) => self.end(&job).await,
@@ -66,8 +70,7 @@ impl Actor {
         if planted(Mutant::JobGoesOn) {
             return Ok(Next::Rest);
         }
-        let run_dir = self.shared.folders.attempt(self.id.0, job.attempt);
-        let attempt = match self.shared.adapters.adopt(&run_dir).await {
+        let attempt = match self.shared.adapters.adopt(self.id.0, job.attempt).await {
             Ok(Some(begun)) => begun.attempt,
             Ok(None) | Err(AdapterError::Unavailable(_)) => return Ok(Next::Rest),
             Err(error) => return Err(error.to_string()),
@@ -80,8 +83,8 @@ impl Actor {
     }
 
     async fn attempt(&self, job: &Job) -> Result<Next, String> {
-        let (adapters, run_dir) = (&self.shared.adapters, self.shared.folders.attempt(self.id.0, job.attempt));
-        let found = match adapters.adopt(&run_dir).await {
+        let adapters = &self.shared.adapters;
+        let found = match adapters.adopt(self.id.0, job.attempt).await {
             // This host could run it when it got it, and can't look after it any more.
             Err(AdapterError::Unavailable(why)) => {
                 return self.say(job.attempt, JobReport::Lost { sentence: format!("it is out of reach: {why}") }).await;
@@ -89,14 +92,14 @@ impl Actor {
             found => found.map_err(|error| error.to_string())?,
         };
         if found.is_some() && job.state == JobState::Assigned && planted(Mutant::JobBegunAgain) {
-            adapters.remove(&run_dir).await.map_err(|error| error.to_string())?;
+            clear(adapters, self.id, None).await?;
             return self.begin(job).await;
         }
         match (found, job.state) {
             (Some(begun), _) => self.watch(&begun, job).await,
             (None, JobState::Assigned) => {
                 // A former life may have been cut off between what it wrote down and the process: nothing has run, and it is in the way.
-                adapters.remove(&run_dir).await.map_err(|error| format!("{}: {error}", run_dir.display()))?;
+                clear(adapters, self.id, None).await?;
                 self.begin(job).await
             }
             (None, _) => {
@@ -117,13 +120,12 @@ impl Actor {
         if job.ending.is_some() {
             return self.say(job.attempt, refused("it was told to end before it had begun".to_owned(), true)).await;
         }
-        let order = self.order(job).await;
-        let started = match &order {
+        let started = match self.order(job).await {
             Ok(order) => {
                 let among = self.shared.engine.state().adapters_on(self.shared.node, &job.spec);
                 self.shared.adapters.start(&among, order).await
             }
-            Err(why) => Err(AdapterError::Failed(why.clone())),
+            Err(why) => Err(AdapterError::Failed(why)),
         };
         match started {
             Ok(begun) => self.watch(&begun, job).await,
@@ -135,7 +137,7 @@ impl Actor {
                         return Ok(Next::LookAgain);
                     }
                 }
-                let cleared = clear(&self.shared, self.id, None).await;
+                let cleared = clear(&self.shared.adapters, self.id, None).await;
                 cleared.map_err(|left| format!("{error}; and then: {left}"))?;
                 let report = match error {
                     AdapterError::Refused(sentence) => refused(sentence, false),
@@ -154,7 +156,6 @@ impl Actor {
             Some(image) => Some(self.shared.images.read(image).await.map_err(|error| error.to_string())?),
             None => None,
         };
-        let run_dir = self.shared.folders.make(self.id.0, job.attempt);
         Ok(Order {
             job: self.id.0,
             attempt: job.attempt,
@@ -172,18 +173,19 @@ impl Actor {
             input: spec.input != Input::None,
             boot,
             visits: spec.vm.and_then(|vm| self.shared.run_dir(vm)),
-            run_dir: run_dir.map_err(|error| format!("its folder can't be made: {error}"))?,
+            run_dir: PathBuf::new(),
         })
     }
 
-    /// From its begin to its end. That it runs is told while it does: it may have ended before the log has it.
+    /// From its begin to its end. That it runs is told while it does, or with its end.
     async fn watch(&self, Begun { attempt, adapter }: &Begun, job: &Job) -> Result<Next, String> {
         let (attempt, number) = (&**attempt, job.attempt);
         let _running = Running::new(&self.shared, self.id, number);
+        let started = || JobReport::Started { pid: attempt.pid().unwrap_or_default(), adapter: adapter.clone() };
         let begun = async {
             if job.state == JobState::Assigned {
-                let pid = attempt.pid().unwrap_or_default();
-                self.say(number, JobReport::Started { pid, adapter: adapter.clone() }).await?;
+                tokio::time::sleep(BEGIN_TOLD_AFTER).await;
+                self.say(number, started()).await?;
             }
             std::future::pending::<Result<Exit, String>>().await
         };
@@ -195,11 +197,10 @@ impl Actor {
         };
         let ended = attempt.ended().map(|exit| exit.map_err(|error| error.to_string()));
         let exit = tokio::select! {
-            // However soon it ends, that it has begun is said before.
             biased;
-            never = begun => never?,
             never = fed => never?,
             exit = ended => exit?,
+            never = begun => never?,
             moved = self.tell(attempt, number) => return moved.map(|()| Next::LookAgain),
         };
         // A VM that does not answer says nothing of what jobs are run with.
@@ -207,16 +208,22 @@ impl Actor {
             let boots = boots(&job.spec).map(|image| (image.to_owned(), job.spec.memory_bytes, job.spec.cpus));
             self.shared.adapters.ended(adapter, &exit.how, boots);
         }
+        // However soon it has ended, that it has begun is said before.
+        let is_untold = self.shared.engine.state().job(self.id).is_some_and(|job| job.state == JobState::Assigned);
+        self.say_all(number, is_untold.then(started).into_iter().chain([self.end_of(exit)]).collect()).await
+    }
+
+    /// What is to be said of this end.
+    fn end_of(&self, exit: Exit) -> JobReport {
         if exit.how == How::Cancelled && self.has_cut_archive() {
             let sentence = "its files are no whole tar archive: in= has ended before the archive's end".to_owned();
-            return self.say(number, JobReport::Refused { sentence, may_retry: false }).await;
+            return JobReport::Refused { sentence, may_retry: false };
         }
         if exit.how == How::Cancelled && !self.is_told_to_end() {
             // A former life ended it, since it did not say in time that it had begun.
-            let sentence = "its node ended it, not knowing whether it had begun".to_owned();
-            return self.say(number, JobReport::Lost { sentence }).await;
+            return JobReport::Lost { sentence: "its node ended it, not knowing whether it had begun".to_owned() };
         }
-        self.say(number, report_of(exit)).await
+        report_of(exit)
     }
 
     fn is_told_to_end(&self) -> bool {
@@ -295,7 +302,11 @@ impl Actor {
 
     /// Reports. A refusal says that the job has gone on without this attempt: it is looked at anew.
     async fn say(&self, attempt: u64, report: JobReport) -> Result<Next, String> {
-        match self.shared.report(self.id, attempt, report).await {
+        self.say_all(attempt, vec![report]).await
+    }
+
+    async fn say_all(&self, attempt: u64, reports: Vec<JobReport>) -> Result<Next, String> {
+        match self.shared.report(self.id, attempt, reports).await {
             Ok(()) => Ok(Next::Rest),
             Err(Refusal { code: Code::Stale | Code::Denied | Code::NotFound, .. }) => Ok(Next::LookAgain),
             Err(refusal) => Err(refusal.to_string()),
@@ -304,23 +315,11 @@ impl Actor {
 }
 
 /// Ends and removes each attempt but this one.
-pub(super) async fn clear(shared: &Shared, job: JobId, stays: Option<u64>) -> Result<(), String> {
-    clear_folder(&shared.adapters, &shared.folders, job.0, stays).await
-}
-
-/// The same, where nobody knows any more what the job was to do.
-pub(super) async fn clear_folder(
-    adapters: &Registry,
-    folders: &Folders,
-    job: u64,
-    stays: Option<u64>,
-) -> Result<(), String> {
-    for attempt in folders.attempts(job).into_iter().filter(|attempt| Some(*attempt) != stays) {
-        let run_dir = folders.attempt(job, attempt);
-        adapters.remove(&run_dir).await.map_err(|error| format!("{}: {error}", run_dir.display()))?;
+pub(super) async fn clear(adapters: &Registry, job: JobId, stays: Option<u64>) -> Result<(), String> {
+    for attempt in adapters.attempts(job.0).into_iter().filter(|attempt| Some(*attempt) != stays) {
+        adapters.remove(job.0, attempt).await.map_err(|error| format!("attempt {attempt} of job {job}: {error}"))?;
     }
-    // It stays while there is something in it.
-    folders.forget(job).map_err(|error| error.to_string())
+    Ok(())
 }
 
 /// The image that it boots. A process sees its node's own files, and boots nothing.

@@ -9,12 +9,15 @@ use std::path::{Path, PathBuf};
 pub(super) const ARCHIVES_MAX: usize = 16;
 
 /// Writes all that is in the folder: what nobody changes any more. No link is followed, holes stay holes, and whose the files were on this
-/// host is not said.
+/// host is not said. A folder that is not there has nothing in it.
 pub(super) fn pack(folder: &Path, into: impl Write) -> io::Result<()> {
     let mut archive = tar::Builder::new(into);
     archive.follow_symlinks(false);
     archive.mode(tar::HeaderMode::Deterministic);
-    pack_folder(&mut archive, &File::open(folder)?, Path::new(""))?;
+    match File::open(folder) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+        folder => pack_folder(&mut archive, &folder?, Path::new(""))?,
+    }
     archive.into_inner().map(drop)
 }
 
@@ -51,6 +54,14 @@ pub(super) fn is_whole(archive: &[u8]) -> bool {
 mod tests {
     use super::*;
     use std::os::unix::fs::{PermissionsExt, symlink};
+
+    #[test]
+    fn who_has_left_nothing_has_an_archive_with_nothing_in_it() {
+        let (run_dir, mut packed) = (tempfile::tempdir().unwrap(), Vec::new());
+        pack(&run_dir.path().join("files"), &mut packed).unwrap();
+        assert!(is_whole(&packed));
+        assert_eq!(tar::Archive::new(&*packed).entries().unwrap().count(), 0);
+    }
 
     #[test]
     fn what_is_there_comes_out_again_and_links_lead_where_they_did() {

@@ -1,31 +1,28 @@
 //! The jobs of one host: an actor for each that is assigned to it or runs here, and for each of which something here is to go.
 //!
 //! - `actor.rs`: one job: begins its attempt or takes it back, feeds it, ends it, says how it ended
-//! - `folders.rs`: where attempts lie: `DATA/jobs/ID/ATTEMPT`
 //! - `files.rs`: what a job has left, as an archive
 //! - `due.rs`: tells the log when time has come for a job
 
 mod actor;
 mod due;
 mod files;
-mod folders;
 
 use super::images::Images;
 use super::record::Records;
 use super::supervisor::{Policy, WeakSupervisor};
 use super::{AgentError, Options, Supervisor};
 use crate::engine::adapters::registry::Offer;
-use crate::engine::adapters::{Adapter, Output, Registry, Which};
+use crate::engine::adapters::{Adapter, FILES, Output, Registry, Which};
 use crate::engine::hypervisor::qemu::VISITS;
 use crate::engine::state::{By, Command, JOBS_OF_VM_MAX, Job, JobId, JobReport, JobState, NodeId, State, VmId};
 use crate::engine::{Engine, PieceReader};
 use crate::mutants::{Mutant, planted};
 use crate::text::{Code, Refusal};
-use actor::{Actor, Next, clear, clear_folder};
-use folders::Folders;
+use actor::{Actor, Next, clear};
 use futures::FutureExt;
+use std::collections::HashMap;
 use std::collections::hash_map::Entry;
-use std::collections::{BTreeSet, HashMap};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -45,12 +42,11 @@ const GIVEN_UP_PAUSE_MOST: Duration = Duration::from_secs(30);
 /// # Errors
 /// One does not end: a sentence.
 pub(super) async fn end_all(folder: &Path, adapters: Vec<Arc<dyn Adapter>>, missing: &[String]) -> Result<(), String> {
-    let unreadable = |error: std::io::Error| format!("{}: {error}", folder.display());
-    let folders = Folders::open(folder.to_owned()).map_err(unreadable)?;
-    let adapters = Registry::tried(adapters, Vec::new()).await;
-    for job in folders.jobs().map_err(unreadable)? {
-        clear_folder(&adapters, &folders, job, None).await?;
-        if !folders.attempts(job).is_empty() {
+    let adapters = Registry::open(folder, adapters, Vec::new()).await;
+    let adapters = adapters.map_err(|error| format!("{}: {error}", folder.display()))?;
+    for job in adapters.jobs() {
+        clear(&adapters, JobId(job), None).await?;
+        if !adapters.attempts(job).is_empty() {
             return Err(format!("job {job} was begun with what this host has not now: {}", missing.join("; ")));
         }
     }
@@ -64,7 +60,6 @@ struct Shared {
     adapters: Registry,
     images: Images,
     machines: Records,
-    folders: Folders,
     supervisor: WeakSupervisor,
     /// Places for those that read archives.
     archives: Arc<Semaphore>,
@@ -108,8 +103,10 @@ impl Shared {
         job.filter(|job| job.node == Some(self.node)).map(|job| job.attempt)
     }
 
-    async fn report(&self, job: JobId, attempt: u64, report: JobReport) -> Result<(), Refusal> {
-        super::report(&self.engine, Command::JobReport { job, attempt, report }).await
+    /// All in one entry.
+    async fn report(&self, job: JobId, attempt: u64, reports: Vec<JobReport>) -> Result<(), Refusal> {
+        let commands = reports.into_iter().map(|report| Command::JobReport { job, attempt, report });
+        super::report(&self.engine, &commands.collect::<Vec<_>>()).await
     }
 }
 
@@ -149,15 +146,14 @@ impl Jobs {
     ) -> Result<Jobs, AgentError> {
         let (node, path) = (options.node, options.data.join("jobs"));
         let machines = Records::open(&options.data).map_err(|error| AgentError::Io(options.data.clone(), error))?;
-        let folders = Folders::open(path.clone()).map_err(|error| AgentError::Io(path.clone(), error))?;
-        let adapters = Registry::tried(options.adapters.clone(), options.adapters_missing.clone()).await;
+        let adapters = Registry::open(&path, options.adapters.clone(), options.adapters_missing.clone()).await;
+        let adapters = adapters.map_err(|error| AgentError::Io(path, error))?;
         let jobs = Jobs(Arc::new(Shared {
             engine: engine.clone(),
             node,
             adapters,
             images: images.clone(),
             machines,
-            folders,
             supervisor: supervisor.downgrade(),
             archives: Arc::new(Semaphore::new(files::ARCHIVES_MAX)),
             actors: Mutex::default(),
@@ -166,25 +162,25 @@ impl Jobs {
             known: Mutex::default(),
         }));
         say_adapters(&jobs.0, &engine.state()).await;
-        jobs.take_back().map_err(|error| AgentError::Io(path, error))?;
+        jobs.take_back().map_err(AgentError::Task)?;
         jobs.start_tasks(supervisor).map_err(AgentError::Task)?;
         Ok(jobs)
     }
 
     /// An actor for each job that is here, and for whatever a former life has left, unless it is the result of a job that has ended.
-    fn take_back(&self) -> std::io::Result<()> {
+    fn take_back(&self) -> Result<(), String> {
         let state = self.0.engine.state();
-        let mut ids: BTreeSet<u64> = self.0.folders.jobs()?.into_iter().collect();
+        let mut ids = self.0.adapters.jobs();
         ids.extend(state.jobs_on(self.0.node).map(|job| job.id.0));
         for id in ids {
             let job = state.job(JobId(id));
             // A job that the log has not, or has no more, has nothing here: after a loss another one will have its number.
             let is_looked_at = job.is_some() || !planted(Mutant::JobFolderStays);
             let rests = job.is_some_and(|job| {
-                !job.active() && !self.0.is_given_up_here(job) && self.0.folders.attempts(id) == [job.attempt]
+                !job.active() && !self.0.is_given_up_here(job) && self.0.adapters.attempts(id) == [job.attempt]
             }) && self.0.stays(job).is_some();
             if is_looked_at && !rests {
-                wake(&self.0, JobId(id)).map_err(std::io::Error::other)?;
+                wake(&self.0, JobId(id))?;
             }
         }
         *self.0.known() = state;
@@ -224,21 +220,18 @@ impl Jobs {
         attempt: u64,
         which: Which,
     ) -> Result<Option<Box<dyn Output>>, Refusal> {
-        let output = self.0.adapters.output(&self.0.folders.attempt(job.0, attempt), which).await;
+        let output = self.0.adapters.output(job.0, attempt, which).await;
         output.map_err(|why| Refusal::fault(format!("what job {job} has printed can't be read here now: {why}")))
     }
 
     /// What an attempt has left in its work folder here; None: there is nothing of it.
     pub(super) fn files(&self, job: JobId, attempt: u64) -> Result<Option<PieceReader>, Refusal> {
-        let folder = self.0.adapters.files(&self.0.folders.attempt(job.0, attempt));
-        let folder =
-            folder.map_err(|why| Refusal::fault(format!("the files of job {job} can't be read now: {why}")))?;
-        let Some(folder) = folder else { return Ok(None) };
+        let Some(run_dir) = self.0.adapters.folder(job.0, attempt) else { return Ok(None) };
         let place = self.0.archives.clone().try_acquire_owned().map_err(|_full| {
             let most = files::ARCHIVES_MAX;
             Refusal::again(format!("interrupted: {most} archives are read from this node already; try again"))
         })?;
-        Ok(Some(PieceReader::begin(place, move |out| files::pack(&folder, out))))
+        Ok(Some(PieceReader::begin(place, move |out| files::pack(&run_dir.join(FILES), out))))
     }
 
     /// Resolves when this attempt runs here.
@@ -383,9 +376,9 @@ async fn end_and_tell(shared: &Shared, id: JobId, failure: &str) -> Result<(), S
     // One that was given up for lost may run: to end it is what has failed. What it has printed goes with it.
     let stays = shared.stays(job.as_ref().filter(|job| !shared.is_given_up_here(job)));
     let Some(job) = job.filter(|job| shared.is_active_here(job)) else {
-        return clear(shared, id, stays).await;
+        return clear(&shared.adapters, id, stays).await;
     };
-    let tell = async |report| match shared.report(id, job.attempt, report).await {
+    let tell = async |report| match shared.report(id, job.attempt, vec![report]).await {
         // The job has gone on without this attempt.
         Ok(()) | Err(Refusal { code: Code::Stale | Code::Denied | Code::NotFound, .. }) => Ok(()),
         Err(refusal) => Err(refusal.to_string()),
@@ -394,6 +387,6 @@ async fn end_and_tell(shared: &Shared, id: JobId, failure: &str) -> Result<(), S
     if job.state == JobState::Assigned {
         tell(JobReport::Started { pid: 0, adapter: String::new() }).await?;
     }
-    clear(shared, id, None).await?;
+    clear(&shared.adapters, id, None).await?;
     tell(JobReport::Lost { sentence: format!("its task on this node failed again and again: {failure}") }).await
 }
