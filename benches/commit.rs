@@ -3,10 +3,10 @@
 //! `cargo bench --bench commit [-- --seconds N] [-- --dir FOLDER]`. The bare append is write(2) and fdatasync(2) of as many bytes.
 #![allow(missing_docs, clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing)]
 
-mod alone;
-
-use blixard::engine::Engine;
-use blixard::engine::state::{By, Command, Role};
+use blixard::clock::HybridClock;
+use blixard::engine::log::{Member, OpenOptions, RaftLog};
+use blixard::engine::state::{By, Command, NodeId, Role};
+use blixard::engine::{DataFolder, Engine, Options};
 use std::fs::File;
 use std::future::Future;
 use std::io::Write;
@@ -17,6 +17,16 @@ use std::time::{Duration, Instant};
 /// The size of an entry like the ones that the engine submits here.
 const ENTRY_BYTES: usize = 32;
 const WRITERS: [usize; 3] = [1, 64, 256];
+
+/// The only member of a cluster that is yet to be founded.
+async fn alone(folder: &Path) -> Engine {
+    let data = DataFolder::open(folder).unwrap();
+    let folder = data.path().join("log");
+    let (log, committed) = RaftLog::open(&folder, &Member::alone(1), OpenOptions::default()).await.unwrap();
+    let options = Options { audit: Some(data.path().join("audit")), ..Options::default() };
+    let clock = Arc::new(HybridClock::system());
+    Engine::open_with(Arc::new(log), committed, clock, NodeId(1), data.boot(), options).await.unwrap()
+}
 
 struct Figures {
     latencies: Vec<Duration>,
@@ -80,7 +90,7 @@ fn bare(folder: &Path) -> Arc<File> {
 }
 
 async fn engine(folder: &Path) -> Engine {
-    let engine = alone::engine(folder).await;
+    let engine = alone(folder).await;
     let init = Command::Init { cluster: "bench".into(), node: "alpha".into(), admin: "root".into(), admin_uid: 0 };
     engine.submit(By::Agent, vec![init]).await.unwrap();
     engine

@@ -1,40 +1,30 @@
 //! What jobs cost, beside their peers, in one run.
 //!
 //! `./bench jobs` installs the peers and runs this. `cargo bench --bench jobs [-- --seconds N] [-- --only WORD]`, where WORD is queue, processes, memory or lists.
-//! Figures are for ratios. Peers: beanstalkd with fsync on every write (the queue alone), task-spooler and nq (1,000 × `true`), plain fork and
-//! exec, and QEMU alone (what a job costs beside these). Two figures say what can be had at all: how often one thread can wait for the disk, and what
-//! sandboxes alone take.
+//! Figures are for ratios. Peers: beanstalkd with fsync on every write (the queue alone: `queue.rs`), task-spooler and nq (1,000 × `true`), plain fork
+//! and exec, and QEMU alone (what a job costs beside these). Sandboxes alone say what can be had at all.
 #![allow(missing_docs, clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing, clippy::panic)]
 
-#[path = "../alone/mod.rs"]
-mod alone;
 mod lists;
+mod queue;
 mod starts;
 
 use blixard::clock::HybridTime;
-use blixard::engine::Engine;
 use blixard::engine::state::{
-    By, Command as Asked, Entry, EntryId, ExitHow, JobExit, JobId, JobReport, JobSpec, NodeId, Reply, Role, State,
+    By, Command as Asked, Entry, EntryId, ExitHow, JobExit, JobId, JobReport, JobSpec, NodeId, Role, State,
 };
-use blixard::ninep::client::{Client, File};
+use blixard::ninep::client::Client;
 use blixard::ninep::linux::open;
 use blixard::text::Dial;
-use std::future::Future;
-use std::os::unix::fs::FileExt;
-use std::path::Path;
 use std::process::{Child, Command, Stdio};
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{Duration, Instant};
-use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
-use tokio::net::TcpStream;
-use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
+use std::time::Instant;
 
 /// As in what is shipped: it rounds sizes up in its own way.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-const CLIENTS: [usize; 2] = [1, 64];
+/// Of so many rounds, in turn with the peer's, the median counts.
+const ROUNDS: usize = 5;
 /// Jobs that do nothing, one after the other.
 const TRUES: usize = 1_000;
 
@@ -60,11 +50,6 @@ struct Daemon {
 
 impl Daemon {
     fn start(hypervisor: &str) -> Daemon {
-        Daemon::start_with(hypervisor, None)
-    }
-
-    /// `attempts`: where the folders of attempts lie, if not beside the log.
-    fn start_with(hypervisor: &str, attempts: Option<&Path>) -> Daemon {
         let folder = tempfile::tempdir().unwrap();
         let path = |name: &str| folder.path().join(name).display().to_string();
         std::fs::create_dir(folder.path().join("n")).unwrap();
@@ -73,9 +58,6 @@ impl Daemon {
         let program = env!("CARGO_BIN_EXE_blixard");
         let init = Command::new(program).args(["cluster", "init", "bench", "--data", &path("data")]).output().unwrap();
         assert!(init.status.success(), "{}", String::from_utf8_lossy(&init.stderr));
-        if let Some(attempts) = attempts {
-            std::os::unix::fs::symlink(attempts, path("data/jobs")).unwrap();
-        }
         let flags = ["--data", &path("data"), "--mount", &path("n"), "--images", &images].map(str::to_owned);
         let mut child = Command::new(program)
             .arg("serve")
@@ -107,187 +89,6 @@ impl Daemon {
     }
 }
 
-/// So many clients, each with one operation at a time, for so long: operations a second.
-async fn rate<O, F>(clients: Vec<O>, seconds: f64, operate: impl Fn(O) -> F + Copy + Send + 'static) -> f64
-where
-    O: Send + 'static,
-    F: Future<Output = O> + Send + 'static,
-{
-    let (start, done) = (Instant::now(), Arc::new(AtomicU64::new(0)));
-    let end = start + Duration::from_secs_f64(seconds);
-    let tasks: Vec<_> = clients
-        .into_iter()
-        .map(|mut client| {
-            let done = done.clone();
-            tokio::spawn(async move {
-                while Instant::now() < end {
-                    client = operate(client).await;
-                    done.fetch_add(1, Ordering::Relaxed);
-                }
-            })
-        })
-        .collect();
-    for task in tasks {
-        task.await.unwrap();
-    }
-    done.load(Ordering::Relaxed) as f64 / start.elapsed().as_secs_f64()
-}
-
-/// A connection to beanstalkd.
-struct Bean(BufReader<OwnedReadHalf>, OwnedWriteHalf);
-
-impl Bean {
-    async fn connect(port: u16) -> Bean {
-        let stream = TcpStream::connect(("127.0.0.1", port)).await.unwrap();
-        stream.set_nodelay(true).unwrap();
-        let (read, write) = stream.into_split();
-        Bean(BufReader::new(read), write)
-    }
-
-    async fn say(&mut self, text: &str) -> String {
-        self.1.write_all(text.as_bytes()).await.unwrap();
-        let mut line = String::new();
-        self.0.read_line(&mut line).await.unwrap();
-        line
-    }
-
-    async fn submit(mut self) -> Bean {
-        assert!(self.say("put 0 0 60 4\r\ntrue\r\n").await.starts_with("INSERTED"));
-        self
-    }
-
-    async fn cycle(self) -> Bean {
-        let mut bean = self.submit().await;
-        let reserved = bean.say("reserve\r\n").await;
-        let id = reserved.split(' ').nth(1).unwrap().to_owned();
-        let mut body = String::new();
-        bean.0.read_line(&mut body).await.unwrap();
-        assert_eq!(bean.say(&format!("delete {id}\r\n")).await, "DELETED\r\n");
-        bean
-    }
-}
-
-fn beanstalkd(folder: &Path) -> Option<(Ends, u16)> {
-    let port = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
-    let arguments =
-        ["-l", "127.0.0.1", "-p", &port.to_string(), "-f0", "-b", folder.to_str().unwrap()].map(str::to_owned);
-    let child = Command::new("beanstalkd").args(arguments).stdout(Stdio::null()).stderr(Stdio::null()).spawn().ok()?;
-    let ends = Ends(child);
-    while std::net::TcpStream::connect(("127.0.0.1", port)).is_err() {
-        std::thread::sleep(Duration::from_millis(20));
-    }
-    Some((ends, port))
-}
-
-/// How often a second one thread can write and wait for the disk: nobody who waits for each write is faster.
-fn waits_for_the_disk(folder: &Path, seconds: f64) -> f64 {
-    const BYTES: u64 = 300;
-    let file = std::fs::File::create(folder.join("file")).unwrap();
-    // Over what is there: a file that grows costs the file system more.
-    file.write_all_at(&vec![0; 64 << 20], 0).unwrap();
-    file.sync_all().unwrap();
-    let (start, mut count) = (Instant::now(), 0);
-    while start.elapsed().as_secs_f64() < seconds {
-        file.write_all_at(&[b'x'; BYTES as usize], count * BYTES).unwrap();
-        file.sync_data().unwrap();
-        count += 1;
-    }
-    count as f64 / start.elapsed().as_secs_f64()
-}
-
-/// `jobs/new`, open, and a job that will not begin.
-async fn submit((client, file): (Client, Arc<File>)) -> (Client, Arc<File>) {
-    file.write(0, b"cmd=true in=none at=1000d\n").await.unwrap();
-    (client, file)
-}
-
-/// A job from its submission to its end.
-async fn cycle((client, file): (Client, Arc<File>)) -> (Client, Arc<File>) {
-    file.write(0, b"cmd=true in=none keep=10s\n").await.unwrap();
-    // A line each, as of beanstalkd: nobody asks for the end of the file after it.
-    let number = file.read(0).await.unwrap();
-    let id = String::from_utf8_lossy(&number).trim().to_owned();
-    let wait = client.open(&format!("jobs/{id}/wait"), open::READ_ONLY).await.unwrap();
-    assert_eq!(wait.read(0).await.unwrap(), "succeeded\n");
-    (client, file)
-}
-
-async fn clients(daemon: &Daemon, count: usize) -> Vec<(Client, Arc<File>)> {
-    let mut all = Vec::new();
-    for _ in 0..count {
-        let client = daemon.client().await;
-        let file = Arc::new(client.open("jobs/new", open::READ_WRITE).await.unwrap());
-        all.push((client, file));
-    }
-    all
-}
-
-fn row(what: &str, clients: usize, ours: f64, peer: Option<f64>, target: &str) {
-    let ratio = peer.map_or("-".to_owned(), |peer| format!("{:.2}", ours / peer));
-    let peer = peer.map_or("-".to_owned(), |peer| format!("{peer:.0}"));
-    println!("{what:<42} {clients:>7} {ours:>10.0} {peer:>10} {ratio:>7} {target:>8}");
-}
-
-/// Cycles a second of a node that has the folders for its jobs' output in memory: beanstalkd keeps no output.
-async fn cycles_by_the_log(count: usize, seconds: f64) -> f64 {
-    let attempts = tempfile::tempdir_in("/dev/shm").unwrap();
-    let daemon = Daemon::start_with("simulated", Some(attempts.path()));
-    daemon.has_room().await;
-    rate(clients(&daemon, count).await, seconds, cycle).await
-}
-
-/// The queue alone: simulated processes, which cost nothing.
-async fn queue(seconds: f64) {
-    println!(
-        "{:<42} {:>7} {:>10} {:>10} {:>7} {:>8}",
-        "a second", "clients", "blixard", "beanstalkd", "ratio", "target"
-    );
-    let folder = tempfile::tempdir().unwrap();
-    row("(writes that wait for the disk, by nobody)", 1, waits_for_the_disk(folder.path(), seconds), None, "-");
-    let bean = beanstalkd(folder.path());
-    let targets = [["1", "5"], ["3", "3"]];
-    for (nth, count) in CLIENTS.into_iter().enumerate() {
-        let daemon = Daemon::start("simulated");
-        let ours = rate(clients(&daemon, count).await, seconds, submit).await;
-        let mut peer = None;
-        if let Some((_, port)) = &bean {
-            let mut all = Vec::new();
-            for _ in 0..count {
-                all.push(Bean::connect(*port).await);
-            }
-            peer = Some(rate(all, seconds, Bean::submit).await);
-        }
-        row("submit", count, ours, peer, targets[0][nth]);
-    }
-    drop(bean);
-    let folder = tempfile::tempdir().unwrap();
-    let bean = beanstalkd(folder.path());
-    for (nth, count) in CLIENTS.into_iter().enumerate() {
-        let daemon = Daemon::start("simulated");
-        daemon.has_room().await;
-        let ours = rate(clients(&daemon, count).await, seconds, cycle).await;
-        let mut peer = None;
-        if let Some((_, port)) = &bean {
-            let mut all = Vec::new();
-            for _ in 0..count {
-                all.push(Bean::connect(*port).await);
-            }
-            peer = Some(rate(all, seconds, Bean::cycle).await);
-        }
-        row("submit, claim, finish, by a whole node", count, ours, peer, targets[1][nth]);
-        drop(daemon);
-        row("(the same, with only the log on the disk)", count, cycles_by_the_log(count, seconds).await, peer, "-");
-        let folder = tempfile::tempdir().unwrap();
-        let engine = alone::engine(folder.path()).await;
-        for (by, commands) in founding() {
-            engine.submit(by, commands).await.unwrap();
-        }
-        let ours = rate(vec![engine.clone(); count], seconds, cycle_alone).await;
-        row("(the same in one process, with no socket)", count, ours, peer, "-");
-        engine.close().await;
-    }
-}
-
 fn seconds_of(command: &mut Command) -> Option<f64> {
     let start = Instant::now();
     let done = command.stdout(Stdio::null()).stderr(Stdio::null()).status().ok()?;
@@ -299,40 +100,54 @@ fn median(mut values: Vec<f64>) -> f64 {
     values[values.len() / 2]
 }
 
+/// From the write of all to the end of the last, in seconds.
+async fn trues(client: &Client) -> f64 {
+    let file = client.open("jobs/new", open::READ_WRITE).await.unwrap();
+    let start = Instant::now();
+    let lines = "argv=true in=none memory=16M disk=1M keep=1h\n".repeat(TRUES);
+    let numbers = file.ask(lines.as_bytes()).await.unwrap();
+    let ids: Vec<&str> = str::from_utf8(&numbers).unwrap().lines().collect();
+    assert_eq!(ids.len(), TRUES);
+    // As of task-spooler: it is waited for the last, and then seen that the others have ended, too.
+    let wait = async |id: &str| client.read_first(&format!("jobs/{id}/wait")).await.unwrap();
+    wait(ids[TRUES - 1]).await;
+    let ends = futures::future::join_all(ids.into_iter().map(wait)).await;
+    let seconds = start.elapsed().as_secs_f64();
+    assert!(ends.iter().all(|end| end == "succeeded\n"));
+    seconds
+}
+
 async fn processes() {
     let daemon = Daemon::start("qemu");
     let client = daemon.client().await;
-    let file = client.open("jobs/new", open::READ_WRITE).await.unwrap();
-    starts::starts(&daemon).await;
-    let start = Instant::now();
-    let lines = "cmd=true in=none memory=16M disk=1M keep=1h\n".repeat(TRUES);
-    file.write(0, lines.as_bytes()).await.unwrap();
-    let numbers = file.read_all().await.unwrap();
-    for id in String::from_utf8_lossy(&numbers).lines() {
-        assert_eq!(client.read_all(&format!("jobs/{id}/wait")).await.unwrap(), b"succeeded\n");
-    }
-    let ours = start.elapsed().as_secs_f64();
     let cpus = std::thread::available_parallelism().unwrap().get();
     let folder = tempfile::tempdir().unwrap();
     let spooler = format!(
         "tsp -S {cpus}; for i in $(seq {TRUES}); do tsp -n true; done; tsp -w; while tsp | grep -q 'queued\\|running'; do tsp -w; done; tsp -K"
     );
     let nq = format!("for i in $(seq {TRUES}); do nq -q true; done; fq -q; nq -w");
+    let sandbox = "bwrap --unshare-all --ro-bind / / --dev /dev --proc /proc --tmpfs /tmp true";
     let peer = |line: &str| {
         seconds_of(Command::new("/bin/sh").args(["-c", line]).env("TMPDIR", folder.path()).env("NQDIR", folder.path()))
     };
-    let sandbox = "bwrap --unshare-all --ro-bind / / --dev /dev --proc /proc --tmpfs /tmp true";
-    let sandboxes = peer(&format!("seq {TRUES} | xargs -P {cpus} -I{{}} {sandbox}"));
-    let (spooler, nq) = (peer(&spooler), peer(&nq));
+    // Before there are machines that wait: they take the processor.
+    let (mut ours, mut spoolers) = (Vec::new(), Vec::new());
+    for _ in 0..ROUNDS {
+        ours.push(trues(&client).await);
+        spoolers.push(peer(&spooler));
+    }
+    let (ours, spooler) = (median(ours), spoolers.into_iter().collect::<Option<_>>().map(median));
     let shown = |seconds: Option<f64>| {
         seconds.map_or("-".to_owned(), |seconds| format!("{seconds:.2} s ({:.2})", ours / seconds))
     };
     println!(
         "{TRUES} x true, in one write: {ours:.2} s; by a client's process each, task-spooler: {}; nq: {} (target: no slower than task-spooler)",
         shown(spooler),
-        shown(nq)
+        shown(peer(&nq))
     );
+    let sandboxes = peer(&format!("seq {TRUES} | xargs -P {cpus} -I{{}} {sandbox}"));
     println!("{TRUES} x true in a sandbox of bubblewrap's, which nobody queues: {}", shown(sandboxes));
+    starts::starts(&daemon).await;
 }
 
 fn resident_bytes() -> f64 {
@@ -376,17 +191,6 @@ fn ended_well() -> JobReport {
     JobReport::Ended { exit }
 }
 
-/// A job is submitted, which also gives it to the node, and its node says that it has ended.
-async fn cycle_alone(engine: Engine) -> Engine {
-    let spec = JobSpec { argv: JobSpec::shell("true"), keep_ms: 0, ..JobSpec::default() };
-    let new = Asked::JobNew { ask: Box::new(spec.into()), key: None };
-    let made = engine.submit(By::User("ann".to_owned()), vec![new]).await.unwrap();
-    let Some(Reply::Created(job)) = made.first() else { panic!("{made:?}") };
-    let ended = Asked::JobReport { job: JobId(*job), attempt: 1, report: ended_well() };
-    assert_eq!(engine.submit(By::Agent, vec![ended]).await.unwrap(), [Reply::Done]);
-    engine
-}
-
 /// A state with so many jobs, made by entries as the log has them.
 fn jobs_in_memory(count: u64, finished: bool) -> State {
     let mut state = State::new();
@@ -422,7 +226,7 @@ fn jobs_in_memory(count: u64, finished: bool) -> State {
 }
 
 fn main() {
-    let seconds = argument("--seconds").map_or(2.0, |text| text.parse().unwrap());
+    let seconds = argument("--seconds").map_or(1.0, |text| text.parse().unwrap());
     let only = argument("--only");
     let wanted = |word: &str| only.as_deref().is_none_or(|only| only == word);
     // First, and one is kept while the other is made: memory that was given back would be used again unseen.
@@ -431,7 +235,7 @@ fn main() {
     }
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().unwrap();
     if wanted("queue") {
-        runtime.block_on(queue(seconds));
+        queue::queue(seconds);
     }
     if wanted("processes") {
         runtime.block_on(processes());
