@@ -38,12 +38,19 @@ pub(super) struct Places {
 }
 
 impl Places {
-    /// Those in this folder, which is made if need be.
+    /// Those in this folder, which is made if need be. One that has only a job's number for its name is an error: what runs in it would be
+    /// taken for never begun.
     pub(super) fn open(folder: PathBuf) -> io::Result<Places> {
         std::fs::create_dir_all(&folder)?;
         let (mut known, mut adapters) = (BTreeSet::new(), BTreeSet::<ArcStr>::new());
         for entry in std::fs::read_dir(&folder)? {
-            let Some(mut place) = entry?.file_name().to_str().and_then(Place::named) else { continue };
+            let Ok(name) = entry?.file_name().into_string() else { continue };
+            if name.parse::<u64>().is_ok() {
+                return Err(io::Error::other(format!(
+                    "the folder {name} is that of a job of an older blixard, which this one can't take back: delete the job with that version, or remove the folder if nothing of it runs"
+                )));
+            }
+            let Some(mut place) = Place::named(&name) else { continue };
             // One copy of each name: there may be a million places.
             place.adapter = adapters.take(&place.adapter).unwrap_or(place.adapter);
             adapters.insert(place.adapter.clone());
@@ -90,7 +97,7 @@ mod tests {
     #[test]
     fn a_later_life_finds_the_attempts_and_takes_nothing_else_for_one() {
         let folder = tempfile::tempdir().unwrap();
-        let others = ["warm-1-2", "probe-7", "7", "7-1", "07-1-vm", "7-+1-vm"];
+        let others = ["warm-1-2", "probe-7", "7-1", "07-1-vm", "7-+1-vm"];
         for name in ["7-10-vm", "7-2-process", "70-1-a-later-one"].into_iter().chain(others) {
             std::fs::create_dir(folder.path().join(name)).unwrap();
         }
@@ -100,5 +107,8 @@ mod tests {
         assert_eq!(names(7), ["7-2-process", "7-10-vm"]);
         assert_eq!(names(70), ["70-1-a-later-one"]);
         assert!(names(8).is_empty() && places.of(7).iter().all(|place| places.folder(place).is_dir()));
+        std::fs::create_dir(folder.path().join("7")).unwrap();
+        let refused = Places::open(folder.path().to_owned()).unwrap_err().to_string();
+        assert!(refused.starts_with("the folder 7 is that of a job of an older blixard"), "{refused}");
     }
 }
