@@ -91,7 +91,13 @@ fn bare(folder: &Path) -> Arc<File> {
 
 async fn engine(folder: &Path) -> Engine {
     let engine = alone(folder).await;
-    let init = Command::Init { cluster: "bench".into(), node: "alpha".into(), admin: "root".into(), admin_uid: 0 };
+    let init = Command::Init {
+        cluster: "bench".into(),
+        node: "alpha".into(),
+        admin: "root".into(),
+        admin_uid: 0,
+        rules: Some(blixard::engine::state::ENTRY_FORMAT),
+    };
     engine.submit(By::Agent, vec![init]).await.unwrap();
     engine
 }

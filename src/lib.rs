@@ -17,11 +17,13 @@
 //! - [`ninep`]: 9P messages, and a client: knows only `text`
 //! - [`ipam`]: pools and leases: pure
 //! - [`durable`]: small files that are replaced as a whole
+//! - [`added`]: fields that were added to stored types
 //! - [`clock`]: the hybrid logical clock
 //! - [`mutants`]: faults that can be planted, for the simulator alone
 //! - [`signals`]: what tells a process to end
 //! - [`text`]: `attr=value`, `key value`, columns, sizes, durations, refusals: parsing and printing
 
+pub mod added;
 pub mod ca;
 pub mod cli;
 pub mod clock;

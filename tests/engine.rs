@@ -17,7 +17,13 @@ use tokio::time::Instant;
 const PATIENCE: Duration = Duration::from_secs(30);
 
 fn init() -> Vec<Command> {
-    vec![Command::Init { cluster: "test".into(), node: "alpha".into(), admin: "root".into(), admin_uid: 0 }]
+    vec![Command::Init {
+        cluster: "test".into(),
+        node: "alpha".into(),
+        admin: "root".into(),
+        admin_uid: 0,
+        rules: Some(ENTRY_FORMAT),
+    }]
 }
 
 fn user(name: &str) -> Vec<Command> {

@@ -140,6 +140,7 @@ mod tests {
             node: name.to_owned(),
             admin: "root".to_owned(),
             admin_uid: 0,
+            rules: Some(ENTRY_FORMAT),
         };
         let user = |name: String| Command::UserNew { name, role: Role::Viewer, uid: None };
         // Every fifth is refused, as its name is taken.

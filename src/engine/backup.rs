@@ -11,7 +11,7 @@
 
 use super::log::STATE_BYTES_MAX;
 use super::pieces::{PIECE_BYTES, PieceReader};
-use super::state::{STATE_FORMAT, State};
+use super::state::{DecodeError, STATE_FORMAT, STATE_FORMAT_MIN, State};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use std::io::{self, Read, Write};
@@ -54,7 +54,7 @@ impl Head {
     pub fn of(state: &State) -> io::Result<Head> {
         let cluster = state.cluster().ok_or_else(|| io::Error::other("there is no cluster yet"))?;
         Ok(Head {
-            state_format: STATE_FORMAT,
+            state_format: state.format(),
             cluster: cluster.to_owned(),
             seq: state.seq(),
             at_ms: state.now().millis(),
@@ -117,9 +117,9 @@ pub fn write(state: &State, into: impl Write) -> io::Result<()> {
     hashing.write_all(&u16::try_from(head.len()).map_err(io::Error::other)?.to_be_bytes())?;
     hashing.write_all(&head)?;
     let mut packing = zstd::Encoder::new(&mut hashing, COMPRESSION_LEVEL)?;
-    // Piece by piece: postcard writes each number by itself.
+    // Piece by piece: the encoder writes each number by itself.
     let mut gathering = io::BufWriter::with_capacity(PIECE_BYTES, &mut packing);
-    postcard::to_io(state, &mut gathering).map_err(io::Error::other)?;
+    state.write_body(&mut gathering)?;
     gathering.flush()?;
     drop(gathering);
     packing.finish()?;
@@ -153,7 +153,7 @@ pub fn read(from: impl Read) -> Result<(Head, State), BackupError> {
     let (head, packed) =
         rest.split_at_checked(length).filter(|_| length <= HEAD_BYTES_MAX).ok_or_else(|| damaged("its head is cut"))?;
     let head: Head = postcard::from_bytes(head).map_err(|error| damaged(&error.to_string()))?;
-    if head.state_format != STATE_FORMAT {
+    if !(STATE_FORMAT_MIN..=STATE_FORMAT).contains(&head.state_format) {
         return Err(BackupError::Format(head));
     }
     let mut unpacked = Vec::new();
@@ -163,10 +163,10 @@ pub fn read(from: impl Read) -> Result<(Head, State), BackupError> {
     if unpacked.len() as u64 > STATE_BYTES_MAX {
         return Err(BackupError::TooLong(STATE_BYTES_MAX));
     }
-    let state: State = match postcard::take_from_bytes(&unpacked) {
-        Ok((state, [])) => state,
-        Ok((_, more)) => return Err(damaged(&format!("{} bytes too many", more.len()))),
-        Err(error) => return Err(damaged(&error.to_string())),
+    let state = match State::read_body(head.state_format, &unpacked) {
+        Ok(state) => state,
+        Err(DecodeError::UnknownFormat { .. }) => return Err(BackupError::Format(head)),
+        Err(DecodeError::Damaged(why)) => return Err(BackupError::Damaged(why)),
     };
     state.check().map_err(|broken| BackupError::Damaged(format!("its state can't be: {broken}")))?;
     if (state.seq(), state.cluster()) != (head.seq, Some(head.cluster.as_str())) {

@@ -70,7 +70,13 @@ mod tests {
             outcome.unwrap();
             state = next;
         };
-        let init = Command::Init { cluster: text("c"), node: text("alpha"), admin: text("root"), admin_uid: 0 };
+        let init = Command::Init {
+            cluster: text("c"),
+            node: text("alpha"),
+            admin: text("root"),
+            admin_uid: 0,
+            rules: Some(ENTRY_FORMAT),
+        };
         apply(By::Agent, init);
         apply(By::User(text("root")), Command::UserSet { name: text("ann"), role: Role::Viewer, uid: None });
         for (nth, name) in [(1, "beta"), (2, "gamma")] {

@@ -236,7 +236,13 @@ mod tests {
     #[test]
     fn many_at_once_are_what_they_are_one_by_one() {
         let text = str::to_owned;
-        let init = Command::Init { cluster: text("c"), node: text("alpha"), admin: text("root"), admin_uid: 0 };
+        let init = Command::Init {
+            cluster: text("c"),
+            node: text("alpha"),
+            admin: text("root"),
+            admin_uid: 0,
+            rules: Some(ENTRY_FORMAT),
+        };
         let user = |name: &str| Command::UserNew { name: text(name), role: Role::Viewer, uid: None };
         // The fourth is refused after its first command has taken effect; the fifth comes twice.
         let all = [

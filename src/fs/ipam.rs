@@ -151,5 +151,6 @@ fn new(_asked: &Asked<'_>, attrs: &[Attr], _how: OpenMode) -> Result<Command, Re
         network: attributes.parsed("network", network)?.ok_or_else(|| missing("network"))?,
         gateway: attributes.parsed("gateway", address)?,
         reserved: attributes.parsed("reserved", ranges)?.unwrap_or_default(),
+        settings: crate::ipam::PoolSettings::default(),
     })
 }

@@ -145,7 +145,8 @@ fn status(asked: &Asked<'_>) -> Result<String, Refusal> {
         .line("vms-running", count(Actual::Running))
         .line("vms-failed", count(Actual::Failed))
         .line("images", state.images().len())
-        .line("jobs", state.jobs().len());
+        .line("jobs", state.jobs().len())
+        .line("rules", state.rules());
     Ok(text.print())
 }
 

@@ -76,8 +76,18 @@ impl<'l> Attributes<'l> {
         key: &str,
         parse: impl Fn(&str) -> Result<T, Refusal>,
     ) -> Result<Option<T>, Refusal> {
-        let named = |r: Refusal| Refusal::new(r.code, format!("{key}=: {}", r.sentence));
-        self.text(key).map(|text| parse(text).map_err(named)).transpose()
+        self.text(key).map(|text| parse(text).map_err(naming(key))).transpose()
+    }
+
+    /// The values of a repeatable attribute, parsed. None if it is not given; empty values are skipped.
+    pub(super) fn repeated<T>(
+        &self,
+        key: &str,
+        parse: impl Fn(&str) -> Result<T, Refusal>,
+    ) -> Result<Option<Vec<T>>, Refusal> {
+        let values = self.0.iter().filter(|attr| attr.key == key).filter_map(|attr| attr.value.as_deref());
+        let parsed = values.filter(|text| !text.is_empty()).map(|text| parse(text).map_err(naming(key)));
+        self.text(key).map(|_| parsed.collect()).transpose()
     }
 
     /// A whole number.
@@ -96,6 +106,11 @@ impl<'l> Attributes<'l> {
     pub(super) fn conditions(&self) -> Result<Conditions, Refusal> {
         Ok(Conditions { version: self.number("version")?, key: self.text("id").map(str::to_owned) })
     }
+}
+
+/// Puts the attribute's name before a refusal of its value.
+fn naming(key: &str) -> impl Fn(Refusal) -> Refusal {
+    move |refusal| Refusal::new(refusal.code, format!("{key}=: {}", refusal.sentence))
 }
 
 /// What a line asks for.

@@ -30,9 +30,15 @@ fn next_start(vm: &Vm) -> Option<String> {
         (now.disk_bytes != next.disk_bytes)
             .then(|| format!("disk={}", size::print(next.disk_bytes.unwrap_or_default()))),
         (now.ha != next.ha).then(|| format!("ha={}", next.ha)),
+        next.firmware.filter(|_| now.firmware != next.firmware).map(|firmware| format!("firmware={firmware}")),
+        (now.cdrom != next.cdrom).then(|| format!("cdrom={}", next.cdrom.as_deref().unwrap_or_default())),
     ];
     let changes: Vec<String> = changes.into_iter().flatten().collect();
     (!changes.is_empty()).then(|| changes.join(" "))
+}
+
+fn published(spec: &VmSpec) -> Vec<String> {
+    spec.publish.iter().map(ToString::to_string).collect()
 }
 
 pub(super) fn status(asked: &Asked<'_>) -> Result<String, Refusal> {
@@ -53,14 +59,20 @@ pub(super) fn status(asked: &Asked<'_>) -> Result<String, Refusal> {
         .maybe("ip", vm.ip)
         .maybe("started", vm.started.map(|at| rfc3339(at.millis())))
         .maybe("guest", vm.active().then_some(guest))
+        .maybe("cloud-init", vm.cloud_init.as_ref().map(|report| report.status))
+        .maybe("cloud-init-errors", vm.cloud_init.as_ref().map(|report| &report.errors).filter(|text| !text.is_empty()))
         .line("generation", vm.generation)
         .line("version", vm.version)
         .line("image", &now.image)
+        .maybe("image-sha256", vm.boot.as_ref().map(|image| &image.sha256))
+        .maybe("firmware", now.firmware)
+        .maybe("cdrom", now.cdrom.as_deref())
         .line("cpus", now.cpus)
         .line("memory", size::print(now.memory_bytes))
         .maybe("next-start", next_start(vm))
         .maybe("disk", now.disk_bytes.map(size::print))
         .line("pool", vm.spec.pool())
+        .maybe("publish", Some(published(&vm.spec).join(" ")).filter(|ports| !ports.is_empty()))
         .line("restart", vm.spec.restart)
         .line("grace", duration::print(vm.spec.grace_ms))
         .line("ha", now.ha)
@@ -106,6 +118,8 @@ fn json_of(state: &State, vm: &Vm) -> Value {
         "ip": vm.ip,
         "started": vm.started.map(|at| rfc3339(at.millis())),
         "guest_ready": vm.guest_ready,
+        "cloud_init": vm.cloud_init.as_ref().map(|report| report.status.to_string()),
+        "image_sha256": vm.boot.as_ref().map(|image| &image.sha256),
         "machine": vm.active().then(|| machine(vm.runs_with())),
         "generation": vm.generation,
         "version": vm.version,
@@ -126,6 +140,10 @@ fn json_of(state: &State, vm: &Vm) -> Value {
             "anti_affinity": constraints.anti_affinity,
             "place": vm.spec.place.to_string(),
             "priority": vm.spec.priority,
+            "firmware": vm.spec.firmware.map(|firmware| firmware.to_string()),
+            "cdrom": vm.spec.cdrom,
+            "ssh_keys": vm.spec.ssh_keys,
+            "publish": published(&vm.spec),
         },
         "owner": vm.owner,
         "created": rfc3339(vm.created.millis()),

@@ -9,8 +9,10 @@
 
 mod addresses;
 mod pool;
+mod settings;
 
 pub use pool::{Lease, Pool};
+pub use settings::{PoolServices, PoolSettings};
 
 use crate::clock::HybridTime;
 use crate::text::{Code, Refusal, duration, name};
@@ -146,6 +148,29 @@ impl Ipam {
         self.pools.insert(name.to_owned(), pool);
         self.last_id = id;
         Ok(id)
+    }
+
+    /// Changes the settings of a pool. Returns false if it had them already.
+    ///
+    /// # Errors
+    /// No such pool.
+    pub fn change_settings(
+        &mut self,
+        name: &str,
+        changes: PoolSettings,
+        now: HybridTime,
+        seq: u64,
+    ) -> Result<bool, IpamError> {
+        let pool = self.pools.get_mut(name).ok_or_else(|| IpamError::NoPool(name.to_owned()))?;
+        Ok(pool.change_settings(changes, now, seq))
+    }
+
+    /// Marks every pool as changed.
+    pub fn touch_pools(&mut self, now: HybridTime, seq: u64) {
+        for (name, mut pool) in self.pools.clone() {
+            pool.touch(now, seq);
+            self.pools.insert(name, pool);
+        }
     }
 
     /// Forgets a pool that has no leases.

@@ -1,7 +1,8 @@
 //! One pool: a network, what of it is never leased, and its leases.
 
 use super::addresses::Addresses;
-use super::{IpamError, QUARANTINE_MS, RESERVED_MAX, until};
+use super::{IpamError, PoolSettings, QUARANTINE_MS, RESERVED_MAX, until};
+use crate::added;
 use crate::clock::HybridTime;
 use crate::mutants::{Mutant, planted};
 use imbl::{OrdMap, OrdSet};
@@ -36,6 +37,8 @@ pub struct Pool {
     quarantine_ends: OrdSet<(u64, u128)>,
     changed: HybridTime,
     changed_seq: u64,
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    settings: PoolSettings,
 }
 
 /// Networks that no guest's address is of.
@@ -97,6 +100,7 @@ impl Pool {
             quarantine_ends: OrdSet::new(),
             changed: now,
             changed_seq: seq,
+            settings: PoolSettings::default(),
         };
         let (first, last) = pool.usable();
         if let Some((from, to)) = reserved.iter().find(|(f, t)| !network.contains(*f) || !network.contains(*t) || f > t)
@@ -192,6 +196,25 @@ impl Pool {
     fn exhausted(&self, now: HybridTime) -> IpamError {
         let next = self.quarantine_ends.get_min().map(|(end_ms, _)| end_ms.saturating_sub(now.millis()));
         IpamError::Exhausted { pool: self.name.clone(), size: self.size(), until: until(next) }
+    }
+
+    pub(super) fn change_settings(&mut self, changes: PoolSettings, now: HybridTime, seq: u64) -> bool {
+        let settings = self.settings.with(changes);
+        if settings == self.settings {
+            return false;
+        }
+        self.settings = settings;
+        self.touch(now, seq);
+        true
+    }
+
+    pub(super) fn touch(&mut self, now: HybridTime, seq: u64) {
+        (self.changed, self.changed_seq) = (now, seq);
+    }
+
+    /// The services that an admin has set for it.
+    pub fn settings(&self) -> PoolSettings {
+        self.settings
     }
 
     pub(super) fn holds(&self, holder: u64) -> bool {

@@ -56,6 +56,7 @@ mod tests {
             node: "alpha".to_owned(),
             admin: "root".to_owned(),
             admin_uid: 0,
+            rules: Some(crate::engine::state::ENTRY_FORMAT),
         };
         let invite = Command::InviteNew { secret_sha256, role: NodeRole::Worker, expires_ms: 60_000 };
         let join = Command::NodeJoin {

@@ -22,6 +22,7 @@ use crate::config::{self, Config};
 use crate::engine::agent::{self, Policy, SetTraceLevel, Supervisor};
 use crate::engine::host::{BootClock, HostClock};
 use crate::engine::log::{FollowedLog, Log, LogError, Member as StoreMember, OpenOptions, RaftLog};
+use crate::engine::state::rules::RULES_POSITIONAL;
 use crate::engine::state::{By, Command, ENTRY_FORMAT, NodeId, STATE_FORMAT};
 use crate::engine::{self, DataFolder, Engine};
 use crate::fs::{fuse, ninep};
@@ -482,6 +483,7 @@ async fn open_engine(
             node: member.name.clone(),
             admin: user_name(),
             admin_uid: rustix::process::getuid().as_raw(),
+            rules: Some(start.entry_format).filter(|rules| *rules > RULES_POSITIONAL),
         };
         engine.submit(By::Agent, vec![init]).await.map_err(ServeError::Init)?;
     }

@@ -16,6 +16,9 @@ const BUFFER_BYTES: usize = 4096;
 /// For so many words a line is given room at once: few have more.
 const WORDS_USUAL: usize = 8;
 
+/// The attributes that a line may give more than once.
+const REPEATABLE: &[&str] = &["ssh-key", "publish"];
+
 /// One word of a line.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Attr {
@@ -130,13 +133,14 @@ pub fn parse_words(line: &str) -> Result<Vec<Attr>, Refusal> {
     Ok(attrs)
 }
 
-/// No attribute is given twice.
+/// Checks that no attribute is given twice, unless it is repeatable.
 ///
 /// # Errors
 /// EINVAL with the column of the second.
 pub fn check_once(attrs: &[Attr]) -> Result<(), Refusal> {
     let mut seen = BTreeSet::new();
-    match attrs.iter().find(|attr| attr.value.is_some() && !seen.insert(attr.key.as_str())) {
+    let mut single = attrs.iter().filter(|attr| attr.value.is_some() && !REPEATABLE.contains(&attr.key.as_str()));
+    match single.find(|attr| !seen.insert(attr.key.as_str())) {
         Some(attr) => Err(at(attr.column, &format!("invalid line: '{}' is given twice", shown(&attr.key)))),
         None => Ok(()),
     }

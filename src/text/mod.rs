@@ -9,6 +9,7 @@ pub mod name;
 pub mod percent;
 pub mod refusal;
 pub mod size;
+pub mod ssh_key;
 pub mod time;
 pub mod trace_level;
 

@@ -71,7 +71,13 @@ impl Bed {
         let millis = move || Ok(BEGIN_MS + u64::try_from(begin.elapsed().as_millis()).unwrap());
         let clock = Arc::new(HybridClock::new(millis, 500));
         let engine = Engine::open(Arc::new(log.clone()), committed, clock, NodeId(1), 1).await.unwrap();
-        let init = Command::Init { cluster: "test".into(), node: "alpha".into(), admin: "root".into(), admin_uid: 0 };
+        let init = Command::Init {
+            cluster: "test".into(),
+            node: "alpha".into(),
+            admin: "root".into(),
+            admin_uid: 0,
+            rules: Some(blixard::engine::state::ENTRY_FORMAT),
+        };
         engine.submit(By::Agent, vec![init]).await.unwrap();
         let jobs = Simulated::new(Arc::new(RuntimeClock(Instant::now())));
         let mut bed = Bed {

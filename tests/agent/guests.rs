@@ -369,6 +369,7 @@ async fn a_pools_bridge_goes_with_it() {
         network: network.parse().unwrap(),
         gateway: None,
         reserved: Vec::new(),
+        settings: Default::default(),
     };
     let delete = Command::PoolDelete { name: "lab".into() };
     bed.engine.submit(root(), vec![new("10.7.0.0/24")]).await.unwrap();

@@ -354,7 +354,13 @@ async fn serve(
     let node = NodeId(index as u64 + 1);
     let name = world.name_of(index);
     if engine.state().cluster().is_none() {
-        let init = Command::Init { cluster: "sim".into(), node: name.clone(), admin: "root".into(), admin_uid: 0 };
+        let init = Command::Init {
+            cluster: "sim".into(),
+            node: name.clone(),
+            admin: "root".into(),
+            admin_uid: 0,
+            rules: Some(ENTRY_FORMAT),
+        };
         engine.submit(By::Agent, vec![init]).await.map_err(|refusal| refusal.to_string())?;
     }
     let reach = Command::NodeReach {

@@ -209,7 +209,10 @@ impl Large {
     fn create(&mut self, vms: usize) -> Result<(), Failed> {
         let (called, network) = POOL;
         let (name, network) = (called.to_owned(), network.parse()?);
-        self.submit(vec![(root(), vec![Command::PoolNew { name, network, gateway: None, reserved: Vec::new() }])])?;
+        self.submit(vec![(
+            root(),
+            vec![Command::PoolNew { name, network, gateway: None, reserved: Vec::new(), settings: Default::default() }],
+        )])?;
         let spec =
             VmSpec { memory_bytes: VM_BYTES, ha: Ha::Restart, pool: Some(called.to_owned()), ..VmSpec::default() };
         let new = Command::VmNew { name: None, spec, key: None };

@@ -67,7 +67,13 @@ impl Cluster {
     pub fn new() -> Cluster {
         let mut cluster = Cluster::empty();
         let text = str::to_owned;
-        let init = Command::Init { cluster: text("c"), node: text("alpha"), admin: text("root"), admin_uid: 0 };
+        let init = Command::Init {
+            cluster: text("c"),
+            node: text("alpha"),
+            admin: text("root"),
+            admin_uid: 0,
+            rules: Some(blixard::engine::state::ENTRY_FORMAT),
+        };
         cluster.done(By::Agent, init);
         cluster.done(By::Agent, node_up("boot-1"));
         cluster.done(By::Agent, image("tiny"));

@@ -7,7 +7,13 @@ use blixard::text::Code;
 
 fn init() -> Command {
     let text = str::to_owned;
-    Command::Init { cluster: text("c"), node: text("alpha"), admin: text("root"), admin_uid: 0 }
+    Command::Init {
+        cluster: text("c"),
+        node: text("alpha"),
+        admin: text("root"),
+        admin_uid: 0,
+        rules: Some(blixard::engine::state::ENTRY_FORMAT),
+    }
 }
 
 #[test]
@@ -31,7 +37,13 @@ fn an_illegal_founding_leaves_nothing() {
     for (name, node, admin) in [("", "a", "r"), ("c", "1", "r"), ("c", "a", "none"), ("c", "a", "R")] {
         let mut cluster = Cluster::empty();
         let text = str::to_owned;
-        let init = Command::Init { cluster: text(name), node: text(node), admin: text(admin), admin_uid: 0 };
+        let init = Command::Init {
+            cluster: text(name),
+            node: text(node),
+            admin: text(admin),
+            admin_uid: 0,
+            rules: Some(blixard::engine::state::ENTRY_FORMAT),
+        };
         assert_eq!(cluster.refused(By::Agent, init).0, Code::Invalid);
         assert_eq!((cluster.state.cluster(), cluster.state.nodes().len(), cluster.state.users().len()), (None, 0, 0));
     }

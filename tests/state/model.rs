@@ -174,6 +174,8 @@ impl Model {
             | Command::NodeSet { .. }
             | Command::LeaseRenew { .. }
             | Command::LeaseExpire { .. }
+            | Command::SettingsSet { .. }
+            | Command::PoolSet { .. }
             | Command::Votes { .. } => panic!("the model knows one node: tests/state/nodes.rs is about several"),
             Command::JobNew { .. }
             | Command::Job { .. }
@@ -472,6 +474,7 @@ impl Model {
             VmVerb::Delete => "delete",
             VmVerb::Set { .. } => "set",
             VmVerb::Address { .. } => "address",
+            VmVerb::Userdata { .. } => panic!("the model has no disk images"),
         };
         let mut cell = self.cell(&vm, column);
         let stopping = vm.row.ends_with("stopping");
@@ -549,6 +552,7 @@ impl Model {
             VmReport::GuestReset => "guest-reset",
             VmReport::DiskLate { .. } => "disk-late",
             VmReport::DiskHere { .. } => "disk-here",
+            VmReport::CloudInit(_) => panic!("the model has no disk images"),
             VmReport::Paused => "paused",
             VmReport::Resumed => "resumed",
             VmReport::Failed { may_retry: true, .. } => "failed",

@@ -47,6 +47,7 @@ fn each_user_may_what_their_role_says_and_no_more() {
                 network: "10.9.0.0/24".parse().unwrap(),
                 gateway: None,
                 reserved: vec![],
+                settings: Default::default(),
             },
             Operation::Administer,
             About::Cluster,

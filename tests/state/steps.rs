@@ -187,8 +187,13 @@ fn of_user() -> impl Strategy<Value = Act> {
         conditions: Conditions { version, key },
     });
     let lab = || "lab".to_owned();
-    let pool =
-        Command::PoolNew { name: lab(), network: "10.9.0.0/29".parse().unwrap(), gateway: None, reserved: vec![] };
+    let pool = Command::PoolNew {
+        name: lab(),
+        network: "10.9.0.0/29".parse().unwrap(),
+        gateway: None,
+        reserved: vec![],
+        settings: Default::default(),
+    };
     let user = (select(vec!["ann", "bob", "zoe", "zoe", "root"]), select(Role::ALL), proptest::option::of(0_u32..4));
     let within = proptest::collection::vec((1_u64..4).prop_map(VmId), 0..3);
     let user = (user, within, 0..10).prop_map(|((name, role, uid), within, what)| {

@@ -199,6 +199,8 @@ fn the_table_is_whole_and_leads_nowhere_else() {
     let verbs = |verb: &VmVerb| match verb {
         VmVerb::Start | VmVerb::Stop { .. } | VmVerb::Kill | VmVerb::Restart => {}
         VmVerb::Pause | VmVerb::Resume | VmVerb::Delete | VmVerb::Set { .. } | VmVerb::Address { .. } => {}
+        // It changes no state, and needs a disk image.
+        VmVerb::Userdata { .. } => {}
     };
     verbs(&VmVerb::Start);
     let reports = |report: &VmReport| match report {
@@ -206,6 +208,8 @@ fn the_table_is_whole_and_leads_nowhere_else() {
         VmReport::Failed { .. } | VmReport::PoweredOff | VmReport::Ended | VmReport::RetryDue => {}
         VmReport::Removed | VmReport::Trouble { .. } | VmReport::Fenced | VmReport::GuestReset => {}
         VmReport::DiskLate { .. } | VmReport::DiskHere { .. } => {}
+        // It changes no state.
+        VmReport::CloudInit(_) => {}
     };
     reports(&VmReport::GuestReady);
     assert_eq!(columns(&sections["verbs"]).len(), 9 + 1, "nine verbs, and `settled`");

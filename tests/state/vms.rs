@@ -56,7 +56,8 @@ fn numbers_are_never_used_again() {
 fn an_address_is_leased_from_new_to_the_end_of_delete() {
     let mut cluster = Cluster::new();
     let network = "10.9.0.0/30".parse().unwrap();
-    let pool = Command::PoolNew { name: "lab".into(), network, gateway: None, reserved: vec![] };
+    let pool =
+        Command::PoolNew { name: "lab".into(), network, gateway: None, reserved: vec![], settings: Default::default() };
     cluster.done(user("root"), pool);
     let in_lab = |ip: Option<&str>| VmSpec { pool: Some("lab".into()), ip: ip.map(|ip| ip.parse().unwrap()), ..spec() };
     let vm = cluster.running(in_lab(None));

@@ -117,7 +117,13 @@ impl Cluster {
         let (log, committed) = MemoryLog::open();
         let clock = Arc::new(HybridClock::system());
         let engine = Engine::open(Arc::new(log), committed, clock, NodeId(1), 1).await.unwrap();
-        let init = Command::Init { cluster: "test".into(), node: "alpha".into(), admin: "root".into(), admin_uid: 0 };
+        let init = Command::Init {
+            cluster: "test".into(),
+            node: "alpha".into(),
+            admin: "root".into(),
+            admin_uid: 0,
+            rules: Some(blixard::engine::state::ENTRY_FORMAT),
+        };
         engine.submit(By::Agent, vec![init]).await.unwrap();
         let up = Command::NodeUp {
             host_boot: "a-boot".into(),

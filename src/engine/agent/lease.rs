@@ -123,7 +123,13 @@ mod tests {
     fn two_nodes() -> State {
         let mut state = State::new();
         let text = str::to_owned;
-        let init = Command::Init { cluster: text("c"), node: text("alpha"), admin: text("root"), admin_uid: 0 };
+        let init = Command::Init {
+            cluster: text("c"),
+            node: text("alpha"),
+            admin: text("root"),
+            admin_uid: 0,
+            rules: Some(crate::engine::state::ENTRY_FORMAT),
+        };
         apply(&mut state, 1, By::Agent, init);
         let (secret_sha256, role) = ([7; 32], crate::engine::state::NodeRole::Voter);
         let invite = Command::InviteNew { secret_sha256, role, expires_ms: 2_000_000 };

@@ -16,9 +16,10 @@ use super::membership::Joining;
 use super::node::NodeReport;
 use super::{
     About, By, Command, DEFAULT_NETWORK, DEFAULT_POOL, Directory, Entry, EntryId, Event, JobId, Kind, NOBODY, Node,
-    NodeId, Operation, Outcome, Reply, Role, State, Subject, Touched, What,
+    NodeId, Operation, Outcome, Reply, Role, Settings, State, Subject, Touched, What,
 };
 use crate::clock::HybridTime;
+use crate::ipam::PoolSettings;
 use crate::mutants::{Mutant, planted};
 use crate::text::attrs::shown;
 use crate::text::{Refusal, name};
@@ -170,6 +171,7 @@ impl Work<'_> {
 
     /// A command, unless its key says that it was done before.
     fn once(&mut self, command: &Command) -> Result<Reply, Refusal> {
+        self.check_rules(command)?;
         let Some(key) = Self::key_of(command) else { return self.one(command) };
         let user = self.user().to_owned();
         if let Some(reply) = self.state.keys.answer(&user, key, command)?.filter(|_| !planted(Mutant::KeyForgotten))
@@ -197,7 +199,9 @@ impl Work<'_> {
 
     fn one(&mut self, command: &Command) -> Result<Reply, Refusal> {
         match command {
-            Command::Init { cluster, node, admin, admin_uid } => self.init(cluster, node, admin, *admin_uid),
+            Command::Init { cluster, node, admin, admin_uid, rules } => {
+                self.init(cluster, node, (admin, *admin_uid), *rules)
+            }
             Command::NodeUp { host_boot, hypervisor, memory_bytes, cpus, vcpus_max, arch, disk_bytes } => {
                 self.agent_only()?;
                 self.node_up(&NodeReport {
@@ -233,9 +237,17 @@ impl Work<'_> {
                 self.allowed(About::Cluster, Operation::Administer, "images")?;
                 self.image_forget(name)
             }
-            Command::PoolNew { name, network, gateway, reserved } => {
+            Command::PoolNew { name, network, gateway, reserved, settings } => {
                 self.allowed(About::Cluster, Operation::Administer, "ipam/new")?;
-                self.pool_new(name, *network, *gateway, reserved)
+                self.pool_new(name, *network, *gateway, reserved, *settings)
+            }
+            Command::PoolSet { name, changes } => {
+                self.allowed(About::Cluster, Operation::Administer, "ipam")?;
+                self.pool_set(name, *changes)
+            }
+            Command::SettingsSet { changes } => {
+                self.allowed(About::Cluster, Operation::Administer, "ctl")?;
+                Ok(self.settings_set(*changes))
             }
             Command::PoolDelete { name } => {
                 self.allowed(About::Cluster, Operation::Administer, "ipam")?;
@@ -380,7 +392,13 @@ impl Work<'_> {
         }
     }
 
-    fn init(&mut self, cluster: &str, node: &str, admin: &str, admin_uid: u32) -> Result<Reply, Refusal> {
+    fn init(
+        &mut self,
+        cluster: &str,
+        node: &str,
+        (admin, admin_uid): (&str, u32),
+        rules: Option<u8>,
+    ) -> Result<Reply, Refusal> {
         if let Some(cluster) = self.state.cluster() {
             return Err(Refusal::exists(format!("the cluster '{cluster}' exists already")));
         }
@@ -391,7 +409,11 @@ impl Work<'_> {
         name::check(node)?;
         self.state.cluster = Some(cluster.to_owned());
         let (now, seq) = (self.state.now, self.seq);
-        self.state.nodes.insert(FIRST_NODE, Node::new(FIRST_NODE, node, now, seq));
+        if rules.is_some() {
+            (self.state.rules, self.state.settings) = (rules, Settings::NEW_CLUSTER);
+        }
+        let first = Node { entry_format: self.state.rules(), ..Node::new(FIRST_NODE, node, now, seq) };
+        self.state.nodes.insert(FIRST_NODE, first);
         self.state.stamps.insert(FIRST_NODE, now);
         (self.state.last_node, self.state.last_raft) = (FIRST_NODE.0, FIRST_NODE.0);
         // Of kinds without an object the directory is as old as the cluster.
@@ -401,7 +423,7 @@ impl Work<'_> {
         self.event(Subject::Node(FIRST_NODE, node.into()), What::Created);
         self.user_set(admin, Role::Admin, Some(admin_uid))?;
         let network = DEFAULT_NETWORK.parse().map_err(|e| Refusal::fault(format!("the default network: {e}")))?;
-        self.pool_new(DEFAULT_POOL, network, None, &[])?;
+        self.pool_new(DEFAULT_POOL, network, None, &[], PoolSettings::default())?;
         self.event(Subject::Cluster, What::Created);
         Ok(Reply::Created(FIRST_NODE.0))
     }
@@ -412,8 +434,10 @@ impl Work<'_> {
         network: IpNetwork,
         gateway: Option<IpAddr>,
         reserved: &[(IpAddr, IpAddr)],
+        settings: PoolSettings,
     ) -> Result<Reply, Refusal> {
         let id = self.state.ipam.new_pool(called, network, gateway, reserved, self.state.now, self.seq)?;
+        self.state.ipam.change_settings(called, settings, self.state.now, self.seq)?;
         self.event(Subject::Pool(called.into()), What::Created);
         Ok(Reply::Created(id))
     }

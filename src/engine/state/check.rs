@@ -296,7 +296,16 @@ mod tests {
         let (text, mut whole) = (str::to_owned, State::new());
         let ask = Box::new(JobSpec { argv: JobSpec::shell("true"), ..JobSpec::default() }.into());
         for (n, (by, command)) in (1..).zip([
-            (By::Agent, Command::Init { cluster: text("c"), node: text("n"), admin: text("root"), admin_uid: 0 }),
+            (
+                By::Agent,
+                Command::Init {
+                    cluster: text("c"),
+                    node: text("n"),
+                    admin: text("root"),
+                    admin_uid: 0,
+                    rules: Some(crate::engine::state::ENTRY_FORMAT),
+                },
+            ),
             (By::Agent, Command::NodeAdapters { adapters: vec![text("process")], broken: Vec::new() }),
             (By::User(text("root")), Command::JobNew { ask, key: None }),
         ]) {

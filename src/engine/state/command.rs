@@ -1,16 +1,19 @@
 //! Commands: what can be asked of the state machine, by users and by the agents.
 
+use super::rules::{RULES_DISK_IMAGES, RULES_POSITIONAL};
 use super::{
-    AdapterVerb, Claim, JobAsk, JobExit, JobId, NodeChanges, NodeId, NodeRole, NodeVerb, QueueVerb, RaftId, VmId,
-    VmSpec,
+    AdapterVerb, Claim, CloudInit, ENTRY_FORMAT_MIN, JobAsk, JobExit, JobId, NodeChanges, NodeId, NodeRole, NodeVerb,
+    QueueVerb, RaftId, SettingsChanges, VmId, VmSpec,
 };
+use crate::added;
+use crate::ipam::PoolSettings;
 use crate::mutants::{Mutant, planted};
 use crate::text::Refusal;
 use serde::{Deserialize, Serialize};
 use std::fmt::Display;
 use std::net::IpAddr;
 
-/// One command. The order of variants is part of the log's format: add at the end only.
+/// One command. The order and the names of variants and fields are stored: add at the end, and rename nothing.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Command {
     /// The first entry of a cluster: its name, its first node (number 1) and its first admin.
@@ -23,6 +26,9 @@ pub enum Command {
         admin: String,
         /// The first admin's uid on the node.
         admin_uid: u32,
+        /// The rules that the cluster starts with. None in clusters of the first release.
+        #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+        rules: Option<u8>,
     },
     /// A node's process has started: what its host offers.
     NodeUp {
@@ -94,6 +100,9 @@ pub enum Command {
         gateway: Option<IpAddr>,
         /// Ranges never leased, first and last address of each.
         reserved: Vec<(IpAddr, IpAddr)>,
+        /// Its network services.
+        #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+        settings: PoolSettings,
     },
     /// Forgets a pool; refused while it has leases.
     PoolDelete {
@@ -324,14 +333,101 @@ pub enum Command {
         /// The VMs that the user is confined to; of these none: not confined.
         within: Option<Vec<VmId>>,
     },
+    /// Changes cluster settings.
+    SettingsSet {
+        /// The settings that change.
+        changes: SettingsChanges,
+    },
+    /// Changes the network services of a pool.
+    PoolSet {
+        /// The pool's name.
+        name: String,
+        /// The settings that change.
+        changes: PoolSettings,
+    },
 }
 
 impl Command {
-    /// The format of entries that this command came with.
+    /// The rules that this command needs, which is also the oldest entry format that can hold it. There is no wildcard
+    /// arm, so that a new command cannot be sent to an older node by mistake.
     pub fn since(&self) -> u8 {
         match self {
-            Command::Vm { verb: VmVerb::Address { .. }, .. } | Command::UserChange { .. } => 16,
-            _ => super::ENTRY_FORMAT_MIN,
+            Command::Init { rules, .. } => rules.unwrap_or(ENTRY_FORMAT_MIN),
+            Command::VmNew { spec, .. } => spec.since(),
+            Command::Vm { verb, .. } => verb.since(),
+            Command::VmReport { report, .. } => report.since(),
+            Command::PoolNew { settings, .. } if added::is_default(settings) => ENTRY_FORMAT_MIN,
+            Command::PoolNew { .. } | Command::PoolSet { .. } | Command::SettingsSet { .. } => RULES_DISK_IMAGES,
+            Command::UserChange { .. } => RULES_POSITIONAL,
+            Command::NodeUp { .. }
+            | Command::NodeDown
+            | Command::ImageRegister { .. }
+            | Command::ImageForget { .. }
+            | Command::PoolDelete { .. }
+            | Command::UserSet { .. }
+            | Command::UserNew { .. }
+            | Command::UserNewWithin { .. }
+            | Command::UserSetWithin { .. }
+            | Command::UserDelete { .. }
+            | Command::CertificateRevoke { .. }
+            | Command::InviteNew { .. }
+            | Command::NodeJoin { .. }
+            | Command::NodeRaftNew { .. }
+            | Command::NodeReach { .. }
+            | Command::Node { .. }
+            | Command::LeaseRenew { .. }
+            | Command::LeaseExpire { .. }
+            | Command::NodeSet { .. }
+            | Command::JobNew { .. }
+            | Command::Job { .. }
+            | Command::JobInput { .. }
+            | Command::JobReport { .. }
+            | Command::JobsDue
+            | Command::Routes { .. }
+            | Command::JobRuns { .. }
+            | Command::Queue { .. }
+            | Command::NodeAdapters { .. }
+            | Command::Adapter { .. }
+            | Command::Votes { .. } => ENTRY_FORMAT_MIN,
+        }
+    }
+}
+
+impl VmVerb {
+    fn since(&self) -> u8 {
+        match self {
+            VmVerb::Start
+            | VmVerb::Stop { .. }
+            | VmVerb::Kill
+            | VmVerb::Restart
+            | VmVerb::Pause
+            | VmVerb::Resume
+            | VmVerb::Delete => ENTRY_FORMAT_MIN,
+            VmVerb::Set { changes, .. } => changes.since(),
+            VmVerb::Address { .. } => RULES_POSITIONAL,
+            VmVerb::Userdata { .. } => RULES_DISK_IMAGES,
+        }
+    }
+}
+
+impl VmReport {
+    fn since(&self) -> u8 {
+        match self {
+            VmReport::Started { .. }
+            | VmReport::GuestReady
+            | VmReport::Paused
+            | VmReport::Resumed
+            | VmReport::Failed { .. }
+            | VmReport::PoweredOff
+            | VmReport::Ended
+            | VmReport::RetryDue
+            | VmReport::Removed
+            | VmReport::Trouble { .. }
+            | VmReport::Fenced
+            | VmReport::GuestReset
+            | VmReport::DiskLate { .. }
+            | VmReport::DiskHere { .. } => ENTRY_FORMAT_MIN,
+            VmReport::CloudInit(_) => RULES_DISK_IMAGES,
         }
     }
 }
@@ -395,6 +491,11 @@ pub enum VmVerb {
         /// This one; None: the lowest free one.
         ip: Option<std::net::IpAddr>,
     },
+    /// Replaces the cloud-init user data.
+    Userdata {
+        /// The validated text; empty removes it.
+        text: String,
+    },
 }
 
 /// What an agent saw of a VM, always of one generation.
@@ -447,6 +548,8 @@ pub enum VmReport {
         /// Which copy it is.
         copy: u64,
     },
+    /// The guest reported how far cloud-init got.
+    CloudInit(CloudInit),
 }
 
 /// What can be done to a job.

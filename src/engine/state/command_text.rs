@@ -1,14 +1,16 @@
 //! A command as text, for the audit trail: as its user might have written it, the object first.
 
 use super::{Command, Conditions, ConstraintChanges, Constraints, NodeChanges, NodeVerb, VmId, VmReport, VmVerb};
+use crate::ipam::PoolSettings;
 use crate::text::{attrs::quote, duration, percent, size, time::rfc3339};
 use std::fmt;
 
 impl fmt::Display for Command {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Command::Init { cluster, node, admin, admin_uid } => {
-                write!(f, "cluster init {} node={node} admin={} uid={admin_uid}", quote(cluster), quote(admin))
+            Command::Init { cluster, node, admin, admin_uid, rules } => {
+                write!(f, "cluster init {} node={node} admin={} uid={admin_uid}", quote(cluster), quote(admin))?;
+                plain(f, "rules", *rules)
             }
             Command::NodeUp { hypervisor, memory_bytes, cpus, vcpus_max, arch, disk_bytes, .. } => {
                 write!(f, "node up hypervisor={hypervisor} memory={} cpus={cpus}", size::print(*memory_bytes))?;
@@ -30,7 +32,7 @@ impl fmt::Display for Command {
                 write!(f, "images/{name} register size={} sha256={sha256}", size::print(*size_bytes))
             }
             Command::ImageForget { name } => write!(f, "images/{} delete", quote(name)),
-            Command::PoolNew { name, network, gateway, reserved } => {
+            Command::PoolNew { name, network, gateway, reserved, settings } => {
                 write!(f, "ipam/new name={} network={network}", quote(name))?;
                 if let Some(gateway) = gateway {
                     write!(f, " gateway={gateway}")?;
@@ -39,7 +41,15 @@ impl fmt::Display for Command {
                     let ranges: Vec<_> = reserved.iter().map(|(from, to)| format!("{from}-{to}")).collect();
                     write!(f, " reserved={}", ranges.join(","))?;
                 }
-                Ok(())
+                pool_settings(f, settings)
+            }
+            Command::PoolSet { name, changes } => {
+                write!(f, "ipam/{} set", quote(name))?;
+                pool_settings(f, changes)
+            }
+            Command::SettingsSet { changes } => {
+                f.write_str("cluster set")?;
+                plain(f, "network-services", changes.network_services.map(yes_no))
             }
             Command::PoolDelete { name } => write!(f, "ipam/{} delete", quote(name)),
             Command::UserSet { name, role, uid } => {
@@ -123,6 +133,16 @@ impl fmt::Display for Command {
     }
 }
 
+fn pool_settings(f: &mut fmt::Formatter<'_>, settings: &PoolSettings) -> fmt::Result {
+    let PoolSettings { dhcp, dns, nat, anti_spoofing } = *settings;
+    let all = [("dhcp", dhcp), ("dns", dns), ("nat", nat), ("anti-spoofing", anti_spoofing)];
+    all.into_iter().try_for_each(|(key, value)| plain(f, key, value.map(yes_no)))
+}
+
+fn yes_no(value: bool) -> &'static str {
+    if value { "yes" } else { "no" }
+}
+
 /// VMs as `within=` has them.
 fn paths(vms: &[VmId]) -> String {
     vms.iter().map(|id| format!("vms/{id}")).collect::<Vec<_>>().join(",")
@@ -155,7 +175,11 @@ impl fmt::Display for super::VmSpec {
         attribute(f, "labels", Some(labels.join(",")).filter(|labels| !labels.is_empty()).as_deref())?;
         attribute(f, "affinity", affinity.as_deref())?;
         attribute(f, "anti-affinity", anti_affinity.as_deref())?;
-        write!(f, " place={} priority={}", self.place, self.priority)
+        write!(f, " place={} priority={}", self.place, self.priority)?;
+        plain(f, "firmware", self.firmware)?;
+        attribute(f, "cdrom", self.cdrom.as_deref())?;
+        self.publish.iter().try_for_each(|forward| write!(f, " publish={forward}"))?;
+        self.ssh_keys.iter().try_for_each(|key| attribute(f, "ssh-key", Some(key)))
     }
 }
 
@@ -192,8 +216,16 @@ impl fmt::Display for VmVerb {
                 attribute(f, "affinity", affinity.as_deref())?;
                 attribute(f, "anti-affinity", anti_affinity.as_deref())?;
                 plain(f, "place", changes.place)?;
-                plain(f, "priority", changes.priority)
+                plain(f, "priority", changes.priority)?;
+                plain(f, "firmware", changes.firmware)?;
+                attribute(f, "cdrom", changes.cdrom.as_deref())?;
+                match changes.publish.as_deref() {
+                    Some([]) => attribute(f, "publish", Some("")),
+                    forwards => forwards.into_iter().flatten().try_for_each(|forward| write!(f, " publish={forward}")),
+                }
             }
+            // The text may hold secrets.
+            VmVerb::Userdata { text } => write!(f, "userdata bytes={}", text.len()),
         }
     }
 }
@@ -238,6 +270,7 @@ impl fmt::Display for VmReport {
             VmReport::GuestReset => f.write_str("guest-reset"),
             VmReport::DiskLate { copy, why } => write!(f, "disk-late copy={copy} why={}", quote(why)),
             VmReport::DiskHere { copy } => write!(f, "disk-here copy={copy}"),
+            VmReport::CloudInit(report) => write!(f, "cloud-init status={}", report.status),
             VmReport::Paused => f.write_str("paused"),
             VmReport::Resumed => f.write_str("resumed"),
             VmReport::Failed { sentence, may_retry } => write!(f, "failed retry={may_retry} why={}", quote(sentence)),

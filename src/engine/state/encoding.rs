@@ -1,78 +1,154 @@
-//! Entries and states as bytes: a byte for the format, then postcard's encoding, which is canonical (one value, one text).
+//! The stored form of entries and states: one byte that names the format, then the value.
+//!
+//! | Format | Encoding |
+//! |---|---|
+//! | entries 15 and 16, state 22 | postcard, positional; frozen |
+//! | entries 17 and later, state 23 | MessagePack with named fields and variants |
+//!
+//! An entry is written in the oldest format that has its commands, and a state in the oldest one that has its rules.
+//! A cluster that is upgraded node by node therefore writes only what all its nodes can read. Both encodings are
+//! canonical: equal values give equal bytes.
 
-use super::{Entry, State};
+use super::rules::{RULES_DISK_IMAGES, RULES_POSITIONAL};
+use super::{Command, Entry, State};
 use crate::mutants::{Mutant, planted};
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 use sha2::{Digest, Sha256};
+use std::io::{self, Write};
 
-/// The newest format of an encoded [`Entry`], its first byte. A new kind of command is a new format, and an entry is written in the
-/// oldest one that has its commands: so a cluster whose nodes are upgraded one by one writes what all of them can read.
-pub const ENTRY_FORMAT: u8 = 16;
-/// The oldest one that is read.
+/// The newest entry format, which is also the highest rules number that this release supports.
+pub const ENTRY_FORMAT: u8 = RULES_DISK_IMAGES;
+/// The oldest entry format that is read.
 pub const ENTRY_FORMAT_MIN: u8 = 15;
-/// The format of an encoded [`State`], its first byte.
-pub const STATE_FORMAT: u8 = 22;
+/// The newest state format.
+pub const STATE_FORMAT: u8 = 23;
+/// The oldest state format that is read, and the only positional one.
+pub const STATE_FORMAT_MIN: u8 = 22;
 
-/// So much room a new entry is given at once: few need more.
+/// The initial buffer size for an entry: few need more.
 const ENTRY_BYTES_USUAL: usize = 256;
 /// Length of a SHA-256.
 const HASH_BYTES: usize = 32;
 
-/// Why stored bytes are no state or entry.
+/// Why stored bytes could not be decoded.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
-    /// Written by a blixard with another format.
+    /// Written by a release with another format.
     #[error("it has format {found}, and this blixard knows format {known}")]
     UnknownFormat {
-        /// Its first byte.
+        /// The stored format.
         found: u8,
-        /// The byte that would be right.
+        /// The newest format that is supported.
         known: u8,
     },
-    /// Not what was written.
+    /// The bytes changed after they were written.
     #[error("it is damaged: {0}")]
     Damaged(String),
 }
 
+#[derive(Debug, Clone, Copy)]
+enum Encoding {
+    Positional,
+    Named,
+}
+
+impl Encoding {
+    fn of_entry(format: u8) -> Encoding {
+        if format <= RULES_POSITIONAL { Encoding::Positional } else { Encoding::Named }
+    }
+
+    fn of_state(format: u8) -> Encoding {
+        if format == STATE_FORMAT_MIN { Encoding::Positional } else { Encoding::Named }
+    }
+
+    fn write(self, value: &impl Serialize, into: impl Write) -> io::Result<()> {
+        match self {
+            Encoding::Positional => postcard::to_io(value, into).map(drop).map_err(io::Error::other),
+            Encoding::Named => {
+                let mut serializer = rmp_serde::Serializer::new(into).with_struct_map().with_human_readable();
+                value.serialize(&mut serializer).map_err(io::Error::other)
+            }
+        }
+    }
+
+    fn append(self, mut bytes: Vec<u8>, value: &impl Serialize) -> Vec<u8> {
+        // Writing to a Vec fails only for an added field in a positional format, which `Command::since` and the
+        // rules prevent. The empty result decodes as damaged, so nothing is lost silently.
+        let written = self.write(value, &mut bytes);
+        debug_assert!(written.is_ok(), "{written:?}");
+        written.map(|()| bytes).unwrap_or_default()
+    }
+
+    fn read<T: DeserializeOwned>(self, mut bytes: &[u8]) -> Result<T, DecodeError> {
+        let decoded = match self {
+            Encoding::Positional => postcard::take_from_bytes(bytes).map_err(|error| error.to_string()),
+            Encoding::Named => {
+                let value = T::deserialize(&mut rmp_serde::Deserializer::new(&mut bytes).with_human_readable());
+                value.map(|value| (value, bytes)).map_err(|error| error.to_string())
+            }
+        };
+        match decoded.map_err(DecodeError::Damaged)? {
+            (value, []) => Ok(value),
+            (_, more) => Err(DecodeError::Damaged(format!("{} bytes too many", more.len()))),
+        }
+    }
+}
+
+impl Command {
+    /// The canonical bytes of the command. They stay the same in later releases, so their hash can be stored.
+    pub(super) fn canonical_bytes(&self) -> Vec<u8> {
+        Encoding::of_entry(self.since()).append(Vec::new(), self)
+    }
+}
+
 impl Entry {
-    /// As bytes, for the log.
+    /// The bytes for the log.
     pub fn encode(&self) -> Vec<u8> {
+        let format = self.format();
         let mut bytes = Vec::with_capacity(ENTRY_BYTES_USUAL);
-        bytes.push(self.format());
-        append(bytes, self)
+        bytes.push(format);
+        Encoding::of_entry(format).append(bytes, self)
     }
 
     /// The oldest format that has all its commands.
     pub fn format(&self) -> u8 {
-        self.commands.iter().map(super::Command::since).max().unwrap_or(ENTRY_FORMAT_MIN)
+        self.commands.iter().map(Command::since).max().unwrap_or(ENTRY_FORMAT_MIN)
     }
 
-    /// From [`Entry::encode`]'s bytes.
+    /// Reverses [`Entry::encode`].
     ///
     /// # Errors
-    /// Another format, or damaged.
+    /// The format is unknown, or the bytes are damaged.
     pub fn decode(bytes: &[u8]) -> Result<Entry, DecodeError> {
         Entry::decode_upto(bytes, ENTRY_FORMAT)
     }
 
-    /// The same, for who reads nothing newer than this format.
+    /// Like [`Entry::decode`], for a node that supports no format after `newest`.
     ///
     /// # Errors
-    /// Another format, or damaged.
+    /// The format is unknown, or the bytes are damaged.
     pub fn decode_upto(bytes: &[u8], newest: u8) -> Result<Entry, DecodeError> {
-        let format = bytes.first().copied().filter(|found| (ENTRY_FORMAT_MIN..=newest).contains(found));
-        decode(of_format(bytes, format.unwrap_or(newest))?)
+        let (format, body) = split_format(bytes)?;
+        check_format(format, ENTRY_FORMAT_MIN, newest)?;
+        Encoding::of_entry(format).read(body)
     }
 }
 
 impl State {
-    /// As bytes, for a snapshot: the format, SHA-256 of the rest, and the rest.
+    /// The format in which this state is stored.
+    pub fn format(&self) -> u8 {
+        if self.rules() <= RULES_POSITIONAL { STATE_FORMAT_MIN } else { STATE_FORMAT }
+    }
+
+    /// The bytes for a snapshot: the format, the SHA-256 of the body, and the body.
     pub fn encode(&self) -> Vec<u8> {
         let mut whole = self.clone();
         if planted(Mutant::SnapshotPart) {
             whole.keys = super::Keys::default();
         }
-        let mut bytes = append(vec![STATE_FORMAT; 1 + HASH_BYTES], &whole);
+        let format = self.format();
+        let mut bytes = Encoding::of_state(format).append(vec![format; 1 + HASH_BYTES], &whole);
         if let Some((head, body)) = bytes.split_at_mut_checked(1 + HASH_BYTES)
             && let Some((_format, hash)) = head.split_first_mut()
         {
@@ -81,54 +157,62 @@ impl State {
         bytes
     }
 
-    /// From [`State::encode`]'s bytes.
+    /// Reverses [`State::encode`].
     ///
     /// # Errors
-    /// Another format, or damaged.
+    /// The format is unknown, or the bytes are damaged.
     pub fn decode(bytes: &[u8]) -> Result<State, DecodeError> {
-        let rest = of_format(bytes, STATE_FORMAT)?;
-        // The hash comes first: a map that is told a damaged length would reserve memory for it.
+        let (format, rest) = split_format(bytes)?;
+        check_format(format, STATE_FORMAT_MIN, STATE_FORMAT)?;
+        // The hash is checked first, because a map with a damaged length would reserve memory for it.
         match rest.split_first_chunk::<HASH_BYTES>() {
-            Some((hash, body)) if Sha256::digest(body).as_slice() == hash => {
-                let mut state: State = decode(body)?;
-                state.jobs.share_names();
-                Ok(state)
-            }
+            Some((hash, body)) if Sha256::digest(body).as_slice() == hash => State::read_body(format, body),
             Some(_) => Err(DecodeError::Damaged("its hash does not match".to_owned())),
             None => Err(DecodeError::Damaged("it is too short".to_owned())),
         }
     }
 
-    /// SHA-256 over the canonical encoding of everything but [`State::seq`]: equal on nodes that have taken the same
-    /// decisions, and not changed by an entry that is not taken. It costs as much as a snapshot.
+    /// Writes the state in [`State::format`], without the format byte and the hash.
+    ///
+    /// # Errors
+    /// The writer's.
+    pub fn write_body(&self, into: impl Write) -> io::Result<()> {
+        Encoding::of_state(self.format()).write(self, into)
+    }
+
+    /// Reverses [`State::write_body`]. The caller has verified the bytes.
+    ///
+    /// # Errors
+    /// The format or the rules are unknown, or the bytes are damaged.
+    pub fn read_body(format: u8, body: &[u8]) -> Result<State, DecodeError> {
+        check_format(format, STATE_FORMAT_MIN, STATE_FORMAT)?;
+        let mut state: State = Encoding::of_state(format).read(body)?;
+        // The named encoding skips unknown fields, so a state with newer rules would lose data silently.
+        check_format(state.rules(), RULES_POSITIONAL, ENTRY_FORMAT)?;
+        state.jobs.share_names();
+        Ok(state)
+    }
+
+    /// SHA-256 over everything but [`State::seq`]. It is equal on nodes that made the same decisions, and an entry
+    /// that is not admitted leaves it unchanged. It costs as much as a snapshot.
     pub fn hash(&self) -> [u8; 32] {
         let mut decided = self.clone();
         decided.seq = 0;
-        Sha256::digest(append(vec![STATE_FORMAT], &decided)).into()
+        let format = self.format();
+        Sha256::digest(Encoding::of_state(format).append(vec![format], &decided)).into()
     }
 }
 
-/// The bytes with the value's encoding after them.
+/// Appends the positional encoding of a value that has no added fields.
 pub(super) fn append(bytes: Vec<u8>, value: &impl Serialize) -> Vec<u8> {
-    // Into a Vec postcard fails only for what hides its length, and no type here does. An empty text is no format.
-    let appended = postcard::to_extend(value, bytes);
-    debug_assert!(appended.is_ok(), "{appended:?}");
-    appended.unwrap_or_default()
+    Encoding::Positional.append(bytes, value)
 }
 
-/// What comes after the format, if it is this one.
-fn of_format(bytes: &[u8], known: u8) -> Result<&[u8], DecodeError> {
-    match bytes.split_first() {
-        Some((&found, rest)) if found == known => Ok(rest),
-        Some((&found, _)) => Err(DecodeError::UnknownFormat { found, known }),
-        None => Err(DecodeError::Damaged("it is empty".to_owned())),
-    }
+fn split_format(bytes: &[u8]) -> Result<(u8, &[u8]), DecodeError> {
+    let (format, rest) = bytes.split_first().ok_or_else(|| DecodeError::Damaged("it is empty".to_owned()))?;
+    Ok((*format, rest))
 }
 
-fn decode<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Result<T, DecodeError> {
-    match postcard::take_from_bytes(bytes) {
-        Ok((value, [])) => Ok(value),
-        Ok((_, more)) => Err(DecodeError::Damaged(format!("{} bytes too many", more.len()))),
-        Err(error) => Err(DecodeError::Damaged(error.to_string())),
-    }
+fn check_format(found: u8, oldest: u8, newest: u8) -> Result<(), DecodeError> {
+    if (oldest..=newest).contains(&found) { Ok(()) } else { Err(DecodeError::UnknownFormat { found, known: newest }) }
 }

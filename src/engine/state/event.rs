@@ -1,6 +1,6 @@
 //! What happened: events, compact as they are kept, and as the line that `events` shows.
 
-use super::{JobId, Kind, NodeId, VmId};
+use super::{CloudInitStatus, JobId, Kind, NodeId, VmId};
 use crate::clock::HybridTime;
 use serde::{Deserialize, Serialize};
 use std::borrow::Cow;
@@ -135,6 +135,10 @@ pub enum What {
     },
     /// A VM's node has its disk, which was on another one.
     DiskMoved,
+    /// Every node supports these rules, and they are now in force.
+    RulesRaised(u8),
+    /// The guest reported how far cloud-init got.
+    CloudInit(CloudInitStatus),
 }
 
 impl What {
@@ -185,6 +189,8 @@ impl What {
             | What::Moving(_)
             | What::TakenOff
             | What::DiskMoved
+            | What::RulesRaised(_)
+            | What::CloudInit(_)
             | What::Cordoned
             | What::Draining
             | What::Drained
@@ -269,6 +275,8 @@ impl fmt::Display for What {
             What::Moving(node) => write!(f, "moving to {node}"),
             What::TakenOff => f.write_str("taken off its node"),
             What::DiskMoved => f.write_str("disk moved"),
+            What::RulesRaised(rules) => write!(f, "rules {rules}"),
+            What::CloudInit(status) => write!(f, "cloud-init {status}"),
             What::Cordoned => f.write_str("cordoned"),
             What::Draining => f.write_str("draining"),
             What::Drained => f.write_str("drained"),

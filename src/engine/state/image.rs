@@ -1,7 +1,9 @@
 //! The image: what a VM boots from.
 
 use super::apply::Work;
+use super::words::words;
 use super::{ImageId, NodeId, Reply, Subject, What};
+use crate::added;
 use crate::clock::HybridTime;
 use crate::text::attrs::shown;
 use crate::text::{Refusal, name};
@@ -35,9 +37,54 @@ pub struct Image {
     pub changed: HybridTime,
     /// The entry that last changed it.
     pub changed_seq: u64,
+    /// The contents of an imported image, once it is ready. None for a kernel image.
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    pub disk: Option<DiskImage>,
+}
+
+words!(
+    /// The format in which an imported image is stored.
+    DiskFormat: "disk format" {
+        /// A self-contained qcow2 file.
+        Qcow2 = "qcow2",
+        /// A raw disk.
+        Raw = "raw",
+        /// An ISO 9660 image, attached as a CD-ROM.
+        Iso = "iso",
+    }
+);
+
+words!(
+    /// `firmware=`: what boots a disk image.
+    #[derive(Default)]
+    Firmware: "firmware" {
+        /// SeaBIOS.
+        #[default]
+        Bios = "bios",
+        /// OVMF.
+        Uefi = "uefi",
+    }
+);
+
+/// An imported image: one immutable file in the blob store.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DiskImage {
+    /// The SHA-256 of the file in hexadecimal, which is its name in the blob store.
+    pub sha256: String,
+    /// The file's format.
+    pub format: DiskFormat,
+    /// The size of the disk as a guest sees it.
+    pub virtual_bytes: u64,
+    /// The default firmware of its VMs.
+    pub firmware: Firmware,
 }
 
 impl Image {
+    /// True if the node has the image, or can fetch it from another node.
+    pub fn is_available_on(&self, node: NodeId) -> bool {
+        self.nodes.contains(&node) || self.disk.is_some() && !self.nodes.is_empty()
+    }
+
     /// The SHA-256 of the files that a node has under this name; None: it has none.
     pub fn files_of(&self, node: NodeId) -> Option<&str> {
         let newest = self.nodes.contains(&node).then_some(self.sha256.as_str());
@@ -94,6 +141,7 @@ impl Work<'_> {
             created: known.as_ref().map_or(now, |i| i.created),
             changed: now,
             changed_seq: self.seq,
+            disk: None,
         };
         self.state.images.insert(called.to_owned(), image);
         let (what, reply) =
@@ -114,7 +162,7 @@ impl Work<'_> {
         }
         *image = image.without(node);
         (image.changed, image.changed_seq) = (now, seq);
-        if image.nodes.is_empty() && !self.state.vms.values().any(|vm| vm.spec.image == called) {
+        if image.nodes.is_empty() && !self.state.vms.values().any(|vm| vm.uses_image(called)) {
             return self.image_forget(called);
         }
         self.event(Subject::Image(called.into()), What::Set);
@@ -138,7 +186,7 @@ impl Work<'_> {
         if self.state.images.get(called).is_none() {
             return Err(Refusal::not_found(format!("image '{}' was not found", shown(called))));
         }
-        if let Some(vm) = self.state.vms.values().find(|vm| vm.spec.image == called) {
+        if let Some(vm) = self.state.vms.values().find(|vm| vm.uses_image(called)) {
             return Err(Refusal::busy(format!("image '{called}' is busy: vm {} uses it", vm.id)));
         }
         self.state.images.remove(called);

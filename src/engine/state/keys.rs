@@ -49,9 +49,9 @@ fn digest(command: &Command) -> [u8; 16] {
             if !ask.times.is_empty() {
                 (ask.spec.at_ms, ask.spec.deadline_ms, ask.spec.schedule) = (None, None, None);
             }
-            Sha256::digest(super::encoding::append(Vec::new(), &Command::JobNew { ask, key: key.clone() }))
+            Sha256::digest(Command::JobNew { ask, key: key.clone() }.canonical_bytes())
         }
-        command => Sha256::digest(super::encoding::append(Vec::new(), command)),
+        command => Sha256::digest(command.canonical_bytes()),
     }
     .into();
     let (first, _) = hash.split_first_chunk::<16>().unwrap_or((&[0; 16], &[]));

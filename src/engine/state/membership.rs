@@ -247,12 +247,14 @@ impl Work<'_> {
             return Ok(Reply::Unchanged);
         }
         let others = self.state.nodes.values().filter(|node| node.id != self.node).map(|node| node.entry_format).min();
-        check_format(&node.name, entry_format, others.unwrap_or(entry_format))?;
-        self.change_node(What::Set, |node| {
+        check_format(&node.name, entry_format, others.max(self.state.rules).unwrap_or(entry_format))?;
+        let reply = self.change_node(What::Set, |node| {
             address.clone_into(&mut node.address);
             node.entry_format = entry_format;
             release.clone_into(&mut node.release);
-        })
+        })?;
+        self.raise_rules();
+        Ok(reply)
     }
 
     pub(super) fn node_verb(&mut self, id: NodeId, verb: NodeVerb, conditions: &Conditions) -> Result<Reply, Refusal> {
@@ -387,6 +389,7 @@ impl Work<'_> {
         self.state.submitters.remove(&node.id);
         self.state.promised.remove(&node.id);
         self.event(Subject::Node(node.id, node.name.as_str().into()), What::Removed);
+        self.raise_rules();
         Ok(Reply::Done)
     }
 

@@ -20,6 +20,7 @@
 //! - `queues.rs`: which job begins next; `queue.rs`: one queue; `queue_settings.rs`: what may be set of one
 //! - `schedule.rs`: when a job is due; `cron.rs`: cron expressions in time zones
 //! - `restored.rs`: a state out of a backup as the beginning of a new cluster
+//! - `network/`: pool services and published ports; `settings.rs`: cluster settings; `rules.rs`: what an upgrade enables
 //! - `encoding.rs`: entries and states as bytes; `check.rs`: every invariant in one function
 
 pub mod access;
@@ -48,11 +49,14 @@ mod jobs;
 mod keys;
 pub mod membership;
 mod moves;
+pub mod network;
 pub mod node;
 mod obstacle;
 mod placement;
 pub mod restored;
 mod room;
+pub mod rules;
+mod settings;
 pub mod spec;
 mod sweeps;
 pub mod user;
@@ -74,11 +78,11 @@ pub use access::{About, Access};
 pub use command::{Command, Conditions, JobReport, JobVerb, VmReport, VmVerb};
 pub use constraints::{ConstraintChanges, Constraints, Place};
 pub use directory::{Directory, Kind, Touched};
-pub use encoding::{DecodeError, ENTRY_FORMAT, ENTRY_FORMAT_MIN, STATE_FORMAT};
+pub use encoding::{DecodeError, ENTRY_FORMAT, ENTRY_FORMAT_MIN, STATE_FORMAT, STATE_FORMAT_MIN};
 pub use entry::{By, Entry, EntryId, Outcome, Reply};
 pub use event::{Event, Subject, What};
 pub use history::{HISTORY_MAX, History};
-pub use image::Image;
+pub use image::{DiskFormat, DiskImage, Firmware, Image};
 pub use job::{Ending, ExitHow, Job, JobExit, JobState, Runs};
 pub use job_adapters::{AdapterMark, AdapterVerb, Broken, Offers};
 pub use job_arrays::Members;
@@ -88,16 +92,19 @@ pub use job_queues::QueueMark;
 pub use job_spec::{Input, JobAsk, JobSpec, OnLost, When};
 pub use jobs::JobDiff;
 pub use membership::{Claim, Invite, Lease, NodeRole, NodeVerb, RaftId};
+pub use network::{PortForward, Protocol};
 pub use node::{Node, NodeChanges, Ratios, Schedule};
 pub use placement::Promised;
 pub use queue_settings::{QueueChanges, QueueVerb};
 pub use routes::{Matched, Question, Route, Routed, Routes};
 pub use rule::Isolation;
+pub use settings::{Settings, SettingsChanges};
 pub use spec::{Ha, Restart, SpecChanges, VmSpec};
 pub use user::{NOBODY, Operation, Role, User};
-pub use vm::{Actual, Desired, DiskId, DiskMove, Vm};
+pub use vm::{Actual, CloudInit, CloudInitStatus, Desired, DiskId, DiskMove, Vm};
 pub use votes::{RaftChange, RaftMembers, RaftStep};
 
+use crate::added;
 use crate::clock::HybridTime;
 use crate::ipam::Ipam;
 use imbl::{OrdMap, OrdSet};
@@ -188,6 +195,14 @@ pub struct State {
     jobs: jobs::Jobs,
     routes: Routes,
     votes: votes::Votes,
+    /// None until the rules are first raised.
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    rules: Option<u8>,
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    settings: Settings,
+    /// Host ports, with the VMs that publish them.
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    published_ports: OrdSet<(u16, VmId)>,
 }
 
 impl State {

@@ -2,8 +2,9 @@
 
 use super::apply::Work;
 use super::event::{Event, Subject, What};
+use super::rules::RULES_POSITIONAL;
 use super::words::words;
-use super::{ENTRY_FORMAT, History, Lease, NodeId, NodeRole, Offers, RaftId, Reply, Vm, VmId};
+use super::{History, Lease, NodeId, NodeRole, Offers, RaftId, Reply, Vm, VmId};
 use crate::clock::HybridTime;
 use crate::text::{Refusal, name};
 use serde::{Deserialize, Serialize};
@@ -169,7 +170,8 @@ impl Node {
             raft: RaftId(id.0),
             joined_with: None,
             address: String::new(),
-            entry_format: ENTRY_FORMAT,
+            // Not this release's format: replaying a log must give the same state in every release.
+            entry_format: RULES_POSITIONAL,
             release: String::new(),
             lease: Lease::default(),
             version: 1,

@@ -135,8 +135,9 @@ impl State {
         if node.hypervisor == NO_HYPERVISOR {
             return Some(Obstacle::Hypervisor);
         }
-        if !self.images.get(&vm.spec.image).is_some_and(|image| image.nodes.contains(&node.id)) {
-            return Some(Obstacle::Image(&vm.spec.image));
+        let is_available = |name: &str| self.images.get(name).is_some_and(|image| image.is_available_on(node.id));
+        if let Some(missing) = vm.images().find(|name| !is_available(name)) {
+            return Some(Obstacle::Image(missing));
         }
         let (bytes, cpus, disk_bytes) = self.left(node, vm, back);
         let (wants_cpus, wants_disk) = (vm.spec.cpus.into(), vm.spec.disk_bytes.unwrap_or_default());
@@ -327,6 +328,7 @@ mod tests {
             sha256: "0".repeat(64),
             nodes: (1..=10).map(NodeId).collect(),
             others: OrdMap::new(),
+            disk: None,
             created: HybridTime(0),
             changed: HybridTime(0),
             changed_seq: 1,

@@ -48,6 +48,7 @@ impl State {
             if vm.actual == Actual::Deleting {
                 // Nothing of it is here.
                 state.vms.remove(&vm.id);
+                state.index_ports(Some(vm), None);
                 state.ipam.release_holder(vm.id.0, now, seq);
                 continue;
             }
@@ -83,6 +84,7 @@ impl State {
         self.nodes = std::iter::once((id, node)).collect();
         self.stamps = std::iter::once((id, now)).collect();
         self.submitters = std::iter::once((id, (0, 0))).collect();
+        self.rules = Some(ENTRY_FORMAT);
         self.invites = OrdMap::new();
         (self.promised, self.groups) = (OrdMap::new(), OrdMap::new());
         (self.placed, self.waiting, self.draining) = (OrdSet::new(), OrdSet::new(), OrdSet::new());

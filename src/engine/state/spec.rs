@@ -1,8 +1,12 @@
 //! What may be asked of a VM: its attributes, their bounds and defaults.
 
 use super::constraints::{ConstraintChanges, Constraints, PRIORITY_MAX, Place};
+use super::network::PORT_FORWARDS_MAX;
+use super::rules::RULES_DISK_IMAGES;
 use super::words::words;
-use crate::text::{Refusal, duration, name, size};
+use super::{ENTRY_FORMAT_MIN, Firmware, PortForward};
+use crate::added;
+use crate::text::{Refusal, duration, name, size, ssh_key};
 use serde::{Deserialize, Serialize};
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
@@ -17,6 +21,8 @@ pub const DISK_BYTES: RangeInclusive<u64> = 1 << 20..=16 << 40;
 pub const GRACE_MS: RangeInclusive<u64> = 0..=3_600_000;
 /// The unit of guest memory and disks, in bytes.
 pub const UNIT_BYTES: u64 = 1 << 20;
+/// The most SSH keys of one VM.
+pub const SSH_KEYS_MAX: usize = 32;
 
 /// What was asked for.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -27,7 +33,7 @@ pub struct VmSpec {
     pub cpus: u32,
     /// Guest memory in bytes, within [`MEMORY_BYTES`], a multiple of [`UNIT_BYTES`].
     pub memory_bytes: u64,
-    /// A data disk of this many bytes, within [`DISK_BYTES`], a multiple of [`UNIT_BYTES`].
+    /// The size of the root disk of a disk image, or of the data disk of a kernel image: within [`DISK_BYTES`], a multiple of [`UNIT_BYTES`].
     pub disk_bytes: Option<u64>,
     /// The pool that its address comes from; None: [`super::DEFAULT_POOL`].
     pub pool: Option<String>,
@@ -45,6 +51,18 @@ pub struct VmSpec {
     pub place: Place,
     /// Who goes first when several wait for room: the higher, at most [`PRIORITY_MAX`].
     pub priority: u8,
+    /// What boots a disk image. None for a kernel image, and in a command for the image's default.
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    pub firmware: Option<Firmware>,
+    /// The name of an ISO image to attach.
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    pub cdrom: Option<String>,
+    /// Public keys that cloud-init authorises for the default user.
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    pub ssh_keys: Vec<String>,
+    /// Host ports that are forwarded to the guest.
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    pub publish: Vec<PortForward>,
 }
 
 /// What `set` changes; None: as it was. What the machine is made of takes effect at the next start.
@@ -70,6 +88,31 @@ pub struct SpecChanges {
     pub place: Option<Place>,
     /// See [`VmSpec::priority`]; at once.
     pub priority: Option<u8>,
+    /// See [`VmSpec::firmware`]; at the next start.
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    pub firmware: Option<Firmware>,
+    /// See [`VmSpec::cdrom`]; at the next start. An empty name removes it.
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    pub cdrom: Option<String>,
+    /// See [`VmSpec::publish`]; replaces the whole list.
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    pub publish: Option<Vec<PortForward>>,
+}
+
+impl SpecChanges {
+    /// The rules that these changes need.
+    pub(super) fn since(&self) -> u8 {
+        newest_rules([
+            (self.firmware.is_some(), RULES_DISK_IMAGES),
+            (self.cdrom.is_some(), RULES_DISK_IMAGES),
+            (self.publish.is_some(), RULES_DISK_IMAGES),
+        ])
+    }
+}
+
+/// The highest rules among the attributes that are used. Each pair is (is it used, the rules that it needs).
+fn newest_rules<const N: usize>(attributes: [(bool, u8); N]) -> u8 {
+    attributes.into_iter().filter(|(is_used, _)| *is_used).map(|(_, rules)| rules).max().unwrap_or(ENTRY_FORMAT_MIN)
 }
 
 words!(
@@ -113,6 +156,10 @@ impl Default for VmSpec {
             constraints: Constraints::default(),
             place: Place::default(),
             priority: 5,
+            firmware: None,
+            cdrom: None,
+            ssh_keys: Vec::new(),
+            publish: Vec::new(),
         }
     }
 }
@@ -137,7 +184,35 @@ impl VmSpec {
         }
         self.constraints.check()?;
         check_within("priority", self.priority, &(0..=PRIORITY_MAX), |priority| priority.to_string())?;
+        if let Some(cdrom) = &self.cdrom {
+            name::check(cdrom).map_err(|r| Refusal::invalid(format!("cdrom: {}", r.sentence)))?;
+        }
+        check_count("ssh-key", self.ssh_keys.len(), SSH_KEYS_MAX)?;
+        self.ssh_keys.iter().try_for_each(|key| ssh_key::check(key))?;
+        self.check_publish()?;
         VmSpec::check_grace(self.grace_ms)
+    }
+
+    fn check_publish(&self) -> Result<(), Refusal> {
+        check_count("publish", self.publish.len(), PORT_FORWARDS_MAX)?;
+        for (position, forward) in self.publish.iter().enumerate() {
+            if let Some(earlier) = self.publish.iter().take(position).find(|earlier| earlier.conflicts_with(forward)) {
+                return Err(Refusal::invalid(format!(
+                    "invalid publish={forward}: publish={earlier} has the same host port"
+                )));
+            }
+        }
+        Ok(())
+    }
+
+    /// The rules that this spec needs.
+    pub(super) fn since(&self) -> u8 {
+        newest_rules([
+            (self.firmware.is_some(), RULES_DISK_IMAGES),
+            (self.cdrom.is_some(), RULES_DISK_IMAGES),
+            (!self.ssh_keys.is_empty(), RULES_DISK_IMAGES),
+            (!self.publish.is_empty(), RULES_DISK_IMAGES),
+        ])
     }
 
     /// Is this grace within [`GRACE_MS`]?
@@ -169,8 +244,19 @@ impl VmSpec {
             constraints: self.constraints.with(&changes.constraints),
             place: changes.place.unwrap_or(self.place),
             priority: changes.priority.unwrap_or(self.priority),
+            firmware: changes.firmware.or(self.firmware),
+            cdrom: changes.cdrom.as_ref().or(self.cdrom.as_ref()).filter(|name| !name.is_empty()).cloned(),
+            ssh_keys: self.ssh_keys.clone(),
+            publish: changes.publish.as_ref().unwrap_or(&self.publish).clone(),
         }
     }
+}
+
+fn check_count(key: &str, count: usize, limit: usize) -> Result<(), Refusal> {
+    if count <= limit {
+        return Ok(());
+    }
+    Err(Refusal::invalid(format!("invalid {key}=: it is given {count} times, and the limit is {limit}")))
 }
 
 fn check_bytes(key: &str, bytes: u64, within: &RangeInclusive<u64>) -> Result<(), Refusal> {

@@ -26,14 +26,18 @@
 #![doc = include_str!("transitions.txt")]
 //! ```
 
+mod boot;
+mod cloud_init;
 mod disk;
 mod lost;
 
+pub use cloud_init::{CloudInit, CloudInitStatus, USERDATA_BYTES_MAX};
 pub use disk::{DiskId, DiskMove};
 
 use super::event::{EVENT_SENTENCE_BYTES_MAX, Event, Subject, What, bounded};
 use super::words::words;
-use super::{Ha, History, NodeId, Promised, Restart, VmId, VmReport, VmSpec};
+use super::{DiskImage, Ha, History, NodeId, Promised, Restart, VmId, VmReport, VmSpec};
+use crate::added;
 use crate::clock::HybridTime;
 use crate::mutants::{Mutant, planted};
 use crate::text::Refusal;
@@ -159,6 +163,15 @@ pub struct Vm {
     pub changed_seq: u64,
     /// Its last events.
     pub history: History,
+    /// The disk image that it boots from, pinned when it was created. None for a kernel image.
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    pub boot: Option<Arc<DiskImage>>,
+    /// Its cloud-init user data. It may hold secrets: only the `userdata` file shows it.
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    pub userdata: Option<Arc<str>>,
+    /// What the guest reported about cloud-init in this generation.
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    pub cloud_init: Option<CloudInit>,
 }
 
 /// What a verb or a report leads to.
@@ -215,6 +228,9 @@ impl Vm {
             changed: now,
             changed_seq: 0,
             history: History::default(),
+            boot: None,
+            userdata: None,
+            cloud_init: None,
         }
     }
 
@@ -245,7 +261,7 @@ impl Vm {
     }
 
     /// `vm 42 (web)`.
-    fn called(&self) -> String {
+    pub(super) fn called(&self) -> String {
         match &self.name {
             Some(name) => format!("vm {} ({name})", self.id),
             None => format!("vm {}", self.id),
@@ -366,6 +382,7 @@ impl Vm {
                 Ok(self.disk_is_late(*copy, why).map_or(Change::Nothing, Change::Now))
             }
             (VmReport::DiskHere { copy }, _) => Ok(self.disk_arrived(*copy).map_or(Change::Nothing, Change::Now)),
+            (VmReport::CloudInit(report), _) => Ok(self.cloud_init_reported(report)),
             (VmReport::Started { pid }, Actual::Starting) => {
                 (self.actual, self.pid, self.started) = (Actual::Running, Some(*pid), Some(now));
                 // Its node ends what is left of earlier ones before it starts another.
@@ -477,7 +494,7 @@ impl Vm {
         (self.reserved, self.why) = (None, Some(bounded(why, ERROR_BYTES_MAX)));
         (self.promised_bytes, self.promised_cpus) = (self.spec.memory_bytes, self.spec.cpus);
         self.fenced = self.spec.ha == Ha::Restart;
-        self.begun_with = None;
+        (self.begun_with, self.cloud_init) = (None, None);
         (self.pid, self.started, self.guest_ready) = (None, None, false);
         (self.retry_at_ms, self.stop_grace_ms) = (None, self.spec.grace_ms);
         What::Starting { generation: self.generation }

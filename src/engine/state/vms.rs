@@ -27,14 +27,19 @@ impl Work<'_> {
             self.check_vm_name(called, None)?;
         }
         self.check_image(&spec.image)?;
+        let (spec, boot) = self.state.resolve_boot(spec)?;
+        self.state.check_boot(&spec, boot.as_ref())?;
+        // The image's defaults have bounds too.
+        spec.check()?;
         if self.state.vms.len() >= VMS_MAX {
             return Err(Refusal::no_space(format!("no capacity: {VMS_MAX} VMs are the most")));
         }
         let id = VmId(self.state.last_vm + 1);
+        self.state.check_ports_free(id, &spec.publish)?;
         let ip = self.state.ipam.allocate(spec.pool(), id.0, spec.ip, self.state.now, self.seq)?;
         self.touch(Kind::Pool);
         self.state.last_vm = id.0;
-        let vm = Vm::new(id, called, spec, self.user(), ip, self.state.now);
+        let vm = Vm { boot: boot.map(Arc::new), ..Vm::new(id, called, &spec, self.user(), ip, self.state.now) };
         self.put(vm, What::Created);
         Ok(Reply::Created(id.0))
     }
@@ -92,6 +97,7 @@ impl Work<'_> {
             VmVerb::Delete => vm.delete(),
             VmVerb::Set { name, changes } => self.vm_set(&mut vm, name.as_deref(), changes),
             VmVerb::Address { pool, ip } => self.vm_address(&mut vm, pool.as_deref(), *ip),
+            VmVerb::Userdata { text } => vm.set_userdata(text),
         }?;
         self.carry_out(vm, change, WithoutRoom::Refuse)
     }
@@ -106,10 +112,13 @@ impl Work<'_> {
             None => vm.name.clone(),
         };
         let spec = Arc::new(vm.spec.with(changes));
+        self.state.check_boot(&spec, vm.boot.as_deref())?;
         spec.check()?;
         if spec.image != vm.spec.image {
             self.check_image(&spec.image)?;
+            self.state.check_image_change(vm, &spec.image)?;
         }
+        self.state.check_ports_free(vm.id, &spec.publish)?;
         if vm.disk_move.is_some() && spec.disk_bytes != vm.spec.disk_bytes {
             return Err(Refusal::busy(format!(
                 "vm {} is busy: its disk is on its way to another node; wait for it",
@@ -179,6 +188,7 @@ impl Work<'_> {
         vm.history.push(self.seq, now, &what);
         self.index_name(vm.id, old.as_deref().and_then(|old| old.name.as_ref()), vm.name.as_ref());
         self.index_place(old.as_deref(), Some(&vm));
+        self.state.index_ports(old.as_deref(), Some(&vm));
         self.promise(old.as_deref(), Some(&vm));
         self.group(old.as_deref(), Some(&vm));
         self.event(Subject::Vm(vm.id), what);
@@ -189,6 +199,7 @@ impl Work<'_> {
         if let Some(old) = self.state.vms.remove(&vm.id) {
             self.index_name(vm.id, old.name.as_ref(), None);
             self.index_place(Some(&old), None);
+            self.state.index_ports(Some(&old), None);
             self.promise(Some(&old), None);
             self.group(Some(&old), None);
         }

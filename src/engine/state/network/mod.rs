@@ -1,0 +1,59 @@
+//! Guest networking in the replicated state: pool services and published ports.
+
+mod port_forward;
+
+pub use port_forward::{PORT_FORWARDS_MAX, PortForward, Protocol};
+
+use super::apply::Work;
+use super::{Reply, State, Subject, Vm, VmId, What};
+use crate::ipam::{Pool, PoolServices, PoolSettings};
+use crate::text::Refusal;
+
+impl State {
+    /// The services of a pool: its own settings, and the cluster's default where it has none.
+    pub fn pool_services(&self, pool: &Pool) -> PoolServices {
+        pool.settings().or_default(self.settings.network_services)
+    }
+
+    /// Refuses a port that another VM publishes. Ports are reserved in the whole cluster, because a VM can start on
+    /// any node.
+    pub(super) fn check_ports_free(&self, vm: VmId, forwards: &[PortForward]) -> Result<(), Refusal> {
+        for forward in forwards {
+            let port = forward.host_port;
+            let users = self.published_ports.range((port, VmId(0))..=(port, VmId(u64::MAX)));
+            let mut others = users.filter(|(_, id)| *id != vm).filter_map(|(_, id)| self.vms.get(id));
+            if let Some(other) = others.find(|other| other.spec.publish.iter().any(|own| own.conflicts_with(forward))) {
+                return Err(Refusal::exists(format!(
+                    "publish={forward}: port {port} exists already on {}; choose another host port",
+                    other.called()
+                )));
+            }
+        }
+        Ok(())
+    }
+
+    /// Updates the index of published ports for a VM that was created, changed or removed.
+    pub(super) fn index_ports(&mut self, old: Option<&Vm>, new: Option<&Vm>) {
+        for port in old.into_iter().flat_map(Vm::published_ports) {
+            self.published_ports.remove(&port);
+        }
+        self.published_ports.extend(new.into_iter().flat_map(Vm::published_ports));
+    }
+}
+
+impl Vm {
+    /// Its keys in the index of published ports.
+    pub(super) fn published_ports(&self) -> impl Iterator<Item = (u16, VmId)> {
+        self.spec.publish.iter().map(|forward| (forward.host_port, self.id))
+    }
+}
+
+impl Work<'_> {
+    pub(super) fn pool_set(&mut self, name: &str, changes: PoolSettings) -> Result<Reply, Refusal> {
+        if !self.state.ipam.change_settings(name, changes, self.state.now, self.seq)? {
+            return Ok(Reply::Unchanged);
+        }
+        self.event(Subject::Pool(name.into()), What::Set);
+        Ok(Reply::Done)
+    }
+}
