@@ -4,8 +4,8 @@ use super::table::{Asked, Content, File, Kind, Maker, Object};
 use super::tree::OpenMode;
 use super::verbs::{Act, Attributes, Verb};
 use crate::engine::state::{Command, Kind as Entity, Operation, State};
-use crate::ipam::Pool;
-use crate::text::{Attr, Refusal, attrs::shown, columns::Table, kv::KeyValues, name, time::rfc3339};
+use crate::ipam::{Pool, PoolSettings};
+use crate::text::{Attr, Refusal, attrs::shown, columns::Table, kv::KeyValues, name, time::rfc3339, yes_no};
 use std::net::IpAddr;
 
 static FILES: &[File] = &[
@@ -58,12 +58,40 @@ pub(super) static KIND: Kind = Kind {
     delete: |state, id| by_id(state, id).map(|p| Command::PoolDelete { name: p.name().to_owned() }),
 };
 
-static VERBS: &[Verb] = &[Verb {
-    name: "delete",
-    attributes: &[],
-    help: "remove the pool; not while addresses of it are leased",
-    act: Act::Command(|asked, _| Ok(Command::PoolDelete { name: pool(asked)?.name().to_owned() })),
-}];
+/// The attributes that switch a pool's services.
+const SERVICES: &[&str] = &["dhcp", "dns", "nat", "anti-spoofing"];
+
+static VERBS: &[Verb] = &[
+    Verb {
+        name: "delete",
+        attributes: &[],
+        help: "remove the pool; not while addresses of it are leased",
+        act: Act::Command(|asked, _| Ok(Command::PoolDelete { name: pool(asked)?.name().to_owned() })),
+    },
+    Verb {
+        name: "set",
+        attributes: SERVICES,
+        help: "turn services on (yes) or off (no); running VMs are affected at once",
+        act: Act::Command(set),
+    },
+];
+
+fn settings(attributes: &Attributes<'_>) -> Result<PoolSettings, Refusal> {
+    Ok(PoolSettings {
+        dhcp: attributes.parsed("dhcp", yes_no::parse)?,
+        dns: attributes.parsed("dns", yes_no::parse)?,
+        nat: attributes.parsed("nat", yes_no::parse)?,
+        anti_spoofing: attributes.parsed("anti-spoofing", yes_no::parse)?,
+    })
+}
+
+fn set(asked: &Asked<'_>, attributes: &Attributes<'_>) -> Result<Command, Refusal> {
+    let changes = settings(attributes)?;
+    if changes == PoolSettings::default() {
+        return Err(Refusal::invalid(format!("invalid set: give at least one of {}", SERVICES.join(", "))));
+    }
+    Ok(Command::PoolSet { name: pool(asked)?.name().to_owned(), changes })
+}
 
 fn pool<'a>(asked: &'a Asked<'_>) -> Result<&'a Pool, Refusal> {
     by_id(asked.state, asked.object).ok_or_else(super::tree::gone)
@@ -76,6 +104,7 @@ fn range((from, to): &(IpAddr, IpAddr)) -> String {
 fn status(asked: &Asked<'_>) -> Result<String, Refusal> {
     let pool = pool(asked)?;
     let reserved: Vec<_> = pool.reserved().iter().map(range).collect();
+    let services = asked.state.pool_services(pool);
     let text = KeyValues::new()
         .line("id", pool.id())
         .line("name", pool.name())
@@ -85,7 +114,11 @@ fn status(asked: &Asked<'_>) -> Result<String, Refusal> {
         .line("size", pool.size())
         .line("used", pool.leases().len())
         .line("quarantined", pool.quarantined())
-        .line("changed", rfc3339(pool.changed().millis()));
+        .line("changed", rfc3339(pool.changed().millis()))
+        .line("dhcp", yes_no::print(services.dhcp))
+        .line("dns", yes_no::print(services.dns))
+        .line("nat", yes_no::print(services.nat))
+        .line("anti-spoofing", yes_no::print(services.anti_spoofing));
     Ok(text.print())
 }
 
@@ -118,7 +151,11 @@ fn usage(_state: &State) -> String {
      # name=NAME          letters a-z, digits, '.' and '-'; required\n\
      # network=NETWORK    as 10.43.0.0/16 or fd00::/64; required\n\
      # gateway=ADDRESS    the router's; default: the network's first\n\
-     # reserved=RANGES    never leased, as 10.43.0.2-10.43.0.9,10.43.1.1; default: none\n"
+     # reserved=RANGES    never leased, as 10.43.0.2-10.43.0.9,10.43.1.1; default: none\n\
+     # dhcp=yes|no        serve leases by DHCP or DHCPv6; default: network-services in /status\n\
+     # dns=yes|no         run a resolver on the gateway address; same default\n\
+     # nat=yes|no         masquerade traffic that leaves the host; same default\n\
+     # anti-spoofing=yes|no  restrict each guest to its own MAC and address; same default\n"
         .to_owned()
 }
 
@@ -137,7 +174,8 @@ fn ranges(text: &str) -> Result<Vec<(IpAddr, IpAddr)>, Refusal> {
 }
 
 fn new(_asked: &Asked<'_>, attrs: &[Attr], _how: OpenMode) -> Result<Command, Refusal> {
-    let attributes = Attributes::new(attrs, &["name", "network", "gateway", "reserved"], "ipam/new")?;
+    let known = [&["name", "network", "gateway", "reserved"], SERVICES].concat();
+    let attributes = Attributes::new(attrs, &known, "ipam/new")?;
     let missing = |what: &str| {
         Refusal::invalid(format!("invalid pool: {what}= is missing; reading ipam/new shows what it takes"))
     };
@@ -151,6 +189,6 @@ fn new(_asked: &Asked<'_>, attrs: &[Attr], _how: OpenMode) -> Result<Command, Re
         network: attributes.parsed("network", network)?.ok_or_else(|| missing("network"))?,
         gateway: attributes.parsed("gateway", address)?,
         reserved: attributes.parsed("reserved", ranges)?.unwrap_or_default(),
-        settings: crate::ipam::PoolSettings::default(),
+        settings: settings(&attributes)?,
     })
 }

@@ -4,8 +4,8 @@ use super::table::{Asked, Content, File, Kind};
 use super::verbs::{Act, Attributes, Deed, Verb};
 use super::{events, streams};
 use crate::engine::log::Role;
-use crate::engine::state::{Actual, ENTRY_FORMAT, Operation, RaftId, STATE_FORMAT};
-use crate::text::{Refusal, duration, kv::KeyValues, time::rfc3339};
+use crate::engine::state::{Actual, Command, ENTRY_FORMAT, Operation, RaftId, STATE_FORMAT, SettingsChanges};
+use crate::text::{Refusal, duration, kv::KeyValues, time::rfc3339, yes_no};
 
 /// The directories, in the order in which they are listed.
 pub(super) static KINDS: &[&Kind] = &[
@@ -59,12 +59,28 @@ pub(super) static FILES: &[File] = &[
 ];
 
 /// What can be done to the cluster as a whole; the rest is done to its nodes and users.
-static VERBS: &[Verb] = &[Verb {
-    name: "snapshot",
-    attributes: &[],
-    help: "write a snapshot of the state now, and cut the log of this node behind the one before",
-    act: Act::Local(snapshot),
-}];
+static VERBS: &[Verb] = &[
+    Verb {
+        name: "snapshot",
+        attributes: &[],
+        help: "write a snapshot of the state now, and cut the log of this node behind the one before",
+        act: Act::Local(snapshot),
+    },
+    Verb {
+        name: "set",
+        attributes: &["network-services"],
+        help: "network-services=yes|no is the default for dhcp=, dns=, nat= and anti-spoofing= of every pool",
+        act: Act::Command(set),
+    },
+];
+
+fn set(_asked: &Asked<'_>, attributes: &Attributes<'_>) -> Result<Command, Refusal> {
+    let changes = SettingsChanges { network_services: attributes.parsed("network-services", yes_no::parse)? };
+    if changes == SettingsChanges::default() {
+        return Err(Refusal::invalid("invalid set: give network-services=yes or network-services=no"));
+    }
+    Ok(Command::SettingsSet { changes })
+}
 
 fn snapshot(asked: &Asked<'_>, _attributes: &Attributes<'_>) -> Result<Deed, Refusal> {
     let engine = asked.server.engine().clone();
@@ -146,7 +162,8 @@ fn status(asked: &Asked<'_>) -> Result<String, Refusal> {
         .line("vms-failed", count(Actual::Failed))
         .line("images", state.images().len())
         .line("jobs", state.jobs().len())
-        .line("rules", state.rules());
+        .line("rules", state.rules())
+        .line("network-services", yes_no::print(state.settings().network_services));
     Ok(text.print())
 }
 

@@ -50,6 +50,7 @@ impl Bed {
                 mac: "52:54:00:00:00:07".into(),
                 addresses: vec![("10.42.0.7".parse().unwrap(), 16)],
                 gateways: vec!["10.42.0.1".parse().unwrap()],
+                ..Nic::default()
             }),
             run_dir,
             run_as: rustix::process::geteuid().is_root().then_some((2_000_000_007, 2_000_000_007)),

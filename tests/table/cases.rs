@@ -177,7 +177,15 @@ const OTHERS: &[(&str, Rows)] = &[
             ("name=table-pool network=10.77.0.0/24\nname=table-pool network=10.78.0.0/24", Exists, "line 2"),
         ],
     ),
-    ("ipam/default/ctl", &[("delete", Busy, "leased"), ("empty", Invalid, "there are: delete")]),
+    (
+        "ipam/default/ctl",
+        &[
+            ("delete", Busy, "leased"),
+            ("empty", Invalid, "there are: delete"),
+            ("set", Invalid, "at least one of dhcp"),
+            ("set nat=on", Invalid, "use yes or no"),
+        ],
+    ),
     (
         "images/tiny/ctl",
         &[("delete", Busy, "uses it"), ("delete force=1", Invalid, "takes none"), ("download", Invalid, "delete")],

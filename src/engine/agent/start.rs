@@ -108,6 +108,7 @@ pub(super) fn plan(shared: &Shared, state: &State, vm: &Vm, tenure: u64) -> Resu
         mac: mac(vm.id.0),
         addresses: vec![(address, pool.network().prefix())],
         gateways: pool.gateway().into_iter().collect(),
+        ..Nic::default()
     });
     let network = pool.map(|pool| Network {
         pool: pool.id(),

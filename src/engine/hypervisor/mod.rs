@@ -61,7 +61,7 @@ pub struct Fence {
 }
 
 /// A machine's network card.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Nic {
     /// The tap device on the host; without one the guest has QEMU's user network.
     pub tap: Option<String>,
@@ -71,6 +71,12 @@ pub struct Nic {
     pub addresses: Vec<(IpAddr, u8)>,
     /// Default routes, at most one a family.
     pub gateways: Vec<IpAddr>,
+    /// Name servers. Empty without a tap: QEMU's user network announces its own by DHCP.
+    #[serde(default)]
+    pub dns: Vec<IpAddr>,
+    /// DNS search domains.
+    #[serde(default)]
+    pub search: Vec<String>,
 }
 
 /// How a running machine is found again after the daemon was away. Written to disk by the agent.

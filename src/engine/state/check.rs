@@ -77,6 +77,7 @@ impl State {
         }
         self.check_names()?;
         self.check_promises()?;
+        self.check_ports()?;
         self.check_job_indexes()?;
         self.check_leases()
     }
@@ -228,6 +229,16 @@ impl State {
             (self.draining == draining, "those that are drained are known"),
         ];
         holds(&rules, || format!("{:?}", self.promised))
+    }
+
+    fn check_ports(&self) -> Result<(), String> {
+        let index = self.vms.values().flat_map(|vm| vm.published_ports()).collect();
+        let exclusive = self.vms.values().all(|vm| self.check_ports_free(vm.id, &vm.spec.publish).is_ok());
+        let rules = [
+            (self.published_ports == index, "the index of published ports matches"),
+            (exclusive, "no two VMs publish the same port"),
+        ];
+        holds(&rules, || "published ports".to_owned())
     }
 
     fn check_leases(&self) -> Result<(), String> {

@@ -218,6 +218,7 @@ mod tests {
             mac: "52:54:00:00:00:01".into(),
             addresses: addresses.iter().map(|(a, prefix)| (a.parse().unwrap(), *prefix)).collect(),
             gateways: gateways.iter().map(|g| g.parse().unwrap()).collect(),
+            ..Nic::default()
         };
         let v4 = "user,id=net,net=10.42.0.0/16,host=10.42.0.1,dhcpstart=10.42.0.7,dns=10.42.255.254";
         assert_eq!(user_network(&nic(&[("10.42.0.7", 16)], &["10.42.0.1"])), v4);
@@ -246,6 +247,7 @@ mod tests {
                 mac: "52:54:00:00:00:01".into(),
                 addresses: vec![("10.42.0.2".parse().unwrap(), 16)],
                 gateways: vec!["10.42.0.1".parse().unwrap()],
+                ..Nic::default()
             }),
             run_dir: "/a,b/1".into(),
             run_as: None,
