@@ -39,7 +39,13 @@ async fn engine(folder: &Path, accept_loss: bool) -> Result<(Engine, DataFolder)
 }
 
 fn init() -> Vec<Verb> {
-    vec![Verb::Init { cluster: "test".into(), node: "alpha".into(), admin: "root".into(), admin_uid: 0 }]
+    vec![Verb::Init {
+        cluster: "test".into(),
+        node: "alpha".into(),
+        admin: "root".into(),
+        admin_uid: 0,
+        rules: Some(blixard::engine::state::ENTRY_FORMAT),
+    }]
 }
 
 fn user(name: &str) -> Vec<Verb> {

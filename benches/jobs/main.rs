@@ -169,7 +169,16 @@ fn founding() -> [(By, Vec<Asked>); 4] {
     };
     let ann = Asked::UserSet { name: text("ann"), role: Role::Operator, uid: None };
     [
-        (By::Agent, vec![Asked::Init { cluster: text("c"), node: text("n"), admin: text("root"), admin_uid: 0 }]),
+        (
+            By::Agent,
+            vec![Asked::Init {
+                cluster: text("c"),
+                node: text("n"),
+                admin: text("root"),
+                admin_uid: 0,
+                rules: Some(blixard::engine::state::ENTRY_FORMAT),
+            }],
+        ),
         (By::Agent, vec![up]),
         (By::Agent, vec![Asked::NodeAdapters { adapters: vec![text("simulated")], broken: Vec::new() }]),
         (By::User(text("root")), vec![ann]),

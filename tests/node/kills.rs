@@ -292,7 +292,7 @@ mod guest {
         super::kill_at_random_moments(3);
     }
 
-    mod slow {
+    mod soak {
         #[test]
         fn fifty_kills_lose_nothing() {
             super::super::kill_at_random_moments(50);

@@ -12,6 +12,9 @@ use std::time::Duration;
 /// How long anything that ends by itself may take on a busy machine, in seconds, before the test gives up on it.
 pub const PATIENCE_S: u64 = 300;
 
+/// One entry for each network device of this namespace. /sys/class/net shows the namespace in which /sys was mounted.
+const DEVICES: &str = "/proc/sys/net/ipv4/conf";
+
 /// `blixard cluster init` in this data folder.
 pub fn begin(data: &Path, arguments: &[&str]) {
     let mut command = Command::new(env!("CARGO_BIN_EXE_blixard"));
@@ -310,13 +313,13 @@ impl Node {
         found
     }
 
-    /// What the host has of this node beside its processes: bridges, taps and cgroups, as paths below /sys.
+    /// What the host has of this node beside its processes: bridges, taps and cgroups, as paths.
     pub fn host_objects(&self) -> Vec<PathBuf> {
         let tag = blixard::engine::agent::device_tag(&self.data());
         let below = |folder: PathBuf| -> Vec<PathBuf> {
             std::fs::read_dir(folder).into_iter().flatten().flatten().map(|e| e.path()).collect()
         };
-        let mut found = below("/sys/class/net".into());
+        let mut found = below(DEVICES.into());
         found.retain(|p| p.file_name().is_some_and(|n| n.to_string_lossy().starts_with(&format!("bx{tag}-"))));
         let bases = below("/sys/fs/cgroup".into()).into_iter().chain([PathBuf::from("/sys/fs/cgroup")]);
         for base in bases.map(|root| root.join("blixard").join(&tag)).filter(|base| base.is_dir()) {
@@ -379,7 +382,7 @@ impl Drop for Node {
         }
         let _ = rustix::mount::unmount(self.mount(), rustix::mount::UnmountFlags::DETACH);
         for object in self.host_objects() {
-            if object.starts_with("/sys/class/net") {
+            if object.starts_with(DEVICES) {
                 let _ = Command::new("ip").args(["link", "delete"]).arg(object.file_name().unwrap()).output();
             } else {
                 // A fence ends after its machine.

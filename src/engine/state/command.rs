@@ -459,6 +459,7 @@ impl Conditions {
 
 /// What can be done to a VM.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(clippy::large_enum_variant, reason = "a verb lives in a Command, which VmNew makes as large anyway")]
 pub enum VmVerb {
     /// Desired: running.
     Start,

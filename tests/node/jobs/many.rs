@@ -227,14 +227,12 @@ fn some_jobs_through_some_kills() {
     many(24, Duration::from_millis(700));
 }
 
-mod slow {
+mod soak {
     #[test]
     fn three_hundred_jobs_and_a_kill_every_second() {
         super::many(300, std::time::Duration::from_secs(1));
     }
-}
 
-mod soak {
     #[test]
     fn a_thousand_jobs_and_a_kill_every_second() {
         super::many(1_000, std::time::Duration::from_secs(1));
