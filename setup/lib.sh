@@ -4,6 +4,7 @@
 # What other programs say is read here; and su(1) leaves PATH as it was.
 export LC_ALL=C.UTF-8 PATH="$PATH:/usr/local/sbin:/usr/sbin:/sbin"
 if [ -n "${CARGO_TARGET_DIR-}" ]; then export CARGO_TARGET_DIR; CARGO_TARGET_DIR=$(realpath -m "$CARGO_TARGET_DIR"); fi
+TARGET=${CARGO_TARGET_DIR:-$PWD/target}
 
 say() { printf '== %s\n' "$*" >&2; }
 die() { printf '%s: %s\n' "${0##*/}" "$*" >&2; exit 1; }
@@ -11,7 +12,7 @@ die() { printf '%s: %s\n' "${0##*/}" "$*" >&2; exit 1; }
 # What a node needs to run; what the build and the tests need beside it; what only the benches need.
 RUN_PACKAGES="qemu-system-x86 qemu-utils fuse3 busybox-static cpio zstd lz4 xz-utils kmod iproute2 util-linux"
 BUILD_PACKAGES="gcc libc6-dev make"
-TEST_PACKAGES="diod e2fsprogs faketime nftables shellcheck zsh dash procps python3-venv systemd"
+TEST_PACKAGES="mmdebstrap fdisk openssh-client diod e2fsprogs faketime nftables shellcheck zsh dash procps python3-venv systemd"
 BENCH_PACKAGES="beanstalkd bubblewrap diod libvirt-daemon-system libvirt-clients libvirt-daemon-driver-qemu gcc libfuse3-dev pkg-config etcd-server etcd-client nftables nq task-spooler"
 
 installed() { [ "$(dpkg-query -W -f '${db:Status-Status}' "$1" 2>/dev/null)" = installed ]; }
@@ -74,14 +75,37 @@ build() {
     [ "$profile" = dev ] && folder=debug
     say "building blixard ($profile); the first time takes some minutes"
     cargo build --quiet --locked --profile "$profile" --bin blixard >&2 || die "the build failed: see above"
-    printf '%s/%s/blixard\n' "${CARGO_TARGET_DIR:-$PWD/target}" "$folder"
+    printf '%s/%s/blixard\n' "$TARGET" "$folder"
 }
 
-# build_guest release|dev: builds the agent for guests, which needs nothing of theirs, and prints its path.
+# build_guest release|dev [CARGO-FLAG...]: builds the agent for guests, which needs nothing of theirs, and prints its path.
 build_guest() {
-    local profile=$1 folder=$1 target=${CARGO_TARGET_DIR:-$PWD/target}
+    local profile=$1 folder=$1
+    shift
     [ "$profile" = dev ] && folder=debug
-    cargo rustc --quiet --locked --profile "$profile" --bin blixard-guest -- -C target-feature=+crt-static >&2 ||
+    cargo rustc "$@" --quiet --locked --profile "$profile" --bin blixard-guest -- -C target-feature=+crt-static >&2 ||
         die "the build of the agent for guests failed: see above"
-    printf '%s/%s/blixard-guest\n' "$target" "$folder"
+    printf '%s/%s/blixard-guest\n' "$TARGET" "$folder"
+}
+
+# Cargo flags for the simulator's build: this crate optimised like its dependencies, with all assertions and the injectable
+# bugs. Few codegen units, because each one optimises its own copy of inlined code.
+OPTIMISED=(--features mutants --config profile.dev.package.blixard.opt-level=1
+    --config profile.dev.package.blixard.incremental=false --config profile.dev.package.blixard.codegen-units=4)
+
+# simulate COMMAND...: runs the simulator with its temporary files in memory.
+simulate() {
+    if [ -d /dev/shm ] && [ -w /dev/shm ]; then TMPDIR=/dev/shm "$@"; else "$@"; fi
+}
+
+is_isolated() { [ "${BLIXARD_ISOLATED-}" = "$(readlink /proc/self/ns/net)" ]; }
+
+# isolate ARGUMENT...: runs this script again in a network namespace that has only loopback, so that neither guests nor
+# daemons can reach the network or change the host's firewall. An ordinary user cannot create one, and cannot change the
+# firewall either: for them this returns.
+isolate() {
+    [ "$(id -u)" = 0 ] || return 0
+    # shellcheck disable=SC2016 # expanded by the inner shell
+    CARGO_NET_OFFLINE=true exec unshare --net bash -c \
+        'ip link set lo up && BLIXARD_ISOLATED=$(readlink /proc/self/ns/net) exec "$0" "$@"' "$PWD/${0##*/}" "$@"
 }

@@ -117,10 +117,8 @@ fn stands_still(least: Duration) {
     check_jobs(&nodes, &[wrote]);
 }
 
-/// The long form: a thousand acknowledged writes while machines die and lines break, at random.
 mod slow {
     use super::*;
-    use crate::states::check_states;
 
     /// Who was told that it is not known, or that nothing was done, may have done it elsewhere by the time the lines are back.
     #[test]
@@ -141,6 +139,12 @@ mod slow {
         let list = nodes[alone].read("users/list");
         assert!(!["first", "second", "third"].iter().any(|name| list.contains(name)), "{list}");
     }
+}
+
+/// The long forms: a minute's freeze, and a thousand acknowledged writes under random faults.
+mod soak {
+    use super::*;
+    use crate::states::check_states;
 
     /// Longer than any lease, and than TCP waits before it sends again.
     #[test]

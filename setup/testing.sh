@@ -1,0 +1,97 @@
+# setup/testing.sh: the steps that ./test and ./soak share. Sourced by bash, after lib.sh.
+# shellcheck shell=bash disable=SC2034
+
+export BLIXARD_STARTED=${BLIXARD_STARTED:-$EPOCHSECONDS}
+export BLIXARD_IMAGES=$TARGET/images
+export BLIXARD_CLOUD_IMAGE=$TARGET/cloud/debian.qcow2
+SIMULATOR=$TARGET/debug/examples/sim
+TEST_BINARIES=$TARGET/test-binaries.json
+
+print_duration() { printf '%d min %02d s' $(($1 / 60)) $(($1 % 60)); }
+
+# phase NAME COMMAND...: runs the command and prints how long it took.
+phase() {
+    local name=$1 started=$SECONDS
+    shift
+    say "$name"
+    "$@"
+    say "$name: $(print_duration $((SECONDS - started)))"
+}
+
+# in_background COMMAND...: starts the command in a process group of its own, which ends with this script. Its output
+# is held back until await_background, so that it does not mix with the foreground's.
+in_background() {
+    background_log=$(mktemp "$TARGET/background.XXXXXX")
+    set -m
+    "$@" < /dev/null > "$background_log" 2>&1 &
+    background=$!
+    set +m
+    trap 'kill -- "-$background" 2>/dev/null; rm -f "$background_log"' EXIT
+}
+
+await_background() {
+    local status=0
+    wait "$background" || status=$?
+    trap - EXIT
+    cat "$background_log" >&2
+    rm "$background_log"
+    return "$status"
+}
+
+install_test_tools() {
+    # shellcheck disable=SC2086 # lists of packages
+    need_packages $RUN_PACKAGES $BUILD_PACKAGES $TEST_PACKAGES
+    need_rust
+    if ! cargo nextest --version >/dev/null 2>&1; then
+        say "installing cargo-nextest"
+        cargo install --quiet --locked cargo-nextest
+    fi
+    cargo fetch --quiet --locked
+    mkdir -p "$TARGET"
+}
+
+make_fixtures() {
+    setup/make-cloud-image "$BLIXARD_CLOUD_IMAGE"
+    setup/make-peer "$BLIXARD_IMAGES"
+    setup/make-python "$TARGET"
+}
+
+build_test_binaries() {
+    cargo nextest list --locked --cargo-quiet --list-type binaries-only --message-format json > "$TEST_BINARIES"
+}
+
+# The daemon and the guest agent share the simulator's optimised library, and replace the unoptimised programs that were
+# built with the tests. run_tests does not build, so the tests run these. No fault is injected unless the simulator asks.
+build_optimised_programs() {
+    cargo build "${OPTIMISED[@]}" --quiet --locked --bin blixard --example sim
+    setup/make-tiny "$BLIXARD_IMAGES" "$(build_guest dev "${OPTIMISED[@]}")"
+}
+
+# Everything that needs the network or the compiler.
+build_for_tests() {
+    in_background phase "cloud image and clients" make_fixtures
+    phase "building the tests" build_test_binaries
+    await_background
+    phase "building the optimised daemon and the simulator" build_optimised_programs
+}
+
+run_tests() { cargo nextest run --binaries-metadata "$TEST_BINARIES" "$@"; }
+
+watch_for_leftovers() {
+    # Tests keep all their files below TMPDIR. It is short, because the path of a Unix socket is limited to 107 bytes.
+    TMPDIR=$(mktemp -d /tmp/blx.XXXXXX)
+    chmod 755 "$TMPDIR" # some tests run a node as an ordinary user
+    export TMPDIR
+    leftovers_before=$(setup/leftovers)
+}
+
+check_leftovers() {
+    local after
+    after=$(setup/leftovers)
+    if [ "$leftovers_before" != "$after" ] || [ -n "$(ls -A "$TMPDIR")" ]; then
+        diff <(printf '%s\n' "$leftovers_before") <(printf '%s\n' "$after") >&2 || true
+        ls -lA "$TMPDIR" >&2
+        die "the tests left something behind: see above"
+    fi
+    rmdir "$TMPDIR"
+}
