@@ -1,6 +1,7 @@
 //! The verbs of the command line that talk to a running node, over 9P as everybody else does: new, ls, cat, write, rm, status; and those
 //! of `jobs.rs`.
 
+mod image;
 mod jobs;
 mod progress;
 
@@ -99,6 +100,9 @@ pub enum Verb {
     Status,
     /// Run a command once, as a job: print its number, or follow it
     Run(jobs::Run),
+    /// Import, list and delete images
+    #[command(subcommand)]
+    Image(image::ImageCommand),
     /// Print all jobs, a line each
     Jobs,
     /// Print what a job has printed
@@ -141,6 +145,8 @@ enum Failure {
         "invalid attribute '{word}': it has no '='. If it belongs to the command, quote that: blixard run '{cmd} {word}'"
     )]
     Unquoted { cmd: String, word: String },
+    #[error("image '{name}': {reason}")]
+    Image { name: String, reason: String },
     #[error("invalid arguments: {0}")]
     Contradiction(&'static str),
     #[error("{error}; how job {job} ends is not known here: 'blixard logs -f {job}' goes on with it")]
@@ -215,6 +221,7 @@ async fn connect_and_do(at: &At, verb: &Verb) -> Result<ExitCode, Failure> {
 async fn carry_out(client: &Client, verb: &Verb) -> Result<ExitCode, Failure> {
     let done = match verb {
         Verb::Run(run) => return jobs::run(client, run).await,
+        Verb::Image(command) => image::run(client, command).await,
         Verb::Jobs => jobs::list(client).await,
         Verb::Logs(logs) => return jobs::logs(client, logs).await,
         Verb::Cancel { jobs } => return jobs::cancel(client, jobs).await,

@@ -22,6 +22,7 @@ mod recovery;
 mod replica;
 mod snapshots;
 pub mod state;
+pub mod storage;
 mod submissions;
 mod view;
 

@@ -5,8 +5,8 @@ use super::place::{LINK, Parts, ROOT};
 use super::root::FILES as ROOT_FILES;
 use super::server::Server;
 use super::tree::{Caller, DirEntry, Kind, Place, gone};
-use super::{jobs, vms};
-use crate::engine::state::{About, JobId, NOBODY, State, Touched, VmId};
+use super::{images, jobs, vms};
+use crate::engine::state::{About, ImageId, JobId, NOBODY, State, Touched, VmId};
 use crate::text::Refusal;
 
 /// The files of the root that are about nobody else.
@@ -17,6 +17,7 @@ pub(super) fn about(place: Place) -> About {
     match Parts::of(place) {
         Parts { kind, object, .. } if kind == vms::KIND.number && object != 0 => About::Vm(VmId(object)),
         Parts { kind, object, .. } if kind == jobs::KIND.number && object != 0 => About::Job(JobId(object)),
+        Parts { kind, object, .. } if kind == images::KIND.number && object != 0 => About::Image(ImageId(object)),
         _ => About::Cluster,
     }
 }

@@ -6,7 +6,7 @@ use super::handles::Open;
 use super::lines::{Line, To};
 use super::table::Asked;
 use super::tree::{Answer, BY_A_NODE, Handle, OpenMode};
-use crate::engine::state::{Node, NodeId, VmId};
+use crate::engine::state::{Image, Node, NodeId, VmId};
 use crate::ninep::client::{ClientError, File};
 use crate::ninep::linux::open as flags;
 use crate::text::{Code, Refusal};
@@ -68,6 +68,15 @@ pub(super) fn of_disk(asked: &Asked<'_>, how: OpenMode) -> Result<Option<Arc<dyn
     open_at(asked, node, format!("vms/{}/disk", asked.object), how, None, moved).map(Some)
 }
 
+/// Opens the file of an image on a node that has it.
+pub(super) fn of_image(asked: &Asked<'_>, image: &Image, how: OpenMode) -> Result<Arc<dyn Handle>, Refusal> {
+    let holders = image.nodes.iter().filter_map(|id| asked.state.node(*id));
+    let node = holders.max_by_key(|node| node.is_there()).ok_or_else(super::tree::gone)?;
+    let absent = || format!("this node has no copy of image '{}'", image.name);
+    let forwarded = forwarded(asked, node, format!("images/{}/data", image.name), how, ANSWERS_WITHIN, absent)?;
+    Ok(Arc::new(Seekable(forwarded)))
+}
+
 /// Opens the file of a job on the node where its last attempt is.
 pub(super) fn of_job(asked: &Asked<'_>, node: NodeId, file: &str, how: OpenMode) -> Result<Arc<dyn Handle>, Refusal> {
     let path = format!("jobs/{}/{file}", asked.object);
@@ -96,12 +105,23 @@ fn open_at(
     limit: Limit,
     wrong: impl FnOnce() -> String,
 ) -> Result<Arc<dyn Handle>, Refusal> {
+    Ok(Arc::new(Shared(forwarded(asked, node, path, how, limit, wrong)?)))
+}
+
+fn forwarded(
+    asked: &Asked<'_>,
+    node: &Node,
+    path: String,
+    how: OpenMode,
+    limit: Limit,
+    wrong: impl FnOnce() -> String,
+) -> Result<Arc<Forwarded>, Refusal> {
     if asked.who.authenticated_by == BY_A_NODE {
         return Err(Refusal::new(Code::HostDown, wrong()));
     }
     let (node, far, cursor) = (node.clone(), OnceCell::new(), Mutex::new(0));
     let forwarded = Forwarded { open: Open::of(asked), path, how, limit, node, far, cursor };
-    Ok(Arc::new(Shared(Arc::new(forwarded))))
+    Ok(Arc::new(forwarded))
 }
 
 impl Forwarded {
@@ -164,6 +184,26 @@ impl Forwarded {
     async fn write(&self, data: Bytes) -> Result<usize, Refusal> {
         self.far().await?.write(0, &data).await.map_err(|error| self.refusal(&error))?;
         Ok(data.len())
+    }
+}
+
+/// A forwarded file that is read at offsets.
+struct Seekable(Arc<Forwarded>);
+
+impl Handle for Seekable {
+    fn read(&self, offset: u64, count: usize) -> Answer<Bytes> {
+        let (forwarded, count) = (self.0.clone(), u32::try_from(count).unwrap_or(u32::MAX));
+        Answer::Later(Box::pin(async move {
+            let read = async {
+                let read = forwarded.far().await?.read_some(offset, count, forwarded.limit).await;
+                read.map_err(|error| forwarded.refusal(&error))
+            };
+            forwarded.open.noted(read.await)
+        }))
+    }
+
+    fn write(&self, _offset: u64, _data: Bytes) -> Answer<usize> {
+        Answer::Now(Err(super::handles::not_for("writing")))
     }
 }
 

@@ -193,6 +193,7 @@ pub(super) fn render(file: &File, asked: &Asked<'_>) -> Result<Bytes, Refusal> {
     match &file.content {
         Content::Text(text) | Content::Live(text) | Content::Owned(text) => text(asked).map(Bytes::from),
         Content::All(listing) => Ok(listing.whole(asked.state).into()),
+        Content::Blob(_) => Ok(Bytes::new()),
         Content::Ctl(verbs) => Ok(usage(verbs)),
         Content::Whole(whole) => Ok((whole.text)(asked.state).into()),
         Content::New(_) | Content::Stream(..) | Content::Private(..) | Content::Kept(_) => Ok(Bytes::new()),

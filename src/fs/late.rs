@@ -35,8 +35,12 @@ impl Late {
         self.ended.store(true, Ordering::SeqCst);
     }
 
+    pub(super) fn has_ended(&self) -> bool {
+        self.ended.load(Ordering::SeqCst)
+    }
+
     pub(super) fn push(&self, by: By, command: Command) {
-        if self.ended.load(Ordering::SeqCst) {
+        if self.has_ended() {
             return;
         }
         let mut waiting = self.waiting();

@@ -18,13 +18,14 @@ use super::tree::{
     Tree, gone,
 };
 use crate::clock::HybridTime;
+use crate::engine::agent::ImageStore;
 use crate::engine::state::{About, By, NOBODY, NodeId, Operation, State, Touched};
 use crate::engine::{Engine, LocalHost};
 use crate::text::{Code, Refusal, attrs::shown};
 use bytes::Bytes;
 use std::hash::{DefaultHasher, Hasher};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 /// The longest name on a path, in bytes, as Linux has it (NAME_MAX).
 const NAME_BYTES_MAX: usize = 255;
@@ -45,6 +46,7 @@ struct Shared {
     texts: Texts,
     sessions: Arc<Sessions>,
     late: Late,
+    image_store: OnceLock<Arc<ImageStore>>,
 }
 
 /// A version of as many bits as a qid has for it.
@@ -87,7 +89,22 @@ impl Server {
             texts: Texts::default(),
             sessions: Arc::default(),
             late: Late::default(),
+            image_store: OnceLock::new(),
         }))
+    }
+
+    /// Connects `images/NAME/data` to this node's store. Only the first call has an effect.
+    pub fn set_image_store(&self, store: Arc<ImageStore>) {
+        self.0.image_store.get_or_init(|| store);
+    }
+
+    pub(super) fn image_store(&self) -> Option<&Arc<ImageStore>> {
+        self.0.image_store.get()
+    }
+
+    /// True once open files are dropped because the node stops, not because their users closed them.
+    pub(super) fn is_shutting_down(&self) -> bool {
+        self.0.late.has_ended()
     }
 
     /// The connections to other nodes.
@@ -210,6 +227,7 @@ impl Server {
             Content::Ctl(_) => Some(Operation::Administer),
             Content::Whole(whole) => Some(whole.right),
             Content::New(maker) => Some(maker.right),
+            Content::Blob(_) => Some(Operation::Control),
             Content::Stream(_, right) => *right,
         }
     }
@@ -228,6 +246,7 @@ impl Server {
         let right = match file.content {
             Content::Private(..) => Operation::Administer,
             Content::Kept(_) => Operation::Control,
+            Content::Blob(_) => Operation::Control,
             _ => return true,
         };
         is_node(who) || state.may(&who.user, about(place), right)
@@ -309,6 +328,7 @@ impl Server {
             Content::New(_) | Content::Stream(..) | Content::Private(..) | Content::Kept(_) => {
                 ((Kind::Stream, 0), dated.version)
             }
+            Content::Blob(blob) => ((Kind::File, (blob.size)(asked)), dated.version),
             Content::Owned(_) if forward::is_elsewhere(asked) => ((Kind::Stream, 0), dated.version),
             // `ls -l` is not to wait until a hundred thousand objects are written out, and then thrown away.
             Content::All(listing) if listing.is_long(asked.state) => ((Kind::File, 0), dated.version),
@@ -345,6 +365,7 @@ impl Server {
         let text = || TextHandle::new(open.clone(), place, file, asked.state.clone(), counted.clone());
         let handle: Arc<dyn Handle> = match &file.content {
             Content::Text(_) | Content::All(_) | Content::Live(_) | Content::Owned(_) => Arc::new(text()),
+            Content::Blob(blob) => (blob.open)(asked, how)?,
             Content::Ctl(verbs) => Arc::new(CtlHandle::new(text(), verbs)),
             Content::Whole(whole) => Arc::new(WholeHandle::new(text(), whole, how)),
             Content::New(maker) => Arc::new(NewHandle::new(open.clone(), maker, how)),
@@ -395,7 +416,7 @@ impl Server {
             return Ok(());
         }
         let sentence = match file.content {
-            Content::Kept(_) => format!(
+            Content::Kept(_) | Content::Blob(_) => format!(
                 "no permission to read '{}': it is for whoever may control this, and user '{}' may not (see /me)",
                 file.name, who.user
             ),
@@ -578,9 +599,14 @@ impl Tree for Server {
         }
     }
 
-    fn truncate(&self, who: &Caller, place: Place, _size: u64) -> Result<(), Refusal> {
+    fn truncate(&self, who: &Caller, place: Place, size: u64) -> Result<(), Refusal> {
         let state = self.state();
         match self.at(&state, who, place)? {
+            At::File(file @ File { content: Content::Blob(blob), .. }, object, _) => {
+                self.check_write(&state, who, file, place)?;
+                (blob.truncate)(&self.asked(&state, who, object), size);
+                Ok(())
+            }
             At::Own(_, file) | At::File(file, ..) => self.check_write(&state, who, file, place),
             _ => Err(Refusal::new(Code::IsDirectory, "invalid truncation: this is a directory")),
         }

@@ -25,6 +25,7 @@ impl File {
     /// What it is to who opens it.
     pub(super) fn kind(&self) -> tree::Kind {
         match self.content {
+            Content::Blob(_) => tree::Kind::File,
             Content::New(_) | Content::Stream(..) | Content::Private(..) | Content::Kept(_) => tree::Kind::Stream,
             Content::Text(_)
             | Content::All(_)
@@ -50,6 +51,8 @@ pub(super) enum Content {
     Ctl(&'static [Verb]),
     /// A text that is read, and written as a whole or added to.
     Whole(&'static Whole),
+    /// A large, seekable file for those who may control the object. Nodes may read it.
+    Blob(&'static Blob),
     /// A clone file: attributes are written, numbers are read.
     New(&'static Maker),
     /// Whatever blocks, answers, or never ends. The right that writing it needs, if it can be written.
@@ -74,6 +77,14 @@ pub(super) struct Whole {
     pub(super) text: fn(&State) -> String,
     /// A write, in place of what is there, or behind it.
     pub(super) command: fn(String, bool) -> Command,
+}
+
+/// The operations of a large, seekable file.
+pub(super) struct Blob {
+    pub(super) open: OpenStream,
+    pub(super) size: fn(&Asked<'_>) -> u64,
+    /// Called for truncate(2) by a user who may write the file.
+    pub(super) truncate: fn(&Asked<'_>, u64),
 }
 
 /// What `new` needs to know of a kind.

@@ -1,8 +1,8 @@
-//! The way to a VM's disk that another node has: that node's `vms/ID/disk`, which it gives to nodes.
+//! Reads VM disks and images from other nodes, through `vms/ID/disk` and `images/NAME/data` of their trees.
 
 use crate::engine::Engine;
-use crate::engine::agent::DiskOf;
-use crate::engine::state::{NodeId, VmId};
+use crate::engine::agent::{DiskOf, PeerReader};
+use crate::engine::state::NodeId;
 use crate::ninep::client::{Client, ClientError, File, Options};
 use crate::ninep::linux::open;
 use crate::ninep::removed::Removed;
@@ -25,10 +25,16 @@ struct Reading {
 
 /// See [`DiskOf`]. `identity` is this node's.
 pub(super) fn way(engine: &Engine, identity: PathBuf) -> DiskOf {
+    let read = peer_reader(engine, identity);
+    Arc::new(move |node, vm| read(node, format!("vms/{vm}/disk"), 0))
+}
+
+/// See [`PeerReader`]. `identity` is this node's.
+pub(super) fn peer_reader(engine: &Engine, identity: PathBuf) -> PeerReader {
     let engine = engine.clone();
-    Arc::new(move |node, vm| {
+    Arc::new(move |node, path, offset| {
         let (engine, identity) = (engine.clone(), identity.clone());
-        let opened = async move { begin(&engine, &identity, node, vm).await };
+        let opened = async move { begin(&engine, &identity, node, &path, offset).await };
         let pieces = stream::once(opened).flat_map(|opened| match opened {
             Ok(reading) => stream::try_unfold(reading, next).boxed(),
             Err(refusal) => stream::once(std::future::ready(Err(refusal))).boxed(),
@@ -37,15 +43,15 @@ pub(super) fn way(engine: &Engine, identity: PathBuf) -> DiskOf {
     })
 }
 
-async fn begin(engine: &Engine, identity: &Path, node: NodeId, vm: VmId) -> Result<Reading, Refusal> {
+async fn begin(engine: &Engine, identity: &Path, node: NodeId, path: &str, offset: u64) -> Result<Reading, Refusal> {
     let gone = || Refusal::new(Code::HostDown, format!("node {node} is not in this cluster any more"));
     let address = engine.state().node(node).map(|node| node.address.clone()).ok_or_else(gone)?;
     let dial: Dial = format!("tls!{address}").parse()?;
     let removed = Removed::new(engine.state().nodes_gone().collect());
     let options = Options { identity: Some(identity.to_owned()), removed, ..Options::default() };
     let line = Client::connect_with(&dial, &options).await.map_err(|error| refusal(&error))?;
-    let file = line.open(&format!("vms/{vm}/disk"), open::READ_ONLY).await.map_err(|error| refusal(&error))?;
-    Ok(Reading { file, _line: line, offset: 0 })
+    let file = line.open(path, open::READ_ONLY).await.map_err(|error| refusal(&error))?;
+    Ok(Reading { file, _line: line, offset })
 }
 
 /// The next piece; None at the end.

@@ -151,11 +151,13 @@ impl Node<'_> {
             adapters,
             adapters_missing,
         };
+        let sandbox_ids = host.guest_ids(0);
         let agent = Agent::start(engine.clone(), hypervisor, host, supervisor.clone(), options).await?;
         let images = agent.clone();
         let follow_images = move |stop| images.clone().follow_images(stop);
         supervisor.start("images", Policy::VITAL, follow_images).map_err(ServeError::Failed)?;
         let server = crate::fs::Server::new(engine.clone(), Arc::new(agent.clone()), node, ca::node_identity(data));
+        server.set_image_store(self.start_image_store(sandbox_ids)?);
         let tree: Arc<dyn Tree> = Arc::new(server.clone());
         start_watch(supervisor, &server)?;
         let late = server.clone();
@@ -189,6 +191,18 @@ impl Node<'_> {
         }
         tracing::info!(mount = %config.mount.display(), data = %config.data.display(), "ready");
         Ok(Serving { agent, server, stop_sockets, fuse })
+    }
+
+    /// Call it after the agent's first report: garbage collection needs a current state.
+    fn start_image_store(&self, sandbox_ids: Option<(u32, u32)>) -> Result<Arc<agent::ImageStore>, ServeError> {
+        let read_peer = disks::peer_reader(self.engine, ca::node_identity(self.data));
+        let node = NodeId(self.member.node);
+        let store = agent::ImageStore::open(self.engine.clone(), node, self.data, sandbox_ids, read_peer);
+        let store = Arc::new(store.map_err(|error| AgentError::Io(self.data.join("blobs"), error))?);
+        let reconciler = store.clone();
+        let run = move |stop| reconciler.clone().run(stop);
+        self.supervisor.start("image-store", Policy::VITAL, run).map_err(ServeError::Failed)?;
+        Ok(store)
     }
 
     /// A node alone takes nothing when there is little room; to a member things come all the same.

@@ -176,6 +176,10 @@ impl Model {
             | Command::LeaseExpire { .. }
             | Command::SettingsSet { .. }
             | Command::PoolSet { .. }
+            | Command::ImageImport { .. }
+            | Command::ImageSetSize { .. }
+            | Command::ImageReport { .. }
+            | Command::ImageCopy { .. }
             | Command::Votes { .. } => panic!("the model knows one node: tests/state/nodes.rs is about several"),
             Command::JobNew { .. }
             | Command::Job { .. }

@@ -124,7 +124,7 @@ fn made_and_removed() -> Vec<Case> {
         refused(Does::Create, "vms/other", "vms/new"),
         refused(Does::Create, "vms/{id}/.status.swp", "write to the files that are there"),
         refused(Does::Create, "ipam/other", "ipam/new"),
-        refused(Does::Create, "images/other", "nothing can be made here"),
+        refused(Does::Create, "images/other", "images/new"),
         refused(Does::Create, "other", "nothing can be made here"),
         refused(Does::Rm, "README", "part of the tree"),
         refused(Does::Rm, "vms/new", "part of the tree"),

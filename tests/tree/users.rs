@@ -71,8 +71,10 @@ const TABLE: &str = "
 /ipam/default/*     r   r   r   r   -
 /images             l   l   l   l   -
 /images/list        r   r   r   r   -
+/images/new         rw  rw  r   r   -
 /images/tiny        ld  l   l   l   -
 /images/tiny/ctl    rw  r   r   r   -
+/images/tiny/data   rw  0   0   0   -
 /images/tiny/*      r   r   r   r   -
 /users              l   l   l   l   -
 /users/list         r   r   r   r   -

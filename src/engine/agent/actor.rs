@@ -6,6 +6,7 @@
 mod disk;
 mod find;
 mod guest;
+mod images;
 mod trouble;
 
 pub(super) use trouble::{BEFORE_IT_IS_GONE, START_ANEW};
@@ -139,6 +140,10 @@ impl Actor {
                     // The state must not be kept while waiting: it would keep every object of it.
                     drop(state);
                     self.wait(&vm, &stop).await?;
+                }
+                Step::Start if state.missing_image(&vm, self.shared.options.node).is_some() => {
+                    drop(state);
+                    Box::pin(self.await_images(&vm, &stop)).await?;
                 }
                 Step::Start => Box::pin(self.start(state, &vm, tenure, &stop)).await?,
                 step => {

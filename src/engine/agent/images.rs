@@ -1,21 +1,36 @@
-//! The images that this host has: a folder each, with an `image.toml` that says what is what.
+//! The images of this host. This file scans the kernel images: a directory each, with an `image.toml`.
+//!
+//! Imported disk images are in the submodules. `store` reconciles them with the state and runs `import` and `fetch`.
+//! An import reads from `upload`, `download` or `catalogue`, and `unpack` turns the result into the stored file.
 
+pub mod catalogue;
+mod download;
+mod fetch;
+mod import;
+mod store;
+mod unpack;
+mod upload;
 mod watch;
 
+pub use download::parse_url;
+pub(super) use fetch::{STARTS_WITH_IMAGE, waiting_message};
+pub use store::{ImageStore, PeerReader, Progress};
+pub use upload::Upload;
 pub(super) use watch::Watch;
 
 use crate::engine::adapters::Boot;
 use crate::engine::blocking;
 use crate::engine::hypervisor::HypervisorError;
+pub(super) use crate::engine::storage::blobs::hex;
 use crate::text::name;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Read};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, UNIX_EPOCH};
 use tokio::sync::Semaphore;
 
@@ -25,6 +40,9 @@ const READERS_MAX: usize = 8;
 const READ_WITHIN: Duration = Duration::from_secs(10);
 /// How long looking through all images may come to nothing new: those that have changed are read whole, which takes what it takes.
 const SILENT_WITHIN: Duration = Duration::from_secs(30);
+
+/// The most ignored files that get a warning.
+const WARNINGS_MAX: usize = 16;
 
 /// What `image.toml` says: paths are relative to its folder.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
@@ -52,11 +70,24 @@ type Scanned = (Vec<Found>, Vec<String>);
 pub(super) struct Images {
     folder: Arc<Path>,
     readers: Arc<Semaphore>,
+    warnings: Arc<Mutex<Vec<String>>>,
 }
 
 impl Images {
     pub(super) fn new(folder: &Path) -> Images {
-        Images { folder: folder.into(), readers: Arc::new(Semaphore::new(READERS_MAX)) }
+        Images { folder: folder.into(), readers: Arc::new(Semaphore::new(READERS_MAX)), warnings: Arc::default() }
+    }
+
+    /// The files that the last scan ignored.
+    pub(super) fn warnings(&self) -> Vec<String> {
+        self.warnings.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    fn note_ignored_files(&self) {
+        let ignored = ignored_files(&self.folder);
+        let mut warnings = self.warnings.lock().unwrap_or_else(PoisonError::into_inner);
+        ignored.iter().filter(|new| !warnings.contains(new)).for_each(|warning| tracing::warn!("{warning}"));
+        *warnings = ignored;
     }
 
     /// How an image is booted. What can't be read now may be there in a moment.
@@ -72,10 +103,13 @@ impl Images {
     /// # Errors
     /// The folder does not answer: a sentence.
     pub(super) async fn scan(&self, data: &Path) -> Result<Scanned, String> {
-        let (images, data) = (self.folder.clone(), data.to_owned());
+        let (images, data) = (self.clone(), data.to_owned());
         let done = Arc::new(AtomicU64::new(0));
         let counts = done.clone();
-        let mut scanning = std::pin::pin!(blocking::run(move || scan(&images, &data, &counts)));
+        let mut scanning = std::pin::pin!(blocking::run(move || {
+            images.note_ignored_files();
+            scan(&images.folder, &data, &counts)
+        }));
         let mut before = 0;
         loop {
             if let Ok(scanned) = tokio::time::timeout(SILENT_WITHIN, &mut scanning).await {
@@ -162,9 +196,15 @@ impl Hashes {
     }
 }
 
-/// Lower-case hexadecimal.
-pub(super) fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|b| format!("{b:02x}")).collect()
+/// A warning for each plain file in the images directory, where only directories are images.
+fn ignored_files(images: &Path) -> Vec<String> {
+    let entries = std::fs::read_dir(images).into_iter().flatten().flatten();
+    let visible = entries.filter(|entry| !entry.file_name().as_encoded_bytes().starts_with(b"."));
+    let files: BTreeSet<PathBuf> = visible.map(|entry| entry.path()).filter(|path| path.is_file()).collect();
+    let warning = |file: &PathBuf| {
+        format!("{0} is ignored; to use it as a disk image: blixard image import NAME {0}", file.display())
+    };
+    files.iter().take(WARNINGS_MAX).map(warning).collect()
 }
 
 /// `done` counts what was read.

@@ -33,6 +33,7 @@ pub mod supervisor;
 
 pub use disk::DiskOf;
 pub use host_down::GUESTS_END_WITHIN;
+pub use images::{ImageStore, PeerReader, Progress, Upload, catalogue, parse_url};
 pub use origin::check_origin;
 pub use parting::part;
 pub use resources::{Leftovers, Resource};
@@ -429,7 +430,8 @@ async fn look_for_images(engine: &Engine, images: &Images, options: &Options) ->
 async fn register_images(engine: &Engine, node: NodeId, found: Vec<images::Found>) -> Vec<String> {
     let state = engine.state();
     let there = |name: &str| found.iter().any(|image| image.name == name);
-    let gone = state.images().filter(|image| image.nodes.contains(&node) && !there(&image.name));
+    let gone =
+        state.images().filter(|image| image.import.is_none() && image.nodes.contains(&node) && !there(&image.name));
     let gone = gone.map(|image| image.name.clone());
     let is_known = |image: &images::Found| {
         state.image_named(&image.name).and_then(|known| known.files_of(node)) == Some(image.sha256.as_str())
@@ -532,6 +534,7 @@ impl LocalHost for Agent {
             );
         }
         image_faults.into_iter().for_each(|fault| line("missing", fault));
+        shared.images.warnings().into_iter().for_each(|warning| line("warning", warning));
         for (resource, why) in shared.leftovers.list() {
             line("leftover", format!("{resource}: {why}"));
         }

@@ -11,6 +11,7 @@ pub mod fence;
 pub mod figures;
 pub mod net;
 pub mod process;
+pub mod sandbox;
 
 pub use cgroups::{Cgroups, Groups, HostCgroups, Limits, NoCgroups};
 pub use clock::{BootClock, HostClock};

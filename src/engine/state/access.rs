@@ -36,6 +36,8 @@ pub enum About {
     Vm(VmId),
     /// A job.
     Job(JobId),
+    /// An image. Only an imported one has an owner.
+    Image(super::ImageId),
 }
 
 impl State {
@@ -54,7 +56,7 @@ impl State {
         match (self.within(user), about) {
             (None, _) => true,
             (Some(within), About::Vm(id)) => within.contains(&id),
-            (Some(_), About::Cluster | About::Job(_)) => false,
+            (Some(_), About::Cluster | About::Job(_) | About::Image(_)) => false,
         }
     }
 

@@ -234,9 +234,11 @@ impl Work<'_> {
                 if *self.by == By::Agent {
                     return self.image_gone(name);
                 }
-                self.allowed(About::Cluster, Operation::Administer, "images")?;
+                self.check_image_owner(name)?;
                 self.image_forget(name)
             }
+            Command::ImageImport { name, request } => self.image_import(name, request),
+            Command::ImageSetSize { name, size_bytes } => self.image_set_size(name, *size_bytes),
             Command::PoolNew { name, network, gateway, reserved, settings } => {
                 self.allowed(About::Cluster, Operation::Administer, "ipam/new")?;
                 self.pool_new(name, *network, *gateway, reserved, *settings)
@@ -319,6 +321,8 @@ impl Work<'_> {
             // What time brings follows at the end of each entry.
             Command::JobsDue => Ok(Reply::Unchanged),
             Command::NodeAdapters { adapters, broken } => self.node_adapters(adapters, broken),
+            Command::ImageReport { name, attempt, report } => self.import_report(name, *attempt, report),
+            Command::ImageCopy { name, sha256, present } => self.image_copy(name, sha256, *present),
             Command::Votes { was, voters, next } => self.votes_told(*was, voters, *next),
             other => Err(Refusal::fault(format!("the command '{other}' has nobody to take it"))),
         }
@@ -343,6 +347,7 @@ impl Work<'_> {
         let owner = match about {
             About::Vm(id) => self.state.owner_of(id),
             About::Job(id) => self.state.owner_of_job(id),
+            About::Image(id) => self.state.owner_of_image(id),
             About::Cluster => None,
         };
         let role = self.state.user_named(user).map_or("no role".to_owned(), |u| format!("the role {}", u.role));

@@ -167,6 +167,11 @@ impl State {
                 (*key == image.name && (1..=self.last_image).contains(&image.id.0), "its number is counted"),
                 (image.nodes.iter().all(|node| self.nodes.contains_key(node)), "its nodes exist"),
                 (image.others.keys().all(|node| image.nodes.contains(node)), "those that have another one have one"),
+                (image.disk.is_none() || image.import.is_some(), "a disk image was imported"),
+                (
+                    image.import.is_none() || (image.state_word() == "ready") != image.nodes.is_empty(),
+                    "an imported image is ready exactly if a node has it",
+                ),
             ];
             holds(&rules, || format!("image {key}"))?;
         }

@@ -345,6 +345,38 @@ pub enum Command {
         /// The settings that change.
         changes: PoolSettings,
     },
+    /// Starts the import of a disk image.
+    ImageImport {
+        /// The image's name.
+        name: String,
+        /// What to import.
+        request: super::image::ImportRequest,
+    },
+    /// Sets the expected size of an upload that was requested with `size=later`.
+    ImageSetSize {
+        /// The image's name.
+        name: String,
+        /// The size of the upload.
+        size_bytes: u64,
+    },
+    /// A node's report about an import.
+    ImageReport {
+        /// The image's name.
+        name: String,
+        /// The import that it is about.
+        attempt: u64,
+        /// What happened.
+        report: super::image::ImportReport,
+    },
+    /// The submitting node has gained or lost its copy of an imported image.
+    ImageCopy {
+        /// The image's name.
+        name: String,
+        /// The hash of the copy.
+        sha256: String,
+        /// True if the node has it.
+        present: bool,
+    },
 }
 
 impl Command {
@@ -359,6 +391,10 @@ impl Command {
             Command::PoolNew { settings, .. } if added::is_default(settings) => ENTRY_FORMAT_MIN,
             Command::PoolNew { .. } | Command::PoolSet { .. } | Command::SettingsSet { .. } => RULES_DISK_IMAGES,
             Command::UserChange { .. } => RULES_POSITIONAL,
+            Command::ImageImport { .. }
+            | Command::ImageSetSize { .. }
+            | Command::ImageReport { .. }
+            | Command::ImageCopy { .. } => RULES_DISK_IMAGES,
             Command::NodeUp { .. }
             | Command::NodeDown
             | Command::ImageRegister { .. }

@@ -31,6 +31,14 @@ impl fmt::Display for Command {
             Command::ImageRegister { name, size_bytes, sha256 } => {
                 write!(f, "images/{name} register size={} sha256={sha256}", size::print(*size_bytes))
             }
+            Command::ImageImport { name, request } => write!(f, "images/new name={} {request}", quote(name)),
+            Command::ImageSetSize { name, size_bytes } => write!(f, "images/{} set size={size_bytes}", quote(name)),
+            Command::ImageReport { name, attempt, report } => {
+                write!(f, "images/{name} report attempt={attempt} {report}")
+            }
+            Command::ImageCopy { name, sha256, present } => {
+                write!(f, "images/{name} copy sha256={sha256} present={}", yes_no(*present))
+            }
             Command::ImageForget { name } => write!(f, "images/{} delete", quote(name)),
             Command::PoolNew { name, network, gateway, reserved, settings } => {
                 write!(f, "ipam/new name={} network={network}", quote(name))?;

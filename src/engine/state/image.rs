@@ -1,5 +1,10 @@
 //! The image: what a VM boots from.
 
+mod copies;
+mod import;
+
+pub use import::{IMAGE_BYTES_MAX, ImageSource, Import, ImportReport, ImportRequest, ImportStatus, public_url};
+
 use super::apply::Work;
 use super::words::words;
 use super::{ImageId, NodeId, Reply, Subject, What};
@@ -15,7 +20,7 @@ pub const IMAGES_MAX: usize = 4_096;
 /// The digits of a SHA-256.
 const SHA256_DIGITS: usize = 64;
 
-/// Something to boot from. Its files are on the nodes, in the images folder, under its name.
+/// Something to boot from: a kernel image in the images directory of some nodes, or an imported disk image.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Image {
     /// Its number.
@@ -40,6 +45,9 @@ pub struct Image {
     /// The contents of an imported image, once it is ready. None for a kernel image.
     #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
     pub disk: Option<DiskImage>,
+    /// The latest import. None for a kernel image.
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    pub import: Option<Import>,
 }
 
 words!(
@@ -119,6 +127,9 @@ impl Work<'_> {
             return Err(Refusal::invalid(format!("invalid sha256: it has {SHA256_DIGITS} hexadecimal digits")));
         }
         let known = self.state.images.get(called).cloned();
+        if known.as_ref().is_some_and(|image| image.import.is_some()) {
+            return Err(Refusal::exists(format!("an imported image '{called}' exists; rename the directory")));
+        }
         let node = self.node;
         if known.as_ref().is_some_and(|image| image.files_of(node) == Some(sha256)) {
             return Ok(Reply::Unchanged);
@@ -142,6 +153,7 @@ impl Work<'_> {
             changed: now,
             changed_seq: self.seq,
             disk: None,
+            import: None,
         };
         self.state.images.insert(called.to_owned(), image);
         let (what, reply) =
@@ -157,7 +169,7 @@ impl Work<'_> {
         let (node, now, seq) = (self.node, self.state.now, self.seq);
         let missing = || Refusal::not_found(format!("image '{}' was not found", shown(called)));
         let image = self.state.images.get_mut(called).ok_or_else(missing)?;
-        if !image.nodes.contains(&node) {
+        if !image.nodes.contains(&node) || image.import.is_some() {
             return Ok(Reply::Unchanged);
         }
         *image = image.without(node);
@@ -171,6 +183,7 @@ impl Work<'_> {
 
     /// A node that is no member has no images.
     pub(super) fn images_without(&mut self, node: NodeId) {
+        self.lose_image_copies(node);
         let named: Vec<String> =
             self.state.images.values().filter(|i| i.nodes.contains(&node)).map(|i| i.name.clone()).collect();
         for called in named {
@@ -189,7 +202,10 @@ impl Work<'_> {
         if let Some(vm) = self.state.vms.values().find(|vm| vm.uses_image(called)) {
             return Err(Refusal::busy(format!("image '{called}' is busy: vm {} uses it", vm.id)));
         }
-        self.state.images.remove(called);
+        if self.state.images.remove(called).is_some_and(|image| image.disk.is_some()) {
+            // A drain may have been waiting for a copy of it.
+            self.room_grew();
+        }
         self.event(Subject::Image(called.into()), What::Removed);
         Ok(Reply::Done)
     }

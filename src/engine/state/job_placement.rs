@@ -134,7 +134,9 @@ impl State {
         }
         // A process sees its node's own files, and boots nothing.
         let image = spec.image.as_deref().filter(|_| spec.isolation != Isolation::Process);
-        let is_there = |image: &&str| self.images.get(*image).is_some_and(|known| known.nodes.contains(&node.id));
+        let is_there = |image: &&str| {
+            self.images.get(*image).is_some_and(|known| known.import.is_none() && known.nodes.contains(&node.id))
+        };
         if let Some(image) = image.filter(|image| !is_there(image)) {
             return Some(Obstacle::Image(image));
         }
@@ -204,7 +206,9 @@ impl Work<'_> {
             )));
         }
         match &spec.image {
-            Some(image) => self.check_image(image),
+            Some(image) => {
+                self.state.image_named(image).map_or_else(|| self.check_image(image), super::Image::check_for_job)
+            }
             None if has_machine => Err(Refusal::invalid(format!(
                 "invalid job: image= is missing, which isolation={} boots; images/list shows them",
                 spec.isolation

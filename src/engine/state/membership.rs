@@ -288,6 +288,7 @@ impl Work<'_> {
                 let seq = self.seq;
                 self.each_on(id, |vm| vm.node_forgotten(&node.name, seq))?;
                 self.lose_disks_of(&node)?;
+                self.lose_image_copies(id);
                 self.jobs_lost(id, &format!("its node '{}' is gone for good", node.name));
                 self.node_remove(&node)
             }
@@ -374,6 +375,7 @@ impl Work<'_> {
                 node.name
             )));
         }
+        self.state.check_no_last_copy(node)?;
         if self.state.votes(node) {
             self.state.draining.insert(node.id);
             return match node.schedule {

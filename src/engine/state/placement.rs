@@ -329,6 +329,7 @@ mod tests {
             nodes: (1..=10).map(NodeId).collect(),
             others: OrdMap::new(),
             disk: None,
+            import: None,
             created: HybridTime(0),
             changed: HybridTime(0),
             changed_seq: 1,

@@ -91,11 +91,10 @@ impl State {
         self.disks_leaving = OrdSet::new();
         (self.look, self.votes) = (super::moves::Look::default(), super::votes::Votes::default());
         let nowhere_yet = |image: &Image| Image {
-            nodes: OrdSet::new(),
             others: OrdMap::new(),
             changed: now,
             changed_seq: seq,
-            ..image.clone()
+            ..image.without_copies(|_| true)
         };
         self.images = self.images.iter().map(|(name, image)| (name.clone(), nowhere_yet(image))).collect();
     }

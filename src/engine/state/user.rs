@@ -66,6 +66,7 @@ impl State {
         let owner = match about {
             About::Vm(id) => self.owner_of(id),
             About::Job(id) => self.owner_of_job(id),
+            About::Image(id) => self.owner_of_image(id),
             About::Cluster => None,
         };
         match operation {

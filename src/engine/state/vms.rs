@@ -56,8 +56,8 @@ impl Work<'_> {
     }
 
     pub(super) fn check_image(&self, image: &str) -> Result<(), Refusal> {
-        if self.state.image_named(image).is_some() {
-            return Ok(());
+        if let Some(image) = self.state.image_named(image) {
+            return image.check_ready();
         }
         let known: Vec<&str> = self.state.images.keys().map(String::as_str).collect();
         let hint = nearest(image, &known).map(|near| format!("did you mean '{near}'? ")).unwrap_or_default();

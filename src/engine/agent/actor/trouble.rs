@@ -1,6 +1,7 @@
 //! What is said in a VM's `error` while something lasts, and taken back when it is over. It is known by how it ends, also by the daemon's next life.
 
 use super::Actor;
+use crate::engine::agent::images::STARTS_WITH_IMAGE;
 use crate::engine::state::{Vm, VmReport};
 use std::sync::Arc;
 
@@ -13,7 +14,7 @@ pub(in crate::engine::agent) const BEFORE_IT_IS_GONE: &str = " before it is gone
 /// Of a VM whose task was given up.
 pub(in crate::engine::agent) const START_ANEW: &str = ", or start the node anew";
 
-const PASSES: [&str; 4] = [ASKED_AGAIN, TRIED_AGAIN, BEFORE_IT_IS_GONE, START_ANEW];
+const PASSES: [&str; 5] = [ASKED_AGAIN, TRIED_AGAIN, BEFORE_IT_IS_GONE, START_ANEW, STARTS_WITH_IMAGE];
 
 impl Actor {
     /// A line in the VM's `error`, unless it is there already. Empty: there is none.

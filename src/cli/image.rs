@@ -1,0 +1,240 @@
+//! `blixard image import|ls|rm`.
+
+use super::{Failure, at, cat, print, quoted};
+use crate::ninep::client::{Client, ClientError, File};
+use crate::ninep::linux::open;
+use bytes::Bytes;
+use clap::{Args, Subcommand};
+use indicatif::{ProgressBar, ProgressStyle};
+use std::convert::Infallible;
+use std::io::{self, Read};
+use std::os::fd::AsFd;
+use std::path::PathBuf;
+use std::time::Duration;
+
+/// How often the progress bar is redrawn.
+const REDRAW_INTERVAL: Duration = Duration::from_millis(250);
+/// Writes are multiples of this size, so that the node finds aligned blocks of zeros.
+const BLOCK_BYTES: usize = 64 << 10;
+/// A first argument that starts with one of these is an attribute, not a source.
+const ATTRIBUTES: &[&str] = &["url=", "catalogue=", "mirror=", "sha256=", "size=", "firmware="];
+
+/// The subcommands of `blixard image`.
+#[derive(Debug, Clone, Subcommand)]
+pub enum ImageCommand {
+    /// Import a disk image or an ISO and wait until it is ready
+    #[command(override_usage = "blixard image import NAME [FILE | URL | -] [ATTR=VALUE]...")]
+    Import(Import),
+    /// List the images
+    Ls,
+    /// Delete images and free their space; this also cancels an import
+    Rm {
+        /// The names of the images
+        #[arg(required = true)]
+        names: Vec<String>,
+    },
+}
+
+/// The arguments of `blixard image import`.
+#[derive(Debug, Clone, Args)]
+pub struct Import {
+    /// The name of the new image. Without a source it is looked up in the catalogue, as debian-12
+    name: String,
+    /// A file, an HTTP(S) URL or '-' for standard input; then attributes such as sha256=HASH and firmware=uefi.
+    /// `blixard cat images/new` shows them all
+    #[arg(value_name = "SOURCE | ATTR=VALUE")]
+    words: Vec<String>,
+}
+
+/// A local file or pipe to upload.
+struct Input {
+    path: PathBuf,
+    file: std::fs::File,
+    /// None for a pipe.
+    size_bytes: Option<u64>,
+}
+
+pub(super) async fn run(client: &Client, command: &ImageCommand) -> Result<(), Failure> {
+    match command {
+        ImageCommand::Import(import) => import.run(client).await,
+        ImageCommand::Ls => cat(client, &["images/list".to_owned()]).await,
+        ImageCommand::Rm { names } => {
+            for name in names {
+                let path = directory(name)?;
+                client.remove(&path).await.map_err(at(&path))?;
+            }
+            Ok(())
+        }
+    }
+}
+
+fn directory(name: &str) -> Result<String, Failure> {
+    let invalid = |refusal: crate::text::Refusal| Failure::Image { name: name.to_owned(), reason: refusal.sentence };
+    crate::text::name::check(name).map_err(invalid)?;
+    Ok(format!("images/{name}"))
+}
+
+async fn write_line(client: &Client, path: &str, line: &str) -> Result<(), Failure> {
+    let file = client.open(path, open::WRITE_ONLY).await.map_err(at(path))?;
+    file.write(0, format!("{line}\n").as_bytes()).await.map_err(at(path))
+}
+
+async fn status_of(client: &Client, directory: &str) -> Result<String, ClientError> {
+    Ok(String::from_utf8_lossy(&client.read_all(&format!("{directory}/status")).await?).into_owned())
+}
+
+fn value<'s>(status: &'s str, key: &str) -> Option<&'s str> {
+    status.lines().find_map(|line| line.strip_prefix(key)?.strip_prefix(' '))
+}
+
+impl Import {
+    async fn run(&self, client: &Client) -> Result<(), Failure> {
+        let directory = directory(&self.name)?;
+        let (line, input) = self.request()?;
+        write_line(client, "images/new", &line).await?;
+        let path = format!("{directory}/wait");
+        let wait = client.open(&path, open::READ_ONLY).await.map_err(at(&path))?;
+        let work = async {
+            let uploaded = match input {
+                Some(input) => upload(client, &directory, input, self.has("size=")).await,
+                None => Ok(()),
+            };
+            (uploaded, wait.read(0).await)
+        };
+        let bar = progress_bar(&self.name);
+        let (uploaded, outcome) = tokio::select! {
+            done = work => done,
+            never = show_progress(client, &directory, &bar) => match never {},
+        };
+        bar.finish_and_clear();
+        match &*outcome.map_err(at(&path))? {
+            b"ready\n" => uploaded.and_then(|()| print(b"ready\n")),
+            b"deleted\n" => Err(self.failure("it was deleted during the import")),
+            _ => {
+                let failure = self.clean_up(client, &directory).await;
+                // The node knows only that the upload ended early.
+                Err(uploaded.err().filter(|error| matches!(error, Failure::Folder { .. })).unwrap_or(failure))
+            }
+        }
+    }
+
+    fn has(&self, attribute: &str) -> bool {
+        self.words.iter().any(|word| word.starts_with(attribute))
+    }
+
+    /// The line for `images/new`, and the file to upload. An upload always has a size, so that a cut-off one fails.
+    fn request(&self) -> Result<(String, Option<Input>), Failure> {
+        let source = self.words.first().filter(|word| !ATTRIBUTES.iter().any(|key| word.starts_with(key)));
+        let mut words = vec![format!("name={}", self.name)];
+        words.extend(self.words.iter().skip(usize::from(source.is_some())).cloned());
+        let mut input = None;
+        match source {
+            None if self.has("url=") || self.has("catalogue=") => {}
+            None => words.push(format!("catalogue={}", self.name)),
+            Some(url) if url.contains("://") => words.push(format!("url={url}")),
+            Some(_) if self.has("url=") || self.has("catalogue=") => {
+                return Err(Failure::Contradiction("give a file, url= or catalogue=, but only one of them"));
+            }
+            Some(path) => {
+                let opened = Input::open(path).map_err(|error| Failure::Folder { path: path.into(), error })?;
+                if !self.has("size=") {
+                    words.push(opened.size_bytes.map_or("size=later".to_owned(), |bytes| format!("size={bytes}")));
+                }
+                input = Some(opened);
+            }
+        }
+        Ok((words.iter().map(|word| quoted(word)).collect::<Vec<_>>().join(" "), input))
+    }
+
+    fn failure(&self, reason: &str) -> Failure {
+        Failure::Image { name: self.name.clone(), reason: reason.to_owned() }
+    }
+
+    /// Reads why the import failed and deletes its record, unless the image was ready before.
+    async fn clean_up(&self, client: &Client, directory: &str) -> Failure {
+        let status = status_of(client, directory).await.unwrap_or_default();
+        if value(&status, "state") == Some("failed") && value(&status, "format").is_none() {
+            // A record that stays does no harm: the name can be imported again.
+            let _removed = client.remove(directory).await;
+        }
+        self.failure(value(&status, "error").unwrap_or("the import failed"))
+    }
+}
+
+impl Input {
+    fn open(path: &str) -> io::Result<Input> {
+        let file = match path {
+            "-" => std::fs::File::from(io::stdin().as_fd().try_clone_to_owned()?),
+            path => std::fs::File::open(path)?,
+        };
+        let metadata = file.metadata()?;
+        if metadata.is_dir() {
+            return Err(io::ErrorKind::IsADirectory.into());
+        }
+        // Standard input may be a file that was partly read already.
+        let size_bytes = (metadata.is_file() && path != "-").then_some(metadata.len());
+        Ok(Input { path: path.into(), file, size_bytes })
+    }
+
+    /// Reads `count` bytes, or fewer at the end.
+    async fn read(self, count: usize) -> Result<(Input, Bytes), Failure> {
+        let read = tokio::task::spawn_blocking(move || {
+            let mut chunk = Vec::with_capacity(count);
+            match (&self.file).take(count as u64).read_to_end(&mut chunk) {
+                Ok(_) => Ok((self, chunk.into())),
+                Err(error) => Err(Failure::Folder { path: self.path, error }),
+            }
+        });
+        read.await.map_err(|error| Failure::Input(error.into()))?
+    }
+}
+
+async fn upload(client: &Client, directory: &str, input: Input, has_size: bool) -> Result<(), Failure> {
+    let path = format!("{directory}/data");
+    let size_follows = input.size_bytes.is_none() && !has_size;
+    let data = client.open(&path, open::WRITE_ONLY).await.map_err(at(&path))?;
+    let sent_bytes = send(&data, &path, input).await?;
+    if size_follows && sent_bytes > 0 {
+        write_line(client, &format!("{directory}/ctl"), &format!("set size={sent_bytes}")).await?;
+    }
+    Ok(())
+}
+
+/// Reads the next chunk while the last one is being written.
+async fn send(data: &File, path: &str, input: Input) -> Result<u64, Failure> {
+    let count = (data.write_max() / BLOCK_BYTES * BLOCK_BYTES).max(BLOCK_BYTES).min(data.write_max());
+    let (mut input, mut chunk) = input.read(count).await?;
+    let mut offset = 0;
+    while !chunk.is_empty() {
+        let write = async { data.write_within(None, offset, &chunk).await.map_err(at(path)) };
+        let (next, ()) = tokio::try_join!(input.read(count), write)?;
+        offset += chunk.len() as u64;
+        (input, chunk) = next;
+    }
+    Ok(offset)
+}
+
+/// A bar on the standard error; hidden if that is not a terminal.
+fn progress_bar(name: &str) -> ProgressBar {
+    ProgressBar::no_length().with_prefix(name.to_owned())
+}
+
+/// Draws the node's count of received bytes, which covers uploads and downloads alike.
+async fn show_progress(client: &Client, directory: &str, bar: &ProgressBar) -> Infallible {
+    while !bar.is_hidden() {
+        tokio::time::sleep(REDRAW_INTERVAL).await;
+        let status = status_of(client, directory).await.unwrap_or_default();
+        let number = |key| value(&status, key).and_then(|text| text.parse::<u64>().ok());
+        let (received, total) = (number("received").unwrap_or(0), number("total"));
+        let template = match total {
+            Some(total) if received >= total => "{prefix} {spinner} checking and storing ({elapsed})",
+            Some(_) => "{prefix} {wide_bar} {bytes}/{total_bytes} {bytes_per_sec} ({eta} left)",
+            None => "{prefix} {spinner} {bytes} {bytes_per_sec} ({elapsed})",
+        };
+        ProgressStyle::with_template(template).into_iter().for_each(|style| bar.set_style(style));
+        total.into_iter().for_each(|total| bar.set_length(total));
+        bar.set_position(received);
+        bar.tick();
+    }
+    std::future::pending().await
+}

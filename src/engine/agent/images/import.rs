@@ -1,0 +1,178 @@
+//! One import on this node: claim it, receive the source, verify it, unpack it, store it and report the outcome.
+
+use super::catalogue::{self, Checksum};
+use super::store::{ImageStore, ImportId, Progress};
+use super::upload::UploadInput;
+use super::{download, unpack};
+use crate::engine::agent::report;
+use crate::engine::state::image::{IMAGE_BYTES_MAX, ImageSource, ImportReport, ImportRequest, ImportStatus};
+use crate::engine::state::{Command, DiskImage};
+use crate::engine::storage::blobs::{BlobPin, RESERVE_BYTES, StagedBlob};
+use crate::text::{Refusal, duration, size};
+use bytes::Bytes;
+use futures::stream::{BoxStream, TryStreamExt};
+use std::io;
+use std::time::Duration;
+
+/// An upload fails if no data arrives for this long. A download has a shorter timeout of its own.
+const IDLE_TIMEOUT_MS: u64 = 10 * 60 * 1_000;
+const IDLE_TIMEOUT: Duration = Duration::from_millis(IDLE_TIMEOUT_MS);
+
+/// Part of a source. An empty one only extends the source to its offset.
+#[derive(Debug)]
+pub(super) struct Chunk {
+    pub(super) offset: u64,
+    pub(super) data: Bytes,
+}
+
+/// The bytes of an image as they arrive.
+pub(super) struct Source {
+    pub(super) chunks: BoxStream<'static, Result<Chunk, Refusal>>,
+    /// The size that a server has announced.
+    pub(super) total_bytes: Option<u64>,
+    /// The vendor's checksum.
+    pub(super) checksum: Option<Checksum>,
+}
+
+struct Importer<'s> {
+    store: &'s ImageStore,
+    id: ImportId,
+    name: String,
+    request: ImportRequest,
+}
+
+/// Runs an import until the state has its outcome.
+pub(super) async fn run(store: &ImageStore, id: ImportId) {
+    let Some((importer, status)) = Importer::of(store, id) else { return };
+    if status == ImportStatus::Running {
+        return importer.fail(&Refusal::again("the node restarted during the import; import it again")).await;
+    }
+    let _slot = store.import_slots.acquire().await;
+    if !importer.report(ImportReport::Started).await {
+        return;
+    }
+    // The source stays open until a failure is recorded, so that the writer's next write gets the reason.
+    let mut source = match importer.open().await {
+        Ok(source) => source,
+        Err(refusal) => return importer.fail(&refusal).await,
+    };
+    match importer.import(&mut source).await {
+        Ok((ready, _pin)) => drop(importer.report(ready).await),
+        Err(refusal) => importer.fail(&refusal).await,
+    }
+}
+
+/// Fails an upload whose `data` is not opened in time.
+pub(super) async fn expire_upload(store: &ImageStore, id: ImportId) {
+    tokio::time::sleep(IDLE_TIMEOUT).await;
+    if let Some((importer, ImportStatus::Pending)) = Importer::of(store, id) {
+        importer.fail(&idle()).await;
+    }
+}
+
+fn idle() -> Refusal {
+    Refusal::again(format!("no data arrived for {}", duration::print(IDLE_TIMEOUT_MS)))
+}
+
+/// Explains an error of the blob store.
+pub(super) fn storage_error(error: io::Error) -> Refusal {
+    match error.kind() {
+        io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => Refusal::no_space(format!(
+            "no space left for the image in the node's data directory, where {} must stay free",
+            size::print(RESERVE_BYTES)
+        )),
+        _ => Refusal::fault(format!("cannot store the image: {error}")),
+    }
+}
+
+impl Importer<'_> {
+    fn of(store: &ImageStore, id: ImportId) -> Option<(Importer<'_>, ImportStatus)> {
+        let state = store.engine.state();
+        let image = state.image(id.image).filter(|image| ImportId::active(image) == Some(id))?;
+        let import = image.import.clone()?;
+        Some((Importer { store, id, name: image.name.clone(), request: import.request }, import.status))
+    }
+
+    /// False if the import was deleted, replaced or claimed by another node.
+    async fn report(&self, outcome: ImportReport) -> bool {
+        let command = Command::ImageReport { name: self.name.clone(), attempt: self.id.attempt, report: outcome };
+        let reported = report(&self.store.engine, &[command]).await;
+        reported.inspect_err(|refusal| tracing::info!(image = self.name, %refusal, "the import was cancelled")).is_ok()
+    }
+
+    async fn fail(&self, refusal: &Refusal) {
+        tracing::info!(image = self.name, %refusal, "the import failed");
+        if let Some(upload) = self.store.uploads().get(&self.id) {
+            upload.fail(refusal);
+        }
+        self.report(ImportReport::Failed { reason: refusal.sentence.clone() }).await;
+    }
+
+    async fn open(&self) -> Result<Source, Refusal> {
+        match &self.request.source {
+            ImageSource::Upload => {
+                let chunks = self.store.uploads().get_mut(&self.id).and_then(UploadInput::take);
+                let chunks = chunks.ok_or_else(|| Refusal::again("the upload was interrupted"))?;
+                Ok(Source { chunks, total_bytes: None, checksum: None })
+            }
+            ImageSource::Url { url } => download::open(url).await,
+            ImageSource::Catalogue { entry, mirror } => catalogue::find(entry)?.open(mirror.as_deref()).await,
+        }
+    }
+
+    async fn import(&self, source: &mut Source) -> Result<(ImportReport, BlobPin), Refusal> {
+        let received = self.receive(source).await?;
+        self.verify(&received)?;
+        if let Some(checksum) = &source.checksum {
+            checksum.verify(&received).await?;
+        }
+        let (blob, format, virtual_bytes) = unpack::unpack(self.store, received).await?;
+        let disk = DiskImage { sha256: blob.sha256.clone(), format, virtual_bytes, firmware: self.request.firmware };
+        let ready = ImportReport::Ready { disk, size_bytes: blob.size_bytes };
+        Ok((ready, self.store.blobs.commit(blob).await.map_err(storage_error)?))
+    }
+
+    async fn receive(&self, source: &mut Source) -> Result<StagedBlob, Refusal> {
+        let mut writer = self.store.blobs.writer().map_err(storage_error)?;
+        let total_bytes = self.request.size_bytes.or(source.total_bytes);
+        loop {
+            let received_bytes = writer.size_bytes();
+            self.store.all_progress().insert(self.id, Progress { received_bytes, total_bytes });
+            let next = tokio::time::timeout(IDLE_TIMEOUT, source.chunks.try_next()).await.map_err(|_| idle())??;
+            let Some(chunk) = next else { return writer.finish().map_err(storage_error) };
+            self.check_position(&chunk, received_bytes)?;
+            writer = writer.extend_to(chunk.offset).await.map_err(storage_error)?;
+            writer = writer.append(chunk.data).await.map_err(storage_error)?;
+        }
+    }
+
+    fn check_position(&self, chunk: &Chunk, received_bytes: u64) -> Result<(), Refusal> {
+        if chunk.offset < received_bytes && !chunk.data.is_empty() {
+            return Err(Refusal::invalid("invalid write: an image must be written in order, from start to end"));
+        }
+        let end = chunk.offset.saturating_add(chunk.data.len() as u64);
+        match self.request.size_bytes {
+            Some(bytes) if end > bytes => Err(Refusal::invalid(format!("invalid image: it exceeds size={bytes}"))),
+            _ if end > IMAGE_BYTES_MAX => Err(Refusal::invalid(format!(
+                "invalid image: it exceeds the limit of {}",
+                size::print(IMAGE_BYTES_MAX)
+            ))),
+            _ => Ok(()),
+        }
+    }
+
+    /// Compares the source with the request as it is now: the size may have been set during the upload.
+    fn verify(&self, received: &StagedBlob) -> Result<(), Refusal> {
+        let current = Importer::of(self.store, self.id).map(|(importer, _)| importer.request);
+        let request = current.as_ref().unwrap_or(&self.request);
+        let StagedBlob { size_bytes: bytes, sha256: hash, .. } = received;
+        let fault = match (request.size_bytes, &request.sha256) {
+            _ if request.size_follows => format!("the upload was cut off after {bytes} bytes, before its size was set"),
+            (Some(size), _) if *bytes < size => format!("it is truncated: {bytes} of {size} bytes arrived"),
+            (Some(size), _) if *bytes > size => format!("it exceeds size={size}"),
+            (_, Some(sha256)) if hash != sha256 => format!("its sha256 is {hash}, but {sha256} was expected"),
+            _ => return Ok(()),
+        };
+        Err(Refusal::invalid(format!("invalid image: {fault}")))
+    }
+}

@@ -1,0 +1,245 @@
+//! The imported images of this node: a reconciler that runs imports, fetches copies and collects garbage.
+//!
+//! It is level-triggered. Each pass derives the wanted tasks from the state, starts the missing ones and aborts the
+//! rest. An import that the state shows as running here without a task was cut off by a restart, and is failed.
+
+use super::upload::UploadInput;
+use super::{fetch, import};
+use crate::engine::agent::report;
+use crate::engine::state::image::{ImageSource, ImportStatus};
+use crate::engine::state::{Command, Image, ImageId, Kind, NodeId, State};
+use crate::engine::storage::blobs::Blobs;
+use crate::engine::{Engine, blocking};
+use crate::text::Refusal;
+use bytes::Bytes;
+use futures::stream::BoxStream;
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::FileExt;
+use std::path::Path;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use tokio::sync::{Notify, Semaphore};
+use tokio::task::{AbortHandle, JoinSet};
+use tokio_util::sync::CancellationToken;
+
+/// Imports that a node runs at once. Each may hold a few MiB of buffers and a sandboxed program. Others wait.
+const IMPORTS_MAX: usize = 8;
+/// Copies that a node fetches at once.
+const FETCHES_MAX: usize = 4;
+
+/// Reads a file of another node's tree from an offset to its end.
+pub type PeerReader = Arc<dyn Fn(NodeId, String, u64) -> BoxStream<'static, Result<Bytes, Refusal>> + Send + Sync>;
+
+/// How much of an import's source has arrived.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Progress {
+    /// The bytes received.
+    pub received_bytes: u64,
+    /// The size of the source, if it is known.
+    pub total_bytes: Option<u64>,
+}
+
+/// One import of an image.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct ImportId {
+    pub(super) image: ImageId,
+    pub(super) attempt: u64,
+}
+
+impl ImportId {
+    /// The import of an image that is pending or running.
+    pub(super) fn active(image: &Image) -> Option<ImportId> {
+        let import = image.import.as_ref().filter(|import| import.is_active())?;
+        Some(ImportId { image: image.id, attempt: import.attempt })
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+enum Task {
+    Import(ImportId),
+    /// Fails an upload that never starts.
+    ExpireUpload(ImportId),
+    Fetch {
+        name: String,
+        sha256: String,
+    },
+}
+
+/// The imported images of this node.
+pub struct ImageStore {
+    pub(super) engine: Engine,
+    pub(super) node: NodeId,
+    pub(super) blobs: Blobs,
+    pub(super) sandbox_ids: Option<(u32, u32)>,
+    pub(super) read_peer: PeerReader,
+    pub(super) import_slots: Semaphore,
+    pub(super) fetch_slots: Semaphore,
+    pub(super) wake: Notify,
+    uploads: Mutex<BTreeMap<ImportId, UploadInput>>,
+    progress: Mutex<BTreeMap<ImportId, Progress>>,
+}
+
+impl ImageStore {
+    /// Opens the blob store of the data directory. Untrusted files are processed under `sandbox_ids`.
+    ///
+    /// # Errors
+    /// The blob store cannot be opened.
+    pub fn open(
+        engine: Engine,
+        node: NodeId,
+        data: &Path,
+        sandbox_ids: Option<(u32, u32)>,
+        read_peer: PeerReader,
+    ) -> io::Result<ImageStore> {
+        Ok(ImageStore {
+            engine,
+            node,
+            blobs: Blobs::open(data)?,
+            sandbox_ids,
+            read_peer,
+            import_slots: Semaphore::new(IMPORTS_MAX),
+            fetch_slots: Semaphore::new(FETCHES_MAX),
+            wake: Notify::new(),
+            uploads: Mutex::default(),
+            progress: Mutex::default(),
+        })
+    }
+
+    /// The progress of an import that runs on this node.
+    pub fn progress(&self, image: &Image) -> Option<Progress> {
+        self.all_progress().get(&ImportId::active(image)?).copied()
+    }
+
+    /// Reads part of this node's copy of an image.
+    ///
+    /// # Errors
+    /// EIO: the file cannot be read.
+    pub async fn read(&self, sha256: &str, offset: u64, count: usize) -> Result<Bytes, Refusal> {
+        let path = self.blobs.path(sha256);
+        let read = blocking::run(move || {
+            let mut bytes = vec![0; count];
+            let count = File::open(path)?.read_at(&mut bytes, offset)?;
+            bytes.truncate(count);
+            io::Result::Ok(Bytes::from(bytes))
+        });
+        read.await.map_err(Refusal::fault)?.map_err(|error| Refusal::fault(format!("cannot read the image: {error}")))
+    }
+
+    /// Reconciles until `stop`.
+    ///
+    /// # Errors
+    /// The engine has ended, or a task has panicked.
+    pub async fn run(self: Arc<Self>, stop: CancellationToken) -> Result<(), String> {
+        let (mut tasks, mut running) = (JoinSet::new(), BTreeMap::new());
+        let mut changes = self.engine.gathered_changes();
+        let mut swept_at = None;
+        loop {
+            changes.see();
+            self.start_and_abort(&mut tasks, &mut running);
+            let changed_at = Some(self.engine.state().directory(Kind::Image).objects.seq);
+            if std::mem::replace(&mut swept_at, changed_at) != changed_at {
+                stop.run_until_cancelled(self.sweep()).await;
+            }
+            tokio::select! {
+                () = stop.cancelled() => return Ok(()),
+                () = self.wake.notified() => {}
+                changed = changes.changed() => changed?,
+                Some(ended) = tasks.join_next_with_id() => {
+                    let id = match ended {
+                        Ok((id, ())) => id,
+                        Err(error) if error.is_cancelled() => error.id(),
+                        Err(error) => return Err(error.to_string()),
+                    };
+                    running.retain(|_, task| task.id() != id);
+                    swept_at = None;
+                }
+            }
+        }
+    }
+
+    fn start_and_abort(self: &Arc<Self>, tasks: &mut JoinSet<()>, running: &mut BTreeMap<Task, AbortHandle>) {
+        let wanted = self.wanted_tasks();
+        running.iter().filter(|(task, _)| !wanted.contains(task)).for_each(|(_, handle)| handle.abort());
+        for task in wanted {
+            running.entry(task).or_insert_with_key(|task| tasks.spawn(self.clone().run_task(task.clone())));
+        }
+    }
+
+    async fn run_task(self: Arc<Self>, task: Task) {
+        match task {
+            Task::Import(id) => import::run(&self, id).await,
+            Task::ExpireUpload(id) => import::expire_upload(&self, id).await,
+            Task::Fetch { name, sha256 } => fetch::run(&self, &name, &sha256).await,
+        }
+    }
+
+    fn wanted_tasks(&self) -> BTreeSet<Task> {
+        // The lock comes first, so that the state is at least as new as every upload.
+        let mut uploads = self.uploads();
+        let state = self.engine.state();
+        let imports = state.images().filter_map(|image| self.import_task(image, &uploads));
+        let wanted: BTreeSet<Task> = imports.chain(self.fetch_tasks(&state)).collect();
+        uploads.retain(|id, _| wanted.contains(&Task::Import(*id)));
+        self.all_progress().retain(|id, _| wanted.contains(&Task::Import(*id)));
+        wanted
+    }
+
+    fn import_task(&self, image: &Image, uploads: &BTreeMap<ImportId, UploadInput>) -> Option<Task> {
+        let (id, import) = (ImportId::active(image)?, image.import.as_ref()?);
+        let awaits_upload = import.status == ImportStatus::Pending && import.request.source == ImageSource::Upload;
+        match awaits_upload {
+            true if uploads.contains_key(&id) => Some(Task::Import(id)),
+            true => (import.node == self.node).then_some(Task::ExpireUpload(id)),
+            false => (import.node == self.node).then_some(Task::Import(id)),
+        }
+    }
+
+    /// The images that this node lacks and that its VMs use, that a drain hands to it, or whose file it has found.
+    fn fetch_tasks<'s>(&'s self, state: &'s State) -> impl Iterator<Item = Task> + 's {
+        let lacks = |image: &&Image| image.disk.is_some() && !image.nodes.contains(&self.node);
+        let is_wanted = |image: &&Image| match image.nodes.is_empty() {
+            true => image.failure().is_some() && self.blobs.path(&image.sha256).exists(),
+            false => {
+                state.image_heir(image) == Some(self.node)
+                    || state.vms_on(self.node).any(|vm| vm.uses_image(&image.name))
+            }
+        };
+        let task = |image: &Image| Task::Fetch { name: image.name.clone(), sha256: image.sha256.clone() };
+        state.images().filter(lacks).filter(is_wanted).map(task)
+    }
+
+    /// Removes the blobs that no image refers to, and reports copies whose files are gone.
+    async fn sweep(self: &Arc<Self>) {
+        let store = self.clone();
+        let lost = blocking::run(move || {
+            let live = || store.engine.state().images().filter_map(|i| Some(i.disk.as_ref()?.sha256.clone())).collect();
+            if let Err(error) = store.blobs.collect(live) {
+                tracing::warn!(%error, "cannot remove unused blobs");
+            }
+            store.lost_copies()
+        });
+        for command in lost.await.unwrap_or_default() {
+            tracing::warn!(%command, "the file of an image is missing");
+            if let Err(refusal) = report(&self.engine, &[command]).await {
+                tracing::debug!(%refusal, "the image has changed meanwhile");
+            }
+        }
+    }
+
+    fn lost_copies(&self) -> Vec<Command> {
+        let state = self.engine.state();
+        let here = state.images().filter(|image| image.disk.is_some() && image.nodes.contains(&self.node));
+        here.filter(|image| self.blobs.path(&image.sha256).try_exists().is_ok_and(|exists| !exists))
+            .map(|image| Command::ImageCopy { name: image.name.clone(), sha256: image.sha256.clone(), present: false })
+            .collect()
+    }
+
+    pub(super) fn uploads(&self) -> MutexGuard<'_, BTreeMap<ImportId, UploadInput>> {
+        self.uploads.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn all_progress(&self) -> MutexGuard<'_, BTreeMap<ImportId, Progress>> {
+        self.progress.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}

@@ -1,0 +1,179 @@
+//! Runs a program on untrusted files: without privileges, a network or other files, and with resource limits.
+//!
+//! The program gets its own mount, network, IPC and pid namespaces. Its root has the host's programs and libraries,
+//! read-only, and the files that are named. An ordinary user needs unprivileged user namespaces for this.
+
+use super::HostError;
+use std::path::Path;
+use std::process::{ExitStatus, Stdio};
+use std::time::Duration;
+use tokio::io::{AsyncRead, AsyncReadExt};
+use tokio::process::{Child, ChildStdout, Command};
+use tokio::sync::oneshot;
+
+/// The address space of the program. qemu-img's threads reserve far more than they use.
+const ADDRESS_SPACE_BYTES: u64 = 2 << 30;
+/// How much of the standard output [`Sandbox::run`] keeps.
+const OUTPUT_BYTES_MAX: u64 = 1 << 20;
+/// How much of the standard error goes into a message.
+const STDERR_BYTES_MAX: u64 = 400;
+/// The exit code of [`ENTER`] when it cannot build the root.
+const EXIT_SETUP: i32 = 125;
+
+/// Builds the root on /sys, which every host has and nothing here needs. The arguments are `ro|rw NAME PATH` for each
+/// file, `--`, and the command. qemu-img probes /dev/null for file locks; an empty file will do.
+const ENTER: &str = r#"
+set -eu
+trap 'exit 125' EXIT
+mount -n -t tmpfs -o size=64k,mode=755 sandbox /sys
+cd /sys
+for name in usr bin lib lib64; do
+    if [ -L "/$name" ]; then cp -P "/$name" .
+    elif [ -d "/$name" ]; then mkdir "$name"; mount -n --rbind -o ro "/$name" "$name"
+    fi
+done
+mkdir -m 755 dev; : >null; chmod 666 null; : >dev/null; mount -n --bind null dev/null
+while [ "$1" != -- ]; do : >"$2"; mount -n --bind -o "$1" "$3" "$2"; shift 3; done
+mount -n -o remount,bind,ro,nosuid,nodev /sys
+exec unshare --root=/sys --wd=/ "$@"
+"#;
+
+/// What a sandboxed program may use.
+#[derive(Debug, Clone, Copy)]
+pub struct Sandbox<'a> {
+    /// Its uid and gid, which must be able to use the files. None if the daemon is not root.
+    pub run_as: Option<(u32, u32)>,
+    /// Files that it can read, each at `/NAME`: the name and the absolute path.
+    pub inputs: &'a [(&'a str, &'a Path)],
+    /// An existing file that it can write at `/output`, and the largest size that the file may reach.
+    pub output: Option<(&'a Path, u64)>,
+    /// The time limit of [`Sandbox::run`], and the CPU time limit.
+    pub timeout: Duration,
+}
+
+/// A running program. Dropping it kills all of its processes.
+#[derive(Debug)]
+pub struct Sandboxed {
+    program: String,
+    child: Child,
+    /// Holds the thread that is the program's parent.
+    _parent: oneshot::Sender<()>,
+}
+
+impl Sandbox<'_> {
+    /// Runs a program to its end and returns its standard output.
+    ///
+    /// # Errors
+    /// It cannot be started, fails or times out.
+    pub async fn run(&self, program: &str, arguments: &[&str]) -> Result<Vec<u8>, HostError> {
+        let run = async {
+            let (process, stdout) = self.spawn(program, arguments).await?;
+            let (output, ended) = tokio::join!(read_start(Some(stdout), OUTPUT_BYTES_MAX), process.wait());
+            ended.map(|()| output)
+        };
+        let timed_out = |_| Err(HostError(format!("{program} timed out after {}s", self.timeout.as_secs())));
+        tokio::time::timeout(self.timeout, run).await.unwrap_or_else(timed_out)
+    }
+
+    /// Starts a program. The caller reads its standard output, calls [`Sandboxed::wait`] meanwhile and sets a deadline.
+    ///
+    /// # Errors
+    /// It cannot be started.
+    pub async fn spawn(&self, program: &str, arguments: &[&str]) -> Result<(Sandboxed, ChildStdout), HostError> {
+        let mut command = self.command();
+        command.arg(program).args(arguments);
+        let ((started, child), (parent, dropped)) = (oneshot::channel(), oneshot::channel::<()>());
+        // The parent-death signal is sent when the parent thread exits, so that thread must outlive the program.
+        tokio::task::spawn_blocking(move || {
+            if started.send(command.spawn()).is_ok() {
+                let _dropped = dropped.blocking_recv();
+            }
+        });
+        let failed = |error: &dyn std::fmt::Display| HostError(format!("cannot start {program}: {error}"));
+        let mut child = child.await.map_err(|error| failed(&error))?.map_err(|error| failed(&error))?;
+        let stdout = child.stdout.take().ok_or_else(|| failed(&"it has no standard output"))?;
+        Ok((Sandboxed { program: program.to_owned(), child, _parent: parent }, stdout))
+    }
+
+    fn command(&self) -> Command {
+        let mut command = Command::new("setpriv");
+        command.env_clear().env("PATH", "/usr/local/bin:/usr/bin:/bin").env("MALLOC_ARENA_MAX", "2");
+        command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
+        command.args(["--pdeathsig=KILL", "unshare"]).args(self.run_as.is_none().then_some("--map-root-user"));
+        command.args(["--mount", "--net", "--ipc", "--pid", "--kill-child", "sh", "-c", ENTER, "sandbox"]);
+        for (name, path) in self.inputs {
+            command.args(["ro", name]).arg(path);
+        }
+        if let Some((path, _)) = self.output {
+            command.args(["rw", "output"]).arg(path);
+        }
+        command.args(["--", "prlimit", "--core=0"]).args([
+            format!("--as={ADDRESS_SPACE_BYTES}"),
+            format!("--cpu={}", self.timeout.as_secs().max(1)),
+            format!("--fsize={}", self.output.map_or(0, |(_, bytes)| bytes)),
+        ]);
+        command.args(["setpriv", "--pdeathsig=KILL", "--no-new-privs", "--bounding-set=-all", "--inh-caps=-all"]);
+        if let Some((uid, gid)) = self.run_as {
+            command.args([format!("--reuid={uid}"), format!("--regid={gid}")]).arg("--clear-groups");
+        }
+        command.arg("--");
+        command
+    }
+}
+
+impl Sandboxed {
+    /// Waits for the program to exit.
+    ///
+    /// # Errors
+    /// It failed; the message has the start of its standard error.
+    pub async fn wait(mut self) -> Result<(), HostError> {
+        let stderr = read_start(self.child.stderr.take(), STDERR_BYTES_MAX).await;
+        let status = self.child.wait().await.map_err(|error| HostError::io(&self.program, error))?;
+        if status.success() { Ok(()) } else { Err(failure(&self.program, status, &String::from_utf8_lossy(&stderr))) }
+    }
+}
+
+fn failure(program: &str, status: ExitStatus, stderr: &str) -> HostError {
+    let stderr = stderr.split_whitespace().collect::<Vec<_>>().join(" ");
+    if status.code() == Some(EXIT_SETUP) || stderr.starts_with("unshare:") {
+        return HostError(format!("cannot sandbox {program}, which needs root or user namespaces: {stderr}"));
+    }
+    HostError(format!("{program} failed ({status}): {stderr}"))
+}
+
+/// Reads a pipe to its end and keeps its start. A read error ends it early; the exit status tells the outcome.
+async fn read_start(pipe: Option<impl AsyncRead + Unpin>, bytes_max: u64) -> Vec<u8> {
+    let mut start = Vec::new();
+    if let Some(mut pipe) = pipe
+        && (&mut pipe).take(bytes_max).read_to_end(&mut start).await.is_ok()
+    {
+        let _rest = tokio::io::copy(&mut pipe, &mut tokio::io::sink()).await;
+    }
+    start
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::os::unix::fs::PermissionsExt;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_program_sees_only_its_files_and_is_limited() {
+        let directory = tempfile::tempdir().unwrap();
+        let [input, output, other] = ["input", "output", "other"].map(|name| directory.path().join(name));
+        for path in [&input, &output, &other] {
+            std::fs::write(path, "text").unwrap();
+            std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o666)).unwrap();
+        }
+        let run_as = rustix::process::geteuid().is_root().then_some((65_534, 65_534));
+        let (inputs, timeout) = ([("input", input.as_path())], Duration::from_secs(300));
+        let sandbox = Sandbox { run_as, inputs: &inputs, output: Some((&output, 1_000)), timeout };
+        assert_eq!(sandbox.run("cat", &["/input"]).await.unwrap(), b"text");
+        assert!(sandbox.run("cat", &[other.to_str().unwrap()]).await.unwrap_err().0.contains("No such file"));
+        assert!(sandbox.run("cp", &["/output", "/input"]).await.unwrap_err().0.contains("Read-only"));
+        sandbox.run("truncate", &["-s", "1000", "/output"]).await.unwrap();
+        sandbox.run("truncate", &["-s", "1001", "/output"]).await.unwrap_err();
+        let hasty = Sandbox { timeout: Duration::from_secs(1), ..sandbox };
+        assert!(hasty.run("sleep", &["1000"]).await.unwrap_err().0.contains("timed out"));
+    }
+}

@@ -1,0 +1,102 @@
+//! The copies of imported images: which nodes have one, which need one, and what happens when a node goes away.
+
+use super::{Image, ImportStatus};
+use crate::engine::state::apply::Work;
+use crate::engine::state::{Node, NodeId, Reply, Schedule, State, Vm, What};
+use crate::text::Refusal;
+
+const NO_COPY: &str = "no node has a copy any more; import the same file again under this name";
+
+impl Image {
+    /// Forgets the nodes for which `is_gone` holds, with their copies and the import that one of them was doing.
+    pub(in crate::engine::state) fn without_copies(&self, is_gone: impl Fn(NodeId) -> bool) -> Image {
+        let nodes = self.nodes.iter().copied().filter(|node| !is_gone(*node)).collect();
+        let mut image = Image { nodes, ..self.clone() };
+        match &self.import {
+            Some(import) if import.is_active() && is_gone(import.node) => {
+                image.fail("the node that was importing it is no longer in the cluster; import it again");
+            }
+            Some(import) if import.status == ImportStatus::Ready && image.nodes.is_empty() => image.fail(NO_COPY),
+            _ => {}
+        }
+        image
+    }
+}
+
+/// True if the node is not being emptied.
+fn stays(node: &Node) -> bool {
+    matches!(node.schedule, Schedule::Open | Schedule::Cordoned)
+}
+
+impl State {
+    /// An imported image that the VM needs and the node does not have.
+    pub fn missing_image(&self, vm: &Vm, node: NodeId) -> Option<&Image> {
+        let mut images = vm.images().filter_map(|name| self.images.get(name));
+        images.find(|image| image.disk.is_some() && !image.nodes.contains(&node))
+    }
+
+    /// The node that must fetch the image because every node that has it is being drained.
+    pub fn image_heir(&self, image: &Image) -> Option<NodeId> {
+        let holders = || image.nodes.iter().filter_map(|node| self.nodes.get(node));
+        if image.disk.is_none() || holders().any(stays) || !holders().any(Node::is_there) {
+            return None;
+        }
+        let can_serve = |node: &&Node| stays(node) && node.is_there() && !node.address.is_empty();
+        self.nodes.values().find(can_serve).map(|node| node.id)
+    }
+
+    /// True while the drain of a node waits for another node to fetch one of its images.
+    pub(in crate::engine::state) fn is_handing_over_images(&self, node: NodeId) -> bool {
+        self.images.values().any(|image| image.nodes.contains(&node) && self.image_heir(image).is_some())
+    }
+
+    /// Refuses to remove a node that has the only copy of an imported image.
+    pub(in crate::engine::state) fn check_no_last_copy(&self, node: &Node) -> Result<(), Refusal> {
+        let is_last = |image: &&Image| image.disk.is_some() && image.nodes.iter().eq([&node.id]);
+        match self.images.values().find(is_last) {
+            None => Ok(()),
+            Some(image) => Err(Refusal::busy(format!(
+                "node '{}' is busy: it has the only copy of image '{}'; drain it or delete the image, or use \
+                 'forget' if the node is gone for good",
+                node.name, image.name
+            ))),
+        }
+    }
+}
+
+impl Work<'_> {
+    /// The submitting node has gained or lost its copy of an image.
+    pub(in crate::engine::state) fn image_copy(
+        &mut self,
+        called: &str,
+        sha256: &str,
+        present: bool,
+    ) -> Result<Reply, Refusal> {
+        let mut image = self.image_there(called)?;
+        if image.disk.as_ref().is_none_or(|disk| disk.sha256 != sha256) {
+            return Err(Refusal::stale(format!("image '{called}' has been replaced")));
+        }
+        if image.nodes.contains(&self.node) == present {
+            return Ok(Reply::Unchanged);
+        }
+        if present {
+            image.nodes.insert(self.node);
+            image.set_status(ImportStatus::Ready);
+        } else {
+            image = image.without_copies(|node| node == self.node);
+        }
+        self.put_image(image, What::Set);
+        self.room_grew();
+        Ok(Reply::Done)
+    }
+
+    /// Gives up the copies and imports of a node that leaves the cluster.
+    pub(in crate::engine::state) fn lose_image_copies(&mut self, gone: NodeId) {
+        let imported = self.state.images.values().filter(|image| image.import.is_some());
+        let changed = |image: &Image| Some(image.without_copies(|node| node == gone)).filter(|after| after != image);
+        for image in imported.filter_map(changed).collect::<Vec<_>>() {
+            let what = image.failure().map_or(What::Set, What::failed);
+            self.put_image(image, what);
+        }
+    }
+}

@@ -1,0 +1,4 @@
+//! Files in the data directory.
+
+pub mod blobs;
+pub mod disk_format;

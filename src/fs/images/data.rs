@@ -1,0 +1,107 @@
+//! `images/NAME/data`: the file of an imported image. It is written once, in order, and the close ends the upload.
+//!
+//! It is seekable, because cp(1) seeks over the holes of a sparse file and other nodes resume a fetch at an offset.
+
+use super::image;
+use crate::engine::agent::{ImageStore, Upload};
+use crate::engine::state::{Image, ImageId};
+use crate::fs::forward;
+use crate::fs::handles::{Open, not_for};
+use crate::fs::server::Server;
+use crate::fs::table::{Asked, Blob};
+use crate::fs::tree::{Answer, Handle, OpenMode};
+use crate::text::{Code, Refusal};
+use bytes::Bytes;
+use std::sync::Arc;
+
+pub(super) static DATA: Blob = Blob { open, size, truncate };
+
+/// The most that one read returns, which is also the largest 9P message.
+const READ_BYTES_MAX: u64 = 1 << 20;
+
+fn store(server: &Server) -> Result<&Arc<ImageStore>, Refusal> {
+    server.image_store().ok_or_else(|| Refusal::new(Code::Unsupported, "this node has no image store"))
+}
+
+/// Only a ready, imported image has contents.
+fn readable_bytes(image: &Image) -> u64 {
+    if image.disk.is_some() && !image.nodes.is_empty() { image.size_bytes } else { 0 }
+}
+
+fn size(asked: &Asked<'_>) -> u64 {
+    image(asked).map_or(0, readable_bytes)
+}
+
+fn truncate(asked: &Asked<'_>, bytes: u64) {
+    if let Some(store) = asked.server.image_store() {
+        store.truncate_upload(ImageId(asked.object), bytes);
+    }
+}
+
+fn open(asked: &Asked<'_>, how: OpenMode) -> Result<Arc<dyn Handle>, Refusal> {
+    let (image, open) = (image(asked)?, Open::of(asked));
+    let size_bytes = readable_bytes(image);
+    if how.write {
+        // The mode bits allow the open. A refusal is for the write, where every client reports it.
+        let upload = match image.import {
+            Some(_) => store(asked.server).and_then(|store| store.begin_upload(image)).map(Arc::new),
+            None => Err(Refusal::invalid("invalid write: this is a kernel image; import a disk under another name")),
+        };
+        return Ok(Arc::new(Writer { open, upload }));
+    }
+    if size_bytes > 0 && !image.nodes.contains(&asked.server.node()) {
+        return forward::of_image(asked, image, how);
+    }
+    Ok(Arc::new(Reader { open, sha256: image.sha256.as_str().into(), size_bytes }))
+}
+
+struct Reader {
+    open: Open,
+    sha256: Arc<str>,
+    size_bytes: u64,
+}
+
+impl Handle for Reader {
+    fn read(&self, offset: u64, count: usize) -> Answer<Bytes> {
+        let left = self.size_bytes.saturating_sub(offset).min(READ_BYTES_MAX);
+        let count = count.min(usize::try_from(left).unwrap_or(0));
+        if count == 0 {
+            return Answer::Now(Ok(Bytes::new()));
+        }
+        let (open, sha256) = (self.open.clone(), self.sha256.clone());
+        Answer::Later(Box::pin(async move { open.noted(store(&open.server)?.read(&sha256, offset, count).await) }))
+    }
+
+    fn write(&self, _offset: u64, _data: Bytes) -> Answer<usize> {
+        Answer::Now(Err(not_for("writing")))
+    }
+}
+
+struct Writer {
+    open: Open,
+    upload: Result<Arc<Upload>, Refusal>,
+}
+
+impl Handle for Writer {
+    fn read(&self, _offset: u64, _count: usize) -> Answer<Bytes> {
+        Answer::Now(Err(not_for("reading alone")))
+    }
+
+    fn write(&self, offset: u64, data: Bytes) -> Answer<usize> {
+        let (open, upload, count) = (self.open.clone(), self.upload.clone(), data.len());
+        Answer::Later(Box::pin(async move {
+            let written = async { upload?.write(offset, data).await };
+            open.noted(written.await).map(|()| count)
+        }))
+    }
+}
+
+impl Drop for Writer {
+    fn drop(&mut self) {
+        if let Ok(upload) = &self.upload
+            && !self.open.server.is_shutting_down()
+        {
+            upload.close();
+        }
+    }
+}

@@ -1,0 +1,54 @@
+//! `images/new`: the attributes of an import.
+
+use crate::engine::agent::{catalogue, parse_url};
+use crate::engine::state::image::{ImageSource, ImportRequest};
+use crate::engine::state::{Command, Operation, State};
+use crate::fs::table::{Asked, Maker};
+use crate::fs::tree::OpenMode;
+use crate::fs::verbs::Attributes;
+use crate::text::{Attr, Refusal, size};
+
+pub(super) static MAKER: Maker = Maker { right: Operation::Create, command, usage };
+
+const ATTRIBUTES: &[&str] = &["name", "url", "catalogue", "mirror", "sha256", "size", "firmware"];
+
+fn usage(_state: &State) -> String {
+    format!(
+        "# Imports a disk image. Without url= or catalogue=, copy the file to images/NAME/data next.\n\
+         # name=NAME        required\n\
+         # url=URL          the node downloads it over HTTP or HTTPS; admins only\n\
+         # catalogue=ENTRY  the node downloads one of: {}\n\
+         # mirror=URL       replaces the server of a catalogue entry; admins only\n\
+         # sha256=HASH      of the file as it is sent; the import fails if it differs\n\
+         # size=SIZE        likewise; size=later if `set size=` follows before data is closed\n\
+         # firmware=KIND    bios or uefi, the default of its VMs; default: bios\n",
+        catalogue::names()
+    )
+}
+
+fn command(_asked: &Asked<'_>, attrs: &[Attr], _how: OpenMode) -> Result<Command, Refusal> {
+    let attributes = Attributes::new(attrs, ATTRIBUTES, "an image")?;
+    let name = attributes.text("name").ok_or_else(|| Refusal::invalid("invalid image: name= is missing"))?;
+    let size_follows = attributes.text("size") == Some("later");
+    let request = ImportRequest {
+        source: source(&attributes)?,
+        sha256: attributes.text("sha256").map(str::to_ascii_lowercase),
+        size_bytes: if size_follows { None } else { attributes.parsed("size", size::parse)? },
+        size_follows,
+        firmware: attributes.parsed("firmware", str::parse)?.unwrap_or_default(),
+    };
+    Ok(Command::ImageImport { name: name.to_owned(), request })
+}
+
+fn source(attributes: &Attributes<'_>) -> Result<ImageSource, Refusal> {
+    let url = |key| attributes.parsed(key, |text| parse_url(text).map(String::from));
+    match (url("url")?, attributes.text("catalogue"), url("mirror")?) {
+        (None, None, None) => Ok(ImageSource::Upload),
+        (Some(url), None, None) => Ok(ImageSource::Url { url }),
+        (None, Some(entry), mirror) => {
+            Ok(ImageSource::Catalogue { entry: catalogue::find(entry)?.name.to_owned(), mirror })
+        }
+        (Some(_), Some(_), _) => Err(Refusal::invalid("invalid image: give url= or catalogue=, not both")),
+        (_, None, Some(_)) => Err(Refusal::invalid("invalid mirror=: it needs catalogue=")),
+    }
+}
