@@ -7,7 +7,7 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 
 /// SIGINT, SIGTERM and SIGHUP. From when they are listened to none of them ends this process by itself.
 #[derive(Debug)]
-pub struct Ends(Vec<Signal>);
+pub struct Ends(Vec<(SignalKind, Signal)>);
 
 impl Ends {
     /// Those that are ignored stay so: nohup(1) and a shell's `&` have seen to that.
@@ -15,19 +15,32 @@ impl Ends {
     /// # Errors
     /// The kernel refuses, or does not say which are ignored.
     pub fn listen() -> io::Result<Ends> {
+        Ends::listen_to([SignalKind::interrupt(), SignalKind::terminate(), SignalKind::hangup()])
+    }
+
+    /// As [`Ends::listen`], for other signals.
+    ///
+    /// # Errors
+    /// As [`Ends::listen`].
+    pub fn listen_to(kinds: impl IntoIterator<Item = SignalKind>) -> io::Result<Ends> {
         let ignored = ignored_signals()?;
-        let all = [SignalKind::interrupt(), SignalKind::terminate(), SignalKind::hangup()];
-        let heard = all.into_iter().filter(|kind| ignored & (1 << (kind.as_raw_value() - 1)) == 0);
-        heard.map(signal).collect::<io::Result<_>>().map(Ends)
+        let heard = kinds.into_iter().filter(|kind| ignored & (1 << (kind.as_raw_value() - 1)) == 0);
+        heard.map(|kind| Ok((kind, signal(kind)?))).collect::<io::Result<_>>().map(Ends)
     }
 
     /// Resolves when one of them comes.
     pub async fn asked(&mut self) {
-        poll_fn(|context| match self.0.iter_mut().any(|signal| signal.poll_recv(context).is_ready()) {
-            true => Poll::Ready(()),
-            false => Poll::Pending,
+        self.next().await;
+    }
+
+    /// Waits for a signal and returns which it was.
+    pub async fn next(&mut self) -> SignalKind {
+        poll_fn(|context| {
+            let mut signals = self.0.iter_mut();
+            let received = signals.find_map(|(kind, signal)| signal.poll_recv(context).is_ready().then_some(*kind));
+            received.map_or(Poll::Pending, Poll::Ready)
         })
-        .await;
+        .await
     }
 }
 

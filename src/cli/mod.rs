@@ -2,6 +2,7 @@
 //! of `jobs.rs`.
 
 mod image;
+mod guest_access;
 mod jobs;
 mod progress;
 
@@ -96,6 +97,12 @@ pub enum Verb {
         /// Which
         path: String,
     },
+    /// Run a command as root in a VM, and exit with its status
+    Exec(guest_access::Exec),
+    /// Copy a file to or from a VM
+    Cp(guest_access::Cp),
+    /// Connect the terminal to a VM's serial console; Ctrl-] detaches
+    Console(guest_access::Console),
     /// Print the cluster's status and the machines
     Status,
     /// Run a command once, as a job: print its number, or follow it
@@ -163,6 +170,8 @@ enum Failure {
         "job {job} has ended, and what it has printed is on node '{node}', which can't be reached: 'blixard logs {job}' shows it when that is back"
     )]
     OutputAway { job: String, node: String },
+    #[error("{0}")]
+    GuestAccess(String),
     /// Whoever read our output has gone: that is not an error.
     #[error("nobody reads the output")]
     PipeClosed,
@@ -202,6 +211,7 @@ pub fn run(at: &At, verb: &Verb) -> ExitCode {
             // None of the codes that a job may end with.
             match verb {
                 Verb::Run(run) if run.follows() => ExitCode::from(jobs::EXIT_NEVER_RAN),
+                Verb::Exec(_) => ExitCode::from(jobs::EXIT_NEVER_RAN),
                 _ => ExitCode::FAILURE,
             }
         }
@@ -222,6 +232,9 @@ async fn carry_out(client: &Client, verb: &Verb) -> Result<ExitCode, Failure> {
     let done = match verb {
         Verb::Run(run) => return jobs::run(client, run).await,
         Verb::Image(command) => image::run(client, command).await,
+        Verb::Exec(args) => return guest_access::exec(client, args).await,
+        Verb::Cp(args) => return guest_access::copy(client, args).await,
+        Verb::Console(args) => return guest_access::console(client, args).await,
         Verb::Jobs => jobs::list(client).await,
         Verb::Logs(logs) => return jobs::logs(client, logs).await,
         Verb::Cancel { jobs } => return jobs::cancel(client, jobs).await,

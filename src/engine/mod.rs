@@ -13,6 +13,7 @@ mod divergence;
 mod failure;
 mod folder;
 mod gather;
+mod guest_access;
 mod handle;
 pub mod host;
 pub mod hypervisor;
@@ -30,6 +31,7 @@ pub use audit::AuditLines;
 pub use changes::Changes;
 pub use failure::Failure;
 pub use folder::{DataFolder, FolderError, hold};
+pub use guest_access::GuestAccess;
 pub use handle::{Engine, Options};
 pub use pieces::PieceReader;
 pub use recovery::state_of_log;
@@ -43,7 +45,7 @@ use futures::future::BoxFuture;
 use state::{JobId, VmId};
 
 /// What only the host itself knows, for the files of the tree that show it. Implemented by the agent.
-pub trait LocalHost: Send + Sync + 'static {
+pub trait LocalHost: GuestAccess + Send + Sync + 'static {
     /// A VM's past console output, oldest first, bounded; empty if it never ran here.
     fn console_log(&self, vm: VmId) -> Result<Bytes, Refusal>;
     /// Opens a VM's serial console.

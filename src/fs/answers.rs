@@ -86,6 +86,21 @@ impl Answers {
         }))
     }
 
+    /// Answers a write of `size` bytes with the text that `work` produces.
+    pub(super) fn compute(
+        &self,
+        size: usize,
+        work: impl Future<Output = Result<String, Refusal>> + Send + 'static,
+    ) -> Answer<usize> {
+        self.set(String::new());
+        let writing = Writing::new(self);
+        Answer::Later(Box::pin(async move {
+            writing.0.set(work.await?);
+            drop(writing);
+            Ok(size)
+        }))
+    }
+
     /// Submits what was written, and answers with what `answer` makes of the replies.
     pub(super) fn submit(
         &self,

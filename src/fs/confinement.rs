@@ -30,7 +30,7 @@ pub(super) fn sees(state: &State, user: &str, place: Place) -> bool {
     match Parts::of(place) {
         Parts { kind: ROOT, file: 0, .. } => true,
         Parts { kind: ROOT, file, .. } => ROOT_FILES.iter().any(|f| f.number == file && OPEN_TO_ALL.contains(&f.name)),
-        Parts { kind, file: 0, object: 0 } => kind == vms::KIND.number,
+        Parts { kind, file: 0, object: 0, .. } => kind == vms::KIND.number,
         Parts { object: 0, .. } => false,
         _ => state.reaches(user, about(place)),
     }

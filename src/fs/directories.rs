@@ -3,15 +3,11 @@
 use super::place::{LINK, Parts, ROOT};
 use super::root::{FILES as ROOT_FILES, KINDS};
 use super::server::{At, Server};
+use super::subdirectories;
 use super::table::{File, Kind as ObjectKind};
 use super::tree::{Caller, Creation, DirEntry, Kind, Place, Tree};
 use crate::engine::state::{Command, State};
 use crate::text::{Code, Refusal, attrs::shown, nearest};
-
-/// The directory entry kinds and numbers for a table's files.
-fn file_entry(file: &File, kind: u8, object: u64) -> (Place, Kind) {
-    (Parts::new(kind, file.number, object).pack(), file.kind())
-}
 
 /// The directory of this name of a kind, in another's or in the root.
 fn kind_in(within: Option<u8>, name: &str) -> Option<Place> {
@@ -28,19 +24,18 @@ impl Server {
     /// The files of a table as entries after a cookie. False: the visitor has had enough.
     pub(super) fn visit_files(
         files: &[File],
-        kind: u8,
-        object: u64,
+        directory: Parts,
         after: u64,
         visit: &mut dyn FnMut(DirEntry) -> bool,
     ) -> bool {
         files.iter().filter(|f| u64::from(f.number) > after).all(|file| {
-            let (place, entry_kind) = file_entry(file, kind, object);
-            visit(DirEntry { name: file.name.to_owned(), place, kind: entry_kind, cookie: u64::from(file.number) })
+            let place = Parts { file: file.number, ..directory }.pack();
+            visit(DirEntry { name: file.name.to_owned(), place, kind: file.kind(), cookie: u64::from(file.number) })
         })
     }
 
     pub(super) fn visit_root(after: u64, visit: &mut dyn FnMut(DirEntry) -> bool) {
-        if !Server::visit_files(ROOT_FILES, ROOT, Parts::of(Place::ROOT).object, after, visit) {
+        if !Server::visit_files(ROOT_FILES, Parts::of(Place::ROOT), after, visit) {
             return;
         }
         Server::visit_kinds(None, Server::OBJECTS_FROM, after, visit);
@@ -56,7 +51,7 @@ impl Server {
     }
 
     pub(super) fn visit_folder(state: &State, kind: &ObjectKind, after: u64, visit: &mut dyn FnMut(DirEntry) -> bool) {
-        let has_more = Server::visit_files(kind.files, kind.number, 0, after, visit)
+        let has_more = Server::visit_files(kind.files, Parts::new(kind.number, 0, 0), after, visit)
             && Server::visit_kinds(Some(kind.number), Server::KINDS_FROM, after, visit);
         if !has_more {
             return;
@@ -85,7 +80,14 @@ impl Server {
         Refusal::not_found(format!("'{}' was not found{hint}", shown(name)))
     }
 
-    pub(super) fn walk_in(state: &State, at: &At, parts: Parts, name: &str) -> Result<Place, Refusal> {
+    pub(super) fn walk_in(
+        &self,
+        state: &State,
+        who: &Caller,
+        at: &At,
+        parts: Parts,
+        name: &str,
+    ) -> Result<Place, Refusal> {
         let in_table = |files: &'static [File], kind: u8, object: u64| {
             files.iter().find(|f| f.name == name).map(|f| Parts::new(kind, f.number, object).pack())
         };
@@ -110,8 +112,10 @@ impl Server {
             }
             At::Object(kind, _) => {
                 let found = in_table(kind.object_files, kind.number, parts.object);
+                let found = found.or_else(|| subdirectories::find(parts, name));
                 found.ok_or_else(|| Server::not_found(name, kind.object_files))
             }
+            At::Subdirectory(directory, ..) => directory.walk(self, state, who, parts, name),
             At::Link(_) | At::File(..) | At::Own(..) => {
                 Err(Refusal::new(Code::NotDirectory, "invalid path: this is not a directory"))
             }
@@ -119,9 +123,12 @@ impl Server {
     }
 
     pub(super) fn parent(parts: Parts) -> Place {
+        if let Some(directory) = subdirectories::containing(parts) {
+            return directory.parent(parts);
+        }
         match parts {
             Parts { kind: ROOT, .. } => Place::ROOT,
-            Parts { kind, file: 0, object: 0 } => {
+            Parts { kind, file: 0, object: 0, .. } => {
                 let within = KINDS.iter().find(|k| k.number == kind).and_then(|kind| kind.within);
                 within.map_or(Place::ROOT, |above| Parts::new(above, 0, 0).pack())
             }
@@ -141,7 +148,7 @@ impl Server {
                     not_permitted(format!("no permission for rmdir: objects of /{} can't be deleted so", kind.name))
                 }
             },
-            (At::Object(..) | At::Folder(_) | At::Root, false) => {
+            (At::Object(..) | At::Subdirectory(..) | At::Folder(_) | At::Root, false) => {
                 Err(Refusal::new(Code::IsDirectory, "invalid rm: this is a directory; rmdir deletes an object"))
             }
             (At::Link(_), false) => not_permitted(format!(

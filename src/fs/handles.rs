@@ -35,15 +35,16 @@ pub(super) struct Open {
     pub(super) server: Server,
     pub(super) who: Caller,
     pub(super) object: u64,
+    pub(super) member: u64,
 }
 
 impl Open {
     pub(super) fn of(asked: &Asked<'_>) -> Open {
-        Open { server: asked.server.clone(), who: asked.who.clone(), object: asked.object }
+        Open { server: asked.server.clone(), who: asked.who.clone(), object: asked.object, member: asked.member }
     }
 
     pub(super) fn asked<'a>(&'a self, state: &'a Arc<State>) -> Asked<'a> {
-        Asked { server: &self.server, state, who: &self.who, object: self.object }
+        Asked { server: &self.server, state, who: &self.who, object: self.object, member: self.member }
     }
 
     /// Notes a refusal in the caller's `/err` on its way out.

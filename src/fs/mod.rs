@@ -2,6 +2,7 @@
 //!
 //! - `tree.rs`: the contract with the fronts that serve it
 //! - `table.rs`: what a directory's table is made of; `root.rs`, `vms.rs`, `nodes.rs`, `ipam.rs`, `images.rs`, `users.rs`, `jobs.rs`, `queues.rs`, `adapters.rs`: the tables
+//! - `subdirectories.rs`: directories inside an object, such as `vms/ID/exec`
 //! - `place.rs`: places packed into qid paths and inode numbers
 //! - `fuse/`, `ninep/`: the fronts; `remote/`: another node's tree, for the FUSE front
 //! - `server.rs`, `directories.rs`: walk, stat, readdir, open and remove, all derived from the tables
@@ -50,6 +51,7 @@ pub mod sessions;
 mod shares;
 mod stats;
 mod streams;
+mod subdirectories;
 mod table;
 mod texts;
 pub mod tree;

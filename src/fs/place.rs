@@ -8,6 +8,9 @@
 //! ```
 //! The root directory is kind 0, file 0, object 1: the number 1 that FUSE wants. Its files are of object 1, too. A kind's own directory
 //! and files are of object 0, which no object has. File 0 is the directory itself, [`LINK`] the link with the object's name.
+//!
+//! A member of an object's subdirectory (`vms/7/exec/N`) and the member's files need two numbers. Their places have
+//! bit 62 set, and bits 47 to 0 are split into the member (20 bits) and the object (28 bits).
 
 use super::tree::Place;
 
@@ -17,6 +20,14 @@ pub(super) const ROOT: u8 = 0;
 pub(super) const LINK: u8 = 255;
 /// Objects have 48 bits.
 const OBJECT_MASK: u64 = (1 << 48) - 1;
+/// The bit of the kind that marks the place of a member.
+const MEMBER_FLAG: u8 = 1 << 6;
+/// The width of the object in the place of a member.
+const PARENT_BITS: u32 = 28;
+/// The highest number of an object that can have members.
+pub(super) const PARENT_MAX: u64 = (1 << PARENT_BITS) - 1;
+/// The highest number of a member.
+pub(super) const MEMBER_MAX: u64 = OBJECT_MASK >> PARENT_BITS;
 
 /// A place taken apart.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -27,21 +38,31 @@ pub(super) struct Parts {
     pub(super) file: u8,
     /// Which object; 0 for the kind itself.
     pub(super) object: u64,
+    /// Which member of the object's subdirectory; 0 for none.
+    pub(super) member: u64,
 }
 
 impl Parts {
     /// The place of an object's file, or of the object's directory if `file` is 0.
     pub(super) fn new(kind: u8, file: u8, object: u64) -> Parts {
-        Parts { kind, file, object }
+        Parts { kind, file, object, member: 0 }
     }
 
     pub(super) fn of(place: Place) -> Parts {
         let [kind, file, ..] = place.0.to_be_bytes();
-        Parts { kind, file, object: place.0 & OBJECT_MASK }
+        let low = place.0 & OBJECT_MASK;
+        match kind & MEMBER_FLAG {
+            0 => Parts::new(kind, file, low),
+            _ => Parts { kind: kind & !MEMBER_FLAG, file, object: low & PARENT_MAX, member: low >> PARENT_BITS },
+        }
     }
 
     pub(super) fn pack(self) -> Place {
-        Place(u64::from(self.kind) << 56 | u64::from(self.file) << 48 | self.object & OBJECT_MASK)
+        let (kind, low) = match self.member {
+            0 => (self.kind, self.object),
+            member => (self.kind | MEMBER_FLAG, member << PARENT_BITS | self.object),
+        };
+        Place(u64::from(kind) << 56 | u64::from(self.file) << 48 | low & OBJECT_MASK)
     }
 }
 
@@ -52,13 +73,24 @@ mod tests {
 
     #[test]
     fn the_root_is_1() {
-        assert_eq!(Parts::of(Place::ROOT), Parts { kind: ROOT, file: 0, object: 1 });
+        assert_eq!(Parts::of(Place::ROOT), Parts::new(ROOT, 0, 1));
     }
 
     proptest! {
         #[test]
-        fn places_are_unique(kind in 0_u8..128, file: u8, object in 0_u64..1 << 48) {
-            let parts = Parts { kind, file, object };
+        fn places_are_unique(kind in 0..MEMBER_FLAG, file: u8, object in 0_u64..1 << 48) {
+            let parts = Parts::new(kind, file, object);
+            prop_assert_eq!(Parts::of(parts.pack()), parts);
+        }
+
+        #[test]
+        fn places_of_members_are_unique(
+            kind in 0..MEMBER_FLAG,
+            file: u8,
+            object in 1..=PARENT_MAX,
+            member in 1..=MEMBER_MAX,
+        ) {
+            let parts = Parts { kind, file, object, member };
             prop_assert_eq!(Parts::of(parts.pack()), parts);
         }
     }

@@ -125,6 +125,11 @@ fn readme(_asked: &Asked<'_>) -> Result<String, Refusal> {
         section(&folder, kind.files);
         let object = if kind.numbered { "ID" } else { "NAME" };
         section(&format!("{folder}/{object}"), kind.object_files);
+        for directory in super::subdirectories::of_kind(kind.number) {
+            let path = format!("{folder}/{object}/{}", directory.name);
+            section(&path, directory.files);
+            section(&format!("{path}/{}", directory.member_label), directory.member_files);
+        }
     }
     Ok(text)
 }

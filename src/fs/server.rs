@@ -11,12 +11,14 @@ use super::open_files::{Counted, OpenFiles};
 use super::place::{LINK, Parts, ROOT};
 use super::root::{FILES as ROOT_FILES, KINDS};
 use super::sessions::Sessions;
+use super::subdirectories::{self, Subdirectory};
 use super::table::{Asked, Content, File, Kind as ObjectKind, Object};
 use super::texts::Texts;
 use super::tree::{
     Answer, BY_A_NODE, Caller, Creation, Credential, DirEntry, Handle, Identity, Kind, OpenMode, Opened, Place, Stat,
     Tree, gone,
 };
+use super::vms::exec::ExecSessions;
 use crate::clock::HybridTime;
 use crate::engine::agent::ImageStore;
 use crate::engine::state::{About, By, NOBODY, NodeId, Operation, State, Touched};
@@ -47,6 +49,7 @@ struct Shared {
     sessions: Arc<Sessions>,
     late: Late,
     image_store: OnceLock<Arc<ImageStore>>,
+    exec_sessions: ExecSessions,
 }
 
 /// A version of as many bits as a qid has for it.
@@ -64,6 +67,8 @@ pub(super) enum At {
     Folder(&'static ObjectKind),
     /// An object's directory.
     Object(&'static ObjectKind, Object),
+    /// A subdirectory of an object; with a name, the directory of one of its members.
+    Subdirectory(&'static Subdirectory, Object, Option<String>),
     /// The link with an object's name.
     Link(Object),
     /// A file of a kind's directory.
@@ -90,6 +95,7 @@ impl Server {
             sessions: Arc::default(),
             late: Late::default(),
             image_store: OnceLock::new(),
+            exec_sessions: ExecSessions::new(),
         }))
     }
 
@@ -110,6 +116,11 @@ impl Server {
     /// The connections to other nodes.
     pub(super) fn lines(&self) -> &Lines {
         &self.0.lines
+    }
+
+    /// The exec sessions of the VMs on this node.
+    pub(super) fn exec_sessions(&self) -> &ExecSessions {
+        &self.0.exec_sessions
     }
 
     /// The file of the node's identity.
@@ -205,6 +216,9 @@ impl Server {
             };
         }
         let object = (kind.object)(state, parts.object).ok_or_else(gone)?;
+        if let Some(directory) = subdirectories::containing(parts) {
+            return directory.at(self, state, who, parts, object);
+        }
         match parts.file {
             0 => Ok(At::Object(kind, object)),
             LINK if kind.numbered && object.name.is_some() => Ok(At::Link(object)),
@@ -214,7 +228,7 @@ impl Server {
     }
 
     fn asked<'a>(&'a self, state: &'a Arc<State>, who: &'a Caller, object: u64) -> Asked<'a> {
-        Asked { server: self, state, who, object }
+        Asked { server: self, state, who, object, member: 0 }
     }
 
     /// The right that writing a file needs; None: nobody can.
@@ -302,7 +316,11 @@ impl Server {
                 (touched(state.directory(kind.entity).objects, Stat { mode, ..base }), Some((file, 0)))
             }
             // Numbers are never used again, names are.
-            At::Object(kind, object) => (Stat { lasting: kind.numbered, ..of(&object, base) }, None),
+            At::Object(kind, object) => {
+                let nlink = 2 + u32::try_from(subdirectories::of_kind(kind.number).count()).unwrap_or(0);
+                (Stat { lasting: kind.numbered, nlink, ..of(&object, base) }, None)
+            }
+            At::Subdirectory(_, object, member) => (Stat { lasting: member.is_none(), ..of(&object, base) }, None),
             At::Link(object) => {
                 let size = Parts::of(place).object.to_string().len() as u64;
                 (Stat { kind: Kind::Link, mode: 0o777, size, nlink: 1, lasting: false, ..of(&object, base) }, None)
@@ -498,7 +516,7 @@ impl Tree for Server {
             ));
         }
         let at = self.at(&state, who, dir)?;
-        let found = Server::walk_in(&state, &at, parts, name)?;
+        let found = self.walk_in(&state, who, &at, parts, name)?;
         if sees(&state, &who.user, found) { Ok(found) } else { Err(Server::not_found(name, &[])) }
     }
 
@@ -508,6 +526,7 @@ impl Tree for Server {
             At::Root => "/".to_owned(),
             At::Folder(kind) => kind.name.to_owned(),
             At::Own(_, file) | At::File(file, ..) => file.name.to_owned(),
+            At::Subdirectory(directory, _, member) => member.unwrap_or_else(|| directory.name.to_owned()),
             At::Object(kind, _) if kind.numbered => Parts::of(place).object.to_string(),
             At::Object(_, object) | At::Link(object) => object.name.ok_or_else(gone)?,
         })
@@ -553,8 +572,11 @@ impl Tree for Server {
                 None => Server::visit_folder(&state, kind, after, visit),
             },
             At::Object(kind, _) => {
-                Server::visit_files(kind.object_files, kind.number, Parts::of(dir).object, after, visit);
+                if Server::visit_files(kind.object_files, Parts::of(dir), after, visit) {
+                    subdirectories::visit_all(Parts::of(dir), after, visit);
+                }
             }
+            At::Subdirectory(directory, ..) => directory.visit(self, &state, who, Parts::of(dir), after, visit),
             At::Link(_) | At::File(..) | At::Own(..) => {
                 return Err(Refusal::new(Code::NotDirectory, "invalid path: this is not a directory"));
             }
@@ -578,7 +600,8 @@ impl Tree for Server {
             }
             At::File(file, object_id, _) => {
                 self.check_open(&state, who, file, place, how)?;
-                self.open_file(&self.asked(&state, who, object_id), place, file, how)
+                let asked = Asked { member: Parts::of(place).member, ..self.asked(&state, who, object_id) };
+                self.open_file(&asked, place, file, how)
             }
             At::Link(_) => Err(Refusal::invalid("invalid path: this is a link")),
             _ => Err(Refusal::new(Code::IsDirectory, "invalid open: this is a directory")),

@@ -104,6 +104,8 @@ pub(super) struct Asked<'a> {
     pub(super) who: &'a Caller,
     /// The object's number; of the root and of a kind's own files 0.
     pub(super) object: u64,
+    /// The member of the object's subdirectory that an opened file belongs to; 0 for none.
+    pub(super) member: u64,
 }
 
 /// A directory of objects below the root.

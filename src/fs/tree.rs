@@ -159,6 +159,19 @@ pub enum Answer<T> {
     Later(BoxFuture<'static, Result<T, Refusal>>),
 }
 
+impl<T> Answer<T> {
+    /// Waits for the result.
+    ///
+    /// # Errors
+    /// The refusal that the answer carries.
+    pub async fn resolve(self) -> Result<T, Refusal> {
+        match self {
+            Answer::Now(result) => result,
+            Answer::Later(wait) => wait.await,
+        }
+    }
+}
+
 /// An open file. One open has one handle; calls on it may come concurrently, and the handle orders them where it matters.
 /// Dropping it is the close.
 pub trait Handle: Send + Sync {

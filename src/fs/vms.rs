@@ -1,5 +1,7 @@
 //! `/vms`: the virtual machines.
 
+pub(super) mod exec;
+
 use super::table::{Asked, Content, File, Kind, Maker, Object};
 use super::verbs::{Act, Attributes, Verb};
 use super::{console, disk, events, stats, streams, vm_attrs, vm_text};

@@ -2,6 +2,7 @@
 //! commands' output and ends.
 
 use super::ask::{Ask, Ended};
+use super::session::{SessionSpec, WindowSize};
 use super::{MSIZE, greeting};
 use crate::ninep::client::{Client, ClientError, File, Follow};
 use crate::ninep::linux::open;
@@ -35,6 +36,11 @@ pub struct Running {
     out: File,
     err: File,
     wait: File,
+}
+
+/// Keeps an exec session in the guest. When it is dropped, the agent hangs up the session and forgets it.
+pub struct SessionLease {
+    _file: File,
 }
 
 impl Guest {
@@ -81,7 +87,20 @@ impl Guest {
     /// It refuses, or does not answer.
     pub async fn start(&self, ask: &Ask) -> Result<Running, ClientError> {
         let new = self.0.open("exec/new", open::READ_WRITE).await?;
-        new.write_within(Some(ANSWER_WITHIN), 0, ask.print().as_bytes()).await?;
+        self.start_with(&new, &ask.print()).await
+    }
+
+    /// Starts an exec session.
+    ///
+    /// # Errors
+    /// ENOENT if the agent is too old to have sessions; otherwise as [`Guest::start`].
+    pub async fn start_session(&self, spec: &SessionSpec) -> Result<(Running, SessionLease), ClientError> {
+        let file = self.0.open("exec/session", open::READ_WRITE).await?;
+        Ok((self.start_with(&file, &spec.print()).await?, SessionLease { _file: file }))
+    }
+
+    async fn start_with(&self, new: &File, line: &str) -> Result<Running, ClientError> {
+        new.write_within(Some(ANSWER_WITHIN), 0, line.as_bytes()).await?;
         let said = new.read_some(0, LINE_BYTES_MAX, Some(ANSWER_WITHIN)).await?;
         let number = std::str::from_utf8(&said).ok().and_then(|said| said.trim_end().parse().ok());
         let number = number.ok_or_else(|| ClientError::Protocol("a guest's command has no number".to_owned()))?;
@@ -109,6 +128,14 @@ impl Running {
     /// The guest does not answer.
     pub async fn signal(&self, signal: u8) -> Result<(), ClientError> {
         self.tell(&format!("signal {signal}")).await
+    }
+
+    /// Changes the size of a session's terminal.
+    ///
+    /// # Errors
+    /// It has no terminal, or the guest does not answer.
+    pub async fn resize(&self, size: WindowSize) -> Result<(), ClientError> {
+        self.tell(&format!("resize {size}")).await
     }
 
     /// Its input is complete.

@@ -4,7 +4,8 @@
 //! ```text
 //!   /ctl           poweroff; clock MS: what time it is, in milliseconds since 1970
 //!   /exec/new      write a command (ask.rs), read its number back on the same open file
-//!   /exec/N/ctl    signal NUMBER: to all of it; end: its input is complete
+//!   /exec/session  the same for an exec session (session.rs), which lasts until this file is closed
+//!   /exec/N/ctl    signal NUMBER: to all of it; end: its input is complete; resize COLUMNSxROWS
 //!   /exec/N/in     what it reads, by offset: what it has taken before is passed over
 //!   /exec/N/out    what it prints, by offset; whoever reads from an offset has all that came before. A command whose output nobody takes waits
 //!   /exec/N/err    the same of its standard error
@@ -13,6 +14,7 @@
 //!
 //! - [`greeting`]: how a conversation begins on a channel that knows no connections
 //! - [`ask`]: a command and its end, as lines
+//! - [`session`]: the command of an exec session, as a line
 //! - [`client`]: the host's side
 //! - [`agent`]: the guest's side, the program `blixard-guest`
 
@@ -20,6 +22,7 @@ pub mod agent;
 pub mod ask;
 pub mod client;
 pub mod greeting;
+pub mod session;
 
 /// What the names of the guest's ends of channels begin with; a number follows. The first is the host's own, the others are for jobs that run in a
 /// machine beside others. Whatever was started over a channel ends with the conversation on it.

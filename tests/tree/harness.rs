@@ -53,6 +53,12 @@ impl Output for Printed {
     }
 }
 
+impl blixard::engine::GuestAccess for Host {
+    fn guest(&self, _vm: VmId) -> BoxFuture<'static, Result<Arc<blixard::guest::client::Guest>, Refusal>> {
+        Box::pin(std::future::ready(Err(Refusal::busy("busy: this host has no guests"))))
+    }
+}
+
 impl LocalHost for Host {
     fn console_log(&self, _vm: VmId) -> Result<Bytes, Refusal> {
         Ok(self.log.lock().unwrap().clone())

@@ -17,6 +17,7 @@ mod actor;
 mod clock_offset;
 mod decide;
 mod disk;
+mod guest_access;
 mod holder;
 mod host_down;
 mod images;

@@ -1,7 +1,9 @@
 //! A command in the guest: its processes, what it reads and prints, and how it has ended.
 
 use super::printed::Printed;
+use super::session::Session;
 use crate::guest::ask::{Ask, End, Ended, Used};
+use crate::guest::session::{SessionSpec, WindowSize};
 use crate::text::{Code, Refusal};
 use nix::sys::signal::{Signal, kill, killpg};
 use nix::unistd::{Pid, getpgid};
@@ -11,7 +13,7 @@ use std::os::fd::OwnedFd;
 use std::os::unix::fs::MetadataExt;
 use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command as Process, Stdio};
+use std::process::{Child, Command as Process, ExitStatus, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use tokio::net::unix::pipe;
@@ -95,11 +97,23 @@ pub(super) struct Command {
     input: Mutex<Input>,
     /// Standard output and error.
     pub(super) outputs: [Arc<Printed>; 2],
-    /// Take what it prints, as long as somebody may ask for it.
-    _takers: Vec<AbortOnDropHandle<()>>,
-    /// None: it never ran.
-    processes: Option<Processes>,
+    kind: Kind,
     ended: watch::Receiver<Option<Ended>>,
+}
+
+/// How the processes of a command are managed.
+#[derive(Debug)]
+enum Kind {
+    /// A job that could not be started.
+    Refused,
+    /// A job: all of its processes end together.
+    Job {
+        processes: Processes,
+        /// The tasks that collect its output.
+        _takers: Vec<AbortOnDropHandle<()>>,
+    },
+    /// An exec session.
+    Session(Session),
 }
 
 impl Command {
@@ -107,30 +121,53 @@ impl Command {
     pub(super) fn start(ask: &Ask) -> Command {
         let outputs = [Arc::<Printed>::default(), Arc::<Printed>::default()];
         let (tell, ended) = watch::channel(None);
-        let mut takers = Vec::new();
-        let (input, processes) = match Started::begin(ask) {
+        let (input, kind) = match Started::begin(ask) {
             Ok(Started { child, processes, input, pipes }) => {
-                let gone = CancellationToken::new();
+                let (gone, mut takers) = (CancellationToken::new(), Vec::new());
                 for (output, pipe) in outputs.iter().cloned().zip(pipes) {
                     let gone = gone.clone();
-                    let taker = tokio::spawn(async move { output.take(pipe, gone).await });
+                    let taker = tokio::spawn(async move { output.take(&pipe, gone).await });
                     takers.push(AbortOnDropHandle::new(taker));
                 }
                 tokio::spawn(watch_end(child, processes.clone(), gone, tell, ask.dir.clone()));
-                (input, Some(processes))
+                (input, Kind::Job { processes, _takers: takers })
             }
             Err(error) => {
                 outputs.iter().for_each(|output| output.end());
                 let how = End::Refused(error.to_string());
                 tell.send_replace(Some(Ended { how, out_of_memory: false, leaves_files: false, used: None }));
-                (None, None)
+                (None, Kind::Refused)
             }
         };
-        Command { input: Mutex::new(Input { pipe: input, taken: 0 }), outputs, _takers: takers, processes, ended }
+        Command { input: Mutex::new(Input { pipe: input, taken: 0 }), outputs, kind, ended }
+    }
+
+    /// Starts an exec session.
+    pub(super) fn start_session(spec: &SessionSpec) -> io::Result<Command> {
+        let outputs = [Arc::<Printed>::default(), Arc::<Printed>::default()];
+        let (session, child, input) = Session::start(spec, &outputs)?;
+        let ((tell, ended), exited) = (watch::channel(None), session.exited.clone());
+        tokio::spawn(async move {
+            let how = end_of(&reap(child).await.map(|reaped| reaped.status));
+            exited.cancel();
+            tell.send_replace(Some(Ended { how, out_of_memory: false, leaves_files: false, used: None }));
+        });
+        let input = Mutex::new(Input { pipe: Some(input), taken: 0 });
+        Ok(Command { input, outputs, kind: Kind::Session(session), ended })
     }
 
     /// Gives it what belongs at this offset. What it had before is passed over.
     pub(super) async fn feed(&self, offset: u64, bytes: &[u8]) -> Result<usize, Refusal> {
+        let Kind::Session(session) = &self.kind else { return self.write_input(offset, bytes).await };
+        // A daemon may hold the pipe open and never read it.
+        tokio::select! {
+            biased;
+            () = session.finished() => Err(input_closed()),
+            written = self.write_input(offset, bytes) => written,
+        }
+    }
+
+    async fn write_input(&self, offset: u64, bytes: &[u8]) -> Result<usize, Refusal> {
         let mut input = self.input.lock().await;
         let behind = usize::try_from(input.taken.saturating_sub(offset)).unwrap_or(usize::MAX);
         if offset > input.taken {
@@ -138,8 +175,7 @@ impl Command {
         }
         let mut rest = bytes.get(behind..).unwrap_or_default();
         while !rest.is_empty() {
-            let closed = || Refusal::new(Code::BadFile, "the command reads no more");
-            let pipe = input.pipe.as_ref().ok_or_else(closed)?;
+            let pipe = input.pipe.as_ref().ok_or_else(input_closed)?;
             // Counted piece by piece: whoever stops waiting may go on where it was.
             match pipe.writable().await.and_then(|()| pipe.try_write(rest)) {
                 Ok(written) => {
@@ -160,8 +196,24 @@ impl Command {
 
     /// To all of its processes, if there are any.
     pub(super) fn signal(&self, signal: Signal) {
-        if let Some(processes) = self.processes.as_ref().filter(|_| self.ended.borrow().is_none()) {
-            processes.signal(signal);
+        match (&self.kind, rustix::process::Signal::from_named_raw(signal as i32)) {
+            (Kind::Job { processes, .. }, _) if self.ended.borrow().is_none() => processes.signal(signal),
+            (Kind::Session(session), Some(signal)) => session.signal(signal),
+            _ => {}
+        }
+    }
+
+    /// Changes the size of its terminal.
+    pub(super) fn resize(&self, size: WindowSize) -> Result<(), Refusal> {
+        let Kind::Session(session) = &self.kind else { return Err(Refusal::invalid("invalid verb for a job")) };
+        session.resize(size).map_err(|error| Refusal::invalid(format!("invalid resize: {error}")))
+    }
+
+    /// The host has abandoned it: a job is killed, a session is hung up.
+    pub(super) fn abandon(&self) {
+        match &self.kind {
+            Kind::Session(session) => session.hang_up(),
+            Kind::Job { .. } | Kind::Refused => self.signal(Signal::SIGKILL),
         }
     }
 
@@ -170,6 +222,10 @@ impl Command {
         let known = ended.wait_for(Option::is_some).await.ok().and_then(|ended| ended.clone());
         known.ok_or_else(|| Refusal::fault("how it has ended is not known"))
     }
+}
+
+fn input_closed() -> Refusal {
+    Refusal::new(Code::BadFile, "the command reads no more")
 }
 
 struct Started {
@@ -239,14 +295,18 @@ async fn watch_end(
     let status = reaped.map(|reaped| reaped.status);
     processes.end();
     gone.cancel();
+    let how = end_of(&status);
+    let leaves_files = std::fs::read_dir(dir).is_ok_and(|mut entries| entries.next().is_some());
+    tell.send_replace(Some(Ended { how, out_of_memory: killed_for_memory() > before, leaves_files, used }));
+}
+
+fn end_of(status: &io::Result<ExitStatus>) -> End {
     let byte = |number: i32| u8::try_from(number).ok();
-    let how = match &status {
+    let how = match status {
         Ok(status) => status.code().and_then(byte).map(End::Code).or(status.signal().and_then(byte).map(End::Signal)),
         Err(_) => None,
     };
-    let how = how.unwrap_or_else(|| End::Refused(format!("the guest's kernel says of its end: {status:?}")));
-    let leaves_files = std::fs::read_dir(dir).is_ok_and(|mut entries| entries.next().is_some());
-    tell.send_replace(Some(Ended { how, out_of_memory: killed_for_memory() > before, leaves_files, used }));
+    how.unwrap_or_else(|| End::Refused(format!("the guest's kernel says of its end: {status:?}")))
 }
 
 /// Waits for its end without a thread, of which a guest that is full of processes has none to give.

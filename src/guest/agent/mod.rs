@@ -1,11 +1,13 @@
 //! `blixard-guest`: runs the host's commands in a guest, as root of it. One thread; its memory is bounded by what it keeps of outputs.
 //!
-//! Nothing outlives its conversation: who comes back begins anew.
+//! No job outlives its conversation. Daemons that an exec session started do.
 
 mod command;
+mod leader;
 mod port;
 mod power;
 mod printed;
+mod session;
 mod tree;
 
 use super::greeting;
@@ -26,6 +28,9 @@ const LOOKS_AGAIN_AFTER: Duration = Duration::from_millis(50);
 
 /// Serves the host until the guest ends.
 pub fn run() -> ExitCode {
+    if let Some(code) = leader::run_if_requested() {
+        return code;
+    }
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let failed = match runtime {
         Ok(runtime) => runtime.block_on(serve()),

@@ -12,6 +12,8 @@ use tokio_util::sync::CancellationToken;
 const WINDOW_BYTES: usize = 256 << 10;
 /// So much is taken from the pipe at once, in bytes: what it holds.
 const PIECE_BYTES: usize = 64 << 10;
+/// An upper bound on the output that a pseudo-terminal buffers, in bytes. FIONREAD reports only part of it.
+const TERMINAL_BUFFER_BYTES: u64 = 128 << 10;
 
 #[derive(Debug, Default)]
 struct Window {
@@ -41,10 +43,15 @@ impl Printed {
 
     /// Takes all that the command prints, until nobody can print any more, or its first process is `gone`: then what the pipe still has
     /// belongs to it, and no more.
-    pub(super) async fn take(&self, pipe: Receiver, gone: CancellationToken) {
+    pub(super) async fn take(&self, pipe: &Receiver, gone: CancellationToken) {
         let mut piece = vec![0; PIECE_BYTES];
         let mut changes = self.changed.subscribe();
-        loop {
+        // Limits the reads after `gone`: a daemon may go on writing for ever.
+        let mut remaining: Option<u64> = None;
+        while remaining != Some(0) {
+            if remaining.is_none() && gone.is_cancelled() {
+                remaining = Some(rustix::io::ioctl_fionread(pipe).unwrap_or(0).max(TERMINAL_BUFFER_BYTES));
+            }
             changes.borrow_and_update();
             if self.window().bytes.len() + PIECE_BYTES > WINDOW_BYTES {
                 // The sender is `self`: it does not go.
@@ -54,7 +61,7 @@ impl Printed {
             let read = match pipe.try_read(&mut piece) {
                 // The runtime may not have heard yet that there is something: the pipe itself says so.
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock && gone.is_cancelled() => {
-                    rustix::io::read(&pipe, &mut piece).unwrap_or(0)
+                    rustix::io::read(pipe, &mut piece).unwrap_or(0)
                 }
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
                     tokio::select! {
@@ -68,6 +75,7 @@ impl Printed {
             if read == 0 {
                 break;
             }
+            remaining = remaining.map(|bytes| bytes.saturating_sub(read as u64));
             self.window().bytes.extend_from_slice(piece.get(..read).unwrap_or_default());
             self.has_changed();
         }

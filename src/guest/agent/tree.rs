@@ -5,13 +5,14 @@ use crate::fs::tree::{
     Answer, Caller, Creation, Credential, DirEntry, Handle, Kind, OpenMode, Opened, Place, Stat, Tree, gone,
 };
 use crate::guest::ask::Ask;
+use crate::guest::session::SessionSpec;
 use crate::text::attrs::shown;
 use crate::text::{Code, Refusal};
 use bytes::Bytes;
 use nix::sys::signal::Signal;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 /// Commands that are known at a time, ended or not.
@@ -23,6 +24,7 @@ enum File {
     Folder,
     Ctl,
     New,
+    NewSession,
     CommandCtl,
     In,
     Out,
@@ -51,6 +53,7 @@ const ROWS: &[Row] = &[
     Row(8, COMMAND, "out", File::Out),
     Row(9, COMMAND, "err", File::Err),
     Row(10, COMMAND, "wait", File::Wait),
+    Row(11, EXEC, "session", File::NewSession),
 ];
 
 /// The commands of a conversation, by number.
@@ -60,6 +63,17 @@ struct Commands {
     all: BTreeMap<u64, Arc<Command>>,
     /// Folders that are theirs alone.
     folders: BTreeSet<PathBuf>,
+}
+
+impl Commands {
+    /// Checks the limit and allocates a number.
+    fn next_number(&mut self) -> Result<u64, Refusal> {
+        if self.all.len() >= COMMANDS_MAX {
+            return Err(Refusal::no_space(format!("no capacity: {COMMANDS_MAX} commands are the most")));
+        }
+        self.last += 1;
+        Ok(self.last)
+    }
 }
 
 /// The tree.
@@ -76,7 +90,7 @@ impl GuestTree {
         let (number, row) = (place.0 / ROWS_MAX, place.0 % ROWS_MAX);
         let is_there = number == 0 || self.commands().all.contains_key(&number);
         ROWS.iter()
-            .find(|r| r.0 == row && (r.0 >= COMMAND) == (number != 0) && is_there)
+            .find(|r| r.0 == row && (r.0 == COMMAND || r.1 == COMMAND) == (number != 0) && is_there)
             .map(|r| (r, number))
             .ok_or_else(gone)
     }
@@ -89,20 +103,33 @@ impl GuestTree {
     fn start(&self, line: &str) -> Result<u64, Refusal> {
         let ask = Ask::parse(line)?;
         let mut commands = self.commands();
-        if commands.all.len() >= COMMANDS_MAX {
-            return Err(Refusal::no_space(format!("no capacity: {COMMANDS_MAX} commands are the most")));
-        }
-        commands.last += 1;
-        let number = commands.last;
+        let number = commands.next_number()?;
         commands.folders.extend(ask.disk_bytes.map(|_| PathBuf::from(&ask.dir)));
         commands.all.insert(number, Arc::new(Command::start(&ask)));
         Ok(number)
     }
 
-    /// The conversation is over: nothing of its commands is left.
+    fn start_session(&self, data: &Bytes) -> Result<u64, Refusal> {
+        // Not trimmed: an argument may end with Unicode white space.
+        let spec = SessionSpec::parse(crate::text::attrs::utf8(data)?)?;
+        let mut commands = self.commands();
+        let number = commands.next_number()?;
+        let failed = |error| Refusal::fault(format!("cannot start a session: {error}"));
+        commands.all.insert(number, Arc::new(Command::start_session(&spec).map_err(failed)?));
+        Ok(number)
+    }
+
+    /// Hangs up a session and forgets it.
+    fn release_session(&self, number: u64) {
+        if let Some(command) = self.commands().all.remove(&number) {
+            command.abandon();
+        }
+    }
+
+    /// The conversation is over: jobs are killed and sessions are hung up.
     pub(super) fn end(&self) {
         let commands = std::mem::take(&mut *self.commands());
-        commands.all.values().for_each(|command| command.signal(Signal::SIGKILL));
+        commands.all.values().for_each(|command| command.abandon());
         for folder in commands.folders {
             // Whoever is dying in it may take a moment.
             let _ = rustix::mount::unmount(&folder, rustix::mount::UnmountFlags::DETACH);
@@ -117,8 +144,9 @@ impl GuestTree {
                 let known = signal.parse().ok().and_then(|signal: i32| Signal::try_from(signal).ok());
                 command.signal(known.ok_or_else(|| Refusal::invalid("invalid signal: it is a number, as 15"))?);
             }
+            ("resize", size) => command.resize(size.parse()?)?,
             ("end", "") => command.end_input().await,
-            _ => return Err(Refusal::invalid(format!("invalid verb '{}': signal N, end", shown(&verb)))),
+            _ => return Err(Refusal::invalid(format!("invalid verb '{}': signal N, resize SIZE, end", shown(&verb)))),
         }
         Ok(())
     }
@@ -133,9 +161,21 @@ struct Open {
     said: Arc<Mutex<String>>,
     /// `wait`: whether its line was read.
     told: AtomicBool,
+    /// `session`: the number of the session that ends with this file; 0 for none.
+    session: AtomicU64,
+}
+
+impl Drop for Open {
+    fn drop(&mut self) {
+        self.tree.release_session(*self.session.get_mut());
+    }
 }
 
 impl Open {
+    fn set_answer(&self, number: u64) {
+        *self.said.lock().unwrap_or_else(PoisonError::into_inner) = format!("{number}\n");
+    }
+
     /// What `new` has to say, once.
     fn answer(&self) -> Answer<Bytes> {
         let mut said = self.said.lock().unwrap_or_else(PoisonError::into_inner);
@@ -150,7 +190,7 @@ fn text(data: &Bytes) -> Result<String, Refusal> {
 impl Handle for Open {
     fn read(&self, offset: u64, count: usize) -> Answer<Bytes> {
         let command = match self.file {
-            File::New => return self.answer(),
+            File::New | File::NewSession => return self.answer(),
             File::Out | File::Err | File::Wait => self.tree.command(self.number),
             _ => return Answer::Now(Err(Refusal::new(Code::BadFile, "invalid use: this is written"))),
         };
@@ -177,7 +217,12 @@ impl Handle for Open {
                 Answer::Later(Box::pin(async move { tree.obey(number, text(&data)?).await.map(|()| length) }))
             }
             File::New => Answer::Now(text(&data).and_then(|line| tree.start(&line)).map(|number| {
-                *self.said.lock().unwrap_or_else(PoisonError::into_inner) = format!("{number}\n");
+                self.set_answer(number);
+                length
+            })),
+            File::NewSession => Answer::Now(tree.start_session(&data).map(|number| {
+                tree.release_session(self.session.swap(number, Ordering::Relaxed));
+                self.set_answer(number);
                 length
             })),
             File::Ctl => Answer::Now(text(&data).and_then(|verb| super::power::obey(&verb)).map(|()| length)),
@@ -215,7 +260,7 @@ impl Tree for GuestTree {
         let (row, _) = self.find(place)?;
         let (kind, mode) = match row.3 {
             File::Folder => (Kind::Directory, 0o500),
-            File::New => (Kind::Stream, 0o600),
+            File::New | File::NewSession => (Kind::Stream, 0o600),
             File::Ctl | File::CommandCtl => (Kind::Stream, 0o200),
             File::In => (Kind::File, 0o200),
             File::Out | File::Err => (Kind::File, 0o400),
@@ -257,7 +302,7 @@ impl Tree for GuestTree {
     fn open(&self, _: &Caller, place: Place, _: OpenMode) -> Result<Opened, Refusal> {
         let (row, number) = self.find(place)?;
         let (said, told) = (Arc::default(), AtomicBool::new(false));
-        let handle = Arc::new(Open { tree: self.clone(), file: row.3, number, said, told });
+        let handle = Arc::new(Open { tree: self.clone(), file: row.3, number, said, told, session: AtomicU64::new(0) });
         Ok(Opened { handle, stream: false, commands: false })
     }
 

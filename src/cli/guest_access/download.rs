@@ -1,0 +1,163 @@
+//! Copies a file or a directory out of a guest. The guest is untrusted: it chooses neither the target's name nor any
+//! mode bit beyond the permissions.
+
+use super::Sink;
+use super::copy::{GuestPath, PERMISSION_BITS, is_standard_stream, local};
+use super::session::{Session, SessionFile};
+use super::unpack::unpack;
+use crate::cli::Failure;
+use crate::ninep::client::Client;
+use bytes::Bytes;
+use std::fs::{self, DirBuilder, File, Permissions};
+use std::io::{self, BufReader};
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
+use std::path::{Path, PathBuf};
+
+const SCRIPT: &str = include_str!("download.sh");
+/// The longest first line of the script's output, in bytes.
+const HEADER_BYTES_MAX: usize = 32;
+
+/// The first line of the script's output.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct Header {
+    is_directory: bool,
+    mode: u32,
+}
+
+/// A private directory beside the target, in which the copy is assembled. Dropping it removes it.
+struct Staging {
+    directory: PathBuf,
+    target: PathBuf,
+}
+
+pub(super) async fn download(client: &Client, source: &GuestPath, to: &Path, recursive: bool) -> Result<(), Failure> {
+    let (sink, staging) = open_target(source, to)?;
+    let recursive = recursive && staging.is_some();
+    let session = Session::start_script(client, &source.vm, SCRIPT, &[&source.path, &recursive.to_string()]).await?;
+    let receive = async {
+        let Some((header, rest)) = read_header(&session.out).await? else { return Ok(None) };
+        if header.is_directory && !recursive {
+            return Err(malformed());
+        }
+        let mut sink = sink;
+        sink.write(&rest).await?;
+        session.out.copy_to(sink).await.map(|()| Some(header))
+    };
+    let header = session.run_script(async { Ok(()) }, receive).await.map_err(|failure| match failure {
+        Failure::Output(error) if !is_standard_stream(to) => local(to)(error),
+        other => other,
+    });
+    let header = header?.ok_or_else(malformed)?;
+    staging.map_or(Ok(()), |staging| staging.commit(header).map_err(local(&staging.target)))
+}
+
+fn malformed() -> Failure {
+    Failure::GuestAccess("the guest sent a malformed reply; nothing was copied".to_owned())
+}
+
+/// Opens the file that receives the data. Standard output, devices and named pipes are written directly.
+fn open_target(source: &GuestPath, to: &Path) -> Result<(Sink, Option<Staging>), Failure> {
+    if is_standard_stream(to) {
+        return Ok((Sink::new(io::stdout())?, None));
+    }
+    let target = match (to.is_dir(), Path::new(&source.path).file_name()) {
+        (true, Some(name)) => to.join(name),
+        (true, None) => return Err(Failure::GuestAccess(format!("{} exists; name the copy", to.display()))),
+        (false, _) => to.to_owned(),
+    };
+    let open = || match fs::metadata(&target) {
+        Ok(existing) if existing.is_dir() => {
+            Err(io::Error::new(io::ErrorKind::AlreadyExists, "a directory exists; cp does not merge or replace it"))
+        }
+        Ok(existing) if !existing.is_file() => Ok((File::options().write(true).open(&target)?, None)),
+        _ => {
+            let staging = Staging::create(target.clone())?;
+            Ok((File::create_new(staging.received())?, Some(staging)))
+        }
+    };
+    let (file, staging) = open().map_err(local(&target))?;
+    Ok((Sink::new(file)?, staging))
+}
+
+/// Returns the header and the data that arrived with it; None if the script failed before it printed anything.
+async fn read_header(out: &SessionFile) -> Result<Option<(Header, Bytes)>, Failure> {
+    let mut line = Vec::new();
+    while line.len() <= HEADER_BYTES_MAX {
+        let mut data = out.read().await?;
+        if data.is_empty() {
+            return Ok(None);
+        }
+        let end = data.iter().position(|byte| *byte == b'\n');
+        line.extend_from_slice(&data.split_to(end.map_or(data.len(), |end| end + 1)));
+        if end.is_some() {
+            return Ok(Some((Header::parse(&line).ok_or_else(malformed)?, data)));
+        }
+    }
+    Err(malformed())
+}
+
+impl Header {
+    fn parse(line: &[u8]) -> Option<Header> {
+        let (kind, mode) = std::str::from_utf8(line).ok()?.trim_end().split_once(' ')?;
+        let mode = u32::from_str_radix(mode, 8).ok()? & PERMISSION_BITS;
+        matches!(kind, "file" | "directory").then_some(Header { is_directory: kind == "directory", mode })
+    }
+}
+
+impl Staging {
+    fn create(target: PathBuf) -> io::Result<Staging> {
+        let mut random = [0; 8];
+        rustix::rand::getrandom(&mut random, rustix::rand::GetRandomFlags::empty())?;
+        let directory = target.with_file_name(format!(".blixard-cp.{:016x}", u64::from_ne_bytes(random)));
+        DirBuilder::new().mode(0o700).create(&directory)?;
+        Ok(Staging { directory, target })
+    }
+
+    /// The file that holds the data from the guest.
+    fn received(&self) -> PathBuf {
+        self.directory.join("received")
+    }
+
+    /// Moves the complete copy into place. A symbolic link there is replaced, not followed: an earlier `cp -r` may have
+    /// brought it from the guest.
+    fn commit(&self, header: Header) -> io::Result<()> {
+        if header.is_directory {
+            let tree = self.directory.join("tree");
+            fs::create_dir(&tree)?;
+            unpack(BufReader::new(File::open(self.received())?), &tree)?;
+            fs::set_permissions(&tree, Permissions::from_mode(header.mode | 0o700))?;
+            return fs::rename(tree, &self.target);
+        }
+        if self.target.as_os_str().as_bytes().ends_with(b"/") {
+            return Err(io::Error::new(io::ErrorKind::NotFound, "no such directory"));
+        }
+        if let Ok(existing) = fs::symlink_metadata(&self.target) {
+            // Only root can keep another user's ownership.
+            let _ = std::os::unix::fs::chown(self.received(), Some(existing.uid()), Some(existing.gid()));
+        }
+        fs::set_permissions(self.received(), Permissions::from_mode(header.mode))?;
+        fs::rename(self.received(), &self.target)
+    }
+}
+
+impl Drop for Staging {
+    fn drop(&mut self) {
+        // The outcome of the copy matters more than a failure here.
+        let _ = fs::remove_dir_all(&self.directory);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_header_carries_permission_bits_only() {
+        assert_eq!(Header::parse(b"file 4755\n"), Some(Header { is_directory: false, mode: 0o755 }));
+        assert_eq!(Header::parse(b"directory 1777\n"), Some(Header { is_directory: true, mode: 0o777 }));
+        for line in [&b"\n"[..], b"file\n", b"file 9\n", b"link 777\n", b"\xff 644\n"] {
+            assert_eq!(Header::parse(line), None);
+        }
+    }
+}

@@ -1,0 +1,89 @@
+//! `blixard exec`.
+
+use super::session::{Session, attribute};
+use super::terminal::{self, RawMode};
+use super::{FATAL_SIGNALS, Sink, exit_code_for};
+use crate::cli::Failure;
+use crate::ninep::client::Client;
+use crate::signals::Ends;
+use clap::Args;
+use std::io::{self, IsTerminal};
+use std::process::ExitCode;
+use tokio::signal::unix::SignalKind;
+
+/// The arguments of `blixard exec`.
+#[derive(Debug, Clone, Args)]
+pub struct Exec {
+    /// The VM's name or number
+    vm: String,
+    /// Set an environment variable; may be repeated
+    #[arg(short, long, value_name = "NAME=VALUE")]
+    env: Vec<String>,
+    /// The working directory; default: root's home directory
+    #[arg(long, value_name = "DIR")]
+    cwd: Option<String>,
+    /// Use a pseudo-terminal; the default when standard input, output and error are all terminals
+    #[arg(short = 't', long, conflicts_with = "no_tty")]
+    tty: bool,
+    /// Do not use a pseudo-terminal
+    #[arg(short = 'T', long)]
+    no_tty: bool,
+    /// Do not read standard input
+    #[arg(short = 'n', long)]
+    no_stdin: bool,
+    /// The program and its arguments; default: root's login shell
+    #[arg(trailing_var_arg = true, value_name = "COMMAND")]
+    command: Vec<String>,
+}
+
+impl Exec {
+    fn attributes(&self, has_terminal: bool, has_input: bool) -> Vec<String> {
+        let mut attributes: Vec<String> = self.command.iter().map(|arg| attribute("arg", arg)).collect();
+        if attributes.is_empty() {
+            attributes.push(attribute("cmd", r#"exec "$SHELL" -l"#));
+        }
+        if has_terminal {
+            let term = std::env::var("TERM").unwrap_or_else(|_| "dumb".to_owned());
+            attributes.extend([attribute("tty", &terminal::size()), attribute("env", &format!("TERM={term}"))]);
+        }
+        attributes.extend(self.env.iter().map(|variable| attribute("env", variable)));
+        attributes.extend(self.cwd.iter().map(|cwd| attribute("cwd", cwd)));
+        attributes.push(attribute("in", if has_input { "held" } else { "none" }));
+        attributes
+    }
+}
+
+/// Runs the command and returns its exit status.
+pub async fn exec(client: &Client, args: &Exec) -> Result<ExitCode, Failure> {
+    let has_input = !args.no_stdin && !terminal::is_background();
+    let all_terminals = io::stdin().is_terminal() && io::stdout().is_terminal() && io::stderr().is_terminal();
+    let has_terminal = args.tty || (!args.no_tty && has_input && all_terminals);
+
+    // Before the size is read, so that no change is missed.
+    let resizes = Ends::listen_to(has_terminal.then_some(SignalKind::window_change())).map_err(Failure::Runtime)?;
+    let session = Session::start(client, &args.vm, &args.attributes(has_terminal, has_input)).await?;
+    let interrupts = Ends::listen_to([SignalKind::interrupt()]).map_err(Failure::Runtime)?;
+    let mut fatal = Ends::listen_to(FATAL_SIGNALS).map_err(Failure::Runtime)?;
+    let _raw_mode = if has_terminal && has_input { RawMode::enter()? } else { None };
+
+    let input =
+        async { if has_input && session.send(tokio::io::stdin()).await? { session.end_input().await } else { Ok(()) } };
+    let (stdout, stderr) = (Sink::new(io::stdout())?, Sink::new(io::stderr())?);
+    let output = async { tokio::try_join!(session.out.copy_to(stdout), session.err.copy_to(stderr)) };
+    tokio::select! {
+        done = session.run(input, output) => done.map(|(_, status)| ExitCode::from(status)),
+        signal = fatal.next() => Ok(exit_code_for(signal)),
+        never = forward_signals(&session, interrupts, resizes) => match never {},
+    }
+}
+
+async fn forward_signals(session: &Session, mut interrupts: Ends, mut resizes: Ends) -> std::convert::Infallible {
+    loop {
+        let verb = tokio::select! {
+            _ = interrupts.next() => "signal INT".to_owned(),
+            _ = resizes.next() => format!("resize {}", terminal::size()),
+        };
+        // If the session has failed, reading its output reports that.
+        let _ = session.control(&verb).await;
+    }
+}

@@ -1,0 +1,88 @@
+//! The commands that reach into a guest: `exec`, `cp` and `console`.
+
+mod console;
+mod copy;
+mod download;
+mod exec;
+mod session;
+mod terminal;
+mod unpack;
+mod upload;
+
+pub(super) use console::{Console, console};
+pub(super) use copy::{Cp, copy};
+pub(super) use exec::{Exec, exec};
+
+use super::{Failure, at};
+use crate::ninep::client::{Client, ClientError, Follow};
+use crate::signals::Ends;
+use crate::text::{Code, attrs::shown};
+use std::io;
+use std::os::fd::AsFd;
+use std::process::ExitCode;
+use tokio::io::AsyncWriteExt;
+use tokio::signal::unix::SignalKind;
+
+/// The signals, other than SIGINT, that would end this process before it has cleaned up.
+const FATAL_SIGNALS: [SignalKind; 6] = [
+    SignalKind::terminate(),
+    SignalKind::hangup(),
+    SignalKind::quit(),
+    SignalKind::alarm(),
+    SignalKind::user_defined1(),
+    SignalKind::user_defined2(),
+];
+
+/// Catches SIGINT and [`FATAL_SIGNALS`] from now on.
+fn catch_all_signals() -> Result<Ends, Failure> {
+    Ends::listen_to(FATAL_SIGNALS.into_iter().chain([SignalKind::interrupt()])).map_err(Failure::Runtime)
+}
+
+/// The exit status that a shell reports for a process that a signal ended.
+fn exit_code_for(signal: SignalKind) -> ExitCode {
+    ExitCode::from(u8::try_from(128 + signal.as_raw_value()).unwrap_or(u8::MAX))
+}
+
+/// The directory of the VM with this name or number.
+async fn vm_directory(client: &Client, vm: &str) -> Result<String, Failure> {
+    let not_found =
+        || Failure::GuestAccess(format!("VM '{}' was not found; 'blixard status' lists the VMs", shown(vm)));
+    if vm.contains('/') || matches!(vm, "" | "." | "..") {
+        return Err(not_found());
+    }
+    let directory = format!("vms/{vm}");
+    match client.stat(&format!("{directory}/ctl"), Follow::Last).await {
+        Ok(_) => Ok(directory),
+        Err(error) if matches!(code_of(&error), Some(Code::NotFound | Code::NotDirectory)) => Err(not_found()),
+        Err(error) => Err(at(&directory)(error)),
+    }
+}
+
+/// The errno of a refusal.
+fn code_of(error: &ClientError) -> Option<Code> {
+    match error {
+        ClientError::Refused { errno } | ClientError::Explained { errno, .. } => Code::of_errno(*errno),
+        _ => None,
+    }
+}
+
+/// An unbuffered output file. Writes run on another thread, so a slow reader does not delay signals.
+struct Sink(tokio::fs::File);
+
+impl Sink {
+    fn new(stream: impl AsFd) -> Result<Sink, Failure> {
+        let descriptor = stream.as_fd().try_clone_to_owned().map_err(Failure::Output)?;
+        Ok(Sink(std::fs::File::from(descriptor).into()))
+    }
+
+    async fn write(&mut self, data: &[u8]) -> Result<(), Failure> {
+        let written = async {
+            self.0.write_all(data).await?;
+            self.0.flush().await
+        };
+        written.await.map_err(|error| match error.kind() {
+            io::ErrorKind::BrokenPipe => Failure::PipeClosed,
+            _ => Failure::Output(error),
+        })
+    }
+}

@@ -1,0 +1,79 @@
+//! Copies a file or a directory into a guest.
+
+use super::copy::{GuestPath, PERMISSION_BITS, is_standard_stream, local, not_utf8};
+use super::session::Session;
+use crate::cli::Failure;
+use crate::ninep::client::Client;
+use std::io;
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
+use tokio::io::AsyncRead;
+use tokio::net::unix::pipe;
+use tokio::task::JoinHandle;
+
+const SCRIPT: &str = include_str!("upload.sh");
+
+/// The data to send, with the script's arguments.
+struct Source {
+    data: Box<dyn AsyncRead + Unpin>,
+    /// The thread that writes the archive of a directory.
+    archiver: Option<JoinHandle<io::Result<()>>>,
+    /// The name to use if the target is a directory; empty if there is none.
+    name: String,
+    /// In octal; empty if the source is a stream.
+    mode: String,
+}
+
+pub(super) async fn upload(client: &Client, path: &Path, target: &GuestPath, recursive: bool) -> Result<(), Failure> {
+    let Source { data, archiver, name, mode } = Source::open(path, recursive).await?;
+    let kind = if archiver.is_some() { "directory" } else { "file" };
+    let session = Session::start_script(client, &target.vm, SCRIPT, &[kind, &target.path, &name, &mode]).await?;
+    let input = async {
+        if !session.send(data).await? {
+            return Ok(());
+        }
+        if let Some(archiver) = archiver {
+            archiver.await.unwrap_or_else(|error| Err(io::Error::other(error))).map_err(local(path))?;
+        }
+        // This commits the copy.
+        session.end_input().await
+    };
+    session.run_script(input, async { Ok(()) }).await
+}
+
+impl Source {
+    async fn open(path: &Path, recursive: bool) -> Result<Source, Failure> {
+        if is_standard_stream(path) {
+            let data = Box::new(tokio::io::stdin());
+            return Ok(Source { data, archiver: None, name: String::new(), mode: String::new() });
+        }
+        let file = tokio::fs::File::open(path).await.map_err(local(path))?;
+        let metadata = file.metadata().await.map_err(local(path))?;
+        let mode = match metadata.is_file() || metadata.is_dir() {
+            true => format!("{:o}", metadata.permissions().mode() & PERMISSION_BITS),
+            false => String::new(),
+        };
+        let name = path.file_name().unwrap_or_default();
+        let name = name.to_str().ok_or_else(|| not_utf8(name))?.to_owned();
+        if !metadata.is_dir() {
+            return Ok(Source { data: Box::new(file), archiver: None, name, mode });
+        }
+        if !recursive {
+            return Err(Failure::GuestAccess(format!("{} is a directory; use -r", path.display())));
+        }
+        let (data, archiver) = archive(path).map_err(local(path))?;
+        Ok(Source { data: Box::new(data), archiver: Some(archiver), name, mode })
+    }
+}
+
+/// Streams the contents of a directory as a tar archive.
+fn archive(directory: &Path) -> io::Result<(pipe::Receiver, JoinHandle<io::Result<()>>)> {
+    let (sender, receiver) = pipe::pipe()?;
+    let mut builder = tar::Builder::new(std::fs::File::from(sender.into_blocking_fd()?));
+    builder.follow_symlinks(false);
+    // Busybox cannot extract sparse entries.
+    builder.sparse(false);
+    let directory = directory.to_owned();
+    let write = move || builder.append_dir_all(".", directory).and_then(|()| builder.finish());
+    Ok((receiver, tokio::task::spawn_blocking(write)))
+}

@@ -1,0 +1,85 @@
+//! `vms/ID/exec`: commands in a guest.
+//!
+//! A write to `new` starts a session, which is a directory `N` until nothing has used it for its linger time. Sessions
+//! exist only in the memory of the node that runs the VM, and only their creator sees them. Other nodes forward opens.
+//!
+//! - `new.rs`: the clone file; `request.rs`: the line that it accepts
+//! - `files.rs`: the files of a session; `ctl.rs`: its verbs
+//! - `session.rs`: a session and its task; `registry.rs`: numbers and limits
+
+mod ctl;
+mod files;
+mod new;
+mod registry;
+mod request;
+mod session;
+
+pub(in crate::fs) use registry::ExecSessions;
+
+use crate::engine::state::{About, Actual, Operation, VmId};
+use crate::fs::subdirectories::{Scope, Subdirectory};
+use crate::fs::table::{Content, File};
+
+pub(in crate::fs) static DIRECTORY: Subdirectory = Subdirectory {
+    kind: super::KIND.number,
+    number: 16,
+    name: "exec",
+    files: FILES,
+    member_label: "N",
+    member_files: SESSION_FILES,
+    members,
+    find,
+    member_name,
+};
+
+static FILES: &[File] = &[File {
+    number: 17,
+    name: "new",
+    content: Content::Stream(new::open, Some(Operation::Control)),
+    help: "write a command to run in the guest, read the session's number",
+}];
+
+static SESSION_FILES: &[File] = &[
+    File {
+        number: 18,
+        name: "ctl",
+        content: Content::Stream(files::open_ctl, Some(Operation::Control)),
+        help: "signal, resize, eof, close; reading it shows them",
+    },
+    File {
+        number: 19,
+        name: "in",
+        content: Content::Stream(files::open_in, Some(Operation::Control)),
+        help: "the command's standard input",
+    },
+    File { number: 20, name: "out", content: Content::Kept(files::open_out), help: "its standard output, read once" },
+    File { number: 21, name: "err", content: Content::Kept(files::open_err), help: "its standard error, read once" },
+    File {
+        number: 22,
+        name: "wait",
+        content: Content::Kept(files::open_wait),
+        help: "blocks until it has exited; then its exit status",
+    },
+];
+
+fn members(scope: &Scope<'_>) -> Vec<(u64, String)> {
+    let numbers = scope.server.exec_sessions().numbers(VmId(scope.object), &scope.who.user);
+    numbers.into_iter().filter_map(|number| Some((number, member_name(scope, number)?))).collect()
+}
+
+fn find(scope: &Scope<'_>, name: &str) -> Option<u64> {
+    name.parse().ok().filter(|number| member_name(scope, *number).is_some_and(|found| found == name))
+}
+
+/// A look-up cannot wait for another node. So for a VM that runs elsewhere every number resolves, and the first read or
+/// write finds out whether the session exists.
+fn member_name(scope: &Scope<'_>, number: u64) -> Option<String> {
+    let vm = scope.state.vm(VmId(scope.object))?;
+    let exists = match vm.node {
+        Some(node) if node != scope.server.node() => {
+            matches!(vm.actual, Actual::Running | Actual::Paused | Actual::Stopping)
+        }
+        _ => scope.server.exec_sessions().get(vm.id, number, &scope.who.user).is_some(),
+    };
+    (exists && scope.state.may(&scope.who.user, About::Vm(vm.id), Operation::Control)).then(|| number.to_string())
+}

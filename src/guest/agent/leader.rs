@@ -1,0 +1,106 @@
+//! The session leader: the first process of an exec session.
+//!
+//! The agent runs its own binary with [`FLAG`] to do what must happen between fork and exec, without unsafe code:
+//! create a session, take the controlling terminal and change the directory. Failures are reported as a shell reports
+//! them, on the session's standard error and in the exit status.
+
+use crate::guest::session::SessionSpec;
+use nix::sys::signal::{SigSet, Signal, raise};
+use rustix::process::{Pid, ioctl_tiocsctty, setsid};
+use std::ffi::OsString;
+use std::io::{self, Write};
+use std::os::unix::process::{CommandExt, ExitStatusExt};
+use std::process::{Command, ExitCode, ExitStatus};
+
+/// The first argument of a leader. It is followed by the mode, the directory and the command.
+const FLAG: &str = "--session-leader";
+const MODE_TERMINAL: &str = "terminal";
+const MODE_PIPES: &str = "pipes";
+
+/// Exit statuses as env(1) defines them.
+const EXIT_SETUP_FAILED: u8 = 125;
+const EXIT_NOT_EXECUTABLE: u8 = 126;
+const EXIT_NOT_FOUND: u8 = 127;
+
+/// The command that starts the leader of a session.
+pub(super) fn command(spec: &SessionSpec) -> Command {
+    let mut command = own_binary();
+    let mode = if spec.terminal.is_some() { MODE_TERMINAL } else { MODE_PIPES };
+    command.args([mode, spec.cwd.as_deref().unwrap_or(".")]).args(&spec.argv);
+    command
+}
+
+/// This path works even if the agent's file has been deleted or unmounted.
+fn own_binary() -> Command {
+    let mut command = Command::new("/proc/self/exe");
+    command.arg0("blixard-guest").arg(FLAG);
+    command
+}
+
+/// Acts as a leader if this process was started as one.
+pub(super) fn run_if_requested() -> Option<ExitCode> {
+    let args: Vec<OsString> = std::env::args_os().skip(1).collect();
+    match args.as_slice() {
+        [flag, mode, cwd, program, args @ ..] if flag == FLAG => Some(lead(mode == MODE_TERMINAL, cwd, program, args)),
+        // See `release_foreground`.
+        [flag] if flag == FLAG => Some(ExitCode::SUCCESS),
+        _ => None,
+    }
+}
+
+fn lead(has_terminal: bool, cwd: &OsString, program: &OsString, args: &[OsString]) -> ExitCode {
+    let session = setsid().and_then(|_| if has_terminal { ioctl_tiocsctty(io::stdin()) } else { Ok(()) });
+    if let Err(error) = session {
+        return fail(EXIT_SETUP_FAILED, &format!("cannot create a session: {error}"));
+    }
+    if let Err(error) = std::env::set_current_dir(cwd) {
+        return fail(EXIT_SETUP_FAILED, &format!("cannot change to the directory {}: {error}", cwd.display()));
+    }
+    let mut command = Command::new(program);
+    command.args(args);
+    match if has_terminal { supervise(&mut command) } else { Err(command.exec()) } {
+        Ok(status) => exit_like(status),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {
+            fail(EXIT_NOT_FOUND, &format!("{}: command not found", program.display()))
+        }
+        Err(error) => fail(EXIT_NOT_EXECUTABLE, &format!("{}: {error}", program.display())),
+    }
+}
+
+/// Runs the command as a child, so that the leader can clean up after it.
+fn supervise(command: &mut Command) -> io::Result<ExitStatus> {
+    let mut child = command.spawn()?;
+    // Signals to the process group are meant for the command. Only a hangup ends the leader.
+    let mut blocked = SigSet::all();
+    blocked.remove(Signal::SIGHUP);
+    blocked.thread_block()?;
+    let status = child.wait()?;
+    // On failure, background processes get SIGHUP, as they do under sshd.
+    let _ = release_foreground();
+    Ok(status)
+}
+
+/// When a session leader exits, the kernel sends SIGHUP to the terminal's foreground process group, which includes
+/// anything that `sh -c 'daemon &'` started. So put a process that exits at once into the foreground instead.
+fn release_foreground() -> io::Result<()> {
+    let mut placeholder = own_binary().process_group(0).spawn()?;
+    let moved = rustix::termios::tcsetpgrp(io::stdin(), Pid::from_child(&placeholder));
+    placeholder.wait()?;
+    Ok(moved?)
+}
+
+/// Ends this process the way the command ended.
+fn exit_like(status: ExitStatus) -> ExitCode {
+    if let Some(signal) = status.signal().and_then(|number| Signal::try_from(number).ok()) {
+        // If the signal does not end this process, the exit status below reports it.
+        let _ = SigSet::from(signal).thread_unblock().and_then(|()| raise(signal));
+    }
+    let code = status.code().or(status.signal().map(|number| 128 + number));
+    ExitCode::from(code.and_then(|code| u8::try_from(code).ok()).unwrap_or(EXIT_SETUP_FAILED))
+}
+
+fn fail(code: u8, message: &str) -> ExitCode {
+    // The exit status still reports the failure if this write fails.
+    let _ = io::stderr().write_all(format!("blixard-guest: {message}\n").as_bytes());
+    ExitCode::from(code)
+}

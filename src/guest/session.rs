@@ -1,0 +1,131 @@
+//! The specification of an exec session: a command that runs in a guest the way it would after a remote login.
+
+use crate::text::attrs::{self, quote, shown};
+use crate::text::{Attr, Code, Refusal};
+use std::fmt;
+use std::str::FromStr;
+
+/// The longest specification, in bytes. It must fit into one message to the agent.
+pub const SPEC_BYTES_MAX: usize = 60 * 1024;
+
+/// The size of a terminal, written `COLUMNSxROWS`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct WindowSize {
+    /// Characters per line.
+    pub columns: u16,
+    /// Lines.
+    pub rows: u16,
+}
+
+impl FromStr for WindowSize {
+    type Err = Refusal;
+
+    fn from_str(text: &str) -> Result<WindowSize, Refusal> {
+        let parse = |(columns, rows): (&str, &str)| {
+            Some(WindowSize { columns: columns.parse().ok()?, rows: rows.parse().ok()? })
+        };
+        text.split_once('x').and_then(parse).ok_or_else(|| {
+            Refusal::invalid(format!("invalid terminal size '{}': use COLUMNSxROWS, such as 80x24", shown(text)))
+        })
+    }
+}
+
+impl fmt::Display for WindowSize {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}x{}", self.columns, self.rows)
+    }
+}
+
+/// The command of a session.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct SessionSpec {
+    /// The program and its arguments.
+    pub argv: Vec<String>,
+    /// Variables that are added to root's login environment.
+    pub env: Vec<(String, String)>,
+    /// The working directory, absolute or relative to root's home directory.
+    pub cwd: Option<String>,
+    /// Run on a pseudo-terminal of this size instead of pipes.
+    pub terminal: Option<WindowSize>,
+}
+
+impl SessionSpec {
+    /// The line that the agent's `exec/session` accepts.
+    pub fn print(&self) -> String {
+        let args = self.argv.iter().map(|arg| format!("arg={}", quote(arg)));
+        let env = self.env.iter().map(|(name, value)| format!("env={}", quote(&format!("{name}={value}"))));
+        let cwd = self.cwd.iter().map(|cwd| format!("cwd={}", quote(cwd)));
+        let terminal = self.terminal.iter().map(|size| format!("tty={size}"));
+        args.chain(env).chain(cwd).chain(terminal).collect::<Vec<_>>().join(" ")
+    }
+
+    /// Parses a line that [`SessionSpec::print`] produced.
+    ///
+    /// # Errors
+    /// As [`SessionSpec::from_attrs`].
+    pub fn parse(line: &str) -> Result<SessionSpec, Refusal> {
+        SessionSpec::from_attrs(attrs::parse_words(line)?)
+    }
+
+    /// Builds a specification from `arg=`, `env=`, `cwd=` and `tty=`.
+    ///
+    /// # Errors
+    /// EINVAL for another attribute, a bad value or a missing program; EMSGSIZE beyond [`SPEC_BYTES_MAX`].
+    pub fn from_attrs(attrs: impl IntoIterator<Item = Attr>) -> Result<SessionSpec, Refusal> {
+        let mut spec = SessionSpec::default();
+        for Attr { key, value, .. } in attrs {
+            match (key.as_str(), value) {
+                ("arg", Some(arg)) => spec.argv.push(arg),
+                ("env", Some(variable)) => spec.env.push(parse_variable(&variable)?),
+                ("cwd", Some(cwd)) => spec.cwd = Some(cwd),
+                ("tty", Some(size)) => spec.terminal = Some(size.parse()?),
+                _ => return Err(Refusal::invalid(format!("invalid attribute '{}'", shown(&key)))),
+            }
+        }
+        if spec.argv.first().is_none_or(String::is_empty) {
+            return Err(Refusal::invalid("invalid command: it names no program; use cmd=LINE or arg=PROGRAM"));
+        }
+        if spec.print().len() > SPEC_BYTES_MAX {
+            let message = format!("the command and its environment exceed the limit of {} KiB", SPEC_BYTES_MAX >> 10);
+            return Err(Refusal::new(Code::TooLong, message));
+        }
+        Ok(spec)
+    }
+}
+
+fn parse_variable(text: &str) -> Result<(String, String), Refusal> {
+    match text.split_once('=') {
+        Some((name, value)) if !name.is_empty() => Ok((name.to_owned(), value.to_owned())),
+        _ => Err(Refusal::invalid(format!("invalid environment variable '{}': use NAME=VALUE", shown(text)))),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+
+    proptest! {
+        #[test]
+        fn a_printed_spec_parses_to_itself(
+            args in proptest::collection::vec("[^\0]{0,20}", 0..5),
+            env in proptest::collection::vec(("[A-Z]{1,5}", "[^\0]{0,20}"), 0..5),
+            cwd in proptest::option::of("[^\0]{0,20}"),
+            size: Option<(u16, u16)>,
+        ) {
+            let argv = [vec!["program".to_owned()], args].concat();
+            let terminal = size.map(|(columns, rows)| WindowSize { columns, rows });
+            let spec = SessionSpec { argv, env, cwd, terminal };
+            prop_assert_eq!(SessionSpec::parse(&spec.print()), Ok(spec));
+        }
+    }
+
+    #[test]
+    fn bad_specs_are_refused() {
+        for line in ["", "arg=''", "arg", "arg=x env=A", "arg=x env==1", "arg=x tty=80", "arg=x tty=1x70000", "a=b"] {
+            assert_eq!(SessionSpec::parse(line).unwrap_err().code, Code::Invalid, "{line}");
+        }
+        let long = format!("arg={}", "x".repeat(SPEC_BYTES_MAX));
+        assert_eq!(SessionSpec::parse(&long).unwrap_err().code, Code::TooLong);
+    }
+}
