@@ -6,6 +6,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::Instant;
 
 mod disks;
+mod exec;
 mod stopped;
 
 #[test]

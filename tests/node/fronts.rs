@@ -309,6 +309,7 @@ fn the_readme_names_every_file() {
             ["jobs", "queues", file] => format!("/jobs/queues/{file}"),
             ["jobs", "queues", _, file] => format!("/jobs/queues/NAME/{file}"),
             [kind, _, file] => format!("/{kind}/{object}/{file}"),
+            [kind, _, directory, file] => format!("/{kind}/{object}/{directory}/{file}"),
             _ => panic!("{path:?} is deeper than the README goes"),
         };
         let told = readme

@@ -77,3 +77,40 @@ fn archive(directory: &Path) -> io::Result<(pipe::Receiver, JoinHandle<io::Resul
     let write = move || builder.append_dir_all(".", directory).and_then(|()| builder.finish());
     Ok((receiver, tokio::task::spawn_blocking(write)))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::fs;
+    use std::process::{Command, Stdio};
+
+    /// The guest tests run the scripts with busybox; this one runs them with the host's coreutils and GNU tar.
+    #[test]
+    fn both_scripts_work_with_gnu_tools() {
+        let root = tempfile::tempdir().unwrap();
+        let path = |name: &str| root.path().join(name);
+        let run = |script: &str, args: &[&str], input: &[u8]| {
+            fs::write(path("input"), input).unwrap();
+            let mut command = Command::new("/bin/sh");
+            command.args(["-c", script, "sh"]).args(args).current_dir(root.path()).stderr(Stdio::inherit());
+            let output = command.stdin(fs::File::open(path("input")).unwrap()).output().unwrap();
+            assert!(output.status.success(), "{args:?}");
+            output.stdout
+        };
+        let download = include_str!("download.sh");
+        fs::create_dir(path("d")).unwrap();
+        run(SCRIPT, &["file", "./d", "-f $x", "640"], b"one");
+        std::os::unix::fs::symlink("d/-f $x", path("link")).unwrap();
+        run(SCRIPT, &["file", "./link", "", ""], b"two");
+        assert_eq!(run(download, &["./d/-f $x", "false"], b""), b"file 640\ntwo");
+
+        let reply = run(download, &["./d", "true"], b"");
+        let archive = reply.splitn(2, |byte| *byte == b'\n').nth(1).unwrap();
+        run(SCRIPT, &["directory", "./copy/", "d", "750"], archive);
+        fs::create_dir(path("unpacked")).unwrap();
+        super::super::unpack::unpack(archive, &path("unpacked")).unwrap();
+        for copy in ["copy/-f $x", "unpacked/-f $x"] {
+            assert_eq!(fs::read(path(copy)).unwrap(), b"two");
+        }
+    }
+}
