@@ -1,8 +1,8 @@
 //! The verbs of the command line that talk to a running node, over 9P as everybody else does: new, ls, cat, write, rm, status; and those
 //! of `jobs.rs`.
 
-mod image;
 mod guest_access;
+mod image;
 mod jobs;
 mod progress;
 

@@ -32,6 +32,7 @@ const TABLE: &str = "
 /vms/1              ld  l   l   l   l
 /vms/1/ctl          rw  r   r   r   r
 /vms/1/console      rw  r   r   r   r
+/vms/1/exec/new     rw  r   r   r   r
 /vms/1/disk         r   0   0   0   0
 /vms/1/events       rw  rw  rw  rw  rw
 /vms/1/*            r   r   r   r   r
@@ -39,12 +40,14 @@ const TABLE: &str = "
 /vms/2              ld  l   l   l   -
 /vms/2/ctl          rw  r   r   r   -
 /vms/2/console      rw  r   r   r   -
+/vms/2/exec/new     rw  r   r   r   -
 /vms/2/disk         r   0   0   0   -
 /vms/2/events       rw  rw  rw  rw  -
 /vms/2/*            r   r   r   r   -
 /vms/3              ld  ld  l   l   -
 /vms/3/ctl          rw  rw  r   r   -
 /vms/3/console      rw  rw  r   r   -
+/vms/3/exec/new     rw  rw  r   r   -
 /vms/3/disk         r   r   0   0   -
 /vms/3/events       rw  rw  rw  rw  -
 /vms/3/*            r   r   r   r   -
@@ -52,6 +55,7 @@ const TABLE: &str = "
 /vms/4              ld  l   l   l   ld
 /vms/4/ctl          rw  r   r   r   rw
 /vms/4/console      rw  r   r   r   rw
+/vms/4/exec/new     rw  r   r   r   rw
 /vms/4/disk         r   0   0   0   r
 /vms/4/events       rw  rw  rw  rw  rw
 /vms/4/*            r   r   r   r   r

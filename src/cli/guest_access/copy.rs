@@ -58,9 +58,9 @@ pub(super) fn local(path: &Path) -> impl Fn(io::Error) -> Failure {
     move |error| Failure::Folder { path: path.to_owned(), error }
 }
 
-/// True for `-`.
+/// True for `-` and its synonyms.
 pub(super) fn is_standard_stream(path: &Path) -> bool {
-    path.as_os_str() == "-"
+    ["-", "/dev/stdin", "/dev/stdout"].iter().any(|name| path.as_os_str() == *name)
 }
 
 /// Copies between this host and a guest.

@@ -64,13 +64,18 @@ fn open_target(source: &GuestPath, to: &Path) -> Result<(Sink, Option<Staging>),
     let target = match (to.is_dir(), Path::new(&source.path).file_name()) {
         (true, Some(name)) => to.join(name),
         (true, None) => return Err(Failure::GuestAccess(format!("{} exists; name the copy", to.display()))),
+        // Follow only a link that the user has named. An earlier `cp -r` may have brought others from the guest.
+        (false, _) if to.is_symlink() && to.is_file() => fs::canonicalize(to).map_err(local(to))?,
         (false, _) => to.to_owned(),
     };
-    let open = || match fs::metadata(&target) {
+    let existing = if target == to { fs::metadata(&target) } else { fs::symlink_metadata(&target) };
+    let open = || match existing {
         Ok(existing) if existing.is_dir() => {
             Err(io::Error::new(io::ErrorKind::AlreadyExists, "a directory exists; cp does not merge or replace it"))
         }
-        Ok(existing) if !existing.is_file() => Ok((File::options().write(true).open(&target)?, None)),
+        Ok(existing) if !existing.is_file() && !existing.is_symlink() => {
+            Ok((File::options().write(true).open(&target)?, None))
+        }
         _ => {
             let staging = Staging::create(target.clone())?;
             Ok((File::create_new(staging.received())?, Some(staging)))
@@ -119,8 +124,7 @@ impl Staging {
         self.directory.join("received")
     }
 
-    /// Moves the complete copy into place. A symbolic link there is replaced, not followed: an earlier `cp -r` may have
-    /// brought it from the guest.
+    /// Moves the complete copy into place.
     fn commit(&self, header: Header) -> io::Result<()> {
         if header.is_directory {
             let tree = self.directory.join("tree");

@@ -20,6 +20,9 @@ fn files_and_directories_are_copied_whole_or_not_at_all() {
     f.ok(r#"long=$(printf 'x%.0s' $(seq 150)); mkdir -p tree/$long tree/empty; cp data tree/$long/$long
         ln -s /nowhere tree/link; truncate -s 1M tree/sparse
         blixard cp -r tree web:/tmp; blixard cp -r web:/tmp/tree back; diff -r --no-dereference tree back/tree"#);
+    let links = f.ok("echo old > named; echo old > other; ln -s named link; ln -sf ../other back/empty
+                      blixard cp web:empty link; blixard cp web:empty back; cat named back/empty other; rm other");
+    assert_eq!(links, "old\n");
     f.fails("blixard cp tree web:/tmp/other", 1, "use -r");
     f.fails("blixard cp web:/tmp/tree other", 1, "use -r");
     f.fails("blixard cp -r tree web:/tmp", 1, "exists");
