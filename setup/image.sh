@@ -59,7 +59,10 @@ extract() {
 add_module() {
     local tree=$1 root=$2 name=${3//-/_} file depends dependency
     grep -qx "$name" "$root/lib/modules/order" && return
-    file=$(find "$tree/lib/modules" \( -name "$name.ko*" -o -name "${name//_/-}.ko*" \) | head -n 1)
+    # Since Debian 13 the package has only usr/lib/modules.
+    local modules=$tree/usr/lib/modules
+    [ -d "$modules" ] || modules=$tree/lib/modules
+    file=$(find "$modules" \( -name "$name.ko*" -o -name "${name//_/-}.ko*" \) | head -n 1)
     [ -n "$file" ] || return 0 # built in
     depends=$(modinfo -F depends "$file")
     for dependency in ${depends//,/ }; do add_module "$tree" "$root" "$dependency"; done

@@ -235,7 +235,8 @@ impl Server {
     fn write_right(file: &File, in_object: bool) -> Option<Operation> {
         match &file.content {
             Content::Text(_) | Content::All(_) | Content::Live(_) | Content::Owned(_) => None,
-            Content::Private(_, false) | Content::Kept(_) => None,
+            Content::Private(_, false) => None,
+            Content::Kept(_) => Some(Operation::Control),
             Content::Private(_, true) => Some(Operation::Administer),
             Content::Ctl(_) if in_object => Some(Operation::Control),
             Content::Ctl(_) => Some(Operation::Administer),
@@ -458,7 +459,6 @@ impl Server {
             | Content::Live(_)
             | Content::Owned(_)
             | Content::Private(_, false)
-            | Content::Kept(_)
             | Content::Stream(_, None) => {
                 format!("no permission: '{}' is only read", file.name)
             }

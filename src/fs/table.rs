@@ -57,7 +57,7 @@ pub(super) enum Content {
     New(&'static Maker),
     /// Whatever blocks, answers, or never ends. The right that writing it needs, if it can be written.
     Stream(OpenStream, Option<Operation>),
-    /// A stream for those who may control the object, and for nodes.
+    /// A stream that users who may control the object can read and write. Nodes can read it.
     Kept(OpenStream),
     /// A stream for admins and nodes, which they can write, too, or not.
     Private(OpenStream, bool),

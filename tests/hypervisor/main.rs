@@ -2,11 +2,13 @@
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::indexing_slicing)]
 
+#[path = "../boot_counter/mod.rs"]
+mod boot_counter;
 #[path = "../images/mod.rs"]
 mod images;
 
 use blixard::engine::hypervisor::{
-    Exit, Hypervisor, HypervisorError, Instance, Machine, Nic, Qemu, Record, Running, Simulated,
+    Boot, Exit, Hypervisor, HypervisorError, Instance, KernelBoot, Machine, Nic, Qemu, Record, Running, Simulated,
 };
 use blixard::guest::ask::{Ask, End};
 use images::images;
@@ -32,6 +34,14 @@ impl Bed {
         }
     }
 
+    fn tiny(&self) -> KernelBoot {
+        KernelBoot {
+            kernel: self.images.join("tiny/kernel"),
+            initrd: self.images.join("tiny/initrd"),
+            cmdline: "quiet loglevel=4 mitigations=off cryptomgr.notests rcupdate.rcu_expedited=1".into(),
+        }
+    }
+
     fn machine(&self, generation: u64) -> Machine {
         let run_dir = self.folder.path().join("vms/7").join(generation.to_string());
         std::fs::create_dir_all(&run_dir).unwrap();
@@ -41,10 +51,7 @@ impl Bed {
             uuid: "11111111-2222-4333-8444-555555555555".into(),
             cpus: 1,
             memory_bytes: 128 << 20,
-            kernel: self.images.join("tiny/kernel"),
-            initrd: self.images.join("tiny/initrd"),
-            cmdline: "quiet loglevel=4 mitigations=off cryptomgr.notests rcupdate.rcu_expedited=1".into(),
-            disk: None,
+            boot: Boot::Kernel(self.tiny()),
             nic: Some(Nic {
                 tap: None,
                 mac: "52:54:00:00:00:07".into(),
@@ -54,8 +61,7 @@ impl Bed {
             }),
             run_dir,
             run_as: rustix::process::geteuid().is_root().then_some((2_000_000_007, 2_000_000_007)),
-            cgroups: Vec::new(),
-            fence: None,
+            ..Machine::default()
         }
     }
 
@@ -139,6 +145,7 @@ mod guest {
     use super::*;
 
     mod fence;
+    mod firmware;
 
     /// By the agent in the guest: how the line has ended, and what it printed.
     async fn run(instance: &dyn Instance, line: &str) -> (End, String) {
@@ -275,9 +282,11 @@ mod guest {
 
         let bad = bed.folder.path().join("bad");
         std::fs::write(&bad, "this is no kernel").unwrap();
-        let error = refused(binary, &Machine { kernel: bad.clone(), ..bed.machine(2) }).await;
+        let boot = Boot::Kernel(KernelBoot { kernel: bad, ..bed.tiny() });
+        let error = refused(binary, &Machine { boot, ..bed.machine(2) }).await;
         assert!(matches!(&error, HypervisorError::Permanent(s) if s.contains("neither an ELF")), "{error}");
-        let error = refused(binary, &Machine { initrd: bed.folder.path().join("none"), ..bed.machine(3) }).await;
+        let boot = Boot::Kernel(KernelBoot { initrd: bed.folder.path().join("none"), ..bed.tiny() });
+        let error = refused(binary, &Machine { boot, ..bed.machine(3) }).await;
         assert!(matches!(&error, HypervisorError::Permanent(s) if s.contains("incomplete")), "{error}");
 
         let machine = bed.machine(4);

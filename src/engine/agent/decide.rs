@@ -97,9 +97,10 @@ fn ended(vm: &Vm, exit: &Exit) -> VmReport {
     match exit {
         Exit::PoweredOff => VmReport::PoweredOff,
         Exit::Killed => VmReport::Ended,
-        Exit::Fenced | Exit::Crashed(_) if vm.actual == Actual::Stopping => VmReport::Ended,
+        Exit::Fenced | Exit::Crashed(_) | Exit::Unbootable(_) if vm.actual == Actual::Stopping => VmReport::Ended,
         Exit::Fenced => VmReport::Fenced,
         Exit::Crashed(sentence) => VmReport::Failed { sentence: sentence.clone(), may_retry: true },
+        Exit::Unbootable(sentence) => VmReport::Failed { sentence: sentence.clone(), may_retry: false },
     }
 }
 

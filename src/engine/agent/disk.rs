@@ -8,6 +8,7 @@ use super::{Shared, disk_marks};
 use crate::durable;
 use crate::engine::PieceReader;
 use crate::engine::host::HostError;
+use crate::engine::host::disks::Backing;
 use crate::engine::hypervisor::Machine;
 use crate::engine::state::{DiskId, DiskMove, NodeId, Vm, VmId};
 use crate::text::Refusal;
@@ -149,6 +150,7 @@ fn claim(shared: &Shared, vm: u64, wanted: Mark) -> io::Result<()> {
 pub(super) async fn make(
     shared: &Shared,
     (bytes, mark): (Option<u64>, Mark),
+    backing: Option<Backing>,
     machine: &Machine,
 ) -> Result<Option<String>, HostError> {
     let (Some(path), Some(bytes)) = (&machine.disk, bytes) else { return Ok(None) };
@@ -157,7 +159,10 @@ pub(super) async fn make(
         return Ok(Some(gone));
     }
     shared.leftovers.claim(&Resource::Disk(path.clone())).await;
-    shared.host.disks.make(path, bytes, machine.run_as).await?;
+    match backing {
+        Some(backing) => shared.host.disks.make_overlay(path, bytes, &backing, machine.run_as).await?,
+        None => shared.host.disks.make(path, bytes, machine.run_as).await?,
+    }
     note_made(shared, machine.vm).map_err(|error| HostError::io("the note that it was made", error))?;
     Ok(None)
 }

@@ -4,6 +4,7 @@
 //! - `reconciler.rs`: wakes the actor of each VM that has changed; at the start, finds what former lives left behind
 //! - `actor.rs`: one VM: looks at what is desired and at what it sees, does one step, reports; `decide.rs`: which step, purely
 //! - `start.rs`: from a VM to a running machine: the list of what is acquired; `resources.rs`: giving it back
+//! - `boot.rs`: the images that a VM boots from, and its machine type
 //! - `disk.rs`: a VM's disk here, and how it comes from the node that has it
 //! - `holder.rs`: this node's own lease, which its fenced machines depend on; `lease.rs`: those of the others
 //! - `jobs/`: the jobs of this host
@@ -14,6 +15,7 @@
 //! - `parting.rs`: what a node ends that was removed from its cluster
 
 mod actor;
+mod boot;
 mod clock_offset;
 mod decide;
 mod disk;

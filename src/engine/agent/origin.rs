@@ -65,22 +65,7 @@ mod tests {
         let pid = std::process::id();
         let start_ticks = start_ticks(pid).unwrap().unwrap();
         let process = Record { pid, start_ticks, boot_id: boot_id().unwrap() };
-        let machine = Machine {
-            vm: 7,
-            generation: 2,
-            uuid: String::new(),
-            cpus: 1,
-            memory_bytes: 1 << 20,
-            kernel: PathBuf::new(),
-            initrd: PathBuf::new(),
-            cmdline: String::new(),
-            disk: None,
-            nic: None,
-            run_dir,
-            run_as: None,
-            cgroups: Vec::new(),
-            fence: None,
-        };
+        let machine = Machine { vm: 7, generation: 2, run_dir, ..Machine::default() };
         records.write(&MachineRecord { machine, process: Some(process), exit: None }).unwrap();
         records
     }

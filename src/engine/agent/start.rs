@@ -1,13 +1,14 @@
 //! From a VM to a running machine: what is acquired, in order, each with its way back.
 
 use super::actor::BEFORE_IT_IS_GONE;
+use super::boot::{self, BootSource};
 use super::disk::{DISK, disk_mark};
 use super::images::hex;
 use super::record::{MachineRecord, remove_if_there};
 use super::resources::{Guard, Leftovers, Resource};
 use super::{Shared, disk};
 use crate::engine::host::{HostError, HostParts, Network};
-use crate::engine::hypervisor::{Hypervisor, HypervisorError, Instance, Machine, Nic, Record};
+use crate::engine::hypervisor::{Boot, Hypervisor, HypervisorError, Instance, Machine, Nic, Record};
 use crate::engine::state::{State, Vm, VmId};
 use sha2::{Digest, Sha256};
 use std::io;
@@ -34,7 +35,7 @@ fn host_failed(what: impl std::fmt::Display) -> impl FnOnce(HostError) -> Hyperv
 pub(super) struct Plan {
     /// All of it but what its image says.
     machine: Machine,
-    image: String,
+    source: BootSource,
     network: Option<Network>,
     disk_bytes: Option<u64>,
     /// Which disk it is to have.
@@ -85,17 +86,19 @@ pub(super) async fn start(
 }
 
 async fn acquire(shared: &Shared, plan: Plan, guard: &mut Guard<'_>) -> Result<Arc<dyn Instance>, HypervisorError> {
-    let Plan { mut machine, image, network, disk_bytes, mark } = plan;
-    let image = shared.images.read(&image).await?;
-    (machine.kernel, machine.initrd, machine.cmdline) = (image.kernel, image.initrd, image.cmdline);
+    let Plan { mut machine, source, network, disk_bytes, mark } = plan;
+    machine.boot = source.resolve(shared, machine.vm).await?;
     make_run_dir(shared, &machine, guard).await?;
     // From here on a next life knows what this start may have left.
     write_record(shared, &machine, None).map_err(io_failed("the record"))?;
     machine.cgroups = make_cgroups(shared, &machine, guard).await?;
     make_tap(shared, network.as_ref(), &mut machine, guard).await?;
-    if let Some(gone) = disk::make(shared, (disk_bytes, mark), &machine).await.map_err(host_failed("its disk"))? {
+    let made = disk::make(shared, (disk_bytes, mark), source.backing(), &machine).await;
+    if let Some(gone) = made.map_err(host_failed("its disk"))? {
         return Err(HypervisorError::Permanent(gone));
     }
+    boot::match_backing(shared, &mut machine)?;
+    machine.machine_type = boot::pin_machine_type(shared, machine.vm).map_err(io_failed("its machine type"))?;
     let spawned = |record: &Record| write_record(shared, &machine, Some(record));
     shared.hypervisor.launch(&machine, &spawned).await
 }
@@ -121,9 +124,10 @@ pub(super) fn plan(shared: &Shared, state: &State, vm: &Vm, tenure: u64) -> Resu
         uuid: uuid(state.cluster().unwrap_or_default(), vm.id.0),
         cpus: vm.spec.cpus,
         memory_bytes: vm.spec.memory_bytes,
-        kernel: PathBuf::new(),
-        initrd: PathBuf::new(),
-        cmdline: String::new(),
+        boot: Boot::default(),
+        machine_type: None,
+        cdrom: boot::cdrom_path(shared, state, vm)?,
+        seed: None,
         disk: vm.spec.disk_bytes.map(|_| shared.records.of(vm.id.0).join(DISK)),
         nic,
         run_dir: shared.records.run_dir(vm.id.0, vm.generation),
@@ -131,8 +135,8 @@ pub(super) fn plan(shared: &Shared, state: &State, vm: &Vm, tenure: u64) -> Resu
         cgroups: Vec::new(),
         fence: fence.map_err(|error| HypervisorError::Permanent(error.to_string()))?,
     };
-    let (image, disk_bytes, mark) = (vm.spec.image.clone(), vm.spec.disk_bytes, disk::Mark::of(vm));
-    Ok(Plan { machine, image, network, disk_bytes, mark })
+    let (source, disk_bytes, mark) = (BootSource::of(vm), vm.spec.disk_bytes, disk::Mark::of(vm));
+    Ok(Plan { machine, source, network, disk_bytes, mark })
 }
 
 /// 52:54:00 is QEMU's part of the addresses that everybody may give; the rest is the VM's number.

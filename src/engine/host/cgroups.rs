@@ -10,6 +10,12 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 /// Memory that QEMU may take beside the guest's, in bytes: its code, device models, and under emulation the translated code.
 const MEMORY_BESIDE_BYTES: u64 = 1 << 30;
+
+/// The memory that the host needs to map a guest's: page tables and KVM's metadata, which are charged to its cgroup.
+pub fn mapping_overhead_bytes(guest_bytes: u64) -> u64 {
+    guest_bytes / 128
+}
+
 /// Threads of one machine: one a virtual CPU (at most 64) and QEMU's own pool.
 const THREADS_MAX: u64 = 256;
 
@@ -348,7 +354,8 @@ impl HostCgroups {
 
 impl Cgroups for HostCgroups {
     fn make(&self, vm: u64, cpus: u32, memory_bytes: u64) -> Result<Vec<PathBuf>, HostError> {
-        let memory_bytes = Some(memory_bytes.saturating_add(MEMORY_BESIDE_BYTES));
+        let memory_bytes =
+            Some(memory_bytes.saturating_add(MEMORY_BESIDE_BYTES + mapping_overhead_bytes(memory_bytes)));
         let limits = Limits { memory_bytes, tasks_max: Some(THREADS_MAX), weight: cpus, ..Limits::default() };
         self.0.make(&vm.to_string(), &limits)
     }

@@ -1,4 +1,6 @@
-//! Data disks: qcow2 files in the VM's folder, which stay from start to start and go with the VM.
+//! Writable disks: qcow2 files in the VM's folder, which stay from start to start and go with the VM.
+
+pub mod qcow2;
 
 use super::{HostError, command::run};
 use crate::text::size;
@@ -6,19 +8,44 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use futures::TryStreamExt;
 use futures::stream::BoxStream;
+use qcow2::Header;
 use std::fs::File;
 use std::io::{self, Read, SeekFrom};
+use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use tokio::io::{AsyncSeekExt, AsyncWriteExt};
 
 /// A disk as it comes, in order.
 pub type Pieces = BoxStream<'static, Result<Bytes, HostError>>;
 
+/// The image that an overlay's header names.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Backing {
+    /// Its path, relative to the overlay.
+    pub name: String,
+    /// `qcow2` or `raw`.
+    pub format: String,
+}
+
 /// Makes and removes disks.
 #[async_trait]
 pub trait Disks: Send + Sync + 'static {
     /// Makes a disk of this size. One that is there grows to it, if it is smaller. `owner` (uid, gid) is to be able to use it.
     async fn make(&self, path: &Path, bytes: u64, owner: Option<(u32, u32)>) -> Result<(), HostError>;
+    /// Like [`Disks::make`], but a new disk is a copy-on-write overlay of an image.
+    async fn make_overlay(
+        &self,
+        path: &Path,
+        bytes: u64,
+        _backing: &Backing,
+        owner: Option<(u32, u32)>,
+    ) -> Result<(), HostError> {
+        self.make(path, bytes, owner).await
+    }
+    /// True if the disk needs a backing image.
+    fn is_overlay(&self, _path: &Path) -> Result<bool, HostError> {
+        Ok(false)
+    }
     /// Writes one that comes from another node. Until it is whole, and on the disk, it has another name. False: nothing came, since there was none.
     async fn receive(&self, path: &Path, pieces: Pieces, owner: Option<(u32, u32)>) -> Result<bool, HostError>;
     /// Opens it, to be read; None: there is none.
@@ -54,22 +81,6 @@ impl Disks for NoDisks {
     async fn remove(&self, _path: &Path) -> Result<(), HostError> {
         Ok(())
     }
-}
-
-/// How large a disk is for its guest, in bytes, by its header (docs/interop/qcow2 of QEMU). None: nobody here is to touch it. It is no qcow2, or it
-/// names other files, as none does that was made here, and whoever resizes it may do more than the machine that can write to it.
-fn size_of(path: &Path) -> io::Result<Option<u64>> {
-    const MAGIC: &[u8] = b"QFI\xfb";
-    const EXTERNAL_DATA: u64 = 1 << 2;
-    let mut header = [0; 80];
-    match File::open(path)?.read_exact(&mut header) {
-        Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(None),
-        read => read?,
-    }
-    let number = |at: usize| header.get(at..at + 8)?.first_chunk().copied().map(u64::from_be_bytes);
-    let (backing, size, features) = (number(8), number(24), number(72));
-    let is_alone = backing == Some(0) && features.is_some_and(|features| features & EXTERNAL_DATA == 0);
-    Ok(size.filter(|_| header.starts_with(MAGIC) && is_alone))
 }
 
 /// So much of the file system stays free of disks that come from elsewhere, in bytes: a node whose disk is full steps aside.
@@ -115,6 +126,50 @@ async fn write_sparse(path: &Path, mut pieces: Pieces) -> Result<u64, HostError>
 #[derive(Debug, Clone, Copy)]
 pub struct QemuImg;
 
+fn utf8(path: &Path) -> Result<&str, HostError> {
+    path.to_str().ok_or_else(|| HostError(format!("{path:?} is not UTF-8")))
+}
+
+fn header(path: &Path) -> Result<Option<Header>, HostError> {
+    Header::read(path).map_err(|error| HostError::io(path.display(), error))
+}
+
+/// Makes a disk private to the user that its VM runs as.
+fn hand_over(path: &Path, owner: Option<(u32, u32)>) -> io::Result<()> {
+    let (uid, gid) = owner.unzip();
+    std::fs::set_permissions(path, PermissionsExt::from_mode(0o600))?;
+    std::os::unix::fs::chown(path, uid, gid)
+}
+
+async fn create(
+    path: &Path,
+    bytes: u64,
+    backing: Option<&Backing>,
+    owner: Option<(u32, u32)>,
+) -> Result<(), HostError> {
+    // Under another name until it is whole: a half-made disk is never taken for a disk.
+    let (partial, bytes) = (path.with_extension("partial"), bytes.to_string());
+    let mut arguments = vec!["create", "-q", "-f", "qcow2"];
+    if let Some(Backing { name, format }) = backing {
+        // With -u qemu-img does not open the image.
+        arguments.extend(["-u", "-b", name, "-F", format]);
+    }
+    arguments.extend([utf8(&partial)?, &bytes]);
+    run("qemu-img", &arguments).await?;
+    let named = hand_over(&partial, owner).and_then(|()| std::fs::rename(&partial, path));
+    named.map_err(|error| HostError::io(path.display(), error))
+}
+
+/// Grows a disk that is smaller than `bytes`. Its VM may have rewritten the header, so no file that it names is opened.
+async fn grow(path: &Path, bytes: u64) -> Result<(), HostError> {
+    if header(path)?.is_none_or(|header| header.has_data_file || header.virtual_bytes >= bytes) {
+        return Ok(());
+    }
+    let file = serde_json::json!({"driver": "file", "filename": utf8(path)?});
+    let disk = format!("json:{}", serde_json::json!({"driver": "qcow2", "file": file, "backing": null}));
+    run("qemu-img", &["resize", "-q", &disk, &bytes.to_string()]).await.map(drop)
+}
+
 #[async_trait]
 impl Disks for QemuImg {
     fn has(&self, path: &Path) -> Result<bool, HostError> {
@@ -123,23 +178,21 @@ impl Disks for QemuImg {
     }
 
     async fn make(&self, path: &Path, bytes: u64, owner: Option<(u32, u32)>) -> Result<(), HostError> {
-        let text_of =
-            |path: &Path| path.to_str().map(str::to_owned).ok_or_else(|| HostError(format!("{path:?} is not UTF-8")));
-        if self.has(path)? {
-            let (text, has) = (text_of(path)?, size_of(path).map_err(|e| HostError::io(path.display(), e))?);
-            return match has.filter(|has| *has < bytes) {
-                Some(_) => run("qemu-img", &["resize", "-q", "-f", "qcow2", &text, &bytes.to_string()]).await.map(drop),
-                None => Ok(()),
-            };
-        }
-        // Under another name until it is whole: a half-made disk is never taken for a disk.
-        let partial = path.with_extension("partial");
-        let text = &text_of(&partial)?;
-        run("qemu-img", &["create", "-q", "-f", "qcow2", text, &bytes.to_string()]).await?;
-        if let Some((uid, gid)) = owner {
-            std::os::unix::fs::chown(&partial, Some(uid), Some(gid)).map_err(|e| HostError::io(text, e))?;
-        }
-        std::fs::rename(&partial, path).map_err(|e| HostError::io(path.display(), e))
+        if self.has(path)? { grow(path, bytes).await } else { create(path, bytes, None, owner).await }
+    }
+
+    async fn make_overlay(
+        &self,
+        path: &Path,
+        bytes: u64,
+        backing: &Backing,
+        owner: Option<(u32, u32)>,
+    ) -> Result<(), HostError> {
+        if self.has(path)? { grow(path, bytes).await } else { create(path, bytes, Some(backing), owner).await }
+    }
+
+    fn is_overlay(&self, path: &Path) -> Result<bool, HostError> {
+        Ok(header(path)?.is_some_and(|header| header.has_backing_file))
     }
 
     async fn receive(&self, path: &Path, pieces: Pieces, owner: Option<(u32, u32)>) -> Result<bool, HostError> {
@@ -155,9 +208,7 @@ impl Disks for QemuImg {
             std::fs::remove_file(&partial).map_err(io)?;
             return Ok(false);
         }
-        if let Some((uid, gid)) = owner {
-            std::os::unix::fs::chown(&partial, Some(uid), Some(gid)).map_err(io)?;
-        }
+        hand_over(&partial, owner).map_err(io)?;
         std::fs::rename(&partial, path).map_err(io)?;
         // The node that had it removes it when this is said: the name has to last.
         let folder = path.parent().unwrap_or(path);
@@ -214,13 +265,25 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn an_overlay_is_created_and_grown_without_opening_its_image() {
+        let directory = tempfile::tempdir().unwrap();
+        let disk = directory.path().join("disk.qcow2");
+        let backing = Backing { name: "missing".to_owned(), format: "raw".to_owned() };
+        for bytes in [8 << 20, 64 << 20] {
+            QemuImg.make_overlay(&disk, bytes, &backing, None).await.unwrap();
+            let expected = Header { virtual_bytes: bytes, has_backing_file: true, has_data_file: false };
+            assert_eq!(header(&disk).unwrap(), Some(expected));
+        }
+    }
+
+    #[tokio::test]
     async fn a_disk_grows_and_never_shrinks() {
         let folder = tempfile::tempdir().unwrap();
         let disk = folder.path().join("disk.qcow2");
         let mut sizes = Vec::new();
         for mib in [8_u64, 64, 16] {
             QemuImg.make(&disk, mib << 20, None).await.unwrap();
-            sizes.push(size_of(&disk).unwrap().unwrap() >> 20);
+            sizes.push(header(&disk).unwrap().unwrap().virtual_bytes >> 20);
         }
         assert_eq!(sizes, [8, 64, 64]);
         // Whatever a machine has made of its disk, the host follows it nowhere.

@@ -3,9 +3,11 @@
 //! One implementation a file or folder: `qemu/`, `simulated.rs`. Knows nothing of the state machine:
 //! it is handed a [`Machine`] and gives an [`Instance`].
 
+mod boot;
 pub mod qemu;
 pub mod simulated;
 
+pub use boot::{Boot, BootImage, FirmwareBoot, ImageFormat, KernelBoot};
 pub use qemu::Qemu;
 pub use simulated::Simulated;
 
@@ -18,7 +20,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 /// Everything that a hypervisor has to know to run one VM; made by the agent, valid for one generation.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Machine {
     /// The VM's number.
     pub vm: u64,
@@ -30,14 +32,20 @@ pub struct Machine {
     pub cpus: u32,
     /// Guest memory in bytes, a multiple of 1 MiB.
     pub memory_bytes: u64,
-    /// The uncompressed kernel (PVH ELF) or bzImage.
-    pub kernel: PathBuf,
-    /// The initial ramdisk.
-    pub initrd: PathBuf,
-    /// Kernel arguments of the image; the hypervisor adds its own.
-    pub cmdline: String,
-    /// A data disk (qcow2), if the VM has one.
+    /// How it boots.
+    #[serde(flatten)]
+    pub boot: Boot,
+    /// The versioned machine type. None selects the hypervisor's newest.
+    #[serde(default)]
+    pub machine_type: Option<String>,
+    /// The writable disk (qcow2): the root disk of a disk image, or the data disk of a kernel image.
     pub disk: Option<PathBuf>,
+    /// An ISO to attach as a CD-ROM.
+    #[serde(default)]
+    pub cdrom: Option<PathBuf>,
+    /// The cloud-init seed (raw), attached read-only when firmware boots the VM.
+    #[serde(default)]
+    pub seed: Option<PathBuf>,
     /// The network card, if the VM has one.
     pub nic: Option<Nic>,
     /// A folder of this generation alone, 0700, that exists: sockets, pid file, console log.
@@ -113,6 +121,8 @@ pub enum Exit {
     Fenced,
     /// Anything else; the sentence says what is known and what to do.
     Crashed(String),
+    /// The firmware found nothing to boot. The message says what to change.
+    Unbootable(String),
 }
 
 /// What can go wrong; each message is a sentence that a user can act on.
@@ -174,6 +184,11 @@ pub trait Hypervisor: Send + Sync + 'static {
     /// Finds out what works here for machines that run as this uid and gid (None: as ourselves). Bounded in time; may be called
     /// again.
     async fn probe(&self, run_as: Option<(u32, u32)>) -> Capabilities;
+
+    /// The newest versioned machine type that the probe found, such as `pc-q35-7.2`.
+    fn machine_type(&self) -> Option<String> {
+        None
+    }
 
     /// Starts the machine's process and waits until its control socket answers. On an error nothing is left behind.
     /// `spawned` is called as soon as there is a process, before anything else: it writes the record down.
@@ -249,6 +264,10 @@ pub trait Instance: Send + Sync + 'static {
     }
     /// The agent in the guest, when it has answered.
     async fn guest(&self) -> Result<Arc<Guest>, HypervisorError>;
+    /// Grows the writable disk to this size. A disk that is already as large is left alone.
+    async fn grow_disk(&self, _bytes: u64) -> Result<(), HypervisorError> {
+        Ok(())
+    }
     /// What it has used.
     async fn figures(&self) -> Result<MachineFigures, HypervisorError> {
         Ok(MachineFigures::default())

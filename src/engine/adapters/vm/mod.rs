@@ -15,6 +15,7 @@ pub use shared::Shared;
 
 use super::process::{Machine, Process};
 use super::{Adapter, AdapterError, Attempt, Boot, Exit, Order, Output, Which};
+use crate::engine::host::cgroups::mapping_overhead_bytes;
 use crate::engine::host::command;
 use crate::engine::hypervisor::Qemu;
 use crate::engine::hypervisor::qemu::{JobMachine, TRANSLATED_MIB};
@@ -73,7 +74,8 @@ impl Vm {
         let arguments = ["machine", "--"].map(str::to_owned).into_iter().chain(self.qemu.for_job(&job)).collect();
         let files = vec![(boot.kernel.clone(), "kernel".to_owned()), (boot.initrd.clone(), "initrd".to_owned())];
         let device = self.qemu.kvm().map(|(path, group)| (path.to_owned(), group));
-        Machine { arguments, files, device, socket: None, memory_bytes: OVERHEAD_BYTES }
+        let memory_bytes = OVERHEAD_BYTES + mapping_overhead_bytes(order.memory_bytes);
+        Machine { arguments, files, device, socket: None, memory_bytes }
     }
 }
 

@@ -1,18 +1,19 @@
 //! QEMU's command line: the fewest devices, and nothing that it may do beyond them.
 
+use super::drives::{self, INITRD_FD, KERNEL_FD};
 use super::{Accelerator, JobMachine, VISITS, files};
 use crate::engine::host::fence::MACHINE_NAME;
-use crate::engine::hypervisor::{Machine, Nic};
+use crate::engine::hypervisor::{Boot, Machine, Nic};
 use crate::guest::CHANNELS;
 use ipnetwork::{IpNetwork, Ipv4Network, Ipv6Network};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
-use std::path::{Path, PathBuf};
 
-/// Descriptors that the process is started with (`launch.rs`): two listening sockets and the files to boot.
+/// Descriptors that the process is started with (`launch.rs`): two listening sockets. `drives.rs` has the rest.
 pub(super) const MONITOR_FD: u32 = 0;
 pub(super) const CHANNEL_FD: u32 = 5;
-pub(super) const KERNEL_FD: u32 = 3;
-pub(super) const INITRD_FD: u32 = 4;
+
+/// The alias of the newest machine type. A VM is pinned to the versioned type behind it.
+pub(super) const MACHINE_ALIAS: &str = "q35";
 
 /// What QEMU keeps of the code that it makes of the guest's, in MiB, at the most. By itself it takes up to 1 GiB, for which its cgroup has no room.
 pub const TRANSLATED_MIB: u64 = 128;
@@ -21,19 +22,15 @@ pub const TRANSLATED_MIB: u64 = 128;
 /// to enter the folders above.
 pub(super) fn arguments(machine: &Machine, accelerator: Accelerator) -> Vec<String> {
     let mut line = Line(Vec::new());
-    line.add("-name", format!("{MACHINE_NAME}{},debug-threads=on", escape(&machine.run_dir.display().to_string())));
+    line.add("-name", format!("{MACHINE_NAME}{}", escape(&machine.run_dir.display().to_string())));
     line.add("-uuid", machine.uuid.clone());
-    line.flag("-nodefaults").flag("-no-user-config");
-    line.add("-display", "none");
-    line.add("-sandbox", "on,obsolete=deny,elevateprivileges=deny,spawn=deny,resourcecontrol=deny");
-    line.processor(accelerator, machine.memory_bytes, machine.cpus);
+    line.base(accelerator, machine.memory_bytes, machine.cpus);
+    line.board(machine.machine_type.as_deref().unwrap_or(MACHINE_ALIAS), &drives::machine_properties(machine));
     // A guest that goes off leaves its process, so that the reason is known whenever somebody looks; its reset is a reboot.
     line.add("-action", "reboot=reset,shutdown=pause,panic=pause");
-    line.add("-kernel", format!("/proc/self/fd/{KERNEL_FD}"));
-    line.add("-initrd", format!("/proc/self/fd/{INITRD_FD}"));
-    line.add("-append", kernel_arguments(machine, accelerator));
+    line.boot(machine, accelerator);
     line.add("-chardev", format!("socket,id=monitor,fd={MONITOR_FD},server=on,wait=off"));
-    line.add("-mon", "chardev=monitor,mode=control");
+    line.add("-qmp", "chardev:monitor");
     line.add("-chardev", format!("pipe,id=console,path={}", files::CONSOLE));
     line.add("-serial", "chardev:console");
     line.add("-chardev", format!("socket,id=channel,fd={CHANNEL_FD},server=on,wait=off"));
@@ -45,17 +42,7 @@ pub(super) fn arguments(machine: &Machine, accelerator: Accelerator) -> Vec<Stri
         line.add("-chardev", format!("socket,id=visit{number},{socket},server=on,wait=off"));
         line.add("-device", format!("virtserialport,chardev=visit{number},name={CHANNELS}{number}"));
     }
-    if let Some(disk) = &machine.disk {
-        line.add(
-            "-blockdev",
-            format!(
-                "driver=qcow2,node-name=disk,discard=unmap,file.driver=file,file.discard=unmap,file.filename={}",
-                escape(&from_run_dir(disk, &machine.run_dir).display().to_string())
-            ),
-        );
-        // A disk that fails is the guest's to see: by default QEMU stops the guest when the host's file system is full.
-        line.add("-device", "virtio-blk-pci,drive=disk,werror=report,rerror=report");
-    }
+    line.extend(drives::disk(machine));
     if let Some(nic) = &machine.nic {
         match &nic.tap {
             Some(tap) => line.add("-netdev", format!("tap,id=net,ifname={tap},script=no,downscript=no,vhost=off")),
@@ -64,18 +51,26 @@ pub(super) fn arguments(machine: &Machine, accelerator: Accelerator) -> Vec<Stri
         // Without an option ROM: nobody boots from it.
         line.add("-device", format!("virtio-net-pci,netdev=net,mac={},romfile=", nic.mac));
     }
-    // By this a guest's kernel says that it has panicked. The last: guests call their devices by the places that they have.
+    // By this a guest's kernel says that it has panicked.
     line.add("-device", "pvpanic-pci");
+    // Guests name devices by PCI slot, so a new device goes after the existing ones.
+    line.add("-device", "virtio-rng-pci");
+    line.extend(drives::seed(machine)).extend(drives::cdroms(machine));
+    line.0
+}
+
+/// A VM that only shows whether KVM works. Its monitor is on standard input.
+pub(super) fn for_kvm_probe() -> Vec<String> {
+    let mut line = Line(Vec::new());
+    line.base(Accelerator::Kvm, 16 << 20, 1).board(MACHINE_ALIAS, "sata=off");
+    line.flag("-S").add("-qmp", "stdio");
     line.0
 }
 
 /// A machine for one job. Its files are in its sandbox.
 pub(super) fn for_job(job: &JobMachine, accelerator: Accelerator) -> Vec<String> {
     let mut line = Line(Vec::new());
-    line.flag("-nodefaults").flag("-no-user-config").flag("-no-reboot");
-    line.add("-display", "none");
-    line.add("-sandbox", "on,obsolete=deny,elevateprivileges=deny,spawn=deny,resourcecontrol=deny");
-    line.processor(accelerator, job.memory_bytes, job.cpus);
+    line.base(accelerator, job.memory_bytes, job.cpus).board(MACHINE_ALIAS, "sata=off").flag("-no-reboot");
     line.add("-kernel", job.kernel).add("-initrd", job.initrd);
     // A kernel that can't go on ends its machine, and so the job.
     let mut words = format!("console=ttyS0 {} panic=-1 blixard.job", kernel_words(job.cmdline, accelerator));
@@ -137,12 +132,6 @@ fn spare_v6(of_guest: Ipv6Network, gateway: Ipv6Addr) -> Ipv6Addr {
     (1..=3).map(|back| Ipv6Addr::from(last.wrapping_sub(back))).find(free).unwrap_or(gateway)
 }
 
-/// A VM's disk lies beside its run folders: the way there by `..` needs no right on the folders above.
-fn from_run_dir(disk: &Path, run_dir: &Path) -> PathBuf {
-    let beside = run_dir.parent().and_then(|of_vm| disk.strip_prefix(of_vm).ok());
-    beside.map_or_else(|| disk.to_owned(), |disk| Path::new("..").join(disk))
-}
-
 struct Line(Vec<String>);
 
 impl Line {
@@ -151,15 +140,41 @@ impl Line {
         self
     }
 
-    fn processor(&mut self, accelerator: Accelerator, memory_bytes: u64, cpus: u32) -> &mut Line {
-        match accelerator {
-            Accelerator::Kvm => self.add("-accel", "kvm").add("-cpu", "host"),
-            Accelerator::Tcg => {
-                self.add("-accel", format!("tcg,thread=multi,tb-size={TRANSLATED_MIB}")).add("-cpu", "max")
-            }
+    fn extend(&mut self, arguments: Vec<(&str, String)>) -> &mut Line {
+        arguments.into_iter().fold(self, |line, (option, value)| line.add(option, value))
+    }
+
+    /// The sandbox, CPUs and memory of every guest.
+    fn base(&mut self, accelerator: Accelerator, memory_bytes: u64, cpus: u32) -> &mut Line {
+        self.flag("-nodefaults").flag("-no-user-config").add("-display", "none");
+        self.add("-sandbox", "on,obsolete=deny,elevateprivileges=deny,spawn=deny,resourcecontrol=deny");
+        let (accel, cpu) = match accelerator {
+            Accelerator::Kvm => ("kvm".to_owned(), "host"),
+            Accelerator::Tcg => (format!("tcg,thread=multi,tb-size={TRANSLATED_MIB}"), "max"),
         };
-        self.add("-machine", "q35,vmport=off,graphics=off,usb=off,smm=off,sata=off");
+        // Nested virtualisation would expose much more of the host's kernel to an untrusted guest.
+        self.add("-accel", accel).add("-cpu", format!("{cpu},vmx=off,svm=off"));
         self.add("-m", format!("{}M", memory_bytes >> 20)).add("-smp", cpus.to_string())
+    }
+
+    /// With `graphics=off` SeaBIOS uses the serial port as its screen.
+    fn board(&mut self, machine_type: &str, properties: &str) -> &mut Line {
+        self.add("-machine", format!("{},vmport=off,graphics=off,usb=off,smm=off,{properties}", escape(machine_type)))
+    }
+
+    fn boot(&mut self, machine: &Machine, accelerator: Accelerator) -> &mut Line {
+        match &machine.boot {
+            Boot::Kernel(boot) => {
+                self.add("-kernel", format!("/proc/self/fd/{KERNEL_FD}"));
+                self.add("-initrd", format!("/proc/self/fd/{INITRD_FD}"));
+                self.add("-append", kernel_arguments(machine, &boot.cmdline, accelerator))
+            }
+            Boot::Firmware { .. } => {
+                // Without this hint cloud-init probes the metadata addresses of public clouds.
+                self.add("-smbios", "type=1,serial=ds=nocloud");
+                self.add("-boot", "strict=on").extend(drives::flash(machine))
+            }
+        }
     }
 
     fn flag(&mut self, option: &str) -> &mut Line {
@@ -173,8 +188,8 @@ fn escape(value: &str) -> String {
     value.replace(',', ",,")
 }
 
-fn kernel_arguments(machine: &Machine, accelerator: Accelerator) -> String {
-    let mut words = vec!["console=ttyS0".to_owned(), kernel_words(&machine.cmdline, accelerator)];
+fn kernel_arguments(machine: &Machine, cmdline: &str, accelerator: Accelerator) -> String {
+    let mut words = vec!["console=ttyS0".to_owned(), kernel_words(cmdline, accelerator)];
     if let Some(nic) = &machine.nic {
         words.extend(nic.addresses.iter().map(|(address, prefix)| format!("blixard.ip={address}/{prefix}")));
         words.extend(nic.gateways.iter().map(|gateway| format!("blixard.gw={gateway}")));
@@ -238,9 +253,6 @@ mod tests {
             uuid: "00000000-0000-0000-0000-000000000001".into(),
             cpus: 1,
             memory_bytes: 128 << 20,
-            kernel: "kernel".into(),
-            initrd: "initrd".into(),
-            cmdline: "quiet".into(),
             disk: Some("/a,b/di,sk".into()),
             nic: Some(Nic {
                 tap: None,
@@ -252,12 +264,22 @@ mod tests {
             run_dir: "/a,b/1".into(),
             run_as: None,
             cgroups: Vec::new(),
-            fence: None,
+            ..Machine::default()
         };
         let line = arguments(&machine, Accelerator::Kvm).join(" ");
-        assert!(line.contains("guest=/a,,b/1,debug-threads=on"), "{line}");
-        assert!(line.contains("file.filename=../di,,sk"), "{line}");
+        assert!(line.contains("guest=/a,,b/1 "), "{line}");
+        assert!(line.contains(r#""filename":"../di,sk""#), "{line}");
         assert!(line.contains("blixard.ip=10.42.0.2/16 blixard.gw=10.42.0.1"), "{line}");
         assert!(!line.contains("tsc_early_khz"), "only for emulation: {line}");
+    }
+
+    #[test]
+    fn no_guest_gets_nested_virtualisation() {
+        let job = JobMachine { cpus: 1, memory_bytes: 1 << 30, kernel: "k", initrd: "i", cmdline: "", network: false };
+        let lines =
+            [arguments(&Machine::default(), Accelerator::Kvm), for_job(&job, Accelerator::Kvm), for_kvm_probe()];
+        for line in lines.map(|line| line.join(" ")) {
+            assert!(line.contains("-cpu host,vmx=off,svm=off "), "{line}");
+        }
     }
 }

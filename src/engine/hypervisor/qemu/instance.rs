@@ -1,7 +1,9 @@
 //! One running machine.
 
+use super::boot_failure::BootWatch;
 use super::channel::Channel;
 use super::console::ConsoleLine;
+use super::drives::DISK_NODE;
 use super::fence::FenceProcess;
 use super::launch::complaint;
 use super::monitor::{Event, Monitor};
@@ -12,6 +14,7 @@ use crate::engine::hypervisor::{
 };
 use crate::guest::client::Guest;
 use async_trait::async_trait;
+use serde_json::{Value, json};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -29,6 +32,8 @@ pub(super) struct Parts {
     pub(super) record: Record,
     pub(super) run_dir: PathBuf,
     pub(super) cgroups: Vec<PathBuf>,
+    /// True if firmware boots it from its disks.
+    pub(super) has_firmware: bool,
     pub(super) process: Process,
     pub(super) fence: Option<FenceProcess>,
     pub(super) monitor: Monitor,
@@ -55,14 +60,26 @@ pub(super) struct QemuInstance {
 
 impl QemuInstance {
     pub(super) async fn new(parts: Parts) -> Result<QemuInstance, HypervisorError> {
-        let Parts { record, run_dir, cgroups, process, fence, monitor, console, complaints: _complaints, channel } =
-            parts;
+        let Parts {
+            record,
+            run_dir,
+            cgroups,
+            has_firmware,
+            process,
+            fence,
+            monitor,
+            console,
+            complaints: _complaints,
+            channel,
+        } = parts;
         // Listening before asking: an end between the two is seen by one of them.
         let events = monitor.events();
         let found = stopped_for_good(&status(&monitor).await?);
         let (process, monitor, killed) = (Arc::new(process), Arc::new(monitor), Arc::new(AtomicBool::new(false)));
         let (ended, exit) = watch::channel(None);
         let fence = fence.map(Arc::new);
+        let output = console.as_ref().ok().filter(|_| has_firmware).and_then(|line| line.open().ok());
+        let boot_watch = output.map(|console| BootWatch::new(&run_dir, console.output, monitor.clone()));
         let watching = watch_end(
             process.clone(),
             fence.clone(),
@@ -73,9 +90,13 @@ impl QemuInstance {
             channel.reset(),
         );
         let watcher = tokio::spawn(async move {
-            let exit = match found {
-                Some(exit) => exit,
-                None => watching.await,
+            let exit = match (found, boot_watch) {
+                (Some(exit), _) => exit,
+                (None, None) => watching.await,
+                (None, Some(boot_watch)) => tokio::select! {
+                    exit = watching => exit,
+                    message = boot_watch.failure() => Exit::Unbootable(message),
+                },
             };
             ended.send_replace(Some(exit));
         });
@@ -267,6 +288,22 @@ impl Instance for QemuInstance {
 
     async fn guest(&self) -> Result<Arc<Guest>, HypervisorError> {
         self.channel.guest().await
+    }
+
+    async fn grow_disk(&self, bytes: u64) -> Result<(), HypervisorError> {
+        let nodes = self.monitor.execute_with("query-named-block-nodes", json!({"flat": true})).await?;
+        let is_disk = |node: &&Value| node.get("node-name").and_then(Value::as_str) == Some(DISK_NODE);
+        let disk = nodes.as_array().and_then(|nodes| nodes.iter().find(is_disk));
+        match disk.and_then(|disk| disk.pointer("/image/virtual-size")?.as_u64()) {
+            // block_resize would shrink it without complaint.
+            Some(size) if size >= bytes => Ok(()),
+            Some(_) => self
+                .monitor
+                .execute_with("block_resize", json!({"node-name": DISK_NODE, "size": bytes}))
+                .await
+                .map(drop),
+            None => Err(HypervisorError::Transient("QEMU reports no writable disk".to_owned())),
+        }
     }
 
     async fn figures(&self) -> Result<MachineFigures, HypervisorError> {

@@ -5,10 +5,12 @@
 //! and QEMU in turn: one process, one pid, and no descriptor that a process started at the same moment might inherit. With a fence
 //! (`fence.rs`) that shell is the fence's child.
 
-use super::arguments::{CHANNEL_FD, INITRD_FD, KERNEL_FD, arguments};
+use super::arguments::{CHANNEL_FD, arguments};
 use super::channel::Channel;
 use super::console::{self, ConsoleLine};
+use super::drives::inherited_files;
 use super::fence::{self, FenceProcess, Pipe};
+use super::firmware::prepare_uefi;
 use super::growth::Growth;
 use super::instance::{Parts, QemuInstance};
 use super::monitor::Monitor;
@@ -16,7 +18,7 @@ use super::{Accelerator, as_user, complaints, files, record_of};
 use crate::engine::blocking;
 use crate::engine::host::command::package;
 use crate::engine::host::process::{Process, boot_id};
-use crate::engine::hypervisor::{HypervisorError, Instance, Machine, Record, Spawned, no_record};
+use crate::engine::hypervisor::{Boot, HypervisorError, Instance, Machine, Record, Spawned, no_record};
 use std::ffi::OsString;
 use std::io::{self, Read, Seek, SeekFrom};
 use std::os::fd::{AsRawFd, OwnedFd};
@@ -45,9 +47,8 @@ pub(super) async fn launch(
     machine: &Machine,
     spawned: Spawned<'_>,
 ) -> Result<Arc<dyn Instance>, HypervisorError> {
-    let (kernel, initrd) = (machine.kernel.clone(), machine.initrd.clone());
-    let whole = blocking::run(move || check_kernel(&kernel).and_then(|()| readable(&initrd).map(drop)));
-    whole.await.map_err(HypervisorError::Transient)??;
+    let planned = machine.clone();
+    blocking::run(move || prepare_boot(&planned)).await.map_err(HypervisorError::Transient)??;
     let pipe = machine.fence.as_ref().map(|_| Pipe::make(&machine.run_dir)).transpose()?;
     let mut command = command(programs, accelerator, machine, pipe.as_ref())?;
     let mut child =
@@ -158,7 +159,8 @@ pub(super) async fn attach(
     let complaints = complaints::bound(growth, &machine.run_dir);
     let channel = Channel::new(folder);
     let (record, run_dir, cgroups) = (record.clone(), machine.run_dir.clone(), machine.cgroups.clone());
-    let parts = Parts { record, run_dir, cgroups, process, fence, monitor, console, complaints, channel };
+    let has_firmware = machine.boot.firmware().is_some();
+    let parts = Parts { record, run_dir, cgroups, has_firmware, process, fence, monitor, console, complaints, channel };
     Ok(Arc::new(QemuInstance::new(parts).await?))
 }
 
@@ -216,13 +218,7 @@ fn command(
     let folder = folder(run_dir)?;
     let (monitor, channel) = (listen(&folder, run_dir, files::MONITOR)?, listen(&folder, run_dir, files::CHANNEL)?);
     console::make(run_dir, machine.run_as).map_err(|error| no_console(run_dir, &error))?;
-    // The redirections follow the order of the descriptors in `arguments.rs`.
-    let script = format!(
-        "kernel=$1 initrd=$2; shift 2; exec \"$@\" {KERNEL_FD}<\"$kernel\" {INITRD_FD}<\"$initrd\" {CHANNEL_FD}<&2 2>{}",
-        files::ERRORS
-    );
-    let mut words: Vec<OsString> = ["/bin/sh", "-c", script.as_str(), "sh"].map(OsString::from).into();
-    words.extend([machine.kernel.clone().into(), machine.initrd.clone().into()]);
+    let mut words = open_files(machine);
     let fenced = machine.fence.is_some();
     let mut user = if fenced { vec!["setpriv".to_owned()] } else { vec!["setsid".to_owned()] };
     if let Some((uid, gid)) = machine.run_as {
@@ -252,6 +248,29 @@ fn own(run_dir: &Path, uid: u32, gid: u32) -> Result<(), HypervisorError> {
     let failed = |e: io::Error| HypervisorError::Transient(format!("{}: {e}", run_dir.display()));
     std::os::unix::fs::chown(run_dir, Some(uid), Some(gid)).map_err(failed)?;
     std::fs::set_permissions(run_dir, PermissionsExt::from_mode(0o700)).map_err(failed)
+}
+
+/// The start of a command line: a shell that opens the files that QEMU inherits, and then runs the rest.
+fn open_files(machine: &Machine) -> Vec<OsString> {
+    let inherited = inherited_files(machine);
+    let opens: String = inherited.iter().map(|(fd, _)| format!("exec {fd}<\"$1\"; shift; ")).collect();
+    let script = format!("exec {CHANNEL_FD}<&2 2>{}; {opens}exec \"$@\"", files::ERRORS);
+    let shell = ["/bin/sh", "-c", script.as_str(), "sh"].map(OsString::from);
+    shell.into_iter().chain(inherited.iter().map(|(_, path)| path.into())).collect()
+}
+
+/// Checks the files that the VM boots from, and creates its UEFI variable store.
+fn prepare_boot(machine: &Machine) -> Result<(), HypervisorError> {
+    match &machine.boot {
+        Boot::Kernel(boot) => check_kernel(&boot.kernel).and_then(|()| readable(&boot.initrd).map(drop))?,
+        Boot::Firmware { firmware } => {
+            firmware.uefi_vars.iter().try_for_each(|vars| prepare_uefi(vars, machine.run_as))?;
+        }
+    }
+    inherited_files(machine).into_iter().try_for_each(|(_, path)| match std::fs::File::open(path) {
+        Ok(_) => Ok(()),
+        Err(error) => Err(HypervisorError::Transient(format!("cannot read the image {}: {error}", path.display()))),
+    })
 }
 
 fn readable(file: &Path) -> Result<std::fs::File, HypervisorError> {
@@ -306,6 +325,12 @@ fn explain(said: &str) -> HypervisorError {
         return HypervisorError::Permanent(format!(
             "QEMU can't be run: {said}; apt-get install {}",
             package("qemu-system-x86_64")
+        ));
+    }
+    if has("unsupported machine type") {
+        return HypervisorError::Permanent(format!(
+            "this QEMU lacks the machine type that the VM is pinned to: {said}; upgrade QEMU, \
+             or remove the file machine-type from the VM's directory to use the newest type"
         ));
     }
     if has("Device or resource busy") || has("could not configure /dev/net/tun") {

@@ -1,16 +1,19 @@
 //! QEMU: one process a machine, in its own session, which outlives us.
 //!
-//! - `arguments.rs`: the command line
+//! - `arguments.rs`: the command line; `drives.rs`: its block devices; `firmware.rs`: UEFI
 //! - `launch.rs`: from a [`Machine`] to a process whose monitor answers; `fence.rs`: with a fence around it
-//! - `instance.rs`: a running one
+//! - `instance.rs`: a running one; `boot_failure.rs`: detects an unbootable disk
 //! - `monitor.rs` (QMP), `channel.rs`: its sockets; `console.rs`, `complaints.rs`: what it prints, into files that `growth.rs` watches
 //! - `probe.rs`: what works on this host
 
 mod arguments;
+mod boot_failure;
 mod channel;
 mod complaints;
 mod console;
+mod drives;
 mod fence;
+mod firmware;
 mod growth;
 mod instance;
 mod launch;
@@ -43,13 +46,21 @@ pub struct Qemu {
     fence: Option<PathBuf>,
     /// What the last probe found; TCG, which always works, before the first.
     accelerator: OnceLock<Accelerator>,
+    /// The versioned type behind the machine alias, once a probe has found it.
+    machine_type: OnceLock<String>,
     growth: growth::Growth,
 }
 
 impl Qemu {
     /// QEMU by the name or path of its binary, as `qemu-system-x86_64`.
     pub fn new(binary: impl Into<String>) -> Qemu {
-        Qemu { binary: binary.into(), fence: None, accelerator: OnceLock::new(), growth: growth::Growth::default() }
+        Qemu {
+            binary: binary.into(),
+            fence: None,
+            accelerator: OnceLock::new(),
+            machine_type: OnceLock::new(),
+            growth: growth::Growth::default(),
+        }
     }
 
     /// With this program, a blixard, for fences; without one machines that are to be fenced can't be started.
@@ -189,10 +200,18 @@ impl Hypervisor for Qemu {
     }
 
     async fn probe(&self, run_as: Option<(u32, u32)>) -> Capabilities {
-        let (accelerator, capabilities) = probe::probe(&self.binary, run_as).await;
+        let ((accelerator, capabilities), machine_type) =
+            tokio::join!(probe::probe(&self.binary, run_as), probe::machine_type(&self.binary));
+        if let Some(machine_type) = machine_type {
+            self.machine_type.get_or_init(|| machine_type);
+        }
         // Machines that run keep what they were started with; a later probe changes nothing for this process's life.
         let _ = self.accelerator.set(accelerator);
         capabilities
+    }
+
+    fn machine_type(&self) -> Option<String> {
+        self.machine_type.get().cloned()
     }
 
     async fn launch(&self, machine: &Machine, spawned: Spawned<'_>) -> Result<Arc<dyn Instance>, HypervisorError> {

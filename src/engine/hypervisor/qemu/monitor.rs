@@ -23,6 +23,7 @@ type Answer = Result<Value, String>;
 
 struct Call {
     command: &'static str,
+    arguments: Value,
     answer: oneshot::Sender<Answer>,
 }
 
@@ -67,9 +68,14 @@ impl Monitor {
 
     /// Runs a command without arguments.
     pub(super) async fn execute(&self, command: &'static str) -> Result<Value, HypervisorError> {
+        self.execute_with(command, json!({})).await
+    }
+
+    /// Runs a command with these arguments, a JSON object.
+    pub(super) async fn execute_with(&self, command: &'static str, arguments: Value) -> Result<Value, HypervisorError> {
         let call = async {
             let (answer, answered) = oneshot::channel();
-            self.calls.send(Call { command, answer }).await.map_err(|_| HypervisorError::Gone)?;
+            self.calls.send(Call { command, arguments, answer }).await.map_err(|_| HypervisorError::Gone)?;
             answered.await.map_err(|_| HypervisorError::Gone)
         };
         match tokio::time::timeout(ANSWER_WITHIN, call).await {
@@ -131,7 +137,8 @@ async fn serve(
                     let Some(call) = call else { return };
                     pending.retain(|_, answer| !answer.is_closed());
                     last += 1;
-                    let text = format!("{}\n", json!({ "execute": call.command, "id": last }));
+                    let message = json!({ "execute": call.command, "arguments": call.arguments, "id": last });
+                    let text = format!("{message}\n");
                     if writer.write_all(text.as_bytes()).await.is_err() {
                         return;
                     }

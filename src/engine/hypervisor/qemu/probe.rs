@@ -1,5 +1,6 @@
 //! What works on this host: is QEMU there, and does KVM really run a machine?
 
+use super::arguments::{MACHINE_ALIAS, for_kvm_probe};
 use super::{Accelerator, as_user};
 use crate::engine::host::command::{package, run};
 use crate::engine::hypervisor::Capabilities;
@@ -13,6 +14,10 @@ use tokio::process::Command;
 /// How long the attempt with KVM may take. A working one needs a tenth of a second; of a host that has just been booted and is busy much more, and
 /// without KVM its machines would be slow until the next start.
 const KVM_WITHIN: Duration = Duration::from_secs(60);
+/// The only architecture of guests.
+const GUEST_ARCH: &str = "x86_64";
+/// How much of QEMU's error output goes into a warning, in characters.
+const STDERR_CHARS_MAX: usize = 400;
 /// KVM's device.
 pub(super) const KVM: &str = "/dev/kvm";
 /// What the kernel has below this if KVM runs on the processor's own virtualisation. Others that offer the device (pvm) run
@@ -30,11 +35,10 @@ pub(super) fn kvm_group() -> Option<u32> {
 
 pub(super) async fn probe(binary: &str, run_as: Option<(u32, u32)>) -> (Accelerator, Capabilities) {
     let mut capabilities = Capabilities { memory_bytes: memory_for_guests(), ..Capabilities::default() };
-    match run(binary, &["--version"]).await {
-        Ok(said) => capabilities.version = version(&String::from_utf8_lossy(&said)),
-        Err(error) => {
-            let sentence = format!("no VM can run here: {error} (apt-get install {})", package("qemu-system-x86_64"));
-            capabilities.warnings.push(sentence);
+    match usable_version(binary, std::env::consts::ARCH).await {
+        Ok(version) => capabilities.version = version,
+        Err(why) => {
+            capabilities.warnings.push(format!("no VM can run here: {why}"));
             "none".clone_into(&mut capabilities.accelerator);
             return (Accelerator::Tcg, capabilities);
         }
@@ -50,6 +54,29 @@ pub(super) async fn probe(binary: &str, run_as: Option<(u32, u32)>) -> (Accelera
     (accelerator, capabilities)
 }
 
+/// QEMU's version, if it can run guests on a host of this architecture. A node advertises the host's architecture, so
+/// it must not run guests of another.
+async fn usable_version(binary: &str, host_arch: &str) -> Result<String, String> {
+    if host_arch != GUEST_ARCH {
+        return Err(format!("guests are {GUEST_ARCH} and this host is {host_arch}; process jobs still run"));
+    }
+    match run(binary, &["--version"]).await {
+        Ok(output) => Ok(version(&String::from_utf8_lossy(&output))),
+        Err(error) => Err(format!("{error} (apt-get install {})", package("qemu-system-x86_64"))),
+    }
+}
+
+/// The versioned machine type that the alias stands for in this QEMU.
+pub(super) async fn machine_type(binary: &str) -> Option<String> {
+    let list = run(binary, &["-machine", "help"]).await.ok()?;
+    resolve_alias(&String::from_utf8_lossy(&list)).map(str::to_owned)
+}
+
+fn resolve_alias(list: &str) -> Option<&str> {
+    let line = list.lines().find(|line| line.split_whitespace().next() == Some(MACHINE_ALIAS))?;
+    Some(line.split_once("(alias of ")?.1.split_once(')')?.0)
+}
+
 /// "QEMU 7.2.22" of "QEMU emulator version 7.2.22 (Debian ...)".
 fn version(said: &str) -> String {
     let number = said.split_whitespace().skip_while(|w| *w != "version").nth(1).unwrap_or("of unknown version");
@@ -63,13 +90,15 @@ async fn kvm_works(binary: &str, run_as: Option<(u32, u32)>) -> Result<(), Strin
     if !KVM_OF_PROCESSORS.iter().any(|module| Path::new(module).exists()) {
         return Err(format!("{KVM} is there, but not by the processor's own virtualisation (kvm_intel or kvm_amd)"));
     }
-    let arguments =
-        ["-accel", "kvm", "-cpu", "host", "-machine", "q35,sata=off,usb=off", "-nodefaults", "-no-user-config"];
+    try_kvm(binary, run_as).await
+}
+
+async fn try_kvm(binary: &str, run_as: Option<(u32, u32)>) -> Result<(), String> {
     let user = run_as.map(|ids| as_user(ids, Accelerator::Kvm)).unwrap_or_default();
     let mut words = user.iter().map(String::as_str).chain([binary]);
     let mut command = Command::new(words.next().unwrap_or(binary));
-    command.args(words).args(arguments).args(["-m", "16M", "-display", "none", "-S", "-qmp", "stdio"]);
-    command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null()).kill_on_drop(true);
+    command.args(words).args(for_kvm_probe());
+    command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped()).kill_on_drop(true);
     let attempt = async {
         let mut child = command.spawn()?;
         if let Some(mut stdin) = child.stdin.take() {
@@ -77,15 +106,17 @@ async fn kvm_works(binary: &str, run_as: Option<(u32, u32)>) -> Result<(), Strin
             let _ = stdin
                 .write_all(b"{\"execute\":\"qmp_capabilities\"}{\"execute\":\"cont\"}{\"execute\":\"quit\"}\n")
                 .await;
-            return child.wait().await;
+            return child.wait_with_output().await;
         }
-        child.wait().await
+        child.wait_with_output().await
     };
     match tokio::time::timeout(KVM_WITHIN, attempt).await {
-        Ok(Ok(status)) if status.success() => Ok(()),
-        Ok(Ok(status)) => Err(format!(
-            "{KVM} is there, but a machine made with it ended with {status}: may its group (kvm) read and write it?"
-        )),
+        Ok(Ok(output)) if output.status.success() => Ok(()),
+        Ok(Ok(output)) => {
+            let stderr = String::from_utf8_lossy(&output.stderr).trim().replace('\n', "; ");
+            let stderr: String = stderr.chars().take(STDERR_CHARS_MAX).collect();
+            Err(format!("{KVM} is there, but a test VM ended with {}: {stderr}", output.status))
+        }
         Ok(Err(error)) => Err(format!("a machine with KVM could not be tried: {error}")),
         Err(_elapsed) => Err(format!("{KVM} is there, but a machine made with it hung for {}s", KVM_WITHIN.as_secs())),
     }
@@ -97,4 +128,30 @@ fn memory_for_guests() -> u64 {
     let total_bytes = total.unwrap_or(0).saturating_mul(1024);
     // In whole units of what a VM may have.
     (total_bytes - total_bytes / KEPT_PART) >> 20 << 20
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_alias_is_resolved_to_a_versioned_type() {
+        let list = "pc    Standard PC (i440FX + PIIX, 1996) (alias of pc-i440fx-7.2)\n\
+                    q35   Standard PC (Q35 + ICH9, 2009) (alias of pc-q35-7.2)\n";
+        assert_eq!(resolve_alias(list), Some("pc-q35-7.2"));
+        assert_eq!(resolve_alias("none  empty machine\n"), None);
+    }
+
+    #[tokio::test]
+    async fn a_host_of_another_architecture_runs_no_guests() {
+        let why = usable_version("qemu-system-x86_64", "aarch64").await.unwrap_err();
+        assert!(why.contains("this host is aarch64"), "{why}");
+    }
+
+    #[tokio::test]
+    async fn a_failed_kvm_probe_reports_the_error_output() {
+        // Like QEMU with an unusable /dev/kvm, ls rejects these arguments on standard error and exits.
+        let why = try_kvm("ls", None).await.unwrap_err();
+        assert!(why.contains("ls: "), "{why}");
+    }
 }

@@ -1,0 +1,47 @@
+//! The header of a qcow2 file (QEMU's docs/interop/qcow2).
+
+use std::fs::File;
+use std::io::{self, Read};
+use std::path::Path;
+
+/// The bytes at the start of a file that [`Header::parse`] needs.
+pub const HEADER_BYTES: usize = 80;
+
+const MAGIC: &[u8] = b"QFI\xfb";
+const EXTERNAL_DATA_FILE: u64 = 1 << 2;
+
+/// The header fields that decide how a disk may be opened.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Header {
+    /// The size of the disk as a guest sees it.
+    pub virtual_bytes: u64,
+    /// True if it names a backing file. The name itself is never used.
+    pub has_backing_file: bool,
+    /// True if it keeps its data in another file.
+    pub has_data_file: bool,
+}
+
+impl Header {
+    /// None if the bytes do not start a qcow2 file.
+    pub fn parse(bytes: &[u8]) -> Option<Header> {
+        let bytes = bytes.get(..HEADER_BYTES).filter(|bytes| bytes.starts_with(MAGIC))?;
+        let number = |at: usize| bytes.get(at..)?.first_chunk().copied().map(u64::from_be_bytes);
+        // Version 2 has no feature bits.
+        let features = if bytes.get(4..8)? == [0, 0, 0, 2] { 0 } else { number(72)? };
+        Some(Header {
+            virtual_bytes: number(24)?,
+            has_backing_file: number(8)? != 0,
+            has_data_file: features & EXTERNAL_DATA_FILE != 0,
+        })
+    }
+
+    /// The header of a file; None if it is not qcow2.
+    ///
+    /// # Errors
+    /// The file cannot be read.
+    pub fn read(path: &Path) -> io::Result<Option<Header>> {
+        let mut bytes = Vec::new();
+        File::open(path)?.take(HEADER_BYTES as u64).read_to_end(&mut bytes)?;
+        Ok(Header::parse(&bytes))
+    }
+}

@@ -1,0 +1,161 @@
+//! Detection of an unbootable disk. Firmware reports it only on the serial console, and then waits for ever.
+
+use super::files;
+use super::monitor::{Event, Monitor};
+use bytes::Bytes;
+use serde_json::Value;
+use std::fs::File;
+use std::io::{self, Read, Seek, SeekFrom};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::broadcast::{self, error::RecvError};
+
+/// How much output after a reset is searched, in bytes. Later output comes from an operating system.
+const WINDOW_BYTES: u64 = 16 << 10;
+/// How much output from before a reset event is searched too, in bytes: SeaBIOS may fail before the event arrives.
+const RESET_LAG_BYTES: u64 = 512;
+/// A boot sector is stuck if it has printed nothing and read nothing at this many checks.
+const STUCK_CHECKS: u32 = 10;
+const STUCK_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+const SECTOR_BYTES: u64 = 512;
+
+const BIOS_GAVE_UP: &str = "\nNo bootable device.";
+const BIOS_STARTED_DISK: &str = "Booting from Hard Disk...";
+/// OVMF falls back to its shell, or prints a message if it was built without one.
+const UEFI_GAVE_UP: [&str; 2] = ["\"EFI Internal Shell\" from Fv(", "BdsDxe: No bootable option or device was found"];
+
+/// What the console output since the last reset shows.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Progress {
+    /// Nothing wrong so far.
+    Booting,
+    /// SeaBIOS started the disk's boot sector, which has printed nothing.
+    InBootSector,
+    /// The firmware found nothing to boot.
+    Failed(&'static str),
+}
+
+fn progress(output: &str) -> Progress {
+    if output.contains(BIOS_GAVE_UP) {
+        Progress::Failed(
+            "no bootable device: the BIOS found no boot loader on the disk or a CD-ROM; \
+             if the image needs UEFI, set firmware=uefi",
+        )
+    } else if UEFI_GAVE_UP.iter().any(|message| output.contains(message)) {
+        Progress::Failed(
+            "no bootable device: UEFI found no boot loader on the disk or a CD-ROM; \
+             if the image needs a BIOS, set firmware=bios",
+        )
+    } else if output.trim_end().ends_with(BIOS_STARTED_DISK) {
+        Progress::InBootSector
+    } else {
+        Progress::Booting
+    }
+}
+
+/// The error for a disk that has a partition table but no boot code, as images for UEFI do.
+const STUCK: &str =
+    "no bootable device: the disk's boot sector loads nothing; if the image needs UEFI, set firmware=uefi";
+
+/// Watches the boots of one VM.
+pub(super) struct BootWatch {
+    log: PathBuf,
+    /// Signals that the log has grown.
+    output: broadcast::Receiver<Bytes>,
+    monitor: Arc<Monitor>,
+}
+
+impl BootWatch {
+    pub(super) fn new(run_dir: &Path, output: broadcast::Receiver<Bytes>, monitor: Arc<Monitor>) -> BootWatch {
+        BootWatch { log: run_dir.join(files::CONSOLE_LOG), output, monitor }
+    }
+
+    /// Resolves with the error message when a boot fails. It never resolves for a guest that boots.
+    pub(super) async fn failure(mut self) -> String {
+        let (mut events, mut start) = (self.monitor.events(), 0);
+        loop {
+            tokio::select! {
+                Some(message) = self.watch_boot(start) => return message.to_owned(),
+                () = next_reset(&mut events) => {}
+            }
+            let length = std::fs::symlink_metadata(&self.log).map_or(0, |log| log.len());
+            start = length.saturating_sub(RESET_LAG_BYTES);
+        }
+    }
+
+    /// Follows the boot whose output begins at `start`. None: it got past the firmware, or the console is gone.
+    async fn watch_boot(&mut self, start: u64) -> Option<&'static str> {
+        loop {
+            self.output = self.output.resubscribe();
+            let output = self.read_log(start).ok()?;
+            let may_be_stuck = match progress(&String::from_utf8_lossy(&output)) {
+                Progress::Failed(message) => return Some(message),
+                _ if output.len() as u64 >= WINDOW_BYTES => return None,
+                progress => progress == Progress::InBootSector,
+            };
+            tokio::select! {
+                true = is_stuck(&self.monitor), if may_be_stuck => return Some(STUCK),
+                more = self.output.recv() => if more == Err(RecvError::Closed) {
+                    return None;
+                },
+            }
+        }
+    }
+
+    fn read_log(&self, start: u64) -> io::Result<Vec<u8>> {
+        let mut file = files::open(&self.log, File::options().read(true))?;
+        file.seek(SeekFrom::Start(start))?;
+        let mut output = Vec::new();
+        file.take(WINDOW_BYTES).read_to_end(&mut output)?;
+        Ok(output)
+    }
+}
+
+async fn next_reset(events: &mut broadcast::Receiver<Event>) {
+    loop {
+        match events.recv().await {
+            Ok(Event::GuestReset) => return,
+            Ok(_) | Err(RecvError::Lagged(_)) => {}
+            Err(RecvError::Closed) => std::future::pending().await,
+        }
+    }
+}
+
+/// True if the guest keeps running without reading more than its boot sector. QEMU has no event for a disk read.
+async fn is_stuck(monitor: &Monitor) -> bool {
+    let mut checks = 0;
+    while checks < STUCK_CHECKS {
+        tokio::time::sleep(STUCK_CHECK_INTERVAL).await;
+        let (Ok(drives), Ok(status)) =
+            (monitor.execute("query-blockstats").await, monitor.execute("query-status").await)
+        else {
+            return false;
+        };
+        let has_read_more =
+            |drive: &Value| drive.pointer("/stats/rd_bytes").and_then(Value::as_u64) > Some(SECTOR_BYTES);
+        if drives.as_array().is_none_or(|drives| drives.iter().any(has_read_more)) {
+            return false;
+        }
+        checks += u32::from(status.get("running") == Some(&Value::Bool(true)));
+    }
+    true
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_last_resort_of_the_firmware_is_a_failure() {
+        let disk = "SeaBIOS (version 1.16.2)\r\nBooting from Hard Disk...\r\n";
+        assert_eq!(progress(disk), Progress::InBootSector);
+        let empty = format!("{disk}Boot failed: not a bootable disk\r\n\r\n");
+        assert_eq!(progress(&format!("{empty}Booting from DVD/CD...\r\n")), Progress::Booting);
+        assert!(matches!(progress(&format!("{empty}No bootable device.\r\n")), Progress::Failed(_)));
+        let skipped = "BdsDxe: failed to load Boot0001 \"UEFI Misc Device\" from PciRoot(0x0): Not Found\r\n";
+        assert_eq!(progress(skipped), Progress::Booting);
+        let shell = format!("{skipped}BdsDxe: loading Boot0002 \"EFI Internal Shell\" from Fv(7CB8BDC9)\r\n");
+        assert!(matches!(progress(&shell), Progress::Failed(_)));
+    }
+}
