@@ -231,7 +231,7 @@ pub struct Joiner<'a> {
     pub advertise: Option<&'a str>,
     /// The highest format of entries that it knows.
     pub entry_format: u8,
-    /// The format of snapshots that it reads and writes.
+    /// The oldest format of snapshots that it reads. The first release admits only nodes that name its own.
     pub state_format: u8,
 }
 

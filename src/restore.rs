@@ -138,6 +138,7 @@ fn write(data: &Path, member: &Member, state: &State) -> Result<(), RestoreError
     let folder = DataFolder::open(data)?;
     let data = folder.path();
     let log = data.join("log");
+    folder.stamp().raise(state.rules())?;
     let begun = begin(data, &log, member, state);
     if begun.is_err()
         && let Err(error) = std::fs::remove_dir_all(&log)

@@ -4,7 +4,7 @@
 use async_trait::async_trait;
 use blixard::clock::HybridClock;
 use blixard::engine::log::committed::{self, Committed};
-use blixard::engine::log::{AppendError, Chain, Health, Log, LogError, MemoryLog, Record, Snapshot, memory::Fault};
+use blixard::engine::log::{AppendError, Health, Log, LogError, MemoryLog, Record, Snapshot, Watermark, memory::Fault};
 use blixard::engine::state::{By, Claim, Command, ENTRY_FORMAT, Entry, EntryId, NodeId, NodeRole, Role};
 use blixard::engine::{Engine, Events, Failure, Options};
 use blixard::text::Code;
@@ -305,6 +305,45 @@ async fn a_log_that_lost_its_end_is_refused_with_advice() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn closing_writes_a_snapshot_of_the_last_entry() {
+    let (log, committed) = MemoryLog::open();
+    let options = Options { snapshot_at_close: true, submit_patience: PATIENCE, ..Options::default() };
+    let engine = start_with((log.clone(), committed), 1, options).await.unwrap();
+    engine.submit(By::Agent, init()).await.unwrap();
+    engine.submit(root(), user("ann")).await.unwrap();
+    engine.close().await;
+    assert_eq!(log.snapshot().await.unwrap().unwrap().seq, 2);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_replay_that_differs_from_the_watermark_is_refused() {
+    let (engine, log) = cluster().await;
+    engine.close().await;
+    let watermark = log.reopen().0.last_mark().unwrap();
+    log.mark(Watermark { digest: Some(watermark.digest.unwrap().map(|byte| !byte)), ..watermark }).unwrap();
+    let error = start_with(log.reopen(), 2, Options::default()).await.unwrap_err();
+    assert!(matches!(&error, LogError::Version { what, .. } if what.contains("other decisions")), "{error}");
+}
+
+/// The watermark of the first release has no digest.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_replay_that_differs_from_a_lease_renewal_is_refused() {
+    let (log, committed) = MemoryLog::open();
+    let engine = start((log.clone(), committed), 1).await;
+    let init = Command::Init { cluster: "c".into(), node: "n".into(), admin: "root".into(), admin_uid: 0, rules: None };
+    engine.submit(By::Agent, vec![init]).await.unwrap();
+    let renew = |counter, claim| vec![Command::LeaseRenew { counter, length_ms: 10_000, claim }];
+    engine.submit(By::Agent, renew(1, engine.claim())).await.unwrap();
+    engine.close().await;
+    assert_eq!(log.reopen().0.last_mark().unwrap().digest, None);
+    let engine = start(log.reopen(), 2).await;
+    engine.submit(By::Agent, renew(2, Claim { digest: !engine.claim().digest, ..engine.claim() })).await.unwrap();
+    engine.close().await;
+    let error = start_with(log.reopen(), 3, Options::default()).await.unwrap_err();
+    assert!(matches!(&error, LogError::Version { what, .. } if what.contains("other decisions")), "{error}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_start_whose_number_was_used_is_refused() {
     let (engine, log) = cluster().await;
     engine.close().await;
@@ -410,10 +449,10 @@ impl Log for Distant {
     async fn cut(&self, upto: u64) -> Result<(), AppendError> {
         self.others.cut(upto).await
     }
-    fn mark(&self, _seq: u64, _chain: Chain) -> Result<(), LogError> {
+    fn mark(&self, _watermark: Watermark) -> Result<(), LogError> {
         Ok(())
     }
-    fn last_mark(&self) -> Option<(u64, Chain)> {
+    fn last_mark(&self) -> Option<Watermark> {
         None
     }
     async fn newest(&self) -> Result<u64, AppendError> {

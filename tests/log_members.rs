@@ -286,7 +286,7 @@ async fn whose_disk_has_lost_what_it_had_said_votes_for_nobody() {
     }
     // Only then all is on its disk, and no mark is set before that.
     bed.stop(loser).await;
-    log.mark(600, Default::default()).unwrap();
+    log.mark(blixard::engine::log::Watermark { seq: 600, ..Default::default() }).unwrap();
     drop(log);
     let folder = bed.folders[&loser].path().join("raft");
     let newest = std::fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path()).min().unwrap();

@@ -1,13 +1,19 @@
 //! The log in Raft by itself: what it promises to the engine.
 #![allow(missing_docs, clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing)]
 
-use blixard::engine::log::{AppendError, Committed, Log, LogError, Member, OpenOptions, RaftLog, Record, Snapshot};
+use blixard::engine::log::{
+    AppendError, Committed, Log, LogError, Member, OpenOptions, RaftLog, Record, Snapshot, Watermark,
+};
 use bytes::Bytes;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 async fn open(folder: &Path) -> (RaftLog, Committed) {
     RaftLog::open(folder, &Member::alone(1), OpenOptions::default()).await.expect("the log opens")
+}
+
+fn watermark(seq: u8) -> Watermark {
+    Watermark { seq: seq.into(), chain: [seq; 16], digest: Some([!seq; 16]) }
 }
 
 fn bytes(number: u64) -> Bytes {
@@ -241,14 +247,14 @@ async fn the_mark_is_there_after_a_restart_and_a_broken_one_is_refused() {
     let (log, _committed) = open(folder.path()).await;
     assert_eq!(log.last_mark(), None);
     log.append((1..=8).map(bytes).collect()).await.unwrap();
-    log.mark(7, [7; 16]).unwrap();
-    log.mark(8, [8; 16]).unwrap();
+    log.mark(watermark(7)).unwrap();
+    log.mark(watermark(8)).unwrap();
     log.close().await;
     drop(log);
     let (log, _committed) = open(folder.path()).await;
-    assert_eq!(log.last_mark(), Some((8, [8; 16])));
+    assert_eq!(log.last_mark(), Some(watermark(8)));
     // No log can do without what was on its disk.
-    log.mark(9, [9; 16]).unwrap();
+    log.mark(watermark(9)).unwrap();
     log.close().await;
     drop(log);
     let error = RaftLog::open(folder.path(), &Member::alone(1), OpenOptions::default()).await.unwrap_err().to_string();
@@ -278,7 +284,7 @@ async fn a_first_mark_that_was_never_whole_is_none() {
         std::fs::write(folder.path().join("mark"), torn).unwrap();
         let (log, _committed) = open(folder.path()).await;
         assert_eq!(log.last_mark(), None);
-        log.mark(1, [1; 16]).unwrap();
+        log.mark(watermark(1)).unwrap();
         log.close().await;
         drop(log);
         // Beside a log it is damage.

@@ -30,7 +30,7 @@ pub(super) struct Place {
     pub(super) seq: u64,
     pub(super) chain: Chain,
     pub(super) digest: Chain,
-    /// What another node says in it of its own copy.
+    /// What its submitter says in it of its own copy.
     pub(super) claims: Vec<(NodeId, Claim)>,
 }
 
@@ -56,7 +56,7 @@ impl Maker {
             Made { replica, places: Vec::with_capacity(steps.len()), events: Vec::new(), answers: Vec::new(), lines };
         for mut step in steps {
             made.events.append(&mut step.events);
-            made.places.push(self.place(&step));
+            made.places.push(Place::of(&step));
             let id = step.entry.id;
             if id.node == self.node && id.boot == self.boot && !step.repeated {
                 made.answers.push((id.n, (step.seq, step.outcome)));
@@ -64,14 +64,16 @@ impl Maker {
         }
         Ok(made)
     }
+}
 
-    fn place(&self, step: &Step) -> Place {
+impl Place {
+    pub(super) fn of(step: &Step) -> Place {
         let node = step.entry.id.node;
         let of_renewal = |command: &Command| match command {
             Command::LeaseRenew { claim, .. } => Some((node, *claim)),
             _ => None,
         };
-        let claims = step.entry.commands.iter().filter(|_| node != self.node).filter_map(of_renewal).collect();
+        let claims = step.entry.commands.iter().filter_map(of_renewal).collect();
         Place { seq: step.seq, chain: step.chain, digest: step.digest, claims }
     }
 }

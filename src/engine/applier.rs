@@ -6,10 +6,12 @@
 use super::ahead::{Ahead, Made, Maker, Place};
 use super::divergence::Comparison;
 use super::failure::Failure;
-use super::log::{Chain, Committed, Log, LogError, Record};
-use super::replica::{Replica, claim};
+use super::log::{Committed, Log, Record};
+use super::replay_check::ReplayCheck;
+use super::replica::{Replica, Unreadable, claim};
 use super::snapshots::SnapshotKeeper;
-use super::state::EntryId;
+use super::stamp::Stamp;
+use super::state::{EntryId, rules};
 use super::submissions::{Waiters, unknown};
 use super::view::View;
 use std::sync::Arc;
@@ -34,8 +36,10 @@ pub(super) struct Applier {
     pub(super) snapshots: SnapshotKeeper,
     pub(super) maker: Maker,
     pub(super) ahead: Ahead,
-    /// What the last run had acknowledged, until this one has come so far: the records must be the same.
-    pub(super) mark: Option<(u64, Chain)>,
+    /// What the last run had acknowledged, until this one has come so far: the records and decisions must be the same.
+    pub(super) replay_check: Option<ReplayCheck>,
+    /// The stamp of the data directory, if there is a directory.
+    pub(super) stamp: Option<Stamp>,
     /// The highest `n` of this node and boot that has been applied.
     pub(super) applied: watch::Sender<u64>,
     /// Whether the others have what this node has.
@@ -130,11 +134,9 @@ impl Applier {
             "going on from a snapshot: the records before it have been cut"
         );
         self.replica = replica;
-        let Replica { state, seq, chain, digest } = &self.replica;
-        self.mark = self.mark.filter(|(mark, _)| mark > seq);
-        if self.mark.is_none() {
-            self.log.mark(*seq, *chain).map_err(|error: LogError| error.to_string())?;
-        }
+        self.replay_check.take_if(|check| check.end() <= self.replica.seq);
+        self.record_progress()?;
+        let Replica { state, seq, digest, .. } = &self.replica;
         self.view.jump(state.clone(), *digest, *seq);
         self.view.announce(*seq);
         if let Some((boot, n)) = state.last_of(self.maker.node)
@@ -157,13 +159,19 @@ impl Applier {
 
     /// The records that were acknowledged must be there; until they are, the mark stays where it is.
     fn check_mark(&mut self, place: &Place) -> Result<(), Failure> {
-        let Some((seq, chain)) = self.mark else { return Ok(()) };
-        if seq == place.seq {
-            if chain != place.chain {
-                let sentence = format!("the records up to {seq} are not those that it had acknowledged");
-                return Err(Failure::Diverged(sentence));
-            }
-            self.mark = None;
+        ReplayCheck::advance(&mut self.replay_check, place).map_err(|mismatch| match mismatch {
+            Unreadable::Damaged(what) => Failure::Diverged(what),
+            Unreadable::Version(what) => Failure::Version(what),
+        })
+    }
+
+    /// Writes the stamp and the watermark. Both must be written before the new state is visible.
+    fn record_progress(&mut self) -> Result<(), String> {
+        if let Some(stamp) = &mut self.stamp {
+            stamp.raise(self.replica.state.rules()).map_err(|error| error.to_string())?;
+        }
+        if self.replay_check.is_none() {
+            self.log.mark(self.replica.watermark()).map_err(|error| error.to_string())?;
         }
         Ok(())
     }
@@ -171,7 +179,7 @@ impl Applier {
     /// What others have claimed to have, beside what this node has.
     fn compare(&mut self, place: &Place) -> Result<(), Failure> {
         self.comparison.note(claim(place.seq, &place.digest));
-        for (node, claim) in &place.claims {
+        for (node, claim) in place.claims.iter().filter(|(node, _)| *node != self.maker.node) {
             self.comparison.hear(*node, *claim);
             self.comparison.check(&self.replica.state, self.maker.node).map_err(Failure::Diverged)?;
         }
@@ -200,10 +208,11 @@ impl Applier {
             self.check_mark(place)?;
             self.compare(place)?;
         }
-        let Replica { state, seq, chain, digest } = &self.replica;
-        if self.mark.is_none() {
-            self.log.mark(*seq, *chain).map_err(|error: LogError| error.to_string())?;
+        self.record_progress()?;
+        if rules::are_raised_in(&events) {
+            self.snapshots.request();
         }
+        let Replica { state, seq, digest, .. } = &self.replica;
         self.view.publish(state.clone(), *digest, events);
         self.view.announce(*seq);
         let newest_own = answers.last().map(|(n, _)| *n);
@@ -212,7 +221,11 @@ impl Applier {
             self.applied.send_replace(n);
         }
         self.maker.audit.record(lines).await?;
-        self.snapshots.consider(&self.replica, records);
+        self.snapshots.count(records);
+        // A snapshot would make the decisions of an unverified replay permanent.
+        if self.replay_check.is_none() {
+            self.snapshots.consider(&self.replica);
+        }
         Ok(())
     }
 }

@@ -3,7 +3,7 @@
 //! ```text
 //! magic[8] head[2 + n] state[...] sha256[32]
 //! ```
-//! `head` is its length (big-endian) and a [`Head`] in postcard's encoding; `state` is the state in postcard's encoding, compressed with zstd;
+//! `head` is its length (big-endian) and a [`Head`] in postcard's encoding; `state` is the state in the format that the head names, compressed with zstd;
 //! the hash is over all that comes before it. What is damaged, cut or somebody else's is found out before any of it is believed. There is no
 //! key and no secret in it: the cluster has none in its state.
 //!
@@ -11,7 +11,7 @@
 
 use super::log::STATE_BYTES_MAX;
 use super::pieces::{PIECE_BYTES, PieceReader};
-use super::state::{DecodeError, STATE_FORMAT, STATE_FORMAT_MIN, State};
+use super::state::{DecodeError, ENTRY_FORMAT, State};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use std::io::{self, Read, Write};
@@ -20,6 +20,7 @@ use tokio::sync::OwnedSemaphorePermit;
 
 /// What it begins with: what it is, and in which form.
 const MAGIC: &[u8; 8] = b"blxback1";
+const MAGIC_OF_ANY_VERSION: &[u8] = b"blxback";
 /// Length of the hash.
 const HASH_BYTES: usize = 32;
 /// The most backups that are read from one node at a time: each has a thread and some MiB.
@@ -76,10 +77,20 @@ pub enum BackupError {
     Damaged(String),
     /// From another version.
     #[error(
-        "invalid version: this backup of cluster '{}' was made by blixard {} with states of format {}, and this blixard knows format \
-         {STATE_FORMAT}: use that version, and upgrade afterwards", .0.cluster, .0.release, .0.state_format
+        "invalid version: this backup of cluster '{}' was made by blixard {}: {reason}; restore it with that release or \
+         a newer one", .head.cluster, .head.release
     )]
-    Format(Head),
+    Format {
+        /// Its head.
+        head: Head,
+        /// The format or the rules that are not supported.
+        reason: DecodeError,
+    },
+    /// From a version with another container format.
+    #[error(
+        "invalid version: this backup has an unknown format; restore it with the release that made it, or a newer one"
+    )]
+    Container,
     /// Too much.
     #[error("invalid: this backup is too long: it has more than {0} bytes, and no more are taken")]
     TooLong(u64),
@@ -141,7 +152,8 @@ pub fn read(from: impl Read) -> Result<(Head, State), BackupError> {
     let damaged = |what: &str| BackupError::Damaged(what.to_owned());
     // Of a file that is too short for the magic nobody can say whose it is.
     if !bytes.starts_with(MAGIC) {
-        return Err(BackupError::Foreign);
+        let is_backup = bytes.len() >= MAGIC.len() && bytes.starts_with(MAGIC_OF_ANY_VERSION);
+        return Err(if is_backup { BackupError::Container } else { BackupError::Foreign });
     }
     let (all, hash) = bytes.split_last_chunk::<HASH_BYTES>().ok_or_else(|| damaged("it is cut"))?;
     if Sha256::digest(all).as_slice() != hash {
@@ -153,8 +165,8 @@ pub fn read(from: impl Read) -> Result<(Head, State), BackupError> {
     let (head, packed) =
         rest.split_at_checked(length).filter(|_| length <= HEAD_BYTES_MAX).ok_or_else(|| damaged("its head is cut"))?;
     let head: Head = postcard::from_bytes(head).map_err(|error| damaged(&error.to_string()))?;
-    if !(STATE_FORMAT_MIN..=STATE_FORMAT).contains(&head.state_format) {
-        return Err(BackupError::Format(head));
+    if let Err(reason) = State::check_format(head.state_format, ENTRY_FORMAT) {
+        return Err(BackupError::Format { head, reason });
     }
     let mut unpacked = Vec::new();
     let unpacking = zstd::Decoder::new(packed).map_err(|error| damaged(&error.to_string()))?;
@@ -165,8 +177,8 @@ pub fn read(from: impl Read) -> Result<(Head, State), BackupError> {
     }
     let state = match State::read_body(head.state_format, &unpacked) {
         Ok(state) => state,
-        Err(DecodeError::UnknownFormat { .. }) => return Err(BackupError::Format(head)),
         Err(DecodeError::Damaged(why)) => return Err(BackupError::Damaged(why)),
+        Err(reason) => return Err(BackupError::Format { head, reason }),
     };
     state.check().map_err(|broken| BackupError::Damaged(format!("its state can't be: {broken}")))?;
     if (state.seq(), state.cluster()) != (head.seq, Some(head.cluster.as_str())) {

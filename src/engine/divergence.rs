@@ -7,11 +7,33 @@ use std::collections::{BTreeMap, VecDeque};
 /// How far back a claim can be compared, in entries. A renewal is applied moments after it was made.
 const PAST_MAX: usize = 8_192;
 
+/// The digests of the last entries, oldest first.
+#[derive(Debug, Default)]
+pub(super) struct RecentDigests(VecDeque<Claim>);
+
+impl RecentDigests {
+    pub(super) fn push(&mut self, own: Claim) {
+        // After a jump to a snapshot there is a gap, and nothing in it to compare with.
+        if self.0.back().is_some_and(|last| last.seq + 1 != own.seq) {
+            self.0.clear();
+        }
+        if self.0.len() >= PAST_MAX {
+            self.0.pop_front();
+        }
+        self.0.push_back(own);
+    }
+
+    /// Whether the claim has the digest of its entry. None if that entry is not among the recent ones.
+    pub(super) fn agrees_with(&self, claim: Claim) -> Option<bool> {
+        let position = usize::try_from(claim.seq.checked_sub(self.0.front()?.seq)?).ok()?;
+        Some(self.0.get(position)?.digest == claim.digest)
+    }
+}
+
 /// See the module.
 #[derive(Debug, Default)]
 pub(super) struct Comparison {
-    /// The last entries' numbers and digests, oldest first.
-    past: VecDeque<Claim>,
+    past: RecentDigests,
     /// The others, and whether the last thing that they claimed differs from what was so here.
     differs: BTreeMap<NodeId, bool>,
 }
@@ -19,22 +41,13 @@ pub(super) struct Comparison {
 impl Comparison {
     /// This is so here.
     pub(super) fn note(&mut self, own: Claim) {
-        // After a jump to a snapshot there is a gap, and nothing in it to compare with.
-        if self.past.back().is_some_and(|last| last.seq + 1 != own.seq) {
-            self.past.clear();
-        }
-        if self.past.len() >= PAST_MAX {
-            self.past.pop_front();
-        }
-        self.past.push_back(own);
+        self.past.push(own);
     }
 
     /// Another node claims this.
     pub(super) fn hear(&mut self, node: NodeId, claim: Claim) {
-        let first = self.past.front().map_or(0, |first| first.seq);
-        let nth = claim.seq.checked_sub(first).and_then(|nth| usize::try_from(nth).ok());
-        let Some(own) = nth.and_then(|nth| self.past.get(nth)) else { return };
-        let differs = own.digest != claim.digest;
+        let Some(agrees) = self.past.agrees_with(claim) else { return };
+        let differs = !agrees;
         if self.differs.insert(node, differs) != Some(differs) && differs {
             tracing::error!(%node, seq = claim.seq, "a node's copy of the state differs from this one's");
         }
@@ -119,6 +132,6 @@ mod tests {
         (2..=3).for_each(|node| comparison.hear(NodeId(node), claim(7, 1)));
         assert!(comparison.check(&state, own).is_ok());
         (101..101 + 2 * PAST_MAX as u64).for_each(|seq| comparison.note(claim(seq, 7)));
-        assert_eq!(comparison.past.len(), PAST_MAX);
+        assert_eq!(comparison.past.0.len(), PAST_MAX);
     }
 }

@@ -1,5 +1,7 @@
 //! The data folder: for one process at a time, for its owner alone; it counts the starts.
 
+use super::stamp::Stamp;
+use super::state::ENTRY_FORMAT;
 use crate::durable;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
@@ -50,6 +52,17 @@ pub enum FolderError {
         /// What is in it.
         found: String,
     },
+    /// Its stamp names a format that this release does not support.
+    #[error(
+        "invalid version: the data directory {path} has format '{found}', and this blixard supports formats up to \
+         {ENTRY_FORMAT}; nothing was changed: start the release that last used it, or a newer one"
+    )]
+    Format {
+        /// The directory.
+        path: PathBuf,
+        /// The contents of the stamp.
+        found: String,
+    },
     /// The system refused.
     #[error("the data folder can't be used: {path}: {error}")]
     Io {
@@ -63,8 +76,9 @@ pub enum FolderError {
 /// Keeps everybody else from a data folder for as long as the file is open, and changes nothing else there.
 ///
 /// # Errors
-/// Somebody uses it, or the system's.
+/// Its format is not supported, somebody uses it, or the system's.
 pub fn hold(folder: &Path) -> Result<File, FolderError> {
+    Stamp::read(folder)?;
     lock(folder)
 }
 
@@ -73,24 +87,33 @@ pub fn hold(folder: &Path) -> Result<File, FolderError> {
 pub struct DataFolder {
     path: PathBuf,
     boot: u64,
+    stamp: Stamp,
     _lock: File,
 }
 
 impl DataFolder {
-    /// Makes the folder if need be (0700), locks it, and counts this start.
+    /// Makes the folder if need be (0700), checks its format, locks it, and counts this start.
     pub fn open(path: &Path) -> Result<DataFolder, FolderError> {
         let failed = |error| FolderError::Io { path: path.to_owned(), error };
         DirBuilder::new().recursive(true).mode(0o700).create(path).map_err(failed)?;
         let path = path.canonicalize().map_err(failed)?;
+        check_owner(&path)?;
+        let lock = hold(&path)?;
+        // Read again under the lock: the previous holder may have raised it.
+        let stamp = Stamp::read(&path)?;
         make_private(&path)?;
-        let lock = lock(&path)?;
         let boot = count_start(&path)?;
-        Ok(DataFolder { path, boot, _lock: lock })
+        Ok(DataFolder { path, boot, stamp, _lock: lock })
     }
 
     /// Where it is: absolute, without symbolic links.
     pub fn path(&self) -> &Path {
         &self.path
+    }
+
+    /// Its format stamp, as it was when the directory was opened.
+    pub fn stamp(&self) -> Stamp {
+        self.stamp.clone()
     }
 
     /// Takes this start back, in which nothing was done: the next one has its number, and so finds what this one has found.
@@ -107,14 +130,19 @@ impl DataFolder {
     }
 }
 
-/// Secrets and guests' disks are in it: nobody else may look.
-fn make_private(path: &Path) -> Result<(), FolderError> {
-    let failed = |error| FolderError::Io { path: path.to_owned(), error };
-    let metadata = std::fs::metadata(path).map_err(failed)?;
+fn check_owner(path: &Path) -> Result<(), FolderError> {
+    let metadata = std::fs::metadata(path).map_err(|error| FolderError::Io { path: path.to_owned(), error })?;
     let uid = rustix::process::geteuid().as_raw();
     if metadata.uid() != uid {
         return Err(FolderError::Owner { path: path.to_owned(), owner: metadata.uid(), uid });
     }
+    Ok(())
+}
+
+/// Secrets and guests' disks are in it: nobody else may look.
+fn make_private(path: &Path) -> Result<(), FolderError> {
+    let failed = |error| FolderError::Io { path: path.to_owned(), error };
+    let metadata = std::fs::metadata(path).map_err(failed)?;
     if metadata.permissions().mode() & 0o077 == 0 {
         return Ok(());
     }

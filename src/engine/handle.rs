@@ -9,10 +9,11 @@ use super::changes::Changes;
 use super::divergence::Comparison;
 use super::failure::Failure;
 use super::log::told::{Teller, Told};
-use super::log::{AppendError, Committed, Health, Log, LogError};
+use super::log::{AppendError, Committed, Health, Log, LogError, Watermark};
 use super::pieces::PieceReader;
 use super::recovery::{Recovered, recover};
-use super::snapshots::{SnapshotKeeper, write_snapshots};
+use super::snapshots::{FinalSnapshot, SnapshotKeeper, write_snapshots};
+use super::stamp::Stamp;
 use super::state::{By, Claim, Command, ENTRY_FORMAT, NodeId, Reply, State};
 use super::submissions::{Applied, Submissions, Waiters};
 use super::view::{Events, View};
@@ -42,6 +43,10 @@ pub struct Options {
     pub audit: Option<PathBuf>,
     /// The newest format of entries that this node reads: [`ENTRY_FORMAT`], unless it stands for an older release.
     pub entry_format: u8,
+    /// The stamp of the data directory, which follows the rules in force.
+    pub stamp: Option<Stamp>,
+    /// Whether closing writes a snapshot, so that the next release has no entries of this one to replay.
+    pub snapshot_at_close: bool,
 }
 
 impl Default for Options {
@@ -54,6 +59,8 @@ impl Default for Options {
             snapshot_every_bytes: 16 * 1024 * 1024,
             audit: None,
             entry_format: ENTRY_FORMAT,
+            stamp: None,
+            snapshot_at_close: false,
         }
     }
 }
@@ -64,6 +71,8 @@ const START_WITHIN: Duration = Duration::from_secs(60);
 const START_PAUSE: Duration = Duration::from_millis(200);
 /// How long closing waits for what has been submitted to be appended and applied.
 const CLOSE_WITHIN: Duration = Duration::from_secs(5);
+/// How long closing waits for its snapshot. The service unit allows 60 s for the whole stop.
+const FINAL_SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long a reader waits for the audit trail to have what is applied.
 const AUDIT_WITHIN: Duration = Duration::from_secs(5);
 
@@ -98,6 +107,7 @@ struct Tasks {
     applier: AbortOnDropHandle<()>,
     snapshots: AbortOnDropHandle<()>,
     scribe: AbortOnDropHandle<()>,
+    final_snapshot: FinalSnapshot,
 }
 
 impl std::fmt::Debug for Shared {
@@ -134,19 +144,24 @@ impl Engine {
         let writing =
             scribe.start().map_err(|error| LogError::Failed(format!("the audit trail has no thread: {error}")))?;
         let scribe = supervise("audit trail", writing, failing.clone());
-        let Recovered { replica, view, snapshot, replayed } = recover(&*log, &recorder, options.entry_format).await?;
+        let Recovered { replica, view, snapshot, replayed, rules_raised, check } =
+            recover(&*log, (&recorder, &trail), node, options.entry_format).await?;
+        let mut stamp = options.stamp.clone();
+        if let Some(stamp) = &mut stamp {
+            stamp.raise(replica.state.rules()).map_err(|error| LogError::Failed(error.to_string()))?;
+        }
         // In a cluster the log may reach further than this node knows yet.
         if log.alone() {
             recorder.begin_at(replica.seq).await.map_err(LogError::Failed)?;
         }
         log.publish_after(replica.seq);
-        let mark = log.last_mark().filter(|(seq, _)| *seq > replica.seq);
         let waiters = Arc::new(Waiters::default());
         let (submissions, queue) = Submissions::new(waiters.clone(), clock.clone(), node, boot);
         let (applied, applied_receiver) = watch::channel(0);
-        let snapshot_wanted = Arc::new(AtomicBool::new(false));
+        let snapshot_wanted = Arc::new(AtomicBool::new(rules_raised));
         let every = (options.snapshot_every_records, options.snapshot_every_bytes);
         let (snapshots, asked) = SnapshotKeeper::new(every, snapshot, replayed, snapshot_wanted.clone());
+        let final_snapshot = snapshots.final_snapshot();
         let appender = Appender { queue, log: log.clone(), waiters: waiters.clone(), applied: applied_receiver };
         let maker = Maker { node, boot, entry_format: options.entry_format, audit: recorder.clone() };
         let applier = Applier {
@@ -157,7 +172,8 @@ impl Engine {
             snapshots,
             maker,
             ahead: Ahead::default(),
-            mark,
+            replay_check: check,
+            stamp,
             applied,
             comparison: Comparison::default(),
         };
@@ -166,6 +182,7 @@ impl Engine {
             applier: supervise("applier", applier.run(committed), failing.clone()),
             snapshots: supervise("snapshots", write_snapshots(asked, log.clone(), recorder), failing),
             scribe,
+            final_snapshot,
         };
         let submissions = Mutex::new(Some(Arc::new(submissions)));
         let tasks = Mutex::new(Some(tasks));
@@ -187,7 +204,7 @@ impl Engine {
                 reached = self.reach_at_start() => reached?,
                 why = self.failed() => return Err(self.unusable(why)),
             };
-            if let Some((seq, _)) = shared.log.last_mark().filter(|(seq, _)| *seq > newest) {
+            if let Some(Watermark { seq, .. }) = shared.log.last_mark().filter(|watermark| watermark.seq > newest) {
                 return Err(LogError::Failed(format!(
                     "the cluster's log ends at record {newest}, but records up to {seq} were acknowledged on this node: the others \
                      have lost them"
@@ -371,7 +388,7 @@ impl Engine {
     /// The engine's own tasks, and whether each still runs; none when it is closed. One that ends is the engine's end.
     pub fn tasks(&self) -> Vec<(&'static str, bool)> {
         let tasks = self.shared.tasks.lock().unwrap_or_else(PoisonError::into_inner);
-        let Some(Tasks { appender, applier, snapshots, scribe }) = &*tasks else { return Vec::new() };
+        let Some(Tasks { appender, applier, snapshots, scribe, .. }) = &*tasks else { return Vec::new() };
         [("appender", appender), ("applier", applier), ("snapshots", snapshots), ("audit", scribe)]
             .map(|(name, task)| (name, !task.is_finished()))
             .to_vec()
@@ -415,17 +432,34 @@ impl Engine {
         // The queue ends when its last sender goes: submitters that are waiting for a place keep it open until they have it.
         self.shared.submissions.lock().unwrap_or_else(PoisonError::into_inner).take();
         let tasks = self.shared.tasks.lock().unwrap_or_else(PoisonError::into_inner).take();
-        let Some(Tasks { appender, applier, snapshots, scribe }) = tasks else { return end_carriers.await };
+        let Some(Tasks { appender, applier, snapshots, scribe, final_snapshot }) = tasks else {
+            return end_carriers.await;
+        };
         if tokio::time::timeout(CLOSE_WITHIN, appender).await.is_err() {
             tracing::warn!("closing with commands still on their way; the next start will show what became of them");
         }
         end_carriers.await;
-        drop((applier, snapshots));
+        drop(applier);
+        self.end_snapshots(snapshots, final_snapshot).await;
         // It ends when the tasks that record are gone, and has written everything by then.
         if tokio::time::timeout(CLOSE_WITHIN, scribe).await.is_err() {
             tracing::warn!("closing before the audit trail was written; the next start adds what is missing");
         }
         self.shared.log.close().await;
+    }
+
+    /// Ends the snapshot task, after a last snapshot if this is a clean stop.
+    async fn end_snapshots(&self, task: AbortOnDropHandle<()>, final_snapshot: FinalSnapshot) {
+        if !self.shared.options.snapshot_at_close || self.shared.failed.borrow().is_some() {
+            return;
+        }
+        let written = async {
+            final_snapshot.request().await;
+            task.await
+        };
+        if tokio::time::timeout(FINAL_SNAPSHOT_TIMEOUT, written).await.is_err() {
+            tracing::warn!("closing without a final snapshot; the next start replays the log");
+        }
     }
 }
 

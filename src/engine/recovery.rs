@@ -1,11 +1,13 @@
 //! At the start: the newest snapshot, and the log after it, checked against the mark that the last run left.
 
+use super::ahead::Place;
 use super::applier::APPLY_BATCH_MAX;
-use super::audit::Recorder;
+use super::audit::{Recorder, Trail};
 use super::log::raft::{self, Stored};
-use super::log::{Chain, Log, LogError, Record, Snapshot};
-use super::replica::{Replica, Unreadable};
-use super::state::{ENTRY_FORMAT, State};
+use super::log::{Log, LogError, Record, Snapshot};
+use super::replay_check::{ReplayCheck, decided_differently};
+use super::replica::{Replica, Step, Unreadable};
+use super::state::{ENTRY_FORMAT, NodeId, State, rules};
 use super::view::View;
 use std::path::Path;
 use std::sync::Arc;
@@ -26,15 +28,27 @@ fn unreadable(path: String, error: Unreadable) -> LogError {
 /// # Errors
 /// It is damaged, and no loss was accepted; it is another version's.
 pub async fn state_of_log(folder: &Path, accept_loss: bool) -> Result<(Arc<State>, (u64, u64)), LogError> {
-    let Stored { snapshot, records, last } = raft::stored(folder, accept_loss).await?;
+    let Stored { snapshot, records, last, watermark } = raft::stored(folder, accept_loss).await?;
     let unreadable = |error| unreadable(folder.display().to_string(), error);
     let from_snapshot = |snapshot: Snapshot| Replica::from_snapshot(&snapshot).map_err(unreadable);
     let mut replica = snapshot.map_or_else(|| Ok(Replica::new()), from_snapshot)?;
     let new: Vec<Record> = records.into_iter().filter(|record| record.seq > replica.seq).collect();
+    let mut check = ReplayCheck::new(watermark, replica.seq, None);
     for some in new.chunks(APPLY_BATCH_MAX) {
-        replica.take(some, ENTRY_FORMAT).map_err(unreadable)?;
+        replay(&mut replica, some, ENTRY_FORMAT, &mut check).map_err(unreadable)?;
     }
     Ok((replica.state, last))
+}
+
+fn replay(
+    replica: &mut Replica,
+    records: &[Record],
+    entry_format: u8,
+    check: &mut Option<ReplayCheck>,
+) -> Result<Vec<Step>, Unreadable> {
+    let steps = replica.take(records, entry_format)?;
+    steps.iter().try_for_each(|step| ReplayCheck::advance(check, &Place::of(step)))?;
+    Ok(steps)
 }
 
 /// What a node begins with.
@@ -45,10 +59,19 @@ pub(super) struct Recovered {
     pub(super) snapshot: Option<(u64, u64)>,
     /// The records after it, and their bytes.
     pub(super) replayed: (u64, u64),
+    /// One of those records raised the rules, so the snapshot that belongs to the raise is missing.
+    pub(super) rules_raised: bool,
+    /// The rest of the check, if the replay has not reached the watermark yet.
+    pub(super) check: Option<ReplayCheck>,
 }
 
 /// The state as the log has it, and the view of it. What the audit trail lacks is added to it.
-pub(super) async fn recover(log: &dyn Log, audit: &Recorder, entry_format: u8) -> Result<Recovered, LogError> {
+pub(super) async fn recover(
+    log: &dyn Log,
+    (audit, trail): (&Recorder, &Trail),
+    node: NodeId,
+    entry_format: u8,
+) -> Result<Recovered, LogError> {
     let damaged = |what: String| LogError::Damaged { path: log.path(), what, advice: ADVICE.to_owned() };
     let unreadable = |error: Unreadable| unreadable(log.path(), error);
     let from_snapshot = |snapshot: &Snapshot| Replica::from_snapshot(snapshot).map_err(unreadable);
@@ -57,7 +80,8 @@ pub(super) async fn recover(log: &dyn Log, audit: &Recorder, entry_format: u8) -
     let mut snapshot = newest.as_ref().map(described);
     let mut replica = newest.map_or_else(|| Ok(Replica::new()), |newest| from_snapshot(&newest))?;
     let view = Arc::new(View::new(replica.state.clone(), replica.digest, replica.seq));
-    let (mark, mut replayed) = (log.last_mark(), (0, 0));
+    let (mut replayed, mut rules_raised) = ((0, 0), false);
+    let mut check = ReplayCheck::new(log.last_mark(), replica.seq, Some(node));
     loop {
         let records = match log.read(replica.seq, APPLY_BATCH_MAX).await {
             Ok(records) => records,
@@ -67,7 +91,8 @@ pub(super) async fn recover(log: &dyn Log, audit: &Recorder, entry_format: u8) -
                     replica = from_snapshot(&newer)?;
                     snapshot = Some(described(&newer));
                     view.jump(replica.state.clone(), replica.digest, replica.seq);
-                    replayed = (0, 0);
+                    (replayed, rules_raised) = ((0, 0), false);
+                    check = ReplayCheck::new(log.last_mark(), replica.seq, Some(node));
                     continue;
                 }
                 None => return Err(error),
@@ -79,24 +104,25 @@ pub(super) async fn recover(log: &dyn Log, audit: &Recorder, entry_format: u8) -
         replayed.0 += records.len() as u64;
         replayed.1 += records.iter().map(|record| record.bytes.len() as u64).sum::<u64>();
         let mut events = Vec::new();
-        let mut steps = replica.take(&records, entry_format).map_err(unreadable)?;
-        let is_altered =
-            |marked: &(u64, Chain)| steps.iter().any(|step| step.seq == marked.0 && step.chain != marked.1);
-        if let Some((upto, _)) = mark.filter(is_altered) {
-            return Err(damaged(format!("the records up to {upto} are not those that were acknowledged")));
+        // A member's trail may be from a copy that diverged and was replaced.
+        let needs_trail = log.alone() && check.as_ref().is_some_and(|check| !check.has_digest());
+        let mut steps = replay(&mut replica, &records, entry_format, &mut check).map_err(unreadable)?;
+        if needs_trail && let Some(seq) = trail.first_contradiction(&steps).await {
+            return Err(unreadable(decided_differently(seq)));
         }
         steps.iter_mut().for_each(|step| events.append(&mut step.events));
+        rules_raised |= rules::are_raised_in(&events);
         audit.record(audit.lines(&steps)).await.map_err(LogError::Failed)?;
         view.publish(replica.state.clone(), replica.digest, events);
     }
-    match mark {
+    match check.as_ref().map(ReplayCheck::end) {
         // In a cluster the others have it, and it comes.
-        Some((seq, _)) if seq > replica.seq && log.alone() => {
+        Some(seq) if log.alone() => {
             Err(damaged(format!("it ends at record {}, but records up to {seq} were acknowledged", replica.seq)))
         }
         _ => {
             view.announce(replica.seq);
-            Ok(Recovered { replica, view, snapshot, replayed })
+            Ok(Recovered { replica, view, snapshot, replayed, rules_raised, check })
         }
     }
 }

@@ -1,15 +1,17 @@
 //! This node's copy of the state, and how a record changes it: decode, apply, chain. Pure but for its memory.
 
 use super::failure::Failure;
-use super::log::{Chain, Record, Snapshot};
+use super::log::{Chain, FormatCheck, Record, Snapshot, Watermark};
+use super::state::rules::RULES_POSITIONAL;
 use super::state::{Claim, DecodeError, Entry, EntryId, Event, Outcome, State};
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::{BufMut, BytesMut};
 use serde::{Serialize, Serializer};
 use std::sync::Arc;
 use xxhash_rust::xxh3::Xxh3Default;
 
 /// First bytes of a snapshot: what it is and in which format.
 const SNAPSHOT_MAGIC: &[u8; 8] = b"blxsnap4";
+const SNAPSHOT_MAGIC_OF_ANY_VERSION: &[u8] = b"blxsnap";
 
 /// The state after `seq` records whose hashes chain up to `chain`.
 #[derive(Debug, Clone)]
@@ -46,7 +48,7 @@ impl Unreadable {
     fn new(error: DecodeError, what: std::fmt::Arguments<'_>) -> Unreadable {
         let sentence = format!("{what} can't be read: {error}");
         match error {
-            DecodeError::UnknownFormat { .. } => Unreadable::Version(sentence),
+            DecodeError::UnknownFormat { .. } | DecodeError::UnknownRules { .. } => Unreadable::Version(sentence),
             DecodeError::Damaged(_) => Unreadable::Damaged(sentence),
         }
     }
@@ -118,9 +120,17 @@ impl Replica {
 
     /// The records that come next, if they have this format or an older one. An entry that can't be read is not gone on without.
     pub(super) fn take(&mut self, records: &[Record], newest_format: u8) -> Result<Vec<Step>, Unreadable> {
-        if let [_one] = records {
-            return self.take_each(records, newest_format);
-        }
+        let steps = match records {
+            [_one] => self.take_each(records, newest_format),
+            _ => self.take_batch(records, newest_format),
+        }?;
+        // The entry that raises the rules has an old format, but the decisions after it need the new release.
+        let supported = self.state.check_rules_upto(newest_format);
+        supported.map_err(|error| Unreadable::new(error, format_args!("the log up to entry {}", self.seq)))?;
+        Ok(steps)
+    }
+
+    fn take_batch(&mut self, records: &[Record], newest_format: u8) -> Result<Vec<Step>, Unreadable> {
         let before = self.clone();
         let mut state = State::clone(&self.state);
         let mut steps = Vec::with_capacity(records.len());
@@ -176,6 +186,12 @@ impl Replica {
         Ok(Step { seq: self.seq, chain: self.chain, digest: self.digest, entry, repeated, outcome, events })
     }
 
+    /// The watermark after the last record.
+    pub(super) fn watermark(&self) -> Watermark {
+        let digest = (self.state.rules() > RULES_POSITIONAL).then_some(self.digest);
+        Watermark { seq: self.seq, chain: self.chain, digest }
+    }
+
     /// As a snapshot.
     pub(super) fn snapshot(&self) -> Snapshot {
         let state = self.state.encode();
@@ -189,16 +205,50 @@ impl Replica {
 
     /// From a snapshot.
     pub(super) fn from_snapshot(snapshot: &Snapshot) -> Result<Self, Unreadable> {
-        let bytes: &Bytes = &snapshot.bytes;
-        let what = format_args!("the snapshot of record {}", snapshot.seq);
-        let wrong = |why: &str| Unreadable::new(DecodeError::Damaged(why.to_owned()), what);
-        let body = bytes.strip_prefix(SNAPSHOT_MAGIC).ok_or_else(|| wrong("it does not begin as one"))?;
-        let (chain, body) =
-            body.split_first_chunk::<{ size_of::<Chain>() }>().ok_or_else(|| wrong("it is too short"))?;
-        let (digest, state) =
-            body.split_first_chunk::<{ size_of::<Chain>() }>().ok_or_else(|| wrong("it is too short"))?;
-        let state = State::decode(state).map_err(|error| Unreadable::new(error, what))?;
-        Ok(Replica { state: Arc::new(state), seq: snapshot.seq, chain: *chain, digest: *digest })
+        let (chain, digest, state) = split_snapshot(snapshot)?;
+        let state = State::decode(state).map_err(|error| unreadable_snapshot(snapshot, error))?;
+        Ok(Replica { state: Arc::new(state), seq: snapshot.seq, chain, digest })
+    }
+}
+
+/// The chain, the digest and the encoded state.
+fn split_snapshot(snapshot: &Snapshot) -> Result<(Chain, Chain, &[u8]), Unreadable> {
+    let damaged = |why: &str| unreadable_snapshot(snapshot, DecodeError::Damaged(why.to_owned()));
+    let body = match snapshot.bytes.strip_prefix(SNAPSHOT_MAGIC) {
+        Some(body) => body,
+        None if snapshot.bytes.starts_with(SNAPSHOT_MAGIC_OF_ANY_VERSION) => {
+            return Err(Unreadable::Version(format!("the snapshot of record {} has an unknown format", snapshot.seq)));
+        }
+        None => return Err(damaged("it does not begin as one")),
+    };
+    let (chain, body) = body.split_first_chunk().ok_or_else(|| damaged("it is too short"))?;
+    let (digest, state) = body.split_first_chunk().ok_or_else(|| damaged("it is too short"))?;
+    Ok((*chain, *digest, state))
+}
+
+fn unreadable_snapshot(snapshot: &Snapshot, error: DecodeError) -> Unreadable {
+    Unreadable::new(error, format_args!("the snapshot of record {}", snapshot.seq))
+}
+
+/// The formats of a node that supports the rules up to this number. Damage is left for the replay to report.
+#[derive(Debug, Clone, Copy)]
+pub struct SupportedFormats(pub u8);
+
+impl FormatCheck for SupportedFormats {
+    fn check_record(&self, record: &Record) -> Result<(), String> {
+        let Some(format) = record.bytes.first() else { return Ok(()) };
+        Entry::check_format(*format, self.0)
+            .map_err(|error| Unreadable::new(error, format_args!("entry {} of the log", record.seq)).to_string())
+    }
+
+    fn check_snapshot(&self, head: &Snapshot) -> Result<(), String> {
+        match split_snapshot(head) {
+            Ok((_, _, [format, ..])) => {
+                State::check_format(*format, self.0).map_err(|error| unreadable_snapshot(head, error).to_string())
+            }
+            Err(Unreadable::Version(what)) => Err(what),
+            Ok(_) | Err(Unreadable::Damaged(_)) => Ok(()),
+        }
     }
 }
 

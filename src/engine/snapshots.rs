@@ -1,18 +1,20 @@
 //! When a snapshot is due, and the task that writes it and cuts the log behind the one before.
 //!
 //! Each is the whole state, and each node writes its own. So that a large state is not most of what is written, the next one is due the later the
-//! larger the last one was: what is written of them stays within twice what the records are, and a start has half a state of records to apply.
+//! larger the last one was: what is written of them stays proportional to the records, and a start has about half a state of records to apply.
 
 use super::audit::Recorder;
 use super::blocking;
 use super::log::{AppendError, Log, Record, Role};
 use super::replica::Replica;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
 use tokio::sync::mpsc;
 
 /// What a record takes in the log, nearly, in bytes.
 const RECORD_BYTES_USUAL: u64 = 256;
+/// How much larger field names make a state before compression. Most records are positional and have none.
+const FIELD_NAME_FACTOR: u64 = 4;
 
 /// Decides, on the applier's side, when a snapshot is due, and hands a version of the state to the task.
 pub(super) struct SnapshotKeeper {
@@ -27,6 +29,25 @@ pub(super) struct SnapshotKeeper {
     /// What the last one took, in bytes.
     size: Arc<AtomicU64>,
     task: mpsc::Sender<Replica>,
+    /// The newest state, for [`FinalSnapshot`].
+    newest: Arc<Mutex<Option<Replica>>>,
+}
+
+/// Requests the snapshot of a clean stop, after which the next start has no entries to replay.
+pub(super) struct FinalSnapshot {
+    task: mpsc::Sender<Replica>,
+    newest: Arc<Mutex<Option<Replica>>>,
+}
+
+impl FinalSnapshot {
+    /// Queues the newest state for [`write_snapshots`], unless nothing was applied in this run.
+    pub(super) async fn request(self) {
+        let newest = self.newest.lock().unwrap_or_else(PoisonError::into_inner).take();
+        if let Some(replica) = newest {
+            // If the task has ended, the engine has reported why.
+            let _ended = self.task.send(replica).await;
+        }
+    }
 }
 
 /// What [`write_snapshots`] hears.
@@ -49,18 +70,35 @@ impl SnapshotKeeper {
         let (task, states) = mpsc::channel(1);
         let size = Arc::new(AtomicU64::new(last.map_or(0, |(_, size)| size)));
         let asked = Asked { states, size: size.clone(), previous: last.map(|(seq, _)| seq) };
-        (SnapshotKeeper { every_records, every_bytes, records, bytes, wanted, size, task }, asked)
+        (
+            SnapshotKeeper { every_records, every_bytes, records, bytes, wanted, size, task, newest: Arc::default() },
+            asked,
+        )
+    }
+
+    pub(super) fn final_snapshot(&self) -> FinalSnapshot {
+        FinalSnapshot { task: self.task.clone(), newest: self.newest.clone() }
+    }
+
+    /// Makes a snapshot due now.
+    pub(super) fn request(&self) {
+        self.wanted.store(true, Ordering::Relaxed);
     }
 
     fn is_due(&self) -> bool {
-        let half = self.size.load(Ordering::Relaxed) / 2;
+        let half = self.size.load(Ordering::Relaxed) / FIELD_NAME_FACTOR / 2;
         self.records >= self.every_records.max(half / RECORD_BYTES_USUAL) || self.bytes >= self.every_bytes.max(half)
     }
 
-    /// Counts records just applied, and asks for a snapshot if one is due. Never waits.
-    pub(super) fn consider(&mut self, replica: &Replica, records: &[Record]) {
+    /// Counts records just applied.
+    pub(super) fn count(&mut self, records: &[Record]) {
         self.records += records.len() as u64;
         self.bytes += records.iter().map(|record| record.bytes.len() as u64).sum::<u64>();
+    }
+
+    /// Asks for a snapshot if one is due. Never waits.
+    pub(super) fn consider(&mut self, replica: &Replica) {
+        *self.newest.lock().unwrap_or_else(PoisonError::into_inner) = Some(replica.clone());
         let wanted = self.wanted.load(Ordering::Relaxed);
         if !self.is_due() && !wanted {
             return;
@@ -78,8 +116,8 @@ pub(super) async fn write_snapshots(mut asked: Asked, log: Arc<dyn Log>, audit: 
     let mut previous = asked.previous;
     while let Some(replica) = asked.states.recv().await {
         let seq = replica.seq;
-        // A worker has no log of its own.
-        if log.health().role == Role::Worker {
+        // A worker has no log of its own, and the final snapshot may repeat the last one.
+        if log.health().role == Role::Worker || previous == Some(seq) {
             continue;
         }
         // A start replays from the snapshot on: what is before it must be in the trail, whatever happens.
@@ -121,7 +159,7 @@ mod tests {
             keeper.is_due()
         };
         assert_eq!([due(19_999, 1), due(20_000, 1), due(1, 16 << 20)], [false, true, true]);
-        asked.size.store(512 << 20, Ordering::Relaxed);
+        asked.size.store(FIELD_NAME_FACTOR * (512 << 20), Ordering::Relaxed);
         assert_eq!([due(20_000, 16 << 20), due(1 << 20, 1), due(1, 256 << 20)], [false, true, true]);
     }
 }

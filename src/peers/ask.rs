@@ -33,7 +33,7 @@ pub enum Question {
         address: String,
         /// The highest format of entries that it knows.
         entry_format: u8,
-        /// The format of snapshots that it reads and writes.
+        /// The oldest format of snapshots that it reads. The first release admits only nodes that name its own.
         state_format: u8,
         /// The version of its blixard.
         release: String,

@@ -12,7 +12,7 @@ use crate::engine::log::forward::{Answered, FORWARDED_BYTES_MAX, Forward, Forwar
 use crate::engine::log::raft::MESSAGE_BYTES_MAX;
 use crate::engine::log::{AppendError, Ear, RaftLog};
 use crate::engine::state::membership::unknown_token;
-use crate::engine::state::{By, Command, Node, NodeId, NodeRole, RaftId, Reply, STATE_FORMAT, Schedule, State};
+use crate::engine::state::{By, Command, Node, NodeId, NodeRole, RaftId, Reply, STATE_FORMAT_MIN, Schedule, State};
 use crate::fs::ninep::Door;
 use crate::member::Member;
 use crate::ninep::holder::{Holder, Purpose};
@@ -187,9 +187,11 @@ impl Hall {
             return Err(Refusal::invalid("invalid question"));
         };
         self.has_authority()?;
-        if state_format != STATE_FORMAT {
+        // Whether the node reads the newest snapshots follows from its entry format, which `NodeJoin` checks.
+        let cluster_format = opened.engine.state().format();
+        if !(STATE_FORMAT_MIN..=cluster_format).contains(&state_format) {
             return Err(Refusal::invalid(format!(
-                "invalid version: this cluster's snapshots have format {STATE_FORMAT}, and blixard {release} knows format {state_format}: \
+                "invalid version: this cluster's snapshots have format {cluster_format}, and blixard {release} knows format {state_format}: \
                  use the version that the others have, {}",
                 env!("CARGO_PKG_VERSION")
             )));

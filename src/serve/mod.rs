@@ -23,7 +23,7 @@ use crate::engine::agent::{self, Policy, SetTraceLevel, Supervisor};
 use crate::engine::host::{BootClock, HostClock};
 use crate::engine::log::{FollowedLog, Log, LogError, Member as StoreMember, OpenOptions, RaftLog};
 use crate::engine::state::rules::RULES_POSITIONAL;
-use crate::engine::state::{By, Command, ENTRY_FORMAT, NodeId, STATE_FORMAT};
+use crate::engine::state::{By, Command, ENTRY_FORMAT, NodeId, STATE_FORMAT_MIN};
 use crate::engine::{self, DataFolder, Engine};
 use crate::fs::{fuse, ninep};
 use crate::member::{self, Member, MemberError};
@@ -286,8 +286,7 @@ async fn run(
         Err(ServeError::Log(LogError::Damaged { what, .. })) if has_others(config) => {
             return Err(stale_store(&config.data, what));
         }
-        Err(error @ ServeError::Log(LogError::Version { .. })) => return Err(error),
-        Err(error @ ServeError::Log(LogError::Copied(_))) => {
+        Err(error @ ServeError::Log(LogError::Version { .. } | LogError::Copied(_))) => {
             data.uncount()?;
             return Err(error);
         }
@@ -371,7 +370,7 @@ async fn member(config: &Config, data: &Path, start: &Start) -> Result<Member, S
                 // Before there is a node that can't be reached.
                 between::bind(&address, &config.listen).await?;
             }
-            let (entry_format, state_format) = (start.entry_format, STATE_FORMAT);
+            let (entry_format, state_format) = (start.entry_format, STATE_FORMAT_MIN);
             let joiner = Joiner { data, name: &config.name, advertise, entry_format, state_format };
             let token = if token == ASKED_FOR { first_line().await? } else { token.clone() };
             return Ok(cluster::join(&token, joiner).await?);
@@ -429,7 +428,13 @@ struct Opened {
 }
 
 fn engine_options(data: &DataFolder, entry_format: u8) -> engine::Options {
-    engine::Options { entry_format, audit: Some(data.path().join("audit")), ..engine::Options::default() }
+    engine::Options {
+        entry_format,
+        audit: Some(data.path().join("audit")),
+        stamp: Some(data.stamp()),
+        snapshot_at_close: true,
+        ..engine::Options::default()
+    }
 }
 
 /// Opens the log of a machine that has none of its own.
@@ -470,6 +475,7 @@ async fn open_engine(
         alone: member.peers.is_empty(),
         heartbeat: Duration::from_millis(config.limits.heartbeat_ms),
         raft_log_keep: config.limits.log_keep,
+        formats: Some(Arc::new(engine::SupportedFormats(start.entry_format))),
         ..OpenOptions::default()
     };
     let (log, committed) = RaftLog::open(&data.path().join("log"), &store, log_options).await?;

@@ -12,10 +12,10 @@ use std::process::Stdio;
 const SHORT: &str = "[lease]\nlength = \"6s\"\ndrift = \"20%\"\ngrace = \"1s\"\n";
 
 /// Ends what runs of jobs when the test is over, however that was. It is to be made before the nodes, which could begin them again.
-struct Swept(Vec<PathBuf>);
+pub struct Swept(Vec<PathBuf>);
 
 impl Swept {
-    fn after(lab: &Lab) -> Swept {
+    pub fn after(lab: &Lab) -> Swept {
         Swept(NAMES[..3].iter().map(|name| lab.folder().join(name).join("data")).collect())
     }
 }
@@ -33,13 +33,13 @@ impl Drop for Swept {
     }
 }
 
-fn end_of(node: &Node, id: &str) -> String {
+pub fn end_of(node: &Node, id: &str) -> String {
     node.read("sync");
     node.read(&format!("jobs/{id}/wait")).trim().to_owned()
 }
 
 /// Makes a job, and waits until it has printed a first line there.
-fn begun(on: &Node, from: &Node, line: &str, first: &str) -> String {
+pub fn begun(on: &Node, from: &Node, line: &str, first: &str) -> String {
     let id = on.new_object("jobs/new", line).unwrap();
     from.read("sync");
     let mut printed = BufReader::new(std::fs::File::open(from.path(&format!("jobs/{id}/out"))).unwrap());

@@ -1,6 +1,6 @@
-//! A node that reads no entries but those of the format before the newest one, and says so: what the release before this one was. It takes the
-//! arguments of `blixard serve` that the lab gives, and `--snapshots FORMAT`: then it is a release whose snapshots are of that format, which asks to
-//! be let in and does no more.
+//! A stand-in for the previous release: a node that supports and announces only the rules before the newest ones. It
+//! takes the arguments of `blixard serve` that the lab gives. With `--snapshots FORMAT` it only asks to join, as a node
+//! whose oldest snapshot format is that one.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
 use blixard::cluster::{Joiner, join};

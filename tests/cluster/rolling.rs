@@ -2,11 +2,16 @@
 //! replaced, and nothing is lost. An older one does not get into a cluster of the newer release.
 
 use crate::lab::{Lab, NAMES, Node, await_same, await_voters, form, until};
-use blixard::engine::state::{ENTRY_FORMAT, STATE_FORMAT};
+use blixard::engine::state::{ENTRY_FORMAT, STATE_FORMAT, STATE_FORMAT_MIN};
 use rustix::io::Errno;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use tokio_util::sync::CancellationToken;
+
+mod soak;
+
+/// Needs the newest rules.
+const NEW_VM: &str = "name=published image=tiny publish=18080:80\n";
 
 /// The program that stands for the older release: Cargo builds it with the tests.
 fn older() -> PathBuf {
@@ -19,7 +24,7 @@ fn older() -> PathBuf {
 /// Asks for what only the newer format has, on each node: nobody takes it while one can't read it.
 fn is_refused(nodes: &[Node], old: &[&str]) {
     for node in nodes {
-        let refused = node.write("users/old/ctl", "set role=operator\n").unwrap_err();
+        let refused = node.write("vms/new", NEW_VM).unwrap_err();
         assert_eq!(refused.raw_os_error(), Some(Errno::AGAIN.raw_os_error()), "{refused}");
         let err = node.read("err");
         let said = err.lines().last().unwrap();
@@ -62,8 +67,6 @@ fn node_by_node_and_nothing_is_lost() {
     let (before, newest) = ((ENTRY_FORMAT - 1).to_string(), ENTRY_FORMAT.to_string());
     await_same(&nodes);
     assert_eq!(formats(&nodes), [&*before; 3]);
-    nodes[0].write("users/new", "name=old\n").unwrap();
-    await_same(&nodes);
     let mut acknowledged = Vec::new();
     for at in 0..3 {
         is_refused(&nodes, &NAMES[at..3]);
@@ -96,7 +99,7 @@ fn node_by_node_and_nothing_is_lost() {
         await_same(&nodes);
     }
     assert_eq!(formats(&nodes), [&*newest; 3]);
-    nodes[1].write("users/old/ctl", "set role=operator\n").unwrap();
+    nodes[1].write("vms/new", NEW_VM).unwrap();
     await_same(&nodes);
     // There is no way back, and who tries it loses nothing.
     nodes[2].stop();
@@ -108,11 +111,29 @@ fn node_by_node_and_nothing_is_lost() {
     await_same(&nodes);
     assert_eq!(nodes[0].value(&format!("nodes/{}/status", NAMES[2]), "raft-id").unwrap(), "3", "its store is the same");
     for node in &nodes {
-        assert_eq!(node.value("users/old/status", "role").unwrap(), "operator", "all have taken it");
-        let list = node.read("users/list");
-        let lost: Vec<_> = acknowledged.iter().filter(|name| !list.contains(&format!("\n{name} "))).collect();
-        assert!(lost.is_empty(), "{}: lost {lost:?}", NAMES[node.at]);
+        assert!(node.read("vms/published/spec").contains("publish=18080:80"), "all have taken it");
+        check_users(node, &acknowledged);
     }
+}
+
+fn check_users(node: &Node, acknowledged: &[String]) {
+    let list = node.read("users/list");
+    let lost: Vec<_> = acknowledged.iter().filter(|name| !list.contains(&format!("\n{name} "))).collect();
+    assert!(lost.is_empty(), "{}: lost {lost:?}", NAMES[node.at]);
+}
+
+#[test]
+fn old_and_new_nodes_join_a_mixed_cluster() {
+    let lab = Lab::new(3);
+    let mut nodes: Vec<Node> = (0..3).map(|at| Node::new(&lab, at)).collect();
+    (nodes[0].program, nodes[2].program) = (older(), older());
+    let [alpha, beta, gamma] = &mut nodes[..] else { panic!() };
+    alpha.found();
+    beta.join(alpha);
+    gamma.join(beta);
+    await_voters(&nodes, 3);
+    await_same(&nodes);
+    is_refused(&nodes, &["alpha", "gamma"]);
 }
 
 /// It would stop at the first entry, or the first snapshot, that it can't read.
@@ -123,7 +144,7 @@ fn who_is_too_old_or_too_new_to_join_is_told_so_and_is_no_member() {
     alpha.found();
     let (token, address) = (alpha.token("voter"), beta.address());
     let joins = ["--name", "beta", "--join", &token, "--advertise", &address];
-    let (entries, snapshots) = (ENTRY_FORMAT - 1, (STATE_FORMAT - 1).to_string());
+    let (entries, snapshots) = (ENTRY_FORMAT - 1, (STATE_FORMAT_MIN - 1).to_string());
     let newer = (STATE_FORMAT + 1).to_string();
     let others: [(&[&str], String); 3] = [
         (&["--snapshots", &newer], format!("this cluster's snapshots have format {STATE_FORMAT}, and blixard ")),

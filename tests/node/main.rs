@@ -5,6 +5,8 @@
 mod backup;
 mod crowd;
 mod dialects;
+#[path = "../releases/mod.rs"]
+mod fixtures;
 mod fronts;
 mod fuse;
 mod guest;
@@ -17,6 +19,7 @@ mod leftovers;
 mod linux;
 mod machine;
 mod mount;
+mod releases;
 mod secure;
 mod starts;
 mod support;

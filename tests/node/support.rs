@@ -41,6 +41,8 @@ pub struct Node {
     folder: tempfile::TempDir,
     arguments: Vec<String>,
     process: Option<Child>,
+    /// Further environment variables of the daemon.
+    pub environment: Vec<(&'static str, String)>,
 }
 
 impl Node {
@@ -61,7 +63,7 @@ impl Node {
     pub fn prepared(prepare: impl FnOnce(&Path) -> Vec<String>) -> Node {
         let folder = tempfile::Builder::new().prefix("n").tempdir().unwrap();
         let arguments = prepare(folder.path());
-        let mut node = Node { folder, arguments, process: None };
+        let mut node = Node { folder, arguments, process: None, environment: Vec::new() };
         node.start();
         node
     }
@@ -70,7 +72,7 @@ impl Node {
     pub fn unstarted(arguments: &[&str]) -> Node {
         let folder = tempfile::Builder::new().prefix("n").tempdir().unwrap();
         let arguments = arguments.iter().map(|a| (*a).to_owned()).collect();
-        Node { folder, arguments, process: None }
+        Node { folder, arguments, process: None, environment: Vec::new() }
     }
 
     /// The folder with everything of the node.
@@ -128,6 +130,7 @@ impl Node {
         command
             .args(["serve", "--data", self.data().to_str().unwrap(), "--mount", self.mount().to_str().unwrap()])
             .args(&self.arguments)
+            .envs(self.environment.clone())
             .stdin(Stdio::null())
             .stdout(Stdio::piped())
             .stderr(trace);

@@ -9,7 +9,7 @@ mod membership;
 use crate::network::Network;
 use crate::store::Store;
 use crate::world::World;
-use blixard::engine::log::{AppendError, Chain, Health, LogError, Publisher, Record, Role, Snapshot};
+use blixard::engine::log::{AppendError, Health, LogError, Publisher, Record, Role, Snapshot, Watermark};
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -63,7 +63,7 @@ pub struct Member {
     pub stopped: bool,
     pub life: u64,
     pub store: Store,
-    pub mark: Option<(u64, Chain)>,
+    pub mark: Option<Watermark>,
     publisher: Option<Publisher>,
     /// Nothing is applied before.
     pub lags_until: u64,
@@ -128,7 +128,7 @@ impl Raft {
     }
 
     /// The process of a node begins: what it will see of what is committed goes there.
-    pub fn begin(&mut self, node: usize, life: u64, publisher: Publisher) -> Option<(u64, Chain)> {
+    pub fn begin(&mut self, node: usize, life: u64, publisher: Publisher) -> Option<Watermark> {
         let member = &mut self.members[node];
         (member.alive, member.stopped, member.life, member.believes) = (true, false, life, None);
         // What was committed shortly before is replayed: it comes again.
@@ -465,7 +465,7 @@ impl Raft {
         self.members[node].store.snapshots.last().cloned()
     }
 
-    pub fn set_mark(&mut self, node: usize, life: u64, mark: (u64, Chain)) {
+    pub fn set_mark(&mut self, node: usize, life: u64, mark: Watermark) {
         let member = &mut self.members[node];
         if member.life == life && member.alive {
             member.mark = Some(mark);

@@ -3,7 +3,7 @@
 use crate::raft::{Answer, Question};
 use crate::world::World;
 use async_trait::async_trait;
-use blixard::engine::log::{AppendError, Chain, Health, Log, LogError, Record, Snapshot};
+use blixard::engine::log::{AppendError, Health, Log, LogError, Record, Snapshot, Watermark};
 use bytes::Bytes;
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,7 +18,7 @@ pub struct SimLog {
     pub world: Arc<World>,
     pub node: usize,
     pub life: u64,
-    pub mark_at_open: Option<(u64, Chain)>,
+    pub mark_at_open: Option<Watermark>,
 }
 
 impl SimLog {
@@ -81,12 +81,12 @@ impl Log for SimLog {
         self.world.raft().cut(self.node, self.life, upto)
     }
 
-    fn mark(&self, seq: u64, chain: Chain) -> Result<(), LogError> {
-        self.world.raft().set_mark(self.node, self.life, (seq, chain));
+    fn mark(&self, watermark: Watermark) -> Result<(), LogError> {
+        self.world.raft().set_mark(self.node, self.life, watermark);
         Ok(())
     }
 
-    fn last_mark(&self) -> Option<(u64, Chain)> {
+    fn last_mark(&self) -> Option<Watermark> {
         self.mark_at_open
     }
 

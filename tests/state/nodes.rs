@@ -34,7 +34,7 @@ fn join(cluster: &mut Cluster, name: &str, role: NodeRole) -> u64 {
 }
 
 /// An entry of another node.
-fn said_by(cluster: &mut Cluster, node: u64, command: Command) -> Outcome {
+pub fn said_by(cluster: &mut Cluster, node: u64, command: Command) -> Outcome {
     let (boot, n) = cluster.state.last_of(NodeId(node)).unwrap_or((1, 0));
     let id = EntryId { node: NodeId(node), boot: boot.max(1), n: n + 1 };
     let at = HybridTime::from_millis(cluster.now_ms);

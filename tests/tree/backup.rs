@@ -124,6 +124,6 @@ async fn nothing_else_passes_for_one() {
     let hash = Sha256::digest(&other);
     other.extend_from_slice(&hash);
     let refused = read_back(&other).unwrap_err();
-    assert!(matches!(refused, BackupError::Format(_)), "{refused}");
+    assert!(matches!(refused, BackupError::Format { .. }), "{refused}");
     assert!(refused.to_string().contains("cluster 'test'"), "{refused}");
 }

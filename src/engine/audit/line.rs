@@ -23,6 +23,20 @@ fn write(lines: &mut String, step: &Step) -> fmt::Result {
         By::Agent => "agent".into(),
     };
     write!(lines, "{} {} user={user} node={} id={}", step.seq, rfc3339(entry.at.millis()), entry.id.node, entry.id)?;
+    write_result(lines, step)?;
+    if let (false, Err(refusal)) = (step.repeated, &step.outcome) {
+        let nth = refusal.nth.map(|nth| format!("command {}: ", nth + 1)).unwrap_or_default();
+        write!(lines, " reason={}", quote(&format!("{nth}{}", refusal.sentence)))?;
+    }
+    lines.push_str(" command='");
+    let at = lines.len();
+    write_commands(lines, &entry.commands)?;
+    quote_from(lines, at);
+    lines.push('\'');
+    Ok(())
+}
+
+fn write_result(lines: &mut String, step: &Step) -> fmt::Result {
     match &step.outcome {
         _ if step.repeated => lines.push_str(" result=repeated"),
         Ok(replies) => {
@@ -36,17 +50,17 @@ fn write(lines: &mut String, step: &Step) -> fmt::Result {
                 }
             }
         }
-        Err(refusal) => {
-            let nth = refusal.nth.map(|nth| format!("command {}: ", nth + 1)).unwrap_or_default();
-            write!(lines, " result={:?} reason={}", refusal.code, quote(&format!("{nth}{}", refusal.sentence)))?;
-        }
+        Err(refusal) => write!(lines, " result={:?}", refusal.code)?,
     }
-    lines.push_str(" command='");
-    let at = lines.len();
-    write_commands(lines, &entry.commands)?;
-    quote_from(lines, at);
-    lines.push('\'');
     Ok(())
+}
+
+/// True if the line is about the same entry as the step, and has another result.
+pub(super) fn has_other_result(line: &str, step: &Step) -> bool {
+    let Some((_, rest)) = line.split_once(&format!(" id={}", step.entry.id)) else { return false };
+    let mut result = String::new();
+    let _infallible = write_result(&mut result, step);
+    rest.starts_with(" result=") && rest.split_whitespace().next() != Some(result.trim_start())
 }
 
 /// All commands, `; ` between them, bounded.

@@ -240,6 +240,17 @@ impl Scribe {
 }
 
 impl Trail {
+    /// The first of these consecutive entries for which the trail has recorded another result. Lines that are missing
+    /// or unreadable prove nothing, and are skipped.
+    pub(super) async fn first_contradiction(&self, steps: &[Step]) -> Option<u64> {
+        let first = steps.first()?.seq;
+        let recorded = self.after(first - 1, steps.len(), 0).await.ok()?;
+        recorded.lines.iter().find_map(|line| {
+            let step = steps.get(usize::try_from(line::seq(line)?.checked_sub(first)?).ok()?)?;
+            line::has_other_result(line, step).then_some(step.seq)
+        })
+    }
+
     /// Up to `max` lines after `seq`, once the trail has the entry `applied`.
     pub(super) async fn after(&self, seq: u64, max: usize, applied: u64) -> Result<AuditLines, String> {
         let mut written = self.written.clone();

@@ -6,7 +6,7 @@
 
 use super::committed::{self, Committed, Publisher, WAITING_MAX};
 use super::forward::{Answered, Forwarded};
-use super::{AppendError, Chain, Health, Log, LogError, Record, Role, STATE_BYTES_MAX, Snapshot};
+use super::{AppendError, Health, Log, LogError, Record, Role, STATE_BYTES_MAX, Snapshot, Watermark};
 use async_trait::async_trait;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD_NO_PAD;
@@ -217,11 +217,11 @@ impl Log for FollowedLog {
     }
 
     /// There is nothing here that could be lost.
-    fn mark(&self, _seq: u64, _chain: Chain) -> Result<(), LogError> {
+    fn mark(&self, _watermark: Watermark) -> Result<(), LogError> {
         Ok(())
     }
 
-    fn last_mark(&self) -> Option<(u64, Chain)> {
+    fn last_mark(&self) -> Option<Watermark> {
         None
     }
 

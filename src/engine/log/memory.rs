@@ -3,7 +3,7 @@
 //! Handles are clones of one log, so that a test can open it again as a process would after a crash.
 
 use super::committed::{self, Committed, Publisher, WAITING_MAX};
-use super::{AppendError, Chain, Health, Log, LogError, Record, Role, Snapshot};
+use super::{AppendError, Health, Log, LogError, Record, Role, Snapshot, Watermark};
 use async_trait::async_trait;
 use bytes::Bytes;
 use std::collections::VecDeque;
@@ -26,7 +26,7 @@ struct Store {
     records: VecDeque<Record>,
     cut: u64,
     snapshots: Vec<Snapshot>,
-    mark: Option<(u64, Chain)>,
+    mark: Option<Watermark>,
     faults: VecDeque<Fault>,
     appends: u64,
 }
@@ -42,7 +42,7 @@ impl Store {
 pub struct MemoryLog {
     store: Arc<Mutex<Store>>,
     publisher: Publisher,
-    mark_at_open: Option<(u64, Chain)>,
+    mark_at_open: Option<Watermark>,
 }
 
 impl MemoryLog {
@@ -150,12 +150,12 @@ impl Log for MemoryLog {
         Ok(())
     }
 
-    fn mark(&self, seq: u64, chain: Chain) -> Result<(), LogError> {
-        self.store().mark = Some((seq, chain));
+    fn mark(&self, watermark: Watermark) -> Result<(), LogError> {
+        self.store().mark = Some(watermark);
         Ok(())
     }
 
-    fn last_mark(&self) -> Option<(u64, Chain)> {
+    fn last_mark(&self) -> Option<Watermark> {
         self.mark_at_open
     }
 

@@ -31,7 +31,8 @@ pub struct Record {
     pub bytes: Bytes,
 }
 
-/// The largest state that is kept or taken, in bytes: 2 KiB for each of 2,000,000 jobs. It bounds what a damaged file could make us allocate.
+/// The largest state that is kept or taken, in bytes: 2 KiB for each of 2,000,000 jobs, of which one takes up to 1.3 KiB with field names.
+/// It bounds what a damaged file could make us allocate.
 pub const STATE_BYTES_MAX: u64 = 4 << 30;
 
 /// The whole state as it was after the record `seq`.
@@ -141,6 +142,28 @@ pub struct Health {
 /// any.
 pub type Chain = [u8; 16];
 
+/// The durable watermark: how far this node has applied and acknowledged the log.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Watermark {
+    /// The last record.
+    pub seq: u64,
+    /// The hash of the records up to it.
+    pub chain: Chain,
+    /// The hash of the decisions up to it. None while the first release must be able to read the watermark.
+    pub digest: Option<Chain>,
+}
+
+/// Tells whether stored records and snapshots have a format that their reader supports. An error is a sentence.
+pub trait FormatCheck: std::fmt::Debug + Send + Sync {
+    /// Checks a record.
+    fn check_record(&self, record: &Record) -> Result<(), String>;
+    /// Checks a snapshot, of which only the first [`SNAPSHOT_HEAD_BYTES`] are given.
+    fn check_snapshot(&self, head: &Snapshot) -> Result<(), String>;
+}
+
+/// How much of a snapshot is enough to tell its format.
+pub const SNAPSHOT_HEAD_BYTES: u64 = 64;
+
 /// The log as the engine uses it. Implementations: `memory.rs`, `raft/`, `followed.rs`.
 ///
 /// Committed records come through the [`Committed`] that opening gave, in order of `seq`; it is bounded and the
@@ -159,11 +182,11 @@ pub trait Log: Send + Sync + 'static {
     async fn save_snapshot(&self, snapshot: Snapshot) -> Result<(), AppendError>;
     /// This node needs no records any more up to and including `upto`; there must be a snapshot at or after it. The log may keep them for others.
     async fn cut(&self, upto: u64) -> Result<(), AppendError>;
-    /// Notes that `seq` was applied and that the chain of hashes over all records up to it is `chain`. Called before the
-    /// records up to `seq` are acknowledged; at the next opening a log that ends before it is [`LogError::Damaged`].
-    fn mark(&self, seq: u64, chain: Chain) -> Result<(), LogError>;
+    /// Stores the watermark. Called before the records up to it are acknowledged;
+    /// at the next opening a log that ends before it is [`LogError::Damaged`].
+    fn mark(&self, watermark: Watermark) -> Result<(), LogError>;
     /// The mark that was there when the log was opened, if any.
-    fn last_mark(&self) -> Option<(u64, Chain)>;
+    fn last_mark(&self) -> Option<Watermark>;
     /// The records up to this one were read at the start, and those after it are to be published. A log that does so by itself need not hear that.
     fn publish_after(&self, _seq: u64) {}
     /// The number of the newest record that was committed anywhere before the call (a linearizable read: the leader has made

@@ -12,8 +12,8 @@
 use super::rules::{RULES_DISK_IMAGES, RULES_POSITIONAL};
 use super::{Command, Entry, State};
 use crate::mutants::{Mutant, planted};
-use serde::Serialize;
-use serde::de::DeserializeOwned;
+use serde::de::{DeserializeOwned, IgnoredAny};
+use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use std::io::{self, Write};
 
@@ -42,12 +42,20 @@ pub enum DecodeError {
         /// The newest format that is supported.
         known: u8,
     },
+    /// Written under the rules of a newer release.
+    #[error("it has rules {found}, and this blixard knows rules {known}")]
+    UnknownRules {
+        /// The stored rules number.
+        found: u8,
+        /// The highest one that is supported.
+        known: u8,
+    },
     /// The bytes changed after they were written.
     #[error("it is damaged: {0}")]
     Damaged(String),
 }
 
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Encoding {
     Positional,
     Named,
@@ -130,15 +138,45 @@ impl Entry {
     /// The format is unknown, or the bytes are damaged.
     pub fn decode_upto(bytes: &[u8], newest: u8) -> Result<Entry, DecodeError> {
         let (format, body) = split_format(bytes)?;
-        check_format(format, ENTRY_FORMAT_MIN, newest)?;
-        Encoding::of_entry(format).read(body)
+        Entry::check_format(format, newest)?;
+        let encoding = Encoding::of_entry(format);
+        if encoding == Encoding::Named {
+            // Entries come from other nodes, and a collection reserves memory for the length that it claims. This
+            // pass allocates nothing for it and proves that the elements exist.
+            encoding.read::<IgnoredAny>(body)?;
+        }
+        encoding.read(body)
+    }
+
+    /// Checks the first byte of an entry for a node that supports the rules up to `newest`.
+    ///
+    /// # Errors
+    /// The format is unknown.
+    pub fn check_format(format: u8, newest: u8) -> Result<(), DecodeError> {
+        check_format(format, ENTRY_FORMAT_MIN, newest)
     }
 }
 
 impl State {
     /// The format in which this state is stored.
     pub fn format(&self) -> u8 {
-        if self.rules() <= RULES_POSITIONAL { STATE_FORMAT_MIN } else { STATE_FORMAT }
+        state_format(self.rules())
+    }
+
+    /// Checks the first byte of a state for a node that supports the rules up to `newest`.
+    ///
+    /// # Errors
+    /// The format is unknown.
+    pub fn check_format(format: u8, newest: u8) -> Result<(), DecodeError> {
+        check_format(format, STATE_FORMAT_MIN, state_format(newest))
+    }
+
+    /// Checks that a node that supports the rules up to `newest` can use this state.
+    ///
+    /// # Errors
+    /// Its rules are newer.
+    pub fn check_rules_upto(&self, newest: u8) -> Result<(), DecodeError> {
+        check_rules(self.rules(), newest)
     }
 
     /// The bytes for a snapshot: the format, the SHA-256 of the body, and the body.
@@ -163,7 +201,7 @@ impl State {
     /// The format is unknown, or the bytes are damaged.
     pub fn decode(bytes: &[u8]) -> Result<State, DecodeError> {
         let (format, rest) = split_format(bytes)?;
-        check_format(format, STATE_FORMAT_MIN, STATE_FORMAT)?;
+        State::check_format(format, ENTRY_FORMAT)?;
         // The hash is checked first, because a map with a damaged length would reserve memory for it.
         match rest.split_first_chunk::<HASH_BYTES>() {
             Some((hash, body)) if Sha256::digest(body).as_slice() == hash => State::read_body(format, body),
@@ -185,10 +223,19 @@ impl State {
     /// # Errors
     /// The format or the rules are unknown, or the bytes are damaged.
     pub fn read_body(format: u8, body: &[u8]) -> Result<State, DecodeError> {
-        check_format(format, STATE_FORMAT_MIN, STATE_FORMAT)?;
-        let mut state: State = Encoding::of_state(format).read(body)?;
+        State::check_format(format, ENTRY_FORMAT)?;
+        let encoding = Encoding::of_state(format);
+        let decoded = encoding.read::<State>(body);
+        // Newer rules may have added variants, which must not be reported as damage.
+        if decoded.is_err()
+            && encoding == Encoding::Named
+            && let Ok(RulesOnly { rules }) = encoding.read(body)
+        {
+            check_rules(rules, ENTRY_FORMAT)?;
+        }
+        let mut state = decoded?;
         // The named encoding skips unknown fields, so a state with newer rules would lose data silently.
-        check_format(state.rules(), RULES_POSITIONAL, ENTRY_FORMAT)?;
+        state.check_rules_upto(ENTRY_FORMAT)?;
         state.jobs.share_names();
         Ok(state)
     }
@@ -206,6 +253,20 @@ impl State {
 /// Appends the positional encoding of a value that has no added fields.
 pub(super) fn append(bytes: Vec<u8>, value: &impl Serialize) -> Vec<u8> {
     Encoding::Positional.append(bytes, value)
+}
+
+/// The one field that can be read from a named state of any release.
+#[derive(Deserialize)]
+struct RulesOnly {
+    rules: u8,
+}
+
+fn state_format(rules: u8) -> u8 {
+    if rules <= RULES_POSITIONAL { STATE_FORMAT_MIN } else { STATE_FORMAT }
+}
+
+fn check_rules(found: u8, known: u8) -> Result<(), DecodeError> {
+    if found <= known { Ok(()) } else { Err(DecodeError::UnknownRules { found, known }) }
 }
 
 fn split_format(bytes: &[u8]) -> Result<(u8, &[u8]), DecodeError> {

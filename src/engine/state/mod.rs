@@ -49,6 +49,7 @@ mod jobs;
 mod keys;
 pub mod membership;
 mod moves;
+mod nested_option;
 pub mod network;
 pub mod node;
 mod obstacle;

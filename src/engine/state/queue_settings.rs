@@ -95,16 +95,20 @@ impl Default for Settings {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct QueueChanges {
     /// See [`Settings::running_max`].
+    #[serde(with = "super::nested_option")]
     pub running_max: Option<Option<u64>>,
     /// See [`Settings::per_user_max`].
+    #[serde(with = "super::nested_option")]
     pub per_user_max: Option<Option<u64>>,
     /// See [`Settings::per_second`].
+    #[serde(with = "super::nested_option")]
     pub per_second: Option<Option<u64>>,
     /// See [`Settings::weight`].
     pub weight: Option<u64>,
     /// See [`Settings::waiting_max`].
     pub waiting_max: Option<u64>,
     /// See [`Settings::allowed`].
+    #[serde(with = "super::nested_option")]
     pub allowed: Option<Option<Levels>>,
 }
 

@@ -6,13 +6,18 @@
 //! to the decisions that were made when it was written.
 
 use super::apply::Work;
-use super::{Command, State, Subject, What};
+use super::{Command, Event, State, Subject, What};
 use crate::text::Refusal;
 
 /// The rules of the first release, and the last ones with positional encodings.
 pub const RULES_POSITIONAL: u8 = 16;
 /// Named encodings, disk images, cloud-init, published ports and pool services.
 pub const RULES_DISK_IMAGES: u8 = 17;
+
+/// True if one of the events is a raise of the rules.
+pub fn are_raised_in(events: &[Event]) -> bool {
+    events.iter().any(|event| matches!(event.what, What::RulesRaised(_)))
+}
 
 impl State {
     /// The rules in force.

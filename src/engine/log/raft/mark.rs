@@ -3,13 +3,20 @@
 //! One fixed-size record, overwritten in place before anything is acknowledged: that survives the process's death. It is
 //! brought to the disk by a task of its own, at most [`SYNC_PAUSE`] later: after a power cut the mark may be that old, which can
 //! only make it notice less, never accuse falsely.
+//!
+//! ```text
+//! "blxmark2" seq[8] chain[16] checksum[8]               the first release reads only this one
+//! "blxmark3" seq[8] chain[16] digest[16] checksum[8]
+//! ```
+//! The checksum is the start of the SHA-256 of the bytes before it.
 
-use crate::engine::log::{Chain, LogError};
+use crate::engine::log::{Chain, LogError, Watermark};
 use sha2::{Digest, Sha256};
 use std::fs::{File, OpenOptions};
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::sync::Notify;
 use tokio_util::task::AbortOnDropHandle;
@@ -19,16 +26,20 @@ const SYNC_PAUSE: Duration = Duration::from_secs(1);
 
 /// Its file, in the folder of the log.
 pub(super) const FILE: &str = "mark";
-const MAGIC: [u8; 8] = *b"blxmark2";
+const MAGIC_WITHOUT_DIGEST: &[u8] = b"blxmark2";
+const MAGIC_WITH_DIGEST: &[u8] = b"blxmark3";
 const MAGIC_OF_ANY: &[u8] = b"blxmark";
-/// Magic, seq, chain, and the first 8 bytes of the SHA-256 over these.
-const SIZE: usize = 8 + 8 + size_of::<Chain>() + 8;
+const CHECKSUM_BYTES: usize = 8;
+const SIZE_WITHOUT_DIGEST: usize = 8 + 8 + size_of::<Chain>() + CHECKSUM_BYTES;
+const SIZE_WITH_DIGEST: usize = SIZE_WITHOUT_DIGEST + size_of::<Chain>();
 
 /// The open mark file.
 #[derive(Debug)]
 pub(super) struct MarkFile {
     file: Arc<File>,
-    at_open: Option<(u64, Chain)>,
+    at_open: Option<Watermark>,
+    /// Whether the file is known to be long enough on the disk for a digest.
+    is_extended: AtomicBool,
     changed: Arc<Notify>,
     _syncing: AbortOnDropHandle<()>,
 }
@@ -41,7 +52,7 @@ impl MarkFile {
             put_aside(&path)?;
         }
         let at_open = match read(&path)? {
-            Read::Mark(seq, chain) => Some((seq, chain)),
+            Read::Mark(watermark) => Some(watermark),
             Read::None if fresh || accept_loss => None,
             // The first start died while it wrote its first mark: nothing was acknowledged by then.
             Read::Torn if fresh => None,
@@ -51,32 +62,45 @@ impl MarkFile {
         let file = OpenOptions::new().write(true).create(true).truncate(false).mode(0o600).open(&path);
         let file = Arc::new(file.map_err(|error| failed(&path, &error))?);
         if at_open.is_none() {
-            write(&file, 0, Chain::default()).and_then(|()| file.sync_all()).map_err(|error| failed(&path, &error))?;
+            write(&file, Watermark::default()).and_then(|()| file.sync_all()).map_err(|error| failed(&path, &error))?;
         }
         let changed = Arc::new(Notify::new());
         let syncing = AbortOnDropHandle::new(tokio::spawn(sync(file.clone(), changed.clone())));
-        Ok(MarkFile { file, at_open, changed, _syncing: syncing })
+        let is_extended = AtomicBool::new(at_open.is_some_and(|watermark| watermark.digest.is_some()));
+        Ok(MarkFile { file, at_open, is_extended, changed, _syncing: syncing })
     }
 
     /// The mark that was there; None when the log is new.
-    pub(super) fn at_open(&self) -> Option<(u64, Chain)> {
+    pub(super) fn at_open(&self) -> Option<Watermark> {
         self.at_open
     }
 
     /// Overwrites the mark.
-    pub(super) fn set(&self, seq: u64, chain: Chain) -> Result<(), LogError> {
-        write(&self.file, seq, chain)
+    pub(super) fn set(&self, watermark: Watermark) -> Result<(), LogError> {
+        self.extend_for(watermark)
+            .and_then(|()| write(&self.file, watermark))
             .map_err(|error| LogError::Failed(format!("the mark can't be written: {error}")))?;
         self.changed.notify_one();
+        Ok(())
+    }
+
+    /// Makes the longer size durable before the first digest is written. Otherwise a power cut could keep the new
+    /// bytes and the old size.
+    fn extend_for(&self, watermark: Watermark) -> std::io::Result<()> {
+        if watermark.digest.is_some() && !self.is_extended.load(Ordering::Relaxed) {
+            self.file.set_len(SIZE_WITH_DIGEST as u64)?;
+            self.file.sync_all()?;
+            self.is_extended.store(true, Ordering::Relaxed);
+        }
         Ok(())
     }
 }
 
 /// Makes the mark of a log that begins with this record.
-pub(super) fn begin(folder: &Path, seq: u64, chain: Chain) -> Result<(), LogError> {
+pub(super) fn begin(folder: &Path, watermark: Watermark) -> Result<(), LogError> {
     let path = folder.join(FILE);
     let made = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&path);
-    made.and_then(|file| write(&file, seq, chain).and_then(|()| file.sync_all())).map_err(|error| failed(&path, &error))
+    made.and_then(|file| write(&file, watermark).and_then(|()| file.sync_all())).map_err(|error| failed(&path, &error))
 }
 
 enum Read {
@@ -84,7 +108,7 @@ enum Read {
     /// No whole mark was ever written: it is short, or a hole that a power cut left.
     Torn,
     Bad,
-    Mark(u64, Chain),
+    Mark(Watermark),
 }
 
 fn read(path: &Path) -> Result<Read, LogError> {
@@ -93,40 +117,45 @@ fn read(path: &Path) -> Result<Read, LogError> {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(Read::None),
         Err(error) => return Err(failed(path, &error)),
     };
-    if bytes.starts_with(MAGIC_OF_ANY) && !bytes.starts_with(&MAGIC) {
+    if bytes.starts_with(MAGIC_OF_ANY)
+        && !bytes.starts_with(MAGIC_WITHOUT_DIGEST)
+        && !bytes.starts_with(MAGIC_WITH_DIGEST)
+    {
         let what = format!("{} has a format that is not known here", path.display());
         return Err(LogError::Version { path: path.parent().unwrap_or(path).display().to_string(), what });
     }
-    let torn = bytes.len() < SIZE || bytes.iter().all(|byte| *byte == 0);
+    let torn = bytes.len() < SIZE_WITHOUT_DIGEST || bytes.iter().all(|byte| *byte == 0);
     Ok(match parse(&bytes) {
-        Some((seq, chain)) => Read::Mark(seq, chain),
+        Some(watermark) => Read::Mark(watermark),
         None if torn => Read::Torn,
         None => Read::Bad,
     })
 }
 
-fn parse(bytes: &[u8]) -> Option<(u64, Chain)> {
+fn parse(bytes: &[u8]) -> Option<Watermark> {
     let (magic, rest) = bytes.split_first_chunk::<8>()?;
     let (seq, rest) = rest.split_first_chunk::<8>()?;
     let (chain, rest) = rest.split_first_chunk::<{ size_of::<Chain>() }>()?;
-    let seq = u64::from_le_bytes(*seq);
-    (*magic == MAGIC && rest == checksum(seq, *chain)).then_some((seq, *chain))
+    let digest = if magic == MAGIC_WITH_DIGEST { Some(*rest.first_chunk()?) } else { None };
+    let watermark = Watermark { seq: u64::from_le_bytes(*seq), chain: *chain, digest };
+    // Zeros follow if the process died after it had extended the file.
+    let padding = bytes.strip_prefix(encode(watermark).as_slice())?;
+    padding.iter().all(|byte| *byte == 0).then_some(watermark)
 }
 
-fn checksum(seq: u64, chain: Chain) -> [u8; 8] {
-    let digest = Sha256::new().chain_update(MAGIC).chain_update(seq.to_le_bytes()).chain_update(chain).finalize();
-    let mut first = [0; 8];
-    first.iter_mut().zip(digest).for_each(|(to, from)| *to = from);
-    first
-}
-
-fn write(file: &File, seq: u64, chain: Chain) -> std::io::Result<()> {
-    let mut bytes = Vec::with_capacity(SIZE);
-    bytes.extend(MAGIC);
+fn encode(Watermark { seq, chain, digest }: Watermark) -> Vec<u8> {
+    let mut bytes = Vec::with_capacity(SIZE_WITH_DIGEST);
+    bytes.extend(if digest.is_some() { MAGIC_WITH_DIGEST } else { MAGIC_WITHOUT_DIGEST });
     bytes.extend(seq.to_le_bytes());
     bytes.extend(chain);
-    bytes.extend(checksum(seq, chain));
-    file.write_all_at(&bytes, 0)
+    bytes.extend(digest.into_iter().flatten());
+    let checksum = Sha256::digest(&bytes);
+    bytes.extend(checksum.iter().take(CHECKSUM_BYTES));
+    bytes
+}
+
+fn write(file: &File, watermark: Watermark) -> std::io::Result<()> {
+    file.write_all_at(&encode(watermark), 0)
 }
 
 /// Brings marks to the disk, many at once.
@@ -165,4 +194,33 @@ fn unreadable(path: &Path, what: &str) -> LogError {
 
 fn failed(path: &Path, error: &std::io::Error) -> LogError {
     LogError::Failed(format!("{}: {error}", path.display()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn every_step_from_the_old_form_to_the_new_one_is_readable() {
+        let directory = tempfile::tempdir().unwrap();
+        let open = || MarkFile::open(directory.path(), false, false).unwrap();
+        let old = Watermark { seq: 7, chain: [1; 16], digest: None };
+        let new = Watermark { seq: 8, chain: [2; 16], digest: Some([3; 16]) };
+        begin(directory.path(), old).unwrap();
+        assert_eq!(open().at_open(), Some(old));
+        open().extend_for(new).unwrap();
+        assert_eq!(open().at_open(), Some(old));
+        open().set(new).unwrap();
+        assert_eq!(open().at_open(), Some(new));
+    }
+
+    #[test]
+    fn a_flipped_bit_is_detected() {
+        let bytes = encode(Watermark { seq: 8, chain: [2; 16], digest: Some([3; 16]) });
+        for position in 0..bytes.len() {
+            let mut flipped = bytes.clone();
+            flipped[position] ^= 1;
+            assert_eq!(parse(&flipped), None, "byte {position}");
+        }
+    }
 }

@@ -34,7 +34,7 @@ pub use start::{PARTS, Stored, begin_with, is_begun, stored};
 
 use super::committed::{self, Committed, WAITING_MAX};
 use super::forward::{Answered, Forward, Forwarded, Whose};
-use super::{AppendError, Chain, Health, Log, LogError, Record, Snapshot};
+use super::{AppendError, FormatCheck, Health, Log, LogError, Record, Snapshot, Watermark};
 use async_trait::async_trait;
 use bytes::Bytes;
 use machine::{Machine, Shared};
@@ -104,6 +104,8 @@ pub struct OpenOptions {
     pub heartbeat: Duration,
     /// Entries of Raft that are kept behind a snapshot: a node that was away and is no further behind than this needs no snapshot.
     pub raft_log_keep: u64,
+    /// Refuses a log with an unsupported snapshot or record before Raft starts and writes to it.
+    pub formats: Option<Arc<dyn FormatCheck>>,
 }
 
 /// Some minutes of a busy cluster.
@@ -119,6 +121,7 @@ impl Default for OpenOptions {
             disk_reserve_bytes: DISK_RESERVE_BYTES,
             heartbeat: HEARTBEAT,
             raft_log_keep: RAFT_LOG_KEEP,
+            formats: None,
         }
     }
 }
@@ -168,7 +171,8 @@ impl RaftLog {
         let accept_loss = options.accept_loss && options.alone;
         let mark = MarkFile::open(&folder, !is_begun(&folder), accept_loss)?;
         let (publisher, committed) = committed::channel(WAITING_MAX);
-        let (store, newest) = start::open(&folder, &mark, accept_loss, options.alone).await?;
+        let (store, newest) =
+            start::open(&folder, &mark, accept_loss, options.alone, options.formats.as_deref()).await?;
         if options.alone {
             let last = newest.as_ref().and_then(|about| about.last);
             store.raise_vote(last, member.raft).await.map_err(failed(&folder))?;
@@ -462,15 +466,15 @@ impl Log for RaftLog {
     }
 
     /// What a majority has is committed, and this disk may not have it yet: then a later mark is the next one.
-    fn mark(&self, seq: u64, chain: Chain) -> Result<(), LogError> {
-        let within = self.shared.numbers().with_record_after(seq.saturating_sub(1)).ok().flatten();
+    fn mark(&self, watermark: Watermark) -> Result<(), LogError> {
+        let within = self.shared.numbers().with_record_after(watermark.seq.saturating_sub(1)).ok().flatten();
         if within.is_some_and(|within| !self.store.is_on_disk(within.index)) {
             return Ok(());
         }
-        self.mark.set(seq, chain)
+        self.mark.set(watermark)
     }
 
-    fn last_mark(&self) -> Option<(u64, Chain)> {
+    fn last_mark(&self) -> Option<Watermark> {
         self.mark.at_open()
     }
 

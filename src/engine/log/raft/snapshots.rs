@@ -5,10 +5,10 @@
 
 use super::types::{LogId, StoredMembership};
 use crate::durable;
-use crate::engine::log::{STATE_BYTES_MAX, Snapshot};
+use crate::engine::log::{SNAPSHOT_HEAD_BYTES, STATE_BYTES_MAX, Snapshot};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
-use std::io;
+use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 use xxhash_rust::xxh3::xxh3_128;
 
@@ -99,10 +99,22 @@ impl Packed {
         self.bytes.len() as u64
     }
 
-    /// The state.
-    pub(super) fn unpack(&self) -> io::Result<Snapshot> {
+    fn compressed(&self) -> io::Result<&[u8]> {
         let rest = self.bytes.get(HASH_BYTES..).unwrap_or_default();
         let (_about, state) = postcard::take_from_bytes::<About>(rest).map_err(|error| wrong(&error.to_string()))?;
+        Ok(state)
+    }
+
+    /// The first bytes of the state.
+    pub(super) fn unpack_head(&self) -> io::Result<Snapshot> {
+        let mut head = Vec::new();
+        zstd::Decoder::new(self.compressed()?)?.take(SNAPSHOT_HEAD_BYTES).read_to_end(&mut head)?;
+        Ok(Snapshot { seq: self.about.seq, bytes: head.into() })
+    }
+
+    /// The state.
+    pub(super) fn unpack(&self) -> io::Result<Snapshot> {
+        let state = self.compressed()?;
         let size = usize::try_from(self.about.size.min(STATE_BYTES_MAX)).map_err(io::Error::other)?;
         let bytes = zstd::bulk::decompress(state, size)?;
         if bytes.len() as u64 != self.about.size {

@@ -1,0 +1,130 @@
+//! The bytes that each release stored: they decode, encode to the same bytes, and replay to the same decisions.
+
+use crate::fixtures::Release;
+use blixard::clock::HybridClock;
+use blixard::engine::log::raft::stored;
+use blixard::engine::log::{Log, MemoryLog, Record, STATE_BYTES_MAX, Snapshot};
+use blixard::engine::state::{Command, Entry, EntryId, History, NodeId, State};
+use blixard::engine::{Engine, backup, state_of_log};
+use std::io::Read;
+use std::mem::discriminant;
+use std::sync::Arc;
+
+/// Where the decision digest is in a snapshot. The state follows it.
+const DIGEST: std::ops::Range<usize> = 24..40;
+
+/// The snapshot of a fixture, and its whole log from the first entry on.
+async fn load(release: Release) -> (Snapshot, Vec<Record>) {
+    let data = tempfile::tempdir().unwrap();
+    release.unpack("data", data.path());
+    let log = data.path().join("log");
+    let snapshot = stored(&log, false).await.unwrap().snapshot.unwrap();
+    std::fs::remove_dir_all(log.join("snapshots")).unwrap();
+    // This compares the replay with the watermark and the lease renewals.
+    state_of_log(&log, false).await.unwrap();
+    let records = stored(&log, false).await.unwrap().records;
+    assert!(records[0].seq == 1 && records.len() as u64 > snapshot.seq);
+    (snapshot, records)
+}
+
+/// The state and the decision digest that the records lead to.
+async fn replay(records: &[Record]) -> (Arc<State>, String) {
+    let (log, _committed) = MemoryLog::open();
+    log.append(records.iter().map(|record| record.bytes.clone()).collect()).await.unwrap();
+    let (log, committed) = log.reopen();
+    let engine = Engine::open(Arc::new(log), committed, Arc::new(HybridClock::system()), NodeId(1), u64::MAX);
+    let engine = engine.await.unwrap();
+    let replayed = (engine.state(), engine.digest_of(records.len() as u64).unwrap());
+    engine.close().await;
+    replayed
+}
+
+fn state_of(snapshot: &Snapshot) -> State {
+    State::decode(&snapshot.bytes[DIGEST.end..]).unwrap()
+}
+
+fn read_backup(release: Release) -> State {
+    backup::read(std::fs::File::open(release.path("backup")).unwrap()).unwrap().1
+}
+
+/// The uncompressed state of a backup. The compressed bytes may differ between versions of zstd.
+fn backup_body(backup: &[u8]) -> Vec<u8> {
+    let head_end = 10 + usize::from(u16::from_be_bytes([backup[8], backup[9]]));
+    let mut body = Vec::new();
+    zstd::Decoder::new(&backup[head_end..backup.len() - 32]).unwrap().read_to_end(&mut body).unwrap();
+    body
+}
+
+#[tokio::test]
+async fn stored_values_encode_to_the_same_bytes() {
+    let mut formats = std::collections::BTreeSet::new();
+    for release in Release::all() {
+        let (snapshot, records) = load(release).await;
+        for record in records {
+            assert_eq!(Entry::decode(&record.bytes).unwrap().encode(), record.bytes, "{release:?} {}", record.seq);
+            formats.insert(record.bytes[0]);
+        }
+        assert!(state_of(&snapshot).encode() == snapshot.bytes[DIGEST.end..], "{release:?}");
+        let mut body = Vec::new();
+        read_backup(release).write_body(&mut body).unwrap();
+        assert!(body == backup_body(&std::fs::read(release.path("backup")).unwrap()), "{release:?}");
+    }
+    assert!(formats.into_iter().eq(blixard::engine::state::ENTRY_FORMAT_MIN..=Release::CURRENT.0));
+}
+
+#[tokio::test]
+async fn logs_replay_to_the_same_decisions() {
+    for release in Release::all() {
+        let (snapshot, records) = load(release).await;
+        let in_snapshot: String = snapshot.bytes[DIGEST].iter().map(|byte| format!("{byte:02x}")).collect();
+        let recorded = release.lines("decisions.txt").pop_first().unwrap();
+        let (seq, in_status) = recorded.split_once(' ').unwrap();
+        for (seq, digest) in [(snapshot.seq, in_snapshot.as_str()), (seq.parse().unwrap(), in_status)] {
+            assert_eq!(replay(&records[..seq as usize]).await.1, digest, "{release:?} up to entry {seq}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn stored_histories_have_the_events_of_a_replay() {
+    // Sentences may be reworded.
+    let events = |history: &History| history.iter().map(|(seq, at, what)| (seq, at, discriminant(&what))).collect();
+    let histories = |state: &State| -> Vec<Vec<_>> {
+        let (vms, jobs) = (state.vms().map(|vm| &vm.history), state.jobs().map(|job| &job.history));
+        vms.chain(jobs).chain(state.nodes().map(|node| &node.history)).map(events).collect()
+    };
+    for release in Release::all() {
+        let (backup, (_, records)) = (read_backup(release), load(release).await);
+        let (replayed, _) = replay(&records[..backup.seq() as usize]).await;
+        assert_eq!(histories(&backup), histories(&replayed), "{release:?}");
+    }
+}
+
+#[tokio::test]
+async fn stored_idempotency_keys_match_their_commands() {
+    let has_key = |entry: &Entry| {
+        matches!(entry.commands[..], [Command::VmNew { key: Some(_), .. } | Command::JobNew { key: Some(_), .. }])
+    };
+    for release in Release::all() {
+        let (state, (_, records)) = (read_backup(release), load(release).await);
+        let entries = records.iter().map(|record| Entry::decode(&record.bytes).unwrap());
+        let keyed: Vec<Entry> = entries.filter(has_key).collect();
+        assert!(keyed.len() >= 2, "{release:?}");
+        for entry in keyed {
+            let id = EntryId { boot: entry.id.boot + 100, ..entry.id };
+            let again = Entry { id, at: state.newest_stamp(id.node).unwrap(), ..entry };
+            let (next, outcome, _) = state.apply(state.seq() + 1, &again);
+            assert!(outcome.is_ok(), "{again:?}: {outcome:?}");
+            assert_eq!((next.vms().len(), next.jobs().len()), (state.vms().len(), state.jobs().len()));
+        }
+    }
+}
+
+/// Field names make a state larger, and a state over the limit gets no snapshot.
+#[test]
+fn the_most_jobs_fit_into_a_named_state() {
+    const JOBS_MAX: u64 = 2_000_000;
+    let state = read_backup(Release::FIRST);
+    let named = state.jobs().map(|job| rmp_serde::to_vec_named(job).unwrap().len()).max().unwrap();
+    assert!(named as u64 * JOBS_MAX <= STATE_BYTES_MAX, "a job takes {named} bytes");
+}
