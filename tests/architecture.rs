@@ -34,7 +34,10 @@ const ROOMS: &[Room] = &[
     },
     Room { path: "engine::hypervisor", may: &["engine::blocking", "engine::host", "guest", "text"] },
     Room { path: "engine::host", may: &["text"] },
-    Room { path: "engine::agent", may: &["durable", "engine", "guest::client", "text", "clock", "ipam"] },
+    Room {
+        path: "engine::agent",
+        may: &["durable", "engine", "guest::client", "guest::cloud_init", "text", "clock", "ipam"],
+    },
     Room {
         path: "engine",
         may: &[

@@ -5,11 +5,12 @@ mod guest_access;
 mod image;
 mod jobs;
 mod progress;
+mod vms;
 
 use crate::ninep::client::{Client, ClientError, File, Follow, Options, is_directory};
 use crate::ninep::linux::{Attributes, mode, open};
 use crate::ninep::{MSIZE_MAX, Qid};
-use crate::text::{Code, Dial, Refusal, attrs, duration, time};
+use crate::text::{Code, Dial, Refusal, attrs, duration, time, userdata};
 use clap::{Args, Subcommand};
 use futures::future::pending;
 use futures::{StreamExt, TryStreamExt, stream};
@@ -50,6 +51,9 @@ impl At {
 /// What to do there.
 #[derive(Debug, Clone, Subcommand)]
 pub enum Verb {
+    /// A command about VMs.
+    #[command(flatten)]
+    Vm(vms::Verb),
     /// Make an object, and print its number
     New {
         /// What kind: the directory whose `new` file takes it, such as vms
@@ -179,6 +183,8 @@ enum Failure {
     WaitedTooLong { path: String, limit: String },
     #[error("{path}: the state it settled in is '{state}'; its status says why")]
     SettledAsFailed { path: String, state: String },
+    #[error("{0}")]
+    Vm(String),
     #[error("the runtime can't start: {0}")]
     Runtime(io::Error),
 }
@@ -230,6 +236,7 @@ async fn connect_and_do(at: &At, verb: &Verb) -> Result<ExitCode, Failure> {
 
 async fn carry_out(client: &Client, verb: &Verb) -> Result<ExitCode, Failure> {
     let done = match verb {
+        Verb::Vm(verb) => return vms::run(client, verb).await,
         Verb::Run(run) => return jobs::run(client, run).await,
         Verb::Image(command) => image::run(client, command).await,
         Verb::Exec(args) => return guest_access::exec(client, args).await,
@@ -349,6 +356,10 @@ async fn write(
         Some(text) if text.ends_with('\n') => text.as_bytes().to_vec(),
         Some(text) => format!("{text}\n").into_bytes(),
     };
+    if path.ends_with("/userdata") && !append {
+        // The server validates all of it at close, which cannot fail.
+        userdata::normalize(&data).map_err(|error| Failure::Vm(format!("{path}: {error}")))?;
+    }
     let flags = open::WRITE_ONLY | if append { open::APPEND } else { open::TRUNCATE };
     let file = client.open(path, flags).await.map_err(at(path))?;
     if data.len() > file.write_max() {

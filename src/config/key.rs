@@ -129,6 +129,15 @@ pub(super) const KEYS: &[Key] = &[
         get: |config| config.images.display().to_string(),
     },
     Key {
+        name: "guest_agent",
+        flag: None,
+        kind: Kind::Text,
+        many: false,
+        allowed: "a file, as \"/usr/lib/blixard/blixard-guest.gz\"",
+        set: |config, texts| one(&mut config.guest_agent, texts, |text| folder(text).map(Some)),
+        get: |config| config.guest_agent_path().display().to_string(),
+    },
+    Key {
         name: "trace.level",
         flag: Some("--trace"),
         kind: Kind::Text,

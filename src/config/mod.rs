@@ -116,6 +116,8 @@ pub struct Config {
     pub hypervisor: Hypervisor,
     /// The folder of the images, absolute.
     pub images: PathBuf,
+    /// The `blixard-guest` executable for cloud-init seeds, absolute. None: the one in the images directory.
+    pub guest_agent: Option<PathBuf>,
     /// The trace.
     pub trace: Trace,
     /// The limits.
@@ -215,6 +217,7 @@ impl Config {
             insecure_listen: Vec::new(),
             hypervisor: Hypervisor::Qemu,
             images: DEFAULT_IMAGES.into(),
+            guest_agent: None,
             trace: Trace { level: "info".to_owned(), json: false },
             limits: Limits {
                 memory_bytes: None,
@@ -226,6 +229,11 @@ impl Config {
             lease: DEFAULT_LEASE,
             sources: BTreeMap::new(),
         }
+    }
+
+    /// The guest agent that is configured, or the one that setup/make-tiny installs.
+    pub fn guest_agent_path(&self) -> PathBuf {
+        self.guest_agent.clone().unwrap_or_else(|| self.images.join(".blixard-guest.gz"))
     }
 
     /// Where the value of a key came from.

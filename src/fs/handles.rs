@@ -289,6 +289,7 @@ impl Handle for CtlHandle {
             return Answer::Now(do_all(&open));
         }
         Answer::Later(Box::pin(async move {
+            open.noted(super::vms::userdata::before_start(&open, &commands).await)?;
             submit(&open, commands).await?;
             do_all(&open)
         }))

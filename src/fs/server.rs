@@ -19,6 +19,7 @@ use super::tree::{
     Tree, gone,
 };
 use super::vms::exec::ExecSessions;
+use super::vms::userdata::Drafts;
 use crate::clock::HybridTime;
 use crate::engine::agent::ImageStore;
 use crate::engine::state::{About, By, NOBODY, NodeId, Operation, State, Touched};
@@ -50,6 +51,7 @@ struct Shared {
     late: Late,
     image_store: OnceLock<Arc<ImageStore>>,
     exec_sessions: ExecSessions,
+    userdata: Drafts,
 }
 
 /// A version of as many bits as a qid has for it.
@@ -96,6 +98,7 @@ impl Server {
             late: Late::default(),
             image_store: OnceLock::new(),
             exec_sessions: ExecSessions::new(),
+            userdata: Drafts::default(),
         }))
     }
 
@@ -143,12 +146,16 @@ impl Server {
 
     /// Carries out what follows from closes, until `stop`.
     pub async fn run_late(&self, stop: tokio_util::sync::CancellationToken) {
-        self.0.late.run(&self.0.engine, stop).await;
+        tokio::join!(self.0.late.run(&self.0.engine, stop.clone()), self.0.userdata.run(self, stop));
     }
 
     /// The node goes down: that what is open is let go from here on is nobody's close.
     pub fn end_late(&self) {
         self.0.late.end();
+    }
+
+    pub(super) fn userdata(&self) -> &Drafts {
+        &self.0.userdata
     }
 
     /// Submits what follows from a close, as soon as that can be.

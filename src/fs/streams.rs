@@ -238,11 +238,11 @@ pub(super) fn wait(asked: &Asked<'_>, how: OpenMode) -> Result<Arc<dyn Handle>, 
     })
 }
 
-/// `ready`: blocks until the guest of the last start answers, or until nobody waits for one any more.
+/// `ready`: blocks until the guest of the last start answers and its cloud-init has finished, or the VM is off.
 pub(super) fn ready(asked: &Asked<'_>, how: OpenMode) -> Result<Arc<dyn Handle>, Refusal> {
     one_line(asked, how, |state, id| match state.vm(VmId(id)) {
         None => Some(DELETED.to_owned()),
-        Some(vm) if vm.guest_ready && vm.actual != Actual::Stopping => Some("ready".to_owned()),
+        Some(vm) if vm.is_ready() && vm.actual != Actual::Stopping => Some("ready".to_owned()),
         Some(vm) => (vm.settled() && vm.actual != Actual::Running).then(|| vm.actual.to_string()),
     })
 }

@@ -59,8 +59,8 @@ pub(super) fn status(asked: &Asked<'_>) -> Result<String, Refusal> {
         .maybe("ip", vm.ip)
         .maybe("started", vm.started.map(|at| rfc3339(at.millis())))
         .maybe("guest", vm.active().then_some(guest))
-        .maybe("cloud-init", vm.cloud_init.as_ref().map(|report| report.status))
-        .maybe("cloud-init-errors", vm.cloud_init.as_ref().map(|report| &report.errors).filter(|text| !text.is_empty()))
+        .maybe("cloud-init", vm.cloud_init_shown().map(|report| report.status))
+        .maybe("cloud-init-errors", vm.cloud_init_shown().map(|report| &report.errors).filter(|text| !text.is_empty()))
         .line("generation", vm.generation)
         .line("version", vm.version)
         .line("image", &now.image)
@@ -118,7 +118,7 @@ fn json_of(state: &State, vm: &Vm) -> Value {
         "ip": vm.ip,
         "started": vm.started.map(|at| rfc3339(at.millis())),
         "guest_ready": vm.guest_ready,
-        "cloud_init": vm.cloud_init.as_ref().map(|report| report.status.to_string()),
+        "cloud_init": vm.cloud_init_shown().map(|report| report.status.to_string()),
         "image_sha256": vm.boot.as_ref().map(|image| &image.sha256),
         "machine": vm.active().then(|| machine(vm.runs_with())),
         "generation": vm.generation,

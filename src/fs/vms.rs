@@ -1,6 +1,8 @@
 //! `/vms`: the virtual machines.
 
 pub(super) mod exec;
+mod ip;
+pub(super) mod userdata;
 
 use super::table::{Asked, Content, File, Kind, Maker, Object};
 use super::verbs::{Act, Attributes, Verb};
@@ -68,7 +70,7 @@ static OBJECT_FILES: &[File] = &[
         number: 12,
         name: "ready",
         content: Content::Stream(streams::ready, None),
-        help: "blocks until the guest answers; then `ready`",
+        help: "blocks until the guest answers and cloud-init has finished; then `ready`",
     },
     File {
         number: 13,
@@ -76,6 +78,13 @@ static OBJECT_FILES: &[File] = &[
         content: Content::Kept(disk::open),
         help: "what is on its disk, as a qcow2 file, while it is off",
     },
+    File {
+        number: 14,
+        name: "userdata",
+        content: Content::Kept(userdata::open),
+        help: "cloud-init user data, #cloud-config or a script; saved at close",
+    },
+    File { number: 15, name: "ip", content: Content::Text(ip::text), help: "its address" },
 ];
 
 pub(super) static KIND: Kind = Kind {

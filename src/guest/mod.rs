@@ -21,6 +21,7 @@
 pub mod agent;
 pub mod ask;
 pub mod client;
+pub mod cloud_init;
 pub mod greeting;
 pub mod session;
 

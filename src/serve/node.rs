@@ -138,6 +138,7 @@ impl Node<'_> {
             node,
             data: data.to_owned(),
             images: config.images.clone(),
+            guest_agent: config.guest_agent_path(),
             memory_bytes: config.limits.memory_bytes,
             cpus: config.limits.cpus,
             lease: agent::lease::Options {

@@ -12,6 +12,7 @@ pub mod size;
 pub mod ssh_key;
 pub mod time;
 pub mod trace_level;
+pub mod userdata;
 pub mod yes_no;
 
 pub use attrs::{Attr, Line};

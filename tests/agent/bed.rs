@@ -105,6 +105,7 @@ impl Bed {
             node: NodeId(1),
             data: self.folder.path().join("data"),
             images: self.folder.path().join("images"),
+            guest_agent: self.folder.path().join("images/.blixard-guest.gz"),
             memory_bytes: None,
             cpus: None,
             lease: LEASE,

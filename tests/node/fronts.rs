@@ -195,6 +195,8 @@ fn the_modes_tell_every_user_the_truth() {
             // What has everything in it is for admins and nodes, and a disk for whoever may control its VM.
             let is_others_disk = path.ends_with("/disk") && !(uid == ann && path == her_disk);
             let is_private = path == "./backup" || path.ends_with("/work") || is_others_disk;
+            let is_own_vm = uid == ann && path.starts_with(&format!("./vms/{}/", anns.display()));
+            let is_private = is_private || path.ends_with("/userdata") && !is_own_vm;
             let told = match (mode, opened) {
                 ("0", "shut") => is_private,
                 ("444", "shut") | ("666", "open") => !is_private,
@@ -274,6 +276,8 @@ fn every_line_has_the_shape_that_the_rules_give_it() {
             "events" => check_stream(&path, &text),
             "log" if path == Path::new("log") => check_stream(&path, &text),
             "json" => drop(serde_json::from_str::<serde_json::Value>(&text).unwrap()),
+            "ip" => assert!(text.trim_end().parse::<std::net::IpAddr>().is_ok(), "{path:?}: {text}"),
+            "userdata" => assert_eq!(text, "", "kernel images have none"),
             "state" => assert_eq!(text.split_whitespace().count(), 1, "{path:?}: {text}"),
             "spec" => {
                 let first = if path.starts_with("nodes") { "labels=" } else { "image=" };

@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::indexing_slicing)]
 
 mod backup;
+mod cloud_init;
 mod crowd;
 mod dialects;
 #[path = "../releases/mod.rs"]
@@ -14,6 +15,7 @@ mod guest;
 mod images;
 mod jobs;
 mod kills;
+mod launch;
 #[path = "../leftovers/mod.rs"]
 mod leftovers;
 mod linux;

@@ -374,6 +374,7 @@ async fn serve(
         node,
         data: folder.to_owned(),
         images: folder.parent().map(|above| above.join("images")).unwrap_or_default(),
+        guest_agent: folder.join("blixard-guest"),
         memory_bytes: None,
         cpus: Some(8).filter(|_| !world.plan.is_large),
         // Of a large cluster times are told: those of a node's defaults. Else no more is allowed than clocks do here.

@@ -114,8 +114,8 @@ async fn the_mode_bits_tell_the_truth() {
             assert_eq!(mode & 0o111, 0, "{path}");
             // What has everything in it is for admins alone, and a disk for whoever may control its VM; all else is read by everybody.
             let is_private = path == "/backup" || path.ends_with("/work") || path.ends_with("/disk");
-            let is_private = is_private || path.ends_with("/data");
-            let is_own = uid == 1001 && path == "/vms/3/disk";
+            let is_private = is_private || path.ends_with("/data") || path.ends_with("/userdata");
+            let is_own = uid == 1001 && ["/vms/3/disk", "/vms/3/userdata"].contains(&path.as_str());
             let readable = if uid == 0 || !is_private || is_own { 0o444 } else { 0 };
             assert_eq!(mode & 0o444, readable, "{path} for {uid}");
             assert_eq!(cluster.server.open(&who, stat.place, READ).is_ok(), readable != 0, "{path} for {uid}");

@@ -35,6 +35,7 @@ const TABLE: &str = "
 /vms/1/exec/new     rw  r   r   r   r
 /vms/1/disk         r   0   0   0   0
 /vms/1/events       rw  rw  rw  rw  rw
+/vms/1/userdata     rw  0   0   0   0
 /vms/1/*            r   r   r   r   r
 /vms/web            l   l   l   l   l
 /vms/2              ld  l   l   l   -
@@ -43,6 +44,7 @@ const TABLE: &str = "
 /vms/2/exec/new     rw  r   r   r   -
 /vms/2/disk         r   0   0   0   -
 /vms/2/events       rw  rw  rw  rw  -
+/vms/2/userdata     rw  0   0   0   -
 /vms/2/*            r   r   r   r   -
 /vms/3              ld  ld  l   l   -
 /vms/3/ctl          rw  rw  r   r   -
@@ -50,6 +52,7 @@ const TABLE: &str = "
 /vms/3/exec/new     rw  rw  r   r   -
 /vms/3/disk         r   r   0   0   -
 /vms/3/events       rw  rw  rw  rw  -
+/vms/3/userdata     rw  rw  0   0   -
 /vms/3/*            r   r   r   r   -
 /vms/anns           l   l   l   l   -
 /vms/4              ld  l   l   l   ld
@@ -58,6 +61,7 @@ const TABLE: &str = "
 /vms/4/exec/new     rw  r   r   r   rw
 /vms/4/disk         r   0   0   0   r
 /vms/4/events       rw  rw  rw  rw  rw
+/vms/4/userdata     rw  0   0   0   rw
 /vms/4/*            r   r   r   r   r
 /nodes              l   l   l   l   -
 /nodes/list         r   r   r   r   -

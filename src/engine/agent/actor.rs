@@ -3,6 +3,7 @@
 //! Level-triggered: it can die at any point and be started again. Its first deed is always to find out whether a process of its VM
 //! runs that a former life left.
 
+mod cloud_init;
 mod disk;
 mod find;
 mod guest;
@@ -26,6 +27,7 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
+use tokio_util::task::AbortOnDropHandle;
 use trouble::ASKED_AGAIN;
 
 /// How long a hypervisor may take to do what it is told: longer than its own deadlines.
@@ -58,6 +60,8 @@ struct Held {
     killed: bool,
     /// The guest's channel is broken: it is not listened to any more.
     guest_lost: bool,
+    /// The task that follows cloud-init in the current boot.
+    cloud_init: Option<AbortOnDropHandle<()>>,
     ended: Option<Box<Exit>>,
 }
 
@@ -74,6 +78,7 @@ impl Held {
             resets: 0,
             killed: false,
             guest_lost: false,
+            cloud_init: None,
             ended: None,
         }
     }
@@ -475,6 +480,7 @@ impl Actor {
 
     /// Until the VM changes, its machine ends or answers, or a deadline passes. What is done then is boxed: the waiting is long.
     async fn wait(&mut self, vm: &Vm, stop: &CancellationToken) -> Result<(), String> {
+        self.follow_cloud_init(vm);
         let now = Instant::now();
         let retry = vm.retry_at_ms.filter(|_| self.held.is_none()).map(|at_ms| {
             // Counted from the failure by this host's own clock: nobody else's clock matters.

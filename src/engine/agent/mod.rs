@@ -5,6 +5,7 @@
 //! - `actor.rs`: one VM: looks at what is desired and at what it sees, does one step, reports; `decide.rs`: which step, purely
 //! - `start.rs`: from a VM to a running machine: the list of what is acquired; `resources.rs`: giving it back
 //! - `boot.rs`: the images that a VM boots from, and its machine type
+//! - `seed/`: the cloud-init seed of a VM of a disk image
 //! - `disk.rs`: a VM's disk here, and how it comes from the node that has it
 //! - `holder.rs`: this node's own lease, which its fenced machines depend on; `lease.rs`: those of the others
 //! - `jobs/`: the jobs of this host
@@ -30,6 +31,7 @@ mod parting;
 mod reconciler;
 mod record;
 mod resources;
+mod seed;
 mod start;
 mod stats;
 pub mod supervisor;
@@ -59,6 +61,7 @@ use images::{Images, Watch};
 use jobs::Jobs;
 use reconciler::ActorOf;
 use record::Records;
+use seed::GuestAgent;
 use sha2::{Digest, Sha256};
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
@@ -138,6 +141,8 @@ pub struct Options {
     pub data: PathBuf,
     /// The images folder.
     pub images: PathBuf,
+    /// The `blixard-guest` executable for cloud-init seeds.
+    pub guest_agent: PathBuf,
     /// Memory that guests may have, in bytes; None: what the hypervisor finds.
     pub memory_bytes: Option<u64>,
     /// Virtual CPUs that guests may have together; None: no limit.
@@ -186,6 +191,7 @@ struct Shared {
     capabilities: Capabilities,
     images: Images,
     image_faults: Mutex<Vec<String>>,
+    guest_agent: GuestAgent,
     records: Records,
     leftovers: Leftovers,
     lease: Arc<Holder>,
@@ -292,6 +298,7 @@ impl Agent {
             capabilities,
             images,
             image_faults: Mutex::new(image_faults),
+            guest_agent: GuestAgent::new(&options.guest_agent),
             records,
             leftovers,
             lease,
@@ -304,6 +311,7 @@ impl Agent {
             disks_read: Arc::new(Semaphore::new(disk::READ_MAX)),
             instances: Mutex::default(),
         }));
+        agent.0.guest_agent.check().await;
         reconciler::clear_up(&agent.0).await?;
         reconciler::start(&agent.0).map_err(AgentError::Task)?;
         Ok(agent)
@@ -358,6 +366,7 @@ impl Agent {
         let Shared { images, engine, options, .. } = &*self.0;
         let faults = look_for_images(engine, images, options).await;
         *self.0.image_faults() = faults;
+        self.0.guest_agent.check().await;
     }
 
     /// Says that the node goes down, and takes nothing more, until the log has it. The machines run on; the tasks are the supervisor's.
@@ -538,6 +547,7 @@ impl LocalHost for Agent {
         }
         image_faults.into_iter().for_each(|fault| line("missing", fault));
         shared.images.warnings().into_iter().for_each(|warning| line("warning", warning));
+        shared.guest_agent.warning().into_iter().for_each(|warning| line("missing", warning));
         for (resource, why) in shared.leftovers.list() {
             line("leftover", format!("{resource}: {why}"));
         }

@@ -6,6 +6,7 @@ use super::disk::{DISK, disk_mark};
 use super::images::hex;
 use super::record::{MachineRecord, remove_if_there};
 use super::resources::{Guard, Leftovers, Resource};
+use super::seed::{self, Seed};
 use super::{Shared, disk};
 use crate::engine::host::{HostError, HostParts, Network};
 use crate::engine::hypervisor::{Boot, Hypervisor, HypervisorError, Instance, Machine, Nic, Record};
@@ -40,6 +41,7 @@ pub(super) struct Plan {
     disk_bytes: Option<u64>,
     /// Which disk it is to have.
     mark: disk::Mark,
+    seed: Option<Seed>,
 }
 
 /// Starts the planned generation. On an error everything is given back, or listed as left over.
@@ -86,7 +88,7 @@ pub(super) async fn start(
 }
 
 async fn acquire(shared: &Shared, plan: Plan, guard: &mut Guard<'_>) -> Result<Arc<dyn Instance>, HypervisorError> {
-    let Plan { mut machine, source, network, disk_bytes, mark } = plan;
+    let Plan { mut machine, source, network, disk_bytes, mark, seed } = plan;
     machine.boot = source.resolve(shared, machine.vm).await?;
     make_run_dir(shared, &machine, guard).await?;
     // From here on a next life knows what this start may have left.
@@ -99,6 +101,10 @@ async fn acquire(shared: &Shared, plan: Plan, guard: &mut Guard<'_>) -> Result<A
     }
     boot::match_backing(shared, &mut machine)?;
     machine.machine_type = boot::pin_machine_type(shared, machine.vm).map_err(io_failed("its machine type"))?;
+    if let Some(seed) = seed {
+        let path = seed.write(&machine, &shared.guest_agent).await.map_err(io_failed("its cloud-init seed"))?;
+        machine.seed = Some(path);
+    }
     let spawned = |record: &Record| write_record(shared, &machine, Some(record));
     shared.hypervisor.launch(&machine, &spawned).await
 }
@@ -136,7 +142,7 @@ pub(super) fn plan(shared: &Shared, state: &State, vm: &Vm, tenure: u64) -> Resu
         fence: fence.map_err(|error| HypervisorError::Permanent(error.to_string()))?,
     };
     let (source, disk_bytes, mark) = (BootSource::of(vm), vm.spec.disk_bytes, disk::Mark::of(vm));
-    Ok(Plan { machine, source, network, disk_bytes, mark })
+    Ok(Plan { machine, source, network, disk_bytes, mark, seed: Seed::of(vm) })
 }
 
 /// 52:54:00 is QEMU's part of the addresses that everybody may give; the rest is the VM's number.
@@ -294,6 +300,7 @@ pub(super) async fn release(shared: &Shared, vm: u64) -> bool {
 
 /// As [`release`], but the record stays.
 pub(super) async fn give_back(shared: &Shared, vm: u64) -> bool {
+    seed::remove(&shared.records, vm);
     let cgroup = shared.leftovers.release(&Resource::Cgroup(vm), &shared.host).await;
     let tap = shared.leftovers.release(&Resource::Tap(vm), &shared.host).await;
     cgroup && tap

@@ -31,7 +31,7 @@ mod cloud_init;
 mod disk;
 mod lost;
 
-pub use cloud_init::{CloudInit, CloudInitStatus, USERDATA_BYTES_MAX};
+pub use cloud_init::{CloudInit, CloudInitStatus};
 pub use disk::{DiskId, DiskMove};
 
 use super::event::{EVENT_SENTENCE_BYTES_MAX, Event, Subject, What, bounded};
@@ -394,7 +394,7 @@ impl Vm {
                 Ok(Change::Now(What::GuestReady { generation }))
             }
             (VmReport::GuestReset, _) if self.guest_ready => {
-                self.guest_ready = false;
+                (self.guest_ready, self.cloud_init) = (false, None);
                 Ok(Change::Now(What::GuestReset { generation }))
             }
             (VmReport::Paused, Actual::Running) => {

@@ -2,6 +2,7 @@
 //!
 //! No job outlives its conversation. Daemons that an exec session started do.
 
+mod cloud_init;
 mod command;
 mod leader;
 mod port;
@@ -30,6 +31,9 @@ const LOOKS_AGAIN_AFTER: Duration = Duration::from_millis(50);
 pub fn run() -> ExitCode {
     if let Some(code) = leader::run_if_requested() {
         return code;
+    }
+    if std::env::args_os().nth(1).is_some_and(|argument| argument == super::cloud_init::WAIT_ARGUMENT) {
+        return cloud_init::run();
     }
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let failed = match runtime {

@@ -11,17 +11,32 @@ use tokio::process::Command;
 /// So long the answer has to get out before the machine goes.
 const ANSWERED_WITHIN: Duration = Duration::from_millis(50);
 
-/// Services are to be stopped and file systems taken down by whoever has started them. False: nobody here does that.
-async fn init_powers_off() -> bool {
-    let there = |path: &str| Path::new(path).exists();
-    let (program, arguments): (_, &[&str]) = if there("/run/systemd/system") {
-        ("systemctl", &["poweroff"])
-    } else if ["/run/openrc", "/run/initctl", "/dev/initctl"].into_iter().any(there) {
-        ("/sbin/poweroff", &[])
+/// The command that asks the init system for a shutdown. None if there is no init system.
+fn shutdown_command() -> Option<(&'static str, &'static [&'static str])> {
+    let exists = |path: &str| Path::new(path).exists();
+    if exists("/run/systemd/system") {
+        // Unlike `systemctl poweroff`, this needs neither D-Bus nor logind, and no inhibitor lock refuses it.
+        Some(("systemctl", &["start", "--no-block", "--job-mode=replace-irreversibly", "poweroff.target"]))
     } else {
-        return false;
-    };
-    Command::new(program).args(arguments).status().await.is_ok_and(|status| status.success())
+        ["/run/openrc", "/run/initctl", "/dev/initctl"].into_iter().any(exists).then_some(("/sbin/poweroff", &[]))
+    }
+}
+
+/// If this fails, the host kills the machine at the end of its grace period.
+async fn power_off() {
+    tokio::time::sleep(ANSWERED_WITHIN).await;
+    match shutdown_command() {
+        // An init system may refuse because it is shutting down already, so never cut the power under it.
+        Some((program, arguments)) => {
+            if !Command::new(program).args(arguments).status().await.is_ok_and(|status| status.success()) {
+                rustix::fs::sync();
+            }
+        }
+        None => {
+            rustix::fs::sync();
+            let _ = reboot(RebootCommand::PowerOff);
+        }
+    }
 }
 
 /// A verb of `/ctl`.
@@ -33,15 +48,7 @@ pub(super) fn obey(verb: &str) -> Result<(), Refusal> {
     match verb.split_once(' ').unwrap_or((verb, "")) {
         ("ping", "") => Ok(()),
         ("poweroff", "") => {
-            tokio::spawn(async {
-                tokio::time::sleep(ANSWERED_WITHIN).await;
-                if init_powers_off().await {
-                    return;
-                }
-                rustix::fs::sync();
-                // If the kernel refuses, the host sees that the machine does not go.
-                let _ = reboot(RebootCommand::PowerOff);
-            });
+            tokio::spawn(power_off());
             Ok(())
         }
         ("clock", ms) => {

@@ -12,7 +12,7 @@ impl Actor {
     /// It boots anew, and has forgotten what it was asked.
     pub(super) async fn guest_was_reset(&mut self, vm: &Vm, resets: u32) -> Result<(), String> {
         let Some(held) = &mut self.held else { return Ok(()) };
-        (held.resets, held.heard) = (resets, false);
+        (held.resets, held.heard, held.cloud_init) = (resets, false, None);
         match held.generation {
             generation if generation == vm.generation => self.report(generation, VmReport::GuestReset).await,
             _ => Ok(()),

@@ -171,7 +171,8 @@ impl Line {
             }
             Boot::Firmware { .. } => {
                 // Without this hint cloud-init probes the metadata addresses of public clouds.
-                self.add("-smbios", "type=1,serial=ds=nocloud");
+                // Without dsmode, bootcmd would run before the network is up. The seed cannot override this.
+                self.add("-smbios", "type=1,serial=ds=nocloud;dsmode=net");
                 self.add("-boot", "strict=on").extend(drives::flash(machine))
             }
         }

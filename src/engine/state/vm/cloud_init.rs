@@ -4,12 +4,9 @@ use super::{Actual, Change, ERROR_BYTES_MAX, Vm};
 use crate::engine::state::What;
 use crate::engine::state::event::bounded;
 use crate::engine::state::words::words;
-use crate::text::{Code, Refusal, size};
+use crate::text::{Refusal, userdata};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
-
-/// The most user data of one VM, in bytes. Every node keeps it in memory.
-pub const USERDATA_BYTES_MAX: usize = 64 * 1024;
 
 words!(
     /// How far cloud-init got in the current boot.
@@ -20,6 +17,8 @@ words!(
         Done = "done",
         /// It finished with errors.
         Error = "error",
+        /// The guest's agent was not started by cloud-init, so there is nothing to wait for.
+        Absent = "absent",
     }
 );
 
@@ -32,22 +31,48 @@ pub struct CloudInit {
     pub errors: Arc<str>,
 }
 
+impl CloudInit {
+    /// A report with its errors cut to the length that is stored.
+    pub fn new(status: CloudInitStatus, errors: &str) -> CloudInit {
+        CloudInit { status, errors: bounded(errors, ERROR_BYTES_MAX) }
+    }
+}
+
 impl Vm {
+    /// True if the guest's agent answers and, in a VM of a disk image, cloud-init has finished.
+    pub fn is_ready(&self) -> bool {
+        let has_finished = self.cloud_init.as_ref().is_some_and(|report| report.status != CloudInitStatus::Running);
+        self.guest_ready && (self.boot.is_none() || has_finished)
+    }
+
+    /// The report to show. A VM that is off keeps the result of its last boot, if cloud-init got that far.
+    pub fn cloud_init_shown(&self) -> Option<&CloudInit> {
+        self.cloud_init.as_ref().filter(|report| self.active() || report.status != CloudInitStatus::Running)
+    }
+
+    /// Checks that the VM can have user data.
+    ///
+    /// # Errors
+    /// EINVAL for a VM of a kernel image.
+    pub fn check_takes_userdata(&self) -> Result<(), Refusal> {
+        if self.boot.is_some() {
+            return Ok(());
+        }
+        let image = &self.spec.image;
+        Err(Refusal::invalid(format!(
+            "invalid userdata: it needs a disk image with cloud-init, and '{image}' is a kernel image"
+        )))
+    }
+
     /// Replaces the user data; an empty text removes it. The seed is rebuilt at the next start.
     pub(in crate::engine::state) fn set_userdata(&mut self, text: &str) -> Result<Change, Refusal> {
         if self.actual == Actual::Deleting {
             return self.being_deleted();
         }
-        if self.boot.is_none() && !text.is_empty() {
-            let image = &self.spec.image;
-            return Err(Refusal::invalid(format!(
-                "invalid userdata: it needs a disk image with cloud-init, and '{image}' is a kernel image"
-            )));
+        if !text.is_empty() {
+            self.check_takes_userdata()?;
         }
-        if text.len() > USERDATA_BYTES_MAX {
-            let limit = size::print(USERDATA_BYTES_MAX as u64);
-            return Err(Refusal::new(Code::TooLong, format!("userdata is too long: the limit is {limit}")));
-        }
+        userdata::check_size(text.len())?;
         if self.userdata.as_deref().unwrap_or_default() == text {
             return Ok(Change::Nothing);
         }
@@ -56,7 +81,7 @@ impl Vm {
     }
 
     pub(super) fn cloud_init_reported(&mut self, report: &CloudInit) -> Change {
-        let report = CloudInit { status: report.status, errors: bounded(&report.errors, ERROR_BYTES_MAX) };
+        let report = CloudInit::new(report.status, &report.errors);
         if self.started.is_none() || self.cloud_init.as_ref() == Some(&report) {
             return Change::Nothing;
         }

@@ -1,0 +1,108 @@
+//! `blixard launch`: `vms/new`, `userdata`, `start` and `ready` in one command.
+
+use super::wait::{self, Goal};
+use super::{Status, parse_duration, write};
+use crate::cli::{Failure, at, print, quoted};
+use crate::ninep::client::Client;
+use crate::ninep::linux::open;
+use crate::text::{attrs::shown, userdata};
+use clap::Args;
+use std::io::{self, IsTerminal, Read, Write};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+#[derive(Debug, Clone, Args)]
+pub struct Launch {
+    /// The image to boot; 'blixard image ls' lists them
+    image: String,
+    /// The VM's name, which is also its host name
+    name: String,
+    /// Attributes such as memory=1G or ssh-key="$(cat KEY.pub)"; 'blixard cat vms/new' lists them
+    #[arg(value_name = "ATTR=VALUE")]
+    attrs: Vec<String>,
+    /// A file of cloud-init user data, #cloud-config or a script; '-' is the standard input
+    #[arg(long, value_name = "FILE")]
+    userdata: Option<PathBuf>,
+    /// Fail if the guest is not ready after this long; the VM keeps running
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration, default_value = "15m")]
+    timeout: Duration,
+    /// Return as soon as the start has been accepted, for guests without cloud-init
+    #[arg(long, conflicts_with = "timeout")]
+    no_wait: bool,
+}
+
+pub(super) async fn run(client: &Client, launch: &Launch) -> Result<(), Failure> {
+    let spec = spec_line(launch)?;
+    let userdata = launch.userdata.as_deref().map(read_userdata).transpose()?;
+    let id = create(client, &spec).await?;
+    if let Err(failure) = start(client, &id, userdata.as_deref()).await {
+        return Err(roll_back(client, &id, failure).await);
+    }
+    print(format!("{id}\n").as_bytes())?;
+    if launch.no_wait {
+        return Ok(());
+    }
+    wait::until(client, &id, Goal::Ready, Some(launch.timeout)).await?;
+    if io::stderr().is_terminal() {
+        let status = Status::read(client, &id).await?;
+        // The VM is ready whether or not this can be printed.
+        let _ = writeln!(io::stderr(), "{} is ready at {}", launch.name, status.get("ip"));
+    }
+    Ok(())
+}
+
+/// The line for `vms/new`.
+fn spec_line(launch: &Launch) -> Result<String, Failure> {
+    if let Some(word) = launch.attrs.iter().find(|word| !word.contains('=')) {
+        return Err(Failure::Vm(format!(
+            "invalid attribute '{}': expected ATTR=VALUE; quote values with spaces, as in ssh-key=\"$(cat KEY.pub)\"",
+            shown(word)
+        )));
+    }
+    let positional = [format!("image={}", launch.image), format!("name={}", launch.name)];
+    // A key file may have CRLF line ends.
+    let words = positional.iter().chain(&launch.attrs).map(|word| quoted(&word.replace('\r', "")));
+    Ok(words.collect::<Vec<_>>().join(" ") + "\n")
+}
+
+fn read_userdata(path: &Path) -> Result<String, Failure> {
+    let read = || {
+        let source: Box<dyn Read> =
+            if path == Path::new("-") { Box::new(io::stdin()) } else { Box::new(std::fs::File::open(path)?) };
+        let mut bytes = Vec::new();
+        source.take(userdata::BYTES_MAX as u64 + 1).read_to_end(&mut bytes)?;
+        userdata::normalize(&bytes).map_err(io::Error::other)
+    };
+    read().map_err(|error| Failure::Vm(format!("{}: {error}", path.display())))
+}
+
+/// Returns the VM's number.
+async fn create(client: &Client, spec: &str) -> Result<String, Failure> {
+    let path = "vms/new";
+    let file = client.open(path, open::READ_WRITE).await.map_err(at(path))?;
+    let number = file.ask(spec.as_bytes()).await.map_err(at(path))?;
+    Ok(String::from_utf8_lossy(&number).trim().to_owned())
+}
+
+async fn start(client: &Client, id: &str, userdata: Option<&str>) -> Result<(), Failure> {
+    if let Some(text) = userdata {
+        write(client, id, "userdata", text).await?;
+    }
+    // The server holds this back until the user data is committed, and refuses it if that fails.
+    write(client, id, "ctl", "start\n").await
+}
+
+/// Deletes the VM, so that the corrected command can be run again. A VM that has ever started is kept: the start may
+/// have taken effect after all, or `id=` may have returned an older VM.
+async fn roll_back(client: &Client, id: &str, failure: Failure) -> Failure {
+    let is_deleted = match Status::read(client, id).await {
+        Ok(status) if status.get("state") == "defined" => {
+            write(client, id, "ctl", &format!("delete version={}\n", status.get("version"))).await.is_ok()
+        }
+        _ => false,
+    };
+    Failure::Vm(match is_deleted {
+        true => format!("{failure}; no VM was created"),
+        false => format!("{failure}; VM {id} remains: see 'blixard cat vms/{id}/status'"),
+    })
+}

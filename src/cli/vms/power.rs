@@ -1,0 +1,82 @@
+//! `blixard start`, `stop`, `restart` and `kill`.
+
+use super::wait::{self, Goal};
+use super::{parse_duration, parse_vm, print_duration, write};
+use crate::cli::{Failure, print};
+use crate::ninep::client::Client;
+use clap::Args;
+use std::io::{self, Write};
+use std::process::ExitCode;
+use std::time::Duration;
+use tokio::time::Instant;
+
+#[derive(Debug, Clone, Args)]
+pub struct Targets {
+    /// Names or numbers
+    #[arg(required = true, value_name = "VM", value_parser = parse_vm)]
+    vms: Vec<String>,
+    /// Fail if the VMs have not reached their state after this long; the request stays in effect
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
+    timeout: Option<Duration>,
+    /// Return as soon as the request has been accepted
+    #[arg(long, conflicts_with = "timeout")]
+    no_wait: bool,
+}
+
+#[derive(Debug, Clone, Args)]
+pub struct Start {
+    #[command(flatten)]
+    pub(super) targets: Targets,
+    /// Also wait until the guests are ready, as 'launch' does
+    #[arg(long, conflicts_with = "no_wait")]
+    ready: bool,
+}
+
+impl Start {
+    pub(super) fn goal(&self) -> Goal {
+        if self.ready { Goal::Ready } else { Goal::Running }
+    }
+}
+
+#[derive(Debug, Clone, Args)]
+pub struct Stop {
+    #[command(flatten)]
+    pub(super) targets: Targets,
+    /// Kill a guest that has not shut down after this long; default: the VM's grace=
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
+    grace: Option<Duration>,
+}
+
+impl Stop {
+    /// The line for `ctl`.
+    pub(super) fn line(&self) -> String {
+        self.grace.map_or_else(|| "stop".to_owned(), |grace| format!("stop grace={}", print_duration(grace)))
+    }
+}
+
+/// Sends the line to every VM first, so that they all work at once, then prints each one's result.
+/// One VM's failure does not affect the others.
+pub(super) async fn run(client: &Client, line: &str, targets: &Targets, goal: Goal) -> Result<ExitCode, Failure> {
+    let mut exit_code = ExitCode::SUCCESS;
+    let mut fail = |failure: Failure| {
+        // The exit code reports the failure even if this cannot be printed.
+        let _ = io::stderr().write_all(format!("blixard: {failure}\n").as_bytes());
+        exit_code = ExitCode::FAILURE;
+    };
+    let mut accepted = Vec::new();
+    for vm in &targets.vms {
+        match write(client, vm, "ctl", &format!("{line}\n")).await {
+            Ok(()) => accepted.push(vm),
+            Err(failure) => fail(failure),
+        }
+    }
+    let started = Instant::now();
+    for vm in accepted.into_iter().filter(|_| !targets.no_wait) {
+        let remaining = targets.timeout.map(|timeout| timeout.saturating_sub(started.elapsed()));
+        match wait::until(client, vm, goal, remaining).await {
+            Ok(state) => print(format!("{vm} {state}\n").as_bytes())?,
+            Err(failure) => fail(failure),
+        }
+    }
+    Ok(exit_code)
+}

@@ -1,0 +1,257 @@
+//! `vms/ID/userdata`: cloud-init user data. Writes are collected, and the close commits them as one command.
+//!
+//! close(2) returns before this server sees the close, and cannot report an error. A writer therefore holds the VM's
+//! lock from its open until its commit, and readers, later writers and `start` queue for the same lock. If the close
+//! fails, the next `start` fails with its error, because cloud-init applies most user data on the first boot only.
+
+use crate::engine::state::{By, Command, Conditions, State, VmId, VmVerb};
+use crate::fs::handles::{Open, not_for};
+use crate::fs::server::Server;
+use crate::fs::table::Asked;
+use crate::fs::tree::{Answer, Caller, Handle, OpenMode, gone};
+use crate::text::{Refusal, userdata};
+use bytes::Bytes;
+use futures::future::{BoxFuture, MaybeDone, maybe_done};
+use futures::stream::FuturesUnordered;
+use futures::{FutureExt, StreamExt};
+use std::collections::HashMap;
+use std::pin::Pin;
+use std::sync::{Arc, PoisonError};
+use std::time::Duration;
+use tokio::sync::{Mutex, OwnedMutexGuard, mpsc};
+use tokio::time::timeout;
+use tokio_util::sync::CancellationToken;
+
+/// How long an operation waits for an earlier writer to close the file and for its commit.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
+/// The most closed files that wait for their commit.
+const QUEUED_MAX: usize = 1_024;
+/// The most commits in progress.
+const CONCURRENT_MAX: usize = 64;
+
+/// The lock on one VM's user data. It holds the error of the last close, until a `start` has reported it.
+type Lock = Arc<Mutex<Option<Refusal>>>;
+type LockGuard = OwnedMutexGuard<Option<Refusal>>;
+
+/// The user data that is being written through this node.
+pub(in crate::fs) struct Drafts {
+    locks: std::sync::Mutex<HashMap<VmId, Lock>>,
+    closed: mpsc::Sender<Draft>,
+    to_commit: Mutex<mpsc::Receiver<Draft>>,
+}
+
+impl Default for Drafts {
+    fn default() -> Drafts {
+        let (closed, to_commit) = mpsc::channel(QUEUED_MAX);
+        Drafts { locks: Default::default(), closed, to_commit: Mutex::new(to_commit) }
+    }
+}
+
+impl Drafts {
+    /// Commits the drafts of closed files, until `stop`.
+    pub(in crate::fs) async fn run(&self, server: &Server, stop: CancellationToken) {
+        let mut to_commit = self.to_commit.lock().await;
+        let mut commits = FuturesUnordered::new();
+        loop {
+            tokio::select! {
+                Some(draft) = to_commit.recv(), if commits.len() < CONCURRENT_MAX => commits.push(draft.commit(server)),
+                Some(()) = commits.next() => {}
+                () = stop.cancelled() => return,
+            }
+        }
+    }
+
+    fn existing_lock(&self, vm: VmId) -> Option<Lock> {
+        self.locks.lock().unwrap_or_else(PoisonError::into_inner).get(&vm).cloned()
+    }
+
+    /// The VM's lock. Also drops the locks that are no longer needed.
+    fn lock_for_writing(&self, state: &State, vm: VmId) -> Lock {
+        let mut locks = self.locks.lock().unwrap_or_else(PoisonError::into_inner);
+        let has_error = |lock: &Lock| lock.try_lock().is_ok_and(|error| error.is_some());
+        locks.retain(|vm, lock| Arc::strong_count(lock) > 1 || has_error(lock) && state.vm(*vm).is_some());
+        locks.entry(vm).or_default().clone()
+    }
+}
+
+/// Waits until the user data that was written to the VMs that these commands start has been committed.
+///
+/// # Errors
+/// EBUSY if a file is still open for writing. The error of a failed close, once.
+pub(in crate::fs) async fn before_start(open: &Open, commands: &[(usize, Command)]) -> Result<(), Refusal> {
+    for (_, command) in commands {
+        let Command::Vm { vm, verb: VmVerb::Start | VmVerb::Restart, .. } = command else { continue };
+        let Some(lock) = open.server.userdata().existing_lock(*vm) else { continue };
+        let mut close_error = timeout(LOCK_TIMEOUT, lock.lock()).await.map_err(|_| still_open(*vm))?;
+        if let Some(error) = close_error.take() {
+            let advice = "write userdata again, or repeat the command to use the previous user data";
+            return Err(Refusal::new(error.code, format!("VM {vm} was not started: {error}; {advice}")));
+        }
+    }
+    Ok(())
+}
+
+fn still_open(vm: VmId) -> Refusal {
+    Refusal::busy(format!("VM {vm} is busy: its userdata is still being written; close the file and retry"))
+}
+
+fn stored(state: &State, vm: VmId) -> Result<Arc<str>, Refusal> {
+    Ok(state.vm(vm).ok_or_else(gone)?.userdata.clone().unwrap_or_default())
+}
+
+/// The writes of one open file.
+struct Draft {
+    vm: VmId,
+    who: Caller,
+    lock: MaybeDone<BoxFuture<'static, LockGuard>>,
+    append: bool,
+    /// The new contents. None if the file was neither truncated nor written.
+    contents: Option<Vec<u8>>,
+    /// The error of a write. The contents are incomplete after it, so later writes fail too.
+    write_error: Option<Refusal>,
+}
+
+impl Draft {
+    fn new(asked: &Asked<'_>, how: OpenMode) -> Draft {
+        let vm = VmId(asked.object);
+        let lock = asked.server.userdata().lock_for_writing(asked.state, vm);
+        let mut lock = maybe_done(tokio::task::unconstrained(lock.lock_owned()).boxed());
+        // The first poll joins the lock's queue, so drafts are committed in the order of their opens.
+        (&mut lock).now_or_never();
+        let contents = how.truncate.then(Vec::new);
+        Draft { vm, who: asked.who.clone(), lock, append: how.append, contents, write_error: None }
+    }
+
+    async fn acquire_lock(&mut self) -> Result<(), Refusal> {
+        timeout(LOCK_TIMEOUT, &mut self.lock).await.map_err(|_| still_open(self.vm))
+    }
+
+    async fn write(&mut self, server: &Server, data: &[u8]) -> Result<(), Refusal> {
+        if let Some(error) = &self.write_error {
+            return Err(error.clone());
+        }
+        // This error stays if the write is cancelled.
+        self.write_error = Some(still_open(self.vm));
+        let written = self.add(server, data).await;
+        self.write_error = written.clone().err();
+        written
+    }
+
+    async fn add(&mut self, server: &Server, data: &[u8]) -> Result<(), Refusal> {
+        self.acquire_lock().await?;
+        let state = server.state();
+        state.vm(self.vm).ok_or_else(gone)?.check_takes_userdata()?;
+        if let Some(contents) = self.contents.as_mut().filter(|contents| !contents.is_empty()) {
+            userdata::check_size(contents.len() + data.len())?;
+            contents.extend_from_slice(data);
+            return Ok(());
+        }
+        let before = if self.append && self.contents.is_none() { stored(&state, self.vm)? } else { Arc::default() };
+        // Most programs write once, so this reports most errors at write(2).
+        userdata::check_beginning(self.contents.insert([before.as_bytes(), userdata::without_bom(data)].concat()))
+    }
+
+    /// Validates at once, so that `err` has the error as soon as possible, and queues the commit.
+    fn close(mut self, server: &Server) {
+        if self.write_error.is_some() || server.is_shutting_down() {
+            return;
+        }
+        match self.contents.as_deref().map(userdata::normalize) {
+            None => {}
+            Some(Err(error)) => self.finish(server, Err(error)),
+            Some(Ok(text)) => {
+                self.contents = Some(text.into_bytes());
+                if let Err(full) = server.userdata().closed.try_send(self) {
+                    let error = Refusal::again("userdata was not saved: too many commits are waiting");
+                    full.into_inner().finish(server, Err(error));
+                }
+            }
+        }
+    }
+
+    async fn commit(mut self, server: &Server) {
+        let committed = self.submit(server).await;
+        self.finish(server, committed);
+    }
+
+    async fn submit(&mut self, server: &Server) -> Result<(), Refusal> {
+        self.acquire_lock().await?;
+        let text = String::from_utf8_lossy(&self.contents.take().unwrap_or_default()).into_owned();
+        let command = Command::Vm { vm: self.vm, verb: VmVerb::Userdata { text }, conditions: Conditions::default() };
+        server.engine().submit(By::User(self.who.user.clone()), vec![command]).await.map(drop)
+    }
+
+    /// Records the outcome for `err` and for the next `start`, and releases the lock.
+    fn finish(mut self, server: &Server, outcome: Result<(), Refusal>) {
+        if let Err(error) = &outcome {
+            server.note_for(&self.who, error);
+        }
+        if let Some(mut close_error) = Pin::new(&mut self.lock).take_output() {
+            *close_error = outcome.err();
+        }
+    }
+}
+
+pub(super) fn open(asked: &Asked<'_>, how: OpenMode) -> Result<Arc<dyn Handle>, Refusal> {
+    let draft = Mutex::new(how.write.then(|| Draft::new(asked, how)));
+    Ok(Arc::new(UserdataHandle(Arc::new(OpenFile { open: Open::of(asked), how, unread: Mutex::default(), draft }))))
+}
+
+struct UserdataHandle(Arc<OpenFile>);
+
+struct OpenFile {
+    open: Open,
+    how: OpenMode,
+    /// The rest of the text that the first read found.
+    unread: Mutex<Option<Bytes>>,
+    draft: Mutex<Option<Draft>>,
+}
+
+impl OpenFile {
+    async fn read(&self, count: usize) -> Result<Bytes, Refusal> {
+        let mut unread = self.unread.lock().await;
+        let rest = match &mut *unread {
+            Some(rest) => rest,
+            none => none.insert(self.committed_text().await?),
+        };
+        Ok(rest.split_to(count.min(rest.len())))
+    }
+
+    async fn committed_text(&self) -> Result<Bytes, Refusal> {
+        let (server, vm) = (&self.open.server, VmId(self.open.object));
+        if let Some(lock) = server.userdata().existing_lock(vm).filter(|_| !self.how.write) {
+            // A writer that keeps the file open does not block readers: they get the previous text.
+            drop(timeout(LOCK_TIMEOUT, lock.lock()).await);
+        }
+        Ok(Bytes::copy_from_slice(stored(&server.state(), vm)?.as_bytes()))
+    }
+
+    async fn write(&self, data: &[u8]) -> Result<usize, Refusal> {
+        let mut draft = self.draft.lock().await;
+        let written = draft.as_mut().ok_or_else(|| not_for("writing"))?.write(&self.open.server, data).await;
+        self.open.noted(written).map(|()| data.len())
+    }
+}
+
+impl Drop for OpenFile {
+    fn drop(&mut self) {
+        if let Some(draft) = self.draft.get_mut().take() {
+            draft.close(&self.open.server);
+        }
+    }
+}
+
+impl Handle for UserdataHandle {
+    fn read(&self, _offset: u64, count: usize) -> Answer<Bytes> {
+        let file = self.0.clone();
+        Answer::Later(Box::pin(async move { file.read(count).await }))
+    }
+
+    fn write(&self, _offset: u64, data: Bytes) -> Answer<usize> {
+        if data.is_empty() {
+            return Answer::Now(Ok(0));
+        }
+        let file = self.0.clone();
+        Answer::Later(Box::pin(async move { file.write(&data).await }))
+    }
+}

@@ -1,0 +1,73 @@
+//! `blixard-guest wait-cloud-init`: waits until cloud-init has finished this boot, and prints its result.
+
+use crate::guest::cloud_init::RUNNING_LINE;
+use rustix::fs::inotify::{self, CreateFlags, WatchFlags};
+use std::fs::File;
+use std::io::{self, Read, Write};
+use std::path::Path;
+use std::process::{ExitCode, Stdio};
+use std::time::Duration;
+
+/// cloud-init links its result into this directory at the end of its last stage.
+const RUN_DIRECTORY: &str = "/run/cloud-init";
+const RESULT_FILE: &str = "result.json";
+/// How long systemd may take to finish the boot after that.
+const BOOT_END_TIMEOUT: Duration = Duration::from_secs(15);
+
+pub(super) fn run() -> ExitCode {
+    let mut output = io::stdout().lock();
+    let printed = wait_for_result(Path::new(RUN_DIRECTORY), &mut output).and_then(|result| {
+        tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(wait_for_systemd());
+        output.write_all(&result)?;
+        output.flush()
+    });
+    if printed.is_ok() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+}
+
+fn wait_for_result(directory: &Path, output: &mut impl Write) -> io::Result<Vec<u8>> {
+    let mut changes = File::from(inotify::init(CreateFlags::CLOEXEC)?);
+    inotify::add_watch(&changes, directory, WatchFlags::CREATE | WatchFlags::MOVED_TO)?;
+    let mut announcement = RUNNING_LINE;
+    loop {
+        match std::fs::read(directory.join(RESULT_FILE)) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            result => return result,
+        }
+        output.write_all(std::mem::take(&mut announcement))?;
+        output.flush()?;
+        let _event_bytes = changes.read(&mut [0; 4096])?;
+    }
+}
+
+/// cloud-init writes its result just before its unit ends, while systemd still reports the system as starting.
+async fn wait_for_systemd() {
+    let mut systemctl = tokio::process::Command::new("systemctl");
+    systemctl.args(["is-system-running", "--wait"]).stdout(Stdio::null()).stderr(Stdio::null()).kill_on_drop(true);
+    // A guest without systemd, or with a failed or slow unit, is ready all the same.
+    let _ = tokio::time::timeout(BOOT_END_TIMEOUT, systemctl.status()).await;
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_wait_ends_when_the_result_is_linked() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().to_owned();
+        let (mut printed, mut output) = io::pipe().unwrap();
+        let waiting = std::thread::spawn(move || wait_for_result(&path, &mut output).unwrap());
+        let mut line = [0; RUNNING_LINE.len()];
+        printed.read_exact(&mut line).unwrap();
+        assert_eq!(line, RUNNING_LINE);
+
+        std::fs::write(directory.path().join("stored.json"), "{}").unwrap();
+        std::os::unix::fs::symlink("stored.json", directory.path().join(RESULT_FILE)).unwrap();
+        assert_eq!(waiting.join().unwrap(), b"{}");
+        assert_eq!(printed.read(&mut line).unwrap(), 0, "the line is printed once");
+
+        let mut output = Vec::new();
+        assert_eq!(wait_for_result(directory.path(), &mut output).unwrap(), b"{}");
+        assert!(output.is_empty());
+    }
+}
