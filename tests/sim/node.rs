@@ -320,7 +320,7 @@ fn failed_to_open(world: &World, index: usize, why: &str) -> End {
     if world.raft().health(index).dead.is_some() {
         return End::Stale(why.to_owned());
     }
-    if why.contains("damaged") {
+    if why.contains("damaged") || why.contains("other decisions") {
         world.violation(format!("node {} takes its log for damaged: {why}", index + 1));
     }
     End::Again(why.to_owned())
