@@ -117,10 +117,9 @@ fn read(path: &Path) -> Result<Read, LogError> {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(Read::None),
         Err(error) => return Err(failed(path, &error)),
     };
-    if bytes.starts_with(MAGIC_OF_ANY)
-        && !bytes.starts_with(MAGIC_WITHOUT_DIGEST)
-        && !bytes.starts_with(MAGIC_WITH_DIGEST)
-    {
+    // Any other byte in the place of the version is damage.
+    let has_version = bytes.strip_prefix(MAGIC_OF_ANY).and_then(<[u8]>::first).is_some_and(u8::is_ascii_digit);
+    if has_version && !bytes.starts_with(MAGIC_WITHOUT_DIGEST) && !bytes.starts_with(MAGIC_WITH_DIGEST) {
         let what = format!("{} has a format that is not known here", path.display());
         return Err(LogError::Version { path: path.parent().unwrap_or(path).display().to_string(), what });
     }
