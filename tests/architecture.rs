@@ -115,6 +115,7 @@ const KEPT: &[(&str, &[&str])] = &[
     ("clap", &["ca", "cli", "cluster", "main", "restore", "serve"]),
     ("nix", &["engine::adapters::process", "guest::agent"]),
     ("indicatif", &["cli"]),
+    ("rtnetlink", &["engine::host::net::links"]),
     ("tar", &["cli", "engine::agent::jobs"]),
     ("seccompiler", &["engine::adapters::process"]),
     ("rustls", &["ninep"]),
@@ -325,8 +326,8 @@ fn a_forbidden_import_is_seen() {
     assert!(!seen("fs::vms", "use crate::engine::{Engine, state::Vm}; use super::tree::Tree;"));
 }
 
-/// The modules with unsafe code: fork(2), which no library can make safe.
-const UNSAFE: &[&str] = &["engine::adapters::process::fork"];
+/// The modules with unsafe code: fork(2), which no library can make safe, and the ioctls that create a tap.
+const UNSAFE: &[&str] = &["engine::adapters::process::fork", "engine::host::net::tap"];
 
 #[test]
 fn unsafe_code_is_in_one_file_and_proved() {

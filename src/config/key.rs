@@ -3,7 +3,7 @@
 use super::mistake::Source;
 use super::{Config, Hypervisor, VARIABLE_PREFIX};
 use crate::text::{Dial, dial::UNIX_PATH_BYTES_MAX, duration, name, nearest, percent, size, trace_level, unknown};
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
 
@@ -227,6 +227,15 @@ pub(super) const KEYS: &[Key] = &[
         set: |config, texts| one(&mut config.limits.heartbeat_ms, texts, |text| within(text, HEARTBEAT_MS)),
         get: |config| duration::print(config.limits.heartbeat_ms),
     },
+    Key {
+        name: "network.dns_upstream",
+        flag: None,
+        kind: Kind::Text,
+        many: true,
+        allowed: "a list of addresses, as [\"192.0.2.53\", \"[2001:db8::53]:5353\"]",
+        set: |config, texts| many(&mut config.dns_upstream, texts, name_server),
+        get: |config| config.dns_upstream.iter().map(SocketAddr::to_string).collect::<Vec<_>>().join(","),
+    },
 ];
 
 impl Key {
@@ -340,6 +349,14 @@ fn dial(text: &Text) -> Result<Dial, String> {
             ))
         }
     }
+}
+
+fn name_server(text: &Text) -> Result<SocketAddr, String> {
+    const DNS_PORT: u16 = 53;
+    let server = text.text.parse().or_else(|_| text.text.parse().map(|address| SocketAddr::new(address, DNS_PORT)));
+    server.ok().filter(|server| server.port() != 0 && !server.ip().is_unspecified()).ok_or_else(|| {
+        format!("invalid name server '{}': use an IP address with an optional port", text.text.escape_debug())
+    })
 }
 
 fn hypervisor(text: &Text) -> Result<Hypervisor, String> {

@@ -124,6 +124,8 @@ pub struct Config {
     pub limits: Limits,
     /// The leases.
     pub lease: Lease,
+    /// The resolvers that guests' DNS queries are forwarded to. Empty means the host's.
+    pub dns_upstream: Vec<std::net::SocketAddr>,
     /// Where each key that was set came from.
     sources: BTreeMap<&'static str, Source>,
 }
@@ -227,6 +229,7 @@ impl Config {
                 heartbeat_ms: HEARTBEAT_MS,
             },
             lease: DEFAULT_LEASE,
+            dns_upstream: Vec::new(),
             sources: BTreeMap::new(),
         }
     }

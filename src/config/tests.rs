@@ -57,7 +57,8 @@ fn all_keys_of_a_file() {
                 insecure_listen = 'tcp!*!564'\n\
                 hypervisor = 'simulated'\nimages = '/i'\nguest_agent = '/a'\n[trace]\nlevel = 'warn,blixard::fs=debug'\njson = true\n\
                 [limits]\nmemory = '8G'\ncpus = 4\ndrift = '1s'\nlog_keep = 5000\nheartbeat = '200ms'\n\
-                [lease]\nlength = '5s'\ndrift = '2%'\ngrace = '1500ms'\n";
+                [lease]\nlength = '5s'\ndrift = '2%'\ngrace = '1500ms'\n\
+                [network]\ndns_upstream = ['192.0.2.53', '[2001:db8::53]:5353']\n";
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("b.toml");
     std::fs::write(&path, text).unwrap();
@@ -69,6 +70,7 @@ fn all_keys_of_a_file() {
         Limits { memory_bytes: Some(8 << 30), cpus: Some(4), drift_max_ms: 1_000, log_keep: 5_000, heartbeat_ms: 200 };
     assert_eq!(config.limits, limits);
     assert_eq!(config.lease, Lease { length_ms: 5_000, drift_percent: 2, grace_ms: 1_500 });
+    assert_eq!(config.dns_upstream, ["192.0.2.53:53", "[2001:db8::53]:5353"].map(|server| server.parse().unwrap()));
     assert!(config.trace.json);
     // Each key of the table was set by this file, and its place is known.
     for key in KEYS {
@@ -128,7 +130,7 @@ fn the_file_may_be_named_by_a_variable() {
 #[test]
 fn each_mistake_of_a_file() {
     let all = "name, data, mount, listen, insecure_listen, hypervisor, images, guest_agent, trace.level, trace.json, limits.memory, limits.cpus, \
-               limits.drift, lease.length, lease.drift, lease.grace, limits.log_keep, limits.heartbeat";
+               limits.drift, lease.length, lease.drift, lease.grace, limits.log_keep, limits.heartbeat, network.dns_upstream";
     for (text, said) in [
         ("name = 5", "b.toml:1:8: name: invalid value: it is an integer, and this key takes a name, as \"alpha\""),
         ("\n\n  name = 'A'", "b.toml:3:10: name: invalid name 'A': a name begins with a letter a to z or a digit"),

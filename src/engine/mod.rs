@@ -19,6 +19,7 @@ pub mod host;
 pub mod hypervisor;
 pub mod log;
 mod pieces;
+mod port_check;
 mod recovery;
 mod replay_check;
 mod replica;
@@ -36,6 +37,7 @@ pub use folder::{DataFolder, FolderError, hold};
 pub use guest_access::GuestAccess;
 pub use handle::{Engine, Options};
 pub use pieces::PieceReader;
+pub use port_check::PortCheck;
 pub use recovery::state_of_log;
 pub use replica::{SupportedFormats, first_snapshot};
 pub use stamp::Stamp;
@@ -74,6 +76,10 @@ pub trait LocalHost: GuestAccess + Send + Sync + 'static {
     fn node_stats(&self) -> Result<Vec<(&'static str, String)>, Refusal>;
     /// Lines for `/nodes/NAME/status`: hypervisor, accelerator, what is missing, what could not be undone, the supervision tree.
     fn status(&self) -> Vec<(String, String)>;
+    /// The check of published ports against this host.
+    fn ports(&self) -> Option<&dyn PortCheck> {
+        None
+    }
     /// A token with which one machine may join, and the SHA-256 of its secret.
     fn invite(&self) -> Result<(String, [u8; 32]), Refusal>;
     /// Sets the level of the trace, as `info` or `blixard::fs=debug`.

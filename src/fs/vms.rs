@@ -2,6 +2,7 @@
 
 pub(super) mod exec;
 mod ip;
+mod publish;
 pub(super) mod userdata;
 
 use super::table::{Asked, Content, File, Kind, Maker, Object};
@@ -22,7 +23,11 @@ static FILES: &[File] = &[
     },
 ];
 
-static MAKER: Maker = Maker { right: Operation::Create, command: vm_attrs::new, usage: vm_attrs::usage };
+static MAKER: Maker = Maker {
+    right: Operation::Create,
+    command: |asked, attrs, how| publish::checked(asked, vm_attrs::new(asked, attrs, how)?),
+    usage: vm_attrs::usage,
+};
 
 static OBJECT_FILES: &[File] = &[
     File { number: 1, name: "ctl", content: Content::Ctl(VERBS), help: "verbs; reading it shows them" },
@@ -163,7 +168,9 @@ static VERBS: &[Verb] = &[
         name: "set",
         attributes: vm_attrs::SETTABLE,
         help: "change attributes; image, cpus and memory take effect at the next start",
-        act: Act::Command(|asked, attributes| verb(asked, attributes, vm_attrs::set(attributes)?)),
+        act: Act::Command(|asked, attributes| {
+            publish::checked(asked, verb(asked, attributes, vm_attrs::set(attributes)?)?)
+        }),
     },
     Verb {
         name: "address",

@@ -47,7 +47,7 @@ impl Hands {
                         adapters_missing.push(format!("the adapters process, vm, pool and shared can't be used: {why}"))
                     }
                 }
-                let host = HostParts::detect(&tag).await;
+                let host = HostParts::detect(&tag, &config.dns_upstream).await;
                 let guests_uids = host.guest_uids();
                 Hands { hypervisor, host, adapters, adapters_missing, guests_uids }
             }

@@ -134,6 +134,7 @@ impl World {
             processes: world.clone(),
             cgroups: world.clone(),
             net: world.clone(),
+            services: blixard::engine::host::ServiceMode::Off,
             disks: world,
             clock: Arc::new(HostClock),
             deadlines: DeadlineFolder::Data,

@@ -421,6 +421,7 @@ impl Drop for Node {
             self.signal(Signal::CONT);
             self.kill();
         }
+        crate::leftovers::remove_network(&self.data);
         // What its fences looked at is in memory, and not below its folder.
         if let Ok(file) = std::fs::read_link(self.data.join("deadline")) {
             let _ = std::fs::remove_file(file);

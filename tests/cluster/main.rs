@@ -16,6 +16,7 @@ mod guest;
 mod jobs;
 mod lab;
 mod members;
+mod network;
 mod restored;
 mod rolling;
 mod states;

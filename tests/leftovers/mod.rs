@@ -33,3 +33,15 @@ pub fn job_processes(data: &Path) -> Vec<u32> {
     pids.dedup();
     pids
 }
+
+/// Removes the firewall tables and dnsmasq's files that a node leaves while it has guests or when it is killed.
+#[allow(dead_code, reason = "only tests with a daemon need it")]
+pub fn remove_network(data: &Path) {
+    let names = blixard::engine::host::net::Names::new(&blixard::engine::agent::device_tag(data));
+    let _ = std::fs::remove_dir_all(names.run_dir());
+    if data.join("ruleset.nft").exists() {
+        for family in ["inet", "bridge"] {
+            let _ = std::process::Command::new("nft").args(["delete", "table", family, &names.table()]).output();
+        }
+    }
+}

@@ -379,6 +379,7 @@ impl Drop for Node {
             end(pid);
         }
         self.job_processes().into_iter().for_each(end);
+        crate::leftovers::remove_network(&self.data());
         // What its fences looked at is in memory, and not below its folder.
         if let Ok(file) = std::fs::read_link(self.data().join("deadline")) {
             let _ = std::fs::remove_file(file);

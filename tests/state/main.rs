@@ -14,6 +14,7 @@ mod layout;
 mod model;
 mod moves;
 mod neighbours;
+mod network;
 mod nodes;
 mod play;
 mod queue_model;

@@ -55,8 +55,11 @@ const TAKES: &[Takes] = &[
             ("network", "10.77.0.0/24"),
             ("gateway", "10.77.0.1"),
             ("reserved", "10.77.0.2-10.77.0.9"),
+            ("nat", "no"),
         ],
     ),
+    ("ipam/default/ctl", "set ", &[("dhcp", "yes"), ("dns", "yes"), ("nat", "yes"), ("anti-spoofing", "yes")]),
+    ("ctl", "set ", &[("network-services", "yes")]),
     (
         "jobs/new",
         "cmd=true ",

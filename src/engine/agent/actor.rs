@@ -219,6 +219,7 @@ impl Actor {
 
     async fn hold(&mut self, generation: u64, instance: Arc<dyn Instance>) {
         self.shared.instances().insert(self.id, instance.clone());
+        super::network::instance_added(&self.shared);
         let pauses = self.shared.engine.state().vm(self.id).is_some_and(|vm| vm.desired == Desired::Paused);
         let running = match in_time(instance.running()).await {
             Ok(running) => running,

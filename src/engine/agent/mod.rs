@@ -9,6 +9,7 @@
 //! - `disk.rs`: a VM's disk here, and how it comes from the node that has it
 //! - `holder.rs`: this node's own lease, which its fenced machines depend on; `lease.rs`: those of the others
 //! - `jobs/`: the jobs of this host
+//! - `network/`: DHCP, DNS, NAT, published ports and anti-spoofing for this host's guests
 //! - `clock_offset.rs`: how far this host's time of day is from the leader's
 //! - `stats.rs`: what machines have used, and how busy the host is
 //! - `record.rs`, `images.rs`: what this host knows beside the log; `origin.rs`: whether that is about this host
@@ -26,6 +27,7 @@ mod host_down;
 mod images;
 mod jobs;
 pub mod lease;
+mod network;
 mod origin;
 mod parting;
 mod reconciler;
@@ -199,6 +201,7 @@ struct Shared {
     supervisor: WeakSupervisor,
     options: Options,
     jobs: Jobs,
+    network: network::GuestNetwork,
     /// The VMs that have, or had, an actor.
     actors: Mutex<HashMap<VmId, ActorOf>>,
     actors_made: AtomicU64,
@@ -292,6 +295,7 @@ impl Agent {
         engine.submit(By::Agent, vec![up]).await.map_err(AgentError::Refused)?;
         let jobs = Jobs::start(&engine, &options, &images, &supervisor).await?;
         let agent = Agent(Arc::new(Shared {
+            network: network::GuestNetwork::new(&host, &options),
             engine,
             hypervisor,
             host,
@@ -312,6 +316,7 @@ impl Agent {
             instances: Mutex::default(),
         }));
         agent.0.guest_agent.check().await;
+        network::start(&agent.0).map_err(AgentError::Task)?;
         reconciler::clear_up(&agent.0).await?;
         reconciler::start(&agent.0).map_err(AgentError::Task)?;
         Ok(agent)
@@ -377,13 +382,14 @@ impl Agent {
         self.0.report(Command::NodeDown).await
     }
 
-    /// Removes the bridges at which there is no machine.
+    /// Stops DHCP and DNS. Removes the bridges and firewall rules unless a VM is still running.
     ///
     /// # Errors
     /// The host does not let them go.
     pub async fn tidy(&self) -> Result<(), HostError> {
         let pools = pools_of(&self.0.engine.state());
-        self.0.host.net.tidy_bridges(&pools).await
+        let services = network::shut_down(&self.0).await;
+        self.0.host.net.tidy_bridges(&pools).await.and(services)
     }
 
     /// What could not be given back.
@@ -536,6 +542,7 @@ impl LocalHost for Agent {
             line("clock-offset", offset.to_string());
             offset.warning().into_iter().for_each(|warning| line("warning", warning));
         }
+        shared.network.warnings().into_iter().for_each(|warning| line("warning", warning));
         line("machines", shared.instances().len().to_string());
         shared.jobs.status().into_iter().for_each(|(key, value)| line(&key, value));
         let image_faults = shared.image_faults().clone();
@@ -558,6 +565,10 @@ impl LocalHost for Agent {
             line("task", task);
         }
         lines
+    }
+
+    fn ports(&self) -> Option<&dyn super::PortCheck> {
+        Some(&self.0.network)
     }
 
     fn invite(&self) -> Result<(String, [u8; 32]), Refusal> {

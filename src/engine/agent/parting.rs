@@ -36,6 +36,7 @@ pub async fn part(
         leftovers.release(&Resource::Tap(vm), host).await;
     }
     host.net.tidy_bridges(&[]).await?;
+    super::network::clear(host, data).await?;
     leftovers.retry(host).await;
     let left = leftovers.list().first().map(|(resource, why)| format!("{resource}: {why}"));
     if let Some(left) = jobs_ended.err().or(left) {

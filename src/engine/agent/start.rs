@@ -117,11 +117,12 @@ pub(super) fn plan(shared: &Shared, state: &State, vm: &Vm, tenure: u64) -> Resu
         mac: mac(vm.id.0),
         addresses: vec![(address, pool.network().prefix())],
         gateways: pool.gateway().into_iter().collect(),
-        ..Nic::default()
+        ..super::network::resolver(shared, state, pool)
     });
     let network = pool.map(|pool| Network {
         pool: pool.id(),
         gateway: pool.gateway().map(|gateway| (gateway, pool.network().prefix())),
+        guest: vm.ip,
     });
     let fence = vm.fenced.then(|| shared.lease.fence(tenure)).transpose();
     let machine = Machine {
@@ -146,7 +147,7 @@ pub(super) fn plan(shared: &Shared, state: &State, vm: &Vm, tenure: u64) -> Resu
 }
 
 /// 52:54:00 is QEMU's part of the addresses that everybody may give; the rest is the VM's number.
-fn mac(vm: u64) -> String {
+pub(super) fn mac(vm: u64) -> String {
     let [.., a, b, c] = vm.to_be_bytes();
     format!("52:54:00:{a:02x}:{b:02x}:{c:02x}")
 }
@@ -211,7 +212,7 @@ async fn make_tap(
     guard.holds(Resource::Tap(machine.vm)).await;
     let owner = machine.run_as.map(|(uid, _)| uid);
     nic.tap = shared.host.net.make_tap(machine.vm, network, owner).await.map_err(host_failed("its tap"))?;
-    Ok(())
+    super::network::prepare(shared, machine.vm).await
 }
 
 /// Where processes of a VM are looked for.

@@ -5,7 +5,7 @@ use std::process::Stdio;
 use std::time::Duration;
 use tokio::process::Command;
 
-/// How long `ip`, `qemu-img` and their like may take.
+/// How long `nft`, `qemu-img` and their like may take.
 pub const PROGRAM_WITHIN: Duration = Duration::from_secs(20);
 /// How much of what a program says goes into an error, in bytes.
 const SAID_BYTES_MAX: usize = 512;
@@ -36,7 +36,7 @@ pub async fn run(program: &str, arguments: &[&str]) -> Result<Vec<u8>, HostError
 /// Debian's package of a program.
 pub fn package(program: &str) -> &str {
     match program {
-        "ip" => "iproute2",
+        "nft" => "nftables",
         "qemu-img" => "qemu-utils",
         "qemu-system-x86_64" => "qemu-system-x86",
         "setpriv" | "setsid" => "util-linux",

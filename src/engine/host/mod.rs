@@ -17,9 +17,10 @@ pub use cgroups::{Cgroups, Groups, HostCgroups, Limits, NoCgroups};
 pub use clock::{BootClock, HostClock};
 pub use deadline::DeadlineFolder;
 pub use disks::{Disks, NoDisks, QemuImg};
-pub use net::{Bridges, Net, Network, UserNet};
+pub use net::{Bridges, Net, Network, ServiceMode, UserNet};
 pub use process::{HostProcesses, Processes};
 
+use std::net::SocketAddr;
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -44,6 +45,8 @@ pub struct HostParts {
     pub cgroups: Arc<dyn Cgroups>,
     /// Bridges and taps.
     pub net: Arc<dyn Net>,
+    /// How guests get DHCP, DNS, NAT and published ports.
+    pub services: ServiceMode,
     /// Data disks.
     pub disks: Arc<dyn Disks>,
     /// By which leases are counted.
@@ -73,15 +76,25 @@ pub fn job_uid(job: u64) -> u32 {
 
 impl HostParts {
     /// What this host can do. `tag` tells the devices of this data folder from another's: at most 6 letters.
-    pub async fn detect(tag: &str) -> HostParts {
+    pub async fn detect(tag: &str, dns_upstream: &[SocketAddr]) -> HostParts {
         let mut missing = Vec::new();
         let (disks, processes) = (Arc::new(QemuImg), Arc::new(HostProcesses));
         let (clock, deadlines) = (Arc::new(HostClock), DeadlineFolder::of_host());
         if !rustix::process::geteuid().is_root() {
             missing
                 .push("not running as root: guests have no cgroups and no taps, and run as this very user".to_owned());
-            let (cgroups, net) = (Arc::new(NoCgroups), Arc::new(UserNet));
-            return HostParts { processes, cgroups, net, disks, clock, deadlines, guest_uid_base: None, missing };
+            let (cgroups, net, services) = (Arc::new(NoCgroups), Arc::new(UserNet), ServiceMode::UserMode);
+            return HostParts {
+                processes,
+                cgroups,
+                net,
+                services,
+                disks,
+                clock,
+                deadlines,
+                guest_uid_base: None,
+                missing,
+            };
         }
         let cgroups: Arc<dyn Cgroups> = match HostCgroups::detect(tag) {
             Ok(cgroups) => Arc::new(cgroups),
@@ -90,22 +103,33 @@ impl HostParts {
                 Arc::new(NoCgroups)
             }
         };
-        let net: Arc<dyn Net> = match Bridges::detect(tag).await {
-            Ok(bridges) => Arc::new(bridges),
+        let options = net::ServiceOptions { names: net::Names::new(tag), dns_upstream: dns_upstream.to_vec() };
+        let (net, services): (Arc<dyn Net>, _) = match Bridges::detect(tag).await {
+            Ok(bridges) => (Arc::new(bridges), ServiceMode::Bridged(options)),
             Err(error) => {
                 missing.push(format!("guests have QEMU's user network instead of taps: {error}"));
-                Arc::new(UserNet)
+                (Arc::new(UserNet), ServiceMode::UserMode)
             }
         };
         let guest_uid_base = Some(GUEST_UID_BASE);
-        HostParts { processes, cgroups, net, disks, clock, deadlines, guest_uid_base, missing }
+        HostParts { processes, cgroups, net, services, disks, clock, deadlines, guest_uid_base, missing }
     }
 
     /// A host that gives nothing: for machines that are simulated, and so are their processes.
     pub fn none(processes: Arc<dyn Processes>) -> HostParts {
         let (cgroups, net, disks) = (Arc::new(NoCgroups), Arc::new(UserNet), Arc::new(NoDisks));
-        let (clock, deadlines) = (Arc::new(HostClock), DeadlineFolder::Data);
-        HostParts { processes, cgroups, net, disks, clock, deadlines, guest_uid_base: None, missing: Vec::new() }
+        let (clock, deadlines, services) = (Arc::new(HostClock), DeadlineFolder::Data, ServiceMode::Off);
+        HostParts {
+            processes,
+            cgroups,
+            net,
+            services,
+            disks,
+            clock,
+            deadlines,
+            guest_uid_base: None,
+            missing: Vec::new(),
+        }
     }
 
     /// All uids that processes of guests and of jobs may have; None: they have ours.

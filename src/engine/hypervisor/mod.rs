@@ -268,6 +268,10 @@ pub trait Instance: Send + Sync + 'static {
     async fn grow_disk(&self, _bytes: u64) -> Result<(), HypervisorError> {
         Ok(())
     }
+    /// Under user-mode networking, forwards exactly these host ports to the guest (idempotent).
+    async fn forward_ports(&self, _ports: &[crate::engine::host::net::Port]) -> Result<(), HypervisorError> {
+        Ok(())
+    }
     /// What it has used.
     async fn figures(&self) -> Result<MachineFigures, HypervisorError> {
         Ok(MachineFigures::default())

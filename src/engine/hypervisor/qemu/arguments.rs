@@ -45,7 +45,7 @@ pub(super) fn arguments(machine: &Machine, accelerator: Accelerator) -> Vec<Stri
     line.extend(drives::disk(machine));
     if let Some(nic) = &machine.nic {
         match &nic.tap {
-            Some(tap) => line.add("-netdev", format!("tap,id=net,ifname={tap},script=no,downscript=no,vhost=off")),
+            Some(tap) => line.add("-netdev", super::network::tap(tap, accelerator)),
             None => line.add("-netdev", user_network(nic)),
         };
         // Without an option ROM: nobody boots from it.
@@ -194,7 +194,8 @@ fn kernel_arguments(machine: &Machine, cmdline: &str, accelerator: Accelerator) 
     if let Some(nic) = &machine.nic {
         words.extend(nic.addresses.iter().map(|(address, prefix)| format!("blixard.ip={address}/{prefix}")));
         words.extend(nic.gateways.iter().map(|gateway| format!("blixard.gw={gateway}")));
-        // On a bridge there is none that we know of.
+        words.extend(nic.dns.iter().map(|server| format!("blixard.dns={server}")));
+        words.extend(nic.search.iter().map(|domain| format!("blixard.search={domain}")));
         let servers = if nic.tap.is_none() { user_networks(nic) } else { Vec::new() };
         words.extend(servers.iter().map(|(_, _, dns)| format!("blixard.dns={dns}")));
     }

@@ -306,6 +306,10 @@ impl Instance for QemuInstance {
         }
     }
 
+    async fn forward_ports(&self, ports: &[crate::engine::host::net::Port]) -> Result<(), HypervisorError> {
+        super::network::forward_ports(&self.monitor, ports).await
+    }
+
     async fn figures(&self) -> Result<MachineFigures, HypervisorError> {
         let said = self.monitor.execute("query-blockstats").await?;
         let process = of_process(self.record.pid).map_err(|error| HypervisorError::Transient(error.to_string()))?;

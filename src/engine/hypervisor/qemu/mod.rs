@@ -18,6 +18,7 @@ mod growth;
 mod instance;
 mod launch;
 mod monitor;
+mod network;
 mod probe;
 
 pub use arguments::TRANSLATED_MIB;

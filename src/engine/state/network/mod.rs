@@ -15,16 +15,26 @@ impl State {
         pool.settings().or_default(self.settings.network_services)
     }
 
+    /// True if a VM publishes a port that conflicts with this one.
+    pub fn is_published(&self, forward: &PortForward) -> bool {
+        self.publishers(forward).next().is_some()
+    }
+
+    fn publishers(&self, forward: &PortForward) -> impl Iterator<Item = &Vm> {
+        let port = forward.host_port;
+        let users = self.published_ports.range((port, VmId(0))..=(port, VmId(u64::MAX)));
+        let users = users.filter_map(|(_, id)| self.vms.get(id)).map(|vm| &**vm);
+        users.filter(|vm| vm.spec.publish.iter().any(|own| own.conflicts_with(forward)))
+    }
+
     /// Refuses a port that another VM publishes. Ports are reserved in the whole cluster, because a VM can start on
     /// any node.
     pub(super) fn check_ports_free(&self, vm: VmId, forwards: &[PortForward]) -> Result<(), Refusal> {
         for forward in forwards {
-            let port = forward.host_port;
-            let users = self.published_ports.range((port, VmId(0))..=(port, VmId(u64::MAX)));
-            let mut others = users.filter(|(_, id)| *id != vm).filter_map(|(_, id)| self.vms.get(id));
-            if let Some(other) = others.find(|other| other.spec.publish.iter().any(|own| own.conflicts_with(forward))) {
+            if let Some(other) = self.publishers(forward).find(|other| other.id != vm) {
                 return Err(Refusal::exists(format!(
-                    "publish={forward}: port {port} exists already on {}; choose another host port",
+                    "publish={forward}: port {} exists already on {}; choose another host port",
+                    forward.host_port,
                     other.called()
                 )));
             }

@@ -1,0 +1,79 @@
+//! Derives this host's desired network from the replicated state, in time proportional to what has changed.
+
+use crate::engine::agent::start::mac;
+use crate::engine::host::net::{Guest, HostNames, Pool, Port, Topology, Transport};
+use crate::engine::state::{Kind, NodeId, PortForward, Protocol, State, Vm};
+use crate::ipam::PoolServices;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+
+/// The desired network as of the last update.
+#[derive(Debug)]
+pub(super) struct Desired {
+    node: NodeId,
+    known: Arc<State>,
+    pub(super) topology: Topology,
+    pub(super) names: HostNames,
+}
+
+impl Desired {
+    pub(super) fn new(node: NodeId) -> Desired {
+        Desired { node, known: Arc::new(State::new()), topology: Topology::default(), names: HostNames::default() }
+    }
+
+    /// Catches up with `state`. Returns true if this host is affected.
+    pub(super) fn update(&mut self, state: Arc<State>) -> bool {
+        let known = std::mem::replace(&mut self.known, state.clone());
+        let mut changed = state.directory(Kind::Pool) != known.directory(Kind::Pool) && self.update_pools(&state);
+        let (mut old_names, mut new_names) = (Vec::new(), Vec::new());
+        for (before, now) in state.vms_changed_since(&known) {
+            let Some(id) = now.or(before).map(|vm| vm.id.0) else { continue };
+            changed |= match now.and_then(|vm| self.guest(&state, vm)) {
+                Some(guest) => self.topology.guests.insert(id, guest.clone()) != Some(guest),
+                None => self.topology.guests.remove(&id).is_some(),
+            };
+            let [old, new] = [before, now].map(|vm| vm.and_then(|vm| vm.name.clone().zip(vm.ip)));
+            if old != new {
+                old_names.extend(old);
+                new_names.extend(new);
+            }
+        }
+        if old_names.is_empty() && new_names.is_empty() {
+            return changed;
+        }
+        // Removals come first: a name may have passed from one VM to another.
+        for (name, _) in old_names {
+            self.names.addresses.remove(&*name);
+        }
+        self.names.addresses.extend(new_names.into_iter().map(|(name, address)| (name.to_string(), address)));
+        self.names.version += 1;
+        changed || !self.topology.guests.is_empty()
+    }
+
+    fn update_pools(&mut self, state: &State) -> bool {
+        let pools = state.ipam().pools().map(|pool| {
+            let PoolServices { dhcp, dns, nat, anti_spoofing } = state.pool_services(pool);
+            (pool.id(), Pool { network: pool.network(), gateway: pool.gateway(), dhcp, dns, nat, anti_spoofing })
+        });
+        let old = std::mem::replace(&mut self.topology.pools, pools.collect());
+        old != self.topology.pools
+    }
+
+    /// A VM counts from before its process is created until that is gone.
+    fn guest(&self, state: &State, vm: &Vm) -> Option<Guest> {
+        let address = vm.ip.filter(|_| vm.node == Some(self.node) && vm.active())?;
+        let pool = state.ipam().pool(vm.spec.pool())?.id();
+        let ports = vm.spec.publish.iter().map(|forward| port(forward, address)).collect();
+        Some(Guest { pool, mac: mac(vm.id.0), address, ports })
+    }
+}
+
+/// The host's form of a published port, for a guest with an address like `guest`.
+pub(super) fn port(forward: &PortForward, guest: IpAddr) -> Port {
+    let address = forward.address.unwrap_or_else(|| Port::any_address_like(guest));
+    let transport = match forward.protocol {
+        Protocol::Tcp => Transport::Tcp,
+        Protocol::Udp => Transport::Udp,
+    };
+    Port { host: SocketAddr::new(address, forward.host_port), guest_port: forward.guest_port, transport }
+}

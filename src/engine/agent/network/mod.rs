@@ -1,0 +1,229 @@
+//! Keeps this host's network services in line with the replicated state.
+//!
+//! One task makes a pass when the state affects this host, when a starting VM requests one, when the host was changed
+//! from outside, and after a failure. Requests that arrive during a pass share the next one.
+
+mod desired;
+mod user_mode;
+
+use super::{Options, Policy, Shared};
+use crate::engine::PortCheck;
+use crate::engine::host::net::{DOMAIN, PortError, Report, ServiceMode, Services};
+use crate::engine::host::{HostError, HostParts};
+use crate::engine::hypervisor::{HypervisorError, Nic};
+use crate::engine::state::{PortForward, State, VmId};
+use crate::ipam::Pool;
+use crate::text::{Code, Refusal};
+use desired::Desired;
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::{Mutex, watch};
+use tokio::time::{Instant, sleep_until};
+use tokio_util::sync::CancellationToken;
+use user_mode::UserMode;
+
+/// The shortest interval between repairs, so that fighting another program cannot occupy a core.
+const REPAIR_INTERVAL: Duration = Duration::from_millis(100);
+/// The delay before a failed pass is retried. It doubles up to [`RETRY_DELAY_MAX`].
+const RETRY_DELAY_MIN: Duration = Duration::from_millis(250);
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(30);
+
+/// The network services of this host's guests.
+pub(super) struct GuestNetwork {
+    /// Held by the task while it runs. None if guests are simulated.
+    reconciler: Option<Mutex<Reconciler>>,
+    /// The number of the latest request for a pass.
+    requests: watch::Sender<u64>,
+    status: watch::Sender<Status>,
+}
+
+/// The result of the latest pass.
+#[derive(Debug, Default)]
+struct Status {
+    /// The latest request that it covers.
+    request: u64,
+    report: Report,
+    /// The host ports that this node may have bound itself.
+    own_ports: BTreeSet<u16>,
+}
+
+struct Reconciler {
+    desired: Desired,
+    backend: Backend,
+}
+
+enum Backend {
+    Bridged(Box<Services>),
+    UserMode(UserMode),
+}
+
+impl Reconciler {
+    async fn pass(&mut self, shared: &Shared) {
+        // Read before the state, which then includes the VM of every request so far.
+        let request = *shared.network.requests.borrow();
+        self.desired.update(shared.engine.state());
+        let Desired { topology, names, .. } = &self.desired;
+        let report = match &mut self.backend {
+            Backend::Bridged(services) => services.apply(topology, names).await,
+            Backend::UserMode(user_mode) => user_mode.apply(shared, topology).await,
+        };
+        let own_ports = topology.guests.values().flat_map(|guest| &guest.ports).map(|port| port.host.port()).collect();
+        shared.network.status.send_modify(|status| {
+            for warning in report.warnings.iter().filter(|warning| !status.report.warnings.contains(warning)) {
+                tracing::warn!("{warning}");
+            }
+            *status = Status { request, report, own_ports };
+        });
+    }
+
+    async fn disturbed(&mut self) {
+        match &mut self.backend {
+            Backend::Bridged(services) => services.disturbed().await,
+            Backend::UserMode(_) => std::future::pending().await,
+        }
+    }
+}
+
+impl GuestNetwork {
+    pub(super) fn new(host: &HostParts, options: &Options) -> GuestNetwork {
+        let backend = match &host.services {
+            ServiceMode::Off => None,
+            ServiceMode::UserMode => Some(Backend::UserMode(UserMode::default())),
+            ServiceMode::Bridged(bridged) => Some(Backend::Bridged(Box::new(Services::new(bridged, &options.data)))),
+        };
+        GuestNetwork {
+            reconciler: backend.map(|backend| Mutex::new(Reconciler { desired: Desired::new(options.node), backend })),
+            requests: watch::Sender::new(0),
+            status: watch::Sender::new(Status::default()),
+        }
+    }
+
+    /// Requests a pass, and returns the request's number.
+    fn request_pass(&self) -> u64 {
+        self.requests.send_modify(|request| *request += 1);
+        *self.requests.borrow()
+    }
+
+    pub(super) fn warnings(&self) -> Vec<String> {
+        self.status.borrow().report.warnings.clone()
+    }
+}
+
+impl PortCheck for GuestNetwork {
+    fn check(&self, forward: &PortForward, network: IpAddr, probe: bool) -> Result<(), Refusal> {
+        let port = desired::port(forward, network);
+        let probe = probe && self.reconciler.is_some() && !self.status.borrow().own_ports.contains(&forward.host_port);
+        let checked = port.check_family(network).and_then(|()| if probe { port.reserve().map(drop) } else { Ok(()) });
+        checked.map_err(|error| {
+            let code = match error {
+                PortError::InUse(_) => Code::Exists,
+                PortError::NotLocal(_) | PortError::Unroutable(_) => Code::Invalid,
+                PortError::Denied(_) => Code::Denied,
+                PortError::Other(..) => Code::Fault,
+            };
+            Refusal::new(code, format!("publish={forward}: {error}"))
+        })
+    }
+}
+
+/// Starts the task.
+pub(super) fn start(shared: &Arc<Shared>) -> Result<(), String> {
+    let supervisor = shared.supervisor.upgrade().filter(|_| shared.network.reconciler.is_some());
+    let weak = Arc::downgrade(shared);
+    let task = move |stop: CancellationToken| {
+        let shared = weak.upgrade();
+        async move {
+            let Some(shared) = shared else { return Ok(()) };
+            stop.run_until_cancelled(follow(&shared)).await.unwrap_or(Ok(()))
+        }
+    };
+    supervisor.map_or(Ok(()), |supervisor| supervisor.start("network", Policy::VITAL, task))
+}
+
+async fn follow(shared: &Shared) -> Result<(), String> {
+    let Some(reconciler) = &shared.network.reconciler else { return Ok(()) };
+    let mut reconciler = reconciler.lock().await;
+    let (mut changes, mut requests) = (shared.engine.gathered_changes(), shared.network.requests.subscribe());
+    let mut retry_delay = RETRY_DELAY_MIN;
+    loop {
+        reconciler.pass(shared).await;
+        let (finished, failed) = (Instant::now(), !shared.network.status.borrow().report.warnings.is_empty());
+        let retry_at = finished + retry_delay;
+        retry_delay = if failed { (retry_delay * 2).min(RETRY_DELAY_MAX) } else { RETRY_DELAY_MIN };
+        loop {
+            tokio::select! {
+                changed = changes.changed() => {
+                    changed?;
+                    if reconciler.desired.update(shared.engine.state()) {
+                        break;
+                    }
+                }
+                _ = requests.changed() => break,
+                () = reconciler.disturbed() => break sleep_until(finished + REPAIR_INTERVAL).await,
+                () = sleep_until(retry_at), if failed => break,
+            }
+        }
+    }
+}
+
+/// The name servers and search domains of a guest in this pool, in an otherwise empty NIC.
+pub(super) fn resolver(shared: &Shared, state: &State, pool: &Pool) -> Nic {
+    let served = matches!(shared.host.services, ServiceMode::Bridged(_)) && state.pool_services(pool).dns;
+    match pool.gateway().filter(|_| served) {
+        Some(gateway) => Nic { dns: vec![gateway], search: vec![DOMAIN.to_owned()], ..Nic::default() },
+        None => Nic::default(),
+    }
+}
+
+/// Waits until the rules and services of a starting VM are in place. Its tap must exist, and its process must not.
+pub(super) async fn prepare(shared: &Shared, vm: u64) -> Result<(), HypervisorError> {
+    let network = &shared.network;
+    let Some(reconciler) = &network.reconciler else { return Ok(()) };
+    if shared.host.services == ServiceMode::UserMode {
+        return check_user_mode_ports(&shared.engine.state(), vm);
+    }
+    let (request, mut status) = (network.request_pass(), network.status.subscribe());
+    tokio::select! {
+        () = async { drop(status.wait_for(|status| status.request >= request).await) } => {}
+        // The task is not running: the node is shutting down.
+        mut reconciler = reconciler.lock() => reconciler.pass(shared).await,
+    }
+    let failure = network.status.borrow().report.failures.get(&vm).cloned();
+    failure.map_or(Ok(()), |failure| Err(HypervisorError::Transient(failure)))
+}
+
+/// Under user-mode networking, hands a process that was just started or adopted its published ports.
+pub(super) fn instance_added(shared: &Shared) {
+    if shared.host.services == ServiceMode::UserMode {
+        shared.network.request_pass();
+    }
+}
+
+/// QEMU binds the ports only after it has started, which is too late to refuse the start.
+fn check_user_mode_ports(state: &State, vm: u64) -> Result<(), HypervisorError> {
+    let Some((vm, address)) = state.vm(VmId(vm)).and_then(|vm| Some((vm, vm.ip?))) else { return Ok(()) };
+    let failed = |why: &dyn std::fmt::Display| HypervisorError::Transient(format!("publish=: {why}"));
+    vm.spec.publish.iter().map(|forward| desired::port(forward, address)).try_for_each(|port| {
+        if port.host.is_ipv6() {
+            return Err(failed(&"user-mode networking publishes only IPv4 ports; run the node as root"));
+        }
+        port.reserve().map(drop).map_err(|error| failed(&error))
+    })
+}
+
+/// Stops the services when the node shuts down, and removes the rules unless a guest still depends on them.
+pub(super) async fn shut_down(shared: &Shared) -> Result<(), HostError> {
+    let Some(reconciler) = &shared.network.reconciler else { return Ok(()) };
+    let Backend::Bridged(services) = &mut reconciler.lock().await.backend else { return Ok(()) };
+    services.stop_servers().await;
+    if shared.host.net.taps().await?.is_empty() { services.clear().await } else { Ok(()) }
+}
+
+/// Removes the rules of a node that has left its cluster.
+pub(super) async fn clear(host: &HostParts, data: &Path) -> Result<(), HostError> {
+    let ServiceMode::Bridged(options) = &host.services else { return Ok(()) };
+    Services::new(options, data).clear().await
+}

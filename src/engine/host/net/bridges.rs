@@ -1,0 +1,169 @@
+//! Bridges and taps in the kernel.
+
+use super::names::{DEVICE_PREFIX, Names};
+use super::tap::{self, TUN};
+use super::{Net, Network, blocking, links, sysctl};
+use crate::engine::host::HostError;
+use async_trait::async_trait;
+use ipnetwork::IpNetwork;
+use std::collections::BTreeSet;
+use std::io::ErrorKind;
+use std::os::unix::fs::PermissionsExt;
+use std::sync::Arc;
+use tokio::sync::Mutex;
+
+/// The remedy for a pool whose network the host already uses.
+const USE_ANOTHER_POOL: &str = "make another pool, with a network of its own, and give the VM an 'address' there";
+
+/// The bridges and taps of one node.
+#[derive(Debug)]
+pub struct Bridges {
+    /// Locked for each operation. An operation whose caller was cancelled finishes before the one that undoes it starts.
+    names: Arc<Mutex<Names>>,
+    description: String,
+}
+
+impl Bridges {
+    /// Checks that taps can be created here.
+    ///
+    /// # Errors
+    /// /dev/net/tun is missing, or rtnetlink is not available.
+    pub async fn detect(tag: &str) -> Result<Bridges, HostError> {
+        let mode = std::fs::metadata(TUN).map_err(|e| HostError::io(TUN, e))?.permissions();
+        if mode.mode() & 0o006 != 0o006 {
+            // udev's own rule sets this mode on Debian: access to a tap depends on the tap's owner.
+            std::fs::set_permissions(TUN, PermissionsExt::from_mode(0o666)).map_err(|e| HostError::io(TUN, e))?;
+        }
+        blocking(links::all).await?;
+        let names = Names::new(tag);
+        Ok(Bridges { description: format!("bridges {}p*", names.prefix()), names: Arc::new(Mutex::new(names)) })
+    }
+
+    async fn exclusively<T: Send + 'static>(
+        &self,
+        operation: impl FnOnce(&Names) -> Result<T, HostError> + Send + 'static,
+    ) -> Result<T, HostError> {
+        let names = self.names.clone().lock_owned().await;
+        blocking(move || operation(&names)).await
+    }
+}
+
+#[async_trait]
+impl Net for Bridges {
+    async fn make_tap(&self, vm: u64, network: &Network, uid: Option<u32>) -> Result<Option<String>, HostError> {
+        let (network, owner) = (network.clone(), uid.unwrap_or_else(|| rustix::process::geteuid().as_raw()));
+        self.exclusively(move |names| create_tap(names, vm, &network, owner)).await.map(Some)
+    }
+
+    async fn remove_tap(&self, vm: u64) -> Result<(), HostError> {
+        self.exclusively(move |names| links::delete(&names.tap(vm))).await
+    }
+
+    async fn taps(&self) -> Result<Vec<u64>, HostError> {
+        self.exclusively(|names| {
+            let prefix = names.prefix();
+            Ok(links::all()?.iter().filter_map(|link| link.name.strip_prefix(&prefix)?.parse().ok()).collect())
+        })
+        .await
+    }
+
+    async fn remove_bridge(&self, pool: u64) -> Result<(), HostError> {
+        self.exclusively(move |names| links::delete(&names.bridge(pool))).await
+    }
+
+    async fn tidy_bridges(&self, pools: &[u64]) -> Result<(), HostError> {
+        let pools = pools.to_vec();
+        self.exclusively(move |names| tidy(names, &pools)).await
+    }
+
+    fn describe(&self) -> String {
+        self.description.clone()
+    }
+}
+
+fn create_tap(names: &Names, vm: u64, network: &Network, owner: u32) -> Result<String, HostError> {
+    let (name, bridge) = (names.tap(vm), create_bridge(names, network)?);
+    // A tap from a previous run may have another owner.
+    links::delete(&name)?;
+    tap::create(&name, owner).map_err(|error| HostError::io(format_args!("cannot create the tap {name}"), error))?;
+    links::set_up(&name, Some(bridge))?;
+    if let Some(address) = network.guest {
+        // The address may have belonged to a VM with another MAC.
+        links::delete_neighbour(bridge, address)?;
+    }
+    Ok(name)
+}
+
+/// Creates or repairs the pool's bridge, and returns its index.
+fn create_bridge(names: &Names, network: &Network) -> Result<u32, HostError> {
+    let bridge = names.bridge(network.pool);
+    links::add_bridge(&bridge, names.bridge_mac(network.pool))?;
+    let index = links::index_of(&bridge)?.ok_or_else(|| HostError(format!("the bridge {bridge} was removed")))?;
+    // A guest must not become the host's router (CVE-2020-13401).
+    configure(&format!("ipv6/conf/{bridge}/accept_ra"), "0", "guests can make themselves this host's router")?;
+    // The anti-spoofing rules protect the link-local address that follows from the MAC.
+    configure(&format!("ipv6/conf/{bridge}/addr_gen_mode"), "0", "guests can impersonate the IPv6 router")?;
+    // The host answers ARP for guests of the pool that it reaches by a route.
+    configure(&format!("ipv4/conf/{bridge}/proxy_arp"), "1", "guests here reach none on other nodes")?;
+    if let Some((gateway, prefix)) = network.gateway {
+        let address = IpNetwork::new(gateway, prefix).map_err(|error| HostError(error.to_string()))?;
+        check_addresses(address)?;
+        check_routes(address)?;
+        links::replace_address(index, address)?;
+    }
+    links::set_up(&bridge, None)?;
+    Ok(index)
+}
+
+/// Sets a sysctl of a bridge. In a container that cannot, the consequence is logged instead.
+fn configure(setting: &str, value: &str, consequence: &str) -> Result<(), HostError> {
+    match sysctl::write(setting, value) {
+        Err(error) if error.kind() == ErrorKind::ReadOnlyFilesystem => {
+            tracing::warn!(setting, "{consequence}: set it to {value}");
+            Ok(())
+        }
+        written => written.map_err(|error| sysctl::failed(setting, &error)),
+    }
+}
+
+/// The name of an interface that no Blixard node owns. Other nodes on this host may have the same pools.
+fn foreign_name(index: u32) -> Option<String> {
+    links::name_of(index).filter(|name| !name.starts_with(DEVICE_PREFIX))
+}
+
+/// Refuses a network that the host has an address in: the bridge would capture its traffic.
+fn check_addresses(gateway: IpNetwork) -> Result<(), HostError> {
+    for (index, other) in links::addresses()? {
+        if (gateway.contains(other.ip()) || other.contains(gateway.ip()))
+            && let Some(name) = foreign_name(index)
+        {
+            return Err(HostError(format!(
+                "this host is in the pool's network already: '{name}' has {other}; {USE_ANOTHER_POOL}"
+            )));
+        }
+    }
+    Ok(())
+}
+
+/// Refuses a network that the host reaches by a route. Narrower routes may lead to guests on other nodes, and wider
+/// ones keep working beside the bridge.
+fn check_routes(network: IpNetwork) -> Result<(), HostError> {
+    let foreign = |output: Option<u32>| output.map_or_else(|| Some("no single interface".to_owned()), foreign_name);
+    match links::routes_to(network)?.into_iter().find_map(foreign) {
+        Some(name) => Err(HostError(format!(
+            "this host reaches the pool's network elsewhere, by a route over '{name}'; {USE_ANOTHER_POOL}"
+        ))),
+        None => Ok(()),
+    }
+}
+
+fn tidy(names: &Names, pools: &[u64]) -> Result<(), HostError> {
+    let (all, prefix) = (links::all()?, names.prefix());
+    let own: Vec<_> = all.iter().filter(|link| link.name.starts_with(&prefix)).collect();
+    // Ports that an administrator added count too.
+    let controllers: BTreeSet<u32> = all.iter().filter_map(|link| link.controller).collect();
+    let idle = own.iter().all(|link| link.controller.is_none() && !controllers.contains(&link.index));
+    let pool_of = |name: &str| name.strip_prefix(&prefix)?.strip_prefix('p')?.parse::<u64>().ok();
+    let stale = |name: &str| pool_of(name).is_some_and(|pool| !pools.contains(&pool));
+    own.iter().filter(|link| idle || stale(&link.name)).try_for_each(|link| links::delete(&link.name))
+}

@@ -1,0 +1,139 @@
+//! dnsmasq's arguments and files (dnsmasq(8)). Pure.
+
+use crate::engine::host::net::{Guest, HostNames, Names, Pool};
+use ipnetwork::{IpNetwork, Ipv6Network};
+use std::net::{IpAddr, SocketAddr};
+use std::path::PathBuf;
+
+/// The DNS domain of VM names.
+pub const DOMAIN: &str = "blixard";
+/// Clients renew at half of this, so a guest keeps its address through half a day without the daemon.
+const LEASE_TIME: &str = "24h";
+/// The enterprise number in the DHCPv6 server's DUID: the one reserved for examples (RFC 5612).
+const DUID_ENTERPRISE: u32 = 32473;
+
+const COMMON: &[&str] = &[
+    "--keep-in-foreground",
+    "--conf-file=/dev/null",
+    "--pid-file=",
+    "--log-facility=-",
+    // Unlike --bind-interfaces, this also ignores packets for the gateway address that arrive on other interfaces.
+    "--bind-dynamic",
+    "--except-interface=lo",
+    "--no-hosts",
+];
+
+const DHCP: &[&str] = &[
+    "--dhcp-authoritative",
+    "--leasefile-ro",
+    "--no-ping",
+    "--dhcp-ignore-clid",
+    // A guest must not choose its own DNS name.
+    "--dhcp-ignore-names",
+    // The default is 1,000. Only listed guests get a lease anyway.
+    "--dhcp-lease-max=1000000",
+];
+
+pub(super) fn hosts_file(names: &Names) -> PathBuf {
+    names.run_dir().join("hosts")
+}
+
+pub(super) fn dhcp_hosts_file(names: &Names, pool: u64) -> PathBuf {
+    names.run_dir().join(format!("dhcp-hosts-{pool}"))
+}
+
+pub(super) fn hosts(names: &HostNames) -> String {
+    names.addresses.iter().map(|(name, address)| format!("{address} {name}.{DOMAIN}\n")).collect()
+}
+
+pub(super) fn dhcp_hosts(guests: &[&Guest]) -> String {
+    let line = |guest: &&Guest| match guest.address {
+        IpAddr::V4(address) => format!("{},{address}\n", guest.mac),
+        IpAddr::V6(address) => format!("{},[{address}]\n", guest.mac),
+    };
+    guests.iter().map(line).collect()
+}
+
+/// The capabilities without which dnsmasq refuses to start, in setpriv's syntax.
+pub(super) fn capabilities(pool: &Pool) -> &'static str {
+    match (pool.dhcp, pool.network) {
+        (false, _) => "-all,+net_bind_service",
+        (true, IpNetwork::V4(_)) => "-all,+net_bind_service,+net_admin",
+        (true, IpNetwork::V6(_)) => "-all,+net_bind_service,+net_admin,+net_raw",
+    }
+}
+
+/// An empty `upstream` means the servers in /etc/resolv.conf.
+pub(super) fn arguments(names: &Names, id: u64, pool: &Pool, upstream: &[SocketAddr]) -> Vec<String> {
+    let mut arguments: Vec<String> = COMMON.iter().map(ToString::to_string).collect();
+    arguments.push(format!("--interface={}", names.bridge(id)));
+    if pool.dns {
+        arguments.push(format!("--addn-hosts={}", hosts_file(names).display()));
+        arguments.extend([format!("--local=/{DOMAIN}/"), "--domain-needed".to_owned()]);
+        arguments.extend((!upstream.is_empty()).then(|| "--no-resolv".to_owned()));
+        arguments.extend(upstream.iter().map(|server| format!("--server={}#{}", server.ip(), server.port())));
+    } else {
+        arguments.push("--port=0".to_owned());
+    }
+    if pool.dhcp {
+        arguments.extend(DHCP.iter().map(ToString::to_string));
+        arguments.push(format!("--dhcp-hostsfile={}", dhcp_hosts_file(names, id).display()));
+        arguments.extend(dhcp_range(names, id, pool));
+    }
+    arguments
+}
+
+fn dhcp_range(names: &Names, id: u64, pool: &Pool) -> Vec<String> {
+    let search = |option: &str| pool.dns.then(|| format!("--dhcp-option={option}:domain-search,{DOMAIN}"));
+    let Some(IpAddr::V6(gateway)) = pool.gateway else {
+        let range = format!("--dhcp-range={},static,{},{LEASE_TIME}", pool.network.network(), pool.network.mask());
+        let domain = pool.dns.then(|| format!("--domain={DOMAIN}"));
+        return [Some(range), domain, search("option")].into_iter().flatten().collect();
+    };
+    // dnsmasq serves at most a /64.
+    let prefix = pool.network.prefix().max(64);
+    let start = Ipv6Network::new(gateway, prefix).map_or(gateway, |network| network.network());
+    // A fixed DUID lets clients renew after a restart.
+    let duid = names.bridge_mac(id).map(|byte| format!("{byte:02x}")).join(":");
+    let mut arguments = vec![
+        format!("--dhcp-range={start},static,{prefix},{LEASE_TIME}"),
+        format!("--dhcp-duid={DUID_ENTERPRISE},{duid}"),
+        "--enable-ra".to_owned(),
+        // The longest router lifetime (RFC 4861), so that default routes outlast a stopped daemon.
+        format!("--ra-param={},600,9000", names.bridge(id)),
+    ];
+    arguments.extend(search("option6"));
+    arguments.extend(pool.dns.then(|| format!("--dhcp-option=option6:dns-server,[{gateway}]")));
+    arguments
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn line(network: &str, gateway: &str, (dhcp, dns): (bool, bool), upstream: &[SocketAddr]) -> String {
+        let (network, gateway) = (network.parse().unwrap(), gateway.parse().ok());
+        let pool = Pool { network, gateway, dhcp, dns, nat: false, anti_spoofing: false };
+        arguments(&Names::new("abcde"), 1, &pool, upstream).join(" ")
+    }
+
+    #[test]
+    fn dhcp_and_dns_are_independent() {
+        let dns_only = line("10.42.0.0/16", "10.42.0.1", (false, true), &[]);
+        assert!(!dns_only.contains("--dhcp") && !dns_only.contains("--port=0"), "{dns_only}");
+        let dhcp_only = line("10.42.0.0/16", "10.42.0.1", (true, false), &[]);
+        assert!(dhcp_only.contains("--port=0") && !dhcp_only.contains("domain"), "{dhcp_only}");
+    }
+
+    #[test]
+    fn a_configured_upstream_replaces_the_hosts_resolver() {
+        assert!(!line("10.42.0.0/16", "10.42.0.1", (true, true), &[]).contains("--no-resolv"));
+        let configured = line("10.42.0.0/16", "10.42.0.1", (true, true), &["[2001:db8::53]:5353".parse().unwrap()]);
+        assert!(configured.contains("--no-resolv --server=2001:db8::53#5353"), "{configured}");
+    }
+
+    #[test]
+    fn a_wide_ipv6_pool_is_served_in_the_gateways_subnet() {
+        assert!(line("fd00::/48", "fd00:0:0:7::1", (true, true), &[]).contains("--dhcp-range=fd00:0:0:7::,static,64,"));
+    }
+}

@@ -1,0 +1,157 @@
+//! Reconciles the host's firewall, forwarding, published ports, DHCP and DNS with a [`Topology`].
+//!
+//! Rules and sysctls live in the kernel and outlast the daemon. Each pass is idempotent, and does no work for the parts
+//! that have not changed.
+
+use super::conntrack::{self, UdpForwards};
+use super::dnsmasq::Servers;
+use super::firewall::{Firewall, FirewallError};
+use super::names::{DEVICE_PREFIX, Names};
+use super::ports::{Reservations, Transport};
+use super::ruleset::Ruleset;
+use super::sysctl::{self, Opened, Sysctls};
+use super::topology::{HostNames, Topology};
+use super::{blocking, links};
+use crate::engine::host::HostError;
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::path::Path;
+
+/// How guests get their network services on this host.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum ServiceMode {
+    /// Guests are simulated.
+    Off,
+    /// Each QEMU provides them through user-mode networking.
+    UserMode,
+    /// The host provides them on bridges.
+    Bridged(ServiceOptions),
+}
+
+/// The settings of [`Services`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ServiceOptions {
+    /// The names of this node's objects.
+    pub names: Names,
+    /// The resolvers for names outside the cluster. Empty means the host's.
+    pub dns_upstream: Vec<SocketAddr>,
+}
+
+/// The outcome of a pass.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Report {
+    /// Everything that does not work, for the node's status.
+    pub warnings: Vec<String>,
+    /// The VMs that must not start, with the reason.
+    pub failures: BTreeMap<u64, String>,
+}
+
+impl Report {
+    /// Records that a port of a VM is not published.
+    pub fn port_failed(&mut self, vm: u64, error: &dyn std::fmt::Display) {
+        self.warnings.push(format!("vm {vm}: publish=: {error}"));
+        self.failures.insert(vm, format!("publish=: {error}"));
+    }
+}
+
+/// The network services of one node.
+#[derive(Debug)]
+pub struct Services {
+    names: Names,
+    reservations: Reservations,
+    sysctls: Sysctls,
+    firewall: Firewall,
+    udp_forwards: UdpForwards,
+    servers: Servers,
+}
+
+impl Services {
+    /// Touches nothing until the first pass. `data` is the node's data directory.
+    pub fn new(options: &ServiceOptions, data: &Path) -> Services {
+        Services {
+            names: options.names.clone(),
+            reservations: Reservations::default(),
+            sysctls: Sysctls::open(data),
+            firewall: Firewall::new(options.names.table(), data),
+            udp_forwards: UdpForwards::new(),
+            servers: Servers::new(options.names.clone(), options.dns_upstream.clone()),
+        }
+    }
+
+    /// Makes one pass. A part that fails does not hold up the others.
+    pub async fn apply(&mut self, topology: &Topology, hosts: &HostNames) -> Report {
+        let (mut report, mut topology) = (Report::default(), topology.clone());
+        for (vm, error) in self.reservations.update(&mut topology.guests) {
+            report.port_failed(vm, &error);
+        }
+        if let Err(error) = self.route(&topology, &mut report).await {
+            // A host without nftables still runs guests. Elsewhere no guest may start without its rules.
+            let fails_all = matches!(error, FirewallError::Failed(_));
+            let affected = topology.guests.iter().filter(|(_, guest)| fails_all || !guest.ports.is_empty());
+            report.failures.extend(affected.map(|(vm, _)| (*vm, error.to_string())));
+            report.warnings.push(error.to_string());
+        }
+        report.warnings.extend(self.servers.update(&topology, hosts).await);
+        report
+    }
+
+    /// Resolves when something outside the node calls for another pass. Cancel safe.
+    pub async fn disturbed(&mut self) {
+        tokio::select! {
+            () = self.firewall.tampered() => {}
+            () = self.sysctls.changed() => {}
+            () = self.servers.exited() => {}
+        }
+    }
+
+    /// Stops DHCP and DNS. The rules stay for the guests that keep running.
+    pub async fn stop_servers(&mut self) {
+        self.servers.update(&Topology::default(), &HostNames::default()).await;
+    }
+
+    /// Removes everything.
+    ///
+    /// # Errors
+    /// A table or a setting is left.
+    pub async fn clear(&mut self) -> Result<(), HostError> {
+        let Report { warnings, .. } = self.apply(&Topology::default(), &HostNames::default()).await;
+        if warnings.is_empty() { Ok(()) } else { Err(HostError(warnings.join("; "))) }
+    }
+
+    /// Loads the rules and sets the sysctls, in an order that never leaves forwarding unrestricted.
+    async fn route(&mut self, topology: &Topology, report: &mut Report) -> Result<(), FirewallError> {
+        let mut warn = |result: Result<(), HostError>| report.warnings.extend(result.err().map(|error| error.0));
+        let plan = self.sysctls.plan(&self.names, topology);
+        warn(self.sysctls.restore_unneeded(&plan));
+        let host_bridges = host_bridges(&plan.opened).await.map_err(FirewallError::Failed)?;
+        let ruleset = Ruleset { names: &self.names, topology, opened: &plan.opened, host_bridges: &host_bridges };
+        self.firewall.load(&ruleset.render()).await?;
+        warn(self.sysctls.apply(&plan));
+        warn(self.redirect_udp_flows(topology).await);
+        Ok(())
+    }
+
+    async fn redirect_udp_flows(&mut self, topology: &Topology) -> Result<(), HostError> {
+        let mut forwards = UdpForwards::new();
+        for guest in topology.guests.values() {
+            let udp = guest.ports.iter().filter(|port| port.transport == Transport::Udp);
+            forwards.extend(udp.map(|port| (port.host.port(), SocketAddr::new(guest.address, port.guest_port))));
+        }
+        if forwards != self.udp_forwards {
+            let (old, new) = (self.udp_forwards.clone(), forwards.clone());
+            let failed = |error| HostError::io("cannot redirect existing UDP flows", error);
+            blocking(move || conntrack::delete_stale(&old, &new).map_err(failed)).await?;
+            self.udp_forwards = forwards;
+        }
+        Ok(())
+    }
+}
+
+/// The host's own bridges, if the ruleset restricts forwarding and must therefore exempt them.
+async fn host_bridges(opened: &Opened) -> Result<Vec<String>, HostError> {
+    if *opened == Opened::default() {
+        return Ok(Vec::new());
+    }
+    let names = blocking(links::bridges).await?.into_iter().map(|link| link.name);
+    Ok(names.filter(|name| !name.starts_with(DEVICE_PREFIX) && sysctl::is_plain(name)).collect())
+}

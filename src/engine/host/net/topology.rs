@@ -1,0 +1,76 @@
+//! The desired network of one host.
+
+use super::Port;
+use ipnetwork::IpNetwork;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+/// The pools of the cluster and the guests of this host.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Topology {
+    /// All pools, by id.
+    pub pools: BTreeMap<u64, Pool>,
+    /// The VMs that run or are starting on this host, by id.
+    pub guests: BTreeMap<u64, Guest>,
+}
+
+/// A pool and its services.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Pool {
+    /// Its network.
+    pub network: IpNetwork,
+    /// The bridge's address. DHCP and DNS need one.
+    pub gateway: Option<IpAddr>,
+    /// Serve DHCP, or router advertisements with DHCPv6.
+    pub dhcp: bool,
+    /// Serve DNS on the gateway address.
+    pub dns: bool,
+    /// Masquerade traffic that leaves the pools.
+    pub nat: bool,
+    /// Restrict guests to their own MAC and address.
+    pub anti_spoofing: bool,
+}
+
+/// A guest's network card.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Guest {
+    /// The id of its pool.
+    pub pool: u64,
+    /// Its MAC, with colons.
+    pub mac: String,
+    /// Its leased address.
+    pub address: IpAddr,
+    /// Its published ports.
+    pub ports: Vec<Port>,
+}
+
+/// The names of all VMs in the cluster.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct HostNames {
+    /// Addresses by name, without the domain.
+    pub addresses: BTreeMap<String, IpAddr>,
+    /// Grows with each change, so that a change is detected without comparing all names.
+    pub version: u64,
+}
+
+impl Topology {
+    /// The pools that have a guest on this host.
+    pub(super) fn active_pools(&self) -> impl Iterator<Item = (u64, &Pool)> {
+        self.pools_of(|_| true)
+    }
+
+    /// The pools that have a guest with a published port on this host.
+    pub(super) fn publishing_pools(&self) -> impl Iterator<Item = (u64, &Pool)> {
+        self.pools_of(|guest| !guest.ports.is_empty())
+    }
+
+    /// The active pools with NAT.
+    pub(super) fn nat_pools(&self) -> impl Iterator<Item = (u64, &Pool)> {
+        self.active_pools().filter(|(_, pool)| pool.nat)
+    }
+
+    fn pools_of(&self, select: fn(&Guest) -> bool) -> impl Iterator<Item = (u64, &Pool)> {
+        let ids: BTreeSet<u64> = self.guests.values().filter(|guest| select(guest)).map(|guest| guest.pool).collect();
+        ids.into_iter().filter_map(|id| Some((id, self.pools.get(&id)?)))
+    }
+}

@@ -1,0 +1,84 @@
+//! Pool services, the cluster's default for them, and published ports.
+
+use crate::cluster::{Cluster, new_vm, spec, user, verb};
+use blixard::engine::state::{Command, PortForward, Reply, SettingsChanges, SpecChanges, VmSpec, VmVerb};
+use blixard::ipam::{PoolServices, PoolSettings};
+use blixard::text::Code;
+
+fn services(cluster: &Cluster, pool: &str) -> PoolServices {
+    cluster.state.pool_services(cluster.state.ipam().pool(pool).unwrap())
+}
+
+fn set_default(on: bool) -> Command {
+    Command::SettingsSet { changes: SettingsChanges { network_services: Some(on) } }
+}
+
+fn set_nat(pool: &str, on: bool) -> Command {
+    Command::PoolSet { name: pool.to_owned(), changes: PoolSettings { nat: Some(on), ..PoolSettings::default() } }
+}
+
+fn forwards(text: &str) -> Vec<PortForward> {
+    text.split_whitespace().map(|forward| forward.parse().unwrap()).collect()
+}
+
+fn publishing(text: &str) -> VmSpec {
+    VmSpec { publish: forwards(text), ..spec() }
+}
+
+fn set_publish(text: &str) -> VmVerb {
+    VmVerb::Set { name: None, changes: SpecChanges { publish: Some(forwards(text)), ..SpecChanges::default() } }
+}
+
+#[test]
+fn a_pool_follows_the_clusters_default_where_it_has_no_setting() {
+    let mut cluster = Cluster::new();
+    let (all, none) = (PoolServices { dhcp: true, dns: true, nat: true, anti_spoofing: true }, PoolServices::default());
+    assert_eq!(services(&cluster, "default"), all);
+    let (network, settings) = ("10.9.0.0/24".parse().unwrap(), PoolSettings { dns: Some(false), ..Default::default() });
+    cluster.done(
+        user("root"),
+        Command::PoolNew { name: "lan".into(), network, gateway: None, reserved: vec![], settings },
+    );
+    assert_eq!(services(&cluster, "lan"), PoolServices { dns: false, ..all });
+
+    assert_eq!(cluster.done(user("root"), set_nat("lan", true)), Reply::Done);
+    assert_eq!(cluster.done(user("root"), set_default(false)), Reply::Done);
+    assert_eq!((services(&cluster, "default"), services(&cluster, "lan")), (none, PoolServices { nat: true, ..none }));
+    for repeated in [set_nat("lan", true), set_default(false)] {
+        assert_eq!(cluster.done(user("root"), repeated), Reply::Unchanged);
+    }
+}
+
+#[test]
+fn only_admins_change_services() {
+    let mut cluster = Cluster::new();
+    for command in [set_default(false), set_nat("default", false)] {
+        assert_eq!(cluster.refused(user("ann"), command).0, Code::Denied);
+    }
+    assert_eq!(cluster.refused(user("root"), set_nat("missing", false)).0, Code::NotFound);
+}
+
+#[test]
+fn a_port_belongs_to_one_vm_until_it_is_withdrawn_or_the_vm_is_deleted() {
+    let mut cluster = Cluster::new();
+    let first = cluster.vm(publishing("8080:80 192.0.2.1:443:443"));
+    let second = cluster.vm(publishing("8080:80/udp 192.0.2.2:443:443"));
+    for taken in ["8080:81", "192.0.2.9:8080:80", "443:443"] {
+        let (code, message) = cluster.refused(user("root"), new_vm(None, publishing(taken)));
+        assert!(code == Code::Exists && message.contains(&format!("on vm {first};")), "{message}");
+        assert_eq!(cluster.refused(user("root"), verb(second, set_publish(taken))).0, Code::Exists);
+    }
+    cluster.verb(first, set_publish("192.0.2.1:443:8443")).unwrap();
+    cluster.verb(second, set_publish("8080:80")).unwrap();
+    cluster.verb(first, VmVerb::Delete).unwrap();
+    cluster.vm(publishing("443:443"));
+}
+
+#[test]
+fn one_vm_cannot_publish_a_port_twice_or_too_many() {
+    let mut cluster = Cluster::new();
+    let too_many: String = (1..=65).map(|port| format!("{port}:80 ")).collect();
+    for invalid in ["80:80 192.0.2.1:80:81", &too_many] {
+        assert_eq!(cluster.refused(user("root"), new_vm(None, publishing(invalid))).0, Code::Invalid);
+    }
+}
