@@ -150,7 +150,9 @@ impl Line {
         self.add("-sandbox", "on,obsolete=deny,elevateprivileges=deny,spawn=deny,resourcecontrol=deny");
         let (accel, cpu) = match accelerator {
             Accelerator::Kvm => ("kvm".to_owned(), "host"),
-            Accelerator::Tcg => (format!("tcg,thread=multi,tb-size={TRANSLATED_MIB}"), "max"),
+            // Without SVM, QEMU omits the CPUID leaf with the address sizes. Linux then assumes 48 bits although it
+            // uses 5-level paging, and returns corrupt paths in /proc.
+            Accelerator::Tcg => (format!("tcg,thread=multi,tb-size={TRANSLATED_MIB}"), "max,min-xlevel=0x8000000a"),
         };
         // Nested virtualisation would expose much more of the host's kernel to an untrusted guest.
         self.add("-accel", accel).add("-cpu", format!("{cpu},vmx=off,svm=off"));
