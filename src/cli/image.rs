@@ -94,9 +94,14 @@ impl Import {
         write_line(client, "images/new", &line).await?;
         let path = format!("{directory}/wait");
         let wait = client.open(&path, open::READ_ONLY).await.map_err(at(&path))?;
+        let data_path = format!("{directory}/data");
+        let upload_to = match input {
+            Some(input) => Some((input, client.open(&data_path, open::WRITE_ONLY).await.map_err(at(&data_path))?)),
+            None => None,
+        };
         let work = async {
-            let uploaded = match input {
-                Some(input) => upload(client, &directory, input, self.has("size=")).await,
+            let uploaded = match upload_to {
+                Some((input, data)) => upload(client, &directory, input, data, self.has("size=")).await,
                 None => Ok(()),
             };
             (uploaded, wait.read(0).await)
@@ -189,10 +194,10 @@ impl Input {
     }
 }
 
-async fn upload(client: &Client, directory: &str, input: Input, has_size: bool) -> Result<(), Failure> {
+/// Sends the input and closes `data`, which ends the upload.
+async fn upload(client: &Client, directory: &str, input: Input, data: File, has_size: bool) -> Result<(), Failure> {
     let path = format!("{directory}/data");
     let size_follows = input.size_bytes.is_none() && !has_size;
-    let data = client.open(&path, open::WRITE_ONLY).await.map_err(at(&path))?;
     let sent_bytes = send(&data, &path, input).await?;
     if size_follows && sent_bytes > 0 {
         write_line(client, &format!("{directory}/ctl"), &format!("set size={sent_bytes}")).await?;

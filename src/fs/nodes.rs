@@ -201,6 +201,9 @@ fn status(asked: &Asked<'_>) -> Result<String, Refusal> {
     for (vm, why) in asked.state.stays(node) {
         text = text.line("stays", format!("vms/{vm}: {why}"));
     }
+    if let Some(image) = asked.state.image_to_hand_over(node.id) {
+        text = text.line("stays", format!("images/{}: another node must fetch it first", image.name));
+    }
     let jobs = asked.state.jobs_on(node.id).count();
     if jobs > 0 && matches!(node.schedule, Schedule::Draining | Schedule::Leaving) {
         text = text.line("stays", format!("jobs, {jobs} of them: their end is waited for"));

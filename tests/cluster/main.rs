@@ -13,6 +13,7 @@ mod disks;
 mod faults;
 mod formation;
 mod guest;
+mod image_copies;
 mod jobs;
 mod lab;
 mod members;

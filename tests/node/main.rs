@@ -11,6 +11,7 @@ mod fixtures;
 mod fronts;
 mod fuse;
 mod guest;
+mod image_import;
 #[path = "../images/mod.rs"]
 mod images;
 mod jobs;

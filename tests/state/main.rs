@@ -9,6 +9,7 @@ mod disks;
 mod entries;
 #[path = "../releases/mod.rs"]
 mod fixtures;
+mod image_imports;
 mod jobs;
 mod layout;
 mod model;

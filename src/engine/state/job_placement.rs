@@ -206,9 +206,7 @@ impl Work<'_> {
             )));
         }
         match &spec.image {
-            Some(image) => {
-                self.state.image_named(image).map_or_else(|| self.check_image(image), super::Image::check_for_job)
-            }
+            Some(image) => self.check_image(image),
             None if has_machine => Err(Refusal::invalid(format!(
                 "invalid job: image= is missing, which isolation={} boots; images/list shows them",
                 spec.isolation
@@ -225,6 +223,10 @@ impl Work<'_> {
     /// Is there what it asks to run in, and may it?
     pub(super) fn check_place(&self, spec: &JobSpec) -> Result<(), Refusal> {
         self.check_isolation(spec)?;
+        spec.image
+            .as_deref()
+            .and_then(|name| self.state.image_named(name))
+            .map_or(Ok(()), super::Image::check_for_job)?;
         self.state.check_offered(spec)?;
         self.check_job_image(spec)?;
         match (spec.vm, spec.isolation == Isolation::Shared) {

@@ -287,7 +287,7 @@ impl Work<'_> {
 
     fn finish_drain(&mut self, id: NodeId) -> Result<(), Refusal> {
         // Jobs are not moved: their end is waited for.
-        if !self.state.is_empty(id) || self.state.is_handing_over_images(id) {
+        if !self.state.is_empty(id) || self.state.image_to_hand_over(id).is_some() {
             return Ok(());
         }
         let Some(node) = self.state.nodes.get(&id).cloned() else { return Ok(()) };

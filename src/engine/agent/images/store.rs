@@ -196,7 +196,7 @@ impl ImageStore {
     }
 
     /// The images that this node lacks and that its VMs use, that a drain hands to it, or whose file it has found.
-    fn fetch_tasks<'s>(&'s self, state: &'s State) -> impl Iterator<Item = Task> + 's {
+    fn fetch_tasks(&self, state: &State) -> Vec<Task> {
         let lacks = |image: &&Image| image.disk.is_some() && !image.nodes.contains(&self.node);
         let is_wanted = |image: &&Image| match image.nodes.is_empty() {
             true => image.failure().is_some() && self.blobs.path(&image.sha256).exists(),
@@ -206,7 +206,9 @@ impl ImageStore {
             }
         };
         let task = |image: &Image| Task::Fetch { name: image.name.clone(), sha256: image.sha256.clone() };
-        state.images().filter(lacks).filter(is_wanted).map(task)
+        // Images with the same content share a file, so they are fetched one after the other.
+        let by_content = state.images().filter(lacks).filter(is_wanted).map(|image| (&image.sha256, image));
+        by_content.collect::<BTreeMap<_, _>>().into_values().map(task).collect()
     }
 
     /// Removes the blobs that no image refers to, and reports copies whose files are gone.

@@ -23,9 +23,9 @@ impl Image {
     }
 }
 
-/// True if the node is not being emptied.
+/// True if the node is up and is not being emptied.
 fn stays(node: &Node) -> bool {
-    matches!(node.schedule, Schedule::Open | Schedule::Cordoned)
+    node.is_there() && matches!(node.schedule, Schedule::Open | Schedule::Cordoned)
 }
 
 impl State {
@@ -35,19 +35,19 @@ impl State {
         images.find(|image| image.disk.is_some() && !image.nodes.contains(&node))
     }
 
-    /// The node that must fetch the image because every node that has it is being drained.
+    /// The node that must fetch the image because every node that has it is being drained or is down.
     pub fn image_heir(&self, image: &Image) -> Option<NodeId> {
         let holders = || image.nodes.iter().filter_map(|node| self.nodes.get(node));
         if image.disk.is_none() || holders().any(stays) || !holders().any(Node::is_there) {
             return None;
         }
-        let can_serve = |node: &&Node| stays(node) && node.is_there() && !node.address.is_empty();
+        let can_serve = |node: &&Node| stays(node) && !node.address.is_empty();
         self.nodes.values().find(can_serve).map(|node| node.id)
     }
 
-    /// True while the drain of a node waits for another node to fetch one of its images.
-    pub(in crate::engine::state) fn is_handing_over_images(&self, node: NodeId) -> bool {
-        self.images.values().any(|image| image.nodes.contains(&node) && self.image_heir(image).is_some())
+    /// An image of this node that another node must fetch before the drain can finish.
+    pub fn image_to_hand_over(&self, node: NodeId) -> Option<&Image> {
+        self.images.values().find(|image| image.nodes.contains(&node) && self.image_heir(image).is_some())
     }
 
     /// Refuses to remove a node that has the only copy of an imported image.
