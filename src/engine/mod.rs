@@ -29,6 +29,7 @@ pub mod state;
 pub mod storage;
 mod submissions;
 mod view;
+pub mod vm_disks;
 
 pub use audit::AuditLines;
 pub use changes::Changes;
@@ -55,8 +56,12 @@ pub trait LocalHost: GuestAccess + Send + Sync + 'static {
     fn console_log(&self, vm: VmId) -> Result<Bytes, Refusal>;
     /// Opens a VM's serial console.
     fn console(&self, vm: VmId) -> BoxFuture<'static, Result<hypervisor::Console, Refusal>>;
-    /// A VM's disk, from its beginning on, as a qcow2 file; None: there is none here.
+    /// A VM's disk in the form in which it moves to another node; None: there is none here.
     fn vm_disk(&self, vm: VmId) -> Result<Option<PieceReader>, Refusal>;
+    /// Export and write-back of disks; None if this host stores none.
+    fn disks(&self) -> Option<&dyn vm_disks::VmDisks> {
+        None
+    }
     /// Lines for `/vms/ID/stats`: what its machine here has used since it was started.
     fn vm_stats(&self, vm: VmId) -> BoxFuture<'static, Result<Vec<(&'static str, String)>, Refusal>>;
     /// What an attempt of a job prints, from its beginning on; None: there is nothing of it on this host.

@@ -1,7 +1,11 @@
-//! `vms/ID/disk`: what a VM has on its disk, as a qcow2 file, while it is off. For whoever may control it, and for the node where it is to go.
+//! `vms/ID/disk`: what a VM has on its disk, as a qcow2 file, while it is off. Users who may control the VM read a
+//! self-contained file and can write one back. The node that the VM moves to reads the transfer form.
+
+mod write;
 
 use super::forward;
 use super::handles::{Open, not_for};
+use super::server::is_node;
 use super::table::Asked;
 use super::tree::{Answer, Handle, OpenMode, gone};
 use crate::engine::PieceReader;
@@ -39,16 +43,29 @@ impl Contents {
             let (id, actual) = (vm.id, vm.actual);
             return Err(Refusal::busy(format!("vm {id} is {actual}, and busy with its disk: stop it, then read it")));
         }
+        if vm.is_disk_being_written() {
+            return Err(Refusal::busy(format!("vm {} is busy: its disk is being written; wait for that", vm.id)));
+        }
         Ok(Contents { disk: vm.disk, generation })
     }
 }
 
 /// Opens it.
 pub(super) fn open(asked: &Asked<'_>, how: OpenMode) -> Result<Arc<dyn Handle>, Refusal> {
+    if how.write {
+        return Ok(write::open(asked, how));
+    }
     if let Some(elsewhere) = forward::of_disk(asked, how)? {
         return Ok(elsewhere);
     }
     Ok(Arc::new(Disk { open: Open::of(asked), reading: Arc::default() }))
+}
+
+async fn reader(open: &Open, id: VmId) -> Result<Option<PieceReader>, Refusal> {
+    match open.server.host().disks() {
+        Some(disks) if !is_node(&open.who) => disks.export(id).await,
+        _ => open.server.host().vm_disk(id),
+    }
 }
 
 async fn read(open: &Open, reading: &mut Option<Reading>, count: usize) -> Result<Bytes, Refusal> {
@@ -57,7 +74,7 @@ async fn read(open: &Open, reading: &mut Option<Reading>, count: usize) -> Resul
     let of = contents()?;
     let reading = match reading {
         Some(reading) => reading,
-        none => none.insert(Reading { reader: open.server.host().vm_disk(id)?, of }),
+        none => none.insert(Reading { reader: reader(open, id).await?, of }),
     };
     let bytes = match &mut reading.reader {
         Some(reader) => reader.read(count).await.map_err(Refusal::again)?,

@@ -397,7 +397,8 @@ impl Server {
             Content::New(maker) => Arc::new(NewHandle::new(open.clone(), maker, how)),
             Content::Stream(stream, _) | Content::Private(stream, _) | Content::Kept(stream) => stream(asked, how)?,
         };
-        let stream = file.kind() == Kind::Stream;
+        // cp(1) seeks over the holes of a sparse file.
+        let stream = file.kind() == Kind::Stream && !(how.write && matches!(file.content, Content::Kept(_)));
         let commands = matches!(file.content, Content::New(_) | Content::Ctl(_) | Content::Whole(_));
         let handle = Arc::new(Guarded { handle, open, file, place, how, _counted: counted, refused: Arc::default() });
         Ok(Opened { handle, stream, commands })
@@ -478,7 +479,7 @@ impl Server {
 }
 
 /// Is it another node that asks for itself?
-fn is_node(who: &Caller) -> bool {
+pub(super) fn is_node(who: &Caller) -> bool {
     who.authenticated_by == BY_A_NODE && who.user == NOBODY
 }
 

@@ -37,6 +37,10 @@ fn next_start(vm: &Vm) -> Option<String> {
     (!changes.is_empty()).then(|| changes.join(" "))
 }
 
+fn disk_write_error(vm: &Vm) -> Option<&str> {
+    vm.disk_write.as_ref().map(|write| &*write.error).filter(|error| !error.is_empty())
+}
+
 fn published(spec: &VmSpec) -> Vec<String> {
     spec.publish.iter().map(ToString::to_string).collect()
 }
@@ -54,6 +58,8 @@ pub(super) fn status(asked: &Asked<'_>) -> Result<String, Refusal> {
         .maybe("moving-to", vm.reserved.and_then(|id| asked.state.node(id)).map(|node| node.name.as_str()))
         .maybe("disk-from", disk_from(asked.state, vm))
         .maybe("disk-trouble", vm.disk_trouble.as_deref())
+        .maybe("disk-write", vm.disk_write.as_ref().map(|write| write.status))
+        .maybe("disk-write-error", disk_write_error(vm))
         .maybe("why", vm.why.as_deref())
         .maybe("pid", vm.pid)
         .maybe("ip", vm.ip)
@@ -113,6 +119,8 @@ fn json_of(state: &State, vm: &Vm) -> Value {
         "moving_to": vm.reserved.and_then(|id| state.node(id)).map(|node| node.name.as_str()),
         "disk_from": disk_from(state, vm),
         "disk_trouble": vm.disk_trouble.as_deref(),
+        "disk_write": vm.disk_write.as_ref().map(|write| write.status.to_string()),
+        "disk_write_error": disk_write_error(vm),
         "why": vm.why.as_deref(),
         "pid": vm.pid,
         "ip": vm.ip,

@@ -81,7 +81,7 @@ static OBJECT_FILES: &[File] = &[
         number: 13,
         name: "disk",
         content: Content::Kept(disk::open),
-        help: "what is on its disk, as a qcow2 file, while it is off",
+        help: "its disk as a qcow2 file, to read or replace while it is off",
     },
     File {
         number: 14,

@@ -7,6 +7,7 @@ use std::time::Instant;
 
 mod disks;
 mod exec;
+mod root_disks;
 mod stopped;
 
 #[test]

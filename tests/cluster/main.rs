@@ -1,6 +1,8 @@
 //! Real clusters: several blixards, each in a network namespace of its own, with the real store between them.
 #![allow(missing_docs, clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing, clippy::panic)]
 
+#[path = "../boot_counter/mod.rs"]
+mod boot_counter;
 #[path = "../images/mod.rs"]
 mod images;
 #[path = "../leftovers/mod.rs"]

@@ -9,6 +9,7 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 mod access;
+mod disk_images;
 mod fence;
 
 /// The console's log, when this is in it.

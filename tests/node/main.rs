@@ -3,6 +3,8 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::indexing_slicing)]
 
 mod backup;
+#[path = "../boot_counter/mod.rs"]
+mod boot_counter;
 mod cloud_init;
 mod crowd;
 mod dialects;

@@ -161,7 +161,7 @@ impl Placements {
         state.nodes().filter(|node| tied.is_none_or(|id| id == node.id)).find(|node| {
             let (memory, cpus) = self.taken(state, node.id, Some(vm.id));
             unfit(state, vm, node).is_none()
-                && memory + vm.spec.memory_bytes <= room(node).0
+                && memory + vm.spec.memory_bytes + mapping_overhead(state, node) <= room(node).0
                 && cpus + u64::from(vm.spec.cpus) <= room(node).1
         })
     }
@@ -178,6 +178,12 @@ fn misplaced(state: &State, vm: &Arc<Vm>, id: NodeId) -> Option<String> {
 fn is_restarted(entry: &Entry, id: VmId) -> bool {
     let restarts = |command: &Command| matches!(command, Command::Vm { vm, verb: VmVerb::Restart, .. } if *vm == id);
     entry.commands.iter().any(restarts)
+}
+
+/// What VMs leave to the host for their page tables.
+fn mapping_overhead(state: &State, node: &Node) -> u64 {
+    let is_counted = state.rules() >= blixard::engine::state::rules::RULES_DISK_IMAGES;
+    if is_counted { room(node).0.div_ceil(129).next_multiple_of(1 << 20) } else { 0 }
 }
 
 /// Memory and CPUs that guests may have.

@@ -8,7 +8,10 @@ use blixard::engine::state::{
 use blixard::text::{Code, Refusal};
 
 pub const NODE: NodeId = NodeId(1);
-pub const NODE_MEMORY_BYTES: u64 = 4 << 30;
+/// The memory that the VMs of a node can have together.
+pub const VM_MEMORY_BYTES: u64 = 4 << 30;
+/// A node has that and the 1/128 that it needs to map it.
+pub const NODE_MEMORY_BYTES: u64 = VM_MEMORY_BYTES + VM_MEMORY_BYTES / 128;
 /// 2026-01-01.
 pub const BEGIN_MS: u64 = 1_767_225_600_000;
 

@@ -4,6 +4,7 @@
 
 mod adapters;
 mod arrays;
+mod boot;
 mod cluster;
 mod disks;
 mod entries;

@@ -118,7 +118,9 @@ impl Model {
     fn has_room(&self, id: u64, vm: &ModelVm) -> bool {
         let others: u64 = self.vms.iter().filter(|(other, _)| **other != id).map(|(_, vm)| vm.promised_bytes).sum();
         let has_image = self.images.get(&vm.spec.image).is_some_and(|(_, here)| *here);
-        self.up && has_image && self.memory_bytes.saturating_sub(others) >= vm.spec.memory_bytes
+        // The host needs 1/128 more than the guests have, counted in whole MiB.
+        let for_vms = (self.memory_bytes * 128 / 129) >> 20 << 20;
+        self.up && has_image && for_vms.saturating_sub(others) >= vm.spec.memory_bytes
     }
 
     fn keyed(&mut self, by: &By, command: &Command) -> Answer {
@@ -478,7 +480,7 @@ impl Model {
             VmVerb::Delete => "delete",
             VmVerb::Set { .. } => "set",
             VmVerb::Address { .. } => "address",
-            VmVerb::Userdata { .. } => panic!("the model has no disk images"),
+            VmVerb::Userdata { .. } | VmVerb::PlaceDisk => panic!("the model has no disk images"),
         };
         let mut cell = self.cell(&vm, column);
         let stopping = vm.row.ends_with("stopping");
@@ -556,7 +558,9 @@ impl Model {
             VmReport::GuestReset => "guest-reset",
             VmReport::DiskLate { .. } => "disk-late",
             VmReport::DiskHere { .. } => "disk-here",
-            VmReport::CloudInit(_) => panic!("the model has no disk images"),
+            VmReport::CloudInit(_) | VmReport::DiskGrown { .. } | VmReport::DiskWrite(_) => {
+                panic!("the model has no disk images")
+            }
             VmReport::Paused => "paused",
             VmReport::Resumed => "resumed",
             VmReport::Failed { may_retry: true, .. } => "failed",

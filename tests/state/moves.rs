@@ -1,6 +1,6 @@
 //! VMs that change their node: lost nodes, drains, and those that wait for room.
 
-use super::cluster::{Cluster, NODE, NODE_MEMORY_BYTES, image, node_up, node_verb, spec, user, verb};
+use super::cluster::{Cluster, NODE, VM_MEMORY_BYTES, image, node_up, node_verb, spec, user, verb};
 use blixard::clock::HybridTime;
 use blixard::engine::state::{
     Actual, By, Command, Conditions, ConstraintChanges, Constraints, ENTRY_FORMAT, Entry, EntryId, Ha, NodeChanges,
@@ -13,7 +13,7 @@ use proptest::sample::select;
 use std::sync::Arc;
 
 /// Memory of which a node has room for four.
-const QUARTER: u64 = NODE_MEMORY_BYTES / 4;
+const QUARTER: u64 = VM_MEMORY_BYTES / 4;
 
 pub fn quarter() -> VmSpec {
     VmSpec { memory_bytes: QUARTER, ..spec() }

@@ -1,6 +1,6 @@
 //! Room that is kept for a VM, or for a job that wants much of a node, among small jobs that never cease.
 
-use super::cluster::{Cluster, NODE_MEMORY_BYTES, node_up, node_verb, spec, user};
+use super::cluster::{Cluster, VM_MEMORY_BYTES, node_up, node_verb, spec, user};
 use super::jobs::{cluster, ended, job_spec, job_verb};
 use super::moves::{by, fenced, join, lose, placed_at};
 use blixard::engine::state::{
@@ -199,7 +199,7 @@ fn nobody_waits_for_what_takes_a_week() {
 fn full_of_memory(spec: VmSpec) -> (Cluster, u64) {
     let mut cluster = cluster();
     join(&mut cluster, "beta");
-    let vm = placed_at(&mut cluster, "beta", VmSpec { memory_bytes: NODE_MEMORY_BYTES / 2, ..spec });
+    let vm = placed_at(&mut cluster, "beta", VmSpec { memory_bytes: VM_MEMORY_BYTES / 2, ..spec });
     for _ in 0..8 {
         cluster.job(quarter());
     }
@@ -209,7 +209,7 @@ fn full_of_memory(spec: VmSpec) -> (Cluster, u64) {
 
 fn quarter() -> JobSpec {
     let spec = job_spec();
-    JobSpec { memory_bytes: NODE_MEMORY_BYTES / 4 - spec.disk_bytes, ..spec }
+    JobSpec { memory_bytes: VM_MEMORY_BYTES / 4 - spec.disk_bytes, ..spec }
 }
 
 /// How many jobs end, each followed by another one, until this is so.

@@ -1,6 +1,6 @@
 //! Random steps: what somebody might do next, mostly sensible, over few names and numbers so that they meet.
 
-use super::cluster::{Cluster, NODE_MEMORY_BYTES, image, new_vm, node_up};
+use super::cluster::{Cluster, NODE_MEMORY_BYTES, VM_MEMORY_BYTES, image, new_vm, node_up};
 use super::transitions::failed;
 use blixard::engine::state::{
     Actual, By, Command, Conditions, Desired, Restart, Role, SpecChanges, VmId, VmReport, VmSpec, VmVerb,
@@ -124,8 +124,8 @@ fn restart() -> impl Strategy<Value = Restart> {
 }
 
 fn memory_bytes() -> impl Strategy<Value = u64> {
-    let part = |n| NODE_MEMORY_BYTES / n;
-    prop_oneof![8 => Just(part(16)), 2 => Just(part(4)), 2 => Just(part(2)), 1 => Just(NODE_MEMORY_BYTES * 2)]
+    let part = |n| VM_MEMORY_BYTES / n;
+    prop_oneof![8 => Just(part(16)), 2 => Just(part(4)), 2 => Just(part(2)), 1 => Just(VM_MEMORY_BYTES * 2)]
 }
 
 fn ip() -> impl Strategy<Value = Option<IpAddr>> {

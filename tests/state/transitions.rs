@@ -201,6 +201,8 @@ fn the_table_is_whole_and_leads_nowhere_else() {
         VmVerb::Pause | VmVerb::Resume | VmVerb::Delete | VmVerb::Set { .. } | VmVerb::Address { .. } => {}
         // It changes no state, and needs a disk image.
         VmVerb::Userdata { .. } => {}
+        // It is not a verb of `ctl`; boot.rs tests it.
+        VmVerb::PlaceDisk => {}
     };
     verbs(&VmVerb::Start);
     let reports = |report: &VmReport| match report {
@@ -209,7 +211,7 @@ fn the_table_is_whole_and_leads_nowhere_else() {
         VmReport::Removed | VmReport::Trouble { .. } | VmReport::Fenced | VmReport::GuestReset => {}
         VmReport::DiskLate { .. } | VmReport::DiskHere { .. } => {}
         // It changes no state.
-        VmReport::CloudInit(_) => {}
+        VmReport::CloudInit(_) | VmReport::DiskGrown { .. } | VmReport::DiskWrite(_) => {}
     };
     reports(&VmReport::GuestReady);
     assert_eq!(columns(&sections["verbs"]).len(), 9 + 1, "nine verbs, and `settled`");

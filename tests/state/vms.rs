@@ -1,6 +1,6 @@
 //! What a VM's commands touch beside its state: names, addresses, memory, attributes, retries, events.
 
-use super::cluster::{BEGIN_MS, Cluster, NODE_MEMORY_BYTES, image, new_vm, node_up, spec, user, verb};
+use super::cluster::{BEGIN_MS, Cluster, VM_MEMORY_BYTES, image, new_vm, node_up, spec, user, verb};
 use super::transitions::failed;
 use blixard::engine::state::node::NO_HYPERVISOR;
 use blixard::engine::state::{
@@ -84,7 +84,7 @@ fn an_address_is_leased_from_new_to_the_end_of_delete() {
 #[test]
 fn memory_is_promised_to_what_may_run_and_no_more_than_there_is() {
     let mut cluster = Cluster::new();
-    let big = || VmSpec { memory_bytes: NODE_MEMORY_BYTES / 2 + (1 << 20), ..spec() };
+    let big = || VmSpec { memory_bytes: VM_MEMORY_BYTES / 2 + (1 << 20), ..spec() };
     let first = cluster.running(big());
     let second = cluster.vm(big());
     let refusal = cluster.verb(second, VmVerb::Start).unwrap_err();
@@ -100,15 +100,13 @@ fn memory_is_promised_to_what_may_run_and_no_more_than_there_is() {
     // Where nobody is there to refuse, it waits until there is room.
     cluster.report(second, VmReport::Started { pid: 1 }).unwrap();
     cluster
-        .verb(second, set(None, SpecChanges { memory_bytes: Some(NODE_MEMORY_BYTES * 2), ..Default::default() }))
+        .verb(second, set(None, SpecChanges { memory_bytes: Some(VM_MEMORY_BYTES * 2), ..Default::default() }))
         .unwrap();
     cluster.done(By::Agent, node_up("boot-2"));
     let vm = cluster.is(second);
     assert_eq!((vm.actual, vm.generation, vm.node), (Actual::Waiting, 1, None));
     assert!(vm.why.as_ref().unwrap().contains("no capacity"));
-    cluster
-        .verb(second, set(None, SpecChanges { memory_bytes: Some(NODE_MEMORY_BYTES), ..Default::default() }))
-        .unwrap();
+    cluster.verb(second, set(None, SpecChanges { memory_bytes: Some(VM_MEMORY_BYTES), ..Default::default() })).unwrap();
     assert_eq!((cluster.is(second).actual, cluster.is(second).generation), (Actual::Starting, 2));
 }
 

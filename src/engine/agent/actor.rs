@@ -241,6 +241,7 @@ impl Actor {
             Step::Report(report) => self.report(vm.generation, report).await,
             Step::Remove => self.remove(vm, stop).await,
             Step::FetchDisk => self.fetch_disk(vm, stop).await,
+            Step::GrowDisk(bytes) => self.grow_disk(bytes, stop).await,
             Step::Start | Step::Wait | Step::Retry | Step::Rest | Step::Abandon => Ok(()),
         }
     }

@@ -5,6 +5,7 @@ use crate::durable;
 use crate::engine::host::disks::Backing;
 use crate::engine::hypervisor::{Boot, BootImage, FirmwareBoot, HypervisorError, ImageFormat, KernelBoot, Machine};
 use crate::engine::state::{DiskFormat, DiskImage, Firmware, State, Vm};
+use crate::engine::storage::blobs;
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -61,7 +62,7 @@ impl BootSource {
 
 /// The file of an imported image on this host.
 pub(super) fn image_path(shared: &Shared, image: &DiskImage) -> PathBuf {
-    shared.options.data.join("blobs").join(&image.sha256)
+    blobs::path(&shared.options.data, &image.sha256)
 }
 
 /// The file of the VM's `cdrom=`.

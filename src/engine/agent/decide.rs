@@ -61,6 +61,8 @@ pub(super) enum Step {
     Remove,
     /// Bring its disk here, then report it.
     FetchDisk,
+    /// Grow the root disk of the running VM to this size, then report it.
+    GrowDisk(u64),
     /// Nothing to do until something changes.
     Wait,
     /// Nothing to do until the retry is due.
@@ -126,7 +128,7 @@ fn with_machine(vm: &Vm, running: Running, asked: Asked, pid: u32) -> Step {
             (Desired::Running, Running::Paused, _) => Step::Resume,
             (Desired::Paused, Running::Paused, Actual::Running) => Step::Report(VmReport::Paused),
             (Desired::Running, Running::Running, Actual::Paused) => Step::Report(VmReport::Resumed),
-            _ => Step::Wait,
+            _ => vm.disk_to_grow().map_or(Step::Wait, Step::GrowDisk),
         },
         // A process for which there should be none.
         Actual::Defined | Actual::Stopped | Actual::Failed | Actual::Deleting | Actual::Waiting => end(asked, true),
@@ -137,6 +139,7 @@ fn without(vm: &Vm, leased: bool) -> Step {
     match vm.actual {
         // It needs it to begin, and is to have it also if it rests.
         Actual::Starting | Actual::Stopped | Actual::Failed if vm.disk_move.is_some() => Step::FetchDisk,
+        Actual::Starting | Actual::Deleting if vm.is_disk_being_written() => Step::Wait,
         // Its fence would not let it begin, and that is nobody's failure.
         Actual::Starting if vm.fenced && !leased => Step::Wait,
         Actual::Starting => Step::Start,

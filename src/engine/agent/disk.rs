@@ -1,24 +1,33 @@
 //! The disk of a VM on this host: whose it is, and which, and how it comes here from the node that has it.
 
+mod export;
+mod transfer;
+mod write_back;
+
+pub(super) use write_back::WriteLocks;
+
 use super::parting::free_aside;
 use super::record::remove_if_there;
 use super::resources::Resource;
 use super::start::claim_folder;
-use super::{Shared, disk_marks};
+use super::{Agent, Shared, disk_marks};
 use crate::durable;
 use crate::engine::PieceReader;
 use crate::engine::host::HostError;
 use crate::engine::host::disks::Backing;
 use crate::engine::hypervisor::Machine;
 use crate::engine::state::{DiskId, DiskMove, NodeId, Vm, VmId};
+use crate::engine::vm_disks::{DiskUpload, VmDisks};
 use crate::text::Refusal;
+use async_trait::async_trait;
 use bytes::Bytes;
 use futures::StreamExt;
 use futures::stream::BoxStream;
 use std::fmt;
-use std::io;
+use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use tokio::sync::OwnedSemaphorePermit;
 
 /// A VM's disk, in its folder.
 pub(super) const DISK: &str = "disk.qcow2";
@@ -114,6 +123,9 @@ fn set_disk_aside(shared: &Shared, vm: u64) -> io::Result<()> {
     remove_if_there(&disk_mark(shared, vm))?;
     let aside = free_aside(&folder)?;
     std::fs::create_dir(&aside)?;
+    for name in transfer::COMPANION_FILES.into_iter().filter(|name| folder.join(name).exists()) {
+        std::fs::rename(folder.join(name), aside.join(name))?;
+    }
     std::fs::rename(path, aside.join(DISK))?;
     tracing::warn!(vm, aside = %aside.display(), "there was another disk in its folder; it is set aside");
     Ok(())
@@ -204,7 +216,11 @@ pub(super) async fn fetch(shared: &Shared, vm: &Vm, disk: DiskMove) -> Result<()
         return Ok(());
     }
     let pieces = (shared.options.disk_of)(disk.from, vm.id).map(|piece| piece.map_err(|why| HostError(why.sentence)));
-    let came = shared.host.disks.receive(&path, pieces.boxed(), shared.host.guest_ids(vm.id.0)).await;
+    let pieces = match vm.boot {
+        Some(_) => transfer::receive_companions(&folder, pieces.boxed()).await.map_err(|error| error.to_string())?,
+        None => pieces.boxed(),
+    };
+    let came = shared.host.disks.receive(&path, pieces, shared.host.guest_ids(vm.id.0)).await;
     if came.map_err(|error| error.to_string())? {
         note_made(shared, vm.id.0).map_err(io)?;
     }
@@ -230,9 +246,49 @@ pub(super) fn is_superseded(shared: &Shared, vm: &Vm) -> bool {
     vm.disk_at().is_some() && matches!(whose, Ok(Whose::Known(mark)) if mark.is_superseded(&Mark::of(vm)))
 }
 
-/// A VM's disk, to be read from its beginning; None: it was never made.
-pub(super) fn read(shared: &Shared, vm: VmId) -> Result<Option<PieceReader>, Refusal> {
-    let failed = |error: HostError| Refusal::fault(format!("the disk of vm {vm} can't be read: {error}"));
+#[async_trait]
+impl VmDisks for Agent {
+    async fn export(&self, vm: VmId) -> Result<Option<PieceReader>, Refusal> {
+        export::export(&self.0, vm).await
+    }
+
+    async fn begin_write(&self, vm: VmId) -> Result<DiskUpload, Refusal> {
+        write_back::begin(&self.0, vm).await
+    }
+}
+
+/// At startup: ends the writes and exports that the previous run left unfinished.
+pub(super) async fn recover(shared: &Shared) -> io::Result<()> {
+    write_back::recover_all(shared).await;
+    for vm in shared.records.vms()? {
+        write_back::remove_upload(shared, VmId(vm));
+        export::remove_stale_copies(&shared.records.of(vm));
+    }
+    Ok(())
+}
+
+fn unreadable(vm: VmId, error: impl fmt::Display) -> Refusal {
+    Refusal::fault(format!("the disk of vm {vm} can't be read: {error}"))
+}
+
+/// A VM's disk as another node receives it (see `transfer.rs`); None: it was never made.
+pub(super) fn read_for_move(shared: &Shared, vm: VmId) -> Result<Option<PieceReader>, Refusal> {
+    let (permit, directory) = (admit_reader(shared, vm)?, shared.records.of(vm.0));
+    let companions = match shared.engine.state().vm(vm).is_some_and(|vm| vm.boot.is_some()) {
+        true => transfer::encode_companions(&directory).map_err(|error| unreadable(vm, error))?,
+        false => Vec::new(),
+    };
+    let disk = shared.host.disks.open(&directory.join(DISK)).map_err(|error| unreadable(vm, error))?;
+    Ok(disk.map(|disk| stream_file(permit, io::Cursor::new(companions).chain(disk))))
+}
+
+fn stream_file(permit: OwnedSemaphorePermit, mut file: impl Read + Send + 'static) -> PieceReader {
+    PieceReader::begin(permit, move |out| io::copy(&mut file, out).map(drop))
+}
+
+/// Checks that the disk in a VM's directory is its own and is not in use, and takes a reader's slot.
+fn admit_reader(shared: &Shared, vm: VmId) -> Result<OwnedSemaphorePermit, Refusal> {
+    let failed = |error: HostError| unreadable(vm, error);
     if let Some(gone) = is_gone(shared, vm.0).map_err(failed)? {
         return Err(Refusal::fault(gone));
     }
@@ -257,9 +313,7 @@ pub(super) fn read(shared: &Shared, vm: VmId) -> Result<Option<PieceReader>, Ref
             "the disk of vm {vm} is busy: {process} can't be ended, and may write to it"
         )));
     }
-    let place = shared.disks_read.clone().try_acquire_owned().map_err(|_full| {
+    shared.disks_read.clone().try_acquire_owned().map_err(|_full| {
         Refusal::again(format!("interrupted: {READ_MAX} disks are read from this node already; try again"))
-    })?;
-    let disk = shared.host.disks.open(&shared.records.of(vm.0).join(DISK)).map_err(failed)?;
-    Ok(disk.map(|mut disk| PieceReader::begin(place, move |out| io::copy(&mut disk, out).map(drop))))
+    })
 }

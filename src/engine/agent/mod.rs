@@ -207,6 +207,7 @@ struct Shared {
     actors_made: AtomicU64,
     /// Places for those who read disks here.
     disks_read: Arc<Semaphore>,
+    disk_writes: disk::WriteLocks,
     /// Machines that run, for those who want their consoles.
     instances: Mutex<HashMap<VmId, Arc<dyn Instance>>>,
 }
@@ -313,11 +314,13 @@ impl Agent {
             actors: Mutex::default(),
             actors_made: AtomicU64::new(0),
             disks_read: Arc::new(Semaphore::new(disk::READ_MAX)),
+            disk_writes: disk::WriteLocks::default(),
             instances: Mutex::default(),
         }));
         agent.0.guest_agent.check().await;
         network::start(&agent.0).map_err(AgentError::Task)?;
         reconciler::clear_up(&agent.0).await?;
+        disk::recover(&agent.0).await.map_err(io(agent.0.records.folder()))?;
         reconciler::start(&agent.0).map_err(AgentError::Task)?;
         Ok(agent)
     }
@@ -495,7 +498,11 @@ impl LocalHost for Agent {
     }
 
     fn vm_disk(&self, vm: VmId) -> Result<Option<PieceReader>, Refusal> {
-        disk::read(&self.0, vm)
+        disk::read_for_move(&self.0, vm)
+    }
+
+    fn disks(&self) -> Option<&dyn super::vm_disks::VmDisks> {
+        Some(self)
     }
 
     fn vm_stats(&self, vm: VmId) -> BoxFuture<'static, Result<Vec<(&'static str, String)>, Refusal>> {

@@ -2,7 +2,9 @@
 
 pub mod qcow2;
 
-use super::{HostError, command::run};
+use super::HostError;
+use super::command::{PROGRAM_WITHIN, run};
+use super::sandbox::Sandbox;
 use crate::text::size;
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -85,12 +87,23 @@ impl Disks for NoDisks {
 
 /// So much of the file system stays free of disks that come from elsewhere, in bytes: a node whose disk is full steps aside.
 const KEPT_FREE_BYTES: u64 = 1 << 30;
+/// How much a resize may add to a file, in bytes: twice the largest L1 table that QEMU allows.
+const RESIZE_METADATA_BYTES_MAX: u64 = 64 << 20;
 /// After so many bytes it is looked again whether there is room.
 const LOOK_EVERY_BYTES: u64 = 64 << 20;
 
-fn check_room(path: &Path) -> Result<(), HostError> {
+fn free_bytes(path: &Path) -> Result<u64, HostError> {
     let of = rustix::fs::statvfs(path).map_err(|error| HostError::io(path.display(), error))?;
-    let free = of.f_bavail.saturating_mul(of.f_frsize);
+    Ok(of.f_bavail.saturating_mul(of.f_frsize))
+}
+
+/// How much a copy of a disk may take on the file system of this file.
+pub(crate) fn usable_bytes(path: &Path) -> Result<u64, HostError> {
+    Ok(free_bytes(path)?.saturating_sub(KEPT_FREE_BYTES))
+}
+
+fn check_room(path: &Path) -> Result<(), HostError> {
+    let free = free_bytes(path)?;
     if free < KEPT_FREE_BYTES + LOOK_EVERY_BYTES {
         let (free, kept) = (size::print(free), size::print(KEPT_FREE_BYTES));
         return Err(HostError(format!("{free} are free in {}, and {kept} stay free there: make room", path.display())));
@@ -99,7 +112,10 @@ fn check_room(path: &Path) -> Result<(), HostError> {
 }
 
 /// Writes what comes into a new file, holes where there is nothing but zeros, and has it on the disk; gives its size in bytes.
-async fn write_sparse(path: &Path, mut pieces: Pieces) -> Result<u64, HostError> {
+pub(crate) async fn write_sparse<E: From<HostError>>(
+    path: &Path,
+    mut pieces: BoxStream<'_, Result<Bytes, E>>,
+) -> Result<u64, E> {
     let io = |error: io::Error| HostError::io(path.display(), error);
     let mut file = tokio::fs::File::create(path).await.map_err(io)?;
     let (mut size, mut looked) = (0, 0);
@@ -135,7 +151,7 @@ fn header(path: &Path) -> Result<Option<Header>, HostError> {
 }
 
 /// Makes a disk private to the user that its VM runs as.
-fn hand_over(path: &Path, owner: Option<(u32, u32)>) -> io::Result<()> {
+pub(crate) fn hand_over(path: &Path, owner: Option<(u32, u32)>) -> io::Result<()> {
     let (uid, gid) = owner.unzip();
     std::fs::set_permissions(path, PermissionsExt::from_mode(0o600))?;
     std::os::unix::fs::chown(path, uid, gid)
@@ -160,14 +176,21 @@ async fn create(
     named.map_err(|error| HostError::io(path.display(), error))
 }
 
-/// Grows a disk that is smaller than `bytes`. Its VM may have rewritten the header, so no file that it names is opened.
-async fn grow(path: &Path, bytes: u64) -> Result<(), HostError> {
+/// Grows a disk that is smaller than `bytes`. The file is untrusted: no file that it names is opened, and root does
+/// not parse it.
+async fn grow(path: &Path, bytes: u64, owner: Option<(u32, u32)>) -> Result<(), HostError> {
     if header(path)?.is_none_or(|header| header.has_data_file || header.virtual_bytes >= bytes) {
         return Ok(());
     }
-    let file = serde_json::json!({"driver": "file", "filename": utf8(path)?});
+    let file = serde_json::json!({"driver": "file", "filename": if owner.is_some() { "/output" } else { utf8(path)? }});
     let disk = format!("json:{}", serde_json::json!({"driver": "qcow2", "file": file, "backing": null}));
-    run("qemu-img", &["resize", "-q", &disk, &bytes.to_string()]).await.map(drop)
+    let arguments = ["resize", "-q", &disk, &bytes.to_string()];
+    if owner.is_none() {
+        return run("qemu-img", &arguments).await.map(drop);
+    }
+    let length = std::fs::metadata(path).map_err(|error| HostError::io(path.display(), error))?.len();
+    let output = Some((path, length + RESIZE_METADATA_BYTES_MAX));
+    Sandbox { run_as: owner, inputs: &[], output, timeout: PROGRAM_WITHIN }.run("qemu-img", &arguments).await.map(drop)
 }
 
 #[async_trait]
@@ -178,7 +201,7 @@ impl Disks for QemuImg {
     }
 
     async fn make(&self, path: &Path, bytes: u64, owner: Option<(u32, u32)>) -> Result<(), HostError> {
-        if self.has(path)? { grow(path, bytes).await } else { create(path, bytes, None, owner).await }
+        if self.has(path)? { grow(path, bytes, owner).await } else { create(path, bytes, None, owner).await }
     }
 
     async fn make_overlay(
@@ -188,7 +211,7 @@ impl Disks for QemuImg {
         backing: &Backing,
         owner: Option<(u32, u32)>,
     ) -> Result<(), HostError> {
-        if self.has(path)? { grow(path, bytes).await } else { create(path, bytes, Some(backing), owner).await }
+        if self.has(path)? { grow(path, bytes, owner).await } else { create(path, bytes, Some(backing), owner).await }
     }
 
     fn is_overlay(&self, path: &Path) -> Result<bool, HostError> {

@@ -441,7 +441,7 @@ impl VmVerb {
             | VmVerb::Delete => ENTRY_FORMAT_MIN,
             VmVerb::Set { changes, .. } => changes.since(),
             VmVerb::Address { .. } => RULES_POSITIONAL,
-            VmVerb::Userdata { .. } => RULES_DISK_IMAGES,
+            VmVerb::Userdata { .. } | VmVerb::PlaceDisk => RULES_DISK_IMAGES,
         }
     }
 }
@@ -463,7 +463,7 @@ impl VmReport {
             | VmReport::GuestReset
             | VmReport::DiskLate { .. }
             | VmReport::DiskHere { .. } => ENTRY_FORMAT_MIN,
-            VmReport::CloudInit(_) => RULES_DISK_IMAGES,
+            VmReport::CloudInit(_) | VmReport::DiskGrown { .. } | VmReport::DiskWrite(_) => RULES_DISK_IMAGES,
         }
     }
 }
@@ -533,6 +533,8 @@ pub enum VmVerb {
         /// The validated text; empty removes it.
         text: String,
     },
+    /// Chooses a node for a disk that has none, before the disk is written.
+    PlaceDisk,
 }
 
 /// What an agent saw of a VM, always of one generation.
@@ -587,6 +589,13 @@ pub enum VmReport {
     },
     /// The guest reported how far cloud-init got.
     CloudInit(CloudInit),
+    /// The root disk of the running VM has grown.
+    DiskGrown {
+        /// Its size now.
+        bytes: u64,
+    },
+    /// A write to the disk has started or ended. It comes from the node that has the disk, for any generation.
+    DiskWrite(super::DiskWrite),
 }
 
 /// What can be done to a job.

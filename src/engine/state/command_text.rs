@@ -234,6 +234,7 @@ impl fmt::Display for VmVerb {
             }
             // The text may hold secrets.
             VmVerb::Userdata { text } => write!(f, "userdata bytes={}", text.len()),
+            VmVerb::PlaceDisk => f.write_str("place-disk"),
         }
     }
 }
@@ -279,6 +280,8 @@ impl fmt::Display for VmReport {
             VmReport::DiskLate { copy, why } => write!(f, "disk-late copy={copy} why={}", quote(why)),
             VmReport::DiskHere { copy } => write!(f, "disk-here copy={copy}"),
             VmReport::CloudInit(report) => write!(f, "cloud-init status={}", report.status),
+            VmReport::DiskGrown { bytes } => write!(f, "disk-grown size={}", size::print(*bytes)),
+            VmReport::DiskWrite(write) => write!(f, "disk-write status={} why={}", write.status, quote(&write.error)),
             VmReport::Paused => f.write_str("paused"),
             VmReport::Resumed => f.write_str("resumed"),
             VmReport::Failed { sentence, may_retry } => write!(f, "failed retry={may_retry} why={}", quote(sentence)),

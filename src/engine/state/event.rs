@@ -139,6 +139,10 @@ pub enum What {
     RulesRaised(u8),
     /// The guest reported how far cloud-init got.
     CloudInit(CloudInitStatus),
+    /// The root disk of a running VM has grown.
+    DiskGrown,
+    /// A write to a VM's disk has started or ended.
+    DiskWrite(super::DiskWriteStatus),
 }
 
 impl What {
@@ -189,6 +193,8 @@ impl What {
             | What::Moving(_)
             | What::TakenOff
             | What::DiskMoved
+            | What::DiskGrown
+            | What::DiskWrite(_)
             | What::RulesRaised(_)
             | What::CloudInit(_)
             | What::Cordoned
@@ -257,6 +263,8 @@ impl fmt::Display for What {
             What::Pausing => f.write_str("pausing"),
             What::Resuming => f.write_str("resuming"),
             What::Paused => f.write_str("paused"),
+            What::DiskGrown => f.write_str("disk grown"),
+            What::DiskWrite(status) => write!(f, "disk write {status}"),
             What::Resumed => f.write_str("resumed"),
             What::Stopping => f.write_str("stopping"),
             What::Stopped => f.write_str("stopped"),

@@ -102,7 +102,7 @@ pub use rule::Isolation;
 pub use settings::{Settings, SettingsChanges};
 pub use spec::{Ha, Restart, SpecChanges, VmSpec};
 pub use user::{NOBODY, Operation, Role, User};
-pub use vm::{Actual, CloudInit, CloudInitStatus, Desired, DiskId, DiskMove, Vm};
+pub use vm::{Actual, CloudInit, CloudInitStatus, Desired, DiskId, DiskMove, DiskWrite, DiskWriteStatus, Vm};
 pub use votes::{RaftChange, RaftMembers, RaftStep};
 
 use crate::added;

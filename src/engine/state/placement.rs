@@ -6,6 +6,8 @@
 use super::node::{Closed, NO_HYPERVISOR};
 use super::obstacle::Obstacle;
 use super::room::Waits;
+use super::rules::RULES_DISK_IMAGES;
+use super::spec::UNIT_BYTES;
 use super::{Node, NodeId, Place, State, Vm, VmId};
 use crate::mutants::{Mutant, planted};
 use crate::text::{Refusal, size};
@@ -85,7 +87,16 @@ impl State {
     /// there is room for it.
     fn left(&self, node: &Node, vm: &Vm, back: Promised) -> (u64, u64, u64) {
         let own = vm.holds().filter(|(id, _)| *id == node.id).fold(back, |sum, (_, own)| sum.and(own));
-        self.room_beside(node, self.promised(node.id).less(own))
+        let (bytes, cpus, disk_bytes) = self.room_beside(node, self.promised(node.id).less(own));
+        (bytes.saturating_sub(self.mapping_overhead(node)), cpus, disk_bytes)
+    }
+
+    /// The part of a node's memory that VMs cannot have, because the host needs 1/128 of each guest's memory to map it.
+    fn mapping_overhead(&self, node: &Node) -> u64 {
+        if self.rules() < RULES_DISK_IMAGES {
+            return 0;
+        }
+        node.memory_for_guests().div_ceil(129).next_multiple_of(UNIT_BYTES)
     }
 
     /// What is left of a node: (memory, virtual CPUs, space for disks).
@@ -371,6 +382,15 @@ mod tests {
         assert_eq!(at(&State::new(), &vm(1)).unwrap_err(), "no capacity: there is no other node");
         let many = at(&nodes(&[(false, 1, 0); 9]), &vm(1)).unwrap_err();
         assert!(many.ends_with("; n5 is down; and 4 more will not do"), "{many}");
+    }
+
+    #[test]
+    fn page_tables_count_only_under_the_new_rules() {
+        let under = |rules, gib| State { rules, ..nodes(&[(true, gib, 64)]) };
+        assert_eq!(at(&under(None, 128), &vm(64)), Ok(1));
+        let full = at(&under(Some(RULES_DISK_IMAGES), 128), &vm(64)).unwrap_err();
+        assert!(full.contains("it wants 64G of memory"), "{full}");
+        assert_eq!(at(&under(Some(RULES_DISK_IMAGES), 129), &vm(64)), Ok(1));
     }
 
     #[test]

@@ -121,6 +121,7 @@ fn left_behind(mut vm: Vm, was: Option<&str>) -> (Vm, What) {
     let then = if to_run { ": make sure that it does not run there any more, then start it, or delete it" } else { "" };
     let sentence = format!("{place} when the backup was made, which is of another cluster{then}{disk}");
     (vm.node, vm.disk_move, vm.disk_trouble, vm.reserved) = (None, None, None, None);
+    vm.abandon_disk_write();
     (vm.pid, vm.started, vm.guest_ready) = (None, None, false);
     (vm.promised_bytes, vm.promised_cpus, vm.retry_at_ms, vm.unfenced_before) = (0, 0, None, false);
     (vm.error, vm.why) = (Some(bounded(&sentence, ERROR_BYTES_MAX)), None);

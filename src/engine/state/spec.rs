@@ -74,7 +74,7 @@ pub struct SpecChanges {
     pub cpus: Option<u32>,
     /// See [`VmSpec::memory_bytes`]; at the next start.
     pub memory_bytes: Option<u64>,
-    /// See [`VmSpec::disk_bytes`]; at the next start. It only grows.
+    /// See [`VmSpec::disk_bytes`]. It only grows: a root disk at once, a data disk at the next start.
     pub disk_bytes: Option<u64>,
     /// See [`VmSpec::restart`]; at once.
     pub restart: Option<Restart>,

@@ -29,10 +29,12 @@
 mod boot;
 mod cloud_init;
 mod disk;
+mod disk_write;
 mod lost;
 
 pub use cloud_init::{CloudInit, CloudInitStatus};
 pub use disk::{DiskId, DiskMove};
+pub use disk_write::{DiskWrite, DiskWriteStatus};
 
 use super::event::{EVENT_SENTENCE_BYTES_MAX, Event, Subject, What, bounded};
 use super::words::words;
@@ -172,6 +174,9 @@ pub struct Vm {
     /// What the guest reported about cloud-init in this generation.
     #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
     pub cloud_init: Option<CloudInit>,
+    /// The last write to `vms/ID/disk`.
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    pub disk_write: Option<DiskWrite>,
 }
 
 /// What a verb or a report leads to.
@@ -231,12 +236,14 @@ impl Vm {
             boot: None,
             userdata: None,
             cloud_init: None,
+            disk_write: None,
         }
     }
 
     /// Is it as it was asked to be, or failed with no retry due? `wait` waits for this.
     pub fn settled(&self) -> bool {
         match (self.desired, self.actual) {
+            _ if self.is_disk_being_written() => false,
             (Desired::Running, Actual::Running) | (Desired::Paused, Actual::Paused) => true,
             (Desired::Stopped, Actual::Stopped | Actual::Defined) => true,
             (_, Actual::Failed) => self.retry_at_ms.is_none(),
@@ -382,6 +389,7 @@ impl Vm {
                 Ok(self.disk_is_late(*copy, why).map_or(Change::Nothing, Change::Now))
             }
             (VmReport::DiskHere { copy }, _) => Ok(self.disk_arrived(*copy).map_or(Change::Nothing, Change::Now)),
+            (VmReport::DiskGrown { bytes }, _) => Ok(self.disk_grown(*bytes)),
             (VmReport::CloudInit(report), _) => Ok(self.cloud_init_reported(report)),
             (VmReport::Started { pid }, Actual::Starting) => {
                 (self.actual, self.pid, self.started) = (Actual::Running, Some(*pid), Some(now));

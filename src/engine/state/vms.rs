@@ -98,6 +98,7 @@ impl Work<'_> {
             VmVerb::Set { name, changes } => self.vm_set(&mut vm, name.as_deref(), changes),
             VmVerb::Address { pool, ip } => self.vm_address(&mut vm, pool.as_deref(), *ip),
             VmVerb::Userdata { text } => vm.set_userdata(text),
+            VmVerb::PlaceDisk => self.place_disk(&mut vm),
         }?;
         self.carry_out(vm, change, WithoutRoom::Refuse)
     }
@@ -155,6 +156,10 @@ impl Work<'_> {
 
     pub(super) fn vm_report(&mut self, id: VmId, generation: u64, report: &VmReport) -> Result<Reply, Refusal> {
         let mut vm = self.vm_there(id)?;
+        if let VmReport::DiskWrite(write) = report {
+            let change = vm.disk_write_reported(self.node, write)?;
+            return self.carry_out(vm, change, WithoutRoom::Wait);
+        }
         if vm.node != Some(self.node) {
             return Err(Refusal::denied(format!("no permission: vm {id} is not placed on node {}", self.node)));
         }

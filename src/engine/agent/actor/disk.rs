@@ -1,7 +1,9 @@
-//! A VM whose disk is on its way here: it begins when the disk has come, and rests here only then.
+//! An actor's steps for a VM's disk: fetching it from another node, and growing it while the VM runs.
 
-use super::Actor;
+use super::trouble::TRIED_AGAIN;
+use super::{Actor, in_time};
 use crate::engine::agent::disk;
+use crate::engine::hypervisor::HypervisorError;
 use crate::engine::state::{Actual, DiskMove, Vm, VmReport};
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
@@ -24,6 +26,25 @@ impl Actor {
         let generation = self.shared.engine.state().vm(self.id).map_or(vm.generation, |vm| vm.generation);
         self.report(generation, VmReport::DiskHere { copy: wanted.copy }).await?;
         disk::confirm(&self.shared, self.id).map_err(|error| format!("the mark of its disk: {error}"))
+    }
+
+    /// Grows the root disk. After a failure it pauses, and the actor decides again.
+    pub(super) async fn grow_disk(&mut self, bytes: u64, stop: &CancellationToken) -> Result<(), String> {
+        let Some(held) = &self.held else { return Ok(()) };
+        let (instance, generation) = (held.instance.clone(), held.generation);
+        match in_time(instance.grow_disk(bytes)).await {
+            Ok(()) => {
+                self.report(generation, VmReport::DiskGrown { bytes }).await?;
+                return self.trouble_is_over().await;
+            }
+            Err(HypervisorError::Gone) => {}
+            Err(error) => self.trouble(format!("its disk cannot be grown: {error}{TRIED_AGAIN}")).await?,
+        }
+        tokio::select! {
+            exit = instance.exited() => self.has_ended(exit),
+            _is_stopping = self.waits(stop) => {}
+        }
+        Ok(())
     }
 
     async fn until_fetched(&self, vm: &Vm, wanted: DiskMove) -> Result<(), String> {

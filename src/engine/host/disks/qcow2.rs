@@ -1,5 +1,6 @@
 //! The header of a qcow2 file (QEMU's docs/interop/qcow2).
 
+use crate::text::{Refusal, size};
 use std::fs::File;
 use std::io::{self, Read};
 use std::path::Path;
@@ -44,4 +45,24 @@ impl Header {
         File::open(path)?.take(HEADER_BYTES as u64).read_to_end(&mut bytes)?;
         Ok(Header::parse(&bytes))
     }
+}
+
+/// Checks the header of a file that is to replace a disk of this size. None stands for a file that is not qcow2.
+///
+/// # Errors
+/// EINVAL: it is not qcow2, needs other files, or is too large.
+pub fn check_upload_header(header: Option<Header>, disk_bytes: u64) -> Result<(), Refusal> {
+    let problem = match header {
+        None => "it is not a qcow2 file".to_owned(),
+        Some(header) if header.has_backing_file => "it names a backing file".to_owned(),
+        Some(header) if header.has_data_file => "it names an external data file".to_owned(),
+        Some(header) if header.virtual_bytes > disk_bytes => {
+            let (has, allowed) = (size::print(header.virtual_bytes), size::print(disk_bytes));
+            return Err(Refusal::invalid(format!(
+                "invalid disk: its virtual size is {has} and the VM has disk={allowed}; set disk= first"
+            )));
+        }
+        Some(_) => return Ok(()),
+    };
+    Err(Refusal::invalid(format!("invalid disk: {problem}; convert it with qemu-img convert -O qcow2")))
 }

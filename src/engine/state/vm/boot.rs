@@ -1,12 +1,15 @@
 //! VMs that boot from a disk image: the image that they are pinned to, and the attributes that depend on it.
 
-use super::Vm;
+use super::{Change, Vm};
 use crate::engine::state::spec::UNIT_BYTES;
-use crate::engine::state::{DiskFormat, DiskImage, Ha, State, VmSpec};
+use crate::engine::state::{DiskFormat, DiskImage, Firmware, Ha, State, VmSpec, What};
 use crate::text::{Refusal, size};
+use std::sync::Arc;
 
 /// The size of the empty disk of a VM that boots from an ISO and has no `disk=`: enough to install a server.
 const ISO_DISK_BYTES: u64 = 10 << 30;
+/// The least memory for UEFI. With too little, OVMF stops before it prints anything.
+const UEFI_MEMORY_BYTES_MIN: u64 = 128 << 20;
 
 impl State {
     /// The disk image that a new VM boots from, if it is one, and the spec with the defaults of that image.
@@ -43,6 +46,10 @@ impl State {
                 "invalid ha=restart: a VM of the disk image '{name}' has its root disk on one node; leave out ha="
             )));
         }
+        if spec.firmware == Some(Firmware::Uefi) && spec.memory_bytes < UEFI_MEMORY_BYTES_MIN {
+            let (given, least) = (size::print(spec.memory_bytes), size::print(UEFI_MEMORY_BYTES_MIN));
+            return Err(Refusal::invalid(format!("invalid memory={given}: firmware=uefi needs at least {least}")));
+        }
         match spec.disk_bytes.filter(|bytes| image.format != DiskFormat::Iso && *bytes < smallest_disk(image)) {
             Some(bytes) => Err(Refusal::invalid(format!(
                 "invalid disk={}: the image '{name}' needs at least {}",
@@ -72,6 +79,20 @@ impl Vm {
     /// The names of the images that it needs to start.
     pub fn images(&self) -> impl Iterator<Item = &str> {
         std::iter::once(self.spec.image.as_str()).chain(self.spec.cdrom.as_deref())
+    }
+
+    /// The size to grow the root disk to, if `disk=` was raised while the VM runs. A data disk grows at the next start.
+    pub fn disk_to_grow(&self) -> Option<u64> {
+        self.spec.disk_bytes.filter(|bytes| self.boot.is_some() && self.runs_with().disk_bytes < Some(*bytes))
+    }
+
+    /// Its node has grown the root disk of the running VM.
+    pub(super) fn disk_grown(&mut self, bytes: u64) -> Change {
+        if self.disk_to_grow().is_none_or(|wanted| bytes > wanted) || self.runs_with().disk_bytes >= Some(bytes) {
+            return Change::Nothing;
+        }
+        self.begun_with = Some(Arc::new(VmSpec { disk_bytes: Some(bytes), ..self.runs_with().clone() }));
+        Change::Now(What::DiskGrown)
     }
 
     /// True if it needs the image to start, or runs with it.

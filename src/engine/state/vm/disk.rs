@@ -65,6 +65,7 @@ impl Vm {
     pub(super) fn disk_arrived(&mut self, copy: u64) -> Option<What> {
         self.disk_move.take_if(|disk| disk.copy == copy)?;
         (self.disk.copy, self.disk_trouble) = (copy, None);
+        self.abandon_disk_write();
         Some(What::DiskMoved)
     }
 

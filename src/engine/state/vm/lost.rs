@@ -74,6 +74,7 @@ impl Vm {
     /// The only disk that counted is gone with this node, by the entry `seq`. Nothing of it runs: that would need the disk.
     pub(in crate::engine::state) fn disk_lost(&mut self, called: &str, seq: u64) -> Change {
         (self.disk, self.disk_move, self.disk_trouble) = (DiskId { since: seq, copy: 0 }, None, None);
+        self.abandon_disk_write();
         if self.actual == Actual::Deleting {
             return Change::Now(What::Deleting);
         }

@@ -1,0 +1,117 @@
+//! A write to `vms/ID/disk`, which replaces the disk of a stopped VM.
+//!
+//! The node that has the disk reports the start of the write before it takes any data, so the log orders the write
+//! against starts, moves and other writes. Those that come later wait until the node has reported the outcome.
+
+use super::{Actual, Change, Desired, ERROR_BYTES_MAX, Vm};
+use crate::engine::state::apply::Work;
+use crate::engine::state::event::bounded;
+use crate::engine::state::placement::place;
+use crate::engine::state::words::words;
+use crate::engine::state::{NodeId, What};
+use crate::text::Refusal;
+use serde::{Deserialize, Serialize};
+use std::sync::Arc;
+
+words!(
+    /// How far a write to a VM's disk got.
+    DiskWriteStatus: "disk write status" {
+        /// Data is being received or checked.
+        Writing = "writing",
+        /// The disk was replaced.
+        Done = "done",
+        /// The disk was not replaced.
+        Failed = "failed",
+    }
+);
+
+/// The last write to a VM's disk.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DiskWrite {
+    /// How far it got.
+    pub status: DiskWriteStatus,
+    /// Why it failed; empty otherwise.
+    pub error: Arc<str>,
+}
+
+impl DiskWrite {
+    /// A write without an error.
+    pub fn new(status: DiskWriteStatus) -> DiskWrite {
+        DiskWrite { status, error: Arc::default() }
+    }
+
+    /// A write that failed for this reason.
+    pub fn failed(error: &str) -> DiskWrite {
+        DiskWrite { status: DiskWriteStatus::Failed, error: bounded(error, ERROR_BYTES_MAX) }
+    }
+}
+
+impl Vm {
+    /// True between the start of a write to its disk and the report of the outcome.
+    pub fn is_disk_being_written(&self) -> bool {
+        self.disk_write.as_ref().is_some_and(|write| write.status == DiskWriteStatus::Writing)
+    }
+
+    /// Checks that a write to its disk can start.
+    ///
+    /// # Errors
+    /// EINVAL: it has no disk. EBUSY: it is not stopped, or its disk is being moved or written.
+    pub fn check_disk_writable(&self) -> Result<(), Refusal> {
+        let id = self.id;
+        if self.is_free() {
+            return Err(Refusal::invalid(format!("invalid write: vm {id} has no disk; set disk= first")));
+        }
+        self.check_off("its disk can be written")?;
+        let obstacle = if self.actual == Actual::Waiting || self.retry_at_ms.is_some() {
+            "it is waiting to be started; stop it first"
+        } else if self.disk_move.is_some() {
+            "its disk is being moved to another node; wait for that"
+        } else if self.is_disk_being_written() {
+            "its disk is already being written; wait for that"
+        } else {
+            return Ok(());
+        };
+        Err(Refusal::busy(format!("vm {id} is busy: {obstacle}")))
+    }
+
+    /// Applies a node's report. It is about the disk, so it holds for any generation.
+    pub(in crate::engine::state) fn disk_write_reported(
+        &mut self,
+        node: NodeId,
+        write: &DiskWrite,
+    ) -> Result<Change, Refusal> {
+        if self.disk_at() != Some(node) {
+            return Err(Refusal::stale(format!("the disk of vm {} is not on node {node} any more", self.id)));
+        }
+        match write.status {
+            DiskWriteStatus::Writing => self.check_disk_writable()?,
+            _ if !self.is_disk_being_written() => return Ok(Change::Nothing),
+            DiskWriteStatus::Done | DiskWriteStatus::Failed => {}
+        }
+        self.disk_write = Some(DiskWrite { status: write.status, error: bounded(&write.error, ERROR_BYTES_MAX) });
+        Ok(Change::Now(What::DiskWrite(write.status)))
+    }
+
+    /// Ends a write whose node can no longer report on it.
+    pub(in crate::engine::state) fn abandon_disk_write(&mut self) {
+        if self.is_disk_being_written() {
+            self.disk_write =
+                Some(DiskWrite::failed("interrupted: its node did not report an outcome; write it again"));
+        }
+    }
+}
+
+impl Work<'_> {
+    /// Chooses a node for a disk that has none, so that it can be written before the VM starts.
+    pub(in crate::engine::state) fn place_disk(&self, vm: &mut Vm) -> Result<Change, Refusal> {
+        if vm.disk_at().is_some() {
+            return Ok(Change::Nothing);
+        }
+        vm.check_disk_writable()?;
+        let placed = place(self.state, vm, None).or_else(|_no_room| place(self.state, &vm.as_it_rests(), None))?;
+        (vm.node, vm.why) = (Some(placed.node), Some("its disk was written there".into()));
+        // Only a VM that has had a generation can have files on a node.
+        (vm.desired, vm.actual, vm.generation) = (Desired::Stopped, Actual::Stopped, vm.generation.max(1));
+        Ok(Change::Now(What::Stopped))
+    }
+}
