@@ -5,6 +5,7 @@ use rustix::process::{Pid, Signal};
 use std::process::{Child, Command, Stdio};
 use std::time::Instant;
 
+mod cloud_image;
 mod disks;
 mod exec;
 mod root_disks;

@@ -17,6 +17,15 @@ pub fn peer() -> PathBuf {
     made("make-peer").join("peer")
 }
 
+/// The Debian cloud image. Building it needs the package mirror, so `./test` does so before it leaves the network.
+#[allow(dead_code, reason = "one of the tests that share this file boots it")]
+pub fn cloud_image() -> PathBuf {
+    let default = || Path::new(env!("CARGO_TARGET_TMPDIR")).with_file_name("cloud/debian.qcow2");
+    let image = std::env::var_os("BLIXARD_CLOUD_IMAGE").map_or_else(default, PathBuf::from);
+    assert!(image.exists(), "there is no cloud image: run setup/make-cloud-image {}", image.display());
+    image
+}
+
 /// Makes an image, unless it is there and up to date, in the folder for all of them.
 fn made(script: &str) -> PathBuf {
     let images = Path::new(env!("CARGO_TARGET_TMPDIR")).parent().unwrap().join("images");

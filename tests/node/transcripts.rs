@@ -94,7 +94,7 @@ mod guest {
     #[test]
     fn what_the_readme_shows() {
         let text = std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("README.md")).unwrap();
-        let (_, after) = text.split_once("Then, in another shell:\n\n").unwrap();
+        let (_, after) = text.split_once("the built-in image `tiny`:\n\n").unwrap();
         let typed: Vec<&str> = after.lines().map_while(|l| l.strip_prefix("    ")).collect();
         assert!(typed.len() > 5 && typed[0] == "cd /n/blixard", "{typed:#?}");
         let node = Node::qemu();
