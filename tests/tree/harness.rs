@@ -6,11 +6,12 @@ use blixard::engine::adapters::{AdapterError, Output, Which};
 use blixard::engine::hypervisor::Console;
 use blixard::engine::log::MemoryLog;
 use blixard::engine::state::{By, Command, JobId, NodeId, Reply, Role, VmId};
-use blixard::engine::{Engine, LocalHost, PieceReader};
+use blixard::engine::{Engine, GuestAccess, LocalHost, PieceReader};
 use blixard::fs::Server;
 use blixard::fs::tree::{
     Answer, Caller, Creation, Credential, DirEntry, Handle, Kind, OpenMode, Opened, Place, Stat, Tree,
 };
+use blixard::guest::client::Guest;
 use blixard::text::{Code, Refusal, trace_level};
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -28,13 +29,21 @@ pub struct Host {
     pub typed: Mutex<mpsc::Receiver<Bytes>>,
     pub log: Mutex<Bytes>,
     pub trace_levels: Mutex<Vec<String>>,
+    pub guest: Mutex<Option<Arc<Guest>>>,
 }
 
 impl Host {
     fn new() -> Host {
         let (input, typed) = mpsc::channel(16);
         let log = Mutex::new(Bytes::from_static(b"tiny: booting\ntiny: ready\n"));
-        Host { output: broadcast::Sender::new(16), input, typed: typed.into(), log, trace_levels: Mutex::default() }
+        Host {
+            output: broadcast::Sender::new(16),
+            input,
+            typed: typed.into(),
+            log,
+            trace_levels: Mutex::default(),
+            guest: Mutex::default(),
+        }
     }
 }
 
@@ -53,9 +62,10 @@ impl Output for Printed {
     }
 }
 
-impl blixard::engine::GuestAccess for Host {
-    fn guest(&self, _vm: VmId) -> BoxFuture<'static, Result<Arc<blixard::guest::client::Guest>, Refusal>> {
-        Box::pin(std::future::ready(Err(Refusal::busy("busy: this host has no guests"))))
+impl GuestAccess for Host {
+    fn guest(&self, _vm: VmId) -> BoxFuture<'static, Result<Arc<Guest>, Refusal>> {
+        let guest = self.guest.lock().unwrap().clone();
+        Box::pin(std::future::ready(guest.ok_or_else(|| Refusal::busy("busy: this host has no guests"))))
     }
 }
 

@@ -4,6 +4,7 @@
 mod backup;
 mod conformance;
 mod directories;
+mod exec;
 mod harness;
 mod jobs;
 mod streams;
