@@ -47,6 +47,8 @@ pub struct Options {
     pub stamp: Option<Stamp>,
     /// Whether closing writes a snapshot, so that the next release has no entries of this one to replay.
     pub snapshot_at_close: bool,
+    /// The file that keeps the recent events across a clean stop.
+    pub saved_events: Option<std::path::PathBuf>,
 }
 
 impl Default for Options {
@@ -61,6 +63,7 @@ impl Default for Options {
             entry_format: ENTRY_FORMAT,
             stamp: None,
             snapshot_at_close: false,
+            saved_events: None,
         }
     }
 }
@@ -145,7 +148,7 @@ impl Engine {
             scribe.start().map_err(|error| LogError::Failed(format!("the audit trail has no thread: {error}")))?;
         let scribe = supervise("audit trail", writing, failing.clone());
         let Recovered { replica, view, snapshot, replayed, rules_raised, check } =
-            recover(&*log, (&recorder, &trail), node, options.entry_format).await?;
+            recover(&*log, (&recorder, &trail), node, options.entry_format, options.saved_events.as_deref()).await?;
         let mut stamp = options.stamp.clone();
         if let Some(stamp) = &mut stamp {
             stamp.raise(replica.state.rules()).map_err(|error| LogError::Failed(error.to_string()))?;
@@ -441,11 +444,21 @@ impl Engine {
         end_carriers.await;
         drop(applier);
         self.end_snapshots(snapshots, final_snapshot).await;
+        self.save_events().await;
         // It ends when the tasks that record are gone, and has written everything by then.
         if tokio::time::timeout(CLOSE_WITHIN, scribe).await.is_err() {
             tracing::warn!("closing before the audit trail was written; the next start adds what is missing");
         }
         self.shared.log.close().await;
+    }
+
+    async fn save_events(&self) {
+        let Some(path) = self.shared.options.saved_events.clone() else { return };
+        let events = self.shared.view.save_events();
+        let written = tokio::time::timeout(CLOSE_WITHIN, super::blocking::run(move || events.write(&path))).await;
+        if !matches!(written, Ok(Ok(Ok(())))) {
+            tracing::warn!(?written, "cannot save the recent events; streams will not resume across this restart");
+        }
     }
 
     /// Ends the snapshot task, after a last snapshot if this is a clean stop.

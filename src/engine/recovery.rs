@@ -8,6 +8,7 @@ use super::log::{Log, LogError, Record, Snapshot};
 use super::replay_check::{ReplayCheck, decided_differently};
 use super::replica::{Replica, Step, Unreadable};
 use super::state::{ENTRY_FORMAT, NodeId, State, rules};
+use super::storage::saved_events::SavedEvents;
 use super::view::View;
 use std::path::Path;
 use std::sync::Arc;
@@ -71,6 +72,7 @@ pub(super) async fn recover(
     (audit, trail): (&Recorder, &Trail),
     node: NodeId,
     entry_format: u8,
+    saved_events: Option<&Path>,
 ) -> Result<Recovered, LogError> {
     let damaged = |what: String| LogError::Damaged { path: log.path(), what, advice: ADVICE.to_owned() };
     let unreadable = |error: Unreadable| unreadable(log.path(), error);
@@ -80,6 +82,9 @@ pub(super) async fn recover(
     let mut snapshot = newest.as_ref().map(described);
     let mut replica = newest.map_or_else(|| Ok(Replica::new()), |newest| from_snapshot(&newest))?;
     let view = Arc::new(View::new(replica.state.clone(), replica.digest, replica.seq));
+    if let Some(saved) = saved_events.and_then(|path| SavedEvents::read(path, &replica.digest)) {
+        view.restore_events(saved);
+    }
     let (mut replayed, mut rules_raised) = ((0, 0), false);
     let mut check = ReplayCheck::new(log.last_mark(), replica.seq, Some(node));
     loop {

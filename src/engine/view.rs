@@ -3,6 +3,7 @@
 use super::log::Chain;
 use super::replica::claim;
 use super::state::{Claim, Event, State};
+use super::storage::saved_events::SavedEvents;
 use arc_swap::ArcSwap;
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -59,6 +60,22 @@ impl View {
             ring: Mutex::new(Ring { events: VecDeque::new(), dropped: seq }),
             newest: watch::Sender::new(seq),
         }
+    }
+
+    /// The recent events, for the next start.
+    pub(super) fn save_events(&self) -> SavedEvents {
+        let ring = self.ring.lock().unwrap_or_else(PoisonError::into_inner);
+        SavedEvents {
+            digest: self.shown.load().digest,
+            after: ring.dropped,
+            events: ring.events.iter().cloned().collect(),
+        }
+    }
+
+    /// Takes the events that led to the current state from the previous run.
+    pub(super) fn restore_events(&self, saved: SavedEvents) {
+        let ring = Ring { events: saved.events.into(), dropped: saved.after };
+        *self.ring.lock().unwrap_or_else(PoisonError::into_inner) = ring;
     }
 
     /// Shows a state that came as a whole: what happened on the way to it is not known.

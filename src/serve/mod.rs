@@ -433,6 +433,7 @@ fn engine_options(data: &DataFolder, entry_format: u8) -> engine::Options {
         audit: Some(data.path().join("audit")),
         stamp: Some(data.stamp()),
         snapshot_at_close: true,
+        saved_events: Some(data.path().join("events")),
         ..engine::Options::default()
     }
 }

@@ -189,3 +189,15 @@ fn a_vm_without_a_disk_takes_no_other_ones_with_it() {
     node.write(&format!("vms/{id}/ctl"), "start\n").unwrap();
     assert_eq!((id, node.wait(id).as_str()), (2, "running"));
 }
+
+#[test]
+fn an_event_stream_resumes_across_a_clean_restart() {
+    let mut node = crate::support::simulated();
+    let from = node.value("status", "seq").unwrap();
+    node.write("users/new", "name=ann\n").unwrap();
+    node.stop();
+    node.start();
+    let script = format!("exec 3<>events; echo from={from} >&3; grep -m 1 -e '^# lost' -e users/ann <&3");
+    let line = String::from_utf8(node.shell("sh", &script).stdout).unwrap();
+    assert!(line.ends_with(" users/ann created\n"), "{line}");
+}

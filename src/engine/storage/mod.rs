@@ -2,3 +2,4 @@
 
 pub mod blobs;
 pub mod disk_format;
+pub(super) mod saved_events;
