@@ -34,7 +34,8 @@ impl BootSource {
     /// The image that a new root disk is an overlay of.
     pub(super) fn backing(&self) -> Option<Backing> {
         let BootSource::Disk(image, _) = self else { return None };
-        // Only tools that an operator runs by hand use this name. It is relative so that the data directory can move.
+        // QEMU ignores this name; the blob sweep and an operator's tools read it. It is relative so that the data
+        // directory can move.
         let name = format!("../../blobs/{}", image.sha256);
         (image.format != DiskFormat::Iso).then(|| Backing { name, format: image.format.to_string() })
     }

@@ -294,6 +294,7 @@ mod tests {
         let backing = Backing { name: "missing".to_owned(), format: "raw".to_owned() };
         for bytes in [8 << 20, 64 << 20] {
             QemuImg.make_overlay(&disk, bytes, &backing, None).await.unwrap();
+            assert_eq!(qcow2::backing_name(&disk).as_deref(), Some("missing"));
             let expected = Header { virtual_bytes: bytes, has_backing_file: true, has_data_file: false };
             assert_eq!(header(&disk).unwrap(), Some(expected));
         }

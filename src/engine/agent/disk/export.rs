@@ -41,6 +41,9 @@ pub(super) async fn export(shared: &Shared, id: VmId) -> Result<Option<PieceRead
 async fn flatten(shared: &Shared, vm: &Vm, image: &DiskImage, disk: &Path) -> Result<File, Refusal> {
     let (base, owner) = (image_path(shared, image), shared.host.guest_ids(vm.id.0));
     if !base.exists() {
+        if let Some(why) = shared.engine.state().image_named(&vm.spec.image).and_then(|image| image.failure()) {
+            return Err(unreadable(vm.id, format!("its image '{}' has failed: {why}", vm.spec.image)));
+        }
         return Err(Refusal::again(format!("busy: this node is still fetching the image '{}'", vm.spec.image)));
     }
     if Header::read(disk).map_err(|error| unreadable(vm.id, error))?.is_none_or(|header| header.has_data_file) {

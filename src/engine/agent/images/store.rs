@@ -5,7 +5,9 @@
 
 use super::upload::UploadInput;
 use super::{fetch, import};
+use crate::engine::agent::disk::DISK;
 use crate::engine::agent::report;
+use crate::engine::host::disks::qcow2;
 use crate::engine::state::image::{ImageSource, ImportStatus};
 use crate::engine::state::{Command, Image, ImageId, Kind, NodeId, State};
 use crate::engine::storage::blobs::Blobs;
@@ -17,7 +19,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::{Notify, Semaphore};
 use tokio::task::{AbortHandle, JoinSet};
@@ -71,6 +73,7 @@ pub struct ImageStore {
     pub(super) engine: Engine,
     pub(super) node: NodeId,
     pub(super) blobs: Blobs,
+    vms_directory: PathBuf,
     pub(super) sandbox_ids: Option<(u32, u32)>,
     pub(super) read_peer: PeerReader,
     pub(super) import_slots: Semaphore,
@@ -96,6 +99,7 @@ impl ImageStore {
             engine,
             node,
             blobs: Blobs::open(data)?,
+            vms_directory: data.join("vms"),
             sandbox_ids,
             read_peer,
             import_slots: Semaphore::new(IMPORTS_MAX),
@@ -211,12 +215,17 @@ impl ImageStore {
         by_content.collect::<BTreeMap<_, _>>().into_values().map(task).collect()
     }
 
-    /// Removes the blobs that no image refers to, and reports copies whose files are gone.
+    /// Removes the blobs that no image and no disk refers to, and reports copies whose files are gone.
     async fn sweep(self: &Arc<Self>) {
         let store = self.clone();
         let lost = blocking::run(move || {
-            let live = || store.engine.state().images().filter_map(|i| Some(i.disk.as_ref()?.sha256.clone())).collect();
-            if let Err(error) = store.blobs.collect(live) {
+            let collected = store.bases_of_disks().and_then(|mut live| {
+                store.blobs.collect(|| {
+                    live.extend(store.engine.state().images().filter_map(|i| Some(i.disk.as_ref()?.sha256.clone())));
+                    live
+                })
+            });
+            if let Err(error) = collected {
                 tracing::warn!(%error, "cannot remove unused blobs");
             }
             store.lost_copies()
@@ -227,6 +236,17 @@ impl ImageStore {
                 tracing::debug!(%refusal, "the image has changed meanwhile");
             }
         }
+    }
+
+    /// The blobs under the overlays on this node. The state does not know the disks that were set aside when the node
+    /// left a cluster or lost part of its log, and they are unreadable without their base.
+    fn bases_of_disks(&self) -> io::Result<BTreeSet<String>> {
+        let mut bases = BTreeSet::new();
+        for directory in std::fs::read_dir(&self.vms_directory)? {
+            let backing = qcow2::backing_name(&directory?.path().join(DISK));
+            bases.extend(backing.as_deref().and_then(|name| name.rsplit('/').next()).map(str::to_owned));
+        }
+        Ok(bases)
     }
 
     fn lost_copies(&self) -> Vec<Command> {

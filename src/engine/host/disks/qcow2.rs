@@ -3,12 +3,14 @@
 use crate::text::{Refusal, size};
 use std::fs::File;
 use std::io::{self, Read};
+use std::os::unix::fs::FileExt;
 use std::path::Path;
 
 /// The bytes at the start of a file that [`Header::parse`] needs.
 pub const HEADER_BYTES: usize = 80;
 
 const MAGIC: &[u8] = b"QFI\xfb";
+const BACKING_NAME_BYTES_MAX: u32 = 1_023;
 const EXTERNAL_DATA_FILE: u64 = 1 << 2;
 
 /// The header fields that decide how a disk may be opened.
@@ -16,7 +18,7 @@ const EXTERNAL_DATA_FILE: u64 = 1 << 2;
 pub struct Header {
     /// The size of the disk as a guest sees it.
     pub virtual_bytes: u64,
-    /// True if it names a backing file. The name itself is never used.
+    /// True if it names a backing file. That name is never opened.
     pub has_backing_file: bool,
     /// True if it keeps its data in another file.
     pub has_data_file: bool,
@@ -45,6 +47,17 @@ impl Header {
         File::open(path)?.take(HEADER_BYTES as u64).read_to_end(&mut bytes)?;
         Ok(Header::parse(&bytes))
     }
+}
+
+/// The name of the backing file in a qcow2 file's header. None if there is none, or the file cannot be read.
+pub fn backing_name(path: &Path) -> Option<String> {
+    let file = File::open(path).ok()?;
+    let (mut offset, mut length) = ([0; 8], [0; 4]);
+    file.read_exact_at(&mut offset, 8).and_then(|()| file.read_exact_at(&mut length, 16)).ok()?;
+    let length = Some(u32::from_be_bytes(length)).filter(|length| (1..=BACKING_NAME_BYTES_MAX).contains(length))?;
+    let mut name = vec![0; usize::try_from(length).ok()?];
+    file.read_exact_at(&mut name, u64::from_be_bytes(offset)).ok()?;
+    String::from_utf8(name).ok()
 }
 
 /// Checks the header of a file that is to replace a disk of this size. None stands for a file that is not qcow2.
