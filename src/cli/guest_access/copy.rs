@@ -15,6 +15,8 @@ use std::process::ExitCode;
 
 /// The mode bits that a copy keeps: not setuid, setgid or sticky.
 pub(super) const PERMISSION_BITS: u32 = 0o777;
+/// The mode bits that a guest may choose on the host: it cannot make a file writable for other users.
+pub(super) const DOWNLOAD_BITS: u32 = 0o755;
 
 /// The arguments of `blixard cp`.
 #[derive(Debug, Clone, Args)]

@@ -2,7 +2,7 @@
 //! mode bit beyond the permissions.
 
 use super::Sink;
-use super::copy::{GuestPath, PERMISSION_BITS, is_standard_stream, local};
+use super::copy::{DOWNLOAD_BITS, GuestPath, PERMISSION_BITS, is_standard_stream, local};
 use super::session::{Session, SessionFile};
 use super::unpack::unpack;
 use crate::cli::Failure;
@@ -105,7 +105,7 @@ async fn read_header(out: &SessionFile) -> Result<Option<(Header, Bytes)>, Failu
 impl Header {
     fn parse(line: &[u8]) -> Option<Header> {
         let (kind, mode) = std::str::from_utf8(line).ok()?.trim_end().split_once(' ')?;
-        let mode = u32::from_str_radix(mode, 8).ok()? & PERMISSION_BITS;
+        let mode = u32::from_str_radix(mode, 8).ok()? & DOWNLOAD_BITS;
         matches!(kind, "file" | "directory").then_some(Header { is_directory: kind == "directory", mode })
     }
 }
@@ -136,11 +136,13 @@ impl Staging {
         if self.target.as_os_str().as_bytes().ends_with(b"/") {
             return Err(io::Error::new(io::ErrorKind::NotFound, "no such directory"));
         }
-        if let Ok(existing) = fs::symlink_metadata(&self.target) {
+        let existing = fs::symlink_metadata(&self.target).ok();
+        if let Some(existing) = &existing {
             // Only root can keep another user's ownership.
             let _ = std::os::unix::fs::chown(self.received(), Some(existing.uid()), Some(existing.gid()));
         }
-        fs::set_permissions(self.received(), Permissions::from_mode(header.mode))?;
+        let mode = existing.filter(fs::Metadata::is_file).map_or(header.mode, |file| file.mode() & PERMISSION_BITS);
+        fs::set_permissions(self.received(), Permissions::from_mode(mode))?;
         fs::rename(self.received(), &self.target)
     }
 }
@@ -159,7 +161,7 @@ mod tests {
     #[test]
     fn a_header_carries_permission_bits_only() {
         assert_eq!(Header::parse(b"file 4755\n"), Some(Header { is_directory: false, mode: 0o755 }));
-        assert_eq!(Header::parse(b"directory 1777\n"), Some(Header { is_directory: true, mode: 0o777 }));
+        assert_eq!(Header::parse(b"directory 1777\n"), Some(Header { is_directory: true, mode: 0o755 }));
         for line in [&b"\n"[..], b"file\n", b"file 9\n", b"link 777\n", b"\xff 644\n"] {
             assert_eq!(Header::parse(line), None);
         }

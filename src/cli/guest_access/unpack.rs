@@ -3,7 +3,7 @@
 //! No entry can reach outside it: paths have only plain components, no symbolic link is ever followed, and no existing
 //! file is reopened. Owners and special mode bits are dropped, and device nodes and named pipes are refused.
 
-use super::copy::PERMISSION_BITS;
+use super::copy::DOWNLOAD_BITS;
 use std::cell::Cell;
 use std::fs::{self, File, Permissions};
 use std::io::{self, Read};
@@ -57,7 +57,7 @@ fn resolve(root: &Path, name: &Path) -> io::Result<PathBuf> {
 }
 
 fn create(root: &Path, path: &Path, entry: &mut Entry<'_, impl Read>) -> io::Result<()> {
-    let mode = entry.header().mode()? & PERMISSION_BITS;
+    let mode = entry.header().mode()? & DOWNLOAD_BITS;
     let link = entry.link_name()?.map(|link| link.into_owned()).unwrap_or_default();
     match entry.header().entry_type() {
         EntryType::Directory if path == root => Ok(()),

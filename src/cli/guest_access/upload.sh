@@ -33,7 +33,7 @@ else
     cat > "$staging"
     if [ -f "$target" ]; then
         chown "$(stat -c %u:%g "$target")" "$staging" 2> /dev/null || true
-        mode=${mode:-$(stat -c %a "$target")}
+        mode=$(stat -c %a "$target")
     fi
 fi
 chmod "${mode:-644}" "$staging"
