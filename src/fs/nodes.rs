@@ -202,7 +202,10 @@ fn status(asked: &Asked<'_>) -> Result<String, Refusal> {
         text = text.line("stays", format!("vms/{vm}: {why}"));
     }
     if let Some(image) = asked.state.image_to_hand_over(node.id) {
-        text = text.line("stays", format!("images/{}: another node must fetch it first", image.name));
+        let heir = asked.state.image_heir(image).and_then(|id| asked.state.node(id));
+        let heir = heir.map_or("another node", |node| &node.name);
+        let why = format!("{heir} must fetch it first; if it cannot, cordon it so that another node does");
+        text = text.line("stays", format!("images/{}: {why}", image.name));
     }
     let jobs = asked.state.jobs_on(node.id).count();
     if jobs > 0 && matches!(node.schedule, Schedule::Draining | Schedule::Leaving) {

@@ -82,3 +82,15 @@ fn one_vm_cannot_publish_a_port_twice_or_too_many() {
         assert_eq!(cluster.refused(user("root"), new_vm(None, publishing(invalid))).0, Code::Invalid);
     }
 }
+
+#[test]
+fn a_vm_cannot_take_over_the_gateways_dns_or_dhcp() {
+    let mut cluster = Cluster::new();
+    let new = |text: &str| Command::VmNew { name: None, spec: publishing(text), key: None };
+    for taken in ["53:53/udp", "53:53", "10.42.0.1:53:53/udp", "67:67/udp"] {
+        assert_eq!(cluster.refused(user("root"), new(taken)).0, Code::Exists, "{taken}");
+    }
+    cluster.done(user("root"), new("192.0.2.1:53:53/udp"));
+    cluster.done(user("root"), set_default(false));
+    cluster.done(user("root"), new("53:53"));
+}

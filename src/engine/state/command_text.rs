@@ -2,7 +2,7 @@
 
 use super::{Command, Conditions, ConstraintChanges, Constraints, NodeChanges, NodeVerb, VmId, VmReport, VmVerb};
 use crate::ipam::PoolSettings;
-use crate::text::{attrs::quote, duration, percent, size, time::rfc3339};
+use crate::text::{attrs::quote, duration, percent, size, time::rfc3339, yes_no};
 use std::fmt;
 
 impl fmt::Display for Command {
@@ -57,7 +57,7 @@ impl fmt::Display for Command {
             }
             Command::SettingsSet { changes } => {
                 f.write_str("cluster set")?;
-                plain(f, "network-services", changes.network_services.map(yes_no))
+                plain(f, "network-services", changes.network_services.map(yes_no::print))
             }
             Command::PoolDelete { name } => write!(f, "ipam/{} delete", quote(name)),
             Command::UserSet { name, role, uid } => {
@@ -144,11 +144,7 @@ impl fmt::Display for Command {
 fn pool_settings(f: &mut fmt::Formatter<'_>, settings: &PoolSettings) -> fmt::Result {
     let PoolSettings { dhcp, dns, nat, anti_spoofing } = *settings;
     let all = [("dhcp", dhcp), ("dns", dns), ("nat", nat), ("anti-spoofing", anti_spoofing)];
-    all.into_iter().try_for_each(|(key, value)| plain(f, key, value.map(yes_no)))
-}
-
-fn yes_no(value: bool) -> &'static str {
-    if value { "yes" } else { "no" }
+    all.into_iter().try_for_each(|(key, value)| plain(f, key, value.map(yes_no::print)))
 }
 
 /// VMs as `within=` has them.

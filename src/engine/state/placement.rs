@@ -88,7 +88,9 @@ impl State {
     fn left(&self, node: &Node, vm: &Vm, back: Promised) -> (u64, u64, u64) {
         let own = vm.holds().filter(|(id, _)| *id == node.id).fold(back, |sum, (_, own)| sum.and(own));
         let (bytes, cpus, disk_bytes) = self.room_beside(node, self.promised(node.id).less(own));
-        (bytes.saturating_sub(self.mapping_overhead(node)), cpus, disk_bytes)
+        // A VM that was placed before the overhead counted must be able to restart where it is.
+        let overhead = if vm.node == Some(node.id) { 0 } else { self.mapping_overhead(node) };
+        (bytes.saturating_sub(overhead), cpus, disk_bytes)
     }
 
     /// The part of a node's memory that VMs cannot have, because the host needs 1/128 of each guest's memory to map it.

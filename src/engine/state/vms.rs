@@ -36,6 +36,7 @@ impl Work<'_> {
         }
         let id = VmId(self.state.last_vm + 1);
         self.state.check_ports_free(id, &spec.publish)?;
+        self.state.check_service_ports(&spec.publish)?;
         let ip = self.state.ipam.allocate(spec.pool(), id.0, spec.ip, self.state.now, self.seq)?;
         self.touch(Kind::Pool);
         self.state.last_vm = id.0;
@@ -120,6 +121,7 @@ impl Work<'_> {
             self.state.check_image_change(vm, &spec.image)?;
         }
         self.state.check_ports_free(vm.id, &spec.publish)?;
+        self.state.check_service_ports(changes.publish.as_deref().unwrap_or_default())?;
         if vm.disk_move.is_some() && spec.disk_bytes != vm.spec.disk_bytes {
             return Err(Refusal::busy(format!(
                 "vm {} is busy: its disk is on its way to another node; wait for it",

@@ -42,7 +42,7 @@ impl State {
             return None;
         }
         let can_serve = |node: &&Node| stays(node) && !node.address.is_empty();
-        self.nodes.values().find(can_serve).map(|node| node.id)
+        self.nodes.values().filter(can_serve).min_by_key(|node| node.schedule != Schedule::Open).map(|node| node.id)
     }
 
     /// An image of this node that another node must fetch before the drain can finish.

@@ -42,6 +42,28 @@ impl State {
         Ok(())
     }
 
+    /// Refuses a port that would take DNS or DHCP away from the guests of a pool.
+    pub(super) fn check_service_ports(&self, forwards: &[PortForward]) -> Result<(), Refusal> {
+        for (forward, pool) in forwards.iter().flat_map(|forward| self.ipam.pools().map(move |pool| (forward, pool))) {
+            let services = self.pool_services(pool);
+            let service = match (forward.host_port, forward.protocol) {
+                (53, _) if services.dns => "DNS",
+                (67 | 547, Protocol::Udp) if services.dhcp => "DHCP",
+                _ => continue,
+            };
+            if forward.address.is_none_or(|address| Some(address) == pool.gateway()) {
+                return Err(Refusal::exists(format!(
+                    "publish={forward}: the port exists already as {service} of the pool '{}'; name an outside \
+                     address of the host, as in ADDRESS:{}:{}",
+                    pool.name(),
+                    forward.host_port,
+                    forward.guest_port
+                )));
+            }
+        }
+        Ok(())
+    }
+
     /// Updates the index of published ports for a VM that was created, changed or removed.
     pub(super) fn index_ports(&mut self, old: Option<&Vm>, new: Option<&Vm>) {
         for port in old.into_iter().flat_map(Vm::published_ports) {
