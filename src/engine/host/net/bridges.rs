@@ -18,7 +18,7 @@ const USE_ANOTHER_POOL: &str = "make another pool, with a network of its own, an
 /// The bridges and taps of one node.
 #[derive(Debug)]
 pub struct Bridges {
-    /// Locked for each operation. An operation whose caller was cancelled finishes before the one that undoes it starts.
+    /// Locked for each operation. One whose caller was cancelled finishes before its undo starts.
     names: Arc<Mutex<Names>>,
     description: String,
 }

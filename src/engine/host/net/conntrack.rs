@@ -1,7 +1,7 @@
 //! Deletes the conntrack entries that a change of published UDP ports has made stale.
 //!
-//! NAT rules apply only to the first packet of a flow, and a UDP flow lasts as long as its sender keeps sending. Without
-//! this, a steady sender would never notice that a port was published, withdrawn or moved.
+//! NAT rules apply only to the first packet of a flow, and a UDP flow lasts as long as its sender keeps sending.
+//! Without this, a steady sender would never notice that a port was published, withdrawn or moved.
 
 use super::netlink::{self, DATAGRAM_BYTES, HEADER_BYTES, attribute};
 use rustix::net::netlink::NETFILTER;

@@ -53,7 +53,7 @@ pub trait Net: Send + Sync + 'static {
     async fn taps(&self) -> Result<Vec<u64>, HostError>;
     /// Removes a pool's bridge.
     async fn remove_bridge(&self, pool: u64) -> Result<(), HostError>;
-    /// Removes the bridges of pools that are no more, whose addresses others may have by now; and all of them if nothing hangs on any.
+    /// Removes the bridges of deleted pools, and all bridges if none has a port.
     async fn tidy_bridges(&self, pools: &[u64]) -> Result<(), HostError>;
     /// For `/nodes/NAME/status`.
     fn describe(&self) -> String;

@@ -1,8 +1,8 @@
 //! Turns on the packet forwarding that NAT and published ports need, and restores the settings afterwards.
 //!
 //! A host that forwards by its administrator's choice is left alone. On any other host, forwarding is turned on and the
-//! ruleset restricts it to guests' traffic. IPv4 forwarding is set per interface, so `net.ipv4.ip_forward` keeps showing
-//! the administrator's choice: if Docker sets it later, the restriction is lifted. IPv6 has only a global switch.
+//! ruleset restricts it to guests' traffic. IPv4 forwarding is set per interface, so `net.ipv4.ip_forward` still
+//! shows the administrator's choice: if Docker sets it later, the restriction is lifted. IPv6 has only a global switch.
 
 use super::names::{DEVICE_PREFIX, Names};
 use super::netlink::Subscription;
