@@ -582,7 +582,7 @@ fn jobs_take_memory_as_machines_do_and_give_it_back() {
     let third = cluster.job(half);
     assert_eq!(cluster.in_state(third), JobState::Ready);
     let why = cluster.state.explain_job(cluster.job_is(third));
-    assert_eq!(why, "it wants 2G of memory for itself and its folder, and alpha has 0 left\n");
+    assert_eq!(why, "it wants 2G of memory for itself and its folder, and alpha has 32M left\n");
     let vm = cluster.vm(super::cluster::spec());
     assert_eq!(cluster.verb(vm, blixard::engine::state::VmVerb::Start).unwrap_err().code, Code::NoSpace);
     cluster.job_report(first, ended(ExitHow::Code(0))).unwrap();

@@ -40,7 +40,10 @@ fn name(path: &str) -> &str {
 
 fn open(cluster: &Cluster, stat: &Stat, how: OpenMode) -> Arc<dyn Handle> {
     let opened = cluster.server.open(&cluster.root(), stat.place, how).unwrap();
-    assert_eq!(opened.stream, stat.kind == Kind::Stream);
+    // A file that is replaced as a whole is seekable for its writer, so that cp can skip holes.
+    let name = cluster.server.name(&cluster.root(), stat.place).unwrap();
+    let is_replaced = how.write && ["disk", "userdata"].contains(&name.as_str());
+    assert_eq!(opened.stream, stat.kind == Kind::Stream && !is_replaced);
     opened.handle
 }
 
