@@ -196,7 +196,7 @@ fn the_modes_tell_every_user_the_truth() {
             let is_others_disk = path.ends_with("/disk") && !(uid == ann && path == her_disk);
             let is_private = path == "./backup" || path.ends_with("/work") || is_others_disk;
             let is_own_vm = uid == ann && path.starts_with(&format!("./vms/{}/", anns.display()));
-            let is_private = is_private || path.ends_with("/userdata") && !is_own_vm;
+            let is_private = is_private || path.ends_with("/data") || path.ends_with("/userdata") && !is_own_vm;
             let told = match (mode, opened) {
                 ("0", "shut") => is_private,
                 ("444", "shut") | ("666", "open") => !is_private,
@@ -277,7 +277,7 @@ fn every_line_has_the_shape_that_the_rules_give_it() {
             "log" if path == Path::new("log") => check_stream(&path, &text),
             "json" => drop(serde_json::from_str::<serde_json::Value>(&text).unwrap()),
             "ip" => assert!(text.trim_end().parse::<std::net::IpAddr>().is_ok(), "{path:?}: {text}"),
-            "userdata" => assert_eq!(text, "", "kernel images have none"),
+            "data" | "userdata" => assert_eq!(text, "", "kernel images have none"),
             "state" => assert_eq!(text.split_whitespace().count(), 1, "{path:?}: {text}"),
             "spec" => {
                 let first = if path.starts_with("nodes") { "labels=" } else { "image=" };
@@ -286,6 +286,7 @@ fn every_line_has_the_shape_that_the_rules_give_it() {
             "err" => assert!(text.lines().all(|l| l.split(' ').next().is_some_and(is_time)), "{text}"),
             "sync" => assert!(text.trim().parse::<u64>().is_ok(), "{text}"),
             "ctl" | "new" => assert!(text.starts_with("# ") && text.lines().count() > 1, "{path:?}: {text}"),
+            "wait" if path.starts_with("images") => assert_eq!(text, "ready\n"),
             "wait" => assert!(["running\n", "defined\n"].contains(&text.as_str()), "{path:?}: {text}"),
             "ready" => assert!(["ready\n", "defined\n"].contains(&text.as_str()), "{path:?}: {text}"),
             // Where and why, then what each node says to it.
