@@ -37,7 +37,7 @@ impl fmt::Display for Command {
                 write!(f, "images/{name} report attempt={attempt} {report}")
             }
             Command::ImageCopy { name, sha256, present } => {
-                write!(f, "images/{name} copy sha256={sha256} present={}", yes_no(*present))
+                write!(f, "images/{name} copy sha256={sha256} present={}", yes_no::print(*present))
             }
             Command::ImageForget { name } => write!(f, "images/{} delete", quote(name)),
             Command::PoolNew { name, network, gateway, reserved, settings } => {
