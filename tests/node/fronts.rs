@@ -194,7 +194,7 @@ fn the_modes_tell_every_user_the_truth() {
             let [mode, opened, path] = line.split(' ').collect::<Vec<_>>()[..] else { panic!("{line}") };
             // What has everything in it is for admins and nodes, and a disk for whoever may control its VM.
             let is_others_disk = path.ends_with("/disk") && !(uid == ann && path == her_disk);
-            let is_private = path == "./backup" || path.ends_with("/work") || path.ends_with("/data") || is_others_disk;
+            let is_private = path == "./backup" || path.ends_with("/work") || is_others_disk;
             let is_own_vm = uid == ann && path.starts_with(&format!("./vms/{}/", anns.display()));
             let is_private = is_private || path.ends_with("/data") || path.ends_with("/userdata") && !is_own_vm;
             let told = match (mode, opened) {
@@ -293,7 +293,6 @@ fn every_line_has_the_shape_that_the_rules_give_it() {
             "why" => assert!(text.contains(": ") && text.lines().skip(1).all(|l| l.starts_with("    ")), "{text}"),
             "work" => assert!(text.lines().all(|line| line.parse::<Line>().is_ok()), "{text}"),
             "routes" => assert_eq!(text, "", "none are written"),
-            "data" => assert_eq!(text, "", "a kernel image has none"),
             "disk" => assert_eq!(text, "", "what is simulated has none"),
             "README" | "log" | "console" => {}
             other => panic!("{other}: what shape has it? {text}"),
