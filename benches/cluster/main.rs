@@ -14,6 +14,9 @@ mod images;
 #[path = "../../tests/cluster/lab.rs"]
 #[expect(dead_code, reason = "the tests use all of it")]
 mod lab;
+#[path = "../../tests/leftovers/mod.rs"]
+#[expect(dead_code, reason = "the tests use all of it")]
+mod leftovers;
 mod load;
 mod rest;
 mod tree;
