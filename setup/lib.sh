@@ -12,7 +12,7 @@ die() { printf '%s: %s\n' "${0##*/}" "$*" >&2; exit 1; }
 # What a node needs to run; what the build and the tests need beside it; what only the benches need.
 RUN_PACKAGES="qemu-system-x86 qemu-utils ovmf fuse3 busybox-static ca-certificates cpio gzip zstd lz4 xz-utils kmod iproute2 nftables dnsmasq-base util-linux"
 BUILD_PACKAGES="gcc libc6-dev make"
-TEST_PACKAGES="mmdebstrap fdisk openssh-client diod e2fsprogs faketime grub-rescue-pc ipxe nftables shellcheck zsh dash procps python3-venv systemd"
+TEST_PACKAGES="flake8 mmdebstrap fdisk openssh-client diod e2fsprogs faketime grub-rescue-pc ipxe nftables shellcheck zsh dash procps python3-venv systemd"
 BENCH_PACKAGES="beanstalkd bubblewrap diod grub-rescue-pc libvirt-daemon-system libvirt-clients libvirt-daemon-driver-qemu gcc libfuse3-dev pkg-config etcd-server etcd-client nftables nq task-spooler"
 
 installed() { [ "$(dpkg-query -W -f '${db:Status-Status}' "$1" 2>/dev/null)" = installed ]; }

@@ -68,7 +68,7 @@ impl Web {
     fn is_configured_by_cloud_init(&self) {
         assert_eq!(self.status("cloud-init"), "done", "{}", self.node.read("vms/web/status"));
         assert_eq!(self.ssh("hostname; id -un; cat /srv/index.html"), "web\ndebian\nserved by the guest");
-        let root_gib: u64 = self.exec("df --output=size -BG / | tr -dc 0-9").parse().unwrap();
+        let root_gib: u64 = self.exec("df --output=size -BG / | tail -n 1 | tr -dc 0-9").parse().unwrap();
         assert_eq!(root_gib, 10, "the root file system has grown from 2 GiB");
         assert_eq!(self.exec("systemctl is-system-running --wait || systemctl --failed"), "running\n");
     }
