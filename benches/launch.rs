@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 /// A hybrid ISO, which also boots as a disk.
 const GRUB: &str = "/usr/lib/grub-rescue/grub-rescue-cdrom.iso";
-const SPEC: &str = "image=grub memory=128M disk=10G\n";
+const SPEC: &str = "image=grub memory=128M disk=1G\n";
 const ROUNDS: usize = 9;
 const VMS: usize = 20;
 const OUTPUT_TIMEOUT: Duration = Duration::from_secs(120);
@@ -65,7 +65,7 @@ impl Peers {
         std::fs::set_permissions(peers.directory.path(), PermissionsExt::from_mode(0o777)).unwrap();
         run(Command::new("qemu-img").args(["convert", "-f", "raw", "-O", "qcow2", GRUB]).arg(peers.file("image")));
         let create = ["create", "-f", "qcow2", "-F", "qcow2", "-b"];
-        run(Command::new("qemu-img").args(create).args([peers.file("image"), peers.file("overlay")]).arg("10G"));
+        run(Command::new("qemu-img").args(create).args([peers.file("image"), peers.file("overlay")]).arg("1G"));
         peers
     }
 

@@ -35,6 +35,8 @@ impl Node {
             .args(["--data", data.to_str().unwrap(), "--mount", mount.to_str().unwrap()])
             .args(["--listen", &format!("unix!{}/sock", data.display())])
             .args(["--listen", &format!("tcp!127.0.0.1!{port}")])
+            // The default limit on a small host is below the number of guests that the benchmarks start.
+            .envs((hypervisor == "qemu").then_some(("BLIXARD_LIMITS_CPUS", "64")))
             .stdout(Stdio::piped())
             .spawn()
             .unwrap();
