@@ -1,12 +1,12 @@
 //! What a commit costs: `Engine::submit` beside a bare append to a file, durable both, in the same run.
 //!
 //! `cargo bench --bench commit [-- --seconds N] [-- --dir FOLDER]`. The bare append is write(2) and fdatasync(2) of as many bytes.
-#![allow(missing_docs, clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing)]
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing)]
 
-use blixard::clock::HybridClock;
 use blixard::engine::log::{Member, OpenOptions, RaftLog};
 use blixard::engine::state::{By, Command, NodeId, Role};
 use blixard::engine::{DataFolder, Engine, Options};
+use blixard::util::clock::HybridClock;
 use std::fs::File;
 use std::future::Future;
 use std::io::Write;

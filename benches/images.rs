@@ -1,7 +1,7 @@
 //! Importing an image beside `cp` plus `sha256sum` of the same file, and the memory that the import adds to the daemon.
 //!
 //! `cargo bench --bench images [-- --size 4G] [--rounds 3]`, as root. It needs twice the size in free space.
-#![allow(missing_docs, clippy::unwrap_used, clippy::expect_used)]
+#![allow(clippy::unwrap_used, clippy::expect_used)]
 
 use std::fs::{self, File};
 use std::io::{BufRead, BufReader, Read, Write};

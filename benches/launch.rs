@@ -1,6 +1,6 @@
 //! Launching VMs from a disk image: the time to the firmware's first output beside plain QEMU and libvirt, and the disk
 //! space of 20 VMs. Only Blixard's time includes creating the overlay and the cloud-init seed.
-#![allow(missing_docs, clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::indexing_slicing)]
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::indexing_slicing)]
 
 #[path = "peers/mod.rs"]
 mod peers;

@@ -2,7 +2,7 @@
 //! QEMU and libvirt, listing beside virsh, memory.
 //!
 //! `./bench` installs the peers and runs this. Figures are for ratios: the machine is shared and noisy.
-#![allow(missing_docs, clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::indexing_slicing)]
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::indexing_slicing)]
 
 #[path = "peers/mod.rs"]
 mod peers;

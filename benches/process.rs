@@ -1,7 +1,7 @@
 //! What it costs that a command is a contained job: beside plain fork and exec, and bubblewrap if it is there, in the same run.
 //!
 //! `cargo bench --bench process [-- --count N]`, as root.
-#![allow(missing_docs, clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing)]
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing)]
 
 use blixard::engine::adapters::{Adapter, How, Order, Process, Which};
 use std::path::Path;

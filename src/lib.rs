@@ -23,23 +23,15 @@
 //! - [`signals`]: what tells a process to end
 //! - [`text`]: `attr=value`, `key value`, columns, sizes, durations, refusals: parsing and printing
 
-pub mod added;
-pub mod ca;
 pub mod cli;
-pub mod clock;
 pub mod cluster;
 pub mod config;
-pub mod durable;
 pub mod engine;
 pub mod fs;
 pub mod guest;
 pub mod ipam;
-pub mod member;
-pub mod mount;
-pub mod mutants;
 pub mod ninep;
 pub mod peers;
-pub mod restore;
 pub mod serve;
-pub mod signals;
 pub mod text;
+pub mod util;

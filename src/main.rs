@@ -1,14 +1,14 @@
 //! The command line: `blixard serve` is a node, `blixard check-config` explains a configuration, everything else talks to a node.
 
-use blixard::ca;
 use blixard::cli;
-use blixard::cluster;
+use blixard::cli::mount;
+use blixard::cluster::bootstrap;
+use blixard::cluster::ca;
+use blixard::cluster::restore;
 use blixard::config::{self, Config};
 use blixard::engine::adapters::process::shim;
 use blixard::engine::adapters::vm::machine;
 use blixard::engine::host::fence;
-use blixard::mount;
-use blixard::restore;
 use blixard::serve;
 use blixard::text::Refusal;
 use clap::{Args, Parser, Subcommand};
@@ -50,7 +50,7 @@ enum Command {
     },
     /// Begin a cluster, or let a machine into one
     #[command(subcommand)]
-    Cluster(cluster::Verb),
+    Cluster(bootstrap::Verb),
     /// Begin a new cluster from a backup, with this machine as its only node
     Restore(restore::Arguments),
     /// Mount a node's tree on a folder, for you alone, until SIGINT or SIGTERM
@@ -189,13 +189,13 @@ fn main() -> ExitCode {
                 served => served.map(|_ended| ()),
             }
         }
-        Command::Cluster(cluster::Verb::Invite { role, expires }) => {
+        Command::Cluster(bootstrap::Verb::Invite { role, expires }) => {
             let attrs = vec![format!("role={role}"), format!("expires={expires}")];
             return cli::run(&line.at, &cli::Verb::New { kind: "nodes".to_owned(), attrs, wait: None });
         }
-        Command::Cluster(cluster::Verb::Init { name, first }) => {
+        Command::Cluster(bootstrap::Verb::Init { name, first }) => {
             let begun = configured(&first).and_then(|(data, node)| {
-                cluster::init(&name, &data, &node, first.advertise.as_deref()).map_err(|error| error.to_string())
+                bootstrap::init(&name, &data, &node, first.advertise.as_deref()).map_err(|error| error.to_string())
             });
             begun.and_then(|text| print(&text))
         }
@@ -240,7 +240,7 @@ fn authority(verb: &ca::Verb) -> Result<String, String> {
 }
 
 /// The data folder and the name that the node will have.
-fn configured(first: &cluster::First) -> Result<(PathBuf, String), String> {
+fn configured(first: &bootstrap::First) -> Result<(PathBuf, String), String> {
     let (config, data, name) = (first.config.clone(), first.data.clone(), first.node.clone());
     configured_with(config::Options { config, data, name, ..config::Options::default() })
 }

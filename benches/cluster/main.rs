@@ -5,20 +5,17 @@
 //! `./bench cluster` installs etcd and runs this. `cargo bench --bench cluster [-- --quick] [-- --seconds N] [-- --rounds N] [-- --only WORD]
 //! [-- --clients N] [-- --tls]`, where WORD is commits, reads, gaps or rest. Figures are for ratios: the computer is shared and noisy, and the clients are on it too. Nodes of
 //! Blixard speak TLS with each other and keep an audit trail; etcd's members speak plain HTTP, or TLS, too, with `--tls`.
-#![allow(missing_docs, clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::indexing_slicing)]
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::indexing_slicing)]
 
 mod etcd;
 mod gaps;
-#[path = "../../tests/images/mod.rs"]
-mod images;
-#[path = "../../tests/cluster/lab.rs"]
+#[path = "../../tests/system/cluster/lab.rs"]
 #[expect(dead_code, reason = "the tests use all of it")]
 mod lab;
-#[path = "../../tests/leftovers/mod.rs"]
-#[expect(dead_code, reason = "the tests use all of it")]
-mod leftovers;
 mod load;
 mod rest;
+#[path = "../../tests/support/mod.rs"]
+mod support;
 mod tree;
 
 use etcd::Etcd;

@@ -2,12 +2,12 @@
 
 use crate::lab::{self, Lab, Node};
 use crate::load::{CLIENTS_A_CONNECTION, Client, Peer, Task};
-use blixard::clock::HybridTime;
 use blixard::engine::state::{
     By, Command, Conditions, ConstraintChanges, Entry, EntryId, NodeId, SpecChanges, VmId, VmVerb,
 };
 use blixard::ninep::message::HEADER_BYTES;
 use blixard::ninep::{Data, Dialect, Header, List, NOFID, NOTAG, NumericId, Reply, Request, linux};
+use blixard::util::clock::HybridTime;
 use bytes::{Bytes, BytesMut};
 use rustix::process::Signal;
 use std::cell::RefCell;
@@ -84,7 +84,7 @@ pub fn entry_bytes() -> usize {
         conditions: Conditions::default(),
     };
     let id = EntryId { node: NodeId(1), boot: 1, n: 100_000 };
-    let now = blixard::clock::system_millis().unwrap_or_default();
+    let now = blixard::util::clock::system_millis().unwrap_or_default();
     let at = HybridTime::from_millis(now);
     Entry { id, at, by: By::User("root".to_owned()), commands: vec![change] }.encode().len()
 }

@@ -3,19 +3,19 @@
 //! `./bench jobs` installs the peers and runs this. `cargo bench --bench jobs [-- --seconds N] [-- --only WORD]`, where WORD is queue, processes, memory or lists.
 //! Figures are for ratios. Peers: beanstalkd with fsync on every write (the queue alone: `queue.rs`), task-spooler and nq (1,000 × `true`), plain fork
 //! and exec, and QEMU alone (what a job costs beside these). Sandboxes alone say what can be had at all.
-#![allow(missing_docs, clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing, clippy::panic)]
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing, clippy::panic)]
 
 mod lists;
 mod queue;
 mod starts;
 
-use blixard::clock::HybridTime;
 use blixard::engine::state::{
     By, Command as Asked, Entry, EntryId, ExitHow, JobExit, JobId, JobReport, JobSpec, NodeId, Role, State,
 };
 use blixard::ninep::client::Client;
 use blixard::ninep::linux::open;
 use blixard::text::Dial;
+use blixard::util::clock::HybridTime;
 use std::process::{Child, Command, Stdio};
 use std::time::Instant;
 

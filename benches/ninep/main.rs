@@ -2,7 +2,7 @@
 //!
 //! `./bench ninep` runs it. `cargo bench --bench ninep [-- --seconds N] [-- --only WORD]`. Figures are for ratios: the machine is shared and
 //! noisy, and the client is on it too.
-#![allow(missing_docs, clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::indexing_slicing)]
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::indexing_slicing)]
 
 mod client;
 #[path = "../peers/mod.rs"]

@@ -4,6 +4,7 @@
 mod guest_access;
 mod image;
 mod jobs;
+pub mod mount;
 mod progress;
 mod vms;
 

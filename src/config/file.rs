@@ -1,8 +1,8 @@
 //! The file: TOML, with the place of each value.
 
 use super::Given;
+use super::error::{Mistake, Source};
 use super::key::{KEYS, Key, Kind, Text, nearest_key};
-use super::mistake::{Mistake, Source};
 use std::io::Read;
 use std::ops::Range;
 use std::path::Path;

@@ -1,8 +1,9 @@
 //! The keys: one row each. What a key is called, what it takes, and how its text becomes a value.
 
-use super::mistake::Source;
+use super::error::Source;
 use super::{Config, Hypervisor, VARIABLE_PREFIX};
-use crate::text::{Dial, dial::UNIX_PATH_BYTES_MAX, duration, name, nearest, percent, size, trace_level, unknown};
+use crate::text::dial::UNIX_PATH_BYTES_MAX;
+use crate::text::{Dial, duration, log_filter, name, nearest, percent, size, unknown};
 use std::net::{IpAddr, SocketAddr};
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
@@ -368,7 +369,7 @@ fn hypervisor(text: &Text) -> Result<Hypervisor, String> {
 }
 
 fn level(text: &Text) -> Result<String, String> {
-    trace_level::check(&text.text).map(|()| text.text.clone()).map_err(|refusal| refusal.sentence)
+    log_filter::check(&text.text).map(|()| text.text.clone()).map_err(|refusal| refusal.sentence)
 }
 
 fn switch(text: &Text) -> Result<bool, String> {

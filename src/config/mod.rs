@@ -4,16 +4,16 @@
 //! mistake is told at once, with its place, its key, what is wrong and what is allowed. Knows `text`, and the clock's
 //! usual limit.
 
+mod error;
 mod file;
 mod key;
-mod mistake;
-mod places;
+mod path_checks;
 
-pub use mistake::{Mistake, Mistakes, Source};
+pub use error::{Mistake, Mistakes, Source};
 
-use crate::clock::DRIFT_MAX_MS;
 use crate::text::dial::UNIX_PATH_BYTES_MAX;
 use crate::text::{Dial, columns::Table, duration, name};
+use crate::util::clock::DRIFT_MAX_MS;
 use key::{KEYS, Key, Text};
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -258,7 +258,7 @@ impl Config {
     /// # Errors
     /// All that can't be; as an ordinary user it says which flags to give.
     pub fn check_places(&self) -> Result<(), Mistakes> {
-        Mistakes::none_of(places::check(self, &|path, how| rustix::fs::access(path, how)))
+        Mistakes::none_of(path_checks::check(self, &|path, how| rustix::fs::access(path, how)))
     }
 
     /// What follows from other keys, and what must fit together.

@@ -355,7 +355,7 @@ fn an_ordinary_user_is_told_which_flags_to_give() {
         "/" | "/var" | "/var/lib" | "/run" => Err(Errno::ACCESS),
         _ => Err(Errno::NOENT),
     };
-    let said = |config: &Config| places::check(config, &nobody).iter().map(Mistake::to_string).collect::<Vec<_>>();
+    let said = |config: &Config| path_checks::check(config, &nobody).iter().map(Mistake::to_string).collect::<Vec<_>>();
     let advice = "; run it as root, or give folders of your own: --data ~/.local/share/blixard --mount ~/n/blixard \
                   --images ~/.local/share/blixard/images";
     let config = load_flags(|_| ()).unwrap();

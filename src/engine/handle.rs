@@ -1,25 +1,27 @@
 //! The engine's handle: what the tree and the agent hold. Submit, look, wait for news.
 
-use super::ahead::{Ahead, Maker};
-use super::appender::Appender;
-use super::applier::Applier;
-use super::audit::{self, AuditLines, Trail};
-use super::backup::{self, BACKUPS_MAX};
-use super::changes::Changes;
-use super::divergence::Comparison;
+use super::commit::appender::Appender;
+use super::commit::applier::Applier;
+use super::commit::change_watch::Changes;
+use super::commit::divergence::Comparison;
+use super::commit::pending::{Applied, Submissions, Waiters};
+use super::commit::recovery::{Recovered, recover};
+use super::commit::snapshots::{FinalSnapshot, SnapshotKeeper, write_snapshots};
+use super::commit::speculative_apply::{Ahead, Maker};
+use super::commit::view::{Events, View};
 use super::failure::Failure;
-use super::log::told::{Teller, Told};
+use super::log::feed::{Teller, Told};
 use super::log::{AppendError, Committed, Health, Log, LogError, Watermark};
-use super::pieces::PieceReader;
-use super::recovery::{Recovered, recover};
-use super::snapshots::{FinalSnapshot, SnapshotKeeper, write_snapshots};
-use super::stamp::Stamp;
 use super::state::{By, Claim, Command, ENTRY_FORMAT, NodeId, Reply, State};
-use super::submissions::{Applied, Submissions, Waiters};
-use super::view::{Events, View};
-use crate::clock::{ClockError, HybridClock, HybridTime};
-use crate::mutants::{Mutant, planted};
+use super::storage::audit;
+use super::storage::audit::{AuditLines, Trail};
+use super::storage::backup;
+use super::storage::backup::BACKUPS_MAX;
+use super::storage::format_stamp::Stamp;
 use crate::text::Refusal;
+use crate::util::chunk_stream::PieceReader;
+use crate::util::clock::{ClockError, HybridClock, HybridTime};
+use crate::util::mutants::{Mutant, planted};
 use futures::FutureExt;
 use std::future::Future;
 use std::panic::AssertUnwindSafe;
@@ -455,7 +457,7 @@ impl Engine {
     async fn save_events(&self) {
         let Some(path) = self.shared.options.saved_events.clone() else { return };
         let events = self.shared.view.save_events();
-        let written = tokio::time::timeout(CLOSE_WITHIN, super::blocking::run(move || events.write(&path))).await;
+        let written = tokio::time::timeout(CLOSE_WITHIN, crate::util::blocking::run(move || events.write(&path))).await;
         if !matches!(written, Ok(Ok(Ok(())))) {
             tracing::warn!(?written, "cannot save the recent events; streams will not resume across this restart");
         }

@@ -2,47 +2,28 @@
 
 pub mod adapters;
 pub mod agent;
-mod ahead;
-mod appender;
-mod applier;
-mod audit;
-pub mod backup;
-mod blocking;
-mod changes;
-mod divergence;
+mod commit;
 mod failure;
-mod folder;
-mod gather;
-mod guest_access;
 mod handle;
 pub mod host;
 pub mod hypervisor;
+pub mod local;
 pub mod log;
-mod pieces;
-mod port_check;
-mod recovery;
-mod replay_check;
-mod replica;
-mod snapshots;
-mod stamp;
 pub mod state;
 pub mod storage;
-mod submissions;
-mod view;
-pub mod vm_disks;
 
-pub use audit::AuditLines;
-pub use changes::Changes;
+pub use crate::util::chunk_stream::PieceReader;
+pub use commit::change_watch::Changes;
+pub use commit::recovery::state_of_log;
+pub use commit::view::Events;
 pub use failure::Failure;
-pub use folder::{DataFolder, FolderError, hold};
-pub use guest_access::GuestAccess;
 pub use handle::{Engine, Options};
-pub use pieces::PieceReader;
-pub use port_check::PortCheck;
-pub use recovery::state_of_log;
-pub use replica::{SupportedFormats, first_snapshot};
-pub use stamp::Stamp;
-pub use view::Events;
+pub use local::guest_access::GuestAccess;
+pub use local::port_check::PortCheck;
+pub use storage::audit::AuditLines;
+pub use storage::data_dir::{DataFolder, FolderError, hold};
+pub use storage::format_stamp::Stamp;
+pub use storage::replica::{SupportedFormats, first_snapshot};
 
 use crate::text::Refusal;
 use adapters::{Output, Which};
@@ -59,7 +40,7 @@ pub trait LocalHost: GuestAccess + Send + Sync + 'static {
     /// A VM's disk in the form in which it moves to another node; None: there is none here.
     fn vm_disk(&self, vm: VmId) -> Result<Option<PieceReader>, Refusal>;
     /// Export and write-back of disks; None if this host stores none.
-    fn disks(&self) -> Option<&dyn vm_disks::VmDisks> {
+    fn disks(&self) -> Option<&dyn local::vm_disks::VmDisks> {
         None
     }
     /// Lines for `/vms/ID/stats`: what its machine here has used since it was started.

@@ -1,8 +1,8 @@
 //! `/backup`: the whole state at one sequence number, for admins. A stream: it is made as it is read.
 
-use super::handles::{Open, not_for};
-use super::table::Asked;
-use super::tree::{Answer, Handle, OpenMode};
+use super::core::handles::{Open, not_for};
+use super::core::table::Asked;
+use super::core::tree::{Answer, Handle, OpenMode};
 use crate::engine::PieceReader;
 use crate::engine::state::{About, Operation};
 use crate::text::Refusal;

@@ -1,8 +1,8 @@
 //! `/err`: the last errors of each user, in whole sentences. Who reads it over the connection on which something was refused sees what was refused
 //! there: of programs that a user runs side by side each finds its own.
 
-use super::of_users::OfUsers;
-use super::tree::Caller;
+use super::access::per_user::OfUsers;
+use super::core::tree::Caller;
 use crate::text::{Refusal, time::rfc3339};
 use std::collections::VecDeque;
 use std::sync::{Mutex, PoisonError};

@@ -1,8 +1,8 @@
 //! `/ipam`: pools of addresses and their leases.
 
-use super::table::{Asked, Content, File, Kind, Maker, Object};
-use super::tree::OpenMode;
-use super::verbs::{Act, Attributes, Verb};
+use super::core::table::{Asked, Content, File, Kind, Maker, Object};
+use super::core::tree::OpenMode;
+use super::core::verbs::{Act, Attributes, Verb};
 use crate::engine::state::{Command, Kind as Entity, Operation, State};
 use crate::ipam::{Pool, PoolSettings};
 use crate::text::{Attr, Refusal, attrs::shown, columns::Table, kv::KeyValues, name, time::rfc3339, yes_no};
@@ -94,7 +94,7 @@ fn set(asked: &Asked<'_>, attributes: &Attributes<'_>) -> Result<Command, Refusa
 }
 
 fn pool<'a>(asked: &'a Asked<'_>) -> Result<&'a Pool, Refusal> {
-    by_id(asked.state, asked.object).ok_or_else(super::tree::gone)
+    by_id(asked.state, asked.object).ok_or_else(super::core::tree::gone)
 }
 
 fn range((from, to): &(IpAddr, IpAddr)) -> String {

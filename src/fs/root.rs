@@ -1,8 +1,8 @@
 //! `/`: the cluster's own files, and the directories of the kinds.
 
-use super::table::{Asked, Content, File, Kind};
-use super::verbs::{Act, Attributes, Deed, Verb};
-use super::{events, streams};
+use super::core::table::{Asked, Content, File, Kind};
+use super::core::verbs::{Act, Attributes, Deed, Verb};
+use super::core::{events, streams};
 use crate::engine::log::Role;
 use crate::engine::state::{Actual, Command, ENTRY_FORMAT, Operation, RaftId, STATE_FORMAT, SettingsChanges};
 use crate::text::{Refusal, duration, kv::KeyValues, time::rfc3339, yes_no};
@@ -15,8 +15,8 @@ pub(super) static KINDS: &[&Kind] = &[
     &super::images::KIND,
     &super::users::KIND,
     &super::jobs::KIND,
-    &super::queues::KIND,
-    &super::adapters::KIND,
+    &super::jobs::queues::KIND,
+    &super::jobs::adapters::KIND,
 ];
 
 pub(super) static FILES: &[File] = &[
@@ -125,7 +125,7 @@ fn readme(_asked: &Asked<'_>) -> Result<String, Refusal> {
         section(&folder, kind.files);
         let object = if kind.numbered { "ID" } else { "NAME" };
         section(&format!("{folder}/{object}"), kind.object_files);
-        for directory in super::subdirectories::of_kind(kind.number) {
+        for directory in super::core::subdirectories::of_kind(kind.number) {
             let path = format!("{folder}/{object}/{}", directory.name);
             section(&path, directory.files);
             section(&format!("{path}/{}", directory.member_label), directory.member_files);

@@ -1,8 +1,8 @@
 //! `/users`: who is known, and what they may do.
 
-use super::table::{Asked, Content, File, Kind, Maker, Object};
-use super::tree::OpenMode;
-use super::verbs::{Act, Attributes, Verb};
+use super::core::table::{Asked, Content, File, Kind, Maker, Object};
+use super::core::tree::OpenMode;
+use super::core::verbs::{Act, Attributes, Verb};
 use crate::engine::state::{Command, Kind as Entity, Operation, Role, State, User, UserId, VmId};
 use crate::text::{Attr, Refusal, attrs::shown, columns::Table, kv::KeyValues, name, time::rfc3339};
 
@@ -105,7 +105,7 @@ pub(super) fn within(state: &State, user: &str) -> Option<String> {
 }
 
 fn user<'a>(asked: &'a Asked<'_>) -> Result<&'a User, Refusal> {
-    asked.state.user(UserId(asked.object)).ok_or_else(super::tree::gone)
+    asked.state.user(UserId(asked.object)).ok_or_else(super::core::tree::gone)
 }
 
 fn status(asked: &Asked<'_>) -> Result<String, Refusal> {

@@ -1,9 +1,9 @@
 //! The host's side of the channel: commands in the guest. Whatever the guest answers is bounded, and nothing of it is believed beyond its own
 //! commands' output and ends.
 
-use super::ask::{Ask, Ended};
+use super::exec_protocol::{Ask, Ended};
 use super::session::{SessionSpec, WindowSize};
-use super::{MSIZE, greeting};
+use super::{MSIZE, handshake};
 use crate::ninep::client::{Client, ClientError, File, Follow};
 use crate::ninep::linux::open;
 use bytes::Bytes;
@@ -53,7 +53,7 @@ impl Guest {
         stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
         resumes: bool,
     ) -> Result<Guest, ClientError> {
-        let greeted = greeting::greet(stream, resumes).await;
+        let greeted = handshake::greet(stream, resumes).await;
         let stream = greeted.map_err(|error| ClientError::Closed(error.to_string()))?;
         Client::over(stream, MSIZE).await.map(Guest)
     }

@@ -2,8 +2,8 @@
 //!
 //! That command prints the line `running` if cloud-init has not finished, and cloud-init's `result.json` when it has.
 
-use super::ask::{Ask, End};
 use super::client::{Guest, Running};
+use super::exec_protocol::{Ask, End};
 use crate::ninep::client::ClientError;
 
 /// The argument that makes `blixard-guest` wait for cloud-init.

@@ -19,10 +19,10 @@
 //! - [`agent`]: the guest's side, the program `blixard-guest`
 
 pub mod agent;
-pub mod ask;
 pub mod client;
 pub mod cloud_init;
-pub mod greeting;
+pub mod exec_protocol;
+pub mod handshake;
 pub mod session;
 
 /// What the names of the guest's ends of channels begin with; a number follows. The first is the host's own, the others are for jobs that run in a

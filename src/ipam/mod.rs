@@ -14,8 +14,8 @@ mod settings;
 pub use pool::{Lease, Pool};
 pub use settings::{PoolServices, PoolSettings};
 
-use crate::clock::HybridTime;
 use crate::text::{Code, Refusal, duration, name};
+use crate::util::clock::HybridTime;
 use imbl::OrdMap;
 use ipnetwork::IpNetwork;
 use serde::{Deserialize, Serialize};

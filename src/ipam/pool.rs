@@ -2,9 +2,9 @@
 
 use super::addresses::Addresses;
 use super::{IpamError, PoolSettings, QUARANTINE_MS, RESERVED_MAX, until};
-use crate::added;
-use crate::clock::HybridTime;
-use crate::mutants::{Mutant, planted};
+use crate::util::added;
+use crate::util::clock::HybridTime;
+use crate::util::mutants::{Mutant, planted};
 use imbl::{OrdMap, OrdSet};
 use ipnetwork::IpNetwork;
 use serde::{Deserialize, Serialize};

@@ -1,8 +1,8 @@
 //! An identity: who one is to others, in one PEM file with a private key, its certificate, and the authority's certificates.
 
-use super::holder::{Holder, Purpose};
-use super::removed::Removed;
-use crate::clock::system_millis;
+use super::tls::cert_info::{Holder, Purpose};
+use super::tls::revoked_nodes::Removed;
+use crate::util::clock::system_millis;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use std::fmt::Display;

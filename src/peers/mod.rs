@@ -4,11 +4,11 @@
 //! identities), `text` and `clock`; what is asked of a node beside the log is in [`ask`], what of the one that leads the log in [`lead`], and what
 //! members of Raft say to each other goes by [`wires`].
 
-pub mod ask;
 pub mod connect;
-pub mod entrance;
-pub mod lead;
-pub mod wires;
+pub mod leader_client;
+pub mod listener;
+pub mod raft_transport;
+pub mod rpc;
 
 use crate::text::{Dial, Refusal};
 use serde::{Deserialize, Serialize};

@@ -3,21 +3,23 @@
 //! Up: trace, data folder, the other nodes, log, engine, agent, tree, sockets, mount; then one line on stdout says that it is ready. Down: the same the
 //! other way round. It is crash-only: when a part can't go on the process ends with an error, and its next start finds everything.
 
-mod acceptable;
-mod between;
-mod certified;
-mod disks;
-mod hands;
-mod members;
-mod moved;
+mod address_change;
+mod cert_renewal;
+mod disk_fetch;
+mod disk_space;
+mod drivers;
+mod forward_policy;
+mod membership_sync;
 mod node;
+mod peer_service;
 mod rejoin;
-mod room;
 mod worker;
 
-use crate::ca;
-use crate::clock::{HybridClock, system_millis};
-use crate::cluster::{self, ClusterError, Joiner};
+use crate::cluster::bootstrap;
+use crate::cluster::bootstrap::{ClusterError, Joiner};
+use crate::cluster::ca;
+use crate::cluster::member_file;
+use crate::cluster::member_file::{Member, MemberError};
 use crate::config::{self, Config};
 use crate::engine::agent::{self, Policy, SetTraceLevel, Supervisor};
 use crate::engine::host::{BootClock, HostClock};
@@ -26,14 +28,14 @@ use crate::engine::state::rules::RULES_POSITIONAL;
 use crate::engine::state::{By, Command, ENTRY_FORMAT, NodeId, STATE_FORMAT_MIN};
 use crate::engine::{self, DataFolder, Engine};
 use crate::fs::{fuse, ninep};
-use crate::member::{self, Member, MemberError};
 use crate::ninep::client;
 use crate::ninep::identity::IdentityError;
-use crate::signals::Ends;
-use crate::text::{Refusal, name, trace_level};
-use between::Between;
-use hands::Hands;
+use crate::text::{Refusal, log_filter, name};
+use crate::util::clock::{HybridClock, system_millis};
+use crate::util::signals::Ends;
+use drivers::Hands;
 use node::Node;
+use peer_service::Between;
 use std::io::IsTerminal;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -224,7 +226,7 @@ fn start_trace(config: &Config) -> Result<SetTraceLevel, ServeError> {
 /// A level without a module is ours; the libraries below have much to say, and say it from `warn` on. openraft says ten times a second
 /// that a node is not there, which is in the events once: who wants to read that asks for `openraft=warn`.
 fn filter(level: &str) -> Result<EnvFilter, Refusal> {
-    trace_level::check(level)?;
+    log_filter::check(level)?;
     let ours =
         level.split(',').map(|word| if word.contains('=') { word.to_owned() } else { format!("blixard={word}") });
     let directives: Vec<String> =
@@ -241,7 +243,7 @@ async fn run(
     // A worker has no log here, and a node alone takes nothing when there is little room.
     if Member::read(&config.data).is_ok_and(|member| !member.worker && !member.peers.is_empty()) {
         tokio::select! {
-            () = room::await_room(&config.data) => {}
+            () = disk_space::await_room(&config.data) => {}
             () = ends.asked() => return Ok(()),
         }
     }
@@ -266,7 +268,7 @@ async fn run(
         };
         let opened = tokio::select! {
             opened = open => opened?,
-            () = moved::tell(&between.identity, &member, &between.peers) => return Err(removed(config, data.path()).await),
+            () = address_change::tell(&between.identity, &member, &between.peers) => return Err(removed(config, data.path()).await),
         };
         between.opened(&opened.engine, opened.store.as_ref());
         Ok((member, between, opened))
@@ -322,7 +324,7 @@ async fn run(
 async fn removed(config: &Config, data: &Path) -> ServeError {
     let Hands { hypervisor, host, adapters, adapters_missing, .. } = Hands::detect(config, data).await;
     let parted = agent::part(data, &*hypervisor, &host, (adapters, adapters_missing)).await;
-    match parted.map_err(ServeError::from).and_then(|()| Ok(member::set_aside(data)?)) {
+    match parted.map_err(ServeError::from).and_then(|()| Ok(member_file::set_aside(data)?)) {
         Ok(()) => ServeError::Removed,
         Err(error) => error,
     }
@@ -360,25 +362,25 @@ async fn first_line() -> Result<String, ServeError> {
 
 /// What this machine is: as it was, or as it becomes by joining.
 async fn member(config: &Config, data: &Path, start: &Start) -> Result<Member, ServeError> {
-    member::finish_set_aside(data)?;
+    member_file::finish_set_aside(data)?;
     let mut member = match (Member::read(data), &start.join) {
         (Err(MemberError::Missing(_)), Some(token)) => {
             // A node that can't serve would be counted among those who are to vote.
             fuse::check()?;
             let advertise = start.advertise.as_deref();
-            if let Some(Ok(address)) = advertise.map(member::address) {
+            if let Some(Ok(address)) = advertise.map(member_file::address) {
                 // Before there is a node that can't be reached.
-                between::bind(&address, &config.listen).await?;
+                peer_service::bind(&address, &config.listen).await?;
             }
             let (entry_format, state_format) = (start.entry_format, STATE_FORMAT_MIN);
             let joiner = Joiner { data, name: &config.name, advertise, entry_format, state_format };
             let token = if token == ASKED_FOR { first_line().await? } else { token.clone() };
-            return Ok(cluster::join(&token, joiner).await?);
+            return Ok(bootstrap::join(&token, joiner).await?);
         }
         (member, _) => member?,
     };
     if let Some(token) = start.join.as_ref().filter(|token| *token != ASKED_FOR) {
-        cluster::check_token(token, data, &member)?;
+        bootstrap::check_token(token, data, &member)?;
     }
     if start.join.is_some() && member.raft == Member::FIRST {
         let sentence = format!(
@@ -397,14 +399,14 @@ async fn member(config: &Config, data: &Path, start: &Start) -> Result<Member, S
         return Err(ClusterError::Refused(Refusal::invalid(sentence)).into());
     }
     if let Some(advertise) = &start.advertise {
-        let address = member::address(advertise).map_err(ClusterError::Refused)?;
+        let address = member_file::address(advertise).map_err(ClusterError::Refused)?;
         if address != member.address {
-            let hosts = cluster::hosts_of(&address)?;
+            let hosts = bootstrap::hosts_of(&address)?;
             if ca::is_here(data) {
-                ca::issue_own(data, cluster::named(&member), &hosts).map_err(ClusterError::from)?;
+                ca::issue_own(data, bootstrap::named(&member), &hosts).map_err(ClusterError::from)?;
             } else {
-                let identity = between::identity(data, &member)?;
-                let certified = certified::certify(data, &member.name, &address, &identity, &member.peers).await;
+                let identity = peer_service::identity(data, &member)?;
+                let certified = cert_renewal::certify(data, &member.name, &address, &identity, &member.peers).await;
                 certified.map_err(ClusterError::Refused)?;
             }
             member.address = address;

@@ -1,23 +1,23 @@
 //! A node whose log is open: its agent, its tree and who reaches it, up and down again, and what follows from its end.
 
-use super::between::Between;
-use super::certified::Learner;
-use super::hands::Hands;
-use super::members::{Follower, Verdict};
-use super::{ServeError, disks, has_others, removed, room, stale_store};
-use crate::ca;
-use crate::cluster;
+use super::cert_renewal::Learner;
+use super::drivers::Hands;
+use super::membership_sync::{Follower, Verdict};
+use super::peer_service::Between;
+use super::{ServeError, disk_fetch, disk_space, has_others, removed, stale_store};
+use crate::cluster::bootstrap;
+use crate::cluster::ca;
+use crate::cluster::member_file::Member;
 use crate::config::Config;
 use crate::engine::agent::{self, Agent, AgentError, Policy, SetTraceLevel, Supervisor};
 use crate::engine::log::{Log, RaftLog};
 use crate::engine::state::{By, Command, NodeId};
 use crate::engine::{self, Engine};
+use crate::fs::core::tree::Tree;
 use crate::fs::fuse::{self, Fuse};
 use crate::fs::ninep;
-use crate::fs::tree::Tree;
-use crate::member::Member;
-use crate::signals::Ends;
 use crate::text::{Code, Dial};
+use crate::util::signals::Ends;
 use std::future::Future;
 use std::io::Write;
 use std::path::Path;
@@ -132,7 +132,7 @@ impl Node<'_> {
         let invite = move || {
             let addresses =
                 members.state().voters().map(|node| node.address.clone()).filter(|at| !at.is_empty()).collect();
-            cluster::token(&identity, addresses)
+            bootstrap::token(&identity, addresses)
         };
         let options = agent::Options {
             node,
@@ -141,14 +141,14 @@ impl Node<'_> {
             guest_agent: config.guest_agent_path(),
             memory_bytes: config.limits.memory_bytes,
             cpus: config.limits.cpus,
-            lease: agent::lease::Options {
+            lease: agent::lease::expiry::Options {
                 length_ms: config.lease.length_ms,
                 drift_percent: config.lease.drift_percent,
                 grace_ms: config.lease.grace_ms,
             },
             set_trace_level,
             invite: Arc::new(invite),
-            disk_of: disks::way(engine, ca::node_identity(data)),
+            disk_of: disk_fetch::way(engine, ca::node_identity(data)),
             adapters,
             adapters_missing,
         };
@@ -196,7 +196,7 @@ impl Node<'_> {
 
     /// Call it after the agent's first report: garbage collection needs a current state.
     fn start_image_store(&self, sandbox_ids: Option<(u32, u32)>) -> Result<Arc<agent::ImageStore>, ServeError> {
-        let read_peer = disks::peer_reader(self.engine, ca::node_identity(self.data));
+        let read_peer = disk_fetch::peer_reader(self.engine, ca::node_identity(self.data));
         let node = NodeId(self.member.node);
         let store = agent::ImageStore::open(self.engine.clone(), node, self.data, sandbox_ids, read_peer);
         let store = Arc::new(store.map_err(|error| AgentError::Io(self.data.join("blobs"), error))?);
@@ -210,8 +210,9 @@ impl Node<'_> {
     fn watch_room(&self) -> Result<(), ServeError> {
         let Some(store) = self.store.cloned() else { return Ok(()) };
         let (engine, verdict) = (self.engine.clone(), self.verdict.clone());
-        let policy = Policy { restarts: agent::supervisor::Restarts::Transient, most: 0, ..Policy::VITAL };
-        let start = move |stop: CancellationToken| room::watch(engine.clone(), store.clone(), verdict.clone(), stop);
+        let policy = Policy { restarts: crate::util::supervisor::Restarts::Transient, most: 0, ..Policy::VITAL };
+        let start =
+            move |stop: CancellationToken| disk_space::watch(engine.clone(), store.clone(), verdict.clone(), stop);
         self.supervisor.start("room", policy, start).map_err(ServeError::Failed)
     }
 
@@ -227,7 +228,7 @@ impl Node<'_> {
             identity: between.identity.clone(),
             peers: between.peers.clone(),
         };
-        let policy = Policy { restarts: agent::supervisor::Restarts::Transient, ..Policy::VITAL };
+        let policy = Policy { restarts: crate::util::supervisor::Restarts::Transient, ..Policy::VITAL };
         let start = move |stop: CancellationToken| learner.clone().await_key(stop);
         self.supervisor.start("authority", policy, start).map_err(ServeError::Failed)
     }
@@ -246,7 +247,7 @@ impl Node<'_> {
             verdict: self.verdict.clone(),
         };
         // What it finds out can't be mended by another try.
-        let policy = Policy { restarts: agent::supervisor::Restarts::Transient, most: 0, ..Policy::VITAL };
+        let policy = Policy { restarts: crate::util::supervisor::Restarts::Transient, most: 0, ..Policy::VITAL };
         let start = move |stop: CancellationToken| follower.clone().run(stop);
         self.supervisor.start("members", policy, start).map_err(ServeError::Failed)
     }
@@ -331,7 +332,7 @@ where
             if ending.is_cancelled() { Ok(()) } else { Err(format!("{name} has ended")) }
         }
     };
-    let policy = Policy { restarts: agent::supervisor::Restarts::Transient, most: 0, ..Policy::VITAL };
+    let policy = Policy { restarts: crate::util::supervisor::Restarts::Transient, most: 0, ..Policy::VITAL };
     supervisor.start(name, policy, start).map_err(ServeError::Failed)
 }
 

@@ -4,12 +4,12 @@
 //! identity among its members. The old store is set aside and stays there for whoever wants to look.
 
 use super::{ServeError, removed};
+use crate::cluster::member_file::Member;
 use crate::config::Config;
 use crate::engine::log::raft::{PARTS, is_begun, keep_secret};
-use crate::member::Member;
 use crate::ninep::identity::Identity;
 use crate::peers::Peer;
-use crate::peers::ask::{Answer, Question, ask};
+use crate::peers::rpc::{Answer, Question, ask};
 use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::time::Duration;

@@ -1,13 +1,14 @@
 //! A machine that is not part of Raft: it follows the log of a member over 9P (`nodes/NAME/work`), has its appends carried to the node that leads
 //! by the same member, and turns to another one when that one falls silent. Its guests run on meanwhile.
 
-use crate::engine::log::followed::{Gathering, LINE_BYTES_MAX, Line, Part, SNAPSHOT_STEP_WITHIN, Upstream};
 use crate::engine::log::forward::{Answered, FORWARDED_BYTES_MAX, Forwarded};
+use crate::engine::log::worker_log::{Gathering, LINE_BYTES_MAX, Line, Part, SNAPSHOT_STEP_WITHIN, Upstream};
 use crate::engine::log::{AppendError, Publisher};
 use crate::ninep::client::{Client, File, Options};
 use crate::ninep::linux::open as flags;
 use crate::peers::Peer;
-use crate::peers::lead::{self, Lines, NoAnswer};
+use crate::peers::leader_client;
+use crate::peers::leader_client::{Lines, NoAnswer};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -140,7 +141,7 @@ impl Members {
         let member = self.followed(turn).map_err(AppendError::NotDone)?;
         let bytes = postcard::to_stdvec(question).map_err(|error| AppendError::NotDone(error.to_string()))?;
         let is_read = question.is_read();
-        let line = if is_read { lead::Line::Read } else { lead::Line::Append };
+        let line = if is_read { leader_client::Line::Read } else { leader_client::Line::Append };
         let error = match self.lines.ask(member.raft, line, &bytes, FORWARDED_BYTES_MAX).await {
             Ok(answer) => {
                 return postcard::from_bytes(&answer).map_err(|error| AppendError::Unknown(error.to_string()));

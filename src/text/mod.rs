@@ -5,13 +5,13 @@ pub mod columns;
 pub mod dial;
 pub mod duration;
 pub mod kv;
+pub mod log_filter;
 pub mod name;
 pub mod percent;
 pub mod refusal;
 pub mod size;
 pub mod ssh_key;
 pub mod time;
-pub mod trace_level;
 pub mod userdata;
 pub mod yes_no;
 

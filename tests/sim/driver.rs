@@ -1,7 +1,7 @@
 //! Many seeds: each in a process of its own, as many at once as there are processors.
 
 use crate::run::{Counts, Report};
-use blixard::mutants::Mutant;
+use blixard::util::mutants::Mutant;
 use std::collections::VecDeque;
 use std::io;
 use std::process::{Command, Output};

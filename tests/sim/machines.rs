@@ -5,7 +5,7 @@
 
 use crate::world::World;
 use blixard::engine::host::BootClock;
-use blixard::engine::host::deadline::{allows, note_fenced, open, read};
+use blixard::engine::host::fence_deadline::{allows, note_fenced, open, read};
 use blixard::engine::hypervisor::{Exit, Fence, Machine, Record};
 use std::collections::BTreeMap;
 use std::net::IpAddr;

@@ -11,15 +11,16 @@ use crate::submitters::Submitter;
 use crate::tree::Client;
 use crate::upstream::Line;
 use crate::world::World;
-use blixard::clock::{DRIFT_MAX_MS, HybridClock};
 use blixard::engine::adapters::Simulated;
-use blixard::engine::agent::{Agent, Options, Supervisor, lease};
+use blixard::engine::agent::lease::expiry;
+use blixard::engine::agent::{Agent, Options, Supervisor};
 use blixard::engine::host::{BootClock, HostParts};
 use blixard::engine::log::{FollowedLog, Log, committed};
 use blixard::engine::state::{By, Command, ENTRY_FORMAT, NodeId};
 use blixard::engine::{self, Engine, Failure};
 use blixard::fs::Server;
 use blixard::text::Refusal;
+use blixard::util::clock::{DRIFT_MAX_MS, HybridClock};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
@@ -378,7 +379,7 @@ async fn serve(
         memory_bytes: None,
         cpus: Some(8).filter(|_| !world.plan.is_large),
         // Of a large cluster times are told: those of a node's defaults. Else no more is allowed than clocks do here.
-        lease: lease::Options {
+        lease: expiry::Options {
             length_ms: 10_000,
             drift_percent: if world.plan.is_large { 20 } else { 1 },
             grace_ms: 2_000,

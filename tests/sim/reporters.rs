@@ -5,10 +5,10 @@
 use crate::node::Node;
 use crate::raft::{Answer, Question};
 use crate::world::{BEGIN_MS, World};
-use blixard::clock::HybridTime;
 use blixard::engine::state::{
     Actual, By, Command, ENTRY_FORMAT, Entry, EntryId, Image, NodeId, State, Vm, VmId, VmReport,
 };
+use blixard::util::clock::HybridTime;
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;

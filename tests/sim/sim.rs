@@ -1,5 +1,5 @@
 //! The simulator: a whole cluster in one process, on simulated time, from one seed. See docs/simulator.md.
-#![allow(missing_docs, clippy::indexing_slicing, clippy::panic)]
+#![allow(clippy::indexing_slicing, clippy::panic)]
 
 mod attempts;
 mod clients;
@@ -35,7 +35,7 @@ mod upstream;
 mod wishes;
 mod world;
 
-use blixard::mutants::{Mutant, plant};
+use blixard::util::mutants::{Mutant, plant};
 use clap::Parser;
 use driver::{Sum, Wanted};
 use run::Report;

@@ -1,7 +1,7 @@
 //! The tree as a client uses it: by paths.
 
 use blixard::fs::Server;
-use blixard::fs::tree::{Answer, Caller, Credential, Handle, Kind, OpenMode, Place, Tree};
+use blixard::fs::core::tree::{Answer, Caller, Credential, Handle, Kind, OpenMode, Place, Tree};
 use blixard::text::Refusal;
 use bytes::Bytes;
 use std::sync::Arc;

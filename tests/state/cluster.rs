@@ -1,11 +1,11 @@
 //! A state with a clock and a counter of entries, to be driven command by command.
 
-use blixard::clock::HybridTime;
 use blixard::engine::state::{
     By, Command, Conditions, Entry, EntryId, Event, NodeId, NodeVerb, Outcome, Reply, Role, State, Vm, VmId, VmReport,
     VmSpec, VmVerb,
 };
 use blixard::text::{Code, Refusal};
+use blixard::util::clock::HybridTime;
 
 pub const NODE: NodeId = NodeId(1);
 /// The memory that the VMs of a node can have together.

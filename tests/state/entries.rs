@@ -1,9 +1,9 @@
 //! Which entries are taken, and that all of one's commands take effect or none.
 
 use super::cluster::{BEGIN_MS, Cluster, NODE, image, new_vm, spec, user, verb};
-use blixard::clock::HybridTime;
 use blixard::engine::state::{By, Command, Conditions, Entry, NodeId, Reply, VmId, VmVerb};
 use blixard::text::Code;
+use blixard::util::clock::HybridTime;
 
 fn init() -> Command {
     let text = str::to_owned;

@@ -3,7 +3,7 @@
 use super::cluster::{Cluster, image, new_vm, node_verb, spec, user};
 use super::moves::{by, lose, three};
 use blixard::engine::state::image::{ImageSource, ImportReport, ImportRequest};
-use blixard::engine::state::restored::FirstNode;
+use blixard::engine::state::restore::FirstNode;
 use blixard::engine::state::{
     Command, DiskFormat, DiskImage, Firmware, Image, NodeId, NodeVerb, Reply, Schedule, State, VmSpec,
 };

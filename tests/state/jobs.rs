@@ -4,8 +4,8 @@ use super::cluster::{Cluster, NODE, image, node_up, node_verb, user};
 use super::moves::{by, join};
 use super::table::{Cells, columns, job_sections, rows};
 use super::transitions::errno;
-use blixard::engine::state::queues::QUEUES_MAX;
-use blixard::engine::state::schedule::{Due, Missed, Overlap, Schedule};
+use blixard::engine::state::job::schedule::{Due, Missed, Overlap, Schedule};
+use blixard::engine::state::queue::dispatch::QUEUES_MAX;
 use blixard::engine::state::{
     By, Command, Conditions, ExitHow, Input, Isolation, Job, JobAsk, JobExit, JobId, JobReport, JobSpec, JobState,
     JobVerb, NodeChanges, NodeId, NodeVerb, OnLost, QueueChanges, QueueVerb, Reply, Role, State, VmId, VmReport,

@@ -3,7 +3,7 @@
 //! Each release lists what it added in `named.txt` and `positional.txt`. With `BLIXARD_RECORD` set, the lists of the
 //! current rules are written and not compared; tests/releases/record does that.
 
-use crate::fixtures::Release;
+use crate::support::releases::Release;
 use crate::tracer::{Mode, sample, samples};
 use blixard::engine::state::rules::RULES_POSITIONAL;
 use blixard::engine::state::{Command, Entry, Event, QueueChanges, QueueVerb, Reply, SettingsChanges, State};

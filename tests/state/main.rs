@@ -1,6 +1,6 @@
 //! The state machine: every transition of its table, random sequences against a simple model, and that the same log always
 //! gives the same state.
-#![allow(missing_docs, clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::indexing_slicing)]
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::indexing_slicing)]
 
 mod adapters;
 mod arrays;
@@ -8,8 +8,6 @@ mod boot;
 mod cluster;
 mod disks;
 mod entries;
-#[path = "../releases/mod.rs"]
-mod fixtures;
 mod image_imports;
 mod jobs;
 mod layout;
@@ -30,6 +28,8 @@ mod routing;
 mod rules;
 mod schedules;
 mod steps;
+#[path = "../support/mod.rs"]
+mod support;
 mod table;
 mod tracer;
 mod transitions;

@@ -1,13 +1,13 @@
 //! VMs that change their node: lost nodes, drains, and those that wait for room.
 
 use super::cluster::{Cluster, NODE, VM_MEMORY_BYTES, image, node_up, node_verb, spec, user, verb};
-use blixard::clock::HybridTime;
 use blixard::engine::state::{
     Actual, By, Command, Conditions, ConstraintChanges, Constraints, ENTRY_FORMAT, Entry, EntryId, Ha, NodeChanges,
     NodeId, NodeRole, NodeVerb, Outcome, Reply, Restart, Schedule, SpecChanges, State, Vm, VmId, VmReport, VmSpec,
     VmVerb,
 };
 use blixard::text::Code;
+use blixard::util::clock::HybridTime;
 use proptest::prelude::*;
 use proptest::sample::select;
 use std::sync::Arc;

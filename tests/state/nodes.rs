@@ -1,12 +1,12 @@
 //! Several nodes: who is let in, who votes, who goes, leases; and that nothing of it can be had by a wrong word.
 
 use crate::cluster::{Cluster, NODE, image, node_up, user};
-use blixard::clock::HybridTime;
 use blixard::engine::state::{
     By, Command, Conditions, ENTRY_FORMAT, ENTRY_FORMAT_MIN, Entry, EntryId, NodeId, NodeRole, NodeVerb, Outcome,
     RaftId, Reply, State,
 };
 use blixard::text::Code;
+use blixard::util::clock::HybridTime;
 
 const HOUR_MS: u64 = 3_600_000;
 

@@ -1,7 +1,7 @@
 //! Queues as one would write them without thought of cost: lists that are gone through from end to end.
 
-use blixard::engine::state::queue_settings::{QueueChanges, Settings};
-use blixard::engine::state::queues::{LEVEL_MS, LOOKED_AT_MAX, MOVES_A_LOOK, Next, Place, QUEUES_MAX, Wishes};
+use blixard::engine::state::queue::dispatch::{LEVEL_MS, LOOKED_AT_MAX, MOVES_A_LOOK, Next, Place, QUEUES_MAX, Wishes};
+use blixard::engine::state::queue::settings::{QueueChanges, Settings};
 use std::collections::BTreeMap;
 
 #[derive(Debug, Clone)]

@@ -1,8 +1,8 @@
 //! Queues: fairness, limits, order and ageing, against a model, and what a job that waits costs.
 
 use super::queue_model::Model;
-use blixard::engine::state::queue_settings::{QueueChanges, Settings, WAITING_MAX_DEFAULT};
-use blixard::engine::state::queues::{LEVEL_MS, LOOKED_AT_MAX, Next, Place, QUEUES_MAX, Ready};
+use blixard::engine::state::queue::dispatch::{LEVEL_MS, LOOKED_AT_MAX, Next, Place, QUEUES_MAX, Ready};
+use blixard::engine::state::queue::settings::{QueueChanges, Settings, WAITING_MAX_DEFAULT};
 use blixard::text::attrs::parse_line;
 use blixard::text::{Code, Refusal};
 use proptest::prelude::*;

@@ -1,11 +1,12 @@
 //! The bytes that each release stored: they decode, encode to the same bytes, and replay to the same decisions.
 
-use crate::fixtures::Release;
-use blixard::clock::HybridClock;
+use crate::support::releases::Release;
 use blixard::engine::log::raft::stored;
 use blixard::engine::log::{Log, MemoryLog, Record, STATE_BYTES_MAX, Snapshot};
 use blixard::engine::state::{Command, Entry, EntryId, History, NodeId, State};
-use blixard::engine::{Engine, backup, state_of_log};
+use blixard::engine::storage::backup;
+use blixard::engine::{Engine, state_of_log};
+use blixard::util::clock::HybridClock;
 use std::io::Read;
 use std::mem::discriminant;
 use std::sync::Arc;

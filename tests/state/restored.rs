@@ -4,12 +4,12 @@ use super::cluster::{Cluster, spec, user};
 use super::jobs::job_spec;
 use super::play::play;
 use super::steps::Step;
-use blixard::clock::HybridTime;
-use blixard::engine::state::restored::FirstNode;
-use blixard::engine::state::schedule::{Missed, Overlap, Schedule};
+use blixard::engine::state::job::schedule::{Missed, Overlap, Schedule};
+use blixard::engine::state::restore::FirstNode;
 use blixard::engine::state::{
     Actual, By, Command, Desired, Entry, EntryId, JobId, JobSpec, JobState, NodeRole, RaftId, Role, State, Vm, VmId,
 };
+use blixard::util::clock::HybridTime;
 use proptest::prelude::*;
 use proptest::test_runner::FileFailurePersistence;
 

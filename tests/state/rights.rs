@@ -188,7 +188,7 @@ fn the_last_admin_stays_and_a_name_does_not_bring_back_its_certificates() {
 
 #[test]
 fn what_is_revoked_is_bounded_and_a_serial_number() {
-    use blixard::engine::state::access::REVOKED_MAX;
+    use blixard::engine::state::user::access::REVOKED_MAX;
     let mut cluster = Cluster::new();
     for wrong in ["", "xyz", "AA", "a b", &"a".repeat(41)] {
         assert_eq!(cluster.refused(user("root"), revoke("ann", wrong)).0, Code::Invalid, "{wrong}");

@@ -1,6 +1,6 @@
 //! Routing: the table of cases, and what holds for any rules.
 
-use blixard::engine::state::routes::{
+use blixard::engine::state::route::{
     DEFAULT_QUEUE, Question, ROUTES_BYTES_MAX, RULE_BYTES_MAX, RULES_MAX, Routed, Routes,
 };
 use blixard::text::attrs::parse_line;

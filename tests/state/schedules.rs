@@ -1,7 +1,7 @@
 //! Schedules: cron expressions over changes of the clock, intervals, and runs that were missed.
 
-use blixard::engine::state::cron::{CRON_BYTES_MAX, Cron};
-use blixard::engine::state::schedule::{AHEAD_MS_MAX, Due, LATE_MS_MAX, MADE_UP_MAX, Missed, Overlap, Schedule};
+use blixard::engine::state::job::cron::{CRON_BYTES_MAX, Cron};
+use blixard::engine::state::job::schedule::{AHEAD_MS_MAX, Due, LATE_MS_MAX, MADE_UP_MAX, Missed, Overlap, Schedule};
 use blixard::text::time::rfc3339;
 use jiff::civil::DateTime;
 use jiff::tz::{TimeZone, TimeZoneDatabase};

@@ -6,12 +6,12 @@ pub type Cells = BTreeMap<(String, String), String>;
 
 /// The sections by their names (`verbs`, `reports`, `never`, `always`), each with its cells by (row, column).
 pub fn sections() -> BTreeMap<String, Cells> {
-    parse(include_str!("../../src/engine/state/transitions.txt"))
+    parse(include_str!("../../src/engine/state/vm/transitions.txt"))
 }
 
 /// The same of jobs.
 pub fn job_sections() -> BTreeMap<String, Cells> {
-    parse(include_str!("../../src/engine/state/job_transitions.txt"))
+    parse(include_str!("../../src/engine/state/job/transitions.txt"))
 }
 
 fn parse(text: &str) -> BTreeMap<String, Cells> {

@@ -1,12 +1,12 @@
 //! Whom Raft counts and who is a member: the state on one side, Raft on the other, one step at a time, and a node that is no member ends.
 
 use crate::cluster::{Cluster, node_up, node_verb, user};
-use blixard::clock::HybridTime;
 use blixard::engine::state::{
     By, Command, ENTRY_FORMAT, Entry, EntryId, NodeId, NodeRole, NodeVerb, RaftChange, RaftId, RaftMembers, RaftStep,
     Reply,
 };
 use blixard::text::{Code, Refusal};
+use blixard::util::clock::HybridTime;
 use proptest::prelude::*;
 use std::collections::BTreeSet;
 

@@ -5,7 +5,7 @@ use super::terminal::{self, RawMode};
 use super::{FATAL_SIGNALS, Sink, exit_code_for};
 use crate::cli::Failure;
 use crate::ninep::client::Client;
-use crate::signals::Ends;
+use crate::util::signals::Ends;
 use clap::Args;
 use std::io::{self, IsTerminal};
 use std::process::ExitCode;

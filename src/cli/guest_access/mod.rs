@@ -15,8 +15,8 @@ pub(super) use exec::{Exec, exec};
 
 use super::{Failure, at};
 use crate::ninep::client::{Client, ClientError, Follow};
-use crate::signals::Ends;
 use crate::text::{Code, attrs::shown};
+use crate::util::signals::Ends;
 use std::io;
 use std::os::fd::AsFd;
 use std::process::ExitCode;

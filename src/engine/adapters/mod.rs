@@ -4,8 +4,8 @@
 //! host. Knows nothing of the state machine: it is handed an [`Order`] and gives an [`Attempt`]. An attempt outlives the daemon that started it;
 //! what it leaves lies in its run folder.
 
+mod attempt_dirs;
 pub mod breaker;
-mod places;
 pub mod process;
 pub mod registry;
 pub mod simulated;

@@ -6,8 +6,8 @@
 //! An adapter that fails several times in a row is left alone for a while (`breaker.rs`): the next one begins what it would have, and who asks
 //! what this host has to offer is not told of it.
 
+use super::attempt_dirs::{Place, Places};
 use super::breaker::Breaker;
-use super::places::{Place, Places};
 use super::{Adapter, AdapterError, Attempt, How, Order, Output, Which};
 use arcstr::ArcStr;
 use futures::future::join_all;

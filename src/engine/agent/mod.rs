@@ -16,35 +16,23 @@
 //! - `host_down.rs`: guests that power off before their host does
 //! - `parting.rs`: what a node ends that was removed from its cluster
 
-mod actor;
-mod boot;
-mod clock_offset;
-mod decide;
-mod disk;
-mod guest_access;
-mod holder;
-mod host_down;
+mod copy_detection;
+mod decommission;
+mod host_shutdown;
 mod images;
 mod jobs;
 pub mod lease;
 mod network;
-mod origin;
-mod parting;
-mod reconciler;
-mod record;
-mod resources;
-mod seed;
-mod start;
 mod stats;
-pub mod supervisor;
+mod vm;
 
-pub use disk::DiskOf;
-pub use host_down::GUESTS_END_WITHIN;
+pub use crate::util::supervisor::{Policy, Supervisor, WeakSupervisor};
+pub use copy_detection::check_origin;
+pub use decommission::part;
+pub use host_shutdown::GUESTS_END_WITHIN;
 pub use images::{ImageStore, PeerReader, Progress, Upload, catalogue, parse_url};
-pub use origin::check_origin;
-pub use parting::part;
-pub use resources::{Leftovers, Resource};
-pub use supervisor::{Policy, Supervisor, WeakSupervisor};
+pub use vm::disk::DiskOf;
+pub use vm::resources::{Leftovers, Resource};
 
 use super::Engine;
 use super::LocalHost;
@@ -56,14 +44,11 @@ use super::state::node::NO_HYPERVISOR;
 use super::state::{By, Command, JobId, NodeId, State, VmId};
 use crate::text::{Code, Refusal};
 use bytes::Bytes;
-use clock_offset::ClockOffset;
 use futures::future::BoxFuture;
-use holder::Holder;
 use images::{Images, Watch};
 use jobs::Jobs;
-use reconciler::ActorOf;
-use record::Records;
-use seed::GuestAgent;
+use lease::clock_offset::ClockOffset;
+use lease::renew::Holder;
 use sha2::{Digest, Sha256};
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
@@ -72,6 +57,9 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use tokio::sync::{Semaphore, watch};
 use tokio_util::sync::CancellationToken;
+use vm::reconciler::ActorOf;
+use vm::record::Records;
+use vm::seed::GuestAgent;
 
 /// The first pause after a submission that could not be made; it doubles up to [`SUBMIT_PAUSE_MOST`].
 const SUBMIT_PAUSE_FIRST: Duration = Duration::from_millis(100);
@@ -150,7 +138,7 @@ pub struct Options {
     /// Virtual CPUs that guests may have together; None: no limit.
     pub cpus: Option<u32>,
     /// This node's lease, and how those of the others are watched.
-    pub lease: lease::Options,
+    pub lease: lease::expiry::Options,
     /// See [`SetTraceLevel`].
     pub set_trace_level: SetTraceLevel,
     /// See [`Invite`].
@@ -207,7 +195,7 @@ struct Shared {
     actors_made: AtomicU64,
     /// Places for those who read disks here.
     disks_read: Arc<Semaphore>,
-    disk_writes: disk::WriteLocks,
+    disk_writes: vm::disk::WriteLocks,
     /// Machines that run, for those who want their consoles.
     instances: Mutex<HashMap<VmId, Arc<dyn Instance>>>,
 }
@@ -313,15 +301,15 @@ impl Agent {
             jobs,
             actors: Mutex::default(),
             actors_made: AtomicU64::new(0),
-            disks_read: Arc::new(Semaphore::new(disk::READ_MAX)),
-            disk_writes: disk::WriteLocks::default(),
+            disks_read: Arc::new(Semaphore::new(vm::disk::READ_MAX)),
+            disk_writes: vm::disk::WriteLocks::default(),
             instances: Mutex::default(),
         }));
         agent.0.guest_agent.check().await;
         network::start(&agent.0).map_err(AgentError::Task)?;
-        reconciler::clear_up(&agent.0).await?;
-        disk::recover(&agent.0).await.map_err(io(agent.0.records.folder()))?;
-        reconciler::start(&agent.0).map_err(AgentError::Task)?;
+        vm::reconciler::clear_up(&agent.0).await?;
+        vm::disk::recover(&agent.0).await.map_err(io(agent.0.records.folder()))?;
+        vm::reconciler::start(&agent.0).map_err(AgentError::Task)?;
         Ok(agent)
     }
 
@@ -420,7 +408,7 @@ fn start_leases(
     };
     supervisor.start("lease", Policy::VITAL, keep).map_err(AgentError::Task)?;
     let log = engine.clone();
-    let watch = move |stop| lease::watch(log.clone(), node, set, stop);
+    let watch = move |stop| lease::expiry::watch(log.clone(), node, set, stop);
     supervisor.start("lease-watch", Policy::VITAL, watch).map_err(AgentError::Task)?;
     Ok(holder)
 }
@@ -433,7 +421,7 @@ fn start_clock_offset(
 ) -> Result<watch::Receiver<Option<ClockOffset>>, AgentError> {
     let (found, clock_offset) = watch::channel(None);
     let (log, lease) = (engine.clone(), lease.clone());
-    let measure = move |stop| clock_offset::measure(log.clone(), lease.renewals(), found.clone(), stop);
+    let measure = move |stop| lease::clock_offset::measure(log.clone(), lease.renewals(), found.clone(), stop);
     supervisor.start("clock-offset", Policy::VITAL, measure).map_err(AgentError::Task)?;
     Ok(clock_offset)
 }
@@ -498,10 +486,10 @@ impl LocalHost for Agent {
     }
 
     fn vm_disk(&self, vm: VmId) -> Result<Option<PieceReader>, Refusal> {
-        disk::read_for_move(&self.0, vm)
+        vm::disk::read_for_move(&self.0, vm)
     }
 
-    fn disks(&self) -> Option<&dyn super::vm_disks::VmDisks> {
+    fn disks(&self) -> Option<&dyn super::local::vm_disks::VmDisks> {
         Some(self)
     }
 

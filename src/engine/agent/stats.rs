@@ -1,7 +1,8 @@
 //! What the machines of this host have used, and how busy it is: for `stats` in the tree, made when it is read.
 
 use super::Shared;
-use crate::engine::host::figures::{self, DeviceFigures};
+use crate::engine::host::stats;
+use crate::engine::host::stats::DeviceFigures;
 use crate::engine::hypervisor::{DiskFigures, HypervisorError, MachineFigures};
 use crate::engine::state::VmId;
 use crate::text::{Code, Refusal, duration, size};
@@ -56,14 +57,14 @@ pub(super) async fn of_vm(shared: &Shared, vm: VmId) -> Result<Lines, Refusal> {
 fn network(shared: &Shared, vm: VmId) -> Result<Option<DeviceFigures>, Refusal> {
     let record = shared.records.read(vm.0).map_err(fault)?;
     match record.and_then(|record| record.machine.nic?.tap) {
-        Some(tap) => figures::of_device(&tap).map_err(fault),
+        Some(tap) => stats::of_device(&tap).map_err(fault),
         None => Ok(None),
     }
 }
 
 /// Of this host.
 pub(super) fn of_host(shared: &Shared) -> Result<Lines, Refusal> {
-    let host = figures::of_host().map_err(fault)?;
+    let host = stats::of_host().map_err(fault)?;
     // Where guests' disks are.
     let vms = shared.records.folder();
     let disk = rustix::fs::statvfs(vms);

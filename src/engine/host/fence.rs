@@ -8,7 +8,8 @@
 //! Small on purpose: no runtime, no threads, and nothing that waits for a disk between the timer and the SIGKILL.
 
 use super::clock::{BootClock, HostClock};
-use super::deadline::{self, Term};
+use super::fence_deadline;
+use super::fence_deadline::Term;
 use super::process::{is_gone, start_ticks};
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::fs::OFlags;
@@ -200,13 +201,13 @@ impl Fenced {
             let what = what.display().to_string();
             move |error: io::Error| io::Error::new(error.kind(), format!("{what}: {error}"))
         };
-        let deadline = deadline::open(&options.deadline).map_err(named(&options.deadline))?;
+        let deadline = fence_deadline::open(&options.deadline).map_err(named(&options.deadline))?;
         for cgroup in &options.cgroups {
             let procs = cgroup.join("cgroup.procs");
             std::fs::write(&procs, std::process::id().to_string()).map_err(named(&procs))?;
         }
         let timer = timerfd_create(TimerfdClockId::Boottime, TimerfdFlags::CLOEXEC | TimerfdFlags::NONBLOCK)?;
-        let term = deadline::read(&deadline).map_err(named(&options.deadline))?;
+        let term = fence_deadline::read(&deadline).map_err(named(&options.deadline))?;
         if !term.allows(options.tenure, HostClock.now_ns()) {
             return Ok(None);
         }
@@ -256,7 +257,7 @@ impl Fenced {
         }
         let ended = self.child.kill();
         // The agent is told after the deed: this may wait for a disk.
-        let noted = std::env::current_dir().and_then(|run_dir| deadline::note_fenced(&run_dir));
+        let noted = std::env::current_dir().and_then(|run_dir| fence_deadline::note_fenced(&run_dir));
         match (ended, noted, self.child.wait()) {
             (Ok(()), Ok(()), Ok(_)) => ExitCode::SUCCESS,
             _ => ExitCode::FAILURE,
@@ -275,7 +276,7 @@ impl Fenced {
         if ended.revents().contains(PollFlags::IN) {
             return Ok(Look::Ended);
         }
-        let term = deadline::read(&self.deadline)?;
+        let term = fence_deadline::read(&self.deadline)?;
         if !term.allows(self.tenure, HostClock.now_ns()) {
             return Ok(Look::Over);
         }

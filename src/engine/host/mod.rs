@@ -5,18 +5,18 @@
 pub mod cgroups;
 pub mod clock;
 pub mod command;
-pub mod deadline;
 pub mod disks;
 pub mod fence;
-pub mod figures;
+pub mod fence_deadline;
 pub mod net;
 pub mod process;
 pub mod sandbox;
+pub mod stats;
 
 pub use cgroups::{Cgroups, Groups, HostCgroups, Limits, NoCgroups};
 pub use clock::{BootClock, HostClock};
-pub use deadline::DeadlineFolder;
 pub use disks::{Disks, NoDisks, QemuImg};
+pub use fence_deadline::DeadlineFolder;
 pub use net::{Bridges, Net, Network, ServiceMode, UserNet};
 pub use process::{HostProcesses, Processes};
 

@@ -11,7 +11,7 @@ pub use boot::{Boot, BootImage, FirmwareBoot, ImageFormat, KernelBoot};
 pub use qemu::Qemu;
 pub use simulated::Simulated;
 
-use crate::engine::host::figures::ProcessFigures;
+use super::host::stats::ProcessFigures;
 use crate::guest::client::Guest;
 use async_trait::async_trait;
 use serde::{Deserialize, Serialize};

@@ -6,7 +6,7 @@
 use super::{
     Capabilities, Console, Exit, Fence, Hypervisor, HypervisorError, Instance, Machine, Record, Running, Spawned,
 };
-use crate::engine::host::deadline::{allows, note_fenced, open, read};
+use crate::engine::host::fence_deadline::{allows, note_fenced, open, read};
 use crate::engine::host::{BootClock, HostClock, HostError, Processes};
 use crate::guest::client::Guest;
 use async_trait::async_trait;

@@ -1,16 +1,16 @@
 //! The log: one totally ordered, durable sequence of records. What is in a record it does not know.
 
 pub mod committed;
-pub mod followed;
+pub mod feed;
 pub mod forward;
 pub mod memory;
 pub mod raft;
-pub mod told;
+pub mod worker_log;
 
 pub use committed::{Committed, Publisher};
-pub use followed::FollowedLog;
 pub use memory::MemoryLog;
 pub use raft::{DISK_RESERVE_BYTES, Ear, Member, MemberChange, OpenOptions, RaftLog, Room, Voters, check_room};
+pub use worker_log::FollowedLog;
 
 use async_trait::async_trait;
 use bytes::Bytes;

@@ -12,17 +12,17 @@
 //!
 //! An entry that is refused after the second step has been submitted all the same: it can't come again.
 
-use super::membership::Joining;
 use super::node::NodeReport;
+use super::node::membership::Joining;
 use super::{
     About, By, Command, DEFAULT_NETWORK, DEFAULT_POOL, Directory, Entry, EntryId, Event, JobId, Kind, NOBODY, Node,
     NodeId, Operation, Outcome, Reply, Role, Settings, State, Subject, Touched, What,
 };
-use crate::clock::HybridTime;
 use crate::ipam::PoolSettings;
-use crate::mutants::{Mutant, planted};
 use crate::text::attrs::shown;
 use crate::text::{Refusal, name};
+use crate::util::clock::HybridTime;
+use crate::util::mutants::{Mutant, planted};
 use ipnetwork::IpNetwork;
 use std::fmt::Display;
 use std::net::IpAddr;

@@ -11,7 +11,7 @@
 
 use super::rules::{RULES_DISK_IMAGES, RULES_POSITIONAL};
 use super::{Command, Entry, State};
-use crate::mutants::{Mutant, planted};
+use crate::util::mutants::{Mutant, planted};
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};

@@ -1,8 +1,8 @@
 //! What the log holds: an entry is one transaction of commands, stamped by its submitter.
 
 use super::{Command, NodeId};
-use crate::clock::HybridTime;
 use crate::text::Refusal;
+use crate::util::clock::HybridTime;
 use serde::{Deserialize, Serialize};
 
 /// Names an entry for ever: an entry that was appended twice takes effect once.

@@ -1,7 +1,7 @@
 //! What happened: events, compact as they are kept, and as the line that `events` shows.
 
 use super::{CloudInitStatus, JobId, Kind, NodeId, VmId};
-use crate::clock::HybridTime;
+use crate::util::clock::HybridTime;
 use serde::{Deserialize, Serialize};
 use std::borrow::Cow;
 use std::fmt;

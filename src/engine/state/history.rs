@@ -2,7 +2,7 @@
 
 use super::What;
 use super::encoding::append;
-use crate::clock::HybridTime;
+use crate::util::clock::HybridTime;
 use serde::{Deserialize, Serialize};
 
 /// How many events of its own an object keeps.

@@ -23,93 +23,66 @@
 //! - `network/`: pool services and published ports; `settings.rs`: cluster settings; `rules.rs`: what an upgrade enables
 //! - `encoding.rs`: entries and states as bytes; `check.rs`: every invariant in one function
 
-pub mod access;
 mod apply;
-mod check;
 pub mod command;
-mod command_text;
-pub mod constraints;
-pub mod directory;
 mod encoding;
 pub mod entry;
 pub mod event;
 pub mod history;
+mod idempotency;
 pub mod image;
+mod invariants;
 pub mod job;
-pub mod job_adapters;
-pub mod job_arrays;
-mod job_check;
-mod job_input;
-mod job_placement;
-mod job_queues;
-mod job_runs;
-mod job_shares;
-pub mod job_spec;
-mod jobs;
-mod keys;
-pub mod membership;
-mod moves;
+mod keyword_enum;
+pub mod mtime;
 mod nested_option;
 pub mod network;
 pub mod node;
-mod obstacle;
-mod placement;
-pub mod restored;
-mod room;
+pub mod restore;
+pub mod route;
 pub mod rules;
+mod scheduler;
 mod settings;
-pub mod spec;
-mod sweeps;
 pub mod user;
 pub mod vm;
-mod vms;
-pub mod votes;
-mod words;
 
-pub mod cron;
-mod queue;
-pub mod queue_settings;
-pub mod queues;
-pub mod routes;
-pub mod rule;
-mod rule_text;
-pub mod schedule;
+pub mod queue;
 
-pub use access::{About, Access};
 pub use command::{Command, Conditions, JobReport, JobVerb, VmReport, VmVerb};
-pub use constraints::{ConstraintChanges, Constraints, Place};
-pub use directory::{Directory, Kind, Touched};
 pub use encoding::{DecodeError, ENTRY_FORMAT, ENTRY_FORMAT_MIN, STATE_FORMAT, STATE_FORMAT_MIN};
 pub use entry::{By, Entry, EntryId, Outcome, Reply};
 pub use event::{Event, Subject, What};
 pub use history::{HISTORY_MAX, History};
 pub use image::{DiskFormat, DiskImage, Firmware, Image};
+pub use job::adapters::{AdapterMark, AdapterVerb, Broken, Offers};
+pub use job::apply::JobDiff;
+pub use job::arrays::Members;
+pub use job::input::JobInput;
+pub use job::spec::{Input, JobAsk, JobSpec, OnLost, When};
 pub use job::{Ending, ExitHow, Job, JobExit, JobState, Runs};
-pub use job_adapters::{AdapterMark, AdapterVerb, Broken, Offers};
-pub use job_arrays::Members;
-pub use job_input::JobInput;
-pub use job_placement::JOBS_OF_VM_MAX;
-pub use job_queues::QueueMark;
-pub use job_spec::{Input, JobAsk, JobSpec, OnLost, When};
-pub use jobs::JobDiff;
-pub use membership::{Claim, Invite, Lease, NodeRole, NodeVerb, RaftId};
+pub use mtime::{Directory, Kind, Touched};
 pub use network::{PortForward, Protocol};
+pub use node::membership::{Claim, Invite, Lease, NodeRole, NodeVerb, RaftId};
+pub use node::votes::{RaftChange, RaftMembers, RaftStep};
 pub use node::{Node, NodeChanges, Ratios, Schedule};
-pub use placement::Promised;
-pub use queue_settings::{QueueChanges, QueueVerb};
-pub use routes::{Matched, Question, Route, Routed, Routes};
-pub use rule::Isolation;
+pub use queue::apply::QueueMark;
+pub use queue::settings::{QueueChanges, QueueVerb};
+pub use route::rule::Isolation;
+pub use route::{Matched, Question, Route, Routed, Routes};
+pub use scheduler::job_placement::JOBS_OF_VM_MAX;
+pub use scheduler::vm_placement::Promised;
 pub use settings::{Settings, SettingsChanges};
-pub use spec::{Ha, Restart, SpecChanges, VmSpec};
+pub use user::access::{About, Access};
 pub use user::{NOBODY, Operation, Role, User};
+pub use vm::constraints::{ConstraintChanges, Constraints, Place};
+pub use vm::spec::{Ha, Restart, SpecChanges, VmSpec};
 pub use vm::{Actual, CloudInit, CloudInitStatus, Desired, DiskId, DiskMove, DiskWrite, DiskWriteStatus, Vm};
-pub use votes::{RaftChange, RaftMembers, RaftStep};
 
-use crate::added;
-use crate::clock::HybridTime;
 use crate::ipam::Ipam;
+use crate::util::added;
+use crate::util::clock::HybridTime;
+use idempotency::Keys;
 use imbl::{OrdMap, OrdSet};
-use keys::Keys;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
@@ -189,13 +162,13 @@ pub struct State {
     /// The VMs that wait, in their turn.
     waiting: OrdSet<(u8, VmId)>,
     /// How many of each group are on which node.
-    groups: OrdMap<placement::Group, OrdMap<NodeId, u64>>,
+    groups: OrdMap<scheduler::vm_placement::Group, OrdMap<NodeId, u64>>,
     /// The nodes that are to become empty.
     draining: OrdSet<NodeId>,
-    look: moves::Look,
-    jobs: jobs::Jobs,
+    look: scheduler::reschedule::Look,
+    jobs: job::apply::Jobs,
     routes: Routes,
-    votes: votes::Votes,
+    votes: node::votes::Votes,
     /// None until the rules are first raised.
     #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
     rules: Option<u8>,

@@ -9,9 +9,9 @@
 //! A [`BlobWriter`] hashes what it writes and becomes a [`StagedBlob`], which can be inspected and then committed or
 //! dropped. The store does not know who uses a blob: [`Blobs::collect`] is given the hashes to keep.
 
-use crate::durable;
-use crate::engine::blocking;
 use crate::engine::log::DISK_RESERVE_BYTES;
+use crate::util::atomic_file;
+use crate::util::blocking;
 use bytes::Bytes;
 use sha2::{Digest, Sha256};
 use std::collections::BTreeSet;
@@ -270,7 +270,7 @@ impl BlobWriter {
     fn reserve(&mut self, bytes: u64) -> io::Result<()> {
         if self.allowance < bytes {
             // Dirty pages that pile up until the final sync would stall the log's own syncs.
-            durable::hurry(&self.temp.file, self.flushed, self.len - self.flushed);
+            atomic_file::hurry(&self.temp.file, self.flushed, self.len - self.flushed);
             self.flushed = self.len;
             self.allowance = available_bytes(&self.temp.file)?.min(FLUSH_BYTES);
         }

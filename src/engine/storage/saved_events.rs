@@ -4,9 +4,9 @@
 //! Without this file, `from=SEQ` could not resume across a restart. The file is only a cache: if it is missing, damaged or
 //! belongs to another snapshot, readers are told which events are lost.
 
-use crate::durable;
 use crate::engine::log::Chain;
 use crate::engine::state::Event;
+use crate::util::atomic_file;
 use serde::{Deserialize, Serialize};
 use std::io;
 use std::path::Path;
@@ -26,7 +26,7 @@ impl SavedEvents {
     pub fn write(&self, path: &Path) -> io::Result<()> {
         let mut bytes = postcard::to_stdvec(self).map_err(io::Error::other)?;
         bytes.extend(crc32fast::hash(&bytes).to_be_bytes());
-        durable::replace(path, 0o600, &bytes)
+        atomic_file::replace(path, 0o600, &bytes)
     }
 
     /// The file's contents, if it is intact and belongs to the state with this digest. It blocks.

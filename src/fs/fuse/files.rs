@@ -1,7 +1,7 @@
 //! Open files, by the number that the kernel gives back with each read and write.
 
-use crate::fs::shares::Shares;
-use crate::fs::tree::{Handle, Opened};
+use crate::fs::access::fair_slots::Shares;
+use crate::fs::core::tree::{Handle, Opened};
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, PoisonError, RwLock};

@@ -2,7 +2,7 @@
 
 use super::mounted::{Attributes, FileSystem, Found, Listing, Mounted};
 use super::operations::BLOCK_BYTES;
-use crate::fs::tree::{Answer, Caller, Creation, Credential, Kind, OpenMode, Opened, Place, Stat, Tree};
+use crate::fs::core::tree::{Answer, Caller, Creation, Credential, Kind, OpenMode, Opened, Place, Stat, Tree};
 use crate::text::Refusal;
 use rustix::fs::FileType;
 use std::convert::Infallible;

@@ -1,6 +1,6 @@
 //! What is mounted: the few operations that the kernel asks for, speaking inodes, each answered now or later.
 
-use crate::fs::tree::{Answer, Creation, OpenMode, Opened};
+use crate::fs::core::tree::{Answer, Creation, OpenMode, Opened};
 use crate::text::Refusal;
 use polyfuse::reply::ReaddirOut;
 use std::convert::Infallible;

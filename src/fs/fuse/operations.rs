@@ -3,7 +3,7 @@
 use super::files::Files;
 use super::mounted::{Attributes, Found, Listing, Mounted};
 use super::waiting::Waiting;
-use crate::fs::tree::{Answer, Creation, OpenMode, Opened};
+use crate::fs::core::tree::{Answer, Creation, OpenMode, Opened};
 use crate::text::{Code, Refusal};
 use async_task::Runnable;
 use bytes::Bytes;

@@ -1,6 +1,6 @@
 //! Requests that wait: how many there are, and how each is interrupted.
 
-use crate::fs::shares::Shares;
+use crate::fs::access::fair_slots::Shares;
 use std::collections::HashMap;
 use std::sync::{Mutex, PoisonError};
 use tokio_util::sync::CancellationToken;

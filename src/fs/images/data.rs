@@ -5,11 +5,11 @@
 use super::image;
 use crate::engine::agent::{ImageStore, Upload};
 use crate::engine::state::{Image, ImageId};
+use crate::fs::core::handles::{Open, not_for};
+use crate::fs::core::server::Server;
+use crate::fs::core::table::{Asked, Blob};
+use crate::fs::core::tree::{Answer, Handle, OpenMode};
 use crate::fs::forward;
-use crate::fs::handles::{Open, not_for};
-use crate::fs::server::Server;
-use crate::fs::table::{Asked, Blob};
-use crate::fs::tree::{Answer, Handle, OpenMode};
 use crate::text::{Code, Refusal};
 use bytes::Bytes;
 use std::sync::Arc;

@@ -3,9 +3,9 @@
 use crate::engine::agent::{catalogue, parse_url};
 use crate::engine::state::image::{ImageSource, ImportRequest};
 use crate::engine::state::{Command, Operation, State};
-use crate::fs::table::{Asked, Maker};
-use crate::fs::tree::OpenMode;
-use crate::fs::verbs::Attributes;
+use crate::fs::core::table::{Asked, Maker};
+use crate::fs::core::tree::OpenMode;
+use crate::fs::core::verbs::Attributes;
 use crate::text::{Attr, Refusal, size};
 
 pub(super) static MAKER: Maker = Maker { right: Operation::Create, command, usage };

@@ -1,7 +1,7 @@
 //! Attributes: getattr, setattr, statfs, readlink.
 
 use super::session::{Answerer, Failure, Session, own, qid};
-use crate::fs::tree::{Creation, Identity, Kind, Stat};
+use crate::fs::core::tree::{Creation, Identity, Kind, Stat};
 use crate::ninep::linux::{self, Attributes, getattr, setattr};
 use crate::ninep::{IO_HEADER_BYTES, Reply};
 use crate::text::Code;

@@ -1,6 +1,6 @@
 //! A stream whose bytes are counted, each way.
 
-use crate::fs::sessions::Session;
+use crate::fs::access::sessions::Session;
 use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::sync::Arc;

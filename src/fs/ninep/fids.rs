@@ -2,7 +2,7 @@
 
 use super::limits::FIDS_MAX;
 use super::session::{Failure, own};
-use crate::fs::tree::{Caller, Handle, Kind, OpenMode, Place};
+use crate::fs::core::tree::{Caller, Handle, Kind, OpenMode, Place};
 use crate::text::Code;
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;

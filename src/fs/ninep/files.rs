@@ -3,7 +3,7 @@
 use super::fids::{Fid, Listed, Open};
 use super::session::{Answerer, Failure, Session, check_name, own, qid, qid_kind};
 use super::waiting::{Finished, What, Work};
-use crate::fs::tree::{Answer, DirEntry, Handle, Kind, OpenMode, Opened, Place};
+use crate::fs::core::tree::{Answer, DirEntry, Handle, Kind, OpenMode, Opened, Place};
 use crate::ninep::field::Field;
 use crate::ninep::{self, Dialect, Qid, Reply, linux};
 use crate::text::{Code, Refusal};

@@ -1,6 +1,6 @@
 //! The limits of the 9P server. Each bounds what one client, or all together, can take from the others.
 
-use crate::fs::sessions::{NODES_CONNECTIONS_MAX, USERS_CONNECTIONS_MAX};
+use crate::fs::access::sessions::{NODES_CONNECTIONS_MAX, USERS_CONNECTIONS_MAX};
 use std::time::Duration;
 
 /// Connections to one server at a time, those among them of which it is not known yet whose they are. Each costs a file descriptor and some KiB;

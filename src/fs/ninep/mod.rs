@@ -7,29 +7,29 @@
 //! - [`limits`]: what is bounded
 
 mod attributes;
+mod auth;
 mod connection;
 mod counted;
-mod entrance;
 mod fids;
 mod files;
+mod legacy_dialects;
 pub mod limits;
 mod listener;
 mod peer;
-mod plain;
 mod session;
 mod sock_diag;
 mod waiting;
 
 pub use listener::ListenError;
 
-use super::sessions::Sessions;
-use super::tree::Tree;
-use crate::fs::sessions::USERS_CONNECTIONS_MAX;
-use crate::ninep::holder::{Holder, Purpose};
+use super::access::sessions::Sessions;
+use super::access::sessions::USERS_CONNECTIONS_MAX;
+use super::core::tree::Tree;
 use crate::ninep::identity::{Identity, IdentityError};
 use crate::ninep::tls;
+use crate::ninep::tls::cert_info::{Holder, Purpose};
 use crate::text::Dial;
-use entrance::Entrance;
+use auth::Entrance;
 use listener::{Accepted, Listener};
 use std::io;
 use std::net::SocketAddr;
@@ -109,7 +109,7 @@ impl Door {
     /// # Errors
     /// Why not.
     pub fn admit(&self, holder: &Holder) -> Result<(), String> {
-        self.tree.admit(&entrance::credential(holder)).map_err(|refusal| refusal.sentence)
+        self.tree.admit(&auth::credential(holder)).map_err(|refusal| refusal.sentence)
     }
 
     /// Serves a connection to its end.
@@ -170,7 +170,7 @@ impl Server {
 /// Reads the node's identity, anew for each listener. Whoever has a certificate is asked about at the tree.
 fn acceptor(tree: &Arc<dyn Tree>, options: &Options) -> Result<tls::Acceptor, IdentityError> {
     let tree = tree.clone();
-    let admit = move |holder: &_| tree.admit(&entrance::credential(holder)).map_err(|refusal| refusal.sentence);
+    let admit = move |holder: &_| tree.admit(&auth::credential(holder)).map_err(|refusal| refusal.sentence);
     tls::Acceptor::new(&Identity::read(&options.identity)?, Arc::new(admit))
 }
 

@@ -1,8 +1,8 @@
 //! Who is at the other end of a connection: as the kernel knows them, or as their certificate says.
 
 use super::sock_diag;
-use crate::fs::sessions::Newcomer;
-use crate::fs::tree::{BY_A_NODE, Caller, Credential, Tree};
+use crate::fs::access::sessions::Newcomer;
+use crate::fs::core::tree::{BY_A_NODE, Caller, Credential, Tree};
 use crate::ninep::NumericId;
 use std::io;
 use std::net::SocketAddr;

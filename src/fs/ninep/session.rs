@@ -4,8 +4,8 @@
 use super::fids::{Fid, Fids};
 use super::peer::Peer;
 use super::waiting::{Ended, Finished, Waiting, What};
-use crate::fs::sessions::Session as Counted;
-use crate::fs::tree::{Caller, Creation, Identity, Kind, Place, Tree};
+use crate::fs::access::sessions::Session as Counted;
+use crate::fs::core::tree::{Caller, Creation, Identity, Kind, Place, Tree};
 use crate::ninep::frame::Output;
 use crate::ninep::{
     Data, Dialect, Extended, Header, List, MSIZE_MAX, MSIZE_MIN, Malformed, NOFID, NOTAG, NumericId, Qid, Reply,

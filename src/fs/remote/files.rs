@@ -3,8 +3,8 @@
 
 use super::link::Session;
 use super::{Does, JustOpened, MASK, Shared, Trouble, attributes};
-use crate::fs::refused::Refused;
-use crate::fs::tree::{Answer, Handle, OpenMode, Opened};
+use crate::fs::core::error_replay::Refused;
+use crate::fs::core::tree::{Answer, Handle, OpenMode, Opened};
 use crate::ninep::client::{Ahead, File};
 use crate::ninep::linux::open;
 use crate::text::Refusal;

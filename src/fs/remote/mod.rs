@@ -14,8 +14,8 @@ mod link;
 
 pub use link::Link;
 
+use super::core::tree::{Answer, Creation, OpenMode, Opened};
 use super::fuse::{Attributes, FileSystem, Found, Listing, Mounted, PAGE_BYTES, ROOT_INODE, WRITE_BYTES_MAX};
-use super::tree::{Answer, Creation, OpenMode, Opened};
 use crate::ninep::client::{ClientError, Fid, Made, Seen};
 use crate::ninep::linux::getattr;
 use crate::ninep::{Qid, WALK_NAMES_MAX};
@@ -92,7 +92,7 @@ impl Trouble {
 }
 
 fn gone() -> Trouble {
-    super::tree::gone().into()
+    super::core::tree::gone().into()
 }
 
 fn attributes(inode: u64, seen: &Seen) -> Attributes {

@@ -1,7 +1,7 @@
 //! The checks of `publish=` that the replicated state cannot make, because they depend on the host.
 
 use crate::engine::state::{Command, VmVerb};
-use crate::fs::table::Asked;
+use crate::fs::core::table::Asked;
 use crate::text::Refusal;
 
 /// Passes a command on, unless it publishes a port that cannot work.

@@ -5,10 +5,10 @@
 //! fails, the next `start` fails with its error, because cloud-init applies most user data on the first boot only.
 
 use crate::engine::state::{By, Command, Conditions, State, VmId, VmVerb};
-use crate::fs::handles::{Open, not_for};
-use crate::fs::server::Server;
-use crate::fs::table::Asked;
-use crate::fs::tree::{Answer, Caller, Handle, OpenMode, gone};
+use crate::fs::core::handles::{Open, not_for};
+use crate::fs::core::server::Server;
+use crate::fs::core::table::Asked;
+use crate::fs::core::tree::{Answer, Caller, Handle, OpenMode, gone};
 use crate::text::{Refusal, userdata};
 use bytes::Bytes;
 use futures::future::{BoxFuture, MaybeDone, maybe_done};
@@ -34,7 +34,7 @@ type Lock = Arc<Mutex<Option<Refusal>>>;
 type LockGuard = OwnedMutexGuard<Option<Refusal>>;
 
 /// The user data that is being written through this node.
-pub(in crate::fs) struct Drafts {
+pub(crate) struct Drafts {
     locks: std::sync::Mutex<HashMap<VmId, Lock>>,
     closed: mpsc::Sender<Draft>,
     to_commit: Mutex<mpsc::Receiver<Draft>>,
@@ -49,7 +49,7 @@ impl Default for Drafts {
 
 impl Drafts {
     /// Commits the drafts of closed files, until `stop`.
-    pub(in crate::fs) async fn run(&self, server: &Server, stop: CancellationToken) {
+    pub(crate) async fn run(&self, server: &Server, stop: CancellationToken) {
         let mut to_commit = self.to_commit.lock().await;
         let mut commits = FuturesUnordered::new();
         loop {
@@ -78,7 +78,7 @@ impl Drafts {
 ///
 /// # Errors
 /// EBUSY if a file is still open for writing. The error of a failed close, once.
-pub(in crate::fs) async fn before_start(open: &Open, commands: &[(usize, Command)]) -> Result<(), Refusal> {
+pub(crate) async fn before_start(open: &Open, commands: &[(usize, Command)]) -> Result<(), Refusal> {
     for (_, command) in commands {
         let Command::Vm { vm, verb: VmVerb::Start | VmVerb::Restart, .. } = command else { continue };
         let Some(lock) = open.server.userdata().existing_lock(*vm) else { continue };

@@ -1,8 +1,8 @@
 //! A command in the guest: its processes, what it reads and prints, and how it has ended.
 
-use super::printed::Printed;
+use super::output_buffer::Printed;
 use super::session::Session;
-use crate::guest::ask::{Ask, End, Ended, Used};
+use crate::guest::exec_protocol::{Ask, End, Ended, Used};
 use crate::guest::session::{SessionSpec, WindowSize};
 use crate::text::{Code, Refusal};
 use nix::sys::signal::{Signal, kill, killpg};

@@ -5,13 +5,13 @@
 mod cloud_init;
 mod command;
 mod leader;
+mod output_buffer;
 mod port;
 mod power;
-mod printed;
 mod session;
 mod tree;
 
-use super::greeting;
+use super::handshake;
 use crate::fs::ninep::serve_alone;
 use port::Port;
 use std::collections::BTreeSet;
@@ -74,7 +74,7 @@ async fn converse(port: Port) -> io::Error {
             Err(error) => return error,
         };
         // A host that goes before it has greeted is followed by the next.
-        if let Ok(stream) = greeting::be_greeted(stream).await {
+        if let Ok(stream) = handshake::be_greeted(stream).await {
             let tree = GuestTree::default();
             serve_alone(Arc::new(tree.clone()), stream).await;
             tree.end();
@@ -103,7 +103,7 @@ mod tests {
             std::future::pending::<()>().await
         };
         let serves = async {
-            let stream = greeting::be_greeted(guest).await.unwrap();
+            let stream = handshake::be_greeted(guest).await.unwrap();
             serve_alone(Arc::new(GuestTree::default()), stream).await;
         };
         let hour = Duration::from_secs(3_600);

@@ -4,7 +4,7 @@
 //! that outlive the command keep running, and their further output is discarded.
 
 use super::leader;
-use super::printed::Printed;
+use super::output_buffer::Printed;
 use crate::guest::session::{SessionSpec, WindowSize};
 use rustix::mount::{MountFlags, mount};
 use rustix::process::{Pid, Signal, kill_process, kill_process_group};

@@ -1,10 +1,10 @@
 //! The tree that the agent serves: one table of files (`guest/mod.rs` shows it).
 
 use super::command::Command;
-use crate::fs::tree::{
+use crate::fs::core::tree::{
     Answer, Caller, Creation, Credential, DirEntry, Handle, Kind, OpenMode, Opened, Place, Stat, Tree, gone,
 };
-use crate::guest::ask::Ask;
+use crate::guest::exec_protocol::Ask;
 use crate::guest::session::SessionSpec;
 use crate::text::attrs::shown;
 use crate::text::{Code, Refusal};

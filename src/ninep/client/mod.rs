@@ -19,7 +19,7 @@ pub use path::Follow;
 use super::field::Malformed;
 use super::identity::{Identity, IdentityError};
 use super::linux::{Attributes, getattr, mode, open};
-use super::removed::Removed;
+use super::tls::revoked_nodes::Removed;
 use super::{MSIZE_MAX, MSIZE_MIN, NOFID, NumericId, Qid, Reply, Request, VERSION_L, sockets, tls};
 use crate::text::Dial;
 use connection::Connection;

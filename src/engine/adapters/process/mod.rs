@@ -4,45 +4,27 @@
 //! the daemon knows of a running job it asks the shim, by the socket in the run folder; what has ended is read from the files that the shim
 //! left. So a daemon that was killed knows as much after its next start as it did before.
 
-mod attempt;
-mod cgroup;
-mod files;
-mod fork;
-mod init;
-mod job;
-mod kept;
-mod leftover;
+mod daemon;
 pub mod limits;
-mod link;
-mod network;
-mod nursery;
-mod output;
 mod plan;
-mod program;
-mod ready;
-mod root;
 mod sandbox;
-mod serve;
 pub mod shim;
-mod syscalls;
-mod talk;
-mod verdict;
-mod wire;
 
 pub(super) use plan::Machine;
-pub(super) use verdict::Verdict;
+pub(super) use shim::vm_exit::Verdict;
 
 use super::{Adapter, AdapterError, Attempt, How, Order, Output, Which, life};
-use crate::engine::blocking;
 use crate::engine::host::process::boot_id;
 use crate::engine::host::{Groups, Limits, job_uid};
+use crate::util::blocking;
 use async_trait::async_trait;
-use attempt::Started;
+use daemon::attempt::Started;
+use daemon::output::Printed;
 use limits::{ARGUMENT_BYTES_MAX, DISK_BYTES_MAX, MEMORY_BYTES_MIN, ONE_ARGUMENT_BYTES_MAX, START_WITHIN, TASKS_MAX};
-use link::failed;
-use nursery::Nursery;
-use output::Printed;
 use plan::{PLAN, Plan, SOCKET};
+use shim::client::failed;
+use shim::protocol::Request;
+use shim::zygote::Nursery;
 use std::fs::DirBuilder;
 use std::io::{self, Write};
 use std::os::fd::{AsFd, AsRawFd};
@@ -53,7 +35,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use tokio::sync::OnceCell;
 use tokio_util::sync::CancellationToken;
-use wire::Request;
 
 /// What the names of folders in which it is tried out begin with.
 const PROBE: &str = "probe-";
@@ -355,17 +336,17 @@ impl Adapter for Process {
             let groups = self.groups.clone();
             let started = Started::new(run_dir, plan.clone(), groups.clone());
             started.end_now().await?;
-            leftover::end_group(&plan).await.map_err(AdapterError::Failed)?;
+            daemon::leftover::end_group(&plan).await.map_err(AdapterError::Failed)?;
             // Of what follows each step is short: one thread is asked for all of it.
             let folder = run_dir.to_owned();
             let removed = blocking::run(move || {
                 groups.remove(&plan.group).map_err(|error| AdapterError::Failed(error.to_string()))?;
                 groups.remove_if_alone(SHIMS);
-                leftover::remove_all_of(&folder).map_err(|error| failed(&folder, error))
+                daemon::leftover::remove_all_of(&folder).map_err(|error| failed(&folder, error))
             });
             return removed.await.map_err(AdapterError::Failed)?;
         }
-        leftover::remove_folder(run_dir.to_owned()).await.map_err(wrong)
+        daemon::leftover::remove_folder(run_dir.to_owned()).await.map_err(wrong)
     }
 
     /// Results may be kept for longer than the daemon lives: the shims' group is not to wait for their removal.

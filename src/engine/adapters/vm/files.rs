@@ -1,8 +1,8 @@
 //! The job's folder, which is in its guest: what is there at the end comes out, by tar(1) on both sides of the channel, in the sandbox of the job.
 
 use super::WORK;
-use crate::guest::ask::{Ask, End};
 use crate::guest::client::{Guest, Running};
+use crate::guest::exec_protocol::{Ask, End};
 use crate::ninep::client::ClientError;
 use std::io;
 use std::process::Stdio;

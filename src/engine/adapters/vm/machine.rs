@@ -12,8 +12,8 @@
 use super::files;
 use crate::engine::adapters::How;
 use crate::engine::adapters::process::Verdict;
-use crate::guest::ask::{Ask, End, Ended};
 use crate::guest::client::{Guest, Running};
+use crate::guest::exec_protocol::{Ask, End, Ended};
 use crate::ninep::client::ClientError;
 use std::ffi::OsString;
 use std::io;

@@ -19,7 +19,7 @@ use crate::engine::host::cgroups::mapping_overhead_bytes;
 use crate::engine::host::command;
 use crate::engine::hypervisor::Qemu;
 use crate::engine::hypervisor::qemu::{JobMachine, TRANSLATED_MIB};
-use crate::guest::ask::Ask;
+use crate::guest::exec_protocol::Ask;
 use async_trait::async_trait;
 use shared::Place;
 use std::io;

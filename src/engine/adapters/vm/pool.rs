@@ -7,7 +7,7 @@
 use super::{ASK, Vm, ask_of, failed};
 use crate::engine::adapters::process::Held;
 use crate::engine::adapters::{Adapter, AdapterError, Attempt, Boot, Order, Output, Which, life};
-use crate::engine::blocking;
+use crate::util::blocking;
 use async_trait::async_trait;
 use std::io;
 use std::os::unix::fs::DirBuilderExt;

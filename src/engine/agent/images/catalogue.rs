@@ -2,10 +2,10 @@
 
 use super::download;
 use super::import::{Source, storage_error};
-use crate::engine::blocking;
 use crate::engine::storage::blobs::{StagedBlob, hex};
 use crate::text::Refusal;
 use crate::text::attrs::shown;
+use crate::util::blocking;
 use sha2::{Digest, Sha512};
 use std::fs::File;
 use std::io::{self, Read};

@@ -5,14 +5,15 @@
 
 use super::upload::UploadInput;
 use super::{fetch, import};
-use crate::engine::agent::disk::DISK;
+use crate::engine::Engine;
 use crate::engine::agent::report;
+use crate::engine::agent::vm::disk::DISK;
 use crate::engine::host::disks::qcow2;
 use crate::engine::state::image::{ImageSource, ImportStatus};
 use crate::engine::state::{Command, Image, ImageId, Kind, NodeId, State};
 use crate::engine::storage::blobs::Blobs;
-use crate::engine::{Engine, blocking};
 use crate::text::Refusal;
+use crate::util::blocking;
 use bytes::Bytes;
 use futures::stream::BoxStream;
 use std::collections::{BTreeMap, BTreeSet};

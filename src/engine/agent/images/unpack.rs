@@ -4,13 +4,13 @@
 
 use super::import::storage_error;
 use super::store::ImageStore;
-use crate::engine::blocking;
 use crate::engine::host::sandbox::Sandbox;
 use crate::engine::state::DiskFormat;
 use crate::engine::state::image::IMAGE_BYTES_MAX;
 use crate::engine::storage::blobs::StagedBlob;
 use crate::engine::storage::disk_format::{self, Detected};
 use crate::text::Refusal;
+use crate::util::blocking;
 use bytes::BytesMut;
 use std::fmt::Display;
 use std::io;

@@ -4,10 +4,10 @@
 use super::{Running, Shared, files};
 use crate::engine::adapters::registry::{Begun, Registry};
 use crate::engine::adapters::{AdapterError, Attempt, Exit, How, Order, vm};
-use crate::engine::state::job_spec::MACHINE_MEMORY_BYTES_MIN;
+use crate::engine::state::job::spec::MACHINE_MEMORY_BYTES_MIN;
 use crate::engine::state::{ExitHow, Input, Isolation, Job, JobExit, JobId, JobReport, JobSpec, JobState};
-use crate::mutants::{Mutant, planted};
 use crate::text::{Code, Refusal};
+use crate::util::mutants::{Mutant, planted};
 use futures::FutureExt;
 use std::path::PathBuf;
 use std::sync::Arc;

@@ -5,20 +5,20 @@
 //! - `due.rs`: tells the log when time has come for a job
 
 mod actor;
-mod due;
 mod files;
+mod timer;
 
 use super::images::Images;
-use super::record::Records;
-use super::supervisor::{Policy, WeakSupervisor};
+use super::vm::record::Records;
 use super::{AgentError, Options, Supervisor};
 use crate::engine::adapters::registry::Offer;
 use crate::engine::adapters::{Adapter, FILES, Output, Registry, Which};
 use crate::engine::hypervisor::qemu::VISITS;
 use crate::engine::state::{By, Command, JOBS_OF_VM_MAX, Job, JobId, JobReport, JobState, NodeId, State, VmId};
 use crate::engine::{Engine, PieceReader};
-use crate::mutants::{Mutant, planted};
 use crate::text::{Code, Refusal};
+use crate::util::mutants::{Mutant, planted};
+use crate::util::supervisor::{Policy, WeakSupervisor};
 use actor::{Actor, Next, clear};
 use futures::FutureExt;
 use std::collections::HashMap;
@@ -210,7 +210,7 @@ impl Jobs {
             }
         })?;
         let (engine, node) = (self.0.engine.clone(), self.0.node);
-        supervisor.start("jobs-due", Policy::VITAL, move |stop| due::tell(engine.clone(), node, stop))
+        supervisor.start("jobs-due", Policy::VITAL, move |stop| timer::tell(engine.clone(), node, stop))
     }
 
     /// What an attempt prints here; None: there is nothing of it.

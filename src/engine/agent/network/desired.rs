@@ -1,6 +1,6 @@
 //! Derives this host's desired network from the replicated state, in time proportional to what has changed.
 
-use crate::engine::agent::start::mac;
+use crate::engine::agent::vm::start::mac;
 use crate::engine::host::net::{Guest, HostNames, Pool, Port, Topology, Transport};
 use crate::engine::state::{Kind, NodeId, PortForward, Protocol, State, Vm};
 use crate::ipam::PoolServices;

@@ -1,7 +1,7 @@
 //! Detection of an unbootable disk. Firmware reports it only on the serial console, and then waits for ever.
 
 use super::files;
-use super::monitor::{Event, Monitor};
+use super::qmp::{Event, Monitor};
 use bytes::Bytes;
 use serde_json::Value;
 use std::fs::File;

@@ -6,8 +6,8 @@
 //! Whenever the file has grown by a part of what is kept, the blocks before that are given back (a hole): nothing is lost between, as it
 //! would be by rewriting the file. While we are away nobody punches: a guest that chatters then fills as much as it says.
 
+use super::file_watch::{Growing, Growth};
 use super::files;
-use super::growth::{Growing, Growth};
 use crate::engine::hypervisor::{CONSOLE_LOG_BYTES_MAX, Console, HypervisorError};
 use bytes::Bytes;
 use rustix::fs::{CWD, Mode, mkfifoat};

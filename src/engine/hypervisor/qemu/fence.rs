@@ -3,8 +3,8 @@
 
 use super::launch::open;
 use super::{record_of, working_at};
-use crate::engine::host::deadline::was_fenced;
 use crate::engine::host::fence::{PARENT_VARIABLE, TOLD_BYTES_MAX, Told, is_fence};
+use crate::engine::host::fence_deadline::was_fenced;
 use crate::engine::host::process::{Process, boot_id, parent};
 use crate::engine::hypervisor::{HypervisorError, Machine, Record};
 use rustix::fs::{CWD, FileType, Mode};

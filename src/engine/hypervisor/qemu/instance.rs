@@ -1,14 +1,14 @@
 //! One running machine.
 
 use super::boot_failure::BootWatch;
-use super::channel::Channel;
 use super::console::ConsoleLine;
 use super::drives::DISK_NODE;
 use super::fence::FenceProcess;
+use super::guest_channel::Channel;
 use super::launch::complaint;
-use super::monitor::{Event, Monitor};
-use crate::engine::host::figures::of_process;
+use super::qmp::{Event, Monitor};
 use crate::engine::host::process::Process;
+use crate::engine::host::stats::of_process;
 use crate::engine::hypervisor::{
     Console, DiskFigures, Exit, HypervisorError, Instance, MachineFigures, Record, Running,
 };

@@ -6,19 +6,19 @@
 //! (`fence.rs`) that shell is the fence's child.
 
 use super::arguments::{CHANNEL_FD, arguments};
-use super::channel::Channel;
 use super::console::{self, ConsoleLine};
 use super::drives::inherited_files;
 use super::fence::{self, FenceProcess, Pipe};
+use super::file_watch::Growth;
 use super::firmware::prepare_uefi;
-use super::growth::Growth;
+use super::guest_channel::Channel;
 use super::instance::{Parts, QemuInstance};
-use super::monitor::Monitor;
-use super::{Accelerator, as_user, complaints, files, record_of};
-use crate::engine::blocking;
+use super::qmp::Monitor;
+use super::{Accelerator, as_user, files, record_of, stderr};
 use crate::engine::host::command::package;
 use crate::engine::host::process::{Process, boot_id};
 use crate::engine::hypervisor::{Boot, HypervisorError, Instance, Machine, Record, Spawned, no_record};
+use crate::util::blocking;
 use std::ffi::OsString;
 use std::io::{self, Read, Seek, SeekFrom};
 use std::os::fd::{AsRawFd, OwnedFd};
@@ -156,7 +156,7 @@ pub(super) async fn attach(
     if let Err(error) = &console {
         tracing::warn!(vm = machine.vm, %error, "it runs without a console, and its log may grow");
     }
-    let complaints = complaints::bound(growth, &machine.run_dir);
+    let complaints = stderr::bound(growth, &machine.run_dir);
     let channel = Channel::new(folder);
     let (record, run_dir, cgroups) = (record.clone(), machine.run_dir.clone(), machine.cgroups.clone());
     let has_firmware = machine.boot.firmware().is_some();

@@ -8,18 +8,18 @@
 
 mod arguments;
 mod boot_failure;
-mod channel;
-mod complaints;
 mod console;
 mod drives;
 mod fence;
+mod file_watch;
 mod firmware;
-mod growth;
+mod guest_channel;
 mod instance;
 mod launch;
-mod monitor;
 mod network;
 mod probe;
+mod qmp;
+mod stderr;
 
 pub use arguments::TRANSLATED_MIB;
 
@@ -49,7 +49,7 @@ pub struct Qemu {
     accelerator: OnceLock<Accelerator>,
     /// The versioned type behind the machine alias, once a probe has found it.
     machine_type: OnceLock<String>,
-    growth: growth::Growth,
+    growth: file_watch::Growth,
 }
 
 impl Qemu {
@@ -60,7 +60,7 @@ impl Qemu {
             fence: None,
             accelerator: OnceLock::new(),
             machine_type: OnceLock::new(),
-            growth: growth::Growth::default(),
+            growth: file_watch::Growth::default(),
         }
     }
 

@@ -1,6 +1,6 @@
 //! QEMU's network backends: vhost-net for taps, and port forwards for user-mode networking.
 
-use super::monitor::Monitor;
+use super::qmp::Monitor;
 use super::{Accelerator, probe};
 use crate::engine::host::net::{Port, Transport};
 use crate::engine::hypervisor::HypervisorError;

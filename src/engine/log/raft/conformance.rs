@@ -1,7 +1,7 @@
 //! openraft's own tests of what it stores in, over our files. Those that have the state machine make a snapshot are missing: here the engine does; and so
 //! is one that leaves out an entry, which is refused here.
 
-use super::machine::{Machine, Shared};
+use super::state_machine::{Machine, Shared};
 use super::store::Store;
 use super::types::Types;
 use super::{files, snapshots};

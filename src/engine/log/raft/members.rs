@@ -3,8 +3,8 @@
 //! An identity in Raft is used once: a node that begins with a fresh store gets a new one, because the old one may have voted
 //! for what the fresh store has not.
 
-use super::machine::Machine;
 use super::network::Ear;
+use super::state_machine::Machine;
 use super::types::Types;
 use super::{ELECTION_AFTER, errors};
 use crate::engine::log::{AppendError, Health, Role};

@@ -5,18 +5,20 @@
 //! told of before ([`writes`]); snapshots are each node's own ([`snapshots`]); what is there at a start is found in [`start`]. Beside that: what members say to each other ([`network`]), the one that leads ([`lead`]), who they are ([`members`]), the
 //! mark by which a loss is noticed ([`mark`]), and room on the disk ([`space`]).
 
+mod leader_routing;
+mod precommit_feed;
+mod seq_index;
+mod state_machine;
+mod watermark;
+
 #[cfg(test)]
 mod conformance;
 mod errors;
 mod files;
 mod frame;
 mod index;
-mod lead;
-mod machine;
-mod mark;
 mod members;
 mod network;
-mod numbers;
 mod secret;
 mod snapshots;
 mod space;
@@ -24,7 +26,6 @@ mod start;
 mod store;
 mod types;
 mod writer;
-mod writes;
 
 pub use members::{MemberChange, Voters};
 pub use network::{Ear, MESSAGE_BYTES_MAX};
@@ -37,15 +38,15 @@ use super::forward::{Answered, Forward, Forwarded, Whose};
 use super::{AppendError, FormatCheck, Health, Log, LogError, Record, Snapshot, Watermark};
 use async_trait::async_trait;
 use bytes::Bytes;
-use machine::{Machine, Shared};
-use mark::MarkFile;
 use network::Network;
-use numbers::Numbered;
 use openraft::entry::RaftEntry;
 use openraft::metrics::WaitError;
 use openraft::{Config, Instant, Raft, RaftMetrics, SnapshotPolicy};
+use precommit_feed::Telling;
+use seq_index::Numbered;
 use snapshots::{About, Packed};
 use start::make_folder;
+use state_machine::{Machine, Shared};
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -53,7 +54,7 @@ use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 use store::Store;
 use types::{LogId, Types};
-use writes::Telling;
+use watermark::MarkFile;
 
 /// What to do when the log can't be believed.
 const ADVICE: &str =

@@ -3,8 +3,8 @@
 //! A message begins with the cluster's secret and the identity that is meant: a machine that is no member can't speak for one, and a node that has
 //! another identity by now does not answer for the old one, whose log it has not.
 
-use super::machine::Machine;
 use super::snapshots::{self, Given, Packed};
+use super::state_machine::Machine;
 use super::types::{Types, Vote};
 use crate::engine::log::forward::Forward;
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
@@ -159,7 +159,7 @@ impl Hearing {
                 let packed =
                     tokio::task::spawn_blocking(move || Packed::whole(parts.into())).await.map_err(sentence)?;
                 let packed = packed.map_err(sentence)?;
-                let snapshot = super::machine::described(Given::Come(packed));
+                let snapshot = super::state_machine::described(Given::Come(packed));
                 let installed = raft.install_full_snapshot(vote, snapshot).await.map_err(sentence)?;
                 self.parts.lock().unwrap_or_else(PoisonError::into_inner).0 = None;
                 Answer::Installed(installed)

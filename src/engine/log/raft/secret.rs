@@ -14,7 +14,7 @@ const FILE: &str = "secret";
 /// The system's.
 pub fn keep(folder: &Path, text: &str) -> std::io::Result<()> {
     std::fs::DirBuilder::new().recursive(true).mode(0o700).create(folder)?;
-    crate::durable::replace(&folder.join(FILE), 0o600, format!("{text}\n").as_bytes())
+    crate::util::atomic_file::replace(&folder.join(FILE), 0o600, format!("{text}\n").as_bytes())
 }
 
 /// In hexadecimal.

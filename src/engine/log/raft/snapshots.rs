@@ -4,8 +4,8 @@
 //! one before and the log after it still give the state.
 
 use super::types::{LogId, StoredMembership};
-use crate::durable;
 use crate::engine::log::{SNAPSHOT_HEAD_BYTES, STATE_BYTES_MAX, Snapshot};
+use crate::util::atomic_file;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::io::{self, Read};
@@ -157,7 +157,7 @@ pub(super) fn newest(folder: &Path) -> io::Result<Option<Packed>> {
 
 /// Brings one to the disk, and removes those that are too many. Takes its time.
 pub(super) fn save(folder: &Path, packed: &Packed) -> io::Result<()> {
-    durable::replace(&path(folder, packed.about.seq), 0o600, &packed.bytes)?;
+    atomic_file::replace(&path(folder, packed.about.seq), 0o600, &packed.bytes)?;
     for old in all(folder)?.into_iter().skip(KEPT) {
         match std::fs::remove_file(path(folder, old)) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),

@@ -1,10 +1,11 @@
 //! What a log begins with: what is on the disk, or a snapshot.
 
 use super::files::{self, Found};
-use super::mark::{self, MarkFile};
 use super::snapshots::{self, About, Packed};
 use super::store::Store;
 use super::types::{LogId, StoredMembership, Types, Vote};
+use super::watermark;
+use super::watermark::MarkFile;
 use super::{damaged, failed};
 use crate::engine::log::{Chain, FormatCheck, LogError, Record, Snapshot, Watermark};
 use openraft::Membership;
@@ -139,7 +140,7 @@ pub async fn stored(folder: &Path, accept_loss: bool) -> Result<Stored, LogError
 }
 
 /// What a log is made of, in its folder: what is set aside when a node begins with a fresh one.
-pub const PARTS: [&str; 3] = [files::FOLDER, snapshots::FOLDER, mark::FILE];
+pub const PARTS: [&str; 3] = [files::FOLDER, snapshots::FOLDER, watermark::FILE];
 
 /// Begins a log in this folder whose first record is the one after a snapshot, and whose only member is this one. `chain` is that of the hashes up
 /// to there.
@@ -160,6 +161,6 @@ pub fn begin_with(folder: &Path, raft: u64, snapshot: &Snapshot, chain: Chain) -
     let about = About { last, records: snapshot.seq, members, seq: snapshot.seq, size };
     let packed = Packed::new(about, &snapshot.bytes).map_err(failed(&kept))?;
     snapshots::save(&kept, &packed).map_err(failed(&kept))?;
-    mark::begin(folder, Watermark { seq: snapshot.seq, chain, digest: None })?;
+    watermark::begin(folder, Watermark { seq: snapshot.seq, chain, digest: None })?;
     files::begin(&entries, 1, Some(Vote::new(1, raft)), last).map(drop)
 }

@@ -3,9 +3,9 @@
 use super::files::{self, FILE_BYTES, Found, LogFile};
 use super::frame::{self, Frame};
 use super::index::{Index, Place};
+use super::precommit_feed::Telling;
 use super::types::{Entry, LogId, Types, Vote};
 use super::writer::{self, Done, Job, Jobs};
-use super::writes::Telling;
 use crate::engine::log::Record;
 use futures::stream::{self, Stream, TryStreamExt};
 use openraft::entry::RaftEntry;

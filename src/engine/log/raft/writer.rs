@@ -7,7 +7,7 @@
 
 use super::files::{self, FILE_BYTES};
 use super::types::Types;
-use crate::durable;
+use crate::util::atomic_file;
 use openraft::storage::IOFlushed;
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -77,7 +77,7 @@ impl Next {
     fn grow(&mut self) {
         self.failed = self.file.write_all_at(&SOME_ZEROS, self.zeros).is_err();
         if !self.failed {
-            durable::hurry(&self.file, self.zeros, ZEROS as u64);
+            atomic_file::hurry(&self.file, self.zeros, ZEROS as u64);
             self.zeros += ZEROS as u64;
         }
     }

@@ -1,6 +1,6 @@
 //! `publish=[ADDRESS:]HOSTPORT:GUESTPORT[/udp]`: a host port that is forwarded to a guest.
 
-use crate::engine::state::words::words;
+use crate::engine::state::keyword_enum::words;
 use crate::text::{Refusal, attrs::shown};
 use serde::{Deserialize, Serialize};
 use std::fmt;

@@ -1,7 +1,7 @@
 //! VMs that boot from a disk image: the image that they are pinned to, and the attributes that depend on it.
 
+use super::spec::UNIT_BYTES;
 use super::{Change, Vm};
-use crate::engine::state::spec::UNIT_BYTES;
 use crate::engine::state::{DiskFormat, DiskImage, Firmware, Ha, State, VmSpec, What};
 use crate::text::{Refusal, size};
 use std::sync::Arc;

@@ -3,7 +3,7 @@
 use super::{Actual, Change, ERROR_BYTES_MAX, Vm};
 use crate::engine::state::What;
 use crate::engine::state::event::bounded;
-use crate::engine::state::words::words;
+use crate::engine::state::keyword_enum::words;
 use crate::text::{Refusal, userdata};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;

@@ -6,8 +6,8 @@
 use super::{Actual, Change, Desired, ERROR_BYTES_MAX, Vm};
 use crate::engine::state::apply::Work;
 use crate::engine::state::event::bounded;
-use crate::engine::state::placement::place;
-use crate::engine::state::words::words;
+use crate::engine::state::keyword_enum::words;
+use crate::engine::state::scheduler::vm_placement::place;
 use crate::engine::state::{NodeId, What};
 use crate::text::Refusal;
 use serde::{Deserialize, Serialize};

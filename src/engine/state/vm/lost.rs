@@ -3,7 +3,7 @@
 use super::{Actual, Change, Desired, DiskId, ERROR_BYTES_MAX, Vm};
 use crate::engine::state::Restart;
 use crate::engine::state::event::{What, bounded};
-use crate::mutants::{Mutant, planted};
+use crate::util::mutants::{Mutant, planted};
 
 /// What is said of a VM whose node is lost.
 fn unheard(node: &str) -> String {

@@ -14,13 +14,13 @@ mod registry;
 mod request;
 mod session;
 
-pub(in crate::fs) use registry::ExecSessions;
+pub(crate) use registry::ExecSessions;
 
 use crate::engine::state::{About, Actual, Operation, VmId};
-use crate::fs::subdirectories::{Scope, Subdirectory};
-use crate::fs::table::{Content, File};
+use crate::fs::core::subdirectories::{Scope, Subdirectory};
+use crate::fs::core::table::{Content, File};
 
-pub(in crate::fs) static DIRECTORY: Subdirectory = Subdirectory {
+pub(crate) static DIRECTORY: Subdirectory = Subdirectory {
     kind: super::KIND.number,
     number: 16,
     name: "exec",

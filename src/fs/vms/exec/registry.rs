@@ -2,7 +2,7 @@
 
 use super::session::Session;
 use crate::engine::state::VmId;
-use crate::fs::place::MEMBER_MAX;
+use crate::fs::core::qid::MEMBER_MAX;
 use crate::text::Refusal;
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -15,7 +15,7 @@ const SESSIONS_PER_VM_MAX: usize = 32;
 type Key = (VmId, u64);
 
 /// The registry.
-pub(in crate::fs) struct ExecSessions {
+pub(crate) struct ExecSessions {
     table: Arc<Mutex<Table>>,
     /// For work that a close causes: FUSE closes files on threads outside the runtime.
     pub(super) runtime: Option<Runtime>,
@@ -51,7 +51,7 @@ pub(super) fn too_many(vm: VmId) -> Refusal {
 impl ExecSessions {
     /// Numbers count up from a random start, so that a number from before a restart of the daemon, or from another
     /// node, is unlikely to name a new session.
-    pub(in crate::fs) fn new() -> ExecSessions {
+    pub(crate) fn new() -> ExecSessions {
         let mut random = [0; 8];
         // Without randomness, numbers start at 1.
         let _ = rustix::rand::getrandom(&mut random, rustix::rand::GetRandomFlags::empty());

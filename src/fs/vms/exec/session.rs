@@ -2,8 +2,8 @@
 
 use super::registry::Slot;
 use super::request::{InputMode, Request};
-use crate::guest::ask::End;
 use crate::guest::client::{Running, SessionLease};
+use crate::guest::exec_protocol::End;
 use crate::ninep::client::ClientError;
 use crate::text::{Code, Refusal};
 use bytes::Bytes;

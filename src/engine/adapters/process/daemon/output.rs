@@ -1,0 +1,90 @@
+//! What a job prints, as its shim has written it down. Who is at the end asks the shim to say when there is more; who is refused knows that
+//! there is no more, since there is no shim.
+
+use crate::engine::adapters::process::limits::CHUNK_BYTES;
+use crate::engine::adapters::process::shim::client::{Link, failed};
+use crate::engine::adapters::process::shim::protocol::{Reply, Request};
+use crate::engine::adapters::{AdapterError, Output, Which};
+use crate::util::blocking;
+use async_trait::async_trait;
+use bytes::Bytes;
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+pub(crate) struct Printed {
+    run_dir: PathBuf,
+    which: Which,
+    file: Option<Arc<File>>,
+    /// The shim is gone: what is in the file is all.
+    complete: bool,
+}
+
+impl Printed {
+    pub(crate) fn new(run_dir: &Path, which: Which) -> Printed {
+        Printed { run_dir: run_dir.to_owned(), which, file: None, complete: false }
+    }
+
+    async fn written(&mut self, offset: u64, count: usize) -> io::Result<Bytes> {
+        let file = match &self.file {
+            Some(file) => file.clone(),
+            None => match File::open(self.run_dir.join(self.which.name())) {
+                Ok(file) => self.file.insert(Arc::new(file)).clone(),
+                // The job has printed nothing so far.
+                Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Bytes::new()),
+                Err(error) => return Err(error),
+            },
+        };
+        blocking::run(move || {
+            let mut bytes = vec![0; count.min(CHUNK_BYTES)];
+            let read = file.read_at(&mut bytes, offset)?;
+            bytes.truncate(read);
+            Ok(bytes.into())
+        })
+        .await
+        .map_err(io::Error::other)?
+    }
+
+    /// Returns when there is more than that, or no more to come.
+    async fn wait(&mut self, offset: u64) -> Result<(), AdapterError> {
+        // A connection for each time: the shim has few places, and whoever reads may have paused for good.
+        let Some(mut link) = Link::open(&self.run_dir).await? else {
+            self.complete = true;
+            return Ok(());
+        };
+        let request = Request::More { which: self.which, offset };
+        match link.ask(request, &[]).await.map_err(|error| failed(&self.run_dir, error))? {
+            // The last: asked again, it is refused.
+            Some(Reply::More(_)) | None => {}
+            Some(Reply::Busy) => {
+                return Err(AdapterError::Failed("too many read the job's output: try again".to_owned()));
+            }
+            Some(other) => return Err(failed(&self.run_dir, format!("the job's shim answered '{other}'"))),
+        }
+        Ok(())
+    }
+}
+
+#[async_trait]
+impl Output for Printed {
+    async fn read(&mut self, offset: u64, count: usize) -> Result<Bytes, AdapterError> {
+        if count == 0 {
+            return Ok(Bytes::new());
+        }
+        loop {
+            // Looked at before the file is: what is there then is all.
+            let complete = self.complete;
+            let bytes = self.read_now(offset, count).await?;
+            if complete || !bytes.is_empty() {
+                return Ok(bytes);
+            }
+            self.wait(offset).await?;
+        }
+    }
+
+    async fn read_now(&mut self, offset: u64, count: usize) -> Result<Bytes, AdapterError> {
+        self.written(offset, count).await.map_err(|error| failed(&self.run_dir, error))
+    }
+}

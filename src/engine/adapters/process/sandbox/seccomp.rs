@@ -1,0 +1,190 @@
+//! System calls that a job is refused: those by which a user without any right reaches parts of the kernel that have been broken again
+//! and again, and those by which it would get a namespace in which it has every right.
+//!
+//! A list of what is forbidden, and not of what is allowed: a job may be any program. What needs a capability is refused to a job anyhow.
+
+use nix::libc;
+use seccompiler::{BpfProgram, SeccompAction, SeccompFilter, TargetArch, apply_filter, sock_filter};
+use std::collections::BTreeMap;
+use std::io;
+
+/// Refused with EPERM, whatever the arguments.
+const FORBIDDEN: &[i64] = &[
+    libc::SYS_unshare,
+    libc::SYS_setns,
+    libc::SYS_mount,
+    libc::SYS_umount2,
+    libc::SYS_pivot_root,
+    libc::SYS_open_tree,
+    libc::SYS_move_mount,
+    libc::SYS_fsopen,
+    libc::SYS_fsconfig,
+    libc::SYS_fsmount,
+    libc::SYS_fspick,
+    libc::SYS_mount_setattr,
+    libc::SYS_add_key,
+    libc::SYS_request_key,
+    libc::SYS_keyctl,
+    libc::SYS_bpf,
+    libc::SYS_perf_event_open,
+    libc::SYS_userfaultfd,
+    libc::SYS_io_uring_setup,
+    libc::SYS_io_uring_enter,
+    libc::SYS_io_uring_register,
+];
+
+/// Sockets that a job may have. Others are of no network namespace (vsock(7): the hypervisor would be near), or seldom looked at; and what waits in those
+/// of netlink(7) is in nobody's cgroup: a job of a few MiB could take all of the host's memory. The C library does without them.
+const FAMILIES: &[i32] = &[libc::AF_UNIX, libc::AF_INET, libc::AF_INET6];
+
+/// Calls of the x32 ABI begin here, with the same effects. No processor but x86 has any.
+const X32: u32 = 0x4000_0000;
+
+/// Where a filter finds what it looks at: the call's number, and the half of its first argument in which all is that is asked here (seccomp(2)).
+const NUMBER: u32 = 0;
+const FIRST_ARGUMENT: u32 = if cfg!(target_endian = "little") { 16 } else { 20 };
+
+/// Programs for other processors, whose calls have other numbers, are killed from here on: a process that starts none of them does not notice.
+///
+/// It also keeps the kernel from making room for the code of each job's filter anew, where it has no other.
+///
+/// # Errors
+/// This processor is not known, or the kernel has no such filters.
+pub(super) fn forbid_other_processors() -> io::Result<()> {
+    let processor = TargetArch::try_from(std::env::consts::ARCH).map_err(io::Error::other)?;
+    let filter = SeccompFilter::new(BTreeMap::new(), SeccompAction::Allow, SeccompAction::Trap, processor);
+    let program = BpfProgram::try_from(filter.map_err(io::Error::other)?).map_err(io::Error::other)?;
+    apply_filter(&program).map_err(io::Error::other)
+}
+
+/// What refuses them, as the kernel wants it: made once, and not for each job.
+///
+/// The kernel asks each new filter about every call that there is, to know what is always allowed. So a call is found by halves in here: one after the
+/// other that took a quarter of a millisecond of each job's start.
+#[derive(Debug)]
+pub(crate) struct Filter(BpfProgram);
+
+impl Filter {
+    /// # Errors
+    /// It can't be so long.
+    pub(crate) fn new() -> io::Result<Filter> {
+        let mut program = vec![load(NUMBER)];
+        program.extend(when(libc::BPF_JGE, X32, &[refuse(libc::ENOSYS)])?);
+        let calls: Vec<_> = calls()?.into_iter().collect();
+        program.extend(by_halves(&calls)?);
+        Ok(Filter(program))
+    }
+
+    /// From here on they are refused to this process and to all that it makes.
+    ///
+    /// # Errors
+    /// The kernel has no such filters.
+    pub(super) fn forbid(&self) -> io::Result<()> {
+        apply_filter(&self.0).map_err(io::Error::other)
+    }
+}
+
+/// By number, what is said of each that is not just allowed.
+fn calls() -> io::Result<BTreeMap<u32, BpfProgram>> {
+    let mut clone = vec![load(FIRST_ARGUMENT)];
+    clone.extend(when(libc::BPF_JSET, libc::CLONE_NEWUSER.unsigned_abs(), &[refuse(libc::EPERM)])?);
+    clone.push(allow());
+    let mut socket = vec![load(FIRST_ARGUMENT)];
+    for family in FAMILIES {
+        socket.extend(when(libc::BPF_JEQ, family.unsigned_abs(), &[allow()])?);
+    }
+    socket.push(refuse(libc::EPERM));
+    let refused = FORBIDDEN.iter().map(|call| (*call, vec![refuse(libc::EPERM)]));
+    // Who finds that there is no clone3 takes clone, whose flags can be looked at.
+    let others = [
+        (libc::SYS_clone, clone),
+        (libc::SYS_socketpair, socket.clone()),
+        (libc::SYS_socket, socket),
+        (libc::SYS_clone3, vec![refuse(libc::ENOSYS)]),
+    ];
+    let number = |(call, said)| Ok((u32::try_from(call).map_err(io::Error::other)?, said));
+    refused.chain(others).map(number).collect()
+}
+
+fn by_halves(calls: &[(u32, BpfProgram)]) -> io::Result<BpfProgram> {
+    let (below, rest) = calls.split_at(calls.len() / 2);
+    let Some(((call, said), above)) = rest.split_first() else { return Ok(vec![allow()]) };
+    let mut program = when(libc::BPF_JEQ, *call, said)?;
+    program.extend(when(libc::BPF_JGE, *call, &by_halves(above)?)?);
+    program.extend(by_halves(below)?);
+    Ok(program)
+}
+
+/// Does this if what was loaded compares so; else goes on behind it.
+fn when(comparison: u32, with: u32, then: &[sock_filter]) -> io::Result<BpfProgram> {
+    let over = u8::try_from(then.len()).map_err(io::Error::other)?;
+    let compare = sock_filter { jf: over, ..step(libc::BPF_JMP | comparison | libc::BPF_K, with) };
+    Ok([&[compare], then].concat())
+}
+
+fn load(from: u32) -> sock_filter {
+    step(libc::BPF_LD | libc::BPF_W | libc::BPF_ABS, from)
+}
+
+fn allow() -> sock_filter {
+    step(libc::BPF_RET | libc::BPF_K, SeccompAction::Allow.into())
+}
+
+fn refuse(errno: i32) -> sock_filter {
+    step(libc::BPF_RET | libc::BPF_K, SeccompAction::Errno(errno.unsigned_abs()).into())
+}
+
+/// The codes of all steps are below 256 (linux/bpf_common.h).
+fn step(code: u32, k: u32) -> sock_filter {
+    sock_filter { code: code as u16, jt: 0, jf: 0, k }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// What the kernel would say, and after how many steps.
+    fn say(program: &[sock_filter], number: u32, argument: u32) -> (u32, usize) {
+        let (mut at, mut loaded) = (0, 0);
+        let mut steps = 0;
+        loop {
+            let sock_filter { code, jt, jf, k } = program[at];
+            let jump = |holds: bool| usize::from(if holds { jt } else { jf });
+            (at, steps) = (at + 1, steps + 1);
+            match u32::from(code) {
+                0x20 => loaded = if k == NUMBER { number } else { argument },
+                0x15 => at += jump(loaded == k),
+                0x35 => at += jump(loaded >= k),
+                0x45 => at += jump(loaded & k != 0),
+                0x06 => return (k, steps),
+                other => panic!("{other:#x}"),
+            }
+        }
+    }
+
+    #[test]
+    fn each_call_is_allowed_or_refused_as_it_is_listed() {
+        let Filter(program) = Filter::new().unwrap();
+        let [allowed, eperm, enosys] = [allow(), refuse(libc::EPERM), refuse(libc::ENOSYS)].map(|said| said.k);
+        for number in 0..1_000_u32 {
+            let call = i64::from(number);
+            let expected = match call {
+                libc::SYS_clone3 => enosys,
+                libc::SYS_socket | libc::SYS_socketpair => eperm,
+                _ if FORBIDDEN.contains(&call) => eperm,
+                _ => allowed,
+            };
+            let (said, steps) = say(&program, number, 0);
+            assert_eq!(said, expected, "{number}");
+            assert!(steps < 20, "{number}: {steps} steps");
+            assert_eq!(say(&program, number | X32, 0).0, enosys, "{number}");
+        }
+        let of = |call: i64, argument: i32| say(&program, call as u32, argument.unsigned_abs()).0;
+        assert_eq!(of(libc::SYS_clone, libc::CLONE_NEWUSER | libc::SIGCHLD), eperm);
+        assert_eq!(of(libc::SYS_clone, libc::CLONE_VM | libc::CLONE_VFORK | libc::SIGCHLD), allowed);
+        for family in 0..64 {
+            let expected = if FAMILIES.contains(&family) { allowed } else { eperm };
+            assert_eq!([of(libc::SYS_socket, family), of(libc::SYS_socketpair, family)], [expected; 2], "{family}");
+        }
+    }
+}

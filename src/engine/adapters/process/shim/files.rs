@@ -1,0 +1,255 @@
+//! A job's files: out of its work folder when nothing of it runs any more.
+//!
+//! What comes out was made by the job, which may have meant to harm: no link is followed, nothing but files, folders and links is taken, no
+//! bit of a mode but those of reading, writing and executing, and the depth is bounded. Holes stay holes.
+
+use crate::engine::adapters::process::limits;
+use rustix::fs::{
+    AtFlags, Dir, FileType, Mode, OFlags, RawMode, Stat, chownat, fchmod, fstat, fstatvfs, ftruncate, linkat, mkdirat,
+    openat, readlinkat, seek, statat, symlinkat,
+};
+use rustix::fs::{SeekFrom, sendfile};
+use rustix::io::Errno;
+use rustix::process::{Gid, Uid};
+use std::collections::HashMap;
+use std::ffi::{CStr, OsStr};
+use std::io;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
+
+/// One copy.
+pub(crate) struct Copy<'c> {
+    /// Whose the copies are.
+    owner: u32,
+    into: BorrowedFd<'c>,
+    /// Files with several names, and the first one that each has in the copy: as with the job, it takes room once.
+    named: HashMap<u64, PathBuf>,
+    /// The names in there, in bytes.
+    named_bytes: usize,
+    lost: Lost,
+}
+
+/// What could not be copied: sentences, the first few.
+pub(crate) type Lost = Vec<String>;
+
+/// Is there anything in the folder?
+pub(crate) fn is_empty(folder: BorrowedFd<'_>) -> io::Result<bool> {
+    let mut entries = Dir::read_from(folder)?;
+    Ok(!entries.any(|entry| entry.is_ok_and(|e| !is_dots(e.file_name()))))
+}
+
+fn is_dots(name: &CStr) -> bool {
+    matches!(name.to_bytes(), b"." | b"..")
+}
+
+/// Is there room for so much on the disk where this is?
+///
+/// # Errors
+/// No more than what the host keeps for itself.
+pub(super) fn check_room(on: impl AsFd, bytes: u64) -> io::Result<()> {
+    let disk = fstatvfs(on)?;
+    let reserve = limits::RESERVE_BYTES.min(disk.f_blocks.saturating_mul(disk.f_frsize) / 2);
+    // Some file systems don't count files, and have 0 of them.
+    let files_reserve = limits::RESERVE_FILES.min(disk.f_files / 2);
+    if disk.f_bavail.saturating_mul(disk.f_frsize) < reserve.saturating_add(bytes) || disk.f_favail < files_reserve {
+        return Err(io::Error::new(io::ErrorKind::StorageFull, "there is no room for it on its host's disk"));
+    }
+    Ok(())
+}
+
+impl Copy<'_> {
+    /// Copies what is in one folder, of one file system, into another, which is empty. Goes on behind what can't be copied.
+    pub(crate) fn all(owner: u32, from: BorrowedFd<'_>, into: BorrowedFd<'_>) -> Lost {
+        let mut copy = Copy { owner, into, named: HashMap::new(), named_bytes: 0, lost: Lost::new() };
+        copy.folder(from, into, Path::new(""), 0);
+        copy.lost
+    }
+
+    fn folder(&mut self, from: BorrowedFd<'_>, into: BorrowedFd<'_>, path: &Path, depth: usize) {
+        let entries = match Dir::read_from(from) {
+            Ok(entries) => entries,
+            Err(error) => return self.say(path, error),
+        };
+        for entry in entries {
+            let entry = match entry {
+                Ok(entry) if is_dots(entry.file_name()) => continue,
+                Ok(entry) => entry,
+                Err(error) => return self.say(path, error),
+            };
+            let name = entry.file_name();
+            let path = path.join(OsStr::from_bytes(name.to_bytes()));
+            if let Err(why) = self.entry(from, into, name, &path, depth) {
+                self.say(&path, why);
+            }
+        }
+    }
+
+    fn say(&mut self, path: &Path, why: impl std::fmt::Display) {
+        if self.lost.len() < limits::FILES_LOST_MAX {
+            self.lost.push(format!("{}: {why}", path.display()));
+        }
+    }
+
+    fn entry(
+        &mut self,
+        from: BorrowedFd<'_>,
+        into: BorrowedFd<'_>,
+        name: &CStr,
+        path: &Path,
+        depth: usize,
+    ) -> io::Result<()> {
+        let found = statat(from, name, AtFlags::SYMLINK_NOFOLLOW)?;
+        check_room(into, u64::try_from(found.st_blocks).unwrap_or(0).saturating_mul(512))?;
+        match FileType::from_raw_mode(found.st_mode) {
+            FileType::RegularFile if found.st_nlink > 1 => match self.named.get(&found.st_ino) {
+                Some(first) => Ok(linkat(self.into, first, into, name, AtFlags::empty())?),
+                // Copied once for each name, they might take more room than there is.
+                None if self.named_bytes >= limits::NAMES_BYTES_MAX => {
+                    Err(io::Error::other("it has several names, and too many others have, too"))
+                }
+                None => {
+                    self.file(from, into, name, &found)?;
+                    self.named_bytes += path.as_os_str().len();
+                    self.named.insert(found.st_ino, path.to_owned());
+                    Ok(())
+                }
+            },
+            FileType::RegularFile => self.file(from, into, name, &found),
+            FileType::Symlink => {
+                symlinkat(readlinkat(from, name, Vec::new())?, into, name)?;
+                let (owner, group) = self.owner();
+                Ok(chownat(into, name, owner, group, AtFlags::SYMLINK_NOFOLLOW)?)
+            }
+            FileType::Directory if depth >= limits::FILES_DEPTH_MAX => {
+                Err(io::Error::other(format!("more than {} folders in each other", limits::FILES_DEPTH_MAX)))
+            }
+            FileType::Directory => {
+                let flags = OFlags::DIRECTORY | OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+                let inner = openat(from, name, flags, Mode::empty())?;
+                mkdirat(into, name, Mode::RWXU)?;
+                let copy = openat(into, name, flags, Mode::empty())?;
+                self.folder(inner.as_fd(), copy.as_fd(), path, depth + 1);
+                self.finish(&copy, &found)
+            }
+            _ => Err(io::Error::other("neither a file nor a folder nor a link")),
+        }
+    }
+
+    fn file(&self, from: BorrowedFd<'_>, into: BorrowedFd<'_>, name: &CStr, found: &Stat) -> io::Result<()> {
+        let reading = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
+        let from = openat(from, name, reading, Mode::empty())?;
+        let writing = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+        let copy = openat(into, name, writing, Mode::RUSR | Mode::WUSR)?;
+        let length = u64::try_from(found.st_size).unwrap_or(0);
+        ftruncate(&copy, length)?;
+        let mut at = 0;
+        while at < length {
+            let (start, end) = match next_data(&from, at) {
+                Ok(Some(data)) => data,
+                Ok(None) => break,
+                Err(error) => return Err(error.into()),
+            };
+            let mut read = start;
+            seek(&copy, SeekFrom::Start(start))?;
+            while read < end {
+                let piece = (end - read).min(limits::PIECE_BYTES);
+                check_room(&copy, piece)?;
+                let count = usize::try_from(piece).unwrap_or(usize::MAX);
+                if sendfile(&copy, &from, Some(&mut read), count)? == 0 {
+                    break;
+                }
+            }
+            at = end;
+        }
+        self.finish(&copy, found)
+    }
+
+    fn owner(&self) -> (Option<Uid>, Option<Gid>) {
+        (Some(Uid::from_raw(self.owner)), Some(Gid::from_raw(self.owner)))
+    }
+
+    fn finish(&self, copy: &OwnedFd, found: &Stat) -> io::Result<()> {
+        let (owner, group) = self.owner();
+        rustix::fs::fchown(copy, owner, group)?;
+        fchmod(copy, Mode::from_raw_mode(found.st_mode as RawMode & 0o777))?;
+        debug_assert!(fstat(copy).is_ok_and(|made| made.st_uid == self.owner));
+        Ok(())
+    }
+}
+
+/// Where the next bytes of the file are that are no hole; None: there are none.
+fn next_data(file: &OwnedFd, at: u64) -> Result<Option<(u64, u64)>, Errno> {
+    let start = match seek(file, SeekFrom::Data(at)) {
+        Err(Errno::NXIO) => return Ok(None),
+        start => start?,
+    };
+    Ok(Some((start, seek(file, SeekFrom::Hole(start))?)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::fs::{File, Permissions};
+    use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt, symlink};
+    use std::path::Path;
+
+    fn copy(from: &Path, into: &Path) -> Lost {
+        let open = |path| File::open(path).unwrap();
+        Copy::all(rustix::process::getuid().as_raw(), open(from).as_fd(), open(into).as_fd())
+    }
+
+    #[test]
+    fn files_folders_and_links_are_copied_and_nothing_else() {
+        let (from, into) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let (a, b) = (from.path(), into.path());
+        assert!(is_empty(File::open(a).unwrap().as_fd()).unwrap());
+        std::fs::create_dir_all(a.join("x/y")).unwrap();
+        std::fs::write(a.join("x/y/text"), "hello").unwrap();
+        std::fs::set_permissions(a.join("x/y/text"), Permissions::from_mode(0o4751)).unwrap();
+        symlink("/etc/shadow", a.join("x/link")).unwrap();
+        let hole = File::create(a.join("hole")).unwrap();
+        hole.write_all_at(b"end", 1 << 40).unwrap();
+        rustix::fs::mknodat(rustix::fs::CWD, a.join("pipe"), FileType::Fifo, Mode::RUSR, 0).unwrap();
+        assert!(!is_empty(File::open(a).unwrap().as_fd()).unwrap());
+        assert_eq!(copy(a, b), ["pipe: neither a file nor a folder nor a link"]);
+        assert_eq!(std::fs::read(b.join("x/y/text")).unwrap(), b"hello");
+        assert_eq!(std::fs::metadata(b.join("x/y/text")).unwrap().permissions().mode() & 0o7777, 0o751);
+        assert_eq!(std::fs::read_link(b.join("x/link")).unwrap(), Path::new("/etc/shadow"));
+        let (copied, mut end) = (File::open(b.join("hole")).unwrap(), [0; 3]);
+        copied.read_exact_at(&mut end, 1 << 40).unwrap();
+        assert_eq!(&end, b"end");
+        let found = copied.metadata().unwrap();
+        assert_eq!(found.len(), (1 << 40) + 3);
+        assert!(found.blocks() < 1000, "{} blocks: the hole was filled", found.blocks());
+        assert_eq!(std::fs::read_dir(b).unwrap().count(), 2, "no pipe");
+    }
+
+    #[test]
+    fn what_has_many_names_takes_room_once() {
+        let (from, into) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        std::fs::create_dir(from.path().join("inner")).unwrap();
+        std::fs::write(from.path().join("inner/0"), vec![7; 1 << 16]).unwrap();
+        for name in 1..100 {
+            std::fs::hard_link(from.path().join("inner/0"), from.path().join(name.to_string())).unwrap();
+        }
+        assert_eq!(copy(from.path(), into.path()), [""; 0]);
+        let first = std::fs::metadata(into.path().join("inner/0")).unwrap();
+        assert_eq!((first.nlink(), first.len()), (100, 1 << 16));
+        assert_eq!(std::fs::metadata(into.path().join("99")).unwrap().ino(), first.ino());
+    }
+
+    #[test]
+    fn the_depth_is_bounded_and_sentences_are_few() {
+        let (from, into) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let deep: std::path::PathBuf = (0..=limits::FILES_DEPTH_MAX).map(|_| "d").collect();
+        std::fs::create_dir_all(from.path().join(&deep)).unwrap();
+        for number in 0..limits::FILES_LOST_MAX + 5 {
+            let path = from.path().join(format!("pipe{number}"));
+            rustix::fs::mknodat(rustix::fs::CWD, path, FileType::Fifo, Mode::RUSR, 0).unwrap();
+        }
+        assert_eq!(copy(from.path(), into.path()).len(), limits::FILES_LOST_MAX);
+        assert!(into.path().join(deep.parent().unwrap()).is_dir());
+        assert!(!into.path().join(&deep).exists());
+    }
+}

@@ -1,0 +1,318 @@
+//! The images of this host. This file scans the kernel images: a directory each, with an `image.toml`.
+//!
+//! Imported disk images are in the submodules. `store` reconciles them with the state and runs `import` and `fetch`.
+//! An import reads from `upload`, `download` or `catalogue`, and `unpack` turns the result into the stored file.
+
+pub mod catalogue;
+mod download;
+mod fetch;
+mod import;
+mod store;
+mod unpack;
+mod upload;
+mod watch;
+
+pub use download::parse_url;
+pub(super) use fetch::{STARTS_WITH_IMAGE, waiting_message};
+pub use store::{ImageStore, PeerReader, Progress};
+pub use upload::Upload;
+pub(super) use watch::Watch;
+
+use crate::engine::adapters::Boot;
+use crate::engine::hypervisor::HypervisorError;
+pub(super) use crate::engine::storage::blobs::hex;
+use crate::text::name;
+use crate::util::blocking;
+use serde::{Deserialize, Serialize};
+use sha2::{Digest, Sha256};
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::{self, Read};
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, UNIX_EPOCH};
+use tokio::sync::Semaphore;
+
+/// So many threads may wait for the folder's disk, which may be a network's and never answer.
+const READERS_MAX: usize = 8;
+/// How long reading what an image says of itself may take.
+const READ_WITHIN: Duration = Duration::from_secs(10);
+/// How long looking through all images may come to nothing new: those that have changed are read whole, which takes what it takes.
+const SILENT_WITHIN: Duration = Duration::from_secs(30);
+
+/// The most ignored files that get a warning.
+const WARNINGS_MAX: usize = 16;
+
+/// What `image.toml` says: paths are relative to its folder.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct ImageFile {
+    kernel: PathBuf,
+    initrd: PathBuf,
+    #[serde(default)]
+    cmdline: String,
+}
+
+/// An image as it is registered.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Found {
+    pub(super) name: String,
+    pub(super) size_bytes: u64,
+    pub(super) sha256: String,
+}
+
+/// Every image that was found, and what is wrong with those that can't be used.
+type Scanned = (Vec<Found>, Vec<String>);
+
+/// The folder of the images. A clone is the same one.
+#[derive(Debug, Clone)]
+pub(super) struct Images {
+    folder: Arc<Path>,
+    readers: Arc<Semaphore>,
+    warnings: Arc<Mutex<Vec<String>>>,
+}
+
+impl Images {
+    pub(super) fn new(folder: &Path) -> Images {
+        Images { folder: folder.into(), readers: Arc::new(Semaphore::new(READERS_MAX)), warnings: Arc::default() }
+    }
+
+    /// The files that the last scan ignored.
+    pub(super) fn warnings(&self) -> Vec<String> {
+        self.warnings.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    fn note_ignored_files(&self) {
+        let ignored = ignored_files(&self.folder);
+        let mut warnings = self.warnings.lock().unwrap_or_else(PoisonError::into_inner);
+        ignored.iter().filter(|new| !warnings.contains(new)).for_each(|warning| tracing::warn!("{warning}"));
+        *warnings = ignored;
+    }
+
+    /// How an image is booted. What can't be read now may be there in a moment.
+    pub(super) async fn read(&self, image: &str) -> Result<Boot, HypervisorError> {
+        let (folder, name) = (self.folder.clone(), image.to_owned());
+        let read = self.within(READ_WITHIN, move || read(&folder, &name)).await;
+        let (file, folder) = read.map_err(HypervisorError::Transient)??;
+        Ok(Boot { kernel: folder.join(file.kernel), initrd: folder.join(file.initrd), cmdline: file.cmdline })
+    }
+
+    /// Looks through all of them; `data` has what is known of them from before.
+    ///
+    /// # Errors
+    /// The folder does not answer: a sentence.
+    pub(super) async fn scan(&self, data: &Path) -> Result<Scanned, String> {
+        let (images, data) = (self.clone(), data.to_owned());
+        let done = Arc::new(AtomicU64::new(0));
+        let counts = done.clone();
+        let mut scanning = std::pin::pin!(blocking::run(move || {
+            images.note_ignored_files();
+            scan(&images.folder, &data, &counts)
+        }));
+        let mut before = 0;
+        loop {
+            if let Ok(scanned) = tokio::time::timeout(SILENT_WITHIN, &mut scanning).await {
+                return scanned;
+            }
+            let now = done.load(Ordering::Relaxed);
+            if now == std::mem::replace(&mut before, now) {
+                return Err(self.late(SILENT_WITHIN));
+            }
+        }
+    }
+
+    /// `watch` hears of all that change from now on.
+    ///
+    /// # Errors
+    /// A sentence.
+    pub(super) async fn watch(&self, watch: &Arc<Watch>) -> Result<(), String> {
+        let (folder, watch) = (self.folder.clone(), watch.clone());
+        let watched = self.within(READ_WITHIN, move || watch.cover(&folder)).await?;
+        watched.map_err(|error| format!("{}: {error}", self.folder.display()))
+    }
+
+    fn late(&self, time: Duration) -> String {
+        format!("the folder of the images {} has not answered within {}s", self.folder.display(), time.as_secs())
+    }
+
+    async fn within<T: Send + 'static>(
+        &self,
+        time: Duration,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, String> {
+        let done = async {
+            let place = self.readers.clone().acquire_owned().await.map_err(|error| error.to_string())?;
+            blocking::run(move || {
+                let _place = place;
+                work()
+            })
+            .await
+        };
+        tokio::time::timeout(time, done).await.unwrap_or_else(|_elapsed| Err(self.late(time)))
+    }
+}
+
+fn read(images: &Path, image: &str) -> Result<(ImageFile, PathBuf), HypervisorError> {
+    let folder = images.join(image);
+    let file = folder.join("image.toml");
+    let text = std::fs::read_to_string(&file).map_err(|e| match e.kind() {
+        // Whoever replaces it may not be done.
+        io::ErrorKind::NotFound => HypervisorError::Transient(format!(
+            "the image '{image}' is not on this node: {}: {e}; ./run --setup makes 'tiny'",
+            file.display()
+        )),
+        _ => HypervisorError::Transient(format!("the image '{image}' can't be read: {}: {e}", file.display())),
+    })?;
+    let wrong = |e: toml::de::Error| HypervisorError::Permanent(format!("{}: {}", file.display(), e.message()));
+    let parsed: ImageFile = toml::from_str(&text).map_err(wrong)?;
+    Ok((parsed, folder))
+}
+
+/// A file's hash is remembered under its size and time: an image has many megabytes, and seldom changes.
+#[derive(Debug, Default, Serialize, Deserialize)]
+struct Hashes(BTreeMap<PathBuf, (u64, u128, String)>);
+
+impl Hashes {
+    fn of(&mut self, path: &Path, done: &AtomicU64) -> io::Result<(u64, String)> {
+        done.fetch_add(1, Ordering::Relaxed);
+        let metadata = std::fs::metadata(path)?;
+        let modified = metadata.modified()?.duration_since(UNIX_EPOCH).map_err(io::Error::other)?.as_nanos();
+        if let Some((size, time, hash)) = self.0.get(path)
+            && (*size, *time) == (metadata.len(), modified)
+        {
+            return Ok((*size, hash.clone()));
+        }
+        let (mut file, mut hasher, mut buffer) = (std::fs::File::open(path)?, Sha256::new(), vec![0; 1 << 16]);
+        loop {
+            let n = file.read(&mut buffer)?;
+            let Some(piece) = buffer.get(..n).filter(|p| !p.is_empty()) else { break };
+            hasher.update(piece);
+            done.fetch_add(1, Ordering::Relaxed);
+        }
+        let hash = hex(&hasher.finalize());
+        self.0.insert(path.to_owned(), (metadata.len(), modified, hash.clone()));
+        Ok((metadata.len(), hash))
+    }
+}
+
+/// A warning for each plain file in the images directory, where only directories are images.
+fn ignored_files(images: &Path) -> Vec<String> {
+    let entries = std::fs::read_dir(images).into_iter().flatten().flatten();
+    let visible = entries.filter(|entry| !entry.file_name().as_encoded_bytes().starts_with(b"."));
+    let files: BTreeSet<PathBuf> = visible.map(|entry| entry.path()).filter(|path| path.is_file()).collect();
+    let warning = |file: &PathBuf| {
+        format!("{0} is ignored; to use it as a disk image: blixard image import NAME {0}", file.display())
+    };
+    files.iter().take(WARNINGS_MAX).map(warning).collect()
+}
+
+/// `done` counts what was read.
+fn scan(images: &Path, data: &Path, done: &AtomicU64) -> Scanned {
+    let cache = data.join("image-hashes");
+    let mut hashes: Hashes =
+        std::fs::read(&cache).ok().and_then(|t| serde_json::from_slice(&t).ok()).unwrap_or_default();
+    let (mut found, mut wrong) = (Vec::new(), Vec::new());
+    let entries = match std::fs::read_dir(images) {
+        Ok(entries) => entries,
+        Err(error) => {
+            return (found, vec![format!("no images: {}: {error}; ./run --setup makes 'tiny'", images.display())]);
+        }
+    };
+    for name in entries.flatten().filter_map(|e| e.file_name().into_string().ok()) {
+        let path = images.join(&name);
+        if name.starts_with('.') || !path.is_dir() {
+            // The disk that it leads to may come yet.
+            let leads = path.read_link().ok().filter(|_| !path.exists() && !name.starts_with('.'));
+            wrong.extend(
+                leads.map(|to| format!("the image '{name}' can't be used: there is nothing at {}", to.display())),
+            );
+            continue;
+        }
+        match hash(images, &name, &mut hashes, done) {
+            Ok(image) => found.push(image),
+            Err(why) => wrong.push(format!("the image '{name}' can't be used: {why}")),
+        }
+    }
+    // Without the cache the next start takes longer, that is all.
+    let _ = serde_json::to_vec(&hashes).map_err(io::Error::from).and_then(|text| std::fs::write(&cache, text));
+    found.sort_by(|a, b| a.name.cmp(&b.name));
+    (found, wrong)
+}
+
+fn hash(images: &Path, image: &str, hashes: &mut Hashes, done: &AtomicU64) -> Result<Found, String> {
+    name::check(image).map_err(|r| r.sentence)?;
+    let (file, folder) = read(images, image).map_err(|error| error.to_string())?;
+    let (mut size_bytes, mut all) = (0, Sha256::new());
+    for part in [Path::new("image.toml"), &file.kernel, &file.initrd] {
+        let path = folder.join(part);
+        let (size, hash) = hashes.of(&path, done).map_err(|e| format!("{}: {e}", path.display()))?;
+        let is_others = std::fs::metadata(&path).is_ok_and(|of| of.permissions().mode() & 0o004 != 0);
+        // Theirs are ordinary users' processes, if we may choose. This file we read for them.
+        if !is_others && part != Path::new("image.toml") && rustix::process::geteuid().is_root() {
+            return Err(format!("machines can't read {0}: chmod a+r {0}", path.display()));
+        }
+        size_bytes += size;
+        all.update(hash);
+    }
+    Ok(Found { name: image.to_owned(), size_bytes, sha256: hex(&all.finalize()) })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::sync::atomic::AtomicUsize;
+
+    #[test]
+    fn what_can_t_be_used_is_told() {
+        let folder = tempfile::tempdir().unwrap();
+        let image = |name: &str, mode: u32| {
+            let image = folder.path().join(name);
+            std::fs::create_dir(&image).unwrap();
+            std::fs::write(image.join("image.toml"), "kernel = 'k'\ninitrd = 'i'\n").unwrap();
+            for file in ["k", "i"] {
+                std::fs::write(image.join(file), "").unwrap();
+                std::fs::set_permissions(image.join(file), std::fs::Permissions::from_mode(mode)).unwrap();
+            }
+        };
+        image("good", 0o644);
+        image("own", 0o600);
+        std::os::unix::fs::symlink("/nowhere/debian", folder.path().join("debian")).unwrap();
+        std::os::unix::fs::symlink("/nowhere/debian", folder.path().join(".new")).unwrap();
+        let (found, mut wrong) = scan(folder.path(), folder.path(), &AtomicU64::new(0));
+        wrong.sort();
+        assert_eq!(wrong.first().unwrap(), "the image 'debian' can't be used: there is nothing at /nowhere/debian");
+        if rustix::process::geteuid().is_root() {
+            assert_eq!((found.len(), wrong.len()), (1, 2), "{wrong:?}");
+            assert!(wrong[1].ends_with(&format!("chmod a+r {}", folder.path().join("own/k").display())), "{wrong:?}");
+        }
+    }
+
+    /// Whoever opens a pipe that nobody writes to waits, as with a network's disk whose other end is gone.
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_folder_that_does_not_answer_holds_up_nothing_else() {
+        let folder = tempfile::tempdir().unwrap();
+        let dead = folder.path().join("dead");
+        std::fs::create_dir(&dead).unwrap();
+        let pipe = dead.join("image.toml");
+        rustix::fs::mknodat(rustix::fs::CWD, &pipe, rustix::fs::FileType::Fifo, 0o600.into(), 0).unwrap();
+        let images = Images::new(folder.path());
+        let soon = Duration::from_millis(20);
+        let wait = Arc::new(AtomicUsize::new(0));
+        for _ in 0..2 * READERS_MAX {
+            let (path, waits) = (folder.path().to_owned(), wait.clone());
+            let read = move || {
+                waits.fetch_add(1, Ordering::Relaxed);
+                read(&path, "dead")
+            };
+            let late = images.within(soon, read).await.unwrap_err();
+            assert!(late.contains("has not answered"), "{late}");
+        }
+        assert!(wait.load(Ordering::Relaxed) <= READERS_MAX);
+        // Its other end is there again.
+        drop(std::fs::OpenOptions::new().write(true).open(&pipe).unwrap());
+        std::fs::remove_file(&pipe).unwrap();
+        std::fs::write(&pipe, "kernel = 'k'\ninitrd = 'i'\n").unwrap();
+        assert_eq!(images.read("dead").await.unwrap().kernel, dead.join("k"));
+    }
+}

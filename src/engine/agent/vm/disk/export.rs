@@ -1,0 +1,105 @@
+//! Exporting a VM's disk as a self-contained qcow2 file.
+
+use super::{DISK, admit_reader, stream_file, unreadable};
+use crate::engine::PieceReader;
+use crate::engine::agent::Shared;
+use crate::engine::agent::vm::boot::image_path;
+use crate::engine::agent::vm::record::remove_if_there;
+use crate::engine::host::disks::qcow2::Header;
+use crate::engine::host::disks::{hand_over, usable_bytes};
+use crate::engine::host::sandbox::Sandbox;
+use crate::engine::state::{DiskFormat, DiskImage, Vm, VmId};
+use crate::text::Refusal;
+use serde_json::{Value, json};
+use std::fs::File;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+/// How the name of a flattened copy in a VM's directory starts.
+const EXPORT_PREFIX: &str = "disk.export-";
+/// The time limit for flattening, besides one second per MiB of the disk.
+const BASE_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// The disk, to be read from its beginning. None: it is the data disk of a VM that never ran.
+pub(super) async fn export(shared: &Shared, id: VmId) -> Result<Option<PieceReader>, Refusal> {
+    let (permit, disk) = (admit_reader(shared, id)?, shared.records.of(id.0).join(DISK));
+    let vm = shared.engine.state().vm(id).cloned().ok_or_else(|| Refusal::not_found("the VM was not found"))?;
+    let is_overlay = shared.host.disks.is_overlay(&disk);
+    match (shared.host.disks.open(&disk).map_err(|error| unreadable(id, error))?, &vm.boot) {
+        (None, None) => Ok(None),
+        (None, Some(_)) => Err(Refusal::busy(format!("the disk of vm {id} is busy: it is created at the first start"))),
+        (Some(_), Some(image)) if is_overlay.map_err(|error| unreadable(id, error))? => {
+            Ok(Some(stream_file(permit, flatten(shared, &vm, image, &disk).await?)))
+        }
+        (Some(file), _) => Ok(Some(stream_file(permit, file))),
+    }
+}
+
+/// Merges the overlay and its image into a file without a name. qemu-img cannot write qcow2 to a pipe.
+async fn flatten(shared: &Shared, vm: &Vm, image: &DiskImage, disk: &Path) -> Result<File, Refusal> {
+    let (base, owner) = (image_path(shared, image), shared.host.guest_ids(vm.id.0));
+    if !base.exists() {
+        if let Some(why) = shared.engine.state().image_named(&vm.spec.image).and_then(|image| image.failure()) {
+            return Err(unreadable(vm.id, format!("its image '{}' has failed: {why}", vm.spec.image)));
+        }
+        return Err(Refusal::again(format!("busy: this node is still fetching the image '{}'", vm.spec.image)));
+    }
+    if Header::read(disk).map_err(|error| unreadable(vm.id, error))?.is_none_or(|header| header.has_data_file) {
+        return Err(unreadable(vm.id, "its qcow2 header is corrupt"));
+    }
+    let output = Flattened::create(disk, owner).map_err(|error| unreadable(vm.id, error))?;
+    let sandbox = Sandbox {
+        run_as: owner,
+        inputs: &[("overlay", disk), ("image", &base)],
+        output: Some((&output.0, usable_bytes(disk).map_err(|error| unreadable(vm.id, error))?)),
+        timeout: BASE_TIMEOUT + Duration::from_secs(vm.spec.disk_bytes.unwrap_or_default() >> 20),
+    };
+    let source = format!("json:{}", backing_chain(image.format));
+    match sandbox.run("qemu-img", &["convert", "-O", "qcow2", &source, "/output"]).await {
+        Ok(_) => File::open(&output.0).map_err(|error| unreadable(vm.id, error)),
+        Err(error) if error.0.contains("File too large") => Err(Refusal::no_space(format!(
+            "no capacity: exporting the disk of vm {} needs free space for a full copy on its node",
+            vm.id
+        ))),
+        Err(error) => Err(unreadable(vm.id, error)),
+    }
+}
+
+/// The overlay on its image, in the sandbox. Locks are off so that a start of the VM succeeds; the reader then fails.
+fn backing_chain(format: DiskFormat) -> Value {
+    let file = |name: &str| json!({"driver": "file", "filename": name, "locking": "off"});
+    let image = match format {
+        DiskFormat::Qcow2 => json!({"driver": "qcow2", "file": file("/image"), "backing": null}),
+        DiskFormat::Raw | DiskFormat::Iso => json!({"driver": "raw", "file": file("/image")}),
+    };
+    json!({"driver": "qcow2", "file": file("/overlay"), "backing": image})
+}
+
+/// The name of a flattened copy. It is removed on drop.
+struct Flattened(PathBuf);
+
+impl Flattened {
+    fn create(disk: &Path, owner: Option<(u32, u32)>) -> io::Result<Flattened> {
+        static NEXT: AtomicU64 = AtomicU64::new(0);
+        let copy = Flattened(disk.with_file_name(format!("{EXPORT_PREFIX}{}", NEXT.fetch_add(1, Ordering::Relaxed))));
+        File::create(&copy.0)?;
+        hand_over(&copy.0, owner).map(|()| copy)
+    }
+}
+
+impl Drop for Flattened {
+    fn drop(&mut self) {
+        if let Err(error) = remove_if_there(&self.0) {
+            tracing::warn!(file = %self.0.display(), %error, "an exported copy cannot be removed");
+        }
+    }
+}
+
+/// At startup: removes the copies that a killed daemon left in a VM's directory.
+pub(super) fn remove_stale_copies(directory: &Path) {
+    let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
+    let stale = entries.filter(|entry| entry.file_name().to_string_lossy().starts_with(EXPORT_PREFIX));
+    stale.for_each(|entry| drop(Flattened(entry.path())));
+}

@@ -1,0 +1,85 @@
+//! The form in which the root disk of a disk-image VM moves between nodes.
+//!
+//! The overlay moves as it is, because the other node has the image too. Before it come the files of
+//! [`COMPANION_FILES`], each as a big-endian 32-bit length and that many bytes. Length 0 means that there is none.
+
+use crate::engine::agent::vm::boot::{MACHINE_TYPE, UEFI_VARS};
+use crate::engine::agent::vm::record::remove_if_there;
+use crate::engine::host::HostError;
+use crate::engine::host::disks::Pieces;
+use crate::util::atomic_file;
+use bytes::{Buf, BytesMut};
+use futures::{StreamExt, TryStreamExt, stream};
+use std::fs::File;
+use std::io::{self, Read};
+use std::path::Path;
+
+/// The files in a VM's directory that belong with its disk.
+pub(super) const COMPANION_FILES: [&str; 2] = [MACHINE_TYPE, UEFI_VARS];
+/// The largest companion file, in bytes. OVMF's variable store has 528 KiB.
+const FILE_BYTES_MAX: u32 = 4 << 20;
+
+/// The companion files in this directory, encoded.
+pub(super) fn encode_companions(directory: &Path) -> io::Result<Vec<u8>> {
+    let mut encoded = Vec::new();
+    for name in COMPANION_FILES {
+        let mut contents = Vec::new();
+        match File::open(directory.join(name)) {
+            Ok(file) => drop(file.take(u64::from(FILE_BYTES_MAX) + 1).read_to_end(&mut contents)?),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            Err(error) => return Err(error),
+        }
+        let length = u32::try_from(contents.len()).ok().filter(|length| *length <= FILE_BYTES_MAX);
+        encoded.extend(length.ok_or_else(|| io::Error::other(format!("{name} is too large")))?.to_be_bytes());
+        encoded.extend(contents);
+    }
+    Ok(encoded)
+}
+
+/// Stores the companion files at the start of the stream in this directory, and returns the rest: the disk.
+pub(super) async fn receive_companions(directory: &Path, mut pieces: Pieces) -> Result<Pieces, HostError> {
+    // An empty stream means that the disk was never created.
+    let Some(first) = pieces.try_next().await? else { return Ok(stream::empty().boxed()) };
+    let mut buffer = BytesMut::from(first);
+    for name in COMPANION_FILES {
+        let length = take(&mut buffer, &mut pieces, size_of::<u32>()).await?.get_u32();
+        if length > FILE_BYTES_MAX {
+            return Err(HostError(format!("the other node sent {length} bytes for {name}, which is too many")));
+        }
+        let (contents, path) = (take(&mut buffer, &mut pieces, length as usize).await?, directory.join(name));
+        let stored = if length == 0 { remove_if_there(&path) } else { atomic_file::replace(&path, 0o600, &contents) };
+        stored.map_err(|error| HostError::io(path.display(), error))?;
+    }
+    Ok(stream::iter([Ok(buffer.freeze())]).chain(pieces).boxed())
+}
+
+async fn take(buffer: &mut BytesMut, pieces: &mut Pieces, count: usize) -> Result<BytesMut, HostError> {
+    while buffer.len() < count {
+        let piece = pieces.try_next().await?.ok_or_else(|| HostError("the transfer was truncated".to_owned()))?;
+        buffer.extend_from_slice(&piece);
+    }
+    Ok(buffer.split_to(count))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use bytes::Bytes;
+
+    fn in_pieces(bytes: &[u8]) -> Pieces {
+        stream::iter(bytes.chunks(3).map(|piece| Ok(Bytes::copy_from_slice(piece))).collect::<Vec<_>>()).boxed()
+    }
+
+    #[tokio::test]
+    async fn the_receiver_ends_up_with_the_senders_files() {
+        let (from, to) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        std::fs::write(from.path().join(UEFI_VARS), "variables").unwrap();
+        std::fs::write(to.path().join(MACHINE_TYPE), "stale").unwrap();
+        let sent = [encode_companions(from.path()).unwrap(), b"disk".to_vec()].concat();
+        let disk = receive_companions(to.path(), in_pieces(&sent)).await.unwrap();
+        assert_eq!(disk.try_collect::<Vec<_>>().await.unwrap().concat(), b"disk");
+        assert_eq!(std::fs::read(to.path().join(UEFI_VARS)).unwrap(), b"variables");
+        assert!(!to.path().join(MACHINE_TYPE).exists());
+        assert!(receive_companions(to.path(), in_pieces(&sent[..10])).await.is_err());
+    }
+}

@@ -1,0 +1,198 @@
+//! Replacing a stopped VM's disk with an uploaded qcow2 file, all or nothing.
+//!
+//! The upload file is created before the write is reported. It goes away when it is renamed to the disk, or after the
+//! failure is reported. So after a crash its presence tells the outcome.
+
+use super::{DISK, Mark, claim, note_made};
+use crate::engine::agent::Shared;
+use crate::engine::agent::vm::record::remove_if_there;
+use crate::engine::agent::vm::resources::Resource;
+use crate::engine::agent::vm::start::claim_folder;
+use crate::engine::host::HostError;
+use crate::engine::host::disks::qcow2::{Header, check_upload_header};
+use crate::engine::host::disks::{hand_over, write_sparse};
+use crate::engine::local::vm_disks::{DiskUpload, UploadReceiver};
+use crate::engine::state::{By, Command, DiskWrite, DiskWriteStatus, VmId, VmReport};
+use crate::engine::storage::disk_format::qcow2;
+use crate::text::{Code, Refusal, size};
+use crate::util::blocking;
+use crate::util::supervisor::Policy;
+use bytes::Bytes;
+use futures::{StreamExt, stream};
+use std::collections::HashMap;
+use std::fs::File;
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::time::Duration;
+use tokio::sync::oneshot;
+use tokio_util::sync::CancellationToken;
+
+/// The upload, in the VM's directory.
+const UPLOAD: &str = "disk.upload";
+/// A writer that sends nothing for this long is cut off: a start of the VM may be waiting for it.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// A write that has not started yet: its data, and where to answer whether it may start.
+type Pending = (UploadReceiver, oneshot::Sender<Result<(), Refusal>>);
+
+/// Gives each VM's upload file to one task at a time. The log alone does not: a task cleans up after its last report.
+#[derive(Default)]
+pub(crate) struct WriteLocks {
+    locks: Mutex<HashMap<VmId, Weak<tokio::sync::Mutex<()>>>>,
+    tasks_started: AtomicU64,
+}
+
+impl WriteLocks {
+    fn of(&self, vm: VmId) -> Arc<tokio::sync::Mutex<()>> {
+        let mut locks = self.locks.lock().unwrap_or_else(PoisonError::into_inner);
+        locks.retain(|_, lock| lock.strong_count() > 0);
+        let lock = locks.get(&vm).and_then(Weak::upgrade).unwrap_or_default();
+        locks.insert(vm, Arc::downgrade(&lock));
+        lock
+    }
+}
+
+fn upload_path(shared: &Shared, vm: VmId) -> PathBuf {
+    shared.records.of(vm.0).join(UPLOAD)
+}
+
+/// Starts a write. It runs in its own task, because it outlives the close of the file.
+pub(super) async fn begin(shared: &Arc<Shared>, vm: VmId) -> Result<DiskUpload, Refusal> {
+    let going_down = || Refusal::again("interrupted: the node is going down");
+    let ((upload, data), (started, has_started)) = (DiskUpload::channel(), oneshot::channel());
+    let (weak, pending) = (Arc::downgrade(shared), Mutex::new(Some((data, started))));
+    let task = move |stop: CancellationToken| {
+        let (shared, pending) = (weak.upgrade(), pending.lock().unwrap_or_else(PoisonError::into_inner).take());
+        async move {
+            if let Some(shared) = shared {
+                stop.run_until_cancelled(run(&shared, vm, pending)).await;
+            }
+            Ok(())
+        }
+    };
+    let name = format!("disk-write/{vm}/{}", shared.disk_writes.tasks_started.fetch_add(1, Ordering::Relaxed));
+    shared.supervisor.upgrade().ok_or_else(going_down)?.start(&name, Policy::ACTOR, task).map_err(Refusal::again)?;
+    has_started.await.map_err(|_cancelled| going_down())?.map(|()| upload)
+}
+
+/// `pending` is None if the task is restarted after a panic.
+async fn run(shared: &Shared, vm: VmId, pending: Option<Pending>) {
+    let _exclusive = shared.disk_writes.of(vm).lock_owned().await;
+    let Some((mut data, started)) = pending else { return recover(shared, vm).await };
+    let admitted = admit(shared, vm).await;
+    // The writer may have given up. Its upload then ends empty.
+    let _ = started.send(admitted.clone());
+    let written = match admitted {
+        Ok(()) => receive_and_commit(shared, vm, &mut data).await,
+        // The log may have admitted it after all.
+        Err(refusal) if refusal.code == Code::TimedOut => Err(refusal),
+        Err(_) => return remove_upload(shared, vm),
+    };
+    let outcome = match written {
+        Ok(()) => DiskWrite::new(DiskWriteStatus::Done),
+        Err(refusal) => {
+            let outcome = DiskWrite::failed(&refusal.sentence);
+            data.fail(refusal);
+            outcome
+        }
+    };
+    finish(shared, vm, outcome).await;
+}
+
+fn report(vm: VmId, write: DiskWrite) -> Command {
+    Command::VmReport { vm, generation: 0, report: VmReport::DiskWrite(write) }
+}
+
+fn io_error(error: impl std::fmt::Display) -> Refusal {
+    Refusal::fault(format!("the disk cannot be written: {error}"))
+}
+
+async fn admit(shared: &Shared, vm: VmId) -> Result<(), Refusal> {
+    claim_folder(shared, vm.0).await.map_err(io_error)?;
+    let upload = upload_path(shared, vm);
+    File::create(&upload).and_then(|_| hand_over(&upload, None)).map_err(io_error)?;
+    shared.engine.submit(By::Agent, vec![report(vm, DiskWrite::new(DiskWriteStatus::Writing))]).await.map(drop)
+}
+
+async fn receive_and_commit(shared: &Shared, id: VmId, data: &mut UploadReceiver) -> Result<(), Refusal> {
+    let vm = shared.engine.state().vm(id).cloned().ok_or_else(|| Refusal::not_found("the VM was not found"))?;
+    let (upload, disk_bytes) = (upload_path(shared, id), vm.spec.disk_bytes.unwrap_or_default());
+    let pieces = stream::try_unfold((data, 0), |(data, received)| async move {
+        let piece = next_piece(data, received, disk_bytes).await.map_err(WriteError)?;
+        Ok(piece.map(|piece| {
+            let received = received + piece.len() as u64;
+            (piece, (data, received))
+        }))
+    });
+    write_sparse(&upload, pieces.boxed()).await.map_err(|WriteError(refusal)| refusal)?;
+    check_upload_header(Header::read(&upload).map_err(io_error)?, disk_bytes)?;
+    let file = File::open(&upload).map_err(io_error)?;
+    let complete = blocking::run(move || qcow2::check(&file)).await.map_err(io_error)?;
+    complete.map_err(|problem| Refusal::invalid(format!("invalid disk: {problem}")))?;
+    hand_over(&upload, shared.host.guest_ids(id.0)).map_err(io_error)?;
+
+    let (directory, disk) = (shared.records.of(id.0), shared.records.of(id.0).join(DISK));
+    claim(shared, id.0, Mark::of(&vm)).map_err(io_error)?;
+    shared.leftovers.claim(&Resource::Disk(disk.clone())).await;
+    // Freeing the blocks of a large old disk takes time.
+    blocking::run(move || std::fs::rename(upload, disk)).await.map_err(io_error)?.map_err(io_error)?;
+    if let Err(error) = File::open(directory).and_then(|dir| dir.sync_all()).and_then(|()| note_made(shared, id.0)) {
+        tracing::warn!(vm = %id, %error, "the disk was replaced, but its directory could not be synced");
+    }
+    Ok(())
+}
+
+/// An error while receiving. The host's errors are a full or failing file system.
+struct WriteError(Refusal);
+
+impl From<HostError> for WriteError {
+    fn from(error: HostError) -> WriteError {
+        WriteError(Refusal::no_space(format!("no capacity for the disk: {error}")))
+    }
+}
+
+async fn next_piece(data: &mut UploadReceiver, received: u64, disk_bytes: u64) -> Result<Option<Bytes>, Refusal> {
+    let idle = |_| Refusal::again(format!("interrupted: no data came for {}s", IDLE_TIMEOUT.as_secs()));
+    let piece = tokio::time::timeout(IDLE_TIMEOUT, data.next()).await.map_err(idle)?;
+    // qcow2 metadata takes up to 1/32 of the data, with the smallest clusters.
+    let limit = disk_bytes + disk_bytes / 32 + (16 << 20);
+    if received + piece.as_ref().map_or(0, |piece| piece.len() as u64) > limit {
+        let disk = size::print(disk_bytes);
+        return Err(Refusal::new(Code::TooLong, format!("the file is too long for a disk of {disk}")));
+    }
+    Ok(piece)
+}
+
+async fn finish(shared: &Shared, vm: VmId, outcome: DiskWrite) {
+    // The upload may have filled the file system that the log needs for the report.
+    let _already_renamed = File::options().write(true).truncate(true).open(upload_path(shared, vm));
+    if let Err(refusal) = shared.report(report(vm, outcome)).await {
+        tracing::warn!(%vm, %refusal, "the outcome of a write to its disk was not recorded");
+    }
+    remove_upload(shared, vm);
+}
+
+pub(super) fn remove_upload(shared: &Shared, vm: VmId) {
+    if let Err(error) = remove_if_there(&upload_path(shared, vm)) {
+        tracing::warn!(%vm, %error, "an upload of its disk cannot be removed");
+    }
+}
+
+/// Reports the outcome of a write that was cut off.
+async fn recover(shared: &Shared, vm: VmId) {
+    let was_renamed = !upload_path(shared, vm).exists() && shared.records.of(vm.0).join(DISK).exists();
+    let outcome = match was_renamed {
+        true => DiskWrite::new(DiskWriteStatus::Done),
+        false => DiskWrite::failed("interrupted: the node was restarted; the disk is unchanged"),
+    };
+    finish(shared, vm, outcome).await;
+}
+
+/// At startup: ends the writes of the previous run.
+pub(super) async fn recover_all(shared: &Shared) {
+    let state = shared.engine.state();
+    for vm in state.vms().filter(|vm| vm.is_disk_being_written() && vm.disk_at() == Some(shared.options.node)) {
+        recover(shared, vm.id).await;
+    }
+}

@@ -1,0 +1,33 @@
+//! [`GuestAccess`] for the VMs that this agent runs.
+
+use crate::engine::GuestAccess;
+use crate::engine::agent::Agent;
+use crate::engine::hypervisor::HypervisorError;
+use crate::engine::state::VmId;
+use crate::guest::client::Guest;
+use crate::text::Refusal;
+use futures::future::BoxFuture;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// A restarted daemon serves the tree before it has adopted its running VMs, and adoption raises no event.
+const ADOPTION_POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+impl GuestAccess for Agent {
+    fn guest(&self, vm: VmId) -> BoxFuture<'static, Result<Arc<Guest>, Refusal>> {
+        let shared = self.0.clone();
+        Box::pin(async move {
+            let instance = loop {
+                let instance = shared.instances().get(&vm).cloned();
+                match instance {
+                    Some(instance) => break instance,
+                    None => tokio::time::sleep(ADOPTION_POLL_INTERVAL).await,
+                }
+            };
+            instance.guest().await.map_err(|error| match error {
+                HypervisorError::Gone => Refusal::busy(format!("busy: VM {vm} has stopped")),
+                other => Refusal::fault(other.to_string()),
+            })
+        })
+    }
+}

@@ -1,0 +1,12 @@
+//! The VMs of this host: a reconciler that runs one actor per VM, and the steps that actors take.
+
+pub(super) mod actor;
+mod boot;
+mod decide;
+pub(super) mod disk;
+mod guest_access;
+pub(super) mod reconciler;
+pub(super) mod record;
+pub(super) mod resources;
+pub(super) mod seed;
+pub(super) mod start;

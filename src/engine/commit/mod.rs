@@ -1,0 +1,13 @@
+//! The write path: a submitted entry is batched, appended to the log, applied and published to readers.
+
+pub(super) mod appender;
+pub(super) mod applier;
+pub(super) mod change_watch;
+pub(super) mod divergence;
+mod group_commit;
+pub(super) mod pending;
+pub(super) mod recovery;
+mod replay_check;
+pub(super) mod snapshots;
+pub(super) mod speculative_apply;
+pub(super) mod view;

@@ -1,0 +1,134 @@
+//! At the start: the newest snapshot, and the log after it, checked against the mark that the last run left.
+
+use super::applier::APPLY_BATCH_MAX;
+use super::replay_check::{ReplayCheck, decided_differently};
+use super::speculative_apply::Place;
+use super::view::View;
+use crate::engine::log::raft;
+use crate::engine::log::raft::Stored;
+use crate::engine::log::{Log, LogError, Record, Snapshot};
+use crate::engine::state::{ENTRY_FORMAT, NodeId, State, rules};
+use crate::engine::storage::audit::{Recorder, Trail};
+use crate::engine::storage::replica::{Replica, Step, Unreadable};
+use crate::engine::storage::saved_events::SavedEvents;
+use std::path::Path;
+use std::sync::Arc;
+
+/// What to do about a log that has lost or changed what was acknowledged.
+const ADVICE: &str =
+    "put back a backup of the data folder, or start once with --accept-loss to go on with what is left";
+
+fn unreadable(path: String, error: Unreadable) -> LogError {
+    match error {
+        Unreadable::Version(what) => LogError::Version { path, what },
+        Unreadable::Damaged(what) => LogError::Damaged { path, what, advice: ADVICE.to_owned() },
+    }
+}
+
+/// The state that the log in this folder leads to, which no node uses any more, and term and index of Raft's last entry.
+///
+/// # Errors
+/// It is damaged, and no loss was accepted; it is another version's.
+pub async fn state_of_log(folder: &Path, accept_loss: bool) -> Result<(Arc<State>, (u64, u64)), LogError> {
+    let Stored { snapshot, records, last, watermark } = raft::stored(folder, accept_loss).await?;
+    let unreadable = |error| unreadable(folder.display().to_string(), error);
+    let from_snapshot = |snapshot: Snapshot| Replica::from_snapshot(&snapshot).map_err(unreadable);
+    let mut replica = snapshot.map_or_else(|| Ok(Replica::new()), from_snapshot)?;
+    let new: Vec<Record> = records.into_iter().filter(|record| record.seq > replica.seq).collect();
+    let mut check = ReplayCheck::new(watermark, replica.seq, None);
+    for some in new.chunks(APPLY_BATCH_MAX) {
+        replay(&mut replica, some, ENTRY_FORMAT, &mut check).map_err(unreadable)?;
+    }
+    Ok((replica.state, last))
+}
+
+fn replay(
+    replica: &mut Replica,
+    records: &[Record],
+    entry_format: u8,
+    check: &mut Option<ReplayCheck>,
+) -> Result<Vec<Step>, Unreadable> {
+    let steps = replica.take(records, entry_format)?;
+    steps.iter().try_for_each(|step| ReplayCheck::advance(check, &Place::of(step)))?;
+    Ok(steps)
+}
+
+/// What a node begins with.
+pub(crate) struct Recovered {
+    pub(crate) replica: Replica,
+    pub(crate) view: Arc<View>,
+    /// The last record of the newest snapshot, and the snapshot's size in bytes.
+    pub(crate) snapshot: Option<(u64, u64)>,
+    /// The records after it, and their bytes.
+    pub(crate) replayed: (u64, u64),
+    /// One of those records raised the rules, so the snapshot that belongs to the raise is missing.
+    pub(crate) rules_raised: bool,
+    /// The rest of the check, if the replay has not reached the watermark yet.
+    pub(crate) check: Option<ReplayCheck>,
+}
+
+/// The state as the log has it, and the view of it. What the audit trail lacks is added to it.
+pub(crate) async fn recover(
+    log: &dyn Log,
+    (audit, trail): (&Recorder, &Trail),
+    node: NodeId,
+    entry_format: u8,
+    saved_events: Option<&Path>,
+) -> Result<Recovered, LogError> {
+    let damaged = |what: String| LogError::Damaged { path: log.path(), what, advice: ADVICE.to_owned() };
+    let unreadable = |error: Unreadable| unreadable(log.path(), error);
+    let from_snapshot = |snapshot: &Snapshot| Replica::from_snapshot(snapshot).map_err(unreadable);
+    let described = |snapshot: &Snapshot| (snapshot.seq, snapshot.bytes.len() as u64);
+    let newest = log.snapshot().await?;
+    let mut snapshot = newest.as_ref().map(described);
+    let mut replica = newest.map_or_else(|| Ok(Replica::new()), |newest| from_snapshot(&newest))?;
+    let view = Arc::new(View::new(replica.state.clone(), replica.digest, replica.seq));
+    if let Some(saved) = saved_events.and_then(|path| SavedEvents::read(path, &replica.digest)) {
+        view.restore_events(saved);
+    }
+    let (mut replayed, mut rules_raised) = ((0, 0), false);
+    let mut check = ReplayCheck::new(log.last_mark(), replica.seq, Some(node));
+    loop {
+        let records = match log.read(replica.seq, APPLY_BATCH_MAX).await {
+            Ok(records) => records,
+            // The others have sent a newer snapshot meanwhile.
+            Err(error) => match log.snapshot().await?.filter(|snapshot| snapshot.seq > replica.seq) {
+                Some(newer) => {
+                    replica = from_snapshot(&newer)?;
+                    snapshot = Some(described(&newer));
+                    view.jump(replica.state.clone(), replica.digest, replica.seq);
+                    (replayed, rules_raised) = ((0, 0), false);
+                    check = ReplayCheck::new(log.last_mark(), replica.seq, Some(node));
+                    continue;
+                }
+                None => return Err(error),
+            },
+        };
+        if records.is_empty() {
+            break;
+        }
+        replayed.0 += records.len() as u64;
+        replayed.1 += records.iter().map(|record| record.bytes.len() as u64).sum::<u64>();
+        let mut events = Vec::new();
+        // A member's trail may be from a copy that diverged and was replaced.
+        let needs_trail = log.alone() && check.as_ref().is_some_and(|check| !check.has_digest());
+        let mut steps = replay(&mut replica, &records, entry_format, &mut check).map_err(unreadable)?;
+        if needs_trail && let Some(seq) = trail.first_contradiction(&steps).await {
+            return Err(unreadable(decided_differently(seq)));
+        }
+        steps.iter_mut().for_each(|step| events.append(&mut step.events));
+        rules_raised |= rules::are_raised_in(&events);
+        audit.record(audit.lines(&steps)).await.map_err(LogError::Failed)?;
+        view.publish(replica.state.clone(), replica.digest, events);
+    }
+    match check.as_ref().map(ReplayCheck::end) {
+        // In a cluster the others have it, and it comes.
+        Some(seq) if log.alone() => {
+            Err(damaged(format!("it ends at record {}, but records up to {seq} were acknowledged", replica.seq)))
+        }
+        _ => {
+            view.announce(replica.seq);
+            Ok(Recovered { replica, view, snapshot, replayed, rules_raised, check })
+        }
+    }
+}

@@ -1,0 +1,131 @@
+//! Verifies that replaying the log reaches the decisions of the original run.
+//!
+//! The watermark holds the hash of the records up to it and the digest of the decisions about them. Under the rules of
+//! the first release it has no digest, because that release must still be able to read it. Then the digests that
+//! lease renewals carry in the log are compared instead, which leaves the entries after the last renewal unchecked.
+//! A single node may have no renewals, so recovery also compares its results with the audit trail.
+
+use super::divergence::RecentDigests;
+use super::speculative_apply::Place;
+use crate::engine::log::Watermark;
+use crate::engine::state::NodeId;
+use crate::engine::storage::replica::{Unreadable, claim};
+
+/// The check of one replay, from a snapshot up to the watermark.
+#[derive(Debug)]
+pub(crate) struct ReplayCheck {
+    watermark: Watermark,
+    /// The node whose log it is. None if that is not known.
+    own: Option<NodeId>,
+    replayed: RecentDigests,
+    /// The newest entry for which some node logged the digest that the replay reached.
+    confirmed: Option<u64>,
+    /// The newest entry for which this node logged another digest.
+    disputed: Option<u64>,
+}
+
+impl ReplayCheck {
+    /// The check of a replay that starts after the entry `from`. None if there is nothing to check.
+    pub(crate) fn new(watermark: Option<Watermark>, from: u64, own: Option<NodeId>) -> Option<ReplayCheck> {
+        let watermark = watermark.filter(|watermark| watermark.seq > from)?;
+        Some(ReplayCheck { watermark, own, replayed: RecentDigests::default(), confirmed: None, disputed: None })
+    }
+
+    /// The entry at which the check ends.
+    pub(crate) fn end(&self) -> u64 {
+        self.watermark.seq
+    }
+
+    /// Whether the watermark has a digest, which makes other evidence unnecessary.
+    pub(super) fn has_digest(&self) -> bool {
+        self.watermark.digest.is_some()
+    }
+
+    /// Takes the next replayed entry, and ends the check when the entry is at the watermark.
+    ///
+    /// # Errors
+    /// The records are not the acknowledged ones, or they were decided differently.
+    pub(crate) fn advance(check: &mut Option<ReplayCheck>, place: &Place) -> Result<(), Unreadable> {
+        let Some(pending) = check else { return Ok(()) };
+        pending.compare_claims(place);
+        check.take_if(|check| check.end() == place.seq).map_or(Ok(()), |check| check.verdict(place))
+    }
+
+    fn compare_claims(&mut self, place: &Place) {
+        self.replayed.push(claim(place.seq, &place.digest));
+        for (node, claim) in &place.claims {
+            match self.replayed.agrees_with(*claim) {
+                Some(true) => self.confirmed = self.confirmed.max(Some(claim.seq)),
+                Some(false) if self.own.is_none_or(|own| own == *node) => {
+                    self.disputed = self.disputed.max(Some(claim.seq));
+                }
+                _ => {}
+            }
+        }
+    }
+
+    fn verdict(&self, place: &Place) -> Result<(), Unreadable> {
+        let Watermark { seq, chain, digest } = self.watermark;
+        if chain != place.chain {
+            return Err(Unreadable::Damaged(format!("the records up to {seq} are not those that were acknowledged")));
+        }
+        let differs_at = match digest {
+            Some(digest) => (digest != place.digest).then_some(seq),
+            // Digests are cumulative. A wrong claim that a later one outweighs is from a copy that was replaced since.
+            None => self.disputed.filter(|_| self.disputed > self.confirmed),
+        };
+        differs_at.map_or(Ok(()), |seq| Err(decided_differently(seq)))
+    }
+}
+
+/// The error for a replay that has left the original run by this entry.
+pub(super) fn decided_differently(seq: u64) -> Unreadable {
+    Unreadable::Version(format!(
+        "replaying the entries up to {seq} leads to other decisions than the original run made"
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::engine::log::Chain;
+
+    const OWN: NodeId = NodeId(1);
+    const OTHER: NodeId = NodeId(2);
+
+    fn digest(seq: u64) -> Chain {
+        [u8::try_from(seq).unwrap(); 16]
+    }
+
+    /// Replays ten entries. Each claim is (its entry, its node, whether it agrees) and is about the entry before.
+    fn replay(marked: Option<Chain>, claims: &[(u64, NodeId, bool)]) -> Result<(), Unreadable> {
+        let mut check = ReplayCheck::new(Some(Watermark { seq: 10, chain: [7; 16], digest: marked }), 0, Some(OWN));
+        for seq in 1..=10 {
+            let claims = claims.iter().filter(|(at, ..)| *at == seq);
+            let claims =
+                claims.map(|(_, node, agrees)| (*node, claim(seq - 1, &digest(if *agrees { seq - 1 } else { 99 }))));
+            let place = Place { seq, chain: [7; 16], digest: digest(seq), claims: claims.collect() };
+            ReplayCheck::advance(&mut check, &place)?;
+        }
+        assert!(check.is_none());
+        Ok(())
+    }
+
+    #[test]
+    fn the_digest_of_the_watermark_decides() {
+        replay(Some(digest(10)), &[(5, OWN, false)]).unwrap();
+        assert!(matches!(replay(Some(digest(99)), &[(5, OWN, true)]), Err(Unreadable::Version(_))));
+    }
+
+    #[test]
+    fn without_a_digest_the_lease_renewals_decide() {
+        replay(None, &[(3, OWN, true), (5, OTHER, false)]).unwrap();
+        let refused = replay(None, &[(3, OTHER, true), (5, OWN, false)]).unwrap_err();
+        assert!(matches!(&refused, Unreadable::Version(why) if why.contains("up to 4")), "{refused}");
+    }
+
+    #[test]
+    fn a_wrong_claim_of_a_replaced_copy_is_ignored() {
+        replay(None, &[(5, OWN, false), (7, OTHER, true)]).unwrap();
+    }
+}

@@ -1,0 +1,14 @@
+//! Access to the agents in the guests of this host.
+
+use crate::engine::state::VmId;
+use crate::guest::client::Guest;
+use crate::text::Refusal;
+use futures::future::BoxFuture;
+use std::sync::Arc;
+
+/// Connects the tree to guest agents.
+pub trait GuestAccess {
+    /// Waits until the agent in a VM on this host is connected. The caller sets the deadline, and must not keep the
+    /// result: that would keep the connection open after the guest has reset.
+    fn guest(&self, vm: VmId) -> BoxFuture<'static, Result<Arc<Guest>, Refusal>>;
+}

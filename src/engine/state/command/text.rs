@@ -1,0 +1,377 @@
+//! A command as text, for the audit trail: as its user might have written it, the object first.
+
+use crate::engine::state::{
+    Command, Conditions, ConstraintChanges, Constraints, NodeChanges, NodeVerb, VmId, VmReport, VmVerb,
+};
+use crate::ipam::PoolSettings;
+use crate::text::{attrs::quote, duration, percent, size, time::rfc3339, yes_no};
+use std::fmt;
+
+impl fmt::Display for Command {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Command::Init { cluster, node, admin, admin_uid, rules } => {
+                write!(f, "cluster init {} node={node} admin={} uid={admin_uid}", quote(cluster), quote(admin))?;
+                plain(f, "rules", *rules)
+            }
+            Command::NodeUp { hypervisor, memory_bytes, cpus, vcpus_max, arch, disk_bytes, .. } => {
+                write!(f, "node up hypervisor={hypervisor} memory={} cpus={cpus}", size::print(*memory_bytes))?;
+                write!(f, " arch={} disk={}", quote(arch), size::print(*disk_bytes))?;
+                plain(f, "vcpus-max", *vcpus_max)
+            }
+            Command::NodeDown => f.write_str("node down"),
+            Command::VmNew { name, spec, key } => {
+                f.write_str("vms/new")?;
+                attribute(f, "name", name.as_deref())?;
+                write!(f, " {spec}")?;
+                attribute(f, "id", key.as_deref())
+            }
+            Command::Vm { vm, verb, conditions } => write!(f, "vms/{vm} {verb}{conditions}"),
+            Command::VmReport { vm, generation, report } => {
+                write!(f, "vms/{vm} report generation={generation} {report}")
+            }
+            Command::ImageRegister { name, size_bytes, sha256 } => {
+                write!(f, "images/{name} register size={} sha256={sha256}", size::print(*size_bytes))
+            }
+            Command::ImageImport { name, request } => write!(f, "images/new name={} {request}", quote(name)),
+            Command::ImageSetSize { name, size_bytes } => write!(f, "images/{} set size={size_bytes}", quote(name)),
+            Command::ImageReport { name, attempt, report } => {
+                write!(f, "images/{name} report attempt={attempt} {report}")
+            }
+            Command::ImageCopy { name, sha256, present } => {
+                write!(f, "images/{name} copy sha256={sha256} present={}", yes_no::print(*present))
+            }
+            Command::ImageForget { name } => write!(f, "images/{} delete", quote(name)),
+            Command::PoolNew { name, network, gateway, reserved, settings } => {
+                write!(f, "ipam/new name={} network={network}", quote(name))?;
+                if let Some(gateway) = gateway {
+                    write!(f, " gateway={gateway}")?;
+                }
+                if !reserved.is_empty() {
+                    let ranges: Vec<_> = reserved.iter().map(|(from, to)| format!("{from}-{to}")).collect();
+                    write!(f, " reserved={}", ranges.join(","))?;
+                }
+                pool_settings(f, settings)
+            }
+            Command::PoolSet { name, changes } => {
+                write!(f, "ipam/{} set", quote(name))?;
+                pool_settings(f, changes)
+            }
+            Command::SettingsSet { changes } => {
+                f.write_str("cluster set")?;
+                plain(f, "network-services", changes.network_services.map(yes_no::print))
+            }
+            Command::PoolDelete { name } => write!(f, "ipam/{} delete", quote(name)),
+            Command::UserSet { name, role, uid } => {
+                write!(f, "users/{} set role={role}", quote(name))?;
+                plain(f, "uid", *uid)
+            }
+            Command::UserNew { name, role, uid } => {
+                write!(f, "users/new name={} role={role}", quote(name))?;
+                plain(f, "uid", *uid)
+            }
+            Command::UserNewWithin { name, role, uid, within } => {
+                write!(f, "users/new name={} role={role}", quote(name))?;
+                plain(f, "uid", *uid)?;
+                write!(f, " within={}", paths(within))
+            }
+            Command::UserSetWithin { name, role, uid, within } => {
+                write!(f, "users/{} set role={role}", quote(name))?;
+                plain(f, "uid", *uid)?;
+                write!(f, " within={}", paths(within))
+            }
+            Command::UserChange { name, role, uid, within } => {
+                write!(f, "users/{} set", quote(name))?;
+                plain(f, "role", *role)?;
+                plain(f, "uid", *uid)?;
+                plain(f, "within", within.as_deref().map(paths))
+            }
+            Command::UserDelete { name } => write!(f, "users/{} delete", quote(name)),
+            Command::CertificateRevoke { name, serial } => {
+                write!(f, "users/{} revoke cert={}", quote(name), quote(serial))
+            }
+            Command::InviteNew { role, expires_ms, .. } => {
+                write!(f, "nodes/new role={role} until={}", rfc3339(*expires_ms))
+            }
+            Command::NodeJoin { name, address, entry_format, release, .. } => {
+                let (name, address, release) = (quote(name), quote(address), quote(release));
+                write!(f, "node join name={name} address={address} format={entry_format} release={release}")
+            }
+            Command::NodeRaftNew { node, was } => write!(f, "node {node} new-store raft={}", was.0),
+            Command::NodeReach { address, entry_format, release } => {
+                let (address, release) = (quote(address), quote(release));
+                write!(f, "node reached-at address={address} format={entry_format} release={release}")
+            }
+            Command::Node { node, verb, conditions } => write!(f, "node {node} {verb}{conditions}"),
+            Command::LeaseRenew { counter, length_ms, claim } => {
+                let length = duration::print(*length_ms);
+                write!(
+                    f,
+                    "lease renew counter={counter} length={length} seq={} digest={:016x}",
+                    claim.seq, claim.digest
+                )
+            }
+            Command::LeaseExpire { node, counter } => write!(f, "node {node} lease expire counter={counter}"),
+            Command::NodeSet { node, changes, conditions } => write!(f, "node {node} set{changes}{conditions}"),
+            Command::JobNew { ask, key } => {
+                write!(f, "jobs/new {ask}")?;
+                attribute(f, "id", key.as_deref())
+            }
+            Command::Job { job, verb, conditions } => write!(f, "jobs/{job} {verb}{conditions}"),
+            // What is in it is the job's alone.
+            Command::JobInput { job, bytes, end } => write!(f, "jobs/{job} input bytes={} end={end}", bytes.len()),
+            Command::JobReport { job, attempt, report } => write!(f, "jobs/{job} report attempt={attempt} {report}"),
+            Command::JobsDue => f.write_str("jobs due"),
+            Command::JobRuns { job, runs_ms, done_ms, .. } => {
+                write!(f, "jobs/{job} runs={} done={}", runs_ms.len(), rfc3339(*done_ms))
+            }
+            Command::Queue { name, verb } => write!(f, "jobs/queues/{} {verb}", quote(name)),
+            Command::Routes { text, add } => {
+                write!(f, "jobs/routes {} text={}", if *add { "add" } else { "write" }, quote(text))
+            }
+            Command::Votes { voters, next, .. } => {
+                let voters: Vec<String> = voters.iter().map(|raft| raft.0.to_string()).collect();
+                write!(f, "raft voters={}", voters.join(","))?;
+                next.map_or(Ok(()), |raft| write!(f, " next={}", raft.0))
+            }
+            Command::NodeAdapters { adapters, broken } => {
+                write!(f, "node adapters={}", quote(&adapters.join(",")))?;
+                broken.iter().try_for_each(|(adapter, why)| write!(f, " broken={adapter} why={}", quote(why)))
+            }
+            Command::Adapter { name, verb } => write!(f, "adapters/{} {verb}", quote(name)),
+        }
+    }
+}
+
+fn pool_settings(f: &mut fmt::Formatter<'_>, settings: &PoolSettings) -> fmt::Result {
+    let PoolSettings { dhcp, dns, nat, anti_spoofing } = *settings;
+    let all = [("dhcp", dhcp), ("dns", dns), ("nat", nat), ("anti-spoofing", anti_spoofing)];
+    all.into_iter().try_for_each(|(key, value)| plain(f, key, value.map(yes_no::print)))
+}
+
+/// VMs as `within=` has them.
+fn paths(vms: &[VmId]) -> String {
+    vms.iter().map(|id| format!("vms/{id}")).collect::<Vec<_>>().join(",")
+}
+
+fn attribute(f: &mut fmt::Formatter<'_>, key: &str, value: Option<&str>) -> fmt::Result {
+    value.map_or(Ok(()), |value| write!(f, " {key}={}", quote(value)))
+}
+
+/// A value that never needs quotes.
+fn plain(f: &mut fmt::Formatter<'_>, key: &str, value: Option<impl fmt::Display>) -> fmt::Result {
+    value.map_or(Ok(()), |value| write!(f, " {key}={value}"))
+}
+
+/// As `spec` shows it: one line, every attribute, in the form that `new` takes.
+impl fmt::Display for crate::engine::state::VmSpec {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "image={} cpus={} memory={}", quote(&self.image), self.cpus, size::print(self.memory_bytes))?;
+        if let Some(disk_bytes) = self.disk_bytes {
+            write!(f, " disk={}", size::print(disk_bytes))?;
+        }
+        attribute(f, "pool", self.pool.as_deref())?;
+        if let Some(ip) = self.ip {
+            write!(f, " ip={ip}")?;
+        }
+        write!(f, " restart={} grace={} ha={}", self.restart, duration::print(self.grace_ms), self.ha)?;
+        let Constraints { node, arch, labels, affinity, anti_affinity } = &self.constraints;
+        attribute(f, "node", node.as_deref())?;
+        attribute(f, "arch", arch.as_deref())?;
+        attribute(f, "labels", Some(labels.join(",")).filter(|labels| !labels.is_empty()).as_deref())?;
+        attribute(f, "affinity", affinity.as_deref())?;
+        attribute(f, "anti-affinity", anti_affinity.as_deref())?;
+        write!(f, " place={} priority={}", self.place, self.priority)?;
+        plain(f, "firmware", self.firmware)?;
+        attribute(f, "cdrom", self.cdrom.as_deref())?;
+        self.publish.iter().try_for_each(|forward| write!(f, " publish={forward}"))?;
+        self.ssh_keys.iter().try_for_each(|key| attribute(f, "ssh-key", Some(key)))
+    }
+}
+
+impl fmt::Display for VmVerb {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            VmVerb::Start => f.write_str("start"),
+            VmVerb::Stop { grace_ms: None } => f.write_str("stop"),
+            VmVerb::Stop { grace_ms: Some(ms) } => write!(f, "stop grace={}", duration::print(*ms)),
+            VmVerb::Kill => f.write_str("kill"),
+            VmVerb::Restart => f.write_str("restart"),
+            VmVerb::Pause => f.write_str("pause"),
+            VmVerb::Resume => f.write_str("resume"),
+            VmVerb::Delete => f.write_str("delete"),
+            VmVerb::Address { pool, ip } => {
+                f.write_str("address")?;
+                attribute(f, "pool", pool.as_deref())?;
+                plain(f, "ip", *ip)
+            }
+            VmVerb::Set { name, changes } => {
+                f.write_str("set")?;
+                attribute(f, "name", name.as_deref())?;
+                attribute(f, "image", changes.image.as_deref())?;
+                plain(f, "cpus", changes.cpus)?;
+                plain(f, "memory", changes.memory_bytes.map(size::print))?;
+                plain(f, "disk", changes.disk_bytes.map(size::print))?;
+                plain(f, "restart", changes.restart)?;
+                plain(f, "grace", changes.grace_ms.map(duration::print))?;
+                plain(f, "ha", changes.ha)?;
+                let ConstraintChanges { node, arch, labels, affinity, anti_affinity } = &changes.constraints;
+                attribute(f, "node", node.as_deref())?;
+                attribute(f, "arch", arch.as_deref())?;
+                attribute(f, "labels", labels.as_ref().map(|labels| labels.join(",")).as_deref())?;
+                attribute(f, "affinity", affinity.as_deref())?;
+                attribute(f, "anti-affinity", anti_affinity.as_deref())?;
+                plain(f, "place", changes.place)?;
+                plain(f, "priority", changes.priority)?;
+                plain(f, "firmware", changes.firmware)?;
+                attribute(f, "cdrom", changes.cdrom.as_deref())?;
+                match changes.publish.as_deref() {
+                    Some([]) => attribute(f, "publish", Some("")),
+                    forwards => forwards.into_iter().flatten().try_for_each(|forward| write!(f, " publish={forward}")),
+                }
+            }
+            // The text may hold secrets.
+            VmVerb::Userdata { text } => write!(f, "userdata bytes={}", text.len()),
+            VmVerb::PlaceDisk => f.write_str("place-disk"),
+        }
+    }
+}
+
+impl fmt::Display for NodeVerb {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            NodeVerb::Promote => "promote",
+            NodeVerb::Demote => "demote",
+            NodeVerb::Remove => "remove",
+            NodeVerb::Cordon => "cordon",
+            NodeVerb::Drain => "drain",
+            NodeVerb::Undrain => "undrain",
+            NodeVerb::Leave => "leave",
+            NodeVerb::Forget => "forget",
+        })
+    }
+}
+
+impl fmt::Display for NodeChanges {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let percent = |ratio: Option<u32>| ratio.map(percent::print);
+        attribute(f, "labels", self.labels.as_ref().map(|labels| labels.join(",")).as_deref())?;
+        plain(f, "memory-ratio", percent(self.memory_percent))?;
+        plain(f, "cpu-ratio", percent(self.cpus_percent))?;
+        plain(f, "disk-ratio", percent(self.disk_percent))
+    }
+}
+
+impl fmt::Display for Conditions {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        plain(f, "version", self.version)?;
+        attribute(f, "id", self.key.as_deref())
+    }
+}
+
+impl fmt::Display for VmReport {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            VmReport::Started { pid } => write!(f, "started pid={pid}"),
+            VmReport::GuestReady => f.write_str("guest-ready"),
+            VmReport::GuestReset => f.write_str("guest-reset"),
+            VmReport::DiskLate { copy, why } => write!(f, "disk-late copy={copy} why={}", quote(why)),
+            VmReport::DiskHere { copy } => write!(f, "disk-here copy={copy}"),
+            VmReport::CloudInit(report) => write!(f, "cloud-init status={}", report.status),
+            VmReport::DiskGrown { bytes } => write!(f, "disk-grown size={}", size::print(*bytes)),
+            VmReport::DiskWrite(write) => write!(f, "disk-write status={} why={}", write.status, quote(&write.error)),
+            VmReport::Paused => f.write_str("paused"),
+            VmReport::Resumed => f.write_str("resumed"),
+            VmReport::Failed { sentence, may_retry } => write!(f, "failed retry={may_retry} why={}", quote(sentence)),
+            VmReport::PoweredOff => f.write_str("powered-off"),
+            VmReport::Ended => f.write_str("ended"),
+            VmReport::Fenced => f.write_str("fenced"),
+            VmReport::RetryDue => f.write_str("retry-due"),
+            VmReport::Removed => f.write_str("removed"),
+            VmReport::Trouble { sentence } => write!(f, "trouble why={}", quote(sentence)),
+        }
+    }
+}
+
+/// What was said, in the form that `new` takes.
+impl fmt::Display for crate::engine::state::JobAsk {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (spec, list) = (&self.spec, |words: &[String]| Some(words.join(",")).filter(|list| !list.is_empty()));
+        match &*spec.argv {
+            [sh, c, line] if sh == "/bin/sh" && c == "-c" => write!(f, "cmd={}", quote(line))?,
+            words => write!(f, "argv={}", quote(&words.join("\n")))?,
+        }
+        let env: Vec<String> = spec.env.iter().map(|(name, value)| format!("{name}={value}")).collect();
+        attribute(f, "env", Some(env.join("\n")).filter(|env| !env.is_empty()).as_deref())?;
+        attribute(f, "queue", self.queue.as_deref())?;
+        attribute(f, "labels", list(&spec.labels).as_deref())?;
+        attribute(f, "image", self.image.as_deref())?;
+        plain(f, "vm", self.spec.vm)?;
+        plain(f, "isolation", self.isolation)?;
+        plain(f, "cpus", self.cpus)?;
+        plain(f, "memory", self.memory_bytes.map(size::print))?;
+        plain(f, "disk", self.disk_bytes.map(size::print))?;
+        write!(f, " output={}", size::print(spec.output_bytes))?;
+        write!(f, " network={}", if spec.network { "yes" } else { "no" })?;
+        write!(f, " in={}", spec.input)?;
+        plain(f, "timeout", self.timeout_ms.map(duration::print))?;
+        write!(f, " grace={}", duration::print(spec.grace_ms))?;
+        plain(f, "deadline", spec.deadline_ms.map(rfc3339))?;
+        match &spec.schedule {
+            Some(schedule) => write!(f, " {schedule}")?,
+            None => plain(f, "at", spec.at_ms.map(rfc3339))?,
+        }
+        plain(f, "count", spec.count)?;
+        write!(f, " retries={} backoff={} on-lost={}", spec.retries, duration::print(spec.backoff_ms), spec.on_lost)?;
+        let after: Vec<String> = spec.after.iter().map(|id| id.to_string()).collect();
+        attribute(f, "after", list(&after).as_deref())?;
+        write!(f, " when={} priority={} keep={}", spec.when, spec.priority, duration::print(spec.keep_ms))?;
+        attribute(f, "need", list(&spec.need).as_deref())?;
+        attribute(f, "node", spec.node.as_deref())
+    }
+}
+
+/// As `spec` shows it: one line, every attribute, in the form that `new` takes.
+impl fmt::Display for crate::engine::state::JobSpec {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        crate::engine::state::JobAsk::from(self.clone()).fmt(f)
+    }
+}
+
+impl fmt::Display for crate::engine::state::JobVerb {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            crate::engine::state::JobVerb::Go => "go",
+            crate::engine::state::JobVerb::Cancel => "cancel",
+            crate::engine::state::JobVerb::Retry => "retry",
+            crate::engine::state::JobVerb::Delete => "delete",
+        })
+    }
+}
+
+impl fmt::Display for crate::engine::state::AdapterVerb {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (verb, node) = match self {
+            crate::engine::state::AdapterVerb::Disable { node } => ("disable", node),
+            crate::engine::state::AdapterVerb::Enable { node } => ("enable", node),
+        };
+        f.write_str(verb)?;
+        attribute(f, "node", node.as_deref())
+    }
+}
+
+impl fmt::Display for crate::engine::state::JobReport {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            crate::engine::state::JobReport::Started { pid, adapter } => {
+                write!(f, "started pid={pid} adapter={}", quote(adapter))
+            }
+            crate::engine::state::JobReport::Returned { sentence } => write!(f, "returned why={}", quote(sentence)),
+            crate::engine::state::JobReport::Ended { exit } => write!(f, "ended how={}", quote(&exit.how.to_string())),
+            crate::engine::state::JobReport::Refused { sentence, may_retry } => {
+                write!(f, "refused retry={may_retry} why={}", quote(sentence))
+            }
+            crate::engine::state::JobReport::Lost { sentence } => write!(f, "lost why={}", quote(sentence)),
+        }
+    }
+}

@@ -1,0 +1,212 @@
+//! The image: what a VM boots from.
+
+mod copies;
+mod import;
+
+pub use import::{IMAGE_BYTES_MAX, ImageSource, Import, ImportReport, ImportRequest, ImportStatus, public_url};
+
+use super::apply::Work;
+use super::keyword_enum::words;
+use super::{ImageId, NodeId, Reply, Subject, What};
+use crate::text::attrs::shown;
+use crate::text::{Refusal, name};
+use crate::util::added;
+use crate::util::clock::HybridTime;
+use imbl::{OrdMap, OrdSet};
+use serde::{Deserialize, Serialize};
+
+/// The most images of a cluster.
+pub const IMAGES_MAX: usize = 4_096;
+/// The digits of a SHA-256.
+const SHA256_DIGITS: usize = 64;
+
+/// Something to boot from: a kernel image in the images directory of some nodes, or an imported disk image.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Image {
+    /// Its number.
+    pub id: ImageId,
+    /// Unique among images.
+    pub name: String,
+    /// Its files' size in bytes.
+    pub size_bytes: u64,
+    /// SHA-256 over its files, in hexadecimal, as the last node has it that registered it.
+    pub sha256: String,
+    /// The nodes that have its files.
+    pub nodes: OrdSet<NodeId>,
+    /// Those of them that have other files under this name, with their SHA-256 and size: older ones, while it is replaced on one node after the
+    /// other, or by mistake.
+    pub others: OrdMap<NodeId, (String, u64)>,
+    /// When it was registered.
+    pub created: HybridTime,
+    /// When it last changed.
+    pub changed: HybridTime,
+    /// The entry that last changed it.
+    pub changed_seq: u64,
+    /// The contents of an imported image, once it is ready. None for a kernel image.
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    pub disk: Option<DiskImage>,
+    /// The latest import. None for a kernel image.
+    #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+    pub import: Option<Import>,
+}
+
+words!(
+    /// The format in which an imported image is stored.
+    DiskFormat: "disk format" {
+        /// A self-contained qcow2 file.
+        Qcow2 = "qcow2",
+        /// A raw disk.
+        Raw = "raw",
+        /// An ISO 9660 image, attached as a CD-ROM.
+        Iso = "iso",
+    }
+);
+
+words!(
+    /// `firmware=`: what boots a disk image.
+    #[derive(Default)]
+    Firmware: "firmware" {
+        /// SeaBIOS.
+        #[default]
+        Bios = "bios",
+        /// OVMF.
+        Uefi = "uefi",
+    }
+);
+
+/// An imported image: one immutable file in the blob store.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DiskImage {
+    /// The SHA-256 of the file in hexadecimal, which is its name in the blob store.
+    pub sha256: String,
+    /// The file's format.
+    pub format: DiskFormat,
+    /// The size of the disk as a guest sees it.
+    pub virtual_bytes: u64,
+    /// The default firmware of its VMs.
+    pub firmware: Firmware,
+}
+
+impl Image {
+    /// True if the node has the image, or can fetch it from another node.
+    pub fn is_available_on(&self, node: NodeId) -> bool {
+        self.nodes.contains(&node) || self.disk.is_some() && !self.nodes.is_empty()
+    }
+
+    /// The SHA-256 of the files that a node has under this name; None: it has none.
+    pub fn files_of(&self, node: NodeId) -> Option<&str> {
+        let newest = self.nodes.contains(&node).then_some(self.sha256.as_str());
+        self.others.get(&node).map(|(files, _)| files.as_str()).or(newest)
+    }
+
+    /// What it is when this node has it no more.
+    fn without(&self, node: NodeId) -> Image {
+        let (nodes, others) = (self.nodes.without(&node), self.others.without(&node));
+        let mut image = Image { nodes, others, ..self.clone() };
+        // The newest files are gone with it.
+        if image.others.len() == image.nodes.len()
+            && let Some((files, size_bytes)) = image.others.values().next().cloned()
+        {
+            (image.sha256, image.size_bytes) = (files, size_bytes);
+            image.others = image.but(&image.sha256);
+        }
+        image
+    }
+
+    /// Those that have other files than these.
+    fn but(&self, sha256: &str) -> OrdMap<NodeId, (String, u64)> {
+        let of = |id: &NodeId| self.others.get(id).cloned().unwrap_or_else(|| (self.sha256.clone(), self.size_bytes));
+        self.nodes.iter().map(|id| (*id, of(id))).filter(|(_, (files, _))| files != sha256).collect()
+    }
+}
+
+impl Work<'_> {
+    pub(super) fn image_register(&mut self, called: &str, size_bytes: u64, sha256: &str) -> Result<Reply, Refusal> {
+        name::check(called)?;
+        if sha256.len() != SHA256_DIGITS || !sha256.bytes().all(|b| b.is_ascii_hexdigit()) {
+            return Err(Refusal::invalid(format!("invalid sha256: it has {SHA256_DIGITS} hexadecimal digits")));
+        }
+        let known = self.state.images.get(called).cloned();
+        if known.as_ref().is_some_and(|image| image.import.is_some()) {
+            return Err(Refusal::exists(format!("an imported image '{called}' exists; rename the directory")));
+        }
+        let node = self.node;
+        if known.as_ref().is_some_and(|image| image.files_of(node) == Some(sha256)) {
+            return Ok(Reply::Unchanged);
+        }
+        if known.is_none() && self.state.images.len() >= IMAGES_MAX {
+            return Err(Refusal::no_space(format!("no capacity: {IMAGES_MAX} images are the most")));
+        }
+        let id = known.as_ref().map_or(ImageId(self.state.last_image + 1), |i| i.id);
+        self.state.last_image = self.state.last_image.max(id.0);
+        let now = self.state.now;
+        // The newest counts.
+        let others = known.as_ref().map(|image| image.without(node).but(sha256)).unwrap_or_default();
+        let image = Image {
+            id,
+            name: called.to_owned(),
+            size_bytes,
+            sha256: sha256.to_owned(),
+            nodes: known.as_ref().map(|i| i.nodes.clone()).unwrap_or_default().update(node),
+            others,
+            created: known.as_ref().map_or(now, |i| i.created),
+            changed: now,
+            changed_seq: self.seq,
+            disk: None,
+            import: None,
+        };
+        self.state.images.insert(called.to_owned(), image);
+        let (what, reply) =
+            if known.is_some() { (What::Set, Reply::Done) } else { (What::Created, Reply::Created(id.0)) };
+        self.event(Subject::Image(called.into()), what);
+        // Those that wait may wait for a node with this image.
+        self.room_grew();
+        Ok(reply)
+    }
+
+    /// A node has its files no more. It is forgotten when nobody has them, and no VM wants them.
+    pub(super) fn image_gone(&mut self, called: &str) -> Result<Reply, Refusal> {
+        let (node, now, seq) = (self.node, self.state.now, self.seq);
+        let missing = || Refusal::not_found(format!("image '{}' was not found", shown(called)));
+        let image = self.state.images.get_mut(called).ok_or_else(missing)?;
+        if !image.nodes.contains(&node) || image.import.is_some() {
+            return Ok(Reply::Unchanged);
+        }
+        *image = image.without(node);
+        (image.changed, image.changed_seq) = (now, seq);
+        if image.nodes.is_empty() && !self.state.vms.values().any(|vm| vm.uses_image(called)) {
+            return self.image_forget(called);
+        }
+        self.event(Subject::Image(called.into()), What::Set);
+        Ok(Reply::Done)
+    }
+
+    /// A node that is no member has no images.
+    pub(super) fn images_without(&mut self, node: NodeId) {
+        self.lose_image_copies(node);
+        let named: Vec<String> =
+            self.state.images.values().filter(|i| i.nodes.contains(&node)).map(|i| i.name.clone()).collect();
+        for called in named {
+            if let Some(image) = self.state.images.get_mut(&called) {
+                *image = image.without(node);
+                (image.changed, image.changed_seq) = (self.state.now, self.seq);
+                self.event(Subject::Image(called.as_str().into()), What::Set);
+            }
+        }
+    }
+
+    pub(super) fn image_forget(&mut self, called: &str) -> Result<Reply, Refusal> {
+        if self.state.images.get(called).is_none() {
+            return Err(Refusal::not_found(format!("image '{}' was not found", shown(called))));
+        }
+        if let Some(vm) = self.state.vms.values().find(|vm| vm.uses_image(called)) {
+            return Err(Refusal::busy(format!("image '{called}' is busy: vm {} uses it", vm.id)));
+        }
+        if self.state.images.remove(called).is_some_and(|image| image.disk.is_some()) {
+            // A drain may have been waiting for a copy of it.
+            self.room_grew();
+        }
+        self.event(Subject::Image(called.into()), What::Removed);
+        Ok(Reply::Done)
+    }
+}

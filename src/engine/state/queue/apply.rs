@@ -1,0 +1,202 @@
+//! Commands about queues, and how they are called: a queue is there from the first time that somebody names it.
+
+use super::bulk::Sweep;
+use super::dispatch::QUEUES_MAX;
+use super::settings::{QueueVerb, Settings};
+use crate::engine::state::apply::Work;
+use crate::engine::state::job::Job;
+use crate::engine::state::route::DEFAULT_QUEUE;
+use crate::engine::state::{About, JobId, Kind, Operation, Question, Reply, State, Subject, What};
+use crate::text::attrs::shown;
+use crate::text::{Refusal, name};
+use crate::util::clock::HybridTime;
+use serde::{Deserialize, Serialize};
+use std::ops::Bound;
+use std::sync::Arc;
+
+/// The most jobs that one entry makes or changes as parts of arrays and queues: no other entry is applied meanwhile.
+pub const AT_ONCE_MAX: usize = 16_384;
+
+/// A queue that was named.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct QueueMark {
+    /// Its name.
+    pub name: Arc<str>,
+    /// When somebody last changed it.
+    pub changed: HybridTime,
+    /// The entry that did.
+    pub changed_seq: u64,
+    /// How many jobs are of this queue, with those that have ended and are kept.
+    pub jobs: u64,
+}
+
+impl State {
+    /// A queue by number.
+    pub fn queue(&self, number: u64) -> Option<&QueueMark> {
+        self.jobs.queues.get(&number)
+    }
+
+    /// The number of a queue.
+    pub fn queue_named(&self, name: &str) -> Option<u64> {
+        self.jobs.queue_numbers.get(name).copied()
+    }
+
+    /// The queues with a number greater than `after`, by number.
+    pub fn queues_after(&self, after: u64) -> impl Iterator<Item = (u64, &QueueMark)> {
+        let range = (Bound::Excluded(after), Bound::Unbounded);
+        self.jobs.queues.range(range).map(|(number, mark)| (*number, mark))
+    }
+
+    /// The jobs of a queue that have failed more than once, and in vain, the newest first.
+    pub fn dead_jobs(&self, name: &str) -> impl Iterator<Item = &Arc<Job>> {
+        let dead = self.jobs.dead.range((Arc::from(name), JobId(0))..=(Arc::from(name), JobId(u64::MAX)));
+        dead.rev().filter_map(|(_, id)| self.job(*id))
+    }
+
+    /// Where a job would go, and why, in `key value` lines; and whether its queue takes it.
+    pub fn explain_route(&self, question: &Question) -> String {
+        let text = self.routes().explain(question);
+        let refused = self.routes().route(question).accepted().ok().and_then(|route| {
+            self.jobs.queue.settings(&route.queue).check_isolation(&route.queue, route.isolation).err()
+        });
+        refused.map_or(text.clone(), |refusal| format!("{text}rejected {}\n", refusal.sentence))
+    }
+
+    /// What is said of a queue, in `key value` lines.
+    pub fn queue_status(&self, name: &str) -> String {
+        let dead = self.jobs.dead.range((Arc::from(name), JobId(0))..=(Arc::from(name), JobId(u64::MAX))).count();
+        self.jobs.queue.status(name).line("dead", dead).print()
+    }
+
+    /// The oldest queue that has no jobs, and of which nothing was set: the next job that names it makes it anew.
+    fn needless_queue(&self) -> Option<(u64, Arc<str>)> {
+        let is_needless = |mark: &QueueMark| {
+            mark.jobs == 0
+                && &*mark.name != DEFAULT_QUEUE
+                && self.jobs.queue.settings(&mark.name) == Settings::default()
+        };
+        let found = self.jobs.queues.iter().find(|(_, mark)| is_needless(mark));
+        found.map(|(number, mark)| (*number, mark.name.clone()))
+    }
+
+    /// How many wait in a queue, and how many of its jobs have a node.
+    pub fn queue_counts(&self, name: &str) -> (u64, u64) {
+        self.jobs.queue.counts(name)
+    }
+}
+
+impl Work<'_> {
+    /// A number for a queue that is named for the first time.
+    pub(crate) fn number_queue(&mut self, called: &str) -> Result<u64, Refusal> {
+        if let Some(number) = self.state.queue_named(called) {
+            return Ok(number);
+        }
+        name::check(called)?;
+        if self.state.jobs.queues.len() >= QUEUES_MAX
+            && let Some((number, name)) = self.state.needless_queue()
+        {
+            self.forget_queue(&name, number);
+        }
+        let jobs = &mut self.state.jobs;
+        // There is always room for the one that nobody has to name.
+        if jobs.queues.len() >= QUEUES_MAX && called != DEFAULT_QUEUE {
+            let sentence =
+                format!("no capacity: {QUEUES_MAX} queues are the most, and '{}' would be new", shown(called));
+            return Err(Refusal::no_space(sentence));
+        }
+        jobs.last_queue += 1;
+        let (number, name) = (jobs.last_queue, Arc::<str>::from(called));
+        jobs.queue_numbers.insert(name.clone(), number);
+        jobs.queues.insert(number, QueueMark { name, changed: self.state.now, changed_seq: self.seq, jobs: 0 });
+        self.touch_members(Kind::Queue);
+        Ok(number)
+    }
+
+    pub(crate) fn queue_verb(&mut self, called: &str, verb: &QueueVerb) -> Result<Reply, Refusal> {
+        self.allowed(About::Cluster, Operation::Administer, "jobs/queues")?;
+        let is_new = self.state.queue_named(called).is_none();
+        let number = self.number_queue(called)?;
+        let now_ms = self.state.now.millis();
+        let queue = &mut self.state.jobs.queue;
+        let before = queue.settings(called);
+        match verb {
+            QueueVerb::Set(changes) => queue.set(called, changes, now_ms),
+            QueueVerb::Pause => queue.pause(called, true, now_ms),
+            QueueVerb::Resume => queue.pause(called, false, now_ms),
+            QueueVerb::Purge => return self.sweep(called, Sweep::Purge),
+            QueueVerb::Retry => return self.sweep(called, Sweep::Retry),
+            QueueVerb::Delete if is_new => {
+                return Err(Refusal::not_found(format!("the queue '{}' was not found", shown(called))));
+            }
+            QueueVerb::Delete => return self.queue_delete(called, number),
+        }
+        if self.state.jobs.queue.settings(called) == before && !is_new {
+            return Ok(Reply::Unchanged);
+        }
+        if let Some(mark) = self.state.jobs.queues.get_mut(&number) {
+            (mark.changed, mark.changed_seq) = (self.state.now, self.seq);
+        }
+        self.event(Subject::Queue(called.into()), if is_new { What::Created } else { What::Set });
+        Ok(if is_new { Reply::Created(number) } else { Reply::Done })
+    }
+
+    /// Gives the name back, with all that was set; the next job that names it makes it anew.
+    fn queue_delete(&mut self, called: &str, number: u64) -> Result<Reply, Refusal> {
+        let jobs = self.state.queue(number).map_or(0, |mark| mark.jobs);
+        if jobs > 0 {
+            return Err(Refusal::busy(format!(
+                "the queue '{called}' is busy: it still has jobs ({jobs}, with those that have ended and are kept); delete them first"
+            )));
+        }
+        self.forget_queue(called, number);
+        Ok(Reply::Done)
+    }
+
+    fn forget_queue(&mut self, called: &str, number: u64) {
+        let now_ms = self.state.now.millis();
+        let jobs = &mut self.state.jobs;
+        jobs.queue.unset(called, now_ms);
+        jobs.queue_numbers.remove(called);
+        jobs.queues.remove(&number);
+        self.event(Subject::Queue(called.into()), What::Removed);
+    }
+
+    /// One more job is of this queue, or one less.
+    pub(crate) fn count_in_queue(&mut self, called: &str, count: impl FnOnce(u64) -> u64) {
+        if let Some(number) = self.state.queue_named(called)
+            && let Some(mark) = self.state.jobs.queues.get_mut(&number)
+        {
+            mark.jobs = count(mark.jobs);
+        }
+    }
+
+    /// So many more are made or changed.
+    pub(crate) fn change_jobs(&mut self, more: usize) -> Result<(), Refusal> {
+        self.jobs_changed = self.jobs_changed.saturating_add(more);
+        if self.jobs_changed > AT_ONCE_MAX {
+            return Err(Refusal::no_space(format!(
+                "no capacity: {AT_ONCE_MAX} jobs of arrays and queues are the most that one write makes or changes; write less at once"
+            )));
+        }
+        Ok(())
+    }
+
+    /// Does this to each; what can't be done to one is left.
+    pub(crate) fn each_of(
+        &mut self,
+        jobs: Vec<JobId>,
+        change: impl Fn(&mut Self, &mut Job) -> Result<crate::engine::state::job::JobChange, Refusal>,
+    ) -> Result<Reply, Refusal> {
+        self.change_jobs(jobs.len())?;
+        let mut reply = Reply::Unchanged;
+        for id in jobs {
+            let Some(mut job) = self.state.job(id).map(|job| Job::clone(job)) else { continue };
+            if let Ok(change) = change(self, &mut job)
+                && self.carry_out_job(job, change) == Reply::Done
+            {
+                reply = Reply::Done;
+            }
+        }
+        Ok(reply)
+    }
+}

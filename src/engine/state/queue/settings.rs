@@ -1,0 +1,241 @@
+//! What may be set of a queue, and how it is written to `jobs/queues/NAME/ctl`.
+
+use crate::engine::state::Isolation;
+use crate::engine::state::vm::constraints::PRIORITY_MAX;
+use crate::text::attrs::{Attr, check_once, shown};
+use crate::text::{Refusal, unknown};
+use serde::{Deserialize, Serialize};
+use std::fmt;
+use std::ops::RangeInclusive;
+
+/// Jobs that a queue may run at once, in all and of one user, where it is limited.
+pub const RUNNING: RangeInclusive<u64> = 1..=1_000_000;
+/// Jobs that may begin in a second, where it is limited.
+pub const PER_SECOND: RangeInclusive<u64> = 1..=10_000;
+/// The weight of a queue beside others.
+pub const WEIGHT: RangeInclusive<u64> = 1..=1_000;
+/// Jobs that may wait in a queue.
+pub const WAITING: RangeInclusive<u64> = 1..=1_000_000;
+/// Jobs that may wait in a queue of which nothing else is said.
+pub const WAITING_MAX_DEFAULT: u64 = 100_000;
+/// The priority of a job that says nothing.
+pub const PRIORITY_DEFAULT: u8 = PRIORITY_MAX / 2 + 1;
+
+/// What takes a limit away.
+const NO_LIMIT: &str = "none";
+/// The attributes that `set` takes.
+pub const SETTABLE: &[&str] =
+    &["running-max", "per-user-max", "per-second", "weight", "waiting-max", "allow-isolation"];
+
+/// Some of the ways in which jobs run.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Levels(u8);
+
+impl Levels {
+    fn bit(level: Isolation) -> u8 {
+        1 << Isolation::ALL.iter().position(|known| *known == level).unwrap_or_default()
+    }
+
+    fn has(self, level: Isolation) -> bool {
+        self.0 & Levels::bit(level) != 0
+    }
+
+    fn parse(text: &str) -> Result<Levels, Refusal> {
+        let levels = text.split(',').map(str::parse::<Isolation>);
+        levels.map(|level| level.map(Levels::bit)).try_fold(0, |all, bit| Ok(all | bit?)).map(Levels)
+    }
+}
+
+/// As they are written, with commas between them.
+impl fmt::Display for Levels {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let mut between = "";
+        for level in Isolation::ALL.iter().filter(|level| self.has(**level)) {
+            write!(f, "{between}{level}")?;
+            between = ",";
+        }
+        Ok(())
+    }
+}
+
+/// What is set of a queue.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Settings {
+    /// Jobs that run at once, within [`RUNNING`]; None: any number.
+    pub running_max: Option<u64>,
+    /// Jobs of one user that run at once, within [`RUNNING`]; None: any number.
+    pub per_user_max: Option<u64>,
+    /// Jobs that begin in a second, within [`PER_SECOND`]: so many at once, and as many in each second after; None: any number.
+    pub per_second: Option<u64>,
+    /// Its share beside other queues in which jobs wait, within [`WEIGHT`].
+    pub weight: u64,
+    /// Jobs that may wait, within [`WAITING`].
+    pub waiting_max: u64,
+    /// How its jobs may run; None: in any way.
+    pub allowed: Option<Levels>,
+    /// None of its jobs begins.
+    pub paused: bool,
+}
+
+impl Default for Settings {
+    fn default() -> Settings {
+        Settings {
+            running_max: None,
+            per_user_max: None,
+            per_second: None,
+            weight: 1,
+            waiting_max: WAITING_MAX_DEFAULT,
+            allowed: None,
+            paused: false,
+        }
+    }
+}
+
+/// What `set` changes; the outer None: as it was, the inner one: no limit.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct QueueChanges {
+    /// See [`Settings::running_max`].
+    #[serde(with = "crate::engine::state::nested_option")]
+    pub running_max: Option<Option<u64>>,
+    /// See [`Settings::per_user_max`].
+    #[serde(with = "crate::engine::state::nested_option")]
+    pub per_user_max: Option<Option<u64>>,
+    /// See [`Settings::per_second`].
+    #[serde(with = "crate::engine::state::nested_option")]
+    pub per_second: Option<Option<u64>>,
+    /// See [`Settings::weight`].
+    pub weight: Option<u64>,
+    /// See [`Settings::waiting_max`].
+    pub waiting_max: Option<u64>,
+    /// See [`Settings::allowed`].
+    #[serde(with = "crate::engine::state::nested_option")]
+    pub allowed: Option<Option<Levels>>,
+}
+
+/// What is asked of a queue.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum QueueVerb {
+    /// `set running-max=10 ...`
+    Set(QueueChanges),
+    /// `pause`
+    Pause,
+    /// `resume`
+    Resume,
+    /// `purge`
+    Purge,
+    /// `retry`
+    Retry,
+    /// `delete`
+    Delete,
+}
+
+impl QueueChanges {
+    /// What `set` takes.
+    ///
+    /// # Errors
+    /// EINVAL: what is wrong, and what would be right.
+    pub fn parse(attrs: &[Attr]) -> Result<QueueChanges, Refusal> {
+        check_once(attrs)?;
+        let mut changes = QueueChanges::default();
+        for attr in attrs {
+            let key = attr.key.as_str();
+            if !SETTABLE.contains(&key) || attr.secret {
+                return Err(unknown("attribute of set", key, SETTABLE));
+            }
+            let example = if key == "allow-isolation" { "vm" } else { "10" };
+            let missing =
+                || Refusal::invalid(format!("invalid attribute '{key}': a value is missing, as in {key}={example}"));
+            let text = attr.value.as_deref().ok_or_else(missing)?;
+            match key {
+                "running-max" => changes.running_max = Some(limit(key, text, RUNNING)?),
+                "per-user-max" => changes.per_user_max = Some(limit(key, text, RUNNING)?),
+                "per-second" => changes.per_second = Some(limit(key, text, PER_SECOND)?),
+                "allow-isolation" if text == NO_LIMIT => changes.allowed = Some(None),
+                "allow-isolation" => changes.allowed = Some(Some(Levels::parse(text)?)),
+                "weight" => changes.weight = Some(number(key, text, WEIGHT)?),
+                _waiting_max => changes.waiting_max = Some(number(key, text, WAITING)?),
+            }
+        }
+        if changes == QueueChanges::default() {
+            return Err(Refusal::invalid(format!("invalid set: it sets nothing; there are {}", SETTABLE.join(", "))));
+        }
+        Ok(changes)
+    }
+}
+
+fn limit(key: &str, text: &str, within: RangeInclusive<u64>) -> Result<Option<u64>, Refusal> {
+    if text == NO_LIMIT {
+        return Ok(None);
+    }
+    let or_none = |r: Refusal| Refusal::invalid(format!("{}, or {NO_LIMIT}", r.sentence));
+    number(key, text, within).map(Some).map_err(or_none)
+}
+
+fn number(key: &str, text: &str, within: RangeInclusive<u64>) -> Result<u64, Refusal> {
+    let digits = !text.is_empty() && text.bytes().all(|b| b.is_ascii_digit());
+    let number = digits.then(|| text.parse().ok()).flatten().filter(|number| within.contains(number));
+    let (least, most) = (within.start(), within.end());
+    number.ok_or_else(|| Refusal::invalid(format!("invalid {key}={}: {least} to {most} is allowed", shown(text))))
+}
+
+impl Settings {
+    /// May a job of this queue run so?
+    ///
+    /// # Errors
+    /// EACCES: no, and how it may.
+    pub fn check_isolation(&self, queue: &str, level: Isolation) -> Result<(), Refusal> {
+        match self.allowed.filter(|allowed| !allowed.has(level)) {
+            Some(allowed) => Err(Refusal::denied(format!(
+                "no permission for isolation={level} in the queue '{queue}': it has allow-isolation={allowed}"
+            ))),
+            None => Ok(()),
+        }
+    }
+
+    /// With these changes.
+    #[must_use]
+    pub fn with(&self, changes: &QueueChanges) -> Settings {
+        Settings {
+            running_max: changes.running_max.unwrap_or(self.running_max),
+            per_user_max: changes.per_user_max.unwrap_or(self.per_user_max),
+            per_second: changes.per_second.unwrap_or(self.per_second),
+            weight: changes.weight.unwrap_or(self.weight),
+            waiting_max: changes.waiting_max.unwrap_or(self.waiting_max),
+            allowed: changes.allowed.unwrap_or(self.allowed),
+            paused: self.paused,
+        }
+    }
+}
+
+/// As `set` takes it.
+impl fmt::Display for QueueChanges {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let limit =
+            |limit: Option<Option<u64>>| limit.map(|limit| limit.map_or(NO_LIMIT.to_owned(), |n| n.to_string()));
+        let number = |number: Option<u64>| number.map(|number| number.to_string());
+        let values = [
+            limit(self.running_max),
+            limit(self.per_user_max),
+            limit(self.per_second),
+            number(self.weight),
+            number(self.waiting_max),
+            self.allowed.map(|allowed| allowed.map_or(NO_LIMIT.to_owned(), |levels| levels.to_string())),
+        ];
+        let mut said = SETTABLE.iter().zip(values).filter_map(|(key, value)| Some((key, value?)));
+        said.try_for_each(|(key, value)| write!(f, " {key}={value}"))
+    }
+}
+
+/// As it is written to `ctl`.
+impl fmt::Display for QueueVerb {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            QueueVerb::Set(changes) => write!(f, "set{changes}"),
+            QueueVerb::Pause => f.write_str("pause"),
+            QueueVerb::Resume => f.write_str("resume"),
+            QueueVerb::Purge => f.write_str("purge"),
+            QueueVerb::Retry => f.write_str("retry"),
+            QueueVerb::Delete => f.write_str("delete"),
+        }
+    }
+}

@@ -1,0 +1,308 @@
+//! How a routing rule is written: `user=ann image=debian-* memory>=4G -> queue=big isolation=vm`.
+//!
+//! The words are those of all text of the tree; `->` alone parts conditions from actions. `memory>=4G` needs no grammar of
+//! its own: it is the attribute `memory>` with the value `4G`. A line of blanks or of comment is no rule.
+
+use super::RULE_BYTES_MAX;
+use super::rule::{Actions, Comparison, Condition, Isolation, Number, Rule, Word, list};
+use crate::engine::state::vm::constraints::parse_labels;
+use crate::text::attrs::{Attr, check_once, parse_words, shown};
+use crate::text::{Refusal, duration, name, size, unknown};
+use std::str::FromStr;
+
+/// What separates the two sides.
+const ARROW: &str = "->";
+/// What a condition can be about.
+const CONDITIONS: &[&str] =
+    &["user", "queue", "labels", "image", "cpus", "memory", "disk", "isolation", "count", "timeout"];
+/// What an action can be.
+const ACTIONS: &[&str] = &[
+    "queue",
+    "isolation",
+    "adapter",
+    "nodes",
+    "labels",
+    "default-queue",
+    "default-image",
+    "default-isolation",
+    "default-cpus",
+    "default-memory",
+    "default-disk",
+    "default-timeout",
+    "max-cpus",
+    "max-memory",
+    "max-disk",
+    "max-timeout",
+    "max-count",
+    "allow-isolation",
+    "reject",
+];
+/// The most nodes that a rule names.
+const NODES_MAX: usize = 64;
+
+/// The rule of a line without its newline; None for a blank line and for a comment.
+///
+/// # Errors
+/// EINVAL with the column: what is wrong, and what would be right.
+pub(crate) fn parse(line: &str) -> Result<Option<Rule>, Refusal> {
+    if line.len() > RULE_BYTES_MAX {
+        let sentence =
+            format!("column 1: invalid rule: it has {} bytes, and {RULE_BYTES_MAX} are the most", line.len());
+        return Err(Refusal::invalid(sentence));
+    }
+    // Also in comments: who reads the rules has a terminal.
+    if let Some(column) = line.chars().position(|c| c.is_control() && c != '\t') {
+        return Err(Refusal::invalid(format!("column {}: invalid rule: it has a control character", column + 1)));
+    }
+    let words = parse_words(line)?;
+    let Some(first) = words.first() else { return Ok(None) };
+    let is_arrow = |word: &Attr| word.key == ARROW && word.value.is_none();
+    let mut sides = words.split(is_arrow);
+    let (Some(conditions), Some(actions), None) = (sides.next(), sides.next(), sides.next()) else {
+        let sentence =
+            "invalid rule: one '->' stands between its conditions and its actions, as in user=ann -> queue=big";
+        return Err(at(first, sentence));
+    };
+    if actions.is_empty() {
+        let sentence =
+            "invalid rule: it does nothing; write default-queue=default behind '->' to leave jobs as they are";
+        return Err(at(first, sentence));
+    }
+    check_once(conditions)?;
+    check_once(actions)?;
+    let conditions =
+        conditions.iter().map(|word| condition(word).map_err(|r| here(word, r))).collect::<Result<_, _>>()?;
+    let mut taken = Actions::default();
+    for word in actions {
+        action(&mut taken, word).map_err(|r| here(word, r))?;
+    }
+    check(&taken, actions.len()).map_err(|r| here(first, r))?;
+    Ok(Some(Rule { conditions, actions: taken }))
+}
+
+fn at(word: &Attr, sentence: &str) -> Refusal {
+    here(word, Refusal::invalid(sentence))
+}
+
+fn here(word: &Attr, refusal: Refusal) -> Refusal {
+    Refusal::new(refusal.code, format!("column {}: {}", word.column, refusal.sentence))
+}
+
+/// The value of a word that is known.
+fn value<'w>(word: &'w Attr, kind: &str) -> Result<&'w str, Refusal> {
+    let key = &word.key;
+    if word.secret {
+        return Err(Refusal::invalid(format!("invalid {kind} '!{key}': it is no secret, so write it without '!'")));
+    }
+    let missing = || Refusal::invalid(format!("invalid {kind} '{key}': a value is missing, as in {key}=VALUE"));
+    word.value.as_deref().ok_or_else(missing)
+}
+
+fn condition(word: &Attr) -> Result<Condition, Refusal> {
+    let (key, sign) = match word.key.char_indices().next_back() {
+        Some((end, sign @ ('!' | '<' | '>'))) => (word.key.get(..end).unwrap_or_default(), Some(sign)),
+        _ => (word.key.as_str(), None),
+    };
+    if !CONDITIONS.contains(&key) {
+        return Err(unknown_condition(key));
+    }
+    let text = value(word, "condition")?;
+    let number = Number::from_str(key).ok();
+    if let (Some(sign @ ('<' | '>')), None) | (Some(sign @ '!'), Some(_)) = (sign, number) {
+        let signs = if number.is_some() { "'=', '>=' or '<='" } else { "'=' or '!='" };
+        return Err(Refusal::invalid(format!("invalid condition '{key}{sign}=': {key} is compared with {signs}")));
+    }
+    let not = sign == Some('!');
+    if let Some(number) = number {
+        return comparison(number, sign, text).map(|comparison| Condition::Number { number, comparison });
+    }
+    let patterns: Vec<String> = text.split(',').map(str::to_owned).collect();
+    patterns.iter().try_for_each(|pattern| check_pattern(key, pattern, patterns.len()))?;
+    Ok(match Word::from_str(key) {
+        Ok(word) => Condition::Word { word, not, patterns },
+        Err(_labels) => Condition::Labels { not, patterns },
+    })
+}
+
+fn unknown_condition(key: &str) -> Refusal {
+    if ACTIONS.contains(&key) {
+        return Refusal::invalid(format!("invalid condition '{key}': it is an action, and stands behind '->'"));
+    }
+    if let Some((before, _)) = key.split_once(['<', '>']).filter(|(before, _)| CONDITIONS.contains(before)) {
+        let key = shown(key);
+        return Refusal::invalid(format!("invalid condition '{key}': {before} is compared with '=', '>=' or '<='"));
+    }
+    unknown("condition", key, CONDITIONS)
+}
+
+fn comparison(number: Number, sign: Option<char>, text: &str) -> Result<Comparison, Refusal> {
+    if text.is_empty() && sign.is_none() && number != Number::Count {
+        return Ok(Comparison::Unsaid);
+    }
+    let value = match number {
+        Number::Cpus | Number::Count => whole(number, text),
+        Number::Memory | Number::Disk => size::parse(text),
+        Number::Timeout => duration::parse(text),
+    };
+    let value = value.map_err(|r| named(number, &r))?;
+    Ok(match sign {
+        Some('>') => Comparison::AtLeast(value),
+        Some(_) => Comparison::AtMost(value),
+        None => Comparison::Exactly(value),
+    })
+}
+
+/// Can anything be called what this pattern fits?
+fn check_pattern(key: &str, pattern: &str, of: usize) -> Result<(), Refusal> {
+    let labels = key == "labels";
+    let legal =
+        |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit() || b".-*".contains(&b) || (labels && b"_:".contains(&b));
+    let wrong = |why: &str| Err(Refusal::invalid(format!("invalid {key}='{}': {why}", shown(pattern))));
+    match pattern {
+        "" if key == "user" => wrong("each job has a user; leave the condition out for all of them"),
+        "" if labels && of > 1 => wrong("nothing stands between two commas"),
+        "" => Ok(()),
+        _ if !pattern.bytes().all(legal) => {
+            wrong("it has a letter that none has; there are a-z, 0-9, '.', '-', and '*' for any")
+        }
+        _ if key == "isolation" && !pattern.contains('*') => Isolation::from_str(pattern).map(|_| ()),
+        _ => Ok(()),
+    }
+}
+
+fn named(key: impl std::fmt::Display, refusal: &Refusal) -> Refusal {
+    Refusal::new(refusal.code, format!("{key}: {}", refusal.sentence))
+}
+
+/// A whole number above 0.
+fn whole(key: impl std::fmt::Display, text: &str) -> Result<u64, Refusal> {
+    let digits = !text.is_empty() && text.bytes().all(|b| b.is_ascii_digit());
+    let number = digits.then(|| text.parse::<u32>().ok()).flatten().filter(|number| *number > 0);
+    let wrong = || Refusal::invalid(format!("invalid {key}={}: it is a whole number of 1 or more", shown(text)));
+    number.map(u64::from).ok_or_else(wrong)
+}
+
+fn action(actions: &mut Actions, word: &Attr) -> Result<(), Refusal> {
+    let key = word.key.as_str();
+    if !ACTIONS.contains(&key) {
+        return Err(unknown_action(key));
+    }
+    let text = value(word, "action")?;
+    let named = |r: Refusal| named(key, &r);
+    let legal = || name::check(text).map(|()| Some(text.to_owned())).map_err(named);
+    let level = || text.parse().map(Some).map_err(named);
+    let count = || whole(key, text).map(|count| u32::try_from(count).ok());
+    let bytes = || size::parse(text).map_err(named).and_then(|bytes| some(key, text, bytes));
+    let millis = || duration::parse(text).map_err(named).and_then(|millis| some(key, text, millis));
+    let Actions { defaults, limits, .. } = actions;
+    match key {
+        "queue" => actions.queue = legal()?,
+        "isolation" => actions.isolation = level()?,
+        "adapter" => actions.adapter = legal()?,
+        "nodes" => actions.node_names(text)?,
+        "labels" => actions.node_labels = parse_labels(text).and_then(|labels| listed(key, labels))?,
+        "default-queue" => defaults.queue = legal()?,
+        "default-image" => defaults.image = legal()?,
+        "default-isolation" => defaults.isolation = level()?,
+        "default-cpus" => defaults.cpus = count()?,
+        "default-memory" => defaults.memory_bytes = bytes()?,
+        "default-disk" => defaults.disk_bytes = bytes()?,
+        "default-timeout" => defaults.timeout_ms = millis()?,
+        "max-cpus" => limits.cpus = count()?,
+        "max-memory" => limits.memory_bytes = bytes()?,
+        "max-disk" => limits.disk_bytes = bytes()?,
+        "max-timeout" => limits.timeout_ms = millis()?,
+        "max-count" => limits.count = count()?,
+        "allow-isolation" => actions.allow(text)?,
+        _reject => actions.reject(text)?,
+    }
+    Ok(())
+}
+
+fn unknown_action(key: &str) -> Refusal {
+    let plain = key.trim_end_matches(['!', '<', '>']);
+    match CONDITIONS.contains(&plain) {
+        true if ACTIONS.contains(&plain) => {
+            Refusal::invalid(format!("invalid action '{}=': an action sets, with '=' alone", shown(key)))
+        }
+        true => Refusal::invalid(format!("invalid action '{plain}': it is a condition, and stands before '->'")),
+        false => unknown("action", key, ACTIONS),
+    }
+}
+
+/// Nothing would do with none of it: whoever wants that says so.
+fn some(key: &str, text: &str, value: u64) -> Result<Option<u64>, Refusal> {
+    let none =
+        || Refusal::invalid(format!("invalid {key}={}: it is more than nothing; reject= refuses all", shown(text)));
+    (value > 0).then_some(Some(value)).ok_or_else(none)
+}
+
+fn listed<T>(key: &str, items: Vec<T>) -> Result<Vec<T>, Refusal> {
+    if items.is_empty() { Err(Refusal::invalid(format!("invalid {key}=: it names none"))) } else { Ok(items) }
+}
+
+impl Actions {
+    fn node_names(&mut self, text: &str) -> Result<(), Refusal> {
+        let names: Vec<String> = text.split(',').filter(|name| !name.is_empty()).map(str::to_owned).collect();
+        names.iter().try_for_each(|node| name::check(node).map_err(|r| named("nodes", &r)))?;
+        if names.len() > NODES_MAX {
+            let sentence = format!("invalid nodes=: {NODES_MAX} are the most; give them a label and use labels=");
+            return Err(Refusal::invalid(sentence));
+        }
+        self.nodes = listed("nodes", names)?;
+        Ok(())
+    }
+
+    fn allow(&mut self, text: &str) -> Result<(), Refusal> {
+        let levels = text.split(',').filter(|level| !level.is_empty()).map(str::parse);
+        let levels = levels.collect::<Result<_, _>>().map_err(|r| named("allow-isolation", &r))?;
+        self.allowed = listed("allow-isolation", levels)?;
+        Ok(())
+    }
+
+    fn reject(&mut self, text: &str) -> Result<(), Refusal> {
+        if text.trim().is_empty() || text.contains(char::is_control) {
+            return Err(Refusal::invalid(
+                "invalid reject=: it is a sentence on one line, as in reject='ask ann first'",
+            ));
+        }
+        self.reject = Some(text.to_owned());
+        Ok(())
+    }
+}
+
+/// Do the actions of a rule go together?
+fn check(actions: &Actions, words: usize) -> Result<(), Refusal> {
+    let Actions { defaults, limits, .. } = actions;
+    if actions.reject.is_some() && words > 1 {
+        return Err(Refusal::invalid("invalid rule: what is rejected gets nothing else; leave out the other actions"));
+    }
+    for (key, twice) in [
+        ("queue", actions.queue.is_some() && defaults.queue.is_some()),
+        ("isolation", actions.isolation.is_some() && defaults.isolation.is_some()),
+    ] {
+        if twice {
+            return Err(Refusal::invalid(format!(
+                "invalid rule: {key}= is set for all, so default-{key}= says nothing"
+            )));
+        }
+    }
+    let level = actions.isolation.or(defaults.isolation);
+    if let Some(level) = level.filter(|level| !actions.allowed.is_empty() && !actions.allowed.contains(level)) {
+        let allowed = list(&actions.allowed);
+        let sentence =
+            format!("invalid rule: it sets isolation={level}, and allow-isolation={allowed} does not allow it");
+        return Err(Refusal::invalid(sentence));
+    }
+    for (key, default, most) in [
+        ("cpus", defaults.cpus.map(u64::from), limits.cpus.map(u64::from)),
+        ("memory", defaults.memory_bytes, limits.memory_bytes),
+        ("disk", defaults.disk_bytes, limits.disk_bytes),
+        ("timeout", defaults.timeout_ms, limits.timeout_ms),
+    ] {
+        if default > most && most.is_some() {
+            return Err(Refusal::invalid(format!("invalid rule: default-{key}= is more than max-{key}=")));
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,510 @@
+//! The audit trail's files: `FIRST.log` is the current one, `FIRST.log.zst` are older ones, FIRST the number of the first line
+//! that is or may be in it. The oldest go when they are too old, or all are too many bytes.
+
+use super::line;
+use crate::util::atomic_file;
+use std::fs::{File, OpenOptions};
+use std::io::{BufRead, BufReader, Read, Seek, SeekFrom, Write};
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::thread::JoinHandle;
+use std::time::Duration;
+
+/// The current file is closed and compressed when it has so many bytes.
+pub(super) const FILE_BYTES_MAX: u64 = 16 * 1024 * 1024;
+/// So much of it gathers before it goes to the disk.
+const HURRY_BYTES: u64 = 256 * 1024;
+/// All files together: the oldest go beyond this.
+const ALL_BYTES_MAX: u64 = 1024 * 1024 * 1024;
+/// Files are kept so long at least, if there is room.
+const AGE_MAX: Duration = Duration::from_secs(90 * 24 * 3600);
+/// The fastest: text packs well at any level.
+const COMPRESSION_LEVEL: i32 = 1;
+/// How far who packs gives way to others: far, but not so far that the next file is full before on a busy machine.
+const PACKING_NICE: i32 = 10;
+/// More than the longest line: 64 KiB of commands and one more command, all of it quotes to be doubled, and a reason.
+const LINE_BYTES_MAX: u64 = 1024 * 1024;
+
+/// The trail being written.
+pub(super) struct Writer {
+    folder: PathBuf,
+    current: File,
+    current_bytes: u64,
+    /// So many of them are on the disk, or on their way.
+    hurried: u64,
+    file_bytes_max: u64,
+    /// The number of the last line.
+    newest: u64,
+    packing: Packing,
+}
+
+impl Writer {
+    /// Opens the trail; a line that was cut off at the end is taken away.
+    pub(super) fn open(folder: &Path, file_bytes_max: u64) -> std::io::Result<Writer> {
+        std::fs::DirBuilder::new().recursive(true).mode(0o700).create(folder)?;
+        drop_oldest(folder, ALL_BYTES_MAX)?;
+        let files = list(folder)?;
+        let (path, newest) = match files.last() {
+            Some(file) if !file.packed => (file.path.clone(), repair(file)?),
+            // It ended between compressing one file and making the next.
+            Some(file) => {
+                let newest = last_seq(file)?;
+                (path_of(folder, newest + 1), newest)
+            }
+            None => (path_of(folder, 1), 0),
+        };
+        let current = append_to(&path)?;
+        let current_bytes = current.metadata()?.len();
+        let (folder, hurried, packing) = (folder.to_owned(), current_bytes, Packing::default());
+        Ok(Writer { folder, current, current_bytes, hurried, file_bytes_max, newest, packing })
+    }
+
+    /// The number of the last line; 0 if there is none.
+    pub(super) fn newest(&self) -> u64 {
+        self.newest
+    }
+
+    /// Adds lines, each with its newline, up to the number `newest`.
+    pub(super) fn append(&mut self, lines: &str, newest: u64) -> std::io::Result<()> {
+        self.current.write_all(lines.as_bytes())?;
+        self.current_bytes += lines.len() as u64;
+        self.newest = newest;
+        if self.current_bytes - self.hurried >= HURRY_BYTES {
+            atomic_file::hurry(&self.current, self.hurried, self.current_bytes - self.hurried);
+            self.hurried = self.current_bytes;
+        }
+        if self.current_bytes >= self.file_bytes_max { self.rotate() } else { Ok(()) }
+    }
+
+    /// Puts lines above `upto` aside, into files named `.lost`: the log has lost those entries, and will use their numbers again.
+    pub(super) fn rewind(&mut self, upto: u64) -> std::io::Result<()> {
+        self.packing.finish();
+        let (kept, lost): (Vec<_>, Vec<_>) = list(&self.folder)?.into_iter().partition(|file| file.first <= upto);
+        for file in lost {
+            std::fs::rename(&file.path, format!("{}.lost", file.path.display()))?;
+        }
+        if let Some(last) = kept.last() {
+            let lines: Vec<String> = lines_of(last)?.collect::<std::io::Result<_>>()?;
+            let split =
+                lines.iter().position(|line| line::seq(line).is_some_and(|seq| seq > upto)).unwrap_or(lines.len());
+            let (stay, go) = lines.split_at_checked(split).unwrap_or((&lines, &[]));
+            write_lines(&self.folder.join(format!("{:020}.log.lost", upto + 1)), go)?;
+            let plain = path_of(&self.folder, last.first);
+            write_lines(&plain.with_extension("new"), stay)?;
+            std::fs::rename(plain.with_extension("new"), &plain)?;
+            if last.packed {
+                std::fs::remove_file(&last.path)?;
+            }
+        }
+        *self = Writer::open(&self.folder, self.file_bytes_max)?;
+        self.newest = upto;
+        Ok(())
+    }
+
+    /// Brings all to the disk.
+    pub(super) fn sync(&self) -> std::io::Result<()> {
+        self.current.sync_data()
+    }
+
+    /// Begins a new file, and has the old one packed.
+    fn rotate(&mut self) -> std::io::Result<()> {
+        self.current.sync_all()?;
+        self.packing.finish();
+        let old: Vec<Segment> = list(&self.folder)?.into_iter().filter(|file| !file.packed).collect();
+        self.current = append_to(&path_of(&self.folder, self.newest + 1))?;
+        (self.current_bytes, self.hurried) = (0, 0);
+        let folder = self.folder.clone();
+        self.packing = Packing::begin(move || {
+            old.iter().try_for_each(|file| pack(&file.path))?;
+            drop_oldest(&folder, ALL_BYTES_MAX)
+        });
+        Ok(())
+    }
+}
+
+/// Older files that are being packed, on a thread of its own: lines are written meanwhile, and the processor is first of all for others. What can't be
+/// packed is with the next one.
+#[derive(Default)]
+struct Packing(Option<JoinHandle<()>>);
+
+impl Packing {
+    fn begin(pack: impl FnOnce() -> std::io::Result<()> + Send + 'static) -> Packing {
+        let warn = |error: std::io::Error| tracing::warn!(%error, "a file of the audit trail is not packed yet");
+        let pack = move || {
+            // Of this thread alone (setpriority(2)); that it can't be set is no reason not to pack.
+            let _as_others = rustix::process::setpriority_process(None, PACKING_NICE);
+            pack().unwrap_or_else(warn);
+        };
+        Packing(std::thread::Builder::new().name("audit-pack".to_owned()).spawn(pack).map_err(warn).ok())
+    }
+
+    /// Waits for its end.
+    fn finish(&mut self) {
+        let _panicked = self.0.take().map(JoinHandle::join);
+    }
+}
+
+impl Drop for Packing {
+    /// Whoever opens the trail next finds nobody else at work there.
+    fn drop(&mut self) {
+        self.finish();
+    }
+}
+
+/// One file of the trail.
+#[derive(PartialEq)]
+struct Segment {
+    path: PathBuf,
+    first: u64,
+    packed: bool,
+}
+
+fn path_of(folder: &Path, first: u64) -> PathBuf {
+    folder.join(format!("{first:020}.log"))
+}
+
+fn append_to(path: &Path) -> std::io::Result<File> {
+    OpenOptions::new().append(true).create(true).mode(0o600).open(path)
+}
+
+fn write_lines(path: &Path, lines: &[String]) -> std::io::Result<()> {
+    let mut file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(path)?;
+    for line in lines {
+        writeln!(file, "{line}")?;
+    }
+    file.sync_all()
+}
+
+/// The files in order. Of a file that is there twice (packing was interrupted) the plain one counts.
+fn list(folder: &Path) -> std::io::Result<Vec<Segment>> {
+    let mut files = Vec::new();
+    for entry in std::fs::read_dir(folder)? {
+        let path = entry?.path();
+        let Some(name) = path.file_name().and_then(|name| name.to_str()) else { continue };
+        let (name, packed) = name.strip_suffix(".zst").map_or((name, false), |name| (name, true));
+        let Some(first) = name.strip_suffix(".log").and_then(|first| first.parse().ok()) else { continue };
+        files.push(Segment { path, first, packed });
+    }
+    files.sort_by_key(|file| (file.first, file.packed));
+    files.dedup_by_key(|file| file.first);
+    Ok(files)
+}
+
+/// As [`list`], beside whoever packs: a file that is replaced while the folder is read may be seen under neither name.
+fn list_steady(folder: &Path) -> std::io::Result<Vec<Segment>> {
+    let mut before = list(folder)?;
+    loop {
+        let files = list(folder)?;
+        if files == before {
+            return Ok(files);
+        }
+        before = files;
+    }
+}
+
+/// Cuts what is after the last whole line off a plain file, and gives that line's number.
+fn repair(file: &Segment) -> std::io::Result<u64> {
+    let mut reader = BufReader::new(File::open(&file.path)?);
+    let (mut whole, mut newest) = (0_u64, file.first.saturating_sub(1));
+    let mut line = String::new();
+    loop {
+        line.clear();
+        // A power cut can leave zeros or worse: what isn't text ends the trail as well.
+        match reader.by_ref().take(LINE_BYTES_MAX).read_line(&mut line) {
+            Ok(size) if size > 0 && line.ends_with('\n') => {
+                match line::seq(&line) {
+                    Some(seq) => newest = seq,
+                    None if line.starts_with('#') => {}
+                    None => break,
+                }
+                whole += size as u64;
+            }
+            _ => break,
+        }
+    }
+    let length = std::fs::metadata(&file.path)?.len();
+    if length > whole {
+        tracing::warn!(path = %file.path.display(), bytes = length - whole, "an unfinished line at the end of the audit trail is taken away");
+        OpenOptions::new().write(true).open(&file.path)?.set_len(whole)?;
+    }
+    Ok(newest)
+}
+
+fn last_seq(file: &Segment) -> std::io::Result<u64> {
+    let mut newest = file.first.saturating_sub(1);
+    for line in lines_of(file)? {
+        newest = line::seq(&line?).unwrap_or(newest);
+    }
+    Ok(newest)
+}
+
+/// A file's whole lines, unpacked as they are read.
+fn lines_of(file: &Segment) -> std::io::Result<Lines> {
+    let (plain, packed) = match File::open(&file.path) {
+        // It was packed in this moment.
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound && !file.packed => {
+            (File::open(packed_path(&file.path))?, true)
+        }
+        opened => (opened?, file.packed),
+    };
+    if packed {
+        let unpacked = zstd::stream::read::Decoder::new(plain)?;
+        return Ok(Box::new(BufReader::new(unpacked).lines()));
+    }
+    // The last line may be on its way; up to its newline only.
+    let whole = whole_bytes(&plain)?;
+    Ok(Box::new(BufReader::new(plain.take(whole)).lines()))
+}
+
+/// How many bytes of a file that is being written end with a newline.
+fn whole_bytes(mut file: &File) -> std::io::Result<u64> {
+    let length = file.seek(SeekFrom::End(0))?;
+    let tail = length.min(LINE_BYTES_MAX);
+    file.seek(SeekFrom::Start(length - tail))?;
+    let mut bytes = Vec::new();
+    file.take(tail).read_to_end(&mut bytes)?;
+    file.seek(SeekFrom::Start(0))?;
+    let cut = bytes.iter().rev().position(|byte| *byte == b'\n').unwrap_or(bytes.len());
+    Ok(length.saturating_sub(cut as u64))
+}
+
+fn packed_path(plain: &Path) -> PathBuf {
+    plain.with_extension("log.zst")
+}
+
+/// Replaces a plain file by a packed one, so that one of the two is whole at any moment.
+fn pack(path: &Path) -> std::io::Result<()> {
+    let packed = packed_path(path);
+    let temporary = packed.with_extension("zst.new");
+    let to = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&temporary)?;
+    zstd::stream::copy_encode(File::open(path)?, &to, COMPRESSION_LEVEL)?;
+    to.sync_all()?;
+    std::fs::rename(&temporary, &packed)?;
+    std::fs::remove_file(path)
+}
+
+/// Lets the oldest packed files go until all together are within the bounds. Their age is counted up to the earlier of the times at which the last
+/// two were packed, and not up to now: a host that boots with its clock years ahead must not take all for old.
+fn drop_oldest(folder: &Path, bytes_max: u64) -> std::io::Result<()> {
+    let mut files = Vec::new();
+    for file in list(folder)?.into_iter().filter(|file| file.packed) {
+        let metadata = std::fs::metadata(&file.path)?;
+        files.push((file.path, metadata.len(), metadata.modified()?));
+    }
+    let Some(now) = files.iter().rev().take(2).map(|(.., packed)| *packed).min() else { return Ok(()) };
+    let mut all: u64 = files.iter().map(|(_, bytes, _)| bytes).sum();
+    for (path, bytes, modified) in files {
+        let age = now.duration_since(modified).unwrap_or_default();
+        if all <= bytes_max && age <= AGE_MAX {
+            break;
+        }
+        std::fs::remove_file(&path)?;
+        all -= bytes;
+    }
+    Ok(())
+}
+
+/// The lines of a file.
+type Lines = Box<dyn Iterator<Item = std::io::Result<String>> + Send>;
+
+/// Where whoever has read last has left off: a file that was begun anew for each piece would be read a thousand times.
+#[derive(Default)]
+pub(super) struct LeftOff(Mutex<Option<Place>>);
+
+struct Place {
+    /// What was read began after this entry.
+    after: u64,
+    /// That, in case that not all of it was of use.
+    read: Vec<String>,
+    rest: Lines,
+}
+
+impl std::fmt::Debug for LeftOff {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("LeftOff")
+    }
+}
+
+impl LeftOff {
+    fn place(&self) -> MutexGuard<'_, Option<Place>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The first lines after this entry, `max` at the most, and those that follow them in their file, if that is known.
+    fn after(&self, seq: u64, max: usize) -> Option<(Vec<String>, Lines)> {
+        let upto = |line: &String| line::upto(line).unwrap_or_default();
+        let is_there = |place: &mut Place| {
+            let left = place.read.iter().filter(|line| upto(line) > seq).count();
+            place.after <= seq && place.read.last().is_some_and(|last| seq <= upto(last)) && left <= max
+        };
+        let Place { mut read, rest, .. } = self.place().take_if(is_there)?;
+        read.retain(|line| upto(line) > seq);
+        Some((read, rest))
+    }
+}
+
+/// Up to `max` lines after `seq`, and the number of the first line that there still is.
+pub(super) fn read_after(
+    folder: &Path,
+    left_off: &LeftOff,
+    seq: u64,
+    max: usize,
+) -> std::io::Result<(u64, Vec<String>)> {
+    let files = list_steady(folder)?;
+    let begins = files.first().map_or(1, |file| file.first);
+    // The last file that begins at or before the wanted line, and all later ones.
+    let start = files.partition_point(|file| file.first <= seq + 1).saturating_sub(1);
+    let (found, known) = left_off.after(seq, max).map(|(read, rest)| (read, Ok(rest))).unzip();
+    let mut found: Vec<String> = found.unwrap_or_default();
+    // What comes after that file, or was added to it since, is found from its beginning.
+    for lines in known.into_iter().chain(files.iter().skip(start).map(lines_of)) {
+        let mut lines = lines?;
+        let last = found.last().and_then(|line| line::upto(line)).unwrap_or(seq);
+        while found.len() < max {
+            let Some(line) = lines.next().transpose()? else { break };
+            if line::upto(&line).is_some_and(|upto| upto > last) {
+                found.push(line);
+            }
+        }
+        if found.len() >= max {
+            *left_off.place() = Some(Place { after: seq, read: found.clone(), rest: lines });
+            break;
+        }
+    }
+    Ok((begins, found))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn fill(writer: &mut Writer, numbers: std::ops::RangeInclusive<u64>) {
+        for number in numbers {
+            writer.append(&format!("{number} a line of some length\n"), number).unwrap();
+        }
+    }
+
+    fn numbers(folder: &Path, after: u64, max: usize) -> Vec<u64> {
+        let (_, lines) = read_after(folder, &LeftOff::default(), after, max).unwrap();
+        lines.iter().map(|line| line::upto(line).unwrap()).collect()
+    }
+
+    #[test]
+    fn whoever_reads_on_finds_what_whoever_begins_does() {
+        let folder = tempfile::tempdir().unwrap();
+        let mut writer = Writer::open(folder.path(), 700).unwrap();
+        fill(&mut writer, 1..=60);
+        let left_off = LeftOff::default();
+        let on = |after, max| {
+            let (_, lines) = read_after(folder.path(), &left_off, after, max).unwrap();
+            lines.iter().map(|line| line::upto(line).unwrap()).collect::<Vec<u64>>()
+        };
+        // Not all of a piece is of use to everybody, some go back, and more is written meanwhile.
+        for after in [0, 7, 12, 20, 18, 3, 25, 40, 55, 59, 60] {
+            assert_eq!(on(after, 10), numbers(folder.path(), after, 10), "{after}");
+        }
+        fill(&mut writer, 61..=64);
+        assert_eq!((on(58, 3), on(61, 3), on(64, 3)), (vec![59, 60, 61], vec![62, 63, 64], vec![]));
+    }
+
+    /// Whoever looks for an entry there is to know that it may have been.
+    #[test]
+    fn says_which_lines_are_missing() {
+        let folder = tempfile::tempdir().unwrap();
+        let mut writer = Writer::open(folder.path(), 500).unwrap();
+        fill(&mut writer, 1..=2);
+        writer.append(&format!("{}3 to 7\n", line::MISSING), 7).unwrap();
+        fill(&mut writer, 8..=9);
+        assert_eq!(numbers(folder.path(), 0, 100), [1, 2, 7, 8, 9]);
+        assert_eq!(numbers(folder.path(), 2, 1), [7]);
+        assert_eq!(numbers(folder.path(), 7, 100), [8, 9]);
+    }
+
+    #[test]
+    fn rotates_packs_and_reads_across_files() {
+        let folder = tempfile::tempdir().unwrap();
+        let mut writer = Writer::open(folder.path(), 500).unwrap();
+        fill(&mut writer, 1..=100);
+        writer.packing.finish();
+        assert!(list(folder.path()).unwrap().iter().filter(|file| file.packed).count() > 3);
+        assert_eq!(numbers(folder.path(), 0, 1000), (1..=100).collect::<Vec<_>>());
+        assert_eq!(numbers(folder.path(), 41, 5), vec![42, 43, 44, 45, 46]);
+        assert_eq!(numbers(folder.path(), 100, 5), Vec::<u64>::new());
+    }
+
+    #[test]
+    fn goes_on_where_it_was_and_takes_away_half_a_line() {
+        let folder = tempfile::tempdir().unwrap();
+        let mut writer = Writer::open(folder.path(), 1000).unwrap();
+        fill(&mut writer, 1..=10);
+        writer.append("11 half a li", 10).unwrap();
+        drop(writer);
+        assert_eq!(numbers(folder.path(), 8, 10), vec![9, 10]);
+        let mut writer = Writer::open(folder.path(), 1000).unwrap();
+        assert_eq!(writer.newest(), 10);
+        fill(&mut writer, 11..=12);
+        assert_eq!(numbers(folder.path(), 8, 10), vec![9, 10, 11, 12]);
+    }
+
+    #[test]
+    fn survives_the_end_between_packing_and_the_next_file() {
+        let folder = tempfile::tempdir().unwrap();
+        let mut writer = Writer::open(folder.path(), 200).unwrap();
+        fill(&mut writer, 1..=30);
+        drop(writer);
+        let current = list(folder.path()).unwrap().pop().unwrap();
+        if !current.packed {
+            pack(&current.path).unwrap();
+        }
+        assert_eq!(Writer::open(folder.path(), 200).unwrap().newest(), 30);
+    }
+
+    #[test]
+    fn lines_of_lost_entries_are_put_aside() {
+        for upto in [0, 3, 25, 29] {
+            let folder = tempfile::tempdir().unwrap();
+            let mut writer = Writer::open(folder.path(), 300).unwrap();
+            fill(&mut writer, 1..=30);
+            writer.rewind(upto).unwrap();
+            fill(&mut writer, upto + 1..=upto + 20);
+            drop(writer);
+            assert_eq!(numbers(folder.path(), 0, 1000), (1..=upto + 20).collect::<Vec<_>>());
+            assert_eq!(Writer::open(folder.path(), 300).unwrap().newest(), upto + 20);
+            let lost = std::fs::read_dir(folder.path())
+                .unwrap()
+                .filter(|entry| entry.as_ref().unwrap().path().extension().is_some_and(|end| end == "lost"));
+            assert!(lost.count() > 0);
+        }
+    }
+
+    #[test]
+    fn the_oldest_go_first() {
+        let folder = tempfile::tempdir().unwrap();
+        let mut writer = Writer::open(folder.path(), 300).unwrap();
+        fill(&mut writer, 1..=100);
+        writer.packing.finish();
+        drop_oldest(folder.path(), 300).unwrap();
+        let (begins, lines) = read_after(folder.path(), &LeftOff::default(), 0, 1000).unwrap();
+        assert!(begins > 1);
+        assert_eq!(line::seq(&lines[0]), Some(begins));
+    }
+
+    #[test]
+    fn one_wrong_time_makes_none_old() {
+        let folder = tempfile::tempdir().unwrap();
+        fill(&mut Writer::open(folder.path(), 300).unwrap(), 1..=100);
+        let packed = || list(folder.path()).unwrap().into_iter().filter(|file| file.packed).collect::<Vec<_>>();
+        let all = packed();
+        assert!(all.len() > 2);
+        let now = std::time::SystemTime::now();
+        // So many of the newest were packed now, and the others long ago.
+        for (new, stay) in [(0, all.len()), (1, all.len()), (2, 2)] {
+            for (nth, file) in all.iter().rev().enumerate() {
+                File::open(&file.path).unwrap().set_modified(if nth < new { now } else { now - AGE_MAX * 2 }).unwrap();
+            }
+            Writer::open(folder.path(), 300).unwrap();
+            assert_eq!(packed().len(), stay, "with {new} new ones");
+        }
+    }
+}

@@ -1,0 +1,301 @@
+//! The data folder: for one process at a time, for its owner alone; it counts the starts.
+
+use super::format_stamp::Stamp;
+use crate::engine::state::ENTRY_FORMAT;
+use crate::util::atomic_file;
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::io::Errno;
+use rustix::process::{Pid, PidfdFlags, pidfd_open};
+use std::fs::{DirBuilder, File, OpenOptions};
+use std::io::{Read, Seek, Write};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt};
+use std::path::{Path, PathBuf};
+use std::sync::mpsc;
+use std::time::Duration;
+
+/// How long the lock of a process that is gone may be held by a child that it had just forked: until that becomes its own program, which has
+/// nothing of ours open.
+const LEFT_WITHIN: Duration = Duration::from_secs(10);
+
+/// Why the data folder can't be used. Each message says what would be right.
+#[derive(Debug, thiserror::Error)]
+pub enum FolderError {
+    /// Another process has it.
+    #[error(
+        "the data folder {path} is busy: blixard with pid {pid} is using it; stop that one, or choose another --data"
+    )]
+    InUse {
+        /// The folder.
+        path: PathBuf,
+        /// What the other one wrote into the lock file.
+        pid: String,
+    },
+    /// It belongs to somebody else.
+    #[error(
+        "permission denied: the data folder {path} belongs to uid {owner}, and this is uid {uid}; run as its owner, or choose another --data"
+    )]
+    Owner {
+        /// The folder.
+        path: PathBuf,
+        /// Whose it is.
+        owner: u32,
+        /// Who we are.
+        uid: u32,
+    },
+    /// A file of ours has something else in it.
+    #[error(
+        "{path} is invalid: it should be a number, the count of starts, and is {found:?}; write a number higher than any before"
+    )]
+    Boot {
+        /// The file.
+        path: PathBuf,
+        /// What is in it.
+        found: String,
+    },
+    /// Its stamp names a format that this release does not support.
+    #[error(
+        "invalid version: the data directory {path} has format '{found}', and this blixard supports formats up to \
+         {ENTRY_FORMAT}; nothing was changed: start the release that last used it, or a newer one"
+    )]
+    Format {
+        /// The directory.
+        path: PathBuf,
+        /// The contents of the stamp.
+        found: String,
+    },
+    /// The system refused.
+    #[error("the data folder can't be used: {path}: {error}")]
+    Io {
+        /// The file or folder.
+        path: PathBuf,
+        /// What the system said.
+        error: std::io::Error,
+    },
+}
+
+/// Keeps everybody else from a data folder for as long as the file is open, and changes nothing else there.
+///
+/// # Errors
+/// Its format is not supported, somebody uses it, or the system's.
+pub fn hold(folder: &Path) -> Result<File, FolderError> {
+    Stamp::read(folder)?;
+    lock(folder)
+}
+
+/// The data folder, locked for as long as this lives.
+#[derive(Debug)]
+pub struct DataFolder {
+    path: PathBuf,
+    boot: u64,
+    stamp: Stamp,
+    _lock: File,
+}
+
+impl DataFolder {
+    /// Makes the folder if need be (0700), checks its format, locks it, and counts this start.
+    pub fn open(path: &Path) -> Result<DataFolder, FolderError> {
+        let failed = |error| FolderError::Io { path: path.to_owned(), error };
+        DirBuilder::new().recursive(true).mode(0o700).create(path).map_err(failed)?;
+        let path = path.canonicalize().map_err(failed)?;
+        check_owner(&path)?;
+        let lock = hold(&path)?;
+        // Read again under the lock: the previous holder may have raised it.
+        let stamp = Stamp::read(&path)?;
+        make_private(&path)?;
+        let boot = count_start(&path)?;
+        Ok(DataFolder { path, boot, stamp, _lock: lock })
+    }
+
+    /// Where it is: absolute, without symbolic links.
+    pub fn path(&self) -> &Path {
+        &self.path
+    }
+
+    /// Its format stamp, as it was when the directory was opened.
+    pub fn stamp(&self) -> Stamp {
+        self.stamp.clone()
+    }
+
+    /// Takes this start back, in which nothing was done: the next one has its number, and so finds what this one has found.
+    ///
+    /// # Errors
+    /// The system's.
+    pub fn uncount(self) -> Result<(), FolderError> {
+        write_count(&self.path.join("boot"), self.boot - 1)
+    }
+
+    /// The number of this start: 1 the first time, higher each time.
+    pub fn boot(&self) -> u64 {
+        self.boot
+    }
+}
+
+fn check_owner(path: &Path) -> Result<(), FolderError> {
+    let metadata = std::fs::metadata(path).map_err(|error| FolderError::Io { path: path.to_owned(), error })?;
+    let uid = rustix::process::geteuid().as_raw();
+    if metadata.uid() != uid {
+        return Err(FolderError::Owner { path: path.to_owned(), owner: metadata.uid(), uid });
+    }
+    Ok(())
+}
+
+/// Secrets and guests' disks are in it: nobody else may look.
+fn make_private(path: &Path) -> Result<(), FolderError> {
+    let failed = |error| FolderError::Io { path: path.to_owned(), error };
+    let metadata = std::fs::metadata(path).map_err(failed)?;
+    if metadata.permissions().mode() & 0o077 == 0 {
+        return Ok(());
+    }
+    std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o700)).map_err(failed)
+}
+
+/// Takes the lock; the kernel gives it back when the process ends, however it ends.
+fn lock(folder: &Path) -> Result<File, FolderError> {
+    let path = folder.join("lock");
+    let failed = |error| FolderError::Io { path: path.clone(), error };
+    let opened = OpenOptions::new().read(true).write(true).create(true).truncate(false).mode(0o600).open(&path);
+    let mut file = opened.map_err(failed)?;
+    match file.try_lock() {
+        Ok(()) => {}
+        Err(std::fs::TryLockError::WouldBlock) => {
+            let mut pid = String::new();
+            file.read_to_string(&mut pid).map_err(failed)?;
+            let in_use = || FolderError::InUse { path: folder.to_owned(), pid: pid.trim().to_owned() };
+            if runs(pid.trim()) {
+                return Err(in_use());
+            }
+            file = left_lock(file).ok_or_else(in_use)?.map_err(failed)?;
+            file.rewind().map_err(failed)?;
+        }
+        Err(std::fs::TryLockError::Error(error)) => return Err(failed(error)),
+    }
+    file.set_len(0).and_then(|()| writeln!(file, "{}", std::process::id())).map_err(failed)?;
+    Ok(file)
+}
+
+/// Does a process of this number run? If that can't be told it does.
+fn runs(pid: &str) -> bool {
+    let Some(pid) = pid.parse().ok().and_then(Pid::from_raw) else { return true };
+    match pidfd_open(pid, PidfdFlags::empty()) {
+        Ok(handle) => {
+            let now = Timespec { tv_sec: 0, tv_nsec: 0 };
+            // Readable: it has ended, and its parent has not asked yet.
+            poll(&mut [PollFd::new(&handle, PollFlags::IN)], Some(&now)) != Ok(1)
+        }
+        // There is none, or the number is a thread's by now.
+        Err(error) => !matches!(error, Errno::SRCH | Errno::NOENT),
+    }
+}
+
+/// Waits for a lock that nobody has for long. None: it was not given in time; the thread that waits for it ends with this process.
+fn left_lock(file: File) -> Option<std::io::Result<File>> {
+    let (sender, receiver) = mpsc::sync_channel(1);
+    let waits = std::thread::Builder::new().name("lock".to_owned()).spawn(move || {
+        // Whoever asked may be gone.
+        let _ = sender.send(file.lock().map(|()| file));
+    });
+    if let Err(error) = waits {
+        return Some(Err(error));
+    }
+    receiver.recv_timeout(LEFT_WITHIN).ok()
+}
+
+/// Reads the number of the last start, and writes the next one so that it is there whatever happens after.
+fn count_start(folder: &Path) -> Result<u64, FolderError> {
+    let path = folder.join("boot");
+    let failed = |error| FolderError::Io { path: path.clone(), error };
+    let last = match std::fs::read_to_string(&path) {
+        Ok(text) => match text.trim().parse::<u64>() {
+            Ok(last) if last < u64::MAX => last,
+            _ => return Err(FolderError::Boot { path, found: text.trim().to_owned() }),
+        },
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => 0,
+        Err(error) => return Err(failed(error)),
+    };
+    write_count(&path, last + 1)?;
+    Ok(last + 1)
+}
+
+fn write_count(path: &Path, boot: u64) -> Result<(), FolderError> {
+    let written = atomic_file::replace(path, 0o600, format!("{boot}\n").as_bytes());
+    written.map_err(|error| FolderError::Io { path: path.to_owned(), error })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn counts_its_starts_and_is_private() {
+        let parent = tempfile::tempdir().unwrap();
+        let path = parent.path().join("data");
+        assert_eq!(DataFolder::open(&path).unwrap().boot(), 1);
+        let folder = DataFolder::open(&path).unwrap();
+        assert_eq!(folder.boot(), 2);
+        folder.uncount().unwrap();
+        let folder = DataFolder::open(&path).unwrap();
+        assert_eq!(folder.boot(), 2, "the last one did nothing");
+        assert_eq!(std::fs::metadata(folder.path()).unwrap().permissions().mode() & 0o777, 0o700);
+    }
+
+    #[test]
+    fn is_for_one_at_a_time_and_says_for_whom() {
+        let parent = tempfile::tempdir().unwrap();
+        let _first = DataFolder::open(parent.path()).unwrap();
+        let error = DataFolder::open(parent.path()).unwrap_err().to_string();
+        assert!(error.contains(&format!("pid {}", std::process::id())), "{error}");
+        assert!(error.contains("busy"), "{error}");
+    }
+
+    #[test]
+    fn what_a_killed_one_has_forked_is_waited_for() {
+        let parent = tempfile::tempdir().unwrap();
+        let path = parent.path().to_owned();
+        drop(DataFolder::open(&path).unwrap());
+        let mut gone = std::process::Command::new("true").spawn().unwrap();
+        gone.wait().unwrap();
+        std::fs::write(path.join("lock"), format!("{}\n", gone.id())).unwrap();
+        let held = File::open(path.join("lock")).unwrap();
+        held.try_lock().unwrap();
+        let opening = std::thread::spawn(move || DataFolder::open(&path));
+        // So that it finds the lock taken; it must not matter if it comes later.
+        std::thread::sleep(Duration::from_millis(100));
+        drop(held);
+        let opened = opening.join().unwrap().unwrap();
+        let pid = std::fs::read_to_string(opened.path().join("lock")).unwrap();
+        assert_eq!(pid, format!("{}\n", std::process::id()));
+    }
+
+    #[test]
+    fn a_count_that_is_none_is_refused() {
+        let parent = tempfile::tempdir().unwrap();
+        std::fs::write(parent.path().join("boot"), "three\n").unwrap();
+        let error = DataFolder::open(parent.path()).unwrap_err().to_string();
+        assert!(error.contains("three") && error.contains("invalid"), "{error}");
+        std::fs::write(parent.path().join("boot"), "").unwrap();
+        assert!(DataFolder::open(parent.path()).is_err());
+    }
+
+    #[test]
+    fn a_file_in_its_place_is_an_error_that_names_it() {
+        let parent = tempfile::tempdir().unwrap();
+        let path = parent.path().join("data");
+        std::fs::write(&path, "").unwrap();
+        let error = DataFolder::open(&path).unwrap_err().to_string();
+        assert!(error.contains("data"), "{error}");
+    }
+
+    #[test]
+    fn somebody_elses_is_refused() {
+        let parent = tempfile::tempdir().unwrap();
+        let path = parent.path().join("data");
+        std::fs::create_dir(&path).unwrap();
+        if !rustix::process::geteuid().is_root() {
+            eprintln!("skipped: only root can give a folder to somebody else");
+            return;
+        }
+        std::os::unix::fs::chown(&path, Some(4711), None).unwrap();
+        let error = DataFolder::open(&path).unwrap_err().to_string();
+        assert!(error.contains("uid 4711") && error.contains("permission"), "{error}");
+    }
+}

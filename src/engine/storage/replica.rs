@@ -1,0 +1,358 @@
+//! This node's copy of the state, and how a record changes it: decode, apply, chain. Pure but for its memory.
+
+use crate::engine::failure::Failure;
+use crate::engine::log::{Chain, FormatCheck, Record, Snapshot, Watermark};
+use crate::engine::state::rules::RULES_POSITIONAL;
+use crate::engine::state::{Claim, DecodeError, Entry, EntryId, Event, Outcome, State};
+use bytes::{BufMut, BytesMut};
+use serde::{Serialize, Serializer};
+use std::sync::Arc;
+use xxhash_rust::xxh3::Xxh3Default;
+
+/// First bytes of a snapshot: what it is and in which format.
+const SNAPSHOT_MAGIC: &[u8; 8] = b"blxsnap4";
+const SNAPSHOT_MAGIC_OF_ANY_VERSION: &[u8] = b"blxsnap";
+
+/// The state after `seq` records whose hashes chain up to `chain`.
+#[derive(Debug, Clone)]
+pub(crate) struct Replica {
+    pub(crate) state: Arc<State>,
+    pub(crate) seq: u64,
+    /// `chain(n) = XXH3(chain(n-1) ‖ record n)`, and zeros for n = 0. Two copies with the same chain have seen the same log.
+    pub(crate) chain: Chain,
+    /// The same over the records and what was decided about each, see [`decided`]. Two copies with the same digest are the same.
+    pub(crate) digest: Chain,
+}
+
+/// Why a copy can't go on with what the log has. Each is a sentence.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum Unreadable {
+    /// Another version of blixard has written it: nothing is wrong with it.
+    #[error("{0}")]
+    Version(String),
+    /// It is not what was written.
+    #[error("{0}")]
+    Damaged(String),
+}
+
+impl From<Unreadable> for Failure {
+    fn from(error: Unreadable) -> Failure {
+        match error {
+            Unreadable::Version(what) => Failure::Version(what),
+            Unreadable::Damaged(what) => Failure::Other(what),
+        }
+    }
+}
+
+impl Unreadable {
+    fn new(error: DecodeError, what: std::fmt::Arguments<'_>) -> Unreadable {
+        let sentence = format!("{what} can't be read: {error}");
+        match error {
+            DecodeError::UnknownFormat { .. } | DecodeError::UnknownRules { .. } => Unreadable::Version(sentence),
+            DecodeError::Damaged(_) => Unreadable::Damaged(sentence),
+        }
+    }
+}
+
+fn hash<const PARTS: usize>(parts: [&[u8]; PARTS]) -> Chain {
+    let mut hasher = Xxh3Default::new();
+    for part in parts {
+        hasher.update(part);
+    }
+    hasher.digest128().to_be_bytes()
+}
+
+/// What was decided about an entry, as bytes: what each command did, or which errno the entry was refused with and for which command; and
+/// what happened to what. The sentences are not in it. They are for people, and a release that words one better decides nothing else: its
+/// nodes must agree with those that are not upgraded yet.
+fn decided(outcome: &Outcome, events: &[Event], into: &mut Vec<u8>) -> Result<(), String> {
+    let outcome = outcome.as_ref().map_err(|refusal| (refusal.code, refusal.nth));
+    let mut buffer = std::mem::take(into);
+    buffer.clear();
+    *into = postcard::to_extend(&(outcome, Wordless(events)), buffer).map_err(|error| error.to_string())?;
+    Ok(())
+}
+
+/// Events without their sentences.
+struct Wordless<'a>(&'a [Event]);
+
+impl Serialize for Wordless<'_> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let events = self.0.iter();
+        serializer.collect_seq(events.map(|Event { seq, at, subject, what }| (seq, at, subject, what.without_words())))
+    }
+}
+
+/// What a node says of the digest that it has after so many records.
+pub(crate) fn claim(seq: u64, digest: &Chain) -> Claim {
+    let (first, _) = digest.split_first_chunk::<8>().map_or(([0; 8], [].as_slice()), |(first, rest)| (*first, rest));
+    Claim { seq, digest: u64::from_be_bytes(first) }
+}
+
+/// The snapshot that a log begins with which goes on from this state and has none of its records, and the chain up to there: its own, as
+/// no other log has these records.
+pub fn first_snapshot(state: &State) -> (Snapshot, Chain) {
+    let chain = hash([&state.encode()]);
+    let replica = Replica { state: Arc::new(state.clone()), seq: state.seq(), chain, digest: chain };
+    (replica.snapshot(), chain)
+}
+
+/// What one record did.
+#[derive(Debug)]
+pub(crate) struct Step {
+    pub(crate) seq: u64,
+    /// See [`Replica::chain`], up to this record.
+    pub(crate) chain: Chain,
+    /// See [`Replica::digest`], up to this record.
+    pub(crate) digest: Chain,
+    pub(crate) entry: Entry,
+    /// The entry had been applied before: appended twice, it took effect once.
+    pub(crate) repeated: bool,
+    pub(crate) outcome: Outcome,
+    pub(crate) events: Vec<Event>,
+}
+
+impl Replica {
+    /// Before the first record.
+    pub(crate) fn new() -> Self {
+        Replica { state: Arc::new(State::new()), seq: 0, chain: Chain::default(), digest: Chain::default() }
+    }
+
+    /// The records that come next, if they have this format or an older one. An entry that can't be read is not gone on without.
+    pub(crate) fn take(&mut self, records: &[Record], newest_format: u8) -> Result<Vec<Step>, Unreadable> {
+        let steps = match records {
+            [_one] => self.take_each(records, newest_format),
+            _ => self.take_batch(records, newest_format),
+        }?;
+        // The entry that raises the rules has an old format, but the decisions after it need the new release.
+        let supported = self.state.check_rules_upto(newest_format);
+        supported.map_err(|error| Unreadable::new(error, format_args!("the log up to entry {}", self.seq)))?;
+        Ok(steps)
+    }
+
+    fn take_batch(&mut self, records: &[Record], newest_format: u8) -> Result<Vec<Step>, Unreadable> {
+        let before = self.clone();
+        let mut state = State::clone(&self.state);
+        let mut steps = Vec::with_capacity(records.len());
+        let mut decided = Vec::new();
+        for record in records {
+            let entry = self.entry(record, newest_format)?;
+            let repeated = has_applied(&state, entry.id);
+            let Some((outcome, events)) = state.apply_onto(record.seq, &entry) else {
+                *self = before;
+                return self.take_each(records, newest_format);
+            };
+            steps.push(self.step(record, entry, repeated, (outcome, events), &mut decided)?);
+        }
+        self.state = Arc::new(state);
+        Ok(steps)
+    }
+
+    /// The same, with a way back from each: if one of them is refused, or there are no others.
+    fn take_each(&mut self, records: &[Record], newest_format: u8) -> Result<Vec<Step>, Unreadable> {
+        let mut decided = Vec::new();
+        let take = |record: &Record| {
+            let entry = self.entry(record, newest_format)?;
+            let repeated = has_applied(&self.state, entry.id);
+            let (state, outcome, events) = self.state.apply(record.seq, &entry);
+            self.state = Arc::new(state);
+            self.step(record, entry, repeated, (outcome, events), &mut decided)
+        };
+        records.iter().map(take).collect()
+    }
+
+    fn entry(&self, record: &Record, newest_format: u8) -> Result<Entry, Unreadable> {
+        let seq = record.seq;
+        if seq != self.seq + 1 {
+            return Err(Unreadable::Damaged(format!("record {seq} came where record {} was due", self.seq + 1)));
+        }
+        Entry::decode_upto(&record.bytes, newest_format)
+            .map_err(|error| Unreadable::new(error, format_args!("entry {seq} of the log")))
+    }
+
+    /// What a record did, with the chains up to it. `bytes` is room for what was decided: one for many records.
+    fn step(
+        &mut self,
+        record: &Record,
+        entry: Entry,
+        repeated: bool,
+        (outcome, events): (Outcome, Vec<Event>),
+        bytes: &mut Vec<u8>,
+    ) -> Result<Step, Unreadable> {
+        self.seq = record.seq;
+        self.chain = hash([&self.chain, &record.bytes]);
+        decided(&outcome, &events, bytes).map_err(Unreadable::Damaged)?;
+        self.digest = hash([&self.digest, &self.chain, bytes]);
+        Ok(Step { seq: self.seq, chain: self.chain, digest: self.digest, entry, repeated, outcome, events })
+    }
+
+    /// The watermark after the last record.
+    pub(crate) fn watermark(&self) -> Watermark {
+        let digest = (self.state.rules() > RULES_POSITIONAL).then_some(self.digest);
+        Watermark { seq: self.seq, chain: self.chain, digest }
+    }
+
+    /// As a snapshot.
+    pub(crate) fn snapshot(&self) -> Snapshot {
+        let state = self.state.encode();
+        let mut bytes = BytesMut::with_capacity(SNAPSHOT_MAGIC.len() + 2 * size_of::<Chain>() + state.len());
+        bytes.put_slice(SNAPSHOT_MAGIC);
+        bytes.put_slice(&self.chain);
+        bytes.put_slice(&self.digest);
+        bytes.put_slice(&state);
+        Snapshot { seq: self.seq, bytes: bytes.freeze() }
+    }
+
+    /// From a snapshot.
+    pub(crate) fn from_snapshot(snapshot: &Snapshot) -> Result<Self, Unreadable> {
+        let (chain, digest, state) = split_snapshot(snapshot)?;
+        let state = State::decode(state).map_err(|error| unreadable_snapshot(snapshot, error))?;
+        Ok(Replica { state: Arc::new(state), seq: snapshot.seq, chain, digest })
+    }
+}
+
+/// The chain, the digest and the encoded state.
+fn split_snapshot(snapshot: &Snapshot) -> Result<(Chain, Chain, &[u8]), Unreadable> {
+    let damaged = |why: &str| unreadable_snapshot(snapshot, DecodeError::Damaged(why.to_owned()));
+    let body = match snapshot.bytes.strip_prefix(SNAPSHOT_MAGIC) {
+        Some(body) => body,
+        None if snapshot.bytes.starts_with(SNAPSHOT_MAGIC_OF_ANY_VERSION) => {
+            return Err(Unreadable::Version(format!("the snapshot of record {} has an unknown format", snapshot.seq)));
+        }
+        None => return Err(damaged("it does not begin as one")),
+    };
+    let (chain, body) = body.split_first_chunk().ok_or_else(|| damaged("it is too short"))?;
+    let (digest, state) = body.split_first_chunk().ok_or_else(|| damaged("it is too short"))?;
+    Ok((*chain, *digest, state))
+}
+
+fn unreadable_snapshot(snapshot: &Snapshot, error: DecodeError) -> Unreadable {
+    Unreadable::new(error, format_args!("the snapshot of record {}", snapshot.seq))
+}
+
+/// The formats of a node that supports the rules up to this number. Damage is left for the replay to report.
+#[derive(Debug, Clone, Copy)]
+pub struct SupportedFormats(pub u8);
+
+impl FormatCheck for SupportedFormats {
+    fn check_record(&self, record: &Record) -> Result<(), String> {
+        let Some(format) = record.bytes.first() else { return Ok(()) };
+        Entry::check_format(*format, self.0)
+            .map_err(|error| Unreadable::new(error, format_args!("entry {} of the log", record.seq)).to_string())
+    }
+
+    fn check_snapshot(&self, head: &Snapshot) -> Result<(), String> {
+        match split_snapshot(head) {
+            Ok((_, _, [format, ..])) => {
+                State::check_format(*format, self.0).map_err(|error| unreadable_snapshot(head, error).to_string())
+            }
+            Err(Unreadable::Version(what)) => Err(what),
+            Ok(_) | Err(Unreadable::Damaged(_)) => Ok(()),
+        }
+    }
+}
+
+fn has_applied(state: &State, id: EntryId) -> bool {
+    state.last_of(id.node).is_some_and(|last| (id.boot, id.n) <= last)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::engine::state::{By, Command, ENTRY_FORMAT, NodeId, Reply, Role, Subject, VmId, What};
+    use crate::text::{Code, Refusal};
+    use crate::util::clock::HybridTime;
+
+    fn decided(outcome: &Outcome, events: &[Event]) -> Vec<u8> {
+        let mut bytes = b"what was there".to_vec();
+        super::decided(outcome, events, &mut bytes).unwrap();
+        bytes
+    }
+
+    fn event(what: What) -> Event {
+        Event { seq: 7, at: HybridTime::from_millis(1_000), subject: Subject::Vm(VmId(1)), what }
+    }
+
+    #[test]
+    fn what_is_decided_has_no_words() {
+        let refused = |sentence: &str| decided(&Err(Refusal::busy(sentence).of_nth(1)), &[]);
+        assert_eq!(refused("busy: it runs"), refused("busy: it is running; stop it first"));
+        let happened = |what| decided(&Ok(vec![Reply::Done]), &[event(what)]);
+        for what in [What::Failed, What::Trouble, What::Waiting] {
+            assert_eq!(happened(what("no room".into())), happened(what("no node has room".into())));
+        }
+    }
+
+    #[test]
+    fn many_at_once_are_what_they_are_one_by_one() {
+        let text = str::to_owned;
+        let init = Command::Init {
+            cluster: text("c"),
+            node: text("alpha"),
+            admin: text("root"),
+            admin_uid: 0,
+            rules: Some(ENTRY_FORMAT),
+        };
+        let user = |name: &str| Command::UserNew { name: text(name), role: Role::Viewer, uid: None };
+        // The fourth is refused after its first command has taken effect; the fifth comes twice.
+        let all = [
+            vec![init],
+            vec![user("a")],
+            vec![user("b"), user("c")],
+            vec![user("d"), user("a")],
+            vec![user("d")],
+            vec![user("d")],
+            vec![user("e")],
+        ];
+        let records: Vec<Record> = (1..)
+            .zip(all)
+            .map(|(seq, commands)| {
+                let id = EntryId { node: NodeId(1), boot: 1, n: if seq > 5 { seq - 1 } else { seq } };
+                let by = if seq == 1 { By::Agent } else { By::User(text("root")) };
+                let entry = Entry { id, at: HybridTime::from_millis(seq), by, commands };
+                Record { seq, bytes: entry.encode().into() }
+            })
+            .collect();
+        let (mut at_once, mut each) = (Replica::new(), Replica::new());
+        for upto in [3, 7] {
+            let new = &records[usize::try_from(at_once.seq).unwrap()..upto];
+            let done = at_once.take(new, ENTRY_FORMAT).unwrap();
+            assert!(new.iter().zip(done).all(|(record, done)| {
+                let one = each.take_each(std::slice::from_ref(record), ENTRY_FORMAT).unwrap().remove(0);
+                (one.seq, one.chain, one.digest, one.repeated) == (done.seq, done.chain, done.digest, done.repeated)
+                    && (one.outcome, one.events) == (done.outcome, done.events)
+            }));
+            assert_eq!(at_once.state, each.state);
+        }
+        assert_eq!(at_once.state.users().count(), 6, "root and a to e");
+    }
+
+    #[test]
+    fn everything_else_is_in_it() {
+        let refusal = |code, nth| Err(Refusal { code, sentence: String::new(), nth });
+        let vm = |what| vec![event(what)];
+        let node = |name: &str| Event { subject: Subject::Node(NodeId(1), name.into()), ..event(What::Up) };
+        let all: Vec<(Outcome, Vec<Event>)> = vec![
+            (Ok(vec![Reply::Done]), vec![]),
+            (Ok(vec![Reply::Unchanged]), vec![]),
+            (Ok(vec![Reply::Created(1)]), vec![]),
+            (Ok(vec![Reply::Created(2)]), vec![]),
+            (refusal(Code::Busy, None), vec![]),
+            (refusal(Code::Busy, Some(0)), vec![]),
+            (refusal(Code::Busy, Some(1)), vec![]),
+            (refusal(Code::Denied, None), vec![]),
+            (Ok(vec![]), vm(What::Failed("".into()))),
+            (Ok(vec![]), vm(What::Trouble("".into()))),
+            (Ok(vec![]), vm(What::Waiting("".into()))),
+            (Ok(vec![]), vm(What::Starting { generation: 1 })),
+            (Ok(vec![]), vm(What::Starting { generation: 2 })),
+            (Ok(vec![]), vm(What::Moving("alpha".into()))),
+            (Ok(vec![]), vm(What::Moving("beta".into()))),
+            (Ok(vec![]), vec![node("alpha")]),
+            (Ok(vec![]), vec![node("beta")]),
+        ];
+        let texts: std::collections::BTreeSet<Vec<u8>> =
+            all.iter().map(|(outcome, events)| decided(outcome, events)).collect();
+        assert_eq!(texts.len(), all.len());
+    }
+}

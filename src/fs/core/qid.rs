@@ -1,0 +1,97 @@
+//! Places packed into 64 bits: the qid.path of 9P and the inode number of FUSE, the same on every node and after restarts.
+//!
+//! ```text
+//!   63     56 55     48 47                          0
+//!   ┌────────┬─────────┬─────────────────────────────┐
+//!   │ kind   │ file    │ object                      │
+//!   └────────┴─────────┴─────────────────────────────┘
+//! ```
+//! The root directory is kind 0, file 0, object 1: the number 1 that FUSE wants. Its files are of object 1, too. A kind's own directory
+//! and files are of object 0, which no object has. File 0 is the directory itself, [`LINK`] the link with the object's name.
+//!
+//! A member of an object's subdirectory (`vms/7/exec/N`) and the member's files need two numbers. Their places have
+//! bit 62 set, and bits 47 to 0 are split into the member (20 bits) and the object (28 bits).
+
+use super::tree::Place;
+
+/// The root's kind.
+pub(crate) const ROOT: u8 = 0;
+/// The file number of the link with an object's name.
+pub(crate) const LINK: u8 = 255;
+/// Objects have 48 bits.
+const OBJECT_MASK: u64 = (1 << 48) - 1;
+/// The bit of the kind that marks the place of a member.
+const MEMBER_FLAG: u8 = 1 << 6;
+/// The width of the object in the place of a member.
+const PARENT_BITS: u32 = 28;
+/// The highest number of an object that can have members.
+pub(super) const PARENT_MAX: u64 = (1 << PARENT_BITS) - 1;
+/// The highest number of a member.
+pub(crate) const MEMBER_MAX: u64 = OBJECT_MASK >> PARENT_BITS;
+
+/// A place taken apart.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Parts {
+    /// Which directory of the root; [`ROOT`] for the root.
+    pub(crate) kind: u8,
+    /// Which file of its table; 0 for the directory itself.
+    pub(crate) file: u8,
+    /// Which object; 0 for the kind itself.
+    pub(crate) object: u64,
+    /// Which member of the object's subdirectory; 0 for none.
+    pub(crate) member: u64,
+}
+
+impl Parts {
+    /// The place of an object's file, or of the object's directory if `file` is 0.
+    pub(crate) fn new(kind: u8, file: u8, object: u64) -> Parts {
+        Parts { kind, file, object, member: 0 }
+    }
+
+    pub(crate) fn of(place: Place) -> Parts {
+        let [kind, file, ..] = place.0.to_be_bytes();
+        let low = place.0 & OBJECT_MASK;
+        match kind & MEMBER_FLAG {
+            0 => Parts::new(kind, file, low),
+            _ => Parts { kind: kind & !MEMBER_FLAG, file, object: low & PARENT_MAX, member: low >> PARENT_BITS },
+        }
+    }
+
+    pub(crate) fn pack(self) -> Place {
+        let (kind, low) = match self.member {
+            0 => (self.kind, self.object),
+            member => (self.kind | MEMBER_FLAG, member << PARENT_BITS | self.object),
+        };
+        Place(u64::from(kind) << 56 | u64::from(self.file) << 48 | low & OBJECT_MASK)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+
+    #[test]
+    fn the_root_is_1() {
+        assert_eq!(Parts::of(Place::ROOT), Parts::new(ROOT, 0, 1));
+    }
+
+    proptest! {
+        #[test]
+        fn places_are_unique(kind in 0..MEMBER_FLAG, file: u8, object in 0_u64..1 << 48) {
+            let parts = Parts::new(kind, file, object);
+            prop_assert_eq!(Parts::of(parts.pack()), parts);
+        }
+
+        #[test]
+        fn places_of_members_are_unique(
+            kind in 0..MEMBER_FLAG,
+            file: u8,
+            object in 1..=PARENT_MAX,
+            member in 1..=MEMBER_MAX,
+        ) {
+            let parts = Parts { kind, file, object, member };
+            prop_assert_eq!(Parts::of(parts.pack()), parts);
+        }
+    }
+}

@@ -1,0 +1,52 @@
+//! `vms/ID/stats` and `nodes/NAME/stats`: what moves by itself, made when it is read, asked of the node that knows.
+
+use super::server::Server;
+use super::streams::{self, Piece, Range, Stream};
+use super::table::Asked;
+use super::tree::{Handle, OpenMode};
+use crate::engine::state::VmId;
+use crate::fs::forward;
+use crate::text::{Refusal, kv::KeyValues};
+use futures::future::BoxFuture;
+use std::sync::Arc;
+
+fn print(lines: impl IntoIterator<Item = (&'static str, String)>) -> String {
+    lines.into_iter().fold(KeyValues::new(), |text, (key, value)| text.line(key, value)).print()
+}
+
+/// Of a VM.
+pub(crate) fn of_vm(asked: &Asked<'_>, how: OpenMode) -> Result<Arc<dyn Handle>, Refusal> {
+    if let Some(elsewhere) = forward::of_vm(asked, "stats", how, forward::ANSWERS_WITHIN)? {
+        return Ok(elsewhere);
+    }
+    let (server, vm) = (asked.server.clone(), VmId(asked.object));
+    let source = Box::new(move |range: Range| -> BoxFuture<'static, _> {
+        let stats = server.host().vm_stats(vm);
+        Box::pin(async move { Ok(Piece { text: print(stats.await?).into(), upto: range.after, part: 0, end: true }) })
+    });
+    Ok(Arc::new(Stream::new(asked, how, 0, source)))
+}
+
+/// How this node is among the others: its own status has that, too.
+fn in_raft(server: &Server) -> impl Iterator<Item = (&'static str, String)> + use<> {
+    let health = server.engine().health();
+    let quorum = if health.quorum { "yes" } else { "no" };
+    let offset = server.host().status().into_iter().find(|(key, _)| key == "clock-offset");
+    let lines = [
+        ("raft-role", health.role.to_string()),
+        ("raft-term", health.term.to_string()),
+        ("raft-lag", health.lag.to_string()),
+        ("quorum", quorum.to_owned()),
+    ];
+    lines.into_iter().chain(offset.map(|(_, offset)| ("clock-offset", offset)))
+}
+
+/// Of a node.
+pub(crate) fn of_node(asked: &Asked<'_>, how: OpenMode) -> Result<Arc<dyn Handle>, Refusal> {
+    if let Some(elsewhere) = forward::of_node(asked, "stats", how)? {
+        return Ok(elsewhere);
+    }
+    let server = asked.server.clone();
+    let stats = move || server.host().node_stats().map(|lines| print(lines.into_iter().chain(in_raft(&server))));
+    Ok(streams::text(asked, how, stats))
+}

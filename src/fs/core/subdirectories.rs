@@ -1,0 +1,177 @@
+//! Directories inside an object, such as `vms/ID/exec`. Each has fixed files and a changing set of members. A member is
+//! a directory with fixed files of its own.
+
+use super::qid::{MEMBER_MAX, PARENT_MAX, Parts};
+use super::server::{At, Server};
+use super::table::{File, Object};
+use super::tree::{Caller, DirEntry, Kind, Place, gone};
+use crate::engine::state::State;
+use crate::text::Refusal;
+
+/// All subdirectories, ordered by number within a kind.
+static SUBDIRECTORIES: &[&Subdirectory] = &[&crate::fs::vms::exec::DIRECTORY];
+
+/// The readdir cookies of subdirectories follow those of the object's files.
+const COOKIES_FROM: u64 = 1 << 8;
+
+/// The table of one subdirectory. Its number and the numbers of all its files share one range with the files of the
+/// object.
+pub(crate) struct Subdirectory {
+    /// The number of the kind whose objects have it.
+    pub(crate) kind: u8,
+    /// Its file number, which its members' directories have too.
+    pub(crate) number: u8,
+    pub(crate) name: &'static str,
+    pub(crate) files: &'static [File],
+    /// Stands for a member's name in the README.
+    pub(crate) member_label: &'static str,
+    pub(crate) member_files: &'static [File],
+    /// The numbers and names of the members that the caller sees, ordered by number.
+    pub(crate) members: fn(&Scope<'_>) -> Vec<(u64, String)>,
+    /// The number of the member with this name.
+    pub(crate) find: fn(&Scope<'_>, &str) -> Option<u64>,
+    /// The name of the member with this number, if the caller sees it.
+    pub(crate) member_name: fn(&Scope<'_>, u64) -> Option<String>,
+}
+
+/// The context of a look-up of members.
+pub(crate) struct Scope<'a> {
+    pub(crate) server: &'a Server,
+    pub(crate) state: &'a State,
+    pub(crate) who: &'a Caller,
+    pub(crate) object: u64,
+}
+
+/// The subdirectories that each object of a kind has.
+pub(crate) fn of_kind(kind: u8) -> impl Iterator<Item = &'static Subdirectory> {
+    SUBDIRECTORIES.iter().copied().filter(move |directory| directory.kind == kind)
+}
+
+/// The subdirectory that a place is, or lies in.
+pub(super) fn containing(parts: Parts) -> Option<&'static Subdirectory> {
+    of_kind(parts.kind).filter(|_| parts.object != 0).find(|directory| {
+        let mut files = directory.files.iter().chain(directory.member_files);
+        directory.number == parts.file || files.any(|file| file.number == parts.file)
+    })
+}
+
+/// The subdirectory of an object with this name.
+pub(crate) fn find(object: Parts, name: &str) -> Option<Place> {
+    let directory = of_kind(object.kind).find(|directory| directory.name == name)?;
+    Some(Parts { file: directory.number, ..object }.pack())
+}
+
+/// Lists the subdirectories of an object after a cookie.
+pub(super) fn visit_all(object: Parts, after: u64, visit: &mut dyn FnMut(DirEntry) -> bool) {
+    let entries = of_kind(object.kind).map(|directory| DirEntry {
+        name: directory.name.to_owned(),
+        place: Parts { file: directory.number, ..object }.pack(),
+        kind: Kind::Directory,
+        cookie: COOKIES_FROM + u64::from(directory.number),
+    });
+    entries.filter(|entry| entry.cookie > after).all(visit);
+}
+
+impl Subdirectory {
+    /// The files of the subdirectory or of a member, whichever `parts` lies in.
+    fn files_at(&self, parts: Parts) -> &'static [File] {
+        if parts.member == 0 { self.files } else { self.member_files }
+    }
+
+    /// Resolves a place for which [`containing`] returned this subdirectory.
+    pub(crate) fn at(
+        &'static self,
+        server: &Server,
+        state: &State,
+        who: &Caller,
+        parts: Parts,
+        object: Object,
+    ) -> Result<At, Refusal> {
+        let member = match parts.member {
+            0 => None,
+            member => {
+                let scope = Scope { server, state, who, object: parts.object };
+                Some((self.member_name)(&scope, member).ok_or_else(gone)?)
+            }
+        };
+        if parts.file == self.number {
+            return Ok(At::Subdirectory(self, object, member));
+        }
+        let file = self.files_at(parts).iter().find(|file| file.number == parts.file).ok_or_else(gone)?;
+        Ok(At::File(file, parts.object, Some(object)))
+    }
+
+    /// Looks up a name in the subdirectory or in a member.
+    pub(crate) fn walk(
+        &self,
+        server: &Server,
+        state: &State,
+        who: &Caller,
+        directory: Parts,
+        name: &str,
+    ) -> Result<Place, Refusal> {
+        let files = self.files_at(directory);
+        if let Some(file) = files.iter().find(|file| file.name == name) {
+            return Ok(Parts { file: file.number, ..directory }.pack());
+        }
+        let scope = Scope { server, state, who, object: directory.object };
+        let member = if directory.member == 0 { (self.find)(&scope, name) } else { None };
+        member.and_then(|member| member_place(directory, member)).ok_or_else(|| Server::not_found(name, files))
+    }
+
+    /// Lists the subdirectory or a member after a cookie.
+    pub(crate) fn visit(
+        &self,
+        server: &Server,
+        state: &State,
+        who: &Caller,
+        directory: Parts,
+        after: u64,
+        visit: &mut dyn FnMut(DirEntry) -> bool,
+    ) {
+        if !Server::visit_files(self.files_at(directory), directory, after, visit) || directory.member != 0 {
+            return;
+        }
+        let members = (self.members)(&Scope { server, state, who, object: directory.object });
+        let entries = members.into_iter().filter_map(|(member, name)| {
+            let place = member_place(directory, member)?;
+            Some(DirEntry { name, place, kind: Kind::Directory, cookie: Server::OBJECTS_FROM + member })
+        });
+        entries.filter(|entry| entry.cookie > after).all(visit);
+    }
+
+    /// The parent of a place for which [`containing`] returned this subdirectory.
+    pub(crate) fn parent(&self, parts: Parts) -> Place {
+        match parts {
+            Parts { file, .. } if file != self.number => Parts { file: self.number, ..parts },
+            Parts { member: 0, .. } => Parts { file: 0, ..parts },
+            _ => Parts { member: 0, ..parts },
+        }
+        .pack()
+    }
+}
+
+/// None if the numbers do not fit into a place.
+fn member_place(directory: Parts, member: u64) -> Option<Place> {
+    let fits = directory.object <= PARENT_MAX && (1..=MEMBER_MAX).contains(&member);
+    fits.then(|| Parts { member, ..directory }.pack())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fs::root::KINDS;
+    use std::collections::BTreeSet;
+
+    #[test]
+    fn no_file_number_is_used_twice_within_an_object() {
+        for kind in KINDS {
+            let mut numbers: Vec<u8> = kind.object_files.iter().map(|file| file.number).collect();
+            for directory in of_kind(kind.number) {
+                numbers.push(directory.number);
+                numbers.extend(directory.files.iter().chain(directory.member_files).map(|file| file.number));
+            }
+            assert_eq!(numbers.iter().collect::<BTreeSet<_>>().len(), numbers.len(), "{}", kind.name);
+        }
+    }
+}

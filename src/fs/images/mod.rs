@@ -1,0 +1,163 @@
+//! `/images`: what VMs boot from.
+
+mod data;
+mod new;
+
+use super::core::streams;
+use super::core::table::{Asked, Content, File, Kind, Object};
+use super::core::tree::{Handle, OpenMode};
+use super::core::verbs::{Act, Attributes, Verb};
+use crate::engine::state::image::Import;
+use crate::engine::state::{Command, Image, ImageId, Kind as Entity, NodeId, State};
+use crate::text::{Refusal, columns::Table, kv::KeyValues, size, time::rfc3339};
+use std::sync::Arc;
+
+static FILES: &[File] = &[
+    File { number: 1, name: "list", content: Content::Text(list), help: "one line an image" },
+    File {
+        number: 2,
+        name: "new",
+        content: Content::New(&new::MAKER),
+        help: "write attributes to import a disk image",
+    },
+];
+
+static OBJECT_FILES: &[File] = &[
+    File { number: 1, name: "ctl", content: Content::Ctl(VERBS), help: "verbs; reading it shows them" },
+    File { number: 2, name: "status", content: Content::Live(status), help: "key value lines" },
+    File {
+        number: 3,
+        name: "data",
+        content: Content::Blob(&data::DATA),
+        help: "an imported image's file; copy it here",
+    },
+    File {
+        number: 4,
+        name: "wait",
+        content: Content::Stream(wait, None),
+        help: "blocks during the import; then ready or failed",
+    },
+];
+
+fn by_id(state: &State, id: u64) -> Option<&Image> {
+    state.image(ImageId(id))
+}
+
+pub(super) static KIND: Kind = Kind {
+    number: 4,
+    name: "images",
+    within: None,
+    files: FILES,
+    object_files: OBJECT_FILES,
+    numbered: false,
+    find: |state, name| state.image_named(name).map(|i| i.id.0),
+    object: |state, id| {
+        let image = by_id(state, id)?;
+        Some(Object {
+            name: Some(image.name.clone()),
+            owner: image.import.as_ref().map(|import| import.owner.clone()),
+            changed: image.changed,
+            changed_seq: image.changed_seq,
+        })
+    },
+    after: |state, after| {
+        let images = state.images().map(|image| (image.id.0, Some(image.name.as_str())));
+        let mut later: Vec<_> = images.filter(|(id, _)| *id > after).collect();
+        later.sort_unstable();
+        Box::new(later.into_iter())
+    },
+    linked_after: |_, _| Box::new(std::iter::empty()),
+    entity: Entity::Image,
+    delete: |state, id| by_id(state, id).map(|i| Command::ImageForget { name: i.name.clone() }),
+};
+
+static VERBS: &[Verb] = &[
+    Verb {
+        name: "delete",
+        attributes: &[],
+        help: "delete it unless a VM uses it; the files of a kernel image stay, and the next scan finds them again",
+        act: Act::Command(|asked, _| Ok(Command::ImageForget { name: image(asked)?.name.clone() })),
+    },
+    Verb {
+        name: "set",
+        attributes: &["size"],
+        help: "give the size of an upload that was requested with size=later, before closing data",
+        act: Act::Command(set),
+    },
+];
+
+fn set(asked: &Asked<'_>, attributes: &Attributes<'_>) -> Result<Command, Refusal> {
+    let missing = || Refusal::invalid("invalid set: size= is missing");
+    let size_bytes = attributes.parsed("size", size::parse)?.ok_or_else(missing)?;
+    Ok(Command::ImageSetSize { name: image(asked)?.name.clone(), size_bytes })
+}
+
+fn wait(asked: &Asked<'_>, how: OpenMode) -> Result<Arc<dyn Handle>, Refusal> {
+    streams::one_line(asked, how, |state, id| match by_id(state, id) {
+        None => Some(streams::DELETED.to_owned()),
+        Some(image) if image.import.as_ref().is_some_and(Import::is_active) => None,
+        Some(image) => Some(image.state_word().to_owned()),
+    })
+}
+
+/// None until an import has detected it.
+fn format(image: &Image) -> Option<String> {
+    match image.import {
+        None => Some("kernel".to_owned()),
+        Some(_) => image.disk.as_ref().map(|disk| disk.format.to_string()),
+    }
+}
+
+fn image<'a>(asked: &'a Asked<'_>) -> Result<&'a Image, Refusal> {
+    by_id(asked.state, asked.object).ok_or_else(super::core::tree::gone)
+}
+
+/// The names of some nodes.
+fn names<'a>(state: &State, nodes: impl Iterator<Item = &'a NodeId>) -> String {
+    let names = nodes.filter_map(|id| state.node(*id)).map(|node| node.name.as_str());
+    names.collect::<Vec<_>>().join(",")
+}
+
+fn status(asked: &Asked<'_>) -> Result<String, Refusal> {
+    let image = image(asked)?;
+    let (disk, import) = (image.disk.as_ref(), image.import.as_ref());
+    let importer = import.filter(|import| import.is_active()).map(|import| &import.node);
+    let progress = asked.server.image_store().and_then(|store| store.progress(image));
+    let text = KeyValues::new()
+        .line("id", image.id)
+        .line("name", &image.name)
+        .line("size", size::print(image.size_bytes))
+        .line("sha256", &image.sha256)
+        .line("nodes", names(asked.state, image.nodes.iter()))
+        .maybe("other-files", Some(names(asked.state, image.others.keys())).filter(|names| !names.is_empty()))
+        .line("created", rfc3339(image.created.millis()))
+        .line("changed", rfc3339(image.changed.millis()))
+        .line("state", image.state_word())
+        .maybe("error", image.failure())
+        .maybe("format", format(image))
+        .maybe("virtual-size", disk.map(|disk| size::print(disk.virtual_bytes)))
+        .maybe("firmware", disk.map(|disk| disk.firmware))
+        .maybe("owner", import.map(|import| &import.owner))
+        .maybe("source", import.map(|import| &import.request.source))
+        .maybe("importing-on", importer.map(|node| names(asked.state, std::iter::once(node))))
+        .maybe("received", progress.map(|progress| progress.received_bytes))
+        .maybe("total", progress.and_then(|progress| progress.total_bytes));
+    Ok(text.print())
+}
+
+fn list(asked: &Asked<'_>) -> Result<String, Refusal> {
+    let mut table = Table::new(&["name", "id", "size", "nodes", "sha256", "state", "format", "owner"]);
+    for image in asked.state.images() {
+        table.row([
+            image.name.clone(),
+            image.id.to_string(),
+            size::print(image.size_bytes),
+            names(asked.state, image.nodes.iter()),
+            image.sha256.clone(),
+            image.state_word().to_owned(),
+            format(image).unwrap_or_default(),
+            image.import.as_ref().map(|import| import.owner.clone()).unwrap_or_default(),
+        ]);
+    }
+    Ok(table.print())
+}

@@ -1,0 +1,255 @@
+//! A job as text: `status`, `spec`, `result`, `json`, a line of `list`.
+
+use crate::engine::state::{Ending, Job, JobExit, JobId, JobInput, JobState, State};
+use crate::fs::core::listing::{Form, Listing};
+use crate::fs::core::table::Asked;
+use crate::text::{Refusal, duration, kv::KeyValues, size, time::rfc3339};
+use serde_json::{Value, json};
+
+/// The job that is asked for.
+pub(crate) fn job<'a>(asked: &'a Asked<'_>) -> Result<&'a Job, Refusal> {
+    asked.state.job(JobId(asked.object)).map(AsRef::as_ref).ok_or_else(crate::fs::core::tree::gone)
+}
+
+/// What it has used in a VM that was there only the guest knows, and may not have said.
+fn is_measured(job: &Job, exit: &JobExit) -> bool {
+    job.spec.vm.is_none() || exit.memory_peak_bytes > 0
+}
+
+fn node_name<'a>(state: &'a State, job: &Job) -> Option<&'a str> {
+    job.node.and_then(|id| state.node(id)).map(|node| node.name.as_str())
+}
+
+/// What the user sees of its command.
+pub(crate) fn command(job: &Job) -> String {
+    match &*job.spec.argv {
+        [sh, c, line] if sh == "/bin/sh" && c == "-c" => line.clone(),
+        words => words.join(" "),
+    }
+}
+
+/// Its size, and whether more may come.
+fn input_text(input: &JobInput) -> String {
+    size::print(input.len()) + if input.is_closed() { "" } else { " so far" }
+}
+
+fn is_told_to_end(job: &Job) -> Option<&'static str> {
+    job.ending.filter(|_| job.active()).map(|ending| match ending {
+        Ending::Cancelled => "it was cancelled",
+        Ending::Deadline => "its deadline has passed",
+    })
+}
+
+pub(crate) fn status(asked: &Asked<'_>) -> Result<String, Refusal> {
+    let (job, state) = (job(asked)?, asked.state);
+    let some = |count: u32| Some(count).filter(|count| *count > 0);
+    let runs = job.runs.as_deref().filter(|_| !job.state.is_final());
+    let text = KeyValues::new()
+        .line("id", job.id)
+        .line("state", job.state)
+        .maybe("ending", is_told_to_end(job))
+        .maybe("node", node_name(state, job))
+        .maybe("attempt", Some(job.attempt).filter(|attempt| *attempt > 0))
+        .maybe("pid", job.pid)
+        .line("command", command(job))
+        .line("queue", &job.spec.queue)
+        .line("isolation", job.spec.isolation)
+        .maybe("image", job.spec.image.as_deref())
+        .maybe("vm", job.spec.vm)
+        .maybe("adapter", job.adapter.as_deref())
+        .maybe("route", job.rule.as_ref().map(|rule| format!("line {}: {}", rule.line, rule.text)))
+        .maybe("nodes", Some(job.spec.nodes.join(",")).filter(|nodes| !nodes.is_empty()))
+        .maybe("waits-for", some(job.unmet))
+        .maybe("not-before", job.not_before_ms.map(rfc3339))
+        .maybe("next-run", runs.and_then(|runs| runs.next_ms).map(rfc3339))
+        .maybe("runs", runs.map(|runs| runs.made))
+        .maybe("last-run", runs.and_then(|runs| runs.last))
+        .maybe("run-of", job.run_of)
+        .maybe("run-for", job.run_for_ms.map(rfc3339))
+        .maybe("members", job.array.map(|members| format!("{}-{}", job.id.0 + 1, job.id.0 + u64::from(members.count))))
+        .maybe("members-failed", job.array.and_then(|members| some(members.failed)))
+        .maybe("members-cancelled", job.array.and_then(|members| some(members.cancelled)))
+        .maybe("member-of", job.member_of())
+        .maybe("index", job.index)
+        .maybe("failures", some(job.failures))
+        .maybe("losses", some(job.losses))
+        .maybe("exit", job.exit.as_ref().map(|exit| exit.how))
+        .maybe("input", state.job_input(job.id).map(input_text))
+        .line("version", job.version)
+        .line("owner", &job.owner)
+        .line("created", rfc3339(job.created.millis()))
+        .line("changed", rfc3339(job.changed.millis()))
+        .maybe("kept-until", job.due_ms().filter(|_| job.state.is_final()).map(rfc3339))
+        .maybe("error", job.error.as_deref());
+    Ok(text.print())
+}
+
+pub(crate) fn state(asked: &Asked<'_>) -> Result<String, Refusal> {
+    Ok(format!("{}\n", job(asked)?.state))
+}
+
+pub(crate) fn spec(asked: &Asked<'_>) -> Result<String, Refusal> {
+    Ok(format!("{}\n", job(asked)?.spec))
+}
+
+/// Of the last attempt that has ended; before the first has there is nothing but the state.
+pub(crate) fn result(asked: &Asked<'_>) -> Result<String, Refusal> {
+    let job = job(asked)?;
+    let mut text = KeyValues::new()
+        .line("state", job.state)
+        .line("attempt", job.attempt)
+        .maybe("node", node_name(asked.state, job))
+        .line("owner", &job.owner);
+    if let Some(exit) = &job.exit {
+        text = text
+            .line("exit", exit.how)
+            .maybe("memory-limit", exit.out_of_memory.then_some("reached"))
+            .maybe("cpu", is_measured(job, exit).then(|| duration::print(exit.cpu_ms)))
+            .maybe("memory-peak", Some(exit.memory_peak_bytes).filter(|bytes| *bytes > 0))
+            .line("started", rfc3339(exit.started_ms))
+            .line("ended", rfc3339(exit.ended_ms))
+            .line("took", duration::print(exit.ended_ms.saturating_sub(exit.started_ms)))
+            .line("out", exit.out_bytes)
+            .line("err", exit.err_bytes)
+            .maybe("files-lost", exit.files_lost.as_deref());
+    }
+    Ok(text.maybe("error", job.error.as_deref()).print())
+}
+
+/// It changes with the nodes and with other jobs.
+pub(crate) fn why(asked: &Asked<'_>) -> Result<String, Refusal> {
+    let (job, state) = (job(asked)?, asked.state);
+    Ok(match job.state {
+        JobState::Ready => state.explain_job(job),
+        JobState::Pending => {
+            let own = job.spec.after.iter().filter(|_| job.array.is_none());
+            let open = own.filter(|id| state.job(**id).is_some_and(|job| !job.state.is_final()));
+            let after: String = open.map(|id| format!("it waits for job {id}\n")).collect();
+            let time = job.not_before_ms.map(|ms| format!("it waits until {}\n", rfc3339(ms))).unwrap_or_default();
+            let runs = job.runs.as_deref().and_then(|runs| runs.next_ms);
+            let runs = match state.held_by(job) {
+                Some(last) => {
+                    format!("it is time for the next job, which is made when job {last} has ended: overlap=no\n")
+                }
+                None => runs.map(|ms| format!("it makes a job at {}\n", rfc3339(ms))).unwrap_or_default(),
+            };
+            let members =
+                job.array.map(|members| format!("it waits for {} of its {} jobs\n", job.unmet, members.count));
+            after + &time + &runs + &members.unwrap_or_default()
+        }
+        _ => String::new(),
+    })
+}
+
+fn spec_json(job: &Job) -> Value {
+    let spec = &job.spec;
+    json!({
+        "argv": spec.argv,
+        "env": spec.env,
+        "queue": spec.queue,
+        "labels": spec.labels,
+        "image": spec.image,
+        "isolation": spec.isolation.to_string(),
+        "vm": spec.vm,
+        "adapter": spec.adapter,
+        "nodes": spec.nodes,
+        "cpus": spec.cpus,
+        "memory": spec.memory_bytes,
+        "disk": spec.disk_bytes,
+        "output": spec.output_bytes,
+        "network": spec.network,
+        "in": spec.input.to_string(),
+        "timeout_ms": spec.timeout_ms,
+        "grace_ms": spec.grace_ms,
+        "deadline": spec.deadline_ms.map(rfc3339),
+        "at": spec.at_ms.map(rfc3339),
+        "count": spec.count,
+        "schedule": spec.schedule.as_ref().map(ToString::to_string),
+        "retries": spec.retries,
+        "backoff_ms": spec.backoff_ms,
+        "on_lost": spec.on_lost.to_string(),
+        "after": spec.after,
+        "when": spec.when.to_string(),
+        "priority": spec.priority,
+        "keep_ms": spec.keep_ms,
+        "need": spec.need,
+        "node": spec.node,
+    })
+}
+
+fn json_of(state: &State, job: &Job) -> Value {
+    let runs = job.runs.as_deref().filter(|_| !job.state.is_final());
+    json!({
+        "id": job.id.0,
+        "state": job.state.to_string(),
+        "ending": is_told_to_end(job).is_some(),
+        "node": node_name(state, job),
+        "attempt": job.attempt,
+        "pid": job.pid,
+        "adapter": job.adapter.as_deref(),
+        "failures": job.failures,
+        "losses": job.losses,
+        "members": job.array.map(|members| members.count),
+        "member_of": job.member_of().map(|of| of.0),
+        "index": job.index,
+        "members_failed": job.array.map(|members| members.failed),
+        "members_cancelled": job.array.map(|members| members.cancelled),
+        "waits_for": job.unmet,
+        "not_before": job.not_before_ms.map(rfc3339),
+        "next_run": runs.and_then(|runs| runs.next_ms).map(rfc3339),
+        "runs": runs.map(|runs| runs.made),
+        "last_run": runs.and_then(|runs| runs.last).map(|last| last.0),
+        "run_of": job.run_of.map(|of| of.0),
+        "run_for": job.run_for_ms.map(rfc3339),
+        "input": state.job_input(job.id).map(|input| json!({ "bytes": input.len(), "whole": input.is_closed() })),
+        "kept_until": job.due_ms().filter(|_| job.state.is_final()).map(rfc3339),
+        "version": job.version,
+        "owner": &*job.owner,
+        "created": rfc3339(job.created.millis()),
+        "changed": rfc3339(job.changed.millis()),
+        "error": job.error.as_deref(),
+        "route": job.rule.as_ref().map(|rule| json!({ "line": rule.line, "text": rule.text })),
+        "exit": job.exit.as_ref().map(|exit| json!({
+            "how": exit.how.to_string(),
+            "memory_limit_reached": exit.out_of_memory,
+            "cpu_ms": is_measured(job, exit).then_some(exit.cpu_ms),
+            "memory_peak": is_measured(job, exit).then_some(exit.memory_peak_bytes),
+            "started": rfc3339(exit.started_ms),
+            "ended": rfc3339(exit.ended_ms),
+            "out": exit.out_bytes,
+            "err": exit.err_bytes,
+            "files_lost": exit.files_lost.as_deref(),
+        })),
+        "spec": spec_json(job),
+    })
+}
+
+pub(crate) fn json(asked: &Asked<'_>) -> Result<String, Refusal> {
+    Ok(format!("{}\n", json_of(asked.state, job(asked)?)))
+}
+
+pub(crate) static ALL_JSON: Listing = Listing {
+    count: |state| state.jobs().len(),
+    form: Form::Json(|state, after| {
+        Box::new(state.jobs_after(JobId(after)).map(|job| (job.id.0, json_of(state, job))))
+    }),
+};
+
+pub(crate) static LIST: Listing = Listing {
+    count: |state| state.jobs().len(),
+    form: Form::Columns(&["id", "state", "attempt", "node", "owner", "created", "command"], |state, after| {
+        Box::new(state.jobs_after(JobId(after)).map(|job| (job.id.0, row(state, job))))
+    }),
+};
+
+fn row(state: &State, job: &Job) -> Vec<String> {
+    vec![
+        job.id.to_string(),
+        job.state.to_string(),
+        job.attempt.to_string(),
+        node_name(state, job).unwrap_or_default().to_owned(),
+        job.owner.to_string(),
+        rfc3339(job.created.millis()),
+        command(job),
+    ]
+}

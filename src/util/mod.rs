@@ -1,0 +1,10 @@
+//! Small building blocks that know nothing of VMs, jobs or the tree.
+
+pub mod added;
+pub mod atomic_file;
+pub(crate) mod blocking;
+pub(crate) mod chunk_stream;
+pub mod clock;
+pub mod mutants;
+pub mod signals;
+pub mod supervisor;

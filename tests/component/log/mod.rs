@@ -1,0 +1,5 @@
+//! The Raft log and its files.
+
+mod durability;
+mod members;
+mod raft;

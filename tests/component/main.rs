@@ -1,0 +1,12 @@
+//! Component tests: one subsystem at a time, mostly within the test process.
+
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::indexing_slicing, clippy::unreachable)]
+
+mod agent;
+mod engine;
+mod log;
+mod ninep;
+mod peers;
+#[path = "../support/mod.rs"]
+mod support;
+mod tree;

@@ -1,0 +1,36 @@
+//! `vms/ID/exec/new` for a guest that cannot run commands. `tests/system/node/guest/access` covers real guests.
+
+use super::harness::Cluster;
+use blixard::engine::state::{Command, VmId, VmReport};
+use blixard::guest::client::Guest;
+use blixard::guest::handshake::be_greeted;
+use blixard::text::Code;
+use std::sync::Arc;
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_refusal_says_why_no_command_can_run() {
+    let cluster = Cluster::new().await;
+    let vm = VmId(cluster.vm("image=tiny memory=64M").await);
+    let report = |report| cluster.report(Command::VmReport { vm, generation: 1, report });
+    let assert_refused = async |code: Code, reason: &str| {
+        let refusal = cluster.write("vms/1/exec/new", "cmd=true").await.unwrap_err();
+        assert!(refusal.code == code && refusal.sentence.contains(reason), "{refusal:?}");
+        assert!(cluster.read("err").await.trim_end().ends_with(&refusal.sentence));
+    };
+    assert_refused(Code::Busy, "is not running").await;
+
+    cluster.write("vms/1/ctl", "start").await.unwrap();
+    report(VmReport::Started { pid: 7 }).await;
+    assert_refused(Code::Busy, "no guest agent has answered").await;
+
+    // Any tree without `exec/session` stands in for an old agent.
+    let (host_end, guest_end) = tokio::io::duplex(1 << 16);
+    let tree = Arc::new(cluster.server.clone());
+    tokio::spawn(async { blixard::fs::ninep::serve_alone(tree, be_greeted(guest_end).await.unwrap()).await });
+    *cluster.host.guest.lock().unwrap() = Some(Arc::new(Guest::meet(host_end, false).await.unwrap()));
+    report(VmReport::GuestReady).await;
+    // More often than the session limit: a failed start frees its slot.
+    for _ in 0..40 {
+        assert_refused(Code::Unsupported, "too old").await;
+    }
+}

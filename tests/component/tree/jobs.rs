@@ -1,0 +1,293 @@
+//! The files of a job that wait, answer or are written in parts.
+
+use super::harness::{Cluster, PATIENCE, answer, next, read_all, write};
+use blixard::engine::state::{Command, ExitHow, Input, JobExit, JobId, JobReport, JobState};
+use blixard::fs::core::tree::{Handle, OpenMode, Tree};
+use std::time::Duration;
+
+const READ: OpenMode = OpenMode { read: true, write: false, truncate: false, append: false, nonblock: false };
+const WRITE: OpenMode = OpenMode { read: false, write: true, truncate: true, append: false, nonblock: false };
+const NOW: OpenMode = OpenMode { nonblock: true, ..READ };
+
+async fn text(handle: &dyn Handle) -> String {
+    String::from_utf8(read_all(handle).await.unwrap()).unwrap()
+}
+
+async fn report(cluster: &Cluster, report: JobReport) {
+    cluster.report(Command::JobReport { job: JobId(1), attempt: 1, report }).await;
+}
+
+fn ended(how: ExitHow) -> JobReport {
+    let exit = JobExit {
+        how,
+        out_of_memory: false,
+        cpu_ms: 1_500,
+        memory_peak_bytes: 4_096,
+        started_ms: 1_767_225_600_000,
+        ended_ms: 1_767_225_602_500,
+        out_bytes: 7,
+        err_bytes: 0,
+        files_lost: None,
+    };
+    JobReport::Ended { exit }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn output_and_wait_block_until_there_is_something_and_say_so_when_nobody_wants_to_wait() {
+    let cluster = Cluster::new().await;
+    cluster.write("jobs/new", "cmd='echo hi'").await.unwrap();
+    let root = cluster.caller(0);
+    let open = |path: &str, how| cluster.server.open(&root, cluster.find(path).unwrap(), how).unwrap().handle;
+    assert_eq!(text(&*open("jobs/1/out", NOW)).await, "", "it has not begun");
+    assert_eq!(text(&*open("jobs/1/wait", NOW)).await, "");
+    let (out, wait) = (open("jobs/1/out", READ), open("jobs/1/wait", READ));
+    let mut reading = tokio::spawn(async move { (text(&*out).await, text(&*wait).await) });
+    assert!(tokio::time::timeout(Duration::from_millis(50), &mut reading).await.is_err(), "it has not begun");
+    report(&cluster, JobReport::Started { pid: 7, adapter: "process".to_owned() }).await;
+    assert_eq!(text(&*open("jobs/1/out", NOW)).await, "out of attempt 1 of job 1\n");
+    report(&cluster, ended(ExitHow::Code(0))).await;
+    let (out, wait) = tokio::time::timeout(PATIENCE, reading).await.unwrap().unwrap();
+    assert_eq!((&*out, &*wait), ("out of attempt 1 of job 1\n", "succeeded\n"));
+    let result = cluster.read("jobs/1/result").await;
+    let expected = "state succeeded\nattempt 1\nnode alpha\nowner root\nexit code 0\ncpu 1s500ms\nmemory-peak 4096\n\
+                    started 2026-01-01T00:00:00.000Z\nended 2026-01-01T00:00:02.500Z\ntook 2s500ms\nout 7\nerr 0\n";
+    assert_eq!(result, expected);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_read_of_new_that_comes_right_behind_a_write_has_that_one_s_answer() {
+    let cluster = Cluster::new().await;
+    let new = cluster.both("jobs/new");
+    let both = |line: &'static str| (new.write(0, line.into()), tokio::spawn(answer(new.read(0, 100))));
+    // The last is refused by the state machine, and the one before it at once.
+    for (line, number) in [("cmd=true\n", "1\n"), ("cmd=true\n", "2\n"), ("cnd=true\n", ""), ("cmd=true after=9\n", "")]
+    {
+        let (written, read) = both(line);
+        assert_eq!(answer(written).await.is_ok(), !number.is_empty(), "{line}");
+        assert_eq!(read.await.unwrap().unwrap(), number, "{line}");
+    }
+    let (dropped, read) = both("cmd=true\n");
+    drop(dropped);
+    assert_eq!(read.await.unwrap().unwrap(), "", "nobody waits for a write that is no more");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn what_is_written_to_in_is_kept_and_its_close_is_the_end() {
+    let cluster = Cluster::new().await;
+    cluster.write("jobs/new", "cmd=cat in=open").await.unwrap();
+    let root = cluster.caller(0);
+    let place = cluster.find("jobs/1/in").unwrap();
+    let writer = cluster.server.open(&root, place, WRITE).unwrap().handle;
+    for (offset, part) in [(0, "one "), (4, "two "), (0, "three")] {
+        assert_eq!(answer(writer.write(offset, part.into())).await.unwrap(), part.len());
+    }
+    let input = |cluster: &Cluster| cluster.engine.state().job_input(JobId(1)).cloned().unwrap();
+    assert!(!input(&cluster).is_closed());
+    assert_eq!(cluster.read("jobs/1/in").await, "one two three");
+    // A reader's close ends nothing.
+    drop(cluster.server.open(&root, place, READ).unwrap());
+    drop(writer);
+    let (stop, server) = (tokio_util::sync::CancellationToken::new(), cluster.server.clone());
+    let late = tokio::spawn({
+        let stop = stop.clone();
+        async move { server.run_late(stop).await }
+    });
+    let mut changes = cluster.engine.changes();
+    let closed =
+        changes.wait_for(|_| cluster.engine.state().job_input(JobId(1)).is_some_and(|input| input.is_closed()));
+    tokio::time::timeout(PATIENCE, closed).await.unwrap().unwrap();
+    let again = cluster.server.open(&root, place, WRITE).unwrap().handle;
+    let refusal = answer(again.write(0, "four".into())).await.unwrap_err();
+    assert_eq!(refusal.sentence, "job 1 is busy: its input has ended already");
+    stop.cancel();
+    late.await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn what_was_not_taken_whole_is_no_end() {
+    let cluster = Cluster::new().await;
+    cluster.write("jobs/new", "cmd=cat in=open\ncmd=cat in=open\ncmd=cat in=open").await.unwrap();
+    let open = |job: u64| {
+        let place = cluster.find(&format!("jobs/{job}/in")).unwrap();
+        cluster.server.open(&cluster.caller(0), place, WRITE).unwrap().handle
+    };
+    let (refused, dropped, whole) = (open(1), open(2), open(3));
+    assert_eq!(answer(refused.write(0, "begun".into())).await.unwrap(), 5);
+    let refusal = answer(refused.write(5, vec![0; 1 << 20].into())).await.unwrap_err();
+    assert_eq!(refusal.code, blixard::text::Code::Invalid);
+    drop(dropped.write(0, "nobody waits for the answer".into()));
+    // What is closed later is told later: once that is known, so are the others.
+    drop(refused);
+    drop(dropped);
+    drop(whole);
+    let (stop, server) = (tokio_util::sync::CancellationToken::new(), cluster.server.clone());
+    let late = tokio::spawn({
+        let stop = stop.clone();
+        async move { server.run_late(stop).await }
+    });
+    let is_closed = |job| cluster.engine.state().job_input(JobId(job)).unwrap().is_closed();
+    let mut changes = cluster.engine.changes();
+    tokio::time::timeout(PATIENCE, changes.wait_for(|_| is_closed(3))).await.unwrap().unwrap();
+    assert!(!is_closed(1) && !is_closed(2));
+    assert_eq!(cluster.read("jobs/1/in").await, "begun");
+    stop.cancel();
+    late.await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn who_reads_the_number_back_may_give_it_something_to_read() {
+    let cluster = Cluster::new().await;
+    cluster.write("jobs/new", "cmd=cat").await.unwrap();
+    let both = cluster.both("jobs/new");
+    write(&*both, "cmd=cat\ncmd=cat in=none").await.unwrap();
+    assert_eq!(next(&*both).await, "2\n3\n");
+    let reads = |id| cluster.engine.state().job(JobId(id)).unwrap().spec.input;
+    assert_eq!([1, 2, 3].map(reads), [Input::None, Input::Open, Input::None]);
+    cluster.write("jobs/2/ctl", "go").await.unwrap();
+    assert!(cluster.engine.state().job_input(JobId(2)).unwrap().is_closed());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_spec_read_is_a_spec_that_can_be_written() {
+    let cluster = Cluster::new().await;
+    let line = "cmd='it''s | a \"line\"\\nof two' env='A=1\\nB=two words' queue=default \
+                labels=ci,nightly isolation=process cpus=2 memory=128M disk=32M output=1M network=yes \
+                in=open timeout=1m grace=5s deadline=2030-01-01T00:00:00.000Z at=2029-01-01T00:00:00.000Z retries=3 \
+                backoff=2s on-lost=fail after=1 when=any-end priority=7 keep=1h need=gpu,ssd node=beta";
+    cluster.write("jobs/new", "cmd=true").await.unwrap();
+    cluster.write("jobs/new", line).await.unwrap();
+    let spec = cluster.read("jobs/2/spec").await;
+    assert_eq!(spec, format!("{line}\n"));
+    cluster.write("jobs/new", &spec).await.unwrap();
+    cluster.write("jobs/new", "argv='ls\\n-l'").await.unwrap();
+    assert_eq!(cluster.read("jobs/3/spec").await, spec);
+    assert!(cluster.read("jobs/4/spec").await.starts_with("argv='ls\\n-l' queue=default isolation=process cpus=1 "));
+    let json: serde_json::Value = serde_json::from_str(&cluster.read("jobs/json").await).unwrap();
+    assert_eq!(
+        (json[1]["spec"]["argv"][2].as_str(), json[1]["state"].as_str()),
+        (Some("it's | a \"line\"\nof two"), Some("pending"))
+    );
+    assert_eq!(cluster.read("jobs/2/why").await, "it waits for job 1\nit waits until 2029-01-01T00:00:00.000Z\n");
+    assert_eq!(cluster.engine.state().job(JobId(4)).unwrap().state, JobState::Assigned);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn routes_are_written_as_a_whole_or_added_to_and_asked_without_making_a_job() {
+    let cluster = Cluster::new().await;
+    let root = cluster.root();
+    let write_routes = async |how: OpenMode, text: &str| {
+        let opened = cluster.open(&root, "jobs/routes", how).unwrap();
+        write(&*opened.handle, text).await
+    };
+    let (anew, adds) = (WRITE, OpenMode { truncate: false, append: true, ..WRITE });
+    write_routes(anew, "# who\nuser=ann -> reject='not on a Sunday'\n").await.unwrap();
+    write_routes(adds, "memory>=4G -> queue=big max-memory=8G\n").await.unwrap();
+    let both = "# who\nuser=ann -> reject='not on a Sunday'\nmemory>=4G -> queue=big max-memory=8G\n";
+    assert_eq!(cluster.read("jobs/routes").await, both);
+    assert_eq!(cluster.stat("jobs/routes").size, both.len() as u64);
+    let refusal = write_routes(adds, "memory>=4G -> queue=big colour=red\n").await.unwrap_err();
+    assert!(refusal.sentence.contains("line 1") && refusal.sentence.contains("colour"), "{refusal}");
+    assert_eq!(cluster.read("jobs/routes").await, both, "a bad line changes nothing");
+    let refusal = cluster.write_as(&cluster.caller(1001), "jobs/new", "cmd=true").await.unwrap_err();
+    assert_eq!(refusal.sentence, "permission denied by line 2 of jobs/routes: not on a Sunday");
+    let refusal = cluster.write("jobs/new", "cmd=true memory=9G").await.unwrap_err();
+    assert!(refusal.sentence.contains("8G"), "{refusal}");
+    cluster.write("jobs/new", "cmd=true memory=5G").await.unwrap();
+    let status = cluster.read("jobs/1/status").await;
+    assert!(status.contains("\nqueue big\n"), "{status}");
+    assert!(status.contains("\nroute line 3: memory>=4G -> queue=big max-memory=8G\n"), "{status}");
+    let ctl = cluster.both("jobs/ctl");
+    write(&*ctl, "explain memory=5G").await.unwrap();
+    let explained = next(&*ctl).await;
+    assert!(explained.contains("rule 3\n") && explained.contains("queue big\n"), "{explained}");
+    // As `cat` finds it after `echo`: each opens the file for itself.
+    let read = cluster.read("jobs/ctl").await;
+    assert!(read.starts_with("# explain ") && read.ends_with(&format!("cat jobs/ctl\n{explained}")), "{read}");
+    assert!(write(&*ctl, "explain colour=red").await.is_err());
+    assert_eq!(next(&*ctl).await, "");
+    // Of one open, what follows a write goes behind it.
+    let opened = cluster.open(&root, "jobs/routes", anew).unwrap();
+    write(&*opened.handle, "-> queue=a\n").await.unwrap();
+    write(&*opened.handle, "-> queue=b\n").await.unwrap();
+    assert_eq!(cluster.read("jobs/routes").await, "-> queue=a\n-> queue=b\n");
+    let refusal = cluster.write("jobs/new", "cmd=true image=tiny").await.unwrap_err();
+    assert_eq!(
+        refusal.sentence,
+        "no capacity: no node of this cluster runs jobs with isolation=vm; isolation=process with adapter=process is offered; nodes/NAME/status says what is missing"
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn queues_are_a_directory_in_that_of_jobs() {
+    let cluster = Cluster::new().await;
+    let names = |path: &str| -> Vec<String> {
+        cluster.list(cluster.find(path).unwrap()).into_iter().map(|entry| entry.name).collect()
+    };
+    assert_eq!(names("jobs/queues"), ["list", "new"]);
+    cluster.write("jobs/new", "cmd=true queue=ci").await.unwrap();
+    cluster.write("jobs/queues/new", "name=night running-max=2 weight=3").await.unwrap();
+    assert_eq!(names("jobs/queues"), ["list", "new", "ci", "night"]);
+    assert!(names("jobs").contains(&"queues".to_owned()) && !names("").contains(&"queues".to_owned()));
+    let status = cluster.read("jobs/queues/night/status").await;
+    assert_eq!(status, "state open\nwaiting 0\nrunning 0\nrunning-max 2\nweight 3\nwaiting-max 100000\ndead 0\n");
+    cluster.write("jobs/queues/night/ctl", "set allow-isolation=vm,pool").await.unwrap();
+    let refusal = cluster.write("jobs/new", "cmd=true queue=night isolation=process").await.unwrap_err();
+    assert!(refusal.sentence.contains("'night': it has allow-isolation=vm,pool"), "{refusal}");
+    cluster.write("jobs/ctl", "explain queue=night isolation=process").await.unwrap();
+    assert!(cluster.read("jobs/ctl").await.contains("\nrejected no permission for isolation=process"));
+    assert_eq!(cluster.read("jobs/queues/night/dead").await, "id  owner  failures  ended  command\n");
+    cluster.write("jobs/queues/night/ctl", "set allow-isolation=none running-max=none\npause").await.unwrap();
+    assert!(
+        cluster.read("jobs/queues/night/status").await.starts_with("state paused\nwaiting 0\nrunning 0\nweight 3\n")
+    );
+    assert_eq!(
+        cluster.read("jobs/queues/list").await,
+        "name   waiting  running\nci     0        1\nnight  0        0\n"
+    );
+    for (path, text, says) in [
+        ("jobs/queues/night/ctl", "set weight=0", "1 to 1000"),
+        ("jobs/queues/night/ctl", "set running-max=lots", "or none"),
+        ("jobs/queues/night/ctl", "set", "sets nothing"),
+        ("jobs/queues/night/ctl", "stop", "there are: set, pause, resume, purge, retry, delete"),
+        ("jobs/queues/new", "weight=3", "name= is missing"),
+        ("jobs/queues/new", "name=night", "exists already"),
+        ("jobs/queues/new", "name=Night", "Night"),
+        ("jobs/new", "cmd=true queue=Night", "Night"),
+    ] {
+        let refusal = cluster.write(path, text).await.unwrap_err();
+        assert!(refusal.sentence.contains(says), "{text}: {refusal}");
+    }
+    let root = cluster.root();
+    let queues = cluster.find("jobs/queues").unwrap();
+    assert_eq!(cluster.server.walk(&root, queues, "..").unwrap(), cluster.find("jobs").unwrap());
+    assert_eq!(cluster.server.name(&root, queues).unwrap(), "queues");
+    let refusal = cluster.write("jobs/queues/ci/ctl", "delete").await.unwrap_err();
+    assert!(refusal.sentence.contains("it still has jobs (1,"), "{refusal}");
+    cluster.write("jobs/queues/night/ctl", "delete").await.unwrap();
+    assert_eq!(names("jobs/queues"), ["list", "new", "ci"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn adapters_say_where_they_are_offered_and_are_switched_off() {
+    let cluster = Cluster::new().await;
+    let names = cluster.list(cluster.find("adapters").unwrap());
+    assert_eq!(names.into_iter().map(|entry| entry.name).collect::<Vec<_>>(), ["list", "process"]);
+    cluster.write("jobs/new", "cmd=true").await.unwrap();
+    report(&cluster, JobReport::Started { pid: 7, adapter: "process".to_owned() }).await;
+    let status = cluster.read("adapters/process/status").await;
+    assert_eq!(status, "name process\nenabled yes\nisolation process\nnodes alpha\nrunning 1\n");
+    assert!(cluster.read("jobs/1/status").await.contains("\nadapter process\n"));
+    cluster.write("adapters/process/ctl", "disable node=alpha").await.unwrap();
+    assert!(cluster.read("adapters/process/status").await.contains("\ndisabled-on alpha\n"));
+    cluster.write("adapters/process/ctl", "enable\ndisable").await.unwrap();
+    assert_eq!(
+        cluster.read("adapters/list").await,
+        "name     enabled  running  nodes\nprocess  no       1        alpha\n"
+    );
+    let refusal = cluster.write("adapters/process/ctl", "enable node=alpha").await.unwrap_err();
+    assert!(refusal.sentence.contains("switched off on all nodes"), "{refusal}");
+    let broken = vec![("process".to_owned(), "no space left".to_owned())];
+    cluster.report(Command::NodeAdapters { adapters: Vec::new(), broken }).await;
+    let status = cluster.read("adapters/process/status").await;
+    assert!(status.contains("\nbroken alpha since ") && status.ends_with("Z: no space left\n"), "{status}");
+}

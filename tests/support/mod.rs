@@ -1,0 +1,9 @@
+//! Fixtures and helpers that the test executables and benchmarks share.
+
+#![allow(dead_code, reason = "each executable uses a part")]
+
+pub mod boot_counter;
+pub mod images;
+pub mod leftovers;
+pub mod releases;
+pub mod table;

@@ -1,0 +1,255 @@
+//! What jobs can't do.
+
+use super::bed::{Bed, MIB, soon, text};
+use blixard::engine::adapters::How;
+use blixard::engine::host::job_uid;
+use std::net::TcpListener;
+use std::os::linux::net::SocketAddrExt;
+use std::os::unix::net::{SocketAddr, UnixListener};
+
+#[tokio::test]
+async fn a_fork_bomb_hits_its_limit_and_is_gone_with_the_job() {
+    let Some(bed) = Bed::new() else { return };
+    let mut order = bed.order("f() { f | f & }; f & exec sleep 1000");
+    // So that this is not what it runs out of.
+    order.memory_bytes = 1_024 * MIB;
+    let attempt = bed.start(&order).await;
+    assert_eq!(bed.of_group(&order, "pids.max"), "512\n");
+    soon(async {
+        // The kernel counts the forks that it has refused.
+        while bed.of_group(&order, "pids.events").starts_with("max 0") {
+            tokio::time::sleep(std::time::Duration::from_millis(10)).await;
+        }
+    })
+    .await;
+    soon(attempt.cancel(0)).await.unwrap();
+    assert_eq!(soon(attempt.ended()).await.unwrap().how, How::Cancelled);
+    assert_eq!(bed.processes(&order), Vec::<u32>::new());
+    bed.nothing_is_left_of(&order).await;
+}
+
+#[tokio::test]
+async fn who_takes_too_much_memory_is_killed_and_that_is_said() {
+    let Some(bed) = Bed::new() else { return };
+    let mut order = bed.order("exec tail /dev/zero");
+    (order.memory_bytes, order.disk_bytes) = (32 * MIB, MIB);
+    let (exit, ..) = bed.run(&order).await;
+    assert_eq!((&exit.how, exit.out_of_memory), (&How::Signal(9), true), "{exit:?}");
+    let peak = exit.memory_peak_bytes.unwrap();
+    assert!((30 * MIB..=33 * MIB).contains(&peak), "{exit:?}");
+    // So is who fills /tmp, which is memory, too; and a shell goes on when what it started was killed.
+    let mut order = bed.order("head -c 100000000 /dev/zero > /tmp/x; echo $?");
+    (order.memory_bytes, order.disk_bytes) = (32 * MIB, MIB);
+    let (exit, out, err) = bed.run(&order).await;
+    let said = text(&err);
+    assert!(exit.out_of_memory || said.contains("No space left"), "{exit:?} {} {said}", text(&out));
+    bed.nothing_is_left_of(&order).await;
+}
+
+#[tokio::test]
+async fn the_work_folder_has_its_size_and_does_not_take_of_the_memory() {
+    let Some(bed) = Bed::new() else { return };
+    let fill =
+        "head -c 100000000 /dev/zero > a; echo $?; stat -c %s a; echo x > b || echo full; rm a; echo y > b && cat b";
+    let mut order = bed.order(fill);
+    (order.memory_bytes, order.disk_bytes) = (16 * MIB, 24 * MIB);
+    let (exit, out, err) = bed.run(&order).await;
+    assert!(text(&err).contains("No space left on device"), "{}", text(&err));
+    assert_eq!(text(&out), format!("1\n{}\nfull\ny\n", 24 * MIB));
+    assert_eq!((exit.how, exit.out_of_memory), (How::Code(0), false));
+    // The number of files is bounded as well.
+    let mut order = bed.order("i=0; while mkdir $i 2>/dev/null; do i=$((i+1)); [ $i -lt 70000 ] || break; done; echo $i > /dev/null; [ $i -lt 70000 ] && echo bounded; rm -r *");
+    order.argv = [
+        "/usr/bin/perl",
+        "-e",
+        "$i = 0; $i++ while mkdir $i; print \"$!\\n\"; print $i > 60000 && $i < 65536; rmdir $_ for 0 .. $i",
+    ]
+    .map(str::to_owned)
+    .into();
+    let (_, out, err) = bed.run(&order).await;
+    assert_eq!(text(&out), "No space left on device\n1", "{}", text(&err));
+}
+
+#[tokio::test]
+async fn it_sees_nothing_of_the_host_that_it_should_not() {
+    let Some(bed) = Bed::new() else { return };
+    let secret = bed.folder().join("secret");
+    std::fs::write(&secret, "the data folder").unwrap();
+    let job = bed.order("true");
+    let paths =
+        ["/root", "/home", "/etc/shadow", "/var/lib", "/sys", "/n", "/boot", "/mnt", "/srv", "/etc/ssl/private"];
+    let beside = [secret.as_path(), bed.folder(), job.run_dir.as_path()];
+    for path in paths.iter().map(std::path::Path::new).chain(beside) {
+        let out = bed.says(&format!("ls -d {} 2>&1; echo", path.display())).await;
+        assert!(out.contains("No such file or directory"), "{}: {out}", path.display());
+    }
+    assert_eq!(
+        bed.says("ls /; ls /dev; ls -A /run /var /home 2>/dev/null; true").await.split_whitespace().collect::<Vec<_>>(),
+        {
+            let mut root: Vec<String> =
+                ["dev", "etc", "proc", "run", "tmp", "usr", "var", "work"].map(str::to_owned).into();
+            let programs = ["bin", "sbin", "lib", "lib32", "lib64", "libx32"];
+            root.extend(
+                programs.iter().filter(|p| std::path::Path::new("/").join(p).exists()).map(|p| (*p).to_owned()),
+            );
+            root.sort();
+            let rest = "fd full null random shm stderr stdin stdout urandom zero /run: /var: tmp";
+            [root, rest.split_whitespace().map(str::to_owned).collect()].concat()
+        }
+    );
+    // Nobody's processes but its own, of which init is the first.
+    let pids = bed.says(
+        "ls /proc | grep -c '^[0-9]'; cat /proc/1/comm; ls /proc/1/cwd /proc/1/fd 2>&1; kill -9 1; kill -9 -1; true",
+    );
+    let seen = pids.await;
+    let (count, rest) = seen.split_once('\n').unwrap();
+    // The pipe's two may not be there yet, or not any more.
+    assert!((2..=5).contains(&count.parse::<u32>().unwrap()) && rest.starts_with("blixard\n"), "{seen}");
+    assert_eq!(seen.matches("Permission denied").count(), 2, "{seen}");
+}
+
+#[tokio::test]
+async fn it_can_change_nothing_but_its_own_folders() {
+    let Some(bed) = Bed::new() else { return };
+    let own = format!("blixard-test-{}", std::process::id());
+    for path in ["/", "/usr", "/usr/bin", "/etc", "/dev", "/var", "/run", "/proc/sys/kernel"] {
+        let (exit, _, err) = bed.run(&bed.order(&format!("echo x > {path}/x"))).await;
+        assert_eq!(exit.how, How::Code(2), "{path}: {}", text(&err));
+    }
+    assert_eq!(
+        bed.says(&format!("for d in /work /tmp /dev/shm /var/tmp; do echo x > $d/{own} && cat $d/{own}; done")).await,
+        "x\nx\nx\nx\n"
+    );
+    assert!(!std::path::Path::new(&format!("/tmp/{own}")).exists());
+    let refused = "mount -t tmpfs x /tmp || unshare -Ur true || unshare -m true || chroot / true || mknod n c 1 3 || \
+                   [ $(nice -n -5 nice) != 0 ] || dmesg || hostname x || date -s 2000-01-01 || chown 0 /work || echo all";
+    let (_, out, err) = bed.run(&bed.order(refused)).await;
+    assert!(text(&out).ends_with("all\n"), "{} {}", text(&out), text(&err));
+}
+
+#[tokio::test]
+async fn it_has_no_right_and_can_not_get_one() {
+    let Some(bed) = Bed::new() else { return };
+    let order = bed.order("grep -E '^(Uid|Gid|Groups|SigBlk|Cap[A-Z][a-z]*|NoNewPrivs|Seccomp):' /proc/self/status");
+    let (_, out, _) = bed.run(&order).await;
+    let (out, uid, none) = (text(&out), job_uid(order.job), "0".repeat(16));
+    let words: Vec<&str> = out.split_whitespace().collect();
+    let uid = uid.to_string();
+    let mut expected = vec!["Uid:", &uid, &uid, &uid, &uid, "Gid:", &uid, &uid, &uid, &uid, "Groups:"];
+    for set in ["SigBlk:", "CapInh:", "CapPrm:", "CapEff:", "CapBnd:", "CapAmb:"] {
+        expected.extend([set, &none]);
+    }
+    expected.extend(["NoNewPrivs:", "1", "Seccomp:", "2"]);
+    assert_eq!(words, expected);
+    // It ignores no signal, whatever the daemon does; 32 and 33 are the C library's own, and left as they are.
+    let ignored = bed.says("sed -n 's/^SigIgn:\\t//p' /proc/self/status").await;
+    assert_eq!(u64::from_str_radix(ignored.trim(), 16).unwrap() & !0x1_8000_0000, 0, "{ignored}");
+    // Programs that would make it root are there, and do nothing: su asks nobody, and mount may not.
+    let setuid = bed
+        .says("find /usr/bin -perm -4000 -type f | head -n 1; cp /bin/sh sh; chmod 4755 sh; ./sh -p -c 'id -u'")
+        .await;
+    let lines: Vec<&str> = setuid.lines().collect();
+    assert_ne!(lines.last(), Some(&"0"), "{setuid}");
+    let setuid_program = std::path::Path::new("/usr/bin/passwd");
+    if setuid_program.exists() {
+        let (exit, ..) = bed.run(&bed.order("/usr/bin/passwd -S root; /usr/bin/su -c true root </dev/null")).await;
+        assert!(matches!(exit.how, How::Code(code) if code != 0), "{exit:?}");
+    }
+}
+
+/// In perl, which every Debian has: connects, and says what came of it.
+fn connect(to: &str) -> String {
+    format!(
+        "perl -MIO::Socket -e 'print IO::Socket::INET->new(PeerAddr => \"{to}\", Timeout => 2) ? \"open\" : \"$!\"'"
+    )
+}
+
+#[tokio::test]
+async fn without_a_network_it_reaches_nobody_but_itself() {
+    let Some(bed) = Bed::new() else { return };
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let port = listener.local_addr().unwrap().port();
+    assert_eq!(bed.says(&connect(&format!("127.0.0.1:{port}"))).await, "Connection refused", "that is its own");
+    assert_eq!(bed.says(&connect("192.0.2.1:80")).await, "Network is unreachable");
+    assert_eq!(bed.says("ls /proc/sys/net/ipv4/conf").await, "all\ndefault\nlo\n");
+    let itself = "perl -MIO::Socket -e '$l = IO::Socket::INET->new(LocalAddr => \"127.0.0.1\", Listen => 1); \
+                  print IO::Socket::INET->new(PeerAddr => \"127.0.0.1\", PeerPort => $l->sockport) ? \"open\" : $!'";
+    assert_eq!(bed.says(itself).await, "open", "its own loopback works");
+    // Nor by names that are in no folder, nor by sockets that are of no network.
+    let name = format!("blixard-test-{}", std::process::id());
+    let _abstract = UnixListener::bind_addr(&SocketAddr::from_abstract_name(&name).unwrap()).unwrap();
+    let by_name = format!(
+        "perl -MSocket -e 'socket($s, AF_UNIX, SOCK_STREAM, 0); print connect($s, pack_sockaddr_un(\"\\0{name}\")) ? \"open\" : $!'"
+    );
+    assert_eq!(bed.says(&by_name).await, "Connection refused");
+    for family in [40, 38, 17] {
+        let socket = format!("perl -e 'print socket($s, {family}, 3, 0) ? \"open\" : $!'");
+        assert_eq!(bed.says(&socket).await, "Operation not permitted", "family {family}");
+    }
+}
+
+/// One that a job has left may be another one's later, if nobody can see that.
+#[tokio::test]
+async fn each_network_is_as_new_and_one_job_s_alone() {
+    let Some(bed) = Bed::new() else { return };
+    let counters = "sed -n 's/^ *lo: *//p' /proc/net/dev | tr -s ' '";
+    // All at once at the same port: those that send something, and those that send nothing.
+    let listens = "perl -MIO::Socket -e '$| = 1; $l = IO::Socket::INET->new(LocalAddr => \"127.0.0.1:7777\", Listen => 1) or die $!; \
+                   IO::Socket::INET->new(PeerAddr => \"127.0.0.1:7777\") or die $! if $ARGV[0]; print \"listens\\n\"; <STDIN>'";
+    let nothing = format!("{}\n", ["0"; 16].join(" "));
+    for _ in 0..3 {
+        let mut orders: Vec<_> = (0..20).map(|n| bed.order(&format!("{counters}; {listens} {}", n % 2))).collect();
+        orders.iter_mut().for_each(|order| order.input = true);
+        let mut attempts = Vec::new();
+        for order in &orders {
+            attempts.push(bed.start(order).await);
+        }
+        for order in &orders {
+            bed.has_printed(&order.run_dir, &format!("{nothing}listens\n")).await;
+        }
+        for (attempt, order) in attempts.iter().zip(&orders) {
+            soon(attempt.end_input()).await.unwrap();
+            assert_eq!(soon(attempt.ended()).await.unwrap().how, How::Code(0));
+            bed.nothing_is_left_of(order).await;
+        }
+    }
+}
+
+#[tokio::test]
+async fn with_the_network_it_has_the_host_s() {
+    let Some(bed) = Bed::new() else { return };
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let mut order = bed.order(&connect(&listener.local_addr().unwrap().to_string()));
+    order.network = true;
+    let (_, out, err) = bed.run(&order).await;
+    assert_eq!(text(&out), "open", "{}", text(&err));
+    // It is still nobody there.
+    let mut order = bed.order("cat /etc/resolv.conf; ls /root");
+    order.network = true;
+    let (_, out, err) = bed.run(&order).await;
+    assert_eq!(text(&out), std::fs::read_to_string("/etc/resolv.conf").unwrap_or_default());
+    assert!(text(&err).contains("No such file"), "{}", text(&err));
+}
+
+#[tokio::test]
+async fn jobs_do_not_see_each_other() {
+    let Some(bed) = Bed::new() else { return };
+    let mut order = bed.order("echo secret > /work/s; echo secret > /tmp/s; echo ready; read go");
+    order.input = true;
+    let other = bed.start(&order).await;
+    bed.has_printed(&order.run_dir, "ready\n").await;
+    let seen = bed.says("ls /work /tmp; ls /proc | grep -c '^[0-9]'").await;
+    assert!(seen.starts_with("/tmp:\n\n/work:\n") && seen.lines().count() == 4, "{seen}");
+    soon(other.end_input()).await.unwrap();
+    soon(other.ended()).await.unwrap();
+    soon(bed.adapter().remove(&order.run_dir)).await.unwrap();
+}
+
+#[tokio::test]
+async fn it_has_nothing_that_the_daemon_was_started_with() {
+    let Some(bed) = Bed::new() else { return };
+    let secret = std::fs::File::create(bed.folder().join("secret")).unwrap();
+    rustix::io::fcntl_setfd(&secret, rustix::io::FdFlags::empty()).unwrap();
+    // The last is the folder that is listed.
+    assert_eq!(bed.says("ls /proc/self/fd").await, "0\n1\n2\n3\n");
+}

@@ -1,0 +1,53 @@
+//! The root disk of a disk-image VM in a cluster: it moves in a drain, and is read and written through any node.
+
+use crate::cluster::lab::{Lab, Node, cluster_of, until};
+use crate::support::boot_counter;
+
+fn ctl(node: &Node, line: &str, state: &str) {
+    node.write("vms/web/ctl", &format!("{line}\n")).unwrap();
+    assert_eq!(node.read("vms/web/wait").trim(), state, "{}", node.read("vms/web/status"));
+}
+
+fn await_boot(node: &Node, count: u16) {
+    let line = boot_counter::line(count, 8);
+    until(&line, || node.try_read("vms/web/log").is_ok_and(|log| log.contains(&line)));
+}
+
+#[test]
+fn an_overlay_moves_with_its_uefi_variables_and_is_restored_through_another_node() {
+    let lab = Lab::new(2);
+    let nodes = cluster_of("qemu", &lab, 2);
+    let [alpha, beta] = &nodes[..] else { panic!() };
+    let image = boot_counter::build(lab.folder());
+    alpha.blixard(&["image", "import", "counter", image.to_str().unwrap()]);
+    let id = alpha.new_object("vms/new", "name=web image=counter memory=128M disk=8M node=beta firmware=uefi").unwrap();
+    let file = |node: &Node, name: &str| std::fs::read(node.data().join("vms").join(&id).join(name)).unwrap();
+
+    // OVMF writes its boot entries into the variable store, and then finds that this disk is for a BIOS.
+    alpha.write("vms/web/ctl", "start\n").unwrap();
+    assert_eq!(alpha.read("vms/web/ready"), "failed\n");
+    let variables = file(beta, "efivars.fd");
+    assert!(variables != std::fs::read("/usr/share/OVMF/OVMF_VARS_4M.fd").unwrap());
+    ctl(alpha, "set firmware=bios node=\nstart", "running");
+    await_boot(alpha, 1);
+
+    alpha.write("nodes/beta/ctl", "drain\n").unwrap();
+    until("the drain", || alpha.value("nodes/beta/status", "schedule").is_some_and(|schedule| schedule == "drained"));
+    await_boot(alpha, 2);
+    assert_eq!(alpha.value("vms/web/status", "node").as_deref(), Some("alpha"));
+    assert!(file(alpha, "efivars.fd") == variables);
+    assert!(file(alpha, "disk.qcow2")[8..16] != [0; 8], "it is still an overlay");
+    until("the old copy to go", || !beta.data().join("vms").join(&id).exists());
+
+    ctl(beta, "stop grace=1h", "stopped");
+    let mut backup = std::fs::read(beta.path("vms/web/disk")).unwrap();
+    std::fs::write(beta.path("vms/web/disk"), &backup[..backup.len() - 1]).unwrap();
+    until("err", || beta.read("err").contains("truncated"));
+    // The count is in the second sector of the only data cluster, which is the last in the file.
+    let count_at = backup.len() - (64 << 10) + 512;
+    assert_eq!(std::mem::replace(&mut backup[count_at], 41), 2);
+    std::fs::write(beta.path("vms/web/disk"), &backup).unwrap();
+    ctl(beta, "start", "running");
+    await_boot(beta, 42);
+    ctl(beta, "kill", "stopped");
+}

@@ -1,0 +1,203 @@
+//! Jobs in a cluster: made on one node, run on another, read on the third; what becomes of them when their node dies, or is drained.
+
+use super::lab::{Lab, NAMES, Node, cluster_with, until};
+use crate::support::leftovers::{job_groups, job_processes};
+use rustix::io::Errno;
+use rustix::process::{Pid, Signal, kill_process};
+use std::io::{BufRead, BufReader, Read, Write};
+use std::path::PathBuf;
+use std::process::Stdio;
+
+/// So that nobody waits long for a node that is lost.
+const SHORT: &str = "[lease]\nlength = \"6s\"\ndrift = \"20%\"\ngrace = \"1s\"\n";
+
+/// Ends what runs of jobs when the test is over, however that was. It is to be made before the nodes, which could begin them again.
+pub struct Swept(Vec<PathBuf>);
+
+impl Swept {
+    pub fn after(lab: &Lab) -> Swept {
+        Swept(NAMES[..3].iter().map(|name| lab.folder().join(name).join("data")).collect())
+    }
+}
+
+impl Drop for Swept {
+    fn drop(&mut self) {
+        for data in &self.0 {
+            for pid in job_processes(data) {
+                let pid = i32::try_from(pid).ok().and_then(Pid::from_raw).unwrap();
+                let _ = kill_process(pid, Signal::KILL);
+            }
+            until("that its processes are gone", || job_processes(data).is_empty());
+            job_groups(data).iter().for_each(|group| drop(std::fs::remove_dir(group)));
+        }
+    }
+}
+
+pub fn end_of(node: &Node, id: &str) -> String {
+    node.read("sync");
+    node.read(&format!("jobs/{id}/wait")).trim().to_owned()
+}
+
+/// Makes a job, and waits until it has printed a first line there.
+pub fn begun(on: &Node, from: &Node, line: &str, first: &str) -> String {
+    let id = on.new_object("jobs/new", line).unwrap();
+    from.read("sync");
+    let mut printed = BufReader::new(std::fs::File::open(from.path(&format!("jobs/{id}/out"))).unwrap());
+    let mut said = String::new();
+    printed.read_line(&mut said).unwrap();
+    assert_eq!(said, format!("{first}\n"));
+    id
+}
+
+fn is_on(node: &Node, id: &str) -> Option<String> {
+    node.value(&format!("jobs/{id}/status"), "node")
+}
+
+fn is_errno(error: &std::io::Error, errno: Errno) -> bool {
+    error.raw_os_error() == Some(errno.raw_os_error())
+}
+
+#[test]
+fn a_job_is_made_on_one_runs_on_another_and_is_read_on_the_third() {
+    let lab = Lab::new(3);
+    let _swept = Swept::after(&lab);
+    let mut nodes = cluster_with(SHORT, "qemu", &lab, 3);
+    let [alpha, beta, gamma] = &nodes[..] else { panic!() };
+    let reads = "while read -r line; do echo \"got $line\"; done; echo end >&2; exit 5";
+    let id = alpha.new_object("jobs/new", &format!("cmd='{reads}' in=open node=beta")).unwrap();
+    gamma.read("sync");
+    let mut out = BufReader::new(std::fs::File::open(gamma.path(&format!("jobs/{id}/out"))).unwrap());
+    let mut input = std::fs::File::options().write(true).open(alpha.path(&format!("jobs/{id}/in"))).unwrap();
+    for n in 0..3 {
+        input.write_all(format!("{n}\n").as_bytes()).unwrap();
+        let mut line = String::new();
+        out.read_line(&mut line).unwrap();
+        assert_eq!(line, format!("got {n}\n"), "while it runs");
+    }
+    assert_eq!(is_on(gamma, &id).as_deref(), Some("beta"));
+    gamma.write(&format!("jobs/{id}/ctl"), "go\n").unwrap();
+    for node in [alpha, beta, gamma] {
+        assert_eq!(end_of(node, &id), "failed");
+        assert_eq!(node.read(&format!("jobs/{id}/out")), "got 0\ngot 1\ngot 2\n");
+        assert_eq!(node.read(&format!("jobs/{id}/err")), "end\n");
+        assert_eq!(node.value(&format!("jobs/{id}/result"), "exit").as_deref(), Some("code 5"));
+        assert_eq!(node.blixard(&["logs", &id]), "got 0\ngot 1\ngot 2\n");
+    }
+    // Cancelled from afar.
+    let id = begun(gamma, alpha, "cmd='echo on; sleep 1000' node=beta in=none", "on");
+    alpha.blixard(&["cancel", &id]);
+    assert_eq!(end_of(gamma, &id), "cancelled");
+    until("that it is gone", || job_processes(beta.data()).is_empty());
+    // What it has printed is on its node.
+    nodes[1].kill();
+    let [alpha, _, gamma] = &nodes[..] else { panic!() };
+    for node in [alpha, gamma] {
+        let error = std::fs::read(node.path(&format!("jobs/{id}/out"))).unwrap_err();
+        assert!(is_errno(&error, Errno::HOSTDOWN), "{error}");
+        assert_eq!(node.value(&format!("jobs/{id}/result"), "exit").as_deref(), Some("ended"), "that is in the log");
+    }
+    nodes[1].start(&[]);
+    nodes[0].read("sync");
+    assert_eq!(nodes[0].read(&format!("jobs/{id}/out")), "on\n");
+}
+
+#[test]
+fn who_follows_a_job_sees_all_of_it_though_the_daemon_of_its_node_begins_anew() {
+    let lab = Lab::new(3);
+    let _swept = Swept::after(&lab);
+    let mut nodes = cluster_with("", "qemu", &lab, 3);
+    let line = "for n in $(seq 10); do echo $n; sleep 1; done";
+    let mut follows = nodes[0].command(&["run", line, "node=beta", "--follow"]);
+    let mut follows = follows.stdout(Stdio::piped()).spawn().unwrap();
+    let mut printed = BufReader::new(follows.stdout.take().unwrap());
+    let mut said = String::new();
+    printed.read_line(&mut said).unwrap();
+    nodes[1].kill();
+    nodes[1].start(&[]);
+    printed.read_to_string(&mut said).unwrap();
+    assert_eq!(said.split_whitespace().collect::<Vec<_>>().join(" "), "1 2 3 4 5 6 7 8 9 10");
+    assert!(follows.wait().unwrap().success());
+}
+
+#[test]
+fn what_is_lost_with_its_node_begins_elsewhere_or_has_failed() {
+    let lab = Lab::new(3);
+    let _swept = Swept::after(&lab);
+    let mut nodes = cluster_with(SHORT, "qemu", &lab, 3);
+    // All to beta, as long as it is the only one that takes any.
+    [0, 2].iter().for_each(|at| nodes[0].write(&format!("nodes/{}/ctl", NAMES[*at]), "cordon\n").unwrap());
+    let waits = "echo \"try $BLIXARD_ATTEMPT\"; read -r word; echo \"$word\"";
+    let make = |how: &str| begun(&nodes[0], &nodes[2], &format!("cmd='{waits}' in=open backoff=0s {how}"), "try 1");
+    let (again, once) = (make("on-lost=retry"), make("on-lost=fail"));
+    assert_eq!([&again, &once].map(|id| is_on(&nodes[2], id).unwrap()), ["beta", "beta"]);
+    [0, 2].iter().for_each(|at| nodes[0].write(&format!("nodes/{}/ctl", NAMES[*at]), "undrain\n").unwrap());
+    let was = job_processes(nodes[1].data());
+    assert!(!was.is_empty());
+    let mut reading = BufReader::new(std::fs::File::open(nodes[2].path(&format!("jobs/{once}/out"))).unwrap());
+    let mut line = String::new();
+    reading.read_line(&mut line).unwrap();
+    nodes[1].kill();
+    // Whoever reads there hears of it.
+    let error = reading.read_line(&mut line).unwrap_err();
+    assert!(is_errno(&error, Errno::HOSTDOWN), "{error}");
+    assert_eq!(end_of(&nodes[2], &once), "failed");
+    let status = nodes[2].read(&format!("jobs/{once}/status"));
+    assert!(status.contains("\nattempt 1\n") && status.contains("\nerror its node was lost"), "{status}");
+    until("the next attempt", || {
+        let status = nodes[0].read(&format!("jobs/{again}/status"));
+        status.contains("state running\n") && status.contains("\nattempt 2\n")
+    });
+    assert_ne!(is_on(&nodes[0], &again).unwrap(), "beta");
+    // It reads what it is given from its beginning, as the first did.
+    nodes[0].write(&format!("jobs/{again}/in"), "word\n").unwrap();
+    nodes[0].write(&format!("jobs/{again}/ctl"), "go\n").unwrap();
+    assert_eq!(end_of(&nodes[2], &again), "succeeded");
+    assert_eq!(nodes[2].read(&format!("jobs/{again}/out")), "try 2\nword\n");
+    let status = nodes[2].read(&format!("jobs/{again}/status"));
+    assert!(status.contains("\nattempt 2\n") && status.contains("\nlosses 1\n"), "{status}");
+    // Its daemon was away and nobody else could reach the machine: what runs there is ended when it is back, and changes nothing.
+    let folder = nodes[1].data().join(format!("jobs/{again}-1-process"));
+    assert!(folder.is_dir());
+    nodes[1].start(&[]);
+    until("that what was given up is ended", || job_processes(nodes[1].data()).is_empty());
+    until("that its folder is gone", || !folder.exists());
+    for node in &nodes {
+        assert_eq!((end_of(node, &again), end_of(node, &once)), ("succeeded".to_owned(), "failed".to_owned()));
+        assert_eq!(node.value(&format!("jobs/{once}/status"), "attempt").as_deref(), Some("1"));
+    }
+}
+
+#[test]
+fn a_node_that_is_drained_waits_for_its_jobs_and_gets_no_others() {
+    let lab = Lab::new(3);
+    let _swept = Swept::after(&lab);
+    let nodes = cluster_with(SHORT, "qemu", &lab, 3);
+    let [alpha, beta, gamma] = &nodes[..] else { panic!() };
+    let waits = "cmd='echo on; read -r word; echo \"$word\"' in=open node=beta";
+    let (id, other) = (begun(alpha, gamma, waits, "on"), begun(gamma, alpha, waits, "on"));
+    alpha.write("nodes/beta/ctl", "drain\n").unwrap();
+    let schedule = |node: &Node| node.value("nodes/beta/status", "schedule").unwrap();
+    assert_eq!(schedule(alpha), "draining");
+    // Neither one that has nowhere else to go nor one that has.
+    let waiting = alpha.new_object("jobs/new", "cmd='echo at last' node=beta in=none").unwrap();
+    let free = alpha.new_object("jobs/new", "cmd='echo elsewhere' in=none").unwrap();
+    assert_eq!(end_of(gamma, &free), "succeeded");
+    assert_ne!(is_on(gamma, &free).unwrap(), "beta");
+    assert_eq!(alpha.read(&format!("jobs/{waiting}/state")), "ready\n");
+    assert!(
+        alpha.read(&format!("jobs/{waiting}/why")).contains("beta is draining"),
+        "{}",
+        alpha.read(&format!("jobs/{waiting}/why"))
+    );
+    for id in [&id, &other] {
+        assert_eq!(schedule(alpha), "draining", "it waits for its jobs");
+        alpha.write(&format!("jobs/{id}/in"), "word\n").unwrap();
+        alpha.write(&format!("jobs/{id}/ctl"), "go\n").unwrap();
+        assert_eq!(end_of(gamma, id), "succeeded");
+        assert_eq!(gamma.read(&format!("jobs/{id}/out")), "on\nword\n");
+    }
+    until("the drain", || schedule(gamma) == "drained");
+    alpha.write("nodes/beta/ctl", "undrain\n").unwrap();
+    assert_eq!(end_of(gamma, &waiting), "succeeded");
+    assert_eq!(beta.read(&format!("jobs/{waiting}/out")), "at last\n");
+}

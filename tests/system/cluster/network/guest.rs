@@ -1,0 +1,151 @@
+//! Real guests on a real node, configured through the tree.
+
+use super::{HOST, HOST_ADDRESS, Namespace, OUTSIDE, OUTSIDE_ADDRESS, OUTSIDE_NAME, Upstream, assert_echoes, ip};
+use crate::cluster::lab::{Lab, Node, cluster_with, until};
+use std::io::ErrorKind;
+use std::net::TcpListener;
+use std::os::unix::fs::PermissionsExt;
+
+/// Starts an echo server on port 7 of the `tiny` guest.
+const ECHO_SERVER: &str = "(nc -ll -p 7 -e cat &); until netstat -ltn | grep -q ':7 '; do sleep 0.1; done";
+
+/// Runs a command on the console, and returns the console's log.
+fn run(node: &Node, vm: &str, command: &str) -> String {
+    let mark = node.read(&format!("vms/{vm}/log")).len();
+    let (line, done) = (format!("{command}; echo done-$(({mark}))\n"), format!("done-{mark}"));
+    node.type_at_console(&format!("vms/{vm}/console"), &line, &done);
+    until("the log", || node.read(&format!("vms/{vm}/log")).contains(&done));
+    node.read(&format!("vms/{vm}/log")).split_off(mark)
+}
+
+/// Writes a verb to a VM's ctl, and returns the state in which it settles.
+fn control(node: &Node, vm: &str, verb: &str) -> String {
+    node.write(&format!("vms/{vm}/ctl"), verb).unwrap();
+    node.read(&format!("vms/{vm}/wait")).trim().to_owned()
+}
+
+/// Kills the guests of a node whose test has failed.
+struct KillGuests(std::path::PathBuf);
+
+impl Drop for KillGuests {
+    fn drop(&mut self) {
+        for (pid, _) in blixard::engine::host::process::working_below(&self.0).unwrap_or_default() {
+            let pid = rustix::process::Pid::from_raw(pid as i32).unwrap();
+            let _ = rustix::process::kill_process(pid, rustix::process::Signal::KILL);
+        }
+    }
+}
+
+#[test]
+fn a_guest_has_every_service_and_keeps_its_flows_when_the_daemon_dies() {
+    let lab = Lab::new(2);
+    let _guests = KillGuests(lab.folder().to_owned());
+    let (host, outside) = (Namespace::of(&lab, HOST), Namespace::of(&lab, OUTSIDE));
+    let _upstream = Upstream::start(&outside);
+    let mut nodes = cluster_with(&format!("network.dns_upstream = ['{OUTSIDE_ADDRESS}']"), "qemu", &lab, 1);
+    let node = &mut nodes[0];
+    node.new_object("vms/new", "name=web image=tiny memory=128M publish=7007:7").unwrap();
+    assert_eq!(control(node, "web", "start"), "running");
+    assert!(host.sh("nft list ruleset").contains("52:54:00:00:00:01"), "the guards precede the guest");
+    node.new_object("vms/new", "name=db image=tiny ip=10.42.7.7").unwrap();
+    assert_eq!(node.read("vms/web/ready"), "ready\n");
+
+    let output =
+        run(node, "web", &format!("udhcpc -n -q -s /bin/true; nslookup db.blixard; nslookup {}", OUTSIDE_NAME.0));
+    for expected in ["lease of 10.42.0.2 obtained", "10.42.7.7", OUTSIDE_NAME.1] {
+        assert!(output.contains(expected), "{expected}: {output}");
+    }
+    let server = outside.call(|| TcpListener::bind("0.0.0.0:80")).unwrap();
+    run(node, "web", &format!("(nc {OUTSIDE_ADDRESS} 80 -e cat &); {ECHO_SERVER}"));
+    let (outbound, source) = server.accept().unwrap();
+    assert_eq!(source.ip(), ip(HOST_ADDRESS));
+    let public = |port: u16| outside.connect(&format!("{HOST_ADDRESS}:{port}"));
+    let mut flows = [outbound, public(7007).unwrap(), host.connect("127.0.0.1:7007").unwrap()];
+
+    node.kill();
+    until("the end of dnsmasq", || host.dnsmasqs().is_empty());
+    flows.iter_mut().for_each(assert_echoes);
+    node.start(&[]);
+    until("dnsmasq", || !host.dnsmasqs().is_empty());
+    flows.iter_mut().for_each(assert_echoes);
+    host.sh("nft flush ruleset");
+    until("the repair", || host.sh("nft list ruleset").contains("dport 7007"));
+
+    let _host_program = host.call(|| TcpListener::bind("127.0.0.1:7009")).unwrap();
+    assert_eq!(node.write("vms/web/ctl", "set publish=7009:7").unwrap_err().kind(), ErrorKind::AlreadyExists);
+    assert!(node.read("err").contains("a listener on port 7009/tcp exists already on this host"));
+    node.write("vms/web/ctl", "set publish=7008:7").unwrap();
+    until("the new port", || public(7008).is_ok());
+    assert_echoes(&mut public(7008).unwrap());
+    assert_eq!(public(7007).unwrap_err().kind(), ErrorKind::ConnectionRefused);
+
+    node.write("vms/web/ctl", "set publish=").unwrap();
+    node.write("ctl", "set network-services=no").unwrap();
+    until("the services to stop", || host.sh("nft list ruleset").is_empty() && host.dnsmasqs().is_empty());
+    node.write("ipam/default/ctl", "set nat=yes").unwrap();
+    until("NAT", || host.sh("nft list ruleset").contains("masquerade"));
+    assert_eq!(node.value("nodes/alpha/status", "warning"), None);
+    assert_eq!(control(node, "web", "kill"), "stopped");
+    node.stop();
+    assert_eq!(host.sh("nft list ruleset; ip -oneline link show type bridge"), "");
+}
+
+#[test]
+fn a_port_that_is_taken_by_the_time_of_the_start_fails_it() {
+    let lab = Lab::new(1);
+    let mut nodes = cluster_with("", "qemu", &lab, 1);
+    let node = &mut nodes[0];
+    node.new_object("vms/new", "name=web image=tiny memory=128M restart=never publish=7007:7").unwrap();
+    let _host_program = Namespace::of(&lab, HOST).call(|| TcpListener::bind("0.0.0.0:7007")).unwrap();
+    assert_eq!(control(node, "web", "start"), "failed");
+    let error = node.value("vms/web/status", "error").unwrap();
+    assert!(error.contains("a listener on port 7007/tcp exists already"), "{error}");
+    for unusable in ["192.0.2.1:80:80", "[2001:db8::1]:80:80"] {
+        let refused = node.new_object("vms/new", &format!("image=tiny publish={unusable}")).unwrap_err();
+        assert_eq!(refused.kind(), ErrorKind::InvalidInput, "{unusable}");
+    }
+    node.stop();
+}
+
+#[test]
+fn a_host_without_nft_and_dnsmasq_runs_guests_and_warns() {
+    let lab = Lab::new(1);
+    let _guests = KillGuests(lab.folder().to_owned());
+    let mut node = Node::new(&lab, HOST);
+    // Debian installs both in /usr/sbin.
+    let wrapper = lab.folder().join("blixard");
+    std::fs::write(&wrapper, format!("#!/bin/sh\nPATH=/usr/bin exec '{}' \"$@\"\n", node.program.display())).unwrap();
+    std::fs::set_permissions(&wrapper, PermissionsExt::from_mode(0o755)).unwrap();
+    (node.program, node.hypervisor) = (wrapper, "qemu");
+    node.found();
+    node.new_object("vms/new", "name=web image=tiny memory=128M").unwrap();
+    let forwarding = || Namespace::of(&lab, HOST).sysctl("ipv4/conf/eth0/forwarding");
+    let before = forwarding();
+    assert_eq!(control(&node, "web", "start"), "running");
+    let status = node.read("nodes/alpha/status");
+    assert!(status.contains("apt-get install nftables") && status.contains("apt-get install dnsmasq-base"), "{status}");
+    assert_eq!(forwarding(), before);
+    assert_eq!(control(&node, "web", "kill"), "stopped");
+    node.stop();
+    assert!(!node.data().join("ruleset.nft").exists());
+}
+
+#[test]
+fn an_ordinary_user_has_dhcp_dns_and_published_ports() {
+    let lab = Lab::new(2);
+    let _guests = KillGuests(lab.folder().to_owned());
+    let _upstream = Upstream::start(&Namespace::of(&lab, OUTSIDE));
+    let mut command = Namespace::of(&lab, HOST).command("unshare");
+    command.args([
+        "--mount",
+        "bash",
+        concat!(env!("CARGO_MANIFEST_DIR"), "/tests/system/cluster/network/user-mode.sh"),
+    ]);
+    command.arg(lab.folder()).arg(env!("CARGO_BIN_EXE_blixard")).arg(crate::support::images::images());
+    let output = command.env("UPSTREAM", OUTSIDE_ADDRESS).env("ECHO_SERVER", ECHO_SERVER).output().unwrap();
+    let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+    assert!(output.status.success(), "{text}");
+    for expected in ["lease of 10.42.7.7 obtained", OUTSIDE_NAME.1, "7007 echoes", "7008 echoes", "7007 is closed"] {
+        assert!(text.contains(expected), "{expected}: {text}");
+    }
+}

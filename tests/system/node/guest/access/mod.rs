@@ -1,0 +1,70 @@
+//! `exec`, `cp`, `console` and the files below `vms/ID/exec`, against the real `tiny` guest. Each test boots it once.
+
+mod copy;
+mod exec;
+mod files;
+mod terminal;
+
+use crate::node::secure::until;
+use crate::node::support::Node;
+use std::process::{Command, Output, Stdio};
+
+/// A node with the running VM `web`, and a scratch directory.
+struct Fixture {
+    node: Node,
+    scratch: tempfile::TempDir,
+}
+
+impl Fixture {
+    fn boot() -> Fixture {
+        let fixture = Fixture { node: Node::qemu(), scratch: tempfile::tempdir().unwrap() };
+        fixture.node.new_vm("name=web image=tiny memory=192M").unwrap();
+        fixture.start();
+        fixture
+    }
+
+    fn start(&self) {
+        self.node.write("vms/web/ctl", "start\n").unwrap();
+        assert_eq!(self.node.read("vms/web/ready"), "ready\n");
+    }
+
+    /// Runs a bash script in the scratch directory. `$EXEC` is the VM's exec directory.
+    fn bash(&self, script: &str) -> Output {
+        let exec = self.node.mount().join("vms/web/exec");
+        let variables = [("EXEC", exec.to_str().unwrap()), ("SCRATCH", self.scratch.path().to_str().unwrap())];
+        self.node.shell_with("bash", &format!("set -eo pipefail; cd \"$SCRATCH\"\n{script}"), &variables)
+    }
+
+    /// The standard output of a script that must succeed.
+    #[track_caller]
+    fn ok(&self, script: &str) -> String {
+        let Output { status, stdout, stderr } = self.bash(script);
+        let (stdout, stderr) = (String::from_utf8_lossy(&stdout), String::from_utf8_lossy(&stderr));
+        assert!(status.success(), "{script}\n{status}\n{stdout}\n{stderr}\n{}", self.node.read("err"));
+        stdout.into_owned()
+    }
+
+    #[track_caller]
+    fn fails(&self, script: &str, code: i32, message: &str) {
+        let Output { status, stderr, .. } = self.bash(script);
+        let stderr = String::from_utf8_lossy(&stderr);
+        assert!(status.code() == Some(code) && stderr.contains(message), "{script}\n{status}\n{stderr}");
+    }
+
+    /// `blixard` with these arguments and piped standard streams.
+    fn command(&self, arguments: &[&str]) -> Command {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_blixard"));
+        command.args(arguments).env("BLIXARD", self.node.dial()).current_dir(self.scratch.path());
+        command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+        command
+    }
+
+    /// Waits until a shell line succeeds in the guest.
+    fn until_guest(&self, line: &str) {
+        until(line, || self.command(&["exec", "web", "sh", "-c", line]).output().unwrap().status.success());
+    }
+
+    fn until_no_sessions(&self) {
+        until("the sessions to end", || self.ok("ls $EXEC") == "new\n");
+    }
+}

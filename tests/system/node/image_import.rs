@@ -1,0 +1,324 @@
+//! Importing disk images on one node: every source and format, and bad input.
+
+use super::support::{Node, PATIENCE_S, images, simulated};
+use std::io::{BufRead, BufReader, Write};
+use std::net::TcpListener;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::time::{Duration, Instant};
+
+const IPXE: &str = "/usr/lib/ipxe/ipxe.iso";
+/// Makes `$F/a.raw`, a sparse disk with data in two places and a hole at its end, and `$F/a.qcow2` from it.
+const MAKE_DISK: &str = "truncate -s 8M $F/a.raw
+    for at in 0 3; do head -c 300K /dev/urandom | dd of=$F/a.raw bs=1M seek=$at conv=notrunc status=none; done
+    qemu-img convert -f raw -O qcow2 $F/a.raw $F/a.qcow2";
+
+fn output(node: &Node, script: &str) -> (bool, String, String) {
+    let script = format!("set -euo pipefail\n{script}");
+    let output = node.shell_with("bash", &script, &[("F", node.folder().to_str().unwrap())]);
+    let text = |bytes| String::from_utf8(bytes).unwrap();
+    (output.status.success(), text(output.stdout), text(output.stderr))
+}
+
+/// Runs a script in the tree, with `$F` as a directory for files, and returns what it printed.
+#[track_caller]
+fn run(node: &Node, script: &str) -> String {
+    let (success, stdout, stderr) = output(node, script);
+    assert!(success, "{script}\n{stdout}{stderr}\n{}", node.trace_text());
+    stdout.trim().to_owned()
+}
+
+#[track_caller]
+fn refused(node: &Node, script: &str, message: &str) {
+    let (success, _, stderr) = output(node, script);
+    assert!(!success && stderr.contains(message), "{script}\nexpected {message:?}, got: {stderr}");
+}
+
+fn node_with_disk() -> Node {
+    let node = simulated();
+    run(&node, MAKE_DISK);
+    node
+}
+
+fn status(node: &Node, image: &str, key: &str) -> String {
+    node.value(&format!("images/{image}/status"), key).unwrap_or_default()
+}
+
+#[track_caller]
+fn until(what: &str, mut is_so: impl FnMut() -> bool) {
+    let deadline = Instant::now() + Duration::from_secs(PATIENCE_S);
+    while !is_so() {
+        assert!(Instant::now() < deadline, "timed out waiting for {what}");
+        std::thread::sleep(Duration::from_millis(20));
+    }
+}
+
+#[track_caller]
+fn await_empty_store(node: &Node) {
+    until("an empty blob store", || run(node, "find $F/data/blobs -ignore_readdir_race -type f").is_empty());
+}
+
+#[track_caller]
+fn assert_failed(node: &Node, image: &str, message: &str) {
+    assert_eq!(node.read(&format!("images/{image}/wait")), "failed\n");
+    let error = status(node, image, "error");
+    assert!(error.contains(message), "{error}");
+}
+
+/// Opens `data` of a new image and waits until the node has stored some of it.
+fn begin_upload(node: &Node, name: &str) -> std::fs::File {
+    node.write("images/new", &format!("name={name}\n")).unwrap();
+    let mut data = std::fs::File::options().write(true).open(node.mount().join(format!("images/{name}/data"))).unwrap();
+    data.write_all(&[0xfa; 1 << 20]).unwrap();
+    until("the first write", || status(node, name, "received") == "1048576");
+    data
+}
+
+/// Serves a directory on loopback for the rest of the test, and returns its URL.
+fn serve(root: &Path) -> String {
+    let (listener, root) = (TcpListener::bind("127.0.0.1:0").unwrap(), root.to_owned());
+    let url = format!("http://{}", listener.local_addr().unwrap());
+    std::thread::spawn(move || {
+        for mut client in listener.incoming().flatten() {
+            let lines = BufReader::new(&client).lines().map_while(Result::ok);
+            let request: Vec<String> = lines.take_while(|line| !line.is_empty()).collect();
+            let path = request[0].split([' ', '?']).nth(1).unwrap();
+            let (head, body) = match (path, std::fs::read(root.join(&path[1..]))) {
+                ("/moved", _) => ("302 Found\r\nLocation: /a.qcow2".to_owned(), Vec::new()),
+                ("/loop", _) => ("302 Found\r\nLocation: /loop".to_owned(), Vec::new()),
+                ("/cut", _) => ("200 OK\r\nContent-Length: 1024".to_owned(), vec![0; 512]),
+                (_, Ok(file)) => (format!("200 OK\r\nContent-Length: {}", file.len()), file),
+                (_, Err(_)) => ("404 Not Found".to_owned(), b"<html>not found</html>".to_vec()),
+            };
+            let head = format!("HTTP/1.1 {head}\r\nConnection: close\r\n\r\n");
+            let _client_may_hang_up = client.write_all(&[head.as_bytes(), &body].concat());
+        }
+    });
+    url
+}
+
+#[test]
+fn qcow2_raw_and_iso_are_stored_as_they_are_until_they_are_deleted() {
+    let mut node = node_with_disk();
+    run(&node, "qemu-img convert -c -f raw -O qcow2 $F/a.raw $F/c.qcow2");
+    let files =
+        [("q", "$F/a.qcow2", "qcow2"), ("c", "$F/c.qcow2", "qcow2"), ("r", "$F/a.raw", "raw"), ("i", IPXE, "iso")];
+    for (name, file, format) in files {
+        let sha256 = run(&node, &format!("sha256sum <{file} | cut -c-64"));
+        assert_eq!(run(&node, &format!("blixard image import {name} {file} sha256={sha256}")), "ready");
+        assert_eq!((status(&node, name, "format"), status(&node, name, "sha256")), (format.to_owned(), sha256.clone()));
+        run(&node, &format!("cmp {file} $F/data/blobs/{sha256}; cmp {file} images/{name}/data"));
+    }
+    assert_eq!(status(&node, "q", "virtual-size"), "8M");
+    let kib = run(&node, &format!("du -k $F/data/blobs/{} | cut -f1", status(&node, "r", "sha256")));
+    assert!(kib.parse::<u64>().unwrap() < 1_024, "the raw disk takes {kib} KiB");
+
+    node.stop();
+    node.start();
+    assert_eq!(run(&node, "blixard image ls | grep -c ' ready '"), "5", "a scan for kernel images forgets none");
+    refused(&node, "blixard image import q $F/a.raw", "exists already");
+    refused(&node, "blixard image import tiny $F/a.raw", "exists already");
+    refused(&node, "blixard run true image=q", "jobs boot only kernel images");
+    let vm = node.new_vm("image=q").unwrap();
+    refused(&node, "blixard image rm q", "uses it");
+    node.delete(vm);
+    run(&node, "blixard image rm q c r i");
+    await_empty_store(&node);
+}
+
+#[test]
+fn cp_and_a_pipe_import_the_same_bytes() {
+    let node = node_with_disk();
+    let script = "echo name=copied >images/new; cp $F/a.raw images/copied/data; cat images/copied/wait
+        cat $F/a.raw | blixard image import piped - firmware=uefi
+        blixard image rm copied; cmp $F/a.raw images/piped/data";
+    assert_eq!(run(&node, script), "ready\nready");
+    assert_eq!(status(&node, "piped", "firmware"), "uefi");
+    refused(&node, "cp $F/a.raw images/piped/data", "busy");
+}
+
+#[test]
+fn compressed_and_foreign_formats_are_unpacked() {
+    let node = node_with_disk();
+    let cases = [
+        ("gz", "gzip -1 <$F/a.raw >$F/in", "raw"),
+        ("xz", "xz -0 <$F/a.qcow2 >$F/in", "qcow2"),
+        ("vmdk", "qemu-img convert -f raw -O vmdk -o subformat=streamOptimized $F/a.raw $F/in", "qcow2"),
+        ("vdi", "qemu-img convert -f raw -O vdi $F/a.raw $F/in", "qcow2"),
+        ("vhdx-zstd", "qemu-img convert -f raw -O vhdx $F/a.raw $F/x; zstd <$F/x >$F/in", "qcow2"),
+    ];
+    for (name, make, format) in cases {
+        run(&node, &format!("{make}; blixard image import {name} $F/in"));
+        assert_eq!(status(&node, name, "format"), format);
+        let blob = format!("$F/data/blobs/{}", status(&node, name, "sha256"));
+        run(&node, &format!("qemu-img compare -f raw -F {format} $F/a.raw {blob}"));
+    }
+    assert_eq!(run(&node, "ls $F/data/blobs/tmp"), "");
+}
+
+#[test]
+fn bad_files_are_refused_and_leave_nothing() {
+    let node = node_with_disk();
+    let cut = |format: &str| format!("qemu-img convert -f raw -O {format} $F/a.raw $F/in; truncate -s -100K $F/in");
+    let cases = [
+        (cut("qcow2"), "qcow2 image is truncated"),
+        (cut("qcow2 -c"), "qcow2 image is truncated"),
+        (cut("vmdk"), "vmdk image is truncated"),
+        (cut("vdi"), "vdi image is truncated"),
+        (format!("head -c 100K {IPXE} >$F/in"), "ISO image is truncated"),
+        ("head -c 5000 $F/a.raw >$F/in".to_owned(), "not whole sectors"),
+        ("gzip -1 <$F/a.raw >$F/in; truncate -s -100K $F/in".to_owned(), "unexpected end of file"),
+        ("gzip -1 <$F/a.raw | gzip -1 >$F/in".to_owned(), "packed twice"),
+        ("echo '<!DOCTYPE html><h1>404</h1>' >$F/in".to_owned(), "HTML"),
+        (": >$F/in".to_owned(), "empty"),
+        ("tar -C $F -cf $F/in a.qcow2".to_owned(), "tar archive"),
+        ("qemu-img create -q -f qcow2 -b $F/a.raw -F raw $F/in".to_owned(), "backing file"),
+        ("qemu-img create -q -f qcow2 -o data_file=$F/x $F/in 1M".to_owned(), "external data file"),
+        ("qemu-img create -q -f vmdk -o subformat=monolithicFlat $F/in 1M".to_owned(), "names other files"),
+        ("qemu-img create -q -f vmdk $F/p 1M; qemu-img create -q -f vmdk -b $F/p -F vmdk $F/in".to_owned(), "backing"),
+        ("truncate -s 1G $F/zeros; zstd -1 <$F/zeros >$F/in".to_owned(), "compression bomb"),
+    ];
+    for (make, message) in cases {
+        run(&node, &format!("rm -f $F/in; {make}"));
+        refused(&node, "blixard image import bad $F/in", message);
+        assert!(!node.mount().join("images/bad").exists());
+    }
+    refused(&node, &format!("blixard image import bad $F/a.raw sha256={}", "0".repeat(64)), "was expected");
+    refused(&node, "blixard image import bad $F/a.raw sha256=abc", "64 hexadecimal digits");
+    refused(&node, "blixard image import bad $F/a.raw size=1M", "exceeds size=");
+    refused(&node, "blixard image import bad $F/missing", "No such file");
+    await_empty_store(&node);
+}
+
+#[test]
+fn a_cut_off_upload_fails_and_its_name_can_be_used_again() {
+    let node = node_with_disk();
+    run(&node, "echo name=a size=8M >images/new; head -c 4M $F/a.raw >images/a/data");
+    assert_failed(&node, "a", "truncated: 4194304 of 8388608 bytes");
+    refused(&node, "blixard new vms image=a", "it has failed");
+
+    let mut client = Command::new(env!("CARGO_BIN_EXE_blixard"));
+    let mut client =
+        client.args(["--at", &node.dial(), "image", "import", "a", "-"]).stdin(Stdio::piped()).spawn().unwrap();
+    client.stdin.as_mut().unwrap().write_all(&vec![0xfa; 2 << 20]).unwrap();
+    until("the first write", || !matches!(&*status(&node, "a", "received"), "" | "0"));
+    refused(&node, "blixard image import a $F/a.raw", "is being imported");
+    refused(&node, "cp $F/a.raw images/a/data", "busy");
+    refused(&node, "blixard new vms image=a", "busy importing");
+    client.kill().unwrap();
+    client.wait().unwrap();
+    assert_failed(&node, "a", "cut off");
+    await_empty_store(&node);
+    run(&node, "blixard image import a $F/a.raw");
+}
+
+#[test]
+fn an_import_ends_with_its_image_or_its_daemon() {
+    let mut node = simulated();
+    let mut data = begin_upload(&node, "a");
+    run(&node, "blixard image rm a");
+    await_empty_store(&node);
+    data.write_all(&[1]).unwrap_err();
+    drop(data);
+    for end in [Node::kill, Node::stop] {
+        let data = begin_upload(&node, "a");
+        end(&mut node);
+        drop(data);
+        node.start();
+        assert_failed(&node, "a", "import");
+        await_empty_store(&node);
+    }
+}
+
+#[test]
+fn a_lost_image_comes_back_only_with_the_same_bytes() {
+    let mut node = node_with_disk();
+    run(&node, "blixard image import a $F/a.raw; blixard new vms name=web image=a");
+    let blob = node.data().join("blobs").join(status(&node, "a", "sha256"));
+    let lose = |node: &mut Node| {
+        node.stop();
+        std::fs::remove_file(&blob).unwrap();
+        node.start();
+        until("the loss", || status(node, "a", "error").contains("no node has a copy"));
+    };
+    lose(&mut node);
+    refused(&node, "blixard image import a $F/a.qcow2", "is pinned to");
+    run(&node, "blixard image import a $F/a.raw");
+    lose(&mut node);
+    node.stop();
+    std::fs::copy(node.folder().join("a.raw"), &blob).unwrap();
+    node.start();
+    until("the file that was put back", || status(&node, "a", "state") == "ready");
+    assert_eq!(run(&node, "echo start >vms/web/ctl; cat vms/web/wait"), "running");
+}
+
+/// A tmpfs that is unmounted when it is dropped.
+struct SmallDisk(PathBuf);
+
+impl Drop for SmallDisk {
+    fn drop(&mut self) {
+        let _ = rustix::mount::unmount(&self.0, rustix::mount::UnmountFlags::DETACH);
+    }
+}
+
+#[test]
+fn an_import_leaves_room_for_the_log() {
+    let mut node = Node::unstarted(&["--hypervisor", "simulated", "--images", images().to_str().unwrap()]);
+    let bytes = blixard::engine::storage::blobs::RESERVE_BYTES + (100 << 20);
+    std::fs::create_dir(node.data()).unwrap();
+    let mut mount = Command::new("mount");
+    assert!(
+        mount
+            .args(["-t", "tmpfs", "-o", &format!("size={bytes},mode=700"), "data"])
+            .arg(node.data())
+            .status()
+            .unwrap()
+            .success()
+    );
+    let _disk = SmallDisk(node.data());
+    node.start();
+    refused(&node, "blixard image import large /dev/urandom", "no space left for the image");
+    await_empty_store(&node);
+    run(&node, &format!("blixard image import small {IPXE}"));
+    node.stop();
+}
+
+#[test]
+fn a_url_is_downloaded_by_the_node() {
+    let node = node_with_disk();
+    let url = serve(node.folder());
+    run(&node, &format!("blixard image import a '{url}/moved?token=secret'; cmp $F/a.qcow2 images/a/data"));
+    assert_eq!(status(&node, "a", "source"), format!("url={url}/moved"));
+    for (path, message) in [("missing", "404 Not Found"), ("loop", "redirects"), ("cut", "cannot download")] {
+        refused(&node, &format!("blixard image import bad {url}/{path}"), message);
+    }
+    run(&node, "blixard image rm a");
+    await_empty_store(&node);
+}
+
+#[test]
+fn the_catalogue_verifies_the_checksum_file_of_a_mirror() {
+    let node = node_with_disk();
+    let import = format!("blixard image import debian-12 mirror={}", serve(node.folder()));
+    let script = "mkdir -p $F/bookworm/latest; cd $F/bookworm/latest; file=debian-12-genericcloud-amd64.qcow2
+        cp $F/a.qcow2 $file; sha512sum $file >SHA512SUMS";
+    run(&node, script);
+    run(&node, &format!("{import}; cmp $F/a.qcow2 images/debian-12/data; blixard image rm debian-12"));
+    run(&node, "cp $F/a.raw $F/bookworm/latest/*.qcow2");
+    refused(&node, &import, "but the checksum file has");
+    run(&node, "echo '<html>' >$F/bookworm/latest/SHA512SUMS");
+    refused(&node, &import, "does not list");
+    refused(&node, "blixard image import no-such-system", "debian-12, ");
+    await_empty_store(&node);
+}
+
+#[test]
+fn a_file_in_the_images_directory_gets_a_warning_and_stays() {
+    let directory = tempfile::tempdir().unwrap();
+    let file = directory.path().join("stray.iso");
+    std::fs::copy(IPXE, &file).unwrap();
+    let node = Node::with(&["--hypervisor", "simulated", "--images", directory.path().to_str().unwrap()]);
+    assert!(run(&node, "grep ^warning nodes/*/status").contains("stray.iso is ignored"));
+    run(&node, &format!("blixard image import stray {}; blixard image rm stray", file.display()));
+    assert!(file.exists());
+}

@@ -1,0 +1,24 @@
+//! A whole node as its users meet it: the built binary, real FUSE mounts, real 9P clients, real guests under QEMU.
+
+mod backup;
+mod cloud_init;
+mod crowd;
+mod dialects;
+mod fronts;
+mod fuse;
+mod guest;
+mod image_import;
+mod jobs;
+mod kills;
+mod launch;
+mod linux;
+mod machine;
+mod mount;
+mod releases;
+mod secure;
+mod starts;
+mod support;
+mod tables;
+mod tls;
+mod transcripts;
+mod users;

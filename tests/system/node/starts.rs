@@ -1,0 +1,203 @@
+//! A start that is not wanted any more, at whatever moment: it ends cleanly, and the next one finds everything.
+
+use super::secure::until;
+use super::support::{Node, PATIENCE_S, await_end, simulated};
+use crate::support::images::images as images_made;
+use rustix::process::{Pid, PidfdFlags, Signal, kill_process, pidfd_open};
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, ExitStatus};
+use std::time::{Duration, Instant};
+
+/// Sends it a signal, and waits for its end with the suite's patience.
+fn end_by(mut child: Child, signal: Signal) -> ExitStatus {
+    let pid = Pid::from_child(&child);
+    let handle = pidfd_open(pid, PidfdFlags::empty()).unwrap();
+    kill_process(pid, signal).unwrap();
+    await_end(&handle);
+    if child.try_wait().unwrap().is_none() {
+        child.kill().unwrap();
+        panic!("it goes on after {signal:?}");
+    }
+    child.wait().unwrap()
+}
+
+fn wait_for(path: &Path) {
+    let late = Instant::now() + Duration::from_secs(PATIENCE_S);
+    while !path.exists() {
+        assert!(Instant::now() < late, "{} does not come", path.display());
+        std::thread::sleep(Duration::from_millis(5));
+    }
+}
+
+/// An image of a terabyte keeps a start busy for an hour.
+#[test]
+fn a_signal_ends_a_start_that_takes_long() {
+    let images = tempfile::tempdir().unwrap();
+    let image = images.path().join("huge");
+    std::fs::create_dir(&image).unwrap();
+    std::fs::write(image.join("image.toml"), "kernel = \"kernel\"\ninitrd = \"kernel\"\n").unwrap();
+    std::fs::File::create(image.join("kernel")).unwrap().set_len(1 << 40).unwrap();
+    let node = Node::unstarted(&["--hypervisor", "simulated", "--images", images.path().to_str().unwrap()]);
+    for signal in [Signal::TERM, Signal::INT] {
+        let child = node.spawn();
+        wait_for(&node.data().join("vms"));
+        let status = end_by(child, signal);
+        assert!(status.success(), "{signal:?}: {status}; its trace:\n{}", node.trace_text());
+        std::fs::remove_dir(node.data().join("vms")).unwrap();
+    }
+}
+
+/// As sd_notify(3) has it: what systemd starts after this finds the tree.
+#[test]
+fn a_service_manager_is_told_when_the_tree_is_there() {
+    let node = Node::unstarted(&["--hypervisor", "simulated"]);
+    let socket = node.folder().join("notify");
+    let manager = std::os::unix::net::UnixDatagram::bind(&socket).unwrap();
+    manager.set_read_timeout(Some(Duration::from_secs(PATIENCE_S))).unwrap();
+    let child = node.command().env("NOTIFY_SOCKET", &socket).spawn().unwrap();
+    let mut said = [0; 64];
+    let length = manager.recv(&mut said);
+    let is_there = node.mount().join("status").exists();
+    assert!(end_by(child, Signal::TERM).success());
+    assert_eq!((&said[..length.unwrap()], is_there), (&b"READY=1\n"[..], true));
+}
+
+#[test]
+fn a_start_that_is_ended_at_any_moment_loses_nothing() {
+    let mut node = simulated();
+    let id = node.new_vm("name=kept image=tiny").unwrap();
+    node.stop();
+    for moment_ms in [20, 60, 120, 200, 300, 450, 700] {
+        let child = node.spawn();
+        std::thread::sleep(Duration::from_millis(moment_ms));
+        let status = end_by(child, Signal::TERM);
+        // So early that nothing listens yet, the signal itself ends it.
+        let early = std::os::unix::process::ExitStatusExt::signal(&status) == Some(Signal::TERM.as_raw());
+        assert!(status.success() || early, "after {moment_ms} ms: {status}; its trace:\n{}", node.trace_text());
+    }
+    node.start();
+    assert_eq!(node.read(&format!("vms/{id}/state")), "defined\n");
+    node.stop();
+}
+
+#[test]
+fn an_image_is_found_soon_after_it_is_there() {
+    let folder = tempfile::tempdir().unwrap();
+    let images = folder.path().to_str().unwrap();
+    let node = Node::with(&["--hypervisor", "simulated", "--images", images]);
+    assert!(node.new_vm("image=late").is_err());
+    let copy = format!("cp -r {}/tiny {images}/.late && mv {images}/.late {images}/late", images_made().display());
+    assert!(node.shell("sh", &copy).status.success());
+    until("the image", || node.read("images/list").contains("late"));
+    node.new_vm("image=late").unwrap();
+    assert!(node.shell("sh", &format!("cp -r {images}/late {images}/other && rm -r {images}/late")).status.success());
+    until("the other one", || node.read("images/list").contains("other"));
+    assert!(node.read("vms/1/why").contains("late"), "nobody has it any more");
+    let _mounted = Mounted::over(folder.path());
+    until("that it has none", || !node.read("images/list").contains("other"));
+    assert!(node.shell("sh", &format!("cp -r {}/tiny {images}/far", images_made().display())).status.success());
+    until("one on what was mounted", || node.read("images/list").contains("far"));
+}
+
+/// An empty file system over a folder, as a share that comes late.
+struct Mounted(PathBuf);
+
+impl Mounted {
+    fn over(folder: &Path) -> Mounted {
+        let mounted = Command::new("mount").args(["-t", "tmpfs", "images"]).arg(folder).status().unwrap();
+        assert!(mounted.success());
+        Mounted(folder.to_owned())
+    }
+}
+
+impl Drop for Mounted {
+    fn drop(&mut self) {
+        let _ended = Command::new("umount").arg("--lazy").arg(&self.0).status();
+    }
+}
+
+/// As after a log that has lost its end, or a backup in its place.
+#[test]
+fn a_disk_of_another_vm_of_its_number_is_set_aside() {
+    let node = simulated();
+    let vms = node.data().join("vms");
+    std::fs::create_dir_all(vms.join("1")).unwrap();
+    std::fs::write(vms.join("1/disk.qcow2"), "of somebody else").unwrap();
+    std::fs::write(vms.join("1/disk.of"), "1 0 0").unwrap();
+    let id = node.new_vm("image=tiny disk=64M").unwrap();
+    node.write(&format!("vms/{id}/ctl"), "start\n").unwrap();
+    assert_eq!(node.wait(id), "running");
+    let aside = std::fs::read_to_string(vms.join("1.removed-1/disk.qcow2"));
+    assert_eq!((aside.unwrap().as_str(), vms.join("1/disk.qcow2").exists()), ("of somebody else", false));
+}
+
+/// A backup was older than the disk, which has moved meanwhile.
+#[test]
+fn a_disk_that_is_newer_than_the_log_knows_is_the_vms() {
+    let node = simulated();
+    let id = node.new_vm("image=tiny disk=64M").unwrap();
+    let (ctl, folder) = (format!("vms/{id}/ctl"), node.data().join(format!("vms/{id}")));
+    let run = || {
+        node.write(&ctl, "start\n").unwrap();
+        assert_eq!(node.wait(id), "running");
+        node.write(&ctl, "kill\n").unwrap();
+        assert_eq!(node.wait(id), "stopped");
+    };
+    run();
+    let (disk, of) = (folder.join("disk.qcow2"), folder.join("disk.of"));
+    let mark = std::fs::read_to_string(&of).unwrap();
+    std::fs::write(&disk, "what it had last").unwrap();
+    std::fs::write(&of, mark.replace(" 0 0", " 0 7")).unwrap();
+    run();
+    assert_eq!(std::fs::read_to_string(&disk).unwrap(), "what it had last");
+    // One that was to be a copy, and never counted.
+    std::fs::write(&of, mark.replace(" 0 0", " 0 7 coming")).unwrap();
+    run();
+    assert!(!disk.exists());
+}
+
+/// The same number, and no disk of its own.
+#[test]
+fn a_vm_without_a_disk_takes_no_other_ones_with_it() {
+    let mut node = simulated();
+    let vms = node.data().join("vms");
+    let leave = |vm: &str| {
+        std::fs::create_dir_all(vms.join(vm)).unwrap();
+        std::fs::write(vms.join(vm).join("disk.qcow2"), "of somebody else").unwrap();
+        std::fs::write(vms.join(vm).join("disk.of"), "1 0 0").unwrap();
+    };
+    let is_kept = |vm: &str| {
+        let aside = std::fs::read_to_string(vms.join(format!("{vm}.removed-1/disk.qcow2")));
+        aside.is_ok_and(|text| text == "of somebody else") && !vms.join(vm).join("disk.qcow2").exists()
+    };
+    leave("1");
+    let id = node.new_vm("image=tiny").unwrap();
+    node.write(&format!("vms/{id}/ctl"), "start\n").unwrap();
+    assert_eq!(node.wait(id), "running");
+    node.write(&format!("vms/{id}/ctl"), "kill\n").unwrap();
+    assert_eq!(node.wait(id), "stopped");
+    node.delete(id);
+    assert!(is_kept("1"));
+    // One of which the log knows nothing; what says that there was a disk is elsewhere.
+    leave("2");
+    std::fs::create_dir_all(node.data().join("disks")).unwrap();
+    std::fs::write(node.data().join("disks/2"), "").unwrap();
+    node.stop();
+    node.start();
+    assert!(is_kept("2"));
+    let id = node.new_vm("image=tiny disk=64M").unwrap();
+    node.write(&format!("vms/{id}/ctl"), "start\n").unwrap();
+    assert_eq!((id, node.wait(id).as_str()), (2, "running"));
+}
+
+#[test]
+fn an_event_stream_resumes_across_a_clean_restart() {
+    let mut node = super::support::simulated();
+    let from = node.value("status", "seq").unwrap();
+    node.write("users/new", "name=ann\n").unwrap();
+    node.stop();
+    node.start();
+    let script = format!("exec 3<>events; echo from={from} >&3; grep -m 1 -e '^# lost' -e users/ann <&3");
+    let line = String::from_utf8(node.shell("sh", &script).stdout).unwrap();
+    assert!(line.ends_with(" users/ann created\n"), "{line}");
+}

@@ -1,0 +1,48 @@
+//! A stand-in for the previous release: a node that supports and announces only the rules before the newest ones. It
+//! takes the arguments of `blixard serve` that the lab gives. With `--snapshots FORMAT` it only asks to join, as a node
+//! whose oldest snapshot format is that one.
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
+
+use blixard::cluster::bootstrap::{Joiner, join};
+use blixard::config::{Config, Options};
+use blixard::engine::state::ENTRY_FORMAT;
+use blixard::serve::{Start, serve};
+
+fn main() {
+    let mut arguments = std::env::args().skip(1);
+    assert_eq!(arguments.next().as_deref(), Some("serve"), "it is nothing but a node");
+    let (mut options, mut start) = (Options::default(), Start { entry_format: ENTRY_FORMAT - 1, ..Start::default() });
+    let mut snapshots: Option<u8> = None;
+    while let Some(flag) = arguments.next() {
+        let value = arguments.next();
+        match flag.as_str() {
+            "--config" => options.config = value.map(Into::into),
+            "--name" => options.name = value,
+            "--data" => options.data = value,
+            "--mount" => options.mount = value,
+            "--hypervisor" => options.hypervisor = value,
+            "--images" => options.images = value,
+            "--join" => start.join = value,
+            "--advertise" => start.advertise = value,
+            "--snapshots" => snapshots = value.map(|format| format.parse().expect("a format is a number")),
+            other => panic!("{other} is not known here"),
+        }
+    }
+    let config = Config::load(&options, std::env::vars_os()).expect("the configuration is right");
+    let ended = match snapshots {
+        Some(state_format) => ask_to_join(&config, &start, state_format),
+        None => serve(&config, &start).map_err(|why| why.to_string()),
+    };
+    if let Err(why) = ended {
+        eprintln!("older: {why}");
+        std::process::exit(1);
+    }
+}
+
+/// In the newest format of entries: what it knows of snapshots is all that can be wrong with it.
+fn ask_to_join(config: &Config, start: &Start, state_format: u8) -> Result<(), String> {
+    let (token, advertise) = (start.join.as_deref().expect("--join"), start.advertise.as_deref());
+    let joiner = Joiner { data: &config.data, name: &config.name, advertise, entry_format: ENTRY_FORMAT, state_format };
+    let runtime = tokio::runtime::Runtime::new().expect("a runtime");
+    runtime.block_on(join(token, joiner)).map(drop).map_err(|why| why.to_string())
+}
