@@ -13,13 +13,13 @@ print_duration() { printf '%d min %02d s' $(($1 / 60)) $(($1 % 60)); }
 phase() {
     local name=$1 started=$SECONDS
     shift
-    say "$name"
+    log "$name"
     "$@"
-    say "$name: $(print_duration $((SECONDS - started)))"
+    log "$name: $(print_duration $((SECONDS - started)))"
 }
 
-# in_background COMMAND...: starts the command in a process group of its own, which ends with this script. Its output
-# is held back until await_background, so that it does not mix with the foreground's.
+# in_background COMMAND...: starts the command in its own process group, which is killed when this script exits. Its
+# output is buffered until await_background, so that it does not mix with the foreground output.
 in_background() {
     background_log=$(mktemp "$TARGET/background.XXXXXX")
     set -m
@@ -43,7 +43,7 @@ install_test_tools() {
     need_packages $RUN_PACKAGES $BUILD_PACKAGES $TEST_PACKAGES
     need_rust
     if ! cargo nextest --version >/dev/null 2>&1; then
-        say "installing cargo-nextest"
+        log "installing cargo-nextest"
         cargo install --quiet --locked cargo-nextest
     fi
     cargo fetch --quiet --locked
@@ -61,7 +61,7 @@ build_test_binaries() {
 }
 
 # The daemon and the guest agent share the simulator's optimised library, and replace the unoptimised programs that were
-# built with the tests. run_tests does not build, so the tests run these. No fault is injected unless the simulator asks.
+# built with the tests. run_tests does not build, so the tests run these. Only the simulator activates injected bugs.
 build_optimised_programs() {
     cargo build "${OPTIMISED[@]}" --quiet --locked --bin blixard --example sim
     setup/make-tiny "$BLIXARD_IMAGES" "$(build_guest dev "${OPTIMISED[@]}")"

@@ -1,4 +1,4 @@
-/* The least that libfuse serves: one file, as deep as a VM's status is in our tree. A baseline for reads over FUSE. */
+/* A minimal libfuse file system, as the baseline for FUSE reads: one file, at the same depth as a VM's status file. */
 #define FUSE_USE_VERSION 31
 #include <errno.h>
 #include <fuse3/fuse.h>
@@ -9,14 +9,14 @@ static const char file[] = "/vms/1/status";
 static char text[65536];
 static size_t size = 300;
 
-static int is_folder(const char *path) {
+static int is_directory(const char *path) {
     return strcmp(path, "/") == 0 || strcmp(path, "/vms") == 0 || strcmp(path, "/vms/1") == 0;
 }
 
 static int hello_getattr(const char *path, struct stat *st, struct fuse_file_info *fi) {
     (void)fi;
     memset(st, 0, sizeof *st);
-    if (is_folder(path)) {
+    if (is_directory(path)) {
         st->st_mode = S_IFDIR | 0755;
         st->st_nlink = 2;
         return 0;
@@ -34,12 +34,12 @@ static int hello_open(const char *path, struct fuse_file_info *fi) {
     return 0;
 }
 
-static int hello_read(const char *path, char *buf, size_t n, off_t at, struct fuse_file_info *fi) {
+static int hello_read(const char *path, char *buf, size_t n, off_t offset, struct fuse_file_info *fi) {
     (void)path;
     (void)fi;
-    if ((size_t)at >= size) return 0;
-    if (n > size - (size_t)at) n = size - (size_t)at;
-    memcpy(buf, text + at, n);
+    if ((size_t)offset >= size) return 0;
+    if (n > size - (size_t)offset) n = size - (size_t)offset;
+    memcpy(buf, text + offset, n);
     return (int)n;
 }
 

@@ -1,5 +1,5 @@
-# A machine from nothing to running and back. Each line that begins with "$ " is typed into a shell whose working
-# folder is the tree; what follows is what it prints, with ... for what differs from run to run.
+# The life cycle of a VM, from creation to deletion. Each line that starts with "$ " is run in a shell whose working
+# directory is the tree. The lines after it are the expected output; ... matches text that varies between runs.
 $ id=$(blixard new vms name=web image=tiny cpus=1 memory=128M)
 $ cat vms/$id/state
 defined

@@ -1,4 +1,4 @@
-"""Walk, list, stat, read, write and be refused with PyPI's p9fs, in the version that is named. Prints what it saw."""
+"""everyday.py VERSION PORT: tests walk, list, stat, read, write and errors with PyPI's p9fs, and prints the results."""
 
 import sys
 
@@ -10,20 +10,20 @@ tree = P9FileSystem("127.0.0.1", port, "glenda", version=version)
 client = tree.client
 
 
-def attempt(what, act):
+def attempt(label, action):
     try:
-        print(what, act())
-    except Exception as error:  # what is refused is part of what is shown
-        print(what, "refused:", type(error).__name__, error)
+        print(label, action())
+    except Exception as error:  # errors are part of the expected output
+        print(label, "refused:", type(error).__name__, error)
 
 
-def opened(path, mode):
+def open_path(path, mode):
     client._walk(client.ROOT, 77, path.split("/"))
     return client._lopen(77, mode) if is_linux else client._open(77, mode)
 
 
 def write(path, data):
-    opened(path, 1)
+    open_path(path, 1)
     try:
         return client._write(77, 0, data).count
     finally:
@@ -40,7 +40,7 @@ attempt("leaf", lambda: tree.cat("dir/sub/leaf"))
 attempt("nowhere", lambda: tree.cat("nowhere"))
 attempt("ctl", lambda: write("ctl", b"ok\n"))
 attempt("wrong", lambda: write("ctl", b"fly\n"))
-attempt("secret", lambda: opened("secret", 0))
+attempt("secret", lambda: open_path("secret", 0))
 client._clunk(77)
 attempt("remove", lambda: tree.rm_file("README"))
 attempt("mkdir", lambda: tree.mkdir("dir/new", create_parents=False))

@@ -1,9 +1,9 @@
 #!/usr/bin/env bash
-# machine.sh BLIXARD [IMAGES]: prints an archive (cpio) of what a node and its jobs need of a Debian machine, taken from this one, and the program itself.
-# With IMAGES there are systemd and QEMU as well, and the image tiny.
+# machine.sh BLIXARD [IMAGES]: prints a cpio archive of the blixard binary and the Debian programs that a node and its
+# jobs need, copied from this host. With IMAGES, it also includes systemd, QEMU and the image 'tiny'.
 set -euo pipefail
-programs="awk bash cat chmod chown cp dash dd env false fusermount3 grep head id ip kill ls mkdir mount mv nice nsenter ps rm sed seq setpriv
-    setsid sh sleep sort stat tail tar timeout tr true umount wc"
+programs="awk bash cat chmod chown cp dash dd env false fusermount3 grep head id ip kill ls mkdir mount mv nice nsenter
+    ps rm sed seq setpriv setsid sh sleep sort stat tail tar timeout tr true umount wc"
 here=$(dirname "$(readlink -f "$0")")
 
 root=$(mktemp -d)
@@ -19,15 +19,16 @@ if [ $# -gt 1 ]; then
     cp /lib/systemd/system/{*.target,*.slice,systemd-reboot.service} "$units/"
     cp "$here/../../setup/blixard.service" "$units/"
     cp -rL /usr/share/{qemu,seabios} "$root/usr/share/"
-    # What emulates, as QEMU looks for it.
+    # The TCG accelerator module, at the path where QEMU looks for it.
     (cd /usr/lib && cp --parents ./*/qemu/accel-tcg-*.so "$root/usr/lib/")
     cp -r "$2/tiny" "$root/usr/share/"
 fi
 for program in $programs; do
-    found=$(type -P "$program") || { echo "$program is not installed: its package belongs into setup/lib.sh" >&2; exit 1; }
+    found=$(type -P "$program") || { echo "$program is not installed: add its package to setup/lib.sh" >&2; exit 1; }
     cp -L "$found" "$root/usr/bin/"
 done
-{ find "$root/usr" -type f -perm -100 -exec ldd {} + || true; } | grep -o '/[^ ]*\.so[^ :]*' | grep -v "^$root" | sort -u |
+{ find "$root/usr" -type f -perm -100 -exec ldd {} + || true; } | grep -o '/[^ ]*\.so[^ :]*' |
+    grep -v "^$root" | sort -u |
     while read -r library; do install -D -m 755 "$library" "$root/usr${library#/usr}"; done
 cd "$root"
 find . -print0 | cpio --null --create --format=newc --quiet

@@ -1,4 +1,4 @@
-# Jobs over 9P, by the command line alone. The numbers are those of a cluster that has had no job yet.
+# Jobs over 9P, using only the CLI. The job IDs assume a cluster that has not run a job yet.
 $ blixard run 'echo out; echo err >&2; exit 3' --follow 2>/dev/null; echo $?
 out
 3
@@ -47,7 +47,7 @@ blixard: jobs/1...
 $ blixard cancel 1 2>&1; echo $?
 blixard: jobs/1...
 1
-# On a terminal it is shown what is waited for.
+# On a terminal, the CLI shows a progress message while it waits.
 $ script -qec "blixard run 'sleep 1; echo done' --follow" /dev/null | tr '\r' '\n' | grep -o 'job [0-9]*: has printed nothing yet\|done' | sed 's/[0-9][0-9]*/N/' | uniq
 job N: has printed nothing yet
 done

@@ -1,9 +1,9 @@
-# A line, and its answer. The numbers are those of a cluster that has had no job yet.
+# A command and its output. The job IDs assume a cluster that has not run a job yet.
 $ echo 'cmd="echo hello"' > jobs/new
 $ cat jobs/1/wait jobs/1/out
 succeeded
 hello
-# Something to read: it is complete when `go` says so.
+# Standard input: `go` marks it as complete.
 $ id=$(blixard new jobs cmd='sort | uniq -c' isolation=process timeout=1m retries=3)
 $ words=$(mktemp) && printf 'pear\napple\npear\n' > $words
 $ cat $words > jobs/$id/in; echo go > jobs/$id/ctl; rm $words
@@ -25,7 +25,7 @@ ended ...
 took ...
 out 27
 err 0
-# Without the command line: the number is read back on the same open file.
+# Without the CLI: the job ID is read back from the same open file.
 $ exec 3<>jobs/new; echo "cmd='cat; echo no >&2; exit 4'" >&3; read id <&3; exec 3>&-
 $ echo one > jobs/$id/in; echo go > jobs/$id/ctl
 $ cat jobs/$id/wait jobs/$id/out jobs/$id/err
@@ -35,12 +35,12 @@ no
 $ grep -E '^(exit|error) ' jobs/$id/status
 exit code 4
 error it ended with code 4
-# What is refused is said at the write.
+# Invalid requests fail at the write.
 $ echo 'cmd=true timeout=soon' > jobs/new 2>/dev/null || tail -n 1 err
 ...timeout...soon...
 $ echo more > jobs/$id/in 2>/dev/null || tail -n 1 err
 ...job 3 has ended...
-# An end that is forced.
+# Cancellation and timeouts.
 $ id=$(blixard new jobs cmd='trap "echo bye; exit 0" TERM; echo on; while :; do sleep 0.1; done')
 $ grep -m 1 on jobs/$id/out
 on
@@ -52,7 +52,7 @@ $ echo 'cmd="sleep 1000" timeout=200ms' > jobs/new; cat jobs/5/wait
 timed-out
 $ grep ^error jobs/5/status
 error it took longer than its timeout
-# What is tried again: each attempt knows its number.
+# Retries: each attempt gets its number in the environment.
 $ echo 'cmd="echo try $BLIXARD_ATTEMPT of $BLIXARD_JOB; exit 1" retries=2 backoff=10ms' > jobs/new; cat jobs/6/wait jobs/6/out
 dead
 try 3 of 6
@@ -62,7 +62,7 @@ failures 3
 error it ended with code 1
 $ echo retry > jobs/6/ctl; grep -m 1 -o 'starting generation 4' jobs/6/events
 starting generation 4
-# One after the other.
+# Dependencies.
 $ first=$(blixard run 'echo first; exit 1'); then=$(blixard run 'echo then' after=$first); anyhow=$(blixard run 'echo anyhow' after=$first when=any-end)
 $ cat jobs/$then/wait jobs/$anyhow/wait jobs/$anyhow/out
 cancelled
@@ -70,7 +70,7 @@ succeeded
 anyhow
 $ grep ^error jobs/$then/status
 error job 7, for which it waited, did not succeed; when=any-end would not mind
-# Not yet, and not for ever.
+# Delayed start and limited retention.
 $ id=$(blixard run 'echo later' at=1h); cat jobs/$id/state jobs/$id/why
 pending
 it waits until ...
@@ -83,11 +83,11 @@ $ id=$(blixard new jobs cmd=cat keep=10ms); exec 3<jobs/$id/events; echo go > jo
 removed
 $ test -e jobs/$id || echo gone
 gone
-# The same once.
+# Idempotency keys.
 $ blixard run true id=tonight; blixard run true id=tonight
 13
 13
-# Where they go.
+# Routing.
 $ echo 'labels=big -> reject="not here" ' > jobs/routes; echo 'cpus>=2 -> max-timeout=1m' >> jobs/routes; cat jobs/routes
 labels=big -> reject="not here" 
 cpus>=2 -> max-timeout=1m
@@ -100,7 +100,7 @@ $ echo 'cmd=true labels=big' > jobs/new 2>/dev/null || tail -n 1 err
 $ cat jobs/$(blixard run true cpus=2)/status | grep ^route
 route line 2: cpus>=2 -> max-timeout=1m
 $ echo > jobs/routes
-# The whole, and its end.
+# Listing and deleting jobs.
 $ wc -l < jobs/list
 14
 $ rmdir jobs/1; test -e jobs/1 || echo gone

@@ -1,6 +1,6 @@
-# Everyday use through Linux's own 9P client, in each of its three versions. Typed at the console of a machine into which
-# the tree is mounted; $name is a name that is free, and the shell is Debian's. Linux fills the whole buffer of a read(2) before
-# it gives any of it, so that a `cat` of a live stream shows its lines late; the shell's own `read` asks for a byte at a time.
+# Everyday use through the Linux 9P client, in each of its three dialects. The commands run in Debian's shell on the
+# console of a VM that has the tree mounted; $name is an unused name. Linux fills the whole read(2) buffer before it
+# returns, so `cat` shows a live stream's lines late; the shell's `read` builtin reads one byte at a time.
 $ exec 3<>vms/new; echo "image=tiny memory=64M name=$name" >&3; read id <&3; exec 3<&-; cat vms/$id/state
 defined
 $ cat me

@@ -1,4 +1,4 @@
-# Where a version has links: a name is one.
+# In dialects with symbolic links, an object's name is a link.
 $ echo "image=tiny memory=64M name=$name" > vms/new && id=$(readlink vms/$name) && cat vms/$id/state
 defined
 $ ls -l vms/$name

@@ -1,4 +1,4 @@
-# Debian's 9mount, and a mount of a part of the tree.
+# Debian's 9mount, and mounting a subtree.
 $ mkdir /n/nine && 9mount "tcp!10.0.2.2!$port" /n/nine && tail -n 1 /n/nine/me && umount /n/nine
 dialect 9P2000
 $ 9mount -u "tcp!10.0.2.2!$port" /n/nine && tail -n 1 /n/nine/me

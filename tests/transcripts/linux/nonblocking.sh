@@ -1,4 +1,4 @@
-# 9P2000.L alone tells the server of O_NONBLOCK: `grep -r` opens what it finds so, and gets from a stream what there is.
+# Only 9P2000.L passes O_NONBLOCK to the server. `grep -r` opens files with it, so streams return the available data.
 $ grep -r '^state ' . | sort
 ./images/tiny/status:state ready
 ./nodes/...state up

@@ -1,11 +1,11 @@
-# 9P2000. A name is no link: a walk to it ends in the object, and listings have the number alone.
+# Plain 9P2000 has no links: walking to a name reaches the object itself, and listings show only IDs.
 $ echo "image=tiny memory=64M name=$name" > vms/new && cat vms/$name/state
 defined
 $ ls vms | grep -c $name
 0
 $ id=$(ls vms | grep -x '[0-9]*' | sort -n | tail -n 1); cat vms/$name/spec | cmp - vms/$id/spec && echo the same
 the same
-# There are no errnos: what is refused is so with a sentence, which Linux takes for error 526; `err` shows it.
+# It has no errnos either: errors are messages, which Linux maps to error 526. `err` shows the message.
 $ mkdir vms/mine
 mkdir: cannot create directory 'vms/mine': Unknown error 526
 $ rm vms/$id/ctl

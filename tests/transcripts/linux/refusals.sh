@@ -1,4 +1,4 @@
-# What is refused, where a version has errnos.
+# Errors, in dialects with errnos.
 $ echo "image=tiny memory=64M name=$name" > vms/new && id=$(readlink vms/$name) && echo start > vms/$id/ctl && cat vms/$id/wait
 running
 $ echo start > vms/$id/state

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# user-mode.sh DIR BLIXARD IMAGES: runs a node as the user `daemon` and prints what its guest's network does.
-# Start it as root, in mount and network namespaces of its own, with UPSTREAM and ECHO_SERVER set.
+# user-mode.sh DIR BLIXARD IMAGES: runs a node as the user `daemon` and prints the results of guest network checks.
+# Start it as root, in new mount and network namespaces, with UPSTREAM and ECHO_SERVER set.
 set -eu
 if [ "$(id -u)" = 0 ]; then
     cd "$1"
