@@ -17,7 +17,7 @@ if [ $# -gt 1 ]; then
     mv "$root/usr/bin/blixard" "$root/usr/local/bin/"
     cp /lib/systemd/systemd{,-shutdown} "$root/usr/lib/systemd/"
     cp /lib/systemd/system/{*.target,*.slice,systemd-reboot.service} "$units/"
-    cp "$here/../../setup/blixard.service" "$units/"
+    cp "$here/../../../setup/blixard.service" "$units/"
     cp -rL /usr/share/{qemu,seabios} "$root/usr/share/"
     # The TCG accelerator module, at the path where QEMU looks for it.
     (cd /usr/lib && cp --parents ./*/qemu/accel-tcg-*.so "$root/usr/lib/")
