@@ -3,9 +3,9 @@
 //! `cargo bench --bench commit [-- --seconds N] [-- --dir FOLDER]`. The bare append is write(2) and fdatasync(2) of as many bytes.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing)]
 
-use blixard::engine::log::{Member, OpenOptions, RaftLog};
-use blixard::engine::state::{By, Command, NodeId, Role};
-use blixard::engine::{DataFolder, Engine, Options};
+use blixard::engine::log::{RaftLog, RaftMember, RaftOptions};
+use blixard::engine::state::{Command, NodeId, Principal, Role};
+use blixard::engine::{DataDir, Engine, EngineOptions};
 use blixard::util::clock::HybridClock;
 use std::fs::File;
 use std::future::Future;
@@ -19,21 +19,21 @@ const ENTRY_BYTES: usize = 32;
 const WRITERS: [usize; 3] = [1, 64, 256];
 
 /// The only member of a cluster that is yet to be founded.
-async fn alone(folder: &Path) -> Engine {
-    let data = DataFolder::open(folder).unwrap();
-    let folder = data.path().join("log");
-    let (log, committed) = RaftLog::open(&folder, &Member::alone(1), OpenOptions::default()).await.unwrap();
-    let options = Options { audit: Some(data.path().join("audit")), ..Options::default() };
+async fn open_single_node(dir: &Path) -> Engine {
+    let data = DataDir::open(dir).unwrap();
+    let dir = data.path().join("log");
+    let (log, committed) = RaftLog::open(&dir, &RaftMember::standalone(1), RaftOptions::default()).await.unwrap();
+    let options = EngineOptions { audit_dir: Some(data.path().join("audit")), ..EngineOptions::default() };
     let clock = Arc::new(HybridClock::system());
     Engine::open_with(Arc::new(log), committed, clock, NodeId(1), data.boot(), options).await.unwrap()
 }
 
-struct Figures {
+struct Stats {
     latencies: Vec<Duration>,
     elapsed: Duration,
 }
 
-impl Figures {
+impl Stats {
     fn quantile(&self, q: f64) -> f64 {
         let index = ((self.latencies.len() - 1) as f64 * q) as usize;
         self.latencies[index].as_secs_f64() * 1e3
@@ -43,14 +43,14 @@ impl Figures {
         self.latencies.len() as f64 / self.elapsed.as_secs_f64()
     }
 
-    fn print(&self, what: &str, writers: usize) {
+    fn print(&self, label: &str, writers: usize) {
         let (p50, p99, rate) = (self.quantile(0.5), self.quantile(0.99), self.rate());
-        println!("{what:<24} {writers:>7} {p50:>9.3} {p99:>9.3} {rate:>10.0}");
+        println!("{label:<24} {writers:>7} {p50:>9.3} {p99:>9.3} {rate:>10.0}");
     }
 }
 
 /// So many writers, each with one write at a time, for so long.
-async fn measure<F, W>(writers: usize, seconds: f64, write: F) -> Figures
+async fn measure<F, W>(writers: usize, seconds: f64, write: F) -> Stats
 where
     F: Fn(usize) -> W + Clone + Send + 'static,
     W: Future<Output = ()> + Send + 'static,
@@ -67,9 +67,9 @@ where
             tokio::spawn(async move {
                 let mut latencies = Vec::new();
                 while Instant::now() < end {
-                    let begun = Instant::now();
+                    let started = Instant::now();
                     write(writer).await;
-                    latencies.push(begun.elapsed());
+                    latencies.push(started.elapsed());
                 }
                 latencies
             })
@@ -81,16 +81,16 @@ where
     }
     let elapsed = start.elapsed();
     latencies.sort_unstable();
-    Figures { latencies, elapsed }
+    Stats { latencies, elapsed }
 }
 
 /// A file to which entries are appended, each brought to the disk alone.
-fn bare(folder: &Path) -> Arc<File> {
-    Arc::new(File::options().create_new(true).append(true).open(folder.join("bare")).unwrap())
+fn bare(dir: &Path) -> Arc<File> {
+    Arc::new(File::options().create_new(true).append(true).open(dir.join("bare")).unwrap())
 }
 
-async fn engine(folder: &Path) -> Engine {
-    let engine = alone(folder).await;
+async fn engine(dir: &Path) -> Engine {
+    let engine = open_single_node(dir).await;
     let init = Command::Init {
         cluster: "bench".into(),
         node: "alpha".into(),
@@ -98,7 +98,7 @@ async fn engine(folder: &Path) -> Engine {
         admin_uid: 0,
         rules: Some(blixard::engine::state::ENTRY_FORMAT),
     };
-    engine.submit(By::Agent, vec![init]).await.unwrap();
+    engine.submit(Principal::Agent, vec![init]).await.unwrap();
     engine
 }
 
@@ -116,7 +116,7 @@ fn argument(name: &str) -> Option<String> {
 async fn main() {
     let seconds: f64 = argument("--seconds").map_or(3.0, |text| text.parse().unwrap());
     let parent = match argument("--dir") {
-        Some(folder) => tempfile::tempdir_in(folder),
+        Some(dir) => tempfile::tempdir_in(dir),
         None => tempfile::tempdir_in("."),
     };
     let parent = parent.unwrap();
@@ -139,7 +139,7 @@ async fn main() {
             let engine = submitter.clone();
             async move {
                 let role = if engine.state().seq() % 2 == 0 { Role::Viewer } else { Role::Operator };
-                engine.submit(By::User("root".into()), command(writer, role)).await.unwrap();
+                engine.submit(Principal::User("root".into()), command(writer, role)).await.unwrap();
             }
         })
         .await;

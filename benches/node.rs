@@ -37,12 +37,12 @@ fn rate(threads: usize, act: impl Fn() + Sync) -> f64 {
     counts as f64 / start.elapsed().as_secs_f64()
 }
 
-fn row(what: &str, ours: f64, peer_name: &str, peer: f64, unit: &str) {
-    println!("{what:<44} {ours:>12.1} {unit:<6} {peer_name:<22} {peer:>12.1}   ratio {:.2}", ours / peer);
+fn row(label: &str, ours: f64, peer_name: &str, peer: f64, unit: &str) {
+    println!("{label:<44} {ours:>12.1} {unit:<6} {peer_name:<22} {peer:>12.1}   ratio {:.2}", ours / peer);
 }
 
-fn one(what: &str, ours: f64, unit: &str) {
-    println!("{what:<44} {ours:>12.1} {unit}");
+fn print_value(label: &str, ours: f64, unit: &str) {
+    println!("{label:<44} {ours:>12.1} {unit}");
 }
 
 /// libfuse's least program, mounted.
@@ -117,13 +117,13 @@ fn ctl_commits(node: &Node) {
     }
 }
 
-fn ninep_rate(runtime: &tokio::runtime::Runtime, dial: &str, aname: &str, path: &str, at_once: usize) -> f64 {
+fn ninep_rate(runtime: &tokio::runtime::Runtime, dial: &str, aname: &str, path: &str, concurrency: usize) -> f64 {
     let dial = dial.parse().unwrap();
     runtime.block_on(async {
         let client = Client::connect_to(&dial, aname).await.unwrap();
         let (start, mut count) = (Instant::now(), 0_u64);
         while start.elapsed().as_secs_f64() < SECONDS {
-            let reads = (0..at_once).map(|_| client.read_all(path));
+            let reads = (0..concurrency).map(|_| client.read_all(path));
             count += futures::future::join_all(reads)
                 .await
                 .into_iter()
@@ -165,16 +165,16 @@ impl Drop for Remote {
 
 fn remote_reads(node: &Node) {
     let remote = Remote::start(&format!("unix!{}/sock", node.data().display()));
-    let (far, near) = (remote.mount.path().join("vms/1/status"), node.at("vms/1/status"));
+    let (remote_path, local_path) = (remote.mount.path().join("vms/1/status"), node.at("vms/1/status"));
     for readers in [1, 4] {
-        let (ours, direct) = (rate(readers, || read_file(&far)), rate(readers, || read_file(&near)));
+        let (ours, direct) = (rate(readers, || read_file(&remote_path)), rate(readers, || read_file(&local_path)));
         row(&format!("the same through blixard mount, {readers} readers"), ours, "direct FUSE mount", direct, "/s");
         let stat = |path: &Path| rate(readers, || assert!(std::fs::metadata(path).unwrap().len() > 0));
         row(
             &format!("stat through blixard mount, {readers} readers"),
-            stat(&far),
+            stat(&remote_path),
             "direct FUSE mount",
-            stat(&near),
+            stat(&local_path),
             "/s",
         );
     }
@@ -187,15 +187,15 @@ fn ninep_reads(node: &Node) {
     };
     let ours = format!("unix!{}/sock", node.data().display());
     let theirs = format!("tcp!127.0.0.1!{}", diod.port);
-    for at_once in [1, 16] {
-        let peer = ninep_rate(&runtime, &theirs, &diod.path, "status", at_once);
-        let mine = ninep_rate(&runtime, &ours, "", "vms/1/status", at_once);
-        row(&format!("walk, open, read, clunk of status, 9P, {at_once} at once"), mine, "diod, tmpfs", peer, "/s");
+    for concurrency in [1, 16] {
+        let peer = ninep_rate(&runtime, &theirs, &diod.path, "status", concurrency);
+        let mine = ninep_rate(&runtime, &ours, "", "vms/1/status", concurrency);
+        row(&format!("walk, open, read, clunk of status, 9P, {concurrency} at once"), mine, "diod, tmpfs", peer, "/s");
     }
 }
 
 /// Until a file has something in it. The same look, a millisecond apart, at every contender's.
-fn first_byte(path: &Path) {
+fn wait_for_output(path: &Path) {
     while std::fs::metadata(path).map_or(0, |m| m.len()) == 0 {
         std::thread::sleep(Duration::from_millis(1));
     }
@@ -206,18 +206,18 @@ fn median(mut times: Vec<f64>) -> f64 {
     times[times.len() / 2]
 }
 
-fn our_start(node: &Node, id: u64, generation: u64) -> f64 {
-    let begun = Instant::now();
+fn blixard_start(node: &Node, id: u64, generation: u64) -> f64 {
+    let started = Instant::now();
     node.write(&format!("vms/{id}/ctl"), "start\n");
-    first_byte(&node.data().join(format!("vms/{id}/{generation}/console.out")));
-    let took = begun.elapsed().as_secs_f64() * 1e3;
+    wait_for_output(&node.data().join(format!("vms/{id}/{generation}/console.out")));
+    let elapsed_ms = started.elapsed().as_secs_f64() * 1e3;
     node.write(&format!("vms/{id}/ctl"), "kill\n");
     assert_eq!(node.read(&format!("vms/{id}/wait")).trim(), "stopped");
-    took
+    elapsed_ms
 }
 
 /// Our machine's own arguments, with paths instead of descriptors, and without the tap, which is ours alone.
-fn plain_arguments(node: &Node, id: u64, folder: &Path) -> Vec<String> {
+fn plain_arguments(node: &Node, id: u64, dir: &Path) -> Vec<String> {
     node.write(&format!("vms/{id}/ctl"), "start\n");
     assert_eq!(node.read(&format!("vms/{id}/wait")).trim(), "running");
     let status = node.read(&format!("vms/{id}/status"));
@@ -235,26 +235,26 @@ fn plain_arguments(node: &Node, id: u64, folder: &Path) -> Vec<String> {
             "/proc/self/fd/3" => format!("{images}/tiny/kernel"),
             "/proc/self/fd/4" => format!("{images}/tiny/initrd"),
             word if word.starts_with("tap,") => "user,id=net".to_owned(),
-            word if word.starts_with("pipe,") => format!("file,id=console,path={}/console.log", folder.display()),
+            word if word.starts_with("pipe,") => format!("file,id=console,path={}/console.log", dir.display()),
             word if word.starts_with("socket,id=") => {
                 let id = word.split(['=', ',']).nth(2).unwrap();
-                format!("socket,id={id},path={}/{id},server=on,wait=off", folder.display())
+                format!("socket,id={id},path={}/{id},server=on,wait=off", dir.display())
             }
             word => word.to_owned(),
         })
         .collect()
 }
 
-fn plain_start(arguments: &[String], folder: &Path) -> f64 {
-    let log = folder.join("console.log");
+fn plain_start(arguments: &[String], dir: &Path) -> f64 {
+    let log = dir.join("console.log");
     let _ = std::fs::remove_file(&log);
-    let begun = Instant::now();
+    let started = Instant::now();
     let mut child = Command::new("qemu-system-x86_64").args(arguments).stderr(Stdio::null()).spawn().unwrap();
-    first_byte(&log);
-    let took = begun.elapsed().as_secs_f64() * 1e3;
+    wait_for_output(&log);
+    let elapsed_ms = started.elapsed().as_secs_f64() * 1e3;
     child.kill().unwrap();
     child.wait().unwrap();
-    took
+    elapsed_ms
 }
 
 fn virsh(arguments: &[&str]) -> Option<String> {
@@ -274,17 +274,17 @@ fn domain(name: &str, log: &Path, cmdline: &str) -> String {
 }
 
 fn libvirt_start(cmdline: &str) -> Option<f64> {
-    let folder = tempfile::Builder::new().prefix("lv").tempdir().unwrap();
-    std::fs::set_permissions(folder.path(), std::os::unix::fs::PermissionsExt::from_mode(0o777)).unwrap();
-    let (xml, log) = (folder.path().join("xml"), folder.path().join("log"));
+    let dir = tempfile::Builder::new().prefix("lv").tempdir().unwrap();
+    std::fs::set_permissions(dir.path(), std::os::unix::fs::PermissionsExt::from_mode(0o777)).unwrap();
+    let (xml, log) = (dir.path().join("xml"), dir.path().join("log"));
     std::fs::write(&xml, domain("blixard-bench", &log, cmdline)).unwrap();
     let mut times = Vec::new();
     for _ in 0..5 {
         let _ = std::fs::remove_file(&log);
-        let begun = Instant::now();
+        let started = Instant::now();
         virsh(&["create", xml.to_str().unwrap()])?;
-        first_byte(&log);
-        times.push(begun.elapsed().as_secs_f64() * 1e3);
+        wait_for_output(&log);
+        times.push(started.elapsed().as_secs_f64() * 1e3);
         virsh(&["destroy", "blixard-bench"])?;
     }
     Some(median(times))
@@ -293,12 +293,12 @@ fn libvirt_start(cmdline: &str) -> Option<f64> {
 fn starts() {
     let node = Node::start("qemu");
     let id = node.new_vms("image=tiny memory=128M\n")[0];
-    let folder = tempfile::tempdir().unwrap();
-    let arguments = plain_arguments(&node, id, folder.path());
-    let ours = median((0..7).map(|n| our_start(&node, id, n + 2)).collect());
-    let plain = median((0..7).map(|_| plain_start(&arguments, folder.path())).collect());
+    let dir = tempfile::tempdir().unwrap();
+    let arguments = plain_arguments(&node, id, dir.path());
+    let ours = median((0..7).map(|n| blixard_start(&node, id, n + 2)).collect());
+    let plain = median((0..7).map(|_| plain_start(&arguments, dir.path())).collect());
     row("echo start to the guest's first line", ours, "plain QEMU", plain, "ms");
-    one("  over plain QEMU", ours - plain, "ms");
+    print_value("  over plain QEMU", ours - plain, "ms");
     let at = arguments.iter().position(|a| a == "-append").unwrap();
     match libvirt_start(&arguments[at + 1]) {
         Some(libvirt) => row("  the same beside libvirt", ours, "virsh create", libvirt, "ms"),
@@ -306,12 +306,12 @@ fn starts() {
     }
 }
 
-fn thousands() {
+fn many_vms() {
     let node = Node::start("simulated");
     std::thread::sleep(Duration::from_millis(200));
     let idle = node.rss_kib();
-    one("memory of an idle node", idle as f64 / 1024.0, "MiB");
-    let make = |n: usize| {
+    print_value("memory of an idle node", idle as f64 / 1024.0, "MiB");
+    let create_vms = |n: usize| {
         // 64 KiB a write at most.
         for chunk in (0..n).collect::<Vec<_>>().chunks(1_000) {
             let ids = node.new_vms(&"image=tiny memory=128M\n".repeat(chunk.len()));
@@ -320,9 +320,9 @@ fn thousands() {
             }
         }
     };
-    let begun = Instant::now();
-    make(1_000);
-    one("1,000 simulated VMs made and started", begun.elapsed().as_secs_f64() * 1e3, "ms");
+    let started = Instant::now();
+    create_vms(1_000);
+    print_value("1,000 simulated VMs made and started", started.elapsed().as_secs_f64() * 1e3, "ms");
     let domains = libvirt_thousand();
     let status = 1e6 / rate(1, || read_file(&node.at("vms/500/status")));
     let list = 1e3 / rate(1, || read_file(&node.at("vms/list")));
@@ -332,18 +332,18 @@ fn thousands() {
             row("list of 1,000 VMs", list, "virsh list --all", listing, "ms");
         }
         None => {
-            one("status of one of 1,000 VMs", status, "µs");
-            one("list of 1,000 VMs", list, "ms");
+            print_value("status of one of 1,000 VMs", status, "µs");
+            print_value("list of 1,000 VMs", list, "ms");
         }
     }
-    make(9_000);
+    create_vms(9_000);
     let last = node.read("vms/list").lines().count() - 1;
     assert_eq!(node.read(&format!("vms/{last}/wait")).trim(), "running");
     std::thread::sleep(Duration::from_secs(2));
-    one("memory of a node with 10,000 running VMs", node.rss_kib() as f64 / 1024.0, "MiB");
-    one("  a VM", (node.rss_kib() - idle) as f64 * 1024.0 / 10_000.0, "bytes");
-    one("list of 10,000 VMs", 1e3 / rate(1, || read_file(&node.at("vms/list"))), "ms");
-    one(
+    print_value("memory of a node with 10,000 running VMs", node.rss_kib() as f64 / 1024.0, "MiB");
+    print_value("  a VM", (node.rss_kib() - idle) as f64 * 1024.0 / 10_000.0, "bytes");
+    print_value("list of 10,000 VMs", 1e3 / rate(1, || read_file(&node.at("vms/list"))), "ms");
+    print_value(
         "ls of 10,000 VMs",
         1e3 / rate(1, || assert!(std::fs::read_dir(node.at("vms")).unwrap().count() > 10_000)),
         "ms",
@@ -353,10 +353,10 @@ fn thousands() {
 /// Milliseconds of domstate and of list over one connection, with 1,000 defined domains.
 fn libvirt_thousand() -> Option<(f64, f64)> {
     virsh(&["version"])?;
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let mut script = String::new();
     for n in 0..1_000 {
-        let file = folder.path().join(format!("{n}.xml"));
+        let file = dir.path().join(format!("{n}.xml"));
         std::fs::write(&file, domain(&format!("blixard-bench-{n}"), Path::new("/dev/null"), "quiet")).unwrap();
         script.push_str(&format!("define {}\n", file.display()));
     }
@@ -373,17 +373,17 @@ fn libvirt_thousand() -> Option<(f64, f64)> {
     };
     batch(&script)?;
     let time = |command: &str, n: usize| {
-        let alone = Instant::now();
+        let baseline_start = Instant::now();
         batch("version\n")?;
-        let empty = alone.elapsed();
-        let begun = Instant::now();
+        let empty = baseline_start.elapsed();
+        let started = Instant::now();
         batch(&format!("{command}\n").repeat(n))?;
-        Some((begun.elapsed().saturating_sub(empty)).as_secs_f64() * 1e3 / n as f64)
+        Some((started.elapsed().saturating_sub(empty)).as_secs_f64() * 1e3 / n as f64)
     };
-    let figures = (time("domstate blixard-bench-500", 500)?, time("list --all", 20)?);
+    let times = (time("domstate blixard-bench-500", 500)?, time("list --all", 20)?);
     let undo: String = (0..1_000).map(|n| format!("undefine blixard-bench-{n}\n")).collect();
     batch(&undo)?;
-    Some(figures)
+    Some(times)
 }
 
 fn main() {
@@ -396,5 +396,5 @@ fn main() {
     ninep_reads(&reads);
     drop(reads);
     starts();
-    thousands();
+    many_vms();
 }

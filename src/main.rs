@@ -24,9 +24,9 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 /// A cluster of machines as a file tree.
 #[derive(Debug, Parser)]
 #[command(name = "blixard", version, about, disable_help_subcommand = true)]
-struct Line {
+struct CommandLine {
     #[command(flatten)]
-    at: cli::At,
+    at: cli::ConnectArgs,
     #[command(subcommand)]
     command: Command,
 }
@@ -36,7 +36,7 @@ enum Command {
     /// Be a node: serve the tree, run VMs, until SIGINT or SIGTERM
     Serve {
         #[command(flatten)]
-        flags: Flags,
+        flags: NodeFlags,
         /// Go on although the log has lost commands that were acknowledged; what was lost is set aside
         #[arg(long)]
         accept_loss: bool,
@@ -50,9 +50,9 @@ enum Command {
     },
     /// Begin a cluster, or let a machine into one
     #[command(subcommand)]
-    Cluster(bootstrap::Verb),
+    Cluster(bootstrap::ClusterCommand),
     /// Begin a new cluster from a backup, with this machine as its only node
-    Restore(restore::Arguments),
+    Restore(restore::RestoreArgs),
     /// Mount a node's tree on a folder, for you alone, until SIGINT or SIGTERM
     #[command(override_usage = "blixard mount [OPTIONS] [DIAL] <DIR>")]
     Mount {
@@ -61,10 +61,10 @@ enum Command {
         place: Vec<String>,
     },
     /// Show the configuration, and every mistake in it
-    CheckConfig(Flags),
+    CheckConfig(NodeFlags),
     /// Be the parent of a machine's process, and end it when the node's lease is over; a node starts this itself
     #[command(hide = true)]
-    Fence(Fence),
+    Fence(FenceArgs),
     /// Make the parents of jobs' processes, as the node at the other end of standard input asks; a node starts this itself
     #[command(hide = true)]
     Shim,
@@ -80,14 +80,14 @@ enum Command {
     },
     /// The cluster's authority: certificates for users and nodes
     #[command(subcommand)]
-    Ca(ca::Verb),
+    Ca(ca::CaCommand),
     #[command(flatten)]
-    Verb(cli::Verb),
+    Verb(cli::ClientCommand),
 }
 
 /// What a fence is told.
 #[derive(Debug, Args)]
-struct Fence {
+struct FenceArgs {
     /// The file with the deadline
     #[arg(long, value_name = "FILE")]
     deadline: PathBuf,
@@ -105,15 +105,17 @@ struct Fence {
     command: Vec<OsString>,
 }
 
-impl From<Fence> for fence::Options {
-    fn from(Fence { deadline, tenure, tell, cgroup, command }: Fence) -> fence::Options {
-        fence::Options { deadline, tenure, tell, cgroups: cgroup, command }
+impl From<FenceArgs> for fence::FenceOptions {
+    fn from(
+        FenceArgs { deadline, tenure: lease_epoch, tell: status_fifo, cgroup, command }: FenceArgs,
+    ) -> fence::FenceOptions {
+        fence::FenceOptions { deadline, lease_epoch, status_fifo, cgroups: cgroup, command }
     }
 }
 
 /// What a node is told. Without a flag the environment (BLIXARD_NAME, BLIXARD_DATA, ...) is asked, then the file.
 #[derive(Debug, Args)]
-struct Flags {
+struct NodeFlags {
     /// The configuration; default: /etc/blixard.toml if it is there
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
@@ -146,9 +148,9 @@ struct Flags {
     json: bool,
 }
 
-impl From<Flags> for config::Options {
-    fn from(flags: Flags) -> config::Options {
-        config::Options {
+impl From<NodeFlags> for config::ConfigFlags {
+    fn from(flags: NodeFlags) -> config::ConfigFlags {
+        config::ConfigFlags {
             config: flags.config,
             name: flags.name,
             data: flags.data,
@@ -163,7 +165,7 @@ impl From<Flags> for config::Options {
     }
 }
 
-fn say(text: impl std::fmt::Display) {
+fn print_error(text: impl std::fmt::Display) {
     // If stderr can't be written, there is nobody left to tell.
     let _ = writeln!(std::io::stderr(), "blixard: {text}");
 }
@@ -173,85 +175,85 @@ fn print(text: &str) -> Result<(), String> {
 }
 
 fn main() -> ExitCode {
-    let line = Line::parse();
-    let done = match line.command {
-        Command::Verb(verb) => return cli::run(&line.at, &verb),
-        Command::Fence(told) => return fence::run(&told.into()),
+    let args = CommandLine::parse();
+    let result = match args.command {
+        Command::Verb(verb) => return cli::run(&args.at, &verb),
+        Command::Fence(fence_args) => return fence::run(&fence_args.into()),
         Command::Shim => return shim::run(),
         Command::Machine { command, .. } => return machine::run(&command),
         Command::Serve { flags, accept_loss, join, advertise } => {
-            let start = serve::Start { accept_loss, join, advertise, ..serve::Start::default() };
-            match load(flags).map(|config| serve::serve(&config, &start)) {
+            let start = serve::StartOptions { accept_loss, join, advertise, ..serve::StartOptions::default() };
+            match load_config(flags).map(|config| serve::serve(&config, &start)) {
                 Ok(Err(error)) => {
-                    say(&error);
+                    print_error(&error);
                     return error.exit_code();
                 }
-                served => served.map(|_ended| ()),
+                served => served.map(|_exit| ()),
             }
         }
-        Command::Cluster(bootstrap::Verb::Invite { role, expires }) => {
+        Command::Cluster(bootstrap::ClusterCommand::Invite { role, expires }) => {
             let attrs = vec![format!("role={role}"), format!("expires={expires}")];
-            return cli::run(&line.at, &cli::Verb::New { kind: "nodes".to_owned(), attrs, wait: None });
+            return cli::run(&args.at, &cli::ClientCommand::New { kind: "nodes".to_owned(), attrs, wait: None });
         }
-        Command::Cluster(bootstrap::Verb::Init { name, first }) => {
-            let begun = configured(&first).and_then(|(data, node)| {
-                bootstrap::init(&name, &data, &node, first.advertise.as_deref()).map_err(|error| error.to_string())
+        Command::Cluster(bootstrap::ClusterCommand::Init { name, first }) => {
+            let initialized = data_dir_and_name(&first).and_then(|(data_dir, node)| {
+                bootstrap::init(&name, &data_dir, &node, first.advertise.as_deref()).map_err(|error| error.to_string())
             });
-            begun.and_then(|text| print(&text))
+            initialized.and_then(|text| print(&text))
         }
         Command::Restore(arguments) => {
-            let restored = restore::run(&arguments, configured).map_err(|error| error.to_string());
+            let restored = restore::run(&arguments, data_dir_and_name).map_err(|error| error.to_string());
             restored.and_then(|text| print(&text))
         }
-        Command::Mount { place } => mount_at(&line.at, &place),
-        Command::CheckConfig(flags) => load(flags).and_then(|config| print(&config.print())),
-        Command::Ca(verb) => match (authority(&verb), verb) {
+        Command::Mount { place } => mount_at(&args.at, &place),
+        Command::CheckConfig(flags) => load_config(flags).and_then(|config| print(&config.print())),
+        Command::Ca(verb) => match (run_ca(&verb), verb) {
             // Who is revoked is for the cluster to know.
-            (Ok(text), ca::Verb::Revoke { name, .. }) => {
+            (Ok(text), ca::CaCommand::Revoke { name, .. }) => {
                 let path = format!("users/{name}/ctl");
-                let write = cli::Verb::Write { path, text: Some(text), append: false, wait: None };
-                return cli::run(&line.at, &write);
+                let write = cli::ClientCommand::Write { path, text: Some(text), append: false, wait: None };
+                return cli::run(&args.at, &write);
             }
-            (done, _) => done.and_then(|text| print(&text)),
+            (result, _) => result.and_then(|text| print(&text)),
         },
     };
-    match done {
+    match result {
         Ok(()) => ExitCode::SUCCESS,
-        Err(why) => {
-            say(why);
+        Err(message) => {
+            print_error(message);
             ExitCode::FAILURE
         }
     }
 }
 
-fn mount_at(at: &cli::At, place: &[String]) -> Result<(), String> {
-    let (dial, folder) = match place {
-        [folder] => (at.at.clone(), folder),
-        [dial, folder, ..] => (dial.parse().map_err(|refusal: Refusal| refusal.sentence)?, folder),
+fn mount_at(at: &cli::ConnectArgs, place: &[String]) -> Result<(), String> {
+    let (dial, dir) = match place {
+        [dir] => (at.at.clone(), dir),
+        [dial, dir, ..] => (dial.parse().map_err(|refusal: Refusal| refusal.message)?, dir),
         [] => return Err("which folder?".to_owned()),
     };
-    mount::mount(&dial, at.options(), Path::new(folder)).map_err(|error| error.to_string())
+    mount::mount(&dial, at.options(), Path::new(dir)).map_err(|error| error.to_string())
 }
 
-fn authority(verb: &ca::Verb) -> Result<String, String> {
-    let options = config::Options { data: verb.data().cloned(), ..config::Options::default() };
-    let (data, _name) = configured_with(options)?;
-    ca::run(verb, &data).map_err(|error| error.to_string())
+fn run_ca(verb: &ca::CaCommand) -> Result<String, String> {
+    let options = config::ConfigFlags { data: verb.data().cloned(), ..config::ConfigFlags::default() };
+    let (data_dir, _name) = load_data_dir_and_name(options)?;
+    ca::run(verb, &data_dir).map_err(|error| error.to_string())
 }
 
 /// The data folder and the name that the node will have.
-fn configured(first: &bootstrap::First) -> Result<(PathBuf, String), String> {
-    let (config, data, name) = (first.config.clone(), first.data.clone(), first.node.clone());
-    configured_with(config::Options { config, data, name, ..config::Options::default() })
+fn data_dir_and_name(first: &bootstrap::InitArgs) -> Result<(PathBuf, String), String> {
+    let (config, data_dir, name) = (first.config.clone(), first.data.clone(), first.node.clone());
+    load_data_dir_and_name(config::ConfigFlags { config, data: data_dir, name, ..config::ConfigFlags::default() })
 }
 
-fn configured_with(options: config::Options) -> Result<(PathBuf, String), String> {
+fn load_data_dir_and_name(options: config::ConfigFlags) -> Result<(PathBuf, String), String> {
     // Where it will listen is no matter yet.
-    let options = config::Options { listen: vec!["unix!/run/blixard/sock".to_owned()], ..options };
-    let config = Config::load(&options, std::env::vars_os()).map_err(|mistakes| mistakes.to_string())?;
-    Ok((config.data, config.name))
+    let options = config::ConfigFlags { listen: vec!["unix!/run/blixard/sock".to_owned()], ..options };
+    let config = Config::load(&options, std::env::vars_os()).map_err(|errors| errors.to_string())?;
+    Ok((config.data_dir, config.name))
 }
 
-fn load(flags: Flags) -> Result<Config, String> {
-    Config::load(&flags.into(), std::env::vars_os()).map_err(|mistakes| mistakes.to_string())
+fn load_config(flags: NodeFlags) -> Result<Config, String> {
+    Config::load(&flags.into(), std::env::vars_os()).map_err(|errors| errors.to_string())
 }

@@ -1,7 +1,7 @@
 //! etcd's side: Debian's, three of them on the same machines, and clients that speak its own protocol (gRPC over HTTP/2, connections kept).
 
-use crate::lab::{Lab, until};
-use crate::load::{CLIENTS_A_CONNECTION, Client, Peer, Task, within};
+use crate::lab::{Lab, wait_for};
+use crate::load::{CLIENTS_PER_CONNECTION, Client, Contender, Task, in_namespace};
 use bytes::{BufMut, Bytes, BytesMut};
 use h2::client::SendRequest;
 use http::{HeaderMap, Request};
@@ -20,7 +20,7 @@ const WINDOW_BYTES: u32 = 1 << 20;
 /// The members.
 pub struct Etcd {
     namespaces: Vec<String>,
-    folders: Vec<PathBuf>,
+    dirs: Vec<PathBuf>,
     processes: Vec<Option<Child>>,
     /// Members speak TLS with each other, as Blixard's do.
     tls: bool,
@@ -29,11 +29,11 @@ pub struct Etcd {
 impl Etcd {
     /// Three members; None: there is no etcd here.
     pub fn start(lab: &Lab, tls: bool) -> Option<Etcd> {
-        let there = Command::new("etcd").arg("--version").stdout(Stdio::null()).stderr(Stdio::null()).status();
-        there.ok()?;
+        let installed = Command::new("etcd").arg("--version").stdout(Stdio::null()).stderr(Stdio::null()).status();
+        installed.ok()?;
         let namespaces: Vec<String> = (0..3).map(|at| lab.namespace(at)).collect();
-        let folders = (0..3).map(|at| lab.folder().join(format!("etcd-{at}"))).collect();
-        let mut etcd = Etcd { namespaces, folders, processes: (0..3).map(|_| None).collect(), tls };
+        let dirs = (0..3).map(|at| lab.dir().join(format!("etcd-{at}"))).collect();
+        let mut etcd = Etcd { namespaces, dirs, processes: (0..3).map(|_| None).collect(), tls };
         (0..3).for_each(|at| etcd.spawn(at));
         (0..3).for_each(|at| etcd.await_ready(at));
         Some(etcd)
@@ -49,7 +49,7 @@ impl Etcd {
         let (own, peer) = (format!("http://127.0.0.1:{PORT}"), self.url(at));
         let child = Command::new("nsenter")
             .arg(format!("--net=/run/netns/{}", self.namespaces[at]))
-            .args(["etcd", "--name", &format!("e{at}"), "--data-dir", self.folders[at].to_str().unwrap()])
+            .args(["etcd", "--name", &format!("e{at}"), "--data-dir", self.dirs[at].to_str().unwrap()])
             .args(["--listen-client-urls", &own, "--advertise-client-urls", &own])
             .args(["--listen-peer-urls", &peer, "--initial-advertise-peer-urls", &peer])
             .args(["--initial-cluster", &members.join(","), "--initial-cluster-state", "new"])
@@ -64,14 +64,14 @@ impl Etcd {
     }
 
     fn await_ready(&self, at: usize) {
-        until("that etcd is ready", || self.status(at).is_some_and(|(_, leader)| leader != 0));
+        wait_for("that etcd is ready", || self.status(at).is_some_and(|(_, leader)| leader != 0));
     }
 
     /// Its identity, and whom it takes for the leader.
     fn status(&self, at: usize) -> Option<(u64, u64)> {
-        within(&self.namespaces[at], || async {
-            let answer = Line::connect().await.ok()?.call("Maintenance/Status", Bytes::new()).await.ok()?;
-            let header = fields(&answer).find_map(|(number, value)| (number == 1).then_some(value))?;
+        in_namespace(&self.namespaces[at], || async {
+            let response = GrpcConnection::connect().await.ok()?.call("Maintenance/Status", Bytes::new()).await.ok()?;
+            let header = fields(&response).find_map(|(number, value)| (number == 1).then_some(value))?;
             let Value::Bytes(header) = header else { return None };
             let number = |fields: &[u8], wanted| {
                 self::fields(fields).find_map(|(number, value)| match value {
@@ -79,7 +79,7 @@ impl Etcd {
                     _ => None,
                 })
             };
-            Some((number(header, 2)?, number(&answer, 4).unwrap_or(0)))
+            Some((number(header, 2)?, number(&response, 4).unwrap_or(0)))
         })
     }
 
@@ -87,19 +87,19 @@ impl Etcd {
         self.processes[at].as_ref().unwrap().id()
     }
 
-    pub fn folder(&self, at: usize) -> &std::path::Path {
-        &self.folders[at]
+    pub fn data_dir(&self, at: usize) -> &std::path::Path {
+        &self.dirs[at]
     }
 
     /// Ends it by this signal.
-    pub fn end(&mut self, at: usize, signal: rustix::process::Signal) {
+    pub fn kill(&mut self, at: usize, signal: rustix::process::Signal) {
         let mut child = self.processes[at].take().unwrap();
         rustix::process::kill_process(rustix::process::Pid::from_child(&child), signal).unwrap();
         child.wait().unwrap();
     }
 
     /// Starts it again.
-    pub fn again(&mut self, at: usize) {
+    pub fn restart(&mut self, at: usize) {
         self.spawn(at);
         self.await_ready(at);
     }
@@ -114,7 +114,7 @@ impl Drop for Etcd {
     }
 }
 
-impl Peer for Etcd {
+impl Contender for Etcd {
     type Client = EtcdClient;
 
     fn name(&self) -> &'static str {
@@ -123,7 +123,7 @@ impl Peer for Etcd {
 
     fn leader(&self) -> usize {
         let mut found = None;
-        until("a leader of etcd", || {
+        wait_for("a leader of etcd", || {
             let running = (0..3).filter(|at| self.processes[*at].is_some());
             found = running.into_iter().find(|at| self.status(*at).is_some_and(|(own, leader)| own == leader));
             found.is_some()
@@ -136,34 +136,34 @@ impl Peer for Etcd {
     }
 
     async fn connect(&self, _at: usize, task: Task, clients: usize) -> Result<Vec<EtcdClient>, String> {
-        let mut made = Vec::with_capacity(clients);
-        while made.len() < clients {
-            let line = Line::connect().await?;
-            for _ in 0..CLIENTS_A_CONNECTION.min(clients - made.len()) {
-                let mut client = EtcdClient::new(line.clone(), made.len(), Task::Write);
+        let mut connected = Vec::with_capacity(clients);
+        while connected.len() < clients {
+            let channel = GrpcConnection::connect().await?;
+            for _ in 0..CLIENTS_PER_CONNECTION.min(clients - connected.len()) {
+                let mut client = EtcdClient::new(channel.clone(), connected.len(), Task::Write);
                 // So that there is something to be read.
                 client.operate().await?;
-                made.push(EtcdClient { task, ..client });
+                connected.push(EtcdClient { task, ..client });
             }
         }
-        Ok(made)
+        Ok(connected)
     }
 }
 
 /// A connection that is kept.
 #[derive(Clone)]
-pub struct Line(SendRequest<Bytes>);
+pub struct GrpcConnection(SendRequest<Bytes>);
 
-impl Line {
-    pub async fn connect() -> Result<Line, String> {
+impl GrpcConnection {
+    pub async fn connect() -> Result<GrpcConnection, String> {
         let text = |error: h2::Error| error.to_string();
         let stream = TcpStream::connect(("127.0.0.1", PORT)).await.map_err(|error| error.to_string())?;
         stream.set_nodelay(true).map_err(|error| error.to_string())?;
         let mut builder = h2::client::Builder::new();
         builder.initial_window_size(WINDOW_BYTES).initial_connection_window_size(WINDOW_BYTES);
-        let (line, connection) = builder.handshake(stream).await.map_err(text)?;
+        let (channel, connection) = builder.handshake(stream).await.map_err(text)?;
         tokio::task::spawn_local(connection);
-        Ok(Line(line))
+        Ok(GrpcConnection(channel))
     }
 
     /// A unary call: a message, and the message that answers it.
@@ -174,16 +174,16 @@ impl Line {
             .header("te", "trailers")
             .body(())
             .map_err(|error| error.to_string())?;
-        let mut line = self.0.clone().ready().await.map_err(text)?;
-        let (answer, mut body) = line.send_request(request, false).map_err(text)?;
+        let mut channel = self.0.clone().ready().await.map_err(text)?;
+        let (response, mut body) = channel.send_request(request, false).map_err(text)?;
         let mut framed = BytesMut::with_capacity(5 + message.len());
         framed.put_u8(0);
         framed.put_u32(message.len() as u32);
         framed.put(message);
         body.send_data(framed.freeze(), true).map_err(text)?;
-        let answer = answer.await.map_err(text)?;
-        check(answer.headers())?;
-        let mut body = answer.into_body();
+        let response = response.await.map_err(text)?;
+        check(response.headers())?;
+        let mut body = response.into_body();
         let mut framed = BytesMut::new();
         while let Some(part) = body.data().await {
             let part = part.map_err(text)?;
@@ -207,7 +207,7 @@ fn check(headers: &HeaderMap) -> Result<(), String> {
     }
 }
 
-fn put_number(mut number: u64, into: &mut BytesMut) {
+fn put_varint(mut number: u64, into: &mut BytesMut) {
     while number >= 0x80 {
         into.put_u8(number as u8 | 0x80);
         number >>= 7;
@@ -217,8 +217,8 @@ fn put_number(mut number: u64, into: &mut BytesMut) {
 
 /// A field of bytes in protobuf's encoding.
 fn put_bytes(field: u64, bytes: &[u8], into: &mut BytesMut) {
-    put_number(field << 3 | 2, into);
-    put_number(bytes.len() as u64, into);
+    put_varint(field << 3 | 2, into);
+    put_varint(bytes.len() as u64, into);
     into.put_slice(bytes);
 }
 
@@ -228,7 +228,7 @@ enum Value<'m> {
     Bytes(&'m [u8]),
 }
 
-fn take_number(from: &mut &[u8]) -> Option<u64> {
+fn take_varint(from: &mut &[u8]) -> Option<u64> {
     let mut number = 0;
     for shift in (0..64).step_by(7) {
         let (byte, rest) = from.split_first()?;
@@ -243,11 +243,11 @@ fn take_number(from: &mut &[u8]) -> Option<u64> {
 
 fn fields(mut message: &[u8]) -> impl Iterator<Item = (u64, Value<'_>)> {
     std::iter::from_fn(move || {
-        let key = take_number(&mut message)?;
+        let key = take_varint(&mut message)?;
         let value = match key & 7 {
-            0 => Value::Number(take_number(&mut message)?),
+            0 => Value::Number(take_varint(&mut message)?),
             2 => {
-                let length = take_number(&mut message)? as usize;
+                let length = take_varint(&mut message)? as usize;
                 let (value, rest) = message.split_at_checked(length)?;
                 message = rest;
                 Value::Bytes(value)
@@ -260,31 +260,31 @@ fn fields(mut message: &[u8]) -> impl Iterator<Item = (u64, Value<'_>)> {
 
 /// One client, with a key of its own.
 pub struct EtcdClient {
-    line: Line,
+    connection: GrpcConnection,
     task: Task,
     put: Bytes,
     range: Bytes,
 }
 
 impl EtcdClient {
-    pub fn new(line: Line, number: usize, task: Task) -> EtcdClient {
+    pub fn new(channel: GrpcConnection, number: usize, task: Task) -> EtcdClient {
         let key = format!("client{number:03}");
         let (mut put, mut range) = (BytesMut::new(), BytesMut::new());
         put_bytes(1, key.as_bytes(), &mut put);
         put_bytes(2, &[b'v'; VALUE_BYTES], &mut put);
         put_bytes(1, key.as_bytes(), &mut range);
-        EtcdClient { line, task, put: put.freeze(), range: range.freeze() }
+        EtcdClient { connection: channel, task, put: put.freeze(), range: range.freeze() }
     }
 }
 
 impl Client for EtcdClient {
     async fn operate(&mut self) -> Result<(), String> {
         match self.task {
-            Task::Write => self.line.call("KV/Put", self.put.clone()).await.map(drop),
+            Task::Write => self.connection.call("KV/Put", self.put.clone()).await.map(drop),
             // Unless it is asked to be serializable only, a range is linearizable.
             Task::Read => {
-                let answer = self.line.call("KV/Range", self.range.clone()).await?;
-                if answer.len() > VALUE_BYTES { Ok(()) } else { Err("the value is not there".to_owned()) }
+                let response = self.connection.call("KV/Range", self.range.clone()).await?;
+                if response.len() > VALUE_BYTES { Ok(()) } else { Err("the value is not there".to_owned()) }
             }
         }
     }

@@ -1,50 +1,55 @@
 //! For how long nobody's write succeeds when the leader dies: a write is begun every few milliseconds, each by another client, whether or
 //! not the earlier ones have been answered, through a node that stays.
 
-use crate::load::{Client, Peer, Task, within};
+use crate::load::{Client, Contender, Task, in_namespace};
 use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 /// The pause between two writes.
-const EVERY: Duration = Duration::from_millis(10);
+const WRITE_INTERVAL: Duration = Duration::from_millis(10);
 /// Clients: so many writes can be on their way before the first has to be answered.
 const CLIENTS: usize = 256;
 /// What goes well before the leader is ended.
-const BEFORE: Duration = Duration::from_secs(1);
+const LEAD_TIME: Duration = Duration::from_secs(1);
 /// So many writes that were begun after the end must have succeeded until it is over.
-const AFTER: usize = 50;
-const PATIENCE: Duration = Duration::from_secs(60);
+const RECOVERED_WRITES: usize = 50;
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// What is known of the writes.
 #[derive(Default)]
-struct Written {
+struct WriteLog {
     /// When a write succeeded.
     times: Vec<Instant>,
-    ended: Option<Instant>,
+    killed_at: Option<Instant>,
     /// How many of those have succeeded that were begun after the end.
-    after: usize,
+    recovered: usize,
     refused: usize,
 }
 
-/// The longest time without a success, and how many were refused meanwhile, when `end` ends the leader.
-pub fn gap<P: Peer>(peer: &P, namespace: &str, at: usize, end: impl FnOnce() + Send) -> (Duration, usize) {
-    within(namespace, || async {
+/// The longest time without a success, and how many were refused meanwhile, when `kill_leader` ends the leader.
+pub fn measure_outage<P: Contender>(
+    peer: &P,
+    namespace: &str,
+    at: usize,
+    kill_leader: impl FnOnce() + Send,
+) -> (Duration, usize) {
+    in_namespace(namespace, || async {
         let clients = peer.connect(at, Task::Write, CLIENTS).await.unwrap();
         let idle = Rc::new(RefCell::new(VecDeque::from(clients)));
-        let written = Rc::new(RefCell::new(Written::default()));
-        let begun = Instant::now();
-        let mut end = Some(end);
-        let mut ticks = tokio::time::interval(EVERY);
-        while written.borrow().after < AFTER {
+        let written = Rc::new(RefCell::new(WriteLog::default()));
+        let started = Instant::now();
+        let mut kill_leader = Some(kill_leader);
+        let mut ticks = tokio::time::interval(WRITE_INTERVAL);
+        while written.borrow().recovered < RECOVERED_WRITES {
             ticks.tick().await;
-            assert!(begun.elapsed() < PATIENCE, "{}: no write succeeds again", peer.name());
-            if begun.elapsed() >= BEFORE
-                && let Some(end) = end.take()
+            assert!(started.elapsed() < RECOVERY_TIMEOUT, "{}: no write succeeds again", peer.name());
+            if started.elapsed() >= LEAD_TIME
+                && let Some(kill_leader) = kill_leader.take()
             {
-                written.borrow_mut().ended = Some(Instant::now());
-                end();
+                written.borrow_mut().killed_at = Some(Instant::now());
+                kill_leader();
             }
             // All may be waiting for their answers.
             let Some(mut client) = idle.borrow_mut().pop_front() else { continue };
@@ -56,7 +61,7 @@ pub fn gap<P: Peer>(peer: &P, namespace: &str, at: usize, end: impl FnOnce() + S
                 match done {
                     Ok(()) => {
                         written.times.push(Instant::now());
-                        written.after += usize::from(written.ended.is_some_and(|ended| sent > ended));
+                        written.recovered += usize::from(written.killed_at.is_some_and(|killed_at| sent > killed_at));
                     }
                     Err(_) => written.refused += 1,
                 }
@@ -65,7 +70,7 @@ pub fn gap<P: Peer>(peer: &P, namespace: &str, at: usize, end: impl FnOnce() + S
         }
         let written = written.borrow();
         let last = Instant::now();
-        let from = written.ended.unwrap_or(last);
+        let from = written.killed_at.unwrap_or(last);
         // The success before the end is the first that counts.
         let before = written.times.iter().copied().filter(|time| *time <= from).max().unwrap_or(from);
         let times: Vec<Instant> =

@@ -9,7 +9,7 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 /// Clients that share a connection.
-pub const CLIENTS_A_CONNECTION: usize = 16;
+pub const CLIENTS_PER_CONNECTION: usize = 16;
 /// For so long before what counts, what happens once only.
 const WARM_UP: Duration = Duration::from_millis(300);
 
@@ -29,7 +29,7 @@ pub trait Client {
 }
 
 /// A cluster of three.
-pub trait Peer: Sync {
+pub trait Contender: Sync {
     /// Who asks it.
     type Client: Client + 'static;
     /// What it is called.
@@ -44,7 +44,7 @@ pub trait Peer: Sync {
 }
 
 /// Runs this on a thread of its own in the network namespace.
-pub fn within<T: Send, F: Future<Output = T>>(namespace: &str, run: impl FnOnce() -> F + Send) -> T {
+pub fn in_namespace<T: Send, F: Future<Output = T>>(namespace: &str, run: impl FnOnce() -> F + Send) -> T {
     std::thread::scope(|scope| {
         let thread = scope.spawn(|| {
             let file = std::fs::File::open(format!("/run/netns/{namespace}")).unwrap();
@@ -58,7 +58,7 @@ pub fn within<T: Send, F: Future<Output = T>>(namespace: &str, run: impl FnOnce(
 
 /// What was measured.
 #[derive(Debug, Clone, Default)]
-pub struct Figures {
+pub struct Stats {
     latencies: Vec<Duration>,
     elapsed: Duration,
     /// What of the time the clients' thread had a processor.
@@ -67,10 +67,10 @@ pub struct Figures {
     servers_cpu: Duration,
 }
 
-impl Figures {
+impl Stats {
     /// Of latencies that are sorted.
-    pub fn new(latencies: Vec<Duration>, elapsed: Duration, client_cpu: Duration, servers_cpu: Duration) -> Figures {
-        Figures { latencies, elapsed, client_cpu, servers_cpu }
+    pub fn new(latencies: Vec<Duration>, elapsed: Duration, client_cpu: Duration, servers_cpu: Duration) -> Stats {
+        Stats { latencies, elapsed, client_cpu, servers_cpu }
     }
 
     /// Operations a second.
@@ -104,48 +104,55 @@ fn cpu_time() -> Duration {
 /// What all threads of these processes have had of the processors. Threads that have ended meanwhile are not counted.
 pub fn cpu_time_of(pids: &[u32]) -> Duration {
     let threads = pids.iter().flat_map(|pid| std::fs::read_dir(format!("/proc/{pid}/task")).unwrap());
-    let of = |path: std::path::PathBuf| std::fs::read_to_string(path.join("schedstat")).ok();
-    let nanoseconds = threads.flatten().filter_map(|t| of(t.path())?.split(' ').next()?.parse::<u64>().ok());
+    let schedstat = |path: std::path::PathBuf| std::fs::read_to_string(path.join("schedstat")).ok();
+    let nanoseconds = threads.flatten().filter_map(|t| schedstat(t.path())?.split(' ').next()?.parse::<u64>().ok());
     Duration::from_nanos(nanoseconds.sum())
 }
 
 /// Keeps so many clients of the node at this position busy.
-pub fn measure<P: Peer>(peer: &P, namespace: &str, at: usize, task: Task, clients: usize, seconds: f64) -> Figures {
-    within(namespace, || async {
-        let clients = peer.connect(at, task, clients).await.unwrap();
+pub fn measure<P: Contender>(
+    contender: &P,
+    namespace: &str,
+    at: usize,
+    task: Task,
+    clients: usize,
+    seconds: f64,
+) -> Stats {
+    in_namespace(namespace, || async {
+        let clients = contender.connect(at, task, clients).await.unwrap();
         let latencies = Rc::new(RefCell::new(Vec::with_capacity(1 << 18)));
         let start = Instant::now() + WARM_UP;
         let end = start + Duration::from_secs_f64(seconds);
-        let works: Vec<_> = clients
+        let workers: Vec<_> = clients
             .into_iter()
             .map(|mut client| {
                 let latencies = latencies.clone();
                 tokio::task::spawn_local(async move {
                     loop {
-                        let begun = Instant::now();
-                        if begun >= end {
+                        let started = Instant::now();
+                        if started >= end {
                             return;
                         }
                         client.operate().await.unwrap();
                         let ended = Instant::now();
                         if ended >= start && ended < end {
-                            latencies.borrow_mut().push(ended - begun);
+                            latencies.borrow_mut().push(ended - started);
                         }
                     }
                 })
             })
             .collect();
         tokio::time::sleep_until(start.into()).await;
-        let before = (cpu_time(), cpu_time_of(&peer.pids()));
+        let before = (cpu_time(), cpu_time_of(&contender.pids()));
         tokio::time::sleep_until(end.into()).await;
         let client_cpu = cpu_time() - before.0;
-        let servers_cpu = cpu_time_of(&peer.pids()).saturating_sub(before.1);
-        for work in works {
-            work.await.unwrap();
+        let servers_cpu = cpu_time_of(&contender.pids()).saturating_sub(before.1);
+        for worker in workers {
+            worker.await.unwrap();
         }
         let mut latencies = latencies.take();
-        assert!(!latencies.is_empty(), "{}: not one operation in {seconds} s", peer.name());
+        assert!(!latencies.is_empty(), "{}: not one operation in {seconds} s", contender.name());
         latencies.sort_unstable();
-        Figures::new(latencies, end - start, client_cpu, servers_cpu)
+        Stats::new(latencies, end - start, client_cpu, servers_cpu)
     })
 }

@@ -11,19 +11,19 @@ pub fn rss_kib(pid: u32) -> u64 {
 }
 
 /// What a folder takes of the disk, in KiB. What vanishes meanwhile is not there.
-pub fn disk_kib(folder: &Path) -> u64 {
-    let Ok(entries) = std::fs::read_dir(folder) else { return 0 };
-    let of = |entry: std::fs::DirEntry| match entry.metadata() {
+pub fn disk_kib(dir: &Path) -> u64 {
+    let Ok(entries) = std::fs::read_dir(dir) else { return 0 };
+    let size_of_entry = |entry: std::fs::DirEntry| match entry.metadata() {
         Ok(metadata) if metadata.is_dir() => disk_kib(&entry.path()),
         Ok(metadata) => metadata.blocks() / 2,
         Err(_) => 0,
     };
-    entries.flatten().map(of).sum()
+    entries.flatten().map(size_of_entry).sum()
 }
 
 /// What the files of a folder have in them, in KiB: without the zeros at their ends, over which a log is yet to be written.
-pub fn written_kib(folder: &Path) -> u64 {
-    let Ok(entries) = std::fs::read_dir(folder) else { return 0 };
+pub fn written_kib(dir: &Path) -> u64 {
+    let Ok(entries) = std::fs::read_dir(dir) else { return 0 };
     let files = entries.flatten().filter_map(|entry| std::fs::read(entry.path()).ok());
     files.filter_map(|bytes| bytes.iter().rposition(|byte| *byte != 0)).sum::<usize>() as u64 >> 10
 }

@@ -1,9 +1,9 @@
 //! Blixard's side: three nodes, and clients that write and read files of the tree over 9P on loopback.
 
 use crate::lab::{self, Lab, Node};
-use crate::load::{CLIENTS_A_CONNECTION, Client, Peer, Task};
+use crate::load::{CLIENTS_PER_CONNECTION, Client, Contender, Task};
 use blixard::engine::state::{
-    By, Command, Conditions, ConstraintChanges, Entry, EntryId, NodeId, SpecChanges, VmId, VmVerb,
+    Command, Conditions, ConstraintChanges, Entry, EntryId, NodeId, Principal, SpecChanges, VmId, VmVerb,
 };
 use blixard::ninep::message::HEADER_BYTES;
 use blixard::ninep::{Data, Dialect, Header, List, NOFID, NOTAG, NumericId, Reply, Request, linux};
@@ -22,45 +22,45 @@ use tokio::sync::{Notify, oneshot};
 const PORT: u16 = 5641;
 const MSIZE: u32 = 64 * 1024;
 /// Tags, and as many fids, that each client has to itself.
-const TAGS_A_CLIENT: u16 = 8;
+const TAGS_PER_CLIENT: u16 = 8;
 /// VMs, which never run: each writer changes its own.
 pub const VMS: usize = 256;
 
 /// The nodes.
-pub struct Tree {
+pub struct BlixardCluster {
     pub nodes: Vec<Node>,
 }
 
-impl Tree {
+impl BlixardCluster {
     /// Three voters, and the VMs.
-    pub fn start(lab: &Lab) -> Tree {
+    pub fn start(lab: &Lab) -> BlixardCluster {
         let mut nodes: Vec<Node> = (0..3).map(|at| Node::new(lab, at)).collect();
         for node in &mut nodes {
             let socket = format!("unix!{}/sock", node.data().display());
             node.flags = ["--listen", &socket, "--listen", &format!("tcp!127.0.0.1!{PORT}")].map(str::to_owned).into();
         }
-        nodes[0].found();
+        nodes[0].bootstrap();
         for at in 1..3 {
             let (before, rest) = nodes.split_at_mut(at);
             rest[0].join(&before[0]);
         }
         lab::await_voters(&nodes, 3);
         let lines = "image=tiny memory=128M\n".repeat(VMS);
-        let made = nodes[0].new_object("vms/new", lines.trim_end()).unwrap();
-        assert_eq!(made.lines().count(), VMS);
-        lab::await_same(&nodes);
-        Tree { nodes }
+        let created = nodes[0].new_object("vms/new", lines.trim_end()).unwrap();
+        assert_eq!(created.lines().count(), VMS);
+        lab::await_convergence(&nodes);
+        BlixardCluster { nodes }
     }
 
     /// What was ended by this signal starts again.
-    pub fn again(&mut self, at: usize, signal: Signal) {
+    pub fn restart(&mut self, at: usize, signal: Signal) {
         match signal {
             Signal::KILL => self.nodes[at].kill(),
             _ => self.nodes[at].stop(),
         }
         self.nodes[at].start(&[]);
         lab::await_voters(&self.nodes, 3);
-        lab::await_same(&self.nodes);
+        lab::await_convergence(&self.nodes);
     }
 }
 
@@ -86,10 +86,10 @@ pub fn entry_bytes() -> usize {
     let id = EntryId { node: NodeId(1), boot: 1, n: 100_000 };
     let now = blixard::util::clock::system_millis().unwrap_or_default();
     let at = HybridTime::from_millis(now);
-    Entry { id, at, by: By::User("root".to_owned()), commands: vec![change] }.encode().len()
+    Entry { id, at, by: Principal::User("root".to_owned()), commands: vec![change] }.encode().len()
 }
 
-impl Peer for Tree {
+impl Contender for BlixardCluster {
     type Client = TreeClient;
 
     fn name(&self) -> &'static str {
@@ -105,44 +105,47 @@ impl Peer for Tree {
     }
 
     async fn connect(&self, _at: usize, task: Task, clients: usize) -> Result<Vec<TreeClient>, String> {
-        let mut made = Vec::with_capacity(clients);
-        while made.len() < clients {
-            let link = Link::attach().await?;
-            for n in 0..CLIENTS_A_CONNECTION.min(clients - made.len()) {
-                let (base, vm) = (n as u16 * TAGS_A_CLIENT + 1, made.len() + 1);
-                made.push(TreeClient::open(link.clone(), base, vm, task).await?);
+        let mut created = Vec::with_capacity(clients);
+        while created.len() < clients {
+            let link = NinepConnection::attach().await?;
+            for n in 0..CLIENTS_PER_CONNECTION.min(clients - created.len()) {
+                let (base, vm) = (n as u16 * TAGS_PER_CLIENT + 1, created.len() + 1);
+                created.push(TreeClient::open(link.clone(), base, vm, task).await?);
             }
         }
-        Ok(made)
+        Ok(created)
     }
 }
 
 /// An answer: its type and what follows the header.
-type Answer = (u8, Vec<u8>);
+type RawResponse = (u8, Vec<u8>);
 
 /// A connection, attached: fid 0 is the root. Those who use it share its writes, as they come together.
-pub struct Link {
+pub struct NinepConnection {
     output: RefCell<BytesMut>,
     more: Notify,
-    waiting: RefCell<HashMap<u16, oneshot::Sender<Answer>>>,
+    waiting: RefCell<HashMap<u16, oneshot::Sender<RawResponse>>>,
 }
 
-impl Link {
-    pub async fn attach() -> Result<Rc<Link>, String> {
+impl NinepConnection {
+    pub async fn attach() -> Result<Rc<NinepConnection>, String> {
         let stream = TcpStream::connect(("127.0.0.1", PORT)).await.map_err(|error| error.to_string())?;
         stream.set_nodelay(true).map_err(|error| error.to_string())?;
         let (reading, writing) = stream.into_split();
-        let link =
-            Rc::new(Link { output: RefCell::default(), more: Notify::new(), waiting: RefCell::new(HashMap::new()) });
+        let link = Rc::new(NinepConnection {
+            output: RefCell::default(),
+            more: Notify::new(),
+            waiting: RefCell::new(HashMap::new()),
+        });
         tokio::task::spawn_local(link.clone().send(writing));
         tokio::task::spawn_local(link.clone().receive(reading));
-        link.ask(NOTAG, &Request::Version { msize: MSIZE, version: "9P2000.L" }).await?;
+        link.call(NOTAG, &Request::Version { msize: MSIZE, version: "9P2000.L" }).await?;
         let attach = Request::Attach { fid: 0, afid: NOFID, uname: "root", aname: "", n_uname: NumericId(0) };
-        link.ask(1, &attach).await?;
+        link.call(1, &attach).await?;
         Ok(link)
     }
 
-    async fn send(self: Rc<Link>, mut stream: OwnedWriteHalf) {
+    async fn send(self: Rc<NinepConnection>, mut stream: OwnedWriteHalf) {
         loop {
             let output = self.output.take();
             if output.is_empty() {
@@ -153,7 +156,7 @@ impl Link {
         }
     }
 
-    async fn receive(self: Rc<Link>, mut stream: OwnedReadHalf) {
+    async fn receive(self: Rc<NinepConnection>, mut stream: OwnedReadHalf) {
         let mut input = BytesMut::with_capacity(2 * MSIZE as usize);
         while stream.read_buf(&mut input).await.is_ok_and(|count| count > 0) {
             while let Some(header) = input.get(..HEADER_BYTES).map(|bytes| Header::decode(bytes).unwrap()) {
@@ -171,7 +174,7 @@ impl Link {
     }
 
     /// Sends a request; the answer comes as the server likes.
-    fn post(&self, tag: u16, request: &Request<'_>) -> oneshot::Receiver<Answer> {
+    fn post(&self, tag: u16, request: &Request<'_>) -> oneshot::Receiver<RawResponse> {
         let (sender, receiver) = oneshot::channel();
         self.waiting.borrow_mut().insert(tag, sender);
         request.encode(Dialect::L, tag, &mut self.output.borrow_mut()).unwrap();
@@ -180,23 +183,23 @@ impl Link {
     }
 
     /// Asks, and waits for an answer that is no refusal.
-    pub async fn ask(&self, tag: u16, request: &Request<'_>) -> Result<(), String> {
-        answered(request.kind(), self.post(tag, request)).await
+    pub async fn call(&self, tag: u16, request: &Request<'_>) -> Result<(), String> {
+        expect_success(request.kind(), self.post(tag, request)).await
     }
 
     /// Walks from the root to a file and opens it.
     pub async fn open(&self, tag: u16, fid: u32, path: &[&str], flags: u32) -> Result<(), String> {
         let mut scratch = BytesMut::new();
         let names = List::of(path, &mut scratch).map_err(|error| error.to_string())?;
-        self.ask(tag, &Request::Walk { fid: 0, newfid: fid, names }).await?;
-        self.ask(tag, &Request::Lopen { fid, flags }).await
+        self.call(tag, &Request::Walk { fid: 0, newfid: fid, names }).await?;
+        self.call(tag, &Request::Lopen { fid, flags }).await
     }
 }
 
-async fn answered(asked: u8, answer: oneshot::Receiver<Answer>) -> Result<(), String> {
-    let (kind, body) = answer.await.map_err(|_| "the connection has ended".to_owned())?;
+async fn expect_success(sent: u8, response: oneshot::Receiver<RawResponse>) -> Result<(), String> {
+    let (kind, body) = response.await.map_err(|_| "the connection has ended".to_owned())?;
     // R is T and one, but for the errors.
-    if kind == asked + 1 {
+    if kind == sent + 1 {
         return Ok(());
     }
     Err(format!("{:?}", Reply::decode(Dialect::L, kind, &body)))
@@ -204,7 +207,7 @@ async fn answered(asked: u8, answer: oneshot::Receiver<Answer>) -> Result<(), St
 
 /// One client.
 pub struct TreeClient {
-    link: Rc<Link>,
+    link: Rc<NinepConnection>,
     base: u16,
     task: Task,
     texts: [Bytes; 2],
@@ -212,7 +215,7 @@ pub struct TreeClient {
 }
 
 impl TreeClient {
-    async fn open(link: Rc<Link>, base: u16, vm: usize, task: Task) -> Result<TreeClient, String> {
+    async fn open(link: Rc<NinepConnection>, base: u16, vm: usize, task: Task) -> Result<TreeClient, String> {
         let id = vm.to_string();
         let (file, flags) = match task {
             Task::Write => ("ctl", linux::open::WRITE_ONLY),
@@ -225,7 +228,7 @@ impl TreeClient {
     async fn write(&mut self) -> Result<(), String> {
         self.turn = 1 - self.turn;
         let data = Data(&self.texts[self.turn]);
-        self.link.ask(self.base, &Request::Write { fid: self.base.into(), offset: 0, data }).await
+        self.link.call(self.base, &Request::Write { fid: self.base.into(), offset: 0, data }).await
     }
 
     /// The barrier, then the file, as `blixard cat --sync` does it: walk, open and read of `sync` are sent together, and its clunk with
@@ -238,15 +241,15 @@ impl TreeClient {
         let walk = Request::Walk { fid: 0, newfid: sync, names };
         let open = Request::Lopen { fid: sync, flags: linux::open::READ_ONLY };
         let barrier = Request::Read { fid: sync, offset: 0, count };
-        let asked = [walk, open, barrier].map(|request| (request.kind(), request));
-        let answers: Vec<_> =
-            asked.iter().zip(base + 1..).map(|((kind, request), tag)| (*kind, link.post(tag, request))).collect();
-        for (kind, answer) in answers {
-            answered(kind, answer).await?;
+        let sent = [walk, open, barrier].map(|request| (request.kind(), request));
+        let responses: Vec<_> =
+            sent.iter().zip(base + 1..).map(|((kind, request), tag)| (*kind, link.post(tag, request))).collect();
+        for (kind, response) in responses {
+            expect_success(kind, response).await?;
         }
         let clunk = link.post(base + 1, &Request::Clunk { fid: sync });
-        link.ask(base, &Request::Read { fid, offset: 0, count }).await?;
-        answered(Request::Clunk { fid: sync }.kind(), clunk).await
+        link.call(base, &Request::Read { fid, offset: 0, count }).await?;
+        expect_success(Request::Clunk { fid: sync }.kind(), clunk).await
     }
 }
 

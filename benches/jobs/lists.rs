@@ -8,7 +8,7 @@ use std::time::Instant;
 /// As many as may wait in a queue.
 const WAITING: usize = 100_000;
 const FINISHED: usize = 1_000_000;
-const IN_ONE_WRITE: usize = 1_000;
+const JOBS_PER_WRITE: usize = 1_000;
 
 /// A line of proc_pid_status(5).
 fn mib(daemon: &Daemon, key: &str) -> u64 {
@@ -17,10 +17,10 @@ fn mib(daemon: &Daemon, key: &str) -> u64 {
     kib.parse::<u64>().unwrap() >> 10
 }
 
-fn show(daemon: &Daemon, count: usize, what: &str) {
-    println!("a node with {count} {what} jobs: {} MiB, and {} at most", mib(daemon, "VmRSS:"), mib(daemon, "VmHWM:"));
+fn show(daemon: &Daemon, count: usize, label: &str) {
+    println!("a node with {count} {label} jobs: {} MiB, and {} at most", mib(daemon, "VmRSS:"), mib(daemon, "VmHWM:"));
     for (name, heading) in [("list", 1), ("json", 0)] {
-        let (start, path) = (Instant::now(), daemon.folder.path().join("n/jobs").join(name));
+        let (start, path) = (Instant::now(), daemon.dir.path().join("n/jobs").join(name));
         // In pieces as cat(1) takes them.
         let mut file = BufReader::with_capacity(128 << 10, std::fs::File::open(path).unwrap());
         file.fill_buf().unwrap();
@@ -43,15 +43,15 @@ pub async fn lists() {
     println!("a node without jobs: {} MiB", mib(&daemon, "VmRSS:"));
     write("jobs/queues/new", "name=default").await;
     write("jobs/queues/default/ctl", "pause").await;
-    for made in (WAITING..=FINISHED).step_by(WAITING) {
-        for _ in 0..WAITING / IN_ONE_WRITE {
-            write("jobs/new", &"cmd=true\n".repeat(IN_ONE_WRITE)).await;
+    for created in (WAITING..=FINISHED).step_by(WAITING) {
+        for _ in 0..WAITING / JOBS_PER_WRITE {
+            write("jobs/new", &"cmd=true\n".repeat(JOBS_PER_WRITE)).await;
         }
-        if made == WAITING {
+        if created == WAITING {
             show(&daemon, WAITING, "waiting");
         }
         write("jobs/queues/default/ctl", "purge").await;
-        assert_eq!(client.read_all(&format!("jobs/{made}/wait")).await.unwrap(), b"cancelled\n");
+        assert_eq!(client.read_all(&format!("jobs/{created}/wait")).await.unwrap(), b"cancelled\n");
     }
     show(&daemon, FINISHED, "finished");
 }

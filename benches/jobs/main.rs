@@ -10,7 +10,7 @@ mod queue;
 mod starts;
 
 use blixard::engine::state::{
-    By, Command as Asked, Entry, EntryId, ExitHow, JobExit, JobId, JobReport, JobSpec, NodeId, Role, State,
+    Command as Asked, Entry, EntryId, ExitKind, JobExit, JobId, JobReport, JobSpec, NodeId, Principal, Role, State,
 };
 use blixard::ninep::client::Client;
 use blixard::ninep::linux::open;
@@ -26,16 +26,16 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 /// Of so many rounds, in turn with the peer's, the median counts.
 const ROUNDS: usize = 5;
 /// Jobs that do nothing, one after the other.
-const TRUES: usize = 1_000;
+const NOOP_JOBS: usize = 1_000;
 
 fn argument(name: &str) -> Option<String> {
     std::env::args().skip_while(|argument| argument != name).nth(1)
 }
 
 /// A process that ends with this.
-struct Ends(Child);
+struct ChildGuard(Child);
 
-impl Drop for Ends {
+impl Drop for ChildGuard {
     fn drop(&mut self) {
         let _ = Command::new("kill").arg(self.0.id().to_string()).status();
         let _ = self.0.wait();
@@ -44,15 +44,15 @@ impl Drop for Ends {
 
 /// A node of its own.
 struct Daemon {
-    process: Ends,
-    folder: tempfile::TempDir,
+    process: ChildGuard,
+    dir: tempfile::TempDir,
 }
 
 impl Daemon {
     fn start(hypervisor: &str) -> Daemon {
-        let folder = tempfile::tempdir().unwrap();
-        let path = |name: &str| folder.path().join(name).display().to_string();
-        std::fs::create_dir(folder.path().join("n")).unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        let path = |name: &str| dir.path().join(name).display().to_string();
+        std::fs::create_dir(dir.path().join("n")).unwrap();
         let images = std::env::var("BLIXARD_IMAGES").unwrap_or_else(|_| path("images"));
         std::fs::create_dir_all(&images).unwrap();
         let program = env!("CARGO_BIN_EXE_blixard");
@@ -70,11 +70,11 @@ impl Daemon {
         let mut ready = String::new();
         std::io::BufRead::read_line(&mut std::io::BufReader::new(child.stdout.take().unwrap()), &mut ready).unwrap();
         assert!(ready.starts_with("ready "), "{ready}");
-        Daemon { process: Ends(child), folder }
+        Daemon { process: ChildGuard(child), dir }
     }
 
     /// As many jobs at a time as there are clients: what is measured is the queue, not how many CPUs there are.
-    async fn has_room(&self) {
+    async fn raise_capacity(&self) {
         let client = self.client().await;
         let nodes = client.read_all("nodes/list").await.unwrap();
         let nodes = String::from_utf8(nodes).unwrap();
@@ -84,7 +84,7 @@ impl Daemon {
     }
 
     async fn client(&self) -> Client {
-        let dial: Dial = format!("unix!{}", self.folder.path().join("data/sock").display()).parse().unwrap();
+        let dial: Dial = format!("unix!{}", self.dir.path().join("data/sock").display()).parse().unwrap();
         Client::connect(&dial).await.unwrap()
     }
 }
@@ -101,16 +101,16 @@ fn median(mut values: Vec<f64>) -> f64 {
 }
 
 /// From the write of all to the end of the last, in seconds.
-async fn trues(client: &Client) -> f64 {
+async fn run_noop_jobs(client: &Client) -> f64 {
     let file = client.open("jobs/new", open::READ_WRITE).await.unwrap();
     let start = Instant::now();
-    let lines = "argv=true in=none memory=16M disk=1M keep=1h\n".repeat(TRUES);
-    let numbers = file.ask(lines.as_bytes()).await.unwrap();
+    let lines = "argv=true in=none memory=16M disk=1M keep=1h\n".repeat(NOOP_JOBS);
+    let numbers = file.write_and_read(lines.as_bytes()).await.unwrap();
     let ids: Vec<&str> = str::from_utf8(&numbers).unwrap().lines().collect();
-    assert_eq!(ids.len(), TRUES);
+    assert_eq!(ids.len(), NOOP_JOBS);
     // As of task-spooler: it is waited for the last, and then seen that the others have ended, too.
     let wait = async |id: &str| client.read_first(&format!("jobs/{id}/wait")).await.unwrap();
-    wait(ids[TRUES - 1]).await;
+    wait(ids[NOOP_JOBS - 1]).await;
     let ends = futures::future::join_all(ids.into_iter().map(wait)).await;
     let seconds = start.elapsed().as_secs_f64();
     assert!(ends.iter().all(|end| end == "succeeded\n"));
@@ -121,32 +121,32 @@ async fn processes() {
     let daemon = Daemon::start("qemu");
     let client = daemon.client().await;
     let cpus = std::thread::available_parallelism().unwrap().get();
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let spooler = format!(
-        "tsp -S {cpus}; for i in $(seq {TRUES}); do tsp -n true; done; tsp -w; while tsp | grep -q 'queued\\|running'; do tsp -w; done; tsp -K"
+        "tsp -S {cpus}; for i in $(seq {NOOP_JOBS}); do tsp -n true; done; tsp -w; while tsp | grep -q 'queued\\|running'; do tsp -w; done; tsp -K"
     );
-    let nq = format!("for i in $(seq {TRUES}); do nq -q true; done; fq -q; nq -w");
+    let nq = format!("for i in $(seq {NOOP_JOBS}); do nq -q true; done; fq -q; nq -w");
     let sandbox = "bwrap --unshare-all --ro-bind / / --dev /dev --proc /proc --tmpfs /tmp true";
     let peer = |line: &str| {
-        seconds_of(Command::new("/bin/sh").args(["-c", line]).env("TMPDIR", folder.path()).env("NQDIR", folder.path()))
+        seconds_of(Command::new("/bin/sh").args(["-c", line]).env("TMPDIR", dir.path()).env("NQDIR", dir.path()))
     };
     // Before there are machines that wait: they take the processor.
     let (mut ours, mut spoolers) = (Vec::new(), Vec::new());
     for _ in 0..ROUNDS {
-        ours.push(trues(&client).await);
+        ours.push(run_noop_jobs(&client).await);
         spoolers.push(peer(&spooler));
     }
     let (ours, spooler) = (median(ours), spoolers.into_iter().collect::<Option<_>>().map(median));
-    let shown = |seconds: Option<f64>| {
+    let format_time = |seconds: Option<f64>| {
         seconds.map_or("-".to_owned(), |seconds| format!("{seconds:.2} s ({:.2})", ours / seconds))
     };
     println!(
-        "{TRUES} x true, in one write: {ours:.2} s; by a client's process each, task-spooler: {}; nq: {} (target: no slower than task-spooler)",
-        shown(spooler),
-        shown(peer(&nq))
+        "{NOOP_JOBS} x true, in one write: {ours:.2} s; by a client's process each, task-spooler: {}; nq: {} (target: no slower than task-spooler)",
+        format_time(spooler),
+        format_time(peer(&nq))
     );
-    let sandboxes = peer(&format!("seq {TRUES} | xargs -P {cpus} -I{{}} {sandbox}"));
-    println!("{TRUES} x true in a sandbox of bubblewrap's, which nobody queues: {}", shown(sandboxes));
+    let sandboxes = peer(&format!("seq {NOOP_JOBS} | xargs -P {cpus} -I{{}} {sandbox}"));
+    println!("{NOOP_JOBS} x true in a sandbox of bubblewrap's, which nobody queues: {}", format_time(sandboxes));
     starts::starts(&daemon).await;
 }
 
@@ -156,7 +156,7 @@ fn resident_bytes() -> f64 {
 }
 
 /// A cluster of one node with room for many jobs, and a user.
-fn founding() -> [(By, Vec<Asked>); 4] {
+fn bootstrap_entries() -> [(Principal, Vec<Asked>); 4] {
     let text = str::to_owned;
     let up = Asked::NodeUp {
         host_boot: text("b"),
@@ -170,7 +170,7 @@ fn founding() -> [(By, Vec<Asked>); 4] {
     let ann = Asked::UserSet { name: text("ann"), role: Role::Operator, uid: None };
     [
         (
-            By::Agent,
+            Principal::Agent,
             vec![Asked::Init {
                 cluster: text("c"),
                 node: text("n"),
@@ -179,15 +179,15 @@ fn founding() -> [(By, Vec<Asked>); 4] {
                 rules: Some(blixard::engine::state::ENTRY_FORMAT),
             }],
         ),
-        (By::Agent, vec![up]),
-        (By::Agent, vec![Asked::NodeAdapters { adapters: vec![text("simulated")], broken: Vec::new() }]),
-        (By::User(text("root")), vec![ann]),
+        (Principal::Agent, vec![up]),
+        (Principal::Agent, vec![Asked::NodeAdapters { adapters: vec![text("simulated")], broken: Vec::new() }]),
+        (Principal::User(text("root")), vec![ann]),
     ]
 }
 
-fn ended_well() -> JobReport {
+fn success_report() -> JobReport {
     let exit = JobExit {
-        how: ExitHow::Code(0),
+        how: ExitKind::Code(0),
         out_of_memory: false,
         cpu_ms: 1,
         memory_peak_bytes: 1,
@@ -204,7 +204,7 @@ fn ended_well() -> JobReport {
 fn jobs_in_memory(count: u64, finished: bool) -> State {
     let mut state = State::new();
     let mut n = 0;
-    let mut apply = |state: &mut State, by: By, commands: Vec<Asked>| {
+    let mut apply = |state: &mut State, by: Principal, commands: Vec<Asked>| {
         n += 1;
         let id = EntryId { node: NodeId(1), boot: 1, n };
         let at = HybridTime::from_millis(1_767_225_600_000 + n);
@@ -212,23 +212,23 @@ fn jobs_in_memory(count: u64, finished: bool) -> State {
         outcome.unwrap();
         *state = next;
     };
-    founding().into_iter().for_each(|(by, commands)| apply(&mut state, by, commands));
+    bootstrap_entries().into_iter().for_each(|(by, commands)| apply(&mut state, by, commands));
     // Those that are not finished wait for room, but for the first few.
     let spec = JobSpec { argv: JobSpec::shell("true"), ..JobSpec::default() };
     let before = resident_bytes();
     let start = Instant::now();
     for batch in 0..count / 50 {
-        let new = (0..50).map(|_| Asked::JobNew { ask: Box::new(spec.clone().into()), key: None }).collect();
-        apply(&mut state, By::User("ann".to_owned()), new);
-        let ended = |job| Asked::JobReport { job: JobId(job), attempt: 1, report: ended_well() };
+        let new = (0..50).map(|_| Asked::JobNew { request: Box::new(spec.clone().into()), key: None }).collect();
+        apply(&mut state, Principal::User("ann".to_owned()), new);
+        let ended = |job| Asked::JobReport { job: JobId(job), attempt: 1, report: success_report() };
         if finished {
-            apply(&mut state, By::Agent, (batch * 50 + 1..=batch * 50 + 50).map(ended).collect());
+            apply(&mut state, Principal::Agent, (batch * 50 + 1..=batch * 50 + 50).map(ended).collect());
         }
     }
     let bytes = (resident_bytes() - before) / count as f64;
-    let what = if finished { "finished" } else { "waiting" };
+    let label = if finished { "finished" } else { "waiting" };
     println!(
-        "{count} {what} jobs: {bytes:.0} bytes each; {:.1} us to make each; target 1024 for a waiting one",
+        "{count} {label} jobs: {bytes:.0} bytes each; {:.1} us to make each; target 1024 for a waiting one",
         start.elapsed().as_secs_f64() * 1e6 / count as f64,
     );
     state
@@ -237,19 +237,19 @@ fn jobs_in_memory(count: u64, finished: bool) -> State {
 fn main() {
     let seconds = argument("--seconds").map_or(1.0, |text| text.parse().unwrap());
     let only = argument("--only");
-    let wanted = |word: &str| only.as_deref().is_none_or(|only| only == word);
+    let is_selected = |word: &str| only.as_deref().is_none_or(|only| only == word);
     // First, and one is kept while the other is made: memory that was given back would be used again unseen.
-    if wanted("memory") {
+    if is_selected("memory") {
         let _both = [jobs_in_memory(100_000, false), jobs_in_memory(1_000_000, true)];
     }
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().unwrap();
-    if wanted("queue") {
+    if is_selected("queue") {
         queue::queue(seconds);
     }
-    if wanted("processes") {
+    if is_selected("processes") {
         runtime.block_on(processes());
     }
-    if wanted("lists") {
+    if is_selected("lists") {
         runtime.block_on(lists::lists());
     }
 }

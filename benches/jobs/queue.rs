@@ -3,8 +3,8 @@
 //! All clients of either are in one thread, and have one request on its way each. Beside one client stands what nobody can beat who answers when the
 //! disk has it: a server that does nothing else.
 
-use super::{Daemon, Ends, ROUNDS, median};
-use blixard::ninep::client::{Client, File};
+use super::{ChildGuard, Daemon, ROUNDS, median};
+use blixard::ninep::client::{Client, ClientFile};
 use blixard::ninep::linux::open;
 use std::io::{Read, Write};
 use std::os::unix::fs::FileExt;
@@ -17,7 +17,7 @@ use tokio::task::{JoinSet, LocalSet};
 
 /// What a client does again and again.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Work {
+enum Workload {
     /// A job that stays in the queue.
     Submit,
     /// A job from its submission to its end.
@@ -25,18 +25,18 @@ enum Work {
 }
 
 /// A connection to a queue.
-trait Connected: 'static {
-    async fn once(&mut self, work: Work);
+trait QueueClient: 'static {
+    async fn operate(&mut self, workload: Workload);
 }
 
 /// How often a second all of them do it.
-async fn rate(clients: Vec<impl Connected>, work: Work, seconds: f64) -> f64 {
+async fn rate(clients: Vec<impl QueueClient>, workload: Workload, seconds: f64) -> f64 {
     let (start, mut tasks) = (Instant::now(), JoinSet::new());
     for mut client in clients {
         tasks.spawn_local(async move {
             let mut done = 0_u64;
             while start.elapsed().as_secs_f64() < seconds {
-                client.once(work).await;
+                client.operate(workload).await;
                 done += 1;
             }
             done
@@ -46,35 +46,35 @@ async fn rate(clients: Vec<impl Connected>, work: Work, seconds: f64) -> f64 {
 }
 
 /// A connection to a node, and `jobs/new`, open.
-struct Ours(Client, File);
+struct BlixardClient(Client, ClientFile);
 
-impl Connected for Ours {
-    async fn once(&mut self, work: Work) {
-        if work == Work::Submit {
+impl QueueClient for BlixardClient {
+    async fn operate(&mut self, workload: Workload) {
+        if workload == Workload::Submit {
             return self.1.write(0, b"cmd=true in=none at=1000d\n").await.unwrap();
         }
-        let number = self.1.ask(b"cmd=true in=none keep=10s\n").await.unwrap();
+        let number = self.1.write_and_read(b"cmd=true in=none keep=10s\n").await.unwrap();
         let wait = format!("jobs/{}/wait", str::from_utf8(&number).unwrap().trim());
         assert_eq!(self.0.read_first(&wait).await.unwrap(), "succeeded\n");
     }
 }
 
-async fn blixard(count: usize, work: Work, seconds: f64) -> f64 {
+async fn blixard(count: usize, workload: Workload, seconds: f64) -> f64 {
     let (daemon, mut clients) = (Daemon::start("simulated"), Vec::new());
-    daemon.has_room().await;
+    daemon.raise_capacity().await;
     for _ in 0..count {
         let client = daemon.client().await;
         let file = client.open("jobs/new", open::READ_WRITE).await.unwrap();
-        clients.push(Ours(client, file));
+        clients.push(BlixardClient(client, file));
     }
-    rate(clients, work, seconds).await
+    rate(clients, workload, seconds).await
 }
 
 /// A connection to beanstalkd.
-struct Bean(BufReader<TcpStream>);
+struct BeanstalkClient(BufReader<TcpStream>);
 
-impl Bean {
-    async fn say(&mut self, text: &str) -> String {
+impl BeanstalkClient {
+    async fn request(&mut self, text: &str) -> String {
         self.0.write_all(text.as_bytes()).await.unwrap();
         self.line().await
     }
@@ -86,39 +86,42 @@ impl Bean {
     }
 }
 
-impl Connected for Bean {
-    async fn once(&mut self, work: Work) {
-        assert!(self.say("put 0 0 60 4\r\ntrue\r\n").await.starts_with("INSERTED"));
-        if work == Work::Cycle {
-            let reserved = self.say("reserve\r\n").await;
+impl QueueClient for BeanstalkClient {
+    async fn operate(&mut self, workload: Workload) {
+        assert!(self.request("put 0 0 60 4\r\ntrue\r\n").await.starts_with("INSERTED"));
+        if workload == Workload::Cycle {
+            let reserved = self.request("reserve\r\n").await;
             assert_eq!(self.line().await, "true\r\n");
-            assert_eq!(self.say(&format!("delete {}\r\n", reserved.split(' ').nth(1).unwrap())).await, "DELETED\r\n");
+            assert_eq!(
+                self.request(&format!("delete {}\r\n", reserved.split(' ').nth(1).unwrap())).await,
+                "DELETED\r\n"
+            );
         }
     }
 }
 
 /// None: it is not installed.
-async fn beanstalkd(count: usize, work: Work, seconds: f64) -> Option<f64> {
-    let folder = tempfile::tempdir().unwrap();
+async fn beanstalkd(count: usize, workload: Workload, seconds: f64) -> Option<f64> {
+    let dir = tempfile::tempdir().unwrap();
     let port = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
     let mut command = Command::new("beanstalkd");
-    command.args(["-l", "127.0.0.1", "-p", &port.to_string(), "-f0", "-b"]).arg(folder.path());
-    let _ends = Ends(command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().ok()?);
+    command.args(["-l", "127.0.0.1", "-p", &port.to_string(), "-f0", "-b"]).arg(dir.path());
+    let _server = ChildGuard(command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().ok()?);
     let mut clients = Vec::new();
     while clients.len() < count {
         match TcpStream::connect(("127.0.0.1", port)).await {
             Ok(stream) => {
                 stream.set_nodelay(true).unwrap();
-                clients.push(Bean(BufReader::new(stream)));
+                clients.push(BeanstalkClient(BufReader::new(stream)));
             }
             Err(_not_yet) => tokio::time::sleep(Duration::from_millis(20)).await,
         }
     }
-    Some(rate(clients, work, seconds).await)
+    Some(rate(clients, workload, seconds).await)
 }
 
 /// One client of a server that writes what comes, waits for the disk, and answers. A cycle is two of these: a job's submission is to last, and its end.
-fn bare(work: Work, seconds: f64) -> f64 {
+fn bare(workload: Workload, seconds: f64) -> f64 {
     const BYTES: usize = 300;
     let file = tempfile::tempfile().unwrap();
     // Over what is there: a file that grows costs the file system more.
@@ -134,33 +137,33 @@ fn bare(work: Work, seconds: f64) -> f64 {
             at += BYTES as u64;
         }
     });
-    let (start, mut answers) = (Instant::now(), 0.0);
+    let (start, mut responses) = (Instant::now(), 0.0);
     while start.elapsed().as_secs_f64() < seconds {
         client.write_all(&[b'x'; BYTES]).unwrap();
         client.read_exact(&mut [0]).unwrap();
-        answers += 1.0;
+        responses += 1.0;
     }
-    let rate = answers / start.elapsed().as_secs_f64();
+    let rate = responses / start.elapsed().as_secs_f64();
     drop(client);
     serving.join().unwrap();
-    if work == Work::Cycle { rate / 2.0 } else { rate }
+    if workload == Workload::Cycle { rate / 2.0 } else { rate }
 }
 
-fn row(what: &str, clients: usize, ours: f64, peer: Option<f64>, target: &str) {
+fn row(label: &str, clients: usize, ours: f64, peer: Option<f64>, target: &str) {
     let ratio = peer.map_or("-".to_owned(), |peer| format!("{:.2}", ours / peer));
     let peer = peer.map_or("-".to_owned(), |peer| format!("{peer:.0}"));
-    println!("{what:<42} {clients:>7} {ours:>10.0} {peer:>10} {ratio:>7} {target:>8}");
+    println!("{label:<42} {clients:>7} {ours:>10.0} {peer:>10} {ratio:>7} {target:>8}");
 }
 
-async fn compare(what: &str, count: usize, work: Work, target: &str, seconds: f64) {
+async fn compare(label: &str, count: usize, workload: Workload, target: &str, seconds: f64) {
     let (mut ours, mut peers, mut bares) = (Vec::new(), Vec::new(), Vec::new());
     for _ in 0..ROUNDS {
-        ours.push(blixard(count, work, seconds).await);
-        peers.push(beanstalkd(count, work, seconds).await);
-        bares.extend((count == 1).then(|| bare(work, seconds)));
+        ours.push(blixard(count, workload, seconds).await);
+        peers.push(beanstalkd(count, workload, seconds).await);
+        bares.extend((count == 1).then(|| bare(workload, seconds)));
     }
     let peer = peers.into_iter().collect::<Option<_>>().map(median);
-    row(what, count, median(ours), peer, target);
+    row(label, count, median(ours), peer, target);
     if !bares.is_empty() {
         row("(a server that only waits for the disk)", count, median(bares), peer, "-");
     }
@@ -174,9 +177,9 @@ pub fn queue(seconds: f64) {
         "a second", "clients", "blixard", "beanstalkd", "ratio", "target"
     );
     LocalSet::new().block_on(&runtime, async {
-        compare("submit", 1, Work::Submit, "1", seconds).await;
-        compare("submit", 64, Work::Submit, "5", seconds).await;
-        compare("submit, claim, finish", 1, Work::Cycle, "3", seconds).await;
-        compare("submit, claim, finish", 64, Work::Cycle, "3", seconds).await;
+        compare("submit", 1, Workload::Submit, "1", seconds).await;
+        compare("submit", 64, Workload::Submit, "5", seconds).await;
+        compare("submit, claim, finish", 1, Workload::Cycle, "3", seconds).await;
+        compare("submit, claim, finish", 64, Workload::Cycle, "3", seconds).await;
     });
 }

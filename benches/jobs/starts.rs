@@ -9,9 +9,9 @@ use std::time::{Duration, Instant};
 
 /// Processes are many, as they vary; machines are few, as they take seconds where they are emulated.
 const PROCESSES: usize = 50;
-const MACHINES: usize = 5;
+const VMS: usize = 5;
 /// What machines are measured with.
-const IN_TINY: &str = "image=tiny memory=128M disk=1M";
+const VM_ATTRIBUTES: &str = "image=tiny memory=128M disk=1M";
 
 fn ms_since(start: Instant) -> f64 {
     start.elapsed().as_secs_f64() * 1e3
@@ -42,7 +42,7 @@ async fn read(client: &Client, path: &str) -> String {
 /// What QEMU is started with for a job, made fit for a life without one.
 async fn plain_arguments(client: &Client, images: &str) -> Vec<String> {
     let file = client.open("jobs/new", open::READ_WRITE).await.unwrap();
-    file.write(0, format!("cmd='sleep 1000' in=none isolation=vm {IN_TINY}\n").as_bytes()).await.unwrap();
+    file.write(0, format!("cmd='sleep 1000' in=none isolation=vm {VM_ATTRIBUTES}\n").as_bytes()).await.unwrap();
     let id = String::from_utf8(file.read_all().await.unwrap()).unwrap().trim().to_owned();
     let words = loop {
         let lines = std::fs::read_dir("/proc").unwrap().flatten().map(|entry| entry.path().join("cmdline"));
@@ -72,15 +72,15 @@ fn plain_qemu(arguments: &[String]) -> f64 {
         qemu.args(&arguments[1..]).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap();
     let console = BufReader::new(child.stdout.take().unwrap()).split(b'\n');
     let ready = console.map_while(Result::ok).any(|line| line.starts_with(b"blixard: ready"));
-    let took = ms_since(start);
+    let elapsed_ms = ms_since(start);
     child.kill().unwrap();
     child.wait().unwrap();
     assert!(ready, "plain QEMU did not boot: {arguments:?}");
-    took
+    elapsed_ms
 }
 
 /// A VM for `isolation=shared`.
-async fn host(client: &Client) {
+async fn start_shared_vm(client: &Client) {
     let file = client.open("vms/new", open::READ_WRITE).await.unwrap();
     file.write(0, b"name=host image=tiny memory=128M\n").await.unwrap();
     client.open("vms/host/ctl", open::WRITE_ONLY).await.unwrap().write(0, b"start").await.unwrap();
@@ -89,8 +89,8 @@ async fn host(client: &Client) {
     }
 }
 
-fn row(what: &str, ours: f64, beside: &str, peer: f64, target: &str) {
-    println!("  isolation={what:<8} {ours:>8.1} ms; {beside}: {peer:.1} ms; more: {:+.1} ms{target}", ours - peer);
+fn row(label: &str, ours: f64, peer_name: &str, peer: f64, target: &str) {
+    println!("  isolation={label:<8} {ours:>8.1} ms; {peer_name}: {peer:.1} ms; more: {:+.1} ms{target}", ours - peer);
 }
 
 /// Prints a line for each isolation.
@@ -107,16 +107,16 @@ pub async fn starts(daemon: &Daemon) {
         return println!("  (no images to boot machines from: ./bench makes them)");
     };
     let arguments = plain_arguments(&client, &images).await;
-    let plain = median((0..MACHINES).map(|_| plain_qemu(&arguments)).collect());
-    host(&client).await;
+    let plain = median((0..VMS).map(|_| plain_qemu(&arguments)).collect());
+    start_shared_vm(&client).await;
     for isolation in ["vm", "pool", "shared"] {
         let attributes = match isolation {
             "shared" => "isolation=shared vm=host memory=16M disk=1M".to_owned(),
-            _ => format!("isolation={isolation} {IN_TINY}"),
+            _ => format!("isolation={isolation} {VM_ATTRIBUTES}"),
         };
         // The first one has machines made that wait for the others.
         let mut ours = Vec::new();
-        for _ in 0..=MACHINES {
+        for _ in 0..=VMS {
             ours.push(first_output(&client, &attributes).await);
             if isolation == "pool" {
                 tokio::time::sleep(Duration::from_secs_f64(plain * 4.0 / 1e3)).await;

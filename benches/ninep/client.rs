@@ -14,16 +14,16 @@ pub const MSIZE: u32 = 64 * 1024;
 /// One operation: requests, each sent when the one before it is answered, and the types of their answers.
 pub struct Operation {
     messages: Vec<Vec<u8>>,
-    answers: Vec<u8>,
+    response_kinds: Vec<u8>,
 }
 
 impl Operation {
     /// These requests under this tag.
-    pub fn of(tag: u16, requests: &[Request<'_>]) -> Operation {
+    pub fn new(tag: u16, requests: &[Request<'_>]) -> Operation {
         let messages = requests.iter().map(|r| encoded(tag, r)).collect();
         // R is T and one, but for the errors.
-        let answers = requests.iter().map(|r| r.kind() + 1).collect();
-        Operation { messages, answers }
+        let response_kinds = requests.iter().map(|r| r.kind() + 1).collect();
+        Operation { messages, response_kinds }
     }
 }
 
@@ -34,12 +34,12 @@ fn encoded(tag: u16, request: &Request<'_>) -> Vec<u8> {
 }
 
 /// A received message: its type and what follows the header.
-pub struct Answer {
+pub struct Response {
     kind: u8,
     body: Vec<u8>,
 }
 
-impl Answer {
+impl Response {
     pub fn reply(&self) -> Reply<'_> {
         Reply::decode(Dialect::L, self.kind, &self.body).unwrap()
     }
@@ -48,7 +48,7 @@ impl Answer {
 struct Slot {
     operation: Operation,
     step: usize,
-    begun: Instant,
+    started: Instant,
 }
 
 /// A connection, attached: fid 0 is the root.
@@ -66,39 +66,39 @@ impl Connection {
         stream.set_nodelay(true).unwrap();
         let (input, output) = (vec![0; 2 * MSIZE as usize], Vec::new());
         let mut connection = Connection { stream, input, filled: 0, output, slots: Vec::new() };
-        connection.ask_as(NOTAG, &Request::Version { msize: MSIZE, version: "9P2000.L" });
+        connection.call_with_tag(NOTAG, &Request::Version { msize: MSIZE, version: "9P2000.L" });
         let n_uname = NumericId(0);
-        connection.ask(&Request::Attach { fid: 0, afid: NOFID, uname: "root", aname, n_uname });
+        connection.call(&Request::Attach { fid: 0, afid: NOFID, uname: "root", aname, n_uname });
         connection
     }
 
     /// Asks and waits for the answer, which must be no refusal.
-    pub fn ask(&mut self, request: &Request<'_>) -> Answer {
-        self.ask_as(1, request)
+    pub fn call(&mut self, request: &Request<'_>) -> Response {
+        self.call_with_tag(1, request)
     }
 
-    fn ask_as(&mut self, tag: u16, request: &Request<'_>) -> Answer {
+    fn call_with_tag(&mut self, tag: u16, request: &Request<'_>) -> Response {
         self.stream.write_all(&encoded(tag, request)).unwrap();
         let mut header = [0; 7];
         self.stream.read_exact(&mut header).unwrap();
         let length = u32::from_le_bytes([header[0], header[1], header[2], header[3]]) as usize;
         let mut body = vec![0; length - 7];
         self.stream.read_exact(&mut body).unwrap();
-        let answer = Answer { kind: header[4], body };
-        assert_eq!(answer.kind, request.kind() + 1, "{request:?}: {:?}", answer.reply());
-        answer
+        let response = Response { kind: header[4], body };
+        assert_eq!(response.kind, request.kind() + 1, "{request:?}: {:?}", response.reply());
+        response
     }
 
     /// What it is to do, each at the same time as the others.
     pub fn load(&mut self, operations: Vec<Operation>) {
-        let begun = Instant::now();
-        self.slots = operations.into_iter().map(|operation| Slot { operation, step: 0, begun }).collect();
+        let started = Instant::now();
+        self.slots = operations.into_iter().map(|operation| Slot { operation, step: 0, started }).collect();
     }
 
     /// Begins all its operations.
-    fn begin(&mut self) {
+    fn start(&mut self) {
         for slot in &mut self.slots {
-            (slot.step, slot.begun) = (0, Instant::now());
+            (slot.step, slot.started) = (0, Instant::now());
             self.output.extend_from_slice(&slot.operation.messages[0]);
         }
         self.send();
@@ -128,15 +128,15 @@ impl Connection {
             at += length;
             let (kind, tag) = (header[4], u16::from_le_bytes([header[5], header[6]]));
             let slot = &mut self.slots[usize::from(tag)];
-            assert_eq!(kind, slot.operation.answers[slot.step], "what the server answered");
+            assert_eq!(kind, slot.operation.response_kinds[slot.step], "what the server answered");
             slot.step += 1;
             if slot.step == slot.operation.messages.len() {
-                latencies.push(now - slot.begun);
+                latencies.push(now - slot.started);
                 if now >= end {
                     ended += 1;
                     continue;
                 }
-                (slot.step, slot.begun) = (0, now);
+                (slot.step, slot.started) = (0, now);
             }
             self.output.extend_from_slice(&slot.operation.messages[slot.step]);
         }
@@ -157,7 +157,7 @@ pub struct Load {
 }
 
 impl Load {
-    pub fn of(connections: Vec<Connection>) -> Load {
+    pub fn new(connections: Vec<Connection>) -> Load {
         let ready = (connections.len() > 1).then(|| {
             let ready = epoll::create(epoll::CreateFlags::empty()).unwrap();
             for (n, connection) in connections.iter().enumerate() {
@@ -171,11 +171,11 @@ impl Load {
 
     /// Keeps every operation going for so long; the answer is how long each took, and how long all.
     pub fn run(&mut self, time: Duration) -> (Vec<Duration>, Duration) {
-        let begun = Instant::now();
-        let (end, mut latencies) = (begun + time, Vec::with_capacity(1 << 16));
+        let started = Instant::now();
+        let (end, mut latencies) = (started + time, Vec::with_capacity(1 << 16));
         let mut left: usize = self.connections.iter().map(|c| c.slots.len()).sum();
         for connection in &mut self.connections {
-            connection.begin();
+            connection.start();
         }
         let mut events = Vec::with_capacity(self.connections.len());
         while left > 0 {
@@ -189,6 +189,6 @@ impl Load {
                 left -= self.connections[event.data.u64() as usize].advance(end, &mut latencies);
             }
         }
-        (latencies, begun.elapsed())
+        (latencies, started.elapsed())
     }
 }

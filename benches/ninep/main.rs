@@ -29,7 +29,7 @@ struct Server {
 
 /// What was measured of one server.
 #[derive(Default)]
-struct Figures {
+struct Stats {
     latencies: Vec<Duration>,
     elapsed: Duration,
     cpu: Duration,
@@ -37,7 +37,7 @@ struct Figures {
     rates: Vec<f64>,
 }
 
-impl Figures {
+impl Stats {
     fn add(&mut self, server: &Server, load: &mut Load, time: Duration) {
         let before = cpu_time(server.pid);
         let (latencies, elapsed) = load.run(time);
@@ -70,8 +70,8 @@ impl Figures {
 /// What all threads of a process have had of the processors.
 fn cpu_time(pid: u32) -> Duration {
     let threads = std::fs::read_dir(format!("/proc/{pid}/task")).unwrap();
-    let of = |path: std::path::PathBuf| std::fs::read_to_string(path.join("schedstat")).ok();
-    let nanoseconds = threads.flatten().filter_map(|t| of(t.path())?.split(' ').next()?.parse::<u64>().ok());
+    let schedstat = |path: std::path::PathBuf| std::fs::read_to_string(path.join("schedstat")).ok();
+    let nanoseconds = threads.flatten().filter_map(|t| schedstat(t.path())?.split(' ').next()?.parse::<u64>().ok());
     Duration::from_nanos(nanoseconds.sum())
 }
 
@@ -82,38 +82,38 @@ fn load(server: &Server, task: &Task, (connections, depth): (usize, usize)) -> L
         connection.load(operations);
         connection
     });
-    Load::of(prepared.collect())
+    Load::new(prepared.collect())
 }
 
 /// Both servers in turn.
-fn compare(servers: [&Server; 2], tasks: [&Task; 2], shape: (usize, usize), seconds: f64) -> [Figures; 2] {
+fn compare(servers: [&Server; 2], tasks: [&Task; 2], shape: (usize, usize), seconds: f64) -> [Stats; 2] {
     let mut loads = [load(servers[0], tasks[0], shape), load(servers[1], tasks[1], shape)];
-    let mut figures = [Figures::default(), Figures::default()];
+    let mut stats = [Stats::default(), Stats::default()];
     let time = Duration::from_secs_f64(seconds);
     for round in 0..=ROUNDS {
         for n in 0..2 {
             // The first round is for what happens once only.
-            let mut thrown_away = Figures::default();
-            let into = if round == 0 { &mut thrown_away } else { &mut figures[n] };
+            let mut warm_up = Stats::default();
+            let into = if round == 0 { &mut warm_up } else { &mut stats[n] };
             into.add(servers[n], &mut loads[n], time);
         }
     }
-    figures
+    stats
 }
 
 /// The table's head; `peer` is what it is compared with.
-fn head(peer: &str) {
+fn print_header(peer: &str) {
     let columns = format!("{:>9} {:>8} {:>8} {:>7}", "ops/s", "p50 µs", "p99 µs", "cpu µs");
     println!("\n{:<44} {:>7} {columns}   {columns}   ratio", format!("against {peer}"), "c × d");
 }
 
-fn row(what: &str, (connections, depth): (usize, usize), [ours, theirs]: &mut [Figures; 2], target: Option<f64>) {
+fn row(label: &str, (connections, depth): (usize, usize), [ours, theirs]: &mut [Stats; 2], target: Option<f64>) {
     let shape = format!("{connections}×{depth}");
     let target = target.map(|target| format!(" of {target:.2}")).unwrap_or_default();
     let mut ratios: Vec<f64> = ours.rates.iter().zip(&theirs.rates).map(|(ours, theirs)| ours / theirs).collect();
     ratios.sort_by(f64::total_cmp);
     let ratio = ratios[ratios.len() / 2];
-    println!("{what:<44} {shape:>7} {}   {}   {ratio:.2}{target}", ours.columns(), theirs.columns());
+    println!("{label:<44} {shape:>7} {}   {}   {ratio:.2}{target}", ours.columns(), theirs.columns());
 }
 
 fn argument(name: &str) -> Option<String> {
@@ -121,22 +121,22 @@ fn argument(name: &str) -> Option<String> {
 }
 
 /// So many machines that do not run.
-fn node_with(machines: usize) -> Node {
+fn node_with(vms: usize) -> Node {
     let node = Node::start("simulated");
-    for chunk in (0..machines).collect::<Vec<_>>().chunks(1_000) {
+    for chunk in (0..vms).collect::<Vec<_>>().chunks(1_000) {
         assert_eq!(node.new_vms(&"image=tiny memory=128M\n".repeat(chunk.len())).len(), chunk.len());
     }
     node
 }
 
 /// What diod serves is as our tree is: the same names, the same sizes.
-fn diod_like(node: &Node, machines: usize) -> Option<Diod> {
+fn diod_like(node: &Node, vms: usize) -> Option<Diod> {
     let size = |path: &str| std::fs::metadata(node.at(path)).unwrap().len() as usize;
     let files = ["vms/1/status", "vms/1/ctl"].map(|path| (path.to_owned(), size(path)));
     // Directories are there when something is in them.
-    let others = (2..=machines).map(|n| (format!("vms/{n}/state"), 8));
-    let folder = ["vms/new", "vms/list", "vms/json", "vms/events"].map(|path| (path.to_owned(), 0));
-    let all: Vec<_> = files.into_iter().chain(others).chain(folder).collect();
+    let others = (2..=vms).map(|n| (format!("vms/{n}/state"), 8));
+    let top_files = ["vms/new", "vms/list", "vms/json", "vms/events"].map(|path| (path.to_owned(), 0));
+    let all: Vec<_> = files.into_iter().chain(others).chain(top_files).collect();
     Diod::start(&all.iter().map(|(path, size)| (path.as_str(), *size)).collect::<Vec<_>>())
 }
 
@@ -149,19 +149,19 @@ fn main() {
     let [Some(small), Some(large)] = &peers else { return println!("(no diod here: ./bench installs it)") };
     let theirs = [small, large].map(|d| Server { pid: d.pid(), port: d.port, aname: d.path.clone() });
 
-    head("diod, tmpfs");
+    print_header("diod, tmpfs");
     for task in TASKS.iter().filter(|task| task.name.contains(&only)) {
         let which = usize::from(task.large);
         for shape in SHAPES {
-            let figures = &mut compare([&ours[which], &theirs[which]], [task, task], *shape, seconds);
-            row(task.name, *shape, figures, task.target(*shape));
+            let stats = &mut compare([&ours[which], &theirs[which]], [task, task], *shape, seconds);
+            row(task.name, *shape, stats, task.target(*shape));
         }
     }
-    head("the same of a file that is constant");
+    print_header("the same of a file that is constant");
     for [state, constant] in tasks::PAIRS.iter().filter(|[state, _]| state.name.contains(&only)) {
         for shape in SHAPES {
-            let figures = &mut compare([&ours[0], &ours[0]], [state, constant], *shape, seconds);
-            row(state.name, *shape, figures, Some(1.0 / 1.3));
+            let stats = &mut compare([&ours[0], &ours[0]], [state, constant], *shape, seconds);
+            row(state.name, *shape, stats, Some(1.0 / 1.3));
         }
     }
 }

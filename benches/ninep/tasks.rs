@@ -63,34 +63,34 @@ fn walk<'a>(fid: u32, path: &[&'a str], scratch: &'a mut BytesMut) -> Request<'a
 }
 
 fn open(connection: &mut Connection, fid: u32, path: &[&str], flags: u32) {
-    connection.ask(&walk(fid, path, &mut BytesMut::new()));
-    connection.ask(&Request::Lopen { fid, flags });
+    connection.call(&walk(fid, path, &mut BytesMut::new()));
+    connection.call(&Request::Lopen { fid, flags });
 }
 
 fn read(connection: &mut Connection, tag: u16, path: &[&'static str]) -> Operation {
     let fid = fid_of(tag);
     open(connection, fid, path, linux::open::READ_ONLY);
-    Operation::of(tag, &[Request::Read { fid, offset: 0, count: COUNT }])
+    Operation::new(tag, &[Request::Read { fid, offset: 0, count: COUNT }])
 }
 
 fn walk_open_read_clunk(tag: u16, path: &[&'static str]) -> Operation {
     let (fid, scratch) = (fid_of(tag), &mut BytesMut::new());
     let read = Request::Read { fid, offset: 0, count: COUNT };
     let open = Request::Lopen { fid, flags: linux::open::READ_ONLY };
-    Operation::of(tag, &[walk(fid, path, scratch), open, read, Request::Clunk { fid }])
+    Operation::new(tag, &[walk(fid, path, scratch), open, read, Request::Clunk { fid }])
 }
 
 fn walk_stat(tag: u16, path: &[&'static str]) -> Operation {
     let (fid, scratch) = (fid_of(tag), &mut BytesMut::new());
     let stat = Request::Getattr { fid, request_mask: linux::getattr::BASIC };
-    Operation::of(tag, &[walk(fid, path, scratch), stat, Request::Clunk { fid }])
+    Operation::new(tag, &[walk(fid, path, scratch), stat, Request::Clunk { fid }])
 }
 
 /// A command that is parsed and does nothing.
 fn write(connection: &mut Connection, tag: u16) -> Operation {
     let fid = fid_of(tag);
     open(connection, fid, CONSTANT, linux::open::WRITE_ONLY);
-    Operation::of(tag, &[Request::Write { fid, offset: 0, data: Data(b"# nothing to do\n") }])
+    Operation::new(tag, &[Request::Write { fid, offset: 0, data: Data(b"# nothing to do\n") }])
 }
 
 /// The offsets with which a client goes on are learned beforehand: they are the same each time.
@@ -99,8 +99,8 @@ fn list(connection: &mut Connection, tag: u16) -> Operation {
     open(connection, fid, &["vms"], linux::open::READ_ONLY);
     let mut offsets = vec![0];
     loop {
-        let answer = connection.ask(&Request::Readdir { fid, offset: offsets[offsets.len() - 1], count });
-        let Reply::Readdir { data } = answer.reply() else { panic!("no Rreaddir") };
+        let response = connection.call(&Request::Readdir { fid, offset: offsets[offsets.len() - 1], count });
+        let Reply::Readdir { data } = response.reply() else { panic!("no Rreaddir") };
         let (mut records, mut last) = (Cursor::new(data.0), None);
         while !records.is_empty() {
             last = Some(DirEntry::get(Dialect::L, &mut records).unwrap().offset);
@@ -110,11 +110,11 @@ fn list(connection: &mut Connection, tag: u16) -> Operation {
             None => break,
         }
     }
-    connection.ask(&Request::Clunk { fid });
+    connection.call(&Request::Clunk { fid });
     let scratch = &mut BytesMut::new();
     let open = Request::Lopen { fid, flags: linux::open::READ_ONLY };
     let mut requests = vec![walk(fid, &["vms"], scratch), open];
     requests.extend(offsets.into_iter().map(|offset| Request::Readdir { fid, offset, count }));
     requests.push(Request::Clunk { fid });
-    Operation::of(tag, &requests)
+    Operation::new(tag, &requests)
 }

@@ -13,7 +13,7 @@ fn free_port() -> u16 {
 
 /// A node of the built binary, ended with its VMs at the end.
 pub struct Node {
-    folder: tempfile::TempDir,
+    dir: tempfile::TempDir,
     child: Child,
     /// Where it listens on loopback.
     pub port: u16,
@@ -21,15 +21,15 @@ pub struct Node {
 
 impl Node {
     pub fn start(hypervisor: &str) -> Node {
-        let folder = tempfile::Builder::new().prefix("b").tempdir().unwrap();
+        let dir = tempfile::Builder::new().prefix("b").tempdir().unwrap();
         let images = std::env::var("BLIXARD_IMAGES").expect("./bench names the images");
-        let (data, mount) = (folder.path().join("data"), folder.path().join("n"));
+        let (data, mount) = (dir.path().join("data"), dir.path().join("n"));
         let port = free_port();
-        let begun = Command::new(env!("CARGO_BIN_EXE_blixard"))
+        let init = Command::new(env!("CARGO_BIN_EXE_blixard"))
             .args(["cluster", "init", "bench", "--data", data.to_str().unwrap()])
             .output()
             .unwrap();
-        assert!(begun.status.success(), "the cluster was not begun");
+        assert!(init.status.success(), "the cluster was not begun");
         let mut child = Command::new(env!("CARGO_BIN_EXE_blixard"))
             .args(["serve", "--hypervisor", hypervisor, "--images", &images, "--trace", "error"])
             .args(["--data", data.to_str().unwrap(), "--mount", mount.to_str().unwrap()])
@@ -43,15 +43,15 @@ impl Node {
         let mut line = String::new();
         BufReader::new(child.stdout.take().unwrap()).read_line(&mut line).unwrap();
         assert!(line.starts_with("ready"), "the node did not start");
-        Node { folder, child, port }
+        Node { dir, child, port }
     }
 
     pub fn at(&self, path: &str) -> PathBuf {
-        self.folder.path().join("n").join(path)
+        self.dir.path().join("n").join(path)
     }
 
     pub fn data(&self) -> PathBuf {
-        self.folder.path().join("data")
+        self.dir.path().join("data")
     }
 
     pub fn new_vms(&self, lines: &str) -> Vec<u64> {
@@ -89,7 +89,7 @@ impl Drop for Node {
         let pid = rustix::process::Pid::from_child(&self.child);
         let _ = rustix::process::kill_process(pid, rustix::process::Signal::TERM);
         let _ = self.child.wait();
-        for (pid, _) in blixard::engine::host::process::working_below(&self.data()).unwrap() {
+        for (pid, _) in blixard::engine::host::process::processes_with_cwd_below(&self.data()).unwrap() {
             let pid = rustix::process::Pid::from_raw(pid as i32).unwrap();
             let _ = rustix::process::kill_process(pid, rustix::process::Signal::KILL);
         }
@@ -100,7 +100,7 @@ impl Drop for Node {
 /// diod over a folder in memory with files of these sizes.
 pub struct Diod {
     child: Child,
-    _folder: tempfile::TempDir,
+    _dir: tempfile::TempDir,
     /// Where it listens on loopback.
     pub port: u16,
     /// What it exports.
@@ -110,13 +110,13 @@ pub struct Diod {
 impl Diod {
     /// Starts it; None: there is none here.
     pub fn start(files: &[(&str, usize)]) -> Option<Diod> {
-        let folder = tempfile::Builder::new().prefix("diod").tempdir_in("/dev/shm").ok()?;
+        let dir = tempfile::Builder::new().prefix("diod").tempdir_in("/dev/shm").ok()?;
         for (name, size) in files {
-            let path = folder.path().join(name);
+            let path = dir.path().join(name);
             std::fs::create_dir_all(path.parent()?).ok()?;
             std::fs::write(path, vec![b'x'; *size]).ok()?;
         }
-        let (port, export) = (free_port(), folder.path().to_str()?.to_owned());
+        let (port, export) = (free_port(), dir.path().to_str()?.to_owned());
         let listen = format!("127.0.0.1:{port}");
         let child = Command::new("diod")
             .args(["-f", "-n", "-N", "-l", &listen, "-e", &export, "-L", "/dev/null", "-U", "root"])
@@ -126,7 +126,7 @@ impl Diod {
         // It says nothing when it is ready.
         for _ in 0..100 {
             if std::net::TcpStream::connect(("127.0.0.1", port)).is_ok() {
-                return Some(Diod { child, _folder: folder, port, path: export });
+                return Some(Diod { child, _dir: dir, port, path: export });
             }
             std::thread::sleep(Duration::from_millis(20));
         }

@@ -1,7 +1,7 @@
 //! `blixard image import|ls|rm`.
 
-use super::{Failure, at, cat, print, quoted};
-use crate::ninep::client::{Client, ClientError, File};
+use super::{Failure, at, cat, print, quote_attribute};
+use crate::ninep::client::{Client, ClientError, ClientFile};
 use crate::ninep::linux::open;
 use bytes::Bytes;
 use clap::{Args, Subcommand};
@@ -69,7 +69,7 @@ pub(super) async fn run(client: &Client, command: &ImageCommand) -> Result<(), F
 }
 
 fn directory(name: &str) -> Result<String, Failure> {
-    let invalid = |refusal: crate::text::Refusal| Failure::Image { name: name.to_owned(), reason: refusal.sentence };
+    let invalid = |refusal: crate::text::Refusal| Failure::Image { name: name.to_owned(), reason: refusal.message };
     crate::text::name::check(name).map_err(invalid)?;
     Ok(format!("images/{name}"))
 }
@@ -83,7 +83,7 @@ async fn status_of(client: &Client, directory: &str) -> Result<String, ClientErr
     Ok(String::from_utf8_lossy(&client.read_all(&format!("{directory}/status")).await?).into_owned())
 }
 
-fn value<'s>(status: &'s str, key: &str) -> Option<&'s str> {
+fn status_value<'s>(status: &'s str, key: &str) -> Option<&'s str> {
     status.lines().find_map(|line| line.strip_prefix(key)?.strip_prefix(' '))
 }
 
@@ -118,7 +118,7 @@ impl Import {
             _ => {
                 let failure = self.clean_up(client, &directory).await;
                 // The node knows only that the upload ended early.
-                Err(uploaded.err().filter(|error| matches!(error, Failure::Folder { .. })).unwrap_or(failure))
+                Err(uploaded.err().filter(|error| matches!(error, Failure::LocalFile { .. })).unwrap_or(failure))
             }
         }
     }
@@ -138,17 +138,17 @@ impl Import {
             None => words.push(format!("catalogue={}", self.name)),
             Some(url) if url.contains("://") => words.push(format!("url={url}")),
             Some(_) if self.has("url=") || self.has("catalogue=") => {
-                return Err(Failure::Contradiction("give a file, url= or catalogue=, but only one of them"));
+                return Err(Failure::InvalidArguments("give a file, url= or catalogue=, but only one of them"));
             }
             Some(path) => {
-                let opened = Input::open(path).map_err(|error| Failure::Folder { path: path.into(), error })?;
+                let opened = Input::open(path).map_err(|error| Failure::LocalFile { path: path.into(), error })?;
                 if !self.has("size=") {
                     words.push(opened.size_bytes.map_or("size=later".to_owned(), |bytes| format!("size={bytes}")));
                 }
                 input = Some(opened);
             }
         }
-        Ok((words.iter().map(|word| quoted(word)).collect::<Vec<_>>().join(" "), input))
+        Ok((words.iter().map(|word| quote_attribute(word)).collect::<Vec<_>>().join(" "), input))
     }
 
     fn failure(&self, reason: &str) -> Failure {
@@ -158,11 +158,11 @@ impl Import {
     /// Reads why the import failed and deletes its record, unless the image was ready before.
     async fn clean_up(&self, client: &Client, directory: &str) -> Failure {
         let status = status_of(client, directory).await.unwrap_or_default();
-        if value(&status, "state") == Some("failed") && value(&status, "format").is_none() {
+        if status_value(&status, "state") == Some("failed") && status_value(&status, "format").is_none() {
             // A record that stays does no harm: the name can be imported again.
             let _removed = client.remove(directory).await;
         }
-        self.failure(value(&status, "error").unwrap_or("the import failed"))
+        self.failure(status_value(&status, "error").unwrap_or("the import failed"))
     }
 }
 
@@ -187,7 +187,7 @@ impl Input {
             let mut chunk = Vec::with_capacity(count);
             match (&self.file).take(count as u64).read_to_end(&mut chunk) {
                 Ok(_) => Ok((self, chunk.into())),
-                Err(error) => Err(Failure::Folder { path: self.path, error }),
+                Err(error) => Err(Failure::LocalFile { path: self.path, error }),
             }
         });
         read.await.map_err(|error| Failure::Input(error.into()))?
@@ -195,7 +195,13 @@ impl Input {
 }
 
 /// Sends the input and closes `data`, which ends the upload.
-async fn upload(client: &Client, directory: &str, input: Input, data: File, has_size: bool) -> Result<(), Failure> {
+async fn upload(
+    client: &Client,
+    directory: &str,
+    input: Input,
+    data: ClientFile,
+    has_size: bool,
+) -> Result<(), Failure> {
     let path = format!("{directory}/data");
     let size_follows = input.size_bytes.is_none() && !has_size;
     let sent_bytes = send(&data, &path, input).await?;
@@ -206,12 +212,12 @@ async fn upload(client: &Client, directory: &str, input: Input, data: File, has_
 }
 
 /// Reads the next chunk while the last one is being written.
-async fn send(data: &File, path: &str, input: Input) -> Result<u64, Failure> {
+async fn send(data: &ClientFile, path: &str, input: Input) -> Result<u64, Failure> {
     let count = (data.write_max() / BLOCK_BYTES * BLOCK_BYTES).max(BLOCK_BYTES).min(data.write_max());
     let (mut input, mut chunk) = input.read(count).await?;
     let mut offset = 0;
     while !chunk.is_empty() {
-        let write = async { data.write_within(None, offset, &chunk).await.map_err(at(path)) };
+        let write = async { data.write_with_timeout(None, offset, &chunk).await.map_err(at(path)) };
         let (next, ()) = tokio::try_join!(input.read(count), write)?;
         offset += chunk.len() as u64;
         (input, chunk) = next;
@@ -229,7 +235,7 @@ async fn show_progress(client: &Client, directory: &str, bar: &ProgressBar) -> I
     while !bar.is_hidden() {
         tokio::time::sleep(REDRAW_INTERVAL).await;
         let status = status_of(client, directory).await.unwrap_or_default();
-        let number = |key| value(&status, key).and_then(|text| text.parse::<u64>().ok());
+        let number = |key| status_value(&status, key).and_then(|text| text.parse::<u64>().ok());
         let (received, total) = (number("received").unwrap_or(0), number("total"));
         let template = match total {
             Some(total) if received >= total => "{prefix} {spinner} checking and storing ({elapsed})",

@@ -8,7 +8,7 @@ pub mod mount;
 mod progress;
 mod vms;
 
-use crate::ninep::client::{Client, ClientError, File, Follow, Options, is_directory};
+use crate::ninep::client::{Client, ClientError, ClientFile, ClientOptions, Follow, is_directory};
 use crate::ninep::linux::{Attributes, mode, open};
 use crate::ninep::{MSIZE_MAX, Qid};
 use crate::text::{Code, Dial, Refusal, attrs, duration, time, userdata};
@@ -24,13 +24,13 @@ use tokio::io::Interest;
 use tokio::net::unix::pipe;
 
 /// Requests at a time while a directory is listed with attributes.
-const STATS_AT_A_TIME: usize = 64;
+const CONCURRENT_STATS: usize = 64;
 /// The exit code of what a closed pipe has ended, as the shell gives it to what SIGPIPE kills.
 const EXIT_PIPE_CLOSED: u8 = 128 + 13;
 
 /// Which node.
 #[derive(Debug, Clone, Args)]
-pub struct At {
+pub struct ConnectArgs {
     /// The node, as a dial string: unix!/run/blixard/sock, tls!alpha!5640 or tcp!127.0.0.1!564
     #[arg(long, env = "BLIXARD", global = true, value_name = "DIAL", default_value = "unix!/run/blixard/sock")]
     pub at: Dial,
@@ -42,19 +42,19 @@ pub struct At {
     pub prints: bool,
 }
 
-impl At {
+impl ConnectArgs {
     /// How to connect.
-    pub fn options(&self) -> Options {
-        Options { identity: self.identity.clone(), prints: self.prints, ..Options::default() }
+    pub fn options(&self) -> ClientOptions {
+        ClientOptions { identity: self.identity.clone(), print_messages: self.prints, ..ClientOptions::default() }
     }
 }
 
 /// What to do there.
 #[derive(Debug, Clone, Subcommand)]
-pub enum Verb {
+pub enum ClientCommand {
     /// A command about VMs.
     #[command(flatten)]
-    Vm(vms::Verb),
+    Vm(vms::VmCommand),
     /// Make an object, and print its number
     New {
         /// What kind: the directory whose `new` file takes it, such as vms
@@ -64,7 +64,7 @@ pub enum Verb {
         attrs: Vec<String>,
         /// Wait until it has settled, at most for this long if it is given, and print the state
         #[arg(long, value_name = "DURATION", num_args = 0..=1, require_equals = true, default_missing_value = "")]
-        wait: Option<Wait>,
+        wait: Option<WaitTimeout>,
     },
     /// List a directory
     Ls {
@@ -95,7 +95,7 @@ pub enum Verb {
         append: bool,
         /// Then wait until the object has settled, at most for this long if it is given, and print the state
         #[arg(long, value_name = "DURATION", num_args = 0..=1, require_equals = true, default_missing_value = "")]
-        wait: Option<Wait>,
+        wait: Option<WaitTimeout>,
     },
     /// Remove an object's directory
     Rm {
@@ -129,15 +129,15 @@ pub enum Verb {
 
 /// How long to wait; none: for ever.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Wait(Option<Duration>);
+pub struct WaitTimeout(Option<Duration>);
 
-impl std::str::FromStr for Wait {
+impl std::str::FromStr for WaitTimeout {
     type Err = Refusal;
 
-    fn from_str(text: &str) -> Result<Wait, Refusal> {
+    fn from_str(text: &str) -> Result<WaitTimeout, Refusal> {
         match text {
-            "" => Ok(Wait(None)),
-            text => Ok(Wait(Some(Duration::from_millis(duration::parse(text)?)))),
+            "" => Ok(WaitTimeout(None)),
+            text => Ok(WaitTimeout(Some(Duration::from_millis(duration::parse(text)?)))),
         }
     }
 }
@@ -147,12 +147,12 @@ impl std::str::FromStr for Wait {
 enum Failure {
     #[error("{path}: {error}")]
     At { path: String, error: ClientError },
-    #[error("{error}{}", advice(.error))]
+    #[error("{error}{}", connect_hint(.error))]
     Connect { error: ClientError },
     #[error("the input can't be read: {0}")]
     Input(io::Error),
     #[error("{}: {error}", .path.display())]
-    Folder { path: PathBuf, error: io::Error },
+    LocalFile { path: PathBuf, error: io::Error },
     #[error(
         "invalid attribute '{word}': it has no '='. If it belongs to the command, quote that: blixard run '{cmd} {word}'"
     )]
@@ -160,9 +160,9 @@ enum Failure {
     #[error("image '{name}': {reason}")]
     Image { name: String, reason: String },
     #[error("invalid arguments: {0}")]
-    Contradiction(&'static str),
+    InvalidArguments(&'static str),
     #[error("{error}; how job {job} ends is not known here: 'blixard logs -f {job}' goes on with it")]
-    Lost { job: String, error: ClientError },
+    ConnectionLost { job: String, error: ClientError },
     #[error("invalid text: it has more than {0} bytes, which is the most in one write")]
     TooLong(usize),
     #[error("can't write to the standard output: {0}")]
@@ -170,18 +170,18 @@ enum Failure {
     #[error(
         "job {job} was given something else to read before, or a part of this and no more: with another id= it is a job of its own"
     )]
-    OtherInput { job: String },
+    InputMismatch { job: String },
     #[error(
         "job {job} has ended, and what it has printed is on node '{node}', which can't be reached: 'blixard logs {job}' shows it when that is back"
     )]
-    OutputAway { job: String, node: String },
+    OutputUnreachable { job: String, node: String },
     #[error("{0}")]
     GuestAccess(String),
     /// Whoever read our output has gone: that is not an error.
     #[error("nobody reads the output")]
     PipeClosed,
     #[error("timed out: {path} had nothing to say within {limit}")]
-    WaitedTooLong { path: String, limit: String },
+    WaitTimedOut { path: String, limit: String },
     #[error("{path}: the state it settled in is '{state}'; its status says why")]
     SettledAsFailed { path: String, state: String },
     #[error("{0}")]
@@ -191,7 +191,7 @@ enum Failure {
 }
 
 /// What to do about it.
-fn advice(error: &ClientError) -> &'static str {
+fn connect_hint(error: &ClientError) -> &'static str {
     match error {
         ClientError::Unreachable { .. } => {
             "; is a node running? start one with 'blixard serve', or name another with --at or BLIXARD"
@@ -201,10 +201,10 @@ fn advice(error: &ClientError) -> &'static str {
 }
 
 /// Does it; says what went wrong on the standard error.
-pub fn run(at: &At, verb: &Verb) -> ExitCode {
+pub fn run(at: &ConnectArgs, verb: &ClientCommand) -> ExitCode {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(Failure::Runtime);
     let done = runtime.and_then(|runtime| {
-        let done = runtime.block_on(connect_and_do(at, verb));
+        let done = runtime.block_on(connect_and_run(at, verb));
         // A read of the standard input that nobody waits for any more is not waited for.
         runtime.shutdown_background();
         done
@@ -217,46 +217,46 @@ pub fn run(at: &At, verb: &Verb) -> ExitCode {
             let _ = io::stderr().write_all(format!("blixard: {failure}\n").as_bytes());
             // None of the codes that a job may end with.
             match verb {
-                Verb::Run(run) if run.follows() => ExitCode::from(jobs::EXIT_NEVER_RAN),
-                Verb::Exec(_) => ExitCode::from(jobs::EXIT_NEVER_RAN),
+                ClientCommand::Run(run) if run.follows() => ExitCode::from(jobs::EXIT_NEVER_RAN),
+                ClientCommand::Exec(_) => ExitCode::from(jobs::EXIT_NEVER_RAN),
                 _ => ExitCode::FAILURE,
             }
         }
     }
 }
 
-async fn connect_and_do(at: &At, verb: &Verb) -> Result<ExitCode, Failure> {
+async fn connect_and_run(at: &ConnectArgs, verb: &ClientCommand) -> Result<ExitCode, Failure> {
     let client = Client::connect_with(&at.at, &at.options()).await.map_err(|error| Failure::Connect { error })?;
-    let before = errors(&client).await;
-    let failure = match carry_out(&client, verb).await {
+    let before = read_error_log(&client).await;
+    let failure = match dispatch(&client, verb).await {
         Err(Failure::At { path, error }) => Failure::At { path, error: explain(&client, error, before).await },
         other => return other,
     };
     Err(failure)
 }
 
-async fn carry_out(client: &Client, verb: &Verb) -> Result<ExitCode, Failure> {
+async fn dispatch(client: &Client, verb: &ClientCommand) -> Result<ExitCode, Failure> {
     let done = match verb {
-        Verb::Vm(verb) => return vms::run(client, verb).await,
-        Verb::Run(run) => return jobs::run(client, run).await,
-        Verb::Image(command) => image::run(client, command).await,
-        Verb::Exec(args) => return guest_access::exec(client, args).await,
-        Verb::Cp(args) => return guest_access::copy(client, args).await,
-        Verb::Console(args) => return guest_access::console(client, args).await,
-        Verb::Jobs => jobs::list(client).await,
-        Verb::Logs(logs) => return jobs::logs(client, logs).await,
-        Verb::Cancel { jobs } => return jobs::cancel(client, jobs).await,
-        Verb::New { kind, attrs, wait } => new(client, kind, attrs, *wait).await,
-        Verb::Ls { long, path } => ls(client, path, *long).await,
-        Verb::Cat { sync, paths } => {
+        ClientCommand::Vm(verb) => return vms::run(client, verb).await,
+        ClientCommand::Run(run) => return jobs::run(client, run).await,
+        ClientCommand::Image(command) => image::run(client, command).await,
+        ClientCommand::Exec(args) => return guest_access::exec(client, args).await,
+        ClientCommand::Cp(args) => return guest_access::copy(client, args).await,
+        ClientCommand::Console(args) => return guest_access::console(client, args).await,
+        ClientCommand::Jobs => jobs::list(client).await,
+        ClientCommand::Logs(logs) => return jobs::logs(client, logs).await,
+        ClientCommand::Cancel { jobs } => return jobs::cancel(client, jobs).await,
+        ClientCommand::New { kind, attrs, wait } => new(client, kind, attrs, *wait).await,
+        ClientCommand::Ls { long, path } => ls(client, path, *long).await,
+        ClientCommand::Cat { sync, paths } => {
             if *sync {
                 client.read_all("sync").await.map_err(at("sync"))?;
             }
             cat(client, paths).await
         }
-        Verb::Write { path, text, append, wait } => write(client, path, text.as_deref(), *append, *wait).await,
-        Verb::Rm { path } => client.remove(path).await.map_err(at(path)),
-        Verb::Status => status(client).await,
+        ClientCommand::Write { path, text, append, wait } => write(client, path, text.as_deref(), *append, *wait).await,
+        ClientCommand::Rm { path } => client.remove(path).await.map_err(at(path)),
+        ClientCommand::Status => status(client).await,
     };
     done.map(|()| ExitCode::SUCCESS)
 }
@@ -266,7 +266,7 @@ fn at(path: &str) -> impl Fn(ClientError) -> Failure {
 }
 
 /// 9P2000.L carries an errno alone; the sentence is in `/err`, where the user's own errors are, the newest last.
-async fn errors(client: &Client) -> Vec<u8> {
+async fn read_error_log(client: &Client) -> Vec<u8> {
     // A server without the file has only its errnos to say.
     client.read_all("err").await.unwrap_or_default()
 }
@@ -274,49 +274,53 @@ async fn errors(client: &Client) -> Vec<u8> {
 /// The error, with the sentence if `/err` has got one since `before`.
 async fn explain(client: &Client, error: ClientError, before: Vec<u8>) -> ClientError {
     let ClientError::Refused { errno } = error else { return error };
-    match sentence_of(errno, &String::from_utf8_lossy(&before), &String::from_utf8_lossy(&errors(client).await)) {
-        Some(sentence) => ClientError::Explained { errno, sentence: sentence.to_owned() },
+    match find_error_message(
+        errno,
+        &String::from_utf8_lossy(&before),
+        &String::from_utf8_lossy(&read_error_log(client).await),
+    ) {
+        Some(message) => ClientError::Explained { errno, message: message.to_owned() },
         None => error,
     }
 }
 
 /// The newest sentence that is not in `before` and can be about this errno: the same user may have done something else meanwhile.
-fn sentence_of<'t>(errno: i32, before: &str, now: &'t str) -> Option<&'t str> {
+fn find_error_message<'t>(errno: i32, before: &str, now: &'t str) -> Option<&'t str> {
     // The oldest are dropped when there are many.
     let known = before.lines().last().filter(|known| !known.is_empty());
     let after_known = || known.and_then(|known| now.rsplit_once(known)).map_or(now, |(_, new)| new);
     let new = now.strip_prefix(before).unwrap_or_else(after_known);
-    let word = Code::of_errno(errno).map_or("", Code::word);
+    let word = Code::from_errno(errno).map_or("", Code::keyword);
     // Each line is a time and a sentence; a server may leave the time away.
-    let sentence = |line: &'t str| match line.split_once(' ') {
-        Some((time, sentence)) if time.ends_with('Z') => sentence,
+    let message = |line: &'t str| match line.split_once(' ') {
+        Some((time, message)) if time.ends_with('Z') => message,
         _ => line,
     };
-    new.lines().rev().map(sentence).find(|sentence| !sentence.is_empty() && sentence.contains(word))
+    new.lines().rev().map(message).find(|message| !message.is_empty() && message.contains(word))
 }
 
-async fn new(client: &Client, kind: &str, words: &[String], wait: Option<Wait>) -> Result<(), Failure> {
+async fn new(client: &Client, kind: &str, words: &[String], wait: Option<WaitTimeout>) -> Result<(), Failure> {
     let path = format!("{kind}/new");
-    let mut line = words.iter().map(|word| quoted(word)).collect::<Vec<_>>().join(" ");
+    let mut line = words.iter().map(|word| quote_attribute(word)).collect::<Vec<_>>().join(" ");
     if kind == "jobs" && wait.is_some() && !words.iter().any(|word| word.starts_with("in=")) {
         // Else it is one that waits for what it is to read, and nobody has its number yet.
         line.push_str(" in=none");
     }
     line.push('\n');
     let file = client.open(&path, open::READ_WRITE).await.map_err(at(&path))?;
-    let numbers = file.ask(line.as_bytes()).await.map_err(at(&path))?;
+    let numbers = file.write_and_read(line.as_bytes()).await.map_err(at(&path))?;
     print(&numbers)?;
     let Some(wait) = wait else { return Ok(()) };
     for number in String::from_utf8_lossy(&numbers).split_whitespace() {
         let path = format!("{kind}/{number}/wait");
         let file = client.open(&path, open::READ_ONLY).await.map_err(at(&path))?;
-        settled(&file, &path, wait, &["cancelled", "deleted"]).await?;
+        wait_until_settled(&file, &path, wait, &["cancelled", "deleted"]).await?;
     }
     Ok(())
 }
 
 /// `attr=value` as a line of the tree has it. The shell has taken its own quotes off.
-fn quoted(word: &str) -> String {
+fn quote_attribute(word: &str) -> String {
     match word.split_once('=') {
         Some((attr, value)) => format!("{attr}={}", attrs::quote(value)),
         None => attrs::quote(word).into_owned(),
@@ -324,12 +328,17 @@ fn quoted(word: &str) -> String {
 }
 
 /// `fails`: what is no success either, but for who has asked for it.
-async fn settled(file: &File, path: &str, Wait(limit): Wait, fails: &[&str]) -> Result<(), Failure> {
-    let what = format!("waiting for {path}");
-    let reading = progress::shown(&what, file.read(0));
+async fn wait_until_settled(
+    file: &ClientFile,
+    path: &str,
+    WaitTimeout(limit): WaitTimeout,
+    fails: &[&str],
+) -> Result<(), Failure> {
+    let label = format!("waiting for {path}");
+    let reading = progress::with_spinner(&label, file.read(0));
     let line = match limit {
         None => reading.await,
-        Some(limit) => tokio::time::timeout(limit, reading).await.map_err(|_| Failure::WaitedTooLong {
+        Some(limit) => tokio::time::timeout(limit, reading).await.map_err(|_| Failure::WaitTimedOut {
             path: path.to_owned(),
             limit: duration::print(limit.as_millis().try_into().unwrap_or(u64::MAX)),
         })?,
@@ -350,10 +359,10 @@ async fn write(
     path: &str,
     text: Option<&str>,
     append: bool,
-    wait: Option<Wait>,
+    wait: Option<WaitTimeout>,
 ) -> Result<(), Failure> {
     let data = match text {
-        None | Some("-") => standard_input()?,
+        None | Some("-") => read_stdin()?,
         Some(text) if text.ends_with('\n') => text.as_bytes().to_vec(),
         Some(text) => format!("{text}\n").into_bytes(),
     };
@@ -366,24 +375,24 @@ async fn write(
     if data.len() > file.write_max() {
         return Err(Failure::TooLong(file.write_max()));
     }
-    let folder = path.trim_end_matches('/').rsplit_once('/').map_or("", |(folder, _)| folder);
-    let path_of_wait = format!("{folder}/wait");
+    let dir = path.trim_end_matches('/').rsplit_once('/').map_or("", |(dir, _)| dir);
+    let wait_path = format!("{dir}/wait");
     // Before the write: what is written may take its name away, or all of it; and where there is nothing to wait for nothing is to be done.
     let waits = match wait {
-        Some(wait) => Some((wait, client.open(&path_of_wait, open::READ_ONLY).await.map_err(at(&path_of_wait))?)),
+        Some(wait) => Some((wait, client.open(&wait_path, open::READ_ONLY).await.map_err(at(&wait_path))?)),
         None => None,
     };
     file.write(0, &data).await.map_err(at(path))?;
     // Of what a job reads its close is the end.
     drop(file);
     match waits {
-        Some((wait, file)) => settled(&file, &path_of_wait, wait, &[]).await,
+        Some((wait, file)) => wait_until_settled(&file, &wait_path, wait, &[]).await,
         None => Ok(()),
     }
 }
 
 /// All of the standard input, but no more than the longest message and a byte: a longer text is refused anyway.
-fn standard_input() -> Result<Vec<u8>, Failure> {
+fn read_stdin() -> Result<Vec<u8>, Failure> {
     let mut text = Vec::new();
     io::stdin().lock().take(u64::from(MSIZE_MAX) + 1).read_to_end(&mut text).map_err(Failure::Input)?;
     Ok(text)
@@ -393,14 +402,14 @@ async fn cat(client: &Client, paths: &[String]) -> Result<(), Failure> {
     for path in paths {
         let file = client.open(path, open::READ_ONLY).await.map_err(at(path))?;
         tokio::select! {
-            copied = copy(&file, path) => copied?,
-            () = reader_gone() => return Err(Failure::PipeClosed),
+            copied = print_file(&file, path) => copied?,
+            () = stdout_closed() => return Err(Failure::PipeClosed),
         }
     }
     Ok(())
 }
 
-async fn copy(file: &File, path: &str) -> Result<(), Failure> {
+async fn print_file(file: &ClientFile, path: &str) -> Result<(), Failure> {
     let mut offset = 0;
     loop {
         let part = file.read(offset).await.map_err(at(path))?;
@@ -414,7 +423,7 @@ async fn copy(file: &File, path: &str) -> Result<(), Failure> {
 
 /// Ends when nobody reads our output any more, so that `cat events | grep -m 1 x` ends with its grep, and not at the event
 /// after that.
-async fn reader_gone() {
+async fn stdout_closed() {
     // What can't be watched, such as a file, never goes away.
     let watched = io::stdout().as_fd().try_clone_to_owned().and_then(pipe::Sender::from_owned_fd_unchecked);
     let Ok(output) = watched else { return pending().await };
@@ -422,7 +431,7 @@ async fn reader_gone() {
 }
 
 fn print(bytes: &[u8]) -> Result<(), Failure> {
-    progress::printed(bytes);
+    progress::record_output(bytes);
     let mut output = io::stdout().lock();
     output.write_all(bytes).and_then(|()| output.flush()).map_err(|error| match error.kind() {
         io::ErrorKind::BrokenPipe => Failure::PipeClosed,
@@ -440,7 +449,7 @@ async fn status(client: &Client) -> Result<(), Failure> {
 
 async fn ls(client: &Client, path: &str, long: bool) -> Result<(), Failure> {
     let attributes = client.stat(path, Follow::Last).await.map_err(at(path))?;
-    let (folder, names) = if is_directory(&attributes) {
+    let (dir, names) = if is_directory(&attributes) {
         let entries = client.list(path).await.map_err(at(path))?;
         (path.trim_end_matches('/'), entries.into_iter().map(|entry| (entry.name, entry.qid.kind)).collect())
     } else {
@@ -450,14 +459,14 @@ async fn ls(client: &Client, path: &str, long: bool) -> Result<(), Failure> {
         if !long {
             return Ok(Some(format!("{name}\n")));
         }
-        let path = if folder.is_empty() { name.clone() } else { format!("{folder}/{name}") };
+        let path = if dir.is_empty() { name.clone() } else { format!("{dir}/{name}") };
         match long_line(client, &path, &name, kind).await {
             // It has gone since the directory was read.
             Err(Failure::At { error: ClientError::Refused { errno }, .. }) if errno == NOT_FOUND => Ok(None),
             other => other.map(Some),
         }
     };
-    let lines: Vec<Option<String>> = stream::iter(names).map(line).buffered(STATS_AT_A_TIME).try_collect().await?;
+    let lines: Vec<Option<String>> = stream::iter(names).map(line).buffered(CONCURRENT_STATS).try_collect().await?;
     print(lines.into_iter().flatten().collect::<String>().as_bytes())
 }
 
@@ -473,12 +482,12 @@ async fn long_line(client: &Client, path: &str, name: &str, kind: u8) -> Result<
     } else {
         String::new()
     };
-    let mode = mode_text(attributes.mode);
+    let mode = format_mode(attributes.mode);
     Ok(format!("{mode} {nlink:>3} {uid:>5} {gid:>5} {size:>8} {changed} {name}{target}\n"))
 }
 
 /// As `ls -l` prints it.
-fn mode_text(bits: u32) -> String {
+fn format_mode(bits: u32) -> String {
     let kind = match bits & mode::TYPE {
         mode::DIRECTORY => 'd',
         mode::LINK => 'l',
@@ -494,8 +503,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn words_become_a_line() {
-        let line = |words: &[&str]| words.iter().map(|w| quoted(w)).collect::<Vec<_>>().join(" ");
+    fn arguments_are_quoted_as_attributes() {
+        let line = |words: &[&str]| words.iter().map(|w| quote_attribute(w)).collect::<Vec<_>>().join(" ");
         assert_eq!(line(&["name=web", "cpus=2"]), "name=web cpus=2");
         assert_eq!(line(&["cmd=it's a=b # no"]), "cmd='it''s a=b # no'");
         assert_eq!(line(&["text=two\nlines", "x="]), "text='two\\nlines' x=''");
@@ -503,30 +512,30 @@ mod tests {
     }
 
     #[test]
-    fn the_sentence_is_the_one_about_this_error() {
+    fn the_message_matching_the_errno_is_chosen() {
         let before = "2026-01-01T00:00:00.000Z busy with something\n";
         let now = format!(
             "{before}2026-01-01T00:00:01.000Z vm 7 was not found\n2026-01-01T00:00:02.000Z invalid verb 'fly'\n"
         );
-        let sentence = |errno| sentence_of(errno, before, &now);
-        assert_eq!(sentence(Code::NotFound.errno()), Some("vm 7 was not found"));
-        assert_eq!(sentence(Code::Invalid.errno()), Some("invalid verb 'fly'"));
-        assert_eq!(sentence(Code::Busy.errno()), None, "that was before");
-        assert_eq!(sentence_of(Code::Busy.errno(), "", before), Some("busy with something"));
-        assert_eq!(sentence_of(Code::Busy.errno(), before, before), None);
+        let message = |errno| find_error_message(errno, before, &now);
+        assert_eq!(message(Code::NotFound.errno()), Some("vm 7 was not found"));
+        assert_eq!(message(Code::Invalid.errno()), Some("invalid verb 'fly'"));
+        assert_eq!(message(Code::Busy.errno()), None, "that was before");
+        assert_eq!(find_error_message(Code::Busy.errno(), "", before), Some("busy with something"));
+        assert_eq!(find_error_message(Code::Busy.errno(), before, before), None);
     }
 
     #[test]
     fn modes_as_ls_prints_them() {
-        assert_eq!(mode_text(0o040_755), "drwxr-xr-x");
-        assert_eq!(mode_text(0o100_620), "-rw--w----");
-        assert_eq!(mode_text(0o120_777), "lrwxrwxrwx");
+        assert_eq!(format_mode(0o040_755), "drwxr-xr-x");
+        assert_eq!(format_mode(0o100_620), "-rw--w----");
+        assert_eq!(format_mode(0o120_777), "lrwxrwxrwx");
     }
 
     #[test]
-    fn waits() {
-        assert_eq!("".parse(), Ok(Wait(None)));
-        assert_eq!("30s".parse(), Ok(Wait(Some(Duration::from_secs(30)))));
-        assert!("soon".parse::<Wait>().is_err());
+    fn wait_timeouts_are_parsed() {
+        assert_eq!("".parse(), Ok(WaitTimeout(None)));
+        assert_eq!("30s".parse(), Ok(WaitTimeout(Some(Duration::from_secs(30)))));
+        assert!("soon".parse::<WaitTimeout>().is_err());
     }
 }

@@ -5,35 +5,35 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 /// How often the line is drawn anew: what counts seconds needs no more.
-const DRAWN_EVERY: Duration = Duration::from_millis(250);
+const REDRAW_INTERVAL: Duration = Duration::from_millis(250);
 /// What is over sooner is not worth a line that comes and goes.
-const QUIET_FOR: Duration = Duration::from_millis(300);
+const SPINNER_DELAY: Duration = Duration::from_millis(300);
 
 /// Does what was printed last end within a line? Drawing there would wipe it out.
-static WITHIN_A_LINE: AtomicBool = AtomicBool::new(false);
+static IS_MID_LINE: AtomicBool = AtomicBool::new(false);
 
 /// To be told of whatever is printed, on the standard output or error.
-pub(super) fn printed(bytes: &[u8]) {
+pub(super) fn record_output(bytes: &[u8]) {
     if let Some(last) = bytes.last() {
-        WITHIN_A_LINE.store(*last != b'\n', Ordering::Relaxed);
+        IS_MID_LINE.store(*last != b'\n', Ordering::Relaxed);
     }
 }
 
 /// The line. It goes when it is dropped, or before.
-pub(super) struct Line(ProgressBar);
+pub(super) struct Spinner(ProgressBar);
 
-impl Line {
+impl Spinner {
     /// Draws it.
-    pub(super) fn new(what: &str) -> Line {
-        if WITHIN_A_LINE.load(Ordering::Relaxed) {
-            return Line(ProgressBar::hidden());
+    pub(super) fn new(label: &str) -> Spinner {
+        if IS_MID_LINE.load(Ordering::Relaxed) {
+            return Spinner(ProgressBar::hidden());
         }
-        let bar = ProgressBar::new_spinner().with_message(what.to_owned());
+        let bar = ProgressBar::new_spinner().with_message(label.to_owned());
         if let Ok(style) = ProgressStyle::with_template("{spinner} {msg} ({elapsed})") {
             bar.set_style(style);
         }
-        bar.enable_steady_tick(DRAWN_EVERY);
-        Line(bar)
+        bar.enable_steady_tick(REDRAW_INTERVAL);
+        Spinner(bar)
     }
 
     /// Makes room for something else, for good.
@@ -44,18 +44,18 @@ impl Line {
     }
 }
 
-impl Drop for Line {
+impl Drop for Spinner {
     fn drop(&mut self) {
         self.clear();
     }
 }
 
 /// Waits for something, and shows that it does.
-pub(super) async fn shown<T>(what: &str, awaited: impl Future<Output = T>) -> T {
-    tokio::pin!(awaited);
-    if let Ok(done) = tokio::time::timeout(QUIET_FOR, &mut awaited).await {
+pub(super) async fn with_spinner<T>(label: &str, future: impl Future<Output = T>) -> T {
+    tokio::pin!(future);
+    if let Ok(done) = tokio::time::timeout(SPINNER_DELAY, &mut future).await {
         return done;
     }
-    let _line = Line::new(what);
-    awaited.await
+    let _line = Spinner::new(label);
+    future.await
 }

@@ -12,7 +12,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 /// The file in the data folder.
-const FILE: &str = "member.toml";
+const MEMBER_FILE: &str = "member.toml";
 
 /// Why it can't be read or written. Each message says what would be right.
 #[derive(Debug, thiserror::Error)]
@@ -35,12 +35,12 @@ pub enum MemberError {
         cluster: String,
     },
     /// Something else is in it.
-    #[error("{} is invalid: {why}; it is written by blixard alone: put back a backup of it", .path.display())]
+    #[error("{} is invalid: {reason}; it is written by blixard alone: put back a backup of it", .path.display())]
     Invalid {
         /// The file.
         path: PathBuf,
         /// What is wrong.
-        why: String,
+        reason: String,
     },
     /// The system refused.
     #[error("{}: {source}", .path.display())]
@@ -82,20 +82,20 @@ pub struct Member {
 
 impl Member {
     /// The number in Raft of whoever has begun a cluster.
-    pub const FIRST: u64 = 1;
+    pub const FIRST_RAFT_ID: u64 = 1;
 
     /// The first node of a new cluster.
     ///
     /// # Errors
     /// A name or address that can't be one.
     pub fn first(cluster: &str, node: &str, address: &str) -> Result<Member, Refusal> {
-        name::check(cluster).map_err(|r| Refusal::invalid(format!("cluster: {}", r.sentence)))?;
-        name::check(node).map_err(|r| Refusal::invalid(format!("node: {}", r.sentence)))?;
+        name::check(cluster).map_err(|r| Refusal::invalid(format!("cluster: {}", r.message)))?;
+        name::check(node).map_err(|r| Refusal::invalid(format!("node: {}", r.message)))?;
         Ok(Member {
             cluster: cluster.to_owned(),
             name: node.to_owned(),
             node: 1,
-            raft: Member::FIRST,
+            raft: Member::FIRST_RAFT_ID,
             address: address.to_owned(),
             formed: false,
             worker: false,
@@ -108,24 +108,26 @@ impl Member {
     ///
     /// # Errors
     /// There is none, or it is no such file.
-    pub fn read(data: &Path) -> Result<Member, MemberError> {
-        let path = data.join(FILE);
+    pub fn read(data_dir: &Path) -> Result<Member, MemberError> {
+        let path = data_dir.join(MEMBER_FILE);
         let text = match std::fs::read_to_string(&path) {
             Ok(text) => text,
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Err(MemberError::Missing(data.to_owned())),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                return Err(MemberError::Missing(data_dir.to_owned()));
+            }
             Err(source) => return Err(MemberError::Io { path, source }),
         };
-        toml::from_str(&text).map_err(|error| MemberError::Invalid { path, why: error.message().to_owned() })
+        toml::from_str(&text).map_err(|error| MemberError::Invalid { path, reason: error.message().to_owned() })
     }
 
     /// Writes it, whole or not at all.
     ///
     /// # Errors
     /// The system's.
-    pub fn write(&self, data: &Path) -> Result<(), MemberError> {
-        let path = data.join(FILE);
+    pub fn write(&self, data_dir: &Path) -> Result<(), MemberError> {
+        let path = data_dir.join(MEMBER_FILE);
         let text = toml::to_string(self)
-            .map_err(|error| MemberError::Invalid { path: path.clone(), why: error.to_string() })?;
+            .map_err(|error| MemberError::Invalid { path: path.clone(), reason: error.to_string() })?;
         atomic_file::replace(&path, 0o600, text.as_bytes()).map_err(|source| MemberError::Io { path, source })
     }
 }
@@ -134,16 +136,16 @@ impl Member {
 ///
 /// # Errors
 /// The system's.
-pub fn put_aside(data: &Path, what: &str) -> Result<(), MemberError> {
-    let (path, aside) = (data.join(what), data.join(format!("{what}.removed")));
-    let failed = |source| MemberError::Io { path: path.clone(), source };
+pub fn set_aside_entry(data_dir: &Path, file_name: &str) -> Result<(), MemberError> {
+    let (path, aside) = (data_dir.join(file_name), data_dir.join(format!("{file_name}.removed")));
+    let io_error = |source| MemberError::Io { path: path.clone(), source };
     if !path.exists() {
         return Ok(());
     }
     if aside.is_dir() {
-        std::fs::remove_dir_all(&aside).map_err(failed)?;
+        std::fs::remove_dir_all(&aside).map_err(io_error)?;
     }
-    std::fs::rename(&path, &aside).map_err(failed)
+    std::fs::rename(&path, &aside).map_err(io_error)
 }
 
 /// The node is no member any more: its file is set aside, so that the folder can join anew, and so are its store, its authority and its audit
@@ -151,9 +153,9 @@ pub fn put_aside(data: &Path, what: &str) -> Result<(), MemberError> {
 ///
 /// # Errors
 /// The system's.
-pub fn set_aside(data: &Path) -> Result<(), MemberError> {
-    for what in ["audit", "log", "ca", FILE] {
-        put_aside(data, what)?;
+pub fn set_aside(data_dir: &Path) -> Result<(), MemberError> {
+    for file_name in ["audit", "log", "ca", MEMBER_FILE] {
+        set_aside_entry(data_dir, file_name)?;
     }
     Ok(())
 }
@@ -162,9 +164,9 @@ pub fn set_aside(data: &Path) -> Result<(), MemberError> {
 ///
 /// # Errors
 /// The system's.
-pub fn finish_set_aside(data: &Path) -> Result<(), MemberError> {
-    match !data.join("ca").exists() && data.join("ca.removed").exists() {
-        true => put_aside(data, FILE),
+pub fn finish_set_aside(data_dir: &Path) -> Result<(), MemberError> {
+    match !data_dir.join("ca").exists() && data_dir.join("ca.removed").exists() {
+        true => set_aside_entry(data_dir, MEMBER_FILE),
         false => Ok(()),
     }
 }
@@ -191,47 +193,47 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_colon_is_no_port() {
+    fn a_colon_is_not_a_port_separator() {
         assert_eq!(
             (address("alpha").unwrap(), address("fd00::1").unwrap()),
             ("alpha!5640".into(), "fd00::1!5640".into())
         );
-        for wrong in ["10.0.0.1:5640", "alpha:5640", "[fd00::1]", "[fd00::1]:5640"] {
-            assert!(address(wrong).unwrap_err().sentence.contains("alpha!5640"), "{wrong}");
+        for bad in ["10.0.0.1:5640", "alpha:5640", "[fd00::1]", "[fd00::1]:5640"] {
+            assert!(address(bad).unwrap_err().message.contains("alpha!5640"), "{bad}");
         }
     }
 
     #[test]
-    fn what_is_written_is_read() {
-        let folder = tempfile::tempdir().unwrap();
-        assert!(matches!(Member::read(folder.path()), Err(MemberError::Missing(_))));
+    fn the_member_file_round_trips() {
+        let dir = tempfile::tempdir().unwrap();
+        assert!(matches!(Member::read(dir.path()), Err(MemberError::Missing(_))));
         let mut member = Member::first("lab", "alpha", "alpha!5640").unwrap();
         member.peers.push(Peer { raft: 2, address: "beta!5640".into() });
-        member.write(folder.path()).unwrap();
-        assert_eq!(Member::read(folder.path()).unwrap(), member);
-        std::fs::write(folder.path().join(FILE), "cluster = 1").unwrap();
-        assert!(Member::read(folder.path()).unwrap_err().to_string().contains("is invalid"));
+        member.write(dir.path()).unwrap();
+        assert_eq!(Member::read(dir.path()).unwrap(), member);
+        std::fs::write(dir.path().join(MEMBER_FILE), "cluster = 1").unwrap();
+        assert!(Member::read(dir.path()).unwrap_err().to_string().contains("is invalid"));
     }
 
     #[test]
-    fn what_was_cut_off_while_it_was_set_aside_is_set_aside_by_the_next_start() {
-        let folder = tempfile::tempdir().unwrap();
-        let data = folder.path();
-        Member::first("lab", "alpha", "alpha!5640").unwrap().write(data).unwrap();
-        std::fs::create_dir(data.join("ca")).unwrap();
-        finish_set_aside(data).unwrap();
-        assert!(Member::read(data).is_ok(), "it was never begun");
-        std::fs::rename(data.join("ca"), data.join("ca.removed")).unwrap();
-        finish_set_aside(data).unwrap();
-        assert!(matches!(Member::read(data), Err(MemberError::Missing(_))));
+    fn an_interrupted_set_aside_is_completed() {
+        let dir = tempfile::tempdir().unwrap();
+        let data_dir = dir.path();
+        Member::first("lab", "alpha", "alpha!5640").unwrap().write(data_dir).unwrap();
+        std::fs::create_dir(data_dir.join("ca")).unwrap();
+        finish_set_aside(data_dir).unwrap();
+        assert!(Member::read(data_dir).is_ok(), "it was never begun");
+        std::fs::rename(data_dir.join("ca"), data_dir.join("ca.removed")).unwrap();
+        finish_set_aside(data_dir).unwrap();
+        assert!(matches!(Member::read(data_dir), Err(MemberError::Missing(_))));
     }
 
     #[test]
-    fn addresses() {
+    fn advertised_addresses_are_validated() {
         assert_eq!(address("alpha").unwrap(), "alpha!5640");
         assert_eq!(address("10.0.0.1!99").unwrap(), "10.0.0.1!99");
-        for wrong in ["", "*", "alpha!0", "alpha!x", "a!1!2"] {
-            assert!(address(wrong).is_err(), "{wrong}");
+        for bad in ["", "*", "alpha!0", "alpha!x", "a!1!2"] {
+            assert!(address(bad).is_err(), "{bad}");
         }
     }
 }

@@ -3,16 +3,16 @@
 //! The authority and the secret of Raft's members are new: nothing of the old cluster gets in here by mistake. A file
 //! that can't be used is refused before anything is written. Knows `ca`, `clock`, `cluster`, `member` and `engine`.
 
-use super::bootstrap::{ClusterError, First, begin_authority, check_free, hosts_of};
+use super::bootstrap::{ClusterError, InitArgs, bootstrap_ca, check_no_cluster, hosts_of};
 use super::ca::CaError;
 use super::member_file;
 use super::member_file::{Member, MemberError};
 use crate::engine::log::{LogError, raft};
 use crate::engine::state::restore::FirstNode;
-use crate::engine::state::{Actual, Role, State};
+use crate::engine::state::{ActualState, Role, State};
 use crate::engine::storage::backup;
-use crate::engine::storage::backup::{BackupError, Head};
-use crate::engine::{DataFolder, FolderError, first_snapshot, hold, state_of_log};
+use crate::engine::storage::backup::{BackupError, BackupHeader};
+use crate::engine::{DataDir, DataDirError, first_snapshot, lock_data_dir, replay_offline_log};
 use crate::text::{Refusal, time::rfc3339};
 use crate::util::clock::system_millis;
 use clap::Args;
@@ -21,12 +21,12 @@ use std::path::{Path, PathBuf};
 
 /// What to restore, and as what.
 #[derive(Debug, Clone, Args)]
-pub struct Arguments {
+pub struct RestoreArgs {
     /// The backup: cat /n/blixard/backup > FILE; or the data folder of a node whose cluster is gone for good
     file: PathBuf,
     /// Where and as what
     #[command(flatten)]
-    first: First,
+    first: InitArgs,
     /// Of a data folder whose log is damaged: go on with what is left. The folder is changed by that: keep a copy
     #[arg(long)]
     accept_loss: bool,
@@ -51,7 +51,7 @@ pub enum RestoreError {
     Refused(Refusal),
     /// The data folder.
     #[error(transparent)]
-    Folder(#[from] FolderError),
+    DataDir(#[from] DataDirError),
     /// The member file.
     #[error(transparent)]
     Member(#[from] MemberError),
@@ -77,24 +77,24 @@ pub enum RestoreError {
 /// # Errors
 /// See [`RestoreError`].
 pub fn run(
-    arguments: &Arguments,
-    configured: impl FnOnce(&First) -> Result<(PathBuf, String), String>,
+    arguments: &RestoreArgs,
+    configured: impl FnOnce(&InitArgs) -> Result<(PathBuf, String), String>,
 ) -> Result<String, RestoreError> {
-    let Arguments { file, first, accept_loss, check } = arguments;
-    let (head, state, last) = read(file, *accept_loss)?;
+    let RestoreArgs { file, first, accept_loss, check } = arguments;
+    let (head, state, last) = read_source(file, *accept_loss)?;
     if *check {
         let last = last.map(|(term, index)| format!(", to which term {term} and entry {index} of Raft have led"));
-        return Ok(format!("{}{}\n", described(&head, &state), last.unwrap_or_default()));
+        return Ok(format!("{}{}\n", describe_backup(&head, &state), last.unwrap_or_default()));
     }
-    let refused = |why: String| RestoreError::Refused(Refusal::invalid(why));
-    let (data, name) = configured(first).map_err(refused)?;
+    let refused = |message: String| RestoreError::Refused(Refusal::invalid(message));
+    let (data_dir, name) = configured(first).map_err(refused)?;
     let address = first.advertise.as_deref().map(member_file::address).transpose().map_err(RestoreError::Refused)?;
     let address = address.unwrap_or_default();
     let now_ms = system_millis().map_err(|error| refused(error.to_string()))?;
     let first = FirstNode { name: &name, address: &address, release: env!("CARGO_PKG_VERSION"), now_ms };
     let state = state.restored(&first).map_err(RestoreError::Refused)?;
     state.check().map_err(RestoreError::State)?;
-    check_free(&data)?;
+    check_no_cluster(&data_dir)?;
     let node = state.nodes().next().map_or(0, |node| node.id.0);
     let member = Member {
         cluster: head.cluster.clone(),
@@ -104,65 +104,65 @@ pub fn run(
         address,
         formed: true,
         worker: false,
-        removed: state.nodes_gone().collect(),
+        removed: state.removed_node_ids().collect(),
         peers: Vec::new(),
     };
-    write(&data, &member, &state)?;
-    Ok(report(&head, &state, &data, &name))
+    write_data_dir(&data_dir, &member, &state)?;
+    Ok(report(&head, &state, &data_dir, &name))
 }
 
 /// What there is to begin from; of a data folder also term and index of Raft's last entry.
-type Beginning = (Head, State, Option<(u64, u64)>);
+type RestoreSource = (BackupHeader, State, Option<(u64, u64)>);
 
-fn read(from: &Path, accept_loss: bool) -> Result<Beginning, RestoreError> {
+fn read_source(from: &Path, accept_loss: bool) -> Result<RestoreSource, RestoreError> {
     let damaged = |source| RestoreError::Backup { path: from.to_owned(), source };
     let log = from.join("log");
-    if from.is_dir() && !raft::is_begun(&log) {
-        let sentence = format!(
+    if from.is_dir() && !raft::log_exists(&log) {
+        let message = format!(
             "not found: there is no log in {}: name the data folder of a node that was no worker, or a file with a backup",
             from.display()
         );
-        return Err(RestoreError::Refused(Refusal::not_found(sentence)));
+        return Err(RestoreError::Refused(Refusal::not_found(message)));
     }
     if !from.is_dir() {
         let opened = File::open(from).map_err(|error| damaged(error.into()))?;
         return backup::read(opened).map(|(head, state)| (head, state, None)).map_err(damaged);
     }
     // No node uses it meanwhile.
-    let _held = hold(from)?;
+    let _lock = lock_data_dir(from)?;
     let failed = |error| RestoreError::Io("what the folder has can't be read", error);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(failed)?;
-    let (state, last) = runtime.block_on(state_of_log(&log, accept_loss))?;
-    Ok((Head::of(&state).map_err(failed)?, State::clone(&state), Some(last)))
+    let (state, last) = runtime.block_on(replay_offline_log(&log, accept_loss))?;
+    Ok((BackupHeader::of(&state).map_err(failed)?, State::clone(&state), Some(last)))
 }
 
-fn write(data: &Path, member: &Member, state: &State) -> Result<(), RestoreError> {
-    let folder = DataFolder::open(data)?;
-    let data = folder.path();
-    let log = data.join("log");
-    folder.stamp().raise(state.rules())?;
-    let begun = begin(data, &log, member, state);
-    if begun.is_err()
+fn write_data_dir(data_dir: &Path, member: &Member, state: &State) -> Result<(), RestoreError> {
+    let dir = DataDir::open(data_dir)?;
+    let data_dir = dir.path();
+    let log = data_dir.join("log");
+    dir.stamp().raise(state.rules())?;
+    let result = bootstrap(data_dir, &log, member, state);
+    if result.is_err()
         && let Err(error) = std::fs::remove_dir_all(&log)
         && error.kind() != std::io::ErrorKind::NotFound
     {
         tracing::warn!(%error, path = %log.display(), "what was begun of a log can't be removed");
     }
-    begun
+    result
 }
 
-fn begin(data: &Path, log: &Path, member: &Member, state: &State) -> Result<(), RestoreError> {
+fn bootstrap(data_dir: &Path, log: &Path, member: &Member, state: &State) -> Result<(), RestoreError> {
     let hosts = hosts_of(&member.address)?;
     // The old cluster's authority may be in other hands by now: this one has its own.
-    member_file::put_aside(data, "ca")?;
-    begin_authority(data, member, &hosts)?;
+    member_file::set_aside_entry(data_dir, "ca")?;
+    bootstrap_ca(data_dir, member, &hosts)?;
     let (snapshot, chain) = first_snapshot(state);
-    raft::begin_with(log, member.raft, &snapshot, chain)?;
+    raft::create_from_snapshot(log, member.raft, &snapshot, chain)?;
     // The member file comes last: without it the folder belongs to no cluster.
-    Ok(member.write(data)?)
+    Ok(member.write(data_dir)?)
 }
 
-fn described(head: &Head, state: &State) -> String {
+fn describe_backup(head: &BackupHeader, state: &State) -> String {
     format!(
         "a whole backup of cluster '{}' at entry {} of {}, made by blixard {}: {} VMs, {} nodes, {} users, {} images",
         head.cluster,
@@ -176,8 +176,8 @@ fn described(head: &Head, state: &State) -> String {
     )
 }
 
-fn report(head: &Head, state: &State, data: &Path, node: &str) -> String {
-    let failed = state.vms().filter(|vm| vm.actual == Actual::Failed && vm.changed_seq == state.seq()).count();
+fn report(head: &BackupHeader, state: &State, data_dir: &Path, node: &str) -> String {
+    let failed = state.vms().filter(|vm| vm.actual == ActualState::Failed && vm.changed_seq == state.seq()).count();
     let admins: Vec<String> = state
         .users()
         .filter(|user| user.role == Role::Admin)
@@ -191,7 +191,7 @@ fn report(head: &Head, state: &State, data: &Path, node: &str) -> String {
         head.cluster,
         head.seq,
         rfc3339(head.at_ms),
-        data.display(),
+        data_dir.display(),
         state.vms().len(),
         state.users().len()
     );
@@ -201,6 +201,10 @@ fn report(head: &Head, state: &State, data: &Path, node: &str) -> String {
              see to it that the old nodes are not started any more: they would run them, too\n"
         ));
     }
-    text.push_str(&format!("its admins: {}\nstart it: blixard serve --data {}\n", admins.join(", "), data.display()));
+    text.push_str(&format!(
+        "its admins: {}\nstart it: blixard serve --data {}\n",
+        admins.join(", "),
+        data_dir.display()
+    ));
     text
 }

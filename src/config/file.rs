@@ -1,8 +1,8 @@
 //! The file: TOML, with the place of each value.
 
-use super::Given;
-use super::error::{Mistake, Source};
-use super::key::{KEYS, Key, Kind, Text, nearest_key};
+use super::Setting;
+use super::error::{ConfigError, ConfigSource};
+use super::key::{ConfigKey, KEYS, RawValue, ValueKind, nearest_key};
 use std::io::Read;
 use std::ops::Range;
 use std::path::Path;
@@ -13,154 +13,159 @@ use toml::de::{DeTable, DeValue};
 const FILE_BYTES_MAX: usize = 256 * 1024;
 
 /// What a file says; it must be there.
-pub(super) fn read(path: &Path, named_by: &Source, mistakes: &mut Vec<Mistake>) -> Vec<Given> {
+pub(super) fn read(path: &Path, named_by: &ConfigSource, errors_out: &mut Vec<ConfigError>) -> Vec<Setting> {
     match std::fs::File::open(path) {
-        Ok(file) => read_open(path, file, named_by, mistakes),
+        Ok(file) => read_open(path, file, named_by, errors_out),
         Err(error) => {
-            mistakes.push(unreadable(path, named_by, &error.to_string()));
+            errors_out.push(unreadable(path, named_by, &error.to_string()));
             Vec::new()
         }
     }
 }
 
 /// What a file says; nothing if it is not there.
-pub(super) fn read_if_there(path: &Path, mistakes: &mut Vec<Mistake>) -> Vec<Given> {
+pub(super) fn read_if_exists(path: &Path, errors_out: &mut Vec<ConfigError>) -> Vec<Setting> {
     match std::fs::File::open(path) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Vec::new(),
-        _ => read(path, &Source::Default, mistakes),
+        _ => read(path, &ConfigSource::Default, errors_out),
     }
 }
 
-fn unreadable(path: &Path, named_by: &Source, why: &str) -> Mistake {
-    let what = format!("the configuration file {} can't be read: {why}", path.display());
-    Mistake { source: named_by.clone(), key: String::new(), what }
+fn unreadable(path: &Path, named_by: &ConfigSource, reason: &str) -> ConfigError {
+    let message = format!("the configuration file {} can't be read: {reason}", path.display());
+    ConfigError { source: named_by.clone(), key: String::new(), message }
 }
 
-fn read_open(path: &Path, file: std::fs::File, named_by: &Source, mistakes: &mut Vec<Mistake>) -> Vec<Given> {
+fn read_open(
+    path: &Path,
+    file: std::fs::File,
+    named_by: &ConfigSource,
+    errors_out: &mut Vec<ConfigError>,
+) -> Vec<Setting> {
     let mut bytes = Vec::new();
     // One byte more than allowed shows that there is more.
     if let Err(error) = file.take(FILE_BYTES_MAX as u64 + 1).read_to_end(&mut bytes) {
-        mistakes.push(unreadable(path, named_by, &error.to_string()));
+        errors_out.push(unreadable(path, named_by, &error.to_string()));
         return Vec::new();
     }
     if bytes.len() > FILE_BYTES_MAX {
-        mistakes.push(unreadable(path, named_by, &format!("it has more than {FILE_BYTES_MAX} bytes")));
+        errors_out.push(unreadable(path, named_by, &format!("it has more than {FILE_BYTES_MAX} bytes")));
         return Vec::new();
     }
     match std::str::from_utf8(&bytes) {
-        Ok(text) => parse(path, text, mistakes),
+        Ok(text) => parse(path, text, errors_out),
         Err(error) => {
             let valid = bytes.get(..error.valid_up_to()).unwrap_or_default();
-            let place = Place { path, text: &String::from_utf8_lossy(valid) };
-            mistakes.push(place.mistake(error.valid_up_to(), "", "invalid text: it is not UTF-8".to_owned()));
+            let source_file = SourceFile { path, text: &String::from_utf8_lossy(valid) };
+            errors_out.push(source_file.error_at(error.valid_up_to(), "", "invalid text: it is not UTF-8".to_owned()));
             Vec::new()
         }
     }
 }
 
 /// What a text says. Where it is no TOML only that is told: what can be guessed of the rest would be noise.
-pub(super) fn parse(path: &Path, text: &str, mistakes: &mut Vec<Mistake>) -> Vec<Given> {
-    let place = Place { path, text };
+pub(super) fn parse(path: &Path, text: &str, errors_out: &mut Vec<ConfigError>) -> Vec<Setting> {
+    let source_file = SourceFile { path, text };
     let (table, errors) = DeTable::parse_recoverable(text);
-    let mut given = Vec::new();
+    let mut settings = Vec::new();
     if errors.is_empty() {
-        place.walk("", table.get_ref(), &mut given, mistakes);
+        source_file.walk("", table.get_ref(), &mut settings, errors_out);
     }
     for error in errors {
         let at = error.span().map_or(text.len(), |span| span.start);
-        mistakes.push(place.mistake(at, "", format!("invalid TOML: {}", error.message())));
+        errors_out.push(source_file.error_at(at, "", format!("invalid TOML: {}", error.message())));
     }
-    given
+    settings
 }
 
 /// A text and the file it is of: where something is.
-struct Place<'a> {
+struct SourceFile<'a> {
     path: &'a Path,
     text: &'a str,
 }
 
-impl Place<'_> {
-    fn source(&self, at: usize) -> Source {
+impl SourceFile<'_> {
+    fn source(&self, at: usize) -> ConfigSource {
         let before = self.text.get(..at).unwrap_or(self.text);
         let line = before.matches('\n').count() + 1;
         let column = before.rsplit('\n').next().map_or(0, |line| line.chars().count()) + 1;
-        Source::File { path: self.path.to_owned(), line, column }
+        ConfigSource::File { path: self.path.to_owned(), line, column }
     }
 
-    fn mistake(&self, at: usize, key: &str, what: String) -> Mistake {
-        Mistake { source: self.source(at), key: key.to_owned(), what }
+    fn error_at(&self, at: usize, key: &str, message: String) -> ConfigError {
+        ConfigError { source: self.source(at), key: key.to_owned(), message }
     }
 
-    fn walk(&self, before: &str, table: &DeTable<'_>, given: &mut Vec<Given>, mistakes: &mut Vec<Mistake>) {
+    fn walk(&self, before: &str, table: &DeTable<'_>, settings: &mut Vec<Setting>, errors_out: &mut Vec<ConfigError>) {
         for (word, value) in table.iter() {
             let path =
                 if before.is_empty() { word.get_ref().to_string() } else { format!("{before}.{}", word.get_ref()) };
             let section = format!("{path}.");
             if let Some(key) = KEYS.iter().find(|key| key.name == path) {
-                match self.texts(key, value) {
-                    Ok(texts) => given.push(Given { key, source: self.source(value.span().start), texts }),
-                    Err(wrong) => mistakes.extend(wrong),
+                match self.raw_values(key, value) {
+                    Ok(values) => settings.push(Setting { key, source: self.source(value.span().start), values }),
+                    Err(error) => errors_out.extend(error),
                 }
             } else if !KEYS.iter().any(|key| key.name.starts_with(&section)) {
-                mistakes.push(self.unknown(&path, word.span()));
+                errors_out.push(self.unknown_key(&path, word.span()));
             } else if let DeValue::Table(inner) = value.get_ref() {
-                self.walk(&path, inner, given, mistakes);
+                self.walk(&path, inner, settings, errors_out);
             } else {
-                let what = format!("invalid value: it is {}, and [{path}] is a section of keys", kind_of(value));
-                mistakes.push(self.mistake(value.span().start, &path, what));
+                let message = format!("invalid value: it is {}, and [{path}] is a section of keys", kind_of(value));
+                errors_out.push(self.error_at(value.span().start, &path, message));
             }
         }
     }
 
-    fn unknown(&self, path: &str, span: Range<usize>) -> Mistake {
+    fn unknown_key(&self, path: &str, span: Range<usize>) -> ConfigError {
         let hint = match nearest_key(path) {
             Some(near) => format!("did you mean '{near}'? "),
             None => String::new(),
         };
         let names: Vec<_> = KEYS.iter().map(|key| key.name).collect();
-        self.mistake(span.start, &shown(path), format!("invalid key: {hint}there are: {}", names.join(", ")))
+        self.error_at(span.start, &display_key(path), format!("invalid key: {hint}there are: {}", names.join(", ")))
     }
 
     /// The texts of a value: one, or those of a list.
-    fn texts(&self, key: &Key, value: &Spanned<DeValue<'_>>) -> Result<Vec<Text>, Vec<Mistake>> {
+    fn raw_values(&self, key: &ConfigKey, value: &Spanned<DeValue<'_>>) -> Result<Vec<RawValue>, Vec<ConfigError>> {
         let DeValue::Array(items) = value.get_ref() else {
             // A list of one may be written without its brackets.
-            return self.text(key, value).map(|text| vec![text]).map_err(|wrong| vec![wrong]);
+            return self.text(key, value).map(|text| vec![text]).map_err(|error| vec![error]);
         };
-        if !key.many {
+        if !key.is_list {
             return Err(vec![self.wrong_kind(key, value)]);
         }
-        let mut texts = Vec::new();
-        let mut mistakes = Vec::new();
+        let mut values = Vec::new();
+        let mut errors_out = Vec::new();
         for item in items.iter() {
             match self.text(key, item) {
-                Ok(text) => texts.push(text),
-                Err(mistake) => mistakes.push(mistake),
+                Ok(text) => values.push(text),
+                Err(mistake) => errors_out.push(mistake),
             }
         }
-        if mistakes.is_empty() { Ok(texts) } else { Err(mistakes) }
+        if errors_out.is_empty() { Ok(values) } else { Err(errors_out) }
     }
 
-    fn text(&self, key: &Key, value: &Spanned<DeValue<'_>>) -> Result<Text, Mistake> {
+    fn text(&self, key: &ConfigKey, value: &Spanned<DeValue<'_>>) -> Result<RawValue, ConfigError> {
         let text = match (key.kind, value.get_ref()) {
-            (Kind::Text | Kind::Number, DeValue::String(text)) => text.to_string(),
+            (ValueKind::Text | ValueKind::Number, DeValue::String(text)) => text.to_string(),
             // Written in whatever base, it is a decimal from here on; what fits nothing is refused as it was written.
-            (Kind::Number, DeValue::Integer(number)) => u64::from_str_radix(number.as_str(), number.radix())
+            (ValueKind::Number, DeValue::Integer(number)) => u64::from_str_radix(number.as_str(), number.radix())
                 .map_or_else(|_| number.to_string(), |n| n.to_string()),
-            (Kind::Switch, DeValue::Boolean(on)) => on.to_string(),
+            (ValueKind::Bool, DeValue::Boolean(on)) => on.to_string(),
             _ => return Err(self.wrong_kind(key, value)),
         };
-        Ok(Text { text, source: self.source(value.span().start) })
+        Ok(RawValue { text, source: self.source(value.span().start) })
     }
 
-    fn wrong_kind(&self, key: &Key, value: &Spanned<DeValue<'_>>) -> Mistake {
-        let what = format!("invalid value: it is {}, and this key takes {}", kind_of(value), key.allowed);
-        self.mistake(value.span().start, key.name, what)
+    fn wrong_kind(&self, key: &ConfigKey, value: &Spanned<DeValue<'_>>) -> ConfigError {
+        let message = format!("invalid value: it is {}, and this key takes {}", kind_of(value), key.allowed);
+        self.error_at(value.span().start, key.name, message)
     }
 }
 
 /// A path of keys as a sentence may show it.
-fn shown(path: &str) -> String {
+fn display_key(path: &str) -> String {
     crate::text::attrs::shown(path)
 }
 

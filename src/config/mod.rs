@@ -9,12 +9,12 @@ mod file;
 mod key;
 mod path_checks;
 
-pub use error::{Mistake, Mistakes, Source};
+pub use error::{ConfigError, ConfigErrors, ConfigSource};
 
 use crate::text::dial::UNIX_PATH_BYTES_MAX;
 use crate::text::{Dial, columns::Table, duration, name};
 use crate::util::clock::DRIFT_MAX_MS;
-use key::{KEYS, Key, Text};
+use key::{ConfigKey, KEYS, RawValue};
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
@@ -27,7 +27,7 @@ const DEFAULT_IMAGES: &str = "/var/lib/blixard/images";
 /// A node that dies is replaced after 14 s: two renewals of three may be lost, and a leader. A time service slews by a twelfth at most
 /// (83,333 ppm, chrony's `maxslewrate`): two machines that do so in opposite ways differ by 1.083 / 0.917. And a busy host's fence
 /// comes late, and a killed process is not gone at once.
-const DEFAULT_LEASE: Lease = Lease { length_ms: 10_000, drift_percent: 20, grace_ms: 2_000 };
+const DEFAULT_LEASE: LeaseConfig = LeaseConfig { length_ms: 10_000, drift_percent: 20, grace_ms: 2_000 };
 /// The socket of a node with the default data folder; with another one it is `sock` in that.
 pub const DEFAULT_SOCKET: &str = "/run/blixard/sock";
 /// What each variable begins with: `trace.level` is BLIXARD_TRACE_LEVEL.
@@ -58,7 +58,7 @@ impl Hypervisor {
 
 /// What the trace shows, and how.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Trace {
+pub struct LogConfig {
     /// As `info` or `warn,blixard::fs=debug`.
     pub level: String,
     /// One JSON object a line.
@@ -66,13 +66,13 @@ pub struct Trace {
 }
 
 /// Kept unless it is said: a node may be away for minutes while hundreds of commits a second go on, and needs no snapshot.
-const LOG_KEEP: u64 = 100_000;
+const DEFAULT_LOG_KEEP: u64 = 100_000;
 /// Longer than the way across a continent and back.
-const HEARTBEAT_MS: u64 = 100;
+const DEFAULT_HEARTBEAT_MS: u64 = 100;
 
 /// What is bounded.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Limits {
+pub struct LimitsConfig {
     /// Memory that all guests of this node may have together, in bytes; None: what the host has to spare.
     pub memory_bytes: Option<u64>,
     /// Virtual CPUs that all guests of this node may have together; None: no limit, they share the host's.
@@ -90,7 +90,7 @@ const LEASE_HEARTBEATS_MIN: u64 = 20;
 
 /// How this node's lease is, and how those of the others are watched.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Lease {
+pub struct LeaseConfig {
     /// How long it lasts, in milliseconds.
     pub length_ms: u64,
     /// By how much the clocks of two machines may differ in speed, in hundredths.
@@ -105,7 +105,7 @@ pub struct Config {
     /// The node's name.
     pub name: String,
     /// The data folder, absolute.
-    pub data: PathBuf,
+    pub data_dir: PathBuf,
     /// Where the tree is mounted, absolute.
     pub mount: PathBuf,
     /// Where 9P is served. There is always a unix socket among them: the command line needs one.
@@ -119,20 +119,20 @@ pub struct Config {
     /// The `blixard-guest` executable for cloud-init seeds, absolute. None: the one in the images directory.
     pub guest_agent: Option<PathBuf>,
     /// The trace.
-    pub trace: Trace,
+    pub trace: LogConfig,
     /// The limits.
-    pub limits: Limits,
+    pub limits: LimitsConfig,
     /// The leases.
-    pub lease: Lease,
+    pub lease: LeaseConfig,
     /// The resolvers that guests' DNS queries are forwarded to. Empty means the host's.
     pub dns_upstream: Vec<std::net::SocketAddr>,
     /// Where each key that was set came from.
-    sources: BTreeMap<&'static str, Source>,
+    sources: BTreeMap<&'static str, ConfigSource>,
 }
 
 /// What the flags of the command line say: text, as it was typed.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Options {
+pub struct ConfigFlags {
     /// `--config FILE`
     pub config: Option<PathBuf>,
     /// `--name NODE`
@@ -155,9 +155,9 @@ pub struct Options {
     pub json: bool,
 }
 
-impl Options {
+impl ConfigFlags {
     /// What was given for a key, if anything.
-    fn texts(&self, key: &Key) -> Option<Vec<String>> {
+    fn values_for(&self, key: &ConfigKey) -> Option<Vec<String>> {
         let one = |text: &Option<String>| text.clone().map(|t| vec![t]);
         match key.name {
             "name" => one(&self.name),
@@ -175,10 +175,10 @@ impl Options {
 }
 
 /// A key with what one source says of it.
-struct Given {
-    key: &'static Key,
-    source: Source,
-    texts: Vec<Text>,
+struct Setting {
+    key: &'static ConfigKey,
+    source: ConfigSource,
+    values: Vec<RawValue>,
 }
 
 impl Config {
@@ -187,46 +187,50 @@ impl Config {
     /// # Errors
     /// All mistakes.
     pub fn load(
-        options: &Options,
+        options: &ConfigFlags,
         variables: impl IntoIterator<Item = (OsString, OsString)>,
-    ) -> Result<Config, Mistakes> {
-        let mut mistakes = Vec::new();
-        let variables = Variables::read(variables, &mut mistakes);
-        let mut given = match (&options.config, variables.file) {
-            (Some(path), _) => file::read(path, &Source::Flag("--config"), &mut mistakes),
-            (None, Some(path)) => file::read(&path, &Source::Variable(FILE_VARIABLE.to_owned()), &mut mistakes),
-            (None, None) => file::read_if_there(Path::new(DEFAULT_FILE), &mut mistakes),
+    ) -> Result<Config, ConfigErrors> {
+        let mut errors = Vec::new();
+        let variables = EnvSettings::read(variables, &mut errors);
+        let mut settings = match (&options.config, variables.file) {
+            (Some(path), _) => file::read(path, &ConfigSource::Flag("--config"), &mut errors),
+            (None, Some(path)) => file::read(&path, &ConfigSource::Variable(FILE_VARIABLE.to_owned()), &mut errors),
+            (None, None) => file::read_if_exists(Path::new(DEFAULT_FILE), &mut errors),
         };
-        given.extend(variables.given);
-        given.extend(flags(options));
+        settings.extend(variables.settings);
+        settings.extend(flag_settings(options));
         let mut config = Config::defaults();
-        for Given { key, source, texts } in given {
-            let wrong = (key.set)(&mut config, &texts);
-            mistakes.extend(wrong.into_iter().map(|(source, what)| Mistake { source, key: key.name.to_owned(), what }));
+        for Setting { key, source, values } in settings {
+            let wrong = (key.set)(&mut config, &values);
+            errors.extend(wrong.into_iter().map(|(source, message)| ConfigError {
+                source,
+                key: key.name.to_owned(),
+                message,
+            }));
             config.sources.insert(key.name, source);
         }
-        config.complete(&mut mistakes);
-        Mistakes::none_of(mistakes)?;
+        config.finalize(&mut errors);
+        ConfigErrors::check_empty(errors)?;
         Ok(config)
     }
 
     fn defaults() -> Config {
         Config {
             name: String::new(),
-            data: DEFAULT_DATA.into(),
+            data_dir: DEFAULT_DATA.into(),
             mount: DEFAULT_MOUNT.into(),
             listen: Vec::new(),
             insecure_listen: Vec::new(),
             hypervisor: Hypervisor::Qemu,
             images: DEFAULT_IMAGES.into(),
             guest_agent: None,
-            trace: Trace { level: "info".to_owned(), json: false },
-            limits: Limits {
+            trace: LogConfig { level: "info".to_owned(), json: false },
+            limits: LimitsConfig {
                 memory_bytes: None,
                 cpus: None,
                 drift_max_ms: DRIFT_MAX_MS,
-                log_keep: LOG_KEEP,
-                heartbeat_ms: HEARTBEAT_MS,
+                log_keep: DEFAULT_LOG_KEEP,
+                heartbeat_ms: DEFAULT_HEARTBEAT_MS,
             },
             lease: DEFAULT_LEASE,
             dns_upstream: Vec::new(),
@@ -240,8 +244,8 @@ impl Config {
     }
 
     /// Where the value of a key came from.
-    pub fn source(&self, key: &str) -> Source {
-        self.sources.get(key).cloned().unwrap_or(Source::Default)
+    pub fn source(&self, key: &str) -> ConfigSource {
+        self.sources.get(key).cloned().unwrap_or(ConfigSource::Default)
     }
 
     /// One line a key: its value and where that came from.
@@ -257,32 +261,32 @@ impl Config {
     ///
     /// # Errors
     /// All that can't be; as an ordinary user it says which flags to give.
-    pub fn check_places(&self) -> Result<(), Mistakes> {
-        Mistakes::none_of(path_checks::check(self, &|path, how| rustix::fs::access(path, how)))
+    pub fn check_paths(&self) -> Result<(), ConfigErrors> {
+        ConfigErrors::check_empty(path_checks::check(self, &|path, mode| rustix::fs::access(path, mode)))
     }
 
     /// What follows from other keys, and what must fit together.
-    fn complete(&mut self, mistakes: &mut Vec<Mistake>) {
+    fn finalize(&mut self, errors: &mut Vec<ConfigError>) {
         if !self.sources.contains_key("name") {
             let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
-            match host_as_name(&host) {
+            match node_name_from_host(&host) {
                 Some(name) => self.name = name,
                 None => {
-                    let what = format!(
+                    let message = format!(
                         "invalid name: nothing of this machine's own, '{host}', can be one; say name = 'NODE', or give it as a flag"
                     );
-                    mistakes.push(self.mistake("name", what));
+                    errors.push(self.error_for("name", message));
                 }
             }
         }
-        let least_ms = LEASE_HEARTBEATS_MIN * self.limits.heartbeat_ms;
-        if self.lease.length_ms < least_ms {
-            let (length, least) = (duration::print(self.lease.length_ms), duration::print(least_ms));
-            let what = format!(
-                "invalid duration {length}: it is at least {least}, {LEASE_HEARTBEATS_MIN} heartbeats (limits.heartbeat): an election takes as \
+        let min_ms = LEASE_HEARTBEATS_MIN * self.limits.heartbeat_ms;
+        if self.lease.length_ms < min_ms {
+            let (length, min) = (duration::print(self.lease.length_ms), duration::print(min_ms));
+            let message = format!(
+                "invalid duration {length}: it is at least {min}, {LEASE_HEARTBEATS_MIN} heartbeats (limits.heartbeat): an election takes as \
                  long, and all leases would be over after each"
             );
-            mistakes.push(self.mistake("lease.length", what));
+            errors.push(self.error_for("lease.length", message));
         }
         let named = |key| move |dial| (key, dial);
         let all =
@@ -290,37 +294,40 @@ impl Config {
         let all: Vec<_> = all.collect();
         for (index, (key, dial)) in all.iter().enumerate() {
             if all.iter().take(index).any(|(_, before)| before == dial) {
-                mistakes.push(self.mistake(key, format!("invalid dial string '{dial}': it is given twice")));
+                errors.push(self.error_for(key, format!("invalid dial string '{dial}': it is given twice")));
             }
         }
         if !self.listen.iter().any(|dial| matches!(dial, Dial::Unix(_))) {
             let socket = self.default_socket();
             if socket.as_os_str().len() > UNIX_PATH_BYTES_MAX {
-                let what = format!(
+                let message = format!(
                     "invalid socket {}: a socket's path has at most {UNIX_PATH_BYTES_MAX} bytes; \
                      give --listen unix!PATH with a shorter one",
                     socket.display()
                 );
-                mistakes.push(self.mistake("data", what));
+                errors.push(self.error_for("data", message));
             }
             self.listen.insert(0, Dial::Unix(socket));
         }
         // Of a data folder that is hidden the socket within is not told as well.
-        let data_hidden = self.data.starts_with(&self.mount);
-        let told = |key: &str, path: &Path| key != "listen" || !data_hidden || !path.starts_with(&self.data);
-        for (key, path) in self.own_paths().filter(|(key, path)| path.starts_with(&self.mount) && told(key, path)) {
+        let data_hidden = self.data_dir.starts_with(&self.mount);
+        let should_report =
+            |key: &str, path: &Path| key != "listen" || !data_hidden || !path.starts_with(&self.data_dir);
+        for (key, path) in
+            self.own_paths().filter(|(key, path)| path.starts_with(&self.mount) && should_report(key, path))
+        {
             let (path, mount) = (path.display(), self.mount.display());
-            let what = format!("invalid folder {path}: it would be hidden by the tree on {mount} (mount)");
-            mistakes.push(self.mistake(key, what));
+            let message = format!("invalid folder {path}: it would be hidden by the tree on {mount} (mount)");
+            errors.push(self.error_for(key, message));
         }
     }
 
-    fn mistake(&self, key: &str, what: String) -> Mistake {
-        Mistake { source: self.source(key), key: key.to_owned(), what }
+    fn error_for(&self, key: &str, message: String) -> ConfigError {
+        ConfigError { source: self.source(key), key: key.to_owned(), message }
     }
 
     fn default_socket(&self) -> PathBuf {
-        if self.data == Path::new(DEFAULT_DATA) { DEFAULT_SOCKET.into() } else { self.data.join("sock") }
+        if self.data_dir == Path::new(DEFAULT_DATA) { DEFAULT_SOCKET.into() } else { self.data_dir.join("sock") }
     }
 
     /// Each path that the node uses beside the tree itself, with its key.
@@ -329,24 +336,24 @@ impl Config {
             Dial::Unix(path) => Some(("listen", path.as_path())),
             Dial::Tcp { .. } | Dial::Tls { .. } => None,
         });
-        [("data", self.data.as_path()), ("images", self.images.as_path())].into_iter().chain(sockets)
+        [("data", self.data_dir.as_path()), ("images", self.images.as_path())].into_iter().chain(sockets)
     }
 }
 
 /// What the variables say.
-struct Variables {
-    given: Vec<Given>,
+struct EnvSettings {
+    settings: Vec<Setting>,
     file: Option<PathBuf>,
 }
 
-impl Variables {
-    fn read(variables: impl IntoIterator<Item = (OsString, OsString)>, mistakes: &mut Vec<Mistake>) -> Variables {
-        let mut read = Variables { given: Vec::new(), file: None };
+impl EnvSettings {
+    fn read(variables: impl IntoIterator<Item = (OsString, OsString)>, errors: &mut Vec<ConfigError>) -> EnvSettings {
+        let mut read = EnvSettings { settings: Vec::new(), file: None };
         for (variable, value) in variables {
             let Some(variable) = variable.to_str().filter(|v| v.starts_with(VARIABLE_PREFIX)) else { continue };
-            let source = Source::Variable(variable.to_owned());
-            let mut wrong = |what: &str| {
-                mistakes.push(Mistake { source: source.clone(), key: String::new(), what: what.to_owned() })
+            let source = ConfigSource::Variable(variable.to_owned());
+            let mut wrong = |message: &str| {
+                errors.push(ConfigError { source: source.clone(), key: String::new(), message: message.to_owned() })
             };
             let key = KEYS.iter().find(|key| key.variable() == variable);
             match (key, value.to_str()) {
@@ -359,33 +366,34 @@ impl Variables {
                     }
                 }
                 (Some(_), None) => wrong("invalid value: it is not UTF-8"),
-                (Some(key), Some(value)) => read.given.push(Given::words(key, value, source)),
+                (Some(key), Some(value)) => read.settings.push(Setting::from_variable(key, value, source)),
             }
         }
         read
     }
 }
 
-impl Given {
+impl Setting {
     /// From a variable: what may be given several times is separated by spaces.
-    fn words(key: &'static Key, value: &str, source: Source) -> Given {
-        let text = |text: &str| Text { text: text.to_owned(), source: source.clone() };
-        let texts = if key.many { value.split_whitespace().map(text).collect() } else { vec![text(value)] };
-        Given { key, source, texts }
+    fn from_variable(key: &'static ConfigKey, value: &str, source: ConfigSource) -> Setting {
+        let text = |text: &str| RawValue { text: text.to_owned(), source: source.clone() };
+        let values = if key.is_list { value.split_whitespace().map(text).collect() } else { vec![text(value)] };
+        Setting { key, source, values }
     }
 }
 
-fn flags(options: &Options) -> impl Iterator<Item = Given> {
+fn flag_settings(options: &ConfigFlags) -> impl Iterator<Item = Setting> {
     KEYS.iter().filter_map(|key| {
-        let source = Source::Flag(key.flag?);
-        let texts = options.texts(key)?.into_iter().map(|text| Text { text, source: source.clone() }).collect();
-        Some(Given { key, source, texts })
+        let source = ConfigSource::Flag(key.flag?);
+        let values =
+            options.values_for(key)?.into_iter().map(|text| RawValue { text, source: source.clone() }).collect();
+        Some(Setting { key, source, values })
     })
 }
 
 /// A machine's name as a node's: its first label, in lower case, `-` for what a name can't have, `node-` before a mere
 /// number.
-fn host_as_name(host: &str) -> Option<String> {
+fn node_name_from_host(host: &str) -> Option<String> {
     let label = host.split('.').next().unwrap_or_default().to_lowercase();
     let letter = |c: char| if c.is_ascii_lowercase() || c.is_ascii_digit() { c } else { '-' };
     let legal: String = label.chars().map(letter).take(name::NAME_BYTES_MAX).collect();

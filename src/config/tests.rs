@@ -3,32 +3,32 @@
 use super::*;
 use std::os::unix::ffi::OsStringExt;
 
-fn options() -> Options {
-    Options { name: Some("alpha".into()), config: Some("/dev/null".into()), ..Options::default() }
+fn options() -> ConfigFlags {
+    ConfigFlags { name: Some("alpha".into()), config: Some("/dev/null".into()), ..ConfigFlags::default() }
 }
 
 /// Loads a file of this text; what comes back is the configuration, or the mistakes without the file's folder.
 fn load_file(text: &[u8]) -> Result<Config, Vec<String>> {
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("b.toml");
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("b.toml");
     std::fs::write(&path, text).unwrap();
-    let options = Options { config: Some(path), name: None, ..options() };
+    let options = ConfigFlags { config: Some(path), name: None, ..options() };
     let variables = [("BLIXARD_NAME".into(), "alpha".into())];
-    let prefix = format!("{}/", folder.path().display());
+    let prefix = format!("{}/", dir.path().display());
     Config::load(&options, variables).map_err(|m| m.iter().map(|m| m.to_string().replace(&prefix, "")).collect())
 }
 
-fn mistake_of_file(text: &str) -> String {
+fn only_error_in(text: &str) -> String {
     match load_file(text.as_bytes()) {
         Ok(config) => panic!("{text}: {config:?}"),
-        Err(mistakes) => {
-            assert_eq!(mistakes.len(), 1, "{text}: {mistakes:?}");
-            mistakes[0].clone()
+        Err(errors) => {
+            assert_eq!(errors.len(), 1, "{text}: {errors:?}");
+            errors[0].clone()
         }
     }
 }
 
-fn load_flags(change: impl FnOnce(&mut Options)) -> Result<Config, String> {
+fn load_flags(change: impl FnOnce(&mut ConfigFlags)) -> Result<Config, String> {
     let mut options = options();
     change(&mut options);
     Config::load(&options, []).map_err(|m| m.to_string())
@@ -42,39 +42,45 @@ fn load_variables(variables: &[(&str, &str)]) -> Result<Config, String> {
 #[test]
 fn defaults() {
     let config = load_flags(|_| ()).unwrap();
-    assert_eq!((config.data.to_str(), config.mount.to_str()), (Some("/var/lib/blixard"), Some("/n/blixard")));
+    assert_eq!((config.data_dir.to_str(), config.mount.to_str()), (Some("/var/lib/blixard"), Some("/n/blixard")));
     assert_eq!(config.listen, [Dial::Unix("/run/blixard/sock".into())]);
     assert_eq!(config.images, Path::new("/var/lib/blixard/images"));
     assert_eq!((config.hypervisor, config.trace.level.as_str(), config.trace.json), (Hypervisor::Qemu, "info", false));
-    let limits = Limits { memory_bytes: None, cpus: None, drift_max_ms: 500, log_keep: 100_000, heartbeat_ms: 100 };
+    let limits =
+        LimitsConfig { memory_bytes: None, cpus: None, drift_max_ms: 500, log_keep: 100_000, heartbeat_ms: 100 };
     assert_eq!(config.limits, limits);
-    assert_eq!(config.lease, Lease { length_ms: 10_000, drift_percent: 20, grace_ms: 2_000 });
+    assert_eq!(config.lease, LeaseConfig { length_ms: 10_000, drift_percent: 20, grace_ms: 2_000 });
 }
 
 #[test]
-fn all_keys_of_a_file() {
+fn a_file_can_set_every_key() {
     let text = "name = 'beta'\ndata = '/d'\nmount = '/m'\nlisten = ['tcp!127.0.0.1!0', 'unix!/s']\n\
                 insecure_listen = 'tcp!*!564'\n\
                 hypervisor = 'simulated'\nimages = '/i'\nguest_agent = '/a'\n[trace]\nlevel = 'warn,blixard::fs=debug'\njson = true\n\
                 [limits]\nmemory = '8G'\ncpus = 4\ndrift = '1s'\nlog_keep = 5000\nheartbeat = '200ms'\n\
                 [lease]\nlength = '5s'\ndrift = '2%'\ngrace = '1500ms'\n\
                 [network]\ndns_upstream = ['192.0.2.53', '[2001:db8::53]:5353']\n";
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("b.toml");
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("b.toml");
     std::fs::write(&path, text).unwrap();
-    let config = Config::load(&Options { config: Some(path.clone()), ..Options::default() }, []).unwrap();
+    let config = Config::load(&ConfigFlags { config: Some(path.clone()), ..ConfigFlags::default() }, []).unwrap();
     assert_eq!(config.name, "beta");
     assert_eq!(config.listen, [Dial::Tcp { host: "127.0.0.1".into(), port: 0 }, Dial::Unix("/s".into())]);
     assert_eq!(config.hypervisor, Hypervisor::Simulated);
-    let limits =
-        Limits { memory_bytes: Some(8 << 30), cpus: Some(4), drift_max_ms: 1_000, log_keep: 5_000, heartbeat_ms: 200 };
+    let limits = LimitsConfig {
+        memory_bytes: Some(8 << 30),
+        cpus: Some(4),
+        drift_max_ms: 1_000,
+        log_keep: 5_000,
+        heartbeat_ms: 200,
+    };
     assert_eq!(config.limits, limits);
-    assert_eq!(config.lease, Lease { length_ms: 5_000, drift_percent: 2, grace_ms: 1_500 });
+    assert_eq!(config.lease, LeaseConfig { length_ms: 5_000, drift_percent: 2, grace_ms: 1_500 });
     assert_eq!(config.dns_upstream, ["192.0.2.53:53", "[2001:db8::53]:5353"].map(|server| server.parse().unwrap()));
     assert!(config.trace.json);
     // Each key of the table was set by this file, and its place is known.
     for key in KEYS {
-        assert!(matches!(config.source(key.name), Source::File { .. }), "{}", key.name);
+        assert!(matches!(config.source(key.name), ConfigSource::File { .. }), "{}", key.name);
     }
     let printed = config.print();
     let line = printed.lines().find(|line| line.starts_with("limits.cpus")).unwrap();
@@ -84,54 +90,58 @@ fn all_keys_of_a_file() {
 #[test]
 fn the_example_has_every_key() {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/blixard.toml");
-    let config = Config::load(&Options { config: Some(path), ..Options::default() }, []).unwrap();
+    let config = Config::load(&ConfigFlags { config: Some(path), ..ConfigFlags::default() }, []).unwrap();
     for key in KEYS {
-        assert!(matches!(config.source(key.name), Source::File { .. }), "{}", key.name);
+        assert!(matches!(config.source(key.name), ConfigSource::File { .. }), "{}", key.name);
     }
     let defaults = load_flags(|_| ()).unwrap();
-    assert_eq!((&config.data, &config.mount, &config.images), (&defaults.data, &defaults.mount, &defaults.images));
+    assert_eq!(
+        (&config.data_dir, &config.mount, &config.images),
+        (&defaults.data_dir, &defaults.mount, &defaults.images)
+    );
     assert_eq!((config.trace, config.hypervisor), (defaults.trace, defaults.hypervisor));
     assert_eq!(config.lease, defaults.lease);
 }
 
 #[test]
-fn flags_go_before_variables_and_variables_before_the_file() {
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("b.toml");
+fn flags_override_variables_which_override_the_file() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("b.toml");
     std::fs::write(&path, "name = 'file'\ndata = '/file'\nmount = '/file-m'\nlisten = ['unix!/file-s']\n").unwrap();
-    let options = Options { config: Some(path), name: Some("flag".into()), ..Options::default() };
+    let options = ConfigFlags { config: Some(path), name: Some("flag".into()), ..ConfigFlags::default() };
     let variables =
         [("BLIXARD_NAME", "env"), ("BLIXARD_DATA", "/env"), ("BLIXARD_LISTEN", "tcp!::1!1 tcp!localhost!2")];
     let config = Config::load(&options, variables.map(|(k, v)| (k.into(), v.into()))).unwrap();
     assert_eq!(
-        (config.name.as_str(), config.data.to_str(), config.mount.to_str()),
+        (config.name.as_str(), config.data_dir.to_str(), config.mount.to_str()),
         ("flag", Some("/env"), Some("/file-m"))
     );
     // A list replaces a list; the node's own socket is always there.
     let listen: Vec<_> = config.listen.iter().map(Dial::to_string).collect();
     assert_eq!(listen, ["unix!/env/sock", "tcp!::1!1", "tcp!localhost!2"]);
-    assert_eq!(config.source("name"), Source::Flag("--name"));
-    assert_eq!(config.source("data"), Source::Variable("BLIXARD_DATA".into()));
-    assert_eq!(config.source("images"), Source::Default);
+    assert_eq!(config.source("name"), ConfigSource::Flag("--name"));
+    assert_eq!(config.source("data"), ConfigSource::Variable("BLIXARD_DATA".into()));
+    assert_eq!(config.source("images"), ConfigSource::Default);
 }
 
 #[test]
 fn the_file_may_be_named_by_a_variable() {
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("b.toml");
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("b.toml");
     std::fs::write(&path, "name = 'beta'").unwrap();
     let variables = [("BLIXARD_CONFIG".into(), path.into_os_string())];
-    assert_eq!(Config::load(&Options::default(), variables).unwrap().name, "beta");
-    let said = Config::load(&Options::default(), [("BLIXARD_CONFIG".into(), "/nowhere/b.toml".into())]).unwrap_err();
+    assert_eq!(Config::load(&ConfigFlags::default(), variables).unwrap().name, "beta");
+    let message =
+        Config::load(&ConfigFlags::default(), [("BLIXARD_CONFIG".into(), "/nowhere/b.toml".into())]).unwrap_err();
     let expected = "BLIXARD_CONFIG: the configuration file /nowhere/b.toml can't be read: No such file or directory";
-    assert!(said.to_string().starts_with(expected), "{said}");
+    assert!(message.to_string().starts_with(expected), "{message}");
 }
 
 #[test]
-fn each_mistake_of_a_file() {
+fn file_errors_have_a_location_key_and_message() {
     let all = "name, data, mount, listen, insecure_listen, hypervisor, images, guest_agent, trace.level, trace.json, limits.memory, limits.cpus, \
                limits.drift, lease.length, lease.drift, lease.grace, limits.log_keep, limits.heartbeat, network.dns_upstream";
-    for (text, said) in [
+    for (text, message) in [
         ("name = 5", "b.toml:1:8: name: invalid value: it is an integer, and this key takes a name, as \"alpha\""),
         ("\n\n  name = 'A'", "b.toml:3:10: name: invalid name 'A': a name begins with a letter a to z or a digit"),
         ("name = '42'", "b.toml:1:8: name: invalid name '42': only digits would be a number; put a letter into it"),
@@ -210,35 +220,35 @@ fn each_mistake_of_a_file() {
             "b.toml:1:1: trace: invalid value: it is a list, and [trace] is a section of keys",
         ),
     ] {
-        let mistake = mistake_of_file(text);
-        assert!(mistake.starts_with(said), "{text:?}\n gave {mistake}\n want {said}");
+        let error = only_error_in(text);
+        assert!(error.starts_with(message), "{text:?}\n gave {error}\n want {message}");
     }
 }
 
 #[test]
-fn numbers_of_every_base() {
+fn integers_are_accepted_in_any_base() {
     for (text, cpus) in [("0x10", 16), ("1_000", 1_000), ("+4", 4), ("0b11", 3), ("'8'", 8)] {
         assert_eq!(load_file(format!("limits.cpus = {text}").as_bytes()).unwrap().limits.cpus, Some(cpus), "{text}");
     }
     assert_eq!(load_file(b"limits.memory = 1073741824").unwrap().limits.memory_bytes, Some(1 << 30));
-    let said = mistake_of_file("limits.cpus = 99999999999999999999999999");
-    assert!(said.contains("invalid number '99999999999999999999999999'"), "{said}");
+    let message = only_error_in("limits.cpus = 99999999999999999999999999");
+    assert!(message.contains("invalid number '99999999999999999999999999'"), "{message}");
 }
 
 #[test]
-fn files_that_are_no_text() {
-    let mistakes = load_file(b"name = 'a'\n# \xff").unwrap_err();
-    assert_eq!(mistakes, ["b.toml:2:3: invalid text: it is not UTF-8"]);
+fn binary_and_oversized_files_are_rejected() {
+    let errors = load_file(b"name = 'a'\n# \xff").unwrap_err();
+    assert_eq!(errors, ["b.toml:2:3: invalid text: it is not UTF-8"]);
     assert!(load_file(&vec![b'#'; 300_000]).unwrap_err()[0].contains("it has more than 262144 bytes"));
     assert!(load_file(b"name = 'a\0b'").unwrap_err()[0].starts_with("b.toml:1:"));
-    let said = load_flags(|o| o.config = Some("/dev".into())).unwrap_err();
-    assert!(said.starts_with("--config: the configuration file /dev can't be read: Is a directory"), "{said}");
+    let message = load_flags(|o| o.config = Some("/dev".into())).unwrap_err();
+    assert!(message.starts_with("--config: the configuration file /dev can't be read: Is a directory"), "{message}");
 }
 
 #[test]
-fn all_mistakes_are_told_at_once() {
-    let mistakes = load_file(b"name = 1\nlisten = ['x', 'y']\n[limits]\ncpus = 0\nmemmory = 1").unwrap_err();
-    let starts: Vec<_> = mistakes.iter().map(|m| m.splitn(5, ':').take(4).collect::<String>()).collect();
+fn all_errors_are_reported_together() {
+    let errors = load_file(b"name = 1\nlisten = ['x', 'y']\n[limits]\ncpus = 0\nmemmory = 1").unwrap_err();
+    let starts: Vec<_> = errors.iter().map(|m| m.splitn(5, ':').take(4).collect::<String>()).collect();
     assert_eq!(
         starts,
         ["b.toml18 name", "b.toml211 listen", "b.toml216 listen", "b.toml48 limits.cpus", "b.toml51 limits.memmory"]
@@ -246,64 +256,67 @@ fn all_mistakes_are_told_at_once() {
     let lines = "x = 1\ny = [\nz = 1".replace('\n', " \n");
     assert!(load_file(lines.as_bytes()).unwrap_err().iter().all(|m| m.contains("invalid TOML")));
     let many: String = (0..30).map(|n| format!("key{n} = 1\n")).collect();
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("b.toml");
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("b.toml");
     std::fs::write(&path, many).unwrap();
-    let said = load_flags(|o| o.config = Some(path)).unwrap_err();
-    assert_eq!((said.lines().count(), said.lines().last()), (21, Some("and 10 more mistakes")));
+    let message = load_flags(|o| o.config = Some(path)).unwrap_err();
+    assert_eq!((message.lines().count(), message.lines().last()), (21, Some("and 10 more mistakes")));
 }
 
 #[test]
-fn what_is_overridden_is_checked_too() {
-    let said = load_file(b"name = 'B'").unwrap_err();
-    assert!(said[0].starts_with("b.toml:1:8: name: invalid name 'B'"), "{said:?}");
+fn overridden_values_are_validated() {
+    let message = load_file(b"name = 'B'").unwrap_err();
+    assert!(message[0].starts_with("b.toml:1:8: name: invalid name 'B'"), "{message:?}");
 }
 
 #[test]
-fn mistakes_of_variables_and_flags_name_them() {
-    let said = load_variables(&[("BLIXARD_DATA", "")]).unwrap_err();
-    assert!(said.starts_with("BLIXARD_DATA: data: invalid folder: it is empty"), "{said}");
-    let said = load_variables(&[("BLIXARD_TRACE_LVEL", "info")]).unwrap_err();
+fn errors_name_the_variable_or_flag() {
+    let message = load_variables(&[("BLIXARD_DATA", "")]).unwrap_err();
+    assert!(message.starts_with("BLIXARD_DATA: data: invalid folder: it is empty"), "{message}");
+    let message = load_variables(&[("BLIXARD_TRACE_LVEL", "info")]).unwrap_err();
     assert_eq!(
-        said,
+        message,
         "BLIXARD_TRACE_LVEL: invalid variable: there is none of this name; did you mean BLIXARD_TRACE_LEVEL?"
     );
-    let said = load_variables(&[("BLIXARD_TRACE_JSON", "1")]).unwrap_err();
-    assert_eq!(said, "BLIXARD_TRACE_JSON: trace.json: invalid value '1': it is true or false");
+    let message = load_variables(&[("BLIXARD_TRACE_JSON", "1")]).unwrap_err();
+    assert_eq!(message, "BLIXARD_TRACE_JSON: trace.json: invalid value '1': it is true or false");
     assert!(load_variables(&[("BLIXARD_PROFILE", "dev"), ("BLIXARD", "unix!/s"), ("HOME", "/")]).is_ok());
     let odd = [("BLIXARD_DATA".into(), OsString::from_vec(vec![b'/', 0xff]))];
     assert_eq!(Config::load(&options(), odd).unwrap_err().to_string(), "BLIXARD_DATA: invalid value: it is not UTF-8");
-    let said = load_flags(|o| o.hypervisor = Some("kvm".into())).unwrap_err();
-    assert_eq!(said, "--hypervisor: hypervisor: invalid hypervisor 'kvm': there are: qemu, simulated");
-    let said = load_flags(|o| o.name = Some("a/b".into())).unwrap_err();
-    assert!(said.starts_with("--name: name: invalid name 'a/b'"), "{said}");
+    let message = load_flags(|o| o.hypervisor = Some("kvm".into())).unwrap_err();
+    assert_eq!(message, "--hypervisor: hypervisor: invalid hypervisor 'kvm': there are: qemu, simulated");
+    let message = load_flags(|o| o.name = Some("a/b".into())).unwrap_err();
+    assert!(message.starts_with("--name: name: invalid name 'a/b'"), "{message}");
 }
 
 #[test]
-fn only_loopback_is_listened_on() {
+fn plain_tcp_listens_only_on_loopback() {
     for host in ["127.0.0.1", "127.8.8.8", "::1", "localhost", "::ffff:127.0.0.1"] {
         assert!(load_flags(|o| o.listen = vec![format!("tcp!{host}!0")]).is_ok(), "{host}");
     }
     for host in ["0.0.0.0", "*", "::", "10.0.0.1", "alpha", "localhost.example"] {
-        let said = load_flags(|o| o.listen = vec![format!("tcp!{host}!564")]).unwrap_err();
-        assert!(said.starts_with("--listen: listen: invalid dial string") && said.contains("only loopback"), "{said}");
+        let message = load_flags(|o| o.listen = vec![format!("tcp!{host}!564")]).unwrap_err();
+        assert!(
+            message.starts_with("--listen: listen: invalid dial string") && message.contains("only loopback"),
+            "{message}"
+        );
     }
 }
 
 #[test]
-fn relative_paths_of_flags_are_of_the_working_folder() {
+fn flag_paths_are_relative_to_the_working_directory() {
     let here = std::env::current_dir().unwrap();
     let config = load_flags(|o| o.data = Some("./d".into())).unwrap();
-    assert_eq!(config.data, here.join("d"));
+    assert_eq!(config.data_dir, here.join("d"));
     assert_eq!(config.listen, [Dial::Unix(here.join("d/sock"))]);
-    let said = load_flags(|o| o.data = Some(format!("/{}", "d".repeat(120)))).unwrap_err();
-    assert!(said.contains("give --listen unix!PATH with a shorter one"), "{said}");
-    let said = load_flags(|o| o.listen = vec![format!("unix!{}", "d".repeat(107))]).unwrap_err();
-    assert!(said.contains("and 107 are the most"), "{said}");
+    let message = load_flags(|o| o.data = Some(format!("/{}", "d".repeat(120)))).unwrap_err();
+    assert!(message.contains("give --listen unix!PATH with a shorter one"), "{message}");
+    let message = load_flags(|o| o.listen = vec![format!("unix!{}", "d".repeat(107))]).unwrap_err();
+    assert!(message.contains("and 107 are the most"), "{message}");
 }
 
 #[test]
-fn machines_names_become_nodes_names() {
+fn node_names_are_derived_from_host_names() {
     for (host, name) in [
         ("alpha", Some("alpha")),
         ("Alpha.Example.ORG", Some("alpha")),
@@ -314,49 +327,54 @@ fn machines_names_become_nodes_names() {
         ("", None),
         ("___", None),
     ] {
-        assert_eq!(host_as_name(host).as_deref(), name, "{host}");
+        assert_eq!(node_name_from_host(host).as_deref(), name, "{host}");
     }
-    let long = host_as_name(&"7".repeat(80)).unwrap();
+    let long = node_name_from_host(&"7".repeat(80)).unwrap();
     assert_eq!(long.len(), name::NAME_BYTES_MAX);
 }
 
 #[test]
-fn places_that_cannot_be_used() {
-    let folder = tempfile::tempdir().unwrap();
-    let within = |name: &str| folder.path().join(name).display().to_string();
-    std::fs::write(within("file"), "").unwrap();
+fn unusable_paths_are_reported() {
+    let dir = tempfile::tempdir().unwrap();
+    let path_in = |name: &str| dir.path().join(name).display().to_string();
+    std::fs::write(path_in("file"), "").unwrap();
     let config = load_flags(|o| {
-        o.data = Some(within("new/data"));
-        o.mount = Some(within("new/n"));
-        o.images = Some(within("new/images"));
+        o.data = Some(path_in("new/data"));
+        o.mount = Some(path_in("new/n"));
+        o.images = Some(path_in("new/images"));
     })
     .unwrap();
-    let said = config.check_places().unwrap_err().to_string();
-    assert_eq!(said, format!("--images: images: not found: there is no folder {}", within("new/images")));
+    let message = config.check_paths().unwrap_err().to_string();
+    assert_eq!(message, format!("--images: images: not found: there is no folder {}", path_in("new/images")));
     let config = load_flags(|o| {
-        o.data = Some(within("file/data"));
-        o.mount = Some(within("n"));
-        o.images = Some(folder.path().display().to_string());
-        o.listen = vec![format!("unix!{}", within("file"))];
+        o.data = Some(path_in("file/data"));
+        o.mount = Some(path_in("n"));
+        o.images = Some(dir.path().display().to_string());
+        o.listen = vec![format!("unix!{}", path_in("file"))];
     })
     .unwrap();
-    let said = config.check_places().unwrap_err().to_string();
-    assert_eq!(said, format!("--data: data: invalid folder {}: {} is a file", within("file/data"), within("file")));
+    let message = config.check_paths().unwrap_err().to_string();
+    assert_eq!(
+        message,
+        format!("--data: data: invalid folder {}: {} is a file", path_in("file/data"), path_in("file"))
+    );
 }
 
 #[test]
-fn an_ordinary_user_is_told_which_flags_to_give() {
+fn an_unprivileged_user_gets_a_hint_about_flags() {
     use rustix::{fs::Access, io::Errno};
     // As nobody: all can be looked at, /tmp alone can be written, and the images are in root's own folder.
-    let nobody = |path: &Path, how: Access| match path.to_str().unwrap_or_default() {
+    let unprivileged_access = |path: &Path, mode: Access| match path.to_str().unwrap_or_default() {
         "/var/lib/blixard/images" => Err(Errno::ACCESS),
-        "/" | "/tmp" | "/var" | "/var/lib" | "/run" if how == Access::EXISTS => Ok(()),
+        "/" | "/tmp" | "/var" | "/var/lib" | "/run" if mode == Access::EXISTS => Ok(()),
         "/tmp" => Ok(()),
         "/" | "/var" | "/var/lib" | "/run" => Err(Errno::ACCESS),
         _ => Err(Errno::NOENT),
     };
-    let said = |config: &Config| path_checks::check(config, &nobody).iter().map(Mistake::to_string).collect::<Vec<_>>();
-    let advice = "; run it as root, or give folders of your own: --data ~/.local/share/blixard --mount ~/n/blixard \
+    let message = |config: &Config| {
+        path_checks::check(config, &unprivileged_access).iter().map(ConfigError::to_string).collect::<Vec<_>>()
+    };
+    let hint = "; run it as root, or give folders of your own: --data ~/.local/share/blixard --mount ~/n/blixard \
                   --images ~/.local/share/blixard/images";
     let config = load_flags(|_| ()).unwrap();
     let expected = [
@@ -365,9 +383,9 @@ fn an_ordinary_user_is_told_which_flags_to_give() {
         "images: permission denied: /var/lib/blixard/images can't be read",
         "listen: permission denied: /run/blixard can't be made, because /run can't be written",
     ];
-    assert_eq!(said(&config), expected.map(|e| format!("default: {e}{advice}")));
+    assert_eq!(message(&config), expected.map(|e| format!("default: {e}{hint}")));
     let config = load_flags(|o| (o.data, o.mount) = (Some("/tmp/d".into()), Some("/tmp/m".into()))).unwrap();
-    assert_eq!(said(&config), [format!("default: {}{advice}", expected[2])]);
+    assert_eq!(message(&config), [format!("default: {}{hint}", expected[2])]);
     let config = load_flags(|o| (o.data, o.mount) = (Some("/var/lib".into()), Some("/tmp/m".into()))).unwrap();
-    assert_eq!(said(&config)[0], "--data: data: permission denied: /var/lib can't be written");
+    assert_eq!(message(&config)[0], "--data: data: permission denied: /var/lib can't be written");
 }

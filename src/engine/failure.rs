@@ -2,7 +2,7 @@
 
 /// Why.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum Failure {
+pub enum EngineFailure {
     /// This node's copy of the log is not what the others have: it needs a fresh one.
     #[error("this node's copy of the log has diverged: {0}")]
     Diverged(String),
@@ -17,8 +17,8 @@ pub enum Failure {
     Other(String),
 }
 
-impl From<String> for Failure {
-    fn from(why: String) -> Failure {
-        Failure::Other(why)
+impl From<String> for EngineFailure {
+    fn from(reason: String) -> EngineFailure {
+        EngineFailure::Other(reason)
     }
 }

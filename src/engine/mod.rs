@@ -12,21 +12,21 @@ pub mod log;
 pub mod state;
 pub mod storage;
 
-pub use crate::util::chunk_stream::PieceReader;
-pub use commit::change_watch::Changes;
-pub use commit::recovery::state_of_log;
+pub use crate::util::chunk_stream::ChunkReader;
+pub use commit::change_watch::ChangeWatch;
+pub use commit::recovery::replay_offline_log;
 pub use commit::view::Events;
-pub use failure::Failure;
-pub use handle::{Engine, Options};
+pub use failure::EngineFailure;
+pub use handle::{Engine, EngineOptions};
 pub use local::guest_access::GuestAccess;
 pub use local::port_check::PortCheck;
 pub use storage::audit::AuditLines;
-pub use storage::data_dir::{DataFolder, FolderError, hold};
-pub use storage::format_stamp::Stamp;
+pub use storage::data_dir::{DataDir, DataDirError, lock_data_dir};
+pub use storage::format_stamp::FormatStamp;
 pub use storage::replica::{SupportedFormats, first_snapshot};
 
 use crate::text::Refusal;
-use adapters::{Output, Which};
+use adapters::{JobOutput, OutputStream};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use state::{JobId, VmId};
@@ -38,7 +38,7 @@ pub trait LocalHost: GuestAccess + Send + Sync + 'static {
     /// Opens a VM's serial console.
     fn console(&self, vm: VmId) -> BoxFuture<'static, Result<hypervisor::Console, Refusal>>;
     /// A VM's disk in the form in which it moves to another node; None: there is none here.
-    fn vm_disk(&self, vm: VmId) -> Result<Option<PieceReader>, Refusal>;
+    fn vm_disk(&self, vm: VmId) -> Result<Option<ChunkReader>, Refusal>;
     /// Export and write-back of disks; None if this host stores none.
     fn disks(&self) -> Option<&dyn local::vm_disks::VmDisks> {
         None
@@ -50,12 +50,12 @@ pub trait LocalHost: GuestAccess + Send + Sync + 'static {
         &self,
         job: JobId,
         attempt: u64,
-        which: Which,
-    ) -> BoxFuture<'static, Result<Option<Box<dyn Output>>, Refusal>>;
+        stream: OutputStream,
+    ) -> BoxFuture<'static, Result<Option<Box<dyn JobOutput>>, Refusal>>;
     /// What an attempt of a job has left in its work folder, as a tar archive; None: there is nothing of it on this host.
-    fn job_files(&self, job: JobId, attempt: u64) -> Result<Option<PieceReader>, Refusal>;
+    fn job_files(&self, job: JobId, attempt: u64) -> Result<Option<ChunkReader>, Refusal>;
     /// Resolves when this attempt of a job runs here, which the log hears a little later. Of another host's, never.
-    fn job_begins(&self, _job: JobId, _attempt: u64) -> BoxFuture<'static, ()> {
+    fn job_started(&self, _job: JobId, _attempt: u64) -> BoxFuture<'static, ()> {
         Box::pin(std::future::pending())
     }
     /// Lines for `/nodes/NAME/stats`: how busy this host is.
@@ -69,5 +69,5 @@ pub trait LocalHost: GuestAccess + Send + Sync + 'static {
     /// A token with which one machine may join, and the SHA-256 of its secret.
     fn invite(&self) -> Result<(String, [u8; 32]), Refusal>;
     /// Sets the level of the trace, as `info` or `blixard::fs=debug`.
-    fn set_trace_level(&self, directive: &str) -> Result<(), Refusal>;
+    fn set_log_filter(&self, directive: &str) -> Result<(), Refusal>;
 }

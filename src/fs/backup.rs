@@ -1,46 +1,46 @@
 //! `/backup`: the whole state at one sequence number, for admins. A stream: it is made as it is read.
 
-use super::core::handles::{Open, not_for};
-use super::core::table::Asked;
-use super::core::tree::{Answer, Handle, OpenMode};
-use crate::engine::PieceReader;
-use crate::engine::state::{About, Operation};
+use super::core::handles::{OpenContext, not_open_for};
+use super::core::table::RequestContext;
+use super::core::tree::{Completion, Handle, OpenMode};
+use crate::engine::ChunkReader;
+use crate::engine::state::{AccessTarget, Operation};
 use crate::text::Refusal;
 use bytes::Bytes;
 use std::sync::Arc;
 use tokio::sync::Mutex;
 
-struct Backup {
-    open: Open,
+struct BackupHandle {
+    open: OpenContext,
     /// None until the first read: whoever only opens it costs nothing.
-    reader: Arc<Mutex<Option<PieceReader>>>,
+    reader: Arc<Mutex<Option<ChunkReader>>>,
 }
 
 /// Opens it.
-pub(super) fn open(asked: &Asked<'_>, _how: OpenMode) -> Result<Arc<dyn Handle>, Refusal> {
-    Ok(Arc::new(Backup { open: Open::of(asked), reader: Arc::default() }))
+pub(super) fn open(request: &RequestContext<'_>, _mode: OpenMode) -> Result<Arc<dyn Handle>, Refusal> {
+    Ok(Arc::new(BackupHandle { open: OpenContext::of(request), reader: Arc::default() }))
 }
 
-impl Handle for Backup {
-    fn read(&self, _offset: u64, count: usize) -> Answer<Bytes> {
+impl Handle for BackupHandle {
+    fn read(&self, _offset: u64, count: usize) -> Completion<Bytes> {
         let (open, reader) = (self.open.clone(), self.reader.clone());
         // The role may have been another at the open.
-        if !open.server.state().may(&open.who.user, About::Cluster, Operation::Administer) {
-            let sentence = format!("no permission to read 'backup': user '{}' is no admin any more", open.who.user);
-            return Answer::Now(open.noted(Err(Refusal::denied(sentence))));
+        if !open.server.state().may(&open.caller.user, AccessTarget::Cluster, Operation::Administer) {
+            let message = format!("no permission to read 'backup': user '{}' is no admin any more", open.caller.user);
+            return Completion::Now(open.record_error(Err(Refusal::denied(message))));
         }
-        Answer::Later(Box::pin(async move {
+        Completion::Later(Box::pin(async move {
             let mut reader = reader.lock().await;
             let reading = match &mut *reader {
                 Some(reading) => reading,
-                none => none.insert(open.noted(open.server.engine().backup())?),
+                none => none.insert(open.record_error(open.server.engine().backup())?),
             };
             let read = reading.read(count).await;
-            open.noted(read.map_err(Refusal::again))
+            open.record_error(read.map_err(Refusal::again))
         }))
     }
 
-    fn write(&self, _offset: u64, _data: Bytes) -> Answer<usize> {
-        Answer::Now(Err(not_for("writing")))
+    fn write(&self, _offset: u64, _data: Bytes) -> Completion<usize> {
+        Completion::Now(Err(not_open_for("writing")))
     }
 }

@@ -1,46 +1,46 @@
 //! `/ipam`: pools of addresses and their leases.
 
-use super::core::table::{Asked, Content, File, Kind, Maker, Object};
+use super::core::table::{CloneFile, FileContent, FileDef, KindTable, ObjectMeta, RequestContext};
 use super::core::tree::OpenMode;
-use super::core::verbs::{Act, Attributes, Verb};
-use crate::engine::state::{Command, Kind as Entity, Operation, State};
+use super::core::verbs::{Attributes, Verb, VerbAction};
+use crate::engine::state::{Command, ObjectKind, Operation, State};
 use crate::ipam::{Pool, PoolSettings};
 use crate::text::{Attr, Refusal, attrs::shown, columns::Table, kv::KeyValues, name, time::rfc3339, yes_no};
 use std::net::IpAddr;
 
-static FILES: &[File] = &[
-    File { number: 1, name: "list", content: Content::Text(list), help: "pools: name, network, used, size" },
-    File {
+static FILES: &[FileDef] = &[
+    FileDef { number: 1, name: "list", content: FileContent::Text(list), help: "pools: name, network, used, size" },
+    FileDef {
         number: 2,
         name: "new",
-        content: Content::New(&MAKER),
+        content: FileContent::New(&CLONE_FILE),
         help: "write attributes, read the new pool's number",
     },
 ];
 
-static MAKER: Maker = Maker { right: Operation::Administer, command: new, usage };
+static CLONE_FILE: CloneFile = CloneFile { right: Operation::Administer, command: new, usage };
 
-static OBJECT_FILES: &[File] = &[
-    File { number: 1, name: "ctl", content: Content::Ctl(VERBS), help: "verbs; reading it shows them" },
-    File { number: 2, name: "status", content: Content::Text(status), help: "key value lines" },
-    File { number: 3, name: "leases", content: Content::Text(leases), help: "one line a lease" },
+static OBJECT_FILES: &[FileDef] = &[
+    FileDef { number: 1, name: "ctl", content: FileContent::Ctl(VERBS), help: "verbs; reading it shows them" },
+    FileDef { number: 2, name: "status", content: FileContent::Text(status), help: "key value lines" },
+    FileDef { number: 3, name: "leases", content: FileContent::Text(leases), help: "one line a lease" },
 ];
 
 fn by_id(state: &State, id: u64) -> Option<&Pool> {
     state.ipam().pools().find(|p| p.id() == id)
 }
 
-pub(super) static KIND: Kind = Kind {
+pub(super) static KIND: KindTable = KindTable {
     number: 3,
     name: "ipam",
-    within: None,
+    parent: None,
     files: FILES,
     object_files: OBJECT_FILES,
     numbered: false,
     find: |state, name| state.ipam().pool(name).map(Pool::id),
     object: |state, id| {
         let pool = by_id(state, id)?;
-        Some(Object {
+        Some(ObjectMeta {
             name: Some(pool.name().to_owned()),
             owner: None,
             changed: pool.changed(),
@@ -54,7 +54,7 @@ pub(super) static KIND: Kind = Kind {
         Box::new(later.into_iter())
     },
     linked_after: |_, _| Box::new(std::iter::empty()),
-    entity: Entity::Pool,
+    entity: ObjectKind::Pool,
     delete: |state, id| by_id(state, id).map(|p| Command::PoolDelete { name: p.name().to_owned() }),
 };
 
@@ -66,13 +66,13 @@ static VERBS: &[Verb] = &[
         name: "delete",
         attributes: &[],
         help: "remove the pool; not while addresses of it are leased",
-        act: Act::Command(|asked, _| Ok(Command::PoolDelete { name: pool(asked)?.name().to_owned() })),
+        action: VerbAction::Command(|asked, _| Ok(Command::PoolDelete { name: pool(asked)?.name().to_owned() })),
     },
     Verb {
         name: "set",
         attributes: SERVICES,
         help: "turn services on (yes) or off (no); running VMs are affected at once",
-        act: Act::Command(set),
+        action: VerbAction::Command(set),
     },
 ];
 
@@ -85,32 +85,32 @@ fn settings(attributes: &Attributes<'_>) -> Result<PoolSettings, Refusal> {
     })
 }
 
-fn set(asked: &Asked<'_>, attributes: &Attributes<'_>) -> Result<Command, Refusal> {
+fn set(request: &RequestContext<'_>, attributes: &Attributes<'_>) -> Result<Command, Refusal> {
     let changes = settings(attributes)?;
     if changes == PoolSettings::default() {
         return Err(Refusal::invalid(format!("invalid set: give at least one of {}", SERVICES.join(", "))));
     }
-    Ok(Command::PoolSet { name: pool(asked)?.name().to_owned(), changes })
+    Ok(Command::PoolSet { name: pool(request)?.name().to_owned(), changes })
 }
 
-fn pool<'a>(asked: &'a Asked<'_>) -> Result<&'a Pool, Refusal> {
-    by_id(asked.state, asked.object).ok_or_else(super::core::tree::gone)
+fn pool<'a>(request: &'a RequestContext<'_>) -> Result<&'a Pool, Refusal> {
+    by_id(request.state, request.object).ok_or_else(super::core::tree::gone)
 }
 
-fn range((from, to): &(IpAddr, IpAddr)) -> String {
+fn format_range((from, to): &(IpAddr, IpAddr)) -> String {
     if from == to { from.to_string() } else { format!("{from}-{to}") }
 }
 
-fn status(asked: &Asked<'_>) -> Result<String, Refusal> {
-    let pool = pool(asked)?;
-    let reserved: Vec<_> = pool.reserved().iter().map(range).collect();
-    let services = asked.state.pool_services(pool);
+fn status(request: &RequestContext<'_>) -> Result<String, Refusal> {
+    let pool = pool(request)?;
+    let reserved: Vec<_> = pool.reserved().iter().map(format_range).collect();
+    let services = request.state.pool_services(pool);
     let text = KeyValues::new()
         .line("id", pool.id())
         .line("name", pool.name())
         .line("network", pool.network())
-        .maybe("gateway", pool.gateway())
-        .maybe("reserved", Some(reserved.join(",")).filter(|r| !r.is_empty()))
+        .optional_line("gateway", pool.gateway())
+        .optional_line("reserved", Some(reserved.join(",")).filter(|r| !r.is_empty()))
         .line("size", pool.size())
         .line("used", pool.leases().len())
         .line("quarantined", pool.quarantined())
@@ -122,17 +122,17 @@ fn status(asked: &Asked<'_>) -> Result<String, Refusal> {
     Ok(text.print())
 }
 
-fn leases(asked: &Asked<'_>) -> Result<String, Refusal> {
+fn leases(request: &RequestContext<'_>) -> Result<String, Refusal> {
     let mut table = Table::new(&["address", "holder", "since"]);
-    for (address, lease) in pool(asked)?.leases() {
+    for (address, lease) in pool(request)?.leases() {
         table.row([address.to_string(), format!("vms/{}", lease.holder), rfc3339(lease.since.millis())]);
     }
     Ok(table.print())
 }
 
-fn list(asked: &Asked<'_>) -> Result<String, Refusal> {
+fn list(request: &RequestContext<'_>) -> Result<String, Refusal> {
     let mut table = Table::new(&["name", "id", "network", "gateway", "used", "quarantined", "size"]);
-    for pool in asked.state.ipam().pools() {
+    for pool in request.state.ipam().pools() {
         table.row([
             pool.name().to_owned(),
             pool.id().to_string(),
@@ -159,36 +159,35 @@ fn usage(_state: &State) -> String {
         .to_owned()
 }
 
-fn address(text: &str) -> Result<IpAddr, Refusal> {
+fn parse_address(text: &str) -> Result<IpAddr, Refusal> {
     text.parse().map_err(|_| {
         Refusal::invalid(format!("invalid address '{}': an address is as 10.43.0.1 or fd00::1", shown(text)))
     })
 }
 
-fn ranges(text: &str) -> Result<Vec<(IpAddr, IpAddr)>, Refusal> {
-    let one = |part: &str| {
+fn parse_ranges(text: &str) -> Result<Vec<(IpAddr, IpAddr)>, Refusal> {
+    let parse_range = |part: &str| {
         let (from, to) = part.split_once('-').unwrap_or((part, part));
-        Ok((address(from)?, address(to)?))
+        Ok((parse_address(from)?, parse_address(to)?))
     };
-    text.split(',').map(one).collect()
+    text.split(',').map(parse_range).collect()
 }
 
-fn new(_asked: &Asked<'_>, attrs: &[Attr], _how: OpenMode) -> Result<Command, Refusal> {
+fn new(_request: &RequestContext<'_>, attrs: &[Attr], _mode: OpenMode) -> Result<Command, Refusal> {
     let known = [&["name", "network", "gateway", "reserved"], SERVICES].concat();
     let attributes = Attributes::new(attrs, &known, "ipam/new")?;
-    let missing = |what: &str| {
-        Refusal::invalid(format!("invalid pool: {what}= is missing; reading ipam/new shows what it takes"))
-    };
-    let legal = |text: &str| name::check(text).map(|()| text.to_owned());
+    let missing =
+        |key: &str| Refusal::invalid(format!("invalid pool: {key}= is missing; reading ipam/new shows what it takes"));
+    let parse_name = |text: &str| name::check(text).map(|()| text.to_owned());
     let network = |text: &str| {
         text.parse()
             .map_err(|_| Refusal::invalid(format!("invalid network '{}': a network is as 10.43.0.0/16", shown(text))))
     };
     Ok(Command::PoolNew {
-        name: attributes.parsed("name", legal)?.ok_or_else(|| missing("name"))?,
+        name: attributes.parsed("name", parse_name)?.ok_or_else(|| missing("name"))?,
         network: attributes.parsed("network", network)?.ok_or_else(|| missing("network"))?,
-        gateway: attributes.parsed("gateway", address)?,
-        reserved: attributes.parsed("reserved", ranges)?.unwrap_or_default(),
+        gateway: attributes.parsed("gateway", parse_address)?,
+        reserved: attributes.parsed("reserved", parse_ranges)?.unwrap_or_default(),
         settings: settings(&attributes)?,
     })
 }

@@ -1,39 +1,39 @@
 //! `/users`: who is known, and what they may do.
 
-use super::core::table::{Asked, Content, File, Kind, Maker, Object};
+use super::core::table::{CloneFile, FileContent, FileDef, KindTable, ObjectMeta, RequestContext};
 use super::core::tree::OpenMode;
-use super::core::verbs::{Act, Attributes, Verb};
-use crate::engine::state::{Command, Kind as Entity, Operation, Role, State, User, UserId, VmId};
+use super::core::verbs::{Attributes, Verb, VerbAction};
+use crate::engine::state::{Command, ObjectKind, Operation, Role, State, User, UserId, VmId};
 use crate::text::{Attr, Refusal, attrs::shown, columns::Table, kv::KeyValues, name, time::rfc3339};
 
-static FILES: &[File] = &[
-    File { number: 1, name: "list", content: Content::Text(list), help: "one line a user" },
-    File {
+static FILES: &[FileDef] = &[
+    FileDef { number: 1, name: "list", content: FileContent::Text(list), help: "one line a user" },
+    FileDef {
         number: 2,
         name: "new",
-        content: Content::New(&MAKER),
+        content: FileContent::New(&CLONE_FILE),
         help: "write attributes, read the new user's number",
     },
 ];
 
-static MAKER: Maker = Maker { right: Operation::Administer, command: new, usage };
+static CLONE_FILE: CloneFile = CloneFile { right: Operation::Administer, command: new, usage };
 
-static OBJECT_FILES: &[File] = &[
-    File { number: 1, name: "ctl", content: Content::Ctl(VERBS), help: "verbs; reading it shows them" },
-    File { number: 2, name: "status", content: Content::Text(status), help: "key value lines" },
+static OBJECT_FILES: &[FileDef] = &[
+    FileDef { number: 1, name: "ctl", content: FileContent::Ctl(VERBS), help: "verbs; reading it shows them" },
+    FileDef { number: 2, name: "status", content: FileContent::Text(status), help: "key value lines" },
 ];
 
-pub(super) static KIND: Kind = Kind {
+pub(super) static KIND: KindTable = KindTable {
     number: 5,
     name: "users",
-    within: None,
+    parent: None,
     files: FILES,
     object_files: OBJECT_FILES,
     numbered: false,
     find: |state, name| state.user_named(name).map(|u| u.id.0),
     object: |state, id| {
         let user = state.user(UserId(id))?;
-        Some(Object {
+        Some(ObjectMeta {
             name: Some(user.name.clone()),
             owner: None,
             changed: user.changed,
@@ -45,7 +45,7 @@ pub(super) static KIND: Kind = Kind {
         Box::new(state.users_after(UserId(after)).map(named))
     },
     linked_after: |_, _| Box::new(std::iter::empty()),
-    entity: Entity::User,
+    entity: ObjectKind::User,
     delete: |state, id| state.user(UserId(id)).map(|u| Command::UserDelete { name: u.name.clone() }),
 };
 
@@ -54,10 +54,10 @@ static VERBS: &[Verb] = &[
         name: "set",
         attributes: &["role", "uid", "within"],
         help: "change the role, the uid, or the VMs that the user is confined to: within=vms/1,vms/2, or within='' for none",
-        act: Act::Command(|asked, attributes| {
+        action: VerbAction::Command(|asked, attributes| {
             let name = user(asked)?.name.clone();
             let (role, uid) = (attributes.parsed("role", str::parse)?, attributes.number("uid")?);
-            let within = attributes.parsed("within", |text| vms(asked.state, text))?;
+            let within = attributes.parsed("within", |text| parse_within(asked.state, text))?;
             if role.is_none() && uid.is_none() && within.is_none() {
                 return Err(Refusal::invalid(
                     "invalid set: there is no attribute to change; role, uid and within can be",
@@ -70,7 +70,7 @@ static VERBS: &[Verb] = &[
         name: "revoke",
         attributes: &["cert"],
         help: "take the certificate cert=SERIAL no more, and end the connections that came in by it",
-        act: Act::Command(|asked, attributes| {
+        action: VerbAction::Command(|asked, attributes| {
             let missing =
                 || Refusal::invalid("invalid revoke: cert= is missing; 'blixard ca list' shows the serial numbers");
             let serial = attributes.text("cert").ok_or_else(missing)?.to_lowercase();
@@ -81,13 +81,13 @@ static VERBS: &[Verb] = &[
         name: "delete",
         attributes: &[],
         help: "forget the user, and end their connections; their objects stay, and are the next one's of this name",
-        act: Act::Command(|asked, _| Ok(Command::UserDelete { name: user(asked)?.name.clone() })),
+        action: VerbAction::Command(|asked, _| Ok(Command::UserDelete { name: user(asked)?.name.clone() })),
     },
 ];
 
 /// The VMs of `within=`: paths of their directories, by number or name.
-fn vms(state: &State, text: &str) -> Result<Vec<VmId>, Refusal> {
-    let one = |path: &str| {
+fn parse_within(state: &State, text: &str) -> Result<Vec<VmId>, Refusal> {
+    let resolve_vm = |path: &str| {
         let name = path.trim_matches('/').strip_prefix("vms/").ok_or_else(|| {
             Refusal::invalid(format!("invalid path '{}': within= takes VMs, as vms/1,vms/web", shown(path)))
         })?;
@@ -95,38 +95,38 @@ fn vms(state: &State, text: &str) -> Result<Vec<VmId>, Refusal> {
         let found = numbered.or_else(|| state.vm_named(name).map(|vm| vm.id));
         found.ok_or_else(|| Refusal::not_found(format!("'{}' was not found", shown(path))))
     };
-    text.split(',').filter(|path| !path.is_empty()).map(one).collect()
+    text.split(',').filter(|path| !path.is_empty()).map(resolve_vm).collect()
 }
 
 /// As `within=` has it; None: not confined.
 pub(super) fn within(state: &State, user: &str) -> Option<String> {
     let paths = |within: &[VmId]| within.iter().map(|id| format!("vms/{id}")).collect::<Vec<_>>().join(",");
-    state.within(user).map(paths)
+    state.confined_vms(user).map(paths)
 }
 
-fn user<'a>(asked: &'a Asked<'_>) -> Result<&'a User, Refusal> {
-    asked.state.user(UserId(asked.object)).ok_or_else(super::core::tree::gone)
+fn user<'a>(request: &'a RequestContext<'_>) -> Result<&'a User, Refusal> {
+    request.state.user(UserId(request.object)).ok_or_else(super::core::tree::gone)
 }
 
-fn status(asked: &Asked<'_>) -> Result<String, Refusal> {
-    let user = user(asked)?;
-    let revoked = asked.state.access(&user.name).map(|access| access.revoked.join(",")).filter(|all| !all.is_empty());
+fn status(request: &RequestContext<'_>) -> Result<String, Refusal> {
+    let user = user(request)?;
+    let revoked = request.state.access(&user.name).map(|access| access.revoked.join(",")).filter(|all| !all.is_empty());
     let text = KeyValues::new()
         .line("id", user.id)
         .line("name", &user.name)
         .line("role", user.role)
-        .maybe("uid", user.uid)
-        .maybe("within", within(asked.state, &user.name))
-        .maybe("revoked", revoked)
+        .optional_line("uid", user.uid)
+        .optional_line("within", within(request.state, &user.name))
+        .optional_line("revoked", revoked)
         .line("changed", rfc3339(user.changed.millis()));
     Ok(text.print())
 }
 
-fn list(asked: &Asked<'_>) -> Result<String, Refusal> {
+fn list(request: &RequestContext<'_>) -> Result<String, Refusal> {
     let mut table = Table::new(&["name", "id", "role", "uid", "within"]);
-    for user in asked.state.users() {
+    for user in request.state.users() {
         let uid = user.uid.map(|u| u.to_string()).unwrap_or_default();
-        let within = within(asked.state, &user.name).unwrap_or_default();
+        let within = within(request.state, &user.name).unwrap_or_default();
         table.row([user.name.clone(), user.id.to_string(), user.role.to_string(), uid, within]);
     }
     Ok(table.print())
@@ -141,15 +141,18 @@ fn usage(_state: &State) -> String {
         .to_owned()
 }
 
-fn new(asked: &Asked<'_>, attrs: &[Attr], _how: OpenMode) -> Result<Command, Refusal> {
+fn new(request: &RequestContext<'_>, attrs: &[Attr], _mode: OpenMode) -> Result<Command, Refusal> {
     let attributes = Attributes::new(attrs, &["name", "role", "uid", "within"], "users/new")?;
-    let legal = |text: &str| name::check(text).map(|()| text.to_owned());
+    let parse_name = |text: &str| name::check(text).map(|()| text.to_owned());
     let missing = || Refusal::invalid("invalid user: name= is missing; reading users/new shows what it takes");
-    let name = attributes.parsed("name", legal)?.ok_or_else(missing)?;
+    let name = attributes.parsed("name", parse_name)?.ok_or_else(missing)?;
     let role = attributes.parsed("role", str::parse)?.unwrap_or(Role::Viewer);
     let uid = attributes.number("uid")?;
-    Ok(match attributes.parsed("within", |text| vms(asked.state, text))?.filter(|within| !within.is_empty()) {
-        Some(within) => Command::UserNewWithin { name, role, uid, within },
-        None => Command::UserNew { name, role, uid },
-    })
+    Ok(
+        match attributes.parsed("within", |text| parse_within(request.state, text))?.filter(|within| !within.is_empty())
+        {
+            Some(within) => Command::UserNewWithin { name, role, uid, within },
+            None => Command::UserNew { name, role, uid },
+        },
+    )
 }

@@ -2,8 +2,8 @@
 //!
 //! That command prints the line `running` if cloud-init has not finished, and cloud-init's `result.json` when it has.
 
-use super::client::{Guest, Running};
-use super::exec_protocol::{Ask, End};
+use super::client::{GuestClient, GuestCommandHandle};
+use super::exec_protocol::{GuestCommandSpec, GuestExitReason};
 use crate::ninep::client::ClientError;
 
 /// The argument that makes `blixard-guest` wait for cloud-init.
@@ -17,7 +17,7 @@ const OUTPUT_BYTES_MAX: usize = 1 << 20;
 
 /// What is known about cloud-init in a guest.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Progress {
+pub enum CloudInitProgress {
     /// It has not finished.
     Running,
     /// It has finished with these errors.
@@ -27,45 +27,48 @@ pub enum Progress {
 }
 
 /// A command that waits for cloud-init.
-pub struct Watch {
-    command: Running,
+pub struct CloudInitWatch {
+    command: GuestCommandHandle,
     output: Vec<u8>,
 }
 
-impl Watch {
+impl CloudInitWatch {
     /// Starts the command.
     ///
     /// # Errors
     /// The guest does not respond.
-    pub async fn start(guest: &Guest) -> Result<Watch, ClientError> {
+    pub async fn start(guest: &GuestClient) -> Result<CloudInitWatch, ClientError> {
         let argv = vec![AGENT_PATH.to_owned(), WAIT_ARGUMENT.to_owned()];
-        let command = guest.start(&Ask { argv, dir: "/".to_owned(), ..Ask::default() }).await?;
-        Ok(Watch { command, output: Vec::new() })
+        let command =
+            guest.start(&GuestCommandSpec { argv, dir: "/".to_owned(), ..GuestCommandSpec::default() }).await?;
+        Ok(CloudInitWatch { command, output: Vec::new() })
     }
 
-    /// Waits for the next change, without a deadline. [`Progress::Running`] comes at most once, and is the only value
+    /// Waits for the next change, without a deadline. [`CloudInitProgress::Running`] comes at most once, and is the only value
     /// that another one follows.
     ///
     /// # Errors
     /// The connection to the guest ended, or the command was killed.
-    pub async fn progress(&mut self) -> Result<Progress, ClientError> {
+    pub async fn progress(&mut self) -> Result<CloudInitProgress, ClientError> {
         loop {
-            let chunk = self.command.out(self.output.len() as u64).await?;
+            let chunk = self.command.read_stdout(self.output.len() as u64).await?;
             if chunk.is_empty() {
                 break;
             }
             self.output.extend_from_slice(&chunk);
             if self.output == RUNNING_LINE {
-                return Ok(Progress::Running);
+                return Ok(CloudInitProgress::Running);
             }
             if self.output.len() > OUTPUT_BYTES_MAX {
-                return Ok(Progress::Finished(errors(&self.output)));
+                return Ok(CloudInitProgress::Finished(errors(&self.output)));
             }
         }
-        match self.command.wait().await?.how {
-            End::Refused(_) => Ok(Progress::Absent),
-            End::Code(_) => Ok(Progress::Finished(errors(&self.output))),
-            End::Signal(signal) => Err(ClientError::Lost(format!("{WAIT_ARGUMENT} was killed by signal {signal}"))),
+        match self.command.wait().await?.reason {
+            GuestExitReason::SpawnFailed(_) => Ok(CloudInitProgress::Absent),
+            GuestExitReason::Code(_) => Ok(CloudInitProgress::Finished(errors(&self.output))),
+            GuestExitReason::Signal(signal) => {
+                Err(ClientError::Lost(format!("{WAIT_ARGUMENT} was killed by signal {signal}")))
+            }
         }
     }
 }

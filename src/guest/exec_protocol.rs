@@ -4,7 +4,7 @@ use crate::text::{Refusal, attrs, attrs::quote, size};
 
 /// A command that a guest is to run.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Ask {
+pub struct GuestCommandSpec {
     /// The program and its words.
     pub argv: Vec<String>,
     /// Variables beside those that every command has.
@@ -14,17 +14,17 @@ pub struct Ask {
     /// So much may be written to that folder, in bytes, which is then in memory and the command's alone; None: as it is.
     pub disk_bytes: Option<u64>,
     /// Is there something for it to read?
-    pub input: bool,
+    pub has_stdin: bool,
 }
 
-impl Ask {
+impl GuestCommandSpec {
     /// As `exec/new` takes it.
     pub fn print(&self) -> String {
         let mut line: Vec<String> = self.argv.iter().map(|word| format!("arg={}", quote(word))).collect();
         line.extend(self.env.iter().map(|(name, value)| format!("env={}", quote(&format!("{name}={value}")))));
         line.push(format!("dir={}", quote(&self.dir)));
         line.extend(self.disk_bytes.map(|bytes| format!("disk={bytes}")));
-        line.extend(self.input.then(|| "in=open".to_owned()));
+        line.extend(self.has_stdin.then(|| "in=open".to_owned()));
         line.join(" ")
     }
 
@@ -32,43 +32,43 @@ impl Ask {
     ///
     /// # Errors
     /// EINVAL: what is wrong with it.
-    pub fn parse(line: &str) -> Result<Ask, Refusal> {
-        let mut ask = Ask { dir: "/".to_owned(), ..Ask::default() };
+    pub fn parse(line: &str) -> Result<GuestCommandSpec, Refusal> {
+        let mut spec = GuestCommandSpec { dir: "/".to_owned(), ..GuestCommandSpec::default() };
         for attr in attrs::parse_words(line)? {
             let value = attr.value.unwrap_or_default();
             match attr.key.as_str() {
-                "arg" => ask.argv.push(value),
+                "arg" => spec.argv.push(value),
                 "env" => {
                     let pair = value.split_once('=').map(|(name, value)| (name.to_owned(), value.to_owned()));
-                    ask.env.push(pair.ok_or_else(|| Refusal::invalid("invalid env=: it is NAME=VALUE"))?);
+                    spec.env.push(pair.ok_or_else(|| Refusal::invalid("invalid env=: it is NAME=VALUE"))?);
                 }
-                "dir" => ask.dir = value,
-                "disk" => ask.disk_bytes = Some(size::parse(&value)?),
-                "in" => ask.input = value == "open",
+                "dir" => spec.dir = value,
+                "disk" => spec.disk_bytes = Some(size::parse(&value)?),
+                "in" => spec.has_stdin = value == "open",
                 other => return Err(Refusal::invalid(format!("invalid word '{}'", attrs::shown(other)))),
             }
         }
-        if ask.argv.first().is_none_or(String::is_empty) || !ask.dir.starts_with('/') {
+        if spec.argv.first().is_none_or(String::is_empty) || !spec.dir.starts_with('/') {
             return Err(Refusal::invalid("invalid command: it has a program, arg=, and an absolute dir="));
         }
-        Ok(ask)
+        Ok(spec)
     }
 }
 
 /// How a command in a guest has ended.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum End {
+pub enum GuestExitReason {
     /// By itself, with this code.
     Code(u8),
     /// By this signal.
     Signal(u8),
     /// It never ran: a sentence.
-    Refused(String),
+    SpawnFailed(String),
 }
 
 /// What a command has used, with all processes that it has waited for (wait4(2)).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Used {
+pub struct GuestUsage {
     /// Time on the guest's CPUs, in milliseconds.
     pub cpu_ms: u64,
     /// The most memory that one of them had, in bytes.
@@ -77,47 +77,52 @@ pub struct Used {
 
 /// How it has ended, and what is known beside that.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Ended {
+pub struct GuestExit {
     /// How.
-    pub how: End,
+    pub reason: GuestExitReason,
     /// The guest's kernel has ended processes for want of memory while it ran.
     pub out_of_memory: bool,
     /// There is something in the folder in which it began.
     pub leaves_files: bool,
     /// None: it never ran.
-    pub used: Option<Used>,
+    pub usage: Option<GuestUsage>,
 }
 
-impl Ended {
+impl GuestExit {
     /// As `wait` gives it, without a newline.
     pub fn print(&self) -> String {
-        let how = match &self.how {
-            End::Code(code) => format!("code={code}"),
-            End::Signal(signal) => format!("signal={signal}"),
-            End::Refused(sentence) => format!("refused={}", quote(sentence)),
+        let reason = match &self.reason {
+            GuestExitReason::Code(code) => format!("code={code}"),
+            GuestExitReason::Signal(signal) => format!("signal={signal}"),
+            GuestExitReason::SpawnFailed(message) => format!("refused={}", quote(message)),
         };
-        let more = [(self.out_of_memory, " out-of-memory"), (self.leaves_files, " leaves-files")];
-        let more = more.iter().filter(|(is_so, _)| *is_so).map(|(_, word)| *word);
-        let used = self.used.map(|used| format!(" cpu-ms={} memory-peak={}", used.cpu_ms, used.memory_peak_bytes));
-        std::iter::once(how.as_str()).chain(more).chain(used.as_deref()).collect()
+        let flags = [(self.out_of_memory, " out-of-memory"), (self.leaves_files, " leaves-files")];
+        let flags = flags.iter().filter(|(is_set, _)| *is_set).map(|(_, word)| *word);
+        let usage = self.usage.map(|usage| format!(" cpu-ms={} memory-peak={}", usage.cpu_ms, usage.memory_peak_bytes));
+        std::iter::once(reason.as_str()).chain(flags).chain(usage.as_deref()).collect()
     }
 
     /// None: it makes no sense.
-    pub fn parse(line: &str) -> Option<Ended> {
+    pub fn parse(line: &str) -> Option<GuestExit> {
         let words = attrs::parse_line(line).ok()?;
-        let (how, rest) = words.split_first()?;
-        let value = how.value.as_deref()?;
-        let how = match how.key.as_str() {
-            "code" => End::Code(value.parse().ok()?),
-            "signal" => End::Signal(value.parse().ok()?),
-            "refused" => End::Refused(value.to_owned()),
+        let (reason, rest) = words.split_first()?;
+        let value = reason.value.as_deref()?;
+        let reason = match reason.key.as_str() {
+            "code" => GuestExitReason::Code(value.parse().ok()?),
+            "signal" => GuestExitReason::Signal(value.parse().ok()?),
+            "refused" => GuestExitReason::SpawnFailed(value.to_owned()),
             _ => return None,
         };
-        let says = |wanted: &str| rest.iter().any(|word| word.key == wanted);
+        let has_flag = |wanted: &str| rest.iter().any(|word| word.key == wanted);
         let number = |wanted: &str| rest.iter().find(|word| word.key == wanted)?.value.as_ref()?.parse().ok();
-        let used = number("cpu-ms").zip(number("memory-peak"));
-        let used = used.map(|(cpu_ms, memory_peak_bytes)| Used { cpu_ms, memory_peak_bytes });
-        Some(Ended { how, out_of_memory: says("out-of-memory"), leaves_files: says("leaves-files"), used })
+        let usage = number("cpu-ms").zip(number("memory-peak"));
+        let usage = usage.map(|(cpu_ms, memory_peak_bytes)| GuestUsage { cpu_ms, memory_peak_bytes });
+        Some(GuestExit {
+            reason,
+            out_of_memory: has_flag("out-of-memory"),
+            leaves_files: has_flag("leaves-files"),
+            usage,
+        })
     }
 }
 
@@ -128,33 +133,33 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_is_printed_is_understood(
+        fn commands_round_trip(
             argv in proptest::collection::vec("[^\0]{1,20}", 1..5),
             env in proptest::collection::vec(("[A-Z]{1,5}", "[^\0]{0,20}"), 0..5),
             disk_bytes: Option<u64>,
-            input: bool,
+            has_stdin: bool,
         ) {
-            let ask = Ask { argv, env, dir: "/work".to_owned(), disk_bytes, input };
-            prop_assert_eq!(Ask::parse(&ask.print()).unwrap(), ask);
+            let spec = GuestCommandSpec { argv, env, dir: "/work".to_owned(), disk_bytes, has_stdin };
+            prop_assert_eq!(GuestCommandSpec::parse(&spec.print()).unwrap(), spec);
         }
 
         #[test]
-        fn so_are_ends(code: u8, signal: u8, sentence in "[^\0]{0,40}", out_of_memory: bool, leaves_files: bool, used: Option<(u64, u64)>) {
-            let used = used.map(|(cpu_ms, memory_peak_bytes)| Used { cpu_ms, memory_peak_bytes });
-            for how in [End::Code(code), End::Signal(signal), End::Refused(sentence)] {
-                let ended = Ended { how, out_of_memory, leaves_files, used };
-                prop_assert_eq!(Ended::parse(&ended.print()), Some(ended));
+        fn exit_statuses_round_trip(code: u8, signal: u8, message in "[^\0]{0,40}", out_of_memory: bool, leaves_files: bool, usage: Option<(u64, u64)>) {
+            let usage = usage.map(|(cpu_ms, memory_peak_bytes)| GuestUsage { cpu_ms, memory_peak_bytes });
+            for reason in [GuestExitReason::Code(code), GuestExitReason::Signal(signal), GuestExitReason::SpawnFailed(message)] {
+                let exit = GuestExit { reason, out_of_memory, leaves_files, usage };
+                prop_assert_eq!(GuestExit::parse(&exit.print()), Some(exit));
             }
         }
     }
 
     #[test]
-    fn what_is_none_is_refused() {
+    fn malformed_lines_are_rejected() {
         for line in ["", "arg=", "dir=/ arg=x env=A", "arg=x dir=here", "what=x arg=x", "arg='x"] {
-            Ask::parse(line).unwrap_err();
+            GuestCommandSpec::parse(line).unwrap_err();
         }
         for line in ["", "code=300", "code", "ended=3"] {
-            assert_eq!(Ended::parse(line), None);
+            assert_eq!(GuestExit::parse(line), None);
         }
     }
 }

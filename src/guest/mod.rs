@@ -27,6 +27,6 @@ pub mod session;
 
 /// What the names of the guest's ends of channels begin with; a number follows. The first is the host's own, the others are for jobs that run in a
 /// machine beside others. Whatever was started over a channel ends with the conversation on it.
-pub const CHANNELS: &str = "org.blixard.agent.";
+pub const CHANNEL_NAME_PREFIX: &str = "org.blixard.agent.";
 /// The longest 9P message on it, in bytes.
 pub const MSIZE: u32 = 64 * 1024;

@@ -5,16 +5,16 @@ use serde::{Deserialize, Serialize};
 
 /// Intervals `start..=end`, disjoint and never adjacent.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Addresses(OrdMap<u128, u128>);
+pub(super) struct AddressSet(OrdMap<u128, u128>);
 
-impl Addresses {
-    /// The interval that holds `at`.
-    fn interval(&self, at: u128) -> Option<(u128, u128)> {
-        self.0.range(..=at).next_back().map(|(s, e)| (*s, *e)).filter(|(_, end)| *end >= at)
+impl AddressSet {
+    /// The interval that holds `address`.
+    fn interval(&self, address: u128) -> Option<(u128, u128)> {
+        self.0.range(..=address).next_back().map(|(s, e)| (*s, *e)).filter(|(_, end)| *end >= address)
     }
 
-    pub(super) fn contains(&self, at: u128) -> bool {
-        self.interval(at).is_some()
+    pub(super) fn contains(&self, address: u128) -> bool {
+        self.interval(address).is_some()
     }
 
     /// The lowest address from `first` to `last` that is not in the set.
@@ -44,13 +44,13 @@ impl Addresses {
     }
 
     /// Takes one address out.
-    pub(super) fn remove(&mut self, at: u128) {
-        let Some((start, end)) = self.interval(at) else { return };
+    pub(super) fn remove(&mut self, address: u128) {
+        let Some((start, end)) = self.interval(address) else { return };
         self.0.remove(&start);
-        if let Some(before) = at.checked_sub(1).filter(|b| *b >= start) {
+        if let Some(before) = address.checked_sub(1).filter(|b| *b >= start) {
             self.0.insert(start, before);
         }
-        if let Some(after) = at.checked_add(1).filter(|a| *a <= end) {
+        if let Some(after) = address.checked_add(1).filter(|a| *a <= end) {
             self.0.insert(after, end);
         }
     }
@@ -74,8 +74,8 @@ mod tests {
     use std::collections::BTreeSet;
 
     #[test]
-    fn the_ends_of_all_addresses() {
-        let mut set = Addresses::default();
+    fn handles_both_ends_of_the_address_space() {
+        let mut set = AddressSet::default();
         set.insert(u128::MAX, u128::MAX);
         set.insert(0, 0);
         assert_eq!((set.lowest_free(0, 9), set.lowest_free(u128::MAX, u128::MAX)), (Some(1), None));
@@ -88,15 +88,15 @@ mod tests {
 
     proptest! {
         #[test]
-        fn it_is_a_set(steps in proptest::collection::vec((any::<bool>(), 0_u128..64, 0_u128..4), 1..300)) {
-            let (mut set, mut model) = (Addresses::default(), BTreeSet::new());
-            for (add, at, more) in steps {
+        fn matches_a_btree_set(steps in proptest::collection::vec((any::<bool>(), 0_u128..64, 0_u128..4), 1..300)) {
+            let (mut set, mut model) = (AddressSet::default(), BTreeSet::new());
+            for (add, address, extra) in steps {
                 if add {
-                    set.insert(at, at + more);
-                    model.extend(at..=at + more);
+                    set.insert(address, address + extra);
+                    model.extend(address..=address + extra);
                 } else {
-                    set.remove(at);
-                    model.remove(&at);
+                    set.remove(address);
+                    model.remove(&address);
                 }
                 prop_assert_eq!(set.lowest_free(0, 63), (0..64).find(|a| !model.contains(a)));
                 prop_assert!((0..64).all(|a| set.contains(a) == model.contains(&a)));

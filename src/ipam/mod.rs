@@ -60,18 +60,18 @@ pub enum IpamError {
         leases: usize,
     },
     /// There is no room.
-    #[error("the pool '{pool}' is exhausted: all {size} addresses are in use{until}")]
+    #[error("the pool '{pool}' is exhausted: all {size} addresses are in use{next_available}")]
     Exhausted {
         /// The pool.
         pool: String,
         /// How many it has.
         size: u128,
         /// When the next one comes free, if one is in quarantine.
-        until: String,
+        next_available: String,
     },
     /// The wanted address has a holder.
     #[error("the address {address} of the pool '{pool}' exists already: vms/{holder} holds it")]
-    Taken {
+    AlreadyLeased {
         /// The address.
         address: IpAddr,
         /// The pool.
@@ -80,26 +80,26 @@ pub enum IpamError {
         holder: u64,
     },
     /// The wanted address can't be leased.
-    #[error("invalid address {address}: {why}")]
-    NotForLease {
+    #[error("invalid address {address}: {reason}")]
+    NotLeasable {
         /// The address.
         address: IpAddr,
         /// Why not.
-        why: String,
+        reason: String,
     },
     /// Too many pools.
     #[error("no capacity: {POOLS_MAX} pools are the most")]
-    TooMany,
+    TooManyPools,
 }
 
 impl From<IpamError> for Refusal {
     fn from(error: IpamError) -> Refusal {
         let code = match &error {
             IpamError::NoPool(_) => Code::NotFound,
-            IpamError::PoolExists(_) | IpamError::Taken { .. } => Code::Exists,
-            IpamError::Overlap { .. } | IpamError::Invalid(_) | IpamError::NotForLease { .. } => Code::Invalid,
+            IpamError::PoolExists(_) | IpamError::AlreadyLeased { .. } => Code::Exists,
+            IpamError::Overlap { .. } | IpamError::Invalid(_) | IpamError::NotLeasable { .. } => Code::Invalid,
             IpamError::Busy { .. } => Code::Busy,
-            IpamError::Exhausted { .. } | IpamError::TooMany => Code::NoSpace,
+            IpamError::Exhausted { .. } | IpamError::TooManyPools => Code::NoSpace,
         };
         Refusal::new(code, error.to_string())
     }
@@ -111,7 +111,8 @@ pub struct Ipam {
     pools: OrdMap<String, Pool>,
     last_id: u64,
     /// What was in quarantine in pools that are gone, and until when, in milliseconds: a new pool may have the same addresses.
-    left: OrdMap<IpAddr, u64>,
+    #[serde(rename = "left")]
+    orphaned_quarantine: OrdMap<IpAddr, u64>,
 }
 
 impl Ipam {
@@ -128,12 +129,12 @@ impl Ipam {
         now: HybridTime,
         seq: u64,
     ) -> Result<u64, IpamError> {
-        name::check(name).map_err(|r| IpamError::Invalid(r.sentence))?;
+        name::check(name).map_err(|r| IpamError::Invalid(r.message))?;
         if self.pools.contains_key(name) {
             return Err(IpamError::PoolExists(name.to_owned()));
         }
         if self.pools.len() >= POOLS_MAX {
-            return Err(IpamError::TooMany);
+            return Err(IpamError::TooManyPools);
         }
         // Of two networks that overlap one holds the other.
         let overlapping = |pool: &&Pool| pool.network().contains(network.ip()) || network.contains(pool.network().ip());
@@ -142,8 +143,11 @@ impl Ipam {
         }
         let id = self.last_id + 1;
         let mut pool = Pool::new(id, name, network, gateway, reserved, now, seq)?;
-        pool.keep_back(
-            self.left.iter().filter(|(_, end_ms)| **end_ms > now.millis()).map(|(at, end_ms)| (*at, *end_ms)),
+        pool.inherit_quarantine(
+            self.orphaned_quarantine
+                .iter()
+                .filter(|(_, end_ms)| **end_ms > now.millis())
+                .map(|(address, end_ms)| (*address, *end_ms)),
         );
         self.pools.insert(name.to_owned(), pool);
         self.last_id = id;
@@ -182,9 +186,9 @@ impl Ipam {
         let leases = pool.leases().len();
         match leases {
             0 => {
-                let is_on = |(_, end_ms): &(IpAddr, u64)| *end_ms > now.millis();
-                let before = self.left.iter().map(|(at, end_ms)| (*at, *end_ms));
-                self.left = before.chain(pool.quarantine()).filter(is_on).collect();
+                let is_active = |(_, end_ms): &(IpAddr, u64)| *end_ms > now.millis();
+                let before = self.orphaned_quarantine.iter().map(|(address, end_ms)| (*address, *end_ms));
+                self.orphaned_quarantine = before.chain(pool.quarantine()).filter(is_active).collect();
                 self.pools.remove(name);
                 Ok(())
             }
@@ -238,7 +242,7 @@ impl Ipam {
 }
 
 /// "; the next comes free in 12s".
-fn until(millis: Option<u64>) -> String {
+fn next_available_suffix(millis: Option<u64>) -> String {
     millis.map(|ms| format!("; the next comes free in {}", duration::print(ms))).unwrap_or_default()
 }
 

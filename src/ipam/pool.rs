@@ -1,10 +1,10 @@
 //! One pool: a network, what of it is never leased, and its leases.
 
-use super::addresses::Addresses;
-use super::{IpamError, PoolSettings, QUARANTINE_MS, RESERVED_MAX, until};
+use super::addresses::AddressSet;
+use super::{IpamError, PoolSettings, QUARANTINE_MS, RESERVED_MAX, next_available_suffix};
 use crate::util::added;
 use crate::util::clock::HybridTime;
-use crate::util::mutants::{Mutant, planted};
+use crate::util::mutants::{Mutant, injected};
 use imbl::{OrdMap, OrdSet};
 use ipnetwork::IpNetwork;
 use serde::{Deserialize, Serialize};
@@ -28,7 +28,7 @@ pub struct Pool {
     gateway: Option<IpAddr>,
     reserved: Vec<(IpAddr, IpAddr)>,
     /// Leased, in quarantine or never leased.
-    used: Addresses,
+    used: AddressSet,
     leases: OrdMap<u128, Lease>,
     /// (holder, address).
     holders: OrdSet<(u64, u128)>,
@@ -42,7 +42,7 @@ pub struct Pool {
 }
 
 /// Networks that no guest's address is of.
-const SPECIAL: &[(IpAddr, u8, &str)] = &[
+const SPECIAL_NETWORKS: &[(IpAddr, u8, &str)] = &[
     (IpAddr::V4(Ipv4Addr::new(0, 0, 0, 0)), 8, "this network, RFC 791"),
     (IpAddr::V4(Ipv4Addr::new(127, 0, 0, 0)), 8, "loopback, RFC 1122"),
     (IpAddr::V4(Ipv4Addr::new(224, 0, 0, 0)), 3, "multicast, broadcast and reserved, RFC 1112"),
@@ -51,13 +51,15 @@ const SPECIAL: &[(IpAddr, u8, &str)] = &[
 ];
 
 /// The special network that this one overlaps with, and what it is.
-fn special(network: IpNetwork) -> Option<(IpNetwork, &'static str)> {
-    let networks = SPECIAL.iter().filter_map(|(ip, prefix, what)| Some((IpNetwork::new(*ip, *prefix).ok()?, *what)));
+fn overlapping_special_network(network: IpNetwork) -> Option<(IpNetwork, &'static str)> {
+    let networks = SPECIAL_NETWORKS
+        .iter()
+        .filter_map(|(ip, prefix, description)| Some((IpNetwork::new(*ip, *prefix).ok()?, *description)));
     // Of two networks that overlap one holds the other.
     networks.into_iter().find(|(special, _)| special.contains(network.network()) || network.contains(special.network()))
 }
 
-fn number(address: IpAddr) -> u128 {
+fn address_bits(address: IpAddr) -> u128 {
     match address {
         IpAddr::V4(v4) => u128::from(v4.to_bits()),
         IpAddr::V6(v6) => v6.to_bits(),
@@ -74,12 +76,14 @@ impl Pool {
         now: HybridTime,
         seq: u64,
     ) -> Result<Pool, IpamError> {
-        let invalid = |why: String| Err(IpamError::Invalid(why));
+        let invalid = |reason: String| Err(IpamError::Invalid(reason));
         if network.ip() != network.network() {
             return invalid(format!("invalid network {network}: the network's own address is {}", network.network()));
         }
-        if let Some((special, what)) = special(network) {
-            return invalid(format!("invalid network {network}: guests can't have addresses of {special} ({what})"));
+        if let Some((special, description)) = overlapping_special_network(network) {
+            return invalid(format!(
+                "invalid network {network}: guests can't have addresses of {special} ({description})"
+            ));
         }
         if reserved.len() > RESERVED_MAX {
             return invalid(format!(
@@ -93,7 +97,7 @@ impl Pool {
             network,
             gateway: None,
             reserved: reserved.to_vec(),
-            used: Addresses::default(),
+            used: AddressSet::default(),
             leases: OrdMap::new(),
             holders: OrdSet::new(),
             quarantine: OrdMap::new(),
@@ -102,14 +106,15 @@ impl Pool {
             changed_seq: seq,
             settings: PoolSettings::default(),
         };
-        let (first, last) = pool.usable();
+        let (first, last) = pool.host_range();
         if let Some((from, to)) = reserved.iter().find(|(f, t)| !network.contains(*f) || !network.contains(*t) || f > t)
         {
             return invalid(format!(
                 "invalid reserved range {from}-{to}: it is not within {network}, from low to high"
             ));
         }
-        if let Some(gateway) = gateway.filter(|g| !network.contains(*g) || !(first..=last).contains(&number(*g))) {
+        if let Some(gateway) = gateway.filter(|g| !network.contains(*g) || !(first..=last).contains(&address_bits(*g)))
+        {
             return invalid(format!("invalid gateway {gateway}: it is no address that a host of {network} may have"));
         }
         // A network of one address has no room for a router.
@@ -119,20 +124,20 @@ impl Pool {
     }
 
     /// What is reserved, and the gateway.
-    fn never_leased(&self) -> Addresses {
-        let mut never = Addresses::default();
+    fn never_leased(&self) -> AddressSet {
+        let mut never = AddressSet::default();
         for (from, to) in &self.reserved {
-            never.insert(number(*from), number(*to));
+            never.insert(address_bits(*from), address_bits(*to));
         }
         if let Some(gateway) = self.gateway {
-            never.insert(number(gateway), number(gateway));
+            never.insert(address_bits(gateway), address_bits(gateway));
         }
         never
     }
 
     /// The first and the last address that a host may have.
-    fn usable(&self) -> (u128, u128) {
-        let (first, last) = (number(self.network.network()), number(self.network.broadcast()));
+    fn host_range(&self) -> (u128, u128) {
+        let (first, last) = (address_bits(self.network.network()), address_bits(self.network.broadcast()));
         match self.network {
             // RFC 3021: both addresses of a /31 are hosts'.
             IpNetwork::V4(v4) if v4.prefix() >= 31 => (first, last),
@@ -143,10 +148,10 @@ impl Pool {
         }
     }
 
-    fn address(&self, number: u128) -> IpAddr {
+    fn address(&self, bits: u128) -> IpAddr {
         match self.network {
-            IpNetwork::V4(_) => IpAddr::V4(Ipv4Addr::from_bits(u32::try_from(number).unwrap_or(u32::MAX))),
-            IpNetwork::V6(_) => IpAddr::V6(Ipv6Addr::from_bits(number)),
+            IpNetwork::V4(_) => IpAddr::V4(Ipv4Addr::from_bits(u32::try_from(bits).unwrap_or(u32::MAX))),
+            IpNetwork::V6(_) => IpAddr::V6(Ipv6Addr::from_bits(bits)),
         }
     }
 
@@ -157,45 +162,45 @@ impl Pool {
         now: HybridTime,
         seq: u64,
     ) -> Result<IpAddr, IpamError> {
-        self.end_quarantines(now);
-        let at = match wanted {
-            Some(address) => self.wanted(address)?,
+        self.expire_quarantines(now);
+        let bits = match wanted {
+            Some(address) => self.check_requested(address)?,
             None => {
-                let (first, last) = self.usable();
+                let (first, last) = self.host_range();
                 self.used.lowest_free(first, last).ok_or_else(|| self.exhausted(now))?
             }
         };
         // Who asks for an address by name may have it out of quarantine.
-        self.leave_quarantine(at);
-        self.used.insert(at, at);
-        self.leases.insert(at, Lease { holder, since: now });
-        self.holders.insert((holder, at));
+        self.leave_quarantine(bits);
+        self.used.insert(bits, bits);
+        self.leases.insert(bits, Lease { holder, since: now });
+        self.holders.insert((holder, bits));
         (self.changed, self.changed_seq) = (now, seq);
-        Ok(self.address(at))
+        Ok(self.address(bits))
     }
 
-    fn wanted(&self, address: IpAddr) -> Result<u128, IpamError> {
-        let not = |why: String| Err(IpamError::NotForLease { address, why });
-        let at = number(address);
-        let (first, last) = self.usable();
+    fn check_requested(&self, address: IpAddr) -> Result<u128, IpamError> {
+        let not_leasable = |reason: String| Err(IpamError::NotLeasable { address, reason });
+        let bits = address_bits(address);
+        let (first, last) = self.host_range();
         if !self.network.contains(address) {
-            return not(format!("it is not in {} of the pool '{}'", self.network, self.name));
+            return not_leasable(format!("it is not in {} of the pool '{}'", self.network, self.name));
         }
-        if let Some(lease) = self.leases.get(&at) {
-            return Err(IpamError::Taken { address, pool: self.name.clone(), holder: lease.holder });
+        if let Some(lease) = self.leases.get(&bits) {
+            return Err(IpamError::AlreadyLeased { address, pool: self.name.clone(), holder: lease.holder });
         }
-        if at < first || at > last {
-            return not(format!("it is the network's own in {}", self.network));
+        if bits < first || bits > last {
+            return not_leasable(format!("it is the network's own in {}", self.network));
         }
-        if self.used.contains(at) && !self.quarantine.contains_key(&at) {
-            return not(format!("it is reserved in the pool '{}'", self.name));
+        if self.used.contains(bits) && !self.quarantine.contains_key(&bits) {
+            return not_leasable(format!("it is reserved in the pool '{}'", self.name));
         }
-        Ok(at)
+        Ok(bits)
     }
 
     fn exhausted(&self, now: HybridTime) -> IpamError {
         let next = self.quarantine_ends.get_min().map(|(end_ms, _)| end_ms.saturating_sub(now.millis()));
-        IpamError::Exhausted { pool: self.name.clone(), size: self.size(), until: until(next) }
+        IpamError::Exhausted { pool: self.name.clone(), size: self.size(), next_available: next_available_suffix(next) }
     }
 
     pub(super) fn change_settings(&mut self, changes: PoolSettings, now: HybridTime, seq: u64) -> bool {
@@ -224,49 +229,50 @@ impl Pool {
     pub(super) fn release_holder(&mut self, holder: u64, now: HybridTime, seq: u64) {
         let held: Vec<_> = self.holders.range((holder, 0)..=(holder, u128::MAX)).copied().collect();
         let end_ms = now.millis() + QUARANTINE_MS;
-        for (holder, at) in held {
-            self.holders.remove(&(holder, at));
-            self.leases.remove(&at);
-            if planted(Mutant::Quarantine) {
-                self.used.remove(at);
+        for (holder, bits) in held {
+            self.holders.remove(&(holder, bits));
+            self.leases.remove(&bits);
+            if injected(Mutant::Quarantine) {
+                self.used.remove(bits);
                 continue;
             }
-            self.quarantine.insert(at, end_ms);
-            self.quarantine_ends.insert((end_ms, at));
+            self.quarantine.insert(bits, end_ms);
+            self.quarantine_ends.insert((end_ms, bits));
             (self.changed, self.changed_seq) = (now, seq);
         }
-        self.end_quarantines(now);
+        self.expire_quarantines(now);
     }
 
-    fn end_quarantines(&mut self, now: HybridTime) {
-        while let Some((end_ms, at)) = self.quarantine_ends.get_min().copied().filter(|(end, _)| *end <= now.millis()) {
-            self.quarantine_ends.remove(&(end_ms, at));
-            self.quarantine.remove(&at);
-            self.used.remove(at);
+    fn expire_quarantines(&mut self, now: HybridTime) {
+        while let Some((end_ms, bits)) = self.quarantine_ends.get_min().copied().filter(|(end, _)| *end <= now.millis())
+        {
+            self.quarantine_ends.remove(&(end_ms, bits));
+            self.quarantine.remove(&bits);
+            self.used.remove(bits);
         }
     }
 
     /// What is in quarantine, and until when, in milliseconds.
     pub(super) fn quarantine(&self) -> impl Iterator<Item = (IpAddr, u64)> {
-        self.quarantine.iter().map(|(at, end_ms)| (self.address(*at), *end_ms))
+        self.quarantine.iter().map(|(bits, end_ms)| (self.address(*bits), *end_ms))
     }
 
     /// Takes into quarantine what of these it could lease.
-    pub(super) fn keep_back(&mut self, addresses: impl Iterator<Item = (IpAddr, u64)>) {
-        let (first, last) = self.usable();
+    pub(super) fn inherit_quarantine(&mut self, addresses: impl Iterator<Item = (IpAddr, u64)>) {
+        let (first, last) = self.host_range();
         for (address, end_ms) in addresses.filter(|(address, _)| self.network.contains(*address)).collect::<Vec<_>>() {
-            let at = number(address);
-            if (first..=last).contains(&at) && !self.used.contains(at) {
-                self.used.insert(at, at);
-                self.quarantine.insert(at, end_ms);
-                self.quarantine_ends.insert((end_ms, at));
+            let bits = address_bits(address);
+            if (first..=last).contains(&bits) && !self.used.contains(bits) {
+                self.used.insert(bits, bits);
+                self.quarantine.insert(bits, end_ms);
+                self.quarantine_ends.insert((end_ms, bits));
             }
         }
     }
 
-    fn leave_quarantine(&mut self, at: u128) {
-        if let Some(end_ms) = self.quarantine.remove(&at) {
-            self.quarantine_ends.remove(&(end_ms, at));
+    fn leave_quarantine(&mut self, bits: u128) {
+        if let Some(end_ms) = self.quarantine.remove(&bits) {
+            self.quarantine_ends.remove(&(end_ms, bits));
         }
     }
 
@@ -297,7 +303,7 @@ impl Pool {
 
     /// The leases, by address.
     pub fn leases(&self) -> impl ExactSizeIterator<Item = (IpAddr, &Lease)> {
-        self.leases.iter().map(|(at, lease)| (self.address(*at), lease))
+        self.leases.iter().map(|(bits, lease)| (self.address(*bits), lease))
     }
 
     /// Addresses in quarantine.
@@ -307,7 +313,7 @@ impl Pool {
 
     /// How many addresses hosts could have if nothing were reserved.
     pub fn size(&self) -> u128 {
-        let (first, last) = self.usable();
+        let (first, last) = self.host_range();
         (last - first).saturating_add(1)
     }
 
@@ -328,31 +334,31 @@ impl Pool {
     }
 
     pub(super) fn check(&self) -> Result<(), String> {
-        let wrong = |what: &str| Err(format!("pool {}: {what}", self.name));
+        let violation = |description: &str| Err(format!("pool {}: {description}", self.name));
         if self.leases.len() != self.holders.len() || self.quarantine.len() != self.quarantine_ends.len() {
-            return wrong("an index does not match");
+            return violation("an index does not match");
         }
-        let (first, last) = self.usable();
-        for (at, lease) in &self.leases {
-            if *at < first || *at > last || !self.used.contains(*at) || self.quarantine.contains_key(at) {
-                return wrong(&format!("{} should not be leased", self.address(*at)));
+        let (first, last) = self.host_range();
+        for (bits, lease) in &self.leases {
+            if *bits < first || *bits > last || !self.used.contains(*bits) || self.quarantine.contains_key(bits) {
+                return violation(&format!("{} should not be leased", self.address(*bits)));
             }
-            if !self.holders.contains(&(lease.holder, *at)) {
-                return wrong(&format!("the lease of {} is in no index", self.address(*at)));
+            if !self.holders.contains(&(lease.holder, *bits)) {
+                return violation(&format!("the lease of {} is in no index", self.address(*bits)));
             }
         }
-        for (at, end_ms) in &self.quarantine {
-            if !self.used.contains(*at) || !self.quarantine_ends.contains(&(*end_ms, *at)) {
-                return wrong(&format!("{} is in quarantine by halves", self.address(*at)));
+        for (bits, end_ms) in &self.quarantine {
+            if !self.used.contains(*bits) || !self.quarantine_ends.contains(&(*end_ms, *bits)) {
+                return violation(&format!("{} is in quarantine by halves", self.address(*bits)));
             }
         }
         let never = self.never_leased();
-        if self.leases.keys().chain(self.quarantine.keys()).any(|at| never.contains(*at)) {
-            return wrong("what is reserved was leased");
+        if self.leases.keys().chain(self.quarantine.keys()).any(|bits| never.contains(*bits)) {
+            return violation("what is reserved was leased");
         }
         // With what was looked at above: nothing is used that is not one of the three.
         if self.used.count() != never.count() + self.leases.len() as u128 + self.quarantine.len() as u128 {
-            return wrong("an address is lost: neither free nor leased nor in quarantine nor reserved");
+            return violation("an address is lost: neither free nor leased nor in quarantine nor reserved");
         }
         Ok(())
     }

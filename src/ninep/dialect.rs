@@ -30,9 +30,9 @@ impl Dialect {
     ///
     /// version(5): what follows a period is a variant, which may be answered with the protocol without it, and 9Pnnnn may be
     /// answered with any number that is not larger. lib9p answers so too, and Linux's client and 9pserve go on in 9P2000 then.
-    pub fn agreed(version: &str) -> Option<Dialect> {
-        if let Some(spoken) = Dialect::ALL.into_iter().find(|dialect| dialect.name() == version) {
-            return Some(spoken);
+    pub fn negotiate(version: &str) -> Option<Dialect> {
+        if let Some(exact) = Dialect::ALL.into_iter().find(|dialect| dialect.name() == version) {
+            return Some(exact);
         }
         let (protocol, _variant) = version.split_once('.').unwrap_or((version, ""));
         let year = protocol.strip_prefix("9P").filter(|digits| digits.len() == 4)?;
@@ -49,7 +49,7 @@ impl fmt::Display for Dialect {
 
 /// In which dialects a message exists.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Spoken {
+pub(super) enum DialectSet {
     /// In every one.
     Everywhere,
     /// In 9P2000.L alone.
@@ -58,12 +58,12 @@ pub(super) enum Spoken {
     NotInL,
 }
 
-impl Spoken {
+impl DialectSet {
     pub(super) const fn includes(self, dialect: Dialect) -> bool {
         match self {
-            Spoken::Everywhere => true,
-            Spoken::InL => matches!(dialect, Dialect::L),
-            Spoken::NotInL => !matches!(dialect, Dialect::L),
+            DialectSet::Everywhere => true,
+            DialectSet::InL => matches!(dialect, Dialect::L),
+            DialectSet::NotInL => !matches!(dialect, Dialect::L),
         }
     }
 }
@@ -73,8 +73,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_agreed_on() {
-        for (version, agreed) in [
+    fn version_negotiation_picks_the_dialect() {
+        for (version, expected) in [
             ("9P2000", Some(Dialect::Plain)),
             ("9P2000.u", Some(Dialect::U)),
             ("9P2000.L", Some(Dialect::L)),
@@ -94,7 +94,7 @@ mod tests {
             ("", None),
             ("unknown", None),
         ] {
-            assert_eq!(Dialect::agreed(version), agreed, "{version}");
+            assert_eq!(Dialect::negotiate(version), expected, "{version}");
         }
     }
 }

@@ -237,7 +237,7 @@ impl Field<'_> for Qid {
 }
 
 /// Names and qids are the same in every dialect.
-const ANY: Dialect = Dialect::Plain;
+const ANY_DIALECT: Dialect = Dialect::Plain;
 
 /// The names of a Twalk or the qids of an Rwalk: at most 16, checked when it was decoded, decoded again as it is read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -258,7 +258,7 @@ impl<'a, T: Field<'a>> List<'a, T> {
             return Err(Malformed::TooManyNames(items.len()));
         }
         scratch.clear();
-        items.iter().try_for_each(|item| item.put(ANY, scratch))?;
+        items.iter().try_for_each(|item| item.put(ANY_DIALECT, scratch))?;
         Ok(List { count, raw: scratch, of: PhantomData })
     }
 
@@ -275,7 +275,7 @@ impl<'a, T: Field<'a>> List<'a, T> {
     /// They, in order.
     pub fn iter(&self) -> impl Iterator<Item = T> + use<'a, T> {
         let mut cursor = Cursor::new(self.raw);
-        (0..self.count).map_while(move |_| T::get(ANY, &mut cursor).ok())
+        (0..self.count).map_while(move |_| T::get(ANY_DIALECT, &mut cursor).ok())
     }
 }
 

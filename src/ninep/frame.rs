@@ -1,5 +1,5 @@
-//! Messages in a stream of bytes. [`Input`] gathers what arrives until messages are whole and shows them where they lie;
-//! [`Output`] gathers what is to be sent, large data without a copy, and sends it with as few system calls as it can.
+//! Messages in a stream of bytes. [`FrameReader`] gathers what arrives until messages are whole and shows them where they lie;
+//! [`FrameWriter`] gathers what is to be sent, large data without a copy, and sends it with as few system calls as it can.
 
 use super::dialect::Dialect;
 use super::field::Malformed;
@@ -15,22 +15,22 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite};
 /// has arrived, never by what a message says of itself.
 const READ_BYTES_MIN: usize = 8 * 1024;
 /// A buffer that had to hold more than this is given back when it is empty, in bytes.
-const KEPT_BYTES_MAX: usize = 256 * 1024;
+const RETAINED_BYTES_MAX: usize = 256 * 1024;
 /// Data at least this long is sent from where it lies instead of being copied behind its header, in bytes.
-const UNCOPIED_BYTES_MIN: usize = 4 * 1024;
+const ZERO_COPY_BYTES_MIN: usize = 4 * 1024;
 /// The most pieces in one writev(2): beyond a few dozen there is nothing to be won.
-const PIECES_MAX: usize = 32;
+const IO_SLICES_MAX: usize = 32;
 
 /// Received bytes, of which the front may be whole messages.
 #[derive(Debug, Default)]
-pub struct Input {
+pub struct FrameReader {
     buffer: BytesMut,
-    /// It has held more than [`KEPT_BYTES_MAX`].
+    /// It has held more than [`RETAINED_BYTES_MAX`].
     grown: bool,
 }
 
-impl Input {
-    /// The next message if it is whole: its header and what follows it. It stays until [`Input::consume`].
+impl FrameReader {
+    /// The next message if it is whole: its header and what follows it. It stays until [`FrameReader::consume`].
     ///
     /// # Errors
     /// [`Malformed::Size`]: the stream can't be understood any further. It is seen as soon as the size is here.
@@ -66,26 +66,26 @@ impl Input {
         }
         // `read_buf` keeps nothing between two polls, so that it can be made anew for each.
         let count = ready!(pin!(stream.read_buf(&mut self.buffer)).poll(context))?;
-        self.grown |= self.buffer.len() > KEPT_BYTES_MAX;
+        self.grown |= self.buffer.len() > RETAINED_BYTES_MAX;
         Poll::Ready(Ok(count))
     }
 }
 
 /// What is to be sent.
 #[derive(Debug, Default)]
-pub struct Output {
+pub struct FrameWriter {
     /// Pieces before the tail, none of them empty.
-    pieces: VecDeque<Bytes>,
+    chunks: VecDeque<Bytes>,
     /// Small messages, one behind the other.
     tail: BytesMut,
     /// The bytes of `pieces`.
-    length: usize,
+    chunk_bytes: usize,
 }
 
-impl Output {
+impl FrameWriter {
     /// How many bytes wait.
     pub fn len(&self) -> usize {
-        self.length + self.tail.len()
+        self.chunk_bytes + self.tail.len()
     }
 
     /// Nothing waits?
@@ -115,12 +115,12 @@ impl Output {
     /// [`Malformed::TooLong`]
     pub fn data(&mut self, kind: u8, tag: u16, data: Bytes) -> Result<(), Malformed> {
         append_data_header(kind, tag, data.len(), &mut self.tail)?;
-        if data.len() < UNCOPIED_BYTES_MIN {
+        if data.len() < ZERO_COPY_BYTES_MIN {
             self.tail.extend_from_slice(&data);
         } else {
             let before = self.tail.split().freeze();
-            self.length += before.len() + data.len();
-            self.pieces.extend([before, data]);
+            self.chunk_bytes += before.len() + data.len();
+            self.chunks.extend([before, data]);
         }
         Ok(())
     }
@@ -131,12 +131,12 @@ impl Output {
         stream: &mut (impl AsyncWrite + Unpin),
         context: &mut Context<'_>,
     ) -> Poll<io::Result<usize>> {
-        let sent = if self.pieces.is_empty() {
+        let sent = if self.chunks.is_empty() {
             ready!(Pin::new(stream).poll_write(context, &self.tail))?
         } else {
-            let mut slices = [IoSlice::new(&[]); PIECES_MAX];
-            let waiting = self.pieces.iter().map(Bytes::as_ref).chain([self.tail.as_ref()]);
-            let count = slices.iter_mut().zip(waiting).map(|(slice, piece)| *slice = IoSlice::new(piece)).count();
+            let mut slices = [IoSlice::new(&[]); IO_SLICES_MAX];
+            let waiting = self.chunks.iter().map(Bytes::as_ref).chain([self.tail.as_ref()]);
+            let count = slices.iter_mut().zip(waiting).map(|(slice, chunk)| *slice = IoSlice::new(chunk)).count();
             ready!(Pin::new(stream).poll_write_vectored(context, slices.get(..count).unwrap_or_default()))?
         };
         if sent == 0 {
@@ -159,18 +159,18 @@ impl Output {
     }
 
     fn advance(&mut self, mut sent: usize) {
-        while let Some(piece) = self.pieces.front_mut() {
-            let taken = sent.min(piece.len());
-            piece.advance(taken);
-            self.length -= taken;
-            sent -= taken;
-            if !piece.is_empty() {
+        while let Some(chunk) = self.chunks.front_mut() {
+            let consumed = sent.min(chunk.len());
+            chunk.advance(consumed);
+            self.chunk_bytes -= consumed;
+            sent -= consumed;
+            if !chunk.is_empty() {
                 return;
             }
-            self.pieces.pop_front();
+            self.chunks.pop_front();
         }
         self.tail.advance(sent.min(self.tail.len()));
-        if self.tail.is_empty() && self.tail.capacity() > KEPT_BYTES_MAX {
+        if self.tail.is_empty() && self.tail.capacity() > RETAINED_BYTES_MAX {
             self.tail = BytesMut::new();
         }
     }
@@ -183,12 +183,12 @@ mod tests {
     use tokio::io::BufWriter;
 
     #[tokio::test]
-    async fn what_a_layer_below_holds_back_is_sent_too() {
+    async fn send_all_flushes_a_buffering_stream() {
         let (ours, mut theirs) = tokio::io::duplex(64 * 1024);
         // As TLS does, it takes more than it sends.
         let mut stream = BufWriter::new(ours);
-        let mut output = Output::default();
-        let data = Bytes::from(vec![7; UNCOPIED_BYTES_MIN]);
+        let mut output = FrameWriter::default();
+        let data = Bytes::from(vec![7; ZERO_COPY_BYTES_MIN]);
         output.data(117, 1, data).unwrap();
         let length = output.len();
         poll_fn(|context| output.poll_send_all(&mut stream, context)).await.unwrap();

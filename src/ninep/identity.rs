@@ -1,7 +1,7 @@
 //! An identity: who one is to others, in one PEM file with a private key, its certificate, and the authority's certificates.
 
-use super::tls::cert_info::{Holder, Purpose};
-use super::tls::revoked_nodes::Removed;
+use super::tls::cert_info::{CertInfo, CertPurpose};
+use super::tls::revoked_nodes::RevokedNodes;
 use crate::util::clock::system_millis;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
@@ -34,47 +34,47 @@ pub enum IdentityError {
         "the identity {} has mode {mode:04o}, so that others can read its private key; chmod 600 it, or, if others may \
          have seen it, have it revoked and issue a new one", .path.display()
     )]
-    Open {
+    InsecureMode {
         /// The file.
         path: PathBuf,
         /// Its permission bits.
         mode: u32,
     },
     /// Something is missing in it, or it is none.
-    #[error("the identity {} is invalid: {why}", .path.display())]
+    #[error("the identity {} is invalid: {reason}", .path.display())]
     Invalid {
         /// The file.
         path: PathBuf,
         /// What is wrong.
-        why: String,
+        reason: String,
     },
 }
 
 /// Who one is.
 pub struct Identity {
     path: PathBuf,
-    holder: Holder,
+    cert_info: CertInfo,
     chain: Vec<CertificateDer<'static>>,
     authorities: Vec<CertificateDer<'static>>,
     key: PrivateKeyDer<'static>,
-    removed: Removed,
+    revoked_nodes: RevokedNodes,
 }
 
 impl std::fmt::Debug for Identity {
     /// Without the key.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Identity").field("path", &self.path).field("holder", &self.holder).finish_non_exhaustive()
+        f.debug_struct("Identity").field("path", &self.path).field("holder", &self.cert_info).finish_non_exhaustive()
     }
 }
 
 impl Identity {
     /// The file of a user's identity: what BLIXARD_IDENTITY names, else `blixard/identity.pem` in the user's folder of
     /// configurations.
-    pub fn usual_path() -> PathBuf {
+    pub fn default_path() -> PathBuf {
         let variable = |name: &str| std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
         let home = || variable("HOME").unwrap_or_else(|| PathBuf::from("/")).join(".config");
-        let configurations = || variable("XDG_CONFIG_HOME").unwrap_or_else(home);
-        variable("BLIXARD_IDENTITY").unwrap_or_else(|| configurations().join("blixard/identity.pem"))
+        let config_dir = || variable("XDG_CONFIG_HOME").unwrap_or_else(home);
+        variable("BLIXARD_IDENTITY").unwrap_or_else(|| config_dir().join("blixard/identity.pem"))
     }
 
     /// Reads the file.
@@ -94,7 +94,7 @@ impl Identity {
         let file = File::open(path).map_err(unreadable)?;
         let mode = file.metadata().map_err(unreadable)?.mode() & 0o7777;
         if mode & OTHERS_MODE != 0 {
-            return Err(IdentityError::Open { path: path.to_owned(), mode });
+            return Err(IdentityError::InsecureMode { path: path.to_owned(), mode });
         }
         let mut text = Vec::new();
         file.take(FILE_BYTES_MAX).read_to_end(&mut text).map_err(unreadable)?;
@@ -102,46 +102,54 @@ impl Identity {
     }
 
     fn parse(path: &Path, text: &[u8]) -> Result<Identity, IdentityError> {
-        let invalid = |why: String| IdentityError::Invalid { path: path.to_owned(), why };
-        let parts = "a private key, its certificate, and the authority's certificate are needed, in PEM";
-        let key =
-            PrivateKeyDer::from_pem_slice(text).map_err(|_| invalid(format!("it has no private key; {parts}")))?;
+        let invalid = |reason: String| IdentityError::Invalid { path: path.to_owned(), reason };
+        let requirement = "a private key, its certificate, and the authority's certificate are needed, in PEM";
+        let key = PrivateKeyDer::from_pem_slice(text)
+            .map_err(|_| invalid(format!("it has no private key; {requirement}")))?;
         let certificates: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(text).collect();
-        let certificates = certificates.map_err(|error| invalid(format!("it is no PEM: {error}; {parts}")))?;
-        let (own, authorities) = match certificates.split_first() {
-            None => return Err(invalid(format!("it has no certificate; {parts}"))),
-            Some((_, [])) => return Err(invalid(format!("it has only one certificate; {parts}"))),
-            Some((own, authorities)) => (own.clone(), authorities.to_vec()),
+        let certificates = certificates.map_err(|error| invalid(format!("it is no PEM: {error}; {requirement}")))?;
+        let (leaf, authorities) = match certificates.split_first() {
+            None => return Err(invalid(format!("it has no certificate; {requirement}"))),
+            Some((_, [])) => return Err(invalid(format!("it has only one certificate; {requirement}"))),
+            Some((leaf, authorities)) => (leaf.clone(), authorities.to_vec()),
         };
-        let holder = Holder::of(&own).map_err(|why| invalid(format!("its certificate is not right: {why}")))?;
+        let cert_info =
+            CertInfo::from_der(&leaf).map_err(|reason| invalid(format!("its certificate is not right: {reason}")))?;
         let now_ms = system_millis().map_err(|error| invalid(format!("whether it is valid can't be told: {error}")))?;
-        holder.check_time(now_ms).map_err(|why| {
-            invalid(format!("its certificate, of '{}', is out of date: {why}; issue a new one", holder.name))
+        cert_info.check_time(now_ms).map_err(|reason| {
+            invalid(format!("its certificate, of '{}', is out of date: {reason}; issue a new one", cert_info.name))
         })?;
-        Ok(Identity { path: path.to_owned(), holder, chain: vec![own], authorities, key, removed: Removed::default() })
+        Ok(Identity {
+            path: path.to_owned(),
+            cert_info,
+            chain: vec![leaf],
+            authorities,
+            key,
+            revoked_nodes: RevokedNodes::default(),
+        })
     }
 
     /// The same, which takes none of these for a server, whatever host its certificate names.
-    pub fn refusing(self, removed: Removed) -> Identity {
-        Identity { removed, ..self }
+    pub fn with_revoked_nodes(self, revoked_nodes: RevokedNodes) -> Identity {
+        Identity { revoked_nodes, ..self }
     }
 
     /// Whom it refuses.
-    pub fn removed(&self) -> &Removed {
-        &self.removed
+    pub fn revoked_nodes(&self) -> &RevokedNodes {
+        &self.revoked_nodes
     }
 
     /// Whose it is.
-    pub fn holder(&self) -> &Holder {
-        &self.holder
+    pub fn cert_info(&self) -> &CertInfo {
+        &self.cert_info
     }
 
     /// Is it for this?
     ///
     /// # Errors
     /// It is for something else.
-    pub fn check_purpose(&self, wanted: Purpose) -> Result<(), IdentityError> {
-        self.holder.check_purpose(wanted).map_err(|why| self.unusable(&why))
+    pub fn check_purpose(&self, wanted: CertPurpose) -> Result<(), IdentityError> {
+        self.cert_info.check_purpose(wanted).map_err(|reason| self.unusable(&reason))
     }
 
     /// Its certificate.
@@ -160,7 +168,7 @@ impl Identity {
     }
 
     /// The error of an identity that is none for this use.
-    pub(super) fn unusable(&self, why: &dyn Display) -> IdentityError {
-        IdentityError::Invalid { path: self.path.clone(), why: why.to_string() }
+    pub(super) fn unusable(&self, reason: &dyn Display) -> IdentityError {
+        IdentityError::Invalid { path: self.path.clone(), reason: reason.to_string() }
     }
 }

@@ -34,7 +34,7 @@ pub mod getattr {
     /// know it leaves it out of the answer.
     pub const STREAM: u64 = 1 << 62;
     /// Asks, and in the answer says, that in its directory the file's name never means another file. Our own bit, too.
-    pub const LASTING: u64 = 1 << 63;
+    pub const STABLE_NAME: u64 = 1 << 63;
 }
 
 /// Bits of Tsetattr's `valid`.

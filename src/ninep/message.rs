@@ -1,10 +1,10 @@
 //! The messages of 9P: one table of requests, one of replies. A row is a number, the dialects that have the message, a name
 //! and the fields in the order of the wire; encoding and decoding follow from it.
 
-use super::dialect::{Dialect, Spoken};
+use super::dialect::{Dialect, DialectSet};
 use super::field::{Cursor, Data, Extended, Field, List, Malformed, NumericId, Qid, Tail};
 use super::print::Show;
-use super::stat::Counted;
+use super::stat::CountedStat;
 use bytes::{BufMut, BytesMut};
 use std::fmt::{self, Formatter};
 
@@ -44,11 +44,11 @@ fn append(
     into.put_u32_le(0);
     into.put_u8(kind);
     into.put_u16_le(tag);
-    let done = fields(into).and_then(|()| {
+    let encoded_size = fields(into).and_then(|()| {
         let length = into.len().saturating_sub(start);
         u32::try_from(length).map_err(|_| Malformed::TooLong(length))
     });
-    match (done, into.get_mut(start..).and_then(|message| message.first_chunk_mut::<4>())) {
+    match (encoded_size, into.get_mut(start..).and_then(|message| message.first_chunk_mut::<4>())) {
         (Ok(size), Some(field)) => {
             *field = size.to_le_bytes();
             Ok(())
@@ -91,7 +91,7 @@ macro_rules! messages {
                 #[allow(unused_mut, reason = "a message without fields takes nothing")]
                 let mut cursor = Cursor::new(body);
                 let message = match kind {
-                    $( $number if Spoken::$spoken.includes(dialect) => {
+                    $( $number if DialectSet::$spoken.includes(dialect) => {
                         $table::$name { $($field: <$type as Field>::get(dialect, &mut cursor)?),* }
                     } )*
                     _ => return Err(Malformed::UnknownType { kind, dialect }),
@@ -121,7 +121,7 @@ macro_rules! messages {
             /// Does the dialect have it?
             pub fn is_in(&self, dialect: Dialect) -> bool {
                 match self {
-                    $( $table::$name { .. } => Spoken::$spoken.includes(dialect), )*
+                    $( $table::$name { .. } => DialectSet::$spoken.includes(dialect), )*
                 }
             }
 
@@ -222,7 +222,7 @@ messages! {
         /// What kind of file it is, how long, whose.
         124 NotInL Stat { fid: u32 }
         /// Changes some of that.
-        126 NotInL Wstat { fid: u32, stat: Counted<'a> }
+        126 NotInL Wstat { fid: u32, stat: CountedStat<'a> }
     }
 }
 
@@ -296,7 +296,7 @@ messages! {
         /// To Tremove.
         123 Everywhere Remove { }
         /// To Tstat.
-        125 NotInL Stat { stat: Counted<'a> }
+        125 NotInL Stat { stat: CountedStat<'a> }
         /// To Twstat.
         127 NotInL Wstat { }
     }

@@ -11,10 +11,10 @@ use tokio::time::timeout;
 const KEEPALIVE: (Duration, u32, Duration) = (Duration::from_secs(30), 3, Duration::from_secs(10));
 
 /// While something that was sent is not acknowledged nobody is asked for a sign of life: after so long the connection is over, in milliseconds.
-const UNANSWERED_MS_MAX: u32 = 60_000;
+const USER_TIMEOUT_MS: u32 = 60_000;
 
 /// How long one address of a host may take to answer when it has others: a line that is down swallows what is sent to it.
-const ADDRESS_WITHIN: Duration = Duration::from_secs(2);
+const PER_ADDRESS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Connects to the first address of a host that answers. The last one has all the time that the caller has.
 ///
@@ -22,21 +22,21 @@ const ADDRESS_WITHIN: Duration = Duration::from_secs(2);
 /// None does: what the last one said.
 pub async fn connect(host: &str, port: u16) -> io::Result<TcpStream> {
     let mut addresses = tokio::net::lookup_host((host, port)).await?.peekable();
-    let mut last = io::Error::new(io::ErrorKind::NotFound, "its name has no address");
+    let mut last_error = io::Error::new(io::ErrorKind::NotFound, "its name has no address");
     while let Some(address) = addresses.next() {
         let connecting = TcpStream::connect(address);
         let connected = match addresses.peek() {
             Some(_) => {
-                timeout(ADDRESS_WITHIN, connecting).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
+                timeout(PER_ADDRESS_TIMEOUT, connecting).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
             }
             None => connecting.await,
         };
         match connected {
             Ok(stream) => return Ok(stream),
-            Err(error) => last = error,
+            Err(error) => last_error = error,
         }
     }
-    Err(last)
+    Err(last_error)
 }
 
 /// What is sent goes at once: it was gathered before, and there is nothing for Nagle's algorithm to wait for. And the other end is asked whether
@@ -44,13 +44,13 @@ pub async fn connect(host: &str, port: u16) -> io::Result<TcpStream> {
 ///
 /// # Errors
 /// The kernel does not do that.
-pub fn tend(stream: &TcpStream) -> io::Result<()> {
+pub fn configure(stream: &TcpStream) -> io::Result<()> {
     stream.set_nodelay(true)?;
-    let (after, times, every) = KEEPALIVE;
+    let (idle, probes, interval) = KEEPALIVE;
     sockopt::set_socket_keepalive(stream, true)?;
-    sockopt::set_tcp_keepidle(stream, after)?;
-    sockopt::set_tcp_keepcnt(stream, times)?;
-    sockopt::set_tcp_keepintvl(stream, every)?;
-    sockopt::set_tcp_user_timeout(stream, UNANSWERED_MS_MAX)?;
+    sockopt::set_tcp_keepidle(stream, idle)?;
+    sockopt::set_tcp_keepcnt(stream, probes)?;
+    sockopt::set_tcp_keepintvl(stream, interval)?;
+    sockopt::set_tcp_user_timeout(stream, USER_TIMEOUT_MS)?;
     Ok(())
 }

@@ -46,7 +46,7 @@ pub mod open {
 
 /// The bytes of a record besides those of its strings, its own size field among them: in 9P2000, and more of them in .u.
 const FIXED_BYTES: usize = 2 + 2 + 4 + 13 + 4 + 4 + 4 + 8 + 4 * 2;
-const FIXED_BYTES_MORE: usize = 2 + 3 * 4;
+const FIXED_BYTES_DOTU: usize = 2 + 3 * 4;
 
 /// A file's attributes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -105,16 +105,16 @@ impl Stat<'_> {
 
     /// How many bytes the record takes.
     pub fn size(&self, dialect: Dialect) -> usize {
-        let more = if dialect == Dialect::Plain { 0 } else { FIXED_BYTES_MORE + self.extension.0.len() };
-        FIXED_BYTES + self.name.len() + self.uid.len() + self.gid.len() + self.muid.len() + more
+        let dotu_bytes = if dialect == Dialect::Plain { 0 } else { FIXED_BYTES_DOTU + self.extension.0.len() };
+        FIXED_BYTES + self.name.len() + self.uid.len() + self.gid.len() + self.muid.len() + dotu_bytes
     }
 }
 
 impl<'a> Field<'a> for Stat<'a> {
     fn get(dialect: Dialect, from: &mut Cursor<'a>) -> Result<Self, Malformed> {
         let size = u16::get(dialect, from)?;
-        let mut inside = Cursor::new(from.take(size.into())?);
-        let from = &mut inside;
+        let mut record = Cursor::new(from.take(size.into())?);
+        let from = &mut record;
         let stat = Stat {
             kind: Field::get(dialect, from)?,
             dev: Field::get(dialect, from)?,
@@ -132,7 +132,7 @@ impl<'a> Field<'a> for Stat<'a> {
             n_gid: Field::get(dialect, from)?,
             n_muid: Field::get(dialect, from)?,
         };
-        inside.finish()?;
+        record.finish()?;
         Ok(stat)
     }
 
@@ -159,15 +159,15 @@ impl<'a> Field<'a> for Stat<'a> {
 
 /// A record with one more count before it, as Rstat and Twstat have it ("to simplify conversion", stat(5) says).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Counted<'a>(pub Stat<'a>);
+pub struct CountedStat<'a>(pub Stat<'a>);
 
-impl<'a> Field<'a> for Counted<'a> {
+impl<'a> Field<'a> for CountedStat<'a> {
     fn get(dialect: Dialect, from: &mut Cursor<'a>) -> Result<Self, Malformed> {
         let count = u16::get(dialect, from)?;
-        let mut inside = Cursor::new(from.take(count.into())?);
-        let stat = Stat::get(dialect, &mut inside)?;
-        inside.finish()?;
-        Ok(Counted(stat))
+        let mut record = Cursor::new(from.take(count.into())?);
+        let stat = Stat::get(dialect, &mut record)?;
+        record.finish()?;
+        Ok(CountedStat(stat))
     }
 
     fn put(&self, dialect: Dialect, into: &mut BytesMut) -> Result<(), Malformed> {

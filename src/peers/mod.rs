@@ -15,10 +15,10 @@ use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
 /// How long a connection to another node may take, the handshake included.
-pub const CONNECT_WITHIN: Duration = Duration::from_secs(5);
+pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the other side of a connection may leave what was sent unacknowledged (TCP_USER_TIMEOUT): a node that is cut off is not
 /// waited for longer.
-pub const SILENT_WITHIN: Duration = Duration::from_secs(5);
+pub const UNACKED_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// What a connection between nodes is for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -28,30 +28,30 @@ pub enum Service {
     /// What members of Raft say to each other.
     Raft,
     /// Questions of a member to the one that leads the log, one after the other.
-    Lead,
+    Leader,
     /// One question of a member, one answer: see [`ask`].
-    Ask,
+    Rpc,
     /// The same of a machine that is not in yet, and so has no certificate.
     Join,
 }
 
 impl Service {
     /// All of them.
-    pub const ALL: [Service; 5] = [Service::Ninep, Service::Raft, Service::Lead, Service::Ask, Service::Join];
+    pub const ALL: [Service; 5] = [Service::Ninep, Service::Raft, Service::Leader, Service::Rpc, Service::Join];
 
     /// Its name in ALPN.
     pub fn protocol(self) -> &'static [u8] {
         match self {
             Service::Ninep => b"9p",
             Service::Raft => b"blixard-raft3",
-            Service::Lead => b"blixard-lead",
-            Service::Ask => b"blixard-ask",
+            Service::Leader => b"blixard-lead",
+            Service::Rpc => b"blixard-ask",
             Service::Join => b"blixard-join",
         }
     }
 
     /// Which one a protocol is; none is 9P.
-    pub fn of(protocol: Option<&[u8]>) -> Option<Service> {
+    pub fn from_alpn(protocol: Option<&[u8]>) -> Option<Service> {
         match protocol {
             None => Some(Service::Ninep),
             Some(name) => Service::ALL.into_iter().find(|service| service.protocol() == name),
@@ -84,11 +84,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn protocols() {
+    fn alpn_names_round_trip() {
         for service in Service::ALL {
-            assert_eq!(Service::of(Some(service.protocol())), Some(service));
+            assert_eq!(Service::from_alpn(Some(service.protocol())), Some(service));
         }
-        assert_eq!(Service::of(None), Some(Service::Ninep));
-        assert_eq!(Service::of(Some(b"h2")), None);
+        assert_eq!(Service::from_alpn(None), Some(Service::Ninep));
+        assert_eq!(Service::from_alpn(Some(b"h2")), None);
     }
 }

@@ -18,46 +18,46 @@ use tokio::sync::watch;
 use tokio::time::{Instant, timeout, timeout_at};
 
 /// Connections to a member that are kept while nothing is said on them: entries, heartbeats and votes go their own ways.
-const KEPT_MAX: usize = 4;
+const IDLE_MAX: usize = 4;
 /// How long a connection is used after its handshake: a certificate is looked at anew now and then.
-const USED_FOR: Duration = Duration::from_secs(10 * 60);
+const CONNECTION_LIFETIME: Duration = Duration::from_secs(10 * 60);
 
 /// An answer is waited for so long at least, also when whoever asked has given up: a slow disk is no reason for another handshake. With ten heartbeats a
 /// second that is ten connections to a silent member at the most.
-const ANSWERED_WITHIN: Duration = Duration::from_secs(1);
+const RESPONSE_TIMEOUT_MIN: Duration = Duration::from_secs(1);
 
-struct Wire {
+struct RaftConnection {
     address: String,
     stream: ClientStream,
-    since: Instant,
+    connected_at: Instant,
 }
 
 type Connecting = Shared<BoxFuture<'static, Result<(), String>>>;
 
 #[derive(Default)]
-struct State {
-    kept: Vec<Wire>,
+struct RaftPoolState {
+    idle: Vec<RaftConnection>,
     /// One at a time to each address.
     connecting: BTreeMap<String, Connecting>,
 }
 
 /// See the module. A clone is the same.
 #[derive(Clone)]
-pub struct Wires(Arc<Inner>);
+pub struct RaftTransport(Arc<RaftTransportInner>);
 
-struct Inner {
+struct RaftTransportInner {
     identity: Arc<Identity>,
     peers: watch::Receiver<Vec<Peer>>,
-    state: Mutex<State>,
+    state: Mutex<RaftPoolState>,
 }
 
-impl Wires {
+impl RaftTransport {
     /// No connection yet.
-    pub fn new(identity: Arc<Identity>, peers: watch::Receiver<Vec<Peer>>) -> Wires {
-        Wires(Arc::new(Inner { identity, peers, state: Mutex::default() }))
+    pub fn new(identity: Arc<Identity>, peers: watch::Receiver<Vec<Peer>>) -> RaftTransport {
+        RaftTransport(Arc::new(RaftTransportInner { identity, peers, state: Mutex::default() }))
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, RaftPoolState> {
         self.0.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -65,62 +65,72 @@ impl Wires {
     ///
     /// # Errors
     /// There is none: a sentence. It may have been heard.
-    pub async fn ask(&self, raft: u64, message: Vec<u8>, within: Duration, answer_max: u32) -> Result<Vec<u8>, String> {
-        let end = Instant::now() + within;
+    pub async fn call(
+        &self,
+        raft: u64,
+        message: Vec<u8>,
+        limit: Duration,
+        response_bytes_max: u32,
+    ) -> Result<Vec<u8>, String> {
+        let deadline = Instant::now() + limit;
         let address = self.0.peers.borrow().iter().find(|peer| peer.raft == raft).map(|peer| peer.address.clone());
         let address = address.ok_or_else(|| format!("member {raft} is not known here yet"))?;
-        let late = |_| format!("no answer of {address} within {} ms", within.as_millis());
+        let timed_out = |_| format!("no answer of {address} within {} ms", limit.as_millis());
         let message = Arc::new(message);
         let mut is_new = false;
         loop {
-            let Some(wire) = self.take(&address) else {
-                timeout_at(end, self.connecting(&address)).await.map_err(late)??;
+            let Some(connection) = self.take_idle(&address) else {
+                timeout_at(deadline, self.connecting(&address)).await.map_err(timed_out)??;
                 is_new = true;
                 continue;
             };
-            let conversing =
-                tokio::spawn(self.clone().converse(wire, message.clone(), within.max(ANSWERED_WITHIN), answer_max));
-            match timeout_at(end, conversing).await.map_err(late)?.map_err(|error| error.to_string())? {
-                Ok(answer) => return Ok(answer),
+            let task = tokio::spawn(self.clone().exchange(
+                connection,
+                message.clone(),
+                limit.max(RESPONSE_TIMEOUT_MIN),
+                response_bytes_max,
+            ));
+            match timeout_at(deadline, task).await.map_err(timed_out)?.map_err(|error| error.to_string())? {
+                Ok(response) => return Ok(response),
                 // One that was kept may have ended meanwhile. A new one says what is the matter.
-                Err(_ended) if !is_new => {}
+                Err(_closed) if !is_new => {}
                 Err(error) => return Err(format!("{address}: {error}")),
             }
         }
     }
 
     /// Says it, and keeps the connection when the answer is there.
-    async fn converse(
+    async fn exchange(
         self,
-        mut wire: Wire,
+        mut connection: RaftConnection,
         message: Arc<Vec<u8>>,
-        within: Duration,
-        answer_max: u32,
+        limit: Duration,
+        response_bytes_max: u32,
     ) -> std::io::Result<Vec<u8>> {
-        let conversation = async {
-            write(&mut wire.stream, &message).await?;
-            read(&mut wire.stream, answer_max).await
+        let round_trip = async {
+            write(&mut connection.stream, &message).await?;
+            read(&mut connection.stream, response_bytes_max).await
         };
-        let answer = timeout(within, conversation).await.map_err(std::io::Error::from)??;
-        self.keep(wire);
-        Ok(answer)
+        let response = timeout(limit, round_trip).await.map_err(std::io::Error::from)??;
+        self.return_to_pool(connection);
+        Ok(response)
     }
 
-    fn take(&self, address: &str) -> Option<Wire> {
+    fn take_idle(&self, address: &str) -> Option<RaftConnection> {
         let mut state = self.state();
-        let nth = state.kept.iter().rposition(|wire| wire.address == address)?;
-        Some(state.kept.remove(nth))
+        let index = state.idle.iter().rposition(|connection| connection.address == address)?;
+        Some(state.idle.remove(index))
     }
 
-    fn keep(&self, wire: Wire) {
+    fn return_to_pool(&self, connection: RaftConnection) {
         let mut state = self.state();
-        let is_enough = state.kept.iter().filter(|kept| kept.address == wire.address).count() >= KEPT_MAX;
-        if !is_enough && wire.since.elapsed() < USED_FOR {
-            state.kept.push(wire);
+        let is_full = state.idle.iter().filter(|idle| idle.address == connection.address).count() >= IDLE_MAX;
+        if !is_full && connection.connected_at.elapsed() < CONNECTION_LIFETIME {
+            state.idle.push(connection);
         }
         // Those of members that are none any more, or have moved.
         let peers = self.0.peers.borrow();
-        state.kept.retain(|kept| peers.iter().any(|peer| peer.address == kept.address));
+        state.idle.retain(|idle| peers.iter().any(|peer| peer.address == idle.address));
     }
 
     /// The connection that is being made to there, which is kept then.
@@ -129,11 +139,13 @@ impl Wires {
         if let Some(connecting) = state.connecting.get(address) {
             return connecting.clone();
         }
-        let (wires, to) = (self.clone(), address.to_owned());
+        let (transport, target) = (self.clone(), address.to_owned());
         let task = tokio::spawn(async move {
-            let connected = connect(&wires.0.identity, &to, Service::Raft).await;
-            wires.state().connecting.remove(&to);
-            connected.map(|stream| wires.keep(Wire { address: to, stream, since: Instant::now() }))
+            let connected = connect(&transport.0.identity, &target, Service::Raft).await;
+            transport.state().connecting.remove(&target);
+            connected.map(|stream| {
+                transport.return_to_pool(RaftConnection { address: target, stream, connected_at: Instant::now() })
+            })
         });
         let connecting = async move { task.await.unwrap_or_else(|error| Err(error.to_string())) }.boxed().shared();
         state.connecting.insert(address.to_owned(), connecting.clone());

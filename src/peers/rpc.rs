@@ -3,7 +3,7 @@
 //! One question a connection, one answer: a length of four bytes (big-endian), then JSON. What is in an answer can be secret, so it
 //! goes to whoever has proved who they are, by a certificate or by a token, and never into the tree.
 
-use super::{CONNECT_WITHIN, Peer, Service, connect};
+use super::{CONNECT_TIMEOUT, Peer, Service, connect};
 use crate::ninep::identity::Identity;
 use crate::ninep::tls;
 use crate::text::{Code, Refusal};
@@ -18,11 +18,11 @@ pub const SECRET_BYTES: usize = 16;
 /// The longest question or answer, in bytes: a key, a few certificates, and a hundred members.
 const MESSAGE_BYTES_MAX: u32 = 256 * 1024;
 /// How long an answer may take: an entry of the log, elections included.
-pub const ANSWER_WITHIN: Duration = Duration::from_secs(30);
+pub const RPC_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// What is asked.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Question {
+pub enum PeerRequest {
     /// To be let in.
     Join {
         /// The secret of the token.
@@ -65,9 +65,9 @@ pub enum Question {
 
 /// What is answered.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Answer {
+pub enum PeerResponse {
     /// Come in.
-    Welcome(Box<Welcome>),
+    Welcome(Box<JoinGrant>),
     /// The new identity, and who else is there.
     Raft {
         /// The identity.
@@ -97,7 +97,7 @@ pub enum Answer {
 
 /// What a machine is given that comes in.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Welcome {
+pub struct JoinGrant {
     /// The cluster's name.
     pub cluster: String,
     /// The node's number.
@@ -120,39 +120,45 @@ pub struct Welcome {
 ///
 /// # Errors
 /// It could not be reached, or refused.
-pub async fn ask(identity: &Identity, address: &str, question: &Question) -> Result<Answer, Refusal> {
-    let stream = connect::connect(identity, address, Service::Ask).await.map_err(unreachable)?;
-    converse(stream, question).await
+pub async fn call(identity: &Identity, address: &str, request: &PeerRequest) -> Result<PeerResponse, Refusal> {
+    let stream = connect::connect(identity, address, Service::Rpc).await.map_err(unreachable)?;
+    exchange(stream, request).await
 }
 
 /// Asks a member to let this machine in, which has no certificate yet; the member's authority must be the one of the token.
 ///
 /// # Errors
 /// It could not be reached, is another cluster's, or refused.
-pub async fn ask_to_join(authority_sha256: [u8; 32], address: &str, question: &Question) -> Result<Answer, Refusal> {
+pub async fn call_join(
+    authority_sha256: [u8; 32],
+    address: &str,
+    request: &PeerRequest,
+) -> Result<PeerResponse, Refusal> {
     let (host, stream) = connect::dial(address).await.map_err(unreachable)?;
-    let shaking = tls::connect_pinned(authority_sha256, &host, stream, Service::Join.protocol());
-    let late = |_| unreachable(format!("{address} has not answered within {} s", CONNECT_WITHIN.as_secs()));
-    let stream = timeout(CONNECT_WITHIN, shaking).await.map_err(late)?.map_err(unreachable)?;
-    converse(stream, question).await
+    let handshake = tls::connect_pinned(authority_sha256, &host, stream, Service::Join.protocol());
+    let timed_out = |_| unreachable(format!("{address} has not answered within {} s", CONNECT_TIMEOUT.as_secs()));
+    let stream = timeout(CONNECT_TIMEOUT, handshake).await.map_err(timed_out)?.map_err(unreachable)?;
+    exchange(stream, request).await
 }
 
-fn unreachable(why: String) -> Refusal {
-    Refusal::new(Code::HostDown, why)
+fn unreachable(reason: String) -> Refusal {
+    Refusal::new(Code::HostDown, reason)
 }
 
-async fn converse(mut stream: impl AsyncRead + AsyncWrite + Unpin, question: &Question) -> Result<Answer, Refusal> {
-    let conversation = async {
-        write(&mut stream, question).await?;
+async fn exchange(
+    mut stream: impl AsyncRead + AsyncWrite + Unpin,
+    request: &PeerRequest,
+) -> Result<PeerResponse, Refusal> {
+    let round_trip = async {
+        write(&mut stream, request).await?;
         read(&mut stream).await
     };
-    let answered = timeout(ANSWER_WITHIN, conversation).await;
-    let late = |_| {
-        Refusal::timed_out(format!("no answer within {} s; what became of it is not known", ANSWER_WITHIN.as_secs()))
-    };
-    match answered.map_err(late)?.map_err(unreachable)? {
-        Answer::Refused(refusal) => Err(refusal),
-        answer => Ok(answer),
+    let result = timeout(RPC_TIMEOUT, round_trip).await;
+    let timed_out =
+        |_| Refusal::timed_out(format!("no answer within {} s; what became of it is not known", RPC_TIMEOUT.as_secs()));
+    match result.map_err(timed_out)?.map_err(unreachable)? {
+        PeerResponse::Refused(refusal) => Err(refusal),
+        response => Ok(response),
     }
 }
 
@@ -161,7 +167,10 @@ async fn converse(mut stream: impl AsyncRead + AsyncWrite + Unpin, question: &Qu
 /// # Errors
 /// As a sentence.
 pub(super) async fn read<T: DeserializeOwned>(stream: &mut (impl AsyncRead + Unpin)) -> Result<T, String> {
-    let size = stream.read_u32().await.map_err(|error| format!("the connection has ended: {}", tls::end_of(&error)))?;
+    let size = stream
+        .read_u32()
+        .await
+        .map_err(|error| format!("the connection has ended: {}", tls::describe_disconnect(&error)))?;
     if size > MESSAGE_BYTES_MAX {
         return Err(format!("invalid message of {size} bytes: at most {MESSAGE_BYTES_MAX} are taken"));
     }

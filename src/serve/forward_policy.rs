@@ -1,26 +1,27 @@
 //! What the node that leads appends for others, and what not. Pure: knows the state, and who asks.
 
-use crate::engine::log::forward::Forwarded;
+use crate::engine::log::forward::LeaderRequest;
 use crate::engine::log::{BATCH_BYTES_MAX, BATCH_RECORDS_MAX, RECORD_BYTES_MAX};
 use crate::engine::state::{Entry, NodeRole, RaftId, State};
-use crate::ninep::tls::cert_info::Holder;
+use crate::ninep::tls::cert_info::CertInfo;
 use bytes::Bytes;
 
 /// May this node have this appended? What can't be read must not get into the log, where nobody could go on behind it; and a machine that has no
 /// part in the log speaks for itself alone. A member may relay what another has submitted.
-pub(super) fn acceptable(state: &State, of: &Holder, question: &Forwarded) -> Result<(), String> {
-    let records = match question {
-        Forwarded::Append(records) => records,
-        Forwarded::Relayed(question) => return acceptable(state, of, question),
-        Forwarded::Newest | Forwarded::Clock => return Ok(()),
-        Forwarded::Enter(raft) => {
+pub(super) fn check_forwarded(state: &State, cert: &CertInfo, request: &LeaderRequest) -> Result<(), String> {
+    let records = match request {
+        LeaderRequest::Append(records) => records,
+        LeaderRequest::Relayed(request) => return check_forwarded(state, cert, request),
+        LeaderRequest::Newest | LeaderRequest::Clock => return Ok(()),
+        LeaderRequest::Enter(raft) => {
             // A member may relay it: the state says who is to be in.
-            let is_to_be_in = state.node_of_raft(RaftId(*raft)).is_some_and(|node| node.role != NodeRole::Worker);
-            return if is_to_be_in { Ok(()) } else { Err(format!("no member is number {raft} in Raft")) };
+            let is_member = state.node_by_raft_id(RaftId(*raft)).is_some_and(|node| node.role != NodeRole::Worker);
+            return if is_member { Ok(()) } else { Err(format!("no member is number {raft} in Raft")) };
         }
     };
-    let asker =
-        state.node_certified(&of.name, of.node).ok_or_else(|| format!("node '{}' is not in this cluster", of.name))?;
+    let caller = state
+        .node_for_certificate(&cert.name, cert.node)
+        .ok_or_else(|| format!("node '{}' is not in this cluster", cert.name))?;
     let size = records.iter().map(Bytes::len).sum::<usize>();
     if records.len() > BATCH_RECORDS_MAX || size > BATCH_BYTES_MAX {
         return Err(format!(
@@ -30,8 +31,8 @@ pub(super) fn acceptable(state: &State, of: &Holder, question: &Forwarded) -> Re
     }
     for record in records {
         let entry = Entry::decode(record).map_err(|error| format!("invalid entry: {error}"))?;
-        if record.len() > RECORD_BYTES_MAX || (asker.role == NodeRole::Worker && entry.id.node != asker.id) {
-            return Err(format!("invalid entry {}: not from node {}, or too large", entry.id, asker.id));
+        if record.len() > RECORD_BYTES_MAX || (caller.role == NodeRole::Worker && entry.id.node != caller.id) {
+            return Err(format!("invalid entry {}: not from node {}, or too large", entry.id, caller.id));
         }
     }
     Ok(())
@@ -40,17 +41,17 @@ pub(super) fn acceptable(state: &State, of: &Holder, question: &Forwarded) -> Re
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::engine::state::{By, Command, EntryId, NodeId};
-    use crate::ninep::tls::cert_info::Purpose;
+    use crate::engine::state::{Command, EntryId, NodeId, Principal};
+    use crate::ninep::tls::cert_info::CertPurpose;
     use crate::util::clock::HybridTime;
 
-    fn entry(node: u64, n: u64, by: By, commands: Vec<Command>) -> Entry {
+    fn entry(node: u64, n: u64, by: Principal, commands: Vec<Command>) -> Entry {
         Entry { id: EntryId { node: NodeId(node), boot: 1, n }, at: HybridTime::from_millis(1_000), by, commands }
     }
 
     /// Alpha, which has founded the cluster, and the worker of this name.
     fn state(worker: &str) -> State {
-        let (secret_sha256, admin) = ([7; 32], By::User("root".to_owned()));
+        let (secret_sha256, admin) = ([7; 32], Principal::User("root".to_owned()));
         let init = Command::Init {
             cluster: "lab".to_owned(),
             node: "alpha".to_owned(),
@@ -66,8 +67,11 @@ mod tests {
             entry_format: crate::engine::state::ENTRY_FORMAT,
             release: "1".to_owned(),
         };
-        let entries =
-            [entry(1, 1, By::Agent, vec![init]), entry(1, 2, admin, vec![invite]), entry(1, 3, By::Agent, vec![join])];
+        let entries = [
+            entry(1, 1, Principal::Agent, vec![init]),
+            entry(1, 2, admin, vec![invite]),
+            entry(1, 3, Principal::Agent, vec![join]),
+        ];
         (1..).zip(entries).fold(State::new(), |state, (seq, entry)| {
             let (next, outcome, _events) = state.apply(seq, &entry);
             outcome.unwrap();
@@ -76,33 +80,33 @@ mod tests {
     }
 
     #[test]
-    fn what_is_appended_for_others_can_be_read_and_is_their_own() {
+    fn forwarded_entries_must_decode_and_match_their_sender() {
         let state = state("w");
-        let of = |name: &str| Holder {
+        let cert = |name: &str| CertInfo {
             name: name.to_owned(),
             node: Some(if name == "alpha" { 1 } else { 2 }),
-            purpose: Purpose::Node,
+            purpose: CertPurpose::Node,
             serial: "1".to_owned(),
             issued_ms: 0,
             expires_ms: u64::MAX,
             hosts: Vec::new(),
         };
-        let append = |bytes: Vec<u8>| Forwarded::Append(vec![bytes.into()]);
-        let of_node = |node| entry(node, 9, By::User("root".to_owned()), vec![Command::NodeDown]).encode();
-        let refused = |name: &str, question: Forwarded| acceptable(&state, &of(name), &question).unwrap_err();
+        let append = |bytes: Vec<u8>| LeaderRequest::Append(vec![bytes.into()]);
+        let of_node = |node| entry(node, 9, Principal::User("root".to_owned()), vec![Command::NodeDown]).encode();
+        let refused = |name: &str, request: LeaderRequest| check_forwarded(&state, &cert(name), &request).unwrap_err();
         for name in ["alpha", "w"] {
             assert!(refused(name, append(b"x".to_vec())).contains("invalid entry"));
             let large = vec![of_node(2).into(); BATCH_RECORDS_MAX + 1];
-            assert!(refused(name, Forwarded::Append(large)).contains("invalid append"));
+            assert!(refused(name, LeaderRequest::Append(large)).contains("invalid append"));
         }
-        let relayed = |bytes| Forwarded::Relayed(Box::new(append(bytes)));
-        assert_eq!(acceptable(&state, &of("w"), &relayed(of_node(2))), Ok(()));
+        let relayed = |bytes| LeaderRequest::Relayed(Box::new(append(bytes)));
+        assert_eq!(check_forwarded(&state, &cert("w"), &relayed(of_node(2))), Ok(()));
         assert!(refused("w", relayed(of_node(1))).contains("not from node 2"));
-        assert_eq!(acceptable(&state, &of("alpha"), &append(of_node(2))), Ok(()), "a member relays");
+        assert_eq!(check_forwarded(&state, &cert("alpha"), &append(of_node(2))), Ok(()), "a member relays");
         assert!(refused("x", append(of_node(2))).contains("not in this cluster"));
-        assert_eq!(acceptable(&state, &of("alpha"), &Forwarded::Enter(1)), Ok(()));
+        assert_eq!(check_forwarded(&state, &cert("alpha"), &LeaderRequest::Enter(1)), Ok(()));
         for no_member in [2, 9] {
-            assert!(refused("w", Forwarded::Enter(no_member)).contains("no member"));
+            assert!(refused("w", LeaderRequest::Enter(no_member)).contains("no member"));
         }
     }
 }

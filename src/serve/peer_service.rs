@@ -1,29 +1,33 @@
 //! What a node is to other nodes: the port where they come in, the ways by which it reaches them, and the answers to what they ask.
 
 use super::ServeError;
-use super::address_change::Moved;
-use super::forward_policy::acceptable;
+use super::address_change::AddressOverrides;
+use super::forward_policy::check_forwarded;
 use super::node::start_once;
 use crate::cluster::bootstrap;
 use crate::cluster::ca;
 use crate::cluster::member_file::Member;
 use crate::engine::Engine;
 use crate::engine::agent::Supervisor;
-use crate::engine::log::forward::{Answered, FORWARDED_BYTES_MAX, Forward, Forwarded, Whose};
+use crate::engine::log::forward::{
+    LEADER_REQUEST_BYTES_MAX, LeaderRequest, LeaderResponse, MemberTransport, RequestOrigin,
+};
 use crate::engine::log::raft::MESSAGE_BYTES_MAX;
-use crate::engine::log::{AppendError, Ear, RaftLog};
+use crate::engine::log::{AppendError, RaftLog, RaftRpcHandler};
 use crate::engine::state::node::membership::unknown_token;
-use crate::engine::state::{By, Command, Node, NodeId, NodeRole, RaftId, Reply, STATE_FORMAT_MIN, Schedule, State};
-use crate::fs::ninep::Door;
+use crate::engine::state::{
+    Command, Node, NodeId, NodeRole, NodeScheduleState, Principal, RaftId, Reply, STATE_FORMAT_MIN, State,
+};
+use crate::fs::ninep::NinepDispatcher;
 use crate::ninep::identity::Identity;
-use crate::ninep::tls::cert_info::{Holder, Purpose};
-use crate::ninep::tls::revoked_nodes::Removed;
+use crate::ninep::tls::cert_info::{CertInfo, CertPurpose};
+use crate::ninep::tls::revoked_nodes::RevokedNodes;
 use crate::ninep::tls::{PeerAcceptor, ServerStream};
-use crate::peers::leader_client::{Line, Lines, NoAnswer};
+use crate::peers::leader_client::{LeaderCallError, LeaderClient, LeaderRequestClass};
 use crate::peers::listener;
-use crate::peers::listener::Served;
-use crate::peers::raft_transport::Wires;
-use crate::peers::rpc::{Answer, Question, Welcome};
+use crate::peers::listener::PeerHandler;
+use crate::peers::raft_transport::RaftTransport;
+use crate::peers::rpc::{JoinGrant, PeerRequest, PeerResponse};
 use crate::peers::{Peer, Service, host_and_port};
 use crate::text::dial::ANY_HOST;
 use crate::text::{Code, Dial, Refusal};
@@ -38,12 +42,12 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 
 /// How long it may take until this node has noted who has joined: its own entry, and a file.
-const KNOWN_WITHIN: Duration = Duration::from_secs(5);
+const MEMBER_RECORDED_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a machine that joins waits for the name of a node that leaves: Raft has to do without that one first.
-const LEFT_WITHIN: Duration = Duration::from_secs(10);
+const NAME_RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// What is there once the log is open.
-struct Opened {
+struct OpenLog {
     engine: Engine,
     /// None: this machine is a worker, which is no part of Raft.
     store: Option<Arc<RaftLog>>,
@@ -51,24 +55,24 @@ struct Opened {
 
 /// What comes in is served by this; before the log is open, only the members of Raft speak to each other.
 #[derive(Clone)]
-struct Hall(Arc<Inner>);
+struct PeerDispatcher(Arc<PeerDispatcherInner>);
 
-struct Inner {
-    data: PathBuf,
-    ear: Ear,
+struct PeerDispatcherInner {
+    data_dir: PathBuf,
+    raft_handler: RaftRpcHandler,
     /// The others, as the member file has them.
     peers: watch::Sender<Vec<Peer>>,
-    moved: Arc<Moved>,
-    removed: Removed,
+    address_overrides: Arc<AddressOverrides>,
+    revoked_nodes: RevokedNodes,
     /// The entry that last changed which nodes there are.
-    nodes: watch::Sender<u64>,
-    opened: OnceLock<Opened>,
-    door: OnceLock<Door>,
+    membership_seq: watch::Sender<u64>,
+    opened: OnceLock<OpenLog>,
+    ninep_acceptor: OnceLock<NinepDispatcher>,
 }
 
 /// This node among the others.
-pub(super) struct Between {
-    hall: Hall,
+pub(super) struct PeerService {
+    dispatcher: PeerDispatcher,
     pub(super) identity: Arc<Identity>,
     /// The others, and where they are.
     pub(super) peers: watch::Sender<Vec<Peer>>,
@@ -76,118 +80,128 @@ pub(super) struct Between {
     pub(super) port: u16,
 }
 
-impl Between {
+impl PeerService {
     /// Opens the port, if the node has an address.
     pub(super) async fn start(
         member: &Member,
-        data: &Path,
+        data_dir: &Path,
         listen: &[Dial],
         supervisor: &Supervisor,
-    ) -> Result<Between, ServeError> {
-        let identity = Arc::new(identity(data, member)?);
+    ) -> Result<PeerService, ServeError> {
+        let identity = Arc::new(load_identity(data_dir, member)?);
         check_identity(&identity, member)?;
         let peers = watch::Sender::new(member.peers.clone());
-        let hall = Hall(Arc::new(Inner {
-            data: data.to_owned(),
-            ear: Ear::default(),
+        let dispatcher = PeerDispatcher(Arc::new(PeerDispatcherInner {
+            data_dir: data_dir.to_owned(),
+            raft_handler: RaftRpcHandler::default(),
             peers: peers.clone(),
-            moved: Arc::default(),
-            removed: identity.removed().clone(),
-            nodes: watch::Sender::new(0),
+            address_overrides: Arc::default(),
+            revoked_nodes: identity.revoked_nodes().clone(),
+            membership_seq: watch::Sender::new(0),
             opened: OnceLock::new(),
-            door: OnceLock::new(),
+            ninep_acceptor: OnceLock::new(),
         }));
-        let mut between = Between { hall, identity, peers, port: 0 };
+        let mut service = PeerService { dispatcher, identity, peers, port: 0 };
         if !member.address.is_empty() {
-            between.port = between.open_port(member, listen, supervisor).await?;
+            service.port = service.open_port(member, listen, supervisor).await?;
         }
-        Ok(between)
+        Ok(service)
     }
 
     async fn open_port(&self, member: &Member, listen: &[Dial], supervisor: &Supervisor) -> Result<u16, ServeError> {
         let (listener, port) = bind(&member.address, listen).await?;
         let protocols: Vec<&[u8]> = Service::ALL.iter().map(|service| service.protocol()).collect();
-        let hall = self.hall.clone();
-        let admit = move |holder: &Holder| hall.admit(holder);
+        let dispatcher = self.dispatcher.clone();
+        let admit = move |cert_info: &CertInfo| dispatcher.admit(cert_info);
         let acceptor = PeerAcceptor::new(&self.identity, Arc::new(admit), &protocols).map_err(ServeError::Identity)?;
-        let served: Arc<dyn Served> = Arc::new(self.hall.clone());
-        start_once(supervisor, "peers", move |stop| listener::serve(listener, acceptor, served, stop))?;
+        let handler: Arc<dyn PeerHandler> = Arc::new(self.dispatcher.clone());
+        start_once(supervisor, "peers", move |stop| listener::serve(listener, acceptor, handler, stop))?;
         Ok(port)
     }
 
     /// The way to the other members.
-    pub(super) fn way(&self) -> Arc<dyn Forward> {
-        Arc::new(Way { lines: self.lines(), wires: Wires::new(self.identity.clone(), self.peers.subscribe()) })
+    pub(super) fn forwarder(&self) -> Arc<dyn MemberTransport> {
+        Arc::new(PeerForwarder {
+            leader: self.leader_client(),
+            raft: RaftTransport::new(self.identity.clone(), self.peers.subscribe()),
+        })
     }
 
     /// What hears them.
-    pub(super) fn ear(&self) -> Ear {
-        self.hall.0.ear.clone()
+    pub(super) fn raft_handler(&self) -> RaftRpcHandler {
+        self.dispatcher.0.raft_handler.clone()
     }
 
     /// Lines for questions to members.
-    pub(super) fn lines(&self) -> Lines {
-        Lines::new(self.identity.clone(), self.peers.subscribe())
+    pub(super) fn leader_client(&self) -> LeaderClient {
+        LeaderClient::new(self.identity.clone(), self.peers.subscribe())
     }
 
     /// The log is open: from now on questions are answered.
-    pub(super) fn opened(&self, engine: &Engine, store: Option<&Arc<RaftLog>>) {
-        let _first = self.hall.0.opened.set(Opened { engine: engine.clone(), store: store.cloned() });
+    pub(super) fn set_engine(&self, engine: &Engine, store: Option<&Arc<RaftLog>>) {
+        let _first = self.dispatcher.0.opened.set(OpenLog { engine: engine.clone(), store: store.cloned() });
     }
 
     /// To be told of the entry that last changed which nodes there are: what those have open who are none any more ends.
-    pub(super) fn nodes(&self) -> watch::Sender<u64> {
-        self.hall.0.nodes.clone()
+    pub(super) fn membership_seq(&self) -> watch::Sender<u64> {
+        self.dispatcher.0.membership_seq.clone()
     }
 
     /// Where members have said that they are.
-    pub(super) fn moved(&self) -> Arc<Moved> {
-        self.hall.0.moved.clone()
+    pub(super) fn address_overrides(&self) -> Arc<AddressOverrides> {
+        self.dispatcher.0.address_overrides.clone()
     }
 
     /// The tree is there: from now on 9P is served at the port as well.
-    pub(super) fn open_door(&self, door: Door) {
-        let _first = self.hall.0.door.set(door);
+    pub(super) fn enable_ninep(&self, ninep_acceptor: NinepDispatcher) {
+        let _first = self.dispatcher.0.ninep_acceptor.set(ninep_acceptor);
     }
 }
 
-impl Hall {
+impl PeerDispatcher {
     /// Each speaks for itself alone.
-    async fn moved(&self, opened: &Opened, raft: u64, address: &str, who: &Holder) -> Result<Answer, Refusal> {
+    async fn handle_address_change(
+        &self,
+        opened: &OpenLog,
+        raft: u64,
+        address: &str,
+        caller: &CertInfo,
+    ) -> Result<PeerResponse, Refusal> {
         host_and_port(address)?;
-        let node = asker(opened, who, |node| node.raft.0 == raft).await?;
-        let Some(node) = node else { return Ok(Answer::Removed) };
-        self.0.moved.note(raft, &node.address, address);
+        let node = find_caller(opened, caller, |node| node.raft.0 == raft).await?;
+        let Some(node) = node else { return Ok(PeerResponse::Removed) };
+        self.0.address_overrides.record(raft, &node.address, address);
         self.0.peers.send_if_modified(|peers| {
             let peer = peers.iter_mut().find(|peer| peer.raft == raft && peer.address != address);
             peer.map(|peer| address.clone_into(&mut peer.address)).is_some()
         });
-        Ok(Answer::Noted { peers: self.0.moved.but(raft, members_of(&opened.engine.state())) })
+        Ok(PeerResponse::Noted { peers: self.0.address_overrides.peers_for(raft, members_of(&opened.engine.state())) })
     }
 
     /// Users are asked about at the tree, and nodes when it is known what they want.
-    fn admit(&self, holder: &Holder) -> Result<(), String> {
-        match (holder.purpose, self.0.door.get()) {
-            (Purpose::User, Some(door)) => door.admit(holder),
-            (Purpose::User, None) => Err("the node is starting and has no tree yet; try again".to_owned()),
+    fn admit(&self, cert_info: &CertInfo) -> Result<(), String> {
+        match (cert_info.purpose, self.0.ninep_acceptor.get()) {
+            (CertPurpose::User, Some(ninep_acceptor)) => ninep_acceptor.admit(cert_info),
+            (CertPurpose::User, None) => Err("the node is starting and has no tree yet; try again".to_owned()),
             _ => Ok(()),
         }
     }
 
     /// One that has just joined, of which this node has not heard yet, may be the very one from which it is to hear of it.
-    fn is_gone(&self, node: &Holder) -> bool {
+    fn is_removed(&self, node: &CertInfo) -> bool {
         let Some(number) = node.node else { return true };
         match self.0.opened.get() {
-            Some(opened) => opened.engine.state().node_is_gone(NodeId(number)),
-            None => self.0.removed.has(node),
+            Some(opened) => opened.engine.state().is_node_removed(NodeId(number)),
+            None => self.0.revoked_nodes.contains(node),
         }
     }
 
-    async fn join(&self, opened: &Opened, question: Question) -> Result<Answer, Refusal> {
-        let Question::Join { secret, name, address, entry_format, state_format, release, request } = question else {
+    async fn join(&self, opened: &OpenLog, peer_request: PeerRequest) -> Result<PeerResponse, Refusal> {
+        let PeerRequest::Join { secret, name, address, entry_format, state_format, release, request } = peer_request
+        else {
             return Err(Refusal::invalid("invalid question"));
         };
-        self.has_authority()?;
+        self.check_has_ca_key()?;
         // Whether the node reads the newest snapshots follows from its entry format, which `NodeJoin` checks.
         let cluster_format = opened.engine.state().format();
         if !(STATE_FORMAT_MIN..=cluster_format).contains(&state_format) {
@@ -207,13 +221,13 @@ impl Hall {
         }
         let hosts = bootstrap::hosts_of(&address).map_err(|error| Refusal::invalid(error.to_string()))?;
         // Before anything is decided: a request that can't be granted lets nobody in.
-        let request = ca::Request::read(&self.0.data, &hosts, &request);
+        let request = ca::SigningRequest::parse(&self.0.data_dir, &hosts, &request);
         let request = request.map_err(|error| Refusal::invalid(format!("invalid request: {error}")))?;
         let command = Command::NodeJoin { secret_sha256, name: name.clone(), address, entry_format, release };
-        let replies = match opened.engine.submit(By::Agent, vec![command.clone()]).await {
+        let replies = match opened.engine.submit(Principal::Agent, vec![command.clone()]).await {
             Err(refusal) if refusal.code == Code::Exists && is_leaving(opened, &name) => {
-                self.has_left(opened, &name).await?;
-                opened.engine.submit(By::Agent, vec![command]).await?
+                self.wait_until_left(opened, &name).await?;
+                opened.engine.submit(Principal::Agent, vec![command]).await?
             }
             replies => replies?,
         };
@@ -225,12 +239,12 @@ impl Hall {
         let gone = || Refusal::fault("the node that has just joined is gone already");
         let node = node.and_then(|id| state.node(NodeId(id))).ok_or_else(gone)?;
         if node.role != NodeRole::Worker {
-            self.knows(node.raft.0).await?;
+            self.wait_until_recorded(node.raft.0).await?;
         }
-        let certificates = granted(&request, node)?;
+        let certificates = sign_certificate(&request, node)?;
         let authority_key = self.authority_key(node)?;
         let secret = (node.role != NodeRole::Worker).then(|| members_secret(opened)).transpose()?;
-        Ok(Answer::Welcome(Box::new(Welcome {
+        Ok(PeerResponse::Welcome(Box::new(JoinGrant {
             cluster: state.cluster().unwrap_or_default().to_owned(),
             node: node.id.0,
             raft: node.raft.0,
@@ -238,53 +252,62 @@ impl Hall {
             authority_key,
             secret,
             peers: peers_of(&state, node.id.0),
-            removed: state.nodes_gone().collect(),
+            removed: state.removed_node_ids().collect(),
         })))
     }
 
-    fn has_authority(&self) -> Result<(), Refusal> {
-        if ca::is_here(&self.0.data) {
+    fn check_has_ca_key(&self) -> Result<(), Refusal> {
+        if ca::has_authority_key(&self.0.data_dir) {
             return Ok(());
         }
         Err(Refusal::again("busy: this node has not the authority's key and can't let others in; another voter can"))
     }
 
     /// For who votes: it may have to let others in when nobody else is left.
-    fn authority_key(&self, of: &Node) -> Result<Option<String>, Refusal> {
-        let key = (of.role == NodeRole::Voter).then(|| ca::authority_key(&self.0.data));
+    fn authority_key(&self, subject: &Node) -> Result<Option<String>, Refusal> {
+        let key = (subject.role == NodeRole::Voter).then(|| ca::authority_key(&self.0.data_dir));
         key.transpose().map_err(|error| Refusal::fault(error.to_string()))
     }
 
     /// Each for itself alone.
-    fn certify(&self, opened: &Opened, address: &str, request: &str, who: &Holder) -> Result<Answer, Refusal> {
-        self.has_authority()?;
+    fn certify(
+        &self,
+        opened: &OpenLog,
+        address: &str,
+        request: &str,
+        caller: &CertInfo,
+    ) -> Result<PeerResponse, Refusal> {
+        self.check_has_ca_key()?;
         let invalid = |error: &dyn std::fmt::Display| Refusal::invalid(error.to_string());
         let hosts = bootstrap::hosts_of(address).map_err(|error| invalid(&error))?;
         let state = opened.engine.state();
-        let node = certified(&state, who).ok_or_else(|| gone(who))?;
+        let node = node_of_certificate(&state, caller).ok_or_else(|| node_removed_error(caller))?;
         if state.nodes().any(|other| other.id != node.id && other.up && other.address == address) {
             return Err(Refusal::denied(format!("no permission: another node is at {address}")));
         }
-        let request = ca::Request::read(&self.0.data, &hosts, request).map_err(|error| invalid(&error))?;
-        Ok(Answer::Certified { certificates: granted(&request, node)?, authority_key: self.authority_key(node)? })
+        let request = ca::SigningRequest::parse(&self.0.data_dir, &hosts, request).map_err(|error| invalid(&error))?;
+        Ok(PeerResponse::Certified {
+            certificates: sign_certificate(&request, node)?,
+            authority_key: self.authority_key(node)?,
+        })
     }
 
     /// Until the member file of this node names the new member. Before that nobody is told that it is in: a node whose file says that it is
     /// alone would begin a store of its own from what it has.
-    async fn knows(&self, raft: u64) -> Result<(), Refusal> {
+    async fn wait_until_recorded(&self, raft: u64) -> Result<(), Refusal> {
         let mut peers = self.0.peers.subscribe();
         let known = peers.wait_for(|peers| peers.iter().any(|peer| peer.raft == raft));
-        match timeout(KNOWN_WITHIN, known).await {
+        match timeout(MEMBER_RECORDED_TIMEOUT, known).await {
             Ok(Ok(_known)) => Ok(()),
             _ => Err(Refusal::again("busy: the node could not note who is in; join again with the same token")),
         }
     }
 
     /// Until the node of this name is none any more.
-    async fn has_left(&self, opened: &Opened, name: &str) -> Result<(), Refusal> {
-        let mut nodes = self.0.nodes.subscribe();
+    async fn wait_until_left(&self, opened: &OpenLog, name: &str) -> Result<(), Refusal> {
+        let mut nodes = self.0.membership_seq.subscribe();
         let left = nodes.wait_for(|_changed| !is_leaving(opened, name));
-        match timeout(LEFT_WITHIN, left).await {
+        match timeout(NAME_RELEASE_TIMEOUT, left).await {
             Ok(Ok(_left)) => Ok(()),
             _ => Err(Refusal::busy(format!(
                 "node '{name}' is busy leaving: join again when 'nodes/list' has it no more, or under another --name; the token is still good"
@@ -292,18 +315,23 @@ impl Hall {
         }
     }
 
-    async fn new_raft(&self, opened: &Opened, (node, was): (u64, u64), who: &Holder) -> Result<Answer, Refusal> {
-        let Some(Node { id, .. }) = asker(opened, who, |known| known.id.0 == node).await? else {
-            return Ok(Answer::Removed);
+    async fn assign_new_raft_id(
+        &self,
+        opened: &OpenLog,
+        (node, previous_raft_id): (u64, u64),
+        caller: &CertInfo,
+    ) -> Result<PeerResponse, Refusal> {
+        let Some(Node { id, .. }) = find_caller(opened, caller, |known| known.id.0 == node).await? else {
+            return Ok(PeerResponse::Removed);
         };
         // Before anything is decided.
         let secret = members_secret(opened)?;
-        let command = Command::NodeRaftNew { node: id, was: RaftId(was) };
-        let replies = opened.engine.submit(By::Agent, vec![command]).await?;
+        let command = Command::NodeRaftNew { node: id, previous: RaftId(previous_raft_id) };
+        let replies = opened.engine.submit(Principal::Agent, vec![command]).await?;
         match replies.first() {
             Some(Reply::Created(raft)) => {
-                let peers = self.0.moved.but(*raft, members_of(&opened.engine.state()));
-                Ok(Answer::Raft { raft: *raft, peers, secret })
+                let peers = self.0.address_overrides.peers_for(*raft, members_of(&opened.engine.state()));
+                Ok(PeerResponse::Raft { raft: *raft, peers, secret })
             }
             other => Err(Refusal::fault(format!("invalid answer of the log: {other:?}"))),
         }
@@ -311,31 +339,35 @@ impl Hall {
 }
 
 /// Is there a node of this name that is to be none any more?
-fn is_leaving(opened: &Opened, name: &str) -> bool {
-    opened.engine.state().node_named(name).is_some_and(|node| node.schedule == Schedule::Leaving)
+fn is_leaving(opened: &OpenLog, name: &str) -> bool {
+    opened.engine.state().node_named(name).is_some_and(|node| node.schedule == NodeScheduleState::Leaving)
 }
 
 /// The secret of Raft's members.
-fn members_secret(opened: &Opened) -> Result<String, Refusal> {
+fn members_secret(opened: &OpenLog) -> Result<String, Refusal> {
     let store = opened.store.as_ref().ok_or_else(|| Refusal::again("busy: this node is a worker; ask a member"))?;
     store.secret().map_err(|error| Refusal::fault(error.to_string()))
 }
 
 /// The certificate that a node asks for.
-fn granted(request: &ca::Request, node: &Node) -> Result<String, Refusal> {
-    let certificate = request.grant(ca::NamedNode { name: &node.name, number: node.id.0 });
+fn sign_certificate(request: &ca::SigningRequest, node: &Node) -> Result<String, Refusal> {
+    let certificate = request.sign(ca::NamedNode { name: &node.name, number: node.id.0 });
     // Another member may be able to.
     certificate.map_err(|error| Refusal::again(format!("interrupted: {error}")))
 }
 
 /// The node whose certificate this is: none if it was removed, also when another has its name by now.
-fn certified<'s>(state: &'s State, holder: &Holder) -> Option<&'s Node> {
-    state.node_certified(&holder.name, holder.node)
+fn node_of_certificate<'s>(state: &'s State, cert_info: &CertInfo) -> Option<&'s Node> {
+    state.node_for_certificate(&cert_info.name, cert_info.node)
 }
 
-/// The node that asks, if it is still the one that `is` tells.
-async fn asker(opened: &Opened, who: &Holder, is: impl Fn(&Node) -> bool) -> Result<Option<Node>, Refusal> {
-    let find = || certified(&opened.engine.state(), who).filter(|node| is(node)).cloned();
+/// The node that asks, if it is still the one that `predicate` tells.
+async fn find_caller(
+    opened: &OpenLog,
+    caller: &CertInfo,
+    predicate: impl Fn(&Node) -> bool,
+) -> Result<Option<Node>, Refusal> {
+    let find = || node_of_certificate(&opened.engine.state(), caller).filter(|node| predicate(node)).cloned();
     if let Some(node) = find() {
         return Ok(Some(node));
     }
@@ -344,25 +376,25 @@ async fn asker(opened: &Opened, who: &Holder, is: impl Fn(&Node) -> bool) -> Res
     Ok(find())
 }
 
-fn gone(who: &Holder) -> Refusal {
-    Refusal::not_found(format!("node '{}' was not found: it has been removed", who.name))
+fn node_removed_error(caller: &CertInfo) -> Refusal {
+    Refusal::not_found(format!("node '{}' was not found: it has been removed", caller.name))
 }
 
 /// Who this node is to others, and whom it refuses as far as its member file knows.
-pub(super) fn identity(data: &Path, member: &Member) -> Result<Identity, ServeError> {
-    let identity = Identity::read(&ca::node_identity(data)).map_err(ServeError::Identity)?;
-    Ok(identity.refusing(Removed::new(member.removed.clone())))
+pub(super) fn load_identity(data_dir: &Path, member: &Member) -> Result<Identity, ServeError> {
+    let identity = Identity::read(&ca::node_identity(data_dir)).map_err(ServeError::Identity)?;
+    Ok(identity.with_revoked_nodes(RevokedNodes::new(member.removed.clone())))
 }
 
 /// Whoever came as another node would be told that it has been removed, and would end what it has.
 fn check_identity(identity: &Identity, member: &Member) -> Result<(), ServeError> {
-    let Holder { name, node, .. } = identity.holder();
+    let CertInfo { name, node, .. } = identity.cert_info();
     if (name, *node) == (&member.name, Some(member.node)) {
         return Ok(());
     }
-    let its = node.map_or("no number".to_owned(), |number| format!("number {number}"));
+    let node_id = node.map_or("no number".to_owned(), |number| format!("number {number}"));
     Err(ServeError::Failed(format!(
-        "the certificate ca/node.pem is one of '{name}' with {its}, and this is node '{}', number {number}: put the right one there, or have it \
+        "the certificate ca/node.pem is one of '{name}' with {node_id}, and this is node '{}', number {number}: put the right one there, or have it \
          issued by 'blixard ca issue {} --node {number} --host HOST' on a node that votes",
         member.name,
         member.name,
@@ -372,30 +404,30 @@ fn check_identity(identity: &Identity, member: &Member) -> Result<(), ServeError
 
 /// The port where other nodes come in, and its number.
 pub(super) async fn bind(address: &str, listen: &[Dial]) -> Result<(TcpListener, u16), ServeError> {
-    let (host, port) = host_and_port(address).map_err(|refusal| ServeError::Failed(refusal.sentence))?;
-    let bound = TcpListener::bind(&places(&host, port, listen)[..]).await;
+    let (host, port) = host_and_port(address).map_err(|refusal| ServeError::Failed(refusal.message))?;
+    let bound = TcpListener::bind(&bind_addresses(&host, port, listen)[..]).await;
     bound.map(|listener| (listener, port)).map_err(|source| ServeError::Port { port, source })
 }
 
 /// Where the port is opened: where TLS is to be listened for at this port; else at the address by which others reach it; else, as a name
 /// may stand for anything, everywhere.
-fn places(host: &str, port: u16, listen: &[Dial]) -> Vec<SocketAddr> {
-    let everywhere = vec![(Ipv6Addr::UNSPECIFIED, port).into(), (Ipv4Addr::UNSPECIFIED, port).into()];
-    let told = listen.iter().find_map(|dial| match dial {
-        Dial::Tls { host, port: at } if *at == port => Some(host.as_str()),
+fn bind_addresses(host: &str, port: u16, listen: &[Dial]) -> Vec<SocketAddr> {
+    let all_interfaces = vec![(Ipv6Addr::UNSPECIFIED, port).into(), (Ipv4Addr::UNSPECIFIED, port).into()];
+    let configured = listen.iter().find_map(|dial| match dial {
+        Dial::Tls { host, port: listen_port } if *listen_port == port => Some(host.as_str()),
         _ => None,
     });
-    match told.unwrap_or(host) {
-        ANY_HOST => everywhere,
-        host => host.parse::<IpAddr>().map_or(everywhere, |ip| vec![(ip, port).into()]),
+    match configured.unwrap_or(host) {
+        ANY_HOST => all_interfaces,
+        host => host.parse::<IpAddr>().map_or(all_interfaces, |ip| vec![(ip, port).into()]),
     }
 }
 
 /// The members that can be reached.
 fn members_of(state: &State) -> Vec<Peer> {
     /// Nodes count from 1.
-    const NOBODY: u64 = 0;
-    peers_of(state, NOBODY)
+    const NO_NODE: u64 = 0;
+    peers_of(state, NO_NODE)
 }
 
 /// The members other than this node that can be reached.
@@ -406,102 +438,115 @@ pub(super) fn peers_of(state: &State, own: u64) -> Vec<Peer> {
 }
 
 /// The way of questions to the node that leads, and of what Raft says to the others.
-struct Way {
-    lines: Lines,
-    wires: Wires,
+struct PeerForwarder {
+    leader: LeaderClient,
+    raft: RaftTransport,
 }
 
 #[async_trait::async_trait]
-impl Forward for Way {
-    async fn forward(&self, leader: u64, question: &Forwarded, whose: Whose) -> Result<Answered, AppendError> {
-        let bytes = postcard::to_stdvec(question).map_err(|error| AppendError::NotDone(error.to_string()))?;
-        let line = match whose {
-            _ if question.is_read() => Line::Read,
-            Whose::Own => Line::Append,
-            Whose::Relayed => Line::Relayed,
+impl MemberTransport for PeerForwarder {
+    async fn forward(
+        &self,
+        leader: u64,
+        peer_request: &LeaderRequest,
+        whose: RequestOrigin,
+    ) -> Result<LeaderResponse, AppendError> {
+        let bytes = postcard::to_stdvec(peer_request).map_err(|error| AppendError::NotDone(error.to_string()))?;
+        let class = match whose {
+            _ if peer_request.is_read() => LeaderRequestClass::Read,
+            RequestOrigin::Own => LeaderRequestClass::Append,
+            RequestOrigin::Relayed => LeaderRequestClass::Relayed,
         };
-        match self.lines.ask(leader, line, &bytes, FORWARDED_BYTES_MAX).await {
-            Ok(answer) => postcard::from_bytes(&answer).map_err(|error| AppendError::Unknown(error.to_string())),
-            Err(NoAnswer::NotSent(why)) => Err(AppendError::NotDone(why)),
+        match self.leader.call(leader, class, &bytes, LEADER_REQUEST_BYTES_MAX).await {
+            Ok(response) => postcard::from_bytes(&response).map_err(|error| AppendError::Unknown(error.to_string())),
+            Err(LeaderCallError::NotSent(reason)) => Err(AppendError::NotDone(reason)),
             // A read has changed nothing.
-            Err(NoAnswer::Lost(why)) if question.is_read() => Err(AppendError::NotDone(why)),
-            Err(NoAnswer::Lost(why)) => Err(AppendError::Unknown(why)),
+            Err(LeaderCallError::Lost(reason)) if peer_request.is_read() => Err(AppendError::NotDone(reason)),
+            Err(LeaderCallError::Lost(reason)) => Err(AppendError::Unknown(reason)),
         }
     }
 
-    async fn tell(&self, member: u64, message: Vec<u8>, within: Duration) -> Result<Vec<u8>, String> {
-        self.wires.ask(member, message, within, MESSAGE_BYTES_MAX).await
+    async fn send_raft(&self, member: u64, message: Vec<u8>, within: Duration) -> Result<Vec<u8>, String> {
+        self.raft.call(member, message, within, MESSAGE_BYTES_MAX).await
     }
 }
 
-impl Served for Hall {
-    fn gone(&self, holder: Holder) -> BoxFuture<'static, ()> {
-        let (hall, mut nodes) = (self.clone(), self.0.nodes.subscribe());
+impl PeerHandler for PeerDispatcher {
+    fn wait_for_removal(&self, cert_info: CertInfo) -> BoxFuture<'static, ()> {
+        let (dispatcher, mut nodes) = (self.clone(), self.0.membership_seq.subscribe());
         Box::pin(async move {
-            let is_out = |_changed: &u64| hall.is_gone(&holder);
-            if nodes.wait_for(is_out).await.is_err() {
+            let is_removed = |_changed: &u64| dispatcher.is_removed(&cert_info);
+            if nodes.wait_for(is_removed).await.is_err() {
                 std::future::pending().await
             }
         })
     }
 
-    fn raft(&self, message: Vec<u8>) -> BoxFuture<'static, Option<Vec<u8>>> {
-        let ear = self.0.ear.clone();
-        Box::pin(async move { ear.hear(&message).await })
+    fn handle_raft(&self, message: Vec<u8>) -> BoxFuture<'static, Option<Vec<u8>>> {
+        let raft_handler = self.0.raft_handler.clone();
+        Box::pin(async move { raft_handler.handle(&message).await })
     }
 
     fn raft_bytes_max(&self) -> u32 {
         MESSAGE_BYTES_MAX
     }
 
-    fn lead(&self, question: Vec<u8>, of: Holder) -> BoxFuture<'static, Option<Vec<u8>>> {
-        let hall = self.clone();
+    fn handle_leader_request(&self, peer_request: Vec<u8>, subject: CertInfo) -> BoxFuture<'static, Option<Vec<u8>>> {
+        let dispatcher = self.clone();
         Box::pin(async move {
-            let opened = hall.0.opened.get()?;
-            let answer = match (postcard::from_bytes(&question), &opened.store) {
-                (Ok(question), Some(store)) => match acceptable(&opened.engine.state(), &of, &question) {
-                    Ok(()) => store.take(question).await,
-                    Err(why) => Answered::NotDone(why),
-                },
-                (Ok(_), None) => Answered::NotDone("a worker has no log".to_owned()),
+            let opened = dispatcher.0.opened.get()?;
+            let response = match (postcard::from_bytes(&peer_request), &opened.store) {
+                (Ok(peer_request), Some(store)) => {
+                    match check_forwarded(&opened.engine.state(), &subject, &peer_request) {
+                        Ok(()) => store.handle_request(peer_request).await,
+                        Err(reason) => LeaderResponse::NotDone(reason),
+                    }
+                }
+                (Ok(_), None) => LeaderResponse::NotDone("a worker has no log".to_owned()),
                 (Err(error), _) => {
-                    Answered::NotDone(format!("invalid question: {error}; is it another version of blixard?"))
+                    LeaderResponse::NotDone(format!("invalid question: {error}; is it another version of blixard?"))
                 }
             };
-            postcard::to_stdvec(&answer).ok()
+            postcard::to_stdvec(&response).ok()
         })
     }
 
-    fn lead_bytes_max(&self) -> u32 {
-        FORWARDED_BYTES_MAX
+    fn leader_bytes_max(&self) -> u32 {
+        LEADER_REQUEST_BYTES_MAX
     }
 
-    fn ninep(&self, stream: ServerStream, holder: Holder, from: SocketAddr) -> BoxFuture<'static, ()> {
-        let door = self.0.door.get().cloned();
+    fn serve_ninep(&self, stream: ServerStream, cert_info: CertInfo, from: SocketAddr) -> BoxFuture<'static, ()> {
+        let ninep_acceptor = self.0.ninep_acceptor.get().cloned();
         Box::pin(async move {
-            match door {
-                Some(door) => door.serve(stream, holder, from).await,
+            match ninep_acceptor {
+                Some(ninep_acceptor) => ninep_acceptor.serve(stream, cert_info, from).await,
                 None => tracing::warn!(%from, "a connection was refused: the node is starting and has no tree yet"),
             }
         })
     }
 
-    fn answer(&self, question: Question, who: Option<Holder>) -> BoxFuture<'static, Answer> {
-        let hall = self.clone();
+    fn handle_rpc(&self, peer_request: PeerRequest, caller: Option<CertInfo>) -> BoxFuture<'static, PeerResponse> {
+        let dispatcher = self.clone();
         Box::pin(async move {
-            let Some(opened) = hall.0.opened.get() else {
-                return Answer::Refused(Refusal::again("busy: the node is starting; ask again, or ask another"));
+            let Some(opened) = dispatcher.0.opened.get() else {
+                return PeerResponse::Refused(Refusal::again("busy: the node is starting; ask again, or ask another"));
             };
-            let answer = match (question, &who) {
-                (question @ Question::Join { .. }, _) => hall.join(opened, question).await,
-                (Question::NewRaft { node, was }, Some(who)) => hall.new_raft(opened, (node, was), who).await,
-                (Question::Moved { raft, address }, Some(who)) => hall.moved(opened, raft, &address, who).await,
-                (Question::Certify { address, request }, Some(who)) => hall.certify(opened, &address, &request, who),
-                (Question::NewRaft { .. } | Question::Moved { .. } | Question::Certify { .. }, None) => {
+            let response = match (peer_request, &caller) {
+                (peer_request @ PeerRequest::Join { .. }, _) => dispatcher.join(opened, peer_request).await,
+                (PeerRequest::NewRaft { node, was: previous_raft_id }, Some(caller)) => {
+                    dispatcher.assign_new_raft_id(opened, (node, previous_raft_id), caller).await
+                }
+                (PeerRequest::Moved { raft, address }, Some(caller)) => {
+                    dispatcher.handle_address_change(opened, raft, &address, caller).await
+                }
+                (PeerRequest::Certify { address, request }, Some(caller)) => {
+                    dispatcher.certify(opened, &address, &request, caller)
+                }
+                (PeerRequest::NewRaft { .. } | PeerRequest::Moved { .. } | PeerRequest::Certify { .. }, None) => {
                     Err(Refusal::denied("no permission: only a node asks this"))
                 }
             };
-            answer.unwrap_or_else(Answer::Refused)
+            response.unwrap_or_else(PeerResponse::Refused)
         })
     }
 }

@@ -14,7 +14,7 @@ pub const TEXT_BYTES_MAX: usize = 64 * 1024;
 const BUFFER_BYTES: usize = 4096;
 
 /// For so many words a line is given room at once: few have more.
-const WORDS_USUAL: usize = 8;
+const WORDS_CAPACITY: usize = 8;
 
 /// The attributes that a line may give more than once.
 const REPEATABLE: &[&str] = &["ssh-key", "publish"];
@@ -34,7 +34,7 @@ pub struct Attr {
 
 /// One line that says something.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Line {
+pub struct AttrLine {
     /// Its number in the text, from 1.
     pub number: usize,
     /// Its words, at least one.
@@ -46,22 +46,22 @@ pub struct Line {
 /// # Errors
 /// EMSGSIZE beyond [`TEXT_BYTES_MAX`]; EINVAL with line and column for what is no UTF-8, has a control character but tab, an open quote, an
 /// attribute twice, or a word that says nothing.
-pub fn parse_lines(text: &[u8]) -> Result<Vec<Line>, Refusal> {
+pub fn parse_lines(text: &[u8]) -> Result<Vec<AttrLine>, Refusal> {
     if text.len() > TEXT_BYTES_MAX {
-        let sentence =
+        let message =
             format!("the text is too long: {} bytes, and {TEXT_BYTES_MAX} is the most in one write", text.len());
-        return Err(Refusal::new(super::Code::TooLong, sentence));
+        return Err(Refusal::new(super::Code::TooLong, message));
     }
-    check_whole(text)?;
+    check_not_split(text)?;
     let text = utf8(text)?;
     let mut lines = Vec::new();
     for (index, line) in text.split('\n').enumerate() {
         let number = index + 1;
         let line = line.strip_suffix('\r').unwrap_or(line);
         let attrs = check_controls(line).and_then(|()| parse_line(line));
-        let attrs = attrs.map_err(|r| Refusal::new(r.code, format!("line {number}, {}", r.sentence)))?;
+        let attrs = attrs.map_err(|r| Refusal::new(r.code, format!("line {number}, {}", r.message)))?;
         if !attrs.is_empty() {
-            lines.push(Line { number, attrs });
+            lines.push(AttrLine { number, attrs });
         }
     }
     Ok(lines)
@@ -71,16 +71,16 @@ pub fn parse_lines(text: &[u8]) -> Result<Vec<Line>, Refusal> {
 ///
 /// # Errors
 /// EMSGSIZE: it fills a buffer and does not end with a line.
-pub fn check_whole(text: &[u8]) -> Result<(), Refusal> {
+pub fn check_not_split(text: &[u8]) -> Result<(), Refusal> {
     if text.is_empty() || !text.len().is_multiple_of(BUFFER_BYTES) || text.ends_with(b"\n") {
         return Ok(());
     }
-    let sentence = format!(
+    let message = format!(
         "the text is too long for the program that writes it: it ends within a line after {} bytes, so that more must follow; gather it: \
          ... | dd bs=64k iflag=fullblock of=FILE",
         text.len()
     );
-    Err(Refusal::new(super::Code::TooLong, sentence))
+    Err(Refusal::new(super::Code::TooLong, message))
 }
 
 /// A terminal obeys control characters when somebody prints this later: they could hide what stands before them.
@@ -91,7 +91,7 @@ fn check_controls(line: &str) -> Result<(), Refusal> {
     }
     let control = line.chars().enumerate().find(|(_, c)| c.is_control() && !matches!(c, '\t' | '\0'));
     control.map_or(Ok(()), |(before, c)| {
-        Err(at(before + 1, &format!("invalid text: it has the control character {}", c.escape_unicode())))
+        Err(invalid_at(before + 1, &format!("invalid text: it has the control character {}", c.escape_unicode())))
     })
 }
 
@@ -116,7 +116,7 @@ fn not_utf8(text: &[u8], at: usize) -> Refusal {
 /// EINVAL with the column.
 pub fn parse_line(line: &str) -> Result<Vec<Attr>, Refusal> {
     let attrs = parse_words(line)?;
-    check_once(&attrs)?;
+    check_no_duplicates(&attrs)?;
     Ok(attrs)
 }
 
@@ -126,7 +126,7 @@ pub fn parse_line(line: &str) -> Result<Vec<Attr>, Refusal> {
 /// EINVAL with the column.
 pub fn parse_words(line: &str) -> Result<Vec<Attr>, Refusal> {
     let mut scanner = Scanner { rest: line, column: 1 };
-    let mut attrs = Vec::with_capacity(WORDS_USUAL);
+    let mut attrs = Vec::with_capacity(WORDS_CAPACITY);
     while let Some(attr) = scanner.word()? {
         attrs.push(attr);
     }
@@ -137,17 +137,17 @@ pub fn parse_words(line: &str) -> Result<Vec<Attr>, Refusal> {
 ///
 /// # Errors
 /// EINVAL with the column of the second.
-pub fn check_once(attrs: &[Attr]) -> Result<(), Refusal> {
+pub fn check_no_duplicates(attrs: &[Attr]) -> Result<(), Refusal> {
     let mut seen = BTreeSet::new();
     let mut single = attrs.iter().filter(|attr| attr.value.is_some() && !REPEATABLE.contains(&attr.key.as_str()));
     match single.find(|attr| !seen.insert(attr.key.as_str())) {
-        Some(attr) => Err(at(attr.column, &format!("invalid line: '{}' is given twice", shown(&attr.key)))),
+        Some(attr) => Err(invalid_at(attr.column, &format!("invalid line: '{}' is given twice", shown(&attr.key)))),
         None => Ok(()),
     }
 }
 
-fn at(column: usize, what: &str) -> Refusal {
-    Refusal::invalid(format!("column {column}: {what}"))
+fn invalid_at(column: usize, message: &str) -> Refusal {
+    Refusal::invalid(format!("column {column}: {message}"))
 }
 
 /// A word as a sentence may show it: bounded, and without control characters.
@@ -174,7 +174,7 @@ impl<'a> Scanner<'a> {
         let mut rest = self.rest.chars();
         let c = rest.next();
         if c == Some('\0') {
-            return Err(at(self.column, "invalid text: it has a NUL byte"));
+            return Err(invalid_at(self.column, "invalid text: it has a NUL byte"));
         }
         self.rest = rest.as_str();
         self.column += usize::from(c.is_some());
@@ -182,11 +182,11 @@ impl<'a> Scanner<'a> {
     }
 
     /// The letters that mean themselves wherever they stand: most of a line. Perhaps none.
-    fn usual(&mut self) -> &'a str {
-        let end = self.rest.bytes().position(|byte| !is_usual(byte)).unwrap_or(self.rest.len());
-        let (usual, rest) = self.rest.split_at_checked(end).unwrap_or(("", self.rest));
-        (self.rest, self.column) = (rest, self.column + usual.len());
-        usual
+    fn take_plain(&mut self) -> &'a str {
+        let end = self.rest.bytes().position(|byte| !is_plain_byte(byte)).unwrap_or(self.rest.len());
+        let (run, rest) = self.rest.split_at_checked(end).unwrap_or(("", self.rest));
+        (self.rest, self.column) = (rest, self.column + run.len());
+        run
     }
 
     /// The next word; None at the end of the line or at a comment.
@@ -212,17 +212,17 @@ impl<'a> Scanner<'a> {
                 '\'' | '"' => self.quoted(c, value.as_mut().unwrap_or(&mut key))?,
                 _ => {
                     let word = value.as_mut().unwrap_or(&mut key);
-                    match self.usual() {
+                    match self.take_plain() {
                         "" => word.extend(self.next()?),
-                        usual => word.push_str(usual),
+                        run => word.push_str(run),
                     }
                 }
             }
         }
         match value {
-            Some(_) if key.is_empty() => Err(at(column, "invalid word: there is no attribute before '='")),
-            None if secret => Err(at(column, "invalid word: '!' marks a secret, as !attr=value")),
-            None if key.is_empty() => Err(at(column, "invalid word: it is empty")),
+            Some(_) if key.is_empty() => Err(invalid_at(column, "invalid word: there is no attribute before '='")),
+            None if secret => Err(invalid_at(column, "invalid word: '!' marks a secret, as !attr=value")),
+            None if key.is_empty() => Err(invalid_at(column, "invalid word: it is empty")),
             _ => Ok(Some(Attr { key, value, secret, column })),
         }
     }
@@ -230,7 +230,7 @@ impl<'a> Scanner<'a> {
     fn quoted(&mut self, quote: char, into: &mut String) -> Result<(), Refusal> {
         let column = self.column;
         self.next()?;
-        into.push_str(self.usual());
+        into.push_str(self.take_plain());
         while let Some(c) = self.next()? {
             match c {
                 '\'' if quote == c && self.peek() == Some('\'') => into.extend(self.next()?),
@@ -238,9 +238,9 @@ impl<'a> Scanner<'a> {
                 '\\' => into.push(self.escape(quote)?),
                 _ => into.push(c),
             }
-            into.push_str(self.usual());
+            into.push_str(self.take_plain());
         }
-        Err(at(column, "invalid line: this quote is not closed before the end of the line"))
+        Err(invalid_at(column, "invalid line: this quote is not closed before the end of the line"))
     }
 
     /// What stands for the escape whose backslash was just read.
@@ -250,15 +250,17 @@ impl<'a> Scanner<'a> {
             Some('n') => Ok('\n'),
             Some('\\') => Ok('\\'),
             Some('"') if quote == '"' => Ok('"'),
-            _ if quote == '"' => Err(at(column, r#"invalid escape: within these quotes there are \n, \\ and \""#)),
-            _ => Err(at(column, r"invalid escape: within quotes there are \n and \\")),
+            _ if quote == '"' => {
+                Err(invalid_at(column, r#"invalid escape: within these quotes there are \n, \\ and \""#))
+            }
+            _ => Err(invalid_at(column, r"invalid escape: within quotes there are \n and \\")),
         }
     }
 }
 
 /// The value as it must be written so that [`parse_line`] reads it back.
 pub fn quote(value: &str) -> Cow<'_, str> {
-    if is_word(value) {
+    if is_bare_word(value) {
         return Cow::Borrowed(value);
     }
     let mut quoted = String::with_capacity(value.len() + 2);
@@ -269,24 +271,24 @@ pub fn quote(value: &str) -> Cow<'_, str> {
 }
 
 /// Is every byte so? Looks at all of them, many at a time, which is sooner done than to end at the first one that is not.
-pub fn all_bytes(text: &str, is_so: impl Fn(u8) -> bool) -> bool {
-    text.bytes().fold(true, |all, byte| all & is_so(byte))
+pub fn all_bytes(text: &str, predicate: impl Fn(u8) -> bool) -> bool {
+    text.bytes().fold(true, |all, byte| all & predicate(byte))
 }
 
 /// A letter that means itself, within quotes and without.
-fn is_usual(byte: u8) -> bool {
+fn is_plain_byte(byte: u8) -> bool {
     byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'.' | b'_' | b'/' | b':' | b',')
 }
 
 /// Does it need no quotes?
-fn is_word(value: &str) -> bool {
+fn is_bare_word(value: &str) -> bool {
     let plain = |c: char| !matches!(c, ' ' | '\t' | '\'' | '#' | '=' | '!' | '\\' | '"' | '\r') && !c.is_control();
     // Nearly all are of usual letters, and the audit trail asks for every value of every command.
-    !value.is_empty() && (all_bytes(value, is_usual) || value.chars().all(plain))
+    !value.is_empty() && (all_bytes(value, is_plain_byte) || value.chars().all(plain))
 }
 
 /// Makes what a text has from this byte on into what stands between two quotes.
-pub fn quote_from(text: &mut String, at: usize) {
+pub fn escape_from(text: &mut String, at: usize) {
     if text.get(at..).is_some_and(|added| !all_bytes(added, |byte| !is_escaped(byte))) {
         let added = text.split_off(at);
         push_quoted(text, &added);
@@ -303,13 +305,13 @@ fn push_quoted(into: &mut String, text: &str) {
     let mut rest = text;
     while let Some((run, found)) = rest.bytes().position(is_escaped).and_then(|at| rest.split_at_checked(at)) {
         into.push_str(run);
-        let mut letters = found.chars();
-        into.push_str(match letters.next() {
+        let mut chars = found.chars();
+        into.push_str(match chars.next() {
             Some('\'') => "''",
             Some('\n') => r"\n",
             _ => r"\\",
         });
-        rest = letters.as_str();
+        rest = chars.as_str();
     }
     into.push_str(rest);
 }
@@ -325,35 +327,38 @@ mod tests {
 
     #[test]
     fn words_quotes_and_comments() {
-        let said = pairs("start name=web cmd='it''s \\n a=b' empty='' # rest");
+        let outcome = pairs("start name=web cmd='it''s \\n a=b' empty='' # rest");
         let expected = [("start", None), ("name", Some("web")), ("cmd", Some("it's \n a=b")), ("empty", Some(""))];
-        assert_eq!(said, expected.map(|(k, v)| (k.to_owned(), v.map(str::to_owned))));
-        let doubly = pairs(r#"cmd="it's \"a\"\n" b='"'"#);
-        assert_eq!(doubly, [("cmd", "it's \"a\"\n"), ("b", "\"")].map(|(k, v)| (k.to_owned(), Some(v.to_owned()))));
+        assert_eq!(outcome, expected.map(|(k, v)| (k.to_owned(), v.map(str::to_owned))));
+        let double_quoted = pairs(r#"cmd="it's \"a\"\n" b='"'"#);
+        assert_eq!(
+            double_quoted,
+            [("cmd", "it's \"a\"\n"), ("b", "\"")].map(|(k, v)| (k.to_owned(), Some(v.to_owned())))
+        );
         assert_eq!(pairs("# nothing"), []);
         assert_eq!(pairs("a=b#c"), [("a".to_owned(), Some("b#c".to_owned()))]);
         assert!(parse_line("!token=x").unwrap()[0].secret);
     }
 
     #[test]
-    fn mistakes_name_line_and_column() {
-        let said = |text: &[u8]| parse_lines(text).unwrap_err().sentence;
+    fn errors_give_line_and_column() {
+        let outcome = |text: &[u8]| parse_lines(text).unwrap_err().message;
         assert_eq!(
-            said(b"start\nname='x"),
+            outcome(b"start\nname='x"),
             "line 2, column 6: invalid line: this quote is not closed before the end of the line"
         );
-        assert_eq!(said(b"a=1 a=2"), "line 1, column 5: invalid line: 'a' is given twice");
-        assert!(said(b"ok\nx\0y").starts_with("line 2, column 2: invalid text: it has a NUL"));
-        assert!(said(b"ok\n\xc3\xa4b\xff").starts_with("line 2, column 3: invalid text: it is not UTF-8"));
-        assert_eq!(said(b"start =x"), "line 1, column 7: invalid word: there is no attribute before '='");
-        assert_eq!(said(b"!start"), "line 1, column 1: invalid word: '!' marks a secret, as !attr=value");
-        assert_eq!(said(b"a=1 '' b"), "line 1, column 5: invalid word: it is empty");
-        assert_eq!(said(b"a='\\t'"), r"line 1, column 4: invalid escape: within quotes there are \n and \\");
+        assert_eq!(outcome(b"a=1 a=2"), "line 1, column 5: invalid line: 'a' is given twice");
+        assert!(outcome(b"ok\nx\0y").starts_with("line 2, column 2: invalid text: it has a NUL"));
+        assert!(outcome(b"ok\n\xc3\xa4b\xff").starts_with("line 2, column 3: invalid text: it is not UTF-8"));
+        assert_eq!(outcome(b"start =x"), "line 1, column 7: invalid word: there is no attribute before '='");
+        assert_eq!(outcome(b"!start"), "line 1, column 1: invalid word: '!' marks a secret, as !attr=value");
+        assert_eq!(outcome(b"a=1 '' b"), "line 1, column 5: invalid word: it is empty");
+        assert_eq!(outcome(b"a='\\t'"), r"line 1, column 4: invalid escape: within quotes there are \n and \\");
         assert_eq!(parse_lines(&vec![b'#'; TEXT_BYTES_MAX + 1]).unwrap_err().code, super::super::Code::TooLong);
     }
 
     #[test]
-    fn a_line_that_a_buffer_has_cut_is_none() {
+    fn a_line_split_by_a_buffer_is_rejected() {
         let text = "start\n".repeat(2_000);
         for cut in [4096, 8192] {
             assert_eq!(parse_lines(&text.as_bytes()[..cut]).unwrap_err().code, super::super::Code::TooLong);
@@ -363,16 +368,16 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_taken_that_a_terminal_obeys() {
+    fn control_characters_are_rejected() {
         for text in ["a=\u{1b}[2K", "a='x\ry'", "a=\u{7f}", "a=\u{9b}2K"] {
             let refused = parse_lines(text.as_bytes()).unwrap_err();
-            assert!(refused.sentence.contains("control character"), "{text:?}: {refused}");
+            assert!(refused.message.contains("control character"), "{text:?}: {refused}");
         }
         assert!(parse_lines("a='ä\t\u{a0}'".as_bytes()).is_ok());
     }
 
     #[test]
-    fn line_ends_of_all_kinds() {
+    fn all_line_endings_are_accepted() {
         let lines = parse_lines(b"start\r\n\n# no\r\nstop").unwrap();
         assert_eq!(
             lines.iter().map(|l| (l.number, l.attrs[0].key.as_str())).collect::<Vec<_>>(),
@@ -382,7 +387,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_is_quoted_is_read_back(value in r"[\t\n\P{Cc}]*", end in "(\r?\n)?") {
+        fn quoted_values_round_trip(value in r"[\t\n\P{Cc}]*", end in "(\r?\n)?") {
             let text = format!("first key={} last=1{end}", quote(&value));
             let lines = parse_lines(text.as_bytes()).unwrap();
             prop_assert_eq!(lines.len(), 1);
@@ -391,25 +396,25 @@ mod tests {
         }
 
         #[test]
-        fn any_bytes_are_taken_or_refused(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
+        fn arbitrary_bytes_do_not_panic(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
             let _ = parse_lines(&bytes);
         }
 
         #[test]
-        fn what_is_taken_can_be_written_again(text in r"[ ab='\\n#!\t\r\nä]{0,40}") {
+        fn parsed_lines_round_trip(text in r"[ ab='\\n#!\t\r\nä]{0,40}") {
             let Ok(lines) = parse_lines(text.as_bytes()) else { return Ok(()) };
-            let again: String = lines.iter().map(|line| written(&line.attrs)).collect();
-            let without_places = |lines: Vec<Line>| -> Vec<Vec<_>> {
+            let again: String = lines.iter().map(|line| format_line(&line.attrs)).collect();
+            let without_positions = |lines: Vec<AttrLine>| -> Vec<Vec<_>> {
                 lines.into_iter().map(|l| l.attrs.into_iter().map(|a| (a.key, a.value, a.secret)).collect()).collect()
             };
             let read = parse_lines(again.as_bytes());
             prop_assert!(read.is_ok(), "{:?} of {:?}", read, again);
-            prop_assert_eq!(without_places(read.unwrap()), without_places(lines));
+            prop_assert_eq!(without_positions(read.unwrap()), without_positions(lines));
         }
     }
 
     /// The line that these words came from, in its plainest form.
-    fn written(attrs: &[Attr]) -> String {
+    fn format_line(attrs: &[Attr]) -> String {
         let word = |a: &Attr| {
             let value = a.value.as_ref().map(|v| format!("={}", quote(v))).unwrap_or_default();
             format!("{}{}{value} ", if a.secret { "!" } else { "" }, quote(&a.key))

@@ -41,9 +41,9 @@ pub enum Dial {
 }
 
 /// A port: a number, or what dial(3) calls the service.
-fn port(text: &str, service: u16) -> Option<u16> {
+fn parse_port(text: &str, default_port: u16) -> Option<u16> {
     match text {
-        "9fs" | "9pfs" => Some(service),
+        "9fs" | "9pfs" => Some(default_port),
         // parse() would take "+564" too.
         number if number.bytes().all(|b| b.is_ascii_digit()) => number.parse().ok(),
         _ => None,
@@ -60,32 +60,33 @@ impl FromStr for Dial {
     type Err = Refusal;
 
     fn from_str(text: &str) -> Result<Dial, Refusal> {
-        let wrong = |why: &str| {
+        let invalid = |reason: &str| {
             let form = "a dial string is as tcp!127.0.0.1!564, tls!alpha!5640 or unix!/run/blixard/sock";
-            Refusal::invalid(format!("invalid dial string '{}': {why}; {form}", shown(text)))
+            Refusal::invalid(format!("invalid dial string '{}': {reason}; {form}", shown(text)))
         };
         match text.split_once('!') {
             Some(("unix", path)) if path.len() > UNIX_PATH_BYTES_MAX => {
-                Err(wrong(&format!("the path has {} bytes, and a socket's has at most 107", path.len())))
+                Err(invalid(&format!("the path has {} bytes, and a socket's has at most 107", path.len())))
             }
-            Some(("unix", "")) => Err(wrong("there is no path")),
-            Some(("unix", path)) if path.contains('\0') => Err(wrong("the path has a NUL byte")),
+            Some(("unix", "")) => Err(invalid("there is no path")),
+            Some(("unix", path)) if path.contains('\0') => Err(invalid("the path has a NUL byte")),
             Some(("unix", path)) => Ok(Dial::Unix(path.into())),
             Some((network @ ("tcp" | "tls"), rest)) => {
-                let service = if network == "tls" { TLS_PORT } else { NINEP_PORT };
+                let default_port = if network == "tls" { TLS_PORT } else { NINEP_PORT };
                 let (host, text) = rest.split_once('!').unwrap_or((rest, "9fs"));
-                let port = port(text, service).ok_or_else(|| wrong("the port is no number up to 65535"))?;
+                let port =
+                    parse_port(text, default_port).ok_or_else(|| invalid("the port is no number up to 65535"))?;
                 match (network, host) {
-                    (_, "") => Err(wrong("there is no host")),
+                    (_, "") => Err(invalid("there is no host")),
                     (_, host) if !is_host(host) => {
-                        Err(wrong("a ':' is for IPv6 addresses, without brackets; the port comes after a '!'"))
+                        Err(invalid("a ':' is for IPv6 addresses, without brackets; the port comes after a '!'"))
                     }
                     ("tls", host) => Ok(Dial::Tls { host: host.to_owned(), port }),
                     (_, host) => Ok(Dial::Tcp { host: host.to_owned(), port }),
                 }
             }
-            Some((network, _)) => Err(wrong(&format!("the network '{}' is unknown", shown(network)))),
-            None => Err(wrong("there is no '!' in it")),
+            Some((network, _)) => Err(invalid(&format!("the network '{}' is unknown", shown(network)))),
+            None => Err(invalid("there is no '!' in it")),
         }
     }
 }
@@ -132,7 +133,7 @@ mod tests {
         assert_eq!("tcp!alpha".parse::<Dial>().unwrap(), Dial::Tcp { host: "alpha".into(), port: 564 });
         assert_eq!("tls!alpha".parse::<Dial>().unwrap(), Dial::Tls { host: "alpha".into(), port: 5640 });
         assert_eq!("tls!alpha!9fs".parse::<Dial>().unwrap(), Dial::Tls { host: "alpha".into(), port: 5640 });
-        for wrong in [
+        for invalid in [
             "",
             "tcp",
             "tls",
@@ -151,7 +152,7 @@ mod tests {
             "/run/sock",
             &format!("unix!/{}", "x".repeat(200)),
         ] {
-            assert!(wrong.parse::<Dial>().is_err(), "{wrong}");
+            assert!(invalid.parse::<Dial>().is_err(), "{invalid}");
         }
     }
 }

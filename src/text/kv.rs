@@ -5,7 +5,7 @@ use std::borrow::Cow;
 use std::fmt::{Display, Write};
 
 /// Room for the usual text, in bytes.
-const BYTES_USUAL: usize = 512;
+const INITIAL_CAPACITY_BYTES: usize = 512;
 
 /// A `key value` text in the making.
 #[derive(Debug, Clone, Default)]
@@ -14,7 +14,7 @@ pub struct KeyValues(String);
 impl KeyValues {
     /// An empty one.
     pub fn new() -> KeyValues {
-        KeyValues(String::with_capacity(BYTES_USUAL))
+        KeyValues(String::with_capacity(INITIAL_CAPACITY_BYTES))
     }
 
     /// Adds a line. Newlines and other control characters within the value become spaces: one fact a line.
@@ -37,7 +37,7 @@ impl KeyValues {
 
     /// Adds a line if there is a value.
     #[must_use]
-    pub fn maybe(self, key: &str, value: Option<impl Display>) -> KeyValues {
+    pub fn optional_line(self, key: &str, value: Option<impl Display>) -> KeyValues {
         match value {
             Some(value) => self.line(key, value),
             None => self,
@@ -53,10 +53,10 @@ impl KeyValues {
 #[cfg(test)]
 mod tests {
     #[test]
-    fn one_fact_a_line() {
+    fn each_key_has_one_line() {
         let text = super::KeyValues::new()
             .line("state", "running")
-            .maybe("ip", None::<u8>)
+            .optional_line("ip", None::<u8>)
             .line("error", "a\nb\x1b[2J")
             .line("note", "")
             .print();

@@ -6,25 +6,25 @@ use super::{Refusal, attrs::shown, unknown};
 /// The levels, from nothing to everything.
 pub const LEVELS: &[&str] = &["off", "error", "warn", "info", "debug", "trace"];
 /// The longest text, in bytes: more modules than there are.
-const LEVEL_BYTES_MAX: usize = 1_024;
+const FILTER_BYTES_MAX: usize = 1_024;
 
 /// Is this a level? What the subscriber itself would take is more, and hides slips: to it `inof` is a module.
 ///
 /// # Errors
 /// EINVAL with what is wrong.
 pub fn check(text: &str) -> Result<(), Refusal> {
-    if text.len() > LEVEL_BYTES_MAX {
+    if text.len() > FILTER_BYTES_MAX {
         return Err(Refusal::invalid(format!(
-            "invalid level: it has {} bytes, and {LEVEL_BYTES_MAX} are the most",
+            "invalid level: it has {} bytes, and {FILTER_BYTES_MAX} are the most",
             text.len()
         )));
     }
     for word in text.split(',') {
         let (module, level) = word.split_once('=').map_or((None, word), |(module, level)| (Some(module), level));
-        let of_a_path = |c: char| c.is_ascii_alphanumeric() || c == '_' || c == ':';
-        if module.is_some_and(|m| m.is_empty() || !m.chars().all(of_a_path)) {
-            let sentence = format!("invalid level '{}': before '=' stands a module, as blixard::fs=debug", shown(word));
-            return Err(Refusal::invalid(sentence));
+        let is_path_char = |c: char| c.is_ascii_alphanumeric() || c == '_' || c == ':';
+        if module.is_some_and(|m| m.is_empty() || !m.chars().all(is_path_char)) {
+            let message = format!("invalid level '{}': before '=' stands a module, as blixard::fs=debug", shown(word));
+            return Err(Refusal::invalid(message));
         }
         if !LEVELS.contains(&level) {
             return Err(unknown("level", level, LEVELS));
@@ -42,11 +42,11 @@ mod tests {
         for good in ["info", "off", "warn,blixard::fs=debug", "blixard=trace"] {
             assert!(check(good).is_ok(), "{good}");
         }
-        for wrong in
+        for invalid in
             ["", "inof", "INFO", "info,", "=debug", "a b=info", "blixard=", "blixard[x]=info", &"x".repeat(2_000)]
         {
-            assert!(check(wrong).is_err(), "{wrong}");
+            assert!(check(invalid).is_err(), "{invalid}");
         }
-        assert!(check("inof").unwrap_err().sentence.contains("did you mean 'info'?"));
+        assert!(check("inof").unwrap_err().message.contains("did you mean 'info'?"));
     }
 }

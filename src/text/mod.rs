@@ -15,19 +15,19 @@ pub mod time;
 pub mod userdata;
 pub mod yes_no;
 
-pub use attrs::{Attr, Line};
+pub use attrs::{Attr, AttrLine};
 pub use dial::Dial;
 pub use refusal::{Code, Refusal};
 
 /// The word of `known` that `word` was probably meant to be: the nearest one, if it is near enough to be worth saying.
 pub fn nearest<'a>(word: &str, known: &[&'a str]) -> Option<&'a str> {
-    let letters = word.chars().count();
+    let length = word.chars().count();
     let distance = |known: &str| {
         // A third of the letters may be wrong (Damerau–Levenshtein); more is another word. The distance is at least
         // the difference in length, so it is not computed for what is far too long: that would cost much.
-        let wrong_max = known.len().max(3) / 3;
-        let near = known.chars().count().abs_diff(letters) <= wrong_max;
-        near.then(|| strsim::damerau_levenshtein(word, known)).filter(|d| *d <= wrong_max)
+        let distance_max = known.len().max(3) / 3;
+        let near = known.chars().count().abs_diff(length) <= distance_max;
+        near.then(|| strsim::damerau_levenshtein(word, known)).filter(|d| *d <= distance_max)
     };
     known.iter().filter_map(|known| Some((distance(known)?, *known))).min_by_key(|(d, _)| *d).map(|(_, known)| known)
 }
@@ -49,14 +49,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_nearest_word_is_named() {
+    fn the_nearest_word_is_suggested() {
         assert_eq!(nearest("memroy", &["cpus", "memory", "image"]), Some("memory"));
         assert_eq!(nearest("strat", &["start", "stop"]), Some("start"));
         assert_eq!(nearest("xyzzy", &["start", "stop"]), None);
         assert_eq!(nearest("stopp", &["start", "stop"]), Some("stop"), "the nearest, not the first");
         assert_eq!(nearest("", &["start", "stop"]), None);
         assert_eq!(nearest(&"s".repeat(1 << 20), &["start", "stop"]), None);
-        let said = unknown("verb", "strat", &["start", "stop"]).sentence;
-        assert_eq!(said, "invalid verb 'strat': did you mean 'start'? there are: start, stop");
+        let message = unknown("verb", "strat", &["start", "stop"]).message;
+        assert_eq!(message, "invalid verb 'strat': did you mean 'start'? there are: start, stop");
     }
 }

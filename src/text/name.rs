@@ -14,25 +14,25 @@ pub const RESERVED: &[&str] = &["ctl", "events", "json", "list", "new", "status"
 /// # Errors
 /// EINVAL with the rule that was broken.
 pub fn check(name: &str) -> Result<(), Refusal> {
-    let letter = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit();
-    let wrong = |why: &str| Err(Refusal::invalid(format!("invalid name '{}': {why}", shown(name))));
+    let is_alphanumeric = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit();
+    let invalid = |reason: &str| Err(Refusal::invalid(format!("invalid name '{}': {reason}", shown(name))));
     if name.is_empty() {
-        return wrong("a name has at least one letter");
+        return invalid("a name has at least one letter");
     }
     if name.len() > NAME_BYTES_MAX {
-        return wrong(&format!("it has {} bytes, and a name has at most {NAME_BYTES_MAX}", name.len()));
+        return invalid(&format!("it has {} bytes, and a name has at most {NAME_BYTES_MAX}", name.len()));
     }
-    if !name.bytes().next().is_some_and(letter) {
-        return wrong("a name begins with a letter a to z or a digit");
+    if !name.bytes().next().is_some_and(is_alphanumeric) {
+        return invalid("a name begins with a letter a to z or a digit");
     }
-    if !all_bytes(name, |b| letter(b) || b == b'.' || b == b'-') {
-        return wrong("a name has only the letters a to z, digits, '.' and '-'");
+    if !all_bytes(name, |b| is_alphanumeric(b) || b == b'.' || b == b'-') {
+        return invalid("a name has only the letters a to z, digits, '.' and '-'");
     }
     if all_bytes(name, |b| b.is_ascii_digit()) {
-        return wrong("only digits would be a number; put a letter into it");
+        return invalid("only digits would be a number; put a letter into it");
     }
     if RESERVED.contains(&name) {
-        return wrong("a file beside the objects is called so");
+        return invalid("a file beside the objects is called so");
     }
     Ok(())
 }
@@ -46,7 +46,7 @@ mod tests {
         for good in ["web", "a", "0a", "db-1.example", "listing", &"a".repeat(63)] {
             assert!(check(good).is_ok(), "{good}");
         }
-        for wrong in [
+        for invalid in [
             "",
             "42",
             "-a",
@@ -63,8 +63,8 @@ mod tests {
             &"a".repeat(64),
             &"a".repeat(10_240),
         ] {
-            let said = check(wrong).unwrap_err().sentence;
-            assert!(said.len() < 200, "{said}");
+            let message = check(invalid).unwrap_err().message;
+            assert!(message.len() < 200, "{message}");
         }
     }
 }

@@ -9,13 +9,13 @@ use super::attrs::shown;
 /// EINVAL: it is not that.
 pub fn parse(text: &str) -> Result<u32, Refusal> {
     let digits = text.strip_suffix('%').filter(|digits| digits.bytes().all(|b| b.is_ascii_digit()));
-    let wrong = || Refusal::invalid(format!("invalid ratio '{}': it is in hundredths, as 150%", shown(text)));
-    digits.and_then(|digits| digits.parse().ok()).ok_or_else(wrong)
+    let invalid = || Refusal::invalid(format!("invalid ratio '{}': it is in hundredths, as 150%", shown(text)));
+    digits.and_then(|digits| digits.parse().ok()).ok_or_else(invalid)
 }
 
 /// The other way round.
-pub fn print(hundredths: u32) -> String {
-    format!("{hundredths}%")
+pub fn print(percent: u32) -> String {
+    format!("{percent}%")
 }
 
 #[cfg(test)]
@@ -23,10 +23,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_printed_is_parsed() {
+    fn percentages_round_trip() {
         assert_eq!(parse(&print(150)), Ok(150));
-        for wrong in ["", "%", "150", "+1%", "-1%", "1.5%", "5000000000%"] {
-            assert!(parse(wrong).unwrap_err().sentence.contains("as 150%"), "{wrong}");
+        for invalid in ["", "%", "150", "+1%", "-1%", "1.5%", "5000000000%"] {
+            assert!(parse(invalid).unwrap_err().message.contains("as 150%"), "{invalid}");
         }
     }
 }

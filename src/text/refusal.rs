@@ -77,7 +77,7 @@ impl Code {
     ];
 
     /// The one with this errno, if there is one.
-    pub fn of_errno(errno: i32) -> Option<Code> {
+    pub fn from_errno(errno: i32) -> Option<Code> {
         Code::ALL.into_iter().find(|code| code.errno() == errno)
     }
 
@@ -110,7 +110,7 @@ impl Code {
     }
 
     /// A word that each sentence of this kind has, by which clients that are told no errno find it (9pfuse of plan9port); empty: none.
-    pub fn word(self) -> &'static str {
+    pub fn keyword(self) -> &'static str {
         match self {
             Code::Invalid => "invalid",
             Code::NotFound => "not found",
@@ -124,26 +124,28 @@ impl Code {
 
 /// An errno and a whole sentence that says what was wrong and what would be right.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
-#[error("{sentence}")]
+#[error("{message}")]
 pub struct Refusal {
     /// Which errno.
     pub code: Code,
     /// The sentence, without a final newline.
-    pub sentence: String,
+    #[serde(rename = "sentence")]
+    pub message: String,
     /// Which of several things that were asked for together it is about, counted from 0. None: all, or the only one.
-    pub nth: Option<usize>,
+    #[serde(rename = "nth")]
+    pub index: Option<usize>,
 }
 
 impl Refusal {
     /// A refusal with this code and sentence.
-    pub fn new(code: Code, sentence: impl Into<String>) -> Self {
-        Refusal { code, sentence: sentence.into(), nth: None }
+    pub fn new(code: Code, message: impl Into<String>) -> Self {
+        Refusal { code, message: message.into(), index: None }
     }
 
     /// The same, about the nth of several.
     #[must_use]
-    pub fn of_nth(self, nth: usize) -> Self {
-        Refusal { nth: Some(nth), ..self }
+    pub fn with_index(self, index: usize) -> Self {
+        Refusal { index: Some(index), ..self }
     }
 }
 

@@ -9,14 +9,14 @@ const SUFFIXES: &[(char, u32)] = &[('E', 60), ('P', 50), ('T', 40), ('G', 30), (
 /// # Errors
 /// EINVAL for anything else, and for more than 2^64 - 1 bytes.
 pub fn parse(text: &str) -> Result<u64, Refusal> {
-    let wrong = || {
+    let invalid = || {
         Refusal::invalid(format!("invalid size '{}': a size is digits and one of K M G T P E, as 512M", shown(text)))
     };
-    let last = text.chars().next_back().ok_or_else(wrong)?;
+    let last = text.chars().next_back().ok_or_else(invalid)?;
     let shift = SUFFIXES.iter().find(|(s, _)| *s == last.to_ascii_uppercase()).map(|(_, shift)| *shift);
     let digits = if shift.is_some() { text.get(..text.len() - 1).unwrap_or_default() } else { text };
     if digits.is_empty() || !digits.bytes().all(|b| b.is_ascii_digit()) {
-        return Err(wrong());
+        return Err(invalid());
     }
     let count = digits.parse().ok().and_then(|count: u64| count.checked_mul(1 << shift.unwrap_or(0)));
     count.ok_or_else(|| Refusal::invalid(format!("invalid size '{}': no size is 16E or more", shown(text))))
@@ -41,11 +41,11 @@ mod tests {
         assert_eq!(parse("512M").unwrap(), 512 << 20);
         assert_eq!(parse("1e").unwrap(), 1 << 60);
         assert_eq!(parse("7").unwrap(), 7);
-        for wrong in ["", "M", "-1M", "1MB", "1.5G", "１M", "0x10", "+1", "1 M", "é"] {
-            assert!(parse(wrong).is_err(), "{wrong}");
+        for invalid in ["", "M", "-1M", "1MB", "1.5G", "１M", "0x10", "+1", "1 M", "é"] {
+            assert!(parse(invalid).is_err(), "{invalid}");
         }
         for large in ["16E", "99999999999999999999"] {
-            assert!(parse(large).unwrap_err().sentence.ends_with("no size is 16E or more"), "{large}");
+            assert!(parse(large).unwrap_err().message.ends_with("no size is 16E or more"), "{large}");
         }
         assert_eq!(print(1536 << 20), "1536M");
         assert_eq!(print(0), "0");
@@ -53,12 +53,12 @@ mod tests {
 
     proptest! {
         #[test]
-        fn exact(bytes: u64) {
+        fn sizes_round_trip(bytes: u64) {
             prop_assert_eq!(parse(&print(bytes)).unwrap(), bytes);
         }
 
         #[test]
-        fn any_text_is_taken_or_refused(text in "[0-9]{0,21}[KMGTPEkmg. é\\PC]?") {
+        fn accepted_text_round_trips(text in "[0-9]{0,21}[KMGTPEkmg. é\\PC]?") {
             if let Ok(bytes) = parse(&text) {
                 prop_assert_eq!(parse(&print(bytes)).unwrap(), bytes);
             }

@@ -11,8 +11,10 @@ pub const KEY_BYTES_MAX: usize = 4_096;
 /// # Errors
 /// EINVAL, with the cause. The message never repeats key material, because it may be a private key.
 pub fn check(text: &str) -> Result<(), Refusal> {
-    let invalid = |why: &str| {
-        Err(Refusal::invalid(format!("invalid SSH key: {why}; give the contents of a file like ~/.ssh/id_ed25519.pub")))
+    let invalid = |reason: &str| {
+        Err(Refusal::invalid(format!(
+            "invalid SSH key: {reason}; give the contents of a file like ~/.ssh/id_ed25519.pub"
+        )))
     };
     if text.contains("PRIVATE KEY") {
         return invalid("this is a private key");
@@ -68,7 +70,7 @@ mod tests {
             ("~/.ssh/id_ed25519.pub", "expected a type and a key"),
             (&format!("{KEY}\n{KEY}"), "one line"),
         ] {
-            let message = check(text).unwrap_err().sentence;
+            let message = check(text).unwrap_err().message;
             assert!(message.contains(cause), "{message}");
         }
     }

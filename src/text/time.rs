@@ -29,19 +29,19 @@ pub fn parse(text: &str, now_ms: u64) -> Result<u64, Refusal> {
 #[cfg(test)]
 mod tests {
     #[test]
-    fn times() {
+    fn times_print_as_rfc3339() {
         assert_eq!(super::rfc3339(0), "1970-01-01T00:00:00.000Z");
         assert_eq!(super::rfc3339(1_795_517_787_120), "2026-11-24T10:56:27.120Z");
         assert!(super::rfc3339(u64::MAX).starts_with("9999-12-30"));
     }
 
     #[test]
-    fn times_are_read_too() {
+    fn times_and_durations_are_parsed() {
         assert_eq!(super::parse("2026-11-24T10:56:27.120Z", 0), Ok(1_795_517_787_120));
         assert_eq!(super::parse("2026-11-24T12:56:27.120+02:00", 0), Ok(1_795_517_787_120));
         assert_eq!(super::parse("1m30s", 1_000), Ok(91_000));
-        for wrong in ["", "tomorrow", "2026-11-24", "1900-01-01T00:00:00Z", "2026-11-24T10:56:27"] {
-            assert!(super::parse(wrong, 0).unwrap_err().sentence.contains("a time is as"), "{wrong}");
+        for invalid in ["", "tomorrow", "2026-11-24", "1900-01-01T00:00:00Z", "2026-11-24T10:56:27"] {
+            assert!(super::parse(invalid, 0).unwrap_err().message.contains("a time is as"), "{invalid}");
         }
     }
 }

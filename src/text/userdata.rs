@@ -56,7 +56,7 @@ pub fn normalize(bytes: &[u8]) -> Result<String, Refusal> {
 ///
 /// # Errors
 /// As [`normalize`].
-pub fn check_beginning(bytes: &[u8]) -> Result<(), Refusal> {
+pub fn check_prefix(bytes: &[u8]) -> Result<(), Refusal> {
     check_size(bytes.len())?;
     let bytes = without_bom(bytes);
     let Some(format) = format_of(bytes) else {
@@ -143,8 +143,8 @@ fn is_valid_root(event: &Event<'_>, format: Format) -> bool {
     }
 }
 
-fn invalid_yaml(at: &Marker, why: &str) -> Refusal {
-    Refusal::invalid(format!("invalid userdata: line {}, column {}: invalid YAML: {why}", at.line(), at.col() + 1))
+fn invalid_yaml(at: &Marker, reason: &str) -> Refusal {
+    Refusal::invalid(format!("invalid userdata: line {}, column {}: invalid YAML: {reason}", at.line(), at.col() + 1))
 }
 
 #[cfg(test)]
@@ -163,13 +163,13 @@ mod tests {
     ];
 
     #[test]
-    fn valid_user_data_and_all_its_beginnings_are_accepted() {
+    fn valid_user_data_and_all_its_prefixes_are_accepted() {
         for text in VALID {
             assert_eq!(normalize(text.as_bytes()).unwrap(), *text);
             let windows = format!("\u{feff}{}", text.replace('\n', "\r\n"));
             assert_eq!(normalize(windows.as_bytes()).unwrap(), *text);
             for end in 0..=windows.len() {
-                check_beginning(&windows.as_bytes()[..end]).unwrap_or_else(|e| panic!("{text:?} up to {end}: {e}"));
+                check_prefix(&windows.as_bytes()[..end]).unwrap_or_else(|e| panic!("{text:?} up to {end}: {e}"));
             }
         }
         assert_eq!(normalize(b" \n").unwrap(), "");
@@ -192,17 +192,17 @@ mod tests {
         ] {
             let error = normalize(text).unwrap_err();
             assert_eq!(error.code, Code::Invalid);
-            assert!(error.sentence.contains(cause) && !error.sentence.contains("hunter2"), "{cause}: {error}");
+            assert!(error.message.contains(cause) && !error.message.contains("hunter2"), "{cause}: {error}");
         }
         assert_eq!(normalize(&b"#!".repeat(BYTES_MAX)).unwrap_err().code, Code::TooLong);
     }
 
     #[test]
-    fn a_beginning_is_refused_when_nothing_can_correct_it() {
-        check_beginning(b"packages:").unwrap_err();
-        check_beginning(b"#cloud-config\na: b: c\npackages: [nginx, postgresql, redis]\n").unwrap_err();
+    fn a_prefix_is_refused_when_nothing_can_correct_it() {
+        check_prefix(b"packages:").unwrap_err();
+        check_prefix(b"#cloud-config\na: b: c\npackages: [nginx, postgresql, redis]\n").unwrap_err();
         let open_quote = b"#cloud-config\na: \"this string is continued by the next write";
-        check_beginning(open_quote).unwrap();
+        check_prefix(open_quote).unwrap();
         normalize(open_quote).unwrap_err();
     }
 }

@@ -15,25 +15,25 @@ use std::path::Path;
 pub fn replace(path: &Path, mode: u32, bytes: &[u8]) -> io::Result<()> {
     let mut name = path.file_name().map_or_else(OsString::new, OsString::from);
     name.push(".new");
-    let new = path.with_file_name(name);
-    let mut file = OpenOptions::new().write(true).create(true).truncate(true).mode(mode).open(&new)?;
-    let written = file.write_all(bytes).and_then(|()| file.sync_all()).and_then(|()| std::fs::rename(&new, path));
+    let temp_path = path.with_file_name(name);
+    let mut file = OpenOptions::new().write(true).create(true).truncate(true).mode(mode).open(&temp_path)?;
+    let written = file.write_all(bytes).and_then(|()| file.sync_all()).and_then(|()| std::fs::rename(&temp_path, path));
     if written.is_err() {
         // It may be what has filled the disk.
-        let _as_far_as_it_goes = std::fs::remove_file(&new);
+        let _best_effort = std::fs::remove_file(&temp_path);
     }
     written?;
     match path.parent() {
-        Some(folder) => File::open(folder)?.sync_all(),
+        Some(dir) => File::open(dir)?.sync_all(),
         None => Ok(()),
     }
 }
 
 /// Has the kernel begin to bring this part of the file to the disk, and does not wait for it: what gathers until somebody syncs the file keeps the disk
 /// from all others then. A file system that can't be hurried writes when it likes.
-pub fn hurry(file: &File, from: u64, bytes: u64) {
+pub fn start_writeback(file: &File, offset: u64, bytes: u64) {
     // As a side effect Linux begins to write what it can't forget yet (posix_fadvise(2)). sync_file_range(2) does the same, and has no safe wrapper.
-    let _as_it_likes = rustix::fs::fadvise(file, from, NonZeroU64::new(bytes), rustix::fs::Advice::DontNeed);
+    let _best_effort = rustix::fs::fadvise(file, offset, NonZeroU64::new(bytes), rustix::fs::Advice::DontNeed);
 }
 
 #[cfg(test)]
@@ -42,15 +42,15 @@ mod tests {
     use std::os::unix::fs::PermissionsExt;
 
     #[test]
-    fn it_is_replaced_whole() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("member.toml");
+    fn a_file_is_replaced_completely() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("member.toml");
         for text in ["one, and longer than the next", "two"] {
             replace(&path, 0o600, text.as_bytes()).unwrap();
             assert_eq!(std::fs::read_to_string(&path).unwrap(), text);
         }
         assert_eq!(std::fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
-        assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 1, "nothing else is left");
-        assert!(replace(&folder.path().join("missing/file"), 0o600, b"").is_err());
+        assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 1, "nothing else is left");
+        assert!(replace(&dir.path().join("missing/file"), 0o600, b"").is_err());
     }
 }

@@ -23,9 +23,9 @@ pub const DRIFT_MAX_MS: u64 = 500;
 pub const MILLIS_MAX: u64 = (1 << 48) - 1;
 
 /// A physical clock that was set forward by more than this, in milliseconds, is not believed at once.
-const LEAP_MS_MAX: u64 = 3_600_000;
+const FORWARD_STEP_MAX_MS: u64 = 3_600_000;
 /// How long it must have stayed so, in milliseconds.
-const BELIEVED_AFTER_MS: u64 = 600_000;
+const STEP_ACCEPT_DELAY_MS: u64 = 600_000;
 
 /// A moment of hybrid time: 48 bits of milliseconds since the Unix epoch, 16 bits of counter.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -58,7 +58,7 @@ pub enum ClockError {
     Unreadable(String),
     /// The physical clock is beyond what a stamp holds.
     #[error("the clock of this machine says {0} ms since 1970, which no stamp can hold: set it right")]
-    Absurd(u64),
+    OutOfRange(u64),
     /// A stamp from elsewhere is too far ahead.
     #[error(
         "a stamp is {ahead_ms} ms ahead of this machine's clock, and {limit_ms} ms is the most: set the clocks right"
@@ -84,14 +84,14 @@ pub enum ClockError {
 pub fn system_millis() -> Result<u64, ClockError> {
     let since = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
     let since = since.map_err(|_| ClockError::Unreadable("it is set before 1970".to_owned()))?;
-    u64::try_from(since.as_millis()).map_err(|_| ClockError::Absurd(u64::MAX))
+    u64::try_from(since.as_millis()).map_err(|_| ClockError::OutOfRange(u64::MAX))
 }
 
-type Physical = Box<dyn Fn() -> Result<u64, ClockError> + Send + Sync>;
+type WallClock = Box<dyn Fn() -> Result<u64, ClockError> + Send + Sync>;
 
 /// A node's clock. Lock-free; share it by reference.
 pub struct HybridClock {
-    physical: Physical,
+    physical: WallClock,
     drift_max_ms: u64,
     /// The newest stamp that was given or observed.
     last: AtomicU64,
@@ -100,9 +100,9 @@ pub struct HybridClock {
     /// When that was, by `steady`. Written before it, so that who reads the two finds no time that is too late.
     physical_max_at: AtomicU64,
     /// When the physical clock was first seen after a leap that is not believed yet, by `steady`; 0: there is none.
-    leapt_at: AtomicU64,
+    step_seen_at: AtomicU64,
     /// Milliseconds by a clock that nobody sets; 0: there is none.
-    steady: Box<dyn Fn() -> u64 + Send + Sync>,
+    monotonic: Box<dyn Fn() -> u64 + Send + Sync>,
 }
 
 impl std::fmt::Debug for HybridClock {
@@ -126,15 +126,15 @@ impl HybridClock {
             last: AtomicU64::new(0),
             physical_max_ms: AtomicU64::new(0),
             physical_max_at: AtomicU64::new(0),
-            leapt_at: AtomicU64::new(0),
-            steady: Box::new(|| 0),
+            step_seen_at: AtomicU64::new(0),
+            monotonic: Box::new(|| 0),
         }
     }
 
     /// That goes on by this clock, in milliseconds from whenever, when the physical one was set back. Without it the time stands still then.
     #[must_use]
-    pub fn steadied(self, steady: impl Fn() -> u64 + Send + Sync + 'static) -> HybridClock {
-        HybridClock { steady: Box::new(steady), ..self }
+    pub fn with_monotonic(self, monotonic: impl Fn() -> u64 + Send + Sync + 'static) -> HybridClock {
+        HybridClock { monotonic: Box::new(monotonic), ..self }
     }
 
     /// A clock over the system's, with the usual drift limit.
@@ -145,45 +145,45 @@ impl HybridClock {
     fn read(&self) -> Result<u64, ClockError> {
         let now_ms = (self.physical)()?;
         if now_ms > MILLIS_MAX {
-            return Err(ClockError::Absurd(now_ms));
+            return Err(ClockError::OutOfRange(now_ms));
         }
-        let now_ms = self.believed(now_ms);
+        let now_ms = self.filter_forward_step(now_ms);
         // Only when it is ahead of the time as it went on meanwhile: that goes on from its newest reading.
-        if now_ms > self.gone_on_ms() {
-            self.note(now_ms);
+        if now_ms > self.extrapolated_ms() {
+            self.record_physical(now_ms);
         }
         Ok(now_ms)
     }
 
     /// What the physical clock says; after a leap for a while what it would say without.
-    fn believed(&self, now_ms: u64) -> u64 {
-        let (steady, newest_ms) = ((self.steady)(), self.physical_max_ms.load(Ordering::Acquire));
-        let since_ms = steady.saturating_sub(self.physical_max_at.load(Ordering::Acquire));
+    fn filter_forward_step(&self, now_ms: u64) -> u64 {
+        let (monotonic, newest_ms) = ((self.monotonic)(), self.physical_max_ms.load(Ordering::Acquire));
+        let since_ms = monotonic.saturating_sub(self.physical_max_at.load(Ordering::Acquire));
         let expected_ms = newest_ms.saturating_add(since_ms);
-        if steady == 0 || newest_ms == 0 || now_ms <= expected_ms.saturating_add(LEAP_MS_MAX) {
-            self.leapt_at.store(0, Ordering::Relaxed);
+        if monotonic == 0 || newest_ms == 0 || now_ms <= expected_ms.saturating_add(FORWARD_STEP_MAX_MS) {
+            self.step_seen_at.store(0, Ordering::Relaxed);
             return now_ms;
         }
-        let first = self.leapt_at.compare_exchange(0, steady, Ordering::Relaxed, Ordering::Relaxed);
-        let leapt_at = first.map_or_else(|at| at, |_none| steady);
-        if steady.saturating_sub(leapt_at) < BELIEVED_AFTER_MS { expected_ms } else { now_ms }
+        let first = self.step_seen_at.compare_exchange(0, monotonic, Ordering::Relaxed, Ordering::Relaxed);
+        let step_seen_at = first.map_or_else(|at| at, |_none| monotonic);
+        if monotonic.saturating_sub(step_seen_at) < STEP_ACCEPT_DELAY_MS { expected_ms } else { now_ms }
     }
 
-    fn note(&self, physical_ms: u64) {
-        self.physical_max_at.fetch_max((self.steady)(), Ordering::AcqRel);
+    fn record_physical(&self, physical_ms: u64) {
+        self.physical_max_at.fetch_max((self.monotonic)(), Ordering::AcqRel);
         self.physical_max_ms.fetch_max(physical_ms, Ordering::AcqRel);
     }
 
     /// The newest physical time, and half of what has passed since.
-    fn gone_on_ms(&self) -> u64 {
+    fn extrapolated_ms(&self) -> u64 {
         let newest_ms = self.physical_max_ms.load(Ordering::Acquire);
-        let since_ms = (self.steady)().saturating_sub(self.physical_max_at.load(Ordering::Acquire));
+        let since_ms = (self.monotonic)().saturating_sub(self.physical_max_at.load(Ordering::Acquire));
         newest_ms.saturating_add(since_ms / 2).min(MILLIS_MAX)
     }
 
     /// The physical time as it goes on, whatever was done to its clock.
-    fn read_on(&self) -> Result<u64, ClockError> {
-        Ok(self.read()?.max(self.gone_on_ms()))
+    fn read_advancing(&self) -> Result<u64, ClockError> {
+        Ok(self.read()?.max(self.extrapolated_ms()))
     }
 
     /// A stamp for something that happens now ("send or local event").
@@ -191,12 +191,12 @@ impl HybridClock {
     /// # Errors
     /// The physical clock can't be read, is absurd, or stands still while stamps run ahead of it.
     pub fn now(&self) -> Result<HybridTime, ClockError> {
-        let physical_ms = self.read_on()?;
+        let physical_ms = self.read_advancing()?;
         let physical = HybridTime::from_millis(physical_ms).0;
         let next = |last: u64| {
             // Looked at after `last` was: who moved `last` had noted the physical time that allowed it before (the
             // release and acquire of `last` order it), so a thread that was held up here is not refused for its delay.
-            let newest_ms = self.gone_on_ms().max(physical_ms);
+            let newest_ms = self.extrapolated_ms().max(physical_ms);
             let limit = HybridTime::from_millis(newest_ms.saturating_add(self.drift_max_ms)).0 | 0xffff;
             Some(last.checked_add(1)?.max(physical)).filter(|next| *next <= limit)
         };
@@ -223,7 +223,7 @@ impl HybridClock {
     pub fn resume(&self, stamp: HybridTime) {
         // What it says first is believed: since the log's newest stamp the node may have been off for months. That it can't be read who draws a stamp hears.
         let _first = self.read();
-        self.note(stamp.millis());
+        self.record_physical(stamp.millis());
         self.last.fetch_max(stamp.0, Ordering::AcqRel);
     }
 
@@ -232,8 +232,8 @@ impl HybridClock {
     ///
     /// # Errors
     /// The physical clock can't be read, or is absurd.
-    pub fn reading(&self) -> Result<HybridTime, ClockError> {
-        Ok(self.last().max(HybridTime::from_millis(self.read_on()?)))
+    pub fn peek(&self) -> Result<HybridTime, ClockError> {
+        Ok(self.last().max(HybridTime::from_millis(self.read_advancing()?)))
     }
 
     /// The newest stamp that was given or observed.
@@ -256,10 +256,10 @@ mod tests {
     }
 
     /// And beside it a clock that nobody sets, but for the test.
-    fn steadied(start_ms: u64) -> (HybridClock, Arc<AtomicU64>, Arc<AtomicU64>) {
-        let ((clock, physical), steady) = (clock(start_ms), Arc::new(AtomicU64::new(77)));
-        let read = steady.clone();
-        (clock.steadied(move || read.load(Ordering::Relaxed)), physical, steady)
+    fn clock_with_monotonic(start_ms: u64) -> (HybridClock, Arc<AtomicU64>, Arc<AtomicU64>) {
+        let ((clock, physical), monotonic) = (clock(start_ms), Arc::new(AtomicU64::new(77)));
+        let read = monotonic.clone();
+        (clock.with_monotonic(move || read.load(Ordering::Relaxed)), physical, monotonic)
     }
 
     #[test]
@@ -267,26 +267,26 @@ mod tests {
         let clock = HybridClock::new(|| Err(ClockError::Unreadable("broken".into())), DRIFT_MAX_MS);
         assert!(matches!(clock.now(), Err(ClockError::Unreadable(_))));
         let clock = HybridClock::new(|| Ok(u64::MAX), DRIFT_MAX_MS);
-        assert!(matches!(clock.now(), Err(ClockError::Absurd(_))));
+        assert!(matches!(clock.now(), Err(ClockError::OutOfRange(_))));
         assert_eq!(clock.last(), HybridTime(0));
     }
 
     #[test]
-    fn a_reading_goes_on_and_draws_no_stamp() {
+    fn peek_advances_without_issuing_a_timestamp() {
         let (clock, physical) = clock(1_000);
         let stamp = clock.now().unwrap();
-        assert_eq!(clock.reading(), Ok(stamp));
+        assert_eq!(clock.peek(), Ok(stamp));
         physical.store(2_000, Ordering::Relaxed);
-        assert_eq!(clock.reading(), Ok(HybridTime::from_millis(2_000)));
+        assert_eq!(clock.peek(), Ok(HybridTime::from_millis(2_000)));
         assert_eq!(clock.last(), stamp);
         physical.store(500, Ordering::Relaxed);
-        assert_eq!(clock.reading(), Ok(HybridTime::from_millis(2_000)), "set back");
+        assert_eq!(clock.peek(), Ok(HybridTime::from_millis(2_000)), "set back");
         let broken = HybridClock::new(|| Err(ClockError::Unreadable("broken".into())), DRIFT_MAX_MS);
-        assert!(broken.reading().is_err());
+        assert!(broken.peek().is_err());
     }
 
     #[test]
-    fn stamps_from_too_far_ahead_are_refused() {
+    fn timestamps_too_far_ahead_are_rejected() {
         let (clock, _) = clock(1_000_000);
         assert!(clock.observe(HybridTime::from_millis(1_000_500)).is_ok());
         let before = clock.last();
@@ -314,7 +314,7 @@ mod tests {
     }
 
     #[test]
-    fn the_end_of_time_is_an_error() {
+    fn timestamp_overflow_is_an_error() {
         let (clock, _) = clock(MILLIS_MAX);
         assert_eq!(clock.now(), Ok(HybridTime::from_millis(MILLIS_MAX)));
         clock.resume(HybridTime(u64::MAX));
@@ -337,18 +337,18 @@ mod tests {
     }
 
     #[test]
-    fn time_goes_on_when_the_clock_was_set_back() {
-        let (clock, physical, steady) = steadied(10_000_000);
+    fn time_advances_after_a_backward_step() {
+        let (clock, physical, monotonic) = clock_with_monotonic(10_000_000);
         clock.now().unwrap();
         physical.store(9_000_000, Ordering::Relaxed);
         for seconds in 1..=2_u64 {
-            steady.fetch_add(1_000, Ordering::Relaxed);
+            monotonic.fetch_add(1_000, Ordering::Relaxed);
             assert_eq!(clock.now().unwrap().millis(), 10_000_000 + seconds * 500);
-            assert_eq!(clock.reading().unwrap().millis(), 10_000_000 + seconds * 500);
+            assert_eq!(clock.peek().unwrap().millis(), 10_000_000 + seconds * 500);
         }
         // It goes on, too, and has caught up after as long again as it was set back.
         for second in 2..3_000 {
-            steady.fetch_add(1_000, Ordering::Relaxed);
+            monotonic.fetch_add(1_000, Ordering::Relaxed);
             physical.store(9_000_000 + second * 1_000, Ordering::Relaxed);
             let expected = (10_001_000 + (second - 1) * 500).max(9_000_000 + second * 1_000);
             assert_eq!(clock.now().map(HybridTime::millis), Ok(expected), "{second}");
@@ -356,10 +356,10 @@ mod tests {
     }
 
     #[test]
-    fn a_clock_that_leaps_is_believed_when_it_has_stayed_so() {
-        let (clock, physical, steady) = steadied(10_000_000);
-        let after = |steady_ms: u64, physical_ms: u64| {
-            steady.fetch_add(steady_ms, Ordering::Relaxed);
+    fn a_forward_step_is_accepted_once_it_persists() {
+        let (clock, physical, monotonic) = clock_with_monotonic(10_000_000);
+        let after = |monotonic_ms: u64, physical_ms: u64| {
+            monotonic.fetch_add(monotonic_ms, Ordering::Relaxed);
             physical.store(physical_ms, Ordering::Relaxed);
             clock.now().unwrap().millis()
         };
@@ -373,34 +373,34 @@ mod tests {
         assert_eq!(after(599_999, YEAR_MS + 599_999), 14_162_999);
         assert_eq!(after(1, YEAR_MS + 600_000), YEAR_MS + 600_000);
         // It is no leap that the node was off.
-        let clock = HybridClock::new(|| Ok(YEAR_MS), DRIFT_MAX_MS).steadied(|| 77);
+        let clock = HybridClock::new(|| Ok(YEAR_MS), DRIFT_MAX_MS).with_monotonic(|| 77);
         clock.resume(HybridTime::from_millis(10_000_000));
         assert_eq!(clock.now().unwrap().millis(), YEAR_MS);
     }
 
     #[test]
-    fn a_log_from_the_future_is_gone_on_from() {
+    fn resume_accepts_a_timestamp_from_the_future() {
         let (clock, _) = clock(1_000);
         clock.resume(HybridTime::from_millis(3_600_000));
         assert_eq!(clock.now().unwrap(), HybridTime(HybridTime::from_millis(3_600_000).0 + 1));
     }
 
     #[test]
-    fn threads_never_draw_one_stamp_twice() {
+    fn concurrent_timestamps_are_unique() {
         let (clock, _) = clock(5);
-        let drawn: std::sync::Mutex<Vec<HybridTime>> = std::sync::Mutex::default();
+        let issued: std::sync::Mutex<Vec<HybridTime>> = std::sync::Mutex::default();
         std::thread::scope(|scope| {
             for _ in 0..4 {
                 scope.spawn(|| {
                     let mine: Vec<_> = (0..2_000).map(|_| clock.now().unwrap()).collect();
-                    drawn.lock().unwrap().extend(mine);
+                    issued.lock().unwrap().extend(mine);
                 });
             }
         });
-        let mut drawn = drawn.into_inner().unwrap();
-        drawn.sort_unstable();
-        drawn.dedup();
-        assert_eq!(drawn.len(), 8_000);
+        let mut issued = issued.into_inner().unwrap();
+        issued.sort_unstable();
+        issued.dedup();
+        assert_eq!(issued.len(), 8_000);
     }
 
     #[derive(Debug, Clone)]

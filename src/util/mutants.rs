@@ -1,6 +1,6 @@
 //! Faults that can be planted, to see that the simulator finds them (`./sim --list-mutants`).
 //!
-//! Without the feature `mutants`, which no node is built with, none of them is there: [`planted`] is false when it is compiled.
+//! Without the feature `mutants`, which no node is built with, none of them is there: [`injected`] is false when it is compiled.
 
 macro_rules! mutants {
     ($($mutant:ident $name:literal $what:literal)*) => {
@@ -83,21 +83,21 @@ mod choice {
     use super::Mutant;
     use std::sync::OnceLock;
 
-    static PLANTED: OnceLock<Mutant> = OnceLock::new();
+    static INJECTED: OnceLock<Mutant> = OnceLock::new();
 
     /// Plants one in this process, for good. Of several, the first stays.
-    pub fn plant(mutant: Mutant) {
-        let _first = PLANTED.set(mutant);
+    pub fn inject(mutant: Mutant) {
+        let _first = INJECTED.set(mutant);
     }
 
     /// Is it there?
-    pub fn planted(mutant: Mutant) -> bool {
-        PLANTED.get() == Some(&mutant)
+    pub fn injected(mutant: Mutant) -> bool {
+        INJECTED.get() == Some(&mutant)
     }
 }
 
 #[cfg(feature = "mutants")]
-pub use choice::{plant, planted};
+pub use choice::{inject, injected};
 
 /// Is it there?
 #[cfg(not(feature = "mutants"))]

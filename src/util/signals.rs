@@ -7,29 +7,29 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 
 /// SIGINT, SIGTERM and SIGHUP. From when they are listened to none of them ends this process by itself.
 #[derive(Debug)]
-pub struct Ends(Vec<(SignalKind, Signal)>);
+pub struct ShutdownSignals(Vec<(SignalKind, Signal)>);
 
-impl Ends {
+impl ShutdownSignals {
     /// Those that are ignored stay so: nohup(1) and a shell's `&` have seen to that.
     ///
     /// # Errors
     /// The kernel refuses, or does not say which are ignored.
-    pub fn listen() -> io::Result<Ends> {
-        Ends::listen_to([SignalKind::interrupt(), SignalKind::terminate(), SignalKind::hangup()])
+    pub fn listen() -> io::Result<ShutdownSignals> {
+        ShutdownSignals::listen_to([SignalKind::interrupt(), SignalKind::terminate(), SignalKind::hangup()])
     }
 
-    /// As [`Ends::listen`], for other signals.
+    /// As [`ShutdownSignals::listen`], for other signals.
     ///
     /// # Errors
-    /// As [`Ends::listen`].
-    pub fn listen_to(kinds: impl IntoIterator<Item = SignalKind>) -> io::Result<Ends> {
+    /// As [`ShutdownSignals::listen`].
+    pub fn listen_to(kinds: impl IntoIterator<Item = SignalKind>) -> io::Result<ShutdownSignals> {
         let ignored = ignored_signals()?;
-        let heard = kinds.into_iter().filter(|kind| ignored & (1 << (kind.as_raw_value() - 1)) == 0);
-        heard.map(|kind| Ok((kind, signal(kind)?))).collect::<io::Result<_>>().map(Ends)
+        let handled = kinds.into_iter().filter(|kind| ignored & (1 << (kind.as_raw_value() - 1)) == 0);
+        handled.map(|kind| Ok((kind, signal(kind)?))).collect::<io::Result<_>>().map(ShutdownSignals)
     }
 
     /// Resolves when one of them comes.
-    pub async fn asked(&mut self) {
+    pub async fn recv(&mut self) {
         self.next().await;
     }
 

@@ -3,9 +3,9 @@
 //! Here it is known what was begun and what runs, whatever is reported. Nothing of it is taken from the adapter under test: when an attempt
 //! ends follows from what its submitter meant it to do.
 
-use crate::joblog::Known;
+use crate::joblog::JobRecord;
 use crate::world::World;
-use blixard::engine::adapters::Order;
+use blixard::engine::adapters::AttemptSpec;
 use blixard::engine::state::{NodeId, OnLost, State};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -16,16 +16,16 @@ pub const TOKEN: &str = "T";
 
 /// What a job does, as its submitter means it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Does {
+pub enum JobBehaviour {
     /// Ends after so many milliseconds with this code, and has printed this.
-    Ends { after_ms: u64, code: u8, prints: String },
+    Exit { after_ms: u64, code: u8, output: String },
     /// Prints what it reads, until that ends.
-    Copies,
+    Copy,
 }
 
 /// An attempt that was begun.
 #[derive(Debug)]
-struct Begun {
+struct StartedAttempt {
     job: u64,
     attempt: u64,
     cpus: u32,
@@ -39,10 +39,10 @@ struct Begun {
 #[derive(Default)]
 pub struct Attempts {
     /// By the token of the job.
-    does: BTreeMap<u64, Does>,
-    there: BTreeMap<(usize, PathBuf), Begun>,
+    behaviours: BTreeMap<u64, JobBehaviour>,
+    present: BTreeMap<(usize, PathBuf), StartedAttempt>,
     /// By job: each attempt that was ever begun, and on which host.
-    begun: BTreeMap<u64, Vec<(u64, usize)>>,
+    history: BTreeMap<u64, Vec<(u64, usize)>>,
     /// Attempts that were begun.
     pub starts: u64,
 }
@@ -58,35 +58,43 @@ pub fn token_in(env: &[(String, String)]) -> Option<u64> {
 
 impl Attempts {
     /// Somebody means a job to do this.
-    pub fn mean(&mut self, token: u64, does: Does) {
-        self.does.insert(token, does);
+    pub fn set_behaviour(&mut self, token: u64, behaviour: JobBehaviour) {
+        self.behaviours.insert(token, behaviour);
     }
 
-    pub fn meant(&self, token: u64) -> Option<&Does> {
-        self.does.get(&token)
+    pub fn behaviour(&self, token: u64) -> Option<&JobBehaviour> {
+        self.behaviours.get(&token)
     }
 
     /// What runs now, in (host, job, attempt). What has fallen out of the log's sight is among it.
     pub fn running(&self, world: &World) -> Vec<(usize, u64, u64)> {
-        let runs = |host: usize, begun: &Begun| begun.ends_us.is_none_or(|ends| ends > boot_us(world, host));
-        let running = self.there.iter().filter(|((host, _), begun)| runs(*host, begun));
-        running.map(|((host, _), begun)| (*host, begun.job, begun.attempt)).collect()
+        let is_running =
+            |host: usize, started: &StartedAttempt| started.ends_us.is_none_or(|ends| ends > boot_us(world, host));
+        let running = self.present.iter().filter(|((host, _), started)| is_running(*host, started));
+        running.map(|((host, _), started)| (*host, started.job, started.attempt)).collect()
     }
 
-    /// An attempt begins on a host. `shown`: what the host's own node showed when it said so.
-    pub fn begin(&mut self, world: &World, host: usize, order: &Order, known: Option<&Known>, shown: &State) {
-        let (job, attempt) = (order.job, order.attempt);
-        world.note(format_args!("job {job} attempt {attempt} begins on node {}", host + 1));
+    /// An attempt begins on a host. `local_state`: what the host's own node showed when it said so.
+    pub fn record_start(
+        &mut self,
+        world: &World,
+        host: usize,
+        spec: &AttemptSpec,
+        known: Option<&JobRecord>,
+        local_state: &State,
+    ) {
+        let (job, attempt) = (spec.job, spec.attempt);
+        world.trace(format_args!("job {job} attempt {attempt} begins on node {}", host + 1));
         self.starts += 1;
         match known {
-            Some(known) => self.look(world, host, order, known),
+            Some(known) => self.check_start(world, host, spec, known),
             None => world.violation(format!("job {job} is begun, and the log has none")),
         }
-        let wanted = shown.job(blixard::engine::state::JobId(job)).is_some_and(|shown| {
-            shown.active()
-                && shown.node == Some(NodeId(host as u64 + 1))
-                && shown.attempt == attempt
-                && shown.ending.is_none()
+        let wanted = local_state.job(blixard::engine::state::JobId(job)).is_some_and(|local_state| {
+            local_state.is_active()
+                && local_state.node == Some(NodeId(host as u64 + 1))
+                && local_state.attempt == attempt
+                && local_state.stop_reason.is_none()
         });
         if !wanted {
             world.violation(format!(
@@ -96,27 +104,28 @@ impl Attempts {
         }
         let now = boot_us(world, host);
         let ends = |ms: u64| now + ms * 1_000;
-        let does = token_in(&order.env).and_then(|token| self.does.get(&token));
-        let by_itself = match does {
-            Some(Does::Ends { after_ms, .. }) => Some(ends(*after_ms)),
+        let behaviour = token_in(&spec.env).and_then(|token| self.behaviours.get(&token));
+        let natural_end = match behaviour {
+            Some(JobBehaviour::Exit { after_ms, .. }) => Some(ends(*after_ms)),
             // What is to read nothing has read it all.
-            Some(Does::Copies) => (!order.input).then_some(now),
+            Some(JobBehaviour::Copy) => (!spec.input).then_some(now),
             None => {
                 world.violation(format!("job {job} is begun, and nobody meant it to do anything"));
                 None
             }
         };
-        let copies = does == Some(&Does::Copies);
-        let ends_us = by_itself.into_iter().chain(order.timeout_ms.map(ends)).min();
-        let begun = Begun { job, attempt, cpus: order.cpus, memory_bytes: order.memory_bytes, copies, ends_us };
-        self.there.insert((host, order.run_dir.clone()), begun);
-        self.begun.entry(job).or_default().push((attempt, host));
+        let copies = behaviour == Some(&JobBehaviour::Copy);
+        let ends_us = natural_end.into_iter().chain(spec.timeout_ms.map(ends)).min();
+        let started =
+            StartedAttempt { job, attempt, cpus: spec.cpus, memory_bytes: spec.memory_bytes, copies, ends_us };
+        self.present.insert((host, spec.run_dir.clone()), started);
+        self.history.entry(job).or_default().push((attempt, host));
     }
 
     /// Whether this attempt may begin, by what the log has said of the job.
-    fn look(&self, world: &World, host: usize, order: &Order, known: &Known) {
-        let (job, attempt) = (order.job, order.attempt);
-        let before = self.begun.get(&job).map(Vec::as_slice).unwrap_or_default();
+    fn check_start(&self, world: &World, host: usize, spec: &AttemptSpec, known: &JobRecord) {
+        let (job, attempt) = (spec.job, spec.attempt);
+        let before = self.history.get(&job).map(Vec::as_slice).unwrap_or_default();
         let is_once = known.spec.retries == 0 && known.spec.on_lost == OnLost::Fail;
         if is_once && before.len() as u64 > known.retried {
             world.violation(format!("job {job} is to run once at most, and is begun again: {before:?}"));
@@ -128,12 +137,12 @@ impl Attempts {
                 host + 1
             ));
         }
-        for (there, _, number) in self.running(world).into_iter().filter(|(_, other, _)| *other == job) {
-            if there == host || (known.spec.on_lost == OnLost::Fail && known.retried == 0) {
+        for (other_host, _, number) in self.running(world).into_iter().filter(|(_, other, _)| *other == job) {
+            if other_host == host || (known.spec.on_lost == OnLost::Fail && known.retried == 0) {
                 world.violation(format!(
                     "job {job} attempt {attempt} is begun on node {} while attempt {number} runs on node {}",
                     host + 1,
-                    there + 1
+                    other_host + 1
                 ));
             }
         }
@@ -143,36 +152,38 @@ impl Attempts {
     }
 
     /// What of a host is taken by attempts that run and that the log knows to be there: CPUs and memory.
-    pub fn taken(&self, world: &World, host: usize, is_there: impl Fn(u64, u64) -> bool) -> (u64, u64) {
+    pub fn usage(&self, world: &World, host: usize, is_tracked: impl Fn(u64, u64) -> bool) -> (u64, u64) {
         let now = boot_us(world, host);
-        let here =
-            self.there.iter().filter(|((at, _), begun)| *at == host && begun.ends_us.is_none_or(|ends| ends > now));
-        let known = here.filter(|(_, begun)| is_there(begun.job, begun.attempt));
-        known.fold((0, 0), |sum, (_, begun)| (sum.0 + u64::from(begun.cpus), sum.1 + begun.memory_bytes))
+        let here = self
+            .present
+            .iter()
+            .filter(|((at, _), started)| *at == host && started.ends_us.is_none_or(|ends| ends > now));
+        let known = here.filter(|(_, started)| is_tracked(started.job, started.attempt));
+        known.fold((0, 0), |sum, (_, started)| (sum.0 + u64::from(started.cpus), sum.1 + started.memory_bytes))
     }
 
     /// It ends now: it was told to, or has read all.
     pub fn end(&mut self, world: &World, host: usize, run_dir: &Path) {
         let now = boot_us(world, host);
-        if let Some(begun) = self.there.get_mut(&(host, run_dir.to_owned())) {
-            begun.ends_us = Some(begun.ends_us.unwrap_or(now).min(now));
+        if let Some(started) = self.present.get_mut(&(host, run_dir.to_owned())) {
+            started.ends_us = Some(started.ends_us.unwrap_or(now).min(now));
         }
     }
 
     /// It reads no more: it ends if that is all that it does.
     pub fn end_input(&mut self, world: &World, host: usize, run_dir: &Path) {
-        if self.there.get(&(host, run_dir.to_owned())).is_some_and(|begun| begun.copies) {
+        if self.present.get(&(host, run_dir.to_owned())).is_some_and(|started| started.copies) {
             self.end(world, host, run_dir);
         }
     }
 
     /// Nothing is left of it.
     pub fn remove(&mut self, host: usize, run_dir: &Path) {
-        self.there.remove(&(host, run_dir.to_owned()));
+        self.present.remove(&(host, run_dir.to_owned()));
     }
 
     /// The host's power fails.
-    pub fn fall(&mut self, host: usize) {
-        self.there.retain(|(at, _), _| *at != host);
+    pub fn power_off(&mut self, host: usize) {
+        self.present.retain(|(at, _), _| *at != host);
     }
 }

@@ -1,7 +1,7 @@
 //! Clients: random work on files, and a record of what they were told.
 
-use crate::history::{Begun, Told};
-use crate::linear::Act;
+use crate::history::{ClientOutcome, OperationId};
+use crate::linear::OperationKind;
 use crate::tree::Client;
 use crate::wishes;
 use crate::world::World;
@@ -12,10 +12,10 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 /// Machines beside the registers, at most: more make runs slower, not better.
-const MACHINES_MAX: usize = 8;
+const VMS_MAX: usize = 8;
 
 /// One client.
-pub struct Worker {
+pub struct SimClient {
     pub world: Arc<World>,
     pub node: usize,
     pub tree: Client,
@@ -23,9 +23,9 @@ pub struct Worker {
     pub seen: BTreeMap<u64, u64>,
 }
 
-impl Worker {
+impl SimClient {
     /// Until its node ends.
-    pub async fn work(mut self) {
+    pub async fn run(mut self) {
         loop {
             let pause = self.world.random().between(5, 330);
             tokio::time::sleep(Duration::from_millis(pause)).await;
@@ -38,10 +38,10 @@ impl Worker {
                 20..32 => self.write_register(true).await,
                 32..52 => self.read_register(true).await,
                 52..60 => self.read_register(false).await,
-                60..70 => self.new_machine().await,
-                70..74 => self.write_again().await,
-                74..93 => self.tell_machine().await,
-                93..98 => self.tell_node().await,
+                60..70 => self.create_vm().await,
+                70..74 => self.retry_keyed_write().await,
+                74..93 => self.send_vm_verb().await,
+                93..98 => self.send_node_verb().await,
                 _ => drop(self.tree.read("vms/list").await),
             }
         }
@@ -50,50 +50,50 @@ impl Worker {
     fn register(&self) -> Option<u64> {
         let registers = self.world.history().registers();
         let register = self.world.random().pick(&registers).copied()?;
-        self.world.history().has_room(register).then_some(register)
+        self.world.history().has_capacity(register).then_some(register)
     }
 
-    /// Sets the value; `only_if`: only if nobody else has meanwhile.
-    async fn write_register(&mut self, only_if: bool) {
+    /// Sets the value; `conditional`: only if nobody else has meanwhile.
+    async fn write_register(&mut self, conditional: bool) {
         let Some(register) = self.register() else { return };
-        let version = self.seen.get(&register).copied().filter(|_| only_if);
-        let value = self.world.history().token();
-        let act = match version {
-            Some(version) => Act::Swap { version, value, done: None },
-            None => Act::Write(value),
+        let version = self.seen.get(&register).copied().filter(|_| conditional);
+        let value = self.world.history().next_token();
+        let operation = match version {
+            Some(version) => OperationKind::Swap { version, value, done: None },
+            None => OperationKind::Write(value),
         };
         let condition = version.map(|version| format!(" version={version}")).unwrap_or_default();
         let text = format!("set grace={value}ms{condition}");
         self.world.history().submit(value, format!("vms/{register} {text}"), false);
-        let begun = self.world.history().call(register, act);
-        let answer = self.tree.write(&format!("vms/{register}/ctl"), &text).await;
-        self.write_returned(value, begun, act, &answer);
+        let call = self.world.history().call(register, operation);
+        let result = self.tree.write(&format!("vms/{register}/ctl"), &text).await;
+        self.write_returned(value, call, operation, &result);
         // The tree that took a write shows it.
         let before = self.seen.get(&register).copied().unwrap_or(0);
-        if let (Ok(()), Ok((_, version))) = (answer, self.look(register).await) {
-            self.sees(register, version);
+        if let (Ok(()), Ok((_, version))) = (result, self.read_status(register).await) {
+            self.check_monotonic(register, version);
             if version <= before {
                 self.world.violation(format!("node {} does not show what was written there: {text}", self.node + 1));
             }
         }
     }
 
-    fn write_returned(&self, value: u64, begun: Begun, act: Act, answer: &Result<(), Refusal>) {
+    fn write_returned(&self, value: u64, call: OperationId, operation: OperationKind, result: &Result<(), Refusal>) {
         let mut history = self.world.history();
-        history.told(value, Told::by(answer, Told::Done));
-        let ended = |is_done| match act {
-            Act::Swap { version, value, .. } => Act::Swap { version, value, done: Some(is_done) },
+        history.record_outcome(value, ClientOutcome::from_response(result, ClientOutcome::Done));
+        let ended = |is_done| match operation {
+            OperationKind::Swap { version, value, .. } => OperationKind::Swap { version, value, done: Some(is_done) },
             plain => plain,
         };
-        match answer {
-            Ok(()) => history.returned(begun, Some(ended(true))),
+        match result {
+            Ok(()) => history.returned(call, Some(ended(true))),
             Err(refusal) if refusal.code == Code::TimedOut => {}
-            Err(refusal) if refusal.code == Code::Stale => history.returned(begun, Some(ended(false))),
-            Err(_) => history.returned(begun, None),
+            Err(refusal) if refusal.code == Code::Stale => history.returned(call, Some(ended(false))),
+            Err(_) => history.returned(call, None),
         }
     }
 
-    async fn look(&self, register: u64) -> Result<(u64, u64), Refusal> {
+    async fn read_status(&self, register: u64) -> Result<(u64, u64), Refusal> {
         let status = self.tree.read(&format!("vms/{register}/status")).await?;
         let field = |key: &str| {
             let mut lines = status.lines();
@@ -108,26 +108,26 @@ impl Worker {
     async fn read_register(&mut self, sync: bool) {
         let Some(register) = self.register() else { return };
         if !sync {
-            if let Ok((_, version)) = self.look(register).await {
-                self.sees(register, version);
+            if let Ok((_, version)) = self.read_status(register).await {
+                self.check_monotonic(register, version);
             }
             return;
         }
-        let begun = self.world.history().call(register, Act::Read(0, 0));
+        let call = self.world.history().call(register, OperationKind::Read(0, 0));
         let seen = match self.tree.sync().await {
-            Ok(_) => self.look(register).await,
+            Ok(_) => self.read_status(register).await,
             Err(refusal) => Err(refusal),
         };
         let mut history = self.world.history();
         history.reads += u64::from(seen.is_ok());
-        history.returned(begun, seen.as_ref().ok().map(|(value, version)| Act::Read(*value, *version)));
+        history.returned(call, seen.as_ref().ok().map(|(value, version)| OperationKind::Read(*value, *version)));
         drop(history);
         if let Ok((_, version)) = seen {
-            self.sees(register, version);
+            self.check_monotonic(register, version);
         }
     }
 
-    fn sees(&mut self, register: u64, version: u64) {
+    fn check_monotonic(&mut self, register: u64, version: u64) {
         let newest = self.seen.entry(register).or_default();
         if version < *newest {
             let node = self.node + 1;
@@ -137,12 +137,12 @@ impl Worker {
         *newest = version.max(*newest);
     }
 
-    async fn new_machine(&mut self) {
-        let there = self.world.reference().state.vms().len();
-        if there >= MACHINES_MAX + self.world.history().registers().len() {
+    async fn create_vm(&mut self) {
+        let vm_count = self.world.reference().state.vms().len();
+        if vm_count >= VMS_MAX + self.world.history().registers().len() {
             return;
         }
-        let token = self.world.history().token();
+        let token = self.world.history().next_token();
         let (keyed, restart, ha) = {
             let mut random = self.world.random();
             let restarts = ["never", "on-failure", "always"];
@@ -154,59 +154,61 @@ impl Worker {
         let (memory, wishes) = {
             let nodes: Vec<String> = (0..self.world.nodes).map(|index| self.world.name_of(index)).collect();
             let mut random = self.world.random();
-            (wishes::memory(&mut random), wishes::of_new(&mut random, &nodes))
+            (wishes::memory(&mut random), wishes::for_new_vm(&mut random, &nodes))
         };
         let text = format!("image=tiny memory={memory} restart={restart} ha={ha}{disk}{wishes} grace={token}ms{key}");
         self.world.history().submit(token, format!("vms/new {text}"), keyed);
-        let answer = self.tree.ask("vms/new", &text).await.map(drop);
-        let told = Told::by(&answer, Told::Done);
+        let result = self.tree.request("vms/new", &text).await.map(drop);
+        let outcome = ClientOutcome::from_response(&result, ClientOutcome::Done);
         let mut history = self.world.history();
-        history.told(token, told);
-        if keyed && told != Told::Refused {
-            history.again.push((token, text));
+        history.record_outcome(token, outcome);
+        if keyed && outcome != ClientOutcome::Refused {
+            history.resubmittable.push((token, text));
         }
     }
 
     /// What has a key is written once more, by whoever comes along, on whatever node: so it is done once, if it was not.
-    async fn write_again(&mut self) {
-        let last = self.world.history().again.pop();
+    async fn retry_keyed_write(&mut self) {
+        let last = self.world.history().resubmittable.pop();
         let Some((token, text)) = last else { return };
-        let answer = self.tree.ask("vms/new", &text).await.map(drop);
-        let told = Told::by(&answer, Told::Done);
+        let result = self.tree.request("vms/new", &text).await.map(drop);
+        let outcome = ClientOutcome::from_response(&result, ClientOutcome::Done);
         // That it is not done now says nothing of the first time.
-        self.world.history().told(token, if told == Told::Refused { Told::Unknown } else { told });
+        self.world
+            .history()
+            .record_outcome(token, if outcome == ClientOutcome::Refused { ClientOutcome::Unknown } else { outcome });
     }
 
-    async fn tell_machine(&mut self) {
+    async fn send_vm_verb(&mut self) {
         let registers = self.world.history().registers();
-        let machines: Vec<u64> = {
+        let vm_ids: Vec<u64> = {
             let reference = self.world.reference();
             reference.state.vms().map(|vm| vm.id.0).filter(|id| !registers.contains(id)).collect()
         };
-        let (machine, verb) = {
+        let (vm_id, verb) = {
             let mut random = self.world.random();
-            let Some(machine) = random.pick(&machines).copied() else { return };
+            let Some(vm_id) = random.pick(&vm_ids).copied() else { return };
             let verbs = ["start", "start", "start", "stop", "kill", "restart", "pause", "resume", "delete", "set"];
             match random.pick(&verbs).copied().unwrap_or_default() {
-                "set" => (machine, wishes::of_machine(&mut random)),
-                verb => (machine, verb.to_owned()),
+                "set" => (vm_id, wishes::set_for_vm(&mut random)),
+                verb => (vm_id, verb.to_owned()),
             }
         };
-        let token = self.world.history().token();
-        self.world.history().submit(token, format!("vms/{machine} {verb}"), true);
-        let answer = self.tree.write(&format!("vms/{machine}/ctl"), &format!("{verb} id=k{token}")).await;
-        self.world.history().told(token, Told::by(&answer, Told::Unchanged));
+        let token = self.world.history().next_token();
+        self.world.history().submit(token, format!("vms/{vm_id} {verb}"), true);
+        let result = self.tree.write(&format!("vms/{vm_id}/ctl"), &format!("{verb} id=k{token}")).await;
+        self.world.history().record_outcome(token, ClientOutcome::from_response(&result, ClientOutcome::Unchanged));
     }
 
     /// Nodes are emptied, and filled again.
-    async fn tell_node(&mut self) {
+    async fn send_node_verb(&mut self) {
         let (node, verb) = {
             let mut random = self.world.random();
             let verbs =
                 ["drain", "drain", "cordon", "undrain", "undrain", "demote", "promote", "promote", "set", "set", "set"];
             let node = self.world.name_of(random.index(self.world.nodes));
             match random.pick(&verbs).copied().unwrap_or_default() {
-                "set" => (node, wishes::of_node(&mut random)),
+                "set" => (node, wishes::set_for_node(&mut random)),
                 verb => (node, verb.to_owned()),
             }
         };

@@ -3,10 +3,10 @@
 use crate::steward::id_of;
 use crate::world::World;
 use async_trait::async_trait;
-use blixard::engine::agent::DiskOf;
-use blixard::engine::host::disks::Pieces;
+use blixard::engine::agent::OpenRemoteDisk;
+use blixard::engine::host::disks::DiskChunks;
 use blixard::engine::host::{Disks, HostError};
-use blixard::engine::hypervisor::Machine;
+use blixard::engine::hypervisor::LaunchSpec;
 use blixard::engine::state::VmId;
 use blixard::text::{Code, Refusal};
 use bytes::Bytes;
@@ -19,32 +19,32 @@ use std::time::Duration;
 
 /// Of all hosts.
 #[derive(Default)]
-pub struct Shelf {
+pub struct DiskModel {
     /// What is on the disk of a VM on a host: the number of the last machine that could write to it; 0: nothing yet.
-    on: BTreeMap<(usize, u64), u64>,
+    last_writer: BTreeMap<(usize, u64), u64>,
     /// The same of the disk that counts, since the VM has had it (see `DiskId::since`).
     newest: BTreeMap<(u64, u64), u64>,
-    machines: u64,
+    launches: u64,
     /// Disks that were brought to another host.
     pub moved: u64,
 }
 
-impl Shelf {
+impl DiskModel {
     /// A machine begins, and writes.
-    fn begins(&mut self, world: &World, host: usize, machine: &Machine) {
+    fn record_start(&mut self, world: &World, host: usize, machine: &LaunchSpec) {
         if machine.disk.is_none() {
             return;
         }
-        let found = self.on.get(&(host, machine.vm)).copied();
-        self.machines += 1;
-        self.on.insert((host, machine.vm), self.machines);
+        let found = self.last_writer.get(&(host, machine.vm)).copied();
+        self.launches += 1;
+        self.last_writer.insert((host, machine.vm), self.launches);
         let reference = world.reference();
         let Some(vm) = reference.state.vm(VmId(machine.vm)) else { return };
-        if vm.disk_at() != Some(id_of(host)) {
+        if vm.disk_node() != Some(id_of(host)) {
             // It was overtaken meanwhile, and writes to what does not count any more.
             return;
         }
-        let newest = self.newest.insert((machine.vm, vm.disk.since), self.machines);
+        let newest = self.newest.insert((machine.vm, vm.disk.since), self.launches);
         if vm.generation == machine.generation && newest.is_some() && newest != found {
             drop(reference);
             let (vm, node) = (machine.vm, host + 1);
@@ -61,22 +61,22 @@ pub struct HostDisks {
 
 /// The folder of a VM's disk has its number.
 fn vm_of(path: &Path) -> u64 {
-    path.parent().and_then(|folder| folder.file_name()?.to_str()?.parse().ok()).unwrap_or_default()
+    path.parent().and_then(|dir| dir.file_name()?.to_str()?.parse().ok()).unwrap_or_default()
 }
 
 #[async_trait]
 impl Disks for HostDisks {
-    async fn make(&self, path: &Path, _bytes: u64, _owner: Option<(u32, u32)>) -> Result<(), HostError> {
-        self.world.shelf().on.entry((self.host, vm_of(path))).or_default();
+    async fn create(&self, path: &Path, _bytes: u64, _owner: Option<(u32, u32)>) -> Result<(), HostError> {
+        self.world.disks().last_writer.entry((self.host, vm_of(path))).or_default();
         Ok(())
     }
 
-    async fn receive(&self, path: &Path, pieces: Pieces, _owner: Option<(u32, u32)>) -> Result<bool, HostError> {
-        let pieces: Vec<Bytes> = pieces.try_collect().await?;
-        let Some(number) = pieces.first().and_then(|piece| piece.as_ref().try_into().ok()) else { return Ok(false) };
-        let mut shelf = self.world.shelf();
-        shelf.on.insert((self.host, vm_of(path)), u64::from_le_bytes(number));
-        shelf.moved += 1;
+    async fn receive(&self, path: &Path, chunks: DiskChunks, _owner: Option<(u32, u32)>) -> Result<bool, HostError> {
+        let chunks: Vec<Bytes> = chunks.try_collect().await?;
+        let Some(number) = chunks.first().and_then(|chunk| chunk.as_ref().try_into().ok()) else { return Ok(false) };
+        let mut disks = self.world.disks();
+        disks.last_writer.insert((self.host, vm_of(path)), u64::from_le_bytes(number));
+        disks.moved += 1;
         Ok(true)
     }
 
@@ -84,18 +84,18 @@ impl Disks for HostDisks {
         Ok(None)
     }
 
-    fn has(&self, path: &Path) -> Result<bool, HostError> {
-        Ok(self.world.shelf().on.contains_key(&(self.host, vm_of(path))))
+    fn exists(&self, path: &Path) -> Result<bool, HostError> {
+        Ok(self.world.disks().last_writer.contains_key(&(self.host, vm_of(path))))
     }
 
     async fn remove(&self, path: &Path) -> Result<(), HostError> {
-        self.world.shelf().on.remove(&(self.host, vm_of(path)));
+        self.world.disks().last_writer.remove(&(self.host, vm_of(path)));
         Ok(())
     }
 }
 
 /// The way to the disks of other hosts: slow, and cut off now and then.
-pub fn way(world: &Arc<World>) -> DiskOf {
+pub fn disk_fetcher(world: &Arc<World>) -> OpenRemoteDisk {
     let world = world.clone();
     Arc::new(move |node, vm| {
         let world = world.clone();
@@ -106,11 +106,11 @@ pub fn way(world: &Arc<World>) -> DiskOf {
             };
             tokio::time::sleep(Duration::from_millis(slow_ms)).await;
             let host = node.0 as usize - 1;
-            let is_there = world.reference().state.node(node).is_some_and(|node| node.is_there());
-            if fails || !is_there {
+            let is_up = world.reference().state.node(node).is_some_and(|node| node.is_live());
+            if fails || !is_up {
                 return Err(Refusal::new(Code::HostDown, format!("node {node} can't be asked")));
             }
-            if world.machines().running().iter().any(|(at, of, _)| (*at, *of) == (host, vm.0)) {
+            if world.vms().running().iter().any(|(at, of, _)| (*at, *of) == (host, vm.0)) {
                 let wanted = world.reference().state.vm(vm).and_then(|vm| vm.disk_move);
                 if wanted.is_some_and(|disk| disk.from == node) {
                     world.violation(format!("the disk of vm {vm} is copied from node {node} while it runs there"));
@@ -118,7 +118,7 @@ pub fn way(world: &Arc<World>) -> DiskOf {
                 // Who asks has not heard that the move was taken back. It gets what no machine has written, and none may begin with.
                 return Ok(Some(Bytes::copy_from_slice(&u64::MAX.to_le_bytes())));
             }
-            Ok(world.shelf().on.get(&(host, vm.0)).map(|number| Bytes::copy_from_slice(&number.to_le_bytes())))
+            Ok(world.disks().last_writer.get(&(host, vm.0)).map(|number| Bytes::copy_from_slice(&number.to_le_bytes())))
         };
         stream::once(read).filter_map(|read| std::future::ready(read.transpose())).boxed()
     })
@@ -126,7 +126,7 @@ pub fn way(world: &Arc<World>) -> DiskOf {
 
 impl World {
     /// A machine is about to begin on a host.
-    pub fn machine_begins(&self, host: usize, machine: &Machine) {
-        self.shelf().begins(self, host, machine);
+    pub fn record_vm_start(&self, host: usize, machine: &LaunchSpec) {
+        self.disks().record_start(self, host, machine);
     }
 }

@@ -9,51 +9,51 @@ use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 /// What a seed must have seen to count.
-const COMMANDS_LEAST: u64 = 200;
-const FAULTS_LEAST: u64 = 3;
-const EXPIRIES_LEAST: u64 = 1;
+const COMMANDS_MIN: u64 = 200;
+const FAULTS_MIN: u64 = 3;
+const EXPIRIES_MIN: u64 = 1;
 /// Every so many seeds one is run twice, and must come to the same.
-const TWICE_EVERY: u64 = 20;
+const REPEAT_EVERY: u64 = 20;
 /// Seeds within which each planted fault has to be found.
 pub const MUTANT_SEEDS: u64 = 400;
 /// Seeds that have found something once: they come first. One a line, and what it was.
 const REGRESSIONS: &str = include_str!("regressions.txt");
 /// For planted faults that few seeds find, one that did: a seed a line, and the fault's name.
-const FINDERS: &str = include_str!("finders.txt");
+const KNOWN_MUTANT_SEEDS: &str = include_str!("finders.txt");
 
 /// The line by which a run tells its driver what came of it.
-pub fn line_of(report: &Report) -> Result<String, serde_json::Error> {
+pub fn encode_report(report: &Report) -> Result<String, serde_json::Error> {
     serde_json::to_string(report)
 }
 
 /// What came of a seed, by its line.
-fn report_of(output: &Output) -> Report {
+fn parse_report(output: &Output) -> Report {
     serde_json::from_slice(&output.stdout).unwrap_or_else(|_| {
-        let said = String::from_utf8_lossy(&output.stderr);
-        let violation = format!("it ended with {} and said nothing but: {}", output.status, said.trim());
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        let violation = format!("it ended with {} and said nothing but: {}", output.status, stderr.trim());
         Report { violations: vec![violation], ..Report::default() }
     })
 }
 
-fn counts(report: &Report) -> bool {
+fn is_active_enough(report: &Report) -> bool {
     let Counts { commands, faults, expiries, .. } = report.counts;
-    commands >= COMMANDS_LEAST && faults >= FAULTS_LEAST && expiries >= EXPIRIES_LEAST
+    commands >= COMMANDS_MIN && faults >= FAULTS_MIN && expiries >= EXPIRIES_MIN
 }
 
-fn run_apart(seed: u64, mutant: Option<Mutant>) -> io::Result<Report> {
+fn run_in_child(seed: u64, mutant: Option<Mutant>) -> io::Result<Report> {
     let mut command = Command::new(std::env::current_exe()?);
     command.args(["--one", "--seed", &seed.to_string()]);
     if let Some(mutant) = mutant {
         command.args(["--mutant", mutant.describe().0]);
     }
-    Ok(report_of(&command.output()?))
+    Ok(parse_report(&command.output()?))
 }
 
-/// As [`run_apart`]; now and then it is run twice.
-fn run_surely(seed: u64, mutant: Option<Mutant>) -> io::Result<Report> {
-    let mut report = run_apart(seed, mutant)?;
-    if seed.is_multiple_of(TWICE_EVERY) {
-        let again = run_apart(seed, mutant)?;
+/// As [`run_in_child`]; now and then it is run twice.
+fn run_checked(seed: u64, mutant: Option<Mutant>) -> io::Result<Report> {
+    let mut report = run_in_child(seed, mutant)?;
+    if seed.is_multiple_of(REPEAT_EVERY) {
+        let again = run_in_child(seed, mutant)?;
         if again.hash != report.hash {
             report.violations.push(format!("the same seed came to {} and to {}", report.hash, again.hash));
         }
@@ -63,18 +63,18 @@ fn run_surely(seed: u64, mutant: Option<Mutant>) -> io::Result<Report> {
 
 /// How many seeds are wanted, and how long may be taken.
 #[derive(Debug, Clone, Copy)]
-pub struct Wanted {
+pub struct SearchOptions {
     pub seeds: u64,
     pub first: u64,
-    pub within: Option<Duration>,
+    pub time_limit: Option<Duration>,
     pub mutant: Option<Mutant>,
     /// No more after the first that fails.
-    pub first_failure: bool,
+    pub fail_fast: bool,
 }
 
 /// What came of many.
 #[derive(Debug, Default)]
-pub struct Sum {
+pub struct Summary {
     pub run: u64,
     pub counted: u64,
     pub counts: Counts,
@@ -82,10 +82,10 @@ pub struct Sum {
     pub failed: Vec<(u64, String)>,
 }
 
-impl Sum {
+impl Summary {
     fn add(&mut self, seed: u64, report: &Report) {
         self.run += 1;
-        self.counted += u64::from(counts(report));
+        self.counted += u64::from(is_active_enough(report));
         self.counts.add(report.counts);
         self.failed.extend(report.violations.first().map(|violation| (seed, violation.clone())));
     }
@@ -101,40 +101,41 @@ fn seeds_in(text: &str) -> impl Iterator<Item = (u64, &str)> {
 
 /// The seeds that come first. Of those that have found a planted fault only such as the search would come to anyhow: they spare the way there, and
 /// one that finds nothing any more costs a run.
-fn ahead(wanted: Wanted) -> VecDeque<u64> {
-    let Some(mutant) = wanted.mutant else { return seeds_in(REGRESSIONS).map(|(seed, _)| seed).collect() };
-    let searched = wanted.first..wanted.first.saturating_add(wanted.seeds);
-    let finders = seeds_in(FINDERS).filter(|(seed, name)| *name == mutant.describe().0 && searched.contains(seed));
+fn priority_seeds(options: SearchOptions) -> VecDeque<u64> {
+    let Some(mutant) = options.mutant else { return seeds_in(REGRESSIONS).map(|(seed, _)| seed).collect() };
+    let searched = options.first..options.first.saturating_add(options.seeds);
+    let finders =
+        seeds_in(KNOWN_MUTANT_SEEDS).filter(|(seed, name)| *name == mutant.describe().0 && searched.contains(seed));
     finders.map(|(seed, _)| seed).collect()
 }
 
 /// Runs seeds until enough of them count, or the time is over.
-pub fn run_many(wanted: Wanted) -> io::Result<Sum> {
-    let deadline = wanted.within.map(|within| Instant::now() + within);
-    let queue = Mutex::new((ahead(wanted), wanted.first));
-    let sum = Mutex::new(Sum::default());
-    let lock = || sum.lock().unwrap_or_else(PoisonError::into_inner);
+pub fn run_many(options: SearchOptions) -> io::Result<Summary> {
+    let deadline = options.time_limit.map(|limit| Instant::now() + limit);
+    let queue = Mutex::new((priority_seeds(options), options.first));
+    let summary = Mutex::new(Summary::default());
+    let lock = || summary.lock().unwrap_or_else(PoisonError::into_inner);
     let next = || {
         let done = lock();
-        let enough = done.counted >= wanted.seeds || (wanted.first_failure && !done.failed.is_empty());
+        let enough = done.counted >= options.seeds || (options.fail_fast && !done.failed.is_empty());
         // Seeds that don't count are not to go on for ever.
-        let enough = enough || done.run >= 3 * wanted.seeds + 20;
+        let enough = enough || done.run >= 3 * options.seeds + 20;
         if enough || deadline.is_some_and(|deadline| Instant::now() > deadline) {
             return None;
         }
         drop(done);
-        let (ahead, next) = &mut *queue.lock().unwrap_or_else(PoisonError::into_inner);
-        Some(ahead.pop_front().unwrap_or_else(|| {
+        let (priority, next) = &mut *queue.lock().unwrap_or_else(PoisonError::into_inner);
+        Some(priority.pop_front().unwrap_or_else(|| {
             *next += 1;
             *next - 1
         }))
     };
     let threads = std::thread::available_parallelism().map_or(1, usize::from);
-    let worked: io::Result<()> = std::thread::scope(|scope| {
+    let result: io::Result<()> = std::thread::scope(|scope| {
         let work = || -> io::Result<()> {
             while let Some(seed) = next() {
-                let report = run_surely(seed, wanted.mutant)?;
-                if wanted.mutant.is_none() {
+                let report = run_checked(seed, options.mutant)?;
+                if options.mutant.is_none() {
                     for violation in &report.violations {
                         println!("seed {seed}: {violation}");
                     }
@@ -148,6 +149,6 @@ pub fn run_many(wanted: Wanted) -> io::Result<Sum> {
             .into_iter()
             .try_for_each(|worker| worker.join().unwrap_or_else(|_| Err(io::Error::other("a worker panicked"))))
     });
-    worked?;
-    Ok(sum.into_inner().unwrap_or_else(PoisonError::into_inner))
+    result?;
+    Ok(summary.into_inner().unwrap_or_else(PoisonError::into_inner))
 }

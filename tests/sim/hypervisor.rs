@@ -1,13 +1,14 @@
 //! The hypervisor and the processes of one host, as its agent has them: they fail, hang and lie as the host is in the mood for.
 
-use crate::machines::{Simulation, boot_id, power_off};
+use crate::machines::{VmProcess, boot_id, power_off};
 use crate::world::World;
 use async_trait::async_trait;
 use blixard::engine::host::{HostError, Processes};
 use blixard::engine::hypervisor::{
-    Capabilities, Console, Exit, Hypervisor, HypervisorError, Instance, Machine, Record, Running, Spawned,
+    Capabilities, Console, Hypervisor, HypervisorError, Instance, LaunchSpec, SpawnCallback, VcpuState, VmExit,
+    VmProcessId,
 };
-use blixard::guest::client::Guest;
+use blixard::guest::client::GuestClient;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,50 +16,50 @@ use tokio::sync::{broadcast, mpsc};
 
 /// One host's hypervisor and processes.
 #[derive(Clone)]
-pub struct HostMachines {
+pub struct SimHypervisor {
     pub world: Arc<World>,
     pub host: usize,
 }
 
 /// How late whoever watches a machine may hear of its end.
-const WATCH_LATE: Duration = Duration::from_secs(20);
+const EXIT_REPORT_DELAY_MAX: Duration = Duration::from_secs(20);
 
-fn failed(what: &str) -> HypervisorError {
-    HypervisorError::Transient(format!("{what} failed; start it again"))
+fn failed(operation: &str) -> HypervisorError {
+    HypervisorError::Transient(format!("{operation} failed; start it again"))
 }
 
-impl HostMachines {
-    /// A call, as the host is in the mood for it. `lie` is what is said when nothing was done.
+impl SimHypervisor {
+    /// A call, as the host is in the mood for it. `false_result` is what is said when nothing was done.
     async fn call<T>(
         &self,
-        what: &str,
-        lie: Option<T>,
+        operation: &str,
+        false_result: Option<T>,
         effect: impl Future<Output = Result<T, HypervisorError>>,
     ) -> Result<T, HypervisorError> {
-        self.world.shuffle().await;
-        let mood = self.world.machines().mood(self.host);
+        self.world.yield_randomly().await;
+        let rates = self.world.vms().fault_rates(self.host);
         let (mut chance, slow) = {
             let mut random = self.world.random();
             (random.below(100), random.below(10_000))
         };
-        let mut comes = |part: u64| {
-            let hit = chance < part;
-            chance = chance.saturating_sub(part);
+        let mut occurs = |percent: u64| {
+            let hit = chance < percent;
+            chance = chance.saturating_sub(percent);
             hit
         };
-        if comes(mood.fails) {
-            return Err(failed(what));
+        if occurs(rates.fails) {
+            return Err(failed(operation));
         }
-        if comes(mood.says_failed) {
-            return effect.await.and(Err(failed(what)));
+        if occurs(rates.fails_after_effect) {
+            return effect.await.and(Err(failed(operation)));
         }
-        if comes(mood.hangs) {
+        if occurs(rates.hangs) {
             return std::future::pending().await;
         }
-        if let (true, Some(lie)) = (comes(mood.lies), lie) {
-            return Ok(lie);
+        if let (true, Some(false_result)) = (occurs(rates.false_success), false_result) {
+            return Ok(false_result);
         }
-        if comes(mood.slow) {
+        if occurs(rates.slow) {
             tokio::time::sleep(Duration::from_millis(slow)).await;
         }
         effect.await
@@ -66,22 +67,22 @@ impl HostMachines {
 
     fn kill(&self, pid: u32) {
         let at = self.world.now() + self.world.random().below(400);
-        self.world.machines().kill_at(at, pid);
+        self.world.vms().kill_at(at, pid);
     }
 
-    fn instance(&self, simulation: Arc<Simulation>) -> Arc<dyn Instance> {
-        Arc::new(Handle { simulation, host: self.clone() })
+    fn instance(&self, process: Arc<VmProcess>) -> Arc<dyn Instance> {
+        Arc::new(VmHandle { process, host: self.clone() })
     }
 }
 
 #[async_trait]
-impl Processes for HostMachines {
-    async fn end(&self, pid: u32, _start_ticks: u64, _boot: &str) -> Result<(), HostError> {
-        let Some(machine) = self.world.machines().process(self.host, pid) else { return Ok(()) };
-        let mut is = machine.is.subscribe();
+impl Processes for SimHypervisor {
+    async fn kill(&self, pid: u32, _start_ticks: u64, _boot: &str) -> Result<(), HostError> {
+        let Some(machine) = self.world.vms().process(self.host, pid) else { return Ok(()) };
+        let mut status = machine.status.subscribe();
         let ending = async {
             self.kill(pid);
-            let _ = is.wait_for(|is| is.gone).await;
+            let _ = status.wait_for(|status| status.gone).await;
             Ok(())
         };
         // What says that a process is gone says the truth: nothing could be built on less.
@@ -94,7 +95,7 @@ impl Processes for HostMachines {
 }
 
 #[async_trait]
-impl Hypervisor for HostMachines {
+impl Hypervisor for SimHypervisor {
     fn name(&self) -> &'static str {
         "simulated"
     }
@@ -108,77 +109,85 @@ impl Hypervisor for HostMachines {
             version: "simulated".to_owned(),
             accelerator: "simulated".to_owned(),
             warnings: Vec::new(),
-            memory_bytes: self.world.plan.memory_bytes,
+            memory_bytes: self.world.config.memory_bytes,
         }
     }
 
-    async fn launch(&self, machine: &Machine, spawned: Spawned<'_>) -> Result<Arc<dyn Instance>, HypervisorError> {
+    async fn launch(
+        &self,
+        machine: &LaunchSpec,
+        spawned: SpawnCallback<'_>,
+    ) -> Result<Arc<dyn Instance>, HypervisorError> {
         let launch = async {
-            let launched = self.world.machines().launch(&self.world, self.host, machine);
+            let launched = self.world.vms().launch(&self.world, self.host, machine);
             if launched.is_some() {
-                self.world.machine_begins(self.host, machine);
+                self.world.record_vm_start(self.host, machine);
             }
-            let simulation = launched.ok_or(HypervisorError::NoLease)?;
+            let process = launched.ok_or(HypervisorError::NoLease)?;
             // It can be cut off here: there is a process, and nothing says so.
-            self.world.shuffle().await;
-            if let Err(error) = spawned(&simulation.record) {
-                self.kill(simulation.record.pid);
+            self.world.yield_randomly().await;
+            if let Err(error) = spawned(&process.record) {
+                self.kill(process.record.pid);
                 return Err(HypervisorError::Transient(format!("it can't be written down: {error}")));
             }
-            self.world.shuffle().await;
-            Ok(self.instance(simulation))
+            self.world.yield_randomly().await;
+            Ok(self.instance(process))
         };
         self.call("launch", None, launch).await
     }
 
-    async fn adopt(&self, machine: &Machine, _record: Option<&Record>) -> Result<Arc<dyn Instance>, HypervisorError> {
+    async fn adopt(
+        &self,
+        machine: &LaunchSpec,
+        _record: Option<&VmProcessId>,
+    ) -> Result<Arc<dyn Instance>, HypervisorError> {
         let adopt = async {
-            let found = self.world.machines().below(self.host, &machine.run_dir).pop();
-            found.map(|simulation| self.instance(simulation)).ok_or(HypervisorError::Gone)
+            let found = self.world.vms().under_dir(self.host, &machine.run_dir).pop();
+            found.map(|process| self.instance(process)).ok_or(HypervisorError::Gone)
         };
         self.call("taking back", None, adopt).await
     }
 
-    async fn orphans(&self, vms_dir: &Path, known: &[PathBuf]) -> Result<Vec<(Record, PathBuf)>, HypervisorError> {
-        let all = self.world.machines().below(self.host, vms_dir);
+    async fn orphans(&self, vms_dir: &Path, known: &[PathBuf]) -> Result<Vec<(VmProcessId, PathBuf)>, HypervisorError> {
+        let all = self.world.vms().under_dir(self.host, vms_dir);
         let unknown = all.into_iter().filter(|machine| !known.contains(&machine.run_dir));
         Ok(unknown.map(|machine| (machine.record.clone(), machine.run_dir.clone())).collect())
     }
 }
 
 /// A machine as its agent holds it.
-struct Handle {
-    simulation: Arc<Simulation>,
-    host: HostMachines,
+struct VmHandle {
+    process: Arc<VmProcess>,
+    host: SimHypervisor,
 }
 
-impl Handle {
+impl VmHandle {
     async fn set_paused(&self, paused: bool) -> Result<(), HypervisorError> {
         let set = async {
-            self.there()?;
-            self.simulation.is.send_modify(|is| is.paused = paused);
+            self.ensure_exists()?;
+            self.process.status.send_modify(|status| status.paused = paused);
             Ok(())
         };
         self.host.call("pausing", None, set).await
     }
 
-    fn there(&self) -> Result<(), HypervisorError> {
-        if self.simulation.there() { Ok(()) } else { Err(HypervisorError::Gone) }
+    fn ensure_exists(&self) -> Result<(), HypervisorError> {
+        if self.process.exists() { Ok(()) } else { Err(HypervisorError::Gone) }
     }
 }
 
 #[async_trait]
-impl Instance for Handle {
-    fn record(&self) -> Record {
-        self.simulation.record.clone()
+impl Instance for VmHandle {
+    fn record(&self) -> VmProcessId {
+        self.process.record.clone()
     }
 
-    async fn running(&self) -> Result<Running, HypervisorError> {
-        let look = async {
-            self.there()?;
-            Ok(if self.simulation.is.borrow().paused { Running::Paused } else { Running::Running })
+    async fn vcpu_state(&self) -> Result<VcpuState, HypervisorError> {
+        let query = async {
+            self.ensure_exists()?;
+            Ok(if self.process.status.borrow().paused { VcpuState::Paused } else { VcpuState::Running })
         };
-        self.host.call("looking", None, look).await
+        self.host.call("looking", None, query).await
     }
 
     async fn pause(&self) -> Result<(), HypervisorError> {
@@ -190,62 +199,63 @@ impl Instance for Handle {
     }
 
     async fn power_down(&self) -> Result<(), HypervisorError> {
-        let ask = async {
-            self.there()?;
-            if !self.simulation.deaf {
-                power_off(&self.simulation);
+        let request = async {
+            self.ensure_exists()?;
+            if !self.process.ignores_power_button {
+                power_off(&self.process);
             }
             Ok(())
         };
-        self.host.call("powering down", Some(()), ask).await
+        self.host.call("powering down", Some(()), request).await
     }
 
     async fn kill(&self) -> Result<(), HypervisorError> {
         let kill = async {
-            self.host.kill(self.simulation.record.pid);
+            self.host.kill(self.process.record.pid);
             Ok(())
         };
         self.host.call("killing", Some(()), kill).await
     }
 
-    async fn exited(&self) -> Exit {
-        let told = || async {
-            let mut is = self.simulation.is.subscribe();
-            let told = is.wait_for(|is| is.exit.is_some()).await.ok().and_then(|is| is.exit.clone());
-            told.unwrap_or(Exit::Killed)
+    async fn exited(&self) -> VmExit {
+        let exit_status = || async {
+            let mut status = self.process.status.subscribe();
+            let exit_status =
+                status.wait_for(|status| status.exit.is_some()).await.ok().and_then(|status| status.exit.clone());
+            exit_status.unwrap_or(VmExit::Killed)
         };
         // The kernel says that a process has ended; if that never came, nothing could be built on it. It may come late.
         let late = async {
-            let exit = told().await;
-            tokio::time::sleep(WATCH_LATE).await;
+            let exit = exit_status().await;
+            tokio::time::sleep(EXIT_REPORT_DELAY_MAX).await;
             exit
         };
-        let lie = Exit::Crashed("it says so; start it".to_owned());
+        let false_result = VmExit::Crashed("it says so; start it".to_owned());
         tokio::select! {
             // Who watches has no other word for what it can't see.
-            exit = self.host.call("watching", Some(lie), async { Ok(told().await) }) => exit.unwrap_or(Exit::Killed),
+            exit = self.host.call("watching", Some(false_result), async { Ok(exit_status().await) }) => exit.unwrap_or(VmExit::Killed),
             exit = late => exit,
         }
     }
 
     async fn discard(&self) {
         let end = async {
-            let _ = Processes::end(&self.host, self.simulation.record.pid, 0, "").await;
+            let _ = Processes::kill(&self.host, self.process.record.pid, 0, "").await;
             Ok(())
         };
         let _ = self.host.call("discarding", Some(()), end).await;
     }
 
     async fn guest_ready(&self) -> Result<(), HypervisorError> {
-        let wait = self.simulation.ready_at.saturating_sub(self.host.world.now());
-        let mut is = self.simulation.is.subscribe();
+        let wait = self.process.ready_at.saturating_sub(self.host.world.now());
+        let mut status = self.process.status.subscribe();
         tokio::select! {
             () = tokio::time::sleep(Duration::from_millis(wait)) => Ok(()),
-            _ = is.wait_for(|is| is.exit.is_some()) => Err(HypervisorError::Gone),
+            _ = status.wait_for(|status| status.exit.is_some()) => Err(HypervisorError::Gone),
         }
     }
 
-    async fn guest(&self) -> Result<Arc<Guest>, HypervisorError> {
+    async fn guest(&self) -> Result<Arc<GuestClient>, HypervisorError> {
         Err(HypervisorError::Permanent("a simulated machine has no guest".to_owned()))
     }
 

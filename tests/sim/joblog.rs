@@ -1,26 +1,26 @@
 //! What the log says of jobs, entry by entry, in the plainest words and by nothing that the code under test has counted: when a job may have a
 //! node, why it ended, that it stays ended.
 
-use crate::attempts::{Attempts, Does, token_in};
-use crate::queuelog::QueueLog;
+use crate::attempts::{Attempts, JobBehaviour, token_in};
+use crate::queuelog::QueueOracle;
 use blixard::engine::state::{
-    Command, Entry, ExitHow, Job, JobId, JobReport, JobSpec, JobState, JobVerb, Node, NodeId, OnLost, QueueVerb, Reply,
-    Schedule, State, When,
+    Command, DependencyCondition, Entry, ExitKind, Job, JobId, JobReport, JobSpec, JobState, JobVerb, Node, NodeId,
+    NodeScheduleState, OnLost, QueueVerb, Reply, State,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 /// As the documentation has it: one that was lost so often is dead.
-const LOSSES_MOST: u64 = 10;
+const LOSSES_MAX: u64 = 10;
 
 /// So much waiting counts as a level of priority.
-const LEVEL_MS: u64 = 60_000;
+const AGING_STEP_MS: u64 = 60_000;
 /// Of more jobs in a queue some are passed over for once: it looks at 64 in a go, and goes on behind them with the next one.
-const LOOKED_AT: usize = 32;
+const ORDER_CHECK_JOBS_MAX: usize = 32;
 
 /// What is known of a job, whether it still is or not.
 #[derive(Debug, Clone)]
-pub struct Known {
+pub struct JobRecord {
     pub spec: JobSpec,
     /// How often it was begun anew by its user.
     pub retried: u64,
@@ -33,7 +33,7 @@ pub struct Known {
     /// What its input is, and whether that is all.
     pub input: Vec<u8>,
     pub closed: bool,
-    pub gone: bool,
+    pub removed: bool,
     /// Attempts that failed, and that were lost, since it was begun anew.
     failures: u64,
     losses: u64,
@@ -41,14 +41,14 @@ pub struct Known {
     tries: u64,
     /// The pause after its last attempt ends between these.
     not_before_ms: u64,
-    paused_until_ms: u64,
+    backoff_until_ms: u64,
     /// Since which entry it is ready, or was when it got its node, and since when, in milliseconds of the cluster's time.
     ready: (u64, u64),
 }
 
-impl Known {
-    fn new(spec: JobSpec) -> Known {
-        Known {
+impl JobRecord {
+    fn new(spec: JobSpec) -> JobRecord {
+        JobRecord {
             spec,
             retried: 0,
             assigned: BTreeMap::new(),
@@ -56,27 +56,27 @@ impl Known {
             cancelled: false,
             input: Vec::new(),
             closed: false,
-            gone: false,
+            removed: false,
             failures: 0,
             losses: 0,
             tries: 0,
             not_before_ms: 0,
-            paused_until_ms: 0,
+            backoff_until_ms: 0,
             ready: (0, 0),
         }
     }
 
-    fn begin_anew(&mut self) {
+    fn reset_for_retry(&mut self) {
         self.retried += 1;
         (self.failures, self.losses, self.tries) = (0, 0, 0);
-        (self.not_before_ms, self.paused_until_ms, self.cancelled) = (0, 0, false);
+        (self.not_before_ms, self.backoff_until_ms, self.cancelled) = (0, 0, false);
     }
 }
 
 /// See the module.
 #[derive(Default)]
-pub struct JobLog {
-    all: BTreeMap<u64, Known>,
+pub struct JobOracle {
+    records: BTreeMap<u64, JobRecord>,
     /// Attempts that were given to a node.
     pub assigned: u64,
     pub ended: u64,
@@ -86,11 +86,11 @@ pub struct JobLog {
 }
 
 fn is_open(node: &Node) -> bool {
-    node.up && !node.lease.expired && node.schedule == Schedule::Open
+    node.up && !node.lease.expired && node.schedule == NodeScheduleState::Open
 }
 
 /// Why a job should not be on this node, whatever room there is.
-fn unfit(spec: &JobSpec, node: &Node) -> Option<String> {
+fn unfit_reason(spec: &JobSpec, node: &Node) -> Option<String> {
     if !is_open(node) {
         return Some("it takes none".to_owned());
     }
@@ -109,9 +109,9 @@ fn memory_of(spec: &JobSpec) -> u64 {
 }
 
 /// CPUs and memory of a node that jobs have.
-pub fn taken_by_jobs(state: &State, id: NodeId) -> (u64, u64) {
-    let there = state.jobs().filter(|job| job.active() && job.node == Some(id));
-    there.fold((0, 0), |sum, job| (sum.0 + u64::from(job.spec.cpus), sum.1 + memory_of(&job.spec)))
+pub fn used_by_jobs(state: &State, id: NodeId) -> (u64, u64) {
+    let active = state.jobs().filter(|job| job.is_active() && job.node == Some(id));
+    active.fold((0, 0), |sum, job| (sum.0 + u64::from(job.spec.cpus), sum.1 + memory_of(&job.spec)))
 }
 
 fn reports_on(entry: &Entry, id: JobId) -> impl Iterator<Item = &JobReport> {
@@ -124,147 +124,154 @@ fn reports_on(entry: &Entry, id: JobId) -> impl Iterator<Item = &JobReport> {
 /// Is it, which had ended, to begin anew: by itself, or as one of the dead of its queue?
 fn is_retried(entry: &Entry, old: &Job) -> bool {
     let of_queue = |command: &Command| matches!(command, Command::Queue { name, verb: QueueVerb::Retry } if **name == *old.spec.queue);
-    let is_told = |job| tells(entry, job, &JobVerb::Retry);
+    let has_retry = |job| has_verb(entry, job, &JobVerb::Retry);
     let (of_queue, is_array) = (entry.commands.iter().any(of_queue), old.members().next().is_some());
-    is_told(old.id) || old.members().any(is_told) || ((old.is_dead_letter() || is_array) && of_queue)
+    has_retry(old.id) || old.members().any(has_retry) || ((old.is_dead_letter() || is_array) && of_queue)
 }
 
 /// Do these two fit on the same nodes, whatever else is there?
-pub fn same_wishes(a: &JobSpec, b: &JobSpec) -> bool {
+pub fn same_class(a: &JobSpec, b: &JobSpec) -> bool {
     (&a.need, &a.node) == (&b.need, &b.node)
         && (a.cpus, a.memory_bytes, a.disk_bytes) == (b.cpus, b.memory_bytes, b.disk_bytes)
 }
 
-fn tells(entry: &Entry, id: JobId, wanted: &JobVerb) -> bool {
+fn has_verb(entry: &Entry, id: JobId, wanted: &JobVerb) -> bool {
     entry
         .commands
         .iter()
         .any(|command| matches!(command, Command::Job { job, verb, .. } if *job == id && verb == wanted))
 }
 
-impl JobLog {
-    pub fn known(&self, job: u64) -> Option<&Known> {
-        self.all.get(&job)
+impl JobOracle {
+    pub fn record(&self, job: u64) -> Option<&JobRecord> {
+        self.records.get(&job)
     }
 
-    pub fn all(&self) -> impl Iterator<Item = (u64, &Known)> {
-        self.all.iter().map(|(id, known)| (*id, known))
+    pub fn records(&self) -> impl Iterator<Item = (u64, &JobRecord)> {
+        self.records.iter().map(|(id, record)| (*id, record))
     }
 
     /// An entry has led from one state to the next: what is wrong with what it says of jobs. `replies`: None, it was refused.
-    pub fn look(
+    pub fn check_entry(
         &mut self,
         before: &State,
         after: &State,
         entry: &Entry,
         replies: Option<&[Reply]>,
-        queues: &QueueLog,
+        queues: &QueueOracle,
         attempts: &Attempts,
     ) -> Vec<String> {
-        let mut wrong = Vec::new();
+        let mut violations = Vec::new();
         for (command, reply) in entry.commands.iter().zip(replies.unwrap_or_default()) {
-            self.command(before, entry, command, reply, &mut wrong);
+            self.on_command(before, entry, command, reply, &mut violations);
             if let (Command::Queue { name, verb }, Reply::Done) = (command, reply) {
-                self.queue_told(before, after, name, *verb);
+                self.on_queue_verb(before, after, name, *verb);
             }
         }
         let mut placed = Vec::new();
         for (old, new) in after.jobs_changed_since(before) {
             match (old, new) {
                 (old, Some(new)) => {
-                    self.changed(after, entry, old.map(AsRef::as_ref), new, attempts, &mut wrong);
+                    self.on_changed(after, entry, old.map(AsRef::as_ref), new, attempts, &mut violations);
                     if new.attempt > old.map_or(0, |old| old.attempt) {
                         placed.push(new.clone());
                     }
                 }
-                (Some(old), None) => self.gone(after, entry, old, &mut wrong),
+                (Some(old), None) => self.on_removed(after, entry, old, &mut violations),
                 (None, None) => {}
             }
         }
         for job in placed {
-            self.placed(after, &job, &mut wrong);
-            wrong.extend(self.overtaken(after, &job, queues));
+            self.on_assigned(after, &job, &mut violations);
+            violations.extend(self.check_order(after, &job, queues));
         }
-        wrong
+        violations
     }
 
     /// What is said to a queue is said to its jobs: to those that wait in it, or to its dead ones.
-    fn queue_told(&mut self, before: &State, after: &State, name: &str, verb: QueueVerb) {
+    fn on_queue_verb(&mut self, before: &State, after: &State, name: &str, verb: QueueVerb) {
         for job in before.jobs().filter(|job| job.spec.queue.as_ref() == name) {
-            let Some(known) = self.all.get_mut(&job.id.0) else { continue };
-            known.cancelled |= verb == QueueVerb::Purge && job.state == JobState::Ready;
+            let Some(record) = self.records.get_mut(&job.id.0) else { continue };
+            record.cancelled |= verb == QueueVerb::Purge && job.state == JobState::Ready;
             let is_open = after.job(job.id).is_some_and(|job| !job.state.is_final());
             if verb == QueueVerb::Retry && job.is_dead_letter() && is_open {
                 self.retried += 1;
-                known.begin_anew();
+                record.reset_for_retry();
             }
         }
     }
 
     /// A command that was taken.
-    fn command(&mut self, before: &State, entry: &Entry, command: &Command, reply: &Reply, wrong: &mut Vec<String>) {
+    fn on_command(
+        &mut self,
+        before: &State,
+        entry: &Entry,
+        command: &Command,
+        reply: &Reply,
+        violations: &mut Vec<String>,
+    ) {
         match (command, reply) {
-            (Command::JobNew { ask, .. }, Reply::Created(id)) if !self.all.contains_key(id) => {
-                let mut spec = ask.spec.clone();
+            (Command::JobNew { request, .. }, Reply::Created(id)) if !self.records.contains_key(id) => {
+                let mut spec = request.spec.clone();
                 let default = JobSpec::default();
-                spec.cpus = ask.cpus.unwrap_or(default.cpus);
-                spec.memory_bytes = ask.memory_bytes.unwrap_or(default.memory_bytes);
-                spec.timeout_ms = ask.timeout_ms;
-                self.all.insert(*id, Known::new(spec));
+                spec.cpus = request.cpus.unwrap_or(default.cpus);
+                spec.memory_bytes = request.memory_bytes.unwrap_or(default.memory_bytes);
+                spec.timeout_ms = request.timeout_ms;
+                self.records.insert(*id, JobRecord::new(spec));
             }
             (Command::JobInput { job, bytes, end }, Reply::Done) => {
-                if let Some(known) = self.all.get_mut(&job.0) {
-                    if known.closed {
-                        wrong.push(format!("job {job} is given more to read after the end of that"));
+                if let Some(record) = self.records.get_mut(&job.0) {
+                    if record.closed {
+                        violations.push(format!("job {job} is given more to read after the end of that"));
                     }
-                    known.input.extend_from_slice(bytes);
-                    known.closed |= end;
+                    record.input.extend_from_slice(bytes);
+                    record.closed |= end;
                 }
             }
             (Command::Job { job, verb, .. }, Reply::Done) => {
-                if let Some(known) = self.all.get_mut(&job.0) {
-                    known.closed |= *verb == JobVerb::Go;
-                    known.cancelled |= *verb == JobVerb::Cancel;
+                if let Some(record) = self.records.get_mut(&job.0) {
+                    record.closed |= *verb == JobVerb::Go;
+                    record.cancelled |= *verb == JobVerb::Cancel;
                     if *verb == JobVerb::Retry {
                         self.retried += 1;
-                        known.begin_anew();
+                        record.reset_for_retry();
                     }
                 }
             }
             (Command::JobReport { job, attempt, .. }, reply) => {
-                let was = before.job(*job).map(|job| (job.attempt, job.node, job.active()));
+                let previous = before.job(*job).map(|job| (job.attempt, job.node, job.is_active()));
                 let is_right =
-                    matches!(was, Some((number, node, _)) if number == *attempt && node == Some(entry.id.node));
+                    matches!(previous, Some((number, node, _)) if number == *attempt && node == Some(entry.id.node));
                 if !is_right {
-                    wrong.push(format!(
-                        "a report about attempt {attempt} of job {job} by node {} is taken, which is at {was:?}",
+                    violations.push(format!(
+                        "a report about attempt {attempt} of job {job} by node {} is taken, which is at {previous:?}",
                         entry.id.node
                     ));
                 }
-                if *reply == Reply::Done && was.is_some_and(|(_, _, active)| !active) {
-                    wrong.push(format!("a report about job {job} takes effect, which runs nowhere"));
+                if *reply == Reply::Done && previous.is_some_and(|(_, _, active)| !active) {
+                    violations.push(format!("a report about job {job} takes effect, which runs nowhere"));
                 }
             }
             _ => {}
         }
     }
 
-    fn changed(
+    fn on_changed(
         &mut self,
         after: &State,
         entry: &Entry,
         old: Option<&Job>,
         new: &Job,
         attempts: &Attempts,
-        wrong: &mut Vec<String>,
+        violations: &mut Vec<String>,
     ) {
         // What a schedule makes is as the schedule is, but for that.
-        let of = new.run_of.filter(|_| old.is_none()).and_then(|of| self.all.get(&of.0));
-        if let Some(run) = of.map(|of| Known::new(JobSpec { schedule: None, ..of.spec.clone() })) {
-            self.all.insert(new.id.0, run);
+        let of = new.run_of.filter(|_| old.is_none()).and_then(|of| self.records.get(&of.0));
+        if let Some(run) = of.map(|of| JobRecord::new(JobSpec { schedule: None, ..of.spec.clone() })) {
+            self.records.insert(new.id.0, run);
         }
-        let Some(known) = self.all.get_mut(&new.id.0) else {
-            wrong.push(format!("job {} is there, and nobody made it", new.id));
+        let Some(record) = self.records.get_mut(&new.id.0) else {
+            violations.push(format!("job {} is there, and nobody made it", new.id));
             return;
         };
         let now = after.now().millis();
@@ -272,115 +279,117 @@ impl JobLog {
             && old.state != new.state
             && !is_retried(entry, old)
         {
-            wrong.push(format!("job {} was {} and is {}, and nobody asked for that", new.id, old.state, new.state));
+            violations
+                .push(format!("job {} was {} and is {}, and nobody asked for that", new.id, old.state, new.state));
         }
         let was_ready = old.is_some_and(|old| old.state == JobState::Ready);
         if !was_ready && (new.state == JobState::Ready || new.attempt > old.map_or(0, |old| old.attempt)) {
-            known.ready = (after.seq(), now);
+            record.ready = (after.seq(), now);
         }
-        let was_active = old.filter(|old| old.active());
-        if let Some(old) = was_active.filter(|old| !new.active() || new.attempt != old.attempt) {
+        let was_active = old.filter(|old| old.is_active());
+        if let Some(old) = was_active.filter(|old| !new.is_active() || new.attempt != old.attempt) {
             let failed = reports_on(entry, new.id).any(|report| match report {
-                JobReport::Ended { exit } => exit.how != ExitHow::Code(0),
+                JobReport::Ended { exit } => exit.how != ExitKind::Code(0),
                 JobReport::Refused { .. } => true,
                 _ => false,
             });
             let returned = reports_on(entry, new.id).any(|report| matches!(report, JobReport::Returned { .. }));
-            let nth = if failed { &mut known.failures } else { &mut known.losses };
-            *nth += 1;
-            let doubled = known.spec.backoff_ms.saturating_mul(1 << (*nth - 1).min(20)).min(600_000);
+            let count = if failed { &mut record.failures } else { &mut record.losses };
+            *count += 1;
+            let doubled = record.spec.backoff_ms.saturating_mul(1 << (*count - 1).min(20)).min(600_000);
             // Up to a quarter longer, by chance.
-            (known.not_before_ms, known.paused_until_ms) = (now + doubled, now + doubled + doubled / 4);
+            (record.not_before_ms, record.backoff_until_ms) = (now + doubled, now + doubled + doubled / 4);
             self.lost += u64::from(!failed && new.state != JobState::Succeeded);
-            if !failed && !returned && known.spec.on_lost == OnLost::Fail && !new.state.is_final() {
-                wrong.push(format!("job {} was lost at attempt {}, and is tried again", new.id, old.attempt));
+            if !failed && !returned && record.spec.on_lost == OnLost::Fail && !new.state.is_final() {
+                violations.push(format!("job {} was lost at attempt {}, and is tried again", new.id, old.attempt));
             }
         }
         if new.state.is_final() && old.is_none_or(|old| old.state != new.state) {
             self.ended += 1;
-            known.ends.push((after.seq(), now, new.state));
-            wrong.extend(unearned(known, entry, new, now));
+            record.ends.push((after.seq(), now, new.state));
+            violations.extend(check_final_state(record, entry, new, now));
         }
         if let Some(how) = new.exit.as_ref().map(|exit| exit.how).filter(|_| old.is_none_or(|old| old.exit != new.exit))
         {
-            wrong.extend(wrong_exit(known, new, how, attempts));
+            violations.extend(check_exit(record, new, how, attempts));
         }
     }
 
-    fn gone(&mut self, after: &State, entry: &Entry, old: &Job, wrong: &mut Vec<String>) {
-        let Some(known) = self.all.get_mut(&old.id.0) else { return };
-        known.gone = true;
+    fn on_removed(&mut self, after: &State, entry: &Entry, old: &Job, violations: &mut Vec<String>) {
+        let Some(record) = self.records.get_mut(&old.id.0) else { return };
+        record.removed = true;
         self.removed += 1;
-        let kept = known.ends.last().map(|(_, at, _)| at + known.spec.keep_ms);
-        if !tells(entry, old.id, &JobVerb::Delete) && kept.is_none_or(|until| until > after.now().millis()) {
-            wrong.push(format!("job {} is gone before its time: it is kept until {kept:?}", old.id));
+        let kept = record.ends.last().map(|(_, at, _)| at + record.spec.keep_ms);
+        if !has_verb(entry, old.id, &JobVerb::Delete) && kept.is_none_or(|until| until > after.now().millis()) {
+            violations.push(format!("job {} is gone before its time: it is kept until {kept:?}", old.id));
         }
         if !old.state.is_final() {
-            wrong.push(format!("job {} is gone, and was {}", old.id, old.state));
+            violations.push(format!("job {} is gone, and was {}", old.id, old.state));
         }
     }
 
     /// It was given to a node.
-    fn placed(&mut self, after: &State, job: &Job, wrong: &mut Vec<String>) {
+    fn on_assigned(&mut self, after: &State, job: &Job, violations: &mut Vec<String>) {
         let (id, now) = (job.id, after.now().millis());
         let Some(node) = job.node else {
-            wrong.push(format!("job {id} is given to no node"));
+            violations.push(format!("job {id} is given to no node"));
             return;
         };
         self.assigned += 1;
         let unmet: Vec<JobId> = {
             // Whoever asks for it once more asks for it however those have ended.
-            let however = job.spec.when == When::AnyEnd || self.all.get(&id.0).is_some_and(|known| known.retried > 0);
-            let ok = |(_, _, state): &(u64, u64, JobState)| however || *state == JobState::Succeeded;
-            let is_met = |on: &JobId| self.all.get(&on.0).is_some_and(|on| on.ends.iter().any(ok));
+            let any_end = job.spec.when == DependencyCondition::AnyEnd
+                || self.records.get(&id.0).is_some_and(|record| record.retried > 0);
+            let ok = |(_, _, state): &(u64, u64, JobState)| any_end || *state == JobState::Succeeded;
+            let is_met = |on: &JobId| self.records.get(&on.0).is_some_and(|on| on.ends.iter().any(ok));
             job.spec.after.iter().filter(|on| !is_met(on)).copied().collect()
         };
-        let Some(known) = self.all.get_mut(&id.0) else { return };
-        known.assigned.insert(job.attempt, node);
-        known.tries += 1;
-        let mut say = |what: String| wrong.push(format!("job {id} is given to node {node}: {what}"));
+        let Some(record) = self.records.get_mut(&id.0) else { return };
+        record.assigned.insert(job.attempt, node);
+        record.tries += 1;
+        let mut violation = |message: String| violations.push(format!("job {id} is given to node {node}: {message}"));
         if !unmet.is_empty() {
-            say(format!("it waits for {unmet:?}, of {:?}, which have not ended as they should", job.spec.when));
+            violation(format!("it waits for {unmet:?}, of {:?}, which have not ended as they should", job.spec.when));
         }
-        if known.spec.at_ms.is_some_and(|at| now < at) {
-            say(format!("at {now}, before its at={:?}", known.spec.at_ms));
+        if record.spec.at_ms.is_some_and(|at| now < at) {
+            violation(format!("at {now}, before its at={:?}", record.spec.at_ms));
         }
-        if known.spec.deadline_ms.is_some_and(|deadline| deadline <= now) {
-            say(format!("at {now}, after its deadline={:?}", known.spec.deadline_ms));
+        if record.spec.deadline_ms.is_some_and(|deadline| deadline <= now) {
+            violation(format!("at {now}, after its deadline={:?}", record.spec.deadline_ms));
         }
-        if now < known.not_before_ms {
-            say(format!("at {now}, in the pause before its next try, which ends at {}", known.not_before_ms));
+        if now < record.not_before_ms {
+            violation(format!("at {now}, in the pause before its next try, which ends at {}", record.not_before_ms));
         }
-        if known.failures > u64::from(known.spec.retries) || known.losses > LOSSES_MOST {
-            say(format!(
+        if record.failures > u64::from(record.spec.retries) || record.losses > LOSSES_MAX {
+            violation(format!(
                 "after {} failures and {} losses, with retries={}",
-                known.failures, known.losses, known.spec.retries
+                record.failures, record.losses, record.spec.retries
             ));
         }
         match after.node(node) {
-            Some(node) => unfit(&job.spec, node).into_iter().for_each(&mut say),
-            None => say("it is gone".to_owned()),
+            Some(node) => unfit_reason(&job.spec, node).into_iter().for_each(&mut violation),
+            None => violation("it is gone".to_owned()),
         }
     }
 
     /// One that went before another one of the same wishes, which is still ready: that one has a higher priority, and has not come so much later
     /// that waiting makes up for it; or it has the same, and came earlier. Whoever runs as many as a user may lets others go first.
-    fn overtaken(&self, after: &State, job: &Job, queues: &QueueLog) -> Option<String> {
+    fn check_order(&self, after: &State, job: &Job, queues: &QueueOracle) -> Option<String> {
         let same = |other: &Job| {
-            let is_same = other.spec.queue == job.spec.queue && same_wishes(&other.spec, &job.spec);
-            is_same && queues.user_may(after, other)
+            let is_same = other.spec.queue == job.spec.queue && same_class(&other.spec, &job.spec);
+            is_same && queues.is_below_user_limit(after, other)
         };
-        let since = |job: &Job| self.all.get(&job.id.0).map_or((u64::MAX, u64::MAX), |known| known.ready);
+        let since = |job: &Job| self.records.get(&job.id.0).map_or((u64::MAX, u64::MAX), |record| record.ready);
         let goes_first = |other: &Job| match other.spec.priority.cmp(&job.spec.priority) {
             std::cmp::Ordering::Greater => {
                 let levels = u64::from(other.spec.priority - job.spec.priority);
-                since(other).1 < since(job).1.saturating_add(levels * LEVEL_MS)
+                since(other).1 < since(job).1.saturating_add(levels * AGING_STEP_MS)
             }
             std::cmp::Ordering::Equal => since(other).0 < since(job).0,
             std::cmp::Ordering::Less => false,
         };
         let in_queue = |other: &&Arc<Job>| !other.state.is_final() && other.spec.queue == job.spec.queue;
-        if after.jobs().filter(in_queue).count() > LOOKED_AT {
+        if after.jobs().filter(in_queue).count() > ORDER_CHECK_JOBS_MAX {
             return None;
         }
         let first = after.jobs().find(|other| other.state == JobState::Ready && same(other) && goes_first(other))?;
@@ -388,26 +397,31 @@ impl JobLog {
     }
 
     /// Jobs whose time has come and that have not ended, though there is a node for them or they have one; or whose time to go has come.
-    pub fn unsettled(&self, state: &State, queues: &QueueLog, room: impl Fn(&Node) -> (u64, u64)) -> Option<String> {
+    pub fn unsettled(
+        &self,
+        state: &State,
+        queues: &QueueOracle,
+        free_capacity: impl Fn(&Node) -> (u64, u64),
+    ) -> Option<String> {
         let now = state.now().millis();
-        if let Some(node) = state.nodes().find(|node| node.is_there() && !node.offers.broken.is_empty()) {
+        if let Some(node) = state.nodes().find(|node| node.is_live() && !node.offers.broken.is_empty()) {
             return Some(format!("node {} leaves {:?} alone", node.id, node.offers.broken));
         }
         let waiting: BTreeSet<JobId> = state.jobs().filter(|job| !job.state.is_final()).map(|job| job.id).collect();
         for job in state.jobs() {
-            let known = self.all.get(&job.id.0)?;
+            let record = self.records.get(&job.id.0)?;
             match job.state {
                 JobState::Pending if job.spec.after.iter().any(|on| waiting.contains(on)) => {}
                 // The cluster's time stands still when most clocks were set back.
-                JobState::Pending if known.paused_until_ms.max(known.spec.at_ms.unwrap_or(0)) > now => {}
-                JobState::Assigned | JobState::Running if known.spec.deadline_ms.is_some_and(|at| at > now) => {}
-                JobState::Ready if queues.waits_for_time(state, &job.spec.queue) => {}
+                JobState::Pending if record.backoff_until_ms.max(record.spec.at_ms.unwrap_or(0)) > now => {}
+                JobState::Assigned | JobState::Running if record.spec.deadline_ms.is_some_and(|at| at > now) => {}
+                JobState::Ready if queues.is_rate_limited(state, &job.spec.queue) => {}
                 // Those that run are looked at themselves: they may go on until a deadline that is far.
-                JobState::Ready if queues.waits_for_others(state, job) => {}
+                JobState::Ready if queues.is_at_running_limit(state, job) => {}
                 JobState::Ready => {
                     let fits = |node: &&Node| {
-                        let (cpus, memory) = room(node);
-                        unfit(&job.spec, node).is_none()
+                        let (cpus, memory) = free_capacity(node);
+                        unfit_reason(&job.spec, node).is_none()
                             && u64::from(job.spec.cpus) <= cpus
                             && memory_of(&job.spec) <= memory
                     };
@@ -416,7 +430,7 @@ impl JobLog {
                     }
                 }
                 end if end.is_final() => {
-                    let until = known.ends.last().map_or(0, |(_, at, _)| at + known.spec.keep_ms);
+                    let until = record.ends.last().map_or(0, |(_, at, _)| at + record.spec.keep_ms);
                     if now > until + 5_000 {
                         return Some(format!("job {} is still there, and was kept until {until}; it is {now}", job.id));
                     }
@@ -429,37 +443,37 @@ impl JobLog {
 }
 
 /// Why a job should not have ended as it has.
-fn unearned(known: &Known, entry: &Entry, job: &Job, now: u64) -> Option<String> {
+fn check_final_state(record: &JobRecord, entry: &Entry, job: &Job, now: u64) -> Option<String> {
     let reported = |wanted: fn(&JobReport) -> bool| reports_on(entry, job.id).any(wanted);
-    let late = known.spec.deadline_ms.is_some_and(|deadline| deadline <= now);
-    let earned = match job.state {
-        JobState::Succeeded => reported(|r| matches!(r, JobReport::Ended { exit } if exit.how == ExitHow::Code(0))),
-        JobState::Cancelled => known.cancelled || !job.spec.after.is_empty(),
+    let late = record.spec.deadline_ms.is_some_and(|deadline| deadline <= now);
+    let justified = match job.state {
+        JobState::Succeeded => reported(|r| matches!(r, JobReport::Ended { exit } if exit.how == ExitKind::Code(0))),
+        JobState::Cancelled => record.cancelled || !job.spec.after.is_empty(),
         JobState::TimedOut => {
-            late || reported(|r| matches!(r, JobReport::Ended { exit } if exit.how == ExitHow::TimedOut))
+            late || reported(|r| matches!(r, JobReport::Ended { exit } if exit.how == ExitKind::TimedOut))
         }
-        JobState::Dead => known.failures > u64::from(known.spec.retries) || known.losses > LOSSES_MOST,
-        _ => known.failures + known.losses > 0,
+        JobState::Dead => record.failures > u64::from(record.spec.retries) || record.losses > LOSSES_MAX,
+        _ => record.failures + record.losses > 0,
     };
-    (!earned).then(|| format!("job {} is {}, for no reason: {known:?}", job.id, job.state))
+    (!justified).then(|| format!("job {} is {}, for no reason: {record:?}", job.id, job.state))
 }
 
 /// An attempt ended in a way in which it can't.
-fn wrong_exit(known: &Known, job: &Job, how: ExitHow, attempts: &Attempts) -> Option<String> {
-    let does = token_in(&known.spec.env).and_then(|token| attempts.meant(token))?;
-    let code = match does {
-        Does::Ends { code, .. } => *code,
-        Does::Copies => 0,
+fn check_exit(record: &JobRecord, job: &Job, how: ExitKind, attempts: &Attempts) -> Option<String> {
+    let behavior = token_in(&record.spec.env).and_then(|token| attempts.behaviour(token))?;
+    let code = match behavior {
+        JobBehaviour::Exit { code, .. } => *code,
+        JobBehaviour::Copy => 0,
     };
-    let printed = match does {
-        Does::Ends { prints, .. } => prints.len(),
-        Does::Copies => known.input.len(),
+    let printed = match behavior {
+        JobBehaviour::Exit { output, .. } => output.len(),
+        JobBehaviour::Copy => record.input.len(),
     };
     let bytes = job.exit.as_ref().map_or(0, |exit| exit.out_bytes);
     match how {
-        ExitHow::Code(ended) if ended == code && bytes == printed as u64 => None,
-        ExitHow::TimedOut if known.spec.timeout_ms.is_some() => None,
-        ExitHow::Ended if job.ending.is_some() => None,
+        ExitKind::Code(ended) if ended == code && bytes == printed as u64 => None,
+        ExitKind::TimedOut if record.spec.timeout_ms.is_some() => None,
+        ExitKind::Ended if job.stop_reason.is_some() => None,
         _ => Some(format!("job {} ended with {how} and {bytes} bytes, and should with {code} and {printed}", job.id)),
     }
 }

@@ -5,8 +5,8 @@
 
 use crate::world::World;
 use blixard::engine::host::BootClock;
-use blixard::engine::host::fence_deadline::{allows, note_fenced, open, read};
-use blixard::engine::hypervisor::{Exit, Fence, Machine, Record};
+use blixard::engine::host::fence_deadline::{allows, mark_fenced, open, read};
+use blixard::engine::hypervisor::{FenceSpec, LaunchSpec, VmExit, VmProcessId};
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
@@ -19,79 +19,79 @@ pub const MEMORY_BYTES: u64 = 2 << 30;
 
 /// What becomes of calls on a host, in hundredths: the rest is as it should be.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct Mood {
+pub struct FaultRates {
     /// Says that it failed, and nothing was done.
     pub fails: u64,
     /// Does it, and says that it failed.
-    pub says_failed: u64,
+    pub fails_after_effect: u64,
     /// Never answers.
     pub hangs: u64,
     /// Says that it is done, and nothing was.
-    pub lies: u64,
+    pub false_success: u64,
     /// Takes up to ten seconds.
     pub slow: u64,
 }
 
 /// How a machine is.
 #[derive(Debug, Clone, Default)]
-pub struct Is {
-    pub exit: Option<Exit>,
+pub struct ProcessStatus {
+    pub exit: Option<VmExit>,
     pub paused: bool,
     /// There is no process any more.
     pub gone: bool,
 }
 
 /// The process of a machine.
-pub struct Simulation {
+pub struct VmProcess {
     pub host: usize,
     vm: u64,
     generation: u64,
     pub run_dir: PathBuf,
     addresses: Vec<IpAddr>,
-    pub record: Record,
-    pub is: watch::Sender<Is>,
+    pub record: VmProcessId,
+    pub status: watch::Sender<ProcessStatus>,
     pub ready_at: u64,
     /// It ignores the power button.
-    pub deaf: bool,
+    pub ignores_power_button: bool,
     /// It ends when its host's lease does.
-    fence: Option<Fence>,
+    fence: Option<FenceSpec>,
     /// When its fence looks at the deadline again, by the host's boot-time clock.
-    looks_at_ns: AtomicU64,
+    next_check_ns: AtomicU64,
 }
 
-impl Simulation {
-    pub fn there(&self) -> bool {
-        !self.is.borrow().gone
+impl VmProcess {
+    pub fn exists(&self) -> bool {
+        !self.status.borrow().gone
     }
 }
 
 /// Of all hosts.
 #[derive(Default)]
-pub struct Machines {
-    all: BTreeMap<u32, Arc<Simulation>>,
+pub struct VmProcesses {
+    all: BTreeMap<u32, Arc<VmProcess>>,
     dying: BTreeMap<(u64, u32), ()>,
     last_pid: u32,
-    moods: BTreeMap<usize, Mood>,
+    fault_rates: BTreeMap<usize, FaultRates>,
     pub launches: u64,
     /// Machines that a fence has ended.
     pub fenced: u64,
     /// Hosts that stand still as a whole: nothing of theirs runs before.
-    hung: BTreeMap<usize, u64>,
+    frozen: BTreeMap<usize, u64>,
 }
 
 /// How late a fence may come to look, after its host stood still, in milliseconds.
-const LOOKS_LATE_MS: u64 = 400;
+const FENCE_DELAY_MAX_MS: u64 = 400;
 
-impl Machines {
+impl VmProcesses {
     /// A process by itself, in (host, vm, generation).
     pub fn running(&self) -> Vec<(usize, u64, u64)> {
-        let there = self.all.values().filter(|machine| machine.there() && machine.is.borrow().exit.is_none());
-        there.map(|machine| (machine.host, machine.vm, machine.generation)).collect()
+        let matching = self.all.values().filter(|machine| machine.exists() && machine.status.borrow().exit.is_none());
+        matching.map(|machine| (machine.host, machine.vm, machine.generation)).collect()
     }
 
     /// Processes whose guest went off, and that nobody has ended.
     pub fn lingering(&self) -> usize {
-        self.all.values().filter(|machine| machine.there() && machine.is.borrow().exit.is_some()).count()
+        self.all.values().filter(|machine| machine.exists() && machine.status.borrow().exit.is_some()).count()
     }
 
     /// The host with the most machines that have a fence.
@@ -105,7 +105,7 @@ impl Machines {
     }
 
     /// The process of this number on a host.
-    pub fn process(&self, host: usize, pid: u32) -> Option<Arc<Simulation>> {
+    pub fn process(&self, host: usize, pid: u32) -> Option<Arc<VmProcess>> {
         self.all.get(&pid).filter(|machine| machine.host == host).cloned()
     }
 
@@ -114,68 +114,69 @@ impl Machines {
         self.dying.insert((at, pid), ());
     }
 
-    pub fn mood(&self, host: usize) -> Mood {
-        self.moods.get(&host).copied().unwrap_or_default()
+    pub fn fault_rates(&self, host: usize) -> FaultRates {
+        self.fault_rates.get(&host).copied().unwrap_or_default()
     }
 
     /// The host where a process of this VM is.
-    pub fn of(&self, vm: u64) -> Option<usize> {
+    pub fn host_of(&self, vm: u64) -> Option<usize> {
         self.all.values().find(|machine| machine.vm == vm).map(|machine| machine.host)
     }
 
-    pub fn set_mood(&mut self, host: usize, mood: Mood) {
-        self.moods.insert(host, mood);
+    pub fn set_fault_rates(&mut self, host: usize, rates: FaultRates) {
+        self.fault_rates.insert(host, rates);
     }
 
     pub fn heal(&mut self) {
-        self.moods.clear();
-        self.hung.clear();
+        self.fault_rates.clear();
+        self.frozen.clear();
     }
 
     /// Does the host stand still? Then nothing on it does anything, and its fences end what they have to when it goes on.
-    pub fn stands_still(&self, host: usize) -> bool {
-        self.hung.contains_key(&host)
+    pub fn is_frozen(&self, host: usize) -> bool {
+        self.frozen.contains_key(&host)
     }
 
     /// The host stands still, with its fences and all that they look after.
-    pub fn hang(&mut self, world: &World, host: usize, lasts_ms: u64) {
-        let late = world.random().below(LOOKS_LATE_MS);
-        self.hung.insert(host, world.now() + lasts_ms + late);
+    pub fn freeze(&mut self, world: &World, host: usize, duration_ms: u64) {
+        let late = world.random().below(FENCE_DELAY_MAX_MS);
+        self.frozen.insert(host, world.now() + duration_ms + late);
     }
 
     /// What was killed some time ago is gone; so is what its fence ends, whether anybody looks after it or not.
     pub fn step(&mut self, world: &World) {
         let now = world.now();
-        self.hung.retain(|_, until| *until > now);
-        let looks = |machine: &&Arc<Simulation>| machine.fence.is_some() && !self.hung.contains_key(&machine.host);
-        let fenced: Vec<Arc<Simulation>> = self.all.values().filter(looks).cloned().collect();
-        fenced.iter().for_each(|machine| self.look_at_deadline(world, machine));
+        self.frozen.retain(|_, until| *until > now);
+        let fence_runs =
+            |machine: &&Arc<VmProcess>| machine.fence.is_some() && !self.frozen.contains_key(&machine.host);
+        let fenced: Vec<Arc<VmProcess>> = self.all.values().filter(fence_runs).cloned().collect();
+        fenced.iter().for_each(|machine| self.run_fence(world, machine));
         while let Some(entry) = self.dying.first_entry().filter(|entry| entry.key().0 <= now) {
             let ((_, pid), ()) = entry.remove_entry();
-            self.end(world, pid, Exit::Killed);
+            self.terminate(world, pid, VmExit::Killed);
         }
     }
 
-    fn end(&mut self, world: &World, pid: u32, exit: Exit) {
+    fn terminate(&mut self, world: &World, pid: u32, exit: VmExit) {
         let Some(machine) = self.all.remove(&pid) else { return };
-        world.note(format_args!(
+        world.trace(format_args!(
             "vm {} generation {} on node {} is gone",
             machine.vm,
             machine.generation,
             machine.host + 1
         ));
-        machine.is.send_modify(|is| {
-            is.exit.get_or_insert(exit);
-            is.gone = true;
+        machine.status.send_modify(|status| {
+            status.exit.get_or_insert(exit);
+            status.gone = true;
         });
     }
 
     /// Some machine of the host ends by itself. False: there is none.
-    pub fn mishap(&mut self, world: &World) -> bool {
+    pub fn exit_random_vm(&mut self, world: &World) -> bool {
         let pids: Vec<u32> = self.all.keys().copied().collect();
         let Some(pid) = world.random().pick(&pids).copied() else { return false };
         if world.random().percent(50) {
-            self.end(world, pid, Exit::Crashed("it crashed; start it".to_owned()));
+            self.terminate(world, pid, VmExit::Crashed("it crashed; start it".to_owned()));
         } else if let Some(machine) = self.all.get(&pid) {
             power_off(machine);
         }
@@ -183,38 +184,38 @@ impl Machines {
     }
 
     /// The host's power fails: nobody is told.
-    pub fn power_fails(&mut self, world: &World, host: usize) {
+    pub fn cut_power(&mut self, world: &World, host: usize) {
         let pids: Vec<u32> = self.all.iter().filter(|(_, m)| m.host == host).map(|(pid, _)| *pid).collect();
         for pid in pids {
-            self.end(world, pid, Exit::Killed);
+            self.terminate(world, pid, VmExit::Killed);
         }
     }
 
     /// A fence does what it does whether the daemon lives or not: it sleeps until the deadline that it has read, and reads again.
-    fn look_at_deadline(&mut self, world: &World, machine: &Simulation) {
+    fn run_fence(&mut self, world: &World, machine: &VmProcess) {
         let (Some(fence), clock) = (&machine.fence, BootTime::of(world, machine.host)) else { return };
-        if clock.now_ns() < machine.looks_at_ns.load(Ordering::Relaxed) {
+        if clock.now_ns() < machine.next_check_ns.load(Ordering::Relaxed) {
             return;
         }
         match open(&fence.deadline).and_then(|file| read(&file)) {
-            Ok(term) if term.allows(fence.tenure, clock.now_ns()) => {
-                machine.looks_at_ns.store(term.ends_ns, Ordering::Relaxed);
-                self.check_alone(world, machine);
+            Ok(term) if term.allows(fence.lease_epoch, clock.now_ns()) => {
+                machine.next_check_ns.store(term.expires_ns, Ordering::Relaxed);
+                self.check_unique(world, machine);
             }
             _ => {
                 self.fenced += 1;
-                if let Err(error) = note_fenced(&machine.run_dir) {
+                if let Err(error) = mark_fenced(&machine.run_dir) {
                     world.violation(format!("that a machine was fenced can't be noted: {error}"));
                 }
-                self.end(world, machine.record.pid, Exit::Fenced);
+                self.terminate(world, machine.record.pid, VmExit::Fenced);
             }
         }
     }
 
     /// None: it would be fenced, and the host's lease is over.
-    pub fn launch(&mut self, world: &World, host: usize, machine: &Machine) -> Option<Arc<Simulation>> {
+    pub fn launch(&mut self, world: &World, host: usize, machine: &LaunchSpec) -> Option<Arc<VmProcess>> {
         if let Some(fence) = &machine.fence
-            && !allows(&fence.deadline, fence.tenure, &BootTime::of(world, host))
+            && !allows(&fence.deadline, fence.lease_epoch, &BootTime::of(world, host))
         {
             return None;
         }
@@ -223,30 +224,30 @@ impl Machines {
         let pid = self.last_pid;
         let addresses = machine.nic.iter().flat_map(|nic| nic.addresses.iter().map(|(address, _)| *address)).collect();
         let mut random = world.random();
-        let simulation = Arc::new(Simulation {
+        let process = Arc::new(VmProcess {
             host,
             vm: machine.vm,
             generation: machine.generation,
             run_dir: machine.run_dir.clone(),
             addresses,
-            record: Record { pid, start_ticks: u64::from(pid), boot_id: boot_id(world, host) },
-            is: watch::Sender::new(Is::default()),
+            record: VmProcessId { pid, start_ticks: u64::from(pid), boot_id: boot_id(world, host) },
+            status: watch::Sender::new(ProcessStatus::default()),
             ready_at: world.now() + random.between(50, 3_000),
-            deaf: random.percent(10),
+            ignores_power_button: random.percent(10),
             fence: machine.fence.clone(),
-            looks_at_ns: AtomicU64::new(0),
+            next_check_ns: AtomicU64::new(0),
         });
         drop(random);
-        world.note(format_args!("vm {} generation {} begins on node {}", machine.vm, machine.generation, host + 1));
-        self.check_alone(world, &simulation);
-        self.all.insert(pid, simulation.clone());
-        Some(simulation)
+        world.trace(format_args!("vm {} generation {} begins on node {}", machine.vm, machine.generation, host + 1));
+        self.check_unique(world, &process);
+        self.all.insert(pid, process.clone());
+        Some(process)
     }
 
     /// No other process has its VM or its address. One on a host that stands still does nothing until its fence has looked.
-    fn check_alone(&self, world: &World, machine: &Simulation) {
+    fn check_unique(&self, world: &World, machine: &VmProcess) {
         let others = self.all.values().filter(|other| other.record.pid != machine.record.pid);
-        for other in others.filter(|other| !self.hung.contains_key(&other.host)) {
+        for other in others.filter(|other| !self.frozen.contains_key(&other.host)) {
             if other.vm == machine.vm {
                 world.violation(format!(
                     "two processes of vm {}: generation {} on node {} and generation {} on node {}",
@@ -262,16 +263,16 @@ impl Machines {
         }
     }
 
-    pub fn below(&self, host: usize, folder: &Path) -> Vec<Arc<Simulation>> {
-        let there = self.all.values().filter(|machine| machine.host == host && machine.run_dir.starts_with(folder));
-        there.cloned().collect()
+    pub fn under_dir(&self, host: usize, dir: &Path) -> Vec<Arc<VmProcess>> {
+        let matching = self.all.values().filter(|machine| machine.host == host && machine.run_dir.starts_with(dir));
+        matching.cloned().collect()
     }
 }
 
 /// The guest goes off; its process waits for whoever wants to know why.
-pub fn power_off(machine: &Simulation) {
-    machine.is.send_modify(|is| {
-        is.exit.get_or_insert(Exit::PoweredOff);
+pub fn power_off(machine: &VmProcess) {
+    machine.status.send_modify(|status| {
+        status.exit.get_or_insert(VmExit::PoweredOff);
     });
 }
 

@@ -1,23 +1,23 @@
 //! One node: a runtime of one thread with a clock of its own, in which the real engine, agent and tree live. Its end at any moment is the
 //! end of the runtime: whatever waits in it is dropped where it stands.
 
-use crate::clients::Worker;
+use crate::clients::SimClient;
 use crate::disks::{self, HostDisks};
-use crate::hypervisor::HostMachines;
-use crate::queues::Keeper;
-use crate::runner::HostJobs;
+use crate::hypervisor::SimHypervisor;
+use crate::queues::QueueClient;
+use crate::runner::FaultyAdapter;
 use crate::simlog::SimLog;
-use crate::submitters::Submitter;
+use crate::submitters::JobClient;
 use crate::tree::Client;
-use crate::upstream::Line;
+use crate::upstream::SimUpstream;
 use crate::world::World;
-use blixard::engine::adapters::Simulated;
+use blixard::engine::adapters::SimulatedAdapter;
 use blixard::engine::agent::lease::expiry;
-use blixard::engine::agent::{Agent, Options, Supervisor};
+use blixard::engine::agent::{Agent, AgentOptions, Supervisor};
 use blixard::engine::host::{BootClock, HostParts};
-use blixard::engine::log::{FollowedLog, Log, committed};
-use blixard::engine::state::{By, Command, ENTRY_FORMAT, NodeId};
-use blixard::engine::{self, Engine, Failure};
+use blixard::engine::log::{Log, WorkerLog, committed};
+use blixard::engine::state::{Command, ENTRY_FORMAT, NodeId, Principal};
+use blixard::engine::{self, Engine, EngineFailure};
 use blixard::fs::Server;
 use blixard::text::Refusal;
 use blixard::util::clock::{DRIFT_MAX_MS, HybridClock};
@@ -32,22 +32,22 @@ use tokio::time::Instant;
 
 /// Why a life of a node ended by itself.
 #[derive(Debug)]
-pub enum End {
+pub enum DaemonExit {
     /// The next one needs a fresh store.
     Stale(String),
     /// The next one may go on.
-    Again(String),
+    Restart(String),
 }
 
 /// What the world may know of a running node.
 #[derive(Default)]
-pub struct Slot {
+pub struct NodeHandles {
     engine: Mutex<Option<Engine>>,
     tree: Mutex<Option<Client>>,
-    end: Mutex<Option<End>>,
+    exit: Mutex<Option<DaemonExit>>,
 }
 
-impl Slot {
+impl NodeHandles {
     pub fn engine(&self) -> MutexGuard<'_, Option<Engine>> {
         self.engine.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -56,161 +56,161 @@ impl Slot {
         self.tree.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn end(&self) -> MutexGuard<'_, Option<End>> {
-        self.end.lock().unwrap_or_else(PoisonError::into_inner)
+    fn exit(&self) -> MutexGuard<'_, Option<DaemonExit>> {
+        self.exit.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 /// A runtime and where its clock is.
-struct Life {
+struct DaemonRun {
     runtime: Runtime,
-    begun: Instant,
+    started: Instant,
     /// What its clock shows, in milliseconds since it began.
     at_ms: u64,
-    slot: Arc<Slot>,
+    handles: Arc<NodeHandles>,
     /// The newest entry that was seen of it.
-    seen: u64,
+    seen_seq: u64,
     /// Its events were seen up to this entry, if any were.
-    told: Option<u64>,
+    events_seq: Option<u64>,
 }
 
 /// See the module.
 pub struct Node {
     world: Arc<World>,
     index: usize,
-    pub folder: PathBuf,
+    pub dir: PathBuf,
     /// What its jobs run with: it goes on when the node's process ends.
-    jobs: Simulated,
-    lives: u64,
-    life: Option<Life>,
+    jobs: SimulatedAdapter,
+    runs: u64,
+    daemon: Option<DaemonRun>,
     /// It is not let run until then.
-    pub stopped_until: u64,
+    pub frozen_until: u64,
     /// It is no part of Raft.
     pub is_worker: bool,
     /// When the next life begins, if none runs.
-    pub begins_at: Option<u64>,
+    pub starts_at: Option<u64>,
     /// Time that it was not let run, in milliseconds of its own clock.
     missed_ms: u64,
 }
 
 impl Node {
-    pub fn new(world: &Arc<World>, index: usize, folder: &Path) -> std::io::Result<Node> {
-        let folder = folder.join(format!("node{}", index + 1));
-        std::fs::create_dir_all(&folder)?;
+    pub fn new(world: &Arc<World>, index: usize, dir: &Path) -> std::io::Result<Node> {
+        let dir = dir.join(format!("node{}", index + 1));
+        std::fs::create_dir_all(&dir)?;
         let world = world.clone();
-        let jobs = Simulated::new(Arc::new(SimClock { world: world.clone(), host: index }));
+        let jobs = SimulatedAdapter::new(Arc::new(SimClock { world: world.clone(), host: index }));
         Ok(Node {
             jobs,
             world,
             index,
-            folder,
+            dir,
             is_worker: false,
-            lives: 0,
-            life: None,
-            stopped_until: 0,
-            begins_at: None,
+            runs: 0,
+            daemon: None,
+            frozen_until: 0,
+            starts_at: None,
             missed_ms: 0,
         })
     }
 
     pub fn is_up(&self) -> bool {
-        self.life.is_some()
+        self.daemon.is_some()
     }
 
     /// Its engine, once it is open.
     pub fn engine(&self) -> Option<Engine> {
-        self.life.as_ref().and_then(|life| life.slot.engine().clone())
+        self.daemon.as_ref().and_then(|run| run.handles.engine().clone())
     }
 
     /// Its tree, once it is served.
     pub fn tree(&self) -> Option<Client> {
-        self.life.as_ref().and_then(|life| life.slot.tree().clone())
+        self.daemon.as_ref().and_then(|run| run.handles.tree().clone())
     }
 
     /// Runs something in it that is not a part of it.
     pub fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
-        if let Some(life) = &self.life {
-            life.runtime.spawn(task);
+        if let Some(run) = &self.daemon {
+            run.runtime.spawn(task);
         }
     }
 
     /// A process begins, if its store can be had.
-    pub fn begin(&mut self) -> std::io::Result<()> {
-        if !self.is_worker && !self.world.raft().is_provided(self.index) {
-            self.begins_at = Some(self.world.now() + 500);
+    pub fn start(&mut self) -> std::io::Result<()> {
+        if !self.is_worker && !self.world.raft().ensure_store(self.index) {
+            self.starts_at = Some(self.world.now() + 500);
             return Ok(());
         }
-        self.lives += 1;
-        let (room, interval) = {
+        self.runs += 1;
+        let (capacity, interval) = {
             let mut random = self.world.random();
             (
-                if random.percent(30) { random.between(1, 8) as usize } else { committed::WAITING_MAX },
+                if random.percent(30) { random.between(1, 8) as usize } else { committed::QUEUED_APPENDS_MAX },
                 random.between(1, 61) as u32,
             )
         };
-        let (publisher, committed) = committed::channel(room);
-        let line = Arc::new(Line::new(&self.world, self.index));
-        let (log, tells, heard) = FollowedLog::open(line.clone());
-        let follows = self.is_worker.then(|| (line, log.follows(), tells));
-        let mark_at_open = self.world.raft().begin(self.index, self.lives, publisher);
+        let (publisher, committed) = committed::channel(capacity);
+        let upstream = Arc::new(SimUpstream::new(&self.world, self.index));
+        let (log, feed_publisher, feed) = WorkerLog::open(upstream.clone());
+        let follows = self.is_worker.then(|| (upstream, log.publish_start(), feed_publisher));
+        let watermark_at_open = self.world.raft().start_node(self.index, self.runs, publisher);
         let (log, committed): (Arc<dyn Log>, _) = if self.is_worker {
-            (Arc::new(log), heard)
+            (Arc::new(log), feed)
         } else {
-            let (world, node, life) = (self.world.clone(), self.index, self.lives);
-            (Arc::new(SimLog { world, node, life, mark_at_open }), committed)
+            let (world, node, run) = (self.world.clone(), self.index, self.runs);
+            (Arc::new(SimLog { world, node, run, watermark_at_open }), committed)
         };
         let runtime =
             Builder::new_current_thread().enable_time().start_paused(true).event_interval(interval).build()?;
-        let slot = Arc::new(Slot::default());
-        let living = live(
+        let handles = Arc::new(NodeHandles::default());
+        let daemon = run_daemon(
             self.world.clone(),
             self.index,
-            self.lives,
-            (self.folder.clone(), self.jobs.clone()),
+            self.runs,
+            (self.dir.clone(), self.jobs.clone()),
             (log, committed, follows),
-            slot.clone(),
+            handles.clone(),
         );
-        let begun = runtime.block_on(async {
-            let ended = slot.clone();
+        let started = runtime.block_on(async {
+            let ended = handles.clone();
             tokio::spawn(async move {
-                let end = living.await;
-                ended.end().replace(end);
+                let end = daemon.await;
+                ended.exit().replace(end);
             });
             Instant::now()
         });
-        self.world.note(format_args!("node {} begins life {}", self.index + 1, self.lives));
-        (self.missed_ms, self.begins_at) = (0, None);
-        self.life = Some(Life { runtime, begun, at_ms: 0, slot, seen: 0, told: None });
+        self.world.trace(format_args!("node {} begins life {}", self.index + 1, self.runs));
+        (self.missed_ms, self.starts_at) = (0, None);
+        self.daemon = Some(DaemonRun { runtime, started, at_ms: 0, handles, seen_seq: 0, events_seq: None });
         Ok(())
     }
 
     /// The process is gone, from one moment to the next.
     pub fn crash(&mut self) {
-        self.world.raft().end(self.index);
-        self.life = None;
-        self.stopped_until = 0;
+        self.world.raft().stop_node(self.index);
+        self.daemon = None;
+        self.frozen_until = 0;
     }
 
     /// The host has begun anew: what was kept in its memory is gone, and what ran.
-    pub fn host_falls(&self) {
-        self.jobs.fall();
-        self.world.attempts().fall(self.index);
+    pub fn reboot_host(&self) {
+        self.jobs.crash();
+        self.world.attempts().power_off(self.index);
         // There may have been none.
-        let _ = std::fs::remove_file(self.folder.join("deadline"));
+        let _ = std::fs::remove_file(self.dir.join("deadline"));
     }
 
     /// Lets it run on for so many milliseconds of its own clock. `polls`: then stops it in the midst of whatever it does after so many steps.
     pub fn run(&mut self, own_ms: u64, polls: Option<u64>) {
-        let Some(life) = &mut self.life else { return };
-        if self.world.now() < self.stopped_until {
+        let Some(run) = &mut self.daemon else { return };
+        if self.world.now() < self.frozen_until {
             self.missed_ms += own_ms;
             return;
         }
-        self.world.raft().members[self.index].stopped = false;
+        self.world.raft().members[self.index].frozen = false;
         let missed = std::mem::take(&mut self.missed_ms);
-        life.at_ms += missed + own_ms;
-        let until = life.begun + Duration::from_millis(life.at_ms);
-        life.runtime.block_on(async {
+        run.at_ms += missed + own_ms;
+        let until = run.started + Duration::from_millis(run.at_ms);
+        run.runtime.block_on(async {
             if missed > 0 {
                 tokio::time::advance(Duration::from_millis(missed)).await;
             }
@@ -224,121 +224,124 @@ impl Node {
     }
 
     /// How its life ended, if it did.
-    pub fn ended(&mut self) -> Option<End> {
-        self.life.as_ref().and_then(|life| life.slot.end().take())
+    pub fn take_exit(&mut self) -> Option<DaemonExit> {
+        self.daemon.as_ref().and_then(|run| run.handles.exit().take())
     }
 
     /// Looks at what it shows now.
     pub fn observe(&mut self) {
-        let Some(life) = &mut self.life else { return };
-        let Some(engine) = life.slot.engine().clone() else { return };
+        let Some(run) = &mut self.daemon else { return };
+        let Some(engine) = run.handles.engine().clone() else { return };
         let state = engine.state();
-        if state.seq() == life.seen {
+        if state.seq() == run.seen_seq {
             return;
         }
-        if state.seq() < life.seen {
-            self.world.violation(format!("node {} goes back from {} to {}", self.index + 1, life.seen, state.seq()));
+        if state.seq() < run.seen_seq {
+            self.world.violation(format!("node {} goes back from {} to {}", self.index + 1, run.seen_seq, state.seq()));
         }
-        life.seen = state.seq();
-        if self.world.plan.is_large {
+        run.seen_seq = state.seq();
+        if self.world.config.is_large {
             return;
         }
-        life.told = self.world.reference().compare_events(&self.world, self.index, &engine, life.told);
+        run.events_seq = self.world.reference().compare_events(&self.world, self.index, &engine, run.events_seq);
         let digest = engine.digest_of(state.seq()).unwrap_or_default();
         let short = digest.get(..8).unwrap_or_default();
-        self.world.note(format_args!("node {} shows {} {short}", self.index + 1, state.seq()));
+        self.world.trace(format_args!("node {} shows {} {short}", self.index + 1, state.seq()));
         self.world.reference().compare(&self.world, self.index, &state);
     }
 }
 
 /// A node's log, what it hears of it, and a worker's line to the members.
-type Way =
-    (Arc<dyn Log>, committed::Committed, Option<(Arc<Line>, watch::Receiver<Option<u64>>, committed::Publisher)>);
+type LogParts = (
+    Arc<dyn Log>,
+    committed::CommitReceiver,
+    Option<(Arc<SimUpstream>, watch::Receiver<Option<u64>>, committed::Publisher)>,
+);
 
 /// What `blixard serve` does, without sockets, FUSE and a disk.
-async fn live(
+async fn run_daemon(
     world: Arc<World>,
     index: usize,
-    life: u64,
-    (folder, jobs): (PathBuf, Simulated),
-    (log, committed, follows): Way,
-    slot: Arc<Slot>,
-) -> End {
+    run: u64,
+    (dir, jobs): (PathBuf, SimulatedAdapter),
+    (log, committed, follows): LogParts,
+    handles: Arc<NodeHandles>,
+) -> DaemonExit {
     let node = NodeId(index as u64 + 1);
     let host = world.clone();
     let wall = move || Ok(host.hosts[index].wall_ms.load(Ordering::Relaxed));
     let steady = world.clone();
     let steady = move || steady.hosts[index].boot_us.load(Ordering::Relaxed) / 1_000;
-    let clock = Arc::new(HybridClock::new(wall, DRIFT_MAX_MS).steadied(steady));
-    let options = match world.plan.is_large {
-        true => engine::Options::default(),
+    let clock = Arc::new(HybridClock::new(wall, DRIFT_MAX_MS).with_monotonic(steady));
+    let options = match world.config.is_large {
+        true => engine::EngineOptions::default(),
         false => {
             let snapshot_every_records = world.random().between(30, 300);
-            engine::Options { snapshot_every_records, ..engine::Options::default() }
+            engine::EngineOptions { snapshot_every_records, ..engine::EngineOptions::default() }
         }
     };
-    if let Some((line, from, tells)) = follows {
-        tokio::spawn(line.follow(from, tells));
+    if let Some((upstream, from, feed_publisher)) = follows {
+        tokio::spawn(upstream.follow(from, feed_publisher));
     }
-    let engine = match Engine::open_with(log, committed, clock, node, life, options).await {
+    let engine = match Engine::open_with(log, committed, clock, node, run, options).await {
         Ok(engine) => engine,
         Err(error) => return failed_to_open(&world, index, &error.to_string()),
     };
-    slot.engine().replace(engine.clone());
+    handles.engine().replace(engine.clone());
     let supervisor = Supervisor::new();
     let served = tokio::select! {
-        served = serve(&world, index, &folder, &engine, &supervisor, jobs) => served,
-        why = engine.failed() => return end_of(&world, index, &why),
+        served = serve(&world, index, &dir, &engine, &supervisor, jobs) => served,
+        reason = engine.failed() => return classify_failure(&world, index, &reason),
     };
     let (agent, server) = match served {
         Ok(served) => served,
         // It takes a quorum to come up.
-        Err(why) => return End::Again(why),
+        Err(reason) => return DaemonExit::Restart(reason),
     };
     let workers = world.random().between(1, 3) + u64::from(world.nodes < 5);
-    for _ in 0..if world.plan.is_large { 0 } else { workers } {
+    for _ in 0..if world.config.is_large { 0 } else { workers } {
         let tree = Client::new(server.clone());
-        let worker = Worker { world: world.clone(), node: index, tree, seen: BTreeMap::new() };
-        tokio::spawn(worker.work());
+        let worker = SimClient { world: world.clone(), node: index, tree, seen: BTreeMap::new() };
+        tokio::spawn(worker.run());
     }
     let tree = Client::new(server);
-    slot.tree().replace(tree.clone());
-    if !world.plan.is_large {
-        tokio::spawn(Keeper { world: world.clone(), tree: tree.clone() }.work());
-        tokio::spawn(Submitter { world: world.clone(), node: index, tree, seen: BTreeMap::new() }.work());
+    handles.tree().replace(tree.clone());
+    if !world.config.is_large {
+        tokio::spawn(QueueClient { world: world.clone(), tree: tree.clone() }.run());
+        tokio::spawn(JobClient { world: world.clone(), node: index, tree, seen: BTreeMap::new() }.run());
     }
-    let why = tokio::select! {
-        why = engine.failed() => why,
-        why = supervisor.escalated() => Failure::Other(why),
+    let reason = tokio::select! {
+        reason = engine.failed() => reason,
+        reason = supervisor.escalated() => EngineFailure::Other(reason),
     };
     drop(agent);
-    end_of(&world, index, &why)
+    classify_failure(&world, index, &reason)
 }
 
-fn failed_to_open(world: &World, index: usize, why: &str) -> End {
-    world.note(format_args!("node {} can't open its engine: {why}", index + 1));
+fn failed_to_open(world: &World, index: usize, reason: &str) -> DaemonExit {
+    world.trace(format_args!("node {} can't open its engine: {reason}", index + 1));
     // A start that finds that its store has ended says so as of a damaged one, and is right.
-    if world.raft().health(index).dead.is_some() {
-        return End::Stale(why.to_owned());
+    if world.raft().health(index).fatal_error.is_some() {
+        return DaemonExit::Stale(reason.to_owned());
     }
-    if why.contains("damaged") || why.contains("other decisions") {
-        world.violation(format!("node {} takes its log for damaged: {why}", index + 1));
+    if reason.contains("damaged") || reason.contains("other decisions") {
+        world.violation(format!("node {} takes its log for damaged: {reason}", index + 1));
     }
-    End::Again(why.to_owned())
+    DaemonExit::Restart(reason.to_owned())
 }
 
-fn end_of(world: &World, index: usize, why: &Failure) -> End {
+fn classify_failure(world: &World, index: usize, reason: &EngineFailure) -> DaemonExit {
     // The log loses and changes nothing, so whoever finds that it did, or can't go on with it, is wrong.
-    match why {
-        other if world.raft().health(index).dead.is_some() => End::Stale(other.to_string()),
-        Failure::LogEnded(why) => End::Again(why.clone()),
-        Failure::Diverged(why) => {
-            world.violation(format!("node {} takes its store for a wrong one: {why}", index + 1));
-            End::Stale(why.clone())
+    match reason {
+        other if world.raft().health(index).fatal_error.is_some() => DaemonExit::Stale(other.to_string()),
+        EngineFailure::LogEnded(reason) => DaemonExit::Restart(reason.clone()),
+        EngineFailure::Diverged(reason) => {
+            world.violation(format!("node {} takes its store for a wrong one: {reason}", index + 1));
+            DaemonExit::Stale(reason.clone())
         }
-        Failure::Version(why) | Failure::Other(why) => {
-            world.violation(format!("node {} can't go on: {why}", index + 1));
-            End::Again(why.clone())
+        EngineFailure::Version(reason) | EngineFailure::Other(reason) => {
+            world.violation(format!("node {} can't go on: {reason}", index + 1));
+            DaemonExit::Restart(reason.clone())
         }
     }
 }
@@ -347,10 +350,10 @@ fn end_of(world: &World, index: usize, why: &Failure) -> End {
 async fn serve(
     world: &Arc<World>,
     index: usize,
-    folder: &Path,
+    dir: &Path,
     engine: &Engine,
     supervisor: &Supervisor,
-    jobs: Simulated,
+    jobs: SimulatedAdapter,
 ) -> Result<(Agent, Server), String> {
     let node = NodeId(index as u64 + 1);
     let name = world.name_of(index);
@@ -362,32 +365,32 @@ async fn serve(
             admin_uid: 0,
             rules: Some(ENTRY_FORMAT),
         };
-        engine.submit(By::Agent, vec![init]).await.map_err(|refusal| refusal.to_string())?;
+        engine.submit(Principal::Agent, vec![init]).await.map_err(|refusal| refusal.to_string())?;
     }
     let reach = Command::NodeReach {
         address: format!("{name}!5640"),
         entry_format: ENTRY_FORMAT,
         release: "simulated".to_owned(),
     };
-    engine.submit(By::Agent, vec![reach]).await.map_err(|refusal| refusal.to_string())?;
-    let machines = HostMachines { world: world.clone(), host: index };
-    let options = Options {
+    engine.submit(Principal::Agent, vec![reach]).await.map_err(|refusal| refusal.to_string())?;
+    let machines = SimHypervisor { world: world.clone(), host: index };
+    let options = AgentOptions {
         node,
-        data: folder.to_owned(),
-        images: folder.parent().map(|above| above.join("images")).unwrap_or_default(),
-        guest_agent: folder.join("blixard-guest"),
+        data_dir: dir.to_owned(),
+        images_dir: dir.parent().map(|parent| parent.join("images")).unwrap_or_default(),
+        guest_agent: dir.join("blixard-guest"),
         memory_bytes: None,
-        cpus: Some(8).filter(|_| !world.plan.is_large),
+        cpus: Some(8).filter(|_| !world.config.is_large),
         // Of a large cluster times are told: those of a node's defaults. Else no more is allowed than clocks do here.
-        lease: expiry::Options {
+        lease: expiry::LeaseOptions {
             length_ms: 10_000,
-            drift_percent: if world.plan.is_large { 20 } else { 1 },
+            drift_percent: if world.config.is_large { 20 } else { 1 },
             grace_ms: 2_000,
         },
-        set_trace_level: Arc::new(|_| Ok(())),
-        invite: Arc::new(|| Err(Refusal::fault("nobody joins here"))),
-        disk_of: disks::way(world),
-        adapters: vec![Arc::new(HostJobs {
+        set_log_filter: Arc::new(|_| Ok(())),
+        create_join_token: Arc::new(|| Err(Refusal::fault("nobody joins here"))),
+        open_remote_disk: disks::disk_fetcher(world),
+        adapters: vec![Arc::new(FaultyAdapter {
             world: world.clone(),
             host: index,
             engine: engine.clone(),

@@ -1,65 +1,65 @@
 //! Where a VM may be, in the plainest words: looked at whenever an entry places one, and by nothing that the code under test has counted.
 
-use crate::joblog::taken_by_jobs;
-use blixard::engine::state::{Actual, Command, Entry, Node, NodeId, Schedule, State, Vm, VmId, VmVerb};
+use crate::joblog::used_by_jobs;
+use blixard::engine::state::{ActualState, Command, Entry, Node, NodeId, NodeScheduleState, State, Vm, VmId, VmVerb};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 /// See the module.
 #[derive(Default)]
-pub struct Placements {
+pub struct PlacementOracle {
     /// What each VM's generation was begun with: memory in bytes, virtual CPUs.
-    begun_with: BTreeMap<VmId, (u64, u64)>,
+    started_with: BTreeMap<VmId, (u64, u64)>,
     /// Generations that were begun somewhere.
-    pub begun: u64,
+    pub placed: u64,
     /// VMs that a drain has begun to move.
     pub moves: u64,
 }
 
 /// Is there a process of it, or may there be one again without anybody asking?
-fn takes_room(vm: &Vm) -> bool {
+fn uses_capacity(vm: &Vm) -> bool {
     match vm.actual {
-        Actual::Starting | Actual::Running | Actual::Paused | Actual::Stopping => true,
-        Actual::Failed => vm.retry_at_ms.is_some(),
+        ActualState::Starting | ActualState::Running | ActualState::Paused | ActualState::Stopping => true,
+        ActualState::Failed => vm.retry_at_ms.is_some(),
         _ => false,
     }
 }
 
 fn is_at(vm: &Vm, node: NodeId) -> bool {
-    vm.reserved == Some(node) || (vm.node == Some(node) && takes_room(vm))
+    vm.reserved == Some(node) || (vm.node == Some(node) && uses_capacity(vm))
 }
 
 fn is_open(node: &Node) -> bool {
-    node.up && !node.lease.expired && node.schedule == Schedule::Open
+    node.up && !node.lease.expired && node.schedule == NodeScheduleState::Open
 }
 
 /// Why a VM should not be placed on this node, whatever room there is.
-fn unfit(state: &State, vm: &Vm, node: &Node) -> Option<String> {
-    let wants = &vm.spec.constraints;
+fn unfit_reason(state: &State, vm: &Vm, node: &Node) -> Option<String> {
+    let constraints = &vm.spec.constraints;
     let others = || state.vms().filter(|other| other.id != vm.id && other.owner == vm.owner);
     let is_member = |other: &Vm, group: &str| other.spec.constraints.affinity.as_deref() == Some(group);
-    let is_rival = |other: &Vm, group: &str| other.spec.constraints.anti_affinity.as_deref() == Some(group);
+    let is_anti_affine = |other: &Vm, group: &str| other.spec.constraints.anti_affinity.as_deref() == Some(group);
     if !is_open(node) {
         return Some("it takes none".to_owned());
     }
-    if wants.node.as_ref().is_some_and(|name| *name != node.name) {
-        return Some(format!("it is not {:?}", wants.node));
+    if constraints.node.as_ref().is_some_and(|name| *name != node.name) {
+        return Some(format!("it is not {:?}", constraints.node));
     }
-    if wants.arch.as_ref().is_some_and(|arch| *arch != node.arch) {
+    if constraints.arch.as_ref().is_some_and(|arch| *arch != node.arch) {
         return Some("it has another architecture".to_owned());
     }
-    if let Some(label) = wants.labels.iter().find(|label| !node.labels.contains(label)) {
+    if let Some(label) = constraints.labels.iter().find(|label| !node.labels.contains(label)) {
         return Some(format!("it has no label {label}"));
     }
     if !state.image_named(&vm.spec.image).is_some_and(|image| image.nodes.contains(&node.id)) {
         return Some("it does not have the image".to_owned());
     }
-    if let Some(group) = &wants.anti_affinity
-        && let Some(other) = others().find(|other| is_rival(other, group) && is_at(other, node.id))
+    if let Some(group) = &constraints.anti_affinity
+        && let Some(other) = others().find(|other| is_anti_affine(other, group) && is_at(other, node.id))
     {
         return Some(format!("vm {} of anti-affinity {group} is there", other.id));
     }
-    if let Some(group) = &wants.affinity {
+    if let Some(group) = &constraints.affinity {
         let with = |node: &Node| others().any(|other| is_member(other, group) && is_at(other, node.id));
         if !with(node) && state.nodes().any(|other| is_open(other) && with(other)) {
             return Some(format!("the others of affinity {group} are elsewhere"));
@@ -68,14 +68,14 @@ fn unfit(state: &State, vm: &Vm, node: &Node) -> Option<String> {
     None
 }
 
-impl Placements {
+impl PlacementOracle {
     /// What of this node is taken by others than this VM: memory and CPUs.
-    fn taken(&self, state: &State, node: NodeId, but: Option<VmId>) -> (u64, u64) {
-        let (cpus, memory) = taken_by_jobs(state, node);
+    fn usage(&self, state: &State, node: NodeId, except: Option<VmId>) -> (u64, u64) {
+        let (cpus, memory) = used_by_jobs(state, node);
         let mut sum = (memory, cpus);
-        for vm in state.vms().filter(|vm| Some(vm.id) != but) {
-            if vm.node == Some(node) && takes_room(vm) {
-                let (memory, cpus) = self.begun_with.get(&vm.id).copied().unwrap_or_default();
+        for vm in state.vms().filter(|vm| Some(vm.id) != except) {
+            if vm.node == Some(node) && uses_capacity(vm) {
+                let (memory, cpus) = self.started_with.get(&vm.id).copied().unwrap_or_default();
                 sum = (sum.0 + memory, sum.1 + cpus);
             }
             if vm.reserved == Some(node) {
@@ -86,93 +86,104 @@ impl Placements {
     }
 
     /// An entry has led from one state to the next: what is wrong with whatever it has placed.
-    pub fn look(&mut self, before: &State, after: &State, entry: &Entry) -> Vec<String> {
-        let (mut wrong, mut nodes) = (Vec::new(), BTreeSet::new());
+    pub fn check_entry(&mut self, before: &State, after: &State, entry: &Entry) -> Vec<String> {
+        let (mut violations, mut nodes) = (Vec::new(), BTreeSet::new());
         for (old, new) in after.vms_changed_since(before) {
             let Some(vm) = new else {
-                self.begun_with.extend(old.map(|old| (old.id, (0, 0))));
+                self.started_with.extend(old.map(|old| (old.id, (0, 0))));
                 continue;
             };
             if [vm.node, vm.reserved].into_iter().flatten().any(|id| after.node(id).is_none()) {
-                wrong.push(format!("vm {} is at {:?}, and to be at {:?}, which is gone", vm.id, vm.node, vm.reserved));
+                violations
+                    .push(format!("vm {} is at {:?}, and to be at {:?}, which is gone", vm.id, vm.node, vm.reserved));
             }
             if vm.generation > old.map_or(0, |old| old.generation) {
-                self.begun += 1;
-                self.begun_with.insert(vm.id, (vm.spec.memory_bytes, u64::from(vm.spec.cpus)));
+                self.placed += 1;
+                self.started_with.insert(vm.id, (vm.spec.memory_bytes, u64::from(vm.spec.cpus)));
                 nodes.extend(vm.node);
                 // A user who restarts it asks for it where it is.
-                wrong.extend(vm.node.filter(|_| !is_restarted(entry, vm.id)).and_then(|id| misplaced(after, vm, id)));
+                violations.extend(
+                    vm.node.filter(|_| !is_restarted(entry, vm.id)).and_then(|id| check_placement(after, vm, id)),
+                );
             }
             // It rests, and its disk is brought elsewhere.
-            let had = old.and_then(|old| old.disk_move);
-            if vm.disk_move.is_some() && vm.disk_move != had && old.is_some_and(|old| old.generation == vm.generation) {
+            let previous_move = old.and_then(|old| old.disk_move);
+            if vm.disk_move.is_some()
+                && vm.disk_move != previous_move
+                && old.is_some_and(|old| old.generation == vm.generation)
+            {
                 self.moves += 1;
                 // With whom it is there counts when it begins.
-                let mut alone = Vm::clone(vm);
-                let constraints = &mut Arc::make_mut(&mut alone.spec).constraints;
+                let mut without_affinity = Vm::clone(vm);
+                let constraints = &mut Arc::make_mut(&mut without_affinity.spec).constraints;
                 (constraints.affinity, constraints.anti_affinity) = (None, None);
-                wrong.extend(vm.node.and_then(|id| misplaced(after, &Arc::new(alone), id)));
+                violations.extend(vm.node.and_then(|id| check_placement(after, &Arc::new(without_affinity), id)));
             }
             if let Some(id) = vm.reserved.filter(|id| old.is_none_or(|old| old.reserved != Some(*id))) {
                 self.moves += 1;
                 nodes.insert(id);
-                wrong.extend(misplaced(after, vm, id));
+                violations.extend(check_placement(after, vm, id));
                 let from = vm.node.and_then(|id| after.node(id));
-                if !from.is_some_and(|node| matches!(node.schedule, Schedule::Draining | Schedule::Leaving)) {
-                    wrong.push(format!("vm {} is moved off a node that is not drained", vm.id));
+                if !from.is_some_and(|node| {
+                    matches!(node.schedule, NodeScheduleState::Draining | NodeScheduleState::Leaving)
+                }) {
+                    violations.push(format!("vm {} is moved off a node that is not drained", vm.id));
                 }
             }
         }
         for (old, job) in after.jobs_changed_since(before) {
             nodes.extend(job.filter(|job| job.attempt > old.map_or(0, |old| old.attempt)).and_then(|job| job.node));
         }
-        wrong.extend(nodes.into_iter().filter_map(|id| self.overfull(after, id)));
-        wrong
+        violations.extend(nodes.into_iter().filter_map(|id| self.check_capacity(after, id)));
+        violations
     }
 
     /// A node on which something was placed has room for all that is there.
-    fn overfull(&self, state: &State, id: NodeId) -> Option<String> {
+    fn check_capacity(&self, state: &State, id: NodeId) -> Option<String> {
         let node = state.node(id)?;
-        let (memory, cpus) = self.taken(state, id, None);
-        let of_jobs = taken_by_jobs(state, id).0;
-        if of_jobs > u64::from(node.cpus) {
-            return Some(format!("jobs have {of_jobs} CPUs of node {id}, which has {}", node.cpus));
+        let (memory, cpus) = self.usage(state, id, None);
+        let job_cpus = used_by_jobs(state, id).0;
+        if job_cpus > u64::from(node.cpus) {
+            return Some(format!("jobs have {job_cpus} CPUs of node {id}, which has {}", node.cpus));
         }
-        (memory > room(node).0 || cpus > room(node).1)
-            .then(|| format!("{memory} bytes and {cpus} CPUs are taken of node {id}, which has {:?}", room(node)))
+        (memory > capacity(node).0 || cpus > capacity(node).1)
+            .then(|| format!("{memory} bytes and {cpus} CPUs are taken of node {id}, which has {:?}", capacity(node)))
     }
 
     /// CPUs and memory that a job could have of a node.
-    pub fn room_for_job(&self, state: &State, node: &Node) -> (u64, u64) {
-        let (memory, cpus) = self.taken(state, node.id, None);
-        let of_jobs = u64::from(node.cpus).saturating_sub(taken_by_jobs(state, node.id).0);
-        (room(node).1.saturating_sub(cpus).min(of_jobs), room(node).0.saturating_sub(memory))
+    pub fn free_for_job(&self, state: &State, node: &Node) -> (u64, u64) {
+        let (memory, cpus) = self.usage(state, node.id, None);
+        let job_cpus = u64::from(node.cpus).saturating_sub(used_by_jobs(state, node.id).0);
+        (capacity(node).1.saturating_sub(cpus).min(job_cpus), capacity(node).0.saturating_sub(memory))
     }
 
     /// Is there a node that would do for a VM that waits?
-    pub fn would_do<'s>(&self, state: &'s State, vm: &Vm) -> Option<&'s Node> {
+    pub fn find_fitting_node<'s>(&self, state: &'s State, vm: &Vm) -> Option<&'s Node> {
         let disk_at = vm.disk_move.map(|disk| disk.from).or(vm.node).filter(|_| vm.spec.disk_bytes.is_some());
         // A node that is to be empty gives its disks away.
-        let gives = |node: &Node| {
-            let is_left = matches!(node.schedule, Schedule::Draining | Schedule::Leaving | Schedule::Drained);
+        let releases_disks = |node: &Node| {
+            let is_left = matches!(
+                node.schedule,
+                NodeScheduleState::Draining | NodeScheduleState::Leaving | NodeScheduleState::Drained
+            );
             is_left && node.up && !node.lease.expired
         };
-        let tied = disk_at.filter(|id| !state.node(*id).is_some_and(gives));
+        let tied = disk_at.filter(|id| !state.node(*id).is_some_and(releases_disks));
         state.nodes().filter(|node| tied.is_none_or(|id| id == node.id)).find(|node| {
-            let (memory, cpus) = self.taken(state, node.id, Some(vm.id));
-            unfit(state, vm, node).is_none()
-                && memory + vm.spec.memory_bytes + mapping_overhead(state, node) <= room(node).0
-                && cpus + u64::from(vm.spec.cpus) <= room(node).1
+            let (memory, cpus) = self.usage(state, node.id, Some(vm.id));
+            unfit_reason(state, vm, node).is_none()
+                && memory + vm.spec.memory_bytes + mapping_overhead(state, node) <= capacity(node).0
+                && cpus + u64::from(vm.spec.cpus) <= capacity(node).1
         })
     }
 }
 
-fn misplaced(state: &State, vm: &Arc<Vm>, id: NodeId) -> Option<String> {
-    let why = match state.node(id) {
-        Some(node) => unfit(state, vm, node)?,
+fn check_placement(state: &State, vm: &Arc<Vm>, id: NodeId) -> Option<String> {
+    let reason = match state.node(id) {
+        Some(node) => unfit_reason(state, vm, node)?,
         None => "it is gone".to_owned(),
     };
-    Some(format!("vm {} is placed on node {id}: {why}", vm.id))
+    Some(format!("vm {} is placed on node {id}: {reason}", vm.id))
 }
 
 fn is_restarted(entry: &Entry, id: VmId) -> bool {
@@ -183,11 +194,11 @@ fn is_restarted(entry: &Entry, id: VmId) -> bool {
 /// What VMs leave to the host for their page tables.
 fn mapping_overhead(state: &State, node: &Node) -> u64 {
     let is_counted = state.rules() >= blixard::engine::state::rules::RULES_DISK_IMAGES;
-    if is_counted { room(node).0.div_ceil(129).next_multiple_of(1 << 20) } else { 0 }
+    if is_counted { capacity(node).0.div_ceil(129).next_multiple_of(1 << 20) } else { 0 }
 }
 
 /// Memory and CPUs that guests may have.
-fn room(node: &Node) -> (u64, u64) {
+fn capacity(node: &Node) -> (u64, u64) {
     let memory = u128::from(node.memory_bytes) * u128::from(node.ratios.memory_percent) / 100;
     (memory as u64, node.vcpus_max.map_or(u64::MAX, u64::from))
 }

@@ -1,14 +1,14 @@
 //! What the log says of queues, entry by entry, in the plainest words and by nothing that the code under test has counted: whose jobs may begin,
 //! how many at once and in a second, how queues share what there is, and when one is full.
 
-use crate::joblog::same_wishes;
+use crate::joblog::same_class;
 use blixard::engine::state::{Command, Entry, Job, JobId, JobState, Outcome, QueueChanges, QueueVerb, Reply, State};
 use blixard::text::Code;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 /// The queue of a job that names none.
-const DEFAULT: &str = "default";
+const DEFAULT_QUEUE: &str = "default";
 
 /// What was said of a queue, and what it has begun.
 #[derive(Debug, Clone)]
@@ -20,9 +20,9 @@ struct Queue {
     waiting_max: u64,
     paused: bool,
     /// When jobs of it began since `per-second=` is what it is, in milliseconds of the cluster's time.
-    begun_ms: Vec<u64>,
+    starts_ms: Vec<u64>,
     /// When it last began one.
-    last_ms: u64,
+    last_start_ms: u64,
 }
 
 /// As the documentation has it.
@@ -35,8 +35,8 @@ impl Default for Queue {
             weight: 1,
             waiting_max: 100_000,
             paused: false,
-            begun_ms: Vec::new(),
-            last_ms: 0,
+            starts_ms: Vec::new(),
+            last_start_ms: 0,
         }
     }
 }
@@ -50,29 +50,29 @@ impl Queue {
         self.weight = changes.weight.unwrap_or(self.weight);
         self.waiting_max = changes.waiting_max.unwrap_or(self.waiting_max);
         if self.per_second != before {
-            self.begun_ms.clear();
+            self.starts_ms.clear();
         }
     }
 
     /// So many may begin at once, and as many in each second after: since any of its starts there were no more than that.
-    fn is_too_fast(&self, now_ms: u64) -> bool {
+    fn exceeds_rate(&self, now_ms: u64) -> bool {
         let Some(per_second) = self.per_second else { return false };
-        let starts = self.begun_ms.len() as u64;
-        let since = |(nth, at_ms): (u64, &u64)| (starts - nth) * 1_000 > per_second * (1_000 + now_ms - at_ms);
-        (0..).zip(&self.begun_ms).any(since)
+        let starts = self.starts_ms.len() as u64;
+        let since = |(index, at_ms): (u64, &u64)| (starts - index) * 1_000 > per_second * (1_000 + now_ms - at_ms);
+        (0..).zip(&self.starts_ms).any(since)
     }
 }
 
 /// See the module.
 #[derive(Default)]
-pub struct QueueLog {
+pub struct QueueOracle {
     queues: BTreeMap<String, Queue>,
     /// One to which nothing was said.
-    untold: Queue,
+    unconfigured: Queue,
     /// Of each job that waits for nothing but room: how many of the same wishes other queues have begun since its own has begun one.
-    passed: BTreeMap<JobId, BTreeMap<String, u64>>,
+    overtaken: BTreeMap<JobId, BTreeMap<String, u64>>,
     /// How often something was said to a queue.
-    pub told: u64,
+    pub commands: u64,
 }
 
 fn waiting_in(state: &State, queue: &str) -> u64 {
@@ -81,12 +81,12 @@ fn waiting_in(state: &State, queue: &str) -> u64 {
 
 fn running_in(state: &State, queue: &str, user: Option<&str>) -> u64 {
     let is_of = |job: &Job| job.spec.queue.as_ref() == queue && user.is_none_or(|user| *job.owner == *user);
-    state.jobs().filter(|job| job.active() && is_of(job)).count() as u64
+    state.jobs().filter(|job| job.is_active() && is_of(job)).count() as u64
 }
 
-impl QueueLog {
-    fn of(&self, queue: &str) -> &Queue {
-        self.queues.get(queue).unwrap_or(&self.untold)
+impl QueueOracle {
+    fn queue(&self, queue: &str) -> &Queue {
+        self.queues.get(queue).unwrap_or(&self.unconfigured)
     }
 
     /// Those that are paused.
@@ -95,139 +95,144 @@ impl QueueLog {
     }
 
     /// May a queue have to wait for time before it begins the next one? The cluster's time stands still when most clocks were set back.
-    pub fn waits_for_time(&self, state: &State, queue: &str) -> bool {
-        let queue = self.of(queue);
-        queue.per_second.is_some() && state.now().millis() < queue.last_ms + 1_000
+    pub fn is_rate_limited(&self, state: &State, queue: &str) -> bool {
+        let queue = self.queue(queue);
+        queue.per_second.is_some() && state.now().millis() < queue.last_start_ms + 1_000
     }
 
     /// How many more may be asked to wait in a queue.
-    pub fn room(&self, state: &State, queue: &str) -> u64 {
-        self.of(queue).waiting_max.saturating_sub(waiting_in(state, queue))
+    pub fn free_slots(&self, state: &State, queue: &str) -> u64 {
+        self.queue(queue).waiting_max.saturating_sub(waiting_in(state, queue))
     }
 
     /// May its user run one more of its queue?
-    pub fn user_may(&self, state: &State, job: &Job) -> bool {
+    pub fn is_below_user_limit(&self, state: &State, job: &Job) -> bool {
         let queue = &job.spec.queue;
-        self.of(queue).per_user_max.is_none_or(|most| running_in(state, queue, Some(&job.owner)) < most)
+        self.queue(queue).per_user_max.is_none_or(|max| running_in(state, queue, Some(&job.owner)) < max)
     }
 
     /// Do as many run as may, of its queue or of its user there?
-    pub fn waits_for_others(&self, state: &State, job: &Job) -> bool {
+    pub fn is_at_running_limit(&self, state: &State, job: &Job) -> bool {
         let queue = &job.spec.queue;
-        self.of(queue).running_max.is_some_and(|most| running_in(state, queue, None) >= most)
-            || !self.user_may(state, job)
+        self.queue(queue).running_max.is_some_and(|max| running_in(state, queue, None) >= max)
+            || !self.is_below_user_limit(state, job)
     }
 
     /// An entry has led from one state to the next: what is wrong with what it says of queues.
-    pub fn look(&mut self, before: &State, after: &State, entry: &Entry, outcome: &Outcome) -> Vec<String> {
-        let mut wrong = Vec::new();
+    pub fn check_entry(&mut self, before: &State, after: &State, entry: &Entry, outcome: &Outcome) -> Vec<String> {
+        let mut violations = Vec::new();
         match outcome {
             Ok(replies) => {
                 for (command, reply) in entry.commands.iter().zip(replies) {
-                    wrong.extend(self.taken(before, after, command, reply));
+                    violations.extend(self.on_command(before, after, command, reply));
                 }
             }
-            Err(refusal) if refusal.code == Code::NoSpace => wrong.extend(self.refused(before, entry)),
+            Err(refusal) if refusal.code == Code::NoSpace => violations.extend(self.check_rejection(before, entry)),
             Err(_) => {}
         }
-        let begins = |(old, new): (Option<&Arc<Job>>, Option<&Arc<Job>>)| {
+        let if_started = |(old, new): (Option<&Arc<Job>>, Option<&Arc<Job>>)| {
             new.filter(|new| new.attempt > old.map_or(0, |old| old.attempt)).cloned()
         };
-        let begun: Vec<Arc<Job>> = after.jobs_changed_since(before).filter_map(begins).collect();
-        wrong.extend(self.unshared(after, &begun));
-        wrong.extend(self.starved(after, &begun));
-        for job in &begun {
-            self.begins(after, job, &mut wrong);
+        let started: Vec<Arc<Job>> = after.jobs_changed_since(before).filter_map(if_started).collect();
+        violations.extend(self.check_fair_share(after, &started));
+        violations.extend(self.check_starvation(after, &started));
+        for job in &started {
+            self.on_start(after, job, &mut violations);
         }
-        wrong
+        violations
     }
 
     /// A command that was taken.
-    fn taken(&mut self, before: &State, after: &State, command: &Command, reply: &Reply) -> Option<String> {
+    fn on_command(&mut self, before: &State, after: &State, command: &Command, reply: &Reply) -> Option<String> {
         match (command, reply) {
-            (Command::JobNew { ask, .. }, Reply::Created(id)) => {
+            (Command::JobNew { request, .. }, Reply::Created(id)) => {
                 let id = JobId(*id);
                 let job = after.job(id).filter(|_| before.job(id).is_none())?;
-                let (asked, is_in) = (ask.queue.as_deref().unwrap_or(DEFAULT), &*job.spec.queue);
+                let (asked, is_in) = (request.queue.as_deref().unwrap_or(DEFAULT_QUEUE), &*job.spec.queue);
                 if is_in != asked {
                     return Some(format!("job {id} is in queue {is_in}, and asked for {asked}"));
                 }
-                (self.room(before, is_in) == 0).then(|| format!("job {id} is taken by queue {is_in}, which is full"))
+                (self.free_slots(before, is_in) == 0)
+                    .then(|| format!("job {id} is taken by queue {is_in}, which is full"))
             }
-            (Command::Queue { name, verb }, _) => self.tell(before, after, name, verb),
+            (Command::Queue { name, verb }, _) => self.on_verb(before, after, name, verb),
             _ => None,
         }
     }
 
-    fn tell(&mut self, before: &State, after: &State, name: &str, verb: &QueueVerb) -> Option<String> {
-        self.told += 1;
+    fn on_verb(&mut self, before: &State, after: &State, name: &str, verb: &QueueVerb) -> Option<String> {
+        self.commands += 1;
         // What was shared by other weights says nothing.
-        self.passed.clear();
+        self.overtaken.clear();
         let now = after.now().millis();
         let queue = self.queues.entry(name.to_owned()).or_default();
-        let mut of_it = before.jobs().filter(|job| job.spec.queue.as_ref() == name);
+        let mut jobs = before.jobs().filter(|job| job.spec.queue.as_ref() == name);
         let is = |job: &Job, state| after.job(job.id).is_some_and(|job| job.state == state);
         match verb {
             QueueVerb::Set(changes) => queue.set(changes),
             QueueVerb::Pause => queue.paused = true,
             QueueVerb::Resume => queue.paused = false,
             QueueVerb::Purge => {
-                let left = of_it.find(|job| job.state == JobState::Ready && !is(job, JobState::Cancelled))?;
+                let left = jobs.find(|job| job.state == JobState::Ready && !is(job, JobState::Cancelled))?;
                 return Some(format!("job {} waits in queue {name}, which was purged", left.id));
             }
             QueueVerb::Retry => {
                 let may = |job: &Job| job.spec.deadline_ms.is_none_or(|deadline| deadline > now);
-                let left = of_it.find(|job| job.state == JobState::Dead && may(job) && is(job, JobState::Dead))?;
+                let left = jobs.find(|job| job.state == JobState::Dead && may(job) && is(job, JobState::Dead))?;
                 return Some(format!("job {} is dead, though those of queue {name} were to be tried again", left.id));
             }
             QueueVerb::Delete => {
-                *queue = Queue { last_ms: queue.last_ms, ..Queue::default() };
-                return of_it.next().map(|job| format!("queue {name} is deleted, and has job {}", job.id));
+                *queue = Queue { last_start_ms: queue.last_start_ms, ..Queue::default() };
+                return jobs.next().map(|job| format!("queue {name} is deleted, and has job {}", job.id));
             }
         }
         None
     }
 
     /// There was no room, as is said: only a full queue has none here.
-    fn refused(&self, before: &State, entry: &Entry) -> Option<String> {
-        let [Command::JobNew { ask, .. }] = entry.commands.as_slice() else { return None };
-        let queue = ask.queue.as_deref().unwrap_or(DEFAULT);
-        let room = self.room(before, queue);
-        (room > 0).then(|| format!("a job is refused by queue {queue}, which has room for {room} more"))
+    fn check_rejection(&self, before: &State, entry: &Entry) -> Option<String> {
+        let [Command::JobNew { request, .. }] = entry.commands.as_slice() else { return None };
+        let queue = request.queue.as_deref().unwrap_or(DEFAULT_QUEUE);
+        let free_slots = self.free_slots(before, queue);
+        (free_slots > 0).then(|| format!("a job is refused by queue {queue}, which has room for {free_slots} more"))
     }
 
     /// A job was given to a node. Those that run only get more while an entry gives them out, so what holds at its end held at each.
-    fn begins(&mut self, after: &State, job: &Job, wrong: &mut Vec<String>) {
+    fn on_start(&mut self, after: &State, job: &Job, violations: &mut Vec<String>) {
         let (name, now) = (&job.spec.queue, after.now().millis());
         let queue = self.queues.entry(name.to_string()).or_default();
-        let mut say = |what: String| wrong.push(format!("job {} of queue {name} begins, {what}", job.id));
+        let mut violation =
+            |message: String| violations.push(format!("job {} of queue {name} begins, {message}", job.id));
         if queue.paused {
-            say("which is paused".to_owned());
+            violation("which is paused".to_owned());
         }
         let running = running_in(after, name, None);
-        if queue.running_max.is_some_and(|most| running > most) {
-            say(format!("of which {running} run, with running-max={:?}", queue.running_max));
+        if queue.running_max.is_some_and(|max| running > max) {
+            violation(format!("of which {running} run, with running-max={:?}", queue.running_max));
         }
         let running = running_in(after, name, Some(&job.owner));
-        if queue.per_user_max.is_some_and(|most| running > most) {
-            say(format!("of which {running} of {} run, with per-user-max={:?}", job.owner, queue.per_user_max));
+        if queue.per_user_max.is_some_and(|max| running > max) {
+            violation(format!("of which {running} of {} run, with per-user-max={:?}", job.owner, queue.per_user_max));
         }
         if queue.per_second.is_some() {
-            queue.begun_ms.push(now);
+            queue.starts_ms.push(now);
         }
-        if queue.is_too_fast(now) {
-            say(format!("at {now}, after others at {:?}, with per-second={:?}", queue.begun_ms, queue.per_second));
+        if queue.exceeds_rate(now) {
+            violation(format!(
+                "at {now}, after others at {:?}, with per-second={:?}",
+                queue.starts_ms, queue.per_second
+            ));
         }
-        queue.last_ms = now;
+        queue.last_start_ms = now;
     }
 
     /// Is there nothing that holds a job up but that there is no room for it?
-    fn may_begin(&self, state: &State, job: &Job) -> bool {
+    fn may_start(&self, state: &State, job: &Job) -> bool {
         if job.state != JobState::Ready {
             return false;
         }
-        let queue = self.of(&job.spec.queue);
-        !queue.paused && queue.per_second.is_none() && !self.waits_for_others(state, job)
+        let queue = self.queue(&job.spec.queue);
+        !queue.paused && queue.per_second.is_none() && !self.is_at_running_limit(state, job)
     }
 
     /// A queue got more than its share beside another one, in which a job of the same wishes still waits.
@@ -236,22 +241,23 @@ impl QueueLog {
     /// round, which is 1, above the one that began last before. The other one may have paid less than that one, as it had waited for room, too: then
     /// it has a round, and is where the others are. So before its own last start of these it has paid no more since than the one that waits, and two
     /// rounds.
-    fn unshared(&self, after: &State, begun: &[Arc<Job>]) -> Option<String> {
-        if begun.len() < 2 {
+    fn check_fair_share(&self, after: &State, started: &[Arc<Job>]) -> Option<String> {
+        if started.len() < 2 {
             return None;
         }
-        let queues: BTreeSet<&str> = begun.iter().map(|job| &*job.spec.queue).collect();
+        let queues: BTreeSet<&str> = started.iter().map(|job| &*job.spec.queue).collect();
         let cost = |starts: usize, queue: &Queue| starts as f64 / queue.weight as f64;
-        for waits in after.jobs().filter(|job| self.may_begin(after, job)) {
-            let own = self.of(&waits.spec.queue);
-            let had = begun.iter().filter(|job| job.spec.queue == waits.spec.queue).count();
-            for name in queues.iter().filter(|name| **name != &*waits.spec.queue) {
-                let is_such = |job: &&Arc<Job>| job.spec.queue.as_ref() == *name && same_wishes(&job.spec, &waits.spec);
-                let (got, other) = (begun.iter().filter(is_such).count(), self.of(name));
+        for waiter in after.jobs().filter(|job| self.may_start(after, job)) {
+            let own = self.queue(&waiter.spec.queue);
+            let had = started.iter().filter(|job| job.spec.queue == waiter.spec.queue).count();
+            for name in queues.iter().filter(|name| **name != &*waiter.spec.queue) {
+                let is_same_class =
+                    |job: &&Arc<Job>| job.spec.queue.as_ref() == *name && same_class(&job.spec, &waiter.spec);
+                let (got, other) = (started.iter().filter(is_same_class).count(), self.queue(name));
                 if cost(got.saturating_sub(1), other) > cost(had, own) + 2.0 {
                     return Some(format!(
                         "queue {name} of weight {} begins {got} jobs, and queue {} of weight {} {had}, where job {} waits",
-                        other.weight, waits.spec.queue, own.weight, waits.id
+                        other.weight, waiter.spec.queue, own.weight, waiter.id
                     ));
                 }
             }
@@ -263,21 +269,24 @@ impl QueueLog {
     ///
     /// That one may have been behind, as it had waited for room, too: then it has a round, which is as many starts as its weight. After that it is where
     /// the others are, and the queue that waits is a round ahead of that at most. So there are two rounds, and one more where both have paid the same.
-    fn starved(&mut self, after: &State, begun: &[Arc<Job>]) -> Option<String> {
-        let has_begun = |job: &Job| begun.iter().any(|other| other.spec.queue == job.spec.queue);
-        let mut passed = std::mem::take(&mut self.passed);
-        passed.retain(|id, _| after.job(*id).is_some_and(|job| !has_begun(job) && self.may_begin(after, job)));
-        let waiting = after.jobs().filter(|job| !begun.is_empty() && !has_begun(job) && self.may_begin(after, job));
-        for waits in waiting {
-            let by_queue = passed.entry(waits.id).or_default();
-            for job in begun.iter().filter(|job| same_wishes(&job.spec, &waits.spec)) {
+    fn check_starvation(&mut self, after: &State, started: &[Arc<Job>]) -> Option<String> {
+        let queue_started = |job: &Job| started.iter().any(|other| other.spec.queue == job.spec.queue);
+        let mut overtaken = std::mem::take(&mut self.overtaken);
+        overtaken.retain(|id, _| after.job(*id).is_some_and(|job| !queue_started(job) && self.may_start(after, job)));
+        let waiting =
+            after.jobs().filter(|job| !started.is_empty() && !queue_started(job) && self.may_start(after, job));
+        for waiter in waiting {
+            let by_queue = overtaken.entry(waiter.id).or_default();
+            for job in started.iter().filter(|job| same_class(&job.spec, &waiter.spec)) {
                 *by_queue.entry(job.spec.queue.to_string()).or_default() += 1;
             }
         }
-        self.passed = passed;
-        let all =
-            self.passed.iter().flat_map(|(id, by_queue)| by_queue.iter().map(move |(name, count)| (id, name, count)));
-        let (id, name, count) = all.into_iter().find(|(_, name, count)| **count > 2 * self.of(name).weight + 1)?;
+        self.overtaken = overtaken;
+        let all = self
+            .overtaken
+            .iter()
+            .flat_map(|(id, by_queue)| by_queue.iter().map(move |(name, count)| (id, name, count)));
+        let (id, name, count) = all.into_iter().find(|(_, name, count)| **count > 2 * self.queue(name).weight + 1)?;
         Some(format!("job {id} waits for room, and queue {name} has begun {count} of the same wishes meanwhile"))
     }
 }

@@ -2,7 +2,7 @@
 //! jobs made again and again.
 
 use crate::random::Random;
-use crate::submitters::sleeps;
+use crate::submitters::submit_sleep;
 use crate::tree::{ANN, Client};
 use crate::world::World;
 use blixard::engine::state::Job;
@@ -19,13 +19,13 @@ const SHARED: &[&str] = &["left", "right"];
 const SCHEDULES_MAX: usize = 2;
 
 /// The name of a queue, that of those who name none among them.
-pub fn any(random: &mut Random) -> &'static str {
+pub fn random_queue(random: &mut Random) -> &'static str {
     random.pick(&["ci", "ci", "batch", "left", "right", "default"]).copied().unwrap_or("default")
 }
 
 /// The tree as one of the users has it.
-pub fn somebody(world: &World, tree: &Client) -> Client {
-    if world.random().percent(40) { tree.of(ANN) } else { tree.clone() }
+pub fn random_user(world: &World, tree: &Client) -> Client {
+    if world.random().percent(40) { tree.as_user(ANN) } else { tree.clone() }
 }
 
 fn has_schedule(job: &&Arc<Job>) -> bool {
@@ -33,14 +33,14 @@ fn has_schedule(job: &&Arc<Job>) -> bool {
 }
 
 /// One client.
-pub struct Keeper {
+pub struct QueueClient {
     pub world: Arc<World>,
     pub tree: Client,
 }
 
-impl Keeper {
+impl QueueClient {
     /// Until its node ends.
-    pub async fn work(self) {
+    pub async fn run(self) {
         loop {
             let pause = self.world.random().between(200, 1_500 * self.world.nodes as u64);
             tokio::time::sleep(Duration::from_millis(pause)).await;
@@ -49,12 +49,12 @@ impl Keeper {
             }
             let choice = self.world.random().below(100);
             match choice {
-                0..30 => self.set().await,
-                30..55 => self.tell().await,
-                55..73 => self.rush().await,
-                73..80 => self.race().await,
-                80..85 => self.wait_in_line().await,
-                _ => self.plan().await,
+                0..30 => self.set_limits().await,
+                30..55 => self.send_verb().await,
+                55..73 => self.burst().await,
+                73..80 => self.compete_by_weight().await,
+                80..85 => self.compete_for_node().await,
+                _ => self.change_schedules().await,
             }
         }
     }
@@ -68,12 +68,12 @@ impl Keeper {
     }
 
     /// Limits, each of them or none.
-    async fn set(&self) {
+    async fn set_limits(&self) {
         let (queue, text) = {
             let mut random = self.world.random();
             let mut text = "set".to_owned();
-            for (key, most) in [("running-max", 4), ("per-user-max", 3), ("per-second", 3)] {
-                let limit = random.between(1, most);
+            for (key, max) in [("running-max", 4), ("per-user-max", 3), ("per-second", 3)] {
+                let limit = random.between(1, max);
                 match random.below(3) {
                     0 => text += &format!(" {key}=none"),
                     1 => text += &format!(" {key}={limit}"),
@@ -86,26 +86,26 @@ impl Keeper {
         self.write(queue, &text).await;
     }
 
-    async fn tell(&self) {
+    async fn send_verb(&self) {
         let (queue, verb) = {
             let mut random = self.world.random();
             let verbs = ["pause", "pause", "resume", "resume", "resume", "purge", "retry", "retry", "delete"];
-            (any(&mut random), random.pick(&verbs).copied().unwrap_or_default())
+            (random_queue(&mut random), random.pick(&verbs).copied().unwrap_or_default())
         };
         self.write(queue, verb).await;
     }
 
     /// More jobs at once than a queue may begin.
-    async fn rush(&self) {
+    async fn burst(&self) {
         let queue = self.world.random().pick(LIMITED).copied().unwrap_or_default();
         for _ in 0..6 {
-            let tree = somebody(&self.world, &self.tree);
-            sleeps(&self.world, &tree, 3_000, &format!("queue={queue} cpus=1 memory=16M disk=1M keep=5s")).await;
+            let tree = random_user(&self.world, &self.tree);
+            submit_sleep(&self.world, &tree, 3_000, &format!("queue={queue} cpus=1 memory=16M disk=1M keep=5s")).await;
         }
     }
 
     /// Jobs of two queues, more than there is room for, whose time comes in the same moment: they begin as the queues' weights say.
-    async fn race(&self) {
+    async fn compete_by_weight(&self) {
         let weights = {
             let mut random = self.world.random();
             [1 << random.below(2), 1 << random.between(2, 5)]
@@ -114,15 +114,15 @@ impl Keeper {
             self.write(queue, &format!("set weight={weight}")).await;
         }
         let at = rfc3339(self.world.reference().state.now().millis() + 6_000);
-        for nth in 0..6 * self.world.nodes {
-            let queue = SHARED[nth % 2];
-            let wishes = format!("queue={queue} at={at} cpus=1 memory=16M disk=1M keep=5s");
-            sleeps(&self.world, &self.tree, 2_000, &wishes).await;
+        for index in 0..6 * self.world.nodes {
+            let queue = SHARED[index % 2];
+            let attrs = format!("queue={queue} at={at} cpus=1 memory=16M disk=1M keep=5s");
+            submit_sleep(&self.world, &self.tree, 2_000, &attrs).await;
         }
     }
 
     /// Jobs of two queues want the same place, which one has at a time; meanwhile a third queue begins others elsewhere.
-    async fn wait_in_line(&self) {
+    async fn compete_for_node(&self) {
         let (here, elsewhere) = {
             let mut random = self.world.random();
             let here = random.index(self.world.nodes);
@@ -132,25 +132,26 @@ impl Keeper {
             self.write(queue, "set weight=1").await;
         }
         let at = rfc3339(self.world.reference().state.now().millis() + 6_000);
-        for nth in 0..28 {
-            let (queue, node) = if nth % 2 == 0 { (SHARED[nth / 2 % 2], &here) } else { ("default", &elsewhere) };
+        for index in 0..28 {
+            let (queue, node) = if index % 2 == 0 { (SHARED[index / 2 % 2], &here) } else { ("default", &elsewhere) };
             // More than half of what a node has.
-            let wishes = format!("queue={queue} at={at} node={node} cpus=1 memory=1100M disk=1M keep=5s");
-            sleeps(&self.world, &self.tree, 700, &wishes).await;
+            let attrs = format!("queue={queue} at={at} node={node} cpus=1 memory=1100M disk=1M keep=5s");
+            submit_sleep(&self.world, &self.tree, 700, &attrs).await;
         }
     }
 
     /// Jobs are to be made again and again, or no more.
-    async fn plan(&self) {
-        let there: Vec<u64> = self.world.reference().state.jobs().filter(has_schedule).map(|job| job.id.0).collect();
-        if there.len() >= SCHEDULES_MAX {
-            let Some(job) = self.world.random().pick(&there).copied() else { return };
+    async fn change_schedules(&self) {
+        let scheduled: Vec<u64> =
+            self.world.reference().state.jobs().filter(has_schedule).map(|job| job.id.0).collect();
+        if scheduled.len() >= SCHEDULES_MAX {
+            let Some(job) = self.world.random().pick(&scheduled).copied() else { return };
             let _ = self.tree.write(&format!("jobs/{job}/ctl"), "cancel").await;
             return;
         }
-        let (most_ms, wishes) = schedule(&mut self.world.random());
-        let tree = somebody(&self.world, &self.tree);
-        sleeps(&self.world, &tree, most_ms, &format!("{wishes} cpus=1 memory=16M disk=1M keep=5s")).await;
+        let (max_ms, attrs) = schedule(&mut self.world.random());
+        let tree = random_user(&self.world, &self.tree);
+        submit_sleep(&self.world, &tree, max_ms, &format!("{attrs} cpus=1 memory=16M disk=1M keep=5s")).await;
     }
 }
 
@@ -160,13 +161,13 @@ fn schedule(random: &mut Random) -> (u64, String) {
     let overlap = random.pick(&["no", "no", "yes"]).copied().unwrap_or_default();
     // Most clocks may leap together, by hours: then all of them at once are many, and they are to end while the rest settles.
     let is_many = missed == "all" && overlap == "yes";
-    let most_ms = if is_many { 800 } else { 4_000 };
+    let max_ms = if is_many { 800 } else { 4_000 };
     let every = match random.below(4) {
         0 => "'* * * * *'".to_owned(),
         1 => "'*/2 * * * * Europe/Berlin'".to_owned(),
         _ if is_many => "5s".to_owned(),
         _ => format!("{}s", random.between(1, 5)),
     };
-    let queue = if is_many { "default" } else { any(random) };
-    (most_ms, format!("every={every} missed={missed} overlap={overlap} queue={queue}"))
+    let queue = if is_many { "default" } else { random_queue(random) };
+    (max_ms, format!("every={every} missed={missed} overlap={overlap} queue={queue}"))
 }

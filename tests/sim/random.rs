@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 #[derive(Debug, Clone)]
 pub struct Random(u64);
 
-fn step(state: u64) -> u64 {
+fn mix(state: u64) -> u64 {
     let mut z = state;
     z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
@@ -17,12 +17,12 @@ const GOLDEN: u64 = 0x9e37_79b9_7f4a_7c15;
 
 impl Random {
     pub fn new(seed: u64) -> Random {
-        Random(step(seed.wrapping_add(GOLDEN)))
+        Random(mix(seed.wrapping_add(GOLDEN)))
     }
 
     pub fn u64(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(GOLDEN);
-        step(self.0)
+        mix(self.0)
     }
 
     /// Less than `bound`; 0 if that is 0.
@@ -35,16 +35,16 @@ impl Random {
     }
 
     /// Both ends are possible.
-    pub fn between(&mut self, least: u64, most: u64) -> u64 {
-        least + self.below(most - least + 1)
+    pub fn between(&mut self, min: u64, max: u64) -> u64 {
+        min + self.below(max - min + 1)
     }
 
     pub fn percent(&mut self, chance: u64) -> bool {
         self.below(100) < chance
     }
 
-    pub fn pick<'a, T>(&mut self, of: &'a [T]) -> Option<&'a T> {
-        of.get(self.index(of.len()))
+    pub fn pick<'a, T>(&mut self, items: &'a [T]) -> Option<&'a T> {
+        items.get(self.index(items.len()))
     }
 
     pub fn shuffle<T>(&mut self, all: &mut [T]) {
@@ -65,7 +65,7 @@ static IS_FIXED: AtomicBool = AtomicBool::new(false);
 /// Before anything else in this process has asked for randomness.
 pub fn fix_entropy(seed: u64) {
     IS_FIXED.store(true, Ordering::SeqCst);
-    ENTROPY.store(step(seed ^ GOLDEN), Ordering::SeqCst);
+    ENTROPY.store(mix(seed ^ GOLDEN), Ordering::SeqCst);
 }
 
 /// In place of the C library's getrandom(2), which std asks for the keys of its hash maps: the same numbers for the same seed.
@@ -76,7 +76,7 @@ pub fn fix_entropy(seed: u64) {
 #[unsafe(no_mangle)]
 unsafe extern "C" fn getrandom(buffer: *mut u8, length: usize, _flags: u32) -> isize {
     for at in 0..length {
-        let number = step(ENTROPY.fetch_add(GOLDEN, Ordering::SeqCst));
+        let number = mix(ENTROPY.fetch_add(GOLDEN, Ordering::SeqCst));
         // SAFETY: the caller promises room for `length` bytes, and `at` is less.
         unsafe { buffer.add(at).write(number as u8) };
     }
@@ -91,8 +91,8 @@ unsafe extern "C" fn getrandom(buffer: *mut u8, length: usize, _flags: u32) -> i
 #[allow(unsafe_code)]
 #[unsafe(no_mangle)]
 unsafe extern "C" fn sched_getaffinity(_process: i32, length: usize, set: *mut u8) -> i32 {
-    let there = || rustix::thread::sched_getaffinity(None).map_or(1, |there| there.count() as usize);
-    let count = if IS_FIXED.load(Ordering::SeqCst) { PROCESSORS } else { there() };
+    let available = || rustix::thread::sched_getaffinity(None).map_or(1, |available| available.count() as usize);
+    let count = if IS_FIXED.load(Ordering::SeqCst) { PROCESSORS } else { available() };
     for at in 0..length {
         let bits = count.saturating_sub(at * 8).min(8);
         // SAFETY: the caller promises room for `length` bytes, and `at` is less.

@@ -1,10 +1,10 @@
 //! The log once more, applied where nothing goes wrong: what it must have led to on every node, and the rules that hold entry by entry.
 
 use crate::attempts::token_in;
-use crate::joblog::JobLog;
-use crate::placed::Placements;
-use crate::queuelog::QueueLog;
-use crate::timetable::Timetables;
+use crate::joblog::JobOracle;
+use crate::placed::PlacementOracle;
+use crate::queuelog::QueueOracle;
+use crate::timetable::ScheduleOracle;
 use crate::world::World;
 use blixard::engine::state::{Command, Entry, Event, JobId, NodeId, Outcome, Reply, State, VmId};
 use blixard::engine::{Engine, Events};
@@ -18,7 +18,7 @@ use std::sync::atomic::Ordering;
 #[derive(Debug, Default)]
 pub struct Effect {
     pub entries: BTreeSet<u64>,
-    pub made: BTreeSet<u64>,
+    pub created: BTreeSet<u64>,
 }
 
 /// See the module.
@@ -35,11 +35,11 @@ pub struct Reference {
     renewals: BTreeMap<(NodeId, u64), u64>,
     pub expiries: u64,
     /// What each node last said to be due, since when, and how often it has.
-    said_due: BTreeMap<NodeId, (Due, u64, u64)>,
-    pub placements: Placements,
-    pub jobs: JobLog,
-    pub queues: QueueLog,
-    pub schedules: Timetables,
+    due_reports: BTreeMap<NodeId, (Due, u64, u64)>,
+    pub placements: PlacementOracle,
+    pub jobs: JobOracle,
+    pub queues: QueueOracle,
+    pub schedules: ScheduleOracle,
     /// What has happened, in order.
     events: Vec<Event>,
 }
@@ -48,7 +48,7 @@ pub struct Reference {
 type Due = (Option<u64>, Option<(u64, JobId)>);
 
 /// To compare two states costs as much as they are large: after one of so many entries they are.
-const COMPARED_EVERY: u64 = 32;
+const COMPARE_INTERVAL: u64 = 32;
 
 /// The number that makes a client's command known again.
 pub fn token_of(command: &Command) -> Option<u64> {
@@ -57,7 +57,7 @@ pub fn token_of(command: &Command) -> Option<u64> {
         Command::VmNew { spec, key, .. } => (Some(spec.grace_ms), key),
         Command::Vm { verb: VmVerb::Set { changes, .. }, conditions, .. } => (changes.grace_ms, &conditions.key),
         Command::Vm { conditions, .. } | Command::Job { conditions, .. } => (None, &conditions.key),
-        Command::JobNew { ask, key } => (token_in(&ask.spec.env), key),
+        Command::JobNew { request, key } => (token_in(&request.spec.env), key),
         _ => return None,
     };
     let keyed = key.as_ref().and_then(|key| key.strip_prefix('k')?.parse().ok());
@@ -66,8 +66,8 @@ pub fn token_of(command: &Command) -> Option<u64> {
 
 impl Reference {
     /// A node hands records to its log. With a renewal its lease begins.
-    pub fn submitting(&mut self, world: &World, node: usize, records: &[Bytes]) {
-        if world.plan.is_large {
+    pub fn on_submit(&mut self, world: &World, node: usize, records: &[Bytes]) {
+        if world.config.is_large {
             return;
         }
         for entry in records.iter().filter_map(|bytes| Entry::decode(bytes).ok()) {
@@ -81,79 +81,79 @@ impl Reference {
     }
 
     /// Records are committed.
-    pub fn committed(&mut self, world: &World, records: &[Bytes]) {
+    pub fn on_commit(&mut self, world: &World, records: &[Bytes]) {
         for bytes in records {
             match Entry::decode(bytes) {
                 // Of a large cluster it is only known what the log leads to.
-                Ok(entry) if world.plan.is_large => self.state = self.state.apply(self.state.seq() + 1, &entry).0,
-                Ok(entry) => self.take(world, &entry),
+                Ok(entry) if world.config.is_large => self.state = self.state.apply(self.state.seq() + 1, &entry).0,
+                Ok(entry) => self.apply_entry(world, &entry),
                 Err(error) => world.violation(format!("a committed record can't be read: {error}")),
             }
         }
     }
 
-    fn take(&mut self, world: &World, entry: &Entry) {
+    fn apply_entry(&mut self, world: &World, entry: &Entry) {
         let before = self.state.clone();
         let seq = before.seq() + 1;
         let (after, outcome, events) = before.apply(seq, entry);
         self.events.extend(events);
         self.state = after;
-        let said = match &outcome {
+        let result = match &outcome {
             Ok(_) => "taken".to_owned(),
-            Err(refusal) => format!("{:?} ({})", refusal.code, refusal.sentence),
+            Err(refusal) => format!("{:?} ({})", refusal.code, refusal.message),
         };
-        world.note(format_args!("{seq} {} {said}: {}", entry.id, shown(entry)));
+        world.trace(format_args!("{seq} {} {result}: {}", entry.id, summary(entry)));
         if self.state.now() < before.now() {
             world.violation(format!("entry {seq}: the cluster's time goes back"));
         }
         if let Err(breach) = self.state.check_since(&before) {
             world.violation(format!("entry {seq}: {breach}"));
         }
-        let place = (entry.id.boot, entry.id.n);
-        let repeated = self.applied.get(&entry.id.node).is_some_and(|last| place <= *last);
+        let position = (entry.id.boot, entry.id.n);
+        let repeated = self.applied.get(&entry.id.node).is_some_and(|last| position <= *last);
         if repeated && self.state.hash() != before.hash() {
             world.violation(format!("entry {seq}: {} takes effect though it was there before", entry.id));
         }
         if !repeated {
-            self.applied.insert(entry.id.node, place);
+            self.applied.insert(entry.id.node, position);
         }
-        if seq.is_multiple_of(COMPARED_EVERY) {
+        if seq.is_multiple_of(COMPARE_INTERVAL) {
             self.states.insert(seq, self.state.clone());
         }
-        for wrong in self.placements.look(&before, &self.state, entry) {
-            world.violation(format!("entry {seq}: {wrong}"));
+        for violations in self.placements.check_entry(&before, &self.state, entry) {
+            world.violation(format!("entry {seq}: {violations}"));
         }
-        for wrong in self.look_at_jobs(world, &before, entry, &outcome) {
-            world.violation(format!("entry {seq}: {wrong}"));
+        for violations in self.check_jobs(world, &before, entry, &outcome) {
+            world.violation(format!("entry {seq}: {violations}"));
         }
         if outcome.is_ok() && before.cluster().is_some() && before.node(entry.id.node).is_none() {
             world.violation(format!("entry {seq}: {} is taken of a node that is no member", entry.id));
         }
         if let Ok(replies) = outcome {
             for (command, reply) in entry.commands.iter().zip(replies) {
-                self.rule(world, &before, entry, command, &reply);
+                self.check_command(world, &before, entry, command, &reply);
             }
         }
-        self.releases(&before);
+        self.record_releases(&before);
     }
 
     /// What is wrong with what an entry has led to of jobs, their queues and their schedules.
-    fn look_at_jobs(&mut self, world: &World, before: &State, entry: &Entry, outcome: &Outcome) -> Vec<String> {
+    fn check_jobs(&mut self, world: &World, before: &State, entry: &Entry, outcome: &Outcome) -> Vec<String> {
         let (after, replies) = (&self.state, outcome.as_deref().ok());
-        let mut wrong = self.queues.look(before, after, entry, outcome);
-        wrong.extend(self.jobs.look(before, after, entry, replies, &self.queues, &world.attempts()));
-        wrong.extend(self.schedules.look((before, after), entry, replies, &self.jobs, &self.queues));
-        wrong
+        let mut violations = self.queues.check_entry(before, after, entry, outcome);
+        violations.extend(self.jobs.check_entry(before, after, entry, replies, &self.queues, &world.attempts()));
+        violations.extend(self.schedules.check_entry((before, after), entry, replies, &self.jobs, &self.queues));
+        violations
     }
 
     /// What must be true of a command that was taken.
-    fn rule(&mut self, world: &World, before: &State, entry: &Entry, command: &Command, reply: &Reply) {
+    fn check_command(&mut self, world: &World, before: &State, entry: &Entry, command: &Command, reply: &Reply) {
         let seq = self.state.seq();
         if let (Some(token), true) = (token_of(command), *reply != Reply::Unchanged) {
             let effect = self.effects.entry(token).or_default();
             effect.entries.insert(seq);
             if let Reply::Created(id) = reply {
-                effect.made.insert(*id);
+                effect.created.insert(*id);
             }
         }
         match command {
@@ -167,9 +167,11 @@ impl Reference {
                 }
             }
             Command::JobsDue => {
-                self.said_due(world, entry.id.node, (before.next_due_ms(), before.scheduled().next()));
+                self.due_reports(world, entry.id.node, (before.next_due_ms(), before.scheduled().next()));
             }
-            Command::LeaseExpire { node, counter } if *reply == Reply::Done => self.expires(world, *node, *counter),
+            Command::LeaseExpire { node, counter } if *reply == Reply::Done => {
+                self.check_expiry(world, *node, *counter)
+            }
             Command::VmNew { spec, .. } if spec.ip.is_none() => {
                 let Reply::Created(id) = reply else { return };
                 let address = self.state.vm(VmId(*id)).and_then(|vm| vm.ip);
@@ -184,37 +186,39 @@ impl Reference {
     }
 
     /// However its clock goes, a node says a few times a second at most that something is due: twice for the same, and when there is more to look at.
-    fn said_due(&mut self, world: &World, node: NodeId, due: Due) {
+    fn due_reports(&mut self, world: &World, node: NodeId, due: Due) {
         let now = world.now();
-        let (last, since, count) = self.said_due.entry(node).or_insert((due, now, 0));
+        let (last, since, count) = self.due_reports.entry(node).or_insert((due, now, 0));
         if *last != due {
             (*last, *since, *count) = (due, now, 0);
         }
         *count += 1;
         if *count > 10 + 8 * (now - *since) / 1_000 {
-            let over = now - *since;
-            world.violation(format!("node {node} has said {count} times in {over} ms that it is time for {due:?}"));
+            let elapsed_ms = now - *since;
+            world.violation(format!(
+                "node {node} has said {count} times in {elapsed_ms} ms that it is time for {due:?}"
+            ));
         }
     }
 
     /// Others say that a lease is over: by its holder's clock it must be, too.
-    fn expires(&mut self, world: &World, node: NodeId, counter: u64) {
+    fn check_expiry(&mut self, world: &World, node: NodeId, counter: u64) {
         self.expiries += 1;
         let length_ms = self.state.node(node).map_or(0, |node| node.lease.length_ms);
         let newest = self.state.node(node).map_or(0, |node| node.lease.counter);
         let index = usize::try_from(node.0 - 1).unwrap_or(usize::MAX);
         let now = world.hosts.get(index).map_or(0, |host| host.boot_us.load(Ordering::Relaxed));
-        let begun = self.renewals.get(&(node, newest)).copied().unwrap_or(0);
-        if now < begun + length_ms * 1_000 {
+        let started = self.renewals.get(&(node, newest)).copied().unwrap_or(0);
+        if now < started + length_ms * 1_000 {
             world.violation(format!(
                 "the lease {counter} of node {node} is said to be over {} ms after number {newest} of {length_ms} ms had begun",
-                (now - begun) / 1_000
+                (now - started) / 1_000
             ));
         }
     }
 
     /// Addresses that came free by this entry.
-    fn releases(&mut self, before: &State) {
+    fn record_releases(&mut self, before: &State) {
         let now = self.state.now().millis();
         for (old, new) in self.state.vms_changed_since(before) {
             if let (Some(old), None) = (old, new) {
@@ -239,11 +243,11 @@ impl Reference {
         let from = after.unwrap_or(0);
         match engine.events_after(from, usize::MAX) {
             Events::Lost { oldest } => Some(oldest),
-            Events::Some(told) => {
-                let newest = told.last().map_or(from, |event| event.seq);
-                let begin = self.events.partition_point(|event| event.seq <= from);
+            Events::Some(reported) => {
+                let newest = reported.last().map_or(from, |event| event.seq);
+                let start = self.events.partition_point(|event| event.seq <= from);
                 let end = self.events.partition_point(|event| event.seq <= newest);
-                if self.events.get(begin..end) != Some(&told[..]) {
+                if self.events.get(start..end) != Some(&reported[..]) {
                     world.violation(format!("node {} tells other events after entry {from} than there were", node + 1));
                 }
                 Some(newest)
@@ -257,7 +261,7 @@ impl Reference {
     }
 }
 
-fn shown(entry: &Entry) -> String {
+fn summary(entry: &Entry) -> String {
     let all: Vec<String> = entry.commands.iter().take(3).map(ToString::to_string).collect();
     all.join("; ")
 }

@@ -3,10 +3,10 @@
 //! until it is taken. Their leases are real; a worker whose lease is over ends what depends on it.
 
 use crate::node::Node;
-use crate::raft::{Answer, Question};
-use crate::world::{BEGIN_MS, World};
+use crate::raft::{LeaderResponse, LogRequest};
+use crate::world::{START_MS, World};
 use blixard::engine::state::{
-    Actual, By, Command, ENTRY_FORMAT, Entry, EntryId, Image, NodeId, State, Vm, VmId, VmReport,
+    ActualState, Command, ENTRY_FORMAT, Entry, EntryId, Image, NodeId, Principal, State, Vm, VmId, VmReport,
 };
 use blixard::util::clock::HybridTime;
 use bytes::Bytes;
@@ -21,9 +21,9 @@ const RENEWALS: u64 = 3;
 /// Records of one append, as the engine's appender has it.
 const RECORDS_MAX: usize = 256;
 /// An answer that takes longer does not come.
-const ANSWER_WITHIN_MS: u64 = 5_000;
+const RESPONSE_TIMEOUT_MS: u64 = 5_000;
 /// The pause before an append is sent again.
-const AGAIN_AFTER_MS: u64 = 300;
+const RETRY_DELAY_MS: u64 = 300;
 
 /// A machine of a worker.
 #[derive(Debug, Clone, Copy)]
@@ -33,17 +33,17 @@ struct Guest {
     is_up: bool,
 }
 
-struct Sent {
-    records: Arc<Question>,
+struct PendingAppend {
+    records: Arc<LogRequest>,
     at: u64,
     renews: bool,
     /// None: it is to be sent again.
-    answer: Option<oneshot::Receiver<Answer>>,
-    again_at: u64,
+    response: Option<oneshot::Receiver<LeaderResponse>>,
+    retry_at: u64,
 }
 
 /// One worker.
-struct Reporter {
+struct LightWorker {
     id: NodeId,
     follows: usize,
     n: u64,
@@ -55,13 +55,13 @@ struct Reporter {
     /// When a guest is up, or gone.
     due: BTreeSet<(u64, VmId)>,
     reports: VecDeque<Command>,
-    sent: Option<Sent>,
+    pending: Option<PendingAppend>,
 }
 
 /// All of them.
 #[derive(Default)]
-pub struct Reporters {
-    all: BTreeMap<NodeId, Reporter>,
+pub struct LightWorkers {
+    all: BTreeMap<NodeId, LightWorker>,
     /// What was seen of each voter.
     seen: BTreeMap<usize, Arc<State>>,
     /// Where a process of each VM is.
@@ -69,7 +69,7 @@ pub struct Reporters {
     last_pid: u32,
 }
 
-impl Reporter {
+impl LightWorker {
     fn report(&mut self, vm: VmId, generation: u64, report: VmReport) {
         self.reports.push_back(Command::VmReport { vm, generation, report });
     }
@@ -78,12 +78,12 @@ impl Reporter {
     fn records(&mut self, world: &World, now: HybridTime, renewal: Option<Command>) -> Vec<Bytes> {
         let reports = self.reports.len().min(RECORDS_MAX);
         let commands: Vec<Command> = renewal.into_iter().chain(self.reports.drain(..reports)).collect();
-        let at = HybridTime::from_millis(BEGIN_MS + world.now()).max(now).max(self.at);
+        let at = HybridTime::from_millis(START_MS + world.now()).max(now).max(self.at);
         self.at = at;
         let mut record = |command| {
             self.n += 1;
             let id = EntryId { node: self.id, boot: 1, n: self.n };
-            Bytes::from(Entry { id, at, by: By::Agent, commands: vec![command] }.encode())
+            Bytes::from(Entry { id, at, by: Principal::Agent, commands: vec![command] }.encode())
         };
         commands.into_iter().map(&mut record).collect()
     }
@@ -91,19 +91,19 @@ impl Reporter {
     /// Sends what there is to be said, again if need be.
     fn append(&mut self, world: &World, nodes: &[Node]) {
         let now = world.now();
-        if let Some(sent) = &mut self.sent {
-            let Some(answer) = &mut sent.answer else {
-                if now >= sent.again_at {
+        if let Some(pending) = &mut self.pending {
+            let Some(response) = &mut pending.response else {
+                if now >= pending.retry_at {
                     self.follow_another_if_down(nodes);
                     self.send(world);
                 }
                 return;
             };
-            match answer.try_recv() {
-                Ok(Ok(_)) if sent.renews => (self.lease_ends, self.sent) = (sent.at + LEASE_MS, None),
-                Ok(Ok(_)) => self.sent = None,
-                Err(oneshot::error::TryRecvError::Empty) if now < sent.at + ANSWER_WITHIN_MS => return,
-                _ => (sent.answer, sent.again_at) = (None, now + AGAIN_AFTER_MS),
+            match response.try_recv() {
+                Ok(Ok(_)) if pending.renews => (self.lease_ends, self.pending) = (pending.at + LEASE_MS, None),
+                Ok(Ok(_)) => self.pending = None,
+                Err(oneshot::error::TryRecvError::Empty) if now < pending.at + RESPONSE_TIMEOUT_MS => return,
+                _ => (pending.response, pending.retry_at) = (None, now + RETRY_DELAY_MS),
             }
             return;
         }
@@ -118,18 +118,20 @@ impl Reporter {
             self.renew_at = now + LEASE_MS / RENEWALS;
             Command::LeaseRenew { counter: self.counter, length_ms: LEASE_MS, claim: engine.claim() }
         });
-        let records = Arc::new(Question::Append(self.records(world, engine.state().now(), renewal)));
-        self.sent = Some(Sent { records, at: now, renews, answer: None, again_at: now });
+        let records = Arc::new(LogRequest::Append(self.records(world, engine.state().now(), renewal)));
+        self.pending = Some(PendingAppend { records, at: now, renews, response: None, retry_at: now });
         self.send(world);
     }
 
     fn send(&mut self, world: &World) {
-        let Some(sent) = &mut self.sent else { return };
-        let life = world.raft().members[self.follows].life;
-        let asked = world.raft().ask(world, self.follows, life, &sent.records);
-        match asked {
-            Ok((answer, _)) => (sent.answer, sent.at) = (Some(answer), if sent.renews { sent.at } else { world.now() }),
-            Err(_) => sent.again_at = world.now() + AGAIN_AFTER_MS,
+        let Some(pending) = &mut self.pending else { return };
+        let life = world.raft().members[self.follows].run;
+        let result = world.raft().send(world, self.follows, life, &pending.records);
+        match result {
+            Ok((response, _)) => {
+                (pending.response, pending.at) = (Some(response), if pending.renews { pending.at } else { world.now() })
+            }
+            Err(_) => pending.retry_at = world.now() + RETRY_DELAY_MS,
         }
     }
 
@@ -140,9 +142,9 @@ impl Reporter {
     }
 }
 
-impl Reporters {
+impl LightWorkers {
     /// A machine joined as a worker: it begins.
-    pub fn begin(&mut self, world: &World, id: NodeId, follows: usize, memory_bytes: u64, image: &Image) {
+    pub fn start(&mut self, world: &World, id: NodeId, follows: usize, memory_bytes: u64, image: &Image) {
         let mut random = world.random();
         let up = Command::NodeUp {
             host_boot: format!("host-{id}"),
@@ -163,7 +165,7 @@ impl Reporters {
             size_bytes: image.size_bytes,
             sha256: image.sha256.clone(),
         };
-        let reporter = Reporter {
+        let worker = LightWorker {
             id,
             follows,
             n: 0,
@@ -174,9 +176,9 @@ impl Reporters {
             guests: BTreeMap::new(),
             due: BTreeSet::new(),
             reports: [reach, up, register].into(),
-            sent: None,
+            pending: None,
         };
-        self.all.insert(id, reporter);
+        self.all.insert(id, worker);
     }
 
     pub fn ids(&self) -> Vec<NodeId> {
@@ -184,7 +186,7 @@ impl Reporters {
     }
 
     /// The host of a worker is gone, with all that ran there.
-    pub fn die(&mut self, id: NodeId) {
+    pub fn kill(&mut self, id: NodeId) {
         self.all.remove(&id);
         self.processes.retain(|_, node| *node != id);
     }
@@ -200,26 +202,26 @@ impl Reporters {
             let Some(engine) = node.engine() else {
                 // Whoever followed it looks at another one, and at all that it has there.
                 if self.seen.remove(&voter).is_some() {
-                    self.turn_from(world, voter, nodes);
+                    self.switch_voter(world, voter, nodes);
                 }
                 continue;
             };
             let state = engine.state();
             let before = self.seen.insert(voter, state.clone()).unwrap_or_default();
             if before.seq() != state.seq() {
-                self.hear(world, voter, &before, &state);
+                self.on_state_change(world, voter, &before, &state);
             }
         }
         let ids = self.ids();
         for id in ids {
-            self.act(world, id);
-            if let Some(reporter) = self.all.get_mut(&id) {
-                reporter.append(world, nodes);
+            self.run_timers(world, id);
+            if let Some(worker) = self.all.get_mut(&id) {
+                worker.append(world, nodes);
             }
         }
     }
 
-    fn hear(&mut self, world: &World, voter: usize, before: &State, state: &State) {
+    fn on_state_change(&mut self, world: &World, voter: usize, before: &State, state: &State) {
         let mut changed: Vec<(NodeId, VmId)> = Vec::new();
         for (old, new) in state.vms_changed_since(before) {
             let of = |vm: Option<&Arc<Vm>>| vm.and_then(|vm| Some((vm.node?, vm.id)));
@@ -228,62 +230,63 @@ impl Reporters {
         changed.sort_unstable();
         changed.dedup();
         for (node, vm) in changed {
-            if self.all.get(&node).is_some_and(|reporter| reporter.follows == voter) {
-                self.see(world, node, vm, state.vm(vm));
+            if self.all.get(&node).is_some_and(|worker| worker.follows == voter) {
+                self.reconcile(world, node, vm, state.vm(vm));
             }
         }
     }
 
-    fn turn_from(&mut self, world: &World, voter: usize, nodes: &[Node]) {
-        let followers: Vec<NodeId> = self.all.values().filter(|one| one.follows == voter).map(|one| one.id).collect();
+    fn switch_voter(&mut self, world: &World, voter: usize, nodes: &[Node]) {
+        let followers: Vec<NodeId> =
+            self.all.values().filter(|follower| follower.follows == voter).map(|follower| follower.id).collect();
         for id in followers {
-            let Some(reporter) = self.all.get_mut(&id) else { continue };
-            reporter.follow_another_if_down(nodes);
-            let mut vms: BTreeSet<VmId> = reporter.guests.keys().copied().collect();
-            let Some(engine) = nodes[reporter.follows].engine() else { continue };
+            let Some(worker) = self.all.get_mut(&id) else { continue };
+            worker.follow_another_if_down(nodes);
+            let mut vms: BTreeSet<VmId> = worker.guests.keys().copied().collect();
+            let Some(engine) = nodes[worker.follows].engine() else { continue };
             let state = engine.state();
             vms.extend(state.vms_on(id).map(|vm| vm.id));
-            vms.into_iter().for_each(|vm| self.see(world, id, vm, state.vm(vm)));
+            vms.into_iter().for_each(|vm| self.reconcile(world, id, vm, state.vm(vm)));
         }
     }
 
-    fn end(&mut self, id: NodeId, vm: VmId) {
-        if let Some(reporter) = self.all.get_mut(&id)
-            && reporter.guests.remove(&vm).is_some()
+    fn remove_vm(&mut self, id: NodeId, vm: VmId) {
+        if let Some(worker) = self.all.get_mut(&id)
+            && worker.guests.remove(&vm).is_some()
         {
             self.processes.remove(&vm);
         }
     }
 
     /// A worker sees what is to be of a VM that is its own, or was.
-    fn see(&mut self, world: &World, id: NodeId, vm_id: VmId, vm: Option<&Arc<Vm>>) {
-        let guest = self.all.get(&id).and_then(|reporter| reporter.guests.get(&vm_id)).copied();
-        let Some(vm) = vm.filter(|vm| vm.node == Some(id)) else { return self.end(id, vm_id) };
+    fn reconcile(&mut self, world: &World, id: NodeId, vm_id: VmId, vm: Option<&Arc<Vm>>) {
+        let guest = self.all.get(&id).and_then(|worker| worker.guests.get(&vm_id)).copied();
+        let Some(vm) = vm.filter(|vm| vm.node == Some(id)) else { return self.remove_vm(id, vm_id) };
         if guest.is_some_and(|guest| guest.generation != vm.generation) {
-            self.end(id, vm_id);
-            return self.see(world, id, vm_id, Some(vm));
+            self.remove_vm(id, vm_id);
+            return self.reconcile(world, id, vm_id, Some(vm));
         }
         let now = world.now();
         match vm.actual {
-            Actual::Starting if guest.is_none() => self.launch(world, id, vm),
-            Actual::Stopping => {
+            ActualState::Starting if guest.is_none() => self.launch(world, id, vm),
+            ActualState::Stopping => {
                 let ends_at = now + world.random().between(20, 1_500);
-                let Some(reporter) = self.all.get_mut(&id) else { return };
-                match reporter.guests.get_mut(&vm_id) {
+                let Some(worker) = self.all.get_mut(&id) else { return };
+                match worker.guests.get_mut(&vm_id) {
                     Some(guest) => {
                         guest.is_up = true;
-                        reporter.due.insert((ends_at, vm_id));
+                        worker.due.insert((ends_at, vm_id));
                     }
-                    None => reporter.report(vm_id, vm.generation, VmReport::Ended),
+                    None => worker.report(vm_id, vm.generation, VmReport::Ended),
                 }
             }
-            Actual::Running | Actual::Paused if guest.is_none() => {
+            ActualState::Running | ActualState::Paused if guest.is_none() => {
                 world.violation(format!("node {id} has no process of vm {vm_id}, which is {}", vm.actual));
             }
-            Actual::Deleting => {
-                self.end(id, vm_id);
-                if let Some(reporter) = self.all.get_mut(&id) {
-                    reporter.report(vm_id, vm.generation, VmReport::Removed);
+            ActualState::Deleting => {
+                self.remove_vm(id, vm_id);
+                if let Some(worker) = self.all.get_mut(&id) {
+                    worker.report(vm_id, vm.generation, VmReport::Removed);
                 }
             }
             _ => {}
@@ -292,45 +295,45 @@ impl Reporters {
 
     fn launch(&mut self, world: &World, id: NodeId, vm: &Vm) {
         let up_at = world.now() + world.random().between(50, 3_000);
-        let Some(reporter) = self.all.get_mut(&id) else { return };
-        reporter.guests.insert(vm.id, Guest { generation: vm.generation, fenced: vm.fenced, is_up: false });
-        reporter.due.insert((up_at, vm.id));
+        let Some(worker) = self.all.get_mut(&id) else { return };
+        worker.guests.insert(vm.id, Guest { generation: vm.generation, fenced: vm.fenced, is_up: false });
+        worker.due.insert((up_at, vm.id));
         let other = self.processes.insert(vm.id, id);
-        let others = other.map(|node| node.0).or_else(|| world.machines().of(vm.id.0).map(|host| host as u64 + 1));
+        let others = other.map(|node| node.0).or_else(|| world.vms().host_of(vm.id.0).map(|host| host as u64 + 1));
         if let Some(other) = others {
             world.violation(format!("two processes of vm {}: on node {other} and on node {id}", vm.id));
         }
     }
 
     /// What is due at a worker.
-    fn act(&mut self, world: &World, id: NodeId) {
+    fn run_timers(&mut self, world: &World, id: NodeId) {
         let now = world.now();
-        let Some(reporter) = self.all.get_mut(&id) else { return };
-        if now >= reporter.lease_ends {
-            reporter.lease_ends = u64::MAX;
-            let fenced = reporter.guests.iter().filter(|(_, guest)| guest.fenced);
+        let Some(worker) = self.all.get_mut(&id) else { return };
+        if now >= worker.lease_ends {
+            worker.lease_ends = u64::MAX;
+            let fenced = worker.guests.iter().filter(|(_, guest)| guest.fenced);
             let fenced: Vec<(VmId, u64)> = fenced.map(|(vm, guest)| (*vm, guest.generation)).collect();
             for (vm, generation) in fenced {
-                self.end(id, vm);
-                self.all.entry(id).and_modify(|reporter| reporter.report(vm, generation, VmReport::Fenced));
+                self.remove_vm(id, vm);
+                self.all.entry(id).and_modify(|worker| worker.report(vm, generation, VmReport::Fenced));
             }
             return;
         }
         let mut gone = Vec::new();
-        while let Some((_, vm)) = reporter.due.first().copied().filter(|(at, _)| *at <= now) {
-            reporter.due.pop_first();
-            let Some(guest) = reporter.guests.get_mut(&vm) else { continue };
+        while let Some((_, vm)) = worker.due.first().copied().filter(|(at, _)| *at <= now) {
+            worker.due.pop_first();
+            let Some(guest) = worker.guests.get_mut(&vm) else { continue };
             let generation = guest.generation;
             if guest.is_up {
                 gone.push(vm);
-                reporter.report(vm, generation, VmReport::Ended);
+                worker.report(vm, generation, VmReport::Ended);
                 continue;
             }
             guest.is_up = true;
             self.last_pid += 1;
-            reporter.report(vm, generation, VmReport::Started { pid: self.last_pid });
-            reporter.report(vm, generation, VmReport::GuestReady);
+            worker.report(vm, generation, VmReport::Started { pid: self.last_pid });
+            worker.report(vm, generation, VmReport::GuestReady);
         }
-        gone.into_iter().for_each(|vm| self.end(id, vm));
+        gone.into_iter().for_each(|vm| self.remove_vm(id, vm));
     }
 }

@@ -1,65 +1,67 @@
 //! Whether jobs have come to rest, once nothing goes wrong any more.
 
-use crate::attempts::Does;
-use crate::run::{Simulation, Standing};
+use crate::attempts::JobBehaviour;
+use crate::run::{Membership, Simulation};
 use crate::steward::{id_of, root};
 use crate::world::World;
-use blixard::engine::state::{Command, Conditions, Input, JobId, JobState, JobVerb, QueueVerb, State};
+use blixard::engine::state::{Command, Conditions, InputMode, JobId, JobState, JobVerb, QueueVerb, State};
 use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 /// The pause before what was not done is asked for again.
-const AGAIN_AFTER_MS: u64 = 2_000;
+const RETRY_DELAY_MS: u64 = 2_000;
 
 /// Ends what would go on for ever: what waits for more to read, what nobody and no time ends, schedules that have made what they should, and pauses of
 /// queues. Their limits stay: all has to come through them.
 #[derive(Default)]
-pub struct Closer {
-    asked_at: u64,
+pub struct JobFinisher {
+    submitted_at: u64,
 }
 
-impl Closer {
+impl JobFinisher {
     pub fn step(&mut self, simulation: &Simulation) {
         let now = simulation.world.now();
-        if now < self.asked_at + AGAIN_AFTER_MS {
+        if now < self.submitted_at + RETRY_DELAY_MS {
             return;
         }
-        self.asked_at = now;
-        let commands = endless(&simulation.world);
+        self.submitted_at = now;
+        let commands = finishing_commands(&simulation.world);
         for command in commands {
-            simulation.ask_for(root(), vec![command]);
+            simulation.submit_detached(root(), vec![command]);
         }
     }
 }
 
 /// Was the cluster's time set by clocks that were ahead, so that it waits for those of its voters?
-fn time_stands(world: &World, state: &State) -> bool {
+fn is_time_stalled(world: &World, state: &State) -> bool {
     let hosts: Vec<_> = state.voters().filter_map(|node| world.hosts.get(node.id.0 as usize - 1)).collect();
     2 * hosts.iter().filter(|host| host.wall_ms.load(Ordering::Relaxed) < state.now().millis()).count() >= hosts.len()
 }
 
-fn endless(world: &World) -> Vec<Command> {
+fn finishing_commands(world: &World) -> Vec<Command> {
     let reference = world.reference();
     let attempts = world.attempts();
     let verb = |job, verb| Command::Job { job, verb, conditions: Conditions::default() };
     let mut commands = Vec::new();
-    for job in reference.state.jobs().filter(|job| !job.state.is_final() && job.ending.is_none()) {
-        let Some(known) = reference.jobs.known(job.id.0) else { continue };
-        if known.spec.input != Input::None && !known.closed {
+    for job in reference.state.jobs().filter(|job| !job.state.is_final() && job.stop_reason.is_none()) {
+        let Some(record) = reference.jobs.record(job.id.0) else { continue };
+        if record.spec.input != InputMode::None && !record.closed {
             commands.push(verb(job.id, JobVerb::Go));
         }
         if job.spec.schedule.is_some() {
             let (state, schedules) = (&reference.state, &reference.schedules);
-            if schedules.is_up_to_date(state, job.id) || (schedules.rests(state, job.id) && time_stands(world, state)) {
+            if schedules.is_up_to_date(state, job.id)
+                || (schedules.is_backing_off(state, job.id) && is_time_stalled(world, state))
+            {
                 commands.push(verb(job.id, JobVerb::Cancel));
             }
             continue;
         }
-        let does = crate::attempts::token_in(&known.spec.env).and_then(|token| attempts.meant(token));
-        let is_long = matches!(does, Some(Does::Ends { after_ms, .. }) if *after_ms > 60_000);
-        if is_long && known.spec.timeout_ms.is_none() && known.spec.deadline_ms.is_none() {
+        let behavior = crate::attempts::token_in(&record.spec.env).and_then(|token| attempts.behaviour(token));
+        let is_long = matches!(behavior, Some(JobBehaviour::Exit { after_ms, .. }) if *after_ms > 60_000);
+        if is_long && record.spec.timeout_ms.is_none() && record.spec.deadline_ms.is_none() {
             commands.push(verb(job.id, JobVerb::Cancel));
         }
     }
@@ -73,20 +75,21 @@ pub fn unsettled(simulation: &Simulation) -> Option<String> {
     let world = &simulation.world;
     let reference = world.reference();
     let state = &reference.state;
-    let room = |node: &blixard::engine::state::Node| reference.placements.room_for_job(state, node);
-    if let Some(why) = reference.jobs.unsettled(state, &reference.queues, room) {
-        return Some(why);
+    let free_capacity = |node: &blixard::engine::state::Node| reference.placements.free_for_job(state, node);
+    if let Some(reason) = reference.jobs.unsettled(state, &reference.queues, free_capacity) {
+        return Some(reason);
     }
     // On a host that is no member any more nobody looks after what was given up there.
-    let is_in = |host: &usize| simulation.standing[*host] == Standing::In;
-    let meant = |id: u64| state.job(JobId(id)).is_some_and(|job| job.active());
+    let is_in = |host: &usize| simulation.membership[*host] == Membership::Joined;
+    let should_run = |id: u64| state.job(JobId(id)).is_some_and(|job| job.is_active());
     let running = world.attempts().running(world);
-    if let Some((host, job, attempt)) = running.iter().find(|(host, job, _)| is_in(host) && !meant(*job)) {
+    if let Some((host, job, attempt)) = running.iter().find(|(host, job, _)| is_in(host) && !should_run(*job)) {
         return Some(format!("job {job} attempt {attempt} runs on node {}: {:?}", host + 1, state.job(JobId(*job))));
     }
-    let here = simulation.nodes.iter().enumerate().filter(|(index, _)| simulation.standing[*index] == Standing::In);
+    let here =
+        simulation.nodes.iter().enumerate().filter(|(index, _)| simulation.membership[*index] == Membership::Joined);
     for (index, node) in here {
-        if let Some(left) = left_over(state, index, &node.folder.join("jobs")) {
+        if let Some(left) = find_leftover(state, index, &node.dir.join("jobs")) {
             return Some(left);
         }
     }
@@ -94,50 +97,53 @@ pub fn unsettled(simulation: &Simulation) -> Option<String> {
 }
 
 /// A folder that is no result that is kept.
-fn left_over(state: &State, index: usize, folder: &Path) -> Option<String> {
-    let entries = std::fs::read_dir(folder).into_iter().flatten().flatten();
+fn find_leftover(state: &State, index: usize, dir: &Path) -> Option<String> {
+    let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
     let names: BTreeSet<String> = entries.filter_map(|entry| entry.file_name().into_string().ok()).collect();
     names.iter().find_map(|name| {
         let job = name.split('-').next().and_then(|id| state.job(JobId(id.parse().ok()?)));
-        let there = job.filter(|job| job.node == Some(id_of(index)));
-        let is_kept = there.is_some_and(|job| name.starts_with(&format!("{}-{}-", job.id, job.attempt)));
-        (!is_kept).then(|| format!("node {} has the attempt {name}: {there:?}", index + 1))
+        let local = job.filter(|job| job.node == Some(id_of(index)));
+        let is_kept = local.is_some_and(|job| name.starts_with(&format!("{}-{}-", job.id, job.attempt)));
+        (!is_kept).then(|| format!("node {} has the attempt {name}: {local:?}", index + 1))
     })
 }
 
 /// What was kept of each that succeeded is read where it is, through the tree: `state`, `result` and `out`. Gives how many there were.
-pub fn read_results(simulation: &Simulation) -> Arc<AtomicUsize> {
+pub fn check_results(simulation: &Simulation) -> Arc<AtomicUsize> {
     let world = simulation.world.clone();
-    let asked = Arc::new(AtomicUsize::new(0));
+    let pending = Arc::new(AtomicUsize::new(0));
     let jobs: Vec<_> = world.reference().state.jobs().filter(|job| job.state == JobState::Succeeded).cloned().collect();
     for job in jobs {
         let Some(at) = job.node.and_then(|id| simulation.nodes.get(id.0 as usize - 1)) else { continue };
         let Some(tree) = at.tree() else { continue };
-        let known = world.reference().jobs.known(job.id.0).cloned();
-        let Some(known) = known else { continue };
-        let does = crate::attempts::token_in(&known.spec.env).and_then(|token| world.attempts().meant(token).cloned());
-        let wanted = match does {
-            Some(Does::Ends { prints, .. }) => prints.into_bytes(),
-            _ => known.input.clone(),
+        let record = world.reference().jobs.record(job.id.0).cloned();
+        let Some(record) = record else { continue };
+        let behavior =
+            crate::attempts::token_in(&record.spec.env).and_then(|token| world.attempts().behaviour(token).cloned());
+        let expected = match behavior {
+            Some(JobBehaviour::Exit { output, .. }) => output.into_bytes(),
+            _ => record.input.clone(),
         };
-        asked.fetch_add(1, Ordering::Relaxed);
-        let (world, asked, id) = (world.clone(), asked.clone(), job.id);
+        pending.fetch_add(1, Ordering::Relaxed);
+        let (world, pending, id) = (world.clone(), pending.clone(), job.id);
         at.spawn(async move {
             let state = tree.read(&format!("jobs/{id}/state")).await;
             let result = tree.read(&format!("jobs/{id}/result")).await;
             let out = tree.read(&format!("jobs/{id}/out")).await;
             // It may have gone meanwhile.
-            if world.reference().jobs.known(id.0).is_some_and(|known| !known.gone) {
+            if world.reference().jobs.record(id.0).is_some_and(|record| !record.removed) {
                 let is_right = state.as_deref() == Ok("succeeded\n")
                     && result.as_ref().is_ok_and(|result| result.contains("\nexit code 0\n"))
-                    && out.as_ref().is_ok_and(|out| out.as_bytes() == wanted);
+                    && out.as_ref().is_ok_and(|out| out.as_bytes() == expected);
                 if !is_right {
-                    let wanted = String::from_utf8_lossy(&wanted);
-                    world.violation(format!("job {id} shows {state:?}, {result:?} and {out:?}, and should {wanted:?}"));
+                    let expected = String::from_utf8_lossy(&expected);
+                    world.violation(format!(
+                        "job {id} shows {state:?}, {result:?} and {out:?}, and should {expected:?}"
+                    ));
                 }
             }
-            asked.fetch_sub(1, Ordering::Relaxed);
+            pending.fetch_sub(1, Ordering::Relaxed);
         });
     }
-    asked
+    pending
 }

@@ -1,114 +1,116 @@
-//! What carries jobs out on one host, as its agent has it: blixard's own `Simulated`, which fails, hangs and is slow as the host is in the mood
+//! What carries jobs out on one host, as its agent has it: blixard's own `SimulatedAdapter`, which fails, hangs and is slow as the host is in the mood
 //! for. It keeps what an adapter promises: what says that it was not begun was not, and each call but the wait for the end is bounded in time.
 
-use crate::wishes::RATIO_PERCENT_MOST;
+use crate::wishes::RATIO_PERCENT_MAX;
 use crate::world::World;
 use async_trait::async_trait;
 use blixard::engine::Engine;
-use blixard::engine::adapters::{Adapter, AdapterError, Attempt, Exit, Order, Output, Simulated, Which};
+use blixard::engine::adapters::{
+    Adapter, AdapterError, Attempt, AttemptExit, AttemptSpec, JobOutput, OutputStream, SimulatedAdapter,
+};
 use blixard::engine::state::{JobId, NodeId, State};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 /// The longest that a call takes which has to be bounded in time.
-const HANGS_MS: u64 = 15_000;
+const HANG_MAX_MS: u64 = 15_000;
 /// The longest that a slow one takes.
-const SLOW_MS: u64 = 4_000;
+const SLOW_MAX_MS: u64 = 4_000;
 
 /// One host's adapter, in one life of its node.
 #[derive(Clone)]
-pub struct HostJobs {
+pub struct FaultyAdapter {
     pub world: Arc<World>,
     pub host: usize,
     pub engine: Engine,
-    pub simulated: Simulated,
+    pub simulated: SimulatedAdapter,
 }
 
 /// Does a call that fails do what it should before?
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Failing {
-    DoesNothing,
-    MayDoIt,
+enum FailureMode {
+    NoEffect,
+    MayTakeEffect,
 }
 
-impl HostJobs {
+impl FaultyAdapter {
     /// A call, as the host is in the mood for it.
     async fn call<T>(
         &self,
-        what: &str,
-        failing: Failing,
+        operation: &str,
+        mode: FailureMode,
         effect: impl Future<Output = Result<T, AdapterError>>,
     ) -> Result<T, AdapterError> {
-        self.world.shuffle().await;
-        let mood = self.world.machines().mood(self.host);
+        self.world.yield_randomly().await;
+        let rates = self.world.vms().fault_rates(self.host);
         let (mut chance, hangs, slow) = {
             let mut random = self.world.random();
-            (random.below(100), random.below(HANGS_MS), random.below(SLOW_MS))
+            (random.below(100), random.below(HANG_MAX_MS), random.below(SLOW_MAX_MS))
         };
-        let mut comes = |part: u64| {
+        let mut occurs = |part: u64| {
             let hit = chance < part;
             chance = chance.saturating_sub(part);
             hit
         };
-        let failed = || AdapterError::Failed(format!("{what} failed; it may work the next time"));
-        if comes(mood.fails) {
+        let failed = || AdapterError::Failed(format!("{operation} failed; it may work the next time"));
+        if occurs(rates.fails) {
             return Err(failed());
         }
-        if comes(mood.says_failed) {
-            return match failing {
-                Failing::DoesNothing => Err(failed()),
-                Failing::MayDoIt => effect.await.and(Err(failed())),
+        if occurs(rates.fails_after_effect) {
+            return match mode {
+                FailureMode::NoEffect => Err(failed()),
+                FailureMode::MayTakeEffect => effect.await.and(Err(failed())),
             };
         }
-        if comes(mood.hangs) {
+        if occurs(rates.hangs) {
             tokio::time::sleep(Duration::from_millis(hangs)).await;
             return Err(failed());
         }
-        if comes(mood.slow) {
+        if occurs(rates.slow) {
             tokio::time::sleep(Duration::from_millis(slow)).await;
         }
         effect.await
     }
 
     /// The order is carried out, and the world looks at it.
-    async fn begin(&self, order: &Order, shown: &State) -> Result<Arc<dyn Attempt>, AdapterError> {
+    async fn start_attempt(&self, order: &AttemptSpec, node_state: &State) -> Result<Arc<dyn Attempt>, AdapterError> {
         let attempt = self.simulated.start(order).await?;
-        let known = self.world.reference().jobs.known(order.job).cloned();
-        self.world.attempts().begin(&self.world, self.host, order, known.as_ref(), shown);
-        self.look_at_room(order.job);
+        let record = self.world.reference().jobs.record(order.job).cloned();
+        self.world.attempts().record_start(&self.world, self.host, order, record.as_ref(), node_state);
+        self.check_capacity(order.job);
         // It can be cut off here: there is an attempt, and nobody was told.
-        self.world.shuffle().await;
+        self.world.yield_randomly().await;
         Ok(attempt)
     }
 
     /// What runs here by the log's will fits into what the node has.
-    fn look_at_room(&self, job: u64) {
+    fn check_capacity(&self, job: u64) {
         let state = self.world.reference().state.clone();
         let id = NodeId(self.host as u64 + 1);
         let Some(node) = state.node(id) else { return };
-        let is_there = |job: u64, attempt: u64| {
-            state.job(JobId(job)).is_some_and(|job| job.active() && job.node == Some(id) && job.attempt == attempt)
+        let is_assigned = |job: u64, attempt: u64| {
+            state.job(JobId(job)).is_some_and(|job| job.is_active() && job.node == Some(id) && job.attempt == attempt)
         };
-        let (cpus, memory) = self.world.attempts().taken(&self.world, self.host, is_there);
+        let (cpus, memory) = self.world.attempts().usage(&self.world, self.host, is_assigned);
         // What was placed stays when less is given to guests from then on.
-        let most = node.memory_bytes / 100 * u64::from(RATIO_PERCENT_MOST);
-        if cpus > u64::from(node.cpus) || memory > most {
+        let memory_max = node.memory_bytes / 100 * u64::from(RATIO_PERCENT_MAX);
+        if cpus > u64::from(node.cpus) || memory > memory_max {
             self.world.violation(format!(
                 "with job {job} {cpus} CPUs and {memory} bytes are taken by jobs on node {id}, which has {} and {}",
-                node.cpus, most
+                node.cpus, memory_max
             ));
         }
     }
 
     fn handle(&self, attempt: Arc<dyn Attempt>, run_dir: &Path) -> Arc<dyn Attempt> {
-        Arc::new(Handle { host: self.clone(), attempt, run_dir: run_dir.to_owned() })
+        Arc::new(AttemptHandle { host: self.clone(), attempt, run_dir: run_dir.to_owned() })
     }
 }
 
 /// It outlives the agent, as a real one does, and so its attempts have folders.
 #[async_trait]
-impl Adapter for HostJobs {
+impl Adapter for FaultyAdapter {
     fn name(&self) -> &'static str {
         self.simulated.name()
     }
@@ -117,15 +119,15 @@ impl Adapter for HostJobs {
         self.simulated.probe().await
     }
 
-    async fn start(&self, order: &Order) -> Result<Arc<dyn Attempt>, AdapterError> {
+    async fn start(&self, order: &AttemptSpec) -> Result<Arc<dyn Attempt>, AdapterError> {
         // Before anything waits: whoever says that it is to begin has looked just now.
-        let shown = self.engine.state();
-        let attempt = self.call("beginning", Failing::DoesNothing, self.begin(order, &shown)).await?;
+        let node_state = self.engine.state();
+        let attempt = self.call("beginning", FailureMode::NoEffect, self.start_attempt(order, &node_state)).await?;
         Ok(self.handle(attempt, &order.run_dir))
     }
 
     async fn adopt(&self, run_dir: &Path) -> Result<Option<Arc<dyn Attempt>>, AdapterError> {
-        let found = self.call("taking back", Failing::MayDoIt, self.simulated.adopt(run_dir)).await?;
+        let found = self.call("taking back", FailureMode::MayTakeEffect, self.simulated.adopt(run_dir)).await?;
         Ok(found.map(|attempt| self.handle(attempt, run_dir)))
     }
 
@@ -133,26 +135,26 @@ impl Adapter for HostJobs {
         let remove = async {
             self.simulated.remove(run_dir).await?;
             self.world.attempts().remove(self.host, run_dir);
-            self.world.shuffle().await;
+            self.world.yield_randomly().await;
             Ok(())
         };
-        self.call("removing", Failing::MayDoIt, remove).await
+        self.call("removing", FailureMode::MayTakeEffect, remove).await
     }
 
-    async fn output(&self, run_dir: &Path, which: Which) -> Result<Box<dyn Output>, AdapterError> {
+    async fn output(&self, run_dir: &Path, which: OutputStream) -> Result<Box<dyn JobOutput>, AdapterError> {
         self.simulated.output(run_dir, which).await
     }
 }
 
 /// An attempt as the agent holds it.
-struct Handle {
-    host: HostJobs,
+struct AttemptHandle {
+    host: FaultyAdapter,
     attempt: Arc<dyn Attempt>,
     run_dir: std::path::PathBuf,
 }
 
 #[async_trait]
-impl Attempt for Handle {
+impl Attempt for AttemptHandle {
     fn pid(&self) -> Option<u32> {
         self.attempt.pid()
     }
@@ -161,19 +163,19 @@ impl Attempt for Handle {
         // Now and then only a part is taken before it fails.
         let part = self.host.world.random().index(bytes.len() + 1);
         let cut = {
-            let mood = self.host.world.machines().mood(self.host.host);
-            self.host.world.random().percent(mood.says_failed)
+            let rates = self.host.world.vms().fault_rates(self.host.host);
+            self.host.world.random().percent(rates.fails_after_effect)
         };
         if cut {
             self.attempt.feed(offset, &bytes[..part]).await?;
-            self.host.world.shuffle().await;
+            self.host.world.yield_randomly().await;
             return Err(AdapterError::Failed("feeding failed in the midst of it".to_owned()));
         }
-        self.host.call("feeding", Failing::MayDoIt, self.attempt.feed(offset, bytes)).await
+        self.host.call("feeding", FailureMode::MayTakeEffect, self.attempt.feed(offset, bytes)).await
     }
 
-    async fn taken(&self) -> Result<u64, AdapterError> {
-        self.host.call("asking", Failing::MayDoIt, self.attempt.taken()).await
+    async fn input_accepted(&self) -> Result<u64, AdapterError> {
+        self.host.call("asking", FailureMode::MayTakeEffect, self.attempt.input_accepted()).await
     }
 
     async fn end_input(&self) -> Result<(), AdapterError> {
@@ -182,7 +184,7 @@ impl Attempt for Handle {
             self.host.world.attempts().end_input(&self.host.world, self.host.host, &self.run_dir);
             Ok(())
         };
-        self.host.call("ending the input", Failing::MayDoIt, end).await
+        self.host.call("ending the input", FailureMode::MayTakeEffect, end).await
     }
 
     async fn cancel(&self, grace_ms: u64) -> Result<(), AdapterError> {
@@ -191,11 +193,11 @@ impl Attempt for Handle {
             self.host.world.attempts().end(&self.host.world, self.host.host, &self.run_dir);
             Ok(())
         };
-        self.host.call("cancelling", Failing::MayDoIt, cancel).await
+        self.host.call("cancelling", FailureMode::MayTakeEffect, cancel).await
     }
 
-    async fn ended(&self) -> Result<Exit, AdapterError> {
+    async fn ended(&self) -> Result<AttemptExit, AdapterError> {
         let exit = self.attempt.ended().await?;
-        self.host.call("looking after it", Failing::MayDoIt, async { Ok(exit) }).await
+        self.host.call("looking after it", FailureMode::MayTakeEffect, async { Ok(exit) }).await
     }
 }

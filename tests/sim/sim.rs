@@ -35,9 +35,9 @@ mod upstream;
 mod wishes;
 mod world;
 
-use blixard::util::mutants::{Mutant, plant};
+use blixard::util::mutants::{Mutant, inject};
 use clap::Parser;
-use driver::{Sum, Wanted};
+use driver::{SearchOptions, Summary};
 use run::Report;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
@@ -84,7 +84,7 @@ struct Arguments {
 
 fn main() -> ExitCode {
     let arguments = Arguments::parse();
-    match act(&arguments) {
+    match dispatch(&arguments) {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::FAILURE,
         Err(error) => {
@@ -94,66 +94,68 @@ fn main() -> ExitCode {
     }
 }
 
-type Failed = Box<dyn std::error::Error>;
+type BoxError = Box<dyn std::error::Error>;
 
 /// True: nothing was wrong.
-fn act(arguments: &Arguments) -> Result<bool, Failed> {
-    let mutant = arguments.mutant.as_deref().map(named).transpose()?;
+fn dispatch(arguments: &Arguments) -> Result<bool, BoxError> {
+    let mutant = arguments.mutant.as_deref().map(find_mutant).transpose()?;
     if arguments.list_mutants {
-        for (name, what) in Mutant::ALL.iter().map(|mutant| mutant.describe()) {
-            println!("{name:<20} {what}");
+        for (name, description) in Mutant::ALL.iter().map(|mutant| mutant.describe()) {
+            println!("{name:<20} {description}");
         }
         return Ok(true);
     }
     if let Some(size) = arguments.scale {
         random::fix_entropy(1);
-        let folder = tempfile::tempdir()?;
-        return scale::run(size, folder.path());
+        let dir = tempfile::tempdir()?;
+        return scale::run(size, dir.path());
     }
     if let Some(seed) = arguments.seed {
-        return one(seed, mutant, arguments);
+        return run_seed(seed, mutant, arguments);
     }
-    linear::check_the_checker()?;
+    linear::self_test()?;
     if arguments.mutants {
-        return all_mutants(arguments.first);
+        return check_all_mutants(arguments.first);
     }
-    let within = arguments.minutes.map(|minutes| Duration::from_secs(60 * minutes));
-    let seeds = match (arguments.seeds, within, mutant) {
+    let time_limit = arguments.minutes.map(|minutes| Duration::from_secs(60 * minutes));
+    let seeds = match (arguments.seeds, time_limit, mutant) {
         (Some(seeds), ..) => seeds,
         (None, Some(_), _) => u64::MAX / 4,
         (None, None, Some(_)) => driver::MUTANT_SEEDS,
         (None, None, None) => 500,
     };
-    let began = Instant::now();
-    let wanted = Wanted { seeds, first: arguments.first, within, mutant, first_failure: mutant.is_some() };
-    let sum = driver::run_many(wanted)?;
-    print_sum(&sum, began.elapsed());
-    if sum.failed.is_empty() && within.is_none() && sum.counted < seeds {
-        return Err(format!("only {} of {} seeds count: too little happens in them", sum.counted, sum.run).into());
+    let started = Instant::now();
+    let options = SearchOptions { seeds, first: arguments.first, time_limit, mutant, fail_fast: mutant.is_some() };
+    let summary = driver::run_many(options)?;
+    print_summary(&summary, started.elapsed());
+    if summary.failed.is_empty() && time_limit.is_none() && summary.counted < seeds {
+        return Err(
+            format!("only {} of {} seeds count: too little happens in them", summary.counted, summary.run).into()
+        );
     }
-    Ok(sum.failed.is_empty())
+    Ok(summary.failed.is_empty())
 }
 
-fn named(name: &str) -> Result<Mutant, String> {
+fn find_mutant(name: &str) -> Result<Mutant, String> {
     let found = Mutant::ALL.iter().find(|mutant| mutant.describe().0 == name);
     found.copied().ok_or_else(|| format!("there is no fault '{name}' to be planted: --list-mutants shows them"))
 }
 
 /// Runs one seed in this process.
-fn one(seed: u64, mutant: Option<Mutant>, arguments: &Arguments) -> Result<bool, Failed> {
+fn run_seed(seed: u64, mutant: Option<Mutant>, arguments: &Arguments) -> Result<bool, BoxError> {
     // Before anything in this process asks for chance.
     random::fix_entropy(seed);
     if let Some(mutant) = mutant {
-        plant(mutant);
+        inject(mutant);
     }
     std::panic::set_hook(Box::new(|panic| {
         let mut panics = run::PANICS.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
         panics.push(format!("panic: {panic}"));
     }));
-    let folder = tempfile::tempdir()?;
-    let report = run::run(seed, folder.path(), arguments.trace);
+    let dir = tempfile::tempdir()?;
+    let report = run::run(seed, dir.path(), arguments.trace);
     if arguments.one {
-        println!("{}", driver::line_of(&report)?);
+        println!("{}", driver::encode_report(&report)?);
     } else {
         print_report(seed, &report);
     }
@@ -174,70 +176,75 @@ fn print_report(seed: u64, report: &Report) {
     println!("disks {}", report.counts.disks);
     println!("fenced {}", report.counts.fenced);
     println!("joined {}", report.counts.joined);
-    println!("gone {}", report.counts.gone);
-    println!("turned {}", report.counts.turned);
+    println!("gone {}", report.counts.left);
+    println!("turned {}", report.counts.upstream_switches);
     println!("attempts {}", report.counts.attempts);
     println!("jobs-ended {}", report.counts.jobs_ended);
     println!("jobs-lost {}", report.counts.jobs_lost);
     println!("jobs-retried {}", report.counts.jobs_retried);
     println!("jobs-scheduled {}", report.counts.jobs_scheduled);
-    println!("queues-told {}", report.counts.queues_told);
+    println!("queues-told {}", report.counts.queue_commands);
     println!("simulated-seconds {}", report.counts.simulated_ms / 1_000);
     for violation in &report.violations {
         println!("violation {violation}");
     }
 }
 
-fn print_sum(sum: &Sum, took: Duration) {
+fn print_summary(summary: &Summary, elapsed: Duration) {
     println!(
         "{} seeds in {} s, {} of them count: {} commands, {} reads, {} faults, {} expiries, {} entries, {} machines started, {} placed, {} moved by drains, {} disks brought along, {} fenced, {} nodes joined later, {} went, {} times a worker turned, {} attempts of jobs, {} jobs ended, {} lost, {} retried, {} made by schedules, {} times a queue was told something, {} simulated hours",
-        sum.run,
-        took.as_secs(),
-        sum.counted,
-        sum.counts.commands,
-        sum.counts.reads,
-        sum.counts.faults,
-        sum.counts.expiries,
-        sum.counts.entries,
-        sum.counts.launches,
-        sum.counts.placed,
-        sum.counts.moves,
-        sum.counts.disks,
-        sum.counts.fenced,
-        sum.counts.joined,
-        sum.counts.gone,
-        sum.counts.turned,
-        sum.counts.attempts,
-        sum.counts.jobs_ended,
-        sum.counts.jobs_lost,
-        sum.counts.jobs_retried,
-        sum.counts.jobs_scheduled,
-        sum.counts.queues_told,
-        sum.counts.simulated_ms / 3_600_000
+        summary.run,
+        elapsed.as_secs(),
+        summary.counted,
+        summary.counts.commands,
+        summary.counts.reads,
+        summary.counts.faults,
+        summary.counts.expiries,
+        summary.counts.entries,
+        summary.counts.launches,
+        summary.counts.placed,
+        summary.counts.moves,
+        summary.counts.disks,
+        summary.counts.fenced,
+        summary.counts.joined,
+        summary.counts.left,
+        summary.counts.upstream_switches,
+        summary.counts.attempts,
+        summary.counts.jobs_ended,
+        summary.counts.jobs_lost,
+        summary.counts.jobs_retried,
+        summary.counts.jobs_scheduled,
+        summary.counts.queue_commands,
+        summary.counts.simulated_ms / 3_600_000
     );
-    for (seed, violation) in &sum.failed {
+    for (seed, violation) in &summary.failed {
         println!("failed: ./sim --seed {seed}: {violation}");
     }
 }
 
 /// Each planted fault must be found.
-fn all_mutants(first: u64) -> Result<bool, Failed> {
-    let mut all = true;
+fn check_all_mutants(first: u64) -> Result<bool, BoxError> {
+    let mut all_found = true;
     for mutant in Mutant::ALL {
-        let wanted =
-            Wanted { seeds: driver::MUTANT_SEEDS, first, within: None, mutant: Some(*mutant), first_failure: true };
-        let sum = driver::run_many(wanted)?;
+        let options = SearchOptions {
+            seeds: driver::MUTANT_SEEDS,
+            first,
+            time_limit: None,
+            mutant: Some(*mutant),
+            fail_fast: true,
+        };
+        let summary = driver::run_many(options)?;
         let (name, _) = mutant.describe();
-        match sum.failed.first() {
+        match summary.failed.first() {
             Some((seed, violation)) => {
-                let shown: String = violation.chars().take(160).collect();
-                println!("{name:<20} found after {} seeds, by seed {seed}: {shown}", sum.run);
+                let excerpt: String = violation.chars().take(160).collect();
+                println!("{name:<20} found after {} seeds, by seed {seed}: {excerpt}", summary.run);
             }
             None => {
-                println!("{name:<20} NOT FOUND in {} seeds", sum.run);
-                all = false;
+                println!("{name:<20} NOT FOUND in {} seeds", summary.run);
+                all_found = false;
             }
         }
     }
-    Ok(all)
+    Ok(all_found)
 }

@@ -1,6 +1,6 @@
 //! The log as one node has it: the engine's trait over the simulated Raft.
 
-use crate::raft::{Answer, Question};
+use crate::raft::{LeaderResponse, LogRequest};
 use crate::world::World;
 use async_trait::async_trait;
 use blixard::engine::log::{AppendError, Health, Log, LogError, Record, Snapshot, Watermark};
@@ -10,40 +10,40 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// As the real one: so long it is waited for a leader before an append is refused.
-const LEADER_WITHIN: Duration = Duration::from_secs(5);
-const LOOK_AGAIN_AFTER: Duration = Duration::from_millis(20);
+const LEADER_TIMEOUT: Duration = Duration::from_secs(5);
+const RETRY_DELAY: Duration = Duration::from_millis(20);
 
 /// The handle of one life of a node's process.
 pub struct SimLog {
     pub world: Arc<World>,
     pub node: usize,
-    pub life: u64,
-    pub mark_at_open: Option<Watermark>,
+    pub run: u64,
+    pub watermark_at_open: Option<Watermark>,
 }
 
 impl SimLog {
     /// Asks whoever leads, as often as it takes to find one that does.
-    async fn ask(&self, question: Question) -> Answer {
-        let deadline = Instant::now() + LEADER_WITHIN;
-        let question = Arc::new(question);
+    async fn request(&self, request: LogRequest) -> LeaderResponse {
+        let deadline = Instant::now() + LEADER_TIMEOUT;
+        let request = Arc::new(request);
         loop {
-            self.world.shuffle().await;
-            let sent = self.world.raft().ask(&self.world, self.node, self.life, &question);
-            let answer = match sent {
-                Ok((answer, patience_ms)) => {
-                    match tokio::time::timeout(Duration::from_millis(patience_ms), answer).await {
-                        Ok(Ok(answer)) => answer,
+            self.world.yield_randomly().await;
+            let sent = self.world.raft().send(&self.world, self.node, self.run, &request);
+            let response = match sent {
+                Ok((response, timeout_ms)) => {
+                    match tokio::time::timeout(Duration::from_millis(timeout_ms), response).await {
+                        Ok(Ok(response)) => response,
                         _ => Err(AppendError::Unknown("no answer".to_owned())),
                     }
                 }
                 Err(error) => Err(error),
             };
-            match answer {
+            match response {
                 Err(AppendError::NotDone(_)) if Instant::now() < deadline => {
-                    tokio::time::sleep(LOOK_AGAIN_AFTER).await;
+                    tokio::time::sleep(RETRY_DELAY).await;
                 }
                 done => {
-                    self.world.shuffle().await;
+                    self.world.yield_randomly().await;
                     return done;
                 }
             }
@@ -58,47 +58,47 @@ impl Log for SimLog {
     }
 
     async fn append(&self, records: Vec<Bytes>) -> Result<(), AppendError> {
-        self.world.reference().submitting(&self.world, self.node, &records);
-        self.ask(Question::Append(records)).await.map(drop)
+        self.world.reference().on_submit(&self.world, self.node, &records);
+        self.request(LogRequest::Append(records)).await.map(drop)
     }
 
     async fn read(&self, after: u64, max: usize) -> Result<Vec<Record>, LogError> {
-        self.world.shuffle().await;
+        self.world.yield_randomly().await;
         self.world.raft().read(self.node, self.world.now(), after, max)
     }
 
     async fn snapshot(&self) -> Result<Option<Snapshot>, LogError> {
-        self.world.shuffle().await;
+        self.world.yield_randomly().await;
         Ok(self.world.raft().snapshot(self.node))
     }
 
     async fn save_snapshot(&self, snapshot: Snapshot) -> Result<(), AppendError> {
-        self.world.shuffle().await;
-        self.world.raft().save(self.node, self.life, snapshot)
+        self.world.yield_randomly().await;
+        self.world.raft().save(self.node, self.run, snapshot)
     }
 
-    async fn cut(&self, upto: u64) -> Result<(), AppendError> {
-        self.world.raft().cut(self.node, self.life, upto)
+    async fn compact(&self, upto: u64) -> Result<(), AppendError> {
+        self.world.raft().cut(self.node, self.run, upto)
     }
 
-    fn mark(&self, watermark: Watermark) -> Result<(), LogError> {
-        self.world.raft().set_mark(self.node, self.life, watermark);
+    fn store_watermark(&self, watermark: Watermark) -> Result<(), LogError> {
+        self.world.raft().set_watermark(self.node, self.run, watermark);
         Ok(())
     }
 
-    fn last_mark(&self) -> Option<Watermark> {
-        self.mark_at_open
+    fn watermark_at_open(&self) -> Option<Watermark> {
+        self.watermark_at_open
     }
 
     async fn newest(&self) -> Result<u64, AppendError> {
-        self.ask(Question::Newest).await
+        self.request(LogRequest::Newest).await
     }
 
     fn health(&self) -> Health {
         self.world.raft().health(self.node)
     }
 
-    fn alone(&self) -> bool {
+    fn is_sole_replica(&self) -> bool {
         false
     }
 

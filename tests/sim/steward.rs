@@ -1,38 +1,38 @@
 //! Whoever runs the cluster: machines join it and leave it, and some die for good and are forgotten. And Raft's members follow what the
 //! state wants of them, one at a time, as the node that leads sees to.
 
-use crate::run::{Simulation, Standing};
+use crate::run::{Membership, Simulation};
 use crate::world::World;
-use blixard::engine::state::{By, Command, Conditions, ENTRY_FORMAT, NodeId, NodeRole, NodeVerb, State};
+use blixard::engine::state::{Command, Conditions, ENTRY_FORMAT, NodeId, NodeRole, NodeVerb, Principal, State};
 use std::collections::BTreeMap;
 
 /// The pause before what was not done is asked for again.
-const AGAIN_AFTER_MS: u64 = 3_000;
+const RETRY_DELAY_MS: u64 = 3_000;
 /// The longest time after which a node that was removed hears of it.
-const HEARS_WITHIN_MS: u64 = 3_000;
+const REMOVAL_DELAY_MAX_MS: u64 = 3_000;
 /// The time of a join that is not asked for any more.
 const NEVER: u64 = u64::MAX;
 
 /// See the module.
 #[derive(Default)]
-pub struct Steward {
+pub struct Operator {
     /// When which machine joins, and as what.
     joins: Vec<(u64, usize, NodeRole)>,
     leaves_at: Option<u64>,
     dies_at: Option<u64>,
     /// Died for good, and is to be forgotten.
     dead: Option<usize>,
-    asked_at: u64,
-    gone_at: BTreeMap<usize, u64>,
-    members_at: u64,
+    submitted_at: u64,
+    retire_at: BTreeMap<usize, u64>,
+    reconcile_at: u64,
 }
 
 pub fn id_of(index: usize) -> NodeId {
     NodeId(index as u64 + 1)
 }
 
-pub fn root() -> By {
-    By::User("root".to_owned())
+pub fn root() -> Principal {
+    Principal::User("root".to_owned())
 }
 
 fn verb(node: usize, verb: NodeVerb) -> Command {
@@ -40,25 +40,25 @@ fn verb(node: usize, verb: NodeVerb) -> Command {
 }
 
 /// Users may have taken the votes of all others before anybody knew that this one is dead: who is to vote now.
-fn instead_of(state: &State, dead: NodeId) -> Option<NodeId> {
+fn replacement_voter(state: &State, dead: NodeId) -> Option<NodeId> {
     let is_alone = state.voters().all(|node| node.id == dead);
     state.nodes().find(|node| is_alone && node.id != dead && node.role == NodeRole::Learner).map(|node| node.id)
 }
 
-impl Steward {
-    pub fn new(world: &World, begins: u64, lasts: u64) -> Steward {
+impl Operator {
+    pub fn new(world: &World, start_ms: u64, duration_ms: u64) -> Operator {
         let mut random = world.random();
-        let mut at = begins;
+        let mut at = start_ms;
         let mut joins = Vec::new();
         for index in world.formed..world.nodes {
-            at += random.between(3_000, lasts / 2);
+            at += random.between(3_000, duration_ms / 2);
             let roles = [NodeRole::Voter, NodeRole::Learner, NodeRole::Worker];
             joins.push((at, index, random.pick(&roles).copied().unwrap_or_default()));
         }
-        let some_time = |random: &mut crate::random::Random| begins + random.between(5_000, lasts);
+        let some_time = |random: &mut crate::random::Random| start_ms + random.between(5_000, duration_ms);
         let leaves_at = random.percent(40).then(|| some_time(&mut random));
         let dies_at = random.percent(40).then(|| some_time(&mut random));
-        Steward { joins, leaves_at, dies_at, ..Steward::default() }
+        Operator { joins, leaves_at, dies_at, ..Operator::default() }
     }
 
     /// Nobody joins or leaves any more; what is dead is still to be forgotten.
@@ -71,18 +71,18 @@ impl Steward {
 
     /// Is everything done?
     pub fn is_done(&self) -> bool {
-        self.joins.iter().all(|(at, ..)| *at == NEVER) && self.dead.is_none() && self.gone_at.is_empty()
+        self.joins.iter().all(|(at, ..)| *at == NEVER) && self.dead.is_none() && self.retire_at.is_empty()
     }
 
     pub fn step(&mut self, simulation: &mut Simulation) {
         let now = simulation.world.now();
-        self.look_for_gone(simulation);
-        if now >= self.members_at {
-            self.members_at = now + 500;
+        self.retire_removed(simulation);
+        if now >= self.reconcile_at {
+            self.reconcile_at = now + 500;
             let world = simulation.world.clone();
-            let told = world.raft().follow_state(&world);
-            if let Some(command) = told {
-                simulation.ask_for(By::Agent, vec![command]);
+            let step = world.raft().reconcile_membership(&world);
+            if let Some(command) = step {
+                simulation.submit_detached(Principal::Agent, vec![command]);
             }
         }
         if self.leaves_at.is_some_and(|at| at <= now) {
@@ -91,43 +91,46 @@ impl Steward {
         }
         if self.dies_at.is_some_and(|at| at <= now) {
             self.dies_at = None;
-            self.die(simulation);
+            self.kill_host(simulation);
         }
-        if now < self.asked_at + AGAIN_AFTER_MS {
+        if now < self.submitted_at + RETRY_DELAY_MS {
             return;
         }
-        self.asked_at = now;
+        self.submitted_at = now;
         if let Some(dead) = self.dead {
-            let other = instead_of(&simulation.world.reference().state, id_of(dead));
+            let other = replacement_voter(&simulation.world.reference().state, id_of(dead));
             if let Some(other) = other {
                 let conditions = Conditions::default();
-                simulation.ask_for(root(), vec![Command::Node { node: other, verb: NodeVerb::Promote, conditions }]);
+                simulation
+                    .submit_detached(root(), vec![Command::Node { node: other, verb: NodeVerb::Promote, conditions }]);
             }
-            simulation.ask_for(root(), vec![verb(dead, NodeVerb::Forget)]);
+            simulation.submit_detached(root(), vec![verb(dead, NodeVerb::Forget)]);
         }
         self.join(simulation);
     }
 
     /// Those that are no members any more end when they hear of it.
-    fn look_for_gone(&mut self, simulation: &mut Simulation) {
+    fn retire_removed(&mut self, simulation: &mut Simulation) {
         let world = simulation.world.clone();
         let now = world.now();
         for index in 0..world.nodes {
-            if simulation.standing[index] != Standing::In || world.reference().state.node(id_of(index)).is_some() {
+            if simulation.membership[index] != Membership::Joined
+                || world.reference().state.node(id_of(index)).is_some()
+            {
                 continue;
             }
             if world.raft().members[index].votes {
                 world.violation(format!("node {} is no member any more, and has a vote", index + 1));
             }
-            let at = *self.gone_at.entry(index).or_insert_with(|| now + world.random().below(HEARS_WITHIN_MS));
+            let at = *self.retire_at.entry(index).or_insert_with(|| now + world.random().below(REMOVAL_DELAY_MAX_MS));
             if now < at {
                 continue;
             }
-            self.gone_at.remove(&index);
+            self.retire_at.remove(&index);
             self.dead = self.dead.filter(|dead| *dead != index);
-            world.note(format_args!("node {} is no member any more", index + 1));
-            let stands_still = world.machines().stands_still(index);
-            let left = world.machines().running().into_iter().find(|(host, ..)| *host == index && !stands_still);
+            world.trace(format_args!("node {} is no member any more", index + 1));
+            let is_frozen = world.vms().is_frozen(index);
+            let left = world.vms().running().into_iter().find(|(host, ..)| *host == index && !is_frozen);
             if let Some((_, vm, generation)) = left {
                 world
                     .violation(format!("generation {generation} of vm {vm} runs on node {}, which is gone", index + 1));
@@ -138,31 +141,31 @@ impl Steward {
 
     fn leave(&mut self, simulation: &mut Simulation) {
         let world = simulation.world.clone();
-        let here: Vec<usize> = simulation.members();
-        if here.len() < 3 {
+        let members: Vec<usize> = simulation.members();
+        if members.len() < 3 {
             return;
         }
-        let Some(leaves) = world.random().pick(&here).copied() else { return };
-        world.fault(format_args!("node {} is to leave", leaves + 1));
-        simulation.ask_for(root(), vec![verb(leaves, NodeVerb::Leave)]);
+        let Some(leaving) = world.random().pick(&members).copied() else { return };
+        world.fault(format_args!("node {} is to leave", leaving + 1));
+        simulation.submit_detached(root(), vec![verb(leaving, NodeVerb::Leave)]);
     }
 
     /// A host dies for good: of voters one that the others can do without, whoever else is away.
-    fn die(&mut self, simulation: &mut Simulation) {
+    fn kill_host(&mut self, simulation: &mut Simulation) {
         let world = simulation.world.clone();
-        let here: Vec<usize> = simulation.members();
-        let Some(dies) = world.random().pick(&here).copied() else { return };
+        let members: Vec<usize> = simulation.members();
+        let Some(victim) = world.random().pick(&members).copied() else { return };
         let is_needed = {
             let raft = world.raft();
-            raft.members[dies].votes && (raft.voters() < 4 || !raft.can_spare(dies))
+            raft.members[victim].votes && (raft.voters() < 4 || !raft.can_spare(victim))
         };
-        if here.len() < 3 || is_needed {
+        if members.len() < 3 || is_needed {
             return;
         }
-        world.fault(format_args!("the host of node {} dies for good", dies + 1));
-        simulation.power_fails(dies, u64::MAX / 4);
-        world.raft().members[dies].doomed = true;
-        self.dead = Some(dies);
+        world.fault(format_args!("the host of node {} dies for good", victim + 1));
+        simulation.cut_power(victim, u64::MAX / 4);
+        world.raft().members[victim].doomed = true;
+        self.dead = Some(victim);
     }
 
     fn join(&mut self, simulation: &mut Simulation) {
@@ -178,7 +181,8 @@ impl Steward {
         }
         let name = {
             // The machine that has left comes back with a fresh disk, or another one takes its place.
-            let gone: Vec<usize> = (0..index).filter(|other| simulation.standing[*other] == Standing::Gone).collect();
+            let gone: Vec<usize> =
+                (0..index).filter(|other| simulation.membership[*other] == Membership::Left).collect();
             let names: Vec<String> = gone.into_iter().map(|other| world.name_of(other)).collect();
             let free = names.into_iter().find(|name| world.reference().state.node_named(name).is_none());
             free.unwrap_or_else(|| format!("n{}", index + 1))
@@ -194,7 +198,7 @@ impl Steward {
             entry_format: ENTRY_FORMAT,
             release: "simulated".to_owned(),
         };
-        world.note(format_args!("node {} is to join as a {role}", index + 1));
-        simulation.ask_in_turn(vec![(root(), vec![invite]), (By::Agent, vec![join])]);
+        world.trace(format_args!("node {} is to join as a {role}", index + 1));
+        simulation.submit_in_order(vec![(root(), vec![invite]), (Principal::Agent, vec![join])]);
     }
 }

@@ -1,7 +1,7 @@
 //! Clients that submit jobs, give them to read, tell them what to do, and look at what becomes of them.
 
-use crate::attempts::{Does, TOKEN};
-use crate::history::Told;
+use crate::attempts::{JobBehaviour, TOKEN};
+use crate::history::ClientOutcome;
 use crate::queues;
 use crate::random::Random;
 use crate::tree::Client;
@@ -17,7 +17,7 @@ const JOBS_MAX: usize = 24;
 const RECENT: usize = 20;
 
 /// One client.
-pub struct Submitter {
+pub struct JobClient {
     pub world: Arc<World>,
     pub node: usize,
     pub tree: Client,
@@ -26,8 +26,8 @@ pub struct Submitter {
 }
 
 /// What a job does, and the words for that.
-fn command(random: &mut Random) -> (String, Does) {
-    let ends = |after_ms, code, prints: &str| Does::Ends { after_ms, code, prints: prints.to_owned() };
+fn command(random: &mut Random) -> (String, JobBehaviour) {
+    let ends = |after_ms, code, prints: &str| JobBehaviour::Exit { after_ms, code, output: prints.to_owned() };
     match random.below(22) {
         0..3 => ("cmd=true".to_owned(), ends(0, 0, "")),
         3 => ("cmd=false".to_owned(), ends(0, 1, "")),
@@ -53,12 +53,12 @@ fn command(random: &mut Random) -> (String, Does) {
             let ms = random.between(1_000, 25_000);
             (format!("cmd='sleep 1h' deadline={ms}ms"), ends(3_600_000, 0, ""))
         }
-        _ => ("cmd=cat in=open".to_owned(), Does::Copies),
+        _ => ("cmd=cat in=open".to_owned(), JobBehaviour::Copy),
     }
 }
 
 /// Wishes about one job, each with a space before it. `others`: jobs that it may wait for.
-fn wishes(random: &mut Random, nodes: &[String], others: &[u64], has_no_deadline: bool) -> String {
+fn random_attrs(random: &mut Random, nodes: &[String], others: &[u64], has_no_deadline: bool) -> String {
     let mut text = String::new();
     let mut add = |word: String| text = format!("{text} {word}");
     if random.percent(20) {
@@ -77,7 +77,7 @@ fn wishes(random: &mut Random, nodes: &[String], others: &[u64], has_no_deadline
         add("on-lost=fail".to_owned());
     }
     if random.percent(50) {
-        add(format!("queue={}", queues::any(random)));
+        add(format!("queue={}", queues::random_queue(random)));
     }
     if random.percent(35) && !others.is_empty() {
         let after: Vec<String> =
@@ -102,9 +102,9 @@ fn wishes(random: &mut Random, nodes: &[String], others: &[u64], has_no_deadline
     text
 }
 
-impl Submitter {
+impl JobClient {
     /// Until its node ends.
-    pub async fn work(mut self) {
+    pub async fn run(mut self) {
         loop {
             let pause = self.world.random().between(100, 800 * self.world.nodes as u64);
             tokio::time::sleep(Duration::from_millis(pause)).await;
@@ -113,10 +113,10 @@ impl Submitter {
             }
             let choice = self.world.random().below(100);
             match choice {
-                0..3 => self.crowd().await,
+                0..3 => self.overload_node().await,
                 3..50 => self.new_job().await,
-                50..75 => self.tell().await,
-                75..90 => self.look().await,
+                50..75 => self.send_verb().await,
+                75..90 => self.check_status().await,
                 _ => self.wait(),
             }
         }
@@ -132,59 +132,62 @@ impl Submitter {
         if open >= JOBS_MAX {
             return;
         }
-        let token = self.world.history().token();
+        let token = self.world.history().next_token();
         let others = self.recent();
         let nodes: Vec<String> = (0..self.world.nodes).map(|index| self.world.name_of(index)).collect();
-        let (text, does, keyed, twice) = {
+        let (text, behavior, keyed, twice) = {
             let mut random = self.world.random();
-            let (command, does) = command(&mut random);
-            let none = if does != Does::Copies && random.percent(70) { " in=none" } else { "" };
+            let (command, behavior) = command(&mut random);
+            let none = if behavior != JobBehaviour::Copy && random.percent(70) { " in=none" } else { "" };
             let keyed = random.percent(40);
             let key = if keyed { format!(" id=k{token}") } else { String::new() };
-            let wishes = wishes(&mut random, &nodes, &others, !command.contains("deadline="));
-            (format!("{command}{none} env={TOKEN}={token}{wishes}{key}"), does, keyed, keyed && random.percent(40))
+            let attrs = random_attrs(&mut random, &nodes, &others, !command.contains("deadline="));
+            (format!("{command}{none} env={TOKEN}={token}{attrs}{key}"), behavior, keyed, keyed && random.percent(40))
         };
-        self.world.attempts().mean(token, does.clone());
+        self.world.attempts().set_behaviour(token, behavior.clone());
         self.world.history().submit(token, format!("jobs/new {text}"), keyed);
-        let tree = queues::somebody(&self.world, &self.tree);
-        let answer = tree.ask("jobs/new", &text).await;
-        self.world.history().told(token, Told::by(&answer.as_ref().map(drop).map_err(Clone::clone), Told::Done));
+        let tree = queues::random_user(&self.world, &self.tree);
+        let response = tree.request("jobs/new", &text).await;
+        self.world.history().record_outcome(
+            token,
+            ClientOutcome::from_response(&response.as_ref().map(drop).map_err(Clone::clone), ClientOutcome::Done),
+        );
         if twice {
-            let again = tree.ask("jobs/new", &text).await;
-            if let (Ok(first), Ok(again)) = (&answer, &again)
+            let again = tree.request("jobs/new", &text).await;
+            if let (Ok(first), Ok(again)) = (&response, &again)
                 && first != again
             {
                 self.world.violation(format!("'{text}' gave job {first} and then job {again}"));
             }
         }
-        if let (Ok(id), Does::Copies) = (&answer, &does)
+        if let (Ok(id), JobBehaviour::Copy) = (&response, &behavior)
             && let Ok(id) = id.trim().parse()
         {
-            self.give(id, token).await;
+            self.write_input(id, token).await;
         }
     }
 
     /// More jobs of the same wishes than a node has room for at a time, whose priorities say in which order they go.
-    async fn crowd(&mut self) {
+    async fn overload_node(&mut self) {
         let node = self.world.name_of(self.world.random().index(self.world.nodes));
         for _ in 0..5 {
             let priority = self.world.random().below(10);
-            let wishes = format!("node={node} cpus=4 memory=64M disk=1M priority={priority} keep=5s");
-            sleeps(&self.world, &self.tree, 3_000, &wishes).await;
+            let attrs = format!("node={node} cpus=4 memory=64M disk=1M priority={priority} keep=5s");
+            submit_sleep(&self.world, &self.tree, 3_000, &attrs).await;
         }
     }
 
     /// Several writes, with pauses; the close is the end, if it is heard.
-    async fn give(&self, job: u64, token: u64) {
-        let pieces = self.world.random().below(5);
+    async fn write_input(&self, job: u64, token: u64) {
+        let chunks = self.world.random().below(5);
         let Ok(input) = self.tree.open_for_writing(&format!("jobs/{job}/in")) else { return };
-        for nth in 0..pieces {
+        for index in 0..chunks {
             let pause = self.world.random().below(1_500);
             tokio::time::sleep(Duration::from_millis(pause)).await;
-            let piece = format!("{token}.{nth};");
-            let at = self.world.pieces().begin(job, piece.clone());
-            let answer = input.write(&piece).await;
-            self.world.pieces().told(job, at, Told::by(&answer, Told::Done));
+            let chunk = format!("{token}.{index};");
+            let at = self.world.inputs().record_write(job, chunk.clone());
+            let response = input.write(&chunk).await;
+            self.world.inputs().record_outcome(job, at, ClientOutcome::from_response(&response, ClientOutcome::Done));
         }
         let pause = self.world.random().below(1_500);
         tokio::time::sleep(Duration::from_millis(pause)).await;
@@ -194,29 +197,29 @@ impl Submitter {
         }
     }
 
-    async fn tell(&mut self) {
+    async fn send_verb(&mut self) {
         let recent = self.recent();
         let active: Vec<u64> = {
             let reference = self.world.reference();
-            reference.state.jobs().filter(|job| job.active()).map(|job| job.id.0).collect()
+            reference.state.jobs().filter(|job| job.is_active()).map(|job| job.id.0).collect()
         };
         let (job, verb) = {
             let mut random = self.world.random();
             let verbs = ["cancel", "cancel", "retry", "retry", "delete", "go"];
             let verb = random.pick(&verbs).copied().unwrap_or_default();
             // What runs nowhere is cancelled soon enough.
-            let among = if verb == "cancel" && random.percent(70) { &active } else { &recent };
-            let Some(job) = random.pick(among).copied() else { return };
+            let candidates = if verb == "cancel" && random.percent(70) { &active } else { &recent };
+            let Some(job) = random.pick(candidates).copied() else { return };
             (job, verb)
         };
-        let token = self.world.history().token();
+        let token = self.world.history().next_token();
         self.world.history().submit(token, format!("jobs/{job} {verb}"), true);
-        let answer = self.tree.write(&format!("jobs/{job}/ctl"), &format!("{verb} id=k{token}")).await;
-        self.world.history().told(token, Told::by(&answer, Told::Unchanged));
+        let response = self.tree.write(&format!("jobs/{job}/ctl"), &format!("{verb} id=k{token}")).await;
+        self.world.history().record_outcome(token, ClientOutcome::from_response(&response, ClientOutcome::Unchanged));
     }
 
     /// What one tree shows of a job never goes back, and an end that is shown is one that there was.
-    async fn look(&mut self) {
+    async fn check_status(&mut self) {
         let recent = self.recent();
         let Some(job) = self.world.random().pick(&recent).copied() else { return };
         let Ok(status) = self.tree.read(&format!("jobs/{job}/status")).await else { return };
@@ -247,14 +250,14 @@ impl Submitter {
 }
 
 /// A job is submitted that does nothing for some time.
-pub async fn sleeps(world: &World, tree: &Client, most_ms: u64, wishes: &str) {
-    let token = world.history().token();
-    let ms = world.random().between(500, most_ms);
-    let text = format!("cmd='sleep {ms}ms' in=none env={TOKEN}={token} {wishes}");
-    world.attempts().mean(token, Does::Ends { after_ms: ms, code: 0, prints: String::new() });
+pub async fn submit_sleep(world: &World, tree: &Client, max_ms: u64, attrs: &str) {
+    let token = world.history().next_token();
+    let ms = world.random().between(500, max_ms);
+    let text = format!("cmd='sleep {ms}ms' in=none env={TOKEN}={token} {attrs}");
+    world.attempts().set_behaviour(token, JobBehaviour::Exit { after_ms: ms, code: 0, output: String::new() });
     world.history().submit(token, format!("jobs/new {text}"), false);
-    let answer = tree.ask("jobs/new", &text).await.map(drop);
-    world.history().told(token, Told::by(&answer, Told::Done));
+    let response = tree.request("jobs/new", &text).await.map(drop);
+    world.history().record_outcome(token, ClientOutcome::from_response(&response, ClientOutcome::Done));
 }
 
 /// A state that a tree shows: if it is an end, it is one that the job came to.
@@ -265,46 +268,46 @@ fn check_shown(world: &World, job: u64, word: &str) {
 }
 
 fn check_ended(world: &World, job: u64, word: &str) {
-    let known = world.reference().jobs.known(job).map(|known| (known.gone, known.ends.clone()));
+    let known = world.reference().jobs.record(job).map(|known| (known.removed, known.ends.clone()));
     let Some((gone, ends)) = known else {
         world.violation(format!("job {job} is shown, and there never was one"));
         return;
     };
-    let was_so = ends.iter().any(|(_, _, state)| state.to_string() == word) || (gone && word == "deleted");
-    if !was_so {
+    let was_reached = ends.iter().any(|(_, _, state)| state.to_string() == word) || (gone && word == "deleted");
+    if !was_reached {
         world.violation(format!("job {job} is shown to be {word}, and came to {ends:?}"));
     }
 }
 
 /// What was written for jobs to read, piece by piece.
 #[derive(Default)]
-pub struct Pieces(BTreeMap<u64, Vec<(String, Told)>>);
+pub struct InputHistory(BTreeMap<u64, Vec<(String, ClientOutcome)>>);
 
-impl Pieces {
-    fn begin(&mut self, job: u64, piece: String) -> usize {
-        let pieces = self.0.entry(job).or_default();
-        pieces.push((piece, Told::Unknown));
-        pieces.len() - 1
+impl InputHistory {
+    fn record_write(&mut self, job: u64, chunk: String) -> usize {
+        let chunks = self.0.entry(job).or_default();
+        chunks.push((chunk, ClientOutcome::Unknown));
+        chunks.len() - 1
     }
 
-    fn told(&mut self, job: u64, at: usize, told: Told) {
-        if let Some(piece) = self.0.get_mut(&job).and_then(|pieces| pieces.get_mut(at)) {
-            piece.1 = told;
+    fn record_outcome(&mut self, job: u64, at: usize, outcome: ClientOutcome) {
+        if let Some(chunk) = self.0.get_mut(&job).and_then(|chunks| chunks.get_mut(at)) {
+            chunk.1 = outcome;
         }
     }
 
     /// What a job was given is what was acknowledged, in order; what nobody was told of may be there, once.
-    pub fn check(&self, job: u64, given: &[u8]) -> Option<String> {
+    pub fn check(&self, job: u64, input: &[u8]) -> Option<String> {
         let written = self.0.get(&job).map(Vec::as_slice).unwrap_or_default();
-        let text = String::from_utf8_lossy(given);
+        let text = String::from_utf8_lossy(input);
         let mut got: Vec<&str> = text.split_inclusive(';').collect();
-        for (piece, _) in written.iter().filter(|(_, told)| *told == Told::Unknown) {
-            if let Some(at) = got.iter().position(|other| other == piece) {
+        for (chunk, _) in written.iter().filter(|(_, outcome)| *outcome == ClientOutcome::Unknown) {
+            if let Some(at) = got.iter().position(|other| other == chunk) {
                 got.remove(at);
             }
         }
         let acknowledged: Vec<&str> =
-            written.iter().filter(|(_, told)| *told == Told::Done).map(|(piece, _)| &**piece).collect();
+            written.iter().filter(|(_, outcome)| *outcome == ClientOutcome::Done).map(|(chunk, _)| &**chunk).collect();
         (got != acknowledged).then(|| format!("job {job} was given '{text}' to read, of {written:?}"))
     }
 }

@@ -1,8 +1,8 @@
 //! What the log says of schedules, entry by entry: which jobs each makes, by an account of its own of when it is due.
 
-use crate::joblog::JobLog;
-use crate::queuelog::QueueLog;
-use blixard::engine::state::{Command, Entry, Job, JobAsk, JobId, JobVerb, Reply, State};
+use crate::joblog::JobOracle;
+use crate::queuelog::QueueOracle;
+use blixard::engine::state::{Command, Entry, Job, JobId, JobRequest, JobVerb, Reply, State};
 use std::collections::BTreeMap;
 
 /// As the documentation has it: what is noticed no later than this is not missed.
@@ -10,11 +10,11 @@ const LATE_MS: u64 = 60_000;
 /// When nothing is wrong, what is due is made within this time.
 const SOON_MS: u64 = 5_000;
 /// A schedule that has found its queue full looks again after this time.
-const FULL_AGAIN_MS: u64 = 30_000;
+const QUEUE_FULL_RETRY_MS: u64 = 30_000;
 
 /// When a schedule is due, and how far it was carried out.
 #[derive(Debug, Clone)]
-struct Timetable {
+struct ScheduleRecord {
     /// A time at which it is due, before which it is not, and the pause between two of them, in milliseconds.
     first_ms: u64,
     every_ms: u64,
@@ -24,20 +24,20 @@ struct Timetable {
     done_ms: u64,
     last: Option<JobId>,
     /// It has found its queue full, and rests until then.
-    rests_until_ms: u64,
+    backoff_until_ms: u64,
 }
 
 /// The value of a key among words as they were said.
-fn said<'a>(times: &'a str, key: &str) -> Option<&'a str> {
+fn attr_value<'a>(times: &'a str, key: &str) -> Option<&'a str> {
     let (_, rest) = times.split_once(&format!("{key}="))?;
     let end = ["at=", "every=", "missed=", "overlap="].iter().filter_map(|next| rest.find(&format!(" {next}"))).min();
     rest.get(..end.unwrap_or(rest.len()))
 }
 
-impl Timetable {
+impl ScheduleRecord {
     /// What clients here ask for: so many seconds, or a cron expression for each so many minutes of an hour, in a zone whose hours begin with ours.
-    fn of(ask: &JobAsk, now_ms: u64) -> Option<Timetable> {
-        let every = said(&ask.times, "every")?;
+    fn parse(ask: &JobRequest, now_ms: u64) -> Option<ScheduleRecord> {
+        let every = attr_value(&ask.times, "every")?;
         let (first_ms, every_ms) = match every.strip_suffix('s').and_then(|seconds| seconds.parse::<u64>().ok()) {
             Some(seconds) => {
                 // From when it was said on, which only the node knows that was told.
@@ -49,9 +49,17 @@ impl Timetable {
                 (0, 60_000 * minutes)
             }
         };
-        let missed = said(&ask.times, "missed").unwrap_or("once").to_owned();
-        let may_overlap = said(&ask.times, "overlap") == Some("yes");
-        Some(Timetable { first_ms, every_ms, missed, may_overlap, done_ms: now_ms, last: None, rests_until_ms: 0 })
+        let missed = attr_value(&ask.times, "missed").unwrap_or("once").to_owned();
+        let may_overlap = attr_value(&ask.times, "overlap") == Some("yes");
+        Some(ScheduleRecord {
+            first_ms,
+            every_ms,
+            missed,
+            may_overlap,
+            done_ms: now_ms,
+            last: None,
+            backoff_until_ms: 0,
+        })
     }
 
     /// How many of its times there are until then.
@@ -65,7 +73,7 @@ impl Timetable {
     }
 
     /// How many jobs are to be made of what was due until then. `is_held`: the last one is not over, and none may begin beside it.
-    fn wanted(&self, until_ms: u64, is_held: bool) -> u64 {
+    fn expected_runs(&self, until_ms: u64, is_held: bool) -> u64 {
         let due = self.due(self.done_ms, until_ms);
         match &*self.missed {
             "all" => due,
@@ -78,107 +86,116 @@ impl Timetable {
 
 /// See the module.
 #[derive(Default)]
-pub struct Timetables {
-    all: BTreeMap<JobId, Timetable>,
+pub struct ScheduleOracle {
+    all: BTreeMap<JobId, ScheduleRecord>,
     /// Jobs that schedules have made.
-    pub made: u64,
+    pub created: u64,
 }
 
 fn is_open(state: &State, job: JobId) -> bool {
     state.job(job).is_some_and(|job| !job.state.is_final())
 }
 
-impl Timetables {
+impl ScheduleOracle {
     /// An entry has led from one state to the next: what is wrong with what it has made of schedules. `replies`: None, it was refused.
-    pub fn look(
+    pub fn check_entry(
         &mut self,
         (before, after): (&State, &State),
         entry: &Entry,
         replies: Option<&[Reply]>,
-        jobs: &JobLog,
-        queues: &QueueLog,
+        jobs: &JobOracle,
+        queues: &QueueOracle,
     ) -> Vec<String> {
-        let mut wrong = Vec::new();
-        let mut made: BTreeMap<JobId, Vec<&Job>> = BTreeMap::new();
+        let mut violations = Vec::new();
+        let mut created: BTreeMap<JobId, Vec<&Job>> = BTreeMap::new();
         for job in after.jobs_changed_since(before).filter(|(old, _)| old.is_none()).filter_map(|(_, new)| new) {
-            if let Some(of) = job.run_of {
-                made.entry(of).or_default().push(job);
+            if let Some(parent) = job.run_of {
+                created.entry(parent).or_default().push(job);
             }
         }
-        self.made += made.values().map(Vec::len).sum::<usize>() as u64;
+        self.created += created.values().map(Vec::len).sum::<usize>() as u64;
         for (command, reply) in entry.commands.iter().zip(replies.unwrap_or_default()) {
             match (command, reply) {
-                (Command::JobNew { ask, .. }, Reply::Created(id)) if !self.all.contains_key(&JobId(*id)) => {
-                    self.all.extend(Timetable::of(ask, after.now().millis()).map(|table| (JobId(*id), table)));
+                (Command::JobNew { request, .. }, Reply::Created(id)) if !self.all.contains_key(&JobId(*id)) => {
+                    self.all.extend(
+                        ScheduleRecord::parse(request, after.now().millis()).map(|record| (JobId(*id), record)),
+                    );
                 }
                 // What was due while it was cancelled is not made up for.
                 (Command::Job { job, verb: JobVerb::Retry, .. }, Reply::Done) => {
-                    self.all.get_mut(job).into_iter().for_each(|table| table.done_ms = after.now().millis());
+                    self.all.get_mut(job).into_iter().for_each(|record| record.done_ms = after.now().millis());
                 }
                 (Command::JobRuns { job, done_ms, .. }, Reply::Done) => {
-                    let made = made.remove(job).unwrap_or_default();
-                    wrong.extend(self.carried_out((before, after), (*job, *done_ms), &made, jobs, queues));
+                    let created = created.remove(job).unwrap_or_default();
+                    violations.extend(self.check_runs((before, after), (*job, *done_ms), &created, jobs, queues));
                 }
                 _ => {}
             }
         }
-        wrong.extend(made.keys().map(|of| format!("jobs are made of the schedule of job {of}, and it was not time")));
-        wrong
+        violations.extend(
+            created.keys().map(|parent| format!("jobs are made of the schedule of job {parent}, and it was not time")),
+        );
+        violations
     }
 
     /// What was due of a schedule until then is said to be made or left out.
-    fn carried_out(
+    fn check_runs(
         &mut self,
         (before, after): (&State, &State),
-        (of, until_ms): (JobId, u64),
-        made: &[&Job],
-        jobs: &JobLog,
-        queues: &QueueLog,
+        (parent, until_ms): (JobId, u64),
+        created: &[&Job],
+        jobs: &JobOracle,
+        queues: &QueueOracle,
     ) -> Option<String> {
-        let Some(table) = self.all.get_mut(&of) else { return Some(format!("job {of} has no schedule")) };
+        let Some(record) = self.all.get_mut(&parent) else { return Some(format!("job {parent} has no schedule")) };
         let now = after.now().millis();
-        let was = table.clone();
-        table.done_ms = until_ms;
-        table.last = made.last().map(|job| job.id).or(table.last);
-        if !is_open(before, of) || until_ms < was.done_ms || until_ms > now {
-            return Some(format!("the schedule of job {of} is carried out until {until_ms}, at {now}: {was:?}"));
+        let previous = record.clone();
+        record.done_ms = until_ms;
+        record.last = created.last().map(|job| job.id).or(record.last);
+        if !is_open(before, parent) || until_ms < previous.done_ms || until_ms > now {
+            return Some(format!(
+                "the schedule of job {parent} is carried out until {until_ms}, at {now}: {previous:?}"
+            ));
         }
         // One that a user has begun anew may run beside others.
-        let again = |job: JobId| jobs.known(job.0).is_some_and(|known| known.retried > 0);
-        let is_held = !was.may_overlap && was.last.is_some_and(|last| is_open(before, last) && !again(last));
-        let (count, wanted) = (made.len() as u64, was.wanted(until_ms, is_held));
-        let queue = made.first().map(|job| &job.spec).or_else(|| after.job(of).map(|job| &job.spec));
+        let was_retried = |job: JobId| jobs.record(job.0).is_some_and(|known| known.retried > 0);
+        let is_held =
+            !previous.may_overlap && previous.last.is_some_and(|last| is_open(before, last) && !was_retried(last));
+        let (count, expected) = (created.len() as u64, previous.expected_runs(until_ms, is_held));
+        let queue = created.first().map(|job| &job.spec).or_else(|| after.job(parent).map(|job| &job.spec));
         let is_full = queue.is_some_and(|spec| {
             let is_new = |job: &Job| job.run_of.is_some() && before.job(job.id).is_none();
             let new = after.jobs().filter(|job| job.spec.queue == spec.queue && is_new(job)).count() as u64;
-            new >= queues.room(before, &spec.queue)
+            new >= queues.free_slots(before, &spec.queue)
         });
-        if is_full && made.is_empty() && wanted > 0 {
+        if is_full && created.is_empty() && expected > 0 {
             // It stays due until there is room.
-            (table.done_ms, table.rests_until_ms) = (was.done_ms, now + FULL_AGAIN_MS);
+            (record.done_ms, record.backoff_until_ms) = (previous.done_ms, now + QUEUE_FULL_RETRY_MS);
         }
-        let may_be_less = is_full || was.last.is_some_and(again);
-        if count > wanted || (count < wanted && !may_be_less) {
+        let may_be_less = is_full || previous.last.is_some_and(was_retried);
+        if count > expected || (count < expected && !may_be_less) {
             return Some(format!(
-                "the schedule of job {of} makes {count} jobs until {until_ms}, and should {wanted}: {was:?}"
+                "the schedule of job {parent} makes {count} jobs until {until_ms}, and should {expected}: {previous:?}"
             ));
         }
-        let runs = after.jobs().filter(|job| job.run_of == Some(of) && !job.state.is_final() && !again(job.id));
-        let together = if made.is_empty() || was.may_overlap { 0 } else { runs.count() };
-        (together > 1).then(|| format!("{together} jobs of the schedule of job {of} are there at once: {was:?}"))
+        let runs =
+            after.jobs().filter(|job| job.run_of == Some(parent) && !job.state.is_final() && !was_retried(job.id));
+        let concurrent = if created.is_empty() || previous.may_overlap { 0 } else { runs.count() };
+        (concurrent > 1)
+            .then(|| format!("{concurrent} jobs of the schedule of job {parent} are there at once: {previous:?}"))
     }
 
     /// Has it found its queue full, and is it not yet time to look again?
-    pub fn rests(&self, state: &State, of: JobId) -> bool {
-        self.all.get(&of).is_some_and(|table| table.rests_until_ms > state.now().millis())
+    pub fn is_backing_off(&self, state: &State, parent: JobId) -> bool {
+        self.all.get(&parent).is_some_and(|record| record.backoff_until_ms > state.now().millis())
     }
 
     /// Was all made that is due, or does the last one hold the next one back?
-    pub fn is_up_to_date(&self, state: &State, of: JobId) -> bool {
+    pub fn is_up_to_date(&self, state: &State, parent: JobId) -> bool {
         let soon = state.now().millis().saturating_sub(SOON_MS);
-        self.all.get(&of).is_none_or(|table| {
-            let is_held = !table.may_overlap && table.last.is_some_and(|last| is_open(state, last));
-            is_held || table.due(table.done_ms, soon) == 0
+        self.all.get(&parent).is_none_or(|record| {
+            let is_held = !record.may_overlap && record.last.is_some_and(|last| is_open(state, last));
+            is_held || record.due(record.done_ms, soon) == 0
         })
     }
 }

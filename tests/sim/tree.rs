@@ -1,7 +1,7 @@
 //! The tree as a client uses it: by paths.
 
 use blixard::fs::Server;
-use blixard::fs::core::tree::{Answer, Caller, Credential, Handle, Kind, OpenMode, Place, Tree};
+use blixard::fs::core::tree::{Caller, Completion, Credential, FileKind, Handle, OpenMode, QidPath, Tree};
 use blixard::text::Refusal;
 use bytes::Bytes;
 use std::sync::Arc;
@@ -13,41 +13,41 @@ pub const ANN: u32 = 1_000;
 #[derive(Clone)]
 pub struct Client {
     server: Server,
-    who: Caller,
+    caller: Caller,
 }
 
-async fn wait<T>(answer: Answer<T>) -> Result<T, Refusal> {
+async fn wait<T>(answer: Completion<T>) -> Result<T, Refusal> {
     match answer {
-        Answer::Now(answer) => answer,
-        Answer::Later(waiting) => waiting.await,
+        Completion::Now(answer) => answer,
+        Completion::Later(waiting) => waiting.await,
     }
 }
 
 impl Client {
     /// Root.
     pub fn new(server: Server) -> Client {
-        let who = server.caller(&Credential::Uid(0), "the simulator", "direct");
-        Client { server, who }
+        let caller = server.caller(&Credential::Uid(0), "the simulator", "direct");
+        Client { server, caller }
     }
 
     /// The same tree, as this user has it now.
-    pub fn of(&self, uid: u32) -> Client {
-        let who = self.server.caller(&Credential::Uid(uid), "the simulator", "direct");
-        Client { server: self.server.clone(), who }
+    pub fn as_user(&self, uid: u32) -> Client {
+        let caller = self.server.caller(&Credential::Uid(uid), "the simulator", "direct");
+        Client { server: self.server.clone(), caller }
     }
 
-    fn find(&self, path: &str) -> Result<Place, Refusal> {
-        path.split('/').filter(|name| !name.is_empty()).try_fold(Place::ROOT, |dir, name| {
-            let place = self.server.walk(&self.who, dir, name)?;
-            match self.server.identity(&self.who, place)?.kind {
-                Kind::Link => self.server.walk(&self.who, dir, &self.server.readlink(&self.who, place)?),
+    fn find(&self, path: &str) -> Result<QidPath, Refusal> {
+        path.split('/').filter(|name| !name.is_empty()).try_fold(QidPath::ROOT, |dir, name| {
+            let place = self.server.walk(&self.caller, dir, name)?;
+            match self.server.qid_info(&self.caller, place)?.kind {
+                FileKind::Link => self.server.walk(&self.caller, dir, &self.server.readlink(&self.caller, place)?),
                 _ => Ok(place),
             }
         })
     }
 
-    fn open(&self, path: &str, how: OpenMode) -> Result<Arc<dyn Handle>, Refusal> {
-        self.server.open(&self.who, self.find(path)?, how).map(|opened| opened.handle)
+    fn open(&self, path: &str, mode: OpenMode) -> Result<Arc<dyn Handle>, Refusal> {
+        self.server.open(&self.caller, self.find(path)?, mode).map(|opened| opened.handle)
     }
 
     /// `cat PATH`
@@ -62,12 +62,12 @@ impl Client {
     }
 
     /// `exec 3> PATH`
-    pub fn open_for_writing(&self, path: &str) -> Result<Writing, Refusal> {
-        self.open(path, OpenMode { write: true, ..OpenMode::default() }).map(Writing)
+    pub fn open_for_writing(&self, path: &str) -> Result<OpenFile, Refusal> {
+        self.open(path, OpenMode { write: true, ..OpenMode::default() }).map(OpenFile)
     }
 
     /// Writes, and reads the answer on the same open file.
-    pub async fn ask(&self, path: &str, text: &str) -> Result<String, Refusal> {
+    pub async fn request(&self, path: &str, text: &str) -> Result<String, Refusal> {
         let handle = self.open(path, OpenMode { read: true, write: true, ..OpenMode::default() })?;
         wait(handle.write(0, Bytes::copy_from_slice(text.as_bytes()))).await?;
         read_all(&*handle).await
@@ -82,9 +82,9 @@ impl Client {
 }
 
 /// A file that is open for writing; it is closed when this is dropped.
-pub struct Writing(Arc<dyn Handle>);
+pub struct OpenFile(Arc<dyn Handle>);
 
-impl Writing {
+impl OpenFile {
     /// `echo -n TEXT >&3`
     pub async fn write(&self, text: &str) -> Result<(), Refusal> {
         wait(self.0.write(0, Bytes::copy_from_slice(text.as_bytes()))).await.map(drop)
@@ -94,10 +94,10 @@ impl Writing {
 async fn read_all(handle: &dyn Handle) -> Result<String, Refusal> {
     let mut all = Vec::new();
     loop {
-        let piece = wait(handle.read(all.len() as u64, 8_192)).await?;
-        if piece.is_empty() {
+        let chunk = wait(handle.read(all.len() as u64, 8_192)).await?;
+        if chunk.is_empty() {
             return String::from_utf8(all).map_err(|_| Refusal::fault("a text is not UTF-8"));
         }
-        all.extend_from_slice(&piece);
+        all.extend_from_slice(&chunk);
     }
 }

@@ -6,23 +6,23 @@ use crate::random::Random;
 const LABELS: &[&str] = &["ssd", "rack:1", "gpu"];
 const GROUPS: &[&str] = &["web", "db"];
 
-fn of<'a>(all: &[&'a str], random: &mut Random) -> &'a str {
+fn pick<'a>(all: &[&'a str], random: &mut Random) -> &'a str {
     random.pick(all).copied().unwrap_or_default()
 }
 
 /// For a new machine; begins with a space if it is not empty.
-pub fn of_new(random: &mut Random, nodes: &[String]) -> String {
+pub fn for_new_vm(random: &mut Random, nodes: &[String]) -> String {
     let mut text = String::new();
     let mut add = |word: String| text = format!("{text} {word}");
     if random.percent(20) {
-        add(format!("labels={}", of(LABELS, random)));
+        add(format!("labels={}", pick(LABELS, random)));
     }
     if random.percent(5) {
         add(format!("node={}", random.pick(nodes).map(String::as_str).unwrap_or_default()));
     }
     match random.below(100) {
-        0..30 => add(format!("anti-affinity={}", of(GROUPS, random))),
-        30..45 => add(format!("affinity={}", of(GROUPS, random))),
+        0..30 => add(format!("anti-affinity={}", pick(GROUPS, random))),
+        30..45 => add(format!("affinity={}", pick(GROUPS, random))),
         _ => {}
     }
     if random.percent(25) {
@@ -36,21 +36,21 @@ pub fn of_new(random: &mut Random, nodes: &[String]) -> String {
 
 /// Memory of a machine: three of the largest fill a host.
 pub fn memory(random: &mut Random) -> &'static str {
-    of_static(&["256M", "512M", "512M", "640M"], random)
+    pick_static(&["256M", "512M", "512M", "640M"], random)
 }
 
-fn of_static(all: &[&'static str], random: &mut Random) -> &'static str {
+fn pick_static(all: &[&'static str], random: &mut Random) -> &'static str {
     random.pick(all).copied().unwrap_or_default()
 }
 
 /// `set` of a machine.
-pub fn of_machine(random: &mut Random) -> String {
+pub fn set_for_vm(random: &mut Random) -> String {
     match random.below(8) {
         0 => "set labels=".to_owned(),
-        1 => format!("set labels={}", of(LABELS, random)),
+        1 => format!("set labels={}", pick(LABELS, random)),
         2 => "set anti-affinity=".to_owned(),
-        3 => format!("set anti-affinity={}", of(GROUPS, random)),
-        4 => format!("set affinity={}", of(&["", "web", "db"], random)),
+        3 => format!("set anti-affinity={}", pick(GROUPS, random)),
+        4 => format!("set affinity={}", pick(&["", "web", "db"], random)),
         5 => format!("set memory={}", memory(random)),
         6 => format!("set priority={}", random.below(10)),
         _ => "set node=".to_owned(),
@@ -58,12 +58,12 @@ pub fn of_machine(random: &mut Random) -> String {
 }
 
 /// The most of its memory that anybody lets a node give to guests.
-pub const RATIO_PERCENT_MOST: u32 = 150;
+pub const RATIO_PERCENT_MAX: u32 = 150;
 
 /// `set` of a node.
-pub fn of_node(random: &mut Random) -> String {
+pub fn set_for_node(random: &mut Random) -> String {
     if random.percent(30) {
-        return format!("set memory-ratio={}", of(&["60%", "100%", "150%"], random));
+        return format!("set memory-ratio={}", pick(&["60%", "100%", "150%"], random));
     }
     let labels: Vec<&str> = LABELS.iter().copied().filter(|_| random.percent(60)).collect();
     format!("set labels={}", labels.join(","))

@@ -1,19 +1,19 @@
 //! What all nodes of a simulation share: time, chance, the log, the hosts, and what has been seen.
 
 use crate::attempts::Attempts;
-use crate::disks::Shelf;
+use crate::disks::DiskModel;
 use crate::history::History;
-use crate::machines::{MEMORY_BYTES, Machines};
+use crate::machines::{MEMORY_BYTES, VmProcesses};
 use crate::raft::Raft;
 use crate::random::Random;
 use crate::reference::Reference;
-use crate::submitters::Pieces;
+use crate::submitters::InputHistory;
 use sha2::{Digest, Sha256};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 /// When the world begins, in milliseconds since 1970.
-pub const BEGIN_MS: u64 = 1_800_000_000_000;
+pub const START_MS: u64 = 1_800_000_000_000;
 /// Faults are counted by name; so many are the most that one says of a run.
 const VIOLATIONS_MAX: usize = 20;
 
@@ -30,7 +30,7 @@ pub struct Host {
 
 /// How large it is.
 #[derive(Debug, Clone, Copy)]
-pub struct Plan {
+pub struct WorldConfig {
     /// Memory of a host, in bytes.
     pub memory_bytes: u64,
     /// So large that not every entry can be looked at: nobody works but whoever runs it, and nothing goes wrong by itself.
@@ -45,14 +45,14 @@ pub struct World {
     pub formed: usize,
     pub members: usize,
     names: Mutex<Vec<String>>,
-    pub plan: Plan,
+    pub config: WorldConfig,
     now_ms: AtomicU64,
     random: Mutex<Random>,
     raft: Mutex<Raft>,
-    machines: Mutex<Machines>,
-    shelf: Mutex<Shelf>,
+    vms: Mutex<VmProcesses>,
+    disks: Mutex<DiskModel>,
     attempts: Mutex<Attempts>,
-    pieces: Mutex<Pieces>,
+    inputs: Mutex<InputHistory>,
     history: Mutex<History>,
     reference: Mutex<Reference>,
     pub hosts: Vec<Host>,
@@ -63,9 +63,9 @@ pub struct World {
     pub faults: AtomicU64,
     /// Nodes that came later, and that are no members any more.
     pub joined: AtomicU64,
-    pub gone: AtomicU64,
+    pub left: AtomicU64,
     /// Times that a worker was told of a snapshot, or turned to another member.
-    pub turned: AtomicU64,
+    pub upstream_switches: AtomicU64,
 }
 
 struct Trace {
@@ -82,28 +82,33 @@ impl World {
         let mut random = Random::new(seed ^ 0x5eed);
         let workers = [0, 0, 1, 2][random.index(4)];
         let spares = [0, 0, 1, 2][random.index(4)];
-        World::with(seed, [nodes, workers, spares], printed, Plan { memory_bytes: MEMORY_BYTES, is_large: false })
+        World::with(
+            seed,
+            [nodes, workers, spares],
+            printed,
+            WorldConfig { memory_bytes: MEMORY_BYTES, is_large: false },
+        )
     }
 
     /// So many members, workers, and machines that may join later.
-    pub fn with(seed: u64, [members, workers, spares]: [usize; 3], printed: bool, plan: Plan) -> Arc<World> {
+    pub fn with(seed: u64, [members, workers, spares]: [usize; 3], printed: bool, config: WorldConfig) -> Arc<World> {
         let (formed, nodes) = (members + workers, members + workers + spares);
         let mut random = Random::new(seed);
         let raft = Raft::new(nodes, random.between(30, 400) as usize);
-        let host = |_| Host { wall_ms: AtomicU64::new(BEGIN_MS), ..Host::default() };
+        let host = |_| Host { wall_ms: AtomicU64::new(START_MS), ..Host::default() };
         Arc::new(World {
             nodes,
             formed,
             members,
-            names: Mutex::new((1..=nodes).map(|nth| format!("n{nth}")).collect()),
-            plan,
+            names: Mutex::new((1..=nodes).map(|index| format!("n{index}")).collect()),
+            config,
             now_ms: AtomicU64::new(0),
             random: Mutex::new(random),
             raft: Mutex::new(raft),
-            machines: Mutex::default(),
-            shelf: Mutex::default(),
+            vms: Mutex::default(),
+            disks: Mutex::default(),
             attempts: Mutex::default(),
-            pieces: Mutex::default(),
+            inputs: Mutex::default(),
             history: Mutex::default(),
             reference: Mutex::default(),
             hosts: (0..nodes).map(host).collect(),
@@ -112,8 +117,8 @@ impl World {
             busy: AtomicBool::new(false),
             faults: AtomicU64::new(0),
             joined: AtomicU64::new(0),
-            gone: AtomicU64::new(0),
-            turned: AtomicU64::new(0),
+            left: AtomicU64::new(0),
+            upstream_switches: AtomicU64::new(0),
         })
     }
 
@@ -143,12 +148,12 @@ impl World {
         lock(&self.raft)
     }
 
-    pub fn machines(&self) -> MutexGuard<'_, Machines> {
-        lock(&self.machines)
+    pub fn vms(&self) -> MutexGuard<'_, VmProcesses> {
+        lock(&self.vms)
     }
 
-    pub fn shelf(&self) -> MutexGuard<'_, Shelf> {
-        lock(&self.shelf)
+    pub fn disks(&self) -> MutexGuard<'_, DiskModel> {
+        lock(&self.disks)
     }
 
     /// Of jobs. Not to be held when the reference is asked for.
@@ -156,8 +161,8 @@ impl World {
         lock(&self.attempts)
     }
 
-    pub fn pieces(&self) -> MutexGuard<'_, Pieces> {
-        lock(&self.pieces)
+    pub fn inputs(&self) -> MutexGuard<'_, InputHistory> {
+        lock(&self.inputs)
     }
 
     pub fn history(&self) -> MutexGuard<'_, History> {
@@ -169,7 +174,7 @@ impl World {
     }
 
     /// A line of the trace: part of its hash, and printed if that was asked for.
-    pub fn note(&self, line: std::fmt::Arguments<'_>) {
+    pub fn trace(&self, line: std::fmt::Arguments<'_>) {
         let mut trace = lock(&self.trace);
         let line = format!("{:>7} {line}\n", self.now());
         trace.hash.update(line.as_bytes());
@@ -185,17 +190,17 @@ impl World {
     }
 
     /// A fault happens.
-    pub fn fault(&self, what: std::fmt::Arguments<'_>) {
+    pub fn fault(&self, message: std::fmt::Arguments<'_>) {
         self.faults.fetch_add(1, Ordering::Relaxed);
-        self.note(format_args!("FAULT {what}"));
+        self.trace(format_args!("FAULT {message}"));
     }
 
     /// Something that must never be.
-    pub fn violation(&self, what: String) {
-        self.note(format_args!("VIOLATION {what}"));
+    pub fn violation(&self, message: String) {
+        self.trace(format_args!("VIOLATION {message}"));
         let mut violations = lock(&self.violations);
         if violations.len() < VIOLATIONS_MAX {
-            violations.push(what);
+            violations.push(message);
         }
     }
 
@@ -204,7 +209,7 @@ impl World {
     }
 
     /// Lets others go first, or not: what is ready at once is not always done in the same order.
-    pub async fn shuffle(&self) {
+    pub async fn yield_randomly(&self) {
         let yields = self.random().below(4);
         for _ in 0..yields {
             tokio::task::yield_now().await;

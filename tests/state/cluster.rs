@@ -1,8 +1,8 @@
 //! A state with a clock and a counter of entries, to be driven command by command.
 
 use blixard::engine::state::{
-    By, Command, Conditions, Entry, EntryId, Event, NodeId, NodeVerb, Outcome, Reply, Role, State, Vm, VmId, VmReport,
-    VmSpec, VmVerb,
+    Command, Conditions, Entry, EntryId, Event, NodeId, NodeVerb, Outcome, Principal, Reply, Role, State, Vm, VmId,
+    VmReport, VmSpec, VmVerb,
 };
 use blixard::text::{Code, Refusal};
 use blixard::util::clock::HybridTime;
@@ -13,7 +13,7 @@ pub const VM_MEMORY_BYTES: u64 = 4 << 30;
 /// A node has that and the 1/128 that it needs to map it.
 pub const NODE_MEMORY_BYTES: u64 = VM_MEMORY_BYTES + VM_MEMORY_BYTES / 128;
 /// 2026-01-01.
-pub const BEGIN_MS: u64 = 1_767_225_600_000;
+pub const START_MS: u64 = 1_767_225_600_000;
 
 #[derive(Clone)]
 pub struct Cluster {
@@ -21,11 +21,11 @@ pub struct Cluster {
     pub log: Vec<Entry>,
     pub events: Vec<Event>,
     pub now_ms: u64,
-    n: u64,
+    last_entry: u64,
 }
 
-pub fn user(name: &str) -> By {
-    By::User(name.to_owned())
+pub fn user(name: &str) -> Principal {
+    Principal::User(name.to_owned())
 }
 
 pub fn spec() -> VmSpec {
@@ -63,7 +63,7 @@ pub fn image(name: &str) -> Command {
 impl Cluster {
     /// Nothing yet.
     pub fn empty() -> Cluster {
-        Cluster { state: State::new(), log: Vec::new(), events: Vec::new(), now_ms: BEGIN_MS, n: 0 }
+        Cluster { state: State::new(), log: Vec::new(), events: Vec::new(), now_ms: START_MS, last_entry: 0 }
     }
 
     /// One node that is up, the image `tiny`, the admin root, the operators ann and bob, the viewer eve.
@@ -77,19 +77,19 @@ impl Cluster {
             admin_uid: 0,
             rules: Some(blixard::engine::state::ENTRY_FORMAT),
         };
-        cluster.done(By::Agent, init);
-        cluster.done(By::Agent, node_up("boot-1"));
-        cluster.done(By::Agent, image("tiny"));
+        cluster.submit_ok(Principal::Agent, init);
+        cluster.submit_ok(Principal::Agent, node_up("boot-1"));
+        cluster.submit_ok(Principal::Agent, image("tiny"));
         for (name, role, uid) in [("ann", Role::Operator, 1), ("bob", Role::Operator, 2), ("eve", Role::Viewer, 3)] {
-            cluster.done(user("root"), Command::UserSet { name: text(name), role, uid: Some(uid) });
+            cluster.submit_ok(user("root"), Command::UserSet { name: text(name), role, uid: Some(uid) });
         }
         cluster
     }
 
     /// The next entry, not applied.
-    pub fn entry(&mut self, by: By, commands: Vec<Command>) -> Entry {
-        self.n += 1;
-        let id = EntryId { node: NODE, boot: 1, n: self.n };
+    pub fn entry(&mut self, by: Principal, commands: Vec<Command>) -> Entry {
+        self.last_entry += 1;
+        let id = EntryId { node: NODE, boot: 1, n: self.last_entry };
         Entry { id, at: HybridTime::from_millis(self.now_ms), by, commands }
     }
 
@@ -102,60 +102,60 @@ impl Cluster {
         outcome
     }
 
-    pub fn all(&mut self, by: By, commands: Vec<Command>) -> Outcome {
+    pub fn submit_all(&mut self, by: Principal, commands: Vec<Command>) -> Outcome {
         let entry = self.entry(by, commands);
         self.apply(entry)
     }
 
-    pub fn one(&mut self, by: By, command: Command) -> Result<Reply, Refusal> {
-        self.all(by, vec![command]).map(|replies| {
+    pub fn submit(&mut self, by: Principal, command: Command) -> Result<Reply, Refusal> {
+        self.submit_all(by, vec![command]).map(|replies| {
             assert_eq!(replies.len(), 1);
             replies[0].clone()
         })
     }
 
-    pub fn done(&mut self, by: By, command: Command) -> Reply {
-        let shown = format!("{command}");
-        self.one(by, command).unwrap_or_else(|refusal| panic!("{shown}: {refusal}"))
+    pub fn submit_ok(&mut self, by: Principal, command: Command) -> Reply {
+        let description = format!("{command}");
+        self.submit(by, command).unwrap_or_else(|refusal| panic!("{description}: {refusal}"))
     }
 
-    pub fn refused(&mut self, by: By, command: Command) -> (Code, String) {
-        let shown = format!("{command}");
-        match self.one(by, command) {
-            Err(refusal) => (refusal.code, refusal.sentence),
-            Ok(reply) => panic!("{shown}: {reply:?}"),
+    pub fn submit_err(&mut self, by: Principal, command: Command) -> (Code, String) {
+        let description = format!("{command}");
+        match self.submit(by, command) {
+            Err(refusal) => (refusal.code, refusal.message),
+            Ok(reply) => panic!("{description}: {reply:?}"),
         }
     }
 
     /// A VM of root's, and its number.
-    pub fn vm(&mut self, spec: VmSpec) -> u64 {
-        match self.done(user("root"), new_vm(None, spec)) {
+    pub fn create_vm(&mut self, spec: VmSpec) -> u64 {
+        match self.submit_ok(user("root"), new_vm(None, spec)) {
             Reply::Created(id) => id,
             other => panic!("{other:?}"),
         }
     }
 
-    pub fn verb(&mut self, vm: u64, what: VmVerb) -> Result<Reply, Refusal> {
-        self.one(user("root"), verb(vm, what))
+    pub fn verb(&mut self, vm: u64, vm_verb: VmVerb) -> Result<Reply, Refusal> {
+        self.submit(user("root"), verb(vm, vm_verb))
     }
 
     /// A report about the current generation.
     pub fn report(&mut self, vm: u64, report: VmReport) -> Result<Reply, Refusal> {
-        let generation = self.get(vm).map_or(0, |vm| vm.generation);
-        self.one(By::Agent, Command::VmReport { vm: VmId(vm), generation, report })
+        let generation = self.find_vm(vm).map_or(0, |vm| vm.generation);
+        self.submit(Principal::Agent, Command::VmReport { vm: VmId(vm), generation, report })
     }
 
-    pub fn get(&self, vm: u64) -> Option<&Vm> {
+    pub fn find_vm(&self, vm: u64) -> Option<&Vm> {
         self.state.vm(VmId(vm)).map(|vm| &**vm)
     }
 
-    pub fn is(&self, vm: u64) -> &Vm {
-        self.get(vm).unwrap()
+    pub fn expect_vm(&self, vm: u64) -> &Vm {
+        self.find_vm(vm).unwrap()
     }
 
     /// A VM that runs.
-    pub fn running(&mut self, spec: VmSpec) -> u64 {
-        let vm = self.vm(spec);
+    pub fn running_vm(&mut self, spec: VmSpec) -> u64 {
+        let vm = self.create_vm(spec);
         self.verb(vm, VmVerb::Start).unwrap();
         self.report(vm, VmReport::Started { pid: 100 }).unwrap();
         vm

@@ -1,11 +1,11 @@
 //! Imported images: who may do what, which node does the work, and what becomes of the last copy.
 
 use super::cluster::{Cluster, image, new_vm, node_verb, spec, user};
-use super::moves::{by, lose, three};
+use super::moves::{expire_lease, submit_from, three_nodes};
 use blixard::engine::state::image::{ImageSource, ImportReport, ImportRequest};
 use blixard::engine::state::restore::FirstNode;
 use blixard::engine::state::{
-    Command, DiskFormat, DiskImage, Firmware, Image, NodeId, NodeVerb, Reply, Schedule, State, VmSpec,
+    Command, DiskFormat, DiskImage, Firmware, Image, NodeId, NodeScheduleState, NodeVerb, Reply, State, VmSpec,
 };
 use blixard::text::Code;
 
@@ -32,15 +32,15 @@ fn ready(digit: &str) -> ImportReport {
 
 /// Ann uploads a file, whose hash is made of this digit, to a node other than the first.
 fn upload(cluster: &mut Cluster, node: u64, digit: &str) {
-    cluster.done(user("ann"), import(ImageSource::Upload));
+    cluster.submit_ok(user("ann"), import(ImageSource::Upload));
     for step in [ImportReport::Started, ready(digit)] {
         let step = report(cluster, step);
-        by(cluster, node, step).unwrap();
+        submit_from(cluster, node, step).unwrap();
     }
 }
 
 fn uploaded_to_beta() -> Cluster {
-    let mut cluster = three();
+    let mut cluster = three_nodes();
     upload(&mut cluster, 2, "a");
     cluster
 }
@@ -51,37 +51,38 @@ fn operators_upload_and_own_their_images_and_only_admins_choose_urls() {
     let url = ImageSource::Url { url: "https://example.org/a?token=secret".to_owned() };
     let catalogue = |mirror| ImageSource::Catalogue { entry: "debian-12".to_owned(), mirror };
     assert!(!import(url.clone()).to_string().contains("secret"), "the audit trail has no query");
-    for (who, source) in [("eve", ImageSource::Upload), ("ann", url), ("ann", catalogue(Some("http://m".to_owned())))] {
-        assert_eq!(cluster.refused(user(who), import(source)).0, Code::Denied);
+    for (name, source) in [("eve", ImageSource::Upload), ("ann", url), ("ann", catalogue(Some("http://m".to_owned())))]
+    {
+        assert_eq!(cluster.submit_err(user(name), import(source)).0, Code::Denied);
     }
-    cluster.done(user("ann"), import(catalogue(None)));
+    cluster.submit_ok(user("ann"), import(catalogue(None)));
     let (delete, forged) = (Command::ImageForget { name: NAME.to_owned() }, report(&cluster, ready("a")));
-    assert_eq!(cluster.refused(user("ann"), forged).0, Code::Denied);
-    assert_eq!(cluster.refused(user("bob"), delete.clone()).0, Code::Denied);
-    cluster.done(user("ann"), delete);
+    assert_eq!(cluster.submit_err(user("ann"), forged).0, Code::Denied);
+    assert_eq!(cluster.submit_err(user("bob"), delete.clone()).0, Code::Denied);
+    cluster.submit_ok(user("ann"), delete);
 }
 
 #[test]
 fn one_node_claims_an_import_and_late_reports_are_refused() {
-    let mut cluster = three();
-    cluster.done(user("ann"), import(ImageSource::Upload));
+    let mut cluster = three_nodes();
+    cluster.submit_ok(user("ann"), import(ImageSource::Upload));
     let (started, done) = (report(&cluster, ImportReport::Started), report(&cluster, ready("a")));
-    by(&mut cluster, 2, started.clone()).unwrap();
-    assert_eq!(by(&mut cluster, 2, started.clone()), Ok(vec![Reply::Unchanged]));
-    assert_eq!(by(&mut cluster, 3, started).unwrap_err().code, Code::Stale);
-    assert_eq!(cluster.refused(user("ann"), import(ImageSource::Upload)).0, Code::Exists);
-    lose(&mut cluster, 2);
+    submit_from(&mut cluster, 2, started.clone()).unwrap();
+    assert_eq!(submit_from(&mut cluster, 2, started.clone()), Ok(vec![Reply::Unchanged]));
+    assert_eq!(submit_from(&mut cluster, 3, started).unwrap_err().code, Code::Stale);
+    assert_eq!(cluster.submit_err(user("ann"), import(ImageSource::Upload)).0, Code::Exists);
+    expire_lease(&mut cluster, 2);
     upload(&mut cluster, 3, "b");
-    assert_eq!(by(&mut cluster, 2, done).unwrap_err().code, Code::Stale);
+    assert_eq!(submit_from(&mut cluster, 2, done).unwrap_err().code, Code::Stale);
     assert_eq!(debian(&cluster.state).sha256, "b".repeat(64));
 }
 
 #[test]
-fn a_scan_for_kernel_images_changes_no_imported_one() {
+fn kernel_image_scan_leaves_imported_images_alone() {
     let mut cluster = uploaded_to_beta();
     let before = debian(&cluster.state).clone();
-    assert_eq!(by(&mut cluster, 2, image(NAME)).unwrap_err().code, Code::Exists);
-    by(&mut cluster, 2, Command::ImageForget { name: NAME.to_owned() }).unwrap();
+    assert_eq!(submit_from(&mut cluster, 2, image(NAME)).unwrap_err().code, Code::Exists);
+    submit_from(&mut cluster, 2, Command::ImageForget { name: NAME.to_owned() }).unwrap();
     assert_eq!(debian(&cluster.state), &before);
 }
 
@@ -89,30 +90,31 @@ fn a_scan_for_kernel_images_changes_no_imported_one() {
 fn a_drain_waits_until_another_node_has_the_last_copy() {
     let mut cluster = uploaded_to_beta();
     let schedule = |cluster: &Cluster| cluster.state.node(NodeId(2)).unwrap().schedule;
-    assert!(cluster.refused(user("root"), node_verb(2, NodeVerb::Remove)).1.contains("the only copy"));
-    assert_eq!(cluster.state.image_heir(debian(&cluster.state)), None);
-    cluster.done(user("root"), node_verb(2, NodeVerb::Drain));
-    assert_eq!(schedule(&cluster), Schedule::Draining);
-    assert_eq!(cluster.state.image_heir(debian(&cluster.state)), Some(NodeId(3)), "node 1 has no address");
-    by(&mut cluster, 3, Command::ImageCopy { name: NAME.to_owned(), sha256: "a".repeat(64), present: true }).unwrap();
-    assert_eq!(schedule(&cluster), Schedule::Drained);
-    cluster.done(user("root"), node_verb(2, NodeVerb::Remove));
-    assert_eq!(debian(&cluster.state).state_word(), "ready");
+    assert!(cluster.submit_err(user("root"), node_verb(2, NodeVerb::Remove)).1.contains("the only copy"));
+    assert_eq!(cluster.state.image_handover_target(debian(&cluster.state)), None);
+    cluster.submit_ok(user("root"), node_verb(2, NodeVerb::Drain));
+    assert_eq!(schedule(&cluster), NodeScheduleState::Draining);
+    assert_eq!(cluster.state.image_handover_target(debian(&cluster.state)), Some(NodeId(3)), "node 1 has no address");
+    submit_from(&mut cluster, 3, Command::ImageCopy { name: NAME.to_owned(), sha256: "a".repeat(64), present: true })
+        .unwrap();
+    assert_eq!(schedule(&cluster), NodeScheduleState::Drained);
+    cluster.submit_ok(user("root"), node_verb(2, NodeVerb::Remove));
+    assert_eq!(debian(&cluster.state).state_name(), "ready");
 }
 
 #[test]
-fn a_forgotten_node_takes_its_copy_and_only_the_same_bytes_replace_it() {
+fn lost_last_copy_is_only_replaced_by_the_same_bytes() {
     let mut cluster = uploaded_to_beta();
     let of_debian = || new_vm(None, VmSpec { image: NAME.to_owned(), ..spec() });
-    cluster.done(user("root"), of_debian());
-    lose(&mut cluster, 2);
-    cluster.done(user("root"), node_verb(2, NodeVerb::Forget));
-    assert!(cluster.refused(user("root"), of_debian()).1.contains("no node has a copy"));
-    assert_eq!(cluster.refused(user("bob"), import(ImageSource::Upload)).0, Code::Denied);
+    cluster.submit_ok(user("root"), of_debian());
+    expire_lease(&mut cluster, 2);
+    cluster.submit_ok(user("root"), node_verb(2, NodeVerb::Forget));
+    assert!(cluster.submit_err(user("root"), of_debian()).1.contains("no node has a copy"));
+    assert_eq!(cluster.submit_err(user("bob"), import(ImageSource::Upload)).0, Code::Denied);
     upload(&mut cluster, 3, "b");
     assert!(debian(&cluster.state).failure().unwrap().contains("vm 1 is pinned"));
     upload(&mut cluster, 3, "a");
-    cluster.done(user("root"), of_debian());
+    cluster.submit_ok(user("root"), of_debian());
 }
 
 #[test]
@@ -121,5 +123,5 @@ fn a_restored_image_has_failed_and_keeps_its_hash() {
     let first = FirstNode { name: "delta", address: "", release: "0.1.0", now_ms: cluster.now_ms };
     let restored = cluster.state.restored(&first).unwrap();
     assert_eq!(restored.check(), Ok(()));
-    assert_eq!((debian(&restored).state_word(), &debian(&restored).sha256), ("failed", &"a".repeat(64)));
+    assert_eq!((debian(&restored).state_name(), &debian(&restored).sha256), ("failed", &"a".repeat(64)));
 }

@@ -1,15 +1,15 @@
 //! Jobs: the whole table, dependencies, times, turns, room, input.
 
 use super::cluster::{Cluster, NODE, image, node_up, node_verb, user};
-use super::moves::{by, join};
+use super::moves::{join, submit_from};
 use super::table::{Cells, columns, job_sections, rows};
 use super::transitions::errno;
-use blixard::engine::state::job::schedule::{Due, Missed, Overlap, Schedule};
+use blixard::engine::state::job::schedule::{DueRuns, JobSchedule, MissedPolicy, OverlapPolicy};
 use blixard::engine::state::queue::dispatch::QUEUES_MAX;
 use blixard::engine::state::{
-    By, Command, Conditions, ExitHow, Input, Isolation, Job, JobAsk, JobExit, JobId, JobReport, JobSpec, JobState,
-    JobVerb, NodeChanges, NodeId, NodeVerb, OnLost, QueueChanges, QueueVerb, Reply, Role, State, VmId, VmReport,
-    VmSpec, VmVerb, When,
+    Command, Conditions, DependencyCondition, ExitKind, InputMode, Isolation, Job, JobExit, JobId, JobReport,
+    JobRequest, JobSpec, JobState, JobVerb, NodeChanges, NodeId, NodeVerb, OnLost, Principal, QueueChanges, QueueVerb,
+    Reply, Role, State, VmId, VmReport, VmSpec, VmVerb,
 };
 use blixard::text::{Code, Refusal};
 
@@ -23,7 +23,7 @@ pub fn job_verb(job: u64, verb: JobVerb) -> Command {
     Command::Job { job: JobId(job), verb, conditions: Conditions::default() }
 }
 
-pub fn exit(how: ExitHow) -> JobExit {
+pub fn exit(how: ExitKind) -> JobExit {
     let out_of_memory = false;
     JobExit {
         how,
@@ -38,45 +38,48 @@ pub fn exit(how: ExitHow) -> JobExit {
     }
 }
 
-pub fn ended(how: ExitHow) -> JobReport {
+pub fn ended(how: ExitKind) -> JobReport {
     JobReport::Ended { exit: exit(how) }
 }
 
 /// One node of four CPUs that can run processes.
 pub fn cluster() -> Cluster {
     let mut cluster = Cluster::new();
-    cluster.done(By::Agent, Command::NodeAdapters { adapters: vec!["process".to_owned()], broken: Vec::new() });
+    cluster.submit_ok(
+        Principal::Agent,
+        Command::NodeAdapters { adapters: vec!["process".to_owned()], broken: Vec::new() },
+    );
     cluster
 }
 
 impl Cluster {
-    pub fn job(&mut self, spec: JobSpec) -> u64 {
-        match self.done(user("ann"), Command::JobNew { ask: Box::new(spec.into()), key: None }) {
+    pub fn create_job(&mut self, spec: JobSpec) -> u64 {
+        match self.submit_ok(user("ann"), Command::JobNew { request: Box::new(spec.into()), key: None }) {
             Reply::Created(id) => id,
             other => panic!("{other:?}"),
         }
     }
 
-    pub fn job_is(&self, job: u64) -> &Job {
+    pub fn expect_job(&self, job: u64) -> &Job {
         self.state.job(JobId(job)).unwrap()
     }
 
-    pub fn in_state(&self, job: u64) -> JobState {
-        self.job_is(job).state
+    pub fn job_state(&self, job: u64) -> JobState {
+        self.expect_job(job).state
     }
 
     pub fn job_report(&mut self, job: u64, report: JobReport) -> Result<Reply, Refusal> {
         let attempt = self.state.job(JobId(job)).map_or(0, |job| job.attempt);
-        self.one(By::Agent, Command::JobReport { job: JobId(job), attempt, report })
+        self.submit(Principal::Agent, Command::JobReport { job: JobId(job), attempt, report })
     }
 
-    pub fn pass(&mut self, ms: u64) {
+    pub fn advance(&mut self, ms: u64) {
         self.now_ms += ms;
-        self.done(By::Agent, Command::JobsDue);
+        self.submit_ok(Principal::Agent, Command::JobsDue);
     }
 
-    fn schedule(&mut self, verb: NodeVerb) {
-        self.done(user("root"), node_verb(1, verb));
+    fn first_node_verb(&mut self, verb: NodeVerb) {
+        self.submit_ok(user("root"), node_verb(1, verb));
     }
 }
 
@@ -85,48 +88,48 @@ pub fn started() -> JobReport {
 }
 
 fn row_of(job: &Job) -> String {
-    format!("{}{}", job.state, if job.active() && job.ending.is_some() { "!" } else { "" })
+    format!("{}{}", job.state, if job.is_active() && job.stop_reason.is_some() { "!" } else { "" })
 }
 
 /// What a column does; None: it is no command about the job.
-fn act(cluster: &mut Cluster, job: u64, column: &str) -> Option<Result<Reply, Refusal>> {
-    let refused = |may_retry| JobReport::Refused { sentence: "no such program".to_owned(), may_retry };
-    let lost = JobReport::Lost { sentence: "nothing of it is there".to_owned() };
+fn apply_column(cluster: &mut Cluster, job: u64, column: &str) -> Option<Result<Reply, Refusal>> {
+    let refused = |may_retry| JobReport::Refused { message: "no such program".to_owned(), may_retry };
+    let lost = JobReport::Lost { message: "nothing of it is there".to_owned() };
     Some(match column {
-        "go" => cluster.one(user("ann"), job_verb(job, JobVerb::Go)),
-        "cancel" => cluster.one(user("ann"), job_verb(job, JobVerb::Cancel)),
-        "retry" => cluster.one(user("ann"), job_verb(job, JobVerb::Retry)),
-        "delete" => cluster.one(user("ann"), job_verb(job, JobVerb::Delete)),
+        "go" => cluster.submit(user("ann"), job_verb(job, JobVerb::Go)),
+        "cancel" => cluster.submit(user("ann"), job_verb(job, JobVerb::Cancel)),
+        "retry" => cluster.submit(user("ann"), job_verb(job, JobVerb::Retry)),
+        "delete" => cluster.submit(user("ann"), job_verb(job, JobVerb::Delete)),
         "started" => cluster.job_report(job, started()),
-        "code-0" => cluster.job_report(job, ended(ExitHow::Code(0))),
-        "code-1" => cluster.job_report(job, ended(ExitHow::Code(1))),
-        "timed-out" => cluster.job_report(job, ended(ExitHow::TimedOut)),
-        "ended" => cluster.job_report(job, ended(ExitHow::Ended)),
+        "code-0" => cluster.job_report(job, ended(ExitKind::Code(0))),
+        "code-1" => cluster.job_report(job, ended(ExitKind::Code(1))),
+        "timed-out" => cluster.job_report(job, ended(ExitKind::TimedOut)),
+        "ended" => cluster.job_report(job, ended(ExitKind::Ended)),
         "refused" => cluster.job_report(job, refused(true)),
         "refused-for-good" => cluster.job_report(job, refused(false)),
-        "returned" => cluster.job_report(job, JobReport::Returned { sentence: "no room on the disk".to_owned() }),
+        "returned" => cluster.job_report(job, JobReport::Returned { message: "no room on the disk".to_owned() }),
         "lost" => cluster.job_report(job, lost),
         "pause" => {
-            cluster.pass(10_000);
+            cluster.advance(10_000);
             return None;
         }
         "deadline" => {
-            cluster.pass(HOUR_MS);
+            cluster.advance(HOUR_MS);
             return None;
         }
         "keep" => {
-            cluster.pass(25 * HOUR_MS);
+            cluster.advance(25 * HOUR_MS);
             return None;
         }
         "cordon" => {
-            cluster.schedule(NodeVerb::Cordon);
+            cluster.first_node_verb(NodeVerb::Cordon);
             return None;
         }
         other => panic!("what is {other}?"),
     })
 }
 
-fn way(row: &str) -> &'static [&'static str] {
+fn path_to(row: &str) -> &'static [&'static str] {
     match row {
         "pending" => &["code-1"],
         "ready" => &["code-1", "cordon", "pause"],
@@ -143,24 +146,24 @@ fn way(row: &str) -> &'static [&'static str] {
     }
 }
 
-fn at(row: &str, spec: JobSpec) -> (Cluster, u64) {
+fn job_in_row(row: &str, spec: JobSpec) -> (Cluster, u64) {
     let mut cluster = cluster();
-    let job = cluster.job(spec);
-    for column in way(row) {
-        if let Some(Err(refusal)) = act(&mut cluster, job, column) {
+    let job = cluster.create_job(spec);
+    for column in path_to(row) {
+        if let Some(Err(refusal)) = apply_column(&mut cluster, job, column) {
             panic!("on the way to {row}: {column}: {refusal}");
         }
     }
-    assert_eq!(row_of(cluster.job_is(job)), row);
+    assert_eq!(row_of(cluster.expect_job(job)), row);
     (cluster, job)
 }
 
 /// What a column leads to, as the table has it.
-fn seen(cluster: &mut Cluster, job: u64, column: &str) -> String {
-    let version = cluster.job_is(job).version;
+fn observe(cluster: &mut Cluster, job: u64, column: &str) -> String {
+    let version = cluster.expect_job(job).version;
     // So that one that becomes ready is seen to be: a node that takes it would make it assigned at once.
-    cluster.schedule(NodeVerb::Cordon);
-    let outcome = act(cluster, job, column);
+    cluster.first_node_verb(NodeVerb::Cordon);
+    let outcome = apply_column(cluster, job, column);
     match (outcome, cluster.state.job(JobId(job))) {
         (Some(Err(refusal)), _) => errno(refusal.code).to_owned(),
         (Some(Ok(Reply::Done)) | None, None) => "gone".to_owned(),
@@ -170,59 +173,59 @@ fn seen(cluster: &mut Cluster, job: u64, column: &str) -> String {
     }
 }
 
-fn with(retries: u32, on_lost: OnLost, column: &str) -> JobSpec {
-    let deadline_ms = (column == "deadline").then_some(super::cluster::BEGIN_MS + HOUR_MS);
+fn spec_for(retries: u32, on_lost: OnLost, column: &str) -> JobSpec {
+    let deadline_ms = (column == "deadline").then_some(super::cluster::START_MS + HOUR_MS);
     // `go` is about what it reads.
     JobSpec {
         retries,
         on_lost,
         deadline_ms,
-        input: if column == "go" { Input::Open } else { Input::None },
+        input: if column == "go" { InputMode::Open } else { InputMode::None },
         ..job_spec()
     }
 }
 
-fn walk(cells: &Cells, retries: u32, on_lost: OnLost, way: &[&str]) {
+fn check_cells(cells: &Cells, retries: u32, on_lost: OnLost, path: &[&str]) {
     for ((row, column), cell) in cells.iter().filter(|((_, column), _)| column != "settled") {
-        let (mut cluster, job) = at(row, with(retries, on_lost, column));
-        for step in way {
-            act(&mut cluster, job, step);
+        let (mut cluster, job) = job_in_row(row, spec_for(retries, on_lost, column));
+        for step in path {
+            apply_column(&mut cluster, job, step);
         }
-        let seen = seen(&mut cluster, job, column);
+        let observed = observe(&mut cluster, job, column);
         // A retry of what waits for nothing goes on at once.
-        let seen = if column == "retry" && seen == "ready" { "pending" } else { &seen };
-        assert_eq!(seen, *cell, "{column} on {row}");
+        let observed = if column == "retry" && observed == "ready" { "pending" } else { &observed };
+        assert_eq!(observed, *cell, "{column} on {row}");
     }
 }
 
 #[test]
-fn every_state_of_a_job_and_verb_report_and_time_is_as_in_the_table() {
+fn job_transitions_match_the_table() {
     let sections = job_sections();
     for section in ["verbs", "reports", "time"] {
-        walk(&sections[section], 1, OnLost::Retry, &[]);
+        check_cells(&sections[section], 1, OnLost::Retry, &[]);
     }
 }
 
 #[test]
-fn the_last_try_and_at_most_once_are_as_in_the_table() {
+fn last_attempt_and_at_most_once_match_the_table() {
     let sections = job_sections();
     for ((row, column), cell) in &sections["last"] {
         let mut cluster = cluster();
-        let job = cluster.job(with(1, OnLost::Retry, column));
+        let job = cluster.create_job(spec_for(1, OnLost::Retry, column));
         for step in ["code-1", "pause"] {
-            act(&mut cluster, job, step);
+            apply_column(&mut cluster, job, step);
         }
         if row == "running" {
-            act(&mut cluster, job, "started");
+            apply_column(&mut cluster, job, "started");
         }
-        assert_eq!(cluster.job_is(job).attempt, 2);
-        assert_eq!(seen(&mut cluster, job, column), *cell, "{column} on {row}, the last try");
+        assert_eq!(cluster.expect_job(job).attempt, 2);
+        assert_eq!(observe(&mut cluster, job, column), *cell, "{column} on {row}, the last try");
     }
-    walk(&sections["once"], 0, OnLost::Fail, &[]);
+    check_cells(&sections["once"], 0, OnLost::Fail, &[]);
 }
 
 #[test]
-fn the_jobs_table_is_whole() {
+fn job_table_is_complete() {
     let sections = job_sections();
     let names: Vec<_> = sections.keys().map(String::as_str).collect();
     assert_eq!(names, ["last", "once", "reports", "time", "verbs"]);
@@ -259,197 +262,212 @@ fn the_jobs_table_is_whole() {
 }
 
 #[test]
-fn one_that_waits_begins_when_the_last_of_those_has_succeeded() {
+fn job_starts_after_all_dependencies_succeed() {
     let mut cluster = cluster();
-    let first = [cluster.job(job_spec()), cluster.job(job_spec())];
-    let last = cluster.job(JobSpec { after: first.map(JobId).into(), ..job_spec() });
-    assert_eq!(cluster.in_state(last), JobState::Pending);
-    cluster.job_report(first[1], ended(ExitHow::Code(0))).unwrap();
-    assert_eq!(cluster.in_state(last), JobState::Pending);
-    cluster.job_report(first[0], ended(ExitHow::Code(0))).unwrap();
-    assert_eq!(cluster.in_state(last), JobState::Assigned);
+    let first = [cluster.create_job(job_spec()), cluster.create_job(job_spec())];
+    let last = cluster.create_job(JobSpec { after: first.map(JobId).into(), ..job_spec() });
+    assert_eq!(cluster.job_state(last), JobState::Pending);
+    cluster.job_report(first[1], ended(ExitKind::Code(0))).unwrap();
+    assert_eq!(cluster.job_state(last), JobState::Pending);
+    cluster.job_report(first[0], ended(ExitKind::Code(0))).unwrap();
+    assert_eq!(cluster.job_state(last), JobState::Assigned);
     // All have ended already.
-    let after = cluster.job(JobSpec { after: [JobId(first[0])].into(), ..job_spec() });
-    assert_eq!(cluster.in_state(after), JobState::Assigned);
+    let after = cluster.create_job(JobSpec { after: [JobId(first[0])].into(), ..job_spec() });
+    assert_eq!(cluster.job_state(after), JobState::Assigned);
 }
 
 #[test]
-fn one_that_waits_for_success_in_vain_is_cancelled_and_says_why() {
+fn failed_dependency_cancels_the_job_with_a_reason() {
     let mut cluster = cluster();
-    let first = cluster.job(job_spec());
-    let wants = |when| JobSpec { after: [JobId(first)].into(), when, ..job_spec() };
-    let (strict, lenient) = (cluster.job(wants(When::AllOk)), cluster.job(wants(When::AnyEnd)));
-    let third = cluster.job(JobSpec { after: [JobId(strict)].into(), ..job_spec() });
-    cluster.job_report(first, ended(ExitHow::Code(1))).unwrap();
-    assert_eq!(cluster.in_state(strict), JobState::Cancelled);
-    assert!(
-        cluster.job_is(strict).error.as_deref().unwrap().starts_with("job 1, for which it waited, did not succeed")
+    let first = cluster.create_job(job_spec());
+    let spec_with = |when| JobSpec { after: [JobId(first)].into(), when, ..job_spec() };
+    let (strict, lenient) = (
+        cluster.create_job(spec_with(DependencyCondition::AllOk)),
+        cluster.create_job(spec_with(DependencyCondition::AnyEnd)),
     );
-    assert_eq!(cluster.in_state(lenient), JobState::Assigned);
-    assert_eq!(cluster.in_state(third), JobState::Cancelled, "and so on along the chain, at once");
+    let third = cluster.create_job(JobSpec { after: [JobId(strict)].into(), ..job_spec() });
+    cluster.job_report(first, ended(ExitKind::Code(1))).unwrap();
+    assert_eq!(cluster.job_state(strict), JobState::Cancelled);
+    assert!(
+        cluster.expect_job(strict).error.as_deref().unwrap().starts_with("job 1, for which it waited, did not succeed")
+    );
+    assert_eq!(cluster.job_state(lenient), JobState::Assigned);
+    assert_eq!(cluster.job_state(third), JobState::Cancelled, "and so on along the chain, at once");
     // The first has ended already.
-    let (strict, lenient) = (cluster.job(wants(When::AllOk)), cluster.job(wants(When::AnyEnd)));
-    assert_eq!((cluster.in_state(strict), cluster.in_state(lenient)), (JobState::Cancelled, JobState::Assigned));
+    let (strict, lenient) = (
+        cluster.create_job(spec_with(DependencyCondition::AllOk)),
+        cluster.create_job(spec_with(DependencyCondition::AnyEnd)),
+    );
+    assert_eq!((cluster.job_state(strict), cluster.job_state(lenient)), (JobState::Cancelled, JobState::Assigned));
 }
 
 #[test]
-fn one_that_is_not_there_can_t_be_waited_for_so_that_there_are_no_circles() {
+fn dependency_must_exist_which_rules_out_cycles() {
     let mut cluster = cluster();
     let own = JobSpec { after: [JobId(1)].into(), ..job_spec() };
-    let (code, sentence) = cluster.refused(user("ann"), Command::JobNew { ask: Box::new(own.into()), key: None });
-    assert_eq!((code, &*sentence), (Code::NotFound, "job 1 was not found, so that none can be after it"));
-    assert!(!cluster.state.job_was_there(JobId(1)));
+    let (code, message) = cluster.submit_err(user("ann"), Command::JobNew { request: Box::new(own.into()), key: None });
+    assert_eq!((code, &*message), (Code::NotFound, "job 1 was not found, so that none can be after it"));
+    assert!(!cluster.state.job_ever_existed(JobId(1)));
 }
 
 #[test]
-fn what_a_schedule_finds_no_room_for_is_made_when_there_is_some() {
+fn scheduled_run_waits_while_the_queue_is_full() {
     let mut cluster = cluster();
     let changes = QueueChanges { waiting_max: Some(1), ..QueueChanges::default() };
-    cluster.done(user("root"), queue_verb("night", QueueVerb::Set(changes)));
-    cluster.done(user("root"), queue_verb("night", QueueVerb::Pause));
+    cluster.submit_ok(user("root"), queue_verb("night", QueueVerb::Set(changes)));
+    cluster.submit_ok(user("root"), queue_verb("night", QueueVerb::Pause));
     let spec = JobSpec { queue: "night".into(), ..job_spec() };
-    let every = Schedule::parse(None, Some("1h"), Missed::Once, Overlap::Yes, cluster.now_ms).unwrap().unwrap();
-    let of = cluster.job(JobSpec { schedule: Some(Box::new(every)), ..spec.clone() });
-    let waits = cluster.job(spec);
-    let says = |cluster: &mut Cluster| {
+    let every =
+        JobSchedule::parse(None, Some("1h"), MissedPolicy::Once, OverlapPolicy::Yes, cluster.now_ms).unwrap().unwrap();
+    let of = cluster.create_job(JobSpec { schedule: Some(Box::new(every)), ..spec.clone() });
+    let waits = cluster.create_job(spec);
+    let create_due_runs = |cluster: &mut Cluster| {
         let (version, due) = cluster.state.runs_due(JobId(of), cluster.now_ms).unwrap();
-        let Due { runs_ms, done_ms, next_ms } = due;
-        cluster.done(By::Agent, Command::JobRuns { job: JobId(of), version, runs_ms, done_ms, next_ms });
+        let DueRuns { runs_ms, done_ms, next_ms } = due;
+        cluster.submit_ok(Principal::Agent, Command::JobRuns { job: JobId(of), version, runs_ms, done_ms, next_ms });
         (cluster.state.jobs().filter(|job| job.run_of.is_some()).count(), cluster.state.scheduled().next().unwrap().0)
     };
-    cluster.pass(HOUR_MS);
+    cluster.advance(HOUR_MS);
     let now_ms = cluster.now_ms;
-    assert_eq!(says(&mut cluster), (0, now_ms + 30_000));
-    assert!(cluster.job_is(of).error.as_deref().unwrap().starts_with("it can't make a job yet: no capacity"));
-    cluster.done(user("ann"), job_verb(waits, JobVerb::Cancel));
-    cluster.pass(30_000);
-    assert_eq!(says(&mut cluster), (1, now_ms + HOUR_MS));
-    assert_eq!(cluster.job_is(of).error, None);
+    assert_eq!(create_due_runs(&mut cluster), (0, now_ms + 30_000));
+    assert!(cluster.expect_job(of).error.as_deref().unwrap().starts_with("it can't make a job yet: no capacity"));
+    cluster.submit_ok(user("ann"), job_verb(waits, JobVerb::Cancel));
+    cluster.advance(30_000);
+    assert_eq!(create_due_runs(&mut cluster), (1, now_ms + HOUR_MS));
+    assert_eq!(cluster.expect_job(of).error, None);
 }
 
 #[test]
-fn a_schedule_goes_by_the_clusters_time_and_stops_with_its_user() {
+fn schedule_uses_cluster_time_and_stops_with_its_user() {
     let mut cluster = cluster();
-    let every = Schedule::parse(None, Some("1m"), Missed::Once, Overlap::Yes, cluster.now_ms).unwrap().unwrap();
-    let of = cluster.job(JobSpec { schedule: Some(Box::new(every)), ..job_spec() });
-    let says = |cluster: &mut Cluster, ahead_ms: u64| {
+    let every =
+        JobSchedule::parse(None, Some("1m"), MissedPolicy::Once, OverlapPolicy::Yes, cluster.now_ms).unwrap().unwrap();
+    let of = cluster.create_job(JobSpec { schedule: Some(Box::new(every)), ..job_spec() });
+    let create_due_runs = |cluster: &mut Cluster, ahead_ms: u64| {
         let (version, due) = cluster.state.runs_due(JobId(of), cluster.now_ms + ahead_ms).unwrap();
-        let Due { runs_ms, done_ms, next_ms } = due;
-        cluster.done(By::Agent, Command::JobRuns { job: JobId(of), version, runs_ms, done_ms, next_ms })
+        let DueRuns { runs_ms, done_ms, next_ms } = due;
+        cluster.submit_ok(Principal::Agent, Command::JobRuns { job: JobId(of), version, runs_ms, done_ms, next_ms })
     };
     let jobs = |cluster: &Cluster| cluster.state.jobs().count();
-    assert_eq!((says(&mut cluster, HOUR_MS), jobs(&cluster)), (Reply::Unchanged, 1), "one clock is an hour ahead");
-    cluster.pass(60_000);
-    assert_eq!((says(&mut cluster, 0), jobs(&cluster)), (Reply::Done, 2));
+    assert_eq!(
+        (create_due_runs(&mut cluster, HOUR_MS), jobs(&cluster)),
+        (Reply::Unchanged, 1),
+        "one clock is an hour ahead"
+    );
+    cluster.advance(60_000);
+    assert_eq!((create_due_runs(&mut cluster, 0), jobs(&cluster)), (Reply::Done, 2));
     // Each goes by the rules that hold when it is made.
     let rules = |text: &str| Command::Routes { text: text.to_owned(), add: false };
-    for (rule, made) in [("user=ann -> reject='not now'", 2), ("user=ann -> queue=night", 3), ("", 4)] {
-        cluster.done(user("root"), rules(rule));
-        cluster.pass(60_000);
-        assert_eq!((says(&mut cluster, 0), jobs(&cluster)), (Reply::Done, made), "{rule}");
+    for (rule, job_count) in [("user=ann -> reject='not now'", 2), ("user=ann -> queue=night", 3), ("", 4)] {
+        cluster.submit_ok(user("root"), rules(rule));
+        cluster.advance(60_000);
+        assert_eq!((create_due_runs(&mut cluster, 0), jobs(&cluster)), (Reply::Done, job_count), "{rule}");
     }
     let queues: Vec<_> = cluster.state.jobs().map(|job| job.spec.queue.to_string()).collect();
     assert_eq!(queues, ["default", "default", "night", "default"]);
-    assert!(cluster.job_is(of).events().any(|event| event.to_string().contains("not now")));
-    cluster.done(user("root"), Command::UserDelete { name: "ann".to_owned() });
-    cluster.pass(60_000);
-    assert_eq!((says(&mut cluster, 0), jobs(&cluster)), (Reply::Done, 4), "nobody may do it any more");
-    assert!(cluster.job_is(of).events().last().unwrap().to_string().contains("no permission: user 'ann'"));
+    assert!(cluster.expect_job(of).events().any(|event| event.to_string().contains("not now")));
+    cluster.submit_ok(user("root"), Command::UserDelete { name: "ann".to_owned() });
+    cluster.advance(60_000);
+    assert_eq!((create_due_runs(&mut cluster, 0), jobs(&cluster)), (Reply::Done, 4), "nobody may do it any more");
+    assert!(cluster.expect_job(of).events().last().unwrap().to_string().contains("no permission: user 'ann'"));
 }
 
 #[test]
-fn one_whose_vm_is_gone_has_failed() {
+fn job_fails_when_its_vm_is_deleted() {
     let mut cluster = cluster();
-    cluster.done(By::Agent, Command::NodeAdapters { adapters: vec!["shared".to_owned()], broken: Vec::new() });
-    let vm = cluster.vm(VmSpec::default());
+    cluster
+        .submit_ok(Principal::Agent, Command::NodeAdapters { adapters: vec!["shared".to_owned()], broken: Vec::new() });
+    let vm = cluster.create_vm(VmSpec::default());
     let spec = JobSpec { vm: Some(VmId(vm)), isolation: Isolation::Shared, ..job_spec() };
-    let ask = Command::JobNew { ask: Box::new(spec.into()), key: None };
-    let Reply::Created(job) = cluster.done(user("root"), ask) else { panic!() };
-    assert_eq!(cluster.in_state(job), JobState::Ready);
+    let ask = Command::JobNew { request: Box::new(spec.into()), key: None };
+    let Reply::Created(job) = cluster.submit_ok(user("root"), ask) else { panic!() };
+    assert_eq!(cluster.job_state(job), JobState::Ready);
     cluster.verb(vm, VmVerb::Delete).unwrap();
-    assert_eq!(cluster.in_state(job), JobState::Failed);
-    assert!(cluster.job_is(job).error.as_deref().unwrap().contains("is gone"));
+    assert_eq!(cluster.job_state(job), JobState::Failed);
+    assert!(cluster.expect_job(job).error.as_deref().unwrap().contains("is gone"));
 }
 
 #[test]
-fn who_may_not_use_the_vm_any_more_runs_nothing_there() {
+fn job_fails_if_its_owner_loses_access_to_the_vm() {
     let mut cluster = cluster();
-    cluster.done(By::Agent, Command::NodeAdapters { adapters: vec!["shared".to_owned()], broken: Vec::new() });
-    let vm = cluster.running(super::cluster::spec());
-    let is = |role| Command::UserSet { name: "ann".to_owned(), role, uid: Some(1) };
-    cluster.done(user("root"), is(Role::Admin));
-    let job = cluster.job(JobSpec { vm: Some(VmId(vm)), isolation: Isolation::Shared, ..job_spec() });
-    assert_eq!(cluster.in_state(job), JobState::Ready, "the guest does not answer yet");
-    cluster.done(user("root"), is(Role::Operator));
+    cluster
+        .submit_ok(Principal::Agent, Command::NodeAdapters { adapters: vec!["shared".to_owned()], broken: Vec::new() });
+    let vm = cluster.running_vm(super::cluster::spec());
+    let set_role = |role| Command::UserSet { name: "ann".to_owned(), role, uid: Some(1) };
+    cluster.submit_ok(user("root"), set_role(Role::Admin));
+    let job = cluster.create_job(JobSpec { vm: Some(VmId(vm)), isolation: Isolation::Shared, ..job_spec() });
+    assert_eq!(cluster.job_state(job), JobState::Ready, "the guest does not answer yet");
+    cluster.submit_ok(user("root"), set_role(Role::Operator));
     cluster.report(vm, VmReport::GuestReady).unwrap();
-    assert_eq!(cluster.in_state(job), JobState::Failed);
-    assert!(cluster.job_is(job).error.as_deref().unwrap().contains("'ann' may not use vm 1 any more"));
+    assert_eq!(cluster.job_state(job), JobState::Failed);
+    assert!(cluster.expect_job(job).error.as_deref().unwrap().contains("'ann' may not use vm 1 any more"));
 }
 
 #[test]
-fn of_who_is_no_user_any_more_nothing_begins() {
+fn jobs_of_a_deleted_user_do_not_start() {
     let mut cluster = cluster();
-    cluster.done(user("root"), queue_verb("default", QueueVerb::Pause));
-    let job = cluster.job(job_spec());
-    cluster.done(user("root"), Command::UserDelete { name: "ann".to_owned() });
-    assert_eq!(cluster.in_state(job), JobState::Ready);
-    cluster.done(user("root"), queue_verb("default", QueueVerb::Resume));
-    assert_eq!(cluster.in_state(job), JobState::Failed);
-    assert!(cluster.job_is(job).error.as_deref().unwrap().contains("user 'ann', whose job it is"));
+    cluster.submit_ok(user("root"), queue_verb("default", QueueVerb::Pause));
+    let job = cluster.create_job(job_spec());
+    cluster.submit_ok(user("root"), Command::UserDelete { name: "ann".to_owned() });
+    assert_eq!(cluster.job_state(job), JobState::Ready);
+    cluster.submit_ok(user("root"), queue_verb("default", QueueVerb::Resume));
+    assert_eq!(cluster.job_state(job), JobState::Failed);
+    assert!(cluster.expect_job(job).error.as_deref().unwrap().contains("user 'ann', whose job it is"));
 }
 
 #[test]
-fn one_whose_vm_is_paused_begins_when_that_goes_on() {
+fn job_starts_when_its_paused_vm_resumes() {
     let mut cluster = cluster();
-    cluster.done(By::Agent, Command::NodeAdapters { adapters: vec!["shared".to_owned()], broken: Vec::new() });
-    let vm = cluster.running(super::cluster::spec());
+    cluster
+        .submit_ok(Principal::Agent, Command::NodeAdapters { adapters: vec!["shared".to_owned()], broken: Vec::new() });
+    let vm = cluster.running_vm(super::cluster::spec());
     cluster.report(vm, VmReport::GuestReady).unwrap();
     cluster.verb(vm, VmVerb::Pause).unwrap();
     cluster.report(vm, VmReport::Paused).unwrap();
     let spec = JobSpec { vm: Some(VmId(vm)), isolation: Isolation::Shared, ..job_spec() };
-    let ask = Command::JobNew { ask: Box::new(spec.into()), key: None };
-    let Reply::Created(job) = cluster.done(user("root"), ask) else { panic!() };
-    assert_eq!(cluster.in_state(job), JobState::Ready);
+    let ask = Command::JobNew { request: Box::new(spec.into()), key: None };
+    let Reply::Created(job) = cluster.submit_ok(user("root"), ask) else { panic!() };
+    assert_eq!(cluster.job_state(job), JobState::Ready);
     cluster.verb(vm, VmVerb::Resume).unwrap();
     cluster.report(vm, VmReport::Resumed).unwrap();
-    assert_eq!(cluster.in_state(job), JobState::Assigned);
+    assert_eq!(cluster.job_state(job), JobState::Assigned);
 }
 
 #[test]
-fn a_thousand_that_wait_for_one_are_told_in_portions() {
+fn many_dependents_are_updated_in_batches() {
     let mut cluster = cluster();
-    cluster.schedule(NodeVerb::Cordon);
-    let first = cluster.job(job_spec());
+    cluster.first_node_verb(NodeVerb::Cordon);
+    let first = cluster.create_job(job_spec());
     let waits = JobSpec { after: [JobId(first)].into(), ..job_spec() };
-    let many = (0..1_000).map(|_| Command::JobNew { ask: Box::new(waits.clone().into()), key: None }).collect();
-    cluster.all(user("ann"), many).unwrap();
-    cluster.done(user("ann"), job_verb(first, JobVerb::Cancel));
-    let (code, _) = cluster.refused(user("ann"), job_verb(first, JobVerb::Delete));
+    let many = (0..1_000).map(|_| Command::JobNew { request: Box::new(waits.clone().into()), key: None }).collect();
+    cluster.submit_all(user("ann"), many).unwrap();
+    cluster.submit_ok(user("ann"), job_verb(first, JobVerb::Cancel));
+    let (code, _) = cluster.submit_err(user("ann"), job_verb(first, JobVerb::Delete));
     assert_eq!(code, Code::Busy, "not before all know how it has ended");
     let pending = |state: &State| state.jobs().filter(|job| job.state == JobState::Pending).count();
     assert!((1..1_000).contains(&pending(&cluster.state)));
     while cluster.state.next_due_ms().is_some_and(|due| due <= cluster.now_ms) {
-        cluster.done(By::Agent, Command::JobsDue);
+        cluster.submit_ok(Principal::Agent, Command::JobsDue);
     }
     assert_eq!(pending(&cluster.state), 0);
-    cluster.done(user("ann"), job_verb(first, JobVerb::Delete));
+    cluster.submit_ok(user("ann"), job_verb(first, JobVerb::Delete));
 }
 
 #[test]
-fn the_pause_before_a_retry_doubles_and_is_not_the_same_for_all() {
+fn retry_backoff_doubles_with_jitter() {
     let mut cluster = cluster();
-    let job = cluster.job(JobSpec { retries: 20, backoff_ms: 1_000, ..job_spec() });
+    let job = cluster.create_job(JobSpec { retries: 20, backoff_ms: 1_000, ..job_spec() });
     let mut pauses = Vec::new();
-    for nth in 0..12 {
-        cluster.job_report(job, ended(ExitHow::Code(1))).unwrap();
-        let until = cluster.job_is(job).not_before_ms.unwrap();
-        let (pause, least) = (until - cluster.now_ms, (1_000_u64 << nth).min(600_000));
-        assert!((least..=least + least / 4).contains(&pause), "{nth}: {pause}");
-        pauses.push(pause - least);
-        cluster.pass(pause - 1);
-        assert_eq!(cluster.in_state(job), JobState::Pending);
-        cluster.pass(1);
-        assert_eq!(cluster.in_state(job), JobState::Assigned);
+    for index in 0..12 {
+        cluster.job_report(job, ended(ExitKind::Code(1))).unwrap();
+        let until = cluster.expect_job(job).not_before_ms.unwrap();
+        let (pause, min) = (until - cluster.now_ms, (1_000_u64 << index).min(600_000));
+        assert!((min..=min + min / 4).contains(&pause), "{index}: {pause}");
+        pauses.push(pause - min);
+        cluster.advance(pause - 1);
+        assert_eq!(cluster.job_state(job), JobState::Pending);
+        cluster.advance(1);
+        assert_eq!(cluster.job_state(job), JobState::Assigned);
     }
     pauses.sort_unstable();
     pauses.dedup();
@@ -457,291 +475,297 @@ fn the_pause_before_a_retry_doubles_and_is_not_the_same_for_all() {
 }
 
 #[test]
-fn one_that_is_tried_again_waits_for_its_time_and_for_those_that_have_not_ended() {
+fn retried_job_waits_for_start_time_and_open_dependencies() {
     let mut cluster = cluster();
-    let first = cluster.job(job_spec());
-    let at_ms = Some(super::cluster::BEGIN_MS + HOUR_MS);
-    let early = cluster.job(JobSpec { at_ms, ..job_spec() });
-    let after = cluster.job(JobSpec { after: [JobId(first)].into(), ..job_spec() });
+    let first = cluster.create_job(job_spec());
+    let at_ms = Some(super::cluster::START_MS + HOUR_MS);
+    let early = cluster.create_job(JobSpec { at_ms, ..job_spec() });
+    let after = cluster.create_job(JobSpec { after: [JobId(first)].into(), ..job_spec() });
     for job in [early, after] {
-        cluster.done(user("ann"), job_verb(job, JobVerb::Cancel));
-        cluster.done(user("ann"), job_verb(job, JobVerb::Retry));
-        assert_eq!(cluster.in_state(job), JobState::Pending);
+        cluster.submit_ok(user("ann"), job_verb(job, JobVerb::Cancel));
+        cluster.submit_ok(user("ann"), job_verb(job, JobVerb::Retry));
+        assert_eq!(cluster.job_state(job), JobState::Pending);
     }
-    cluster.pass(HOUR_MS);
-    assert_eq!((cluster.in_state(early), cluster.in_state(after)), (JobState::Assigned, JobState::Pending));
-    cluster.job_report(first, ended(ExitHow::Code(1))).unwrap();
-    assert_eq!(cluster.in_state(after), JobState::Cancelled, "the other one did not succeed");
+    cluster.advance(HOUR_MS);
+    assert_eq!((cluster.job_state(early), cluster.job_state(after)), (JobState::Assigned, JobState::Pending));
+    cluster.job_report(first, ended(ExitKind::Code(1))).unwrap();
+    assert_eq!(cluster.job_state(after), JobState::Cancelled, "the other one did not succeed");
     // That is over, and whoever tries it again knows.
-    cluster.done(user("ann"), job_verb(after, JobVerb::Retry));
-    assert_eq!(cluster.in_state(after), JobState::Assigned);
+    cluster.submit_ok(user("ann"), job_verb(after, JobVerb::Retry));
+    assert_eq!(cluster.job_state(after), JobState::Assigned);
 }
 
 #[test]
-fn a_chain_is_tried_again_from_its_beginning() {
+fn dependency_chain_is_retried_from_its_start() {
     let mut cluster = cluster();
-    let first = cluster.job(job_spec());
-    let second = cluster.job(JobSpec { after: [JobId(first)].into(), ..job_spec() });
-    let third = cluster.job(JobSpec { after: [JobId(second)].into(), ..job_spec() });
-    cluster.job_report(first, ended(ExitHow::Code(1))).unwrap();
-    assert_eq!(cluster.in_state(third), JobState::Cancelled);
-    let (code, sentence) = cluster.refused(user("ann"), job_verb(third, JobVerb::Retry));
+    let first = cluster.create_job(job_spec());
+    let second = cluster.create_job(JobSpec { after: [JobId(first)].into(), ..job_spec() });
+    let third = cluster.create_job(JobSpec { after: [JobId(second)].into(), ..job_spec() });
+    cluster.job_report(first, ended(ExitKind::Code(1))).unwrap();
+    assert_eq!(cluster.job_state(third), JobState::Cancelled);
+    let (code, message) = cluster.submit_err(user("ann"), job_verb(third, JobVerb::Retry));
     assert_eq!(code, Code::Busy);
-    assert!(sentence.contains(&format!("job {second}, which it comes after, was cancelled before it began")));
+    assert!(message.contains(&format!("job {second}, which it comes after, was cancelled before it began")));
     for job in [first, second, third] {
-        cluster.done(user("ann"), job_verb(job, JobVerb::Retry));
+        cluster.submit_ok(user("ann"), job_verb(job, JobVerb::Retry));
     }
-    assert_eq!(cluster.in_state(third), JobState::Pending);
+    assert_eq!(cluster.job_state(third), JobState::Pending);
     for job in [first, second, third] {
-        cluster.job_report(job, ended(ExitHow::Code(0))).unwrap();
+        cluster.job_report(job, ended(ExitKind::Code(0))).unwrap();
     }
-    assert_eq!(cluster.in_state(third), JobState::Succeeded);
+    assert_eq!(cluster.job_state(third), JobState::Succeeded);
 }
 
 #[test]
-fn each_run_of_a_schedule_knows_for_when_it_is_and_holds_back_the_next() {
+fn scheduled_run_records_its_time_and_holds_back_the_next() {
     let mut cluster = cluster();
-    let every = Schedule::parse(None, Some("1h"), Missed::All, Overlap::No, cluster.now_ms).unwrap().unwrap();
-    let of = cluster.job(JobSpec { schedule: Some(Box::new(every)), ..job_spec() });
-    let begin_ms = cluster.now_ms;
-    cluster.pass(3 * HOUR_MS);
-    for nth in 1..=3 {
-        let (version, Due { runs_ms, done_ms, next_ms }) = cluster.state.runs_due(JobId(of), cluster.now_ms).unwrap();
-        cluster.done(By::Agent, Command::JobRuns { job: JobId(of), version, runs_ms, done_ms, next_ms });
-        let run = cluster.job_is(of + nth).clone();
-        assert_eq!((run.run_of, run.run_for_ms), (Some(JobId(of)), Some(begin_ms + nth * HOUR_MS)));
-        let is_due = nth < 3;
-        assert_eq!(cluster.state.held_by(cluster.job_is(of)), is_due.then_some(run.id));
-        cluster.job_report(run.id.0, ended(ExitHow::Code(0))).unwrap();
-        assert_eq!(cluster.state.held_by(cluster.job_is(of)), None);
+    let every =
+        JobSchedule::parse(None, Some("1h"), MissedPolicy::All, OverlapPolicy::No, cluster.now_ms).unwrap().unwrap();
+    let of = cluster.create_job(JobSpec { schedule: Some(Box::new(every)), ..job_spec() });
+    let start_ms = cluster.now_ms;
+    cluster.advance(3 * HOUR_MS);
+    for index in 1..=3 {
+        let (version, DueRuns { runs_ms, done_ms, next_ms }) =
+            cluster.state.runs_due(JobId(of), cluster.now_ms).unwrap();
+        cluster.submit_ok(Principal::Agent, Command::JobRuns { job: JobId(of), version, runs_ms, done_ms, next_ms });
+        let run = cluster.expect_job(of + index).clone();
+        assert_eq!((run.run_of, run.run_for_ms), (Some(JobId(of)), Some(start_ms + index * HOUR_MS)));
+        let is_due = index < 3;
+        assert_eq!(cluster.state.blocking_run(cluster.expect_job(of)), is_due.then_some(run.id));
+        cluster.job_report(run.id.0, ended(ExitKind::Code(0))).unwrap();
+        assert_eq!(cluster.state.blocking_run(cluster.expect_job(of)), None);
     }
 }
 
 #[test]
-fn the_key_of_a_schedule_that_was_removed_makes_another_one() {
+fn key_of_a_deleted_schedule_creates_a_new_one() {
     let mut cluster = cluster();
-    let every = Schedule::parse(None, Some("1h"), Missed::All, Overlap::No, cluster.now_ms).unwrap().unwrap();
+    let every =
+        JobSchedule::parse(None, Some("1h"), MissedPolicy::All, OverlapPolicy::No, cluster.now_ms).unwrap().unwrap();
     let nightly = JobSpec { schedule: Some(Box::new(every)), ..job_spec() };
-    let ask = |spec: &JobSpec| Command::JobNew { ask: Box::new(spec.clone().into()), key: Some("k".to_owned()) };
-    let first = cluster.done(user("ann"), ask(&nightly));
-    assert_eq!(cluster.done(user("ann"), ask(&nightly)), first);
+    let ask = |spec: &JobSpec| Command::JobNew { request: Box::new(spec.clone().into()), key: Some("k".to_owned()) };
+    let first = cluster.submit_ok(user("ann"), ask(&nightly));
+    assert_eq!(cluster.submit_ok(user("ann"), ask(&nightly)), first);
     let Reply::Created(id) = first else { panic!("{first:?}") };
-    cluster.done(user("ann"), job_verb(id, JobVerb::Cancel));
-    assert_eq!(cluster.done(user("ann"), ask(&nightly)), first, "it can be tried again");
-    cluster.done(user("ann"), job_verb(id, JobVerb::Delete));
-    let second = cluster.done(user("ann"), ask(&nightly));
+    cluster.submit_ok(user("ann"), job_verb(id, JobVerb::Cancel));
+    assert_eq!(cluster.submit_ok(user("ann"), ask(&nightly)), first, "it can be tried again");
+    cluster.submit_ok(user("ann"), job_verb(id, JobVerb::Delete));
+    let second = cluster.submit_ok(user("ann"), ask(&nightly));
     assert_ne!(second, first);
-    assert_eq!(cluster.done(user("ann"), ask(&nightly)), second);
+    assert_eq!(cluster.submit_ok(user("ann"), ask(&nightly)), second);
 }
 
 #[test]
-fn the_higher_priority_goes_first_and_then_the_lower_number() {
+fn jobs_start_by_priority_then_by_id() {
     let mut cluster = cluster();
-    cluster.schedule(NodeVerb::Cordon);
-    let wants = |priority, cpus| JobSpec { priority, cpus, ..job_spec() };
-    let jobs: Vec<u64> =
-        [(5, 1), (5, 1), (9, 4), (5, 1), (0, 1)].map(|(priority, cpus)| cluster.job(wants(priority, cpus))).into();
-    cluster.schedule(NodeVerb::Undrain);
+    cluster.first_node_verb(NodeVerb::Cordon);
+    let spec_with = |priority, cpus| JobSpec { priority, cpus, ..job_spec() };
+    let jobs: Vec<u64> = [(5, 1), (5, 1), (9, 4), (5, 1), (0, 1)]
+        .map(|(priority, cpus)| cluster.create_job(spec_with(priority, cpus)))
+        .into();
+    cluster.first_node_verb(NodeVerb::Undrain);
     let assigned = |cluster: &Cluster| -> Vec<u64> {
-        jobs.iter().copied().filter(|job| cluster.in_state(*job) == JobState::Assigned).collect()
+        jobs.iter().copied().filter(|job| cluster.job_state(*job) == JobState::Assigned).collect()
     };
     assert_eq!(assigned(&cluster), [jobs[2]], "its four CPUs are all");
-    cluster.job_report(jobs[2], ended(ExitHow::Code(0))).unwrap();
+    cluster.job_report(jobs[2], ended(ExitKind::Code(0))).unwrap();
     assert_eq!(assigned(&cluster), [jobs[0], jobs[1], jobs[3], jobs[4]]);
 }
 
 #[test]
-fn a_node_has_as_many_cpus_for_jobs_as_its_ratio_makes_of_them() {
+fn cpu_ratio_scales_job_capacity() {
     let mut cluster = cluster();
-    let jobs: Vec<u64> = (0..9).map(|_| cluster.job(JobSpec { cpus: 1, ..job_spec() })).collect();
-    let assigned = |cluster: &Cluster| jobs.iter().filter(|job| cluster.in_state(**job) == JobState::Assigned).count();
+    let jobs: Vec<u64> = (0..9).map(|_| cluster.create_job(JobSpec { cpus: 1, ..job_spec() })).collect();
+    let assigned = |cluster: &Cluster| jobs.iter().filter(|job| cluster.job_state(**job) == JobState::Assigned).count();
     assert_eq!(assigned(&cluster), 4, "there are four");
     let changes = NodeChanges { cpus_percent: Some(200), ..NodeChanges::default() };
-    cluster.done(user("root"), Command::NodeSet { node: NodeId(1), changes, conditions: Conditions::default() });
+    cluster.submit_ok(user("root"), Command::NodeSet { node: NodeId(1), changes, conditions: Conditions::default() });
     assert_eq!(assigned(&cluster), 8);
 }
 
 #[test]
-fn those_behind_hundreds_for_which_there_is_no_room_are_reached() {
+fn job_behind_hundreds_of_unplaceable_jobs_starts() {
     let mut cluster = cluster();
-    let wants = JobSpec { need: ["gpu".to_owned()].into(), priority: 9, ..job_spec() };
-    let many = (0..600).map(|_| Command::JobNew { ask: Box::new(wants.clone().into()), key: None }).collect();
-    cluster.all(user("ann"), many).unwrap();
-    let last = cluster.job(job_spec());
+    let spec_with = JobSpec { need: ["gpu".to_owned()].into(), priority: 9, ..job_spec() };
+    let many = (0..600).map(|_| Command::JobNew { request: Box::new(spec_with.clone().into()), key: None }).collect();
+    cluster.submit_all(user("ann"), many).unwrap();
+    let last = cluster.create_job(job_spec());
     for _ in 0..4 {
-        cluster.done(By::Agent, Command::JobsDue);
+        cluster.submit_ok(Principal::Agent, Command::JobsDue);
     }
-    assert_eq!(cluster.in_state(last), JobState::Assigned);
+    assert_eq!(cluster.job_state(last), JobState::Assigned);
 }
 
 #[test]
-fn jobs_take_memory_as_machines_do_and_give_it_back() {
+fn jobs_share_memory_with_vms_and_release_it() {
     let mut cluster = cluster();
     let half = JobSpec { memory_bytes: (2 << 30) - (64 << 20), ..job_spec() };
-    let (first, second) = (cluster.job(half.clone()), cluster.job(half.clone()));
-    let third = cluster.job(half);
-    assert_eq!(cluster.in_state(third), JobState::Ready);
-    let why = cluster.state.explain_job(cluster.job_is(third));
-    assert_eq!(why, "it wants 2G of memory for itself and its folder, and alpha has 32M left\n");
-    let vm = cluster.vm(super::cluster::spec());
+    let (first, second) = (cluster.create_job(half.clone()), cluster.create_job(half.clone()));
+    let third = cluster.create_job(half);
+    assert_eq!(cluster.job_state(third), JobState::Ready);
+    let reason = cluster.state.explain_job(cluster.expect_job(third));
+    assert_eq!(reason, "it wants 2G of memory for itself and its folder, and alpha has 32M left\n");
+    let vm = cluster.create_vm(super::cluster::spec());
     assert_eq!(cluster.verb(vm, blixard::engine::state::VmVerb::Start).unwrap_err().code, Code::NoSpace);
-    cluster.job_report(first, ended(ExitHow::Code(0))).unwrap();
-    cluster.job_report(second, ended(ExitHow::Code(0))).unwrap();
-    assert_eq!(cluster.in_state(third), JobState::Assigned);
+    cluster.job_report(first, ended(ExitKind::Code(0))).unwrap();
+    cluster.job_report(second, ended(ExitKind::Code(0))).unwrap();
+    assert_eq!(cluster.job_state(third), JobState::Assigned);
     cluster.verb(vm, blixard::engine::state::VmVerb::Start).unwrap();
 }
 
 #[test]
-fn a_lost_node_s_jobs_begin_elsewhere_or_have_failed_and_it_can_say_no_more() {
+fn lost_jobs_retry_or_fail_and_late_reports_have_no_effect() {
     let mut cluster = cluster();
-    let (again, once) = (cluster.job(job_spec()), cluster.job(JobSpec { on_lost: OnLost::Fail, ..job_spec() }));
-    cluster.done(By::Agent, node_up("boot-2"));
-    assert_eq!((cluster.in_state(again), cluster.in_state(once)), (JobState::Pending, JobState::Failed));
-    assert_eq!(cluster.job_report(once, ended(ExitHow::Code(0))), Ok(Reply::Unchanged));
-    assert_eq!(cluster.in_state(once), JobState::Failed);
-    cluster.pass(10_000);
-    let stale = Command::JobReport { job: JobId(again), attempt: 1, report: ended(ExitHow::Code(0)) };
-    assert_eq!(cluster.refused(By::Agent, stale).0, Code::Stale);
-    assert_eq!((cluster.in_state(again), cluster.job_is(again).attempt), (JobState::Assigned, 2));
+    let (again, once) =
+        (cluster.create_job(job_spec()), cluster.create_job(JobSpec { on_lost: OnLost::Fail, ..job_spec() }));
+    cluster.submit_ok(Principal::Agent, node_up("boot-2"));
+    assert_eq!((cluster.job_state(again), cluster.job_state(once)), (JobState::Pending, JobState::Failed));
+    assert_eq!(cluster.job_report(once, ended(ExitKind::Code(0))), Ok(Reply::Unchanged));
+    assert_eq!(cluster.job_state(once), JobState::Failed);
+    cluster.advance(10_000);
+    let stale = Command::JobReport { job: JobId(again), attempt: 1, report: ended(ExitKind::Code(0)) };
+    assert_eq!(cluster.submit_err(Principal::Agent, stale).0, Code::Stale);
+    assert_eq!((cluster.job_state(again), cluster.expect_job(again).attempt), (JobState::Assigned, 2));
     for loss in 0..=10 {
-        cluster.job_report(again, JobReport::Lost { sentence: format!("loss {loss}") }).unwrap();
-        cluster.pass(HOUR_MS);
+        cluster.job_report(again, JobReport::Lost { message: format!("loss {loss}") }).unwrap();
+        cluster.advance(HOUR_MS);
     }
-    assert_eq!(cluster.in_state(again), JobState::Dead, "not for ever");
+    assert_eq!(cluster.job_state(again), JobState::Dead, "not for ever");
 }
 
 #[test]
 fn a_node_is_drained_when_its_jobs_have_ended() {
     let mut cluster = cluster();
-    let job = cluster.job(job_spec());
+    let job = cluster.create_job(job_spec());
     super::moves::join(&mut cluster, "beta");
-    cluster.schedule(NodeVerb::Drain);
+    cluster.first_node_verb(NodeVerb::Drain);
     let schedule = |cluster: &Cluster| cluster.state.node(NODE).unwrap().schedule.to_string();
     assert_eq!(schedule(&cluster), "draining");
-    let next = cluster.job(job_spec());
-    assert_eq!(cluster.in_state(next), JobState::Ready, "it takes no more");
-    cluster.job_report(job, ended(ExitHow::Code(0))).unwrap();
+    let next = cluster.create_job(job_spec());
+    assert_eq!(cluster.job_state(next), JobState::Ready, "it takes no more");
+    cluster.job_report(job, ended(ExitKind::Code(0))).unwrap();
     assert_eq!(schedule(&cluster), "drained");
 }
 
 #[test]
-fn a_schedule_that_is_begun_again_goes_on_from_then_and_none_waits_for_its_success() {
+fn schedule_never_succeeds_and_resumes_from_its_retry() {
     let mut cluster = cluster();
-    let every = Schedule::parse(None, Some("1m"), Missed::All, Overlap::Yes, cluster.now_ms).unwrap().unwrap();
-    let of = cluster.job(JobSpec { schedule: Some(Box::new(every)), keep_ms: 100 * HOUR_MS, ..job_spec() });
+    let every =
+        JobSchedule::parse(None, Some("1m"), MissedPolicy::All, OverlapPolicy::Yes, cluster.now_ms).unwrap().unwrap();
+    let of = cluster.create_job(JobSpec { schedule: Some(Box::new(every)), keep_ms: 100 * HOUR_MS, ..job_spec() });
     let after = |when| JobSpec { after: [JobId(of)].into_iter().collect(), when, ..job_spec() };
-    let ask = |spec: JobSpec| Command::JobNew { ask: Box::new(spec.into()), key: None };
-    let (code, sentence) = cluster.refused(user("ann"), ask(after(When::AllOk)));
-    assert_eq!((code, sentence.contains("never succeeds")), (Code::Invalid, true), "{sentence}");
-    let last = cluster.job(after(When::AnyEnd));
-    cluster.done(user("ann"), job_verb(of, JobVerb::Cancel));
-    cluster.pass(HOUR_MS);
-    assert_eq!(cluster.in_state(last), JobState::Assigned);
-    cluster.done(user("ann"), job_verb(of, JobVerb::Retry));
+    let ask = |spec: JobSpec| Command::JobNew { request: Box::new(spec.into()), key: None };
+    let (code, message) = cluster.submit_err(user("ann"), ask(after(DependencyCondition::AllOk)));
+    assert_eq!((code, message.contains("never succeeds")), (Code::Invalid, true), "{message}");
+    let last = cluster.create_job(after(DependencyCondition::AnyEnd));
+    cluster.submit_ok(user("ann"), job_verb(of, JobVerb::Cancel));
+    cluster.advance(HOUR_MS);
+    assert_eq!(cluster.job_state(last), JobState::Assigned);
+    cluster.submit_ok(user("ann"), job_verb(of, JobVerb::Retry));
     let due = |cluster: &Cluster| cluster.state.runs_due(JobId(of), cluster.now_ms).unwrap().1.runs_ms.len();
     assert_eq!(due(&cluster), 0, "nothing of that hour is made up for");
-    cluster.pass(120_000);
+    cluster.advance(120_000);
     assert_eq!(due(&cluster), 2);
 }
 
 #[test]
-fn what_is_tried_again_has_its_input_in_its_owners_share() {
+fn retried_input_counts_towards_the_owners_quota() {
     let mut cluster = cluster();
     let at_ms = Some(cluster.now_ms + HOUR_MS);
-    let give = |cluster: &mut Cluster| {
-        let job = cluster.job(JobSpec { input: Input::Open, at_ms, ..job_spec() });
-        cluster.done(user("ann"), Command::JobInput { job: JobId(job), bytes: vec![0; 1 << 20], end: true });
+    let job_with_input = |cluster: &mut Cluster| {
+        let job = cluster.create_job(JobSpec { input: InputMode::Open, at_ms, ..job_spec() });
+        cluster.submit_ok(user("ann"), Command::JobInput { job: JobId(job), bytes: vec![0; 1 << 20], end: true });
         job
     };
-    let first: Vec<u64> = (0..128).map(|_| give(&mut cluster)).collect();
+    let first: Vec<u64> = (0..128).map(|_| job_with_input(&mut cluster)).collect();
     for job in &first {
-        cluster.done(user("ann"), job_verb(*job, JobVerb::Cancel));
+        cluster.submit_ok(user("ann"), job_verb(*job, JobVerb::Cancel));
     }
     for _ in 0..127 {
-        give(&mut cluster);
+        job_with_input(&mut cluster);
     }
-    cluster.done(user("ann"), job_verb(first[127], JobVerb::Retry));
-    let (code, sentence) = cluster.refused(user("ann"), job_verb(first[126], JobVerb::Retry));
-    assert_eq!((code, sentence.contains("128.0 MiB to read")), (Code::NoSpace, true), "{sentence}");
+    cluster.submit_ok(user("ann"), job_verb(first[127], JobVerb::Retry));
+    let (code, message) = cluster.submit_err(user("ann"), job_verb(first[126], JobVerb::Retry));
+    assert_eq!((code, message.contains("128.0 MiB to read")), (Code::NoSpace, true), "{message}");
 }
 
 #[test]
 fn input_is_kept_in_order_until_success_within_bounds() {
     let mut cluster = cluster();
-    let job = cluster.job(JobSpec { input: Input::Open, retries: 1, ..job_spec() });
+    let job = cluster.create_job(JobSpec { input: InputMode::Open, retries: 1, ..job_spec() });
     let write = |bytes: &[u8], end| Command::JobInput { job: JobId(job), bytes: bytes.to_vec(), end };
-    cluster.done(user("ann"), write(b"one ", false));
-    assert_eq!(cluster.refused(user("bob"), write(b"mine", false)).0, Code::Denied);
-    cluster.done(user("ann"), write(b"two", true));
+    cluster.submit_ok(user("ann"), write(b"one ", false));
+    assert_eq!(cluster.submit_err(user("bob"), write(b"mine", false)).0, Code::Denied);
+    cluster.submit_ok(user("ann"), write(b"two", true));
     let read = |cluster: &Cluster| {
-        cluster.state.job_input(JobId(job)).map(|input| input.after(2).collect::<Vec<_>>().concat())
+        cluster.state.job_input(JobId(job)).map(|input| input.chunks_from(2).collect::<Vec<_>>().concat())
     };
     assert_eq!(read(&cluster).as_deref(), Some(&b"e two"[..]));
-    assert_eq!(cluster.refused(user("ann"), write(b"three", false)).0, Code::Busy);
-    assert_eq!(cluster.done(user("ann"), write(b"", true)), Reply::Unchanged);
-    cluster.job_report(job, ended(ExitHow::Code(1))).unwrap();
+    assert_eq!(cluster.submit_err(user("ann"), write(b"three", false)).0, Code::Busy);
+    assert_eq!(cluster.submit_ok(user("ann"), write(b"", true)), Reply::Unchanged);
+    cluster.job_report(job, ended(ExitKind::Code(1))).unwrap();
     assert!(read(&cluster).is_some(), "the next try reads it, too");
-    cluster.pass(10_000);
-    cluster.job_report(job, ended(ExitHow::Code(0))).unwrap();
+    cluster.advance(10_000);
+    cluster.job_report(job, ended(ExitKind::Code(0))).unwrap();
     assert_eq!(read(&cluster), None);
-    assert_eq!(cluster.refused(user("ann"), write(b"late", false)).0, Code::Busy);
-    let none = cluster.job(job_spec());
-    let (code, sentence) =
-        cluster.refused(user("ann"), Command::JobInput { job: JobId(none), bytes: vec![1], end: false });
-    assert_eq!((code, sentence.contains("in=open")), (Code::Invalid, true));
-    let open = cluster.job(JobSpec { input: Input::Open, ..job_spec() });
-    let much = |size| Command::JobInput { job: JobId(open), bytes: vec![0; size], end: false };
-    cluster.done(user("ann"), much(1 << 20));
-    assert_eq!(cluster.refused(user("ann"), much(1)).0, Code::NoSpace);
+    assert_eq!(cluster.submit_err(user("ann"), write(b"late", false)).0, Code::Busy);
+    let none = cluster.create_job(job_spec());
+    let (code, message) =
+        cluster.submit_err(user("ann"), Command::JobInput { job: JobId(none), bytes: vec![1], end: false });
+    assert_eq!((code, message.contains("in=open")), (Code::Invalid, true));
+    let open = cluster.create_job(JobSpec { input: InputMode::Open, ..job_spec() });
+    let input_of = |size| Command::JobInput { job: JobId(open), bytes: vec![0; size], end: false };
+    cluster.submit_ok(user("ann"), input_of(1 << 20));
+    assert_eq!(cluster.submit_err(user("ann"), input_of(1)).0, Code::NoSpace);
 }
 
 #[test]
 fn only_its_owner_and_admins_change_a_job() {
     let mut cluster = cluster();
-    let job = cluster.job(job_spec());
-    let (code, sentence) = cluster.refused(user("bob"), job_verb(job, JobVerb::Cancel));
-    assert_eq!((code, sentence.contains("which is user 'ann's")), (Code::Denied, true), "{sentence}");
-    cluster.done(user("root"), job_verb(job, JobVerb::Cancel));
+    let job = cluster.create_job(job_spec());
+    let (code, message) = cluster.submit_err(user("bob"), job_verb(job, JobVerb::Cancel));
+    assert_eq!((code, message.contains("which is user 'ann's")), (Code::Denied, true), "{message}");
+    cluster.submit_ok(user("root"), job_verb(job, JobVerb::Cancel));
     assert_eq!(
-        cluster.refused(user("eve"), Command::JobNew { ask: Box::new(job_spec().into()), key: None }).0,
+        cluster.submit_err(user("eve"), Command::JobNew { request: Box::new(job_spec().into()), key: None }).0,
         Code::Denied
     );
     let other = Command::JobReport { job: JobId(job), attempt: 1, report: started() };
     super::moves::join(&mut cluster, "beta");
-    let mut entry = cluster.entry(By::Agent, vec![other]);
+    let mut entry = cluster.entry(Principal::Agent, vec![other]);
     entry.id = blixard::engine::state::EntryId { node: NodeId(2), boot: 9, n: 1 };
     assert_eq!(cluster.apply(entry).unwrap_err().code, Code::Denied, "it is not on that node");
 }
 
 #[test]
-fn a_key_gives_the_same_job_for_a_day_and_as_long_as_that_has_not_ended() {
+fn job_key_lasts_a_day_and_while_the_job_is_unfinished() {
     let mut cluster = cluster();
-    let words = |cluster: &Cluster, times: &str| {
+    let keyed_job = |cluster: &Cluster, times: &str| {
         let at_ms = Some(cluster.now_ms + 40 * HOUR_MS);
-        let ask = JobAsk { times: times.to_owned(), ..JobSpec { at_ms, ..job_spec() }.into() };
-        Command::JobNew { ask: Box::new(ask), key: Some("backup".to_owned()) }
+        let request = JobRequest { times: times.to_owned(), ..JobSpec { at_ms, ..job_spec() }.into() };
+        Command::JobNew { request: Box::new(request), key: Some("backup".to_owned()) }
     };
-    let first = words(&cluster, "at=40h");
-    let Reply::Created(id) = cluster.done(user("ann"), first) else { panic!() };
+    let first = keyed_job(&cluster, "at=40h");
+    let Reply::Created(id) = cluster.submit_ok(user("ann"), first) else { panic!() };
     for _ in 0..39 {
-        cluster.pass(HOUR_MS);
-        let again = words(&cluster, "at=40h");
-        assert_eq!(cluster.done(user("ann"), again), Reply::Created(id), "the same words");
+        cluster.advance(HOUR_MS);
+        let again = keyed_job(&cluster, "at=40h");
+        assert_eq!(cluster.submit_ok(user("ann"), again), Reply::Created(id), "the same words");
     }
     // Whoever reads the number back writes the same line in another way.
-    let Command::JobNew { mut ask, key } = words(&cluster, "at=40h") else { panic!() };
-    ask.spec.input = Input::Open;
-    let said = Command::JobNew { ask: ask.clone(), key: key.clone() };
-    assert_eq!(cluster.refused(user("ann"), said).0, Code::Exists, "it is to read something");
-    ask.says_input = false;
-    assert_eq!(cluster.done(user("ann"), Command::JobNew { ask, key }), Reply::Created(id));
-    let other = words(&cluster, "at=41h");
-    assert_eq!(cluster.refused(user("ann"), other).0, Code::Exists);
-    cluster.pass(HOUR_MS);
-    cluster.job_report(id, ended(ExitHow::Code(0))).unwrap();
-    cluster.pass(25 * HOUR_MS);
-    let later = words(&cluster, "at=40h");
-    assert_eq!(cluster.done(user("ann"), later), Reply::Created(id + 1));
+    let Command::JobNew { mut request, key } = keyed_job(&cluster, "at=40h") else { panic!() };
+    request.spec.input = InputMode::Open;
+    let explicit = Command::JobNew { request: request.clone(), key: key.clone() };
+    assert_eq!(cluster.submit_err(user("ann"), explicit).0, Code::Exists, "it is to read something");
+    request.input_given = false;
+    assert_eq!(cluster.submit_ok(user("ann"), Command::JobNew { request, key }), Reply::Created(id));
+    let other = keyed_job(&cluster, "at=41h");
+    assert_eq!(cluster.submit_err(user("ann"), other).0, Code::Exists);
+    cluster.advance(HOUR_MS);
+    cluster.job_report(id, ended(ExitKind::Code(0))).unwrap();
+    cluster.advance(25 * HOUR_MS);
+    let later = keyed_job(&cluster, "at=40h");
+    assert_eq!(cluster.submit_ok(user("ann"), later), Reply::Created(id + 1));
 }
 
 fn queue_verb(name: &str, verb: QueueVerb) -> Command {
@@ -749,64 +773,66 @@ fn queue_verb(name: &str, verb: QueueVerb) -> Command {
 }
 
 #[test]
-fn a_queue_has_limits_is_paused_purged_and_its_dead_are_tried_again() {
+fn queue_limits_pause_purge_and_dead_letter_retry() {
     let mut cluster = cluster();
     let of = |queue: &str| JobSpec { queue: queue.into(), ..job_spec() };
     let limits = QueueChanges { running_max: Some(Some(1)), waiting_max: Some(2), ..QueueChanges::default() };
-    assert_eq!(cluster.done(user("root"), queue_verb("slow", QueueVerb::Set(limits))), Reply::Created(1));
-    let jobs = [cluster.job(of("slow")), cluster.job(of("slow")), cluster.job(of("slow"))];
-    let states = |cluster: &Cluster| jobs.map(|job| cluster.in_state(job));
+    assert_eq!(cluster.submit_ok(user("root"), queue_verb("slow", QueueVerb::Set(limits))), Reply::Created(1));
+    let jobs = [cluster.create_job(of("slow")), cluster.create_job(of("slow")), cluster.create_job(of("slow"))];
+    let states = |cluster: &Cluster| jobs.map(|job| cluster.job_state(job));
     assert_eq!(states(&cluster), [JobState::Assigned, JobState::Ready, JobState::Ready], "one at a time");
-    let why = |cluster: &Cluster| cluster.state.explain_job(cluster.job_is(jobs[1]));
+    let reason = |cluster: &Cluster| cluster.state.explain_job(cluster.expect_job(jobs[1]));
     assert!(
-        why(&cluster).starts_with("its queue 'slow' runs 1 jobs, and 1 are the most at once\n"),
+        reason(&cluster).starts_with("its queue 'slow' runs 1 jobs, and 1 are the most at once\n"),
         "{}",
-        why(&cluster)
+        reason(&cluster)
     );
-    let full = Command::JobNew { ask: Box::new(of("slow").into()), key: None };
-    let (code, sentence) = cluster.refused(user("ann"), full);
-    assert_eq!((code, sentence.contains("'slow'")), (Code::NoSpace, true), "{sentence}");
-    let other = cluster.job(of("fast"));
-    assert_eq!(cluster.in_state(other), JobState::Assigned);
-    cluster.done(user("root"), queue_verb("slow", QueueVerb::Pause));
-    cluster.job_report(jobs[0], ended(ExitHow::Code(0))).unwrap();
+    let full = Command::JobNew { request: Box::new(of("slow").into()), key: None };
+    let (code, message) = cluster.submit_err(user("ann"), full);
+    assert_eq!((code, message.contains("'slow'")), (Code::NoSpace, true), "{message}");
+    let other = cluster.create_job(of("fast"));
+    assert_eq!(cluster.job_state(other), JobState::Assigned);
+    cluster.submit_ok(user("root"), queue_verb("slow", QueueVerb::Pause));
+    cluster.job_report(jobs[0], ended(ExitKind::Code(0))).unwrap();
     assert_eq!(states(&cluster), [JobState::Succeeded, JobState::Ready, JobState::Ready], "it is paused");
-    assert!(why(&cluster).starts_with("its queue 'slow' is paused\n"), "{}", why(&cluster));
-    assert_eq!(cluster.refused(user("ann"), queue_verb("slow", QueueVerb::Resume)).0, Code::Denied);
-    cluster.done(user("root"), queue_verb("slow", QueueVerb::Resume));
+    assert!(reason(&cluster).starts_with("its queue 'slow' is paused\n"), "{}", reason(&cluster));
+    assert_eq!(cluster.submit_err(user("ann"), queue_verb("slow", QueueVerb::Resume)).0, Code::Denied);
+    cluster.submit_ok(user("root"), queue_verb("slow", QueueVerb::Resume));
     assert_eq!(states(&cluster)[1..], [JobState::Assigned, JobState::Ready]);
-    cluster.done(user("root"), queue_verb("slow", QueueVerb::Purge));
+    cluster.submit_ok(user("root"), queue_verb("slow", QueueVerb::Purge));
     assert_eq!(states(&cluster)[1..], [JobState::Assigned, JobState::Cancelled], "those that run go on");
-    let dead = cluster.job(JobSpec { retries: 1, backoff_ms: 0, ..of("fast") });
+    let dead = cluster.create_job(JobSpec { retries: 1, backoff_ms: 0, ..of("fast") });
     for _ in 0..2 {
-        cluster.job_report(dead, ended(ExitHow::Code(1))).unwrap();
-        cluster.pass(1);
+        cluster.job_report(dead, ended(ExitKind::Code(1))).unwrap();
+        cluster.advance(1);
     }
-    assert_eq!(cluster.in_state(dead), JobState::Dead);
-    let slow = cluster.job(JobSpec { retries: 1, backoff_ms: 0, ..of("fast") });
+    assert_eq!(cluster.job_state(dead), JobState::Dead);
+    let slow = cluster.create_job(JobSpec { retries: 1, backoff_ms: 0, ..of("fast") });
     for _ in 0..2 {
-        cluster.job_report(slow, ended(ExitHow::TimedOut)).unwrap();
-        cluster.pass(1);
+        cluster.job_report(slow, ended(ExitKind::TimedOut)).unwrap();
+        cluster.advance(1);
     }
     assert!(cluster.state.queue_status("fast").contains("dead 2\n"), "one that takes too long each time, too");
-    cluster.done(user("root"), queue_verb("fast", QueueVerb::Retry));
-    assert_eq!((cluster.in_state(dead), cluster.in_state(slow)), (JobState::Assigned, JobState::Assigned));
+    cluster.submit_ok(user("root"), queue_verb("fast", QueueVerb::Retry));
+    assert_eq!((cluster.job_state(dead), cluster.job_state(slow)), (JobState::Assigned, JobState::Assigned));
     assert!(cluster.state.queue_status("fast").contains("dead 0\n"));
 }
 
 #[test]
-fn a_queue_that_nobody_needs_makes_room_for_another_one() {
+fn unused_queue_is_evicted_for_a_new_one() {
     let mut cluster = cluster();
     let of = |queue: String| JobSpec { queue: queue.into(), keep_ms: 0, ..job_spec() };
-    cluster
-        .done(user("root"), queue_verb("set", QueueVerb::Set(QueueChanges { weight: Some(2), ..Default::default() })));
+    cluster.submit_ok(
+        user("root"),
+        queue_verb("set", QueueVerb::Set(QueueChanges { weight: Some(2), ..Default::default() })),
+    );
     for n in 0..QUEUES_MAX + 10 {
-        let job = cluster.job(of(format!("branch-{n}")));
-        cluster.job_report(job, ended(ExitHow::Code(0))).unwrap();
-        cluster.pass(1);
+        let job = cluster.create_job(of(format!("branch-{n}")));
+        cluster.job_report(job, ended(ExitKind::Code(0))).unwrap();
+        cluster.advance(1);
     }
-    let is_there = |name: &str| cluster.state.queue_named(name).is_some();
-    assert!(is_there("set") && !is_there("branch-0") && is_there(&format!("branch-{QUEUES_MAX}")));
+    let exists = |name: &str| cluster.state.queue_named(name).is_some();
+    assert!(exists("set") && !exists("branch-0") && exists(&format!("branch-{QUEUES_MAX}")));
 }
 
 mod slow {
@@ -814,81 +840,84 @@ mod slow {
 
     /// More than one entry may change: the rest follows by itself, none of them begins meanwhile, and what comes later is none of them.
     #[test]
-    fn a_crowd_is_purged_and_tried_again_to_its_end() {
+    fn purge_of_a_large_queue_runs_to_completion() {
         const ARRAYS: u64 = 20;
         let mut cluster = cluster();
-        cluster.done(user("root"), queue_verb("crowd", QueueVerb::Pause));
+        cluster.submit_ok(user("root"), queue_verb("crowd", QueueVerb::Pause));
         let of_crowd = |count| JobSpec { queue: "crowd".into(), count, ..job_spec() };
-        let arrays: Vec<u64> = (0..ARRAYS).map(|_| cluster.job(of_crowd(Some(1_000)))).collect();
+        let arrays: Vec<u64> = (0..ARRAYS).map(|_| cluster.create_job(of_crowd(Some(1_000)))).collect();
         assert_eq!(cluster.state.queue_counts("crowd").0, 1_000 * ARRAYS);
-        cluster.done(user("root"), queue_verb("crowd", QueueVerb::Purge));
+        cluster.submit_ok(user("root"), queue_verb("crowd", QueueVerb::Purge));
         let left = cluster.state.queue_counts("crowd").0;
         assert!((1..1_000 * ARRAYS).contains(&left), "{left}");
-        cluster.done(user("root"), queue_verb("crowd", QueueVerb::Resume));
-        let later = cluster.job(of_crowd(None));
+        cluster.submit_ok(user("root"), queue_verb("crowd", QueueVerb::Resume));
+        let later = cluster.create_job(of_crowd(None));
         for _ in 0..5 {
-            assert_eq!(cluster.state.queue_counts("crowd").1, u64::from(cluster.in_state(later) == JobState::Assigned));
+            assert_eq!(
+                cluster.state.queue_counts("crowd").1,
+                u64::from(cluster.job_state(later) == JobState::Assigned)
+            );
             let due = cluster.state.next_due_ms().unwrap_or(cluster.now_ms);
-            cluster.pass(due.saturating_sub(cluster.now_ms));
+            cluster.advance(due.saturating_sub(cluster.now_ms));
         }
         assert_eq!(cluster.state.queue_counts("crowd"), (0, 1));
-        assert_eq!(cluster.in_state(later), JobState::Assigned);
-        assert!(arrays.iter().all(|array| cluster.in_state(*array + 1_000) == JobState::Cancelled));
+        assert_eq!(cluster.job_state(later), JobState::Assigned);
+        assert!(arrays.iter().all(|array| cluster.job_state(*array + 1_000) == JobState::Cancelled));
     }
 }
 
 #[test]
-fn a_queue_is_deleted_once_no_job_is_of_it_and_its_number_is_never_anothers() {
+fn only_an_empty_queue_is_deleted_and_its_id_is_not_reused() {
     let mut cluster = cluster();
     let paused = queue_verb("night", QueueVerb::Pause);
-    assert_eq!(cluster.done(user("root"), paused.clone()), Reply::Created(1));
-    let job = cluster.job(JobSpec { queue: "night".into(), ..job_spec() });
+    assert_eq!(cluster.submit_ok(user("root"), paused.clone()), Reply::Created(1));
+    let job = cluster.create_job(JobSpec { queue: "night".into(), ..job_spec() });
     let delete = || queue_verb("night", QueueVerb::Delete);
-    assert_eq!(cluster.refused(user("ann"), delete()).0, Code::Denied);
-    let (code, sentence) = cluster.refused(user("root"), delete());
-    assert_eq!((code, sentence.contains("it still has jobs (1,")), (Code::Busy, true), "{sentence}");
-    cluster.done(user("ann"), job_verb(job, JobVerb::Cancel));
-    assert_eq!(cluster.refused(user("root"), delete()).0, Code::Busy, "its result is kept");
-    cluster.done(user("ann"), job_verb(job, JobVerb::Delete));
-    cluster.done(user("root"), delete());
+    assert_eq!(cluster.submit_err(user("ann"), delete()).0, Code::Denied);
+    let (code, message) = cluster.submit_err(user("root"), delete());
+    assert_eq!((code, message.contains("it still has jobs (1,")), (Code::Busy, true), "{message}");
+    cluster.submit_ok(user("ann"), job_verb(job, JobVerb::Cancel));
+    assert_eq!(cluster.submit_err(user("root"), delete()).0, Code::Busy, "its result is kept");
+    cluster.submit_ok(user("ann"), job_verb(job, JobVerb::Delete));
+    cluster.submit_ok(user("root"), delete());
     assert_eq!(cluster.state.queue_named("night"), None);
-    assert_eq!(cluster.refused(user("root"), delete()).0, Code::NotFound);
-    let job = cluster.job(JobSpec { queue: "night".into(), ..job_spec() });
-    assert_eq!(cluster.in_state(job), JobState::Assigned, "nothing is left of what was set");
+    assert_eq!(cluster.submit_err(user("root"), delete()).0, Code::NotFound);
+    let job = cluster.create_job(JobSpec { queue: "night".into(), ..job_spec() });
+    assert_eq!(cluster.job_state(job), JobState::Assigned, "nothing is left of what was set");
     assert_eq!(cluster.state.queue_named("night"), Some(2));
 }
 
 #[test]
-fn a_queue_that_may_begin_so_many_in_a_second_goes_on_when_time_comes() {
+fn rate_limited_queue_resumes_on_a_timer() {
     let mut cluster = cluster();
     let limits = QueueChanges { per_second: Some(Some(1)), ..QueueChanges::default() };
-    cluster.done(user("root"), queue_verb("default", QueueVerb::Set(limits)));
-    let jobs = [cluster.job(job_spec()), cluster.job(job_spec())];
-    assert_eq!(jobs.map(|job| cluster.in_state(job)), [JobState::Assigned, JobState::Ready]);
+    cluster.submit_ok(user("root"), queue_verb("default", QueueVerb::Set(limits)));
+    let jobs = [cluster.create_job(job_spec()), cluster.create_job(job_spec())];
+    assert_eq!(jobs.map(|job| cluster.job_state(job)), [JobState::Assigned, JobState::Ready]);
     let due = cluster.state.next_due_ms().unwrap();
     assert!(due > cluster.now_ms && due <= cluster.now_ms + 1_000, "{due}");
-    let why = cluster.state.explain_job(cluster.job_is(jobs[1]));
-    assert!(why.starts_with("its queue 'default' begins 1 jobs a second at the most\n"), "{why}");
+    let reason = cluster.state.explain_job(cluster.expect_job(jobs[1]));
+    assert!(reason.starts_with("its queue 'default' begins 1 jobs a second at the most\n"), "{reason}");
     let wait = due - cluster.now_ms;
-    cluster.pass(wait);
-    assert_eq!(cluster.in_state(jobs[1]), JobState::Assigned);
+    cluster.advance(wait);
+    assert_eq!(cluster.job_state(jobs[1]), JobState::Assigned);
 }
 
 #[test]
-fn what_keeps_a_job_waiting_is_named() {
+fn explain_names_the_reason_for_waiting() {
     let mut cluster = cluster();
     let limits = QueueChanges { per_user_max: Some(Some(1)), ..QueueChanges::default() };
-    cluster.done(user("root"), queue_verb("fair", QueueVerb::Set(limits)));
+    cluster.submit_ok(user("root"), queue_verb("fair", QueueVerb::Set(limits)));
     let fair = || JobSpec { queue: "fair".into(), ..job_spec() };
-    cluster.job(fair());
-    cluster.done(user("root"), Command::Routes { text: "queue=far -> nodes=beta".to_owned(), add: false });
+    cluster.create_job(fair());
+    cluster.submit_ok(user("root"), Command::Routes { text: "queue=far -> nodes=beta".to_owned(), add: false });
     let far = JobSpec { queue: "far".into(), ..job_spec() };
-    cluster.done(
-        By::Agent,
+    cluster.submit_ok(
+        Principal::Agent,
         Command::NodeAdapters { adapters: vec!["process".to_owned(), "vm".to_owned()], broken: Vec::new() },
     );
     let beta = join(&mut cluster, "beta");
-    by(&mut cluster, beta, image("only-there")).unwrap();
+    submit_from(&mut cluster, beta, image("only-there")).unwrap();
     let boots =
         JobSpec { isolation: Isolation::Vm, image: Some("only-there".into()), memory_bytes: 96 << 20, ..job_spec() };
     let waits = [
@@ -897,51 +926,51 @@ fn what_keeps_a_job_waiting_is_named() {
         (boots, "alpha does not have the image only-there\n"),
     ];
     for (spec, expected) in waits {
-        let job = cluster.job(spec);
-        let why = cluster.state.explain_job(cluster.job_is(job));
-        assert_eq!(cluster.in_state(job), JobState::Ready);
-        assert!(why.contains(expected), "{why}");
+        let job = cluster.create_job(spec);
+        let reason = cluster.state.explain_job(cluster.expect_job(job));
+        assert_eq!(cluster.job_state(job), JobState::Ready);
+        assert!(reason.contains(expected), "{reason}");
     }
 }
 
 #[test]
-fn a_job_in_a_shared_vm_names_one_that_there_is() {
+fn shared_job_needs_an_existing_vm() {
     let mut cluster = cluster();
     let adapters = vec!["process".to_owned(), "shared".to_owned()];
-    cluster.done(By::Agent, Command::NodeAdapters { adapters, broken: Vec::new() });
+    cluster.submit_ok(Principal::Agent, Command::NodeAdapters { adapters, broken: Vec::new() });
     let cases = [
         (Isolation::Shared, None, Code::Invalid, "vm= is missing"),
         (Isolation::Process, Some(VmId(9)), Code::Invalid, "vm= is for isolation=shared"),
         (Isolation::Shared, Some(VmId(9)), Code::NotFound, "vm 9 was not found"),
     ];
     for (isolation, vm, code, expected) in cases {
-        let ask = Box::new(JobSpec { isolation, vm, ..job_spec() }.into());
-        let (refused, sentence) = cluster.refused(user("ann"), Command::JobNew { ask, key: None });
-        assert!(refused == code && sentence.contains(expected), "{refused:?}: {sentence}");
+        let request = Box::new(JobSpec { isolation, vm, ..job_spec() }.into());
+        let (refused, message) = cluster.submit_err(user("ann"), Command::JobNew { request, key: None });
+        assert!(refused == code && message.contains(expected), "{refused:?}: {message}");
     }
 }
 
 #[test]
-fn how_a_job_ended_is_said_in_words() {
+fn job_exit_is_described_in_its_error() {
     let mut cluster = cluster();
     let cases = [
-        (ExitHow::Code(3), "code 3", "it ended with code 3"),
-        (ExitHow::Signal(11), "signal 11", "it was ended by signal 11"),
-        (ExitHow::TimedOut, "timed out", "it took longer than its timeout"),
-        (ExitHow::Ended, "ended", "it was ended"),
+        (ExitKind::Code(3), "code 3", "it ended with code 3"),
+        (ExitKind::Signal(11), "signal 11", "it was ended by signal 11"),
+        (ExitKind::TimedOut, "timed out", "it took longer than its timeout"),
+        (ExitKind::Ended, "ended", "it was ended"),
     ];
-    for (how, short, sentence) in cases {
-        let job = cluster.job(job_spec());
+    for (how, short, message) in cases {
+        let job = cluster.create_job(job_spec());
         cluster.job_report(job, ended(how)).unwrap();
-        assert_eq!((how.to_string().as_str(), cluster.job_is(job).error.as_deref()), (short, Some(sentence)));
+        assert_eq!((how.to_string().as_str(), cluster.expect_job(job).error.as_deref()), (short, Some(message)));
     }
 }
 
 #[test]
 fn jobs_share_their_owners_name_after_a_snapshot_too() {
     let mut cluster = cluster();
-    cluster.job(job_spec());
-    cluster.job(job_spec());
+    cluster.create_job(job_spec());
+    cluster.create_job(job_spec());
     let loaded = blixard::engine::state::State::decode(&cluster.state.encode()).unwrap();
     for state in [&cluster.state, &loaded] {
         let owners: Vec<_> = state.jobs().map(|job| &job.owner).collect();

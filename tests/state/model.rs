@@ -1,15 +1,15 @@
 //! A naive model of the state machine: hash maps, no indexes, the table of transitions as it is written.
 
-use super::cluster::{BEGIN_MS, NODE_MEMORY_BYTES};
+use super::cluster::{NODE_MEMORY_BYTES, START_MS};
 use super::table::{Cells, sections};
-use blixard::engine::state::{By, Command, Reply, Restart, Role, VmId, VmReport, VmSpec, VmVerb};
+use blixard::engine::state::{Command, Principal, Reply, RestartPolicy, Role, VmId, VmReport, VmSpec, VmVerb};
 use blixard::text::name::RESERVED;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::{IpAddr, Ipv4Addr};
 use std::rc::Rc;
 
 /// What a command gives: a reply, or the errno of a refusal.
-type Answer = Result<Reply, &'static str>;
+type ModelResult = Result<Reply, &'static str>;
 
 #[derive(Clone, Debug, PartialEq)]
 pub struct ModelVm {
@@ -20,7 +20,7 @@ pub struct ModelVm {
     pub generation: u64,
     pub version: u64,
     pub ip: IpAddr,
-    pub promised_bytes: u64,
+    pub allocated_bytes: u64,
     pub placed: bool,
     pub failures: u32,
     pub ready: bool,
@@ -49,7 +49,7 @@ pub struct Model {
     pools: HashMap<String, ModelPool>,
     pub vms: HashMap<u64, ModelVm>,
     keys: HashMap<(String, String), (u64, Command, Reply)>,
-    made: HashMap<&'static str, u64>,
+    last_ids: HashMap<&'static str, u64>,
     up: bool,
     boot: String,
     memory_bytes: u64,
@@ -70,7 +70,7 @@ impl Model {
         ];
         Model {
             table: Rc::new(sections()),
-            now_ms: BEGIN_MS,
+            now_ms: START_MS,
             users: users.into_iter().map(|(name, role, uid)| (name.to_owned(), (role, Some(uid)))).collect(),
             within: HashMap::new(),
             revoked: HashMap::new(),
@@ -78,27 +78,27 @@ impl Model {
             pools: HashMap::from([("default".to_owned(), pool([10, 42, 0, 0], 65_534))]),
             vms: HashMap::new(),
             keys: HashMap::new(),
-            made: HashMap::from([("vm", 0), ("image", 1), ("pool", 1), ("user", 4)]),
+            last_ids: HashMap::from([("vm", 0), ("image", 1), ("pool", 1), ("user", 4)]),
             up: true,
             boot: "boot-1".to_owned(),
             memory_bytes: NODE_MEMORY_BYTES,
         }
     }
 
-    pub fn all(&mut self, now_ms: u64, by: &By, commands: &[Command]) -> Result<Vec<Reply>, &'static str> {
+    pub fn apply_all(&mut self, now_ms: u64, by: &Principal, commands: &[Command]) -> Result<Vec<Reply>, &'static str> {
         self.now_ms = now_ms;
         self.keys.retain(|_, (at_ms, ..)| *at_ms + 86_400_000 > now_ms);
         let before = self.clone();
-        let answers: Result<Vec<Reply>, _> = commands.iter().map(|command| self.keyed(by, command)).collect();
-        match answers {
-            Ok(_) => self.begin_waiting(),
+        let results: Result<Vec<Reply>, _> = commands.iter().map(|command| self.apply_keyed(by, command)).collect();
+        match results {
+            Ok(_) => self.start_waiting(),
             Err(_) => *self = before,
         }
-        answers
+        results
     }
 
     /// Whoever waits and finds room begins, in their turn.
-    fn begin_waiting(&mut self) {
+    fn start_waiting(&mut self) {
         let mut waiting: Vec<(u8, u64)> = self
             .vms
             .iter()
@@ -108,64 +108,64 @@ impl Model {
         waiting.sort_unstable();
         for (_, id) in waiting {
             let vm = self.vms[&id].clone();
-            if self.has_room(id, &vm) {
+            if self.fits(id, &vm) {
                 let cell = format!("{}/starting+", &vm.row[..1]);
-                self.go(id, vm, &cell, true).unwrap();
+                self.transition(id, vm, &cell, true).unwrap();
             }
         }
     }
 
-    fn has_room(&self, id: u64, vm: &ModelVm) -> bool {
-        let others: u64 = self.vms.iter().filter(|(other, _)| **other != id).map(|(_, vm)| vm.promised_bytes).sum();
+    fn fits(&self, id: u64, vm: &ModelVm) -> bool {
+        let others: u64 = self.vms.iter().filter(|(other, _)| **other != id).map(|(_, vm)| vm.allocated_bytes).sum();
         let has_image = self.images.get(&vm.spec.image).is_some_and(|(_, here)| *here);
         // The host needs 1/128 more than the guests have, counted in whole MiB.
         let for_vms = (self.memory_bytes * 128 / 129) >> 20 << 20;
         self.up && has_image && for_vms.saturating_sub(others) >= vm.spec.memory_bytes
     }
 
-    fn keyed(&mut self, by: &By, command: &Command) -> Answer {
+    fn apply_keyed(&mut self, by: &Principal, command: &Command) -> ModelResult {
         let key = match command {
             Command::VmNew { key, .. } => key.clone(),
             Command::Vm { conditions, .. } => conditions.key.clone(),
             _ => None,
         };
-        let Some(key) = key else { return self.one(by, command) };
+        let Some(key) = key else { return self.apply_one(by, command) };
         let name = (Self::name_of(by), key);
         match self.keys.get(&name) {
             Some((_, known, reply)) if known == command => Ok(reply.clone()),
             Some(_) => Err("EEXIST"),
             None => {
-                let reply = self.one(by, command)?;
+                let reply = self.apply_one(by, command)?;
                 self.keys.insert(name, (self.now_ms, command.clone(), reply.clone()));
                 Ok(reply)
             }
         }
     }
 
-    fn name_of(by: &By) -> String {
+    fn name_of(by: &Principal) -> String {
         match by {
-            By::User(name) => name.clone(),
-            By::Agent => "none".to_owned(),
+            Principal::User(name) => name.clone(),
+            Principal::Agent => "none".to_owned(),
         }
     }
 
-    fn role(&self, by: &By) -> Option<Role> {
+    fn role(&self, by: &Principal) -> Option<Role> {
         self.users.get(&Self::name_of(by)).map(|(role, _)| *role)
     }
 
-    fn need(&self, by: &By, role: Role) -> Result<(), &'static str> {
+    fn require_role(&self, by: &Principal, role: Role) -> Result<(), &'static str> {
         let confined = self.within.contains_key(&Self::name_of(by));
         if self.role(by) >= Some(role) && !confined { Ok(()) } else { Err("EACCES") }
     }
 
-    fn number(&mut self, kind: &'static str) -> Reply {
-        let last = self.made.get_mut(kind).unwrap();
+    fn next_id(&mut self, kind: &'static str) -> Reply {
+        let last = self.last_ids.get_mut(kind).unwrap();
         *last += 1;
         Reply::Created(*last)
     }
 
-    fn one(&mut self, by: &By, command: &Command) -> Answer {
-        let agent = if *by == By::Agent { Ok(()) } else { Err("EACCES") };
+    fn apply_one(&mut self, by: &Principal, command: &Command) -> ModelResult {
+        let agent = if *by == Principal::Agent { Ok(()) } else { Err("EACCES") };
         match command {
             Command::Init { .. } => Err("EEXIST"),
             Command::InviteNew { .. }
@@ -204,21 +204,21 @@ impl Model {
                 agent.and_then(|()| self.vm_report(vm.0, *generation, report))
             }
             Command::ImageRegister { name, sha256, .. } => {
-                agent.or_else(|_| self.need(by, Role::Admin))?;
+                agent.or_else(|_| self.require_role(by, Role::Admin))?;
                 let now = (sha256.clone(), true);
                 Ok(match self.images.insert(name.clone(), now.clone()) {
-                    None => self.number("image"),
+                    None => self.next_id("image"),
                     Some(before) if before == now => Reply::Unchanged,
                     Some(_) => Reply::Done,
                 })
             }
             Command::ImageForget { name } => {
-                agent.or_else(|_| self.need(by, Role::Admin))?;
+                agent.or_else(|_| self.require_role(by, Role::Admin))?;
                 let is_used = self.vms.values().any(|vm| vm.spec.image == *name);
                 match self.images.get_mut(name) {
                     None => return Err("ENOENT"),
-                    Some((_, here)) if *by == By::Agent && !*here => return Ok(Reply::Unchanged),
-                    Some((_, here)) if *by == By::Agent && is_used => {
+                    Some((_, here)) if *by == Principal::Agent && !*here => return Ok(Reply::Unchanged),
+                    Some((_, here)) if *by == Principal::Agent && is_used => {
                         *here = false;
                         return Ok(Reply::Done);
                     }
@@ -229,17 +229,17 @@ impl Model {
                 Ok(Reply::Done)
             }
             Command::PoolNew { name, network, .. } => {
-                self.need(by, Role::Admin)?;
+                self.require_role(by, Role::Admin)?;
                 if self.pools.contains_key(name) {
                     return Err("EEXIST");
                 }
                 let (ipnetwork::IpNetwork::V4(network), ..) = (network,) else { panic!("the model knows IPv4 only") };
                 let (first, last) = (u32::from(network.network()) + 2, u32::from(network.broadcast()) - 1);
                 self.pools.insert(name.clone(), ModelPool { first, last, ..ModelPool::default() });
-                Ok(self.number("pool"))
+                Ok(self.next_id("pool"))
             }
             Command::PoolDelete { name } => {
-                self.need(by, Role::Admin)?;
+                self.require_role(by, Role::Admin)?;
                 if !self.pools.get(name).ok_or("ENOENT")?.leases.is_empty() {
                     return Err("EBUSY");
                 }
@@ -247,11 +247,11 @@ impl Model {
                 Ok(Reply::Done)
             }
             Command::UserSet { name, role, uid } => {
-                self.need(by, Role::Admin)?;
+                self.require_role(by, Role::Admin)?;
                 self.user_set(name, *role, *uid)
             }
             Command::UserNew { name, role, uid } => {
-                self.need(by, Role::Admin)?;
+                self.require_role(by, Role::Admin)?;
                 match self.users.contains_key(name) {
                     true => Err("EEXIST"),
                     false => self.user_set(name, *role, *uid),
@@ -264,16 +264,16 @@ impl Model {
                 self.user_confined(by, name, (*role, *uid), within, false)
             }
             Command::UserChange { name, role, uid, within } => {
-                self.need(by, Role::Admin)?;
-                let (was, had) = *self.users.get(name).ok_or("ENOENT")?;
-                let (role, uid) = (role.unwrap_or(was), uid.or(had));
+                self.require_role(by, Role::Admin)?;
+                let (old_role, old_uid) = *self.users.get(name).ok_or("ENOENT")?;
+                let (role, uid) = (role.unwrap_or(old_role), uid.or(old_uid));
                 match within {
                     Some(within) => self.user_confined(by, name, (role, uid), within, false),
                     None => self.user_set(name, role, uid),
                 }
             }
             Command::UserDelete { name } => {
-                self.need(by, Role::Admin)?;
+                self.require_role(by, Role::Admin)?;
                 self.users.get(name).ok_or("ENOENT")?;
                 if self.is_last_admin(name) {
                     return Err("EBUSY");
@@ -284,7 +284,7 @@ impl Model {
                 Ok(Reply::Done)
             }
             Command::CertificateRevoke { name, serial } => {
-                self.need(by, Role::Admin)?;
+                self.require_role(by, Role::Admin)?;
                 self.users.get(name).ok_or("ENOENT")?;
                 let revoked = self.revoked.entry(name.clone()).or_default();
                 if revoked.contains(serial) {
@@ -296,7 +296,7 @@ impl Model {
         }
     }
 
-    fn user_set(&mut self, name: &str, role: Role, uid: Option<u32>) -> Answer {
+    fn user_set(&mut self, name: &str, role: Role, uid: Option<u32>) -> ModelResult {
         if uid.is_some() && self.users.iter().any(|(other, (_, theirs))| other != name && *theirs == uid) {
             return Err("EEXIST");
         }
@@ -311,7 +311,7 @@ impl Model {
             return Err("EINVAL");
         }
         self.users.insert(name.to_owned(), (role, uid));
-        Ok(if known.is_some() { Reply::Done } else { self.number("user") })
+        Ok(if known.is_some() { Reply::Done } else { self.next_id("user") })
     }
 
     fn is_last_admin(&self, name: &str) -> bool {
@@ -321,13 +321,13 @@ impl Model {
 
     fn user_confined(
         &mut self,
-        by: &By,
+        by: &Principal,
         name: &str,
         (role, uid): (Role, Option<u32>),
         within: &[VmId],
         is_new: bool,
-    ) -> Answer {
-        self.need(by, Role::Admin)?;
+    ) -> ModelResult {
+        self.require_role(by, Role::Admin)?;
         let within: BTreeSet<u64> = within.iter().map(|id| id.0).collect();
         if !within.iter().all(|id| self.vms.contains_key(id)) {
             return Err("ENOENT");
@@ -357,13 +357,13 @@ impl Model {
             ids.sort_unstable();
             let cells = ids.into_iter().map(|id| (id, self.cell(&self.vms[&id], "host-reboot")));
             // What ends gives its room to what begins again.
-            let (begin, end): (Vec<_>, Vec<_>) = cells.partition(|(_, cell)| cell.ends_with('+'));
-            for (id, cell) in end.into_iter().chain(begin) {
+            let (restarting, end): (Vec<_>, Vec<_>) = cells.partition(|(_, cell)| cell.ends_with('+'));
+            for (id, cell) in end.into_iter().chain(restarting) {
                 let mut vm = self.vms[&id].clone();
                 if cell.ends_with('+') && vm.row.ends_with("/failed") {
                     vm.failures = 0;
                 }
-                self.go(id, vm, &cell, true).unwrap();
+                self.transition(id, vm, &cell, true).unwrap();
             }
         }
         Reply::Done
@@ -377,13 +377,13 @@ impl Model {
         if taken { Err("EEXIST") } else { Ok(()) }
     }
 
-    fn vm_new(&mut self, by: &By, name: Option<&str>, spec: &VmSpec) -> Answer {
-        self.need(by, Role::Operator)?;
+    fn vm_new(&mut self, by: &Principal, name: Option<&str>, spec: &VmSpec) -> ModelResult {
+        self.require_role(by, Role::Operator)?;
         name.map_or(Ok(()), |name| self.name_is_free(name, 0))?;
         if !self.images.contains_key(&spec.image) {
             return Err("ENOENT");
         }
-        let id = self.made["vm"] + 1;
+        let id = self.last_ids["vm"] + 1;
         let ip = self.lease(id, spec)?;
         let vm = ModelVm {
             name: name.map(str::to_owned),
@@ -393,7 +393,7 @@ impl Model {
             generation: 0,
             version: 1,
             ip,
-            promised_bytes: 0,
+            allocated_bytes: 0,
             placed: false,
             failures: 0,
             ready: false,
@@ -401,7 +401,7 @@ impl Model {
             stop_grace_ms: spec.grace_ms,
         };
         self.vms.insert(id, vm);
-        Ok(self.number("vm"))
+        Ok(self.next_id("vm"))
     }
 
     fn release(&mut self, id: u64, spec: &VmSpec) {
@@ -439,7 +439,7 @@ impl Model {
     /// What the table says, by the VM's restart policy.
     fn cell(&self, vm: &ModelVm, column: &str) -> String {
         let ran_ms = vm.started_ms.map_or(0, |at| self.now_ms - at);
-        let column = if column == "powered-off" && vm.spec.restart == Restart::Always && ran_ms >= 10_000 {
+        let column = if column == "powered-off" && vm.spec.restart == RestartPolicy::Always && ran_ms >= 10_000 {
             "powered-off-later"
         } else {
             column
@@ -458,7 +458,7 @@ impl Model {
             .clone()
     }
 
-    fn vm_verb(&mut self, by: &By, id: u64, verb: &VmVerb, version: Option<u64>) -> Answer {
+    fn vm_verb(&mut self, by: &Principal, id: u64, verb: &VmVerb, version: Option<u64>) -> ModelResult {
         let mut vm = self.vms.get(&id).cloned().ok_or("ENOENT")?;
         let role = self.role(by);
         if !(role == Some(Role::Admin) || role == Some(Role::Operator) && vm.owner == Self::name_of(by)) {
@@ -513,10 +513,10 @@ impl Model {
                 if let Some(name) = name {
                     vm.name = Some(name.clone()).filter(|name| !name.is_empty());
                 }
-                vm.spec = vm.spec.with(changes);
+                vm.spec = vm.spec.with_changes(changes);
                 if cell != "ENOENT" && vm == before {
                     cell = "=".to_owned();
-                } else if vm.spec.restart == Restart::Never {
+                } else if vm.spec.restart == RestartPolicy::Never {
                     cell = cell.trim_end_matches('*').to_owned();
                 }
             }
@@ -527,9 +527,9 @@ impl Model {
                     && ip.is_none_or(|ip| ip == vm.ip)
                     && vm.row != "D/deleting" =>
             {
-                let is_so = ip.is_none() || *ip == vm.spec.ip;
+                let is_unchanged = ip.is_none() || *ip == vm.spec.ip;
                 vm.spec.ip = ip.or(vm.spec.ip);
-                cell = if is_so { "=".to_owned() } else { vm.row.clone() };
+                cell = if is_unchanged { "=".to_owned() } else { vm.row.clone() };
             }
             VmVerb::Address { pool, ip } if cell.contains('/') => {
                 let pool = pool.clone().or_else(|| vm.spec.pool.clone());
@@ -541,10 +541,10 @@ impl Model {
             }
             _ => {}
         }
-        self.go(id, vm, &cell, false)
+        self.transition(id, vm, &cell, false)
     }
 
-    fn vm_report(&mut self, id: u64, generation: u64, report: &VmReport) -> Answer {
+    fn vm_report(&mut self, id: u64, generation: u64, report: &VmReport) -> ModelResult {
         let mut vm = self.vms.get(&id).cloned().ok_or("ENOENT")?;
         if !vm.placed {
             return Err("EACCES");
@@ -580,15 +580,15 @@ impl Model {
                 vm.ready = true;
             }
         }
-        let is_there = ["running", "paused", "stopping"].iter().any(|state| vm.row.ends_with(state));
-        if *report == VmReport::GuestReset && vm.ready && is_there {
+        let has_process = ["running", "paused", "stopping"].iter().any(|state| vm.row.ends_with(state));
+        if *report == VmReport::GuestReset && vm.ready && has_process {
             (vm.ready, cell) = (false, vm.row.clone());
         }
-        self.go(id, vm, &cell, true)
+        self.transition(id, vm, &cell, true)
     }
 
     /// Goes where a cell leads.
-    fn go(&mut self, id: u64, mut vm: ModelVm, cell: &str, by_agent: bool) -> Answer {
+    fn transition(&mut self, id: u64, mut vm: ModelVm, cell: &str, by_agent: bool) -> ModelResult {
         match cell {
             "=" => return Ok(Reply::Unchanged),
             "gone" => {
@@ -608,9 +608,9 @@ impl Model {
             if vm.started_ms.is_some_and(|at_ms| self.now_ms - at_ms >= 600_000) {
                 vm.failures = 0;
             }
-            if self.has_room(id, &vm) {
+            if self.fits(id, &vm) {
                 vm.generation += 1;
-                (vm.promised_bytes, vm.placed) = (vm.spec.memory_bytes, true);
+                (vm.allocated_bytes, vm.placed) = (vm.spec.memory_bytes, true);
                 (vm.ready, vm.started_ms, vm.stop_grace_ms) = (false, None, vm.spec.grace_ms);
             } else if by_agent {
                 next = format!("{}/waiting", &next[..1]);
@@ -619,7 +619,7 @@ impl Model {
                 return Err("ENOSPC");
             }
         } else if next.contains("/failed") && !vm.row.contains("/failed") {
-            self.fails(&mut vm, &mut next);
+            self.record_failure(&mut vm, &mut next);
         }
         if next.ends_with("/running") && vm.row.ends_with("/starting") {
             vm.started_ms = Some(self.now_ms);
@@ -628,20 +628,20 @@ impl Model {
             (vm.ready, vm.started_ms) = (false, None);
         }
         if ["/stopped", "/failed", "/deleting", "/waiting"].iter().any(|end| next.ends_with(end)) {
-            vm.promised_bytes = 0;
+            vm.allocated_bytes = 0;
         }
         vm.row = next;
         self.vms.insert(id, vm);
         Ok(Reply::Done)
     }
 
-    fn fails(&self, vm: &mut ModelVm, next: &mut String) {
+    fn record_failure(&self, vm: &mut ModelVm, next: &mut String) {
         if vm.started_ms.is_some_and(|at| self.now_ms - at >= 600_000) {
             vm.failures = 0;
         }
         vm.failures += 1;
         (vm.ready, vm.started_ms) = (false, None);
-        if vm.failures >= 10 && vm.spec.restart != Restart::Always {
+        if vm.failures >= 10 && vm.spec.restart != RestartPolicy::Always {
             *next = next.trim_end_matches('*').to_owned();
         }
     }

@@ -2,9 +2,9 @@
 
 use super::cluster::{Cluster, NODE, VM_MEMORY_BYTES, image, node_up, node_verb, spec, user, verb};
 use blixard::engine::state::{
-    Actual, By, Command, Conditions, ConstraintChanges, Constraints, ENTRY_FORMAT, Entry, EntryId, Ha, NodeChanges,
-    NodeId, NodeRole, NodeVerb, Outcome, Reply, Restart, Schedule, SpecChanges, State, Vm, VmId, VmReport, VmSpec,
-    VmVerb,
+    ActualState, Command, Conditions, ConstraintChanges, Constraints, ENTRY_FORMAT, Entry, EntryId, HaPolicy,
+    NodeChanges, NodeId, NodeRole, NodeScheduleState, NodeVerb, Outcome, Principal, Reply, RestartPolicy, SpecChanges,
+    State, Vm, VmId, VmReport, VmSpec, VmVerb,
 };
 use blixard::text::Code;
 use blixard::util::clock::HybridTime;
@@ -15,27 +15,27 @@ use std::sync::Arc;
 /// Memory of which a node has room for four.
 const QUARTER: u64 = VM_MEMORY_BYTES / 4;
 
-pub fn quarter() -> VmSpec {
+pub fn quarter_spec() -> VmSpec {
     VmSpec { memory_bytes: QUARTER, ..spec() }
 }
 
-pub fn fenced() -> VmSpec {
-    VmSpec { ha: Ha::Restart, ..quarter() }
+pub fn ha_spec() -> VmSpec {
+    VmSpec { ha: HaPolicy::Restart, ..quarter_spec() }
 }
 
 /// What another node submits.
-pub fn by(cluster: &mut Cluster, node: u64, command: Command) -> Outcome {
-    let last = cluster.state.last_of(NodeId(node)).map_or(0, |(_, n)| n);
+pub fn submit_from(cluster: &mut Cluster, node: u64, command: Command) -> Outcome {
+    let last = cluster.state.last_entry_of(NodeId(node)).map_or(0, |(_, n)| n);
     let id = EntryId { node: NodeId(node), boot: 1, n: last + 1 };
     let at = HybridTime::from_millis(cluster.now_ms);
-    cluster.apply(Entry { id, at, by: By::Agent, commands: vec![command] })
+    cluster.apply(Entry { id, at, by: Principal::Agent, commands: vec![command] })
 }
 
 /// A node that is up and has a lease.
 pub fn join(cluster: &mut Cluster, name: &str) -> u64 {
     let secret_sha256 = [u8::try_from(cluster.state.seq() % 251).unwrap(); 32];
     let expires_ms = cluster.state.now().millis() + 1_000;
-    cluster.done(user("root"), Command::InviteNew { secret_sha256, role: NodeRole::Voter, expires_ms });
+    cluster.submit_ok(user("root"), Command::InviteNew { secret_sha256, role: NodeRole::Voter, expires_ms });
     let joins = Command::NodeJoin {
         secret_sha256,
         name: name.to_owned(),
@@ -43,25 +43,25 @@ pub fn join(cluster: &mut Cluster, name: &str) -> u64 {
         entry_format: ENTRY_FORMAT,
         release: "0.1.0".to_owned(),
     };
-    let Reply::Created(id) = cluster.done(By::Agent, joins) else { panic!() };
-    by(cluster, id, node_up("boot-1")).unwrap();
-    by(cluster, id, image("tiny")).unwrap();
+    let Reply::Created(id) = cluster.submit_ok(Principal::Agent, joins) else { panic!() };
+    submit_from(cluster, id, node_up("boot-1")).unwrap();
+    submit_from(cluster, id, image("tiny")).unwrap();
     renew(cluster, id);
     id
 }
 
 fn renew(cluster: &mut Cluster, node: u64) {
     let counter = cluster.state.node(NodeId(node)).unwrap().lease.counter + 1;
-    by(cluster, node, Command::LeaseRenew { counter, length_ms: 10_000, claim: Default::default() }).unwrap();
+    submit_from(cluster, node, Command::LeaseRenew { counter, length_ms: 10_000, claim: Default::default() }).unwrap();
 }
 
-pub fn lose(cluster: &mut Cluster, node: u64) {
+pub fn expire_lease(cluster: &mut Cluster, node: u64) {
     let counter = cluster.state.node(NodeId(node)).unwrap().lease.counter;
-    cluster.done(By::Agent, Command::LeaseExpire { node: NodeId(node), counter });
+    cluster.submit_ok(Principal::Agent, Command::LeaseExpire { node: NodeId(node), counter });
 }
 
 /// Nodes 1 to 3, all with leases.
-pub fn three() -> Cluster {
+pub fn three_nodes() -> Cluster {
     let mut cluster = Cluster::new();
     renew_first(&mut cluster);
     assert_eq!((join(&mut cluster, "beta"), join(&mut cluster, "gamma")), (2, 3));
@@ -70,30 +70,30 @@ pub fn three() -> Cluster {
 
 fn renew_first(cluster: &mut Cluster) {
     let counter = cluster.state.node(NODE).unwrap().lease.counter + 1;
-    cluster.done(By::Agent, Command::LeaseRenew { counter, length_ms: 10_000, claim: Default::default() });
+    cluster.submit_ok(Principal::Agent, Command::LeaseRenew { counter, length_ms: 10_000, claim: Default::default() });
 }
 
 /// What the VM's node says of its current generation.
-pub fn says(cluster: &mut Cluster, vm: u64, report: VmReport) -> Outcome {
-    let (node, generation) = (cluster.is(vm).node.unwrap().0, cluster.is(vm).generation);
+pub fn node_report(cluster: &mut Cluster, vm: u64, report: VmReport) -> Outcome {
+    let (node, generation) = (cluster.expect_vm(vm).node.unwrap().0, cluster.expect_vm(vm).generation);
     let command = Command::VmReport { vm: VmId(vm), generation, report };
-    if node == 1 { cluster.all(By::Agent, vec![command]) } else { by(cluster, node, command) }
+    if node == 1 { cluster.submit_all(Principal::Agent, vec![command]) } else { submit_from(cluster, node, command) }
 }
 
-fn runs(cluster: &mut Cluster, spec: VmSpec) -> u64 {
-    let vm = cluster.vm(spec);
+fn start_vm(cluster: &mut Cluster, spec: VmSpec) -> u64 {
+    let vm = cluster.create_vm(spec);
     cluster.verb(vm, VmVerb::Start).unwrap();
-    says(cluster, vm, VmReport::Started { pid: 9 }).unwrap();
+    node_report(cluster, vm, VmReport::Started { pid: 9 }).unwrap();
     vm
 }
 
 pub fn node_of(cluster: &Cluster, vm: u64) -> Option<u64> {
-    cluster.is(vm).node.map(|node| node.0)
+    cluster.expect_vm(vm).node.map(|node| node.0)
 }
 
 pub fn placed_at(cluster: &mut Cluster, name: &str, spec: VmSpec) -> u64 {
     let constraints = Constraints { node: Some(name.to_owned()), ..Constraints::default() };
-    let vm = runs(cluster, VmSpec { constraints, ..spec });
+    let vm = start_vm(cluster, VmSpec { constraints, ..spec });
     constrain(cluster, vm, ConstraintChanges { node: Some(String::new()), ..Default::default() });
     vm
 }
@@ -105,402 +105,425 @@ fn constrain(cluster: &mut Cluster, vm: u64, constraints: ConstraintChanges) {
 
 /// A host that was booted anew: all of its VMs are looked at in one entry.
 #[test]
-fn who_begins_again_goes_by_those_that_stay() {
-    type Way = fn(&mut Cluster, u64);
-    let ways_not_to_stay: [Way; 2] = [
+fn affinity_after_a_reboot_only_counts_vms_that_stay() {
+    type Action = fn(&mut Cluster, u64);
+    let ways_to_leave: [Action; 2] = [
         |cluster, vm| assert_eq!(cluster.verb(vm, VmVerb::Stop { grace_ms: None }), Ok(Reply::Done)),
         |cluster, vm| constrain(cluster, vm, ConstraintChanges { node: Some("alpha".into()), ..Default::default() }),
     ];
-    for way in ways_not_to_stay {
+    for leave in ways_to_leave {
         let mut cluster = Cluster::new();
         renew_first(&mut cluster);
         let beta = join(&mut cluster, "beta");
-        let vms = ["beta", "beta", "alpha"].map(|node| placed_at(&mut cluster, node, quarter()));
+        let vms = ["beta", "beta", "alpha"].map(|node| placed_at(&mut cluster, node, quarter_spec()));
         for vm in vms {
             constrain(&mut cluster, vm, ConstraintChanges { affinity: Some("db".into()), ..Default::default() });
         }
-        way(&mut cluster, vms[1]);
-        by(&mut cluster, beta, node_up("boot-2")).unwrap();
-        assert!(cluster.is(vms[1]).actual == Actual::Stopped || cluster.is(vms[1]).node == Some(NODE));
-        assert_eq!(cluster.is(vms[0]).node, Some(NODE), "its group is there alone");
+        leave(&mut cluster, vms[1]);
+        submit_from(&mut cluster, beta, node_up("boot-2")).unwrap();
+        assert!(
+            cluster.expect_vm(vms[1]).actual == ActualState::Stopped || cluster.expect_vm(vms[1]).node == Some(NODE)
+        );
+        assert_eq!(cluster.expect_vm(vms[0]).node, Some(NODE), "its group is there alone");
     }
 }
 
 #[test]
-fn of_a_lost_node_those_with_a_fence_are_begun_elsewhere_with_a_new_generation() {
-    let mut cluster = three();
-    let (moves, stays) = (placed_at(&mut cluster, "beta", fenced()), placed_at(&mut cluster, "beta", quarter()));
-    lose(&mut cluster, 2);
-    assert_eq!((cluster.is(moves).actual, cluster.is(moves).generation), (Actual::Starting, 2));
+fn fenced_vms_of_a_lost_node_restart_elsewhere() {
+    let mut cluster = three_nodes();
+    let (moves, stays) = (placed_at(&mut cluster, "beta", ha_spec()), placed_at(&mut cluster, "beta", quarter_spec()));
+    expire_lease(&mut cluster, 2);
+    assert_eq!((cluster.expect_vm(moves).actual, cluster.expect_vm(moves).generation), (ActualState::Starting, 2));
     assert_ne!(node_of(&cluster, moves), Some(2));
-    assert_eq!((cluster.is(stays).actual, node_of(&cluster, stays)), (Actual::Running, Some(2)));
+    assert_eq!((cluster.expect_vm(stays).actual, node_of(&cluster, stays)), (ActualState::Running, Some(2)));
     // What the lost node says of the generation that it had comes too late.
     let late = Command::VmReport { vm: VmId(moves), generation: 1, report: VmReport::Ended };
-    assert_eq!(by(&mut cluster, 2, late).unwrap_err().code, Code::Denied);
+    assert_eq!(submit_from(&mut cluster, 2, late).unwrap_err().code, Code::Denied);
     renew(&mut cluster, 2);
-    assert_eq!((cluster.is(moves).generation, cluster.is(stays).generation), (2, 1));
-    says(&mut cluster, moves, VmReport::Started { pid: 3 }).unwrap();
-    assert!(cluster.is(moves).settled());
+    assert_eq!((cluster.expect_vm(moves).generation, cluster.expect_vm(stays).generation), (2, 1));
+    node_report(&mut cluster, moves, VmReport::Started { pid: 3 }).unwrap();
+    assert!(cluster.expect_vm(moves).is_settled());
 }
 
 #[test]
-fn a_drain_waits_for_no_node_that_is_gone() {
-    let mut cluster = three();
-    let vms = [0, 1].map(|_| placed_at(&mut cluster, "beta", quarter()));
-    cluster.done(user("root"), node_verb(2, NodeVerb::Drain));
-    assert_eq!(cluster.is(vms[0]).actual, Actual::Stopping);
-    says(&mut cluster, vms[0], VmReport::Ended).unwrap();
+fn drain_does_not_wait_for_a_lost_target() {
+    let mut cluster = three_nodes();
+    let vms = [0, 1].map(|_| placed_at(&mut cluster, "beta", quarter_spec()));
+    cluster.submit_ok(user("root"), node_verb(2, NodeVerb::Drain));
+    assert_eq!(cluster.expect_vm(vms[0]).actual, ActualState::Stopping);
+    node_report(&mut cluster, vms[0], VmReport::Ended).unwrap();
     let there = node_of(&cluster, vms[0]).unwrap();
-    assert_eq!((cluster.is(vms[0]).actual, cluster.is(vms[1]).actual), (Actual::Starting, Actual::Running));
+    assert_eq!(
+        (cluster.expect_vm(vms[0]).actual, cluster.expect_vm(vms[1]).actual),
+        (ActualState::Starting, ActualState::Running)
+    );
     if there == 1 {
         renew(&mut cluster, 3);
         let counter = cluster.state.node(NODE).unwrap().lease.counter;
-        by(&mut cluster, 3, Command::LeaseExpire { node: NODE, counter }).unwrap();
+        submit_from(&mut cluster, 3, Command::LeaseExpire { node: NODE, counter }).unwrap();
     } else {
-        lose(&mut cluster, there);
+        expire_lease(&mut cluster, there);
     }
-    assert_eq!(cluster.is(vms[1]).actual, Actual::Stopping, "it is its turn");
+    assert_eq!(cluster.expect_vm(vms[1]).actual, ActualState::Stopping, "it is its turn");
 }
 
 #[test]
-fn a_drain_ends_with_the_last_that_was_deleted() {
-    let mut cluster = three();
-    let vm = placed_at(&mut cluster, "beta", quarter());
+fn drain_completes_when_the_last_vm_is_removed() {
+    let mut cluster = three_nodes();
+    let vm = placed_at(&mut cluster, "beta", quarter_spec());
     cluster.verb(vm, VmVerb::Stop { grace_ms: None }).unwrap();
-    says(&mut cluster, vm, VmReport::Ended).unwrap();
+    node_report(&mut cluster, vm, VmReport::Ended).unwrap();
     cluster.verb(vm, VmVerb::Delete).unwrap();
-    cluster.done(user("root"), node_verb(2, NodeVerb::Drain));
-    assert_eq!(cluster.state.node(NodeId(2)).unwrap().schedule, Schedule::Draining);
-    says(&mut cluster, vm, VmReport::Removed).unwrap();
-    assert_eq!(cluster.state.node(NodeId(2)).unwrap().schedule, Schedule::Drained);
+    cluster.submit_ok(user("root"), node_verb(2, NodeVerb::Drain));
+    assert_eq!(cluster.state.node(NodeId(2)).unwrap().schedule, NodeScheduleState::Draining);
+    node_report(&mut cluster, vm, VmReport::Removed).unwrap();
+    assert_eq!(cluster.state.node(NodeId(2)).unwrap().schedule, NodeScheduleState::Drained);
 }
 
 #[test]
-fn how_it_was_begun_counts_and_not_what_its_spec_says_by_now() {
-    let mut cluster = three();
+fn failover_uses_the_ha_setting_at_start() {
+    let mut cluster = three_nodes();
     let set = |ha| VmVerb::Set { name: None, changes: SpecChanges { ha: Some(ha), ..SpecChanges::default() } };
-    let (was, is) = (placed_at(&mut cluster, "beta", fenced()), placed_at(&mut cluster, "beta", quarter()));
-    cluster.verb(was, set(Ha::Stay)).unwrap();
-    cluster.verb(is, set(Ha::Restart)).unwrap();
+    let (was, is) = (placed_at(&mut cluster, "beta", ha_spec()), placed_at(&mut cluster, "beta", quarter_spec()));
+    cluster.verb(was, set(HaPolicy::Stay)).unwrap();
+    cluster.verb(is, set(HaPolicy::Restart)).unwrap();
     // Begun anew over a process that has no fence: the old one may be there until the new one runs.
-    let over = placed_at(&mut cluster, "beta", quarter());
-    cluster.verb(over, set(Ha::Restart)).unwrap();
+    let over = placed_at(&mut cluster, "beta", quarter_spec());
+    cluster.verb(over, set(HaPolicy::Restart)).unwrap();
     cluster.verb(over, VmVerb::Restart).unwrap();
-    lose(&mut cluster, 2);
+    expire_lease(&mut cluster, 2);
     assert_eq!((node_of(&cluster, is), node_of(&cluster, over)), (Some(2), Some(2)));
     assert_ne!(node_of(&cluster, was), Some(2));
     renew(&mut cluster, 2);
-    says(&mut cluster, over, VmReport::Started { pid: 5 }).unwrap();
-    lose(&mut cluster, 2);
+    node_report(&mut cluster, over, VmReport::Started { pid: 5 }).unwrap();
+    expire_lease(&mut cluster, 2);
     assert_ne!(node_of(&cluster, over), Some(2));
 }
 
 #[test]
-fn of_what_stays_on_a_lost_node_it_is_said_that_nobody_knows() {
-    let mut cluster = three();
-    let vm = placed_at(&mut cluster, "beta", quarter());
-    let off = placed_at(&mut cluster, "beta", quarter());
+fn vm_on_a_lost_node_shows_an_error_until_it_returns() {
+    let mut cluster = three_nodes();
+    let vm = placed_at(&mut cluster, "beta", quarter_spec());
+    let off = placed_at(&mut cluster, "beta", quarter_spec());
     cluster.verb(off, VmVerb::Kill).unwrap();
-    says(&mut cluster, off, VmReport::Ended).unwrap();
-    lose(&mut cluster, 2);
-    let error = cluster.is(vm).error.clone().unwrap_or_default();
-    assert!(cluster.is(vm).actual == Actual::Running && error.contains("'beta' is lost"), "{error}");
-    assert_eq!(cluster.is(off).error, None);
+    node_report(&mut cluster, off, VmReport::Ended).unwrap();
+    expire_lease(&mut cluster, 2);
+    let error = cluster.expect_vm(vm).error.clone().unwrap_or_default();
+    assert!(cluster.expect_vm(vm).actual == ActualState::Running && error.contains("'beta' is lost"), "{error}");
+    assert_eq!(cluster.expect_vm(off).error, None);
     renew(&mut cluster, 2);
-    assert_eq!(cluster.is(vm).error, None);
+    assert_eq!(cluster.expect_vm(vm).error, None);
     // What it says of itself stays.
     let slow = "the disk is slow".to_owned();
-    lose(&mut cluster, 2);
-    says(&mut cluster, vm, VmReport::Trouble { sentence: slow.clone() }).unwrap();
+    expire_lease(&mut cluster, 2);
+    node_report(&mut cluster, vm, VmReport::Trouble { message: slow.clone() }).unwrap();
     renew(&mut cluster, 2);
-    assert_eq!(cluster.is(vm).error.as_deref(), Some(&*slow));
+    assert_eq!(cluster.expect_vm(vm).error.as_deref(), Some(&*slow));
 }
 
 #[test]
-fn what_was_to_end_has_ended_with_its_node() {
-    let mut cluster = three();
-    let vm = placed_at(&mut cluster, "beta", fenced());
+fn stopping_fenced_vm_stops_with_its_lost_node() {
+    let mut cluster = three_nodes();
+    let vm = placed_at(&mut cluster, "beta", ha_spec());
     cluster.verb(vm, VmVerb::Stop { grace_ms: None }).unwrap();
-    let again = placed_at(&mut cluster, "beta", fenced());
+    let again = placed_at(&mut cluster, "beta", ha_spec());
     cluster.verb(again, VmVerb::Stop { grace_ms: None }).unwrap();
     cluster.verb(again, VmVerb::Start).unwrap();
-    lose(&mut cluster, 2);
-    assert_eq!(cluster.is(vm).actual, Actual::Stopped);
-    assert_eq!((cluster.is(again).actual, node_of(&cluster, again) == Some(2)), (Actual::Starting, false));
+    expire_lease(&mut cluster, 2);
+    assert_eq!(cluster.expect_vm(vm).actual, ActualState::Stopped);
+    assert_eq!((cluster.expect_vm(again).actual, node_of(&cluster, again) == Some(2)), (ActualState::Starting, false));
 }
 
 #[test]
-fn without_room_they_wait_in_their_turn_and_say_why() {
-    let mut cluster = three();
-    let others: Vec<u64> = (0..8).map(|n| placed_at(&mut cluster, ["alpha", "gamma"][n % 2], quarter())).collect();
-    let low = placed_at(&mut cluster, "beta", VmSpec { priority: 1, ..fenced() });
-    let high = placed_at(&mut cluster, "beta", VmSpec { priority: 9, ..fenced() });
-    let huge = placed_at(&mut cluster, "beta", VmSpec { priority: 9, memory_bytes: 2 * QUARTER, ..fenced() });
-    lose(&mut cluster, 2);
+fn vms_without_capacity_wait_by_priority_with_a_reason() {
+    let mut cluster = three_nodes();
+    let others: Vec<u64> = (0..8).map(|n| placed_at(&mut cluster, ["alpha", "gamma"][n % 2], quarter_spec())).collect();
+    let low = placed_at(&mut cluster, "beta", VmSpec { priority: 1, ..ha_spec() });
+    let high = placed_at(&mut cluster, "beta", VmSpec { priority: 9, ..ha_spec() });
+    let huge = placed_at(&mut cluster, "beta", VmSpec { priority: 9, memory_bytes: 2 * QUARTER, ..ha_spec() });
+    expire_lease(&mut cluster, 2);
     for vm in [low, high, huge] {
-        assert_eq!((cluster.is(vm).actual, cluster.is(vm).node), (Actual::Waiting, None));
-        assert!(cluster.is(vm).why.as_ref().unwrap().contains("alpha has 0"), "{:?}", cluster.is(vm).why);
-        assert!(!cluster.is(vm).settled());
+        assert_eq!((cluster.expect_vm(vm).actual, cluster.expect_vm(vm).node), (ActualState::Waiting, None));
+        assert!(
+            cluster.expect_vm(vm).placement_reason.as_ref().unwrap().contains("alpha has 0"),
+            "{:?}",
+            cluster.expect_vm(vm).placement_reason
+        );
+        assert!(!cluster.expect_vm(vm).is_settled());
     }
-    let disk = SpecChanges { disk_bytes: Some(1 << 30), ha: Some(Ha::Stay), ..SpecChanges::default() };
+    let disk = SpecChanges { disk_bytes: Some(1 << 30), ha: Some(HaPolicy::Stay), ..SpecChanges::default() };
     assert_eq!(cluster.verb(low, VmVerb::Set { name: None, changes: disk }).unwrap_err().code, Code::Busy);
     cluster.verb(others[0], VmVerb::Kill).unwrap();
-    says(&mut cluster, others[0], VmReport::Ended).unwrap();
-    assert_eq!((cluster.is(high).actual, cluster.is(low).actual), (Actual::Starting, Actual::Waiting));
+    node_report(&mut cluster, others[0], VmReport::Ended).unwrap();
+    assert_eq!(
+        (cluster.expect_vm(high).actual, cluster.expect_vm(low).actual),
+        (ActualState::Starting, ActualState::Waiting)
+    );
     cluster.verb(low, VmVerb::Stop { grace_ms: None }).unwrap();
-    assert_eq!(cluster.is(low).actual, Actual::Stopped);
+    assert_eq!(cluster.expect_vm(low).actual, ActualState::Stopped);
     renew(&mut cluster, 2);
-    assert_eq!((cluster.is(huge).actual, node_of(&cluster, huge)), (Actual::Starting, Some(2)));
+    assert_eq!((cluster.expect_vm(huge).actual, node_of(&cluster, huge)), (ActualState::Starting, Some(2)));
 }
 
 /// One that waits for another thing than room is in nobody's way.
 #[test]
-fn who_waits_for_an_image_keeps_nobody_else_waiting() {
-    let mut cluster = three();
+fn vm_waiting_for_an_image_does_not_block_others() {
+    let mut cluster = three_nodes();
     for node in 1..=3 {
-        cluster.done(user("root"), node_verb(node, NodeVerb::Cordon));
+        cluster.submit_ok(user("root"), node_verb(node, NodeVerb::Cordon));
     }
-    cluster.done(By::Agent, image("rare"));
-    cluster.done(user("root"), node_verb(1, NodeVerb::Undrain));
-    let rare = runs(&mut cluster, VmSpec { image: "rare".to_owned(), ..quarter() });
-    let tiny = runs(&mut cluster, quarter());
-    cluster.done(user("root"), node_verb(1, NodeVerb::Cordon));
+    cluster.submit_ok(Principal::Agent, image("rare"));
+    cluster.submit_ok(user("root"), node_verb(1, NodeVerb::Undrain));
+    let rare = start_vm(&mut cluster, VmSpec { image: "rare".to_owned(), ..quarter_spec() });
+    let tiny = start_vm(&mut cluster, quarter_spec());
+    cluster.submit_ok(user("root"), node_verb(1, NodeVerb::Cordon));
     for vm in [rare, tiny] {
         cluster.verb(vm, VmVerb::Stop { grace_ms: None }).unwrap();
         cluster.verb(vm, VmVerb::Start).unwrap();
-        says(&mut cluster, vm, VmReport::Ended).unwrap();
-        assert_eq!(cluster.is(vm).actual, Actual::Waiting);
+        node_report(&mut cluster, vm, VmReport::Ended).unwrap();
+        assert_eq!(cluster.expect_vm(vm).actual, ActualState::Waiting);
     }
-    cluster.done(By::Agent, Command::ImageForget { name: "rare".to_owned() });
-    cluster.done(user("root"), node_verb(2, NodeVerb::Undrain));
-    assert_eq!((cluster.is(rare).actual, cluster.is(tiny).actual), (Actual::Waiting, Actual::Starting));
-    by(&mut cluster, 2, image("rare")).unwrap();
+    cluster.submit_ok(Principal::Agent, Command::ImageForget { name: "rare".to_owned() });
+    cluster.submit_ok(user("root"), node_verb(2, NodeVerb::Undrain));
+    assert_eq!(
+        (cluster.expect_vm(rare).actual, cluster.expect_vm(tiny).actual),
+        (ActualState::Waiting, ActualState::Starting)
+    );
+    submit_from(&mut cluster, 2, image("rare")).unwrap();
     assert_eq!(node_of(&cluster, rare), Some(2));
 }
 
 #[test]
-fn other_files_under_one_name_are_told_apart() {
-    let mut cluster = three();
-    let has = |cluster: &mut Cluster, node: u64, files: &str| {
+fn differing_images_with_one_name_are_distinguished() {
+    let mut cluster = three_nodes();
+    let register_on = |cluster: &mut Cluster, node: u64, files: &str| {
         let register = Command::ImageRegister { name: "web".to_owned(), size_bytes: 1, sha256: files.repeat(64) };
-        let reply = by(cluster, node, register).unwrap().remove(0);
+        let reply = submit_from(cluster, node, register).unwrap().remove(0);
         let image = cluster.state.image_named("web").unwrap();
-        let others: Vec<u64> = image.others.keys().map(|id| id.0).collect();
+        let others: Vec<u64> = image.mismatched.keys().map(|id| id.0).collect();
         (reply == Reply::Unchanged, others)
     };
-    assert_eq!(has(&mut cluster, 1, "a"), (false, vec![]));
-    assert_eq!(has(&mut cluster, 2, "a"), (false, vec![]));
-    assert_eq!(has(&mut cluster, 2, "b"), (false, vec![1]), "the newest counts");
-    assert_eq!(has(&mut cluster, 1, "a"), (true, vec![1]), "that was known");
-    assert_eq!(has(&mut cluster, 3, "b"), (false, vec![1]));
-    assert_eq!(has(&mut cluster, 1, "b"), (false, vec![]));
-    assert_eq!(has(&mut cluster, 2, "c"), (false, vec![1, 3]));
-    by(&mut cluster, 2, Command::ImageForget { name: "web".to_owned() }).unwrap();
-    assert_eq!(has(&mut cluster, 1, "b"), (true, vec![]), "the newest files are gone");
+    assert_eq!(register_on(&mut cluster, 1, "a"), (false, vec![]));
+    assert_eq!(register_on(&mut cluster, 2, "a"), (false, vec![]));
+    assert_eq!(register_on(&mut cluster, 2, "b"), (false, vec![1]), "the newest counts");
+    assert_eq!(register_on(&mut cluster, 1, "a"), (true, vec![1]), "that was known");
+    assert_eq!(register_on(&mut cluster, 3, "b"), (false, vec![1]));
+    assert_eq!(register_on(&mut cluster, 1, "b"), (false, vec![]));
+    assert_eq!(register_on(&mut cluster, 2, "c"), (false, vec![1, 3]));
+    submit_from(&mut cluster, 2, Command::ImageForget { name: "web".to_owned() }).unwrap();
+    assert_eq!(register_on(&mut cluster, 1, "b"), (true, vec![]), "the newest files are gone");
     assert_eq!(cluster.state.image_named("web").unwrap().sha256, "b".repeat(64));
     cluster.state.check().unwrap();
 }
 
 /// What is too much for one entry is gone on with at the next, whatever that is about.
 #[test]
-fn a_drain_takes_many_that_rest_off_their_node() {
-    let mut cluster = three();
+fn drain_removes_many_stopped_vms_in_batches() {
+    let mut cluster = three_nodes();
     for _ in 0..600 {
         let vm = placed_at(&mut cluster, "beta", VmSpec { memory_bytes: 32 << 20, ..spec() });
         cluster.verb(vm, VmVerb::Kill).unwrap();
-        says(&mut cluster, vm, VmReport::Ended).unwrap();
+        node_report(&mut cluster, vm, VmReport::Ended).unwrap();
     }
-    cluster.done(user("root"), node_verb(2, NodeVerb::Drain));
+    cluster.submit_ok(user("root"), node_verb(2, NodeVerb::Drain));
     assert!(cluster.state.vms_on(NodeId(2)).next().is_some(), "not all of them at once");
     for _ in 0..3 {
         renew_first(&mut cluster);
     }
-    assert_eq!(cluster.state.node(NodeId(2)).unwrap().schedule, Schedule::Drained);
+    assert_eq!(cluster.state.node(NodeId(2)).unwrap().schedule, NodeScheduleState::Drained);
 }
 
 #[test]
-fn a_user_is_told_at_once_that_there_is_no_room() {
-    let mut cluster = three();
+fn start_without_capacity_is_rejected_immediately() {
+    let mut cluster = three_nodes();
     for node in 1..=3 {
-        cluster.done(user("root"), node_verb(node, NodeVerb::Cordon));
+        cluster.submit_ok(user("root"), node_verb(node, NodeVerb::Cordon));
     }
-    let vm = cluster.vm(quarter());
+    let vm = cluster.create_vm(quarter_spec());
     let refusal = cluster.verb(vm, VmVerb::Start).unwrap_err();
     assert_eq!(refusal.code, Code::NoSpace);
-    assert_eq!(refusal.sentence, "no capacity: alpha is cordoned; beta is cordoned; gamma is cordoned");
-    assert_eq!(cluster.is(vm).actual, Actual::Defined);
+    assert_eq!(refusal.message, "no capacity: alpha is cordoned; beta is cordoned; gamma is cordoned");
+    assert_eq!(cluster.expect_vm(vm).actual, ActualState::Defined);
 }
 
 #[test]
 fn a_drain_moves_one_at_a_time_and_ends_with_the_node_empty() {
-    let mut cluster = three();
-    let vms: Vec<u64> = (0..3).map(|_| placed_at(&mut cluster, "beta", quarter())).collect();
-    let stopped = placed_at(&mut cluster, "beta", quarter());
+    let mut cluster = three_nodes();
+    let vms: Vec<u64> = (0..3).map(|_| placed_at(&mut cluster, "beta", quarter_spec())).collect();
+    let stopped = placed_at(&mut cluster, "beta", quarter_spec());
     cluster.verb(stopped, VmVerb::Kill).unwrap();
-    says(&mut cluster, stopped, VmReport::Ended).unwrap();
-    cluster.done(user("root"), node_verb(2, NodeVerb::Drain));
-    for (nth, vm) in vms.iter().enumerate() {
-        let moving: Vec<u64> = vms.iter().copied().filter(|vm| cluster.is(*vm).actual == Actual::Stopping).collect();
-        assert_eq!(moving, [*vm], "{nth}");
+    node_report(&mut cluster, stopped, VmReport::Ended).unwrap();
+    cluster.submit_ok(user("root"), node_verb(2, NodeVerb::Drain));
+    for (index, vm) in vms.iter().enumerate() {
+        let moving: Vec<u64> =
+            vms.iter().copied().filter(|vm| cluster.expect_vm(*vm).actual == ActualState::Stopping).collect();
+        assert_eq!(moving, [*vm], "{index}");
         assert_eq!(cluster.state.node(NodeId(2)).unwrap().moving, Some(VmId(*vm)));
-        let target = cluster.is(*vm).reserved.unwrap();
-        assert!(cluster.state.promised(target).bytes >= QUARTER, "room is kept for it");
-        says(&mut cluster, *vm, VmReport::Ended).unwrap();
-        assert_eq!((cluster.is(*vm).actual, cluster.is(*vm).node), (Actual::Starting, Some(target)));
+        let target = cluster.expect_vm(*vm).reserved.unwrap();
+        assert!(cluster.state.allocated(target).memory_bytes >= QUARTER, "room is kept for it");
+        node_report(&mut cluster, *vm, VmReport::Ended).unwrap();
+        assert_eq!((cluster.expect_vm(*vm).actual, cluster.expect_vm(*vm).node), (ActualState::Starting, Some(target)));
         // The next one follows when this one runs.
-        assert_eq!(vms.iter().filter(|vm| cluster.is(**vm).actual == Actual::Stopping).count(), 0);
-        says(&mut cluster, *vm, VmReport::Started { pid: 4 }).unwrap();
+        assert_eq!(vms.iter().filter(|vm| cluster.expect_vm(**vm).actual == ActualState::Stopping).count(), 0);
+        node_report(&mut cluster, *vm, VmReport::Started { pid: 4 }).unwrap();
     }
     let node = cluster.state.node(NodeId(2)).unwrap();
-    assert_eq!((node.schedule, node.moving), (Schedule::Drained, None));
-    assert_eq!((cluster.state.vms_on(NodeId(2)).count(), cluster.is(stopped).node), (0, None));
+    assert_eq!((node.schedule, node.moving), (NodeScheduleState::Drained, None));
+    assert_eq!((cluster.state.vms_on(NodeId(2)).count(), cluster.expect_vm(stopped).node), (0, None));
     cluster.verb(stopped, VmVerb::Start).unwrap();
     assert_ne!(node_of(&cluster, stopped), Some(2));
-    cluster.done(user("root"), node_verb(2, NodeVerb::Undrain));
-    assert_eq!(cluster.state.node(NodeId(2)).unwrap().schedule, Schedule::Open);
+    cluster.submit_ok(user("root"), node_verb(2, NodeVerb::Undrain));
+    assert_eq!(cluster.state.node(NodeId(2)).unwrap().schedule, NodeScheduleState::Open);
 }
 
 #[test]
-fn a_drain_waits_for_room_and_says_what_stays() {
-    let mut cluster = three();
+fn drain_waits_for_capacity_and_lists_remaining_vms() {
+    let mut cluster = three_nodes();
     for n in 0..8 {
-        placed_at(&mut cluster, ["alpha", "gamma"][n % 2], quarter());
+        placed_at(&mut cluster, ["alpha", "gamma"][n % 2], quarter_spec());
     }
-    let (vm, disk) = (placed_at(&mut cluster, "beta", quarter()), VmSpec { disk_bytes: Some(1 << 20), ..quarter() });
+    let (vm, disk) =
+        (placed_at(&mut cluster, "beta", quarter_spec()), VmSpec { disk_bytes: Some(1 << 20), ..quarter_spec() });
     let disk = placed_at(&mut cluster, "beta", disk);
-    cluster.done(user("root"), node_verb(2, NodeVerb::Drain));
-    assert_eq!(cluster.is(vm).actual, Actual::Running, "nobody is stopped who has nowhere to go");
-    let stays = cluster.state.stays(cluster.state.node(NodeId(2)).unwrap());
+    cluster.submit_ok(user("root"), node_verb(2, NodeVerb::Drain));
+    assert_eq!(cluster.expect_vm(vm).actual, ActualState::Running, "nobody is stopped who has nowhere to go");
+    let stays = cluster.state.drain_blockers(cluster.state.node(NodeId(2)).unwrap());
     assert_eq!(stays.iter().map(|(vm, _)| vm.0).collect::<Vec<_>>(), [vm, disk]);
     assert!(stays[0].1.contains("no capacity") && stays[1].1.contains("no capacity"), "{stays:?}");
     let delta = join(&mut cluster, "delta");
-    assert_eq!((cluster.is(vm).actual, cluster.is(vm).reserved), (Actual::Stopping, Some(NodeId(delta))));
+    assert_eq!(
+        (cluster.expect_vm(vm).actual, cluster.expect_vm(vm).reserved),
+        (ActualState::Stopping, Some(NodeId(delta)))
+    );
     // Cancelled: what moves already moves on, and nothing else.
-    cluster.done(user("root"), node_verb(2, NodeVerb::Undrain));
-    says(&mut cluster, vm, VmReport::Ended).unwrap();
+    cluster.submit_ok(user("root"), node_verb(2, NodeVerb::Undrain));
+    node_report(&mut cluster, vm, VmReport::Ended).unwrap();
     assert_eq!(node_of(&cluster, vm), Some(delta));
-    assert_eq!(cluster.is(disk).actual, Actual::Running);
+    assert_eq!(cluster.expect_vm(disk).actual, ActualState::Running);
 }
 
 #[test]
-fn a_node_that_leaves_is_gone_when_it_is_empty() {
-    let mut cluster = three();
-    let vm = placed_at(&mut cluster, "gamma", quarter());
-    cluster.done(user("root"), node_verb(3, NodeVerb::Leave));
-    says(&mut cluster, vm, VmReport::Ended).unwrap();
+fn leaving_node_is_removed_once_empty() {
+    let mut cluster = three_nodes();
+    let vm = placed_at(&mut cluster, "gamma", quarter_spec());
+    cluster.submit_ok(user("root"), node_verb(3, NodeVerb::Leave));
+    node_report(&mut cluster, vm, VmReport::Ended).unwrap();
     assert!(cluster.state.node(NodeId(3)).is_some());
-    says(&mut cluster, vm, VmReport::Started { pid: 4 }).unwrap();
+    node_report(&mut cluster, vm, VmReport::Started { pid: 4 }).unwrap();
     assert!(cluster.state.node(NodeId(3)).is_none());
 }
 
 #[test]
-fn a_node_is_forgotten_with_what_it_had() {
-    let mut cluster = three();
-    let free = placed_at(&mut cluster, "beta", quarter());
-    let disk = placed_at(&mut cluster, "beta", VmSpec { disk_bytes: Some(1 << 20), ..quarter() });
-    let deleted = placed_at(&mut cluster, "beta", quarter());
+fn forgetting_a_node_releases_its_vms() {
+    let mut cluster = three_nodes();
+    let free = placed_at(&mut cluster, "beta", quarter_spec());
+    let disk = placed_at(&mut cluster, "beta", VmSpec { disk_bytes: Some(1 << 20), ..quarter_spec() });
+    let deleted = placed_at(&mut cluster, "beta", quarter_spec());
     cluster.verb(deleted, VmVerb::Kill).unwrap();
-    says(&mut cluster, deleted, VmReport::Ended).unwrap();
+    node_report(&mut cluster, deleted, VmReport::Ended).unwrap();
     cluster.verb(deleted, VmVerb::Delete).unwrap();
-    let (code, sentence) = cluster.refused(user("root"), node_verb(2, NodeVerb::Forget));
-    assert_eq!((code, sentence.contains("being there")), (Code::Busy, true), "{sentence}");
-    by(&mut cluster, 2, Command::NodeDown).unwrap();
-    let (code, sentence) = cluster.refused(user("root"), node_verb(2, NodeVerb::Forget));
-    assert_eq!((code, sentence.contains("its lease is not over")), (Code::Busy, true), "{sentence}");
-    lose(&mut cluster, 2);
-    assert_eq!(cluster.is(free).actual, Actual::Running, "it may be");
-    cluster.done(user("root"), node_verb(2, NodeVerb::Forget));
-    assert_eq!((cluster.is(free).actual, cluster.is(free).generation), (Actual::Starting, 2));
-    assert_eq!((cluster.is(disk).actual, cluster.is(disk).node), (Actual::Stopped, None));
-    assert!(cluster.is(disk).error.as_ref().unwrap().contains("its disk was on node 'beta'"));
-    assert!(cluster.get(deleted).is_none());
+    let (code, message) = cluster.submit_err(user("root"), node_verb(2, NodeVerb::Forget));
+    assert_eq!((code, message.contains("being there")), (Code::Busy, true), "{message}");
+    submit_from(&mut cluster, 2, Command::NodeDown).unwrap();
+    let (code, message) = cluster.submit_err(user("root"), node_verb(2, NodeVerb::Forget));
+    assert_eq!((code, message.contains("its lease is not over")), (Code::Busy, true), "{message}");
+    expire_lease(&mut cluster, 2);
+    assert_eq!(cluster.expect_vm(free).actual, ActualState::Running, "it may be");
+    cluster.submit_ok(user("root"), node_verb(2, NodeVerb::Forget));
+    assert_eq!((cluster.expect_vm(free).actual, cluster.expect_vm(free).generation), (ActualState::Starting, 2));
+    assert_eq!((cluster.expect_vm(disk).actual, cluster.expect_vm(disk).node), (ActualState::Stopped, None));
+    assert!(cluster.expect_vm(disk).error.as_ref().unwrap().contains("its disk was on node 'beta'"));
+    assert!(cluster.find_vm(deleted).is_none());
     cluster.verb(disk, VmVerb::Start).unwrap();
 }
 
 #[test]
-fn who_has_failed_for_good_is_not_begun_by_the_end_of_its_node() {
-    let mut cluster = three();
-    let vm = placed_at(&mut cluster, "beta", VmSpec { restart: Restart::Never, ..quarter() });
-    let sentence = "the guest has crashed".to_owned();
-    says(&mut cluster, vm, VmReport::Failed { sentence, may_retry: true }).unwrap();
-    by(&mut cluster, 2, Command::NodeDown).unwrap();
-    lose(&mut cluster, 2);
-    cluster.done(user("root"), node_verb(2, NodeVerb::Forget));
-    assert_eq!((cluster.is(vm).actual, cluster.is(vm).generation, cluster.is(vm).node), (Actual::Failed, 1, None));
+fn permanently_failed_vm_is_not_restarted_by_node_loss() {
+    let mut cluster = three_nodes();
+    let vm = placed_at(&mut cluster, "beta", VmSpec { restart: RestartPolicy::Never, ..quarter_spec() });
+    let message = "the guest has crashed".to_owned();
+    node_report(&mut cluster, vm, VmReport::Failed { message, may_retry: true }).unwrap();
+    submit_from(&mut cluster, 2, Command::NodeDown).unwrap();
+    expire_lease(&mut cluster, 2);
+    cluster.submit_ok(user("root"), node_verb(2, NodeVerb::Forget));
+    assert_eq!(
+        (cluster.expect_vm(vm).actual, cluster.expect_vm(vm).generation, cluster.expect_vm(vm).node),
+        (ActualState::Failed, 1, None)
+    );
 }
 
 #[test]
-fn a_drain_finds_what_can_go_behind_hundreds_that_can_not() {
-    let mut cluster = three();
-    by(&mut cluster, 2, image("rare")).unwrap();
+fn drain_finds_a_movable_vm_behind_hundreds_of_stuck_ones() {
+    let mut cluster = three_nodes();
+    submit_from(&mut cluster, 2, image("rare")).unwrap();
     let changes = NodeChanges { memory_percent: Some(1_000), ..NodeChanges::default() };
-    cluster.done(user("root"), Command::NodeSet { node: NodeId(2), changes, conditions: Conditions::default() });
+    cluster.submit_ok(user("root"), Command::NodeSet { node: NodeId(2), changes, conditions: Conditions::default() });
     let small = VmSpec { memory_bytes: 32 << 20, ..spec() };
     for _ in 0..300 {
         placed_at(&mut cluster, "beta", VmSpec { image: "rare".to_owned(), ..small.clone() });
     }
     let last = placed_at(&mut cluster, "beta", small);
-    cluster.done(user("root"), node_verb(2, NodeVerb::Drain));
-    assert!(cluster.is(last).reserved.is_some());
+    cluster.submit_ok(user("root"), node_verb(2, NodeVerb::Drain));
+    assert!(cluster.expect_vm(last).reserved.is_some());
 }
 
 #[test]
-fn a_vm_whose_disk_is_elsewhere_than_it_asks_for_is_not_begun() {
-    let mut cluster = three();
-    let vm = placed_at(&mut cluster, "beta", VmSpec { disk_bytes: Some(1 << 20), ..quarter() });
+fn vm_does_not_start_if_its_disk_is_on_an_excluded_node() {
+    let mut cluster = three_nodes();
+    let vm = placed_at(&mut cluster, "beta", VmSpec { disk_bytes: Some(1 << 20), ..quarter_spec() });
     cluster.verb(vm, VmVerb::Kill).unwrap();
-    says(&mut cluster, vm, VmReport::Ended).unwrap();
+    node_report(&mut cluster, vm, VmReport::Ended).unwrap();
     constrain(&mut cluster, vm, ConstraintChanges { node: Some("gamma".to_owned()), ..Default::default() });
     let refusal = cluster.verb(vm, VmVerb::Start).unwrap_err();
     assert!(
-        refusal.sentence.contains("beta is not gamma") && refusal.sentence.contains("its disk is there"),
+        refusal.message.contains("beta is not gamma") && refusal.message.contains("its disk is there"),
         "{refusal}"
     );
 }
 
 /// Its drain was cancelled, and then the node went to which it was on its way.
 #[test]
-fn what_is_on_its_way_to_a_node_that_goes_finds_another() {
-    let mut cluster = three();
+fn moving_vm_finds_a_new_target_if_its_target_is_forgotten() {
+    let mut cluster = three_nodes();
     let delta = join(&mut cluster, "delta");
-    cluster.done(user("root"), node_verb(1, NodeVerb::Cordon));
-    cluster.done(user("root"), node_verb(2, NodeVerb::Cordon));
-    let vm = placed_at(&mut cluster, "gamma", quarter());
-    cluster.done(user("root"), node_verb(3, NodeVerb::Drain));
-    assert_eq!(cluster.is(vm).reserved, Some(NodeId(delta)));
-    cluster.done(user("root"), node_verb(3, NodeVerb::Cordon));
-    lose(&mut cluster, delta);
-    cluster.done(user("root"), node_verb(delta, NodeVerb::Forget));
-    assert_eq!((cluster.is(vm).actual, cluster.is(vm).reserved), (Actual::Stopping, None));
-    cluster.done(user("root"), node_verb(2, NodeVerb::Undrain));
-    says(&mut cluster, vm, VmReport::Ended).unwrap();
+    cluster.submit_ok(user("root"), node_verb(1, NodeVerb::Cordon));
+    cluster.submit_ok(user("root"), node_verb(2, NodeVerb::Cordon));
+    let vm = placed_at(&mut cluster, "gamma", quarter_spec());
+    cluster.submit_ok(user("root"), node_verb(3, NodeVerb::Drain));
+    assert_eq!(cluster.expect_vm(vm).reserved, Some(NodeId(delta)));
+    cluster.submit_ok(user("root"), node_verb(3, NodeVerb::Cordon));
+    expire_lease(&mut cluster, delta);
+    cluster.submit_ok(user("root"), node_verb(delta, NodeVerb::Forget));
+    assert_eq!((cluster.expect_vm(vm).actual, cluster.expect_vm(vm).reserved), (ActualState::Stopping, None));
+    cluster.submit_ok(user("root"), node_verb(2, NodeVerb::Undrain));
+    node_report(&mut cluster, vm, VmReport::Ended).unwrap();
     assert_eq!(node_of(&cluster, vm), Some(2));
 }
 
 #[test]
-fn labels_and_ratios_are_set_and_count_at_once() {
-    let mut cluster = three();
+fn node_labels_and_ratios_apply_immediately() {
+    let mut cluster = three_nodes();
     let constraints = Constraints { labels: ["ssd".to_owned()].into(), ..Constraints::default() };
-    let vm = cluster.vm(VmSpec { constraints, ..quarter() });
+    let vm = cluster.create_vm(VmSpec { constraints, ..quarter_spec() });
     assert_eq!(cluster.verb(vm, VmVerb::Start).unwrap_err().code, Code::NoSpace);
     let set = |changes| Command::NodeSet { node: NodeId(3), changes, conditions: Conditions::default() };
     let changes = NodeChanges { labels: Some(vec!["ssd".to_owned()]), ..NodeChanges::default() };
-    assert_eq!(cluster.done(user("root"), set(changes.clone())), Reply::Done);
-    assert_eq!(cluster.done(user("root"), set(changes)), Reply::Unchanged);
+    assert_eq!(cluster.submit_ok(user("root"), set(changes.clone())), Reply::Done);
+    assert_eq!(cluster.submit_ok(user("root"), set(changes)), Reply::Unchanged);
     cluster.verb(vm, VmVerb::Start).unwrap();
     assert_eq!(node_of(&cluster, vm), Some(3));
-    let (code, _) = cluster.refused(user("ann"), set(NodeChanges::default()));
+    let (code, _) = cluster.submit_err(user("ann"), set(NodeChanges::default()));
     assert_eq!(code, Code::Denied);
     let (code, _) =
-        cluster.refused(user("root"), set(NodeChanges { memory_percent: Some(1), ..NodeChanges::default() }));
+        cluster.submit_err(user("root"), set(NodeChanges { memory_percent: Some(1), ..NodeChanges::default() }));
     assert_eq!(code, Code::Invalid);
 }
 
 #[derive(Debug, Clone)]
-enum Move {
+enum Step {
     New(VmSpec),
     Verb(u64, VmVerb),
-    Work(u64),
+    AgentStep(u64),
     Node(u64, NodeVerb),
     Lose(u64),
     Renew(u64),
@@ -508,12 +531,12 @@ enum Move {
     Up(u64),
 }
 
-fn moves() -> impl Strategy<Value = Move> {
+fn any_step() -> impl Strategy<Value = Step> {
     let name = || select(vec![None, None, Some("a".to_owned()), Some("b".to_owned())]);
     let specs = (1_u64..5, any::<bool>(), any::<bool>(), name(), name(), 0_u8..3).prop_map(
         |(quarters, fenced, disk, affinity, anti_affinity, priority)| VmSpec {
             memory_bytes: quarters * QUARTER / 2,
-            ha: if fenced && !disk { Ha::Restart } else { Ha::Stay },
+            ha: if fenced && !disk { HaPolicy::Restart } else { HaPolicy::Stay },
             disk_bytes: disk.then_some(1 << 20),
             constraints: Constraints { affinity, anti_affinity, ..Constraints::default() },
             priority,
@@ -534,53 +557,54 @@ fn moves() -> impl Strategy<Value = Move> {
         select(vec![NodeVerb::Drain, NodeVerb::Drain, NodeVerb::Cordon, NodeVerb::Undrain, NodeVerb::Forget]);
     let node = || 1_u64..5;
     prop_oneof![
-        4 => specs.prop_map(Move::New),
-        6 => (1_u64..24, verbs).prop_map(|(vm, verb)| Move::Verb(vm, verb)),
-        12 => (1_u64..24).prop_map(Move::Work),
-        3 => (node(), node_verbs).prop_map(|(node, verb)| Move::Node(node, verb)),
-        2 => node().prop_map(Move::Lose),
-        3 => node().prop_map(Move::Renew),
-        1 => node().prop_map(Move::Down),
-        2 => node().prop_map(Move::Up),
+        4 => specs.prop_map(Step::New),
+        6 => (1_u64..24, verbs).prop_map(|(vm, verb)| Step::Verb(vm, verb)),
+        12 => (1_u64..24).prop_map(Step::AgentStep),
+        3 => (node(), node_verbs).prop_map(|(node, verb)| Step::Node(node, verb)),
+        2 => node().prop_map(Step::Lose),
+        3 => node().prop_map(Step::Renew),
+        1 => node().prop_map(Step::Down),
+        2 => node().prop_map(Step::Up),
     ]
 }
 
 /// What an agent that does its work would say next of a VM.
-fn work(cluster: &mut Cluster, vm: u64) {
-    let Some(is) = cluster.get(vm).filter(|vm| vm.node.is_some_and(|id| cluster.state.node(id).unwrap().is_there()))
+fn agent_step(cluster: &mut Cluster, vm: u64) {
+    let Some(is) = cluster.find_vm(vm).filter(|vm| vm.node.is_some_and(|id| cluster.state.node(id).unwrap().is_live()))
     else {
         return;
     };
-    let gives = |node| cluster.state.node(node).unwrap().is_there();
+    let is_live = |node| cluster.state.node(node).unwrap().is_live();
     let report = match is.actual {
-        _ if is.disk_move.is_some_and(|disk| !gives(disk.from)) && is.actual != Actual::Stopping => return,
-        Actual::Starting | Actual::Stopped | Actual::Failed if is.disk_move.is_some() => {
+        _ if is.disk_move.is_some_and(|disk| !is_live(disk.from)) && is.actual != ActualState::Stopping => return,
+        ActualState::Starting | ActualState::Stopped | ActualState::Failed if is.disk_move.is_some() => {
             VmReport::DiskHere { copy: is.disk_move.unwrap().copy }
         }
-        Actual::Starting => VmReport::Started { pid: 7 },
-        Actual::Running if vm.is_multiple_of(5) => {
-            VmReport::Failed { sentence: "it broke".to_owned(), may_retry: true }
+        ActualState::Starting => VmReport::Started { pid: 7 },
+        ActualState::Running if vm.is_multiple_of(5) => {
+            VmReport::Failed { message: "it broke".to_owned(), may_retry: true }
         }
-        Actual::Stopping => VmReport::Ended,
-        Actual::Failed => VmReport::RetryDue,
-        Actual::Deleting => VmReport::Removed,
+        ActualState::Stopping => VmReport::Ended,
+        ActualState::Failed => VmReport::RetryDue,
+        ActualState::Deleting => VmReport::Removed,
         _ => return,
     };
-    says(cluster, vm, report).unwrap();
+    node_report(cluster, vm, report).unwrap();
 }
 
 /// Nobody waits for whom there is room, and no drain rests that could go on.
-fn nothing_is_forgotten(state: &State) -> Result<(), TestCaseError> {
-    for vm in state.vms().filter(|vm| vm.actual == Actual::Waiting) {
-        prop_assert!(!state.explain(vm).contains("will do"), "{}\n{:?}", state.explain(vm), vm);
+fn check_no_stall(state: &State) -> Result<(), TestCaseError> {
+    for vm in state.vms().filter(|vm| vm.actual == ActualState::Waiting) {
+        prop_assert!(!state.explain_vm(vm).contains("will do"), "{}\n{:?}", state.explain_vm(vm), vm);
     }
-    for node in state.nodes().filter(|node| node.schedule == Schedule::Draining && node.moving.is_none()) {
-        let runs = |vm: &Vm| matches!(vm.actual, Actual::Running | Actual::Starting);
-        let has_disk = |vm: &Vm| !vm.is_free() && node.is_there();
-        let rests = |vm: &Vm| vm.actual == Actual::Stopped || vm.actual == Actual::Failed && vm.retry_at_ms.is_none();
-        let movable = |vm: &&Arc<Vm>| vm.is_free() && runs(vm) || has_disk(vm) && (runs(vm) || rests(vm));
+    for node in state.nodes().filter(|node| node.schedule == NodeScheduleState::Draining && node.moving.is_none()) {
+        let runs = |vm: &Vm| matches!(vm.actual, ActualState::Running | ActualState::Starting);
+        let has_disk = |vm: &Vm| !vm.is_diskless() && node.is_live();
+        let is_idle =
+            |vm: &Vm| vm.actual == ActualState::Stopped || vm.actual == ActualState::Failed && vm.retry_at_ms.is_none();
+        let movable = |vm: &&Arc<Vm>| vm.is_diskless() && runs(vm) || has_disk(vm) && (runs(vm) || is_idle(vm));
         for vm in state.vms_on(node.id).filter(movable) {
-            let others = state.explain(vm);
+            let others = state.explain_vm(vm);
             let fits = others.lines().any(|line| line.contains("will do") && !line.contains(&node.name));
             prop_assert!(!fits, "{others}\n{vm:?}");
         }
@@ -588,19 +612,21 @@ fn nothing_is_forgotten(state: &State) -> Result<(), TestCaseError> {
     Ok(())
 }
 
-fn make(cluster: &mut Cluster, step: &Move) {
+fn apply_step(cluster: &mut Cluster, step: &Step) {
     let there = |cluster: &Cluster, node: u64| cluster.state.node(NodeId(node)).is_some();
     match step {
-        Move::New(spec) => drop(cluster.vm(spec.clone())),
+        Step::New(spec) => drop(cluster.create_vm(spec.clone())),
         // A refusal is an answer.
-        Move::Verb(vm, what) => drop(cluster.one(user("root"), verb(*vm, what.clone()))),
-        Move::Work(vm) => work(cluster, *vm),
-        Move::Node(node, what) => drop(cluster.one(user("root"), node_verb(*node, *what))),
-        Move::Lose(node) if *node > 1 && there(cluster, *node) => lose(cluster, *node),
-        Move::Renew(node) if *node > 1 && there(cluster, *node) => renew(cluster, *node),
-        Move::Down(node) if *node > 1 && there(cluster, *node) => drop(by(cluster, *node, Command::NodeDown).unwrap()),
-        Move::Up(node) if *node > 1 && there(cluster, *node) => {
-            by(cluster, *node, node_up("boot-1")).unwrap();
+        Step::Verb(vm, action) => drop(cluster.submit(user("root"), verb(*vm, action.clone()))),
+        Step::AgentStep(vm) => agent_step(cluster, *vm),
+        Step::Node(node, action) => drop(cluster.submit(user("root"), node_verb(*node, *action))),
+        Step::Lose(node) if *node > 1 && there(cluster, *node) => expire_lease(cluster, *node),
+        Step::Renew(node) if *node > 1 && there(cluster, *node) => renew(cluster, *node),
+        Step::Down(node) if *node > 1 && there(cluster, *node) => {
+            drop(submit_from(cluster, *node, Command::NodeDown).unwrap())
+        }
+        Step::Up(node) if *node > 1 && there(cluster, *node) => {
+            submit_from(cluster, *node, node_up("boot-1")).unwrap();
             renew(cluster, *node);
         }
         _ => {}
@@ -612,41 +638,41 @@ proptest! {
 
     /// The invariants are looked at after each entry by the cluster itself; what is promised never exceeds what there is.
     #[test]
-    fn whatever_happens_nobody_waits_for_whom_there_is_room(steps in proptest::collection::vec(moves(), 1..150)) {
-        let mut cluster = three();
+    fn no_vm_waits_while_it_fits_somewhere(steps in proptest::collection::vec(any_step(), 1..150)) {
+        let mut cluster = three_nodes();
         join(&mut cluster, "delta");
         for step in &steps {
-            make(&mut cluster, step);
-            nothing_is_forgotten(&cluster.state)?;
+            apply_step(&mut cluster, step);
+            check_no_stall(&cluster.state)?;
             for node in cluster.state.nodes() {
-                prop_assert!(cluster.state.promised(node.id).bytes <= node.memory_bytes, "{:?} after {step:?}", node.name);
+                prop_assert!(cluster.state.allocated(node.id).memory_bytes <= node.memory_bytes, "{:?} after {step:?}", node.name);
             }
         }
     }
 
     /// When all is well again everybody is where he is to be: what is wanted runs, and what is drained is empty.
     #[test]
-    fn when_all_is_well_again_it_settles(steps in proptest::collection::vec(moves(), 1..100)) {
-        let mut cluster = three();
+    fn cluster_settles_once_all_nodes_are_back(steps in proptest::collection::vec(any_step(), 1..100)) {
+        let mut cluster = three_nodes();
         join(&mut cluster, "delta");
         for step in &steps {
-            make(&mut cluster, step);
+            apply_step(&mut cluster, step);
         }
         for node in 2..=4 {
-            make(&mut cluster, &Move::Up(node));
+            apply_step(&mut cluster, &Step::Up(node));
         }
         let last = cluster.state.vms().last().map_or(0, |vm| vm.id.0);
         for _ in 0..40 {
             for vm in 1..=last {
-                if cluster.get(vm).is_some_and(|vm| vm.actual != Actual::Running) {
-                    work(&mut cluster, vm);
+                if cluster.find_vm(vm).is_some_and(|vm| vm.actual != ActualState::Running) {
+                    agent_step(&mut cluster, vm);
                 }
             }
         }
-        nothing_is_forgotten(&cluster.state)?;
+        check_no_stall(&cluster.state)?;
         for vm in cluster.state.vms() {
-            let rests = vm.settled() || matches!(vm.actual, Actual::Waiting | Actual::Running);
-            prop_assert!(rests, "{vm:?}");
+            let is_idle = vm.is_settled() || matches!(vm.actual, ActualState::Waiting | ActualState::Running);
+            prop_assert!(is_idle, "{vm:?}");
         }
     }
 }

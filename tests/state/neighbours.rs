@@ -2,7 +2,7 @@
 
 use super::cluster::{Cluster, user};
 use super::jobs::{cluster, ended, job_spec, job_verb, started};
-use blixard::engine::state::{By, Command, ExitHow, Input, JobId, JobSpec, JobVerb, Reply};
+use blixard::engine::state::{Command, ExitKind, InputMode, JobId, JobSpec, JobVerb, Principal, Reply};
 use blixard::text::Code;
 
 const DAY_MS: u64 = 86_400_000;
@@ -12,16 +12,18 @@ fn array(count: u32, spec: JobSpec) -> JobSpec {
 }
 
 #[test]
-fn who_has_ended_waits_for_nobody() {
+fn finished_jobs_release_their_dependencies() {
     let mut cluster = cluster();
-    let others: Vec<JobId> =
-        (0..16).map(|_| JobId(cluster.job(JobSpec { at_ms: Some(cluster.now_ms + DAY_MS), ..job_spec() }))).collect();
+    let others: Vec<JobId> = (0..16)
+        .map(|_| JobId(cluster.create_job(JobSpec { at_ms: Some(cluster.now_ms + DAY_MS), ..job_spec() })))
+        .collect();
     let before = cluster.state.encode().len();
     for _ in 0..3 {
-        let waits = cluster.job(array(500, JobSpec { after: others.clone().into(), keep_ms: 0, ..job_spec() }));
-        cluster.done(user("ann"), job_verb(waits, JobVerb::Cancel));
+        let dependent =
+            cluster.create_job(array(500, JobSpec { after: others.clone().into(), keep_ms: 0, ..job_spec() }));
+        cluster.submit_ok(user("ann"), job_verb(dependent, JobVerb::Cancel));
         for _ in 0..10 {
-            cluster.pass(1);
+            cluster.advance(1);
         }
     }
     assert_eq!(cluster.state.jobs().count(), 16);
@@ -32,85 +34,85 @@ fn who_has_ended_waits_for_nobody() {
 #[test]
 fn an_array_does_not_wait_for_itself() {
     let mut cluster = cluster();
-    let first = cluster.job(job_spec());
+    let first = cluster.create_job(job_spec());
     let spec = array(2, JobSpec { after: [JobId(first + 1)].into(), ..job_spec() });
-    let ask = Command::JobNew { ask: Box::new(spec.into()), key: None };
-    assert_eq!(cluster.refused(user("ann"), ask).0, Code::NotFound);
+    let new_job = Command::JobNew { request: Box::new(spec.into()), key: None };
+    assert_eq!(cluster.submit_err(user("ann"), new_job).0, Code::NotFound);
 }
 
 #[test]
-fn what_one_user_says_leaves_room_for_the_next() {
+fn job_specs_of_one_user_leave_space_for_others() {
     let mut cluster = cluster();
     let spec =
         JobSpec { argv: JobSpec::shell(&"x".repeat(16_000)), at_ms: Some(cluster.now_ms + DAY_MS), ..job_spec() };
     // Of 15 MiB.
-    let ask = || Command::JobNew { ask: Box::new(array(1_000, spec.clone()).into()), key: None };
-    let mut made = Vec::new();
+    let new_job = || Command::JobNew { request: Box::new(array(1_000, spec.clone()).into()), key: None };
+    let mut created = Vec::new();
     for (name, arrays) in [("ann", 8), ("bob", 4), ("root", 2)] {
-        made.extend((0..arrays).map(|_| cluster.done(user(name), ask())));
-        let (code, sentence) = cluster.refused(user(name), ask());
-        assert_eq!((code, sentence.contains("beside those of others")), (Code::NoSpace, true), "{sentence}");
+        created.extend((0..arrays).map(|_| cluster.submit_ok(user(name), new_job())));
+        let (code, message) = cluster.submit_err(user(name), new_job());
+        assert_eq!((code, message.contains("beside those of others")), (Code::NoSpace, true), "{message}");
     }
     // Who has most waits until he has less, and who has little goes on.
-    let small = || Command::JobNew { ask: Box::new(job_spec().into()), key: None };
-    cluster.refused(user("ann"), small());
-    cluster.done(user("root"), small());
-    for array in made.iter().take(2) {
+    let small = || Command::JobNew { request: Box::new(job_spec().into()), key: None };
+    cluster.submit_err(user("ann"), small());
+    cluster.submit_ok(user("root"), small());
+    for array in created.iter().take(2) {
         let Reply::Created(array) = array else { panic!("{array:?}") };
-        cluster.done(user("ann"), job_verb(*array, JobVerb::Cancel));
+        cluster.submit_ok(user("ann"), job_verb(*array, JobVerb::Cancel));
         // Those that wait for the end of its jobs hear of some with each entry.
-        (0..4).for_each(|_| cluster.pass(1));
-        cluster.done(user("ann"), job_verb(*array, JobVerb::Delete));
+        (0..4).for_each(|_| cluster.advance(1));
+        cluster.submit_ok(user("ann"), job_verb(*array, JobVerb::Delete));
     }
-    cluster.refused(user("ann"), ask());
-    cluster.done(user("root"), ask());
+    cluster.submit_err(user("ann"), new_job());
+    cluster.submit_ok(user("root"), new_job());
 }
 
 /// A job that begins tomorrow, with a megabyte to read: its number.
-fn give(cluster: &mut Cluster, name: &str) -> Result<u64, Code> {
-    let spec = JobSpec { input: Input::Open, at_ms: Some(cluster.now_ms + DAY_MS), ..job_spec() };
-    let ask = Command::JobNew { ask: Box::new(spec.into()), key: None };
-    let Reply::Created(job) = cluster.done(user(name), ask) else { panic!("no job") };
-    let given = Command::JobInput { job: JobId(job), bytes: vec![0; 1 << 20], end: true };
-    cluster.one(user(name), given).map(|_done| job).map_err(|refusal| refusal.code)
+fn job_with_input(cluster: &mut Cluster, name: &str) -> Result<u64, Code> {
+    let spec = JobSpec { input: InputMode::Open, at_ms: Some(cluster.now_ms + DAY_MS), ..job_spec() };
+    let new_job = Command::JobNew { request: Box::new(spec.into()), key: None };
+    let Reply::Created(job) = cluster.submit_ok(user(name), new_job) else { panic!("no job") };
+    let inputs = Command::JobInput { job: JobId(job), bytes: vec![0; 1 << 20], end: true };
+    cluster.submit(user(name), inputs).map(|_done| job).map_err(|refusal| refusal.code)
 }
 
 #[test]
-fn what_one_user_gives_to_read_leaves_room_for_the_next() {
+fn job_input_of_one_user_leaves_space_for_others() {
     let mut cluster = cluster();
-    let given: Vec<u64> = std::iter::from_fn(|| give(&mut cluster, "ann").ok()).collect();
-    assert_eq!((given.len(), give(&mut cluster, "ann")), (128, Err(Code::NoSpace)));
-    assert_eq!(std::iter::from_fn(|| give(&mut cluster, "bob").ok()).count(), 64);
+    let inputs: Vec<u64> = std::iter::from_fn(|| job_with_input(&mut cluster, "ann").ok()).collect();
+    assert_eq!((inputs.len(), job_with_input(&mut cluster, "ann")), (128, Err(Code::NoSpace)));
+    assert_eq!(std::iter::from_fn(|| job_with_input(&mut cluster, "bob").ok()).count(), 64);
     // Whoever has too much can still say that it was all.
     let last = cluster.state.jobs().rfind(|job| &*job.owner == "ann").unwrap().id;
-    cluster.done(user("ann"), Command::JobInput { job: last, bytes: Vec::new(), end: true });
-    for job in &given[..2] {
-        cluster.done(user("ann"), job_verb(*job, JobVerb::Cancel));
-        cluster.done(user("ann"), job_verb(*job, JobVerb::Delete));
+    cluster.submit_ok(user("ann"), Command::JobInput { job: last, bytes: Vec::new(), end: true });
+    for job in &inputs[..2] {
+        cluster.submit_ok(user("ann"), job_verb(*job, JobVerb::Cancel));
+        cluster.submit_ok(user("ann"), job_verb(*job, JobVerb::Delete));
     }
-    assert_eq!(give(&mut cluster, "ann"), Err(Code::NoSpace));
-    assert!(give(&mut cluster, "bob").is_ok());
+    assert_eq!(job_with_input(&mut cluster, "ann"), Err(Code::NoSpace));
+    assert!(job_with_input(&mut cluster, "bob").is_ok());
 }
 
 #[test]
-fn input_that_is_kept_makes_room_for_input_that_is_needed() {
+fn retained_input_is_evicted_for_new_input() {
     const MIB: usize = 1 << 20;
     let mut cluster = cluster();
-    let open = JobSpec { input: Input::Open, ..job_spec() };
-    let read = |job, bytes| Command::JobInput { job: JobId(job), bytes: vec![0; bytes], end: true };
+    let open = JobSpec { input: InputMode::Open, ..job_spec() };
+    let write_input = |job, bytes| Command::JobInput { job: JobId(job), bytes: vec![0; bytes], end: true };
     let failed: Vec<u64> = (0..256)
         .map(|_| {
-            let job = cluster.job(open.clone());
-            cluster.done(user("ann"), read(job, MIB));
+            let job = cluster.create_job(open.clone());
+            cluster.submit_ok(user("ann"), write_input(job, MIB));
             cluster.job_report(job, started()).unwrap();
-            cluster.job_report(job, ended(ExitHow::Code(1))).unwrap();
+            cluster.job_report(job, ended(ExitKind::Code(1))).unwrap();
             job
         })
         .collect();
-    let next = cluster.job(open);
-    cluster.done(user("ann"), read(next, MIB));
-    let (code, sentence) = cluster.refused(user("ann"), job_verb(failed[0], JobVerb::Retry));
-    assert_eq!((code, sentence.contains("make room")), (Code::Busy, true), "{sentence}");
-    cluster.done(user("ann"), job_verb(failed[1], JobVerb::Retry));
-    cluster.done(By::Agent, Command::JobsDue);
+    let next = cluster.create_job(open);
+    cluster.submit_ok(user("ann"), write_input(next, MIB));
+    let (code, message) = cluster.submit_err(user("ann"), job_verb(failed[0], JobVerb::Retry));
+    assert_eq!((code, message.contains("make room")), (Code::Busy, true), "{message}");
+    cluster.submit_ok(user("ann"), job_verb(failed[1], JobVerb::Retry));
+    cluster.submit_ok(Principal::Agent, Command::JobsDue);
 }

@@ -35,17 +35,17 @@ fn a_pool_follows_the_clusters_default_where_it_has_no_setting() {
     let (all, none) = (PoolServices { dhcp: true, dns: true, nat: true, anti_spoofing: true }, PoolServices::default());
     assert_eq!(services(&cluster, "default"), all);
     let (network, settings) = ("10.9.0.0/24".parse().unwrap(), PoolSettings { dns: Some(false), ..Default::default() });
-    cluster.done(
+    cluster.submit_ok(
         user("root"),
         Command::PoolNew { name: "lan".into(), network, gateway: None, reserved: vec![], settings },
     );
     assert_eq!(services(&cluster, "lan"), PoolServices { dns: false, ..all });
 
-    assert_eq!(cluster.done(user("root"), set_nat("lan", true)), Reply::Done);
-    assert_eq!(cluster.done(user("root"), set_default(false)), Reply::Done);
+    assert_eq!(cluster.submit_ok(user("root"), set_nat("lan", true)), Reply::Done);
+    assert_eq!(cluster.submit_ok(user("root"), set_default(false)), Reply::Done);
     assert_eq!((services(&cluster, "default"), services(&cluster, "lan")), (none, PoolServices { nat: true, ..none }));
     for repeated in [set_nat("lan", true), set_default(false)] {
-        assert_eq!(cluster.done(user("root"), repeated), Reply::Unchanged);
+        assert_eq!(cluster.submit_ok(user("root"), repeated), Reply::Unchanged);
     }
 }
 
@@ -53,25 +53,25 @@ fn a_pool_follows_the_clusters_default_where_it_has_no_setting() {
 fn only_admins_change_services() {
     let mut cluster = Cluster::new();
     for command in [set_default(false), set_nat("default", false)] {
-        assert_eq!(cluster.refused(user("ann"), command).0, Code::Denied);
+        assert_eq!(cluster.submit_err(user("ann"), command).0, Code::Denied);
     }
-    assert_eq!(cluster.refused(user("root"), set_nat("missing", false)).0, Code::NotFound);
+    assert_eq!(cluster.submit_err(user("root"), set_nat("missing", false)).0, Code::NotFound);
 }
 
 #[test]
 fn a_port_belongs_to_one_vm_until_it_is_withdrawn_or_the_vm_is_deleted() {
     let mut cluster = Cluster::new();
-    let first = cluster.vm(publishing("8080:80 192.0.2.1:443:443"));
-    let second = cluster.vm(publishing("8080:80/udp 192.0.2.2:443:443"));
+    let first = cluster.create_vm(publishing("8080:80 192.0.2.1:443:443"));
+    let second = cluster.create_vm(publishing("8080:80/udp 192.0.2.2:443:443"));
     for taken in ["8080:81", "192.0.2.9:8080:80", "443:443"] {
-        let (code, message) = cluster.refused(user("root"), new_vm(None, publishing(taken)));
+        let (code, message) = cluster.submit_err(user("root"), new_vm(None, publishing(taken)));
         assert!(code == Code::Exists && message.contains(&format!("on vm {first};")), "{message}");
-        assert_eq!(cluster.refused(user("root"), verb(second, set_publish(taken))).0, Code::Exists);
+        assert_eq!(cluster.submit_err(user("root"), verb(second, set_publish(taken))).0, Code::Exists);
     }
     cluster.verb(first, set_publish("192.0.2.1:443:8443")).unwrap();
     cluster.verb(second, set_publish("8080:80")).unwrap();
     cluster.verb(first, VmVerb::Delete).unwrap();
-    cluster.vm(publishing("443:443"));
+    cluster.create_vm(publishing("443:443"));
 }
 
 #[test]
@@ -79,7 +79,7 @@ fn one_vm_cannot_publish_a_port_twice_or_too_many() {
     let mut cluster = Cluster::new();
     let too_many: String = (1..=65).map(|port| format!("{port}:80 ")).collect();
     for invalid in ["80:80 192.0.2.1:80:81", &too_many] {
-        assert_eq!(cluster.refused(user("root"), new_vm(None, publishing(invalid))).0, Code::Invalid);
+        assert_eq!(cluster.submit_err(user("root"), new_vm(None, publishing(invalid))).0, Code::Invalid);
     }
 }
 
@@ -88,9 +88,9 @@ fn a_vm_cannot_take_over_the_gateways_dns_or_dhcp() {
     let mut cluster = Cluster::new();
     let new = |text: &str| Command::VmNew { name: None, spec: publishing(text), key: None };
     for taken in ["53:53/udp", "53:53", "10.42.0.1:53:53/udp", "67:67/udp"] {
-        assert_eq!(cluster.refused(user("root"), new(taken)).0, Code::Exists, "{taken}");
+        assert_eq!(cluster.submit_err(user("root"), new(taken)).0, Code::Exists, "{taken}");
     }
-    cluster.done(user("root"), new("192.0.2.1:53:53/udp"));
-    cluster.done(user("root"), set_default(false));
-    cluster.done(user("root"), new("53:53"));
+    cluster.submit_ok(user("root"), new("192.0.2.1:53:53/udp"));
+    cluster.submit_ok(user("root"), set_default(false));
+    cluster.submit_ok(user("root"), new("53:53"));
 }

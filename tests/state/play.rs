@@ -5,13 +5,13 @@ use super::model::{Model, ModelVm};
 use super::steps::Step;
 use super::table::{rows, sections};
 use super::transitions::{errno, row_of};
-use blixard::engine::state::{By, Vm};
+use blixard::engine::state::{Principal, Vm};
 use proptest::prelude::*;
 use proptest::strategy::ValueTree;
 use proptest::test_runner::{FileFailurePersistence, RngAlgorithm, TestRng, TestRunner};
 
 /// What of a cluster the model knows.
-fn seen(cluster: &Cluster) -> Vec<(u64, ModelVm)> {
+fn as_model(cluster: &Cluster) -> Vec<(u64, ModelVm)> {
     let model = |vm: &Vm| ModelVm {
         name: vm.name.as_deref().map(str::to_owned),
         spec: (*vm.spec).clone(),
@@ -20,7 +20,7 @@ fn seen(cluster: &Cluster) -> Vec<(u64, ModelVm)> {
         generation: vm.generation,
         version: vm.version,
         ip: vm.ip.unwrap(),
-        promised_bytes: vm.promised_bytes,
+        allocated_bytes: vm.allocated_bytes,
         placed: vm.node.is_some(),
         failures: vm.failures,
         ready: vm.guest_ready,
@@ -31,21 +31,24 @@ fn seen(cluster: &Cluster) -> Vec<(u64, ModelVm)> {
 }
 
 /// Plays the steps, and compares each with the model.
-pub fn play(steps: &[Step]) -> Cluster {
+pub fn check_against_model(steps: &[Step]) -> Cluster {
     let (mut cluster, mut model) = (Cluster::new(), Model::new());
     for step in steps {
         cluster.now_ms += step.wait_ms;
         let commands = step.commands(&cluster);
-        let shown: Vec<String> = commands.iter().map(ToString::to_string).collect();
-        let outcome = cluster.all(step.by.clone(), commands.clone()).map_err(|refusal| errno(refusal.code));
-        let expected = model.all(cluster.now_ms, &step.by, &commands);
-        assert_eq!(outcome, expected, "{:?}: {}", step.by, shown.join("; "));
+        let descriptions: Vec<String> = commands.iter().map(ToString::to_string).collect();
+        let outcome = cluster.submit_all(step.by.clone(), commands.clone()).map_err(|refusal| errno(refusal.code));
+        let expected = model.apply_all(cluster.now_ms, &step.by, &commands);
+        assert_eq!(outcome, expected, "{:?}: {}", step.by, descriptions.join("; "));
         let mut vms: Vec<(u64, ModelVm)> = model.vms.clone().into_iter().collect();
         vms.sort_by_key(|(id, _)| *id);
-        assert_eq!(seen(&cluster), vms, "after {:?}: {}", step.by, shown.join("; "));
+        assert_eq!(as_model(&cluster), vms, "after {:?}: {}", step.by, descriptions.join("; "));
         let leases: usize = cluster.state.ipam().pools().map(|pool| pool.leases().len()).sum();
         assert_eq!(leases, vms.len());
-        assert_eq!(cluster.state.promised(NODE).bytes, vms.iter().map(|(_, vm)| vm.promised_bytes).sum::<u64>());
+        assert_eq!(
+            cluster.state.allocated(NODE).memory_bytes,
+            vms.iter().map(|(_, vm)| vm.allocated_bytes).sum::<u64>()
+        );
     }
     cluster
 }
@@ -57,8 +60,8 @@ proptest! {
     })]
 
     #[test]
-    fn random_commands_do_what_the_model_does(steps in proptest::collection::vec(any::<Step>(), 1..120)) {
-        play(&steps);
+    fn random_commands_match_the_model(steps in proptest::collection::vec(any::<Step>(), 1..120)) {
+        check_against_model(&steps);
     }
 }
 
@@ -75,7 +78,7 @@ fn random_commands_reach_every_row_of_the_table() {
         for step in steps {
             cluster.now_ms += step.wait_ms;
             let commands = step.commands(&cluster);
-            let _refused = cluster.all(step.by.clone(), commands);
+            let _refused = cluster.submit_all(step.by.clone(), commands);
             missing.retain(|row| !cluster.state.vms().any(|vm| row_of(vm) == *row));
         }
         if missing.is_empty() {
@@ -86,10 +89,12 @@ fn random_commands_reach_every_row_of_the_table() {
 }
 
 #[test]
-fn a_model_and_a_cluster_begin_alike() {
+fn model_and_cluster_start_in_the_same_state() {
     let (mut cluster, mut model) = (Cluster::new(), Model::new());
-    for (by, command) in [(user("root"), image("other")), (user("eve"), image("third")), (By::Agent, image("tiny"))] {
-        let outcome = cluster.all(by.clone(), vec![command.clone()]).map_err(|refusal| errno(refusal.code));
-        assert_eq!(outcome, model.all(cluster.now_ms, &by, &[command]));
+    for (by, command) in
+        [(user("root"), image("other")), (user("eve"), image("third")), (Principal::Agent, image("tiny"))]
+    {
+        let outcome = cluster.submit_all(by.clone(), vec![command.clone()]).map_err(|refusal| errno(refusal.code));
+        assert_eq!(outcome, model.apply_all(cluster.now_ms, &by, &[command]));
     }
 }

@@ -1,23 +1,25 @@
 //! Queues: fairness, limits, order and ageing, against a model, and what a job that waits costs.
 
 use super::queue_model::Model;
-use blixard::engine::state::queue::dispatch::{LEVEL_MS, LOOKED_AT_MAX, Next, Place, QUEUES_MAX, Ready};
-use blixard::engine::state::queue::settings::{QueueChanges, Settings, WAITING_MAX_DEFAULT};
+use blixard::engine::state::queue::dispatch::{
+    AGING_INTERVAL_MS, FIT_TESTS_MAX, PopResult, QUEUES_MAX, QueueKey, ReadyQueues,
+};
+use blixard::engine::state::queue::settings::{QueueChanges, QueueSettings, WAITING_MAX_DEFAULT};
 use blixard::text::attrs::parse_line;
 use blixard::text::{Code, Refusal};
 use proptest::prelude::*;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Each wants something else.
-fn push(ready: &mut Ready, job: u64, queue: &str, user: &str, priority: u8, now_ms: u64) -> bool {
-    ready.push(job, Place { queue, user, wishes: job }, priority, now_ms)
+fn push(ready: &mut ReadyQueues, job: u64, queue: &str, user: &str, priority: u8, now_ms: u64) -> bool {
+    ready.push(job, QueueKey { queue, user, class: job }, priority, now_ms)
 }
 
-fn place(user: &str, wishes: u64) -> Place<'_> {
-    Place { queue: "q", user, wishes }
+fn place(user: &str, class: u64) -> QueueKey<'_> {
+    QueueKey { queue: "q", user, class }
 }
 
-fn set(ready: &mut Ready, queue: &str, line: &str, now_ms: u64) {
+fn set(ready: &mut ReadyQueues, queue: &str, line: &str, now_ms: u64) {
     ready.set(queue, &changes(line).unwrap_or_else(|r| panic!("{r}")), now_ms);
 }
 
@@ -26,24 +28,24 @@ fn changes(line: &str) -> Result<QueueChanges, Refusal> {
 }
 
 /// All that begins now, in order, where everything fits and nothing ends.
-fn all(ready: &mut Ready, now_ms: u64) -> Vec<u64> {
-    let next = |ready: &mut Ready| match ready.pop(now_ms, |_| true) {
-        Next::Job(job) => Some(job),
-        Next::Again => panic!("everything fits"),
-        Next::Wait(_) => None,
+fn pop_all(ready: &mut ReadyQueues, now_ms: u64) -> Vec<u64> {
+    let next = |ready: &mut ReadyQueues| match ready.pop(now_ms, |_| true) {
+        PopResult::Job(job) => Some(job),
+        PopResult::Again => panic!("everything fits"),
+        PopResult::Wait(_) => None,
     };
     std::iter::from_fn(|| next(ready)).collect()
 }
 
 #[test]
-fn by_priority_and_first_in_first_out_among_equals() {
-    let mut ready = Ready::default();
+fn jobs_pop_by_priority_then_fifo() {
+    let mut ready = ReadyQueues::default();
     for (job, priority) in [(1, 0), (2, 5), (3, 9), (4, 5), (5, 9), (6, 0), (7, 200)] {
         assert!(push(&mut ready, job, "q", "ann", priority, 0));
     }
     assert!(!push(&mut ready, 3, "other", "bob", 9, 0), "it waits already");
     assert_eq!((ready.waiting(), ready.is_waiting(3), ready.is_running(3)), (7, true, false));
-    assert_eq!(all(&mut ready, 0), [3, 5, 7, 2, 4, 1, 6]);
+    assert_eq!(pop_all(&mut ready, 0), [3, 5, 7, 2, 4, 1, 6]);
     assert_eq!((ready.waiting(), ready.running(), ready.is_running(3)), (0, 7, true));
     assert!(!push(&mut ready, 3, "q", "ann", 9, 0), "it runs already");
     assert!(!ready.remove(3, place("ann", 3), 0) && ready.ended(3, 0) && !ready.ended(3, 0));
@@ -51,144 +53,147 @@ fn by_priority_and_first_in_first_out_among_equals() {
 }
 
 #[test]
-fn who_waits_gains_a_level() {
+fn waiting_raises_priority() {
     let order = |wait_ms| {
-        let mut ready = Ready::default();
+        let mut ready = ReadyQueues::default();
         push(&mut ready, 1, "q", "ann", 3, 0);
         push(&mut ready, 2, "q", "ann", 5, wait_ms);
-        all(&mut ready, wait_ms)
+        pop_all(&mut ready, wait_ms)
     };
-    assert_eq!(order(2 * LEVEL_MS - 1), [2, 1]);
-    assert_eq!(order(2 * LEVEL_MS), [1, 2], "as high, and longer there");
+    assert_eq!(order(2 * AGING_INTERVAL_MS - 1), [2, 1]);
+    assert_eq!(order(2 * AGING_INTERVAL_MS), [1, 2], "as high, and longer there");
 }
 
 #[test]
-fn limits_of_queues_and_users() {
-    let mut ready = Ready::default();
+fn queue_and_user_limits_are_enforced() {
+    let mut ready = ReadyQueues::default();
     set(&mut ready, "q", "running-max=3 per-user-max=2", 0);
     for job in 1..=10 {
         push(&mut ready, job, "q", "ann", 5, 0);
     }
     push(&mut ready, 11, "q", "bob", 0, 0);
     push(&mut ready, 12, "q", "bob", 0, 0);
-    assert_eq!(all(&mut ready, 0), [1, 2, 11], "ann is at her limit, and then the queue");
+    assert_eq!(pop_all(&mut ready, 0), [1, 2, 11], "ann is at her limit, and then the queue");
     assert_eq!((ready.counts("q"), ready.running_of("q", "ann"), ready.running_of("q", "bob")), ((9, 3), 2, 1));
     ready.ended(11, 0);
-    assert_eq!(all(&mut ready, 0), [12]);
+    assert_eq!(pop_all(&mut ready, 0), [12]);
     ready.ended(12, 0);
-    assert_eq!(all(&mut ready, 0), [0_u64; 0], "only ann's wait");
+    assert_eq!(pop_all(&mut ready, 0), [0_u64; 0], "only ann's wait");
     ready.ended(1, 0);
-    assert_eq!(all(&mut ready, 0), [3]);
+    assert_eq!(pop_all(&mut ready, 0), [3]);
     set(&mut ready, "q", "running-max=none per-user-max=4", 0);
-    assert_eq!(all(&mut ready, 0), [4, 5]);
+    assert_eq!(pop_all(&mut ready, 0), [4, 5]);
     set(&mut ready, "q", "per-user-max=1", 0);
     ready.ended(2, 0);
-    assert_eq!(all(&mut ready, 0), [0_u64; 0], "more run than may");
+    assert_eq!(pop_all(&mut ready, 0), [0_u64; 0], "more run than may");
     set(&mut ready, "q", "per-user-max=none", 0);
-    assert_eq!(all(&mut ready, 0), [6, 7, 8, 9, 10]);
+    assert_eq!(pop_all(&mut ready, 0), [6, 7, 8, 9, 10]);
     assert_eq!(ready.check(0), Ok(()));
 }
 
 #[test]
-fn starts_in_a_second() {
-    let mut ready = Ready::default();
+fn rate_limit_spaces_out_starts() {
+    let mut ready = ReadyQueues::default();
     set(&mut ready, "q", "per-second=4", 1_000_000);
     for job in 1..=9 {
         push(&mut ready, job, "q", "ann", 5, 1_000_000);
     }
-    assert_eq!(all(&mut ready, 1_000_000), [1, 2, 3, 4]);
-    assert_eq!(ready.pop(1_000_000, |_| true), Next::Wait(Some(1_000_250)), "when to come back");
-    assert_eq!(ready.pop(1_000_249, |_| true), Next::Wait(Some(1_000_250)));
+    assert_eq!(pop_all(&mut ready, 1_000_000), [1, 2, 3, 4]);
+    assert_eq!(ready.pop(1_000_000, |_| true), PopResult::Wait(Some(1_000_250)), "when to come back");
+    assert_eq!(ready.pop(1_000_249, |_| true), PopResult::Wait(Some(1_000_250)));
     assert_eq!(ready.check(1_000_249), Ok(()));
-    assert_eq!(all(&mut ready, 1_000_250), [5]);
-    assert_eq!(all(&mut ready, 1_000_900), [6, 7]);
-    assert_eq!(ready.pop(1_000_900, |_| true), Next::Wait(Some(1_001_000)), "what is over of a start is kept");
+    assert_eq!(pop_all(&mut ready, 1_000_250), [5]);
+    assert_eq!(pop_all(&mut ready, 1_000_900), [6, 7]);
+    assert_eq!(ready.pop(1_000_900, |_| true), PopResult::Wait(Some(1_001_000)), "what is over of a start is kept");
     // A change keeps what is used up.
     set(&mut ready, "q", "per-second=1", 1_000_900);
-    assert_eq!(ready.pop(1_000_900, |_| true), Next::Wait(Some(1_001_300)));
+    assert_eq!(ready.pop(1_000_900, |_| true), PopResult::Wait(Some(1_001_300)));
     set(&mut ready, "q", "per-second=none", 1_000_900);
-    assert_eq!(all(&mut ready, 1_000_900), [8, 9]);
+    assert_eq!(pop_all(&mut ready, 1_000_900), [8, 9]);
 }
 
 #[test]
-fn paused_and_resumed() {
-    let mut ready = Ready::default();
+fn paused_queue_starts_nothing_until_resumed() {
+    let mut ready = ReadyQueues::default();
     push(&mut ready, 1, "q", "ann", 5, 0);
     push(&mut ready, 2, "r", "ann", 5, 0);
     ready.pause("q", true, 0);
-    assert_eq!(all(&mut ready, 0), [2]);
+    assert_eq!(pop_all(&mut ready, 0), [2]);
     push(&mut ready, 3, "q", "bob", 5, 0);
-    assert_eq!(all(&mut ready, 0), [0_u64; 0]);
+    assert_eq!(pop_all(&mut ready, 0), [0_u64; 0]);
     assert!(ready.settings("q").paused);
     ready.pause("q", false, 0);
-    assert_eq!(all(&mut ready, 0), [1, 3]);
+    assert_eq!(pop_all(&mut ready, 0), [1, 3]);
 }
 
 #[test]
-fn what_is_purged_begins_no_more_and_what_comes_later_does() {
-    let mut ready = Ready::default();
+fn purge_drops_waiting_jobs_but_not_later_ones() {
+    let mut ready = ReadyQueues::default();
     (1..=10).for_each(|job| assert!(push(&mut ready, job, "q", if job % 2 == 0 { "ann" } else { "bob" }, 5, 0)));
     push(&mut ready, 11, "r", "ann", 5, 0);
-    assert_eq!(ready.pop(0, |job| job > 1), Next::Job(2), "1 is passed over");
+    assert_eq!(ready.pop(0, |job| job > 1), PopResult::Job(2), "1 is passed over");
     ready.purge("q", 0);
     push(&mut ready, 12, "q", "ann", 0, 0);
-    assert_eq!(all(&mut ready, 0), [11, 12]);
+    assert_eq!(pop_all(&mut ready, 0), [11, 12]);
     let purged: BTreeSet<u64> = ready.purged("q").collect();
     assert_eq!(purged, [1, 3, 4, 5, 6, 7, 8, 9, 10].into());
     assert_eq!((ready.purged("unknown").count(), ready.check(0)), (0, Ok(())));
 }
 
 #[test]
-fn a_full_queue_says_so() {
-    let mut ready = Ready::default();
+fn full_queue_rejects_jobs() {
+    let mut ready = ReadyQueues::default();
     set(&mut ready, "q", "waiting-max=2", 0);
     push(&mut ready, 1, "q", "ann", 5, 0);
-    assert_eq!(ready.room("q", "ann", 1), Ok(()));
-    let refusal = ready.room("q", "ann", 2).unwrap_err();
+    assert_eq!(ready.check_admission("q", "ann", 1), Ok(()));
+    let refusal = ready.check_admission("q", "ann", 2).unwrap_err();
     assert_eq!(refusal.code, Code::NoSpace);
-    assert_eq!(refusal.sentence, "no capacity: 1 jobs wait in the queue 'q', and its waiting-max is 2");
-    assert_eq!(all(&mut ready, 0), [1]);
-    assert_eq!(ready.room("q", "ann", 2), Ok(()), "those that run don't wait");
+    assert_eq!(refusal.message, "no capacity: 1 jobs wait in the queue 'q', and its waiting-max is 2");
+    assert_eq!(pop_all(&mut ready, 0), [1]);
+    assert_eq!(ready.check_admission("q", "ann", 2), Ok(()), "those that run don't wait");
     for n in 1..QUEUES_MAX {
         set(&mut ready, &format!("q{n}"), "weight=2", 0);
     }
-    assert_eq!(ready.room("one-more", "ann", 1).unwrap_err().sentence, "no capacity: 1000 queues are the most");
-    assert_eq!(ready.room("q7", "ann", 1), Ok(()));
+    assert_eq!(
+        ready.check_admission("one-more", "ann", 1).unwrap_err().message,
+        "no capacity: 1000 queues are the most"
+    );
+    assert_eq!(ready.check_admission("q7", "ann", 1), Ok(()));
 }
 
 #[test]
-fn nobody_fills_a_queue_for_all() {
-    let mut ready = Ready::default();
-    assert_eq!(ready.room("q", "ann", WAITING_MAX_DEFAULT), Ok(()));
-    assert!(ready.room("q", "ann", WAITING_MAX_DEFAULT + 1).is_err());
+fn one_user_cannot_fill_a_queue_for_others() {
+    let mut ready = ReadyQueues::default();
+    assert_eq!(ready.check_admission("q", "ann", WAITING_MAX_DEFAULT), Ok(()));
+    assert!(ready.check_admission("q", "ann", WAITING_MAX_DEFAULT + 1).is_err());
     set(&mut ready, "q", "waiting-max=200", 0);
     // However they got there.
     assert!((1..=300).all(|job| push(&mut ready, job, "q", "ann", 5, 0)));
-    assert!(ready.room("q", "ann", 1).is_err() && ready.room("q", "bob", 3).is_err());
-    assert_eq!(ready.room("q", "bob", 2), Ok(()));
+    assert!(ready.check_admission("q", "ann", 1).is_err() && ready.check_admission("q", "bob", 3).is_err());
+    assert_eq!(ready.check_admission("q", "bob", 2), Ok(()));
     push(&mut ready, 301, "q", "bob", 5, 0);
-    assert_eq!((ready.room("q", "bob", 1), ready.room("q", "bob", 2).is_err()), (Ok(()), true));
+    assert_eq!((ready.check_admission("q", "bob", 1), ready.check_admission("q", "bob", 2).is_err()), (Ok(()), true));
     assert_eq!(ready.check(0), Ok(()));
 }
 
 #[test]
-fn queues_of_which_nothing_is_set_are_forgotten() {
-    let mut ready = Ready::default();
+fn idle_unconfigured_queues_are_dropped() {
+    let mut ready = ReadyQueues::default();
     set(&mut ready, "kept", "weight=2", 0);
     for job in 0..3_000 {
         push(&mut ready, job, &format!("q{job}"), "ann", 5, 0);
-        assert_eq!(all(&mut ready, 0), [job]);
+        assert_eq!(pop_all(&mut ready, 0), [job]);
         ready.ended(job, 0);
         assert!(ready.queues().count() <= 3, "{}", ready.queues().count());
     }
-    assert_eq!(ready.pop(0, |_| true), Next::Wait(None));
+    assert_eq!(ready.pop(0, |_| true), PopResult::Wait(None));
     assert_eq!(ready.queues().collect::<Vec<_>>(), ["kept"]);
-    assert_eq!(ready.settings("q1"), Settings::default());
+    assert_eq!(ready.settings("q1"), QueueSettings::default());
 }
 
 #[test]
-fn what_a_queue_says_of_itself() {
-    let mut ready = Ready::default();
+fn status_shows_settings_and_counts() {
+    let mut ready = ReadyQueues::default();
     set(&mut ready, "q", "running-max=9 per-user-max=3 per-second=50 weight=7 waiting-max=1000", 0);
     ready.pause("q", true, 0);
     push(&mut ready, 1, "q", "ann", 5, 0);
@@ -200,8 +205,8 @@ fn what_a_queue_says_of_itself() {
 }
 
 #[test]
-fn changes_that_can_t_be() {
-    let said = |line: &str| changes(line).unwrap_err().sentence;
+fn invalid_changes_are_rejected() {
+    let said = |line: &str| changes(line).unwrap_err().message;
     let known = "running-max, per-user-max, per-second, weight, waiting-max, allow-isolation";
     assert_eq!(said("# nothing"), format!("invalid set: it sets nothing; there are {known}"));
     assert_eq!(
@@ -220,146 +225,146 @@ fn changes_that_can_t_be() {
     assert!(said("allow-isolation=vm,jail").contains("isolation 'jail'"), "{}", said("allow-isolation=vm,jail"));
     assert_eq!(changes("allow-isolation=pool,vm").unwrap().to_string(), " allow-isolation=vm,pool");
     let twice = [parse_line("weight=1").unwrap(), parse_line("weight=2").unwrap()].concat();
-    assert!(QueueChanges::parse(&twice).unwrap_err().sentence.ends_with("'weight' is given twice"));
+    assert!(QueueChanges::parse(&twice).unwrap_err().message.ends_with("'weight' is given twice"));
 }
 
 /// Jobs 1 to 500 don't fit, then come some that do.
-fn crowded() -> Ready {
-    let mut ready = Ready::default();
+fn long_queue() -> ReadyQueues {
+    let mut ready = ReadyQueues::default();
     (1..=503).for_each(|job| assert!(push(&mut ready, job, "q", &format!("u{}", job % 7), 5, 0)));
     ready
 }
 
 #[test]
-fn what_does_not_fit_is_passed_over_in_portions() {
-    let mut ready = crowded();
-    let mut asked = Vec::new();
-    let mut gos = 0;
+fn unplaceable_jobs_are_skipped_in_bounded_passes() {
+    let mut ready = long_queue();
+    let mut examined = Vec::new();
+    let mut pass_count = 0;
     while ready.pop(0, |job| {
-        asked.push(job);
+        examined.push(job);
         job > 500
-    }) == Next::Again
+    }) == PopResult::Again
     {
-        gos += 1;
-        assert!(asked.len() as u64 <= gos * LOOKED_AT_MAX);
+        pass_count += 1;
+        assert!(examined.len() as u64 <= pass_count * FIT_TESTS_MAX);
         assert_eq!(ready.check(0), Ok(()));
     }
-    assert_eq!((gos, ready.is_running(501)), (500 / LOOKED_AT_MAX, true));
-    assert_eq!(asked, (1..=501).collect::<Vec<_>>(), "in turn, each once");
-    asked.clear();
+    assert_eq!((pass_count, ready.is_running(501)), (500 / FIT_TESTS_MAX, true));
+    assert_eq!(examined, (1..=501).collect::<Vec<_>>(), "in turn, each once");
+    examined.clear();
     assert_eq!(
         ready.pop(0, |job| {
-            asked.push(job);
+            examined.push(job);
             job > 500
         }),
-        Next::Job(502)
+        PopResult::Job(502)
     );
-    assert_eq!(asked, [502], "and not again");
+    assert_eq!(examined, [502], "and not again");
     assert_eq!(
         ready.pop(0, |job| {
-            asked.push(job);
+            examined.push(job);
             job > 500
         }),
-        Next::Job(503)
+        PopResult::Job(503)
     );
-    assert_eq!(ready.pop(0, |_| true), Next::Wait(None));
-    ready.room_grew(0);
-    assert_eq!(ready.pop(0, |_| true), Next::Job(1));
+    assert_eq!(ready.pop(0, |_| true), PopResult::Wait(None));
+    ready.capacity_freed(0);
+    assert_eq!(ready.pop(0, |_| true), PopResult::Job(1));
     assert!(ready.remove(2, place("u2", 2), 0));
-    assert_eq!(ready.pop(0, |_| true), Next::Job(3));
+    assert_eq!(ready.pop(0, |_| true), PopResult::Job(3));
 }
 
 #[test]
-fn the_last_are_looked_at_however_often_room_is_freed() {
-    let mut ready = crowded();
-    let goes = (1..100).find(|_| {
-        ready.room_grew(0);
+fn scan_reaches_the_tail_despite_frequent_restarts() {
+    let mut ready = long_queue();
+    let passes = (1..100).find(|_| {
+        ready.capacity_freed(0);
         // There are always new ones, which do not fit either.
         let job = 1_000 + ready.waiting() as u64;
         push(&mut ready, job, "q", "new", 5, 0);
-        ready.pop(0, |job| (501..=503).contains(&job)) == Next::Job(501)
+        ready.pop(0, |job| (501..=503).contains(&job)) == PopResult::Job(501)
     });
-    assert_eq!(goes, Some(500 / LOOKED_AT_MAX + 1));
+    assert_eq!(passes, Some(500 / FIT_TESTS_MAX + 1));
     // And then the first again, though new ones have come meanwhile.
     let first = (1..100).find(|n| {
-        ready.room_grew(0);
+        ready.capacity_freed(0);
         push(&mut ready, 2_000 + n, "q", "new", 5, 0);
-        ready.pop(0, |job| job == 1) == Next::Job(1)
+        ready.pop(0, |job| job == 1) == PopResult::Job(1)
     });
-    assert!(first.is_some_and(|goes| goes <= 2), "{first:?}");
+    assert!(first.is_some_and(|passes| passes <= 2), "{first:?}");
 }
 
 #[test]
-fn the_first_are_looked_at_again_however_many_come_that_fit() {
-    let mut ready = Ready::default();
+fn scan_returns_to_the_head_despite_new_arrivals() {
+    let mut ready = ReadyQueues::default();
     (1..=200).for_each(|job| assert!(push(&mut ready, job, "q", "ann", 5, 0)));
-    while ready.pop(0, |_| false) == Next::Again {}
+    while ready.pop(0, |_| false) == PopResult::Again {}
     (201..=1_000).for_each(|job| assert!(push(&mut ready, job, "q", "bob", 5, 0)));
-    let goes = (1..).find(|_| {
-        ready.room_grew(0);
-        ready.pop(0, |job| job == 1 || job > 200) == Next::Job(1)
+    let passes = (1..).find(|_| {
+        ready.capacity_freed(0);
+        ready.pop(0, |job| job == 1 || job > 200) == PopResult::Job(1)
     });
-    assert_eq!(goes, Some(1));
+    assert_eq!(passes, Some(1));
     // A round that has looked at many is gone on with first, but not beyond what was there when it began.
-    ready.room_grew(0);
+    ready.capacity_freed(0);
     let next: Vec<_> = (0..3).map(|_| ready.pop(0, |job| job > 200)).collect();
-    assert_eq!(next, [Next::Again, Next::Again, Next::Again]);
-    ready.room_grew(0);
+    assert_eq!(next, [PopResult::Again, PopResult::Again, PopResult::Again]);
+    ready.capacity_freed(0);
     (1_001..=2_000).for_each(|job| assert!(push(&mut ready, job, "q", "cyd", 5, 0)));
     let order: Vec<_> = (0..801).map(|_| ready.pop(0, |job| job == 2 || job > 200)).collect();
-    assert_eq!(order.last(), Some(&Next::Job(2)));
-    assert_eq!(order[..800], (201..=1_000).map(Next::Job).collect::<Vec<_>>());
+    assert_eq!(order.last(), Some(&PopResult::Job(2)));
+    assert_eq!(order[..800], (201..=1_000).map(PopResult::Job).collect::<Vec<_>>());
 }
 
 #[test]
-fn queues_without_room_don_t_hold_up_others() {
-    let mut ready = Ready::default();
+fn blocked_queue_does_not_block_others() {
+    let mut ready = ReadyQueues::default();
     push(&mut ready, 1, "large", "ann", 9, 0);
     push(&mut ready, 2, "small", "ann", 0, 0);
-    assert_eq!(ready.pop(0, |job| job == 2), Next::Job(2));
-    assert_eq!(ready.pop(0, |_| true), Next::Wait(None), "no more room than before");
+    assert_eq!(ready.pop(0, |job| job == 2), PopResult::Job(2));
+    assert_eq!(ready.pop(0, |_| true), PopResult::Wait(None), "no more room than before");
     ready.ended(2, 0);
-    assert_eq!(ready.pop(0, |_| true), Next::Job(1));
+    assert_eq!(ready.pop(0, |_| true), PopResult::Job(1));
 }
 
 /// Ten thousand jobs that want the same, and fit nowhere, cost the other queue nothing, however often room is freed.
 #[test]
-fn a_crowd_that_fits_nowhere_holds_up_nobody() {
-    let mut ready = Ready::default();
-    (0..10_000).for_each(|job| assert!(ready.push(job, Place { queue: "crowd", user: "ann", wishes: 1 }, 9, 0)));
-    while ready.pop(0, |_| false) == Next::Again {}
+fn unplaceable_class_does_not_slow_other_queues() {
+    let mut ready = ReadyQueues::default();
+    (0..10_000).for_each(|job| assert!(ready.push(job, QueueKey { queue: "crowd", user: "ann", class: 1 }, 9, 0)));
+    while ready.pop(0, |_| false) == PopResult::Again {}
     for job in 10_000..10_500 {
         push(&mut ready, job, "others", "bob", 0, 0);
-        let mut asked = 0;
+        let mut examined = 0;
         let next = ready.pop(0, |job| {
-            asked += 1;
+            examined += 1;
             job >= 10_000
         });
-        assert_eq!(next, Next::Job(job));
-        assert!(asked <= 2, "asked {asked} times");
+        assert_eq!(next, PopResult::Job(job));
+        assert!(examined <= 2, "asked {examined} times");
         assert!(ready.ended(job, 0));
     }
-    assert_eq!(ready.pop(0, |_| true), Next::Job(0));
+    assert_eq!(ready.pop(0, |_| true), PopResult::Job(0));
 }
 
 /// If each of them wants something else, they are looked at all the same, and the other queue begins its jobs in between.
 #[test]
-fn a_motley_crowd_lets_others_begin_and_is_looked_at_to_its_end() {
-    let mut ready = Ready::default();
+fn scan_of_many_classes_interleaves_with_other_queues() {
+    let mut ready = ReadyQueues::default();
     (0..1_000).for_each(|job| assert!(push(&mut ready, job, "crowd", "ann", 9, 0)));
     (1_000..2_000).for_each(|job| assert!(push(&mut ready, job, "others", "bob", 0, 0)));
-    let mut begun = 0;
-    for go in 1..=100 {
+    let mut started = 0;
+    for pass in 1..=100 {
         match ready.pop(0, |job| job >= 999) {
-            Next::Job(999) => {
-                assert!((10..=20).contains(&begun), "{begun} others have begun in {go} goes");
+            PopResult::Job(999) => {
+                assert!((10..=20).contains(&started), "{started} others have begun in {pass} goes");
                 return;
             }
-            Next::Job(job) => {
-                begun += 1;
+            PopResult::Job(job) => {
+                started += 1;
                 assert!(ready.ended(job, 0), "there is room again");
             }
-            next => assert_eq!(next, Next::Again),
+            next => assert_eq!(next, PopResult::Again),
         }
     }
     panic!("the last was never looked at");
@@ -367,97 +372,97 @@ fn a_motley_crowd_lets_others_begin_and_is_looked_at_to_its_end() {
 
 /// There is one place, for which others always wait, too: whoever is behind a motley crowd gets it all the same.
 #[test]
-fn who_is_behind_a_crowd_has_a_chance() {
-    for (crowd, before) in [(64, 0), (200, 0), (1, 63)] {
-        let mut ready = Ready::default();
+fn job_behind_many_classes_gets_a_contended_slot() {
+    for (backlog, before) in [(64, 0), (200, 0), (1, 63)] {
+        let mut ready = ReadyQueues::default();
         (0..before).for_each(|job| assert!(push(&mut ready, 5_000 + job, "a", "ann", 9, 0)));
-        (0..=crowd).for_each(|job| assert!(push(&mut ready, job, "crowd", "ann", 9, 0)));
+        (0..=backlog).for_each(|job| assert!(push(&mut ready, job, "crowd", "ann", 9, 0)));
         (1_000..2_000).for_each(|job| assert!(push(&mut ready, job, "others", "bob", 0, 0)));
         let mut running = None;
         let rounds = (1..100).find(|_| {
             running.take().into_iter().for_each(|job| assert!(ready.ended(job, 0)));
             loop {
                 let is_free = running.is_none();
-                match ready.pop(0, |job| is_free && (crowd..5_000).contains(&job)) {
-                    Next::Job(job) => running = Some(job),
-                    Next::Again => {}
-                    Next::Wait(_) => return running == Some(crowd),
+                match ready.pop(0, |job| is_free && (backlog..5_000).contains(&job)) {
+                    PopResult::Job(job) => running = Some(job),
+                    PopResult::Again => {}
+                    PopResult::Wait(_) => return running == Some(backlog),
                 }
             }
         });
-        assert!(rounds.is_some_and(|rounds| rounds <= 10), "behind {crowd}: {rounds:?}");
+        assert!(rounds.is_some_and(|rounds| rounds <= 10), "behind {backlog}: {rounds:?}");
     }
 }
 
 /// One that had no chance is asked next, and then the first again.
 #[test]
-fn the_first_of_a_queue_is_not_passed_for_ever() {
-    let mut ready = Ready::default();
+fn head_of_a_queue_is_not_skipped_forever() {
+    let mut ready = ReadyQueues::default();
     (0..63).for_each(|job| assert!(push(&mut ready, 5_000 + job, "a", "ann", 9, 0)));
     push(&mut ready, 1, "q", "ann", 9, 0);
     (100..1_000).for_each(|job| assert!(push(&mut ready, job, "q", "bob", 0, 0)));
     (2_000..2_100).for_each(|job| assert!(push(&mut ready, job, "z", "cyd", 0, 0)));
-    assert_eq!(ready.pop(0, |_| false), Next::Again, "the last look was at the first of q");
-    assert_eq!(ready.pop(0, |job| (2_000..5_000).contains(&job)), Next::Job(2_000));
-    ready.room_grew(0);
-    let order: Vec<Next> = (0..9).map(|_| ready.pop(0, |job| job < 2_000)).collect();
-    assert!(order.contains(&Next::Job(1)), "{order:?}");
+    assert_eq!(ready.pop(0, |_| false), PopResult::Again, "the last look was at the first of q");
+    assert_eq!(ready.pop(0, |job| (2_000..5_000).contains(&job)), PopResult::Job(2_000));
+    ready.capacity_freed(0);
+    let order: Vec<PopResult> = (0..9).map(|_| ready.pop(0, |job| job < 2_000)).collect();
+    assert!(order.contains(&PopResult::Job(1)), "{order:?}");
 }
 
 /// Two queues want the same place, which one job has at a time, while a third one begins jobs elsewhere as often.
 #[test]
-fn queues_that_wait_for_the_same_room_share_it_whatever_else_begins() {
+fn contended_slot_is_shared_by_weight() {
     for weight in [1, 4] {
-        let mut ready = Ready::default();
+        let mut ready = ReadyQueues::default();
         set(&mut ready, "a", &format!("weight={weight}"), 0);
         (0..3_000)
             .for_each(|job| assert!(push(&mut ready, job, ["a", "b", "elsewhere"][job as usize % 3], "ann", 5, 0)));
-        let mut begun = [0_u64; 3];
+        let mut started = [0_u64; 3];
         for _ in 0..500 {
             let mut taken = [false; 2];
             let mut running = Vec::new();
             loop {
                 match ready.pop(0, |job| !taken[usize::from(job % 3 == 2)]) {
-                    Next::Job(job) => {
+                    PopResult::Job(job) => {
                         taken[usize::from(job % 3 == 2)] = true;
-                        begun[job as usize % 3] += 1;
+                        started[job as usize % 3] += 1;
                         running.push(job);
                     }
-                    Next::Again => {}
-                    Next::Wait(_) => break,
+                    PopResult::Again => {}
+                    PopResult::Wait(_) => break,
                 }
             }
             running.into_iter().for_each(|job| assert!(ready.ended(job, 0)));
         }
         let share = 500 / (weight + 1);
-        assert!(begun[1].abs_diff(share) <= share / 4, "with weight {weight} to 1: {begun:?}");
-        assert_eq!(begun[0] + begun[1], 500);
+        assert!(started[1].abs_diff(share) <= share / 4, "with weight {weight} to 1: {started:?}");
+        assert_eq!(started[0] + started[1], 500);
     }
 }
 
 /// Resident memory of this process in bytes.
-fn resident() -> u64 {
+fn resident_bytes() -> u64 {
     let pages = std::fs::read_to_string("/proc/self/statm").unwrap();
     pages.split(' ').nth(1).unwrap().parse::<u64>().unwrap() * 4_096
 }
 
 /// The place alone, without its job (`./bench jobs` has both): of few users, of as many as jobs, and read from a snapshot.
 #[test]
-fn a_place_in_a_queue_costs_little() {
+fn queue_entry_uses_little_memory() {
     const JOBS: u64 = 100_000;
     let mut kept = Vec::new();
     for users in [10, JOBS] {
-        let before = resident();
-        let mut ready = Ready::default();
+        let before = resident_bytes();
+        let mut ready = ReadyQueues::default();
         for job in 0..JOBS {
             push(&mut ready, job, "q", &format!("user-{}", job % users), (job % 10) as u8, job);
         }
-        let each = (resident().saturating_sub(before)) / JOBS;
+        let each = (resident_bytes().saturating_sub(before)) / JOBS;
         assert!((16..1_024).contains(&each), "{users} users: {each} bytes a job");
         let bytes = postcard::to_stdvec(&ready).unwrap();
-        let before = resident();
-        let read: Ready = postcard::from_bytes(&bytes).unwrap();
-        let again = (resident().saturating_sub(before)) / JOBS;
+        let before = resident_bytes();
+        let read: ReadyQueues = postcard::from_bytes(&bytes).unwrap();
+        let again = (resident_bytes().saturating_sub(before)) / JOBS;
         println!("{users} users: {each} bytes a job, {again} when read, {} encoded", bytes.len() as u64 / JOBS);
         assert!(again < 1_024, "{users} users: {again} bytes a job, when read");
         assert_eq!(read.counts("q"), (JOBS, 0));
@@ -472,7 +477,7 @@ enum Step {
     Remove(prop::sample::Index),
     Pop { room: u64 },
     Ended(prop::sample::Index),
-    RoomGrew,
+    CapacityGrew,
     Set { queue: usize, changes: QueueChanges },
     Pause { queue: usize, paused: bool },
     Advance(u64),
@@ -499,12 +504,12 @@ fn any_step() -> impl Strategy<Value = Step> {
         6 => (0..3_usize, 0..3_usize, 0..10_u8).prop_map(|(queue, user, priority)| Step::Push { queue, user, priority }),
         1 => (0..3_usize, 1..90_usize).prop_map(|(queue, count)| Step::PushMany { queue, count }),
         1 => any::<prop::sample::Index>().prop_map(Step::Remove),
-        9 => (0..6_u64).prop_map(|room| Step::Pop { room }),
+        9 => (0..6_u64).prop_map(|capacity| Step::Pop { room: capacity }),
         3 => any::<prop::sample::Index>().prop_map(Step::Ended),
-        1 => Just(Step::RoomGrew),
+        1 => Just(Step::CapacityGrew),
         1 => (0..3_usize, any_changes()).prop_map(|(queue, changes)| Step::Set { queue, changes }),
         1 => (0..3_usize, any::<bool>()).prop_map(|(queue, paused)| Step::Pause { queue, paused }),
-        2 => prop_oneof![0..400_u64, 0..3 * LEVEL_MS].prop_map(Step::Advance),
+        2 => prop_oneof![0..400_u64, 0..3 * AGING_INTERVAL_MS].prop_map(Step::Advance),
     ]
 }
 
@@ -514,25 +519,25 @@ fn size_of(job: u64) -> u64 {
 }
 
 /// One kind of each size, or more of them than are looked at in one go.
-fn wishes_of(job: u64, are_many: bool) -> u64 {
+fn class_of(job: u64, are_many: bool) -> u64 {
     if are_many { job % 300 } else { size_of(job) }
 }
 
 proptest! {
     #[test]
-    fn as_the_model_does(are_many: bool, steps in proptest::collection::vec(any_step(), 1..120)) {
-        let (mut ready, mut model, mut now_ms, mut last) = (Ready::default(), Model::default(), 0, 0);
+    fn queues_match_the_model(are_many: bool, steps in proptest::collection::vec(any_step(), 1..120)) {
+        let (mut ready, mut model, mut now_ms, mut last) = (ReadyQueues::default(), Model::default(), 0, 0);
         for step in steps {
             match step {
                 Step::Push { queue, user, priority } => {
                     last += 1;
-                    let place = Place { queue: QUEUES[queue], user: USERS[user], wishes: wishes_of(last, are_many) };
+                    let place = QueueKey { queue: QUEUES[queue], user: USERS[user], class: class_of(last, are_many) };
                     prop_assert!(ready.push(last, place, priority, now_ms));
                     model.push(last, place, priority);
                 }
                 Step::PushMany { queue, count } => for n in 0..count {
                     last += 1;
-                    let place = Place { queue: QUEUES[queue], user: USERS[n % 3], wishes: wishes_of(last, are_many) };
+                    let place = QueueKey { queue: QUEUES[queue], user: USERS[n % 3], class: class_of(last, are_many) };
                     prop_assert!(ready.push(last, place, 5, now_ms));
                     model.push(last, place, 5);
                 },
@@ -541,19 +546,19 @@ proptest! {
                     if !waiting.is_empty() {
                         let job = *index.get(&waiting);
                         let (queue, user) = model.remove(job);
-                        let place = Place { queue: &queue, user: &user, wishes: wishes_of(job, are_many) };
+                        let place = QueueKey { queue: &queue, user: &user, class: class_of(job, are_many) };
                         prop_assert!(ready.remove(job, place, now_ms));
                     }
                 }
-                Step::Pop { room } => {
-                    let (mut asked, mut expected) = (Vec::new(), Vec::new());
-                    let fits = |job: u64| size_of(job) <= room;
-                    let next = ready.pop(now_ms, |job| { asked.push(job); fits(job) });
+                Step::Pop { room: capacity } => {
+                    let (mut examined, mut expected) = (Vec::new(), Vec::new());
+                    let fits = |job: u64| size_of(job) <= capacity;
+                    let next = ready.pop(now_ms, |job| { examined.push(job); fits(job) });
                     let model_next = model.pop(fits, &mut expected);
-                    prop_assert_eq!(asked, expected, "the same are looked at");
+                    prop_assert_eq!(examined, expected, "the same are looked at");
                     match next {
-                        Next::Wait(until_ms) => {
-                            prop_assert_eq!(model_next, Next::Wait(None));
+                        PopResult::Wait(until_ms) => {
+                            prop_assert_eq!(model_next, PopResult::Wait(None));
                             prop_assert!(until_ms.is_none_or(|until_ms| until_ms > now_ms));
                         }
                         found => prop_assert_eq!(found, model_next),
@@ -567,9 +572,9 @@ proptest! {
                         model.ended(job);
                     }
                 }
-                Step::RoomGrew => {
-                    ready.room_grew(now_ms);
-                    model.room_grew();
+                Step::CapacityGrew => {
+                    ready.capacity_freed(now_ms);
+                    model.capacity_grew();
                 }
                 Step::Set { queue, changes } => {
                     ready.set(QUEUES[queue], &changes, now_ms);
@@ -592,7 +597,7 @@ proptest! {
                 }
             }
         }
-        let read: Ready = postcard::from_bytes(&postcard::to_stdvec(&ready).unwrap()).unwrap();
+        let read: ReadyQueues = postcard::from_bytes(&postcard::to_stdvec(&ready).unwrap()).unwrap();
         prop_assert_eq!(read, ready);
     }
 
@@ -601,7 +606,7 @@ proptest! {
     fn limits_are_never_exceeded(
         changes in any_changes(), steps in proptest::collection::vec((0..3_usize, 0..300_u64, any::<bool>()), 1..150)
     ) {
-        let (mut ready, mut now_ms, mut starts, mut running) = (Ready::default(), 5_000, Vec::new(), Vec::new());
+        let (mut ready, mut now_ms, mut starts, mut running) = (ReadyQueues::default(), 5_000, Vec::new(), Vec::new());
         ready.set("q", &changes, now_ms);
         let settings = ready.settings("q");
         for (job, (user, wait_ms, end)) in steps.into_iter().enumerate() {
@@ -610,12 +615,12 @@ proptest! {
             if end && !running.is_empty() {
                 ready.ended(running.remove(0), now_ms);
             }
-            while let Next::Job(job) = ready.pop(now_ms, |_| true) {
+            while let PopResult::Job(job) = ready.pop(now_ms, |_| true) {
                 running.push(job);
                 starts.push(now_ms);
-                prop_assert!(settings.running_max.is_none_or(|most| ready.counts("q").1 <= most));
+                prop_assert!(settings.running_max.is_none_or(|max| ready.counts("q").1 <= max));
                 for user in USERS {
-                    prop_assert!(settings.per_user_max.is_none_or(|most| ready.running_of("q", user) <= most));
+                    prop_assert!(settings.per_user_max.is_none_or(|max| ready.running_of("q", user) <= max));
                 }
             }
         }
@@ -636,17 +641,17 @@ proptest! {
     /// Queues in which jobs always wait share the starts by weight, to within a start for each queue; so each is served
     /// within a bound, too.
     #[test]
-    fn shares_are_by_weight(weights in proptest::collection::vec(1_u64..20, 2..6), rounds in 1_usize..20, slots in 1_usize..8) {
-        let mut ready = Ready::default();
-        let in_all: u64 = weights.iter().sum();
-        let starts = in_all * rounds as u64;
+    fn starts_are_shared_by_weight(weights in proptest::collection::vec(1_u64..20, 2..6), rounds in 1_usize..20, slots in 1_usize..8) {
+        let mut ready = ReadyQueues::default();
+        let total_weight: u64 = weights.iter().sum();
+        let starts = total_weight * rounds as u64;
         for (queue, weight) in weights.iter().enumerate() {
             set(&mut ready, &format!("q{queue}"), &format!("weight={weight}"), 0);
             (0..starts).for_each(|n| assert!(push(&mut ready, n * 10 + queue as u64, &format!("q{queue}"), "ann", 5, 0)));
         }
         let (mut served, mut running) = (vec![0_u64; weights.len()], std::collections::VecDeque::new());
         for start in 1..=starts {
-            let Next::Job(job) = ready.pop(0, |_| true) else { panic!("some wait") };
+            let PopResult::Job(job) = ready.pop(0, |_| true) else { panic!("some wait") };
             served[(job % 10) as usize] += 1;
             running.push_back(job);
             if running.len() > slots {
@@ -654,22 +659,22 @@ proptest! {
             }
             for (count, weight) in served.iter().zip(&weights) {
                 // count = start * weight / in_all, as whole numbers.
-                let off = (count * in_all).abs_diff(start * weight);
-                prop_assert!(off <= in_all * weights.len() as u64, "{served:?} of {weights:?} after {start}");
+                let off = (count * total_weight).abs_diff(start * weight);
+                prop_assert!(off <= total_weight * weights.len() as u64, "{served:?} of {weights:?} after {start}");
             }
         }
     }
 
     /// What a queue did not use is not saved up: one that was empty for long has no more than its share afterwards.
     #[test]
-    fn nothing_is_saved_up(idle in 1_u64..200, weight in 1_u64..10) {
-        let mut ready = Ready::default();
+    fn idle_queue_accumulates_no_credit(idle in 1_u64..200, weight in 1_u64..10) {
+        let mut ready = ReadyQueues::default();
         set(&mut ready, "a", &format!("weight={weight}"), 0);
         set(&mut ready, "b", "weight=1", 0);
         (0..400).for_each(|job| assert!(push(&mut ready, job, "a", "ann", 5, 0)));
-        (0..idle).for_each(|_| assert!(matches!(ready.pop(0, |_| true), Next::Job(_))));
+        (0..idle).for_each(|_| assert!(matches!(ready.pop(0, |_| true), PopResult::Job(_))));
         (1_000..1_040).for_each(|job| assert!(push(&mut ready, job, "b", "ann", 5, 0)));
-        let next: Vec<u64> = (0..2 * (weight + 1)).map(|_| match ready.pop(0, |_| true) { Next::Job(job) => job, _ => 0 }).collect();
+        let next: Vec<u64> = (0..2 * (weight + 1)).map(|_| match ready.pop(0, |_| true) { PopResult::Job(job) => job, _ => 0 }).collect();
         let of_b = next.iter().filter(|job| **job >= 1_000).count();
         prop_assert!((1..=3).contains(&of_b), "{of_b} of {}", next.len());
     }
@@ -679,48 +684,48 @@ proptest! {
     /// However many of the highest priority come, a job of the lowest is passed only by those that came before it or within
     /// nine levels after it.
     #[test]
-    fn none_starves(before in 0_u64..20, arrivals in proptest::collection::vec((0..LEVEL_MS, 0..10_u8), 1..200)) {
-        let (mut ready, mut now_ms) = (Ready::default(), 0);
+    fn low_priority_job_does_not_starve(before in 0_u64..20, arrivals in proptest::collection::vec((0..AGING_INTERVAL_MS, 0..10_u8), 1..200)) {
+        let (mut ready, mut now_ms) = (ReadyQueues::default(), 0);
         (0..before).for_each(|job| assert!(push(&mut ready, 1_000 + job, "q", "ann", 9, 0)));
         push(&mut ready, 1, "q", "bob", 0, 0);
-        let (mut may_pass, mut passed, mut begun) = (before, 0, false);
+        let (mut may_pass, mut passed, mut started) = (before, 0, false);
         for (job, (wait_ms, priority)) in arrivals.into_iter().enumerate() {
             now_ms += wait_ms;
             push(&mut ready, 2_000 + job as u64, "q", "cyd", priority, now_ms);
-            may_pass += u64::from(now_ms < 9 * LEVEL_MS);
-            if let Next::Job(job) = ready.pop(now_ms, |_| true) {
-                begun |= job == 1;
-                passed += u64::from(!begun);
+            may_pass += u64::from(now_ms < 9 * AGING_INTERVAL_MS);
+            if let PopResult::Job(job) = ready.pop(now_ms, |_| true) {
+                started |= job == 1;
+                passed += u64::from(!started);
                 ready.ended(job, now_ms);
             }
         }
         prop_assert!(passed <= may_pass, "{passed} of {may_pass}");
-        prop_assert!(begun || passed == may_pass || now_ms < 9 * LEVEL_MS || ready.is_waiting(1));
-        while let Next::Job(job) = ready.pop(now_ms, |_| true) {
-            begun |= job == 1;
-            passed += u64::from(!begun);
+        prop_assert!(started || passed == may_pass || now_ms < 9 * AGING_INTERVAL_MS || ready.is_waiting(1));
+        while let PopResult::Job(job) = ready.pop(now_ms, |_| true) {
+            started |= job == 1;
+            passed += u64::from(!started);
             prop_assert!(passed <= may_pass);
         }
-        prop_assert!(begun);
+        prop_assert!(started);
     }
 
     /// What was pushed and not removed comes out once, equals in the order in which they came.
     #[test]
-    fn each_once_and_equals_in_order(
+    fn each_job_pops_once_in_order(
         jobs in proptest::collection::vec((0..3_usize, 0..3_usize, 0..10_u8, any::<bool>()), 1..200)
     ) {
-        let mut ready = Ready::default();
+        let mut ready = ReadyQueues::default();
         let mut expected = BTreeMap::new();
         for (job, (queue, user, priority, removed)) in jobs.iter().enumerate() {
             push(&mut ready, job as u64, QUEUES[*queue], USERS[*user], *priority, 0);
             if *removed {
-                let place = Place { queue: QUEUES[*queue], user: USERS[*user], wishes: job as u64 };
+                let place = QueueKey { queue: QUEUES[*queue], user: USERS[*user], class: job as u64 };
                 prop_assert!(ready.remove(job as u64, place, 0));
             } else {
                 expected.insert(job as u64, (*queue, *priority));
             }
         }
-        let out = all(&mut ready, 0);
+        let out = pop_all(&mut ready, 0);
         prop_assert_eq!(out.iter().copied().collect::<BTreeSet<_>>(), expected.keys().copied().collect::<BTreeSet<_>>());
         prop_assert_eq!(out.len(), expected.len());
         for (queue, _) in QUEUES.iter().enumerate() {
@@ -731,7 +736,7 @@ proptest! {
     }
 
     #[test]
-    fn changes_are_written_as_they_are_read(said in any_changes()) {
+    fn changes_round_trip_through_text(said in any_changes()) {
         prop_assume!(said != QueueChanges::default());
         prop_assert_eq!(changes(&said.to_string()), Ok(said));
     }

@@ -1,11 +1,11 @@
 //! The bytes that each release stored: they decode, encode to the same bytes, and replay to the same decisions.
 
 use crate::support::releases::Release;
-use blixard::engine::log::raft::stored;
+use blixard::engine::log::raft::read_offline;
 use blixard::engine::log::{Log, MemoryLog, Record, STATE_BYTES_MAX, Snapshot};
 use blixard::engine::state::{Command, Entry, EntryId, History, NodeId, State};
 use blixard::engine::storage::backup;
-use blixard::engine::{Engine, state_of_log};
+use blixard::engine::{Engine, replay_offline_log};
 use blixard::util::clock::HybridClock;
 use std::io::Read;
 use std::mem::discriminant;
@@ -19,11 +19,11 @@ async fn load(release: Release) -> (Snapshot, Vec<Record>) {
     let data = tempfile::tempdir().unwrap();
     release.unpack("data", data.path());
     let log = data.path().join("log");
-    let snapshot = stored(&log, false).await.unwrap().snapshot.unwrap();
+    let snapshot = read_offline(&log, false).await.unwrap().snapshot.unwrap();
     std::fs::remove_dir_all(log.join("snapshots")).unwrap();
     // This compares the replay with the watermark and the lease renewals.
-    state_of_log(&log, false).await.unwrap();
-    let records = stored(&log, false).await.unwrap().records;
+    replay_offline_log(&log, false).await.unwrap();
+    let records = read_offline(&log, false).await.unwrap().records;
     assert!(records[0].seq == 1 && records.len() as u64 > snapshot.seq);
     (snapshot, records)
 }
@@ -89,7 +89,7 @@ async fn logs_replay_to_the_same_decisions() {
 #[tokio::test]
 async fn stored_histories_have_the_events_of_a_replay() {
     // Sentences may be reworded.
-    let events = |history: &History| history.iter().map(|(seq, at, what)| (seq, at, discriminant(&what))).collect();
+    let events = |history: &History| history.iter().map(|(seq, at, event)| (seq, at, discriminant(&event))).collect();
     let histories = |state: &State| -> Vec<Vec<_>> {
         let (vms, jobs) = (state.vms().map(|vm| &vm.history), state.jobs().map(|job| &job.history));
         vms.chain(jobs).chain(state.nodes().map(|node| &node.history)).map(events).collect()
@@ -113,7 +113,7 @@ async fn stored_idempotency_keys_match_their_commands() {
         assert!(keyed.len() >= 2, "{release:?}");
         for entry in keyed {
             let id = EntryId { boot: entry.id.boot + 100, ..entry.id };
-            let again = Entry { id, at: state.newest_stamp(id.node).unwrap(), ..entry };
+            let again = Entry { id, at: state.newest_timestamp(id.node).unwrap(), ..entry };
             let (next, outcome, _) = state.apply(state.seq() + 1, &again);
             assert!(outcome.is_ok(), "{again:?}: {outcome:?}");
             assert_eq!((next.vms().len(), next.jobs().len()), (state.vms().len(), state.jobs().len()));
@@ -123,7 +123,7 @@ async fn stored_idempotency_keys_match_their_commands() {
 
 /// Field names make a state larger, and a state over the limit gets no snapshot.
 #[test]
-fn the_most_jobs_fit_into_a_named_state() {
+fn maximum_job_count_fits_in_a_named_state() {
     const JOBS_MAX: u64 = 2_000_000;
     let state = read_backup(Release::FIRST);
     let named = state.jobs().map(|job| rmp_serde::to_vec_named(job).unwrap().len()).max().unwrap();

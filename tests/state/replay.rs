@@ -1,7 +1,7 @@
 //! The same log gives the same state: again, from a snapshot on, with entries twice, from bytes.
 
 use super::cluster::{Cluster, NODE, spec, user};
-use super::play::play;
+use super::play::check_against_model;
 use super::steps::Step;
 use blixard::engine::state::{DecodeError, Entry, EntryId, STATE_FORMAT, State, VmVerb};
 use proptest::prelude::*;
@@ -22,7 +22,7 @@ proptest! {
 
     #[test]
     fn the_same_log_gives_the_same_state(steps in proptest::collection::vec(any::<Step>(), 1..80), cut in any::<prop::sample::Index>()) {
-        let cluster = play(&steps);
+        let cluster = check_against_model(&steps);
         let (log, state) = (&cluster.log, &cluster.state);
         let again = replay(State::new(), log);
         prop_assert_eq!(&again, state);
@@ -39,8 +39,8 @@ proptest! {
         let twice: Vec<Entry> = before.iter().chain(before).chain(after).cloned().collect();
         let twice = replay(State::new(), &twice);
         // The places in the log differ, and with them what objects say of when they changed: not what they are.
-        let seen = |state: &State| state.vms().map(|vm| (vm.id, vm.name.clone(), vm.actual, vm.generation, vm.version)).collect::<Vec<_>>();
-        prop_assert_eq!(seen(&twice), seen(state));
+        let summary = |state: &State| state.vms().map(|vm| (vm.id, vm.name.clone(), vm.actual, vm.generation, vm.version)).collect::<Vec<_>>();
+        prop_assert_eq!(summary(&twice), summary(state));
         prop_assert_eq!(twice.ipam().pools().map(|p| p.leases().len()).sum::<usize>(), state.vms().len());
 
         let again = replay(state.clone(), log);
@@ -56,24 +56,24 @@ proptest! {
         steps in proptest::collection::vec(any::<Step>(), 30),
         flips in proptest::collection::vec((any::<prop::sample::Index>(), 1_u8..), 30),
     ) {
-        let mut cluster = play(&steps);
+        let mut cluster = check_against_model(&steps);
         let log = cluster.log.clone();
         for (boot, (entry, (at, flip))) in (2..).zip(log.iter().rev().zip(flips)) {
             let mut bytes = entry.encode();
             let at = at.index(bytes.len());
             bytes[at] ^= flip;
-            if let Ok(mut strange) = Entry::decode(&bytes) {
+            if let Ok(mut corrupted) = Entry::decode(&bytes) {
                 // It would be refused for its number or stamp else, which is tested elsewhere.
-                strange.id = EntryId { node: NODE, boot, n: 1 };
-                strange.at = strange.at.max(cluster.state.newest_stamp(NODE).unwrap());
+                corrupted.id = EntryId { node: NODE, boot, n: 1 };
+                corrupted.at = corrupted.at.max(cluster.state.newest_timestamp(NODE).unwrap());
                 // It checks the invariants.
-                let _outcome = cluster.apply(strange);
+                let _outcome = cluster.apply(corrupted);
             }
         }
     }
 
     #[test]
-    fn no_bytes_are_too_strange(bytes in proptest::collection::vec(any::<u8>(), 0..400)) {
+    fn decoding_arbitrary_bytes_does_not_panic(bytes in proptest::collection::vec(any::<u8>(), 0..400)) {
         let with_format: Vec<u8> = [1].into_iter().chain(bytes).collect();
         let _refused = (State::decode(&with_format), Entry::decode(&with_format));
     }
@@ -81,7 +81,7 @@ proptest! {
     #[test]
     fn a_damaged_state_is_refused(at in any::<prop::sample::Index>(), flip in 1_u8..) {
         let mut cluster = Cluster::new();
-        cluster.running(spec());
+        cluster.running_vm(spec());
         let mut bytes = cluster.state.encode();
         let at = at.index(bytes.len());
         bytes[at] ^= flip;
@@ -90,9 +90,9 @@ proptest! {
 }
 
 #[test]
-fn what_is_no_state_or_entry_is_not_taken_for_one() {
+fn truncated_or_foreign_bytes_do_not_decode() {
     let mut cluster = Cluster::new();
-    let vm = cluster.running(spec());
+    let vm = cluster.running_vm(spec());
     cluster.verb(vm, VmVerb::Kill).unwrap();
     let (state, entry) = (cluster.state.encode(), cluster.log[0].encode());
     assert_eq!(State::decode(&state).as_ref(), Ok(&cluster.state));
@@ -119,11 +119,11 @@ fn what_is_no_state_or_entry_is_not_taken_for_one() {
 fn a_different_state_has_a_different_hash() {
     let mut cluster = Cluster::new();
     let mut hashes = vec![cluster.state.hash()];
-    let vm = cluster.running(spec());
+    let vm = cluster.running_vm(spec());
     hashes.push(cluster.state.hash());
     cluster.verb(vm, VmVerb::Pause).unwrap();
     hashes.push(cluster.state.hash());
-    cluster.one(user("root"), super::cluster::verb(vm, VmVerb::Delete)).unwrap_err();
+    cluster.submit(user("root"), super::cluster::verb(vm, VmVerb::Delete)).unwrap_err();
     hashes.push(cluster.state.hash());
     hashes.dedup();
     assert_eq!(hashes.len(), 4, "a refused entry is noted as submitted");

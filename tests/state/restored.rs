@@ -2,12 +2,13 @@
 
 use super::cluster::{Cluster, spec, user};
 use super::jobs::job_spec;
-use super::play::play;
+use super::play::check_against_model;
 use super::steps::Step;
-use blixard::engine::state::job::schedule::{Missed, Overlap, Schedule};
+use blixard::engine::state::job::schedule::{JobSchedule, MissedPolicy, OverlapPolicy};
 use blixard::engine::state::restore::FirstNode;
 use blixard::engine::state::{
-    Actual, By, Command, Desired, Entry, EntryId, JobId, JobSpec, JobState, NodeRole, RaftId, Role, State, Vm, VmId,
+    ActualState, Command, DesiredState, Entry, EntryId, JobId, JobSpec, JobState, NodeRole, Principal, RaftId, Role,
+    State, Vm, VmId,
 };
 use blixard::util::clock::HybridTime;
 use proptest::prelude::*;
@@ -18,16 +19,19 @@ const FIRST: FirstNode<'static> = FirstNode { name: "omega", address: "omega!564
 fn check_vm(old: &Vm, new: &Vm, seq: u64) {
     assert_eq!((&new.name, &new.spec, new.ip), (&old.name, &old.spec, old.ip));
     assert_eq!((new.generation, new.desired), (old.generation, old.desired));
-    assert!(!new.active() && new.actual != Actual::Waiting && new.retry_at_ms.is_none(), "none is started by itself");
-    let was_to_run = matches!(old.desired, Desired::Running | Desired::Paused);
-    assert_eq!(new.actual == Actual::Failed, was_to_run, "{old:?}");
-    if old.node.is_none() && old.settled() {
+    assert!(
+        !new.is_active() && new.actual != ActualState::Waiting && new.retry_at_ms.is_none(),
+        "none is started by itself"
+    );
+    let was_to_run = matches!(old.desired, DesiredState::Running | DesiredState::Paused);
+    assert_eq!(new.actual == ActualState::Failed, was_to_run, "{old:?}");
+    if old.node.is_none() && old.is_settled() {
         assert_eq!(new, old, "of what was nowhere nothing has changed");
         return;
     }
     assert_eq!((new.node, new.version, new.changed_seq), (None, old.version + 1, seq));
     let error = new.error.as_ref().unwrap();
-    assert!(error.contains("it was on node 'alpha'") || old.actual == Actual::Waiting, "{error}");
+    assert!(error.contains("it was on node 'alpha'") || old.actual == ActualState::Waiting, "{error}");
 }
 
 /// What must be the same, and what must not.
@@ -38,16 +42,16 @@ fn check(before: &State) {
     let node = after.nodes().next().unwrap();
     assert_eq!((after.nodes().len(), node.name.as_str(), node.raft), (1, "omega", RaftId(1)));
     assert!(before.nodes().all(|old| old.id < node.id), "numbers are not used again");
-    assert!(!node.up && after.last_of(node.id) == Some((0, 0)), "it has said nothing yet");
+    assert!(!node.up && after.last_entry_of(node.id) == Some((0, 0)), "it has said nothing yet");
     assert!(after.users().eq(before.users()));
     assert!(after.images().map(|image| &image.name).eq(before.images().map(|image| &image.name)));
     for old in before.vms() {
         match after.vm(old.id) {
             Some(new) => check_vm(old, new, after.seq()),
-            None => assert_eq!(old.actual, Actual::Deleting, "{old:?}"),
+            None => assert_eq!(old.actual, ActualState::Deleting, "{old:?}"),
         }
     }
-    assert_eq!(after.promised(node.id), Default::default());
+    assert_eq!(after.allocated(node.id), Default::default());
     // It can be backed up again.
     assert_eq!(State::decode(&after.encode()).unwrap(), after);
 }
@@ -59,48 +63,51 @@ proptest! {
     })]
 
     #[test]
-    fn whatever_it_was_it_holds_together(steps in proptest::collection::vec(any::<Step>(), 1..100)) {
-        check(&play(&steps).state);
+    fn any_state_restores_consistently(steps in proptest::collection::vec(any::<Step>(), 1..100)) {
+        check(&check_against_model(&steps).state);
     }
 }
 
 #[test]
-fn schedules_go_on_and_other_jobs_can_be_tried_again_however_old_the_backup_is() {
+fn restore_keeps_schedules_and_cancels_other_jobs() {
     let mut cluster = super::jobs::cluster();
-    let every = Schedule::parse(None, Some("1h"), Missed::All, Overlap::No, cluster.now_ms).unwrap().map(Box::new);
-    let schedule = cluster.job(JobSpec { schedule: every, ..job_spec() });
-    let (running, waits) = (cluster.job(job_spec()), cluster.job(JobSpec { at_ms: Some(u64::MAX), ..job_spec() }));
+    let every = JobSchedule::parse(None, Some("1h"), MissedPolicy::All, OverlapPolicy::No, cluster.now_ms)
+        .unwrap()
+        .map(Box::new);
+    let schedule = cluster.create_job(JobSpec { schedule: every, ..job_spec() });
+    let (running, waiting) =
+        (cluster.create_job(job_spec()), cluster.create_job(JobSpec { at_ms: Some(u64::MAX), ..job_spec() }));
     let two_days_later = cluster.now_ms + 2 * 86_400_000;
     let mut state = cluster.state.restored(&FirstNode { now_ms: two_days_later, ..FIRST }).unwrap();
     state.check().unwrap();
     let node = state.nodes().next().unwrap().id;
     let (id, at) = (EntryId { node, boot: 1, n: 1 }, HybridTime::from_millis(two_days_later + 1));
-    let entry = Entry { id, at, by: By::Agent, commands: vec![Command::JobsDue] };
+    let entry = Entry { id, at, by: Principal::Agent, commands: vec![Command::JobsDue] };
     state = state.apply(state.seq() + 1, &entry).0;
-    let is = |job: u64| state.job(JobId(job)).map(|job| job.state);
-    assert_eq!([is(running), is(waits)], [Some(JobState::Cancelled); 2]);
-    assert_eq!(is(schedule), Some(JobState::Pending));
+    let state_of = |job: u64| state.job(JobId(job)).map(|job| job.state);
+    assert_eq!([state_of(running), state_of(waiting)], [Some(JobState::Cancelled); 2]);
+    assert_eq!(state_of(schedule), Some(JobState::Pending));
     let (_version, due) = state.runs_due(JobId(schedule), two_days_later + 1).unwrap();
     assert!(due.runs_ms.is_empty(), "what was due before was the old cluster's");
     assert!(state.scheduled().any(|(_, job)| job == JobId(schedule)));
 }
 
 #[test]
-fn invitations_end_with_the_old_cluster_and_confinements_do_not() {
+fn restore_drops_invitations_and_keeps_confinements() {
     let mut cluster = Cluster::new();
-    let vm = VmId(cluster.vm(spec()));
+    let vm = VmId(cluster.create_vm(spec()));
     let (secret_sha256, expires_ms) = ([7; 32], cluster.now_ms + 3_600_000);
-    cluster.done(user("root"), Command::InviteNew { secret_sha256, role: NodeRole::Voter, expires_ms });
+    cluster.submit_ok(user("root"), Command::InviteNew { secret_sha256, role: NodeRole::Voter, expires_ms });
     let (name, role, uid) = ("ann".to_owned(), Role::Operator, Some(1));
-    cluster.done(user("root"), Command::UserSetWithin { name, role, uid, within: vec![vm] });
+    cluster.submit_ok(user("root"), Command::UserSetWithin { name, role, uid, within: vec![vm] });
     let state = cluster.state.restored(&FIRST).unwrap();
     assert!(cluster.state.knows_token(&secret_sha256) && !state.knows_token(&secret_sha256));
-    assert_eq!(state.within("ann"), Some(&[vm][..]));
+    assert_eq!(state.confined_vms("ann"), Some(&[vm][..]));
 }
 
 #[test]
-fn a_name_that_is_none_is_refused() {
-    let state = play(&[]).state;
+fn invalid_node_name_is_rejected() {
+    let state = check_against_model(&[]).state;
     for name in ["", "Omega", "42", "new"] {
         assert!(state.restored(&FirstNode { name, ..FIRST }).is_err(), "{name}");
     }

@@ -3,8 +3,8 @@
 use super::cluster::{Cluster, image, new_vm, node_up, spec, user, verb};
 use super::jobs::job_spec;
 use blixard::engine::state::{
-    About, By, Command, ENTRY_FORMAT, Input, Isolation, JobId, JobSpec, NodeRole, Operation, Reply, Role, VmId,
-    VmReport, VmVerb,
+    AccessTarget, Command, ENTRY_FORMAT, InputMode, Isolation, JobId, JobSpec, NodeRole, Operation, Principal, Reply,
+    Role, VmId, VmReport, VmVerb,
 };
 use blixard::text::Code;
 
@@ -28,17 +28,27 @@ fn confine(name: &str, role: Role, uid: u32, within: &[u64]) -> Command {
 }
 
 #[test]
-fn each_user_may_what_their_role_says_and_no_more() {
+fn each_role_has_exactly_its_permissions() {
     // A VM of ann's; the columns are USERS.
-    let table: [(Command, Operation, About, [bool; 6]); 10] = [
-        (new_vm(None, spec()), Operation::Create, About::Cluster, [true, true, true, false, false, false]),
-        (verb(1, VmVerb::Start), Operation::Control, About::Vm(VmId(1)), [true, true, false, false, false, false]),
-        (verb(1, VmVerb::Delete), Operation::Control, About::Vm(VmId(1)), [true, true, false, false, false, false]),
-        (image("other"), Operation::Administer, About::Cluster, [true, false, false, false, false, false]),
+    let table: [(Command, Operation, AccessTarget, [bool; 6]); 10] = [
+        (new_vm(None, spec()), Operation::Create, AccessTarget::Cluster, [true, true, true, false, false, false]),
+        (
+            verb(1, VmVerb::Start),
+            Operation::Control,
+            AccessTarget::Vm(VmId(1)),
+            [true, true, false, false, false, false],
+        ),
+        (
+            verb(1, VmVerb::Delete),
+            Operation::Control,
+            AccessTarget::Vm(VmId(1)),
+            [true, true, false, false, false, false],
+        ),
+        (image("other"), Operation::Administer, AccessTarget::Cluster, [true, false, false, false, false, false]),
         (
             Command::ImageForget { name: "spare".into() },
             Operation::Administer,
-            About::Cluster,
+            AccessTarget::Cluster,
             [true, false, false, false, false, false],
         ),
         (
@@ -50,46 +60,46 @@ fn each_user_may_what_their_role_says_and_no_more() {
                 settings: Default::default(),
             },
             Operation::Administer,
-            About::Cluster,
+            AccessTarget::Cluster,
             [true, false, false, false, false, false],
         ),
         (
             Command::PoolDelete { name: "default".into() },
             Operation::Administer,
-            About::Cluster,
+            AccessTarget::Cluster,
             [true, false, false, false, false, false],
         ),
         (
             user_set("new", Role::Admin, None),
             Operation::Administer,
-            About::Cluster,
+            AccessTarget::Cluster,
             [true, false, false, false, false, false],
         ),
-        (delete("eve"), Operation::Administer, About::Cluster, [true, false, false, false, false, false]),
-        (revoke("eve", "aa"), Operation::Administer, About::Cluster, [true, false, false, false, false, false]),
+        (delete("eve"), Operation::Administer, AccessTarget::Cluster, [true, false, false, false, false, false]),
+        (revoke("eve", "aa"), Operation::Administer, AccessTarget::Cluster, [true, false, false, false, false, false]),
     ];
     for (command, operation, about, allowed) in table {
         for (name, allowed) in USERS.into_iter().zip(allowed) {
             let mut cluster = Cluster::new();
-            cluster.done(By::Agent, image("spare"));
-            cluster.done(user("ann"), new_vm(None, spec()));
+            cluster.submit_ok(Principal::Agent, image("spare"));
+            cluster.submit_ok(user("ann"), new_vm(None, spec()));
             assert_eq!(cluster.state.may(name, about, operation), allowed, "{name}: {operation:?}");
             assert!(cluster.state.may(name, about, Operation::Read));
-            let outcome = cluster.one(user(name), command.clone());
+            let outcome = cluster.submit(user(name), command.clone());
             let denied =
-                outcome.is_err_and(|refusal| refusal.code == Code::Denied && refusal.sentence.contains("permission"));
+                outcome.is_err_and(|refusal| refusal.code == Code::Denied && refusal.message.contains("permission"));
             assert_eq!(denied, !allowed, "{name}: {command}");
         }
     }
 }
 
 #[test]
-fn users_do_not_report_and_agents_do_nothing_else() {
+fn only_agents_report_and_agents_cannot_act_as_users() {
     let mut cluster = Cluster::new();
-    let vm = cluster.running(spec());
+    let vm = cluster.running_vm(spec());
     let report = Command::VmReport { vm: VmId(vm), generation: 1, report: VmReport::Ended };
     for command in [report, node_up("boot-9"), Command::NodeDown] {
-        assert_eq!(cluster.refused(user("root"), command).0, Code::Denied);
+        assert_eq!(cluster.submit_err(user("root"), command).0, Code::Denied);
     }
     for command in [
         new_vm(None, spec()),
@@ -97,126 +107,130 @@ fn users_do_not_report_and_agents_do_nothing_else() {
         Command::PoolDelete { name: "default".into() },
         user_set("x", Role::Admin, None),
     ] {
-        assert_eq!(cluster.refused(By::Agent, command).0, Code::Denied);
+        assert_eq!(cluster.submit_err(Principal::Agent, command).0, Code::Denied);
     }
     // Whether an image is there is for the agent to see; while a VM wants it, it is known.
     cluster.verb(vm, VmVerb::Kill).unwrap();
     cluster.report(vm, VmReport::Ended).unwrap();
-    cluster.done(By::Agent, Command::ImageForget { name: "tiny".into() });
-    assert_eq!(cluster.one(By::Agent, Command::ImageForget { name: "tiny".into() }), Ok(Reply::Unchanged));
+    cluster.submit_ok(Principal::Agent, Command::ImageForget { name: "tiny".into() });
+    assert_eq!(cluster.submit(Principal::Agent, Command::ImageForget { name: "tiny".into() }), Ok(Reply::Unchanged));
     let refusal = cluster.verb(vm, VmVerb::Start).unwrap_err();
-    assert_eq!(refusal.sentence, "no capacity: alpha does not have the image tiny");
-    cluster.done(By::Agent, image("tiny"));
+    assert_eq!(refusal.message, "no capacity: alpha does not have the image tiny");
+    cluster.submit_ok(Principal::Agent, image("tiny"));
     cluster.verb(vm, VmVerb::Start).unwrap();
 }
 
 #[test]
-fn users_are_made_changed_and_never_without_an_admin() {
+fn user_changes_always_leave_an_admin() {
     let mut cluster = Cluster::new();
-    assert_eq!(cluster.refused(user("root"), user_set("root", Role::Viewer, Some(0))).0, Code::Busy);
+    assert_eq!(cluster.submit_err(user("root"), user_set("root", Role::Viewer, Some(0))).0, Code::Busy);
     assert_eq!(
-        cluster.refused(user("root"), user_set("zoe", Role::Viewer, Some(1))).0,
+        cluster.submit_err(user("root"), user_set("zoe", Role::Viewer, Some(1))).0,
         Code::Exists,
         "the uid is ann's"
     );
-    assert_eq!(cluster.refused(user("root"), user_set("none", Role::Admin, None)).0, Code::Invalid);
+    assert_eq!(cluster.submit_err(user("root"), user_set("none", Role::Admin, None)).0, Code::Invalid);
     assert_eq!(
-        cluster.refused(user("root"), user_set("root", Role::Admin, None)).0,
+        cluster.submit_err(user("root"), user_set("root", Role::Admin, None)).0,
         Code::Busy,
         "nobody would know them"
     );
-    cluster.done(user("root"), user_set("afar", Role::Admin, None));
-    assert_eq!(cluster.refused(user("root"), delete("root")).0, Code::Busy, "the other has no uid");
-    cluster.done(user("root"), user_set("ann", Role::Admin, Some(1)));
-    cluster.done(user("ann"), user_set("root", Role::Viewer, None));
+    cluster.submit_ok(user("root"), user_set("afar", Role::Admin, None));
+    assert_eq!(cluster.submit_err(user("root"), delete("root")).0, Code::Busy, "the other has no uid");
+    cluster.submit_ok(user("root"), user_set("ann", Role::Admin, Some(1)));
+    cluster.submit_ok(user("ann"), user_set("root", Role::Viewer, None));
     assert_eq!(cluster.state.user_with_uid(0), None);
     // Who owns something but is no operator any more may not change it.
-    cluster.done(user("bob"), new_vm(None, spec()));
-    cluster.done(user("ann"), user_set("bob", Role::Viewer, Some(2)));
-    assert_eq!(cluster.refused(user("bob"), verb(1, VmVerb::Start)).0, Code::Denied);
+    cluster.submit_ok(user("bob"), new_vm(None, spec()));
+    cluster.submit_ok(user("ann"), user_set("bob", Role::Viewer, Some(2)));
+    assert_eq!(cluster.submit_err(user("bob"), verb(1, VmVerb::Start)).0, Code::Denied);
 }
 
 #[test]
-fn who_is_confined_can_do_nothing_outside() {
+fn confined_user_cannot_act_outside_the_confinement() {
     let mut cluster = Cluster::new();
     for _ in 0..2 {
-        cluster.done(user("ann"), new_vm(None, spec()));
+        cluster.submit_ok(user("ann"), new_vm(None, spec()));
     }
-    cluster.done(user("root"), confine("ann", Role::Operator, 1, &[2, 2]));
-    assert_eq!(cluster.state.within("ann"), Some(&[VmId(2)][..]), "in order, each once");
-    for (about, allowed) in [(About::Vm(VmId(1)), false), (About::Vm(VmId(2)), true), (About::Cluster, false)] {
+    cluster.submit_ok(user("root"), confine("ann", Role::Operator, 1, &[2, 2]));
+    assert_eq!(cluster.state.confined_vms("ann"), Some(&[VmId(2)][..]), "in order, each once");
+    for (about, allowed) in
+        [(AccessTarget::Vm(VmId(1)), false), (AccessTarget::Vm(VmId(2)), true), (AccessTarget::Cluster, false)]
+    {
         for operation in [Operation::Read, Operation::Control] {
-            let of_cluster = about == About::Cluster && operation == Operation::Control;
+            let of_cluster = about == AccessTarget::Cluster && operation == Operation::Control;
             assert_eq!(cluster.state.may("ann", about, operation), allowed && !of_cluster, "{about:?} {operation:?}");
         }
     }
-    assert!(!cluster.state.may("ann", About::Cluster, Operation::Create));
-    assert_eq!(cluster.refused(user("ann"), verb(1, VmVerb::Start)).0, Code::Denied);
-    assert_eq!(cluster.refused(user("ann"), new_vm(None, spec())).0, Code::Denied);
-    cluster.done(user("ann"), verb(2, VmVerb::Start));
+    assert!(!cluster.state.may("ann", AccessTarget::Cluster, Operation::Create));
+    assert_eq!(cluster.submit_err(user("ann"), verb(1, VmVerb::Start)).0, Code::Denied);
+    assert_eq!(cluster.submit_err(user("ann"), new_vm(None, spec())).0, Code::Denied);
+    cluster.submit_ok(user("ann"), verb(2, VmVerb::Start));
     // Another role and uid leave it as it is; only within= changes it.
-    cluster.done(user("root"), user_set("ann", Role::Viewer, Some(9)));
-    assert!(cluster.state.within("ann").is_some());
-    assert_eq!(cluster.refused(user("root"), user_set("ann", Role::Admin, Some(9))).0, Code::Invalid);
-    assert_eq!(cluster.refused(user("root"), confine("ann", Role::Admin, 9, &[1])).0, Code::Invalid);
-    assert_eq!(cluster.refused(user("root"), confine("ann", Role::Viewer, 9, &[7])).0, Code::NotFound);
-    cluster.done(user("root"), confine("ann", Role::Admin, 9, &[]));
-    assert!(cluster.state.may("ann", About::Cluster, Operation::Administer));
+    cluster.submit_ok(user("root"), user_set("ann", Role::Viewer, Some(9)));
+    assert!(cluster.state.confined_vms("ann").is_some());
+    assert_eq!(cluster.submit_err(user("root"), user_set("ann", Role::Admin, Some(9))).0, Code::Invalid);
+    assert_eq!(cluster.submit_err(user("root"), confine("ann", Role::Admin, 9, &[1])).0, Code::Invalid);
+    assert_eq!(cluster.submit_err(user("root"), confine("ann", Role::Viewer, 9, &[7])).0, Code::NotFound);
+    cluster.submit_ok(user("root"), confine("ann", Role::Admin, 9, &[]));
+    assert!(cluster.state.may("ann", AccessTarget::Cluster, Operation::Administer));
 }
 
 #[test]
-fn the_last_admin_stays_and_a_name_does_not_bring_back_its_certificates() {
+fn last_admin_stays_and_recreated_user_loses_old_certs() {
     let mut cluster = Cluster::new();
-    assert_eq!(cluster.refused(user("root"), delete("root")).0, Code::Busy);
-    assert_eq!(cluster.refused(user("root"), delete("nobody-such")).0, Code::NotFound);
-    let admits = |cluster: &Cluster, serial: &str, issued_ms| cluster.state.admits("ann", serial, issued_ms);
+    assert_eq!(cluster.submit_err(user("root"), delete("root")).0, Code::Busy);
+    assert_eq!(cluster.submit_err(user("root"), delete("nobody-such")).0, Code::NotFound);
+    let admits =
+        |cluster: &Cluster, serial: &str, issued_ms| cluster.state.check_user_certificate("ann", serial, issued_ms);
     let (first_ms, second_ms) = (cluster.now_ms, cluster.now_ms + 10_000);
     assert!(admits(&cluster, "aa", first_ms).is_ok());
-    cluster.done(user("root"), revoke("ann", "aa"));
-    assert!(admits(&cluster, "aa", first_ms).unwrap_err().sentence.contains("is revoked"));
+    cluster.submit_ok(user("root"), revoke("ann", "aa"));
+    assert!(admits(&cluster, "aa", first_ms).unwrap_err().message.contains("is revoked"));
     assert!(admits(&cluster, "bb", first_ms).is_ok(), "another of hers");
     cluster.now_ms += 5_000;
-    cluster.done(user("root"), delete("ann"));
+    cluster.submit_ok(user("root"), delete("ann"));
     assert_eq!(cluster.state.user_with_uid(1), None);
-    assert!(admits(&cluster, "bb", first_ms).unwrap_err().sentence.contains("there is no user 'ann'"));
-    cluster.done(user("root"), user_set("ann", Role::Viewer, Some(1)));
+    assert!(admits(&cluster, "bb", first_ms).unwrap_err().message.contains("there is no user 'ann'"));
+    cluster.submit_ok(user("root"), user_set("ann", Role::Viewer, Some(1)));
     for serial in ["aa", "bb"] {
-        assert!(admits(&cluster, serial, first_ms).unwrap_err().sentence.contains("an earlier user 'ann'"));
+        assert!(admits(&cluster, serial, first_ms).unwrap_err().message.contains("an earlier user 'ann'"));
     }
     assert!(admits(&cluster, "cc", second_ms).is_ok(), "one of the new user's");
 }
 
 #[test]
-fn what_is_revoked_is_bounded_and_a_serial_number() {
+fn revocations_are_bounded_and_validated() {
     use blixard::engine::state::user::access::REVOKED_MAX;
     let mut cluster = Cluster::new();
-    for wrong in ["", "xyz", "AA", "a b", &"a".repeat(41)] {
-        assert_eq!(cluster.refused(user("root"), revoke("ann", wrong)).0, Code::Invalid, "{wrong}");
+    for invalid in ["", "xyz", "AA", "a b", &"a".repeat(41)] {
+        assert_eq!(cluster.submit_err(user("root"), revoke("ann", invalid)).0, Code::Invalid, "{invalid}");
     }
     for n in 0..REVOKED_MAX {
-        cluster.done(user("root"), revoke("ann", &format!("{n:x}")));
+        cluster.submit_ok(user("root"), revoke("ann", &format!("{n:x}")));
     }
-    assert_eq!(cluster.one(user("root"), revoke("ann", "0")), Ok(Reply::Unchanged));
-    assert_eq!(cluster.refused(user("root"), revoke("ann", "ffffff")).0, Code::NoSpace);
+    assert_eq!(cluster.submit(user("root"), revoke("ann", "0")), Ok(Reply::Unchanged));
+    assert_eq!(cluster.submit_err(user("root"), revoke("ann", "ffffff")).0, Code::NoSpace);
 }
 
 /// What an admin has begun does not outlive their role: an invitation, and a job that is told what to do in somebody else's VM.
 #[test]
-fn what_an_admin_has_begun_ends_with_the_role() {
+fn admin_privileges_in_use_end_with_the_role() {
     let mut cluster = Cluster::new();
     let adapters = vec!["shared".to_owned()];
-    cluster.done(By::Agent, Command::NodeAdapters { adapters, broken: Vec::new() });
-    cluster.done(user("root"), new_vm(None, spec()));
-    cluster.done(user("root"), user_set("ann", Role::Admin, Some(1)));
+    cluster.submit_ok(Principal::Agent, Command::NodeAdapters { adapters, broken: Vec::new() });
+    cluster.submit_ok(user("root"), new_vm(None, spec()));
+    cluster.submit_ok(user("root"), user_set("ann", Role::Admin, Some(1)));
     let secret_sha256 = [7; 32];
     let expires_ms = cluster.now_ms + 60_000;
-    cluster.done(user("ann"), Command::InviteNew { secret_sha256, role: NodeRole::Learner, expires_ms });
-    let visit = JobSpec { isolation: Isolation::Shared, vm: Some(VmId(1)), input: Input::Open, ..job_spec() };
-    let Reply::Created(job) = cluster.done(user("ann"), Command::JobNew { ask: Box::new(visit.into()), key: None })
+    cluster.submit_ok(user("ann"), Command::InviteNew { secret_sha256, role: NodeRole::Learner, expires_ms });
+    let guest_job = JobSpec { isolation: Isolation::Shared, vm: Some(VmId(1)), input: InputMode::Open, ..job_spec() };
+    let Reply::Created(job) =
+        cluster.submit_ok(user("ann"), Command::JobNew { request: Box::new(guest_job.into()), key: None })
     else {
         panic!()
     };
-    cluster.done(user("root"), user_set("ann", Role::Operator, Some(1)));
+    cluster.submit_ok(user("root"), user_set("ann", Role::Operator, Some(1)));
     let joins = || Command::NodeJoin {
         secret_sha256,
         name: "beta".to_owned(),
@@ -224,10 +238,10 @@ fn what_an_admin_has_begun_ends_with_the_role() {
         entry_format: ENTRY_FORMAT,
         release: "0.1.0".to_owned(),
     };
-    let types = || Command::JobInput { job: JobId(job), bytes: b"id".to_vec(), end: false };
-    assert_eq!(cluster.refused(By::Agent, joins()).0, Code::Denied);
-    assert_eq!(cluster.refused(user("ann"), types()).0, Code::Denied);
-    cluster.done(user("root"), user_set("ann", Role::Admin, Some(1)));
-    cluster.done(user("ann"), types());
-    cluster.done(By::Agent, joins());
+    let write_input = || Command::JobInput { job: JobId(job), bytes: b"id".to_vec(), end: false };
+    assert_eq!(cluster.submit_err(Principal::Agent, joins()).0, Code::Denied);
+    assert_eq!(cluster.submit_err(user("ann"), write_input()).0, Code::Denied);
+    cluster.submit_ok(user("root"), user_set("ann", Role::Admin, Some(1)));
+    cluster.submit_ok(user("ann"), write_input());
+    cluster.submit_ok(Principal::Agent, joins());
 }

@@ -1,7 +1,7 @@
 //! Routing: the table of cases, and what holds for any rules.
 
 use blixard::engine::state::route::{
-    DEFAULT_QUEUE, Question, ROUTES_BYTES_MAX, RULE_BYTES_MAX, RULES_MAX, Routed, Routes,
+    DEFAULT_QUEUE, ROUTES_BYTES_MAX, RULE_BYTES_MAX, RULES_MAX, RouteQuery, Routes, RoutingDecision,
 };
 use blixard::text::attrs::parse_line;
 use blixard::text::{Code, Refusal, duration, size};
@@ -10,32 +10,32 @@ use proptest::prelude::*;
 const CASES: &str = include_str!("routing_cases.txt");
 
 /// A job as a case writes it.
-fn question(text: &str) -> Question {
-    let mut question = Question::default();
+fn parse_request(text: &str) -> RouteQuery {
+    let mut request = RouteQuery::default();
     for attr in parse_line(text).unwrap() {
         let value = attr.value.unwrap();
         match attr.key.as_str() {
-            "user" => question.user = value,
-            "queue" => question.queue = Some(value),
-            "labels" => question.labels = value.split(',').map(str::to_owned).collect(),
-            "image" => question.image = Some(value),
-            "cpus" => question.cpus = Some(value.parse().unwrap()),
-            "memory" => question.memory_bytes = Some(size::parse(&value).unwrap()),
-            "disk" => question.disk_bytes = Some(size::parse(&value).unwrap()),
-            "isolation" => question.isolation = Some(value.parse().unwrap()),
-            "count" => question.count = Some(value.parse().unwrap()),
-            "timeout" => question.timeout_ms = Some(duration::parse(&value).unwrap()),
+            "user" => request.user = value,
+            "queue" => request.queue = Some(value),
+            "labels" => request.labels = value.split(',').map(str::to_owned).collect(),
+            "image" => request.image = Some(value),
+            "cpus" => request.cpus = Some(value.parse().unwrap()),
+            "memory" => request.memory_bytes = Some(size::parse(&value).unwrap()),
+            "disk" => request.disk_bytes = Some(size::parse(&value).unwrap()),
+            "isolation" => request.isolation = Some(value.parse().unwrap()),
+            "count" => request.count = Some(value.parse().unwrap()),
+            "timeout" => request.timeout_ms = Some(duration::parse(&value).unwrap()),
             other => panic!("no attribute of a job: {other}"),
         }
     }
-    question
+    request
 }
 
 /// What became of it, as a case writes it.
-fn outcome(routed: &Routed) -> String {
+fn outcome(routed: &RoutingDecision) -> String {
     let route = match routed {
-        Routed::Rejected { rule, sentence } => return format!("{} rejected {sentence}", rule.line),
-        Routed::To(route) => route,
+        RoutingDecision::Rejected { rule, message } => return format!("{} rejected {message}", rule.line),
+        RoutingDecision::Accepted(route) => route,
     };
     let mut text = route.rule.as_ref().map_or("none".to_owned(), |rule| rule.line.to_string());
     text.push_str(&format!(" queue={} isolation={}", route.queue, route.isolation));
@@ -65,63 +65,63 @@ fn refusal(text: &str) -> Refusal {
 }
 
 #[test]
-fn every_case_of_the_table() {
-    let (mut rules, mut known, mut title, mut cases, mut bad) = (String::new(), Routes::default(), "", 0, None);
+fn routing_matches_the_table_of_cases() {
+    let (mut rules, mut table, mut title, mut cases, mut bad) = (String::new(), Routes::default(), "", 0, None);
     for line in CASES.lines().filter(|line| !line.starts_with('#')) {
-        if let Some(sentence) = line.strip_prefix("  ").filter(|_| bad.is_some()) {
+        if let Some(message) = line.strip_prefix("  ").filter(|_| bad.is_some()) {
             let rule: &str = bad.take().unwrap();
-            assert_eq!(refusal(rule).sentence, sentence, "{rule}");
+            assert_eq!(refusal(rule).message, message, "{rule}");
             assert_eq!(refusal(rule).code, Code::Invalid);
             cases += 1;
         } else if let Some(rule) = line.strip_prefix("! ") {
             bad = Some(rule);
         } else if let Some(next) = line.strip_prefix("= ") {
-            (title, rules, known) = (next, String::new(), Routes::default());
+            (title, rules, table) = (next, String::new(), Routes::default());
         } else if let Some((job, expected)) = line.split_once("=> ") {
-            assert_eq!(outcome(&known.route(&question(job))), expected, "{title}: {job}");
-            assert_eq!(known.text(), rules, "what is read is what was written");
+            assert_eq!(outcome(&table.route(&parse_request(job))), expected, "{title}: {job}");
+            assert_eq!(table.text(), rules, "what is read is what was written");
             cases += 1;
         } else if !title.is_empty() {
             rules.push_str(line.strip_prefix("    ").unwrap_or(line));
             rules.push('\n');
-            known = routes(&rules);
+            table = routes(&rules);
         }
     }
     assert!(cases >= 150, "{cases} cases");
 }
 
 #[test]
-fn a_question_is_printed_as_it_is_written() {
+fn request_prints_as_written() {
     let text = "user=ann queue=q labels=a,b image=i cpus=2 memory=1G disk=2G isolation=pool count=3 timeout=1m30s";
-    assert_eq!(question(text).to_string(), text);
-    assert_eq!(question("user='a b'").to_string(), "user='a b'");
+    assert_eq!(parse_request(text).to_string(), text);
+    assert_eq!(parse_request("user='a b'").to_string(), "user='a b'");
 }
 
 #[test]
-fn changes_are_whole_and_counted() {
+fn changes_are_atomic_and_versioned() {
     let first = routes("# ours\nuser=ann -> queue=a");
     assert_eq!((first.version(), first.len(), first.is_empty()), (1, 1, false));
     let same = first.replaced("# ours\nuser=ann -> queue=a").unwrap();
     assert_eq!(same.version(), 1, "the same text is the same version");
-    assert_eq!(first.added("").unwrap(), first);
+    assert_eq!(first.appended("").unwrap(), first);
     // A last line that is open is ended first.
-    let more = first.added("user=bob -> queue=b\n# the end\n").unwrap();
+    let more = first.appended("user=bob -> queue=b\n# the end\n").unwrap();
     assert_eq!(more.text(), "# ours\nuser=ann -> queue=a\nuser=bob -> queue=b\n# the end\n");
     assert_eq!((more.version(), more.len()), (2, 2));
-    assert_eq!(outcome(&more.route(&question("user=bob"))), "3 queue=b isolation=process");
-    let last = more.added("-> queue=c\r\n\r\n").unwrap();
-    assert_eq!(outcome(&last.route(&question("user=cyd"))), "5 queue=c isolation=process");
+    assert_eq!(outcome(&more.route(&parse_request("user=bob"))), "3 queue=b isolation=process");
+    let last = more.appended("-> queue=c\r\n\r\n").unwrap();
+    assert_eq!(outcome(&last.route(&parse_request("user=cyd"))), "5 queue=c isolation=process");
     let none = last.replaced("").unwrap();
     assert_eq!((none.version(), none.text(), none.is_empty()), (4, "", true));
-    assert_eq!(Routes::default().added("-> queue=a").unwrap(), routes("-> queue=a"));
+    assert_eq!(Routes::default().appended("-> queue=a").unwrap(), routes("-> queue=a"));
     // Read and written again, nothing has changed; nor in a snapshot.
     assert_eq!(last.replaced(last.text()).unwrap(), last);
     assert_eq!(postcard::from_bytes::<Routes>(&postcard::to_stdvec(&last).unwrap()).unwrap(), last);
 }
 
 #[test]
-fn a_bad_line_is_named_and_nothing_is_taken() {
-    let said = |text: &str| refusal(text).sentence;
+fn bad_line_is_reported_and_rejects_the_write() {
+    let said = |text: &str| refusal(text).message;
     assert!(said("-> queue=a\n\n# x\nuser=ann\n").starts_with("line 4, column 1: invalid rule: one '->'"));
     assert_eq!(said("-> queue=a\n# \u{1b}[2J"), "line 2, column 3: invalid rule: it has a control character");
     assert!(said("-> queue=a\0").ends_with("control character"));
@@ -131,60 +131,61 @@ fn a_bad_line_is_named_and_nothing_is_taken() {
     let nodes: Vec<String> = (0..65).map(|n| format!("n{n}")).collect();
     assert!(said(&format!("-> nodes={}", nodes.join(","))).contains("64 are the most"));
     // Lines of what is added are counted in what was written.
-    let added = routes("-> queue=a\n").added("# x\n-> quue=b\n").unwrap_err();
-    assert!(added.sentence.starts_with("line 2, column 4: invalid action 'quue'"), "{added}");
+    let added = routes("-> queue=a\n").appended("# x\n-> quue=b\n").unwrap_err();
+    assert!(added.message.starts_with("line 2, column 4: invalid action 'quue'"), "{added}");
 }
 
 #[test]
-fn there_are_bounds() {
+fn rule_count_and_size_are_bounded() {
     let rule = "-> queue=a\n";
-    let most = routes(&rule.repeat(RULES_MAX));
-    assert_eq!(most.len(), RULES_MAX);
-    let more = most.added(rule).unwrap_err();
+    let max = routes(&rule.repeat(RULES_MAX));
+    assert_eq!(max.len(), RULES_MAX);
+    let more = max.appended(rule).unwrap_err();
     assert_eq!(more.code, Code::NoSpace);
-    assert!(more.sentence.contains("1001 rules together, and 1000 are the most"), "{more}");
+    assert!(more.message.contains("1001 rules together, and 1000 are the most"), "{more}");
     let comments = "# 3456789\n".repeat(ROUTES_BYTES_MAX / 10);
     assert_eq!(refusal(&format!("{comments}# 3456789\n")).code, Code::TooLong);
-    assert_eq!(routes(&comments).added("# 3456789\n").unwrap_err().code, Code::TooLong);
-    assert!(routes(&comments).added("#").is_ok());
+    assert_eq!(routes(&comments).appended("# 3456789\n").unwrap_err().code, Code::TooLong);
+    assert!(routes(&comments).appended("#").is_ok());
 }
 
 #[test]
-fn the_last_rule_is_found_as_the_first() {
+fn last_of_many_rules_matches() {
     let rules: String = (1..RULES_MAX).map(|n| format!("user=u{n} -> queue=q{n}\n")).collect();
-    let known = routes(&format!("{rules}-> queue=last"));
-    assert_eq!(outcome(&known.route(&question("user=u999"))), "999 queue=q999 isolation=process");
-    assert_eq!(outcome(&known.route(&question("user=u1000"))), "1000 queue=last isolation=process");
+    let table = routes(&format!("{rules}-> queue=last"));
+    assert_eq!(outcome(&table.route(&parse_request("user=u999"))), "999 queue=q999 isolation=process");
+    assert_eq!(outcome(&table.route(&parse_request("user=u1000"))), "1000 queue=last isolation=process");
 }
 
 #[test]
-fn what_is_not_said_stays_below_the_limit() {
-    let Ok(route) = routes("-> max-cpus=2 max-memory=1G max-disk=4G").route(&question("user=ann")).accepted() else {
+fn defaults_are_capped_by_the_limits() {
+    let Ok(route) = routes("-> max-cpus=2 max-memory=1G max-disk=4G").route(&parse_request("user=ann")).into_result()
+    else {
         panic!("it was refused")
     };
     assert_eq!((route.cpus_or(1), route.cpus_or(4)), (1, 2));
     assert_eq!((route.memory_bytes_or(256 << 20), route.memory_bytes_or(2 << 30)), (256 << 20, 1 << 30));
     assert_eq!((route.disk_bytes_or(1 << 30), route.disk_bytes_or(8 << 30)), (1 << 30, 4 << 30));
-    let route = routes("").route(&question("user=ann cpus=3 memory=3G disk=3G")).accepted().unwrap();
+    let route = routes("").route(&parse_request("user=ann cpus=3 memory=3G disk=3G")).into_result().unwrap();
     assert_eq!((route.cpus_or(1), route.memory_bytes_or(1), route.disk_bytes_or(1)), (3, 3 << 30, 3 << 30));
     assert_eq!(route.queue, DEFAULT_QUEUE);
-    let route = routes("").route(&question("user=ann")).accepted().unwrap();
+    let route = routes("").route(&parse_request("user=ann")).into_result().unwrap();
     assert_eq!((route.cpus_or(7), route.memory_bytes_or(7), route.disk_bytes_or(7)), (7, 7, 7));
 }
 
 #[test]
-fn a_rejection_is_a_refusal() {
-    let known = routes("# x\nuser=mallory -> reject='not you'\n");
-    let refused = known.route(&question("user=mallory")).accepted().unwrap_err();
+fn reject_rule_denies_permission() {
+    let table = routes("# x\nuser=mallory -> reject='not you'\n");
+    let refused = table.route(&parse_request("user=mallory")).into_result().unwrap_err();
     assert_eq!(
-        (refused.code, refused.sentence.as_str()),
+        (refused.code, refused.message.as_str()),
         (Code::Denied, "permission denied by line 2 of jobs/routes: not you")
     );
 }
 
 #[test]
-fn explained() {
-    let known = routes(
+fn explain_shows_the_match_and_the_skipped_rules() {
+    let table = routes(
         "user=bob -> queue=a\n\
          user=ann memory>=8G image!=tiny -> queue=b # big ones\n\
          labels=gpu count<=5 timeout=1h cpus=2 disk= labels!=old -> queue=c\n\
@@ -192,7 +193,7 @@ fn explained() {
          -> reject='who are you?'\n",
     );
     assert_eq!(
-        known.explain(&question("user=ann memory=4G cpus=2 disk=1G")),
+        table.explain(&parse_request("user=ann memory=4G cpus=2 disk=1G")),
         "asked user=ann cpus=2 memory=4G disk=1G\n\
          rule 4\n\
          text user=ann -> queue=d nodes=n1,n2 labels=ssd adapter=process max-cpus=4 max-memory=8G max-disk=9G max-timeout=1h max-count=3\n\
@@ -211,7 +212,7 @@ fn explained() {
          passed-over 3 labels=gpu\n"
     );
     assert_eq!(
-        known.explain(&question("user=cyd image=tiny labels=gpu,old count=2 timeout=1h cpus=2")),
+        table.explain(&parse_request("user=cyd image=tiny labels=gpu,old count=2 timeout=1h cpus=2")),
         "asked user=cyd labels=gpu,old image=tiny cpus=2 count=2 timeout=1h\n\
          rule 5\n\
          text -> reject='who are you?'\n\
@@ -222,7 +223,7 @@ fn explained() {
          passed-over 4 user=ann\n"
     );
     let reasons = |job: &str| {
-        let text = known.explain(&question(job));
+        let text = table.explain(&parse_request(job));
         text.lines().filter_map(|line| line.strip_prefix("passed-over 3 ")).collect::<String>()
     };
     assert_eq!(reasons("user=cyd labels=gpu count=6"), "count<=5");
@@ -230,7 +231,7 @@ fn explained() {
     assert_eq!(reasons("user=cyd labels=gpu timeout=1h cpus=1"), "cpus=2");
     assert_eq!(reasons("user=cyd labels=gpu timeout=1h cpus=2 disk=1G"), "disk=");
     assert_eq!(
-        routes("").explain(&question("user=ann")),
+        routes("").explain(&parse_request("user=ann")),
         "asked user=ann\nrule none\nqueue default\nisolation process\n"
     );
 }
@@ -272,13 +273,13 @@ fn any_rule() -> impl Strategy<Value = String> {
     )
 }
 
-fn any_question() -> impl Strategy<Value = Question> {
+fn any_request() -> impl Strategy<Value = RouteQuery> {
     let text = || proptest::option::of("[abc]{1,2}");
     let level = proptest::option::of(prop_oneof![Just("vm"), Just("pool"), Just("shared"), Just("process")]);
     let number = || proptest::option::of(1_u32..5);
     let labels = proptest::collection::btree_set("[ab]{1,2}", 0..3);
     ("[abc]{1,2}", text(), text(), level, [number(), number(), number(), number(), number()], labels).prop_map(
-        |(user, queue, image, level, [cpus, memory, disk, count, timeout], labels)| Question {
+        |(user, queue, image, level, [cpus, memory, disk, count, timeout], labels)| RouteQuery {
             user,
             queue,
             image,
@@ -297,42 +298,42 @@ fn any_rules() -> impl Strategy<Value = Vec<String>> {
     proptest::collection::vec(any_rule(), 0..8)
 }
 
-fn line_of(routed: &Routed) -> Option<u32> {
+fn line_of(routed: &RoutingDecision) -> Option<u32> {
     match routed {
-        Routed::To(route) => route.rule.as_ref().map(|rule| rule.line),
-        Routed::Rejected { rule, .. } => Some(rule.line),
+        RoutingDecision::Accepted(route) => route.rule.as_ref().map(|rule| rule.line),
+        RoutingDecision::Rejected { rule, .. } => Some(rule.line),
     }
 }
 
 /// Everything but which line it was.
-fn result_of(routed: &Routed) -> String {
+fn result_of(routed: &RoutingDecision) -> String {
     outcome(routed).split_once(' ').unwrap().1.to_owned()
 }
 
 proptest! {
     #[test]
-    fn what_is_read_is_what_was_written(rules in any_rules(), end in "(\r?\n)?", more in any_rules()) {
+    fn rules_read_back_as_written(rules in any_rules(), end in "(\r?\n)?", more in any_rules()) {
         let (text, more) = (rules.join("\n") + &end, more.join("\n"));
-        let known = routes(&text);
-        prop_assert_eq!(known.text(), text.as_str());
-        prop_assert_eq!(&routes(known.text()), &known);
+        let table = routes(&text);
+        prop_assert_eq!(table.text(), text.as_str());
+        prop_assert_eq!(&routes(table.text()), &table);
         // Adding is writing both together.
         let whole = if text.is_empty() || text.ends_with('\n') || more.is_empty() { text + &more } else { text + "\n" + &more };
-        let added = known.added(&more).unwrap();
+        let added = table.appended(&more).unwrap();
         prop_assert_eq!(added.text(), whole.as_str());
-        let written = known.replaced(&whole).unwrap();
+        let written = table.replaced(&whole).unwrap();
         prop_assert_eq!(added, written);
     }
 
     #[test]
-    fn the_first_that_matches_alone_decides(rules in any_rules(), asked in any_question()) {
-        let whole = routes(&rules.join("\n")).route(&asked);
-        let alone: Vec<Routed> = rules.iter().map(|rule| routes(rule).route(&asked)).collect();
+    fn first_matching_rule_decides(rules in any_rules(), request in any_request()) {
+        let whole = routes(&rules.join("\n")).route(&request);
+        let alone: Vec<RoutingDecision> = rules.iter().map(|rule| routes(rule).route(&request)).collect();
         let first = alone.iter().position(|routed| line_of(routed).is_some());
         prop_assert_eq!(line_of(&whole), first.map(|index| index as u32 + 1));
-        let expected = first.map_or_else(|| routes("").route(&asked), |index| alone[index].clone());
+        let expected = first.map_or_else(|| routes("").route(&request), |index| alone[index].clone());
         prop_assert_eq!(result_of(&whole), result_of(&expected));
-        if let Routed::To(route) = &whole
+        if let RoutingDecision::Accepted(route) = &whole
             && let Some(rule) = &route.rule
         {
             prop_assert_eq!(rule.text.as_str(), rules[first.unwrap()].trim());
@@ -340,60 +341,60 @@ proptest! {
     }
 
     #[test]
-    fn a_rule_behind_the_match_changes_nothing(rules in any_rules(), later in any_rules(), asked in any_question()) {
-        let known = routes(&rules.join("\n"));
-        let before = known.route(&asked);
+    fn rules_after_the_match_have_no_effect(rules in any_rules(), later in any_rules(), request in any_request()) {
+        let table = routes(&rules.join("\n"));
+        let before = table.route(&request);
         prop_assume!(line_of(&before).is_some());
-        prop_assert_eq!(known.added(&later.join("\n")).unwrap().route(&asked), before);
+        prop_assert_eq!(table.appended(&later.join("\n")).unwrap().route(&request), before);
     }
 
     #[test]
-    fn limits_hold_for_whatever_is_taken(rules in any_rules(), asked in any_question()) {
-        if let Routed::To(route) = routes(&rules.join("\n")).route(&asked) {
+    fn accepted_jobs_respect_the_limits(rules in any_rules(), request in any_request()) {
+        if let RoutingDecision::Accepted(route) = routes(&rules.join("\n")).route(&request) {
             let limits = &route.limits;
-            prop_assert!(limits.cpus.is_none_or(|most| route.cpus_or(u32::MAX) <= most));
-            prop_assert!(limits.timeout_ms.is_none_or(|most| route.timeout_ms.is_some_and(|ms| ms <= most)));
+            prop_assert!(limits.cpus.is_none_or(|max| route.cpus_or(u32::MAX) <= max));
+            prop_assert!(limits.timeout_ms.is_none_or(|max| route.timeout_ms.is_some_and(|ms| ms <= max)));
         }
     }
 
     #[test]
-    fn why_a_rule_was_passed_over_is_a_condition_of_it(rules in any_rules(), asked in any_question()) {
-        let known = routes(&rules.join("\n"));
-        let matched = line_of(&known.route(&asked));
-        let text = known.explain(&asked);
-        let mut passed = 0;
+    fn skip_reason_is_a_failed_condition_of_the_rule(rules in any_rules(), request in any_request()) {
+        let table = routes(&rules.join("\n"));
+        let matched = line_of(&table.route(&request));
+        let text = table.explain(&request);
+        let mut skipped = 0;
         for line in text.lines().filter_map(|line| line.strip_prefix("passed-over ")) {
             let (number, condition) = line.split_once(' ').unwrap();
-            passed += 1;
-            prop_assert_eq!(number.parse::<usize>().unwrap(), passed);
-            let (conditions, _) = rules[passed - 1].split_once("->").unwrap();
+            skipped += 1;
+            prop_assert_eq!(number.parse::<usize>().unwrap(), skipped);
+            let (conditions, _) = rules[skipped - 1].split_once("->").unwrap();
             prop_assert!(conditions.split(' ').any(|word| word == condition), "{condition} in {conditions}");
             let alone = routes(&format!("{condition} -> queue=x"));
-            prop_assert_eq!(line_of(&alone.route(&asked)), None);
+            prop_assert_eq!(line_of(&alone.route(&request)), None);
         }
-        prop_assert_eq!(passed, matched.map_or(rules.len(), |line| line as usize - 1));
+        prop_assert_eq!(skipped, matched.map_or(rules.len(), |line| line as usize - 1));
     }
 
     #[test]
-    fn any_text_is_taken_or_refused(text in "([a-z*=<>!#' -]|->|user=|memory>=|\n|\\PC){0,40}") {
-        if let Ok(known) = Routes::default().replaced(&text) {
-            prop_assert_eq!(known.text(), text);
+    fn arbitrary_text_is_accepted_or_rejected(text in "([a-z*=<>!#' -]|->|user=|memory>=|\n|\\PC){0,40}") {
+        if let Ok(table) = Routes::default().replaced(&text) {
+            prop_assert_eq!(table.text(), text);
         }
     }
 
     #[test]
-    fn patterns_fit_as_the_obvious_way_says(pattern in "[ab*]{1,8}", image in "[ab]{0,8}") {
-        fn obvious(pattern: &[u8], text: &[u8]) -> bool {
+    fn patterns_agree_with_a_naive_matcher(pattern in "[ab*]{1,8}", image in "[ab]{0,8}") {
+        fn naive_match(pattern: &[u8], text: &[u8]) -> bool {
             match (pattern.split_first(), text.split_first()) {
                 (None, _) => text.is_empty(),
-                (Some((b'*', rest)), None) => obvious(rest, text),
-                (Some((b'*', rest)), Some((_, after))) => obvious(rest, text) || obvious(pattern, after),
-                (Some((letter, rest)), Some((first, after))) => letter == first && obvious(rest, after),
+                (Some((b'*', rest)), None) => naive_match(rest, text),
+                (Some((b'*', rest)), Some((_, after))) => naive_match(rest, text) || naive_match(pattern, after),
+                (Some((letter, rest)), Some((first, after))) => letter == first && naive_match(rest, after),
                 (Some(_), None) => false,
             }
         }
-        let asked = Question { image: Some(image.clone()), ..Question::default() };
-        let known = routes(&format!("image={pattern} -> queue=x"));
-        prop_assert_eq!(line_of(&known.route(&asked)).is_some(), obvious(pattern.as_bytes(), image.as_bytes()));
+        let request = RouteQuery { image: Some(image.clone()), ..RouteQuery::default() };
+        let table = routes(&format!("image={pattern} -> queue=x"));
+        prop_assert_eq!(line_of(&table.route(&request)).is_some(), naive_match(pattern.as_bytes(), image.as_bytes()));
     }
 }

@@ -1,11 +1,11 @@
 //! The rules number: when it rises, that it never falls, and what it gates.
 
 use crate::cluster::{Cluster, image, new_vm, node_up, node_verb, spec, user};
-use crate::nodes::said_by;
+use crate::nodes::submit_as_node;
 use blixard::engine::state::rules::{RULES_DISK_IMAGES as NEW, RULES_POSITIONAL as OLD};
 use blixard::engine::state::{
-    By, Command, DecodeError, ENTRY_FORMAT, NodeRole, NodeVerb, STATE_FORMAT, STATE_FORMAT_MIN, SettingsChanges, State,
-    VmSpec, What,
+    Command, DecodeError, ENTRY_FORMAT, EventKind, NodeRole, NodeVerb, Principal, STATE_FORMAT, STATE_FORMAT_MIN,
+    SettingsChanges, State, VmSpec,
 };
 use blixard::text::Code;
 
@@ -15,11 +15,11 @@ fn old_cluster() -> Cluster {
     let init =
         Command::Init { cluster: "c".into(), node: "n1".into(), admin: "root".into(), admin_uid: 0, rules: None };
     for command in [init, node_up("boot-1"), image("tiny")] {
-        cluster.done(By::Agent, command);
+        cluster.submit_ok(Principal::Agent, command);
     }
     for node in [2, 3] {
         let join = invite(&mut cluster, node, OLD);
-        cluster.done(By::Agent, join);
+        cluster.submit_ok(Principal::Agent, join);
     }
     cluster
 }
@@ -27,7 +27,7 @@ fn old_cluster() -> Cluster {
 /// Invites a node, and returns the command with which it joins.
 fn invite(cluster: &mut Cluster, node: u8, entry_format: u8) -> Command {
     let (secret_sha256, expires_ms) = ([node; 32], cluster.now_ms + 60_000);
-    cluster.done(user("root"), Command::InviteNew { secret_sha256, role: NodeRole::Worker, expires_ms });
+    cluster.submit_ok(user("root"), Command::InviteNew { secret_sha256, role: NodeRole::Worker, expires_ms });
     let (name, address) = (format!("n{node}"), format!("n{node}!5640"));
     Command::NodeJoin { secret_sha256, name, address, entry_format, release: "0".into() }
 }
@@ -35,7 +35,11 @@ fn invite(cluster: &mut Cluster, node: u8, entry_format: u8) -> Command {
 /// A node starts with a release that supports these rules.
 fn announce(cluster: &mut Cluster, node: u64, entry_format: u8) -> Result<(), Code> {
     let reach = Command::NodeReach { address: format!("n{node}!5640"), entry_format, release: "0".into() };
-    let outcome = if node == 1 { cluster.all(By::Agent, vec![reach]) } else { said_by(cluster, node, reach) };
+    let outcome = if node == 1 {
+        cluster.submit_all(Principal::Agent, vec![reach])
+    } else {
+        submit_as_node(cluster, node, reach)
+    };
     outcome.map(drop).map_err(|refusal| refusal.code)
 }
 
@@ -44,7 +48,7 @@ fn upgrade(cluster: &mut Cluster, nodes: &[u64]) {
 }
 
 fn raises(cluster: &Cluster) -> Vec<u64> {
-    cluster.events.iter().filter(|event| event.what == What::RulesRaised(NEW)).map(|event| event.seq).collect()
+    cluster.events.iter().filter(|event| event.kind == EventKind::RulesRaised(NEW)).map(|event| event.seq).collect()
 }
 
 #[test]
@@ -67,7 +71,7 @@ fn removing_the_last_old_node_raises_the_rules() {
     upgrade(&mut cluster, &[1]);
     for node in [2, 3] {
         assert_eq!(cluster.state.rules(), OLD);
-        cluster.done(user("root"), node_verb(node, NodeVerb::Remove));
+        cluster.submit_ok(user("root"), node_verb(node, NodeVerb::Remove));
     }
     assert_eq!((cluster.state.rules(), raises(&cluster)), (NEW, vec![cluster.state.seq()]));
 }
@@ -87,9 +91,9 @@ fn the_rules_never_fall() {
     upgrade(&mut cluster, &[1, 2, 3]);
     assert_eq!(announce(&mut cluster, 2, OLD), Err(Code::Invalid));
     let join = invite(&mut cluster, 4, OLD);
-    assert_eq!(cluster.refused(By::Agent, join).0, Code::Invalid);
+    assert_eq!(cluster.submit_err(Principal::Agent, join).0, Code::Invalid);
     for node in [2, 3] {
-        cluster.done(user("root"), node_verb(node, NodeVerb::Remove));
+        cluster.submit_ok(user("root"), node_verb(node, NodeVerb::Remove));
     }
     assert_eq!(announce(&mut cluster, 1, OLD), Err(Code::Invalid), "not even on a single node");
     assert_eq!((cluster.state.rules(), raises(&cluster).len()), (NEW, 1));
@@ -104,12 +108,12 @@ fn new_commands_and_attributes_wait_for_the_rules() {
     let mut cluster = old_cluster();
     upgrade(&mut cluster, &[1, 2]);
     for command in commands.clone() {
-        let (code, sentence) = cluster.refused(user("root"), command);
-        assert!(code == Code::Again && sentence.contains("upgrade every node"), "{sentence}");
+        let (code, message) = cluster.submit_err(user("root"), command);
+        assert!(code == Code::Again && message.contains("upgrade every node"), "{message}");
     }
     upgrade(&mut cluster, &[3]);
     for command in commands {
-        cluster.done(user("root"), command);
+        cluster.submit_ok(user("root"), command);
     }
 }
 

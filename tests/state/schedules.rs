@@ -1,7 +1,9 @@
 //! Schedules: cron expressions over changes of the clock, intervals, and runs that were missed.
 
 use blixard::engine::state::job::cron::{CRON_BYTES_MAX, Cron};
-use blixard::engine::state::job::schedule::{AHEAD_MS_MAX, Due, LATE_MS_MAX, MADE_UP_MAX, Missed, Overlap, Schedule};
+use blixard::engine::state::job::schedule::{
+    AHEAD_MS_MAX, CATCH_UP_RUNS_MAX, DueRuns, JobSchedule, LATE_MS_MAX, MissedPolicy, OverlapPolicy,
+};
 use blixard::text::time::rfc3339;
 use jiff::civil::DateTime;
 use jiff::tz::{TimeZone, TimeZoneDatabase};
@@ -31,7 +33,7 @@ fn due_after(expression: &str, after: &str, count: usize) -> Vec<String> {
 }
 
 #[test]
-fn usual_expressions() {
+fn common_expressions_give_the_next_due_time() {
     let cases = [
         ("*/15 * * * *", "2026-06-01T10:07:00Z", "2026-06-01T10:15:00Z"),
         ("*/15 * * * *", "2026-06-01T10:15:00Z", "2026-06-01T10:30:00Z"),
@@ -68,7 +70,7 @@ fn usual_expressions() {
 
 /// Europe/Berlin, 2026-03-29: at 01:00 UTC the clock goes from 02:00 to 03:00.
 #[test]
-fn the_hour_that_is_skipped_in_spring() {
+fn skipped_hour_in_spring_runs_once() {
     let before = "2026-03-29T00:00:00Z";
     // A named hour: what is skipped is due at 03:00, all of it together once.
     assert_eq!(due_after("30 2 * * * Europe/Berlin", before, 2), ["2026-03-29T01:00:00Z", "2026-03-30T00:30:00Z"]);
@@ -88,7 +90,7 @@ fn the_hour_that_is_skipped_in_spring() {
 
 /// Europe/Berlin, 2026-10-25: at 01:00 UTC the clock goes from 03:00 to 02:00.
 #[test]
-fn the_hour_that_comes_twice_in_autumn() {
+fn repeated_hour_in_autumn_runs_once_for_a_fixed_hour() {
     let before = "2026-10-24T23:50:00Z";
     // A named hour: the first time.
     assert_eq!(due_after("30 2 * * * Europe/Berlin", before, 2), ["2026-10-25T00:30:00Z", "2026-10-26T01:30:00Z"]);
@@ -118,7 +120,7 @@ fn the_hour_that_comes_twice_in_autumn() {
 }
 
 #[test]
-fn clocks_that_are_changed_otherwise() {
+fn unusual_clock_changes_are_handled() {
     // By half an hour, at 02:00: Lord Howe Island.
     assert_eq!(
         due_after("15 2 * * * Australia/Lord_Howe", "2026-10-03T15:00:00Z", 2),
@@ -139,13 +141,15 @@ fn clocks_that_are_changed_otherwise() {
 }
 
 #[test]
-fn bad_expressions_are_refused_with_what_is_wrong() {
-    let said = |text: &str| Cron::parse(text, ms("2026-01-01T00:00:00Z")).unwrap_err().sentence;
-    let five = "it has five fields (minute, hour, day of the month, month, day of the week) and maybe a zone, as in 30 2 * * 1-5 Europe/Berlin";
+fn bad_expressions_are_rejected_with_a_reason() {
+    let error_of = |text: &str| Cron::parse(text, ms("2026-01-01T00:00:00Z")).unwrap_err().message;
+    let fields_hint = "it has five fields (minute, hour, day of the month, month, day of the week) and maybe a zone, as in 30 2 * * 1-5 Europe/Berlin";
     for short in ["", "* * * *", "* * * * * UTC x", "@daily UTC x"] {
-        assert_eq!(said(short), format!("invalid cron expression '{short}': {five}"));
+        assert_eq!(error_of(short), format!("invalid cron expression '{short}': {fields_hint}"));
     }
-    let field = |text: &str, why: &str| assert_eq!(said(text), format!("invalid cron expression '{text}': its {why}"));
+    let field = |text: &str, reason: &str| {
+        assert_eq!(error_of(text), format!("invalid cron expression '{text}': its {reason}"))
+    };
     field("60 * * * *", "minute '60' is not of 0 to 59, as in 0,30 or */5");
     field("*/0 * * * *", "minute '*/0' is not of 0 to 59, as in 0,30 or */5");
     field("* 24 * * *", "hour '24' is not of 0 to 23, as in 2 or 8-18");
@@ -162,24 +166,24 @@ fn bad_expressions_are_refused_with_what_is_wrong() {
         "day of the week '+1' is not of 0 to 7 (0 and 7 are Sunday) or sun to sat, as in mon-fri or fri#2",
     );
     assert_eq!(
-        said("@reboot"),
+        error_of("@reboot"),
         "invalid cron expression '@reboot': there are @hourly, @daily, @midnight, @weekly, @monthly, @yearly, @annually"
     );
-    assert_eq!(said("0 0 30 2 *"), "invalid cron expression '0 0 30 2 *': it is not due once in 50 years");
-    assert!(said("0 * 30 2 * Europe/Berlin").ends_with("it is not due once in 50 years"));
+    assert_eq!(error_of("0 0 30 2 *"), "invalid cron expression '0 0 30 2 *': it is not due once in 50 years");
+    assert!(error_of("0 * 30 2 * Europe/Berlin").ends_with("it is not due once in 50 years"));
     assert_eq!(
-        said("* * * * * Europe/Berln"),
+        error_of("* * * * * Europe/Berln"),
         "invalid time zone 'Europe/Berln': did you mean 'Europe/Berlin'? zones are named as in Europe/Berlin or UTC"
     );
     // Names that a host's files or settings would stand behind.
     for host in ["posix/Europe/Berlin", "right/UTC", "localtime", "../etc/localtime", ":UTC", "CET-1CEST", "local"] {
-        assert!(said(&format!("* * * * * {host}")).starts_with("invalid time zone"), "{host}");
+        assert!(error_of(&format!("* * * * * {host}")).starts_with("invalid time zone"), "{host}");
     }
-    assert!(said(&"*".repeat(CRON_BYTES_MAX + 1)).ends_with("it has 257 bytes, and 256 are the most"));
+    assert!(error_of(&"*".repeat(CRON_BYTES_MAX + 1)).ends_with("it has 257 bytes, and 256 are the most"));
 }
 
 #[test]
-fn printed_as_it_is_read() {
+fn cron_round_trips() {
     assert_eq!(cron(" 0  4 * *\t1-5 ").to_string(), "0 4 * * 1-5 UTC");
     assert_eq!(cron("@daily europe/berlin").to_string(), "@daily Europe/Berlin");
     for text in ["0 4 * * 1-5 UTC", "@daily Europe/Berlin", "*/7 * L * mon America/Argentina/Buenos_Aires"] {
@@ -190,7 +194,7 @@ fn printed_as_it_is_read() {
 }
 
 #[test]
-fn the_end_of_time() {
+fn nothing_is_due_past_the_end_of_the_calendar() {
     assert_eq!(cron("* * * * *").next_after(u64::MAX), None);
     assert_eq!(cron("* * * * *").next_after(i64::MAX as u64), None);
     assert_eq!(cron("0 0 1 1 *").next_after(ms("9999-06-01T00:00:00Z")), None);
@@ -198,7 +202,7 @@ fn the_end_of_time() {
 }
 
 /// Does the clock's time fit one minute, one hour, and any day? None: any.
-fn fits(wall: DateTime, minute: Option<i8>, hour: Option<i8>) -> bool {
+fn wall_time_matches(wall: DateTime, minute: Option<i8>, hour: Option<i8>) -> bool {
     minute.is_none_or(|minute| wall.minute() == minute) && hour.is_none_or(|hour| wall.hour() == hour)
 }
 
@@ -207,7 +211,7 @@ fn minute_by_minute(zone: &TimeZone, minute: Option<i8>, hour: Option<i8>, from:
     let wall = |ms: u64| zone.to_datetime(jiff::Timestamp::from_millisecond(ms as i64).unwrap());
     let minutes = || (from / MINUTE + 1..=until / MINUTE).map(|n| n * MINUTE);
     if hour.is_none() {
-        return minutes().filter(|ms| fits(wall(*ms), minute, hour)).collect();
+        return minutes().filter(|ms| wall_time_matches(wall(*ms), minute, hour)).collect();
     }
     let mut due = std::collections::BTreeSet::new();
     let mut shown_until = wall(from);
@@ -216,7 +220,7 @@ fn minute_by_minute(zone: &TimeZone, minute: Option<i8>, hour: Option<i8>, from:
         let mut fitting = false;
         while shown_until < wall(ms) {
             shown_until = shown_until.checked_add(jiff::SignedDuration::from_mins(1)).unwrap();
-            fitting |= fits(shown_until, minute, hour);
+            fitting |= wall_time_matches(shown_until, minute, hour);
         }
         if fitting {
             due.insert(ms);
@@ -264,7 +268,7 @@ fn any_expression() -> impl Strategy<Value = String> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
     #[test]
-    fn due_as_by_looking_at_each_minute(
+    fn due_times_match_a_minute_by_minute_scan(
         minute in proptest::option::of(0_i8..60), hour in proptest::option::of(0_i8..5), zone in any_zone(), from in any_time()
     ) {
         let part = |part: Option<i8>| part.map_or("*".to_owned(), |n| n.to_string());
@@ -283,7 +287,7 @@ proptest! {
 
 proptest! {
     #[test]
-    fn strictly_later_and_nothing_is_left_out(expression in any_expression(), a in any_time(), b in any_time()) {
+    fn next_due_time_is_strictly_later_and_skips_none(expression in any_expression(), a in any_time(), b in any_time()) {
         let Ok(cron) = Cron::parse(&expression, a) else { return Ok(()) };
         let (a, b) = (a.min(b), a.max(b));
         let (first, second) = (cron.next_after(a).unwrap(), cron.next_after(b).unwrap());
@@ -297,7 +301,7 @@ proptest! {
     }
 
     #[test]
-    fn any_text_is_taken_or_refused(text in "([0-9*,/#LWA-Za-z@?+ -]|mon|jan|L|W|#|UTC| \\*){0,24}", after in any_time()) {
+    fn arbitrary_text_is_accepted_or_rejected(text in "([0-9*,/#LWA-Za-z@?+ -]|mon|jan|L|W|#|UTC| \\*){0,24}", after in any_time()) {
         if let Ok(cron) = Cron::parse(&text, after) {
             prop_assert!(cron.next_after(after).unwrap() > after);
             prop_assert_eq!(Cron::parse(&cron.to_string(), after), Ok(cron));
@@ -305,7 +309,7 @@ proptest! {
     }
 
     #[test]
-    fn any_fields_are_taken_or_refused(fields in proptest::collection::vec("[0-9*,/#LWa-f-]{1,6}", 5), after in any_time()) {
+    fn arbitrary_fields_are_accepted_or_rejected(fields in proptest::collection::vec("[0-9*,/#LWa-f-]{1,6}", 5), after in any_time()) {
         if let Ok(cron) = Cron::parse(&fields.join(" "), after) {
             prop_assert!(cron.next_after(after).unwrap() > after);
         }
@@ -316,18 +320,18 @@ fn now() -> u64 {
     ms("2026-06-01T10:00:00Z")
 }
 
-fn schedule(at: Option<&str>, every: Option<&str>, missed: Missed, overlap: Overlap) -> Schedule {
-    Schedule::parse(at, every, missed, overlap, now()).unwrap().unwrap()
+fn schedule(at: Option<&str>, every: Option<&str>, missed: MissedPolicy, overlap: OverlapPolicy) -> JobSchedule {
+    JobSchedule::parse(at, every, missed, overlap, now()).unwrap().unwrap()
 }
 
-fn every(text: &str, missed: Missed, overlap: Overlap) -> Schedule {
+fn every(text: &str, missed: MissedPolicy, overlap: OverlapPolicy) -> JobSchedule {
     schedule(None, Some(text), missed, overlap)
 }
 
 #[test]
-fn what_at_and_every_say() {
+fn at_and_every_give_the_due_times() {
     let times = |at: Option<&str>, every: Option<&str>, count| {
-        let schedule = schedule(at, every, Missed::default(), Overlap::default());
+        let schedule = schedule(at, every, MissedPolicy::default(), OverlapPolicy::default());
         let next = |last: &u64| schedule.next_after(*last);
         std::iter::successors(next(&now()), next).take(count).map(text).collect::<Vec<_>>()
     };
@@ -340,117 +344,118 @@ fn what_at_and_every_say() {
     assert_eq!(times(None, Some("0 12 * * *"), 2), ["2026-06-01T12:00:00Z", "2026-06-02T12:00:00Z"]);
     assert_eq!(times(Some("2026-07-01T12:00:00Z"), Some("0 12 * * *"), 1), ["2026-07-01T12:00:00Z"]);
     assert_eq!(times(Some("2026-07-01T12:00:01Z"), Some("@daily"), 1), ["2026-07-02T00:00:00Z"]);
-    assert_eq!(Schedule::parse(None, None, Missed::All, Overlap::Yes, now()), Ok(None));
+    assert_eq!(JobSchedule::parse(None, None, MissedPolicy::All, OverlapPolicy::Yes, now()), Ok(None));
 }
 
 #[test]
-fn bad_schedules_are_refused_with_what_is_wrong() {
-    let said = |at: Option<&str>, every: Option<&str>| {
-        Schedule::parse(at, every, Missed::Once, Overlap::No, now()).unwrap_err().sentence
+fn bad_schedules_are_rejected_with_a_reason() {
+    let error_of = |at: Option<&str>, every: Option<&str>| {
+        JobSchedule::parse(at, every, MissedPolicy::Once, OverlapPolicy::No, now()).unwrap_err().message
     };
     assert_eq!(
-        said(Some("tomorrow"), None),
+        error_of(Some("tomorrow"), None),
         "invalid at=tomorrow: it is a time as 2026-12-24T18:00:00Z, or a duration from now as 10m"
     );
-    assert!(said(Some("2026-12-24 18:00"), None).starts_with("invalid at="));
-    assert!(said(Some("1969-12-31T23:59:59Z"), None).starts_with("invalid at="));
+    assert!(error_of(Some("2026-12-24 18:00"), None).starts_with("invalid at="));
+    assert!(error_of(Some("1969-12-31T23:59:59Z"), None).starts_with("invalid at="));
     assert_eq!(
-        said(Some("2026-06-01T10:00:00Z"), None),
+        error_of(Some("2026-06-01T10:00:00Z"), None),
         "invalid at=2026-06-01T10:00:00.000Z: it is past, now is 2026-06-01T10:00:00.000Z"
     );
     assert_eq!(AHEAD_MS_MAX, 18_250 * 24 * HOUR);
-    assert_eq!(said(Some("18251d"), None), "invalid at=18251d: 18250d from now is the most");
-    assert!(said(Some("9999-01-01T00:00:00Z"), None).ends_with("18250d from now is the most"));
-    assert!(said(Some("213503982334d"), None).starts_with("invalid at="), "more than there is");
+    assert_eq!(error_of(Some("18251d"), None), "invalid at=18251d: 18250d from now is the most");
+    assert!(error_of(Some("9999-01-01T00:00:00Z"), None).ends_with("18250d from now is the most"));
+    assert!(error_of(Some("213503982334d"), None).starts_with("invalid at="), "more than there is");
     assert_eq!(
-        said(None, Some("10")),
+        error_of(None, Some("10")),
         "invalid every=10: it is an interval as 10m, or a cron expression as '30 2 * * 1-5 Europe/Berlin'"
     );
-    assert_eq!(said(None, Some("999ms")), "invalid every=999ms: 1s is the least");
-    assert_eq!(said(None, Some("18251d")), "invalid every=18251d: 18250d is the most");
-    assert!(said(None, Some("61 * * * *")).starts_with("invalid cron expression"));
-    assert!(said(None, Some("@often")).starts_with("invalid cron expression"));
-    assert!("twice".parse::<Missed>().unwrap_err().sentence.ends_with("there are: skip, once, all"));
-    assert!("maybe".parse::<Overlap>().unwrap_err().sentence.ends_with("there are: no, yes"));
+    assert_eq!(error_of(None, Some("999ms")), "invalid every=999ms: 1s is the least");
+    assert_eq!(error_of(None, Some("18251d")), "invalid every=18251d: 18250d is the most");
+    assert!(error_of(None, Some("61 * * * *")).starts_with("invalid cron expression"));
+    assert!(error_of(None, Some("@often")).starts_with("invalid cron expression"));
+    assert!("twice".parse::<MissedPolicy>().unwrap_err().message.ends_with("there are: skip, once, all"));
+    assert!("maybe".parse::<OverlapPolicy>().unwrap_err().message.ends_with("there are: no, yes"));
 }
 
 #[test]
-fn a_schedule_is_printed_as_new_takes_it() {
+fn schedule_round_trips_through_its_attributes() {
     for (at, every, printed) in [
         (Some("10m"), None, "at=2026-06-01T10:10:00.000Z missed=once overlap=no"),
         (None, Some("90s"), "at=2026-06-01T10:01:30.000Z every=1m30s missed=once overlap=no"),
         (None, Some("@daily Europe/Berlin"), "every='@daily Europe/Berlin' missed=once overlap=no"),
     ] {
-        let schedule = schedule(at, every, Missed::Once, Overlap::No);
+        let schedule = schedule(at, every, MissedPolicy::Once, OverlapPolicy::No);
         assert_eq!(schedule.to_string(), printed);
         let attrs = blixard::text::attrs::parse_line(printed).unwrap();
         let value = |key: &str| attrs.iter().find(|a| a.key == key).and_then(|a| a.value.as_deref());
         let (missed, overlap) = (value("missed").unwrap().parse().unwrap(), value("overlap").unwrap().parse().unwrap());
-        assert_eq!(Schedule::parse(value("at"), value("every"), missed, overlap, now()), Ok(Some(schedule.clone())));
+        assert_eq!(JobSchedule::parse(value("at"), value("every"), missed, overlap, now()), Ok(Some(schedule.clone())));
         let bytes = postcard::to_stdvec(&schedule).unwrap();
-        assert_eq!(postcard::from_bytes::<Schedule>(&bytes).unwrap(), schedule);
+        assert_eq!(postcard::from_bytes::<JobSchedule>(&bytes).unwrap(), schedule);
     }
 }
 
 /// Due runs in minutes from `now()`, and the next look.
-fn minutes(due: &Due) -> (Vec<u64>, u64, Option<u64>) {
+fn minutes(due: &DueRuns) -> (Vec<u64>, u64, Option<u64>) {
     let minutes = |ms: u64| (ms - now()) / MINUTE;
     (due.runs_ms.iter().map(|ms| minutes(*ms)).collect(), minutes(due.done_ms), due.next_ms.map(minutes))
 }
 
 #[test]
-fn runs_that_were_missed() {
+fn missed_runs_follow_the_policy() {
     // Due each 10 minutes; looked at after 35.
     let late = |missed, overlap, running| {
-        minutes(&every("10m", missed, overlap).due(now(), now() + 35 * MINUTE, running, MADE_UP_MAX))
+        minutes(&every("10m", missed, overlap).due(now(), now() + 35 * MINUTE, running, CATCH_UP_RUNS_MAX))
     };
-    for overlap in [Overlap::No, Overlap::Yes] {
-        assert_eq!(late(Missed::Skip, overlap, false), (vec![], 35, Some(40)));
-        assert_eq!(late(Missed::Once, overlap, false), (vec![10], 35, Some(40)));
+    for overlap in [OverlapPolicy::No, OverlapPolicy::Yes] {
+        assert_eq!(late(MissedPolicy::Skip, overlap, false), (vec![], 35, Some(40)));
+        assert_eq!(late(MissedPolicy::Once, overlap, false), (vec![10], 35, Some(40)));
     }
-    assert_eq!(late(Missed::All, Overlap::Yes, false), (vec![10, 20, 30], 35, Some(40)));
-    assert_eq!(late(Missed::All, Overlap::Yes, true), (vec![10, 20, 30], 35, Some(40)));
+    assert_eq!(late(MissedPolicy::All, OverlapPolicy::Yes, false), (vec![10, 20, 30], 35, Some(40)));
+    assert_eq!(late(MissedPolicy::All, OverlapPolicy::Yes, true), (vec![10, 20, 30], 35, Some(40)));
     // One after the other: the next is asked for when this one ends.
-    assert_eq!(late(Missed::All, Overlap::No, false), (vec![10], 10, Some(40)));
+    assert_eq!(late(MissedPolicy::All, OverlapPolicy::No, false), (vec![10], 10, Some(40)));
     // Held back by one that runs.
-    assert_eq!(late(Missed::Skip, Overlap::No, true), (vec![], 35, Some(40)));
-    assert_eq!(late(Missed::Once, Overlap::No, true), (vec![], 0, Some(40)));
-    assert_eq!(late(Missed::All, Overlap::No, true), (vec![], 0, Some(40)));
-    assert_eq!(late(Missed::Once, Overlap::Yes, true), (vec![10], 35, Some(40)));
+    assert_eq!(late(MissedPolicy::Skip, OverlapPolicy::No, true), (vec![], 35, Some(40)));
+    assert_eq!(late(MissedPolicy::Once, OverlapPolicy::No, true), (vec![], 0, Some(40)));
+    assert_eq!(late(MissedPolicy::All, OverlapPolicy::No, true), (vec![], 0, Some(40)));
+    assert_eq!(late(MissedPolicy::Once, OverlapPolicy::Yes, true), (vec![10], 35, Some(40)));
 }
 
 #[test]
 fn a_little_late_is_not_missed() {
-    let skip = every("10m", Missed::Skip, Overlap::No);
-    let at = |late_ms| skip.due(now(), now() + 30 * MINUTE + late_ms, false, MADE_UP_MAX).runs_ms;
+    let skip = every("10m", MissedPolicy::Skip, OverlapPolicy::No);
+    let at = |late_ms| skip.due(now(), now() + 30 * MINUTE + late_ms, false, CATCH_UP_RUNS_MAX).runs_ms;
     assert_eq!(at(0), [now() + 30 * MINUTE]);
     assert_eq!(at(LATE_MS_MAX), [now() + 30 * MINUTE]);
     assert_eq!(at(LATE_MS_MAX + 1), [0_u64; 0]);
     // The one that is not missed stands for those that are.
-    let once = every("10m", Missed::Once, Overlap::No).due(now(), now() + 30 * MINUTE, false, MADE_UP_MAX);
+    let once =
+        every("10m", MissedPolicy::Once, OverlapPolicy::No).due(now(), now() + 30 * MINUTE, false, CATCH_UP_RUNS_MAX);
     assert_eq!(minutes(&once), (vec![30], 30, Some(40)));
     // What is done is not done again, and a clock that went back does no harm.
-    assert_eq!(skip.due(now() + 30 * MINUTE, now() + 30 * MINUTE, false, MADE_UP_MAX).runs_ms, [0_u64; 0]);
-    assert_eq!(skip.due(now() + 50 * MINUTE, now() + 30 * MINUTE, false, MADE_UP_MAX).runs_ms, [0_u64; 0]);
+    assert_eq!(skip.due(now() + 30 * MINUTE, now() + 30 * MINUTE, false, CATCH_UP_RUNS_MAX).runs_ms, [0_u64; 0]);
+    assert_eq!(skip.due(now() + 50 * MINUTE, now() + 30 * MINUTE, false, CATCH_UP_RUNS_MAX).runs_ms, [0_u64; 0]);
     // Once in a life.
-    let at = schedule(Some("10m"), None, Missed::Once, Overlap::No);
-    assert_eq!(minutes(&at.due(now(), now() + 5 * MINUTE, false, MADE_UP_MAX)), (vec![], 5, Some(10)));
-    assert_eq!(minutes(&at.due(now(), now() + 500 * MINUTE, false, MADE_UP_MAX)), (vec![10], 500, None));
+    let at = schedule(Some("10m"), None, MissedPolicy::Once, OverlapPolicy::No);
+    assert_eq!(minutes(&at.due(now(), now() + 5 * MINUTE, false, CATCH_UP_RUNS_MAX)), (vec![], 5, Some(10)));
+    assert_eq!(minutes(&at.due(now(), now() + 500 * MINUTE, false, CATCH_UP_RUNS_MAX)), (vec![10], 500, None));
 }
 
 #[test]
-fn what_is_made_up_for_is_bounded() {
-    let all = every("1s", Missed::All, Overlap::Yes);
-    let first = all.due(now(), now() + HOUR, false, MADE_UP_MAX);
-    assert_eq!(first.runs_ms.len(), MADE_UP_MAX);
+fn catch_up_is_bounded() {
+    let all = every("1s", MissedPolicy::All, OverlapPolicy::Yes);
+    let first = all.due(now(), now() + HOUR, false, CATCH_UP_RUNS_MAX);
+    assert_eq!(first.runs_ms.len(), CATCH_UP_RUNS_MAX);
     assert_eq!((first.done_ms, first.next_ms), (now() + 100_000, Some(now() + HOUR)), "and the rest at once");
-    assert_eq!(all.due(first.done_ms, now() + HOUR, false, MADE_UP_MAX).runs_ms[0], now() + 101_000);
+    assert_eq!(all.due(first.done_ms, now() + HOUR, false, CATCH_UP_RUNS_MAX).runs_ms[0], now() + 101_000);
 }
 
-fn any_schedule() -> impl Strategy<Value = Schedule> {
+fn any_schedule() -> impl Strategy<Value = JobSchedule> {
     let every = prop_oneof!["[1-9][0-9]?m", Just("@hourly".to_owned()), Just("*/7 9-17 * * *".to_owned()), "[1-9]0s"];
-    let missed = prop_oneof![Just(Missed::Skip), Just(Missed::Once), Just(Missed::All)];
-    let overlap = prop_oneof![Just(Overlap::No), Just(Overlap::Yes)];
+    let missed = prop_oneof![Just(MissedPolicy::Skip), Just(MissedPolicy::Once), Just(MissedPolicy::All)];
+    let overlap = prop_oneof![Just(OverlapPolicy::No), Just(OverlapPolicy::Yes)];
     (every, missed, overlap).prop_map(|(text, missed, overlap)| schedule(None, Some(&text), missed, overlap))
 }
 
@@ -458,12 +463,12 @@ proptest! {
     /// Looked at now and then, with a run that is over at times: nothing is started twice, nor before it is due, nor what the
     /// policies forbid; and with `missed=all` nothing is left out.
     #[test]
-    fn nothing_twice_nothing_early(schedule in any_schedule(), steps in proptest::collection::vec((0..40 * MINUTE, any::<bool>()), 1..30)) {
+    fn runs_never_start_twice_or_early(schedule in any_schedule(), steps in proptest::collection::vec((0..40 * MINUTE, any::<bool>()), 1..30)) {
         let printed = schedule.to_string();
         let (mut at, mut done, mut last, mut started) = (now(), now(), now(), Vec::new());
         for (wait_ms, running) in steps {
             at += wait_ms;
-            let due = schedule.due(done, at, running, MADE_UP_MAX);
+            let due = schedule.due(done, at, running, CATCH_UP_RUNS_MAX);
             prop_assert!(due.done_ms >= done && due.done_ms <= at);
             prop_assert!(due.next_ms.is_none_or(|next| next >= at));
             for run in &due.runs_ms {
@@ -481,7 +486,7 @@ proptest! {
         }
         // Until all is made up for.
         for _ in 0..10_000 {
-            let due = schedule.due(done, at, false, MADE_UP_MAX);
+            let due = schedule.due(done, at, false, CATCH_UP_RUNS_MAX);
             started.extend(&due.runs_ms);
             done = due.done_ms;
             if due.runs_ms.is_empty() {
@@ -496,10 +501,10 @@ proptest! {
     }
 
     #[test]
-    fn an_interval_keeps_step(interval in 1_u64..100_000, first in 0_u64..100_000, a in 0_u64..10_000_000, b in 0_u64..10_000_000) {
+    fn interval_stays_aligned(interval in 1_u64..100_000, first in 0_u64..100_000, a in 0_u64..10_000_000, b in 0_u64..10_000_000) {
         let (interval, first) = (interval * 1_000, now() + first);
         let printed = format!("{interval}ms");
-        let schedule = schedule(Some(&rfc3339(first)), Some(&printed), Missed::All, Overlap::Yes);
+        let schedule = schedule(Some(&rfc3339(first)), Some(&printed), MissedPolicy::All, OverlapPolicy::Yes);
         let (a, b) = (now() + a.min(b), now() + a.max(b));
         let next = schedule.next_after(a).unwrap();
         prop_assert!(next > a && (next == first || next <= a + interval));

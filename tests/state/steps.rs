@@ -3,7 +3,8 @@
 use super::cluster::{Cluster, NODE_MEMORY_BYTES, VM_MEMORY_BYTES, image, new_vm, node_up};
 use super::transitions::failed;
 use blixard::engine::state::{
-    Actual, By, Command, Conditions, Desired, Restart, Role, SpecChanges, VmId, VmReport, VmSpec, VmVerb,
+    ActualState, Command, Conditions, DesiredState, Principal, RestartPolicy, Role, SpecChanges, VmId, VmReport,
+    VmSpec, VmVerb,
 };
 use proptest::prelude::*;
 use proptest::sample::select;
@@ -13,53 +14,53 @@ use std::net::IpAddr;
 #[derive(Debug, Clone)]
 pub struct Step {
     pub wait_ms: u64,
-    pub by: By,
-    acts: Vec<Act>,
+    pub by: Principal,
+    actions: Vec<Action>,
 }
 
 #[derive(Debug, Clone)]
-enum Act {
-    Is(Command),
+enum Action {
+    Command(Command),
     /// On one of the VMs that there are.
     Verb {
-        vm: Pick,
+        vm: VmSelector,
         verb: VmVerb,
         conditions: Conditions,
     },
     /// Of the VM's generation, or one near it.
     Report {
-        vm: Pick,
+        vm: VmSelector,
         off: i8,
         report: VmReport,
     },
     /// What an agent that does its work would say next.
-    Work {
-        vm: Pick,
+    AgentStep {
+        vm: VmSelector,
     },
 }
 
 /// Which of the VMs that there are; mostly the last ones.
-type Pick = u64;
+type VmSelector = u64;
 
-fn picked(cluster: &Cluster, pick: Pick) -> u64 {
+fn select_vm(cluster: &Cluster, pick: VmSelector) -> u64 {
     let count = u64::try_from(cluster.state.vms().len()).unwrap();
-    let nth = usize::try_from(pick.min(count.saturating_sub(1))).unwrap();
+    let index = usize::try_from(pick.min(count.saturating_sub(1))).unwrap();
     // Beyond what there is: one that is gone, or never was.
-    if pick >= 12 { pick - 11 } else { cluster.state.vms().rev().nth(nth).map_or(1, |vm| vm.id.0) }
+    if pick >= 12 { pick - 11 } else { cluster.state.vms().rev().nth(index).map_or(1, |vm| vm.id.0) }
 }
 
 /// What the state of a VM calls for.
-fn due(cluster: &Cluster, vm: u64) -> VmReport {
-    let Some(vm) = cluster.get(vm) else { return VmReport::Ended };
+fn next_report(cluster: &Cluster, vm: u64) -> VmReport {
+    let Some(vm) = cluster.find_vm(vm) else { return VmReport::Ended };
     match (vm.actual, vm.desired) {
-        (Actual::Starting, _) => VmReport::Started { pid: 7 },
-        (Actual::Running, Desired::Paused) => VmReport::Paused,
-        (Actual::Paused, Desired::Running) => VmReport::Resumed,
-        (Actual::Running | Actual::Paused, _) => VmReport::GuestReady,
-        (Actual::Stopping, _) => VmReport::Ended,
-        (Actual::Failed, _) => VmReport::RetryDue,
-        (Actual::Deleting, _) => VmReport::Removed,
-        (Actual::Defined | Actual::Stopped | Actual::Waiting, _) => failed(true),
+        (ActualState::Starting, _) => VmReport::Started { pid: 7 },
+        (ActualState::Running, DesiredState::Paused) => VmReport::Paused,
+        (ActualState::Paused, DesiredState::Running) => VmReport::Resumed,
+        (ActualState::Running | ActualState::Paused, _) => VmReport::GuestReady,
+        (ActualState::Stopping, _) => VmReport::Ended,
+        (ActualState::Failed, _) => VmReport::RetryDue,
+        (ActualState::Deleting, _) => VmReport::Removed,
+        (ActualState::Defined | ActualState::Stopped | ActualState::Waiting, _) => failed(true),
     }
 }
 
@@ -67,21 +68,23 @@ impl Step {
     /// The commands, about the VMs as they are now.
     pub fn commands(&self, cluster: &Cluster) -> Vec<Command> {
         let report = |vm: u64, off: i8, report: VmReport| {
-            let generation = cluster.get(vm).map_or(0, |vm| vm.generation).saturating_add_signed(off.into());
+            let generation = cluster.find_vm(vm).map_or(0, |vm| vm.generation).saturating_add_signed(off.into());
             Command::VmReport { vm: VmId(vm), generation, report }
         };
-        let command = |act: &Act| match act {
-            Act::Is(command) => command.clone(),
+        let command = |action: &Action| match action {
+            Action::Command(command) => command.clone(),
             // There is nothing to do anything to.
-            Act::Verb { .. } if cluster.state.vms().len() == 0 => new_vm(None, VmSpec::default()),
-            Act::Verb { vm, verb, conditions } => {
-                let (vm, verb) = (VmId(picked(cluster, *vm)), verb.clone());
+            Action::Verb { .. } if cluster.state.vms().len() == 0 => new_vm(None, VmSpec::default()),
+            Action::Verb { vm, verb, conditions } => {
+                let (vm, verb) = (VmId(select_vm(cluster, *vm)), verb.clone());
                 Command::Vm { vm, verb, conditions: conditions.clone() }
             }
-            Act::Report { vm, off, report: what } => report(picked(cluster, *vm), *off, what.clone()),
-            Act::Work { vm } => report(picked(cluster, *vm), 0, due(cluster, picked(cluster, *vm))),
+            Action::Report { vm, off, report: kind } => report(select_vm(cluster, *vm), *off, kind.clone()),
+            Action::AgentStep { vm } => {
+                report(select_vm(cluster, *vm), 0, next_report(cluster, select_vm(cluster, *vm)))
+            }
         };
-        self.acts.iter().map(command).collect()
+        self.actions.iter().map(command).collect()
     }
 }
 
@@ -90,24 +93,24 @@ impl Arbitrary for Step {
     type Strategy = BoxedStrategy<Step>;
     fn arbitrary_with((): ()) -> BoxedStrategy<Step> {
         let user = prop_oneof![16 => Just("root"), 4 => Just("ann"), 1 => select(vec!["bob", "eve", "none"])]
-            .prop_map(|name| By::User(name.to_owned()));
+            .prop_map(|name| Principal::User(name.to_owned()));
         let wait_ms = prop_oneof![6 => 0_u64..50, 3 => 500_u64..20_000, 1 => select(vec![60_000, 600_000, 86_400_000])];
-        let acts = prop_oneof![
-            12 => (user.clone(), several(of_user())),
-            12 => (Just(By::Agent), several(of_agent())),
-            1 => (user, several(of_agent())),
-            1 => (Just(By::Agent), several(of_user())),
+        let actions = prop_oneof![
+            12 => (user.clone(), several(user_action())),
+            12 => (Just(Principal::Agent), several(agent_action())),
+            1 => (user, several(agent_action())),
+            1 => (Just(Principal::Agent), several(user_action())),
         ];
-        (wait_ms, acts).prop_map(|(wait_ms, (by, acts))| Step { wait_ms, by, acts }).boxed()
+        (wait_ms, actions).prop_map(|(wait_ms, (by, actions))| Step { wait_ms, by, actions }).boxed()
     }
 }
 
-fn several(act: impl Strategy<Value = Act> + 'static) -> impl Strategy<Value = Vec<Act>> {
-    let act = act.boxed();
-    prop_oneof![6 => act.clone().prop_map(|act| vec![act]), 1 => proptest::collection::vec(act, 2..5)]
+fn several(action: impl Strategy<Value = Action> + 'static) -> impl Strategy<Value = Vec<Action>> {
+    let action = action.boxed();
+    prop_oneof![6 => action.clone().prop_map(|action| vec![action]), 1 => proptest::collection::vec(action, 2..5)]
 }
 
-fn vm() -> impl Strategy<Value = Pick> {
+fn vm() -> impl Strategy<Value = VmSelector> {
     prop_oneof![6 => 0_u64..2, 3 => 0_u64..5, 1 => 12_u64..16]
 }
 
@@ -119,8 +122,8 @@ fn image_name() -> impl Strategy<Value = String> {
     prop_oneof![12 => Just("tiny"), 2 => Just("other"), 1 => Just("missing")].prop_map(str::to_owned)
 }
 
-fn restart() -> impl Strategy<Value = Restart> {
-    select(Restart::ALL)
+fn restart() -> impl Strategy<Value = RestartPolicy> {
+    select(RestartPolicy::ALL)
 }
 
 fn memory_bytes() -> impl Strategy<Value = u64> {
@@ -172,7 +175,7 @@ fn verb() -> impl Strategy<Value = VmVerb> {
     ]
 }
 
-fn of_user() -> impl Strategy<Value = Act> {
+fn user_action() -> impl Strategy<Value = Action> {
     let name = prop_oneof![
         8 => Just(None),
         4 => select(vec!["web", "db"]).prop_map(Some),
@@ -181,7 +184,7 @@ fn of_user() -> impl Strategy<Value = Act> {
     let new =
         (name, spec(), key()).prop_map(|(name, spec, key)| Command::VmNew { name: name.map(str::to_owned), spec, key });
     let version = proptest::option::weighted(0.1, 1_u64..6);
-    let verb = (vm(), verb(), version, key()).prop_map(|(vm, verb, version, key)| Act::Verb {
+    let verb = (vm(), verb(), version, key()).prop_map(|(vm, verb, version, key)| Action::Verb {
         vm,
         verb,
         conditions: Conditions { version, key },
@@ -196,9 +199,9 @@ fn of_user() -> impl Strategy<Value = Act> {
     };
     let user = (select(vec!["ann", "bob", "zoe", "zoe", "root"]), select(Role::ALL), proptest::option::of(0_u32..4));
     let within = proptest::collection::vec((1_u64..4).prop_map(VmId), 0..3);
-    let user = (user, within, 0..10).prop_map(|((name, role, uid), within, what)| {
+    let user = (user, within, 0..10).prop_map(|((name, role, uid), within, kind)| {
         let name = name.to_owned();
-        match what {
+        match kind {
             0 | 1 => Command::UserNew { name, role, uid },
             2 | 3 => Command::UserSet { name, role, uid },
             4 => Command::UserNewWithin { name, role, uid, within },
@@ -210,16 +213,16 @@ fn of_user() -> impl Strategy<Value = Act> {
         }
     });
     prop_oneof![
-        8 => new.prop_map(Act::Is),
+        8 => new.prop_map(Action::Command),
         24 => verb,
-        1 => Just(Act::Is(pool)),
-        1 => Just(Act::Is(Command::PoolDelete { name: lab() })),
-        1 => image_name().prop_map(|name| Act::Is(Command::ImageForget { name })),
-        2 => user.prop_map(Act::Is),
+        1 => Just(Action::Command(pool)),
+        1 => Just(Action::Command(Command::PoolDelete { name: lab() })),
+        1 => image_name().prop_map(|name| Action::Command(Command::ImageForget { name })),
+        2 => user.prop_map(Action::Command),
     ]
 }
 
-fn of_agent() -> impl Strategy<Value = Act> {
+fn agent_action() -> impl Strategy<Value = Action> {
     let report = prop_oneof![
         8 => Just(VmReport::Started { pid: 7 }),
         2 => Just(VmReport::GuestReady),
@@ -232,7 +235,7 @@ fn of_agent() -> impl Strategy<Value = Act> {
         3 => Just(VmReport::Ended),
         3 => Just(VmReport::RetryDue),
         2 => Just(VmReport::Removed),
-        1 => Just(VmReport::Trouble { sentence: "the disk is slow".to_owned() }),
+        1 => Just(VmReport::Trouble { message: "the disk is slow".to_owned() }),
     ];
     let off = prop_oneof![12 => Just(0_i8), 1 => Just(-1), 1 => Just(1)];
     let node = (select(vec!["boot-1", "boot-1", "boot-2"]), 1_u64..3).prop_map(|(boot, factor)| match node_up(boot) {
@@ -243,10 +246,10 @@ fn of_agent() -> impl Strategy<Value = Act> {
         other => other,
     });
     prop_oneof![
-        20 => vm().prop_map(|vm| Act::Work { vm }),
-        20 => (vm(), off, report).prop_map(|(vm, off, report)| Act::Report { vm, off, report }),
-        3 => node.prop_map(Act::Is),
-        1 => Just(Act::Is(Command::NodeDown)),
-        1 => image_name().prop_map(|name| Act::Is(image(&name))),
+        20 => vm().prop_map(|vm| Action::AgentStep { vm }),
+        20 => (vm(), off, report).prop_map(|(vm, off, report)| Action::Report { vm, off, report }),
+        3 => node.prop_map(Action::Command),
+        1 => Just(Action::Command(Command::NodeDown)),
+        1 => image_name().prop_map(|name| Action::Command(image(&name))),
     ]
 }

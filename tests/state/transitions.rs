@@ -3,7 +3,7 @@
 use super::cluster::{Cluster, NODE, node_up, node_verb, spec, user, verb};
 use super::table::{Cells, columns, rows, sections};
 use blixard::engine::state::{
-    By, Command, Desired, NodeVerb, Reply, Restart, SpecChanges, Vm, VmId, VmReport, VmSpec, VmVerb,
+    Command, DesiredState, NodeVerb, Principal, Reply, RestartPolicy, SpecChanges, Vm, VmId, VmReport, VmSpec, VmVerb,
 };
 use blixard::text::{Code, Refusal};
 use std::collections::BTreeSet;
@@ -11,10 +11,10 @@ use std::collections::BTreeSet;
 /// How a table calls what a VM is in.
 pub fn row_of(vm: &Vm) -> String {
     let desired = match vm.desired {
-        Desired::Running => 'R',
-        Desired::Paused => 'P',
-        Desired::Stopped => 'S',
-        Desired::Deleted => 'D',
+        DesiredState::Running => 'R',
+        DesiredState::Paused => 'P',
+        DesiredState::Stopped => 'S',
+        DesiredState::Deleted => 'D',
     };
     let due = if vm.retry_at_ms.is_some() { "*" } else { "" };
     format!("{desired}/{}{due}", vm.actual)
@@ -35,11 +35,11 @@ pub fn errno(code: Code) -> &'static str {
 }
 
 pub fn failed(may_retry: bool) -> VmReport {
-    VmReport::Failed { sentence: "it broke".to_owned(), may_retry }
+    VmReport::Failed { message: "it broke".to_owned(), may_retry }
 }
 
 /// What a column does.
-pub fn act(cluster: &mut Cluster, vm: u64, column: &str) -> Result<Reply, Refusal> {
+pub fn apply_column(cluster: &mut Cluster, vm: u64, column: &str) -> Result<Reply, Refusal> {
     let set = || VmVerb::Set { name: None, changes: SpecChanges { cpus: Some(2), ..SpecChanges::default() } };
     match column {
         "start" => cluster.verb(vm, VmVerb::Start),
@@ -54,7 +54,7 @@ pub fn act(cluster: &mut Cluster, vm: u64, column: &str) -> Result<Reply, Refusa
         "started" => cluster.report(vm, VmReport::Started { pid: 7 }),
         "ready" => cluster.report(vm, VmReport::GuestReady),
         "guest-reset" => cluster.report(vm, VmReport::GuestReset),
-        "disk-late" => cluster.report(vm, VmReport::DiskLate { copy: 1, why: "it is busy".to_owned() }),
+        "disk-late" => cluster.report(vm, VmReport::DiskLate { copy: 1, reason: "it is busy".to_owned() }),
         "disk-here" => cluster.report(vm, VmReport::DiskHere { copy: 1 }),
         "paused" => cluster.report(vm, VmReport::Paused),
         "resumed" => cluster.report(vm, VmReport::Resumed),
@@ -69,24 +69,24 @@ pub fn act(cluster: &mut Cluster, vm: u64, column: &str) -> Result<Reply, Refusa
         "failed-for-good" => cluster.report(vm, failed(false)),
         "retry-due" => cluster.report(vm, VmReport::RetryDue),
         "removed" => cluster.report(vm, VmReport::Removed),
-        "trouble" => cluster.report(vm, VmReport::Trouble { sentence: "the disk is slow".to_owned() }),
+        "trouble" => cluster.report(vm, VmReport::Trouble { message: "the disk is slow".to_owned() }),
         "drain" => {
             super::moves::join(cluster, "beta");
-            cluster.one(user("root"), node_verb(1, NodeVerb::Drain))
+            cluster.submit(user("root"), node_verb(1, NodeVerb::Drain))
         }
-        "cordon" => cluster.one(user("root"), node_verb(1, NodeVerb::Cordon)),
+        "cordon" => cluster.submit(user("root"), node_verb(1, NodeVerb::Cordon)),
         "host-reboot" => {
-            let version = cluster.is(vm).version;
-            cluster.done(By::Agent, node_up("boot-2"));
+            let version = cluster.expect_vm(vm).version;
+            cluster.submit_ok(Principal::Agent, node_up("boot-2"));
             // The reply is about the node; what it means for this VM is seen by its version.
-            Ok(if cluster.is(vm).version == version { Reply::Unchanged } else { Reply::Done })
+            Ok(if cluster.expect_vm(vm).version == version { Reply::Unchanged } else { Reply::Done })
         }
         other => panic!("what is {other}?"),
     }
 }
 
 /// The way to a row, from a VM that was just made.
-fn way(row: &str) -> &'static [&'static str] {
+fn path_to(row: &str) -> &'static [&'static str] {
     match row {
         "S/defined" => &[],
         "R/starting" => &["start"],
@@ -111,24 +111,25 @@ fn way(row: &str) -> &'static [&'static str] {
     }
 }
 
-fn at(row: &str, spec: VmSpec) -> (Cluster, u64) {
+fn vm_in_row(row: &str, spec: VmSpec) -> (Cluster, u64) {
     let mut cluster = Cluster::new();
-    let vm = cluster.vm(spec);
-    for column in way(row) {
-        act(&mut cluster, vm, column).unwrap_or_else(|refusal| panic!("on the way to {row}: {column}: {refusal}"));
+    let vm = cluster.create_vm(spec);
+    for column in path_to(row) {
+        apply_column(&mut cluster, vm, column)
+            .unwrap_or_else(|refusal| panic!("on the way to {row}: {column}: {refusal}"));
     }
-    assert_eq!(row_of(cluster.is(vm)), row);
+    assert_eq!(row_of(cluster.expect_vm(vm)), row);
     (cluster, vm)
 }
 
-fn walk(cells: &Cells, restart: Restart) {
+fn check_cells(cells: &Cells, restart: RestartPolicy) {
     for ((row, column), cell) in cells.iter().filter(|((_, column), _)| column != "settled") {
-        let (mut cluster, vm) = at(row, VmSpec { restart, ..spec() });
-        let before = cluster.is(vm).clone();
-        let outcome = act(&mut cluster, vm, column);
-        let after = cluster.get(vm);
+        let (mut cluster, vm) = vm_in_row(row, VmSpec { restart, ..spec() });
+        let before = cluster.expect_vm(vm).clone();
+        let outcome = apply_column(&mut cluster, vm, column);
+        let after = cluster.find_vm(vm);
         let generations = after.map_or(0, |after| after.generation - before.generation);
-        let seen = match (&outcome, after) {
+        let observed = match (&outcome, after) {
             (Ok(Reply::Unchanged), Some(after)) => {
                 assert_eq!(*after, before, "{row} {column}: unchanged");
                 "=".to_owned()
@@ -145,45 +146,46 @@ fn walk(cells: &Cells, restart: Restart) {
             }
             other => panic!("{row} {column}: {other:?}"),
         };
-        assert_eq!(seen, *cell, "{restart}: {column} on {row}: {outcome:?}");
+        assert_eq!(observed, *cell, "{restart}: {column} on {row}: {outcome:?}");
     }
 }
 
 #[test]
-fn every_state_and_verb_is_as_in_the_table() {
-    walk(&sections()["verbs"], Restart::OnFailure);
+fn verbs_match_the_table() {
+    check_cells(&sections()["verbs"], RestartPolicy::OnFailure);
 }
 
 #[test]
-fn every_state_and_report_is_as_in_the_table() {
-    walk(&sections()["reports"], Restart::OnFailure);
+fn reports_match_the_table() {
+    check_cells(&sections()["reports"], RestartPolicy::OnFailure);
 }
 
 #[test]
 fn verbs_do_not_depend_on_the_restart_policy() {
     // But that with `never` no retry is ever due.
     let verbs: Cells = sections()["verbs"].clone().into_iter().filter(|((row, _), _)| !row.ends_with('*')).collect();
-    walk(&verbs, Restart::Never);
+    check_cells(&verbs, RestartPolicy::Never);
     // And with `always` one always is.
     let verbs: Cells =
         sections()["verbs"].clone().into_iter().filter(|((row, _), _)| !row.ends_with("/failed")).collect();
-    walk(&verbs, Restart::Always);
+    check_cells(&verbs, RestartPolicy::Always);
 }
 
 #[test]
-fn ends_depend_on_the_restart_policy_as_in_the_table() {
+fn exits_match_the_table_for_each_restart_policy() {
     let sections = sections();
-    for (policy, restart) in [("never", Restart::Never), ("always", Restart::Always)] {
+    for (policy, restart) in [("never", RestartPolicy::Never), ("always", RestartPolicy::Always)] {
         let mut cells = sections["reports"].clone();
-        let is_there = |row: &str| !row.ends_with(if restart == Restart::Never { "/failed*" } else { "/failed" });
-        cells.retain(|(row, _), _| is_there(row));
+        let is_reachable =
+            |row: &str| !row.ends_with(if restart == RestartPolicy::Never { "/failed*" } else { "/failed" });
+        cells.retain(|(row, _), _| is_reachable(row));
         cells.extend(sections[policy].clone());
-        walk(&cells, restart);
+        check_cells(&cells, restart);
     }
 }
 
 #[test]
-fn the_table_is_whole_and_leads_nowhere_else() {
+fn table_is_complete_and_closed() {
     let sections = sections();
     let names: Vec<_> = sections.keys().map(String::as_str).collect();
     assert_eq!(names, ["always", "never", "reports", "verbs"]);
@@ -219,45 +221,46 @@ fn the_table_is_whole_and_leads_nowhere_else() {
 }
 
 #[test]
-fn what_is_settled_is_as_in_the_table() {
+fn settled_matches_the_table() {
     let verbs = &sections()["verbs"];
     for row in rows(verbs) {
-        let (cluster, vm) = at(&row, spec());
-        let settled = if cluster.is(vm).settled() { "yes" } else { "no" };
+        let (cluster, vm) = vm_in_row(&row, spec());
+        let settled = if cluster.expect_vm(vm).is_settled() { "yes" } else { "no" };
         assert_eq!(settled, verbs[&(row.clone(), "settled".to_owned())], "{row}");
     }
 }
 
 /// Is there a node that may report?
-fn cells_are_open(cells: &Cells, row: &str) -> bool {
+fn accepts_reports(cells: &Cells, row: &str) -> bool {
     cells[&(row.to_owned(), "trouble".to_owned())] != "EACCES"
 }
 
 #[test]
 fn a_report_about_another_generation_is_refused_everywhere() {
     let sections = sections();
-    for row in rows(&sections["reports"]).iter().filter(|row| cells_are_open(&sections["reports"], row)) {
-        let (mut cluster, vm) = at(row, spec());
-        let before = cluster.is(vm).clone();
+    for row in rows(&sections["reports"]).iter().filter(|row| accepts_reports(&sections["reports"], row)) {
+        let (mut cluster, vm) = vm_in_row(row, spec());
+        let before = cluster.expect_vm(vm).clone();
         for generation in [before.generation - 1, before.generation + 1] {
             for report in [VmReport::Ended, VmReport::Removed, VmReport::Started { pid: 1 }, failed(true)] {
-                let (code, _) = cluster.refused(By::Agent, Command::VmReport { vm: VmId(vm), generation, report });
+                let (code, _) =
+                    cluster.submit_err(Principal::Agent, Command::VmReport { vm: VmId(vm), generation, report });
                 assert_eq!(code, Code::Stale, "{row}");
             }
         }
-        assert_eq!(*cluster.is(vm), before);
+        assert_eq!(*cluster.expect_vm(vm), before);
     }
 }
 
 #[test]
-fn verbs_on_what_never_was_and_on_what_is_gone() {
-    let (mut cluster, vm) = at("S/defined", spec());
-    let (code, sentence) = cluster.refused(user("root"), verb(vm + 1, VmVerb::Start));
-    assert_eq!((code, sentence.contains("never")), (Code::NotFound, true), "{sentence}");
+fn verbs_distinguish_unknown_and_deleted_vms() {
+    let (mut cluster, vm) = vm_in_row("S/defined", spec());
+    let (code, message) = cluster.submit_err(user("root"), verb(vm + 1, VmVerb::Start));
+    assert_eq!((code, message.contains("never")), (Code::NotFound, true), "{message}");
     cluster.verb(vm, VmVerb::Delete).unwrap();
-    let (code, sentence) = cluster.refused(user("root"), verb(vm, VmVerb::Start));
-    assert_eq!((code, sentence.contains("deleted")), (Code::NotFound, true), "{sentence}");
+    let (code, message) = cluster.submit_err(user("root"), verb(vm, VmVerb::Start));
+    assert_eq!((code, message.contains("deleted")), (Code::NotFound, true), "{message}");
     let report = Command::VmReport { vm: VmId(vm), generation: 0, report: VmReport::Removed };
-    assert_eq!(cluster.refused(By::Agent, report).0, Code::NotFound);
+    assert_eq!(cluster.submit_err(Principal::Agent, report).0, Code::NotFound);
     assert_eq!(cluster.state.node(NODE).unwrap().id, NODE);
 }

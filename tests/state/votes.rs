@@ -2,8 +2,8 @@
 
 use crate::cluster::{Cluster, node_up, node_verb, user};
 use blixard::engine::state::{
-    By, Command, ENTRY_FORMAT, Entry, EntryId, NodeId, NodeRole, NodeVerb, RaftChange, RaftId, RaftMembers, RaftStep,
-    Reply,
+    Command, ENTRY_FORMAT, Entry, EntryId, NodeId, NodeRole, NodeVerb, Principal, RaftChange, RaftId, RaftMembers,
+    RaftStep, Reply,
 };
 use blixard::text::{Code, Refusal};
 use blixard::util::clock::HybridTime;
@@ -11,65 +11,65 @@ use proptest::prelude::*;
 use std::collections::BTreeSet;
 
 /// A cluster, and Raft, whose leader does what the state says.
-struct Both {
+struct Fixture {
     cluster: Cluster,
     raft: RaftMembers,
 }
 
-impl Both {
+impl Fixture {
     /// So many voters.
-    fn new(voters: u64) -> Both {
+    fn new(voters: u64) -> Fixture {
         let mut cluster = Cluster::new();
         let reach =
             Command::NodeReach { address: "alpha!5640".into(), entry_format: ENTRY_FORMAT, release: "0".into() };
-        cluster.done(By::Agent, reach);
+        cluster.submit_ok(Principal::Agent, reach);
         let raft = RaftMembers { voters: BTreeSet::from([RaftId(1)]), ..RaftMembers::default() };
-        let mut both = Both { cluster, raft };
-        (1..voters).for_each(|_| both.join());
-        both.rest();
-        assert_eq!(both.raft.voters.len() as u64, voters);
-        both
+        let mut fixture = Fixture { cluster, raft };
+        (1..voters).for_each(|_| fixture.join());
+        fixture.settle();
+        assert_eq!(fixture.raft.voters.len() as u64, voters);
+        fixture
     }
 
     /// An entry of this node.
-    fn said_by(&mut self, node: NodeId, by: By, command: Command) -> Result<Reply, Refusal> {
-        let (boot, n) = self.cluster.state.last_of(node).unwrap();
+    fn submit_from(&mut self, node: NodeId, by: Principal, command: Command) -> Result<Reply, Refusal> {
+        let (boot, n) = self.cluster.state.last_entry_of(node).unwrap();
         let id = EntryId { node, boot: boot.max(1), n: n + 1 };
         let at = HybridTime::from_millis(self.cluster.now_ms);
         self.cluster.apply(Entry { id, at, by, commands: vec![command] }).map(|mut replies| replies.remove(0))
     }
 
     /// An entry of one that is a member yet.
-    fn one(&mut self, by: By, command: Command) -> Result<Reply, Refusal> {
+    fn submit(&mut self, by: Principal, command: Command) -> Result<Reply, Refusal> {
         let node = self.cluster.state.nodes().last().unwrap().id;
-        self.said_by(node, by, command)
+        self.submit_from(node, by, command)
     }
 
     /// One that has joined, and of which nothing was heard yet.
-    fn comes(&mut self) -> NodeId {
+    fn join_without_start(&mut self) -> NodeId {
         let (secret_sha256, expires_ms) = ([1; 32], self.cluster.now_ms + 1_000);
         let invite = Command::InviteNew { secret_sha256, role: NodeRole::Voter, expires_ms };
-        self.one(user("root"), invite).unwrap();
+        self.submit(user("root"), invite).unwrap();
         let name = format!("n{}", self.cluster.log.len());
         let (address, release) = (format!("{name}!5640"), "0".to_owned());
         let join = Command::NodeJoin { secret_sha256, name, address, entry_format: ENTRY_FORMAT, release };
-        let Ok(Reply::Created(id)) = self.one(By::Agent, join) else { panic!() };
+        let Ok(Reply::Created(id)) = self.submit(Principal::Agent, join) else { panic!() };
         NodeId(id)
     }
 
     fn join(&mut self) {
-        let id = self.comes();
-        self.said_by(id, By::Agent, node_up("boot-x")).unwrap();
+        let id = self.join_without_start();
+        self.submit_from(id, Principal::Agent, node_up("boot-x")).unwrap();
         let raft = self.cluster.state.node(id).unwrap().raft;
         self.raft.learners.insert(raft);
-        self.raft.near.insert(raft);
+        self.raft.caught_up.insert(raft);
     }
 
     /// One step of the leader. False: there is none, or it must wait.
     fn step(&mut self) -> bool {
         match self.cluster.state.raft_step(&self.raft) {
-            None | Some(RaftStep::Later) => return false,
-            Some(RaftStep::Tell(command)) => drop(self.one(By::Agent, *command).unwrap()),
+            None | Some(RaftStep::Retry) => return false,
+            Some(RaftStep::Record(command)) => drop(self.submit(Principal::Agent, *command).unwrap()),
             Some(RaftStep::Change(change)) => self.change(change),
         }
         true
@@ -85,13 +85,13 @@ impl Both {
         assert!(!self.raft.voters.is_empty());
     }
 
-    fn rest(&mut self) {
+    fn settle(&mut self) {
         let steps = (0..100).take_while(|_| self.step()).count();
         assert!(steps < 100, "it comes to no rest");
     }
 
     fn verb(&mut self, node: u64, verb: NodeVerb) {
-        self.one(user("root"), node_verb(node, verb)).unwrap();
+        self.submit(user("root"), node_verb(node, verb)).unwrap();
     }
 
     fn is_member(&self, node: u64) -> bool {
@@ -100,180 +100,184 @@ impl Both {
 
     /// Nodes that are no members any more have ended: is Raft left with a majority?
     fn has_majority(&self) -> bool {
-        let there = self.raft.voters.iter().filter(|raft| self.cluster.state.node_of_raft(**raft).is_some()).count();
-        2 * there > self.raft.voters.len()
+        let members =
+            self.raft.voters.iter().filter(|raft| self.cluster.state.node_by_raft_id(**raft).is_some()).count();
+        2 * members > self.raft.voters.len()
     }
 }
 
 #[test]
-fn two_of_three_are_removed_at_once_and_go_when_raft_does_without_them() {
-    let mut both = Both::new(3);
-    both.verb(2, NodeVerb::Remove);
-    both.verb(1, NodeVerb::Remove);
-    assert!(both.is_member(1) && both.is_member(2), "Raft counts them still");
-    let last = both.one(user("root"), node_verb(3, NodeVerb::Remove)).unwrap_err();
-    assert!(last.code == Code::Busy && last.sentence.contains("the last voter"), "{last:?}");
-    both.rest();
-    assert!(!both.is_member(1) && !both.is_member(2) && both.is_member(3));
-    assert_eq!(both.raft.voters, BTreeSet::from([RaftId(3)]));
-    assert!(both.raft.learners.is_empty());
+fn two_of_three_nodes_are_removed_after_losing_their_votes() {
+    let mut fixture = Fixture::new(3);
+    fixture.verb(2, NodeVerb::Remove);
+    fixture.verb(1, NodeVerb::Remove);
+    assert!(fixture.is_member(1) && fixture.is_member(2), "Raft counts them still");
+    let last = fixture.submit(user("root"), node_verb(3, NodeVerb::Remove)).unwrap_err();
+    assert!(last.code == Code::Busy && last.message.contains("the last voter"), "{last:?}");
+    fixture.settle();
+    assert!(!fixture.is_member(1) && !fixture.is_member(2) && fixture.is_member(3));
+    assert_eq!(fixture.raft.voters, BTreeSet::from([RaftId(3)]));
+    assert!(fixture.raft.learners.is_empty());
 }
 
 #[test]
-fn who_leads_stays_until_the_others_have_their_votes_back() {
-    let mut both = Both::new(3);
+fn leader_stays_until_the_others_are_voters_again() {
+    let mut fixture = Fixture::new(3);
     for node in [2, 3] {
-        both.verb(node, NodeVerb::Demote);
-        both.rest();
-        both.verb(node, NodeVerb::Promote);
-        both.raft.near.clear();
+        fixture.verb(node, NodeVerb::Demote);
+        fixture.settle();
+        fixture.verb(node, NodeVerb::Promote);
+        fixture.raft.caught_up.clear();
     }
-    assert_eq!(both.raft.voters, BTreeSet::from([RaftId(1)]), "they have not everything yet");
-    both.verb(1, NodeVerb::Leave);
-    both.rest();
-    assert!(both.is_member(1), "nobody else votes");
-    both.raft.near.extend([RaftId(2), RaftId(3)]);
-    both.rest();
-    assert!(!both.is_member(1) && both.has_majority());
+    assert_eq!(fixture.raft.voters, BTreeSet::from([RaftId(1)]), "they have not everything yet");
+    fixture.verb(1, NodeVerb::Leave);
+    fixture.settle();
+    assert!(fixture.is_member(1), "nobody else votes");
+    fixture.raft.caught_up.extend([RaftId(2), RaftId(3)]);
+    fixture.settle();
+    assert!(!fixture.is_member(1) && fixture.has_majority());
 }
 
 #[test]
-fn the_first_stays_until_raft_has_somebody_else() {
-    let mut both = Both::new(1);
-    both.join();
-    both.verb(1, NodeVerb::Remove);
-    assert!(both.is_member(1), "the leader has told nothing yet");
-    both.rest();
-    assert!(!both.is_member(1) && both.has_majority());
+fn first_node_stays_until_there_is_another_voter() {
+    let mut fixture = Fixture::new(1);
+    fixture.join();
+    fixture.verb(1, NodeVerb::Remove);
+    assert!(fixture.is_member(1), "the leader has told nothing yet");
+    fixture.settle();
+    assert!(!fixture.is_member(1) && fixture.has_majority());
 }
 
 #[test]
-fn who_has_joined_and_never_comes_up_does_not_stop_the_clusters_time() {
-    let mut both = Both::new(1);
-    both.comes();
+fn node_that_never_starts_does_not_stall_cluster_time() {
+    let mut fixture = Fixture::new(1);
+    fixture.join_without_start();
     for _ in 0..2 {
-        both.cluster.now_ms += 60_000;
-        both.said_by(NodeId(1), By::Agent, Command::JobsDue).unwrap();
-        assert_eq!(both.cluster.state.now().millis(), both.cluster.now_ms);
-        both.cluster.now_ms += 1;
-        let told = both.cluster.state.raft_step(&both.raft);
-        if let Some(RaftStep::Tell(command)) = told {
-            both.said_by(NodeId(1), By::Agent, *command).unwrap();
+        fixture.cluster.now_ms += 60_000;
+        fixture.submit_from(NodeId(1), Principal::Agent, Command::JobsDue).unwrap();
+        assert_eq!(fixture.cluster.state.now().millis(), fixture.cluster.now_ms);
+        fixture.cluster.now_ms += 1;
+        let step = fixture.cluster.state.raft_step(&fixture.raft);
+        if let Some(RaftStep::Record(command)) = step {
+            fixture.submit_from(NodeId(1), Principal::Agent, *command).unwrap();
         }
     }
-    both.said_by(NodeId(1), user("root"), node_verb(2, NodeVerb::Remove)).unwrap();
-    assert!(!both.is_member(2), "Raft has never counted it");
+    fixture.submit_from(NodeId(1), user("root"), node_verb(2, NodeVerb::Remove)).unwrap();
+    assert!(!fixture.is_member(2), "Raft has never counted it");
 }
 
 #[test]
-fn one_fast_clock_does_not_move_the_clusters_time_while_votes_change_hands() {
-    let mut both = Both::new(3);
-    both.verb(2, NodeVerb::Demote);
-    both.rest();
-    let right_ms = both.cluster.now_ms;
-    both.cluster.now_ms += 38 * 60_000;
-    both.said_by(NodeId(1), By::Agent, Command::JobsDue).unwrap();
-    both.cluster.now_ms = right_ms;
-    both.verb(2, NodeVerb::Promote);
-    both.verb(3, NodeVerb::Demote);
-    both.rest();
-    assert_eq!(both.raft.voters, BTreeSet::from([RaftId(1), RaftId(2)]));
-    assert!(both.cluster.state.now().millis() <= right_ms);
+fn one_fast_clock_cannot_advance_time_during_a_voter_change() {
+    let mut fixture = Fixture::new(3);
+    fixture.verb(2, NodeVerb::Demote);
+    fixture.settle();
+    let correct_ms = fixture.cluster.now_ms;
+    fixture.cluster.now_ms += 38 * 60_000;
+    fixture.submit_from(NodeId(1), Principal::Agent, Command::JobsDue).unwrap();
+    fixture.cluster.now_ms = correct_ms;
+    fixture.verb(2, NodeVerb::Promote);
+    fixture.verb(3, NodeVerb::Demote);
+    fixture.settle();
+    assert_eq!(fixture.raft.voters, BTreeSet::from([RaftId(1), RaftId(2)]));
+    assert!(fixture.cluster.state.now().millis() <= correct_ms);
 }
 
 #[test]
-fn a_removal_can_be_taken_back_until_then() {
-    let mut both = Both::new(3);
-    both.verb(2, NodeVerb::Remove);
-    assert!(both.step(), "its vote is taken");
-    both.verb(2, NodeVerb::Undrain);
-    both.rest();
-    assert!(both.is_member(2) && both.raft.voters.len() == 3);
+fn pending_removal_can_be_cancelled() {
+    let mut fixture = Fixture::new(3);
+    fixture.verb(2, NodeVerb::Remove);
+    assert!(fixture.step(), "its vote is taken");
+    fixture.verb(2, NodeVerb::Undrain);
+    fixture.settle();
+    assert!(fixture.is_member(2) && fixture.raft.voters.len() == 3);
 }
 
 #[test]
-fn nobody_loses_a_vote_without_whom_there_would_be_no_majority() {
-    let mut both = Both::new(3);
-    both.verb(2, NodeVerb::Demote);
+fn demotion_waits_if_it_would_break_the_majority() {
+    let mut fixture = Fixture::new(3);
+    fixture.verb(2, NodeVerb::Demote);
     let lease = |counter| Command::LeaseRenew { counter, length_ms: 10_000, claim: Default::default() };
-    both.said_by(NodeId(3), By::Agent, lease(1)).unwrap();
-    both.one(By::Agent, Command::LeaseExpire { node: NodeId(3), counter: 1 }).unwrap();
-    assert_eq!(both.cluster.state.raft_step(&both.raft), Some(RaftStep::Later));
-    both.said_by(NodeId(3), By::Agent, lease(2)).unwrap();
-    both.rest();
-    assert_eq!(both.raft.voters, BTreeSet::from([RaftId(1), RaftId(3)]));
+    fixture.submit_from(NodeId(3), Principal::Agent, lease(1)).unwrap();
+    fixture.submit(Principal::Agent, Command::LeaseExpire { node: NodeId(3), counter: 1 }).unwrap();
+    assert_eq!(fixture.cluster.state.raft_step(&fixture.raft), Some(RaftStep::Retry));
+    fixture.submit_from(NodeId(3), Principal::Agent, lease(2)).unwrap();
+    fixture.settle();
+    assert_eq!(fixture.raft.voters, BTreeSet::from([RaftId(1), RaftId(3)]));
 }
 
 #[test]
-fn what_an_older_leader_tells_late_changes_nothing() {
-    let mut both = Both::new(3);
-    let told = both.cluster.state.raft_step(&RaftMembers { voters: [RaftId(1)].into(), ..both.raft.clone() });
-    let Some(RaftStep::Tell(late)) = told else { panic!("{told:?}") };
-    both.join();
-    both.rest();
-    assert_eq!(both.one(By::Agent, Command::clone(&late)), Ok(Reply::Unchanged));
-    both.verb(2, NodeVerb::Remove);
-    assert!(both.is_member(2));
-    assert_eq!(both.one(user("root"), *late).unwrap_err().code, Code::Denied);
-    let (was, next) = (0, None);
+fn late_votes_from_an_old_leader_change_nothing() {
+    let mut fixture = Fixture::new(3);
+    let step = fixture.cluster.state.raft_step(&RaftMembers { voters: [RaftId(1)].into(), ..fixture.raft.clone() });
+    let Some(RaftStep::Record(late)) = step else { panic!("{step:?}") };
+    fixture.join();
+    fixture.settle();
+    assert_eq!(fixture.submit(Principal::Agent, Command::clone(&late)), Ok(Reply::Unchanged));
+    fixture.verb(2, NodeVerb::Remove);
+    assert!(fixture.is_member(2));
+    assert_eq!(fixture.submit(user("root"), *late).unwrap_err().code, Code::Denied);
+    let (previous_seq, next) = (0, None);
     for voters in [vec![], vec![RaftId(0)], vec![RaftId(99)]] {
         let mut cluster = Cluster::new();
-        assert_eq!(cluster.refused(By::Agent, Command::Votes { was, voters, next }).0, Code::Invalid);
+        assert_eq!(
+            cluster.submit_err(Principal::Agent, Command::Votes { previous_seq, voters, next }).0,
+            Code::Invalid
+        );
     }
 }
 
 #[test]
-fn a_node_alone_is_told_nothing() {
-    let alone = Both::new(1);
-    let is_told = |entry: &Entry| entry.commands.iter().any(|command| matches!(command, Command::Votes { .. }));
-    assert!(!alone.cluster.log.iter().any(is_told));
+fn single_node_logs_no_votes_command() {
+    let alone = Fixture::new(1);
+    let has_votes = |entry: &Entry| entry.commands.iter().any(|command| matches!(command, Command::Votes { .. }));
+    assert!(!alone.cluster.log.iter().any(has_votes));
 }
 
 /// What may come between two steps of the leader.
 #[derive(Debug, Clone)]
-enum Does {
+enum Action {
     Verb(usize, NodeVerb),
     Join,
     Step,
     /// Learners have everything, or have not.
-    Near(bool),
+    CaughtUp(bool),
 }
 
-fn does() -> impl Strategy<Value = Does> {
+fn any_action() -> impl Strategy<Value = Action> {
     let verbs = [NodeVerb::Promote, NodeVerb::Demote, NodeVerb::Remove, NodeVerb::Leave, NodeVerb::Undrain];
     prop_oneof![
-        4 => (0_usize..8, proptest::sample::select(verbs.to_vec())).prop_map(|(node, verb)| Does::Verb(node, verb)),
-        1 => Just(Does::Join),
-        6 => Just(Does::Step),
-        1 => any::<bool>().prop_map(Does::Near),
+        4 => (0_usize..8, proptest::sample::select(verbs.to_vec())).prop_map(|(node, verb)| Action::Verb(node, verb)),
+        1 => Just(Action::Join),
+        6 => Just(Action::Step),
+        1 => any::<bool>().prop_map(Action::CaughtUp),
     ]
 }
 
 proptest! {
     /// Whatever is asked for between whichever steps: who ends has no vote, and all comes to rest.
     #[test]
-    fn no_node_goes_with_a_vote(all in proptest::collection::vec(does(), 1..60)) {
-        let mut both = Both::new(3);
-        for one in all {
-            match one {
-                Does::Step => drop(both.step()),
-                Does::Join if both.cluster.state.voters().count() < 7 => both.join(),
-                Does::Join => {}
-                Does::Near(true) => both.raft.near = both.raft.learners.clone(),
-                Does::Near(false) => both.raft.near.clear(),
-                Does::Verb(nth, verb) => {
-                    let ids: Vec<u64> = both.cluster.state.nodes().map(|node| node.id.0).collect();
-                    let _refused = both.one(user("root"), node_verb(ids[nth % ids.len()], verb));
+    fn no_node_is_removed_while_it_votes(actions in proptest::collection::vec(any_action(), 1..60)) {
+        let mut fixture = Fixture::new(3);
+        for action in actions {
+            match action {
+                Action::Step => drop(fixture.step()),
+                Action::Join if fixture.cluster.state.voters().count() < 7 => fixture.join(),
+                Action::Join => {}
+                Action::CaughtUp(true) => fixture.raft.caught_up = fixture.raft.learners.clone(),
+                Action::CaughtUp(false) => fixture.raft.caught_up.clear(),
+                Action::Verb(index, verb) => {
+                    let ids: Vec<u64> = fixture.cluster.state.nodes().map(|node| node.id.0).collect();
+                    let _refused = fixture.submit(user("root"), node_verb(ids[index % ids.len()], verb));
                 }
             }
-            for raft in &both.raft.voters {
-                prop_assert!(both.cluster.state.node_of_raft(*raft).is_some(), "{raft:?} has gone with its vote");
+            for raft in &fixture.raft.voters {
+                prop_assert!(fixture.cluster.state.node_by_raft_id(*raft).is_some(), "{raft:?} has gone with its vote");
             }
         }
-        both.raft.near = both.raft.learners.clone();
-        both.rest();
-        let wanted: BTreeSet<RaftId> = both.cluster.state.voters().map(|node| node.raft).collect();
-        prop_assert_eq!(&both.raft.voters, &wanted);
-        prop_assert!(both.raft.learners.iter().all(|raft| both.cluster.state.node_of_raft(*raft).is_some()));
+        fixture.raft.caught_up = fixture.raft.learners.clone();
+        fixture.settle();
+        let expected: BTreeSet<RaftId> = fixture.cluster.state.voters().map(|node| node.raft).collect();
+        prop_assert_eq!(&fixture.raft.voters, &expected);
+        prop_assert!(fixture.raft.learners.iter().all(|raft| fixture.cluster.state.node_by_raft_id(*raft).is_some()));
     }
 }

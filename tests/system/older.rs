@@ -4,14 +4,15 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
 use blixard::cluster::bootstrap::{Joiner, join};
-use blixard::config::{Config, Options};
+use blixard::config::{Config, ConfigFlags};
 use blixard::engine::state::ENTRY_FORMAT;
-use blixard::serve::{Start, serve};
+use blixard::serve::{StartOptions, serve};
 
 fn main() {
     let mut arguments = std::env::args().skip(1);
     assert_eq!(arguments.next().as_deref(), Some("serve"), "it is nothing but a node");
-    let (mut options, mut start) = (Options::default(), Start { entry_format: ENTRY_FORMAT - 1, ..Start::default() });
+    let (mut options, mut start) =
+        (ConfigFlags::default(), StartOptions { entry_format: ENTRY_FORMAT - 1, ..StartOptions::default() });
     let mut snapshots: Option<u8> = None;
     while let Some(flag) = arguments.next() {
         let value = arguments.next();
@@ -29,20 +30,21 @@ fn main() {
         }
     }
     let config = Config::load(&options, std::env::vars_os()).expect("the configuration is right");
-    let ended = match snapshots {
-        Some(state_format) => ask_to_join(&config, &start, state_format),
-        None => serve(&config, &start).map_err(|why| why.to_string()),
+    let result = match snapshots {
+        Some(state_format) => request_join(&config, &start, state_format),
+        None => serve(&config, &start).map_err(|error| error.to_string()),
     };
-    if let Err(why) = ended {
-        eprintln!("older: {why}");
+    if let Err(error) = result {
+        eprintln!("older: {error}");
         std::process::exit(1);
     }
 }
 
 /// In the newest format of entries: what it knows of snapshots is all that can be wrong with it.
-fn ask_to_join(config: &Config, start: &Start, state_format: u8) -> Result<(), String> {
+fn request_join(config: &Config, start: &StartOptions, state_format: u8) -> Result<(), String> {
     let (token, advertise) = (start.join.as_deref().expect("--join"), start.advertise.as_deref());
-    let joiner = Joiner { data: &config.data, name: &config.name, advertise, entry_format: ENTRY_FORMAT, state_format };
+    let joiner =
+        Joiner { data_dir: &config.data_dir, name: &config.name, advertise, entry_format: ENTRY_FORMAT, state_format };
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
-    runtime.block_on(join(token, joiner)).map(drop).map_err(|why| why.to_string())
+    runtime.block_on(join(token, joiner)).map(drop).map_err(|error| error.to_string())
 }

@@ -3,7 +3,7 @@
 use super::terminal::RawMode;
 use super::{Sink, catch_all_signals, code_of, exit_code_for, vm_directory};
 use crate::cli::{Failure, at};
-use crate::ninep::client::{Client, File};
+use crate::ninep::client::{Client, ClientFile};
 use crate::ninep::linux::open;
 use crate::text::Code;
 use clap::Args;
@@ -54,7 +54,7 @@ fn notify(message: &str) {
 }
 
 /// Returns when the VM has stopped.
-async fn print_output(file: &File, path: &str) -> Result<(), Failure> {
+async fn print_output(file: &ClientFile, path: &str) -> Result<(), Failure> {
     let mut stdout = Sink::new(io::stdout())?;
     loop {
         let data = file.read(0).await.map_err(at(path))?;
@@ -66,7 +66,7 @@ async fn print_output(file: &File, path: &str) -> Result<(), Failure> {
 }
 
 /// Returns when the user detaches. After the end of piped input, the output is still followed.
-async fn send_keys(file: &File, path: &str, is_terminal: bool) -> Result<(), Failure> {
+async fn send_keys(file: &ClientFile, path: &str, is_terminal: bool) -> Result<(), Failure> {
     let (mut stdin, mut keys) = (tokio::io::stdin(), Vec::with_capacity(INPUT_BYTES));
     while stdin.read_buf(&mut keys).await.map_err(Failure::Input)? > 0 {
         let detach_at = keys.iter().position(|key| is_terminal && *key == DETACH_KEY);

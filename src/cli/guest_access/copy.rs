@@ -57,7 +57,7 @@ pub(super) fn not_utf8(name: &OsStr) -> Failure {
 
 /// The failure of an operation on a local file.
 pub(super) fn local(path: &Path) -> impl Fn(io::Error) -> Failure {
-    move |error| Failure::Folder { path: path.to_owned(), error }
+    move |error| Failure::LocalFile { path: path.to_owned(), error }
 }
 
 /// True for `-` and its synonyms.
@@ -72,7 +72,7 @@ pub async fn copy(client: &Client, args: &Cp) -> Result<ExitCode, Failure> {
         match (GuestPath::parse(source.as_os_str())?, GuestPath::parse(target.as_os_str())?) {
             (None, Some(target)) => upload(client, source, &target, *recursive).await,
             (Some(source), None) => download(client, &source, target, *recursive).await,
-            _ => Err(Failure::Contradiction(
+            _ => Err(Failure::InvalidArguments(
                 "exactly one of the two paths must be VM:PATH; write a local name that has a colon as ./NAME",
             )),
         }
@@ -80,7 +80,7 @@ pub async fn copy(client: &Client, args: &Cp) -> Result<ExitCode, Failure> {
     let transfer = async {
         match is_standard_stream(source) || is_standard_stream(target) {
             true => transfer.await,
-            false => progress::shown(&format!("copying {}", source.display()), transfer).await,
+            false => progress::with_spinner(&format!("copying {}", source.display()), transfer).await,
         }
     };
     // Dropping the transfer removes its temporary files.

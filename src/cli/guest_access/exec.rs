@@ -5,7 +5,7 @@ use super::terminal::{self, RawMode};
 use super::{FATAL_SIGNALS, Sink, exit_code_for};
 use crate::cli::Failure;
 use crate::ninep::client::Client;
-use crate::util::signals::Ends;
+use crate::util::signals::ShutdownSignals;
 use clap::Args;
 use std::io::{self, IsTerminal};
 use std::process::ExitCode;
@@ -60,10 +60,11 @@ pub async fn exec(client: &Client, args: &Exec) -> Result<ExitCode, Failure> {
     let has_terminal = args.tty || (!args.no_tty && has_input && all_terminals);
 
     // Before the size is read, so that no change is missed.
-    let resizes = Ends::listen_to(has_terminal.then_some(SignalKind::window_change())).map_err(Failure::Runtime)?;
+    let resizes =
+        ShutdownSignals::listen_to(has_terminal.then_some(SignalKind::window_change())).map_err(Failure::Runtime)?;
     let session = Session::start(client, &args.vm, &args.attributes(has_terminal, has_input)).await?;
-    let interrupts = Ends::listen_to([SignalKind::interrupt()]).map_err(Failure::Runtime)?;
-    let mut fatal = Ends::listen_to(FATAL_SIGNALS).map_err(Failure::Runtime)?;
+    let interrupts = ShutdownSignals::listen_to([SignalKind::interrupt()]).map_err(Failure::Runtime)?;
+    let mut fatal = ShutdownSignals::listen_to(FATAL_SIGNALS).map_err(Failure::Runtime)?;
     let _raw_mode = if has_terminal && has_input { RawMode::enter()? } else { None };
 
     let input =
@@ -77,7 +78,11 @@ pub async fn exec(client: &Client, args: &Exec) -> Result<ExitCode, Failure> {
     }
 }
 
-async fn forward_signals(session: &Session, mut interrupts: Ends, mut resizes: Ends) -> std::convert::Infallible {
+async fn forward_signals(
+    session: &Session,
+    mut interrupts: ShutdownSignals,
+    mut resizes: ShutdownSignals,
+) -> std::convert::Infallible {
     loop {
         let verb = tokio::select! {
             _ = interrupts.next() => "signal INT".to_owned(),

@@ -16,7 +16,7 @@ pub(super) use exec::{Exec, exec};
 use super::{Failure, at};
 use crate::ninep::client::{Client, ClientError, Follow};
 use crate::text::{Code, attrs::shown};
-use crate::util::signals::Ends;
+use crate::util::signals::ShutdownSignals;
 use std::io;
 use std::os::fd::AsFd;
 use std::process::ExitCode;
@@ -34,8 +34,8 @@ const FATAL_SIGNALS: [SignalKind; 6] = [
 ];
 
 /// Catches SIGINT and [`FATAL_SIGNALS`] from now on.
-fn catch_all_signals() -> Result<Ends, Failure> {
-    Ends::listen_to(FATAL_SIGNALS.into_iter().chain([SignalKind::interrupt()])).map_err(Failure::Runtime)
+fn catch_all_signals() -> Result<ShutdownSignals, Failure> {
+    ShutdownSignals::listen_to(FATAL_SIGNALS.into_iter().chain([SignalKind::interrupt()])).map_err(Failure::Runtime)
 }
 
 /// The exit status that a shell reports for a process that a signal ended.
@@ -61,7 +61,7 @@ async fn vm_directory(client: &Client, vm: &str) -> Result<String, Failure> {
 /// The errno of a refusal.
 fn code_of(error: &ClientError) -> Option<Code> {
     match error {
-        ClientError::Refused { errno } | ClientError::Explained { errno, .. } => Code::of_errno(*errno),
+        ClientError::Refused { errno } | ClientError::Explained { errno, .. } => Code::from_errno(*errno),
         _ => None,
     }
 }

@@ -2,7 +2,7 @@
 
 use super::{Sink, code_of, vm_directory};
 use crate::cli::{Failure, at};
-use crate::ninep::client::{Client, ClientError, File};
+use crate::ninep::client::{Client, ClientError, ClientFile};
 use crate::ninep::linux::open;
 use crate::text::Code;
 use crate::text::attrs::quote;
@@ -24,7 +24,7 @@ pub(super) fn attribute(key: &str, value: &str) -> String {
 /// An open file with its path, for error messages.
 pub(super) struct SessionFile {
     path: String,
-    file: File,
+    file: ClientFile,
 }
 
 impl SessionFile {
@@ -77,7 +77,7 @@ impl Session {
         let directory = format!("{}/exec", vm_directory(client, vm).await?);
         let new = SessionFile::open(client, format!("{directory}/new"), open::READ_WRITE).await?;
         let line = format!("{} linger=0s\n", attributes.join(" "));
-        let number = new.file.ask(line.as_bytes()).await.map_err(at(&new.path))?;
+        let number = new.file.write_and_read(line.as_bytes()).await.map_err(at(&new.path))?;
         let number = String::from_utf8_lossy(&number);
         let file =
             |name: &str, flags| SessionFile::open(client, format!("{directory}/{}/{name}", number.trim()), flags);

@@ -2,7 +2,7 @@
 
 use super::wait::{self, Goal};
 use super::{Status, parse_duration, write};
-use crate::cli::{Failure, at, print, quoted};
+use crate::cli::{Failure, at, print, quote_attribute};
 use crate::ninep::client::Client;
 use crate::ninep::linux::open;
 use crate::text::{attrs::shown, userdata};
@@ -61,7 +61,7 @@ fn spec_line(launch: &Launch) -> Result<String, Failure> {
     }
     let positional = [format!("image={}", launch.image), format!("name={}", launch.name)];
     // A key file may have CRLF line ends.
-    let words = positional.iter().chain(&launch.attrs).map(|word| quoted(&word.replace('\r', "")));
+    let words = positional.iter().chain(&launch.attrs).map(|word| quote_attribute(&word.replace('\r', "")));
     Ok(words.collect::<Vec<_>>().join(" ") + "\n")
 }
 
@@ -80,7 +80,7 @@ fn read_userdata(path: &Path) -> Result<String, Failure> {
 async fn create(client: &Client, spec: &str) -> Result<String, Failure> {
     let path = "vms/new";
     let file = client.open(path, open::READ_WRITE).await.map_err(at(path))?;
-    let number = file.ask(spec.as_bytes()).await.map_err(at(path))?;
+    let number = file.write_and_read(spec.as_bytes()).await.map_err(at(path))?;
     Ok(String::from_utf8_lossy(&number).trim().to_owned())
 }
 

@@ -4,7 +4,7 @@ mod launch;
 mod power;
 mod wait;
 
-use super::{Failure, at, errors, explain};
+use super::{Failure, at, explain, read_error_log};
 use crate::ninep::client::{Client, ClientError};
 use crate::ninep::linux::open;
 use crate::text::{Code, Refusal, duration, name};
@@ -14,7 +14,7 @@ use std::time::Duration;
 
 /// A command about VMs.
 #[derive(Debug, Clone, Subcommand)]
-pub enum Verb {
+pub enum VmCommand {
     /// Create a VM, start it, print its number and wait until its guest is ready
     Launch(launch::Launch),
     /// Start VMs and wait until they run
@@ -27,13 +27,13 @@ pub enum Verb {
     Kill(power::Targets),
 }
 
-pub(super) async fn run(client: &Client, verb: &Verb) -> Result<ExitCode, Failure> {
+pub(super) async fn run(client: &Client, verb: &VmCommand) -> Result<ExitCode, Failure> {
     match verb {
-        Verb::Launch(arguments) => launch::run(client, arguments).await.map(|()| ExitCode::SUCCESS),
-        Verb::Start(start) => power::run(client, "start", &start.targets, start.goal()).await,
-        Verb::Restart(start) => power::run(client, "restart", &start.targets, start.goal()).await,
-        Verb::Stop(stop) => power::run(client, &stop.line(), &stop.targets, wait::Goal::Stopped).await,
-        Verb::Kill(targets) => power::run(client, "kill", targets, wait::Goal::Stopped).await,
+        VmCommand::Launch(arguments) => launch::run(client, arguments).await.map(|()| ExitCode::SUCCESS),
+        VmCommand::Start(start) => power::run(client, "start", &start.targets, start.goal()).await,
+        VmCommand::Restart(start) => power::run(client, "restart", &start.targets, start.goal()).await,
+        VmCommand::Stop(stop) => power::run(client, &stop.line(), &stop.targets, wait::Goal::Stopped).await,
+        VmCommand::Kill(targets) => power::run(client, "kill", targets, wait::Goal::Stopped).await,
     }
 }
 
@@ -55,7 +55,7 @@ fn parse_vm(text: &str) -> Result<String, Refusal> {
 
 /// Writes to a file of a VM and closes it. A failure has the server's message.
 async fn write(client: &Client, vm: &str, file: &str, text: &str) -> Result<(), Failure> {
-    let (path, errors_before) = (format!("vms/{vm}/{file}"), errors(client).await);
+    let (path, errors_before) = (format!("vms/{vm}/{file}"), read_error_log(client).await);
     let written = match client.open(&path, open::WRITE_ONLY).await {
         Ok(file) => file.write(0, text.as_bytes()).await,
         Err(ClientError::Refused { errno }) if errno == Code::NotFound.errno() => {

@@ -81,7 +81,7 @@ fn explain(status: &Status) -> String {
 /// `ready` would block through minutes of automatic retries.
 async fn follow_until_failed(client: &Client, vm: &str) -> Option<Status> {
     let events = client.open(&format!("vms/{vm}/events"), open::READ_ONLY).await.ok()?;
-    let mut shown: Option<(String, progress::Line)> = None;
+    let mut shown: Option<(String, progress::Spinner)> = None;
     while !events.read(0).await.ok()?.is_empty() {
         let status = Status::read(client, vm).await.ok()?;
         if status.get("state") == "failed" {
@@ -90,7 +90,7 @@ async fn follow_until_failed(client: &Client, vm: &str) -> Option<Status> {
         let phase = phase(&status);
         if shown.as_ref().is_none_or(|(before, _)| *before != phase) {
             drop(shown.take());
-            shown = Some((phase.clone(), progress::Line::new(&phase)));
+            shown = Some((phase.clone(), progress::Spinner::new(&phase)));
         }
     }
     None

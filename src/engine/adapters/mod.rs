@@ -1,7 +1,7 @@
 //! What carries a job out: an adapter starts one attempt of it, takes a running one back, and keeps its output and its end.
 //!
 //! One implementation a folder: `process/` is a command on this host, contained, `vm/` one in a machine of its own; `registry.rs` has those of a
-//! host. Knows nothing of the state machine: it is handed an [`Order`] and gives an [`Attempt`]. An attempt outlives the daemon that started it;
+//! host. Knows nothing of the state machine: it is handed an [`AttemptSpec`] and gives an [`Attempt`]. An attempt outlives the daemon that started it;
 //! what it leaves lies in its run folder.
 
 mod attempt_dirs;
@@ -11,10 +11,10 @@ pub mod registry;
 pub mod simulated;
 pub mod vm;
 
-pub use process::Process;
-pub use registry::Registry;
-pub use simulated::{SIMULATED, Simulated};
-pub use vm::{Pool, Shared, Vm};
+pub use process::ProcessAdapter;
+pub use registry::AdapterRegistry;
+pub use simulated::{SIMULATED, SimulatedAdapter};
+pub use vm::{PoolAdapter, SharedVmAdapter, VmAdapter};
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -25,11 +25,11 @@ use std::sync::{Arc, LazyLock};
 use tokio_util::sync::CancellationToken;
 
 /// In a run folder: what the job has left in its work folder. It is there after the job's end, unless that was nothing.
-pub const FILES: &str = "files";
+pub const SAVED_FILES: &str = "files";
 
 /// What a machine boots from: an image, as this host has it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Boot {
+pub struct JobBootImage {
     /// The kernel's file.
     pub kernel: PathBuf,
     /// The initrd's.
@@ -40,7 +40,7 @@ pub struct Boot {
 
 /// What is to be run: one attempt of one job. Valid for this attempt alone.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Order {
+pub struct AttemptSpec {
     /// The job's number.
     pub job: u64,
     /// Which attempt this is; a later one never has an earlier one's folder.
@@ -48,10 +48,11 @@ pub struct Order {
     /// The index in an array of jobs.
     pub index: Option<u32>,
     /// The time of its schedule for which it was made, in milliseconds since the Unix epoch.
-    pub run_for_ms: Option<u64>,
+    #[serde(rename = "run_for_ms")]
+    pub scheduled_ms: Option<u64>,
     /// The program, absolute or to be found in the PATH of the place where it runs, and its arguments. A `cmd=` is `/bin/sh -c CMD`.
     pub argv: Vec<String>,
-    /// Variables of the job beside those that every job has ([`Order::variables`]); names without `=` and NUL.
+    /// Variables of the job beside those that every job has ([`AttemptSpec::variables`]); names without `=` and NUL.
     pub env: Vec<(String, String)>,
     /// CPUs' worth of time that all of it may have, at least 1.
     pub cpus: u32,
@@ -70,20 +71,21 @@ pub struct Order {
     /// Is there anything to read for it? Else its input is at its end from the start.
     pub input: bool,
     /// What it runs in, if that is a machine.
-    pub boot: Option<Boot>,
+    pub boot: Option<JobBootImage>,
     /// The run folder of the machine in which it runs beside others, if it does.
-    pub visits: Option<PathBuf>,
-    /// A folder of this attempt alone, 0700, that exists if its adapter [`Adapter::outlives`] the daemon.
+    #[serde(rename = "visits")]
+    pub shared_vm_dir: Option<PathBuf>,
+    /// A folder of this attempt alone, 0700, that exists if its adapter [`Adapter::survives_restart`] the daemon.
     pub run_dir: PathBuf,
 }
 
-impl Order {
+impl AttemptSpec {
     /// All variables of the job: what every job is told of itself, then its own.
     pub fn variables(&self) -> Vec<(String, String)> {
         let own = [("BLIXARD_JOB", self.job), ("BLIXARD_ATTEMPT", self.attempt)];
         let mut all: Vec<_> = own.map(|(name, number)| (name.to_owned(), number.to_string())).into();
         all.extend(self.index.map(|index| ("BLIXARD_INDEX".to_owned(), index.to_string())));
-        all.extend(self.run_for_ms.map(|ms| ("BLIXARD_DUE".to_owned(), (ms / 1_000).to_string())));
+        all.extend(self.scheduled_ms.map(|ms| ("BLIXARD_DUE".to_owned(), (ms / 1_000).to_string())));
         all.extend(self.env.iter().cloned());
         all
     }
@@ -103,7 +105,7 @@ pub enum AdapterError {
     Failed(String),
     /// Nobody can tell whether it was begun: nothing else may begin it in its place.
     #[error("{0}; it may have begun")]
-    Unsure(String),
+    Indeterminate(String),
     /// The attempt has ended: [`Attempt::ended`] says how.
     #[error("the job has ended")]
     Ended,
@@ -117,7 +119,7 @@ pub enum AdapterError {
 
 /// How an attempt has ended.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum How {
+pub enum AttemptOutcome {
     /// Its first process has ended with this code.
     Code(u8),
     /// This signal has ended its first process.
@@ -136,9 +138,10 @@ pub enum How {
 
 /// The end of an attempt, and what it has used.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Exit {
+pub struct AttemptExit {
     /// How it ended.
-    pub how: How,
+    #[serde(rename = "how")]
+    pub outcome: AttemptOutcome,
     /// The kernel has killed processes of it because its memory was used up.
     pub out_of_memory: bool,
     /// Time on CPUs of all of it.
@@ -154,34 +157,36 @@ pub struct Exit {
     /// The same of its standard error.
     pub err_bytes: u64,
     /// Not all of its standard output is kept; a line at the end of it says so.
-    pub out_cut: bool,
+    #[serde(rename = "out_cut")]
+    pub out_truncated: bool,
     /// The same of its standard error.
-    pub err_cut: bool,
+    #[serde(rename = "err_cut")]
+    pub err_truncated: bool,
     /// What of its work folder could not be kept: sentences, at most a few.
     pub files_lost: Vec<String>,
 }
 
 /// One of a job's two outputs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub enum Which {
+pub enum OutputStream {
     /// Standard output.
     Out,
     /// Standard error.
     Err,
 }
 
-impl Which {
+impl OutputStream {
     /// `out` or `err`: its file's name.
     pub fn name(self) -> &'static str {
         match self {
-            Which::Out => "out",
-            Which::Err => "err",
+            OutputStream::Out => "out",
+            OutputStream::Err => "err",
         }
     }
 }
 
 /// A number of this life of the daemon, which no other one has: a pid comes again, in a container at each start.
-fn life() -> u32 {
+fn daemon_run_id() -> u32 {
     static LIFE: LazyLock<u32> = LazyLock::new(|| {
         // Its keys are random.
         let random = RandomState::new().build_hasher().finish();
@@ -198,7 +203,7 @@ pub trait Adapter: Send + Sync + 'static {
 
     /// Is what it has begun still there for a later life of the daemon? That finds an attempt by its folder. Else no folder is made, and its path is
     /// only the attempt's name.
-    fn outlives(&self) -> bool {
+    fn survives_restart(&self) -> bool {
         true
     }
 
@@ -212,7 +217,7 @@ pub trait Adapter: Send + Sync + 'static {
     ///
     /// # Errors
     /// It was not started, and nothing runs; or that is not known. What has been made is gone with [`Adapter::remove`].
-    async fn start(&self, order: &Order) -> Result<Arc<dyn Attempt>, AdapterError>;
+    async fn start(&self, spec: &AttemptSpec) -> Result<Arc<dyn Attempt>, AdapterError>;
 
     /// The attempt of this folder, which a former life of the daemon may have started: whether it still runs or has ended meanwhile.
     /// None: nothing was ever started in it. Any number may adopt at once, and again.
@@ -228,7 +233,7 @@ pub trait Adapter: Send + Sync + 'static {
     async fn remove(&self, run_dir: &Path) -> Result<(), AdapterError>;
 
     /// What it does beside its attempts, until `stop`; after that nothing of it is left.
-    async fn tend(&self, stop: CancellationToken) {
+    async fn run_background(&self, stop: CancellationToken) {
         stop.cancelled().await;
     }
 
@@ -236,7 +241,7 @@ pub trait Adapter: Send + Sync + 'static {
     ///
     /// # Errors
     /// It can't be opened.
-    async fn output(&self, run_dir: &Path, which: Which) -> Result<Box<dyn Output>, AdapterError>;
+    async fn output(&self, run_dir: &Path, stream: OutputStream) -> Result<Box<dyn JobOutput>, AdapterError>;
 }
 
 /// One attempt that was started. Dropping it does not end it.
@@ -249,11 +254,11 @@ pub trait Attempt: Send + Sync + 'static {
     /// bytes the job has taken since its start. What it had before is passed over, so that bytes which are fed twice are read once. Not
     /// bounded in time: a job that does not read keeps it waiting until the job ends.
     ///
-    /// A call that is dropped may have been taken in part: [`Attempt::taken`] tells.
+    /// A call that is dropped may have been taken in part: [`Attempt::input_accepted`] tells.
     async fn feed(&self, offset: u64, bytes: &[u8]) -> Result<u64, AdapterError>;
 
     /// How many bytes of its input the job's pipe has taken since its start, over all lives of the daemon.
-    async fn taken(&self) -> Result<u64, AdapterError>;
+    async fn input_accepted(&self) -> Result<u64, AdapterError>;
 
     /// What was fed was all (idempotent). A call that feeds and waits is finished first. A job that has ended is no error.
     async fn end_input(&self) -> Result<(), AdapterError>;
@@ -263,12 +268,12 @@ pub trait Attempt: Send + Sync + 'static {
     async fn cancel(&self, grace_ms: u64) -> Result<(), AdapterError>;
 
     /// Resolves when nothing of it runs any more, with how it went. May be awaited by several, and again.
-    async fn ended(&self) -> Result<Exit, AdapterError>;
+    async fn ended(&self) -> Result<AttemptExit, AdapterError>;
 }
 
 /// What a job prints, by offset.
 #[async_trait]
-pub trait Output: Send + 'static {
+pub trait JobOutput: Send + 'static {
     /// At most `count` bytes from `offset` on; waits until there is one. Nothing: the output is complete, and has no more.
     async fn read(&mut self, offset: u64, count: usize) -> Result<Bytes, AdapterError>;
     /// The same without waiting for the job. Nothing: there is no more by now.

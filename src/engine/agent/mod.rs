@@ -26,29 +26,29 @@ mod network;
 mod stats;
 mod vm;
 
-pub use crate::util::supervisor::{Policy, Supervisor, WeakSupervisor};
+pub use crate::util::supervisor::{RestartPolicy, Supervisor, WeakSupervisor};
 pub use copy_detection::check_origin;
-pub use decommission::part;
-pub use host_shutdown::GUESTS_END_WITHIN;
-pub use images::{ImageStore, PeerReader, Progress, Upload, catalogue, parse_url};
-pub use vm::disk::DiskOf;
+pub use decommission::decommission;
+pub use host_shutdown::GUEST_SHUTDOWN_TIMEOUT;
+pub use images::{ImageStore, ImportProgress, PeerReader, Upload, catalogue, parse_url};
+pub use vm::disk::OpenRemoteDisk;
 pub use vm::resources::{Leftovers, Resource};
 
+use super::ChunkReader;
 use super::Engine;
 use super::LocalHost;
-use super::PieceReader;
-use super::adapters::{Adapter, Output, Which};
+use super::adapters::{Adapter, JobOutput, OutputStream};
 use super::host::{HostError, HostParts};
 use super::hypervisor::{Capabilities, Console, Hypervisor, HypervisorError, Instance};
 use super::state::node::NO_HYPERVISOR;
-use super::state::{By, Command, JobId, NodeId, State, VmId};
+use super::state::{Command, JobId, NodeId, Principal, State, VmId};
 use crate::text::{Code, Refusal};
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use images::{Images, Watch};
-use jobs::Jobs;
+use images::{ImagesWatch, KernelImages};
+use jobs::JobRunner;
 use lease::clock_offset::ClockOffset;
-use lease::renew::Holder;
+use lease::renew::LeaseHolder;
 use sha2::{Digest, Sha256};
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
@@ -57,20 +57,20 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use tokio::sync::{Semaphore, watch};
 use tokio_util::sync::CancellationToken;
-use vm::reconciler::ActorOf;
-use vm::record::Records;
+use vm::reconciler::ActorSlot;
+use vm::record::VmRecords;
 use vm::seed::GuestAgent;
 
-/// The first pause after a submission that could not be made; it doubles up to [`SUBMIT_PAUSE_MOST`].
-const SUBMIT_PAUSE_FIRST: Duration = Duration::from_millis(100);
+/// The first pause after a submission that could not be made; it doubles up to [`REPORT_BACKOFF_MAX`].
+const REPORT_BACKOFF_MIN: Duration = Duration::from_millis(100);
 /// How soon what the host refused is tried again: it says nothing when what was busy comes free.
-const AGAIN_AFTER: Duration = Duration::from_secs(30);
+const HOST_RETRY_DELAY: Duration = Duration::from_secs(30);
 /// So long nothing may change among the images before they are looked at.
-const IMAGES_QUIET_FOR: Duration = Duration::from_secs(2);
+const IMAGES_DEBOUNCE: Duration = Duration::from_secs(2);
 /// After so long they are looked at all the same.
-const IMAGES_LATE_MAX: Duration = Duration::from_secs(60);
-/// See [`SUBMIT_PAUSE_FIRST`].
-const SUBMIT_PAUSE_MOST: Duration = Duration::from_secs(5);
+const IMAGES_DEBOUNCE_MAX: Duration = Duration::from_secs(60);
+/// See [`REPORT_BACKOFF_MIN`].
+const REPORT_BACKOFF_MAX: Duration = Duration::from_secs(5);
 
 /// Why an agent can't begin.
 #[derive(Debug, thiserror::Error)]
@@ -92,45 +92,45 @@ pub enum AgentError {
     Task(String),
     /// The data folder was copied or moved while a machine ran.
     #[error(
-        "vm {vm} runs on with its disk in {folder}, from where this data folder was copied or moved: what its guest writes would be lost; \
-         put that folder back, start blixard with it, and stop its VMs before it moves", folder = .folder.display()
+        "vm {vm} runs on with its disk in {dir}, from where this data folder was copied or moved: what its guest writes would be lost; \
+         put that folder back, start blixard with it, and stop its VMs before it moves", dir = .dir.display()
     )]
-    OtherFolder {
+    DataDirMoved {
         /// The VM.
         vm: u64,
         /// Where it belongs.
-        folder: PathBuf,
+        dir: PathBuf,
     },
     /// The data folder is another host's, on which a machine may run.
     #[error(
-        "vm {vm} may still run on the host from which this data folder comes ({before} in /sys/class/dmi/id/product_uuid): stop its VMs there, or turn it off for good; \
+        "vm {vm} may still run on the host from which this data folder comes ({previous_host} in /sys/class/dmi/id/product_uuid): stop its VMs there, or turn it off for good; \
          then remove {file}, and start again", file = .file.display()
     )]
     OtherHost {
         /// The VM.
         vm: u64,
         /// That host's number.
-        before: String,
+        previous_host: String,
         /// What tells whose it is.
         file: PathBuf,
     },
 }
 
 /// Changes the level of the trace: main has the subscriber.
-pub type SetTraceLevel = Arc<dyn Fn(&str) -> Result<(), Refusal> + Send + Sync>;
+pub type SetLogFilter = Arc<dyn Fn(&str) -> Result<(), Refusal> + Send + Sync>;
 
 /// Makes a token with which one machine may join, and the SHA-256 of its secret: the top knows how.
-pub type Invite = Arc<dyn Fn() -> Result<(String, [u8; 32]), Refusal> + Send + Sync>;
+pub type CreateJoinToken = Arc<dyn Fn() -> Result<(String, [u8; 32]), Refusal> + Send + Sync>;
 
 /// How an agent is set.
 #[derive(Clone)]
-pub struct Options {
+pub struct AgentOptions {
     /// Which node it is.
     pub node: NodeId,
     /// The data folder.
-    pub data: PathBuf,
+    pub data_dir: PathBuf,
     /// The images folder.
-    pub images: PathBuf,
+    pub images_dir: PathBuf,
     /// The `blixard-guest` executable for cloud-init seeds.
     pub guest_agent: PathBuf,
     /// Memory that guests may have, in bytes; None: what the hypervisor finds.
@@ -138,13 +138,13 @@ pub struct Options {
     /// Virtual CPUs that guests may have together; None: no limit.
     pub cpus: Option<u32>,
     /// This node's lease, and how those of the others are watched.
-    pub lease: lease::expiry::Options,
-    /// See [`SetTraceLevel`].
-    pub set_trace_level: SetTraceLevel,
-    /// See [`Invite`].
-    pub invite: Invite,
-    /// See [`DiskOf`].
-    pub disk_of: DiskOf,
+    pub lease: lease::expiry::LeaseOptions,
+    /// See [`SetLogFilter`].
+    pub set_log_filter: SetLogFilter,
+    /// See [`CreateJoinToken`].
+    pub create_join_token: CreateJoinToken,
+    /// See [`OpenRemoteDisk`].
+    pub open_remote_disk: OpenRemoteDisk,
     /// What jobs can be run with.
     pub adapters: Vec<Arc<dyn Adapter>>,
     /// Why others are not there, in sentences.
@@ -152,15 +152,15 @@ pub struct Options {
 }
 
 /// The letters that tell the devices of this data folder from another's on the same host.
-pub fn device_tag(data: &Path) -> String {
+pub fn device_tag(data_dir: &Path) -> String {
     use std::os::unix::ffi::OsStrExt;
-    let hash = images::hex(&Sha256::digest(data.as_os_str().as_bytes()));
+    let hash = images::hex(&Sha256::digest(data_dir.as_os_str().as_bytes()));
     hash.chars().take(5).collect()
 }
 
 /// Where it is marked which VMs' disks were made.
-fn disk_marks(data: &Path) -> PathBuf {
-    data.join("disks")
+fn disk_markers_dir(data_dir: &Path) -> PathBuf {
+    data_dir.join("disks")
 }
 
 fn host_cpus() -> u32 {
@@ -168,33 +168,33 @@ fn host_cpus() -> u32 {
 }
 
 /// The size of the file system that guests' disks are on, in bytes.
-fn disk_bytes(data: &Path) -> Result<u64, std::io::Error> {
-    let of = rustix::fs::statvfs(data)?;
-    Ok(of.f_blocks.saturating_mul(of.f_frsize))
+fn disk_bytes(data_dir: &Path) -> Result<u64, std::io::Error> {
+    let stat = rustix::fs::statvfs(data_dir)?;
+    Ok(stat.f_blocks.saturating_mul(stat.f_frsize))
 }
 
 /// What all parts of the agent share.
-struct Shared {
+struct AgentShared {
     engine: Engine,
     hypervisor: Arc<dyn Hypervisor>,
     host: HostParts,
     capabilities: Capabilities,
-    images: Images,
+    images: KernelImages,
     image_faults: Mutex<Vec<String>>,
     guest_agent: GuestAgent,
-    records: Records,
+    records: VmRecords,
     leftovers: Leftovers,
-    lease: Arc<Holder>,
+    lease: Arc<LeaseHolder>,
     clock_offset: watch::Receiver<Option<ClockOffset>>,
     supervisor: WeakSupervisor,
-    options: Options,
-    jobs: Jobs,
+    options: AgentOptions,
+    jobs: JobRunner,
     network: network::GuestNetwork,
     /// The VMs that have, or had, an actor.
-    actors: Mutex<HashMap<VmId, ActorOf>>,
-    actors_made: AtomicU64,
+    actors: Mutex<HashMap<VmId, ActorSlot>>,
+    actors_created: AtomicU64,
     /// Places for those who read disks here.
-    disks_read: Arc<Semaphore>,
+    disk_read_slots: Arc<Semaphore>,
     disk_writes: vm::disk::WriteLocks,
     /// Machines that run, for those who want their consoles.
     instances: Mutex<HashMap<VmId, Arc<dyn Instance>>>,
@@ -202,20 +202,24 @@ struct Shared {
 
 /// Reports in one entry, again and again until the log has it: a report is idempotent. A refusal is an answer.
 async fn report(engine: &Engine, commands: &[Command]) -> Result<(), Refusal> {
-    report_while(engine, commands, |code| matches!(code, Code::Again | Code::TimedOut | Code::NoSpace)).await
+    report_with_retry(engine, commands, |code| matches!(code, Code::Again | Code::TimedOut | Code::NoSpace)).await
 }
 
 /// As [`report`], again only if it is refused for such a reason.
-async fn report_while(engine: &Engine, commands: &[Command], passes: fn(Code) -> bool) -> Result<(), Refusal> {
-    let mut pause = SUBMIT_PAUSE_FIRST;
+async fn report_with_retry(
+    engine: &Engine,
+    commands: &[Command],
+    is_transient: fn(Code) -> bool,
+) -> Result<(), Refusal> {
+    let mut delay = REPORT_BACKOFF_MIN;
     loop {
-        match engine.submit(By::Agent, commands.to_vec()).await {
+        match engine.submit(Principal::Agent, commands.to_vec()).await {
             Ok(_replies) => return Ok(()),
-            Err(refusal) if passes(refusal.code) => {
+            Err(refusal) if is_transient(refusal.code) => {
                 let command = commands.last().map(tracing::field::display);
                 tracing::warn!(command, %refusal, "a report could not be made; it will be tried again");
-                tokio::time::sleep(pause).await;
-                pause = (pause * 2).min(SUBMIT_PAUSE_MOST);
+                tokio::time::sleep(delay).await;
+                delay = (delay * 2).min(REPORT_BACKOFF_MAX);
             }
             Err(refusal) => return Err(refusal),
         }
@@ -223,11 +227,11 @@ async fn report_while(engine: &Engine, commands: &[Command], passes: fn(Code) ->
 }
 
 /// The pools that there are.
-fn pools_of(state: &State) -> Vec<u64> {
+fn pool_ids(state: &State) -> Vec<u64> {
     state.ipam().pools().map(|pool| pool.id()).collect()
 }
 
-impl Shared {
+impl AgentShared {
     async fn report(&self, command: Command) -> Result<(), Refusal> {
         report(&self.engine, &[command]).await
     }
@@ -243,7 +247,7 @@ impl Shared {
 
 /// The agent of this host. A clone is the same one.
 #[derive(Clone)]
-pub struct Agent(Arc<Shared>);
+pub struct Agent(Arc<AgentShared>);
 
 impl Agent {
     /// Finds out what the host can do, says that the node is up, registers its images, takes back the machines that run, and
@@ -256,7 +260,7 @@ impl Agent {
         hypervisor: Arc<dyn Hypervisor>,
         host: HostParts,
         supervisor: Supervisor,
-        options: Options,
+        options: AgentOptions,
     ) -> Result<Agent, AgentError> {
         let io = |path: &Path| {
             let path = path.to_owned();
@@ -265,25 +269,25 @@ impl Agent {
         // First of all: what runs here may depend on it.
         let lease = start_leases(&engine, &host, &supervisor, &options)?;
         let clock_offset = start_clock_offset(&engine, &lease, &supervisor)?;
-        let records = Records::open(&options.data).map_err(io(&options.data.join("vms")))?;
-        let leftovers = Leftovers::open(&options.data).map_err(io(&options.data.join("leftovers")))?;
+        let records = VmRecords::open(&options.data_dir).map_err(io(&options.data_dir.join("vms")))?;
+        let leftovers = Leftovers::open(&options.data_dir).map_err(io(&options.data_dir.join("leftovers")))?;
         let host_boot = host.processes.boot_id()?;
         let capabilities = hypervisor.probe(host.guest_ids(0)).await;
-        let images = Images::new(&options.images);
+        let images = KernelImages::new(&options.images_dir);
         let up = Command::NodeUp {
             host_boot,
-            hypervisor: if capabilities.runs() { hypervisor.name() } else { NO_HYPERVISOR }.to_owned(),
+            hypervisor: if capabilities.can_run_guests() { hypervisor.name() } else { NO_HYPERVISOR }.to_owned(),
             memory_bytes: options.memory_bytes.unwrap_or(capabilities.memory_bytes),
             cpus: host_cpus(),
             vcpus_max: options.cpus,
             arch: std::env::consts::ARCH.to_owned(),
-            disk_bytes: disk_bytes(records.folder()).map_err(io(records.folder()))?,
+            disk_bytes: disk_bytes(records.root()).map_err(io(records.root()))?,
         };
         // Before what was to run here begins again: it needs its image.
-        let image_faults = look_for_images(&engine, &images, &options).await;
-        engine.submit(By::Agent, vec![up]).await.map_err(AgentError::Refused)?;
-        let jobs = Jobs::start(&engine, &options, &images, &supervisor).await?;
-        let agent = Agent(Arc::new(Shared {
+        let image_faults = scan_images(&engine, &images, &options).await;
+        engine.submit(Principal::Agent, vec![up]).await.map_err(AgentError::Refused)?;
+        let jobs = JobRunner::start(&engine, &options, &images, &supervisor).await?;
+        let agent = Agent(Arc::new(AgentShared {
             network: network::GuestNetwork::new(&host, &options),
             engine,
             hypervisor,
@@ -300,15 +304,15 @@ impl Agent {
             options,
             jobs,
             actors: Mutex::default(),
-            actors_made: AtomicU64::new(0),
-            disks_read: Arc::new(Semaphore::new(vm::disk::READ_MAX)),
+            actors_created: AtomicU64::new(0),
+            disk_read_slots: Arc::new(Semaphore::new(vm::disk::DISK_READERS_MAX)),
             disk_writes: vm::disk::WriteLocks::default(),
             instances: Mutex::default(),
         }));
         agent.0.guest_agent.check().await;
         network::start(&agent.0).map_err(AgentError::Task)?;
-        vm::reconciler::clear_up(&agent.0).await?;
-        vm::disk::recover(&agent.0).await.map_err(io(agent.0.records.folder()))?;
+        vm::reconciler::clean_up_orphans(&agent.0).await?;
+        vm::disk::recover(&agent.0).await.map_err(io(agent.0.records.root()))?;
         vm::reconciler::start(&agent.0).map_err(AgentError::Task)?;
         Ok(agent)
     }
@@ -317,50 +321,50 @@ impl Agent {
     ///
     /// # Errors
     /// None: what is wrong is in the node's `status`.
-    pub async fn follow_images(self, stop: CancellationToken) -> Result<(), String> {
-        let following = async {
+    pub async fn watch_images(self, stop: CancellationToken) -> Result<(), String> {
+        let watching = async {
             loop {
-                let Err(why) = self.follow_images_there().await;
-                self.look_for_images().await;
+                let Err(reason) = self.watch_images_dir().await;
+                self.rescan_images().await;
                 // The folder may be made yet, or come back.
-                let fault = format!("images that come or go are not seen at once: {why}");
+                let fault = format!("images that come or go are not seen at once: {reason}");
                 self.0.image_faults().push(fault);
-                tokio::time::sleep(AGAIN_AFTER).await;
+                tokio::time::sleep(HOST_RETRY_DELAY).await;
             }
         };
         tokio::select! {
-            () = following => {}
+            () = watching => {}
             () = stop.cancelled() => {}
         }
         Ok(())
     }
 
-    async fn follow_images_there(&self) -> Result<std::convert::Infallible, String> {
-        let watch = Arc::new(Watch::new().map_err(|error| error.to_string())?);
+    async fn watch_images_dir(&self) -> Result<std::convert::Infallible, String> {
+        let watch = Arc::new(ImagesWatch::new().map_err(|error| error.to_string())?);
         loop {
             self.0.images.watch(&watch).await?;
             // Also at first: they may have changed between the look at the start and now.
-            self.look_for_images().await;
+            self.rescan_images().await;
             // What is wrong may come right unheard: a disk that is there again, a file that may be read.
             let has_faults = !self.0.image_faults().is_empty();
             tokio::select! {
-                heard = watch.heard() => heard.map_err(|error| error.to_string())?,
-                () = tokio::time::sleep(AGAIN_AFTER), if has_faults => continue,
+                event = watch.next_event() => event.map_err(|error| error.to_string())?,
+                () = tokio::time::sleep(HOST_RETRY_DELAY), if has_faults => continue,
             }
             // Whoever copies one is not done before it is quiet; and what was just made is to be heard of, too.
-            let latest = tokio::time::Instant::now() + IMAGES_LATE_MAX;
-            while tokio::time::Instant::now() < latest
-                && let Ok(heard) = tokio::time::timeout(IMAGES_QUIET_FOR, watch.heard()).await
+            let deadline = tokio::time::Instant::now() + IMAGES_DEBOUNCE_MAX;
+            while tokio::time::Instant::now() < deadline
+                && let Ok(event) = tokio::time::timeout(IMAGES_DEBOUNCE, watch.next_event()).await
             {
-                heard.map_err(|error| error.to_string())?;
+                event.map_err(|error| error.to_string())?;
                 self.0.images.watch(&watch).await?;
             }
         }
     }
 
-    async fn look_for_images(&self) {
-        let Shared { images, engine, options, .. } = &*self.0;
-        let faults = look_for_images(engine, images, options).await;
+    async fn rescan_images(&self) {
+        let AgentShared { images, engine, options, .. } = &*self.0;
+        let faults = scan_images(engine, images, options).await;
         *self.0.image_faults() = faults;
         self.0.guest_agent.check().await;
     }
@@ -369,7 +373,7 @@ impl Agent {
     ///
     /// # Errors
     /// The log refuses it.
-    pub async fn tell_down(&self) -> Result<(), Refusal> {
+    pub async fn report_down(&self) -> Result<(), Refusal> {
         self.0.report(Command::NodeDown).await
     }
 
@@ -377,10 +381,10 @@ impl Agent {
     ///
     /// # Errors
     /// The host does not let them go.
-    pub async fn tidy(&self) -> Result<(), HostError> {
-        let pools = pools_of(&self.0.engine.state());
+    pub async fn shut_down_network(&self) -> Result<(), HostError> {
+        let pools = pool_ids(&self.0.engine.state());
         let services = network::shut_down(&self.0).await;
-        self.0.host.net.tidy_bridges(&pools).await.and(services)
+        self.0.host.net.prune_bridges(&pools).await.and(services)
     }
 
     /// What could not be given back.
@@ -394,71 +398,72 @@ fn start_leases(
     engine: &Engine,
     host: &HostParts,
     supervisor: &Supervisor,
-    options: &Options,
-) -> Result<Arc<Holder>, AgentError> {
-    let Options { node, lease: set, .. } = *options;
-    let holder = Arc::new(Holder::open(&options.data, host, set)?);
-    if engine.state().vms_on(node).any(|vm| vm.fenced && vm.active()) {
-        holder.want();
+    options: &AgentOptions,
+) -> Result<Arc<LeaseHolder>, AgentError> {
+    let AgentOptions { node, lease: lease_options, .. } = *options;
+    let holder = Arc::new(LeaseHolder::open(&options.data_dir, host, lease_options)?);
+    if engine.state().vms_on(node).any(|vm| vm.fenced && vm.is_active()) {
+        holder.require();
     }
-    let (own, log) = (holder.clone(), engine.clone());
-    let keep = move |stop| {
-        let (own, log) = (own.clone(), log.clone());
-        async move { own.keep(log, node, stop).await }
+    let (task_holder, task_engine) = (holder.clone(), engine.clone());
+    let renew = move |stop| {
+        let (task_holder, task_engine) = (task_holder.clone(), task_engine.clone());
+        async move { task_holder.run(task_engine, node, stop).await }
     };
-    supervisor.start("lease", Policy::VITAL, keep).map_err(AgentError::Task)?;
-    let log = engine.clone();
-    let watch = move |stop| lease::expiry::watch(log.clone(), node, set, stop);
-    supervisor.start("lease-watch", Policy::VITAL, watch).map_err(AgentError::Task)?;
+    supervisor.start("lease", RestartPolicy::VITAL, renew).map_err(AgentError::Task)?;
+    let task_engine = engine.clone();
+    let watch = move |stop| lease::expiry::watch(task_engine.clone(), node, lease_options, stop);
+    supervisor.start("lease-watch", RestartPolicy::VITAL, watch).map_err(AgentError::Task)?;
     Ok(holder)
 }
 
 /// The measurement of this host's clock, at each renewal of its lease.
 fn start_clock_offset(
     engine: &Engine,
-    lease: &Arc<Holder>,
+    lease: &Arc<LeaseHolder>,
     supervisor: &Supervisor,
 ) -> Result<watch::Receiver<Option<ClockOffset>>, AgentError> {
     let (found, clock_offset) = watch::channel(None);
-    let (log, lease) = (engine.clone(), lease.clone());
-    let measure = move |stop| lease::clock_offset::measure(log.clone(), lease.renewals(), found.clone(), stop);
-    supervisor.start("clock-offset", Policy::VITAL, measure).map_err(AgentError::Task)?;
+    let (task_engine, lease) = (engine.clone(), lease.clone());
+    let measure = move |stop| lease::clock_offset::measure(task_engine.clone(), lease.renewals(), found.clone(), stop);
+    supervisor.start("clock-offset", RestartPolicy::VITAL, measure).map_err(AgentError::Task)?;
     Ok(clock_offset)
 }
 
 /// Looks through the images' folder, and tells the log what is there. Gives what is wrong, in sentences.
-async fn look_for_images(engine: &Engine, images: &Images, options: &Options) -> Vec<String> {
-    match images.scan(&options.data).await {
-        Ok((found, wrong)) => [wrong, register_images(engine, options.node, found).await].concat(),
-        Err(why) => vec![why],
+async fn scan_images(engine: &Engine, images: &KernelImages, options: &AgentOptions) -> Vec<String> {
+    match images.scan(&options.data_dir).await {
+        Ok((found, scan_faults)) => [scan_faults, register_images(engine, options.node, found).await].concat(),
+        Err(reason) => vec![reason],
     }
 }
 
 /// Makes the images of this host known, and those that are gone unknown. What is refused is the images' fault, told in a sentence
 /// each, and no reason not to serve.
-async fn register_images(engine: &Engine, node: NodeId, found: Vec<images::Found>) -> Vec<String> {
+async fn register_images(engine: &Engine, node: NodeId, found: Vec<images::ScannedImage>) -> Vec<String> {
     let state = engine.state();
-    let there = |name: &str| found.iter().any(|image| image.name == name);
-    let gone =
-        state.images().filter(|image| image.import.is_none() && image.nodes.contains(&node) && !there(&image.name));
+    let is_present = |name: &str| found.iter().any(|image| image.name == name);
+    let gone = state
+        .images()
+        .filter(|image| image.import.is_none() && image.nodes.contains(&node) && !is_present(&image.name));
     let gone = gone.map(|image| image.name.clone());
-    let is_known = |image: &images::Found| {
-        state.image_named(&image.name).and_then(|known| known.files_of(node)) == Some(image.sha256.as_str())
+    let is_known = |image: &images::ScannedImage| {
+        state.image_named(&image.name).and_then(|known| known.sha256_on(node)) == Some(image.sha256.as_str())
     };
     let mut commands: Vec<(String, Command)> =
         gone.map(|name| (format!("the image '{name}' is not there any more"), Command::ImageForget { name })).collect();
-    let news: Vec<images::Found> = found.iter().filter(|image| !is_known(image)).cloned().collect();
+    let changed: Vec<images::ScannedImage> = found.iter().filter(|image| !is_known(image)).cloned().collect();
     drop(state);
-    commands.extend(news.into_iter().map(|images::Found { name, size_bytes, sha256 }| {
+    commands.extend(changed.into_iter().map(|images::ScannedImage { name, size_bytes, sha256 }| {
         (format!("the image '{name}' can't be used"), Command::ImageRegister { name, size_bytes, sha256 })
     }));
     let mut faults = Vec::new();
-    for (what, command) in commands {
+    for (context, command) in commands {
         // There may be as many images as the cluster takes: that does not pass.
         let commands = [command];
-        let registered = report_while(engine, &commands, |code| matches!(code, Code::Again | Code::TimedOut));
+        let registered = report_with_retry(engine, &commands, |code| matches!(code, Code::Again | Code::TimedOut));
         if let Err(refusal) = registered.await {
-            faults.push(format!("{what}: {refusal}"));
+            faults.push(format!("{context}: {refusal}"));
         }
     }
     faults
@@ -477,15 +482,16 @@ impl LocalHost for Agent {
     fn console(&self, vm: VmId) -> BoxFuture<'static, Result<Console, Refusal>> {
         let instance = self.0.instances().get(&vm).cloned();
         Box::pin(async move {
-            let off = || Refusal::busy(format!("vm {vm} is not running: its console is busy with nothing; start it"));
-            instance.ok_or_else(off)?.console().await.map_err(|error| match error {
-                HypervisorError::Gone => off(),
+            let not_running =
+                || Refusal::busy(format!("vm {vm} is not running: its console is busy with nothing; start it"));
+            instance.ok_or_else(not_running)?.console().await.map_err(|error| match error {
+                HypervisorError::Gone => not_running(),
                 other => Refusal::fault(other.to_string()),
             })
         })
     }
 
-    fn vm_disk(&self, vm: VmId) -> Result<Option<PieceReader>, Refusal> {
+    fn vm_disk(&self, vm: VmId) -> Result<Option<ChunkReader>, Refusal> {
         vm::disk::read_for_move(&self.0, vm)
     }
 
@@ -502,19 +508,19 @@ impl LocalHost for Agent {
         &self,
         job: JobId,
         attempt: u64,
-        which: Which,
-    ) -> BoxFuture<'static, Result<Option<Box<dyn Output>>, Refusal>> {
+        stream: OutputStream,
+    ) -> BoxFuture<'static, Result<Option<Box<dyn JobOutput>>, Refusal>> {
         let jobs = self.0.jobs.clone();
-        Box::pin(async move { jobs.output(job, attempt, which).await })
+        Box::pin(async move { jobs.output(job, attempt, stream).await })
     }
 
-    fn job_files(&self, job: JobId, attempt: u64) -> Result<Option<PieceReader>, Refusal> {
+    fn job_files(&self, job: JobId, attempt: u64) -> Result<Option<ChunkReader>, Refusal> {
         self.0.jobs.files(job, attempt)
     }
 
-    fn job_begins(&self, job: JobId, attempt: u64) -> BoxFuture<'static, ()> {
+    fn job_started(&self, job: JobId, attempt: u64) -> BoxFuture<'static, ()> {
         let jobs = self.0.jobs.clone();
-        Box::pin(async move { jobs.begins(job, attempt).await })
+        Box::pin(async move { jobs.wait_until_running(job, attempt).await })
     }
 
     fn node_stats(&self) -> Result<Vec<(&'static str, String)>, Refusal> {
@@ -550,13 +556,13 @@ impl LocalHost for Agent {
         image_faults.into_iter().for_each(|fault| line("missing", fault));
         shared.images.warnings().into_iter().for_each(|warning| line("warning", warning));
         shared.guest_agent.warning().into_iter().for_each(|warning| line("missing", warning));
-        for (resource, why) in shared.leftovers.list() {
-            line("leftover", format!("{resource}: {why}"));
+        for (resource, reason) in shared.leftovers.list() {
+            line("leftover", format!("{resource}: {reason}"));
         }
-        for (task, runs) in shared.engine.tasks() {
-            line("task", format!("engine/{task} {}", if runs { "running" } else { "ended" }));
+        for (task, is_running) in shared.engine.tasks() {
+            line("task", format!("engine/{task} {}", if is_running { "running" } else { "ended" }));
         }
-        for task in shared.supervisor.upgrade().map(|s| s.lines()).unwrap_or_default() {
+        for task in shared.supervisor.upgrade().map(|s| s.status_lines()).unwrap_or_default() {
             line("task", task);
         }
         lines
@@ -567,10 +573,10 @@ impl LocalHost for Agent {
     }
 
     fn invite(&self) -> Result<(String, [u8; 32]), Refusal> {
-        (self.0.options.invite)()
+        (self.0.options.create_join_token)()
     }
 
-    fn set_trace_level(&self, directive: &str) -> Result<(), Refusal> {
-        (self.0.options.set_trace_level)(directive)
+    fn set_log_filter(&self, directive: &str) -> Result<(), Refusal> {
+        (self.0.options.set_log_filter)(directive)
     }
 }

@@ -1,17 +1,17 @@
 //! What the machines of this host have used, and how busy it is: for `stats` in the tree, made when it is read.
 
-use super::Shared;
+use super::AgentShared;
 use crate::engine::host::stats;
-use crate::engine::host::stats::DeviceFigures;
-use crate::engine::hypervisor::{DiskFigures, HypervisorError, MachineFigures};
+use crate::engine::host::stats::DeviceStats;
+use crate::engine::hypervisor::{DiskStats, HypervisorError, VmStats};
 use crate::engine::state::VmId;
 use crate::text::{Code, Refusal, duration, size};
 use std::time::Duration;
 
 /// How long a hypervisor may take to say it: whoever reads waits, and nobody else.
-const SAYS_WITHIN: Duration = Duration::from_secs(5);
+const STATS_TIMEOUT: Duration = Duration::from_secs(5);
 
-type Lines = Vec<(&'static str, String)>;
+type StatLines = Vec<(&'static str, String)>;
 
 fn seconds(time: Duration) -> String {
     format!("{}.{:03}s", time.as_secs(), time.subsec_millis())
@@ -22,28 +22,28 @@ fn fault(error: impl std::fmt::Display) -> Refusal {
 }
 
 /// Of a VM: that it does not run here, or its figures.
-pub(super) async fn of_vm(shared: &Shared, vm: VmId) -> Result<Lines, Refusal> {
-    let none = || vec![("running", "no".to_owned())];
-    let Some(instance) = shared.instances().get(&vm).cloned() else { return Ok(none()) };
-    let asked = tokio::time::timeout(SAYS_WITHIN, instance.figures()).await;
-    let late = |_| Refusal::timed_out(format!("the hypervisor of vm {vm} says nothing"));
-    let MachineFigures { process, disks } = match asked.map_err(late)? {
-        Err(HypervisorError::Gone) => return Ok(none()),
-        figures => figures.map_err(fault)?,
+pub(super) async fn of_vm(shared: &AgentShared, vm: VmId) -> Result<StatLines, Refusal> {
+    let not_running = || vec![("running", "no".to_owned())];
+    let Some(instance) = shared.instances().get(&vm).cloned() else { return Ok(not_running()) };
+    let response = tokio::time::timeout(STATS_TIMEOUT, instance.stats()).await;
+    let timed_out = |_| Refusal::timed_out(format!("the hypervisor of vm {vm} says nothing"));
+    let VmStats { process, disks } = match response.map_err(timed_out)? {
+        Err(HypervisorError::Gone) => return Ok(not_running()),
+        result => result.map_err(fault)?,
     };
     let mut lines = vec![("running", "yes".to_owned()), ("pid", instance.record().pid.to_string())];
     if let Some(process) = process {
         lines.push(("cpu-time", seconds(process.cpu)));
         lines.push(("memory-resident", size::print(process.resident_bytes)));
     }
-    if let Some(DiskFigures { reads, read_bytes, writes, written_bytes, errors }) = disks {
+    if let Some(DiskStats { reads, read_bytes, writes, written_bytes, errors }) = disks {
         lines.push(("disk-reads", reads.to_string()));
         lines.push(("disk-read", size::print(read_bytes)));
         lines.push(("disk-writes", writes.to_string()));
         lines.push(("disk-written", size::print(written_bytes)));
         lines.push(("disk-errors", errors.to_string()));
     }
-    if let Some(DeviceFigures { received_bytes, received_packets, sent_bytes, sent_packets }) = network(shared, vm)? {
+    if let Some(DeviceStats { received_bytes, received_packets, sent_bytes, sent_packets }) = tap_stats(shared, vm)? {
         // What the host receives, the guest has sent.
         lines.push(("net-received", size::print(sent_bytes)));
         lines.push(("net-received-packets", sent_packets.to_string()));
@@ -54,7 +54,7 @@ pub(super) async fn of_vm(shared: &Shared, vm: VmId) -> Result<Lines, Refusal> {
 }
 
 /// Of its card, if it has a tap: QEMU's user network counts nothing.
-fn network(shared: &Shared, vm: VmId) -> Result<Option<DeviceFigures>, Refusal> {
+fn tap_stats(shared: &AgentShared, vm: VmId) -> Result<Option<DeviceStats>, Refusal> {
     let record = shared.records.read(vm.0).map_err(fault)?;
     match record.and_then(|record| record.machine.nic?.tap) {
         Some(tap) => stats::of_device(&tap).map_err(fault),
@@ -63,10 +63,10 @@ fn network(shared: &Shared, vm: VmId) -> Result<Option<DeviceFigures>, Refusal> 
 }
 
 /// Of this host.
-pub(super) fn of_host(shared: &Shared) -> Result<Lines, Refusal> {
+pub(super) fn of_host(shared: &AgentShared) -> Result<StatLines, Refusal> {
     let host = stats::of_host().map_err(fault)?;
     // Where guests' disks are.
-    let vms = shared.records.folder();
+    let vms = shared.records.root();
     let disk = rustix::fs::statvfs(vms);
     let disk = disk.map_err(|error| Refusal::new(Code::Fault, format!("{}: {error}", vms.display())))?;
     let bytes = |blocks: u64| size::print(blocks.saturating_mul(disk.f_frsize));

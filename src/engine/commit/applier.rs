@@ -3,17 +3,17 @@
 //! Order of effects for each batch: the mark (so that a later loss would be noticed), then the view that readers see and the
 //! wake-up of those who wait for news, then the answers to the submitters, then what nobody waits for.
 
-use super::divergence::Comparison;
-use super::pending::{Waiters, unknown};
+use super::divergence::DivergenceDetector;
+use super::pending::{Waiters, outcome_unknown};
 use super::replay_check::ReplayCheck;
-use super::snapshots::SnapshotKeeper;
-use super::speculative_apply::{Ahead, Made, Maker, Place};
+use super::snapshots::SnapshotScheduler;
+use super::speculative_apply::{AppliedBatch, BatchApplier, RecordCheckpoint, SpeculativeApply};
 use super::view::View;
-use crate::engine::failure::Failure;
-use crate::engine::log::{Committed, Log, Record};
+use crate::engine::failure::EngineFailure;
+use crate::engine::log::{CommitReceiver, Log, Record};
 use crate::engine::state::{EntryId, rules};
-use crate::engine::storage::format_stamp::Stamp;
-use crate::engine::storage::replica::{Replica, Unreadable, claim};
+use crate::engine::storage::format_stamp::FormatStamp;
+use crate::engine::storage::replica::{ReplayError, Replica, consistency_checksum};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
@@ -21,11 +21,11 @@ use tokio::sync::watch;
 /// So many records are enough to be applied before the result is shown. Readers see each batch at once, whole.
 pub(super) const APPLY_BATCH_MAX: usize = 256;
 /// How long a record that was announced may take to become readable: a snapshot may end in the midst of an entry, which comes after it.
-const READABLE_WITHIN: Duration = Duration::from_secs(10);
+const READABLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The pause between two looks for it.
-const READABLE_PAUSE: Duration = Duration::from_millis(2);
+const READABLE_POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// The pause before a log that could not be read is read again.
-const READ_AGAIN_AFTER: Duration = Duration::from_millis(100);
+const READ_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// See the module.
 pub(crate) struct Applier {
@@ -33,37 +33,37 @@ pub(crate) struct Applier {
     pub(crate) log: Arc<dyn Log>,
     pub(crate) view: Arc<View>,
     pub(crate) waiters: Arc<Waiters>,
-    pub(crate) snapshots: SnapshotKeeper,
-    pub(crate) maker: Maker,
-    pub(crate) ahead: Ahead,
+    pub(crate) snapshots: SnapshotScheduler,
+    pub(crate) batch_applier: BatchApplier,
+    pub(crate) speculative: SpeculativeApply,
     /// What the last run had acknowledged, until this one has come so far: the records and decisions must be the same.
     pub(crate) replay_check: Option<ReplayCheck>,
     /// The stamp of the data directory, if there is a directory.
-    pub(crate) stamp: Option<Stamp>,
+    pub(crate) stamp: Option<FormatStamp>,
     /// The highest `n` of this node and boot that has been applied.
     pub(crate) applied: watch::Sender<u64>,
     /// Whether the others have what this node has.
-    pub(crate) comparison: Comparison,
+    pub(crate) divergence: DivergenceDetector,
 }
 
 impl Applier {
     /// Runs until the log ends, which is always a fault: the engine drops this task before it closes the log.
-    pub(crate) async fn run(mut self, mut committed: Committed) -> Result<(), Failure> {
+    pub(crate) async fn run(mut self, mut committed: CommitReceiver) -> Result<(), EngineFailure> {
         let mut records = Vec::with_capacity(APPLY_BATCH_MAX);
-        let mut written = committed.written();
+        let mut written = committed.precommit();
         loop {
-            let is_there = tokio::select! {
+            let is_open = tokio::select! {
                 biased;
-                is_there = committed.receive(&mut records, APPLY_BATCH_MAX) => is_there,
+                is_open = committed.receive(&mut records, APPLY_BATCH_MAX) => is_open,
                 Some(written) = written.recv() => {
-                    self.ahead.begin(&self.maker, &self.replica, written);
+                    self.speculative.speculate(&self.batch_applier, &self.replica, written);
                     continue;
                 }
             };
-            if !is_there {
-                return Err(Failure::LogEnded("it gives no more records".to_owned()));
+            if !is_open {
+                return Err(EngineFailure::LogEnded("it gives no more records".to_owned()));
             }
-            self.take(&records).await?;
+            self.apply_received(&records).await?;
             records.clear();
             if let Some(newest) = committed.newest_when_empty()
                 && newest > self.replica.seq
@@ -74,7 +74,7 @@ impl Applier {
     }
 
     /// Applies records as they came: old ones are skipped, missing ones are read.
-    async fn take(&mut self, records: &[Record]) -> Result<(), Failure> {
+    async fn apply_received(&mut self, records: &[Record]) -> Result<(), EngineFailure> {
         let mut rest = records;
         loop {
             let old = rest.iter().take_while(|record| record.seq <= self.replica.seq).count();
@@ -92,39 +92,39 @@ impl Applier {
     }
 
     /// Reads and applies what the channel had no room for, up to and including `upto`.
-    async fn catch_up(&mut self, upto: u64) -> Result<(), Failure> {
+    async fn catch_up(&mut self, upto: u64) -> Result<(), EngineFailure> {
         tracing::debug!(from = self.replica.seq, upto, "reading records that were not passed on");
-        let mut deadline = tokio::time::Instant::now() + READABLE_WITHIN;
+        let mut deadline = tokio::time::Instant::now() + READABLE_TIMEOUT;
         while self.replica.seq < upto {
             let after = self.replica.seq;
-            let (records, pause, missing) = match self.log.read(after, APPLY_BATCH_MAX).await {
+            let (records, delay, missing) = match self.log.read(after, APPLY_BATCH_MAX).await {
                 // It is in an entry that is yet to be applied here: there is no event to wait for.
-                Ok(records) => (records, READABLE_PAUSE, "it was announced and is not in the log".to_owned()),
+                Ok(records) => (records, READABLE_POLL_INTERVAL, "it was announced and is not in the log".to_owned()),
                 // Perhaps this node was away for so long that they have been cut: then there is a snapshot. But a worker may have asked one
                 // member for the records, and another one for the snapshot: that one has the records.
                 Err(error) => {
-                    if self.jump().await.map_err(|why| format!("{error} ({why})"))? {
-                        deadline = tokio::time::Instant::now() + READABLE_WITHIN;
+                    if self.install_snapshot().await.map_err(|reason| format!("{error} ({reason})"))? {
+                        deadline = tokio::time::Instant::now() + READABLE_TIMEOUT;
                         continue;
                     }
-                    (Vec::new(), READ_AGAIN_AFTER, format!("{error} (there is no newer snapshot)"))
+                    (Vec::new(), READ_RETRY_DELAY, format!("{error} (there is no newer snapshot)"))
                 }
             };
             if records.is_empty() {
                 if tokio::time::Instant::now() > deadline {
-                    return Err(Failure::Other(format!("record {}: {missing}", after + 1)));
+                    return Err(EngineFailure::Other(format!("record {}: {missing}", after + 1)));
                 }
-                tokio::time::sleep(pause).await;
+                tokio::time::sleep(delay).await;
                 continue;
             }
             self.apply(&records).await?;
-            deadline = tokio::time::Instant::now() + READABLE_WITHIN;
+            deadline = tokio::time::Instant::now() + READABLE_TIMEOUT;
         }
         Ok(())
     }
 
     /// Goes on from the newest snapshot in the log; false: there is none that is newer than what is here.
-    async fn jump(&mut self) -> Result<bool, String> {
+    async fn install_snapshot(&mut self) -> Result<bool, String> {
         let snapshot = self.log.snapshot().await.map_err(|error| error.to_string())?;
         let Some(snapshot) = snapshot.filter(|snapshot| snapshot.seq > self.replica.seq) else { return Ok(false) };
         let replica = Replica::from_snapshot(&snapshot).map_err(|error| error.to_string())?;
@@ -137,31 +137,31 @@ impl Applier {
         self.replay_check.take_if(|check| check.end() <= self.replica.seq);
         self.record_progress()?;
         let Replica { state, seq, digest, .. } = &self.replica;
-        self.view.jump(state.clone(), *digest, *seq);
-        self.view.announce(*seq);
-        if let Some((boot, n)) = state.last_of(self.maker.node)
-            && boot == self.maker.boot
+        self.view.publish_snapshot(state.clone(), *digest, *seq);
+        self.view.notify_watchers(*seq);
+        if let Some((boot, n)) = state.last_entry_of(self.batch_applier.node)
+            && boot == self.batch_applier.boot
         {
-            self.lose(n);
+            self.complete_as_unknown(n);
         }
         Ok(true)
     }
 
     /// Own entries up to this one are in the state, and what came of each can't be seen any more.
-    fn lose(&self, n: u64) {
-        let answer = |n| {
-            let id = EntryId { node: self.maker.node, boot: self.maker.boot, n };
-            (n, (0, Err(unknown(id, "the node was behind, and got a snapshot with the command in it"))))
+    fn complete_as_unknown(&self, n: u64) {
+        let result = |n| {
+            let id = EntryId { node: self.batch_applier.node, boot: self.batch_applier.boot, n };
+            (n, (0, Err(outcome_unknown(id, "the node was behind, and got a snapshot with the command in it"))))
         };
-        self.waiters.complete(self.waiters.upto(n).into_iter().map(answer));
+        self.waiters.complete(self.waiters.waiting_up_to(n).into_iter().map(result));
         self.applied.send_replace(n);
     }
 
     /// The records that were acknowledged must be there; until they are, the mark stays where it is.
-    fn check_mark(&mut self, place: &Place) -> Result<(), Failure> {
-        ReplayCheck::advance(&mut self.replay_check, place).map_err(|mismatch| match mismatch {
-            Unreadable::Damaged(what) => Failure::Diverged(what),
-            Unreadable::Version(what) => Failure::Version(what),
+    fn check_watermark(&mut self, checkpoint: &RecordCheckpoint) -> Result<(), EngineFailure> {
+        ReplayCheck::advance(&mut self.replay_check, checkpoint).map_err(|mismatch| match mismatch {
+            ReplayError::Damaged(detail) => EngineFailure::Diverged(detail),
+            ReplayError::Version(detail) => EngineFailure::Version(detail),
         })
     }
 
@@ -171,60 +171,60 @@ impl Applier {
             stamp.raise(self.replica.state.rules()).map_err(|error| error.to_string())?;
         }
         if self.replay_check.is_none() {
-            self.log.mark(self.replica.watermark()).map_err(|error| error.to_string())?;
+            self.log.store_watermark(self.replica.watermark()).map_err(|error| error.to_string())?;
         }
         Ok(())
     }
 
     /// What others have claimed to have, beside what this node has.
-    fn compare(&mut self, place: &Place) -> Result<(), Failure> {
-        self.comparison.note(claim(place.seq, &place.digest));
-        for (node, claim) in place.claims.iter().filter(|(node, _)| *node != self.maker.node) {
-            self.comparison.hear(*node, *claim);
-            self.comparison.check(&self.replica.state, self.maker.node).map_err(Failure::Diverged)?;
+    fn check_divergence(&mut self, checkpoint: &RecordCheckpoint) -> Result<(), EngineFailure> {
+        self.divergence.record_local(consistency_checksum(checkpoint.seq, &checkpoint.digest));
+        for (node, claim) in checkpoint.claims.iter().filter(|(node, _)| *node != self.batch_applier.node) {
+            self.divergence.record_remote(*node, *claim);
+            self.divergence.check(&self.replica.state, self.batch_applier.node).map_err(EngineFailure::Diverged)?;
         }
         Ok(())
     }
 
     /// Applies consecutive records, as far as that is not done, and shows the result.
-    async fn apply(&mut self, records: &[Record]) -> Result<(), Failure> {
+    async fn apply(&mut self, records: &[Record]) -> Result<(), EngineFailure> {
         let mut rest = records;
         while !rest.is_empty() {
-            let (count, made) = match self.ahead.take(&self.replica, rest) {
+            let (count, batch) = match self.speculative.take(&self.replica, rest) {
                 Some(done) => done,
-                None => (rest.len(), self.maker.make(&self.replica, rest)?),
+                None => (rest.len(), self.batch_applier.apply(&self.replica, rest)?),
             };
             let (now, later) = rest.split_at_checked(count).unwrap_or((rest, &[]));
-            self.show(now, made).await?;
+            self.publish(now, batch).await?;
             rest = later;
         }
         Ok(())
     }
 
-    async fn show(&mut self, records: &[Record], made: Made) -> Result<(), Failure> {
-        let Made { replica, places, events, answers, lines } = made;
+    async fn publish(&mut self, records: &[Record], batch: AppliedBatch) -> Result<(), EngineFailure> {
+        let AppliedBatch { replica, checkpoints, events, results, audit_lines } = batch;
         self.replica = replica;
-        for place in &places {
-            self.check_mark(place)?;
-            self.compare(place)?;
+        for checkpoint in &checkpoints {
+            self.check_watermark(checkpoint)?;
+            self.check_divergence(checkpoint)?;
         }
         self.record_progress()?;
-        if rules::are_raised_in(&events) {
+        if rules::has_rules_raise(&events) {
             self.snapshots.request();
         }
         let Replica { state, seq, digest, .. } = &self.replica;
         self.view.publish(state.clone(), *digest, events);
-        self.view.announce(*seq);
-        let newest_own = answers.last().map(|(n, _)| *n);
-        self.waiters.complete(answers);
+        self.view.notify_watchers(*seq);
+        let newest_own = results.last().map(|(n, _)| *n);
+        self.waiters.complete(results);
         if let Some(n) = newest_own {
             self.applied.send_replace(n);
         }
-        self.maker.audit.record(lines).await?;
+        self.batch_applier.audit.record(audit_lines).await?;
         self.snapshots.count(records);
         // A snapshot would make the decisions of an unverified replay permanent.
         if self.replay_check.is_none() {
-            self.snapshots.consider(&self.replica);
+            self.snapshots.snapshot_if_due(&self.replica);
         }
         Ok(())
     }

@@ -5,18 +5,18 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 /// So far apart at least are two looks. A change that comes after a rest is seen at once.
-const APART: Duration = Duration::from_millis(10);
+const WAKEUP_INTERVAL_MIN: Duration = Duration::from_millis(10);
 
 /// See the module.
-pub struct Changes {
+pub struct ChangeWatch {
     newest: watch::Receiver<u64>,
     /// Nobody is woken before.
     next: Instant,
 }
 
-impl Changes {
-    pub(crate) fn new(newest: watch::Receiver<u64>) -> Changes {
-        Changes { newest, next: Instant::now() }
+impl ChangeWatch {
+    pub(crate) fn new(newest: watch::Receiver<u64>) -> ChangeWatch {
+        ChangeWatch { newest, next: Instant::now() }
     }
 
     /// The number of the newest applied entry.
@@ -25,7 +25,7 @@ impl Changes {
     }
 
     /// What has been applied until now is no change any more: whoever calls it looks at the state after that.
-    pub fn see(&mut self) {
+    pub fn mark_seen(&mut self) {
         self.newest.borrow_and_update();
     }
 
@@ -38,7 +38,7 @@ impl Changes {
             tokio::time::sleep_until(self.next).await;
         }
         self.newest.changed().await.map_err(|_| "the engine has ended".to_owned())?;
-        self.next = Instant::now() + APART;
+        self.next = Instant::now() + WAKEUP_INTERVAL_MIN;
         Ok(())
     }
 }
@@ -48,9 +48,9 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_change_after_a_rest_is_seen_at_once_and_many_are_seen_together() {
+    async fn the_first_change_is_immediate_and_later_ones_are_coalesced() {
         let (sender, receiver) = watch::channel(0);
-        let (mut changes, start) = (Changes::new(receiver), Instant::now());
+        let (mut changes, start) = (ChangeWatch::new(receiver), Instant::now());
         let entries = tokio::spawn(async move {
             for seq in 1..=1_000 {
                 sender.send_replace(seq);
@@ -59,12 +59,12 @@ mod tests {
         });
         changes.changed().await.unwrap();
         assert_eq!((start.elapsed(), changes.newest()), (Duration::ZERO, 1));
-        let mut looks = 1;
+        let mut wakeups = 1;
         while changes.changed().await.is_ok() {
-            looks += 1;
+            wakeups += 1;
         }
         // Every ten milliseconds of a second, and once for what came after the last of these.
-        assert_eq!((looks, changes.newest()), (101, 1_000));
+        assert_eq!((wakeups, changes.newest()), (101, 1_000));
         entries.await.unwrap();
     }
 }

@@ -1,30 +1,30 @@
 //! Is this node's copy what the others have? Each renewal of a lease says up to where its node had applied, and what came of it; whoever
 //! applies the renewal compares that with its own past. A copy from which a majority of the voters differs is the wrong one.
 
-use crate::engine::state::{Claim, NodeId, State};
+use crate::engine::state::{ConsistencyChecksum, NodeId, State};
 use std::collections::{BTreeMap, VecDeque};
 
 /// How far back a claim can be compared, in entries. A renewal is applied moments after it was made.
-const PAST_MAX: usize = 8_192;
+const RECENT_DIGESTS_MAX: usize = 8_192;
 
 /// The digests of the last entries, oldest first.
 #[derive(Debug, Default)]
-pub(crate) struct RecentDigests(VecDeque<Claim>);
+pub(crate) struct RecentDigests(VecDeque<ConsistencyChecksum>);
 
 impl RecentDigests {
-    pub(crate) fn push(&mut self, own: Claim) {
+    pub(crate) fn push(&mut self, own: ConsistencyChecksum) {
         // After a jump to a snapshot there is a gap, and nothing in it to compare with.
         if self.0.back().is_some_and(|last| last.seq + 1 != own.seq) {
             self.0.clear();
         }
-        if self.0.len() >= PAST_MAX {
+        if self.0.len() >= RECENT_DIGESTS_MAX {
             self.0.pop_front();
         }
         self.0.push_back(own);
     }
 
     /// Whether the claim has the digest of its entry. None if that entry is not among the recent ones.
-    pub(super) fn agrees_with(&self, claim: Claim) -> Option<bool> {
+    pub(super) fn agrees_with(&self, claim: ConsistencyChecksum) -> Option<bool> {
         let position = usize::try_from(claim.seq.checked_sub(self.0.front()?.seq)?).ok()?;
         Some(self.0.get(position)?.digest == claim.digest)
     }
@@ -32,21 +32,21 @@ impl RecentDigests {
 
 /// See the module.
 #[derive(Debug, Default)]
-pub(crate) struct Comparison {
-    past: RecentDigests,
+pub(crate) struct DivergenceDetector {
+    recent: RecentDigests,
     /// The others, and whether the last thing that they claimed differs from what was so here.
     differs: BTreeMap<NodeId, bool>,
 }
 
-impl Comparison {
+impl DivergenceDetector {
     /// This is so here.
-    pub(crate) fn note(&mut self, own: Claim) {
-        self.past.push(own);
+    pub(crate) fn record_local(&mut self, own: ConsistencyChecksum) {
+        self.recent.push(own);
     }
 
     /// Another node claims this.
-    pub(crate) fn hear(&mut self, node: NodeId, claim: Claim) {
-        let Some(agrees) = self.past.agrees_with(claim) else { return };
+    pub(crate) fn record_remote(&mut self, node: NodeId, claim: ConsistencyChecksum) {
+        let Some(agrees) = self.recent.agrees_with(claim) else { return };
         let differs = !agrees;
         if self.differs.insert(node, differs) != Some(differs) && differs {
             tracing::error!(%node, seq = claim.seq, "a node's copy of the state differs from this one's");
@@ -59,24 +59,25 @@ impl Comparison {
     /// A sentence: this copy is wrong.
     pub(crate) fn check(&self, state: &State, own: NodeId) -> Result<(), String> {
         let voters = state.voters().count();
-        let differ = state.voters().filter(|node| node.id != own && self.differs.get(&node.id) == Some(&true)).count();
-        if 2 * differ <= voters {
+        let disagreeing =
+            state.voters().filter(|node| node.id != own && self.differs.get(&node.id) == Some(&true)).count();
+        if 2 * disagreeing <= voters {
             return Ok(());
         }
-        Err(format!("{differ} of {voters} voters have decided something else than this node up to the same entry"))
+        Err(format!("{disagreeing} of {voters} voters have decided something else than this node up to the same entry"))
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::engine::state::{By, Command, ENTRY_FORMAT, Entry, EntryId, NodeRole, Role};
+    use crate::engine::state::{Command, ENTRY_FORMAT, Entry, EntryId, NodeRole, Principal, Role};
     use crate::util::clock::HybridTime;
 
     fn three_voters() -> State {
         let mut state = State::new();
         let text = str::to_owned;
-        let mut apply = |by: By, command: Command| {
+        let mut apply = |by: Principal, command: Command| {
             let id = EntryId { node: NodeId(1), boot: 1, n: state.seq() + 1 };
             let at = HybridTime::from_millis(1_000 + state.seq());
             let (next, outcome, _) = state.apply(state.seq() + 1, &Entry { id, at, by, commands: vec![command] });
@@ -90,48 +91,51 @@ mod tests {
             admin_uid: 0,
             rules: Some(ENTRY_FORMAT),
         };
-        apply(By::Agent, init);
-        apply(By::User(text("root")), Command::UserSet { name: text("ann"), role: Role::Viewer, uid: None });
-        for (nth, name) in [(1, "beta"), (2, "gamma")] {
-            let (secret_sha256, role) = ([nth; 32], NodeRole::Voter);
-            apply(By::User(text("root")), Command::InviteNew { secret_sha256, role, expires_ms: 100_000 });
+        apply(Principal::Agent, init);
+        apply(Principal::User(text("root")), Command::UserSet { name: text("ann"), role: Role::Viewer, uid: None });
+        for (index, name) in [(1, "beta"), (2, "gamma")] {
+            let (secret_sha256, role) = ([index; 32], NodeRole::Voter);
+            apply(Principal::User(text("root")), Command::InviteNew { secret_sha256, role, expires_ms: 100_000 });
             let (name, address, release) = (text(name), format!("{name}!5640"), text("1"));
-            apply(By::Agent, Command::NodeJoin { secret_sha256, name, address, entry_format: ENTRY_FORMAT, release });
+            apply(
+                Principal::Agent,
+                Command::NodeJoin { secret_sha256, name, address, entry_format: ENTRY_FORMAT, release },
+            );
         }
         state
     }
 
-    fn claim(seq: u64, digest: u64) -> Claim {
-        Claim { seq, digest }
+    fn claim(seq: u64, digest: u64) -> ConsistencyChecksum {
+        ConsistencyChecksum { seq, digest }
     }
 
     #[test]
-    fn a_copy_is_wrong_when_a_majority_has_another() {
+    fn a_replica_is_wrong_when_a_majority_disagrees() {
         let (state, own) = (three_voters(), NodeId(1));
-        let mut comparison = Comparison::default();
-        (1..=10).for_each(|seq| comparison.note(claim(seq, seq * 7)));
-        comparison.hear(NodeId(2), claim(9, 63));
-        comparison.hear(NodeId(3), claim(9, 1));
-        assert!(comparison.check(&state, own).is_ok(), "one is no majority of three");
-        comparison.hear(NodeId(2), claim(10, 1));
-        assert!(comparison.check(&state, own).unwrap_err().contains("2 of 3 voters"));
-        comparison.hear(NodeId(3), claim(10, 70));
-        assert!(comparison.check(&state, own).is_ok(), "it has healed");
+        let mut detector = DivergenceDetector::default();
+        (1..=10).for_each(|seq| detector.record_local(claim(seq, seq * 7)));
+        detector.record_remote(NodeId(2), claim(9, 63));
+        detector.record_remote(NodeId(3), claim(9, 1));
+        assert!(detector.check(&state, own).is_ok(), "one is no majority of three");
+        detector.record_remote(NodeId(2), claim(10, 1));
+        assert!(detector.check(&state, own).unwrap_err().contains("2 of 3 voters"));
+        detector.record_remote(NodeId(3), claim(10, 70));
+        assert!(detector.check(&state, own).is_ok(), "it has healed");
     }
 
     #[test]
-    fn what_can_t_be_compared_says_nothing() {
+    fn checksums_outside_the_window_are_ignored() {
         let (state, own) = (three_voters(), NodeId(1));
-        let mut comparison = Comparison::default();
-        (5..=10).for_each(|seq| comparison.note(claim(seq, 7)));
+        let mut detector = DivergenceDetector::default();
+        (5..=10).for_each(|seq| detector.record_local(claim(seq, 7)));
         for seq in [0, 4, 11, u64::MAX] {
-            (2..=3).for_each(|node| comparison.hear(NodeId(node), claim(seq, 1)));
+            (2..=3).for_each(|node| detector.record_remote(NodeId(node), claim(seq, 1)));
         }
         // A jump: what was before it is not this copy's past any more.
-        comparison.note(claim(100, 7));
-        (2..=3).for_each(|node| comparison.hear(NodeId(node), claim(7, 1)));
-        assert!(comparison.check(&state, own).is_ok());
-        (101..101 + 2 * PAST_MAX as u64).for_each(|seq| comparison.note(claim(seq, 7)));
-        assert_eq!(comparison.past.0.len(), PAST_MAX);
+        detector.record_local(claim(100, 7));
+        (2..=3).for_each(|node| detector.record_remote(NodeId(node), claim(7, 1)));
+        assert!(detector.check(&state, own).is_ok());
+        (101..101 + 2 * RECENT_DIGESTS_MAX as u64).for_each(|seq| detector.record_local(claim(seq, 7)));
+        assert_eq!(detector.recent.0.len(), RECENT_DIGESTS_MAX);
     }
 }

@@ -2,26 +2,26 @@
 
 use super::applier::APPLY_BATCH_MAX;
 use super::replay_check::{ReplayCheck, decided_differently};
-use super::speculative_apply::Place;
+use super::speculative_apply::RecordCheckpoint;
 use super::view::View;
 use crate::engine::log::raft;
-use crate::engine::log::raft::Stored;
+use crate::engine::log::raft::OfflineLog;
 use crate::engine::log::{Log, LogError, Record, Snapshot};
 use crate::engine::state::{ENTRY_FORMAT, NodeId, State, rules};
-use crate::engine::storage::audit::{Recorder, Trail};
-use crate::engine::storage::replica::{Replica, Step, Unreadable};
+use crate::engine::storage::audit::{AuditReader, AuditRecorder};
+use crate::engine::storage::replica::{AppliedRecord, ReplayError, Replica};
 use crate::engine::storage::saved_events::SavedEvents;
 use std::path::Path;
 use std::sync::Arc;
 
 /// What to do about a log that has lost or changed what was acknowledged.
-const ADVICE: &str =
+const DAMAGE_REMEDY: &str =
     "put back a backup of the data folder, or start once with --accept-loss to go on with what is left";
 
-fn unreadable(path: String, error: Unreadable) -> LogError {
+fn unreadable(path: String, error: ReplayError) -> LogError {
     match error {
-        Unreadable::Version(what) => LogError::Version { path, what },
-        Unreadable::Damaged(what) => LogError::Damaged { path, what, advice: ADVICE.to_owned() },
+        ReplayError::Version(detail) => LogError::Version { path, detail },
+        ReplayError::Damaged(detail) => LogError::Damaged { path, detail, advice: DAMAGE_REMEDY.to_owned() },
     }
 }
 
@@ -29,15 +29,15 @@ fn unreadable(path: String, error: Unreadable) -> LogError {
 ///
 /// # Errors
 /// It is damaged, and no loss was accepted; it is another version's.
-pub async fn state_of_log(folder: &Path, accept_loss: bool) -> Result<(Arc<State>, (u64, u64)), LogError> {
-    let Stored { snapshot, records, last, watermark } = raft::stored(folder, accept_loss).await?;
-    let unreadable = |error| unreadable(folder.display().to_string(), error);
+pub async fn replay_offline_log(dir: &Path, accept_loss: bool) -> Result<(Arc<State>, (u64, u64)), LogError> {
+    let OfflineLog { snapshot, records, last, watermark } = raft::read_offline(dir, accept_loss).await?;
+    let unreadable = |error| unreadable(dir.display().to_string(), error);
     let from_snapshot = |snapshot: Snapshot| Replica::from_snapshot(&snapshot).map_err(unreadable);
     let mut replica = snapshot.map_or_else(|| Ok(Replica::new()), from_snapshot)?;
     let new: Vec<Record> = records.into_iter().filter(|record| record.seq > replica.seq).collect();
     let mut check = ReplayCheck::new(watermark, replica.seq, None);
-    for some in new.chunks(APPLY_BATCH_MAX) {
-        replay(&mut replica, some, ENTRY_FORMAT, &mut check).map_err(unreadable)?;
+    for batch in new.chunks(APPLY_BATCH_MAX) {
+        replay(&mut replica, batch, ENTRY_FORMAT, &mut check).map_err(unreadable)?;
     }
     Ok((replica.state, last))
 }
@@ -47,9 +47,9 @@ fn replay(
     records: &[Record],
     entry_format: u8,
     check: &mut Option<ReplayCheck>,
-) -> Result<Vec<Step>, Unreadable> {
-    let steps = replica.take(records, entry_format)?;
-    steps.iter().try_for_each(|step| ReplayCheck::advance(check, &Place::of(step)))?;
+) -> Result<Vec<AppliedRecord>, ReplayError> {
+    let steps = replica.apply_records(records, entry_format)?;
+    steps.iter().try_for_each(|step| ReplayCheck::advance(check, &RecordCheckpoint::of(step)))?;
     Ok(steps)
 }
 
@@ -70,24 +70,24 @@ pub(crate) struct Recovered {
 /// The state as the log has it, and the view of it. What the audit trail lacks is added to it.
 pub(crate) async fn recover(
     log: &dyn Log,
-    (audit, trail): (&Recorder, &Trail),
+    (audit, trail): (&AuditRecorder, &AuditReader),
     node: NodeId,
     entry_format: u8,
     saved_events: Option<&Path>,
 ) -> Result<Recovered, LogError> {
-    let damaged = |what: String| LogError::Damaged { path: log.path(), what, advice: ADVICE.to_owned() };
-    let unreadable = |error: Unreadable| unreadable(log.path(), error);
+    let damaged = |detail: String| LogError::Damaged { path: log.path(), detail, advice: DAMAGE_REMEDY.to_owned() };
+    let unreadable = |error: ReplayError| unreadable(log.path(), error);
     let from_snapshot = |snapshot: &Snapshot| Replica::from_snapshot(snapshot).map_err(unreadable);
-    let described = |snapshot: &Snapshot| (snapshot.seq, snapshot.bytes.len() as u64);
+    let seq_and_size = |snapshot: &Snapshot| (snapshot.seq, snapshot.bytes.len() as u64);
     let newest = log.snapshot().await?;
-    let mut snapshot = newest.as_ref().map(described);
+    let mut snapshot = newest.as_ref().map(seq_and_size);
     let mut replica = newest.map_or_else(|| Ok(Replica::new()), |newest| from_snapshot(&newest))?;
     let view = Arc::new(View::new(replica.state.clone(), replica.digest, replica.seq));
     if let Some(saved) = saved_events.and_then(|path| SavedEvents::read(path, &replica.digest)) {
         view.restore_events(saved);
     }
     let (mut replayed, mut rules_raised) = ((0, 0), false);
-    let mut check = ReplayCheck::new(log.last_mark(), replica.seq, Some(node));
+    let mut check = ReplayCheck::new(log.watermark_at_open(), replica.seq, Some(node));
     loop {
         let records = match log.read(replica.seq, APPLY_BATCH_MAX).await {
             Ok(records) => records,
@@ -95,10 +95,10 @@ pub(crate) async fn recover(
             Err(error) => match log.snapshot().await?.filter(|snapshot| snapshot.seq > replica.seq) {
                 Some(newer) => {
                     replica = from_snapshot(&newer)?;
-                    snapshot = Some(described(&newer));
-                    view.jump(replica.state.clone(), replica.digest, replica.seq);
+                    snapshot = Some(seq_and_size(&newer));
+                    view.publish_snapshot(replica.state.clone(), replica.digest, replica.seq);
                     (replayed, rules_raised) = ((0, 0), false);
-                    check = ReplayCheck::new(log.last_mark(), replica.seq, Some(node));
+                    check = ReplayCheck::new(log.watermark_at_open(), replica.seq, Some(node));
                     continue;
                 }
                 None => return Err(error),
@@ -111,23 +111,23 @@ pub(crate) async fn recover(
         replayed.1 += records.iter().map(|record| record.bytes.len() as u64).sum::<u64>();
         let mut events = Vec::new();
         // A member's trail may be from a copy that diverged and was replaced.
-        let needs_trail = log.alone() && check.as_ref().is_some_and(|check| !check.has_digest());
+        let needs_trail = log.is_sole_replica() && check.as_ref().is_some_and(|check| !check.has_digest());
         let mut steps = replay(&mut replica, &records, entry_format, &mut check).map_err(unreadable)?;
         if needs_trail && let Some(seq) = trail.first_contradiction(&steps).await {
             return Err(unreadable(decided_differently(seq)));
         }
         steps.iter_mut().for_each(|step| events.append(&mut step.events));
-        rules_raised |= rules::are_raised_in(&events);
-        audit.record(audit.lines(&steps)).await.map_err(LogError::Failed)?;
+        rules_raised |= rules::has_rules_raise(&events);
+        audit.record(audit.format_steps(&steps)).await.map_err(LogError::Failed)?;
         view.publish(replica.state.clone(), replica.digest, events);
     }
     match check.as_ref().map(ReplayCheck::end) {
         // In a cluster the others have it, and it comes.
-        Some(seq) if log.alone() => {
+        Some(seq) if log.is_sole_replica() => {
             Err(damaged(format!("it ends at record {}, but records up to {seq} were acknowledged", replica.seq)))
         }
         _ => {
-            view.announce(replica.seq);
+            view.notify_watchers(replica.seq);
             Ok(Recovered { replica, view, snapshot, replayed, rules_raised, check })
         }
     }

@@ -6,17 +6,17 @@
 //! A single node may have no renewals, so recovery also compares its results with the audit trail.
 
 use super::divergence::RecentDigests;
-use super::speculative_apply::Place;
+use super::speculative_apply::RecordCheckpoint;
 use crate::engine::log::Watermark;
 use crate::engine::state::NodeId;
-use crate::engine::storage::replica::{Unreadable, claim};
+use crate::engine::storage::replica::{ReplayError, consistency_checksum};
 
 /// The check of one replay, from a snapshot up to the watermark.
 #[derive(Debug)]
 pub(crate) struct ReplayCheck {
     watermark: Watermark,
     /// The node whose log it is. None if that is not known.
-    own: Option<NodeId>,
+    own_node: Option<NodeId>,
     replayed: RecentDigests,
     /// The newest entry for which some node logged the digest that the replay reached.
     confirmed: Option<u64>,
@@ -26,9 +26,9 @@ pub(crate) struct ReplayCheck {
 
 impl ReplayCheck {
     /// The check of a replay that starts after the entry `from`. None if there is nothing to check.
-    pub(crate) fn new(watermark: Option<Watermark>, from: u64, own: Option<NodeId>) -> Option<ReplayCheck> {
+    pub(crate) fn new(watermark: Option<Watermark>, from: u64, own_node: Option<NodeId>) -> Option<ReplayCheck> {
         let watermark = watermark.filter(|watermark| watermark.seq > from)?;
-        Some(ReplayCheck { watermark, own, replayed: RecentDigests::default(), confirmed: None, disputed: None })
+        Some(ReplayCheck { watermark, own_node, replayed: RecentDigests::default(), confirmed: None, disputed: None })
     }
 
     /// The entry at which the check ends.
@@ -45,18 +45,18 @@ impl ReplayCheck {
     ///
     /// # Errors
     /// The records are not the acknowledged ones, or they were decided differently.
-    pub(crate) fn advance(check: &mut Option<ReplayCheck>, place: &Place) -> Result<(), Unreadable> {
+    pub(crate) fn advance(check: &mut Option<ReplayCheck>, position: &RecordCheckpoint) -> Result<(), ReplayError> {
         let Some(pending) = check else { return Ok(()) };
-        pending.compare_claims(place);
-        check.take_if(|check| check.end() == place.seq).map_or(Ok(()), |check| check.verdict(place))
+        pending.compare_claims(position);
+        check.take_if(|check| check.end() == position.seq).map_or(Ok(()), |check| check.verdict(position))
     }
 
-    fn compare_claims(&mut self, place: &Place) {
-        self.replayed.push(claim(place.seq, &place.digest));
-        for (node, claim) in &place.claims {
+    fn compare_claims(&mut self, position: &RecordCheckpoint) {
+        self.replayed.push(consistency_checksum(position.seq, &position.digest));
+        for (node, claim) in &position.claims {
             match self.replayed.agrees_with(*claim) {
                 Some(true) => self.confirmed = self.confirmed.max(Some(claim.seq)),
-                Some(false) if self.own.is_none_or(|own| own == *node) => {
+                Some(false) if self.own_node.is_none_or(|own_node| own_node == *node) => {
                     self.disputed = self.disputed.max(Some(claim.seq));
                 }
                 _ => {}
@@ -64,13 +64,13 @@ impl ReplayCheck {
         }
     }
 
-    fn verdict(&self, place: &Place) -> Result<(), Unreadable> {
+    fn verdict(&self, position: &RecordCheckpoint) -> Result<(), ReplayError> {
         let Watermark { seq, chain, digest } = self.watermark;
-        if chain != place.chain {
-            return Err(Unreadable::Damaged(format!("the records up to {seq} are not those that were acknowledged")));
+        if chain != position.chain {
+            return Err(ReplayError::Damaged(format!("the records up to {seq} are not those that were acknowledged")));
         }
         let differs_at = match digest {
-            Some(digest) => (digest != place.digest).then_some(seq),
+            Some(digest) => (digest != position.digest).then_some(seq),
             // Digests are cumulative. A wrong claim that a later one outweighs is from a copy that was replaced since.
             None => self.disputed.filter(|_| self.disputed > self.confirmed),
         };
@@ -79,8 +79,8 @@ impl ReplayCheck {
 }
 
 /// The error for a replay that has left the original run by this entry.
-pub(super) fn decided_differently(seq: u64) -> Unreadable {
-    Unreadable::Version(format!(
+pub(super) fn decided_differently(seq: u64) -> ReplayError {
+    ReplayError::Version(format!(
         "replaying the entries up to {seq} leads to other decisions than the original run made"
     ))
 }
@@ -88,24 +88,26 @@ pub(super) fn decided_differently(seq: u64) -> Unreadable {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::engine::log::Chain;
+    use crate::engine::log::ChainHash;
 
     const OWN: NodeId = NodeId(1);
     const OTHER: NodeId = NodeId(2);
 
-    fn digest(seq: u64) -> Chain {
+    fn digest(seq: u64) -> ChainHash {
         [u8::try_from(seq).unwrap(); 16]
     }
 
     /// Replays ten entries. Each claim is (its entry, its node, whether it agrees) and is about the entry before.
-    fn replay(marked: Option<Chain>, claims: &[(u64, NodeId, bool)]) -> Result<(), Unreadable> {
-        let mut check = ReplayCheck::new(Some(Watermark { seq: 10, chain: [7; 16], digest: marked }), 0, Some(OWN));
+    fn replay(watermark_digest: Option<ChainHash>, claims: &[(u64, NodeId, bool)]) -> Result<(), ReplayError> {
+        let mut check =
+            ReplayCheck::new(Some(Watermark { seq: 10, chain: [7; 16], digest: watermark_digest }), 0, Some(OWN));
         for seq in 1..=10 {
             let claims = claims.iter().filter(|(at, ..)| *at == seq);
-            let claims =
-                claims.map(|(_, node, agrees)| (*node, claim(seq - 1, &digest(if *agrees { seq - 1 } else { 99 }))));
-            let place = Place { seq, chain: [7; 16], digest: digest(seq), claims: claims.collect() };
-            ReplayCheck::advance(&mut check, &place)?;
+            let claims = claims.map(|(_, node, agrees)| {
+                (*node, consistency_checksum(seq - 1, &digest(if *agrees { seq - 1 } else { 99 })))
+            });
+            let position = RecordCheckpoint { seq, chain: [7; 16], digest: digest(seq), claims: claims.collect() };
+            ReplayCheck::advance(&mut check, &position)?;
         }
         assert!(check.is_none());
         Ok(())
@@ -114,14 +116,14 @@ mod tests {
     #[test]
     fn the_digest_of_the_watermark_decides() {
         replay(Some(digest(10)), &[(5, OWN, false)]).unwrap();
-        assert!(matches!(replay(Some(digest(99)), &[(5, OWN, true)]), Err(Unreadable::Version(_))));
+        assert!(matches!(replay(Some(digest(99)), &[(5, OWN, true)]), Err(ReplayError::Version(_))));
     }
 
     #[test]
     fn without_a_digest_the_lease_renewals_decide() {
         replay(None, &[(3, OWN, true), (5, OTHER, false)]).unwrap();
         let refused = replay(None, &[(3, OTHER, true), (5, OWN, false)]).unwrap_err();
-        assert!(matches!(&refused, Unreadable::Version(why) if why.contains("up to 4")), "{refused}");
+        assert!(matches!(&refused, ReplayError::Version(message) if message.contains("up to 4")), "{refused}");
     }
 
     #[test]

@@ -1,8 +1,8 @@
 //! What readers see: the newest state, its number, and the last events. Written by the applier alone.
 
-use crate::engine::log::Chain;
-use crate::engine::state::{Claim, Event, State};
-use crate::engine::storage::replica::claim;
+use crate::engine::log::ChainHash;
+use crate::engine::state::{ConsistencyChecksum, Event, State};
+use crate::engine::storage::replica::consistency_checksum;
 use crate::engine::storage::saved_events::SavedEvents;
 use arc_swap::ArcSwap;
 use std::collections::VecDeque;
@@ -28,7 +28,7 @@ pub enum Events {
 
 /// The last events.
 #[derive(Debug)]
-struct Ring {
+struct EventRing {
     events: VecDeque<Event>,
     /// Events of entries up to this one are gone.
     dropped: u64,
@@ -36,28 +36,28 @@ struct Ring {
 
 /// A state, and the digest of all that was decided on the way to it.
 #[derive(Debug)]
-struct Shown {
+struct PublishedState {
     state: Arc<State>,
-    digest: Chain,
+    digest: ChainHash,
 }
 
 /// See the module.
 #[derive(Debug)]
 pub(crate) struct View {
-    shown: ArcSwap<Shown>,
+    published: ArcSwap<PublishedState>,
     /// When that was, for who wants to know how old it is: no clock is asked that people set.
-    since: Mutex<Instant>,
-    ring: Mutex<Ring>,
+    last_applied_at: Mutex<Instant>,
+    ring: Mutex<EventRing>,
     newest: watch::Sender<u64>,
 }
 
 impl View {
     /// The view of a state just recovered; events before it are not known.
-    pub(crate) fn new(state: Arc<State>, digest: Chain, seq: u64) -> Self {
+    pub(crate) fn new(state: Arc<State>, digest: ChainHash, seq: u64) -> Self {
         View {
-            shown: ArcSwap::from_pointee(Shown { state, digest }),
-            since: Mutex::new(Instant::now()),
-            ring: Mutex::new(Ring { events: VecDeque::new(), dropped: seq }),
+            published: ArcSwap::from_pointee(PublishedState { state, digest }),
+            last_applied_at: Mutex::new(Instant::now()),
+            ring: Mutex::new(EventRing { events: VecDeque::new(), dropped: seq }),
             newest: watch::Sender::new(seq),
         }
     }
@@ -66,7 +66,7 @@ impl View {
     pub(crate) fn save_events(&self) -> SavedEvents {
         let ring = self.ring.lock().unwrap_or_else(PoisonError::into_inner);
         SavedEvents {
-            digest: self.shown.load().digest,
+            digest: self.published.load().digest,
             after: ring.dropped,
             events: ring.events.iter().cloned().collect(),
         }
@@ -74,51 +74,51 @@ impl View {
 
     /// Takes the events that led to the current state from the previous run.
     pub(super) fn restore_events(&self, saved: SavedEvents) {
-        let ring = Ring { events: saved.events.into(), dropped: saved.after };
+        let ring = EventRing { events: saved.events.into(), dropped: saved.after };
         *self.ring.lock().unwrap_or_else(PoisonError::into_inner) = ring;
     }
 
     /// Shows a state that came as a whole: what happened on the way to it is not known.
-    pub(crate) fn jump(&self, state: Arc<State>, digest: Chain, seq: u64) {
-        *self.ring.lock().unwrap_or_else(PoisonError::into_inner) = Ring { events: VecDeque::new(), dropped: seq };
-        self.shown.store(Arc::new(Shown { state, digest }));
+    pub(crate) fn publish_snapshot(&self, state: Arc<State>, digest: ChainHash, seq: u64) {
+        *self.ring.lock().unwrap_or_else(PoisonError::into_inner) = EventRing { events: VecDeque::new(), dropped: seq };
+        self.published.store(Arc::new(PublishedState { state, digest }));
     }
 
     /// Shows a new state and what happened on the way to it.
-    pub(crate) fn publish(&self, state: Arc<State>, digest: Chain, events: Vec<Event>) {
+    pub(crate) fn publish(&self, state: Arc<State>, digest: ChainHash, events: Vec<Event>) {
         {
             let mut ring = self.ring.lock().unwrap_or_else(PoisonError::into_inner);
             ring.events.extend(events);
             ring.trim();
         }
-        self.shown.store(Arc::new(Shown { state, digest }));
+        self.published.store(Arc::new(PublishedState { state, digest }));
     }
 
     /// Wakes those who wait for news. After [`View::publish`], so that who wakes finds what woke them.
-    pub(crate) fn announce(&self, seq: u64) {
-        *self.since.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now();
+    pub(crate) fn notify_watchers(&self, seq: u64) {
+        *self.last_applied_at.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now();
         self.newest.send_replace(seq);
     }
 
     /// How long ago the last entry was applied here, or the node was started.
     pub(crate) fn age(&self) -> Duration {
-        self.since.lock().unwrap_or_else(PoisonError::into_inner).elapsed()
+        self.last_applied_at.lock().unwrap_or_else(PoisonError::into_inner).elapsed()
     }
 
     pub(crate) fn state(&self) -> Arc<State> {
-        self.shown.load().state.clone()
+        self.published.load().state.clone()
     }
 
     /// The digest of the state whose number this is, if that is the newest.
-    pub(crate) fn digest_of(&self, seq: u64) -> Option<Chain> {
-        let shown = self.shown.load();
-        (shown.state.seq() == seq).then_some(shown.digest)
+    pub(crate) fn digest_of(&self, seq: u64) -> Option<ChainHash> {
+        let published = self.published.load();
+        (published.state.seq() == seq).then_some(published.digest)
     }
 
     /// What this node has.
-    pub(crate) fn claim(&self) -> Claim {
-        let shown = self.shown.load();
-        claim(shown.state.seq(), &shown.digest)
+    pub(crate) fn claim(&self) -> ConsistencyChecksum {
+        let published = self.published.load();
+        consistency_checksum(published.state.seq(), &published.digest)
     }
 
     pub(crate) fn changes(&self) -> watch::Receiver<u64> {
@@ -141,7 +141,7 @@ impl View {
     }
 }
 
-impl Ring {
+impl EventRing {
     /// Drops the oldest, always all of one entry, until no more than [`EVENTS_MAX`] are left.
     fn trim(&mut self) {
         while self.events.len() > EVENTS_MAX {

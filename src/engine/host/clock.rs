@@ -47,13 +47,13 @@ mod tests {
     }
 
     #[test]
-    fn it_is_the_time_since_the_host_was_started() {
+    fn the_clock_matches_proc_uptime() {
         let (before, now, after) = (uptime_ns(), HostClock.now_ns(), uptime_ns());
         assert!(before <= now && now <= after + 10_000_000, "{before} {now} {after}");
     }
 
     #[tokio::test]
-    async fn it_is_slept_to_an_instant() {
+    async fn sleep_until_waits_for_the_deadline() {
         let at_ns = HostClock.now_ns() + 2_000_000;
         HostClock.sleep_until(at_ns).await;
         assert!(HostClock.now_ns() >= at_ns);

@@ -9,7 +9,7 @@
 
 use super::clock::{BootClock, HostClock};
 use super::fence_deadline;
-use super::fence_deadline::Term;
+use super::fence_deadline::LeaseTerm;
 use super::process::{is_gone, start_ticks};
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::fs::OFlags;
@@ -31,17 +31,17 @@ use std::process::{Child, Command, ExitCode};
 /// The variable by which the command is told who its parent is: if it finds another one, it came too late to hear of its death.
 pub const PARENT_VARIABLE: &str = "BLIXARD_FENCE";
 /// The longest line about a start, in bytes: what fits into a pipe at once (PIPE_BUF has 4096).
-pub const TOLD_BYTES_MAX: usize = 512;
+pub const STATUS_BYTES_MAX: usize = 512;
 
 /// What a fence is told.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Options {
+pub struct FenceOptions {
     /// The deadline's file.
     pub deadline: PathBuf,
     /// The tenure in which the machine is started.
-    pub tenure: u64,
+    pub lease_epoch: u64,
     /// A pipe with a name (fifo(7)) for one line: what has become of the start.
-    pub tell: PathBuf,
+    pub status_fifo: PathBuf,
     /// The cgroups to be in, with the machine.
     pub cgroups: Vec<PathBuf>,
     /// The machine's command. The working folder is its run folder.
@@ -50,7 +50,7 @@ pub struct Options {
 
 /// The line about a start.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Told {
+pub enum FenceStatus {
     /// The machine's process is this one, and started then (field 22 of /proc/PID/stat).
     Started {
         /// Its number.
@@ -59,35 +59,35 @@ pub enum Told {
         start_ticks: u64,
     },
     /// There was one, and it has ended already.
-    Ended,
+    Exited,
     /// The lease was over before there was a process.
-    Over,
+    LeaseExpired,
     /// There is no process, because of this.
     Failed(String),
 }
 
-impl fmt::Display for Told {
+impl fmt::Display for FenceStatus {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Told::Started { pid, start_ticks } => write!(f, "started {pid} {start_ticks}"),
-            Told::Ended => f.write_str("ended"),
-            Told::Over => f.write_str("over"),
-            Told::Failed(why) => write!(f, "failed {}", why.replace('\n', " ")),
+            FenceStatus::Started { pid, start_ticks } => write!(f, "started {pid} {start_ticks}"),
+            FenceStatus::Exited => f.write_str("ended"),
+            FenceStatus::LeaseExpired => f.write_str("over"),
+            FenceStatus::Failed(reason) => write!(f, "failed {}", reason.replace('\n', " ")),
         }
     }
 }
 
-impl Told {
+impl FenceStatus {
     /// From the line, without its end. None: nobody has written that.
-    pub fn parse(line: &str) -> Option<Told> {
+    pub fn parse(line: &str) -> Option<FenceStatus> {
         match line.split_once(' ').unwrap_or((line, "")) {
             ("started", rest) => {
                 let (pid, ticks) = rest.split_once(' ')?;
-                Some(Told::Started { pid: pid.parse().ok()?, start_ticks: ticks.parse().ok()? })
+                Some(FenceStatus::Started { pid: pid.parse().ok()?, start_ticks: ticks.parse().ok()? })
             }
-            ("ended", "") => Some(Told::Ended),
-            ("over", "") => Some(Told::Over),
-            ("failed", why) => Some(Told::Failed(why.to_owned())),
+            ("ended", "") => Some(FenceStatus::Exited),
+            ("over", "") => Some(FenceStatus::LeaseExpired),
+            ("failed", reason) => Some(FenceStatus::Failed(reason.to_owned())),
             _ => None,
         }
     }
@@ -116,16 +116,16 @@ fn runs_fence(line: &[u8]) -> bool {
 }
 
 /// What a machine's name begins with in its command line; its run folder follows.
-pub const MACHINE_NAME: &str = "guest=";
+pub const VM_NAME_PREFIX: &str = "guest=";
 
 /// Is this process a machine of ours, by the name that it was given, or the fence of one? Of one that is ending that can't be seen any more: it may be.
 ///
 /// # Errors
 /// The kernel does not say.
-pub fn is_machine_or_fence(pid: u32) -> io::Result<bool> {
+pub fn is_vm_or_fence(pid: u32) -> io::Result<bool> {
     let Some(line) = command_line(pid)? else { return Ok(false) };
-    let is_machine = || line.split(|byte| *byte == 0).any(|word| word.starts_with(MACHINE_NAME.as_bytes()));
-    Ok(line.is_empty() || runs_fence(&line) || is_machine())
+    let is_vm = || line.split(|byte| *byte == 0).any(|word| word.starts_with(VM_NAME_PREFIX.as_bytes()));
+    Ok(line.is_empty() || runs_fence(&line) || is_vm())
 }
 
 /// The run folder of the machine that this process is, by its name; None: it is none.
@@ -133,25 +133,25 @@ pub fn is_machine_or_fence(pid: u32) -> io::Result<bool> {
 /// # Errors
 /// The kernel does not say.
 pub fn run_dir_by_name(pid: u32) -> io::Result<Option<PathBuf>> {
-    Ok(command_line(pid)?.and_then(|line| named(&line)))
+    Ok(command_line(pid)?.and_then(|line| parse_run_dir(&line)))
 }
 
-fn named(line: &[u8]) -> Option<PathBuf> {
-    let name = line.split(|byte| *byte == 0).find_map(|word| word.strip_prefix(MACHINE_NAME.as_bytes()))?;
+fn parse_run_dir(line: &[u8]) -> Option<PathBuf> {
+    let name = line.split(|byte| *byte == 0).find_map(|word| word.strip_prefix(VM_NAME_PREFIX.as_bytes()))?;
     // A comma in it is doubled; the first that is not ends it.
     let name = String::from_utf8_lossy(name).replace(",,", "\0");
-    name.split(',').next().map(|folder| folder.replace('\0', ",").into())
+    name.split(',').next().map(|dir| dir.replace('\0', ",").into())
 }
 
 /// Starts the machine and stays until it has ended, one way or the other.
-pub fn run(options: &Options) -> ExitCode {
+pub fn run(options: &FenceOptions) -> ExitCode {
     // Without somebody who listens there is nobody to start a machine for.
-    let tell = File::options().write(true).custom_flags(nonblocking()).open(&options.tell);
-    let Ok(mut tell) = tell else { return ExitCode::FAILURE };
-    let begun = begin(options, &mut tell);
-    drop(tell);
-    match begun {
-        Ok(Some(mut fenced)) => fenced.stay(),
+    let fifo = File::options().write(true).custom_flags(nonblocking()).open(&options.status_fifo);
+    let Ok(mut fifo) = fifo else { return ExitCode::FAILURE };
+    let started = start_and_report(options, &mut fifo);
+    drop(fifo);
+    match started {
+        Ok(Some(mut fenced)) => fenced.supervise(),
         Ok(None) | Err(_) => ExitCode::FAILURE,
     }
 }
@@ -160,55 +160,55 @@ fn nonblocking() -> i32 {
     i32::try_from(OFlags::NONBLOCK.bits()).unwrap_or(0)
 }
 
-fn say(tell: &mut File, told: &Told) -> io::Result<()> {
-    let mut line = told.to_string();
-    line.truncate(line.floor_char_boundary(TOLD_BYTES_MAX - 1));
+fn write_status(fifo: &mut File, status: &FenceStatus) -> io::Result<()> {
+    let mut line = status.to_string();
+    line.truncate(line.floor_char_boundary(STATUS_BYTES_MAX - 1));
     line.push('\n');
-    tell.write_all(line.as_bytes())
+    fifo.write_all(line.as_bytes())
 }
 
-fn begin(options: &Options, tell: &mut File) -> io::Result<Option<Fenced>> {
-    match Fenced::start(options) {
+fn start_and_report(options: &FenceOptions, fifo: &mut File) -> io::Result<Option<FencedVm>> {
+    match FencedVm::start(options) {
         Ok(Some(mut fenced)) => {
-            let told = fenced.told().and_then(|told| say(tell, &told));
-            if told.is_err() {
+            let status = fenced.status().and_then(|status| write_status(fifo, &status));
+            if status.is_err() {
                 // A machine that nobody knows of.
-                fenced.end()?;
+                fenced.kill()?;
                 return Ok(None);
             }
             Ok(Some(fenced))
         }
-        Ok(None) => say(tell, &Told::Over).map(|()| None),
-        Err(error) => say(tell, &Told::Failed(error.to_string())).map(|()| None),
+        Ok(None) => write_status(fifo, &FenceStatus::LeaseExpired).map(|()| None),
+        Err(error) => write_status(fifo, &FenceStatus::Failed(error.to_string())).map(|()| None),
     }
 }
 
 /// A machine with its fence around.
-struct Fenced {
+struct FencedVm {
     child: Child,
     /// Readable when the child has ended.
-    ended: OwnedFd,
+    pidfd: OwnedFd,
     /// Readable when it is time to look at the deadline.
     timer: OwnedFd,
     deadline: File,
-    tenure: u64,
+    lease_epoch: u64,
 }
 
-impl Fenced {
+impl FencedVm {
     /// None: the lease is over.
-    fn start(options: &Options) -> io::Result<Option<Fenced>> {
-        let named = |what: &Path| {
-            let what = what.display().to_string();
-            move |error: io::Error| io::Error::new(error.kind(), format!("{what}: {error}"))
+    fn start(options: &FenceOptions) -> io::Result<Option<FencedVm>> {
+        let with_path = |path: &Path| {
+            let path = path.display().to_string();
+            move |error: io::Error| io::Error::new(error.kind(), format!("{path}: {error}"))
         };
-        let deadline = fence_deadline::open(&options.deadline).map_err(named(&options.deadline))?;
+        let deadline = fence_deadline::open(&options.deadline).map_err(with_path(&options.deadline))?;
         for cgroup in &options.cgroups {
             let procs = cgroup.join("cgroup.procs");
-            std::fs::write(&procs, std::process::id().to_string()).map_err(named(&procs))?;
+            std::fs::write(&procs, std::process::id().to_string()).map_err(with_path(&procs))?;
         }
         let timer = timerfd_create(TimerfdClockId::Boottime, TimerfdFlags::CLOEXEC | TimerfdFlags::NONBLOCK)?;
-        let term = fence_deadline::read(&deadline).map_err(named(&options.deadline))?;
-        if !term.allows(options.tenure, HostClock.now_ns()) {
+        let term = fence_deadline::read(&deadline).map_err(with_path(&options.deadline))?;
+        if !term.allows(options.lease_epoch, HostClock.now_ns()) {
             return Ok(None);
         }
         arm(&timer, term)?;
@@ -217,11 +217,11 @@ impl Fenced {
         };
         let mut command = Command::new(program);
         command.args(arguments).env(PARENT_VARIABLE, std::process::id().to_string());
-        let mut child = command.spawn().map_err(named(Path::new(program)))?;
-        let ended = pidfd_open(Pid::from_child(&child), PidfdFlags::empty()).map_err(io::Error::from);
+        let mut child = command.spawn().map_err(with_path(Path::new(program)))?;
+        let pidfd = pidfd_open(Pid::from_child(&child), PidfdFlags::empty()).map_err(io::Error::from);
         // The sockets of the machine are its own from here on: who connects to one that is gone must hear so.
-        match ended.and_then(|ended| let_go_of_sockets().map(|()| ended)) {
-            Ok(ended) => Ok(Some(Fenced { child, ended, timer, deadline, tenure: options.tenure })),
+        match pidfd.and_then(|pidfd| redirect_stdio_to_null().map(|()| pidfd)) {
+            Ok(pidfd) => Ok(Some(FencedVm { child, pidfd, timer, deadline, lease_epoch: options.lease_epoch })),
             Err(error) => {
                 child.kill()?;
                 child.wait()?;
@@ -230,90 +230,90 @@ impl Fenced {
         }
     }
 
-    fn told(&self) -> io::Result<Told> {
+    fn status(&self) -> io::Result<FenceStatus> {
         let pid = self.child.id();
         // It is not reaped yet, so its number is its own.
         let started = start_ticks(pid)?;
         Ok(match started {
-            Some(start_ticks) => Told::Started { pid, start_ticks },
-            None => Told::Ended,
+            Some(start_ticks) => FenceStatus::Started { pid, start_ticks },
+            None => FenceStatus::Exited,
         })
     }
 
     /// Until the machine has ended, or its time is over.
-    fn stay(&mut self) -> ExitCode {
+    fn supervise(&mut self) -> ExitCode {
         // What has been used so far stays in memory, so that ending a machine waits for no disk; a part of it at least was used already.
         // Who may not lock memory does without.
         let _ = mlockall(MlockAllFlags::CURRENT | MlockAllFlags::FUTURE | MlockAllFlags::ONFAULT);
         loop {
-            match self.look() {
-                Ok(Look::Goes) => {}
-                Ok(Look::Ended) => {
+            match self.wait_and_check() {
+                Ok(FenceCheck::Running) => {}
+                Ok(FenceCheck::Exited) => {
                     return if self.child.wait().is_ok() { ExitCode::SUCCESS } else { ExitCode::FAILURE };
                 }
                 // Also if it can't be found out.
-                Ok(Look::Over) | Err(_) => break,
+                Ok(FenceCheck::LeaseExpired) | Err(_) => break,
             }
         }
         let ended = self.child.kill();
         // The agent is told after the deed: this may wait for a disk.
-        let noted = std::env::current_dir().and_then(|run_dir| fence_deadline::note_fenced(&run_dir));
-        match (ended, noted, self.child.wait()) {
+        let marked = std::env::current_dir().and_then(|run_dir| fence_deadline::mark_fenced(&run_dir));
+        match (ended, marked, self.child.wait()) {
             (Ok(()), Ok(()), Ok(_)) => ExitCode::SUCCESS,
             _ => ExitCode::FAILURE,
         }
     }
 
     /// Waits for the timer or the machine's end.
-    fn look(&self) -> io::Result<Look> {
-        let mut either = [PollFd::new(&self.ended, PollFlags::IN), PollFd::new(&self.timer, PollFlags::IN)];
-        match poll(&mut either, None) {
+    fn wait_and_check(&self) -> io::Result<FenceCheck> {
+        let mut fds = [PollFd::new(&self.pidfd, PollFlags::IN), PollFd::new(&self.timer, PollFlags::IN)];
+        match poll(&mut fds, None) {
             // It was stopped, and goes on: the time counted meanwhile.
             Err(Errno::INTR) => {}
             polled => drop(polled?),
         }
-        let [ended, _] = either;
+        let [ended, _] = fds;
         if ended.revents().contains(PollFlags::IN) {
-            return Ok(Look::Ended);
+            return Ok(FenceCheck::Exited);
         }
         let term = fence_deadline::read(&self.deadline)?;
-        if !term.allows(self.tenure, HostClock.now_ns()) {
-            return Ok(Look::Over);
+        if !term.allows(self.lease_epoch, HostClock.now_ns()) {
+            return Ok(FenceCheck::LeaseExpired);
         }
         // Set anew it is not readable any more.
         arm(&self.timer, term)?;
-        Ok(Look::Goes)
+        Ok(FenceCheck::Running)
     }
 
-    fn end(&mut self) -> io::Result<()> {
+    fn kill(&mut self) -> io::Result<()> {
         self.child.kill()?;
         self.child.wait().map(drop)
     }
 }
 
 /// What a fence sees.
-enum Look {
-    Goes,
-    Ended,
-    Over,
+enum FenceCheck {
+    Running,
+    Exited,
+    LeaseExpired,
 }
 
 /// The timer goes off when the term is over.
-fn arm(timer: &OwnedFd, term: Term) -> io::Result<()> {
+fn arm(timer: &OwnedFd, term: LeaseTerm) -> io::Result<()> {
     const NS: u64 = 1_000_000_000;
-    let seconds = i64::try_from(term.ends_ns / NS).unwrap_or(i64::MAX);
-    let nanoseconds = i64::try_from(term.ends_ns % NS).unwrap_or(0);
+    let seconds = i64::try_from(term.expires_ns / NS).unwrap_or(i64::MAX);
+    let nanoseconds = i64::try_from(term.expires_ns % NS).unwrap_or(0);
     let at = Timespec { tv_sec: seconds, tv_nsec: nanoseconds };
     let once = Itimerspec { it_interval: Timespec { tv_sec: 0, tv_nsec: 0 }, it_value: at };
     timerfd_settime(timer, TimerfdTimerFlags::ABSTIME, &once)?;
     Ok(())
 }
 
-fn let_go_of_sockets() -> io::Result<()> {
-    let nothing = File::options().read(true).write(true).open("/dev/null")?;
-    rustix::stdio::dup2_stdin(&nothing)?;
-    rustix::stdio::dup2_stdout(&nothing)?;
-    rustix::stdio::dup2_stderr(&nothing)?;
+fn redirect_stdio_to_null() -> io::Result<()> {
+    let dev_null = File::options().read(true).write(true).open("/dev/null")?;
+    rustix::stdio::dup2_stdin(&dev_null)?;
+    rustix::stdio::dup2_stdout(&dev_null)?;
+    rustix::stdio::dup2_stderr(&dev_null)?;
     Ok(())
 }
 
@@ -322,21 +322,26 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_told_is_understood() {
-        let told = [Told::Started { pid: 7, start_ticks: 99 }, Told::Ended, Told::Over, Told::Failed("a: b c".into())];
-        for told in told {
-            assert_eq!(Told::parse(&told.to_string()), Some(told));
+    fn status_lines_round_trip() {
+        let status = [
+            FenceStatus::Started { pid: 7, start_ticks: 99 },
+            FenceStatus::Exited,
+            FenceStatus::LeaseExpired,
+            FenceStatus::Failed("a: b c".into()),
+        ];
+        for status in status {
+            assert_eq!(FenceStatus::parse(&status.to_string()), Some(status));
         }
         for line in ["", "started", "started 7", "started x 1", "over there", "begun 1 2"] {
-            assert_eq!(Told::parse(line), None, "{line}");
+            assert_eq!(FenceStatus::parse(line), None, "{line}");
         }
-        assert_eq!(Told::Failed("two\nlines".into()).to_string(), "failed two lines");
+        assert_eq!(FenceStatus::Failed("two\nlines".into()).to_string(), "failed two lines");
     }
 
     #[test]
-    fn a_machine_is_known_by_its_name() {
+    fn the_run_directory_is_parsed_from_the_vm_name() {
         let line = b"/bin/qemu\0-name\0guest=/a,,b/vms/7/1,debug-threads=on\0-uuid\0u";
-        assert_eq!(named(line), Some("/a,b/vms/7/1".into()));
-        assert_eq!(named(b"sh\0-c\0true"), None);
+        assert_eq!(parse_run_dir(line), Some("/a,b/vms/7/1".into()));
+        assert_eq!(parse_run_dir(b"sh\0-c\0true"), None);
     }
 }

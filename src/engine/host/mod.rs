@@ -13,10 +13,10 @@ pub mod process;
 pub mod sandbox;
 pub mod stats;
 
-pub use cgroups::{Cgroups, Groups, HostCgroups, Limits, NoCgroups};
+pub use cgroups::{CgroupLimits, CgroupTree, Cgroups, HostCgroups, NoCgroups};
 pub use clock::{BootClock, HostClock};
 pub use disks::{Disks, NoDisks, QemuImg};
-pub use fence_deadline::DeadlineFolder;
+pub use fence_deadline::DeadlineDir;
 pub use net::{Bridges, Net, Network, ServiceMode, UserNet};
 pub use process::{HostProcesses, Processes};
 
@@ -31,8 +31,8 @@ pub struct HostError(pub String);
 
 impl HostError {
     /// "WHAT: the kernel's words".
-    pub fn io(what: impl std::fmt::Display, error: impl std::fmt::Display) -> HostError {
-        HostError(format!("{what}: {error}"))
+    pub fn io(context: impl std::fmt::Display, error: impl std::fmt::Display) -> HostError {
+        HostError(format!("{context}: {error}"))
     }
 }
 
@@ -52,7 +52,7 @@ pub struct HostParts {
     /// By which leases are counted.
     pub clock: Arc<dyn BootClock>,
     /// Where the deadline of fenced machines lies.
-    pub deadlines: DeadlineFolder,
+    pub deadlines: DeadlineDir,
     /// Guests run as this uid plus the VM's number; None: as we do.
     pub guest_uid_base: Option<u32>,
     /// What does not work here and why, in sentences.
@@ -79,7 +79,7 @@ impl HostParts {
     pub async fn detect(tag: &str, dns_upstream: &[SocketAddr]) -> HostParts {
         let mut missing = Vec::new();
         let (disks, processes) = (Arc::new(QemuImg), Arc::new(HostProcesses));
-        let (clock, deadlines) = (Arc::new(HostClock), DeadlineFolder::of_host());
+        let (clock, deadlines) = (Arc::new(HostClock), DeadlineDir::of_host());
         if !rustix::process::geteuid().is_root() {
             missing
                 .push("not running as root: guests have no cgroups and no taps, and run as this very user".to_owned());
@@ -118,7 +118,7 @@ impl HostParts {
     /// A host that gives nothing: for machines that are simulated, and so are their processes.
     pub fn none(processes: Arc<dyn Processes>) -> HostParts {
         let (cgroups, net, disks) = (Arc::new(NoCgroups), Arc::new(UserNet), Arc::new(NoDisks));
-        let (clock, deadlines, services) = (Arc::new(HostClock), DeadlineFolder::Data, ServiceMode::Off);
+        let (clock, deadlines, services) = (Arc::new(HostClock), DeadlineDir::Data, ServiceMode::Off);
         HostParts {
             processes,
             cgroups,

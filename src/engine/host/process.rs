@@ -14,20 +14,20 @@ use std::time::Duration;
 use tokio::io::unix::AsyncFd;
 
 /// How long a killed process may take to be gone.
-const GONE_WITHIN: Duration = Duration::from_secs(10);
+const KILL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// /proc/sys/kernel/random/boot_id: another one means another life of the host, which no process sees.
 ///
 /// # Errors
 /// It can't be read.
 pub fn boot_id() -> Result<String, HostError> {
-    static KNOWN: OnceLock<String> = OnceLock::new();
-    if let Some(id) = KNOWN.get() {
+    static CACHED: OnceLock<String> = OnceLock::new();
+    if let Some(id) = CACHED.get() {
         return Ok(id.clone());
     }
     let path = "/proc/sys/kernel/random/boot_id";
     let id = std::fs::read_to_string(path).map_err(|e| HostError::io(path, e))?;
-    Ok(KNOWN.get_or_init(|| id.trim().to_owned()).clone())
+    Ok(CACHED.get_or_init(|| id.trim().to_owned()).clone())
 }
 
 /// Field 22 of /proc/PID/stat (proc(5)): when the process started, in clock ticks since boot. None for one that has ended.
@@ -39,7 +39,7 @@ pub fn start_ticks(pid: u32) -> io::Result<Option<u64>> {
         Err(error) if is_gone(&error) => return Ok(None),
         other => other?,
     };
-    started(&String::from_utf8_lossy(&stat))
+    parse_start_ticks(&String::from_utf8_lossy(&stat))
         .ok_or_else(|| io::Error::other(format!("/proc/{pid}/stat can't be understood")))
 }
 
@@ -58,20 +58,20 @@ pub fn parent(pid: u32) -> io::Result<Option<u32>> {
         Err(error) if is_gone(&error) => return Ok(None),
         other => other?,
     };
-    let found = fields(&String::from_utf8_lossy(&stat)).and_then(|mut fields| fields.nth(1)?.parse().ok());
+    let found = stat_fields(&String::from_utf8_lossy(&stat)).and_then(|mut fields| fields.nth(1)?.parse().ok());
     found.map(Some).ok_or_else(|| io::Error::other(format!("/proc/{pid}/stat can't be understood")))
 }
 
 /// The fields of a stat file from the third on.
-pub(super) fn fields(stat: &str) -> Option<std::str::SplitWhitespace<'_>> {
+pub(super) fn stat_fields(stat: &str) -> Option<std::str::SplitWhitespace<'_>> {
     // The name, in parentheses, may hold anything; what follows the last ')' is plain.
     stat.rsplit_once(')').map(|(_, fields)| fields.split_whitespace())
 }
 
 /// The start time in the text of a stat file; Some(None): the process has ended, and only its parent has not looked yet. A process whose
 /// first thread has ended is a zombie by its state, and goes on while another thread is there, as one that waits for a disk.
-fn started(stat: &str) -> Option<Option<u64>> {
-    let mut fields = fields(stat)?;
+fn parse_start_ticks(stat: &str) -> Option<Option<u64>> {
+    let mut fields = stat_fields(stat)?;
     let state = fields.next()?;
     let threads: u64 = fields.nth(16)?.parse().ok()?;
     if matches!(state, "Z" | "X") && threads <= 1 { Some(None) } else { fields.nth(1)?.parse().ok().map(Some) }
@@ -127,7 +127,7 @@ impl Process {
     }
 
     /// Resolves when it has ended. Reaps it if it is our child.
-    pub async fn ended(&self) {
+    pub async fn exited(&self) {
         // The handle becomes readable at the end and stays so. An error here can only be the runtime's own end.
         let _ = self.handle.readable().await;
         let _ = waitid(WaitId::PidFd(self.handle.get_ref().as_fd()), WaitIdOptions::EXITED | WaitIdOptions::NOHANG);
@@ -138,7 +138,7 @@ impl Process {
 #[async_trait]
 pub trait Processes: Send + Sync + 'static {
     /// Kills the process with this pid that started then, in the life of the host with this boot_id, and returns when it is gone.
-    async fn end(&self, pid: u32, start_ticks: u64, boot: &str) -> Result<(), HostError>;
+    async fn kill(&self, pid: u32, start_ticks: u64, boot: &str) -> Result<(), HostError>;
 
     /// In which life the host is. Where processes are simulated, so may be its lives.
     ///
@@ -155,7 +155,7 @@ pub struct HostProcesses;
 
 #[async_trait]
 impl Processes for HostProcesses {
-    async fn end(&self, pid: u32, start_ticks: u64, boot: &str) -> Result<(), HostError> {
+    async fn kill(&self, pid: u32, start_ticks: u64, boot: &str) -> Result<(), HostError> {
         let failed = |e: io::Error| HostError::io(format!("process {pid}"), e);
         // After a boot of the host another process may have both numbers.
         if boot_id()? != boot {
@@ -163,18 +163,18 @@ impl Processes for HostProcesses {
         }
         let Some(process) = Process::open(pid, start_ticks).map_err(failed)? else { return Ok(()) };
         process.kill().map_err(failed)?;
-        tokio::time::timeout(GONE_WITHIN, process.ended()).await.map_err(|_| {
-            HostError(format!("process {pid} was killed and is still there after {}s", GONE_WITHIN.as_secs()))
+        tokio::time::timeout(KILL_TIMEOUT, process.exited()).await.map_err(|_| {
+            HostError(format!("process {pid} was killed and is still there after {}s", KILL_TIMEOUT.as_secs()))
         })
     }
 }
 
-/// Processes whose working folder is below `folder`, and their working folders: how machines are found that no record names. Of a process of
+/// Processes whose working folder is below `dir`, and their working folders: how machines are found that no record names. Of a process of
 /// another user's the kernel does not tell everybody where it works, not even root in some containers: a machine of ours has it in its name.
 ///
 /// # Errors
 /// /proc can't be read, so that nothing is known.
-pub fn working_below(folder: &Path) -> io::Result<Vec<(u32, PathBuf)>> {
+pub fn processes_with_cwd_below(dir: &Path) -> io::Result<Vec<(u32, PathBuf)>> {
     let mut found = Vec::new();
     for entry in std::fs::read_dir("/proc")? {
         let entry = entry?;
@@ -184,16 +184,17 @@ pub fn working_below(folder: &Path) -> io::Result<Vec<(u32, PathBuf)>> {
             Err(error) if is_gone(&error) || Errno::from_io_error(&error) == Some(Errno::NAMETOOLONG) => continue,
             // Whatever others call themselves: what we have started for a guest runs as the guest's.
             Err(error) if matches!(Errno::from_io_error(&error), Some(Errno::ACCESS | Errno::PERM)) => {
-                let is_guests = |owner: u32| owner.checked_sub(GUEST_UID_BASE).is_some_and(|nth| nth < GUEST_UIDS);
+                let is_guest_uid =
+                    |owner: u32| owner.checked_sub(GUEST_UID_BASE).is_some_and(|index| index < GUEST_UIDS);
                 let owner = std::fs::metadata(entry.path()).map(|process| process.uid());
-                match owner.is_ok_and(is_guests).then(|| run_dir_by_name(pid)).transpose()?.flatten() {
-                    Some(folder) => folder,
+                match owner.is_ok_and(is_guest_uid).then(|| run_dir_by_name(pid)).transpose()?.flatten() {
+                    Some(dir) => dir,
                     None => continue,
                 }
             }
             other => other?,
         };
-        if cwd != folder && cwd.starts_with(folder) && sees(pid, folder) && start_ticks(pid)?.is_some() {
+        if cwd != dir && cwd.starts_with(dir) && sees_same_dir(pid, dir) && start_ticks(pid)?.is_some() {
             found.push((pid, cwd));
         }
     }
@@ -202,10 +203,10 @@ pub fn working_below(folder: &Path) -> io::Result<Vec<(u32, PathBuf)>> {
 
 /// Is this folder the same for that process as for us? One in a container may have another at the same place. What can't be found out is no reason
 /// to take it for a stranger.
-fn sees(pid: u32, folder: &Path) -> bool {
+fn sees_same_dir(pid: u32, dir: &Path) -> bool {
     let root = PathBuf::from(format!("/proc/{pid}/root"));
-    let theirs = std::fs::metadata(root.join(folder.strip_prefix("/").unwrap_or(folder)));
-    match (theirs, std::fs::metadata(folder)) {
+    let theirs = std::fs::metadata(root.join(dir.strip_prefix("/").unwrap_or(dir)));
+    match (theirs, std::fs::metadata(dir)) {
         (Ok(theirs), Ok(ours)) => (theirs.dev(), theirs.ino()) == (ours.dev(), ours.ino()),
         (Err(error), Ok(_)) => !is_gone(&error),
         _ => true,
@@ -217,50 +218,50 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_has_ended_is_taken_for_ended() {
+    fn only_exited_processes_count_as_exited() {
         let own = std::process::id();
-        let since = start_ticks(own).unwrap();
-        assert!(since.is_some());
+        let ticks = start_ticks(own).unwrap();
+        assert!(ticks.is_some());
         let mut child = std::process::Command::new("true").spawn().unwrap();
         let gone = child.id();
         child.wait().unwrap();
         assert_eq!(start_ticks(gone).unwrap(), None);
-        assert_eq!(started("7 (a) b) S 1 7 7 0 -1 0 0 0 0 0 0 0 0 0 20 0 1 0 4321 0"), Some(Some(4321)));
-        assert_eq!(started("7 (x) Z 1 7 7 0 -1 0 0 0 0 0 0 0 0 0 20 0 1 0 4321 0"), Some(None));
+        assert_eq!(parse_start_ticks("7 (a) b) S 1 7 7 0 -1 0 0 0 0 0 0 0 0 0 20 0 1 0 4321 0"), Some(Some(4321)));
+        assert_eq!(parse_start_ticks("7 (x) Z 1 7 7 0 -1 0 0 0 0 0 0 0 0 0 20 0 1 0 4321 0"), Some(None));
         let with_a_thread = "7 (x) Z 1 7 7 0 -1 0 0 0 0 0 0 0 0 0 20 0 2 0 4321 0";
-        assert_eq!(started(with_a_thread), Some(Some(4321)), "only its first thread has ended");
-        assert_eq!(started("7 (x) S 1"), None, "cut off");
+        assert_eq!(parse_start_ticks(with_a_thread), Some(Some(4321)), "only its first thread has ended");
+        assert_eq!(parse_start_ticks("7 (x) S 1"), None, "cut off");
         assert_eq!(parent(own).unwrap(), Some(std::os::unix::process::parent_id()));
         assert_eq!(parent(gone).unwrap(), None);
     }
 
     /// As in a container whose root may not trace others.
     #[test]
-    fn what_may_not_be_looked_at_is_found_by_its_name() {
+    fn a_process_with_a_hidden_cwd_is_found_by_name() {
         use rustix::thread::{CapabilitySet, capabilities, set_capabilities};
         use std::os::unix::process::CommandExt;
         if !rustix::process::geteuid().is_root() {
             // Nobody else can start a process as somebody else.
             return;
         }
-        let begin = |uid| {
+        let spawn = |uid| {
             let mut child = std::process::Command::new("sh");
             child.args(["-c", "read word", "guest=/nowhere/vms/7/1,debug-threads=on"]);
             child.uid(uid).stdin(std::process::Stdio::piped()).spawn().unwrap()
         };
         // Somebody else may call himself what he likes.
-        let mut all = [begin(GUEST_UID_BASE + 7), begin(65534)];
+        let mut children = [spawn(GUEST_UID_BASE + 7), spawn(65534)];
         let found = std::thread::scope(|scope| {
-            let look = || {
+            let scan = || {
                 let mut own = capabilities(None).unwrap();
                 own.effective.remove(CapabilitySet::SYS_PTRACE);
                 set_capabilities(None, own).unwrap();
-                working_below(Path::new("/nowhere")).unwrap()
+                processes_with_cwd_below(Path::new("/nowhere")).unwrap()
             };
-            scope.spawn(look).join().unwrap()
+            scope.spawn(scan).join().unwrap()
         });
-        assert_eq!(found, [(all[0].id(), PathBuf::from("/nowhere/vms/7/1"))]);
-        for child in &mut all {
+        assert_eq!(found, [(children[0].id(), PathBuf::from("/nowhere/vms/7/1"))]);
+        for child in &mut children {
             drop(child.stdin.take());
             child.wait().unwrap();
         }
@@ -268,44 +269,44 @@ mod tests {
 
     /// As in a container that has a data folder of its own at the same place.
     #[test]
-    fn who_has_another_folder_there_is_a_stranger() {
+    fn a_process_with_another_mount_at_the_path_is_ignored() {
         use std::io::BufRead;
         if !rustix::process::geteuid().is_root() {
             return;
         }
-        let folder = tempfile::tempdir().unwrap();
-        let begin = |before: &str| {
+        let dir = tempfile::tempdir().unwrap();
+        let spawn = |before: &str| {
             let line = format!("{before} mkdir -p $1/vm && cd $1/vm && echo there && read word");
             let mut shell = std::process::Command::new("unshare");
-            shell.args(["--mount", "sh", "-c", &line, "sh"]).arg(folder.path());
+            shell.args(["--mount", "sh", "-c", &line, "sh"]).arg(dir.path());
             let mut child =
                 shell.stdin(std::process::Stdio::piped()).stdout(std::process::Stdio::piped()).spawn().unwrap();
-            let mut said = String::new();
-            io::BufReader::new(child.stdout.take().unwrap()).read_line(&mut said).unwrap();
-            assert_eq!(said, "there\n");
+            let mut output = String::new();
+            io::BufReader::new(child.stdout.take().unwrap()).read_line(&mut output).unwrap();
+            assert_eq!(output, "there\n");
             child
         };
-        let mut all = [begin(""), begin("mount -t tmpfs other $1 &&")];
-        let found = working_below(folder.path()).unwrap();
-        assert_eq!(found, [(all[0].id(), folder.path().join("vm"))]);
-        for child in &mut all {
+        let mut children = [spawn(""), spawn("mount -t tmpfs other $1 &&")];
+        let found = processes_with_cwd_below(dir.path()).unwrap();
+        assert_eq!(found, [(children[0].id(), dir.path().join("vm"))]);
+        for child in &mut children {
             drop(child.stdin.take());
             child.wait().unwrap();
         }
     }
 
     #[test]
-    fn a_number_that_is_a_thread_s_by_now_is_no_process() {
-        let (tell, told) = std::sync::mpsc::channel();
-        let (end, ended) = std::sync::mpsc::channel::<()>();
+    fn a_pid_reused_by_a_thread_is_not_opened() {
+        let (tid_sender, tid_receiver) = std::sync::mpsc::channel();
+        let (stop, stopped) = std::sync::mpsc::channel::<()>();
         let thread = std::thread::spawn(move || {
-            tell.send(rustix::thread::gettid()).unwrap();
-            let _ = ended.recv();
+            tid_sender.send(rustix::thread::gettid()).unwrap();
+            let _ = stopped.recv();
         });
-        let number = u32::try_from(told.recv().unwrap().as_raw_nonzero().get()).unwrap();
-        let since = start_ticks(number).unwrap().unwrap();
-        assert!(Process::open(number, since - 1).unwrap().is_none());
-        drop(end);
+        let tid = u32::try_from(tid_receiver.recv().unwrap().as_raw_nonzero().get()).unwrap();
+        let ticks = start_ticks(tid).unwrap().unwrap();
+        assert!(Process::open(tid, ticks - 1).unwrap().is_none());
+        drop(stop);
         thread.join().unwrap();
     }
 }

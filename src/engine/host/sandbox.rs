@@ -17,12 +17,12 @@ const ADDRESS_SPACE_BYTES: u64 = 2 << 30;
 const OUTPUT_BYTES_MAX: u64 = 1 << 20;
 /// How much of the standard error goes into a message.
 const STDERR_BYTES_MAX: u64 = 400;
-/// The exit code of [`ENTER`] when it cannot build the root.
+/// The exit code of [`ENTER_SCRIPT`] when it cannot build the root.
 const EXIT_SETUP: i32 = 125;
 
 /// Builds the root on /sys, which every host has and nothing here needs. The arguments are `ro|rw NAME PATH` for each
 /// file, `--`, and the command. qemu-img probes /dev/null for file locks; an empty file will do.
-const ENTER: &str = r#"
+const ENTER_SCRIPT: &str = r#"
 set -eu
 trap 'exit 125' EXIT
 mount -n -t tmpfs -o size=64k,mode=755 sandbox /sys
@@ -68,7 +68,7 @@ impl Sandbox<'_> {
     pub async fn run(&self, program: &str, arguments: &[&str]) -> Result<Vec<u8>, HostError> {
         let run = async {
             let (process, stdout) = self.spawn(program, arguments).await?;
-            let (output, ended) = tokio::join!(read_start(Some(stdout), OUTPUT_BYTES_MAX), process.wait());
+            let (output, ended) = tokio::join!(read_prefix(Some(stdout), OUTPUT_BYTES_MAX), process.wait());
             ended.map(|()| output)
         };
         let timed_out = |_| Err(HostError(format!("{program} timed out after {}s", self.timeout.as_secs())));
@@ -100,7 +100,7 @@ impl Sandbox<'_> {
         command.env_clear().env("PATH", "/usr/local/bin:/usr/bin:/bin").env("MALLOC_ARENA_MAX", "2");
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
         command.args(["--pdeathsig=KILL", "unshare"]).args(self.run_as.is_none().then_some("--map-root-user"));
-        command.args(["--mount", "--net", "--ipc", "--pid", "--kill-child", "sh", "-c", ENTER, "sandbox"]);
+        command.args(["--mount", "--net", "--ipc", "--pid", "--kill-child", "sh", "-c", ENTER_SCRIPT, "sandbox"]);
         for (name, path) in self.inputs {
             command.args(["ro", name]).arg(path);
         }
@@ -127,7 +127,7 @@ impl Sandboxed {
     /// # Errors
     /// It failed; the message has the start of its standard error.
     pub async fn wait(mut self) -> Result<(), HostError> {
-        let stderr = read_start(self.child.stderr.take(), STDERR_BYTES_MAX).await;
+        let stderr = read_prefix(self.child.stderr.take(), STDERR_BYTES_MAX).await;
         let status = self.child.wait().await.map_err(|error| HostError::io(&self.program, error))?;
         if status.success() { Ok(()) } else { Err(failure(&self.program, status, &String::from_utf8_lossy(&stderr))) }
     }
@@ -142,7 +142,7 @@ fn failure(program: &str, status: ExitStatus, stderr: &str) -> HostError {
 }
 
 /// Reads a pipe to its end and keeps its start. A read error ends it early; the exit status tells the outcome.
-async fn read_start(pipe: Option<impl AsyncRead + Unpin>, bytes_max: u64) -> Vec<u8> {
+async fn read_prefix(pipe: Option<impl AsyncRead + Unpin>, bytes_max: u64) -> Vec<u8> {
     let mut start = Vec::new();
     if let Some(mut pipe) = pipe
         && (&mut pipe).take(bytes_max).read_to_end(&mut start).await.is_ok()
@@ -173,7 +173,7 @@ mod tests {
         assert!(sandbox.run("cp", &["/output", "/input"]).await.unwrap_err().0.contains("Read-only"));
         sandbox.run("truncate", &["-s", "1000", "/output"]).await.unwrap();
         sandbox.run("truncate", &["-s", "1001", "/output"]).await.unwrap_err();
-        let hasty = Sandbox { timeout: Duration::from_secs(1), ..sandbox };
-        assert!(hasty.run("sleep", &["1000"]).await.unwrap_err().0.contains("timed out"));
+        let short_timeout = Sandbox { timeout: Duration::from_secs(1), ..sandbox };
+        assert!(short_timeout.run("sleep", &["1000"]).await.unwrap_err().0.contains("timed out"));
     }
 }

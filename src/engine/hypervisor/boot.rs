@@ -76,7 +76,7 @@ pub enum ImageFormat {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::engine::hypervisor::Machine;
+    use crate::engine::hypervisor::LaunchSpec;
 
     #[test]
     fn a_record_of_the_first_release_is_read() {
@@ -84,17 +84,17 @@ mod tests {
             "initrd":"/i/initrd","cmdline":"quiet","disk":"/d/vms/7/disk.qcow2","nic":{"tap":"t","mac":"m",
             "addresses":[["10.42.0.7",16]],"gateways":["10.42.0.1"]},"run_dir":"/d/vms/7/2","run_as":[5,5],
             "cgroups":[],"fence":null}"#;
-        let machine: Machine = serde_json::from_str(stored).unwrap();
+        let spec: LaunchSpec = serde_json::from_str(stored).unwrap();
         let kernel = KernelBoot { kernel: "/i/kernel".into(), initrd: "/i/initrd".into(), cmdline: "quiet".into() };
-        assert_eq!(machine.boot, Boot::Kernel(kernel));
-        assert_eq!((machine.cdrom, machine.seed, machine.machine_type), (None, None, None));
+        assert_eq!(spec.boot, Boot::Kernel(kernel));
+        assert_eq!((spec.cdrom, spec.seed, spec.machine_type), (None, None, None));
     }
 
     #[test]
     fn a_firmware_boot_survives_in_a_record() {
         let image = Some(BootImage { path: "/d/blobs/0a".into(), format: ImageFormat::Qcow2 });
         let firmware = FirmwareBoot { image, uefi_vars: Some("/d/vms/7/efivars.fd".into()) };
-        let machine = Machine { boot: Boot::Firmware { firmware }, ..Machine::default() };
-        assert_eq!(serde_json::from_slice::<Machine>(&serde_json::to_vec(&machine).unwrap()).unwrap(), machine);
+        let spec = LaunchSpec { boot: Boot::Firmware { firmware }, ..LaunchSpec::default() };
+        assert_eq!(serde_json::from_slice::<LaunchSpec>(&serde_json::to_vec(&spec).unwrap()).unwrap(), spec);
     }
 }

@@ -1,7 +1,7 @@
 //! What a hypervisor is to the agent: something that launches machines and takes running ones back.
 //!
 //! One implementation a file or folder: `qemu/`, `simulated.rs`. Knows nothing of the state machine:
-//! it is handed a [`Machine`] and gives an [`Instance`].
+//! it is handed a [`LaunchSpec`] and gives an [`Instance`].
 
 mod boot;
 pub mod qemu;
@@ -11,8 +11,8 @@ pub use boot::{Boot, BootImage, FirmwareBoot, ImageFormat, KernelBoot};
 pub use qemu::Qemu;
 pub use simulated::Simulated;
 
-use super::host::stats::ProcessFigures;
-use crate::guest::client::Guest;
+use super::host::stats::ProcessStats;
+use crate::guest::client::GuestClient;
 use async_trait::async_trait;
 use serde::{Deserialize, Serialize};
 use std::net::IpAddr;
@@ -21,7 +21,7 @@ use std::sync::Arc;
 
 /// Everything that a hypervisor has to know to run one VM; made by the agent, valid for one generation.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Machine {
+pub struct LaunchSpec {
     /// The VM's number.
     pub vm: u64,
     /// The start that this is; a later one never reuses sockets or logs of an earlier one.
@@ -56,16 +56,17 @@ pub struct Machine {
     pub cgroups: Vec<PathBuf>,
     /// It may live only as long as its node has its lease; None: it stays whatever happens.
     #[serde(default)]
-    pub fence: Option<Fence>,
+    pub fence: Option<FenceSpec>,
 }
 
 /// What ends a machine when its node's lease is over.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Fence {
+pub struct FenceSpec {
     /// The file with the deadline (`engine/host/deadline.rs`).
     pub deadline: PathBuf,
     /// The tenure in which it was decided to start the machine.
-    pub tenure: u64,
+    #[serde(rename = "tenure")]
+    pub lease_epoch: u64,
 }
 
 /// A machine's network card.
@@ -89,7 +90,7 @@ pub struct Nic {
 
 /// How a running machine is found again after the daemon was away. Written to disk by the agent.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Record {
+pub struct VmProcessId {
     /// The process.
     pub pid: u32,
     /// Field 22 of /proc/PID/stat, in clock ticks since boot: with the pid it names one process for ever.
@@ -103,7 +104,7 @@ pub const CONSOLE_LOG_BYTES_MAX: u64 = 1 << 20;
 
 /// What the guest or its machine is doing, as the hypervisor sees it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Running {
+pub enum VcpuState {
     /// The CPUs run.
     Running,
     /// The CPUs are stopped.
@@ -112,7 +113,7 @@ pub enum Running {
 
 /// Why a machine is no more. It is written down before the process goes that could be asked again.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Exit {
+pub enum VmExit {
     /// The guest powered itself off (or did so when asked).
     PoweredOff,
     /// We killed it.
@@ -157,15 +158,15 @@ pub struct Capabilities {
 
 impl Capabilities {
     /// Can guests run on this host at all?
-    pub fn runs(&self) -> bool {
+    pub fn can_run_guests(&self) -> bool {
         !self.version.is_empty()
     }
 }
 
 /// Writes down which process a launch has made.
-pub type Spawned<'a> = &'a (dyn for<'r> Fn(&'r Record) -> std::io::Result<()> + Send + Sync + 'a);
+pub type SpawnCallback<'a> = &'a (dyn for<'r> Fn(&'r VmProcessId) -> std::io::Result<()> + Send + Sync + 'a);
 
-fn no_record(error: &std::io::Error) -> HypervisorError {
+fn record_write_error(error: &std::io::Error) -> HypervisorError {
     HypervisorError::Transient(format!(
         "its process can't be written down: {error}; see that the data folder can be written to, then start it"
     ))
@@ -191,13 +192,21 @@ pub trait Hypervisor: Send + Sync + 'static {
     }
 
     /// Starts the machine's process and waits until its control socket answers. On an error nothing is left behind.
-    /// `spawned` is called as soon as there is a process, before anything else: it writes the record down.
-    async fn launch(&self, machine: &Machine, spawned: Spawned<'_>) -> Result<Arc<dyn Instance>, HypervisorError>;
+    /// `on_spawn` is called as soon as there is a process, before anything else: it writes the record down.
+    async fn launch(
+        &self,
+        spec: &LaunchSpec,
+        on_spawn: SpawnCallback<'_>,
+    ) -> Result<Arc<dyn Instance>, HypervisorError>;
 
     /// Takes back a machine that a former life of this daemon started. `record` is None if that life ended between
     /// the spawn and the writing down: then the process is found by what is in `run_dir`.
     /// `Err(Gone)`: there is no such process any more. Whether its fence has ended it, is known then.
-    async fn adopt(&self, machine: &Machine, record: Option<&Record>) -> Result<Arc<dyn Instance>, HypervisorError>;
+    async fn adopt(
+        &self,
+        spec: &LaunchSpec,
+        record: Option<&VmProcessId>,
+    ) -> Result<Arc<dyn Instance>, HypervisorError>;
 
     /// Processes of this hypervisor, fences among them, that were started for machines below `vms_dir` and whose run folder is not in
     /// `known`: (record, run folder). One that is being started may make another while this looks: whoever has ended those that
@@ -209,21 +218,21 @@ pub trait Hypervisor: Send + Sync + 'static {
         &self,
         vms_dir: &std::path::Path,
         known: &[PathBuf],
-    ) -> Result<Vec<(Record, PathBuf)>, HypervisorError>;
+    ) -> Result<Vec<(VmProcessId, PathBuf)>, HypervisorError>;
 }
 
 /// What a machine has used since it was started; what its hypervisor can't say is None.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct MachineFigures {
+pub struct VmStats {
     /// Its process.
-    pub process: Option<ProcessFigures>,
+    pub process: Option<ProcessStats>,
     /// Its disks, all together.
-    pub disks: Option<DiskFigures>,
+    pub disks: Option<DiskStats>,
 }
 
 /// What went from and to disks.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct DiskFigures {
+pub struct DiskStats {
     /// Reads.
     pub reads: u64,
     /// Bytes that were read.
@@ -240,9 +249,9 @@ pub struct DiskFigures {
 #[async_trait]
 pub trait Instance: Send + Sync + 'static {
     /// Which process it is.
-    fn record(&self) -> Record;
+    fn record(&self) -> VmProcessId;
     /// Are its CPUs running?
-    async fn running(&self) -> Result<Running, HypervisorError>;
+    async fn vcpu_state(&self) -> Result<VcpuState, HypervisorError>;
     /// Stops the CPUs (idempotent).
     async fn pause(&self) -> Result<(), HypervisorError>;
     /// Lets the CPUs run (idempotent).
@@ -253,7 +262,7 @@ pub trait Instance: Send + Sync + 'static {
     async fn kill(&self) -> Result<(), HypervisorError>;
     /// Resolves when the machine is no more, with the reason: its process is gone (pidfd), or its guest went off and the process
     /// only waits to be discarded. May be awaited by several, and again.
-    async fn exited(&self) -> Exit;
+    async fn exited(&self) -> VmExit;
     /// Ends the process that a machine leaves when its guest went off (idempotent); returns when it is gone, or when it does not go.
     async fn discard(&self);
     /// Resolves when the guest has answered on its channel for the first time in this generation.
@@ -263,7 +272,7 @@ pub trait Instance: Send + Sync + 'static {
         std::future::pending().await
     }
     /// The agent in the guest, when it has answered.
-    async fn guest(&self) -> Result<Arc<Guest>, HypervisorError>;
+    async fn guest(&self) -> Result<Arc<GuestClient>, HypervisorError>;
     /// Grows the writable disk to this size. A disk that is already as large is left alone.
     async fn grow_disk(&self, _bytes: u64) -> Result<(), HypervisorError> {
         Ok(())
@@ -273,8 +282,8 @@ pub trait Instance: Send + Sync + 'static {
         Ok(())
     }
     /// What it has used.
-    async fn figures(&self) -> Result<MachineFigures, HypervisorError> {
-        Ok(MachineFigures::default())
+    async fn stats(&self) -> Result<VmStats, HypervisorError> {
+        Ok(VmStats::default())
     }
     /// The serial console, live: bytes as they come, from now on, and what is written goes to the guest.
     async fn console(&self) -> Result<Console, HypervisorError>;

@@ -1,7 +1,7 @@
 //! Access to the agents in the guests of this host.
 
 use crate::engine::state::VmId;
-use crate::guest::client::Guest;
+use crate::guest::client::GuestClient;
 use crate::text::Refusal;
 use futures::future::BoxFuture;
 use std::sync::Arc;
@@ -10,5 +10,5 @@ use std::sync::Arc;
 pub trait GuestAccess {
     /// Waits until the agent in a VM on this host is connected. The caller sets the deadline, and must not keep the
     /// result: that would keep the connection open after the guest has reset.
-    fn guest(&self, vm: VmId) -> BoxFuture<'static, Result<Arc<Guest>, Refusal>>;
+    fn guest(&self, vm: VmId) -> BoxFuture<'static, Result<Arc<GuestClient>, Refusal>>;
 }

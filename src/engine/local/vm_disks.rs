@@ -1,6 +1,6 @@
 //! The interface between `vms/ID/disk` and the agent that has the disk: export and write-back.
 
-use crate::engine::PieceReader;
+use crate::engine::ChunkReader;
 use crate::engine::state::VmId;
 use crate::text::Refusal;
 use async_trait::async_trait;
@@ -15,27 +15,27 @@ const QUEUED_WRITES_MAX: usize = 4;
 #[async_trait]
 pub trait VmDisks: Send + Sync + 'static {
     /// The disk as a self-contained qcow2 file; None if it was never created.
-    async fn export(&self, vm: VmId) -> Result<Option<PieceReader>, Refusal>;
+    async fn export(&self, vm: VmId) -> Result<Option<ChunkReader>, Refusal>;
     /// Starts to replace the disk. The outcome is reported in the VM's `disk_write`.
-    async fn begin_write(&self, vm: VmId) -> Result<DiskUpload, Refusal>;
+    async fn start_write(&self, vm: VmId) -> Result<DiskUpload, Refusal>;
 }
 
 /// The sending end of a new disk. Dropping it ends the data, which is then checked and committed.
 pub struct DiskUpload {
-    pieces: mpsc::Sender<Bytes>,
+    chunks: mpsc::Sender<Bytes>,
     failure: Arc<OnceLock<Refusal>>,
 }
 
 /// The receiving end of a [`DiskUpload`].
 pub(crate) struct UploadReceiver {
-    pieces: mpsc::Receiver<Bytes>,
+    chunks: mpsc::Receiver<Bytes>,
     failure: Arc<OnceLock<Refusal>>,
 }
 
 impl DiskUpload {
     pub(crate) fn channel() -> (DiskUpload, UploadReceiver) {
         let ((sender, receiver), failure) = (mpsc::channel(QUEUED_WRITES_MAX), Arc::new(OnceLock::new()));
-        (DiskUpload { pieces: sender, failure: failure.clone() }, UploadReceiver { pieces: receiver, failure })
+        (DiskUpload { chunks: sender, failure: failure.clone() }, UploadReceiver { chunks: receiver, failure })
     }
 
     /// Appends data.
@@ -43,7 +43,7 @@ impl DiskUpload {
     /// # Errors
     /// The write has failed, possibly because of earlier data.
     pub async fn write(&self, data: Bytes) -> Result<(), Refusal> {
-        self.pieces.send(data).await.map_err(|_closed| {
+        self.chunks.send(data).await.map_err(|_closed| {
             self.failure.get().cloned().unwrap_or_else(|| Refusal::again("interrupted: the node is going down"))
         })
     }
@@ -52,7 +52,7 @@ impl DiskUpload {
 impl UploadReceiver {
     /// The next data; None at the end.
     pub(crate) async fn next(&mut self) -> Option<Bytes> {
-        self.pieces.recv().await
+        self.chunks.recv().await
     }
 
     /// Makes further writes fail with this error.

@@ -14,44 +14,44 @@ use tokio::sync::mpsc;
 
 /// How many appends may wait to be applied. More than there are on their way at a time, so that in ordinary use nothing is dropped; with
 /// appends of the largest size it is a bound of 256 MiB.
-pub const WAITING_MAX: usize = 128;
+pub const QUEUED_APPENDS_MAX: usize = 128;
 /// How many appends that are being written may wait for whoever can begin with them.
-const WRITTEN_MAX: usize = 16;
+const PRECOMMIT_APPENDS_MAX: usize = 16;
 
 /// The log's end.
 #[derive(Debug, Clone)]
 pub struct Publisher {
     appends: mpsc::Sender<Vec<Record>>,
-    writes: Writes,
+    precommit: PrecommitSender,
     newest: Arc<AtomicU64>,
 }
 
 /// Where a log tells what it writes.
 #[derive(Debug, Clone)]
-pub struct Writes(mpsc::Sender<Vec<Record>>);
+pub struct PrecommitSender(mpsc::Sender<Vec<Record>>);
 
-impl Writes {
+impl PrecommitSender {
     /// These are being written, and may be committed soon, or never. Never blocks, never fails.
-    pub fn tell(&self, records: Vec<Record>) {
+    pub fn send(&self, records: Vec<Record>) {
         let _dropped_when_full = self.0.try_send(records);
     }
 }
 
 /// The applier's end.
 #[derive(Debug)]
-pub struct Committed {
+pub struct CommitReceiver {
     appends: mpsc::Receiver<Vec<Record>>,
-    written: mpsc::Receiver<Vec<Record>>,
+    precommit: mpsc::Receiver<Vec<Record>>,
     newest: Arc<AtomicU64>,
 }
 
 /// A new way with room for the records of `capacity` appends (at least 1).
-pub fn channel(capacity: usize) -> (Publisher, Committed) {
+pub fn channel(capacity: usize) -> (Publisher, CommitReceiver) {
     let (sender, receiver) = mpsc::channel(capacity.max(1));
-    let (writes, written) = mpsc::channel(WRITTEN_MAX);
+    let (writes, precommit) = mpsc::channel(PRECOMMIT_APPENDS_MAX);
     let newest = Arc::new(AtomicU64::new(0));
-    let publisher = Publisher { appends: sender, writes: Writes(writes), newest: newest.clone() };
-    (publisher, Committed { appends: receiver, written, newest })
+    let publisher = Publisher { appends: sender, precommit: PrecommitSender(writes), newest: newest.clone() };
+    (publisher, CommitReceiver { appends: receiver, precommit, newest })
 }
 
 impl Publisher {
@@ -64,8 +64,8 @@ impl Publisher {
     }
 
     /// Where what is being written is told. It may outlive the log: whoever applies does not wait for it.
-    pub fn writes(&self) -> Writes {
-        self.writes.clone()
+    pub fn precommit(&self) -> PrecommitSender {
+        self.precommit.clone()
     }
 
     /// There are records up to this one, which were not passed on: they are in a snapshot.
@@ -76,7 +76,7 @@ impl Publisher {
     }
 }
 
-impl Committed {
+impl CommitReceiver {
     /// Waits for records and moves them to the end of `into`, append by append, until those have come that wait, or `enough` are there. False:
     /// the log has ended.
     pub async fn receive(&mut self, into: &mut Vec<Record>, enough: usize) -> bool {
@@ -91,8 +91,8 @@ impl Committed {
     }
 
     /// Where what is being written comes, append by append: for the first who asks.
-    pub fn written(&mut self) -> mpsc::Receiver<Vec<Record>> {
-        std::mem::replace(&mut self.written, mpsc::channel(1).1)
+    pub fn precommit(&mut self) -> mpsc::Receiver<Vec<Record>> {
+        std::mem::replace(&mut self.precommit, mpsc::channel(1).1)
     }
 
     /// The newest number that was published, if nothing waits any more: what lies between the last received one and
@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_does_not_fit_is_dropped_but_its_number_is_known() {
+    async fn overflow_is_dropped_but_its_sequence_number_is_kept() {
         let (publisher, mut committed) = channel(2);
         publisher.publish(vec![record(1), record(2)]);
         for seq in 3..=5 {

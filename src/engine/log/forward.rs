@@ -7,30 +7,30 @@ use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
 /// The longest question in bytes: an append of the largest size, and what its encoding adds.
-pub const FORWARDED_BYTES_MAX: u32 = 4 * 1024 * 1024;
+pub const LEADER_REQUEST_BYTES_MAX: u32 = 4 * 1024 * 1024;
 
 /// What is asked of the leader.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Forwarded {
+pub enum LeaderRequest {
     /// Append these records as one commit.
     Append(#[serde(with = "records")] Vec<Bytes>),
     /// The number of the newest committed record, once the leader has made sure that it leads.
     Newest,
     /// Of a machine that is not part of Raft: ask this of the node that leads, whoever that is.
-    Relayed(Box<Forwarded>),
+    Relayed(Box<LeaderRequest>),
     /// What the leader's clock shows.
     Clock,
     /// To let this identity into Raft, without a vote: it is the asker's own.
     Enter(u64),
 }
 
-impl Forwarded {
+impl LeaderRequest {
     /// Does it change nothing, so that an answer that is lost has done no harm?
     pub fn is_read(&self) -> bool {
         match self {
-            Forwarded::Newest | Forwarded::Clock => true,
-            Forwarded::Append(_) | Forwarded::Enter(_) => false,
-            Forwarded::Relayed(question) => question.is_read(),
+            LeaderRequest::Newest | LeaderRequest::Clock => true,
+            LeaderRequest::Append(_) | LeaderRequest::Enter(_) => false,
+            LeaderRequest::Relayed(request) => request.is_read(),
         }
     }
 }
@@ -53,7 +53,7 @@ mod records {
 
 /// What the leader answers.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Answered {
+pub enum LeaderResponse {
     /// They are committed.
     Appended,
     /// The number.
@@ -68,36 +68,36 @@ pub enum Answered {
     Clock(u64),
 }
 
-impl Answered {
+impl LeaderResponse {
     /// The answer as the asker's own log would have given it.
     ///
     /// # Errors
     /// What the leader has answered.
     pub(super) fn into_result(self) -> Result<u64, AppendError> {
         match self {
-            Answered::Appended => Ok(0),
-            Answered::Newest(number) | Answered::Clock(number) => Ok(number),
-            Answered::NotDone(why) => Err(AppendError::NotDone(why)),
-            Answered::Full(why) => Err(AppendError::Full(why)),
-            Answered::Unknown(why) => Err(AppendError::Unknown(why)),
+            LeaderResponse::Appended => Ok(0),
+            LeaderResponse::Newest(number) | LeaderResponse::Clock(number) => Ok(number),
+            LeaderResponse::NotDone(reason) => Err(AppendError::NotDone(reason)),
+            LeaderResponse::Full(reason) => Err(AppendError::Full(reason)),
+            LeaderResponse::Unknown(reason) => Err(AppendError::Unknown(reason)),
         }
     }
 }
 
-impl From<AppendError> for Answered {
-    fn from(error: AppendError) -> Answered {
+impl From<AppendError> for LeaderResponse {
+    fn from(error: AppendError) -> LeaderResponse {
         match error {
-            AppendError::NotDone(why) => Answered::NotDone(why),
-            AppendError::Full(why) => Answered::Full(why),
+            AppendError::NotDone(reason) => LeaderResponse::NotDone(reason),
+            AppendError::Full(reason) => LeaderResponse::Full(reason),
             // That the leader's log can't go on is its own end, and not the asker's.
-            AppendError::Unknown(why) | AppendError::Fatal(why) => Answered::Unknown(why),
+            AppendError::Unknown(reason) | AppendError::Fatal(reason) => LeaderResponse::Unknown(reason),
         }
     }
 }
 
 /// Whose a question is: this node's own never waits behind those that it carries for others.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Whose {
+pub enum RequestOrigin {
     /// This node's; also a read that it shares with others.
     Own,
     /// Of a machine that is not part of Raft.
@@ -106,11 +106,16 @@ pub enum Whose {
 
 /// The way to other members.
 #[async_trait]
-pub trait Forward: Send + Sync + 'static {
+pub trait MemberTransport: Send + Sync + 'static {
     /// Asks the member with this identity in Raft. An answer that did not come is [`AppendError::Unknown`]; a question that was not
     /// sent is [`AppendError::NotDone`].
-    async fn forward(&self, leader: u64, question: &Forwarded, whose: Whose) -> Result<Answered, AppendError>;
+    async fn forward(
+        &self,
+        leader: u64,
+        request: &LeaderRequest,
+        origin: RequestOrigin,
+    ) -> Result<LeaderResponse, AppendError>;
     /// Tells the member with this identity what another member's Raft has to say, and brings its answer. The error is a sentence; what was said
     /// may have been heard all the same, and may come twice.
-    async fn tell(&self, member: u64, message: Vec<u8>, within: Duration) -> Result<Vec<u8>, String>;
+    async fn send_raft(&self, member: u64, message: Vec<u8>, timeout: Duration) -> Result<Vec<u8>, String>;
 }

@@ -2,7 +2,7 @@
 //!
 //! Handles are clones of one log, so that a test can open it again as a process would after a crash.
 
-use super::committed::{self, Committed, Publisher, WAITING_MAX};
+use super::committed::{self, CommitReceiver, Publisher, QUEUED_APPENDS_MAX};
 use super::{AppendError, Health, Log, LogError, Record, Role, Snapshot, Watermark};
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -11,64 +11,64 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 /// What happens to the next append.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Fault {
+pub enum AppendFault {
     /// It fails and nothing is written.
     Refuse(AppendError),
     /// It is written, and the answer is lost.
-    LoseAnswer,
+    LoseResponse,
     /// The answer is "unknown", and nothing is written.
     LoseRequest,
 }
 
 #[derive(Debug, Default)]
-struct Store {
+struct MemoryStore {
     /// Records after `cut`, in order.
     records: VecDeque<Record>,
-    cut: u64,
+    compacted: u64,
     snapshots: Vec<Snapshot>,
-    mark: Option<Watermark>,
-    faults: VecDeque<Fault>,
+    watermark: Option<Watermark>,
+    faults: VecDeque<AppendFault>,
     appends: u64,
 }
 
-impl Store {
+impl MemoryStore {
     fn newest(&self) -> u64 {
-        self.cut + self.records.len() as u64
+        self.compacted + self.records.len() as u64
     }
 }
 
 /// The log in memory.
 #[derive(Debug, Clone)]
 pub struct MemoryLog {
-    store: Arc<Mutex<Store>>,
+    store: Arc<Mutex<MemoryStore>>,
     publisher: Publisher,
-    mark_at_open: Option<Watermark>,
+    initial_watermark: Option<Watermark>,
 }
 
 impl MemoryLog {
     /// An empty log.
-    pub fn open() -> (MemoryLog, Committed) {
-        Self::over(Arc::default(), WAITING_MAX)
+    pub fn open() -> (MemoryLog, CommitReceiver) {
+        Self::with_store(Arc::default(), QUEUED_APPENDS_MAX)
     }
 
     /// The same log as after a restart of the process: what was committed is there, what was on its way is not.
-    pub fn reopen(&self) -> (MemoryLog, Committed) {
-        Self::over(self.store.clone(), WAITING_MAX)
+    pub fn reopen(&self) -> (MemoryLog, CommitReceiver) {
+        Self::with_store(self.store.clone(), QUEUED_APPENDS_MAX)
     }
 
     /// As [`MemoryLog::reopen`], with room for so few committed records that some will be dropped.
-    pub fn reopen_with_room_for(&self, waiting_max: usize) -> (MemoryLog, Committed) {
-        Self::over(self.store.clone(), waiting_max)
+    pub fn reopen_with_capacity(&self, capacity: usize) -> (MemoryLog, CommitReceiver) {
+        Self::with_store(self.store.clone(), capacity)
     }
 
-    fn over(store: Arc<Mutex<Store>>, waiting_max: usize) -> (MemoryLog, Committed) {
-        let (publisher, committed) = committed::channel(waiting_max);
-        let mark_at_open = store.lock().unwrap_or_else(PoisonError::into_inner).mark;
-        (MemoryLog { store, publisher, mark_at_open }, committed)
+    fn with_store(store: Arc<Mutex<MemoryStore>>, capacity: usize) -> (MemoryLog, CommitReceiver) {
+        let (publisher, committed) = committed::channel(capacity);
+        let initial_watermark = store.lock().unwrap_or_else(PoisonError::into_inner).watermark;
+        (MemoryLog { store, publisher, initial_watermark }, committed)
     }
 
     /// What is to happen to the coming appends, one each, in order.
-    pub fn inject(&self, faults: impl IntoIterator<Item = Fault>) {
+    pub fn inject(&self, faults: impl IntoIterator<Item = AppendFault>) {
         self.store().faults.extend(faults);
     }
 
@@ -85,7 +85,7 @@ impl MemoryLog {
     }
 
     /// No code between lock and unlock can panic half-way through a change, so a poisoned lock is still whole.
-    fn store(&self) -> MutexGuard<'_, Store> {
+    fn store(&self) -> MutexGuard<'_, MemoryStore> {
         self.store.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -101,9 +101,9 @@ impl Log for MemoryLog {
         store.appends += 1;
         let fault = store.faults.pop_front();
         match fault {
-            Some(Fault::Refuse(error)) => return Err(error),
-            Some(Fault::LoseRequest) => return Err(AppendError::Unknown("the request was lost".into())),
-            Some(Fault::LoseAnswer) | None => {}
+            Some(AppendFault::Refuse(error)) => return Err(error),
+            Some(AppendFault::LoseRequest) => return Err(AppendError::Unknown("the request was lost".into())),
+            Some(AppendFault::LoseResponse) | None => {}
         }
         let records: Vec<Record> =
             (store.newest() + 1..).zip(records).map(|(seq, bytes)| Record { seq, bytes }).collect();
@@ -117,11 +117,11 @@ impl Log for MemoryLog {
 
     async fn read(&self, after: u64, max: usize) -> Result<Vec<Record>, LogError> {
         let store = self.store();
-        if after < store.cut {
-            let cut = store.cut;
-            return Err(LogError::Failed(format!("records up to {cut} have been cut; {after} is before that")));
+        if after < store.compacted {
+            let compacted = store.compacted;
+            return Err(LogError::Failed(format!("records up to {compacted} have been cut; {after} is before that")));
         }
-        let skip = usize::try_from(after - store.cut).unwrap_or(usize::MAX);
+        let skip = usize::try_from(after - store.compacted).unwrap_or(usize::MAX);
         Ok(store.records.iter().skip(skip).take(max).cloned().collect())
     }
 
@@ -138,25 +138,25 @@ impl Log for MemoryLog {
         Ok(())
     }
 
-    async fn cut(&self, upto: u64) -> Result<(), AppendError> {
+    async fn compact(&self, up_to: u64) -> Result<(), AppendError> {
         let mut store = self.store();
         let newest_snapshot = store.snapshots.last().map_or(0, |snapshot| snapshot.seq);
-        if upto > newest_snapshot {
-            return Err(AppendError::NotDone(format!("there is no snapshot at or after {upto}")));
+        if up_to > newest_snapshot {
+            return Err(AppendError::NotDone(format!("there is no snapshot at or after {up_to}")));
         }
-        while store.cut < upto && store.records.pop_front().is_some() {
-            store.cut += 1;
+        while store.compacted < up_to && store.records.pop_front().is_some() {
+            store.compacted += 1;
         }
         Ok(())
     }
 
-    fn mark(&self, watermark: Watermark) -> Result<(), LogError> {
-        self.store().mark = Some(watermark);
+    fn store_watermark(&self, watermark: Watermark) -> Result<(), LogError> {
+        self.store().watermark = Some(watermark);
         Ok(())
     }
 
-    fn last_mark(&self) -> Option<Watermark> {
-        self.mark_at_open
+    fn watermark_at_open(&self) -> Option<Watermark> {
+        self.initial_watermark
     }
 
     async fn newest(&self) -> Result<u64, AppendError> {
@@ -164,10 +164,10 @@ impl Log for MemoryLog {
     }
 
     fn health(&self) -> Health {
-        Health { role: Role::Leader, term: 1, leader: Some(1), quorum: true, voters: 1, lag: 0, dead: None }
+        Health { role: Role::Leader, term: 1, leader: Some(1), quorum: true, voters: 1, lag: 0, fatal_error: None }
     }
 
-    fn alone(&self) -> bool {
+    fn is_sole_replica(&self) -> bool {
         true
     }
 

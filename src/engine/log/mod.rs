@@ -7,10 +7,13 @@ pub mod memory;
 pub mod raft;
 pub mod worker_log;
 
-pub use committed::{Committed, Publisher};
+pub use committed::{CommitReceiver, Publisher};
 pub use memory::MemoryLog;
-pub use raft::{DISK_RESERVE_BYTES, Ear, Member, MemberChange, OpenOptions, RaftLog, Room, Voters, check_room};
-pub use worker_log::FollowedLog;
+pub use raft::{
+    DISK_RESERVE_BYTES, LogDiskSpace, MemberChange, RaftLog, RaftMember, RaftMembership, RaftOptions, RaftRpcHandler,
+    check_disk_space,
+};
+pub use worker_log::WorkerLog;
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -65,24 +68,24 @@ pub enum AppendError {
 #[derive(Debug, thiserror::Error)]
 pub enum LogError {
     /// What is stored is not what was written.
-    #[error("the log in {path} is damaged: {what}; {advice}")]
+    #[error("the log in {path} is damaged: {detail}; {advice}")]
     Damaged {
         /// The data folder.
         path: String,
         /// What was found.
-        what: String,
+        detail: String,
         /// What a person can do about it.
         advice: String,
     },
     /// Another version of blixard has written it.
     #[error(
-        "the log in {path} is another version's: {what}; nothing was changed: start the blixard that was here last, or a newer one"
+        "the log in {path} is another version's: {detail}; nothing was changed: start the blixard that was here last, or a newer one"
     )]
     Version {
         /// The data folder.
         path: String,
         /// What was found.
-        what: String,
+        detail: String,
     },
     /// The node has gone on elsewhere, or with a newer copy of this data folder.
     #[error("{0}")]
@@ -135,12 +138,12 @@ pub struct Health {
     /// Raft entries that this node has and has not applied yet.
     pub lag: u64,
     /// Why the log can't go on, if it can't.
-    pub dead: Option<String>,
+    pub fatal_error: Option<String>,
 }
 
 /// A hash over all records up to one, or over what was decided about them: XXH3's 128 bits, against accidents. Whoever may write records need not forge
 /// any.
-pub type Chain = [u8; 16];
+pub type ChainHash = [u8; 16];
 
 /// The durable watermark: how far this node has applied and acknowledged the log.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -148,9 +151,9 @@ pub struct Watermark {
     /// The last record.
     pub seq: u64,
     /// The hash of the records up to it.
-    pub chain: Chain,
+    pub chain: ChainHash,
     /// The hash of the decisions up to it. None while the first release must be able to read the watermark.
-    pub digest: Option<Chain>,
+    pub digest: Option<ChainHash>,
 }
 
 /// Tells whether stored records and snapshots have a format that their reader supports. An error is a sentence.
@@ -166,7 +169,7 @@ pub const SNAPSHOT_HEAD_BYTES: u64 = 64;
 
 /// The log as the engine uses it. Implementations: `memory.rs`, `raft/`, `followed.rs`.
 ///
-/// Committed records come through the [`Committed`] that opening gave, in order of `seq`; it is bounded and the
+/// Committed records come through the [`CommitReceiver`] that opening gave, in order of `seq`; it is bounded and the
 /// log drops what does not fit: whoever sees a gap reads the missing records with [`Log::read`].
 #[async_trait]
 pub trait Log: Send + Sync + 'static {
@@ -180,13 +183,13 @@ pub trait Log: Send + Sync + 'static {
     async fn snapshot(&self) -> Result<Option<Snapshot>, LogError>;
     /// Stores a snapshot, on this node alone; older ones may be dropped once it is durable.
     async fn save_snapshot(&self, snapshot: Snapshot) -> Result<(), AppendError>;
-    /// This node needs no records any more up to and including `upto`; there must be a snapshot at or after it. The log may keep them for others.
-    async fn cut(&self, upto: u64) -> Result<(), AppendError>;
+    /// This node needs no records any more up to and including `up_to`; there must be a snapshot at or after it. The log may keep them for others.
+    async fn compact(&self, up_to: u64) -> Result<(), AppendError>;
     /// Stores the watermark. Called before the records up to it are acknowledged;
     /// at the next opening a log that ends before it is [`LogError::Damaged`].
-    fn mark(&self, watermark: Watermark) -> Result<(), LogError>;
+    fn store_watermark(&self, watermark: Watermark) -> Result<(), LogError>;
     /// The mark that was there when the log was opened, if any.
-    fn last_mark(&self) -> Option<Watermark>;
+    fn watermark_at_open(&self) -> Option<Watermark>;
     /// The records up to this one were read at the start, and those after it are to be published. A log that does so by itself need not hear that.
     fn publish_after(&self, _seq: u64) {}
     /// The number of the newest record that was committed anywhere before the call (a linearizable read: the leader has made
@@ -197,17 +200,17 @@ pub trait Log: Send + Sync + 'static {
         Ok(None)
     }
     /// Why nothing that users want can be written through this node, for want of room: a sentence.
-    fn full(&self) -> Option<String> {
+    fn disk_full_message(&self) -> Option<String> {
         None
     }
     /// Is a snapshot coming from another node, or being taken up? It may take minutes, and until then no record comes.
-    fn receives(&self) -> bool {
+    fn is_receiving_snapshot(&self) -> bool {
         false
     }
     /// How it is. Looks at what this node knows, and waits for nothing.
     fn health(&self) -> Health;
     /// Whether nobody but this node has a copy.
-    fn alone(&self) -> bool;
+    fn is_sole_replica(&self) -> bool;
     /// Ends it cleanly, in bounded time.
     async fn close(&self);
 }

@@ -4,8 +4,8 @@
 //! What a member tells is text, a record a line: `SEQ BASE64`. Where the records that are asked for have been cut, it is the snapshot first, in
 //! parts: `snapshot SEQ NTH/COUNT BASE64`.
 
-use super::committed::{self, Committed, Publisher, WAITING_MAX};
-use super::forward::{Answered, Forwarded};
+use super::committed::{self, CommitReceiver, Publisher, QUEUED_APPENDS_MAX};
+use super::forward::{LeaderRequest, LeaderResponse};
 use super::{AppendError, Health, Log, LogError, Record, Role, STATE_BYTES_MAX, Snapshot, Watermark};
 use async_trait::async_trait;
 use base64::Engine as _;
@@ -17,94 +17,94 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 /// Bytes of a snapshot in one line.
-pub(super) const PART_BYTES: usize = 32 * 1024;
+pub(super) const SNAPSHOT_CHUNK_BYTES: usize = 32 * 1024;
 /// The longest line: a record of the largest size.
 pub const LINE_BYTES_MAX: usize = 512 * 1024;
 /// How long one step of reading a snapshot from a member may take: it has to load it, or others are told it before.
-pub const SNAPSHOT_STEP_WITHIN: Duration = Duration::from_secs(30);
+pub const SNAPSHOT_STEP_TIMEOUT: Duration = Duration::from_secs(30);
 /// The pause before a member is asked again, or another one.
-const AGAIN_AFTER: Duration = Duration::from_millis(500);
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// What a member has told of its log after a place.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Part {
+pub enum FeedBatch {
     /// The records that follow; none: there are no more yet.
     Records(Vec<Record>),
     /// They have been cut; it goes on after this.
     Snapshot(Snapshot),
     /// The same, of which only this was wanted: up to where the snapshot goes.
-    Cut(u64),
+    Compacted(u64),
 }
 
 /// One line of it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Line {
+pub enum FeedLine {
     /// A record.
     Record(Record),
     /// A part of a snapshot: its record, which part, of how many, and what is in it.
     Snapshot(u64, usize, usize, Vec<u8>),
 }
 
-impl std::str::FromStr for Line {
+impl std::str::FromStr for FeedLine {
     type Err = String;
 
-    fn from_str(line: &str) -> Result<Line, String> {
-        let wrong = || "a member tells of its log what is no record".to_owned();
-        let bytes = |text: &str| STANDARD_NO_PAD.decode(text).map_err(|_| wrong());
+    fn from_str(line: &str) -> Result<FeedLine, String> {
+        let malformed = || "a member tells of its log what is no record".to_owned();
+        let bytes = |text: &str| STANDARD_NO_PAD.decode(text).map_err(|_| malformed());
         let words: Vec<&str> = line.split(' ').collect();
         match words.as_slice() {
             ["snapshot", seq, part, text] => {
-                let (nth, count) = part.split_once('/').ok_or_else(wrong)?;
-                let number = |text: &str| text.parse::<usize>().map_err(|_| wrong());
-                let (nth, count) = (number(nth)?, number(count)?);
-                Ok(Line::Snapshot(seq.parse().map_err(|_| wrong())?, nth, count, bytes(text)?))
+                let (index, count) = part.split_once('/').ok_or_else(malformed)?;
+                let number = |text: &str| text.parse::<usize>().map_err(|_| malformed());
+                let (index, count) = (number(index)?, number(count)?);
+                Ok(FeedLine::Snapshot(seq.parse().map_err(|_| malformed())?, index, count, bytes(text)?))
             }
             [seq, text] => {
-                let seq = seq.parse().map_err(|_| wrong())?;
-                Ok(Line::Record(Record { seq, bytes: bytes(text)?.into() }))
+                let seq = seq.parse().map_err(|_| malformed())?;
+                Ok(FeedLine::Record(Record { seq, bytes: bytes(text)?.into() }))
             }
-            _ => Err(wrong()),
+            _ => Err(malformed()),
         }
     }
 }
 
 /// Puts lines together to a part.
 #[derive(Debug, Default)]
-pub struct Gathering {
+pub struct FeedAssembler {
     records: Vec<Record>,
     snapshot: Vec<u8>,
     /// How many parts of the snapshot there are, and of which one.
-    parts: usize,
+    chunks: usize,
     seq: u64,
-    whole: Option<Snapshot>,
+    complete: Option<Snapshot>,
 }
 
-impl Gathering {
+impl FeedAssembler {
     /// One more line. True: it is whole; records alone are whole whenever nothing more comes.
     ///
     /// # Errors
     /// The lines don't belong together: a sentence.
-    pub fn take(&mut self, line: Line) -> Result<bool, String> {
+    pub fn push(&mut self, line: FeedLine) -> Result<bool, String> {
         match line {
-            Line::Record(record) => self.records.push(record),
-            Line::Snapshot(_, nth, ..) if nth != self.parts + 1 => {
+            FeedLine::Record(record) => self.records.push(record),
+            FeedLine::Snapshot(_, index, ..) if index != self.chunks + 1 => {
                 return Err("a part of a snapshot is missing".to_owned());
             }
-            Line::Snapshot(seq, ..) if self.parts > 0 && seq != self.seq => {
+            FeedLine::Snapshot(seq, ..) if self.chunks > 0 && seq != self.seq => {
                 return Err("a part is of another snapshot".to_owned());
             }
-            Line::Snapshot(seq, nth, count, bytes) => {
-                (self.parts, self.seq) = (nth, seq);
+            FeedLine::Snapshot(seq, index, count, bytes) => {
+                (self.chunks, self.seq) = (index, seq);
                 self.snapshot.extend(bytes);
                 if self.snapshot.len() as u64 > STATE_BYTES_MAX {
                     return Err(format!("a snapshot has more than {STATE_BYTES_MAX} bytes"));
                 }
-                if nth == count {
-                    self.whole = Some(Snapshot { seq, bytes: std::mem::take(&mut self.snapshot).into() });
+                if index == count {
+                    self.complete = Some(Snapshot { seq, bytes: std::mem::take(&mut self.snapshot).into() });
                 }
             }
         }
-        Ok(self.whole.is_some())
+        Ok(self.complete.is_some())
     }
 
     /// How many records there are.
@@ -114,18 +114,18 @@ impl Gathering {
 
     /// Has a snapshot begun?
     pub fn is_snapshot(&self) -> bool {
-        self.parts > 0
+        self.chunks > 0
     }
 
     /// What it is.
     ///
     /// # Errors
     /// A snapshot that is not whole: a sentence.
-    pub fn part(self) -> Result<Part, String> {
-        match self.whole {
-            Some(snapshot) => Ok(Part::Snapshot(snapshot)),
-            None if self.parts > 0 => Err("a snapshot ends in the middle".to_owned()),
-            None => Ok(Part::Records(self.records)),
+    pub fn finish(self) -> Result<FeedBatch, String> {
+        match self.complete {
+            Some(snapshot) => Ok(FeedBatch::Snapshot(snapshot)),
+            None if self.chunks > 0 => Err("a snapshot ends in the middle".to_owned()),
+            None => Ok(FeedBatch::Records(self.records)),
         }
     }
 }
@@ -133,76 +133,78 @@ impl Gathering {
 /// A member whose log is followed: whichever there is.
 #[async_trait]
 pub trait Upstream: Send + Sync + 'static {
-    /// What there is now after a record: at most about `max` records; of a snapshot nothing but its number, or, if it is `wanted`, all of
+    /// What there is now after a record: at most about `max` records; of a snapshot nothing but its number, or, if it is `want_snapshot`, all of
     /// it. The error is a sentence; another member is asked the next time.
-    async fn part(&self, after: u64, max: usize, wanted: bool) -> Result<Part, String>;
+    async fn fetch(&self, after: u64, max: usize, want_snapshot: bool) -> Result<FeedBatch, String>;
     /// Has it carry a question to the node that leads.
-    async fn ask(&self, question: Forwarded) -> Result<Answered, AppendError>;
+    async fn request(&self, request: LeaderRequest) -> Result<LeaderResponse, AppendError>;
     /// Does a member answer, as far as is known?
-    fn is_there(&self) -> bool;
+    fn is_reachable(&self) -> bool;
 }
 
 /// The log of a machine that is not part of Raft.
-pub struct FollowedLog {
+pub struct WorkerLog {
     upstream: Arc<dyn Upstream>,
-    follows: watch::Sender<Option<u64>>,
-    ended: CancellationToken,
+    publish_start: watch::Sender<Option<u64>>,
+    closed: CancellationToken,
 }
 
-impl FollowedLog {
+impl WorkerLog {
     /// Opens it; whoever hears of records from the member publishes them.
-    pub fn open(upstream: Arc<dyn Upstream>) -> (FollowedLog, Publisher, Committed) {
-        let (publisher, committed) = committed::channel(WAITING_MAX);
-        let (follows, _nobody_yet) = watch::channel(None);
-        (FollowedLog { upstream, follows, ended: CancellationToken::new() }, publisher, committed)
+    pub fn open(upstream: Arc<dyn Upstream>) -> (WorkerLog, Publisher, CommitReceiver) {
+        let (publisher, committed) = committed::channel(QUEUED_APPENDS_MAX);
+        let (publish_start, _receiver) = watch::channel(None);
+        (WorkerLog { upstream, publish_start, closed: CancellationToken::new() }, publisher, committed)
     }
 
     /// Tells whoever publishes what comes after which record that is. None: what was before is still being read.
-    pub fn follows(&self) -> watch::Receiver<Option<u64>> {
-        self.follows.subscribe()
+    pub fn publish_start(&self) -> watch::Receiver<Option<u64>> {
+        self.publish_start.subscribe()
     }
 
     /// Asks until a member answers: without one there is nothing else to do, and guests run on meanwhile.
-    async fn part(&self, after: u64, max: usize, wanted: bool) -> Result<Part, LogError> {
+    async fn fetch(&self, after: u64, max: usize, want_snapshot: bool) -> Result<FeedBatch, LogError> {
         loop {
             let why = tokio::select! {
-                part = self.upstream.part(after, max, wanted) => match part {
+                part = self.upstream.fetch(after, max, want_snapshot) => match part {
                     Ok(part) => return Ok(part),
                     Err(why) => why,
                 },
-                () = self.ended.cancelled() => return Err(LogError::Failed("it was closed".to_owned())),
+                () = self.closed.cancelled() => return Err(LogError::Failed("it was closed".to_owned())),
             };
             tracing::warn!(why, "no member tells of its log; it is tried again");
-            tokio::time::sleep(AGAIN_AFTER).await;
+            tokio::time::sleep(RETRY_DELAY).await;
         }
     }
 
-    async fn ask(&self, question: Forwarded) -> Result<u64, AppendError> {
-        self.upstream.ask(question).await.and_then(Answered::into_result)
+    async fn request(&self, request: LeaderRequest) -> Result<u64, AppendError> {
+        self.upstream.request(request).await.and_then(LeaderResponse::into_result)
     }
 }
 
 #[async_trait]
-impl Log for FollowedLog {
+impl Log for WorkerLog {
     fn path(&self) -> String {
         "the log of a member".to_owned()
     }
 
     async fn append(&self, records: Vec<Bytes>) -> Result<(), AppendError> {
-        self.ask(Forwarded::Relayed(Box::new(Forwarded::Append(records)))).await.map(drop)
+        self.request(LeaderRequest::Relayed(Box::new(LeaderRequest::Append(records)))).await.map(drop)
     }
 
     async fn read(&self, after: u64, max: usize) -> Result<Vec<Record>, LogError> {
-        match self.part(after, max, false).await? {
-            Part::Records(records) => Ok(records),
-            Part::Snapshot(_) | Part::Cut(_) => Err(LogError::Failed(format!("the record {} was cut", after + 1))),
+        match self.fetch(after, max, false).await? {
+            FeedBatch::Records(records) => Ok(records),
+            FeedBatch::Snapshot(_) | FeedBatch::Compacted(_) => {
+                Err(LogError::Failed(format!("the record {} was cut", after + 1)))
+            }
         }
     }
 
     async fn snapshot(&self) -> Result<Option<Snapshot>, LogError> {
-        match self.part(0, 1, true).await? {
-            Part::Records(_) | Part::Cut(_) => Ok(None),
-            Part::Snapshot(snapshot) => Ok(Some(snapshot)),
+        match self.fetch(0, 1, true).await? {
+            FeedBatch::Records(_) | FeedBatch::Compacted(_) => Ok(None),
+            FeedBatch::Snapshot(snapshot) => Ok(Some(snapshot)),
         }
     }
 
@@ -212,42 +214,42 @@ impl Log for FollowedLog {
     }
 
     /// The members' business.
-    async fn cut(&self, _upto: u64) -> Result<(), AppendError> {
+    async fn compact(&self, _up_to: u64) -> Result<(), AppendError> {
         Err(AppendError::NotDone("a worker cuts nothing".to_owned()))
     }
 
     /// There is nothing here that could be lost.
-    fn mark(&self, _watermark: Watermark) -> Result<(), LogError> {
+    fn store_watermark(&self, _watermark: Watermark) -> Result<(), LogError> {
         Ok(())
     }
 
-    fn last_mark(&self) -> Option<Watermark> {
+    fn watermark_at_open(&self) -> Option<Watermark> {
         None
     }
 
     async fn leader_clock(&self) -> Result<Option<u64>, AppendError> {
-        self.ask(Forwarded::Relayed(Box::new(Forwarded::Clock))).await.map(Some)
+        self.request(LeaderRequest::Relayed(Box::new(LeaderRequest::Clock))).await.map(Some)
     }
 
     async fn newest(&self) -> Result<u64, AppendError> {
-        self.ask(Forwarded::Relayed(Box::new(Forwarded::Newest))).await
+        self.request(LeaderRequest::Relayed(Box::new(LeaderRequest::Newest))).await
     }
 
     fn publish_after(&self, seq: u64) {
-        self.follows.send_replace(Some(seq));
+        self.publish_start.send_replace(Some(seq));
     }
 
     fn health(&self) -> Health {
-        let quorum = self.upstream.is_there();
-        Health { role: Role::Worker, term: 0, leader: None, quorum, voters: 0, lag: 0, dead: None }
+        let quorum = self.upstream.is_reachable();
+        Health { role: Role::Worker, term: 0, leader: None, quorum, voters: 0, lag: 0, fatal_error: None }
     }
 
-    fn alone(&self) -> bool {
+    fn is_sole_replica(&self) -> bool {
         false
     }
 
     async fn close(&self) {
-        self.ended.cancel();
+        self.closed.cancel();
     }
 }
 
@@ -255,23 +257,23 @@ impl Log for FollowedLog {
 mod tests {
     use super::*;
 
-    fn gathered(text: &str) -> Result<Part, String> {
-        let mut gathering = Gathering::default();
+    fn assemble(text: &str) -> Result<FeedBatch, String> {
+        let mut assembler = FeedAssembler::default();
         for line in text.lines() {
-            gathering.take(line.parse()?)?;
+            assembler.push(line.parse()?)?;
         }
-        gathering.part()
+        assembler.finish()
     }
 
     #[test]
-    fn only_what_is_whole_is_taken() {
+    fn incomplete_or_malformed_feeds_are_rejected() {
         let whole = "snapshot 9 1/3 YQ\nsnapshot 9 2/3 Yg\nsnapshot 9 3/3 Yw\n";
-        assert_eq!(gathered(whole).unwrap(), Part::Snapshot(Snapshot { seq: 9, bytes: "abc".into() }));
-        let cut: String = whole.lines().take(2).map(|line| format!("{line}\n")).collect();
+        assert_eq!(assemble(whole).unwrap(), FeedBatch::Snapshot(Snapshot { seq: 9, bytes: "abc".into() }));
+        let truncated: String = whole.lines().take(2).map(|line| format!("{line}\n")).collect();
         let missing: String = whole.lines().skip(1).map(|line| format!("{line}\n")).collect();
         let mixed = whole.replace("9 2/3", "8 2/3");
-        for wrong in [cut.as_str(), &missing, &mixed, "1", "x YQ", "1 *", "snapshot 1 1 YQ"] {
-            assert!(gathered(wrong).is_err(), "{wrong}");
+        for malformed in [truncated.as_str(), &missing, &mixed, "1", "x YQ", "1 *", "snapshot 1 1 YQ"] {
+            assert!(assemble(malformed).is_err(), "{malformed}");
         }
     }
 }

@@ -12,17 +12,18 @@
 //!
 //! An entry that is refused after the second step has been submitted all the same: it can't come again.
 
-use super::node::NodeReport;
-use super::node::membership::Joining;
+use super::node::NodeUpArgs;
+use super::node::membership::NodeJoinArgs;
 use super::{
-    About, By, Command, DEFAULT_NETWORK, DEFAULT_POOL, Directory, Entry, EntryId, Event, JobId, Kind, NOBODY, Node,
-    NodeId, Operation, Outcome, Reply, Role, Settings, State, Subject, Touched, What,
+    ANONYMOUS_USER, AccessTarget, ClusterSettings, Command, DEFAULT_NETWORK, DEFAULT_POOL, DirectoryTimes, Entry,
+    EntryId, Event, EventKind, JobId, LastChange, Node, NodeId, ObjectKind, Operation, Outcome, Principal, Reply, Role,
+    State, Subject,
 };
 use crate::ipam::PoolSettings;
 use crate::text::attrs::shown;
 use crate::text::{Refusal, name};
 use crate::util::clock::HybridTime;
-use crate::util::mutants::{Mutant, planted};
+use crate::util::mutants::{Mutant, injected};
 use ipnetwork::IpNetwork;
 use std::fmt::Display;
 use std::net::IpAddr;
@@ -31,13 +32,13 @@ use std::net::IpAddr;
 const FIRST_NODE: NodeId = NodeId(1);
 
 /// An entry at work on a copy of the state.
-pub(super) struct Work<'e> {
+pub(super) struct Transaction<'e> {
     pub(super) state: &'e mut State,
     pub(super) seq: u64,
     pub(super) node: NodeId,
     /// Which start of the node it is that submits.
     pub(super) boot: u64,
-    pub(super) by: &'e By,
+    pub(super) by: &'e Principal,
     /// Jobs that were made or changed for others' sake: those of arrays and queues.
     pub(super) jobs_changed: usize,
     events: Vec<Event>,
@@ -56,15 +57,15 @@ impl State {
 
     /// As [`State::apply`], onto this very state: what several entries change is then copied once, and not by each of them. None: the entry was
     /// refused after some of its commands had taken effect, and this is no state any more.
-    pub fn apply_onto(&mut self, seq: u64, entry: &Entry) -> Option<(Outcome, Vec<Event>)> {
+    pub fn apply_in_place(&mut self, seq: u64, entry: &Entry) -> Option<(Outcome, Vec<Event>)> {
         debug_assert_eq!(seq, self.seq + 1, "entries are applied in their order, without gaps");
         self.seq = seq;
         if let Err(refusal) = self.admit(entry) {
             return Some((Err(refusal), Vec::new()));
         }
-        let mut work = Work::on(self, entry);
-        let replies = work.all(&entry.commands).ok()?;
-        let events = work.events;
+        let mut transaction = Transaction::new(self, entry);
+        let replies = transaction.run_commands(&entry.commands).ok()?;
+        let events = transaction.events;
         debug_assert!(!self.is_check_due() || self.check().is_ok(), "{:?}", self.check());
         Some((Ok(replies), events))
     }
@@ -83,10 +84,10 @@ impl State {
             return (next, Err(refusal), Vec::new());
         }
         let mut after = next.clone();
-        let mut work = Work::on(&mut after, entry);
-        match work.all(&entry.commands) {
+        let mut transaction = Transaction::new(&mut after, entry);
+        match transaction.run_commands(&entry.commands) {
             Ok(replies) => {
-                let events = work.events;
+                let events = transaction.events;
                 (after, Ok(replies), events)
             }
             Err(refusal) => (next, Err(refusal), Vec::new()),
@@ -95,20 +96,20 @@ impl State {
 
     /// Notes that the submitter has submitted this, unless it is not to be taken at all.
     fn admit(&mut self, entry: &Entry) -> Result<(), Refusal> {
-        let founding = self.cluster.is_none() && matches!(entry.commands.as_slice(), [Command::Init { .. }]);
-        if !founding && !self.nodes.contains_key(&entry.id.node) {
+        let is_bootstrap = self.cluster.is_none() && matches!(entry.commands.as_slice(), [Command::Init { .. }]);
+        if !is_bootstrap && !self.nodes.contains_key(&entry.id.node) {
             return Err(Refusal::denied(format!("no permission: node {} is no member of this cluster", entry.id.node)));
         }
-        let place = (entry.id.boot, entry.id.n);
+        let position = (entry.id.boot, entry.id.n);
         let before = |last: (u64, u64)| match last {
-            (boot, _) if planted(Mutant::OldBoot) && boot != entry.id.boot => false,
-            _ => place <= last && !planted(Mutant::Dedupe),
+            (boot, _) if injected(Mutant::OldBoot) && boot != entry.id.boot => false,
+            _ => position <= last && !injected(Mutant::Dedupe),
         };
-        if self.last_of(entry.id.node).is_some_and(before) {
+        if self.last_entry_of(entry.id.node).is_some_and(before) {
             return Err(Refusal::exists(format!("the entry {} exists already: it was applied before", entry.id)));
         }
-        self.submitters.insert(entry.id.node, place);
-        if let Some(newest) = self.stamps.get_mut(&entry.id.node) {
+        self.submitters.insert(entry.id.node, position);
+        if let Some(newest) = self.timestamps.get_mut(&entry.id.node) {
             if entry.at < *newest {
                 return Err(Refusal::invalid(format!(
                     "invalid entry {}: its stamp lies before an older one's",
@@ -117,51 +118,51 @@ impl State {
             }
             *newest = entry.at;
         }
-        if planted(Mutant::TimeBack) {
+        if injected(Mutant::TimeBack) {
             self.now = entry.at;
         } else {
-            self.tell_time(if founding { entry.at } else { self.median_stamp() });
+            self.advance_cluster_time(if is_bootstrap { entry.at } else { self.median_timestamp() });
         }
         if entry.commands.is_empty() {
             return Err(Refusal::timed_out("interrupted: its submitter had stopped waiting for it; nothing was done"));
         }
         if entry.commands.len() > Entry::COMMANDS_MAX {
-            let (given, most) = (entry.commands.len(), Entry::COMMANDS_MAX);
-            return Err(Refusal::invalid(format!("invalid entry: it has {given} commands, and at most {most} fit")));
+            let (count, limit) = (entry.commands.len(), Entry::COMMANDS_MAX);
+            return Err(Refusal::invalid(format!("invalid entry: it has {count} commands, and at most {limit} fit")));
         }
         Ok(())
     }
 
-    fn tell_time(&mut self, now: HybridTime) {
+    fn advance_cluster_time(&mut self, now: HybridTime) {
         self.now = self.now.max(now);
         let (now, jobs) = (self.now, &self.jobs);
-        self.keys.forget(now, |id| jobs.all.get(&id).is_some_and(|job| !job.state.is_final()));
+        self.idempotency_keys.expire(now, |id| jobs.all.get(&id).is_some_and(|job| !job.state.is_final()));
     }
 
     /// The lower median of those whom Raft counts, so that no minority of fast clocks moves it. What is wanted of a node does not matter: one that is to get
     /// a vote may never come up, and without one that is to lose its vote a minority could be left to count alone.
-    fn median_stamp(&self) -> HybridTime {
-        let voters = self.nodes.values().filter(|node| self.is_counted(node));
-        let mut stamps: Vec<_> = voters.filter_map(|node| self.newest_stamp(node.id)).collect();
-        stamps.sort_unstable();
-        stamps.get(stamps.len().saturating_sub(1) / 2).copied().unwrap_or_default()
+    fn median_timestamp(&self) -> HybridTime {
+        let voters = self.nodes.values().filter(|node| self.is_known_voter(node));
+        let mut timestamps: Vec<_> = voters.filter_map(|node| self.newest_timestamp(node.id)).collect();
+        timestamps.sort_unstable();
+        timestamps.get(timestamps.len().saturating_sub(1) / 2).copied().unwrap_or_default()
     }
 }
 
-impl<'e> Work<'e> {
-    fn on(state: &'e mut State, entry: &'e Entry) -> Work<'e> {
+impl<'e> Transaction<'e> {
+    fn new(state: &'e mut State, entry: &'e Entry) -> Transaction<'e> {
         let (seq, EntryId { node, boot, .. }) = (state.seq, entry.id);
-        Work { state, seq, node, boot, by: &entry.by, jobs_changed: 0, events: Vec::new() }
+        Transaction { state, seq, node, boot, by: &entry.by, jobs_changed: 0, events: Vec::new() }
     }
 }
 
-impl Work<'_> {
-    fn all(&mut self, commands: &[Command]) -> Result<Vec<Reply>, Refusal> {
+impl Transaction<'_> {
+    fn run_commands(&mut self, commands: &[Command]) -> Result<Vec<Reply>, Refusal> {
         let mut replies = Vec::with_capacity(commands.len());
-        for (nth, command) in commands.iter().enumerate() {
-            let reply = self.once(command).map_err(|refusal| match commands.len() {
+        for (index, command) in commands.iter().enumerate() {
+            let reply = self.run_idempotent(command).map_err(|refusal| match commands.len() {
                 1 => refusal,
-                _ => refusal.of_nth(nth),
+                _ => refusal.with_index(index),
             })?;
             replies.push(reply);
         }
@@ -170,41 +171,42 @@ impl Work<'_> {
     }
 
     /// A command, unless its key says that it was done before.
-    fn once(&mut self, command: &Command) -> Result<Reply, Refusal> {
+    fn run_idempotent(&mut self, command: &Command) -> Result<Reply, Refusal> {
         self.check_rules(command)?;
-        let Some(key) = Self::key_of(command) else { return self.one(command) };
+        let Some(key) = Self::idempotency_key(command) else { return self.dispatch_command(command) };
         let user = self.user().to_owned();
-        if let Some(reply) = self.state.keys.answer(&user, key, command)?.filter(|_| !planted(Mutant::KeyForgotten))
+        if let Some(reply) =
+            self.state.idempotency_keys.lookup(&user, key, command)?.filter(|_| !injected(Mutant::KeyForgotten))
             && !self.is_schedule_gone(command, &reply)
         {
             return Ok(reply);
         }
-        let reply = self.one(command)?;
+        let reply = self.dispatch_command(command)?;
         let now = self.state.now;
-        let State { keys, jobs, .. } = &mut *self.state;
+        let State { idempotency_keys, jobs, .. } = &mut *self.state;
         let is_open = |id| jobs.all.get(&id).is_some_and(|job| !job.state.is_final());
-        keys.keep((&user, key), command, reply.clone(), now, is_open);
+        idempotency_keys.insert((&user, key), command, reply.clone(), now, is_open);
         Ok(reply)
     }
 
     /// Is what the line makes sure of not there any more? A schedule that was removed is made anew: nothing else would say that there is none.
     fn is_schedule_gone(&self, command: &Command, reply: &Reply) -> bool {
         match (command, reply) {
-            (Command::JobNew { ask, .. }, Reply::Created(id)) => {
-                ask.spec.schedule.is_some() && self.state.job(JobId(*id)).is_none()
+            (Command::JobNew { request, .. }, Reply::Created(id)) => {
+                request.spec.schedule.is_some() && self.state.job(JobId(*id)).is_none()
             }
             _ => false,
         }
     }
 
-    fn one(&mut self, command: &Command) -> Result<Reply, Refusal> {
+    fn dispatch_command(&mut self, command: &Command) -> Result<Reply, Refusal> {
         match command {
             Command::Init { cluster, node, admin, admin_uid, rules } => {
                 self.init(cluster, node, (admin, *admin_uid), *rules)
             }
             Command::NodeUp { host_boot, hypervisor, memory_bytes, cpus, vcpus_max, arch, disk_bytes } => {
-                self.agent_only()?;
-                self.node_up(&NodeReport {
+                self.require_agent()?;
+                self.node_up(&NodeUpArgs {
                     host_boot,
                     hypervisor,
                     memory_bytes: *memory_bytes,
@@ -215,24 +217,24 @@ impl Work<'_> {
                 })
             }
             Command::NodeDown => {
-                self.agent_only()?;
+                self.require_agent()?;
                 self.node_down()
             }
             Command::VmNew { name, spec, .. } => self.vm_new(name.as_deref(), spec),
             Command::Vm { vm, verb, conditions } => self.vm_verb(*vm, verb, conditions),
             Command::VmReport { vm, generation, report } => {
-                self.agent_only()?;
+                self.require_agent()?;
                 self.vm_report(*vm, *generation, report)
             }
             Command::ImageRegister { name, size_bytes, sha256 } => {
-                if *self.by != By::Agent {
-                    self.allowed(About::Cluster, Operation::Administer, "images")?;
+                if *self.by != Principal::Agent {
+                    self.check_permission(AccessTarget::Cluster, Operation::Administer, "images")?;
                 }
                 self.image_register(name, *size_bytes, sha256)
             }
             Command::ImageForget { name } => {
-                if *self.by == By::Agent {
-                    return self.image_gone(name);
+                if *self.by == Principal::Agent {
+                    return self.image_removed_from_node(name);
                 }
                 self.check_image_owner(name)?;
                 self.image_forget(name)
@@ -240,77 +242,77 @@ impl Work<'_> {
             Command::ImageImport { name, request } => self.image_import(name, request),
             Command::ImageSetSize { name, size_bytes } => self.image_set_size(name, *size_bytes),
             Command::PoolNew { name, network, gateway, reserved, settings } => {
-                self.allowed(About::Cluster, Operation::Administer, "ipam/new")?;
+                self.check_permission(AccessTarget::Cluster, Operation::Administer, "ipam/new")?;
                 self.pool_new(name, *network, *gateway, reserved, *settings)
             }
             Command::PoolSet { name, changes } => {
-                self.allowed(About::Cluster, Operation::Administer, "ipam")?;
+                self.check_permission(AccessTarget::Cluster, Operation::Administer, "ipam")?;
                 self.pool_set(name, *changes)
             }
             Command::SettingsSet { changes } => {
-                self.allowed(About::Cluster, Operation::Administer, "ctl")?;
+                self.check_permission(AccessTarget::Cluster, Operation::Administer, "ctl")?;
                 Ok(self.settings_set(*changes))
             }
             Command::PoolDelete { name } => {
-                self.allowed(About::Cluster, Operation::Administer, "ipam")?;
+                self.check_permission(AccessTarget::Cluster, Operation::Administer, "ipam")?;
                 self.pool_delete(name)
             }
             Command::UserSet { name, role, uid } => {
-                self.allowed(About::Cluster, Operation::Administer, "users")?;
+                self.check_permission(AccessTarget::Cluster, Operation::Administer, "users")?;
                 self.user_set(name, *role, *uid)
             }
             Command::UserNew { name, role, uid } => {
-                self.allowed(About::Cluster, Operation::Administer, "users/new")?;
+                self.check_permission(AccessTarget::Cluster, Operation::Administer, "users/new")?;
                 self.user_new(name, *role, *uid)
             }
             Command::UserNewWithin { name, role, uid, within } => {
-                self.allowed(About::Cluster, Operation::Administer, "users/new")?;
-                self.user_confined(name, *role, *uid, within, true)
+                self.check_permission(AccessTarget::Cluster, Operation::Administer, "users/new")?;
+                self.user_upsert_confined(name, *role, *uid, within, true)
             }
             Command::UserSetWithin { name, role, uid, within } => {
-                self.allowed(About::Cluster, Operation::Administer, "users")?;
-                self.user_confined(name, *role, *uid, within, false)
+                self.check_permission(AccessTarget::Cluster, Operation::Administer, "users")?;
+                self.user_upsert_confined(name, *role, *uid, within, false)
             }
             Command::UserChange { name, role, uid, within } => {
-                self.allowed(About::Cluster, Operation::Administer, "users")?;
+                self.check_permission(AccessTarget::Cluster, Operation::Administer, "users")?;
                 self.user_change(name, *role, *uid, within.as_deref())
             }
             Command::UserDelete { name } => {
-                self.allowed(About::Cluster, Operation::Administer, "users")?;
+                self.check_permission(AccessTarget::Cluster, Operation::Administer, "users")?;
                 self.user_delete(name)
             }
             Command::CertificateRevoke { name, serial } => {
-                self.allowed(About::Cluster, Operation::Administer, "users")?;
+                self.check_permission(AccessTarget::Cluster, Operation::Administer, "users")?;
                 self.certificate_revoke(name, serial)
             }
             Command::InviteNew { secret_sha256, role, expires_ms } => {
                 self.invite_new(*secret_sha256, *role, *expires_ms)
             }
-            Command::JobNew { ask, .. } => self.job_new(ask),
+            Command::JobNew { request: ask, .. } => self.job_new(ask),
             Command::Queue { name, verb } => self.queue_verb(name, verb),
             Command::Adapter { name, verb } => self.adapter_verb(name, verb),
             Command::Routes { text, add } => {
-                self.allowed(About::Cluster, Operation::Administer, "jobs/routes")?;
+                self.check_permission(AccessTarget::Cluster, Operation::Administer, "jobs/routes")?;
                 self.routes_write(text, *add)
             }
             Command::Job { job, verb, conditions } => self.job_verb(*job, verb, conditions),
             Command::JobInput { job, bytes, end } => self.job_input(*job, bytes, *end),
             Command::Node { node, verb, conditions } => self.node_verb(*node, *verb, conditions),
             Command::NodeSet { node, changes, conditions } => self.node_set(*node, changes, conditions),
-            of_agents => {
-                self.agent_only()?;
-                self.of_agents(of_agents)
+            agent_command => {
+                self.require_agent()?;
+                self.dispatch_agent_command(agent_command)
             }
         }
     }
 
     /// What nodes say of themselves and of each other.
-    fn of_agents(&mut self, command: &Command) -> Result<Reply, Refusal> {
+    fn dispatch_agent_command(&mut self, command: &Command) -> Result<Reply, Refusal> {
         match command {
             Command::NodeJoin { secret_sha256, name, address, entry_format, release } => {
-                self.node_join(&Joining { secret_sha256, name, address, entry_format: *entry_format, release })
+                self.node_join(&NodeJoinArgs { secret_sha256, name, address, entry_format: *entry_format, release })
             }
-            Command::NodeRaftNew { node, was } => self.node_raft_new(*node, *was),
+            Command::NodeRaftNew { node, previous } => self.node_raft_new(*node, *previous),
             Command::NodeReach { address, entry_format, release } => self.node_reach(address, *entry_format, release),
             Command::LeaseRenew { counter, length_ms, .. } => self.lease_renew(*counter, *length_ms),
             Command::LeaseExpire { node, counter } => self.lease_expire(*node, *counter),
@@ -323,7 +325,7 @@ impl Work<'_> {
             Command::NodeAdapters { adapters, broken } => self.node_adapters(adapters, broken),
             Command::ImageReport { name, attempt, report } => self.import_report(name, *attempt, report),
             Command::ImageCopy { name, sha256, present } => self.image_copy(name, sha256, *present),
-            Command::Votes { was, voters, next } => self.votes_told(*was, voters, *next),
+            Command::Votes { previous_seq: previous, voters, next } => self.record_voters(*previous, voters, *next),
             other => Err(Refusal::fault(format!("the command '{other}' has nobody to take it"))),
         }
     }
@@ -331,62 +333,67 @@ impl Work<'_> {
     /// Who is behind the entry.
     pub(super) fn user(&self) -> &str {
         match self.by {
-            By::User(name) => name,
-            By::Agent => NOBODY,
+            Principal::User(name) => name,
+            Principal::Agent => ANONYMOUS_USER,
         }
     }
 
-    pub(super) fn allowed(&self, about: About, operation: Operation, what: impl Display) -> Result<(), Refusal> {
+    pub(super) fn check_permission(
+        &self,
+        target: AccessTarget,
+        operation: Operation,
+        object: impl Display,
+    ) -> Result<(), Refusal> {
         let user = self.user();
-        if self.state.may(user, about, operation) {
+        if self.state.may(user, target, operation) {
             return Ok(());
         }
-        if !self.state.reaches(user, about) {
-            return Err(Refusal::denied(format!("no permission for {what}: user '{}' is confined", shown(user))));
+        if !self.state.confinement_allows(user, target) {
+            return Err(Refusal::denied(format!("no permission for {object}: user '{}' is confined", shown(user))));
         }
-        let owner = match about {
-            About::Vm(id) => self.state.owner_of(id),
-            About::Job(id) => self.state.owner_of_job(id),
-            About::Image(id) => self.state.owner_of_image(id),
-            About::Cluster => None,
+        let owner = match target {
+            AccessTarget::Vm(id) => self.state.owner_of_vm(id),
+            AccessTarget::Job(id) => self.state.owner_of_job(id),
+            AccessTarget::Image(id) => self.state.owner_of_image(id),
+            AccessTarget::Cluster => None,
         };
         let role = self.state.user_named(user).map_or("no role".to_owned(), |u| format!("the role {}", u.role));
         let owned = owner.map(|owner| format!(", which is user '{owner}'s")).unwrap_or_default();
-        Err(Refusal::denied(format!("no permission for {what}{owned}: user '{}' has {role}", shown(user))))
+        Err(Refusal::denied(format!("no permission for {object}{owned}: user '{}' has {role}", shown(user))))
     }
 
-    fn agent_only(&self) -> Result<(), Refusal> {
+    fn require_agent(&self) -> Result<(), Refusal> {
         match self.by {
-            By::Agent => Ok(()),
-            By::User(_) => Err(Refusal::denied("no permission: only a node's own agent reports what is on it")),
+            Principal::Agent => Ok(()),
+            Principal::User(_) => Err(Refusal::denied("no permission: only a node's own agent reports what is on it")),
         }
     }
 
     /// Something happened: it will be in `events`, and in the times of the directory.
-    pub(super) fn event(&mut self, subject: Subject, what: What) {
+    pub(super) fn event(&mut self, subject: Subject, object: EventKind) {
         if let Some(kind) = subject.kind() {
-            match what {
-                What::Created | What::Removed => self.touch_members(kind),
+            match object {
+                EventKind::Created | EventKind::Removed => self.touch_members(kind),
                 _ => self.touch(kind),
             }
         }
-        self.events.push(Event { seq: self.seq, at: self.state.now, subject, what });
+        self.events.push(Event { seq: self.seq, at: self.state.now, subject, kind: object });
     }
 
     /// Something in an object of this kind has changed.
-    pub(super) fn touch(&mut self, kind: Kind) {
-        let touched = Touched { seq: self.seq, at: self.state.now };
+    pub(super) fn touch(&mut self, kind: ObjectKind) {
+        let touched = LastChange { seq: self.seq, at: self.state.now };
         self.state.directories.entry(kind).or_default().objects = touched;
     }
 
     /// Which objects of this kind there are, or what they are called, has changed.
-    pub(super) fn touch_members(&mut self, kind: Kind) {
-        let touched = Touched { seq: self.seq, at: self.state.now };
-        self.state.directories.insert(kind, Directory { members: touched, objects: touched });
+    pub(super) fn touch_members(&mut self, kind: ObjectKind) {
+        let touched = LastChange { seq: self.seq, at: self.state.now };
+        self.state.directories.insert(kind, DirectoryTimes { members: touched, objects: touched });
     }
 
     /// `id=KEY` of a command.
-    fn key_of(command: &Command) -> Option<&str> {
+    fn idempotency_key(command: &Command) -> Option<&str> {
         match command {
             Command::VmNew { key, .. } | Command::JobNew { key, .. } => key.as_deref(),
             Command::Vm { conditions, .. }
@@ -415,42 +422,42 @@ impl Work<'_> {
         self.state.cluster = Some(cluster.to_owned());
         let (now, seq) = (self.state.now, self.seq);
         if rules.is_some() {
-            (self.state.rules, self.state.settings) = (rules, Settings::NEW_CLUSTER);
+            (self.state.rules, self.state.settings) = (rules, ClusterSettings::NEW_CLUSTER);
         }
         let first = Node { entry_format: self.state.rules(), ..Node::new(FIRST_NODE, node, now, seq) };
         self.state.nodes.insert(FIRST_NODE, first);
-        self.state.stamps.insert(FIRST_NODE, now);
+        self.state.timestamps.insert(FIRST_NODE, now);
         (self.state.last_node, self.state.last_raft) = (FIRST_NODE.0, FIRST_NODE.0);
         // Of kinds without an object the directory is as old as the cluster.
-        [Kind::Vm, Kind::Image, Kind::Job, Kind::Queue, Kind::Adapter]
+        [ObjectKind::Vm, ObjectKind::Image, ObjectKind::Job, ObjectKind::Queue, ObjectKind::Adapter]
             .into_iter()
             .for_each(|kind| self.touch_members(kind));
-        self.event(Subject::Node(FIRST_NODE, node.into()), What::Created);
+        self.event(Subject::Node(FIRST_NODE, node.into()), EventKind::Created);
         self.user_set(admin, Role::Admin, Some(admin_uid))?;
         let network = DEFAULT_NETWORK.parse().map_err(|e| Refusal::fault(format!("the default network: {e}")))?;
         self.pool_new(DEFAULT_POOL, network, None, &[], PoolSettings::default())?;
-        self.event(Subject::Cluster, What::Created);
+        self.event(Subject::Cluster, EventKind::Created);
         Ok(Reply::Created(FIRST_NODE.0))
     }
 
     fn pool_new(
         &mut self,
-        called: &str,
+        name: &str,
         network: IpNetwork,
         gateway: Option<IpAddr>,
         reserved: &[(IpAddr, IpAddr)],
         settings: PoolSettings,
     ) -> Result<Reply, Refusal> {
-        let id = self.state.ipam.new_pool(called, network, gateway, reserved, self.state.now, self.seq)?;
-        self.state.ipam.change_settings(called, settings, self.state.now, self.seq)?;
-        self.event(Subject::Pool(called.into()), What::Created);
+        let id = self.state.ipam.new_pool(name, network, gateway, reserved, self.state.now, self.seq)?;
+        self.state.ipam.change_settings(name, settings, self.state.now, self.seq)?;
+        self.event(Subject::Pool(name.into()), EventKind::Created);
         Ok(Reply::Created(id))
     }
 
-    fn pool_delete(&mut self, called: &str) -> Result<Reply, Refusal> {
-        name::check(called)?;
-        self.state.ipam.delete_pool(called, self.state.now)?;
-        self.event(Subject::Pool(called.into()), What::Removed);
+    fn pool_delete(&mut self, name: &str) -> Result<Reply, Refusal> {
+        name::check(name)?;
+        self.state.ipam.delete_pool(name, self.state.now)?;
+        self.event(Subject::Pool(name.into()), EventKind::Removed);
         Ok(Reply::Done)
     }
 }
@@ -462,20 +469,20 @@ mod tests {
 
     proptest! {
         #[test]
-        fn the_clusters_time_is_that_of_a_majority_and_never_falls(
-            stamps in proptest::collection::vec((0_u64..8, 0_u64..1_000), 1..50),
+        fn cluster_time_follows_the_majority_and_never_decreases(
+            timestamps in proptest::collection::vec((0_u64..8, 0_u64..1_000), 1..50),
         ) {
             let mut state = State::new();
-            for (node, stamp) in stamps {
+            for (node, timestamp) in timestamps {
                 // Nodes join as they are first heard of, with a stamp behind the others' or not.
                 let id = NodeId(node + 1);
                 state.nodes.entry(id).or_insert_with(|| Node::new(id, "n", HybridTime(0), 1));
-                let newest = state.stamps.entry(id).or_default();
-                *newest = HybridTime(stamp).max(*newest);
+                let newest = state.timestamps.entry(id).or_default();
+                *newest = HybridTime(timestamp).max(*newest);
                 let before = state.now;
-                state.tell_time(state.median_stamp());
+                state.advance_cluster_time(state.median_timestamp());
                 prop_assert!(state.now >= before);
-                let reached = state.stamps.values().filter(|newest| **newest >= state.now).count();
+                let reached = state.timestamps.values().filter(|newest| **newest >= state.now).count();
                 prop_assert!(state.now == before || 2 * reached > state.nodes.len(), "a minority can't move it");
             }
         }

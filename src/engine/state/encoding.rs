@@ -11,7 +11,7 @@
 
 use super::rules::{RULES_DISK_IMAGES, RULES_POSITIONAL};
 use super::{Command, Entry, State};
-use crate::util::mutants::{Mutant, planted};
+use crate::util::mutants::{Mutant, injected};
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
@@ -27,7 +27,7 @@ pub const STATE_FORMAT: u8 = 23;
 pub const STATE_FORMAT_MIN: u8 = 22;
 
 /// The initial buffer size for an entry: few need more.
-const ENTRY_BYTES_USUAL: usize = 256;
+const ENTRY_BYTES_TYPICAL: usize = 256;
 /// Length of a SHA-256.
 const HASH_BYTES: usize = 32;
 
@@ -98,7 +98,7 @@ impl Encoding {
         };
         match decoded.map_err(DecodeError::Damaged)? {
             (value, []) => Ok(value),
-            (_, more) => Err(DecodeError::Damaged(format!("{} bytes too many", more.len()))),
+            (_, trailing) => Err(DecodeError::Damaged(format!("{} bytes too many", trailing.len()))),
         }
     }
 }
@@ -114,7 +114,7 @@ impl Entry {
     /// The bytes for the log.
     pub fn encode(&self) -> Vec<u8> {
         let format = self.format();
-        let mut bytes = Vec::with_capacity(ENTRY_BYTES_USUAL);
+        let mut bytes = Vec::with_capacity(ENTRY_BYTES_TYPICAL);
         bytes.push(format);
         Encoding::of_entry(format).append(bytes, self)
     }
@@ -182,8 +182,8 @@ impl State {
     /// The bytes for a snapshot: the format, the SHA-256 of the body, and the body.
     pub fn encode(&self) -> Vec<u8> {
         let mut whole = self.clone();
-        if planted(Mutant::SnapshotPart) {
-            whole.keys = super::Keys::default();
+        if injected(Mutant::SnapshotPart) {
+            whole.idempotency_keys = super::IdempotencyKeys::default();
         }
         let format = self.format();
         let mut bytes = Encoding::of_state(format).append(vec![format; 1 + HASH_BYTES], &whole);
@@ -236,7 +236,7 @@ impl State {
         let mut state = decoded?;
         // The named encoding skips unknown fields, so a state with newer rules would lose data silently.
         state.check_rules_upto(ENTRY_FORMAT)?;
-        state.jobs.share_names();
+        state.jobs.intern_owner_names();
         Ok(state)
     }
 

@@ -25,7 +25,7 @@ impl std::fmt::Display for EntryId {
 
 /// On whose behalf.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub enum By {
+pub enum Principal {
     /// A user, by name; `none` is whoever the cluster doesn't know.
     User(String),
     /// The agent of the submitting node itself: reports.
@@ -40,7 +40,7 @@ pub struct Entry {
     /// When, by the submitter's hybrid clock.
     pub at: HybridTime,
     /// For whom.
-    pub by: By,
+    pub by: Principal,
     /// What, in order; at most [`Entry::COMMANDS_MAX`]. None: nobody waits any more for the one that had this identity, and it is not to take effect.
     pub commands: Vec<Command>,
 }

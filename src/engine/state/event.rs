@@ -1,6 +1,6 @@
 //! What happened: events, compact as they are kept, and as the line that `events` shows.
 
-use super::{CloudInitStatus, JobId, Kind, NodeId, VmId};
+use super::{CloudInitStatus, JobId, NodeId, ObjectKind, VmId};
 use crate::util::clock::HybridTime;
 use serde::{Deserialize, Serialize};
 use std::borrow::Cow;
@@ -8,7 +8,7 @@ use std::fmt;
 use std::sync::Arc;
 
 /// The longest sentence that an event carries, in bytes; the object's `error` has more of it.
-pub const EVENT_SENTENCE_BYTES_MAX: usize = 240;
+pub const EVENT_MESSAGE_BYTES_MAX: usize = 240;
 
 /// Something that happened.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -20,7 +20,8 @@ pub struct Event {
     /// To what.
     pub subject: Subject,
     /// What.
-    pub what: What,
+    #[serde(rename = "what")]
+    pub kind: EventKind,
 }
 
 /// What an event is about.
@@ -50,7 +51,7 @@ pub enum Subject {
 
 /// What happened to it. The order of variants is part of the format: add at the end only.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum What {
+pub enum EventKind {
     /// It was made.
     Created,
     /// Attributes changed.
@@ -72,7 +73,7 @@ pub enum What {
     },
     /// Its CPUs are to be stopped, or to run again.
     Pausing,
-    /// See [`What::Pausing`].
+    /// See [`EventKind::Pausing`].
     Resuming,
     /// Its CPUs are stopped.
     Paused,
@@ -92,7 +93,7 @@ pub enum What {
     Removed,
     /// A node's process has started, or ended cleanly.
     Up,
-    /// See [`What::Up`].
+    /// See [`EventKind::Up`].
     Down,
     /// It is to be started again when its agent has ended it.
     StartingAgain,
@@ -107,7 +108,8 @@ pub enum What {
     /// A VM ends where it is, to begin on this node.
     Moving(Arc<str>),
     /// A VM that does not run is on no node any more.
-    TakenOff,
+    #[serde(rename = "TakenOff")]
+    Unassigned,
     /// A node takes no more VMs.
     Cordoned,
     /// And is to be empty.
@@ -145,90 +147,90 @@ pub enum What {
     DiskWrite(super::DiskWriteStatus),
 }
 
-impl What {
-    pub(super) fn failed(sentence: &str) -> What {
-        What::Failed(bounded(sentence, EVENT_SENTENCE_BYTES_MAX))
+impl EventKind {
+    pub(super) fn failed(message: &str) -> EventKind {
+        EventKind::Failed(truncate_message(message, EVENT_MESSAGE_BYTES_MAX))
     }
 
-    pub(super) fn trouble(sentence: &str) -> What {
-        What::Trouble(bounded(sentence, EVENT_SENTENCE_BYTES_MAX))
+    pub(super) fn trouble(message: &str) -> EventKind {
+        EventKind::Trouble(truncate_message(message, EVENT_MESSAGE_BYTES_MAX))
     }
 
-    pub(super) fn waiting(sentence: &str) -> What {
-        What::Waiting(bounded(sentence, EVENT_SENTENCE_BYTES_MAX))
+    pub(super) fn waiting(message: &str) -> EventKind {
+        EventKind::Waiting(truncate_message(message, EVENT_MESSAGE_BYTES_MAX))
     }
 
-    pub(super) fn dead(sentence: &str) -> What {
-        What::Dead(bounded(sentence, EVENT_SENTENCE_BYTES_MAX))
+    pub(super) fn dead(message: &str) -> EventKind {
+        EventKind::Dead(truncate_message(message, EVENT_MESSAGE_BYTES_MAX))
     }
 
     /// The same without the sentence for people, if it has one; names stay.
-    pub fn without_words(&self) -> Cow<'_, What> {
+    pub fn without_message(&self) -> Cow<'_, EventKind> {
         match self {
-            What::Failed(_) => Cow::Owned(What::Failed(Arc::default())),
-            What::Trouble(_) => Cow::Owned(What::Trouble(Arc::default())),
-            What::Waiting(_) => Cow::Owned(What::Waiting(Arc::default())),
-            What::Dead(_) => Cow::Owned(What::Dead(Arc::default())),
+            EventKind::Failed(_) => Cow::Owned(EventKind::Failed(Arc::default())),
+            EventKind::Trouble(_) => Cow::Owned(EventKind::Trouble(Arc::default())),
+            EventKind::Waiting(_) => Cow::Owned(EventKind::Waiting(Arc::default())),
+            EventKind::Dead(_) => Cow::Owned(EventKind::Dead(Arc::default())),
             // Each by its name: of a new one it is to be said which it is.
-            What::Created
-            | What::Set
-            | What::Starting { .. }
-            | What::Running { .. }
-            | What::GuestReady { .. }
-            | What::GuestReset { .. }
-            | What::Pausing
-            | What::Resuming
-            | What::Paused
-            | What::Resumed
-            | What::Stopping
-            | What::Stopped
-            | What::Deleting
-            | What::Removed
-            | What::Up
-            | What::Down
-            | What::StartingAgain
-            | What::NewStore
-            | What::Lost
-            | What::Back
-            | What::Moving(_)
-            | What::TakenOff
-            | What::DiskMoved
-            | What::DiskGrown
-            | What::DiskWrite(_)
-            | What::RulesRaised(_)
-            | What::CloudInit(_)
-            | What::Cordoned
-            | What::Draining
-            | What::Drained
-            | What::Undrained
-            | What::Leaving
-            | What::Ready
-            | What::Succeeded
-            | What::Cancelled
-            | What::TimedOut => Cow::Borrowed(self),
+            EventKind::Created
+            | EventKind::Set
+            | EventKind::Starting { .. }
+            | EventKind::Running { .. }
+            | EventKind::GuestReady { .. }
+            | EventKind::GuestReset { .. }
+            | EventKind::Pausing
+            | EventKind::Resuming
+            | EventKind::Paused
+            | EventKind::Resumed
+            | EventKind::Stopping
+            | EventKind::Stopped
+            | EventKind::Deleting
+            | EventKind::Removed
+            | EventKind::Up
+            | EventKind::Down
+            | EventKind::StartingAgain
+            | EventKind::NewStore
+            | EventKind::Lost
+            | EventKind::Back
+            | EventKind::Moving(_)
+            | EventKind::Unassigned
+            | EventKind::DiskMoved
+            | EventKind::DiskGrown
+            | EventKind::DiskWrite(_)
+            | EventKind::RulesRaised(_)
+            | EventKind::CloudInit(_)
+            | EventKind::Cordoned
+            | EventKind::Draining
+            | EventKind::Drained
+            | EventKind::Undrained
+            | EventKind::Leaving
+            | EventKind::Ready
+            | EventKind::Succeeded
+            | EventKind::Cancelled
+            | EventKind::TimedOut => Cow::Borrowed(self),
         }
     }
 }
 
 /// At most so many bytes of a sentence, cut between letters, as one line.
-pub(super) fn bounded(sentence: &str, bytes_max: usize) -> Arc<str> {
-    let end = sentence.floor_char_boundary(bytes_max);
-    sentence.get(..end).unwrap_or(sentence).replace(['\n', '\r'], " ").into()
+pub(super) fn truncate_message(message: &str, bytes_max: usize) -> Arc<str> {
+    let end = message.floor_char_boundary(bytes_max);
+    message.get(..end).unwrap_or(message).replace(['\n', '\r'], " ").into()
 }
 
 impl Subject {
     /// The kind of object, if it is one of many.
-    pub fn kind(&self) -> Option<Kind> {
+    pub fn kind(&self) -> Option<ObjectKind> {
         match self {
             Subject::Cluster | Subject::Routes => None,
-            Subject::Vm(_) => Some(Kind::Vm),
-            Subject::Node(..) => Some(Kind::Node),
-            Subject::Image(_) => Some(Kind::Image),
-            Subject::Pool(_) => Some(Kind::Pool),
-            Subject::User(_) => Some(Kind::User),
-            Subject::Job(_) => Some(Kind::Job),
-            Subject::Queue(_) => Some(Kind::Queue),
-            Subject::Adapter(_) => Some(Kind::Adapter),
+            Subject::Vm(_) => Some(ObjectKind::Vm),
+            Subject::Node(..) => Some(ObjectKind::Node),
+            Subject::Image(_) => Some(ObjectKind::Image),
+            Subject::Pool(_) => Some(ObjectKind::Pool),
+            Subject::User(_) => Some(ObjectKind::User),
+            Subject::Job(_) => Some(ObjectKind::Job),
+            Subject::Queue(_) => Some(ObjectKind::Queue),
+            Subject::Adapter(_) => Some(ObjectKind::Adapter),
         }
     }
 }
@@ -251,50 +253,50 @@ impl fmt::Display for Subject {
     }
 }
 
-impl fmt::Display for What {
+impl fmt::Display for EventKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            What::Created => f.write_str("created"),
-            What::Set => f.write_str("set"),
-            What::Starting { generation } => write!(f, "starting generation {generation}"),
-            What::Running { generation } => write!(f, "running generation {generation}"),
-            What::GuestReady { generation } => write!(f, "guest ready generation {generation}"),
-            What::GuestReset { generation } => write!(f, "guest reset generation {generation}"),
-            What::Pausing => f.write_str("pausing"),
-            What::Resuming => f.write_str("resuming"),
-            What::Paused => f.write_str("paused"),
-            What::DiskGrown => f.write_str("disk grown"),
-            What::DiskWrite(status) => write!(f, "disk write {status}"),
-            What::Resumed => f.write_str("resumed"),
-            What::Stopping => f.write_str("stopping"),
-            What::Stopped => f.write_str("stopped"),
-            What::Failed(sentence) => write!(f, "failed {sentence}"),
-            What::Trouble(sentence) if sentence.is_empty() => f.write_str("trouble is over"),
-            What::Trouble(sentence) => write!(f, "trouble {sentence}"),
-            What::Deleting => f.write_str("deleting"),
-            What::Removed => f.write_str("removed"),
-            What::Up => f.write_str("up"),
-            What::Down => f.write_str("down"),
-            What::StartingAgain => f.write_str("starting again"),
-            What::NewStore => f.write_str("new store"),
-            What::Lost => f.write_str("lost"),
-            What::Back => f.write_str("back"),
-            What::Waiting(why) => write!(f, "waiting {why}"),
-            What::Moving(node) => write!(f, "moving to {node}"),
-            What::TakenOff => f.write_str("taken off its node"),
-            What::DiskMoved => f.write_str("disk moved"),
-            What::RulesRaised(rules) => write!(f, "rules {rules}"),
-            What::CloudInit(status) => write!(f, "cloud-init {status}"),
-            What::Cordoned => f.write_str("cordoned"),
-            What::Draining => f.write_str("draining"),
-            What::Drained => f.write_str("drained"),
-            What::Undrained => f.write_str("undrained"),
-            What::Leaving => f.write_str("leaving"),
-            What::Ready => f.write_str("ready"),
-            What::Succeeded => f.write_str("succeeded"),
-            What::Cancelled => f.write_str("cancelled"),
-            What::TimedOut => f.write_str("timed out"),
-            What::Dead(sentence) => write!(f, "dead {sentence}"),
+            EventKind::Created => f.write_str("created"),
+            EventKind::Set => f.write_str("set"),
+            EventKind::Starting { generation } => write!(f, "starting generation {generation}"),
+            EventKind::Running { generation } => write!(f, "running generation {generation}"),
+            EventKind::GuestReady { generation } => write!(f, "guest ready generation {generation}"),
+            EventKind::GuestReset { generation } => write!(f, "guest reset generation {generation}"),
+            EventKind::Pausing => f.write_str("pausing"),
+            EventKind::Resuming => f.write_str("resuming"),
+            EventKind::Paused => f.write_str("paused"),
+            EventKind::DiskGrown => f.write_str("disk grown"),
+            EventKind::DiskWrite(status) => write!(f, "disk write {status}"),
+            EventKind::Resumed => f.write_str("resumed"),
+            EventKind::Stopping => f.write_str("stopping"),
+            EventKind::Stopped => f.write_str("stopped"),
+            EventKind::Failed(message) => write!(f, "failed {message}"),
+            EventKind::Trouble(message) if message.is_empty() => f.write_str("trouble is over"),
+            EventKind::Trouble(message) => write!(f, "trouble {message}"),
+            EventKind::Deleting => f.write_str("deleting"),
+            EventKind::Removed => f.write_str("removed"),
+            EventKind::Up => f.write_str("up"),
+            EventKind::Down => f.write_str("down"),
+            EventKind::StartingAgain => f.write_str("starting again"),
+            EventKind::NewStore => f.write_str("new store"),
+            EventKind::Lost => f.write_str("lost"),
+            EventKind::Back => f.write_str("back"),
+            EventKind::Waiting(reason) => write!(f, "waiting {reason}"),
+            EventKind::Moving(node) => write!(f, "moving to {node}"),
+            EventKind::Unassigned => f.write_str("taken off its node"),
+            EventKind::DiskMoved => f.write_str("disk moved"),
+            EventKind::RulesRaised(rules) => write!(f, "rules {rules}"),
+            EventKind::CloudInit(status) => write!(f, "cloud-init {status}"),
+            EventKind::Cordoned => f.write_str("cordoned"),
+            EventKind::Draining => f.write_str("draining"),
+            EventKind::Drained => f.write_str("drained"),
+            EventKind::Undrained => f.write_str("undrained"),
+            EventKind::Leaving => f.write_str("leaving"),
+            EventKind::Ready => f.write_str("ready"),
+            EventKind::Succeeded => f.write_str("succeeded"),
+            EventKind::Cancelled => f.write_str("cancelled"),
+            EventKind::TimedOut => f.write_str("timed out"),
+            EventKind::Dead(message) => write!(f, "dead {message}"),
         }
     }
 }
@@ -302,7 +304,7 @@ impl fmt::Display for What {
 /// `SEQ TIME SUBJECT WHAT`, without a newline.
 impl fmt::Display for Event {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} {} {} {}", self.seq, crate::text::time::rfc3339(self.at.millis()), self.subject, self.what)
+        write!(f, "{} {} {} {}", self.seq, crate::text::time::rfc3339(self.at.millis()), self.subject, self.kind)
     }
 }
 
@@ -312,30 +314,30 @@ mod tests {
 
     #[test]
     fn an_event_is_one_line() {
-        let said = |subject: Subject, what: What| {
-            Event { seq: 7, at: HybridTime::from_millis(1_767_225_600_000), subject, what }.to_string()
+        let format_event = |subject: Subject, kind: EventKind| {
+            Event { seq: 7, at: HybridTime::from_millis(1_767_225_600_000), subject, kind }.to_string()
         };
         let vm = || Subject::Vm(VmId(42));
-        for (what, line) in [
-            (What::Created, "created"),
-            (What::Starting { generation: 3 }, "starting generation 3"),
-            (What::Running { generation: 3 }, "running generation 3"),
-            (What::GuestReady { generation: 3 }, "guest ready generation 3"),
-            (What::StartingAgain, "starting again"),
-            (What::failed("it broke\nbadly\r\n"), "failed it broke badly  "),
-            (What::trouble("the disk is slow"), "trouble the disk is slow"),
+        for (kind, line) in [
+            (EventKind::Created, "created"),
+            (EventKind::Starting { generation: 3 }, "starting generation 3"),
+            (EventKind::Running { generation: 3 }, "running generation 3"),
+            (EventKind::GuestReady { generation: 3 }, "guest ready generation 3"),
+            (EventKind::StartingAgain, "starting again"),
+            (EventKind::failed("it broke\nbadly\r\n"), "failed it broke badly  "),
+            (EventKind::trouble("the disk is slow"), "trouble the disk is slow"),
         ] {
-            assert_eq!(said(vm(), what), format!("7 2026-01-01T00:00:00.000Z vms/42 {line}"));
+            assert_eq!(format_event(vm(), kind), format!("7 2026-01-01T00:00:00.000Z vms/42 {line}"));
         }
-        assert!(said(Subject::Node(NodeId(1), "alpha".into()), What::Up).ends_with(" nodes/alpha up"));
-        assert!(said(Subject::Pool("lab".into()), What::Removed).ends_with(" ipam/lab removed"));
-        assert!(said(Subject::Cluster, What::Created).ends_with(" cluster created"));
+        assert!(format_event(Subject::Node(NodeId(1), "alpha".into()), EventKind::Up).ends_with(" nodes/alpha up"));
+        assert!(format_event(Subject::Pool("lab".into()), EventKind::Removed).ends_with(" ipam/lab removed"));
+        assert!(format_event(Subject::Cluster, EventKind::Created).ends_with(" cluster created"));
     }
 
     #[test]
-    fn sentences_are_cut_between_letters() {
-        assert_eq!(&*bounded("aäb", 2), "a");
-        assert_eq!(&*bounded("aäb", 3), "aä");
-        assert_eq!(&*bounded("aäb", 9), "aäb");
+    fn messages_are_truncated_at_character_boundaries() {
+        assert_eq!(&*truncate_message("aäb", 2), "a");
+        assert_eq!(&*truncate_message("aäb", 3), "aä");
+        assert_eq!(&*truncate_message("aäb", 9), "aäb");
     }
 }

@@ -1,6 +1,6 @@
 //! The last events of one object, packed: ten bytes an event, so that each of 10,000 VMs can afford its own.
 
-use super::What;
+use super::EventKind;
 use super::encoding::append;
 use crate::util::clock::HybridTime;
 use serde::{Deserialize, Serialize};
@@ -9,10 +9,10 @@ use serde::{Deserialize, Serialize};
 pub const HISTORY_MAX: usize = 64;
 
 /// Room for nearly every event, in bytes.
-const PACKED_USUAL: usize = 16;
+const PACKED_BYTES_TYPICAL: usize = 16;
 
 /// One event as it is packed: how much later than the one before it, and what.
-type Packed = (u64, u64, What);
+type PackedEvent = (u64, u64, EventKind);
 
 /// The last [`HISTORY_MAX`] events of an object, oldest first. Of their times the milliseconds are kept.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -28,17 +28,17 @@ pub struct History {
 
 impl History {
     /// Adds what happened, and drops the oldest if there are too many.
-    pub(super) fn push(&mut self, seq: u64, at: HybridTime, what: &What) {
+    pub(super) fn push(&mut self, seq: u64, at: HybridTime, kind: &EventKind) {
         let mut kept: &[u8] = &self.packed;
         if usize::from(self.count) >= HISTORY_MAX
-            && let Ok(((later_seq, later_ms, _), rest)) = postcard::take_from_bytes::<Packed>(kept)
+            && let Ok(((delta_seq, delta_ms, _), rest)) = postcard::take_from_bytes::<PackedEvent>(kept)
         {
-            self.before = (self.before.0.saturating_add(later_seq), self.before.1.saturating_add(later_ms));
+            self.before = (self.before.0.saturating_add(delta_seq), self.before.1.saturating_add(delta_ms));
             self.count -= 1;
             kept = rest;
         }
-        let (later_seq, later_ms) = (seq.saturating_sub(self.last.0), at.millis().saturating_sub(self.last.1));
-        let event = append(Vec::with_capacity(PACKED_USUAL), &(later_seq, later_ms, what));
+        let (delta_seq, delta_ms) = (seq.saturating_sub(self.last.0), at.millis().saturating_sub(self.last.1));
+        let event = append(Vec::with_capacity(PACKED_BYTES_TYPICAL), &(delta_seq, delta_ms, kind));
         // As one piece of exactly this size: it is kept.
         let packed = [kept, &event].concat();
         self.last = (seq.max(self.last.0), at.millis().max(self.last.1));
@@ -47,12 +47,12 @@ impl History {
     }
 
     /// (seq, time, what), oldest first.
-    pub fn iter(&self) -> impl Iterator<Item = (u64, HybridTime, What)> {
+    pub fn iter(&self) -> impl Iterator<Item = (u64, HybridTime, EventKind)> {
         let (mut rest, (mut seq, mut ms)) = (&*self.packed, self.before);
         std::iter::from_fn(move || {
-            let ((later_seq, later_ms, what), after) = postcard::take_from_bytes::<Packed>(rest).ok()?;
-            (rest, seq, ms) = (after, seq.saturating_add(later_seq), ms.saturating_add(later_ms));
-            Some((seq, HybridTime::from_millis(ms), what))
+            let ((delta_seq, delta_ms, kind), after) = postcard::take_from_bytes::<PackedEvent>(rest).ok()?;
+            (rest, seq, ms) = (after, seq.saturating_add(delta_seq), ms.saturating_add(delta_ms));
+            Some((seq, HybridTime::from_millis(ms), kind))
         })
     }
 
@@ -74,16 +74,16 @@ mod tests {
 
     proptest! {
         #[test]
-        fn it_keeps_the_last_events(steps in proptest::collection::vec((0_u64..300, 0_u64..100_000, 0_u64..5), 0..200)) {
+        fn the_most_recent_events_are_kept(steps in proptest::collection::vec((0_u64..300, 0_u64..100_000, 0_u64..5), 0..200)) {
             let (mut history, mut model, mut seq, mut ms) = (History::default(), Vec::new(), 0, 1_700_000_000_000);
-            for (later_seq, later_ms, generation) in steps {
-                (seq, ms) = (seq + later_seq, ms + later_ms);
-                let what = match generation {
-                    0 => What::Failed("it broke".into()),
-                    generation => What::Running { generation },
+            for (delta_seq, delta_ms, generation) in steps {
+                (seq, ms) = (seq + delta_seq, ms + delta_ms);
+                let kind = match generation {
+                    0 => EventKind::Failed("it broke".into()),
+                    generation => EventKind::Running { generation },
                 };
-                history.push(seq, HybridTime::from_millis(ms), &what);
-                model.push((seq, HybridTime::from_millis(ms), what));
+                history.push(seq, HybridTime::from_millis(ms), &kind);
+                model.push((seq, HybridTime::from_millis(ms), kind));
             }
             let kept = model.split_off(model.len().saturating_sub(HISTORY_MAX));
             prop_assert_eq!(history.len(), kept.len());
@@ -98,7 +98,7 @@ mod tests {
             history.push(
                 n * 1_000,
                 HybridTime::from_millis(1_700_000_000_000 + n * 3_600_000),
-                &What::Running { generation: n },
+                &EventKind::Running { generation: n },
             );
         }
         assert!(history.packed.len() <= 10 * HISTORY_MAX, "{}", history.packed.len());

@@ -1,6 +1,6 @@
 //! `id=KEY`: a repeated write of what is not idempotent gets the first one's answer: for a day, and of a job as long as it has not ended.
 
-use super::job::spec::Input;
+use super::job::spec::InputMode;
 use super::{Command, JobId, Reply};
 use crate::text::{Refusal, attrs::shown};
 use crate::util::clock::HybridTime;
@@ -9,19 +9,19 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
 /// How long a key is remembered, in milliseconds of the cluster's time: a day.
-pub const KEPT_MS: u64 = 86_400_000;
+pub const KEY_RETENTION_MS: u64 = 86_400_000;
 /// The most keys that are remembered; beyond it whoever has most of them loses the oldest of theirs.
 pub const KEYS_MAX: usize = 100_000;
 /// So many of jobs that have not ended are passed over for one that is forgotten.
-const SPARED_MAX: usize = 64;
+const EVICTION_SKIPS_MAX: usize = 64;
 /// The longest key, in bytes.
 pub const KEY_BYTES_MAX: usize = 128;
 
-type Name = (String, String);
+type UserKey = (String, String);
 
 /// What a key stands for.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-struct Kept {
+struct KeyRecord {
     at_ms: u64,
     command: [u8; 16],
     reply: Reply,
@@ -31,25 +31,27 @@ struct Kept {
 
 /// The keys of all users.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Keys {
-    kept: OrdMap<Name, Kept>,
-    by_age: OrdSet<(u64, Name)>,
+pub(super) struct IdempotencyKeys {
+    #[serde(rename = "kept")]
+    records: OrdMap<UserKey, KeyRecord>,
+    by_age: OrdSet<(u64, UserKey)>,
     /// Each user's, by age.
-    of_users: OrdMap<String, OrdSet<(u64, String)>>,
+    #[serde(rename = "of_users")]
+    by_user: OrdMap<String, OrdSet<(u64, String)>>,
 }
 
 fn digest(command: &Command) -> [u8; 16] {
     let hash: [u8; 32] = match command {
-        Command::JobNew { ask, key } => {
-            let mut ask = ask.clone();
-            if !std::mem::take(&mut ask.says_input) {
-                ask.spec.input = Input::None;
+        Command::JobNew { request, key } => {
+            let mut request = request.clone();
+            if !std::mem::take(&mut request.input_given) {
+                request.spec.input = InputMode::None;
             }
             // An hour from now is another time each time that it is said.
-            if !ask.times.is_empty() {
-                (ask.spec.at_ms, ask.spec.deadline_ms, ask.spec.schedule) = (None, None, None);
+            if !request.times.is_empty() {
+                (request.spec.at_ms, request.spec.deadline_ms, request.spec.schedule) = (None, None, None);
             }
-            Sha256::digest(Command::JobNew { ask, key: key.clone() }.canonical_bytes())
+            Sha256::digest(Command::JobNew { request, key: key.clone() }.canonical_bytes())
         }
         command => Sha256::digest(command.canonical_bytes()),
     }
@@ -58,98 +60,100 @@ fn digest(command: &Command) -> [u8; 16] {
     *first
 }
 
-impl Keys {
+impl IdempotencyKeys {
     /// The answer that this key got, if it is remembered.
     ///
     /// # Errors
     /// The key is illegal, or stood for another command.
-    pub(super) fn answer(&self, user: &str, key: &str, command: &Command) -> Result<Option<Reply>, Refusal> {
+    pub(super) fn lookup(&self, user: &str, key: &str, command: &Command) -> Result<Option<Reply>, Refusal> {
         if key.is_empty() || key.len() > KEY_BYTES_MAX || key.chars().any(char::is_control) {
             return Err(Refusal::invalid(format!(
                 "invalid id='{}': a key has 1 to {KEY_BYTES_MAX} letters",
                 shown(key)
             )));
         }
-        match self.kept.get(&(user.to_owned(), key.to_owned())) {
-            Some(kept) if kept.command == digest(command) => Ok(Some(kept.reply.clone())),
+        match self.records.get(&(user.to_owned(), key.to_owned())) {
+            Some(record) if record.command == digest(command) => Ok(Some(record.reply.clone())),
             Some(_) => Err(Refusal::exists(format!("the key id='{}' exists already, for another command", shown(key)))),
             None => Ok(None),
         }
     }
 
     /// Remembers an answer, and forgets what is too much: of the oldest what is not of a job that has not ended.
-    pub(super) fn keep(
+    pub(super) fn insert(
         &mut self,
         (user, key): (&str, &str),
         command: &Command,
         reply: Reply,
         now: HybridTime,
-        is_open: impl Fn(JobId) -> bool,
+        is_unfinished: impl Fn(JobId) -> bool,
     ) {
         let (name, at_ms) = ((user.to_owned(), key.to_owned()), now.millis());
         let job = match (command, &reply) {
             (Command::JobNew { .. }, Reply::Created(id)) => Some(JobId(*id)),
             _ => None,
         };
-        if let Some(before) = self.kept.insert(name.clone(), Kept { at_ms, command: digest(command), reply, job }) {
+        if let Some(before) =
+            self.records.insert(name.clone(), KeyRecord { at_ms, command: digest(command), reply, job })
+        {
             self.unindex(before.at_ms, &name);
         }
         self.index(at_ms, user, key);
-        let mut spared = 0;
-        while self.kept.len() > KEYS_MAX {
+        let mut skipped = 0;
+        while self.records.len() > KEYS_MAX {
             // Nobody's are forgotten for somebody else's many.
-            let Some((user, keys)) = self.of_users.iter().max_by_key(|(_, keys)| keys.len()) else { return };
+            let Some((user, keys)) = self.by_user.iter().max_by_key(|(_, keys)| keys.len()) else { return };
             let Some((at_ms, key)) = keys.get_min().cloned() else { return };
             let name = (user.clone(), key);
             self.unindex(at_ms, &name);
-            match self.kept.get_mut(&name) {
-                Some(kept) if spared < SPARED_MAX && kept.job.is_some_and(&is_open) => {
-                    (spared, kept.at_ms) = (spared + 1, now.millis());
+            match self.records.get_mut(&name) {
+                Some(record) if skipped < EVICTION_SKIPS_MAX && record.job.is_some_and(&is_unfinished) => {
+                    (skipped, record.at_ms) = (skipped + 1, now.millis());
                     self.index(now.millis(), &name.0, &name.1);
                 }
-                _ => drop(self.kept.remove(&name)),
+                _ => drop(self.records.remove(&name)),
             }
         }
     }
 
     fn index(&mut self, at_ms: u64, user: &str, key: &str) {
         self.by_age.insert((at_ms, (user.to_owned(), key.to_owned())));
-        self.of_users.entry(user.to_owned()).or_default().insert((at_ms, key.to_owned()));
+        self.by_user.entry(user.to_owned()).or_default().insert((at_ms, key.to_owned()));
     }
 
-    fn unindex(&mut self, at_ms: u64, name: &Name) {
+    fn unindex(&mut self, at_ms: u64, name: &UserKey) {
         self.by_age.remove(&(at_ms, name.clone()));
-        if let Some(keys) = self.of_users.get_mut(&name.0) {
+        if let Some(keys) = self.by_user.get_mut(&name.0) {
             keys.remove(&(at_ms, name.1.clone()));
             if keys.is_empty() {
-                self.of_users.remove(&name.0);
+                self.by_user.remove(&name.0);
             }
         }
     }
 
-    /// Forgets what is too old. `is_open`: has this job not ended? Its key is kept for another day.
-    pub(super) fn forget(&mut self, now: HybridTime, is_open: impl Fn(JobId) -> bool) {
-        let old = |at_ms: u64| at_ms.saturating_add(KEPT_MS) <= now.millis();
-        while let Some((at_ms, name)) = self.by_age.get_min().filter(|(at, _)| old(*at)).cloned() {
+    /// Forgets what is too old. `is_unfinished`: has this job not ended? Its key is kept for another day.
+    pub(super) fn expire(&mut self, now: HybridTime, is_unfinished: impl Fn(JobId) -> bool) {
+        let is_expired = |at_ms: u64| at_ms.saturating_add(KEY_RETENTION_MS) <= now.millis();
+        while let Some((at_ms, name)) = self.by_age.get_min().filter(|(at, _)| is_expired(*at)).cloned() {
             self.unindex(at_ms, &name);
-            match self.kept.get_mut(&name) {
-                Some(kept) if kept.job.is_some_and(&is_open) => {
-                    kept.at_ms = now.millis();
+            match self.records.get_mut(&name) {
+                Some(record) if record.job.is_some_and(&is_unfinished) => {
+                    record.at_ms = now.millis();
                     self.index(now.millis(), &name.0, &name.1);
                 }
-                _ => drop(self.kept.remove(&name)),
+                _ => drop(self.records.remove(&name)),
             }
         }
     }
 
     pub(super) fn check(&self) -> Result<(), String> {
-        let mut by_age: Vec<_> = self.kept.iter().map(|(name, kept)| (kept.at_ms, name)).collect();
+        let mut by_age: Vec<_> = self.records.iter().map(|(name, record)| (record.at_ms, name)).collect();
         by_age.sort_unstable();
-        let mut of_users: Vec<_> = by_age.iter().map(|(at_ms, (user, key))| (user, *at_ms, key)).collect();
-        of_users.sort_unstable();
+        let mut by_user: Vec<_> = by_age.iter().map(|(at_ms, (user, key))| (user, *at_ms, key)).collect();
+        by_user.sort_unstable();
         let users =
-            self.of_users.iter().flat_map(|(user, keys)| keys.iter().map(move |(at_ms, key)| (user, *at_ms, key)));
-        if self.by_age.iter().map(|(at_ms, name)| (*at_ms, name)).eq(by_age) && users.eq(of_users) {
+            self.by_user.iter().flat_map(|(user, keys)| keys.iter().map(move |(at_ms, key)| (user, *at_ms, key)));
+        if self.by_age.iter().map(|(at_ms, name)| (*at_ms, name)).eq(by_age) && users.eq(by_user) {
             Ok(())
         } else {
             Err("the index of keys does not match".to_owned())
@@ -162,35 +166,35 @@ mod tests {
     use super::*;
 
     #[test]
-    fn that_of_a_job_that_has_not_ended_outlives_many() {
-        let mut keys = Keys::default();
-        let job = Command::JobNew { ask: Box::new(crate::engine::state::JobSpec::default().into()), key: None };
-        keys.keep(("ann", "nightly"), &job, Reply::Created(7), HybridTime::from_millis(1), |_| true);
+    fn key_of_an_unfinished_job_survives_eviction() {
+        let mut keys = IdempotencyKeys::default();
+        let job = Command::JobNew { request: Box::new(crate::engine::state::JobSpec::default().into()), key: None };
+        keys.insert(("ann", "nightly"), &job, Reply::Created(7), HybridTime::from_millis(1), |_| true);
         for n in 0..KEYS_MAX + 10 {
             let now = HybridTime::from_millis(n as u64 + 2);
-            keys.keep(("ann", &n.to_string()), &Command::NodeDown, Reply::Done, now, |_| true);
+            keys.insert(("ann", &n.to_string()), &Command::NodeDown, Reply::Done, now, |_| true);
         }
-        assert_eq!(keys.answer("ann", "nightly", &job), Ok(Some(Reply::Created(7))));
-        assert_eq!((keys.kept.len(), keys.check()), (KEYS_MAX, Ok(())));
+        assert_eq!(keys.lookup("ann", "nightly", &job), Ok(Some(Reply::Created(7))));
+        assert_eq!((keys.records.len(), keys.check()), (KEYS_MAX, Ok(())));
     }
 
     #[test]
-    fn they_are_bounded_and_nobody_loses_theirs_for_somebody_elses_many() {
-        let mut keys = Keys::default();
+    fn eviction_takes_keys_from_the_heaviest_user() {
+        let mut keys = IdempotencyKeys::default();
         let key = |n: usize| format!("{n:06}");
-        let keep = |keys: &mut Keys, user: &str, n: usize| {
+        let insert = |keys: &mut IdempotencyKeys, user: &str, n: usize| {
             let now = HybridTime::from_millis(n as u64);
-            keys.keep((user, &key(n)), &Command::NodeDown, Reply::Done, now, |_| false);
+            keys.insert((user, &key(n)), &Command::NodeDown, Reply::Done, now, |_| false);
         };
-        keep(&mut keys, "bob", 0);
-        (1..=KEYS_MAX).for_each(|n| keep(&mut keys, "ann", n));
-        assert_eq!(keys.kept.len(), KEYS_MAX);
-        assert_eq!(keys.answer("bob", &key(0), &Command::NodeDown), Ok(Some(Reply::Done)), "the oldest of all");
-        assert_eq!(keys.answer("ann", &key(1), &Command::NodeDown), Ok(None));
-        assert_eq!(keys.answer("ann", &key(2), &Command::NodeDown), Ok(Some(Reply::Done)));
+        insert(&mut keys, "bob", 0);
+        (1..=KEYS_MAX).for_each(|n| insert(&mut keys, "ann", n));
+        assert_eq!(keys.records.len(), KEYS_MAX);
+        assert_eq!(keys.lookup("bob", &key(0), &Command::NodeDown), Ok(Some(Reply::Done)), "the oldest of all");
+        assert_eq!(keys.lookup("ann", &key(1), &Command::NodeDown), Ok(None));
+        assert_eq!(keys.lookup("ann", &key(2), &Command::NodeDown), Ok(Some(Reply::Done)));
         assert_eq!(keys.check(), Ok(()));
-        keys.forget(HybridTime::from_millis(KEPT_MS + 99_000), |_| false);
-        assert_eq!(keys.kept.len(), 1_000, "those of the last second");
+        keys.expire(HybridTime::from_millis(KEY_RETENTION_MS + 99_000), |_| false);
+        assert_eq!(keys.records.len(), 1_000, "those of the last second");
         assert_eq!(keys.check(), Ok(()));
     }
 }

@@ -50,38 +50,38 @@ pub mod queue;
 
 pub use command::{Command, Conditions, JobReport, JobVerb, VmReport, VmVerb};
 pub use encoding::{DecodeError, ENTRY_FORMAT, ENTRY_FORMAT_MIN, STATE_FORMAT, STATE_FORMAT_MIN};
-pub use entry::{By, Entry, EntryId, Outcome, Reply};
-pub use event::{Event, Subject, What};
+pub use entry::{Entry, EntryId, Outcome, Principal, Reply};
+pub use event::{Event, EventKind, Subject};
 pub use history::{HISTORY_MAX, History};
 pub use image::{DiskFormat, DiskImage, Firmware, Image};
-pub use job::adapters::{AdapterMark, AdapterVerb, Broken, Offers};
+pub use job::adapters::{AdapterOffers, AdapterRecord, AdapterVerb, BrokenAdapter};
 pub use job::apply::JobDiff;
-pub use job::arrays::Members;
+pub use job::arrays::ArrayCounts;
 pub use job::input::JobInput;
-pub use job::spec::{Input, JobAsk, JobSpec, OnLost, When};
-pub use job::{Ending, ExitHow, Job, JobExit, JobState, Runs};
-pub use mtime::{Directory, Kind, Touched};
+pub use job::spec::{DependencyCondition, InputMode, JobRequest, JobSpec, OnLost};
+pub use job::{ExitKind, Job, JobExit, JobState, JobStopReason, RunProgress};
+pub use mtime::{DirectoryTimes, LastChange, ObjectKind};
 pub use network::{PortForward, Protocol};
-pub use node::membership::{Claim, Invite, Lease, NodeRole, NodeVerb, RaftId};
+pub use node::membership::{ConsistencyChecksum, Invite, Lease, NodeRole, NodeVerb, RaftId};
 pub use node::votes::{RaftChange, RaftMembers, RaftStep};
-pub use node::{Node, NodeChanges, Ratios, Schedule};
-pub use queue::apply::QueueMark;
+pub use node::{Node, NodeChanges, NodeScheduleState, OvercommitRatios};
+pub use queue::apply::QueueRecord;
 pub use queue::settings::{QueueChanges, QueueVerb};
 pub use route::rule::Isolation;
-pub use route::{Matched, Question, Route, Routed, Routes};
-pub use scheduler::job_placement::JOBS_OF_VM_MAX;
-pub use scheduler::vm_placement::Promised;
-pub use settings::{Settings, SettingsChanges};
-pub use user::access::{About, Access};
-pub use user::{NOBODY, Operation, Role, User};
-pub use vm::constraints::{ConstraintChanges, Constraints, Place};
-pub use vm::spec::{Ha, Restart, SpecChanges, VmSpec};
-pub use vm::{Actual, CloudInit, CloudInitStatus, Desired, DiskId, DiskMove, DiskWrite, DiskWriteStatus, Vm};
+pub use route::{MatchedRule, Route, RouteQuery, Routes, RoutingDecision};
+pub use scheduler::job_placement::JOBS_PER_VM_MAX;
+pub use scheduler::vm_placement::Allocation;
+pub use settings::{ClusterSettings, SettingsChanges};
+pub use user::access::{AccessTarget, UserAccess};
+pub use user::{ANONYMOUS_USER, Operation, Role, User};
+pub use vm::constraints::{ConstraintChanges, Constraints, PlacementPolicy};
+pub use vm::spec::{HaPolicy, RestartPolicy, SpecChanges, VmSpec};
+pub use vm::{ActualState, CloudInit, CloudInitStatus, DesiredState, DiskId, DiskMove, DiskWrite, DiskWriteStatus, Vm};
 
 use crate::ipam::Ipam;
 use crate::util::added;
 use crate::util::clock::HybridTime;
-use idempotency::Keys;
+use idempotency::IdempotencyKeys;
 use imbl::{OrdMap, OrdSet};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
@@ -142,15 +142,18 @@ pub struct State {
     /// The last applied (boot, n) of each node.
     submitters: OrdMap<NodeId, (u64, u64)>,
     /// The newest stamp of each node's entries. Not in the node, so that an entry costs no copy of one.
-    stamps: OrdMap<NodeId, HybridTime>,
-    keys: Keys,
+    #[serde(rename = "stamps")]
+    timestamps: OrdMap<NodeId, HybridTime>,
+    #[serde(rename = "keys")]
+    idempotency_keys: IdempotencyKeys,
     /// What is promised on each node.
-    promised: OrdMap<NodeId, Promised>,
+    #[serde(rename = "promised")]
+    allocated: OrdMap<NodeId, Allocation>,
     last_vm: u64,
     last_image: u64,
     last_user: u64,
-    directories: OrdMap<Kind, Directory>,
-    access: OrdMap<String, Access>,
+    directories: OrdMap<ObjectKind, DirectoryTimes>,
+    access: OrdMap<String, UserAccess>,
     invites: OrdMap<u64, Invite>,
     last_invite: u64,
     last_node: u64,
@@ -162,18 +165,19 @@ pub struct State {
     /// The VMs that wait, in their turn.
     waiting: OrdSet<(u8, VmId)>,
     /// How many of each group are on which node.
-    groups: OrdMap<scheduler::vm_placement::Group, OrdMap<NodeId, u64>>,
+    groups: OrdMap<scheduler::vm_placement::AffinityGroup, OrdMap<NodeId, u64>>,
     /// The nodes that are to become empty.
     draining: OrdSet<NodeId>,
-    look: scheduler::reschedule::Look,
+    #[serde(rename = "look")]
+    reschedule_scan: scheduler::reschedule::WaitingScan,
     jobs: job::apply::Jobs,
     routes: Routes,
-    votes: node::votes::Votes,
+    votes: node::votes::VoterRecord,
     /// None until the rules are first raised.
     #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
     rules: Option<u8>,
     #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
-    settings: Settings,
+    settings: ClusterSettings,
     /// Host ports, with the VMs that publish them.
     #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
     published_ports: OrdSet<(u16, VmId)>,
@@ -206,7 +210,7 @@ impl State {
     }
 
     /// Is, or was, there a VM of this number?
-    pub fn was_there(&self, id: VmId) -> bool {
+    pub fn vm_ever_existed(&self, id: VmId) -> bool {
         (1..=self.last_vm).contains(&id.0)
     }
 
@@ -240,12 +244,12 @@ impl State {
     }
 
     /// The owner of a VM, for the rights on it.
-    fn owner_of(&self, id: VmId) -> Option<&str> {
+    fn owner_of_vm(&self, id: VmId) -> Option<&str> {
         self.vms.get(&id).map(|vm| &*vm.owner)
     }
 
     /// What changed last among the objects of a kind.
-    pub fn directory(&self, kind: Kind) -> Directory {
+    pub fn directory(&self, kind: ObjectKind) -> DirectoryTimes {
         self.directories.get(&kind).copied().unwrap_or_default()
     }
 
@@ -260,18 +264,18 @@ impl State {
     }
 
     /// The node that a certificate names: none if another has its name by now.
-    pub fn node_certified(&self, name: &str, number: Option<u64>) -> Option<&Node> {
+    pub fn node_for_certificate(&self, name: &str, number: Option<u64>) -> Option<&Node> {
         self.nodes.get(&NodeId(number?)).filter(|node| node.name == name)
     }
 
     /// Was there a node of this number once, and is none any more? One that has just joined may not be known here yet.
-    pub fn node_is_gone(&self, id: NodeId) -> bool {
+    pub fn is_node_removed(&self, id: NodeId) -> bool {
         id.0 <= self.last_node && !self.nodes.contains_key(&id)
     }
 
     /// The numbers of all nodes that are gone.
-    pub fn nodes_gone(&self) -> impl Iterator<Item = u64> {
-        (1..=self.last_node).filter(|number| self.node_is_gone(NodeId(*number)))
+    pub fn removed_node_ids(&self) -> impl Iterator<Item = u64> {
+        (1..=self.last_node).filter(|number| self.is_node_removed(NodeId(*number)))
     }
 
     /// All nodes, by number.
@@ -286,13 +290,13 @@ impl State {
     }
 
     /// How many they are.
-    pub fn count_on(&self, node: NodeId) -> usize {
+    pub fn vm_count_on(&self, node: NodeId) -> usize {
         self.placed.range((node, VmId(0))..=(node, VmId(u64::MAX))).count()
     }
 
     /// What is promised to guests on a node.
-    pub fn promised(&self, node: NodeId) -> Promised {
-        self.promised.get(&node).copied().unwrap_or_default()
+    pub fn allocated(&self, node: NodeId) -> Allocation {
+        self.allocated.get(&node).copied().unwrap_or_default()
     }
 
     /// An image by name.
@@ -341,12 +345,12 @@ impl State {
     }
 
     /// The newest stamp of an entry that this node has submitted; before its first, the time at which it became a member.
-    pub fn newest_stamp(&self, node: NodeId) -> Option<HybridTime> {
-        self.stamps.get(&node).copied()
+    pub fn newest_timestamp(&self, node: NodeId) -> Option<HybridTime> {
+        self.timestamps.get(&node).copied()
     }
 
     /// The last applied (boot, n) of a node.
-    pub fn last_of(&self, node: NodeId) -> Option<(u64, u64)> {
+    pub fn last_entry_of(&self, node: NodeId) -> Option<(u64, u64)> {
         self.submitters.get(&node).copied()
     }
 }

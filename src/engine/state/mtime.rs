@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 
 /// The kinds of objects, one directory each.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub enum Kind {
+pub enum ObjectKind {
     /// VMs.
     Vm,
     /// Nodes.
@@ -26,7 +26,7 @@ pub enum Kind {
 
 /// An entry that changed something, and when.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Touched {
+pub struct LastChange {
     /// Which entry; 0: none has.
     pub seq: u64,
     /// The cluster's time of it.
@@ -35,9 +35,9 @@ pub struct Touched {
 
 /// The last changes among the objects of one kind.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Directory {
+pub struct DirectoryTimes {
     /// Which objects there are, or what they are called: what `ls` shows.
-    pub members: Touched,
+    pub members: LastChange,
     /// Anything in any of them: what `list` and `json` show.
-    pub objects: Touched,
+    pub objects: LastChange,
 }

@@ -3,11 +3,14 @@
 //! Numbers go on where they were, and the change itself has a sequence number of its own, so that what was seen of the old cluster (versions,
 //! cursors, generations) never means something else in the new one.
 
-use super::event::{What, bounded};
+use super::event::{EventKind, truncate_message};
 use super::job::Job;
 use super::job::apply::Jobs;
 use super::vm::ERROR_BYTES_MAX;
-use super::{Actual, Desired, Directory, ENTRY_FORMAT, Image, JobId, Kind, Node, NodeId, RaftId, State, Touched, Vm};
+use super::{
+    ActualState, DesiredState, DirectoryTimes, ENTRY_FORMAT, Image, JobId, LastChange, Node, NodeId, ObjectKind,
+    RaftId, State, Vm,
+};
 use crate::text::{Refusal, name};
 use crate::util::clock::HybridTime;
 use imbl::{OrdMap, OrdSet};
@@ -44,25 +47,37 @@ impl State {
         state.now = state.now.max(HybridTime::from_millis(first.now_ms));
         state.replace_nodes(first);
         let (seq, now) = (state.seq, state.now);
-        for vm in self.vms.values().filter(|vm| vm.node.is_some() || vm.reserved.is_some() || is_to_run(vm)) {
-            if vm.actual == Actual::Deleting {
+        for vm in self.vms.values().filter(|vm| vm.node.is_some() || vm.reserved.is_some() || would_autostart(vm)) {
+            if vm.actual == ActualState::Deleting {
                 // Nothing of it is here.
                 state.vms.remove(&vm.id);
                 state.index_ports(Some(vm), None);
                 state.ipam.release_holder(vm.id.0, now, seq);
                 continue;
             }
-            let was = vm.disk_at().or(vm.node).and_then(|was| self.nodes.get(&was)).map(|node| node.name.as_str());
-            let (mut vm, what) = left_behind(Vm::clone(vm), was);
+            let old_node = vm
+                .disk_node()
+                .or(vm.node)
+                .and_then(|old_node| self.nodes.get(&old_node))
+                .map(|node| node.name.as_str());
+            let (mut vm, event) = detach_from_old_node(Vm::clone(vm), old_node);
             vm.version += 1;
             (vm.changed, vm.changed_seq) = (now, seq);
-            vm.history.push(seq, now, &what);
+            vm.history.push(seq, now, &event);
             state.vms.insert(vm.id, Arc::new(vm));
         }
         state.jobs = self.jobs.restored(seq, now);
-        let touched = Touched { seq, at: now };
-        for kind in [Kind::Node, Kind::Vm, Kind::Image, Kind::Pool, Kind::Job, Kind::Queue, Kind::Adapter] {
-            state.directories.insert(kind, Directory { members: touched, objects: touched });
+        let last_change = LastChange { seq, at: now };
+        for kind in [
+            ObjectKind::Node,
+            ObjectKind::Vm,
+            ObjectKind::Image,
+            ObjectKind::Pool,
+            ObjectKind::Job,
+            ObjectKind::Queue,
+            ObjectKind::Adapter,
+        ] {
+            state.directories.insert(kind, DirectoryTimes { members: last_change, objects: last_change });
         }
         Ok(state)
     }
@@ -80,37 +95,38 @@ impl State {
             release: first.release.to_owned(),
             ..Node::new(id, first.name, now, seq)
         };
-        node.history.push(seq, now, &What::Created);
+        node.history.push(seq, now, &EventKind::Created);
         self.nodes = std::iter::once((id, node)).collect();
-        self.stamps = std::iter::once((id, now)).collect();
+        self.timestamps = std::iter::once((id, now)).collect();
         self.submitters = std::iter::once((id, (0, 0))).collect();
         self.rules = Some(ENTRY_FORMAT);
         self.invites = OrdMap::new();
-        (self.promised, self.groups) = (OrdMap::new(), OrdMap::new());
+        (self.allocated, self.groups) = (OrdMap::new(), OrdMap::new());
         (self.placed, self.waiting, self.draining) = (OrdSet::new(), OrdSet::new(), OrdSet::new());
         self.disks_leaving = OrdSet::new();
-        (self.look, self.votes) = (super::scheduler::reschedule::Look::default(), super::node::votes::Votes::default());
-        let nowhere_yet = |image: &Image| Image {
-            others: OrdMap::new(),
+        (self.reschedule_scan, self.votes) =
+            (super::scheduler::reschedule::WaitingScan::default(), super::node::votes::VoterRecord::default());
+        let without_old_copies = |image: &Image| Image {
+            mismatched: OrdMap::new(),
             changed: now,
             changed_seq: seq,
             ..image.without_copies(|_| true)
         };
-        self.images = self.images.iter().map(|(name, image)| (name.clone(), nowhere_yet(image))).collect();
+        self.images = self.images.iter().map(|(name, image)| (name.clone(), without_old_copies(image))).collect();
     }
 }
 
 /// Would it be started without anybody asking?
-fn is_to_run(vm: &Vm) -> bool {
-    matches!(vm.desired, Desired::Running | Desired::Paused)
-        && (vm.actual != Actual::Failed || vm.retry_at_ms.is_some())
+fn would_autostart(vm: &Vm) -> bool {
+    matches!(vm.desired, DesiredState::Running | DesiredState::Paused)
+        && (vm.actual != ActualState::Failed || vm.retry_at_ms.is_some())
 }
 
 /// A VM whose node is no more, and what has happened to it: it is nowhere, and begins with nothing.
-fn left_behind(mut vm: Vm, was: Option<&str>) -> (Vm, What) {
-    let to_run = is_to_run(&vm);
-    let place = was.map_or("it waited for room".to_owned(), |was| format!("it was on node '{was}'"));
-    let disk = if was.is_some() && !vm.is_free() {
+fn detach_from_old_node(mut vm: Vm, old_node: Option<&str>) -> (Vm, EventKind) {
+    let autostart = would_autostart(&vm);
+    let location = old_node.map_or("it waited for room".to_owned(), |old_node| format!("it was on node '{old_node}'"));
+    let disk = if old_node.is_some() && !vm.is_diskless() {
         format!(
             "; its disk is there: bring vms/{} of that data folder into that of a node and set node= to that one, else it begins with an empty one",
             vm.id
@@ -118,23 +134,24 @@ fn left_behind(mut vm: Vm, was: Option<&str>) -> (Vm, What) {
     } else {
         String::new()
     };
-    let then = if to_run { ": make sure that it does not run there any more, then start it, or delete it" } else { "" };
-    let sentence = format!("{place} when the backup was made, which is of another cluster{then}{disk}");
-    (vm.node, vm.disk_move, vm.disk_trouble, vm.reserved) = (None, None, None, None);
+    let advice =
+        if autostart { ": make sure that it does not run there any more, then start it, or delete it" } else { "" };
+    let message = format!("{location} when the backup was made, which is of another cluster{advice}{disk}");
+    (vm.node, vm.disk_move, vm.disk_copy_error, vm.reserved) = (None, None, None, None);
     vm.abandon_disk_write();
     (vm.pid, vm.started, vm.guest_ready) = (None, None, false);
-    (vm.promised_bytes, vm.promised_cpus, vm.retry_at_ms, vm.unfenced_before) = (0, 0, None, false);
-    (vm.error, vm.why) = (Some(bounded(&sentence, ERROR_BYTES_MAX)), None);
-    if to_run {
-        vm.actual = Actual::Failed;
+    (vm.allocated_bytes, vm.allocated_cpus, vm.retry_at_ms, vm.unfenced_before) = (0, 0, None, false);
+    (vm.error, vm.placement_reason) = (Some(truncate_message(&message, ERROR_BYTES_MAX)), None);
+    if autostart {
+        vm.actual = ActualState::Failed;
         vm.failures = vm.failures.max(1);
-        return (vm, What::failed(&sentence));
+        return (vm, EventKind::failed(&message));
     }
-    if vm.active() {
+    if vm.is_active() {
         // It was being stopped.
-        vm.actual = Actual::Stopped;
+        vm.actual = ActualState::Stopped;
     }
-    (vm, What::trouble(&sentence))
+    (vm, EventKind::trouble(&message))
 }
 
 impl Jobs {
@@ -156,15 +173,15 @@ impl Jobs {
         for job in self.all.values() {
             let mut job = Job::clone(job);
             if !job.state.is_final() {
-                cancelled.extend(job.member_of());
+                cancelled.extend(job.array_parent());
             }
-            jobs.queue.remove(job.id.0, job.place(), now.millis());
+            jobs.queue.remove(job.id.0, job.queue_key(), now.millis());
             jobs.queue.ended(job.id.0, now.millis());
             if !job.state.is_final() || job.node.is_some() {
-                let what = job.left_behind(now);
+                let event = job.reset_after_restore(now);
                 job.version += 1;
                 (job.changed, job.changed_seq) = (now, seq);
-                job.history.push(seq, now, &what);
+                job.history.push(seq, now, &event);
             }
             jobs.due.extend(job.due_ms().map(|ms| (ms, job.id)));
             jobs.scheduled.extend(job.scheduled_ms().map(|ms| (ms, job.id)));
@@ -175,7 +192,7 @@ impl Jobs {
                 Arc::make_mut(array).count_cancelled();
             }
         }
-        (jobs.shares, jobs.all_shares, jobs.kept_inputs) = jobs.counted_shares();
+        (jobs.usage_by_user, jobs.total_usage, jobs.retained_inputs) = jobs.recompute_usage();
         jobs
     }
 }

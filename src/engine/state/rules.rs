@@ -5,8 +5,8 @@
 //! ([`Command::since`]). A decision that changes between releases tests [`State::rules`], so that an old log replays
 //! to the decisions that were made when it was written.
 
-use super::apply::Work;
-use super::{Command, Event, State, Subject, What};
+use super::apply::Transaction;
+use super::{Command, Event, EventKind, State, Subject};
 use crate::text::Refusal;
 
 /// The rules of the first release, and the last ones with positional encodings.
@@ -15,8 +15,8 @@ pub const RULES_POSITIONAL: u8 = 16;
 pub const RULES_DISK_IMAGES: u8 = 17;
 
 /// True if one of the events is a raise of the rules.
-pub fn are_raised_in(events: &[Event]) -> bool {
-    events.iter().any(|event| matches!(event.what, What::RulesRaised(_)))
+pub fn has_rules_raise(events: &[Event]) -> bool {
+    events.iter().any(|event| matches!(event.kind, EventKind::RulesRaised(_)))
 }
 
 impl State {
@@ -26,13 +26,13 @@ impl State {
     }
 }
 
-impl Work<'_> {
+impl Transaction<'_> {
     /// Raises the rules to the highest number that every node supports.
     pub(super) fn raise_rules(&mut self) {
         let supported = self.state.nodes.values().map(|node| node.entry_format).min();
         if let Some(rules) = supported.filter(|rules| *rules > self.state.rules()) {
             self.state.rules = Some(rules);
-            self.event(Subject::Cluster, What::RulesRaised(rules));
+            self.event(Subject::Cluster, EventKind::RulesRaised(rules));
         }
     }
 

@@ -1,50 +1,50 @@
 //! Cluster settings. Every default is the behaviour of the first release, so an upgrade changes nothing by itself.
 
-use super::apply::Work;
-use super::{Kind, Reply, State, Subject, What};
+use super::apply::Transaction;
+use super::{EventKind, ObjectKind, Reply, State, Subject};
 use serde::{Deserialize, Serialize};
 
 /// The settings of a cluster.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Settings {
+pub struct ClusterSettings {
     /// Whether DHCP, DNS, NAT and anti-spoofing are on in pools that do not say otherwise.
     pub network_services: bool,
 }
 
-impl Settings {
+impl ClusterSettings {
     /// The settings of a newly created cluster.
-    pub(super) const NEW_CLUSTER: Settings = Settings { network_services: true };
+    pub(super) const NEW_CLUSTER: ClusterSettings = ClusterSettings { network_services: true };
 }
 
 /// What `set` in the root's `ctl` changes. None leaves a setting as it is.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct SettingsChanges {
-    /// See [`Settings::network_services`].
+    /// See [`ClusterSettings::network_services`].
     #[serde(skip_serializing_if = "Option::is_none")]
     pub network_services: Option<bool>,
 }
 
 impl State {
     /// The cluster's settings.
-    pub fn settings(&self) -> Settings {
+    pub fn settings(&self) -> ClusterSettings {
         self.settings
     }
 }
 
-impl Work<'_> {
+impl Transaction<'_> {
     pub(super) fn settings_set(&mut self, changes: SettingsChanges) -> Reply {
         let old = self.state.settings;
-        let new = Settings { network_services: changes.network_services.unwrap_or(old.network_services) };
+        let new = ClusterSettings { network_services: changes.network_services.unwrap_or(old.network_services) };
         if new == old {
             return Reply::Unchanged;
         }
         self.state.settings = new;
         // A pool's status shows the services that result from the default.
         self.state.ipam.touch_pools(self.state.now, self.seq);
-        self.touch(Kind::Pool);
-        self.event(Subject::Cluster, What::Set);
+        self.touch(ObjectKind::Pool);
+        self.event(Subject::Cluster, EventKind::Set);
         Reply::Done
     }
 }

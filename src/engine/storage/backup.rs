@@ -3,7 +3,7 @@
 //! ```text
 //! magic[8] head[2 + n] state[...] sha256[32]
 //! ```
-//! `head` is its length (big-endian) and a [`Head`] in postcard's encoding; `state` is the state in the format that the head names, compressed with zstd;
+//! `head` is its length (big-endian) and a [`BackupHeader`] in postcard's encoding; `state` is the state in the format that the head names, compressed with zstd;
 //! the hash is over all that comes before it. What is damaged, cut or somebody else's is found out before any of it is believed. There is no
 //! key and no secret in it: the cluster has none in its state.
 //!
@@ -11,7 +11,7 @@
 
 use crate::engine::log::STATE_BYTES_MAX;
 use crate::engine::state::{DecodeError, ENTRY_FORMAT, State};
-use crate::util::chunk_stream::{PIECE_BYTES, PieceReader};
+use crate::util::chunk_stream::{CHUNK_BYTES, ChunkReader};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use std::io::{self, Read, Write};
@@ -34,7 +34,7 @@ pub const BACKUP_BYTES_MAX: u64 = 1024 * 1024 * 1024;
 
 /// What a backup says of itself.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Head {
+pub struct BackupHeader {
     /// The format of the state.
     pub state_format: u8,
     /// The cluster's name.
@@ -47,14 +47,14 @@ pub struct Head {
     pub release: String,
 }
 
-impl Head {
+impl BackupHeader {
     /// What a backup of this state says of itself.
     ///
     /// # Errors
     /// It is before its cluster's first entry.
-    pub fn of(state: &State) -> io::Result<Head> {
+    pub fn of(state: &State) -> io::Result<BackupHeader> {
         let cluster = state.cluster().ok_or_else(|| io::Error::other("there is no cluster yet"))?;
-        Ok(Head {
+        Ok(BackupHeader {
             state_format: state.format(),
             cluster: cluster.to_owned(),
             seq: state.seq(),
@@ -82,7 +82,7 @@ pub enum BackupError {
     )]
     Format {
         /// Its head.
-        head: Head,
+        head: BackupHeader,
         /// The format or the rules that are not supported.
         reason: DecodeError,
     },
@@ -100,20 +100,20 @@ pub enum BackupError {
 }
 
 /// Counts and hashes what goes through.
-struct Hashing<W> {
-    into: W,
+struct HashingWriter<W> {
+    inner: W,
     hash: Sha256,
 }
 
-impl<W: Write> Write for Hashing<W> {
+impl<W: Write> Write for HashingWriter<W> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let count = self.into.write(bytes)?;
+        let count = self.inner.write(bytes)?;
         self.hash.update(bytes.get(..count).unwrap_or(bytes));
         Ok(count)
     }
 
     fn flush(&mut self) -> io::Result<()> {
-        self.into.flush()
+        self.inner.flush()
     }
 }
 
@@ -121,73 +121,73 @@ impl<W: Write> Write for Hashing<W> {
 ///
 /// # Errors
 /// Those of the writer; a state before its cluster's first entry.
-pub fn write(state: &State, into: impl Write) -> io::Result<()> {
-    let head = postcard::to_stdvec(&Head::of(state)?).map_err(io::Error::other)?;
-    let mut hashing = Hashing { into, hash: Sha256::new() };
+pub fn write(state: &State, inner: impl Write) -> io::Result<()> {
+    let header = postcard::to_stdvec(&BackupHeader::of(state)?).map_err(io::Error::other)?;
+    let mut hashing = HashingWriter { inner, hash: Sha256::new() };
     hashing.write_all(MAGIC)?;
-    hashing.write_all(&u16::try_from(head.len()).map_err(io::Error::other)?.to_be_bytes())?;
-    hashing.write_all(&head)?;
-    let mut packing = zstd::Encoder::new(&mut hashing, COMPRESSION_LEVEL)?;
+    hashing.write_all(&u16::try_from(header.len()).map_err(io::Error::other)?.to_be_bytes())?;
+    hashing.write_all(&header)?;
+    let mut encoder = zstd::Encoder::new(&mut hashing, COMPRESSION_LEVEL)?;
     // Piece by piece: the encoder writes each number by itself.
-    let mut gathering = io::BufWriter::with_capacity(PIECE_BYTES, &mut packing);
-    state.write_body(&mut gathering)?;
-    gathering.flush()?;
-    drop(gathering);
-    packing.finish()?;
+    let mut buffered = io::BufWriter::with_capacity(CHUNK_BYTES, &mut encoder);
+    state.write_body(&mut buffered)?;
+    buffered.flush()?;
+    drop(buffered);
+    encoder.finish()?;
     let hash = hashing.hash.clone().finalize();
-    hashing.into.write_all(&hash)?;
-    hashing.into.flush()
+    hashing.inner.write_all(&hash)?;
+    hashing.inner.flush()
 }
 
 /// Reads a backup, all of it or nothing.
 ///
 /// # Errors
 /// See [`BackupError`].
-pub fn read(from: impl Read) -> Result<(Head, State), BackupError> {
+pub fn read(from: impl Read) -> Result<(BackupHeader, State), BackupError> {
     let mut bytes = Vec::new();
     from.take(BACKUP_BYTES_MAX + 1).read_to_end(&mut bytes)?;
     if bytes.len() as u64 > BACKUP_BYTES_MAX {
         return Err(BackupError::TooLong(BACKUP_BYTES_MAX));
     }
-    let damaged = |what: &str| BackupError::Damaged(what.to_owned());
+    let damaged = |detail: &str| BackupError::Damaged(detail.to_owned());
     // Of a file that is too short for the magic nobody can say whose it is.
     if !bytes.starts_with(MAGIC) {
         let is_backup = bytes.len() >= MAGIC.len() && bytes.starts_with(MAGIC_OF_ANY_VERSION);
         return Err(if is_backup { BackupError::Container } else { BackupError::Foreign });
     }
-    let (all, hash) = bytes.split_last_chunk::<HASH_BYTES>().ok_or_else(|| damaged("it is cut"))?;
-    if Sha256::digest(all).as_slice() != hash {
+    let (contents, hash) = bytes.split_last_chunk::<HASH_BYTES>().ok_or_else(|| damaged("it is cut"))?;
+    if Sha256::digest(contents).as_slice() != hash {
         return Err(damaged("its hash is not that of what is in it: it was cut or altered"));
     }
-    let body = all.get(MAGIC.len()..).unwrap_or_default();
+    let body = contents.get(MAGIC.len()..).unwrap_or_default();
     let (length, rest) = body.split_first_chunk::<2>().ok_or_else(|| damaged("it has no head"))?;
     let length = usize::from(u16::from_be_bytes(*length));
-    let (head, packed) =
+    let (header, compressed) =
         rest.split_at_checked(length).filter(|_| length <= HEAD_BYTES_MAX).ok_or_else(|| damaged("its head is cut"))?;
-    let head: Head = postcard::from_bytes(head).map_err(|error| damaged(&error.to_string()))?;
-    if let Err(reason) = State::check_format(head.state_format, ENTRY_FORMAT) {
-        return Err(BackupError::Format { head, reason });
+    let header: BackupHeader = postcard::from_bytes(header).map_err(|error| damaged(&error.to_string()))?;
+    if let Err(reason) = State::check_format(header.state_format, ENTRY_FORMAT) {
+        return Err(BackupError::Format { head: header, reason });
     }
-    let mut unpacked = Vec::new();
-    let unpacking = zstd::Decoder::new(packed).map_err(|error| damaged(&error.to_string()))?;
-    let read = unpacking.take(STATE_BYTES_MAX + 1).read_to_end(&mut unpacked);
+    let mut decompressed = Vec::new();
+    let decoder = zstd::Decoder::new(compressed).map_err(|error| damaged(&error.to_string()))?;
+    let read = decoder.take(STATE_BYTES_MAX + 1).read_to_end(&mut decompressed);
     read.map_err(|error| damaged(&error.to_string()))?;
-    if unpacked.len() as u64 > STATE_BYTES_MAX {
+    if decompressed.len() as u64 > STATE_BYTES_MAX {
         return Err(BackupError::TooLong(STATE_BYTES_MAX));
     }
-    let state = match State::read_body(head.state_format, &unpacked) {
+    let state = match State::read_body(header.state_format, &decompressed) {
         Ok(state) => state,
         Err(DecodeError::Damaged(why)) => return Err(BackupError::Damaged(why)),
-        Err(reason) => return Err(BackupError::Format { head, reason }),
+        Err(reason) => return Err(BackupError::Format { head: header, reason }),
     };
-    state.check().map_err(|broken| BackupError::Damaged(format!("its state can't be: {broken}")))?;
-    if (state.seq(), state.cluster()) != (head.seq, Some(head.cluster.as_str())) {
+    state.check().map_err(|violation| BackupError::Damaged(format!("its state can't be: {violation}")))?;
+    if (state.seq(), state.cluster()) != (header.seq, Some(header.cluster.as_str())) {
         return Err(damaged("its head is about another state"));
     }
-    Ok((head, state))
+    Ok((header, state))
 }
 
 /// Begins to write a backup of this state, on a thread that is for what blocks; it ends with its reader.
-pub(crate) fn begin(state: Arc<State>, permit: OwnedSemaphorePermit) -> PieceReader {
-    PieceReader::begin(permit, move |out| write(&state, out))
+pub(crate) fn stream(state: Arc<State>, permit: OwnedSemaphorePermit) -> ChunkReader {
+    ChunkReader::spawn(permit, move |out| write(&state, out))
 }

@@ -270,7 +270,7 @@ impl BlobWriter {
     fn reserve(&mut self, bytes: u64) -> io::Result<()> {
         if self.allowance < bytes {
             // Dirty pages that pile up until the final sync would stall the log's own syncs.
-            atomic_file::hurry(&self.temp.file, self.flushed, self.len - self.flushed);
+            atomic_file::start_writeback(&self.temp.file, self.flushed, self.len - self.flushed);
             self.flushed = self.len;
             self.allowance = available_bytes(&self.temp.file)?.min(FLUSH_BYTES);
         }

@@ -1,6 +1,6 @@
 //! The data folder: for one process at a time, for its owner alone; it counts the starts.
 
-use super::format_stamp::Stamp;
+use super::format_stamp::FormatStamp;
 use crate::engine::state::ENTRY_FORMAT;
 use crate::util::atomic_file;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
@@ -15,11 +15,11 @@ use std::time::Duration;
 
 /// How long the lock of a process that is gone may be held by a child that it had just forked: until that becomes its own program, which has
 /// nothing of ours open.
-const LEFT_WITHIN: Duration = Duration::from_secs(10);
+const STALE_LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Why the data folder can't be used. Each message says what would be right.
 #[derive(Debug, thiserror::Error)]
-pub enum FolderError {
+pub enum DataDirError {
     /// Another process has it.
     #[error(
         "the data folder {path} is busy: blixard with pid {pid} is using it; stop that one, or choose another --data"
@@ -77,33 +77,33 @@ pub enum FolderError {
 ///
 /// # Errors
 /// Its format is not supported, somebody uses it, or the system's.
-pub fn hold(folder: &Path) -> Result<File, FolderError> {
-    Stamp::read(folder)?;
-    lock(folder)
+pub fn lock_data_dir(dir: &Path) -> Result<File, DataDirError> {
+    FormatStamp::read(dir)?;
+    lock(dir)
 }
 
 /// The data folder, locked for as long as this lives.
 #[derive(Debug)]
-pub struct DataFolder {
+pub struct DataDir {
     path: PathBuf,
     boot: u64,
-    stamp: Stamp,
+    stamp: FormatStamp,
     _lock: File,
 }
 
-impl DataFolder {
+impl DataDir {
     /// Makes the folder if need be (0700), checks its format, locks it, and counts this start.
-    pub fn open(path: &Path) -> Result<DataFolder, FolderError> {
-        let failed = |error| FolderError::Io { path: path.to_owned(), error };
+    pub fn open(path: &Path) -> Result<DataDir, DataDirError> {
+        let failed = |error| DataDirError::Io { path: path.to_owned(), error };
         DirBuilder::new().recursive(true).mode(0o700).create(path).map_err(failed)?;
         let path = path.canonicalize().map_err(failed)?;
         check_owner(&path)?;
-        let lock = hold(&path)?;
+        let lock = lock_data_dir(&path)?;
         // Read again under the lock: the previous holder may have raised it.
-        let stamp = Stamp::read(&path)?;
+        let stamp = FormatStamp::read(&path)?;
         make_private(&path)?;
         let boot = count_start(&path)?;
-        Ok(DataFolder { path, boot, stamp, _lock: lock })
+        Ok(DataDir { path, boot, stamp, _lock: lock })
     }
 
     /// Where it is: absolute, without symbolic links.
@@ -112,7 +112,7 @@ impl DataFolder {
     }
 
     /// Its format stamp, as it was when the directory was opened.
-    pub fn stamp(&self) -> Stamp {
+    pub fn stamp(&self) -> FormatStamp {
         self.stamp.clone()
     }
 
@@ -120,7 +120,7 @@ impl DataFolder {
     ///
     /// # Errors
     /// The system's.
-    pub fn uncount(self) -> Result<(), FolderError> {
+    pub fn undo_start(self) -> Result<(), DataDirError> {
         write_count(&self.path.join("boot"), self.boot - 1)
     }
 
@@ -130,18 +130,18 @@ impl DataFolder {
     }
 }
 
-fn check_owner(path: &Path) -> Result<(), FolderError> {
-    let metadata = std::fs::metadata(path).map_err(|error| FolderError::Io { path: path.to_owned(), error })?;
+fn check_owner(path: &Path) -> Result<(), DataDirError> {
+    let metadata = std::fs::metadata(path).map_err(|error| DataDirError::Io { path: path.to_owned(), error })?;
     let uid = rustix::process::geteuid().as_raw();
     if metadata.uid() != uid {
-        return Err(FolderError::Owner { path: path.to_owned(), owner: metadata.uid(), uid });
+        return Err(DataDirError::Owner { path: path.to_owned(), owner: metadata.uid(), uid });
     }
     Ok(())
 }
 
 /// Secrets and guests' disks are in it: nobody else may look.
-fn make_private(path: &Path) -> Result<(), FolderError> {
-    let failed = |error| FolderError::Io { path: path.to_owned(), error };
+fn make_private(path: &Path) -> Result<(), DataDirError> {
+    let failed = |error| DataDirError::Io { path: path.to_owned(), error };
     let metadata = std::fs::metadata(path).map_err(failed)?;
     if metadata.permissions().mode() & 0o077 == 0 {
         return Ok(());
@@ -150,9 +150,9 @@ fn make_private(path: &Path) -> Result<(), FolderError> {
 }
 
 /// Takes the lock; the kernel gives it back when the process ends, however it ends.
-fn lock(folder: &Path) -> Result<File, FolderError> {
-    let path = folder.join("lock");
-    let failed = |error| FolderError::Io { path: path.clone(), error };
+fn lock(dir: &Path) -> Result<File, DataDirError> {
+    let path = dir.join("lock");
+    let failed = |error| DataDirError::Io { path: path.clone(), error };
     let opened = OpenOptions::new().read(true).write(true).create(true).truncate(false).mode(0o600).open(&path);
     let mut file = opened.map_err(failed)?;
     match file.try_lock() {
@@ -160,11 +160,11 @@ fn lock(folder: &Path) -> Result<File, FolderError> {
         Err(std::fs::TryLockError::WouldBlock) => {
             let mut pid = String::new();
             file.read_to_string(&mut pid).map_err(failed)?;
-            let in_use = || FolderError::InUse { path: folder.to_owned(), pid: pid.trim().to_owned() };
-            if runs(pid.trim()) {
+            let in_use = || DataDirError::InUse { path: dir.to_owned(), pid: pid.trim().to_owned() };
+            if is_running(pid.trim()) {
                 return Err(in_use());
             }
-            file = left_lock(file).ok_or_else(in_use)?.map_err(failed)?;
+            file = wait_for_stale_lock(file).ok_or_else(in_use)?.map_err(failed)?;
             file.rewind().map_err(failed)?;
         }
         Err(std::fs::TryLockError::Error(error)) => return Err(failed(error)),
@@ -174,7 +174,7 @@ fn lock(folder: &Path) -> Result<File, FolderError> {
 }
 
 /// Does a process of this number run? If that can't be told it does.
-fn runs(pid: &str) -> bool {
+fn is_running(pid: &str) -> bool {
     let Some(pid) = pid.parse().ok().and_then(Pid::from_raw) else { return true };
     match pidfd_open(pid, PidfdFlags::empty()) {
         Ok(handle) => {
@@ -188,26 +188,26 @@ fn runs(pid: &str) -> bool {
 }
 
 /// Waits for a lock that nobody has for long. None: it was not given in time; the thread that waits for it ends with this process.
-fn left_lock(file: File) -> Option<std::io::Result<File>> {
+fn wait_for_stale_lock(file: File) -> Option<std::io::Result<File>> {
     let (sender, receiver) = mpsc::sync_channel(1);
-    let waits = std::thread::Builder::new().name("lock".to_owned()).spawn(move || {
+    let spawned = std::thread::Builder::new().name("lock".to_owned()).spawn(move || {
         // Whoever asked may be gone.
         let _ = sender.send(file.lock().map(|()| file));
     });
-    if let Err(error) = waits {
+    if let Err(error) = spawned {
         return Some(Err(error));
     }
-    receiver.recv_timeout(LEFT_WITHIN).ok()
+    receiver.recv_timeout(STALE_LOCK_TIMEOUT).ok()
 }
 
 /// Reads the number of the last start, and writes the next one so that it is there whatever happens after.
-fn count_start(folder: &Path) -> Result<u64, FolderError> {
-    let path = folder.join("boot");
-    let failed = |error| FolderError::Io { path: path.clone(), error };
+fn count_start(dir: &Path) -> Result<u64, DataDirError> {
+    let path = dir.join("boot");
+    let failed = |error| DataDirError::Io { path: path.clone(), error };
     let last = match std::fs::read_to_string(&path) {
         Ok(text) => match text.trim().parse::<u64>() {
             Ok(last) if last < u64::MAX => last,
-            _ => return Err(FolderError::Boot { path, found: text.trim().to_owned() }),
+            _ => return Err(DataDirError::Boot { path, found: text.trim().to_owned() }),
         },
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => 0,
         Err(error) => return Err(failed(error)),
@@ -216,9 +216,9 @@ fn count_start(folder: &Path) -> Result<u64, FolderError> {
     Ok(last + 1)
 }
 
-fn write_count(path: &Path, boot: u64) -> Result<(), FolderError> {
+fn write_count(path: &Path, boot: u64) -> Result<(), DataDirError> {
     let written = atomic_file::replace(path, 0o600, format!("{boot}\n").as_bytes());
-    written.map_err(|error| FolderError::Io { path: path.to_owned(), error })
+    written.map_err(|error| DataDirError::Io { path: path.to_owned(), error })
 }
 
 #[cfg(test)]
@@ -229,35 +229,35 @@ mod tests {
     fn counts_its_starts_and_is_private() {
         let parent = tempfile::tempdir().unwrap();
         let path = parent.path().join("data");
-        assert_eq!(DataFolder::open(&path).unwrap().boot(), 1);
-        let folder = DataFolder::open(&path).unwrap();
-        assert_eq!(folder.boot(), 2);
-        folder.uncount().unwrap();
-        let folder = DataFolder::open(&path).unwrap();
-        assert_eq!(folder.boot(), 2, "the last one did nothing");
-        assert_eq!(std::fs::metadata(folder.path()).unwrap().permissions().mode() & 0o777, 0o700);
+        assert_eq!(DataDir::open(&path).unwrap().boot(), 1);
+        let dir = DataDir::open(&path).unwrap();
+        assert_eq!(dir.boot(), 2);
+        dir.undo_start().unwrap();
+        let dir = DataDir::open(&path).unwrap();
+        assert_eq!(dir.boot(), 2, "the last one did nothing");
+        assert_eq!(std::fs::metadata(dir.path()).unwrap().permissions().mode() & 0o777, 0o700);
     }
 
     #[test]
-    fn is_for_one_at_a_time_and_says_for_whom() {
+    fn a_second_open_fails_and_names_the_holder() {
         let parent = tempfile::tempdir().unwrap();
-        let _first = DataFolder::open(parent.path()).unwrap();
-        let error = DataFolder::open(parent.path()).unwrap_err().to_string();
+        let _first = DataDir::open(parent.path()).unwrap();
+        let error = DataDir::open(parent.path()).unwrap_err().to_string();
         assert!(error.contains(&format!("pid {}", std::process::id())), "{error}");
         assert!(error.contains("busy"), "{error}");
     }
 
     #[test]
-    fn what_a_killed_one_has_forked_is_waited_for() {
+    fn a_lock_held_by_a_dead_daemons_child_is_awaited() {
         let parent = tempfile::tempdir().unwrap();
         let path = parent.path().to_owned();
-        drop(DataFolder::open(&path).unwrap());
+        drop(DataDir::open(&path).unwrap());
         let mut gone = std::process::Command::new("true").spawn().unwrap();
         gone.wait().unwrap();
         std::fs::write(path.join("lock"), format!("{}\n", gone.id())).unwrap();
         let held = File::open(path.join("lock")).unwrap();
         held.try_lock().unwrap();
-        let opening = std::thread::spawn(move || DataFolder::open(&path));
+        let opening = std::thread::spawn(move || DataDir::open(&path));
         // So that it finds the lock taken; it must not matter if it comes later.
         std::thread::sleep(Duration::from_millis(100));
         drop(held);
@@ -267,13 +267,13 @@ mod tests {
     }
 
     #[test]
-    fn a_count_that_is_none_is_refused() {
+    fn a_corrupt_start_counter_is_rejected() {
         let parent = tempfile::tempdir().unwrap();
         std::fs::write(parent.path().join("boot"), "three\n").unwrap();
-        let error = DataFolder::open(parent.path()).unwrap_err().to_string();
+        let error = DataDir::open(parent.path()).unwrap_err().to_string();
         assert!(error.contains("three") && error.contains("invalid"), "{error}");
         std::fs::write(parent.path().join("boot"), "").unwrap();
-        assert!(DataFolder::open(parent.path()).is_err());
+        assert!(DataDir::open(parent.path()).is_err());
     }
 
     #[test]
@@ -281,12 +281,12 @@ mod tests {
         let parent = tempfile::tempdir().unwrap();
         let path = parent.path().join("data");
         std::fs::write(&path, "").unwrap();
-        let error = DataFolder::open(&path).unwrap_err().to_string();
+        let error = DataDir::open(&path).unwrap_err().to_string();
         assert!(error.contains("data"), "{error}");
     }
 
     #[test]
-    fn somebody_elses_is_refused() {
+    fn another_users_directory_is_rejected() {
         let parent = tempfile::tempdir().unwrap();
         let path = parent.path().join("data");
         std::fs::create_dir(&path).unwrap();
@@ -295,7 +295,7 @@ mod tests {
             return;
         }
         std::os::unix::fs::chown(&path, Some(4711), None).unwrap();
-        let error = DataFolder::open(&path).unwrap_err().to_string();
+        let error = DataDir::open(&path).unwrap_err().to_string();
         assert!(error.contains("uid 4711") && error.contains("permission"), "{error}");
     }
 }

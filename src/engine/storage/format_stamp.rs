@@ -4,7 +4,7 @@
 //! It is checked before anything else in the directory is opened. It is raised before any other part of the node sees
 //! the new rules, so it also covers the local files that those rules allow. A directory of the first release has none.
 
-use super::data_dir::FolderError;
+use super::data_dir::DataDirError;
 use crate::engine::state::ENTRY_FORMAT;
 use crate::engine::state::rules::RULES_POSITIONAL;
 use crate::text::attrs::shown;
@@ -16,28 +16,28 @@ const FILE: &str = "format";
 
 /// The stamp of one data directory.
 #[derive(Debug, Clone)]
-pub struct Stamp {
+pub struct FormatStamp {
     path: PathBuf,
     /// None: there is no file yet.
     rules: Option<u8>,
 }
 
-impl Stamp {
+impl FormatStamp {
     /// Reads the stamp without changing anything. The directory need not exist.
     ///
     /// # Errors
     /// The format is not one that this release supports, or the file cannot be read.
-    pub(crate) fn read(directory: &Path) -> Result<Stamp, FolderError> {
+    pub(crate) fn read(directory: &Path) -> Result<FormatStamp, DataDirError> {
         let path = directory.join(FILE);
         let bytes = match std::fs::read(&path) {
             Ok(bytes) => bytes,
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Stamp { path, rules: None }),
-            Err(error) => return Err(FolderError::Io { path, error }),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(FormatStamp { path, rules: None }),
+            Err(error) => return Err(DataDirError::Io { path, error }),
         };
         let text = String::from_utf8_lossy(&bytes);
         match text.trim().parse() {
-            Ok(rules @ RULES_POSITIONAL..=ENTRY_FORMAT) => Ok(Stamp { path, rules: Some(rules) }),
-            _ => Err(FolderError::Format { path: directory.to_owned(), found: shown(text.trim()) }),
+            Ok(rules @ RULES_POSITIONAL..=ENTRY_FORMAT) => Ok(FormatStamp { path, rules: Some(rules) }),
+            _ => Err(DataDirError::Format { path: directory.to_owned(), found: shown(text.trim()) }),
         }
     }
 
@@ -45,12 +45,12 @@ impl Stamp {
     ///
     /// # Errors
     /// The file cannot be written.
-    pub fn raise(&mut self, rules: u8) -> Result<(), FolderError> {
+    pub fn raise(&mut self, rules: u8) -> Result<(), DataDirError> {
         if self.rules >= Some(rules) {
             return Ok(());
         }
         atomic_file::replace(&self.path, 0o600, format!("{rules}\n").as_bytes())
-            .map_err(|error| FolderError::Io { path: self.path.clone(), error })?;
+            .map_err(|error| DataDirError::Io { path: self.path.clone(), error })?;
         self.rules = Some(rules);
         Ok(())
     }
@@ -61,10 +61,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_stamp_rises_and_never_falls() {
+    fn the_stamp_never_decreases() {
         let directory = tempfile::tempdir().unwrap();
         for (rules, stored) in [(16, "16\n"), (17, "17\n"), (16, "17\n")] {
-            Stamp::read(directory.path()).unwrap().raise(rules).unwrap();
+            FormatStamp::read(directory.path()).unwrap().raise(rules).unwrap();
             assert_eq!(std::fs::read_to_string(directory.path().join(FILE)).unwrap(), stored);
         }
     }
@@ -74,7 +74,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         for text in [&(ENTRY_FORMAT + 1).to_string(), "15", "1000", "", "seventeen"] {
             std::fs::write(directory.path().join(FILE), text).unwrap();
-            assert!(matches!(Stamp::read(directory.path()), Err(FolderError::Format { .. })), "{text:?}");
+            assert!(matches!(FormatStamp::read(directory.path()), Err(DataDirError::Format { .. })), "{text:?}");
         }
     }
 }

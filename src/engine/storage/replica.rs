@@ -1,9 +1,9 @@
 //! This node's copy of the state, and how a record changes it: decode, apply, chain. Pure but for its memory.
 
-use crate::engine::failure::Failure;
-use crate::engine::log::{Chain, FormatCheck, Record, Snapshot, Watermark};
+use crate::engine::failure::EngineFailure;
+use crate::engine::log::{ChainHash, FormatCheck, Record, Snapshot, Watermark};
 use crate::engine::state::rules::RULES_POSITIONAL;
-use crate::engine::state::{Claim, DecodeError, Entry, EntryId, Event, Outcome, State};
+use crate::engine::state::{ConsistencyChecksum, DecodeError, Entry, EntryId, Event, Outcome, State};
 use bytes::{BufMut, BytesMut};
 use serde::{Serialize, Serializer};
 use std::sync::Arc;
@@ -19,14 +19,14 @@ pub(crate) struct Replica {
     pub(crate) state: Arc<State>,
     pub(crate) seq: u64,
     /// `chain(n) = XXH3(chain(n-1) ‖ record n)`, and zeros for n = 0. Two copies with the same chain have seen the same log.
-    pub(crate) chain: Chain,
-    /// The same over the records and what was decided about each, see [`decided`]. Two copies with the same digest are the same.
-    pub(crate) digest: Chain,
+    pub(crate) chain: ChainHash,
+    /// The same over the records and what was decided about each, see [`encode_decision`]. Two copies with the same digest are the same.
+    pub(crate) digest: ChainHash,
 }
 
 /// Why a copy can't go on with what the log has. Each is a sentence.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum Unreadable {
+pub(crate) enum ReplayError {
     /// Another version of blixard has written it: nothing is wrong with it.
     #[error("{0}")]
     Version(String),
@@ -35,26 +35,26 @@ pub(crate) enum Unreadable {
     Damaged(String),
 }
 
-impl From<Unreadable> for Failure {
-    fn from(error: Unreadable) -> Failure {
+impl From<ReplayError> for EngineFailure {
+    fn from(error: ReplayError) -> EngineFailure {
         match error {
-            Unreadable::Version(what) => Failure::Version(what),
-            Unreadable::Damaged(what) => Failure::Other(what),
+            ReplayError::Version(what) => EngineFailure::Version(what),
+            ReplayError::Damaged(what) => EngineFailure::Other(what),
         }
     }
 }
 
-impl Unreadable {
-    fn new(error: DecodeError, what: std::fmt::Arguments<'_>) -> Unreadable {
-        let sentence = format!("{what} can't be read: {error}");
+impl ReplayError {
+    fn new(error: DecodeError, what: std::fmt::Arguments<'_>) -> ReplayError {
+        let message = format!("{what} can't be read: {error}");
         match error {
-            DecodeError::UnknownFormat { .. } | DecodeError::UnknownRules { .. } => Unreadable::Version(sentence),
-            DecodeError::Damaged(_) => Unreadable::Damaged(sentence),
+            DecodeError::UnknownFormat { .. } | DecodeError::UnknownRules { .. } => ReplayError::Version(message),
+            DecodeError::Damaged(_) => ReplayError::Damaged(message),
         }
     }
 }
 
-fn hash<const PARTS: usize>(parts: [&[u8]; PARTS]) -> Chain {
+fn hash<const PARTS: usize>(parts: [&[u8]; PARTS]) -> ChainHash {
     let mut hasher = Xxh3Default::new();
     for part in parts {
         hasher.update(part);
@@ -65,33 +65,35 @@ fn hash<const PARTS: usize>(parts: [&[u8]; PARTS]) -> Chain {
 /// What was decided about an entry, as bytes: what each command did, or which errno the entry was refused with and for which command; and
 /// what happened to what. The sentences are not in it. They are for people, and a release that words one better decides nothing else: its
 /// nodes must agree with those that are not upgraded yet.
-fn decided(outcome: &Outcome, events: &[Event], into: &mut Vec<u8>) -> Result<(), String> {
-    let outcome = outcome.as_ref().map_err(|refusal| (refusal.code, refusal.nth));
+fn encode_decision(outcome: &Outcome, events: &[Event], into: &mut Vec<u8>) -> Result<(), String> {
+    let outcome = outcome.as_ref().map_err(|refusal| (refusal.code, refusal.index));
     let mut buffer = std::mem::take(into);
     buffer.clear();
-    *into = postcard::to_extend(&(outcome, Wordless(events)), buffer).map_err(|error| error.to_string())?;
+    *into =
+        postcard::to_extend(&(outcome, EventsWithoutMessages(events)), buffer).map_err(|error| error.to_string())?;
     Ok(())
 }
 
 /// Events without their sentences.
-struct Wordless<'a>(&'a [Event]);
+struct EventsWithoutMessages<'a>(&'a [Event]);
 
-impl Serialize for Wordless<'_> {
+impl Serialize for EventsWithoutMessages<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let events = self.0.iter();
-        serializer.collect_seq(events.map(|Event { seq, at, subject, what }| (seq, at, subject, what.without_words())))
+        serializer
+            .collect_seq(events.map(|Event { seq, at, subject, kind }| (seq, at, subject, kind.without_message())))
     }
 }
 
 /// What a node says of the digest that it has after so many records.
-pub(crate) fn claim(seq: u64, digest: &Chain) -> Claim {
+pub(crate) fn consistency_checksum(seq: u64, digest: &ChainHash) -> ConsistencyChecksum {
     let (first, _) = digest.split_first_chunk::<8>().map_or(([0; 8], [].as_slice()), |(first, rest)| (*first, rest));
-    Claim { seq, digest: u64::from_be_bytes(first) }
+    ConsistencyChecksum { seq, digest: u64::from_be_bytes(first) }
 }
 
 /// The snapshot that a log begins with which goes on from this state and has none of its records, and the chain up to there: its own, as
 /// no other log has these records.
-pub fn first_snapshot(state: &State) -> (Snapshot, Chain) {
+pub fn first_snapshot(state: &State) -> (Snapshot, ChainHash) {
     let chain = hash([&state.encode()]);
     let replica = Replica { state: Arc::new(state.clone()), seq: state.seq(), chain, digest: chain };
     (replica.snapshot(), chain)
@@ -99,15 +101,15 @@ pub fn first_snapshot(state: &State) -> (Snapshot, Chain) {
 
 /// What one record did.
 #[derive(Debug)]
-pub(crate) struct Step {
+pub(crate) struct AppliedRecord {
     pub(crate) seq: u64,
     /// See [`Replica::chain`], up to this record.
-    pub(crate) chain: Chain,
+    pub(crate) chain: ChainHash,
     /// See [`Replica::digest`], up to this record.
-    pub(crate) digest: Chain,
+    pub(crate) digest: ChainHash,
     pub(crate) entry: Entry,
     /// The entry had been applied before: appended twice, it took effect once.
-    pub(crate) repeated: bool,
+    pub(crate) is_duplicate: bool,
     pub(crate) outcome: Outcome,
     pub(crate) events: Vec<Event>,
 }
@@ -115,75 +117,87 @@ pub(crate) struct Step {
 impl Replica {
     /// Before the first record.
     pub(crate) fn new() -> Self {
-        Replica { state: Arc::new(State::new()), seq: 0, chain: Chain::default(), digest: Chain::default() }
+        Replica { state: Arc::new(State::new()), seq: 0, chain: ChainHash::default(), digest: ChainHash::default() }
     }
 
     /// The records that come next, if they have this format or an older one. An entry that can't be read is not gone on without.
-    pub(crate) fn take(&mut self, records: &[Record], newest_format: u8) -> Result<Vec<Step>, Unreadable> {
+    pub(crate) fn apply_records(
+        &mut self,
+        records: &[Record],
+        newest_format: u8,
+    ) -> Result<Vec<AppliedRecord>, ReplayError> {
         let steps = match records {
-            [_one] => self.take_each(records, newest_format),
-            _ => self.take_batch(records, newest_format),
+            [_one] => self.apply_each(records, newest_format),
+            _ => self.apply_in_place(records, newest_format),
         }?;
         // The entry that raises the rules has an old format, but the decisions after it need the new release.
         let supported = self.state.check_rules_upto(newest_format);
-        supported.map_err(|error| Unreadable::new(error, format_args!("the log up to entry {}", self.seq)))?;
+        supported.map_err(|error| ReplayError::new(error, format_args!("the log up to entry {}", self.seq)))?;
         Ok(steps)
     }
 
-    fn take_batch(&mut self, records: &[Record], newest_format: u8) -> Result<Vec<Step>, Unreadable> {
+    fn apply_in_place(&mut self, records: &[Record], newest_format: u8) -> Result<Vec<AppliedRecord>, ReplayError> {
         let before = self.clone();
         let mut state = State::clone(&self.state);
         let mut steps = Vec::with_capacity(records.len());
-        let mut decided = Vec::new();
+        let mut scratch = Vec::new();
         for record in records {
-            let entry = self.entry(record, newest_format)?;
-            let repeated = has_applied(&state, entry.id);
-            let Some((outcome, events)) = state.apply_onto(record.seq, &entry) else {
+            let entry = self.decode_entry(record, newest_format)?;
+            let is_duplicate = has_applied(&state, entry.id);
+            let Some((outcome, events)) = state.apply_in_place(record.seq, &entry) else {
                 *self = before;
-                return self.take_each(records, newest_format);
+                return self.apply_each(records, newest_format);
             };
-            steps.push(self.step(record, entry, repeated, (outcome, events), &mut decided)?);
+            steps.push(self.advance(record, entry, is_duplicate, (outcome, events), &mut scratch)?);
         }
         self.state = Arc::new(state);
         Ok(steps)
     }
 
     /// The same, with a way back from each: if one of them is refused, or there are no others.
-    fn take_each(&mut self, records: &[Record], newest_format: u8) -> Result<Vec<Step>, Unreadable> {
-        let mut decided = Vec::new();
-        let take = |record: &Record| {
-            let entry = self.entry(record, newest_format)?;
-            let repeated = has_applied(&self.state, entry.id);
+    fn apply_each(&mut self, records: &[Record], newest_format: u8) -> Result<Vec<AppliedRecord>, ReplayError> {
+        let mut scratch = Vec::new();
+        let apply_one = |record: &Record| {
+            let entry = self.decode_entry(record, newest_format)?;
+            let is_duplicate = has_applied(&self.state, entry.id);
             let (state, outcome, events) = self.state.apply(record.seq, &entry);
             self.state = Arc::new(state);
-            self.step(record, entry, repeated, (outcome, events), &mut decided)
+            self.advance(record, entry, is_duplicate, (outcome, events), &mut scratch)
         };
-        records.iter().map(take).collect()
+        records.iter().map(apply_one).collect()
     }
 
-    fn entry(&self, record: &Record, newest_format: u8) -> Result<Entry, Unreadable> {
+    fn decode_entry(&self, record: &Record, newest_format: u8) -> Result<Entry, ReplayError> {
         let seq = record.seq;
         if seq != self.seq + 1 {
-            return Err(Unreadable::Damaged(format!("record {seq} came where record {} was due", self.seq + 1)));
+            return Err(ReplayError::Damaged(format!("record {seq} came where record {} was due", self.seq + 1)));
         }
         Entry::decode_upto(&record.bytes, newest_format)
-            .map_err(|error| Unreadable::new(error, format_args!("entry {seq} of the log")))
+            .map_err(|error| ReplayError::new(error, format_args!("entry {seq} of the log")))
     }
 
     /// What a record did, with the chains up to it. `bytes` is room for what was decided: one for many records.
-    fn step(
+    fn advance(
         &mut self,
         record: &Record,
         entry: Entry,
-        repeated: bool,
+        is_duplicate: bool,
         (outcome, events): (Outcome, Vec<Event>),
         bytes: &mut Vec<u8>,
-    ) -> Result<Step, Unreadable> {
+    ) -> Result<AppliedRecord, ReplayError> {
         self.seq = record.seq;
         self.chain = hash([&self.chain, &record.bytes]);
-        decided(&outcome, &events, bytes).map_err(Unreadable::Damaged)?;
+        encode_decision(&outcome, &events, bytes).map_err(ReplayError::Damaged)?;
         self.digest = hash([&self.digest, &self.chain, bytes]);
-        Ok(Step { seq: self.seq, chain: self.chain, digest: self.digest, entry, repeated, outcome, events })
+        Ok(AppliedRecord {
+            seq: self.seq,
+            chain: self.chain,
+            digest: self.digest,
+            entry,
+            is_duplicate,
+            outcome,
+            events,
+        })
     }
 
     /// The watermark after the last record.
@@ -195,7 +209,7 @@ impl Replica {
     /// As a snapshot.
     pub(crate) fn snapshot(&self) -> Snapshot {
         let state = self.state.encode();
-        let mut bytes = BytesMut::with_capacity(SNAPSHOT_MAGIC.len() + 2 * size_of::<Chain>() + state.len());
+        let mut bytes = BytesMut::with_capacity(SNAPSHOT_MAGIC.len() + 2 * size_of::<ChainHash>() + state.len());
         bytes.put_slice(SNAPSHOT_MAGIC);
         bytes.put_slice(&self.chain);
         bytes.put_slice(&self.digest);
@@ -204,7 +218,7 @@ impl Replica {
     }
 
     /// From a snapshot.
-    pub(crate) fn from_snapshot(snapshot: &Snapshot) -> Result<Self, Unreadable> {
+    pub(crate) fn from_snapshot(snapshot: &Snapshot) -> Result<Self, ReplayError> {
         let (chain, digest, state) = split_snapshot(snapshot)?;
         let state = State::decode(state).map_err(|error| unreadable_snapshot(snapshot, error))?;
         Ok(Replica { state: Arc::new(state), seq: snapshot.seq, chain, digest })
@@ -212,12 +226,12 @@ impl Replica {
 }
 
 /// The chain, the digest and the encoded state.
-fn split_snapshot(snapshot: &Snapshot) -> Result<(Chain, Chain, &[u8]), Unreadable> {
-    let damaged = |why: &str| unreadable_snapshot(snapshot, DecodeError::Damaged(why.to_owned()));
+fn split_snapshot(snapshot: &Snapshot) -> Result<(ChainHash, ChainHash, &[u8]), ReplayError> {
+    let damaged = |reason: &str| unreadable_snapshot(snapshot, DecodeError::Damaged(reason.to_owned()));
     let body = match snapshot.bytes.strip_prefix(SNAPSHOT_MAGIC) {
         Some(body) => body,
         None if snapshot.bytes.starts_with(SNAPSHOT_MAGIC_OF_ANY_VERSION) => {
-            return Err(Unreadable::Version(format!("the snapshot of record {} has an unknown format", snapshot.seq)));
+            return Err(ReplayError::Version(format!("the snapshot of record {} has an unknown format", snapshot.seq)));
         }
         None => return Err(damaged("it does not begin as one")),
     };
@@ -226,8 +240,8 @@ fn split_snapshot(snapshot: &Snapshot) -> Result<(Chain, Chain, &[u8]), Unreadab
     Ok((*chain, *digest, state))
 }
 
-fn unreadable_snapshot(snapshot: &Snapshot, error: DecodeError) -> Unreadable {
-    Unreadable::new(error, format_args!("the snapshot of record {}", snapshot.seq))
+fn unreadable_snapshot(snapshot: &Snapshot, error: DecodeError) -> ReplayError {
+    ReplayError::new(error, format_args!("the snapshot of record {}", snapshot.seq))
 }
 
 /// The formats of a node that supports the rules up to this number. Damage is left for the replay to report.
@@ -238,7 +252,7 @@ impl FormatCheck for SupportedFormats {
     fn check_record(&self, record: &Record) -> Result<(), String> {
         let Some(format) = record.bytes.first() else { return Ok(()) };
         Entry::check_format(*format, self.0)
-            .map_err(|error| Unreadable::new(error, format_args!("entry {} of the log", record.seq)).to_string())
+            .map_err(|error| ReplayError::new(error, format_args!("entry {} of the log", record.seq)).to_string())
     }
 
     fn check_snapshot(&self, head: &Snapshot) -> Result<(), String> {
@@ -246,45 +260,45 @@ impl FormatCheck for SupportedFormats {
             Ok((_, _, [format, ..])) => {
                 State::check_format(*format, self.0).map_err(|error| unreadable_snapshot(head, error).to_string())
             }
-            Err(Unreadable::Version(what)) => Err(what),
-            Ok(_) | Err(Unreadable::Damaged(_)) => Ok(()),
+            Err(ReplayError::Version(what)) => Err(what),
+            Ok(_) | Err(ReplayError::Damaged(_)) => Ok(()),
         }
     }
 }
 
 fn has_applied(state: &State, id: EntryId) -> bool {
-    state.last_of(id.node).is_some_and(|last| (id.boot, id.n) <= last)
+    state.last_entry_of(id.node).is_some_and(|last| (id.boot, id.n) <= last)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::engine::state::{By, Command, ENTRY_FORMAT, NodeId, Reply, Role, Subject, VmId, What};
+    use crate::engine::state::{Command, ENTRY_FORMAT, EventKind, NodeId, Principal, Reply, Role, Subject, VmId};
     use crate::text::{Code, Refusal};
     use crate::util::clock::HybridTime;
 
-    fn decided(outcome: &Outcome, events: &[Event]) -> Vec<u8> {
+    fn encode_decision(outcome: &Outcome, events: &[Event]) -> Vec<u8> {
         let mut bytes = b"what was there".to_vec();
-        super::decided(outcome, events, &mut bytes).unwrap();
+        super::encode_decision(outcome, events, &mut bytes).unwrap();
         bytes
     }
 
-    fn event(what: What) -> Event {
-        Event { seq: 7, at: HybridTime::from_millis(1_000), subject: Subject::Vm(VmId(1)), what }
+    fn event(kind: EventKind) -> Event {
+        Event { seq: 7, at: HybridTime::from_millis(1_000), subject: Subject::Vm(VmId(1)), kind }
     }
 
     #[test]
-    fn what_is_decided_has_no_words() {
-        let refused = |sentence: &str| decided(&Err(Refusal::busy(sentence).of_nth(1)), &[]);
+    fn the_digest_ignores_message_wording() {
+        let refused = |message: &str| encode_decision(&Err(Refusal::busy(message).with_index(1)), &[]);
         assert_eq!(refused("busy: it runs"), refused("busy: it is running; stop it first"));
-        let happened = |what| decided(&Ok(vec![Reply::Done]), &[event(what)]);
-        for what in [What::Failed, What::Trouble, What::Waiting] {
+        let happened = |what| encode_decision(&Ok(vec![Reply::Done]), &[event(what)]);
+        for what in [EventKind::Failed, EventKind::Trouble, EventKind::Waiting] {
             assert_eq!(happened(what("no room".into())), happened(what("no node has room".into())));
         }
     }
 
     #[test]
-    fn many_at_once_are_what_they_are_one_by_one() {
+    fn a_batch_gives_the_same_result_as_single_records() {
         let text = str::to_owned;
         let init = Command::Init {
             cluster: text("c"),
@@ -308,30 +322,31 @@ mod tests {
             .zip(all)
             .map(|(seq, commands)| {
                 let id = EntryId { node: NodeId(1), boot: 1, n: if seq > 5 { seq - 1 } else { seq } };
-                let by = if seq == 1 { By::Agent } else { By::User(text("root")) };
+                let by = if seq == 1 { Principal::Agent } else { Principal::User(text("root")) };
                 let entry = Entry { id, at: HybridTime::from_millis(seq), by, commands };
                 Record { seq, bytes: entry.encode().into() }
             })
             .collect();
-        let (mut at_once, mut each) = (Replica::new(), Replica::new());
-        for upto in [3, 7] {
-            let new = &records[usize::try_from(at_once.seq).unwrap()..upto];
-            let done = at_once.take(new, ENTRY_FORMAT).unwrap();
+        let (mut batched, mut each) = (Replica::new(), Replica::new());
+        for up_to in [3, 7] {
+            let new = &records[usize::try_from(batched.seq).unwrap()..up_to];
+            let done = batched.apply_records(new, ENTRY_FORMAT).unwrap();
             assert!(new.iter().zip(done).all(|(record, done)| {
-                let one = each.take_each(std::slice::from_ref(record), ENTRY_FORMAT).unwrap().remove(0);
-                (one.seq, one.chain, one.digest, one.repeated) == (done.seq, done.chain, done.digest, done.repeated)
+                let one = each.apply_each(std::slice::from_ref(record), ENTRY_FORMAT).unwrap().remove(0);
+                (one.seq, one.chain, one.digest, one.is_duplicate)
+                    == (done.seq, done.chain, done.digest, done.is_duplicate)
                     && (one.outcome, one.events) == (done.outcome, done.events)
             }));
-            assert_eq!(at_once.state, each.state);
+            assert_eq!(batched.state, each.state);
         }
-        assert_eq!(at_once.state.users().count(), 6, "root and a to e");
+        assert_eq!(batched.state.users().count(), 6, "root and a to e");
     }
 
     #[test]
-    fn everything_else_is_in_it() {
-        let refusal = |code, nth| Err(Refusal { code, sentence: String::new(), nth });
+    fn the_digest_covers_everything_except_messages() {
+        let refusal = |code, index| Err(Refusal { code, message: String::new(), index });
         let vm = |what| vec![event(what)];
-        let node = |name: &str| Event { subject: Subject::Node(NodeId(1), name.into()), ..event(What::Up) };
+        let node = |name: &str| Event { subject: Subject::Node(NodeId(1), name.into()), ..event(EventKind::Up) };
         let all: Vec<(Outcome, Vec<Event>)> = vec![
             (Ok(vec![Reply::Done]), vec![]),
             (Ok(vec![Reply::Unchanged]), vec![]),
@@ -341,18 +356,18 @@ mod tests {
             (refusal(Code::Busy, Some(0)), vec![]),
             (refusal(Code::Busy, Some(1)), vec![]),
             (refusal(Code::Denied, None), vec![]),
-            (Ok(vec![]), vm(What::Failed("".into()))),
-            (Ok(vec![]), vm(What::Trouble("".into()))),
-            (Ok(vec![]), vm(What::Waiting("".into()))),
-            (Ok(vec![]), vm(What::Starting { generation: 1 })),
-            (Ok(vec![]), vm(What::Starting { generation: 2 })),
-            (Ok(vec![]), vm(What::Moving("alpha".into()))),
-            (Ok(vec![]), vm(What::Moving("beta".into()))),
+            (Ok(vec![]), vm(EventKind::Failed("".into()))),
+            (Ok(vec![]), vm(EventKind::Trouble("".into()))),
+            (Ok(vec![]), vm(EventKind::Waiting("".into()))),
+            (Ok(vec![]), vm(EventKind::Starting { generation: 1 })),
+            (Ok(vec![]), vm(EventKind::Starting { generation: 2 })),
+            (Ok(vec![]), vm(EventKind::Moving("alpha".into()))),
+            (Ok(vec![]), vm(EventKind::Moving("beta".into()))),
             (Ok(vec![]), vec![node("alpha")]),
             (Ok(vec![]), vec![node("beta")]),
         ];
         let texts: std::collections::BTreeSet<Vec<u8>> =
-            all.iter().map(|(outcome, events)| decided(outcome, events)).collect();
+            all.iter().map(|(outcome, events)| encode_decision(outcome, events)).collect();
         assert_eq!(texts.len(), all.len());
     }
 }

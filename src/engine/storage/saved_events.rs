@@ -4,7 +4,7 @@
 //! Without this file, `from=SEQ` could not resume across a restart. The file is only a cache: if it is missing, damaged or
 //! belongs to another snapshot, readers are told which events are lost.
 
-use crate::engine::log::Chain;
+use crate::engine::log::ChainHash;
 use crate::engine::state::Event;
 use crate::util::atomic_file;
 use serde::{Deserialize, Serialize};
@@ -15,7 +15,7 @@ use std::path::Path;
 #[derive(Debug, Serialize, Deserialize)]
 pub(in crate::engine) struct SavedEvents {
     /// The decision digest of that state.
-    pub digest: Chain,
+    pub digest: ChainHash,
     /// The last entry whose events are not included.
     pub after: u64,
     pub events: Vec<Event>,
@@ -30,7 +30,7 @@ impl SavedEvents {
     }
 
     /// The file's contents, if it is intact and belongs to the state with this digest. It blocks.
-    pub fn read(path: &Path, digest: &Chain) -> Option<SavedEvents> {
+    pub fn read(path: &Path, digest: &ChainHash) -> Option<SavedEvents> {
         let bytes = std::fs::read(path).ok()?;
         let (body, _) = bytes.split_last_chunk().filter(|(body, sum)| crc32fast::hash(body).to_be_bytes() == **sum)?;
         postcard::from_bytes::<SavedEvents>(body).ok().filter(|saved| saved.digest == *digest)

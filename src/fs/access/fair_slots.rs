@@ -7,36 +7,36 @@ use std::hash::Hash;
 
 /// So many places, and who has how many of them.
 #[derive(Debug)]
-pub(crate) struct Shares<W> {
+pub(crate) struct FairSlots<W> {
     free: usize,
     taken: HashMap<W, usize>,
 }
 
-impl<W: Eq + Hash> Shares<W> {
-    pub(crate) fn new(places: usize) -> Shares<W> {
-        Shares { free: places, taken: HashMap::new() }
+impl<W: Eq + Hash> FairSlots<W> {
+    pub(crate) fn new(capacity: usize) -> FairSlots<W> {
+        FairSlots { free: capacity, taken: HashMap::new() }
     }
 
     /// Takes a place.
     ///
     /// # Errors
     /// Nothing was taken: they have so many already, which is what is left.
-    pub(crate) fn take(&mut self, who: W) -> Result<(), usize> {
-        let own = self.taken.get(&who).copied().unwrap_or_default();
-        if own >= self.free {
-            return Err(own);
+    pub(crate) fn acquire(&mut self, holder: W) -> Result<(), usize> {
+        let held = self.taken.get(&holder).copied().unwrap_or_default();
+        if held >= self.free {
+            return Err(held);
         }
         self.free -= 1;
-        self.taken.insert(who, own + 1);
+        self.taken.insert(holder, held + 1);
         Ok(())
     }
 
     /// Gives one back.
-    pub(crate) fn give_back(&mut self, who: &W) {
-        let Some(own) = self.taken.get_mut(who) else { return };
-        (*own, self.free) = (*own - 1, self.free + 1);
-        if *own == 0 {
-            self.taken.remove(who);
+    pub(crate) fn release(&mut self, holder: &W) {
+        let Some(held) = self.taken.get_mut(holder) else { return };
+        (*held, self.free) = (*held - 1, self.free + 1);
+        if *held == 0 {
+            self.taken.remove(holder);
         }
     }
 }
@@ -46,19 +46,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn whoever_comes_finds_a_place_while_there_is_any() {
-        let mut shares = Shares::new(100);
-        let greedy = |shares: &mut Shares<u32>, who| {
-            std::iter::repeat_with(|| shares.take(who)).take_while(Result::is_ok).count()
+    fn a_new_holder_gets_a_slot_while_any_is_free() {
+        let mut slots = FairSlots::new(100);
+        let greedy = |slots: &mut FairSlots<u32>, holder| {
+            std::iter::repeat_with(|| slots.acquire(holder)).take_while(Result::is_ok).count()
         };
-        assert_eq!([1, 2, 3].map(|who| greedy(&mut shares, who)), [50, 25, 13]);
-        assert_eq!(shares.take(1), Err(50));
+        assert_eq!([1, 2, 3].map(|holder| greedy(&mut slots, holder)), [50, 25, 13]);
+        assert_eq!(slots.acquire(1), Err(50));
         // What others give back is no more than half the greedy one's.
-        (0..25).for_each(|_| shares.give_back(&2));
-        assert_eq!((shares.take(1), shares.take(4)), (Err(50), Ok(())));
-        (0..50).for_each(|_| shares.give_back(&1));
-        (0..13).for_each(|_| shares.give_back(&3));
-        shares.give_back(&4);
-        assert_eq!((shares.free, shares.taken.len()), (100, 0), "nothing is kept of who has gone");
+        (0..25).for_each(|_| slots.release(&2));
+        assert_eq!((slots.acquire(1), slots.acquire(4)), (Err(50), Ok(())));
+        (0..50).for_each(|_| slots.release(&1));
+        (0..13).for_each(|_| slots.release(&3));
+        slots.release(&4);
+        assert_eq!((slots.free, slots.taken.len()), (100, 0), "nothing is kept of who has gone");
     }
 }

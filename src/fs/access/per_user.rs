@@ -5,40 +5,40 @@ use std::collections::BTreeMap;
 
 /// Of so many users at most; beyond it that goes which was renewed longest ago. The nameless are told by uid.
 #[derive(Debug)]
-pub(crate) struct OfUsers<T, const MOST: usize> {
+pub(crate) struct PerUser<T, const MOST: usize> {
     /// Counts how often one was renewed.
-    last: u64,
-    of: BTreeMap<(String, Option<u32>), (u64, T)>,
+    tick: u64,
+    entries: BTreeMap<(String, Option<u32>), (u64, T)>,
 }
 
-impl<T, const MOST: usize> Default for OfUsers<T, MOST> {
+impl<T, const MOST: usize> Default for PerUser<T, MOST> {
     fn default() -> Self {
-        OfUsers { last: 0, of: BTreeMap::new() }
+        PerUser { tick: 0, entries: BTreeMap::new() }
     }
 }
 
-impl<T: Default, const MOST: usize> OfUsers<T, MOST> {
+impl<T: Default, const MOST: usize> PerUser<T, MOST> {
     /// What is kept of this user, to be changed: it is the newest then.
-    pub(crate) fn renew(&mut self, who: &Caller) -> &mut T {
-        let whose = (who.user.clone(), who.uid);
-        if !self.of.contains_key(&whose) && self.of.len() >= MOST {
-            let oldest = self.of.iter().min_by_key(|(_, (nth, _))| *nth).map(|(whose, _)| whose.clone());
-            oldest.and_then(|oldest| self.of.remove(&oldest));
+    pub(crate) fn touch(&mut self, caller: &Caller) -> &mut T {
+        let key = (caller.user.clone(), caller.uid);
+        if !self.entries.contains_key(&key) && self.entries.len() >= MOST {
+            let oldest = self.entries.iter().min_by_key(|(_, (tick, _))| *tick).map(|(key, _)| key.clone());
+            oldest.and_then(|oldest| self.entries.remove(&oldest));
         }
-        self.last += 1;
-        let kept = self.of.entry(whose).or_default();
-        kept.0 = self.last;
-        &mut kept.1
+        self.tick += 1;
+        let stored = self.entries.entry(key).or_default();
+        stored.0 = self.tick;
+        &mut stored.1
     }
 
     /// None: nothing is kept of this user.
-    pub(crate) fn get(&self, who: &Caller) -> Option<&T> {
-        self.of.get(&(who.user.clone(), who.uid)).map(|(_, kept)| kept)
+    pub(crate) fn get(&self, caller: &Caller) -> Option<&T> {
+        self.entries.get(&(caller.user.clone(), caller.uid)).map(|(_, stored)| stored)
     }
 
     /// A user is no more; the next one of this name is somebody else.
     pub(crate) fn forget(&mut self, user: &str) {
-        self.of.retain(|(name, _), _| name != user);
+        self.entries.retain(|(name, _), _| name != user);
     }
 }
 
@@ -47,15 +47,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_newest_are_kept() {
-        let mut kept = OfUsers::<u32, 3>::default();
+    fn the_least_recently_updated_user_is_evicted() {
+        let mut stored = PerUser::<u32, 3>::default();
         let user = |n: u32| Caller { uid: Some(n), user: "none".into(), ..Caller::default() };
-        (0..5).for_each(|n| *kept.renew(&user(n)) = n);
-        kept.renew(&user(2));
-        *kept.renew(&user(9)) = 9;
-        let found: Vec<u32> = (0..10).filter_map(|n| kept.get(&user(n)).copied()).collect();
+        (0..5).for_each(|n| *stored.touch(&user(n)) = n);
+        stored.touch(&user(2));
+        *stored.touch(&user(9)) = 9;
+        let found: Vec<u32> = (0..10).filter_map(|n| stored.get(&user(n)).copied()).collect();
         assert_eq!(found, [2, 4, 9]);
-        kept.forget("none");
-        assert_eq!(kept.get(&user(2)), None);
+        stored.forget("none");
+        assert_eq!(stored.get(&user(2)), None);
     }
 }

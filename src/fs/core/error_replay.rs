@@ -7,23 +7,23 @@ use tokio::time::Instant;
 use xxhash_rust::xxh3::xxh3_128;
 
 /// How long what was refused stays refused on the same open.
-const REFUSED_FOR: Duration = Duration::from_secs(1);
+const REPLAY_WINDOW: Duration = Duration::from_secs(1);
 
 /// What was refused last because of the moment, or may have been done. CPython writes it once more when it closes the file, and tells its caller of the
 /// first try alone, who would do it again.
 #[derive(Default)]
-pub(crate) struct Refused(Mutex<Option<(u128, Refusal, Instant)>>);
+pub(crate) struct ErrorReplay(Mutex<Option<(u128, Refusal, Instant)>>);
 
-impl Refused {
+impl ErrorReplay {
     /// The refusal, if that is written once more at once.
-    pub(crate) fn just_now(&self, data: &[u8]) -> Option<Refusal> {
+    pub(crate) fn replay(&self, data: &[u8]) -> Option<Refusal> {
         let mut last = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        last.take_if(|(refused, _, at)| at.elapsed() > REFUSED_FOR || *refused != xxh3_128(data));
+        last.take_if(|(hash, _, at)| at.elapsed() > REPLAY_WINDOW || *hash != xxh3_128(data));
         last.as_ref().map(|(_, refusal, _)| refusal.clone())
     }
 
     /// Keeps what is refused now, on its way out.
-    pub(crate) fn note(&self, data: &[u8], written: Result<usize, Refusal>) -> Result<usize, Refusal> {
+    pub(crate) fn record(&self, data: &[u8], written: Result<usize, Refusal>) -> Result<usize, Refusal> {
         written.inspect_err(|refusal| {
             if matches!(refusal.code, Code::Again | Code::TimedOut) {
                 *self.0.lock().unwrap_or_else(PoisonError::into_inner) =

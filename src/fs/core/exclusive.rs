@@ -4,31 +4,31 @@ use crate::text::Refusal;
 use std::sync::{Mutex, PoisonError};
 
 /// Something that is lent.
-pub(crate) struct Lent<'l, T> {
-    from: &'l Mutex<Option<T>>,
+pub(crate) struct Checkout<'l, T> {
+    slot: &'l Mutex<Option<T>>,
     /// Always there but while it is given back.
-    thing: Option<T>,
+    value: Option<T>,
 }
 
-impl<T> Lent<'_, T> {
+impl<T> Checkout<'_, T> {
     /// # Errors
     /// EBUSY: somebody has it.
-    pub(crate) fn of(from: &Mutex<Option<T>>) -> Result<Lent<'_, T>, Refusal> {
-        let thing = from.lock().unwrap_or_else(PoisonError::into_inner).take();
-        match thing {
-            Some(thing) => Ok(Lent { from, thing: Some(thing) }),
+    pub(crate) fn take(slot: &Mutex<Option<T>>) -> Result<Checkout<'_, T>, Refusal> {
+        let value = slot.lock().unwrap_or_else(PoisonError::into_inner).take();
+        match value {
+            Some(value) => Ok(Checkout { slot, value: Some(value) }),
             None => Err(Refusal::busy("busy: another read of this open file is waiting already")),
         }
     }
 
     /// The thing itself.
     pub(crate) fn get(&mut self) -> Option<&mut T> {
-        self.thing.as_mut()
+        self.value.as_mut()
     }
 }
 
-impl<T> Drop for Lent<'_, T> {
+impl<T> Drop for Checkout<'_, T> {
     fn drop(&mut self) {
-        *self.from.lock().unwrap_or_else(PoisonError::into_inner) = self.thing.take();
+        *self.slot.lock().unwrap_or_else(PoisonError::into_inner) = self.value.take();
     }
 }

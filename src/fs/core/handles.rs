@@ -1,14 +1,14 @@
 //! Open files: texts, ctls and clone files; and what holds for every open file.
 
-use super::error_replay::Refused;
-use super::listing::Pages;
-use super::reply_buffer::Answers;
+use super::error_replay::ErrorReplay;
+use super::listing::PagedListing;
+use super::reply_buffer::ReplyBuffer;
 use super::server::Server;
-use super::table::{Asked, Content, File, Maker, Whole};
-use super::tree::{Answer, Caller, Handle, OpenMode, Place};
-use super::verbs::{self, Asking, Deed, Verb, ask, usage};
-use crate::engine::state::{By, Command, Reply, State};
-use crate::fs::access::open_quota::Counted;
+use super::table::{CloneFile, FileContent, FileDef, ReplaceableFile, RequestContext};
+use super::tree::{Caller, Completion, Handle, OpenMode, QidPath};
+use super::verbs::{self, LocalAction, ParsedLine, Verb, parse_verb, usage};
+use crate::engine::state::{Command, Principal, Reply, State};
+use crate::fs::access::open_quota::QuotaGuard;
 use crate::text::{Code, Refusal, attrs};
 use bytes::Bytes;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -16,91 +16,98 @@ use std::sync::{Arc, Mutex, PoisonError};
 use tokio::runtime::{Handle as Runtime, RuntimeFlavor};
 
 /// A part that is shorter than one of so many of a text is a copy of its own: else an answer that nobody fetches would keep all of it.
-const PARTS_COPIED: usize = 4;
+const COPY_RATIO: usize = 4;
 
 /// Part of a text.
 pub(crate) fn slice(text: &Bytes, offset: u64, count: usize) -> Bytes {
     let start = usize::try_from(offset).unwrap_or(usize::MAX).min(text.len());
     let part = text.slice(start..start.saturating_add(count).min(text.len()));
-    if part.len() < text.len() / PARTS_COPIED { Bytes::copy_from_slice(&part) } else { part }
+    if part.len() < text.len() / COPY_RATIO { Bytes::copy_from_slice(&part) } else { part }
 }
 
-pub(crate) fn not_for(what: &str) -> Refusal {
-    Refusal::new(Code::BadFile, format!("invalid use: this file was not opened for {what}"))
+pub(crate) fn not_open_for(operation: &str) -> Refusal {
+    Refusal::new(Code::BadFile, format!("invalid use: this file was not opened for {operation}"))
 }
 
 /// What an open handle needs of its open: who, where, and the tree.
 #[derive(Clone)]
-pub(crate) struct Open {
+pub(crate) struct OpenContext {
     pub(crate) server: Server,
-    pub(crate) who: Caller,
+    pub(crate) caller: Caller,
     pub(crate) object: u64,
     pub(crate) member: u64,
 }
 
-impl Open {
-    pub(crate) fn of(asked: &Asked<'_>) -> Open {
-        Open { server: asked.server.clone(), who: asked.who.clone(), object: asked.object, member: asked.member }
+impl OpenContext {
+    pub(crate) fn of(request: &RequestContext<'_>) -> OpenContext {
+        OpenContext {
+            server: request.server.clone(),
+            caller: request.caller.clone(),
+            object: request.object,
+            member: request.member,
+        }
     }
 
-    pub(crate) fn asked<'a>(&'a self, state: &'a Arc<State>) -> Asked<'a> {
-        Asked { server: &self.server, state, who: &self.who, object: self.object, member: self.member }
+    pub(crate) fn request<'a>(&'a self, state: &'a Arc<State>) -> RequestContext<'a> {
+        RequestContext { server: &self.server, state, caller: &self.caller, object: self.object, member: self.member }
     }
 
     /// Notes a refusal in the caller's `/err` on its way out.
-    pub(crate) fn noted<T>(&self, result: Result<T, Refusal>) -> Result<T, Refusal> {
-        result.inspect_err(|refusal| self.server.note_for(&self.who, refusal))
+    pub(crate) fn record_error<T>(&self, result: Result<T, Refusal>) -> Result<T, Refusal> {
+        result.inspect_err(|refusal| self.server.record_error_for(&self.caller, refusal))
     }
 }
 
 /// Any open file: it is used for what it was opened for, read by who may still see it, and written by who may still write it.
-pub(crate) struct Guarded {
+pub(crate) struct GuardedHandle {
     pub(crate) handle: Arc<dyn Handle>,
-    pub(crate) open: Open,
-    pub(crate) file: &'static File,
-    pub(crate) place: Place,
-    pub(crate) how: OpenMode,
+    pub(crate) open: OpenContext,
+    pub(crate) file: &'static FileDef,
+    pub(crate) qid_path: QidPath,
+    pub(crate) mode: OpenMode,
     /// As long as it is open.
-    pub(super) _counted: Option<Arc<Counted>>,
-    pub(crate) refused: Arc<Refused>,
+    pub(super) _quota: Option<Arc<QuotaGuard>>,
+    pub(crate) error_replay: Arc<ErrorReplay>,
 }
 
-impl Handle for Guarded {
-    fn read(&self, offset: u64, count: usize) -> Answer<Bytes> {
-        if !self.how.read {
-            return Answer::Now(Err(not_for("reading")));
+impl Handle for GuardedHandle {
+    fn read(&self, offset: u64, count: usize) -> Completion<Bytes> {
+        if !self.mode.read {
+            return Completion::Now(Err(not_open_for("reading")));
         }
-        if let Err(refusal) = self.open.server.check_sight(&self.open.who, self.file, self.place) {
-            return Answer::Now(Err(refusal));
+        if let Err(refusal) = self.open.server.recheck_read(&self.open.caller, self.file, self.qid_path) {
+            return Completion::Now(Err(refusal));
         }
         match self.handle.read(offset, count) {
-            Answer::Now(data) => Answer::Now(data),
-            Answer::Later(wait) => {
-                let (open, file, place) = (self.open.clone(), self.file, self.place);
+            Completion::Now(data) => Completion::Now(data),
+            Completion::Later(wait) => {
+                let (open, file, qid_path) = (self.open.clone(), self.file, self.qid_path);
                 // Much may have been decided meanwhile.
-                Answer::Later(Box::pin(async move {
+                Completion::Later(Box::pin(async move {
                     let data = wait.await?;
-                    open.server.check_sight(&open.who, file, place).map(|()| data)
+                    open.server.recheck_read(&open.caller, file, qid_path).map(|()| data)
                 }))
             }
         }
     }
 
-    fn write(&self, offset: u64, data: Bytes) -> Answer<usize> {
-        if !self.how.write {
-            return Answer::Now(self.open.noted(Err(not_for("writing"))));
+    fn write(&self, offset: u64, data: Bytes) -> Completion<usize> {
+        if !self.mode.write {
+            return Completion::Now(self.open.record_error(Err(not_open_for("writing"))));
         }
-        match self.open.server.check_right(&self.open.who, self.place) {
+        match self.open.server.recheck_write(&self.open.caller, self.qid_path) {
             Ok(()) => {}
-            Err(refusal) => return Answer::Now(Err(refusal)),
+            Err(refusal) => return Completion::Now(Err(refusal)),
         }
-        if let Some(refusal) = self.refused.just_now(&data) {
-            return Answer::Now(Err(refusal));
+        if let Some(refusal) = self.error_replay.replay(&data) {
+            return Completion::Now(Err(refusal));
         }
-        let refused = self.refused.clone();
+        let error_replay = self.error_replay.clone();
         match self.handle.write(offset, data.clone()) {
-            Answer::Now(written) => Answer::Now(refused.note(&data, written)),
-            Answer::Later(writing) => Answer::Later(Box::pin(async move { refused.note(&data, writing.await) })),
+            Completion::Now(written) => Completion::Now(error_replay.record(&data, written)),
+            Completion::Later(writing) => {
+                Completion::Later(Box::pin(async move { error_replay.record(&data, writing.await) }))
+            }
         }
     }
 }
@@ -108,106 +115,113 @@ impl Handle for Guarded {
 /// A finite text. Made at the first read from the state at the open; a read at the beginning makes it anew (rule 8), unless nothing
 /// has changed it since.
 pub(crate) struct TextHandle {
-    open: Open,
-    place: Place,
-    file: &'static File,
-    text: Mutex<Made>,
+    open: OpenContext,
+    qid_path: QidPath,
+    file: &'static FileDef,
+    text: Mutex<RenderedText>,
     /// For whom it is kept; None: for an admin.
-    counted: Option<Arc<Counted>>,
+    quota: Option<Arc<QuotaGuard>>,
 }
 
 /// The text of an open, before and after it was made.
-enum Made {
-    NotYet(Arc<State>),
+enum RenderedText {
+    Unrendered(Arc<State>),
     /// With the entry that it is dated by, if one does.
-    Kept(Option<u64>, Bytes),
-    Long(Box<Pages>),
+    Whole(Option<u64>, Bytes),
+    Paged(Box<PagedListing>),
 }
 
 impl TextHandle {
     pub(crate) fn new(
-        open: Open,
-        place: Place,
-        file: &'static File,
+        open: OpenContext,
+        qid_path: QidPath,
+        file: &'static FileDef,
         state: Arc<State>,
-        counted: Option<Arc<Counted>>,
+        quota: Option<Arc<QuotaGuard>>,
     ) -> TextHandle {
-        TextHandle { open, place, file, text: Mutex::new(Made::NotYet(state)), counted }
+        TextHandle { open, qid_path, file, text: Mutex::new(RenderedText::Unrendered(state)), quota }
     }
 
     /// What is to be read of this state.
-    fn make(&self, state: Arc<State>) -> Result<Made, Refusal> {
-        if let Content::All(listing) = self.file.content
+    fn render_from(&self, state: Arc<State>) -> Result<RenderedText, Refusal> {
+        if let FileContent::Listing(listing) = self.file.content
             && listing.is_long(&state)
         {
-            self.keep(Pages::COUNTS_AS_BYTES)?;
-            return Ok(Made::Long(Box::new(Pages::new(listing, state))));
+            self.charge(PagedListing::QUOTA_BYTES)?;
+            return Ok(RenderedText::Paged(Box::new(PagedListing::new(listing, state))));
         }
-        let text = self.open.server.text_of(&self.open.asked(&state), self.place, self.file)?;
-        self.keep(text.len())?;
-        Ok(Made::Kept(Server::dated_by(&state, self.place, self.file), text))
+        let text = self.open.server.text_of(&self.open.request(&state), self.qid_path, self.file)?;
+        self.charge(text.len())?;
+        Ok(RenderedText::Whole(Server::text_version(&state, self.qid_path, self.file), text))
     }
 
-    fn keep(&self, bytes: usize) -> Result<(), Refusal> {
-        self.open.noted(self.counted.as_ref().map_or(Ok(()), |counted| counted.keep(bytes)))
+    fn charge(&self, bytes: usize) -> Result<(), Refusal> {
+        self.open.record_error(self.quota.as_ref().map_or(Ok(()), |quota| quota.charge(bytes)))
     }
 
     /// What takes the place of what was made, for a read from there.
-    fn newer(&self, made: &Made, offset: u64) -> Result<Option<Made>, Refusal> {
+    fn refreshed(&self, rendered: &RenderedText, offset: u64) -> Result<Option<RenderedText>, Refusal> {
         let now = || self.open.server.state();
-        let is_current = |seq: u64| Some(seq) == Server::dated_by(&now(), self.place, self.file);
-        match made {
-            Made::NotYet(_) => Ok(None),
-            Made::Kept(Some(seq), _) if offset > 0 || is_current(*seq) => Ok(None),
-            _ if offset == 0 => self.make(now()).map(Some),
+        let is_current = |seq: u64| Some(seq) == Server::text_version(&now(), self.qid_path, self.file);
+        match rendered {
+            RenderedText::Unrendered(_) => Ok(None),
+            RenderedText::Whole(Some(seq), _) if offset > 0 || is_current(*seq) => Ok(None),
+            _ if offset == 0 => self.render_from(now()).map(Some),
             // What a machine has printed gets longer: who has read all of it, as `tail -f` does, reads on, unless its beginning is gone by now.
-            Made::Kept(_, read) if matches!(self.file.content, Content::Owned(_)) && offset == read.len() as u64 => {
-                Ok(Some(self.make(now())?).filter(|new| matches!(new, Made::Kept(_, text) if text.starts_with(read))))
+            RenderedText::Whole(_, read)
+                if matches!(self.file.content, FileContent::NodeLocal(_)) && offset == read.len() as u64 =>
+            {
+                Ok(Some(self.render_from(now())?)
+                    .filter(|new| matches!(new, RenderedText::Whole(_, text) if text.starts_with(read))))
             }
             _ => Ok(None),
         }
     }
 
-    fn part(&self, offset: u64, count: usize) -> Result<Bytes, Refusal> {
-        let mut made = self.text.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(newer) = self.newer(&made, offset)? {
-            *made = newer;
+    fn read_at(&self, offset: u64, count: usize) -> Result<Bytes, Refusal> {
+        let mut rendered = self.text.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(newer) = self.refreshed(&rendered, offset)? {
+            *rendered = newer;
         }
         loop {
-            match &mut *made {
-                Made::NotYet(state) => *made = self.make(state.clone())?,
-                Made::Kept(_, text) => return Ok(slice(text, offset, count)),
-                Made::Long(pages) => return Ok(aside(|| pages.read(offset, count))),
+            match &mut *rendered {
+                RenderedText::Unrendered(state) => *rendered = self.render_from(state.clone())?,
+                RenderedText::Whole(_, text) => return Ok(slice(text, offset, count)),
+                RenderedText::Paged(pages) => return Ok(run_blocking(|| pages.read(offset, count))),
             }
         }
     }
 }
 
 /// Does what may take long. What else is to be done by this thread, commits among it, another one does meanwhile.
-fn aside<T>(work: impl FnOnce() -> T) -> T {
+fn run_blocking<T>(work: impl FnOnce() -> T) -> T {
     let runtime = Runtime::try_current().map(|runtime| runtime.runtime_flavor());
     if matches!(runtime, Ok(RuntimeFlavor::MultiThread)) { tokio::task::block_in_place(work) } else { work() }
 }
 
 /// The text of a finite file.
-pub(crate) fn render(file: &File, asked: &Asked<'_>) -> Result<Bytes, Refusal> {
+pub(crate) fn render(file: &FileDef, request: &RequestContext<'_>) -> Result<Bytes, Refusal> {
     match &file.content {
-        Content::Text(text) | Content::Live(text) | Content::Owned(text) => text(asked).map(Bytes::from),
-        Content::All(listing) => Ok(listing.whole(asked.state).into()),
-        Content::Blob(_) => Ok(Bytes::new()),
-        Content::Ctl(verbs) => Ok(usage(verbs)),
-        Content::Whole(whole) => Ok((whole.text)(asked.state).into()),
-        Content::New(_) | Content::Stream(..) | Content::Private(..) | Content::Kept(_) => Ok(Bytes::new()),
+        FileContent::Text(text) | FileContent::Live(text) | FileContent::NodeLocal(text) => {
+            text(request).map(Bytes::from)
+        }
+        FileContent::Listing(listing) => Ok(listing.whole(request.state).into()),
+        FileContent::Blob(_) => Ok(Bytes::new()),
+        FileContent::Ctl(verbs) => Ok(usage(verbs)),
+        FileContent::Replaceable(definition) => Ok((definition.text)(request.state).into()),
+        FileContent::New(_) | FileContent::Stream(..) | FileContent::AdminOnly(..) | FileContent::Restricted(_) => {
+            Ok(Bytes::new())
+        }
     }
 }
 
 impl Handle for TextHandle {
-    fn read(&self, offset: u64, count: usize) -> Answer<Bytes> {
-        Answer::Now(self.part(offset, count))
+    fn read(&self, offset: u64, count: usize) -> Completion<Bytes> {
+        Completion::Now(self.read_at(offset, count))
     }
 
-    fn write(&self, _offset: u64, _data: Bytes) -> Answer<usize> {
-        Answer::Now(Err(not_for("writing")))
+    fn write(&self, _offset: u64, _data: Bytes) -> Completion<usize> {
+        Completion::Now(Err(not_open_for("writing")))
     }
 }
 
@@ -219,10 +233,10 @@ pub(crate) struct CtlHandle {
 
 /// What a write to a ctl asks for.
 #[derive(Default)]
-struct Plan {
+struct CtlPlan {
     /// Each with its line.
     commands: Vec<(usize, Command)>,
-    deeds: Vec<Deed>,
+    local_actions: Vec<LocalAction>,
 }
 
 impl CtlHandle {
@@ -231,21 +245,23 @@ impl CtlHandle {
     }
 
     /// What a text asks for, or the first line that is wrong.
-    fn plan(&self, data: &[u8]) -> Result<Plan, Refusal> {
-        if data.starts_with(verbs::USAGE_BEGINS.as_bytes()) {
+    fn plan(&self, data: &[u8]) -> Result<CtlPlan, Refusal> {
+        if data.starts_with(verbs::USAGE_HEADER.as_bytes()) {
             // Whoever saves it from an editor has not meant every verb there.
             return Err(Refusal::invalid("invalid text: this is what reading this file shows; write the verb alone"));
         }
         let lines = attrs::parse_lines(data)?;
         let open = &self.text.open;
         let state = open.server.state();
-        let asked = open.asked(&state);
-        let mut plan = Plan::default();
+        let request = open.request(&state);
+        let mut plan = CtlPlan::default();
         for line in &lines {
-            match ask(self.verbs, &asked, &line.attrs).map_err(|r| of_line(r, line.number, lines.len()))? {
-                Asking::Command(command) => plan.commands.push((line.number, *command)),
-                Asking::Deed(deed) => plan.deeds.push(deed),
-                Asking::Nothing => {}
+            match parse_verb(self.verbs, &request, &line.attrs)
+                .map_err(|r| with_line_number(r, line.number, lines.len()))?
+            {
+                ParsedLine::Command(command) => plan.commands.push((line.number, *command)),
+                ParsedLine::Local(action) => plan.local_actions.push(action),
+                ParsedLine::Empty => {}
             }
         }
         Ok(plan)
@@ -253,81 +269,83 @@ impl CtlHandle {
 }
 
 /// A refusal of one line of several names it.
-fn of_line(refusal: Refusal, number: usize, lines: usize) -> Refusal {
+fn with_line_number(refusal: Refusal, number: usize, lines: usize) -> Refusal {
     match lines {
         1 => refusal,
-        _ => Refusal::new(refusal.code, format!("line {number}: {}; nothing was done", refusal.sentence)),
+        _ => Refusal::new(refusal.code, format!("line {number}: {}; nothing was done", refusal.message)),
     }
 }
 
 /// Submits what the lines of a write ask for; a refusal of one of several names its line.
-pub(crate) async fn submit(open: &Open, lines: Vec<(usize, Command)>) -> Result<Vec<Reply>, Refusal> {
+pub(crate) async fn submit(open: &OpenContext, lines: Vec<(usize, Command)>) -> Result<Vec<Reply>, Refusal> {
     let (numbers, commands): (Vec<usize>, Vec<Command>) = lines.into_iter().unzip();
-    let by = By::User(open.who.user.clone());
+    let by = Principal::User(open.caller.user.clone());
     let outcome = open.server.engine().submit(by, commands).await.map_err(|refusal| {
-        match refusal.nth.and_then(|nth| numbers.get(nth)) {
-            Some(number) => of_line(refusal, *number, numbers.len()),
+        match refusal.index.and_then(|index| numbers.get(index)) {
+            Some(number) => with_line_number(refusal, *number, numbers.len()),
             None => refusal,
         }
     });
-    open.noted(outcome)
+    open.record_error(outcome)
 }
 
 impl Handle for CtlHandle {
-    fn read(&self, offset: u64, count: usize) -> Answer<Bytes> {
+    fn read(&self, offset: u64, count: usize) -> Completion<Bytes> {
         self.text.read(offset, count)
     }
 
-    fn write(&self, _offset: u64, data: Bytes) -> Answer<usize> {
+    fn write(&self, _offset: u64, data: Bytes) -> Completion<usize> {
         let open = self.text.open.clone();
-        let Plan { commands, deeds } = match open.noted(self.plan(&data)) {
+        let CtlPlan { commands, local_actions } = match open.record_error(self.plan(&data)) {
             Ok(plan) => plan,
-            Err(refusal) => return Answer::Now(Err(refusal)),
+            Err(refusal) => return Completion::Now(Err(refusal)),
         };
-        let do_all = move |open: &Open| open.noted(deeds.into_iter().try_for_each(|deed| deed())).map(|()| data.len());
+        let run_actions = move |open: &OpenContext| {
+            open.record_error(local_actions.into_iter().try_for_each(|action| action())).map(|()| data.len())
+        };
         if commands.is_empty() {
-            return Answer::Now(do_all(&open));
+            return Completion::Now(run_actions(&open));
         }
-        Answer::Later(Box::pin(async move {
-            open.noted(crate::fs::vms::userdata::before_start(&open, &commands).await)?;
+        Completion::Later(Box::pin(async move {
+            open.record_error(crate::fs::vms::userdata::before_start(&open, &commands).await)?;
             submit(&open, commands).await?;
-            do_all(&open)
+            run_actions(&open)
         }))
     }
 }
 
 /// A text that is written as a whole: the first write of an open takes the place of what is there, unless it was opened to add; what
 /// comes after it goes behind it, as with any file.
-pub(crate) struct WholeHandle {
+pub(crate) struct ReplaceableHandle {
     text: TextHandle,
-    whole: &'static Whole,
-    adds: Arc<AtomicBool>,
+    definition: &'static ReplaceableFile,
+    appends: Arc<AtomicBool>,
 }
 
-impl WholeHandle {
-    pub(crate) fn new(text: TextHandle, whole: &'static Whole, how: OpenMode) -> WholeHandle {
-        WholeHandle { text, whole, adds: Arc::new(AtomicBool::new(how.append)) }
+impl ReplaceableHandle {
+    pub(crate) fn new(text: TextHandle, definition: &'static ReplaceableFile, mode: OpenMode) -> ReplaceableHandle {
+        ReplaceableHandle { text, definition, appends: Arc::new(AtomicBool::new(mode.append)) }
     }
 }
 
-impl Handle for WholeHandle {
-    fn read(&self, offset: u64, count: usize) -> Answer<Bytes> {
+impl Handle for ReplaceableHandle {
+    fn read(&self, offset: u64, count: usize) -> Completion<Bytes> {
         self.text.read(offset, count)
     }
 
-    fn write(&self, _offset: u64, data: Bytes) -> Answer<usize> {
+    fn write(&self, _offset: u64, data: Bytes) -> Completion<usize> {
         let open = self.text.open.clone();
-        let text = match open.noted(attrs::check_whole(&data).and_then(|()| attrs::utf8(&data))) {
+        let text = match open.record_error(attrs::check_not_split(&data).and_then(|()| attrs::utf8(&data))) {
             Ok(text) => text.to_owned(),
-            Err(refusal) => return Answer::Now(Err(refusal)),
+            Err(refusal) => return Completion::Now(Err(refusal)),
         };
-        let (added, adds) = (self.adds.swap(true, Ordering::SeqCst), self.adds.clone());
-        let command = (self.whole.command)(text, added);
-        Answer::Later(Box::pin(async move {
+        let (append, appends) = (self.appends.swap(true, Ordering::SeqCst), self.appends.clone());
+        let command = (self.definition.command)(text, append);
+        Completion::Later(Box::pin(async move {
             let written = submit(&open, vec![(1, command)]).await;
             // One that was refused has taken nothing's place. Of one that is not known it may have.
             if written.as_ref().is_err_and(|refusal| refusal.code != Code::TimedOut) {
-                adds.store(added, Ordering::SeqCst);
+                appends.store(append, Ordering::SeqCst);
             }
             written.map(|_| data.len())
         }))
@@ -335,16 +353,16 @@ impl Handle for WholeHandle {
 }
 
 /// A clone file: attributes are written, the new objects' numbers are read back on the same open.
-pub(crate) struct NewHandle {
-    open: Open,
-    maker: &'static Maker,
-    how: OpenMode,
-    answer: Answers,
+pub(crate) struct CloneHandle {
+    open: OpenContext,
+    clone_file: &'static CloneFile,
+    mode: OpenMode,
+    reply: ReplyBuffer,
 }
 
-impl NewHandle {
-    pub(crate) fn new(open: Open, maker: &'static Maker, how: OpenMode) -> NewHandle {
-        NewHandle { open, maker, how, answer: Answers::default() }
+impl CloneHandle {
+    pub(crate) fn new(open: OpenContext, clone_file: &'static CloneFile, mode: OpenMode) -> CloneHandle {
+        CloneHandle { open, clone_file, mode, reply: ReplyBuffer::default() }
     }
 
     fn commands(&self, data: &[u8]) -> Result<Vec<(usize, Command)>, Refusal> {
@@ -355,26 +373,26 @@ impl NewHandle {
             ));
         }
         let state = self.open.server.state();
-        let asked = self.open.asked(&state);
-        let made = |line: &attrs::Line| match (self.maker.command)(&asked, &line.attrs, self.how) {
+        let request = self.open.request(&state);
+        let rendered = |line: &attrs::AttrLine| match (self.clone_file.command)(&request, &line.attrs, self.mode) {
             Ok(command) => Ok((line.number, command)),
-            Err(refusal) => Err(of_line(refusal, line.number, lines.len())),
+            Err(refusal) => Err(with_line_number(refusal, line.number, lines.len())),
         };
-        lines.iter().map(made).collect()
+        lines.iter().map(rendered).collect()
     }
 }
 
-impl Handle for NewHandle {
-    fn read(&self, _offset: u64, count: usize) -> Answer<Bytes> {
-        let usage = || Bytes::from((self.maker.usage)(&self.open.server.state()));
-        self.answer.read(count, usage)
+impl Handle for CloneHandle {
+    fn read(&self, _offset: u64, count: usize) -> Completion<Bytes> {
+        let usage = || Bytes::from((self.clone_file.usage)(&self.open.server.state()));
+        self.reply.read(count, usage)
     }
 
-    fn write(&self, _offset: u64, data: Bytes) -> Answer<usize> {
+    fn write(&self, _offset: u64, data: Bytes) -> Completion<usize> {
         if data.is_empty() {
-            return Answer::Now(Ok(0));
+            return Completion::Now(Ok(0));
         }
-        self.answer.submit(&self.open, data.len(), self.commands(&data), |replies| {
+        self.reply.submit(&self.open, data.len(), self.commands(&data), |replies| {
             let numbers = replies.iter().filter_map(|reply| match reply {
                 Reply::Created(number) => Some(format!("{number}\n")),
                 Reply::Done | Reply::Unchanged => None,
@@ -389,7 +407,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_answer_keeps_no_more_than_it_needs_and_a_long_one_is_not_copied() {
+    fn short_slices_are_copied_and_long_ones_are_shared() {
         let text = Bytes::from(vec![7; 1 << 20]);
         let is_copy = |part: &Bytes| !text.as_ptr_range().contains(&part.as_ptr());
         let (short, long) = (slice(&text, 100, 4096), slice(&text, 100, 1 << 19));

@@ -12,7 +12,7 @@
 //! A member of an object's subdirectory (`vms/7/exec/N`) and the member's files need two numbers. Their places have
 //! bit 62 set, and bits 47 to 0 are split into the member (20 bits) and the object (28 bits).
 
-use super::tree::Place;
+use super::tree::QidPath;
 
 /// The root's kind.
 pub(crate) const ROOT: u8 = 0;
@@ -31,7 +31,7 @@ pub(crate) const MEMBER_MAX: u64 = OBJECT_MASK >> PARENT_BITS;
 
 /// A place taken apart.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Parts {
+pub(crate) struct QidParts {
     /// Which directory of the root; [`ROOT`] for the root.
     pub(crate) kind: u8,
     /// Which file of its table; 0 for the directory itself.
@@ -42,27 +42,27 @@ pub(crate) struct Parts {
     pub(crate) member: u64,
 }
 
-impl Parts {
+impl QidParts {
     /// The place of an object's file, or of the object's directory if `file` is 0.
-    pub(crate) fn new(kind: u8, file: u8, object: u64) -> Parts {
-        Parts { kind, file, object, member: 0 }
+    pub(crate) fn new(kind: u8, file: u8, object: u64) -> QidParts {
+        QidParts { kind, file, object, member: 0 }
     }
 
-    pub(crate) fn of(place: Place) -> Parts {
-        let [kind, file, ..] = place.0.to_be_bytes();
-        let low = place.0 & OBJECT_MASK;
+    pub(crate) fn unpack(qid_path: QidPath) -> QidParts {
+        let [kind, file, ..] = qid_path.0.to_be_bytes();
+        let low = qid_path.0 & OBJECT_MASK;
         match kind & MEMBER_FLAG {
-            0 => Parts::new(kind, file, low),
-            _ => Parts { kind: kind & !MEMBER_FLAG, file, object: low & PARENT_MAX, member: low >> PARENT_BITS },
+            0 => QidParts::new(kind, file, low),
+            _ => QidParts { kind: kind & !MEMBER_FLAG, file, object: low & PARENT_MAX, member: low >> PARENT_BITS },
         }
     }
 
-    pub(crate) fn pack(self) -> Place {
+    pub(crate) fn pack(self) -> QidPath {
         let (kind, low) = match self.member {
             0 => (self.kind, self.object),
             member => (self.kind | MEMBER_FLAG, member << PARENT_BITS | self.object),
         };
-        Place(u64::from(kind) << 56 | u64::from(self.file) << 48 | low & OBJECT_MASK)
+        QidPath(u64::from(kind) << 56 | u64::from(self.file) << 48 | low & OBJECT_MASK)
     }
 }
 
@@ -73,25 +73,25 @@ mod tests {
 
     #[test]
     fn the_root_is_1() {
-        assert_eq!(Parts::of(Place::ROOT), Parts::new(ROOT, 0, 1));
+        assert_eq!(QidParts::unpack(QidPath::ROOT), QidParts::new(ROOT, 0, 1));
     }
 
     proptest! {
         #[test]
-        fn places_are_unique(kind in 0..MEMBER_FLAG, file: u8, object in 0_u64..1 << 48) {
-            let parts = Parts::new(kind, file, object);
-            prop_assert_eq!(Parts::of(parts.pack()), parts);
+        fn qid_paths_round_trip(kind in 0..MEMBER_FLAG, file: u8, object in 0_u64..1 << 48) {
+            let parts = QidParts::new(kind, file, object);
+            prop_assert_eq!(QidParts::unpack(parts.pack()), parts);
         }
 
         #[test]
-        fn places_of_members_are_unique(
+        fn qid_paths_of_members_round_trip(
             kind in 0..MEMBER_FLAG,
             file: u8,
             object in 1..=PARENT_MAX,
             member in 1..=MEMBER_MAX,
         ) {
-            let parts = Parts { kind, file, object, member };
-            prop_assert_eq!(Parts::of(parts.pack()), parts);
+            let parts = QidParts { kind, file, object, member };
+            prop_assert_eq!(QidParts::unpack(parts.pack()), parts);
         }
     }
 }

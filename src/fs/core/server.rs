@@ -1,26 +1,26 @@
 //! The tree itself: walk, stat, readdir, open and remove, all of them derived from the tables.
 
-use super::handles::{CtlHandle, Guarded, NewHandle, Open, TextHandle, WholeHandle};
-use super::on_close::Late;
-use super::qid::{LINK, Parts, ROOT};
+use super::handles::{CloneHandle, CtlHandle, GuardedHandle, OpenContext, ReplaceableHandle, TextHandle};
+use super::on_close::OnCloseQueue;
+use super::qid::{LINK, QidParts, ROOT};
 use super::subdirectories::{self, Subdirectory};
-use super::table::{Asked, Content, File, Kind as ObjectKind, Object};
-use super::text_cache::Texts;
+use super::table::{FileContent, FileDef, KindTable, ObjectMeta, RequestContext};
+use super::text_cache::TextCache;
 use super::tree::{
-    Answer, BY_A_NODE, Caller, Creation, Credential, DirEntry, Handle, Identity, Kind, OpenMode, Opened, Place, Stat,
-    Tree, gone,
+    AUTH_BY_NODE, Caller, Completion, CreateKind, Credential, DirEntry, FileKind, Handle, OpenMode, OpenedFile,
+    QidInfo, QidPath, Stat, Tree, gone,
 };
 use crate::engine::agent::ImageStore;
-use crate::engine::state::{About, By, NOBODY, NodeId, Operation, State, Touched};
+use crate::engine::state::{ANONYMOUS_USER, AccessTarget, LastChange, NodeId, Operation, Principal, State};
 use crate::engine::{Engine, LocalHost};
 use crate::fs::access::confinement;
-use crate::fs::access::confinement::{about, check_seen, sees};
-use crate::fs::access::open_quota::{Counted, OpenFiles};
+use crate::fs::access::confinement::{access_target, check_visible, is_visible};
+use crate::fs::access::open_quota::{OpenQuota, QuotaGuard};
 use crate::fs::access::sessions::Sessions;
-use crate::fs::errors::Errors;
+use crate::fs::errors::RecentErrors;
 use crate::fs::forward;
-use crate::fs::forward::peer_pool::Lines;
-use crate::fs::jobs::explain::Explained;
+use crate::fs::forward::peer_pool::PeerPool;
+use crate::fs::jobs::explain::ExplainCache;
 use crate::fs::root::{FILES as ROOT_FILES, KINDS};
 use crate::fs::vms::exec::ExecSessions;
 use crate::fs::vms::userdata::Drafts;
@@ -36,48 +36,48 @@ const NAME_BYTES_MAX: usize = 255;
 
 /// The tree over an engine and the host that it runs on. A clone is the same one.
 #[derive(Clone)]
-pub struct Server(Arc<Shared>);
+pub struct Server(Arc<ServerShared>);
 
-struct Shared {
+struct ServerShared {
     engine: Engine,
     host: Arc<dyn LocalHost>,
     node: NodeId,
     identity: PathBuf,
-    errors: Errors,
-    explained: Explained,
-    open_files: OpenFiles,
-    lines: Lines,
-    texts: Texts,
+    errors: RecentErrors,
+    explain_cache: ExplainCache,
+    open_quota: OpenQuota,
+    peer_pool: PeerPool,
+    text_cache: TextCache,
     sessions: Arc<Sessions>,
-    late: Late,
+    on_close: OnCloseQueue,
     image_store: OnceLock<Arc<ImageStore>>,
     exec_sessions: ExecSessions,
     userdata: Drafts,
 }
 
 /// A version of as many bits as a qid has for it.
-fn version(of: u64) -> u32 {
+fn qid_version(of: u64) -> u32 {
     u32::try_from(of & u64::from(u32::MAX)).unwrap_or(0)
 }
 
 /// What is known of a place without looking into it: of a file also which one it is, and of which object.
-type Outside = (Stat, Option<(&'static File, u64)>);
+type BaseStat = (Stat, Option<(&'static FileDef, u64)>);
 
 /// What is at a place.
-pub(crate) enum At {
+pub(crate) enum Resolved {
     Root,
     /// A kind's directory.
-    Folder(&'static ObjectKind),
+    KindDir(&'static KindTable),
     /// An object's directory.
-    Object(&'static ObjectKind, Object),
+    Object(&'static KindTable, ObjectMeta),
     /// A subdirectory of an object; with a name, the directory of one of its members.
-    Subdirectory(&'static Subdirectory, Object, Option<String>),
+    Subdirectory(&'static Subdirectory, ObjectMeta, Option<String>),
     /// The link with an object's name.
-    Link(Object),
+    Link(ObjectMeta),
     /// A file of a kind's directory.
-    Own(&'static ObjectKind, &'static File),
+    KindFile(&'static KindTable, &'static FileDef),
     /// A file of the root, or of the object with this number.
-    File(&'static File, u64, Option<Object>),
+    File(&'static FileDef, u64, Option<ObjectMeta>),
 }
 
 impl Server {
@@ -85,18 +85,18 @@ impl Server {
     ///
     /// `identity` is the node's, with which other nodes are asked for what they alone know.
     pub fn new(engine: Engine, host: Arc<dyn LocalHost>, node: NodeId, identity: PathBuf) -> Server {
-        Server(Arc::new(Shared {
+        Server(Arc::new(ServerShared {
             engine,
             identity,
             host,
             node,
-            errors: Errors::default(),
-            explained: Explained::default(),
-            open_files: OpenFiles::default(),
-            lines: Lines::default(),
-            texts: Texts::default(),
+            errors: RecentErrors::default(),
+            explain_cache: ExplainCache::default(),
+            open_quota: OpenQuota::default(),
+            peer_pool: PeerPool::default(),
+            text_cache: TextCache::default(),
             sessions: Arc::default(),
-            late: Late::default(),
+            on_close: OnCloseQueue::default(),
             image_store: OnceLock::new(),
             exec_sessions: ExecSessions::new(),
             userdata: Drafts::default(),
@@ -114,12 +114,12 @@ impl Server {
 
     /// True once open files are dropped because the node stops, not because their users closed them.
     pub(crate) fn is_shutting_down(&self) -> bool {
-        self.0.late.has_ended()
+        self.0.on_close.is_shutting_down()
     }
 
     /// The connections to other nodes.
-    pub(crate) fn lines(&self) -> &Lines {
-        &self.0.lines
+    pub(crate) fn peer_pool(&self) -> &PeerPool {
+        &self.0.peer_pool
     }
 
     /// The exec sessions of the VMs on this node.
@@ -146,13 +146,13 @@ impl Server {
     }
 
     /// Carries out what follows from closes, until `stop`.
-    pub async fn run_late(&self, stop: tokio_util::sync::CancellationToken) {
-        tokio::join!(self.0.late.run(&self.0.engine, stop.clone()), self.0.userdata.run(self, stop));
+    pub async fn run_on_close(&self, stop: tokio_util::sync::CancellationToken) {
+        tokio::join!(self.0.on_close.run(&self.0.engine, stop.clone()), self.0.userdata.run(self, stop));
     }
 
     /// The node goes down: that what is open is let go from here on is nobody's close.
-    pub fn end_late(&self) {
-        self.0.late.end();
+    pub fn shut_down_on_close(&self) {
+        self.0.on_close.shut_down();
     }
 
     pub(crate) fn userdata(&self) -> &Drafts {
@@ -160,8 +160,8 @@ impl Server {
     }
 
     /// Submits what follows from a close, as soon as that can be.
-    pub(crate) fn submit_later(&self, by: By, command: crate::engine::state::Command) {
-        self.0.late.push(by, command);
+    pub(crate) fn submit_on_close(&self, by: Principal, command: crate::engine::state::Command) {
+        self.0.on_close.push(by, command);
     }
 
     pub(crate) fn node(&self) -> NodeId {
@@ -182,103 +182,104 @@ impl Server {
     /// A user is no more.
     pub(crate) fn forget_errors(&self, user: &str) {
         self.0.errors.forget(user);
-        self.0.explained.forget(user);
+        self.0.explain_cache.forget(user);
     }
 
     /// The texts last made.
-    pub(crate) fn texts(&self) -> &Texts {
-        &self.0.texts
+    pub(crate) fn text_cache(&self) -> &TextCache {
+        &self.0.text_cache
     }
 
     /// What each user was answered last in `jobs/ctl`.
-    pub(crate) fn explained(&self) -> &Explained {
-        &self.0.explained
+    pub(crate) fn explain_cache(&self) -> &ExplainCache {
+        &self.0.explain_cache
     }
 
-    pub(crate) fn errors_of(&self, who: &Caller) -> String {
-        self.0.errors.of(who)
+    pub(crate) fn errors_of(&self, caller: &Caller) -> String {
+        self.0.errors.text_for(caller)
     }
 
-    pub(crate) fn note_for(&self, who: &Caller, refusal: &Refusal) {
+    pub(crate) fn record_error_for(&self, caller: &Caller, refusal: &Refusal) {
         let now =
             self.engine().time().inspect_err(|error| tracing::warn!(%error, "a refusal is kept without its time"));
-        self.0.errors.note(who, refusal, now.ok().map(|now| now.millis()));
+        self.0.errors.record(caller, refusal, now.ok().map(|now| now.millis()));
     }
 
     /// What is at a place, for this caller.
-    pub(crate) fn at(&self, state: &State, who: &Caller, place: Place) -> Result<At, Refusal> {
-        check_seen(state, who, place)?;
-        let parts = Parts::of(place);
-        let file_of = |files: &'static [File]| files.iter().find(|f| f.number == parts.file).ok_or_else(gone);
+    pub(crate) fn resolve(&self, state: &State, caller: &Caller, qid_path: QidPath) -> Result<Resolved, Refusal> {
+        check_visible(state, caller, qid_path)?;
+        let parts = QidParts::unpack(qid_path);
+        let file_of = |files: &'static [FileDef]| files.iter().find(|f| f.number == parts.file).ok_or_else(gone);
         if parts.kind == ROOT {
             return match parts.file {
-                0 => Ok(At::Root),
-                _ => Ok(At::File(file_of(ROOT_FILES)?, 0, None)),
+                0 => Ok(Resolved::Root),
+                _ => Ok(Resolved::File(file_of(ROOT_FILES)?, 0, None)),
             };
         }
         let kind = *KINDS.iter().find(|k| k.number == parts.kind).ok_or_else(gone)?;
         if parts.object == 0 {
             return match parts.file {
-                0 => Ok(At::Folder(kind)),
-                _ => Ok(At::Own(kind, file_of(kind.files)?)),
+                0 => Ok(Resolved::KindDir(kind)),
+                _ => Ok(Resolved::KindFile(kind, file_of(kind.files)?)),
             };
         }
         let object = (kind.object)(state, parts.object).ok_or_else(gone)?;
         if let Some(directory) = subdirectories::containing(parts) {
-            return directory.at(self, state, who, parts, object);
+            return directory.resolve(self, state, caller, parts, object);
         }
         match parts.file {
-            0 => Ok(At::Object(kind, object)),
-            LINK if kind.numbered && object.name.is_some() => Ok(At::Link(object)),
+            0 => Ok(Resolved::Object(kind, object)),
+            LINK if kind.numbered && object.name.is_some() => Ok(Resolved::Link(object)),
             LINK => Err(gone()),
-            _ => Ok(At::File(file_of(kind.object_files)?, parts.object, Some(object))),
+            _ => Ok(Resolved::File(file_of(kind.object_files)?, parts.object, Some(object))),
         }
     }
 
-    fn asked<'a>(&'a self, state: &'a Arc<State>, who: &'a Caller, object: u64) -> Asked<'a> {
-        Asked { server: self, state, who, object, member: 0 }
+    fn request<'a>(&'a self, state: &'a Arc<State>, caller: &'a Caller, object: u64) -> RequestContext<'a> {
+        RequestContext { server: self, state, caller, object, member: 0 }
     }
 
     /// The right that writing a file needs; None: nobody can.
-    fn write_right(file: &File, in_object: bool) -> Option<Operation> {
+    fn write_right(file: &FileDef, in_object: bool) -> Option<Operation> {
         match &file.content {
-            Content::Text(_) | Content::All(_) | Content::Live(_) | Content::Owned(_) => None,
-            Content::Private(_, false) => None,
-            Content::Kept(_) => Some(Operation::Control),
-            Content::Private(_, true) => Some(Operation::Administer),
-            Content::Ctl(_) if in_object => Some(Operation::Control),
-            Content::Ctl(_) => Some(Operation::Administer),
-            Content::Whole(whole) => Some(whole.right),
-            Content::New(maker) => Some(maker.right),
-            Content::Blob(_) => Some(Operation::Control),
-            Content::Stream(_, right) => *right,
+            FileContent::Text(_) | FileContent::Listing(_) | FileContent::Live(_) | FileContent::NodeLocal(_) => None,
+            FileContent::AdminOnly(_, false) => None,
+            FileContent::Restricted(_) => Some(Operation::Control),
+            FileContent::AdminOnly(_, true) => Some(Operation::Administer),
+            FileContent::Ctl(_) if in_object => Some(Operation::Control),
+            FileContent::Ctl(_) => Some(Operation::Administer),
+            FileContent::Replaceable(whole) => Some(whole.right),
+            FileContent::New(clone_file) => Some(clone_file.right),
+            FileContent::Blob(_) => Some(Operation::Control),
+            FileContent::Stream(_, right) => *right,
         }
     }
 
     /// May the caller write the file at this place? What has no owner is the cluster's: only admins change it.
-    fn may_write(&self, state: &State, who: &Caller, file: &File, place: Place) -> bool {
-        let in_object = !matches!(Parts::of(place), Parts { kind: ROOT, .. } | Parts { object: 0, .. });
-        if matches!(file.content, Content::Private(_, true)) {
-            return Server::may_read(state, who, file, place);
+    fn may_write(&self, state: &State, caller: &Caller, file: &FileDef, qid_path: QidPath) -> bool {
+        let in_object = !matches!(QidParts::unpack(qid_path), QidParts { kind: ROOT, .. } | QidParts { object: 0, .. });
+        if matches!(file.content, FileContent::AdminOnly(_, true)) {
+            return Server::may_read(state, caller, file, qid_path);
         }
-        Server::write_right(file, in_object).is_some_and(|right| state.may(&who.user, about(place), right))
+        Server::write_right(file, in_object)
+            .is_some_and(|right| state.may(&caller.user, access_target(qid_path), right))
     }
 
     /// May the caller read it? Who sees a file may, unless it is for fewer, and nodes.
-    fn may_read(state: &State, who: &Caller, file: &File, place: Place) -> bool {
+    fn may_read(state: &State, caller: &Caller, file: &FileDef, qid_path: QidPath) -> bool {
         let right = match file.content {
-            Content::Private(..) => Operation::Administer,
-            Content::Kept(_) => Operation::Control,
-            Content::Blob(_) => Operation::Control,
+            FileContent::AdminOnly(..) => Operation::Administer,
+            FileContent::Restricted(_) => Operation::Control,
+            FileContent::Blob(_) => Operation::Control,
             _ => return true,
         };
-        is_node(who) || state.may(&who.user, about(place), right)
+        is_node(caller) || state.may(&caller.user, access_target(qid_path), right)
     }
 
     /// What the caller may do with a file.
-    fn mode(&self, state: &State, who: &Caller, file: &File, place: Place) -> u32 {
-        let read = if Server::may_read(state, who, file, place) { 0o444 } else { 0 };
-        read | if self.may_write(state, who, file, place) { 0o222 } else { 0 }
+    fn mode(&self, state: &State, caller: &Caller, file: &FileDef, qid_path: QidPath) -> u32 {
+        let read = if Server::may_read(state, caller, file, qid_path) { 0o444 } else { 0 };
+        read | if self.may_write(state, caller, file, qid_path) { 0o222 } else { 0 }
     }
 
     fn uid_of(state: &State, user: Option<&str>) -> u32 {
@@ -287,201 +288,243 @@ impl Server {
     }
 
     /// What stat tells of a place but for what is in it.
-    fn outside(&self, state: &State, who: &Caller, place: Place) -> Result<Outside, Refusal> {
+    fn base_stat(&self, state: &State, caller: &Caller, qid_path: QidPath) -> Result<BaseStat, Refusal> {
         let base = Stat {
-            place,
-            kind: Kind::Directory,
+            qid_path,
+            kind: FileKind::Directory,
             mode: 0o555,
             size: 0,
-            version: version(state.seq()),
+            version: qid_version(state.seq()),
             mtime_ms: state.now().millis(),
             owner: "root".to_owned(),
             owner_uid: 0,
             group_gid: 0,
             nlink: 2,
-            lasting: true,
+            cacheable: true,
         };
         let touched =
-            |last: Touched, base: Stat| Stat { version: version(last.seq), mtime_ms: last.at.millis(), ..base };
-        let of = |object: &Object, base: Stat| Stat {
-            version: version(object.changed_seq),
+            |last: LastChange, base: Stat| Stat { version: qid_version(last.seq), mtime_ms: last.at.millis(), ..base };
+        let of = |object: &ObjectMeta, base: Stat| Stat {
+            version: qid_version(object.changed_seq),
             mtime_ms: object.changed.millis(),
             owner: object.owner.clone().unwrap_or_else(|| "root".to_owned()),
             owner_uid: Server::uid_of(state, object.owner.as_deref()),
             ..base
         };
-        Ok(match self.at(state, who, place)? {
-            At::Root => {
-                let below = KINDS.iter().filter(|kind| kind.within.is_none());
-                let kinds = below.filter(|k| sees(state, &who.user, Parts::new(k.number, 0, 0).pack())).count();
+        Ok(match self.resolve(state, caller, qid_path)? {
+            Resolved::Root => {
+                let top_level = KINDS.iter().filter(|kind| kind.parent.is_none());
+                let kinds =
+                    top_level.filter(|k| is_visible(state, &caller.user, QidParts::new(k.number, 0, 0).pack())).count();
                 (Stat { nlink: 2 + u32::try_from(kinds).unwrap_or(0), ..base }, None)
             }
-            At::Folder(kind) => {
-                let seen = state.within(&who.user).map(|within| confinement::touched(state, within));
-                (touched(seen.unwrap_or(state.directory(kind.entity).members), base), None)
+            Resolved::KindDir(kind) => {
+                let visible =
+                    state.confined_vms(&caller.user).map(|within| confinement::last_visible_change(state, within));
+                (touched(visible.unwrap_or(state.directory(kind.entity).members), base), None)
             }
-            At::Own(kind, file) => {
-                let mode = self.mode(state, who, file, place);
+            Resolved::KindFile(kind, file) => {
+                let mode = self.mode(state, caller, file, qid_path);
                 (touched(state.directory(kind.entity).objects, Stat { mode, ..base }), Some((file, 0)))
             }
             // Numbers are never used again, names are.
-            At::Object(kind, object) => {
+            Resolved::Object(kind, object) => {
                 let nlink = 2 + u32::try_from(subdirectories::of_kind(kind.number).count()).unwrap_or(0);
-                (Stat { lasting: kind.numbered, nlink, ..of(&object, base) }, None)
+                (Stat { cacheable: kind.numbered, nlink, ..of(&object, base) }, None)
             }
-            At::Subdirectory(_, object, member) => (Stat { lasting: member.is_none(), ..of(&object, base) }, None),
-            At::Link(object) => {
-                let size = Parts::of(place).object.to_string().len() as u64;
-                (Stat { kind: Kind::Link, mode: 0o777, size, nlink: 1, lasting: false, ..of(&object, base) }, None)
+            Resolved::Subdirectory(_, object, member) => {
+                (Stat { cacheable: member.is_none(), ..of(&object, base) }, None)
             }
-            At::File(file, id, object) => {
-                let mode = self.mode(state, who, file, place);
+            Resolved::Link(object) => {
+                let size = QidParts::unpack(qid_path).object.to_string().len() as u64;
+                (
+                    Stat { kind: FileKind::Link, mode: 0o777, size, nlink: 1, cacheable: false, ..of(&object, base) },
+                    None,
+                )
+            }
+            Resolved::File(file, id, object) => {
+                let mode = self.mode(state, caller, file, qid_path);
                 // It is asked of another node, or a text of this one, as the object moves.
-                let lasting = !matches!(file.content, Content::Owned(_));
-                let stat = Stat { mode, lasting, ..base };
-                let dated = match &object {
+                let cacheable = !matches!(file.content, FileContent::NodeLocal(_));
+                let stat = Stat { mode, cacheable, ..base };
+                let versioned = match &object {
                     Some(object) => of(object, stat),
                     None => stat,
                 };
-                (dated, Some((file, id)))
+                (versioned, Some((file, id)))
             }
         })
     }
 
     /// What stat tells of a file from its content. What nothing dates has the content's hash for its version.
-    fn file_stat(&self, asked: &Asked<'_>, place: Place, file: &'static File, dated: Stat) -> Result<Stat, Refusal> {
-        let finite = |text: &Bytes| (Kind::File, text.len() as u64);
+    fn file_stat(
+        &self,
+        request: &RequestContext<'_>,
+        qid_path: QidPath,
+        file: &'static FileDef,
+        versioned: Stat,
+    ) -> Result<Stat, Refusal> {
+        let finite = |text: &Bytes| (FileKind::File, text.len() as u64);
         let ((kind, size), version) = match &file.content {
-            Content::New(_) | Content::Stream(..) | Content::Private(..) | Content::Kept(_) => {
-                ((Kind::Stream, 0), dated.version)
+            FileContent::New(_) | FileContent::Stream(..) | FileContent::AdminOnly(..) | FileContent::Restricted(_) => {
+                ((FileKind::Stream, 0), versioned.version)
             }
-            Content::Blob(blob) => ((Kind::File, (blob.size)(asked)), dated.version),
-            Content::Owned(_) if forward::is_elsewhere(asked) => ((Kind::Stream, 0), dated.version),
+            FileContent::Blob(blob) => ((FileKind::File, (blob.size)(request)), versioned.version),
+            FileContent::NodeLocal(_) if forward::vm_is_remote(request) => ((FileKind::Stream, 0), versioned.version),
             // `ls -l` is not to wait until a hundred thousand objects are written out, and then thrown away.
-            Content::All(listing) if listing.is_long(asked.state) => ((Kind::File, 0), dated.version),
-            Content::Text(_) | Content::All(_) | Content::Ctl(_) => {
-                (finite(&self.text_of(asked, place, file)?), dated.version)
+            FileContent::Listing(listing) if listing.is_long(request.state) => ((FileKind::File, 0), versioned.version),
+            FileContent::Text(_) | FileContent::Listing(_) | FileContent::Ctl(_) => {
+                (finite(&self.text_of(request, qid_path, file)?), versioned.version)
             }
-            Content::Live(_) | Content::Owned(_) | Content::Whole(_) => {
-                let text = self.text_of(asked, place, file)?;
+            FileContent::Live(_) | FileContent::NodeLocal(_) | FileContent::Replaceable(_) => {
+                let text = self.text_of(request, qid_path, file)?;
                 let mut hasher = DefaultHasher::new();
                 hasher.write(&text);
-                (finite(&text), version(hasher.finish()))
+                (finite(&text), qid_version(hasher.finish()))
             }
         };
-        Ok(Stat { kind, size, version, nlink: 1, ..dated })
+        Ok(Stat { kind, size, version, nlink: 1, ..versioned })
     }
 }
 
 impl Server {
     fn open_file(
         &self,
-        asked: &Asked<'_>,
-        place: Place,
-        file: &'static File,
-        how: OpenMode,
-    ) -> Result<Opened, Refusal> {
-        let (open, counted) = (Open::of(asked), self.count_open(asked)?.map(Arc::new));
-        if let Content::Owned(_) = file.content
-            && let Some(handle) = forward::of_vm(asked, file.name, how, forward::ANSWERS_WITHIN)?
+        request: &RequestContext<'_>,
+        qid_path: QidPath,
+        file: &'static FileDef,
+        open_mode: OpenMode,
+    ) -> Result<OpenedFile, Refusal> {
+        let (open, quota) = (OpenContext::of(request), self.acquire_quota(request)?.map(Arc::new));
+        if let FileContent::NodeLocal(_) = file.content
+            && let Some(handle) = forward::open_vm_file(request, file.name, open_mode, forward::READ_TIMEOUT)?
         {
-            let handle =
-                Arc::new(Guarded { handle, open, file, place, how, _counted: counted, refused: Arc::default() });
-            return Ok(Opened { handle, stream: true, commands: false });
+            let handle = Arc::new(GuardedHandle {
+                handle,
+                open,
+                file,
+                qid_path,
+                mode: open_mode,
+                _quota: quota,
+                error_replay: Arc::default(),
+            });
+            return Ok(OpenedFile { handle, stream: true, commands: false });
         }
-        let text = || TextHandle::new(open.clone(), place, file, asked.state.clone(), counted.clone());
+        let text = || TextHandle::new(open.clone(), qid_path, file, request.state.clone(), quota.clone());
         let handle: Arc<dyn Handle> = match &file.content {
-            Content::Text(_) | Content::All(_) | Content::Live(_) | Content::Owned(_) => Arc::new(text()),
-            Content::Blob(blob) => (blob.open)(asked, how)?,
-            Content::Ctl(verbs) => Arc::new(CtlHandle::new(text(), verbs)),
-            Content::Whole(whole) => Arc::new(WholeHandle::new(text(), whole, how)),
-            Content::New(maker) => Arc::new(NewHandle::new(open.clone(), maker, how)),
-            Content::Stream(stream, _) | Content::Private(stream, _) | Content::Kept(stream) => stream(asked, how)?,
+            FileContent::Text(_) | FileContent::Listing(_) | FileContent::Live(_) | FileContent::NodeLocal(_) => {
+                Arc::new(text())
+            }
+            FileContent::Blob(blob) => (blob.open)(request, open_mode)?,
+            FileContent::Ctl(verbs) => Arc::new(CtlHandle::new(text(), verbs)),
+            FileContent::Replaceable(whole) => Arc::new(ReplaceableHandle::new(text(), whole, open_mode)),
+            FileContent::New(clone_file) => Arc::new(CloneHandle::new(open.clone(), clone_file, open_mode)),
+            FileContent::Stream(stream, _) | FileContent::AdminOnly(stream, _) | FileContent::Restricted(stream) => {
+                stream(request, open_mode)?
+            }
         };
         // cp(1) seeks over the holes of a sparse file.
-        let stream = file.kind() == Kind::Stream && !(how.write && matches!(file.content, Content::Kept(_)));
-        let commands = matches!(file.content, Content::New(_) | Content::Ctl(_) | Content::Whole(_));
-        let handle = Arc::new(Guarded { handle, open, file, place, how, _counted: counted, refused: Arc::default() });
-        Ok(Opened { handle, stream, commands })
+        let stream =
+            file.kind() == FileKind::Stream && !(open_mode.write && matches!(file.content, FileContent::Restricted(_)));
+        let commands = matches!(file.content, FileContent::New(_) | FileContent::Ctl(_) | FileContent::Replaceable(_));
+        let handle = Arc::new(GuardedHandle {
+            handle,
+            open,
+            file,
+            qid_path,
+            mode: open_mode,
+            _quota: quota,
+            error_replay: Arc::default(),
+        });
+        Ok(OpenedFile { handle, stream, commands })
     }
 
     /// Admins are not counted.
-    fn count_open(&self, asked: &Asked<'_>) -> Result<Option<Counted>, Refusal> {
-        if asked.state.may(&asked.who.user, About::Cluster, Operation::Administer) {
+    fn acquire_quota(&self, request: &RequestContext<'_>) -> Result<Option<QuotaGuard>, Refusal> {
+        if request.state.may(&request.caller.user, AccessTarget::Cluster, Operation::Administer) {
             return Ok(None);
         }
-        let counted = self.0.open_files.count(asked.who);
-        counted.map(Some).inspect_err(|refusal| self.note_for(asked.who, refusal))
+        let quota = self.0.open_quota.acquire(request.caller);
+        quota.map(Some).inspect_err(|refusal| self.record_error_for(request.caller, refusal))
     }
 
     /// May the caller write what is there now?
-    pub(super) fn check_right(&self, who: &Caller, place: Place) -> Result<(), Refusal> {
+    pub(super) fn recheck_write(&self, caller: &Caller, qid_path: QidPath) -> Result<(), Refusal> {
         let state = self.state();
-        let checked = match self.at(&state, who, place) {
-            Ok(At::Own(_, file) | At::File(file, ..)) => return self.check_write(&state, who, file, place),
+        let checked = match self.resolve(&state, caller, qid_path) {
+            Ok(Resolved::KindFile(_, file) | Resolved::File(file, ..)) => {
+                return self.check_write(&state, caller, file, qid_path);
+            }
             Ok(_) => Err(Refusal::new(Code::IsDirectory, "invalid write: this is a directory")),
             Err(refusal) => Err(refusal),
         };
-        checked.inspect_err(|refusal| self.note_for(who, refusal))
+        checked.inspect_err(|refusal| self.record_error_for(caller, refusal))
     }
 
     /// Is what was opened still there for the caller, and may they still read it?
-    pub(super) fn check_sight(&self, who: &Caller, file: &File, place: Place) -> Result<(), Refusal> {
+    pub(super) fn recheck_read(&self, caller: &Caller, file: &FileDef, qid_path: QidPath) -> Result<(), Refusal> {
         let state = self.state();
-        check_seen(&state, who, place)?;
-        self.check_read(&state, who, file, place)
+        check_visible(&state, caller, qid_path)?;
+        self.check_read(&state, caller, file, qid_path)
     }
 
-    fn check_open(&self, state: &State, who: &Caller, file: &File, place: Place, how: OpenMode) -> Result<(), Refusal> {
-        if how.read {
-            self.check_read(state, who, file, place)?;
+    fn check_open(
+        &self,
+        state: &State,
+        caller: &Caller,
+        file: &FileDef,
+        qid_path: QidPath,
+        open_mode: OpenMode,
+    ) -> Result<(), Refusal> {
+        if open_mode.read {
+            self.check_read(state, caller, file, qid_path)?;
         }
-        if how.write { self.check_write(state, who, file, place) } else { Ok(()) }
+        if open_mode.write { self.check_write(state, caller, file, qid_path) } else { Ok(()) }
     }
 
-    fn check_read(&self, state: &State, who: &Caller, file: &File, place: Place) -> Result<(), Refusal> {
-        if Server::may_read(state, who, file, place) {
+    fn check_read(&self, state: &State, caller: &Caller, file: &FileDef, qid_path: QidPath) -> Result<(), Refusal> {
+        if Server::may_read(state, caller, file, qid_path) {
             return Ok(());
         }
-        let sentence = match file.content {
-            Content::Kept(_) | Content::Blob(_) => format!(
+        let message = match file.content {
+            FileContent::Restricted(_) | FileContent::Blob(_) => format!(
                 "no permission to read '{}': it is for whoever may control this, and user '{}' may not (see /me)",
-                file.name, who.user
+                file.name, caller.user
             ),
             _ => format!(
                 "no permission to read '{}': it is for admins and nodes, and user '{}' is none (see /me)",
-                file.name, who.user
+                file.name, caller.user
             ),
         };
-        let refusal = Refusal::denied(sentence);
-        self.note_for(who, &refusal);
+        let refusal = Refusal::denied(message);
+        self.record_error_for(caller, &refusal);
         Err(refusal)
     }
 
-    fn check_write(&self, state: &State, who: &Caller, file: &File, place: Place) -> Result<(), Refusal> {
-        if self.may_write(state, who, file, place) {
+    fn check_write(&self, state: &State, caller: &Caller, file: &FileDef, qid_path: QidPath) -> Result<(), Refusal> {
+        if self.may_write(state, caller, file, qid_path) {
             return Ok(());
         }
-        let sentence = match &file.content {
-            Content::Text(_)
-            | Content::All(_)
-            | Content::Live(_)
-            | Content::Owned(_)
-            | Content::Private(_, false)
-            | Content::Stream(_, None) => {
+        let message = match &file.content {
+            FileContent::Text(_)
+            | FileContent::Listing(_)
+            | FileContent::Live(_)
+            | FileContent::NodeLocal(_)
+            | FileContent::AdminOnly(_, false)
+            | FileContent::Stream(_, None) => {
                 format!("no permission: '{}' is only read", file.name)
             }
-            _ => format!("no permission to write '{}': user '{}' has no right to (see /me)", file.name, who.user),
+            _ => format!("no permission to write '{}': user '{}' has no right to (see /me)", file.name, caller.user),
         };
-        let refusal = Refusal::denied(sentence);
-        self.note_for(who, &refusal);
+        let refusal = Refusal::denied(message);
+        self.record_error_for(caller, &refusal);
         Err(refusal)
     }
 }
 
 /// Is it another node that asks for itself?
-pub(crate) fn is_node(who: &Caller) -> bool {
-    who.authenticated_by == BY_A_NODE && who.user == NOBODY
+pub(crate) fn is_node(caller: &Caller) -> bool {
+    caller.authenticated_by == AUTH_BY_NODE && caller.user == ANONYMOUS_USER
 }
 
 impl Tree for Server {
@@ -490,31 +533,33 @@ impl Tree for Server {
         let (uid, user) = match credential {
             Credential::Uid(uid) => (Some(*uid), state.user_with_uid(*uid)),
             Credential::Certificate { name, serial, issued_ms } => {
-                let admitted = state.admits(name, serial, *issued_ms).is_ok();
+                let admitted = state.check_user_certificate(name, serial, *issued_ms).is_ok();
                 (None, state.user_named(name).filter(|_| admitted))
             }
             // A member's word for who is asking there: nodes trust each other with everything.
             Credential::Node { name, number, user } => {
-                (None, state.user_named(user).filter(|_| state.node_certified(name, *number).is_some()))
+                (None, state.user_named(user).filter(|_| state.node_for_certificate(name, *number).is_some()))
             }
             Credential::Unknown => (None, None),
         };
-        let user = user.map_or(NOBODY, |u| u.name.as_str()).to_owned();
+        let user = user.map_or(ANONYMOUS_USER, |u| u.name.as_str()).to_owned();
         Caller { uid, user, authenticated_by, dialect, from: String::new() }
     }
 
     fn admit(&self, credential: &Credential) -> Result<(), Refusal> {
         match credential {
-            Credential::Certificate { name, serial, issued_ms } => self.state().admits(name, serial, *issued_ms),
-            Credential::Node { name, number, .. } if self.state().node_certified(name, *number).is_none() => {
+            Credential::Certificate { name, serial, issued_ms } => {
+                self.state().check_user_certificate(name, serial, *issued_ms)
+            }
+            Credential::Node { name, number, .. } if self.state().node_for_certificate(name, *number).is_none() => {
                 Err(Refusal::denied(format!("no permission: node '{name}' is not in this cluster, or not any more")))
             }
             Credential::Uid(_) | Credential::Node { .. } | Credential::Unknown => Ok(()),
         }
     }
 
-    fn walk(&self, who: &Caller, dir: Place, name: &str) -> Result<Place, Refusal> {
-        let (state, parts) = (self.state(), Parts::of(dir));
+    fn walk(&self, caller: &Caller, dir: QidPath, name: &str) -> Result<QidPath, Refusal> {
+        let (state, parts) = (self.state(), QidParts::unpack(dir));
         if name == ".." {
             return Ok(Server::parent(parts));
         }
@@ -524,133 +569,141 @@ impl Tree for Server {
                 format!("the name '{}' is too long: {NAME_BYTES_MAX} bytes are the most", shown(name)),
             ));
         }
-        let at = self.at(&state, who, dir)?;
-        let found = self.walk_in(&state, who, &at, parts, name)?;
-        if sees(&state, &who.user, found) { Ok(found) } else { Err(Server::not_found(name, &[])) }
+        let resolved = self.resolve(&state, caller, dir)?;
+        let found = self.walk_in(&state, caller, &resolved, parts, name)?;
+        if is_visible(&state, &caller.user, found) { Ok(found) } else { Err(Server::not_found(name, &[])) }
     }
 
-    fn name(&self, who: &Caller, place: Place) -> Result<String, Refusal> {
+    fn name(&self, caller: &Caller, qid_path: QidPath) -> Result<String, Refusal> {
         let state = self.state();
-        Ok(match self.at(&state, who, place)? {
-            At::Root => "/".to_owned(),
-            At::Folder(kind) => kind.name.to_owned(),
-            At::Own(_, file) | At::File(file, ..) => file.name.to_owned(),
-            At::Subdirectory(directory, _, member) => member.unwrap_or_else(|| directory.name.to_owned()),
-            At::Object(kind, _) if kind.numbered => Parts::of(place).object.to_string(),
-            At::Object(_, object) | At::Link(object) => object.name.ok_or_else(gone)?,
+        Ok(match self.resolve(&state, caller, qid_path)? {
+            Resolved::Root => "/".to_owned(),
+            Resolved::KindDir(kind) => kind.name.to_owned(),
+            Resolved::KindFile(_, file) | Resolved::File(file, ..) => file.name.to_owned(),
+            Resolved::Subdirectory(directory, _, member) => member.unwrap_or_else(|| directory.name.to_owned()),
+            Resolved::Object(kind, _) if kind.numbered => QidParts::unpack(qid_path).object.to_string(),
+            Resolved::Object(_, object) | Resolved::Link(object) => object.name.ok_or_else(gone)?,
         })
     }
 
-    fn stat(&self, who: &Caller, place: Place) -> Result<Stat, Refusal> {
+    fn stat(&self, caller: &Caller, qid_path: QidPath) -> Result<Stat, Refusal> {
         let state = self.state();
-        match self.outside(&state, who, place)? {
+        match self.base_stat(&state, caller, qid_path)? {
             (stat, None) => Ok(stat),
-            (stat, Some((file, object))) => self.file_stat(&self.asked(&state, who, object), place, file, stat),
+            (stat, Some((file, object))) => self.file_stat(&self.request(&state, caller, object), qid_path, file, stat),
         }
     }
 
-    fn identity(&self, who: &Caller, place: Place) -> Result<Identity, Refusal> {
+    fn qid_info(&self, caller: &Caller, qid_path: QidPath) -> Result<QidInfo, Refusal> {
         let state = self.state();
-        match self.outside(&state, who, place)? {
+        match self.base_stat(&state, caller, qid_path)? {
             (stat, Some((file, object)))
-                if matches!(file.content, Content::Live(_) | Content::Owned(_) | Content::Whole(_)) =>
+                if matches!(
+                    file.content,
+                    FileContent::Live(_) | FileContent::NodeLocal(_) | FileContent::Replaceable(_)
+                ) =>
             {
-                let stat = self.file_stat(&self.asked(&state, who, object), place, file, stat)?;
-                Ok(Identity::of(&stat))
+                let stat = self.file_stat(&self.request(&state, caller, object), qid_path, file, stat)?;
+                Ok(QidInfo::of(&stat))
             }
-            (stat, Some((file, _))) => Ok(Identity { kind: file.kind(), ..Identity::of(&stat) }),
-            (stat, None) => Ok(Identity::of(&stat)),
+            (stat, Some((file, _))) => Ok(QidInfo { kind: file.kind(), ..QidInfo::of(&stat) }),
+            (stat, None) => Ok(QidInfo::of(&stat)),
         }
     }
 
     fn readdir(
         &self,
-        who: &Caller,
-        dir: Place,
+        caller: &Caller,
+        dir: QidPath,
         after: u64,
         visit: &mut dyn FnMut(DirEntry) -> bool,
     ) -> Result<(), Refusal> {
         let state = self.state();
-        match self.at(&state, who, dir)? {
-            At::Root => {
-                let seen = |entry: &DirEntry| sees(&state, &who.user, entry.place);
-                Server::visit_root(after, &mut |entry| !seen(&entry) || visit(entry));
+        match self.resolve(&state, caller, dir)? {
+            Resolved::Root => {
+                let visible = |entry: &DirEntry| is_visible(&state, &caller.user, entry.qid_path);
+                Server::visit_root(after, &mut |entry| !visible(&entry) || visit(entry));
             }
-            At::Folder(kind) => match state.within(&who.user) {
+            Resolved::KindDir(kind) => match state.confined_vms(&caller.user) {
                 Some(within) => confinement::visit_vms(&state, within, after, visit),
-                None => Server::visit_folder(&state, kind, after, visit),
+                None => Server::visit_kind_dir(&state, kind, after, visit),
             },
-            At::Object(kind, _) => {
-                if Server::visit_files(kind.object_files, Parts::of(dir), after, visit) {
-                    subdirectories::visit_all(Parts::of(dir), after, visit);
+            Resolved::Object(kind, _) => {
+                if Server::visit_files(kind.object_files, QidParts::unpack(dir), after, visit) {
+                    subdirectories::visit_all(QidParts::unpack(dir), after, visit);
                 }
             }
-            At::Subdirectory(directory, ..) => directory.visit(self, &state, who, Parts::of(dir), after, visit),
-            At::Link(_) | At::File(..) | At::Own(..) => {
+            Resolved::Subdirectory(directory, ..) => {
+                directory.visit(self, &state, caller, QidParts::unpack(dir), after, visit)
+            }
+            Resolved::Link(_) | Resolved::File(..) | Resolved::KindFile(..) => {
                 return Err(Refusal::new(Code::NotDirectory, "invalid path: this is not a directory"));
             }
         }
         Ok(())
     }
 
-    fn readlink(&self, who: &Caller, place: Place) -> Result<String, Refusal> {
-        match self.at(&self.state(), who, place)? {
-            At::Link(_) => Ok(Parts::of(place).object.to_string()),
+    fn readlink(&self, caller: &Caller, qid_path: QidPath) -> Result<String, Refusal> {
+        match self.resolve(&self.state(), caller, qid_path)? {
+            Resolved::Link(_) => Ok(QidParts::unpack(qid_path).object.to_string()),
             _ => Err(Refusal::invalid("invalid path: this is not a link")),
         }
     }
 
-    fn open(&self, who: &Caller, place: Place, how: OpenMode) -> Result<Opened, Refusal> {
+    fn open(&self, caller: &Caller, qid_path: QidPath, open_mode: OpenMode) -> Result<OpenedFile, Refusal> {
         let state = self.state();
-        match self.at(&state, who, place)? {
-            At::Own(_, file) => {
-                self.check_open(&state, who, file, place, how)?;
-                self.open_file(&self.asked(&state, who, 0), place, file, how)
+        match self.resolve(&state, caller, qid_path)? {
+            Resolved::KindFile(_, file) => {
+                self.check_open(&state, caller, file, qid_path, open_mode)?;
+                self.open_file(&self.request(&state, caller, 0), qid_path, file, open_mode)
             }
-            At::File(file, object_id, _) => {
-                self.check_open(&state, who, file, place, how)?;
-                let asked = Asked { member: Parts::of(place).member, ..self.asked(&state, who, object_id) };
-                self.open_file(&asked, place, file, how)
+            Resolved::File(file, object_id, _) => {
+                self.check_open(&state, caller, file, qid_path, open_mode)?;
+                let request = RequestContext {
+                    member: QidParts::unpack(qid_path).member,
+                    ..self.request(&state, caller, object_id)
+                };
+                self.open_file(&request, qid_path, file, open_mode)
             }
-            At::Link(_) => Err(Refusal::invalid("invalid path: this is a link")),
+            Resolved::Link(_) => Err(Refusal::invalid("invalid path: this is a link")),
             _ => Err(Refusal::new(Code::IsDirectory, "invalid open: this is a directory")),
         }
     }
 
-    fn remove(&self, who: &Caller, dir: Place, name: &str, directory: bool) -> Answer<()> {
-        let (server, who) = (self.clone(), who.clone());
-        match self.removal(&who, dir, name, directory) {
+    fn remove(&self, caller: &Caller, dir: QidPath, name: &str, directory: bool) -> Completion<()> {
+        let (server, caller) = (self.clone(), caller.clone());
+        match self.removal_command(&caller, dir, name, directory) {
             Err(refusal) => {
-                self.note_for(&who, &refusal);
-                Answer::Now(Err(refusal))
+                self.record_error_for(&caller, &refusal);
+                Completion::Now(Err(refusal))
             }
-            Ok(command) => Answer::Later(Box::pin(async move {
-                let done = server.engine().submit(By::User(who.user.clone()), vec![command]).await;
-                done.map(drop).inspect_err(|refusal| server.note_for(&who, refusal))
+            Ok(command) => Completion::Later(Box::pin(async move {
+                let done = server.engine().submit(Principal::User(caller.user.clone()), vec![command]).await;
+                done.map(drop).inspect_err(|refusal| server.record_error_for(&caller, refusal))
             })),
         }
     }
 
-    fn truncate(&self, who: &Caller, place: Place, size: u64) -> Result<(), Refusal> {
+    fn truncate(&self, caller: &Caller, qid_path: QidPath, size: u64) -> Result<(), Refusal> {
         let state = self.state();
-        match self.at(&state, who, place)? {
-            At::File(file @ File { content: Content::Blob(blob), .. }, object, _) => {
-                self.check_write(&state, who, file, place)?;
-                (blob.truncate)(&self.asked(&state, who, object), size);
+        match self.resolve(&state, caller, qid_path)? {
+            Resolved::File(file @ FileDef { content: FileContent::Blob(blob), .. }, object, _) => {
+                self.check_write(&state, caller, file, qid_path)?;
+                (blob.truncate)(&self.request(&state, caller, object), size);
                 Ok(())
             }
-            At::Own(_, file) | At::File(file, ..) => self.check_write(&state, who, file, place),
+            Resolved::KindFile(_, file) | Resolved::File(file, ..) => self.check_write(&state, caller, file, qid_path),
             _ => Err(Refusal::new(Code::IsDirectory, "invalid truncation: this is a directory")),
         }
     }
 
-    fn refuse_create(&self, who: &Caller, dir: Place, name: &str, what: Creation) -> Refusal {
-        let refusal = self.creation_refused(who, dir, name, what);
-        self.note_for(who, &refusal);
+    fn refuse_create(&self, caller: &Caller, dir: QidPath, name: &str, creation: CreateKind) -> Refusal {
+        let refusal = self.creation_error(caller, dir, name, creation);
+        self.record_error_for(caller, &refusal);
         refusal
     }
 
-    fn note(&self, who: &Caller, refusal: &Refusal) {
-        self.note_for(who, refusal);
+    fn record_error(&self, caller: &Caller, refusal: &Refusal) {
+        self.record_error_for(caller, refusal);
     }
 }

@@ -1,8 +1,8 @@
 //! `vms/ID/stats` and `nodes/NAME/stats`: what moves by itself, made when it is read, asked of the node that knows.
 
 use super::server::Server;
-use super::streams::{self, Piece, Range, Stream};
-use super::table::Asked;
+use super::streams::{self, StreamChunk, StreamHandle, StreamPosition};
+use super::table::RequestContext;
 use super::tree::{Handle, OpenMode};
 use crate::engine::state::VmId;
 use crate::fs::forward;
@@ -15,20 +15,22 @@ fn print(lines: impl IntoIterator<Item = (&'static str, String)>) -> String {
 }
 
 /// Of a VM.
-pub(crate) fn of_vm(asked: &Asked<'_>, how: OpenMode) -> Result<Arc<dyn Handle>, Refusal> {
-    if let Some(elsewhere) = forward::of_vm(asked, "stats", how, forward::ANSWERS_WITHIN)? {
-        return Ok(elsewhere);
+pub(crate) fn open_vm(request: &RequestContext<'_>, mode: OpenMode) -> Result<Arc<dyn Handle>, Refusal> {
+    if let Some(forwarded) = forward::open_vm_file(request, "stats", mode, forward::READ_TIMEOUT)? {
+        return Ok(forwarded);
     }
-    let (server, vm) = (asked.server.clone(), VmId(asked.object));
-    let source = Box::new(move |range: Range| -> BoxFuture<'static, _> {
+    let (server, vm) = (request.server.clone(), VmId(request.object));
+    let source = Box::new(move |range: StreamPosition| -> BoxFuture<'static, _> {
         let stats = server.host().vm_stats(vm);
-        Box::pin(async move { Ok(Piece { text: print(stats.await?).into(), upto: range.after, part: 0, end: true }) })
+        Box::pin(
+            async move { Ok(StreamChunk { text: print(stats.await?).into(), upto: range.after, part: 0, end: true }) },
+        )
     });
-    Ok(Arc::new(Stream::new(asked, how, 0, source)))
+    Ok(Arc::new(StreamHandle::new(request, mode, 0, source)))
 }
 
 /// How this node is among the others: its own status has that, too.
-fn in_raft(server: &Server) -> impl Iterator<Item = (&'static str, String)> + use<> {
+fn raft_lines(server: &Server) -> impl Iterator<Item = (&'static str, String)> + use<> {
     let health = server.engine().health();
     let quorum = if health.quorum { "yes" } else { "no" };
     let offset = server.host().status().into_iter().find(|(key, _)| key == "clock-offset");
@@ -42,11 +44,11 @@ fn in_raft(server: &Server) -> impl Iterator<Item = (&'static str, String)> + us
 }
 
 /// Of a node.
-pub(crate) fn of_node(asked: &Asked<'_>, how: OpenMode) -> Result<Arc<dyn Handle>, Refusal> {
-    if let Some(elsewhere) = forward::of_node(asked, "stats", how)? {
-        return Ok(elsewhere);
+pub(crate) fn open_node(request: &RequestContext<'_>, mode: OpenMode) -> Result<Arc<dyn Handle>, Refusal> {
+    if let Some(forwarded) = forward::open_node_file(request, "stats", mode)? {
+        return Ok(forwarded);
     }
-    let server = asked.server.clone();
-    let stats = move || server.host().node_stats().map(|lines| print(lines.into_iter().chain(in_raft(&server))));
-    Ok(streams::text(asked, how, stats))
+    let server = request.server.clone();
+    let stats = move || server.host().node_stats().map(|lines| print(lines.into_iter().chain(raft_lines(&server))));
+    Ok(streams::text(request, mode, stats))
 }

@@ -4,12 +4,12 @@
 //! each piece goes to one of them, in order, none twice. Every wait is for a change of the state, and ends when its
 //! future is dropped.
 
-use super::handles::Open;
-use super::table::Asked;
-use super::tree::{Answer, Handle, OpenMode};
+use super::handles::OpenContext;
+use super::table::RequestContext;
+use super::tree::{Completion, Handle, OpenMode};
 use super::verbs::Attributes;
 use crate::engine::Engine;
-use crate::engine::state::{Actual, State, VmId};
+use crate::engine::state::{ActualState, State, VmId};
 use crate::text::{Attr, Refusal, attrs};
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -17,7 +17,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::watch;
 
 /// What a source has after a place.
-pub(crate) struct Piece {
+pub(crate) struct StreamChunk {
     /// Text; empty: none that is shown.
     pub(crate) text: Bytes,
     /// Up to where it goes. If that is where it was asked to begin and there is no text, there is nothing yet.
@@ -30,65 +30,73 @@ pub(crate) struct Piece {
 
 /// Where a source is to begin, and the newest entry when the stream was opened or set back.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Range {
+pub(crate) struct StreamPosition {
     pub(crate) after: u64,
     pub(crate) newest: u64,
-    /// See [`Piece::part`].
+    /// See [`StreamChunk::part`].
     pub(crate) part: usize,
 }
 
 /// What a stream is read from.
-pub(crate) type Source = Box<dyn Fn(Range) -> BoxFuture<'static, Result<Piece, Refusal>> + Send + Sync>;
+pub(crate) type StreamSource =
+    Box<dyn Fn(StreamPosition) -> BoxFuture<'static, Result<StreamChunk, Refusal>> + Send + Sync>;
 
 /// How far an open has been read.
-struct Cursor {
+struct StreamCursor {
     /// Counts the pieces and the setting back: who has waited sees whether it is still where it was.
-    turn: u64,
-    range: Range,
+    generation: u64,
+    position: StreamPosition,
     /// Given by the source, not read yet.
     pending: Bytes,
     ended: bool,
 }
 
-struct Shared {
-    open: Open,
-    source: Source,
-    cursor: Mutex<Cursor>,
+struct StreamShared {
+    open: OpenContext,
+    source: StreamSource,
+    cursor: Mutex<StreamCursor>,
     /// Wakes readers when a write has set the cursor back.
-    set_back: watch::Sender<()>,
+    repositioned: watch::Sender<()>,
     nonblock: bool,
     resumable: bool,
 }
 
 /// An open stream.
-pub(crate) struct Stream(Arc<Shared>);
+pub(crate) struct StreamHandle(Arc<StreamShared>);
 
-impl Stream {
+impl StreamHandle {
     /// One that begins after the entry `after`.
-    pub(crate) fn new(asked: &Asked<'_>, how: OpenMode, after: u64, source: Source) -> Stream {
-        let range = Range { after, newest: asked.state.seq(), part: 0 };
-        let cursor = Mutex::new(Cursor { turn: 0, range, pending: Bytes::new(), ended: false });
-        let (open, set_back) = (Open::of(asked), watch::Sender::new(()));
-        Stream(Arc::new(Shared { open, source, cursor, set_back, nonblock: how.nonblock, resumable: false }))
+    pub(crate) fn new(request: &RequestContext<'_>, mode: OpenMode, after: u64, source: StreamSource) -> StreamHandle {
+        let position = StreamPosition { after, newest: request.state.seq(), part: 0 };
+        let cursor = Mutex::new(StreamCursor { generation: 0, position, pending: Bytes::new(), ended: false });
+        let (open, repositioned) = (OpenContext::of(request), watch::Sender::new(()));
+        StreamHandle(Arc::new(StreamShared {
+            open,
+            source,
+            cursor,
+            repositioned,
+            nonblock: mode.nonblock,
+            resumable: false,
+        }))
     }
 
     /// With a text that comes before all else.
-    pub(super) fn beginning_with(self, text: String) -> Stream {
+    pub(super) fn with_prefix(self, text: String) -> StreamHandle {
         self.0.cursor().pending = Bytes::from(text);
         self
     }
 
     /// That takes `from=SEQ`, and goes on there.
-    pub(crate) fn resumable(self) -> Stream {
+    pub(crate) fn resumable(self) -> StreamHandle {
         match Arc::try_unwrap(self.0) {
-            Ok(shared) => Stream(Arc::new(Shared { resumable: true, ..shared })),
-            Err(shared) => Stream(shared),
+            Ok(shared) => StreamHandle(Arc::new(StreamShared { resumable: true, ..shared })),
+            Err(shared) => StreamHandle(shared),
         }
     }
 }
 
-impl Shared {
-    fn cursor(&self) -> MutexGuard<'_, Cursor> {
+impl StreamShared {
+    fn cursor(&self) -> MutexGuard<'_, StreamCursor> {
         self.cursor.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -106,63 +114,63 @@ impl Shared {
     }
 
     /// Keeps what the source gave, unless another reader or a write was faster. True: there is nothing yet.
-    fn put(&self, turn: u64, piece: Piece) -> bool {
+    fn store(&self, generation: u64, chunk: StreamChunk) -> bool {
         let mut cursor = self.cursor();
-        if cursor.turn != turn {
+        if cursor.generation != generation {
             return false;
         }
-        let nothing = piece.text.is_empty() && piece.upto == cursor.range.after && !piece.end;
-        if !nothing {
-            cursor.turn += 1;
-            cursor.range.part = piece.part;
-            (cursor.range.after, cursor.pending, cursor.ended) = (piece.upto, piece.text, piece.end);
+        let no_data = chunk.text.is_empty() && chunk.upto == cursor.position.after && !chunk.end;
+        if !no_data {
+            cursor.generation += 1;
+            cursor.position.part = chunk.part;
+            (cursor.position.after, cursor.pending, cursor.ended) = (chunk.upto, chunk.text, chunk.end);
         }
-        nothing
+        no_data
     }
 
     async fn read(&self, count: usize) -> Result<Bytes, Refusal> {
-        let (mut changes, mut set_back) = (self.engine().changes(), self.set_back.subscribe());
+        let (mut changes, mut repositioned) = (self.engine().changes(), self.repositioned.subscribe());
         loop {
             changes.borrow_and_update();
-            set_back.borrow_and_update();
+            repositioned.borrow_and_update();
             if let Some(part) = self.take(count) {
                 return Ok(part);
             }
-            let (turn, range) = {
+            let (generation, position) = {
                 let cursor = self.cursor();
-                (cursor.turn, cursor.range)
+                (cursor.generation, cursor.position)
             };
-            let piece = (self.source)(range).await?;
-            if !self.put(turn, piece) {
+            let chunk = (self.source)(position).await?;
+            if !self.store(generation, chunk) {
                 continue;
             }
             if self.nonblock {
                 return Ok(Bytes::new());
             }
             tokio::select! {
-                changed = changes.changed() => changed.map_err(|_closed| going_down())?,
-                _again = set_back.changed() => {}
+                changed = changes.changed() => changed.map_err(|_closed| shutting_down())?,
+                _moved = repositioned.changed() => {}
             }
         }
     }
 
-    fn go_on(&self, from: u64) {
+    fn resume_from(&self, from: u64) {
         let newest = self.engine().state().seq();
         {
             let mut cursor = self.cursor();
-            let range = Range { after: from.saturating_sub(1), newest, part: 0 };
-            *cursor = Cursor { turn: cursor.turn + 1, range, pending: Bytes::new(), ended: false };
+            let position = StreamPosition { after: from.saturating_sub(1), newest, part: 0 };
+            *cursor = StreamCursor { generation: cursor.generation + 1, position, pending: Bytes::new(), ended: false };
         }
-        self.set_back.send_replace(());
+        self.repositioned.send_replace(());
     }
 }
 
-fn going_down() -> Refusal {
+fn shutting_down() -> Refusal {
     Refusal::again("interrupted: the node is going down")
 }
 
 /// The number of `from=SEQ`, the only thing that can be written to a stream.
-fn from_of(data: &[u8]) -> Result<u64, Refusal> {
+fn parse_from(data: &[u8]) -> Result<u64, Refusal> {
     let lines = attrs::parse_lines(data)?;
     let words: &[Attr] = match lines.as_slice() {
         [] => &[],
@@ -176,24 +184,24 @@ fn from_of(data: &[u8]) -> Result<u64, Refusal> {
     Attributes::new(words, &["from"], "a stream")?.number("from")?.ok_or_else(missing)
 }
 
-impl Handle for Stream {
-    fn read(&self, _offset: u64, count: usize) -> Answer<Bytes> {
+impl Handle for StreamHandle {
+    fn read(&self, _offset: u64, count: usize) -> Completion<Bytes> {
         if count == 0 {
-            return Answer::Now(Ok(Bytes::new()));
+            return Completion::Now(Ok(Bytes::new()));
         }
         if let Some(part) = self.0.take(count) {
-            return Answer::Now(Ok(part));
+            return Completion::Now(Ok(part));
         }
         let shared = self.0.clone();
-        Answer::Later(Box::pin(async move { shared.read(count).await }))
+        Completion::Later(Box::pin(async move { shared.read(count).await }))
     }
 
-    fn write(&self, _offset: u64, data: Bytes) -> Answer<usize> {
+    fn write(&self, _offset: u64, data: Bytes) -> Completion<usize> {
         if !self.0.resumable {
-            return Answer::Now(Err(super::handles::not_for("writing")));
+            return Completion::Now(Err(super::handles::not_open_for("writing")));
         }
-        Answer::Now(self.0.open.noted(from_of(&data)).map(|from| {
-            self.0.go_on(from);
+        Completion::Now(self.0.open.record_error(parse_from(&data)).map(|from| {
+            self.0.resume_from(from);
             data.len()
         }))
     }
@@ -201,61 +209,66 @@ impl Handle for Stream {
 
 /// A text that is made when it is read, and then ends.
 pub(crate) fn text(
-    asked: &Asked<'_>,
-    how: OpenMode,
-    make: impl Fn() -> Result<String, Refusal> + Send + Sync + 'static,
+    request: &RequestContext<'_>,
+    mode: OpenMode,
+    render: impl Fn() -> Result<String, Refusal> + Send + Sync + 'static,
 ) -> Arc<dyn Handle> {
-    let source = Box::new(move |range: Range| -> BoxFuture<'static, _> {
-        let made = make().map(|text| Piece { text: text.into(), upto: range.after, part: 0, end: true });
-        Box::pin(std::future::ready(made))
+    let source = Box::new(move |position: StreamPosition| -> BoxFuture<'static, _> {
+        let rendered = render().map(|text| StreamChunk { text: text.into(), upto: position.after, part: 0, end: true });
+        Box::pin(std::future::ready(rendered))
     });
-    Arc::new(Stream::new(asked, how, 0, source))
+    Arc::new(StreamHandle::new(request, mode, 0, source))
 }
 
 /// What `wait` says of what is gone.
 pub(crate) const DELETED: &str = "deleted";
 
-/// A stream of one line: what `look` says of the object when it says something; until then it is waited for.
+/// A stream of one line: what `probe` says of the object when it says something; until then it is waited for.
 pub(crate) fn one_line(
-    asked: &Asked<'_>,
-    how: OpenMode,
-    look: impl Fn(&State, u64) -> Option<String> + Send + Sync + 'static,
+    request: &RequestContext<'_>,
+    mode: OpenMode,
+    probe: impl Fn(&State, u64) -> Option<String> + Send + Sync + 'static,
 ) -> Result<Arc<dyn Handle>, Refusal> {
-    let (engine, id) = (asked.server.engine().clone(), asked.object);
-    let source = Box::new(move |range: Range| -> BoxFuture<'static, _> {
-        let line = look(&engine.state(), id);
+    let (engine, id) = (request.server.engine().clone(), request.object);
+    let source = Box::new(move |position: StreamPosition| -> BoxFuture<'static, _> {
+        let line = probe(&engine.state(), id);
         let text = line.as_ref().map(|line| format!("{line}\n")).unwrap_or_default();
-        Box::pin(std::future::ready(Ok(Piece { end: line.is_some(), text: text.into(), upto: range.after, part: 0 })))
+        Box::pin(std::future::ready(Ok(StreamChunk {
+            end: line.is_some(),
+            text: text.into(),
+            upto: position.after,
+            part: 0,
+        })))
     });
-    Ok(Arc::new(Stream::new(asked, how, 0, source)))
+    Ok(Arc::new(StreamHandle::new(request, mode, 0, source)))
 }
 
 /// `vms/ID/wait`: one line, when the VM has settled or is gone.
-pub(crate) fn wait(asked: &Asked<'_>, how: OpenMode) -> Result<Arc<dyn Handle>, Refusal> {
-    one_line(asked, how, |state, id| match state.vm(VmId(id)) {
+pub(crate) fn wait(request: &RequestContext<'_>, mode: OpenMode) -> Result<Arc<dyn Handle>, Refusal> {
+    one_line(request, mode, |state, id| match state.vm(VmId(id)) {
         None => Some(DELETED.to_owned()),
-        Some(vm) => vm.settled().then(|| vm.actual.to_string()),
+        Some(vm) => vm.is_settled().then(|| vm.actual.to_string()),
     })
 }
 
 /// `ready`: blocks until the guest of the last start answers and its cloud-init has finished, or the VM is off.
-pub(crate) fn ready(asked: &Asked<'_>, how: OpenMode) -> Result<Arc<dyn Handle>, Refusal> {
-    one_line(asked, how, |state, id| match state.vm(VmId(id)) {
+pub(crate) fn ready(request: &RequestContext<'_>, mode: OpenMode) -> Result<Arc<dyn Handle>, Refusal> {
+    one_line(request, mode, |state, id| match state.vm(VmId(id)) {
         None => Some(DELETED.to_owned()),
-        Some(vm) if vm.is_ready() && vm.actual != Actual::Stopping => Some("ready".to_owned()),
-        Some(vm) => (vm.settled() && vm.actual != Actual::Running).then(|| vm.actual.to_string()),
+        Some(vm) if vm.is_ready() && vm.actual != ActualState::Stopping => Some("ready".to_owned()),
+        Some(vm) => (vm.is_settled() && vm.actual != ActualState::Running).then(|| vm.actual.to_string()),
     })
 }
 
 /// `sync`: the number up to which this tree is now current.
-pub(crate) fn sync(asked: &Asked<'_>, how: OpenMode) -> Result<Arc<dyn Handle>, Refusal> {
-    let engine = asked.server.engine().clone();
-    let source = Box::new(move |range: Range| -> BoxFuture<'static, _> {
+pub(crate) fn sync(request: &RequestContext<'_>, mode: OpenMode) -> Result<Arc<dyn Handle>, Refusal> {
+    let engine = request.server.engine().clone();
+    let source = Box::new(move |position: StreamPosition| -> BoxFuture<'static, _> {
         let engine = engine.clone();
         Box::pin(async move {
             let text = format!("{}\n", engine.sync().await?);
-            Ok(Piece { text: text.into(), upto: range.after, part: 0, end: true })
+            Ok(StreamChunk { text: text.into(), upto: position.after, part: 0, end: true })
         })
     });
-    Ok(Arc::new(Stream::new(asked, how, 0, source)))
+    Ok(Arc::new(StreamHandle::new(request, mode, 0, source)))
 }

@@ -11,11 +11,11 @@ use std::sync::Arc;
 /// A place in the tree: what a fid or an inode stands for. It is the qid.path and the inode number: kind, file and id
 /// packed, the same on every node and after restarts. The root is 1.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Place(pub u64);
+pub struct QidPath(pub u64);
 
-impl Place {
+impl QidPath {
     /// `/`. FUSE wants it to be inode 1.
-    pub const ROOT: Place = Place(1);
+    pub const ROOT: QidPath = QidPath(1);
 }
 
 /// What a front knows of who is at its other end; nothing that they say of themselves is among it.
@@ -46,7 +46,7 @@ pub enum Credential {
 }
 
 /// How a user is recognised for whom another node asks.
-pub const BY_A_NODE: &str = "another node's word";
+pub const AUTH_BY_NODE: &str = "another node's word";
 
 /// Who is asking.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -65,7 +65,7 @@ pub struct Caller {
 
 /// What kind of thing is at a place.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Kind {
+pub enum FileKind {
     /// A directory.
     Directory,
     /// A file whose text is made when it is opened.
@@ -80,9 +80,9 @@ pub enum Kind {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Stat {
     /// Which place.
-    pub place: Place,
+    pub qid_path: QidPath,
     /// What is there.
-    pub kind: Kind,
+    pub kind: FileKind,
     /// Permission bits (0o777); for this caller they tell the truth.
     pub mode: u32,
     /// The size that an open now would have; 0 for streams and directories; a link's target length.
@@ -101,24 +101,24 @@ pub struct Stat {
     pub nlink: u32,
     /// True: as long as its directory is the same, its name never means another place, not even when this one is gone. So the
     /// way to it may be remembered, though not that it is there.
-    pub lasting: bool,
+    pub cacheable: bool,
 }
 
 /// What a qid has of a place.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Identity {
+pub struct QidInfo {
     /// Which place.
-    pub place: Place,
+    pub qid_path: QidPath,
     /// What is there.
-    pub kind: Kind,
+    pub kind: FileKind,
     /// Changes when the content does.
     pub version: u32,
 }
 
-impl Identity {
+impl QidInfo {
     /// That of what was stat'ed.
-    pub fn of(stat: &Stat) -> Identity {
-        Identity { place: stat.place, kind: stat.kind, version: stat.version }
+    pub fn of(stat: &Stat) -> QidInfo {
+        QidInfo { qid_path: stat.qid_path, kind: stat.kind, version: stat.version }
     }
 }
 
@@ -128,9 +128,9 @@ pub struct DirEntry {
     /// Its name.
     pub name: String,
     /// What is there.
-    pub place: Place,
+    pub qid_path: QidPath,
     /// What kind of thing.
-    pub kind: Kind,
+    pub kind: FileKind,
     /// Reading on after this entry starts with this cookie; it stays valid while objects come and go.
     pub cookie: u64,
 }
@@ -152,22 +152,22 @@ pub struct OpenMode {
 
 /// An answer that is here, or one that has to be waited for. Dropping the future cancels the wait; a command that
 /// was handed to the log may still take effect.
-pub enum Answer<T> {
+pub enum Completion<T> {
     /// Here it is.
     Now(Result<T, Refusal>),
     /// Wait for it.
     Later(BoxFuture<'static, Result<T, Refusal>>),
 }
 
-impl<T> Answer<T> {
+impl<T> Completion<T> {
     /// Waits for the result.
     ///
     /// # Errors
     /// The refusal that the answer carries.
     pub async fn resolve(self) -> Result<T, Refusal> {
         match self {
-            Answer::Now(result) => result,
-            Answer::Later(wait) => wait.await,
+            Completion::Now(result) => result,
+            Completion::Later(wait) => wait.await,
         }
     }
 }
@@ -176,13 +176,13 @@ impl<T> Answer<T> {
 /// Dropping it is the close.
 pub trait Handle: Send + Sync {
     /// Up to `count` bytes from `offset`; an empty answer is the end. Streams ignore `offset`.
-    fn read(&self, offset: u64, count: usize) -> Answer<Bytes>;
+    fn read(&self, offset: u64, count: usize) -> Completion<Bytes>;
     /// Takes all of `data` or refuses all of it; the answer is its length.
-    fn write(&self, offset: u64, data: Bytes) -> Answer<usize>;
+    fn write(&self, offset: u64, data: Bytes) -> Completion<usize>;
 }
 
 /// What an open gives.
-pub struct Opened {
+pub struct OpenedFile {
     /// The open file.
     pub handle: Arc<dyn Handle>,
     /// True: offsets are ignored (FOPEN_STREAM), one cursor.
@@ -203,52 +203,52 @@ pub trait Tree: Send + Sync + 'static {
     }
 
     /// The place of `name` in `dir`. `..` is the parent; of the root, the root.
-    fn walk(&self, who: &Caller, dir: Place, name: &str) -> Result<Place, Refusal>;
+    fn walk(&self, caller: &Caller, dir: QidPath, name: &str) -> Result<QidPath, Refusal>;
 
     /// The name of a place in its directory; of the root, `/`.
-    fn name(&self, who: &Caller, place: Place) -> Result<String, Refusal>;
+    fn name(&self, caller: &Caller, qid_path: QidPath) -> Result<String, Refusal>;
 
     /// What is at a place.
-    fn stat(&self, who: &Caller, place: Place) -> Result<Stat, Refusal>;
+    fn stat(&self, caller: &Caller, qid_path: QidPath) -> Result<Stat, Refusal>;
 
     /// What stat says of it as far as a qid has it, for who needs no more: a size may cost the making of a text.
-    fn identity(&self, who: &Caller, place: Place) -> Result<Identity, Refusal> {
-        self.stat(who, place).map(|stat| Identity::of(&stat))
+    fn qid_info(&self, caller: &Caller, qid_path: QidPath) -> Result<QidInfo, Refusal> {
+        self.stat(caller, qid_path).map(|stat| QidInfo::of(&stat))
     }
 
     /// Calls `visit` for each entry of `dir` after the one with cookie `after` (0: from the start) until it says false.
     /// `.` and `..` are not among them.
     fn readdir(
         &self,
-        who: &Caller,
-        dir: Place,
+        caller: &Caller,
+        dir: QidPath,
         after: u64,
         visit: &mut dyn FnMut(DirEntry) -> bool,
     ) -> Result<(), Refusal>;
 
     /// A link's target, relative to its directory. It has no slash: it names an object beside it.
-    fn readlink(&self, who: &Caller, place: Place) -> Result<String, Refusal>;
+    fn readlink(&self, caller: &Caller, qid_path: QidPath) -> Result<String, Refusal>;
 
     /// Opens a file (not a directory).
-    fn open(&self, who: &Caller, place: Place, how: OpenMode) -> Result<Opened, Refusal>;
+    fn open(&self, caller: &Caller, qid_path: QidPath, mode: OpenMode) -> Result<OpenedFile, Refusal>;
 
     /// rmdir or rm of `name` in `dir`; `directory` tells which. An object's directory is deleted by rmdir.
-    fn remove(&self, who: &Caller, dir: Place, name: &str, directory: bool) -> Answer<()>;
+    fn remove(&self, caller: &Caller, dir: QidPath, name: &str, directory: bool) -> Completion<()>;
 
     /// O_TRUNC, `truncate`, setattr of the size: accepted on what can be written and means nothing, else refused.
-    fn truncate(&self, who: &Caller, place: Place, size: u64) -> Result<(), Refusal>;
+    fn truncate(&self, caller: &Caller, qid_path: QidPath, size: u64) -> Result<(), Refusal>;
 
     /// Why an attempt to make `name` in `dir` (create, mkdir, symlink, link, mknod, rename to it) is refused. Each
     /// front shows the sentence.
-    fn refuse_create(&self, who: &Caller, dir: Place, name: &str, what: Creation) -> Refusal;
+    fn refuse_create(&self, caller: &Caller, dir: QidPath, name: &str, creation: CreateKind) -> Refusal;
 
     /// Notes a refusal for `/err`; the fronts call it for what they refuse themselves (codec, limits).
-    fn note(&self, who: &Caller, refusal: &Refusal);
+    fn record_error(&self, caller: &Caller, refusal: &Refusal);
 }
 
 /// What somebody tried to make; only for the sentence of the refusal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Creation {
+pub enum CreateKind {
     /// open(O_CREAT), creat.
     File,
     /// mkdir.

@@ -1,7 +1,7 @@
 //! Open files, by the number that the kernel gives back with each read and write.
 
-use crate::fs::access::fair_slots::Shares;
-use crate::fs::core::tree::{Handle, Opened};
+use crate::fs::access::fair_slots::FairSlots;
+use crate::fs::core::tree::{Handle, OpenedFile};
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, PoisonError, RwLock};
@@ -10,44 +10,44 @@ use std::sync::{Arc, PoisonError, RwLock};
 const OPEN_MAX: usize = 65_536;
 
 /// An open file, and whether it is a stream.
-type Open = (Arc<dyn Handle>, bool);
+type OpenEntry = (Arc<dyn Handle>, bool);
 
 /// Those that are open, with whose they are, and whose the places are.
-type All = (HashMap<u64, (Open, u32)>, Shares<u32>);
+type FileTableState = (HashMap<u64, (OpenEntry, u32)>, FairSlots<u32>);
 
 /// The open files of a mount.
-pub(super) struct Files {
-    open: RwLock<All>,
-    last: AtomicU64,
+pub(super) struct FileTable {
+    open: RwLock<FileTableState>,
+    last_fh: AtomicU64,
 }
 
-impl Default for Files {
-    fn default() -> Files {
-        Files { open: RwLock::new((HashMap::new(), Shares::new(OPEN_MAX))), last: AtomicU64::new(0) }
+impl Default for FileTable {
+    fn default() -> FileTable {
+        FileTable { open: RwLock::new((HashMap::new(), FairSlots::new(OPEN_MAX))), last_fh: AtomicU64::new(0) }
     }
 }
 
-impl Files {
+impl FileTable {
     /// Keeps an open file of this user's, and gives its number; None: there are too many.
-    pub(super) fn keep(&self, uid: u32, opened: Opened) -> Option<u64> {
-        let (open, places) = &mut *self.open.write().unwrap_or_else(PoisonError::into_inner);
-        places.take(uid).ok()?;
-        let number = self.last.fetch_add(1, Ordering::Relaxed) + 1;
-        open.insert(number, ((opened.handle, opened.stream), uid));
-        Some(number)
+    pub(super) fn insert(&self, uid: u32, opened: OpenedFile) -> Option<u64> {
+        let (open, slots) = &mut *self.open.write().unwrap_or_else(PoisonError::into_inner);
+        slots.acquire(uid).ok()?;
+        let fh = self.last_fh.fetch_add(1, Ordering::Relaxed) + 1;
+        open.insert(fh, ((opened.handle, opened.stream), uid));
+        Some(fh)
     }
 
-    pub(super) fn get(&self, number: u64) -> Option<Open> {
+    pub(super) fn get(&self, fh: u64) -> Option<OpenEntry> {
         let open = self.open.read().unwrap_or_else(PoisonError::into_inner);
-        open.0.get(&number).map(|(open, _)| open.clone())
+        open.0.get(&fh).map(|(open, _)| open.clone())
     }
 
     /// Forgets it; dropping the handle is its close, and happens outside the lock.
-    pub(super) fn close(&self, number: u64) {
+    pub(super) fn close(&self, fh: u64) {
         let closed = {
-            let (open, places) = &mut *self.open.write().unwrap_or_else(PoisonError::into_inner);
-            let closed = open.remove(&number);
-            closed.iter().for_each(|(_, uid)| places.give_back(uid));
+            let (open, slots) = &mut *self.open.write().unwrap_or_else(PoisonError::into_inner);
+            let closed = open.remove(&fh);
+            closed.iter().for_each(|(_, uid)| slots.release(uid));
             closed
         };
         drop(closed);

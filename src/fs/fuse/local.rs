@@ -1,8 +1,10 @@
 //! A tree of this process, as something to mount: inodes are its places.
 
-use super::mounted::{Attributes, FileSystem, Found, Listing, Mounted};
+use super::mounted::{Attributes, LookupEntry, Mountable, ReaddirBuffer, StatFs};
 use super::operations::BLOCK_BYTES;
-use crate::fs::core::tree::{Answer, Caller, Creation, Credential, Kind, OpenMode, Opened, Place, Stat, Tree};
+use crate::fs::core::tree::{
+    Caller, Completion, CreateKind, Credential, FileKind, OpenMode, OpenedFile, QidPath, Stat, Tree,
+};
 use crate::text::Refusal;
 use rustix::fs::FileType;
 use std::convert::Infallible;
@@ -15,20 +17,20 @@ const DOTS: u64 = 2;
 const NAME_BYTES_MAX: u32 = 255;
 
 /// A tree that can be mounted.
-pub struct Local(pub Arc<dyn Tree>);
+pub struct LocalTree(pub Arc<dyn Tree>);
 
-fn type_bits(kind: Kind) -> u32 {
+fn type_bits(kind: FileKind) -> u32 {
     let kind = match kind {
-        Kind::Directory => FileType::Directory,
-        Kind::File | Kind::Stream => FileType::RegularFile,
-        Kind::Link => FileType::Symlink,
+        FileKind::Directory => FileType::Directory,
+        FileKind::File | FileKind::Stream => FileType::RegularFile,
+        FileKind::Link => FileType::Symlink,
     };
     kind.as_raw_mode()
 }
 
 fn attributes(stat: &Stat) -> Attributes {
     Attributes {
-        inode: stat.place.0,
+        inode: stat.qid_path.0,
         mode: type_bits(stat.kind) | stat.mode,
         links: stat.nlink,
         uid: stat.owner_uid,
@@ -38,75 +40,82 @@ fn attributes(stat: &Stat) -> Attributes {
     }
 }
 
-impl Local {
-    fn who(&self, uid: u32) -> Caller {
+impl LocalTree {
+    fn caller(&self, uid: u32) -> Caller {
         self.0.caller(&Credential::Uid(uid), "the uid of the process, by FUSE", "fuse")
     }
 
-    fn stat(&self, who: &Caller, inode: u64) -> Result<Attributes, Refusal> {
-        self.0.stat(who, Place(inode)).map(|stat| attributes(&stat))
+    fn stat(&self, caller: &Caller, inode: u64) -> Result<Attributes, Refusal> {
+        self.0.stat(caller, QidPath(inode)).map(|stat| attributes(&stat))
     }
 
-    fn list_all(&self, who: &Caller, dir: Place, offset: u64, listing: &mut Listing) -> Result<(), Refusal> {
-        let parent = self.0.walk(who, dir, "..").unwrap_or(Place::ROOT);
-        for (cookie, name, place) in [(1, ".", dir), (DOTS, "..", parent)] {
-            if offset < cookie && !listing.put(name, place.0, type_bits(Kind::Directory), cookie) {
+    fn list_all(&self, caller: &Caller, dir: QidPath, offset: u64, listing: &mut ReaddirBuffer) -> Result<(), Refusal> {
+        let parent = self.0.walk(caller, dir, "..").unwrap_or(QidPath::ROOT);
+        for (cookie, name, qid_path) in [(1, ".", dir), (DOTS, "..", parent)] {
+            if offset < cookie && !listing.push(name, qid_path.0, type_bits(FileKind::Directory), cookie) {
                 return Ok(());
             }
         }
-        self.0.readdir(who, dir, offset.saturating_sub(DOTS), &mut |entry| {
-            listing.put(&entry.name, entry.place.0, type_bits(entry.kind), entry.cookie + DOTS)
+        self.0.readdir(caller, dir, offset.saturating_sub(DOTS), &mut |entry| {
+            listing.push(&entry.name, entry.qid_path.0, type_bits(entry.kind), entry.cookie + DOTS)
         })
     }
 }
 
-impl Mounted for Local {
-    fn lookup(&self, uid: u32, directory: u64, name: &str) -> Answer<Found> {
-        let who = self.who(uid);
-        let stat = self.0.walk(&who, Place(directory), name).and_then(|place| self.0.stat(&who, place));
-        Answer::Now(stat.map(|stat| Found { attributes: attributes(&stat), lasting: stat.lasting }))
+impl Mountable for LocalTree {
+    fn lookup(&self, uid: u32, directory: u64, name: &str) -> Completion<LookupEntry> {
+        let caller = self.caller(uid);
+        let stat = self.0.walk(&caller, QidPath(directory), name).and_then(|qid_path| self.0.stat(&caller, qid_path));
+        Completion::Now(stat.map(|stat| LookupEntry { attributes: attributes(&stat), cacheable: stat.cacheable }))
     }
 
-    fn attributes(&self, uid: u32, inode: u64) -> Answer<Attributes> {
-        Answer::Now(self.stat(&self.who(uid), inode))
+    fn attributes(&self, uid: u32, inode: u64) -> Completion<Attributes> {
+        Completion::Now(self.stat(&self.caller(uid), inode))
     }
 
     /// The kernel comes here without a lookup, and reads a directory only if it opens.
-    fn open_directory(&self, uid: u32, inode: u64) -> Answer<u64> {
-        Answer::Now(self.0.stat(&self.who(uid), Place(inode)).map(|_| 0))
+    fn open_directory(&self, uid: u32, inode: u64) -> Completion<u64> {
+        Completion::Now(self.0.stat(&self.caller(uid), QidPath(inode)).map(|_| 0))
     }
 
-    fn list(&self, uid: u32, inode: u64, _number: u64, offset: u64, mut listing: Listing) -> Answer<Listing> {
-        let listed = self.list_all(&self.who(uid), Place(inode), offset, &mut listing);
-        Answer::Now(listed.map(|()| listing))
+    fn readdir(
+        &self,
+        uid: u32,
+        inode: u64,
+        _fh: u64,
+        offset: u64,
+        mut listing: ReaddirBuffer,
+    ) -> Completion<ReaddirBuffer> {
+        let listed = self.list_all(&self.caller(uid), QidPath(inode), offset, &mut listing);
+        Completion::Now(listed.map(|()| listing))
     }
 
-    fn readlink(&self, uid: u32, inode: u64) -> Answer<String> {
-        Answer::Now(self.0.readlink(&self.who(uid), Place(inode)))
+    fn readlink(&self, uid: u32, inode: u64) -> Completion<String> {
+        Completion::Now(self.0.readlink(&self.caller(uid), QidPath(inode)))
     }
 
-    fn open(&self, uid: u32, inode: u64, how: OpenMode) -> Answer<Opened> {
-        Answer::Now(self.0.open(&self.who(uid), Place(inode), how))
+    fn open(&self, uid: u32, inode: u64, mode: OpenMode) -> Completion<OpenedFile> {
+        Completion::Now(self.0.open(&self.caller(uid), QidPath(inode), mode))
     }
 
-    fn remove(&self, uid: u32, directory: u64, name: &str, is_directory: bool) -> Answer<()> {
-        self.0.remove(&self.who(uid), Place(directory), name, is_directory)
+    fn remove(&self, uid: u32, directory: u64, name: &str, is_directory: bool) -> Completion<()> {
+        self.0.remove(&self.caller(uid), QidPath(directory), name, is_directory)
     }
 
     /// Truncation and times are taken where the file can be written, and mean nothing: `>`, touch and tee work.
-    fn truncate(&self, uid: u32, inode: u64, size: Option<u64>) -> Answer<Attributes> {
-        let who = self.who(uid);
-        let truncated = self.0.truncate(&who, Place(inode), size.unwrap_or(0));
-        Answer::Now(truncated.and_then(|()| self.stat(&who, inode)))
+    fn truncate(&self, uid: u32, inode: u64, size: Option<u64>) -> Completion<Attributes> {
+        let caller = self.caller(uid);
+        let truncated = self.0.truncate(&caller, QidPath(inode), size.unwrap_or(0));
+        Completion::Now(truncated.and_then(|()| self.stat(&caller, inode)))
     }
 
-    fn refuse(&self, uid: u32, directory: u64, name: &str, what: Creation) -> Answer<Infallible> {
-        Answer::Now(Err(self.0.refuse_create(&self.who(uid), Place(directory), name, what)))
+    fn refuse_create(&self, uid: u32, directory: u64, name: &str, creation: CreateKind) -> Completion<Infallible> {
+        Completion::Now(Err(self.0.refuse_create(&self.caller(uid), QidPath(directory), name, creation)))
     }
 
     /// There is no disk behind it: no blocks, and nothing to run out of.
-    fn file_system(&self, _uid: u32) -> Answer<FileSystem> {
-        Answer::Now(Ok(FileSystem {
+    fn statfs(&self, _uid: u32) -> Completion<StatFs> {
+        Completion::Now(Ok(StatFs {
             block_bytes: BLOCK_BYTES,
             blocks: 0,
             blocks_free: 0,
@@ -117,7 +126,7 @@ impl Mounted for Local {
         }))
     }
 
-    fn note(&self, uid: u32, refusal: &Refusal) {
-        self.0.note(&self.who(uid), refusal);
+    fn record_error(&self, uid: u32, refusal: &Refusal) {
+        self.0.record_error(&self.caller(uid), refusal);
     }
 }

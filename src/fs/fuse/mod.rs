@@ -15,10 +15,10 @@ mod mountpoint;
 mod operations;
 mod waiting;
 
-pub use local::Local;
-pub use mounted::{Attributes, FileSystem, Found, Listing, Mounted, ROOT_INODE};
+pub use local::LocalTree;
+pub use mounted::{Attributes, LookupEntry, Mountable, ROOT_INODE, ReaddirBuffer, StatFs};
 
-use operations::Front;
+use operations::FuseFrontend;
 use polyfuse::{KernelConfig, Session};
 use std::io;
 use std::path::{Path, PathBuf};
@@ -38,14 +38,14 @@ pub const PAGE_BYTES: u32 = 4096;
 const THREADS: usize = 4;
 /// How long the end waits for the threads. They stay as long as some process holds a file or its working folder in the mount; the
 /// end of our process ends them.
-const END_WITHIN: Duration = Duration::from_secs(1);
+const UNMOUNT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Why there is no mount.
 #[derive(Debug, thiserror::Error)]
 pub enum FuseError {
     /// The place can't be used.
     #[error("{0}")]
-    Place(String),
+    Setup(String),
     /// The kernel or fusermount3 refused.
     #[error("{path} can't be mounted: {error}; is Debian's package fuse3 installed?")]
     Mount {
@@ -61,7 +61,7 @@ pub enum FuseError {
 
 /// How it is mounted.
 #[derive(Debug, Clone, Copy)]
-pub struct Options {
+pub struct FuseOptions {
     /// For all users of the host, where root mounts it; else only for the user who does.
     pub all_users: bool,
     /// The longest write that arrives as one, in bytes; 4096 at least.
@@ -69,9 +69,9 @@ pub struct Options {
 }
 
 /// Something mounted.
-pub struct Fuse {
+pub struct FuseMount {
     path: PathBuf,
-    front: Arc<Front>,
+    frontend: Arc<FuseFrontend>,
     running: watch::Receiver<usize>,
 }
 
@@ -80,21 +80,21 @@ pub struct Fuse {
 /// # Errors
 /// What is missing, and how it is had.
 pub fn check() -> Result<(), FuseError> {
-    mountpoint::device_opens()?;
-    mountpoint::program_is_there()
+    mountpoint::check_device()?;
+    mountpoint::check_fusermount()
 }
 
-impl Fuse {
+impl FuseMount {
     /// Mounts it; requests that wait run on `runtime`.
     ///
     /// # Errors
     /// See [`FuseError`].
     pub fn mount(
-        mounted: Arc<dyn Mounted>,
+        mounted: Arc<dyn Mountable>,
         runtime: Runtime,
         path: &Path,
-        options: Options,
-    ) -> Result<Fuse, FuseError> {
+        options: FuseOptions,
+    ) -> Result<FuseMount, FuseError> {
         check()?;
         mountpoint::prepare(path)?;
         let path = path.canonicalize().map_err(|error| FuseError::Mount { path: path.to_owned(), error })?;
@@ -111,23 +111,24 @@ impl Fuse {
         }
         let session = Session::mount(path.clone(), config);
         let session = Arc::new(session.map_err(|error| FuseError::Mount { path: path.clone(), error })?);
-        let front = Arc::new(Front::new(mounted, runtime));
-        let (running, left) = (watch::Sender::new(THREADS), Arc::new(AtomicUsize::new(THREADS)));
+        let frontend = Arc::new(FuseFrontend::new(mounted, runtime));
+        let (running, remaining) = (watch::Sender::new(THREADS), Arc::new(AtomicUsize::new(THREADS)));
         let receiver = running.subscribe();
         for n in 0..THREADS {
-            let (session, front, running, left) = (session.clone(), front.clone(), running.clone(), left.clone());
+            let (session, frontend, running, remaining) =
+                (session.clone(), frontend.clone(), running.clone(), remaining.clone());
             let body = move || {
-                serve(&session, &front);
+                serve(&session, &frontend);
                 drop(session);
-                running.send_replace(left.fetch_sub(1, Ordering::AcqRel).saturating_sub(1));
+                running.send_replace(remaining.fetch_sub(1, Ordering::AcqRel).saturating_sub(1));
             };
             std::thread::Builder::new().name(format!("fuse-{n}")).spawn(body).map_err(FuseError::Thread)?;
         }
-        Ok(Fuse { path, front, running: receiver })
+        Ok(FuseMount { path, frontend, running: receiver })
     }
 
     /// Resolves when the mount has gone, by us or by somebody else.
-    pub async fn ended(&self) {
+    pub async fn unmounted(&self) {
         let mut running = self.running.clone();
         // A closed channel means the same: no thread is left.
         let _ = running.wait_for(|n| *n == 0).await;
@@ -138,17 +139,17 @@ impl Fuse {
         if let Err(error) = mountpoint::detach(&self.path) {
             tracing::warn!(path = %self.path.display(), %error, "can't be unmounted");
         }
-        self.front.interrupt_all();
+        self.frontend.interrupt_all();
         // Threads that stay longer end with the process.
-        let _ = tokio::time::timeout(END_WITHIN, self.ended()).await;
+        let _ = tokio::time::timeout(UNMOUNT_TIMEOUT, self.unmounted()).await;
     }
 }
 
 /// Takes requests until the mount is gone.
-fn serve(session: &Session, front: &Arc<Front>) {
+fn serve(session: &Session, frontend: &Arc<FuseFrontend>) {
     loop {
         match session.next_request() {
-            Ok(Some(request)) => front.answer(request),
+            Ok(Some(request)) => frontend.handle(request),
             Ok(None) => return,
             // A signal, or a request that was taken back while it was read.
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}

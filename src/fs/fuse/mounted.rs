@@ -1,6 +1,6 @@
 //! What is mounted: the few operations that the kernel asks for, speaking inodes, each answered now or later.
 
-use crate::fs::core::tree::{Answer, Creation, OpenMode, Opened};
+use crate::fs::core::tree::{Completion, CreateKind, OpenMode, OpenedFile};
 use crate::text::Refusal;
 use polyfuse::reply::ReaddirOut;
 use std::convert::Infallible;
@@ -31,16 +31,16 @@ pub struct Attributes {
 
 /// What a name led to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Found {
+pub struct LookupEntry {
     /// What is there.
     pub attributes: Attributes,
     /// The kernel may remember the way: in this directory, the name never means another file, not even when this one is gone.
-    pub lasting: bool,
+    pub cacheable: bool,
 }
 
 /// What statfs(2) shows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct FileSystem {
+pub struct StatFs {
     /// Bytes in a block.
     pub block_bytes: u32,
     /// Blocks.
@@ -58,62 +58,62 @@ pub struct FileSystem {
 }
 
 /// A part of a directory, with room for as much as the kernel asked for.
-pub struct Listing(ReaddirOut);
+pub struct ReaddirBuffer(ReaddirOut);
 
-impl Listing {
-    pub(super) fn new(room: u32) -> Listing {
-        Listing(ReaddirOut::new(usize::try_from(room).unwrap_or(0)))
+impl ReaddirBuffer {
+    pub(super) fn new(capacity_bytes: u32) -> ReaddirBuffer {
+        ReaddirBuffer(ReaddirOut::new(usize::try_from(capacity_bytes).unwrap_or(0)))
     }
 
-    pub(super) fn out(self) -> ReaddirOut {
+    pub(super) fn into_reply(self) -> ReaddirOut {
         self.0
     }
 
     /// Adds an entry, whose type bits are those of `mode`; reading goes on after it at `offset`. False: there is no room for it.
-    pub fn put(&mut self, name: &str, inode: u64, mode: u32, offset: u64) -> bool {
+    pub fn push(&mut self, name: &str, inode: u64, mode: u32, offset: u64) -> bool {
         !self.0.entry(OsStr::new(name), inode, mode >> 12, offset)
     }
 }
 
 /// What can be mounted. `uid` is that of the process which asks. Dropping what is answered later cancels it.
-pub trait Mounted: Send + Sync + 'static {
+pub trait Mountable: Send + Sync + 'static {
     /// What `name` is in a directory. Each answer that reaches the kernel is one lookup of the inode, until it is forgotten.
-    fn lookup(&self, uid: u32, directory: u64, name: &str) -> Answer<Found>;
+    fn lookup(&self, uid: u32, directory: u64, name: &str) -> Completion<LookupEntry>;
 
     /// The kernel forgets so many lookups of an inode.
     fn forget(&self, _inode: u64, _lookups: u64) {}
 
     /// What stat(2) shows.
-    fn attributes(&self, uid: u32, inode: u64) -> Answer<Attributes>;
+    fn attributes(&self, uid: u32, inode: u64) -> Completion<Attributes>;
 
-    /// Opens a directory; the number is given back with each [`Mounted::list`].
-    fn open_directory(&self, uid: u32, inode: u64) -> Answer<u64>;
+    /// Opens a directory; the number is given back with each [`Mountable::readdir`].
+    fn open_directory(&self, uid: u32, inode: u64) -> Completion<u64>;
 
     /// The entries of a directory after the one with this offset (0: from the start), as many as there is room for; `.` and `..`
     /// are among them.
-    fn list(&self, uid: u32, inode: u64, number: u64, offset: u64, listing: Listing) -> Answer<Listing>;
+    fn readdir(&self, uid: u32, inode: u64, fh: u64, offset: u64, listing: ReaddirBuffer) -> Completion<ReaddirBuffer>;
 
     /// The end of an open directory.
-    fn close_directory(&self, _number: u64) {}
+    fn close_directory(&self, _fh: u64) {}
 
     /// A link's target.
-    fn readlink(&self, uid: u32, inode: u64) -> Answer<String>;
+    fn readlink(&self, uid: u32, inode: u64) -> Completion<String>;
 
     /// Opens a file.
-    fn open(&self, uid: u32, inode: u64, how: OpenMode) -> Answer<Opened>;
+    fn open(&self, uid: u32, inode: u64, mode: OpenMode) -> Completion<OpenedFile>;
 
     /// rmdir(2), or unlink(2).
-    fn remove(&self, uid: u32, directory: u64, name: &str, is_directory: bool) -> Answer<()>;
+    fn remove(&self, uid: u32, directory: u64, name: &str, is_directory: bool) -> Completion<()>;
 
     /// truncate(2); without a size the change of times that touch(1) wants. The answer is what stat(2) shows then.
-    fn truncate(&self, uid: u32, inode: u64, size: Option<u64>) -> Answer<Attributes>;
+    fn truncate(&self, uid: u32, inode: u64, size: Option<u64>) -> Completion<Attributes>;
 
     /// Why `name` can't be made in a directory, or be changed.
-    fn refuse(&self, uid: u32, directory: u64, name: &str, what: Creation) -> Answer<Infallible>;
+    fn refuse_create(&self, uid: u32, directory: u64, name: &str, creation: CreateKind) -> Completion<Infallible>;
 
     /// What statfs(2) shows.
-    fn file_system(&self, uid: u32) -> Answer<FileSystem>;
+    fn statfs(&self, uid: u32) -> Completion<StatFs>;
 
     /// Notes a refusal of the front itself where the user finds it.
-    fn note(&self, uid: u32, refusal: &Refusal);
+    fn record_error(&self, uid: u32, refusal: &Refusal);
 }

@@ -1,9 +1,9 @@
 //! One function a request: what the kernel asks, in the tree's words.
 
-use super::files::Files;
-use super::mounted::{Attributes, Found, Listing, Mounted};
-use super::waiting::Waiting;
-use crate::fs::core::tree::{Answer, Creation, OpenMode, Opened};
+use super::files::FileTable;
+use super::mounted::{Attributes, LookupEntry, Mountable, ReaddirBuffer};
+use super::waiting::BlockedRequests;
+use crate::fs::core::tree::{Completion, CreateKind, OpenMode, OpenedFile};
 use crate::text::{Code, Refusal};
 use async_task::Runnable;
 use bytes::Bytes;
@@ -25,31 +25,31 @@ const OPEN_STREAM: u32 = 1 << 4;
 const OPEN_DIRECT: u32 = 1 << 0;
 /// How long the kernel may keep the way to what is lasting. What is gone by then is refused when it is looked at or opened; the end
 /// lets the kernel forget it.
-const LASTING_FOR: Duration = Duration::from_secs(3600);
+const ENTRY_TTL: Duration = Duration::from_secs(3600);
 
 /// The front: what all threads share.
-pub(super) struct Front {
-    mounted: Arc<dyn Mounted>,
+pub(super) struct FuseFrontend {
+    mounted: Arc<dyn Mountable>,
     runtime: Runtime,
-    files: Arc<Files>,
-    waiting: Arc<Waiting>,
+    files: Arc<FileTable>,
+    waiting: Arc<BlockedRequests>,
 }
 
 fn errno(refusal: &Refusal) -> i32 {
     refusal.code.errno()
 }
 
-fn text(name: &OsStr) -> Result<&str, Refusal> {
+fn utf8_name(name: &OsStr) -> Result<&str, Refusal> {
     name.to_str().ok_or_else(|| Refusal::not_found("the name was not found: it is not UTF-8"))
 }
 
 /// An answer about a name, if it is one.
-fn named<T>(name: &OsStr, act: impl FnOnce(&str) -> Answer<T>) -> Answer<T> {
-    text(name).map_or_else(|refusal| Answer::Now(Err(refusal)), act)
+fn with_utf8_name<T>(name: &OsStr, act: impl FnOnce(&str) -> Completion<T>) -> Completion<T> {
+    utf8_name(name).map_or_else(|refusal| Completion::Now(Err(refusal)), act)
 }
 
-fn not_open<T>() -> Answer<T> {
-    Answer::Now(Err(Refusal::new(Code::BadFile, "not open")))
+fn not_open<T>() -> Completion<T> {
+    Completion::Now(Err(Refusal::new(Code::BadFile, "not open")))
 }
 
 /// How much to read. Of a long read(2) the kernel asks for a part, and if that comes full, for the next: a stream that has no more would
@@ -71,27 +71,27 @@ fn open_out(number: u64, stream: bool) -> [u8; 16] {
     out
 }
 
-fn fill(attr: &mut FileAttr, of: &Attributes) {
-    attr.ino(of.inode);
-    attr.size(of.size);
-    attr.mode(of.mode);
-    attr.nlink(of.links);
-    attr.uid(of.uid);
-    attr.gid(of.gid);
+fn fill_attr(attr: &mut FileAttr, attributes: &Attributes) {
+    attr.ino(attributes.inode);
+    attr.size(attributes.size);
+    attr.mode(attributes.mode);
+    attr.nlink(attributes.links);
+    attr.uid(attributes.uid);
+    attr.gid(attributes.gid);
     attr.blksize(BLOCK_BYTES);
-    attr.blocks(of.size.div_ceil(512));
-    attr.atime(of.modified);
-    attr.mtime(of.modified);
-    attr.ctime(of.modified);
+    attr.blocks(attributes.size.div_ceil(512));
+    attr.atime(attributes.modified);
+    attr.mtime(attributes.modified);
+    attr.ctime(attributes.modified);
 }
 
 fn send_attributes(request: &Request, attributes: &Attributes) -> io::Result<()> {
     let mut out = AttrOut::default();
-    fill(out.attr(), attributes);
+    fill_attr(out.attr(), attributes);
     request.reply(out)
 }
 
-fn mode_of(flags: u32) -> OpenMode {
+fn open_mode(flags: u32) -> OpenMode {
     let flags = OFlags::from_bits_retain(flags);
     let access = flags & OFlags::ACCMODE;
     OpenMode {
@@ -110,21 +110,21 @@ fn access(request: &Request, attributes: &Attributes, mask: u32) -> io::Result<(
 }
 
 /// What a request would make, and where, if it is one of those that nobody may.
-fn made_by<'a, T>(operation: &'a Operation<'_, T>) -> Option<(u64, &'a OsStr, Creation)> {
+fn creation_target<'a, T>(operation: &'a Operation<'_, T>) -> Option<(u64, &'a OsStr, CreateKind)> {
     Some(match operation {
-        Operation::Create(op) => (op.parent(), op.name(), Creation::File),
-        Operation::Mkdir(op) => (op.parent(), op.name(), Creation::Directory),
-        Operation::Mknod(op) => (op.parent(), op.name(), Creation::Special),
-        Operation::Symlink(op) => (op.parent(), op.name(), Creation::Link),
-        Operation::Link(op) => (op.newparent(), op.newname(), Creation::Link),
-        Operation::Rename(op) => (op.newparent(), op.newname(), Creation::Rename),
+        Operation::Create(op) => (op.parent(), op.name(), CreateKind::File),
+        Operation::Mkdir(op) => (op.parent(), op.name(), CreateKind::Directory),
+        Operation::Mknod(op) => (op.parent(), op.name(), CreateKind::Special),
+        Operation::Symlink(op) => (op.parent(), op.name(), CreateKind::Link),
+        Operation::Link(op) => (op.newparent(), op.newname(), CreateKind::Link),
+        Operation::Rename(op) => (op.newparent(), op.newname(), CreateKind::Rename),
         _ => return None,
     })
 }
 
-impl Front {
-    pub(super) fn new(mounted: Arc<dyn Mounted>, runtime: Runtime) -> Front {
-        Front { mounted, runtime, files: Arc::default(), waiting: Arc::default() }
+impl FuseFrontend {
+    pub(super) fn new(mounted: Arc<dyn Mountable>, runtime: Runtime) -> FuseFrontend {
+        FuseFrontend { mounted, runtime, files: Arc::default(), waiting: Arc::default() }
     }
 
     pub(super) fn interrupt_all(&self) {
@@ -132,7 +132,7 @@ impl Front {
     }
 
     /// Answers a request, now or later.
-    pub(super) fn answer(&self, request: Request) {
+    pub(super) fn handle(&self, request: Request) {
         if let Err(error) = self.dispatch(request) {
             // ENOENT: whoever asked was interrupted, and waits no more.
             if error.raw_os_error() != Some(Errno::NOENT.raw_os_error()) {
@@ -147,14 +147,14 @@ impl Front {
             Err(_malformed) => return request.reply_error(Errno::INVAL.raw_os_error()),
         };
         let uid = request.uid();
-        if let Some((directory, name, what)) = made_by(&operation) {
-            let answer = self.mounted.refuse(uid, directory, &name.to_string_lossy(), what);
+        if let Some((directory, name, creation)) = creation_target(&operation) {
+            let answer = self.mounted.refuse_create(uid, directory, &name.to_string_lossy(), creation);
             return self.reply(request, answer, |_, never| match never {});
         }
         match operation {
             Operation::Lookup(op) => {
-                let answer = named(op.name(), |name| self.mounted.lookup(uid, op.parent(), name));
-                self.entry(request, answer)
+                let answer = with_utf8_name(op.name(), |name| self.mounted.lookup(uid, op.parent(), name));
+                self.reply_entry(request, answer)
             }
             Operation::Getattr(op) => {
                 let answer = self.mounted.attributes(uid, op.ino());
@@ -173,12 +173,12 @@ impl Front {
                 self.open_directory(request, answer)
             }
             Operation::Readdir(op) => {
-                let listing = Listing::new(op.size());
-                let answer = self.mounted.list(uid, op.ino(), op.fh(), op.offset(), listing);
-                self.reply(request, answer, |request, listing: Listing| request.reply(listing.out()))
+                let listing = ReaddirBuffer::new(op.size());
+                let answer = self.mounted.readdir(uid, op.ino(), op.fh(), op.offset(), listing);
+                self.reply(request, answer, |request, listing: ReaddirBuffer| request.reply(listing.into_reply()))
             }
             Operation::Open(op) => {
-                let answer = self.mounted.open(uid, op.ino(), mode_of(op.flags()));
+                let answer = self.mounted.open(uid, op.ino(), open_mode(op.flags()));
                 self.open(request, answer)
             }
             Operation::Read(op) => {
@@ -211,18 +211,18 @@ impl Front {
             Operation::Flush(_) => request.reply_error(Errno::NOSYS.raw_os_error()),
             Operation::Fsync(_) | Operation::Fsyncdir(_) => request.reply(()),
             Operation::Unlink(op) => {
-                let answer = named(op.name(), |name| self.mounted.remove(uid, op.parent(), name, false));
+                let answer = with_utf8_name(op.name(), |name| self.mounted.remove(uid, op.parent(), name, false));
                 self.reply(request, answer, |request, ()| request.reply(()))
             }
             Operation::Rmdir(op) => {
-                let answer = named(op.name(), |name| self.mounted.remove(uid, op.parent(), name, true));
+                let answer = with_utf8_name(op.name(), |name| self.mounted.remove(uid, op.parent(), name, true));
                 self.reply(request, answer, |request, ()| request.reply(()))
             }
             Operation::Access(op) => {
                 let (answer, mask) = (self.mounted.attributes(uid, op.ino()), op.mask());
                 self.reply(request, answer, move |request, attributes| access(request, &attributes, mask))
             }
-            Operation::Statfs(_) => self.file_system(request),
+            Operation::Statfs(_) => self.statfs(request),
             Operation::Interrupt(op) => match self.waiting.interrupt(op.unique()) {
                 true => Ok(()),
                 // The kernel asks again as long as the request is under way: another thread may be just taking it.
@@ -242,37 +242,38 @@ impl Front {
     fn reply<T: Send + 'static>(
         &self,
         request: Request,
-        answer: Answer<T>,
+        answer: Completion<T>,
         send: impl FnOnce(&Request, T) -> io::Result<()> + Send + 'static,
     ) -> io::Result<()> {
         // To who does not want to wait, as Go's runtime, EAGAIN means that poll(2) will tell when it is worth another try, and nobody would.
-        let polls = matches!(request.operation(), Ok(Operation::Write(op, _)) if mode_of(op.flags()).nonblock);
+        let is_nonblocking_write =
+            matches!(request.operation(), Ok(Operation::Write(op, _)) if open_mode(op.flags()).nonblock);
         let errno = move |refusal: &Refusal| match refusal.code {
-            Code::Again if polls => Errno::BUSY.raw_os_error(),
+            Code::Again if is_nonblocking_write => Errno::BUSY.raw_os_error(),
             _ => errno(refusal),
         };
         let future = match answer {
-            Answer::Now(Ok(value)) => return send(&request, value),
-            Answer::Now(Err(refusal)) => return request.reply_error(errno(&refusal)),
-            Answer::Later(future) => future,
+            Completion::Now(Ok(value)) => return send(&request, value),
+            Completion::Now(Err(refusal)) => return request.reply_error(errno(&refusal)),
+            Completion::Later(future) => future,
         };
         let unique = request.unique();
         // All else is answered within seconds, and a change that was begun is not taken back.
         let interruptible = matches!(request.operation(), Ok(Operation::Read(_)));
         // When the mount ends all are told. A program that hears EINTR does the same again, and a change would be made twice.
-        let cut_off = match request.operation() {
+        let cancel_code = match request.operation() {
             Ok(Operation::Read(_) | Operation::Lookup(_) | Operation::Getattr(_) | Operation::Open(_)) => {
                 Code::Interrupted
             }
             _ => Code::TimedOut,
         };
-        let interrupted = match self.waiting.begin(unique, request.uid(), interruptible) {
+        let interrupted = match self.waiting.register(unique, request.uid(), interruptible) {
             Ok(interrupted) => interrupted,
-            Err(own) => {
-                let sentence =
-                    format!("busy: {own} requests of yours wait already, and no more are left for all others");
-                let refusal = Refusal::again(sentence);
-                self.mounted.note(request.uid(), &refusal);
+            Err(held) => {
+                let message =
+                    format!("busy: {held} requests of yours wait already, and no more are left for all others");
+                let refusal = Refusal::again(message);
+                self.mounted.record_error(request.uid(), &refusal);
                 return request.reply_error(errno(&refusal));
             }
         };
@@ -280,9 +281,9 @@ impl Front {
         let work = async move {
             let result = tokio::select! {
                 result = future => result,
-                () = interrupted.cancelled() => Err(Refusal::new(cut_off, "interrupted")),
+                () = interrupted.cancelled() => Err(Refusal::new(cancel_code, "interrupted")),
             };
-            waiting.end(unique);
+            waiting.unregister(unique);
             let sent = match result {
                 Ok(value) => send(&request, value),
                 Err(refusal) => request.reply_error(errno(&refusal)),
@@ -291,70 +292,70 @@ impl Front {
                 tracing::debug!(%error, "an answer did not reach the kernel");
             }
         };
-        self.begin(work);
+        self.spawn_eagerly(work);
         Ok(())
     }
 
     /// Begins something on this thread, and goes on with it on the runtime where it is woken up: another thread is woken for an
     /// answer that is here, and not to send a question or to wait.
-    fn begin(&self, work: impl Future<Output = ()> + Send + 'static) {
+    fn spawn_eagerly(&self, work: impl Future<Output = ()> + Send + 'static) {
         let runtime = self.runtime.clone();
-        let go_on = move |work: Runnable| {
+        let schedule = move |work: Runnable| {
             runtime.spawn(async move { work.run() });
         };
-        let (begun, task) = async_task::spawn(work, go_on);
+        let (runnable, task) = async_task::spawn(work, schedule);
         task.detach();
         let _entered = self.runtime.enter();
-        begun.run();
+        runnable.run();
     }
 
-    fn entry(&self, request: Request, answer: Answer<Found>) -> io::Result<()> {
+    fn reply_entry(&self, request: Request, answer: Completion<LookupEntry>) -> io::Result<()> {
         let mounted = self.mounted.clone();
-        self.reply(request, answer, move |request, found: Found| {
+        self.reply(request, answer, move |request, found: LookupEntry| {
             let mut out = EntryOut::default();
             out.ino(found.attributes.inode);
-            if found.lasting {
-                out.ttl_entry(LASTING_FOR);
+            if found.cacheable {
+                out.ttl_entry(ENTRY_TTL);
             }
-            fill(out.attr(), &found.attributes);
+            fill_attr(out.attr(), &found.attributes);
             // What does not reach the kernel was no lookup.
             request.reply(out).inspect_err(|_| mounted.forget(found.attributes.inode, 1))
         })
     }
 
     /// Truncation and times are the mounted's to take. Owners and modes are the cluster's.
-    fn set_attributes(&self, uid: u32, op: &op::Setattr<'_>) -> Answer<Attributes> {
+    fn set_attributes(&self, uid: u32, op: &op::Setattr<'_>) -> Completion<Attributes> {
         if op.mode().is_none() && op.uid().is_none() && op.gid().is_none() {
             return self.mounted.truncate(uid, op.ino(), op.size());
         }
-        match self.mounted.refuse(uid, op.ino(), "", Creation::Attributes) {
-            Answer::Now(refused) => Answer::Now(refused.map(|never| match never {})),
-            Answer::Later(wait) => Answer::Later(Box::pin(async { wait.await.map(|never| match never {}) })),
+        match self.mounted.refuse_create(uid, op.ino(), "", CreateKind::Attributes) {
+            Completion::Now(refused) => Completion::Now(refused.map(|never| match never {})),
+            Completion::Later(wait) => Completion::Later(Box::pin(async { wait.await.map(|never| match never {}) })),
         }
     }
 
-    fn open_directory(&self, request: Request, answer: Answer<u64>) -> io::Result<()> {
+    fn open_directory(&self, request: Request, answer: Completion<u64>) -> io::Result<()> {
         let mounted = self.mounted.clone();
-        self.reply(request, answer, move |request, number: u64| {
+        self.reply(request, answer, move |request, fh: u64| {
             let mut out = OpenOut::default();
-            out.fh(number);
-            request.reply(out).inspect_err(|_| mounted.close_directory(number))
+            out.fh(fh);
+            request.reply(out).inspect_err(|_| mounted.close_directory(fh))
         })
     }
 
-    fn open(&self, request: Request, answer: Answer<Opened>) -> io::Result<()> {
+    fn open(&self, request: Request, answer: Completion<OpenedFile>) -> io::Result<()> {
         let files = self.files.clone();
-        self.reply(request, answer, move |request, opened: Opened| {
+        self.reply(request, answer, move |request, opened: OpenedFile| {
             let stream = opened.stream;
-            match files.keep(request.uid(), opened) {
-                Some(number) => request.reply(&open_out(number, stream)[..]).inspect_err(|_| files.close(number)),
+            match files.insert(request.uid(), opened) {
+                Some(fh) => request.reply(&open_out(fh, stream)[..]).inspect_err(|_| files.close(fh)),
                 None => request.reply_error(Errno::NFILE.raw_os_error()),
             }
         })
     }
 
-    fn file_system(&self, request: Request) -> io::Result<()> {
-        let answer = self.mounted.file_system(request.uid());
+    fn statfs(&self, request: Request) -> io::Result<()> {
+        let answer = self.mounted.statfs(request.uid());
         self.reply(request, answer, |request, found| {
             let mut out = StatfsOut::default();
             let statfs = out.statfs();

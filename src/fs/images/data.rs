@@ -5,16 +5,16 @@
 use super::image;
 use crate::engine::agent::{ImageStore, Upload};
 use crate::engine::state::{Image, ImageId};
-use crate::fs::core::handles::{Open, not_for};
+use crate::fs::core::handles::{OpenContext, not_open_for};
 use crate::fs::core::server::Server;
-use crate::fs::core::table::{Asked, Blob};
-use crate::fs::core::tree::{Answer, Handle, OpenMode};
+use crate::fs::core::table::{BlobFile, RequestContext};
+use crate::fs::core::tree::{Completion, Handle, OpenMode};
 use crate::fs::forward;
 use crate::text::{Code, Refusal};
 use bytes::Bytes;
 use std::sync::Arc;
 
-pub(super) static DATA: Blob = Blob { open, size, truncate };
+pub(super) static DATA: BlobFile = BlobFile { open, size, truncate };
 
 /// The most that one read returns, which is also the largest 9P message.
 const READ_BYTES_MAX: u64 = 1 << 20;
@@ -28,75 +28,77 @@ fn readable_bytes(image: &Image) -> u64 {
     if image.disk.is_some() && !image.nodes.is_empty() { image.size_bytes } else { 0 }
 }
 
-fn size(asked: &Asked<'_>) -> u64 {
-    image(asked).map_or(0, readable_bytes)
+fn size(request: &RequestContext<'_>) -> u64 {
+    image(request).map_or(0, readable_bytes)
 }
 
-fn truncate(asked: &Asked<'_>, bytes: u64) {
-    if let Some(store) = asked.server.image_store() {
-        store.truncate_upload(ImageId(asked.object), bytes);
+fn truncate(request: &RequestContext<'_>, bytes: u64) {
+    if let Some(store) = request.server.image_store() {
+        store.truncate_upload(ImageId(request.object), bytes);
     }
 }
 
-fn open(asked: &Asked<'_>, how: OpenMode) -> Result<Arc<dyn Handle>, Refusal> {
-    let (image, open) = (image(asked)?, Open::of(asked));
+fn open(request: &RequestContext<'_>, mode: OpenMode) -> Result<Arc<dyn Handle>, Refusal> {
+    let (image, open) = (image(request)?, OpenContext::of(request));
     let size_bytes = readable_bytes(image);
-    if how.write {
+    if mode.write {
         // The mode bits allow the open. A refusal is for the write, where every client reports it.
         let upload = match image.import {
-            Some(_) => store(asked.server).and_then(|store| store.begin_upload(image)).map(Arc::new),
+            Some(_) => store(request.server).and_then(|store| store.start_upload(image)).map(Arc::new),
             None => Err(Refusal::invalid("invalid write: this is a kernel image; import a disk under another name")),
         };
-        return Ok(Arc::new(Writer { open, upload }));
+        return Ok(Arc::new(ImageWriteHandle { open, upload }));
     }
-    if size_bytes > 0 && !image.nodes.contains(&asked.server.node()) {
-        return forward::of_image(asked, image, how);
+    if size_bytes > 0 && !image.nodes.contains(&request.server.node()) {
+        return forward::open_image(request, image, mode);
     }
-    Ok(Arc::new(Reader { open, sha256: image.sha256.as_str().into(), size_bytes }))
+    Ok(Arc::new(ImageReadHandle { open, sha256: image.sha256.as_str().into(), size_bytes }))
 }
 
-struct Reader {
-    open: Open,
+struct ImageReadHandle {
+    open: OpenContext,
     sha256: Arc<str>,
     size_bytes: u64,
 }
 
-impl Handle for Reader {
-    fn read(&self, offset: u64, count: usize) -> Answer<Bytes> {
+impl Handle for ImageReadHandle {
+    fn read(&self, offset: u64, count: usize) -> Completion<Bytes> {
         let left = self.size_bytes.saturating_sub(offset).min(READ_BYTES_MAX);
         let count = count.min(usize::try_from(left).unwrap_or(0));
         if count == 0 {
-            return Answer::Now(Ok(Bytes::new()));
+            return Completion::Now(Ok(Bytes::new()));
         }
         let (open, sha256) = (self.open.clone(), self.sha256.clone());
-        Answer::Later(Box::pin(async move { open.noted(store(&open.server)?.read(&sha256, offset, count).await) }))
+        Completion::Later(Box::pin(async move {
+            open.record_error(store(&open.server)?.read(&sha256, offset, count).await)
+        }))
     }
 
-    fn write(&self, _offset: u64, _data: Bytes) -> Answer<usize> {
-        Answer::Now(Err(not_for("writing")))
+    fn write(&self, _offset: u64, _data: Bytes) -> Completion<usize> {
+        Completion::Now(Err(not_open_for("writing")))
     }
 }
 
-struct Writer {
-    open: Open,
+struct ImageWriteHandle {
+    open: OpenContext,
     upload: Result<Arc<Upload>, Refusal>,
 }
 
-impl Handle for Writer {
-    fn read(&self, _offset: u64, _count: usize) -> Answer<Bytes> {
-        Answer::Now(Err(not_for("reading alone")))
+impl Handle for ImageWriteHandle {
+    fn read(&self, _offset: u64, _count: usize) -> Completion<Bytes> {
+        Completion::Now(Err(not_open_for("reading alone")))
     }
 
-    fn write(&self, offset: u64, data: Bytes) -> Answer<usize> {
+    fn write(&self, offset: u64, data: Bytes) -> Completion<usize> {
         let (open, upload, count) = (self.open.clone(), self.upload.clone(), data.len());
-        Answer::Later(Box::pin(async move {
+        Completion::Later(Box::pin(async move {
             let written = async { upload?.write(offset, data).await };
-            open.noted(written.await).map(|()| count)
+            open.record_error(written.await).map(|()| count)
         }))
     }
 }
 
-impl Drop for Writer {
+impl Drop for ImageWriteHandle {
     fn drop(&mut self) {
         if let Ok(upload) = &self.upload
             && !self.open.server.is_shutting_down()

@@ -4,37 +4,37 @@ mod data;
 mod new;
 
 use super::core::streams;
-use super::core::table::{Asked, Content, File, Kind, Object};
+use super::core::table::{FileContent, FileDef, KindTable, ObjectMeta, RequestContext};
 use super::core::tree::{Handle, OpenMode};
-use super::core::verbs::{Act, Attributes, Verb};
+use super::core::verbs::{Attributes, Verb, VerbAction};
 use crate::engine::state::image::Import;
-use crate::engine::state::{Command, Image, ImageId, Kind as Entity, NodeId, State};
+use crate::engine::state::{Command, Image, ImageId, NodeId, ObjectKind, State};
 use crate::text::{Refusal, columns::Table, kv::KeyValues, size, time::rfc3339};
 use std::sync::Arc;
 
-static FILES: &[File] = &[
-    File { number: 1, name: "list", content: Content::Text(list), help: "one line an image" },
-    File {
+static FILES: &[FileDef] = &[
+    FileDef { number: 1, name: "list", content: FileContent::Text(list), help: "one line an image" },
+    FileDef {
         number: 2,
         name: "new",
-        content: Content::New(&new::MAKER),
+        content: FileContent::New(&new::CLONE_FILE),
         help: "write attributes to import a disk image",
     },
 ];
 
-static OBJECT_FILES: &[File] = &[
-    File { number: 1, name: "ctl", content: Content::Ctl(VERBS), help: "verbs; reading it shows them" },
-    File { number: 2, name: "status", content: Content::Live(status), help: "key value lines" },
-    File {
+static OBJECT_FILES: &[FileDef] = &[
+    FileDef { number: 1, name: "ctl", content: FileContent::Ctl(VERBS), help: "verbs; reading it shows them" },
+    FileDef { number: 2, name: "status", content: FileContent::Live(status), help: "key value lines" },
+    FileDef {
         number: 3,
         name: "data",
-        content: Content::Blob(&data::DATA),
+        content: FileContent::Blob(&data::DATA),
         help: "an imported image's file; copy it here",
     },
-    File {
+    FileDef {
         number: 4,
         name: "wait",
-        content: Content::Stream(wait, None),
+        content: FileContent::Stream(wait, None),
         help: "blocks during the import; then ready or failed",
     },
 ];
@@ -43,17 +43,17 @@ fn by_id(state: &State, id: u64) -> Option<&Image> {
     state.image(ImageId(id))
 }
 
-pub(super) static KIND: Kind = Kind {
+pub(super) static KIND: KindTable = KindTable {
     number: 4,
     name: "images",
-    within: None,
+    parent: None,
     files: FILES,
     object_files: OBJECT_FILES,
     numbered: false,
     find: |state, name| state.image_named(name).map(|i| i.id.0),
     object: |state, id| {
         let image = by_id(state, id)?;
-        Some(Object {
+        Some(ObjectMeta {
             name: Some(image.name.clone()),
             owner: image.import.as_ref().map(|import| import.owner.clone()),
             changed: image.changed,
@@ -67,7 +67,7 @@ pub(super) static KIND: Kind = Kind {
         Box::new(later.into_iter())
     },
     linked_after: |_, _| Box::new(std::iter::empty()),
-    entity: Entity::Image,
+    entity: ObjectKind::Image,
     delete: |state, id| by_id(state, id).map(|i| Command::ImageForget { name: i.name.clone() }),
 };
 
@@ -76,27 +76,27 @@ static VERBS: &[Verb] = &[
         name: "delete",
         attributes: &[],
         help: "delete it unless a VM uses it; the files of a kernel image stay, and the next scan finds them again",
-        act: Act::Command(|asked, _| Ok(Command::ImageForget { name: image(asked)?.name.clone() })),
+        action: VerbAction::Command(|asked, _| Ok(Command::ImageForget { name: image(asked)?.name.clone() })),
     },
     Verb {
         name: "set",
         attributes: &["size"],
         help: "give the size of an upload that was requested with size=later, before closing data",
-        act: Act::Command(set),
+        action: VerbAction::Command(set),
     },
 ];
 
-fn set(asked: &Asked<'_>, attributes: &Attributes<'_>) -> Result<Command, Refusal> {
+fn set(request: &RequestContext<'_>, attributes: &Attributes<'_>) -> Result<Command, Refusal> {
     let missing = || Refusal::invalid("invalid set: size= is missing");
     let size_bytes = attributes.parsed("size", size::parse)?.ok_or_else(missing)?;
-    Ok(Command::ImageSetSize { name: image(asked)?.name.clone(), size_bytes })
+    Ok(Command::ImageSetSize { name: image(request)?.name.clone(), size_bytes })
 }
 
-fn wait(asked: &Asked<'_>, how: OpenMode) -> Result<Arc<dyn Handle>, Refusal> {
-    streams::one_line(asked, how, |state, id| match by_id(state, id) {
+fn wait(request: &RequestContext<'_>, mode: OpenMode) -> Result<Arc<dyn Handle>, Refusal> {
+    streams::one_line(request, mode, |state, id| match by_id(state, id) {
         None => Some(streams::DELETED.to_owned()),
         Some(image) if image.import.as_ref().is_some_and(Import::is_active) => None,
-        Some(image) => Some(image.state_word().to_owned()),
+        Some(image) => Some(image.state_name().to_owned()),
     })
 }
 
@@ -108,53 +108,56 @@ fn format(image: &Image) -> Option<String> {
     }
 }
 
-fn image<'a>(asked: &'a Asked<'_>) -> Result<&'a Image, Refusal> {
-    by_id(asked.state, asked.object).ok_or_else(super::core::tree::gone)
+fn image<'a>(request: &'a RequestContext<'_>) -> Result<&'a Image, Refusal> {
+    by_id(request.state, request.object).ok_or_else(super::core::tree::gone)
 }
 
 /// The names of some nodes.
-fn names<'a>(state: &State, nodes: impl Iterator<Item = &'a NodeId>) -> String {
+fn node_names<'a>(state: &State, nodes: impl Iterator<Item = &'a NodeId>) -> String {
     let names = nodes.filter_map(|id| state.node(*id)).map(|node| node.name.as_str());
     names.collect::<Vec<_>>().join(",")
 }
 
-fn status(asked: &Asked<'_>) -> Result<String, Refusal> {
-    let image = image(asked)?;
+fn status(request: &RequestContext<'_>) -> Result<String, Refusal> {
+    let image = image(request)?;
     let (disk, import) = (image.disk.as_ref(), image.import.as_ref());
     let importer = import.filter(|import| import.is_active()).map(|import| &import.node);
-    let progress = asked.server.image_store().and_then(|store| store.progress(image));
+    let progress = request.server.image_store().and_then(|store| store.progress(image));
     let text = KeyValues::new()
         .line("id", image.id)
         .line("name", &image.name)
         .line("size", size::print(image.size_bytes))
         .line("sha256", &image.sha256)
-        .line("nodes", names(asked.state, image.nodes.iter()))
-        .maybe("other-files", Some(names(asked.state, image.others.keys())).filter(|names| !names.is_empty()))
+        .line("nodes", node_names(request.state, image.nodes.iter()))
+        .optional_line(
+            "other-files",
+            Some(node_names(request.state, image.mismatched.keys())).filter(|names| !names.is_empty()),
+        )
         .line("created", rfc3339(image.created.millis()))
         .line("changed", rfc3339(image.changed.millis()))
-        .line("state", image.state_word())
-        .maybe("error", image.failure())
-        .maybe("format", format(image))
-        .maybe("virtual-size", disk.map(|disk| size::print(disk.virtual_bytes)))
-        .maybe("firmware", disk.map(|disk| disk.firmware))
-        .maybe("owner", import.map(|import| &import.owner))
-        .maybe("source", import.map(|import| &import.request.source))
-        .maybe("importing-on", importer.map(|node| names(asked.state, std::iter::once(node))))
-        .maybe("received", progress.map(|progress| progress.received_bytes))
-        .maybe("total", progress.and_then(|progress| progress.total_bytes));
+        .line("state", image.state_name())
+        .optional_line("error", image.failure())
+        .optional_line("format", format(image))
+        .optional_line("virtual-size", disk.map(|disk| size::print(disk.virtual_bytes)))
+        .optional_line("firmware", disk.map(|disk| disk.firmware))
+        .optional_line("owner", import.map(|import| &import.owner))
+        .optional_line("source", import.map(|import| &import.request.source))
+        .optional_line("importing-on", importer.map(|node| node_names(request.state, std::iter::once(node))))
+        .optional_line("received", progress.map(|progress| progress.received_bytes))
+        .optional_line("total", progress.and_then(|progress| progress.total_bytes));
     Ok(text.print())
 }
 
-fn list(asked: &Asked<'_>) -> Result<String, Refusal> {
+fn list(request: &RequestContext<'_>) -> Result<String, Refusal> {
     let mut table = Table::new(&["name", "id", "size", "nodes", "sha256", "state", "format", "owner"]);
-    for image in asked.state.images() {
+    for image in request.state.images() {
         table.row([
             image.name.clone(),
             image.id.to_string(),
             size::print(image.size_bytes),
-            names(asked.state, image.nodes.iter()),
+            node_names(request.state, image.nodes.iter()),
             image.sha256.clone(),
-            image.state_word().to_owned(),
+            image.state_name().to_owned(),
             format(image).unwrap_or_default(),
             image.import.as_ref().map(|import| import.owner.clone()).unwrap_or_default(),
         ]);

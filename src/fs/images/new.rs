@@ -3,12 +3,12 @@
 use crate::engine::agent::{catalogue, parse_url};
 use crate::engine::state::image::{ImageSource, ImportRequest};
 use crate::engine::state::{Command, Operation, State};
-use crate::fs::core::table::{Asked, Maker};
+use crate::fs::core::table::{CloneFile, RequestContext};
 use crate::fs::core::tree::OpenMode;
 use crate::fs::core::verbs::Attributes;
 use crate::text::{Attr, Refusal, size};
 
-pub(super) static MAKER: Maker = Maker { right: Operation::Create, command, usage };
+pub(super) static CLONE_FILE: CloneFile = CloneFile { right: Operation::Create, command, usage };
 
 const ATTRIBUTES: &[&str] = &["name", "url", "catalogue", "mirror", "sha256", "size", "firmware"];
 
@@ -26,7 +26,7 @@ fn usage(_state: &State) -> String {
     )
 }
 
-fn command(_asked: &Asked<'_>, attrs: &[Attr], _how: OpenMode) -> Result<Command, Refusal> {
+fn command(_request: &RequestContext<'_>, attrs: &[Attr], _mode: OpenMode) -> Result<Command, Refusal> {
     let attributes = Attributes::new(attrs, ATTRIBUTES, "an image")?;
     let name = attributes.text("name").ok_or_else(|| Refusal::invalid("invalid image: name= is missing"))?;
     let size_follows = attributes.text("size") == Some("later");

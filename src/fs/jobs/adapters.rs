@@ -1,28 +1,29 @@
 //! `/adapters`: what jobs are run with.
 
 use crate::engine::state::job::adapters::isolations_of;
-use crate::engine::state::{AdapterMark, AdapterVerb, Command, Kind as Entity, Node, State};
-use crate::fs::core::table::{Asked, Content, File, Kind, Object};
+use crate::engine::state::{AdapterRecord, AdapterVerb, Command, Node, ObjectKind, State};
+use crate::fs::core::table::{FileContent, FileDef, KindTable, ObjectMeta, RequestContext};
 use crate::fs::core::tree::gone;
-use crate::fs::core::verbs::{Act, Verb};
+use crate::fs::core::verbs::{Verb, VerbAction};
 use crate::text::{Refusal, columns::Table, kv::KeyValues, name, time::rfc3339};
 
-static FILES: &[File] = &[File { number: 1, name: "list", content: Content::Live(list), help: "one line an adapter" }];
+static FILES: &[FileDef] =
+    &[FileDef { number: 1, name: "list", content: FileContent::Live(list), help: "one line an adapter" }];
 
-static OBJECT_FILES: &[File] = &[
-    File { number: 1, name: "ctl", content: Content::Ctl(VERBS), help: "verbs; reading it shows them" },
-    File {
+static OBJECT_FILES: &[FileDef] = &[
+    FileDef { number: 1, name: "ctl", content: FileContent::Ctl(VERBS), help: "verbs; reading it shows them" },
+    FileDef {
         number: 2,
         name: "status",
-        content: Content::Live(status),
+        content: FileContent::Live(status),
         help: "key value lines: where it is offered, where not and why, what runs",
     },
 ];
 
-pub(crate) static KIND: Kind = Kind {
+pub(crate) static KIND: KindTable = KindTable {
     number: 8,
     name: "adapters",
-    within: None,
+    parent: None,
     files: FILES,
     object_files: OBJECT_FILES,
     numbered: false,
@@ -30,11 +31,11 @@ pub(crate) static KIND: Kind = Kind {
     object: |state, number| {
         let mark = state.adapter(number)?;
         let (changed, changed_seq) = (mark.changed, mark.changed_seq);
-        Some(Object { name: Some(mark.name.to_string()), owner: None, changed, changed_seq })
+        Some(ObjectMeta { name: Some(mark.name.to_string()), owner: None, changed, changed_seq })
     },
     after: |state, after| Box::new(state.adapters_after(after).map(|(number, mark)| (number, Some(&*mark.name)))),
     linked_after: |_, _| Box::new(std::iter::empty()),
-    entity: Entity::Adapter,
+    entity: ObjectKind::Adapter,
     delete: |_, _| None,
 };
 
@@ -43,67 +44,70 @@ static VERBS: &[Verb] = &[
         name: "disable",
         attributes: &["node"],
         help: "begin no more jobs with it, on one node or on all; those that run go on",
-        act: Act::Command(|asked, attributes| {
-            verb(asked, AdapterVerb::Disable { node: attributes.parsed("node", legal)? })
+        action: VerbAction::Command(|asked, attributes| {
+            verb(asked, AdapterVerb::Disable { node: attributes.parsed("node", parse_name)? })
         }),
     },
     Verb {
         name: "enable",
         attributes: &["node"],
         help: "begin jobs with it again",
-        act: Act::Command(|asked, attributes| {
-            verb(asked, AdapterVerb::Enable { node: attributes.parsed("node", legal)? })
+        action: VerbAction::Command(|asked, attributes| {
+            verb(asked, AdapterVerb::Enable { node: attributes.parsed("node", parse_name)? })
         }),
     },
 ];
 
-fn legal(text: &str) -> Result<String, Refusal> {
+fn parse_name(text: &str) -> Result<String, Refusal> {
     name::check(text).map(|()| text.to_owned())
 }
 
-fn mark<'a>(asked: &'a Asked<'_>) -> Result<&'a AdapterMark, Refusal> {
-    asked.state.adapter(asked.object).ok_or_else(gone)
+fn mark<'a>(request: &'a RequestContext<'_>) -> Result<&'a AdapterRecord, Refusal> {
+    request.state.adapter(request.object).ok_or_else(gone)
 }
 
-fn verb(asked: &Asked<'_>, verb: AdapterVerb) -> Result<Command, Refusal> {
-    Ok(Command::Adapter { name: mark(asked)?.name.to_string(), verb })
+fn verb(request: &RequestContext<'_>, verb: AdapterVerb) -> Result<Command, Refusal> {
+    Ok(Command::Adapter { name: mark(request)?.name.to_string(), verb })
 }
 
 /// The names of the nodes of which this holds, with commas between them.
-fn nodes(state: &State, which: impl Fn(&Node) -> bool) -> String {
-    let names: Vec<&str> = state.nodes().filter(|node| which(node)).map(|node| node.name.as_str()).collect();
+fn node_names(state: &State, predicate: impl Fn(&Node) -> bool) -> String {
+    let names: Vec<&str> = state.nodes().filter(|node| predicate(node)).map(|node| node.name.as_str()).collect();
     names.join(",")
 }
 
-fn offering(state: &State, adapter: &str) -> String {
-    nodes(state, |node| node.offers.adapters.iter().any(|name| name == adapter))
+fn nodes_offering(state: &State, adapter: &str) -> String {
+    node_names(state, |node| node.offers.adapters.iter().any(|name| name == adapter))
 }
 
-fn status(asked: &Asked<'_>) -> Result<String, Refusal> {
-    let (mark, state) = (mark(asked)?, asked.state);
-    let some = |names: String| Some(names).filter(|names| !names.is_empty());
+fn status(request: &RequestContext<'_>) -> Result<String, Refusal> {
+    let (mark, state) = (mark(request)?, request.state);
+    let non_empty = |names: String| Some(names).filter(|names| !names.is_empty());
     let isolations: Vec<String> = isolations_of(&mark.name).map(|isolation| isolation.to_string()).collect();
     let text = KeyValues::new()
         .line("name", &mark.name)
-        .line("enabled", if mark.off { "no" } else { "yes" })
-        .maybe("isolation", some(isolations.join(",")))
-        .maybe("nodes", some(offering(state, &mark.name)))
-        .maybe("disabled-on", some(nodes(state, |node| node.offers.off.iter().any(|name| **name == *mark.name))))
-        .line("running", state.running_with(&mark.name));
+        .line("enabled", if mark.disabled { "no" } else { "yes" })
+        .optional_line("isolation", non_empty(isolations.join(",")))
+        .optional_line("nodes", non_empty(nodes_offering(state, &mark.name)))
+        .optional_line(
+            "disabled-on",
+            non_empty(node_names(state, |node| node.offers.disabled.iter().any(|name| **name == *mark.name))),
+        )
+        .line("running", state.attempts_running_with(&mark.name));
     let broken = state.nodes().flat_map(|node| node.offers.broken.iter().map(move |broken| (node, broken)));
     let broken = broken.filter(|(_, broken)| *broken.adapter == *mark.name);
     let text = broken.fold(text, |text, (node, broken)| {
-        text.line("broken", format!("{} since {}: {}", node.name, rfc3339(broken.since.millis()), broken.why))
+        text.line("broken", format!("{} since {}: {}", node.name, rfc3339(broken.since.millis()), broken.reason))
     });
     Ok(text.print())
 }
 
-fn list(asked: &Asked<'_>) -> Result<String, Refusal> {
+fn list(request: &RequestContext<'_>) -> Result<String, Refusal> {
     let mut table = Table::new(&["name", "enabled", "running", "nodes"]);
-    for (_, mark) in asked.state.adapters_after(0) {
-        let enabled = if mark.off { "no" } else { "yes" }.to_owned();
-        let running = asked.state.running_with(&mark.name).to_string();
-        table.row([mark.name.to_string(), enabled, running, offering(asked.state, &mark.name)]);
+    for (_, mark) in request.state.adapters_after(0) {
+        let enabled = if mark.disabled { "no" } else { "yes" }.to_owned();
+        let running = request.state.attempts_running_with(&mark.name).to_string();
+        table.row([mark.name.to_string(), enabled, running, nodes_offering(request.state, &mark.name)]);
     }
     Ok(table.print())
 }

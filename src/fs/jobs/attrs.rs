@@ -1,10 +1,10 @@
 //! The attributes of a job: what `new` takes.
 
-use crate::engine::state::job::schedule::Schedule;
+use crate::engine::state::job::schedule::JobSchedule;
 use crate::engine::state::job::spec::{parse_after, parse_env};
 use crate::engine::state::vm::constraints::parse_labels;
-use crate::engine::state::{Command, Input, Isolation, JobAsk, JobSpec, State, VmId};
-use crate::fs::core::table::Asked;
+use crate::engine::state::{Command, InputMode, Isolation, JobRequest, JobSpec, State, VmId};
+use crate::fs::core::table::RequestContext;
 use crate::fs::core::tree::OpenMode;
 use crate::fs::core::verbs::Attributes;
 use crate::text::{Attr, Refusal, attrs::shown, duration, name, size, time};
@@ -100,19 +100,19 @@ pub(crate) fn usage(_state: &State) -> String {
     )
 }
 
-fn legal_name(text: &str) -> Result<String, Refusal> {
+fn parse_name(text: &str) -> Result<String, Refusal> {
     name::check(text).map(|()| text.to_owned())
 }
 
 /// By its number or its name.
-fn vm(state: &State, text: &str) -> Result<VmId, Refusal> {
+fn resolve_vm(state: &State, text: &str) -> Result<VmId, Refusal> {
     let numbered = text.parse().ok().map(VmId).filter(|id| state.vm(*id).is_some());
     let found = numbered.or_else(|| state.vm_named(text).map(|vm| vm.id));
     found.ok_or_else(|| Refusal::not_found(format!("vm '{}' was not found", shown(text))))
 }
 
 /// One of two words.
-fn either(text: &str, yes: &str, no: &str) -> Result<bool, Refusal> {
+fn parse_flag(text: &str, yes: &str, no: &str) -> Result<bool, Refusal> {
     match text {
         text if text == yes => Ok(true),
         text if text == no => Ok(false),
@@ -121,7 +121,7 @@ fn either(text: &str, yes: &str, no: &str) -> Result<bool, Refusal> {
 }
 
 /// `every=` with what belongs to it.
-fn schedule(attributes: &Attributes<'_>, now_ms: u64) -> Result<Option<Box<Schedule>>, Refusal> {
+fn schedule(attributes: &Attributes<'_>, now_ms: u64) -> Result<Option<Box<JobSchedule>>, Refusal> {
     let (missed, overlap) = (attributes.parsed("missed", str::parse)?, attributes.parsed("overlap", str::parse)?);
     let Some(every) = attributes.text("every") else {
         return match (missed, overlap) {
@@ -130,11 +130,12 @@ fn schedule(attributes: &Attributes<'_>, now_ms: u64) -> Result<Option<Box<Sched
         };
     };
     let (missed, overlap) = (missed.unwrap_or_default(), overlap.unwrap_or_default());
-    Schedule::parse(attributes.text("at"), Some(every), missed, overlap, now_ms).map(|schedule| schedule.map(Box::new))
+    JobSchedule::parse(attributes.text("at"), Some(every), missed, overlap, now_ms)
+        .map(|schedule| schedule.map(Box::new))
 }
 
 /// A deadline, which is no use when it has passed.
-fn later(at_ms: u64, now_ms: u64) -> Result<u64, Refusal> {
+fn check_deadline(at_ms: u64, now_ms: u64) -> Result<u64, Refusal> {
     if at_ms > now_ms {
         return Ok(at_ms);
     }
@@ -155,37 +156,42 @@ fn argv(attributes: &Attributes<'_>) -> Result<Box<[String]>, Refusal> {
 }
 
 /// A line of `new`.
-pub(crate) fn new(asked: &Asked<'_>, attrs: &[Attr], how: OpenMode) -> Result<Command, Refusal> {
-    let ask = ask(asked, attrs, how, "jobs/new")?;
+pub(crate) fn new(request: &RequestContext<'_>, attrs: &[Attr], mode: OpenMode) -> Result<Command, Refusal> {
+    let job_request = parse_job_request(request, attrs, mode, "jobs/new")?;
     let key = attrs.iter().find(|attr| attr.key == "id").and_then(|attr| attr.value.clone());
-    Ok(Command::JobNew { ask: Box::new(ask), key })
+    Ok(Command::JobNew { request: Box::new(job_request), key })
 }
 
 /// Where no command is needed.
 pub(super) const EXPLAIN: &str = "explain";
 
 /// What a line asks for.
-pub(crate) fn ask(asked: &Asked<'_>, attrs: &[Attr], how: OpenMode, of: &str) -> Result<JobAsk, Refusal> {
-    let attributes = Attributes::new(attrs, ATTRIBUTES, of)?;
-    let (default, now_ms) = (JobSpec::default(), asked.server.now()?.millis());
-    let moment = |text: &str| time::parse(text, now_ms);
+pub(crate) fn parse_job_request(
+    request: &RequestContext<'_>,
+    attrs: &[Attr],
+    mode: OpenMode,
+    context: &str,
+) -> Result<JobRequest, Refusal> {
+    let attributes = Attributes::new(attrs, ATTRIBUTES, context)?;
+    let (default, now_ms) = (JobSpec::default(), request.server.now()?.millis());
+    let parse_time = |text: &str| time::parse(text, now_ms);
     let schedule = schedule(&attributes, now_ms)?;
     let count = attributes.number("count")?;
-    let is_one = schedule.is_none() && count.is_none();
+    let is_single = schedule.is_none() && count.is_none();
     let spec = JobSpec {
-        argv: if of == EXPLAIN { default.argv } else { argv(&attributes)? },
+        argv: if context == EXPLAIN { default.argv } else { argv(&attributes)? },
         env: attributes.parsed("env", parse_env)?.unwrap_or_default().into(),
         labels: attributes.parsed("labels", parse_labels)?.unwrap_or_default().into(),
-        network: attributes.parsed("network", |text| either(text, "yes", "no"))?.unwrap_or(default.network),
-        input: attributes.parsed("in", str::parse)?.unwrap_or(if how.read && is_one {
-            Input::Open
+        network: attributes.parsed("network", |text| parse_flag(text, "yes", "no"))?.unwrap_or(default.network),
+        input: attributes.parsed("in", str::parse)?.unwrap_or(if mode.read && is_single {
+            InputMode::Open
         } else {
-            Input::None
+            InputMode::None
         }),
         output_bytes: attributes.parsed("output", size::parse)?.unwrap_or(default.output_bytes),
         grace_ms: attributes.parsed("grace", duration::parse)?.unwrap_or(default.grace_ms),
-        deadline_ms: attributes.parsed("deadline", |text| later(moment(text)?, now_ms))?,
-        at_ms: if schedule.is_some() { None } else { attributes.parsed("at", moment)? },
+        deadline_ms: attributes.parsed("deadline", |text| check_deadline(parse_time(text)?, now_ms))?,
+        at_ms: if schedule.is_some() { None } else { attributes.parsed("at", parse_time)? },
         schedule,
         count,
         retries: attributes.number("retries")?.unwrap_or(default.retries),
@@ -196,17 +202,17 @@ pub(crate) fn ask(asked: &Asked<'_>, attrs: &[Attr], how: OpenMode, of: &str) ->
         priority: attributes.number("priority")?.unwrap_or(default.priority),
         keep_ms: attributes.parsed("keep", duration::parse)?.unwrap_or(default.keep_ms),
         need: attributes.parsed("need", parse_labels)?.unwrap_or_default().into(),
-        node: attributes.parsed("node", legal_name)?.map(Into::into),
-        vm: attributes.parsed("vm", |text| vm(asked.state, text))?,
+        node: attributes.parsed("node", parse_name)?.map(Into::into),
+        vm: attributes.parsed("vm", |text| resolve_vm(request.state, text))?,
         ..default
     };
     let times = ["at", "deadline", "every", "missed", "overlap"].into_iter();
     let times: Vec<String> = times.filter_map(|key| Some(format!("{key}={}", attributes.text(key)?))).collect();
-    Ok(JobAsk {
-        says_input: attributes.text("in").is_some(),
+    Ok(JobRequest {
+        input_given: attributes.text("in").is_some(),
         times: times.join(" "),
-        queue: attributes.parsed("queue", legal_name)?,
-        image: attributes.parsed("image", legal_name)?,
+        queue: attributes.parsed("queue", parse_name)?,
+        image: attributes.parsed("image", parse_name)?,
         isolation: attributes.parsed("isolation", str::parse)?.or(spec.vm.map(|_| Isolation::Shared)),
         cpus: attributes.number("cpus")?,
         memory_bytes: attributes.parsed("memory", size::parse)?,

@@ -1,10 +1,10 @@
 //! `jobs/ID/get`: what a job has left in its folder, as a tar archive, from the node where it was.
 
-use crate::engine::PieceReader;
+use crate::engine::ChunkReader;
 use crate::engine::state::JobId;
-use crate::fs::core::handles::{Open, not_for};
-use crate::fs::core::table::Asked;
-use crate::fs::core::tree::{Answer, Handle, OpenMode, gone};
+use crate::fs::core::handles::{OpenContext, not_open_for};
+use crate::fs::core::table::RequestContext;
+use crate::fs::core::tree::{Completion, Handle, OpenMode, gone};
 use crate::fs::forward;
 use crate::text::Refusal;
 use bytes::Bytes;
@@ -12,28 +12,28 @@ use std::sync::Arc;
 use tokio::sync::Mutex;
 
 /// Where the archive comes from.
-enum Source {
+enum ArchiveSource {
     /// There is none: the job never had a node, or nothing of it is left there.
-    Nothing,
-    Here(PieceReader),
-    There(Arc<dyn Handle>),
+    Empty,
+    Local(ChunkReader),
+    Remote(Arc<dyn Handle>),
 }
 
-struct Left {
-    open: Open,
-    how: OpenMode,
+struct JobArchiveHandle {
+    open: OpenContext,
+    mode: OpenMode,
     /// None until the job has ended.
-    source: Arc<Mutex<Option<Source>>>,
+    source: Arc<Mutex<Option<ArchiveSource>>>,
 }
 
 /// Opens it.
-pub(crate) fn get(asked: &Asked<'_>, how: OpenMode) -> Result<Arc<dyn Handle>, Refusal> {
-    asked.state.job(JobId(asked.object)).ok_or_else(gone)?;
-    Ok(Arc::new(Left { open: Open::of(asked), how, source: Arc::default() }))
+pub(crate) fn get(request: &RequestContext<'_>, mode: OpenMode) -> Result<Arc<dyn Handle>, Refusal> {
+    request.state.job(JobId(request.object)).ok_or_else(gone)?;
+    Ok(Arc::new(JobArchiveHandle { open: OpenContext::of(request), mode, source: Arc::default() }))
 }
 
 /// Waits until the job has ended; None: it has not, and nobody wants to wait.
-async fn begin(open: &Open, how: OpenMode) -> Result<Option<Source>, Refusal> {
+async fn open_source(open: &OpenContext, mode: OpenMode) -> Result<Option<ArchiveSource>, Refusal> {
     let mut changes = open.server.engine().changes();
     let id = JobId(open.object);
     let (state, job) = loop {
@@ -43,48 +43,48 @@ async fn begin(open: &Open, how: OpenMode) -> Result<Option<Source>, Refusal> {
         if job.state.is_final() {
             break (state, job);
         }
-        if how.nonblock {
+        if mode.nonblock {
             return Ok(None);
         }
         changes.changed().await.map_err(|_closed| Refusal::again("interrupted: the node is going down"))?;
     };
-    let asked = open.asked(&state);
+    let request = open.request(&state);
     Ok(Some(match job.node {
-        None => Source::Nothing,
-        Some(node) if node == asked.server.node() => {
-            asked.server.host().job_files(id, job.attempt)?.map_or(Source::Nothing, Source::Here)
+        None => ArchiveSource::Empty,
+        Some(node) if node == request.server.node() => {
+            request.server.host().job_files(id, job.attempt)?.map_or(ArchiveSource::Empty, ArchiveSource::Local)
         }
-        Some(node) => Source::There(forward::of_job(&asked, node, "get", how)?),
+        Some(node) => ArchiveSource::Remote(forward::open_job_file(&request, node, "get", mode)?),
     }))
 }
 
-async fn read(source: &mut Source, count: usize) -> Result<Bytes, Refusal> {
+async fn read(source: &mut ArchiveSource, count: usize) -> Result<Bytes, Refusal> {
     match source {
-        Source::Nothing => Ok(Bytes::new()),
-        Source::Here(reader) => reader.read(count).await.map_err(Refusal::again),
-        Source::There(handle) => match handle.read(0, count) {
-            Answer::Now(read) => read,
-            Answer::Later(read) => read.await,
+        ArchiveSource::Empty => Ok(Bytes::new()),
+        ArchiveSource::Local(reader) => reader.read(count).await.map_err(Refusal::again),
+        ArchiveSource::Remote(handle) => match handle.read(0, count) {
+            Completion::Now(read) => read,
+            Completion::Later(read) => read.await,
         },
     }
 }
 
-impl Handle for Left {
-    fn read(&self, _offset: u64, count: usize) -> Answer<Bytes> {
-        let (open, how, source) = (self.open.clone(), self.how, self.source.clone());
-        Answer::Later(Box::pin(async move {
+impl Handle for JobArchiveHandle {
+    fn read(&self, _offset: u64, count: usize) -> Completion<Bytes> {
+        let (open, mode, source) = (self.open.clone(), self.mode, self.source.clone());
+        Completion::Later(Box::pin(async move {
             let mut source = source.lock().await;
             if source.is_none() {
-                *source = open.noted(begin(&open, how).await)?;
+                *source = open.record_error(open_source(&open, mode).await)?;
             }
             match &mut *source {
                 None => Ok(Bytes::new()),
-                Some(source) => open.noted(read(source, count).await),
+                Some(source) => open.record_error(read(source, count).await),
             }
         }))
     }
 
-    fn write(&self, _offset: u64, _data: Bytes) -> Answer<usize> {
-        Answer::Now(Err(not_for("writing")))
+    fn write(&self, _offset: u64, _data: Bytes) -> Completion<usize> {
+        Completion::Now(Err(not_open_for("writing")))
     }
 }

@@ -1,39 +1,44 @@
 //! `/jobs/queues`: in which jobs wait for their turn.
 
 use crate::engine::state::queue::settings::SETTABLE;
-use crate::engine::state::{Command, Kind as Entity, Operation, QueueChanges, QueueVerb, State};
-use crate::fs::core::table::{Asked, Content, File, Kind, Maker, Object};
+use crate::engine::state::{Command, ObjectKind, Operation, QueueChanges, QueueVerb, State};
+use crate::fs::core::table::{CloneFile, FileContent, FileDef, KindTable, ObjectMeta, RequestContext};
 use crate::fs::core::tree::{OpenMode, gone};
-use crate::fs::core::verbs::{Act, Attributes, Verb};
+use crate::fs::core::verbs::{Attributes, Verb, VerbAction};
 use crate::text::{Attr, Refusal, columns::Table, name, time::rfc3339};
 
-static FILES: &[File] = &[
-    File { number: 1, name: "list", content: Content::Live(list), help: "one line a queue" },
-    File {
+static FILES: &[FileDef] = &[
+    FileDef { number: 1, name: "list", content: FileContent::Live(list), help: "one line a queue" },
+    FileDef {
         number: 2,
         name: "new",
-        content: Content::New(&MAKER),
+        content: FileContent::New(&CLONE_FILE),
         help: "write name= and what `set` takes; a job makes its queue, too",
     },
 ];
 
-static MAKER: Maker = Maker { right: Operation::Administer, command: new, usage };
+static CLONE_FILE: CloneFile = CloneFile { right: Operation::Administer, command: new, usage };
 
-static OBJECT_FILES: &[File] = &[
-    File { number: 1, name: "ctl", content: Content::Ctl(VERBS), help: "verbs; reading it shows them" },
-    File { number: 2, name: "status", content: Content::Live(status), help: "key value lines: limits, who waits" },
-    File {
+static OBJECT_FILES: &[FileDef] = &[
+    FileDef { number: 1, name: "ctl", content: FileContent::Ctl(VERBS), help: "verbs; reading it shows them" },
+    FileDef {
+        number: 2,
+        name: "status",
+        content: FileContent::Live(status),
+        help: "key value lines: limits, who waits",
+    },
+    FileDef {
         number: 3,
         name: "dead",
-        content: Content::Live(dead),
+        content: FileContent::Live(dead),
         help: "one line a job that has failed more than once, and in vain; the newest first",
     },
 ];
 
-pub(crate) static KIND: Kind = Kind {
+pub(crate) static KIND: KindTable = KindTable {
     number: 7,
     name: "queues",
-    within: Some(super::KIND.number),
+    parent: Some(super::KIND.number),
     files: FILES,
     object_files: OBJECT_FILES,
     numbered: false,
@@ -41,11 +46,11 @@ pub(crate) static KIND: Kind = Kind {
     object: |state, number| {
         let mark = state.queue(number)?;
         let (changed, changed_seq) = (mark.changed, mark.changed_seq);
-        Some(Object { name: Some(mark.name.to_string()), owner: None, changed, changed_seq })
+        Some(ObjectMeta { name: Some(mark.name.to_string()), owner: None, changed, changed_seq })
     },
     after: |state, after| Box::new(state.queues_after(after).map(|(number, mark)| (number, Some(&*mark.name)))),
     linked_after: |_, _| Box::new(std::iter::empty()),
-    entity: Entity::Queue,
+    entity: ObjectKind::Queue,
     delete: |state, number| {
         state.queue(number).map(|mark| Command::Queue { name: mark.name.to_string(), verb: QueueVerb::Delete })
     },
@@ -56,56 +61,58 @@ static VERBS: &[Verb] = &[
         name: "set",
         attributes: SETTABLE,
         help: "limits (none: no limit) and the share beside other queues",
-        act: Act::Command(|asked, attributes| verb(asked, QueueVerb::Set(QueueChanges::parse(attributes.all())?))),
+        action: VerbAction::Command(|asked, attributes| {
+            verb(asked, QueueVerb::Set(QueueChanges::parse(attributes.all())?))
+        }),
     },
     Verb {
         name: "pause",
         attributes: &[],
         help: "let none of its jobs begin; those that run go on",
-        act: Act::Command(|asked, _| verb(asked, QueueVerb::Pause)),
+        action: VerbAction::Command(|asked, _| verb(asked, QueueVerb::Pause)),
     },
     Verb {
         name: "resume",
         attributes: &[],
         help: "let them begin again",
-        act: Act::Command(|asked, _| verb(asked, QueueVerb::Resume)),
+        action: VerbAction::Command(|asked, _| verb(asked, QueueVerb::Resume)),
     },
     Verb {
         name: "purge",
         attributes: &[],
         help: "cancel those that are ready and wait in it, 16384 at a time",
-        act: Act::Command(|asked, _| verb(asked, QueueVerb::Purge)),
+        action: VerbAction::Command(|asked, _| verb(asked, QueueVerb::Purge)),
     },
     Verb {
         name: "retry",
         attributes: &[],
         help: "begin its dead jobs once more, and those that took too long each time, 16384 at a time",
-        act: Act::Command(|asked, _| verb(asked, QueueVerb::Retry)),
+        action: VerbAction::Command(|asked, _| verb(asked, QueueVerb::Retry)),
     },
     Verb {
         name: "delete",
         attributes: &[],
         help: "give its name back, if no job is of it any more",
-        act: Act::Command(|asked, _| verb(asked, QueueVerb::Delete)),
+        action: VerbAction::Command(|asked, _| verb(asked, QueueVerb::Delete)),
     },
 ];
 
-fn called(asked: &Asked<'_>) -> Result<String, Refusal> {
-    asked.state.queue(asked.object).map(|mark| mark.name.to_string()).ok_or_else(gone)
+fn queue_name(request: &RequestContext<'_>) -> Result<String, Refusal> {
+    request.state.queue(request.object).map(|mark| mark.name.to_string()).ok_or_else(gone)
 }
 
-fn verb(asked: &Asked<'_>, verb: QueueVerb) -> Result<Command, Refusal> {
-    Ok(Command::Queue { name: called(asked)?, verb })
+fn verb(request: &RequestContext<'_>, verb: QueueVerb) -> Result<Command, Refusal> {
+    Ok(Command::Queue { name: queue_name(request)?, verb })
 }
 
 /// A line of `new`.
-fn new(asked: &Asked<'_>, attrs: &[Attr], _how: OpenMode) -> Result<Command, Refusal> {
+fn new(request: &RequestContext<'_>, attrs: &[Attr], _mode: OpenMode) -> Result<Command, Refusal> {
     let (named, set): (Vec<Attr>, Vec<Attr>) = attrs.iter().cloned().partition(|attr| attr.key == "name");
     let attributes = Attributes::new(&named, &["name"], "jobs/queues/new")?;
-    let legal = |text: &str| name::check(text).map(|()| text.to_owned());
+    let parse_name = |text: &str| name::check(text).map(|()| text.to_owned());
     let missing = || Refusal::invalid("invalid queue: name= is missing; reading jobs/queues/new shows what it takes");
-    let name = attributes.parsed("name", legal)?.ok_or_else(missing)?;
-    if asked.state.queue_named(&name).is_some() {
+    let name = attributes.parsed("name", parse_name)?.ok_or_else(missing)?;
+    if request.state.queue_named(&name).is_some() {
         return Err(Refusal::exists(format!("the queue '{name}' exists already: jobs/queues/{name}/ctl changes it")));
     }
     let changes = if set.is_empty() { QueueChanges::default() } else { QueueChanges::parse(&set)? };
@@ -124,16 +131,16 @@ fn usage(_state: &State) -> String {
         .to_owned()
 }
 
-fn status(asked: &Asked<'_>) -> Result<String, Refusal> {
-    Ok(asked.state.queue_status(&called(asked)?))
+fn status(request: &RequestContext<'_>) -> Result<String, Refusal> {
+    Ok(request.state.queue_status(&queue_name(request)?))
 }
 
 /// How many dead jobs are listed: who has more needs `jobs/list`.
 const DEAD_LISTED_MAX: usize = 1_000;
 
-fn dead(asked: &Asked<'_>) -> Result<String, Refusal> {
+fn dead(request: &RequestContext<'_>) -> Result<String, Refusal> {
     let mut table = Table::new(&["id", "owner", "failures", "ended", "command"]);
-    for job in asked.state.dead_jobs(&called(asked)?).take(DEAD_LISTED_MAX) {
+    for job in request.state.dead_jobs(&queue_name(request)?).take(DEAD_LISTED_MAX) {
         table.row([
             job.id.to_string(),
             job.owner.to_string(),
@@ -145,10 +152,10 @@ fn dead(asked: &Asked<'_>) -> Result<String, Refusal> {
     Ok(table.print())
 }
 
-fn list(asked: &Asked<'_>) -> Result<String, Refusal> {
+fn list(request: &RequestContext<'_>) -> Result<String, Refusal> {
     let mut table = Table::new(&["name", "waiting", "running"]);
-    for (_, mark) in asked.state.queues_after(0) {
-        let (waiting, running) = asked.state.queue_counts(&mark.name);
+    for (_, mark) in request.state.queues_after(0) {
+        let (waiting, running) = request.state.queue_counts(&mark.name);
         table.row([mark.name.to_string(), waiting.to_string(), running.to_string()]);
     }
     Ok(table.print())

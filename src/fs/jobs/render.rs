@@ -1,14 +1,14 @@
 //! A job as text: `status`, `spec`, `result`, `json`, a line of `list`.
 
-use crate::engine::state::{Ending, Job, JobExit, JobId, JobInput, JobState, State};
-use crate::fs::core::listing::{Form, Listing};
-use crate::fs::core::table::Asked;
+use crate::engine::state::{Job, JobExit, JobId, JobInput, JobState, JobStopReason, State};
+use crate::fs::core::listing::{Listing, ListingFormat};
+use crate::fs::core::table::RequestContext;
 use crate::text::{Refusal, duration, kv::KeyValues, size, time::rfc3339};
 use serde_json::{Value, json};
 
 /// The job that is asked for.
-pub(crate) fn job<'a>(asked: &'a Asked<'_>) -> Result<&'a Job, Refusal> {
-    asked.state.job(JobId(asked.object)).map(AsRef::as_ref).ok_or_else(crate::fs::core::tree::gone)
+pub(crate) fn job<'a>(request: &'a RequestContext<'_>) -> Result<&'a Job, Refusal> {
+    request.state.job(JobId(request.object)).map(AsRef::as_ref).ok_or_else(crate::fs::core::tree::gone)
 }
 
 /// What it has used in a VM that was there only the guest knows, and may not have said.
@@ -33,108 +33,111 @@ fn input_text(input: &JobInput) -> String {
     size::print(input.len()) + if input.is_closed() { "" } else { " so far" }
 }
 
-fn is_told_to_end(job: &Job) -> Option<&'static str> {
-    job.ending.filter(|_| job.active()).map(|ending| match ending {
-        Ending::Cancelled => "it was cancelled",
-        Ending::Deadline => "its deadline has passed",
+fn termination_reason(job: &Job) -> Option<&'static str> {
+    job.stop_reason.filter(|_| job.is_active()).map(|ending| match ending {
+        JobStopReason::Cancelled => "it was cancelled",
+        JobStopReason::Deadline => "its deadline has passed",
     })
 }
 
-pub(crate) fn status(asked: &Asked<'_>) -> Result<String, Refusal> {
-    let (job, state) = (job(asked)?, asked.state);
-    let some = |count: u32| Some(count).filter(|count| *count > 0);
+pub(crate) fn status(request: &RequestContext<'_>) -> Result<String, Refusal> {
+    let (job, state) = (job(request)?, request.state);
+    let nonzero = |count: u32| Some(count).filter(|count| *count > 0);
     let runs = job.runs.as_deref().filter(|_| !job.state.is_final());
     let text = KeyValues::new()
         .line("id", job.id)
         .line("state", job.state)
-        .maybe("ending", is_told_to_end(job))
-        .maybe("node", node_name(state, job))
-        .maybe("attempt", Some(job.attempt).filter(|attempt| *attempt > 0))
-        .maybe("pid", job.pid)
+        .optional_line("ending", termination_reason(job))
+        .optional_line("node", node_name(state, job))
+        .optional_line("attempt", Some(job.attempt).filter(|attempt| *attempt > 0))
+        .optional_line("pid", job.pid)
         .line("command", command(job))
         .line("queue", &job.spec.queue)
         .line("isolation", job.spec.isolation)
-        .maybe("image", job.spec.image.as_deref())
-        .maybe("vm", job.spec.vm)
-        .maybe("adapter", job.adapter.as_deref())
-        .maybe("route", job.rule.as_ref().map(|rule| format!("line {}: {}", rule.line, rule.text)))
-        .maybe("nodes", Some(job.spec.nodes.join(",")).filter(|nodes| !nodes.is_empty()))
-        .maybe("waits-for", some(job.unmet))
-        .maybe("not-before", job.not_before_ms.map(rfc3339))
-        .maybe("next-run", runs.and_then(|runs| runs.next_ms).map(rfc3339))
-        .maybe("runs", runs.map(|runs| runs.made))
-        .maybe("last-run", runs.and_then(|runs| runs.last))
-        .maybe("run-of", job.run_of)
-        .maybe("run-for", job.run_for_ms.map(rfc3339))
-        .maybe("members", job.array.map(|members| format!("{}-{}", job.id.0 + 1, job.id.0 + u64::from(members.count))))
-        .maybe("members-failed", job.array.and_then(|members| some(members.failed)))
-        .maybe("members-cancelled", job.array.and_then(|members| some(members.cancelled)))
-        .maybe("member-of", job.member_of())
-        .maybe("index", job.index)
-        .maybe("failures", some(job.failures))
-        .maybe("losses", some(job.losses))
-        .maybe("exit", job.exit.as_ref().map(|exit| exit.how))
-        .maybe("input", state.job_input(job.id).map(input_text))
+        .optional_line("image", job.spec.image.as_deref())
+        .optional_line("vm", job.spec.vm)
+        .optional_line("adapter", job.adapter.as_deref())
+        .optional_line("route", job.rule.as_ref().map(|rule| format!("line {}: {}", rule.line, rule.text)))
+        .optional_line("nodes", Some(job.spec.nodes.join(",")).filter(|nodes| !nodes.is_empty()))
+        .optional_line("waits-for", nonzero(job.unmet_deps))
+        .optional_line("not-before", job.not_before_ms.map(rfc3339))
+        .optional_line("next-run", runs.and_then(|runs| runs.next_ms).map(rfc3339))
+        .optional_line("runs", runs.map(|runs| runs.created))
+        .optional_line("last-run", runs.and_then(|runs| runs.last))
+        .optional_line("run-of", job.run_of)
+        .optional_line("run-for", job.run_for_ms.map(rfc3339))
+        .optional_line(
+            "members",
+            job.array.map(|members| format!("{}-{}", job.id.0 + 1, job.id.0 + u64::from(members.count))),
+        )
+        .optional_line("members-failed", job.array.and_then(|members| nonzero(members.failed)))
+        .optional_line("members-cancelled", job.array.and_then(|members| nonzero(members.cancelled)))
+        .optional_line("member-of", job.array_parent())
+        .optional_line("index", job.index)
+        .optional_line("failures", nonzero(job.failures))
+        .optional_line("losses", nonzero(job.losses))
+        .optional_line("exit", job.exit.as_ref().map(|exit| exit.how))
+        .optional_line("input", state.job_input(job.id).map(input_text))
         .line("version", job.version)
         .line("owner", &job.owner)
         .line("created", rfc3339(job.created.millis()))
         .line("changed", rfc3339(job.changed.millis()))
-        .maybe("kept-until", job.due_ms().filter(|_| job.state.is_final()).map(rfc3339))
-        .maybe("error", job.error.as_deref());
+        .optional_line("kept-until", job.due_ms().filter(|_| job.state.is_final()).map(rfc3339))
+        .optional_line("error", job.error.as_deref());
     Ok(text.print())
 }
 
-pub(crate) fn state(asked: &Asked<'_>) -> Result<String, Refusal> {
-    Ok(format!("{}\n", job(asked)?.state))
+pub(crate) fn state(request: &RequestContext<'_>) -> Result<String, Refusal> {
+    Ok(format!("{}\n", job(request)?.state))
 }
 
-pub(crate) fn spec(asked: &Asked<'_>) -> Result<String, Refusal> {
-    Ok(format!("{}\n", job(asked)?.spec))
+pub(crate) fn spec(request: &RequestContext<'_>) -> Result<String, Refusal> {
+    Ok(format!("{}\n", job(request)?.spec))
 }
 
 /// Of the last attempt that has ended; before the first has there is nothing but the state.
-pub(crate) fn result(asked: &Asked<'_>) -> Result<String, Refusal> {
-    let job = job(asked)?;
+pub(crate) fn result(request: &RequestContext<'_>) -> Result<String, Refusal> {
+    let job = job(request)?;
     let mut text = KeyValues::new()
         .line("state", job.state)
         .line("attempt", job.attempt)
-        .maybe("node", node_name(asked.state, job))
+        .optional_line("node", node_name(request.state, job))
         .line("owner", &job.owner);
     if let Some(exit) = &job.exit {
         text = text
             .line("exit", exit.how)
-            .maybe("memory-limit", exit.out_of_memory.then_some("reached"))
-            .maybe("cpu", is_measured(job, exit).then(|| duration::print(exit.cpu_ms)))
-            .maybe("memory-peak", Some(exit.memory_peak_bytes).filter(|bytes| *bytes > 0))
+            .optional_line("memory-limit", exit.out_of_memory.then_some("reached"))
+            .optional_line("cpu", is_measured(job, exit).then(|| duration::print(exit.cpu_ms)))
+            .optional_line("memory-peak", Some(exit.memory_peak_bytes).filter(|bytes| *bytes > 0))
             .line("started", rfc3339(exit.started_ms))
             .line("ended", rfc3339(exit.ended_ms))
             .line("took", duration::print(exit.ended_ms.saturating_sub(exit.started_ms)))
             .line("out", exit.out_bytes)
             .line("err", exit.err_bytes)
-            .maybe("files-lost", exit.files_lost.as_deref());
+            .optional_line("files-lost", exit.files_lost.as_deref());
     }
-    Ok(text.maybe("error", job.error.as_deref()).print())
+    Ok(text.optional_line("error", job.error.as_deref()).print())
 }
 
 /// It changes with the nodes and with other jobs.
-pub(crate) fn why(asked: &Asked<'_>) -> Result<String, Refusal> {
-    let (job, state) = (job(asked)?, asked.state);
+pub(crate) fn why(request: &RequestContext<'_>) -> Result<String, Refusal> {
+    let (job, state) = (job(request)?, request.state);
     Ok(match job.state {
         JobState::Ready => state.explain_job(job),
         JobState::Pending => {
-            let own = job.spec.after.iter().filter(|_| job.array.is_none());
-            let open = own.filter(|id| state.job(**id).is_some_and(|job| !job.state.is_final()));
-            let after: String = open.map(|id| format!("it waits for job {id}\n")).collect();
+            let dependencies = job.spec.after.iter().filter(|_| job.array.is_none());
+            let unfinished = dependencies.filter(|id| state.job(**id).is_some_and(|job| !job.state.is_final()));
+            let after: String = unfinished.map(|id| format!("it waits for job {id}\n")).collect();
             let time = job.not_before_ms.map(|ms| format!("it waits until {}\n", rfc3339(ms))).unwrap_or_default();
             let runs = job.runs.as_deref().and_then(|runs| runs.next_ms);
-            let runs = match state.held_by(job) {
+            let runs = match state.blocking_run(job) {
                 Some(last) => {
                     format!("it is time for the next job, which is made when job {last} has ended: overlap=no\n")
                 }
                 None => runs.map(|ms| format!("it makes a job at {}\n", rfc3339(ms))).unwrap_or_default(),
             };
             let members =
-                job.array.map(|members| format!("it waits for {} of its {} jobs\n", job.unmet, members.count));
+                job.array.map(|members| format!("it waits for {} of its {} jobs\n", job.unmet_deps, members.count));
             after + &time + &runs + &members.unwrap_or_default()
         }
         _ => String::new(),
@@ -182,7 +185,7 @@ fn json_of(state: &State, job: &Job) -> Value {
     json!({
         "id": job.id.0,
         "state": job.state.to_string(),
-        "ending": is_told_to_end(job).is_some(),
+        "ending": termination_reason(job).is_some(),
         "node": node_name(state, job),
         "attempt": job.attempt,
         "pid": job.pid,
@@ -190,16 +193,16 @@ fn json_of(state: &State, job: &Job) -> Value {
         "failures": job.failures,
         "losses": job.losses,
         "members": job.array.map(|members| members.count),
-        "member_of": job.member_of().map(|of| of.0),
+        "member_of": job.array_parent().map(|parent| parent.0),
         "index": job.index,
         "members_failed": job.array.map(|members| members.failed),
         "members_cancelled": job.array.map(|members| members.cancelled),
-        "waits_for": job.unmet,
+        "waits_for": job.unmet_deps,
         "not_before": job.not_before_ms.map(rfc3339),
         "next_run": runs.and_then(|runs| runs.next_ms).map(rfc3339),
-        "runs": runs.map(|runs| runs.made),
+        "runs": runs.map(|runs| runs.created),
         "last_run": runs.and_then(|runs| runs.last).map(|last| last.0),
-        "run_of": job.run_of.map(|of| of.0),
+        "run_of": job.run_of.map(|parent| parent.0),
         "run_for": job.run_for_ms.map(rfc3339),
         "input": state.job_input(job.id).map(|input| json!({ "bytes": input.len(), "whole": input.is_closed() })),
         "kept_until": job.due_ms().filter(|_| job.state.is_final()).map(rfc3339),
@@ -224,22 +227,23 @@ fn json_of(state: &State, job: &Job) -> Value {
     })
 }
 
-pub(crate) fn json(asked: &Asked<'_>) -> Result<String, Refusal> {
-    Ok(format!("{}\n", json_of(asked.state, job(asked)?)))
+pub(crate) fn json(request: &RequestContext<'_>) -> Result<String, Refusal> {
+    Ok(format!("{}\n", json_of(request.state, job(request)?)))
 }
 
 pub(crate) static ALL_JSON: Listing = Listing {
     count: |state| state.jobs().len(),
-    form: Form::Json(|state, after| {
+    format: ListingFormat::Json(|state, after| {
         Box::new(state.jobs_after(JobId(after)).map(|job| (job.id.0, json_of(state, job))))
     }),
 };
 
 pub(crate) static LIST: Listing = Listing {
     count: |state| state.jobs().len(),
-    form: Form::Columns(&["id", "state", "attempt", "node", "owner", "created", "command"], |state, after| {
-        Box::new(state.jobs_after(JobId(after)).map(|job| (job.id.0, row(state, job))))
-    }),
+    format: ListingFormat::Columns(
+        &["id", "state", "attempt", "node", "owner", "created", "command"],
+        |state, after| Box::new(state.jobs_after(JobId(after)).map(|job| (job.id.0, row(state, job)))),
+    ),
 };
 
 fn row(state: &State, job: &Job) -> Vec<String> {

@@ -1,9 +1,9 @@
 //! `jobs/ctl`: where a job would go, and why, without making it.
 
-use crate::fs::core::handles::Open;
-use crate::fs::core::reply_buffer::Answers;
-use crate::fs::core::table::Asked;
-use crate::fs::core::tree::{Answer, Handle, OpenMode};
+use crate::fs::core::handles::OpenContext;
+use crate::fs::core::reply_buffer::ReplyBuffer;
+use crate::fs::core::table::RequestContext;
+use crate::fs::core::tree::{Completion, Handle, OpenMode};
 use crate::text::{Refusal, attrs, unknown};
 use bytes::Bytes;
 use std::sync::Arc;
@@ -15,17 +15,17 @@ const USAGE: &str = "# explain ATTR=VALUE ...   as for jobs/new: where such a jo
 const LINES_MAX: usize = 16;
 
 /// Opens it.
-pub(crate) fn open(asked: &Asked<'_>, how: OpenMode) -> Result<Arc<dyn Handle>, Refusal> {
-    Ok(Arc::new(Explains { open: Open::of(asked), how, answers: Answers::default() }))
+pub(crate) fn open(request: &RequestContext<'_>, mode: OpenMode) -> Result<Arc<dyn Handle>, Refusal> {
+    Ok(Arc::new(ExplainHandle { open: OpenContext::of(request), mode, reply: ReplyBuffer::default() }))
 }
 
-struct Explains {
-    open: Open,
-    how: OpenMode,
-    answers: Answers,
+struct ExplainHandle {
+    open: OpenContext,
+    mode: OpenMode,
+    reply: ReplyBuffer,
 }
 
-impl Explains {
+impl ExplainHandle {
     fn explain(&self, data: &[u8]) -> Result<String, Refusal> {
         let state = self.open.server.state();
         let mut text = String::new();
@@ -38,27 +38,33 @@ impl Explains {
             if word.key != "explain" || word.value.is_some() {
                 return Err(unknown("verb", &word.key, &["explain"]));
             }
-            let asks = super::attrs::ask(&self.open.asked(&state), attributes, self.how, super::attrs::EXPLAIN)?;
-            text.push_str(&state.explain_route(&asks.question(&self.open.who.user)));
+            let job_request = super::attrs::parse_job_request(
+                &self.open.request(&state),
+                attributes,
+                self.mode,
+                super::attrs::EXPLAIN,
+            )?;
+            text.push_str(&state.explain_route(&job_request.route_query(&self.open.caller.user)));
         }
         Ok(text)
     }
 }
 
-impl Handle for Explains {
-    fn read(&self, _offset: u64, count: usize) -> Answer<Bytes> {
+impl Handle for ExplainHandle {
+    fn read(&self, _offset: u64, count: usize) -> Completion<Bytes> {
         // Whoever has asked by another open, as two commands of a shell do, finds the answer below the usage.
-        let usage = || Bytes::from(format!("{USAGE}{}", self.open.server.explained().of(&self.open.who)));
-        self.answers.read(count, usage)
+        let usage =
+            || Bytes::from(format!("{USAGE}{}", self.open.server.explain_cache().last_reply(&self.open.caller)));
+        self.reply.read(count, usage)
     }
 
-    fn write(&self, _offset: u64, data: Bytes) -> Answer<usize> {
+    fn write(&self, _offset: u64, data: Bytes) -> Completion<usize> {
         // After a refusal there is nothing to be read.
-        self.answers.set(String::new());
-        self.open.server.explained().keep(&self.open.who, "");
-        Answer::Now(self.open.noted(self.explain(&data)).map(|text| {
-            self.open.server.explained().keep(&self.open.who, &text);
-            self.answers.set(text);
+        self.reply.set(String::new());
+        self.open.server.explain_cache().store(&self.open.caller, "");
+        Completion::Now(self.open.record_error(self.explain(&data)).map(|text| {
+            self.open.server.explain_cache().store(&self.open.caller, &text);
+            self.reply.set(text);
             data.len()
         }))
     }

@@ -1,12 +1,12 @@
 //! `jobs/ID/wait`, `in`, `out` and `err`.
 
-use crate::engine::adapters::{Output, Which};
-use crate::engine::state::{self, By, Command, Job, JobId, JobState};
-use crate::fs::core::exclusive::Lent;
-use crate::fs::core::handles::{Open, not_for, slice};
+use crate::engine::adapters::{JobOutput, OutputStream};
+use crate::engine::state::{self, Command, Job, JobId, JobState, Principal};
+use crate::fs::core::exclusive::Checkout;
+use crate::fs::core::handles::{OpenContext, not_open_for, slice};
 use crate::fs::core::streams;
-use crate::fs::core::table::Asked;
-use crate::fs::core::tree::{Answer, Handle, OpenMode, gone};
+use crate::fs::core::table::RequestContext;
+use crate::fs::core::tree::{Completion, Handle, OpenMode, gone};
 use crate::fs::forward;
 use crate::text::Refusal;
 use bytes::Bytes;
@@ -19,105 +19,115 @@ use tokio::sync::OnceCell;
 const WRITE_BYTES_MAX: usize = 128 << 10;
 
 /// `jobs/ID/wait`: one line, when the job has ended or is gone.
-pub(crate) fn wait(asked: &Asked<'_>, how: OpenMode) -> Result<Arc<dyn Handle>, Refusal> {
-    streams::one_line(asked, how, |state, id| match state.job(JobId(id)) {
+pub(crate) fn wait(request: &RequestContext<'_>, mode: OpenMode) -> Result<Arc<dyn Handle>, Refusal> {
+    streams::one_line(request, mode, |state, id| match state.job(JobId(id)) {
         None => Some(streams::DELETED.to_owned()),
         Some(job) => job.state.is_final().then(|| job.state.to_string()),
     })
 }
 
 /// `jobs/ID/in`: what is written is kept for the job, and the close of an open for writing is its end. Reading gives what was written.
-pub(crate) fn input(asked: &Asked<'_>, how: OpenMode) -> Result<Arc<dyn Handle>, Refusal> {
-    let (read, untaken) = (AtomicU64::new(0), Arc::new(AtomicU64::new(0)));
-    Ok(Arc::new(Input { open: Open::of(asked), read, write: how.write, untaken }))
+pub(crate) fn input(request: &RequestContext<'_>, mode: OpenMode) -> Result<Arc<dyn Handle>, Refusal> {
+    let (read_offset, unconfirmed_writes) = (AtomicU64::new(0), Arc::new(AtomicU64::new(0)));
+    Ok(Arc::new(JobInputHandle {
+        open: OpenContext::of(request),
+        read_offset,
+        writable: mode.write,
+        unconfirmed_writes,
+    }))
 }
 
-struct Input {
-    open: Open,
+struct JobInputHandle {
+    open: OpenContext,
     /// How far it was read through this open.
-    read: AtomicU64,
-    write: bool,
+    read_offset: AtomicU64,
+    writable: bool,
     /// Writes through this open that were not taken, or of which nobody knows: its close is no end then, for what is there would be
     /// taken for all.
-    untaken: Arc<AtomicU64>,
+    unconfirmed_writes: Arc<AtomicU64>,
 }
 
-impl Input {
+impl JobInputHandle {
     fn job(&self) -> JobId {
         JobId(self.open.object)
     }
 
-    fn more(&self, bytes: Vec<u8>, end: bool) -> (By, Command) {
-        (By::User(self.open.who.user.clone()), Command::JobInput { job: self.job(), bytes, end })
+    fn input_command(&self, bytes: Vec<u8>, end: bool) -> (Principal, Command) {
+        (Principal::User(self.open.caller.user.clone()), Command::JobInput { job: self.job(), bytes, end })
     }
 }
 
-impl Handle for Input {
-    fn read(&self, _offset: u64, count: usize) -> Answer<Bytes> {
+impl Handle for JobInputHandle {
+    fn read(&self, _offset: u64, count: usize) -> Completion<Bytes> {
         let state = self.open.server.state();
-        let from = self.read.load(Ordering::SeqCst);
-        let piece = state.job_input(self.job()).and_then(|input| input.after(from).next().map(Bytes::copy_from_slice));
-        let part = slice(&piece.unwrap_or_default(), 0, count);
-        self.read.fetch_add(part.len() as u64, Ordering::SeqCst);
-        Answer::Now(Ok(part))
+        let from = self.read_offset.load(Ordering::SeqCst);
+        let chunk =
+            state.job_input(self.job()).and_then(|input| input.chunks_from(from).next().map(Bytes::copy_from_slice));
+        let part = slice(&chunk.unwrap_or_default(), 0, count);
+        self.read_offset.fetch_add(part.len() as u64, Ordering::SeqCst);
+        Completion::Now(Ok(part))
     }
 
-    fn write(&self, _offset: u64, data: Bytes) -> Answer<usize> {
+    fn write(&self, _offset: u64, data: Bytes) -> Completion<usize> {
         let length = data.len();
         if length > WRITE_BYTES_MAX {
-            self.untaken.fetch_add(1, Ordering::SeqCst);
-            let sentence = format!("invalid write: {length} bytes at once, and {WRITE_BYTES_MAX} are the most");
-            return Answer::Now(self.open.noted(Err(Refusal::invalid(sentence))));
+            self.unconfirmed_writes.fetch_add(1, Ordering::SeqCst);
+            let message = format!("invalid write: {length} bytes at once, and {WRITE_BYTES_MAX} are the most");
+            return Completion::Now(self.open.record_error(Err(Refusal::invalid(message))));
         }
         if length == 0 {
-            return Answer::Now(Ok(0));
+            return Completion::Now(Ok(0));
         }
-        let (open, (by, command)) = (self.open.clone(), self.more(data.to_vec(), false));
-        let untaken = self.untaken.clone();
-        untaken.fetch_add(1, Ordering::SeqCst);
-        Answer::Later(Box::pin(async move {
+        let (open, (by, command)) = (self.open.clone(), self.input_command(data.to_vec(), false));
+        let unconfirmed_writes = self.unconfirmed_writes.clone();
+        unconfirmed_writes.fetch_add(1, Ordering::SeqCst);
+        Completion::Later(Box::pin(async move {
             let written = open.server.engine().submit(by, vec![command]).await;
             if written.is_ok() {
-                untaken.fetch_sub(1, Ordering::SeqCst);
+                unconfirmed_writes.fetch_sub(1, Ordering::SeqCst);
             }
-            open.noted(written).map(|_| length)
+            open.record_error(written).map(|_| length)
         }))
     }
 }
 
-impl Drop for Input {
+impl Drop for JobInputHandle {
     fn drop(&mut self) {
         let job = self.open.server.state().job(self.job()).cloned();
-        let is_end = self.write && self.untaken.load(Ordering::SeqCst) == 0;
-        if is_end && job.is_some_and(|job| job.spec.input != state::Input::None && !job.state.is_final()) {
-            let (by, command) = self.more(Vec::new(), true);
-            self.open.server.submit_later(by, command);
+        let is_end = self.writable && self.unconfirmed_writes.load(Ordering::SeqCst) == 0;
+        if is_end && job.is_some_and(|job| job.spec.input != state::InputMode::None && !job.state.is_final()) {
+            let (by, command) = self.input_command(Vec::new(), true);
+            self.open.server.submit_on_close(by, command);
         }
     }
 }
 
 /// `jobs/ID/out` and `err`: from the beginning on, until the attempt has ended.
-pub(crate) fn output(asked: &Asked<'_>, how: OpenMode, which: Which) -> Result<Arc<dyn Handle>, Refusal> {
-    asked.state.job(JobId(asked.object)).ok_or_else(gone)?;
-    let (begun, open) = (OnceCell::new(), Open::of(asked));
-    Ok(Arc::new(Printed(Arc::new(Printing { open, how, which, begun }))))
+pub(crate) fn output(
+    request: &RequestContext<'_>,
+    mode: OpenMode,
+    which: OutputStream,
+) -> Result<Arc<dyn Handle>, Refusal> {
+    request.state.job(JobId(request.object)).ok_or_else(gone)?;
+    let (source, open) = (OnceCell::new(), OpenContext::of(request));
+    Ok(Arc::new(JobOutputHandle(Arc::new(OutputReader { open, mode, which, source }))))
 }
 
 /// An output, and how far it was read.
-type Source = (Box<dyn Output>, u64);
+type OutputCursor = (Box<dyn JobOutput>, u64);
 
 /// Where its output comes from.
-enum Begun {
+enum OutputSource {
     /// It never had any.
-    Nothing,
+    Empty,
     /// From this host; None while somebody reads.
-    Here(Mutex<Option<Source>>),
+    Local(Mutex<Option<OutputCursor>>),
     /// From another node.
-    There(Arc<dyn Handle>),
+    Remote(Arc<dyn Handle>),
 }
 
 /// Has an attempt of the job begun, as far as the log knows?
-fn has_begun(job: &Job) -> bool {
+fn has_started(job: &Job) -> bool {
     match job.state {
         JobState::Assigned => false,
         JobState::Pending | JobState::Ready => job.exit.is_some(),
@@ -125,20 +135,20 @@ fn has_begun(job: &Job) -> bool {
     }
 }
 
-struct Printing {
-    open: Open,
-    how: OpenMode,
-    which: Which,
-    begun: OnceCell<Begun>,
+struct OutputReader {
+    open: OpenContext,
+    mode: OpenMode,
+    which: OutputStream,
+    source: OnceCell<OutputSource>,
 }
 
-impl Printing {
+impl OutputReader {
     /// Waits until an attempt has begun; None: none has, and nobody wants to wait.
-    async fn begun(&self) -> Result<Option<&Begun>, Refusal> {
-        if self.how.nonblock && !self.begun.initialized() && self.begins().now_or_never().is_none() {
+    async fn source(&self) -> Result<Option<&OutputSource>, Refusal> {
+        if self.mode.nonblock && !self.source.initialized() && self.wait_for_start().now_or_never().is_none() {
             return Ok(None);
         }
-        self.begun.get_or_try_init(|| self.begin()).await.map(Some)
+        self.source.get_or_try_init(|| self.open_source()).await.map(Some)
     }
 
     fn job(&self) -> Result<Arc<Job>, Refusal> {
@@ -146,13 +156,13 @@ impl Printing {
     }
 
     /// The job, once an attempt of it has begun.
-    async fn begins(&self) -> Result<Arc<Job>, Refusal> {
+    async fn wait_for_start(&self) -> Result<Arc<Job>, Refusal> {
         let server = &self.open.server;
         let mut changes = server.engine().changes();
         loop {
             changes.borrow_and_update();
             let job = self.job()?;
-            if has_begun(&job) {
+            if has_started(&job) {
                 return Ok(job);
             }
             tokio::select! {
@@ -160,36 +170,38 @@ impl Printing {
                     changed.map_err(|_closed| Refusal::again("interrupted: the node is going down"))?;
                 }
                 // The first who knows is the host itself.
-                () = server.host().job_begins(job.id, job.attempt) => return Ok(job),
+                () = server.host().job_started(job.id, job.attempt) => return Ok(job),
             }
         }
     }
 
-    async fn begin(&self) -> Result<Begun, Refusal> {
-        let job = self.begins().await?;
+    async fn open_source(&self) -> Result<OutputSource, Refusal> {
+        let job = self.wait_for_start().await?;
         let (id, state) = (job.id, self.open.server.state());
-        let asked = self.open.asked(&state);
+        let request = self.open.request(&state);
         match job.node {
-            None => Ok(Begun::Nothing),
-            Some(node) if node == asked.server.node() => {
-                let output = asked.server.host().job_output(id, job.attempt, self.which).await?;
-                Ok(output.map_or(Begun::Nothing, |output| Begun::Here(Mutex::new(Some((output, 0))))))
+            None => Ok(OutputSource::Empty),
+            Some(node) if node == request.server.node() => {
+                let output = request.server.host().job_output(id, job.attempt, self.which).await?;
+                Ok(output.map_or(OutputSource::Empty, |output| OutputSource::Local(Mutex::new(Some((output, 0))))))
             }
-            Some(node) => forward::of_job(&asked, node, self.which.name(), self.how).map(Begun::There),
+            Some(node) => {
+                forward::open_job_file(&request, node, self.which.name(), self.mode).map(OutputSource::Remote)
+            }
         }
     }
 
     async fn read(&self, count: usize) -> Result<Bytes, Refusal> {
-        match self.begun().await? {
-            None | Some(Begun::Nothing) => Ok(Bytes::new()),
-            Some(Begun::There(handle)) => match handle.read(0, count) {
-                Answer::Now(read) => read,
-                Answer::Later(read) => read.await,
+        match self.source().await? {
+            None | Some(OutputSource::Empty) => Ok(Bytes::new()),
+            Some(OutputSource::Remote(handle)) => match handle.read(0, count) {
+                Completion::Now(read) => read,
+                Completion::Later(read) => read.await,
             },
-            Some(Begun::Here(source)) => {
-                let mut lent = Lent::of(source)?;
-                let Some((output, offset)) = lent.get() else { return Ok(Bytes::new()) };
-                let read = match self.how.nonblock {
+            Some(OutputSource::Local(source)) => {
+                let mut checkout = Checkout::take(source)?;
+                let Some((output, offset)) = checkout.get() else { return Ok(Bytes::new()) };
+                let read = match self.mode.nonblock {
                     true => output.read_now(*offset, count).await,
                     false => output.read(*offset, count).await,
                 };
@@ -201,18 +213,18 @@ impl Printing {
     }
 }
 
-struct Printed(Arc<Printing>);
+struct JobOutputHandle(Arc<OutputReader>);
 
-impl Handle for Printed {
-    fn read(&self, _offset: u64, count: usize) -> Answer<Bytes> {
-        let printing = self.0.clone();
-        Answer::Later(Box::pin(async move {
-            let read = printing.read(count).await;
-            printing.open.noted(read)
+impl Handle for JobOutputHandle {
+    fn read(&self, _offset: u64, count: usize) -> Completion<Bytes> {
+        let reader = self.0.clone();
+        Completion::Later(Box::pin(async move {
+            let read = reader.read(count).await;
+            reader.open.record_error(read)
         }))
     }
 
-    fn write(&self, _offset: u64, _data: Bytes) -> Answer<usize> {
-        Answer::Now(Err(not_for("writing")))
+    fn write(&self, _offset: u64, _data: Bytes) -> Completion<usize> {
+        Completion::Now(Err(not_open_for("writing")))
     }
 }

@@ -1,6 +1,6 @@
 //! A stream whose bytes are counted, each way.
 
-use crate::fs::access::sessions::Session;
+use crate::fs::access::sessions::SessionInfo;
 use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::sync::Arc;
@@ -8,42 +8,46 @@ use std::task::{Context, Poll};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 /// The stream, and where it is counted.
-pub(super) struct Counted<S> {
+pub(super) struct CountingStream<S> {
     pub stream: S,
-    pub session: Arc<Session>,
+    pub session: Arc<SessionInfo>,
 }
 
-impl<S: AsyncRead + Unpin> AsyncRead for Counted<S> {
-    fn poll_read(mut self: Pin<&mut Self>, context: &mut Context<'_>, into: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        let before = into.filled().len();
-        let done = Pin::new(&mut self.stream).poll_read(context, into);
-        self.session.received(into.filled().len().saturating_sub(before));
-        done
+impl<S: AsyncRead + Unpin> AsyncRead for CountingStream<S> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        let before = buffer.filled().len();
+        let result = Pin::new(&mut self.stream).poll_read(context, buffer);
+        self.session.record_received(buffer.filled().len().saturating_sub(before));
+        result
     }
 }
 
-impl<S> Counted<S> {
-    fn sent(&self, done: Poll<io::Result<usize>>) -> Poll<io::Result<usize>> {
-        if let Poll::Ready(Ok(bytes)) = &done {
-            self.session.sent(*bytes);
+impl<S> CountingStream<S> {
+    fn record_sent(&self, result: Poll<io::Result<usize>>) -> Poll<io::Result<usize>> {
+        if let Poll::Ready(Ok(bytes)) = &result {
+            self.session.record_sent(*bytes);
         }
-        done
+        result
     }
 }
 
-impl<S: AsyncWrite + Unpin> AsyncWrite for Counted<S> {
+impl<S: AsyncWrite + Unpin> AsyncWrite for CountingStream<S> {
     fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        let done = Pin::new(&mut self.stream).poll_write(context, bytes);
-        self.sent(done)
+        let result = Pin::new(&mut self.stream).poll_write(context, bytes);
+        self.record_sent(result)
     }
 
     fn poll_write_vectored(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
-        pieces: &[IoSlice<'_>],
+        slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        let done = Pin::new(&mut self.stream).poll_write_vectored(context, pieces);
-        self.sent(done)
+        let result = Pin::new(&mut self.stream).poll_write_vectored(context, slices);
+        self.record_sent(result)
     }
 
     fn is_write_vectored(&self) -> bool {

@@ -1,8 +1,8 @@
 //! The fids of one session: what a client's numbers stand for.
 
 use super::limits::FIDS_MAX;
-use super::session::{Failure, own};
-use crate::fs::core::tree::{Caller, Handle, Kind, OpenMode, Place};
+use super::session::{RequestError, frontend_error};
+use crate::fs::core::tree::{Caller, FileKind, Handle, OpenMode, QidPath};
 use crate::text::Code;
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
@@ -11,22 +11,22 @@ use std::sync::Arc;
 /// What a fid stands for.
 pub(super) struct Fid {
     /// Who attached.
-    pub who: Arc<Caller>,
+    pub caller: Arc<Caller>,
     /// Where it attached: `..` leads no further up.
-    pub root: Place,
+    pub root: QidPath,
     /// Where it is.
-    pub place: Place,
+    pub qid_path: QidPath,
     /// What is there.
-    pub kind: Kind,
+    pub kind: FileKind,
     /// Whether and how it is open.
-    pub open: Option<Open>,
+    pub open: Option<OpenFid>,
     /// Requests that wait on it.
-    pub running: u32,
+    pub pending: u32,
 }
 
 /// How far a directory was read by Tread; Treaddir carries the cookie itself.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Listed {
+pub(super) struct DirCursor {
     /// The offset with which the next read goes on.
     pub offset: u64,
     /// The cookie of the last entry before it.
@@ -34,15 +34,15 @@ pub(super) struct Listed {
 }
 
 /// An open fid.
-pub(super) enum Open {
+pub(super) enum OpenFid {
     /// A directory: it is read anew each time.
-    Directory(Listed),
+    Directory(DirCursor),
     /// A file.
     File {
         /// Its handle.
         handle: Arc<dyn Handle>,
         /// How it was opened.
-        how: OpenMode,
+        mode: OpenMode,
         /// A write must not have been cut.
         commands: bool,
     },
@@ -51,51 +51,57 @@ pub(super) enum Open {
 impl Fid {
     /// The same place, not open.
     pub fn clone_unopened(&self) -> Fid {
-        let who = self.who.clone();
-        Fid { who, root: self.root, place: self.place, kind: self.kind, open: None, running: 0 }
+        let caller = self.caller.clone();
+        Fid { caller, root: self.root, qid_path: self.qid_path, kind: self.kind, open: None, pending: 0 }
     }
 
     /// It, if it is a directory.
-    pub fn directory(&self) -> Result<&Fid, Failure> {
+    pub fn directory(&self) -> Result<&Fid, RequestError> {
         match self.kind {
-            Kind::Directory => Ok(self),
-            _ => Err(own(Code::NotDirectory, "invalid fid: it is a file, and a directory is needed")),
+            FileKind::Directory => Ok(self),
+            _ => Err(frontend_error(Code::NotDirectory, "invalid fid: it is a file, and a directory is needed")),
         }
     }
 }
 
 /// The table.
 #[derive(Default)]
-pub(super) struct Fids {
+pub(super) struct FidTable {
     table: HashMap<u32, Fid>,
 }
 
-impl Fids {
+impl FidTable {
     /// The fid with this number.
-    pub fn get(&self, number: u32) -> Result<&Fid, Failure> {
-        self.table.get(&number).ok_or_else(|| unknown(number))
+    pub fn get(&self, number: u32) -> Result<&Fid, RequestError> {
+        self.table.get(&number).ok_or_else(|| unknown_fid(number))
     }
 
     /// The fid with this number, to be changed.
-    pub fn get_mut(&mut self, number: u32) -> Result<&mut Fid, Failure> {
-        self.table.get_mut(&number).ok_or_else(|| unknown(number))
+    pub fn get_mut(&mut self, number: u32) -> Result<&mut Fid, RequestError> {
+        self.table.get_mut(&number).ok_or_else(|| unknown_fid(number))
     }
 
     /// May this number be given to a new fid?
-    pub fn check_free(&self, number: u32) -> Result<(), Failure> {
+    pub fn check_free(&self, number: u32) -> Result<(), RequestError> {
         if number == crate::ninep::NOFID {
-            Err(own(Code::Invalid, "invalid fid: NOFID stands for none"))
+            Err(frontend_error(Code::Invalid, "invalid fid: NOFID stands for none"))
         } else if self.table.contains_key(&number) {
-            Err(own(Code::Invalid, format!("invalid newfid: fid {number} exists and is in use; clunk it first")))
+            Err(frontend_error(
+                Code::Invalid,
+                format!("invalid newfid: fid {number} exists and is in use; clunk it first"),
+            ))
         } else if self.table.len() >= FIDS_MAX {
-            Err(own(Code::NoSpace, format!("no space: this connection has {FIDS_MAX} fids, which is the most")))
+            Err(frontend_error(
+                Code::NoSpace,
+                format!("no space: this connection has {FIDS_MAX} fids, which is the most"),
+            ))
         } else {
             Ok(())
         }
     }
 
     /// Gives a number to a fid; what had it before is dropped.
-    pub fn put(&mut self, number: u32, fid: Fid) {
+    pub fn insert(&mut self, number: u32, fid: Fid) {
         self.table.insert(number, fid);
     }
 
@@ -105,21 +111,21 @@ impl Fids {
     }
 
     /// Takes a fid out.
-    pub fn remove(&mut self, number: u32) -> Result<Fid, Failure> {
+    pub fn remove(&mut self, number: u32) -> Result<Fid, RequestError> {
         match self.table.entry(number) {
             Entry::Occupied(entry) => Ok(entry.remove()),
-            Entry::Vacant(_) => Err(unknown(number)),
+            Entry::Vacant(_) => Err(unknown_fid(number)),
         }
     }
 
     /// A request that waited on this fid has ended.
-    pub fn ended(&mut self, number: u32) {
+    pub fn finish_request(&mut self, number: u32) {
         if let Some(fid) = self.table.get_mut(&number) {
-            fid.running = fid.running.saturating_sub(1);
+            fid.pending = fid.pending.saturating_sub(1);
         }
     }
 }
 
-fn unknown(number: u32) -> Failure {
-    own(Code::BadFile, format!("invalid fid: there is no fid {number}"))
+fn unknown_fid(number: u32) -> RequestError {
+    frontend_error(Code::BadFile, format!("invalid fid: there is no fid {number}"))
 }

@@ -16,14 +16,14 @@ use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
 const SOCKET_MODE: u32 = 0o666;
 
 /// How long a live server may take to take a connection before its socket is believed to be in use all the same.
-const PROBE_WITHIN: Duration = Duration::from_secs(1);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Why it can't listen there.
 #[derive(Debug, thiserror::Error)]
 pub enum ListenError {
     /// Somebody else does.
     #[error("busy: another server listens on {0}; stop it, or listen somewhere else")]
-    Taken(Dial),
+    InUse(Dial),
     /// There is something that is no socket.
     #[error("{0} exists and is not a socket; remove it, or listen somewhere else")]
     NotASocket(Dial),
@@ -54,7 +54,7 @@ pub enum ListenError {
     NoAddress(Dial),
     /// The kernel refused.
     #[error("can't listen on {dial}: {source}")]
-    Refused {
+    Io {
         /// Where.
         dial: Dial,
         /// What it said.
@@ -88,7 +88,7 @@ impl Listener {
     ) -> Result<Listener, ListenError> {
         match dial {
             Dial::Tcp { host, port } => {
-                let addresses = addresses(dial, host, *port).await?;
+                let addresses = resolve(dial, host, *port).await?;
                 match addresses.iter().find(|address| !address.ip().is_loopback()) {
                     Some(address) => Err(ListenError::NotLoopback { dial: dial.clone(), address: *address }),
                     None => bind_tcp(dial, &addresses).await.map(Listener::Loopback),
@@ -96,7 +96,7 @@ impl Listener {
             }
             Dial::Tls { host, port } => {
                 let acceptor = acceptor().map_err(|source| ListenError::Identity { dial: dial.clone(), source })?;
-                let listener = bind_tcp(dial, &addresses(dial, host, *port).await?).await?;
+                let listener = bind_tcp(dial, &resolve(dial, host, *port).await?).await?;
                 Ok(Listener::Tls(listener, acceptor))
             }
             Dial::Unix(path) => bind_unix(dial, path).await,
@@ -106,19 +106,19 @@ impl Listener {
     /// Listens on plain TCP, wherever that is.
     pub async fn bind_insecure(dial: &Dial) -> Result<Listener, ListenError> {
         let Dial::Tcp { host, port } = dial else { return Err(ListenError::NotInsecure(dial.clone())) };
-        bind_tcp(dial, &addresses(dial, host, *port).await?).await.map(Listener::Insecure)
+        bind_tcp(dial, &resolve(dial, host, *port).await?).await.map(Listener::Insecure)
     }
 
     /// Where it really listens: port 0 has become a port.
     pub fn dial(&self) -> io::Result<Dial> {
-        let place = |listener: &TcpListener| listener.local_addr().map(|at| (at.ip().to_string(), at.port()));
+        let host_port = |listener: &TcpListener| listener.local_addr().map(|at| (at.ip().to_string(), at.port()));
         Ok(match self {
             Listener::Loopback(listener) | Listener::Insecure(listener) => {
-                let (host, port) = place(listener)?;
+                let (host, port) = host_port(listener)?;
                 Dial::Tcp { host, port }
             }
             Listener::Tls(listener, _) => {
-                let (host, port) = place(listener)?;
+                let (host, port) = host_port(listener)?;
                 Dial::Tls { host, port }
             }
             Listener::Unix(_, file) => Dial::Unix(file.path.clone()),
@@ -145,56 +145,56 @@ impl Listener {
 }
 
 /// The addresses of a dial string; `*` is every one of this machine, of both families where there are both.
-async fn addresses(dial: &Dial, host: &str, port: u16) -> Result<Vec<SocketAddr>, ListenError> {
+async fn resolve(dial: &Dial, host: &str, port: u16) -> Result<Vec<SocketAddr>, ListenError> {
     if host == ANY_HOST {
         return Ok(vec![(Ipv6Addr::UNSPECIFIED, port).into(), (Ipv4Addr::UNSPECIFIED, port).into()]);
     }
-    let refused = |source| ListenError::Refused { dial: dial.clone(), source };
-    let found: Vec<_> = tokio::net::lookup_host((host, port)).await.map_err(refused)?.collect();
+    let io_error = |source| ListenError::Io { dial: dial.clone(), source };
+    let found: Vec<_> = tokio::net::lookup_host((host, port)).await.map_err(io_error)?.collect();
     if found.is_empty() { Err(ListenError::NoAddress(dial.clone())) } else { Ok(found) }
 }
 
 /// Listens on the first of the addresses that this machine has.
 async fn bind_tcp(dial: &Dial, addresses: &[SocketAddr]) -> Result<TcpListener, ListenError> {
     TcpListener::bind(addresses).await.map_err(|source| match source.kind() {
-        io::ErrorKind::AddrInUse => ListenError::Taken(dial.clone()),
-        _ => ListenError::Refused { dial: dial.clone(), source },
+        io::ErrorKind::AddrInUse => ListenError::InUse(dial.clone()),
+        _ => ListenError::Io { dial: dial.clone(), source },
     })
 }
 
 async fn bind_unix(dial: &Dial, path: &Path) -> Result<Listener, ListenError> {
-    let refused = |source| ListenError::Refused { dial: dial.clone(), source };
+    let io_error = |source| ListenError::Io { dial: dial.clone(), source };
     clear_stale(dial, path).await?;
-    if let Some(folder) = path.parent() {
-        std::fs::create_dir_all(folder).map_err(refused)?;
+    if let Some(dir) = path.parent() {
+        std::fs::create_dir_all(dir).map_err(io_error)?;
     }
     let listener = UnixListener::bind(path).map_err(|source| match source.kind() {
-        io::ErrorKind::AddrInUse => ListenError::Taken(dial.clone()),
-        _ => refused(source),
+        io::ErrorKind::AddrInUse => ListenError::InUse(dial.clone()),
+        _ => io_error(source),
     })?;
-    let file = SocketFile::of(path).map_err(refused)?;
-    std::fs::set_permissions(path, std::fs::Permissions::from_mode(SOCKET_MODE)).map_err(refused)?;
+    let file = SocketFile::of(path).map_err(io_error)?;
+    std::fs::set_permissions(path, std::fs::Permissions::from_mode(SOCKET_MODE)).map_err(io_error)?;
     Ok(Listener::Unix(listener, file))
 }
 
 /// Removes a socket at which nobody listens any more, such as a killed server leaves.
 async fn clear_stale(dial: &Dial, path: &Path) -> Result<(), ListenError> {
-    let refused = |source| ListenError::Refused { dial: dial.clone(), source };
+    let io_error = |source| ListenError::Io { dial: dial.clone(), source };
     match std::fs::symlink_metadata(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-        Err(error) => return Err(refused(error)),
+        Err(error) => return Err(io_error(error)),
         Ok(metadata) if !metadata.file_type().is_socket() => return Err(ListenError::NotASocket(dial.clone())),
         Ok(_) => {}
     }
-    match tokio::time::timeout(PROBE_WITHIN, UnixStream::connect(path)).await {
+    match tokio::time::timeout(PROBE_TIMEOUT, UnixStream::connect(path)).await {
         Ok(Err(error)) if error.kind() == io::ErrorKind::ConnectionRefused => {
-            std::fs::remove_file(path).map_err(refused)
+            std::fs::remove_file(path).map_err(io_error)
         }
         Ok(Err(error)) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         // Full of others' connections, slow, or there: alive.
-        Err(_) | Ok(Ok(_)) => Err(ListenError::Taken(dial.clone())),
-        Ok(Err(error)) if error.kind() == io::ErrorKind::WouldBlock => Err(ListenError::Taken(dial.clone())),
-        Ok(Err(error)) => Err(refused(error)),
+        Err(_) | Ok(Ok(_)) => Err(ListenError::InUse(dial.clone())),
+        Ok(Err(error)) if error.kind() == io::ErrorKind::WouldBlock => Err(ListenError::InUse(dial.clone())),
+        Ok(Err(error)) => Err(io_error(error)),
     }
 }
 
@@ -202,22 +202,22 @@ async fn clear_stale(dial: &Dial, path: &Path) -> Result<(), ListenError> {
 pub(super) struct SocketFile {
     path: PathBuf,
     /// Device and inode.
-    identity: (u64, u64),
+    file_id: (u64, u64),
 }
 
 impl SocketFile {
     fn of(path: &Path) -> io::Result<SocketFile> {
-        Ok(SocketFile { path: path.to_owned(), identity: identity(path)? })
+        Ok(SocketFile { path: path.to_owned(), file_id: file_id(path)? })
     }
 }
 
-fn identity(path: &Path) -> io::Result<(u64, u64)> {
+fn file_id(path: &Path) -> io::Result<(u64, u64)> {
     std::fs::symlink_metadata(path).map(|metadata| (metadata.dev(), metadata.ino()))
 }
 
 impl Drop for SocketFile {
     fn drop(&mut self) {
-        if identity(&self.path).is_ok_and(|now| now == self.identity)
+        if file_id(&self.path).is_ok_and(|now| now == self.file_id)
             && let Err(error) = std::fs::remove_file(&self.path)
         {
             tracing::warn!(path = %self.path.display(), %error, "the socket could not be removed");

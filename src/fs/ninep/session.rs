@@ -1,12 +1,12 @@
 //! One client's session: version, attach, walk, and which function answers which request. What may wait is put aside in
-//! [`Waiting`]; everything else is answered in the order of arrival.
+//! [`PendingRequests`]; everything else is answered in the order of arrival.
 
-use super::fids::{Fid, Fids};
+use super::fids::{Fid, FidTable};
 use super::peer::Peer;
-use super::waiting::{Ended, Finished, Waiting, What};
-use crate::fs::access::sessions::Session as Counted;
-use crate::fs::core::tree::{Caller, Creation, Identity, Kind, Place, Tree};
-use crate::ninep::frame::Output;
+use super::waiting::{CompletedRequest, PendingRequests, RequestKind, RequestResult};
+use crate::fs::access::sessions::SessionInfo;
+use crate::fs::core::tree::{Caller, CreateKind, FileKind, QidInfo, QidPath, Tree};
+use crate::ninep::frame::FrameWriter;
 use crate::ninep::{
     Data, Dialect, Extended, Header, List, MSIZE_MAX, MSIZE_MIN, Malformed, NOFID, NOTAG, NumericId, Qid, Reply,
     Request, VERSION_UNKNOWN, linux, print,
@@ -21,7 +21,7 @@ use std::task::{Context, Poll};
 const TRACE: &str = "blixard::ninep::trace";
 
 /// The most bytes of a sentence in an Rerror: it fits into every message, and clients cut it at 128 (ERRMAX) or 256.
-const SENTENCE_BYTES_MAX: usize = 1024;
+const ERROR_BYTES_MAX: usize = 1024;
 
 /// The types of the two replies that carry data.
 const RREAD: u8 = 117;
@@ -33,27 +33,27 @@ const TVERSION: u8 = 100;
 const TWALK: u8 = 110;
 
 /// Why a request is refused.
-pub(super) enum Failure {
+pub(super) enum RequestError {
     /// The tree refused, and has noted it.
     Tree(Refusal),
     /// The front refuses, and has to note it.
-    Own(Refusal),
+    Frontend(Refusal),
 }
 
-impl From<Refusal> for Failure {
+impl From<Refusal> for RequestError {
     fn from(refusal: Refusal) -> Self {
-        Failure::Tree(refusal)
+        RequestError::Tree(refusal)
     }
 }
 
 /// A refusal of the front itself.
-pub(super) fn own(code: Code, sentence: impl Into<String>) -> Failure {
-    Failure::Own(Refusal::new(code, sentence))
+pub(super) fn frontend_error(code: Code, message: impl Into<String>) -> RequestError {
+    RequestError::Frontend(Refusal::new(code, message))
 }
 
 /// Why a connection is ended by the server.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum Broken {
+pub(super) enum ProtocolError {
     /// What arrives can't be understood any more.
     #[error(transparent)]
     Malformed(#[from] Malformed),
@@ -67,71 +67,71 @@ pub(super) enum Broken {
 
 /// What Tversion settles.
 #[derive(Debug, Clone, Copy)]
-struct Agreed {
+struct Negotiated {
     dialect: Dialect,
     msize: u32,
 }
 
 /// A session.
-pub(super) struct Session {
+pub(super) struct NinepSession {
     pub(super) tree: Arc<dyn Tree>,
     peer: Peer,
     /// Where it is counted.
-    counted: Arc<Counted>,
+    info: Arc<SessionInfo>,
     /// Agreed on by Tversion; no session before that.
-    agreed: Option<Agreed>,
+    negotiated: Option<Negotiated>,
     /// Who attached last; whose `/err` is told of refusals that belong to no fid.
     caller: Option<Arc<Caller>>,
-    pub(super) fids: Fids,
-    waiting: Waiting,
+    pub(super) fids: FidTable,
+    pending: PendingRequests,
     pub(super) scratch: BytesMut,
 }
 
 /// Where the answer to one request goes.
-pub(super) struct Answerer<'a> {
+pub(super) struct Responder<'a> {
     pub dialect: Dialect,
     pub tag: u16,
-    pub output: &'a mut Output,
+    pub output: &'a mut FrameWriter,
 }
 
-impl Answerer<'_> {
+impl Responder<'_> {
     /// Sends this answer.
-    pub fn send(&mut self, reply: &Reply<'_>) -> Result<(), Failure> {
-        self.reply(reply).map_err(|e| own(Code::Fault, e.to_string()))
+    pub fn send(&mut self, reply: &Reply<'_>) -> Result<(), RequestError> {
+        self.reply(reply).map_err(|e| frontend_error(Code::Fault, e.to_string()))
     }
 
     fn reply(&mut self, reply: &Reply<'_>) -> Result<(), Malformed> {
-        if traced() {
+        if is_tracing() {
             trace(&print::reply(self.dialect, self.tag, reply));
         }
         self.output.reply(self.dialect, self.tag, reply)
     }
 
     /// Rread, of at most `count` bytes. Long data is not copied.
-    pub fn data(&mut self, mut data: Bytes, count: usize) -> Result<(), Failure> {
+    pub fn send_read(&mut self, mut data: Bytes, count: usize) -> Result<(), RequestError> {
         data.truncate(count);
-        if traced() {
+        if is_tracing() {
             trace(&print::reply(self.dialect, self.tag, &Reply::Read { data: Data(&data) }));
         }
-        self.output.data(RREAD, self.tag, data).map_err(|e| own(Code::Fault, e.to_string()))
+        self.output.data(RREAD, self.tag, data).map_err(|e| frontend_error(Code::Fault, e.to_string()))
     }
 
     /// Rreaddir.
-    pub fn records(&mut self, data: Bytes) -> Result<(), Failure> {
-        if traced() {
+    pub fn send_readdir(&mut self, data: Bytes) -> Result<(), RequestError> {
+        if is_tracing() {
             trace(&print::reply(self.dialect, self.tag, &Reply::Readdir { data: Data(&data) }));
         }
-        self.output.data(RREADDIR, self.tag, data).map_err(|e| own(Code::Fault, e.to_string()))
+        self.output.data(RREADDIR, self.tag, data).map_err(|e| frontend_error(Code::Fault, e.to_string()))
     }
 
     /// Rwrite.
-    pub fn wrote(&mut self, count: usize) -> Result<(), Failure> {
+    pub fn send_write(&mut self, count: usize) -> Result<(), RequestError> {
         self.send(&Reply::Write { count: u32::try_from(count).unwrap_or(u32::MAX) })
     }
 }
 
 /// Are messages to be printed? It is asked once a message, and costs a load while they are not.
-fn traced() -> bool {
+fn is_tracing() -> bool {
     tracing::enabled!(target: TRACE, tracing::Level::TRACE)
 }
 
@@ -139,31 +139,31 @@ fn trace(line: &dyn std::fmt::Display) {
     tracing::trace!(target: TRACE, "{line}");
 }
 
-impl Session {
+impl NinepSession {
     /// A session in which nothing has been said.
-    pub fn new(tree: Arc<dyn Tree>, peer: Peer, counted: Arc<Counted>) -> Self {
-        let (fids, waiting, scratch) = (Fids::default(), Waiting::default(), BytesMut::new());
-        Session { tree, peer, counted, agreed: None, caller: None, fids, waiting, scratch }
+    pub fn new(tree: Arc<dyn Tree>, peer: Peer, info: Arc<SessionInfo>) -> Self {
+        let (fids, pending, scratch) = (FidTable::default(), PendingRequests::default(), BytesMut::new());
+        NinepSession { tree, peer, info, negotiated: None, caller: None, fids, pending, scratch }
     }
 
     /// A message was handled.
-    pub fn count(&self) {
-        self.counted.handled(self.fids.len(), self.waiting.len());
+    pub fn update_stats(&self) {
+        self.info.record_request(self.fids.len(), self.pending.len());
     }
 
     /// Has a version been agreed on?
-    pub fn has_begun(&self) -> bool {
-        self.agreed.is_some()
+    pub fn is_negotiated(&self) -> bool {
+        self.negotiated.is_some()
     }
 
     /// What is spoken. Before anything was agreed on: the dialect in which every Tversion can be read.
     pub(super) fn dialect(&self) -> Dialect {
-        self.agreed.map_or(Dialect::Plain, |agreed| agreed.dialect)
+        self.negotiated.map_or(Dialect::Plain, |negotiated| negotiated.dialect)
     }
 
     /// The longest message that may come.
     pub fn size_max(&self) -> u32 {
-        self.agreed.map_or(MSIZE_MIN, |agreed| agreed.msize)
+        self.negotiated.map_or(MSIZE_MIN, |negotiated| negotiated.msize)
     }
 
     /// The most data in one message.
@@ -172,15 +172,15 @@ impl Session {
     }
 
     /// Answers one message, or puts it aside.
-    pub fn handle(&mut self, header: Header, body: &[u8], output: &mut Output) -> Result<(), Broken> {
+    pub fn handle(&mut self, header: Header, body: &[u8], output: &mut FrameWriter) -> Result<(), ProtocolError> {
         let tag = header.tag;
-        let dialect = match self.agreed {
-            Some(agreed) => agreed.dialect,
+        let dialect = match self.negotiated {
+            Some(negotiated) => negotiated.dialect,
             None if header.kind == TVERSION => Dialect::Plain,
-            None => return Err(Broken::NoVersion(header.kind)),
+            None => return Err(ProtocolError::NoVersion(header.kind)),
         };
         let request = Request::decode(dialect, header.kind, body);
-        if traced() {
+        if is_tracing() {
             match &request {
                 Ok(request) => trace(&print::request(dialect, tag, request)),
                 Err(malformed) => trace(&format_args!("T{} tag {tag}: {malformed}", header.kind)),
@@ -189,106 +189,117 @@ impl Session {
         if let Ok(Request::Version { msize, version }) = request {
             return Ok(self.version(msize, version, tag, output)?);
         }
-        if self.waiting.has(tag) {
-            return Err(Broken::TagInUse(tag));
+        if self.pending.has(tag) {
+            return Err(ProtocolError::TagInUse(tag));
         }
-        let mut answer = Answerer { dialect, tag, output };
-        let answered = match request {
-            Err(malformed @ Malformed::UnknownType { .. }) => Err(own(Code::Unsupported, malformed.to_string())),
+        let mut responder = Responder { dialect, tag, output };
+        let result = match request {
+            Err(malformed @ Malformed::UnknownType { .. }) => {
+                Err(frontend_error(Code::Unsupported, malformed.to_string()))
+            }
             // As over any other front: there is no file of such a name.
             Err(Malformed::NotUtf8) if header.kind == TWALK => {
-                let not_found = own(Code::NotFound, "the name was not found: it is not UTF-8, as all names here are");
-                Err(as_known(not_found, dialect))
+                let not_found =
+                    frontend_error(Code::NotFound, "the name was not found: it is not UTF-8, as all names here are");
+                Err(canonical_not_found(not_found, dialect))
             }
-            Err(malformed) => Err(own(Code::Invalid, malformed.to_string())),
-            Ok(_) if tag == NOTAG => Err(own(Code::Invalid, "invalid tag: NOTAG is for Tversion alone")),
-            Ok(request) => self.dispatch(request, &mut answer),
+            Err(malformed) => Err(frontend_error(Code::Invalid, malformed.to_string())),
+            Ok(_) if tag == NOTAG => Err(frontend_error(Code::Invalid, "invalid tag: NOTAG is for Tversion alone")),
+            Ok(request) => self.dispatch(request, &mut responder),
         };
-        match answered {
+        match result {
             Ok(()) => Ok(()),
-            Err(failure) => Ok(self.refuse(failure, &mut answer)?),
+            Err(failure) => Ok(self.send_error(failure, &mut responder)?),
         }
     }
 
-    fn dispatch(&mut self, request: Request<'_>, answer: &mut Answerer<'_>) -> Result<(), Failure> {
+    fn dispatch(&mut self, request: Request<'_>, responder: &mut Responder<'_>) -> Result<(), RequestError> {
         use Request::*;
         match request {
             Version { .. } => Ok(()),
             // ENOENT is what diod's programs take for "not required"; Linux asks nobody.
             Auth { .. } => {
-                Err(own(Code::NotFound, "not found: authentication is not required; attach without an afid"))
+                Err(frontend_error(Code::NotFound, "not found: authentication is not required; attach without an afid"))
             }
-            Attach { fid, afid, uname, aname, n_uname } => self.attach(fid, afid, (uname, n_uname), aname, answer),
-            Flush { oldtag } => self.flush(oldtag, answer),
-            Walk { fid, newfid, names } => self.walk(fid, newfid, names, answer),
-            Lopen { fid, flags } => self.lopen(fid, flags, answer),
-            Read { fid, offset, count } => self.read(fid, offset, count, answer),
-            Write { fid, offset, data } => self.write(fid, offset, data.0, answer),
-            Readdir { fid, offset, count } => self.readdir(fid, offset, count, answer),
-            Clunk { fid } => self.clunk(fid, answer),
-            Remove { fid } => self.remove(fid, answer),
-            Unlinkat { dirfid, name, flags } => self.unlinkat(dirfid, name, flags, answer),
-            Getattr { fid, request_mask } => self.getattr(fid, request_mask, answer),
-            Setattr { fid, valid, size, .. } => self.setattr(fid, valid, size, answer),
-            Statfs { fid } => self.statfs(fid, answer),
-            Readlink { fid } => self.readlink(fid, answer),
-            Fsync { fid, .. } => self.fsync(fid, answer),
-            Lcreate { fid, name, .. } => self.refuse_create(fid, name, Creation::File),
-            Mkdir { dfid, name, .. } => self.refuse_create(dfid, name, Creation::Directory),
-            Symlink { fid, name, .. } => self.refuse_create(fid, name, Creation::Link),
-            Link { dfid, name, .. } => self.refuse_create(dfid, name, Creation::Link),
-            Mknod { dfid, name, .. } => self.refuse_create(dfid, name, Creation::Special),
-            Rename { dfid, name, .. } => self.refuse_create(dfid, name, Creation::Rename),
-            Renameat { newdirfid, newname, .. } => self.refuse_create(newdirfid, newname, Creation::Rename),
+            Attach { fid, afid, uname, aname, n_uname } => self.attach(fid, afid, (uname, n_uname), aname, responder),
+            Flush { oldtag } => self.flush(oldtag, responder),
+            Walk { fid, newfid, names } => self.walk(fid, newfid, names, responder),
+            Lopen { fid, flags } => self.lopen(fid, flags, responder),
+            Read { fid, offset, count } => self.read(fid, offset, count, responder),
+            Write { fid, offset, data } => self.write(fid, offset, data.0, responder),
+            Readdir { fid, offset, count } => self.readdir(fid, offset, count, responder),
+            Clunk { fid } => self.clunk(fid, responder),
+            Remove { fid } => self.remove(fid, responder),
+            Unlinkat { dirfid, name, flags } => self.unlinkat(dirfid, name, flags, responder),
+            Getattr { fid, request_mask } => self.getattr(fid, request_mask, responder),
+            Setattr { fid, valid, size, .. } => self.setattr(fid, valid, size, responder),
+            Statfs { fid } => self.statfs(fid, responder),
+            Readlink { fid } => self.readlink(fid, responder),
+            Fsync { fid, .. } => self.fsync(fid, responder),
+            Lcreate { fid, name, .. } => self.refuse_create(fid, name, CreateKind::File),
+            Mkdir { dfid, name, .. } => self.refuse_create(dfid, name, CreateKind::Directory),
+            Symlink { fid, name, .. } => self.refuse_create(fid, name, CreateKind::Link),
+            Link { dfid, name, .. } => self.refuse_create(dfid, name, CreateKind::Link),
+            Mknod { dfid, name, .. } => self.refuse_create(dfid, name, CreateKind::Special),
+            Rename { dfid, name, .. } => self.refuse_create(dfid, name, CreateKind::Rename),
+            Renameat { newdirfid, newname, .. } => self.refuse_create(newdirfid, newname, CreateKind::Rename),
             // Linux takes EOPNOTSUPP for "no such attributes here", and says nothing of it to ls or cp.
             Xattrwalk { fid, .. } | Xattrcreate { fid, .. } => self.unsupported(fid, "extended attributes"),
             Lock { fid, .. } | Getlock { fid, .. } => self.unsupported(fid, "locks"),
-            Open { fid, mode } => self.open(fid, mode, answer),
+            Open { fid, mode } => self.open(fid, mode, responder),
             Create { fid, name, perm, .. } => self.create(fid, name, perm),
-            Stat { fid } => self.stat(fid, answer),
-            Wstat { fid, stat } => self.wstat(fid, &stat.0, answer),
+            Stat { fid } => self.stat(fid, responder),
+            Wstat { fid, stat } => self.wstat(fid, &stat.0, responder),
         }
     }
 
     /// Answers with an errno or a sentence, and puts the sentence where the client's user can read it.
-    fn refuse(&self, failure: Failure, answer: &mut Answerer<'_>) -> Result<(), Malformed> {
+    fn send_error(&self, failure: RequestError, responder: &mut Responder<'_>) -> Result<(), Malformed> {
         let refusal = match failure {
-            Failure::Tree(refusal) => refusal,
-            Failure::Own(refusal) => {
+            RequestError::Tree(refusal) => refusal,
+            RequestError::Frontend(refusal) => {
                 // A wrong fid is a mistake of the client, and no news to its user; or it asked for several things at once, and
                 // what comes after the first that failed fails, too.
                 if let Some(caller) = self.caller.as_ref().filter(|_| refusal.code != Code::BadFile) {
-                    self.tree.note(caller, &refusal);
+                    self.tree.record_error(caller, &refusal);
                 }
                 refusal
             }
         };
         let errno = refusal.code.errno().unsigned_abs();
-        match answer.dialect {
-            Dialect::L => answer.reply(&Reply::Lerror { ecode: errno }),
+        match responder.dialect {
+            Dialect::L => responder.reply(&Reply::Lerror { ecode: errno }),
             Dialect::Plain | Dialect::U => {
-                let sentence = &refusal.sentence;
-                let ename = sentence.get(..sentence.floor_char_boundary(SENTENCE_BYTES_MAX)).unwrap_or(sentence);
-                answer.reply(&Reply::Error { ename, errno: Extended(errno) })
+                let message = &refusal.message;
+                let ename = message.get(..message.floor_char_boundary(ERROR_BYTES_MAX)).unwrap_or(message);
+                responder.reply(&Reply::Error { ename, errno: Extended(errno) })
             }
         }
     }
 
     /// Tversion begins a session anew, whatever was before: version(5).
-    fn version(&mut self, asked: u32, version: &str, tag: u16, output: &mut Output) -> Result<(), Malformed> {
-        (self.fids, self.waiting, self.agreed) = (Fids::default(), Waiting::default(), None);
-        let (spoken, msize) = (Dialect::agreed(version), asked.min(MSIZE_MAX));
-        let mut answer = Answerer { dialect: spoken.unwrap_or(Dialect::Plain), tag, output };
-        let Some(dialect) = spoken else {
-            return answer.reply(&Reply::Version { msize, version: VERSION_UNKNOWN });
+    fn version(
+        &mut self,
+        requested_msize: u32,
+        version: &str,
+        tag: u16,
+        output: &mut FrameWriter,
+    ) -> Result<(), Malformed> {
+        (self.fids, self.pending, self.negotiated) = (FidTable::default(), PendingRequests::default(), None);
+        let (supported, msize) = (Dialect::negotiate(version), requested_msize.min(MSIZE_MAX));
+        let mut responder = Responder { dialect: supported.unwrap_or(Dialect::Plain), tag, output };
+        let Some(dialect) = supported else {
+            return responder.reply(&Reply::Version { msize, version: VERSION_UNKNOWN });
         };
-        if asked < MSIZE_MIN {
-            return self
-                .refuse(own(Code::Invalid, format!("invalid msize {asked}: {MSIZE_MIN} is the least")), &mut answer);
+        if requested_msize < MSIZE_MIN {
+            return self.send_error(
+                frontend_error(Code::Invalid, format!("invalid msize {requested_msize}: {MSIZE_MIN} is the least")),
+                &mut responder,
+            );
         }
-        self.agreed = Some(Agreed { dialect, msize });
-        self.counted.agreed(dialect.name(), msize);
-        answer.reply(&Reply::Version { msize, version: dialect.name() })
+        self.negotiated = Some(Negotiated { dialect, msize });
+        self.info.record_version(dialect.name(), msize);
+        responder.reply(&Reply::Version { msize, version: dialect.name() })
     }
 
     /// Who the user is was settled by the connection; [`Peer::caller_as`] says whose word counts for `uname` and `n_uname`.
@@ -296,39 +307,51 @@ impl Session {
         &mut self,
         fid: u32,
         afid: u32,
-        as_whom: (&str, NumericId),
+        attach_as: (&str, NumericId),
         aname: &str,
-        answer: &mut Answerer<'_>,
-    ) -> Result<(), Failure> {
+        responder: &mut Responder<'_>,
+    ) -> Result<(), RequestError> {
         if afid != NOFID {
-            return Err(own(Code::Invalid, "invalid afid: authentication is not required, so it must be NOFID"));
+            return Err(frontend_error(
+                Code::Invalid,
+                "invalid afid: authentication is not required, so it must be NOFID",
+            ));
         }
         self.fids.check_free(fid)?;
-        let who = Arc::new(self.peer.caller_as(&*self.tree, answer.dialect.name(), as_whom));
-        if let Some(user) = self.peer.unknown_user(as_whom.0, &who) {
-            return Err(own(Code::Again, format!("user '{user}' is not known here yet, or not any more; ask again")));
+        let caller = Arc::new(self.peer.caller_as(&*self.tree, responder.dialect.name(), attach_as));
+        if let Some(user) = self.peer.unknown_user(attach_as.0, &caller) {
+            return Err(frontend_error(
+                Code::Again,
+                format!("user '{user}' is not known here yet, or not any more; ask again"),
+            ));
         }
-        self.caller = Some(who.clone());
-        let (root, kind) = (Place::ROOT, Kind::Directory);
-        let mut at = Fid { who, root, place: root, kind, open: None, running: 0 };
-        let mut qid = qid(self.tree.identity(&at.who, root)?);
+        self.caller = Some(caller.clone());
+        let (root, kind) = (QidPath::ROOT, FileKind::Directory);
+        let mut at = Fid { caller, root, qid_path: root, kind, open: None, pending: 0 };
+        let mut qid = qid(self.tree.qid_info(&at.caller, root)?);
         for name in aname.split('/').filter(|name| !name.is_empty()) {
-            qid = self.step(&mut at, name)?;
+            qid = self.walk_one(&mut at, name)?;
         }
         at.directory()?;
-        at.root = at.place;
-        self.fids.put(fid, at);
-        answer.send(&Reply::Attach { qid })
+        at.root = at.qid_path;
+        self.fids.insert(fid, at);
+        responder.send(&Reply::Attach { qid })
     }
 
     /// walk(5). An open directory may be walked from, but only to another fid: Linux 5.11 to 6.0 needs it, and QEMU's
     /// server allows it as well.
-    fn walk(&mut self, fid: u32, newfid: u32, names: List<'_, &str>, answer: &mut Answerer<'_>) -> Result<(), Failure> {
+    fn walk(
+        &mut self,
+        fid: u32,
+        newfid: u32,
+        names: List<'_, &str>,
+        responder: &mut Responder<'_>,
+    ) -> Result<(), RequestError> {
         let from = self.fids.get(fid)?;
         if fid != newfid {
             self.fids.check_free(newfid)?;
         } else if from.open.is_some() {
-            return Err(own(
+            return Err(frontend_error(
                 Code::Busy,
                 format!("invalid walk: fid {fid} is open, and can't stand for something else"),
             ));
@@ -337,164 +360,168 @@ impl Session {
         let mut qids = [Qid::default(); crate::ninep::WALK_NAMES_MAX];
         let mut reached = 0;
         for (name, slot) in names.iter().zip(&mut qids) {
-            match self.step(&mut at, name) {
+            match self.walk_one(&mut at, name) {
                 Ok(qid) => *slot = qid,
-                Err(failure) if reached == 0 => return Err(as_known(failure, answer.dialect)),
+                Err(failure) if reached == 0 => return Err(canonical_not_found(failure, responder.dialect)),
                 Err(_) => break,
             }
             reached += 1;
         }
         if reached == names.len() {
-            self.fids.put(newfid, at);
+            self.fids.insert(newfid, at);
         }
         let reached = qids.get(..reached).unwrap_or_default();
-        let qids = List::of(reached, &mut self.scratch).map_err(|e| own(Code::Fault, e.to_string()))?;
-        answer.send(&Reply::Walk { qids })
+        let qids = List::of(reached, &mut self.scratch).map_err(|e| frontend_error(Code::Fault, e.to_string()))?;
+        responder.send(&Reply::Walk { qids })
     }
 
     /// One name further.
-    fn step(&self, at: &mut Fid, name: &str) -> Result<Qid, Failure> {
+    fn walk_one(&self, at: &mut Fid, name: &str) -> Result<Qid, RequestError> {
         at.directory()?;
         check_name(name)?;
-        let mut found = self.look(at, name)?;
-        if found.kind == Kind::Link && self.dialect() == Dialect::Plain {
+        let mut found = self.lookup(at, name)?;
+        if found.kind == FileKind::Link && self.dialect() == Dialect::Plain {
             // 9P2000 has no links: the name stands for what it leads to.
-            let target = self.tree.readlink(&at.who, found.place)?;
+            let target = self.tree.readlink(&at.caller, found.qid_path)?;
             for name in target.split('/') {
-                found = self.look(at, name)?;
-                (at.place, at.kind) = (found.place, found.kind);
+                found = self.lookup(at, name)?;
+                (at.qid_path, at.kind) = (found.qid_path, found.kind);
             }
         }
-        (at.place, at.kind) = (found.place, found.kind);
+        (at.qid_path, at.kind) = (found.qid_path, found.kind);
         Ok(qid(found))
     }
 
     /// What is at a name; `..` leads no further up than what was attached to.
-    fn look(&self, at: &Fid, name: &str) -> Result<Identity, Refusal> {
+    fn lookup(&self, at: &Fid, name: &str) -> Result<QidInfo, Refusal> {
         let up = name == "..";
-        let place = if up && at.place == at.root { at.place } else { self.tree.walk(&at.who, at.place, name)? };
-        self.tree.identity(&at.who, place)
+        let qid_path =
+            if up && at.qid_path == at.root { at.qid_path } else { self.tree.walk(&at.caller, at.qid_path, name)? };
+        self.tree.qid_info(&at.caller, qid_path)
     }
 
-    fn clunk(&mut self, fid: u32, answer: &mut Answerer<'_>) -> Result<(), Failure> {
-        self.forget(fid)?;
-        answer.send(&Reply::Clunk {})
+    fn clunk(&mut self, fid: u32, responder: &mut Responder<'_>) -> Result<(), RequestError> {
+        self.remove_fid(fid)?;
+        responder.send(&Reply::Clunk {})
     }
 
     /// Takes a fid out of the table; what waits on it is told.
-    pub(super) fn forget(&mut self, number: u32) -> Result<Fid, Failure> {
+    pub(super) fn remove_fid(&mut self, number: u32) -> Result<Fid, RequestError> {
         let fid = self.fids.remove(number)?;
-        if fid.running > 0 {
-            self.waiting.clunked(number);
+        if fid.pending > 0 {
+            self.pending.on_clunk(number);
         }
         Ok(fid)
     }
 
     /// flush(5): the answer comes when the old request is cancelled, or at once if there is none. What may change something is not cancelled:
     /// the client is to hear what came of it, and hears that first.
-    fn flush(&mut self, oldtag: u16, answer: &mut Answerer<'_>) -> Result<(), Failure> {
-        if self.waiting.flush(oldtag, answer.tag) { Ok(()) } else { answer.send(&Reply::Flush {}) }
+    fn flush(&mut self, oldtag: u16, responder: &mut Responder<'_>) -> Result<(), RequestError> {
+        if self.pending.flush(oldtag, responder.tag) { Ok(()) } else { responder.send(&Reply::Flush {}) }
     }
 
     /// Puts a request aside until its work is done.
-    pub(super) fn put_aside(
+    pub(super) fn defer(
         &mut self,
         tag: u16,
-        what: What,
+        kind: RequestKind,
         fid: Option<u32>,
-        work: super::waiting::Work,
-    ) -> Result<(), Failure> {
+        work: super::waiting::RequestFuture,
+    ) -> Result<(), RequestError> {
         if let Some(number) = fid {
-            self.fids.get_mut(number)?.running += 1;
+            self.fids.get_mut(number)?.pending += 1;
         }
-        self.waiting.add(tag, what, fid, work);
+        self.pending.add(tag, kind, fid, work);
         Ok(())
     }
 
     /// May a request such as this be put aside, should it have to be?
-    pub(super) fn check_room(&self, what: What) -> Result<(), Failure> {
-        self.waiting.check_room(what).map_err(Failure::Own)
+    pub(super) fn check_can_defer(&self, kind: RequestKind) -> Result<(), RequestError> {
+        self.pending.check_capacity(kind).map_err(RequestError::Frontend)
     }
 
     /// Answers the next request that was put aside and has ended.
-    pub fn poll_waiting(&mut self, output: &mut Output, context: &mut Context<'_>) -> Poll<Result<(), Malformed>> {
-        self.waiting.poll_ended(context).map(|ended| self.ended(ended, output))
+    pub fn poll_pending(&mut self, output: &mut FrameWriter, context: &mut Context<'_>) -> Poll<Result<(), Malformed>> {
+        self.pending.poll_completed(context).map(|completed| self.complete(completed, output))
     }
 
-    fn ended(&mut self, ended: Ended, output: &mut Output) -> Result<(), Malformed> {
-        if let Some(number) = ended.fid {
-            self.fids.ended(number);
+    fn complete(&mut self, completed: CompletedRequest, output: &mut FrameWriter) -> Result<(), Malformed> {
+        if let Some(number) = completed.fid {
+            self.fids.finish_request(number);
         }
-        let mut answer = Answerer { dialect: self.dialect(), tag: ended.tag, output };
-        let answered = match (ended.what, ended.result) {
-            (_, Err(Aborted)) if !ended.flushes.is_empty() => Ok(()),
-            (_, Err(Aborted)) => Err(own(Code::Interrupted, "interrupted: the fid was clunked")),
-            (_, Ok(Err(refusal))) => Err(Failure::Tree(refusal)),
-            (What::Read { count }, Ok(Ok(Finished::Read(data)))) => answer.data(data, count),
-            (_, Ok(Ok(Finished::Read(data)))) => answer.data(data, 0),
-            (_, Ok(Ok(Finished::Wrote(count)))) => answer.wrote(count),
-            (What::Unlinkat, Ok(Ok(Finished::Removed))) => answer.send(&Reply::Unlinkat {}),
-            (_, Ok(Ok(Finished::Removed))) => answer.send(&Reply::Remove {}),
+        let mut responder = Responder { dialect: self.dialect(), tag: completed.tag, output };
+        let result = match (completed.kind, completed.result) {
+            (_, Err(Aborted)) if !completed.flushes.is_empty() => Ok(()),
+            (_, Err(Aborted)) => Err(frontend_error(Code::Interrupted, "interrupted: the fid was clunked")),
+            (_, Ok(Err(refusal))) => Err(RequestError::Tree(refusal)),
+            (RequestKind::Read { count }, Ok(Ok(RequestResult::Read(data)))) => responder.send_read(data, count),
+            (_, Ok(Ok(RequestResult::Read(data)))) => responder.send_read(data, 0),
+            (_, Ok(Ok(RequestResult::Wrote(count)))) => responder.send_write(count),
+            (RequestKind::Unlinkat, Ok(Ok(RequestResult::Removed))) => responder.send(&Reply::Unlinkat {}),
+            (_, Ok(Ok(RequestResult::Removed))) => responder.send(&Reply::Remove {}),
         };
-        answered.or_else(|failure| self.refuse(failure, &mut answer))?;
-        ended.flushes.into_iter().try_for_each(|flush| {
-            answer.tag = flush;
-            answer.reply(&Reply::Flush {})
+        result.or_else(|failure| self.send_error(failure, &mut responder))?;
+        completed.flushes.into_iter().try_for_each(|flush| {
+            responder.tag = flush;
+            responder.reply(&Reply::Flush {})
         })
     }
 
-    pub(super) fn refuse_create(&self, dir: u32, name: &str, what: Creation) -> Result<(), Failure> {
+    pub(super) fn refuse_create(&self, dir: u32, name: &str, kind: CreateKind) -> Result<(), RequestError> {
         let fid = self.fids.get(dir)?.directory()?;
-        Err(self.tree.refuse_create(&fid.who, fid.place, name, what).into())
+        Err(self.tree.refuse_create(&fid.caller, fid.qid_path, name, kind).into())
     }
 
-    fn unsupported(&self, fid: u32, what: &str) -> Result<(), Failure> {
+    fn unsupported(&self, fid: u32, kind: &str) -> Result<(), RequestError> {
         self.fids.get(fid)?;
-        Err(own(Code::Unsupported, format!("not supported: files of this tree have no {what}")))
+        Err(frontend_error(Code::Unsupported, format!("not supported: files of this tree have no {kind}")))
     }
 }
 
 /// A name that is not there. In 9P2000 a sentence is all that a client has to tell it from other failures: Linux, which makes
 /// files where it finds none, knows a few sentences by heart, and this is one of them.
-fn as_known(failure: Failure, dialect: Dialect) -> Failure {
+fn canonical_not_found(failure: RequestError, dialect: Dialect) -> RequestError {
     match failure {
-        Failure::Tree(refusal) | Failure::Own(refusal)
+        RequestError::Tree(refusal) | RequestError::Frontend(refusal)
             if dialect == Dialect::Plain && refusal.code == Code::NotFound =>
         {
-            Failure::Tree(Refusal::not_found("file not found"))
+            RequestError::Tree(Refusal::not_found("file not found"))
         }
         other => other,
     }
 }
 
 /// What no name in a message may be; everything else is the tree's to judge.
-pub(super) fn check_name(name: &str) -> Result<(), Failure> {
+pub(super) fn check_name(name: &str) -> Result<(), RequestError> {
     if name.is_empty() || name == "." {
-        return Err(own(Code::Invalid, format!("invalid name '{name}': '..' or a name in the directory is needed")));
+        return Err(frontend_error(
+            Code::Invalid,
+            format!("invalid name '{name}': '..' or a name in the directory is needed"),
+        ));
     }
     if name.contains(['/', '\0']) {
-        return Err(own(Code::Invalid, "invalid name: it has a slash or a NUL byte"));
+        return Err(frontend_error(Code::Invalid, "invalid name: it has a slash or a NUL byte"));
     }
     if name.len() > linux::NAME_MAX as usize {
-        let most = linux::NAME_MAX;
-        return Err(own(
+        let limit = linux::NAME_MAX;
+        return Err(frontend_error(
             Code::NameTooLong,
-            format!("invalid name: it has {} bytes, and {most} is the most", name.len()),
+            format!("invalid name: it has {} bytes, and {limit} is the most", name.len()),
         ));
     }
     Ok(())
 }
 
 /// A place's qid.
-pub(super) fn qid(of: Identity) -> Qid {
-    Qid { kind: qid_kind(of.kind), version: of.version, path: of.place.0 }
+pub(super) fn qid(identity: QidInfo) -> Qid {
+    Qid { kind: qid_kind(identity.kind), version: identity.version, path: identity.qid_path.0 }
 }
 
 /// The kind of a qid.
-pub(super) fn qid_kind(kind: Kind) -> u8 {
+pub(super) fn qid_kind(kind: FileKind) -> u8 {
     match kind {
-        Kind::Directory => Qid::DIRECTORY,
-        Kind::Link => Qid::LINK,
-        Kind::File | Kind::Stream => Qid::FILE,
+        FileKind::Directory => Qid::DIRECTORY,
+        FileKind::Link => Qid::LINK,
+        FileKind::File | FileKind::Stream => Qid::FILE,
     }
 }

@@ -13,20 +13,20 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 /// The kernel answers while the question is being sent; it is not waited for longer than this.
-const ANSWER_WITHIN: Duration = Duration::from_secs(2);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The answer about one socket, in bytes, with room to spare.
-const ANSWER_BYTES_MAX: usize = 4096;
+const RESPONSE_BYTES_MAX: usize = 4096;
 /// Any socket that has these addresses (INET_DIAG_NOCOOKIE).
 const NO_COOKIE: [u8; 8] = [0xff; 8];
 
 /// The uid of the socket that is bound to `local` and connected to `remote`; none if there is none. What is left of a closed
 /// one has uid 0 and no inode, and is nobody's.
 pub(super) fn owner(local: SocketAddr, remote: SocketAddr) -> io::Result<Option<u32>> {
-    let kernel = socket_with(AddressFamily::NETLINK, SocketType::DGRAM, SocketFlags::CLOEXEC, Some(SOCK_DIAG))?;
-    set_socket_timeout(&kernel, Timeout::Recv, Some(ANSWER_WITHIN))?;
-    sendto(&kernel, &question(local, remote)?, SendFlags::empty(), &SocketAddrNetlink::new(0, 0))?;
-    let answer = receive(&kernel)?;
-    match answer.payload {
+    let netlink = socket_with(AddressFamily::NETLINK, SocketType::DGRAM, SocketFlags::CLOEXEC, Some(SOCK_DIAG))?;
+    set_socket_timeout(&netlink, Timeout::Recv, Some(RESPONSE_TIMEOUT))?;
+    sendto(&netlink, &encode_request(local, remote)?, SendFlags::empty(), &SocketAddrNetlink::new(0, 0))?;
+    let response = receive(&netlink)?;
+    match response.payload {
         NetlinkPayload::InnerMessage(SockDiagMessage::InetResponse(found)) => {
             let header = found.header;
             // One that says no more may still read what it is answered.
@@ -41,7 +41,7 @@ pub(super) fn owner(local: SocketAddr, remote: SocketAddr) -> io::Result<Option<
 }
 
 /// The message that asks. An IPv4 connection may have been made by an IPv6 socket; the kernel finds both by IPv4 addresses.
-fn question(local: SocketAddr, remote: SocketAddr) -> io::Result<Vec<u8>> {
+fn encode_request(local: SocketAddr, remote: SocketAddr) -> io::Result<Vec<u8>> {
     let (source_address, destination_address) = (local.ip().to_canonical(), remote.ip().to_canonical());
     let family = match (source_address, destination_address) {
         (IpAddr::V4(_), IpAddr::V4(_)) => AF_INET,
@@ -67,9 +67,9 @@ fn question(local: SocketAddr, remote: SocketAddr) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-fn receive(kernel: &OwnedFd) -> io::Result<NetlinkMessage<SockDiagMessage>> {
-    let mut bytes = vec![0; ANSWER_BYTES_MAX];
-    let (length, _) = recv(kernel, &mut bytes[..], RecvFlags::empty())?;
+fn receive(netlink: &OwnedFd) -> io::Result<NetlinkMessage<SockDiagMessage>> {
+    let mut bytes = vec![0; RESPONSE_BYTES_MAX];
+    let (length, _) = recv(netlink, &mut bytes[..], RecvFlags::empty())?;
     bytes.truncate(length);
     NetlinkMessage::deserialize(&bytes).map_err(io::Error::other)
 }
@@ -86,10 +86,10 @@ mod tests {
     #[test]
     fn the_owner_of_a_connection_is_found() {
         // The last one is an IPv4 connection between IPv6 sockets.
-        for (bound, called) in [("127.0.0.1:0", "127.0.0.1"), ("[::1]:0", "::1"), ("[::]:0", "::ffff:127.0.0.1")] {
+        for (bound, target) in [("127.0.0.1:0", "127.0.0.1"), ("[::1]:0", "::1"), ("[::]:0", "::ffff:127.0.0.1")] {
             let Ok(listener) = TcpListener::bind(bound) else { continue };
-            let called: IpAddr = called.parse().unwrap();
-            let client = TcpStream::connect((called, listener.local_addr().unwrap().port())).unwrap();
+            let target: IpAddr = target.parse().unwrap();
+            let client = TcpStream::connect((target, listener.local_addr().unwrap().port())).unwrap();
             let (accepted, peer) = listener.accept().unwrap();
             assert_eq!(owner(peer, accepted.local_addr().unwrap()).unwrap(), Some(own_uid()), "{bound}");
             // From the other side it is the same connection.
@@ -98,16 +98,16 @@ mod tests {
     }
 
     #[test]
-    fn what_is_closed_or_never_was_is_nobodys() {
+    fn closed_and_nonexistent_sockets_have_no_owner() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let client = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
         let (accepted, peer) = listener.accept().unwrap();
-        let own = accepted.local_addr().unwrap();
+        let server = accepted.local_addr().unwrap();
         client.shutdown(std::net::Shutdown::Write).unwrap();
-        assert_eq!(owner(peer, own).unwrap(), Some(own_uid()), "it has said all, and still reads");
+        assert_eq!(owner(peer, server).unwrap(), Some(own_uid()), "it has said all, and still reads");
         drop(client);
-        assert_eq!(owner(peer, own).unwrap(), None, "the client has closed it");
-        assert_eq!(owner("127.0.0.1:1".parse().unwrap(), own).unwrap(), None);
-        assert!(owner("[::1]:1".parse().unwrap(), own).is_err());
+        assert_eq!(owner(peer, server).unwrap(), None, "the client has closed it");
+        assert_eq!(owner("127.0.0.1:1".parse().unwrap(), server).unwrap(), None);
+        assert!(owner("[::1]:1".parse().unwrap(), server).is_err());
     }
 }

@@ -1,6 +1,6 @@
 //! The requests of one session that wait for their answers: each a future under its tag, dropped to cancel it.
 
-use super::limits::{WAITING_REQUESTS_MAX, WAITING_WRITE_BYTES_MAX};
+use super::limits::{PENDING_REQUESTS_MAX, PENDING_WRITE_BYTES_MAX};
 use crate::text::{Code, Refusal};
 use bytes::Bytes;
 use futures::future::{AbortHandle, Abortable, Aborted, BoxFuture};
@@ -10,7 +10,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
 /// What a request that waited comes to.
-pub(super) enum Finished {
+pub(super) enum RequestResult {
     /// A read's bytes.
     Read(Bytes),
     /// How much a write took.
@@ -20,11 +20,11 @@ pub(super) enum Finished {
 }
 
 /// The work behind a request that waits.
-pub(super) type Work = BoxFuture<'static, Result<Finished, Refusal>>;
+pub(super) type RequestFuture = BoxFuture<'static, Result<RequestResult, Refusal>>;
 
 /// Which request waits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum What {
+pub(super) enum RequestKind {
     /// Tread, for so many bytes at most.
     Read {
         /// The most bytes.
@@ -42,30 +42,30 @@ pub(super) enum What {
 }
 
 /// A request that has ended: answered, or cancelled.
-pub(super) struct Ended {
+pub(super) struct CompletedRequest {
     pub tag: u16,
-    pub what: What,
+    pub kind: RequestKind,
     /// The fid that it ran on, unless that was clunked meanwhile.
     pub fid: Option<u32>,
-    pub result: Result<Result<Finished, Refusal>, Aborted>,
+    pub result: Result<Result<RequestResult, Refusal>, Aborted>,
     /// The tags of the Tflushes that were to cancel it, in order: they are answered behind it, or alone if it was cancelled.
     pub flushes: Vec<u16>,
 }
 
-struct Request {
-    what: What,
+struct PendingRequest {
+    kind: RequestKind,
     fid: Option<u32>,
     cancel: AbortHandle,
     flushes: Vec<u16>,
 }
 
-struct Task {
+struct TaggedFuture {
     tag: u16,
-    work: Abortable<Work>,
+    work: Abortable<RequestFuture>,
 }
 
-impl Future for Task {
-    type Output = (u16, Result<Result<Finished, Refusal>, Aborted>);
+impl Future for TaggedFuture {
+    type Output = (u16, Result<Result<RequestResult, Refusal>, Aborted>);
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
         let result = ready!(Pin::new(&mut self.work).poll(context));
@@ -75,16 +75,16 @@ impl Future for Task {
 
 /// All that waits.
 #[derive(Default)]
-pub(super) struct Waiting {
-    tasks: FuturesUnordered<Task>,
-    requests: HashMap<u16, Request>,
+pub(super) struct PendingRequests {
+    tasks: FuturesUnordered<TaggedFuture>,
+    requests: HashMap<u16, PendingRequest>,
     /// The Tflushes that are not answered yet, each with the request that it cancels.
     flushes: HashMap<u16, u16>,
     /// The data of all writes among them.
     write_bytes: usize,
 }
 
-impl Waiting {
+impl PendingRequests {
     /// Is there a request under this tag, or a Tflush that is not answered yet?
     pub fn has(&self, tag: u16) -> bool {
         self.requests.contains_key(&tag) || self.flushes.contains_key(&tag)
@@ -99,14 +99,14 @@ impl Waiting {
     ///
     /// # Errors
     /// EAGAIN: there are too many, or they hold too much.
-    pub fn check_room(&self, what: What) -> Result<(), Refusal> {
-        if self.requests.len() >= WAITING_REQUESTS_MAX {
-            let most =
-                format!("busy: {WAITING_REQUESTS_MAX} requests of this connection wait already, which is the most");
-            return Err(Refusal::new(Code::Again, most));
+    pub fn check_capacity(&self, kind: RequestKind) -> Result<(), Refusal> {
+        if self.requests.len() >= PENDING_REQUESTS_MAX {
+            let message =
+                format!("busy: {PENDING_REQUESTS_MAX} requests of this connection wait already, which is the most");
+            return Err(Refusal::new(Code::Again, message));
         }
-        match what {
-            What::Write { count } if self.write_bytes + count > WAITING_WRITE_BYTES_MAX => {
+        match kind {
+            RequestKind::Write { count } if self.write_bytes + count > PENDING_WRITE_BYTES_MAX => {
                 Err(Refusal::new(Code::Again, "busy: earlier writes of this connection wait; write again after them"))
             }
             _ => Ok(()),
@@ -114,11 +114,11 @@ impl Waiting {
     }
 
     /// Keeps a request until it ends. The tag is free.
-    pub fn add(&mut self, tag: u16, what: What, fid: Option<u32>, work: Work) {
+    pub fn add(&mut self, tag: u16, kind: RequestKind, fid: Option<u32>, work: RequestFuture) {
         let (cancel, registration) = AbortHandle::new_pair();
-        self.tasks.push(Task { tag, work: Abortable::new(work, registration) });
-        self.requests.insert(tag, Request { what, fid, cancel, flushes: Vec::new() });
-        if let What::Write { count } = what {
+        self.tasks.push(TaggedFuture { tag, work: Abortable::new(work, registration) });
+        self.requests.insert(tag, PendingRequest { kind, fid, cancel, flushes: Vec::new() });
+        if let RequestKind::Write { count } = kind {
             self.write_bytes += count;
         }
     }
@@ -128,7 +128,7 @@ impl Waiting {
     pub fn flush(&mut self, old: u16, flush: u16) -> bool {
         let target = self.flushes.get(&old).copied().unwrap_or(old);
         let Some(request) = self.requests.get_mut(&target) else { return false };
-        if matches!(request.what, What::Read { .. }) {
+        if matches!(request.kind, RequestKind::Read { .. }) {
             request.cancel.abort();
         }
         request.flushes.push(flush);
@@ -137,26 +137,26 @@ impl Waiting {
     }
 
     /// The fid is gone: its reads end, its writes go on.
-    pub fn clunked(&mut self, fid: u32) {
+    pub fn on_clunk(&mut self, fid: u32) {
         for request in self.requests.values_mut().filter(|r| r.fid == Some(fid)) {
             request.fid = None;
-            if matches!(request.what, What::Read { .. }) {
+            if matches!(request.kind, RequestKind::Read { .. }) {
                 request.cancel.abort();
             }
         }
     }
 
     /// The next request that has ended; pending while none has, or none waits.
-    pub fn poll_ended(&mut self, context: &mut Context<'_>) -> Poll<Ended> {
+    pub fn poll_completed(&mut self, context: &mut Context<'_>) -> Poll<CompletedRequest> {
         while let Some((tag, result)) = ready!(self.tasks.poll_next_unpin(context)) {
-            let Some(Request { what, fid, flushes, .. }) = self.requests.remove(&tag) else { continue };
+            let Some(PendingRequest { kind, fid, flushes, .. }) = self.requests.remove(&tag) else { continue };
             for flush in &flushes {
                 self.flushes.remove(flush);
             }
-            if let What::Write { count } = what {
+            if let RequestKind::Write { count } = kind {
                 self.write_bytes = self.write_bytes.saturating_sub(count);
             }
-            return Poll::Ready(Ended { tag, what, fid, result, flushes });
+            return Poll::Ready(CompletedRequest { tag, kind, fid, result, flushes });
         }
         Poll::Pending
     }

@@ -5,86 +5,86 @@ mod log_feed;
 mod render;
 
 use super::core::server::Server;
-use super::core::table::{Asked, Content, File, Kind, Object};
+use super::core::table::{FileContent, FileDef, KindTable, ObjectMeta, RequestContext};
 use super::core::tree::{Handle, OpenMode};
-use super::core::verbs::{Act, Attributes, Verb};
+use super::core::verbs::{Attributes, Verb, VerbAction};
 use super::core::{events, stats, streams};
 use super::forward;
 use crate::engine::state::vm::constraints::parse_labels;
-use crate::engine::state::{Command, Kind as Entity, Node, NodeChanges, NodeId, NodeVerb, Operation, Schedule};
+use crate::engine::state::{Command, Node, NodeChanges, NodeId, NodeScheduleState, NodeVerb, ObjectKind, Operation};
 use crate::text::columns::Table;
 use crate::text::kv::KeyValues;
 use crate::text::time::rfc3339;
 use crate::text::{Code, Refusal, duration, log_filter, percent, size};
 use std::sync::Arc;
 
-static FILES: &[File] = &[
-    File { number: 1, name: "list", content: Content::Live(list), help: "one line a node" },
-    File {
+static FILES: &[FileDef] = &[
+    FileDef { number: 1, name: "list", content: FileContent::Live(list), help: "one line a node" },
+    FileDef {
         number: 2,
         name: "new",
-        content: Content::Stream(invitations::open, Some(Operation::Administer)),
+        content: FileContent::Stream(invitations::open, Some(Operation::Administer)),
         help: "write an invitation, read the token with which one machine joins",
     },
 ];
 
-static OBJECT_FILES: &[File] = &[
-    File { number: 1, name: "ctl", content: Content::Ctl(VERBS), help: "verbs; reading it shows them" },
-    File {
+static OBJECT_FILES: &[FileDef] = &[
+    FileDef { number: 1, name: "ctl", content: FileContent::Ctl(VERBS), help: "verbs; reading it shows them" },
+    FileDef {
         number: 2,
         name: "status",
-        content: Content::Live(status),
+        content: FileContent::Live(status),
         help: "key value lines: what the host can do, what is missing, the tasks",
     },
-    File {
+    FileDef {
         number: 3,
         name: "events",
-        content: Content::Stream(events::of_node, Some(Operation::Read)),
+        content: FileContent::Stream(events::open_node, Some(Operation::Read)),
         help: "live: one line an event of the node",
     },
-    File {
+    FileDef {
         number: 4,
         name: "sessions",
-        content: Content::Stream(sessions, None),
+        content: FileContent::Stream(sessions, None),
         help: "who is connected to it over 9P",
     },
-    File {
+    FileDef {
         number: 5,
         name: "work",
-        content: Content::Private(log_feed::open, true),
+        content: FileContent::AdminOnly(log_feed::open, true),
         help: "the log as it goes on, for a node that is no part of Raft: one line a record",
     },
-    File {
+    FileDef {
         number: 6,
         name: "spec",
-        content: Content::Text(render::spec),
+        content: FileContent::Text(render::spec),
         help: "what was set: labels and ratios, as `set` takes it",
     },
-    File {
+    FileDef {
         number: 7,
         name: "json",
-        content: Content::Live(render::json),
+        content: FileContent::Live(render::json),
         help: "what all nodes know of it as a JSON object",
     },
-    File {
+    FileDef {
         number: 8,
         name: "stats",
-        content: Content::Stream(stats::of_node, None),
+        content: FileContent::Stream(stats::open_node, None),
         help: "how busy its host is: load, memory, disk",
     },
 ];
 
-pub(super) static KIND: Kind = Kind {
+pub(super) static KIND: KindTable = KindTable {
     number: 2,
     name: "nodes",
-    within: None,
+    parent: None,
     files: FILES,
     object_files: OBJECT_FILES,
     numbered: false,
     find: |state, name| state.node_named(name).map(|n| n.id.0),
     object: |state, id| {
         let node = state.node(NodeId(id))?;
-        Some(Object {
+        Some(ObjectMeta {
             name: Some(node.name.clone()),
             owner: None,
             changed: node.changed,
@@ -96,7 +96,7 @@ pub(super) static KIND: Kind = Kind {
         Box::new(nodes.filter(move |(id, _)| *id > after))
     },
     linked_after: |_, _| Box::new(std::iter::empty()),
-    entity: Entity::Node,
+    entity: ObjectKind::Node,
     delete: |_, _| None,
 };
 
@@ -107,8 +107,8 @@ macro_rules! verb {
             name: $name,
             attributes: &["version", "id"],
             help: $help,
-            act: Act::Command(|asked, attributes| {
-                let (node, conditions) = (NodeId(asked.object), attributes.conditions()?);
+            action: VerbAction::Command(|context, attributes| {
+                let (node, conditions) = (NodeId(context.object), attributes.conditions()?);
                 Ok(Command::Node { node, verb: $verb, conditions })
             }),
         }
@@ -137,17 +137,17 @@ static VERBS: &[Verb] = &[
         name: "set",
         attributes: &["labels", "memory-ratio", "cpu-ratio", "disk-ratio", "version", "id"],
         help: "labels=ssd,rack:3; how much of what it has is promised: memory-ratio=150% cpu-ratio=400% disk-ratio=200%",
-        act: Act::Command(set),
+        action: VerbAction::Command(set),
     },
     Verb {
         name: "trace",
         attributes: &["level"],
         help: "how much is traced: level=info, level=debug, level=blixard::fs=debug",
-        act: TRACE,
+        action: TRACE,
     },
 ];
 
-fn set(asked: &Asked<'_>, attributes: &Attributes<'_>) -> Result<Command, Refusal> {
+fn set(request: &RequestContext<'_>, attributes: &Attributes<'_>) -> Result<Command, Refusal> {
     let changes = NodeChanges {
         labels: attributes.parsed("labels", parse_labels)?,
         memory_percent: attributes.parsed("memory-ratio", percent::parse)?,
@@ -157,10 +157,10 @@ fn set(asked: &Asked<'_>, attributes: &Attributes<'_>) -> Result<Command, Refusa
     if changes == NodeChanges::default() {
         return Err(Refusal::invalid("invalid set: there is no attribute to change; reading ctl shows which can be"));
     }
-    Ok(Command::NodeSet { node: NodeId(asked.object), changes, conditions: attributes.conditions()? })
+    Ok(Command::NodeSet { node: NodeId(request.object), changes, conditions: attributes.conditions()? })
 }
 
-const TRACE: Act = Act::Local(|asked, attributes| {
+const TRACE: VerbAction = VerbAction::Local(|asked, attributes| {
     if asked.object != asked.server.node().0 {
         let sentence = "another node's trace is changed there: write this to its own tree";
         return Err(Refusal::new(Code::HostDown, sentence));
@@ -169,65 +169,65 @@ const TRACE: Act = Act::Local(|asked, attributes| {
     let level = attributes.text("level").ok_or_else(missing)?.to_owned();
     log_filter::check(&level)?;
     let server = asked.server.clone();
-    Ok(Box::new(move || server.host().set_trace_level(&level)))
+    Ok(Box::new(move || server.host().set_log_filter(&level)))
 });
 
-pub(super) fn node<'a>(asked: &'a Asked<'_>) -> Result<&'a Node, Refusal> {
-    asked.state.node(NodeId(asked.object)).ok_or_else(super::core::tree::gone)
+pub(super) fn node<'a>(request: &'a RequestContext<'_>) -> Result<&'a Node, Refusal> {
+    request.state.node(NodeId(request.object)).ok_or_else(super::core::tree::gone)
 }
 
-fn status(asked: &Asked<'_>) -> Result<String, Refusal> {
-    let node = node(asked)?;
-    let promised = asked.state.promised(node.id);
+fn status(request: &RequestContext<'_>) -> Result<String, Refusal> {
+    let node = node(request)?;
+    let allocated = request.state.allocated(node.id);
     let mut text = KeyValues::new()
         .line("id", node.id)
         .line("name", &node.name)
-        .line("state", state_of(node))
+        .line("state", liveness(node))
         .line("version", node.version)
         .line("role", node.role)
         .line("raft-id", node.raft.0)
-        .maybe("address", Some(&node.address).filter(|address| !address.is_empty()))
-        .maybe("release", Some(&node.release).filter(|release| !release.is_empty()))
+        .optional_line("address", Some(&node.address).filter(|address| !address.is_empty()))
+        .optional_line("release", Some(&node.release).filter(|release| !release.is_empty()))
         .line("entry-format", node.entry_format)
-        .line("lease", lease_of(node))
+        .line("lease", lease_text(node))
         .line("schedule", node.schedule)
-        .line("vms", asked.state.count_on(node.id))
-        .maybe("moving", node.moving.map(|vm| format!("vms/{vm}")))
-        .maybe("labels", Some(node.labels.join(",")).filter(|labels| !labels.is_empty()))
-        .maybe("arch", Some(&node.arch).filter(|arch| !arch.is_empty()))
+        .line("vms", request.state.vm_count_on(node.id))
+        .optional_line("moving", node.moving.map(|vm| format!("vms/{vm}")))
+        .optional_line("labels", Some(node.labels.join(",")).filter(|labels| !labels.is_empty()))
+        .optional_line("arch", Some(&node.arch).filter(|arch| !arch.is_empty()))
         .line("memory", size::print(node.memory_bytes))
         .line("memory-ratio", percent::print(node.ratios.memory_percent))
-        .line("memory-promised", size::print(promised.bytes))
+        .line("memory-promised", size::print(allocated.memory_bytes))
         .line("cpus", node.cpus)
-        .maybe("cpu-ratio", node.ratios.cpus_percent.map(percent::print))
-        .line("vcpus-promised", promised.cpus)
-        .maybe("vcpus-max", node.vcpus_max)
-        .maybe("disk", Some(node.disk_bytes).filter(|bytes| *bytes > 0).map(size::print))
+        .optional_line("cpu-ratio", node.ratios.cpus_percent.map(percent::print))
+        .line("vcpus-promised", allocated.cpus)
+        .optional_line("vcpus-max", node.vcpus_max)
+        .optional_line("disk", Some(node.disk_bytes).filter(|bytes| *bytes > 0).map(size::print))
         .line("disk-ratio", percent::print(node.ratios.disk_percent))
-        .line("disk-promised", size::print(promised.disk_bytes))
+        .line("disk-promised", size::print(allocated.disk_bytes))
         .line("changed", rfc3339(node.changed.millis()));
-    for (vm, why) in asked.state.stays(node) {
-        text = text.line("stays", format!("vms/{vm}: {why}"));
+    for (vm, reason) in request.state.drain_blockers(node) {
+        text = text.line("stays", format!("vms/{vm}: {reason}"));
     }
-    if let Some(image) = asked.state.image_to_hand_over(node.id) {
-        let heir = asked.state.image_heir(image).and_then(|id| asked.state.node(id));
-        let heir = heir.map_or("another node", |node| &node.name);
-        let why = format!("{heir} must fetch it first; if it cannot, cordon it so that another node does");
-        text = text.line("stays", format!("images/{}: {why}", image.name));
+    if let Some(image) = request.state.image_to_hand_over(node.id) {
+        let successor = request.state.image_handover_target(image).and_then(|id| request.state.node(id));
+        let successor = successor.map_or("another node", |node| &node.name);
+        let reason = format!("{successor} must fetch it first; if it cannot, cordon it so that another node does");
+        text = text.line("stays", format!("images/{}: {reason}", image.name));
     }
-    let jobs = asked.state.jobs_on(node.id).count();
-    if jobs > 0 && matches!(node.schedule, Schedule::Draining | Schedule::Leaving) {
+    let jobs = request.state.jobs_on(node.id).count();
+    if jobs > 0 && matches!(node.schedule, NodeScheduleState::Draining | NodeScheduleState::Leaving) {
         text = text.line("stays", format!("jobs, {jobs} of them: their end is waited for"));
     }
-    if node.id == asked.server.node() {
-        let health = asked.server.engine().health();
+    if node.id == request.server.node() {
+        let health = request.server.engine().health();
         text = text
             .line("raft-role", health.role)
             .line("raft-term", health.term)
             .line("raft-lag", health.lag)
             .line("quorum", if health.quorum { "yes" } else { "no" })
-            .maybe("disk-full", asked.server.engine().full());
-        for (key, value) in asked.server.host().status() {
+            .optional_line("disk-full", request.server.engine().disk_full_reason());
+        for (key, value) in request.server.host().status() {
             text = text.line(&key, value);
         }
     }
@@ -235,7 +235,7 @@ fn status(asked: &Asked<'_>) -> Result<String, Refusal> {
 }
 
 /// What it is, as far as anybody knows: up, down after a clean end, or lost.
-pub(super) fn state_of(node: &Node) -> &'static str {
+pub(super) fn liveness(node: &Node) -> &'static str {
     match (node.lease.expired, node.up) {
         (true, _) => "lost",
         (false, true) => "up",
@@ -243,7 +243,7 @@ pub(super) fn state_of(node: &Node) -> &'static str {
     }
 }
 
-fn lease_of(node: &Node) -> String {
+fn lease_text(node: &Node) -> String {
     match node.lease.counter {
         0 => "none".to_owned(),
         _ if node.lease.expired => "expired".to_owned(),
@@ -251,20 +251,20 @@ fn lease_of(node: &Node) -> String {
     }
 }
 
-fn list(asked: &Asked<'_>) -> Result<String, Refusal> {
+fn list(request: &RequestContext<'_>) -> Result<String, Refusal> {
     let mut table =
         Table::new(&["name", "id", "state", "schedule", "role", "vms", "hypervisor", "memory", "promised", "cpus"]);
-    for node in asked.state.nodes() {
+    for node in request.state.nodes() {
         table.row([
             node.name.clone(),
             node.id.to_string(),
-            state_of(node).to_owned(),
+            liveness(node).to_owned(),
             node.schedule.to_string(),
             node.role.to_string(),
-            asked.state.count_on(node.id).to_string(),
+            request.state.vm_count_on(node.id).to_string(),
             node.hypervisor.clone(),
             size::print(node.memory_bytes),
-            size::print(asked.state.promised(node.id).bytes),
+            size::print(request.state.allocated(node.id).memory_bytes),
             node.cpus.to_string(),
         ]);
     }
@@ -272,15 +272,15 @@ fn list(asked: &Asked<'_>) -> Result<String, Refusal> {
 }
 
 /// Each node knows its own.
-fn sessions(asked: &Asked<'_>, how: OpenMode) -> Result<Arc<dyn Handle>, Refusal> {
-    if let Some(elsewhere) = forward::of_node(asked, "sessions", how)? {
-        return Ok(elsewhere);
+fn sessions(request: &RequestContext<'_>, mode: OpenMode) -> Result<Arc<dyn Handle>, Refusal> {
+    if let Some(forwarded) = forward::open_node_file(request, "sessions", mode)? {
+        return Ok(forwarded);
     }
-    let server = asked.server.clone();
-    Ok(streams::text(asked, how, move || Ok(connected(&server))))
+    let server = request.server.clone();
+    Ok(streams::text(request, mode, move || Ok(sessions_table(&server))))
 }
 
-fn connected(server: &Server) -> String {
+fn sessions_table(server: &Server) -> String {
     let mut table = Table::new(&[
         "id",
         "user",
@@ -297,20 +297,20 @@ fn connected(server: &Server) -> String {
         "since",
     ]);
     for session in server.sessions().all() {
-        let (who, seen) = (&session.who, session.seen());
+        let (identity, snapshot) = (&session.identity, session.snapshot());
         table.row([
             session.id.to_string(),
-            who.user.clone(),
-            who.recognised_by.replace([' ', ','], "-"),
-            who.from.clone(),
-            seen.dialect.unwrap_or_default().to_owned(),
-            seen.msize.to_string(),
-            seen.fids.to_string(),
-            seen.waiting.to_string(),
-            seen.requests.to_string(),
-            format!("{}/s", seen.requests_a_second),
-            seen.bytes_in.to_string(),
-            seen.bytes_out.to_string(),
+            identity.user.clone(),
+            identity.auth_method.replace([' ', ','], "-"),
+            identity.from.clone(),
+            snapshot.dialect.unwrap_or_default().to_owned(),
+            snapshot.msize.to_string(),
+            snapshot.fids.to_string(),
+            snapshot.pending.to_string(),
+            snapshot.requests.to_string(),
+            format!("{}/s", snapshot.requests_per_second),
+            snapshot.bytes_in.to_string(),
+            snapshot.bytes_out.to_string(),
             rfc3339(session.since_ms),
         ]);
     }

@@ -1,13 +1,13 @@
 //! A node as text: `spec` and `json`.
 
-use super::{node, state_of};
-use crate::fs::core::table::Asked;
+use super::{liveness, node};
+use crate::fs::core::table::RequestContext;
 use crate::text::{Refusal, attrs::quote, percent, time::rfc3339};
 use serde_json::json;
 
 /// One line of attributes.
-pub(crate) fn spec(asked: &Asked<'_>) -> Result<String, Refusal> {
-    let node = node(asked)?;
+pub(crate) fn spec(request: &RequestContext<'_>) -> Result<String, Refusal> {
+    let node = node(request)?;
     let percent = |percent: u32| percent::print(percent);
     let mut words = vec![format!("labels={}", quote(&node.labels.join(",")))];
     words.push(format!("memory-ratio={}", percent(node.ratios.memory_percent)));
@@ -17,13 +17,13 @@ pub(crate) fn spec(asked: &Asked<'_>) -> Result<String, Refusal> {
 }
 
 /// Sizes in bytes, ratios in hundredths.
-pub(crate) fn json(asked: &Asked<'_>) -> Result<String, Refusal> {
-    let node = node(asked)?;
-    let promised = asked.state.promised(node.id);
+pub(crate) fn json(request: &RequestContext<'_>) -> Result<String, Refusal> {
+    let node = node(request)?;
+    let allocated = request.state.allocated(node.id);
     let object = json!({
         "id": node.id.0,
         "name": node.name,
-        "state": state_of(node),
+        "state": liveness(node),
         "version": node.version,
         "role": node.role.to_string(),
         "raft_id": node.raft.0,
@@ -32,17 +32,17 @@ pub(crate) fn json(asked: &Asked<'_>) -> Result<String, Refusal> {
         "entry_format": node.entry_format,
         "lease_ms": node.lease.length_ms,
         "schedule": node.schedule.to_string(),
-        "vms": asked.state.count_on(node.id),
+        "vms": request.state.vm_count_on(node.id),
         "moving": node.moving.map(|vm| vm.0),
         "hypervisor": node.hypervisor,
         "arch": node.arch,
         "memory": node.memory_bytes,
-        "memory_promised": promised.bytes,
+        "memory_promised": allocated.memory_bytes,
         "cpus": node.cpus,
-        "vcpus_promised": promised.cpus,
+        "vcpus_promised": allocated.cpus,
         "vcpus_max": node.vcpus_max,
         "disk": node.disk_bytes,
-        "disk_promised": promised.disk_bytes,
+        "disk_promised": allocated.disk_bytes,
         "spec": {
             "labels": node.labels,
             "memory_ratio": node.ratios.memory_percent,

@@ -1,10 +1,10 @@
 //! Open directories: read in pieces larger than the kernel's, since each costs a journey.
 
-use super::link::Session;
-use super::{Does, Shared, Trouble};
-use crate::fs::fuse::Listing;
+use super::link::RemoteSession;
+use super::{RemoteError, RemoteShared, RequestEffect};
+use crate::fs::fuse::ReaddirBuffer;
 use crate::ninep::Qid;
-use crate::ninep::client::{Entry, File};
+use crate::ninep::client::{ClientFile, ListedEntry};
 use crate::ninep::linux::{mode, open};
 use crate::text::{Code, Refusal};
 use std::collections::HashMap;
@@ -13,107 +13,117 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 /// The most directories that are open at once.
 const OPEN_MAX: usize = 16 * 1024;
 /// How much of a directory is asked for at once, in bytes.
-const PIECE_BYTES: u32 = 32 * 1024;
+const CHUNK_BYTES: u32 = 32 * 1024;
 
 /// An open directory.
-pub(super) struct Directory {
+pub(super) struct OpenDirectory {
     session: u64,
-    file: Arc<File>,
+    file: Arc<ClientFile>,
     /// What was read last, and how many of it the kernel has got.
-    piece: Arc<Mutex<(Vec<Entry>, usize)>>,
+    chunk: Arc<Mutex<(Vec<ListedEntry>, usize)>>,
 }
 
-impl Clone for Directory {
-    fn clone(&self) -> Directory {
-        Directory { session: self.session, file: self.file.clone(), piece: self.piece.clone() }
+impl Clone for OpenDirectory {
+    fn clone(&self) -> OpenDirectory {
+        OpenDirectory { session: self.session, file: self.file.clone(), chunk: self.chunk.clone() }
     }
 }
 
 #[derive(Default)]
-struct Table {
-    open: HashMap<u64, Directory>,
-    last: u64,
+struct DirectoryTable {
+    open: HashMap<u64, OpenDirectory>,
+    last_fh: u64,
 }
 
 /// The open directories, by number.
 #[derive(Default)]
-pub(super) struct Directories(Mutex<Table>);
+pub(super) struct OpenDirectories(Mutex<DirectoryTable>);
 
-impl Directories {
-    fn table(&self) -> MutexGuard<'_, Table> {
+impl OpenDirectories {
+    fn table(&self) -> MutexGuard<'_, DirectoryTable> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(super) fn keep(&self, directory: Directory) -> Result<u64, Refusal> {
+    pub(super) fn insert(&self, directory: OpenDirectory) -> Result<u64, Refusal> {
         let mut table = self.table();
         if table.open.len() >= OPEN_MAX {
             return Err(Refusal::new(Code::NoSpace, format!("no space: {OPEN_MAX} directories are open")));
         }
-        table.last += 1;
-        let number = table.last;
-        table.open.insert(number, directory);
-        Ok(number)
+        table.last_fh += 1;
+        let fh = table.last_fh;
+        table.open.insert(fh, directory);
+        Ok(fh)
     }
 
-    fn get(&self, number: u64) -> Option<Directory> {
-        self.table().open.get(&number).cloned()
+    fn get(&self, fh: u64) -> Option<OpenDirectory> {
+        self.table().open.get(&fh).cloned()
     }
 
     /// The same directory over another connection.
-    fn replace(&self, number: u64, directory: Directory) {
+    fn replace(&self, fh: u64, directory: OpenDirectory) {
         let mut table = self.table();
-        let before = table.open.get_mut(&number).map(|open| std::mem::replace(open, directory));
+        let before = table.open.get_mut(&fh).map(|open| std::mem::replace(open, directory));
         drop(table);
         drop(before);
     }
 
-    pub(super) fn close(&self, number: u64) {
-        let closed = self.table().open.remove(&number);
+    pub(super) fn close(&self, fh: u64) {
+        let closed = self.table().open.remove(&fh);
         drop(closed);
     }
 }
 
-impl Directory {
-    fn piece(&self) -> MutexGuard<'_, (Vec<Entry>, usize)> {
-        self.piece.lock().unwrap_or_else(PoisonError::into_inner)
+impl OpenDirectory {
+    fn chunk(&self) -> MutexGuard<'_, (Vec<ListedEntry>, usize)> {
+        self.chunk.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Puts what was read ahead and comes after this offset; false: nothing does.
-    fn put(&self, session: &Session, offset: u64, listing: &mut Listing) -> Result<bool, Trouble> {
-        let mut piece = self.piece();
-        let (entries, given) = &mut *piece;
-        let before = given.checked_sub(1).and_then(|last| entries.get(last)).map(|entry| entry.offset);
+    fn fill_from_buffer(
+        &self,
+        session: &RemoteSession,
+        offset: u64,
+        listing: &mut ReaddirBuffer,
+    ) -> Result<bool, RemoteError> {
+        let mut chunk = self.chunk();
+        let (entries, delivered) = &mut *chunk;
+        let before = delivered.checked_sub(1).and_then(|last| entries.get(last)).map(|entry| entry.offset);
         if before != Some(offset) {
             // It was read from elsewhere meanwhile.
             match entries.iter().position(|entry| entry.offset == offset) {
-                Some(at) if offset != 0 => *given = at + 1,
+                Some(at) if offset != 0 => *delivered = at + 1,
                 _ => return Ok(false),
             }
         }
-        let first = *given;
-        while let Some(Entry { name, qid, offset }) = entries.get(*given) {
-            if !listing.put(name, session.inode(qid.path)?, type_bits(*qid), *offset) {
+        let first = *delivered;
+        while let Some(ListedEntry { name, qid, offset }) = entries.get(*delivered) {
+            if !listing.push(name, session.inode(qid.path)?, type_bits(*qid), *offset) {
                 break;
             }
-            *given += 1;
+            *delivered += 1;
         }
-        Ok(*given > first)
+        Ok(*delivered > first)
     }
 
     /// Puts entries after this offset, asking for more of them if there are none here.
-    async fn list(&self, session: &Session, offset: u64, mut listing: Listing) -> Result<Listing, Trouble> {
-        if offset != 0 && self.put(session, offset, &mut listing)? {
+    async fn list(
+        &self,
+        session: &RemoteSession,
+        offset: u64,
+        mut listing: ReaddirBuffer,
+    ) -> Result<ReaddirBuffer, RemoteError> {
+        if offset != 0 && self.fill_from_buffer(session, offset, &mut listing)? {
             return Ok(listing);
         }
-        let entries = self.file.list(offset, PIECE_BYTES.min(session.data_bytes_max())).await?;
-        let mut given = 0;
-        for Entry { name, qid, offset } in &entries {
-            if !listing.put(name, session.inode(qid.path)?, type_bits(*qid), *offset) {
+        let entries = self.file.list(offset, CHUNK_BYTES.min(session.data_bytes_max())).await?;
+        let mut delivered = 0;
+        for ListedEntry { name, qid, offset } in &entries {
+            if !listing.push(name, session.inode(qid.path)?, type_bits(*qid), *offset) {
                 break;
             }
-            given += 1;
+            delivered += 1;
         }
-        *self.piece() = (entries, given);
+        *self.chunk() = (entries, delivered);
         Ok(listing)
     }
 }
@@ -126,28 +136,32 @@ fn type_bits(qid: Qid) -> u32 {
     }
 }
 
-impl Shared {
-    pub(super) async fn open_for_listing(&self, session: Arc<Session>, inode: u64) -> Result<Directory, Trouble> {
+impl RemoteShared {
+    pub(super) async fn open_for_listing(
+        &self,
+        session: Arc<RemoteSession>,
+        inode: u64,
+    ) -> Result<OpenDirectory, RemoteError> {
         let file = self.fid(&session, inode).await?.open(open::READ_ONLY | open::DIRECTORY).await?;
-        Ok(Directory { session: session.number(), file: Arc::new(file), piece: Arc::default() })
+        Ok(OpenDirectory { session: session.number(), file: Arc::new(file), chunk: Arc::default() })
     }
 
     pub(super) async fn list(
         &self,
         inode: u64,
-        number: u64,
+        fh: u64,
         offset: u64,
-        listing: Listing,
-    ) -> Result<Listing, Refusal> {
+        listing: ReaddirBuffer,
+    ) -> Result<ReaddirBuffer, Refusal> {
         let mut session = self.link.session().await?;
         let not_open = || Refusal::new(Code::BadFile, "not open");
-        let mut directory = self.directories.get(number).ok_or_else(not_open)?;
+        let mut directory = self.directories.get(fh).ok_or_else(not_open)?;
         if directory.session != session.number() {
             // Offsets are the server's for ever, so that reading goes on where it was.
-            let reopened = self.look(|session| self.open_for_listing(session, inode)).await?;
-            self.directories.replace(number, reopened.clone());
+            let reopened = self.with_retry(|session| self.open_for_listing(session, inode)).await?;
+            self.directories.replace(fh, reopened.clone());
             (session, directory) = (self.link.session().await?, reopened);
         }
-        directory.list(&session, offset, listing).await.map_err(|trouble| trouble.refusal(Does::Look))
+        directory.list(&session, offset, listing).await.map_err(|error| error.into_refusal(RequestEffect::ReadOnly))
     }
 }

@@ -12,50 +12,50 @@ mod files;
 mod inodes;
 mod link;
 
-pub use link::Link;
+pub use link::ServerLink;
 
-use super::core::tree::{Answer, Creation, OpenMode, Opened};
-use super::fuse::{Attributes, FileSystem, Found, Listing, Mounted, PAGE_BYTES, ROOT_INODE, WRITE_BYTES_MAX};
-use crate::ninep::client::{ClientError, Fid, Made, Seen};
+use super::core::tree::{Completion, CreateKind, OpenMode, OpenedFile};
+use super::fuse::{Attributes, LookupEntry, Mountable, PAGE_BYTES, ROOT_INODE, ReaddirBuffer, StatFs, WRITE_BYTES_MAX};
+use crate::ninep::client::{ClientError, CreateOperation, Fid, GetattrReply};
 use crate::ninep::linux::getattr;
 use crate::ninep::{Qid, WALK_NAMES_MAX};
 use crate::text::{Code, Refusal};
-use directories::Directories;
+use directories::OpenDirectories;
 use inodes::Inodes;
-use link::Session;
+use link::RemoteSession;
 use std::convert::Infallible;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 /// What is asked about every file.
-const MASK: u64 = getattr::BASIC | getattr::STREAM | getattr::LASTING;
+const GETATTR_MASK: u64 = getattr::BASIC | getattr::STREAM | getattr::STABLE_NAME;
 
 /// For how long attributes that came with an open answer a stat(2): for what a program needs from its open to its fstat, and for
 /// less than a commit takes, so that who has seen a write return sees it.
-const OPENED_FOR: Duration = Duration::from_micros(200);
+const OPEN_ATTRIBUTES_TTL: Duration = Duration::from_micros(200);
 
 /// A remote tree.
 #[derive(Clone)]
-pub struct Remote(Arc<Shared>);
+pub struct RemoteTree(Arc<RemoteShared>);
 
-struct Shared {
-    link: Link,
+struct RemoteShared {
+    link: ServerLink,
     inodes: Inodes,
-    directories: Directories,
+    directories: OpenDirectories,
     /// What the last open has brought along.
-    opened: Mutex<Option<JustOpened>>,
+    open_attributes: Mutex<Option<OpenAttributes>>,
 }
 
 /// Attributes as they were at an open, for the fstat(2) that most programs begin with.
 #[derive(Clone, Copy)]
-struct JustOpened {
+struct OpenAttributes {
     attributes: Attributes,
     at: Instant,
 }
 
 /// Why a request fails.
 #[derive(Debug, thiserror::Error)]
-enum Trouble {
+enum RemoteError {
     #[error(transparent)]
     Client(#[from] ClientError),
     #[error(transparent)]
@@ -64,25 +64,25 @@ enum Trouble {
 
 /// What a request does, for what is said when its outcome is unknown.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Does {
-    Look,
-    Change,
+enum RequestEffect {
+    ReadOnly,
+    Mutating,
 }
 
-impl Trouble {
+impl RemoteError {
     /// The connection has ended under it.
-    fn is_loss(&self) -> bool {
-        matches!(self, Trouble::Client(ClientError::Closed(_) | ClientError::Lost(_)))
+    fn is_connection_loss(&self) -> bool {
+        matches!(self, RemoteError::Client(ClientError::Closed(_) | ClientError::Lost(_)))
     }
 
-    fn refusal(self, does: Does) -> Refusal {
+    fn into_refusal(self, effect: RequestEffect) -> Refusal {
         let error = match self {
-            Trouble::Refusal(refusal) => return refusal,
-            Trouble::Client(error) => error,
+            RemoteError::Refusal(refusal) => return refusal,
+            RemoteError::Client(error) => error,
         };
-        let code = match (&error, does) {
-            (ClientError::Refused { errno }, _) => Code::of_errno(*errno).unwrap_or(Code::Fault),
-            (ClientError::Lost(_) | ClientError::TimedOut(_), Does::Change) => Code::TimedOut,
+        let code = match (&error, effect) {
+            (ClientError::Refused { errno }, _) => Code::from_errno(*errno).unwrap_or(Code::Fault),
+            (ClientError::Lost(_) | ClientError::TimedOut(_), RequestEffect::Mutating) => Code::TimedOut,
             (ClientError::TooLong(_), _) => Code::TooLong,
             (ClientError::Lost(_) | ClientError::Protocol(_), _) => Code::Fault,
             _ => Code::HostDown,
@@ -91,27 +91,27 @@ impl Trouble {
     }
 }
 
-fn gone() -> Trouble {
+fn gone() -> RemoteError {
     super::core::tree::gone().into()
 }
 
-fn attributes(inode: u64, seen: &Seen) -> Attributes {
-    let of = &seen.attributes;
-    let nanoseconds = u32::try_from(of.mtime_nsec).unwrap_or(0).min(999_999_999);
+fn attributes(inode: u64, stat: &GetattrReply) -> Attributes {
+    let source = &stat.attributes;
+    let nanoseconds = u32::try_from(source.mtime_nsec).unwrap_or(0).min(999_999_999);
     Attributes {
         inode,
-        mode: of.mode,
-        links: u32::try_from(of.nlink).unwrap_or(u32::MAX),
-        uid: of.uid,
-        gid: of.gid,
-        size: of.size,
-        modified: Duration::new(of.mtime_sec, nanoseconds),
+        mode: source.mode,
+        links: u32::try_from(source.nlink).unwrap_or(u32::MAX),
+        uid: source.uid,
+        gid: source.gid,
+        size: source.size,
+        modified: Duration::new(source.mtime_sec, nanoseconds),
     }
 }
 
-impl Shared {
+impl RemoteShared {
     /// The fid that stands for an inode over this connection; it is walked to if it has none.
-    async fn fid(&self, session: &Session, inode: u64) -> Result<Arc<Fid>, Trouble> {
+    async fn fid(&self, session: &RemoteSession, inode: u64) -> Result<Arc<Fid>, RemoteError> {
         if inode == ROOT_INODE {
             return Ok(session.root());
         }
@@ -130,180 +130,204 @@ impl Shared {
         if session.inode(path)? != inode {
             return Err(gone());
         }
-        self.inodes.keep_fid(inode, session.number(), fid.clone());
+        self.inodes.cache_fid(inode, session.number(), fid.clone());
         Ok(fid)
     }
 
-    fn opened(&self) -> MutexGuard<'_, Option<JustOpened>> {
-        self.opened.lock().unwrap_or_else(PoisonError::into_inner)
+    fn open_attributes(&self) -> MutexGuard<'_, Option<OpenAttributes>> {
+        self.open_attributes.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// What an open has brought along a moment ago; once.
-    fn just_opened(&self, inode: u64) -> Option<Attributes> {
-        let opened = self.opened().take_if(|opened| opened.attributes.inode == inode)?;
-        (opened.at.elapsed() < OPENED_FOR).then_some(opened.attributes)
+    fn take_open_attributes(&self, inode: u64) -> Option<Attributes> {
+        let opened = self.open_attributes().take_if(|opened| opened.attributes.inode == inode)?;
+        (opened.at.elapsed() < OPEN_ATTRIBUTES_TTL).then_some(opened.attributes)
     }
 
     /// Does what is harmless, and does it again when the connection was lost under it.
-    async fn look<T, F>(&self, act: impl Fn(Arc<Session>) -> F) -> Result<T, Refusal>
+    async fn with_retry<T, F>(&self, act: impl Fn(Arc<RemoteSession>) -> F) -> Result<T, Refusal>
     where
-        F: Future<Output = Result<T, Trouble>>,
+        F: Future<Output = Result<T, RemoteError>>,
     {
         let session = self.link.session().await?;
         let trouble = match act(session.clone()).await {
-            Err(trouble) if trouble.is_loss() => trouble,
-            other => return other.map_err(|trouble| trouble.refusal(Does::Look)),
+            Err(trouble) if trouble.is_connection_loss() => trouble,
+            other => return other.map_err(|trouble| trouble.into_refusal(RequestEffect::ReadOnly)),
         };
         tracing::debug!(%trouble, "asked again over the next connection");
-        let session = self.link.after(&session).await?;
-        act(session).await.map_err(|trouble| trouble.refusal(Does::Look))
+        let session = self.link.next_session(&session).await?;
+        act(session).await.map_err(|trouble| trouble.into_refusal(RequestEffect::ReadOnly))
     }
 
     /// Does what changes something, once.
-    async fn change<T, F>(&self, act: impl FnOnce(Arc<Session>) -> F) -> Result<T, Refusal>
+    async fn without_retry<T, F>(&self, act: impl FnOnce(Arc<RemoteSession>) -> F) -> Result<T, Refusal>
     where
-        F: Future<Output = Result<T, Trouble>>,
+        F: Future<Output = Result<T, RemoteError>>,
     {
-        *self.opened() = None;
-        act(self.link.session().await?).await.map_err(|trouble| trouble.refusal(Does::Change))
+        *self.open_attributes() = None;
+        act(self.link.session().await?).await.map_err(|trouble| trouble.into_refusal(RequestEffect::Mutating))
     }
 
-    async fn lookup(&self, session: Arc<Session>, directory: u64, name: &str) -> Result<Found, Trouble> {
+    async fn lookup(
+        &self,
+        session: Arc<RemoteSession>,
+        directory: u64,
+        name: &str,
+    ) -> Result<LookupEntry, RemoteError> {
         let parent = self.fid(&session, directory).await?;
-        let (fid, seen) = parent.walk_and_look(name, MASK).await?;
-        let inode = session.inode(seen.qid.path)?;
-        let hints = session.hints(&seen);
+        let (fid, stat) = parent.walk_and_getattr(name, GETATTR_MASK).await?;
+        let inode = session.inode(stat.qid.path)?;
+        let hints = session.hints(&stat);
         // No wait after this: the lookup counts from here on.
-        self.inodes.looked_up(inode, (directory, name), (session.number(), Arc::new(fid)), hints.stream);
-        Ok(Found { attributes: attributes(inode, &seen), lasting: hints.lasting })
+        self.inodes.record_lookup(inode, (directory, name), (session.number(), Arc::new(fid)), hints.stream);
+        Ok(LookupEntry { attributes: attributes(inode, &stat), cacheable: hints.cacheable })
     }
 
-    async fn readlink(&self, session: Arc<Session>, inode: u64) -> Result<String, Trouble> {
+    async fn readlink(&self, session: Arc<RemoteSession>, inode: u64) -> Result<String, RemoteError> {
         Ok(self.fid(&session, inode).await?.readlink().await?)
     }
 
-    async fn remove(&self, session: Arc<Session>, way: (u64, &str), is_directory: bool) -> Result<(), Trouble> {
-        let (directory, name) = way;
+    async fn remove(
+        &self,
+        session: Arc<RemoteSession>,
+        entry: (u64, &str),
+        is_directory: bool,
+    ) -> Result<(), RemoteError> {
+        let (directory, name) = entry;
         Ok(self.fid(&session, directory).await?.remove(name, is_directory).await?)
     }
 
-    async fn set_size(&self, session: Arc<Session>, inode: u64, size: u64) -> Result<(), Trouble> {
+    async fn set_size(&self, session: Arc<RemoteSession>, inode: u64, size: u64) -> Result<(), RemoteError> {
         Ok(self.fid(&session, inode).await?.truncate(size).await?)
     }
 
-    async fn make(&self, session: Arc<Session>, way: (u64, &str), what: Made) -> Result<(), Trouble> {
-        let (directory, name) = way;
-        Ok(self.fid(&session, directory).await?.make(name, what).await?)
+    async fn create(
+        &self,
+        session: Arc<RemoteSession>,
+        entry: (u64, &str),
+        creation: CreateOperation,
+    ) -> Result<(), RemoteError> {
+        let (directory, name) = entry;
+        Ok(self.fid(&session, directory).await?.try_create(name, creation).await?)
     }
 
-    async fn attributes(&self, session: Arc<Session>, inode: u64) -> Result<Attributes, Trouble> {
-        let seen = self.fid(&session, inode).await?.look(MASK).await?;
-        Ok(attributes(inode, &seen))
+    async fn attributes(&self, session: Arc<RemoteSession>, inode: u64) -> Result<Attributes, RemoteError> {
+        let stat = self.fid(&session, inode).await?.getattr(GETATTR_MASK).await?;
+        Ok(attributes(inode, &stat))
     }
 }
 
-impl Remote {
+impl RemoteTree {
     /// The tree that this link leads to.
-    pub fn new(link: Link) -> Remote {
-        let (inodes, directories, opened) = (Inodes::default(), Directories::default(), Mutex::default());
-        Remote(Arc::new(Shared { link, inodes, directories, opened }))
+    pub fn new(link: ServerLink) -> RemoteTree {
+        let (inodes, directories, open_attributes) = (Inodes::default(), OpenDirectories::default(), Mutex::default());
+        RemoteTree(Arc::new(RemoteShared { link, inodes, directories, open_attributes }))
     }
 
     /// Where the kernel is to cut writes, in bytes: as the local mount does, or so that one which does not fit into a message
     /// comes with at least a byte too many, and is refused whole.
     pub fn write_bytes_max(&self) -> u32 {
-        let most = self.0.link.data_bytes_max();
-        (most.next_multiple_of(PAGE_BYTES) + PAGE_BYTES).min(WRITE_BYTES_MAX)
+        let data_max = self.0.link.data_bytes_max();
+        (data_max.next_multiple_of(PAGE_BYTES) + PAGE_BYTES).min(WRITE_BYTES_MAX)
     }
 
     /// An answer that comes when this has been done.
-    fn later<T, F>(&self, act: impl FnOnce(Arc<Shared>) -> F) -> Answer<T>
+    fn deferred<T, F>(&self, act: impl FnOnce(Arc<RemoteShared>) -> F) -> Completion<T>
     where
         F: Future<Output = Result<T, Refusal>> + Send + 'static,
     {
-        Answer::Later(Box::pin(act(self.0.clone())))
+        Completion::Later(Box::pin(act(self.0.clone())))
     }
 }
 
-impl Mounted for Remote {
-    fn lookup(&self, _uid: u32, directory: u64, name: &str) -> Answer<Found> {
+impl Mountable for RemoteTree {
+    fn lookup(&self, _uid: u32, directory: u64, name: &str) -> Completion<LookupEntry> {
         let name = name.to_owned();
-        self.later(move |shared| async move { shared.look(|session| shared.lookup(session, directory, &name)).await })
+        self.deferred(move |shared| async move {
+            shared.with_retry(|session| shared.lookup(session, directory, &name)).await
+        })
     }
 
     fn forget(&self, inode: u64, lookups: u64) {
         self.0.inodes.forget(inode, lookups);
     }
 
-    fn attributes(&self, _uid: u32, inode: u64) -> Answer<Attributes> {
-        if let Some(attributes) = self.0.just_opened(inode) {
-            return Answer::Now(Ok(attributes));
+    fn attributes(&self, _uid: u32, inode: u64) -> Completion<Attributes> {
+        if let Some(attributes) = self.0.take_open_attributes(inode) {
+            return Completion::Now(Ok(attributes));
         }
-        self.later(move |shared| async move { shared.look(|session| shared.attributes(session, inode)).await })
+        self.deferred(move |shared| async move { shared.with_retry(|session| shared.attributes(session, inode)).await })
     }
 
-    fn open_directory(&self, _uid: u32, inode: u64) -> Answer<u64> {
-        self.later(move |shared| async move {
-            let file = shared.look(|session| shared.open_for_listing(session, inode)).await?;
-            shared.directories.keep(file)
+    fn open_directory(&self, _uid: u32, inode: u64) -> Completion<u64> {
+        self.deferred(move |shared| async move {
+            let file = shared.with_retry(|session| shared.open_for_listing(session, inode)).await?;
+            shared.directories.insert(file)
         })
     }
 
-    fn list(&self, _uid: u32, inode: u64, number: u64, offset: u64, listing: Listing) -> Answer<Listing> {
-        self.later(move |shared| async move { shared.list(inode, number, offset, listing).await })
+    fn readdir(
+        &self,
+        _uid: u32,
+        inode: u64,
+        fh: u64,
+        offset: u64,
+        listing: ReaddirBuffer,
+    ) -> Completion<ReaddirBuffer> {
+        self.deferred(move |shared| async move { shared.list(inode, fh, offset, listing).await })
     }
 
-    fn close_directory(&self, number: u64) {
-        self.0.directories.close(number);
+    fn close_directory(&self, fh: u64) {
+        self.0.directories.close(fh);
     }
 
-    fn readlink(&self, _uid: u32, inode: u64) -> Answer<String> {
-        self.later(move |shared| async move { shared.look(|session| shared.readlink(session, inode)).await })
+    fn readlink(&self, _uid: u32, inode: u64) -> Completion<String> {
+        self.deferred(move |shared| async move { shared.with_retry(|session| shared.readlink(session, inode)).await })
     }
 
-    fn open(&self, _uid: u32, inode: u64, how: OpenMode) -> Answer<Opened> {
-        self.later(move |shared| async move { files::open(shared, inode, how).await })
+    fn open(&self, _uid: u32, inode: u64, mode: OpenMode) -> Completion<OpenedFile> {
+        self.deferred(move |shared| async move { files::open(shared, inode, mode).await })
     }
 
-    fn remove(&self, _uid: u32, directory: u64, name: &str, is_directory: bool) -> Answer<()> {
+    fn remove(&self, _uid: u32, directory: u64, name: &str, is_directory: bool) -> Completion<()> {
         let name = name.to_owned();
-        self.later(move |shared| async move {
-            shared.change(|session| shared.remove(session, (directory, &name), is_directory)).await
+        self.deferred(move |shared| async move {
+            shared.without_retry(|session| shared.remove(session, (directory, &name), is_directory)).await
         })
     }
 
     /// Times alone are taken here where the file can be written, and mean nothing, as on a local mount.
-    fn truncate(&self, _uid: u32, inode: u64, size: Option<u64>) -> Answer<Attributes> {
-        self.later(move |shared| async move {
+    fn truncate(&self, _uid: u32, inode: u64, size: Option<u64>) -> Completion<Attributes> {
+        self.deferred(move |shared| async move {
             if let Some(size) = size {
-                shared.change(|session| shared.set_size(session, inode, size)).await?;
+                shared.without_retry(|session| shared.set_size(session, inode, size)).await?;
             }
-            let seen = shared.look(|session| shared.attributes(session, inode)).await?;
-            let denied = size.is_none() && seen.mode & 0o222 == 0;
-            if denied { Err(Refusal::denied("permission denied: it can't be written")) } else { Ok(seen) }
+            let stat = shared.with_retry(|session| shared.attributes(session, inode)).await?;
+            let denied = size.is_none() && stat.mode & 0o222 == 0;
+            if denied { Err(Refusal::denied("permission denied: it can't be written")) } else { Ok(stat) }
         })
     }
 
-    fn refuse(&self, _uid: u32, directory: u64, name: &str, what: Creation) -> Answer<Infallible> {
+    fn refuse_create(&self, _uid: u32, directory: u64, name: &str, creation: CreateKind) -> Completion<Infallible> {
         let name = name.to_owned();
-        let made = match what {
-            Creation::File => Made::File,
-            Creation::Directory => Made::Directory,
-            Creation::Link => Made::Link,
-            Creation::Special => Made::Special,
-            Creation::Rename => Made::Renamed,
-            Creation::Attributes => Made::Mode,
+        let made = match creation {
+            CreateKind::File => CreateOperation::File,
+            CreateKind::Directory => CreateOperation::Directory,
+            CreateKind::Link => CreateOperation::Link,
+            CreateKind::Special => CreateOperation::Special,
+            CreateKind::Rename => CreateOperation::Rename,
+            CreateKind::Attributes => CreateOperation::Chmod,
         };
-        self.later(move |shared| async move {
-            shared.change(|session| shared.make(session, (directory, &name), made)).await?;
+        self.deferred(move |shared| async move {
+            shared.without_retry(|session| shared.create(session, (directory, &name), made)).await?;
             Err(Refusal::not_permitted("not permitted: the server would do what no tree of Blixard does"))
         })
     }
 
-    fn file_system(&self, _uid: u32) -> Answer<FileSystem> {
-        self.later(move |shared| async move {
-            let found = shared.look(|session| async move { Ok(session.root().file_system().await?) }).await?;
-            Ok(FileSystem {
+    fn statfs(&self, _uid: u32) -> Completion<StatFs> {
+        self.deferred(move |shared| async move {
+            let found = shared.with_retry(|session| async move { Ok(session.root().statfs().await?) }).await?;
+            Ok(StatFs {
                 block_bytes: found.block_bytes,
                 blocks: found.blocks,
                 blocks_free: found.blocks_free,
@@ -316,7 +340,7 @@ impl Mounted for Remote {
     }
 
     /// What this front refuses itself is no news to the server's `/err`.
-    fn note(&self, _uid: u32, refusal: &Refusal) {
+    fn record_error(&self, _uid: u32, refusal: &Refusal) {
         tracing::warn!(%refusal, "refused here");
     }
 }

@@ -2,9 +2,10 @@
 
 use crate::engine::state::vm::constraints::parse_labels;
 use crate::engine::state::{
-    Command, ConstraintChanges, Constraints, DEFAULT_POOL, Ha, Place, Restart, SpecChanges, State, VmSpec, VmVerb,
+    Command, ConstraintChanges, Constraints, DEFAULT_POOL, HaPolicy, PlacementPolicy, RestartPolicy, SpecChanges,
+    State, VmSpec, VmVerb,
 };
-use crate::fs::core::table::Asked;
+use crate::fs::core::table::RequestContext;
 use crate::fs::core::tree::OpenMode;
 use crate::fs::core::verbs::Attributes;
 use crate::text::{Attr, Refusal, attrs::shown, duration, name, size, ssh_key};
@@ -103,19 +104,19 @@ pub(crate) fn usage(state: &State) -> String {
     )
 }
 
-fn address(text: &str) -> Result<IpAddr, Refusal> {
+fn parse_address(text: &str) -> Result<IpAddr, Refusal> {
     text.parse().map_err(|_| {
         Refusal::invalid(format!("invalid address '{}': an address is as 10.42.0.7 or fd00::7", shown(text)))
     })
 }
 
-fn legal_name(text: &str) -> Result<String, Refusal> {
+fn parse_name(text: &str) -> Result<String, Refusal> {
     name::check(text).map(|()| text.to_owned())
 }
 
 /// An empty name removes what it names.
 fn name_or_empty(text: &str) -> Result<String, Refusal> {
-    if text.is_empty() { Ok(String::new()) } else { legal_name(text) }
+    if text.is_empty() { Ok(String::new()) } else { parse_name(text) }
 }
 
 fn ssh_keys(attributes: &Attributes<'_>) -> Result<Vec<String>, Refusal> {
@@ -135,29 +136,29 @@ fn ssh_keys(attributes: &Attributes<'_>) -> Result<Vec<String>, Refusal> {
 }
 
 /// A line of `new`.
-pub(crate) fn new(asked: &Asked<'_>, attrs: &[Attr], _how: OpenMode) -> Result<Command, Refusal> {
+pub(crate) fn new(request: &RequestContext<'_>, attrs: &[Attr], _mode: OpenMode) -> Result<Command, Refusal> {
     let attributes = Attributes::new(attrs, ATTRIBUTES, "vms/new")?;
-    let (default, name) = (VmSpec::default(), attributes.parsed("name", legal_name)?);
+    let (default, name) = (VmSpec::default(), attributes.parsed("name", parse_name)?);
     let image = attributes
-        .parsed("image", legal_name)?
+        .parsed("image", parse_name)?
         .ok_or_else(|| Refusal::invalid("invalid VM: image= is missing; reading vms/new shows which there are"))?;
-    let is_disk_image = asked.state.image_named(&image).is_some_and(|image| image.disk.is_some());
+    let is_disk_image = request.state.image_named(&image).is_some_and(|image| image.disk.is_some());
     let default_memory = if is_disk_image { DISK_IMAGE_MEMORY_BYTES } else { default.memory_bytes };
     let spec = VmSpec {
         image,
         cpus: attributes.number("cpus")?.unwrap_or(default.cpus),
         memory_bytes: attributes.parsed("memory", size::parse)?.unwrap_or(default_memory),
         disk_bytes: attributes.parsed("disk", size::parse)?,
-        pool: attributes.parsed("pool", legal_name)?,
-        ip: attributes.parsed("ip", address)?,
+        pool: attributes.parsed("pool", parse_name)?,
+        ip: attributes.parsed("ip", parse_address)?,
         restart: attributes.parsed("restart", str::parse)?.unwrap_or(default.restart),
         grace_ms: attributes.parsed("grace", duration::parse)?.unwrap_or(default.grace_ms),
         ha: attributes.parsed("ha", str::parse)?.unwrap_or(default.ha),
-        constraints: Constraints::default().with(&constraints(&attributes)?),
+        constraints: Constraints::default().with_changes(&constraints(&attributes)?),
         place: attributes.parsed("place", str::parse)?.unwrap_or(default.place),
         priority: attributes.number("priority")?.unwrap_or(default.priority),
         firmware: attributes.parsed("firmware", str::parse)?,
-        cdrom: attributes.parsed("cdrom", legal_name)?,
+        cdrom: attributes.parsed("cdrom", parse_name)?,
         ssh_keys: ssh_keys(&attributes)?,
         publish: attributes.repeated("publish", str::parse)?.unwrap_or_default(),
     };
@@ -179,21 +180,21 @@ fn constraints(attributes: &Attributes<'_>) -> Result<ConstraintChanges, Refusal
 
 /// The attributes of `address`.
 pub(super) fn address_verb(attributes: &Attributes<'_>) -> Result<VmVerb, Refusal> {
-    Ok(VmVerb::Address { pool: attributes.parsed("pool", legal_name)?, ip: attributes.parsed("ip", address)? })
+    Ok(VmVerb::Address { pool: attributes.parsed("pool", parse_name)?, ip: attributes.parsed("ip", parse_address)? })
 }
 
 /// The attributes of `set`.
 pub(crate) fn set(attributes: &Attributes<'_>) -> Result<VmVerb, Refusal> {
     let changes = SpecChanges {
-        image: attributes.parsed("image", legal_name)?,
+        image: attributes.parsed("image", parse_name)?,
         cpus: attributes.number("cpus")?,
         memory_bytes: attributes.parsed("memory", size::parse)?,
         disk_bytes: attributes.parsed("disk", size::parse)?,
-        restart: attributes.parsed("restart", |text| text.parse::<Restart>())?,
+        restart: attributes.parsed("restart", |text| text.parse::<RestartPolicy>())?,
         grace_ms: attributes.parsed("grace", duration::parse)?,
-        ha: attributes.parsed("ha", |text| text.parse::<Ha>())?,
+        ha: attributes.parsed("ha", |text| text.parse::<HaPolicy>())?,
         constraints: constraints(attributes)?,
-        place: attributes.parsed("place", |text| text.parse::<Place>())?,
+        place: attributes.parsed("place", |text| text.parse::<PlacementPolicy>())?,
         priority: attributes.number("priority")?,
         firmware: attributes.parsed("firmware", str::parse)?,
         cdrom: attributes.parsed("cdrom", name_or_empty)?,

@@ -9,104 +9,119 @@ mod publish;
 mod render;
 pub(super) mod userdata;
 
-use super::core::table::{Asked, Content, File, Kind, Maker, Object};
-use super::core::verbs::{Act, Attributes, Verb};
+use super::core::table::{CloneFile, FileContent, FileDef, KindTable, ObjectMeta, RequestContext};
+use super::core::verbs::{Attributes, Verb, VerbAction};
 use super::core::{events, stats, streams};
-use crate::engine::state::{Command, Conditions, Kind as Entity, Operation, VmId, VmVerb};
+use crate::engine::state::{Command, Conditions, ObjectKind, Operation, VmId, VmVerb};
 use crate::text::{Refusal, duration};
 
-static FILES: &[File] = &[
-    File { number: 1, name: "new", content: Content::New(&MAKER), help: "write attributes, read the new VM's number" },
-    File { number: 2, name: "list", content: Content::All(&render::LIST), help: "one line a VM" },
-    File { number: 3, name: "json", content: Content::All(&render::ALL_JSON), help: "all VMs as a JSON array" },
-    File {
+static FILES: &[FileDef] = &[
+    FileDef {
+        number: 1,
+        name: "new",
+        content: FileContent::New(&CLONE_FILE),
+        help: "write attributes, read the new VM's number",
+    },
+    FileDef { number: 2, name: "list", content: FileContent::Listing(&render::LIST), help: "one line a VM" },
+    FileDef {
+        number: 3,
+        name: "json",
+        content: FileContent::Listing(&render::ALL_JSON),
+        help: "all VMs as a JSON array",
+    },
+    FileDef {
         number: 4,
         name: "events",
-        content: Content::Stream(events::of_vms, Some(Operation::Read)),
+        content: FileContent::Stream(events::open_all_vms, Some(Operation::Read)),
         help: "live: one line an event of a VM",
     },
 ];
 
-static MAKER: Maker = Maker {
+static CLONE_FILE: CloneFile = CloneFile {
     right: Operation::Create,
     command: |asked, attrs, how| publish::checked(asked, attrs::new(asked, attrs, how)?),
     usage: attrs::usage,
 };
 
-static OBJECT_FILES: &[File] = &[
-    File { number: 1, name: "ctl", content: Content::Ctl(VERBS), help: "verbs; reading it shows them" },
-    File { number: 2, name: "status", content: Content::Text(render::status), help: "key value lines" },
-    File { number: 3, name: "state", content: Content::Text(render::state), help: "the actual state, one word" },
-    File {
+static OBJECT_FILES: &[FileDef] = &[
+    FileDef { number: 1, name: "ctl", content: FileContent::Ctl(VERBS), help: "verbs; reading it shows them" },
+    FileDef { number: 2, name: "status", content: FileContent::Text(render::status), help: "key value lines" },
+    FileDef { number: 3, name: "state", content: FileContent::Text(render::state), help: "the actual state, one word" },
+    FileDef {
         number: 4,
         name: "spec",
-        content: Content::Text(render::spec),
+        content: FileContent::Text(render::spec),
         help: "what was asked for, as `new` takes it",
     },
-    File { number: 5, name: "json", content: Content::Text(render::json), help: "spec and status as a JSON object" },
-    File {
+    FileDef {
+        number: 5,
+        name: "json",
+        content: FileContent::Text(render::json),
+        help: "spec and status as a JSON object",
+    },
+    FileDef {
         number: 6,
         name: "events",
-        content: Content::Stream(events::of_vm, Some(Operation::Read)),
+        content: FileContent::Stream(events::open_vm, Some(Operation::Read)),
         help: "what has happened to it, then live",
     },
-    File {
+    FileDef {
         number: 7,
         name: "wait",
-        content: Content::Stream(streams::wait, None),
+        content: FileContent::Stream(streams::wait, None),
         help: "blocks until it has settled; then its state",
     },
-    File {
+    FileDef {
         number: 8,
         name: "console",
-        content: Content::Stream(console::open, Some(Operation::Control)),
+        content: FileContent::Stream(console::open, Some(Operation::Control)),
         help: "the serial console: read and write",
     },
-    File { number: 9, name: "log", content: Content::Owned(log), help: "the console's past output" },
-    File {
+    FileDef { number: 9, name: "log", content: FileContent::NodeLocal(log), help: "the console's past output" },
+    FileDef {
         number: 10,
         name: "why",
-        content: Content::Live(render::why),
+        content: FileContent::Live(render::why),
         help: "why it is where it is, or nowhere: what each node has against it",
     },
-    File {
+    FileDef {
         number: 11,
         name: "stats",
-        content: Content::Stream(stats::of_vm, None),
+        content: FileContent::Stream(stats::open_vm, None),
         help: "what its machine has used: CPU, memory, disk, network",
     },
-    File {
+    FileDef {
         number: 12,
         name: "ready",
-        content: Content::Stream(streams::ready, None),
+        content: FileContent::Stream(streams::ready, None),
         help: "blocks until the guest answers and cloud-init has finished; then `ready`",
     },
-    File {
+    FileDef {
         number: 13,
         name: "disk",
-        content: Content::Kept(disk::open),
+        content: FileContent::Restricted(disk::open),
         help: "its disk as a qcow2 file, to read or replace while it is off",
     },
-    File {
+    FileDef {
         number: 14,
         name: "userdata",
-        content: Content::Kept(userdata::open),
+        content: FileContent::Restricted(userdata::open),
         help: "cloud-init user data, #cloud-config or a script; saved at close",
     },
-    File { number: 15, name: "ip", content: Content::Text(ip::text), help: "its address" },
+    FileDef { number: 15, name: "ip", content: FileContent::Text(ip::text), help: "its address" },
 ];
 
-pub(super) static KIND: Kind = Kind {
+pub(super) static KIND: KindTable = KindTable {
     number: 1,
     name: "vms",
-    within: None,
+    parent: None,
     files: FILES,
     object_files: OBJECT_FILES,
     numbered: true,
     find: |state, name| state.vm_named(name).map(|vm| vm.id.0),
     object: |state, id| {
         let vm = state.vm(VmId(id))?;
-        Some(Object {
+        Some(ObjectMeta {
             name: vm.name.as_deref().map(str::to_owned),
             owner: Some(vm.owner.to_string()),
             changed: vm.changed,
@@ -115,7 +130,7 @@ pub(super) static KIND: Kind = Kind {
     },
     after: |state, after| Box::new(state.vms_after(VmId(after)).map(|vm| (vm.id.0, vm.name.as_deref()))),
     linked_after: |state, after| Box::new(state.named_vms_after(VmId(after)).map(|vm| (vm.id.0, vm.name.as_deref()))),
-    entity: Entity::Vm,
+    entity: ObjectKind::Vm,
     delete: |_, id| {
         let (vm, verb, conditions) = (VmId(id), VmVerb::Delete, Conditions::default());
         Some(Command::Vm { vm, verb, conditions })
@@ -130,49 +145,49 @@ static VERBS: &[Verb] = &[
         name: "start",
         attributes: CONDITIONS,
         help: "let it run",
-        act: Act::Command(|a, at| verb(a, at, VmVerb::Start)),
+        action: VerbAction::Command(|a, at| verb(a, at, VmVerb::Start)),
     },
     Verb {
         name: "stop",
         attributes: &["grace", "version", "id"],
         help: "ask the guest to power off; after the grace time it is ended",
-        act: Act::Command(stop),
+        action: VerbAction::Command(stop),
     },
     Verb {
         name: "kill",
         attributes: CONDITIONS,
         help: "end it at once",
-        act: Act::Command(|a, at| verb(a, at, VmVerb::Kill)),
+        action: VerbAction::Command(|a, at| verb(a, at, VmVerb::Kill)),
     },
     Verb {
         name: "restart",
         attributes: CONDITIONS,
         help: "stop it and start it again",
-        act: Act::Command(|a, at| verb(a, at, VmVerb::Restart)),
+        action: VerbAction::Command(|a, at| verb(a, at, VmVerb::Restart)),
     },
     Verb {
         name: "pause",
         attributes: CONDITIONS,
         help: "stop its CPUs",
-        act: Act::Command(|a, at| verb(a, at, VmVerb::Pause)),
+        action: VerbAction::Command(|a, at| verb(a, at, VmVerb::Pause)),
     },
     Verb {
         name: "resume",
         attributes: CONDITIONS,
         help: "let its CPUs run again",
-        act: Act::Command(|a, at| verb(a, at, VmVerb::Resume)),
+        action: VerbAction::Command(|a, at| verb(a, at, VmVerb::Resume)),
     },
     Verb {
         name: "delete",
         attributes: CONDITIONS,
         help: "remove it with its disk; not while it runs",
-        act: Act::Command(|a, at| verb(a, at, VmVerb::Delete)),
+        action: VerbAction::Command(|a, at| verb(a, at, VmVerb::Delete)),
     },
     Verb {
         name: "set",
         attributes: attrs::SETTABLE,
         help: "change attributes; image, cpus and memory take effect at the next start",
-        act: Act::Command(|asked, attributes| {
+        action: VerbAction::Command(|asked, attributes| {
             publish::checked(asked, verb(asked, attributes, attrs::set(attributes)?)?)
         }),
     },
@@ -180,25 +195,25 @@ static VERBS: &[Verb] = &[
         name: "address",
         attributes: &["pool", "ip", "version", "id"],
         help: "another address, of another pool if that is said; not while it runs",
-        act: Act::Command(|asked, attributes| verb(asked, attributes, attrs::address_verb(attributes)?)),
+        action: VerbAction::Command(|asked, attributes| verb(asked, attributes, attrs::address_verb(attributes)?)),
     },
 ];
 
-fn verb(asked: &Asked<'_>, attributes: &Attributes<'_>, verb: VmVerb) -> Result<Command, Refusal> {
-    Ok(Command::Vm { vm: VmId(asked.object), verb, conditions: attributes.conditions()? })
+fn verb(request: &RequestContext<'_>, attributes: &Attributes<'_>, verb: VmVerb) -> Result<Command, Refusal> {
+    Ok(Command::Vm { vm: VmId(request.object), verb, conditions: attributes.conditions()? })
 }
 
-fn stop(asked: &Asked<'_>, attributes: &Attributes<'_>) -> Result<Command, Refusal> {
+fn stop(request: &RequestContext<'_>, attributes: &Attributes<'_>) -> Result<Command, Refusal> {
     let grace_ms = attributes.parsed("grace", duration::parse)?;
-    let most_ms = *crate::engine::state::vm::spec::GRACE_MS.end();
-    if grace_ms.is_some_and(|ms| ms > most_ms) {
-        return Err(Refusal::invalid(format!("invalid grace=: {} is the most", duration::print(most_ms))));
+    let max_ms = *crate::engine::state::vm::spec::GRACE_MS.end();
+    if grace_ms.is_some_and(|ms| ms > max_ms) {
+        return Err(Refusal::invalid(format!("invalid grace=: {} is the most", duration::print(max_ms))));
     }
-    verb(asked, attributes, VmVerb::Stop { grace_ms })
+    verb(request, attributes, VmVerb::Stop { grace_ms })
 }
 
-fn log(asked: &Asked<'_>) -> Result<String, Refusal> {
-    render::vm(asked)?;
-    let log = asked.server.host().console_log(VmId(asked.object))?;
+fn log(request: &RequestContext<'_>) -> Result<String, Refusal> {
+    render::vm(request)?;
+    let log = request.server.host().console_log(VmId(request.object))?;
     Ok(String::from_utf8_lossy(&log).into_owned())
 }

@@ -1,14 +1,14 @@
 //! A VM as text: `status`, `spec`, `json`, a line of `list`.
 
 use crate::engine::state::{State, Vm, VmId, VmSpec};
-use crate::fs::core::listing::{Form, Listing};
-use crate::fs::core::table::Asked;
+use crate::fs::core::listing::{Listing, ListingFormat};
+use crate::fs::core::table::RequestContext;
 use crate::text::{Refusal, duration, kv::KeyValues, size, time::rfc3339};
 use serde_json::{Value, json};
 
 /// The VM that is asked for.
-pub(crate) fn vm<'a>(asked: &'a Asked<'_>) -> Result<&'a Vm, Refusal> {
-    asked.state.vm(VmId(asked.object)).map(AsRef::as_ref).ok_or_else(crate::fs::core::tree::gone)
+pub(crate) fn vm<'a>(request: &'a RequestContext<'_>) -> Result<&'a Vm, Refusal> {
+    request.state.vm(VmId(request.object)).map(AsRef::as_ref).ok_or_else(crate::fs::core::tree::gone)
 }
 
 fn node_name<'a>(state: &'a State, vm: &Vm) -> Option<&'a str> {
@@ -22,16 +22,16 @@ fn disk_from<'a>(state: &'a State, vm: &Vm) -> Option<&'a str> {
 
 /// What was set since it began to run, and counts from its next start.
 fn next_start(vm: &Vm) -> Option<String> {
-    let (now, next) = (vm.runs_with(), &vm.spec);
+    let (current, next) = (vm.effective_spec(), &vm.spec);
     let changes = [
-        (now.image != next.image).then(|| format!("image={}", next.image)),
-        (now.cpus != next.cpus).then(|| format!("cpus={}", next.cpus)),
-        (now.memory_bytes != next.memory_bytes).then(|| format!("memory={}", size::print(next.memory_bytes))),
-        (now.disk_bytes != next.disk_bytes)
+        (current.image != next.image).then(|| format!("image={}", next.image)),
+        (current.cpus != next.cpus).then(|| format!("cpus={}", next.cpus)),
+        (current.memory_bytes != next.memory_bytes).then(|| format!("memory={}", size::print(next.memory_bytes))),
+        (current.disk_bytes != next.disk_bytes)
             .then(|| format!("disk={}", size::print(next.disk_bytes.unwrap_or_default()))),
-        (now.ha != next.ha).then(|| format!("ha={}", next.ha)),
-        next.firmware.filter(|_| now.firmware != next.firmware).map(|firmware| format!("firmware={firmware}")),
-        (now.cdrom != next.cdrom).then(|| format!("cdrom={}", next.cdrom.as_deref().unwrap_or_default())),
+        (current.ha != next.ha).then(|| format!("ha={}", next.ha)),
+        next.firmware.filter(|_| current.firmware != next.firmware).map(|firmware| format!("firmware={firmware}")),
+        (current.cdrom != next.cdrom).then(|| format!("cdrom={}", next.cdrom.as_deref().unwrap_or_default())),
     ];
     let changes: Vec<String> = changes.into_iter().flatten().collect();
     (!changes.is_empty()).then(|| changes.join(" "))
@@ -45,67 +45,70 @@ fn published(spec: &VmSpec) -> Vec<String> {
     spec.publish.iter().map(ToString::to_string).collect()
 }
 
-pub(crate) fn status(asked: &Asked<'_>) -> Result<String, Refusal> {
-    let vm = vm(asked)?;
-    let now = vm.runs_with();
+pub(crate) fn status(request: &RequestContext<'_>) -> Result<String, Refusal> {
+    let vm = vm(request)?;
+    let current = vm.effective_spec();
     let guest = if vm.guest_ready { "ready" } else { "silent" };
     let text = KeyValues::new()
         .line("id", vm.id)
-        .maybe("name", vm.name.as_deref())
+        .optional_line("name", vm.name.as_deref())
         .line("state", vm.actual)
         .line("desired", vm.desired)
-        .maybe("node", node_name(asked.state, vm))
-        .maybe("moving-to", vm.reserved.and_then(|id| asked.state.node(id)).map(|node| node.name.as_str()))
-        .maybe("disk-from", disk_from(asked.state, vm))
-        .maybe("disk-trouble", vm.disk_trouble.as_deref())
-        .maybe("disk-write", vm.disk_write.as_ref().map(|write| write.status))
-        .maybe("disk-write-error", disk_write_error(vm))
-        .maybe("why", vm.why.as_deref())
-        .maybe("pid", vm.pid)
-        .maybe("ip", vm.ip)
-        .maybe("started", vm.started.map(|at| rfc3339(at.millis())))
-        .maybe("guest", vm.active().then_some(guest))
-        .maybe("cloud-init", vm.cloud_init_shown().map(|report| report.status))
-        .maybe("cloud-init-errors", vm.cloud_init_shown().map(|report| &report.errors).filter(|text| !text.is_empty()))
+        .optional_line("node", node_name(request.state, vm))
+        .optional_line("moving-to", vm.reserved.and_then(|id| request.state.node(id)).map(|node| node.name.as_str()))
+        .optional_line("disk-from", disk_from(request.state, vm))
+        .optional_line("disk-trouble", vm.disk_copy_error.as_deref())
+        .optional_line("disk-write", vm.disk_write.as_ref().map(|write| write.status))
+        .optional_line("disk-write-error", disk_write_error(vm))
+        .optional_line("why", vm.placement_reason.as_deref())
+        .optional_line("pid", vm.pid)
+        .optional_line("ip", vm.ip)
+        .optional_line("started", vm.started.map(|at| rfc3339(at.millis())))
+        .optional_line("guest", vm.is_active().then_some(guest))
+        .optional_line("cloud-init", vm.cloud_init_shown().map(|report| report.status))
+        .optional_line(
+            "cloud-init-errors",
+            vm.cloud_init_shown().map(|report| &report.errors).filter(|text| !text.is_empty()),
+        )
         .line("generation", vm.generation)
         .line("version", vm.version)
-        .line("image", &now.image)
-        .maybe("image-sha256", vm.boot.as_ref().map(|image| &image.sha256))
-        .maybe("firmware", now.firmware)
-        .maybe("cdrom", now.cdrom.as_deref())
-        .line("cpus", now.cpus)
-        .line("memory", size::print(now.memory_bytes))
-        .maybe("next-start", next_start(vm))
-        .maybe("disk", now.disk_bytes.map(size::print))
+        .line("image", &current.image)
+        .optional_line("image-sha256", vm.boot.as_ref().map(|image| &image.sha256))
+        .optional_line("firmware", current.firmware)
+        .optional_line("cdrom", current.cdrom.as_deref())
+        .line("cpus", current.cpus)
+        .line("memory", size::print(current.memory_bytes))
+        .optional_line("next-start", next_start(vm))
+        .optional_line("disk", current.disk_bytes.map(size::print))
         .line("pool", vm.spec.pool())
-        .maybe("publish", Some(published(&vm.spec).join(" ")).filter(|ports| !ports.is_empty()))
+        .optional_line("publish", Some(published(&vm.spec).join(" ")).filter(|ports| !ports.is_empty()))
         .line("restart", vm.spec.restart)
         .line("grace", duration::print(vm.spec.grace_ms))
-        .line("ha", now.ha)
+        .line("ha", current.ha)
         .line("owner", &vm.owner)
         .line("created", rfc3339(vm.created.millis()))
         .line("changed", rfc3339(vm.changed.millis()))
-        .maybe("failures", Some(vm.failures).filter(|n| *n > 0))
-        .maybe("retry", vm.retry_at_ms.map(rfc3339))
-        .maybe("error", vm.error.as_deref());
+        .optional_line("failures", Some(vm.failures).filter(|n| *n > 0))
+        .optional_line("retry", vm.retry_at_ms.map(rfc3339))
+        .optional_line("error", vm.error.as_deref());
     Ok(text.print())
 }
 
-pub(crate) fn state(asked: &Asked<'_>) -> Result<String, Refusal> {
-    Ok(format!("{}\n", vm(asked)?.actual))
+pub(crate) fn state(request: &RequestContext<'_>) -> Result<String, Refusal> {
+    Ok(format!("{}\n", vm(request)?.actual))
 }
 
 /// It changes with the nodes, and not with the VM.
-pub(crate) fn why(asked: &Asked<'_>) -> Result<String, Refusal> {
-    Ok(asked.state.explain(vm(asked)?))
+pub(crate) fn why(request: &RequestContext<'_>) -> Result<String, Refusal> {
+    Ok(request.state.explain_vm(vm(request)?))
 }
 
-pub(crate) fn spec(asked: &Asked<'_>) -> Result<String, Refusal> {
-    Ok(format!("{}\n", vm(asked)?.spec))
+pub(crate) fn spec(request: &RequestContext<'_>) -> Result<String, Refusal> {
+    Ok(format!("{}\n", vm(request)?.spec))
 }
 
-fn machine(now: &VmSpec) -> Value {
-    json!({ "image": now.image, "cpus": now.cpus, "memory": now.memory_bytes, "ha": now.ha.to_string() })
+fn running_spec_json(current: &VmSpec) -> Value {
+    json!({ "image": current.image, "cpus": current.cpus, "memory": current.memory_bytes, "ha": current.ha.to_string() })
 }
 
 fn json_of(state: &State, vm: &Vm) -> Value {
@@ -118,17 +121,17 @@ fn json_of(state: &State, vm: &Vm) -> Value {
         "node": node_name(state, vm),
         "moving_to": vm.reserved.and_then(|id| state.node(id)).map(|node| node.name.as_str()),
         "disk_from": disk_from(state, vm),
-        "disk_trouble": vm.disk_trouble.as_deref(),
+        "disk_trouble": vm.disk_copy_error.as_deref(),
         "disk_write": vm.disk_write.as_ref().map(|write| write.status.to_string()),
         "disk_write_error": disk_write_error(vm),
-        "why": vm.why.as_deref(),
+        "why": vm.placement_reason.as_deref(),
         "pid": vm.pid,
         "ip": vm.ip,
         "started": vm.started.map(|at| rfc3339(at.millis())),
         "guest_ready": vm.guest_ready,
         "cloud_init": vm.cloud_init_shown().map(|report| report.status.to_string()),
         "image_sha256": vm.boot.as_ref().map(|image| &image.sha256),
-        "machine": vm.active().then(|| machine(vm.runs_with())),
+        "machine": vm.is_active().then(|| running_spec_json(vm.effective_spec())),
         "generation": vm.generation,
         "version": vm.version,
         "spec": {
@@ -162,18 +165,20 @@ fn json_of(state: &State, vm: &Vm) -> Value {
     })
 }
 
-pub(crate) fn json(asked: &Asked<'_>) -> Result<String, Refusal> {
-    Ok(format!("{}\n", json_of(asked.state, vm(asked)?)))
+pub(crate) fn json(request: &RequestContext<'_>) -> Result<String, Refusal> {
+    Ok(format!("{}\n", json_of(request.state, vm(request)?)))
 }
 
 pub(crate) static ALL_JSON: Listing = Listing {
     count: |state| state.vms().len(),
-    form: Form::Json(|state, after| Box::new(state.vms_after(VmId(after)).map(|vm| (vm.id.0, json_of(state, vm))))),
+    format: ListingFormat::Json(|state, after| {
+        Box::new(state.vms_after(VmId(after)).map(|vm| (vm.id.0, json_of(state, vm))))
+    }),
 };
 
 pub(crate) static LIST: Listing = Listing {
     count: |state| state.vms().len(),
-    form: Form::Columns(&["id", "name", "state", "node", "ip", "created"], |state, after| {
+    format: ListingFormat::Columns(&["id", "name", "state", "node", "ip", "created"], |state, after| {
         Box::new(state.vms_after(VmId(after)).map(|vm| (vm.id.0, row(state, vm))))
     }),
 };

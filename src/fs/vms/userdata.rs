@@ -4,11 +4,11 @@
 //! lock from its open until its commit, and readers, later writers and `start` queue for the same lock. If the close
 //! fails, the next `start` fails with its error, because cloud-init applies most user data on the first boot only.
 
-use crate::engine::state::{By, Command, Conditions, State, VmId, VmVerb};
-use crate::fs::core::handles::{Open, not_for};
+use crate::engine::state::{Command, Conditions, Principal, State, VmId, VmVerb};
+use crate::fs::core::handles::{OpenContext, not_open_for};
 use crate::fs::core::server::Server;
-use crate::fs::core::table::Asked;
-use crate::fs::core::tree::{Answer, Caller, Handle, OpenMode, gone};
+use crate::fs::core::table::RequestContext;
+use crate::fs::core::tree::{Caller, Completion, Handle, OpenMode, gone};
 use crate::text::{Refusal, userdata};
 use bytes::Bytes;
 use futures::future::{BoxFuture, MaybeDone, maybe_done};
@@ -78,7 +78,7 @@ impl Drafts {
 ///
 /// # Errors
 /// EBUSY if a file is still open for writing. The error of a failed close, once.
-pub(crate) async fn before_start(open: &Open, commands: &[(usize, Command)]) -> Result<(), Refusal> {
+pub(crate) async fn before_start(open: &OpenContext, commands: &[(usize, Command)]) -> Result<(), Refusal> {
     for (_, command) in commands {
         let Command::Vm { vm, verb: VmVerb::Start | VmVerb::Restart, .. } = command else { continue };
         let Some(lock) = open.server.userdata().existing_lock(*vm) else { continue };
@@ -102,7 +102,7 @@ fn stored(state: &State, vm: VmId) -> Result<Arc<str>, Refusal> {
 /// The writes of one open file.
 struct Draft {
     vm: VmId,
-    who: Caller,
+    caller: Caller,
     lock: MaybeDone<BoxFuture<'static, LockGuard>>,
     append: bool,
     /// The new contents. None if the file was neither truncated nor written.
@@ -112,14 +112,14 @@ struct Draft {
 }
 
 impl Draft {
-    fn new(asked: &Asked<'_>, how: OpenMode) -> Draft {
-        let vm = VmId(asked.object);
-        let lock = asked.server.userdata().lock_for_writing(asked.state, vm);
+    fn new(request: &RequestContext<'_>, mode: OpenMode) -> Draft {
+        let vm = VmId(request.object);
+        let lock = request.server.userdata().lock_for_writing(request.state, vm);
         let mut lock = maybe_done(tokio::task::unconstrained(lock.lock_owned()).boxed());
         // The first poll joins the lock's queue, so drafts are committed in the order of their opens.
         (&mut lock).now_or_never();
-        let contents = how.truncate.then(Vec::new);
-        Draft { vm, who: asked.who.clone(), lock, append: how.append, contents, write_error: None }
+        let contents = mode.truncate.then(Vec::new);
+        Draft { vm, caller: request.caller.clone(), lock, append: mode.append, contents, write_error: None }
     }
 
     async fn acquire_lock(&mut self) -> Result<(), Refusal> {
@@ -148,7 +148,7 @@ impl Draft {
         }
         let before = if self.append && self.contents.is_none() { stored(&state, self.vm)? } else { Arc::default() };
         // Most programs write once, so this reports most errors at write(2).
-        userdata::check_beginning(self.contents.insert([before.as_bytes(), userdata::without_bom(data)].concat()))
+        userdata::check_prefix(self.contents.insert([before.as_bytes(), userdata::without_bom(data)].concat()))
     }
 
     /// Validates at once, so that `err` has the error as soon as possible, and queues the commit.
@@ -178,13 +178,13 @@ impl Draft {
         self.acquire_lock().await?;
         let text = String::from_utf8_lossy(&self.contents.take().unwrap_or_default()).into_owned();
         let command = Command::Vm { vm: self.vm, verb: VmVerb::Userdata { text }, conditions: Conditions::default() };
-        server.engine().submit(By::User(self.who.user.clone()), vec![command]).await.map(drop)
+        server.engine().submit(Principal::User(self.caller.user.clone()), vec![command]).await.map(drop)
     }
 
     /// Records the outcome for `err` and for the next `start`, and releases the lock.
     fn finish(mut self, server: &Server, outcome: Result<(), Refusal>) {
         if let Err(error) = &outcome {
-            server.note_for(&self.who, error);
+            server.record_error_for(&self.caller, error);
         }
         if let Some(mut close_error) = Pin::new(&mut self.lock).take_output() {
             *close_error = outcome.err();
@@ -192,16 +192,21 @@ impl Draft {
     }
 }
 
-pub(super) fn open(asked: &Asked<'_>, how: OpenMode) -> Result<Arc<dyn Handle>, Refusal> {
-    let draft = Mutex::new(how.write.then(|| Draft::new(asked, how)));
-    Ok(Arc::new(UserdataHandle(Arc::new(OpenFile { open: Open::of(asked), how, unread: Mutex::default(), draft }))))
+pub(super) fn open(request: &RequestContext<'_>, mode: OpenMode) -> Result<Arc<dyn Handle>, Refusal> {
+    let draft = Mutex::new(mode.write.then(|| Draft::new(request, mode)));
+    Ok(Arc::new(UserdataHandle(Arc::new(OpenFile {
+        open: OpenContext::of(request),
+        mode,
+        unread: Mutex::default(),
+        draft,
+    }))))
 }
 
 struct UserdataHandle(Arc<OpenFile>);
 
 struct OpenFile {
-    open: Open,
-    how: OpenMode,
+    open: OpenContext,
+    mode: OpenMode,
     /// The rest of the text that the first read found.
     unread: Mutex<Option<Bytes>>,
     draft: Mutex<Option<Draft>>,
@@ -219,7 +224,7 @@ impl OpenFile {
 
     async fn committed_text(&self) -> Result<Bytes, Refusal> {
         let (server, vm) = (&self.open.server, VmId(self.open.object));
-        if let Some(lock) = server.userdata().existing_lock(vm).filter(|_| !self.how.write) {
+        if let Some(lock) = server.userdata().existing_lock(vm).filter(|_| !self.mode.write) {
             // A writer that keeps the file open does not block readers: they get the previous text.
             drop(timeout(LOCK_TIMEOUT, lock.lock()).await);
         }
@@ -228,8 +233,8 @@ impl OpenFile {
 
     async fn write(&self, data: &[u8]) -> Result<usize, Refusal> {
         let mut draft = self.draft.lock().await;
-        let written = draft.as_mut().ok_or_else(|| not_for("writing"))?.write(&self.open.server, data).await;
-        self.open.noted(written).map(|()| data.len())
+        let written = draft.as_mut().ok_or_else(|| not_open_for("writing"))?.write(&self.open.server, data).await;
+        self.open.record_error(written).map(|()| data.len())
     }
 }
 
@@ -242,16 +247,16 @@ impl Drop for OpenFile {
 }
 
 impl Handle for UserdataHandle {
-    fn read(&self, _offset: u64, count: usize) -> Answer<Bytes> {
+    fn read(&self, _offset: u64, count: usize) -> Completion<Bytes> {
         let file = self.0.clone();
-        Answer::Later(Box::pin(async move { file.read(count).await }))
+        Completion::Later(Box::pin(async move { file.read(count).await }))
     }
 
-    fn write(&self, _offset: u64, data: Bytes) -> Answer<usize> {
+    fn write(&self, _offset: u64, data: Bytes) -> Completion<usize> {
         if data.is_empty() {
-            return Answer::Now(Ok(0));
+            return Completion::Now(Ok(0));
         }
         let file = self.0.clone();
-        Answer::Later(Box::pin(async move { file.write(&data).await }))
+        Completion::Later(Box::pin(async move { file.write(&data).await }))
     }
 }

@@ -12,8 +12,8 @@ mod session;
 mod tree;
 
 use super::handshake;
-use crate::fs::ninep::serve_alone;
-use port::Port;
+use crate::fs::ninep::serve_channel;
+use port::VirtioPort;
 use std::collections::BTreeSet;
 use std::io::{self, Write};
 use std::process::ExitCode;
@@ -23,9 +23,9 @@ use tokio::task::JoinSet;
 use tree::GuestTree;
 
 /// So often it is looked for channels, over some seconds.
-const LOOKS_MAX: u32 = 100;
+const PORT_SCANS_MAX: u32 = 100;
 /// The pause between two looks.
-const LOOKS_AGAIN_AFTER: Duration = Duration::from_millis(50);
+const PORT_SCAN_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Serves the host until the guest ends.
 pub fn run() -> ExitCode {
@@ -36,12 +36,12 @@ pub fn run() -> ExitCode {
         return cloud_init::run();
     }
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let failed = match runtime {
+    let fatal_error = match runtime {
         Ok(runtime) => runtime.block_on(serve()),
         Err(error) => error,
     };
     // On the console; if that can't be written, there is nobody to tell.
-    let _ = writeln!(io::stderr(), "blixard-guest: {failed}");
+    let _ = writeln!(io::stderr(), "blixard-guest: {fatal_error}");
     ExitCode::FAILURE
 }
 
@@ -49,35 +49,35 @@ pub fn run() -> ExitCode {
 async fn serve() -> io::Error {
     let (mut known, mut channels) = (BTreeSet::new(), JoinSet::new());
     // The kernel gives them their names one by one, after it has loaded their driver, and tells nobody.
-    for _ in 0..LOOKS_MAX {
-        let ports = match Port::others(&mut known) {
+    for _ in 0..PORT_SCANS_MAX {
+        let ports = match VirtioPort::open_new(&mut known) {
             Ok(ports) => ports,
             Err(error) => return error,
         };
-        ports.into_iter().for_each(|port| drop(channels.spawn(converse(port))));
+        ports.into_iter().for_each(|port| drop(channels.spawn(serve_port(port))));
         tokio::select! {
-            () = tokio::time::sleep(LOOKS_AGAIN_AFTER) => {}
-            Some(ended) = channels.join_next() => return ended.unwrap_or_else(io::Error::other),
+            () = tokio::time::sleep(PORT_SCAN_INTERVAL) => {}
+            Some(joined) = channels.join_next() => return joined.unwrap_or_else(io::Error::other),
         }
     }
     match channels.join_next().await {
-        Some(ended) => ended.unwrap_or_else(io::Error::other),
+        Some(joined) => joined.unwrap_or_else(io::Error::other),
         None => io::Error::other("there is no channel to the host"),
     }
 }
 
 /// One conversation after the other.
-async fn converse(port: Port) -> io::Error {
+async fn serve_port(port: VirtioPort) -> io::Error {
     loop {
         let stream = match port.connected().await {
             Ok(stream) => stream,
             Err(error) => return error,
         };
         // A host that goes before it has greeted is followed by the next.
-        if let Ok(stream) = handshake::be_greeted(stream).await {
+        if let Ok(stream) = handshake::accept(stream).await {
             let tree = GuestTree::default();
-            serve_alone(Arc::new(tree.clone()), stream).await;
-            tree.end();
+            serve_channel(Arc::new(tree.clone()), stream).await;
+            tree.shut_down();
         }
     }
 }
@@ -85,38 +85,38 @@ async fn converse(port: Port) -> io::Error {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::guest::client::Guest;
+    use crate::guest::client::GuestClient;
     use std::time::Duration;
     use tokio::io::{copy_bidirectional, duplex};
     use tokio::sync::Notify;
     use tokio::time::timeout;
 
     #[tokio::test(start_paused = true)]
-    async fn one_that_hangs_is_noticed() {
+    async fn a_hung_guest_is_detected() {
         let ((host, mut near), (mut far, guest)) = (duplex(1 << 16), duplex(1 << 16));
-        let hangs = Notify::new();
+        let hang = Notify::new();
         let channel = async {
             tokio::select! {
                 _ = copy_bidirectional(&mut near, &mut far) => {}
-                () = hangs.notified() => {}
+                () = hang.notified() => {}
             }
             std::future::pending::<()>().await
         };
-        let serves = async {
-            let stream = handshake::be_greeted(guest).await.unwrap();
-            serve_alone(Arc::new(GuestTree::default()), stream).await;
+        let server = async {
+            let stream = handshake::accept(guest).await.unwrap();
+            serve_channel(Arc::new(GuestTree::default()), stream).await;
         };
         let hour = Duration::from_secs(3_600);
-        let asks = async {
-            let guest = Guest::meet(host, false).await.unwrap();
-            timeout(hour, guest.fell_silent()).await.unwrap_err();
-            hangs.notify_one();
-            timeout(hour, guest.fell_silent()).await.unwrap();
+        let client = async {
+            let guest = GuestClient::connect(host, false).await.unwrap();
+            timeout(hour, guest.wait_until_unresponsive()).await.unwrap_err();
+            hang.notify_one();
+            timeout(hour, guest.wait_until_unresponsive()).await.unwrap();
         };
         tokio::select! {
-            () = asks => {}
+            () = client => {}
             () = channel => panic!("the channel has ended"),
-            () = serves => panic!("the guest has ended"),
+            () = server => panic!("the guest has ended"),
         }
     }
 }

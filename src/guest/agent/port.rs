@@ -1,7 +1,7 @@
 //! The virtio-serial port. Linux lets one process open it, reads nothing (0) while no host is connected, and wakes who waits for events when
 //! that changes.
 
-use crate::guest::CHANNELS;
+use crate::guest::CHANNEL_NAME_PREFIX;
 use rustix::event::epoll::{self, CreateFlags, EventData, EventFlags};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use std::collections::BTreeSet;
@@ -16,36 +16,36 @@ use tokio::io::unix::AsyncFd;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 /// Where the kernel tells the names of ports.
-const PORTS: &str = "/sys/class/virtio-ports";
+const PORTS_SYSFS_DIR: &str = "/sys/class/virtio-ports";
 
 /// The port to the host.
-pub(super) struct Port(Arc<File>);
+pub(super) struct VirtioPort(Arc<File>);
 
-impl Port {
+impl VirtioPort {
     /// Those that are for this agent, and are not known yet.
-    pub(super) fn others(known: &mut BTreeSet<PathBuf>) -> io::Result<Vec<Port>> {
-        let devices = std::fs::read_dir(PORTS)?.flatten().filter_map(|entry| device(&entry.path()));
-        devices.filter(|device| known.insert(device.clone())).map(|device| Port::open(&device)).collect()
+    pub(super) fn open_new(known: &mut BTreeSet<PathBuf>) -> io::Result<Vec<VirtioPort>> {
+        let devices = std::fs::read_dir(PORTS_SYSFS_DIR)?.flatten().filter_map(|entry| device(&entry.path()));
+        devices.filter(|device| known.insert(device.clone())).map(|device| VirtioPort::open(&device)).collect()
     }
 
-    fn open(device: &Path) -> io::Result<Port> {
+    fn open(device: &Path) -> io::Result<VirtioPort> {
         let flags = i32::try_from(rustix::fs::OFlags::NONBLOCK.bits()).map_err(io::Error::other)?;
         let file = File::options().read(true).write(true).custom_flags(flags).open(device)?;
-        Ok(Port(Arc::new(file)))
+        Ok(VirtioPort(Arc::new(file)))
     }
 
     /// Resolves when a host is connected.
-    pub(super) async fn connected(&self) -> io::Result<Conversation> {
+    pub(super) async fn connected(&self) -> io::Result<HostConnection> {
         let port = self.0.clone();
         tokio::task::spawn_blocking(move || wait_for_host(&port)).await.map_err(io::Error::other)??;
         #[expect(deprecated, reason = "deprecated for types whose descriptor may be another's; a file's is its own")]
-        AsyncFd::new(self.0.clone()).map(Conversation)
+        AsyncFd::new(self.0.clone()).map(HostConnection)
     }
 }
 
 fn device(port: &Path) -> Option<PathBuf> {
     let name = std::fs::read_to_string(port.join("name")).ok()?;
-    name.starts_with(CHANNELS).then(|| Path::new("/dev").join(port.file_name().unwrap_or_default()))
+    name.starts_with(CHANNEL_NAME_PREFIX).then(|| Path::new("/dev").join(port.file_name().unwrap_or_default()))
 }
 
 fn has_host(port: &File) -> io::Result<bool> {
@@ -71,23 +71,23 @@ fn wait_for_host(port: &File) -> io::Result<()> {
 }
 
 /// The port while one host is there.
-pub(super) struct Conversation(AsyncFd<Arc<File>>);
+pub(super) struct HostConnection(AsyncFd<Arc<File>>);
 
-impl AsyncRead for Conversation {
-    fn poll_read(self: Pin<&mut Self>, context: &mut Context<'_>, into: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+impl AsyncRead for HostConnection {
+    fn poll_read(self: Pin<&mut Self>, context: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         loop {
             let mut guard = ready!(self.0.poll_read_ready(context))?;
-            let free = into.initialize_unfilled();
-            if let Ok(read) = guard.try_io(|port| port.get_ref().as_ref().read(free)) {
+            let unfilled = buf.initialize_unfilled();
+            if let Ok(read) = guard.try_io(|port| port.get_ref().as_ref().read(unfilled)) {
                 let read = read?;
-                into.advance(read);
+                buf.advance(read);
                 return Poll::Ready(Ok(()));
             }
         }
     }
 }
 
-impl AsyncWrite for Conversation {
+impl AsyncWrite for HostConnection {
     fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         loop {
             let mut guard = ready!(self.0.poll_write_ready(context))?;

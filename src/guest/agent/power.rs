@@ -9,7 +9,7 @@ use std::time::Duration;
 use tokio::process::Command;
 
 /// So long the answer has to get out before the machine goes.
-const ANSWERED_WITHIN: Duration = Duration::from_millis(50);
+const POWER_OFF_DELAY: Duration = Duration::from_millis(50);
 
 /// The command that asks the init system for a shutdown. None if there is no init system.
 fn shutdown_command() -> Option<(&'static str, &'static [&'static str])> {
@@ -24,7 +24,7 @@ fn shutdown_command() -> Option<(&'static str, &'static [&'static str])> {
 
 /// If this fails, the host kills the machine at the end of its grace period.
 async fn power_off() {
-    tokio::time::sleep(ANSWERED_WITHIN).await;
+    tokio::time::sleep(POWER_OFF_DELAY).await;
     match shutdown_command() {
         // An init system may refuse because it is shutting down already, so never cut the power under it.
         Some((program, arguments)) => {
@@ -43,8 +43,8 @@ async fn power_off() {
 ///
 /// # Errors
 /// It is not known, or the kernel refuses.
-pub(super) fn obey(verb: &str) -> Result<(), Refusal> {
-    let refused = |error: rustix::io::Errno| Refusal::fault(format!("the guest's kernel refuses: {error}"));
+pub(super) fn run_verb(verb: &str) -> Result<(), Refusal> {
+    let kernel_error = |error: rustix::io::Errno| Refusal::fault(format!("the guest's kernel refuses: {error}"));
     match verb.split_once(' ').unwrap_or((verb, "")) {
         ("ping", "") => Ok(()),
         ("poweroff", "") => {
@@ -54,7 +54,7 @@ pub(super) fn obey(verb: &str) -> Result<(), Refusal> {
         ("clock", ms) => {
             let ms: i64 = ms.parse().map_err(|_| Refusal::invalid("invalid clock: milliseconds since 1970"))?;
             let now = Timespec { tv_sec: ms / 1_000, tv_nsec: ms % 1_000 * 1_000_000 };
-            clock_settime(ClockId::Realtime, now).map_err(refused)
+            clock_settime(ClockId::Realtime, now).map_err(kernel_error)
         }
         _ => Err(Refusal::invalid(format!("invalid verb '{}': ping, poweroff, clock MS", shown(verb)))),
     }

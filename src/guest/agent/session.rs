@@ -4,7 +4,7 @@
 //! that outlive the command keep running, and their further output is discarded.
 
 use super::leader;
-use super::output_buffer::Printed;
+use super::output_buffer::GuestOutputBuffer;
 use crate::guest::session::{SessionSpec, WindowSize};
 use rustix::mount::{MountFlags, mount};
 use rustix::process::{Pid, Signal, kill_process, kill_process_group};
@@ -47,7 +47,10 @@ struct Streams {
 
 impl Session {
     /// Starts the leader and the tasks that copy its output into `outputs`. The caller must reap the child.
-    pub(super) fn start(spec: &SessionSpec, outputs: &[Arc<Printed>; 2]) -> io::Result<(Session, Child, pipe::Sender)> {
+    pub(super) fn start(
+        spec: &SessionSpec,
+        outputs: &[Arc<GuestOutputBuffer>; 2],
+    ) -> io::Result<(Session, Child, pipe::Sender)> {
         restore_default_signals()?;
         let mut command = leader::command(spec);
         set_login_environment(&mut command);
@@ -63,7 +66,7 @@ impl Session {
         for output in outputs {
             match sources.next() {
                 Some(source) => drop(tokio::spawn(session.collect(source, output.clone()))),
-                None => output.end(),
+                None => output.finish(),
             }
         }
         Ok((session, child, streams.input))
@@ -71,11 +74,11 @@ impl Session {
 
     /// Buffers one output for the host, then discards it until its last writer is gone, so that a daemon that inherited
     /// it neither blocks nor dies of SIGPIPE.
-    fn collect(&self, mut source: pipe::Receiver, output: Arc<Printed>) -> impl Future<Output = ()> + use<> {
+    fn collect(&self, mut source: pipe::Receiver, output: Arc<GuestOutputBuffer>) -> impl Future<Output = ()> + use<> {
         let (exited, released, is_terminal) = (self.exited.clone(), self.released.clone(), self.terminal.is_some());
         async move {
             tokio::select! {
-                () = output.take(&source, exited.clone()) => {}
+                () = output.fill_from(&source, exited.clone()) => {}
                 // Closing the master hangs up the terminal.
                 () = released.cancelled() => if is_terminal && !exited.is_cancelled() { return },
             }

@@ -1,10 +1,11 @@
 //! The tree that the agent serves: one table of files (`guest/mod.rs` shows it).
 
-use super::command::Command;
+use super::command::GuestCommand;
 use crate::fs::core::tree::{
-    Answer, Caller, Creation, Credential, DirEntry, Handle, Kind, OpenMode, Opened, Place, Stat, Tree, gone,
+    Caller, Completion, CreateKind, Credential, DirEntry, FileKind, Handle, OpenMode, OpenedFile, QidPath, Stat, Tree,
+    gone,
 };
-use crate::guest::exec_protocol::Ask;
+use crate::guest::exec_protocol::GuestCommandSpec;
 use crate::guest::session::SessionSpec;
 use crate::text::attrs::shown;
 use crate::text::{Code, Refusal};
@@ -20,8 +21,8 @@ const COMMANDS_MAX: usize = 64;
 
 /// What a file is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum File {
-    Folder,
+enum GuestFile {
+    Dir,
     Ctl,
     New,
     NewSession,
@@ -33,7 +34,7 @@ enum File {
 }
 
 /// A file of the tree: its number, the number of its folder, its name.
-struct Row(u64, u64, &'static str, File);
+struct GuestFileRow(u64, u64, &'static str, GuestFile);
 
 const ROOT: u64 = 1;
 const EXEC: u64 = 3;
@@ -42,70 +43,70 @@ const COMMAND: u64 = 5;
 /// A place is a row's number, and a command's number times this.
 const ROWS_MAX: u64 = 16;
 
-const ROWS: &[Row] = &[
-    Row(ROOT, ROOT, "/", File::Folder),
-    Row(2, ROOT, "ctl", File::Ctl),
-    Row(EXEC, ROOT, "exec", File::Folder),
-    Row(4, EXEC, "new", File::New),
-    Row(COMMAND, EXEC, "", File::Folder),
-    Row(6, COMMAND, "ctl", File::CommandCtl),
-    Row(7, COMMAND, "in", File::In),
-    Row(8, COMMAND, "out", File::Out),
-    Row(9, COMMAND, "err", File::Err),
-    Row(10, COMMAND, "wait", File::Wait),
-    Row(11, EXEC, "session", File::NewSession),
+const ROWS: &[GuestFileRow] = &[
+    GuestFileRow(ROOT, ROOT, "/", GuestFile::Dir),
+    GuestFileRow(2, ROOT, "ctl", GuestFile::Ctl),
+    GuestFileRow(EXEC, ROOT, "exec", GuestFile::Dir),
+    GuestFileRow(4, EXEC, "new", GuestFile::New),
+    GuestFileRow(COMMAND, EXEC, "", GuestFile::Dir),
+    GuestFileRow(6, COMMAND, "ctl", GuestFile::CommandCtl),
+    GuestFileRow(7, COMMAND, "in", GuestFile::In),
+    GuestFileRow(8, COMMAND, "out", GuestFile::Out),
+    GuestFileRow(9, COMMAND, "err", GuestFile::Err),
+    GuestFileRow(10, COMMAND, "wait", GuestFile::Wait),
+    GuestFileRow(11, EXEC, "session", GuestFile::NewSession),
 ];
 
 /// The commands of a conversation, by number.
 #[derive(Debug, Default)]
-struct Commands {
-    last: u64,
-    all: BTreeMap<u64, Arc<Command>>,
+struct CommandTable {
+    last_number: u64,
+    by_number: BTreeMap<u64, Arc<GuestCommand>>,
     /// Folders that are theirs alone.
-    folders: BTreeSet<PathBuf>,
+    tmpfs_dirs: BTreeSet<PathBuf>,
 }
 
-impl Commands {
+impl CommandTable {
     /// Checks the limit and allocates a number.
     fn next_number(&mut self) -> Result<u64, Refusal> {
-        if self.all.len() >= COMMANDS_MAX {
+        if self.by_number.len() >= COMMANDS_MAX {
             return Err(Refusal::no_space(format!("no capacity: {COMMANDS_MAX} commands are the most")));
         }
-        self.last += 1;
-        Ok(self.last)
+        self.last_number += 1;
+        Ok(self.last_number)
     }
 }
 
 /// The tree.
 #[derive(Debug, Clone, Default)]
-pub(super) struct GuestTree(Arc<Mutex<Commands>>);
+pub(super) struct GuestTree(Arc<Mutex<CommandTable>>);
 
 impl GuestTree {
-    fn commands(&self) -> MutexGuard<'_, Commands> {
+    fn commands(&self) -> MutexGuard<'_, CommandTable> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// The row of a place, and the number of the command that it is about, 0 for none.
-    fn find(&self, place: Place) -> Result<(&'static Row, u64), Refusal> {
-        let (number, row) = (place.0 / ROWS_MAX, place.0 % ROWS_MAX);
-        let is_there = number == 0 || self.commands().all.contains_key(&number);
+    fn find(&self, qid_path: QidPath) -> Result<(&'static GuestFileRow, u64), Refusal> {
+        let (number, row) = (qid_path.0 / ROWS_MAX, qid_path.0 % ROWS_MAX);
+        let exists = number == 0 || self.commands().by_number.contains_key(&number);
         ROWS.iter()
-            .find(|r| r.0 == row && (r.0 == COMMAND || r.1 == COMMAND) == (number != 0) && is_there)
+            .find(|r| r.0 == row && (r.0 == COMMAND || r.1 == COMMAND) == (number != 0) && exists)
             .map(|r| (r, number))
             .ok_or_else(gone)
     }
 
-    fn command(&self, number: u64) -> Result<Arc<Command>, Refusal> {
-        self.commands().all.get(&number).cloned().ok_or_else(gone)
+    fn command(&self, number: u64) -> Result<Arc<GuestCommand>, Refusal> {
+        self.commands().by_number.get(&number).cloned().ok_or_else(gone)
     }
 
     /// Starts what a line asks for.
     fn start(&self, line: &str) -> Result<u64, Refusal> {
-        let ask = Ask::parse(line)?;
+        let spec = GuestCommandSpec::parse(line)?;
         let mut commands = self.commands();
         let number = commands.next_number()?;
-        commands.folders.extend(ask.disk_bytes.map(|_| PathBuf::from(&ask.dir)));
-        commands.all.insert(number, Arc::new(Command::start(&ask)));
+        commands.tmpfs_dirs.extend(spec.disk_bytes.map(|_| PathBuf::from(&spec.dir)));
+        commands.by_number.insert(number, Arc::new(GuestCommand::start(&spec)));
         Ok(number)
     }
 
@@ -115,29 +116,29 @@ impl GuestTree {
         let mut commands = self.commands();
         let number = commands.next_number()?;
         let failed = |error| Refusal::fault(format!("cannot start a session: {error}"));
-        commands.all.insert(number, Arc::new(Command::start_session(&spec).map_err(failed)?));
+        commands.by_number.insert(number, Arc::new(GuestCommand::start_session(&spec).map_err(failed)?));
         Ok(number)
     }
 
     /// Hangs up a session and forgets it.
     fn release_session(&self, number: u64) {
-        if let Some(command) = self.commands().all.remove(&number) {
+        if let Some(command) = self.commands().by_number.remove(&number) {
             command.abandon();
         }
     }
 
     /// The conversation is over: jobs are killed and sessions are hung up.
-    pub(super) fn end(&self) {
+    pub(super) fn shut_down(&self) {
         let commands = std::mem::take(&mut *self.commands());
-        commands.all.values().for_each(|command| command.abandon());
-        for folder in commands.folders {
+        commands.by_number.values().for_each(|command| command.abandon());
+        for directory in commands.tmpfs_dirs {
             // Whoever is dying in it may take a moment.
-            let _ = rustix::mount::unmount(&folder, rustix::mount::UnmountFlags::DETACH);
-            let _ = std::fs::remove_dir(&folder);
+            let _ = rustix::mount::unmount(&directory, rustix::mount::UnmountFlags::DETACH);
+            let _ = std::fs::remove_dir(&directory);
         }
     }
 
-    async fn obey(self, number: u64, verb: String) -> Result<(), Refusal> {
+    async fn run_verb(self, number: u64, verb: String) -> Result<(), Refusal> {
         let command = self.command(number)?;
         match verb.split_once(' ').unwrap_or((&verb, "")) {
             ("signal", signal) => {
@@ -145,7 +146,7 @@ impl GuestTree {
                 command.signal(known.ok_or_else(|| Refusal::invalid("invalid signal: it is a number, as 15"))?);
             }
             ("resize", size) => command.resize(size.parse()?)?,
-            ("end", "") => command.end_input().await,
+            ("end", "") => command.close_stdin().await,
             _ => return Err(Refusal::invalid(format!("invalid verb '{}': signal N, resize SIZE, end", shown(&verb)))),
         }
         Ok(())
@@ -153,33 +154,33 @@ impl GuestTree {
 }
 
 /// An open file.
-struct Open {
+struct GuestFileHandle {
     tree: GuestTree,
-    file: File,
+    file: GuestFile,
     number: u64,
     /// `new`: the number that is to be read.
-    said: Arc<Mutex<String>>,
+    reply: Arc<Mutex<String>>,
     /// `wait`: whether its line was read.
-    told: AtomicBool,
+    status_read: AtomicBool,
     /// `session`: the number of the session that ends with this file; 0 for none.
     session: AtomicU64,
 }
 
-impl Drop for Open {
+impl Drop for GuestFileHandle {
     fn drop(&mut self) {
         self.tree.release_session(*self.session.get_mut());
     }
 }
 
-impl Open {
-    fn set_answer(&self, number: u64) {
-        *self.said.lock().unwrap_or_else(PoisonError::into_inner) = format!("{number}\n");
+impl GuestFileHandle {
+    fn set_reply(&self, number: u64) {
+        *self.reply.lock().unwrap_or_else(PoisonError::into_inner) = format!("{number}\n");
     }
 
     /// What `new` has to say, once.
-    fn answer(&self) -> Answer<Bytes> {
-        let mut said = self.said.lock().unwrap_or_else(PoisonError::into_inner);
-        Answer::Now(Ok(Bytes::from(std::mem::take(&mut *said))))
+    fn take_reply(&self) -> Completion<Bytes> {
+        let mut reply = self.reply.lock().unwrap_or_else(PoisonError::into_inner);
+        Completion::Now(Ok(Bytes::from(std::mem::take(&mut *reply))))
     }
 }
 
@@ -187,46 +188,50 @@ fn text(data: &Bytes) -> Result<String, Refusal> {
     crate::text::attrs::utf8(data).map(|text| text.trim().to_owned())
 }
 
-impl Handle for Open {
-    fn read(&self, offset: u64, count: usize) -> Answer<Bytes> {
+impl Handle for GuestFileHandle {
+    fn read(&self, offset: u64, count: usize) -> Completion<Bytes> {
         let command = match self.file {
-            File::New | File::NewSession => return self.answer(),
-            File::Out | File::Err | File::Wait => self.tree.command(self.number),
-            _ => return Answer::Now(Err(Refusal::new(Code::BadFile, "invalid use: this is written"))),
+            GuestFile::New | GuestFile::NewSession => return self.take_reply(),
+            GuestFile::Out | GuestFile::Err | GuestFile::Wait => self.tree.command(self.number),
+            _ => return Completion::Now(Err(Refusal::new(Code::BadFile, "invalid use: this is written"))),
         };
         let command = match command {
             Ok(command) => command,
-            Err(refusal) => return Answer::Now(Err(refusal)),
+            Err(refusal) => return Completion::Now(Err(refusal)),
         };
-        if self.file == File::Wait {
-            if self.told.swap(true, Ordering::Relaxed) {
-                return Answer::Now(Ok(Bytes::new()));
+        if self.file == GuestFile::Wait {
+            if self.status_read.swap(true, Ordering::Relaxed) {
+                return Completion::Now(Ok(Bytes::new()));
             }
-            return Answer::Later(Box::pin(async move { Ok(Bytes::from(command.ended().await?.print() + "\n")) }));
+            return Completion::Later(Box::pin(async move { Ok(Bytes::from(command.ended().await?.print() + "\n")) }));
         }
         let [out, err] = &command.outputs;
-        let printed = if self.file == File::Out { out.clone() } else { err.clone() };
-        Answer::Later(Box::pin(async move { printed.read(offset, count).await }))
+        let output = if self.file == GuestFile::Out { out.clone() } else { err.clone() };
+        Completion::Later(Box::pin(async move { output.read(offset, count).await }))
     }
 
-    fn write(&self, offset: u64, data: Bytes) -> Answer<usize> {
+    fn write(&self, offset: u64, data: Bytes) -> Completion<usize> {
         let (tree, number, length) = (self.tree.clone(), self.number, data.len());
         match self.file {
-            File::In => Answer::Later(Box::pin(async move { tree.command(number)?.feed(offset, &data).await })),
-            File::CommandCtl => {
-                Answer::Later(Box::pin(async move { tree.obey(number, text(&data)?).await.map(|()| length) }))
+            GuestFile::In => {
+                Completion::Later(Box::pin(async move { tree.command(number)?.write_stdin(offset, &data).await }))
             }
-            File::New => Answer::Now(text(&data).and_then(|line| tree.start(&line)).map(|number| {
-                self.set_answer(number);
+            GuestFile::CommandCtl => {
+                Completion::Later(Box::pin(async move { tree.run_verb(number, text(&data)?).await.map(|()| length) }))
+            }
+            GuestFile::New => Completion::Now(text(&data).and_then(|line| tree.start(&line)).map(|number| {
+                self.set_reply(number);
                 length
             })),
-            File::NewSession => Answer::Now(tree.start_session(&data).map(|number| {
+            GuestFile::NewSession => Completion::Now(tree.start_session(&data).map(|number| {
                 tree.release_session(self.session.swap(number, Ordering::Relaxed));
-                self.set_answer(number);
+                self.set_reply(number);
                 length
             })),
-            File::Ctl => Answer::Now(text(&data).and_then(|verb| super::power::obey(&verb)).map(|()| length)),
-            _ => Answer::Now(Err(Refusal::new(Code::BadFile, "invalid use: this is read"))),
+            GuestFile::Ctl => {
+                Completion::Now(text(&data).and_then(|verb| super::power::run_verb(&verb)).map(|()| length))
+            }
+            _ => Completion::Now(Err(Refusal::new(Code::BadFile, "invalid use: this is read"))),
         }
     }
 }
@@ -237,88 +242,95 @@ impl Tree for GuestTree {
         Caller { uid: Some(0), user: "host".to_owned(), authenticated_by, dialect, from: String::new() }
     }
 
-    fn walk(&self, _: &Caller, dir: Place, name: &str) -> Result<Place, Refusal> {
-        let (folder, number) = self.find(dir)?;
+    fn walk(&self, _: &Caller, dir: QidPath, name: &str) -> Result<QidPath, Refusal> {
+        let (directory, number) = self.find(dir)?;
         if name == ".." {
-            return Ok(Place(if folder.0 == COMMAND { EXEC } else { ROOT }));
+            return Ok(QidPath(if directory.0 == COMMAND { EXEC } else { ROOT }));
         }
-        if folder.0 == EXEC
+        if directory.0 == EXEC
             && let Ok(number) = name.parse::<u64>()
         {
-            return self.command(number).map(|_| Place(number * ROWS_MAX + COMMAND));
+            return self.command(number).map(|_| QidPath(number * ROWS_MAX + COMMAND));
         }
-        let row = ROWS.iter().find(|row| row.1 == folder.0 && row.2 == name).ok_or_else(gone)?;
-        Ok(Place(number * ROWS_MAX + row.0))
+        let row = ROWS.iter().find(|row| row.1 == directory.0 && row.2 == name).ok_or_else(gone)?;
+        Ok(QidPath(number * ROWS_MAX + row.0))
     }
 
-    fn name(&self, _: &Caller, place: Place) -> Result<String, Refusal> {
-        let (row, number) = self.find(place)?;
+    fn name(&self, _: &Caller, qid_path: QidPath) -> Result<String, Refusal> {
+        let (row, number) = self.find(qid_path)?;
         Ok(if row.0 == COMMAND { number.to_string() } else { row.2.to_owned() })
     }
 
-    fn stat(&self, _: &Caller, place: Place) -> Result<Stat, Refusal> {
-        let (row, _) = self.find(place)?;
+    fn stat(&self, _: &Caller, qid_path: QidPath) -> Result<Stat, Refusal> {
+        let (row, _) = self.find(qid_path)?;
         let (kind, mode) = match row.3 {
-            File::Folder => (Kind::Directory, 0o500),
-            File::New | File::NewSession => (Kind::Stream, 0o600),
-            File::Ctl | File::CommandCtl => (Kind::Stream, 0o200),
-            File::In => (Kind::File, 0o200),
-            File::Out | File::Err => (Kind::File, 0o400),
-            File::Wait => (Kind::Stream, 0o400),
+            GuestFile::Dir => (FileKind::Directory, 0o500),
+            GuestFile::New | GuestFile::NewSession => (FileKind::Stream, 0o600),
+            GuestFile::Ctl | GuestFile::CommandCtl => (FileKind::Stream, 0o200),
+            GuestFile::In => (FileKind::File, 0o200),
+            GuestFile::Out | GuestFile::Err => (FileKind::File, 0o400),
+            GuestFile::Wait => (FileKind::Stream, 0o400),
         };
-        let (size, version, mtime_ms, owner_uid, group_gid, nlink, lasting) = (0, 0, 0, 0, 0, 1, false);
+        let (size, version, mtime_ms, owner_uid, group_gid, nlink, cacheable) = (0, 0, 0, 0, 0, 1, false);
         let owner = "root".to_owned();
-        Ok(Stat { place, kind, mode, size, version, mtime_ms, owner, owner_uid, group_gid, nlink, lasting })
+        Ok(Stat { qid_path, kind, mode, size, version, mtime_ms, owner, owner_uid, group_gid, nlink, cacheable })
     }
 
     fn readdir(
         &self,
         _: &Caller,
-        dir: Place,
+        dir: QidPath,
         after: u64,
         visit: &mut dyn FnMut(DirEntry) -> bool,
     ) -> Result<(), Refusal> {
-        let (folder, number) = self.find(dir)?;
-        let kind = |file: File| if file == File::Folder { Kind::Directory } else { Kind::Stream };
-        let rows = ROWS.iter().filter(|row| row.1 == folder.0 && row.0 != ROOT && row.0 != COMMAND);
-        let mut entries: Vec<(String, u64, Kind)> =
+        let (directory, number) = self.find(dir)?;
+        let kind = |file: GuestFile| if file == GuestFile::Dir { FileKind::Directory } else { FileKind::Stream };
+        let rows = ROWS.iter().filter(|row| row.1 == directory.0 && row.0 != ROOT && row.0 != COMMAND);
+        let mut entries: Vec<(String, u64, FileKind)> =
             rows.map(|row| (row.2.to_owned(), number * ROWS_MAX + row.0, kind(row.3))).collect();
-        if folder.0 == EXEC {
-            let numbers = self.commands().all.keys().copied().collect::<Vec<_>>();
-            entries.extend(numbers.iter().map(|n| (n.to_string(), n * ROWS_MAX + COMMAND, Kind::Directory)));
+        if directory.0 == EXEC {
+            let numbers = self.commands().by_number.keys().copied().collect::<Vec<_>>();
+            entries.extend(numbers.iter().map(|n| (n.to_string(), n * ROWS_MAX + COMMAND, FileKind::Directory)));
         }
-        for (name, place, kind) in entries.into_iter().filter(|(_, place, _)| *place > after) {
-            if !visit(DirEntry { name, place: Place(place), kind, cookie: place }) {
+        for (name, qid_path, kind) in entries.into_iter().filter(|(_, qid_path, _)| *qid_path > after) {
+            if !visit(DirEntry { name, qid_path: QidPath(qid_path), kind, cookie: qid_path }) {
                 break;
             }
         }
         Ok(())
     }
 
-    fn readlink(&self, _: &Caller, _: Place) -> Result<String, Refusal> {
+    fn readlink(&self, _: &Caller, _: QidPath) -> Result<String, Refusal> {
         Err(Refusal::invalid("invalid use: there are no links here"))
     }
 
-    fn open(&self, _: &Caller, place: Place, _: OpenMode) -> Result<Opened, Refusal> {
-        let (row, number) = self.find(place)?;
-        let (said, told) = (Arc::default(), AtomicBool::new(false));
-        let handle = Arc::new(Open { tree: self.clone(), file: row.3, number, said, told, session: AtomicU64::new(0) });
-        Ok(Opened { handle, stream: false, commands: false })
+    fn open(&self, _: &Caller, qid_path: QidPath, _: OpenMode) -> Result<OpenedFile, Refusal> {
+        let (row, number) = self.find(qid_path)?;
+        let (reply, status_read) = (Arc::default(), AtomicBool::new(false));
+        let handle = Arc::new(GuestFileHandle {
+            tree: self.clone(),
+            file: row.3,
+            number,
+            reply,
+            status_read,
+            session: AtomicU64::new(0),
+        });
+        Ok(OpenedFile { handle, stream: false, commands: false })
     }
 
-    fn remove(&self, _: &Caller, _: Place, _: &str, _: bool) -> Answer<()> {
-        Answer::Now(Err(Refusal::new(Code::NotPermitted, "nothing is removed here: it ends with its conversation")))
+    fn remove(&self, _: &Caller, _: QidPath, _: &str, _: bool) -> Completion<()> {
+        Completion::Now(Err(Refusal::new(Code::NotPermitted, "nothing is removed here: it ends with its conversation")))
     }
 
-    fn truncate(&self, _: &Caller, _: Place, _: u64) -> Result<(), Refusal> {
+    fn truncate(&self, _: &Caller, _: QidPath, _: u64) -> Result<(), Refusal> {
         Ok(())
     }
 
-    fn refuse_create(&self, _: &Caller, _: Place, _: &str, _: Creation) -> Refusal {
+    fn refuse_create(&self, _: &Caller, _: QidPath, _: &str, _: CreateKind) -> Refusal {
         Refusal::new(Code::NotPermitted, "nothing is made here: write to exec/new")
     }
 
-    fn note(&self, _: &Caller, _: &Refusal) {
+    fn record_error(&self, _: &Caller, _: &Refusal) {
         // The host has the errno, and its own log.
     }
 }

@@ -1,8 +1,8 @@
 //! A fid, and what can be asked about the file that it stands for.
 
-use super::connection::{Answered, Connection};
-use super::file::{Ahead, File};
-use super::{ANSWER_WITHIN, CHANGE_WITHIN, ClientError, unexpected};
+use super::connection::{Connection, RawReply};
+use super::file::{ClientFile, OpenPrefetch};
+use super::{ClientError, MUTATION_TIMEOUT, REQUEST_TIMEOUT, unexpected};
 use crate::ninep::field::{Cursor, DirEntry, Field};
 use crate::ninep::linux::{AT_REMOVEDIR, Attributes, mode, open, setattr};
 use crate::ninep::{Data, Dialect, List, Qid, Reply, Request};
@@ -14,12 +14,12 @@ pub struct Fid {
     pub(super) connection: Arc<Connection>,
     pub(super) number: u32,
     /// The server may know it, and it is to be clunked.
-    pub(super) known: bool,
+    pub(super) needs_clunk: bool,
 }
 
 impl Drop for Fid {
     fn drop(&mut self) {
-        if self.known {
+        if self.needs_clunk {
             self.connection.clunk_later(self.number);
         }
     }
@@ -27,7 +27,7 @@ impl Drop for Fid {
 
 /// What the server tells of a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Seen {
+pub struct GetattrReply {
     /// Which file.
     pub qid: Qid,
     /// Which of the attributes are there, and what else was asked for: bits of [`crate::ninep::linux::getattr`].
@@ -38,7 +38,7 @@ pub struct Seen {
 
 /// A directory's entry.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Entry {
+pub struct ListedEntry {
     /// Its name.
     pub name: String,
     /// Which file.
@@ -47,16 +47,16 @@ pub struct Entry {
     pub offset: u64,
 }
 
-impl Entry {
+impl ListedEntry {
     /// What it takes of memory.
-    pub(super) fn bytes(&self) -> usize {
-        size_of::<Entry>() + self.name.len()
+    pub(super) fn memory_bytes(&self) -> usize {
+        size_of::<ListedEntry>() + self.name.len()
     }
 }
 
 /// What statfs(2) shows of the server's file system.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct FileSystem {
+pub struct StatfsReply {
     /// Bytes in a block.
     pub block_bytes: u32,
     /// Blocks.
@@ -75,7 +75,7 @@ pub struct FileSystem {
 
 /// What is to be made, or to be made of what there is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Made {
+pub enum CreateOperation {
     /// A file, which would be open then: creat(2).
     File,
     /// A directory.
@@ -85,41 +85,41 @@ pub enum Made {
     /// A special file.
     Special,
     /// Something that is renamed.
-    Renamed,
+    Rename,
     /// What is there, with other permissions.
-    Mode,
+    Chmod,
 }
 
 impl Fid {
     /// A fid that stands for nothing yet.
-    pub(super) fn fresh(&self) -> Fid {
-        Fid { connection: self.connection.clone(), number: self.connection.new_fid(), known: false }
+    pub(super) fn new_unbound(&self) -> Fid {
+        Fid { connection: self.connection.clone(), number: self.connection.new_fid(), needs_clunk: false }
     }
 
-    async fn ask(&self, request: &Request<'_>) -> Result<Answered, ClientError> {
-        self.connection.ask(Some(ANSWER_WITHIN), request).await
+    async fn call(&self, request: &Request<'_>) -> Result<RawReply, ClientError> {
+        self.connection.call(Some(REQUEST_TIMEOUT), request).await
     }
 
-    async fn change(&self, request: &Request<'_>) -> Result<Answered, ClientError> {
-        self.connection.ask(Some(CHANGE_WITHIN), request).await
+    async fn call_mutating(&self, request: &Request<'_>) -> Result<RawReply, ClientError> {
+        self.connection.call(Some(MUTATION_TIMEOUT), request).await
     }
 
     /// One Twalk, of at most 16 names, to a fresh fid.
-    pub(super) async fn step(&self, to: &mut Fid, names: &[&str]) -> Result<Vec<Qid>, ClientError> {
+    pub(super) async fn walk_to(&self, to: &mut Fid, names: &[&str]) -> Result<Vec<Qid>, ClientError> {
         let mut scratch = BytesMut::new();
-        let request = walk(self.number, to.number, names, &mut scratch)?;
+        let request = walk_request(self.number, to.number, names, &mut scratch)?;
         // Until the answer is here, and if it never comes, the server may know the fid.
-        to.known = true;
-        let walked = reached(self.ask(&request).await, names.len());
-        to.known = still_known(&walked, names.len());
+        to.needs_clunk = true;
+        let walked = decode_walk(self.call(&request).await, names.len());
+        to.needs_clunk = newfid_may_exist(&walked, names.len());
         walked
     }
 
     /// The same, to itself.
-    pub(super) async fn step_on(&self, names: &[&str]) -> Result<Vec<Qid>, ClientError> {
+    pub(super) async fn walk_in_place(&self, names: &[&str]) -> Result<Vec<Qid>, ClientError> {
         let mut scratch = BytesMut::new();
-        let request = walk(self.number, self.number, names, &mut scratch)?;
-        reached(self.ask(&request).await, names.len())
+        let request = walk_request(self.number, self.number, names, &mut scratch)?;
+        decode_walk(self.call(&request).await, names.len())
     }
 
     /// The file that these names lead to, at most 16.
@@ -128,106 +128,113 @@ impl Fid {
     /// As for every request. A name but the first one is not there: ENOENT.
     pub async fn walk(&self, names: &[&str]) -> Result<(Fid, Option<Qid>), ClientError> {
         const ENOENT: i32 = 2;
-        let mut to = self.fresh();
-        let qids = self.step(&mut to, names).await?;
-        if to.known { Ok((to, qids.last().copied())) } else { Err(ClientError::Refused { errno: ENOENT }) }
+        let mut to = self.new_unbound();
+        let qids = self.walk_to(&mut to, names).await?;
+        if to.needs_clunk { Ok((to, qids.last().copied())) } else { Err(ClientError::Refused { errno: ENOENT }) }
     }
 
     /// What the server tells of the file; `mask` says what is wanted.
     ///
     /// # Errors
     /// As for every request.
-    pub async fn look(&self, mask: u64) -> Result<Seen, ClientError> {
-        seen(self.ask(&Request::Getattr { fid: self.number, request_mask: mask }).await)
+    pub async fn getattr(&self, mask: u64) -> Result<GetattrReply, ClientError> {
+        decode_getattr(self.call(&Request::Getattr { fid: self.number, request_mask: mask }).await)
     }
 
     /// The file with this name in a directory, and what the server tells of it, for one journey.
     ///
     /// # Errors
     /// As for every request.
-    pub async fn walk_and_look(&self, name: &str, mask: u64) -> Result<(Fid, Seen), ClientError> {
-        let (mut to, mut scratch) = (self.fresh(), BytesMut::new());
-        let walking = walk(self.number, to.number, &[name], &mut scratch)?;
-        let looking = Request::Getattr { fid: to.number, request_mask: mask };
-        to.known = true;
-        let [walked, looked] = self.connection.ask_all(Some(ANSWER_WITHIN), [&walking, &looking]).await?;
-        let walked = reached(walked, 1);
-        to.known = still_known(&walked, 1);
+    pub async fn walk_and_getattr(&self, name: &str, mask: u64) -> Result<(Fid, GetattrReply), ClientError> {
+        let (mut to, mut scratch) = (self.new_unbound(), BytesMut::new());
+        let twalk = walk_request(self.number, to.number, &[name], &mut scratch)?;
+        let tgetattr = Request::Getattr { fid: to.number, request_mask: mask };
+        to.needs_clunk = true;
+        let [walked, getattr_response] = self.connection.call_all(Some(REQUEST_TIMEOUT), [&twalk, &tgetattr]).await?;
+        let walked = decode_walk(walked, 1);
+        to.needs_clunk = newfid_may_exist(&walked, 1);
         walked?;
-        Ok((to, seen(looked)?))
+        Ok((to, decode_getattr(getattr_response)?))
     }
 
     /// Opens the file under this very fid, which spares a walk and a clunk.
-    pub(super) async fn into_file(self, flags: u32) -> Result<File, ClientError> {
-        is_opened(self.ask(&Request::Lopen { fid: self.number, flags }).await)?;
-        Ok(File::new(self))
+    pub(super) async fn into_file(self, flags: u32) -> Result<ClientFile, ClientError> {
+        check_opened(self.call(&Request::Lopen { fid: self.number, flags }).await)?;
+        Ok(ClientFile::new(self))
     }
 
     /// Opens the file under a fid of its own, with the flags of [`crate::ninep::linux::open`].
     ///
     /// # Errors
     /// As for every request.
-    pub async fn open(&self, flags: u32) -> Result<File, ClientError> {
-        let (mut to, mut scratch) = (self.fresh(), BytesMut::new());
-        let walking = walk(self.number, to.number, &[], &mut scratch)?;
-        let opening = Request::Lopen { fid: to.number, flags };
-        to.known = true;
-        let [walked, opened] = self.connection.ask_all(Some(ANSWER_WITHIN), [&walking, &opening]).await?;
-        let walked = reached(walked, 0);
-        to.known = still_known(&walked, 0);
+    pub async fn open(&self, flags: u32) -> Result<ClientFile, ClientError> {
+        let (mut to, mut scratch) = (self.new_unbound(), BytesMut::new());
+        let twalk = walk_request(self.number, to.number, &[], &mut scratch)?;
+        let tlopen = Request::Lopen { fid: to.number, flags };
+        to.needs_clunk = true;
+        let [walked, opened] = self.connection.call_all(Some(REQUEST_TIMEOUT), [&twalk, &tlopen]).await?;
+        let walked = decode_walk(walked, 0);
+        to.needs_clunk = newfid_may_exist(&walked, 0);
         walked?;
-        is_opened(opened)?;
-        Ok(File::new(to))
+        check_opened(opened)?;
+        Ok(ClientFile::new(to))
     }
 
     /// The same for reading, with what the server tells of the file then, and the first bytes of it.
     ///
     /// # Errors
     /// As for every request.
-    pub async fn open_and_read(&self, flags: u32, mask: u64, count: u32) -> Result<(File, Ahead), ClientError> {
-        let (mut to, mut scratch) = (self.fresh(), BytesMut::new());
+    pub async fn open_and_read(
+        &self,
+        flags: u32,
+        mask: u64,
+        count: u32,
+    ) -> Result<(ClientFile, OpenPrefetch), ClientError> {
+        let (mut to, mut scratch) = (self.new_unbound(), BytesMut::new());
         let fid = to.number;
-        let walking = walk(self.number, fid, &[], &mut scratch)?;
-        let (opening, reading) = (Request::Lopen { fid, flags }, Request::Read { fid, offset: 0, count });
-        let looking = Request::Getattr { fid, request_mask: mask };
-        to.known = true;
-        let asking = self.connection.ask_all(Some(ANSWER_WITHIN), [&walking, &opening, &reading, &looking]);
-        let [walked, opened, read, looked] = asking.await?;
-        let walked = reached(walked, 0);
-        to.known = still_known(&walked, 0);
+        let twalk = walk_request(self.number, fid, &[], &mut scratch)?;
+        let (tlopen, tread) = (Request::Lopen { fid, flags }, Request::Read { fid, offset: 0, count });
+        let tgetattr = Request::Getattr { fid, request_mask: mask };
+        to.needs_clunk = true;
+        let pipeline = self.connection.call_all(Some(REQUEST_TIMEOUT), [&twalk, &tlopen, &tread, &tgetattr]);
+        let [walked, opened, read, getattr_response] = pipeline.await?;
+        let walked = decode_walk(walked, 0);
+        to.needs_clunk = newfid_may_exist(&walked, 0);
         walked?;
-        is_opened(opened)?;
-        Ok((File::new(to), Ahead { seen: seen(looked)?, data: super::file::data(read, count)? }))
+        check_opened(opened)?;
+        Ok((
+            ClientFile::new(to),
+            OpenPrefetch { getattr: decode_getattr(getattr_response)?, data: super::file::decode_read(read, count)? },
+        ))
     }
 
     /// The first bytes of the file that these names lead to, at most 16, for one journey, however long it takes. None: they lead to a link, or not
     /// all the way; nothing was read.
     pub(super) async fn walk_and_read(&self, names: &[&str]) -> Result<Option<Bytes>, ClientError> {
-        let (mut to, mut scratch) = (self.fresh(), BytesMut::new());
+        let (mut to, mut scratch) = (self.new_unbound(), BytesMut::new());
         let (fid, count) = (to.number, self.connection.data_max());
-        let walking = walk(self.number, fid, names, &mut scratch)?;
-        let (opening, reading) =
-            (Request::Lopen { fid, flags: open::READ_ONLY }, Request::Read { fid, offset: 0, count });
-        to.known = true;
-        let [walked, opened, read] = self.connection.ask_all(None, [&walking, &opening, &reading]).await?;
-        let walked = reached(walked, names.len());
-        to.known = still_known(&walked, names.len());
-        if walked?.last().is_some_and(|qid| qid.kind == Qid::LINK) || !to.known {
+        let twalk = walk_request(self.number, fid, names, &mut scratch)?;
+        let (tlopen, tread) = (Request::Lopen { fid, flags: open::READ_ONLY }, Request::Read { fid, offset: 0, count });
+        to.needs_clunk = true;
+        let [walked, opened, read] = self.connection.call_all(None, [&twalk, &tlopen, &tread]).await?;
+        let walked = decode_walk(walked, names.len());
+        to.needs_clunk = newfid_may_exist(&walked, names.len());
+        if walked?.last().is_some_and(|qid| qid.kind == Qid::LINK) || !to.needs_clunk {
             return Ok(None);
         }
-        to.known = false;
+        to.needs_clunk = false;
         self.connection.clunk_with_next(fid);
-        is_opened(opened)?;
-        super::file::data(read, count).map(Some)
+        check_opened(opened)?;
+        super::file::decode_read(read, count).map(Some)
     }
 
     /// The entries after the one with this offset (0: from the start) of a directory that is open under this fid; none: the end.
     ///
     /// # Errors
     /// As for every request.
-    pub async fn list(&self, offset: u64, count: u32) -> Result<Vec<Entry>, ClientError> {
-        let answered = self.ask(&Request::Readdir { fid: self.number, offset, count }).await?;
-        let reply = answered.reply()?;
+    pub async fn list(&self, offset: u64, count: u32) -> Result<Vec<ListedEntry>, ClientError> {
+        let response = self.call(&Request::Readdir { fid: self.number, offset, count }).await?;
+        let reply = response.reply()?;
         let Reply::Readdir { data: Data(records) } = reply else { return Err(unexpected(&reply)) };
         let (mut cursor, mut entries) = (Cursor::new(records), Vec::new());
         while !cursor.is_empty() {
@@ -235,7 +242,7 @@ impl Fid {
             if name.is_empty() || name.contains(['/', '\0']) {
                 return Err(ClientError::Protocol("a name in a directory is none".into()));
             }
-            entries.push(Entry { name: name.to_owned(), qid, offset });
+            entries.push(ListedEntry { name: name.to_owned(), qid, offset });
         }
         Ok(entries)
     }
@@ -245,8 +252,8 @@ impl Fid {
     /// # Errors
     /// As for every request.
     pub async fn readlink(&self) -> Result<String, ClientError> {
-        let answered = self.ask(&Request::Readlink { fid: self.number }).await?;
-        match answered.reply()? {
+        let response = self.call(&Request::Readlink { fid: self.number }).await?;
+        match response.reply()? {
             Reply::Readlink { target } => Ok(target.to_owned()),
             other => Err(unexpected(&other)),
         }
@@ -258,8 +265,8 @@ impl Fid {
     /// As for every request.
     pub async fn remove(&self, name: &str, is_directory: bool) -> Result<(), ClientError> {
         let flags = if is_directory { AT_REMOVEDIR } else { 0 };
-        let answered = self.change(&Request::Unlinkat { dirfid: self.number, name, flags }).await?;
-        match answered.reply()? {
+        let response = self.call_mutating(&Request::Unlinkat { dirfid: self.number, name, flags }).await?;
+        match response.reply()? {
             Reply::Unlinkat {} => Ok(()),
             other => Err(unexpected(&other)),
         }
@@ -270,10 +277,10 @@ impl Fid {
     /// # Errors
     /// As for every request.
     pub async fn truncate(&self, size: u64) -> Result<(), ClientError> {
-        self.set(setattr::SIZE, 0, size).await
+        self.setattr(setattr::SIZE, 0, size).await
     }
 
-    async fn set(&self, valid: u32, mode: u32, size: u64) -> Result<(), ClientError> {
+    async fn setattr(&self, valid: u32, mode: u32, size: u64) -> Result<(), ClientError> {
         let fid = self.number;
         let request = Request::Setattr {
             fid,
@@ -287,8 +294,8 @@ impl Fid {
             mtime_sec: 0,
             mtime_nsec: 0,
         };
-        let answered = self.change(&request).await?;
-        match answered.reply()? {
+        let response = self.call_mutating(&request).await?;
+        match response.reply()? {
             Reply::Setattr {} => Ok(()),
             other => Err(unexpected(&other)),
         }
@@ -298,31 +305,33 @@ impl Fid {
     ///
     /// # Errors
     /// As for every request.
-    pub async fn make(&self, name: &str, what: Made) -> Result<(), ClientError> {
+    pub async fn try_create(&self, name: &str, operation: CreateOperation) -> Result<(), ClientError> {
         let (fid, gid) = (self.number, rustix::process::getegid().as_raw());
-        let request = match what {
-            Made::Directory => Request::Mkdir { dfid: fid, name, mode: mode::DIRECTORY, gid },
-            Made::Link => Request::Symlink { fid, name, target: name, gid },
-            Made::Special => Request::Mknod { dfid: fid, name, mode: mode::FILE, major: 0, minor: 0, gid },
-            Made::Renamed => Request::Renameat { olddirfid: fid, oldname: name, newdirfid: fid, newname: name },
-            Made::Mode => return self.set(setattr::MODE, 0, 0).await,
-            Made::File => {
-                let (own, _) = self.walk(&[]).await?;
-                let request = Request::Lcreate { fid: own.number, name, flags: 0, mode: 0, gid };
-                return own.change(&request).await.map(drop);
+        let request = match operation {
+            CreateOperation::Directory => Request::Mkdir { dfid: fid, name, mode: mode::DIRECTORY, gid },
+            CreateOperation::Link => Request::Symlink { fid, name, target: name, gid },
+            CreateOperation::Special => Request::Mknod { dfid: fid, name, mode: mode::FILE, major: 0, minor: 0, gid },
+            CreateOperation::Rename => {
+                Request::Renameat { olddirfid: fid, oldname: name, newdirfid: fid, newname: name }
+            }
+            CreateOperation::Chmod => return self.setattr(setattr::MODE, 0, 0).await,
+            CreateOperation::File => {
+                let (clone, _) = self.walk(&[]).await?;
+                let request = Request::Lcreate { fid: clone.number, name, flags: 0, mode: 0, gid };
+                return clone.call_mutating(&request).await.map(drop);
             }
         };
-        self.change(&request).await.map(drop)
+        self.call_mutating(&request).await.map(drop)
     }
 
     /// What statfs(2) shows.
     ///
     /// # Errors
     /// As for every request.
-    pub async fn file_system(&self) -> Result<FileSystem, ClientError> {
-        let answered = self.ask(&Request::Statfs { fid: self.number }).await?;
-        match answered.reply()? {
-            Reply::Statfs { bsize, blocks, bfree, bavail, files, ffree, namelen, .. } => Ok(FileSystem {
+    pub async fn statfs(&self) -> Result<StatfsReply, ClientError> {
+        let response = self.call(&Request::Statfs { fid: self.number }).await?;
+        match response.reply()? {
+            Reply::Statfs { bsize, blocks, bfree, bavail, files, ffree, namelen, .. } => Ok(StatfsReply {
                 block_bytes: bsize,
                 blocks,
                 blocks_free: bfree,
@@ -336,22 +345,27 @@ impl Fid {
     }
 }
 
-fn walk<'a>(fid: u32, newfid: u32, names: &[&'a str], scratch: &'a mut BytesMut) -> Result<Request<'a>, ClientError> {
+fn walk_request<'a>(
+    fid: u32,
+    newfid: u32,
+    names: &[&'a str],
+    scratch: &'a mut BytesMut,
+) -> Result<Request<'a>, ClientError> {
     let names = List::of(names, scratch).map_err(|e| ClientError::TooLong(e.to_string()))?;
     Ok(Request::Walk { fid, newfid, names })
 }
 
 /// The qids of an Rwalk to so many names.
-fn reached(answered: Result<Answered, ClientError>, most: usize) -> Result<Vec<Qid>, ClientError> {
-    let answered = answered?;
-    match answered.reply()? {
-        Reply::Walk { qids } if qids.len() <= most => Ok(qids.iter().collect()),
+fn decode_walk(response: Result<RawReply, ClientError>, names_len: usize) -> Result<Vec<Qid>, ClientError> {
+    let response = response?;
+    match response.reply()? {
+        Reply::Walk { qids } if qids.len() <= names_len => Ok(qids.iter().collect()),
         other => Err(unexpected(&other)),
     }
 }
 
 /// May the server know the fid that was to be walked to?
-fn still_known(walked: &Result<Vec<Qid>, ClientError>, names: usize) -> bool {
+fn newfid_may_exist(walked: &Result<Vec<Qid>, ClientError>, names: usize) -> bool {
     match walked {
         Ok(qids) => qids.len() == names,
         Err(ClientError::Refused { .. }) => false,
@@ -359,17 +373,17 @@ fn still_known(walked: &Result<Vec<Qid>, ClientError>, names: usize) -> bool {
     }
 }
 
-fn seen(answered: Result<Answered, ClientError>) -> Result<Seen, ClientError> {
-    let answered = answered?;
-    match answered.reply()? {
-        Reply::Getattr { valid, qid, attributes } => Ok(Seen { qid, valid, attributes }),
+fn decode_getattr(response: Result<RawReply, ClientError>) -> Result<GetattrReply, ClientError> {
+    let response = response?;
+    match response.reply()? {
+        Reply::Getattr { valid, qid, attributes } => Ok(GetattrReply { qid, valid, attributes }),
         other => Err(unexpected(&other)),
     }
 }
 
-fn is_opened(answered: Result<Answered, ClientError>) -> Result<(), ClientError> {
-    let answered = answered?;
-    match answered.reply()? {
+fn check_opened(response: Result<RawReply, ClientError>) -> Result<(), ClientError> {
+    let response = response?;
+    match response.reply()? {
         Reply::Lopen { .. } => Ok(()),
         other => Err(unexpected(&other)),
     }

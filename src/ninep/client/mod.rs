@@ -12,14 +12,14 @@ mod fid;
 mod file;
 mod path;
 
-pub use fid::{Entry, Fid, FileSystem, Made, Seen};
-pub use file::{Ahead, File};
+pub use fid::{CreateOperation, Fid, GetattrReply, ListedEntry, StatfsReply};
+pub use file::{ClientFile, OpenPrefetch};
 pub use path::Follow;
 
 use super::field::Malformed;
 use super::identity::{Identity, IdentityError};
 use super::linux::{Attributes, getattr, mode, open};
-use super::tls::revoked_nodes::Removed;
+use super::tls::revoked_nodes::RevokedNodes;
 use super::{MSIZE_MAX, MSIZE_MIN, NOFID, NumericId, Qid, Reply, Request, VERSION_L, sockets, tls};
 use crate::text::Dial;
 use connection::Connection;
@@ -34,11 +34,11 @@ use tokio::time::timeout;
 /// The msize that is asked for, in bytes: what Linux asks for.
 const MSIZE: u32 = 128 * 1024;
 /// How long a connection and its Tversion and Tattach may take.
-const CONNECT_WITHIN: Duration = Duration::from_secs(10);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long any request but a read or a change may take: the server answers them at once.
-const ANSWER_WITHIN: Duration = Duration::from_secs(10);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a change may take. It waits for its commit, for which the server has a shorter deadline.
-const CHANGE_WITHIN: Duration = Duration::from_secs(30);
+const MUTATION_TIMEOUT: Duration = Duration::from_secs(30);
 /// The most bytes of a directory that [`Client::list`] takes.
 const LIST_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// The fid of the root.
@@ -58,12 +58,12 @@ pub enum ClientError {
         source: io::Error,
     },
     /// TLS could not be agreed on.
-    #[error("can't connect to {dial}: {why}")]
-    Insecure {
+    #[error("can't connect to {dial}: {reason}")]
+    TlsHandshake {
         /// Where.
         dial: Dial,
         /// Why.
-        why: String,
+        reason: String,
     },
     /// Who we are is not known.
     #[error(transparent)]
@@ -81,19 +81,19 @@ pub enum ClientError {
         errno: i32,
     },
     /// The server refused, and said why.
-    #[error("{sentence}")]
+    #[error("{message}")]
     Explained {
         /// Linux's errno.
         errno: i32,
         /// Its sentence.
-        sentence: String,
+        message: String,
     },
     /// It took too long. What was asked for may have been done, or be done yet.
     #[error("the server gave no answer within {} s", .0.as_secs())]
     TimedOut(Duration),
     /// The server does not speak 9P2000.L.
     #[error("the server does not speak {VERSION_L}: it answered with the version '{0}'")]
-    NotSpoken(String),
+    UnsupportedVersion(String),
     /// The server said what can't be.
     #[error("the server does not keep to the protocol: {0}")]
     Protocol(String),
@@ -116,7 +116,7 @@ fn errno_text(errno: i32) -> String {
 
 /// How to connect.
 #[derive(Debug, Clone, Default)]
-pub struct Options {
+pub struct ClientOptions {
     /// What the server calls the part of the tree to attach to; empty: all of it.
     pub aname: String,
     /// Who we are over TLS; none: the usual identity.
@@ -124,9 +124,9 @@ pub struct Options {
     /// Whom we ask for, of a server that takes our word for it, as nodes do of each other.
     pub uname: String,
     /// Print every message to the standard error, as fcall(3) has it.
-    pub prints: bool,
+    pub print_messages: bool,
     /// Nodes that are not taken for the server, over TLS.
-    pub removed: Removed,
+    pub removed: RevokedNodes,
 }
 
 /// A connection to a server, attached to its root. When it is dropped, everything that was opened over it is closed.
@@ -140,9 +140,9 @@ impl Drop for Client {
     }
 }
 
-async fn tcp(host: &str, port: u16) -> io::Result<TcpStream> {
+async fn connect_tcp(host: &str, port: u16) -> io::Result<TcpStream> {
     let stream = sockets::connect(host, port).await?;
-    sockets::tend(&stream)?;
+    sockets::configure(&stream)?;
     Ok(stream)
 }
 
@@ -160,7 +160,7 @@ impl Client {
     /// # Errors
     /// As [`Client::connect`].
     pub async fn connect_to(dial: &Dial, aname: &str) -> Result<Client, ClientError> {
-        Client::connect_with(dial, &Options { aname: aname.to_owned(), ..Options::default() }).await
+        Client::connect_with(dial, &ClientOptions { aname: aname.to_owned(), ..ClientOptions::default() }).await
     }
 
     /// The same, over TLS as this identity; none: the usual one.
@@ -169,36 +169,37 @@ impl Client {
     /// As [`Client::connect_with`].
     pub async fn connect_as(dial: &Dial, aname: &str, identity: Option<&Path>) -> Result<Client, ClientError> {
         let identity = identity.map(Path::to_owned);
-        Client::connect_with(dial, &Options { aname: aname.to_owned(), identity, ..Options::default() }).await
+        Client::connect_with(dial, &ClientOptions { aname: aname.to_owned(), identity, ..ClientOptions::default() })
+            .await
     }
 
     /// Connects and attaches in this way.
     ///
     /// # Errors
     /// As [`Client::connect`], and what is wrong with the identity or with the server's.
-    pub async fn connect_with(dial: &Dial, options: &Options) -> Result<Client, ClientError> {
-        within(CONNECT_WITHIN, async {
+    pub async fn connect_with(dial: &Dial, options: &ClientOptions) -> Result<Client, ClientError> {
+        with_timeout(CONNECT_TIMEOUT, async {
             let unreachable = |source| ClientError::Unreachable { dial: dial.clone(), source };
             let connection = match dial {
                 Dial::Unix(path) => {
                     let stream = UnixStream::connect(path).await.map_err(unreachable)?;
-                    Connection::start(stream, MSIZE, options.prints)
+                    Connection::start(stream, MSIZE, options.print_messages)
                 }
                 Dial::Tcp { host, port } => {
-                    let stream = tcp(host, *port).await.map_err(unreachable)?;
-                    Connection::start(stream, MSIZE, options.prints)
+                    let stream = connect_tcp(host, *port).await.map_err(unreachable)?;
+                    Connection::start(stream, MSIZE, options.print_messages)
                 }
                 Dial::Tls { host, port } => {
-                    let identity = options.identity.clone().unwrap_or_else(Identity::usual_path);
-                    let identity = Identity::read(&identity)?.refusing(options.removed.clone());
-                    let stream = tcp(host, *port).await.map_err(unreachable)?;
-                    let insecure = |why| ClientError::Insecure { dial: dial.clone(), why };
-                    let stream = tls::connect(&identity, host, stream).await.map_err(insecure)?;
-                    Connection::start(stream, MSIZE, options.prints)
+                    let identity = options.identity.clone().unwrap_or_else(Identity::default_path);
+                    let identity = Identity::read(&identity)?.with_revoked_nodes(options.removed.clone());
+                    let stream = connect_tcp(host, *port).await.map_err(unreachable)?;
+                    let tls_error = |reason| ClientError::TlsHandshake { dial: dial.clone(), reason };
+                    let stream = tls::connect(&identity, host, stream).await.map_err(tls_error)?;
+                    Connection::start(stream, MSIZE, options.print_messages)
                 }
             };
             let client = Client { connection };
-            client.greet(MSIZE, &options.uname, &options.aname).await?;
+            client.negotiate_and_attach(MSIZE, &options.uname, &options.aname).await?;
             Ok(client)
         })
         .await
@@ -208,18 +209,18 @@ impl Client {
     ///
     /// # Errors
     /// At its other end is no 9P2000.L server.
-    pub async fn over(
+    pub async fn from_stream(
         stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
         msize: u32,
     ) -> Result<Client, ClientError> {
         let client = Client { connection: Connection::start(stream, msize, false) };
-        within(CONNECT_WITHIN, client.greet(msize, "", "")).await?;
+        with_timeout(CONNECT_TIMEOUT, client.negotiate_and_attach(msize, "", "")).await?;
         Ok(client)
     }
 
     /// Resolves when the connection has ended.
-    pub async fn ended(&self) {
-        self.connection.ended().await;
+    pub async fn closed(&self) {
+        self.connection.disconnected().await;
     }
 
     /// The most data that one message holds.
@@ -229,26 +230,26 @@ impl Client {
 
     /// The root.
     pub fn root(&self) -> Fid {
-        Fid { connection: self.connection.clone(), number: ROOT_FID, known: false }
+        Fid { connection: self.connection.clone(), number: ROOT_FID, needs_clunk: false }
     }
 
-    async fn greet(&self, most: u32, uname: &str, aname: &str) -> Result<(), ClientError> {
-        let answered = self.connection.ask(None, &Request::Version { msize: most, version: VERSION_L }).await?;
-        match answered.reply()? {
-            Reply::Version { msize, version: VERSION_L } if (MSIZE_MIN..=most.min(MSIZE_MAX)).contains(&msize) => {
-                self.connection.agree(msize);
+    async fn negotiate_and_attach(&self, msize_max: u32, uname: &str, aname: &str) -> Result<(), ClientError> {
+        let response = self.connection.call(None, &Request::Version { msize: msize_max, version: VERSION_L }).await?;
+        match response.reply()? {
+            Reply::Version { msize, version: VERSION_L } if (MSIZE_MIN..=msize_max.min(MSIZE_MAX)).contains(&msize) => {
+                self.connection.set_msize(msize);
             }
             Reply::Version { version: VERSION_L, msize } => {
                 return Err(ClientError::Protocol(format!("its msize is {msize}")));
             }
-            Reply::Version { version, .. } => return Err(ClientError::NotSpoken(version.to_owned())),
+            Reply::Version { version, .. } => return Err(ClientError::UnsupportedVersion(version.to_owned())),
             other => return Err(unexpected(&other)),
         }
         // Who we are by the kernel counts, where the server can ask it; other servers believe this.
         let n_uname = NumericId(rustix::process::geteuid().as_raw());
         let attach = Request::Attach { fid: ROOT_FID, afid: NOFID, uname, aname, n_uname };
-        let answered = self.connection.ask(None, &attach).await?;
-        match answered.reply()? {
+        let response = self.connection.call(None, &attach).await?;
+        match response.reply()? {
             Reply::Attach { .. } => Ok(()),
             other => Err(unexpected(&other)),
         }
@@ -259,15 +260,15 @@ impl Client {
     /// # Errors
     /// As for every request.
     pub async fn stat(&self, path: &str, follow: Follow) -> Result<Attributes, ClientError> {
-        let found = self.walk(path, follow).await?;
-        Ok(found.fid.look(getattr::BASIC).await?.attributes)
+        let resolved = self.walk(path, follow).await?;
+        Ok(resolved.fid.getattr(getattr::BASIC).await?.attributes)
     }
 
     /// Opens a file with the flags of [`open`], following links.
     ///
     /// # Errors
     /// As for every request.
-    pub async fn open(&self, path: &str, flags: u32) -> Result<File, ClientError> {
+    pub async fn open(&self, path: &str, flags: u32) -> Result<ClientFile, ClientError> {
         self.walk(path, Follow::Last).await?.fid.into_file(flags).await
     }
 
@@ -275,18 +276,18 @@ impl Client {
     ///
     /// # Errors
     /// As for every request; a directory without end.
-    pub async fn list(&self, path: &str) -> Result<Vec<Entry>, ClientError> {
+    pub async fn list(&self, path: &str) -> Result<Vec<ListedEntry>, ClientError> {
         let directory = self.open(path, open::READ_ONLY | open::DIRECTORY).await?;
         let (mut entries, mut offset, mut bytes) = (Vec::new(), 0, 0);
         loop {
-            let part = directory.list(offset, self.data_bytes_max()).await?;
-            let Some(last) = part.last() else { return Ok(entries) };
+            let batch = directory.list(offset, self.data_bytes_max()).await?;
+            let Some(last) = batch.last() else { return Ok(entries) };
             offset = last.offset;
-            bytes += part.iter().map(Entry::bytes).sum::<usize>();
+            bytes += batch.iter().map(ListedEntry::memory_bytes).sum::<usize>();
             if bytes > LIST_BYTES_MAX {
                 return Err(ClientError::TooLong(format!("the directory has more than {LIST_BYTES_MAX} bytes")));
             }
-            entries.extend(part.into_iter().filter(|entry| !matches!(entry.name.as_str(), "." | "..")));
+            entries.extend(batch.into_iter().filter(|entry| !matches!(entry.name.as_str(), "." | "..")));
         }
     }
 
@@ -303,12 +304,12 @@ impl Client {
     /// # Errors
     /// As for every request.
     pub async fn remove(&self, path: &str) -> Result<(), ClientError> {
-        let found = self.walk(path, Follow::Last).await?;
-        let Some((name, parent)) = found.names.split_last() else {
+        let resolved = self.walk(path, Follow::Last).await?;
+        let Some((name, parent)) = resolved.names.split_last() else {
             return Err(ClientError::TooLong("the root can't be removed".into()));
         };
         let directory = self.walk_names(parent).await?;
-        directory.fid.remove(name, found.qid.kind == Qid::DIRECTORY).await
+        directory.fid.remove(name, resolved.qid.kind == Qid::DIRECTORY).await
     }
 
     /// The target of a link.
@@ -329,6 +330,9 @@ fn unexpected(reply: &Reply<'_>) -> ClientError {
     ClientError::Protocol(format!("R{} is not the answer to what was asked", reply.name().to_lowercase()))
 }
 
-async fn within<T>(limit: Duration, work: impl Future<Output = Result<T, ClientError>>) -> Result<T, ClientError> {
-    timeout(limit, work).await.unwrap_or(Err(ClientError::TimedOut(limit)))
+async fn with_timeout<T>(
+    limit: Duration,
+    future: impl Future<Output = Result<T, ClientError>>,
+) -> Result<T, ClientError> {
+    timeout(limit, future).await.unwrap_or(Err(ClientError::TimedOut(limit)))
 }

@@ -18,7 +18,7 @@ pub enum Follow {
 }
 
 /// What a path led to.
-pub(super) struct Found {
+pub(super) struct ResolvedPath {
     pub fid: Fid,
     pub qid: Qid,
     /// The names from the root to it, without links unless it is one.
@@ -26,26 +26,26 @@ pub(super) struct Found {
 }
 
 /// How far a walk came.
-struct Reached {
+struct WalkProgress {
     fid: Option<Fid>,
     /// One for each name that was reached.
     qids: Vec<Qid>,
 }
 
 impl Client {
-    pub(super) async fn walk(&self, path: &str, follow: Follow) -> Result<Found, ClientError> {
-        let mut names: Vec<String> = parts(path).map(str::to_owned).collect();
+    pub(super) async fn walk(&self, path: &str, follow: Follow) -> Result<ResolvedPath, ClientError> {
+        let mut names: Vec<String> = components(path).map(str::to_owned).collect();
         for _ in 0..LINKS_MAX {
-            let Reached { fid, qids } = self.walk_as_far(&names).await?;
+            let WalkProgress { fid, qids } = self.walk_partial(&names).await?;
             let last = qids.last().copied();
             let link = last.is_some_and(|qid| qid.kind == Qid::LINK) && (fid.is_none() || follow == Follow::Last);
             if link {
                 names = self.replace_link(names, qids.len()).await?;
             } else if let Some(fid) = fid {
                 let qid = last.unwrap_or(Qid { kind: Qid::DIRECTORY, ..Qid::default() });
-                return Ok(Found { fid, qid, names });
+                return Ok(ResolvedPath { fid, qid, names });
             } else {
-                return self.why_not(&names, qids.len()).await;
+                return self.walk_error(&names, qids.len()).await;
             }
         }
         const ELOOP: i32 = 40;
@@ -58,7 +58,7 @@ impl Client {
     /// # Errors
     /// As for every request.
     pub async fn read_first(&self, path: &str) -> Result<Bytes, ClientError> {
-        let names: Vec<&str> = parts(path).collect();
+        let names: Vec<&str> = components(path).collect();
         if names.len() <= WALK_NAMES_MAX
             && let Some(data) = self.root().walk_and_read(&names).await?
         {
@@ -68,14 +68,14 @@ impl Client {
     }
 
     /// Walks to names in which there are no links.
-    pub(super) async fn walk_names(&self, names: &[String]) -> Result<Found, ClientError> {
-        let reached = self.walk_as_far(names).await?;
+    pub(super) async fn walk_names(&self, names: &[String]) -> Result<ResolvedPath, ClientError> {
+        let reached = self.walk_partial(names).await?;
         match (reached.fid, reached.qids.last().copied()) {
             (Some(fid), qid) => {
                 let qid = qid.unwrap_or(Qid { kind: Qid::DIRECTORY, ..Qid::default() });
-                Ok(Found { fid, qid, names: names.to_vec() })
+                Ok(ResolvedPath { fid, qid, names: names.to_vec() })
             }
-            (None, _) => self.why_not(names, reached.qids.len()).await,
+            (None, _) => self.walk_error(names, reached.qids.len()).await,
         }
     }
 
@@ -83,51 +83,52 @@ impl Client {
     /// link is.
     async fn replace_link(&self, names: Vec<String>, count: usize) -> Result<Vec<String>, ClientError> {
         let (before, after) = names.split_at_checked(count).unwrap_or((&names, &[]));
-        let link = self.walk_as_far(before).await?;
+        let link = self.walk_partial(before).await?;
         let fid = link.fid.ok_or_else(|| ClientError::Protocol("a link has gone while it was read".into()))?;
         let target = fid.readlink().await?;
         let parent = before.split_last().map(|(_, parent)| parent).unwrap_or_default();
         let parent = if target.starts_with('/') { &[] } else { parent };
-        Ok(parent.iter().cloned().chain(parts(&target).map(str::to_owned)).chain(after.iter().cloned()).collect())
+        Ok(parent.iter().cloned().chain(components(&target).map(str::to_owned)).chain(after.iter().cloned()).collect())
     }
 
     /// A partial walk says how far it came, but not why: asking for the next name alone does.
-    async fn why_not(&self, names: &[String], reached: usize) -> Result<Found, ClientError> {
-        let start = self.walk_as_far(names.get(..reached).unwrap_or_default()).await?;
+    async fn walk_error(&self, names: &[String], reached: usize) -> Result<ResolvedPath, ClientError> {
+        let start = self.walk_partial(names.get(..reached).unwrap_or_default()).await?;
         let next = names.get(reached..).and_then(|rest| rest.split_first()).map(|(next, _)| next.as_str());
         if let (Some(fid), Some(next)) = (start.fid, next) {
-            let mut further = fid.fresh();
-            fid.step(&mut further, &[next]).await?;
+            let mut further = fid.new_unbound();
+            fid.walk_to(&mut further, &[next]).await?;
         }
         Err(ClientError::Protocol("a walk that failed does not fail any more".into()))
     }
 
-    async fn walk_as_far(&self, names: &[String]) -> Result<Reached, ClientError> {
+    async fn walk_partial(&self, names: &[String]) -> Result<WalkProgress, ClientError> {
         let root = self.root();
-        let mut fid = root.fresh();
+        let mut fid = root.new_unbound();
         let mut qids = Vec::with_capacity(names.len());
         let mut chunks = names.chunks(WALK_NAMES_MAX);
         loop {
             let chunk: Vec<&str> = chunks.next().unwrap_or_default().iter().map(String::as_str).collect();
-            let step = if fid.known { fid.step_on(&chunk).await } else { root.step(&mut fid, &chunk).await };
+            let step =
+                if fid.needs_clunk { fid.walk_in_place(&chunk).await } else { root.walk_to(&mut fid, &chunk).await };
             let reached = match step {
                 // An error is about the first name: the walk before it got as far as it got.
-                Err(ClientError::Refused { .. }) if !qids.is_empty() => return Ok(Reached { fid: None, qids }),
+                Err(ClientError::Refused { .. }) if !qids.is_empty() => return Ok(WalkProgress { fid: None, qids }),
                 other => other?,
             };
-            let whole = reached.len() == chunk.len();
+            let complete = reached.len() == chunk.len();
             qids.extend(reached);
-            if !whole {
-                return Ok(Reached { fid: None, qids });
+            if !complete {
+                return Ok(WalkProgress { fid: None, qids });
             }
             if qids.len() == names.len() {
-                return Ok(Reached { fid: Some(fid), qids });
+                return Ok(WalkProgress { fid: Some(fid), qids });
             }
         }
     }
 }
 
 /// The names in a path.
-fn parts(path: &str) -> impl Iterator<Item = &str> {
+fn components(path: &str) -> impl Iterator<Item = &str> {
     path.split('/').filter(|name| !matches!(*name, "" | "."))
 }

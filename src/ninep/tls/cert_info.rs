@@ -9,7 +9,7 @@ use x509_parser::prelude::FromDer;
 
 /// What a certificate is for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Purpose {
+pub enum CertPurpose {
     /// A user shows it to nodes (extended key usage: clientAuth alone).
     User,
     /// A node shows it to users and other nodes (serverAuth as well).
@@ -18,19 +18,19 @@ pub enum Purpose {
     Other,
 }
 
-impl std::fmt::Display for Purpose {
+impl std::fmt::Display for CertPurpose {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(match self {
-            Purpose::User => "user",
-            Purpose::Node => "node",
-            Purpose::Other => "other",
+            CertPurpose::User => "user",
+            CertPurpose::Node => "node",
+            CertPurpose::Other => "other",
         })
     }
 }
 
 /// Who holds a certificate.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Holder {
+pub struct CertInfo {
     /// Their common name.
     pub name: String,
     /// The node's number, if it is a node's: another may have its name by now.
@@ -42,25 +42,25 @@ pub struct Holder {
     /// Until when it is valid, milliseconds since the epoch.
     pub expires_ms: u64,
     /// What it is for.
-    pub purpose: Purpose,
+    pub purpose: CertPurpose,
     /// The names and addresses that it is for.
     pub hosts: Vec<String>,
 }
 
-impl Holder {
+impl CertInfo {
     /// The holder of this certificate, whoever has signed it.
     ///
     /// # Errors
     /// Why the bytes are no certificate of ours, as a sentence.
-    pub fn of(der: &[u8]) -> Result<Holder, String> {
+    pub fn from_der(der: &[u8]) -> Result<CertInfo, String> {
         let (_, certificate) = X509Certificate::from_der(der).map_err(|error| format!("it can't be read: {error}"))?;
         let name = certificate.subject().iter_common_name().next().and_then(|name| name.as_str().ok());
-        let device = certificate.subject().iter_by_oid(&OID_X509_SERIALNUMBER).next();
+        let subject_serial = certificate.subject().iter_by_oid(&OID_X509_SERIALNUMBER).next();
         let milliseconds = |seconds: i64| u64::try_from(seconds).unwrap_or(0).saturating_mul(1000);
         let validity = certificate.validity();
-        Ok(Holder {
+        Ok(CertInfo {
             name: name.ok_or("it has no common name")?.to_owned(),
-            node: device.and_then(|number| number.as_str().ok()?.parse().ok()),
+            node: subject_serial.and_then(|number| number.as_str().ok()?.parse().ok()),
             serial: serial(certificate.raw_serial()),
             issued_ms: milliseconds(validity.not_before.timestamp()),
             expires_ms: milliseconds(validity.not_after.timestamp()),
@@ -73,16 +73,16 @@ impl Holder {
     ///
     /// # Errors
     /// What it is for, as a sentence.
-    pub fn check_purpose(&self, wanted: Purpose) -> Result<(), String> {
+    pub fn check_purpose(&self, wanted: CertPurpose) -> Result<(), String> {
         if self.purpose == wanted {
             return Ok(());
         }
-        let this = match self.purpose {
-            Purpose::User => "a user's",
-            Purpose::Node => "a node's",
-            Purpose::Other => "neither a user's nor a node's",
+        let actual = match self.purpose {
+            CertPurpose::User => "a user's",
+            CertPurpose::Node => "a node's",
+            CertPurpose::Other => "neither a user's nor a node's",
         };
-        Err(format!("it is {this}, of '{}', and a {wanted}'s is needed", self.name))
+        Err(format!("it is {actual}, of '{}', and a {wanted}'s is needed", self.name))
     }
 
     /// Is it valid at this time?
@@ -110,11 +110,11 @@ fn serial(raw: &[u8]) -> String {
     digits.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-fn purpose(certificate: &X509Certificate<'_>) -> Purpose {
+fn purpose(certificate: &X509Certificate<'_>) -> CertPurpose {
     match certificate.extended_key_usage() {
-        Ok(Some(usage)) if usage.value.server_auth => Purpose::Node,
-        Ok(Some(usage)) if usage.value.client_auth => Purpose::User,
-        _ => Purpose::Other,
+        Ok(Some(usage)) if usage.value.server_auth => CertPurpose::Node,
+        Ok(Some(usage)) if usage.value.client_auth => CertPurpose::User,
+        _ => CertPurpose::Other,
     }
 }
 
@@ -123,8 +123,8 @@ fn hosts(certificate: &X509Certificate<'_>) -> Vec<String> {
     let shown = |name: &GeneralName<'_>| match name {
         GeneralName::DNSName(name) => Some((*name).to_owned()),
         GeneralName::IPAddress(bytes) => {
-            let four = <[u8; 4]>::try_from(*bytes).map(IpAddr::from);
-            let address = four.or_else(|_| <[u8; 16]>::try_from(*bytes).map(IpAddr::from));
+            let ipv4 = <[u8; 4]>::try_from(*bytes).map(IpAddr::from);
+            let address = ipv4.or_else(|_| <[u8; 16]>::try_from(*bytes).map(IpAddr::from));
             address.ok().map(|address| address.to_string())
         }
         _ => None,

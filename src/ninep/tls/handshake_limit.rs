@@ -9,69 +9,70 @@ use tokio_util::sync::CancellationToken;
 const HANDSHAKES_MAX: usize = 128;
 
 #[derive(Debug)]
-struct Begun {
-    number: u64,
-    place: IpAddr,
-    ended: CancellationToken,
+struct PendingHandshake {
+    id: u64,
+    source: IpAddr,
+    evicted: CancellationToken,
 }
 
 /// Those that there are, the oldest first.
 #[derive(Debug, Clone, Default)]
-pub struct Handshakes(Arc<Mutex<Vec<Begun>>>);
+pub struct HandshakeLimiter(Arc<Mutex<Vec<PendingHandshake>>>);
 
 /// One of them; dropped, it is over.
 #[derive(Debug)]
-pub struct Handshake {
-    all: Handshakes,
-    number: u64,
-    ended: CancellationToken,
+pub struct HandshakeSlot {
+    limiter: HandshakeLimiter,
+    id: u64,
+    evicted: CancellationToken,
 }
 
 /// An IPv4 address, or the network of an IPv6 one: a machine has all of its addresses there.
-fn place(of: SocketAddr) -> IpAddr {
-    match of.ip().to_canonical() {
+fn source_key(address: SocketAddr) -> IpAddr {
+    match address.ip().to_canonical() {
         IpAddr::V6(ip) => Ipv6Addr::from(u128::from(ip) >> 64 << 64).into(),
         ip => ip,
     }
 }
 
-impl Handshakes {
-    fn lock(&self) -> MutexGuard<'_, Vec<Begun>> {
+impl HandshakeLimiter {
+    fn lock(&self) -> MutexGuard<'_, Vec<PendingHandshake>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// One more. If there are too many another one is told to end.
-    pub fn begin(&self, from: SocketAddr) -> Handshake {
-        let (place, ended) = (place(from), CancellationToken::new());
-        let mut all = self.lock();
-        let number = all.last().map_or(0, |newest| newest.number + 1);
-        all.push(Begun { number, place, ended: ended.clone() });
-        if all.len() > HANDSHAKES_MAX {
-            let from_there = |begun: &Begun| all.iter().filter(|other| other.place == begun.place).count();
+    pub fn admit(&self, from: SocketAddr) -> HandshakeSlot {
+        let (source, evicted) = (source_key(from), CancellationToken::new());
+        let mut slots = self.lock();
+        let id = slots.last().map_or(0, |newest| newest.id + 1);
+        slots.push(PendingHandshake { id, source, evicted: evicted.clone() });
+        if slots.len() > HANDSHAKES_MAX {
+            let count_from_source =
+                |slot: &PendingHandshake| slots.iter().filter(|other| other.source == slot.source).count();
             // Of those that have as many the first is found last.
-            let most = (0..all.len()).rev().max_by_key(|at| all.get(*at).map_or(0, from_there));
-            if let Some(at) = most {
-                all.remove(at).ended.cancel();
+            let victim = (0..slots.len()).rev().max_by_key(|index| slots.get(*index).map_or(0, count_from_source));
+            if let Some(index) = victim {
+                slots.remove(index).evicted.cancel();
             }
         }
-        Handshake { all: self.clone(), number, ended }
+        HandshakeSlot { limiter: self.clone(), id, evicted }
     }
 }
 
-impl Handshake {
+impl HandshakeSlot {
     /// Does it, unless it has to make way.
     ///
     /// # Errors
     /// It had to: a sentence.
-    pub async fn shake<T>(&self, hands: impl Future<Output = Result<T, String>>) -> Result<T, String> {
-        let late = || Err("so many others came that it made way before it had proved who it is".to_owned());
-        self.ended.run_until_cancelled(hands).await.unwrap_or_else(late)
+    pub async fn run<T>(&self, handshake: impl Future<Output = Result<T, String>>) -> Result<T, String> {
+        let eviction_error = || Err("so many others came that it made way before it had proved who it is".to_owned());
+        self.evicted.run_until_cancelled(handshake).await.unwrap_or_else(eviction_error)
     }
 }
 
-impl Drop for Handshake {
+impl Drop for HandshakeSlot {
     fn drop(&mut self) {
-        self.all.lock().retain(|begun| begun.number != self.number);
+        self.limiter.lock().retain(|slot| slot.id != self.id);
     }
 }
 
@@ -81,15 +82,15 @@ mod tests {
     use std::future::{pending, ready};
 
     #[tokio::test]
-    async fn who_has_most_makes_way_and_the_next_always_comes_in() {
-        let handshakes = Handshakes::default();
-        let begin = |text: &str| handshakes.begin(format!("{text}:1").parse().unwrap());
-        let honest = begin("192.0.2.1");
-        let idle: Vec<Handshake> = (0..HANDSHAKES_MAX * 2).map(|n| begin(&format!("[2001:db8::{n:x}]"))).collect();
-        assert_eq!(begin("192.0.2.2").shake(ready(Ok(7))).await, Ok(7));
-        assert_eq!(honest.shake(ready(Ok(8))).await, Ok(8), "the oldest of all");
-        assert!(idle[0].shake(pending::<Result<(), String>>()).await.is_err());
-        assert_eq!(idle.last().unwrap().shake(ready(Ok(9))).await, Ok(9));
+    async fn the_source_with_the_most_handshakes_is_evicted() {
+        let handshakes = HandshakeLimiter::default();
+        let admit = |text: &str| handshakes.admit(format!("{text}:1").parse().unwrap());
+        let honest = admit("192.0.2.1");
+        let idle: Vec<HandshakeSlot> = (0..HANDSHAKES_MAX * 2).map(|n| admit(&format!("[2001:db8::{n:x}]"))).collect();
+        assert_eq!(admit("192.0.2.2").run(ready(Ok(7))).await, Ok(7));
+        assert_eq!(honest.run(ready(Ok(8))).await, Ok(8), "the oldest of all");
+        assert!(idle[0].run(pending::<Result<(), String>>()).await.is_err());
+        assert_eq!(idle.last().unwrap().run(ready(Ok(9))).await, Ok(9));
         assert_eq!(handshakes.lock().len(), HANDSHAKES_MAX - 1);
         drop((idle, honest));
         assert!(handshakes.lock().is_empty());

@@ -1,4 +1,4 @@
-//! TLS for 9P: who one is (an [`Identity`]), and what the other side's certificate says (a [`Holder`]).
+//! TLS for 9P: who one is (an [`Identity`]), and what the other side's certificate says (a [`CertInfo`]).
 //!
 //! Only TLS 1.3, only certificates of the cluster's own authority, on both sides. A certificate is either a user's (its common
 //! name is the user) or a node's (its alternative names are the hosts); neither passes for the other. Sessions are never
@@ -10,7 +10,7 @@ pub mod revoked_nodes;
 
 use super::identity::{Identity, IdentityError};
 use crate::text::time::rfc3339;
-use cert_info::{Holder, Purpose};
+use cert_info::{CertInfo, CertPurpose};
 use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::{CryptoProvider, aws_lc_rs, verify_tls13_signature};
@@ -32,10 +32,10 @@ use tokio::net::TcpStream;
 use tokio_rustls::{TlsAcceptor, TlsConnector, client, server};
 
 /// How long a TLS handshake may take: three round trips on the worst of lines.
-pub const HANDSHAKE_WITHIN: Duration = Duration::from_secs(10);
+pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Whether the holder of a certificate, which is otherwise right, may come in; if not, why.
-pub type Admit = Arc<dyn Fn(&Holder) -> Result<(), String> + Send + Sync>;
+pub type AdmissionCheck = Arc<dyn Fn(&CertInfo) -> Result<(), String> + Send + Sync>;
 
 fn provider() -> Arc<CryptoProvider> {
     Arc::new(aws_lc_rs::default_provider())
@@ -52,10 +52,10 @@ fn roots(identity: &Identity) -> Result<Arc<RootCertStore>, IdentityError> {
 /// What all servers have in common.
 fn server_config(
     identity: &Identity,
-    verifier: Certified,
+    verifier: ClusterClientVerifier,
     chain: Vec<CertificateDer<'static>>,
 ) -> Result<ServerConfig, IdentityError> {
-    identity.check_purpose(Purpose::Node)?;
+    identity.check_purpose(CertPurpose::Node)?;
     let mut config = ServerConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&TLS13])
         .map_err(|error| identity.unusable(&error))?
@@ -76,10 +76,10 @@ impl Acceptor {
     ///
     /// # Errors
     /// It is not a node's, or can't be used.
-    pub fn new(identity: &Identity, admit: Admit) -> Result<Acceptor, IdentityError> {
-        let by_authority = WebPkiClientVerifier::builder_with_provider(roots(identity)?, provider());
-        let by_authority = by_authority.build().map_err(|error| identity.unusable(&error))?;
-        let verifier = Certified { by_authority, admit, purposes: &[Purpose::User] };
+    pub fn new(identity: &Identity, admit: AdmissionCheck) -> Result<Acceptor, IdentityError> {
+        let ca_verifier = WebPkiClientVerifier::builder_with_provider(roots(identity)?, provider());
+        let ca_verifier = ca_verifier.build().map_err(|error| identity.unusable(&error))?;
+        let verifier = ClusterClientVerifier { ca_verifier, admit, purposes: &[CertPurpose::User] };
         let config = server_config(identity, verifier, identity.chain())?;
         Ok(Acceptor(TlsAcceptor::from(Arc::new(config))))
     }
@@ -88,14 +88,14 @@ impl Acceptor {
     ///
     /// # Errors
     /// Why the client is not let in, as a sentence.
-    pub async fn accept<S>(&self, stream: S) -> Result<(server::TlsStream<S>, Holder), String>
+    pub async fn accept<S>(&self, stream: S) -> Result<(server::TlsStream<S>, CertInfo), String>
     where
         S: AsyncRead + AsyncWrite + Unpin,
     {
-        let stream = self.0.accept(stream).await.map_err(|error| explain(&error, "client"))?;
-        let shown = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
-        let holder = Holder::of(shown.ok_or("the client has shown no certificate")?)?;
-        Ok((stream, holder))
+        let stream = self.0.accept(stream).await.map_err(|error| describe_handshake_error(&error, "client"))?;
+        let end_entity = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
+        let cert_info = CertInfo::from_der(end_entity.ok_or("the client has shown no certificate")?)?;
+        Ok((stream, cert_info))
     }
 }
 
@@ -113,10 +113,10 @@ impl PeerAcceptor {
     ///
     /// # Errors
     /// It is not a node's, or can't be used.
-    pub fn new(identity: &Identity, admit: Admit, protocols: &[&[u8]]) -> Result<PeerAcceptor, IdentityError> {
-        let by_authority = WebPkiClientVerifier::builder_with_provider(roots(identity)?, provider());
-        let by_authority = by_authority.allow_unauthenticated().build().map_err(|error| identity.unusable(&error))?;
-        let verifier = Certified { by_authority, admit, purposes: &[Purpose::User, Purpose::Node] };
+    pub fn new(identity: &Identity, admit: AdmissionCheck, protocols: &[&[u8]]) -> Result<PeerAcceptor, IdentityError> {
+        let ca_verifier = WebPkiClientVerifier::builder_with_provider(roots(identity)?, provider());
+        let ca_verifier = ca_verifier.allow_unauthenticated().build().map_err(|error| identity.unusable(&error))?;
+        let verifier = ClusterClientVerifier { ca_verifier, admit, purposes: &[CertPurpose::User, CertPurpose::Node] };
         // With the authority's, for those who know it by its hash alone.
         let mut chain = identity.chain();
         chain.extend(identity.authorities().iter().cloned());
@@ -129,13 +129,16 @@ impl PeerAcceptor {
     ///
     /// # Errors
     /// Why the client is not let in, as a sentence.
-    pub async fn accept(&self, stream: TcpStream) -> Result<(ServerStream, Option<Holder>, Option<Vec<u8>>), String> {
-        let stream = self.0.accept(stream).await.map_err(|error| explain(&error, "client"))?;
+    pub async fn accept(&self, stream: TcpStream) -> Result<(ServerStream, Option<CertInfo>, Option<Vec<u8>>), String> {
+        let stream = self.0.accept(stream).await.map_err(|error| describe_handshake_error(&error, "client"))?;
         let connection = stream.get_ref().1;
-        let holder =
-            connection.peer_certificates().and_then(<[_]>::first).map(|shown| Holder::of(shown)).transpose()?;
+        let cert_info = connection
+            .peer_certificates()
+            .and_then(<[_]>::first)
+            .map(|end_entity| CertInfo::from_der(end_entity))
+            .transpose()?;
         let protocol = connection.alpn_protocol().map(<[u8]>::to_vec);
-        Ok((stream, holder, protocol))
+        Ok((stream, cert_info, protocol))
     }
 }
 
@@ -143,7 +146,7 @@ impl PeerAcceptor {
 ///
 /// # Errors
 /// Why not, as a sentence.
-pub async fn connect_for<S>(
+pub async fn connect_with_protocol<S>(
     identity: &Identity,
     host: &str,
     stream: S,
@@ -154,7 +157,7 @@ where
 {
     let mut config = client_config(identity).map_err(|error| error.to_string())?;
     config.alpn_protocols = vec![protocol.to_vec()];
-    unless_removed(identity, shake_hands(config, host, stream).await?)
+    reject_removed_node(identity, client_handshake(config, host, stream).await?)
 }
 
 /// Connects without an identity, to a server whose authority's certificate has this SHA-256.
@@ -174,18 +177,21 @@ where
         .with_protocol_versions(&[&TLS13])
         .map_err(|error| error.to_string())?
         .dangerous()
-        .with_custom_certificate_verifier(Arc::new(Pinned { authority_sha256 }))
+        .with_custom_certificate_verifier(Arc::new(PinnedCaVerifier { authority_sha256 }))
         .with_no_client_auth();
     config.alpn_protocols = vec![protocol.to_vec()];
-    shake_hands(config, host, stream).await
+    client_handshake(config, host, stream).await
 }
 
-async fn shake_hands<S>(config: ClientConfig, host: &str, stream: S) -> Result<client::TlsStream<S>, String>
+async fn client_handshake<S>(config: ClientConfig, host: &str, stream: S) -> Result<client::TlsStream<S>, String>
 where
     S: AsyncRead + AsyncWrite + Unpin,
 {
     let name = ServerName::try_from(host.to_owned()).map_err(|_| format!("'{host}' is no host's name or address"))?;
-    TlsConnector::from(Arc::new(config)).connect(name, stream).await.map_err(|error| explain(&error, "server"))
+    TlsConnector::from(Arc::new(config))
+        .connect(name, stream)
+        .await
+        .map_err(|error| describe_handshake_error(&error, "server"))
 }
 
 /// The SHA-256 of the first authority's certificate of an identity, by which others know it.
@@ -195,14 +201,14 @@ pub fn authority_sha256(identity: &Identity) -> Option<[u8; 32]> {
 
 /// Believes the authority whose certificate has this hash, if the server shows it along with its own.
 #[derive(Debug)]
-struct Pinned {
+struct PinnedCaVerifier {
     authority_sha256: [u8; 32],
 }
 
-impl ServerCertVerifier for Pinned {
+impl ServerCertVerifier for PinnedCaVerifier {
     fn verify_server_cert(
         &self,
-        shown: &CertificateDer<'_>,
+        end_entity: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
         host: &ServerName<'_>,
         ocsp: &[u8],
@@ -218,13 +224,13 @@ impl ServerCertVerifier for Pinned {
         let verifier = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider())
             .build()
             .map_err(|error| Error::General(error.to_string()))?;
-        verifier.verify_server_cert(shown, &[], host, ocsp, now)
+        verifier.verify_server_cert(end_entity, &[], host, ocsp, now)
     }
 
     fn verify_tls12_signature(
         &self,
         _message: &[u8],
-        _shown: &CertificateDer<'_>,
+        _end_entity: &CertificateDer<'_>,
         _signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
         Err(Error::General("TLS 1.2 is not spoken here".to_owned()))
@@ -233,10 +239,10 @@ impl ServerCertVerifier for Pinned {
     fn verify_tls13_signature(
         &self,
         message: &[u8],
-        shown: &CertificateDer<'_>,
+        end_entity: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        verify_tls13_signature(message, shown, signed, &provider().signature_verification_algorithms)
+        verify_tls13_signature(message, end_entity, signed, &provider().signature_verification_algorithms)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
@@ -253,14 +259,14 @@ where
     S: AsyncRead + AsyncWrite + Unpin,
 {
     let config = client_config(identity).map_err(|error| error.to_string())?;
-    unless_removed(identity, shake_hands(config, host, stream).await?)
+    reject_removed_node(identity, client_handshake(config, host, stream).await?)
 }
 
 /// A machine that is replaced leaves its address to the next one, and has a certificate for it still.
-fn unless_removed<S>(identity: &Identity, stream: client::TlsStream<S>) -> Result<client::TlsStream<S>, String> {
-    let shown = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
-    let server = Holder::of(shown.ok_or("the server has shown no certificate")?)?;
-    if identity.removed().has(&server) {
+fn reject_removed_node<S>(identity: &Identity, stream: client::TlsStream<S>) -> Result<client::TlsStream<S>, String> {
+    let end_entity = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
+    let server = CertInfo::from_der(end_entity.ok_or("the server has shown no certificate")?)?;
+    if identity.revoked_nodes().contains(&server) {
         return Err(format!(
             "the server's certificate is not taken: it is of a node '{}' that was removed",
             server.name
@@ -271,7 +277,7 @@ fn unless_removed<S>(identity: &Identity, stream: client::TlsStream<S>) -> Resul
 
 /// What the end of a connection was, as a sentence. In TLS 1.3 a server looks at the client's certificate when the client has done
 /// its part, so that a refusal comes with the first read.
-pub fn end_of(error: &io::Error) -> String {
+pub fn describe_disconnect(error: &io::Error) -> String {
     let tls = error.get_ref().and_then(|inner| inner.downcast_ref::<Error>());
     match tls {
         Some(Error::AlertReceived(alert)) => format!(
@@ -292,14 +298,14 @@ fn client_config(identity: &Identity) -> Result<ClientConfig, IdentityError> {
 }
 
 /// Lets in who has a certificate of the authority for one of these purposes, and is still welcome.
-struct Certified {
-    by_authority: Arc<dyn ClientCertVerifier>,
-    admit: Admit,
+struct ClusterClientVerifier {
+    ca_verifier: Arc<dyn ClientCertVerifier>,
+    admit: AdmissionCheck,
     /// In the order in which the first is told to whoever has none of them.
-    purposes: &'static [Purpose],
+    purposes: &'static [CertPurpose],
 }
 
-impl fmt::Debug for Certified {
+impl fmt::Debug for ClusterClientVerifier {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Certified").finish_non_exhaustive()
     }
@@ -310,57 +316,58 @@ impl fmt::Debug for Certified {
 #[error("{0}")]
 struct NotAdmitted(String);
 
-impl ClientCertVerifier for Certified {
+impl ClientCertVerifier for ClusterClientVerifier {
     fn client_auth_mandatory(&self) -> bool {
-        self.by_authority.client_auth_mandatory()
+        self.ca_verifier.client_auth_mandatory()
     }
 
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
-        self.by_authority.root_hint_subjects()
+        self.ca_verifier.root_hint_subjects()
     }
 
     fn verify_client_cert(
         &self,
-        shown: &CertificateDer<'_>,
+        end_entity: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        let verified = self.by_authority.verify_client_cert(shown, intermediates, now)?;
-        let admitted = Holder::of(shown).and_then(|holder| {
-            if !self.purposes.contains(&holder.purpose) {
-                holder.check_purpose(Purpose::User)?;
+        let verified = self.ca_verifier.verify_client_cert(end_entity, intermediates, now)?;
+        let admitted = CertInfo::from_der(end_entity).and_then(|cert_info| {
+            if !self.purposes.contains(&cert_info.purpose) {
+                cert_info.check_purpose(CertPurpose::User)?;
             }
-            (self.admit)(&holder)
+            (self.admit)(&cert_info)
         });
-        let refused = |why| Error::InvalidCertificate(CertificateError::Other(OtherError(Arc::new(NotAdmitted(why)))));
-        admitted.map(|()| verified).map_err(refused)
+        let rejection =
+            |reason| Error::InvalidCertificate(CertificateError::Other(OtherError(Arc::new(NotAdmitted(reason)))));
+        admitted.map(|()| verified).map_err(rejection)
     }
 
     fn verify_tls12_signature(
         &self,
         message: &[u8],
-        shown: &CertificateDer<'_>,
+        end_entity: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.by_authority.verify_tls12_signature(message, shown, signed)
+        self.ca_verifier.verify_tls12_signature(message, end_entity, signed)
     }
 
     fn verify_tls13_signature(
         &self,
         message: &[u8],
-        shown: &CertificateDer<'_>,
+        end_entity: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.by_authority.verify_tls13_signature(message, shown, signed)
+        self.ca_verifier.verify_tls13_signature(message, end_entity, signed)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.by_authority.supported_verify_schemes()
+        self.ca_verifier.supported_verify_schemes()
     }
 }
 
 /// What went wrong in a handshake, for people; `other` is the side that is not ours.
-fn explain(error: &io::Error, other: &str) -> String {
+fn describe_handshake_error(error: &io::Error, other: &str) -> String {
     let Some(tls) = error.get_ref().and_then(|inner| inner.downcast_ref::<Error>()) else {
         return match error.kind() {
             io::ErrorKind::UnexpectedEof => format!("the {other} closed the connection during the TLS handshake"),
@@ -369,7 +376,9 @@ fn explain(error: &io::Error, other: &str) -> String {
     };
     match tls {
         Error::NoCertificatesPresented => format!("the {other} has shown no certificate"),
-        Error::InvalidCertificate(why) => format!("the {other}'s certificate is not taken: {}", certificate(why)),
+        Error::InvalidCertificate(reason) => {
+            format!("the {other}'s certificate is not taken: {}", describe_certificate_error(reason))
+        }
         Error::InvalidMessage(_) => {
             format!("what came from the {other} is not TLS: is plain 9P spoken there, as to a tcp! dial string?")
         }
@@ -379,9 +388,9 @@ fn explain(error: &io::Error, other: &str) -> String {
     }
 }
 
-fn certificate(why: &CertificateError) -> String {
+fn describe_certificate_error(reason: &CertificateError) -> String {
     let date = |time: &UnixTime| rfc3339(time.as_secs().saturating_mul(1000));
-    match why {
+    match reason {
         CertificateError::ExpiredContext { not_after, .. } => format!("it expired at {}", date(not_after)),
         CertificateError::NotValidYetContext { time, not_before } => {
             format!("it is not valid before {}, and by this machine's clock it is {}", date(not_before), date(time))
@@ -390,7 +399,7 @@ fn certificate(why: &CertificateError) -> String {
             "it is not signed by this cluster's authority".to_owned()
         }
         CertificateError::NotValidForNameContext { expected, presented } => {
-            let names: Vec<&str> = presented.iter().map(|name| bare(name)).collect();
+            let names: Vec<&str> = presented.iter().map(|name| bare_name(name)).collect();
             format!("it is not for {}, only for {}", expected.to_str(), names.join(", "))
         }
         CertificateError::InvalidPurpose | CertificateError::InvalidPurposeContext { .. } => {
@@ -402,7 +411,7 @@ fn certificate(why: &CertificateError) -> String {
 }
 
 /// A name as webpki shows it, `DnsName("alpha")` or `IpAddress(10.0.0.1)`, without what is around it.
-fn bare(presented: &str) -> &str {
+fn bare_name(presented: &str) -> &str {
     let inner = presented.split_once('(').and_then(|(_, rest)| rest.strip_suffix(')'));
     inner.unwrap_or(presented).trim_matches('"')
 }

@@ -1,14 +1,18 @@
-//! A node without its tree: the real engine over a log in memory, the real agent and supervisor, and a [`World`] below.
+//! A node without its tree: the real engine over a log in memory, the real agent and supervisor, and a [`FakeHost`] below.
 //!
 //! Time is tokio's, and stands still but for what waits for it.
 
-use super::world::World;
-use blixard::engine::adapters::{Adapter, AdapterError, Attempt, Order, Output, Simulated, Which};
+use super::world::FakeHost;
+use blixard::engine::adapters::{
+    Adapter, AdapterError, Attempt, AttemptSpec, JobOutput, OutputStream, SimulatedAdapter,
+};
 use blixard::engine::agent::lease::expiry;
-use blixard::engine::agent::{Agent, AgentError, Options, Supervisor};
+use blixard::engine::agent::{Agent, AgentError, AgentOptions, Supervisor};
 use blixard::engine::host::BootClock;
 use blixard::engine::log::MemoryLog;
-use blixard::engine::state::{Actual, By, Command, Conditions, NodeId, Reply, Restart, Vm, VmId, VmSpec, VmVerb};
+use blixard::engine::state::{
+    ActualState, Command, Conditions, NodeId, Principal, Reply, RestartPolicy, Vm, VmId, VmSpec, VmVerb,
+};
 use blixard::engine::{Engine, LocalHost};
 use blixard::text::Refusal;
 use blixard::util::clock::HybridClock;
@@ -21,14 +25,14 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// More than any chain of retries takes, in the time of the test.
-const PATIENCE: Duration = Duration::from_secs(4 * 3600);
+const TEST_TIMEOUT: Duration = Duration::from_secs(4 * 3600);
 /// When the world begins, in milliseconds since 1970.
-const BEGIN_MS: u64 = 1_800_000_000_000;
+const START_MS: u64 = 1_800_000_000_000;
 /// Longer than what could not be given back waits for its next try.
-pub const RETRIED: Duration = Duration::from_secs(31);
+pub const CLEANUP_RETRY_WAIT: Duration = Duration::from_secs(31);
 
 /// What leases have here.
-const LEASE: expiry::Options = expiry::Options { length_ms: 10_000, drift_percent: 20, grace_ms: 2_000 };
+const LEASE: expiry::LeaseOptions = expiry::LeaseOptions { length_ms: 10_000, drift_percent: 20, grace_ms: 2_000 };
 
 /// The runtime's clock, which tests turn on.
 struct RuntimeClock(Instant);
@@ -39,37 +43,37 @@ impl BootClock for RuntimeClock {
     }
 }
 
-pub struct Bed {
-    pub world: World,
-    pub jobs: Simulated,
+pub struct Fixture {
+    pub host: FakeHost,
+    pub jobs: SimulatedAdapter,
     /// So many calls by which its attempts are taken back and removed fail.
-    pub adapter_fails: Arc<AtomicU64>,
+    pub adapter_failures: Arc<AtomicU64>,
     /// So many attempts can't be begun.
-    pub start_fails: Arc<AtomicU64>,
+    pub start_failures: Arc<AtomicU64>,
     pub log: MemoryLog,
     pub engine: Engine,
     pub supervisor: Supervisor,
     pub agent: Option<Agent>,
-    pub folder: tempfile::TempDir,
+    pub dir: tempfile::TempDir,
 }
 
-pub fn root() -> By {
-    By::User("root".to_owned())
+pub fn root() -> Principal {
+    Principal::User("root".to_owned())
 }
 
-impl Bed {
+impl Fixture {
     /// A node that is up.
-    pub async fn new() -> Bed {
-        let folder = tempfile::tempdir().unwrap();
-        let tiny = folder.path().join("images/tiny");
+    pub async fn new() -> Fixture {
+        let dir = tempfile::tempdir().unwrap();
+        let tiny = dir.path().join("images/tiny");
         std::fs::create_dir_all(&tiny).unwrap();
-        std::fs::create_dir(folder.path().join("data")).unwrap();
+        std::fs::create_dir(dir.path().join("data")).unwrap();
         std::fs::write(tiny.join("image.toml"), "kernel = \"kernel\"\ninitrd = \"initrd\"\n").unwrap();
         std::fs::write(tiny.join("kernel"), "k").unwrap();
         std::fs::write(tiny.join("initrd"), "i").unwrap();
         let (log, committed) = MemoryLog::open();
-        let begin = Instant::now();
-        let millis = move || Ok(BEGIN_MS + u64::try_from(begin.elapsed().as_millis()).unwrap());
+        let started = Instant::now();
+        let millis = move || Ok(START_MS + u64::try_from(started.elapsed().as_millis()).unwrap());
         let clock = Arc::new(HybridClock::new(millis, 500));
         let engine = Engine::open(Arc::new(log.clone()), committed, clock, NodeId(1), 1).await.unwrap();
         let init = Command::Init {
@@ -79,21 +83,21 @@ impl Bed {
             admin_uid: 0,
             rules: Some(blixard::engine::state::ENTRY_FORMAT),
         };
-        engine.submit(By::Agent, vec![init]).await.unwrap();
-        let jobs = Simulated::new(Arc::new(RuntimeClock(Instant::now())));
-        let mut bed = Bed {
-            world: World::default(),
+        engine.submit(Principal::Agent, vec![init]).await.unwrap();
+        let jobs = SimulatedAdapter::new(Arc::new(RuntimeClock(Instant::now())));
+        let mut fixture = Fixture {
+            host: FakeHost::default(),
             jobs,
-            adapter_fails: Arc::default(),
-            start_fails: Arc::default(),
+            adapter_failures: Arc::default(),
+            start_failures: Arc::default(),
             log,
             engine,
             supervisor: Supervisor::new(),
             agent: None,
-            folder,
+            dir,
         };
-        bed.start_agent().await;
-        bed
+        fixture.start_agent().await;
+        fixture
     }
 
     pub async fn start_agent(&mut self) {
@@ -102,28 +106,28 @@ impl Bed {
 
     /// The log may not take it.
     pub async fn try_start_agent(&mut self) -> Result<(), AgentError> {
-        let options = Options {
+        let options = AgentOptions {
             node: NodeId(1),
-            data: self.folder.path().join("data"),
-            images: self.folder.path().join("images"),
-            guest_agent: self.folder.path().join("images/.blixard-guest.gz"),
+            data_dir: self.dir.path().join("data"),
+            images_dir: self.dir.path().join("images"),
+            guest_agent: self.dir.path().join("images/.blixard-guest.gz"),
             memory_bytes: None,
             cpus: None,
             lease: LEASE,
-            set_trace_level: Arc::new(|_| Ok(())),
-            invite: Arc::new(|| Err(blixard::text::Refusal::fault("nobody joins here"))),
-            disk_of: Arc::new(|_node, _vm| futures::stream::empty().boxed()),
-            adapters: vec![Arc::new(Failing {
-                of: self.jobs.clone(),
-                fails: self.adapter_fails.clone(),
-                start_fails: self.start_fails.clone(),
+            set_log_filter: Arc::new(|_| Ok(())),
+            create_join_token: Arc::new(|| Err(blixard::text::Refusal::fault("nobody joins here"))),
+            open_remote_disk: Arc::new(|_node, _vm| futures::stream::empty().boxed()),
+            adapters: vec![Arc::new(FaultyAdapter {
+                inner: self.jobs.clone(),
+                failures: self.adapter_failures.clone(),
+                start_failures: self.start_failures.clone(),
             })],
             adapters_missing: Vec::new(),
         };
         self.supervisor = Supervisor::new();
-        let hypervisor = Arc::new(self.world.clone());
+        let hypervisor = Arc::new(self.host.clone());
         let started =
-            Agent::start(self.engine.clone(), hypervisor, self.world.host(), self.supervisor.clone(), options).await;
+            Agent::start(self.engine.clone(), hypervisor, self.host.parts(), self.supervisor.clone(), options).await;
         self.agent = Some(started?);
         Ok(())
     }
@@ -142,7 +146,7 @@ impl Bed {
     pub async fn stop_agent(&mut self) {
         self.supervisor.stop().await;
         // The log may not take it.
-        let _ = self.agent.take().unwrap().tell_down().await;
+        let _ = self.agent.take().unwrap().report_down().await;
     }
 
     pub async fn new_vm(&self, spec: VmSpec) -> VmId {
@@ -157,53 +161,53 @@ impl Bed {
         }
     }
 
-    pub async fn tell(&self, vm: VmId, verb: VmVerb) -> Result<(), Refusal> {
+    pub async fn send(&self, vm: VmId, verb: VmVerb) -> Result<(), Refusal> {
         let command = Command::Vm { vm, verb, conditions: Conditions::default() };
         self.engine.submit(root(), vec![command]).await.map(drop)
     }
 
     pub async fn start(&self, vm: VmId) {
-        self.tell(vm, VmVerb::Start).await.unwrap();
+        self.send(vm, VmVerb::Start).await.unwrap();
     }
 
     pub async fn stop(&self, vm: VmId) {
-        self.tell(vm, VmVerb::Stop { grace_ms: None }).await.unwrap();
+        self.send(vm, VmVerb::Stop { grace_ms: None }).await.unwrap();
     }
 
     /// The VM, when it has become like this.
-    pub async fn becomes(&self, id: VmId, what: &str, like: impl Fn(&Vm) -> bool) -> Arc<Vm> {
+    pub async fn wait_until(&self, id: VmId, description: &str, predicate: impl Fn(&Vm) -> bool) -> Arc<Vm> {
         let mut changes = self.engine.changes();
         let seen = async {
             loop {
                 changes.borrow_and_update();
                 match self.engine.state().vm(id) {
-                    Some(vm) if like(vm) => return vm.clone(),
+                    Some(vm) if predicate(vm) => return vm.clone(),
                     Some(_) => changes.changed().await.unwrap(),
-                    None => panic!("vm {id} is gone, and not {what}"),
+                    None => panic!("vm {id} is gone, and not {description}"),
                 }
             }
         };
-        match tokio::time::timeout(PATIENCE, seen).await {
+        match tokio::time::timeout(TEST_TIMEOUT, seen).await {
             Ok(vm) => vm,
             Err(_) => panic!(
-                "vm {id} is not {what}: {:?}\n{:#?}\n{:?}",
+                "vm {id} is not {description}: {:?}\n{:#?}\n{:?}",
                 self.engine.state().vm(id),
                 self.status(),
-                self.world.calls()
+                self.host.calls()
             ),
         }
     }
 
-    pub async fn is(&self, id: VmId, actual: Actual) -> Arc<Vm> {
-        self.becomes(id, &actual.to_string(), |vm| vm.actual == actual).await
+    pub async fn wait_for_state(&self, id: VmId, actual: ActualState) -> Arc<Vm> {
+        self.wait_until(id, &actual.to_string(), |vm| vm.actual == actual).await
     }
 
     /// Until the VM is no more.
-    pub async fn is_gone(&self, id: VmId) {
+    pub async fn wait_until_deleted(&self, id: VmId) {
         let mut changes = self.engine.changes();
         let gone = changes.wait_for(|_| self.engine.state().vm(id).is_none());
-        let timely = tokio::time::timeout(PATIENCE, gone).await.is_ok();
-        assert!(timely, "vm {id} is still there: {:?} {:#?}", self.engine.state().vm(id), self.status());
+        let in_time = tokio::time::timeout(TEST_TIMEOUT, gone).await.is_ok();
+        assert!(in_time, "vm {id} is still there: {:?} {:#?}", self.engine.state().vm(id), self.status());
     }
 
     pub fn vm(&self, id: VmId) -> Arc<Vm> {
@@ -217,87 +221,87 @@ impl Bed {
     /// What the node's status lists as left over, without why: processes without their number.
     pub fn leftovers(&self) -> BTreeSet<String> {
         let named = |line: &str| {
-            let (what, _why) = line.split_once(": ").unwrap();
-            match what.strip_prefix("process ") {
+            let (description, _reason) = line.split_once(": ").unwrap();
+            match description.strip_prefix("process ") {
                 Some(process) => format!("process {}", process.split_once(' ').unwrap().1),
-                None => what.to_owned(),
+                None => description.to_owned(),
             }
         };
         self.status().iter().filter(|(key, _)| key == "leftover").map(|(_, line)| named(line)).collect()
     }
 
     /// Nothing is left of the VM that is no more.
-    pub fn nothing_left(&self, vm: VmId, of: &str) {
-        assert_eq!(self.world.held(vm.0), BTreeSet::new(), "{of}: {:?}", self.world.calls());
-        assert_eq!(self.world.disks(vm.0), 0, "{of}: disks");
-        assert_eq!(self.leftovers(), BTreeSet::new(), "{of}");
-        assert!(!self.folder.path().join("data/vms").join(vm.to_string()).exists(), "{of}: its folder");
-        let machines = ("machines".to_owned(), self.world.simulated.machines().len().to_string());
-        assert!(self.status().contains(&machines), "{of}: {:?}", self.status());
+    pub fn assert_clean(&self, vm: VmId, context: &str) {
+        assert_eq!(self.host.resources(vm.0), BTreeSet::new(), "{context}: {:?}", self.host.calls());
+        assert_eq!(self.host.disk_count(vm.0), 0, "{context}: disks");
+        assert_eq!(self.leftovers(), BTreeSet::new(), "{context}");
+        assert!(!self.dir.path().join("data/vms").join(vm.to_string()).exists(), "{context}: its folder");
+        let machines = ("machines".to_owned(), self.host.simulated.run_dirs().len().to_string());
+        assert!(self.status().contains(&machines), "{context}: {:?}", self.status());
         let state = self.engine.state();
         let pool = state.ipam().pool("default").unwrap();
-        assert!(pool.leases().all(|(_, lease)| lease.holder != vm.0), "{of}: its lease");
-        assert_eq!(self.world.wrong(), Vec::<String>::new(), "{of}");
+        assert!(pool.leases().all(|(_, lease)| lease.holder != vm.0), "{context}: its lease");
+        assert_eq!(self.host.violations(), Vec::<String>::new(), "{context}");
     }
 }
 
 /// A VM with everything that a VM can have, which is not started by itself.
 pub fn spec() -> VmSpec {
-    VmSpec { disk_bytes: Some(1 << 20), restart: Restart::Never, grace_ms: 5_000, ..VmSpec::default() }
+    VmSpec { disk_bytes: Some(1 << 20), restart: RestartPolicy::Never, grace_ms: 5_000, ..VmSpec::default() }
 }
 
-pub async fn pass(time: Duration) {
+pub async fn advance(time: Duration) {
     tokio::time::sleep(time).await;
 }
 
 /// Takes its time, and fails as often as it is to. It outlives the agent, as a real one does, and so its attempts have folders.
-struct Failing {
-    of: Simulated,
-    fails: Arc<AtomicU64>,
-    start_fails: Arc<AtomicU64>,
+struct FaultyAdapter {
+    inner: SimulatedAdapter,
+    failures: Arc<AtomicU64>,
+    start_failures: Arc<AtomicU64>,
 }
 
 /// Takes one of those that are left.
-fn comes(left: &AtomicU64) -> Result<(), AdapterError> {
-    match left.fetch_update(Ordering::SeqCst, Ordering::SeqCst, |left| left.checked_sub(1)) {
+fn inject_failure(remaining: &AtomicU64) -> Result<(), AdapterError> {
+    match remaining.fetch_update(Ordering::SeqCst, Ordering::SeqCst, |remaining| remaining.checked_sub(1)) {
         Ok(_) => Err(AdapterError::Failed("it does not work now".to_owned())),
         Err(_) => Ok(()),
     }
 }
 
-impl Failing {
+impl FaultyAdapter {
     async fn may_fail(&self) -> Result<(), AdapterError> {
         tokio::task::yield_now().await;
-        comes(&self.fails)
+        inject_failure(&self.failures)
     }
 }
 
 #[async_trait::async_trait]
-impl Adapter for Failing {
+impl Adapter for FaultyAdapter {
     fn name(&self) -> &'static str {
-        self.of.name()
+        self.inner.name()
     }
 
     async fn probe(&self) -> Result<(), AdapterError> {
-        self.of.probe().await
+        self.inner.probe().await
     }
 
-    async fn start(&self, order: &Order) -> Result<Arc<dyn Attempt>, AdapterError> {
-        comes(&self.start_fails)?;
-        self.of.start(order).await
+    async fn start(&self, order: &AttemptSpec) -> Result<Arc<dyn Attempt>, AdapterError> {
+        inject_failure(&self.start_failures)?;
+        self.inner.start(order).await
     }
 
     async fn adopt(&self, run_dir: &Path) -> Result<Option<Arc<dyn Attempt>>, AdapterError> {
         self.may_fail().await?;
-        self.of.adopt(run_dir).await
+        self.inner.adopt(run_dir).await
     }
 
     async fn remove(&self, run_dir: &Path) -> Result<(), AdapterError> {
         self.may_fail().await?;
-        self.of.remove(run_dir).await
+        self.inner.remove(run_dir).await
     }
 
-    async fn output(&self, run_dir: &Path, which: Which) -> Result<Box<dyn Output>, AdapterError> {
-        self.of.output(run_dir, which).await
+    async fn output(&self, run_dir: &Path, which: OutputStream) -> Result<Box<dyn JobOutput>, AdapterError> {
+        self.inner.output(run_dir, which).await
     }
 }

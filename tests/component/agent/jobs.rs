@@ -1,10 +1,11 @@
 //! Jobs on one host, whose agent is cut off at any moment.
 
-use super::bed::{Bed, pass, root};
-use blixard::engine::adapters::Which;
-use blixard::engine::state::job::schedule::{Missed, Overlap, Schedule};
+use super::bed::{Fixture, advance, root};
+use blixard::engine::adapters::OutputStream;
+use blixard::engine::state::job::schedule::{JobSchedule, MissedPolicy, OverlapPolicy};
 use blixard::engine::state::{
-    By, Command, Conditions, Event, Input, Job, JobId, JobSpec, JobState, JobVerb, NodeId, OnLost, Reply, Subject, What,
+    Command, Conditions, Event, EventKind, InputMode, Job, JobId, JobSpec, JobState, JobVerb, NodeId, OnLost,
+    Principal, Reply, Subject,
 };
 use blixard::engine::{Events, LocalHost};
 use std::sync::Arc;
@@ -15,37 +16,37 @@ fn spec(line: &str) -> JobSpec {
     JobSpec { argv: JobSpec::shell(line), memory_bytes: 16 << 20, disk_bytes: 1 << 20, ..JobSpec::default() }
 }
 
-impl Bed {
-    async fn job(&self, spec: JobSpec) -> JobId {
-        let new = Command::JobNew { ask: Box::new(spec.into()), key: None };
+impl Fixture {
+    async fn new_job(&self, spec: JobSpec) -> JobId {
+        let new = Command::JobNew { request: Box::new(spec.into()), key: None };
         match self.engine.submit(root(), vec![new]).await.unwrap().as_slice() {
             [Reply::Created(id)] => JobId(*id),
             other => panic!("{other:?}"),
         }
     }
 
-    async fn tell_job(&self, job: JobId, verb: JobVerb) {
+    async fn send_job(&self, job: JobId, verb: JobVerb) {
         let command = Command::Job { job, verb, conditions: Conditions::default() };
         self.engine.submit(root(), vec![command]).await.unwrap();
     }
 
-    async fn write(&self, job: JobId, bytes: &[u8], end: bool) {
+    async fn write_stdin(&self, job: JobId, bytes: &[u8], end: bool) {
         self.engine.submit(root(), vec![Command::JobInput { job, bytes: bytes.to_vec(), end }]).await.unwrap();
     }
 
-    fn job_is(&self, job: JobId) -> Arc<Job> {
+    fn get_job(&self, job: JobId) -> Arc<Job> {
         self.engine.state().job(job).unwrap().clone()
     }
 
-    async fn job_becomes(&self, job: JobId, state: JobState) -> Arc<Job> {
+    async fn wait_for_job(&self, job: JobId, state: JobState) -> Arc<Job> {
         let mut changes = self.engine.changes();
-        let become_so = changes.wait_for(|_| self.engine.state().job(job).is_some_and(|job| job.state == state));
-        let timely = tokio::time::timeout(Duration::from_secs(4 * 3_600), become_so).await.is_ok();
-        assert!(timely, "not {state}: {:?} {:#?}", self.engine.state().job(job), self.status());
-        self.job_is(job)
+        let reached = changes.wait_for(|_| self.engine.state().job(job).is_some_and(|job| job.state == state));
+        let in_time = tokio::time::timeout(Duration::from_secs(4 * 3_600), reached).await.is_ok();
+        assert!(in_time, "not {state}: {:?} {:#?}", self.engine.state().job(job), self.status());
+        self.get_job(job)
     }
 
-    async fn printed(&self, job: &Job, which: Which) -> Option<String> {
+    async fn read_output(&self, job: &Job, which: OutputStream) -> Option<String> {
         let agent = self.agent.as_ref().unwrap();
         let mut output = agent.job_output(job.id, job.attempt, which).await.unwrap()?;
         let mut text = Vec::new();
@@ -58,8 +59,8 @@ impl Bed {
         }
     }
 
-    fn attempts_kept(&self, job: JobId) -> Vec<String> {
-        let entries = std::fs::read_dir(self.folder.path().join("data/jobs")).unwrap();
+    fn stored_attempts(&self, job: JobId) -> Vec<String> {
+        let entries = std::fs::read_dir(self.dir.path().join("data/jobs")).unwrap();
         let attempt =
             |name: &str| Some(name.strip_prefix(&format!("{job}-"))?.strip_suffix("-simulated").unwrap().to_owned());
         let mut names: Vec<String> =
@@ -70,291 +71,301 @@ impl Bed {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_job_runs_once_and_what_it_printed_stays_until_it_is_deleted() {
-    let bed = Bed::new().await;
-    let id = bed.job(spec("echo to be or not")).await;
-    let job = bed.job_becomes(id, JobState::Succeeded).await;
-    assert_eq!(bed.printed(&job, Which::Out).await.as_deref(), Some("to be or not\n"));
-    assert_eq!(bed.printed(&job, Which::Err).await.as_deref(), Some(""));
-    assert_eq!((bed.jobs.starts_of(id.0), bed.attempts_kept(id)), (1, vec!["1".to_owned()]));
-    bed.tell_job(id, JobVerb::Delete).await;
-    pass(Duration::from_secs(1)).await;
-    assert_eq!(bed.attempts_kept(id), Vec::<String>::new());
-    assert_eq!(bed.printed(&job, Which::Out).await, None);
+async fn job_runs_once_and_keeps_its_output_until_deleted() {
+    let fixture = Fixture::new().await;
+    let id = fixture.new_job(spec("echo to be or not")).await;
+    let job = fixture.wait_for_job(id, JobState::Succeeded).await;
+    assert_eq!(fixture.read_output(&job, OutputStream::Out).await.as_deref(), Some("to be or not\n"));
+    assert_eq!(fixture.read_output(&job, OutputStream::Err).await.as_deref(), Some(""));
+    assert_eq!((fixture.jobs.starts_of(id.0), fixture.stored_attempts(id)), (1, vec!["1".to_owned()]));
+    fixture.send_job(id, JobVerb::Delete).await;
+    advance(Duration::from_secs(1)).await;
+    assert_eq!(fixture.stored_attempts(id), Vec::<String>::new());
+    assert_eq!(fixture.read_output(&job, OutputStream::Out).await, None);
 }
 
 #[tokio::test(start_paused = true)]
-async fn that_it_has_begun_is_told_with_its_end_if_that_comes_at_once() {
-    let bed = Bed::new().await;
+async fn short_job_reports_start_and_exit_in_one_entry() {
+    let fixture = Fixture::new().await;
     for (line, together) in [("true", true), ("sleep 5ms", true), ("sleep 50ms", false)] {
-        let before = bed.engine.state().seq();
-        let id = bed.job(spec(line)).await;
-        let job = bed.job_becomes(id, JobState::Succeeded).await;
-        let Events::Some(events) = bed.engine.events_after(before, 100) else { panic!("events are lost") };
-        let is_begin = |event: &&Event| event.subject == Subject::Job(id) && matches!(event.what, What::Running { .. });
-        let begins: Vec<bool> = events.iter().filter(is_begin).map(|event| event.seq == job.changed_seq).collect();
-        assert_eq!((begins, job.adapter.as_deref()), (vec![together], Some("simulated")), "{line}");
+        let before = fixture.engine.state().seq();
+        let id = fixture.new_job(spec(line)).await;
+        let job = fixture.wait_for_job(id, JobState::Succeeded).await;
+        let Events::Some(events) = fixture.engine.events_after(before, 100) else { panic!("events are lost") };
+        let is_start =
+            |event: &&Event| event.subject == Subject::Job(id) && matches!(event.kind, EventKind::Running { .. });
+        let starts: Vec<bool> = events.iter().filter(is_start).map(|event| event.seq == job.changed_seq).collect();
+        assert_eq!((starts, job.adapter.as_deref()), (vec![together], Some("simulated")), "{line}");
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn one_that_fails_is_tried_again_and_only_its_last_attempt_is_kept() {
-    let bed = Bed::new().await;
-    let id = bed.job(JobSpec { retries: 2, backoff_ms: 1_000, ..spec("exit 3") }).await;
-    let job = bed.job_becomes(id, JobState::Dead).await;
-    assert_eq!((job.attempt, bed.jobs.starts_of(id.0), bed.attempts_kept(id)), (3, 3, vec!["3".to_owned()]));
-    bed.tell_job(id, JobVerb::Retry).await;
-    assert_eq!(bed.job_becomes(id, JobState::Dead).await.attempt, 6);
+async fn failed_job_is_retried_and_only_the_last_attempt_is_kept() {
+    let fixture = Fixture::new().await;
+    let id = fixture.new_job(JobSpec { retries: 2, backoff_ms: 1_000, ..spec("exit 3") }).await;
+    let job = fixture.wait_for_job(id, JobState::Dead).await;
+    assert_eq!((job.attempt, fixture.jobs.starts_of(id.0), fixture.stored_attempts(id)), (3, 3, vec!["3".to_owned()]));
+    fixture.send_job(id, JobVerb::Retry).await;
+    assert_eq!(fixture.wait_for_job(id, JobState::Dead).await.attempt, 6);
 }
 
 #[tokio::test(start_paused = true)]
-async fn time_begins_it_ends_it_and_takes_it_away() {
-    let bed = Bed::new().await;
-    let now = bed.engine.state().now().millis();
-    let later = bed.job(JobSpec { at_ms: Some(now + 3_600_000), keep_ms: 60_000, ..spec("true") }).await;
-    let long = bed.job(JobSpec { timeout_ms: Some(5_000), ..spec("sleep 1h") }).await;
-    let late = bed.job(JobSpec { deadline_ms: Some(now + 7_000), ..spec("sleep 1h") }).await;
+async fn start_time_timeout_deadline_and_retention_apply() {
+    let fixture = Fixture::new().await;
+    let now = fixture.engine.state().now().millis();
+    let later = fixture.new_job(JobSpec { at_ms: Some(now + 3_600_000), keep_ms: 60_000, ..spec("true") }).await;
+    let long = fixture.new_job(JobSpec { timeout_ms: Some(5_000), ..spec("sleep 1h") }).await;
+    let late = fixture.new_job(JobSpec { deadline_ms: Some(now + 7_000), ..spec("sleep 1h") }).await;
     assert_eq!(
-        bed.job_becomes(long, JobState::TimedOut).await.error.as_deref(),
+        fixture.wait_for_job(long, JobState::TimedOut).await.error.as_deref(),
         Some("it took longer than its timeout")
     );
-    bed.job_becomes(late, JobState::TimedOut).await;
-    assert_eq!(bed.job_is(later).state, JobState::Pending);
-    let done = bed.job_becomes(later, JobState::Succeeded).await;
+    fixture.wait_for_job(late, JobState::TimedOut).await;
+    assert_eq!(fixture.get_job(later).state, JobState::Pending);
+    let done = fixture.wait_for_job(later, JobState::Succeeded).await;
     assert!(done.changed.millis() >= now + 3_600_000);
-    pass(Duration::from_secs(61)).await;
-    assert!(bed.engine.state().job(later).is_none(), "its result is kept for a minute");
-    assert_eq!(bed.attempts_kept(later), Vec::<String>::new());
-    assert!(bed.jobs.running().is_empty());
+    advance(Duration::from_secs(61)).await;
+    assert!(fixture.engine.state().job(later).is_none(), "its result is kept for a minute");
+    assert_eq!(fixture.stored_attempts(later), Vec::<String>::new());
+    assert!(fixture.jobs.running().is_empty());
 }
 
 #[tokio::test(start_paused = true)]
-async fn one_that_is_cancelled_ends_also_while_nobody_looks_after_it() {
-    let mut bed = Bed::new().await;
-    let id = bed.job(spec("sleep 10h")).await;
-    bed.job_becomes(id, JobState::Running).await;
-    bed.crash_agent().await;
-    bed.tell_job(id, JobVerb::Cancel).await;
-    pass(Duration::from_secs(60)).await;
-    assert_eq!((bed.job_is(id).state, bed.jobs.running().len()), (JobState::Running, 1), "nobody is there to end it");
-    bed.start_agent().await;
-    bed.job_becomes(id, JobState::Cancelled).await;
-    assert!(bed.jobs.running().is_empty());
+async fn cancel_while_the_agent_is_down_applies_after_restart() {
+    let mut fixture = Fixture::new().await;
+    let id = fixture.new_job(spec("sleep 10h")).await;
+    fixture.wait_for_job(id, JobState::Running).await;
+    fixture.crash_agent().await;
+    fixture.send_job(id, JobVerb::Cancel).await;
+    advance(Duration::from_secs(60)).await;
+    assert_eq!(
+        (fixture.get_job(id).state, fixture.jobs.running().len()),
+        (JobState::Running, 1),
+        "nobody is there to end it"
+    );
+    fixture.start_agent().await;
+    fixture.wait_for_job(id, JobState::Cancelled).await;
+    assert!(fixture.jobs.running().is_empty());
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_it_reads_is_whole_however_often_its_agent_is_cut_off() {
-    let mut bed = Bed::new().await;
-    let id = bed.job(JobSpec { input: Input::Open, ..spec("cat") }).await;
+async fn stdin_is_complete_across_agent_crashes() {
+    let mut fixture = Fixture::new().await;
+    let id = fixture.new_job(JobSpec { input: InputMode::Open, ..spec("cat") }).await;
     let mut whole = String::new();
-    for nth in 0..40 {
-        let line = format!("line {nth}\n");
-        bed.write(id, line.as_bytes(), false).await;
+    for index in 0..40 {
+        let line = format!("line {index}\n");
+        fixture.write_stdin(id, line.as_bytes(), false).await;
         whole.push_str(&line);
-        for _ in 0..nth {
+        for _ in 0..index {
             tokio::task::yield_now().await;
         }
-        bed.crash_agent().await;
-        bed.start_agent().await;
+        fixture.crash_agent().await;
+        fixture.start_agent().await;
     }
-    bed.write(id, b"", true).await;
-    let job = bed.job_becomes(id, JobState::Succeeded).await;
-    assert_eq!(bed.printed(&job, Which::Out).await, Some(whole));
-    assert_eq!(bed.jobs.starts_of(id.0), 1);
+    fixture.write_stdin(id, b"", true).await;
+    let job = fixture.wait_for_job(id, JobState::Succeeded).await;
+    assert_eq!(fixture.read_output(&job, OutputStream::Out).await, Some(whole));
+    assert_eq!(fixture.jobs.starts_of(id.0), 1);
 }
 
 #[tokio::test(start_paused = true)]
-async fn when_its_host_falls_it_begins_again_or_has_failed_as_it_was_made() {
-    let mut bed = Bed::new().await;
-    let again = bed.job(spec("sleep 1h")).await;
-    let once = bed.job(JobSpec { on_lost: OnLost::Fail, ..spec("sleep 1h") }).await;
-    bed.job_becomes(again, JobState::Running).await;
-    bed.job_becomes(once, JobState::Running).await;
-    bed.crash_agent().await;
-    bed.jobs.fall();
-    bed.start_agent().await;
-    let failed = bed.job_becomes(once, JobState::Failed).await;
+async fn host_crash_retries_or_fails_the_job_per_on_lost() {
+    let mut fixture = Fixture::new().await;
+    let again = fixture.new_job(spec("sleep 1h")).await;
+    let once = fixture.new_job(JobSpec { on_lost: OnLost::Fail, ..spec("sleep 1h") }).await;
+    fixture.wait_for_job(again, JobState::Running).await;
+    fixture.wait_for_job(once, JobState::Running).await;
+    fixture.crash_agent().await;
+    fixture.jobs.crash();
+    fixture.start_agent().await;
+    let failed = fixture.wait_for_job(once, JobState::Failed).await;
     assert_eq!(failed.error.as_deref(), Some("its host has fallen while it ran"));
-    assert_eq!(bed.job_becomes(again, JobState::Succeeded).await.losses, 1);
-    assert_eq!((bed.jobs.starts_of(again.0), bed.jobs.starts_of(once.0)), (2, 1));
+    assert_eq!(fixture.wait_for_job(again, JobState::Succeeded).await.losses, 1);
+    assert_eq!((fixture.jobs.starts_of(again.0), fixture.jobs.starts_of(once.0)), (2, 1));
 }
 
 /// At every point at which the agent waits.
 #[tokio::test(start_paused = true)]
-async fn cut_off_at_any_point_each_job_ends_once_and_nothing_is_left() {
-    let mut bed = Bed::new().await;
+async fn job_runs_exactly_once_wherever_the_agent_crashes() {
+    let mut fixture = Fixture::new().await;
     for point in 0..60 {
         let line = ["true", "exit 3", "sleep 50ms", "echo x"][point % 4];
-        let id = bed.job(JobSpec { on_lost: OnLost::Fail, ..spec(line) }).await;
+        let id = fixture.new_job(JobSpec { on_lost: OnLost::Fail, ..spec(line) }).await;
         for _ in 0..point {
             tokio::task::yield_now().await;
         }
-        bed.crash_agent().await;
-        bed.start_agent().await;
+        fixture.crash_agent().await;
+        fixture.start_agent().await;
         let state = if line == "exit 3" { JobState::Failed } else { JobState::Succeeded };
-        let job = bed.job_becomes(id, state).await;
-        assert_eq!((job.attempt, bed.jobs.starts_of(id.0)), (1, 1), "{line} cut off after {point}");
-        bed.tell_job(id, JobVerb::Delete).await;
+        let job = fixture.wait_for_job(id, state).await;
+        assert_eq!((job.attempt, fixture.jobs.starts_of(id.0)), (1, 1), "{line} cut off after {point}");
+        fixture.send_job(id, JobVerb::Delete).await;
     }
-    pass(Duration::from_secs(1)).await;
-    assert_eq!(std::fs::read_dir(bed.folder.path().join("data/jobs")).unwrap().count(), 0);
-    assert!(bed.jobs.running().is_empty());
-    bed.engine.state().check().unwrap();
+    advance(Duration::from_secs(1)).await;
+    assert_eq!(std::fs::read_dir(fixture.dir.path().join("data/jobs")).unwrap().count(), 0);
+    assert!(fixture.jobs.running().is_empty());
+    fixture.engine.state().check().unwrap();
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_is_left_of_jobs_that_are_no_more_goes_at_the_next_start() {
-    let mut bed = Bed::new().await;
-    let id = bed.job(spec("true")).await;
-    bed.job_becomes(id, JobState::Succeeded).await;
-    bed.crash_agent().await;
-    bed.tell_job(id, JobVerb::Delete).await;
-    assert_eq!(bed.attempts_kept(id).len(), 1);
-    bed.start_agent().await;
-    pass(Duration::from_secs(1)).await;
-    assert_eq!(bed.attempts_kept(id), Vec::<String>::new());
+async fn files_of_deleted_jobs_are_removed_at_startup() {
+    let mut fixture = Fixture::new().await;
+    let id = fixture.new_job(spec("true")).await;
+    fixture.wait_for_job(id, JobState::Succeeded).await;
+    fixture.crash_agent().await;
+    fixture.send_job(id, JobVerb::Delete).await;
+    assert_eq!(fixture.stored_attempts(id).len(), 1);
+    fixture.start_agent().await;
+    advance(Duration::from_secs(1)).await;
+    assert_eq!(fixture.stored_attempts(id), Vec::<String>::new());
 }
 
-fn every(text: &str, overlap: Overlap, now_ms: u64) -> Option<Box<Schedule>> {
-    Schedule::parse(None, Some(text), Missed::Once, overlap, now_ms).unwrap().map(Box::new)
+fn every(text: &str, overlap: OverlapPolicy, now_ms: u64) -> Option<Box<JobSchedule>> {
+    JobSchedule::parse(None, Some(text), MissedPolicy::Once, overlap, now_ms).unwrap().map(Box::new)
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_schedule_makes_a_job_each_time_and_none_while_the_last_one_runs() {
-    let mut bed = Bed::new().await;
-    let now = bed.engine.state().now().millis();
-    let id =
-        bed.job(JobSpec { schedule: every("10m", Overlap::No, now), keep_ms: 86_400_000, ..spec("sleep 1m") }).await;
-    let made = |bed: &Bed| -> Vec<Arc<Job>> {
-        bed.engine.state().jobs().filter(|job| job.run_of == Some(id)).cloned().collect()
+async fn schedule_creates_one_run_per_interval_and_merges_missed_runs() {
+    let mut fixture = Fixture::new().await;
+    let now = fixture.engine.state().now().millis();
+    let id = fixture
+        .new_job(JobSpec { schedule: every("10m", OverlapPolicy::No, now), keep_ms: 86_400_000, ..spec("sleep 1m") })
+        .await;
+    let created = |fixture: &Fixture| -> Vec<Arc<Job>> {
+        fixture.engine.state().jobs().filter(|job| job.run_of == Some(id)).cloned().collect()
     };
-    pass(Duration::from_secs(599)).await;
-    assert_eq!((bed.job_is(id).state, made(&bed).len()), (JobState::Pending, 0));
-    pass(Duration::from_secs(3_030)).await;
-    let runs = made(&bed);
+    advance(Duration::from_secs(599)).await;
+    assert_eq!((fixture.get_job(id).state, created(&fixture).len()), (JobState::Pending, 0));
+    advance(Duration::from_secs(3_030)).await;
+    let runs = created(&fixture);
     assert_eq!(runs.len(), 6);
-    for (nth, run) in (1..).zip(&runs) {
-        let late = run.created.millis() - (now + nth * 600_000);
-        assert!(late < 1_000 && run.owner == bed.job_is(id).owner, "{nth}: {late} ms late");
+    for (index, run) in (1..).zip(&runs) {
+        let late = run.created.millis() - (now + index * 600_000);
+        assert!(late < 1_000 && run.owner == fixture.get_job(id).owner, "{index}: {late} ms late");
     }
     // Nobody is there for three hours: those that were missed are one.
-    bed.crash_agent().await;
-    pass(Duration::from_secs(3 * 3_600)).await;
-    assert_eq!(made(&bed).len(), 6);
-    bed.start_agent().await;
-    pass(Duration::from_secs(61)).await;
-    assert_eq!(made(&bed).len(), 7);
-    assert_eq!(bed.job_is(id).runs.as_ref().unwrap().made, 7);
-    bed.tell_job(id, JobVerb::Cancel).await;
-    pass(Duration::from_secs(3_600)).await;
-    assert_eq!(made(&bed).len(), 7, "a cancelled schedule makes no more");
-    bed.engine.state().check().unwrap();
+    fixture.crash_agent().await;
+    advance(Duration::from_secs(3 * 3_600)).await;
+    assert_eq!(created(&fixture).len(), 6);
+    fixture.start_agent().await;
+    advance(Duration::from_secs(61)).await;
+    assert_eq!(created(&fixture).len(), 7);
+    assert_eq!(fixture.get_job(id).runs.as_ref().unwrap().created, 7);
+    fixture.send_job(id, JobVerb::Cancel).await;
+    advance(Duration::from_secs(3_600)).await;
+    assert_eq!(created(&fixture).len(), 7, "a cancelled schedule makes no more");
+    fixture.engine.state().check().unwrap();
 }
 
 #[tokio::test(start_paused = true)]
-async fn runs_that_take_longer_than_their_interval_wait_for_each_other_or_not() {
-    let bed = Bed::new().await;
-    let at_once = |id: JobId| {
-        bed.jobs
+async fn long_runs_follow_the_overlap_policy() {
+    let fixture = Fixture::new().await;
+    let concurrent = |id: JobId| {
+        fixture
+            .jobs
             .running()
             .iter()
-            .filter(|order| bed.engine.state().job(JobId(order.job)).is_some_and(|job| job.run_of == Some(id)))
+            .filter(|order| fixture.engine.state().job(JobId(order.job)).is_some_and(|job| job.run_of == Some(id)))
             .count()
     };
-    for (overlap, together, runs) in [(Overlap::No, 1, 7..=8), (Overlap::Yes, 2, 11..=12)] {
-        let now = bed.engine.state().now().millis();
-        let id = bed.job(JobSpec { schedule: every("10s", overlap, now), ..spec("sleep 15s") }).await;
-        let mut most = 0;
+    for (overlap, together, runs) in [(OverlapPolicy::No, 1, 7..=8), (OverlapPolicy::Yes, 2, 11..=12)] {
+        let now = fixture.engine.state().now().millis();
+        let id = fixture.new_job(JobSpec { schedule: every("10s", overlap, now), ..spec("sleep 15s") }).await;
+        let mut peak = 0;
         for _ in 0..120 {
-            pass(Duration::from_secs(1)).await;
-            most = most.max(at_once(id));
+            advance(Duration::from_secs(1)).await;
+            peak = peak.max(concurrent(id));
         }
         // As many as this host has CPUs for.
-        assert_eq!(most, together.min(bed.engine.state().node(NodeId(1)).unwrap().cpus as usize));
-        let made = bed.job_is(id).runs.as_ref().unwrap().made;
-        assert!(runs.contains(&made), "{made} in two minutes with overlap={overlap}");
-        bed.tell_job(id, JobVerb::Cancel).await;
-        pass(Duration::from_secs(60)).await;
+        assert_eq!(peak, together.min(fixture.engine.state().node(NodeId(1)).unwrap().cpus as usize));
+        let created = fixture.get_job(id).runs.as_ref().unwrap().created;
+        assert!(runs.contains(&created), "{created} in two minutes with overlap={overlap}");
+        fixture.send_job(id, JobVerb::Cancel).await;
+        advance(Duration::from_secs(60)).await;
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_was_given_up_for_lost_ends_when_its_node_hears_of_that_and_what_it_printed_stays() {
-    let mut bed = Bed::new().await;
-    let id = bed.job(JobSpec { on_lost: OnLost::Fail, input: Input::Open, ..spec("cat") }).await;
-    bed.write(id, b"so far", false).await;
-    bed.job_becomes(id, JobState::Running).await;
+async fn attempt_declared_lost_is_killed_and_keeps_its_output() {
+    let mut fixture = Fixture::new().await;
+    let id = fixture.new_job(JobSpec { on_lost: OnLost::Fail, input: InputMode::Open, ..spec("cat") }).await;
+    fixture.write_stdin(id, b"so far", false).await;
+    fixture.wait_for_job(id, JobState::Running).await;
     // A node that is alone renews no lease by itself.
-    let renew = async |bed: &Bed, counter| {
-        let renewal = Command::LeaseRenew { counter, length_ms: 10_000, claim: bed.engine.claim() };
-        bed.engine.submit(By::Agent, vec![renewal]).await.unwrap();
+    let renew = async |fixture: &Fixture, counter| {
+        let renewal = Command::LeaseRenew { counter, length_ms: 10_000, claim: fixture.engine.claim() };
+        fixture.engine.submit(Principal::Agent, vec![renewal]).await.unwrap();
     };
-    renew(&bed, 1).await;
-    for agent_hears_of_it in [true, false] {
-        if !agent_hears_of_it {
-            renew(&bed, 2).await;
-            bed.tell_job(id, JobVerb::Retry).await;
-            bed.job_becomes(id, JobState::Running).await;
-            pass(Duration::from_secs(1)).await;
-            bed.crash_agent().await;
+    renew(&fixture, 1).await;
+    for agent_is_up in [true, false] {
+        if !agent_is_up {
+            renew(&fixture, 2).await;
+            fixture.send_job(id, JobVerb::Retry).await;
+            fixture.wait_for_job(id, JobState::Running).await;
+            advance(Duration::from_secs(1)).await;
+            fixture.crash_agent().await;
         }
-        let counter = bed.engine.state().node(NodeId(1)).unwrap().lease.counter;
-        let reply =
-            bed.engine.submit(By::Agent, vec![Command::LeaseExpire { node: NodeId(1), counter }]).await.unwrap();
+        let counter = fixture.engine.state().node(NodeId(1)).unwrap().lease.counter;
+        let reply = fixture
+            .engine
+            .submit(Principal::Agent, vec![Command::LeaseExpire { node: NodeId(1), counter }])
+            .await
+            .unwrap();
         assert_eq!(reply, [Reply::Done]);
-        let job = bed.job_becomes(id, JobState::Failed).await;
-        if !agent_hears_of_it {
-            assert_eq!(bed.jobs.running().len(), 1, "nobody is there to end it");
-            bed.start_agent().await;
+        let job = fixture.wait_for_job(id, JobState::Failed).await;
+        if !agent_is_up {
+            assert_eq!(fixture.jobs.running().len(), 1, "nobody is there to end it");
+            fixture.start_agent().await;
         }
-        pass(Duration::from_secs(1)).await;
-        assert!(bed.jobs.running().is_empty());
-        assert_eq!(bed.printed(&job, Which::Out).await.as_deref(), Some("so far"));
+        advance(Duration::from_secs(1)).await;
+        assert!(fixture.jobs.running().is_empty());
+        assert_eq!(fixture.read_output(&job, OutputStream::Out).await.as_deref(), Some("so far"));
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_can_t_be_looked_after_is_ended_and_given_up_however_long_that_takes() {
-    let mut bed = Bed::new().await;
-    let id = bed.job(JobSpec { on_lost: OnLost::Fail, ..spec("sleep 10h") }).await;
-    bed.job_becomes(id, JobState::Running).await;
-    bed.crash_agent().await;
-    bed.adapter_fails.store(12, Ordering::SeqCst);
-    bed.start_agent().await;
-    let job = bed.job_becomes(id, JobState::Failed).await;
+async fn unadoptable_attempt_is_eventually_killed_and_failed() {
+    let mut fixture = Fixture::new().await;
+    let id = fixture.new_job(JobSpec { on_lost: OnLost::Fail, ..spec("sleep 10h") }).await;
+    fixture.wait_for_job(id, JobState::Running).await;
+    fixture.crash_agent().await;
+    fixture.adapter_failures.store(12, Ordering::SeqCst);
+    fixture.start_agent().await;
+    let job = fixture.wait_for_job(id, JobState::Failed).await;
     assert!(job.error.as_deref().unwrap().contains("failed again and again: it does not work now"), "{job:?}");
-    assert_eq!((bed.jobs.starts_of(id.0), bed.jobs.running().len()), (1, 0));
-    bed.tell_job(id, JobVerb::Retry).await;
-    bed.job_becomes(id, JobState::Running).await;
+    assert_eq!((fixture.jobs.starts_of(id.0), fixture.jobs.running().len()), (1, 0));
+    fixture.send_job(id, JobVerb::Retry).await;
+    fixture.wait_for_job(id, JobState::Running).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_is_left_of_one_that_has_gone_is_removed_also_when_that_fails_often() {
-    let bed = Bed::new().await;
-    let id = bed.job(spec("true")).await;
-    bed.job_becomes(id, JobState::Succeeded).await;
-    bed.adapter_fails.store(12, Ordering::SeqCst);
-    bed.tell_job(id, JobVerb::Delete).await;
-    pass(Duration::from_secs(600)).await;
-    assert_eq!(bed.attempts_kept(id), Vec::<String>::new());
+async fn cleanup_of_a_deleted_job_is_retried() {
+    let fixture = Fixture::new().await;
+    let id = fixture.new_job(spec("true")).await;
+    fixture.wait_for_job(id, JobState::Succeeded).await;
+    fixture.adapter_failures.store(12, Ordering::SeqCst);
+    fixture.send_job(id, JobVerb::Delete).await;
+    advance(Duration::from_secs(600)).await;
+    assert_eq!(fixture.stored_attempts(id), Vec::<String>::new());
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_fails_too_often_is_offered_no_more_until_it_works_and_no_job_has_failed_for_that() {
-    let bed = Bed::new().await;
-    bed.start_fails.store(5, Ordering::SeqCst);
-    let begun = tokio::time::Instant::now();
-    let id = bed.job(JobSpec { on_lost: OnLost::Fail, backoff_ms: 100, ..spec("true") }).await;
-    let mut changes = bed.engine.changes();
-    let offers = || bed.engine.state().node(NodeId(1)).unwrap().offers.clone();
-    let rests = changes.wait_for(|_| !offers().broken.is_empty());
-    tokio::time::timeout(Duration::from_secs(60), rests).await.unwrap().unwrap();
-    assert_eq!((offers().adapters.len(), &*offers().broken[0].why), (0, "it does not work now"));
-    assert_eq!(bed.start_fails.load(Ordering::SeqCst), 2, "three in a row");
-    assert!(bed.status().iter().any(|(key, why)| key == "missing" && why.contains("has failed too often")));
-    let job = bed.job_becomes(id, JobState::Succeeded).await;
-    assert_eq!((job.failures, job.losses, bed.jobs.starts_of(id.0)), (0, 5, 1));
+async fn failing_adapter_is_disabled_without_failing_jobs() {
+    let fixture = Fixture::new().await;
+    fixture.start_failures.store(5, Ordering::SeqCst);
+    let started = tokio::time::Instant::now();
+    let id = fixture.new_job(JobSpec { on_lost: OnLost::Fail, backoff_ms: 100, ..spec("true") }).await;
+    let mut changes = fixture.engine.changes();
+    let offers = || fixture.engine.state().node(NodeId(1)).unwrap().offers.clone();
+    let disabled = changes.wait_for(|_| !offers().broken.is_empty());
+    tokio::time::timeout(Duration::from_secs(60), disabled).await.unwrap().unwrap();
+    assert_eq!((offers().adapters.len(), &*offers().broken[0].reason), (0, "it does not work now"));
+    assert_eq!(fixture.start_failures.load(Ordering::SeqCst), 2, "three in a row");
+    assert!(fixture.status().iter().any(|(key, reason)| key == "missing" && reason.contains("has failed too often")));
+    let job = fixture.wait_for_job(id, JobState::Succeeded).await;
+    assert_eq!((job.failures, job.losses, fixture.jobs.starts_of(id.0)), (0, 5, 1));
     // Each of the two that were let through first has failed, and closed it for twice as long.
-    assert!((70..75).contains(&begun.elapsed().as_secs()), "{:?}", begun.elapsed());
+    assert!((70..75).contains(&started.elapsed().as_secs()), "{:?}", started.elapsed());
     assert_eq!(offers().broken, []);
 }

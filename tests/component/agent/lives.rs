@@ -2,19 +2,19 @@
 //!
 //! A seed says everything: it is printed, and shown when a run fails.
 
-use super::bed::{Bed, pass, spec};
+use super::bed::{Fixture, advance, spec};
 use super::world::Fault;
-use blixard::engine::hypervisor::Exit;
+use blixard::engine::hypervisor::VmExit;
 use blixard::engine::log::AppendError;
-use blixard::engine::log::memory::Fault as LogFault;
-use blixard::engine::state::{Actual, Desired, Ha, Restart, Vm, VmId, VmSpec, VmVerb};
+use blixard::engine::log::memory::AppendFault as LogFault;
+use blixard::engine::state::{ActualState, DesiredState, HaPolicy, RestartPolicy, Vm, VmId, VmSpec, VmVerb};
 use blixard::text::Code;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 const SEEDS: u64 = 60;
-const ACTS: usize = 120;
+const STEPS: usize = 120;
 const VMS: u64 = 5;
 
 /// SplitMix64 (Steele, Lea, Flood, 2014).
@@ -28,85 +28,86 @@ impl Random {
         (mixed ^ (mixed >> 31)) % limit
     }
 
-    fn millis(&mut self, most: u64) -> Duration {
-        Duration::from_millis(self.below(most + 1))
+    fn millis(&mut self, max: u64) -> Duration {
+        Duration::from_millis(self.below(max + 1))
     }
 }
 
 /// Calls take their time, before and after they have an effect, some processes are not written down, and, if `fails`, some
 /// calls fail.
-fn slow_world(seed: u64, fails: bool) -> impl FnMut(usize, &str) -> Option<Fault> + Send {
+fn random_faults(seed: u64, fails: bool) -> impl FnMut(usize, &str) -> Option<Fault> + Send {
     let mut random = Random(seed ^ 0x5eed);
     move |_, name| match random.below(if fails { 24 } else { 20 }) {
-        20 | 21 if name != "exited" => Some(Fault::Before),
-        22 if name != "exited" => Some(Fault::After),
+        20 | 21 if name != "exited" => Some(Fault::FailBefore),
+        22 if name != "exited" => Some(Fault::FailAfter),
         23 if name != "exited" => Some(Fault::Hang),
         0..=4 => Some(Fault::Slow(random.millis(3_000))),
-        5..=9 => Some(Fault::SlowAnswer(random.millis(3_000))),
-        10 | 11 if name == "record the process" => Some(Fault::Lie),
+        5..=9 => Some(Fault::SlowReply(random.millis(3_000))),
+        10 | 11 if name == "record the process" => Some(Fault::FalseSuccess),
         _ => None,
     }
 }
 
-struct Play {
-    bed: Bed,
+struct Scenario {
+    fixture: Fixture,
     random: Random,
     /// Do guests crash, and calls fail?
     crashes: bool,
     /// Does the log?
     log_fails: bool,
     /// How often each VM has had a reason to be launched.
-    reasons: BTreeMap<VmId, usize>,
-    lives: usize,
+    allowed_launches: BTreeMap<VmId, usize>,
+    restarts: usize,
 }
 
-impl Play {
-    fn some_vm(&mut self) -> Option<VmId> {
-        let vms: Vec<VmId> = self.bed.engine.state().vms().map(|vm| vm.id).collect();
-        let at = usize::try_from(self.random.below(vms.len().max(1) as u64)).unwrap();
-        vms.get(at).copied()
+impl Scenario {
+    fn random_vm(&mut self) -> Option<VmId> {
+        let vms: Vec<VmId> = self.fixture.engine.state().vms().map(|vm| vm.id).collect();
+        let index = usize::try_from(self.random.below(vms.len().max(1) as u64)).unwrap();
+        vms.get(index).copied()
     }
 
-    async fn act(&mut self) {
+    async fn step(&mut self) {
         match self.random.below(16) {
-            0..=8 => self.verb().await,
+            0..=8 => self.send_random_verb().await,
             9 => self.crash_guest(),
             10 | 11 => {
-                self.bed.crash_agent().await;
-                self.next_life().await;
+                self.fixture.crash_agent().await;
+                self.restart_agent().await;
             }
             12 => {
-                self.bed.stop_agent().await;
-                self.next_life().await;
+                self.fixture.stop_agent().await;
+                self.restart_agent().await;
             }
             13 if self.log_fails => {
                 let times = self.random.below(4);
                 let faults = (0..times).map(|_| match self.random.below(3) {
                     0 => LogFault::Refuse(AppendError::NotDone("there is no leader".to_owned())),
-                    1 => LogFault::LoseAnswer,
+                    1 => LogFault::LoseResponse,
                     _ => LogFault::LoseRequest,
                 });
-                self.bed.log.inject(faults.collect::<Vec<_>>());
+                self.fixture.log.inject(faults.collect::<Vec<_>>());
             }
-            _ => pass(self.random.millis(4_000)).await,
+            _ => advance(self.random.millis(4_000)).await,
         }
     }
 
-    async fn next_life(&mut self) {
-        pass(self.random.millis(2_000)).await;
-        self.lives += 1;
-        while let Err(error) = self.bed.try_start_agent().await {
+    async fn restart_agent(&mut self) {
+        advance(self.random.millis(2_000)).await;
+        self.restarts += 1;
+        while let Err(error) = self.fixture.try_start_agent().await {
             assert!(self.log_fails, "{error}");
         }
     }
 
-    async fn verb(&mut self) {
-        if self.bed.engine.state().vms().count() < usize::try_from(VMS).unwrap() {
-            let restart = if self.random.below(2) == 0 { Restart::Never } else { Restart::Always };
-            let made = self.bed.try_new_vm(VmSpec { restart, grace_ms: self.random.below(4) * 1_000, ..spec() }).await;
-            assert!(made.is_ok() || self.log_fails, "{made:?}");
+    async fn send_random_verb(&mut self) {
+        if self.fixture.engine.state().vms().count() < usize::try_from(VMS).unwrap() {
+            let restart = if self.random.below(2) == 0 { RestartPolicy::Never } else { RestartPolicy::Always };
+            let created =
+                self.fixture.try_new_vm(VmSpec { restart, grace_ms: self.random.below(4) * 1_000, ..spec() }).await;
+            assert!(created.is_ok() || self.log_fails, "{created:?}");
         }
-        let Some(vm) = self.some_vm() else { return };
+        let Some(vm) = self.random_vm() else { return };
         let verb = match self.random.below(14) {
             0..=4 => VmVerb::Start,
             5 | 6 => VmVerb::Stop { grace_ms: None },
@@ -116,99 +117,115 @@ impl Play {
             11 => VmVerb::Resume,
             _ => VmVerb::Delete,
         };
-        let begins = matches!(verb, VmVerb::Start | VmVerb::Restart);
+        let is_start = matches!(verb, VmVerb::Start | VmVerb::Restart);
         // A refusal is an answer as well: the state machine's own tests are about those.
-        let told = self.bed.tell(vm, verb).await.map_err(|refusal| refusal.code);
-        if matches!(told, Ok(()) | Err(Code::TimedOut)) && begins {
-            *self.reasons.entry(vm).or_default() += 1;
+        let result = self.fixture.send(vm, verb).await.map_err(|refusal| refusal.code);
+        if matches!(result, Ok(()) | Err(Code::TimedOut)) && is_start {
+            *self.allowed_launches.entry(vm).or_default() += 1;
         }
     }
 
     fn crash_guest(&mut self) {
-        let machines = self.bed.world.simulated.machines();
-        let at = usize::try_from(self.random.below(machines.len().max(1) as u64)).unwrap();
-        let (Some(run_dir), true) = (machines.get(at), self.crashes) else { return };
+        let machines = self.fixture.host.simulated.run_dirs();
+        let index = usize::try_from(self.random.below(machines.len().max(1) as u64)).unwrap();
+        let (Some(run_dir), true) = (machines.get(index), self.crashes) else { return };
         let vm = run_dir.parent().unwrap().file_name().unwrap().to_str().unwrap().parse().unwrap();
-        self.bed.world.simulated.end(run_dir, Exit::Crashed("it crashed; start it".to_owned()));
-        *self.reasons.entry(VmId(vm)).or_default() += 1;
+        self.fixture.host.simulated.end(run_dir, VmExit::Crashed("it crashed; start it".to_owned()));
+        *self.allowed_launches.entry(VmId(vm)).or_default() += 1;
     }
 
     /// What is desired is so, and nothing else is.
-    async fn check(&self, of: &str) {
-        let bed = &self.bed;
+    async fn check(&self, context: &str) {
+        let fixture = &self.fixture;
         // What has just happened is seen by now, however slow everything is.
-        pass(Duration::from_secs(60)).await;
+        advance(Duration::from_secs(60)).await;
         if self.crashes {
             // And what was left over is given back.
-            bed.world.heal();
-            pass(Duration::from_secs(600)).await;
+            fixture.host.heal();
+            advance(Duration::from_secs(600)).await;
         }
-        let vms: Vec<Arc<Vm>> = bed.engine.state().vms().cloned().collect();
+        let vms: Vec<Arc<Vm>> = fixture.engine.state().vms().cloned().collect();
         for vm in vms {
-            if vm.desired == Desired::Deleted {
-                bed.is_gone(vm.id).await;
-                assert_eq!((bed.world.held(vm.id.0).len(), bed.world.disks(vm.id.0)), (0, 0), "{of}");
+            if vm.desired == DesiredState::Deleted {
+                fixture.wait_until_deleted(vm.id).await;
+                assert_eq!(
+                    (fixture.host.resources(vm.id.0).len(), fixture.host.disk_count(vm.id.0)),
+                    (0, 0),
+                    "{context}"
+                );
                 continue;
             }
-            let vm = bed.becomes(vm.id, "settled", |vm| vm.settled()).await;
-            let runs = matches!(vm.actual, Actual::Running | Actual::Paused);
-            let dirs: Vec<String> = bed
-                .world
-                .machines(vm.id.0)
+            let vm = fixture.wait_until(vm.id, "settled", |vm| vm.is_settled()).await;
+            let runs = matches!(vm.actual, ActualState::Running | ActualState::Paused);
+            let dirs: Vec<String> = fixture
+                .host
+                .run_dirs(vm.id.0)
                 .iter()
                 .map(|dir| dir.file_name().unwrap().to_str().unwrap().to_owned())
                 .collect();
             let expected: Vec<String> = runs.then(|| vm.generation.to_string()).into_iter().collect();
-            assert_eq!(dirs, expected, "{of}: {vm:?}");
-            assert_eq!(bed.world.held(vm.id.0).len(), if runs { 3 } else { 0 }, "{of}: {vm:?}");
-            let reasons = self.reasons.get(&vm.id).copied().unwrap_or_default();
-            assert!(self.crashes || bed.world.launches(vm.id.0) <= reasons, "{of}: launched without a reason: {vm:?}");
-            assert!(self.crashes || (vm.failures == 0 && vm.error.is_none()), "{of}: nothing had failed: {vm:?}");
+            assert_eq!(dirs, expected, "{context}: {vm:?}");
+            assert_eq!(fixture.host.resources(vm.id.0).len(), if runs { 3 } else { 0 }, "{context}: {vm:?}");
+            let allowed_launches = self.allowed_launches.get(&vm.id).copied().unwrap_or_default();
+            assert!(
+                self.crashes || fixture.host.launches(vm.id.0) <= allowed_launches,
+                "{context}: launched without a reason: {vm:?}"
+            );
+            assert!(self.crashes || (vm.failures == 0 && vm.error.is_none()), "{context}: nothing had failed: {vm:?}");
         }
         // A guest that crashes while nobody is there to see that it was started is started again as it was to be.
-        let wrong = bed.world.wrong().into_iter().filter(|why| !self.crashes || !why.contains("launched twice"));
-        assert_eq!(wrong.collect::<Vec<_>>(), Vec::<String>::new(), "{of}");
-        assert!(bed.leftovers().is_empty(), "{of}: {:?}", bed.leftovers());
-        let there = bed.engine.state().vms().filter(|vm| matches!(vm.actual, Actual::Running | Actual::Paused)).count();
-        assert_eq!(bed.world.simulated.machines().len(), there, "{of}");
+        let violations = fixture
+            .host
+            .violations()
+            .into_iter()
+            .filter(|message| !self.crashes || !message.contains("launched twice"));
+        assert_eq!(violations.collect::<Vec<_>>(), Vec::<String>::new(), "{context}");
+        assert!(fixture.leftovers().is_empty(), "{context}: {:?}", fixture.leftovers());
+        let live = fixture
+            .engine
+            .state()
+            .vms()
+            .filter(|vm| matches!(vm.actual, ActualState::Running | ActualState::Paused))
+            .count();
+        assert_eq!(fixture.host.simulated.run_dirs().len(), live, "{context}");
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn whenever_the_agent_dies_its_next_life_goes_on_where_it_was() {
-    let (mut lives, mut launches) = (0, 0);
+async fn agent_converges_after_random_crashes() {
+    let (mut restarts, mut launches) = (0, 0);
     for seed in 0..SEEDS {
         println!("seed {seed}");
-        let of = format!("seed {seed}");
+        let context = format!("seed {seed}");
         let (crashes, log_fails) = (seed % 2 == 0, seed % 3 == 0);
-        let (bed, random, reasons) = (Bed::new().await, Random(seed), BTreeMap::new());
-        let mut play = Play { bed, random, crashes, log_fails, reasons, lives: 0 };
-        play.bed.world.rule(slow_world(seed, crashes));
-        for _ in 0..ACTS {
-            play.act().await;
+        let (fixture, random, allowed_launches) = (Fixture::new().await, Random(seed), BTreeMap::new());
+        let mut scenario = Scenario { fixture, random, crashes, log_fails, allowed_launches, restarts: 0 };
+        scenario.fixture.host.set_rule(random_faults(seed, crashes));
+        for _ in 0..STEPS {
+            scenario.step().await;
         }
-        play.check(&of).await;
-        lives += play.lives;
-        launches += play.bed.world.simulated.launches();
-        play.bed.stop_agent().await;
-        play.bed.engine.close().await;
+        scenario.check(&context).await;
+        restarts += scenario.restarts;
+        launches += scenario.fixture.host.simulated.launches();
+        scenario.fixture.stop_agent().await;
+        scenario.fixture.engine.close().await;
     }
-    println!("{SEEDS} seeds, {lives} lives, {launches} launches");
-    assert!(lives > 500 && launches > 500, "{lives} lives, {launches} launches");
+    println!("{SEEDS} seeds, {restarts} lives, {launches} launches");
+    assert!(restarts > 500 && launches > 500, "{restarts} lives, {launches} launches");
 }
 
 #[tokio::test(start_paused = true)]
-async fn its_end_does_not_wait_for_a_renewal_that_has_no_answer() {
-    let bed = Bed::new().await;
-    let vm = bed.new_vm(VmSpec { ha: Ha::Restart, disk_bytes: None, ..spec() }).await;
-    bed.start(vm).await;
-    bed.is(vm, Actual::Running).await;
-    pass(Duration::from_secs(1)).await;
-    let appends = bed.log.appends();
-    bed.log.inject((0..100).map(|_| LogFault::LoseRequest));
-    pass(Duration::from_secs(4)).await;
-    assert!(bed.log.appends() > appends, "a renewal is on its way");
-    let asked = tokio::time::Instant::now();
-    bed.supervisor.stop().await;
-    assert_eq!(asked.elapsed(), Duration::ZERO, "by the runtime's clock");
+async fn shutdown_does_not_wait_for_a_pending_lease_renewal() {
+    let fixture = Fixture::new().await;
+    let vm = fixture.new_vm(VmSpec { ha: HaPolicy::Restart, disk_bytes: None, ..spec() }).await;
+    fixture.start(vm).await;
+    fixture.wait_for_state(vm, ActualState::Running).await;
+    advance(Duration::from_secs(1)).await;
+    let appends = fixture.log.appends();
+    fixture.log.inject((0..100).map(|_| LogFault::LoseRequest));
+    advance(Duration::from_secs(4)).await;
+    assert!(fixture.log.appends() > appends, "a renewal is on its way");
+    let requested = tokio::time::Instant::now();
+    fixture.supervisor.stop().await;
+    assert_eq!(requested.elapsed(), Duration::ZERO, "by the runtime's clock");
 }

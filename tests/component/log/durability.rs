@@ -2,9 +2,9 @@
 //!
 //! The store runs in child processes: this test binary itself, told by an environment variable what to do.
 
-use blixard::engine::log::{LogError, Member, OpenOptions, RaftLog};
-use blixard::engine::state::{By, Command as Verb, NodeId, Role};
-use blixard::engine::{DataFolder, Engine, Options};
+use blixard::engine::log::{LogError, RaftLog, RaftMember, RaftOptions};
+use blixard::engine::state::{Command as Verb, NodeId, Principal, Role};
+use blixard::engine::{DataDir, Engine, EngineOptions};
 use blixard::util::clock::HybridClock;
 use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader, Write};
@@ -15,22 +15,22 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// What the child is to do: `MODE FOLDER`.
-const ORDER: &str = "BLIXARD_DURABILITY_CHILD";
+const CHILD_ENV: &str = "BLIXARD_DURABILITY_CHILD";
 /// So often that a test of some thousand entries sees many.
 const SNAPSHOT_EVERY: u64 = 300;
 /// In Raft's entries, each of which holds what up to sixteen writers have submitted together.
 const RAFT_LOG_KEEP: u64 = 10;
 
-async fn engine(folder: &Path, accept_loss: bool) -> Result<(Engine, DataFolder), LogError> {
-    let data = DataFolder::open(folder).unwrap();
-    let options = OpenOptions { accept_loss, raft_log_keep: RAFT_LOG_KEEP, ..OpenOptions::default() };
-    let (log, committed) = RaftLog::open(&data.path().join("log"), &Member::alone(1), options).await?;
-    let options = Options {
-        audit: Some(data.path().join("audit")),
+async fn open_engine(dir: &Path, accept_loss: bool) -> Result<(Engine, DataDir), LogError> {
+    let data = DataDir::open(dir).unwrap();
+    let options = RaftOptions { accept_loss, raft_log_keep: RAFT_LOG_KEEP, ..RaftOptions::default() };
+    let (log, committed) = RaftLog::open(&data.path().join("log"), &RaftMember::standalone(1), options).await?;
+    let options = EngineOptions {
+        audit_dir: Some(data.path().join("audit")),
         snapshot_every_records: SNAPSHOT_EVERY,
         // Longer than any machine is busy with other tests.
-        submit_patience: Duration::from_secs(60),
-        ..Options::default()
+        submit_timeout: Duration::from_secs(60),
+        ..EngineOptions::default()
     };
     let clock = Arc::new(HybridClock::system());
     let engine = Engine::open_with(Arc::new(log), committed, clock, NodeId(1), data.boot(), options).await?;
@@ -54,30 +54,30 @@ fn user(name: &str) -> Vec<Verb> {
 /// The child's side: not a test of anything when nobody gives an order.
 #[tokio::test(flavor = "multi_thread")]
 async fn child() {
-    let Ok(order) = std::env::var(ORDER) else { return };
+    let Ok(task) = std::env::var(CHILD_ENV) else { return };
     // The test harness has begun a line.
     println!();
-    let (mode, folder) = order.split_once(' ').unwrap();
+    let (mode, dir) = task.split_once(' ').unwrap();
     match mode {
-        "write" => write(Path::new(folder)).await,
-        "check" => check(Path::new(folder), false).await,
-        "check-accept" => check(Path::new(folder), true).await,
+        "write" => write(Path::new(dir)).await,
+        "check" => check(Path::new(dir), false).await,
+        "check-accept" => check(Path::new(dir), true).await,
         other => panic!("no such order: {other}"),
     }
 }
 
 /// Sixteen writers, until somebody kills us. A line for each acknowledged entry.
-async fn write(folder: &Path) {
-    let (engine, data) = engine(folder, false).await.unwrap();
+async fn write(dir: &Path) {
+    let (engine, data) = open_engine(dir, false).await.unwrap();
     if engine.state().seq() == 0 {
-        engine.submit(By::Agent, init()).await.unwrap();
+        engine.submit(Principal::Agent, init()).await.unwrap();
     }
     let writers = (0..16).map(|writer| {
         let (engine, boot) = (engine.clone(), data.boot());
         tokio::spawn(async move {
             for n in 0.. {
                 let name = format!("u{boot}-{writer}-{n}");
-                engine.submit(By::User("root".into()), user(&name)).await.unwrap();
+                engine.submit(Principal::User("root".into()), user(&name)).await.unwrap();
                 writeln!(std::io::stdout().lock(), "acknowledged {name}").unwrap();
             }
         })
@@ -86,8 +86,8 @@ async fn write(folder: &Path) {
 }
 
 /// Opens what is there and says what it is: the users, one a line, or why not.
-async fn check(folder: &Path, accept_loss: bool) {
-    let (engine, _data) = match engine(folder, accept_loss).await {
+async fn check(dir: &Path, accept_loss: bool) {
+    let (engine, _data) = match open_engine(dir, accept_loss).await {
         Ok(opened) => opened,
         Err(error) => {
             println!("refused {error}");
@@ -102,15 +102,15 @@ async fn check(folder: &Path, accept_loss: bool) {
     writeln!(out, "seq {} hash {:?}", state.seq(), state.hash()).unwrap();
     drop(out);
     // It must be able to go on as well.
-    engine.submit(By::User("root".into()), user("afterwards")).await.unwrap();
-    let _all = audited(&engine).await;
+    engine.submit(Principal::User("root".into()), user("afterwards")).await.unwrap();
+    let _all = audited_users(&engine).await;
     engine.close().await;
 }
 
-fn spawn(mode: &str, folder: &Path) -> Child {
+fn spawn(mode: &str, dir: &Path) -> Child {
     Command::new(std::env::current_exe().unwrap())
         .args(["--exact", "child", "--nocapture", "--test-threads=1"])
-        .env(ORDER, format!("{mode} {}", folder.display()))
+        .env(CHILD_ENV, format!("{mode} {}", dir.display()))
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
         .spawn()
@@ -119,37 +119,37 @@ fn spawn(mode: &str, folder: &Path) -> Child {
 
 /// What a child found.
 #[derive(Debug)]
-struct Found {
+struct CheckReport {
     users: BTreeSet<String>,
     summary: String,
     refusal: Option<String>,
     /// How it ended: after a summary or a refusal, or by itself.
-    end: String,
+    exit: String,
 }
 
-fn found(mode: &str, folder: &Path) -> Found {
-    let output = spawn(mode, folder).wait_with_output().unwrap();
+fn run_check(mode: &str, dir: &Path) -> CheckReport {
+    let output = spawn(mode, dir).wait_with_output().unwrap();
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
     let lines =
         |word: &str| text.lines().filter_map(|line| line.strip_prefix(word).map(str::to_owned)).collect::<Vec<_>>();
     let stderr = String::from_utf8_lossy(&output.stderr);
-    Found {
+    CheckReport {
         users: lines("user ").into_iter().collect(),
         summary: lines("seq ").join(""),
         refusal: lines("refused ").into_iter().next(),
-        end: format!("{:?} signal {:?} {stderr}", output.status.code(), output.status.signal()),
+        exit: format!("{:?} signal {:?} {stderr}", output.status.code(), output.status.signal()),
     }
 }
 
-impl Found {
+impl CheckReport {
     fn seq(&self) -> u64 {
         self.summary.split(' ').next().unwrap().parse().unwrap()
     }
 }
 
 /// Lets a child write until `count` entries are acknowledged, then kills it.
-fn write_and_kill(folder: &Path, count: usize) -> Vec<String> {
-    let mut child = spawn("write", folder);
+fn write_and_kill(dir: &Path, count: usize) -> Vec<String> {
+    let mut child = spawn("write", dir);
     let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
     let mut acknowledged = Vec::new();
     for line in lines.by_ref() {
@@ -167,16 +167,16 @@ fn write_and_kill(folder: &Path, count: usize) -> Vec<String> {
 }
 
 /// The names in the audit trail, as often as they are there.
-async fn audited(engine: &Engine) -> Vec<String> {
+async fn audited_users(engine: &Engine) -> Vec<String> {
     let mut names = Vec::new();
-    let (mut after, mut due) = (0, 1);
+    let (mut after, mut expected) = (0, 1);
     loop {
         let page = engine.audit_after(after, 1000).await.unwrap();
         let Some(last) = page.lines.last() else { return names };
         for line in &page.lines {
             let seq: u64 = line.split(' ').next().unwrap().parse().unwrap();
-            assert_eq!(seq, due, "a gap or a repetition in the trail");
-            due += 1;
+            assert_eq!(seq, expected, "a gap or a repetition in the trail");
+            expected += 1;
             if line.contains(" result=created:") {
                 names.extend(line.split_once("users/").map(|(_, rest)| rest.split(' ').next().unwrap().to_owned()));
             }
@@ -186,46 +186,46 @@ async fn audited(engine: &Engine) -> Vec<String> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_was_acknowledged_is_there_once_after_a_kill_at_any_moment() {
-    let folder = tempfile::tempdir().unwrap();
+async fn acknowledged_writes_survive_a_kill_exactly_once() {
+    let dir = tempfile::tempdir().unwrap();
     let mut acknowledged = Vec::new();
     for round in 0..8 {
-        acknowledged.extend(write_and_kill(folder.path(), 1 + 137 * round));
+        acknowledged.extend(write_and_kill(dir.path(), 1 + 137 * round));
     }
-    let (engine, _data) = engine(folder.path(), false).await.unwrap();
+    let (engine, _data) = open_engine(dir.path(), false).await.unwrap();
     let state = engine.state();
     let users: BTreeSet<String> = state.users().map(|user| user.name.clone()).collect();
     for name in &acknowledged {
         assert!(users.contains(name), "{name} was acknowledged and is gone");
     }
-    let trail = audited(&engine).await;
-    let once: BTreeSet<&String> = trail.iter().collect();
-    assert_eq!(once.len(), trail.len(), "something took effect twice");
-    assert!(acknowledged.iter().all(|name| once.contains(name)));
+    let audit = audited_users(&engine).await;
+    let unique: BTreeSet<&String> = audit.iter().collect();
+    assert_eq!(unique.len(), audit.len(), "something took effect twice");
+    assert!(acknowledged.iter().all(|name| unique.contains(name)));
     assert!(users.len() >= acknowledged.len());
     engine.close().await;
 }
 
-fn copy(from: &Path, to: &Path) {
+fn copy_dir(from: &Path, to: &Path) {
     std::fs::create_dir_all(to).unwrap();
     for entry in std::fs::read_dir(from).unwrap() {
         let entry = entry.unwrap();
         let target = to.join(entry.file_name());
         if entry.file_type().unwrap().is_dir() {
-            copy(&entry.path(), &target)
+            copy_dir(&entry.path(), &target)
         } else {
             std::fs::copy(entry.path(), target).unwrap();
         }
     }
 }
 
-fn files(folder: &Path, of: impl Fn(&Path) -> bool + Copy) -> Vec<PathBuf> {
+fn files(dir: &Path, filter: impl Fn(&Path) -> bool + Copy) -> Vec<PathBuf> {
     let mut found = Vec::new();
-    for entry in std::fs::read_dir(folder).unwrap() {
+    for entry in std::fs::read_dir(dir).unwrap() {
         let path = entry.unwrap().path();
         if path.is_dir() {
-            found.extend(files(&path, of));
-        } else if of(&path) {
+            found.extend(files(&path, filter));
+        } else if filter(&path) {
             found.push(path);
         }
     }
@@ -233,56 +233,59 @@ fn files(folder: &Path, of: impl Fn(&Path) -> bool + Copy) -> Vec<PathBuf> {
 }
 
 /// Up to where a file has something in it: the store's files are longer than what is in them.
-fn used(bytes: &[u8]) -> usize {
+fn used_len(bytes: &[u8]) -> usize {
     bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1)
 }
 
 /// A reproducible choice of places.
-fn places(length: usize, count: usize) -> impl Iterator<Item = usize> {
+fn offsets(length: usize, count: usize) -> impl Iterator<Item = usize> {
     (0..count).map(move |n| (n * 2 + 1) * length / (count * 2) + n * 7 % 5)
 }
 
 /// Flips one byte each at `count` places of the files, and looks what a start makes of it.
-fn flip_and_check(of: impl Fn(&Path) -> bool + Copy, count: usize, entries: usize) {
-    let folder = tempfile::tempdir().unwrap();
-    let mut acknowledged = write_and_kill(folder.path(), entries);
+fn flip_and_check(filter: impl Fn(&Path) -> bool + Copy, count: usize, entries: usize) {
+    let dir = tempfile::tempdir().unwrap();
+    let mut acknowledged = write_and_kill(dir.path(), entries);
     // On a busy disk the kill may come before the first snapshot.
-    for _ in (0..10).take_while(|_| files(folder.path(), of).is_empty()) {
-        acknowledged.extend(write_and_kill(folder.path(), entries));
+    for _ in (0..10).take_while(|_| files(dir.path(), filter).is_empty()) {
+        acknowledged.extend(write_and_kill(dir.path(), entries));
     }
-    let whole = tempfile::tempdir().unwrap();
-    copy(folder.path(), whole.path());
-    let before = found("check", whole.path());
+    let intact = tempfile::tempdir().unwrap();
+    copy_dir(dir.path(), intact.path());
+    let before = run_check("check", intact.path());
     assert_eq!(before.refusal, None, "{before:?}");
     assert!(acknowledged.iter().all(|name| before.users.contains(name)));
-    let mark = std::fs::read(folder.path().join("log/mark")).unwrap();
-    let marked = u64::from_le_bytes(mark[8..16].try_into().unwrap());
-    let damaged_files = files(folder.path(), of);
+    let mark = std::fs::read(dir.path().join("log/mark")).unwrap();
+    let watermark_seq = u64::from_le_bytes(mark[8..16].try_into().unwrap());
+    let damaged_files = files(dir.path(), filter);
     assert!(!damaged_files.is_empty(), "there is no such file");
     let (mut recovered, mut refused) = (0, 0);
     for file in damaged_files {
         let bytes = std::fs::read(&file).unwrap();
-        for place in places(used(&bytes), count).filter(|place| *place < bytes.len()) {
+        for offset in offsets(used_len(&bytes), count).filter(|offset| *offset < bytes.len()) {
             let trial = tempfile::tempdir().unwrap();
-            copy(folder.path(), trial.path());
-            let target = trial.path().join(file.strip_prefix(folder.path()).unwrap());
+            copy_dir(dir.path(), trial.path());
+            let target = trial.path().join(file.strip_prefix(dir.path()).unwrap());
             let mut damaged = bytes.clone();
-            damaged[place] ^= 0x40;
+            damaged[offset] ^= 0x40;
             std::fs::write(&target, damaged).unwrap();
-            let after = found("check", trial.path());
-            let what = format!("byte {place} of {}: {:?} {}", file.display(), after.refusal, after.end);
+            let after = run_check("check", trial.path());
+            let context = format!("byte {offset} of {}: {:?} {}", file.display(), after.refusal, after.exit);
             match &after.refusal {
                 None => {
-                    assert_ne!(after.summary, "", "it said nothing after {what}");
+                    assert_ne!(after.summary, "", "it said nothing after {context}");
                     let same = after.summary == before.summary;
                     // The last entries may have been on the disk and not yet acknowledged: these may go.
-                    let unanswered =
-                        after.seq() >= marked && acknowledged.iter().all(|name| after.users.contains(name));
-                    assert!(same || (unanswered && after.seq() < before.seq()), "a silent difference after {what}");
+                    let acknowledged_intact =
+                        after.seq() >= watermark_seq && acknowledged.iter().all(|name| after.users.contains(name));
+                    assert!(
+                        same || (acknowledged_intact && after.seq() < before.seq()),
+                        "a silent difference after {context}"
+                    );
                     recovered += 1;
                 }
-                Some(sentence) => {
-                    assert!(sentence.contains("--accept-loss") || sentence.contains("remove it"), "no advice: {what}");
+                Some(message) => {
+                    assert!(message.contains("--accept-loss") || message.contains("remove it"), "no advice: {context}");
                     refused += 1;
                 }
             }
@@ -292,50 +295,50 @@ fn flip_and_check(of: impl Fn(&Path) -> bool + Copy, count: usize, entries: usiz
 }
 
 #[test]
-fn flipped_bytes_in_the_log() {
-    flip_and_check(|path| path.parent().is_some_and(|folder| folder.ends_with("log/raft")), 16, 400);
+fn corrupt_log_is_recovered_or_refused() {
+    flip_and_check(|path| path.parent().is_some_and(|dir| dir.ends_with("log/raft")), 16, 400);
 }
 
 #[test]
-fn flipped_bytes_in_the_snapshots() {
-    flip_and_check(|path| path.parent().is_some_and(|folder| folder.ends_with("log/snapshots")), 6, 800);
+fn corrupt_snapshot_is_recovered_or_refused() {
+    flip_and_check(|path| path.parent().is_some_and(|dir| dir.ends_with("log/snapshots")), 6, 800);
 }
 
 #[test]
-fn flipped_bytes_in_the_small_files() {
+fn corrupt_watermark_or_secret_is_recovered_or_refused() {
     flip_and_check(|path| path.ends_with("log/mark") || path.ends_with("log/secret"), 4, 50);
 }
 
 #[test]
-fn a_log_that_lost_its_end_is_refused_and_goes_on_when_told_to() {
-    let folder = tempfile::tempdir().unwrap();
-    let earlier = write_and_kill(folder.path(), 200);
+fn truncated_log_opens_only_with_accept_loss() {
+    let dir = tempfile::tempdir().unwrap();
+    let earlier = write_and_kill(dir.path(), 200);
     let copied = tempfile::tempdir().unwrap();
-    copy(folder.path(), copied.path());
-    let later = write_and_kill(folder.path(), 200);
+    copy_dir(dir.path(), copied.path());
+    let later = write_and_kill(dir.path(), 200);
     // The store as it was, beside the mark as it is: a disk that forgot, or a backup put back by halves.
-    let mark = std::fs::read(folder.path().join("log/mark")).unwrap();
-    std::fs::remove_dir_all(folder.path().join("log")).unwrap();
-    copy(&copied.path().join("log"), &folder.path().join("log"));
-    std::fs::write(folder.path().join("log/mark"), mark).unwrap();
-    let refused = found("check", folder.path());
-    assert!(refused.refusal.as_ref().is_some_and(|sentence| sentence.contains("--accept-loss")), "{refused:?}");
-    let accepted = found("check-accept", folder.path());
+    let mark = std::fs::read(dir.path().join("log/mark")).unwrap();
+    std::fs::remove_dir_all(dir.path().join("log")).unwrap();
+    copy_dir(&copied.path().join("log"), &dir.path().join("log"));
+    std::fs::write(dir.path().join("log/mark"), mark).unwrap();
+    let refused = run_check("check", dir.path());
+    assert!(refused.refusal.as_ref().is_some_and(|message| message.contains("--accept-loss")), "{refused:?}");
+    let accepted = run_check("check-accept", dir.path());
     assert_eq!(accepted.refusal, None, "{accepted:?}");
     assert!(earlier.iter().all(|name| accepted.users.contains(name)));
     assert!(!later.iter().any(|name| accepted.users.contains(name)));
     // From now on as usual, and with a trail that fits.
-    let again = found("check", folder.path());
+    let again = run_check("check", dir.path());
     assert_eq!(again.refusal, None, "{again:?}");
     assert!(again.users.contains("afterwards"));
 }
 
 #[test]
-fn without_its_log_there_is_nothing_and_that_is_no_reason_to_begin_with_nothing() {
-    let folder = tempfile::tempdir().unwrap();
-    write_and_kill(folder.path(), 100);
-    std::fs::remove_dir_all(folder.path().join("log/raft")).unwrap();
-    std::fs::remove_dir_all(folder.path().join("log/snapshots")).unwrap();
-    let refused = found("check", folder.path());
-    assert!(refused.refusal.as_ref().is_some_and(|sentence| sentence.contains("--accept-loss")), "{refused:?}");
+fn missing_log_is_refused_instead_of_starting_empty() {
+    let dir = tempfile::tempdir().unwrap();
+    write_and_kill(dir.path(), 100);
+    std::fs::remove_dir_all(dir.path().join("log/raft")).unwrap();
+    std::fs::remove_dir_all(dir.path().join("log/snapshots")).unwrap();
+    let refused = run_check("check", dir.path());
+    assert!(refused.refusal.as_ref().is_some_and(|message| message.contains("--accept-loss")), "{refused:?}");
 }

@@ -1,14 +1,14 @@
 //! The log in Raft by itself: what it promises to the engine.
 
 use blixard::engine::log::{
-    AppendError, Committed, Log, LogError, Member, OpenOptions, RaftLog, Record, Snapshot, Watermark,
+    AppendError, CommitReceiver, Log, LogError, RaftLog, RaftMember, RaftOptions, Record, Snapshot, Watermark,
 };
 use bytes::Bytes;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-async fn open(folder: &Path) -> (RaftLog, Committed) {
-    RaftLog::open(folder, &Member::alone(1), OpenOptions::default()).await.expect("the log opens")
+async fn open(dir: &Path) -> (RaftLog, CommitReceiver) {
+    RaftLog::open(dir, &RaftMember::standalone(1), RaftOptions::default()).await.expect("the log opens")
 }
 
 fn watermark(seq: u8) -> Watermark {
@@ -19,7 +19,7 @@ fn bytes(number: u64) -> Bytes {
     Bytes::from(format!("record {number}"))
 }
 
-async fn receive(committed: &mut Committed, count: usize) -> Vec<Record> {
+async fn receive(committed: &mut CommitReceiver, count: usize) -> Vec<Record> {
     let mut records = Vec::new();
     while records.len() < count {
         let received = tokio::time::timeout(Duration::from_secs(20), committed.receive(&mut records, count)).await;
@@ -29,37 +29,37 @@ async fn receive(committed: &mut Committed, count: usize) -> Vec<Record> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_was_appended_comes_in_order_and_is_there_after_a_restart() {
-    let folder = tempfile::tempdir().unwrap();
-    let (log, mut committed) = open(folder.path()).await;
+async fn appends_are_ordered_and_survive_a_restart() {
+    let dir = tempfile::tempdir().unwrap();
+    let (log, mut committed) = open(dir.path()).await;
     for number in 1..=100 {
         log.append(vec![bytes(number)]).await.unwrap();
     }
     log.append((101..=300).map(bytes).collect()).await.unwrap();
-    let wanted: Vec<Record> = (1..=300).map(|seq| Record { seq, bytes: bytes(seq) }).collect();
-    assert_eq!(receive(&mut committed, 300).await, wanted);
-    assert_eq!(log.read(0, 1000).await.unwrap(), wanted);
-    assert_eq!(log.read(290, 5).await.unwrap(), wanted[290..295]);
+    let expected: Vec<Record> = (1..=300).map(|seq| Record { seq, bytes: bytes(seq) }).collect();
+    assert_eq!(receive(&mut committed, 300).await, expected);
+    assert_eq!(log.read(0, 1000).await.unwrap(), expected);
+    assert_eq!(log.read(290, 5).await.unwrap(), expected[290..295]);
     log.close().await;
     drop(log);
-    let (log, _committed) = open(folder.path()).await;
-    assert_eq!(log.read(0, 1000).await.unwrap(), wanted);
+    let (log, _committed) = open(dir.path()).await;
+    assert_eq!(log.read(0, 1000).await.unwrap(), expected);
     log.append(vec![bytes(301)]).await.unwrap();
     assert_eq!(log.read(300, 10).await.unwrap(), vec![Record { seq: 301, bytes: bytes(301) }]);
     log.close().await;
 }
 
 /// The files of the log, or its snapshots, the oldest first.
-fn files(folder: &Path, part: &str) -> Vec<PathBuf> {
+fn files(dir: &Path, part: &str) -> Vec<PathBuf> {
     let mut files: Vec<PathBuf> =
-        std::fs::read_dir(folder.join(part)).unwrap().map(|entry| entry.unwrap().path()).collect();
+        std::fs::read_dir(dir.join(part)).unwrap().map(|entry| entry.unwrap().path()).collect();
     files.sort();
     files
 }
 
-fn alter(file: &Path, at: usize) {
+fn flip_bit(file: &Path, offset: usize) {
     let mut bytes = std::fs::read(file).unwrap();
-    bytes[at] ^= 1;
+    bytes[offset] ^= 1;
     std::fs::write(file, bytes).unwrap();
 }
 
@@ -76,9 +76,9 @@ fn snapshot(seq: u64, size: usize) -> Snapshot {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_newest_whole_snapshot_counts_and_two_are_kept() {
-    let folder = tempfile::tempdir().unwrap();
-    let (log, _committed) = open(folder.path()).await;
+async fn newest_intact_snapshot_is_used_and_two_are_kept() {
+    let dir = tempfile::tempdir().unwrap();
+    let (log, _committed) = open(dir.path()).await;
     assert_eq!(log.snapshot().await.unwrap(), None);
     for chunk in 0..60 {
         log.append((chunk * 200 + 1..=(chunk + 1) * 200).map(bytes).collect()).await.unwrap();
@@ -88,50 +88,50 @@ async fn the_newest_whole_snapshot_counts_and_two_are_kept() {
         log.save_snapshot(snapshot(seq, 3 << 20)).await.unwrap();
         assert_eq!(log.snapshot().await.unwrap(), Some(snapshot(seq, 3 << 20)));
     }
-    let kept = files(folder.path(), "snapshots");
+    let kept = files(dir.path(), "snapshots");
     assert_eq!(kept.len(), 2, "{kept:?}");
     log.close().await;
     drop(log);
     // Torn: the newest is altered, then there is none.
-    alter(&kept[1], 1000);
-    let (log, _committed) = open(folder.path()).await;
+    flip_bit(&kept[1], 1000);
+    let (log, _committed) = open(dir.path()).await;
     assert_eq!(log.snapshot().await.unwrap().map(|snapshot| snapshot.seq), Some(6_000));
     assert_eq!(log.read(6_000, 1).await.unwrap(), vec![Record { seq: 6_001, bytes: bytes(6_001) }]);
     assert_eq!(log.read(11_999, 9).await.unwrap(), vec![Record { seq: 12_000, bytes: bytes(12_000) }]);
     log.close().await;
     drop(log);
-    alter(&kept[0], 1000);
-    let (log, _committed) = open(folder.path()).await;
+    flip_bit(&kept[0], 1000);
+    let (log, _committed) = open(dir.path()).await;
     assert_eq!(log.snapshot().await.unwrap(), None);
     assert_eq!(log.read(0, 12_345).await.unwrap().len(), 12_000);
     log.close().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_in_a_snapshot_goes_when_nobody_can_want_it() {
-    let folder = tempfile::tempdir().unwrap();
-    let options = OpenOptions { raft_log_keep: 5, ..OpenOptions::default() };
-    let (log, _committed) = RaftLog::open(folder.path(), &Member::alone(1), options).await.unwrap();
+async fn segments_covered_by_a_snapshot_are_removed() {
+    let dir = tempfile::tempdir().unwrap();
+    let options = RaftOptions { raft_log_keep: 5, ..RaftOptions::default() };
+    let (log, _committed) = RaftLog::open(dir.path(), &RaftMember::standalone(1), options).await.unwrap();
     let large = |seq: u64| Bytes::from(vec![seq as u8; 200_000]);
     for chunk in 0..40 {
         log.append((chunk * 10 + 1..=(chunk + 1) * 10).map(large).collect()).await.unwrap();
     }
-    assert!(files(folder.path(), "raft").len() > 4);
-    log.cut(400).await.unwrap();
+    assert!(files(dir.path(), "raft").len() > 4);
+    log.compact(400).await.unwrap();
     assert_eq!(log.read(0, 1).await.unwrap().len(), 1, "there is no snapshot yet");
     log.save_snapshot(snapshot(390, 1000)).await.unwrap();
-    let begun = std::time::Instant::now();
+    let started = std::time::Instant::now();
     // The newest, the one before, and the next one, which is being made.
-    while files(folder.path(), "raft").len() > 3 {
-        log.cut(390).await.unwrap();
-        assert!(begun.elapsed() < Duration::from_secs(20), "{:?}", files(folder.path(), "raft"));
+    while files(dir.path(), "raft").len() > 3 {
+        log.compact(390).await.unwrap();
+        assert!(started.elapsed() < Duration::from_secs(20), "{:?}", files(dir.path(), "raft"));
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
     assert!(log.read(5, 1).await.is_err(), "what was cut is not silently left out");
     assert_eq!(log.read(390, 1).await.unwrap(), vec![Record { seq: 391, bytes: large(391) }]);
     log.close().await;
     drop(log);
-    let (log, _committed) = open(folder.path()).await;
+    let (log, _committed) = open(dir.path()).await;
     assert!(log.read(5, 1).await.is_err());
     assert_eq!(log.read(390, 100).await.unwrap().len(), 10);
     log.append(vec![bytes(401)]).await.unwrap();
@@ -140,35 +140,35 @@ async fn what_is_in_a_snapshot_goes_when_nobody_can_want_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn after_a_loss_that_was_accepted_nothing_else_is_lost() {
-    let folder = tempfile::tempdir().unwrap();
+async fn appends_after_an_accepted_loss_are_durable() {
+    let dir = tempfile::tempdir().unwrap();
     let open = async |accept_loss| {
-        let options = OpenOptions { accept_loss, ..OpenOptions::default() };
-        RaftLog::open(folder.path(), &Member::alone(1), options).await
+        let options = RaftOptions { accept_loss, ..RaftOptions::default() };
+        RaftLog::open(dir.path(), &RaftMember::standalone(1), options).await
     };
     // The first frame of the only file, then one in the midst.
-    for place in [5, 400] {
+    for offset in [5, 400] {
         let (log, _committed) = open(false).await.unwrap();
         log.append((1..=100).map(bytes).collect()).await.unwrap();
         log.close().await;
         drop(log);
-        alter(files(folder.path(), "raft").iter().rfind(|path| path.extension().unwrap() == "log").unwrap(), place);
+        flip_bit(files(dir.path(), "raft").iter().rfind(|path| path.extension().unwrap() == "log").unwrap(), offset);
         assert!(matches!(open(false).await, Err(LogError::Damaged { .. })));
         let (log, _committed) = open(true).await.unwrap();
-        let left = log.newest().await.unwrap();
+        let last_seq = log.newest().await.unwrap();
         log.append(vec![bytes(7)]).await.unwrap();
         log.close().await;
         drop(log);
         let (log, _committed) = open(false).await.unwrap();
-        assert_eq!(log.read(left, 9).await.unwrap(), vec![Record { seq: left + 1, bytes: bytes(7) }]);
+        assert_eq!(log.read(last_seq, 9).await.unwrap(), vec![Record { seq: last_seq + 1, bytes: bytes(7) }]);
         log.close().await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn damage_in_what_a_snapshot_has_costs_nothing() {
-    let folder = tempfile::tempdir().unwrap();
-    let (log, _committed) = open(folder.path()).await;
+async fn corruption_covered_by_a_snapshot_is_harmless() {
+    let dir = tempfile::tempdir().unwrap();
+    let (log, _committed) = open(dir.path()).await;
     let large = |seq: u64| Bytes::from(vec![seq as u8; 200_000]);
     for chunk in 0..40 {
         log.append((chunk * 10 + 1..=(chunk + 1) * 10).map(large).collect()).await.unwrap();
@@ -176,10 +176,10 @@ async fn damage_in_what_a_snapshot_has_costs_nothing() {
     log.save_snapshot(snapshot(390, 1000)).await.unwrap();
     log.close().await;
     drop(log);
-    let of_entries = files(folder.path(), "raft");
-    assert!(of_entries.len() > 3);
-    alter(&of_entries[1], 1_000_000);
-    let (log, _committed) = open(folder.path()).await;
+    let segments = files(dir.path(), "raft");
+    assert!(segments.len() > 3);
+    flip_bit(&segments[1], 1_000_000);
+    let (log, _committed) = open(dir.path()).await;
     assert_eq!(log.snapshot().await.unwrap(), Some(snapshot(390, 1000)));
     assert_eq!(log.read(390, 100).await.unwrap().len(), 10);
     assert!(log.read(5, 1).await.is_err());
@@ -187,11 +187,11 @@ async fn damage_in_what_a_snapshot_has_costs_nothing() {
     log.close().await;
     drop(log);
     // What no snapshot has is another matter.
-    alter(files(folder.path(), "raft").last().unwrap(), 1_000);
-    let error = RaftLog::open(folder.path(), &Member::alone(1), OpenOptions::default()).await.unwrap_err();
+    flip_bit(files(dir.path(), "raft").last().unwrap(), 1_000);
+    let error = RaftLog::open(dir.path(), &RaftMember::standalone(1), RaftOptions::default()).await.unwrap_err();
     assert!(matches!(error, LogError::Damaged { .. }), "{error}");
-    let accept = OpenOptions { accept_loss: true, ..OpenOptions::default() };
-    let (log, _committed) = RaftLog::open(folder.path(), &Member::alone(1), accept).await.unwrap();
+    let accept = RaftOptions { accept_loss: true, ..RaftOptions::default() };
+    let (log, _committed) = RaftLog::open(dir.path(), &RaftMember::standalone(1), accept).await.unwrap();
     assert_eq!(log.snapshot().await.unwrap(), Some(snapshot(390, 1000)));
     log.append(vec![bytes(7)]).await.unwrap();
     assert_eq!(log.read(log.newest().await.unwrap() - 1, 9).await.unwrap()[0].bytes, bytes(7));
@@ -199,26 +199,26 @@ async fn damage_in_what_a_snapshot_has_costs_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_altered_entry_is_found_and_what_comes_before_it_is_left_if_loss_is_accepted() {
-    let folder = tempfile::tempdir().unwrap();
-    let (log, _committed) = open(folder.path()).await;
+async fn corrupt_entry_is_detected_and_accept_loss_keeps_the_prefix() {
+    let dir = tempfile::tempdir().unwrap();
+    let (log, _committed) = open(dir.path()).await;
     for seq in 1..=10 {
         log.append(vec![bytes(seq)]).await.unwrap();
     }
     log.close().await;
     drop(log);
-    let file = &files(folder.path(), "raft")[0];
-    let whole = std::fs::read(file).unwrap();
-    let fifth = whole.windows(8).position(|window| window == b"record 5").unwrap();
-    alter(file, fifth);
+    let file = &files(dir.path(), "raft")[0];
+    let contents = std::fs::read(file).unwrap();
+    let fifth = contents.windows(8).position(|window| window == b"record 5").unwrap();
+    flip_bit(file, fifth);
     let open = async |accept_loss| {
-        let options = OpenOptions { accept_loss, ..OpenOptions::default() };
-        RaftLog::open(folder.path(), &Member::alone(1), options).await
+        let options = RaftOptions { accept_loss, ..RaftOptions::default() };
+        RaftLog::open(dir.path(), &RaftMember::standalone(1), options).await
     };
     let error = open(false).await.unwrap_err();
     assert!(
-        matches!(&error, LogError::Damaged { what, advice, .. }
-        if what.contains("altered") && advice.contains("--accept-loss")),
+        matches!(&error, LogError::Damaged { detail, advice, .. }
+        if detail.contains("altered") && advice.contains("--accept-loss")),
         "{error}"
     );
     let (log, _committed) = open(true).await.unwrap();
@@ -229,77 +229,83 @@ async fn an_altered_entry_is_found_and_what_comes_before_it_is_left_if_loss_is_a
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn numbers_are_never_used_again_even_when_everything_was_cut() {
-    let folder = tempfile::tempdir().unwrap();
-    let (log, _committed) = open(folder.path()).await;
+async fn sequence_numbers_continue_after_full_compaction() {
+    let dir = tempfile::tempdir().unwrap();
+    let (log, _committed) = open(dir.path()).await;
     log.append((1..=10).map(bytes).collect()).await.unwrap();
     log.save_snapshot(snapshot(10, 100)).await.unwrap();
-    log.cut(10).await.unwrap();
+    log.compact(10).await.unwrap();
     log.append(vec![bytes(11)]).await.unwrap();
     assert_eq!(log.read(10, 5).await.unwrap(), vec![Record { seq: 11, bytes: bytes(11) }]);
     log.close().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_mark_is_there_after_a_restart_and_a_broken_one_is_refused() {
-    let folder = tempfile::tempdir().unwrap();
-    let (log, _committed) = open(folder.path()).await;
-    assert_eq!(log.last_mark(), None);
+async fn watermark_survives_a_restart_and_a_bad_one_is_refused() {
+    let dir = tempfile::tempdir().unwrap();
+    let (log, _committed) = open(dir.path()).await;
+    assert_eq!(log.watermark_at_open(), None);
     log.append((1..=8).map(bytes).collect()).await.unwrap();
-    log.mark(watermark(7)).unwrap();
-    log.mark(watermark(8)).unwrap();
+    log.store_watermark(watermark(7)).unwrap();
+    log.store_watermark(watermark(8)).unwrap();
     log.close().await;
     drop(log);
-    let (log, _committed) = open(folder.path()).await;
-    assert_eq!(log.last_mark(), Some(watermark(8)));
+    let (log, _committed) = open(dir.path()).await;
+    assert_eq!(log.watermark_at_open(), Some(watermark(8)));
     // No log can do without what was on its disk.
-    log.mark(watermark(9)).unwrap();
+    log.store_watermark(watermark(9)).unwrap();
     log.close().await;
     drop(log);
-    let error = RaftLog::open(folder.path(), &Member::alone(1), OpenOptions::default()).await.unwrap_err().to_string();
+    let error =
+        RaftLog::open(dir.path(), &RaftMember::standalone(1), RaftOptions::default()).await.unwrap_err().to_string();
     assert!(error.contains("ends at record 8") && error.contains("--accept-loss"), "{error}");
 
-    let path = folder.path().join("mark");
+    let path = dir.path().join("mark");
     let mut mark = std::fs::read(&path).unwrap();
     mark[20] ^= 1;
     std::fs::write(&path, &mark).unwrap();
-    let error = RaftLog::open(folder.path(), &Member::alone(1), OpenOptions::default()).await.unwrap_err().to_string();
+    let error =
+        RaftLog::open(dir.path(), &RaftMember::standalone(1), RaftOptions::default()).await.unwrap_err().to_string();
     assert!(error.contains("mark") && error.contains("--accept-loss"), "{error}");
     std::fs::remove_file(&path).unwrap();
-    let error = RaftLog::open(folder.path(), &Member::alone(1), OpenOptions::default()).await.unwrap_err().to_string();
+    let error =
+        RaftLog::open(dir.path(), &RaftMember::standalone(1), RaftOptions::default()).await.unwrap_err().to_string();
     assert!(error.contains("missing"), "{error}");
 
-    let accept = OpenOptions { accept_loss: true, ..OpenOptions::default() };
-    let (log, _committed) = RaftLog::open(folder.path(), &Member::alone(1), accept).await.unwrap();
-    assert_eq!(log.last_mark(), None);
+    let accept = RaftOptions { accept_loss: true, ..RaftOptions::default() };
+    let (log, _committed) = RaftLog::open(dir.path(), &RaftMember::standalone(1), accept).await.unwrap();
+    assert_eq!(log.watermark_at_open(), None);
     log.close().await;
 }
 
 /// A first start that was killed between making its mark and writing it, or a power cut that took what it had written.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_first_mark_that_was_never_whole_is_none() {
+async fn torn_first_watermark_is_ignored() {
     for torn in [&b""[..], &b"blxmark2\0\0"[..], &[0; 40][..]] {
-        let folder = tempfile::tempdir().unwrap();
-        std::fs::write(folder.path().join("mark"), torn).unwrap();
-        let (log, _committed) = open(folder.path()).await;
-        assert_eq!(log.last_mark(), None);
-        log.mark(watermark(1)).unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::write(dir.path().join("mark"), torn).unwrap();
+        let (log, _committed) = open(dir.path()).await;
+        assert_eq!(log.watermark_at_open(), None);
+        log.store_watermark(watermark(1)).unwrap();
         log.close().await;
         drop(log);
         // Beside a log it is damage.
-        std::fs::write(folder.path().join("mark"), torn).unwrap();
-        let error =
-            RaftLog::open(folder.path(), &Member::alone(1), OpenOptions::default()).await.unwrap_err().to_string();
+        std::fs::write(dir.path().join("mark"), torn).unwrap();
+        let error = RaftLog::open(dir.path(), &RaftMember::standalone(1), RaftOptions::default())
+            .await
+            .unwrap_err()
+            .to_string();
         assert!(error.contains("checksum"), "{error}");
     }
     // A whole record that is wrong was written once: the log that it belonged to is gone.
-    let folder = tempfile::tempdir().unwrap();
-    std::fs::write(folder.path().join("mark"), [7; 40]).unwrap();
-    let error = RaftLog::open(folder.path(), &Member::alone(1), OpenOptions::default()).await.unwrap_err().to_string();
+    let dir = tempfile::tempdir().unwrap();
+    std::fs::write(dir.path().join("mark"), [7; 40]).unwrap();
+    let error =
+        RaftLog::open(dir.path(), &RaftMember::standalone(1), RaftOptions::default()).await.unwrap_err().to_string();
     assert!(error.contains("checksum"), "{error}");
     // One of another version is whole: nobody must think that this log is damaged, and make it anew.
-    std::fs::write(folder.path().join("mark"), b"blxmark1 and what it had to say then").unwrap();
-    let error = RaftLog::open(folder.path(), &Member::alone(1), OpenOptions::default()).await.unwrap_err();
+    std::fs::write(dir.path().join("mark"), b"blxmark1 and what it had to say then").unwrap();
+    let error = RaftLog::open(dir.path(), &RaftMember::standalone(1), RaftOptions::default()).await.unwrap_err();
     assert!(matches!(&error, LogError::Version { .. }), "{error}");
 }
 
@@ -312,17 +318,17 @@ impl SmallDisk {
             eprintln!("skipped: only root can mount a small disk");
             return None;
         }
-        let folder = tempfile::tempdir().unwrap();
+        let dir = tempfile::tempdir().unwrap();
         let mounted = std::process::Command::new("mount")
             .args(["-t", "tmpfs", "-o", &format!("size={size}"), "tmpfs"])
-            .arg(folder.path())
+            .arg(dir.path())
             .status()
             .unwrap();
         if !mounted.success() {
             eprintln!("skipped: this machine does not let root mount a tmpfs");
             return None;
         }
-        Some(SmallDisk(folder))
+        Some(SmallDisk(dir))
     }
 }
 
@@ -333,16 +339,16 @@ impl Drop for SmallDisk {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_full_disk_refuses_writes_and_they_go_on_when_there_is_room() {
+async fn full_disk_rejects_writes_until_space_is_freed() {
     let Some(disk) = SmallDisk::new("96m") else { return };
-    let folder = disk.0.path().join("log");
-    let options = OpenOptions { disk_reserve_bytes: 32 << 20, ..OpenOptions::default() };
-    let (log, _committed) = RaftLog::open(&folder, &Member::alone(1), options.clone()).await.unwrap();
+    let dir = disk.0.path().join("log");
+    let options = RaftOptions { disk_reserve_bytes: 32 << 20, ..RaftOptions::default() };
+    let (log, _committed) = RaftLog::open(&dir, &RaftMember::standalone(1), options.clone()).await.unwrap();
     log.append(vec![bytes(1)]).await.unwrap();
     let ballast = disk.0.path().join("ballast");
     std::fs::write(&ballast, vec![1_u8; 64 << 20]).ok();
     let error = log.append(vec![bytes(2)]).await.unwrap_err();
-    assert!(matches!(&error, AppendError::Full(why) if why.contains("no space")), "{error:?}");
+    assert!(matches!(&error, AppendError::Full(message) if message.contains("no space")), "{error:?}");
     std::fs::remove_file(&ballast).unwrap();
     log.append(vec![bytes(2)]).await.unwrap();
     assert_eq!(log.read(0, 5).await.unwrap().len(), 2);
@@ -350,22 +356,22 @@ async fn a_full_disk_refuses_writes_and_they_go_on_when_there_is_room() {
     drop(log);
     // And it does not even start while the disk is full.
     std::fs::write(&ballast, vec![1_u8; 80 << 20]).ok();
-    let error = RaftLog::open(&folder, &Member::alone(1), options.clone()).await.unwrap_err().to_string();
+    let error = RaftLog::open(&dir, &RaftMember::standalone(1), options.clone()).await.unwrap_err().to_string();
     assert!(error.contains("no space"), "{error}");
     std::fs::remove_file(&ballast).unwrap();
-    let (log, _committed) = RaftLog::open(&folder, &Member::alone(1), options).await.unwrap();
+    let (log, _committed) = RaftLog::open(&dir, &RaftMember::standalone(1), options).await.unwrap();
     assert_eq!(log.read(0, 5).await.unwrap().len(), 2);
     log.close().await;
 }
 
 /// A node of a cluster can't refuse what comes from the others.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_log_that_could_not_be_written_has_ended_and_goes_on_after_a_start() {
+async fn write_error_is_fatal_and_the_log_recovers_on_reopen() {
     let Some(disk) = SmallDisk::new("8m") else { return };
-    let folder = disk.0.path().join("log");
-    let options = OpenOptions { disk_reserve_bytes: 0, ..OpenOptions::default() };
-    let member = Member::alone(1);
-    let open = || RaftLog::open(&folder, &member, options.clone());
+    let dir = disk.0.path().join("log");
+    let options = RaftOptions { disk_reserve_bytes: 0, ..RaftOptions::default() };
+    let member = RaftMember::standalone(1);
+    let open = || RaftLog::open(&dir, &member, options.clone());
     let (log, mut committed) = open().await.unwrap();
     let mut acknowledged = 0;
     let large = Bytes::from(vec![7; 100_000]);
@@ -376,19 +382,19 @@ async fn a_log_that_could_not_be_written_has_ended_and_goes_on_after_a_start() {
         }
     };
     assert!(acknowledged > 10 && matches!(error, AppendError::Fatal(_)), "{acknowledged} {error:?}");
-    assert!(log.health().dead.is_some());
+    assert!(log.health().fatal_error.is_some());
     // Whoever applies it hears of the end.
     let mut records = Vec::new();
-    let hearing = async { while committed.receive(&mut records, 1000).await {} };
-    tokio::time::timeout(Duration::from_secs(20), hearing).await.unwrap();
+    let drain = async { while committed.receive(&mut records, 1000).await {} };
+    tokio::time::timeout(Duration::from_secs(20), drain).await.unwrap();
     assert!(matches!(log.append(vec![large.clone()]).await, Err(AppendError::Fatal(_))));
     log.close().await;
     drop(log);
     let remounted = std::process::Command::new("mount").args(["-o", "remount,size=64m"]).arg(disk.0.path()).status();
     assert!(remounted.unwrap().success());
     let (log, _committed) = open().await.unwrap();
-    let there = log.read(0, 1000).await.unwrap().len();
-    assert!((acknowledged..=acknowledged + 1).contains(&there), "{there} of {acknowledged}");
+    let stored = log.read(0, 1000).await.unwrap().len();
+    assert!((acknowledged..=acknowledged + 1).contains(&stored), "{stored} of {acknowledged}");
     log.append(vec![large]).await.unwrap();
     log.close().await;
 }

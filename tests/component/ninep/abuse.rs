@@ -1,8 +1,8 @@
 //! What no client should send, and what must come of it: the right error or a closed connection, and no harm to others.
 
-use super::raw::{Raw, Running, encoded, until};
+use super::raw::{RawClient, TestServer, encoded, wait_for};
 use super::toy::README;
-use blixard::fs::ninep::limits::{FIDS_MAX, UNSENT_BYTES_MAX, WAITING_REQUESTS_MAX, WAITING_WRITE_BYTES_MAX};
+use blixard::fs::ninep::limits::{FIDS_MAX, PENDING_REQUESTS_MAX, PENDING_WRITE_BYTES_MAX, UNSENT_BYTES_MAX};
 use blixard::ninep::linux::open;
 use blixard::ninep::{Data, Dialect, List, NOTAG, Reply, Request};
 use bytes::{BufMut, BytesMut};
@@ -26,37 +26,37 @@ fn message(kind: u8, tag: u16, body: &[u8]) -> Vec<u8> {
     bytes
 }
 
-fn still_serves(running: &Running) {
-    let raw = &mut running.session();
+fn assert_still_serves(server: &TestServer) {
+    let raw = &mut server.session();
     raw.open(1, &["README"], open::READ_ONLY);
-    assert_eq!(raw.ask(3, &Request::Read { fid: 1, offset: 0, count: 100 }).data(), README);
+    assert_eq!(raw.rpc(3, &Request::Read { fid: 1, offset: 0, count: 100 }).data(), README);
 }
 
 #[test]
-fn sizes_that_lie_end_the_connection() {
-    let running = Running::start();
+fn invalid_size_closes_the_connection() {
+    let server = TestServer::start();
     for size in [0, 1, 6, 8193, 65_536, 1 << 20, u32::MAX] {
-        let raw = &mut running.session_with(8192);
+        let raw = &mut server.session_with_msize(8192);
         raw.send_bytes(&u32::to_le_bytes(size));
         assert!(raw.is_closed(), "{size}");
         // Before a version is agreed on, too.
-        let raw = &mut running.connect();
+        let raw = &mut server.connect();
         raw.send_bytes(&u32::to_le_bytes(size));
         assert!(raw.is_closed(), "{size}");
     }
-    still_serves(&running);
+    assert_still_serves(&server);
 }
 
 #[test]
-fn counts_that_lie_are_refused() {
-    let running = Running::start();
-    let raw = &mut running.session();
+fn invalid_counts_are_rejected() {
+    let server = TestServer::start();
+    let raw = &mut server.session();
     raw.open(1, &["echo"], open::READ_WRITE);
     let mut errno = |kind, body: &[u8]| {
         raw.send_bytes(&message(kind, 9, body));
-        let answer = raw.receive();
-        assert_eq!(answer.tag, 9);
-        answer.errno().unwrap_or(0)
+        let response = raw.receive();
+        assert_eq!(response.tag, 9);
+        response.errno().unwrap_or(0)
     };
     let write =
         |count: u32, data: &[u8]| [&1u32.to_le_bytes()[..], &0u64.to_le_bytes(), &count.to_le_bytes(), data].concat();
@@ -77,10 +77,10 @@ fn counts_that_lie_are_refused() {
 }
 
 #[test]
-fn without_a_version_nothing_is_answered() {
-    let running = Running::start();
+fn request_before_tversion_closes_the_connection() {
+    let server = TestServer::start();
     for request in [Request::Clunk { fid: 0 }, Request::Flush { oldtag: 3 }, Request::Statfs { fid: 0 }] {
-        let raw = &mut running.connect();
+        let raw = &mut server.connect();
         raw.send(1, &request);
         assert!(raw.is_closed());
     }
@@ -88,8 +88,8 @@ fn without_a_version_nothing_is_answered() {
 
 #[test]
 fn fids_are_limited() {
-    let running = Running::start();
-    let raw = &mut running.session();
+    let server = TestServer::start();
+    let raw = &mut server.session();
     let mut scratch = BytesMut::new();
     let names = List::of(&[], &mut scratch).unwrap();
     let clone = |newfid| Request::Walk { fid: 0, newfid, names };
@@ -105,43 +105,43 @@ fn fids_are_limited() {
     assert_eq!(raw.errno(&clone(FIDS_MAX as u32)), ENOSPC);
     assert_eq!(raw.errno(&Request::Clunk { fid: 1 }), 0);
     assert_eq!(raw.errno(&clone(FIDS_MAX as u32)), 0);
-    still_serves(&running);
+    assert_still_serves(&server);
 }
 
 #[test]
 fn waiting_requests_are_limited() {
-    let running = Running::start();
-    let raw = &mut running.session();
+    let server = TestServer::start();
+    let raw = &mut server.session();
     raw.open(1, &["block"], open::READ_ONLY);
-    for tag in 0..WAITING_REQUESTS_MAX as u16 {
+    for tag in 0..PENDING_REQUESTS_MAX as u16 {
         raw.send(tag, &Request::Read { fid: 1, offset: 0, count: 1 });
     }
-    let one_more = raw.ask(60_000, &Request::Read { fid: 1, offset: 0, count: 1 });
+    let one_more = raw.rpc(60_000, &Request::Read { fid: 1, offset: 0, count: 1 });
     assert_eq!(one_more.errno(), Some(EAGAIN));
-    assert_eq!(raw.ask(60_000, &Request::Flush { oldtag: 17 }).reply(), Reply::Flush {});
+    assert_eq!(raw.rpc(60_000, &Request::Flush { oldtag: 17 }).reply(), Reply::Flush {});
     raw.send(17, &Request::Read { fid: 1, offset: 0, count: 1 });
-    until("all wait", || running.toy.waiting.load(Ordering::SeqCst) == WAITING_REQUESTS_MAX);
-    assert_eq!(raw.ask(60_000, &Request::Clunk { fid: 0 }).reply(), Reply::Clunk {});
+    wait_for("all wait", || server.toy.waiting.load(Ordering::SeqCst) == PENDING_REQUESTS_MAX);
+    assert_eq!(raw.rpc(60_000, &Request::Clunk { fid: 0 }).reply(), Reply::Clunk {});
 }
 
 #[test]
 fn waiting_writes_are_limited() {
-    let running = Running::start();
-    let raw = &mut running.session_with(1 << 20);
+    let server = TestServer::start();
+    let raw = &mut server.session_with_msize(1 << 20);
     raw.open(1, &["slow"], open::WRITE_ONLY);
     let data = vec![b'x'; (1 << 20) - 24];
-    let fit = WAITING_WRITE_BYTES_MAX / data.len();
+    let fit = PENDING_WRITE_BYTES_MAX / data.len();
     for tag in 0..fit as u16 {
         raw.send(tag, &Request::Write { fid: 1, offset: 0, data: Data(&data) });
     }
-    let one_more = raw.ask(600, &Request::Write { fid: 1, offset: 0, data: Data(&data) });
+    let one_more = raw.rpc(600, &Request::Write { fid: 1, offset: 0, data: Data(&data) });
     assert_eq!(one_more.errno(), Some(EAGAIN));
-    running.toy.release();
+    server.toy.release();
     for _ in 0..fit {
         assert!(matches!(raw.receive().reply(), Reply::Write { .. }));
     }
     raw.send(600, &Request::Write { fid: 1, offset: 0, data: Data(&data) });
-    until("it waits", || running.toy.waiting.load(Ordering::SeqCst) == 1);
+    wait_for("it waits", || server.toy.waiting.load(Ordering::SeqCst) == 1);
 }
 
 /// Resident memory of this process, in bytes.
@@ -151,9 +151,9 @@ fn resident_bytes() -> usize {
 }
 
 #[test]
-fn who_does_not_read_makes_nothing_grow() {
-    let running = Running::start();
-    let mut raw = running.session();
+fn client_that_does_not_read_causes_no_memory_growth() {
+    let server = TestServer::start();
+    let mut raw = server.session();
     raw.open(1, &["fresh"], open::READ_ONLY);
     raw.stream.set_nonblocking(true).unwrap();
     let before = resident_bytes();
@@ -169,11 +169,11 @@ fn who_does_not_read_makes_nothing_grow() {
             }
         }
     }
-    let asked_for = sent / request.len() * 60_000;
-    assert!(asked_for > 32 * UNSENT_BYTES_MAX, "only {asked_for} bytes were asked for");
+    let requested = sent / request.len() * 60_000;
+    assert!(requested > 32 * UNSENT_BYTES_MAX, "only {requested} bytes were asked for");
     let grown = resident_bytes().saturating_sub(before);
-    assert!(grown < 4 << 20, "{grown} bytes more, with {asked_for} asked for");
-    still_serves(&running);
+    assert!(grown < 4 << 20, "{grown} bytes more, with {requested} asked for");
+    assert_still_serves(&server);
     // When the client reads at last, everything comes.
     raw.stream.set_nonblocking(false).unwrap();
     let rest = &request[sent % request.len()..];
@@ -187,20 +187,20 @@ fn who_does_not_read_makes_nothing_grow() {
 }
 
 #[test]
-fn a_panic_ends_one_connection() {
-    let running = Running::start();
-    let mut others = running.session();
-    let raw = &mut running.session();
+fn panic_closes_only_its_connection() {
+    let server = TestServer::start();
+    let mut others = server.session();
+    let raw = &mut server.session();
     raw.open(1, &["panic"], open::READ_ONLY);
     raw.send(3, &Request::Read { fid: 1, offset: 0, count: 1 });
     assert!(raw.is_closed());
     assert_eq!(others.errno(&Request::Statfs { fid: 0 }), 0);
-    still_serves(&running);
-    until("its files are closed", || running.toy.open.load(Ordering::SeqCst) == 0);
+    assert_still_serves(&server);
+    wait_for("its files are closed", || server.toy.open.load(Ordering::SeqCst) == 0);
 }
 
 /// Sends bytes, then closes the sending side, and reads to the end.
-fn throw<S: Read + Write>(raw: &mut Raw<S>, bytes: &[u8], close: impl Fn(&S)) {
+fn send_and_expect_close<S: Read + Write>(raw: &mut RawClient<S>, bytes: &[u8], close: impl Fn(&S)) {
     // A server that has closed already is right too.
     let _ = raw.stream.write_all(bytes);
     close(&raw.stream);
@@ -208,9 +208,9 @@ fn throw<S: Read + Write>(raw: &mut Raw<S>, bytes: &[u8], close: impl Fn(&S)) {
 }
 
 #[test]
-fn garbage_and_broken_messages_leave_the_server_as_it_was() {
+fn server_survives_garbage_and_corrupt_messages() {
     use proptest::prelude::*;
-    let running = Running::start();
+    let server = TestServer::start();
     let samples: Vec<Vec<u8>> = super::codec::samples(Dialect::L).iter().map(|r| encoded(5, r).to_vec()).collect();
     let broken = (0..samples.len(), any::<prop::sample::Index>(), any::<u8>(), any::<bool>());
     let strategy = (prop::collection::vec(any::<u8>(), 0..300), prop::collection::vec(broken, 1..20));
@@ -221,8 +221,8 @@ fn garbage_and_broken_messages_leave_the_server_as_it_was() {
     };
     runner
         .run(&strategy, |(garbage, broken)| {
-            throw(&mut running.connect(), &garbage, close);
-            throw(&mut running.session(), &garbage, close);
+            send_and_expect_close(&mut server.connect(), &garbage, close);
+            send_and_expect_close(&mut server.session(), &garbage, close);
             let mut bytes = Vec::new();
             for (which, at, value, keeps_size) in broken {
                 let mut one = samples[which].clone();
@@ -230,18 +230,18 @@ fn garbage_and_broken_messages_leave_the_server_as_it_was() {
                 one[at] = value;
                 bytes.extend(one);
             }
-            throw(&mut running.session(), &bytes, close);
+            send_and_expect_close(&mut server.session(), &bytes, close);
             Ok(())
         })
         .unwrap();
-    still_serves(&running);
-    until("all is closed", || running.toy.open.load(Ordering::SeqCst) == 0);
+    assert_still_serves(&server);
+    wait_for("all is closed", || server.toy.open.load(Ordering::SeqCst) == 0);
 }
 
 #[test]
-fn a_byte_at_a_time_is_as_good_as_all_at_once() {
-    let running = Running::start();
-    let raw = &mut running.connect();
+fn messages_may_arrive_byte_by_byte() {
+    let server = TestServer::start();
+    let raw = &mut server.connect();
     let mut bytes = encoded(NOTAG, &Request::Version { msize: 8192, version: "9P2000.L" });
     let (afid, n_uname) = (blixard::ninep::NOFID, blixard::ninep::NONUNAME);
     bytes.extend(encoded(1, &Request::Attach { fid: 0, afid, uname: "", aname: "", n_uname }));
@@ -254,8 +254,8 @@ fn a_byte_at_a_time_is_as_good_as_all_at_once() {
 
 #[test]
 fn many_pipelined_requests_are_answered_in_order() {
-    let running = Running::start();
-    let mut raw = running.session();
+    let server = TestServer::start();
+    let mut raw = server.session();
     raw.open(1, &["big"], open::READ_ONLY);
     let requests = |n: u64| Request::Read { fid: 1, offset: n, count: (n % 5000) as u32 + 1 };
     let mut writer = raw.stream.try_clone().unwrap();
@@ -266,23 +266,23 @@ fn many_pipelined_requests_are_answered_in_order() {
     });
     let text = super::toy::big();
     for n in 0..20_000u64 {
-        let answer = raw.receive();
-        assert_eq!(u64::from(answer.tag), n);
-        assert_eq!(answer.data(), &text[n as usize..][..(n % 5000) as usize + 1]);
+        let response = raw.receive();
+        assert_eq!(u64::from(response.tag), n);
+        assert_eq!(response.data(), &text[n as usize..][..(n % 5000) as usize + 1]);
     }
     writing.join().unwrap();
 }
 
 #[test]
-fn a_thousand_connections() {
-    let running = Running::start();
-    let mut all: Vec<_> = (0..500).map(|_| running.session_with(8192)).collect();
+fn five_hundred_connections_are_served() {
+    let server = TestServer::start();
+    let mut all: Vec<_> = (0..500).map(|_| server.session_with_msize(8192)).collect();
     for raw in &mut all {
         raw.open(1, &["README"], open::READ_ONLY);
     }
     for raw in &mut all {
-        assert_eq!(raw.ask(3, &Request::Read { fid: 1, offset: 0, count: 100 }).data(), README);
+        assert_eq!(raw.rpc(3, &Request::Read { fid: 1, offset: 0, count: 100 }).data(), README);
     }
     drop(all);
-    until("all is closed", || running.toy.open.load(Ordering::SeqCst) == 0);
+    wait_for("all is closed", || server.toy.open.load(Ordering::SeqCst) == 0);
 }

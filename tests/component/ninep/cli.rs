@@ -1,38 +1,38 @@
 //! The command line's verbs, as they are typed, against the toy tree.
 
-use super::raw::{Running, until};
+use super::raw::{TestServer, wait_for};
 use super::toy::README;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::process::{Child, Command, Output, Stdio};
 use std::sync::atomic::Ordering;
 
-fn blixard(running: &Running, arguments: &[&str]) -> Command {
+fn blixard(server: &TestServer, arguments: &[&str]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_blixard"));
-    command.args(arguments).env("BLIXARD", running.unix().to_string());
+    command.args(arguments).env("BLIXARD", server.unix().to_string());
     command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
     command
 }
 
-fn run(running: &Running, arguments: &[&str]) -> Output {
-    blixard(running, arguments).output().unwrap()
+fn run(server: &TestServer, arguments: &[&str]) -> Output {
+    blixard(server, arguments).output().unwrap()
 }
 
 /// What it prints.
-fn said(running: &Running, arguments: &[&str]) -> String {
-    let output = run(running, arguments);
+fn stdout_of(server: &TestServer, arguments: &[&str]) -> String {
+    let output = run(server, arguments);
     assert!(output.status.success(), "{arguments:?}: {}", String::from_utf8_lossy(&output.stderr));
     String::from_utf8(output.stdout).unwrap()
 }
 
 /// What it says when it fails.
-fn refused(running: &Running, arguments: &[&str]) -> String {
-    let output = run(running, arguments);
+fn stderr_of(server: &TestServer, arguments: &[&str]) -> String {
+    let output = run(server, arguments);
     assert_eq!((output.status.code(), output.stdout.len()), (Some(1), 0), "{arguments:?}");
     String::from_utf8(output.stderr).unwrap()
 }
 
-fn with_input(running: &Running, arguments: &[&str], input: &[u8]) -> Output {
-    let mut child = blixard(running, arguments).stdin(Stdio::piped()).spawn().unwrap();
+fn with_input(server: &TestServer, arguments: &[&str], input: &[u8]) -> Output {
+    let mut child = blixard(server, arguments).stdin(Stdio::piped()).spawn().unwrap();
     // It may refuse before it has read everything.
     let _ = child.stdin.take().unwrap().write_all(input);
     child.wait_with_output().unwrap()
@@ -40,48 +40,48 @@ fn with_input(running: &Running, arguments: &[&str], input: &[u8]) -> Output {
 
 #[test]
 fn ls_and_cat() {
-    let running = Running::start();
-    assert_eq!(said(&running, &["ls", "dir"]), "sub\nup\n");
-    assert_eq!(said(&running, &["ls", "link/sub"]), "leaf\n");
-    assert_eq!(said(&running, &["ls", "README"]), "README\n");
-    assert!(said(&running, &["ls"]).starts_with("README\nbig\necho\n"));
-    let long = said(&running, &["ls", "-l"]);
+    let server = TestServer::start();
+    assert_eq!(stdout_of(&server, &["ls", "dir"]), "sub\nup\n");
+    assert_eq!(stdout_of(&server, &["ls", "link/sub"]), "leaf\n");
+    assert_eq!(stdout_of(&server, &["ls", "README"]), "README\n");
+    assert!(stdout_of(&server, &["ls"]).starts_with("README\nbig\necho\n"));
+    let long = stdout_of(&server, &["ls", "-l"]);
     assert!(long.contains("-r--r--r--   1    42    43       15 2023-11-14T22:13:20.123Z README\n"), "{long}");
     assert!(long.contains(" link -> dir\n"), "{long}");
-    assert_eq!(said(&running, &["ls", "-l", "many"]).lines().count(), 5000);
+    assert_eq!(stdout_of(&server, &["ls", "-l", "many"]).lines().count(), 5000);
     assert_eq!(
-        said(&running, &["cat", "README", "dir/sub/leaf", "dir/up"]).as_bytes(),
+        stdout_of(&server, &["cat", "README", "dir/sub/leaf", "dir/up"]).as_bytes(),
         [README, b"leaf\n", README].concat()
     );
-    assert_eq!(refused(&running, &["cat", "nowhere"]), "blixard: nowhere: No such file or directory\n");
-    assert_eq!(refused(&running, &["cat", "secret"]), "blixard: secret: permission denied: the toy tree says so\n");
-    let tcp = running.tcp.to_string();
-    assert_eq!(said(&running, &["--at", &tcp, "cat", "README"]).as_bytes(), README);
+    assert_eq!(stderr_of(&server, &["cat", "nowhere"]), "blixard: nowhere: No such file or directory\n");
+    assert_eq!(stderr_of(&server, &["cat", "secret"]), "blixard: secret: permission denied: the toy tree says so\n");
+    let tcp = server.tcp.to_string();
+    assert_eq!(stdout_of(&server, &["--at", &tcp, "cat", "README"]).as_bytes(), README);
 }
 
 #[test]
-fn writes_are_one_write_and_refusals_have_their_sentence() {
-    let running = Running::start();
-    assert_eq!(said(&running, &["write", "ctl", "ok"]), "");
-    assert_eq!(said(&running, &["write", "--append", "ctl", "ok\nok"]), "");
-    let sentence = "blixard: ctl: invalid command 'strat': only ok is known\n";
-    assert_eq!(refused(&running, &["write", "ctl", "strat"]), sentence);
-    assert_eq!(refused(&running, &["write", "ctl", "strat"]), sentence, "the second time too");
-    assert!(refused(&running, &["write", "README", "x"]).starts_with("blixard: README: permission denied"));
+fn write_sends_one_message_and_prints_the_error_text() {
+    let server = TestServer::start();
+    assert_eq!(stdout_of(&server, &["write", "ctl", "ok"]), "");
+    assert_eq!(stdout_of(&server, &["write", "--append", "ctl", "ok\nok"]), "");
+    let message = "blixard: ctl: invalid command 'strat': only ok is known\n";
+    assert_eq!(stderr_of(&server, &["write", "ctl", "strat"]), message);
+    assert_eq!(stderr_of(&server, &["write", "ctl", "strat"]), message, "the second time too");
+    assert!(stderr_of(&server, &["write", "README", "x"]).starts_with("blixard: README: permission denied"));
     for arguments in [&["write", "ctl"][..], &["write", "ctl", "-"]] {
-        assert!(with_input(&running, arguments, b"ok\nok\n").status.success());
-        let long = with_input(&running, arguments, &vec![b'x'; 2 << 20]);
-        let sentence = String::from_utf8(long.stderr).unwrap();
-        assert!(sentence.contains("more than 131048 bytes"), "{sentence}");
+        assert!(with_input(&server, arguments, b"ok\nok\n").status.success());
+        let long = with_input(&server, arguments, &vec![b'x'; 2 << 20]);
+        let message = String::from_utf8(long.stderr).unwrap();
+        assert!(message.contains("more than 131048 bytes"), "{message}");
     }
-    assert!(refused(&running, &["rm", "README"]).contains("no permission: rmdir the object's directory"));
-    assert_eq!(said(&running, &["rm", "link/sub"]), "");
+    assert!(stderr_of(&server, &["rm", "README"]).contains("no permission: rmdir the object's directory"));
+    assert_eq!(stdout_of(&server, &["rm", "link/sub"]), "");
 }
 
 #[test]
-fn messages_are_printed() {
-    let running = Running::start();
-    let output = run(&running, &["-D", "cat", "README"]);
+fn debug_flag_prints_9p_messages() {
+    let server = TestServer::start();
+    let output = run(&server, &["-D", "cat", "README"]);
     assert_eq!(output.stdout, README);
     let text = String::from_utf8(output.stderr).unwrap();
     let lines: Vec<&str> = text.lines().collect();
@@ -95,21 +95,21 @@ fn messages_are_printed() {
 }
 
 #[test]
-fn nobody_there() {
-    let running = Running::start();
-    let said = refused(&running, &["--at", "unix!/nowhere/sock", "status"]);
-    assert!(said.starts_with("blixard: no server answers at unix!/nowhere/sock: "), "{said}");
+fn missing_server_is_reported_with_advice() {
+    let server = TestServer::start();
+    let message = stderr_of(&server, &["--at", "unix!/nowhere/sock", "status"]);
+    assert!(message.starts_with("blixard: no server answers at unix!/nowhere/sock: "), "{message}");
     assert!(
-        said.ends_with("is a node running? start one with 'blixard serve', or name another with --at or BLIXARD\n")
+        message.ends_with("is a node running? start one with 'blixard serve', or name another with --at or BLIXARD\n")
     );
-    let wrong = run(&running, &["--at", "/nowhere/sock", "status"]);
+    let wrong = run(&server, &["--at", "/nowhere/sock", "status"]);
     assert_eq!(wrong.status.code(), Some(2));
     assert!(String::from_utf8(wrong.stderr).unwrap().contains("a dial string is as tcp!127.0.0.1!564"));
 }
 
 fn wait(mut child: Child) -> Option<i32> {
     let mut code = None;
-    until("the command ends", || {
+    wait_for("the command ends", || {
         code = child.try_wait().unwrap().map(|status| status.code());
         code.is_some()
     });
@@ -117,25 +117,25 @@ fn wait(mut child: Child) -> Option<i32> {
 }
 
 #[test]
-fn cat_of_a_stream_comes_as_it_comes_and_ends_with_its_reader() {
-    let running = Running::start();
-    let waits = || running.toy.waiting.load(Ordering::SeqCst) == 1;
-    let mut cat = blixard(&running, &["cat", "block"]).spawn().unwrap();
+fn cat_streams_output_and_exits_when_its_pipe_closes() {
+    let server = TestServer::start();
+    let is_blocked = || server.toy.waiting.load(Ordering::SeqCst) == 1;
+    let mut cat = blixard(&server, &["cat", "block"]).spawn().unwrap();
     let mut lines = BufReader::new(cat.stdout.take().unwrap());
     let mut line = String::new();
     for _ in 0..2 {
-        until("it waits", waits);
-        running.toy.release();
+        wait_for("it waits", is_blocked);
+        server.toy.release();
         lines.read_line(&mut line).unwrap();
     }
     assert_eq!(line, "released\nreleased\n");
-    until("it waits", waits);
+    wait_for("it waits", is_blocked);
     // The pipe's reader goes while nothing comes: there is no write that could fail.
     drop(lines);
     let mut error = cat.stderr.take().unwrap();
     assert_eq!(wait(cat), Some(141));
-    let mut complaint = String::new();
-    error.read_to_string(&mut complaint).unwrap();
-    assert_eq!(complaint, "");
-    until("its read is cancelled", || running.toy.waiting.load(Ordering::SeqCst) == 0);
+    let mut stderr = String::new();
+    error.read_to_string(&mut stderr).unwrap();
+    assert_eq!(stderr, "");
+    wait_for("its read is cancelled", || server.toy.waiting.load(Ordering::SeqCst) == 0);
 }

@@ -1,20 +1,20 @@
 //! Our own client against our own server.
 
-use super::raw::{PATIENCE, Running, until};
-use super::toy::{MANY, README, big};
+use super::raw::{TEST_TIMEOUT, TestServer, wait_for};
+use super::toy::{MANY_COUNT, README, big};
 use blixard::ninep::client::{Client, ClientError, Follow, is_directory};
 use blixard::ninep::linux::open;
 use std::sync::atomic::Ordering;
 
 #[tokio::test]
 async fn reads_lists_and_stats_over_both_transports() {
-    let running = Running::start();
-    for dial in [running.unix(), running.tcp.clone()] {
+    let server = TestServer::start();
+    for dial in [server.unix(), server.tcp.clone()] {
         let client = Client::connect(&dial).await.unwrap();
         assert_eq!(client.read_all("README").await.unwrap(), README);
         assert_eq!(client.read_all("/big").await.unwrap(), big());
         let names: Vec<_> = client.list("many").await.unwrap().into_iter().map(|e| e.name).collect();
-        assert_eq!(names, (0..MANY).map(|n| n.to_string()).collect::<Vec<_>>());
+        assert_eq!(names, (0..MANY_COUNT).map(|n| n.to_string()).collect::<Vec<_>>());
         let stat = client.stat("big", Follow::Last).await.unwrap();
         assert_eq!((stat.size, stat.uid, stat.gid, stat.mode), (100_000, 42, 43, 0o100_444));
         assert!(is_directory(&client.stat("/", Follow::Last).await.unwrap()));
@@ -23,8 +23,8 @@ async fn reads_lists_and_stats_over_both_transports() {
 
 #[tokio::test]
 async fn links_are_followed() {
-    let running = Running::start();
-    let client = Client::connect(&running.unix()).await.unwrap();
+    let server = TestServer::start();
+    let client = Client::connect(&server.unix()).await.unwrap();
     assert_eq!(client.read_all("link/sub/leaf").await.unwrap(), b"leaf\n");
     assert_eq!(client.read_all("link/up").await.unwrap(), README);
     assert_eq!(client.readlink("dir/up").await.unwrap(), "../README");
@@ -39,41 +39,41 @@ async fn links_are_followed() {
 }
 
 #[tokio::test]
-async fn what_is_read_for_one_journey_is_the_same_and_is_closed() {
-    let running = Running::start();
-    let client = Client::connect(&running.unix()).await.unwrap();
+async fn single_round_trip_read_returns_the_data_and_clunks() {
+    let server = TestServer::start();
+    let client = Client::connect(&server.unix()).await.unwrap();
     let deep = "dir/../".repeat(20) + "README";
     for path in ["README", "dir/up", "link/up", &deep] {
         assert_eq!(client.read_first(path).await.unwrap(), README, "{path}");
     }
     for (path, errno) in [("nowhere", 2), ("dir/nowhere", 2), ("secret", 13)] {
         let refused = client.read_first(path).await.unwrap_err();
-        assert!(matches!(refused, ClientError::Refused { errno: said } if said == errno), "{path}: {refused}");
+        assert!(matches!(refused, ClientError::Refused { errno: actual } if actual == errno), "{path}: {refused}");
     }
-    let (open, waiting) = (|| running.toy.open.load(Ordering::SeqCst), || running.toy.waiting.load(Ordering::SeqCst));
-    let comes = async |what: &dyn Fn() -> bool| {
+    let (open, waiting) = (|| server.toy.open.load(Ordering::SeqCst), || server.toy.waiting.load(Ordering::SeqCst));
+    let eventually = async |condition: &dyn Fn() -> bool| {
         let seen = async {
-            while !what() {
+            while !condition() {
                 tokio::task::yield_now().await;
             }
         };
-        tokio::time::timeout(PATIENCE, seen).await.unwrap();
+        tokio::time::timeout(TEST_TIMEOUT, seen).await.unwrap();
     };
-    let waits = || waiting() == 1;
+    let is_blocked = || waiting() == 1;
     tokio::select! {
         read = client.read_first("block") => panic!("{read:?}"),
-        () = comes(&waits) => {}
+        () = eventually(&is_blocked) => {}
     }
-    comes(&|| (open(), waiting()) == (0, 0)).await;
+    eventually(&|| (open(), waiting()) == (0, 0)).await;
     // Nothing is asked after it with which its Tclunk could go.
     assert_eq!(client.read_first("echo").await.unwrap(), "");
-    comes(&|| open() == 0).await;
+    eventually(&|| open() == 0).await;
 }
 
 #[tokio::test]
 async fn writes_and_refusals() {
-    let running = Running::start();
-    let client = Client::connect(&running.unix()).await.unwrap();
+    let server = TestServer::start();
+    let client = Client::connect(&server.unix()).await.unwrap();
     let ctl = client.open("ctl", open::WRITE_ONLY).await.unwrap();
     ctl.write(0, b"ok\n").await.unwrap();
     let refused = ctl.write(0, b"strat\n").await.unwrap_err();
@@ -88,20 +88,20 @@ async fn writes_and_refusals() {
 }
 
 #[tokio::test]
-async fn what_is_dropped_is_cancelled_and_closed() {
-    let running = Running::start();
-    let client = Client::connect(&running.unix()).await.unwrap();
-    let waiting = || running.toy.waiting.load(Ordering::SeqCst);
-    let open = || running.toy.open.load(Ordering::SeqCst);
+async fn dropping_cancels_a_read_and_closes_a_file() {
+    let server = TestServer::start();
+    let client = Client::connect(&server.unix()).await.unwrap();
+    let waiting = || server.toy.waiting.load(Ordering::SeqCst);
+    let open = || server.toy.open.load(Ordering::SeqCst);
     let block = client.open("block", open::READ_ONLY).await.unwrap();
     let mut read = Box::pin(block.read(0));
     assert!(futures::poll!(&mut read).is_pending());
-    let see_it_wait = async {
+    let blocked = async {
         while waiting() == 0 {
             tokio::task::yield_now().await
         }
     };
-    tokio::time::timeout(PATIENCE, see_it_wait).await.unwrap();
+    tokio::time::timeout(TEST_TIMEOUT, blocked).await.unwrap();
     // Others are not held up by it.
     assert_eq!(client.read_all("README").await.unwrap(), README);
     drop(read);
@@ -111,8 +111,8 @@ async fn what_is_dropped_is_cancelled_and_closed() {
     drop(block);
     assert_eq!(client.read_all("README").await.unwrap(), README);
     tokio::task::spawn_blocking({
-        let toy = running.toy.clone();
-        move || until("the files are closed", || toy.open.load(Ordering::SeqCst) == 0)
+        let toy = server.toy.clone();
+        move || wait_for("the files are closed", || toy.open.load(Ordering::SeqCst) == 0)
     })
     .await
     .unwrap();
@@ -120,25 +120,25 @@ async fn what_is_dropped_is_cancelled_and_closed() {
 }
 
 #[tokio::test]
-async fn who_reads_on_loses_nothing_by_going_away() {
-    let running = Running::start();
-    let client = Client::connect(&running.unix()).await.unwrap();
-    let waiting = || running.toy.waiting.load(Ordering::SeqCst);
+async fn resumable_read_loses_no_data_when_dropped() {
+    let server = TestServer::start();
+    let client = Client::connect(&server.unix()).await.unwrap();
+    let waiting = || server.toy.waiting.load(Ordering::SeqCst);
     let block = client.open("block", open::READ_ONLY).await.unwrap();
-    let mut read = Box::pin(block.read_on(0, 100, None));
+    let mut read = Box::pin(block.read_stream(0, 100, None));
     assert!(futures::poll!(&mut read).is_pending());
     drop(read);
-    let see_it_wait = async {
+    let blocked = async {
         while waiting() == 0 {
             tokio::task::yield_now().await
         }
     };
-    tokio::time::timeout(PATIENCE, see_it_wait).await.unwrap();
-    running.toy.release();
-    let (some, more) = (block.read_on(0, 3, None).await.unwrap(), block.read_on(0, 100, None).await.unwrap());
+    tokio::time::timeout(TEST_TIMEOUT, blocked).await.unwrap();
+    server.toy.release();
+    let (some, more) = (block.read_stream(0, 3, None).await.unwrap(), block.read_stream(0, 100, None).await.unwrap());
     assert_eq!([&some[..], &more[..]].concat(), b"released\n");
     // What nobody waits for any more goes with the file.
-    let mut read = Box::pin(block.read_on(0, 100, None));
+    let mut read = Box::pin(block.read_stream(0, 100, None));
     assert!(futures::poll!(&mut read).is_pending());
     drop(read);
     drop(block);
@@ -147,9 +147,9 @@ async fn who_reads_on_loses_nothing_by_going_away() {
 }
 
 #[tokio::test]
-async fn hundreds_at_a_time() {
-    let running = Running::start();
-    let client = Client::connect(&running.unix()).await.unwrap();
+async fn thousands_of_concurrent_reads_succeed() {
+    let server = TestServer::start();
+    let client = Client::connect(&server.unix()).await.unwrap();
     let reads = (0..3000).map(|n| {
         let client = &client;
         async move { (n, client.read_all(&format!("many/{n}")).await.unwrap()) }
@@ -160,17 +160,17 @@ async fn hundreds_at_a_time() {
 }
 
 #[tokio::test]
-async fn the_end_of_the_server_is_told() {
-    let mut running = Running::start();
-    let client = Client::connect(&running.unix()).await.unwrap();
+async fn server_shutdown_fails_pending_and_later_requests() {
+    let mut server = TestServer::start();
+    let client = Client::connect(&server.unix()).await.unwrap();
     let block = client.open("block", open::READ_ONLY).await.unwrap();
     let reading = async { block.read(0).await };
     let stopping = tokio::task::spawn_blocking({
-        let toy = running.toy.clone();
+        let toy = server.toy.clone();
         move || {
-            until("the read waits", || toy.waiting.load(Ordering::SeqCst) == 1);
-            running.stop();
-            running.unix()
+            wait_for("the read waits", || toy.waiting.load(Ordering::SeqCst) == 1);
+            server.stop();
+            server.unix()
         }
     });
     let (read, dial) = tokio::join!(reading, stopping);

@@ -2,7 +2,7 @@
 
 use blixard::ninep::field::{Cursor, Field, Tail};
 use blixard::ninep::linux::Attributes;
-use blixard::ninep::stat::Counted;
+use blixard::ninep::stat::CountedStat;
 use blixard::ninep::{
     Data, Dialect, DirEntry, Extended, Header, List, Malformed, NOFID, NumericId, Qid, Reply, Request, Stat,
 };
@@ -91,7 +91,7 @@ fn requests(dialect: Dialect) -> Vec<Request<'static>> {
         Request::Open { fid, mode: 0x11 },
         Request::Create { fid: 0, name, perm: 0o644, mode: 1, extension: extended(dialect, "x") },
         Request::Stat { fid },
-        Request::Wstat { fid, stat: Counted(stat(dialect)) },
+        Request::Wstat { fid, stat: CountedStat(stat(dialect)) },
     ]
 }
 
@@ -127,7 +127,7 @@ fn replies(dialect: Dialect) -> Vec<Reply<'static>> {
         Reply::Error { ename: "no", errno: extended(dialect, 5) },
         Reply::Open { qid, iounit: 1 },
         Reply::Create { qid, iounit: 1 },
-        Reply::Stat { stat: Counted(stat(dialect)) },
+        Reply::Stat { stat: CountedStat(stat(dialect)) },
         Reply::Wstat {},
         Reply::Flush {},
         Reply::Walk { qids },
@@ -172,7 +172,7 @@ macro_rules! there_and_back {
 }
 
 #[test]
-fn every_message_there_and_back_and_cut_short() {
+fn every_message_round_trips_and_truncation_is_rejected() {
     for dialect in Dialect::ALL {
         for request in requests(dialect) {
             there_and_back!(Request, dialect, request);
@@ -185,7 +185,7 @@ fn every_message_there_and_back_and_cut_short() {
 
 /// Bytes as diod's `protocol.md`, walk(5), stat(5) and the draft of 9P2000.u lay them out, written down by hand.
 #[test]
-fn the_layout_on_the_wire() {
+fn wire_format_matches_the_specifications() {
     let encoded_as = |dialect, request: &Request<'_>| {
         let mut bytes = BytesMut::new();
         request.encode(dialect, 0x0201, &mut bytes).unwrap();
@@ -216,18 +216,18 @@ fn the_layout_on_the_wire() {
     assert_eq!(encoded_as(Dialect::Plain, &create), plain);
     assert_eq!(encoded_as(Dialect::U, &create), [b"\x15", &plain[1..], b"\0\0"].concat());
     let mut bytes = BytesMut::new();
-    Reply::Stat { stat: Counted(stat(Dialect::Plain)) }.encode(Dialect::Plain, 1, &mut bytes).unwrap();
+    Reply::Stat { stat: CountedStat(stat(Dialect::Plain)) }.encode(Dialect::Plain, 1, &mut bytes).unwrap();
     let record = b"\x01\0\x02\0\0\0\0\x03\0\0\0\x04\0\0\0\0\0\0\0\xa4\x01\0\0\x05\0\0\0\x06\0\0\0\
         \x07\0\0\0\0\0\0\0\x06\0README\x06\0glenda\x05\0plan9\0\0";
     assert_eq!(&bytes[..], [b"\x4b\0\0\0\x7d\x01\0\x42\0\x40\0".as_slice(), record].concat());
     let mut bytes = BytesMut::new();
-    Reply::Stat { stat: Counted(stat(Dialect::U)) }.encode(Dialect::U, 1, &mut bytes).unwrap();
+    Reply::Stat { stat: CountedStat(stat(Dialect::U)) }.encode(Dialect::U, 1, &mut bytes).unwrap();
     let more = b"\x06\0target\x08\0\0\0\x09\0\0\0\x0a\0\0\0";
     assert_eq!(&bytes[..], [b"\x5f\0\0\0\x7d\x01\0\x56\0\x54\0".as_slice(), record, more].concat());
 }
 
 #[test]
-fn what_is_too_long_leaves_nothing_behind() {
+fn oversized_field_leaves_the_buffer_unchanged() {
     let long = "x".repeat(65_536);
     let mut bytes = BytesMut::from(&b"before"[..]);
     let request = Request::Mkdir { dfid: 0, name: &long, mode: 0, gid: 0 };
@@ -259,7 +259,7 @@ proptest! {
     }
 
     #[test]
-    fn walks_there_and_back(fid: u32, newfid: u32, tag: u16, names in prop::collection::vec(".{0,40}", 0..=16)) {
+    fn walks_round_trip(fid: u32, newfid: u32, tag: u16, names in prop::collection::vec(".{0,40}", 0..=16)) {
         let names: Vec<&str> = names.iter().map(String::as_str).collect();
         let mut scratch = BytesMut::new();
         let request = Request::Walk { fid, newfid, names: List::of(&names, &mut scratch).unwrap() };
@@ -273,7 +273,7 @@ proptest! {
     }
 
     #[test]
-    fn writes_there_and_back(fid: u32, offset: u64, data in prop::collection::vec(any::<u8>(), 0..5000)) {
+    fn writes_round_trip(fid: u32, offset: u64, data in prop::collection::vec(any::<u8>(), 0..5000)) {
         let request = Request::Write { fid, offset, data: Data(&data) };
         let mut bytes = BytesMut::new();
         request.encode(Dialect::L, 1, &mut bytes).unwrap();

@@ -1,6 +1,6 @@
 //! Our own client against servers that lie: each lie ends in an error, without a panic, a hang or memory that grows.
 
-use super::raw::PATIENCE;
+use super::raw::TEST_TIMEOUT;
 use blixard::ninep::client::{Client, ClientError};
 use blixard::ninep::linux::open;
 use blixard::ninep::message::HEADER_BYTES;
@@ -13,7 +13,7 @@ use std::time::Duration;
 use tokio::time::timeout;
 
 /// What a server answers to a request; None: it closes the connection. Empty: nothing.
-type Answers = fn(u16, &Request<'_>) -> Option<Vec<u8>>;
+type Responder = fn(u16, &Request<'_>) -> Option<Vec<u8>>;
 
 fn reply(tag: u16, reply: &Reply<'_>) -> Vec<u8> {
     let mut bytes = BytesMut::new();
@@ -30,7 +30,7 @@ fn raw(kind: u8, tag: u16, body: &[u8]) -> Vec<u8> {
 const FILE: Qid = Qid { kind: Qid::FILE, version: 1, path: 7 };
 
 /// What an honest server with one file says.
-fn honest(tag: u16, request: &Request<'_>) -> Option<Vec<u8>> {
+fn valid_reply(tag: u16, request: &Request<'_>) -> Option<Vec<u8>> {
     let mut scratch = BytesMut::new();
     Some(match request {
         Request::Version { .. } => reply(tag, &Reply::Version { msize: 8192, version: "9P2000.L" }),
@@ -46,7 +46,7 @@ fn honest(tag: u16, request: &Request<'_>) -> Option<Vec<u8>> {
     })
 }
 
-fn serve(mut stream: UnixStream, answers: Answers) {
+fn serve(mut stream: UnixStream, answers: Responder) {
     let mut header = [0; HEADER_BYTES];
     while stream.read_exact(&mut header).is_ok() {
         let Header { size, kind, tag } = Header::decode(&header).unwrap();
@@ -55,113 +55,117 @@ fn serve(mut stream: UnixStream, answers: Answers) {
             return;
         }
         let request = Request::decode(Dialect::L, kind, &body).unwrap();
-        let Some(answer) = answers(tag, &request) else { return };
-        if stream.write_all(&answer).is_err() {
+        let Some(response) = answers(tag, &request) else { return };
+        if stream.write_all(&response).is_err() {
             return;
         }
     }
 }
 
 /// A server that answers so, for the one connection that is made.
-fn liar(answers: Answers) -> (Dial, tempfile::TempDir) {
-    let folder = tempfile::tempdir().unwrap();
-    let socket = folder.path().join("sock");
+fn mock_server(answers: Responder) -> (Dial, tempfile::TempDir) {
+    let dir = tempfile::tempdir().unwrap();
+    let socket = dir.path().join("sock");
     let listener = UnixListener::bind(&socket).unwrap();
     std::thread::spawn(move || {
         if let Ok((stream, _)) = listener.accept() {
             serve(stream, answers);
         }
     });
-    (Dial::Unix(socket), folder)
+    (Dial::Unix(socket), dir)
 }
 
 /// What comes of reading its file.
-async fn read(answers: Answers) -> ClientError {
-    let (dial, _folder) = liar(answers);
+async fn read_error(answers: Responder) -> ClientError {
+    let (dial, _dir) = mock_server(answers);
     let reading = async {
         let client = Client::connect(&dial).await?;
         client.open("file", open::READ_ONLY).await?.read(0).await
     };
-    timeout(PATIENCE, reading).await.expect("no hang").unwrap_err()
+    timeout(TEST_TIMEOUT, reading).await.expect("no hang").unwrap_err()
 }
 
-fn is_protocol(error: &ClientError) -> bool {
+fn is_protocol_error(error: &ClientError) -> bool {
     matches!(error, ClientError::Protocol(_))
 }
 
 /// The connection ended, for a reason that says what the server did.
-fn ended(error: &ClientError, why: &str) -> bool {
-    matches!(error, ClientError::Lost(_) | ClientError::Closed(_)) && error.to_string().contains(why)
+fn closed_with(error: &ClientError, reason: &str) -> bool {
+    matches!(error, ClientError::Lost(_) | ClientError::Closed(_)) && error.to_string().contains(reason)
 }
 
 #[tokio::test]
-async fn lies_in_the_greeting() {
-    let said = |answers: Answers| async move { read(answers).await.to_string() };
+async fn invalid_handshake_is_an_error() {
+    let error_text = |answers: Responder| async move { read_error(answers).await.to_string() };
     assert!(
-        said(|tag, _| Some(reply(tag, &Reply::Version { msize: u32::MAX, version: "9P2000.L" })))
+        error_text(|tag, _| Some(reply(tag, &Reply::Version { msize: u32::MAX, version: "9P2000.L" })))
             .await
             .contains("msize")
     );
-    assert!(said(|tag, _| Some(reply(tag, &Reply::Version { msize: 0, version: "9P2000.L" }))).await.contains("msize"));
     assert!(
-        said(|tag, _| Some(reply(tag, &Reply::Version { msize: 8192, version: "unknown" })))
+        error_text(|tag, _| Some(reply(tag, &Reply::Version { msize: 0, version: "9P2000.L" })))
+            .await
+            .contains("msize")
+    );
+    assert!(
+        error_text(|tag, _| Some(reply(tag, &Reply::Version { msize: 8192, version: "unknown" })))
             .await
             .contains("'unknown'")
     );
-    assert!(said(|tag, _| Some(reply(tag, &Reply::Clunk {}))).await.contains("Rclunk"));
-    assert!(said(|_, _| None).await.contains("ended"));
-    assert!(said(|_, _| Some(b"SSH-2.0-OpenSSH_9.2p1 Debian\r\n".to_vec())).await.contains("invalid message"));
-    let attach: Answers = |tag, request| match request {
+    assert!(error_text(|tag, _| Some(reply(tag, &Reply::Clunk {}))).await.contains("Rclunk"));
+    assert!(error_text(|_, _| None).await.contains("ended"));
+    assert!(error_text(|_, _| Some(b"SSH-2.0-OpenSSH_9.2p1 Debian\r\n".to_vec())).await.contains("invalid message"));
+    let attach: Responder = |tag, request| match request {
         Request::Attach { .. } => Some(reply(tag, &Reply::Clunk {})),
-        _ => honest(tag, request),
+        _ => valid_reply(tag, request),
     };
-    assert!(is_protocol(&read(attach).await));
+    assert!(is_protocol_error(&read_error(attach).await));
 }
 
 #[tokio::test]
-async fn lies_in_an_answer() {
+async fn invalid_reply_is_an_error() {
     macro_rules! answers {
         ($pattern:pat => $with:expr) => {
-            read(|tag, request| match request {
+            read_error(|tag, request| match request {
                 $pattern => Some($with(tag)),
-                _ => honest(tag, request),
+                _ => valid_reply(tag, request),
             })
             .await
         };
     }
     // More data than was asked for, a count that lies, a type that is another's, a body that goes on, that ends too early.
     let many = answers!(Request::Walk { .. } => |tag| raw(111, tag, &[&[3, 0][..], &[0; 39]].concat()));
-    assert!(is_protocol(&many), "{many}");
+    assert!(is_protocol_error(&many), "{many}");
     let count = answers!(Request::Read { .. } => |tag| raw(117, tag, &[0xff, 0xff, 0xff, 0xff, 1, 2]));
-    assert!(is_protocol(&count), "{count}");
+    assert!(is_protocol_error(&count), "{count}");
     let kind = answers!(Request::Read { .. } => |tag| reply(tag, &Reply::Write { count: 1 }));
-    assert!(is_protocol(&kind), "{kind}");
+    assert!(is_protocol_error(&kind), "{kind}");
     let unknown = answers!(Request::Read { .. } => |tag| raw(250, tag, &[1, 2, 3]));
-    assert!(is_protocol(&unknown), "{unknown}");
+    assert!(is_protocol_error(&unknown), "{unknown}");
     let trailing = answers!(Request::Lopen { .. } => |tag| raw(13, tag, &[0; 30]));
-    assert!(is_protocol(&trailing), "{trailing}");
+    assert!(is_protocol_error(&trailing), "{trailing}");
     let short = answers!(Request::Lopen { .. } => |tag| raw(13, tag, &[0; 3]));
-    assert!(is_protocol(&short), "{short}");
+    assert!(is_protocol_error(&short), "{short}");
     let errno = answers!(Request::Read { .. } => |tag| reply(tag, &Reply::Lerror { ecode: u32::MAX }));
     assert!(matches!(errno, ClientError::Refused { .. }), "{errno}");
     // What makes everything after it unintelligible ends the connection.
     let tag = answers!(Request::Read { .. } => |tag| reply(tag ^ 1, &Reply::Read { data: blixard::ninep::Data(b"x") }));
-    assert!(ended(&tag, "nobody has asked"), "{tag}");
+    assert!(closed_with(&tag, "nobody has asked"), "{tag}");
     let flush = answers!(Request::Read { .. } => |tag| reply(tag + 0x4000, &Reply::Flush {}));
-    assert!(ended(&flush, "nobody has asked"), "{flush}");
+    assert!(closed_with(&flush, "nobody has asked"), "{flush}");
     let twice = answers!(Request::Lopen { .. } => |tag| reply(tag, &Reply::Lopen { qid: FILE, iounit: 0 }).repeat(2));
-    assert!(ended(&twice, "nobody has asked"), "{twice}");
+    assert!(closed_with(&twice, "nobody has asked"), "{twice}");
     let large = answers!(Request::Read { .. } => |tag| raw(117, tag, &vec![0; 8192]));
-    assert!(ended(&large, "invalid message"), "{large}");
+    assert!(closed_with(&large, "invalid message"), "{large}");
     let huge = answers!(Request::Read { .. } => |_| vec![0xff; 64]);
-    assert!(ended(&huge, "invalid message"), "{huge}");
+    assert!(closed_with(&huge, "invalid message"), "{huge}");
     let tiny = answers!(Request::Read { .. } => |_| vec![3, 0, 0, 0]);
-    assert!(ended(&tiny, "invalid message"), "{tiny}");
+    assert!(closed_with(&tiny, "invalid message"), "{tiny}");
 }
 
 #[tokio::test]
-async fn a_text_and_a_directory_without_end() {
-    let (dial, _folder) = liar(|tag, request| match request {
+async fn endless_file_and_directory_hit_the_size_limit() {
+    let (dial, _dir) = mock_server(|tag, request| match request {
         Request::Read { count, .. } => {
             Some(reply(tag, &Reply::Read { data: blixard::ninep::Data(&vec![b'x'; *count as usize]) }))
         }
@@ -174,35 +178,35 @@ async fn a_text_and_a_directory_without_end() {
             }
             Some(reply(tag, &Reply::Readdir { data: blixard::ninep::Data(&records) }))
         }
-        _ => honest(tag, request),
+        _ => valid_reply(tag, request),
     });
     let client = Client::connect(&dial).await.unwrap();
     let both = async { (client.read_all("file").await.unwrap_err(), client.list("").await.unwrap_err()) };
-    let (text, list) = timeout(PATIENCE * 4, both).await.expect("no hang");
+    let (text, list) = timeout(TEST_TIMEOUT * 4, both).await.expect("no hang");
     assert!(matches!(text, ClientError::TooLong(_)), "{text}");
     assert!(matches!(list, ClientError::TooLong(_)), "{list}");
 }
 
 /// Whoever waits is told at once when the connection ends, and nothing is sent any more.
 #[tokio::test]
-async fn a_server_that_goes_away_in_the_middle() {
-    let (dial, _folder) = liar(|tag, request| match request {
+async fn disconnect_fails_pending_and_later_requests() {
+    let (dial, _dir) = mock_server(|tag, request| match request {
         Request::Read { .. } => None,
-        _ => honest(tag, request),
+        _ => valid_reply(tag, request),
     });
     let client = Client::connect(&dial).await.unwrap();
     let file = client.open("file", open::READ_WRITE).await.unwrap();
-    assert!(matches!(timeout(PATIENCE, file.read(0)).await.unwrap(), Err(ClientError::Lost(_))));
-    timeout(PATIENCE, client.ended()).await.unwrap();
+    assert!(matches!(timeout(TEST_TIMEOUT, file.read(0)).await.unwrap(), Err(ClientError::Lost(_))));
+    timeout(TEST_TIMEOUT, client.closed()).await.unwrap();
     assert!(matches!(file.write(0, b"x").await, Err(ClientError::Closed(_))));
 }
 
 /// A server that answers nothing: what is dropped is cancelled, and tags are not given to others before the answer is here.
 #[tokio::test]
-async fn a_server_that_is_silent() {
-    let (dial, _folder) = liar(|tag, request| match request {
+async fn unanswered_tags_are_not_reused() {
+    let (dial, _dir) = mock_server(|tag, request| match request {
         Request::Read { .. } | Request::Flush { .. } => Some(Vec::new()),
-        _ => honest(tag, request),
+        _ => valid_reply(tag, request),
     });
     let client = Client::connect(&dial).await.unwrap();
     let file = client.open("file", open::READ_ONLY).await.unwrap();

@@ -1,7 +1,7 @@
 //! What 9P2000.L alone has: Linux's open flags, Treaddir, Tgetattr, Tsetattr, and what is refused.
 
-use super::raw::{Message, Running};
-use super::toy::MANY;
+use super::raw::{Message, TestServer};
+use super::toy::MANY_COUNT;
 use blixard::ninep::field::{Cursor, Field};
 use blixard::ninep::linux::{AT_REMOVEDIR, FILE_SYSTEM_MAGIC, getattr, open, setattr};
 use blixard::ninep::{Dialect, DirEntry, Qid, Reply, Request};
@@ -18,8 +18,8 @@ const EOPNOTSUPP: i32 = 95;
 
 #[test]
 fn open_flags() {
-    let running = Running::start();
-    let raw = &mut running.session();
+    let server = TestServer::start();
+    let raw = &mut server.session();
     let mut try_open = |names: &[&str], flags| {
         raw.walk(0, 1, names);
         let errno = raw.errno(&Request::Lopen { fid: 1, flags });
@@ -39,7 +39,7 @@ fn open_flags() {
     assert_eq!(raw.errno(&Request::Lopen { fid: 2, flags: 0 }), EBUSY, "twice");
     assert_eq!(raw.errno(&Request::Lopen { fid: 3, flags: 0 }), EBADF);
     raw.open(4, &["block"], open::READ_ONLY | open::NONBLOCK);
-    assert_eq!(raw.ask(2, &Request::Read { fid: 4, offset: 0, count: 9 }).data(), b"");
+    assert_eq!(raw.rpc(2, &Request::Read { fid: 4, offset: 0, count: 9 }).data(), b"");
 }
 
 /// The records of an Rreaddir, each whole.
@@ -54,20 +54,21 @@ fn records(message: &Message) -> Vec<(String, u64, u8)> {
 }
 
 #[test]
-fn directories_of_any_length_in_pieces_of_any_length() {
-    let running = Running::start();
-    let raw = &mut running.session_with(8192);
+fn long_directory_is_listed_with_any_count() {
+    let server = TestServer::start();
+    let raw = &mut server.session_with_msize(8192);
     raw.open(1, &["many"], open::DIRECTORY);
     for count in [28, 29, 57, 100, 1000, 8168, u32::MAX] {
         let (mut names, mut offset) = (Vec::new(), 0);
         loop {
-            let answer = raw.ask(3, &Request::Readdir { fid: 1, offset, count });
-            let part = records(&answer);
+            let response = raw.rpc(3, &Request::Readdir { fid: 1, offset, count });
+            let part = records(&response);
             let Some(last) = part.last() else { break };
             offset = last.1;
             names.extend(part.into_iter().map(|(name, ..)| name));
         }
-        let expected: Vec<_> = [".".into(), "..".into()].into_iter().chain((0..MANY).map(|n| n.to_string())).collect();
+        let expected: Vec<_> =
+            [".".into(), "..".into()].into_iter().chain((0..MANY_COUNT).map(|n| n.to_string())).collect();
         assert_eq!(names, expected, "in pieces of {count}");
     }
     assert_eq!(raw.errno(&Request::Readdir { fid: 1, offset: 0, count: 24 }), EINVAL, "not even one fits");
@@ -75,7 +76,7 @@ fn directories_of_any_length_in_pieces_of_any_length() {
     raw.open(2, &["README"], open::READ_ONLY);
     assert_eq!(raw.errno(&Request::Readdir { fid: 2, offset: 0, count: 100 }), ENOTDIR);
     raw.open(3, &[], open::READ_ONLY);
-    let root = records(&raw.ask(3, &Request::Readdir { fid: 3, offset: 0, count: 8000 }));
+    let root = records(&raw.rpc(3, &Request::Readdir { fid: 3, offset: 0, count: 8000 }));
     let kinds: BTreeSet<_> = root.iter().map(|(name, _, kind)| (name.as_str(), *kind)).collect();
     for expected in [(".", 4), ("..", 4), ("README", 8), ("echo", 8), ("dir", 4), ("link", 10)] {
         assert!(kinds.contains(&expected), "{expected:?}");
@@ -83,40 +84,40 @@ fn directories_of_any_length_in_pieces_of_any_length() {
 }
 
 #[test]
-fn attributes() {
-    let running = Running::start();
-    let raw = &mut running.session();
+fn getattr_readlink_and_statfs() {
+    let server = TestServer::start();
+    let raw = &mut server.session();
     raw.walk(0, 1, &["big"]);
-    let answer = raw.ask(3, &Request::Getattr { fid: 1, request_mask: u64::MAX });
-    let Reply::Getattr { valid, qid, attributes } = answer.reply() else { panic!("{answer:?}") };
-    assert_eq!(valid, getattr::BASIC | getattr::DATA_VERSION | getattr::LASTING);
+    let response = raw.rpc(3, &Request::Getattr { fid: 1, request_mask: u64::MAX });
+    let Reply::Getattr { valid, qid, attributes } = response.reply() else { panic!("{response:?}") };
+    assert_eq!(valid, getattr::BASIC | getattr::DATA_VERSION | getattr::STABLE_NAME);
     assert_eq!(qid, Qid { kind: Qid::FILE, version: 7, path: 3 });
     assert_eq!((attributes.mode, attributes.uid, attributes.gid), (0o100_444, 42, 43));
     assert_eq!((attributes.size, attributes.blocks, attributes.data_version), (100_000, 196, 7));
     assert_eq!((attributes.mtime_sec, attributes.mtime_nsec), (1_700_000_000, 123_000_000));
     raw.walk(0, 2, &["link"]);
-    let answer = raw.ask(3, &Request::Getattr { fid: 2, request_mask: 1 });
-    let Reply::Getattr { valid: 1, attributes, .. } = answer.reply() else { panic!("{answer:?}") };
+    let response = raw.rpc(3, &Request::Getattr { fid: 2, request_mask: 1 });
+    let Reply::Getattr { valid: 1, attributes, .. } = response.reply() else { panic!("{response:?}") };
     assert_eq!((attributes.mode, attributes.size), (0o120_777, 3));
-    assert_eq!(raw.ask(3, &Request::Readlink { fid: 2 }).reply(), Reply::Readlink { target: "dir" });
+    assert_eq!(raw.rpc(3, &Request::Readlink { fid: 2 }).reply(), Reply::Readlink { target: "dir" });
     assert_eq!(raw.errno(&Request::Readlink { fid: 1 }), EINVAL);
     // Our own bits, only for who asks.
     raw.walk(0, 4, &["block"]);
     for (fid, stream) in [(0, 0), (1, 0), (4, getattr::STREAM)] {
         for mask in [0x3fff, getattr::BASIC | getattr::STREAM] {
-            let answer = raw.ask(3, &Request::Getattr { fid, request_mask: mask });
-            let Reply::Getattr { valid, .. } = answer.reply() else { panic!("{answer:?}") };
+            let response = raw.rpc(3, &Request::Getattr { fid, request_mask: mask });
+            let Reply::Getattr { valid, .. } = response.reply() else { panic!("{response:?}") };
             assert_eq!(valid & !(getattr::BASIC | getattr::DATA_VERSION), mask & stream, "{fid}");
         }
     }
-    let statfs = raw.ask(3, &Request::Statfs { fid: 1 });
+    let statfs = raw.rpc(3, &Request::Statfs { fid: 1 });
     assert!(matches!(statfs.reply(), Reply::Statfs { kind: FILE_SYSTEM_MAGIC, namelen: 255, .. }));
 }
 
 #[test]
 fn only_the_size_can_be_set() {
-    let running = Running::start();
-    let raw = &mut running.session();
+    let server = TestServer::start();
+    let raw = &mut server.session();
     raw.walk(0, 1, &["ctl"]);
     raw.walk(0, 2, &["README"]);
     let mut set = |fid, valid| {
@@ -135,9 +136,9 @@ fn only_the_size_can_be_set() {
 }
 
 #[test]
-fn what_the_tree_does_not_do_is_refused_with_a_sentence() {
-    let running = Running::start();
-    let raw = &mut running.session();
+fn unsupported_operations_are_refused_with_a_message() {
+    let server = TestServer::start();
+    let raw = &mut server.session();
     raw.walk(0, 1, &["README"]);
     let (name, mode, gid, flags) = ("x", 0o644, 0, 0);
     for (request, errno) in [
@@ -154,25 +155,25 @@ fn what_the_tree_does_not_do_is_refused_with_a_sentence() {
         (Request::Lock { fid: 1, kind: 1, flags, start: 0, length: 0, proc_id: 1, client_id: "" }, EOPNOTSUPP),
         (Request::Getlock { fid: 1, kind: 1, start: 0, length: 0, proc_id: 1, client_id: "" }, EOPNOTSUPP),
     ] {
-        let before = running.toy.noted.lock().unwrap().len();
+        let before = server.toy.errors.lock().unwrap().len();
         assert_eq!(raw.errno(&request), errno, "{request:?}");
-        assert_eq!(running.toy.noted.lock().unwrap().len(), before + 1, "{request:?} has a sentence in /err");
+        assert_eq!(server.toy.errors.lock().unwrap().len(), before + 1, "{request:?} has a sentence in /err");
     }
     // A wrong fid is the client program's mistake, and no news to its user.
-    let before = running.toy.noted.lock().unwrap().len();
+    let before = server.toy.errors.lock().unwrap().len();
     assert_eq!(raw.errno(&Request::Mkdir { dfid: 77, name, mode, gid }), EBADF);
-    assert_eq!(running.toy.noted.lock().unwrap().len(), before);
+    assert_eq!(server.toy.errors.lock().unwrap().len(), before);
     let me = rustix::process::getuid().as_raw();
-    assert!(running.toy.noted.lock().unwrap().iter().all(|(uid, _)| *uid == Some(me)));
+    assert!(server.toy.errors.lock().unwrap().iter().all(|(uid, _)| *uid == Some(me)));
 }
 
 #[test]
-fn unlinking() {
-    let running = Running::start();
-    let raw = &mut running.session();
+fn unlinkat() {
+    let server = TestServer::start();
+    let raw = &mut server.session();
     raw.walk(0, 1, &["dir"]);
     let unlink = |dirfid, name, flags| Request::Unlinkat { dirfid, name, flags };
-    assert_eq!(raw.ask(3, &unlink(1, "sub", AT_REMOVEDIR)).reply(), Reply::Unlinkat {});
+    assert_eq!(raw.rpc(3, &unlink(1, "sub", AT_REMOVEDIR)).reply(), Reply::Unlinkat {});
     assert_eq!(raw.errno(&unlink(0, "dir", AT_REMOVEDIR)), EBUSY);
     assert_eq!(raw.errno(&unlink(0, "README", 0)), EPERM);
     assert_eq!(raw.errno(&unlink(0, "README", 7)), EINVAL);

@@ -14,7 +14,7 @@ use rs9p::fcall::{self as theirs, FCall};
 use rs9p::serialize::{read_msg, write_msg};
 
 /// What the messages of rs9p are made of.
-trait Fields {
+trait RandomFields {
     fn data(&mut self) -> theirs::Data;
     fn qid(&mut self) -> theirs::QId;
     fn time(&mut self) -> theirs::Time;
@@ -24,10 +24,10 @@ trait Fields {
     fn stat(&mut self) -> theirs::Stat;
     fn setattr(&mut self) -> theirs::SetAttr;
     fn flock(&mut self) -> theirs::Flock;
-    fn message(&mut self, nth: usize) -> FCall;
+    fn message(&mut self, index: usize) -> FCall;
 }
 
-impl Fields for Random {
+impl RandomFields for Random {
     fn data(&mut self) -> theirs::Data {
         theirs::Data(self.bytes(3000))
     }
@@ -92,9 +92,9 @@ impl Fields for Random {
     }
 
     /// A message of the nth type.
-    fn message(&mut self, nth: usize) -> FCall {
+    fn message(&mut self, index: usize) -> FCall {
         let r = self;
-        match nth {
+        match index {
             0 => FCall::RlError { ecode: r.u32() },
             1 => FCall::TStatFs { fid: r.u32() },
             2 => FCall::RStatFs { statfs: r.statfs() },
@@ -176,19 +176,19 @@ impl Fields for Random {
     }
 }
 
-/// How many types [`Fields::message`] has: all that rs9p has but Rreaddir.
-const TYPES: usize = 56;
+/// How many types [`RandomFields::message`] has: all that rs9p has but Rreaddir.
+const TYPE_COUNT: usize = 56;
 
-fn their_qid(qid: Qid) -> theirs::QId {
+fn rs9p_qid(qid: Qid) -> theirs::QId {
     theirs::QId { typ: theirs::QIdType::from_bits_retain(qid.kind), version: qid.version, path: qid.path }
 }
 
-fn their_lock(kind: u8) -> theirs::LockType {
+fn rs9p_lock(kind: u8) -> theirs::LockType {
     theirs::LockType::from_bits_retain(kind)
 }
 
 /// What a request of ours means to rs9p.
-fn their_request(request: &Request<'_>) -> FCall {
+fn rs9p_request(request: &Request<'_>) -> FCall {
     let text = str::to_owned;
     match *request {
         Request::Statfs { fid } => FCall::TStatFs { fid },
@@ -218,14 +218,14 @@ fn their_request(request: &Request<'_>) -> FCall {
         Request::Readdir { fid, offset, count } => FCall::TReadDir { fid, offset, count },
         Request::Fsync { fid, .. } => FCall::TFSync { fid },
         Request::Lock { fid, kind, flags, start, length, proc_id, client_id } => {
-            let (typ, flags) = (their_lock(kind), theirs::LockFlag::from_bits_retain(flags));
+            let (typ, flags) = (rs9p_lock(kind), theirs::LockFlag::from_bits_retain(flags));
             FCall::TLock {
                 fid,
                 flock: theirs::Flock { typ, flags, start, length, proc_id, client_id: text(client_id) },
             }
         }
         Request::Getlock { fid, kind, start, length, proc_id, client_id } => {
-            let typ = their_lock(kind);
+            let typ = rs9p_lock(kind);
             FCall::TGetLock { fid, flock: theirs::Getlock { typ, start, length, proc_id, client_id: text(client_id) } }
         }
         Request::Link { dfid, fid, name } => FCall::TLink { dfid, fid, name: text(name) },
@@ -256,17 +256,17 @@ fn their_request(request: &Request<'_>) -> FCall {
 }
 
 /// What a reply of ours means to rs9p.
-fn their_reply(reply: &Reply<'_>) -> FCall {
+fn rs9p_reply(reply: &Reply<'_>) -> FCall {
     match *reply {
         Reply::Lerror { ecode } => FCall::RlError { ecode },
         Reply::Statfs { kind: typ, bsize, blocks, bfree, bavail, files, ffree, fsid, namelen } => {
             let statfs = theirs::StatFs { typ, bsize, blocks, bfree, bavail, files, ffree, fsid, namelen };
             FCall::RStatFs { statfs }
         }
-        Reply::Lopen { qid, iounit } => FCall::RlOpen { qid: their_qid(qid), iounit },
-        Reply::Lcreate { qid, iounit } => FCall::RlCreate { qid: their_qid(qid), iounit },
-        Reply::Symlink { qid } => FCall::RSymlink { qid: their_qid(qid) },
-        Reply::Mknod { qid } => FCall::RMkNod { qid: their_qid(qid) },
+        Reply::Lopen { qid, iounit } => FCall::RlOpen { qid: rs9p_qid(qid), iounit },
+        Reply::Lcreate { qid, iounit } => FCall::RlCreate { qid: rs9p_qid(qid), iounit },
+        Reply::Symlink { qid } => FCall::RSymlink { qid: rs9p_qid(qid) },
+        Reply::Mknod { qid } => FCall::RMkNod { qid: rs9p_qid(qid) },
         Reply::Rename {} => FCall::RRename,
         Reply::Readlink { target } => FCall::RReadLink { target: target.to_owned() },
         Reply::Getattr { valid, qid, attributes: a } => {
@@ -284,7 +284,7 @@ fn their_reply(reply: &Reply<'_>) -> FCall {
                 mtime: time(a.mtime_sec, a.mtime_nsec),
                 ctime: time(a.ctime_sec, a.ctime_nsec),
             };
-            FCall::RGetAttr { valid: theirs::GetAttrMask::from_bits_retain(valid), qid: their_qid(qid), stat }
+            FCall::RGetAttr { valid: theirs::GetAttrMask::from_bits_retain(valid), qid: rs9p_qid(qid), stat }
         }
         Reply::Setattr {} => FCall::RSetAttr,
         Reply::Xattrwalk { size } => FCall::RxAttrWalk { size },
@@ -292,18 +292,18 @@ fn their_reply(reply: &Reply<'_>) -> FCall {
         Reply::Fsync {} => FCall::RFSync,
         Reply::Lock { status } => FCall::RLock { status: theirs::LockStatus::from_bits_retain(status) },
         Reply::Getlock { kind, start, length, proc_id, client_id } => {
-            let (typ, client_id) = (their_lock(kind), client_id.to_owned());
+            let (typ, client_id) = (rs9p_lock(kind), client_id.to_owned());
             FCall::RGetLock { flock: theirs::Getlock { typ, start, length, proc_id, client_id } }
         }
         Reply::Link {} => FCall::RLink,
-        Reply::Mkdir { qid } => FCall::RMkDir { qid: their_qid(qid) },
+        Reply::Mkdir { qid } => FCall::RMkDir { qid: rs9p_qid(qid) },
         Reply::Renameat {} => FCall::RRenameAt,
         Reply::Unlinkat {} => FCall::RUnlinkAt,
         Reply::Version { msize, version } => FCall::RVersion { msize, version: version.to_owned() },
-        Reply::Auth { aqid } => FCall::RAuth { aqid: their_qid(aqid) },
-        Reply::Attach { qid } => FCall::RAttach { qid: their_qid(qid) },
+        Reply::Auth { aqid } => FCall::RAuth { aqid: rs9p_qid(aqid) },
+        Reply::Attach { qid } => FCall::RAttach { qid: rs9p_qid(qid) },
         Reply::Flush {} => FCall::RFlush,
-        Reply::Walk { qids } => FCall::RWalk { wqids: qids.iter().map(their_qid).collect() },
+        Reply::Walk { qids } => FCall::RWalk { wqids: qids.iter().map(rs9p_qid).collect() },
         Reply::Read { data } => FCall::RRead { data: theirs::Data(data.0.to_vec()) },
         Reply::Write { count } => FCall::RWrite { count },
         Reply::Clunk {} => FCall::RClunk,
@@ -318,7 +318,7 @@ fn their_reply(reply: &Reply<'_>) -> FCall {
 }
 
 /// A message of rs9p with its size before it, which rs9p leaves to the transport.
-fn encoded_by_them(tag: u16, body: &FCall) -> Vec<u8> {
+fn encode_with_rs9p(tag: u16, body: &FCall) -> Vec<u8> {
     let mut bytes = vec![0; 4];
     write_msg(&mut bytes, &theirs::Msg { tag, body: body.clone() }).unwrap();
     let size = bytes.len() as u32;
@@ -327,18 +327,18 @@ fn encoded_by_them(tag: u16, body: &FCall) -> Vec<u8> {
 }
 
 /// Decodes by ours what rs9p has encoded, says what it means, and encodes it again.
-fn through_ours(bytes: &[u8]) -> (u16, FCall, BytesMut) {
+fn decode_and_reencode(bytes: &[u8]) -> (u16, FCall, BytesMut) {
     let Header { kind, tag, .. } = Header::decode(bytes).unwrap();
-    let (body, mut again) = (&bytes[HEADER_BYTES..], BytesMut::new());
+    let (body, mut reencoded) = (&bytes[HEADER_BYTES..], BytesMut::new());
     // A T-message has an even number.
     if kind % 2 == 0 {
         let request = Request::decode(Dialect::L, kind, body).unwrap();
-        request.encode(Dialect::L, tag, &mut again).unwrap();
-        (tag, their_request(&request), again)
+        request.encode(Dialect::L, tag, &mut reencoded).unwrap();
+        (tag, rs9p_request(&request), reencoded)
     } else {
         let reply = Reply::decode(Dialect::L, kind, body).unwrap();
-        reply.encode(Dialect::L, tag, &mut again).unwrap();
-        (tag, their_reply(&reply), again)
+        reply.encode(Dialect::L, tag, &mut reencoded).unwrap();
+        (tag, rs9p_reply(&reply), reencoded)
     }
 }
 
@@ -346,44 +346,44 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
     #[test]
-    fn messages_mean_the_same_to_both(seed: u64) {
+    fn messages_match_rs9p(seed: u64) {
         let mut random = Random(seed);
-        for nth in 0..TYPES {
-            let (tag, message) = (random.u64() as u16, random.message(nth));
-            let bytes = encoded_by_them(tag, &message);
-            let (seen_tag, seen, again) = through_ours(&bytes);
+        for index in 0..TYPE_COUNT {
+            let (tag, message) = (random.u64() as u16, random.message(index));
+            let bytes = encode_with_rs9p(tag, &message);
+            let (seen_tag, seen, reencoded) = decode_and_reencode(&bytes);
             prop_assert_eq!(seen_tag, tag);
             prop_assert_eq!(&seen, &message);
             if !matches!(message, FCall::TFSync { .. }) {
-                prop_assert_eq!(&again[..], &bytes[..]);
+                prop_assert_eq!(&reencoded[..], &bytes[..]);
             }
-            let back = read_msg(&mut &again[4..]).unwrap();
+            let back = read_msg(&mut &reencoded[4..]).unwrap();
             prop_assert_eq!((back.tag, back.body), (tag, message));
         }
     }
 
     #[test]
-    fn directories_mean_the_same_to_both(seed: u64, count in 0_u64..20) {
+    fn directory_entries_match_rs9p(seed: u64, count in 0_u64..20) {
         let r = &mut Random(seed);
         let entry = |r: &mut Random| {
             theirs::DirEntry { qid: r.qid(), offset: r.u64(), typ: r.u64() as u8, name: r.text() }
         };
         let entries: Vec<_> = (0..count).map(|_| entry(r)).collect();
         let message = FCall::RReadDir { data: theirs::DirEntryData::with(entries.clone()) };
-        let bytes = encoded_by_them(1, &message);
+        let bytes = encode_with_rs9p(1, &message);
         let Ok(Reply::Readdir { data: Data(records) }) = Reply::decode(Dialect::L, 41, &bytes[HEADER_BYTES..]) else {
             panic!("it is not understood")
         };
         let mut cursor = Cursor::new(records);
-        let mut again = BytesMut::new();
+        let mut reencoded = BytesMut::new();
         for theirs in entries {
             let ours = blixard::ninep::DirEntry::get(Dialect::L, &mut cursor).unwrap();
-            ours.put(Dialect::L, &mut again).unwrap();
-            let seen = (their_qid(ours.qid), ours.offset, ours.kind, ours.name);
+            ours.put(Dialect::L, &mut reencoded).unwrap();
+            let seen = (rs9p_qid(ours.qid), ours.offset, ours.kind, ours.name);
             prop_assert_eq!(seen, (theirs.qid, theirs.offset, theirs.typ, theirs.name.as_str()));
         }
         prop_assert!(cursor.is_empty());
-        prop_assert_eq!(&again[..], records);
+        prop_assert_eq!(&reencoded[..], records);
     }
 }
 
@@ -391,7 +391,7 @@ proptest! {
 #[test]
 fn every_type_is_compared() {
     let mut random = Random(1);
-    let mut kinds: Vec<u8> = (0..TYPES).map(|nth| encoded_by_them(0, &random.message(nth))[4]).collect();
+    let mut kinds: Vec<u8> = (0..TYPE_COUNT).map(|index| encode_with_rs9p(0, &random.message(index))[4]).collect();
     kinds.push(41);
     kinds.sort_unstable();
     let known = |kind: &u8| {

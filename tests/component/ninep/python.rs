@@ -1,7 +1,7 @@
 //! A client in Python that nobody here wrote: PyPI's p9fs, which has a codec of its own for all three dialects.
 
-use super::raw::Running;
-use super::toy::{MANY, big};
+use super::raw::TestServer;
+use super::toy::{MANY_COUNT, big};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -16,14 +16,14 @@ fn python() -> PathBuf {
 }
 
 /// What the script shows in this version.
-fn everyday(version: &str) -> String {
-    let running = Running::start();
+fn run_script(version: &str) -> String {
+    let server = TestServer::start();
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/component/ninep/everyday.py");
     let output = Command::new("timeout")
         .arg("60")
         .arg(python())
         .arg(script)
-        .args([version, &running.port().to_string()])
+        .args([version, &server.port().to_string()])
         .env("PYTHONDONTWRITEBYTECODE", "1")
         .output()
         .unwrap();
@@ -36,7 +36,7 @@ fn expected(name: &str, links: &str, refusals: [&str; 5]) -> String {
     let [nowhere, wrong, secret, remove, mkdir] = refusals;
     format!(
         "list ['README', 'big', 'block', 'ctl', 'dir/', 'echo', 'err', 'fresh', {links}'many/', 'panic', 'secret', 'slow']
-many {MANY}
+many {MANY_COUNT}
 info ['file', 33060, 100000]
 directory directory
 README b'read me please\\n'
@@ -54,7 +54,7 @@ version {name}
     )
 }
 
-const SENTENCES: [&str; 4] = [
+const ERROR_MESSAGES: [&str; 4] = [
     r#"b"invalid command 'fly': only ok is known""#,
     "b'permission denied: the toy tree says so'",
     r#"b"no permission: rmdir the object's directory""#,
@@ -64,19 +64,19 @@ const SENTENCES: [&str; 4] = [
 #[test]
 fn everyday_use_in_9p2000_l() {
     let errnos = ["P9FileNotFound nowhere", "22", "13", "1", "1"];
-    assert_eq!(everyday("9P2000.L"), expected("v9P2000L", "'link', ", errnos));
+    assert_eq!(run_script("9P2000.L"), expected("v9P2000L", "'link', ", errnos));
 }
 
 #[test]
 fn everyday_use_in_9p2000_u() {
-    let [wrong, secret, remove, mkdir] = SENTENCES;
-    let sentences = ["RpcError b'not found: it is not there any more'", wrong, secret, remove, mkdir];
-    assert_eq!(everyday("9P2000.u"), expected("v9P2000u", "'link', ", sentences));
+    let [wrong, secret, remove, mkdir] = ERROR_MESSAGES;
+    let messages = ["RpcError b'not found: it is not there any more'", wrong, secret, remove, mkdir];
+    assert_eq!(run_script("9P2000.u"), expected("v9P2000u", "'link', ", messages));
 }
 
 #[test]
 fn everyday_use_in_9p2000() {
-    let [wrong, secret, remove, mkdir] = SENTENCES;
-    let sentences = ["P9FileNotFound nowhere", wrong, secret, remove, mkdir];
-    assert_eq!(everyday("9P2000"), expected("v9P2000", "", sentences));
+    let [wrong, secret, remove, mkdir] = ERROR_MESSAGES;
+    let messages = ["P9FileNotFound nowhere", wrong, secret, remove, mkdir];
+    assert_eq!(run_script("9P2000"), expected("v9P2000", "", messages));
 }

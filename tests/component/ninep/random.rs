@@ -39,8 +39,8 @@ impl Random {
         (0..length).filter_map(|_| char::from_u32(self.below(0x3000) as u32)).collect()
     }
 
-    pub fn bytes(&mut self, most: u64) -> Vec<u8> {
-        let length = self.below(most);
+    pub fn bytes(&mut self, max_len: u64) -> Vec<u8> {
+        let length = self.below(max_len);
         (0..length).map(|_| self.u64() as u8).collect()
     }
 }

@@ -1,11 +1,11 @@
 //! A server on the toy tree, and a client that sends whatever bytes a test wants.
 
-use super::toy::Toy;
-use blixard::fs::ninep::{Door, Options, Server};
+use super::toy::ToyTree;
+use blixard::fs::ninep::{NinepDispatcher, Server, ServerOptions};
 use blixard::ninep::field::Tail;
 use blixard::ninep::linux::open as flag;
 use blixard::ninep::message::HEADER_BYTES;
-use blixard::ninep::stat::{Counted, open as mode};
+use blixard::ninep::stat::{CountedStat, open as mode};
 use blixard::ninep::{Dialect, Extended, Header, NOFID, NONUNAME, NOTAG, Reply, Request, Stat};
 use blixard::text::Dial;
 use bytes::BytesMut;
@@ -19,42 +19,43 @@ use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
 /// How long a test waits for what has to come, before it fails.
-pub const PATIENCE: Duration = Duration::from_secs(30);
+pub const TEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A running server. Dropped, it stops.
-pub struct Running {
-    pub toy: Arc<Toy>,
+pub struct TestServer {
+    pub toy: Arc<ToyTree>,
     pub socket: PathBuf,
     pub tcp: Dial,
     /// Where those come in whose handshake was done elsewhere.
-    pub door: Door,
+    pub acceptor: NinepDispatcher,
     stop: CancellationToken,
     thread: Option<std::thread::JoinHandle<()>>,
-    _folder: tempfile::TempDir,
+    _dir: tempfile::TempDir,
 }
 
-impl Running {
-    pub fn start() -> Running {
-        Running::start_for_guests(Some(2_000_000_000..2_100_000_000))
+impl TestServer {
+    pub fn start() -> TestServer {
+        TestServer::start_with_guest_uids(Some(2_000_000_000..2_100_000_000))
     }
 
-    pub fn start_for_guests(guests_uids: Option<Range<u32>>) -> Running {
-        let folder = tempfile::tempdir().unwrap();
-        let socket = folder.path().join("sock");
-        let (toy, stop) = (Arc::new(Toy::default()), CancellationToken::new());
-        let (said, heard) = std::sync::mpsc::channel();
+    pub fn start_with_guest_uids(guest_uids: Option<Range<u32>>) -> TestServer {
+        let dir = tempfile::tempdir().unwrap();
+        let socket = dir.path().join("sock");
+        let (toy, stop) = (Arc::new(ToyTree::default()), CancellationToken::new());
+        let (sender, receiver) = std::sync::mpsc::channel();
         let (tree, token, path) = (toy.clone(), stop.clone(), socket.clone());
         let thread = std::thread::spawn(move || {
             let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
             runtime.block_on(async move {
                 let dials = [Dial::Unix(path), "tcp!127.0.0.1!0".parse().unwrap()];
-                let server = Server::bind(tree, &dials, Options { guests_uids, ..Options::default() }).await.unwrap();
-                said.send((server.dials().unwrap(), server.door())).unwrap();
+                let server =
+                    Server::bind(tree, &dials, ServerOptions { guest_uids, ..ServerOptions::default() }).await.unwrap();
+                sender.send((server.dials().unwrap(), server.dispatcher())).unwrap();
                 server.serve(token).await;
             });
         });
-        let (dials, door) = heard.recv_timeout(PATIENCE).expect("the server starts");
-        Running { toy, socket, tcp: dials[1].clone(), door, stop, thread: Some(thread), _folder: folder }
+        let (dials, acceptor) = receiver.recv_timeout(TEST_TIMEOUT).expect("the server starts");
+        TestServer { toy, socket, tcp: dials[1].clone(), acceptor, stop, thread: Some(thread), _dir: dir }
     }
 
     pub fn unix(&self) -> Dial {
@@ -69,35 +70,35 @@ impl Running {
     }
 
     /// A connection on which nothing was said.
-    pub fn connect(&self) -> Raw<UnixStream> {
+    pub fn connect(&self) -> RawClient<UnixStream> {
         let stream = UnixStream::connect(&self.socket).unwrap();
-        stream.set_read_timeout(Some(PATIENCE)).unwrap();
-        Raw { stream, msize: 8192, dialect: Dialect::L }
+        stream.set_read_timeout(Some(TEST_TIMEOUT)).unwrap();
+        RawClient { stream, msize: 8192, dialect: Dialect::L }
     }
 
     /// The same over TCP.
-    pub fn connect_tcp(&self) -> Raw<TcpStream> {
+    pub fn connect_tcp(&self) -> RawClient<TcpStream> {
         let stream = TcpStream::connect(("127.0.0.1", self.port())).unwrap();
-        stream.set_read_timeout(Some(PATIENCE)).unwrap();
-        Raw { stream, msize: 8192, dialect: Dialect::L }
+        stream.set_read_timeout(Some(TEST_TIMEOUT)).unwrap();
+        RawClient { stream, msize: 8192, dialect: Dialect::L }
     }
 
     /// An attached connection: fid 0 is the root.
-    pub fn session(&self) -> Raw<UnixStream> {
-        self.session_with(64 * 1024)
+    pub fn session(&self) -> RawClient<UnixStream> {
+        self.session_with_msize(64 * 1024)
     }
 
-    pub fn session_with(&self, msize: u32) -> Raw<UnixStream> {
-        self.session_of(Dialect::L, msize)
+    pub fn session_with_msize(&self, msize: u32) -> RawClient<UnixStream> {
+        self.session_with_options(Dialect::L, msize)
     }
 
-    pub fn session_in(&self, dialect: Dialect) -> Raw<UnixStream> {
-        self.session_of(dialect, 64 * 1024)
+    pub fn session_with_dialect(&self, dialect: Dialect) -> RawClient<UnixStream> {
+        self.session_with_options(dialect, 64 * 1024)
     }
 
-    pub fn session_of(&self, dialect: Dialect, msize: u32) -> Raw<UnixStream> {
-        let mut raw = Raw { dialect, ..self.connect() };
-        raw.greet(msize);
+    pub fn session_with_options(&self, dialect: Dialect, msize: u32) -> RawClient<UnixStream> {
+        let mut raw = RawClient { dialect, ..self.connect() };
+        raw.handshake(msize);
         raw
     }
 
@@ -109,16 +110,16 @@ impl Running {
     }
 }
 
-impl Drop for Running {
+impl Drop for TestServer {
     fn drop(&mut self) {
         self.stop();
     }
 }
 
 /// Waits until something is so.
-pub fn until(what: &str, mut so: impl FnMut() -> bool) {
-    let deadline = std::time::Instant::now() + PATIENCE;
-    while !so() {
+pub fn wait_for(what: &str, mut condition: impl FnMut() -> bool) {
+    let deadline = std::time::Instant::now() + TEST_TIMEOUT;
+    while !condition() {
         assert!(std::time::Instant::now() < deadline, "{what} did not come about");
         std::thread::sleep(Duration::from_millis(2));
     }
@@ -148,12 +149,12 @@ impl Message {
     }
 
     /// Is it the refusal with this errno? In 9P2000 there is none: a word in the sentence tells clients which it is.
-    pub fn refuses_with(&self, errno: i32) -> bool {
+    pub fn is_error(&self, errno: i32) -> bool {
         match self.reply() {
             Reply::Lerror { ecode } => ecode as i32 == errno,
             Reply::Error { ename, errno: Extended(given) } => {
-                let is_told = words_of(errno).iter().any(|word| ename.contains(word));
-                is_told && (self.dialect == Dialect::Plain || given as i32 == errno)
+                let has_keyword = errno_keywords(errno).iter().any(|word| ename.contains(word));
+                has_keyword && (self.dialect == Dialect::Plain || given as i32 == errno)
             }
             _ => false,
         }
@@ -169,7 +170,7 @@ impl Message {
 }
 
 /// The words by which 9pfuse and others know an errno in a sentence.
-fn words_of(errno: i32) -> &'static [&'static str] {
+fn errno_keywords(errno: i32) -> &'static [&'static str] {
     match errno {
         1 | 13 => &["permission", "permitted"],
         2 => &["not found"],
@@ -181,25 +182,25 @@ fn words_of(errno: i32) -> &'static [&'static str] {
     }
 }
 
-pub struct Raw<S> {
+pub struct RawClient<S> {
     pub stream: S,
     pub msize: u32,
     pub dialect: Dialect,
 }
 
-impl<S: Read + Write> Raw<S> {
-    pub fn greet(&mut self, msize: u32) {
-        let asked = self.dialect.name();
-        let answer = self.ask(NOTAG, &Request::Version { msize, version: asked });
-        let Reply::Version { msize, version } = answer.reply() else { panic!("{answer:?}") };
-        assert_eq!(version, asked);
+impl<S: Read + Write> RawClient<S> {
+    pub fn handshake(&mut self, msize: u32) {
+        let requested = self.dialect.name();
+        let response = self.rpc(NOTAG, &Request::Version { msize, version: requested });
+        let Reply::Version { msize, version } = response.reply() else { panic!("{response:?}") };
+        assert_eq!(version, requested);
         self.msize = msize;
         self.attach(0, "");
     }
 
     pub fn attach(&mut self, fid: u32, aname: &str) {
-        let answer = self.ask(1, &Request::Attach { fid, afid: NOFID, uname: "glenda", aname, n_uname: NONUNAME });
-        assert!(matches!(answer.reply(), Reply::Attach { .. }), "{answer:?}");
+        let response = self.rpc(1, &Request::Attach { fid, afid: NOFID, uname: "glenda", aname, n_uname: NONUNAME });
+        assert!(matches!(response.reply(), Reply::Attach { .. }), "{response:?}");
     }
 
     pub fn send_bytes(&mut self, bytes: &[u8]) {
@@ -224,43 +225,43 @@ impl<S: Read + Write> Raw<S> {
         Ok(Message { dialect: self.dialect, kind, tag, body })
     }
 
-    pub fn ask(&mut self, tag: u16, request: &Request<'_>) -> Message {
+    pub fn rpc(&mut self, tag: u16, request: &Request<'_>) -> Message {
         self.send(tag, request);
-        let answer = self.receive();
-        assert_eq!(answer.tag, tag);
-        answer
+        let response = self.receive();
+        assert_eq!(response.tag, tag);
+        response
     }
 
     /// The errno with which a request fails; 0: it doesn't.
     pub fn errno(&mut self, request: &Request<'_>) -> i32 {
-        self.ask(2, request).errno().unwrap_or(0)
+        self.rpc(2, request).errno().unwrap_or(0)
     }
 
     /// It is refused with this errno.
     #[track_caller]
-    pub fn fails(&mut self, request: &Request<'_>, errno: i32) {
-        let answer = self.ask(2, request);
-        assert!(answer.refuses_with(errno), "{}: {request:?}: {:?}, not {errno}", self.dialect, answer.reply());
+    pub fn assert_fails(&mut self, request: &Request<'_>, errno: i32) {
+        let response = self.rpc(2, request);
+        assert!(response.is_error(errno), "{}: {request:?}: {:?}, not {errno}", self.dialect, response.reply());
     }
 
     /// It is done.
     #[track_caller]
-    pub fn does(&mut self, request: &Request<'_>) -> Message {
-        let answer = self.ask(2, request);
-        assert_eq!(answer.kind, request.kind() + 1, "{}: {request:?}: {:?}", self.dialect, answer.reply());
-        answer
+    pub fn assert_ok(&mut self, request: &Request<'_>) -> Message {
+        let response = self.rpc(2, request);
+        assert_eq!(response.kind, request.kind() + 1, "{}: {request:?}: {:?}", self.dialect, response.reply());
+        response
     }
 
     /// What fsync(2) becomes.
     pub fn fsync(&mut self, fid: u32) {
-        self.does(&match self.dialect {
+        self.assert_ok(&match self.dialect {
             Dialect::L => Request::Fsync { fid, datasync: Tail(0) },
-            Dialect::Plain | Dialect::U => Request::Wstat { fid, stat: Counted(Stat::UNTOUCHED) },
+            Dialect::Plain | Dialect::U => Request::Wstat { fid, stat: CountedStat(Stat::UNTOUCHED) },
         });
     }
 
     /// The request that opens with these flags of .L.
-    pub fn opening(&self, fid: u32, flags: u32) -> Request<'static> {
+    pub fn open_request(&self, fid: u32, flags: u32) -> Request<'static> {
         if self.dialect == Dialect::L {
             return Request::Lopen { fid, flags };
         }
@@ -271,14 +272,14 @@ impl<S: Read + Write> Raw<S> {
     pub fn walk(&mut self, fid: u32, newfid: u32, names: &[&str]) -> Message {
         let mut scratch = BytesMut::new();
         let names = blixard::ninep::List::of(names, &mut scratch).unwrap();
-        self.ask(2, &Request::Walk { fid, newfid, names })
+        self.rpc(2, &Request::Walk { fid, newfid, names })
     }
 
     /// Walks from the root and opens.
     pub fn open(&mut self, fid: u32, names: &[&str], flags: u32) {
-        let answer = self.walk(0, fid, names);
-        assert!(matches!(answer.reply(), Reply::Walk { qids } if qids.len() == names.len()), "{answer:?}");
-        self.does(&self.opening(fid, flags));
+        let response = self.walk(0, fid, names);
+        assert!(matches!(response.reply(), Reply::Walk { qids } if qids.len() == names.len()), "{response:?}");
+        self.assert_ok(&self.open_request(fid, flags));
     }
 
     /// Is this the end? Whatever comes before it is passed over.

@@ -4,7 +4,7 @@
 //!
 //! BLIXARD_RECORD=1 writes the lines and the answers anew, from the bytes of the requests; then they are to be read again.
 
-use super::raw::Running;
+use super::raw::TestServer;
 use blixard::ninep::message::HEADER_BYTES;
 use blixard::ninep::{Dialect, Header, Reply, Request, print};
 use std::fmt::Write as _;
@@ -14,13 +14,13 @@ use std::path::PathBuf;
 /// One part of a file.
 enum Part {
     /// A line that is for people alone.
-    Words(String),
+    Comment(String),
     /// What a client sends.
-    Sent(Vec<u8>),
+    Request(Vec<u8>),
     /// Something comes back.
-    Back,
+    Reply,
     /// The server ends the connection.
-    End,
+    Closed,
 }
 
 const END: &str = "<- the end";
@@ -30,20 +30,20 @@ fn parse(text: &str) -> Vec<Part> {
     for line in text.lines() {
         let line = line.trim_end();
         if line == END {
-            parts.push(Part::End);
+            parts.push(Part::Closed);
         } else if line.starts_with("-> ") {
-            parts.push(Part::Sent(Vec::new()));
+            parts.push(Part::Request(Vec::new()));
         } else if line.starts_with("<- ") {
-            parts.push(Part::Back);
+            parts.push(Part::Reply);
         } else if let Some(hex) = line.strip_prefix("   ") {
-            if let Some(Part::Sent(bytes)) = parts.last_mut() {
+            if let Some(Part::Request(bytes)) = parts.last_mut() {
                 let digits: Vec<u8> = hex.bytes().filter(|digit| *digit != b' ').collect();
                 let byte = |two: &[u8]| u8::from_str_radix(std::str::from_utf8(two).unwrap(), 16).unwrap();
                 bytes.extend(digits.chunks(2).map(byte));
             }
         } else {
             assert!(line.is_empty() || line.starts_with('#'), "{line}");
-            parts.push(Part::Words(line.into()));
+            parts.push(Part::Comment(line.into()));
         }
     }
     parts
@@ -60,7 +60,7 @@ fn print_bytes(bytes: &[u8], into: &mut String) {
 }
 
 /// A message as fcall(3) prints it; one that can't be decoded, as what is wrong with it.
-fn line_of(dialect: Dialect, bytes: &[u8]) -> String {
+fn format_message(dialect: Dialect, bytes: &[u8]) -> String {
     let Header { kind, tag, .. } = Header::decode(bytes).unwrap();
     let body = &bytes[HEADER_BYTES..];
     let line = if kind % 2 == 0 {
@@ -72,31 +72,31 @@ fn line_of(dialect: Dialect, bytes: &[u8]) -> String {
 }
 
 /// Plays a file against a server of its own; the answer is what it would be if it was written anew.
-fn play(dialect: Dialect, parts: &[Part]) -> String {
-    let running = Running::start();
-    let mut raw = running.connect();
+fn replay(dialect: Dialect, parts: &[Part]) -> String {
+    let server = TestServer::start();
+    let mut raw = server.connect();
     raw.dialect = dialect;
     let mut recorded = String::new();
     for part in parts {
         match part {
-            Part::Words(words) => writeln!(recorded, "{words}").unwrap(),
-            Part::Sent(bytes) => {
+            Part::Comment(comment) => writeln!(recorded, "{comment}").unwrap(),
+            Part::Request(bytes) => {
                 raw.stream.write_all(bytes).unwrap();
-                writeln!(recorded, "-> {}", line_of(dialect, bytes)).unwrap();
+                writeln!(recorded, "-> {}", format_message(dialect, bytes)).unwrap();
                 print_bytes(bytes, &mut recorded);
             }
-            Part::Back => {
-                let answer = raw.receive();
-                let size = (HEADER_BYTES + answer.body.len()) as u32;
-                let header = [&size.to_le_bytes()[..], &[answer.kind], &answer.tag.to_le_bytes()].concat();
-                let bytes = [header, answer.body].concat();
-                writeln!(recorded, "<- {}", line_of(dialect, &bytes)).unwrap();
+            Part::Reply => {
+                let response = raw.receive();
+                let size = (HEADER_BYTES + response.body.len()) as u32;
+                let header = [&size.to_le_bytes()[..], &[response.kind], &response.tag.to_le_bytes()].concat();
+                let bytes = [header, response.body].concat();
+                writeln!(recorded, "<- {}", format_message(dialect, &bytes)).unwrap();
                 print_bytes(&bytes, &mut recorded);
             }
-            Part::End => {
+            Part::Closed => {
                 assert!(raw.is_closed());
                 writeln!(recorded, "{END}").unwrap();
-                raw = running.connect();
+                raw = server.connect();
                 raw.dialect = dialect;
             }
         }
@@ -108,29 +108,29 @@ fn check(dialect: Dialect, name: &str) {
     let path = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/component/ninep/recorded").join(name);
     let text = std::fs::read_to_string(&path).unwrap();
     let parts = parse(&text);
-    let played = play(dialect, &parts);
+    let replayed = replay(dialect, &parts);
     if std::env::var_os("BLIXARD_RECORD").is_some() {
-        std::fs::write(&path, played).unwrap();
+        std::fs::write(&path, replayed).unwrap();
         return;
     }
-    for (n, (expected, found)) in text.lines().zip(played.lines()).enumerate() {
+    for (n, (expected, found)) in text.lines().zip(replayed.lines()).enumerate() {
         assert_eq!(found.trim_end(), expected.trim_end(), "{name}:{}", n + 1);
     }
-    assert_eq!(played.lines().count(), text.lines().count());
-    assert!(parts.iter().filter(|part| matches!(part, Part::Back)).count() > 20, "too little is recorded");
+    assert_eq!(replayed.lines().count(), text.lines().count());
+    assert!(parts.iter().filter(|part| matches!(part, Part::Reply)).count() > 20, "too little is recorded");
 }
 
 #[test]
-fn of_9p2000() {
+fn recording_matches_in_9p2000() {
     check(Dialect::Plain, "9p2000.txt");
 }
 
 #[test]
-fn of_9p2000_u() {
+fn recording_matches_in_9p2000_u() {
     check(Dialect::U, "9p2000.u.txt");
 }
 
 #[test]
-fn of_9p2000_l() {
+fn recording_matches_in_9p2000_l() {
     check(Dialect::L, "9p2000.L.txt");
 }

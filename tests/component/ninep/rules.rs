@@ -1,6 +1,6 @@
 //! The rules of the protocol that hold in every dialect, one by one, with raw messages.
 
-use super::raw::{Message, Raw, Running, encoded_in, until};
+use super::raw::{Message, RawClient, TestServer, encoded_in, wait_for};
 use super::toy::{README, big};
 use blixard::ninep::linux::open;
 use blixard::ninep::{Data, Dialect, NOFID, NONUNAME, NOTAG, NumericId, Qid, Reply, Request};
@@ -20,8 +20,8 @@ const ENAMETOOLONG: i32 = 36;
 const EMSGSIZE: i32 = 90;
 const EOPNOTSUPP: i32 = 95;
 
-fn version<S: Read + Write>(raw: &mut Raw<S>, msize: u32, version: &str) -> Message {
-    raw.ask(NOTAG, &Request::Version { msize, version })
+fn version<S: Read + Write>(raw: &mut RawClient<S>, msize: u32, version: &str) -> Message {
+    raw.rpc(NOTAG, &Request::Version { msize, version })
 }
 
 fn qids(walked: &Message) -> Vec<Qid> {
@@ -32,13 +32,13 @@ fn qids(walked: &Message) -> Vec<Qid> {
 #[test]
 fn msize_is_clamped() {
     for dialect in Dialect::ALL {
-        let running = Running::start();
-        let raw = &mut running.session_in(dialect);
-        for (asked, agreed) in [(8192, 8192), (65_560, 65_560), (1 << 20, 1 << 20), (u32::MAX, 1 << 20)] {
-            let answer = version(raw, asked, dialect.name());
-            assert_eq!(answer.reply(), Reply::Version { msize: agreed, version: dialect.name() });
+        let server = TestServer::start();
+        let raw = &mut server.session_with_dialect(dialect);
+        for (requested, agreed) in [(8192, 8192), (65_560, 65_560), (1 << 20, 1 << 20), (u32::MAX, 1 << 20)] {
+            let response = version(raw, requested, dialect.name());
+            assert_eq!(response.reply(), Reply::Version { msize: agreed, version: dialect.name() });
         }
-        assert!(version(raw, 8191, dialect.name()).refuses_with(EINVAL));
+        assert!(version(raw, 8191, dialect.name()).is_error(EINVAL));
         // Nothing was agreed on, so that nothing else may come.
         raw.send(1, &Request::Clunk { fid: 0 });
         assert!(raw.is_closed());
@@ -46,10 +46,10 @@ fn msize_is_clamped() {
 }
 
 #[test]
-fn what_is_answered_to_versions() {
-    let running = Running::start();
-    let raw = &mut running.connect();
-    for (asked, agreed) in [
+fn version_negotiation() {
+    let server = TestServer::start();
+    let raw = &mut server.connect();
+    for (requested, agreed) in [
         ("9P2000", "9P2000"),
         ("9P2000.u", "9P2000.u"),
         ("9P2000.L", "9P2000.L"),
@@ -60,7 +60,7 @@ fn what_is_answered_to_versions() {
         ("9p2000.L", "unknown"),
         ("", "unknown"),
     ] {
-        assert_eq!(version(raw, 65_536, asked).reply(), Reply::Version { msize: 65_536, version: agreed });
+        assert_eq!(version(raw, 65_536, requested).reply(), Reply::Version { msize: 65_536, version: agreed });
     }
     raw.send(1, &Request::Clunk { fid: 0 });
     assert!(raw.is_closed(), "the last was not agreed on");
@@ -68,35 +68,36 @@ fn what_is_answered_to_versions() {
 
 /// Each Tversion begins a session in the dialect that it names, whatever was spoken before.
 #[test]
-fn dialects_follow_one_another() {
-    let running = Running::start();
-    let raw = &mut running.connect();
+fn tversion_switches_the_dialect() {
+    let server = TestServer::start();
+    let raw = &mut server.connect();
     for dialect in [Dialect::L, Dialect::Plain, Dialect::U, Dialect::Plain, Dialect::L] {
         raw.dialect = dialect;
-        raw.greet(8192);
+        raw.handshake(8192);
         raw.open(1, &["README"], open::READ_ONLY);
-        raw.fails(&Request::Clunk { fid: 7 }, EBADF);
-        let (of_l, of_others) = (Request::Statfs { fid: 0 }, Request::Stat { fid: 0 });
-        let (known, unknown) = if dialect == Dialect::L { (of_l, of_others) } else { (of_others, of_l) };
-        raw.does(&known);
+        raw.assert_fails(&Request::Clunk { fid: 7 }, EBADF);
+        let (l_request, legacy_request) = (Request::Statfs { fid: 0 }, Request::Stat { fid: 0 });
+        let (known, unknown) =
+            if dialect == Dialect::L { (l_request, legacy_request) } else { (legacy_request, l_request) };
+        raw.assert_ok(&known);
         let other = if dialect == Dialect::L { Dialect::U } else { Dialect::L };
         raw.send_bytes(&encoded_in(other, 2, &unknown));
-        assert!(raw.receive().refuses_with(EOPNOTSUPP));
+        assert!(raw.receive().is_error(EOPNOTSUPP));
     }
 }
 
 #[test]
-fn a_new_version_begins_a_new_session() {
+fn tversion_resets_the_session() {
     for dialect in Dialect::ALL {
-        let running = Running::start();
-        let raw = &mut running.session_in(dialect);
+        let server = TestServer::start();
+        let raw = &mut server.session_with_dialect(dialect);
         raw.open(1, &["block"], open::READ_ONLY);
         raw.send(7, &Request::Read { fid: 1, offset: 0, count: 10 });
-        until("the read waits", || running.toy.waiting.load(Ordering::SeqCst) == 1);
+        wait_for("the read waits", || server.toy.waiting.load(Ordering::SeqCst) == 1);
         assert!(matches!(version(raw, 8192, dialect.name()).reply(), Reply::Version { msize: 8192, .. }));
-        assert_eq!(running.toy.waiting.load(Ordering::SeqCst), 0, "its requests are cancelled");
-        assert_eq!(running.toy.open.load(Ordering::SeqCst), 0, "its fids are gone");
-        raw.fails(&Request::Clunk { fid: 0 }, EBADF);
+        assert_eq!(server.toy.waiting.load(Ordering::SeqCst), 0, "its requests are cancelled");
+        assert_eq!(server.toy.open.load(Ordering::SeqCst), 0, "its fids are gone");
+        raw.assert_fails(&Request::Clunk { fid: 0 }, EBADF);
         raw.attach(0, "");
     }
 }
@@ -104,15 +105,15 @@ fn a_new_version_begins_a_new_session() {
 #[test]
 fn attach_takes_a_subtree_and_no_authentication() {
     for dialect in Dialect::ALL {
-        let running = Running::start();
-        let raw = &mut running.session_in(dialect);
+        let server = TestServer::start();
+        let raw = &mut server.session_with_dialect(dialect);
         let attach = |fid, afid, aname| Request::Attach { fid, afid, uname: "", aname, n_uname: NONUNAME };
-        raw.fails(&attach(0, NOFID, ""), EINVAL);
-        raw.fails(&attach(1, 7, ""), EINVAL);
-        raw.fails(&attach(NOFID, NOFID, ""), EINVAL);
-        raw.fails(&attach(1, NOFID, "/nowhere"), ENOENT);
-        raw.fails(&attach(1, NOFID, "README"), ENOTDIR);
-        raw.fails(&Request::Auth { afid: 1, uname: "", aname: "", n_uname: NumericId(0) }, ENOENT);
+        raw.assert_fails(&attach(0, NOFID, ""), EINVAL);
+        raw.assert_fails(&attach(1, 7, ""), EINVAL);
+        raw.assert_fails(&attach(NOFID, NOFID, ""), EINVAL);
+        raw.assert_fails(&attach(1, NOFID, "/nowhere"), ENOENT);
+        raw.assert_fails(&attach(1, NOFID, "README"), ENOTDIR);
+        raw.assert_fails(&Request::Auth { afid: 1, uname: "", aname: "", n_uname: NumericId(0) }, ENOENT);
         raw.attach(1, "/dir/sub/");
         assert_eq!(qids(&raw.walk(1, 2, &["leaf"])).len(), 1);
         // The subtree's root is as far up as it goes.
@@ -126,24 +127,24 @@ fn attach_takes_a_subtree_and_no_authentication() {
 #[test]
 fn walk() {
     for dialect in Dialect::ALL {
-        let running = Running::start();
-        let raw = &mut running.session_in(dialect);
+        let server = TestServer::start();
+        let raw = &mut server.session_with_dialect(dialect);
         assert_eq!(raw.walk(0, 1, &[]).reply(), raw.walk(0, 2, &[]).reply(), "a clone has no qids");
         let found = qids(&raw.walk(1, 3, &["dir", "sub", "..", "sub", "leaf"]));
         assert_eq!(found.iter().map(|q| q.path).collect::<Vec<_>>(), [10, 11, 10, 11, 12]);
         assert_eq!(found.iter().map(|q| q.kind).collect::<Vec<_>>(), [0x80, 0x80, 0x80, 0x80, 0]);
         // Partial: as far as it came, and newfid is not made.
         assert_eq!(qids(&raw.walk(0, 4, &["dir", "nowhere", "sub"])).len(), 1);
-        raw.fails(&Request::Clunk { fid: 4 }, EBADF);
+        raw.assert_fails(&Request::Clunk { fid: 4 }, EBADF);
         // A failure at the first name is an error.
-        assert!(raw.walk(0, 4, &["nowhere"]).refuses_with(ENOENT));
-        assert!(raw.walk(9, 4, &[]).refuses_with(EBADF));
-        assert!(raw.walk(0, 1, &["dir"]).refuses_with(EINVAL), "newfid in use");
-        assert!(raw.walk(0, NOFID, &["dir"]).refuses_with(EINVAL));
-        assert!(raw.walk(3, 4, &["x"]).refuses_with(ENOTDIR));
+        assert!(raw.walk(0, 4, &["nowhere"]).is_error(ENOENT));
+        assert!(raw.walk(9, 4, &[]).is_error(EBADF));
+        assert!(raw.walk(0, 1, &["dir"]).is_error(EINVAL), "newfid in use");
+        assert!(raw.walk(0, NOFID, &["dir"]).is_error(EINVAL));
+        assert!(raw.walk(3, 4, &["x"]).is_error(ENOTDIR));
         if dialect != Dialect::Plain {
             assert_eq!(qids(&raw.walk(0, 5, &["link"]))[0].kind, Qid::LINK);
-            assert!(raw.walk(5, 4, &["sub"]).refuses_with(ENOTDIR), "a server follows no links");
+            assert!(raw.walk(5, 4, &["sub"]).is_error(ENOTDIR), "a server follows no links");
         }
         // To itself: the fid moves, unless it is a partial walk.
         assert_eq!(qids(&raw.walk(1, 1, &["dir", "nowhere"])).len(), 1);
@@ -153,7 +154,7 @@ fn walk() {
         for (name, errno) in
             [("", EINVAL), (".", EINVAL), ("a/b", EINVAL), ("a\0b", EINVAL), (&"x".repeat(256), ENAMETOOLONG)]
         {
-            assert!(raw.walk(0, 7, &[name]).refuses_with(errno), "{name:?}");
+            assert!(raw.walk(0, 7, &[name]).is_error(errno), "{name:?}");
         }
     }
 }
@@ -161,26 +162,26 @@ fn walk() {
 #[test]
 fn walk_from_an_open_fid() {
     for dialect in Dialect::ALL {
-        let running = Running::start();
-        let raw = &mut running.session_in(dialect);
+        let server = TestServer::start();
+        let raw = &mut server.session_with_dialect(dialect);
         raw.open(1, &["dir"], open::DIRECTORY);
-        assert!(raw.walk(1, 1, &["sub"]).refuses_with(EBUSY));
+        assert!(raw.walk(1, 1, &["sub"]).is_error(EBUSY));
         assert_eq!(qids(&raw.walk(1, 2, &["sub"])).len(), 1);
         raw.open(3, &["README"], open::READ_ONLY);
-        assert!(raw.walk(3, 4, &["x"]).refuses_with(ENOTDIR));
+        assert!(raw.walk(3, 4, &["x"]).is_error(ENOTDIR));
         assert_eq!(qids(&raw.walk(3, 4, &[])).len(), 0);
-        raw.fails(&Request::Read { fid: 4, offset: 0, count: 1 }, EBADF);
+        raw.assert_fails(&Request::Read { fid: 4, offset: 0, count: 1 }, EBADF);
     }
 }
 
 #[test]
-fn reads_are_as_long_as_they_may_be() {
+fn reads_are_limited_by_count_msize_and_eof() {
     for dialect in Dialect::ALL {
-        let running = Running::start();
-        let raw = &mut running.session_of(dialect, 8192);
+        let server = TestServer::start();
+        let raw = &mut server.session_with_options(dialect, 8192);
         raw.open(1, &["big"], open::READ_ONLY);
         let text = big();
-        let mut read = |offset: u64, count: u32| raw.ask(3, &Request::Read { fid: 1, offset, count }).data().to_vec();
+        let mut read = |offset: u64, count: u32| raw.rpc(3, &Request::Read { fid: 1, offset, count }).data().to_vec();
         for (offset, count, got) in
             [(0, 10, 10), (0, 8168, 8168), (0, 8169, 8168), (0, u32::MAX, 8168), (99_995, 100, 5)]
         {
@@ -193,114 +194,114 @@ fn reads_are_as_long_as_they_may_be() {
 }
 
 #[test]
-fn writes_go_through_whole() {
+fn writes_are_not_split() {
     for dialect in Dialect::ALL {
-        let running = Running::start();
-        let raw = &mut running.session_in(dialect);
+        let server = TestServer::start();
+        let raw = &mut server.session_with_dialect(dialect);
         raw.open(1, &["echo"], open::READ_WRITE);
         let text = big();
         let data = Data(&text[..65_536 - 24]);
-        let answer = raw.ask(3, &Request::Write { fid: 1, offset: 5, data });
-        assert_eq!(answer.reply(), Reply::Write { count: 65_512 });
-        let back = raw.ask(3, &Request::Read { fid: 1, offset: 9, count: 65_512 });
+        let response = raw.rpc(3, &Request::Write { fid: 1, offset: 5, data });
+        assert_eq!(response.reply(), Reply::Write { count: 65_512 });
+        let back = raw.rpc(3, &Request::Read { fid: 1, offset: 9, count: 65_512 });
         assert_eq!(back.data(), data.0);
-        raw.does(&Request::Write { fid: 1, offset: 0, data: Data(b"") });
+        raw.assert_ok(&Request::Write { fid: 1, offset: 0, data: Data(b"") });
         raw.open(2, &["README"], open::READ_ONLY);
-        raw.fails(&Request::Write { fid: 2, offset: 0, data: Data(b"x") }, EBADF);
+        raw.assert_fails(&Request::Write { fid: 2, offset: 0, data: Data(b"x") }, EBADF);
         raw.open(3, &["ctl"], open::WRITE_ONLY);
-        raw.fails(&Request::Read { fid: 3, offset: 0, count: 1 }, EBADF);
-        raw.fails(&Request::Write { fid: 3, offset: 0, data: Data(b"bad") }, EINVAL);
-        raw.does(&Request::Write { fid: 3, offset: 0, data: Data(b"ok") });
+        raw.assert_fails(&Request::Read { fid: 3, offset: 0, count: 1 }, EBADF);
+        raw.assert_fails(&Request::Write { fid: 3, offset: 0, data: Data(b"bad") }, EINVAL);
+        raw.assert_ok(&Request::Write { fid: 3, offset: 0, data: Data(b"ok") });
         raw.fsync(3);
         // A command that fills the message may have been cut; one that ends with its line has not.
         let mut long = [b"ok ".as_slice(), &[b'x'; 65_536]].concat()[..65_536 - 24].to_vec();
-        raw.fails(&Request::Write { fid: 3, offset: 0, data: Data(&long) }, EMSGSIZE);
-        raw.fails(&Request::Write { fid: 3, offset: 0, data: Data(&long[1..]) }, EINVAL);
+        raw.assert_fails(&Request::Write { fid: 3, offset: 0, data: Data(&long) }, EMSGSIZE);
+        raw.assert_fails(&Request::Write { fid: 3, offset: 0, data: Data(&long[1..]) }, EINVAL);
         *long.last_mut().unwrap() = b'\n';
-        raw.does(&Request::Write { fid: 3, offset: 0, data: Data(&long) });
+        raw.assert_ok(&Request::Write { fid: 3, offset: 0, data: Data(&long) });
         raw.open(4, &["dir"], open::READ_ONLY);
-        raw.fails(&Request::Write { fid: 4, offset: 0, data: Data(b"x") }, EISDIR);
+        raw.assert_fails(&Request::Write { fid: 4, offset: 0, data: Data(b"x") }, EISDIR);
         if dialect == Dialect::L {
-            raw.fails(&Request::Read { fid: 4, offset: 0, count: 1 }, EISDIR);
+            raw.assert_fails(&Request::Read { fid: 4, offset: 0, count: 1 }, EISDIR);
         }
     }
 }
 
 #[test]
-fn removing() {
+fn remove_always_clunks_the_fid() {
     for dialect in Dialect::ALL {
-        let running = Running::start();
-        let raw = &mut running.session_in(dialect);
+        let server = TestServer::start();
+        let raw = &mut server.session_with_dialect(dialect);
         raw.walk(0, 2, &["dir", "sub"]);
-        assert_eq!(raw.ask(3, &Request::Remove { fid: 2 }).reply(), Reply::Remove {});
-        raw.fails(&Request::Clunk { fid: 2 }, EBADF);
+        assert_eq!(raw.rpc(3, &Request::Remove { fid: 2 }).reply(), Reply::Remove {});
+        raw.assert_fails(&Request::Clunk { fid: 2 }, EBADF);
         raw.walk(0, 2, &["README"]);
-        raw.fails(&Request::Remove { fid: 2 }, EPERM);
-        raw.fails(&Request::Clunk { fid: 2 }, EBADF);
-        raw.fails(&Request::Remove { fid: 0 }, EBUSY);
-        raw.fails(&Request::Clunk { fid: 0 }, EBADF);
+        raw.assert_fails(&Request::Remove { fid: 2 }, EPERM);
+        raw.assert_fails(&Request::Clunk { fid: 2 }, EBADF);
+        raw.assert_fails(&Request::Remove { fid: 0 }, EBUSY);
+        raw.assert_fails(&Request::Clunk { fid: 0 }, EBADF);
     }
 }
 
 #[test]
-fn clunk_and_disconnect_close_what_was_open() {
+fn clunk_and_disconnect_close_open_files() {
     for dialect in Dialect::ALL {
-        let running = Running::start();
-        let open = || running.toy.open.load(Ordering::SeqCst);
-        let mut raw = running.session_in(dialect);
+        let server = TestServer::start();
+        let open = || server.toy.open.load(Ordering::SeqCst);
+        let mut raw = server.session_with_dialect(dialect);
         raw.open(1, &["README"], open::READ_ONLY);
         raw.open(2, &["block"], open::READ_ONLY);
         assert_eq!(open(), 2);
-        assert_eq!(raw.ask(3, &Request::Clunk { fid: 1 }).reply(), Reply::Clunk {});
+        assert_eq!(raw.rpc(3, &Request::Clunk { fid: 1 }).reply(), Reply::Clunk {});
         assert_eq!(open(), 1);
-        raw.fails(&Request::Clunk { fid: 1 }, EBADF);
+        raw.assert_fails(&Request::Clunk { fid: 1 }, EBADF);
         // A blocked read of a fid that is clunked is told, after the Rclunk.
         raw.send(5, &Request::Read { fid: 2, offset: 0, count: 10 });
-        assert_eq!(raw.ask(6, &Request::Clunk { fid: 2 }).reply(), Reply::Clunk {});
+        assert_eq!(raw.rpc(6, &Request::Clunk { fid: 2 }).reply(), Reply::Clunk {});
         let read = raw.receive();
-        assert!(read.tag == 5 && read.refuses_with(EINTR));
+        assert!(read.tag == 5 && read.is_error(EINTR));
         assert_eq!(open(), 0);
         raw.open(3, &["block"], open::READ_ONLY);
         raw.send(5, &Request::Read { fid: 3, offset: 0, count: 10 });
-        until("the read waits", || running.toy.waiting.load(Ordering::SeqCst) == 1);
+        wait_for("the read waits", || server.toy.waiting.load(Ordering::SeqCst) == 1);
         drop(raw);
-        until("all is closed", || open() == 0 && running.toy.waiting.load(Ordering::SeqCst) == 0);
+        wait_for("all is closed", || open() == 0 && server.toy.waiting.load(Ordering::SeqCst) == 0);
     }
 }
 
 #[test]
-fn a_blocked_read_holds_up_nobody() {
+fn blocked_read_does_not_delay_other_requests() {
     for dialect in Dialect::ALL {
-        let running = Running::start();
-        let raw = &mut running.session_in(dialect);
+        let server = TestServer::start();
+        let raw = &mut server.session_with_dialect(dialect);
         raw.open(1, &["block"], open::READ_ONLY);
         raw.open(2, &["README"], open::READ_ONLY);
         for tag in 100..200 {
             raw.send(tag, &Request::Read { fid: 1, offset: 0, count: 100 });
         }
         for _ in 0..10 {
-            assert_eq!(raw.ask(3, &Request::Read { fid: 2, offset: 0, count: 100 }).data(), README);
+            assert_eq!(raw.rpc(3, &Request::Read { fid: 2, offset: 0, count: 100 }).data(), README);
         }
-        running.toy.release();
+        server.toy.release();
         let mut tags = BTreeSet::new();
         for _ in 100..200 {
-            let answer = raw.receive();
-            assert_eq!(answer.data(), b"released\n");
-            tags.insert(answer.tag);
+            let response = raw.receive();
+            assert_eq!(response.data(), b"released\n");
+            tags.insert(response.tag);
         }
         assert_eq!(tags, (100..200).collect());
     }
 }
 
 #[test]
-fn an_answer_that_waited_is_cut_to_what_was_asked() {
+fn delayed_reply_is_truncated_to_the_requested_count() {
     for dialect in Dialect::ALL {
-        let running = Running::start();
-        let raw = &mut running.session_in(dialect);
+        let server = TestServer::start();
+        let raw = &mut server.session_with_dialect(dialect);
         raw.open(1, &["block"], open::READ_ONLY);
         raw.send(5, &Request::Read { fid: 1, offset: 0, count: 4 });
-        until("the read waits", || running.toy.waiting.load(Ordering::SeqCst) == 1);
-        running.toy.release();
+        wait_for("the read waits", || server.toy.waiting.load(Ordering::SeqCst) == 1);
+        server.toy.release();
         assert_eq!(raw.receive().data(), b"rele");
     }
 }
@@ -308,20 +309,20 @@ fn an_answer_that_waited_is_cut_to_what_was_asked() {
 #[test]
 fn flush() {
     for dialect in Dialect::ALL {
-        let running = Running::start();
-        let raw = &mut running.session_in(dialect);
+        let server = TestServer::start();
+        let raw = &mut server.session_with_dialect(dialect);
         let flushed = |message: Message, tag| assert_eq!((message.tag, message.reply()), (tag, Reply::Flush {}));
         raw.open(1, &["block"], open::READ_ONLY);
         // A blocked read: no answer to it, and its tag can be used again at once.
         raw.send(5, &Request::Read { fid: 1, offset: 0, count: 10 });
-        flushed(raw.ask(6, &Request::Flush { oldtag: 5 }), 6);
-        assert_eq!(running.toy.waiting.load(Ordering::SeqCst), 0);
-        assert!(raw.ask(5, &Request::Clunk { fid: 77 }).refuses_with(EBADF));
+        flushed(raw.rpc(6, &Request::Flush { oldtag: 5 }), 6);
+        assert_eq!(server.toy.waiting.load(Ordering::SeqCst), 0);
+        assert!(raw.rpc(5, &Request::Clunk { fid: 77 }).is_error(EBADF));
         // A finished one, an unknown one, itself.
-        flushed(raw.ask(6, &Request::Flush { oldtag: 5 }), 6);
-        flushed(raw.ask(6, &Request::Flush { oldtag: 999 }), 6);
-        flushed(raw.ask(6, &Request::Flush { oldtag: 6 }), 6);
-        flushed(raw.ask(6, &Request::Flush { oldtag: NOTAG }), 6);
+        flushed(raw.rpc(6, &Request::Flush { oldtag: 5 }), 6);
+        flushed(raw.rpc(6, &Request::Flush { oldtag: 999 }), 6);
+        flushed(raw.rpc(6, &Request::Flush { oldtag: 6 }), 6);
+        flushed(raw.rpc(6, &Request::Flush { oldtag: NOTAG }), 6);
         // Two flushes of one request, and a flush of a flush, in one go: answered in order.
         let mut bytes = encoded_in(dialect, 5, &Request::Read { fid: 1, offset: 0, count: 10 });
         bytes.extend(encoded_in(dialect, 7, &Request::Flush { oldtag: 5 }));
@@ -335,69 +336,69 @@ fn flush() {
         raw.open(2, &["slow"], open::WRITE_ONLY);
         raw.send(5, &Request::Write { fid: 2, offset: 0, data: Data(b"x") });
         raw.send(6, &Request::Flush { oldtag: 5 });
-        until("the write waits", || running.toy.waiting.load(Ordering::SeqCst) == 1);
-        running.toy.release();
+        wait_for("the write waits", || server.toy.waiting.load(Ordering::SeqCst) == 1);
+        server.toy.release();
         assert_eq!(raw.receive().reply(), Reply::Write { count: 1 });
         flushed(raw.receive(), 6);
         // One that has been answered before the flush came.
         raw.send(5, &Request::Read { fid: 1, offset: 0, count: 100 });
-        until("the read waits", || running.toy.waiting.load(Ordering::SeqCst) == 1);
-        running.toy.release();
+        wait_for("the read waits", || server.toy.waiting.load(Ordering::SeqCst) == 1);
+        server.toy.release();
         assert_eq!(raw.receive().data(), b"released\n");
-        flushed(raw.ask(6, &Request::Flush { oldtag: 5 }), 6);
+        flushed(raw.rpc(6, &Request::Flush { oldtag: 5 }), 6);
     }
 }
 
 #[test]
-fn a_tag_in_use_ends_the_connection() {
+fn duplicate_tag_closes_the_connection() {
     for dialect in Dialect::ALL {
-        let running = Running::start();
-        let raw = &mut running.session_in(dialect);
+        let server = TestServer::start();
+        let raw = &mut server.session_with_dialect(dialect);
         raw.open(1, &["block"], open::READ_ONLY);
         raw.send(5, &Request::Read { fid: 1, offset: 0, count: 10 });
         raw.send(5, &Request::Clunk { fid: 0 });
         assert!(raw.is_closed());
-        until("all is closed", || running.toy.open.load(Ordering::SeqCst) == 0);
+        wait_for("all is closed", || server.toy.open.load(Ordering::SeqCst) == 0);
     }
 }
 
 #[test]
-fn notag_is_for_version_alone() {
+fn notag_is_only_for_tversion() {
     for dialect in Dialect::ALL {
-        let running = Running::start();
-        let raw = &mut running.session_in(dialect);
-        assert!(raw.ask(NOTAG, &Request::Clunk { fid: 0 }).refuses_with(EINVAL));
+        let server = TestServer::start();
+        let raw = &mut server.session_with_dialect(dialect);
+        assert!(raw.rpc(NOTAG, &Request::Clunk { fid: 0 }).is_error(EINVAL));
         // It was not done.
-        raw.does(&Request::Clunk { fid: 0 });
+        raw.assert_ok(&Request::Clunk { fid: 0 });
     }
 }
 
 #[test]
-fn who_it_is_is_what_the_kernel_says() {
+fn caller_uid_comes_from_the_kernel() {
     let me = rustix::process::getuid().as_raw();
-    let noted = |running: &Running| running.toy.noted.lock().unwrap().last().unwrap().0;
+    let last_uid = |server: &TestServer| server.toy.errors.lock().unwrap().last().unwrap().0;
     let lock = Request::Lock { fid: 0, kind: 1, flags: 0, start: 0, length: 0, proc_id: 1, client_id: "" };
-    let running = Running::start();
-    let raw = &mut running.session();
+    let server = TestServer::start();
+    let raw = &mut server.session();
     raw.errno(&lock);
-    assert_eq!(noted(&running), Some(me));
-    let raw = &mut running.connect_tcp();
-    raw.greet(8192);
+    assert_eq!(last_uid(&server), Some(me));
+    let raw = &mut server.connect_tcp();
+    raw.handshake(8192);
     raw.errno(&lock);
-    assert_eq!(noted(&running), Some(me), "loopback TCP");
+    assert_eq!(last_uid(&server), Some(me), "loopback TCP");
     // Guests that can't be told from others: nobody is believed over TCP.
-    let running = Running::start_for_guests(None);
-    let raw = &mut running.connect_tcp();
-    raw.greet(8192);
+    let server = TestServer::start_with_guest_uids(None);
+    let raw = &mut server.connect_tcp();
+    raw.handshake(8192);
     raw.errno(&lock);
-    assert_eq!(noted(&running), None);
-    let raw = &mut running.session();
+    assert_eq!(last_uid(&server), None);
+    let raw = &mut server.session();
     raw.errno(&lock);
-    assert_eq!(noted(&running), Some(me));
+    assert_eq!(last_uid(&server), Some(me));
     // A guest.
-    let running = Running::start_for_guests(Some(me..me + 1));
-    let raw = &mut running.connect_tcp();
-    raw.greet(8192);
+    let server = TestServer::start_with_guest_uids(Some(me..me + 1));
+    let raw = &mut server.connect_tcp();
+    raw.handshake(8192);
     raw.errno(&lock);
-    assert_eq!(noted(&running), None);
+    assert_eq!(last_uid(&server), None);
 }

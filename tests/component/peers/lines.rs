@@ -2,12 +2,12 @@
 
 use blixard::cluster::ca;
 use blixard::ninep::identity::Identity;
-use blixard::ninep::tls::cert_info::Holder;
-use blixard::ninep::tls::{self, HANDSHAKE_WITHIN, PeerAcceptor, ServerStream};
-use blixard::peers::leader_client::{ANSWER_WITHIN, Line, Lines, NoAnswer};
+use blixard::ninep::tls::cert_info::CertInfo;
+use blixard::ninep::tls::{self, HANDSHAKE_TIMEOUT, PeerAcceptor, ServerStream};
+use blixard::peers::leader_client::{LeaderCallError, LeaderClient, LeaderRequestClass, RESPONSE_TIMEOUT};
 use blixard::peers::listener;
-use blixard::peers::listener::{JOINS_MAX, Served};
-use blixard::peers::rpc::{Answer, Question, ask_to_join};
+use blixard::peers::listener::{JOINS_MAX, PeerHandler};
+use blixard::peers::rpc::{PeerRequest, PeerResponse, call_join};
 use blixard::peers::{Peer, Service};
 use blixard::text::Refusal;
 use futures::future::{BoxFuture, join_all};
@@ -22,96 +22,96 @@ use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 
 /// The longest question, in bytes.
-const QUESTION_BYTES_MAX: u32 = 1024;
+const REQUEST_BYTES_MAX: u32 = 1024;
 /// What a busy machine may add to a deadline.
 const SLACK: Duration = Duration::from_secs(6);
 
 /// A node that answers each question with itself; but for one, to which there never is an answer.
 struct Echo {
     /// Cancelled when an answer that never comes is not waited for any more.
-    given_up: CancellationToken,
+    abandoned: CancellationToken,
 }
 
 const NEVER: &[u8] = b"never";
 
-impl Served for Echo {
-    fn ninep(&self, _stream: ServerStream, _holder: Holder, _from: SocketAddr) -> BoxFuture<'static, ()> {
+impl PeerHandler for Echo {
+    fn serve_ninep(&self, _stream: ServerStream, _cert: CertInfo, _from: SocketAddr) -> BoxFuture<'static, ()> {
         Box::pin(std::future::ready(()))
     }
 
-    fn gone(&self, _holder: Holder) -> BoxFuture<'static, ()> {
+    fn wait_for_removal(&self, _cert: CertInfo) -> BoxFuture<'static, ()> {
         Box::pin(std::future::pending())
     }
 
-    fn lead(&self, question: Vec<u8>, _of: Holder) -> BoxFuture<'static, Option<Vec<u8>>> {
-        let given_up = self.given_up.clone();
+    fn handle_leader_request(&self, payload: Vec<u8>, _cert: CertInfo) -> BoxFuture<'static, Option<Vec<u8>>> {
+        let abandoned = self.abandoned.clone();
         Box::pin(async move {
-            if question == NEVER {
-                let _told = given_up.drop_guard();
+            if payload == NEVER {
+                let _guard = abandoned.drop_guard();
                 std::future::pending::<()>().await;
             }
-            Some(question)
+            Some(payload)
         })
     }
 
-    fn lead_bytes_max(&self) -> u32 {
-        QUESTION_BYTES_MAX
+    fn leader_bytes_max(&self) -> u32 {
+        REQUEST_BYTES_MAX
     }
 
-    fn raft(&self, message: Vec<u8>) -> BoxFuture<'static, Option<Vec<u8>>> {
+    fn handle_raft(&self, message: Vec<u8>) -> BoxFuture<'static, Option<Vec<u8>>> {
         Box::pin(std::future::ready((message != NEVER).then_some(message)))
     }
 
     fn raft_bytes_max(&self) -> u32 {
-        QUESTION_BYTES_MAX
+        REQUEST_BYTES_MAX
     }
 
-    fn answer(&self, _question: Question, _who: Option<Holder>) -> BoxFuture<'static, Answer> {
-        Box::pin(std::future::ready(Answer::Refused(Refusal::denied("no permission: nobody is let in here"))))
+    fn handle_rpc(&self, _request: PeerRequest, _cert: Option<CertInfo>) -> BoxFuture<'static, PeerResponse> {
+        Box::pin(std::future::ready(PeerResponse::Refused(Refusal::denied("no permission: nobody is let in here"))))
     }
 }
 
 /// Two members, one that answers and one at whose address a machine is silent; and the lines to them.
-struct Bed {
-    lines: Lines,
+struct Fixture {
+    client: LeaderClient,
     address: String,
     authority_sha256: [u8; 32],
     stop: CancellationToken,
-    given_up: CancellationToken,
+    abandoned: CancellationToken,
     _silent: TcpListener,
-    _folder: TempDir,
+    _dir: TempDir,
 }
 
-const ANSWERS: u64 = 1;
+const RESPONSIVE: u64 = 1;
 const SILENT: u64 = 2;
 
-impl Bed {
-    async fn new() -> Bed {
-        let folder = tempfile::tempdir().unwrap();
-        ca::begin(folder.path(), ca::NamedNode { name: "alpha", number: 1 }, &[]).unwrap();
-        let identity = Arc::new(Identity::read(&ca::node_identity(folder.path())).unwrap());
+impl Fixture {
+    async fn new() -> Fixture {
+        let dir = tempfile::tempdir().unwrap();
+        ca::bootstrap(dir.path(), ca::NamedNode { name: "alpha", number: 1 }, &[]).unwrap();
+        let identity = Arc::new(Identity::read(&ca::node_identity(dir.path())).unwrap());
         let protocols: Vec<&[u8]> = Service::ALL.iter().map(|service| service.protocol()).collect();
-        let acceptor = PeerAcceptor::new(&identity, Arc::new(|_: &Holder| Ok(())), &protocols).unwrap();
+        let acceptor = PeerAcceptor::new(&identity, Arc::new(|_: &CertInfo| Ok(())), &protocols).unwrap();
         let listen = || async { TcpListener::bind("127.0.0.1:0").await.unwrap() };
         let (port, silent) = (listen().await, listen().await);
         let address = |listener: &TcpListener| format!("127.0.0.1!{}", listener.local_addr().unwrap().port());
         let peer = |raft, listener| Peer { raft, address: address(listener) };
-        let (_, peers) = watch::channel(vec![peer(ANSWERS, &port), peer(SILENT, &silent)]);
+        let (_, peers) = watch::channel(vec![peer(RESPONSIVE, &port), peer(SILENT, &silent)]);
         let stop = CancellationToken::new();
         let (address, authority_sha256) = (address(&port), tls::authority_sha256(&identity).unwrap());
-        let lines = Lines::new(identity, peers);
-        let given_up = CancellationToken::new();
-        let echo = Arc::new(Echo { given_up: given_up.clone() });
+        let client = LeaderClient::new(identity, peers);
+        let abandoned = CancellationToken::new();
+        let echo = Arc::new(Echo { abandoned: abandoned.clone() });
         tokio::spawn(listener::serve(port, acceptor, echo, stop.clone()));
-        Bed { lines, address, authority_sha256, stop, given_up, _silent: silent, _folder: folder }
+        Fixture { client, address, authority_sha256, stop, abandoned, _silent: silent, _dir: dir }
     }
 
-    async fn ask(&self, raft: u64, line: Line, question: &[u8]) -> Result<Vec<u8>, NoAnswer> {
-        self.lines.ask(raft, line, question, QUESTION_BYTES_MAX).await
+    async fn request(&self, raft: u64, line: LeaderRequestClass, payload: &[u8]) -> Result<Vec<u8>, LeaderCallError> {
+        self.client.call(raft, line, payload, REQUEST_BYTES_MAX).await
     }
 
     /// A machine without a certificate that says nothing after the handshake.
-    async fn stranger(&self) -> impl AsyncRead + AsyncWrite + Unpin + use<> {
+    async fn unauthenticated_connection(&self) -> impl AsyncRead + AsyncWrite + Unpin + use<> {
         let stream = TcpStream::connect(self.address.replace('!', ":")).await.unwrap();
         let protocol = Service::Join.protocol();
         tls::connect_pinned(self.authority_sha256, "127.0.0.1", stream, protocol).await.unwrap()
@@ -121,79 +121,90 @@ impl Bed {
     async fn join(&self) -> Refusal {
         let text = str::to_owned;
         let (name, address, release, request) = (text("beta"), text("beta!1"), text("1"), text(""));
-        let question =
-            Question::Join { secret: [0; 16], name, address, entry_format: 1, state_format: 1, release, request };
-        ask_to_join(self.authority_sha256, &self.address, &question).await.unwrap_err()
+        let payload =
+            PeerRequest::Join { secret: [0; 16], name, address, entry_format: 1, state_format: 1, release, request };
+        call_join(self.authority_sha256, &self.address, &payload).await.unwrap_err()
     }
 }
 
-impl Drop for Bed {
+impl Drop for Fixture {
     fn drop(&mut self) {
         self.stop.cancel();
     }
 }
 
 #[tokio::test]
-async fn a_member_that_is_silent_costs_all_who_ask_it_one_deadline() {
-    let bed = Bed::new().await;
-    let begun = Instant::now();
-    let relayed = join_all((0..100).map(|_| bed.ask(SILENT, Line::Relayed, b"?")));
+async fn requests_to_a_silent_member_share_one_timeout() {
+    let fixture = Fixture::new().await;
+    let started = Instant::now();
+    let relayed = join_all((0..100).map(|_| fixture.request(SILENT, LeaderRequestClass::Relayed, b"?")));
     let own = async {
         // Those are on their way, or wait.
         tokio::time::sleep(Duration::from_millis(100)).await;
-        let answer = bed.ask(ANSWERS, Line::Append, b"own").await;
-        (answer, begun.elapsed())
+        let response = fixture.request(RESPONSIVE, LeaderRequestClass::Append, b"own").await;
+        (response, started.elapsed())
     };
-    let (relayed, (own, own_took)) = tokio::join!(relayed, own);
+    let (relayed, (own, own_elapsed)) = tokio::join!(relayed, own);
     assert_eq!(own.unwrap(), b"own");
-    assert!(own_took < ANSWER_WITHIN, "{own_took:?}: this node's own question has waited for others'");
-    assert!(relayed.iter().all(|answer| matches!(answer, Err(NoAnswer::NotSent(_)))), "{relayed:?}");
-    assert!(begun.elapsed() < ANSWER_WITHIN + SLACK, "{:?}", begun.elapsed());
-    assert_eq!(bed.ask(ANSWERS, Line::Relayed, b"again").await.unwrap(), b"again", "another leads");
+    assert!(own_elapsed < RESPONSE_TIMEOUT, "{own_elapsed:?}: this node's own question has waited for others'");
+    assert!(relayed.iter().all(|response| matches!(response, Err(LeaderCallError::NotSent(_)))), "{relayed:?}");
+    assert!(started.elapsed() < RESPONSE_TIMEOUT + SLACK, "{:?}", started.elapsed());
+    assert_eq!(
+        fixture.request(RESPONSIVE, LeaderRequestClass::Relayed, b"again").await.unwrap(),
+        b"again",
+        "another leads"
+    );
 }
 
 #[tokio::test]
-async fn who_gives_up_tells_those_who_wait_behind() {
-    let bed = Bed::new().await;
-    let begun = Instant::now();
+async fn cancelled_request_fails_the_queued_ones_promptly() {
+    let fixture = Fixture::new().await;
+    let started = Instant::now();
     let own = Duration::from_millis(500);
     // The first is dropped by whoever asked, before its own deadline.
-    let ask = || bed.ask(SILENT, Line::Append, b"?");
+    let ask = || fixture.request(SILENT, LeaderRequestClass::Append, b"?");
     let (first, second) = tokio::join!(biased; timeout(own, ask()), ask());
     assert!(first.is_err(), "{first:?}");
-    assert!(matches!(second, Err(NoAnswer::NotSent(_))), "{second:?}");
-    assert!(begun.elapsed() < ANSWER_WITHIN, "{:?}", begun.elapsed());
+    assert!(matches!(second, Err(LeaderCallError::NotSent(_))), "{second:?}");
+    assert!(started.elapsed() < RESPONSE_TIMEOUT, "{:?}", started.elapsed());
 }
 
 #[tokio::test]
-async fn a_question_that_is_carried_on_for_nobody_ends() {
-    let bed = Bed::new().await;
-    let (one, other) = (bed.ask(ANSWERS, Line::Append, NEVER), bed.ask(ANSWERS, Line::Read, b"read"));
+async fn abandoned_request_is_cancelled_on_the_server() {
+    let fixture = Fixture::new().await;
+    let (one, other) = (
+        fixture.request(RESPONSIVE, LeaderRequestClass::Append, NEVER),
+        fixture.request(RESPONSIVE, LeaderRequestClass::Read, b"read"),
+    );
     let (lost, read) = tokio::join!(one, other);
     assert_eq!(read.unwrap(), b"read");
-    assert!(matches!(lost, Err(NoAnswer::Lost(_))), "{lost:?}");
-    timeout(SLACK, bed.given_up.cancelled()).await.expect("the node still works on what nobody waits for");
-    assert_eq!(bed.ask(ANSWERS, Line::Append, b"next").await.unwrap(), b"next");
+    assert!(matches!(lost, Err(LeaderCallError::Lost(_))), "{lost:?}");
+    timeout(SLACK, fixture.abandoned.cancelled()).await.expect("the node still works on what nobody waits for");
+    assert_eq!(fixture.request(RESPONSIVE, LeaderRequestClass::Append, b"next").await.unwrap(), b"next");
 }
 
 #[tokio::test]
-async fn strangers_have_few_places_and_not_for_long() {
-    let bed = Bed::new().await;
-    assert!(bed.join().await.sentence.contains("nobody is let in"));
-    let mut strangers = join_all((0..JOINS_MAX).map(|_| bed.stranger())).await;
+async fn unauthenticated_connections_are_limited_and_time_out() {
+    let fixture = Fixture::new().await;
+    assert!(fixture.join().await.message.contains("nobody is let in"));
+    let mut connections = join_all((0..JOINS_MAX).map(|_| fixture.unauthenticated_connection())).await;
     let full = async {
-        while bed.join().await.sentence.contains("nobody is let in") {
+        while fixture.join().await.message.contains("nobody is let in") {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
     timeout(SLACK, full).await.expect("one stranger more has a place");
-    assert_eq!(bed.ask(ANSWERS, Line::Append, b"node").await.unwrap(), b"node", "nodes have theirs");
+    assert_eq!(
+        fixture.request(RESPONSIVE, LeaderRequestClass::Append, b"node").await.unwrap(),
+        b"node",
+        "nodes have theirs"
+    );
     tokio::time::pause();
-    tokio::time::advance(HANDSHAKE_WITHIN).await;
+    tokio::time::advance(HANDSHAKE_TIMEOUT).await;
     tokio::time::resume();
-    for stranger in &mut strangers {
-        let end = timeout(SLACK, stranger.read(&mut [0; 1])).await.expect("who says nothing has a place for ever");
+    for connection in &mut connections {
+        let end = timeout(SLACK, connection.read(&mut [0; 1])).await.expect("who says nothing has a place for ever");
         assert!(matches!(end, Ok(0) | Err(_)), "{end:?}");
     }
-    assert!(bed.join().await.sentence.contains("nobody is let in"), "there is room again");
+    assert!(fixture.join().await.message.contains("nobody is let in"), "there is room again");
 }

@@ -2,10 +2,10 @@
 
 use super::harness::Cluster;
 use blixard::engine::state::{Command, Role, VmSpec};
-use blixard::fs::core::tree::{DirEntry, Kind, Tree};
+use blixard::fs::core::tree::{DirEntry, FileKind, Tree};
 
 /// At most `max` entries after a cookie.
-fn some(cluster: &Cluster, path: &str, after: u64, max: usize) -> Vec<DirEntry> {
+fn read_entries(cluster: &Cluster, path: &str, after: u64, max: usize) -> Vec<DirEntry> {
     let mut entries = Vec::new();
     let mut keep = |entry| {
         entries.push(entry);
@@ -20,23 +20,23 @@ fn names(entries: &[DirEntry]) -> Vec<&str> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_directory_is_read_on_where_it_was_left() {
+async fn readdir_resumes_at_its_cookie() {
     let cluster = Cluster::new().await;
     for n in 0..20 {
-        cluster.vm(&format!("image=tiny memory=64M name=m{n}")).await;
+        cluster.create_vm(&format!("image=tiny memory=64M name=m{n}")).await;
     }
     for path in ["", "vms", "vms/1", "nodes", "ipam", "users", "images"] {
-        let whole = some(&cluster, path, 0, usize::MAX);
+        let whole = read_entries(&cluster, path, 0, usize::MAX);
         for step in [1, 2, 7] {
-            let mut pieces: Vec<DirEntry> = Vec::new();
+            let mut entries_so_far: Vec<DirEntry> = Vec::new();
             loop {
-                let piece = some(&cluster, path, pieces.last().map_or(0, |e| e.cookie), step);
-                if piece.is_empty() {
+                let chunk = read_entries(&cluster, path, entries_so_far.last().map_or(0, |e| e.cookie), step);
+                if chunk.is_empty() {
                     break;
                 }
-                pieces.extend(piece);
+                entries_so_far.extend(chunk);
             }
-            assert_eq!(pieces, whole, "{path} by {step}");
+            assert_eq!(entries_so_far, whole, "{path} by {step}");
         }
     }
 }
@@ -45,29 +45,29 @@ async fn a_directory_is_read_on_where_it_was_left() {
 async fn cookies_stay_valid_while_objects_come_and_go() {
     let cluster = Cluster::new().await;
     for n in 1..=6 {
-        cluster.vm(&format!("image=tiny memory=64M name=m{n}")).await;
+        cluster.create_vm(&format!("image=tiny memory=64M name=m{n}")).await;
     }
-    let all = some(&cluster, "vms", 0, usize::MAX);
+    let all = read_entries(&cluster, "vms", 0, usize::MAX);
     let after = |name: &str| all.iter().find(|e| e.name == name).unwrap().cookie;
     for id in [2, 3, 5] {
         cluster.write(&format!("vms/{id}/ctl"), "delete").await.unwrap();
     }
-    cluster.vm("image=tiny memory=64M name=m0").await;
-    let rest = some(&cluster, "vms", after("3"), usize::MAX);
+    cluster.create_vm("image=tiny memory=64M name=m0").await;
+    let rest = read_entries(&cluster, "vms", after("3"), usize::MAX);
     assert_eq!(names(&rest), ["4", "6", "7", "m1", "m4", "m6", "m0"], "after one that is gone");
-    assert_eq!(names(&some(&cluster, "vms", after("m3"), usize::MAX)), ["m4", "m6", "m0"]);
-    assert!(some(&cluster, "vms", u64::MAX, 10).is_empty());
+    assert_eq!(names(&read_entries(&cluster, "vms", after("m3"), usize::MAX)), ["m4", "m6", "m0"]);
+    assert!(read_entries(&cluster, "vms", u64::MAX, 10).is_empty());
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn names_are_links_to_numbers() {
+async fn names_are_symlinks_to_ids() {
     let cluster = Cluster::new().await;
-    let id = cluster.vm("image=tiny memory=64M name=web").await;
+    let id = cluster.create_vm("image=tiny memory=64M name=web").await;
     let root = cluster.root();
     let vms = cluster.find("vms").unwrap();
     let link = cluster.server.walk(&root, vms, "web").unwrap();
     let stat = cluster.server.stat(&root, link).unwrap();
-    assert_eq!((stat.kind, stat.size, stat.nlink), (Kind::Link, 1, 1));
+    assert_eq!((stat.kind, stat.size, stat.nlink), (FileKind::Link, 1, 1));
     assert_eq!(cluster.server.readlink(&root, link).unwrap(), id.to_string());
     assert!(cluster.server.readlink(&root, vms).is_err());
     assert_eq!(cluster.find("vms/web/status").unwrap(), cluster.find(&format!("vms/{id}/status")).unwrap());
@@ -79,22 +79,22 @@ async fn names_are_links_to_numbers() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn owners_times_and_versions_are_the_objects() {
+async fn owner_mtime_and_version_follow_the_object() {
     let cluster = Cluster::new().await;
     let ann = cluster.caller(1001);
     cluster.write_as(&ann, "vms/new", "image=tiny memory=64M").await.unwrap();
     let before = cluster.stat("vms/1/status");
     assert_eq!((before.owner.as_str(), before.owner_uid), ("ann", 1001));
     // What is of another object changes neither; what is of this one does.
-    cluster.vm("image=tiny memory=64M").await;
+    cluster.create_vm("image=tiny memory=64M").await;
     assert_eq!(cluster.stat("vms/1/status"), before);
     let list = cluster.stat("vms/list");
-    let folder = cluster.stat("vms");
+    let vms_dir = cluster.stat("vms");
     cluster.write_as(&ann, "vms/1/ctl", "set cpus=2").await.unwrap();
     let after = cluster.stat("vms/1/status");
     assert!(after.version != before.version && after.mtime_ms >= before.mtime_ms);
     assert_ne!(cluster.stat("vms/list").version, list.version, "a line of it has changed");
-    assert_eq!(cluster.stat("vms"), folder, "the same are in it");
+    assert_eq!(cluster.stat("vms"), vms_dir, "the same are in it");
     // A command that is refused, or changes nothing, changes no version.
     cluster.write_as(&ann, "vms/1/ctl", "pause").await.unwrap_err();
     cluster.write_as(&ann, "vms/1/ctl", "set cpus=2").await.unwrap();
@@ -104,7 +104,7 @@ async fn owners_times_and_versions_are_the_objects() {
 #[tokio::test(flavor = "multi_thread")]
 async fn qid_versions_change_with_the_content() {
     let cluster = Cluster::new().await;
-    cluster.vm("image=tiny memory=64M").await;
+    cluster.create_vm("image=tiny memory=64M").await;
     let files =
         ["README", "version", "err", "me", "status", "nodes/list", "nodes/alpha/status", "ipam/list", "vms/1/log"];
     let mut before = Vec::new();
@@ -124,46 +124,46 @@ async fn qid_versions_change_with_the_content() {
 async fn many_users_are_listed_in_bounded_time() {
     let cluster = Cluster::new().await;
     let user = |n: u32| Command::UserSet { name: format!("u{n}"), role: Role::Viewer, uid: Some(100_000 + n) };
-    let root = blixard::engine::state::By::User("root".into());
+    let root = blixard::engine::state::Principal::User("root".into());
     for from in (0..20_000).step_by(4_000) {
         cluster.engine.submit(root.clone(), (from..from + 4_000).map(user).collect()).await.unwrap();
     }
-    let entries = some(&cluster, "users", 0, usize::MAX);
-    assert_eq!(entries.iter().filter(|e| e.kind == Kind::Directory).count(), 20_003);
+    let entries = read_entries(&cluster, "users", 0, usize::MAX);
+    assert_eq!(entries.iter().filter(|e| e.kind == FileKind::Directory).count(), 20_003);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn numbers_and_files_last_and_names_do_not() {
+async fn ids_and_files_are_cacheable_but_names_are_not() {
     let cluster = Cluster::new().await;
-    let id = cluster.vm("image=tiny memory=64M name=web").await;
+    let id = cluster.create_vm("image=tiny memory=64M name=web").await;
     let vms = cluster.find("vms").unwrap();
     let web = cluster.server.walk(&cluster.root(), vms, "web").unwrap();
-    assert!(!cluster.server.stat(&cluster.root(), web).unwrap().lasting, "another VM can take the name");
-    for (path, dir, entry) in cluster.everything() {
-        let named = entry.kind == Kind::Link
+    assert!(!cluster.server.stat(&cluster.root(), web).unwrap().cacheable, "another VM can take the name");
+    for (path, dir, entry) in cluster.all_entries() {
+        let named = entry.kind == FileKind::Link
             || ["nodes", "images", "ipam", "users", "adapters"].map(|k| cluster.find(k)).contains(&Ok(dir))
-                && entry.kind == Kind::Directory;
+                && entry.kind == FileKind::Directory;
         // It is another node's as soon as the VM is there.
         let moves = path.starts_with("/vms/") && path.ends_with("/log");
-        assert_eq!(cluster.server.stat(&cluster.root(), entry.place).unwrap().lasting, !named && !moves, "{path}");
+        assert_eq!(cluster.server.stat(&cluster.root(), entry.qid_path).unwrap().cacheable, !named && !moves, "{path}");
     }
     let place = cluster.find(&format!("vms/{id}")).unwrap();
     cluster.write(&format!("vms/{id}/ctl"), "delete").await.unwrap();
-    assert_ne!(cluster.vm("image=tiny memory=64M name=web").await, id);
+    assert_ne!(cluster.create_vm("image=tiny memory=64M name=web").await, id);
     assert!(cluster.server.stat(&cluster.root(), place).is_err(), "what lasts is a name's meaning, not what it means");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_look_at_thousands_does_not_write_them_all_out() {
+async fn stat_of_a_large_list_does_not_render_it() {
     let cluster = Cluster::new().await;
-    cluster.vm("image=tiny").await;
+    cluster.create_vm("image=tiny").await;
     assert_eq!(cluster.stat("vms/json").size, cluster.read("vms/json").await.len() as u64);
     let new = |_| Command::VmNew { name: None, spec: VmSpec { image: "tiny".into(), ..VmSpec::default() }, key: None };
-    let root = blixard::engine::state::By::User("root".into());
+    let root = blixard::engine::state::Principal::User("root".into());
     cluster.engine.submit(root, (0..6_000).map(new).collect()).await.unwrap();
     for file in ["vms/json", "vms/list"] {
         let stat = cluster.stat(file);
-        assert_eq!((stat.kind, stat.size), (Kind::File, 0), "{file}");
+        assert_eq!((stat.kind, stat.size), (FileKind::File, 0), "{file}");
         assert!(cluster.read(file).await.lines().count() > 6_000, "{file}");
     }
 }

@@ -2,20 +2,20 @@
 
 use super::harness::Cluster;
 use blixard::engine::state::{Command, VmId, VmReport};
-use blixard::guest::client::Guest;
-use blixard::guest::handshake::be_greeted;
+use blixard::guest::client::GuestClient;
+use blixard::guest::handshake::accept;
 use blixard::text::Code;
 use std::sync::Arc;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_refusal_says_why_no_command_can_run() {
+async fn refusal_explains_why_no_command_can_run() {
     let cluster = Cluster::new().await;
-    let vm = VmId(cluster.vm("image=tiny memory=64M").await);
+    let vm = VmId(cluster.create_vm("image=tiny memory=64M").await);
     let report = |report| cluster.report(Command::VmReport { vm, generation: 1, report });
     let assert_refused = async |code: Code, reason: &str| {
         let refusal = cluster.write("vms/1/exec/new", "cmd=true").await.unwrap_err();
-        assert!(refusal.code == code && refusal.sentence.contains(reason), "{refusal:?}");
-        assert!(cluster.read("err").await.trim_end().ends_with(&refusal.sentence));
+        assert!(refusal.code == code && refusal.message.contains(reason), "{refusal:?}");
+        assert!(cluster.read("err").await.trim_end().ends_with(&refusal.message));
     };
     assert_refused(Code::Busy, "is not running").await;
 
@@ -26,8 +26,8 @@ async fn the_refusal_says_why_no_command_can_run() {
     // Any tree without `exec/session` stands in for an old agent.
     let (host_end, guest_end) = tokio::io::duplex(1 << 16);
     let tree = Arc::new(cluster.server.clone());
-    tokio::spawn(async { blixard::fs::ninep::serve_alone(tree, be_greeted(guest_end).await.unwrap()).await });
-    *cluster.host.guest.lock().unwrap() = Some(Arc::new(Guest::meet(host_end, false).await.unwrap()));
+    tokio::spawn(async { blixard::fs::ninep::serve_channel(tree, accept(guest_end).await.unwrap()).await });
+    *cluster.host.guest.lock().unwrap() = Some(Arc::new(GuestClient::connect(host_end, false).await.unwrap()));
     report(VmReport::GuestReady).await;
     // More often than the session limit: a failed start frees its slot.
     for _ in 0..40 {

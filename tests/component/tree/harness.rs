@@ -1,16 +1,16 @@
 //! A tree over a log in memory, and clients of it.
 
 use crate::support::table::{Client, Refused};
-use blixard::engine::adapters::{AdapterError, Output, Which};
+use blixard::engine::adapters::{AdapterError, JobOutput, OutputStream};
 use blixard::engine::hypervisor::Console;
 use blixard::engine::log::MemoryLog;
-use blixard::engine::state::{By, Command, JobId, NodeId, Reply, Role, VmId};
-use blixard::engine::{Engine, GuestAccess, LocalHost, PieceReader};
+use blixard::engine::state::{Command, JobId, NodeId, Principal, Reply, Role, VmId};
+use blixard::engine::{ChunkReader, Engine, GuestAccess, LocalHost};
 use blixard::fs::Server;
 use blixard::fs::core::tree::{
-    Answer, Caller, Creation, Credential, DirEntry, Handle, Kind, OpenMode, Opened, Place, Stat, Tree,
+    Caller, Completion, CreateKind, Credential, DirEntry, FileKind, Handle, OpenMode, OpenedFile, QidPath, Stat, Tree,
 };
-use blixard::guest::client::Guest;
+use blixard::guest::client::GuestClient;
 use blixard::text::{Code, Refusal, log_filter};
 use blixard::util::clock::HybridClock;
 use bytes::Bytes;
@@ -20,26 +20,26 @@ use std::time::Duration;
 use tokio::sync::{broadcast, mpsc};
 
 /// Generous: nothing here should take long, whatever else the machine does.
-pub const PATIENCE: Duration = Duration::from_secs(30);
+pub const TEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A host that is made up: one console for all machines, which the test holds the other end of.
-pub struct Host {
+pub struct FakeHost {
     pub output: broadcast::Sender<Bytes>,
     input: mpsc::Sender<Bytes>,
-    pub typed: Mutex<mpsc::Receiver<Bytes>>,
+    pub console_input: Mutex<mpsc::Receiver<Bytes>>,
     pub log: Mutex<Bytes>,
     pub trace_levels: Mutex<Vec<String>>,
-    pub guest: Mutex<Option<Arc<Guest>>>,
+    pub guest: Mutex<Option<Arc<GuestClient>>>,
 }
 
-impl Host {
-    fn new() -> Host {
+impl FakeHost {
+    fn new() -> FakeHost {
         let (input, typed) = mpsc::channel(16);
         let log = Mutex::new(Bytes::from_static(b"tiny: booting\ntiny: ready\n"));
-        Host {
+        FakeHost {
             output: broadcast::Sender::new(16),
             input,
-            typed: typed.into(),
+            console_input: typed.into(),
             log,
             trace_levels: Mutex::default(),
             guest: Mutex::default(),
@@ -48,10 +48,10 @@ impl Host {
 }
 
 /// An output that is complete.
-struct Printed(Bytes);
+struct FinishedOutput(Bytes);
 
 #[async_trait::async_trait]
-impl Output for Printed {
+impl JobOutput for FinishedOutput {
     async fn read(&mut self, offset: u64, count: usize) -> Result<Bytes, AdapterError> {
         let start = usize::try_from(offset).unwrap().min(self.0.len());
         Ok(self.0.slice(start..(start + count).min(self.0.len())))
@@ -62,14 +62,14 @@ impl Output for Printed {
     }
 }
 
-impl GuestAccess for Host {
-    fn guest(&self, _vm: VmId) -> BoxFuture<'static, Result<Arc<Guest>, Refusal>> {
+impl GuestAccess for FakeHost {
+    fn guest(&self, _vm: VmId) -> BoxFuture<'static, Result<Arc<GuestClient>, Refusal>> {
         let guest = self.guest.lock().unwrap().clone();
         Box::pin(std::future::ready(guest.ok_or_else(|| Refusal::busy("busy: this host has no guests"))))
     }
 }
 
-impl LocalHost for Host {
+impl LocalHost for FakeHost {
     fn console_log(&self, _vm: VmId) -> Result<Bytes, Refusal> {
         Ok(self.log.lock().unwrap().clone())
     }
@@ -79,7 +79,7 @@ impl LocalHost for Host {
         Box::pin(async move { Ok(console) })
     }
 
-    fn vm_disk(&self, _vm: VmId) -> Result<Option<PieceReader>, Refusal> {
+    fn vm_disk(&self, _vm: VmId) -> Result<Option<ChunkReader>, Refusal> {
         Ok(None)
     }
 
@@ -91,14 +91,14 @@ impl LocalHost for Host {
         &self,
         job: JobId,
         attempt: u64,
-        which: Which,
-    ) -> BoxFuture<'static, Result<Option<Box<dyn Output>>, Refusal>> {
+        which: OutputStream,
+    ) -> BoxFuture<'static, Result<Option<Box<dyn JobOutput>>, Refusal>> {
         let text = format!("{} of attempt {attempt} of job {job}\n", which.name());
-        let printed: Box<dyn Output> = Box::new(Printed(text.into()));
-        Box::pin(std::future::ready(Ok(Some(printed))))
+        let output: Box<dyn JobOutput> = Box::new(FinishedOutput(text.into()));
+        Box::pin(std::future::ready(Ok(Some(output))))
     }
 
-    fn job_files(&self, _job: JobId, _attempt: u64) -> Result<Option<PieceReader>, Refusal> {
+    fn job_files(&self, _job: JobId, _attempt: u64) -> Result<Option<ChunkReader>, Refusal> {
         Ok(None)
     }
 
@@ -114,7 +114,7 @@ impl LocalHost for Host {
         Ok(("token".to_owned(), [7; 32]))
     }
 
-    fn set_trace_level(&self, directive: &str) -> Result<(), Refusal> {
+    fn set_log_filter(&self, directive: &str) -> Result<(), Refusal> {
         log_filter::check(directive)?;
         self.trace_levels.lock().unwrap().push(directive.to_owned());
         Ok(())
@@ -125,7 +125,7 @@ impl LocalHost for Host {
 pub struct Cluster {
     pub engine: Engine,
     pub server: Server,
-    pub host: Arc<Host>,
+    pub host: Arc<FakeHost>,
 }
 
 impl Cluster {
@@ -140,7 +140,7 @@ impl Cluster {
             admin_uid: 0,
             rules: Some(blixard::engine::state::ENTRY_FORMAT),
         };
-        engine.submit(By::Agent, vec![init]).await.unwrap();
+        engine.submit(Principal::Agent, vec![init]).await.unwrap();
         let up = Command::NodeUp {
             host_boot: "a-boot".into(),
             hypervisor: "simulated".into(),
@@ -152,11 +152,11 @@ impl Cluster {
         };
         let image = Command::ImageRegister { name: "tiny".into(), size_bytes: 8 << 20, sha256: "0".repeat(64) };
         let adapters = Command::NodeAdapters { adapters: vec!["process".to_owned()], broken: Vec::new() };
-        engine.submit(By::Agent, vec![up, image, adapters]).await.unwrap();
+        engine.submit(Principal::Agent, vec![up, image, adapters]).await.unwrap();
         let user = |name: &str, role, uid| Command::UserSet { name: name.into(), role, uid: Some(uid) };
         let users = vec![user("ann", Role::Operator, 1001), user("vic", Role::Viewer, 1002)];
-        engine.submit(By::User("root".into()), users).await.unwrap();
-        let host = Arc::new(Host::new());
+        engine.submit(Principal::User("root".into()), users).await.unwrap();
+        let host = Arc::new(FakeHost::new());
         let server = Server::new(engine.clone(), host.clone(), NodeId(1), "/nowhere".into());
         Cluster { engine, server, host }
     }
@@ -171,21 +171,21 @@ impl Cluster {
 
     /// A command of root's, past the tree.
     pub async fn submit(&self, command: Command) -> Vec<Reply> {
-        self.engine.submit(By::User("root".into()), vec![command]).await.unwrap()
+        self.engine.submit(Principal::User("root".into()), vec![command]).await.unwrap()
     }
 
     /// What an agent would report.
     pub async fn report(&self, command: Command) {
-        self.engine.submit(By::Agent, vec![command]).await.unwrap();
+        self.engine.submit(Principal::Agent, vec![command]).await.unwrap();
     }
 
     /// The place at a path; links are followed.
-    pub fn find(&self, path: &str) -> Result<Place, Refusal> {
-        let who = self.root();
-        path.split('/').filter(|name| !name.is_empty()).try_fold(Place::ROOT, |dir, name| {
-            let place = self.server.walk(&who, dir, name)?;
-            match self.server.stat(&who, place)?.kind {
-                Kind::Link => self.server.walk(&who, dir, &self.server.readlink(&who, place)?),
+    pub fn find(&self, path: &str) -> Result<QidPath, Refusal> {
+        let caller = self.root();
+        path.split('/').filter(|name| !name.is_empty()).try_fold(QidPath::ROOT, |dir, name| {
+            let place = self.server.walk(&caller, dir, name)?;
+            match self.server.stat(&caller, place)?.kind {
+                FileKind::Link => self.server.walk(&caller, dir, &self.server.readlink(&caller, place)?),
                 _ => Ok(place),
             }
         })
@@ -195,18 +195,18 @@ impl Cluster {
         self.server.stat(&self.root(), self.find(path).unwrap()).unwrap()
     }
 
-    pub fn open(&self, who: &Caller, path: &str, how: OpenMode) -> Result<Opened, Refusal> {
-        self.server.open(who, self.find(path)?, how)
+    pub fn open(&self, caller: &Caller, path: &str, mode: OpenMode) -> Result<OpenedFile, Refusal> {
+        self.server.open(caller, self.find(path)?, mode)
     }
 
     /// A file opened by root for reading and writing.
-    pub fn both(&self, path: &str) -> Arc<dyn Handle> {
+    pub fn open_rw(&self, path: &str) -> Arc<dyn Handle> {
         self.open(&self.root(), path, OpenMode { read: true, write: true, ..OpenMode::default() }).unwrap().handle
     }
 
     pub async fn read(&self, path: &str) -> String {
-        let how = OpenMode { read: true, nonblock: true, ..OpenMode::default() };
-        let opened = self.open(&self.root(), path, how).unwrap();
+        let mode = OpenMode { read: true, nonblock: true, ..OpenMode::default() };
+        let opened = self.open(&self.root(), path, mode).unwrap();
         String::from_utf8(read_all(&*opened.handle).await.unwrap()).unwrap()
     }
 
@@ -215,20 +215,20 @@ impl Cluster {
         self.write_as(&self.root(), path, text).await
     }
 
-    pub async fn write_as(&self, who: &Caller, path: &str, text: &str) -> Result<(), Refusal> {
-        let opened = self.open(who, path, OpenMode { write: true, ..OpenMode::default() })?;
+    pub async fn write_as(&self, caller: &Caller, path: &str, text: &str) -> Result<(), Refusal> {
+        let opened = self.open(caller, path, OpenMode { write: true, ..OpenMode::default() })?;
         write(&*opened.handle, text).await.map(|length| assert_eq!(length, text.len()))
     }
 
     /// A new VM's number.
-    pub async fn vm(&self, spec: &str) -> u64 {
-        let handle = self.both("vms/new");
+    pub async fn create_vm(&self, spec: &str) -> u64 {
+        let handle = self.open_rw("vms/new");
         write(&*handle, spec).await.unwrap();
         String::from_utf8(read_all(&*handle).await.unwrap()).unwrap().trim().parse().unwrap()
     }
 
     /// All entries of a directory.
-    pub fn list(&self, place: Place) -> Vec<DirEntry> {
+    pub fn list(&self, place: QidPath) -> Vec<DirEntry> {
         let mut entries = Vec::new();
         let mut keep = |entry| {
             entries.push(entry);
@@ -239,14 +239,14 @@ impl Cluster {
     }
 
     /// Every place of the tree but the root, with its path.
-    pub fn everything(&self) -> Vec<(String, Place, DirEntry)> {
-        let mut found: Vec<(String, Place, DirEntry)> = Vec::new();
-        let mut folders = vec![(String::new(), Place::ROOT)];
-        while let Some((path, dir)) = folders.pop() {
+    pub fn all_entries(&self) -> Vec<(String, QidPath, DirEntry)> {
+        let mut found: Vec<(String, QidPath, DirEntry)> = Vec::new();
+        let mut dirs = vec![(String::new(), QidPath::ROOT)];
+        while let Some((path, dir)) = dirs.pop() {
             for entry in self.list(dir) {
                 let path = format!("{path}/{}", entry.name);
-                if entry.kind == Kind::Directory {
-                    folders.push((path.clone(), entry.place));
+                if entry.kind == FileKind::Directory {
+                    dirs.push((path.clone(), entry.qid_path));
                 }
                 found.push((path, dir, entry));
             }
@@ -256,69 +256,69 @@ impl Cluster {
 }
 
 /// The answer, within bounded time.
-pub async fn answer<T>(answer: Answer<T>) -> Result<T, Refusal> {
+pub async fn resolve<T>(answer: Completion<T>) -> Result<T, Refusal> {
     match answer {
-        Answer::Now(result) => result,
-        Answer::Later(waiting) => tokio::time::timeout(PATIENCE, waiting).await.expect("it answers"),
+        Completion::Now(result) => result,
+        Completion::Later(waiting) => tokio::time::timeout(TEST_TIMEOUT, waiting).await.expect("it answers"),
     }
 }
 
 /// Does the answer have to be waited for? Looks once.
-pub fn blocks<T>(answer: Answer<T>) -> bool {
+pub fn blocks<T>(answer: Completion<T>) -> bool {
     match answer {
-        Answer::Now(_) => false,
-        Answer::Later(waiting) => futures::FutureExt::now_or_never(waiting).is_none(),
+        Completion::Now(_) => false,
+        Completion::Later(waiting) => futures::FutureExt::now_or_never(waiting).is_none(),
     }
 }
 
 pub async fn write(handle: &dyn Handle, text: impl AsRef<[u8]>) -> Result<usize, Refusal> {
-    answer(handle.write(0, Bytes::copy_from_slice(text.as_ref()))).await
+    resolve(handle.write(0, Bytes::copy_from_slice(text.as_ref()))).await
 }
 
 /// One read of a stream, as text.
-pub async fn next(handle: &dyn Handle) -> String {
-    String::from_utf8(answer(handle.read(0, 1 << 16)).await.unwrap().to_vec()).unwrap()
+pub async fn read_next(handle: &dyn Handle) -> String {
+    String::from_utf8(resolve(handle.read(0, 1 << 16)).await.unwrap().to_vec()).unwrap()
 }
 
 /// Reads to the end, in pieces.
 pub async fn read_all(handle: &dyn Handle) -> Result<Vec<u8>, Refusal> {
     let mut all = Vec::new();
     loop {
-        let piece = answer(handle.read(all.len() as u64, 1000)).await?;
-        if piece.is_empty() {
+        let chunk = resolve(handle.read(all.len() as u64, 1000)).await?;
+        if chunk.is_empty() {
             return Ok(all);
         }
-        all.extend_from_slice(&piece);
+        all.extend_from_slice(&chunk);
     }
 }
 
 /// Root, at the tree itself.
-pub struct Direct {
+pub struct DirectClient {
     runtime: tokio::runtime::Runtime,
     cluster: Cluster,
 }
 
-impl Direct {
-    pub fn new() -> Direct {
+impl DirectClient {
+    pub fn new() -> DirectClient {
         let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().unwrap();
         let cluster = runtime.block_on(Cluster::new());
-        Direct { runtime, cluster }
+        DirectClient { runtime, cluster }
     }
 
-    fn open(&self, path: &[u8], how: OpenMode) -> Result<Arc<dyn Handle>, Refusal> {
-        self.cluster.open(&self.cluster.root(), text(path)?, how).map(|opened| opened.handle)
+    fn open(&self, path: &[u8], mode: OpenMode) -> Result<Arc<dyn Handle>, Refusal> {
+        self.cluster.open(&self.cluster.root(), text(path)?, mode).map(|opened| opened.handle)
     }
 
     /// The directory of a path's last name, and that name.
-    fn parent<'p>(&self, path: &'p [u8]) -> Result<(Place, &'p str), Refusal> {
+    fn parent<'p>(&self, path: &'p [u8]) -> Result<(QidPath, &'p str), Refusal> {
         let path = text(path)?;
         let (dir, name) = path.rsplit_once('/').unwrap_or(("", path));
         Ok((self.cluster.find(dir)?, name))
     }
 
-    fn make(&self, path: &[u8], what: Creation) -> Result<(), Refusal> {
+    fn try_create(&self, path: &[u8], creation: CreateKind) -> Result<(), Refusal> {
         let (dir, name) = self.parent(path)?;
-        Err(self.cluster.server.refuse_create(&self.cluster.root(), dir, name, what))
+        Err(self.cluster.server.refuse_create(&self.cluster.root(), dir, name, creation))
     }
 }
 
@@ -327,46 +327,48 @@ fn text(path: &[u8]) -> Result<&str, Refusal> {
     std::str::from_utf8(path).map_err(|_| Refusal::new(Code::NotFound, "not found: this name is not UTF-8"))
 }
 
-fn seen(refusal: Refusal) -> Refused {
-    (refusal.code.errno(), Some(refusal.sentence))
+fn to_errno(refusal: Refusal) -> Refused {
+    (refusal.code.errno(), Some(refusal.message))
 }
 
-impl Client for Direct {
+impl Client for DirectClient {
     fn write(&mut self, path: &[u8], data: &[u8]) -> Result<(), Refused> {
-        let handle = self.open(path, OpenMode { write: true, append: true, ..OpenMode::default() }).map_err(seen)?;
-        self.runtime.block_on(write(&*handle, data)).map(drop).map_err(seen)
+        let handle =
+            self.open(path, OpenMode { write: true, append: true, ..OpenMode::default() }).map_err(to_errno)?;
+        self.runtime.block_on(write(&*handle, data)).map(drop).map_err(to_errno)
     }
 
     fn ask(&mut self, path: &[u8], data: &[u8]) -> Result<Vec<u8>, Refused> {
-        let handle = self.open(path, OpenMode { read: true, write: true, ..OpenMode::default() }).map_err(seen)?;
+        let handle = self.open(path, OpenMode { read: true, write: true, ..OpenMode::default() }).map_err(to_errno)?;
         self.runtime.block_on(async {
-            write(&*handle, data).await.map_err(seen)?;
-            read_all(&*handle).await.map_err(seen)
+            write(&*handle, data).await.map_err(to_errno)?;
+            read_all(&*handle).await.map_err(to_errno)
         })
     }
 
     fn read(&mut self, path: &[u8]) -> Result<Vec<u8>, Refused> {
-        let handle = self.open(path, OpenMode { read: true, nonblock: true, ..OpenMode::default() }).map_err(seen)?;
-        self.runtime.block_on(read_all(&*handle)).map_err(seen)
+        let handle =
+            self.open(path, OpenMode { read: true, nonblock: true, ..OpenMode::default() }).map_err(to_errno)?;
+        self.runtime.block_on(read_all(&*handle)).map_err(to_errno)
     }
 
     fn remove(&mut self, path: &[u8], directory: bool) -> Result<(), Refused> {
-        let (dir, name) = self.parent(path).map_err(seen)?;
+        let (dir, name) = self.parent(path).map_err(to_errno)?;
         let removing = self.cluster.server.remove(&self.cluster.root(), dir, name, directory);
-        self.runtime.block_on(answer(removing)).map_err(seen)
+        self.runtime.block_on(resolve(removing)).map_err(to_errno)
     }
 
     fn make_directory(&mut self, path: &[u8]) -> Result<(), Refused> {
-        self.make(path, Creation::Directory).map_err(seen)
+        self.try_create(path, CreateKind::Directory).map_err(to_errno)
     }
 
     fn create(&mut self, path: &[u8]) -> Result<(), Refused> {
-        self.make(path, Creation::File).map_err(seen)
+        self.try_create(path, CreateKind::File).map_err(to_errno)
     }
 
     fn write_after_rmdir(&mut self, path: &[u8], directory: &[u8], data: &[u8]) -> Result<(), Refused> {
-        let handle = self.open(path, OpenMode { write: true, ..OpenMode::default() }).map_err(seen)?;
+        let handle = self.open(path, OpenMode { write: true, ..OpenMode::default() }).map_err(to_errno)?;
         self.remove(directory, true)?;
-        self.runtime.block_on(write(&*handle, data)).map(drop).map_err(seen)
+        self.runtime.block_on(write(&*handle, data)).map(drop).map_err(to_errno)
     }
 }

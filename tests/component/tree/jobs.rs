@@ -1,13 +1,13 @@
 //! The files of a job that wait, answer or are written in parts.
 
-use super::harness::{Cluster, PATIENCE, answer, next, read_all, write};
-use blixard::engine::state::{Command, ExitHow, Input, JobExit, JobId, JobReport, JobState};
+use super::harness::{Cluster, TEST_TIMEOUT, read_all, read_next, resolve, write};
+use blixard::engine::state::{Command, ExitKind, InputMode, JobExit, JobId, JobReport, JobState};
 use blixard::fs::core::tree::{Handle, OpenMode, Tree};
 use std::time::Duration;
 
 const READ: OpenMode = OpenMode { read: true, write: false, truncate: false, append: false, nonblock: false };
 const WRITE: OpenMode = OpenMode { read: false, write: true, truncate: true, append: false, nonblock: false };
-const NOW: OpenMode = OpenMode { nonblock: true, ..READ };
+const NONBLOCKING: OpenMode = OpenMode { nonblock: true, ..READ };
 
 async fn text(handle: &dyn Handle) -> String {
     String::from_utf8(read_all(handle).await.unwrap()).unwrap()
@@ -17,9 +17,9 @@ async fn report(cluster: &Cluster, report: JobReport) {
     cluster.report(Command::JobReport { job: JobId(1), attempt: 1, report }).await;
 }
 
-fn ended(how: ExitHow) -> JobReport {
+fn ended(mode: ExitKind) -> JobReport {
     let exit = JobExit {
-        how,
+        how: mode,
         out_of_memory: false,
         cpu_ms: 1_500,
         memory_peak_bytes: 4_096,
@@ -33,20 +33,20 @@ fn ended(how: ExitHow) -> JobReport {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn output_and_wait_block_until_there_is_something_and_say_so_when_nobody_wants_to_wait() {
+async fn out_and_wait_block_unless_opened_nonblocking() {
     let cluster = Cluster::new().await;
     cluster.write("jobs/new", "cmd='echo hi'").await.unwrap();
     let root = cluster.caller(0);
-    let open = |path: &str, how| cluster.server.open(&root, cluster.find(path).unwrap(), how).unwrap().handle;
-    assert_eq!(text(&*open("jobs/1/out", NOW)).await, "", "it has not begun");
-    assert_eq!(text(&*open("jobs/1/wait", NOW)).await, "");
+    let open = |path: &str, mode| cluster.server.open(&root, cluster.find(path).unwrap(), mode).unwrap().handle;
+    assert_eq!(text(&*open("jobs/1/out", NONBLOCKING)).await, "", "it has not begun");
+    assert_eq!(text(&*open("jobs/1/wait", NONBLOCKING)).await, "");
     let (out, wait) = (open("jobs/1/out", READ), open("jobs/1/wait", READ));
     let mut reading = tokio::spawn(async move { (text(&*out).await, text(&*wait).await) });
     assert!(tokio::time::timeout(Duration::from_millis(50), &mut reading).await.is_err(), "it has not begun");
     report(&cluster, JobReport::Started { pid: 7, adapter: "process".to_owned() }).await;
-    assert_eq!(text(&*open("jobs/1/out", NOW)).await, "out of attempt 1 of job 1\n");
-    report(&cluster, ended(ExitHow::Code(0))).await;
-    let (out, wait) = tokio::time::timeout(PATIENCE, reading).await.unwrap().unwrap();
+    assert_eq!(text(&*open("jobs/1/out", NONBLOCKING)).await, "out of attempt 1 of job 1\n");
+    report(&cluster, ended(ExitKind::Code(0))).await;
+    let (out, wait) = tokio::time::timeout(TEST_TIMEOUT, reading).await.unwrap().unwrap();
     assert_eq!((&*out, &*wait), ("out of attempt 1 of job 1\n", "succeeded\n"));
     let result = cluster.read("jobs/1/result").await;
     let expected = "state succeeded\nattempt 1\nnode alpha\nowner root\nexit code 0\ncpu 1s500ms\nmemory-peak 4096\n\
@@ -55,15 +55,15 @@ async fn output_and_wait_block_until_there_is_something_and_say_so_when_nobody_w
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_read_of_new_that_comes_right_behind_a_write_has_that_one_s_answer() {
+async fn pipelined_read_of_new_returns_the_writes_response() {
     let cluster = Cluster::new().await;
-    let new = cluster.both("jobs/new");
-    let both = |line: &'static str| (new.write(0, line.into()), tokio::spawn(answer(new.read(0, 100))));
+    let new = cluster.open_rw("jobs/new");
+    let both = |line: &'static str| (new.write(0, line.into()), tokio::spawn(resolve(new.read(0, 100))));
     // The last is refused by the state machine, and the one before it at once.
     for (line, number) in [("cmd=true\n", "1\n"), ("cmd=true\n", "2\n"), ("cnd=true\n", ""), ("cmd=true after=9\n", "")]
     {
         let (written, read) = both(line);
-        assert_eq!(answer(written).await.is_ok(), !number.is_empty(), "{line}");
+        assert_eq!(resolve(written).await.is_ok(), !number.is_empty(), "{line}");
         assert_eq!(read.await.unwrap().unwrap(), number, "{line}");
     }
     let (dropped, read) = both("cmd=true\n");
@@ -72,14 +72,14 @@ async fn a_read_of_new_that_comes_right_behind_a_write_has_that_one_s_answer() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_written_to_in_is_kept_and_its_close_is_the_end() {
+async fn input_is_stored_and_ends_on_close() {
     let cluster = Cluster::new().await;
     cluster.write("jobs/new", "cmd=cat in=open").await.unwrap();
     let root = cluster.caller(0);
     let place = cluster.find("jobs/1/in").unwrap();
     let writer = cluster.server.open(&root, place, WRITE).unwrap().handle;
     for (offset, part) in [(0, "one "), (4, "two "), (0, "three")] {
-        assert_eq!(answer(writer.write(offset, part.into())).await.unwrap(), part.len());
+        assert_eq!(resolve(writer.write(offset, part.into())).await.unwrap(), part.len());
     }
     let input = |cluster: &Cluster| cluster.engine.state().job_input(JobId(1)).cloned().unwrap();
     assert!(!input(&cluster).is_closed());
@@ -88,23 +88,23 @@ async fn what_is_written_to_in_is_kept_and_its_close_is_the_end() {
     drop(cluster.server.open(&root, place, READ).unwrap());
     drop(writer);
     let (stop, server) = (tokio_util::sync::CancellationToken::new(), cluster.server.clone());
-    let late = tokio::spawn({
+    let close_task = tokio::spawn({
         let stop = stop.clone();
-        async move { server.run_late(stop).await }
+        async move { server.run_on_close(stop).await }
     });
     let mut changes = cluster.engine.changes();
     let closed =
         changes.wait_for(|_| cluster.engine.state().job_input(JobId(1)).is_some_and(|input| input.is_closed()));
-    tokio::time::timeout(PATIENCE, closed).await.unwrap().unwrap();
+    tokio::time::timeout(TEST_TIMEOUT, closed).await.unwrap().unwrap();
     let again = cluster.server.open(&root, place, WRITE).unwrap().handle;
-    let refusal = answer(again.write(0, "four".into())).await.unwrap_err();
-    assert_eq!(refusal.sentence, "job 1 is busy: its input has ended already");
+    let refusal = resolve(again.write(0, "four".into())).await.unwrap_err();
+    assert_eq!(refusal.message, "job 1 is busy: its input has ended already");
     stop.cancel();
-    late.await.unwrap();
+    close_task.await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_was_not_taken_whole_is_no_end() {
+async fn close_after_a_failed_write_does_not_end_the_input() {
     let cluster = Cluster::new().await;
     cluster.write("jobs/new", "cmd=cat in=open\ncmd=cat in=open\ncmd=cat in=open").await.unwrap();
     let open = |job: u64| {
@@ -112,8 +112,8 @@ async fn what_was_not_taken_whole_is_no_end() {
         cluster.server.open(&cluster.caller(0), place, WRITE).unwrap().handle
     };
     let (refused, dropped, whole) = (open(1), open(2), open(3));
-    assert_eq!(answer(refused.write(0, "begun".into())).await.unwrap(), 5);
-    let refusal = answer(refused.write(5, vec![0; 1 << 20].into())).await.unwrap_err();
+    assert_eq!(resolve(refused.write(0, "begun".into())).await.unwrap(), 5);
+    let refusal = resolve(refused.write(5, vec![0; 1 << 20].into())).await.unwrap_err();
     assert_eq!(refusal.code, blixard::text::Code::Invalid);
     drop(dropped.write(0, "nobody waits for the answer".into()));
     // What is closed later is told later: once that is known, so are the others.
@@ -121,34 +121,34 @@ async fn what_was_not_taken_whole_is_no_end() {
     drop(dropped);
     drop(whole);
     let (stop, server) = (tokio_util::sync::CancellationToken::new(), cluster.server.clone());
-    let late = tokio::spawn({
+    let close_task = tokio::spawn({
         let stop = stop.clone();
-        async move { server.run_late(stop).await }
+        async move { server.run_on_close(stop).await }
     });
     let is_closed = |job| cluster.engine.state().job_input(JobId(job)).unwrap().is_closed();
     let mut changes = cluster.engine.changes();
-    tokio::time::timeout(PATIENCE, changes.wait_for(|_| is_closed(3))).await.unwrap().unwrap();
+    tokio::time::timeout(TEST_TIMEOUT, changes.wait_for(|_| is_closed(3))).await.unwrap().unwrap();
     assert!(!is_closed(1) && !is_closed(2));
     assert_eq!(cluster.read("jobs/1/in").await, "begun");
     stop.cancel();
-    late.await.unwrap();
+    close_task.await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_reads_the_number_back_may_give_it_something_to_read() {
+async fn input_defaults_to_open_if_new_is_opened_read_write() {
     let cluster = Cluster::new().await;
     cluster.write("jobs/new", "cmd=cat").await.unwrap();
-    let both = cluster.both("jobs/new");
+    let both = cluster.open_rw("jobs/new");
     write(&*both, "cmd=cat\ncmd=cat in=none").await.unwrap();
-    assert_eq!(next(&*both).await, "2\n3\n");
+    assert_eq!(read_next(&*both).await, "2\n3\n");
     let reads = |id| cluster.engine.state().job(JobId(id)).unwrap().spec.input;
-    assert_eq!([1, 2, 3].map(reads), [Input::None, Input::Open, Input::None]);
+    assert_eq!([1, 2, 3].map(reads), [InputMode::None, InputMode::Open, InputMode::None]);
     cluster.write("jobs/2/ctl", "go").await.unwrap();
     assert!(cluster.engine.state().job_input(JobId(2)).unwrap().is_closed());
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_spec_read_is_a_spec_that_can_be_written() {
+async fn job_spec_round_trips() {
     let cluster = Cluster::new().await;
     let line = "cmd='it''s | a \"line\"\\nof two' env='A=1\\nB=two words' queue=default \
                 labels=ci,nightly isolation=process cpus=2 memory=128M disk=32M output=1M network=yes \
@@ -172,53 +172,53 @@ async fn a_spec_read_is_a_spec_that_can_be_written() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn routes_are_written_as_a_whole_or_added_to_and_asked_without_making_a_job() {
+async fn routes_can_be_replaced_appended_and_explained() {
     let cluster = Cluster::new().await;
     let root = cluster.root();
-    let write_routes = async |how: OpenMode, text: &str| {
-        let opened = cluster.open(&root, "jobs/routes", how).unwrap();
+    let write_routes = async |mode: OpenMode, text: &str| {
+        let opened = cluster.open(&root, "jobs/routes", mode).unwrap();
         write(&*opened.handle, text).await
     };
-    let (anew, adds) = (WRITE, OpenMode { truncate: false, append: true, ..WRITE });
-    write_routes(anew, "# who\nuser=ann -> reject='not on a Sunday'\n").await.unwrap();
-    write_routes(adds, "memory>=4G -> queue=big max-memory=8G\n").await.unwrap();
+    let (replace, append_mode) = (WRITE, OpenMode { truncate: false, append: true, ..WRITE });
+    write_routes(replace, "# who\nuser=ann -> reject='not on a Sunday'\n").await.unwrap();
+    write_routes(append_mode, "memory>=4G -> queue=big max-memory=8G\n").await.unwrap();
     let both = "# who\nuser=ann -> reject='not on a Sunday'\nmemory>=4G -> queue=big max-memory=8G\n";
     assert_eq!(cluster.read("jobs/routes").await, both);
     assert_eq!(cluster.stat("jobs/routes").size, both.len() as u64);
-    let refusal = write_routes(adds, "memory>=4G -> queue=big colour=red\n").await.unwrap_err();
-    assert!(refusal.sentence.contains("line 1") && refusal.sentence.contains("colour"), "{refusal}");
+    let refusal = write_routes(append_mode, "memory>=4G -> queue=big colour=red\n").await.unwrap_err();
+    assert!(refusal.message.contains("line 1") && refusal.message.contains("colour"), "{refusal}");
     assert_eq!(cluster.read("jobs/routes").await, both, "a bad line changes nothing");
     let refusal = cluster.write_as(&cluster.caller(1001), "jobs/new", "cmd=true").await.unwrap_err();
-    assert_eq!(refusal.sentence, "permission denied by line 2 of jobs/routes: not on a Sunday");
+    assert_eq!(refusal.message, "permission denied by line 2 of jobs/routes: not on a Sunday");
     let refusal = cluster.write("jobs/new", "cmd=true memory=9G").await.unwrap_err();
-    assert!(refusal.sentence.contains("8G"), "{refusal}");
+    assert!(refusal.message.contains("8G"), "{refusal}");
     cluster.write("jobs/new", "cmd=true memory=5G").await.unwrap();
     let status = cluster.read("jobs/1/status").await;
     assert!(status.contains("\nqueue big\n"), "{status}");
     assert!(status.contains("\nroute line 3: memory>=4G -> queue=big max-memory=8G\n"), "{status}");
-    let ctl = cluster.both("jobs/ctl");
+    let ctl = cluster.open_rw("jobs/ctl");
     write(&*ctl, "explain memory=5G").await.unwrap();
-    let explained = next(&*ctl).await;
+    let explained = read_next(&*ctl).await;
     assert!(explained.contains("rule 3\n") && explained.contains("queue big\n"), "{explained}");
     // As `cat` finds it after `echo`: each opens the file for itself.
     let read = cluster.read("jobs/ctl").await;
     assert!(read.starts_with("# explain ") && read.ends_with(&format!("cat jobs/ctl\n{explained}")), "{read}");
     assert!(write(&*ctl, "explain colour=red").await.is_err());
-    assert_eq!(next(&*ctl).await, "");
+    assert_eq!(read_next(&*ctl).await, "");
     // Of one open, what follows a write goes behind it.
-    let opened = cluster.open(&root, "jobs/routes", anew).unwrap();
+    let opened = cluster.open(&root, "jobs/routes", replace).unwrap();
     write(&*opened.handle, "-> queue=a\n").await.unwrap();
     write(&*opened.handle, "-> queue=b\n").await.unwrap();
     assert_eq!(cluster.read("jobs/routes").await, "-> queue=a\n-> queue=b\n");
     let refusal = cluster.write("jobs/new", "cmd=true image=tiny").await.unwrap_err();
     assert_eq!(
-        refusal.sentence,
+        refusal.message,
         "no capacity: no node of this cluster runs jobs with isolation=vm; isolation=process with adapter=process is offered; nodes/NAME/status says what is missing"
     );
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn queues_are_a_directory_in_that_of_jobs() {
+async fn queues_are_a_subdirectory_of_jobs() {
     let cluster = Cluster::new().await;
     let names = |path: &str| -> Vec<String> {
         cluster.list(cluster.find(path).unwrap()).into_iter().map(|entry| entry.name).collect()
@@ -232,7 +232,7 @@ async fn queues_are_a_directory_in_that_of_jobs() {
     assert_eq!(status, "state open\nwaiting 0\nrunning 0\nrunning-max 2\nweight 3\nwaiting-max 100000\ndead 0\n");
     cluster.write("jobs/queues/night/ctl", "set allow-isolation=vm,pool").await.unwrap();
     let refusal = cluster.write("jobs/new", "cmd=true queue=night isolation=process").await.unwrap_err();
-    assert!(refusal.sentence.contains("'night': it has allow-isolation=vm,pool"), "{refusal}");
+    assert!(refusal.message.contains("'night': it has allow-isolation=vm,pool"), "{refusal}");
     cluster.write("jobs/ctl", "explain queue=night isolation=process").await.unwrap();
     assert!(cluster.read("jobs/ctl").await.contains("\nrejected no permission for isolation=process"));
     assert_eq!(cluster.read("jobs/queues/night/dead").await, "id  owner  failures  ended  command\n");
@@ -244,7 +244,7 @@ async fn queues_are_a_directory_in_that_of_jobs() {
         cluster.read("jobs/queues/list").await,
         "name   waiting  running\nci     0        1\nnight  0        0\n"
     );
-    for (path, text, says) in [
+    for (path, text, expected_text) in [
         ("jobs/queues/night/ctl", "set weight=0", "1 to 1000"),
         ("jobs/queues/night/ctl", "set running-max=lots", "or none"),
         ("jobs/queues/night/ctl", "set", "sets nothing"),
@@ -255,20 +255,20 @@ async fn queues_are_a_directory_in_that_of_jobs() {
         ("jobs/new", "cmd=true queue=Night", "Night"),
     ] {
         let refusal = cluster.write(path, text).await.unwrap_err();
-        assert!(refusal.sentence.contains(says), "{text}: {refusal}");
+        assert!(refusal.message.contains(expected_text), "{text}: {refusal}");
     }
     let root = cluster.root();
     let queues = cluster.find("jobs/queues").unwrap();
     assert_eq!(cluster.server.walk(&root, queues, "..").unwrap(), cluster.find("jobs").unwrap());
     assert_eq!(cluster.server.name(&root, queues).unwrap(), "queues");
     let refusal = cluster.write("jobs/queues/ci/ctl", "delete").await.unwrap_err();
-    assert!(refusal.sentence.contains("it still has jobs (1,"), "{refusal}");
+    assert!(refusal.message.contains("it still has jobs (1,"), "{refusal}");
     cluster.write("jobs/queues/night/ctl", "delete").await.unwrap();
     assert_eq!(names("jobs/queues"), ["list", "new", "ci"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn adapters_say_where_they_are_offered_and_are_switched_off() {
+async fn adapters_list_their_nodes_and_can_be_disabled() {
     let cluster = Cluster::new().await;
     let names = cluster.list(cluster.find("adapters").unwrap());
     assert_eq!(names.into_iter().map(|entry| entry.name).collect::<Vec<_>>(), ["list", "process"]);
@@ -285,7 +285,7 @@ async fn adapters_say_where_they_are_offered_and_are_switched_off() {
         "name     enabled  running  nodes\nprocess  no       1        alpha\n"
     );
     let refusal = cluster.write("adapters/process/ctl", "enable node=alpha").await.unwrap_err();
-    assert!(refusal.sentence.contains("switched off on all nodes"), "{refusal}");
+    assert!(refusal.message.contains("switched off on all nodes"), "{refusal}");
     let broken = vec![("process".to_owned(), "no space left".to_owned())];
     cluster.report(Command::NodeAdapters { adapters: Vec::new(), broken }).await;
     let status = cluster.read("adapters/process/status").await;

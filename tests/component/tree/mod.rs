@@ -12,6 +12,6 @@ mod users;
 mod writes;
 
 #[test]
-fn bad_input_is_refused_with_errno_and_sentence_and_changes_nothing() {
-    crate::support::table::run(&mut harness::Direct::new());
+fn bad_input_gets_errno_and_message_and_changes_nothing() {
+    crate::support::table::run(&mut harness::DirectClient::new());
 }

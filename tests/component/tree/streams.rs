@@ -1,9 +1,9 @@
 //! Files that wait or never end: they wake for what happens, resume where they are told, and end when they are dropped.
 
-use super::harness::{Cluster, PATIENCE, answer, blocks, next, read_all, write};
-use blixard::engine::log::worker_log::{Gathering, Line, Part};
+use super::harness::{Cluster, TEST_TIMEOUT, blocks, read_all, read_next, resolve, write};
+use blixard::engine::log::worker_log::{FeedAssembler, FeedBatch, FeedLine};
 use blixard::engine::state::{Command, VmId, VmReport};
-use blixard::fs::core::tree::{Answer, Handle, OpenMode};
+use blixard::fs::core::tree::{Completion, Handle, OpenMode};
 use bytes::Bytes;
 use std::sync::Arc;
 
@@ -14,107 +14,107 @@ fn report(vm: u64, report: VmReport) -> Command {
 }
 
 /// A read that has looked once and now waits.
-fn waiting(handle: &Arc<dyn Handle>) -> tokio::task::JoinHandle<String> {
-    let Answer::Later(mut read) = handle.read(0, 1 << 16) else { panic!("it has something already") };
+fn blocked_read(handle: &Arc<dyn Handle>) -> tokio::task::JoinHandle<String> {
+    let Completion::Later(mut read) = handle.read(0, 1 << 16) else { panic!("it has something already") };
     assert!(futures::FutureExt::now_or_never(&mut read).is_none(), "it has something already");
     tokio::spawn(async move {
-        let bytes = tokio::time::timeout(PATIENCE, read).await.expect("it wakes").unwrap();
+        let bytes = tokio::time::timeout(TEST_TIMEOUT, read).await.expect("it wakes").unwrap();
         String::from_utf8(bytes.to_vec()).unwrap()
     })
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn wait_gives_the_state_once_it_has_settled_and_ends() {
+async fn wait_returns_the_settled_state_then_eof() {
     let cluster = Cluster::new().await;
-    cluster.vm("image=tiny memory=64M").await;
+    cluster.create_vm("image=tiny memory=64M").await;
     assert_eq!(cluster.read("vms/1/wait").await, "defined\n");
     cluster.write("vms/1/ctl", "start").await.unwrap();
     let open = || cluster.open(&cluster.root(), "vms/1/wait", BLOCKING).unwrap().handle;
     let (first, second) = (open(), open());
-    let (one, two) = (waiting(&first), waiting(&second));
-    let also = waiting(&first);
+    let (one, two) = (blocked_read(&first), blocked_read(&second));
+    let also = blocked_read(&first);
     assert_eq!(cluster.read("vms/1/wait").await, "", "who does not want to wait is told nothing");
     cluster.report(report(1, VmReport::Started { pid: 7 })).await;
     assert_eq!(two.await.unwrap(), "running\n");
     let mut both = [one.await.unwrap(), also.await.unwrap()];
     both.sort();
     assert_eq!(both, ["", "running\n"], "two readers of one open share one line");
-    assert_eq!(next(&*first).await, "", "and that was the end");
+    assert_eq!(read_next(&*first).await, "", "and that was the end");
     cluster.write("vms/1/ctl", "stop").await.unwrap();
     let third = open();
-    let stopped = waiting(&third);
+    let stopped = blocked_read(&third);
     cluster.report(report(1, VmReport::Ended)).await;
     assert_eq!(stopped.await.unwrap(), "stopped\n");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn wait_ends_when_the_machine_is_deleted_under_it() {
+async fn wait_returns_when_the_vm_is_deleted() {
     let cluster = Cluster::new().await;
-    cluster.vm("image=tiny memory=64M").await;
+    cluster.create_vm("image=tiny memory=64M").await;
     cluster.write("vms/1/ctl", "start").await.unwrap();
     cluster.report(report(1, VmReport::Started { pid: 7 })).await;
     cluster.write("vms/1/ctl", "kill").await.unwrap();
     let handle = cluster.open(&cluster.root(), "vms/1/wait", BLOCKING).unwrap().handle;
-    let gone = waiting(&handle);
-    cluster.engine.submit(blixard::engine::state::By::Agent, vec![report(1, VmReport::Ended)]).await.unwrap();
-    let said = gone.await.unwrap();
-    assert_eq!(said, "stopped\n");
+    let gone = blocked_read(&handle);
+    cluster.engine.submit(blixard::engine::state::Principal::Agent, vec![report(1, VmReport::Ended)]).await.unwrap();
+    let state = gone.await.unwrap();
+    assert_eq!(state, "stopped\n");
     cluster.write("vms/1/ctl", "delete").await.unwrap();
     let handle = cluster.open(&cluster.root(), "vms/1/wait", BLOCKING).unwrap().handle;
-    let gone = waiting(&handle);
+    let gone = blocked_read(&handle);
     cluster.report(report(1, VmReport::Removed)).await;
     assert_eq!(gone.await.unwrap(), "deleted\n");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn events_come_as_they_happen_with_their_number() {
+async fn events_arrive_live_with_their_sequence_number() {
     let cluster = Cluster::new().await;
     let handle = cluster.open(&cluster.root(), "events", BLOCKING).unwrap().handle;
-    let event = waiting(&handle);
-    cluster.vm("image=tiny memory=64M").await;
+    let event = blocked_read(&handle);
+    cluster.create_vm("image=tiny memory=64M").await;
     let line = event.await.unwrap();
     let seq = cluster.engine.state().seq();
     assert!(line.starts_with(&format!("{seq} ")) && line.ends_with('\n') && line.contains("vms/1"), "{line}");
     // What is of no VM is not among the VMs' events.
     let vms = cluster.open(&cluster.root(), "vms/events", BLOCKING).unwrap().handle;
-    let event = waiting(&vms);
+    let event = blocked_read(&vms);
     cluster.write("ipam/new", "name=lab network=10.50.0.0/24").await.unwrap();
     cluster.write("vms/1/ctl", "set cpus=2").await.unwrap();
     let line = event.await.unwrap();
     assert!(line.contains("vms/1") && line.lines().count() == 1, "{line}");
-    assert!(next(&*handle).await.contains("lab"));
+    assert!(read_next(&*handle).await.contains("lab"));
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_stream_goes_on_where_it_is_told_even_under_a_reader_who_waits() {
+async fn from_repositions_a_stream_under_a_blocked_reader() {
     let cluster = Cluster::new().await;
     let before = cluster.engine.state().seq();
     for _ in 0..3 {
-        cluster.vm("image=tiny memory=64M").await;
+        cluster.create_vm("image=tiny memory=64M").await;
     }
     for file in ["events", "vms/events"] {
-        let handle = cluster.both(file);
-        let reader = waiting(&handle);
+        let handle = cluster.open_rw(file);
+        let reader = blocked_read(&handle);
         write(&*handle, format!("from={}", before + 2)).await.unwrap();
         let text = reader.await.unwrap();
         let seqs: Vec<u64> = text.lines().map(|l| l.split(' ').next().unwrap().parse().unwrap()).collect();
         assert_eq!(seqs, [before + 2, before + 3], "{file}: {text}");
         assert!(blocks(handle.read(0, 100)), "and then live");
         write(&*handle, format!("from={}\n", before + 3)).await.unwrap();
-        assert_eq!(next(&*handle).await.lines().count(), 1);
+        assert_eq!(read_next(&*handle).await.lines().count(), 1);
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn readers_of_one_open_share_its_events_and_none_comes_twice() {
+async fn readers_of_one_open_get_each_event_once() {
     let cluster = Cluster::new().await;
     let handle = cluster.open(&cluster.root(), "events", BLOCKING).unwrap().handle;
-    let (sender, mut came) = tokio::sync::mpsc::unbounded_channel::<u64>();
+    let (sender, mut received) = tokio::sync::mpsc::unbounded_channel::<u64>();
     let reader = || {
         let (handle, sender) = (handle.clone(), sender.clone());
         tokio::spawn(async move {
             while !sender.is_closed() {
-                for line in next(&*handle).await.lines() {
+                for line in read_next(&*handle).await.lines() {
                     sender.send(line.split(' ').next().unwrap().parse().unwrap()).unwrap();
                 }
             }
@@ -123,64 +123,64 @@ async fn readers_of_one_open_share_its_events_and_none_comes_twice() {
     let readers: Vec<_> = (0..4).map(|_| reader()).collect();
     let before = cluster.engine.state().seq();
     for _ in 0..50 {
-        cluster.vm("image=tiny memory=64M").await;
+        cluster.create_vm("image=tiny memory=64M").await;
     }
     let mut seqs = Vec::new();
     while !seqs.contains(&(before + 50)) {
-        seqs.push(tokio::time::timeout(PATIENCE, came.recv()).await.expect("the last one comes").unwrap());
+        seqs.push(tokio::time::timeout(TEST_TIMEOUT, received.recv()).await.expect("the last one comes").unwrap());
     }
     // Whoever has taken something from the stream sends all of it before he ends.
     for reader in readers {
         reader.abort();
         assert!(reader.await.unwrap_err().is_cancelled());
     }
-    seqs.extend(std::iter::from_fn(|| came.try_recv().ok()));
+    seqs.extend(std::iter::from_fn(|| received.try_recv().ok()));
     seqs.sort_unstable();
     assert_eq!(seqs, (before + 1..=before + 50).collect::<Vec<_>>(), "each of them once");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_reader_who_is_too_slow_is_told_what_it_lost_and_where_to_go_on() {
+async fn slow_reader_gets_a_gap_notice_and_a_resume_point() {
     let cluster = Cluster::new().await;
-    let handle = cluster.both("events");
+    let handle = cluster.open_rw("events");
     let create = "image=tiny memory=64M\n".repeat(2_500);
     for _ in 0..8 {
-        write(&*cluster.both("vms/new"), &create).await.unwrap();
+        write(&*cluster.open_rw("vms/new"), &create).await.unwrap();
     }
     let lost = String::from_utf8(read_all(&*handle).await.unwrap()).unwrap();
     assert!(lost.starts_with("# lost: ") && lost.lines().count() == 1, "{lost}");
-    assert_eq!(next(&*handle).await, "", "then the end of the file");
+    assert_eq!(read_next(&*handle).await, "", "then the end of the file");
     let from = lost.split("from=").nth(1).unwrap().split(|c: char| !c.is_ascii_digit()).next().unwrap();
     write(&*handle, format!("from={from}")).await.unwrap();
-    assert!(next(&*handle).await.starts_with(&format!("{from} ")));
+    assert!(read_next(&*handle).await.starts_with(&format!("{from} ")));
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_machines_events_begin_with_its_history() {
+async fn vm_events_start_with_its_history() {
     let cluster = Cluster::new().await;
-    cluster.vm("image=tiny memory=64M name=web").await;
-    cluster.vm("image=tiny memory=64M").await;
+    cluster.create_vm("image=tiny memory=64M name=web").await;
+    cluster.create_vm("image=tiny memory=64M").await;
     cluster.write("vms/1/ctl", "start").await.unwrap();
     let past = cluster.read("vms/1/events").await;
     assert_eq!(past.lines().count(), 2, "{past}");
     assert!(past.lines().all(|l| l.contains("vms/1")), "{past}");
     let handle = cluster.open(&cluster.root(), "vms/1/events", BLOCKING).unwrap().handle;
-    assert_eq!(next(&*handle).await, past);
-    let live = waiting(&handle);
+    assert_eq!(read_next(&*handle).await, past);
+    let live = blocked_read(&handle);
     cluster.report(report(1, VmReport::Started { pid: 7 })).await;
     assert!(live.await.unwrap().contains("vms/1"));
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_audit_trail_has_what_was_done_and_what_was_refused() {
+async fn audit_log_has_accepted_and_rejected_commands() {
     let cluster = Cluster::new().await;
-    cluster.vm("image=tiny memory=64M name=web").await;
+    cluster.create_vm("image=tiny memory=64M name=web").await;
     cluster.write("vms/1/ctl", "pause").await.unwrap_err();
     let log = cluster.read("log").await;
     assert!(log.lines().any(|l| l.contains("vms/new name=web image=tiny")), "{log}");
     assert!(log.lines().any(|l| l.contains("vms/1 pause") && l.contains("busy")), "{log}");
     let last = cluster.engine.state().seq();
-    let handle = cluster.both("log");
+    let handle = cluster.open_rw("log");
     write(&*handle, format!("from={last}")).await.unwrap();
     let text = String::from_utf8(read_all(&*handle).await.unwrap()).unwrap();
     assert!(text.starts_with(&format!("{last} ")) && text.lines().count() == 1, "{text}");
@@ -202,62 +202,62 @@ async fn sync_is_a_barrier() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_console_is_read_and_written_through_one_open() {
     let cluster = Cluster::new().await;
-    cluster.vm("image=tiny memory=64M").await;
-    let handle = cluster.both("vms/1/console");
-    let reader = waiting(&handle);
+    cluster.create_vm("image=tiny memory=64M").await;
+    let handle = cluster.open_rw("vms/1/console");
+    let reader = blocked_read(&handle);
     write(&*handle, "ls\n").await.unwrap();
-    assert_eq!(cluster.host.typed.lock().unwrap().try_recv().unwrap(), "ls\n");
+    assert_eq!(cluster.host.console_input.lock().unwrap().try_recv().unwrap(), "ls\n");
     cluster.host.output.send(Bytes::from_static(b"bin etc\n")).unwrap();
     assert_eq!(reader.await.unwrap(), "bin etc\n");
     // Bytes that are no text go through as they are, and a short read loses none.
     cluster.host.output.send(Bytes::from_static(b"\xff\0\x1b[0m")).unwrap();
-    assert_eq!(answer(handle.read(0, 2)).await.unwrap(), &b"\xff\0"[..]);
-    assert_eq!(answer(handle.read(0, 100)).await.unwrap(), &b"\x1b[0m"[..]);
+    assert_eq!(resolve(handle.read(0, 2)).await.unwrap(), &b"\xff\0"[..]);
+    assert_eq!(resolve(handle.read(0, 100)).await.unwrap(), &b"\x1b[0m"[..]);
     // A reader who goes away takes nothing with it.
     drop(handle.read(0, 100));
-    let Answer::Later(mut read) = handle.read(0, 100) else { panic!("there is nothing yet") };
+    let Completion::Later(mut read) = handle.read(0, 100) else { panic!("there is nothing yet") };
     assert!(futures::FutureExt::now_or_never(&mut read).is_none());
     drop(read);
     cluster.host.output.send(Bytes::from_static(b"late\n")).unwrap();
-    assert_eq!(next(&*handle).await, "late\n");
+    assert_eq!(read_next(&*handle).await, "late\n");
     assert_eq!(cluster.read("vms/1/log").await, "tiny: booting\ntiny: ready\n");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_has_read_all_of_a_log_reads_on() {
+async fn reader_at_the_end_of_a_console_log_sees_new_output() {
     let cluster = Cluster::new().await;
-    cluster.vm("image=tiny memory=64M").await;
-    let how = OpenMode { read: true, ..OpenMode::default() };
-    let handle = cluster.open(&cluster.root(), "vms/1/log", how).unwrap().handle;
-    let begin = answer(handle.read(0, 100)).await.unwrap();
-    let end = begin.len() as u64;
-    assert!(answer(handle.read(end, 100)).await.unwrap().is_empty());
-    *cluster.host.log.lock().unwrap() = [&begin[..], b"login: "].concat().into();
-    assert_eq!(answer(handle.read(end, 100)).await.unwrap(), "login: ");
+    cluster.create_vm("image=tiny memory=64M").await;
+    let mode = OpenMode { read: true, ..OpenMode::default() };
+    let handle = cluster.open(&cluster.root(), "vms/1/log", mode).unwrap().handle;
+    let initial = resolve(handle.read(0, 100)).await.unwrap();
+    let end = initial.len() as u64;
+    assert!(resolve(handle.read(end, 100)).await.unwrap().is_empty());
+    *cluster.host.log.lock().unwrap() = [&initial[..], b"login: "].concat().into();
+    assert_eq!(resolve(handle.read(end, 100)).await.unwrap(), "login: ");
     *cluster.host.log.lock().unwrap() = Bytes::from_static(b"what was left of it when it had become too long");
-    assert!(answer(handle.read(end + 7, 100)).await.unwrap().is_empty());
+    assert!(resolve(handle.read(end + 7, 100)).await.unwrap().is_empty());
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_console_tells_a_slow_reader_that_it_has_lost_something() {
+async fn console_reports_lost_output_to_a_slow_reader() {
     let cluster = Cluster::new().await;
-    cluster.vm("image=tiny memory=64M").await;
-    let handle = cluster.both("vms/1/console");
+    cluster.create_vm("image=tiny memory=64M").await;
+    let handle = cluster.open_rw("vms/1/console");
     write(&*handle, "\n").await.unwrap();
     for n in 0..40 {
         cluster.host.output.send(Bytes::from(format!("{n}\n"))).unwrap();
     }
-    let text = next(&*handle).await;
+    let text = read_next(&*handle).await;
     assert!(text.contains("# lost: ") && text.contains("/log"), "{text}");
 }
 
 /// Lines of a stream, until one is enough.
-async fn lines_until(handle: &Arc<dyn Handle>, enough: impl Fn(&Line) -> bool) -> Vec<Line> {
+async fn lines_until(handle: &Arc<dyn Handle>, enough: impl Fn(&FeedLine) -> bool) -> Vec<FeedLine> {
     let (mut text, mut lines) = (String::new(), Vec::new());
     while !lines.last().is_some_and(&enough) {
-        text += &next(&**handle).await;
+        text += &read_next(&**handle).await;
         let (whole, rest) = text.rsplit_once('\n').unwrap_or(("", &text));
-        lines.extend(whole.lines().map(|line| line.parse::<Line>().unwrap()));
+        lines.extend(whole.lines().map(|line| line.parse::<FeedLine>().unwrap()));
         text = rest.to_owned();
     }
     lines
@@ -265,10 +265,10 @@ async fn lines_until(handle: &Arc<dyn Handle>, enough: impl Fn(&Line) -> bool) -
 
 // With one thread a snapshot is made at once, and none is under way when the log is read.
 #[tokio::test]
-async fn work_tells_a_snapshot_in_parts_where_the_log_was_cut_and_then_goes_on() {
+async fn work_feed_sends_a_snapshot_in_parts_then_records() {
     let cluster = Cluster::new().await;
     for _ in 0..600 {
-        cluster.vm("image=tiny memory=64M").await;
+        cluster.create_vm("image=tiny memory=64M").await;
     }
     let work = || async {
         let both = OpenMode { write: true, ..BLOCKING };
@@ -276,31 +276,31 @@ async fn work_tells_a_snapshot_in_parts_where_the_log_was_cut_and_then_goes_on()
         write(&*handle, "from=1\n").await.unwrap();
         handle
     };
-    let is_record = |line: &Line| matches!(line, Line::Record(_));
-    let late = tokio::time::Instant::now() + PATIENCE;
+    let is_record = |line: &FeedLine| matches!(line, FeedLine::Record(_));
+    let deadline = tokio::time::Instant::now() + TEST_TIMEOUT;
     while is_record(&lines_until(&work().await, |_| true).await[0]) {
-        assert!(tokio::time::Instant::now() < late, "the log was not cut");
+        assert!(tokio::time::Instant::now() < deadline, "the log was not cut");
         cluster.engine.snapshot();
-        cluster.vm("image=tiny memory=64M").await;
+        cluster.create_vm("image=tiny memory=64M").await;
     }
     // After the newest snapshot, that there is a record after it.
-    cluster.vm("image=tiny memory=64M").await;
+    cluster.create_vm("image=tiny memory=64M").await;
     let mut lines = lines_until(&work().await, is_record).await;
     let at = lines.iter().position(is_record).unwrap();
     let records = lines.split_off(at);
-    let mut gathering = Gathering::default();
+    let mut gathering = FeedAssembler::default();
     assert!(lines.len() > 2, "{} parts", lines.len());
-    assert!(lines.into_iter().fold(false, |_, line| gathering.take(line).unwrap()), "it ends");
-    let Part::Snapshot(snapshot) = gathering.part().unwrap() else { panic!("no snapshot") };
-    assert!(matches!(&records[0], Line::Record(record) if record.seq == snapshot.seq + 1));
+    assert!(lines.into_iter().fold(false, |_, line| gathering.push(line).unwrap()), "it ends");
+    let FeedBatch::Snapshot(snapshot) = gathering.finish().unwrap() else { panic!("no snapshot") };
+    assert!(matches!(&records[0], FeedLine::Record(record) if record.seq == snapshot.seq + 1));
 
     // Who wants to know where it goes on reads one part, and goes on there.
     let follower = work().await;
-    let Answer::Later(first) = follower.read(0, 1 << 16) else { panic!("it is loaded first") };
+    let Completion::Later(first) = follower.read(0, 1 << 16) else { panic!("it is loaded first") };
     let first = String::from_utf8(first.await.unwrap().to_vec()).unwrap();
     assert_eq!(first.lines().count(), 1, "the first part comes alone");
-    let Ok(Line::Snapshot(seq, 1, ..)) = first.trim_end().parse() else { panic!("{first}") };
+    let Ok(FeedLine::Snapshot(seq, 1, ..)) = first.trim_end().parse() else { panic!("{first}") };
     write(&*follower, format!("from={}\n", seq + 1)).await.unwrap();
     let lines = lines_until(&follower, |_| true).await;
-    assert!(matches!(&lines[0], Line::Record(record) if record.seq == seq + 1));
+    assert!(matches!(&lines[0], FeedLine::Record(record) if record.seq == seq + 1));
 }

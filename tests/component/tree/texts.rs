@@ -1,6 +1,6 @@
 //! What is read: texts that do not change under their reader, and say what the state says.
 
-use super::harness::{Cluster, answer, read_all, write};
+use super::harness::{Cluster, read_all, resolve, write};
 use blixard::engine::state::{Command, VmId, VmReport};
 use blixard::fs::core::tree::{OpenMode, Tree};
 
@@ -9,12 +9,12 @@ fn report(report: VmReport) -> Command {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_text_stays_until_it_is_read_from_the_start_again() {
+async fn text_is_stable_until_reread_from_offset_zero() {
     let cluster = Cluster::new().await;
-    cluster.vm("image=tiny memory=64M name=web").await;
-    let how = OpenMode { read: true, ..OpenMode::default() };
-    let handle = cluster.open(&cluster.root(), "vms/1/state", how).unwrap().handle;
-    let at = |offset| answer(handle.read(offset, 4));
+    cluster.create_vm("image=tiny memory=64M name=web").await;
+    let mode = OpenMode { read: true, ..OpenMode::default() };
+    let handle = cluster.open(&cluster.root(), "vms/1/state", mode).unwrap().handle;
+    let at = |offset| resolve(handle.read(offset, 4));
     cluster.write("vms/1/ctl", "start").await.unwrap();
     assert_eq!(at(0).await.unwrap(), "defi", "as it was at the open");
     cluster.report(report(VmReport::Started { pid: 7 })).await;
@@ -25,33 +25,33 @@ async fn a_text_stays_until_it_is_read_from_the_start_again() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_text_of_what_is_gone_is_read_to_its_end() {
+async fn open_text_of_a_deleted_vm_can_be_read_to_the_end() {
     let cluster = Cluster::new().await;
-    cluster.vm("image=tiny memory=64M name=web").await;
-    let how = OpenMode { read: true, ..OpenMode::default() };
-    let handle = cluster.open(&cluster.root(), "vms/1/status", how).unwrap().handle;
+    cluster.create_vm("image=tiny memory=64M name=web").await;
+    let mode = OpenMode { read: true, ..OpenMode::default() };
+    let handle = cluster.open(&cluster.root(), "vms/1/status", mode).unwrap().handle;
     let place = cluster.find("vms/1/status").unwrap();
     cluster.write("vms/1/ctl", "delete").await.unwrap();
     let text = read_all(&*handle).await.unwrap();
     assert!(text.starts_with(b"id 1\nname web\n"));
-    assert!(answer(handle.read(0, 10)).await.is_err(), "there is nothing to make it of any more");
+    assert!(resolve(handle.read(0, 10)).await.is_err(), "there is nothing to make it of any more");
     assert!(cluster.server.stat(&cluster.root(), place).is_err());
-    assert!(cluster.server.open(&cluster.root(), place, how).is_err());
+    assert!(cluster.server.open(&cluster.root(), place, mode).is_err());
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_spec_makes_a_twin() {
+async fn vm_spec_round_trips() {
     let cluster = Cluster::new().await;
-    cluster.vm("name=web image=tiny cpus=2 memory=96M disk=1G restart=always grace=1m30s").await;
+    cluster.create_vm("name=web image=tiny cpus=2 memory=96M disk=1G restart=always grace=1m30s").await;
     let spec = cluster.read("vms/1/spec").await;
     let whole = "image=tiny cpus=2 memory=96M disk=1G restart=always grace=1m30s ha=stay place=spread priority=5\n";
     assert_eq!(spec, whole);
-    let twin = cluster.vm(&spec).await;
-    assert_eq!(cluster.read(&format!("vms/{twin}/spec")).await, spec);
+    let copy = cluster.create_vm(&spec).await;
+    assert_eq!(cluster.read(&format!("vms/{copy}/spec")).await, spec);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_says_what_was_set_what_is_known_of_it_and_how_busy_it_is() {
+async fn node_shows_spec_json_and_stats() {
     let cluster = Cluster::new().await;
     assert_eq!(cluster.read("nodes/alpha/spec").await, "labels='' memory-ratio=100% disk-ratio=100%\n");
     cluster.write("nodes/alpha/ctl", "set labels=rack:3,ssd memory-ratio=150% cpu-ratio=400%").await.unwrap();
@@ -75,17 +75,17 @@ async fn a_node_says_what_was_set_what_is_known_of_it_and_how_busy_it_is() {
         cluster.read("nodes/alpha/stats").await,
         "load 0.10 0.20 0.30\nraft-role leader\nraft-term 1\nraft-lag 0\nquorum yes\n"
     );
-    let vm = cluster.vm("image=tiny memory=64M").await;
+    let vm = cluster.create_vm("image=tiny memory=64M").await;
     assert_eq!(cluster.read(&format!("vms/{vm}/stats")).await, format!("running yes\npid {vm}\n"));
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn status_is_key_value_lines_and_json_says_the_same() {
+async fn status_and_json_agree() {
     let cluster = Cluster::new().await;
-    cluster.vm("name=web image=tiny cpus=2 memory=96M").await;
+    cluster.create_vm("name=web image=tiny cpus=2 memory=96M").await;
     cluster.write("vms/1/ctl", "start").await.unwrap();
     cluster.report(report(VmReport::Started { pid: 4711 })).await;
-    cluster.report(report(VmReport::Trouble { sentence: "the disk\nis slow".into() })).await;
+    cluster.report(report(VmReport::Trouble { message: "the disk\nis slow".into() })).await;
     let status = cluster.read("vms/web/status").await;
     let value = |key: &str| status.lines().find_map(|l| l.strip_prefix(key)?.strip_prefix(' ')).map(str::to_owned);
     for (key, expected) in [
@@ -114,46 +114,46 @@ async fn status_is_key_value_lines_and_json_says_the_same() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn everybody_has_their_own_errors() {
+async fn err_is_per_user() {
     let cluster = Cluster::new().await;
     cluster.write("vms/new", "image=none-such").await.unwrap_err();
-    let (ann, nobody) = (cluster.caller(1001), cluster.caller(4_000));
+    let (ann, unknown) = (cluster.caller(1001), cluster.caller(4_000));
     cluster.write_as(&ann, "ipam/new", "name=x").await.unwrap_err();
-    cluster.write_as(&nobody, "vms/new", "image=tiny").await.unwrap_err();
-    let how = OpenMode { read: true, ..OpenMode::default() };
-    for (who, says) in [(cluster.root(), "none-such"), (ann, "'ann'"), (nobody, "'none'")] {
-        let err = cluster.open(&who, "err", how).unwrap().handle;
+    cluster.write_as(&unknown, "vms/new", "image=tiny").await.unwrap_err();
+    let mode = OpenMode { read: true, ..OpenMode::default() };
+    for (caller, expected_text) in [(cluster.root(), "none-such"), (ann, "'ann'"), (unknown, "'none'")] {
+        let err = cluster.open(&caller, "err", mode).unwrap().handle;
         let text = String::from_utf8(read_all(&*err).await.unwrap()).unwrap();
         assert_eq!(text.lines().count(), 1, "{text}");
-        assert!(text.contains(says), "{text}");
+        assert!(text.contains(expected_text), "{text}");
     }
     assert!(!cluster.read("vms/list").await.contains("tiny"));
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn me_says_who_the_server_takes_you_for() {
+async fn me_shows_the_callers_identity() {
     let cluster = Cluster::new().await;
-    let how = OpenMode { read: true, ..OpenMode::default() };
-    for (uid, says) in [
+    let mode = OpenMode { read: true, ..OpenMode::default() };
+    for (uid, expected_text) in [
         (0, "user root\nrole admin\nuid 0\n"),
         (1001, "user ann\nrole operator\n"),
         (9, "user none\nrole none\nuid 9\n"),
     ] {
-        let handle = cluster.open(&cluster.caller(uid), "me", how).unwrap().handle;
+        let handle = cluster.open(&cluster.caller(uid), "me", mode).unwrap().handle;
         let text = String::from_utf8(read_all(&*handle).await.unwrap()).unwrap();
-        assert!(text.starts_with(says) && text.ends_with("authenticated-by test\ndialect direct\n"), "{text}");
+        assert!(text.starts_with(expected_text) && text.ends_with("authenticated-by test\ndialect direct\n"), "{text}");
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_ctl_shows_its_verbs_and_what_they_really_take() {
+async fn ctl_usage_lists_only_real_attributes() {
     let cluster = Cluster::new().await;
-    cluster.vm("image=tiny memory=64M").await;
+    cluster.create_vm("image=tiny memory=64M").await;
     let usage = cluster.read("vms/1/ctl").await;
     for line in usage.lines().filter(|l| !l.starts_with('#') && !l.starts_with(' ')) {
         assert!(!line.contains("wait="), "{line}: no write waits");
     }
-    let handle = cluster.both("vms/1/ctl");
+    let handle = cluster.open_rw("vms/1/ctl");
     write(&*handle, "stop\n").await.unwrap();
     assert_eq!(read_all(&*handle).await.unwrap(), usage.as_bytes());
 }

@@ -1,8 +1,8 @@
 //! Who may do what to which file: the whole table, and what those see who are confined.
 
-use super::harness::{Cluster, answer, blocks, read_all, write};
+use super::harness::{Cluster, blocks, read_all, resolve, write};
 use blixard::engine::state::{Command, Role, VmId};
-use blixard::fs::core::tree::{Caller, Credential, DirEntry, Kind, OpenMode, Place, Tree};
+use blixard::fs::core::tree::{Caller, Credential, DirEntry, FileKind, OpenMode, QidPath, Tree};
 use blixard::text::Code;
 use std::collections::BTreeSet;
 
@@ -128,7 +128,7 @@ fn rows() -> Vec<Row> {
     TABLE.lines().filter(|line| !line.is_empty()).map(row).collect()
 }
 
-fn fits(pattern: &str, path: &str) -> bool {
+fn matches_pattern(pattern: &str, path: &str) -> bool {
     let (pattern, path): (Vec<_>, Vec<_>) = (pattern.split('/').collect(), path.split('/').collect());
     pattern.len() == path.len() && pattern.iter().zip(path).all(|(p, name)| *p == "*" || *p == name)
 }
@@ -139,11 +139,11 @@ fn confined(within: &[u64]) -> Command {
 }
 
 /// Four VMs, and con.
-async fn furnished() -> Cluster {
+async fn populated() -> Cluster {
     let cluster = Cluster::new().await;
     cluster.submit(confined(&[])).await;
-    cluster.vm("name=web image=tiny memory=64M").await;
-    cluster.vm("image=tiny memory=64M").await;
+    cluster.create_vm("name=web image=tiny memory=64M").await;
+    cluster.create_vm("image=tiny memory=64M").await;
     cluster.write_as(&cluster.caller(1001), "vms/new", "image=tiny memory=64M name=anns").await.unwrap();
     cluster.write_as(&cluster.caller(1003), "vms/new", "image=tiny memory=64M").await.unwrap();
     cluster.write_as(&cluster.caller(1001), "jobs/new", "cmd=true at=1h").await.unwrap();
@@ -152,69 +152,69 @@ async fn furnished() -> Cluster {
 }
 
 /// The users of the table's columns.
-fn columns(cluster: &Cluster) -> [Caller; 5] {
+fn callers(cluster: &Cluster) -> [Caller; 5] {
     [0, 1001, 1002, 4_000_000_000, 1003].map(|uid| cluster.caller(uid))
 }
 
-async fn check_file(cluster: &Cluster, who: &Caller, path: &str, place: Place, cell: &str) {
-    let said = format!("{path} for {}", who.user);
+async fn check_file(cluster: &Cluster, caller: &Caller, path: &str, place: QidPath, cell: &str) {
+    let text = format!("{path} for {}", caller.user);
     let expected = |letter: char| if cell.contains(letter) { None } else { Some(Code::Denied) };
-    let opened = cluster.server.open(who, place, READ);
+    let opened = cluster.server.open(caller, place, READ);
     if cell.contains('r') {
-        read_all(&*opened.unwrap_or_else(|refusal| panic!("{said}: {refusal}")).handle).await.unwrap();
+        read_all(&*opened.unwrap_or_else(|refusal| panic!("{text}: {refusal}")).handle).await.unwrap();
     } else {
-        assert_eq!(opened.err().map(|refusal| refusal.code), expected('r'), "{said}");
+        assert_eq!(opened.err().map(|refusal| refusal.code), expected('r'), "{text}");
     }
-    let mode = cluster.server.stat(who, place).unwrap().mode;
+    let mode = cluster.server.stat(caller, place).unwrap().mode;
     let bits = [('r', 0o444), ('w', 0o222)].map(|(letter, bits)| if cell.contains(letter) { bits } else { 0 });
-    assert_eq!(mode, bits[0] | bits[1], "{said}");
-    assert_eq!(cluster.server.open(who, place, WRITE).err().map(|r| r.code), expected('w'), "{said}");
-    assert_eq!(cluster.server.truncate(who, place, 0).err().map(|r| r.code), expected('w'), "{said}");
+    assert_eq!(mode, bits[0] | bits[1], "{text}");
+    assert_eq!(cluster.server.open(caller, place, WRITE).err().map(|r| r.code), expected('w'), "{text}");
+    assert_eq!(cluster.server.truncate(caller, place, 0).err().map(|r| r.code), expected('w'), "{text}");
 }
 
 /// What is not there for somebody: by no operation, even for who has the place from elsewhere.
-async fn check_absent(cluster: &Cluster, who: &Caller, path: &str, (dir, place): (Place, Place)) {
+async fn check_absent(cluster: &Cluster, caller: &Caller, path: &str, (dir, place): (QidPath, QidPath)) {
     let (server, name) = (&cluster.server, path.rsplit('/').next().unwrap());
     let codes = [
-        server.walk(who, dir, name).err().map(|r| r.code),
-        server.stat(who, place).err().map(|r| r.code),
-        server.open(who, place, READ).err().map(|r| r.code),
-        server.open(who, place, WRITE).err().map(|r| r.code),
-        server.truncate(who, place, 0).err().map(|r| r.code),
-        server.readlink(who, place).err().map(|r| r.code),
-        server.name(who, place).err().map(|r| r.code),
-        server.readdir(who, place, 0, &mut |_| panic!("{path} has something")).err().map(|r| r.code),
-        answer(server.remove(who, dir, name, true)).await.err().map(|r| r.code),
-        answer(server.remove(who, dir, name, false)).await.err().map(|r| r.code),
+        server.walk(caller, dir, name).err().map(|r| r.code),
+        server.stat(caller, place).err().map(|r| r.code),
+        server.open(caller, place, READ).err().map(|r| r.code),
+        server.open(caller, place, WRITE).err().map(|r| r.code),
+        server.truncate(caller, place, 0).err().map(|r| r.code),
+        server.readlink(caller, place).err().map(|r| r.code),
+        server.name(caller, place).err().map(|r| r.code),
+        server.readdir(caller, place, 0, &mut |_| panic!("{path} has something")).err().map(|r| r.code),
+        resolve(server.remove(caller, dir, name, true)).await.err().map(|r| r.code),
+        resolve(server.remove(caller, dir, name, false)).await.err().map(|r| r.code),
     ];
-    assert_eq!(codes, [Some(Code::NotFound); 10], "{path} for {}", who.user);
+    assert_eq!(codes, [Some(Code::NotFound); 10], "{path} for {}", caller.user);
     let mut listed = Vec::new();
     let mut keep = |entry: DirEntry| {
         listed.push(entry.name);
         true
     };
     // The directory may not be there either.
-    let _ = server.readdir(who, dir, 0, &mut keep);
-    assert!(!listed.iter().any(|other| other == name), "{path} is listed for {}", who.user);
+    let _ = server.readdir(caller, dir, 0, &mut keep);
+    assert!(!listed.iter().any(|other| other == name), "{path} is listed for {}", caller.user);
 }
 
-async fn check_entry(cluster: &Cluster, who: &Caller, path: &str, (dir, entry): (Place, &DirEntry), cell: &str) {
-    let (place, name) = (entry.place, path.rsplit('/').next().unwrap());
+async fn check_entry(cluster: &Cluster, caller: &Caller, path: &str, (dir, entry): (QidPath, &DirEntry), cell: &str) {
+    let (place, name) = (entry.qid_path, path.rsplit('/').next().unwrap());
     if cell == "-" {
-        return check_absent(cluster, who, path, (dir, place)).await;
+        return check_absent(cluster, caller, path, (dir, place)).await;
     }
-    assert_eq!(cluster.server.walk(who, dir, name).unwrap(), place, "{path} for {}", who.user);
+    assert_eq!(cluster.server.walk(caller, dir, name).unwrap(), place, "{path} for {}", caller.user);
     match entry.kind {
-        Kind::File | Kind::Stream => check_file(cluster, who, path, place, cell).await,
-        Kind::Link => drop(cluster.server.readlink(who, place).unwrap()),
-        Kind::Directory => {
-            cluster.server.readdir(who, place, 0, &mut |_| true).unwrap();
+        FileKind::File | FileKind::Stream => check_file(cluster, caller, path, place, cell).await,
+        FileKind::Link => drop(cluster.server.readlink(caller, place).unwrap()),
+        FileKind::Directory => {
+            cluster.server.readdir(caller, place, 0, &mut |_| true).unwrap();
             if !cell.contains('d') {
-                let refusal = answer(cluster.server.remove(who, dir, name, true)).await.unwrap_err();
+                let refusal = resolve(cluster.server.remove(caller, dir, name, true)).await.unwrap_err();
                 assert!(
                     matches!(refusal.code, Code::Denied | Code::NotPermitted),
                     "{path} for {}: {refusal}",
-                    who.user
+                    caller.user
                 );
             }
         }
@@ -222,98 +222,101 @@ async fn check_entry(cluster: &Cluster, who: &Caller, path: &str, (dir, entry): 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_file_for_everybody_is_as_in_the_table() {
-    let cluster = furnished().await;
-    let (rows, everybody) = (rows(), columns(&cluster));
+async fn permissions_of_every_file_match_the_table() {
+    let cluster = populated().await;
+    let (rows, all_callers) = (rows(), callers(&cluster));
     let mut used = BTreeSet::new();
-    for (path, dir, entry) in cluster.everything() {
-        let row = rows.iter().find(|row| fits(row.pattern, &path)).unwrap_or_else(|| panic!("{path} is in no row"));
-        assert_eq!(row.cells.len(), everybody.len(), "{}", row.pattern);
+    for (path, dir, entry) in cluster.all_entries() {
+        let row = rows
+            .iter()
+            .find(|row| matches_pattern(row.pattern, &path))
+            .unwrap_or_else(|| panic!("{path} is in no row"));
+        assert_eq!(row.cells.len(), all_callers.len(), "{}", row.pattern);
         used.insert(row.pattern);
-        for (who, cell) in everybody.iter().zip(&row.cells) {
-            check_entry(&cluster, who, &path, (dir, &entry), cell).await;
+        for (caller, cell) in all_callers.iter().zip(&row.cells) {
+            check_entry(&cluster, caller, &path, (dir, &entry), cell).await;
         }
     }
     let unused: Vec<_> = rows.iter().map(|row| row.pattern).filter(|pattern| !used.contains(pattern)).collect();
     assert!(unused.is_empty(), "{unused:?}");
     // Nobody could remove what they may not; whoever may, can.
-    let all = cluster.everything().len();
+    let all = cluster.all_entries().len();
     for (user, path) in [(4, "4"), (1, "3"), (0, "2")] {
         let vms = cluster.find("vms").unwrap();
-        answer(cluster.server.remove(&everybody[user], vms, path, true)).await.unwrap();
+        resolve(cluster.server.remove(&all_callers[user], vms, path, true)).await.unwrap();
     }
-    assert!(cluster.everything().len() < all);
+    assert!(cluster.all_entries().len() < all);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_is_confined_sees_the_way_down_and_no_more() {
-    let cluster = furnished().await;
+async fn confined_user_sees_only_the_paths_to_their_vms() {
+    let cluster = populated().await;
     let con = cluster.caller(1003);
-    let names = |dir: Place, after: u64, most: usize| {
+    let names = |dir: QidPath, after: u64, max: usize| {
         let mut found = Vec::new();
         let mut keep = |entry: DirEntry| {
             found.push((entry.name, entry.cookie));
-            found.len() < most
+            found.len() < max
         };
         cluster.server.readdir(&con, dir, after, &mut keep).unwrap();
         found
     };
     let only = |found: Vec<(String, u64)>| found.into_iter().map(|(name, _)| name).collect::<Vec<_>>();
-    assert_eq!(only(names(Place::ROOT, 0, 99)), ["README", "version", "err", "sync", "me", "vms"]);
+    assert_eq!(only(names(QidPath::ROOT, 0, 99)), ["README", "version", "err", "sync", "me", "vms"]);
     let vms = cluster.find("vms").unwrap();
     assert_eq!(only(names(vms, 0, 99)), ["1", "4", "web"]);
     // One at a time, while the others come and go.
     let (mut one_by_one, mut after) = (Vec::new(), 0);
     while let Some((name, cookie)) = names(vms, after, 1).pop() {
         (after, _) = (cookie, one_by_one.push(name));
-        cluster.vm("image=tiny memory=64M").await;
+        cluster.create_vm("image=tiny memory=64M").await;
     }
     assert_eq!(one_by_one, ["1", "4", "web"]);
     // What others do is not to be seen from the directory either.
     let before = cluster.server.stat(&con, vms).unwrap();
-    cluster.vm("image=tiny memory=64M").await;
+    cluster.create_vm("image=tiny memory=64M").await;
     assert_eq!(cluster.server.stat(&con, vms).unwrap(), before);
     cluster.write("vms/1/ctl", "set name=shop").await.unwrap();
     assert_ne!(cluster.server.stat(&con, vms).unwrap().version, before.version, "a name in it has changed");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_open_is_seen_no_longer_than_its_user_may() {
-    let cluster = furnished().await;
+async fn open_files_stop_working_when_access_is_revoked() {
+    let cluster = populated().await;
     let con = cluster.caller(1003);
-    let how = OpenMode { read: true, write: true, ..OpenMode::default() };
+    let mode = OpenMode { read: true, write: true, ..OpenMode::default() };
     let status = cluster.open(&con, "vms/1/status", READ).unwrap().handle;
-    let ctl = cluster.open(&con, "vms/4/ctl", how).unwrap().handle;
-    let wait = cluster.open(&con, "vms/4/events", how).unwrap().handle;
+    let ctl = cluster.open(&con, "vms/4/ctl", mode).unwrap().handle;
+    let wait = cluster.open(&con, "vms/4/events", mode).unwrap().handle;
     read_all(&*status).await.unwrap();
-    answer(wait.read(0, 1 << 16)).await.unwrap();
+    resolve(wait.read(0, 1 << 16)).await.unwrap();
     assert!(blocks(wait.read(0, 100)), "there is nothing yet");
     let blocked = wait.read(0, 100);
     cluster.submit(confined(&[2])).await;
     cluster.write("vms/4/ctl", "set cpus=3").await.unwrap();
-    assert_eq!(answer(blocked).await.unwrap_err().code, Code::NotFound, "what came meanwhile is not told");
-    assert_eq!(answer(wait.read(0, 100)).await.unwrap_err().code, Code::NotFound);
+    assert_eq!(resolve(blocked).await.unwrap_err().code, Code::NotFound, "what came meanwhile is not told");
+    assert_eq!(resolve(wait.read(0, 100)).await.unwrap_err().code, Code::NotFound);
     assert_eq!(read_all(&*status).await.unwrap_err().code, Code::NotFound);
     assert_eq!(write(&*ctl, "stop").await.unwrap_err().code, Code::NotFound);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn users_are_confined_revoked_and_deleted_by_their_files() {
-    let cluster = furnished().await;
+async fn user_files_confine_revoke_and_delete() {
+    let cluster = populated().await;
     let within = "name=nel role=operator uid=1004 within=vms/web,/vms/3/";
     cluster.write("users/new", within).await.unwrap();
-    let said = cluster.read("users/list").await;
-    assert!(said.lines().any(|line| line.ends_with("operator  1004  vms/1,vms/3")), "{said}");
-    for wrong in ["within=nodes/alpha", "within=1", "within=vms/99", "within=vms/none-such"] {
-        let refusal = cluster.write("users/con/ctl", &format!("set {wrong}")).await.unwrap_err();
-        assert!(matches!(refusal.code, Code::Invalid | Code::NotFound), "{wrong}: {refusal}");
+    let text = cluster.read("users/list").await;
+    assert!(text.lines().any(|line| line.ends_with("operator  1004  vms/1,vms/3")), "{text}");
+    for invalid in ["within=nodes/alpha", "within=1", "within=vms/99", "within=vms/none-such"] {
+        let refusal = cluster.write("users/con/ctl", &format!("set {invalid}")).await.unwrap_err();
+        assert!(matches!(refusal.code, Code::Invalid | Code::NotFound), "{invalid}: {refusal}");
     }
     cluster.write("users/con/ctl", "set within=''").await.unwrap();
     assert!(!cluster.read("users/con/status").await.contains("within"));
     // Each changes what it says, and nothing that another has changed.
     cluster.write("users/con/ctl", "set role=viewer\nset uid=54321").await.unwrap();
-    let said = cluster.read("users/con/status").await;
-    assert!(said.contains("\nrole viewer\n") && said.contains("\nuid 54321\n"), "{said}");
+    let text = cluster.read("users/con/status").await;
+    assert!(text.contains("\nrole viewer\n") && text.contains("\nuid 54321\n"), "{text}");
     cluster.write("users/con/ctl", "revoke cert=AB12\nrevoke cert=cd").await.unwrap();
     assert!(cluster.read("users/con/status").await.contains("\nrevoked ab12,cd\n"));
     let certificate =
@@ -322,9 +325,9 @@ async fn users_are_confined_revoked_and_deleted_by_their_files() {
     assert_eq!(cluster.server.caller(&certificate("ab12"), "", "").user, "none");
     assert_eq!(cluster.server.caller(&certificate("ab"), "", "").user, "con");
     let users = cluster.find("users").unwrap();
-    answer(cluster.server.remove(&cluster.root(), users, "con", true)).await.unwrap();
+    resolve(cluster.server.remove(&cluster.root(), users, "con", true)).await.unwrap();
     assert_eq!(cluster.find("users/con").unwrap_err().code, Code::NotFound);
     assert!(cluster.read("vms/4/status").await.contains("\nowner con\n"), "what was theirs stays so");
-    let last = answer(cluster.server.remove(&cluster.root(), users, "root", true)).await.unwrap_err();
+    let last = resolve(cluster.server.remove(&cluster.root(), users, "root", true)).await.unwrap_err();
     assert_eq!(last.code, Code::Busy, "{last}");
 }

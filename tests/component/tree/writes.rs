@@ -1,19 +1,19 @@
 //! What is written: clone files, verbs, transactions, conditions, rights.
 
-use super::harness::{Cluster, answer, next, read_all, write};
+use super::harness::{Cluster, read_all, read_next, resolve, write};
 use blixard::engine::state::{Command, Role};
 use blixard::fs::core::tree::{OpenMode, Tree};
 use blixard::text::Code;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_clone_file_gives_the_numbers_back_on_the_same_open() {
+async fn clone_file_returns_ids_on_the_same_open() {
     let cluster = Cluster::new().await;
-    let handle = cluster.both("vms/new");
+    let handle = cluster.open_rw("vms/new");
     write(&*handle, "image=tiny memory=64M name=a\n# two\nimage=tiny memory=64M name=b").await.unwrap();
-    assert_eq!(next(&*handle).await, "1\n2\n");
-    assert_eq!(next(&*handle).await, "", "and then the end");
+    assert_eq!(read_next(&*handle).await, "1\n2\n");
+    assert_eq!(read_next(&*handle).await, "", "and then the end");
     write(&*handle, "image=tiny memory=64M\n").await.unwrap();
-    assert_eq!(next(&*handle).await, "3\n", "a write begins anew");
+    assert_eq!(read_next(&*handle).await, "3\n", "a write begins anew");
     // Another open of the same file has its own answer; opened for writing alone it makes just the same.
     assert!(cluster.read("vms/new").await.starts_with("# "));
     cluster.write("vms/new", "image=tiny memory=64M name=c").await.unwrap();
@@ -21,20 +21,20 @@ async fn a_clone_file_gives_the_numbers_back_on_the_same_open() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn after_a_refused_write_there_is_no_number_to_be_read() {
+async fn rejected_write_leaves_no_id_to_read() {
     let cluster = Cluster::new().await;
-    let handle = cluster.both("vms/new");
+    let handle = cluster.open_rw("vms/new");
     write(&*handle, "image=none-such").await.unwrap_err();
-    assert_eq!(next(&*handle).await, "");
+    assert_eq!(read_next(&*handle).await, "");
     write(&*handle, "image=tiny").await.unwrap();
     write(&*handle, "image=tiny cpus=0").await.unwrap_err();
-    assert_eq!(next(&*handle).await, "", "not that of the one before");
+    assert_eq!(read_next(&*handle).await, "", "not that of the one before");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn two_thousand_machines_in_one_write() {
+async fn one_write_creates_two_thousand_vms() {
     let cluster = Cluster::new().await;
-    let handle = cluster.both("vms/new");
+    let handle = cluster.open_rw("vms/new");
     write(&*handle, "image=tiny memory=64M\n".repeat(2_000)).await.unwrap();
     let numbers = String::from_utf8(read_all(&*handle).await.unwrap()).unwrap();
     let numbers: Vec<u64> = numbers.lines().map(|l| l.parse().unwrap()).collect();
@@ -44,35 +44,35 @@ async fn two_thousand_machines_in_one_write() {
 
 /// So many that their list is made aside of what else the thread has to do.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_list_of_six_thousand_is_whole_and_a_user_reads_few_of_them_at_once() {
+async fn large_list_is_complete_and_limited_per_user() {
     let cluster = Cluster::new().await;
     for _ in 0..3 {
         cluster.write("vms/new", &"image=tiny memory=64M\n".repeat(2_000)).await.unwrap();
     }
     assert_eq!(cluster.read("vms/list").await.lines().count(), 6_001);
 
-    let (ann, how) = (cluster.caller(1001), OpenMode { read: true, ..OpenMode::default() });
-    let begin = async |who| {
-        let handle = cluster.open(who, "vms/list", how)?.handle;
-        answer(handle.read(0, 100)).await.map(|_| handle)
+    let (ann, mode) = (cluster.caller(1001), OpenMode { read: true, ..OpenMode::default() });
+    let start_read = async |caller| {
+        let handle = cluster.open(caller, "vms/list", mode)?.handle;
+        resolve(handle.read(0, 100)).await.map(|_| handle)
     };
-    let mut begun = Vec::new();
+    let mut handles = Vec::new();
     for _ in 0..32 {
-        begun.push(begin(&ann).await.unwrap());
+        handles.push(start_read(&ann).await.unwrap());
     }
-    assert_eq!(begin(&ann).await.err().map(|refusal| refusal.code), Some(Code::Again));
+    assert_eq!(start_read(&ann).await.err().map(|refusal| refusal.code), Some(Code::Again));
     let other = cluster.caller(1002);
-    assert!(begin(&other).await.is_ok(), "the limit is each user's own");
-    begun.pop();
-    assert!(begin(&ann).await.is_ok(), "one that was closed counts no more");
+    assert!(start_read(&other).await.is_ok(), "the limit is each user's own");
+    handles.pop();
+    assert!(start_read(&ann).await.is_ok(), "one that was closed counts no more");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_key_makes_a_repeated_write_harmless() {
     let cluster = Cluster::new().await;
-    assert_eq!(cluster.vm("image=tiny memory=64M id=mine").await, 1);
-    assert_eq!(cluster.vm("image=tiny memory=64M id=mine").await, 1);
-    assert_eq!(cluster.vm("image=tiny memory=64M id=other").await, 2);
+    assert_eq!(cluster.create_vm("image=tiny memory=64M id=mine").await, 1);
+    assert_eq!(cluster.create_vm("image=tiny memory=64M id=mine").await, 1);
+    assert_eq!(cluster.create_vm("image=tiny memory=64M id=other").await, 2);
     let refusal = cluster.write("vms/new", "image=tiny memory=96M id=mine").await.unwrap_err();
     assert_eq!(refusal.code, Code::Exists, "{refusal}");
     cluster.write("vms/1/ctl", "start id=k").await.unwrap();
@@ -84,7 +84,7 @@ async fn a_key_makes_a_repeated_write_harmless() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_version_makes_a_verb_conditional() {
     let cluster = Cluster::new().await;
-    cluster.vm("image=tiny memory=64M").await;
+    cluster.create_vm("image=tiny memory=64M").await;
     let version = || async {
         let status = cluster.read("vms/1/status").await;
         status.lines().find_map(|l| l.strip_prefix("version ")).unwrap().parse::<u64>().unwrap()
@@ -93,30 +93,30 @@ async fn a_version_makes_a_verb_conditional() {
     cluster.write("vms/1/ctl", &format!("set cpus=2 version={seen}")).await.unwrap();
     let refusal = cluster.write("vms/1/ctl", &format!("set cpus=3 version={seen}")).await.unwrap_err();
     assert_eq!(refusal.code, Code::Stale, "{refusal}");
-    assert!(refusal.sentence.contains(&format!("version {}", version().await)), "{refusal}");
+    assert!(refusal.message.contains(&format!("version {}", version().await)), "{refusal}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn truncation_before_a_write_means_nothing() {
+async fn truncation_before_a_write_is_ignored() {
     let cluster = Cluster::new().await;
-    cluster.vm("image=tiny memory=64M").await;
+    cluster.create_vm("image=tiny memory=64M").await;
     let root = cluster.root();
     let place = cluster.find("vms/1/ctl").unwrap();
-    let how = OpenMode { write: true, truncate: true, ..OpenMode::default() };
-    let handle = cluster.server.open(&root, place, how).unwrap().handle;
+    let mode = OpenMode { write: true, truncate: true, ..OpenMode::default() };
+    let handle = cluster.server.open(&root, place, mode).unwrap().handle;
     cluster.server.truncate(&root, place, 0).unwrap();
     write(&*handle, "set cpus=2").await.unwrap();
     assert!(cluster.read("vms/1/spec").await.contains("cpus=2"));
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn rights_follow_the_role_even_on_files_that_are_open() {
+async fn role_change_applies_to_open_files() {
     let cluster = Cluster::new().await;
     let ann = cluster.caller(1001);
-    let how = OpenMode { write: true, ..OpenMode::default() };
+    let mode = OpenMode { write: true, ..OpenMode::default() };
     cluster.write_as(&ann, "vms/new", "image=tiny memory=64M").await.unwrap();
-    let new = cluster.open(&ann, "vms/new", how).unwrap().handle;
-    let ctl = cluster.open(&ann, "vms/1/ctl", how).unwrap().handle;
+    let new = cluster.open(&ann, "vms/new", mode).unwrap().handle;
+    let ctl = cluster.open(&ann, "vms/1/ctl", mode).unwrap().handle;
     cluster.submit(Command::UserSet { name: "ann".into(), role: Role::Viewer, uid: Some(1001) }).await;
     for (handle, text) in [(&new, "image=tiny"), (&ctl, "start")] {
         let refusal = write(&**handle, text).await.unwrap_err();
@@ -126,7 +126,7 @@ async fn rights_follow_the_role_even_on_files_that_are_open() {
     // What only this node does is asked anew as well.
     cluster.write("users/new", "name=bob role=admin uid=1003").await.unwrap();
     let bob = cluster.caller(1003);
-    let ctl = cluster.open(&bob, "nodes/alpha/ctl", how).unwrap().handle;
+    let ctl = cluster.open(&bob, "nodes/alpha/ctl", mode).unwrap().handle;
     write(&*ctl, "trace level=debug").await.unwrap();
     cluster.write("users/bob/ctl", "set role=operator").await.unwrap();
     assert_eq!(write(&*ctl, "trace level=trace").await.unwrap_err().code, Code::Denied);
@@ -145,27 +145,27 @@ async fn a_local_verb_is_part_of_its_transaction() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn rmdir_deletes_what_does_not_run() {
+async fn rmdir_deletes_only_inactive_objects() {
     let cluster = Cluster::new().await;
     let root = cluster.root();
-    cluster.vm("image=tiny memory=64M name=web").await;
+    cluster.create_vm("image=tiny memory=64M name=web").await;
     let vms = cluster.find("vms").unwrap();
-    let rmdir = |name: &'static str| super::harness::answer(cluster.server.remove(&root, vms, name, true));
+    let rmdir = |name: &'static str| super::harness::resolve(cluster.server.remove(&root, vms, name, true));
     cluster.write("vms/1/ctl", "start").await.unwrap();
     let refusal = rmdir("1").await.unwrap_err();
     assert_eq!(refusal.code, Code::Busy, "{refusal}");
-    cluster.vm("image=tiny memory=64M").await;
+    cluster.create_vm("image=tiny memory=64M").await;
     rmdir("2").await.unwrap();
     assert_eq!(rmdir("2").await.unwrap_err().code, Code::NotFound);
     cluster.write("ipam/new", "name=lab network=10.50.0.0/24").await.unwrap();
     let ipam = cluster.find("ipam").unwrap();
     let as_ann = cluster.server.remove(&cluster.caller(1001), ipam, "lab", true);
-    assert_eq!(super::harness::answer(as_ann).await.unwrap_err().code, Code::Denied);
-    super::harness::answer(cluster.server.remove(&root, ipam, "lab", true)).await.unwrap();
+    assert_eq!(super::harness::resolve(as_ann).await.unwrap_err().code, Code::Denied);
+    super::harness::resolve(cluster.server.remove(&root, ipam, "lab", true)).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn users_are_made_once_and_changed_by_their_ctl() {
+async fn users_are_created_once_and_changed_by_their_ctl() {
     let cluster = Cluster::new().await;
     let refusal = cluster.write("users/new", "name=root role=viewer").await.unwrap_err();
     assert_eq!(refusal.code, Code::Exists, "{refusal}");
@@ -176,13 +176,13 @@ async fn users_are_made_once_and_changed_by_their_ctl() {
 
 /// What is open was opened by whoever the uid was then.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_uid_that_is_somebody_else_s_by_now_has_lost_what_it_had_open() {
+async fn reassigned_uid_loses_its_open_files() {
     let cluster = Cluster::new().await;
     cluster.write("users/new", "name=eve role=operator uid=7777").await.unwrap();
-    let (eve, how) = (cluster.caller(7777), OpenMode { read: true, write: true, ..OpenMode::default() });
-    let new = cluster.open(&eve, "vms/new", how).unwrap().handle;
+    let (eve, mode) = (cluster.caller(7777), OpenMode { read: true, write: true, ..OpenMode::default() });
+    let new = cluster.open(&eve, "vms/new", mode).unwrap().handle;
     write(&*new, "image=tiny memory=64M").await.unwrap();
     cluster.write("users/eve/ctl", "set uid=7778").await.unwrap();
     assert_eq!(write(&*new, "image=tiny memory=64M").await.unwrap_err().code, Code::Denied);
-    assert_eq!(super::harness::answer(new.read(0, 10)).await.unwrap_err().code, Code::Denied);
+    assert_eq!(super::harness::resolve(new.read(0, 10)).await.unwrap_err().code, Code::Denied);
 }

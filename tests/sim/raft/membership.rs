@@ -8,10 +8,10 @@ impl Raft {
     /// Can it lose its store? All other voters have theirs, and are a majority.
     pub fn can_spare(&self, node: usize) -> bool {
         let others = || self.members.iter().enumerate().filter(|(other, member)| *other != node && member.votes);
-        let whole = others().filter(|(_, member)| !(member.dead || member.lost || member.doomed)).count();
+        let intact = others().filter(|(_, member)| !(member.dead || member.store_lost || member.doomed)).count();
         self.leader.is_some_and(|leader| leader != node)
-            && whole == others().count()
-            && (!self.members[node].votes || 2 * whole > self.voters())
+            && intact == others().count()
+            && (!self.members[node].votes || 2 * intact > self.voters())
     }
 
     /// How many vote.
@@ -20,43 +20,43 @@ impl Raft {
     }
 
     /// One of the members, by a number that counts on.
-    pub fn nth_member(&self, nth: usize) -> Option<usize> {
+    pub fn nth_member(&self, index: usize) -> Option<usize> {
         let joined: Vec<usize> = (0..self.members.len()).filter(|node| self.members[*node].joined).collect();
-        joined.get(nth.checked_rem(joined.len())?).copied()
+        joined.get(index.checked_rem(joined.len())?).copied()
     }
 
     /// How long something is on its way from one to the other and back, in milliseconds; None: it is not answered.
-    pub fn way(&self, world: &World, from: usize, to: usize) -> Option<u64> {
+    pub fn round_trip_ms(&self, world: &World, from: usize, to: usize) -> Option<u64> {
         let mut random = world.random();
-        let answers = self.is_up(to) && self.network.both(from, to);
+        let responds = self.is_up(to) && self.network.is_connected(from, to);
         // What is lost is sent again, as TCP does.
-        let again_ms = if random.percent(self.network.loss) { 200 } else { 0 };
-        answers.then(|| again_ms + 2 * random.below(self.network.delay_most_ms + 1))
+        let retransmit_ms = if random.percent(self.network.loss_percent) { 200 } else { 0 };
+        responds.then(|| retransmit_ms + 2 * random.below(self.network.delay_max_ms + 1))
     }
 
     /// Whoever leads takes the next step towards what the state wants of Raft, by the rules of a real one. What it has to tell in the log is given.
-    pub fn follow_state(&mut self, world: &World) -> Option<Command> {
+    pub fn reconcile_membership(&mut self, world: &World) -> Option<Command> {
         let leader = self.leader.filter(|leader| self.has_majority(*leader))?;
         let identity = |node: &usize| RaftId(*node as u64 + 1);
-        let who = |is: &dyn Fn(&usize) -> bool| {
-            let members = (0..self.members.len()).filter(|node| self.members[*node].joined && is(node));
+        let ids_where = |predicate: &dyn Fn(&usize) -> bool| {
+            let members = (0..self.members.len()).filter(|node| self.members[*node].joined && predicate(node));
             members.map(|node| identity(&node)).collect()
         };
         let is_near = |node: &usize| {
-            let has_most = self.members[*node].store.applied + 64 >= self.ops.len();
-            has_most && self.is_up(*node) && self.network.both(leader, *node)
+            let is_caught_up = self.members[*node].store.applied + 64 >= self.ops.len();
+            is_caught_up && self.is_up(*node) && self.network.is_connected(leader, *node)
         };
         let members = RaftMembers {
-            voters: who(&|node| self.members[*node].votes),
-            learners: who(&|node| !self.members[*node].votes),
-            near: who(&is_near),
+            voters: ids_where(&|node| self.members[*node].votes),
+            learners: ids_where(&|node| !self.members[*node].votes),
+            caught_up: ids_where(&is_near),
         };
         let step = world.reference().state.raft_step(&members)?;
         let (raft, votes) = match step {
-            RaftStep::Tell(command) => return Some(*command),
+            RaftStep::Record(command) => return Some(*command),
             RaftStep::Change(RaftChange::Promote(raft)) => (raft, true),
             RaftStep::Change(RaftChange::Demote(raft) | RaftChange::Remove(raft)) => (raft, false),
-            RaftStep::Later => return None,
+            RaftStep::Retry => return None,
         };
         let node = usize::try_from(raft.0 - 1).ok()?;
         let voted = std::mem::replace(&mut self.members[node].votes, votes);
@@ -67,7 +67,7 @@ impl Raft {
             return None;
         }
         if voted != votes {
-            world.note(format_args!("node {} votes: {votes}", node + 1));
+            world.trace(format_args!("node {} votes: {votes}", node + 1));
         }
         if node == leader && !votes {
             self.leader = None;
@@ -76,7 +76,7 @@ impl Raft {
     }
 
     /// Who votes otherwise than the state wants it.
-    pub fn differs(&self, world: &World) -> Option<String> {
+    pub fn membership_mismatch(&self, world: &World) -> Option<String> {
         let reference = world.reference();
         let wanted = |node: usize| {
             let known = reference.state.node(NodeId(node as u64 + 1));
@@ -89,7 +89,7 @@ impl Raft {
 
     /// It is no part of Raft any more.
     pub fn remove(&mut self, node: usize) {
-        self.forget(node);
+        self.wipe_store(node);
         let member = &mut self.members[node];
         (member.joined, member.votes, member.alive) = (false, false, false);
         if self.leader == Some(node) {
@@ -100,6 +100,6 @@ impl Raft {
     /// It is a part of Raft from now on, with an empty store.
     pub fn add(&mut self, node: usize, votes: bool) {
         let member = &mut self.members[node];
-        (member.joined, member.votes, member.lost) = (true, votes, !votes);
+        (member.joined, member.votes, member.store_lost) = (true, votes, !votes);
     }
 }

@@ -8,13 +8,13 @@ pub fn images() -> PathBuf {
     if let Some(images) = std::env::var_os("BLIXARD_IMAGES") {
         return images.into();
     }
-    made("make-tiny")
+    build_image("make-tiny")
 }
 
 /// The folder of the machine `peer`, which has Linux's own 9P client.
 #[allow(dead_code, reason = "one of the tests that share this file boots it")]
 pub fn peer() -> PathBuf {
-    made("make-peer").join("peer")
+    build_image("make-peer").join("peer")
 }
 
 /// The Debian cloud image. Building it needs the package mirror, so `./test` does so before it leaves the network.
@@ -27,19 +27,19 @@ pub fn cloud_image() -> PathBuf {
 }
 
 /// Makes an image, unless it is there and up to date, in the folder for all of them.
-fn made(script: &str) -> PathBuf {
+fn build_image(script: &str) -> PathBuf {
     let images = Path::new(env!("CARGO_TARGET_TMPDIR")).parent().unwrap().join("images");
     std::fs::create_dir_all(&images).unwrap();
     let lock = std::fs::File::create(images.join(".lock")).unwrap();
     rustix::fs::flock(&lock, rustix::fs::FlockOperation::LockExclusive).unwrap();
     // Once for each run of all tests: to see that it is up to date takes a second.
-    let (run, looked) = (std::env::var("NEXTEST_RUN_ID").ok(), images.join(format!(".{script}.run")));
-    if run.is_some() && std::fs::read_to_string(&looked).ok() == run {
+    let (run, stamp_file) = (std::env::var("NEXTEST_RUN_ID").ok(), images.join(format!(".{script}.run")));
+    if run.is_some() && std::fs::read_to_string(&stamp_file).ok() == run {
         return images;
     }
     let mut make = Command::new(Path::new(env!("CARGO_MANIFEST_DIR")).join("setup").join(script));
     make.arg(&images).args((script == "make-tiny").then_some(env!("CARGO_BIN_EXE_blixard-guest")));
     assert!(make.status().unwrap().success(), "setup/{script} failed");
-    std::fs::write(looked, run.unwrap_or_default()).unwrap();
+    std::fs::write(stamp_file, run.unwrap_or_default()).unwrap();
     images
 }

@@ -3,20 +3,20 @@
 use std::path::{Path, PathBuf};
 
 /// The cgroups of jobs whose node has this data folder, the inner ones first.
-pub fn job_groups(data: &Path) -> Vec<PathBuf> {
+pub fn job_cgroups(data: &Path) -> Vec<PathBuf> {
     let name = format!("{}.jobs", blixard::engine::agent::device_tag(data));
-    let below = |folder: &Path| -> Vec<PathBuf> {
-        let found = std::fs::read_dir(folder).into_iter().flatten().flatten().map(|e| e.path());
+    let subdirs = |dir: &Path| -> Vec<PathBuf> {
+        let found = std::fs::read_dir(dir).into_iter().flatten().flatten().map(|e| e.path());
         found.filter(|path| path.is_dir()).collect()
     };
     let cgroups = Path::new("/sys/fs/cgroup");
     let mut found = Vec::new();
     // Of version 1 each controller has a hierarchy of its own.
     for base in
-        below(cgroups).iter().map(PathBuf::as_path).chain([cgroups]).map(|root| root.join("blixard").join(&name))
+        subdirs(cgroups).iter().map(PathBuf::as_path).chain([cgroups]).map(|root| root.join("blixard").join(&name))
     {
         if base.is_dir() {
-            found.extend(below(&base));
+            found.extend(subdirs(&base));
             found.push(base);
         }
     }
@@ -25,7 +25,7 @@ pub fn job_groups(data: &Path) -> Vec<PathBuf> {
 
 /// The processes of these jobs, and those that watch over them.
 pub fn job_processes(data: &Path) -> Vec<u32> {
-    let lists = job_groups(data).into_iter().map(|group| std::fs::read_to_string(group.join("cgroup.procs")));
+    let lists = job_cgroups(data).into_iter().map(|group| std::fs::read_to_string(group.join("cgroup.procs")));
     let mut pids: Vec<u32> = lists
         .flat_map(|list| list.unwrap_or_default().lines().map(|l| l.parse().unwrap()).collect::<Vec<_>>())
         .collect();

@@ -1,14 +1,14 @@
 //! What can be wrong with any attribute, whatever it means: each one of each file that takes some.
 
 use super::Case;
-use super::Does::Write;
 use super::Expected::Refused;
+use super::Operation::Write;
 use blixard::text::Code::Invalid;
 
 /// A file, what a line of it begins with, and its attributes, each with a value that is right.
-type Takes = (&'static str, &'static str, &'static [(&'static str, &'static str)]);
+type AttributeFile = (&'static str, &'static str, &'static [(&'static str, &'static str)]);
 
-const TAKES: &[Takes] = &[
+const ATTRIBUTE_FILES: &[AttributeFile] = &[
     (
         "vms/new",
         "",
@@ -100,23 +100,23 @@ const TAKES: &[Takes] = &[
 
 pub fn cases() -> Vec<Case> {
     let mut cases = Vec::new();
-    for (path, begins, attributes) in TAKES {
-        let mut refused = |input: String, says: &'static str| {
-            cases.push(Case::of(Write, path, format!("{begins}{input}"), Refused(Invalid, says)));
+    for (path, prefix, attributes) in ATTRIBUTE_FILES {
+        let mut refused = |input: String, expected_text: &'static str| {
+            cases.push(Case::new(Write, path, format!("{prefix}{input}"), Refused(Invalid, expected_text)));
         };
         for (key, value) in *attributes {
             refused(format!("{key}={value} {key}={value}"), "given twice");
             refused(format!("{key}={value} {key}=''"), "given twice");
             refused(format!("!{key}={value}"), "no secret");
             // `restart` is a verb as well.
-            let bare = if (*begins, *key) == ("set ", "restart") { "'restart'" } else { "a value is missing" };
+            let bare = if (*prefix, *key) == ("set ", "restart") { "'restart'" } else { "a value is missing" };
             refused((*key).to_owned(), bare);
             refused(format!("{key}={value} {key}-{key}=1"), "attribute");
             refused(format!("{key}={value} colour=red"), "'colour'");
             refused(format!("{key}='{value}"), "not closed");
             refused(format!("{key}={value} =1"), "no attribute before '='");
             // An empty name takes a VM's name away, an empty confinement a user's confinement.
-            if !matches!((*begins, *key), ("set ", "name" | "within")) {
+            if !matches!((*prefix, *key), ("set ", "name" | "within")) {
                 refused(format!("{key}="), "");
             }
         }

@@ -1,7 +1,7 @@
 //! Attributes, verbs, lines and whole writes.
 
-use super::Expected::{Refused, Taken};
-use super::{Case, Does};
+use super::Expected::{Accepted, Refused};
+use super::{Case, Operation};
 use blixard::text::Code::{self, Busy, Exists, Invalid, NoSpace, NotFound, Stale, TooLong};
 
 /// Lines that are written, the errno, and what must be said.
@@ -233,7 +233,7 @@ const OTHERS: &[(&str, Rows)] = &[
 ];
 
 /// What shells write: all of it is taken, and changes nothing here.
-const HABITS: &[&str] = &[
+const SHELL_INPUTS: &[&str] = &[
     "stop",
     "stop\n",
     "stop\r\n",
@@ -247,7 +247,9 @@ const HABITS: &[&str] = &[
 
 /// Whole writes.
 fn writes() -> Vec<Case> {
-    let write = |path: &str, input: Vec<u8>, code, says| Case::of(Does::Write, path, input, Refused(code, says));
+    let write = |path: &str, input: Vec<u8>, code, expected_text| {
+        Case::new(Operation::Write, path, input, Refused(code, expected_text))
+    };
     let two_thousand = |good: &str, bad: &str| format!("{}{bad}", format!("{good}\n").repeat(1_999)).into_bytes();
     let mut not_utf8 = b"start\nset restart=".to_vec();
     not_utf8.push(0xff);
@@ -271,19 +273,19 @@ fn writes() -> Vec<Case> {
 
 pub fn all() -> Vec<Case> {
     let mut cases = Vec::new();
-    let mut refused = |path: &str, input: String, (code, says): (Code, &'static str)| {
-        cases.push(Case::of(Does::Write, path, input, Refused(code, says)));
+    let mut refused = |path: &str, input: String, (code, expected_text): (Code, &'static str)| {
+        cases.push(Case::new(Operation::Write, path, input, Refused(code, expected_text)));
     };
-    for (value, code, says) in VM_VALUES {
-        refused("vms/new", format!("image=tiny {value}"), (*code, says));
+    for (value, code, expected_text) in VM_VALUES {
+        refused("vms/new", format!("image=tiny {value}"), (*code, expected_text));
     }
     let of_vms = [("vms/new", VM_LINES), ("vms/{id}/ctl", VM_VERBS)];
     for (path, rows) in of_vms.iter().chain(OTHERS) {
-        for (input, code, says) in *rows {
-            refused(path, (*input).to_owned(), (*code, says));
+        for (input, code, expected_text) in *rows {
+            refused(path, (*input).to_owned(), (*code, expected_text));
         }
     }
-    cases.extend(HABITS.iter().map(|input| Case::of(Does::Write, "vms/{id}/ctl", input, Taken)));
+    cases.extend(SHELL_INPUTS.iter().map(|input| Case::new(Operation::Write, "vms/{id}/ctl", input, Accepted)));
     cases.extend(writes());
     cases
 }

@@ -1,7 +1,7 @@
 //! What is wrong with a job: its attributes, its lines, what is written to its files.
 
-use super::Expected::{Refused, Taken};
-use super::{Case, Does};
+use super::Expected::{Accepted, Refused};
+use super::{Case, Operation};
 use blixard::text::Code::{self, Busy, Invalid, NotFound, Stale};
 
 type Rows = &'static [(&'static str, Code, &'static str)];
@@ -134,10 +134,14 @@ const ROUTES: Rows = &[
 ];
 
 pub fn cases() -> Vec<Case> {
-    let refused = |path: &str, input: String, code, says| Case::of(Does::Write, path, input, Refused(code, says));
-    let values = VALUES.iter().map(|(value, code, says)| refused("jobs/new", format!("cmd=true {value}"), *code, says));
+    let refused = |path: &str, input: String, code, expected_text| {
+        Case::new(Operation::Write, path, input, Refused(code, expected_text))
+    };
+    let values = VALUES
+        .iter()
+        .map(|(value, code, expected_text)| refused("jobs/new", format!("cmd=true {value}"), *code, expected_text));
     let rows = |path: &'static str, rows: Rows| {
-        rows.iter().map(move |(input, code, says)| refused(path, (*input).to_owned(), *code, says))
+        rows.iter().map(move |(input, code, expected_text)| refused(path, (*input).to_owned(), *code, expected_text))
     };
     let mut cases: Vec<Case> = values
         .chain(rows("jobs/new", LINES))
@@ -148,11 +152,11 @@ pub fn cases() -> Vec<Case> {
     cases.extend([
         refused("jobs/{job}/in", "more".to_owned(), Invalid, "in=open"),
         refused("jobs/new", format!("cmd='{}'", "x".repeat(16_400)), Invalid, "16384"),
-        Case::of(Does::Write, "jobs/{job}/ctl", "go", Taken),
-        Case::of(Does::Rmdir, "jobs/{job}", "", Refused(Busy, "cancel it first")),
-        Case::of(Does::Read, "jobs/999999999/status", "", Refused(NotFound, "")).not_noted(),
-        Case::of(Does::Mkdir, "jobs/mine", "", Refused(Code::NotPermitted, "write attributes to /jobs/new")),
-        Case::of(Does::Rm, "jobs/{job}/out", "", Refused(Code::NotPermitted, "belongs to its object")),
+        Case::new(Operation::Write, "jobs/{job}/ctl", "go", Accepted),
+        Case::new(Operation::Rmdir, "jobs/{job}", "", Refused(Busy, "cancel it first")),
+        Case::new(Operation::Read, "jobs/999999999/status", "", Refused(NotFound, "")).not_in_err_file(),
+        Case::new(Operation::Mkdir, "jobs/mine", "", Refused(Code::NotPermitted, "write attributes to /jobs/new")),
+        Case::new(Operation::Rm, "jobs/{job}/out", "", Refused(Code::NotPermitted, "belongs to its object")),
     ]);
     cases
 }

@@ -33,7 +33,7 @@ pub trait Client {
 
 /// What somebody does.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Does {
+pub enum Operation {
     Write,
     Read,
     Rmdir,
@@ -46,7 +46,7 @@ pub enum Does {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Expected {
     /// It is taken, and changes nothing that the lists show.
-    Taken,
+    Accepted,
     /// It is refused with this errno, and the sentence contains this.
     Refused(Code, &'static str),
 }
@@ -56,40 +56,40 @@ pub enum Expected {
 /// that waits for a time far away.
 #[derive(Debug, Clone)]
 pub struct Case {
-    pub does: Does,
+    pub operation: Operation,
     pub path: Vec<u8>,
     pub input: Vec<u8>,
     pub expected: Expected,
     /// Must the sentence be in `/err`? What is not found on the way to a file is not noted there.
-    pub noted: bool,
+    pub in_err_file: bool,
 }
 
 impl Case {
-    fn of(does: Does, path: impl AsRef<[u8]>, input: impl AsRef<[u8]>, expected: Expected) -> Case {
-        Case { does, path: path.as_ref().to_vec(), input: input.as_ref().to_vec(), expected, noted: true }
+    fn new(operation: Operation, path: impl AsRef<[u8]>, input: impl AsRef<[u8]>, expected: Expected) -> Case {
+        Case { operation, path: path.as_ref().to_vec(), input: input.as_ref().to_vec(), expected, in_err_file: true }
     }
 
-    fn not_noted(self) -> Case {
-        Case { noted: false, ..self }
+    fn not_in_err_file(self) -> Case {
+        Case { in_err_file: false, ..self }
     }
 
     /// For messages: bounded.
-    fn shown(&self) -> String {
+    fn describe(&self) -> String {
         let bounded = |bytes: &[u8]| {
             let text = String::from_utf8_lossy(bytes.get(..bytes.len().min(80)).unwrap_or_default()).into_owned();
             format!("{text:?}{}", if bytes.len() > 80 { format!("... ({} bytes)", bytes.len()) } else { String::new() })
         };
-        format!("{:?} {} to {}", self.does, bounded(&self.input), bounded(&self.path))
+        format!("{:?} {} to {}", self.operation, bounded(&self.input), bounded(&self.path))
     }
 }
 
 /// What the placeholders stand for.
-struct Places(Vec<(&'static [u8], Vec<u8>)>);
+struct Placeholders(Vec<(&'static [u8], Vec<u8>)>);
 
-impl Places {
+impl Placeholders {
     /// Makes what the cases are about.
-    fn prepare(client: &mut impl Client) -> Places {
-        let number = |answer: Vec<u8>| String::from_utf8(answer).unwrap().trim().to_owned().into_bytes();
+    fn prepare(client: &mut impl Client) -> Placeholders {
+        let number = |response: Vec<u8>| String::from_utf8(response).unwrap().trim().to_owned().into_bytes();
         let id = number(client.ask(b"vms/new", b"name=table-web image=tiny memory=64M").unwrap());
         let gone = number(client.ask(b"vms/new", b"name=table-gone image=tiny memory=64M\n").unwrap());
         client.remove(&[b"vms/", gone.as_slice()].concat(), true).unwrap();
@@ -103,7 +103,14 @@ impl Places {
         let me = value(&client.read(b"me").unwrap(), "user");
         let ip = value(&status, "ip");
         let job = number(client.ask(b"jobs/new", b"cmd=true in=none at=1000d").unwrap());
-        Places(vec![(b"{id}", id), (b"{gone}", gone), (b"{ip}", ip), (b"{node}", node), (b"{me}", me), (b"{job}", job)])
+        Placeholders(vec![
+            (b"{id}", id),
+            (b"{gone}", gone),
+            (b"{ip}", ip),
+            (b"{node}", node),
+            (b"{me}", me),
+            (b"{job}", job),
+        ])
     }
 
     fn fill(&self, text: &[u8]) -> Vec<u8> {
@@ -111,7 +118,7 @@ impl Places {
     }
 
     /// Everything that a case could have changed, as text.
-    fn seen(&self, client: &mut impl Client) -> String {
+    fn snapshot(&self, client: &mut impl Client) -> String {
         let files: [&[u8]; 10] = [
             b"vms/list",
             b"vms/{id}/status",
@@ -146,34 +153,34 @@ fn replaced(text: &[u8], name: &[u8], value: &[u8]) -> Vec<u8> {
 
 /// Runs every case, and tells of all that went otherwise at once.
 pub fn run(client: &mut impl Client) {
-    let places = Places::prepare(client);
+    let placeholders = Placeholders::prepare(client);
     let cases: Vec<Case> =
         names::cases().into_iter().chain(cases::all()).chain(jobs::cases()).chain(attributes::cases()).collect();
-    let mut wrong = Vec::new();
-    let mut before = places.seen(client);
+    let mut failures = Vec::new();
+    let mut before = placeholders.snapshot(client);
     for case in &cases {
-        if let Err(why) = check(client, &places, case) {
-            wrong.push(format!("{}\n    {why}", case.shown()));
+        if let Err(reason) = check(client, &placeholders, case) {
+            failures.push(format!("{}\n    {reason}", case.describe()));
         }
-        let after = places.seen(client);
+        let after = placeholders.snapshot(client);
         if after != before {
-            wrong.push(format!("{}\n    has changed something:\n{before}\n  is now\n{after}", case.shown()));
+            failures.push(format!("{}\n    has changed something:\n{before}\n  is now\n{after}", case.describe()));
         }
         before = after;
     }
-    let machines = client.read(b"vms/list").unwrap();
+    let vms = client.read(b"vms/list").unwrap();
     for (file, data) in DELETED_WHILE_OPEN {
-        if let Err(why) = check_deleted(client, file, data) {
-            wrong.push(format!("{data:?} to the {file} of a VM deleted since its open\n    {why}"));
+        if let Err(reason) = check_deleted(client, file, data) {
+            failures.push(format!("{data:?} to the {file} of a VM deleted since its open\n    {reason}"));
         }
     }
     // (Their addresses rest, which is seen in the pool.)
-    assert_eq!(client.read(b"vms/list").unwrap(), machines, "all that was made since is deleted");
+    assert_eq!(client.read(b"vms/list").unwrap(), vms, "all that was made since is deleted");
     assert!(cases.len() > 200, "the table has shrunk to {} cases", cases.len());
-    assert!(wrong.is_empty(), "{} of {} cases went wrong:\n{}", wrong.len(), cases.len(), wrong.join("\n"));
-    client.remove(&places.fill(b"vms/{id}"), true).unwrap();
-    client.write(&places.fill(b"jobs/{job}/ctl"), b"cancel").unwrap();
-    client.remove(&places.fill(b"jobs/{job}"), true).unwrap();
+    assert!(failures.is_empty(), "{} of {} cases went wrong:\n{}", failures.len(), cases.len(), failures.join("\n"));
+    client.remove(&placeholders.fill(b"vms/{id}"), true).unwrap();
+    client.write(&placeholders.fill(b"jobs/{job}/ctl"), b"cancel").unwrap();
+    client.remove(&placeholders.fill(b"jobs/{job}"), true).unwrap();
 }
 
 /// What is written to a VM's file that was opened before the VM was deleted.
@@ -185,68 +192,68 @@ fn check_deleted(client: &mut impl Client, file: &str, data: &str) -> Result<(),
     let directory = format!("vms/{}", String::from_utf8(id).unwrap().trim());
     let before = client.read(b"err").unwrap();
     let path = format!("{directory}/{file}");
-    let Err((errno, sentence)) = client.write_after_rmdir(path.as_bytes(), directory.as_bytes(), data.as_bytes())
-    else {
+    let Err((errno, message)) = client.write_after_rmdir(path.as_bytes(), directory.as_bytes(), data.as_bytes()) else {
         return Err("was taken".to_owned());
     };
     if errno != Code::NotFound.errno() {
-        return Err(format!("errno {errno}: {sentence:?}"));
+        return Err(format!("errno {errno}: {message:?}"));
     }
-    check_noted(client, &before, Code::NotFound, "")
+    check_err_file(client, &before, Code::NotFound, "")
 }
 
 /// Is the sentence in `/err`, and was it not there before?
-fn check_noted(client: &mut impl Client, before: &[u8], code: Code, says: &str) -> Result<(), String> {
+fn check_err_file(client: &mut impl Client, before: &[u8], code: Code, expected_text: &str) -> Result<(), String> {
     let err = client.read(b"err").unwrap();
     if err == before {
         return Err("/err has nothing new".to_owned());
     }
     let err = String::from_utf8(err).unwrap();
-    check_sentence(err.lines().last().unwrap_or_default(), code, says).map_err(|why| format!("/err: {why}"))
+    check_message(err.lines().last().unwrap_or_default(), code, expected_text)
+        .map_err(|reason| format!("/err: {reason}"))
 }
 
-fn check(client: &mut impl Client, places: &Places, case: &Case) -> Result<(), String> {
+fn check(client: &mut impl Client, placeholders: &Placeholders, case: &Case) -> Result<(), String> {
     let before = client.read(b"err").unwrap();
-    let (path, input) = (places.fill(&case.path), places.fill(&case.input));
-    let result = match case.does {
-        Does::Write => client.write(&path, &input),
-        Does::Read => client.read(&path).map(drop),
-        Does::Rmdir => client.remove(&path, true),
-        Does::Rm => client.remove(&path, false),
-        Does::Mkdir => client.make_directory(&path),
-        Does::Create => client.create(&path),
+    let (path, input) = (placeholders.fill(&case.path), placeholders.fill(&case.input));
+    let result = match case.operation {
+        Operation::Write => client.write(&path, &input),
+        Operation::Read => client.read(&path).map(drop),
+        Operation::Rmdir => client.remove(&path, true),
+        Operation::Rm => client.remove(&path, false),
+        Operation::Mkdir => client.make_directory(&path),
+        Operation::Create => client.create(&path),
     };
-    let (code, says) = match (case.expected, &result) {
-        (Expected::Taken, Ok(())) => return Ok(()),
-        (Expected::Taken, Err(refused)) => return Err(format!("was refused: {refused:?}")),
+    let (code, expected_text) = match (case.expected, &result) {
+        (Expected::Accepted, Ok(())) => return Ok(()),
+        (Expected::Accepted, Err(refused)) => return Err(format!("was refused: {refused:?}")),
         (Expected::Refused(..), Ok(())) => return Err("was taken".to_owned()),
-        (Expected::Refused(code, says), Err(_)) => (code, says),
+        (Expected::Refused(code, expected_text), Err(_)) => (code, expected_text),
     };
-    let (errno, sentence) = result.unwrap_err();
-    let says = String::from_utf8(places.fill(says.as_bytes())).unwrap();
+    let (errno, message) = result.unwrap_err();
+    let expected_text = String::from_utf8(placeholders.fill(expected_text.as_bytes())).unwrap();
     if errno != code.errno() {
-        return Err(format!("errno {errno} and not {} ({code:?}): {sentence:?}", code.errno()));
+        return Err(format!("errno {errno} and not {} ({code:?}): {message:?}", code.errno()));
     }
-    if let Some(sentence) = &sentence {
-        check_sentence(sentence, code, &says)?;
+    if let Some(message) = &message {
+        check_message(message, code, &expected_text)?;
     }
-    if case.noted {
-        check_noted(client, &before, code, &says)?;
+    if case.in_err_file {
+        check_err_file(client, &before, code, &expected_text)?;
     }
     Ok(())
 }
 
 /// Does a sentence say what it should, and in words that 9pfuse (plan9port) makes the same errno of?
-fn check_sentence(sentence: &str, code: Code, says: &str) -> Result<(), String> {
-    let word = code.word();
-    if !sentence.contains(word) {
-        return Err(format!("'{sentence}' does not have the word '{word}'"));
+fn check_message(message: &str, code: Code, expected_text: &str) -> Result<(), String> {
+    let word = code.keyword();
+    if !message.contains(word) {
+        return Err(format!("'{message}' does not have the word '{word}'"));
     }
-    if !sentence.contains(says) {
-        return Err(format!("'{sentence}' does not say '{says}'"));
+    if !message.contains(expected_text) {
+        return Err(format!("'{message}' does not say '{expected_text}'"));
     }
-    if sentence.len() > 1_024 || sentence.contains(char::is_control) {
-        return Err(format!("'{sentence}' is no sentence for a terminal"));
+    if message.len() > 1_024 || message.contains(char::is_control) {
+        return Err(format!("'{message}' is no sentence for a terminal"));
     }
     Ok(())
 }

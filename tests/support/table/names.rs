@@ -1,7 +1,7 @@
 //! Names: in what is written, and on the way to a file.
 
-use super::Expected::{Refused, Taken};
-use super::{Case, Does};
+use super::Expected::{Accepted, Refused};
+use super::{Case, Operation};
 use blixard::text::Code::{self, Denied, Exists, Invalid, IsDirectory, NotDirectory, NotFound, NotPermitted};
 
 /// A name's text as it is written, and what is said about it.
@@ -25,21 +25,21 @@ const ILLEGAL: &[(&str, &str)] = &[
     ("events", "a file beside the objects"),
 ];
 
-fn written() -> Vec<Case> {
+fn attribute_cases() -> Vec<Case> {
     let mut cases = Vec::new();
-    let mut refused = |path: &str, input: String, says| {
-        cases.push(Case::of(Does::Write, path, input, Refused(Invalid, says)));
+    let mut refused = |path: &str, input: String, expected_text| {
+        cases.push(Case::new(Operation::Write, path, input, Refused(Invalid, expected_text)));
     };
-    for (name, says) in ILLEGAL {
-        refused("vms/new", format!("image=tiny name={name}"), says);
-        refused("ipam/new", format!("network=10.77.0.0/24 name={name}"), says);
-        refused("users/new", format!("name={name}"), says);
+    for (name, expected_text) in ILLEGAL {
+        refused("vms/new", format!("image=tiny name={name}"), expected_text);
+        refused("ipam/new", format!("network=10.77.0.0/24 name={name}"), expected_text);
+        refused("users/new", format!("name={name}"), expected_text);
         // An empty name takes the name away.
         if *name != "''" {
-            refused("vms/{id}/ctl", format!("set name={name}"), says);
+            refused("vms/{id}/ctl", format!("set name={name}"), expected_text);
         }
-        refused("vms/new", format!("image={name}"), says);
-        refused("vms/new", format!("image=tiny pool={name}"), says);
+        refused("vms/new", format!("image={name}"), expected_text);
+        refused("vms/new", format!("image=tiny pool={name}"), expected_text);
     }
     let long = "a".repeat(10 * 1024);
     for path in ["vms/new", "ipam/new", "users/new"] {
@@ -50,9 +50,9 @@ fn written() -> Vec<Case> {
     refused("vms/new", format!("{long}=1"), "invalid attribute");
     refused("users/new", "name=none".to_owned(), "whoever the cluster doesn't know");
     for (path, with) in [("vms/new", "image=tiny name"), ("vms/{id}/ctl", "set name"), ("users/new", "name")] {
-        cases.push(Case::of(Does::Write, path, format!("{with}=a\0b"), Refused(Invalid, "NUL")));
+        cases.push(Case::new(Operation::Write, path, format!("{with}=a\0b"), Refused(Invalid, "NUL")));
         let latin1 = [with.as_bytes(), b"=caf\xe9"].concat();
-        cases.push(Case::of(Does::Write, path, latin1, Refused(Invalid, "not UTF-8")));
+        cases.push(Case::new(Operation::Write, path, latin1, Refused(Invalid, "not UTF-8")));
     }
     let taken = [
         ("vms/new", "image=tiny name=table-web"),
@@ -61,12 +61,13 @@ fn written() -> Vec<Case> {
         ("users/new", "name={me}"),
         ("users/new", "name={me} role=viewer"),
     ];
-    cases.extend(taken.map(|(path, input)| Case::of(Does::Write, path, input, Refused(Exists, "exists already"))));
+    cases
+        .extend(taken.map(|(path, input)| Case::new(Operation::Write, path, input, Refused(Exists, "exists already"))));
     cases
 }
 
 /// Paths that lead nowhere.
-const NOWHERE: &[&str] = &[
+const MISSING_PATHS: &[&str] = &[
     "no-such",
     "vms/no-such/status",
     "vms/no-such",
@@ -90,66 +91,67 @@ const NOWHERE: &[&str] = &[
     "users/none/status",
 ];
 
-fn walked() -> Vec<Case> {
+fn path_cases() -> Vec<Case> {
     let mut cases = Vec::new();
-    let mut at = |does, path: &[u8], code: Code, says: &'static str| {
-        cases.push(Case::of(does, path, "start", Refused(code, says)).not_noted());
+    let mut at = |operation, path: &[u8], code: Code, expected_text: &'static str| {
+        cases.push(Case::new(operation, path, "start", Refused(code, expected_text)).not_in_err_file());
     };
-    for path in NOWHERE {
-        at(Does::Read, path.as_bytes(), NotFound, "not found");
-        at(Does::Write, path.as_bytes(), NotFound, "not found");
+    for path in MISSING_PATHS {
+        at(Operation::Read, path.as_bytes(), NotFound, "not found");
+        at(Operation::Write, path.as_bytes(), NotFound, "not found");
     }
-    at(Does::Write, b"vms/{gone}/ctl", NotFound, "not found");
-    at(Does::Write, b"vms/999999999/ctl", NotFound, "not found");
-    at(Does::Read, b"vms/caf\xe9/status", NotFound, "not found");
-    at(Does::Read, &[b"vms/".to_vec(), vec![b'a'; 200]].concat(), NotFound, "not found");
-    at(Does::Read, &[b"vms/".to_vec(), vec![b'a'; 300]].concat(), Code::NameTooLong, "");
-    at(Does::Read, b"README/x", NotDirectory, "not a directory");
-    at(Does::Read, b"vms/{id}/status/x", NotDirectory, "not a directory");
-    at(Does::Write, b"vms", IsDirectory, "directory");
-    at(Does::Write, b"vms/{id}", IsDirectory, "directory");
-    at(Does::Rmdir, b"vms/999999999", NotFound, "not found");
-    at(Does::Rmdir, b"vms/{gone}", NotFound, "not found");
-    at(Does::Rm, b"vms/{id}/no-such", NotFound, "not found");
+    at(Operation::Write, b"vms/{gone}/ctl", NotFound, "not found");
+    at(Operation::Write, b"vms/999999999/ctl", NotFound, "not found");
+    at(Operation::Read, b"vms/caf\xe9/status", NotFound, "not found");
+    at(Operation::Read, &[b"vms/".to_vec(), vec![b'a'; 200]].concat(), NotFound, "not found");
+    at(Operation::Read, &[b"vms/".to_vec(), vec![b'a'; 300]].concat(), Code::NameTooLong, "");
+    at(Operation::Read, b"README/x", NotDirectory, "not a directory");
+    at(Operation::Read, b"vms/{id}/status/x", NotDirectory, "not a directory");
+    at(Operation::Write, b"vms", IsDirectory, "directory");
+    at(Operation::Write, b"vms/{id}", IsDirectory, "directory");
+    at(Operation::Rmdir, b"vms/999999999", NotFound, "not found");
+    at(Operation::Rmdir, b"vms/{gone}", NotFound, "not found");
+    at(Operation::Rm, b"vms/{id}/no-such", NotFound, "not found");
     cases
 }
 
-fn made_and_removed() -> Vec<Case> {
-    let refused = |does, path: &str, says| Case::of(does, path, "", Refused(NotPermitted, says));
+fn create_and_remove_cases() -> Vec<Case> {
+    let refused =
+        |operation, path: &str, expected_text| Case::new(operation, path, "", Refused(NotPermitted, expected_text));
     let mut cases = vec![
-        refused(Does::Mkdir, "vms/other", "vms/new"),
-        refused(Does::Mkdir, "vms/4242", "vms/new"),
-        refused(Does::Mkdir, "vms/{id}/other", "other"),
-        refused(Does::Mkdir, "other", "other"),
-        refused(Does::Create, "vms/other", "vms/new"),
-        refused(Does::Create, "vms/{id}/.status.swp", "write to the files that are there"),
-        refused(Does::Create, "ipam/other", "ipam/new"),
-        refused(Does::Create, "images/other", "images/new"),
-        refused(Does::Create, "other", "nothing can be made here"),
-        refused(Does::Rm, "README", "part of the tree"),
-        refused(Does::Rm, "vms/new", "part of the tree"),
-        refused(Does::Rm, "vms/list", "part of the tree"),
-        refused(Does::Rm, "vms/{id}/ctl", "rmdir"),
-        refused(Does::Rm, "vms/{id}/status", "rmdir"),
-        refused(Does::Rm, "vms/table-web", "set name="),
-        refused(Does::Rm, "users/{me}/ctl", "belongs to its object"),
-        refused(Does::Rmdir, "vms", "part of the tree"),
-        refused(Does::Rmdir, "nodes/{node}", "/nodes"),
+        refused(Operation::Mkdir, "vms/other", "vms/new"),
+        refused(Operation::Mkdir, "vms/4242", "vms/new"),
+        refused(Operation::Mkdir, "vms/{id}/other", "other"),
+        refused(Operation::Mkdir, "other", "other"),
+        refused(Operation::Create, "vms/other", "vms/new"),
+        refused(Operation::Create, "vms/{id}/.status.swp", "write to the files that are there"),
+        refused(Operation::Create, "ipam/other", "ipam/new"),
+        refused(Operation::Create, "images/other", "images/new"),
+        refused(Operation::Create, "other", "nothing can be made here"),
+        refused(Operation::Rm, "README", "part of the tree"),
+        refused(Operation::Rm, "vms/new", "part of the tree"),
+        refused(Operation::Rm, "vms/list", "part of the tree"),
+        refused(Operation::Rm, "vms/{id}/ctl", "rmdir"),
+        refused(Operation::Rm, "vms/{id}/status", "rmdir"),
+        refused(Operation::Rm, "vms/table-web", "set name="),
+        refused(Operation::Rm, "users/{me}/ctl", "belongs to its object"),
+        refused(Operation::Rmdir, "vms", "part of the tree"),
+        refused(Operation::Rmdir, "nodes/{node}", "/nodes"),
     ];
-    let busy = |path: &str, says| Case::of(Does::Rmdir, path, "", Refused(Code::Busy, says));
+    let busy = |path: &str, expected_text| Case::new(Operation::Rmdir, path, "", Refused(Code::Busy, expected_text));
     cases.push(busy("ipam/default", "leased"));
     cases.push(busy("images/tiny", "uses it"));
     cases.push(busy("users/{me}", "the last admin"));
-    for only_read in ["README", "version", "me", "status", "vms/list", "vms/json", "vms/{id}/status", "vms/{id}/spec"] {
-        cases.push(Case::of(Does::Write, only_read, "anything", Refused(Denied, "only read")));
+    for read_only in ["README", "version", "me", "status", "vms/list", "vms/json", "vms/{id}/status", "vms/{id}/spec"] {
+        cases.push(Case::new(Operation::Write, read_only, "anything", Refused(Denied, "only read")));
     }
     for (path, input) in [("vms/{id}/ctl", ""), ("vms/new", ""), ("vms/{id}/ctl", "\n"), ("vms/{id}/ctl", "# only\r\n")]
     {
-        cases.push(Case::of(Does::Write, path, input, Taken));
+        cases.push(Case::new(Operation::Write, path, input, Accepted));
     }
     cases
 }
 
 pub fn cases() -> Vec<Case> {
-    written().into_iter().chain(walked()).chain(made_and_removed()).collect()
+    attribute_cases().into_iter().chain(path_cases()).chain(create_and_remove_cases()).collect()
 }

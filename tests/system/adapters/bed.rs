@@ -1,8 +1,11 @@
 //! A folder with an adapter of its own, and the jobs in it.
 
 use crate::support::images::images;
-use blixard::engine::adapters::{Adapter, AdapterError, Attempt, Boot, Exit, How, Order, Pool, Process, Vm, Which};
-use blixard::engine::host::cgroups::Groups;
+use blixard::engine::adapters::{
+    Adapter, AdapterError, Attempt, AttemptExit, AttemptOutcome, AttemptSpec, JobBootImage, OutputStream, PoolAdapter,
+    ProcessAdapter, VmAdapter,
+};
+use blixard::engine::host::cgroups::CgroupTree;
 use blixard::engine::hypervisor::Qemu;
 use std::future::Future;
 use std::path::{Path, PathBuf};
@@ -11,56 +14,56 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 /// Longer than anything here takes on a busy machine.
-pub const PATIENCE: Duration = Duration::from_secs(300);
+pub const TEST_TIMEOUT: Duration = Duration::from_secs(300);
 
 pub const MIB: u64 = 1 << 20;
 
 /// What takes longer than anything should is a failure, and not a test that hangs.
-pub async fn soon<T>(work: impl Future<Output = T>) -> T {
-    tokio::time::timeout(PATIENCE, work).await.expect("within the patience of a test")
+pub async fn with_timeout<T>(work: impl Future<Output = T>) -> T {
+    tokio::time::timeout(TEST_TIMEOUT, work).await.expect("within the patience of a test")
 }
 
-pub struct Bed {
-    folder: tempfile::TempDir,
+pub struct Fixture {
+    dir: tempfile::TempDir,
     tag: String,
     adapter: Arc<dyn Adapter>,
     /// What its jobs boot, if they have machines of their own.
-    boot: Option<Boot>,
-    jobs: AtomicU64,
+    boot: Option<JobBootImage>,
+    next_job: AtomicU64,
 }
 
 /// The adapter of a folder, as each life of the daemon would have it.
-fn detect(folder: &Path, tag: &str, in_machines: bool) -> Result<Arc<dyn Adapter>, AdapterError> {
-    let process = Arc::new(Process::detect(Path::new(env!("CARGO_BIN_EXE_blixard")), folder, tag)?);
+fn detect(dir: &Path, tag: &str, in_vms: bool) -> Result<Arc<dyn Adapter>, AdapterError> {
+    let process = Arc::new(ProcessAdapter::detect(Path::new(env!("CARGO_BIN_EXE_blixard")), dir, tag)?);
     let qemu = || Arc::new(Qemu::new("qemu-system-x86_64"));
-    Ok(if in_machines { Arc::new(Vm::new(process, qemu())) } else { process })
+    Ok(if in_vms { Arc::new(VmAdapter::new(process, qemu())) } else { process })
 }
 
-impl Bed {
+impl Fixture {
     /// None: not as root, where there is nothing to test but that it says so.
-    pub fn new() -> Option<Bed> {
-        Bed::with(None)
+    pub fn new() -> Option<Fixture> {
+        Fixture::create(None)
     }
 
     /// Jobs with machines of their own. None: not as root.
-    pub fn of_machines() -> Option<Bed> {
+    pub fn with_vms() -> Option<Fixture> {
         let tiny = images().join("tiny");
         let cmdline = "quiet loglevel=4 mitigations=off cryptomgr.notests rcupdate.rcu_expedited=1".to_owned();
-        Bed::with(Some(Boot { kernel: tiny.join("kernel"), initrd: tiny.join("initrd"), cmdline }))
+        Fixture::create(Some(JobBootImage { kernel: tiny.join("kernel"), initrd: tiny.join("initrd"), cmdline }))
     }
 
-    fn with(boot: Option<Boot>) -> Option<Bed> {
-        static BEDS: AtomicU64 = AtomicU64::new(0);
-        let folder = tempfile::Builder::new().prefix("job").tempdir().unwrap();
-        let tag = format!("t{}-{}", std::process::id(), BEDS.fetch_add(1, Ordering::Relaxed));
-        match detect(folder.path(), &tag, boot.is_some()) {
+    fn create(boot: Option<JobBootImage>) -> Option<Fixture> {
+        static NEXT_FIXTURE: AtomicU64 = AtomicU64::new(0);
+        let dir = tempfile::Builder::new().prefix("job").tempdir().unwrap();
+        let tag = format!("t{}-{}", std::process::id(), NEXT_FIXTURE.fetch_add(1, Ordering::Relaxed));
+        match detect(dir.path(), &tag, boot.is_some()) {
             Ok(adapter) => {
                 // Of tests that run at once each has its own numbers, and so users.
-                let jobs = AtomicU64::new(u64::from(std::process::id()) * 1_000);
-                Some(Bed { folder, tag, adapter, boot, jobs })
+                let next_job = AtomicU64::new(u64::from(std::process::id()) * 1_000);
+                Some(Fixture { dir, tag, adapter, boot, next_job })
             }
             Err(error) if !rustix::process::geteuid().is_root() => {
-                assert!(matches!(error, AdapterError::Unavailable(ref why) if why.contains("root")), "{error}");
+                assert!(matches!(error, AdapterError::Unavailable(ref reason) if reason.contains("root")), "{error}");
                 eprintln!("skipped: only root can contain processes");
                 None
             }
@@ -73,27 +76,28 @@ impl Bed {
     }
 
     /// Machines that wait for jobs, in this folder.
-    pub fn pool(&self) -> Pool {
-        let process = Process::detect(Path::new(env!("CARGO_BIN_EXE_blixard")), self.folder(), &self.tag).unwrap();
-        let vm = Vm::new(Arc::new(process), Arc::new(Qemu::new("qemu-system-x86_64")));
-        Pool::new(Arc::new(vm), self.folder())
+    pub fn pool(&self) -> PoolAdapter {
+        let process = ProcessAdapter::detect(Path::new(env!("CARGO_BIN_EXE_blixard")), self.dir(), &self.tag).unwrap();
+        let vm = VmAdapter::new(Arc::new(process), Arc::new(Qemu::new("qemu-system-x86_64")));
+        PoolAdapter::new(Arc::new(vm), self.dir())
     }
 
     /// What in this folder has a name that begins like this.
-    pub fn folders_called(&self, begins: &str) -> Vec<PathBuf> {
-        let entries = std::fs::read_dir(self.folder()).unwrap().flatten().map(|entry| entry.path());
-        entries.filter(|path| path.file_name().unwrap().to_str().unwrap().starts_with(begins)).collect()
+    pub fn dirs_with_prefix(&self, prefix: &str) -> Vec<PathBuf> {
+        let entries = std::fs::read_dir(self.dir()).unwrap().flatten().map(|entry| entry.path());
+        entries.filter(|path| path.file_name().unwrap().to_str().unwrap().starts_with(prefix)).collect()
     }
 
     /// Those of all orders.
     pub fn run_dirs(&self) -> Vec<PathBuf> {
-        let folders = |of: &Path| std::fs::read_dir(of).into_iter().flatten().flatten().map(|e| e.path()).collect();
-        let jobs: Vec<PathBuf> = folders(self.folder());
-        jobs.iter().flat_map(|job| -> Vec<PathBuf> { folders(job) }).collect()
+        let dirs =
+            |parent: &Path| std::fs::read_dir(parent).into_iter().flatten().flatten().map(|e| e.path()).collect();
+        let jobs: Vec<PathBuf> = dirs(self.dir());
+        jobs.iter().flat_map(|job| -> Vec<PathBuf> { dirs(job) }).collect()
     }
 
-    pub fn folder(&self) -> &Path {
-        self.folder.path()
+    pub fn dir(&self) -> &Path {
+        self.dir.path()
     }
 
     pub fn tag(&self) -> &str {
@@ -101,20 +105,20 @@ impl Bed {
     }
 
     /// An adapter as another life of the daemon would have it.
-    pub fn another_life(&self) -> Arc<dyn Adapter> {
-        detect(self.folder.path(), &self.tag, self.boot.is_some()).unwrap()
+    pub fn restarted_adapter(&self) -> Arc<dyn Adapter> {
+        detect(self.dir.path(), &self.tag, self.boot.is_some()).unwrap()
     }
 
     /// An order for a command of the shell.
-    pub fn order(&self, command: &str) -> Order {
-        let job = self.jobs.fetch_add(1, Ordering::Relaxed);
-        let run_dir = self.folder.path().join(format!("{job}/1"));
+    pub fn spec(&self, command: &str) -> AttemptSpec {
+        let job = self.next_job.fetch_add(1, Ordering::Relaxed);
+        let run_dir = self.dir.path().join(format!("{job}/1"));
         std::fs::create_dir_all(&run_dir).unwrap();
-        Order {
+        AttemptSpec {
             job,
             attempt: 1,
             index: None,
-            run_for_ms: None,
+            scheduled_ms: None,
             argv: ["/bin/sh", "-c", command].map(str::to_owned).into(),
             env: Vec::new(),
             cpus: 1,
@@ -126,71 +130,75 @@ impl Bed {
             output_bytes_max: 4 * MIB,
             input: false,
             boot: self.boot.clone(),
-            visits: None,
+            shared_vm_dir: None,
             run_dir,
         }
     }
 
-    pub async fn start(&self, order: &Order) -> Arc<dyn Attempt> {
-        soon(self.adapter.start(order)).await.unwrap()
+    pub async fn start(&self, spec: &AttemptSpec) -> Arc<dyn Attempt> {
+        with_timeout(self.adapter.start(spec)).await.unwrap()
     }
 
     /// Runs it to its end: that, and what it printed to both.
-    pub async fn run(&self, order: &Order) -> (Exit, Vec<u8>, Vec<u8>) {
-        let attempt = self.start(order).await;
-        let exit = soon(attempt.ended()).await.unwrap();
-        let out = self.printed(&order.run_dir, Which::Out).await;
-        let err = self.printed(&order.run_dir, Which::Err).await;
+    pub async fn run(&self, spec: &AttemptSpec) -> (AttemptExit, Vec<u8>, Vec<u8>) {
+        let attempt = self.start(spec).await;
+        let exit = with_timeout(attempt.ended()).await.unwrap();
+        let out = self.read_output(&spec.run_dir, OutputStream::Out).await;
+        let err = self.read_output(&spec.run_dir, OutputStream::Err).await;
         (exit, out, err)
     }
 
     /// The same for a command that succeeds and has something to say.
-    pub async fn says(&self, command: &str) -> String {
-        let (exit, out, err) = self.run(&self.order(command)).await;
-        assert_eq!(exit.how, How::Code(0), "{command}: {} {}", text(&out), text(&err));
+    pub async fn stdout_of(&self, command: &str) -> String {
+        let (exit, out, err) = self.run(&self.spec(command)).await;
+        assert_eq!(exit.outcome, AttemptOutcome::Code(0), "{command}: {} {}", text(&out), text(&err));
         text(&out)
     }
 
     /// Runs it until its time is over: with more of it each time, until that was enough for it to get so far on this host.
-    pub async fn run_out(&self, order: &mut Order, so_far: fn(&Exit) -> bool) -> (Exit, Vec<u8>, Vec<u8>) {
+    pub async fn run_until_timeout(
+        &self,
+        spec: &mut AttemptSpec,
+        progressed: fn(&AttemptExit) -> bool,
+    ) -> (AttemptExit, Vec<u8>, Vec<u8>) {
         for timeout_ms in [500, 2_000, 8_000, 32_000] {
-            order.timeout_ms = Some(timeout_ms);
-            let ran = self.run(order).await;
-            assert_eq!(ran.0.how, How::TimedOut);
-            if so_far(&ran.0) {
-                return ran;
+            spec.timeout_ms = Some(timeout_ms);
+            let result = self.run(spec).await;
+            assert_eq!(result.0.outcome, AttemptOutcome::TimedOut);
+            if progressed(&result.0) {
+                return result;
             }
-            self.nothing_is_left_of(order).await;
-            std::fs::create_dir(&order.run_dir).unwrap();
+            self.remove_and_assert_clean(spec).await;
+            std::fs::create_dir(&spec.run_dir).unwrap();
         }
-        panic!("{:?} does not get so far", order.argv);
+        panic!("{:?} does not get so far", spec.argv);
     }
 
     /// All that it prints, from the beginning until there will be no more.
-    pub async fn printed(&self, run_dir: &Path, which: Which) -> Vec<u8> {
-        soon(async {
+    pub async fn read_output(&self, run_dir: &Path, which: OutputStream) -> Vec<u8> {
+        with_timeout(async {
             let mut output = self.adapter.output(run_dir, which).await.unwrap();
             let mut all = Vec::new();
             loop {
-                let more = output.read(all.len() as u64, 1 << 20).await.unwrap();
-                if more.is_empty() {
+                let chunk = output.read(all.len() as u64, 1 << 20).await.unwrap();
+                if chunk.is_empty() {
                     return all;
                 }
-                all.extend_from_slice(&more);
+                all.extend_from_slice(&chunk);
             }
         })
         .await
     }
 
     /// Waits until it has printed this, and no more.
-    pub async fn has_printed(&self, run_dir: &Path, expected: &str) {
-        soon(async {
-            let mut output = self.adapter.output(run_dir, Which::Out).await.unwrap();
+    pub async fn expect_stdout(&self, run_dir: &Path, expected: &str) {
+        with_timeout(async {
+            let mut output = self.adapter.output(run_dir, OutputStream::Out).await.unwrap();
             let mut all = Vec::new();
             while all.len() < expected.len() {
-                let more = output.read(all.len() as u64, expected.len() - all.len()).await.unwrap();
-                assert!(!more.is_empty(), "it has ended after '{}'", text(&all));
-                all.extend_from_slice(&more);
+                let chunk = output.read(all.len() as u64, expected.len() - all.len()).await.unwrap();
+                assert!(!chunk.is_empty(), "it has ended after '{}'", text(&all));
+                all.extend_from_slice(&chunk);
             }
             assert_eq!(text(&all), expected);
         })
@@ -198,43 +206,43 @@ impl Bed {
     }
 
     /// The cgroups that there are.
-    pub fn groups(&self) -> Vec<String> {
-        Groups::detect(&format!("{}.jobs", self.tag)).unwrap().list()
+    pub fn cgroups(&self) -> Vec<String> {
+        CgroupTree::detect(&format!("{}.jobs", self.tag)).unwrap().list()
     }
 
     /// A file of a job's cgroup.
-    pub fn of_group(&self, order: &Order, file: &str) -> String {
-        let groups = Groups::detect(&format!("{}.jobs", self.tag)).unwrap();
-        let folders = groups.folders(&format!("{}-{}", order.job, order.attempt));
-        folders.iter().find_map(|folder| std::fs::read_to_string(folder.join(file)).ok()).unwrap()
+    pub fn read_cgroup_file(&self, spec: &AttemptSpec, file: &str) -> String {
+        let groups = CgroupTree::detect(&format!("{}.jobs", self.tag)).unwrap();
+        let dirs = groups.dirs(&format!("{}-{}", spec.job, spec.attempt));
+        dirs.iter().find_map(|dir| std::fs::read_to_string(dir.join(file)).ok()).unwrap()
     }
 
     /// The processes of a job, by its user.
-    pub fn processes(&self, order: &Order) -> Vec<u32> {
-        processes_of(blixard::engine::host::job_uid(order.job))
+    pub fn processes(&self, spec: &AttemptSpec) -> Vec<u32> {
+        processes_of(blixard::engine::host::job_uid(spec.job))
     }
 
     /// Removes it, after which nothing is left.
-    pub async fn nothing_is_left_of(&self, order: &Order) {
-        soon(self.adapter.remove(&order.run_dir)).await.unwrap();
-        soon(self.adapter.remove(&order.run_dir)).await.expect("what is gone is no error");
-        assert!(!order.run_dir.exists());
-        assert_eq!(self.processes(order), Vec::<u32>::new());
-        let group = format!("{}-{}", order.job, order.attempt);
-        assert!(!self.groups().contains(&group));
+    pub async fn remove_and_assert_clean(&self, spec: &AttemptSpec) {
+        with_timeout(self.adapter.remove(&spec.run_dir)).await.unwrap();
+        with_timeout(self.adapter.remove(&spec.run_dir)).await.expect("what is gone is no error");
+        assert!(!spec.run_dir.exists());
+        assert_eq!(self.processes(spec), Vec::<u32>::new());
+        let group = format!("{}-{}", spec.job, spec.attempt);
+        assert!(!self.cgroups().contains(&group));
         let mounts = std::fs::read_to_string("/proc/self/mountinfo").unwrap();
-        assert!(!mounts.contains(order.run_dir.to_str().unwrap()), "{mounts}");
+        assert!(!mounts.contains(spec.run_dir.to_str().unwrap()), "{mounts}");
     }
 }
 
-impl Drop for Bed {
+impl Drop for Fixture {
     /// Jobs outlive whoever started them, also a test.
     fn drop(&mut self) {
         let run_dirs = self.run_dirs();
         let remove = async {
             for run_dir in run_dirs.iter().filter(|path| path.join("plan").exists()) {
                 // A failure is the test's to find.
-                let _ = tokio::time::timeout(PATIENCE, self.adapter.remove(run_dir)).await;
+                let _ = tokio::time::timeout(TEST_TIMEOUT, self.adapter.remove(run_dir)).await;
             }
         };
         let clear = || tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(remove);

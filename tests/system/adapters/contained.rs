@@ -1,90 +1,94 @@
 //! What jobs can't do.
 
-use super::bed::{Bed, MIB, soon, text};
-use blixard::engine::adapters::How;
+use super::bed::{Fixture, MIB, text, with_timeout};
+use blixard::engine::adapters::AttemptOutcome;
 use blixard::engine::host::job_uid;
 use std::net::TcpListener;
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::{SocketAddr, UnixListener};
 
 #[tokio::test]
-async fn a_fork_bomb_hits_its_limit_and_is_gone_with_the_job() {
-    let Some(bed) = Bed::new() else { return };
-    let mut order = bed.order("f() { f | f & }; f & exec sleep 1000");
+async fn fork_bomb_hits_the_pid_limit_and_dies_with_the_job() {
+    let Some(fixture) = Fixture::new() else { return };
+    let mut spec = fixture.spec("f() { f | f & }; f & exec sleep 1000");
     // So that this is not what it runs out of.
-    order.memory_bytes = 1_024 * MIB;
-    let attempt = bed.start(&order).await;
-    assert_eq!(bed.of_group(&order, "pids.max"), "512\n");
-    soon(async {
+    spec.memory_bytes = 1_024 * MIB;
+    let attempt = fixture.start(&spec).await;
+    assert_eq!(fixture.read_cgroup_file(&spec, "pids.max"), "512\n");
+    with_timeout(async {
         // The kernel counts the forks that it has refused.
-        while bed.of_group(&order, "pids.events").starts_with("max 0") {
+        while fixture.read_cgroup_file(&spec, "pids.events").starts_with("max 0") {
             tokio::time::sleep(std::time::Duration::from_millis(10)).await;
         }
     })
     .await;
-    soon(attempt.cancel(0)).await.unwrap();
-    assert_eq!(soon(attempt.ended()).await.unwrap().how, How::Cancelled);
-    assert_eq!(bed.processes(&order), Vec::<u32>::new());
-    bed.nothing_is_left_of(&order).await;
+    with_timeout(attempt.cancel(0)).await.unwrap();
+    assert_eq!(with_timeout(attempt.ended()).await.unwrap().outcome, AttemptOutcome::Cancelled);
+    assert_eq!(fixture.processes(&spec), Vec::<u32>::new());
+    fixture.remove_and_assert_clean(&spec).await;
 }
 
 #[tokio::test]
-async fn who_takes_too_much_memory_is_killed_and_that_is_said() {
-    let Some(bed) = Bed::new() else { return };
-    let mut order = bed.order("exec tail /dev/zero");
-    (order.memory_bytes, order.disk_bytes) = (32 * MIB, MIB);
-    let (exit, ..) = bed.run(&order).await;
-    assert_eq!((&exit.how, exit.out_of_memory), (&How::Signal(9), true), "{exit:?}");
+async fn oom_kill_is_reported() {
+    let Some(fixture) = Fixture::new() else { return };
+    let mut spec = fixture.spec("exec tail /dev/zero");
+    (spec.memory_bytes, spec.disk_bytes) = (32 * MIB, MIB);
+    let (exit, ..) = fixture.run(&spec).await;
+    assert_eq!((&exit.outcome, exit.out_of_memory), (&AttemptOutcome::Signal(9), true), "{exit:?}");
     let peak = exit.memory_peak_bytes.unwrap();
     assert!((30 * MIB..=33 * MIB).contains(&peak), "{exit:?}");
     // So is who fills /tmp, which is memory, too; and a shell goes on when what it started was killed.
-    let mut order = bed.order("head -c 100000000 /dev/zero > /tmp/x; echo $?");
-    (order.memory_bytes, order.disk_bytes) = (32 * MIB, MIB);
-    let (exit, out, err) = bed.run(&order).await;
-    let said = text(&err);
-    assert!(exit.out_of_memory || said.contains("No space left"), "{exit:?} {} {said}", text(&out));
-    bed.nothing_is_left_of(&order).await;
+    let mut spec = fixture.spec("head -c 100000000 /dev/zero > /tmp/x; echo $?");
+    (spec.memory_bytes, spec.disk_bytes) = (32 * MIB, MIB);
+    let (exit, out, err) = fixture.run(&spec).await;
+    let stderr = text(&err);
+    assert!(exit.out_of_memory || stderr.contains("No space left"), "{exit:?} {} {stderr}", text(&out));
+    fixture.remove_and_assert_clean(&spec).await;
 }
 
 #[tokio::test]
-async fn the_work_folder_has_its_size_and_does_not_take_of_the_memory() {
-    let Some(bed) = Bed::new() else { return };
+async fn work_dir_has_a_size_limit_separate_from_memory() {
+    let Some(fixture) = Fixture::new() else { return };
     let fill =
         "head -c 100000000 /dev/zero > a; echo $?; stat -c %s a; echo x > b || echo full; rm a; echo y > b && cat b";
-    let mut order = bed.order(fill);
-    (order.memory_bytes, order.disk_bytes) = (16 * MIB, 24 * MIB);
-    let (exit, out, err) = bed.run(&order).await;
+    let mut spec = fixture.spec(fill);
+    (spec.memory_bytes, spec.disk_bytes) = (16 * MIB, 24 * MIB);
+    let (exit, out, err) = fixture.run(&spec).await;
     assert!(text(&err).contains("No space left on device"), "{}", text(&err));
     assert_eq!(text(&out), format!("1\n{}\nfull\ny\n", 24 * MIB));
-    assert_eq!((exit.how, exit.out_of_memory), (How::Code(0), false));
+    assert_eq!((exit.outcome, exit.out_of_memory), (AttemptOutcome::Code(0), false));
     // The number of files is bounded as well.
-    let mut order = bed.order("i=0; while mkdir $i 2>/dev/null; do i=$((i+1)); [ $i -lt 70000 ] || break; done; echo $i > /dev/null; [ $i -lt 70000 ] && echo bounded; rm -r *");
-    order.argv = [
+    let mut spec = fixture.spec("i=0; while mkdir $i 2>/dev/null; do i=$((i+1)); [ $i -lt 70000 ] || break; done; echo $i > /dev/null; [ $i -lt 70000 ] && echo bounded; rm -r *");
+    spec.argv = [
         "/usr/bin/perl",
         "-e",
         "$i = 0; $i++ while mkdir $i; print \"$!\\n\"; print $i > 60000 && $i < 65536; rmdir $_ for 0 .. $i",
     ]
     .map(str::to_owned)
     .into();
-    let (_, out, err) = bed.run(&order).await;
+    let (_, out, err) = fixture.run(&spec).await;
     assert_eq!(text(&out), "No space left on device\n1", "{}", text(&err));
 }
 
 #[tokio::test]
-async fn it_sees_nothing_of_the_host_that_it_should_not() {
-    let Some(bed) = Bed::new() else { return };
-    let secret = bed.folder().join("secret");
+async fn host_files_and_processes_are_hidden() {
+    let Some(fixture) = Fixture::new() else { return };
+    let secret = fixture.dir().join("secret");
     std::fs::write(&secret, "the data folder").unwrap();
-    let job = bed.order("true");
+    let job = fixture.spec("true");
     let paths =
         ["/root", "/home", "/etc/shadow", "/var/lib", "/sys", "/n", "/boot", "/mnt", "/srv", "/etc/ssl/private"];
-    let beside = [secret.as_path(), bed.folder(), job.run_dir.as_path()];
-    for path in paths.iter().map(std::path::Path::new).chain(beside) {
-        let out = bed.says(&format!("ls -d {} 2>&1; echo", path.display())).await;
+    let fixture_paths = [secret.as_path(), fixture.dir(), job.run_dir.as_path()];
+    for path in paths.iter().map(std::path::Path::new).chain(fixture_paths) {
+        let out = fixture.stdout_of(&format!("ls -d {} 2>&1; echo", path.display())).await;
         assert!(out.contains("No such file or directory"), "{}: {out}", path.display());
     }
     assert_eq!(
-        bed.says("ls /; ls /dev; ls -A /run /var /home 2>/dev/null; true").await.split_whitespace().collect::<Vec<_>>(),
+        fixture
+            .stdout_of("ls /; ls /dev; ls -A /run /var /home 2>/dev/null; true")
+            .await
+            .split_whitespace()
+            .collect::<Vec<_>>(),
         {
             let mut root: Vec<String> =
                 ["dev", "etc", "proc", "run", "tmp", "usr", "var", "work"].map(str::to_owned).into();
@@ -98,7 +102,7 @@ async fn it_sees_nothing_of_the_host_that_it_should_not() {
         }
     );
     // Nobody's processes but its own, of which init is the first.
-    let pids = bed.says(
+    let pids = fixture.stdout_of(
         "ls /proc | grep -c '^[0-9]'; cat /proc/1/comm; ls /proc/1/cwd /proc/1/fd 2>&1; kill -9 1; kill -9 -1; true",
     );
     let seen = pids.await;
@@ -109,30 +113,32 @@ async fn it_sees_nothing_of_the_host_that_it_should_not() {
 }
 
 #[tokio::test]
-async fn it_can_change_nothing_but_its_own_folders() {
-    let Some(bed) = Bed::new() else { return };
+async fn job_can_write_only_to_its_own_directories() {
+    let Some(fixture) = Fixture::new() else { return };
     let own = format!("blixard-test-{}", std::process::id());
     for path in ["/", "/usr", "/usr/bin", "/etc", "/dev", "/var", "/run", "/proc/sys/kernel"] {
-        let (exit, _, err) = bed.run(&bed.order(&format!("echo x > {path}/x"))).await;
-        assert_eq!(exit.how, How::Code(2), "{path}: {}", text(&err));
+        let (exit, _, err) = fixture.run(&fixture.spec(&format!("echo x > {path}/x"))).await;
+        assert_eq!(exit.outcome, AttemptOutcome::Code(2), "{path}: {}", text(&err));
     }
     assert_eq!(
-        bed.says(&format!("for d in /work /tmp /dev/shm /var/tmp; do echo x > $d/{own} && cat $d/{own}; done")).await,
+        fixture
+            .stdout_of(&format!("for d in /work /tmp /dev/shm /var/tmp; do echo x > $d/{own} && cat $d/{own}; done"))
+            .await,
         "x\nx\nx\nx\n"
     );
     assert!(!std::path::Path::new(&format!("/tmp/{own}")).exists());
     let refused = "mount -t tmpfs x /tmp || unshare -Ur true || unshare -m true || chroot / true || mknod n c 1 3 || \
                    [ $(nice -n -5 nice) != 0 ] || dmesg || hostname x || date -s 2000-01-01 || chown 0 /work || echo all";
-    let (_, out, err) = bed.run(&bed.order(refused)).await;
+    let (_, out, err) = fixture.run(&fixture.spec(refused)).await;
     assert!(text(&out).ends_with("all\n"), "{} {}", text(&out), text(&err));
 }
 
 #[tokio::test]
-async fn it_has_no_right_and_can_not_get_one() {
-    let Some(bed) = Bed::new() else { return };
-    let order = bed.order("grep -E '^(Uid|Gid|Groups|SigBlk|Cap[A-Z][a-z]*|NoNewPrivs|Seccomp):' /proc/self/status");
-    let (_, out, _) = bed.run(&order).await;
-    let (out, uid, none) = (text(&out), job_uid(order.job), "0".repeat(16));
+async fn job_has_no_privileges_and_cannot_gain_any() {
+    let Some(fixture) = Fixture::new() else { return };
+    let spec = fixture.spec("grep -E '^(Uid|Gid|Groups|SigBlk|Cap[A-Z][a-z]*|NoNewPrivs|Seccomp):' /proc/self/status");
+    let (_, out, _) = fixture.run(&spec).await;
+    let (out, uid, none) = (text(&out), job_uid(spec.job), "0".repeat(16));
     let words: Vec<&str> = out.split_whitespace().collect();
     let uid = uid.to_string();
     let mut expected = vec!["Uid:", &uid, &uid, &uid, &uid, "Gid:", &uid, &uid, &uid, &uid, "Groups:"];
@@ -142,18 +148,19 @@ async fn it_has_no_right_and_can_not_get_one() {
     expected.extend(["NoNewPrivs:", "1", "Seccomp:", "2"]);
     assert_eq!(words, expected);
     // It ignores no signal, whatever the daemon does; 32 and 33 are the C library's own, and left as they are.
-    let ignored = bed.says("sed -n 's/^SigIgn:\\t//p' /proc/self/status").await;
+    let ignored = fixture.stdout_of("sed -n 's/^SigIgn:\\t//p' /proc/self/status").await;
     assert_eq!(u64::from_str_radix(ignored.trim(), 16).unwrap() & !0x1_8000_0000, 0, "{ignored}");
     // Programs that would make it root are there, and do nothing: su asks nobody, and mount may not.
-    let setuid = bed
-        .says("find /usr/bin -perm -4000 -type f | head -n 1; cp /bin/sh sh; chmod 4755 sh; ./sh -p -c 'id -u'")
+    let setuid = fixture
+        .stdout_of("find /usr/bin -perm -4000 -type f | head -n 1; cp /bin/sh sh; chmod 4755 sh; ./sh -p -c 'id -u'")
         .await;
     let lines: Vec<&str> = setuid.lines().collect();
     assert_ne!(lines.last(), Some(&"0"), "{setuid}");
     let setuid_program = std::path::Path::new("/usr/bin/passwd");
     if setuid_program.exists() {
-        let (exit, ..) = bed.run(&bed.order("/usr/bin/passwd -S root; /usr/bin/su -c true root </dev/null")).await;
-        assert!(matches!(exit.how, How::Code(code) if code != 0), "{exit:?}");
+        let (exit, ..) =
+            fixture.run(&fixture.spec("/usr/bin/passwd -S root; /usr/bin/su -c true root </dev/null")).await;
+        assert!(matches!(exit.outcome, AttemptOutcome::Code(code) if code != 0), "{exit:?}");
     }
 }
 
@@ -165,91 +172,96 @@ fn connect(to: &str) -> String {
 }
 
 #[tokio::test]
-async fn without_a_network_it_reaches_nobody_but_itself() {
-    let Some(bed) = Bed::new() else { return };
+async fn job_without_network_reaches_only_its_own_loopback() {
+    let Some(fixture) = Fixture::new() else { return };
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let port = listener.local_addr().unwrap().port();
-    assert_eq!(bed.says(&connect(&format!("127.0.0.1:{port}"))).await, "Connection refused", "that is its own");
-    assert_eq!(bed.says(&connect("192.0.2.1:80")).await, "Network is unreachable");
-    assert_eq!(bed.says("ls /proc/sys/net/ipv4/conf").await, "all\ndefault\nlo\n");
+    assert_eq!(
+        fixture.stdout_of(&connect(&format!("127.0.0.1:{port}"))).await,
+        "Connection refused",
+        "that is its own"
+    );
+    assert_eq!(fixture.stdout_of(&connect("192.0.2.1:80")).await, "Network is unreachable");
+    assert_eq!(fixture.stdout_of("ls /proc/sys/net/ipv4/conf").await, "all\ndefault\nlo\n");
     let itself = "perl -MIO::Socket -e '$l = IO::Socket::INET->new(LocalAddr => \"127.0.0.1\", Listen => 1); \
                   print IO::Socket::INET->new(PeerAddr => \"127.0.0.1\", PeerPort => $l->sockport) ? \"open\" : $!'";
-    assert_eq!(bed.says(itself).await, "open", "its own loopback works");
+    assert_eq!(fixture.stdout_of(itself).await, "open", "its own loopback works");
     // Nor by names that are in no folder, nor by sockets that are of no network.
     let name = format!("blixard-test-{}", std::process::id());
     let _abstract = UnixListener::bind_addr(&SocketAddr::from_abstract_name(&name).unwrap()).unwrap();
     let by_name = format!(
         "perl -MSocket -e 'socket($s, AF_UNIX, SOCK_STREAM, 0); print connect($s, pack_sockaddr_un(\"\\0{name}\")) ? \"open\" : $!'"
     );
-    assert_eq!(bed.says(&by_name).await, "Connection refused");
+    assert_eq!(fixture.stdout_of(&by_name).await, "Connection refused");
     for family in [40, 38, 17] {
         let socket = format!("perl -e 'print socket($s, {family}, 3, 0) ? \"open\" : $!'");
-        assert_eq!(bed.says(&socket).await, "Operation not permitted", "family {family}");
+        assert_eq!(fixture.stdout_of(&socket).await, "Operation not permitted", "family {family}");
     }
 }
 
 /// One that a job has left may be another one's later, if nobody can see that.
 #[tokio::test]
-async fn each_network_is_as_new_and_one_job_s_alone() {
-    let Some(bed) = Bed::new() else { return };
+async fn each_job_gets_a_clean_private_network_namespace() {
+    let Some(fixture) = Fixture::new() else { return };
     let counters = "sed -n 's/^ *lo: *//p' /proc/net/dev | tr -s ' '";
     // All at once at the same port: those that send something, and those that send nothing.
-    let listens = "perl -MIO::Socket -e '$| = 1; $l = IO::Socket::INET->new(LocalAddr => \"127.0.0.1:7777\", Listen => 1) or die $!; \
+    let listen_command = "perl -MIO::Socket -e '$| = 1; $l = IO::Socket::INET->new(LocalAddr => \"127.0.0.1:7777\", Listen => 1) or die $!; \
                    IO::Socket::INET->new(PeerAddr => \"127.0.0.1:7777\") or die $! if $ARGV[0]; print \"listens\\n\"; <STDIN>'";
-    let nothing = format!("{}\n", ["0"; 16].join(" "));
+    let zero_counters = format!("{}\n", ["0"; 16].join(" "));
     for _ in 0..3 {
-        let mut orders: Vec<_> = (0..20).map(|n| bed.order(&format!("{counters}; {listens} {}", n % 2))).collect();
-        orders.iter_mut().for_each(|order| order.input = true);
+        let mut specs: Vec<_> =
+            (0..20).map(|n| fixture.spec(&format!("{counters}; {listen_command} {}", n % 2))).collect();
+        specs.iter_mut().for_each(|spec| spec.input = true);
         let mut attempts = Vec::new();
-        for order in &orders {
-            attempts.push(bed.start(order).await);
+        for spec in &specs {
+            attempts.push(fixture.start(spec).await);
         }
-        for order in &orders {
-            bed.has_printed(&order.run_dir, &format!("{nothing}listens\n")).await;
+        for spec in &specs {
+            fixture.expect_stdout(&spec.run_dir, &format!("{zero_counters}listens\n")).await;
         }
-        for (attempt, order) in attempts.iter().zip(&orders) {
-            soon(attempt.end_input()).await.unwrap();
-            assert_eq!(soon(attempt.ended()).await.unwrap().how, How::Code(0));
-            bed.nothing_is_left_of(order).await;
+        for (attempt, spec) in attempts.iter().zip(&specs) {
+            with_timeout(attempt.end_input()).await.unwrap();
+            assert_eq!(with_timeout(attempt.ended()).await.unwrap().outcome, AttemptOutcome::Code(0));
+            fixture.remove_and_assert_clean(spec).await;
         }
     }
 }
 
 #[tokio::test]
-async fn with_the_network_it_has_the_host_s() {
-    let Some(bed) = Bed::new() else { return };
+async fn job_with_network_shares_the_host_network() {
+    let Some(fixture) = Fixture::new() else { return };
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    let mut order = bed.order(&connect(&listener.local_addr().unwrap().to_string()));
-    order.network = true;
-    let (_, out, err) = bed.run(&order).await;
+    let mut spec = fixture.spec(&connect(&listener.local_addr().unwrap().to_string()));
+    spec.network = true;
+    let (_, out, err) = fixture.run(&spec).await;
     assert_eq!(text(&out), "open", "{}", text(&err));
     // It is still nobody there.
-    let mut order = bed.order("cat /etc/resolv.conf; ls /root");
-    order.network = true;
-    let (_, out, err) = bed.run(&order).await;
+    let mut spec = fixture.spec("cat /etc/resolv.conf; ls /root");
+    spec.network = true;
+    let (_, out, err) = fixture.run(&spec).await;
     assert_eq!(text(&out), std::fs::read_to_string("/etc/resolv.conf").unwrap_or_default());
     assert!(text(&err).contains("No such file"), "{}", text(&err));
 }
 
 #[tokio::test]
 async fn jobs_do_not_see_each_other() {
-    let Some(bed) = Bed::new() else { return };
-    let mut order = bed.order("echo secret > /work/s; echo secret > /tmp/s; echo ready; read go");
-    order.input = true;
-    let other = bed.start(&order).await;
-    bed.has_printed(&order.run_dir, "ready\n").await;
-    let seen = bed.says("ls /work /tmp; ls /proc | grep -c '^[0-9]'").await;
+    let Some(fixture) = Fixture::new() else { return };
+    let mut spec = fixture.spec("echo secret > /work/s; echo secret > /tmp/s; echo ready; read go");
+    spec.input = true;
+    let other = fixture.start(&spec).await;
+    fixture.expect_stdout(&spec.run_dir, "ready\n").await;
+    let seen = fixture.stdout_of("ls /work /tmp; ls /proc | grep -c '^[0-9]'").await;
     assert!(seen.starts_with("/tmp:\n\n/work:\n") && seen.lines().count() == 4, "{seen}");
-    soon(other.end_input()).await.unwrap();
-    soon(other.ended()).await.unwrap();
-    soon(bed.adapter().remove(&order.run_dir)).await.unwrap();
+    with_timeout(other.end_input()).await.unwrap();
+    with_timeout(other.ended()).await.unwrap();
+    with_timeout(fixture.adapter().remove(&spec.run_dir)).await.unwrap();
 }
 
 #[tokio::test]
-async fn it_has_nothing_that_the_daemon_was_started_with() {
-    let Some(bed) = Bed::new() else { return };
-    let secret = std::fs::File::create(bed.folder().join("secret")).unwrap();
+async fn job_inherits_no_file_descriptors() {
+    let Some(fixture) = Fixture::new() else { return };
+    let secret = std::fs::File::create(fixture.dir().join("secret")).unwrap();
     rustix::io::fcntl_setfd(&secret, rustix::io::FdFlags::empty()).unwrap();
     // The last is the folder that is listed.
-    assert_eq!(bed.says("ls /proc/self/fd").await, "0\n1\n2\n3\n");
+    assert_eq!(fixture.stdout_of("ls /proc/self/fd").await, "0\n1\n2\n3\n");
 }

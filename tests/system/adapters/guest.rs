@@ -1,8 +1,8 @@
 //! Jobs that have a machine of their own: real guests. What holds for processes holds for them, and what they do to their machine is nobody
 //! else's business.
 
-use super::bed::{Bed, MIB, soon, text};
-use blixard::engine::adapters::{Adapter, AdapterError, How, Which};
+use super::bed::{Fixture, MIB, text, with_timeout};
+use blixard::engine::adapters::{Adapter, AdapterError, AttemptOutcome, OutputStream};
 use std::net::TcpListener;
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,229 +10,251 @@ use tokio_util::sync::CancellationToken;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn it_runs_as_any_other_job_does() {
-    let Some(bed) = Bed::of_machines() else { return };
-    let mut order = bed.order("dd if=/dev/zero of=/dev/null bs=20M count=2 2>/dev/null; echo out $A $BLIXARD_JOB; echo err >&2; pwd; uname -r >&2; exit 7");
-    order.env = vec![("A".into(), "it's \n two lines".into())];
-    let (exit, out, err) = bed.run(&order).await;
+    let Some(fixture) = Fixture::with_vms() else { return };
+    let mut spec = fixture.spec("dd if=/dev/zero of=/dev/null bs=20M count=2 2>/dev/null; echo out $A $BLIXARD_JOB; echo err >&2; pwd; uname -r >&2; exit 7");
+    spec.env = vec![("A".into(), "it's \n two lines".into())];
+    let (exit, out, err) = fixture.run(&spec).await;
     let host = rustix::system::uname().release().to_string_lossy().into_owned();
-    assert_eq!(exit.how, How::Code(7), "{exit:?} {}", text(&err));
-    assert_eq!(text(&out), format!("out it's two lines {}\n/work\n", order.job));
+    assert_eq!(exit.outcome, AttemptOutcome::Code(7), "{exit:?} {}", text(&err));
+    assert_eq!(text(&out), format!("out it's two lines {}\n/work\n", spec.job));
     assert!(text(&err).starts_with("err\n") && !text(&err).contains(&host), "a kernel of its own: {}", text(&err));
     // What dd has used, and not QEMU.
     assert!(exit.cpu_ms > 0 && (19 * MIB..24 * MIB).contains(&exit.memory_peak_bytes.unwrap()), "{exit:?}");
-    bed.nothing_is_left_of(&order).await;
+    fixture.remove_and_assert_clean(&spec).await;
 }
 
 /// Whoever looks after it may change while it boots, reads and prints.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn it_reads_and_prints_every_byte_over_lives_of_the_daemon() {
-    let Some(bed) = Bed::of_machines() else { return };
-    let mut order = bed.order("cat; echo end >&2");
-    order.input = true;
-    drop(bed.start(&order).await);
+async fn io_is_lossless_across_daemon_restarts() {
+    let Some(fixture) = Fixture::with_vms() else { return };
+    let mut spec = fixture.spec("cat; echo end >&2");
+    spec.input = true;
+    drop(fixture.start(&spec).await);
     let all: Vec<u8> = (0..700_000_u32).flat_map(u32::to_le_bytes).collect();
     let half = all.len() / 2 + 3;
-    let attempt = soon(bed.another_life().adopt(&order.run_dir)).await.unwrap().unwrap();
-    assert_eq!(soon(attempt.feed(0, &all[..half])).await.unwrap(), half as u64);
-    let attempt = soon(bed.another_life().adopt(&order.run_dir)).await.unwrap().unwrap();
-    assert_eq!(soon(attempt.taken()).await.unwrap(), half as u64);
+    let attempt = with_timeout(fixture.restarted_adapter().adopt(&spec.run_dir)).await.unwrap().unwrap();
+    assert_eq!(with_timeout(attempt.feed(0, &all[..half])).await.unwrap(), half as u64);
+    let attempt = with_timeout(fixture.restarted_adapter().adopt(&spec.run_dir)).await.unwrap().unwrap();
+    assert_eq!(with_timeout(attempt.input_accepted()).await.unwrap(), half as u64);
     // What it has already is passed over; a gap is refused.
-    assert_eq!(soon(attempt.feed(10, &all[10..])).await.unwrap(), all.len() as u64);
-    let gap = soon(attempt.feed(all.len() as u64 + 1, b"x")).await;
+    assert_eq!(with_timeout(attempt.feed(10, &all[10..])).await.unwrap(), all.len() as u64);
+    let gap = with_timeout(attempt.feed(all.len() as u64 + 1, b"x")).await;
     assert_eq!(gap, Err(AdapterError::InputGap(all.len() as u64)));
-    soon(attempt.end_input()).await.unwrap();
-    assert_eq!(soon(attempt.ended()).await.unwrap().how, How::Code(0));
-    assert!(bed.printed(&order.run_dir, Which::Out).await == all);
-    assert_eq!(text(&bed.printed(&order.run_dir, Which::Err).await), "end\n");
-    bed.nothing_is_left_of(&order).await;
+    with_timeout(attempt.end_input()).await.unwrap();
+    assert_eq!(with_timeout(attempt.ended()).await.unwrap().outcome, AttemptOutcome::Code(0));
+    assert!(fixture.read_output(&spec.run_dir, OutputStream::Out).await == all);
+    assert_eq!(text(&fixture.read_output(&spec.run_dir, OutputStream::Err).await), "end\n");
+    fixture.remove_and_assert_clean(&spec).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn it_is_asked_to_end_and_then_its_machine_is() {
-    let Some(bed) = Bed::of_machines() else { return };
-    let mut order = bed.order("trap 'echo bye; exit 0' TERM; echo on; while :; do sleep 0.1; done");
-    (order.grace_ms, order.timeout_ms) = (60_000, None);
-    let attempt = bed.start(&order).await;
-    bed.has_printed(&order.run_dir, "on\n").await;
-    soon(attempt.cancel(60_000)).await.unwrap();
-    assert_eq!(soon(attempt.ended()).await.unwrap().how, How::Cancelled);
-    assert_eq!(text(&bed.printed(&order.run_dir, Which::Out).await), "on\nbye\n");
+async fn cancel_sends_sigterm_then_kills_the_vm() {
+    let Some(fixture) = Fixture::with_vms() else { return };
+    let mut spec = fixture.spec("trap 'echo bye; exit 0' TERM; echo on; while :; do sleep 0.1; done");
+    (spec.grace_ms, spec.timeout_ms) = (60_000, None);
+    let attempt = fixture.start(&spec).await;
+    fixture.expect_stdout(&spec.run_dir, "on\n").await;
+    with_timeout(attempt.cancel(60_000)).await.unwrap();
+    assert_eq!(with_timeout(attempt.ended()).await.unwrap().outcome, AttemptOutcome::Cancelled);
+    assert_eq!(text(&fixture.read_output(&spec.run_dir, OutputStream::Out).await), "on\nbye\n");
 
-    let mut order = bed.order("trap '' TERM; echo on; while :; do sleep 0.1; done");
-    order.timeout_ms = None;
-    let attempt = bed.start(&order).await;
-    bed.has_printed(&order.run_dir, "on\n").await;
-    soon(attempt.cancel(300)).await.unwrap();
-    assert_eq!(soon(attempt.ended()).await.unwrap().how, How::Cancelled);
-    bed.nothing_is_left_of(&order).await;
+    let mut spec = fixture.spec("trap '' TERM; echo on; while :; do sleep 0.1; done");
+    spec.timeout_ms = None;
+    let attempt = fixture.start(&spec).await;
+    fixture.expect_stdout(&spec.run_dir, "on\n").await;
+    with_timeout(attempt.cancel(300)).await.unwrap();
+    assert_eq!(with_timeout(attempt.ended()).await.unwrap().outcome, AttemptOutcome::Cancelled);
+    fixture.remove_and_assert_clean(&spec).await;
 }
 
 mod slow {
     use super::*;
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn what_it_does_is_done_to_its_machine() {
-        let Some(bed) = Bed::of_machines() else { return };
+    async fn damage_is_confined_to_the_vm() {
+        let Some(fixture) = Fixture::with_vms() else { return };
         // A fork bomb. It is lit when the machine is up, and has some seconds: a guest in which it rages tells of nothing any more.
-        let mut order = bed.order("f() { f | f & }; echo on; read lit; f & while :; do :; done");
-        order.input = true;
-        let attempt = bed.start(&order).await;
-        bed.has_printed(&order.run_dir, "on\n").await;
-        soon(attempt.feed(0, b"\n")).await.unwrap();
+        let mut spec = fixture.spec("f() { f | f & }; echo on; read lit; f & while :; do :; done");
+        spec.input = true;
+        let attempt = fixture.start(&spec).await;
+        fixture.expect_stdout(&spec.run_dir, "on\n").await;
+        with_timeout(attempt.feed(0, b"\n")).await.unwrap();
         tokio::time::sleep(Duration::from_secs(4)).await;
-        soon(attempt.cancel(0)).await.unwrap();
-        let exit = soon(attempt.ended()).await.unwrap();
-        assert!(exit.how == How::Cancelled || exit.out_of_memory, "{exit:?}");
-        bed.nothing_is_left_of(&order).await;
+        with_timeout(attempt.cancel(0)).await.unwrap();
+        let exit = with_timeout(attempt.ended()).await.unwrap();
+        assert!(exit.outcome == AttemptOutcome::Cancelled || exit.out_of_memory, "{exit:?}");
+        fixture.remove_and_assert_clean(&spec).await;
         // All of its memory.
-        let (exit, ..) = bed.run(&bed.order("exec tail /dev/zero")).await;
-        assert_eq!((&exit.how, exit.out_of_memory), (&How::Signal(9), true), "{exit:?}");
+        let (exit, ..) = fixture.run(&fixture.spec("exec tail /dev/zero")).await;
+        assert_eq!((&exit.outcome, exit.out_of_memory), (&AttemptOutcome::Signal(9), true), "{exit:?}");
         // Its disk; a file of the host's; the host's network.
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let port = listener.local_addr().unwrap().port();
-        let secret = bed.folder().join("secret");
+        let secret = fixture.dir().join("secret");
         std::fs::write(&secret, "x").unwrap();
         let script = format!(
             "head -c 100000000 /dev/zero > a; stat -c %s a; rm a; echo x > b && cat b; cat {} /etc/shadow; \
          for at in 10.0.2.2 127.0.0.1; do nc -w 1 $at {port} </dev/null && echo reached; done; ls /sys/class/net",
             secret.display()
         );
-        let (exit, out, err) = bed.run(&bed.order(&script)).await;
-        assert_eq!((text(&out), exit.how), (format!("{}\nx\nlo\n", 16 * MIB), How::Code(0)), "{}", text(&err));
+        let (exit, out, err) = fixture.run(&fixture.spec(&script)).await;
+        assert_eq!(
+            (text(&out), exit.outcome),
+            (format!("{}\nx\nlo\n", 16 * MIB), AttemptOutcome::Code(0)),
+            "{}",
+            text(&err)
+        );
         // Whoever ends the whole machine has ended the job.
-        let (exit, ..) = bed.run(&bed.order("echo b > /proc/sysrq-trigger; sleep 100")).await;
-        assert!(matches!(&exit.how, How::NotStarted(why) if why.contains("while the job ran")), "{exit:?}");
+        let (exit, ..) = fixture.run(&fixture.spec("echo b > /proc/sysrq-trigger; sleep 100")).await;
+        assert!(
+            matches!(&exit.outcome, AttemptOutcome::NotStarted(reason) if reason.contains("while the job ran")),
+            "{exit:?}"
+        );
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn its_output_is_cut_and_it_reaches_the_network_if_it_has_asked_for_it() {
-        let Some(bed) = Bed::of_machines() else { return };
-        let mut order = bed.order("yes | head -c 20000000; echo end >&2");
-        order.output_bytes_max = 100_000;
-        let (exit, out, err) = bed.run(&order).await;
-        assert_eq!((&exit.how, exit.out_cut, text(&err)), (&How::Code(0), true, "end\n".to_owned()), "{exit:?}");
+    async fn output_is_truncated_and_network_is_available_on_request() {
+        let Some(fixture) = Fixture::with_vms() else { return };
+        let mut spec = fixture.spec("yes | head -c 20000000; echo end >&2");
+        spec.output_bytes_max = 100_000;
+        let (exit, out, err) = fixture.run(&spec).await;
+        assert_eq!(
+            (&exit.outcome, exit.out_truncated, text(&err)),
+            (&AttemptOutcome::Code(0), true, "end\n".to_owned()),
+            "{exit:?}"
+        );
         assert!(!out.is_empty() && out.len() <= 200_000, "{}", out.len());
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let port = listener.local_addr().unwrap().port();
-        let mut order = bed.order(&format!("echo from inside | nc -w 60 10.0.2.2 {port}"));
-        order.network = true;
-        let heard = tokio::spawn(async move {
+        let mut spec = fixture.spec(&format!("echo from inside | nc -w 60 10.0.2.2 {port}"));
+        spec.network = true;
+        let received = tokio::spawn(async move {
             let (mut stream, _from) = listener.accept().await.unwrap();
             let mut line = [0; 12];
             tokio::io::AsyncReadExt::read_exact(&mut stream, &mut line).await.unwrap();
             line
         });
-        let (exit, _, err) = bed.run(&order).await;
-        assert_eq!(exit.how, How::Code(0), "{exit:?} {}", text(&err));
-        assert_eq!(&soon(heard).await.unwrap(), b"from inside\n");
+        let (exit, _, err) = fixture.run(&spec).await;
+        assert_eq!(exit.outcome, AttemptOutcome::Code(0), "{exit:?} {}", text(&err));
+        assert_eq!(&with_timeout(received).await.unwrap(), b"from inside\n");
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn a_folder_that_can_not_come_out_ends_and_is_told() {
-        let Some(bed) = Bed::of_machines() else { return };
+    async fn failure_to_collect_files_is_reported() {
+        let Some(fixture) = Fixture::with_vms() else { return };
         // More complaints than a pipe holds.
-        let devices = bed.order("i=0; while [ $i -lt 1500 ]; do mknod device-$i c 1 3; i=$((i+1)); done; echo 1 > a");
-        let holes = bed.order("truncate -s 100G hole");
-        for (order, why) in [(devices, "mknod"), (holes, "larger than disk=")] {
-            let (exit, _, err) = bed.run(&order).await;
-            assert_eq!(exit.how, How::Code(0), "{exit:?} {}", text(&err));
-            assert!(matches!(&*exit.files_lost, [lost, ..] if lost.contains(why) && lost.len() < 2_000), "{exit:?}");
+        let devices =
+            fixture.spec("i=0; while [ $i -lt 1500 ]; do mknod device-$i c 1 3; i=$((i+1)); done; echo 1 > a");
+        let holes = fixture.spec("truncate -s 100G hole");
+        for (spec, reason) in [(devices, "mknod"), (holes, "larger than disk=")] {
+            let (exit, _, err) = fixture.run(&spec).await;
+            assert_eq!(exit.outcome, AttemptOutcome::Code(0), "{exit:?} {}", text(&err));
+            assert!(matches!(&*exit.files_lost, [lost, ..] if lost.contains(reason) && lost.len() < 2_000), "{exit:?}");
         }
     }
 }
 
 /// A machine that waits is used once, and those that are not used go with the daemon.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn machines_wait_for_jobs_and_are_used_once() {
-    let Some(bed) = Bed::of_machines() else { return };
-    let pool = Arc::new(bed.pool());
+async fn pre_booted_vms_are_used_once() {
+    let Some(fixture) = Fixture::with_vms() else { return };
+    let pool = Arc::new(fixture.pool());
     let stop = CancellationToken::new();
-    let tending = tokio::spawn({
+    let pool_task = tokio::spawn({
         let (pool, stop) = (pool.clone(), stop.clone());
-        async move { pool.tend(stop).await }
+        async move { pool.run_background(stop).await }
     });
     let run = async |command: &str| {
-        let order = bed.order(command);
-        let attempt = soon(pool.start(&order)).await.unwrap();
-        (order, soon(attempt.ended()).await.unwrap())
+        let spec = fixture.spec(command);
+        let attempt = with_timeout(pool.start(&spec)).await.unwrap();
+        (spec, with_timeout(attempt.ended()).await.unwrap())
     };
     let (first, exit) = run("echo 1 > /seen; cat /proc/sys/kernel/random/boot_id").await;
-    assert_eq!(exit.how, How::Code(0), "{exit:?}");
-    let waits = async |count: usize| {
-        soon(async {
-            while pool.waiting() < count {
+    assert_eq!(exit.outcome, AttemptOutcome::Code(0), "{exit:?}");
+    let wait_for_idle_vms = async |count: usize| {
+        with_timeout(async {
+            while pool.warm_count() < count {
                 tokio::time::sleep(Duration::from_millis(20)).await
             }
         })
         .await
     };
-    waits(2).await;
-    let (mut second, mut order) = (Vec::new(), bed.order("cat /seen; cat /proc/sys/kernel/random/boot_id; exit 5"));
-    (order.timeout_ms, order.output_bytes_max) = (Some(30_000), 30);
-    assert_eq!(bed.folders_called("warm-").len(), 2);
-    let attempt = soon(pool.start(&order)).await.unwrap();
-    let exit = soon(attempt.ended()).await.unwrap();
-    assert_eq!((exit.how, exit.out_cut), (How::Code(5), true), "its own limits hold, and not those of who waited");
-    second.extend(bed.printed(&order.run_dir, Which::Out).await);
-    assert_ne!(second[..30], bed.printed(&first.run_dir, Which::Out).await[..30], "another machine");
+    wait_for_idle_vms(2).await;
+    let (mut second, mut spec) = (Vec::new(), fixture.spec("cat /seen; cat /proc/sys/kernel/random/boot_id; exit 5"));
+    (spec.timeout_ms, spec.output_bytes_max) = (Some(30_000), 30);
+    assert_eq!(fixture.dirs_with_prefix("warm-").len(), 2);
+    let attempt = with_timeout(pool.start(&spec)).await.unwrap();
+    let exit = with_timeout(attempt.ended()).await.unwrap();
+    assert_eq!(
+        (exit.outcome, exit.out_truncated),
+        (AttemptOutcome::Code(5), true),
+        "its own limits hold, and not those of who waited"
+    );
+    second.extend(fixture.read_output(&spec.run_dir, OutputStream::Out).await);
+    assert_ne!(second[..30], fixture.read_output(&first.run_dir, OutputStream::Out).await[..30], "another machine");
     // A daemon that ends in order leaves none.
-    waits(2).await;
+    wait_for_idle_vms(2).await;
     stop.cancel();
-    soon(tending).await.unwrap();
-    assert_eq!((pool.waiting(), bed.folders_called("warm-").len()), (0, 0));
-    for order in [&first, &order] {
-        bed.nothing_is_left_of(order).await;
+    with_timeout(pool_task).await.unwrap();
+    assert_eq!((pool.warm_count(), fixture.dirs_with_prefix("warm-").len()), (0, 0));
+    for spec in [&first, &spec] {
+        fixture.remove_and_assert_clean(spec).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_can_not_begin_says_why() {
-    let Some(bed) = Bed::of_machines() else { return };
-    let mut order = bed.order("");
-    order.argv = vec!["/no/such/program".into()];
-    let (exit, ..) = bed.run(&order).await;
-    assert!(matches!(&exit.how, How::NotStarted(why) if why.contains("/no/such/program: No such file")), "{exit:?}");
-    // A kernel that is none.
-    let mut order = bed.order("true");
-    order.boot.as_mut().unwrap().kernel = "/etc/hostname".into();
-    let (exit, ..) = bed.run(&order).await;
-    assert!(matches!(&exit.how, How::HostFault(why) if why.contains("QEMU says")), "{exit:?}");
-    // Nothing to boot, and too little to boot in.
-    let mut order = bed.order("true");
-    order.memory_bytes = 32 * MIB;
-    assert!(matches!(soon(bed.adapter().start(&order)).await, Err(AdapterError::Refused(why)) if why.contains("96M")));
-    order.boot = None;
+async fn start_failures_report_the_cause() {
+    let Some(fixture) = Fixture::with_vms() else { return };
+    let mut spec = fixture.spec("");
+    spec.argv = vec!["/no/such/program".into()];
+    let (exit, ..) = fixture.run(&spec).await;
     assert!(
-        matches!(soon(bed.adapter().start(&order)).await, Err(AdapterError::Refused(why)) if why.contains("image="))
+        matches!(&exit.outcome, AttemptOutcome::NotStarted(reason) if reason.contains("/no/such/program: No such file")),
+        "{exit:?}"
     );
-    bed.nothing_is_left_of(&order).await;
+    // A kernel that is none.
+    let mut spec = fixture.spec("true");
+    spec.boot.as_mut().unwrap().kernel = "/etc/hostname".into();
+    let (exit, ..) = fixture.run(&spec).await;
+    assert!(matches!(&exit.outcome, AttemptOutcome::HostFault(reason) if reason.contains("QEMU says")), "{exit:?}");
+    // Nothing to boot, and too little to boot in.
+    let mut spec = fixture.spec("true");
+    spec.memory_bytes = 32 * MIB;
+    assert!(
+        matches!(with_timeout(fixture.adapter().start(&spec)).await, Err(AdapterError::Refused(reason)) if reason.contains("96M"))
+    );
+    spec.boot = None;
+    assert!(
+        matches!(with_timeout(fixture.adapter().start(&spec)).await, Err(AdapterError::Refused(reason)) if reason.contains("image="))
+    );
+    fixture.remove_and_assert_clean(&spec).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn its_folder_comes_out() {
-    let Some(bed) = Bed::of_machines() else { return };
-    let order =
-        bed.order("echo apple > sorted; mkdir -p a/b; ln -s ../../sorted a/b/link; head -c 300000 /dev/zero > a/zeros");
-    let files = order.run_dir.join("files");
-    let (exit, _, err) = bed.run(&order).await;
-    assert_eq!((&exit.how, exit.files_lost.len()), (&How::Code(0), 0), "{exit:?} {}", text(&err));
+async fn output_files_are_collected() {
+    let Some(fixture) = Fixture::with_vms() else { return };
+    let spec = fixture
+        .spec("echo apple > sorted; mkdir -p a/b; ln -s ../../sorted a/b/link; head -c 300000 /dev/zero > a/zeros");
+    let files = spec.run_dir.join("files");
+    let (exit, _, err) = fixture.run(&spec).await;
+    assert_eq!((&exit.outcome, exit.files_lost.len()), (&AttemptOutcome::Code(0), 0), "{exit:?} {}", text(&err));
     assert_eq!(std::fs::read_to_string(files.join("sorted")).unwrap(), "apple\n");
     assert_eq!(std::fs::read_link(files.join("a/b/link")).unwrap().to_str(), Some("../../sorted"));
     assert_eq!(std::fs::metadata(files.join("a/zeros")).unwrap().len(), 300_000);
-    bed.nothing_is_left_of(&order).await;
+    fixture.remove_and_assert_clean(&spec).await;
 }
 
 /// Its pipe is full, and stays so.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn one_that_reads_nothing_is_taken_back_and_ended() {
-    let Some(bed) = Bed::of_machines() else { return };
-    let mut order = bed.order("echo on; sleep 1000");
-    order.input = true;
-    let attempt = bed.start(&order).await;
-    bed.has_printed(&order.run_dir, "on\n").await;
+async fn job_with_full_stdin_can_be_adopted_and_cancelled() {
+    let Some(fixture) = Fixture::with_vms() else { return };
+    let mut spec = fixture.spec("echo on; sleep 1000");
+    spec.input = true;
+    let attempt = fixture.start(&spec).await;
+    fixture.expect_stdout(&spec.run_dir, "on\n").await;
     let fed = tokio::time::timeout(Duration::from_secs(5), attempt.feed(0, &vec![0; 4 << 20])).await;
     assert!(fed.is_err(), "it has room for all: {fed:?}");
-    let attempt = soon(bed.another_life().adopt(&order.run_dir)).await.unwrap().unwrap();
-    soon(attempt.cancel(0)).await.unwrap();
-    assert_eq!(soon(attempt.ended()).await.unwrap().how, How::Cancelled);
+    let attempt = with_timeout(fixture.restarted_adapter().adopt(&spec.run_dir)).await.unwrap().unwrap();
+    with_timeout(attempt.cancel(0)).await.unwrap();
+    assert_eq!(with_timeout(attempt.ended()).await.unwrap().outcome, AttemptOutcome::Cancelled);
 }

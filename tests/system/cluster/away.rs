@@ -1,26 +1,26 @@
 //! A node that was away for longer than the log is kept comes back by itself, with a snapshot of what the others have.
 
-use super::lab::{Lab, NAMES, Node, await_same, await_voters, cluster_with, leader, until};
+use super::lab::{Lab, NAMES, Node, await_convergence, await_voters, cluster_with_config, leader, wait_for};
 use super::states::check_states;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 /// Three voters that keep so many commits.
-fn cluster_that_keeps(lab: &Lab, commits: u64) -> Vec<Node> {
-    cluster_with(&format!("[limits]\nlog_keep = {commits}\n"), "simulated", lab, 3)
+fn cluster_with_retention(lab: &Lab, commits: u64) -> Vec<Node> {
+    cluster_with_config(&format!("[limits]\nlog_keep = {commits}\n"), "simulated", lab, 3)
 }
 
 /// Who writes through a node: together they share what each commit costs.
 const WRITERS: usize = 4;
 
 /// Writes through these nodes, for so long and so many times in all: how many were acknowledged.
-fn write_through(nodes: &[&Node], least: Duration, writes: u64) -> u64 {
-    let (begun, acknowledged, stop) = (Instant::now(), AtomicU64::new(0), AtomicBool::new(false));
+fn write_through(nodes: &[&Node], min_duration: Duration, writes: u64) -> u64 {
+    let (started, acknowledged, stop) = (Instant::now(), AtomicU64::new(0), AtomicBool::new(false));
     std::thread::scope(|scope| {
-        for (node, nth) in nodes.iter().flat_map(|node| (1..=WRITERS).map(move |nth| (node, nth))) {
+        for (node, index) in nodes.iter().flat_map(|node| (1..=WRITERS).map(move |index| (node, index))) {
             let (acknowledged, stop) = (&acknowledged, &stop);
             scope.spawn(move || {
-                let name = format!("of-{}-{nth}", NAMES[node.at]);
+                let name = format!("of-{}-{index}", NAMES[node.index]);
                 node.new_object("vms/new", &format!("name={name} image=tiny")).unwrap();
                 let path = format!("vms/{name}/ctl");
                 for n in 0_u64.. {
@@ -33,8 +33,8 @@ fn write_through(nodes: &[&Node], least: Duration, writes: u64) -> u64 {
                 }
             });
         }
-        let is_late = || begun.elapsed() > 3 * least + Duration::from_secs(300);
-        while (begun.elapsed() < least || acknowledged.load(Ordering::Relaxed) < writes) && !is_late() {
+        let timed_out = || started.elapsed() > 3 * min_duration + Duration::from_secs(300);
+        while (started.elapsed() < min_duration || acknowledged.load(Ordering::Relaxed) < writes) && !timed_out() {
             std::thread::sleep(Duration::from_millis(100));
         }
         // Whatever came of it: the writers are waited for.
@@ -46,40 +46,40 @@ fn write_through(nodes: &[&Node], least: Duration, writes: u64) -> u64 {
 }
 
 /// Has a node forget what its log has before its newest snapshots.
-fn cut_log(node: &Node) {
-    let of = |path: &str| path.replace("NAME", NAMES[node.at]);
-    until("a log that is cut", || {
+fn compact_log(node: &Node) {
+    let expand = |path: &str| path.replace("NAME", NAMES[node.index]);
+    wait_for("a log that is cut", || {
         for priority in [3, 7] {
-            let written = node.write(&of("vms/of-NAME-1/ctl"), &format!("set priority={priority}\n"));
+            let written = node.write(&expand("vms/of-NAME-1/ctl"), &format!("set priority={priority}\n"));
             assert!(written.is_ok(), "{}", node.read("err"));
         }
         node.write("ctl", "snapshot\n").unwrap();
-        node.answer(&of("nodes/NAME/work"), "from=1\n").starts_with("snapshot ")
+        node.request(&expand("nodes/NAME/work"), "from=1\n").starts_with("snapshot ")
     });
 }
 
 /// A follower ends, the others go on, and it is started again.
-fn away(keep: u64, least: Duration) {
+fn check_catch_up(keep: u64, min_duration: Duration) {
     let lab = Lab::new(3);
-    let mut nodes = cluster_that_keeps(&lab, keep);
+    let mut nodes = cluster_with_retention(&lab, keep);
     let follower = (leader(&nodes) + 1) % 3;
     let status = format!("nodes/{}/status", NAMES[follower]);
-    let raft_was = nodes[follower].value(&status, "raft-id").unwrap();
+    let old_raft_id = nodes[follower].value(&status, "raft-id").unwrap();
     nodes[follower].kill();
-    let others: Vec<&Node> = nodes.iter().filter(|node| node.at != follower).collect();
+    let others: Vec<&Node> = nodes.iter().filter(|node| node.index != follower).collect();
     // All that write may share each commit.
-    let acknowledged = write_through(&others, least, keep * (2 * WRITERS as u64 + 1));
-    others.iter().for_each(|node| cut_log(node));
-    let begun = Instant::now();
+    let acknowledged = write_through(&others, min_duration, keep * (2 * WRITERS as u64 + 1));
+    others.iter().for_each(|node| compact_log(node));
+    let started = Instant::now();
     nodes[follower].start(&[]);
-    until("that it is back", || nodes[follower].try_read("sync").is_ok());
-    await_same(&nodes);
+    wait_for("that it is back", || nodes[follower].try_read("sync").is_ok());
+    await_convergence(&nodes);
     await_voters(&nodes, 3);
-    let took = begun.elapsed();
-    println!("{acknowledged} writes meanwhile; back after {took:?}");
-    let begins = nodes[follower].answer(&format!("nodes/{}/work", NAMES[follower]), "from=1\n");
-    assert!(begins.starts_with("snapshot "), "the log had everything: nothing was tested: {begins}");
-    assert_eq!(nodes[follower].value(&status, "raft-id").unwrap(), raft_was, "it is who it was");
+    let elapsed = started.elapsed();
+    println!("{acknowledged} writes meanwhile; back after {elapsed:?}");
+    let feed_start = nodes[follower].request(&format!("nodes/{}/work", NAMES[follower]), "from=1\n");
+    assert!(feed_start.starts_with("snapshot "), "the log had everything: nothing was tested: {feed_start}");
+    assert_eq!(nodes[follower].value(&status, "raft-id").unwrap(), old_raft_id, "it is who it was");
     assert!(nodes[follower].write("users/new", "name=after\n").is_ok(), "it takes part");
     check_states(&lab, &nodes);
 }
@@ -88,8 +88,8 @@ mod slow {
     use super::*;
 
     #[test]
-    fn who_needs_what_the_log_has_no_more_gets_a_snapshot() {
-        away(1_000, Duration::ZERO);
+    fn follower_behind_the_compacted_log_gets_a_snapshot() {
+        check_catch_up(1_000, Duration::ZERO);
     }
 }
 
@@ -98,7 +98,7 @@ mod soak {
     use super::*;
 
     #[test]
-    fn five_minutes_under_load() {
-        away(10_000, Duration::from_secs(300));
+    fn follower_catches_up_after_five_minutes_of_load() {
+        check_catch_up(10_000, Duration::from_secs(300));
     }
 }

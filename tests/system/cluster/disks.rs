@@ -1,13 +1,13 @@
 //! Disks that are full, hang or fail: the others go on, who can't says so, and is back by itself when the disk is.
 
-use super::lab::{Lab, NAMES, Node, await_same, form, leader, until};
+use super::lab::{Lab, NAMES, Node, await_convergence, form_cluster, leader, wait_for};
 use super::states::check_states;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
 /// How long a disk hangs: several elections.
-const HANGS: Duration = Duration::from_secs(5);
+const HANG_DURATION: Duration = Duration::from_secs(5);
 
 fn run(program: &str, arguments: &[&str]) {
     let output = Command::new(program).args(arguments).output().unwrap();
@@ -16,26 +16,26 @@ fn run(program: &str, arguments: &[&str]) {
 
 /// A file system of its own for the data folder of a machine.
 struct Disk {
-    folder: PathBuf,
+    dir: PathBuf,
     frozen: bool,
 }
 
 impl Disk {
     fn mount(node: &Node, arguments: &[&str]) -> Disk {
-        let folder = node.data().to_owned();
-        std::fs::create_dir(&folder).unwrap();
-        run("mount", &[arguments, &[folder.to_str().unwrap()]].concat());
-        run("chmod", &["700", folder.to_str().unwrap()]);
-        Disk { folder, frozen: false }
+        let dir = node.data().to_owned();
+        std::fs::create_dir(&dir).unwrap();
+        run("mount", &[arguments, &[dir.to_str().unwrap()]].concat());
+        run("chmod", &["700", dir.to_str().unwrap()]);
+        Disk { dir, frozen: false }
     }
 
     /// In memory, of so many MiB.
-    fn small(node: &Node, mib: u64) -> Disk {
+    fn tmpfs(node: &Node, mib: u64) -> Disk {
         Disk::mount(node, &["-t", "tmpfs", "-o", &format!("size={mib}m"), "tmpfs"])
     }
 
     /// One that can be frozen: ext4 in a file.
-    fn of_file(node: &Node, file: &Path) -> Disk {
+    fn loop_mounted(node: &Node, file: &Path) -> Disk {
         let file = file.to_str().unwrap();
         run("truncate", &["-s", "512M", file]);
         run("mkfs.ext4", &["-q", "-O", "^has_journal", file]);
@@ -44,24 +44,24 @@ impl Disk {
 
     /// Leaves so many MiB free.
     fn fill(&self, free_mib: u64) {
-        let of = rustix::fs::statvfs(&self.folder).unwrap();
-        let free = of.f_bavail * of.f_frsize;
+        let stats = rustix::fs::statvfs(&self.dir).unwrap();
+        let free = stats.f_bavail * stats.f_frsize;
         let size = free.saturating_sub(free_mib << 20).to_string();
-        run("fallocate", &["-l", &size, self.folder.join("ballast").to_str().unwrap()]);
+        run("fallocate", &["-l", &size, self.dir.join("ballast").to_str().unwrap()]);
     }
 
-    fn make_room(&self) {
-        std::fs::remove_file(self.folder.join("ballast")).unwrap();
+    fn free_space(&self) {
+        std::fs::remove_file(self.dir.join("ballast")).unwrap();
     }
 
     /// From now on whoever writes there waits.
     fn freeze(&mut self) {
-        run("fsfreeze", &["-f", self.folder.to_str().unwrap()]);
+        run("fsfreeze", &["-f", self.dir.to_str().unwrap()]);
         self.frozen = true;
     }
 
     fn thaw(&mut self) {
-        run("fsfreeze", &["-u", self.folder.to_str().unwrap()]);
+        run("fsfreeze", &["-u", self.dir.to_str().unwrap()]);
         self.frozen = false;
     }
 }
@@ -71,7 +71,7 @@ impl Drop for Disk {
         if self.frozen {
             self.thaw();
         }
-        let _ = Command::new("umount").args(["-l", self.folder.to_str().unwrap()]).status();
+        let _ = Command::new("umount").args(["-l", self.dir.to_str().unwrap()]).status();
     }
 }
 
@@ -82,119 +82,120 @@ fn write_users(node: &Node, client: &str, count: usize) -> Vec<String> {
 }
 
 fn check_users(nodes: &[Node], names: &[String]) {
-    await_same(nodes);
+    await_convergence(nodes);
     for node in nodes {
         let list = node.read("users/list");
         let lost: Vec<_> = names.iter().filter(|name| !list.contains(&format!("{name} "))).collect();
-        assert!(lost.is_empty(), "{}: lost {lost:?}", NAMES[node.at]);
+        assert!(lost.is_empty(), "{}: lost {lost:?}", NAMES[node.index]);
     }
 }
 
 /// What is below, of a full disk on this node.
-fn full(nodes: &[Node], disk: &Disk, victim: usize, round: u32) -> Vec<String> {
+fn check_full_disk(nodes: &[Node], disk: &Disk, victim: usize, round: u32) -> Vec<String> {
     let (node, other) = (&nodes[victim], &nodes[(victim + 1) % 3]);
-    let (name, traced) = (NAMES[victim], node.trace_text().len());
+    let (name, log_offset) = (NAMES[victim], node.log_text().len());
     disk.fill(100);
     let refused = node.write("users/new", &format!("name=little-{round}\n")).unwrap_err();
     assert_eq!(refused.raw_os_error(), Some(rustix::io::Errno::NOSPC.raw_os_error()), "{refused}");
     for path in ["status", &format!("nodes/{name}/status")] {
-        let said = node.value(path, "disk-full").unwrap_or_default();
+        let message = node.value(path, "disk-full").unwrap_or_default();
         assert!(
-            said.contains("no space left for the log: 9") || said.contains("no space left for the log: 100"),
-            "{said}"
+            message.contains("no space left for the log: 9") || message.contains("no space left for the log: 100"),
+            "{message}"
         );
     }
-    let mut there = write_users(other, &format!("little{round}"), 10);
-    assert_eq!(there.len(), 10, "through the others all goes on");
+    let mut acknowledged = write_users(other, &format!("little{round}"), 10);
+    assert_eq!(acknowledged.len(), 10, "through the others all goes on");
     // Longer than its lease is waited for, which is 14 s.
     std::thread::sleep(Duration::from_secs(16));
     assert_eq!(other.value(&format!("nodes/{name}/status"), "state").as_deref(), Some("up"), "it has a say itself");
-    disk.make_room();
-    until("that it takes writes again", || node.write("users/new", &format!("name=again-{round}\n")).is_ok());
+    disk.free_space();
+    wait_for("that it takes writes again", || node.write("users/new", &format!("name=again-{round}\n")).is_ok());
     assert_eq!(node.value("status", "disk-full"), None);
 
     // Hardly any room: it ends, and others lead if it did.
     disk.fill(8);
-    until("that it waits for room", || {
+    wait_for("that it waits for room", || {
         let _ = other.write("users/new", &format!("name=so-that-something-comes-to-{round}\n"));
-        node.trace_text()[traced..].contains("this node waits for room on its disk")
+        node.log_text()[log_offset..].contains("this node waits for room on its disk")
     });
-    until("that the others go on", || other.try_read("sync").is_ok());
-    there.extend(write_users(other, &format!("none{round}"), 50));
-    assert!(there.len() >= 59, "{}", there.len());
-    disk.make_room();
-    until("that it is back", || node.try_read("sync").is_ok());
-    there.extend(write_users(node, &format!("back{round}"), 5));
-    check_users(nodes, &there);
-    there
+    wait_for("that the others go on", || other.try_read("sync").is_ok());
+    acknowledged.extend(write_users(other, &format!("none{round}"), 50));
+    assert!(acknowledged.len() >= 59, "{}", acknowledged.len());
+    disk.free_space();
+    wait_for("that it is back", || node.try_read("sync").is_ok());
+    acknowledged.extend(write_users(node, &format!("back{round}"), 5));
+    check_users(nodes, &acknowledged);
+    acknowledged
 }
 
 #[test]
-fn a_full_disk_is_its_nodes_own_trouble() {
+fn full_disk_affects_only_its_node() {
     let lab = Lab::new(3);
-    let nodes: Vec<Node> = (0..3).map(|at| Node::new(&lab, at)).collect();
-    let disks: Vec<Disk> = nodes.iter().map(|node| Disk::small(node, 400)).collect();
-    let nodes = form(nodes);
-    let leads = leader(&nodes);
-    let follower = (leads + 1) % 3;
-    let mut there = full(&nodes, &disks[follower], follower, 1);
-    let leads = leader(&nodes);
-    there.extend(full(&nodes, &disks[leads], leads, 2));
-    check_users(&nodes, &there);
+    let nodes: Vec<Node> = (0..3).map(|index| Node::new(&lab, index)).collect();
+    let disks: Vec<Disk> = nodes.iter().map(|node| Disk::tmpfs(node, 400)).collect();
+    let nodes = form_cluster(nodes);
+    let leader_index = leader(&nodes);
+    let follower = (leader_index + 1) % 3;
+    let mut acknowledged = check_full_disk(&nodes, &disks[follower], follower, 1);
+    let leader_index = leader(&nodes);
+    acknowledged.extend(check_full_disk(&nodes, &disks[leader_index], leader_index, 2));
+    check_users(&nodes, &acknowledged);
 }
 
 #[test]
-fn a_disk_that_hangs_is_its_nodes_own_trouble() {
+fn hung_disk_affects_only_its_node() {
     let lab = Lab::new(3);
-    let nodes: Vec<Node> = (0..3).map(|at| Node::new(&lab, at)).collect();
+    let nodes: Vec<Node> = (0..3).map(|index| Node::new(&lab, index)).collect();
     let mut disks: Vec<Disk> =
-        nodes.iter().map(|node| Disk::of_file(node, &node.data().with_file_name("disk"))).collect();
-    let nodes = form(nodes);
-    let mut there = Vec::new();
+        nodes.iter().map(|node| Disk::loop_mounted(node, &node.data().with_file_name("disk"))).collect();
+    let nodes = form_cluster(nodes);
+    let mut acknowledged = Vec::new();
     for role in ["follower", "leader"] {
-        let leads = leader(&nodes);
-        let victim = if role == "leader" { leads } else { (leads + 1) % 3 };
+        let leader_index = leader(&nodes);
+        let victim = if role == "leader" { leader_index } else { (leader_index + 1) % 3 };
         let other = (victim + 1) % 3;
         disks[victim].freeze();
-        let begun = Instant::now();
-        let wrote = write_users(&nodes[other], &format!("{role}-hangs"), 100);
-        assert!(wrote.len() >= 99, "{role}: {} were acknowledged", wrote.len());
+        let started = Instant::now();
+        let written = write_users(&nodes[other], &format!("{role}-hangs"), 100);
+        assert!(written.len() >= 99, "{role}: {} were acknowledged", written.len());
         assert!(nodes[victim].read("status").contains("seq "), "reads go on");
-        std::thread::sleep(HANGS.saturating_sub(begun.elapsed()));
+        std::thread::sleep(HANG_DURATION.saturating_sub(started.elapsed()));
         disks[victim].thaw();
-        there.extend(wrote);
-        until("that it is back", || nodes[victim].try_read("sync").is_ok());
-        there.extend(write_users(&nodes[victim], &format!("{role}-after"), 5));
-        check_users(&nodes, &there);
+        acknowledged.extend(written);
+        wait_for("that it is back", || nodes[victim].try_read("sync").is_ok());
+        acknowledged.extend(write_users(&nodes[victim], &format!("{role}-after"), 5));
+        check_users(&nodes, &acknowledged);
     }
 }
 
 /// No warning comes before it, as it does before a full disk: Raft itself ends.
 #[test]
-fn whose_log_can_not_be_written_says_so_and_is_back_when_it_can() {
+fn node_with_an_unwritable_log_reports_it_and_recovers() {
     let lab = Lab::new(3);
-    let nodes: Vec<Node> = (0..3).map(|at| Node::new(&lab, at)).collect();
-    let _disks: Vec<Disk> = nodes.iter().map(|node| Disk::of_file(node, &node.data().with_file_name("disk"))).collect();
-    let nodes = form(nodes);
-    let mut there = Vec::new();
+    let nodes: Vec<Node> = (0..3).map(|index| Node::new(&lab, index)).collect();
+    let _disks: Vec<Disk> =
+        nodes.iter().map(|node| Disk::loop_mounted(node, &node.data().with_file_name("disk"))).collect();
+    let nodes = form_cluster(nodes);
+    let mut acknowledged = Vec::new();
     for (role, after_leader) in [("follower", 1), ("leader", 0)] {
-        let at = (leader(&nodes) + after_leader) % 3;
-        let (victim, other) = (&nodes[at], &nodes[(at + 1) % 3]);
-        let (log, traced) = (victim.data().join("log/raft"), victim.trace_text().len());
+        let index = (leader(&nodes) + after_leader) % 3;
+        let (victim, other) = (&nodes[index], &nodes[(index + 1) % 3]);
+        let (log, log_offset) = (victim.data().join("log/raft"), victim.log_text().len());
         // ext4 refuses writes to an immutable file also to who has it open.
         run("chattr", &["-R", "+i", log.to_str().unwrap()]);
-        there.extend(write_users(victim, &format!("{role}-itself"), 1));
+        acknowledged.extend(write_users(victim, &format!("{role}-itself"), 1));
         // The second time it has found that it still can't.
-        until("that it begins anew", || victim.trace_text()[traced..].matches("starting anew").count() >= 2);
-        let said = victim.trace_text().split_off(traced);
-        assert!(said.contains("the log has ended") && said.contains("Operation not permitted"), "{said}");
-        until("that the others go on", || other.try_read("sync").is_ok());
-        let wrote = write_users(other, &format!("{role}-fails"), 20);
-        assert!(wrote.len() >= 19, "{role}: {wrote:?}");
-        there.extend(wrote);
+        wait_for("that it begins anew", || victim.log_text()[log_offset..].matches("starting anew").count() >= 2);
+        let message = victim.log_text().split_off(log_offset);
+        assert!(message.contains("the log has ended") && message.contains("Operation not permitted"), "{message}");
+        wait_for("that the others go on", || other.try_read("sync").is_ok());
+        let written = write_users(other, &format!("{role}-fails"), 20);
+        assert!(written.len() >= 19, "{role}: {written:?}");
+        acknowledged.extend(written);
         run("chattr", &["-R", "-i", log.to_str().unwrap()]);
-        until("that it is back", || victim.try_read("sync").is_ok());
-        check_users(&nodes, &there);
+        wait_for("that it is back", || victim.try_read("sync").is_ok());
+        check_users(&nodes, &acknowledged);
     }
     check_states(&lab, &nodes);
 }

@@ -1,10 +1,10 @@
 //! How a cluster comes to be, and everything that can be wrong with it: a clear sentence, and nothing half done.
 
-use super::lab::{Lab, NAMES, Node, await_same, await_voters, cluster, leader, until};
+use super::lab::{Lab, NAMES, Node, await_convergence, await_voters, cluster, leader, wait_for};
 use rustix::process::Signal;
 
 #[test]
-fn three_machines_are_one_tree() {
+fn three_nodes_serve_one_tree() {
     let lab = Lab::new(3);
     let nodes = cluster(&lab, 3);
     let [alpha, beta, gamma] = &nodes[..] else { panic!() };
@@ -18,7 +18,7 @@ fn three_machines_are_one_tree() {
     for node in &nodes {
         assert_eq!(node.value("status", "nodes").unwrap(), "3 up of 3");
         assert_eq!(node.value("status", "voters").unwrap(), "3");
-        until("a quorum", || node.value("status", "quorum").unwrap() == "yes");
+        wait_for("a quorum", || node.value("status", "quorum").unwrap() == "yes");
     }
     for file in std::fs::read_dir(alpha.path("nodes/beta")).unwrap() {
         file.unwrap().metadata().unwrap();
@@ -27,10 +27,10 @@ fn three_machines_are_one_tree() {
     nodes[0].blixard(&["write", "vms/web/ctl", "stop"]);
     let seen = nodes[2].blixard(&["cat", "--sync", "vms/web/status"]);
     assert!(seen.contains("\ndesired stopped\n"), "{seen}");
-    await_same(&nodes);
+    await_convergence(&nodes);
     // Users come in at the port where nodes do.
     alpha.blixard(&["new", "users", "name=ann", "role=operator"]);
-    let identity = lab.folder().join("ann.pem");
+    let identity = lab.dir().join("ann.pem");
     alpha.blixard(&["ca", "issue", "ann", "--out", identity.to_str().unwrap()]);
     let dial = format!("tls!{}!5640", beta.address());
     beta.read("sync");
@@ -39,7 +39,7 @@ fn three_machines_are_one_tree() {
 }
 
 #[test]
-fn a_whole_cluster_comes_back() {
+fn cluster_recovers_from_a_full_restart() {
     let lab = Lab::new(3);
     let mut nodes = cluster(&lab, 3);
     nodes[1].new_object("vms/new", "name=kept image=tiny").unwrap();
@@ -53,140 +53,145 @@ fn a_whole_cluster_comes_back() {
         nodes.iter_mut().for_each(Node::await_ready);
         for node in &nodes {
             assert_eq!(node.value("vms/kept/status", "state").unwrap(), "defined");
-            let status = format!("nodes/{}/status", NAMES[node.at]);
+            let status = format!("nodes/{}/status", NAMES[node.index]);
             let raft = node.value(&status, "raft-id").unwrap();
-            assert_eq!(raft, (node.at + 1).to_string(), "nothing was lost, so nobody begins anew");
+            assert_eq!(raft, (node.index + 1).to_string(), "nothing was lost, so nobody begins anew");
         }
-        await_same(&nodes);
+        await_convergence(&nodes);
     }
 }
 
 /// Of two neither can do without the other, so that no entry can say first where the one is by now.
 #[test]
-fn a_member_is_found_where_it_has_moved_to() {
+fn member_is_found_at_its_new_address() {
     let lab = Lab::new(2);
     let mut nodes = cluster(&lab, 2);
     nodes[1].stop();
     let address = format!("{}!5777", nodes[1].address().split('!').next().unwrap());
     nodes[1].start(&["--advertise", &address]);
-    await_same(&nodes);
+    await_convergence(&nodes);
     assert_eq!(nodes[0].value("nodes/beta/status", "address").unwrap(), address);
     nodes[0].new_object("vms/new", "name=kept image=tiny").unwrap();
 }
 
 #[test]
-fn a_member_that_has_said_a_wrong_place_says_the_right_one() {
+fn member_can_correct_a_wrong_advertised_address() {
     let lab = Lab::new(3);
     let mut nodes = cluster(&lab, 3);
-    let at = (leader(&nodes) + 1) % 3;
-    let address = nodes[at].address();
-    nodes[at].stop();
-    nodes[at].spawn(&["--advertise", "nowhere.invalid"]);
-    until("that it waits", || nodes[at].trace_text().contains("they can't reach this node where it says that it is"));
-    nodes[at].signal(Signal::KILL);
-    nodes[at].await_end();
-    nodes[at].start(&["--advertise", &address]);
-    await_same(&nodes);
+    let index = (leader(&nodes) + 1) % 3;
+    let address = nodes[index].address();
+    nodes[index].stop();
+    nodes[index].spawn(&["--advertise", "nowhere.invalid"]);
+    wait_for("that it waits", || {
+        nodes[index].log_text().contains("they can't reach this node where it says that it is")
+    });
+    nodes[index].signal(Signal::KILL);
+    nodes[index].await_exit();
+    nodes[index].start(&["--advertise", &address]);
+    await_convergence(&nodes);
 }
 
 /// It is a member from then on, and a part of Raft when it has started, which it may never do.
 #[test]
-fn who_has_joined_and_never_came_holds_up_nobody() {
+fn member_that_never_started_does_not_block_the_cluster() {
     let lab = Lab::new(2);
     let mut alpha = cluster(&lab, 1).remove(0);
     let mut beta = Node::new(&lab, 1);
     let (token, address) = (alpha.token("voter"), beta.address());
-    let joins = ["--name", "beta", "--join", &token, "--advertise", &address];
+    let join_args = ["--name", "beta", "--join", &token, "--advertise", &address];
     std::fs::create_dir_all(beta.data()).unwrap();
     std::fs::write(beta.data().join("log"), "no folder").unwrap();
-    beta.refused(&joins);
+    beta.start_error(&join_args);
     assert!(alpha.read("nodes/list").contains("beta"));
     for _ in 0..3 {
         alpha.kill();
         alpha.start(&[]);
     }
     std::fs::remove_file(beta.data().join("log")).unwrap();
-    beta.start(&joins);
+    beta.start(&join_args);
     await_voters(&[alpha, beta], 2);
 }
 
 #[test]
-fn who_may_not_join_is_told_why_and_leaves_nothing() {
+fn rejected_join_gives_a_reason_and_leaves_nothing() {
     let lab = Lab::new(3);
     let (mut alpha, mut beta, gamma) = (Node::new(&lab, 0), Node::new(&lab, 1), Node::new(&lab, 2));
-    let nothing = beta.refused(&[]);
-    assert!(nothing.contains("belongs to no cluster yet") && nothing.contains("cluster init NAME"), "{nothing}");
-    alpha.found();
+    let no_cluster = beta.start_error(&[]);
+    assert!(
+        no_cluster.contains("belongs to no cluster yet") && no_cluster.contains("cluster init NAME"),
+        "{no_cluster}"
+    );
+    alpha.bootstrap();
     let again = alpha.command(&["cluster", "init", "lab"]).output().unwrap();
     let again = String::from_utf8(again.stderr).unwrap();
     assert!(again.contains("is node 'alpha' of cluster 'lab' already"), "{again}");
 
     let join = |node: &Node, name: &str, token: &str| {
-        let said = node.refused(&["--name", name, "--join", token, "--advertise", &node.address()]);
-        assert!(!node.data().join("member.toml").exists(), "half joined: {said}");
-        said
+        let stderr = node.start_error(&["--name", name, "--join", token, "--advertise", &node.address()]);
+        assert!(!node.data().join("member.toml").exists(), "half joined: {stderr}");
+        stderr
     };
     assert!(join(&beta, "beta", "blixard1.AAAA").contains("invalid token"));
     let token = alpha.token("voter");
-    let missing = beta.refused(&["--name", "beta", "--join", &token]);
+    let missing = beta.start_error(&["--name", "beta", "--join", &token]);
     assert!(missing.contains("--advertise HOST is missing"), "{missing}");
     let same = join(&beta, "alpha", &token);
     assert!(same.contains("node 'alpha' exists already") && same.contains("the token is still good"), "{same}");
-    lab.cut_off(&[0]);
+    lab.partition(&[0]);
     let unreachable = join(&beta, "beta", &token);
     assert!(
         unreachable.contains("no member of the cluster could let this machine in: 10.98.0.1!5640"),
         "{unreachable}"
     );
-    lab.carry_all();
+    lab.heal();
     beta.start(&["--name", "beta", "--join", &token, "--advertise", &beta.address()]);
     let used = join(&gamma, "gamma", &token);
     assert!(used.contains("used before") && used.contains("blixard cluster invite"), "{used}");
 }
 
 #[test]
-fn a_token_is_for_one_cluster_and_for_a_while() {
+fn token_is_bound_to_its_cluster_and_expires() {
     let lab = Lab::new(3);
     let (mut alpha, mut beta, gamma) = (Node::new(&lab, 0), Node::new(&lab, 1), Node::new(&lab, 2));
-    alpha.found();
+    alpha.bootstrap();
     beta.blixard(&["cluster", "init", "other", "--node", "beta", "--advertise", &beta.address()]);
     beta.start(&[]);
-    let join = |token: &str| gamma.refused(&["--name", "gamma", "--join", token, "--advertise", &gamma.address()]);
+    let join = |token: &str| gamma.start_error(&["--name", "gamma", "--join", token, "--advertise", &gamma.address()]);
     // alpha's token, at the place where beta is: the addresses in it are alpha's, so beta takes that address.
     let token = alpha.token("voter");
     alpha.kill();
-    lab.give_address(0, 1);
+    lab.move_address(0, 1);
     beta.stop();
-    let other = beta.refused(&["--join", &token]);
+    let other = beta.start_error(&["--join", &token]);
     assert!(
         other.contains("is node 'beta' of cluster 'other' already") && other.contains("another cluster's"),
         "{other}"
     );
-    let own = beta.refused(&["--join", "-"]);
+    let own = beta.start_error(&["--join", "-"]);
     assert!(own.contains("has begun the cluster 'other' itself") && !own.contains("start it again"), "{own}");
     beta.start(&["--listen", "tls!*!5640"]);
     // The switch takes a moment to learn where the address is now.
-    until("another authority's refusal", || join(&token).contains("not signed by this cluster's authority"));
+    wait_for("another authority's refusal", || join(&token).contains("not signed by this cluster's authority"));
     let short = beta.new_object("nodes/new", "expires=1s").unwrap();
     // There is nothing to wait for: it is the cluster's clock that passes it.
     std::thread::sleep(std::time::Duration::from_millis(1_500));
     let late = join(&short);
     assert!(late.contains("has expired"), "{late}");
-    for (line, why) in
+    for (line, reason) in
         [("role=king", "invalid role 'king'"), ("expires=900h", "at most a week"), ("size=9", "invalid attribute")]
     {
         let error = beta.new_object("nodes/new", line).unwrap_err();
         assert_eq!(error.raw_os_error(), Some(rustix::io::Errno::INVAL.raw_os_error()), "{line}");
-        assert!(beta.read("err").lines().last().unwrap().contains(why), "{line}: {}", beta.read("err"));
+        assert!(beta.read("err").lines().last().unwrap().contains(reason), "{line}: {}", beta.read("err"));
     }
     assert!(beta.read("nodes/new").starts_with("# Write attr=value here"), "reading makes nothing");
 }
 
 #[test]
-fn a_learner_has_the_tree_and_no_vote_until_it_is_promoted() {
+fn learner_replicates_but_does_not_vote_until_promoted() {
     let lab = Lab::new(2);
     let (mut alpha, mut beta) = (Node::new(&lab, 0), Node::new(&lab, 1));
-    alpha.found();
+    alpha.bootstrap();
     beta.join_as(&alpha, "learner");
     alpha.new_object("vms/new", "name=a image=tiny").unwrap();
     beta.read("sync");
@@ -195,10 +200,10 @@ fn a_learner_has_the_tree_and_no_vote_until_it_is_promoted() {
     assert_eq!((raft_role(&beta), alpha.value("status", "raft-voters").unwrap()), ("learner".into(), "1".into()));
     beta.new_object("vms/new", "name=b image=tiny").unwrap();
     beta.write("nodes/beta/ctl", "promote\n").unwrap();
-    until("its vote", || alpha.value("status", "raft-voters").unwrap() == "2");
+    wait_for("its vote", || alpha.value("status", "raft-voters").unwrap() == "2");
     assert!(alpha.read("status").contains("warning an even number of voters"));
     beta.write("nodes/beta/ctl", "demote\n").unwrap();
-    until("its end as a voter", || alpha.value("status", "raft-voters").unwrap() == "1");
+    wait_for("its end as a voter", || alpha.value("status", "raft-voters").unwrap() == "1");
     let last = alpha.write("nodes/alpha/ctl", "demote\n").unwrap_err();
     assert_eq!(last.raw_os_error(), Some(rustix::io::Errno::BUSY.raw_os_error()));
     assert!(alpha.read("err").contains("busy being the last voter"));
@@ -207,26 +212,26 @@ fn a_learner_has_the_tree_and_no_vote_until_it_is_promoted() {
 
 /// Who joined to learn, or to work, can move too, and whoever votes can let others in.
 #[test]
-fn nobody_depends_on_those_who_began() {
+fn cluster_does_not_depend_on_its_bootstrap_node() {
     let lab = Lab::new(4);
-    let mut nodes: Vec<Node> = (0..4).map(|at| Node::new(&lab, at)).collect();
+    let mut nodes: Vec<Node> = (0..4).map(|index| Node::new(&lab, index)).collect();
     let [alpha, beta, gamma, delta] = &mut nodes[..] else { panic!() };
-    alpha.found();
+    alpha.bootstrap();
     beta.join_as(alpha, "learner");
     gamma.join_as(alpha, "worker");
     for node in [&mut *beta, &mut *gamma] {
         let address = format!("{}!5777", node.address().split('!').next().unwrap());
         node.stop();
         node.start(&["--advertise", &address]);
-        let status = format!("nodes/{}/status", NAMES[node.at]);
-        until("its address", || alpha.value(&status, "address").unwrap() == address);
+        let status = format!("nodes/{}/status", NAMES[node.index]);
+        wait_for("its address", || alpha.value(&status, "address").unwrap() == address);
     }
     assert!(!beta.data().join("ca/ca.key").exists(), "who only learns lets nobody in");
     beta.write("nodes/beta/ctl", "promote\n").unwrap();
-    until("the authority's key", || beta.data().join("ca/ca.key").exists());
-    until("its vote", || alpha.value("status", "raft-voters").unwrap() == "2");
+    wait_for("the authority's key", || beta.data().join("ca/ca.key").exists());
+    wait_for("its vote", || alpha.value("status", "raft-voters").unwrap() == "2");
     beta.write("nodes/alpha/ctl", "leave\n").unwrap();
-    alpha.await_end();
+    alpha.await_exit();
     delta.join(beta);
     gamma.read("sync");
     assert_eq!(gamma.value("status", "nodes").unwrap(), "3 up of 3");

@@ -1,6 +1,6 @@
 //! Imported images in a cluster: nodes fetch what they lack from each other.
 
-use super::lab::{Lab, Node, cluster, until};
+use super::lab::{Lab, Node, cluster, wait_for};
 use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 
@@ -32,7 +32,7 @@ fn a_fetch_is_verified_resumed_and_does_not_hold_up_a_stop() {
     alpha.new_object("vms/new", "name=web image=grub memory=128M disk=16M node=beta").unwrap();
     alpha.write("vms/web/ctl", "start\n").unwrap();
     let error = || alpha.value("vms/web/status", "error").unwrap_or_default();
-    until("the bad copy", || error().starts_with("waiting for image 'grub'") && error().contains("damaged"));
+    wait_for("the bad copy", || error().starts_with("waiting for image 'grub'") && error().contains("damaged"));
     alpha.write("vms/web/ctl", "stop\n").unwrap();
     assert_eq!(alpha.read("vms/web/wait"), "stopped\n");
 
@@ -42,7 +42,7 @@ fn a_fetch_is_verified_resumed_and_does_not_hold_up_a_stop() {
     std::fs::write(partial, &iso[..100_000]).unwrap();
     nodes[1].start(&[]);
     let [alpha, beta, _] = &nodes[..] else { panic!() };
-    until("the start", || beta.write("vms/web/ctl", "start\n").is_ok());
+    wait_for("the start", || beta.write("vms/web/ctl", "start\n").is_ok());
     assert_eq!(beta.read("vms/web/wait"), "running\n");
     assert_eq!((holders(alpha).as_str(), alpha.value("vms/web/status", "error")), ("beta,gamma", None));
     assert!(std::fs::read(blob(beta)).unwrap() == iso);
@@ -56,29 +56,29 @@ fn a_node_that_leaves_hands_over_the_last_copy() {
     beta.blixard(&["image", "import", "grub", GRUB]);
     assert_eq!(holders(alpha), "beta");
     alpha.write("nodes/beta/ctl", "leave\n").unwrap();
-    until("the leave", || !alpha.path("nodes/beta/status").exists());
+    wait_for("the leave", || !alpha.path("nodes/beta/status").exists());
     assert_eq!(holders(alpha), "alpha");
     let file = blob(alpha);
     assert!(std::fs::read(&file).unwrap() == std::fs::read(GRUB).unwrap());
     alpha.blixard(&["image", "rm", "grub"]);
-    until("the space", || !file.exists());
+    wait_for("the space", || !file.exists());
 }
 
 mod guest {
     use super::{GRUB, holders};
-    use crate::cluster::lab::{Lab, cluster_of, until};
+    use crate::cluster::lab::{Lab, cluster_with_hypervisor, wait_for};
 
     #[test]
     fn a_vm_created_on_one_node_boots_on_another_from_an_image_imported_on_the_third() {
         let lab = Lab::new(3);
-        let nodes = cluster_of("qemu", &lab, 3);
+        let nodes = cluster_with_hypervisor("qemu", &lab, 3);
         let [alpha, _, gamma] = &nodes[..] else { panic!() };
         gamma.blixard(&["image", "import", "grub", GRUB]);
         assert_eq!(holders(alpha), "gamma");
         alpha.new_object("vms/new", "name=web image=grub memory=128M disk=16M node=beta").unwrap();
         alpha.write("vms/web/ctl", "start\n").unwrap();
         assert_eq!(alpha.read("vms/web/wait"), "running\n", "{}", alpha.read("vms/web/status"));
-        until("GRUB", || alpha.read("vms/web/log").contains("GRUB"));
+        wait_for("GRUB", || alpha.read("vms/web/log").contains("GRUB"));
         alpha.write("vms/web/ctl", "kill\n").unwrap();
         assert_eq!(alpha.read("vms/web/wait"), "stopped\n");
         assert_eq!(holders(alpha), "beta,gamma");

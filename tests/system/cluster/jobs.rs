@@ -1,7 +1,7 @@
 //! Jobs in a cluster: made on one node, run on another, read on the third; what becomes of them when their node dies, or is drained.
 
-use super::lab::{Lab, NAMES, Node, cluster_with, until};
-use crate::support::leftovers::{job_groups, job_processes};
+use super::lab::{Lab, NAMES, Node, cluster_with_config, wait_for};
+use crate::support::leftovers::{job_cgroups, job_processes};
 use rustix::io::Errno;
 use rustix::process::{Pid, Signal, kill_process};
 use std::io::{BufRead, BufReader, Read, Write};
@@ -9,47 +9,47 @@ use std::path::PathBuf;
 use std::process::Stdio;
 
 /// So that nobody waits long for a node that is lost.
-const SHORT: &str = "[lease]\nlength = \"6s\"\ndrift = \"20%\"\ngrace = \"1s\"\n";
+const SHORT_LEASE: &str = "[lease]\nlength = \"6s\"\ndrift = \"20%\"\ngrace = \"1s\"\n";
 
 /// Ends what runs of jobs when the test is over, however that was. It is to be made before the nodes, which could begin them again.
-pub struct Swept(Vec<PathBuf>);
+pub struct JobCleanup(Vec<PathBuf>);
 
-impl Swept {
-    pub fn after(lab: &Lab) -> Swept {
-        Swept(NAMES[..3].iter().map(|name| lab.folder().join(name).join("data")).collect())
+impl JobCleanup {
+    pub fn new(lab: &Lab) -> JobCleanup {
+        JobCleanup(NAMES[..3].iter().map(|name| lab.dir().join(name).join("data")).collect())
     }
 }
 
-impl Drop for Swept {
+impl Drop for JobCleanup {
     fn drop(&mut self) {
         for data in &self.0 {
             for pid in job_processes(data) {
                 let pid = i32::try_from(pid).ok().and_then(Pid::from_raw).unwrap();
                 let _ = kill_process(pid, Signal::KILL);
             }
-            until("that its processes are gone", || job_processes(data).is_empty());
-            job_groups(data).iter().for_each(|group| drop(std::fs::remove_dir(group)));
+            wait_for("that its processes are gone", || job_processes(data).is_empty());
+            job_cgroups(data).iter().for_each(|group| drop(std::fs::remove_dir(group)));
         }
     }
 }
 
-pub fn end_of(node: &Node, id: &str) -> String {
+pub fn final_state(node: &Node, id: &str) -> String {
     node.read("sync");
     node.read(&format!("jobs/{id}/wait")).trim().to_owned()
 }
 
 /// Makes a job, and waits until it has printed a first line there.
-pub fn begun(on: &Node, from: &Node, line: &str, first: &str) -> String {
-    let id = on.new_object("jobs/new", line).unwrap();
-    from.read("sync");
-    let mut printed = BufReader::new(std::fs::File::open(from.path(&format!("jobs/{id}/out"))).unwrap());
-    let mut said = String::new();
-    printed.read_line(&mut said).unwrap();
-    assert_eq!(said, format!("{first}\n"));
+pub fn start_job(creator: &Node, reader: &Node, line: &str, first: &str) -> String {
+    let id = creator.new_object("jobs/new", line).unwrap();
+    reader.read("sync");
+    let mut stdout = BufReader::new(std::fs::File::open(reader.path(&format!("jobs/{id}/out"))).unwrap());
+    let mut output = String::new();
+    stdout.read_line(&mut output).unwrap();
+    assert_eq!(output, format!("{first}\n"));
     id
 }
 
-fn is_on(node: &Node, id: &str) -> Option<String> {
+fn node_of(node: &Node, id: &str) -> Option<String> {
     node.value(&format!("jobs/{id}/status"), "node")
 }
 
@@ -58,13 +58,13 @@ fn is_errno(error: &std::io::Error, errno: Errno) -> bool {
 }
 
 #[test]
-fn a_job_is_made_on_one_runs_on_another_and_is_read_on_the_third() {
+fn job_is_created_run_and_read_on_three_different_nodes() {
     let lab = Lab::new(3);
-    let _swept = Swept::after(&lab);
-    let mut nodes = cluster_with(SHORT, "qemu", &lab, 3);
+    let _cleanup = JobCleanup::new(&lab);
+    let mut nodes = cluster_with_config(SHORT_LEASE, "qemu", &lab, 3);
     let [alpha, beta, gamma] = &nodes[..] else { panic!() };
-    let reads = "while read -r line; do echo \"got $line\"; done; echo end >&2; exit 5";
-    let id = alpha.new_object("jobs/new", &format!("cmd='{reads}' in=open node=beta")).unwrap();
+    let script = "while read -r line; do echo \"got $line\"; done; echo end >&2; exit 5";
+    let id = alpha.new_object("jobs/new", &format!("cmd='{script}' in=open node=beta")).unwrap();
     gamma.read("sync");
     let mut out = BufReader::new(std::fs::File::open(gamma.path(&format!("jobs/{id}/out"))).unwrap());
     let mut input = std::fs::File::options().write(true).open(alpha.path(&format!("jobs/{id}/in"))).unwrap();
@@ -74,20 +74,20 @@ fn a_job_is_made_on_one_runs_on_another_and_is_read_on_the_third() {
         out.read_line(&mut line).unwrap();
         assert_eq!(line, format!("got {n}\n"), "while it runs");
     }
-    assert_eq!(is_on(gamma, &id).as_deref(), Some("beta"));
+    assert_eq!(node_of(gamma, &id).as_deref(), Some("beta"));
     gamma.write(&format!("jobs/{id}/ctl"), "go\n").unwrap();
     for node in [alpha, beta, gamma] {
-        assert_eq!(end_of(node, &id), "failed");
+        assert_eq!(final_state(node, &id), "failed");
         assert_eq!(node.read(&format!("jobs/{id}/out")), "got 0\ngot 1\ngot 2\n");
         assert_eq!(node.read(&format!("jobs/{id}/err")), "end\n");
         assert_eq!(node.value(&format!("jobs/{id}/result"), "exit").as_deref(), Some("code 5"));
         assert_eq!(node.blixard(&["logs", &id]), "got 0\ngot 1\ngot 2\n");
     }
     // Cancelled from afar.
-    let id = begun(gamma, alpha, "cmd='echo on; sleep 1000' node=beta in=none", "on");
+    let id = start_job(gamma, alpha, "cmd='echo on; sleep 1000' node=beta in=none", "on");
     alpha.blixard(&["cancel", &id]);
-    assert_eq!(end_of(gamma, &id), "cancelled");
-    until("that it is gone", || job_processes(beta.data()).is_empty());
+    assert_eq!(final_state(gamma, &id), "cancelled");
+    wait_for("that it is gone", || job_processes(beta.data()).is_empty());
     // What it has printed is on its node.
     nodes[1].kill();
     let [alpha, _, gamma] = &nodes[..] else { panic!() };
@@ -102,37 +102,39 @@ fn a_job_is_made_on_one_runs_on_another_and_is_read_on_the_third() {
 }
 
 #[test]
-fn who_follows_a_job_sees_all_of_it_though_the_daemon_of_its_node_begins_anew() {
+fn follow_sees_all_output_across_a_daemon_restart() {
     let lab = Lab::new(3);
-    let _swept = Swept::after(&lab);
-    let mut nodes = cluster_with("", "qemu", &lab, 3);
+    let _cleanup = JobCleanup::new(&lab);
+    let mut nodes = cluster_with_config("", "qemu", &lab, 3);
     let line = "for n in $(seq 10); do echo $n; sleep 1; done";
-    let mut follows = nodes[0].command(&["run", line, "node=beta", "--follow"]);
-    let mut follows = follows.stdout(Stdio::piped()).spawn().unwrap();
-    let mut printed = BufReader::new(follows.stdout.take().unwrap());
-    let mut said = String::new();
-    printed.read_line(&mut said).unwrap();
+    let mut follower = nodes[0].command(&["run", line, "node=beta", "--follow"]);
+    let mut follower = follower.stdout(Stdio::piped()).spawn().unwrap();
+    let mut stdout = BufReader::new(follower.stdout.take().unwrap());
+    let mut output = String::new();
+    stdout.read_line(&mut output).unwrap();
     nodes[1].kill();
     nodes[1].start(&[]);
-    printed.read_to_string(&mut said).unwrap();
-    assert_eq!(said.split_whitespace().collect::<Vec<_>>().join(" "), "1 2 3 4 5 6 7 8 9 10");
-    assert!(follows.wait().unwrap().success());
+    stdout.read_to_string(&mut output).unwrap();
+    assert_eq!(output.split_whitespace().collect::<Vec<_>>().join(" "), "1 2 3 4 5 6 7 8 9 10");
+    assert!(follower.wait().unwrap().success());
 }
 
 #[test]
-fn what_is_lost_with_its_node_begins_elsewhere_or_has_failed() {
+fn job_on_a_lost_node_is_retried_elsewhere_or_fails() {
     let lab = Lab::new(3);
-    let _swept = Swept::after(&lab);
-    let mut nodes = cluster_with(SHORT, "qemu", &lab, 3);
+    let _cleanup = JobCleanup::new(&lab);
+    let mut nodes = cluster_with_config(SHORT_LEASE, "qemu", &lab, 3);
     // All to beta, as long as it is the only one that takes any.
-    [0, 2].iter().for_each(|at| nodes[0].write(&format!("nodes/{}/ctl", NAMES[*at]), "cordon\n").unwrap());
-    let waits = "echo \"try $BLIXARD_ATTEMPT\"; read -r word; echo \"$word\"";
-    let make = |how: &str| begun(&nodes[0], &nodes[2], &format!("cmd='{waits}' in=open backoff=0s {how}"), "try 1");
-    let (again, once) = (make("on-lost=retry"), make("on-lost=fail"));
-    assert_eq!([&again, &once].map(|id| is_on(&nodes[2], id).unwrap()), ["beta", "beta"]);
-    [0, 2].iter().for_each(|at| nodes[0].write(&format!("nodes/{}/ctl", NAMES[*at]), "undrain\n").unwrap());
-    let was = job_processes(nodes[1].data());
-    assert!(!was.is_empty());
+    [0, 2].iter().for_each(|index| nodes[0].write(&format!("nodes/{}/ctl", NAMES[*index]), "cordon\n").unwrap());
+    let script = "echo \"try $BLIXARD_ATTEMPT\"; read -r word; echo \"$word\"";
+    let create = |on_lost: &str| {
+        start_job(&nodes[0], &nodes[2], &format!("cmd='{script}' in=open backoff=0s {on_lost}"), "try 1")
+    };
+    let (again, once) = (create("on-lost=retry"), create("on-lost=fail"));
+    assert_eq!([&again, &once].map(|id| node_of(&nodes[2], id).unwrap()), ["beta", "beta"]);
+    [0, 2].iter().for_each(|index| nodes[0].write(&format!("nodes/{}/ctl", NAMES[*index]), "undrain\n").unwrap());
+    let old_pids = job_processes(nodes[1].data());
+    assert!(!old_pids.is_empty());
     let mut reading = BufReader::new(std::fs::File::open(nodes[2].path(&format!("jobs/{once}/out"))).unwrap());
     let mut line = String::new();
     reading.read_line(&mut line).unwrap();
@@ -140,49 +142,52 @@ fn what_is_lost_with_its_node_begins_elsewhere_or_has_failed() {
     // Whoever reads there hears of it.
     let error = reading.read_line(&mut line).unwrap_err();
     assert!(is_errno(&error, Errno::HOSTDOWN), "{error}");
-    assert_eq!(end_of(&nodes[2], &once), "failed");
+    assert_eq!(final_state(&nodes[2], &once), "failed");
     let status = nodes[2].read(&format!("jobs/{once}/status"));
     assert!(status.contains("\nattempt 1\n") && status.contains("\nerror its node was lost"), "{status}");
-    until("the next attempt", || {
+    wait_for("the next attempt", || {
         let status = nodes[0].read(&format!("jobs/{again}/status"));
         status.contains("state running\n") && status.contains("\nattempt 2\n")
     });
-    assert_ne!(is_on(&nodes[0], &again).unwrap(), "beta");
+    assert_ne!(node_of(&nodes[0], &again).unwrap(), "beta");
     // It reads what it is given from its beginning, as the first did.
     nodes[0].write(&format!("jobs/{again}/in"), "word\n").unwrap();
     nodes[0].write(&format!("jobs/{again}/ctl"), "go\n").unwrap();
-    assert_eq!(end_of(&nodes[2], &again), "succeeded");
+    assert_eq!(final_state(&nodes[2], &again), "succeeded");
     assert_eq!(nodes[2].read(&format!("jobs/{again}/out")), "try 2\nword\n");
     let status = nodes[2].read(&format!("jobs/{again}/status"));
     assert!(status.contains("\nattempt 2\n") && status.contains("\nlosses 1\n"), "{status}");
     // Its daemon was away and nobody else could reach the machine: what runs there is ended when it is back, and changes nothing.
-    let folder = nodes[1].data().join(format!("jobs/{again}-1-process"));
-    assert!(folder.is_dir());
+    let dir = nodes[1].data().join(format!("jobs/{again}-1-process"));
+    assert!(dir.is_dir());
     nodes[1].start(&[]);
-    until("that what was given up is ended", || job_processes(nodes[1].data()).is_empty());
-    until("that its folder is gone", || !folder.exists());
+    wait_for("that what was given up is ended", || job_processes(nodes[1].data()).is_empty());
+    wait_for("that its folder is gone", || !dir.exists());
     for node in &nodes {
-        assert_eq!((end_of(node, &again), end_of(node, &once)), ("succeeded".to_owned(), "failed".to_owned()));
+        assert_eq!(
+            (final_state(node, &again), final_state(node, &once)),
+            ("succeeded".to_owned(), "failed".to_owned())
+        );
         assert_eq!(node.value(&format!("jobs/{once}/status"), "attempt").as_deref(), Some("1"));
     }
 }
 
 #[test]
-fn a_node_that_is_drained_waits_for_its_jobs_and_gets_no_others() {
+fn draining_node_finishes_its_jobs_and_gets_no_new_ones() {
     let lab = Lab::new(3);
-    let _swept = Swept::after(&lab);
-    let nodes = cluster_with(SHORT, "qemu", &lab, 3);
+    let _cleanup = JobCleanup::new(&lab);
+    let nodes = cluster_with_config(SHORT_LEASE, "qemu", &lab, 3);
     let [alpha, beta, gamma] = &nodes[..] else { panic!() };
-    let waits = "cmd='echo on; read -r word; echo \"$word\"' in=open node=beta";
-    let (id, other) = (begun(alpha, gamma, waits, "on"), begun(gamma, alpha, waits, "on"));
+    let script = "cmd='echo on; read -r word; echo \"$word\"' in=open node=beta";
+    let (id, other) = (start_job(alpha, gamma, script, "on"), start_job(gamma, alpha, script, "on"));
     alpha.write("nodes/beta/ctl", "drain\n").unwrap();
     let schedule = |node: &Node| node.value("nodes/beta/status", "schedule").unwrap();
     assert_eq!(schedule(alpha), "draining");
     // Neither one that has nowhere else to go nor one that has.
     let waiting = alpha.new_object("jobs/new", "cmd='echo at last' node=beta in=none").unwrap();
     let free = alpha.new_object("jobs/new", "cmd='echo elsewhere' in=none").unwrap();
-    assert_eq!(end_of(gamma, &free), "succeeded");
-    assert_ne!(is_on(gamma, &free).unwrap(), "beta");
+    assert_eq!(final_state(gamma, &free), "succeeded");
+    assert_ne!(node_of(gamma, &free).unwrap(), "beta");
     assert_eq!(alpha.read(&format!("jobs/{waiting}/state")), "ready\n");
     assert!(
         alpha.read(&format!("jobs/{waiting}/why")).contains("beta is draining"),
@@ -193,11 +198,11 @@ fn a_node_that_is_drained_waits_for_its_jobs_and_gets_no_others() {
         assert_eq!(schedule(alpha), "draining", "it waits for its jobs");
         alpha.write(&format!("jobs/{id}/in"), "word\n").unwrap();
         alpha.write(&format!("jobs/{id}/ctl"), "go\n").unwrap();
-        assert_eq!(end_of(gamma, id), "succeeded");
+        assert_eq!(final_state(gamma, id), "succeeded");
         assert_eq!(gamma.read(&format!("jobs/{id}/out")), "on\nword\n");
     }
-    until("the drain", || schedule(gamma) == "drained");
+    wait_for("the drain", || schedule(gamma) == "drained");
     alpha.write("nodes/beta/ctl", "undrain\n").unwrap();
-    assert_eq!(end_of(gamma, &waiting), "succeeded");
+    assert_eq!(final_state(gamma, &waiting), "succeeded");
     assert_eq!(beta.read(&format!("jobs/{waiting}/out")), "at last\n");
 }

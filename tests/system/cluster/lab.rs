@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
 /// How long anything that ends by itself may take on a busy machine before the test gives up on it.
-pub const PATIENCE: Duration = Duration::from_secs(300);
+pub const TEST_TIMEOUT: Duration = Duration::from_secs(300);
 pub const NAMES: [&str; 5] = ["alpha", "beta", "gamma", "delta", "eps"];
 
 fn run(program: &str, arguments: &[&str]) -> Output {
@@ -21,9 +21,9 @@ fn ip(line: &str) {
 }
 
 /// Waits until something is so.
-pub fn until(what: &str, mut so: impl FnMut() -> bool) {
-    let deadline = Instant::now() + PATIENCE;
-    while !so() {
+pub fn wait_for(what: &str, mut condition: impl FnMut() -> bool) {
+    let deadline = Instant::now() + TEST_TIMEOUT;
+    while !condition() {
         assert!(Instant::now() < deadline, "{what} did not come about");
         std::thread::sleep(Duration::from_millis(20));
     }
@@ -31,32 +31,32 @@ pub fn until(what: &str, mut so: impl FnMut() -> bool) {
 
 /// The switch and the machines.
 pub struct Lab {
-    folder: tempfile::TempDir,
+    dir: tempfile::TempDir,
     tag: String,
-    machines: usize,
+    hosts: usize,
 }
 
 impl Lab {
     /// So many machines that can all reach each other.
-    pub fn new(machines: usize) -> Lab {
-        static LABS: AtomicU32 = AtomicU32::new(0);
-        let tag = format!("bx{}x{}", std::process::id(), LABS.fetch_add(1, Ordering::Relaxed));
-        let folder = tempfile::Builder::new().prefix("c").tempdir().unwrap();
-        let lab = Lab { folder, tag, machines };
+    pub fn new(hosts: usize) -> Lab {
+        static NEXT_LAB: AtomicU32 = AtomicU32::new(0);
+        let tag = format!("bx{}x{}", std::process::id(), NEXT_LAB.fetch_add(1, Ordering::Relaxed));
+        let dir = tempfile::Builder::new().prefix("c").tempdir().unwrap();
+        let lab = Lab { dir, tag, hosts };
         let hub = lab.hub();
         ip(&format!("netns add {hub}"));
         ip(&format!("-n {hub} link add switch type bridge"));
         ip(&format!("-n {hub} link set switch up"));
-        for at in 0..machines {
-            let namespace = lab.namespace(at);
+        for index in 0..hosts {
+            let namespace = lab.namespace(index);
             ip(&format!("netns add {namespace}"));
-            ip(&format!("-n {hub} link add port{at} type veth peer name eth0 netns {namespace}"));
-            ip(&format!("-n {hub} link set port{at} master switch up"));
-            ip(&format!("-n {namespace} address add 10.98.0.{}/24 dev eth0", at + 1));
+            ip(&format!("-n {hub} link add port{index} type veth peer name eth0 netns {namespace}"));
+            ip(&format!("-n {hub} link set port{index} master switch up"));
+            ip(&format!("-n {namespace} address add 10.98.0.{}/24 dev eth0", index + 1));
             ip(&format!("-n {namespace} link set eth0 up"));
             ip(&format!("-n {namespace} link set lo up"));
         }
-        lab.carry_all();
+        lab.heal();
         lab
     }
 
@@ -64,12 +64,12 @@ impl Lab {
         format!("{}h", self.tag)
     }
 
-    pub fn namespace(&self, at: usize) -> String {
-        format!("{}n{at}", self.tag)
+    pub fn namespace(&self, index: usize) -> String {
+        format!("{}n{index}", self.tag)
     }
 
-    pub fn folder(&self) -> &Path {
-        self.folder.path()
+    pub fn dir(&self) -> &Path {
+        self.dir.path()
     }
 
     fn nft(&self, rules: &str) {
@@ -85,12 +85,12 @@ impl Lab {
     }
 
     /// The switch carries everything.
-    pub fn carry_all(&self) {
+    pub fn heal(&self) {
         self.nft("add table bridge lab\ndelete table bridge lab\n");
     }
 
     /// The switch drops what goes from these to those.
-    pub fn drop_from_to(&self, pairs: &[(usize, usize)]) {
+    pub fn drop_traffic(&self, pairs: &[(usize, usize)]) {
         let mut rules = String::from(
             "add table bridge lab\ndelete table bridge lab\nadd table bridge lab\n\
              add chain bridge lab carry { type filter hook forward priority 0; }\n",
@@ -102,26 +102,26 @@ impl Lab {
     }
 
     /// The machine `to` gets the address of the machine `from`, besides its own, and `from` has it no more.
-    pub fn give_address(&self, from: usize, to: usize) {
+    pub fn move_address(&self, from: usize, to: usize) {
         let address = format!("10.98.0.{}/24", from + 1);
         ip(&format!("-n {} address delete {address} dev eth0", self.namespace(from)));
         ip(&format!("-n {} address add {address} dev eth0", self.namespace(to)));
         // Nobody is to remember where it was.
-        (0..self.machines).for_each(|at| ip(&format!("-n {} neigh flush all", self.namespace(at))));
+        (0..self.hosts).for_each(|index| ip(&format!("-n {} neigh flush all", self.namespace(index))));
     }
 
     /// Cuts these off from all others.
-    pub fn cut_off(&self, some: &[usize]) {
-        let apart = |a: usize, b: usize| some.contains(&a) != some.contains(&b);
-        let all = (0..self.machines).flat_map(|a| (0..self.machines).map(move |b| (a, b)));
-        self.drop_from_to(&all.filter(|(a, b)| apart(*a, *b)).collect::<Vec<_>>());
+    pub fn partition(&self, isolated: &[usize]) {
+        let apart = |a: usize, b: usize| isolated.contains(&a) != isolated.contains(&b);
+        let all = (0..self.hosts).flat_map(|a| (0..self.hosts).map(move |b| (a, b)));
+        self.drop_traffic(&all.filter(|(a, b)| apart(*a, *b)).collect::<Vec<_>>());
     }
 }
 
 impl Drop for Lab {
     fn drop(&mut self) {
-        for at in 0..self.machines {
-            run("ip", &["netns", "delete", &self.namespace(at)]);
+        for index in 0..self.hosts {
+            run("ip", &["netns", "delete", &self.namespace(index)]);
         }
         run("ip", &["netns", "delete", &self.hub()]);
     }
@@ -129,16 +129,16 @@ impl Drop for Lab {
 
 /// How the clocks of a machine differ.
 #[derive(Debug, Clone, Default)]
-pub struct Clocks {
+pub struct ClockOffsets {
     /// The time of day, by libfaketime: a file with seconds, which may change while a process runs.
-    pub day: Option<PathBuf>,
+    pub wall: Option<PathBuf>,
     /// The clocks that count from the start of the host, in seconds, by a time namespace.
     pub boot: Option<u64>,
 }
 
-impl Clocks {
+impl ClockOffsets {
     /// For what the command starts.
-    fn of(&self, command: &mut Command) {
+    fn wrap(&self, command: &mut Command) {
         if let Some(seconds) = self.boot {
             command.args([
                 "unshare",
@@ -149,9 +149,9 @@ impl Clocks {
                 &seconds.to_string(),
             ]);
         }
-        let Some(file) = &self.day else { return };
+        let Some(file) = &self.wall else { return };
         let found = std::fs::read_dir("/usr/lib").unwrap().flatten();
-        let mut found = found.map(|folder| folder.path().join("faketime/libfaketimeMT.so.1"));
+        let mut found = found.map(|dir| dir.path().join("faketime/libfaketimeMT.so.1"));
         let library = found.find(|file| file.exists()).expect("Debian's package faketime is needed");
         // Told to none but the daemon: each process that loads it leaves files behind when it becomes another program.
         command.arg("env").arg(format!("LD_PRELOAD={}", library.display()));
@@ -163,37 +163,37 @@ impl Clocks {
 
 /// A node on a machine of the lab.
 pub struct Node {
-    pub at: usize,
+    pub index: usize,
     /// qemu, or simulated.
     pub hypervisor: &'static str,
     /// What each start is told besides.
     pub flags: Vec<String>,
     /// How its clocks differ from the machine's.
-    pub clocks: Clocks,
+    pub clocks: ClockOffsets,
     /// What is started as its daemon.
     pub program: PathBuf,
     data: PathBuf,
     mount: PathBuf,
-    trace: PathBuf,
+    log_file: PathBuf,
     namespace: String,
     process: Option<Child>,
 }
 
 impl Node {
     /// A machine with nothing on it yet.
-    pub fn new(lab: &Lab, at: usize) -> Node {
-        let folder = lab.folder().join(NAMES[at]);
-        std::fs::create_dir(&folder).unwrap();
+    pub fn new(lab: &Lab, index: usize) -> Node {
+        let dir = lab.dir().join(NAMES[index]);
+        std::fs::create_dir(&dir).unwrap();
         Node {
-            at,
+            index,
             hypervisor: "simulated",
             flags: Vec::new(),
-            clocks: Clocks::default(),
+            clocks: ClockOffsets::default(),
             program: env!("CARGO_BIN_EXE_blixard").into(),
-            data: folder.join("data"),
-            mount: folder.join("n"),
-            trace: folder.join("trace"),
-            namespace: lab.namespace(at),
+            data: dir.join("data"),
+            mount: dir.join("n"),
+            log_file: dir.join("trace"),
+            namespace: lab.namespace(index),
             process: None,
         }
     }
@@ -203,7 +203,7 @@ impl Node {
     }
 
     pub fn address(&self) -> String {
-        format!("10.98.0.{}", self.at + 1)
+        format!("10.98.0.{}", self.index + 1)
     }
 
     /// blixard on this machine.
@@ -214,7 +214,7 @@ impl Node {
     fn command_of(&self, program: &Path, arguments: &[&str]) -> Command {
         let mut command = Command::new("nsenter");
         command.arg(format!("--net=/run/netns/{}", self.namespace));
-        self.clocks.of(&mut command);
+        self.clocks.wrap(&mut command);
         command.arg(program);
         command.args(arguments).stdin(Stdio::null());
         command.env("BLIXARD", format!("unix!{}/sock", self.data.display())).env("BLIXARD_DATA", &self.data);
@@ -224,8 +224,8 @@ impl Node {
     /// What a verb of the command line prints.
     pub fn blixard(&self, arguments: &[&str]) -> String {
         let output = self.command(arguments).output().unwrap();
-        let said = String::from_utf8_lossy(&output.stderr);
-        assert!(output.status.success(), "{arguments:?}: {said}\ntrace:\n{}", self.trace_text());
+        let text_read = String::from_utf8_lossy(&output.stderr);
+        assert!(output.status.success(), "{arguments:?}: {text_read}\ntrace:\n{}", self.log_text());
         String::from_utf8(output.stdout).unwrap()
     }
 
@@ -249,23 +249,23 @@ impl Node {
     /// Starts it and waits for nothing.
     pub fn spawn(&mut self, arguments: &[&str]) {
         assert!(self.process.is_none());
-        let trace = std::fs::File::options().create(true).append(true).open(&self.trace).unwrap();
-        self.process = Some(self.serve(arguments).stdout(Stdio::piped()).stderr(trace).spawn().unwrap());
+        let log_file = std::fs::File::options().create(true).append(true).open(&self.log_file).unwrap();
+        self.process = Some(self.serve(arguments).stdout(Stdio::piped()).stderr(log_file).spawn().unwrap());
     }
 
     /// Waits until it says that it is ready.
     pub fn await_ready(&mut self) {
         let output = self.process.as_mut().unwrap().stdout.take().unwrap();
-        let mut said = String::new();
-        BufReader::new(output).read_line(&mut said).unwrap();
-        if !said.starts_with("ready") {
-            let ended = self.process.as_mut().unwrap().try_wait();
-            panic!("{} did not start ({said:?}, {ended:?}); its trace:\n{}", NAMES[self.at], self.trace_text());
+        let mut text_read = String::new();
+        BufReader::new(output).read_line(&mut text_read).unwrap();
+        if !text_read.starts_with("ready") {
+            let exit = self.process.as_mut().unwrap().try_wait();
+            panic!("{} did not start ({text_read:?}, {exit:?}); its trace:\n{}", NAMES[self.index], self.log_text());
         }
     }
 
     /// What it says when it can't be started.
-    pub fn refused(&self, arguments: &[&str]) -> String {
+    pub fn start_error(&self, arguments: &[&str]) -> String {
         let output = self.serve(arguments).output().unwrap();
         assert!(!output.status.success(), "it was started");
         String::from_utf8(output.stderr).unwrap()
@@ -276,7 +276,7 @@ impl Node {
         let mut child = self.process.take().unwrap();
         child.kill().unwrap();
         child.wait().unwrap();
-        if self.clocks.day.is_some() {
+        if self.clocks.wall.is_some() {
             // One that is killed leaves what libfaketime has made for it.
             let left = ["faketime_shm", "sem.faketime_sem"].map(|name| format!("/dev/shm/{name}_{}", child.id()));
             left.into_iter().for_each(|file| drop(std::fs::remove_file(file)));
@@ -289,14 +289,14 @@ impl Node {
         let mut child = self.process.take().unwrap();
         kill_process(Pid::from_child(&child), Signal::TERM).unwrap();
         let status = child.wait().unwrap();
-        assert!(status.success(), "{}: {status}; its trace:\n{}", NAMES[self.at], self.trace_text());
+        assert!(status.success(), "{}: {status}; its trace:\n{}", NAMES[self.index], self.log_text());
     }
 
     /// Waits for an end of its own accord, and gives the trace.
-    pub fn await_end(&mut self) -> String {
+    pub fn await_exit(&mut self) -> String {
         let mut child = self.process.take().unwrap();
-        until("its end", || child.try_wait().unwrap().is_some());
-        self.trace_text()
+        wait_for("its end", || child.try_wait().unwrap().is_some());
+        self.log_text()
     }
 
     pub fn pid(&self) -> u32 {
@@ -307,8 +307,8 @@ impl Node {
         kill_process(Pid::from_raw(self.pid() as i32).unwrap(), signal).unwrap();
     }
 
-    pub fn trace_text(&self) -> String {
-        std::fs::read_to_string(&self.trace).unwrap_or_default()
+    pub fn log_text(&self) -> String {
+        std::fs::read_to_string(&self.log_file).unwrap_or_default()
     }
 
     /// Where a file of the tree is.
@@ -317,7 +317,7 @@ impl Node {
     }
 
     /// The state in which a VM has settled, when this node has heard of it.
-    pub fn value_of_wait(&self, id: &str) -> String {
+    pub fn settled_state(&self, id: &str) -> String {
         self.read("sync");
         self.read(&format!("vms/{id}/wait")).trim().to_owned()
     }
@@ -329,7 +329,7 @@ impl Node {
 
     pub fn read(&self, path: &str) -> String {
         let read = self.try_read(path);
-        read.unwrap_or_else(|e| panic!("{}: {path}: {e}; trace:\n{}", NAMES[self.at], self.trace_text()))
+        read.unwrap_or_else(|e| panic!("{}: {path}: {e}; trace:\n{}", NAMES[self.index], self.log_text()))
     }
 
     /// Writes to a file of the tree, in one write(2).
@@ -340,13 +340,13 @@ impl Node {
     }
 
     /// Does the cluster take a write through this node? An earlier try that had no answer may have made the user.
-    pub fn makes_user(&self, name: &str) -> bool {
+    pub fn accepts_write(&self, name: &str) -> bool {
         let refused = self.write("users/new", &format!("name={name}\n")).err();
         refused.is_none_or(|error| error.kind() == std::io::ErrorKind::AlreadyExists)
     }
 
     /// What a file that blocks has first when this was written to it.
-    pub fn answer(&self, path: &str, text: &str) -> String {
+    pub fn request(&self, path: &str, text: &str) -> String {
         let mut file = std::fs::File::options().read(true).write(true).open(self.mount.join(path)).unwrap();
         file.write_all(text.as_bytes()).unwrap();
         let mut part = vec![0; 256];
@@ -370,17 +370,17 @@ impl Node {
         let mut file = std::fs::File::options().read(true).write(true).open(path).unwrap();
         file.write_all(text.as_bytes()).unwrap();
         std::thread::spawn(move || {
-            let mut said = String::new();
+            let mut text_read = String::new();
             let mut part = vec![0; 4096];
-            while !said.contains(&wanted) {
+            while !text_read.contains(&wanted) {
                 match file.read(&mut part) {
-                    Ok(count) if count > 0 => said.push_str(&String::from_utf8_lossy(&part[..count])),
-                    other => return sender.send(Err(format!("{other:?} after {said:?}"))),
+                    Ok(count) if count > 0 => text_read.push_str(&String::from_utf8_lossy(&part[..count])),
+                    other => return sender.send(Err(format!("{other:?} after {text_read:?}"))),
                 }
             }
             sender.send(Ok(()))
         });
-        receiver.recv_timeout(PATIENCE).unwrap().unwrap();
+        receiver.recv_timeout(TEST_TIMEOUT).unwrap().unwrap();
     }
 
     /// A value of a `key value` file.
@@ -394,18 +394,18 @@ impl Node {
     }
 
     /// Joins by the invitation of another.
-    pub fn join(&mut self, by: &Node) {
-        self.join_as(by, "voter");
+    pub fn join(&mut self, inviter: &Node) {
+        self.join_as(inviter, "voter");
     }
 
-    pub fn join_as(&mut self, by: &Node, role: &str) {
-        let (token, address) = (by.token(role), self.address());
-        self.start(&["--name", NAMES[self.at], "--join", &token, "--advertise", &address]);
+    pub fn join_as(&mut self, inviter: &Node, role: &str) {
+        let (token, address) = (inviter.token(role), self.address());
+        self.start(&["--name", NAMES[self.index], "--join", &token, "--advertise", &address]);
     }
 
     /// Begins the cluster `lab` here, and starts.
-    pub fn found(&mut self) {
-        let init = ["cluster", "init", "lab", "--node", NAMES[self.at], "--advertise", &self.address()];
+    pub fn bootstrap(&mut self) {
+        let init = ["cluster", "init", "lab", "--node", NAMES[self.index], "--advertise", &self.address()];
         self.blixard(&init.map(|word| word));
         self.start(&[]);
     }
@@ -414,7 +414,7 @@ impl Node {
 impl Drop for Node {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            eprintln!("trace of {}:\n{}", NAMES[self.at], self.trace_text());
+            eprintln!("trace of {}:\n{}", NAMES[self.index], self.log_text());
         }
         if self.process.is_some() {
             // Whatever state it is in.
@@ -431,35 +431,35 @@ impl Drop for Node {
 
 /// Nodes that form one cluster, all of them voters, once they are.
 pub fn cluster(lab: &Lab, count: usize) -> Vec<Node> {
-    cluster_of("simulated", lab, count)
+    cluster_with_hypervisor("simulated", lab, count)
 }
 
 /// The same with this hypervisor.
-pub fn cluster_of(hypervisor: &'static str, lab: &Lab, count: usize) -> Vec<Node> {
-    form(machines(hypervisor, lab, count))
+pub fn cluster_with_hypervisor(hypervisor: &'static str, lab: &Lab, count: usize) -> Vec<Node> {
+    form_cluster(new_nodes(hypervisor, lab, count))
 }
 
 /// The same with this configuration.
-pub fn cluster_with(config: &str, hypervisor: &'static str, lab: &Lab, count: usize) -> Vec<Node> {
-    let file = lab.folder().join("config.toml");
+pub fn cluster_with_config(config: &str, hypervisor: &'static str, lab: &Lab, count: usize) -> Vec<Node> {
+    let file = lab.dir().join("config.toml");
     std::fs::write(&file, config).unwrap();
-    let mut nodes = machines(hypervisor, lab, count);
+    let mut nodes = new_nodes(hypervisor, lab, count);
     nodes.iter_mut().for_each(|node| node.flags = vec!["--config".to_owned(), file.to_str().unwrap().to_owned()]);
-    form(nodes)
+    form_cluster(nodes)
 }
 
 /// Machines with nothing on them yet.
-fn machines(hypervisor: &'static str, lab: &Lab, count: usize) -> Vec<Node> {
-    let mut nodes: Vec<Node> = (0..count).map(|at| Node::new(lab, at)).collect();
+fn new_nodes(hypervisor: &'static str, lab: &Lab, count: usize) -> Vec<Node> {
+    let mut nodes: Vec<Node> = (0..count).map(|index| Node::new(lab, index)).collect();
     nodes.iter_mut().for_each(|node| node.hypervisor = hypervisor);
     nodes
 }
 
 /// Makes a cluster of these, all of them voters.
-pub fn form(mut nodes: Vec<Node>) -> Vec<Node> {
-    nodes[0].found();
-    for at in 1..nodes.len() {
-        let (before, rest) = nodes.split_at_mut(at);
+pub fn form_cluster(mut nodes: Vec<Node>) -> Vec<Node> {
+    nodes[0].bootstrap();
+    for index in 1..nodes.len() {
+        let (before, rest) = nodes.split_at_mut(index);
         rest[0].join(&before[0]);
     }
     await_voters(&nodes, nodes.len());
@@ -468,7 +468,7 @@ pub fn form(mut nodes: Vec<Node>) -> Vec<Node> {
 
 /// Waits until Raft itself has so many voters, as its leader sees it.
 pub fn await_voters(nodes: &[Node], count: usize) {
-    until("the voters", || {
+    wait_for("the voters", || {
         nodes.iter().any(|node| node.value("status", "raft-voters").is_some_and(|voters| voters == count.to_string()))
     });
 }
@@ -476,10 +476,10 @@ pub fn await_voters(nodes: &[Node], count: usize) {
 /// The position of the node that leads.
 pub fn leader(nodes: &[Node]) -> usize {
     let mut found = None;
-    until("a leader", || {
+    wait_for("a leader", || {
         found = nodes.iter().filter(|node| node.process.is_some()).find_map(|node| {
-            let leads = node.value(&format!("nodes/{}/status", NAMES[node.at]), "raft-role")? == "leader";
-            leads.then_some(node.at)
+            let is_leader = node.value(&format!("nodes/{}/status", NAMES[node.index]), "raft-role")? == "leader";
+            is_leader.then_some(node.index)
         });
         found.is_some()
     });
@@ -487,20 +487,20 @@ pub fn leader(nodes: &[Node]) -> usize {
 }
 
 /// Waits until all that run are at the same record, and have decided the same.
-pub fn await_same(nodes: &[Node]) {
-    let place = |node: &Node| {
+pub fn await_convergence(nodes: &[Node]) {
+    let position = |node: &Node| {
         let status = node.try_read("status").ok()?;
-        let of = |key: &str| status.lines().find_map(|line| line.strip_prefix(key)).map(str::to_owned);
-        Some((of("seq ")?, of("state-hash ")?))
+        let field = |key: &str| status.lines().find_map(|line| line.strip_prefix(key)).map(str::to_owned);
+        Some((field("seq ")?, field("state-hash ")?))
     };
     let mut last = Vec::new();
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TEST_TIMEOUT;
     loop {
-        let places: Vec<_> = nodes.iter().filter(|node| node.process.is_some()).map(place).collect();
-        if places.iter().all(|place| place.is_some() && *place == places[0]) {
+        let positions: Vec<_> = nodes.iter().filter(|node| node.process.is_some()).map(position).collect();
+        if positions.iter().all(|position| position.is_some() && *position == positions[0]) {
             return;
         }
-        last.clone_from(&places);
+        last.clone_from(&positions);
         assert!(Instant::now() < deadline, "they don't come to the same: {last:?}");
         std::thread::sleep(Duration::from_millis(50));
     }

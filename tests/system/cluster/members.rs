@@ -1,30 +1,30 @@
 //! Who goes and who comes back: removal, a store that is lost, and what is refused because the others could not go on.
 
-use super::lab::{Lab, NAMES, Node, await_same, await_voters, cluster, cluster_with, leader, until};
+use super::lab::{Lab, NAMES, Node, await_convergence, await_voters, cluster, cluster_with_config, leader, wait_for};
 use rustix::io::Errno;
 use std::path::Path;
 
 #[track_caller]
-fn refused(node: &Node, path: &str, text: &str, errno: Errno, why: &str) {
+fn assert_refused(node: &Node, path: &str, text: &str, errno: Errno, reason: &str) {
     let error = node.write(path, text).unwrap_err();
     assert_eq!(error.raw_os_error(), Some(errno.raw_os_error()), "{text}");
-    let said = node.read("err");
-    assert!(said.lines().last().unwrap().contains(why), "{text}: {said}");
+    let message = node.read("err");
+    assert!(message.lines().last().unwrap().contains(reason), "{text}: {message}");
 }
 
 #[test]
-fn a_node_is_removed_and_comes_in_again() {
+fn removed_node_can_rejoin() {
     let lab = Lab::new(3);
     let mut nodes = cluster(&lab, 3);
-    let old = lab.folder().join("old.pem");
+    let old = lab.dir().join("old.pem");
     std::fs::copy(nodes[2].data().join("ca/node.pem"), &old).unwrap();
     nodes[0].write("nodes/gamma/ctl", "remove\n").unwrap();
-    let trace = nodes[2].await_end();
-    assert!(trace.contains("this node has been removed from the cluster"), "{trace}");
+    let log_text = nodes[2].await_exit();
+    assert!(log_text.contains("this node has been removed from the cluster"), "{log_text}");
     await_voters(&nodes, 2);
     nodes[0].read("sync");
     assert!(!nodes[0].read("nodes/list").contains("gamma"));
-    assert!(nodes[2].refused(&[]).contains("belongs to no cluster yet"));
+    assert!(nodes[2].start_error(&[]).contains("belongs to no cluster yet"));
     // Its folder can join again: the store of its old identity, and the authority, were set aside.
     assert!(nodes[2].data().join("log.removed").is_dir());
     let (others, gamma) = nodes.split_at_mut(2);
@@ -41,82 +41,85 @@ fn a_node_is_removed_and_comes_in_again() {
     let (new, old) = (as_node(&nodes[2].data().join("ca/node.pem")), as_node(&old));
     assert!(new.status.success(), "{new:?}");
     assert!(!old.status.success(), "{old:?}");
-    await_same(&nodes);
+    await_convergence(&nodes);
 }
 
 /// Its folder is found again, and started at the address that its successor has, while the only voter left waits for a majority.
 #[test]
-fn who_was_removed_is_nobody_to_a_node_whose_log_is_not_open_yet() {
+fn removed_node_is_rejected_before_the_log_is_open() {
     let lab = Lab::new(2);
-    let mut nodes = cluster_with("[trace]\nlevel = \"debug\"\n", "simulated", &lab, 2);
+    let mut nodes = cluster_with_config("[trace]\nlevel = \"debug\"\n", "simulated", &lab, 2);
     let (old, data) = (nodes[1].data().with_file_name("old"), nodes[1].data().to_owned());
     nodes[1].stop();
     assert!(std::process::Command::new("cp").arg("-a").args([&data, &old]).status().unwrap().success());
     nodes[1].start(&[]);
     nodes[0].write("nodes/beta/ctl", "remove\n").unwrap();
-    nodes[1].await_end();
+    nodes[1].await_exit();
     let (alpha, beta) = nodes.split_at_mut(1);
     beta[0].join(&alpha[0]);
     await_voters(&nodes, 2);
     nodes.iter_mut().for_each(Node::kill);
     std::fs::remove_dir_all(&data).unwrap();
     std::fs::rename(&old, &data).unwrap();
-    let before = nodes[0].trace_text().len();
+    let before = nodes[0].log_text().len();
     nodes.iter_mut().for_each(|node| node.spawn(&[]));
-    for said in ["the node was removed", "it is of a node 'beta' that was removed"] {
-        until(said, || nodes[0].trace_text()[before..].contains(said));
+    for message in ["the node was removed", "it is of a node 'beta' that was removed"] {
+        wait_for(message, || nodes[0].log_text()[before..].contains(message));
     }
 }
 
 #[test]
-fn the_leader_can_be_removed_and_the_others_go_on() {
+fn cluster_continues_after_the_leader_is_removed() {
     let lab = Lab::new(3);
     let mut nodes = cluster(&lab, 3);
-    let leads = leader(&nodes);
-    let other = (leads + 1) % 3;
-    nodes[other].write(&format!("nodes/{}/ctl", NAMES[leads]), "remove\n").unwrap();
-    nodes[leads].await_end();
+    let leader_index = leader(&nodes);
+    let other = (leader_index + 1) % 3;
+    nodes[other].write(&format!("nodes/{}/ctl", NAMES[leader_index]), "remove\n").unwrap();
+    nodes[leader_index].await_exit();
     nodes[other].new_object("vms/new", "name=after image=tiny").unwrap();
-    let there: Vec<Node> = nodes.into_iter().filter(|node| node.at != leads).collect();
-    await_voters(&there, 2);
-    await_same(&there);
+    let remaining: Vec<Node> = nodes.into_iter().filter(|node| node.index != leader_index).collect();
+    await_voters(&remaining, 2);
+    await_convergence(&remaining);
 }
 
 /// Whoever replaces a machine need not know how long Raft takes to do without the old one.
 #[test]
-fn who_joins_waits_for_the_name_of_a_node_that_leaves() {
+fn join_waits_for_the_name_of_a_leaving_node() {
     let lab = Lab::new(3);
     let mut nodes = cluster(&lab, 2);
     let id = nodes[0].new_object("vms/new", "name=web image=tiny node=beta").unwrap();
     nodes[0].write("vms/web/ctl", "start\n").unwrap();
-    assert_eq!(nodes[0].value_of_wait(&id), "running");
+    assert_eq!(nodes[0].settled_state(&id), "running");
     nodes[0].write("nodes/beta/ctl", "leave\n").unwrap();
     let mut new = Node::new(&lab, 2);
     let (token, address) = (nodes[0].token("voter"), new.address());
-    let joins = ["--name", "beta", "--join", &token, "--advertise", &address];
-    let said = new.refused(&joins);
-    assert!(said.contains("node 'beta' is busy leaving") && said.contains("the token is still good"), "{said}");
-    new.spawn(&joins);
+    let join_args = ["--name", "beta", "--join", &token, "--advertise", &address];
+    let message = new.start_error(&join_args);
+    assert!(
+        message.contains("node 'beta' is busy leaving") && message.contains("the token is still good"),
+        "{message}"
+    );
+    new.spawn(&join_args);
     nodes[0].write("vms/web/ctl", "set node=\n").unwrap();
     new.await_ready();
-    let trace = nodes[1].await_end();
-    assert!(trace.contains("this node has been removed from the cluster"), "{trace}");
+    let log_text = nodes[1].await_exit();
+    assert!(log_text.contains("this node has been removed from the cluster"), "{log_text}");
     assert_eq!(new.value("nodes/beta/status", "id").unwrap(), "3");
 }
 
 /// Nobody tells it: it has to ask.
 #[test]
-fn who_was_removed_while_it_was_away_finds_out() {
+fn node_removed_while_down_discovers_its_removal() {
     let lab = Lab::new(3);
     let mut nodes = cluster(&lab, 3);
     let removed = "this node has been removed from the cluster";
     nodes[2].kill();
-    until("that it is noticed", || nodes[0].value("nodes/gamma/status", "state").unwrap() == "lost");
+    wait_for("that it is noticed", || nodes[0].value("nodes/gamma/status", "state").unwrap() == "lost");
     nodes[0].write("nodes/gamma/ctl", "remove\n").unwrap();
     await_voters(&nodes[..2], 2);
     nodes[2].spawn(&[]);
-    let trace = nodes[2].await_end();
-    assert!(trace.contains(removed), "{trace}");
+    let log_text = nodes[2].await_exit();
+    assert!(log_text.contains(removed), "{log_text}");
     // Its disk is gone, and a new machine has its name; then the old disk is found.
     let (old, data) = (nodes[2].data().with_file_name("old"), nodes[2].data().to_owned());
     let (others, gamma) = nodes.split_at_mut(2);
@@ -124,7 +127,7 @@ fn who_was_removed_while_it_was_away_finds_out() {
     await_voters(&nodes, 3);
     nodes[2].kill();
     std::fs::rename(&data, &old).unwrap();
-    until("that it is noticed", || nodes[0].value("nodes/gamma/status", "state").unwrap() == "lost");
+    wait_for("that it is noticed", || nodes[0].value("nodes/gamma/status", "state").unwrap() == "lost");
     nodes[0].write("nodes/gamma/ctl", "forget\n").unwrap();
     let (others, gamma) = nodes.split_at_mut(2);
     gamma[0].join(&others[0]);
@@ -134,33 +137,33 @@ fn who_was_removed_while_it_was_away_finds_out() {
     std::fs::rename(&data, &new).unwrap();
     std::fs::rename(&old, &data).unwrap();
     nodes[2].spawn(&[]);
-    nodes[2].await_end();
+    nodes[2].await_exit();
     std::fs::remove_dir_all(&data).unwrap();
     std::fs::rename(&new, &data).unwrap();
     nodes[2].start(&[]);
-    await_same(&nodes);
+    await_convergence(&nodes);
     // And one that runs, and was cut off.
-    lab.cut_off(&[2]);
-    until("that it is noticed", || nodes[0].value("nodes/gamma/status", "state").unwrap() == "lost");
+    lab.partition(&[2]);
+    wait_for("that it is noticed", || nodes[0].value("nodes/gamma/status", "state").unwrap() == "lost");
     nodes[0].write("nodes/gamma/ctl", "remove\n").unwrap();
     await_voters(&nodes[..2], 2);
-    lab.carry_all();
-    let before = nodes[2].trace_text().len();
-    let trace = nodes[2].await_end();
-    assert!(trace[before..].contains(removed), "{trace}");
+    lab.heal();
+    let before = nodes[2].log_text().len();
+    let log_text = nodes[2].await_exit();
+    assert!(log_text[before..].contains(removed), "{log_text}");
 }
 
 /// Whom Raft counts ends only when it does so no more.
 #[test]
-fn two_of_three_are_removed_at_once_and_the_third_goes_on() {
+fn two_of_three_voters_can_be_removed_at_once() {
     let lab = Lab::new(3);
     let mut nodes = cluster(&lab, 3);
-    for at in [0, 1] {
-        nodes[2].write(&format!("nodes/{}/ctl", NAMES[at]), "remove\n").unwrap();
+    for index in [0, 1] {
+        nodes[2].write(&format!("nodes/{}/ctl", NAMES[index]), "remove\n").unwrap();
     }
-    for at in [0, 1] {
-        let trace = nodes[at].await_end();
-        assert!(trace.contains("this node has been removed from the cluster"), "{trace}");
+    for index in [0, 1] {
+        let log_text = nodes[index].await_exit();
+        assert!(log_text.contains("this node has been removed from the cluster"), "{log_text}");
     }
     nodes[2].new_object("vms/new", "name=after image=tiny").unwrap();
     await_voters(&nodes[2..], 1);
@@ -168,38 +171,44 @@ fn two_of_three_are_removed_at_once_and_the_third_goes_on() {
 }
 
 #[test]
-fn the_leader_goes_when_the_others_have_their_votes_back() {
+fn last_voter_leaves_after_the_others_are_promoted() {
     let lab = Lab::new(3);
     let mut nodes = cluster(&lab, 3);
-    let leads = leader(&nodes);
-    let others = [(leads + 1) % 3, (leads + 2) % 3];
-    for (voters, at) in [2, 1].into_iter().zip(others) {
-        nodes[leads].write(&format!("nodes/{}/ctl", NAMES[at]), "demote\n").unwrap();
+    let leader_index = leader(&nodes);
+    let others = [(leader_index + 1) % 3, (leader_index + 2) % 3];
+    for (voters, index) in [2, 1].into_iter().zip(others) {
+        nodes[leader_index].write(&format!("nodes/{}/ctl", NAMES[index]), "demote\n").unwrap();
         await_voters(&nodes, voters);
     }
-    let verbs = [(others[0], "promote\n"), (others[1], "promote\n"), (leads, "remove\n")];
-    for (at, verb) in verbs {
-        nodes[others[0]].write(&format!("nodes/{}/ctl", NAMES[at]), verb).unwrap();
+    let verbs = [(others[0], "promote\n"), (others[1], "promote\n"), (leader_index, "remove\n")];
+    for (index, verb) in verbs {
+        nodes[others[0]].write(&format!("nodes/{}/ctl", NAMES[index]), verb).unwrap();
     }
-    nodes[leads].await_end();
+    nodes[leader_index].await_exit();
     nodes[others[0]].new_object("vms/new", "name=after image=tiny").unwrap();
-    let there: Vec<Node> = nodes.into_iter().filter(|node| node.at != leads).collect();
-    await_voters(&there, 2);
-    await_same(&there);
+    let remaining: Vec<Node> = nodes.into_iter().filter(|node| node.index != leader_index).collect();
+    await_voters(&remaining, 2);
+    await_convergence(&remaining);
 }
 
 #[test]
-fn what_would_cost_the_majority_is_refused() {
+fn change_that_would_lose_the_quorum_is_refused() {
     let lab = Lab::new(3);
     let mut nodes = cluster(&lab, 3);
     let id = nodes[0].new_object("vms/new", "image=tiny").unwrap();
     nodes[0].write(&format!("vms/{id}/ctl"), "start\n").unwrap();
     let owner = nodes[0].value(&format!("vms/{id}/status"), "node").unwrap();
-    refused(&nodes[0], &format!("nodes/{owner}/ctl"), "remove\n", Errno::BUSY, "drain it first");
+    assert_refused(&nodes[0], &format!("nodes/{owner}/ctl"), "remove\n", Errno::BUSY, "drain it first");
     nodes[2].kill();
-    until("that it is noticed", || nodes[0].value("nodes/gamma/status", "state").unwrap() == "lost");
+    wait_for("that it is noticed", || nodes[0].value("nodes/gamma/status", "state").unwrap() == "lost");
     assert_eq!(nodes[0].value("status", "nodes").unwrap(), "2 up of 3");
-    refused(&nodes[0], "nodes/beta/ctl", "demote\n", Errno::BUSY, "which is no majority; bring back, or remove, gamma");
+    assert_refused(
+        &nodes[0],
+        "nodes/beta/ctl",
+        "demote\n",
+        Errno::BUSY,
+        "which is no majority; bring back, or remove, gamma",
+    );
     // The dead one may go: the others are a majority without it.
     if owner != "gamma" {
         nodes[0].write("nodes/gamma/ctl", "remove\n").unwrap();
@@ -209,21 +218,21 @@ fn what_would_cost_the_majority_is_refused() {
 
 /// What has happened to a node's log.
 #[derive(Clone, Copy)]
-enum Lost {
-    Raft,
-    Folder,
-    Byte,
+enum Damage {
+    RaftStore,
+    LogDir,
+    FlippedBit,
 }
 
 /// Takes what this node's Raft has stored away, or the whole folder, or alters a byte near its beginning.
-fn damage(node: &Node, lost: Lost) {
+fn damage(node: &Node, kind: Damage) {
     let log = node.data().join("log");
-    match lost {
-        Lost::Raft => {
+    match kind {
+        Damage::RaftStore => {
             return ["raft", "snapshots"].iter().for_each(|part| std::fs::remove_dir_all(log.join(part)).unwrap());
         }
-        Lost::Folder => return std::fs::remove_dir_all(log).unwrap(),
-        Lost::Byte => {}
+        Damage::LogDir => return std::fs::remove_dir_all(log).unwrap(),
+        Damage::FlippedBit => {}
     }
     let files = std::fs::read_dir(log.join("raft")).unwrap().map(|entry| entry.unwrap().path());
     let first = files.filter(|path| std::fs::metadata(path).unwrap().len() > 4_096).min().unwrap();
@@ -233,42 +242,42 @@ fn damage(node: &Node, lost: Lost) {
 }
 
 /// It has a new identity, and a vote. Until then Raft may count the one that is lost.
-fn await_its_vote(nodes: &[Node], at: usize) {
-    let role = || nodes[at].value(&format!("nodes/{}/status", NAMES[at]), "raft-role").unwrap();
-    until("that it votes again", || matches!(&*role(), "follower" | "leader"));
+fn await_voter(nodes: &[Node], index: usize) {
+    let role = || nodes[index].value(&format!("nodes/{}/status", NAMES[index]), "raft-role").unwrap();
+    wait_for("that it votes again", || matches!(&*role(), "follower" | "leader"));
     await_voters(nodes, nodes.len());
-    await_same(nodes);
+    await_convergence(nodes);
 }
 
 #[test]
-fn a_node_whose_store_is_lost_or_damaged_begins_anew_as_another() {
+fn node_with_a_lost_or_corrupt_store_rejoins_with_a_new_id() {
     let lab = Lab::new(3);
     let mut nodes = cluster(&lab, 3);
-    for (at, lost) in [(1, Lost::Raft), (0, Lost::Folder), (2, Lost::Byte)] {
-        let name = NAMES[at];
-        let other = (at + 1) % 3;
+    for (index, kind) in [(1, Damage::RaftStore), (0, Damage::LogDir), (2, Damage::FlippedBit)] {
+        let name = NAMES[index];
+        let other = (index + 1) % 3;
         let raft = |nodes: &[Node]| nodes[other].value(&format!("nodes/{name}/status"), "raft-id").unwrap();
         let before: u64 = raft(&nodes).parse().unwrap();
-        nodes[at].kill();
+        nodes[index].kill();
         nodes[other].new_object("vms/new", "image=tiny").unwrap();
-        damage(&nodes[at], lost);
-        nodes[at].start(&[]);
-        until("an identity that it never had", || raft(&nodes).parse::<u64>().unwrap() > before);
-        await_its_vote(&nodes, at);
+        damage(&nodes[index], kind);
+        nodes[index].start(&[]);
+        wait_for("an identity that it never had", || raft(&nodes).parse::<u64>().unwrap() > before);
+        await_voter(&nodes, index);
     }
 }
 
 /// The old identity may have voted: that it does no more has to be decided by a majority that counts it, and one of three is none.
 #[test]
-fn who_has_lost_its_store_gets_no_new_identity_until_a_majority_of_the_others_is_there() {
+fn rejoin_with_an_empty_store_waits_for_a_majority() {
     let lab = Lab::new(3);
     let mut nodes = cluster(&lab, 3);
     nodes[1].kill();
     nodes[2].kill();
-    damage(&nodes[2], Lost::Raft);
+    damage(&nodes[2], Damage::RaftStore);
     nodes[2].spawn(&[]);
-    until("that it says what it waits for", || {
-        nodes[2].trace_text().contains("no majority of the others answers: waiting for them")
+    wait_for("that it says what it waits for", || {
+        nodes[2].log_text().contains("no majority of the others answers: waiting for them")
     });
     let raft = |nodes: &[Node]| nodes[0].value("nodes/gamma/status", "raft-id").unwrap();
     assert_eq!(raft(&nodes), "3");
@@ -279,12 +288,12 @@ fn who_has_lost_its_store_gets_no_new_identity_until_a_majority_of_the_others_is
     nodes[2].await_ready();
     nodes[0].read("sync");
     assert_eq!(raft(&nodes), "4", "one new identity, however often it has asked");
-    await_its_vote(&nodes, 2);
+    await_voter(&nodes, 2);
 }
 
 /// The files of the one that was away don't name the other.
 #[test]
-fn who_was_away_follows_a_leader_that_came_meanwhile() {
+fn returning_node_follows_a_leader_that_joined_meanwhile() {
     let lab = Lab::new(4);
     let mut nodes = cluster(&lab, 3);
     nodes[2].kill();
@@ -302,5 +311,5 @@ fn who_was_away_follows_a_leader_that_came_meanwhile() {
         }
     }
     nodes[2].start(&[]);
-    await_same(&nodes);
+    await_convergence(&nodes);
 }

@@ -1,16 +1,16 @@
 //! A cluster that begins again from a backup is one that others join, and whose log need not go back to its beginning.
 
-use super::lab::{Lab, NAMES, Node, await_same, await_voters, leader, until};
+use super::lab::{Lab, NAMES, Node, await_convergence, await_voters, leader, wait_for};
 
 /// Has the log cut on the node that leads, so that whoever comes next gets the snapshot first.
-fn cut_log(nodes: &[Node]) {
-    until("a log that is cut", || {
-        let at = leader(nodes);
-        let leads = nodes.iter().find(|node| node.at == at).unwrap();
-        leads.write("vms/1/ctl", "set priority=7\n").unwrap();
-        leads.write("vms/1/ctl", "set priority=3\n").unwrap();
-        leads.write("ctl", "snapshot\n").unwrap();
-        leads.answer(&format!("nodes/{}/work", NAMES[leads.at]), "from=1\n").starts_with("snapshot ")
+fn compact_log(nodes: &[Node]) {
+    wait_for("a log that is cut", || {
+        let index = leader(nodes);
+        let leader_node = nodes.iter().find(|node| node.index == index).unwrap();
+        leader_node.write("vms/1/ctl", "set priority=7\n").unwrap();
+        leader_node.write("vms/1/ctl", "set priority=3\n").unwrap();
+        leader_node.write("ctl", "snapshot\n").unwrap();
+        leader_node.request(&format!("nodes/{}/work", NAMES[leader_node.index]), "from=1\n").starts_with("snapshot ")
     });
 }
 
@@ -19,7 +19,7 @@ fn seq(node: &Node) -> u64 {
 }
 
 #[test]
-fn a_restored_cluster_is_joined_by_members_and_by_a_worker_which_get_its_snapshot() {
+fn members_and_workers_join_a_restored_cluster_by_snapshot() {
     let lab = Lab::new(5);
     let mut old = super::lab::cluster(&lab, 2);
     for n in 0..20 {
@@ -28,30 +28,30 @@ fn a_restored_cluster_is_joined_by_members_and_by_a_worker_which_get_its_snapsho
     old[0].read("sync");
     old[0].write("vms/vm-3/ctl", "start\n").unwrap();
     assert_eq!(old[0].read("vms/vm-3/wait"), "running\n");
-    let (backup, then) = (lab.folder().join("backup"), seq(&old[0]));
+    let (backup, backup_seq) = (lab.dir().join("backup"), seq(&old[0]));
     std::fs::write(&backup, std::fs::read(old[0].path("backup")).unwrap()).unwrap();
     old.iter_mut().for_each(Node::kill);
 
     // Another machine begins anew from it.
     let mut first = Node::new(&lab, 2);
     let address = first.address();
-    let said = first.blixard(&["restore", backup.to_str().unwrap(), "--node", NAMES[2], "--advertise", &address]);
-    assert!(said.contains("begins again"), "{said}");
+    let output = first.blixard(&["restore", backup.to_str().unwrap(), "--node", NAMES[2], "--advertise", &address]);
+    assert!(output.contains("begins again"), "{output}");
     first.start(&[]);
-    assert!(seq(&first) > then, "numbers go on");
+    assert!(seq(&first) > backup_seq, "numbers go on");
     let mut nodes = vec![first];
-    cut_log(&nodes);
+    compact_log(&nodes);
 
     // A member that joins is given the state and not the whole log, and so is a worker.
     let mut second = Node::new(&lab, 3);
     second.join(&nodes[0]);
     nodes.push(second);
     await_voters(&nodes, 2);
-    cut_log(&nodes);
+    compact_log(&nodes);
     let mut worker = Node::new(&lab, 4);
     worker.join_as(&nodes[0], "worker");
     nodes.push(worker);
-    await_same(&nodes);
+    await_convergence(&nodes);
     for node in &nodes {
         assert_eq!(node.read("vms/list").lines().count(), 21, "{}", node.read("vms/list"));
         assert_eq!(node.value("vms/vm-3/status", "state").unwrap(), "failed", "nobody knows what became of it");
@@ -60,14 +60,14 @@ fn a_restored_cluster_is_joined_by_members_and_by_a_worker_which_get_its_snapsho
     }
 
     // They are a cluster like any other, the worker too.
-    for at in 0..3 {
-        let node = format!("image=tiny node={} name=new-{at}", NAMES[nodes[at].at]);
-        let id = nodes[(at + 1) % 3].new_object("vms/new", &node).unwrap();
-        nodes[at].read("sync");
-        nodes[at].write(&format!("vms/{id}/ctl"), "start\n").unwrap();
-        assert_eq!(nodes[(at + 2) % 3].value_of_wait(&id), "running");
+    for index in 0..3 {
+        let node = format!("image=tiny node={} name=new-{index}", NAMES[nodes[index].index]);
+        let id = nodes[(index + 1) % 3].new_object("vms/new", &node).unwrap();
+        nodes[index].read("sync");
+        nodes[index].write(&format!("vms/{id}/ctl"), "start\n").unwrap();
+        assert_eq!(nodes[(index + 2) % 3].settled_state(&id), "running");
     }
-    await_same(&nodes);
+    await_convergence(&nodes);
 
     // What was a node of the old one is none here.
     let identity = old[0].data().join("ca/node.pem");
@@ -78,30 +78,30 @@ fn a_restored_cluster_is_joined_by_members_and_by_a_worker_which_get_its_snapsho
 
     // The worker finds its way back, also when the log was cut while it was away.
     nodes[2].kill();
-    cut_log(&nodes);
+    compact_log(&nodes);
     nodes[2].start(&[]);
-    await_same(&nodes);
+    await_convergence(&nodes);
 }
 
 /// Two of three are lost for good. The last one has no leader any more, and all that it had on its disk.
 #[test]
-fn the_last_of_a_cluster_begins_a_new_one() {
+fn last_surviving_node_can_seed_a_new_cluster() {
     let lab = Lab::new(3);
     let mut nodes = super::lab::cluster(&lab, 3);
     (0..10).for_each(|n| drop(nodes[n % 3].new_object("vms/new", &format!("name=vm-{n} image=tiny")).unwrap()));
     nodes[2].write("ctl", "snapshot\n").unwrap();
     nodes[2].new_object("vms/new", "name=last image=tiny").unwrap();
-    await_same(&nodes);
+    await_convergence(&nodes);
     let running = nodes[2].command(&["restore", nodes[2].data().to_str().unwrap(), "--check"]).output().unwrap();
     assert!(!running.status.success(), "a node uses it");
-    let other = nodes[2].command(&["restore", lab.folder().to_str().unwrap(), "--check"]).output().unwrap();
+    let other = nodes[2].command(&["restore", lab.dir().to_str().unwrap(), "--check"]).output().unwrap();
     assert!(String::from_utf8_lossy(&other.stderr).contains("there is no log in"), "{other:?}");
     nodes.iter_mut().for_each(Node::kill);
-    let (data, old) = (nodes[2].data().to_owned(), lab.folder().join("old"));
+    let (data, old) = (nodes[2].data().to_owned(), lab.dir().join("old"));
     std::fs::rename(&data, &old).unwrap();
     let address = nodes[2].address();
-    let said = nodes[2].blixard(&["restore", old.to_str().unwrap(), "--node", NAMES[2], "--advertise", &address]);
-    assert!(said.contains("begins again"), "{said}");
+    let output = nodes[2].blixard(&["restore", old.to_str().unwrap(), "--node", NAMES[2], "--advertise", &address]);
+    assert!(output.contains("begins again"), "{output}");
     nodes[2].start(&[]);
     assert_eq!(nodes[2].read("vms/list").lines().count(), 12);
     assert_eq!(nodes[2].value("vms/last/status", "state").unwrap(), "defined");

@@ -1,11 +1,11 @@
 //! Machines that are not part of Raft: they run VMs, serve the tree, and turn to another member when theirs is gone.
 
-use super::lab::{Lab, NAMES, await_same, await_voters, cluster, until};
+use super::lab::{Lab, NAMES, await_convergence, await_voters, cluster, wait_for};
 use rustix::io::Errno;
 use rustix::process::Signal;
 
 #[test]
-fn a_worker_runs_vms_and_outlives_the_member_that_it_follows() {
+fn worker_runs_vms_and_survives_the_member_it_follows() {
     let lab = Lab::new(4);
     let mut nodes = cluster(&lab, 3);
     let mut worker = super::lab::Node::new(&lab, 3);
@@ -23,25 +23,25 @@ fn a_worker_runs_vms_and_outlives_the_member_that_it_follows() {
     }
 
     // A VM there, started from a member, and one that is written on the worker's own tree.
-    let run = |nodes: &[super::lab::Node], at: usize| {
-        let id = nodes[at].new_object("vms/new", &format!("image=tiny node={name}")).unwrap();
-        nodes[at].write(&format!("vms/{id}/ctl"), "start\n").unwrap();
-        assert_eq!(nodes[at].read(&format!("vms/{id}/wait")), "running\n");
+    let run = |nodes: &[super::lab::Node], index: usize| {
+        let id = nodes[index].new_object("vms/new", &format!("image=tiny node={name}")).unwrap();
+        nodes[index].write(&format!("vms/{id}/ctl"), "start\n").unwrap();
+        assert_eq!(nodes[index].read(&format!("vms/{id}/wait")), "running\n");
         id
     };
     let first = run(&nodes, 0);
     let second = run(&nodes, 3);
-    await_same(&nodes);
+    await_convergence(&nodes);
     assert_eq!(nodes[3].value(&format!("vms/{first}/status"), "node").unwrap(), name);
 
     // One member after the other dies and comes back: whichever it follows is among them.
-    for at in 0..3 {
-        nodes[at].kill();
+    for index in 0..3 {
+        nodes[index].kill();
         let third = run(&nodes, 3);
         nodes[3].write(&format!("vms/{third}/ctl"), "kill\n").unwrap();
         assert_eq!(nodes[3].read(&format!("vms/{third}/wait")), "stopped\n");
-        nodes[at].start(&[]);
-        await_same(&nodes);
+        nodes[index].start(&[]);
+        await_convergence(&nodes);
     }
     for id in [&first, &second] {
         assert_eq!(nodes[0].value(&format!("vms/{id}/status"), "generation").unwrap(), "1", "its machines ran on");
@@ -52,22 +52,22 @@ fn a_worker_runs_vms_and_outlives_the_member_that_it_follows() {
     nodes[0].write(&format!("vms/{first}/ctl"), "kill\n").unwrap();
     nodes[3].start(&[]);
     assert_eq!(nodes[3].read(&format!("vms/{first}/wait")), "stopped\n");
-    await_same(&nodes);
+    await_convergence(&nodes);
 
     // Cut off it goes on reading, and says that nothing can be written.
-    lab.cut_off(&[3]);
-    until("that it notices", || nodes[3].value("status", "quorum").is_some_and(|quorum| quorum == "no"));
+    lab.partition(&[3]);
+    wait_for("that it notices", || nodes[3].value("status", "quorum").is_some_and(|quorum| quorum == "no"));
     assert!(nodes[3].value("status", "age").is_some(), "{}", nodes[3].read("status"));
     let error = nodes[3].new_object("vms/new", "image=tiny").unwrap_err();
     assert!([Errno::AGAIN, Errno::TIMEDOUT].map(|e| Some(e.raw_os_error())).contains(&error.raw_os_error()), "{error}");
-    lab.carry_all();
-    until("that it is back", || nodes[3].value("status", "quorum").is_some_and(|quorum| quorum == "yes"));
-    await_same(&nodes);
+    lab.heal();
+    wait_for("that it is back", || nodes[3].value("status", "quorum").is_some_and(|quorum| quorum == "yes"));
+    await_convergence(&nodes);
     nodes[0].write(&format!("vms/{second}/ctl"), "kill\n").unwrap();
     assert_eq!(nodes[0].read(&format!("vms/{second}/wait")), "stopped\n");
     nodes[0].write(&format!("nodes/{name}/ctl"), "leave\n").unwrap();
-    let trace = nodes[3].await_end();
-    assert!(trace.contains("this node has been removed from the cluster"), "{trace}");
+    let log_text = nodes[3].await_exit();
+    assert!(log_text.contains("this node has been removed from the cluster"), "{log_text}");
     nodes.iter_mut().take(3).for_each(|node| node.signal(Signal::TERM));
-    nodes.iter_mut().take(3).for_each(|node| drop(node.await_end()));
+    nodes.iter_mut().take(3).for_each(|node| drop(node.await_exit()));
 }

@@ -4,26 +4,27 @@ mod guest;
 
 use crate::support::images::images;
 use blixard::engine::hypervisor::{
-    Boot, Exit, Hypervisor, HypervisorError, Instance, KernelBoot, Machine, Nic, Qemu, Record, Running, Simulated,
+    Boot, Hypervisor, HypervisorError, Instance, KernelBoot, LaunchSpec, Nic, Qemu, Simulated, VcpuState, VmExit,
+    VmProcessId,
 };
-use blixard::guest::exec_protocol::{Ask, End};
+use blixard::guest::exec_protocol::{GuestCommandSpec, GuestExitReason};
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 /// Longer than anything here takes on a busy machine.
-const PATIENCE: Duration = Duration::from_secs(300);
+const TEST_TIMEOUT: Duration = Duration::from_secs(300);
 
-struct Bed {
-    folder: tempfile::TempDir,
+struct Fixture {
+    dir: tempfile::TempDir,
     images: PathBuf,
-    record: Mutex<Option<Record>>,
+    record: Mutex<Option<VmProcessId>>,
 }
 
-impl Bed {
-    fn new() -> Bed {
-        Bed {
-            folder: tempfile::Builder::new().prefix("hv").tempdir().unwrap(),
+impl Fixture {
+    fn new() -> Fixture {
+        Fixture {
+            dir: tempfile::Builder::new().prefix("hv").tempdir().unwrap(),
             images: images(),
             record: Mutex::new(None),
         }
@@ -37,10 +38,10 @@ impl Bed {
         }
     }
 
-    fn machine(&self, generation: u64) -> Machine {
-        let run_dir = self.folder.path().join("vms/7").join(generation.to_string());
+    fn machine(&self, generation: u64) -> LaunchSpec {
+        let run_dir = self.dir.path().join("vms/7").join(generation.to_string());
         std::fs::create_dir_all(&run_dir).unwrap();
-        Machine {
+        LaunchSpec {
             vm: 7,
             generation,
             uuid: "11111111-2222-4333-8444-555555555555".into(),
@@ -56,82 +57,82 @@ impl Bed {
             }),
             run_dir,
             run_as: rustix::process::geteuid().is_root().then_some((2_000_000_007, 2_000_000_007)),
-            ..Machine::default()
+            ..LaunchSpec::default()
         }
     }
 
     async fn launch(
         &self,
         hypervisor: &dyn Hypervisor,
-        machine: &Machine,
+        machine: &LaunchSpec,
     ) -> Result<Arc<dyn Instance>, HypervisorError> {
-        let write = |record: &Record| {
+        let write = |record: &VmProcessId| {
             *self.record.lock().unwrap() = Some(record.clone());
             Ok(())
         };
         hypervisor.launch(machine, &write).await
     }
 
-    fn record(&self) -> Record {
+    fn record(&self) -> VmProcessId {
         self.record.lock().unwrap().clone().unwrap()
     }
 }
 
-impl Drop for Bed {
+impl Drop for Fixture {
     /// Ends what a failed test leaves running.
     fn drop(&mut self) {
-        for (pid, _) in blixard::engine::host::process::working_below(self.folder.path()).unwrap() {
+        for (pid, _) in blixard::engine::host::process::processes_with_cwd_below(self.dir.path()).unwrap() {
             let pid = rustix::process::Pid::from_raw(pid as i32).unwrap();
             let _ = rustix::process::kill_process(pid, rustix::process::Signal::KILL);
         }
     }
 }
 
-async fn within<T>(what: &str, future: impl Future<Output = T>) -> T {
-    tokio::time::timeout(PATIENCE, future).await.unwrap_or_else(|_| panic!("{what}: not within {PATIENCE:?}"))
+async fn with_timeout<T>(what: &str, future: impl Future<Output = T>) -> T {
+    tokio::time::timeout(TEST_TIMEOUT, future).await.unwrap_or_else(|_| panic!("{what}: not within {TEST_TIMEOUT:?}"))
 }
 
-async fn lives_pauses_and_powers_down(hypervisor: &dyn Hypervisor) {
-    let bed = Bed::new();
-    let machine = bed.machine(1);
-    let instance = bed.launch(hypervisor, &machine).await.unwrap();
-    assert_eq!(instance.record(), bed.record());
-    assert_eq!(instance.running().await, Ok(Running::Running));
-    within("ready", instance.guest_ready()).await.unwrap();
+async fn check_lifecycle(hypervisor: &dyn Hypervisor) {
+    let fixture = Fixture::new();
+    let machine = fixture.machine(1);
+    let instance = fixture.launch(hypervisor, &machine).await.unwrap();
+    assert_eq!(instance.record(), fixture.record());
+    assert_eq!(instance.vcpu_state().await, Ok(VcpuState::Running));
+    with_timeout("ready", instance.guest_ready()).await.unwrap();
     instance.pause().await.unwrap();
     instance.pause().await.unwrap();
-    assert_eq!(instance.running().await, Ok(Running::Paused));
+    assert_eq!(instance.vcpu_state().await, Ok(VcpuState::Paused));
     instance.resume().await.unwrap();
-    assert_eq!(instance.running().await, Ok(Running::Running));
+    assert_eq!(instance.vcpu_state().await, Ok(VcpuState::Running));
     assert!(!hypervisor.console_log(&machine.run_dir).unwrap().is_empty());
     instance.power_down().await.unwrap();
-    assert_eq!(within("off", instance.exited()).await, Exit::PoweredOff);
-    assert_eq!(instance.running().await, Err(HypervisorError::Gone));
-    within("discarded", instance.discard()).await;
-    within("discarded again", instance.discard()).await;
-    assert!(matches!(hypervisor.adopt(&machine, Some(&bed.record())).await, Err(HypervisorError::Gone)));
+    assert_eq!(with_timeout("off", instance.exited()).await, VmExit::PoweredOff);
+    assert_eq!(instance.vcpu_state().await, Err(HypervisorError::Gone));
+    with_timeout("discarded", instance.discard()).await;
+    with_timeout("discarded again", instance.discard()).await;
+    assert!(matches!(hypervisor.adopt(&machine, Some(&fixture.record())).await, Err(HypervisorError::Gone)));
 }
 
-async fn is_killed_and_found_again(hypervisor: &dyn Hypervisor) {
-    let bed = Bed::new();
-    let machine = bed.machine(1);
-    drop(bed.launch(hypervisor, &machine).await.unwrap());
+async fn check_adopt_and_kill(hypervisor: &dyn Hypervisor) {
+    let fixture = Fixture::new();
+    let machine = fixture.machine(1);
+    drop(fixture.launch(hypervisor, &machine).await.unwrap());
     // The machine goes on without us, and is taken back: by its record, or, if that was not written, by its folder.
-    let vms = bed.folder.path().join("vms");
+    let vms = fixture.dir.path().join("vms");
     assert_eq!(hypervisor.orphans(&vms, std::slice::from_ref(&machine.run_dir)).await.unwrap(), []);
-    assert_eq!(hypervisor.orphans(&vms, &[]).await.unwrap(), [(bed.record(), machine.run_dir.clone())]);
-    drop(hypervisor.adopt(&machine, Some(&bed.record())).await.unwrap());
+    assert_eq!(hypervisor.orphans(&vms, &[]).await.unwrap(), [(fixture.record(), machine.run_dir.clone())]);
+    drop(hypervisor.adopt(&machine, Some(&fixture.record())).await.unwrap());
     let instance = hypervisor.adopt(&machine, None).await.unwrap();
-    assert_eq!(instance.record(), bed.record());
-    assert_eq!(instance.running().await, Ok(Running::Running));
+    assert_eq!(instance.record(), fixture.record());
+    assert_eq!(instance.vcpu_state().await, Ok(VcpuState::Running));
     instance.kill().await.unwrap();
     instance.kill().await.unwrap();
-    assert_eq!(within("killed", instance.exited()).await, Exit::Killed);
+    assert_eq!(with_timeout("killed", instance.exited()).await, VmExit::Killed);
     assert_eq!(hypervisor.orphans(&vms, &[]).await.unwrap(), []);
 }
 
 #[tokio::test]
-async fn simulated_machines() {
-    lives_pauses_and_powers_down(&Simulated::default()).await;
-    is_killed_and_found_again(&Simulated::default()).await;
+async fn simulated_hypervisor_conforms() {
+    check_lifecycle(&Simulated::default()).await;
+    check_adopt_and_kill(&Simulated::default()).await;
 }

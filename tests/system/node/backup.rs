@@ -11,7 +11,7 @@ fn restore(file: &Path, data: &Path, arguments: &[&str]) -> Output {
     command.stdin(Stdio::null()).output().unwrap()
 }
 
-fn said(output: &Output) -> String {
+fn output_text(output: &Output) -> String {
     format!("{}{}", String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr))
 }
 
@@ -20,11 +20,11 @@ fn seq(node: &Node) -> u64 {
 }
 
 /// A node with something of everything, and a backup of it.
-fn backed_up() -> (Node, Vec<u8>) {
+fn node_with_backup() -> (Node, Vec<u8>) {
     let node = simulated();
-    let runs = node.new_vm("name=runs image=tiny memory=64M disk=64M").unwrap();
-    node.write(&format!("vms/{runs}/ctl"), "start\n").unwrap();
-    assert_eq!(node.wait(runs), "running");
+    let running = node.new_vm("name=runs image=tiny memory=64M disk=64M").unwrap();
+    node.write(&format!("vms/{running}/ctl"), "start\n").unwrap();
+    assert_eq!(node.wait(running), "running");
     let stopped = node.new_vm("name=stopped image=tiny memory=64M").unwrap();
     node.write(&format!("vms/{stopped}/ctl"), "start\n").unwrap();
     assert_eq!(node.wait(stopped), "running");
@@ -34,19 +34,23 @@ fn backed_up() -> (Node, Vec<u8>) {
     node.write("users/new", "name=ann role=operator uid=1001\n").unwrap();
     node.write("ipam/new", "name=lab network=10.50.0.0/24\n").unwrap();
     let backup = node.shell("sh", "cat backup");
-    assert!(backup.status.success(), "{}", said(&backup));
+    assert!(backup.status.success(), "{}", output_text(&backup));
     (node, backup.stdout)
 }
 
 #[test]
-fn a_cluster_begins_again_from_a_backup() {
-    let (mut old, backup) = backed_up();
-    let folder = tempfile::tempdir().unwrap();
-    let file = folder.path().join("backup");
+fn cluster_is_restored_from_a_backup() {
+    let (mut old, backup) = node_with_backup();
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("backup");
     std::fs::write(&file, backup).unwrap();
-    let checked = restore(&file, &folder.path().join("nothing"), &["--check"]);
-    assert!(checked.status.success() && said(&checked).contains("3 VMs, 1 nodes, 2 users"), "{}", said(&checked));
-    let (seq_then, ip) = (seq(&old), old.value("vms/runs/status", "ip").unwrap());
+    let checked = restore(&file, &dir.path().join("nothing"), &["--check"]);
+    assert!(
+        checked.status.success() && output_text(&checked).contains("3 VMs, 1 nodes, 2 users"),
+        "{}",
+        output_text(&checked)
+    );
+    let (old_seq, ip) = (seq(&old), old.value("vms/runs/status", "ip").unwrap());
     old.stop();
     let limits = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/system/node/small.toml");
     let (limits, images) = (limits.to_str().unwrap(), super::support::images());
@@ -59,12 +63,16 @@ fn a_cluster_begins_again_from_a_backup() {
         std::fs::copy(old.data().join("ca").join(file), new.data().join("ca").join(file)).unwrap();
     }
     let done = restore(&file, &new.data(), &["--node", "omega", "--advertise", "localhost!5699"]);
-    assert!(done.status.success(), "{}", said(&done));
+    assert!(done.status.success(), "{}", output_text(&done));
     assert_ne!(key(&new.data()), key(&old.data()));
-    assert!(said(&done).contains("begins again") && said(&done).contains("uid 0"), "{}", said(&done));
+    assert!(
+        output_text(&done).contains("begins again") && output_text(&done).contains("uid 0"),
+        "{}",
+        output_text(&done)
+    );
     assert_eq!(std::fs::metadata(new.data()).unwrap().permissions().mode() & 0o777, 0o700);
     new.start();
-    assert!(seq(&new) > seq_then, "sequence numbers go on");
+    assert!(seq(&new) > old_seq, "sequence numbers go on");
     let nodes = new.read("nodes/list");
     assert!(nodes.lines().count() == 2 && nodes.contains("omega"), "{nodes}");
     assert_eq!(new.value("vms/runs/status", "state").unwrap(), "failed");
@@ -85,20 +93,24 @@ fn a_cluster_begins_again_from_a_backup() {
     new.start();
     assert_eq!(new.value("vms/4/status", "state").unwrap(), "defined");
     let again = new.shell("sh", "cat backup > /dev/null; blixard cluster invite");
-    assert!(again.status.success() && said(&again).starts_with("blixard1."), "{}", said(&again));
+    assert!(again.status.success() && output_text(&again).starts_with("blixard1."), "{}", output_text(&again));
     new.stop();
 }
 
 #[test]
-fn what_can_not_be_restored_leaves_nothing() {
-    let (mut node, backup) = backed_up();
-    let folder = tempfile::tempdir().unwrap();
-    let (file, data) = (folder.path().join("backup"), folder.path().join("data"));
-    let refused = |bytes: &[u8], why: &str| {
+fn failed_restore_leaves_nothing() {
+    let (mut node, backup) = node_with_backup();
+    let dir = tempfile::tempdir().unwrap();
+    let (file, data) = (dir.path().join("backup"), dir.path().join("data"));
+    let refused = |bytes: &[u8], reason: &str| {
         std::fs::write(&file, bytes).unwrap();
         let output = restore(&file, &data, &[]);
-        assert!(!output.status.success() && said(&output).contains(why), "{why}: {}", said(&output));
-        assert!(!data.exists(), "{why}");
+        assert!(
+            !output.status.success() && output_text(&output).contains(reason),
+            "{reason}: {}",
+            output_text(&output)
+        );
+        assert!(!data.exists(), "{reason}");
     };
     let mut altered = backup.clone();
     altered[backup.len() / 2] ^= 1;
@@ -106,14 +118,14 @@ fn what_can_not_be_restored_leaves_nothing() {
     refused(&backup[..backup.len() - 100], "damaged");
     refused(b"something else", "no backup of blixard's");
     std::fs::write(&file, &backup).unwrap();
-    for (arguments, why) in [(["--node", "No Name"], "invalid"), (["--advertise", "*"], "invalid address")] {
+    for (arguments, reason) in [(["--node", "No Name"], "invalid"), (["--advertise", "*"], "invalid address")] {
         let output = restore(&file, &data, &arguments);
-        assert!(!output.status.success() && said(&output).contains(why), "{}", said(&output));
-        assert!(!data.exists(), "{why}");
+        assert!(!output.status.success() && output_text(&output).contains(reason), "{}", output_text(&output));
+        assert!(!data.exists(), "{reason}");
     }
     node.stop();
     let output = restore(&file, &node.data(), &[]);
-    assert!(!output.status.success() && said(&output).contains("already"), "{}", said(&output));
+    assert!(!output.status.success() && output_text(&output).contains("already"), "{}", output_text(&output));
     node.start();
     assert_eq!(node.value("vms/runs/status", "name").unwrap(), "runs", "what was there is as it was");
     node.stop();

@@ -12,7 +12,8 @@ const KEY: &str = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIAABAgMEBQYHCAkKCwwNDg8QE
 /// A simulated node with the disk image `cloud`.
 fn node_with(arguments: &[&str]) -> Node {
     let images = images();
-    let node = Node::with(&[&["--hypervisor", "simulated", "--images", images.to_str().unwrap()], arguments].concat());
+    let node =
+        Node::with_args(&[&["--hypervisor", "simulated", "--images", images.to_str().unwrap()], arguments].concat());
     succeeds(&node, "qemu-img create -q -f qcow2 ../cloud.qcow2 16M; blixard image import cloud ../cloud.qcow2");
     node
 }
@@ -41,12 +42,12 @@ fn seed_json(node: &Node, name: &str) -> Value {
 }
 
 #[test]
-fn the_seed_has_what_launch_was_given_and_ends_with_the_run() {
+fn seed_has_the_launch_arguments_and_is_removed_on_stop() {
     let node = node_with(&[]);
     let keys = [format!("{KEY} ann's \"laptop\" # 1"), format!("{KEY} b\\ö: [b]")];
-    std::fs::write(node.folder().join("a.pub"), format!("{}\r\n", keys[0])).unwrap();
-    std::fs::write(node.folder().join("b.pub"), format!("{}\n", keys[1])).unwrap();
-    std::fs::write(node.folder().join("web.yaml"), "\u{feff}#cloud-config\r\npassword: hunter2\r\n").unwrap();
+    std::fs::write(node.dir().join("a.pub"), format!("{}\r\n", keys[0])).unwrap();
+    std::fs::write(node.dir().join("b.pub"), format!("{}\n", keys[1])).unwrap();
+    std::fs::write(node.dir().join("web.yaml"), "\u{feff}#cloud-config\r\npassword: hunter2\r\n").unwrap();
     let attributes = r#"ssh-key="$(cat ../a.pub)" ssh-key="$(cat ../b.pub)""#;
     succeeds(&node, &format!("blixard launch cloud web {attributes} --userdata ../web.yaml"));
 
@@ -72,7 +73,7 @@ fn the_seed_has_what_launch_was_given_and_ends_with_the_run() {
 fn userdata_is_written_like_a_file() {
     let node = node_with_vm();
     let long = format!("#cloud-config\nkey: \"{}\"\n", "é".repeat(20_000));
-    std::fs::write(node.folder().join("long.yaml"), &long).unwrap();
+    std::fs::write(node.dir().join("long.yaml"), &long).unwrap();
     for (line, expected) in [
         ("cp ../long.yaml $f", long.as_str()),
         ("echo '#!/bin/sh' > $f; for i in 1 2 3; do echo $i >> $f; done", "#!/bin/sh\n1\n2\n3\n"),

@@ -1,6 +1,6 @@
 //! Many 9P clients of one node, and clients that nobody wishes for: what they cost it, and what the others notice.
 
-use super::support::{Node, PATIENCE_S, simulated};
+use super::support::{Node, TEST_TIMEOUT_S, simulated};
 use blixard::ninep::{Dialect, Header, List, NOFID, NONUNAME, NOTAG, Reply, Request, linux::open};
 use bytes::BytesMut;
 use std::io::{Read, Write};
@@ -24,10 +24,10 @@ struct Client(UnixStream);
 impl Client {
     fn attach(node: &Node) -> Client {
         let stream = UnixStream::connect(node.data().join("sock")).unwrap();
-        stream.set_read_timeout(Some(Duration::from_secs(PATIENCE_S))).unwrap();
+        stream.set_read_timeout(Some(Duration::from_secs(TEST_TIMEOUT_S))).unwrap();
         let mut client = Client(stream);
-        client.ask(NOTAG, &Request::Version { msize: 128 * 1024, version: "9P2000.L" });
-        client.ask(0, &Request::Attach { fid: 0, afid: NOFID, uname: "", aname: "", n_uname: NONUNAME });
+        client.rpc(NOTAG, &Request::Version { msize: 128 * 1024, version: "9P2000.L" });
+        client.rpc(0, &Request::Attach { fid: 0, afid: NOFID, uname: "", aname: "", n_uname: NONUNAME });
         client
     }
 
@@ -45,15 +45,20 @@ impl Client {
         (header.kind, header.tag, body)
     }
 
-    fn ask(&mut self, tag: u16, request: &Request<'_>) -> Vec<u8> {
+    fn rpc(&mut self, tag: u16, request: &Request<'_>) -> Vec<u8> {
         self.send(tag, request);
-        let (kind, of, body) = self.receive();
-        assert_eq!((kind, of), (request.kind() + 1, tag), "{request:?}: {:?}", Reply::decode(Dialect::L, kind, &body));
+        let (kind, reply_tag, body) = self.receive();
+        assert_eq!(
+            (kind, reply_tag),
+            (request.kind() + 1, tag),
+            "{request:?}: {:?}",
+            Reply::decode(Dialect::L, kind, &body)
+        );
         body
     }
 
     /// All at once, and then their answers, each of which must be yes.
-    fn ask_all(&mut self, batch: &Batch) {
+    fn rpc_batch(&mut self, batch: &Batch) {
         self.0.write_all(&batch.bytes).unwrap();
         for _ in 0..batch.count {
             let (kind, _, body) = self.receive();
@@ -63,20 +68,20 @@ impl Client {
 
     fn walk(&mut self, fid: u32, path: &[&str]) {
         let scratch = &mut BytesMut::new();
-        self.ask(1, &Request::Walk { fid: 0, newfid: fid, names: List::of(path, scratch).unwrap() });
+        self.rpc(1, &Request::Walk { fid: 0, newfid: fid, names: List::of(path, scratch).unwrap() });
     }
 
     fn open(&mut self, fid: u32, path: &[&str]) {
         self.walk(fid, path);
-        self.ask(1, &Request::Lopen { fid, flags: open::READ_ONLY });
+        self.rpc(1, &Request::Lopen { fid, flags: open::READ_ONLY });
     }
 
     /// Walk, open, read, clunk: what everybody does.
-    fn look(&mut self) {
+    fn read_status(&mut self) {
         self.open(99_999, STATUS);
-        let text = self.ask(1, &Request::Read { fid: 99_999, offset: 0, count: 4096 });
+        let text = self.rpc(1, &Request::Read { fid: 99_999, offset: 0, count: 4096 });
         assert!(text.len() > 100);
-        self.ask(1, &Request::Clunk { fid: 99_999 });
+        self.rpc(1, &Request::Clunk { fid: 99_999 });
     }
 }
 
@@ -102,16 +107,16 @@ fn encoded(tag: u16, request: &Request<'_>) -> BytesMut {
 }
 
 /// A node with one machine, and one client that has looked at it.
-fn node_with_one() -> (Node, Client) {
+fn node_with_vm() -> (Node, Client) {
     let node = simulated();
     node.new_vm("image=tiny memory=64M").unwrap();
     let mut client = Client::attach(&node);
-    client.look();
+    client.read_status();
     (node, client)
 }
 
 /// Descriptors for so many connections, for this process alone: the node finds its own way from the usual 1024.
-fn descriptors_for(connections: u64) -> bool {
+fn raise_descriptor_limit(connections: u64) -> bool {
     use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
     let maximum = getrlimit(Resource::Nofile).maximum;
     let current = Some(connections + 100);
@@ -119,9 +124,9 @@ fn descriptors_for(connections: u64) -> bool {
 }
 
 /// Waits until something is so of the node.
-fn until(node: &Node, what: &str, so: impl Fn(&Node) -> bool) {
-    let deadline = Instant::now() + Duration::from_secs(PATIENCE_S);
-    while !so(node) {
+fn wait_for(node: &Node, what: &str, condition: impl Fn(&Node) -> bool) {
+    let deadline = Instant::now() + Duration::from_secs(TEST_TIMEOUT_S);
+    while !condition(node) {
         assert!(Instant::now() < deadline, "{what} did not come about: {} bytes resident", node.resident_bytes());
         std::thread::sleep(Duration::from_millis(10));
     }
@@ -133,7 +138,7 @@ mod slow {
     const CONNECTIONS: u64 = 1_000;
     const FIDS: u32 = 100;
 
-    fn crowd(node: &Node) -> (u64, u64) {
+    fn measure_round(node: &Node) -> (u64, u64) {
         let before = node.resident_bytes();
         let mut all: Vec<Client> = (0..CONNECTIONS).map(|_| Client::attach(node)).collect();
         let connected = node.resident_bytes();
@@ -143,52 +148,52 @@ mod slow {
         }
         (1..=FIDS).step_by(2).for_each(|fid| opens.add(&Request::Lopen { fid, flags: open::READ_ONLY }));
         for client in &mut all {
-            client.ask_all(&walks);
-            client.ask_all(&opens);
+            client.rpc_batch(&walks);
+            client.rpc_batch(&opens);
         }
         for client in &mut all {
-            client.look();
+            client.read_status();
         }
         (connected.saturating_sub(before), node.resident_bytes().saturating_sub(connected))
     }
 
     #[test]
     fn a_thousand_connections_with_a_hundred_fids_each() {
-        let (node, mut client) = node_with_one();
-        if !descriptors_for(CONNECTIONS) {
+        let (node, mut client) = node_with_vm();
+        if !raise_descriptor_limit(CONNECTIONS) {
             eprintln!("not run: too few descriptors are allowed here");
             return;
         }
         let descriptors = node.descriptors();
-        let (connections, fids) = crowd(&node);
+        let (connections, fids) = measure_round(&node);
         let each = (connections / CONNECTIONS, fids / CONNECTIONS / u64::from(FIDS));
         eprintln!("{} bytes a connection, {} bytes a fid", each.0, each.1);
         assert!(each.0 < CONNECTION_BYTES_MAX && each.1 < FID_BYTES_MAX, "{each:?} bytes a connection and a fid");
-        client.look();
+        client.read_status();
         // The allocator gives back little of what lay in small pieces, and has a heap for each of several threads; later crowds find
         // room in them. What they leave is less than one of them holds: had each left a sixth of itself, it would be more.
-        const CROWDS: u32 = 6;
-        let emptied = || {
-            until(&node, "all is closed", |node| node.descriptors() <= descriptors);
+        const ROUNDS: u32 = 6;
+        let resident_when_idle = || {
+            wait_for(&node, "all is closed", |node| node.descriptors() <= descriptors);
             node.resident_bytes()
         };
-        let first = emptied();
-        let later = (0..CROWDS).fold(first, |_, _| {
-            crowd(&node);
-            emptied()
+        let first = resident_when_idle();
+        let later = (0..ROUNDS).fold(first, |_, _| {
+            measure_round(&node);
+            resident_when_idle()
         });
         assert!(
             later < first + connections + fids,
-            "{later} bytes after {CROWDS} more crowds, {first} after the first"
+            "{later} bytes after {ROUNDS} more crowds, {first} after the first"
         );
-        client.look();
+        client.read_status();
     }
 
     #[test]
     fn ten_thousand_fids_and_a_thousand_blocked_reads() {
         const FIDS: u32 = 10_000;
         const READS: u16 = 1_000;
-        let (node, mut others) = node_with_one();
+        let (node, mut others) = node_with_vm();
         let resident = node.resident_bytes();
         let mut client = Client::attach(&node);
         (1..=FIDS)
@@ -196,54 +201,54 @@ mod slow {
         for tag in 1..=READS {
             let fid = tag.into();
             // What was before is there at once; then it waits.
-            client.ask(tag, &Request::Read { fid, offset: 0, count: 4096 });
+            client.rpc(tag, &Request::Read { fid, offset: 0, count: 4096 });
             client.send(tag, &Request::Read { fid, offset: 0, count: 4096 });
         }
         // Answered behind them.
-        client.ask(READS + 1, &Request::Statfs { fid: 0 });
-        others.look();
+        client.rpc(READS + 1, &Request::Statfs { fid: 0 });
+        others.read_status();
         let each = node.resident_bytes().saturating_sub(resident) / u64::from(FIDS);
         eprintln!("{each} bytes a fid");
         assert!(each < FID_BYTES_MAX, "{each} bytes a fid");
 
         // A third is flushed, a third loses its fid, a third gets what it waits for.
         for tag in 1..=READS / 3 {
-            client.ask(READS + 1, &Request::Flush { oldtag: tag });
+            client.rpc(READS + 1, &Request::Flush { oldtag: tag });
         }
         for tag in READS / 3 + 1..=READS / 3 * 2 {
             client.send(READS + 1, &Request::Clunk { fid: tag.into() });
-            let mut answers = [client.receive(), client.receive()].map(|(kind, of, _)| (kind, of));
-            answers.sort_unstable();
-            assert_eq!(answers, [(7, tag), (121, READS + 1)]);
+            let mut replies = [client.receive(), client.receive()].map(|(kind, reply_tag, _)| (kind, reply_tag));
+            replies.sort_unstable();
+            assert_eq!(replies, [(7, tag), (121, READS + 1)]);
         }
         node.write("vms/1/ctl", "start\n").unwrap();
-        let mut told: Vec<u16> = (READS / 3 * 2..READS)
+        let mut completed: Vec<u16> = (READS / 3 * 2..READS)
             .map(|_| client.receive())
             .map(|(kind, tag, body)| {
                 assert_eq!((kind, String::from_utf8_lossy(&body).contains("starting")), (117, true));
                 tag
             })
             .collect();
-        told.sort_unstable();
-        assert_eq!(told, (READS / 3 * 2 + 1..=READS).collect::<Vec<_>>());
+        completed.sort_unstable();
+        assert_eq!(completed, (READS / 3 * 2 + 1..=READS).collect::<Vec<_>>());
         drop(client);
-        until(&node, "the memory is given back", |node| node.resident_bytes() < resident + SLACK_BYTES);
-        others.look();
+        wait_for(&node, "the memory is given back", |node| node.resident_bytes() < resident + SLACK_BYTES);
+        others.read_status();
     }
 
     /// How often the client looks while this lasts.
-    fn looks(client: &mut Client, time: Duration) -> u32 {
+    fn count_reads(client: &mut Client, time: Duration) -> u32 {
         let end = Instant::now() + time;
         let mut count = 0;
         while Instant::now() < end {
-            client.look();
+            client.read_status();
             count += 1;
         }
         count
     }
 
     /// One that asks for all it can get and reads nothing of it, until the server takes no more.
-    fn deaf(node: &Node) -> Client {
+    fn non_reading_client(node: &Node) -> Client {
         let mut client = Client::attach(node);
         client.open(1, &["README"]);
         client.0.set_write_timeout(Some(Duration::from_millis(300))).unwrap();
@@ -254,7 +259,7 @@ mod slow {
     }
 
     /// One that sends a message a byte at a time, until it is told to stop.
-    fn dripping(node: &Node, stop: std::sync::mpsc::Receiver<()>) -> std::thread::JoinHandle<()> {
+    fn trickling_client(node: &Node, stop: std::sync::mpsc::Receiver<()>) -> std::thread::JoinHandle<()> {
         let mut client = Client::attach(node);
         std::thread::spawn(move || {
             let message = encoded(1, &Request::Statfs { fid: 0 });
@@ -268,23 +273,23 @@ mod slow {
     }
 
     #[test]
-    fn others_notice_nothing_of_who_does_not_read_or_hardly_writes() {
-        let (node, mut client) = node_with_one();
+    fn stalled_and_trickling_clients_do_not_slow_others() {
+        let (node, mut client) = node_with_vm();
         let window = Duration::from_millis(400);
         let mut ratios = Vec::new();
         let resident = node.resident_bytes();
         // In turn, so that whatever else the machine does hits both, and until it has done so three times.
         while ratios.iter().filter(|ratio| **ratio > 0.5).count() < 3 {
             assert!(ratios.len() < 12, "looks beside them, to those alone: {ratios:?}");
-            let alone = looks(&mut client, window);
+            let alone = count_reads(&mut client, window);
             let (done, stop) = std::sync::mpsc::channel();
-            let (deaf, dripping) = (deaf(&node), dripping(&node, stop));
-            ratios.push(f64::from(looks(&mut client, window)) / f64::from(alone));
+            let (stalled, trickling) = (non_reading_client(&node), trickling_client(&node, stop));
+            ratios.push(f64::from(count_reads(&mut client, window)) / f64::from(alone));
             let grown = node.resident_bytes().saturating_sub(resident);
             // What the allocator takes at a time is some MiB.
             assert!(grown < 16 * 1024 * KIB, "{grown} bytes more");
-            drop((deaf, done));
-            dripping.join().unwrap();
+            drop((stalled, done));
+            trickling.join().unwrap();
         }
     }
 }

@@ -1,6 +1,6 @@
 //! The real tree in 9P2000 and 9P2000.u: it is the tree of the mount, in the words of the dialect.
 
-use super::fronts::{changes, everything, furnished};
+use super::fronts::{all_entries, is_volatile, populated_node};
 use super::support::Node;
 use blixard::ninep::field::{Cursor, Field};
 use blixard::ninep::message::HEADER_BYTES;
@@ -25,7 +25,7 @@ struct Client {
 
 /// What Stat holds, on its own.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Shown {
+struct OwnedStat {
     name: String,
     path: u64,
     mode: u32,
@@ -34,9 +34,9 @@ struct Shown {
     target: String,
 }
 
-impl Shown {
-    fn of(stat: &Stat<'_>) -> Shown {
-        Shown {
+impl OwnedStat {
+    fn from_stat(stat: &Stat<'_>) -> OwnedStat {
+        OwnedStat {
             name: stat.name.into(),
             path: stat.qid.path,
             mode: stat.mode,
@@ -54,13 +54,13 @@ impl Client {
 
     fn connect_as(node: &Node, dialect: Dialect, n_uname: NumericId) -> Client {
         let mut client = Client { stream: UnixStream::connect(node.data().join("sock")).unwrap(), dialect };
-        client.ask(&Request::Version { msize: MSIZE, version: dialect.name() }).unwrap();
-        client.ask(&Request::Attach { fid: ROOT, afid: NOFID, uname: "me", aname: "", n_uname }).unwrap();
+        client.rpc(&Request::Version { msize: MSIZE, version: dialect.name() }).unwrap();
+        client.rpc(&Request::Attach { fid: ROOT, afid: NOFID, uname: "me", aname: "", n_uname }).unwrap();
         client
     }
 
     /// The body of the answer, or the sentence of an Rerror.
-    fn ask(&mut self, request: &Request<'_>) -> Result<Vec<u8>, String> {
+    fn rpc(&mut self, request: &Request<'_>) -> Result<Vec<u8>, String> {
         let tag = if matches!(request, Request::Version { .. }) { NOTAG } else { 1 };
         let mut bytes = BytesMut::new();
         request.encode(self.dialect, tag, &mut bytes).unwrap();
@@ -80,34 +80,34 @@ impl Client {
     }
 
     /// Walks from the root, does it, and clunks.
-    fn at<T>(&mut self, path: &Path, act: impl FnOnce(&mut Client) -> T) -> Result<T, String> {
+    fn with_fid<T>(&mut self, path: &Path, act: impl FnOnce(&mut Client) -> T) -> Result<T, String> {
         let names: Vec<&str> = path.iter().map(|name| name.to_str().unwrap()).collect();
         let mut scratch = BytesMut::new();
         let walk = Request::Walk { fid: ROOT, newfid: FID, names: List::of(&names, &mut scratch).unwrap() };
-        let body = self.ask(&walk)?;
+        let body = self.rpc(&walk)?;
         let Ok(Reply::Walk { qids }) = Reply::decode(self.dialect, 111, &body) else { panic!("{body:?}") };
         if qids.len() < names.len() {
             return Err("not found on the way".into());
         }
         let done = act(self);
-        self.ask(&Request::Clunk { fid: FID }).unwrap();
+        self.rpc(&Request::Clunk { fid: FID }).unwrap();
         Ok(done)
     }
 
-    fn stat(&mut self, path: &Path) -> Shown {
-        let body = self.at(path, |client| client.ask(&Request::Stat { fid: FID }).unwrap()).unwrap();
+    fn stat(&mut self, path: &Path) -> OwnedStat {
+        let body = self.with_fid(path, |client| client.rpc(&Request::Stat { fid: FID }).unwrap()).unwrap();
         let Ok(Reply::Stat { stat }) = Reply::decode(self.dialect, 125, &body) else { panic!("{body:?}") };
-        Shown::of(&stat.0)
+        OwnedStat::from_stat(&stat.0)
     }
 
     /// All that is read, so many bytes at a time at most.
     fn read(&mut self, path: &Path, count: u32) -> Vec<u8> {
         let dialect = self.dialect;
         let all = |client: &mut Client| {
-            client.ask(&Request::Open { fid: FID, mode: open::READ }).unwrap();
+            client.rpc(&Request::Open { fid: FID, mode: open::READ }).unwrap();
             let mut all = Vec::new();
             loop {
-                let body = client.ask(&Request::Read { fid: FID, offset: all.len() as u64, count }).unwrap();
+                let body = client.rpc(&Request::Read { fid: FID, offset: all.len() as u64, count }).unwrap();
                 let Ok(Reply::Read { data }) = Reply::decode(dialect, 117, &body) else { panic!("{body:?}") };
                 if data.0.is_empty() {
                     return all;
@@ -115,67 +115,67 @@ impl Client {
                 all.extend_from_slice(data.0);
             }
         };
-        self.at(path, all).unwrap()
+        self.with_fid(path, all).unwrap()
     }
 
-    fn list(&mut self, path: &Path, count: u32) -> BTreeMap<String, Shown> {
+    fn list(&mut self, path: &Path, count: u32) -> BTreeMap<String, OwnedStat> {
         let records = self.read(path, count);
         let mut cursor = Cursor::new(&records);
         let mut listed = BTreeMap::new();
         while !cursor.is_empty() {
-            let shown = Shown::of(&Stat::get(self.dialect, &mut cursor).unwrap());
-            assert!(listed.insert(shown.name.clone(), shown).is_none(), "a name comes once");
+            let actual = OwnedStat::from_stat(&Stat::get(self.dialect, &mut cursor).unwrap());
+            assert!(listed.insert(actual.name.clone(), actual).is_none(), "a name comes once");
         }
         listed
     }
 
     fn write(&mut self, path: &str, text: &str) -> Result<(), String> {
-        self.at(Path::new(path), |client| {
-            client.ask(&Request::Open { fid: FID, mode: open::WRITE | open::TRUNCATE })?;
-            client.ask(&Request::Write { fid: FID, offset: 0, data: Data(text.as_bytes()) }).map(drop)
+        self.with_fid(Path::new(path), |client| {
+            client.rpc(&Request::Open { fid: FID, mode: open::WRITE | open::TRUNCATE })?;
+            client.rpc(&Request::Write { fid: FID, offset: 0, data: Data(text.as_bytes()) }).map(drop)
         })?
     }
 }
 
 #[test]
-fn plain_and_u_show_the_tree_of_the_mount() {
-    let node = furnished();
-    let found = everything(&node);
+fn legacy_dialects_show_the_same_tree_as_the_mount() {
+    let node = populated_node();
+    let found = all_entries(&node);
     for dialect in [Dialect::Plain, Dialect::U] {
         let client = &mut Client::connect(&node, dialect);
         let is_shown = |stat: &std::fs::Metadata| dialect == Dialect::U || !stat.is_symlink();
         for (path, stat) in found.iter().filter(|(_, stat)| is_shown(stat)) {
-            let shown = client.stat(path);
-            assert_eq!(shown.name, path.file_name().unwrap().to_str().unwrap(), "{dialect}");
-            assert_eq!((shown.path, shown.mode & 0o777), (stat.ino(), stat.mode() & 0o777), "{path:?} {dialect}");
-            assert_eq!(shown.mode & mode::DIRECTORY != 0, stat.is_dir(), "{path:?} {dialect}");
-            assert_eq!(shown.mode & mode::LINK != 0, stat.is_symlink(), "{path:?} {dialect}");
-            if !stat.is_dir() && !changes(path) {
-                assert_eq!(shown.length, stat.size(), "{path:?} {dialect}");
+            let actual = client.stat(path);
+            assert_eq!(actual.name, path.file_name().unwrap().to_str().unwrap(), "{dialect}");
+            assert_eq!((actual.path, actual.mode & 0o777), (stat.ino(), stat.mode() & 0o777), "{path:?} {dialect}");
+            assert_eq!(actual.mode & mode::DIRECTORY != 0, stat.is_dir(), "{path:?} {dialect}");
+            assert_eq!(actual.mode & mode::LINK != 0, stat.is_symlink(), "{path:?} {dialect}");
+            if !stat.is_dir() && !is_volatile(path) {
+                assert_eq!(actual.length, stat.size(), "{path:?} {dialect}");
             }
             if !stat.is_dir() {
                 continue;
             }
-            let below: Vec<_> =
+            let children: Vec<_> =
                 found.iter().filter(|(p, s)| p.parent() == Some(path) && is_shown(s)).map(|(p, _)| p).collect();
             for count in [MSIZE, 120] {
                 let listed = client.list(path, count);
-                let names: Vec<_> = below.iter().map(|p| p.file_name().unwrap().to_str().unwrap()).collect();
+                let names: Vec<_> = children.iter().map(|p| p.file_name().unwrap().to_str().unwrap()).collect();
                 assert_eq!(listed.len(), names.len(), "{path:?} {dialect} {listed:#?}");
                 assert!(names.iter().all(|name| listed.contains_key(*name)), "{path:?} {dialect} {listed:#?}");
             }
-            for path in below.iter().filter(|path| !changes(path)) {
+            for path in children.iter().filter(|path| !is_volatile(path)) {
                 let name = path.file_name().unwrap().to_str().unwrap();
                 let (listed, stat) = (client.list(path.parent().unwrap(), MSIZE)[name].clone(), client.stat(path));
-                assert_eq!(Shown { length: stat.length, ..listed }, stat, "a listing shows what stat does");
+                assert_eq!(OwnedStat { length: stat.length, ..listed }, stat, "a listing shows what stat does");
             }
         }
     }
 }
 
 #[test]
-fn names_lead_to_objects() {
-    let node = furnished();
+fn names_resolve_to_objects() {
+    let node = populated_node();
     let plain = &mut Client::connect(&node, Dialect::Plain);
     let web = plain.stat(Path::new("vms/web"));
     assert_eq!(web, plain.stat(Path::new("vms/1")));
@@ -190,13 +190,13 @@ fn names_lead_to_objects() {
 
 /// Linux sends what all users do over the connection of whoever has mounted, and says for whom.
 #[test]
-fn what_root_has_mounted_everybody_uses_as_himself() {
-    let node = furnished();
+fn each_user_of_a_root_mount_keeps_their_own_identity() {
+    let node = populated_node();
     node.write("users/new", "name=bob role=viewer uid=12345\n").unwrap();
     let whoami = |uid| {
         let mut client = Client::connect_as(&node, Dialect::U, NumericId(uid));
-        let said = client.write("vms/1/ctl", "start\n");
-        (String::from_utf8(client.read(Path::new("me"), 4096)).unwrap(), said.is_ok())
+        let outcome = client.write("vms/1/ctl", "start\n");
+        (String::from_utf8(client.read(Path::new("me"), 4096)).unwrap(), outcome.is_ok())
     };
     let (root, bob, nobody) = (whoami(0), whoami(12345), whoami(23456));
     assert!(root.0.contains("role admin") && root.1, "{root:?}");
@@ -206,26 +206,27 @@ fn what_root_has_mounted_everybody_uses_as_himself() {
 
 #[test]
 fn commands_and_refusals() {
-    let node = furnished();
+    let node = populated_node();
     for dialect in [Dialect::Plain, Dialect::U] {
         let client = &mut Client::connect(&node, dialect);
         client.write("vms/1/ctl", "start\n").unwrap();
-        let said = client.write("vms/1/ctl", "strat\n").unwrap_err();
-        assert!(said.contains("did you mean 'start'?"), "{said}");
-        let said = client.write("vms/1/status", "x").unwrap_err();
-        assert!(said.contains("permission"), "{said}");
-        let said = client.write("vms/nobody/ctl", "start").unwrap_err();
-        assert!(said.contains("not found"), "{said}");
+        let outcome = client.write("vms/1/ctl", "strat\n").unwrap_err();
+        assert!(outcome.contains("did you mean 'start'?"), "{outcome}");
+        let outcome = client.write("vms/1/status", "x").unwrap_err();
+        assert!(outcome.contains("permission"), "{outcome}");
+        let outcome = client.write("vms/nobody/ctl", "start").unwrap_err();
+        assert!(outcome.contains("not found"), "{outcome}");
         let (extension, name) = (Extended(""), "vms2");
-        let made = client.ask(&Request::Create { fid: ROOT, name, perm: mode::DIRECTORY | 0o777, mode: 0, extension });
-        assert!(made.unwrap_err().contains("no permission for mkdir 'vms2'"));
+        let created =
+            client.rpc(&Request::Create { fid: ROOT, name, perm: mode::DIRECTORY | 0o777, mode: 0, extension });
+        assert!(created.unwrap_err().contains("no permission for mkdir 'vms2'"));
         let me = String::from_utf8(client.read(Path::new("me"), MSIZE)).unwrap();
         assert!(me.lines().any(|line| line.starts_with("dialect") && line.ends_with(dialect.name())), "{me}");
         // The clone file: a number comes back on the same fid.
-        let number = client.at(Path::new("vms/new"), |client| {
-            client.ask(&Request::Open { fid: FID, mode: open::READ_WRITE }).unwrap();
-            client.ask(&Request::Write { fid: FID, offset: 0, data: Data(b"image=tiny memory=64M\n") }).unwrap();
-            let body = client.ask(&Request::Read { fid: FID, offset: 22, count: 100 }).unwrap();
+        let number = client.with_fid(Path::new("vms/new"), |client| {
+            client.rpc(&Request::Open { fid: FID, mode: open::READ_WRITE }).unwrap();
+            client.rpc(&Request::Write { fid: FID, offset: 0, data: Data(b"image=tiny memory=64M\n") }).unwrap();
+            let body = client.rpc(&Request::Read { fid: FID, offset: 22, count: 100 }).unwrap();
             String::from_utf8(body[4..].to_vec()).unwrap()
         });
         let object = format!("vms/{}", number.unwrap().trim());
@@ -235,11 +236,11 @@ fn commands_and_refusals() {
             let mut scratch = BytesMut::new();
             let names: Vec<&str> = path.split('/').collect();
             let names = List::of(&names, &mut scratch).unwrap();
-            client.ask(&Request::Walk { fid: ROOT, newfid: FID, names })?;
-            client.ask(&Request::Remove { fid: FID })
+            client.rpc(&Request::Walk { fid: ROOT, newfid: FID, names })?;
+            client.rpc(&Request::Remove { fid: FID })
         };
         assert!(remove(client, &format!("{object}/spec")).unwrap_err().contains("no permission to rm 'spec'"));
         remove(client, &object).unwrap();
-        assert!(client.at(Path::new(&object), |_| ()).is_err());
+        assert!(client.with_fid(Path::new(&object), |_| ()).is_err());
     }
 }

@@ -1,9 +1,9 @@
 //! What holds for every file of the tree, over a real mount and over 9P at once: both fronts show one tree.
 
 use super::support::{Node, simulated};
-use super::tables::{Fuse, NineP};
+use super::tables::{FuseClient, NinePClient};
 use crate::support::table::Client;
-use blixard::engine::log::worker_log::Line;
+use blixard::engine::log::worker_log::FeedLine;
 use rustix::io::Errno;
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
@@ -14,14 +14,14 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 /// A path relative to the mount, and what stat says of it; links are not followed.
-pub type Found = (PathBuf, Metadata);
+pub type TreeEntry = (PathBuf, Metadata);
 
 /// What tells of the moment, of who asks, or of what was asked before; and, of a node, of who asks anything.
-const CHANGING: &[&str] = &["clock", "me", "err", "log", "sync"];
-const CHANGING_OF_A_NODE: &[&str] = &["sessions", "stats"];
+const VOLATILE: &[&str] = &["clock", "me", "err", "log", "sync"];
+const VOLATILE_NODE_FILES: &[&str] = &["sessions", "stats"];
 
 /// One of everything: a VM that runs, one that never did, one that was deleted, a pool, users.
-pub fn furnished() -> Node {
+pub fn populated_node() -> Node {
     let node = simulated();
     let id = node.new_vm("name=web image=tiny memory=64M").unwrap();
     node.write(&format!("vms/{id}/ctl"), "start\n").unwrap();
@@ -35,10 +35,10 @@ pub fn furnished() -> Node {
     node
 }
 
-fn find(mount: &Path, folder: &Path, found: &mut Vec<Found>) {
-    for entry in std::fs::read_dir(mount.join(folder)).unwrap() {
+fn find(mount: &Path, dir: &Path, found: &mut Vec<TreeEntry>) {
+    for entry in std::fs::read_dir(mount.join(dir)).unwrap() {
         let entry = entry.unwrap();
-        let path = folder.join(entry.file_name());
+        let path = dir.join(entry.file_name());
         let stat = std::fs::symlink_metadata(entry.path()).unwrap();
         assert_eq!(entry.ino(), stat.ino(), "{path:?}");
         assert_eq!(entry.file_type().unwrap(), stat.file_type(), "{path:?}");
@@ -51,24 +51,24 @@ fn find(mount: &Path, folder: &Path, found: &mut Vec<Found>) {
 }
 
 /// Everything below the mount, as find(1) meets it.
-pub fn everything(node: &Node) -> Vec<Found> {
+pub fn all_entries(node: &Node) -> Vec<TreeEntry> {
     let mut found = Vec::new();
     find(&node.mount(), Path::new(""), &mut found);
     assert!(found.len() > 60, "{found:#?}");
     found
 }
 
-fn files(found: Vec<Found>) -> impl Iterator<Item = Found> {
+fn files(found: Vec<TreeEntry>) -> impl Iterator<Item = TreeEntry> {
     found.into_iter().filter(|(_, stat)| stat.is_file())
 }
 
-pub fn changes(path: &Path) -> bool {
-    CHANGING.iter().any(|name| path == Path::new(name))
-        || path.starts_with("nodes") && CHANGING_OF_A_NODE.iter().any(|name| path.ends_with(name))
+pub fn is_volatile(path: &Path) -> bool {
+    VOLATILE.iter().any(|name| path == Path::new(name))
+        || path.starts_with("nodes") && VOLATILE_NODE_FILES.iter().any(|name| path.ends_with(name))
 }
 
-fn ninep(node: &Node) -> NineP {
-    NineP::connect(&node.data().join("sock"))
+fn ninep(node: &Node) -> NinePClient {
+    NinePClient::connect(&node.data().join("sock"))
 }
 
 fn name(path: &Path) -> &[u8] {
@@ -76,38 +76,39 @@ fn name(path: &Path) -> &[u8] {
 }
 
 /// Are the names a directory has over 9P those it has over FUSE, with the same kinds and numbers?
-fn same_directory(client: &mut NineP, found: &[Found], folder: &Path) {
+fn assert_same_listing(client: &mut NinePClient, found: &[TreeEntry], dir: &Path) {
     let kind = |stat: &Metadata| match stat.file_type() {
         t if t.is_dir() => 4,
         t if t.is_symlink() => 10,
         _ => 8,
     };
-    let below = found.iter().filter(|(path, _)| path.parent() == Some(folder));
-    let over_fuse: BTreeMap<_, _> =
-        below.map(|(path, stat)| (path.file_name().unwrap().as_bytes().to_vec(), (stat.ino(), kind(stat)))).collect();
+    let children = found.iter().filter(|(path, _)| path.parent() == Some(dir));
+    let over_fuse: BTreeMap<_, _> = children
+        .map(|(path, stat)| (path.file_name().unwrap().as_bytes().to_vec(), (stat.ino(), kind(stat))))
+        .collect();
     // Whole, and an entry or two at a time.
     for count in [8_192, 96] {
-        let listed = client.list(name(folder), count);
+        let listed = client.list(name(dir), count);
         let length = listed.len();
         let over_9p: BTreeMap<_, _> = listed.into_iter().map(|(path, kind, name)| (name, (path, kind))).collect();
-        assert_eq!(over_9p.len(), length, "{folder:?}: a name comes once");
-        assert_eq!(over_9p, over_fuse, "{folder:?} in pieces of {count}");
+        assert_eq!(over_9p.len(), length, "{dir:?}: a name comes once");
+        assert_eq!(over_9p, over_fuse, "{dir:?} in pieces of {count}");
     }
 }
 
 #[test]
-fn both_fronts_list_and_stat_one_tree() {
-    let node = furnished();
-    let (mut client, found) = (ninep(&node), everything(&node));
-    same_directory(&mut client, &found, Path::new(""));
+fn fuse_and_9p_list_and_stat_the_same_tree() {
+    let node = populated_node();
+    let (mut client, found) = (ninep(&node), all_entries(&node));
+    assert_same_listing(&mut client, &found, Path::new(""));
     let mut seen = BTreeMap::new();
     for (path, stat) in &found {
         let over_9p = client.attributes(name(path));
         assert_eq!((over_9p.qid_path, over_9p.mode), (stat.ino(), stat.mode()), "{path:?}");
         assert_eq!(over_9p.links, stat.nlink(), "{path:?}");
         if stat.is_dir() {
-            same_directory(&mut client, &found, path);
-        } else if !changes(path) {
+            assert_same_listing(&mut client, &found, path);
+        } else if !is_volatile(path) {
             assert_eq!(over_9p.size, stat.size(), "{path:?}");
         }
         // `find` and `grep -r` meet each thing once.
@@ -118,10 +119,10 @@ fn both_fronts_list_and_stat_one_tree() {
 }
 
 #[test]
-fn every_file_reads_alike_however_it_is_read() {
-    let node = furnished();
-    let (mut fuse, mut client) = (Fuse(node.mount()), ninep(&node));
-    for (path, stat) in files(everything(&node)) {
+fn every_file_reads_the_same_by_any_method() {
+    let node = populated_node();
+    let (mut fuse, mut client) = (FuseClient(node.mount()), ninep(&node));
+    for (path, stat) in files(all_entries(&node)) {
         let needs_another_state = path.ends_with("console") || path.ends_with("disk");
         let (over_fuse, over_9p) = (fuse.read(name(&path)), client.read(name(&path)));
         let Ok(text) = over_fuse else {
@@ -130,7 +131,7 @@ fn every_file_reads_alike_however_it_is_read() {
             assert_eq!((over_fuse.unwrap_err().0, over_9p.unwrap_err().0), (16, 16), "{path:?}");
             continue;
         };
-        if changes(&path) {
+        if is_volatile(&path) {
             continue;
         }
         assert_eq!(fuse.read(name(&path)).unwrap(), text, "{path:?} again");
@@ -151,10 +152,10 @@ fn every_file_reads_alike_however_it_is_read() {
 }
 
 #[test]
-fn what_root_sees_writable_can_be_opened_for_it_and_nothing_else() {
-    let node = furnished();
+fn root_can_open_for_writing_exactly_the_writable_files() {
+    let node = populated_node();
     let mut client = ninep(&node);
-    for (path, stat) in files(everything(&node)) {
+    for (path, stat) in files(all_entries(&node)) {
         let writable = stat.mode() & 0o222 != 0;
         let expected = if writable { Ok(()) } else { Err(Errno::ACCESS.raw_os_error()) };
         let opened = std::fs::File::options().write(true).open(node.mount().join(&path)).map(drop);
@@ -177,18 +178,18 @@ fn shell_as(node: &Node, uid: u32, line: &str) -> String {
 
 /// The mode bits are those of who asks, and an open agrees with them, whoever it is.
 #[test]
-fn the_modes_tell_every_user_the_truth() {
-    let node = furnished();
+fn modes_match_each_users_access() {
+    let node = populated_node();
     std::fs::set_permissions(node.mount().parent().unwrap(), PermissionsExt::from_mode(0o755)).unwrap();
     let (ann, vic, nobody) = (54_321, 54_322, 54_323);
     shell_as(&node, ann, "echo name=anns image=tiny memory=64M > vms/new");
-    let each = "find . -type f | sort | while read f; do \
+    let script = "find . -type f | sort | while read f; do \
                 if (: >> \"$f\") 2>/dev/null; then o=open; else o=shut; fi; echo \"$(stat -c %a \"$f\") $o $f\"; done";
     let anns = std::fs::read_link(node.mount().join("vms/anns")).unwrap();
     let her_disk = format!("./vms/{}/disk", anns.display());
     let mut writable: BTreeMap<(u32, String), bool> = BTreeMap::new();
     for uid in [ann, vic, nobody] {
-        let seen = shell_as(&node, uid, each);
+        let seen = shell_as(&node, uid, script);
         assert!(seen.lines().count() > 50, "{seen}");
         for line in seen.lines() {
             let [mode, opened, path] = line.split(' ').collect::<Vec<_>>()[..] else { panic!("{line}") };
@@ -197,12 +198,12 @@ fn the_modes_tell_every_user_the_truth() {
             let is_private = path == "./backup" || path.ends_with("/work") || is_others_disk;
             let is_own_vm = uid == ann && path.starts_with(&format!("./vms/{}/", anns.display()));
             let is_private = is_private || path.ends_with("/data") || path.ends_with("/userdata") && !is_own_vm;
-            let told = match (mode, opened) {
+            let is_correct = match (mode, opened) {
                 ("0", "shut") => is_private,
                 ("444", "shut") | ("666", "open") => !is_private,
                 _ => false,
             };
-            assert!(told, "for {uid}: {line}");
+            assert!(is_correct, "for {uid}: {line}");
             writable.insert((uid, path.to_owned()), opened == "open");
         }
     }
@@ -254,12 +255,12 @@ fn check_stream(path: &Path, text: &str) {
 }
 
 #[test]
-fn every_line_has_the_shape_that_the_rules_give_it() {
-    let node = furnished();
-    let mut fuse = Fuse(node.mount());
+fn every_file_follows_its_format() {
+    let node = populated_node();
+    let mut fuse = FuseClient(node.mount());
     node.write("vms/1/ctl", "fly").unwrap_err();
     let mut checked = 0;
-    for (path, _) in files(everything(&node)) {
+    for (path, _) in files(all_entries(&node)) {
         // What was never started has no console.
         let Ok(bytes) = fuse.read(name(&path)) else { continue };
         // The one file that is no text.
@@ -291,7 +292,7 @@ fn every_line_has_the_shape_that_the_rules_give_it() {
             "ready" => assert!(["ready\n", "defined\n"].contains(&text.as_str()), "{path:?}: {text}"),
             // Where and why, then what each node says to it.
             "why" => assert!(text.contains(": ") && text.lines().skip(1).all(|l| l.starts_with("    ")), "{text}"),
-            "work" => assert!(text.lines().all(|line| line.parse::<Line>().is_ok()), "{text}"),
+            "work" => assert!(text.lines().all(|line| line.parse::<FeedLine>().is_ok()), "{text}"),
             "routes" => assert_eq!(text, "", "none are written"),
             "disk" => assert_eq!(text, "", "what is simulated has none"),
             "README" | "log" | "console" => {}
@@ -303,12 +304,12 @@ fn every_line_has_the_shape_that_the_rules_give_it() {
 
 #[test]
 fn the_readme_names_every_file() {
-    let node = furnished();
+    let node = populated_node();
     let readme = node.read("README");
-    for (path, _) in files(everything(&node)) {
+    for (path, _) in files(all_entries(&node)) {
         let parts: Vec<&str> = path.to_str().unwrap().split('/').collect();
         let object = if ["vms", "jobs"].contains(&parts[0]) { "ID" } else { "NAME" };
-        let shown = match parts[..] {
+        let documented_path = match parts[..] {
             [file] => format!("/{file}"),
             [kind, file] => format!("/{kind}/{file}"),
             ["jobs", "queues", file] => format!("/jobs/queues/{file}"),
@@ -317,17 +318,17 @@ fn the_readme_names_every_file() {
             [kind, _, directory, file] => format!("/{kind}/{object}/{directory}/{file}"),
             _ => panic!("{path:?} is deeper than the README goes"),
         };
-        let told = readme
-            .lines()
-            .any(|line| line.split_once(' ').is_some_and(|(word, help)| word == shown && !help.trim().is_empty()));
-        assert!(told, "README does not tell of {shown}");
+        let is_correct = readme.lines().any(|line| {
+            line.split_once(' ').is_some_and(|(word, help)| word == documented_path && !help.trim().is_empty())
+        });
+        assert!(is_correct, "README does not tell of {documented_path}");
     }
 }
 
 /// A spec is what `new` takes: copied into it, it makes a twin.
 #[test]
-fn a_spec_copied_into_new_makes_a_twin() {
-    let node = furnished();
+fn spec_written_to_new_creates_an_identical_vm() {
+    let node = populated_node();
     for id in [1, 2] {
         let spec = node.read(&format!("vms/{id}/spec"));
         let twin = node.new_vm(spec.trim()).unwrap();

@@ -1,6 +1,6 @@
 //! The tree over FUSE as the kernel's users meet it: blocked readers, signals, dead mounts, everyday programs.
 
-use super::support::{Node, PATIENCE_S, await_end, simulated};
+use super::support::{Node, TEST_TIMEOUT_S, await_exit, simulated};
 use rustix::process::{Pid, PidfdFlags, Signal, kill_process, pidfd_open};
 use std::collections::BTreeSet;
 use std::io::{Read, Write};
@@ -8,19 +8,20 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
 fn blocked_cat(node: &Node, path: &str) -> Child {
-    blocked_cat_of(&node.mount().join(path))
+    blocked_cat_at(&node.mount().join(path))
 }
 
 /// A `cat` of a file that blocks; it has opened the file and waits when this returns.
-pub fn blocked_cat_of(path: &Path) -> Child {
+pub fn blocked_cat_at(path: &Path) -> Child {
     let mut child = Command::new("cat").arg(path).stdout(Stdio::piped()).spawn().unwrap();
     // The kernel shows where a process waits; there is no event for "is now blocked in a read".
-    for _ in 0..PATIENCE_S * 100 {
-        let of = |name: &str| std::fs::read_to_string(format!("/proc/{}/{name}", child.id())).unwrap_or_default();
+    for _ in 0..TEST_TIMEOUT_S * 100 {
+        let proc_file =
+            |name: &str| std::fs::read_to_string(format!("/proc/{}/{name}", child.id())).unwrap_or_default();
         let is_file = |fd: std::fs::DirEntry| fd.path().read_link().is_ok_and(|to| to.file_name() == path.file_name());
         // It waits at the same place while it opens the file.
         let is_open = std::fs::read_dir(format!("/proc/{}/fd", child.id())).unwrap().flatten().any(is_file);
-        let (reads, at) = (of("syscall").starts_with("0 "), of("wchan"));
+        let (reads, at) = (proc_file("syscall").starts_with("0 "), proc_file("wchan"));
         if is_open && reads && (at.contains("fuse") || at.contains("request_wait")) {
             return child;
         }
@@ -31,19 +32,19 @@ pub fn blocked_cat_of(path: &Path) -> Child {
     panic!("cat of {path:?} does not block");
 }
 
-pub fn ends_by(mut child: Child, signal: Signal) {
+pub fn assert_dies_from(mut child: Child, signal: Signal) {
     use std::os::unix::process::ExitStatusExt;
     let pid = Pid::from_child(&child);
     let handle = pidfd_open(pid, PidfdFlags::empty()).unwrap();
     kill_process(pid, signal).unwrap();
-    await_end(&handle);
+    await_exit(&handle);
     let status = child.try_wait().unwrap().unwrap_or_else(|| panic!("still there after {signal:?}"));
     assert_eq!(status.signal(), Some(signal.as_raw()));
 }
 
 /// They are not written out for a stat, which says 0 then; whoever reads on to their end finds it.
 #[test]
-fn lists_of_thousands_have_an_end() {
+fn large_lists_can_be_read_to_eof() {
     let node = simulated();
     node.write("vms/new", &"image=tiny\n".repeat(5_001)).unwrap();
     assert_eq!(std::fs::metadata(node.mount().join("vms/json")).unwrap().len(), 0);
@@ -61,13 +62,13 @@ fn lists_of_thousands_have_an_end() {
 }
 
 #[test]
-fn a_blocked_reader_ends_at_a_signal_and_holds_up_nobody() {
+fn blocked_readers_are_interruptible_and_do_not_block_others() {
     let node = simulated();
     let readers: Vec<Child> = (0..100).map(|_| blocked_cat(&node, "events")).collect();
     assert!(node.read("status").contains("nodes 1 up of 1"), "others are served");
     assert_eq!(node.new_vm("image=tiny").unwrap(), 1, "and can write");
     for (n, reader) in readers.into_iter().enumerate() {
-        ends_by(reader, if n % 2 == 0 { Signal::INT } else { Signal::KILL });
+        assert_dies_from(reader, if n % 2 == 0 { Signal::INT } else { Signal::KILL });
     }
     assert_eq!(node.read("vms/1/state"), "defined\n");
 }
@@ -82,13 +83,13 @@ fn an_interrupted_wait_can_be_read_again() {
     let mut seen = [0; 64];
     let n = cat.stdout.as_mut().unwrap().read(&mut seen).unwrap();
     assert!(String::from_utf8_lossy(&seen[..n]).contains("vms/1 "), "{:?}", String::from_utf8_lossy(&seen[..n]));
-    ends_by(cat, Signal::INT);
+    assert_dies_from(cat, Signal::INT);
     assert_eq!(node.wait(id), "running");
 }
 
 /// Whoever is told EINTR does it again, as Python does, and would have two.
 #[test]
-fn signals_make_no_command_twice() {
+fn signals_do_not_duplicate_commands() {
     let node = simulated();
     let script = "
 import os, signal, sys
@@ -117,7 +118,7 @@ fn the_mount_of_a_killed_server_is_taken_over() {
 }
 
 #[test]
-fn a_clean_end_unmounts_also_what_is_in_use() {
+fn clean_shutdown_unmounts_a_busy_mount() {
     let mut node = simulated();
     let mut inside = Command::new("sleep").arg("1000").current_dir(node.mount().join("vms")).spawn().unwrap();
     let reader = blocked_cat(&node, "events");
@@ -138,10 +139,10 @@ fn a_clean_end_unmounts_also_what_is_in_use() {
 }
 
 #[test]
-fn a_busy_or_strange_mount_point_is_refused() {
+fn busy_or_unsuitable_mount_point_is_refused() {
     let node = simulated();
-    let (folder, data) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-    super::support::begin(data.path(), &[]);
+    let (dir, data) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    super::support::init_cluster(data.path(), &[]);
     let serve = |mount: &std::path::Path| {
         let output = Command::new(env!("CARGO_BIN_EXE_blixard"))
             .args(["serve", "--hypervisor", "simulated", "--data", data.path().to_str().unwrap()])
@@ -152,59 +153,59 @@ fn a_busy_or_strange_mount_point_is_refused() {
         assert!(!output.status.success());
         String::from_utf8(output.stderr).unwrap()
     };
-    let said = serve(&node.mount());
-    assert!(said.contains("another blixard serves its tree there"), "{said}");
-    std::fs::write(folder.path().join("file"), "").unwrap();
-    let said = serve(folder.path());
-    assert!(said.contains("is not empty"), "{said}");
-    let said = serve(&folder.path().join("file"));
-    assert!(said.contains("not a directory"), "{said}");
+    let message = serve(&node.mount());
+    assert!(message.contains("another blixard serves its tree there"), "{message}");
+    std::fs::write(dir.path().join("file"), "").unwrap();
+    let message = serve(dir.path());
+    assert!(message.contains("is not empty"), "{message}");
+    let message = serve(&dir.path().join("file"));
+    assert!(message.contains("not a directory"), "{message}");
     let twice = Command::new(env!("CARGO_BIN_EXE_blixard"))
         .args(["serve", "--hypervisor", "simulated", "--data", node.data().to_str().unwrap()])
-        .args(["--mount", folder.path().join("m").to_str().unwrap()])
+        .args(["--mount", dir.path().join("m").to_str().unwrap()])
         .stdin(Stdio::null())
         .output()
         .unwrap();
-    let said = String::from_utf8(twice.stderr).unwrap();
-    assert!(!twice.status.success() && said.contains("using it"), "{said}");
+    let message = String::from_utf8(twice.stderr).unwrap();
+    assert!(!twice.status.success() && message.contains("using it"), "{message}");
 }
 
 #[test]
-fn everyday_programs_work() {
+fn common_tools_work() {
     let node = simulated();
     for n in 0..3 {
         node.new_vm(&format!("name=vm-{n} image=tiny")).unwrap();
     }
-    let runs = |line: &str| {
+    let run = |line: &str| {
         let output = node.shell("bash", line);
         let (out, err) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
         assert!(output.status.success(), "{line}: {out}{err}");
         out.trim().to_owned()
     };
-    assert_eq!(runs("ls vms | grep -c vm-"), "3");
-    assert!(runs("ls -lR . | wc -l").parse::<u32>().unwrap() > 40);
-    assert_eq!(runs("find vms -name status | wc -l"), "3", "each object once, links aside");
+    assert_eq!(run("ls vms | grep -c vm-"), "3");
+    assert!(run("ls -lR . | wc -l").parse::<u32>().unwrap() > 40);
+    assert_eq!(run("find vms -name status | wc -l"), "3", "each object once, links aside");
     assert_eq!(
-        runs("timeout 60 grep -rl 'image tiny' . | sort | tr '\\n' ' '"),
+        run("timeout 60 grep -rl 'image tiny' . | sort | tr '\\n' ' '"),
         "./vms/1/status ./vms/2/status ./vms/3/status"
     );
-    assert_eq!(runs("wc -c < vms/1/status"), runs("cat vms/1/status | wc -c"));
-    assert_eq!(runs("tail -n 1 vms/list | cut -c 1"), "3");
-    assert_eq!(runs("cp vms/1/spec vms/new && ls vms | grep -cE '^[0-9]+$'"), "4", "a twin");
-    assert_eq!(runs("echo start | tee vms/1/ctl > /dev/null && cat vms/1/wait"), "running");
-    assert_eq!(runs("echo kill | dd of=vms/1/ctl bs=64k 2>/dev/null && cat vms/1/wait"), "stopped");
-    assert_eq!(runs("echo start >> vms/1/ctl && cat vms/1/wait"), "running");
-    assert_eq!(runs("printf stop > vms/1/ctl && cat vms/1/wait"), "stopped");
-    assert_eq!(runs("exec 3<>vms/new; echo image=tiny >&3; read id <&3; echo $id"), "5");
+    assert_eq!(run("wc -c < vms/1/status"), run("cat vms/1/status | wc -c"));
+    assert_eq!(run("tail -n 1 vms/list | cut -c 1"), "3");
+    assert_eq!(run("cp vms/1/spec vms/new && ls vms | grep -cE '^[0-9]+$'"), "4", "a twin");
+    assert_eq!(run("echo start | tee vms/1/ctl > /dev/null && cat vms/1/wait"), "running");
+    assert_eq!(run("echo kill | dd of=vms/1/ctl bs=64k 2>/dev/null && cat vms/1/wait"), "stopped");
+    assert_eq!(run("echo start >> vms/1/ctl && cat vms/1/wait"), "running");
+    assert_eq!(run("printf stop > vms/1/ctl && cat vms/1/wait"), "stopped");
+    assert_eq!(run("exec 3<>vms/new; echo image=tiny >&3; read id <&3; echo $id"), "5");
     assert_eq!(
-        runs("cat > vms/new <<E\nimage=tiny name=a\nimage=tiny name=b\nE\ncat vms/a/state vms/b/state"),
+        run("cat > vms/new <<E\nimage=tiny name=a\nimage=tiny name=b\nE\ncat vms/a/state vms/b/state"),
         "defined\ndefined"
     );
-    assert_eq!(runs("head -c 4 README"), "This");
-    assert_eq!(runs("test -w vms/1/ctl && ! test -w vms/1/status && echo right"), "right");
-    assert_eq!(runs("touch vms/1/ctl && echo touched"), "touched");
-    assert!(runs("cat sync").parse::<u64>().unwrap() > 5);
-    assert!(runs("timeout 5 cat log | grep -c vms/new").parse::<u32>().unwrap() >= 6);
+    assert_eq!(run("head -c 4 README"), "This");
+    assert_eq!(run("test -w vms/1/ctl && ! test -w vms/1/status && echo right"), "right");
+    assert_eq!(run("touch vms/1/ctl && echo touched"), "touched");
+    assert!(run("cat sync").parse::<u64>().unwrap() > 5);
+    assert!(run("timeout 5 cat log | grep -c vms/new").parse::<u32>().unwrap() >= 6);
     for refused in [
         "mkdir vms/x",
         "rm vms/1/ctl",
@@ -219,7 +220,7 @@ fn everyday_programs_work() {
 }
 
 /// What a shell line says, and whether it succeeded.
-fn says(node: &Node, line: &str) -> (bool, String) {
+fn run_shell(node: &Node, line: &str) -> (bool, String) {
     let output = node.shell("bash", line);
     let text = [output.stdout, output.stderr].concat();
     (output.status.success(), String::from_utf8_lossy(&text).trim().to_owned())
@@ -228,7 +229,7 @@ fn says(node: &Node, line: &str) -> (bool, String) {
 /// The kernel may remember the way to a number; it must not take it for being there.
 /// The ways in which editors save a file: in its place, by a new file beside it, with a copy of the old one kept.
 #[test]
-fn an_editors_save_is_refused_politely_and_changes_nothing() {
+fn editor_save_is_refused_with_advice_and_changes_nothing() {
     let node = simulated();
     let id = node.new_vm("name=web image=tiny memory=64M").unwrap();
     let spec = node.read(&format!("vms/{id}/spec"));
@@ -237,7 +238,7 @@ fn an_editors_save_is_refused_politely_and_changes_nothing() {
         entries.map(|entry| entry.unwrap().file_name()).collect()
     };
     let (before, file) = (names(), format!("vms/{id}/spec"));
-    for (line, sentence) in [
+    for (line, expected) in [
         (format!("echo image=other > {file}"), "'spec' is only read"),
         (format!("sed -i s/64M/128M/ {file}"), "write to the files that are there"),
         (format!("cp {file} {file}~"), "write to the files that are there"),
@@ -246,33 +247,33 @@ fn an_editors_save_is_refused_politely_and_changes_nothing() {
         (format!("touch vms/{id}/.spec.swp"), "write to the files that are there"),
         (format!("chmod 600 {file}"), "owners, modes and times"),
     ] {
-        let (taken, said) = says(&node, &line);
-        assert!(!taken && !said.is_empty(), "{line}: {said}");
+        let (succeeded, message) = run_shell(&node, &line);
+        assert!(!succeeded && !message.is_empty(), "{line}: {message}");
         let errors = node.read("err");
-        assert!(errors.lines().last().is_some_and(|last| last.contains(sentence)), "{line}: {errors}");
+        assert!(errors.lines().last().is_some_and(|last| last.contains(expected)), "{line}: {errors}");
         assert_eq!((node.read(&file), names()), (spec.clone(), before.clone()), "{line}");
     }
 }
 
 #[test]
-fn what_was_deleted_is_gone_for_every_program() {
+fn deleted_vm_is_gone_for_every_program() {
     let node = simulated();
     let id = node.new_vm("name=web image=tiny").unwrap();
-    let (mount, folder) = (node.mount(), format!("vms/{id}"));
-    let look = |line: &str| {
-        let line = line.replace("VM", &folder);
-        let said = says(&node, &line);
-        (line, said)
+    let (mount, dir) = (node.mount(), format!("vms/{id}"));
+    let run = |line: &str| {
+        let line = line.replace("VM", &dir);
+        let message = run_shell(&node, &line);
+        (line, message)
     };
-    let inside = std::fs::File::open(mount.join(&folder)).unwrap();
-    let status = std::fs::File::open(mount.join(&folder).join("status")).unwrap();
+    let inside = std::fs::File::open(mount.join(&dir)).unwrap();
+    let status = std::fs::File::open(mount.join(&dir).join("status")).unwrap();
     // The kernel has met all of it.
     for line in ["ls -l VM vms/web/", "cat VM/status VM/spec", "find VM", "[ -e VM/ctl ]", "cd VM"] {
-        let (line, (fine, said)) = look(line);
-        assert!(fine, "{line}: {said}");
+        let (line, (succeeded, message)) = run(line);
+        assert!(succeeded, "{line}: {message}");
     }
     node.delete(id);
-    let none = "No such file or directory";
+    let enoent = "No such file or directory";
     for line in [
         "ls VM",
         "ls -d VM",
@@ -293,8 +294,8 @@ fn what_was_deleted_is_gone_for_every_program() {
         "mkdir VM/x",
         "mv VM VMx",
     ] {
-        let (line, (fine, said)) = look(line);
-        assert!(!fine && said.contains(none), "{line}: {said}");
+        let (line, (succeeded, message)) = run(line);
+        assert!(!succeeded && message.contains(enoent), "{line}: {message}");
     }
     for line in [
         "[ -e VM ]",
@@ -305,22 +306,22 @@ fn what_was_deleted_is_gone_for_every_program() {
         "ls vms | grep -x 1",
         "find vms -name status | grep .",
     ] {
-        let (line, (fine, said)) = look(line);
-        assert!(!fine, "{line}: {said}");
+        let (line, (succeeded, message)) = run(line);
+        assert!(!succeeded, "{line}: {message}");
     }
-    let (line, (fine, said)) = look("mkdir VM");
-    assert!(!fine && said.contains("not permitted"), "not \"exists\": {line}: {said}");
+    let (line, (succeeded, message)) = run("mkdir VM");
+    assert!(!succeeded && message.contains("not permitted"), "not \"exists\": {line}: {message}");
     for file in [&inside, &status] {
         assert_eq!(file.metadata().unwrap_err().kind(), std::io::ErrorKind::NotFound, "an open one, too");
     }
-    for path in [&folder, "vms/web", &format!("{folder}/status"), &format!("{folder}/wait")] {
+    for path in [&dir, "vms/web", &format!("{dir}/status"), &format!("{dir}/wait")] {
         let error = std::fs::File::open(mount.join(path)).unwrap_err();
         assert_eq!(error.kind(), std::io::ErrorKind::NotFound, "{path}: {error}");
     }
 }
 
 #[test]
-fn a_name_means_at_once_what_it_was_given_to() {
+fn reassigned_name_resolves_to_the_new_object_at_once() {
     let node = simulated();
     let (one, two) = (node.new_vm("name=web image=tiny").unwrap(), node.new_vm("image=tiny").unwrap());
     let web = || {
@@ -349,22 +350,22 @@ fn a_name_means_at_once_what_it_was_given_to() {
 }
 
 #[test]
-fn modes_are_those_of_who_asks_and_when() {
+fn modes_follow_the_callers_current_role() {
     let node = simulated();
     let id = node.new_vm("image=tiny").unwrap();
     // As a user of the host that the cluster learns to know while the kernel remembers the way.
-    let may = |line: &str| {
+    let run_as_user = |line: &str| {
         let line = line.replace("CTL", &format!("vms/{id}/ctl"));
-        says(&node, &format!("setpriv --reuid 54321 --regid 54321 --clear-groups bash -c '{line}'"))
+        run_shell(&node, &format!("setpriv --reuid 54321 --regid 54321 --clear-groups bash -c '{line}'"))
     };
     let test = |expected: bool| {
-        assert!(says(&node, &format!("test -w vms/{id}/ctl")).0, "root always may");
+        assert!(run_shell(&node, &format!("test -w vms/{id}/ctl")).0, "root always may");
         for line in ["test -w CTL", "echo start > CTL", "echo start >> CTL"] {
-            let (fine, said) = may(line);
-            assert_eq!(fine, expected, "{line}: {said}");
-            assert!(expected || said.is_empty() || said.contains("Permission denied"), "{line}: {said}");
+            let (succeeded, message) = run_as_user(line);
+            assert_eq!(succeeded, expected, "{line}: {message}");
+            assert!(expected || message.is_empty() || message.contains("Permission denied"), "{line}: {message}");
         }
-        assert_eq!(may("stat -c %a CTL").1, if expected { "666" } else { "444" });
+        assert_eq!(run_as_user("stat -c %a CTL").1, if expected { "666" } else { "444" });
     };
     test(false);
     node.write("users/new", "name=ann role=admin uid=54321\n").unwrap();
@@ -376,7 +377,7 @@ fn modes_are_those_of_who_asks_and_when() {
 /// What costs no request: a close, since a write has said what there is to say, and the way to what can't change its name. A server
 /// that is stopped shows it.
 #[test]
-fn closes_and_ways_ask_nothing() {
+fn close_and_cached_lookup_need_no_request() {
     use rustix::fs::{Mode, OFlags};
     let node = simulated();
     let id = node.new_vm("image=tiny").unwrap();
@@ -387,12 +388,12 @@ fn closes_and_ways_ask_nothing() {
     drop(first);
     let (sender, done) = std::sync::mpsc::channel();
     node.signal(Signal::STOP);
-    let way = ctl.clone();
+    let ctl_path = ctl.clone();
     std::thread::spawn(move || {
         drop(second);
-        sender.send(rustix::fs::open(way, OFlags::PATH | OFlags::CLOEXEC, Mode::empty()).is_ok())
+        sender.send(rustix::fs::open(ctl_path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty()).is_ok())
     });
-    let outcome = done.recv_timeout(std::time::Duration::from_secs(PATIENCE_S));
+    let outcome = done.recv_timeout(std::time::Duration::from_secs(TEST_TIMEOUT_S));
     node.signal(Signal::CONT);
     assert_eq!(outcome, Ok(true));
     assert_eq!(open().write(b"dance\n").unwrap_err().kind(), std::io::ErrorKind::InvalidInput, "said by the write");
@@ -400,15 +401,19 @@ fn closes_and_ways_ask_nothing() {
 
 /// The kernel cuts a long write into requests by the pages that it touches.
 #[test]
-fn a_write_arrives_whole_or_is_refused_whole() {
-    const MOST: usize = 64 * 1024;
+fn write_is_accepted_or_rejected_as_a_whole() {
+    const WRITE_BYTES_MAX: usize = 64 * 1024;
     let node = simulated();
-    let mut text = vec![b' '; 3 * MOST];
+    let mut text = vec![b' '; 3 * WRITE_BYTES_MAX];
     let aligned = text.as_ptr().align_offset(4096);
     for offset in [0, 1, 2048, 4095] {
-        for (length, fits) in
-            [(MOST - 1, true), (MOST, true), (MOST + 1, false), (MOST + 4096, false), (2 * MOST, false)]
-        {
+        for (length, fits) in [
+            (WRITE_BYTES_MAX - 1, true),
+            (WRITE_BYTES_MAX, true),
+            (WRITE_BYTES_MAX + 1, false),
+            (WRITE_BYTES_MAX + 4096, false),
+            (2 * WRITE_BYTES_MAX, false),
+        ] {
             let lines = &mut text[aligned + offset..][..length];
             lines.fill(b'#');
             lines[..11].copy_from_slice(b"image=tiny\n");
@@ -419,21 +424,21 @@ fn a_write_arrives_whole_or_is_refused_whole() {
                 Ok(written) => assert!(fits && written == length, "{length} at {offset}: {written}"),
                 Err(error) => assert!(!fits, "{length} at {offset}: {error}"),
             }
-            let made = std::fs::read_dir(node.mount().join("vms")).unwrap().count() - before;
-            assert_eq!(made, usize::from(fits), "{length} at {offset}");
+            let created = std::fs::read_dir(node.mount().join("vms")).unwrap().count() - before;
+            assert_eq!(created, usize::from(fits), "{length} at {offset}");
         }
     }
 }
 
 /// stdio's buffer ends where it likes, and each write takes effect for itself.
 #[test]
-fn lines_that_a_program_has_cut_make_nothing() {
+fn lines_split_by_stdio_create_nothing() {
     let node = simulated();
-    let made = |line: &str| {
+    let created = |line: &str| {
         node.shell("sh", line);
         node.read("vms/list").lines().filter(|line| line.contains(" w")).count()
     };
-    assert_eq!(made("seq -f 'name=w%03g image=tiny' 500 > vms/new"), 0);
+    assert_eq!(created("seq -f 'name=w%03g image=tiny' 500 > vms/new"), 0);
     assert!(node.read("err").contains("dd bs=64k iflag=fullblock"));
-    assert_eq!(made("seq -f 'name=w%03g image=tiny' 500 | dd bs=64k iflag=fullblock of=vms/new"), 500);
+    assert_eq!(created("seq -f 'name=w%03g image=tiny' 500 | dd bs=64k iflag=fullblock of=vms/new"), 500);
 }

@@ -1,6 +1,6 @@
 //! Importing disk images on one node: every source and format, and bad input.
 
-use super::support::{Node, PATIENCE_S, images, simulated};
+use super::support::{Node, TEST_TIMEOUT_S, images, simulated};
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
@@ -15,7 +15,7 @@ const MAKE_DISK: &str = "truncate -s 8M $F/a.raw
 
 fn output(node: &Node, script: &str) -> (bool, String, String) {
     let script = format!("set -euo pipefail\n{script}");
-    let output = node.shell_with("bash", &script, &[("F", node.folder().to_str().unwrap())]);
+    let output = node.shell_with("bash", &script, &[("F", node.dir().to_str().unwrap())]);
     let text = |bytes| String::from_utf8(bytes).unwrap();
     (output.status.success(), text(output.stdout), text(output.stderr))
 }
@@ -24,12 +24,12 @@ fn output(node: &Node, script: &str) -> (bool, String, String) {
 #[track_caller]
 fn run(node: &Node, script: &str) -> String {
     let (success, stdout, stderr) = output(node, script);
-    assert!(success, "{script}\n{stdout}{stderr}\n{}", node.trace_text());
+    assert!(success, "{script}\n{stdout}{stderr}\n{}", node.log_text());
     stdout.trim().to_owned()
 }
 
 #[track_caller]
-fn refused(node: &Node, script: &str, message: &str) {
+fn assert_refused(node: &Node, script: &str, message: &str) {
     let (success, _, stderr) = output(node, script);
     assert!(!success && stderr.contains(message), "{script}\nexpected {message:?}, got: {stderr}");
 }
@@ -45,9 +45,9 @@ fn status(node: &Node, image: &str, key: &str) -> String {
 }
 
 #[track_caller]
-fn until(what: &str, mut is_so: impl FnMut() -> bool) {
-    let deadline = Instant::now() + Duration::from_secs(PATIENCE_S);
-    while !is_so() {
+fn wait_for(what: &str, mut condition: impl FnMut() -> bool) {
+    let deadline = Instant::now() + Duration::from_secs(TEST_TIMEOUT_S);
+    while !condition() {
         assert!(Instant::now() < deadline, "timed out waiting for {what}");
         std::thread::sleep(Duration::from_millis(20));
     }
@@ -55,7 +55,7 @@ fn until(what: &str, mut is_so: impl FnMut() -> bool) {
 
 #[track_caller]
 fn await_empty_store(node: &Node) {
-    until("an empty blob store", || run(node, "find $F/data/blobs -ignore_readdir_race -type f").is_empty());
+    wait_for("an empty blob store", || run(node, "find $F/data/blobs -ignore_readdir_race -type f").is_empty());
 }
 
 #[track_caller]
@@ -66,11 +66,11 @@ fn assert_failed(node: &Node, image: &str, message: &str) {
 }
 
 /// Opens `data` of a new image and waits until the node has stored some of it.
-fn begin_upload(node: &Node, name: &str) -> std::fs::File {
+fn start_upload(node: &Node, name: &str) -> std::fs::File {
     node.write("images/new", &format!("name={name}\n")).unwrap();
     let mut data = std::fs::File::options().write(true).open(node.mount().join(format!("images/{name}/data"))).unwrap();
     data.write_all(&[0xfa; 1 << 20]).unwrap();
-    until("the first write", || status(node, name, "received") == "1048576");
+    wait_for("the first write", || status(node, name, "received") == "1048576");
     data
 }
 
@@ -98,7 +98,7 @@ fn serve(root: &Path) -> String {
 }
 
 #[test]
-fn qcow2_raw_and_iso_are_stored_as_they_are_until_they_are_deleted() {
+fn qcow2_raw_and_iso_are_stored_unchanged_until_deleted() {
     let mut node = node_with_disk();
     run(&node, "qemu-img convert -c -f raw -O qcow2 $F/a.raw $F/c.qcow2");
     let files =
@@ -116,11 +116,11 @@ fn qcow2_raw_and_iso_are_stored_as_they_are_until_they_are_deleted() {
     node.stop();
     node.start();
     assert_eq!(run(&node, "blixard image ls | grep -c ' ready '"), "5", "a scan for kernel images forgets none");
-    refused(&node, "blixard image import q $F/a.raw", "exists already");
-    refused(&node, "blixard image import tiny $F/a.raw", "exists already");
-    refused(&node, "blixard run true image=q", "jobs boot only kernel images");
+    assert_refused(&node, "blixard image import q $F/a.raw", "exists already");
+    assert_refused(&node, "blixard image import tiny $F/a.raw", "exists already");
+    assert_refused(&node, "blixard run true image=q", "jobs boot only kernel images");
     let vm = node.new_vm("image=q").unwrap();
-    refused(&node, "blixard image rm q", "uses it");
+    assert_refused(&node, "blixard image rm q", "uses it");
     node.delete(vm);
     run(&node, "blixard image rm q c r i");
     await_empty_store(&node);
@@ -134,7 +134,7 @@ fn cp_and_a_pipe_import_the_same_bytes() {
         blixard image rm copied; cmp $F/a.raw images/piped/data";
     assert_eq!(run(&node, script), "ready\nready");
     assert_eq!(status(&node, "piped", "firmware"), "uefi");
-    refused(&node, "cp $F/a.raw images/piped/data", "busy");
+    assert_refused(&node, "cp $F/a.raw images/piped/data", "busy");
 }
 
 #[test]
@@ -180,31 +180,31 @@ fn bad_files_are_refused_and_leave_nothing() {
     ];
     for (make, message) in cases {
         run(&node, &format!("rm -f $F/in; {make}"));
-        refused(&node, "blixard image import bad $F/in", message);
+        assert_refused(&node, "blixard image import bad $F/in", message);
         assert!(!node.mount().join("images/bad").exists());
     }
-    refused(&node, &format!("blixard image import bad $F/a.raw sha256={}", "0".repeat(64)), "was expected");
-    refused(&node, "blixard image import bad $F/a.raw sha256=abc", "64 hexadecimal digits");
-    refused(&node, "blixard image import bad $F/a.raw size=1M", "exceeds size=");
-    refused(&node, "blixard image import bad $F/missing", "No such file");
+    assert_refused(&node, &format!("blixard image import bad $F/a.raw sha256={}", "0".repeat(64)), "was expected");
+    assert_refused(&node, "blixard image import bad $F/a.raw sha256=abc", "64 hexadecimal digits");
+    assert_refused(&node, "blixard image import bad $F/a.raw size=1M", "exceeds size=");
+    assert_refused(&node, "blixard image import bad $F/missing", "No such file");
     await_empty_store(&node);
 }
 
 #[test]
-fn a_cut_off_upload_fails_and_its_name_can_be_used_again() {
+fn interrupted_upload_fails_and_its_name_is_reusable() {
     let node = node_with_disk();
     run(&node, "echo name=a size=8M >images/new; head -c 4M $F/a.raw >images/a/data");
     assert_failed(&node, "a", "truncated: 4194304 of 8388608 bytes");
-    refused(&node, "blixard new vms image=a", "it has failed");
+    assert_refused(&node, "blixard new vms image=a", "it has failed");
 
     let mut client = Command::new(env!("CARGO_BIN_EXE_blixard"));
     let mut client =
         client.args(["--at", &node.dial(), "image", "import", "a", "-"]).stdin(Stdio::piped()).spawn().unwrap();
     client.stdin.as_mut().unwrap().write_all(&vec![0xfa; 2 << 20]).unwrap();
-    until("the first write", || !matches!(&*status(&node, "a", "received"), "" | "0"));
-    refused(&node, "blixard image import a $F/a.raw", "is being imported");
-    refused(&node, "cp $F/a.raw images/a/data", "busy");
-    refused(&node, "blixard new vms image=a", "busy importing");
+    wait_for("the first write", || !matches!(&*status(&node, "a", "received"), "" | "0"));
+    assert_refused(&node, "blixard image import a $F/a.raw", "is being imported");
+    assert_refused(&node, "cp $F/a.raw images/a/data", "busy");
+    assert_refused(&node, "blixard new vms image=a", "busy importing");
     client.kill().unwrap();
     client.wait().unwrap();
     assert_failed(&node, "a", "cut off");
@@ -213,15 +213,15 @@ fn a_cut_off_upload_fails_and_its_name_can_be_used_again() {
 }
 
 #[test]
-fn an_import_ends_with_its_image_or_its_daemon() {
+fn import_is_aborted_by_deletion_or_daemon_exit() {
     let mut node = simulated();
-    let mut data = begin_upload(&node, "a");
+    let mut data = start_upload(&node, "a");
     run(&node, "blixard image rm a");
     await_empty_store(&node);
     data.write_all(&[1]).unwrap_err();
     drop(data);
     for end in [Node::kill, Node::stop] {
-        let data = begin_upload(&node, "a");
+        let data = start_upload(&node, "a");
         end(&mut node);
         drop(data);
         node.start();
@@ -239,16 +239,16 @@ fn a_lost_image_comes_back_only_with_the_same_bytes() {
         node.stop();
         std::fs::remove_file(&blob).unwrap();
         node.start();
-        until("the loss", || status(node, "a", "error").contains("no node has a copy"));
+        wait_for("the loss", || status(node, "a", "error").contains("no node has a copy"));
     };
     lose(&mut node);
-    refused(&node, "blixard image import a $F/a.qcow2", "is pinned to");
+    assert_refused(&node, "blixard image import a $F/a.qcow2", "is pinned to");
     run(&node, "blixard image import a $F/a.raw");
     lose(&mut node);
     node.stop();
-    std::fs::copy(node.folder().join("a.raw"), &blob).unwrap();
+    std::fs::copy(node.dir().join("a.raw"), &blob).unwrap();
     node.start();
-    until("the file that was put back", || status(&node, "a", "state") == "ready");
+    wait_for("the file that was put back", || status(&node, "a", "state") == "ready");
     assert_eq!(run(&node, "echo start >vms/web/ctl; cat vms/web/wait"), "running");
 }
 
@@ -262,7 +262,7 @@ impl Drop for SmallDisk {
 }
 
 #[test]
-fn an_import_leaves_room_for_the_log() {
+fn import_leaves_disk_space_for_the_log() {
     let mut node = Node::unstarted(&["--hypervisor", "simulated", "--images", images().to_str().unwrap()]);
     let bytes = blixard::engine::storage::blobs::RESERVE_BYTES + (100 << 20);
     std::fs::create_dir(node.data()).unwrap();
@@ -277,7 +277,7 @@ fn an_import_leaves_room_for_the_log() {
     );
     let _disk = SmallDisk(node.data());
     node.start();
-    refused(&node, "blixard image import large /dev/urandom", "no space left for the image");
+    assert_refused(&node, "blixard image import large /dev/urandom", "no space left for the image");
     await_empty_store(&node);
     run(&node, &format!("blixard image import small {IPXE}"));
     node.stop();
@@ -286,11 +286,11 @@ fn an_import_leaves_room_for_the_log() {
 #[test]
 fn a_url_is_downloaded_by_the_node() {
     let node = node_with_disk();
-    let url = serve(node.folder());
+    let url = serve(node.dir());
     run(&node, &format!("blixard image import a '{url}/moved?token=secret'; cmp $F/a.qcow2 images/a/data"));
     assert_eq!(status(&node, "a", "source"), format!("url={url}/moved"));
     for (path, message) in [("missing", "404 Not Found"), ("loop", "redirects"), ("cut", "cannot download")] {
-        refused(&node, &format!("blixard image import bad {url}/{path}"), message);
+        assert_refused(&node, &format!("blixard image import bad {url}/{path}"), message);
     }
     run(&node, "blixard image rm a");
     await_empty_store(&node);
@@ -299,16 +299,16 @@ fn a_url_is_downloaded_by_the_node() {
 #[test]
 fn the_catalogue_verifies_the_checksum_file_of_a_mirror() {
     let node = node_with_disk();
-    let import = format!("blixard image import debian-12 mirror={}", serve(node.folder()));
+    let import = format!("blixard image import debian-12 mirror={}", serve(node.dir()));
     let script = "mkdir -p $F/bookworm/latest; cd $F/bookworm/latest; file=debian-12-genericcloud-amd64.qcow2
         cp $F/a.qcow2 $file; sha512sum $file >SHA512SUMS";
     run(&node, script);
     run(&node, &format!("{import}; cmp $F/a.qcow2 images/debian-12/data; blixard image rm debian-12"));
     run(&node, "cp $F/a.raw $F/bookworm/latest/*.qcow2");
-    refused(&node, &import, "but the checksum file has");
+    assert_refused(&node, &import, "but the checksum file has");
     run(&node, "echo '<html>' >$F/bookworm/latest/SHA512SUMS");
-    refused(&node, &import, "does not list");
-    refused(&node, "blixard image import no-such-system", "debian-12, ");
+    assert_refused(&node, &import, "does not list");
+    assert_refused(&node, "blixard image import no-such-system", "debian-12, ");
     await_empty_store(&node);
 }
 
@@ -317,7 +317,7 @@ fn a_file_in_the_images_directory_gets_a_warning_and_stays() {
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("stray.iso");
     std::fs::copy(IPXE, &file).unwrap();
-    let node = Node::with(&["--hypervisor", "simulated", "--images", directory.path().to_str().unwrap()]);
+    let node = Node::with_args(&["--hypervisor", "simulated", "--images", directory.path().to_str().unwrap()]);
     assert!(run(&node, "grep ^warning nodes/*/status").contains("stray.iso is ignored"));
     run(&node, &format!("blixard image import stray {}; blixard image rm stray", file.display()));
     assert!(file.exists());

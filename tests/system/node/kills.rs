@@ -18,7 +18,7 @@ enum Op {
 
 /// What one client knows of the one VM that it plays with.
 #[derive(Debug, Clone, Default)]
-struct Known {
+struct VmModel {
     /// Its number, if its creation was acknowledged and its deletion was not.
     id: Option<u64>,
     /// Numbers whose deletion was acknowledged.
@@ -37,14 +37,14 @@ struct Known {
 struct Client {
     name: String,
     /// Once its VM runs, it asks for nothing that would disturb it.
-    gentle: bool,
+    keeps_running: bool,
     mount: PathBuf,
-    known: Known,
+    model: VmModel,
     random: Random,
 }
 
 /// The node is gone, as the kernel says it of a FUSE mount; anything else is an answer.
-fn died(error: &std::io::Error) -> bool {
+fn is_daemon_gone(error: &std::io::Error) -> bool {
     use rustix::io::Errno;
     let errno = error.raw_os_error().map(Errno::from_raw_os_error);
     matches!(errno, Some(Errno::NOTCONN | Errno::CONNABORTED | Errno::NODEV | Errno::INTR))
@@ -61,19 +61,19 @@ impl Client {
         let mut file = std::fs::File::options().read(true).write(true).open(self.mount.join("vms/new"))?;
         // One write: `writeln!` would make several of it.
         file.write_all(format!("name={} image=tiny memory=128M grace=1s\n", self.name).as_bytes())?;
-        let mut answer = String::new();
-        file.read_to_string(&mut answer)?;
-        Ok(answer.trim().parse().unwrap())
+        let mut response = String::new();
+        file.read_to_string(&mut response)?;
+        Ok(response.trim().parse().unwrap())
     }
 
     /// Plays until the node is gone.
-    fn play(&mut self, stop: &AtomicBool) {
-        self.known.pending = None;
+    fn run(&mut self, stop: &AtomicBool) {
+        self.model.pending = None;
         while !stop.load(Ordering::Relaxed) {
-            let op = match (self.known.id, self.random.below(8)) {
+            let op = match (self.model.id, self.random.below(8)) {
                 (None, _) => Op::Create,
                 (Some(_), 0..=3) => Op::Start,
-                (Some(_), 4..=6) if self.gentle => Op::Start,
+                (Some(_), 4..=6) if self.keeps_running => Op::Start,
                 (Some(_), 4) => Op::Stop,
                 (Some(_), 5) => Op::Kill,
                 (Some(_), 6) => Op::Delete,
@@ -82,43 +82,43 @@ impl Client {
                     Err(_) => return,
                 },
             };
-            self.known.pending = Some(op);
-            match self.act(op) {
-                Ok(()) => self.known.acknowledged += 1,
-                Err(e) if died(&e) => return,
+            self.model.pending = Some(op);
+            match self.apply(op) {
+                Ok(()) => self.model.acknowledged += 1,
+                Err(e) if is_daemon_gone(&e) => return,
                 Err(e) if e.kind() == ErrorKind::ResourceBusy => {}
                 Err(e) => panic!("{op:?} on {}: {e}", self.name),
             }
-            self.known.pending = None;
+            self.model.pending = None;
         }
     }
 
     /// Has its VM run, before anybody is killed.
-    fn begin(&mut self) {
-        self.act(Op::Create).unwrap();
-        self.act(Op::Start).unwrap();
-        self.settle(self.known.id.unwrap()).unwrap();
-        assert!(self.known.settled.is_some(), "{} does not run", self.name);
+    fn start_vm(&mut self) {
+        self.apply(Op::Create).unwrap();
+        self.apply(Op::Start).unwrap();
+        self.settle(self.model.id.unwrap()).unwrap();
+        assert!(self.model.settled.is_some(), "{} does not run", self.name);
     }
 
     fn settle(&mut self, id: u64) -> std::io::Result<()> {
         let state = std::fs::read_to_string(self.mount.join(format!("vms/{id}/wait")))?;
         if state.trim() == "running" {
             let status = std::fs::read_to_string(self.mount.join(format!("vms/{id}/status")))?;
-            self.known.settled = Some((value(&status, "pid"), value(&status, "generation")));
+            self.model.settled = Some((value(&status, "pid"), value(&status, "generation")));
         }
         Ok(())
     }
 
-    fn act(&mut self, op: Op) -> std::io::Result<()> {
-        let Some(id) = self.known.id else {
-            self.known.id = Some(self.create()?);
-            self.known.desired = Some("stopped");
+    fn apply(&mut self, op: Op) -> std::io::Result<()> {
+        let Some(id) = self.model.id else {
+            self.model.id = Some(self.create()?);
+            self.model.desired = Some("stopped");
             return Ok(());
         };
         // A start of what runs changes nothing, so it must not disturb the guest either.
         if op != Op::Start {
-            self.known.settled = None;
+            self.model.settled = None;
         }
         let (verb, desired) = match op {
             Op::Start => ("start", "running"),
@@ -128,10 +128,10 @@ impl Client {
         };
         self.write(&format!("vms/{id}/ctl"), &format!("{verb}\n"))?;
         if op == Op::Delete {
-            self.known.deleted.push(id);
-            (self.known.id, self.known.desired) = (None, None);
+            self.model.deleted.push(id);
+            (self.model.id, self.model.desired) = (None, None);
         } else {
-            self.known.desired = Some(desired);
+            self.model.desired = Some(desired);
         }
         Ok(())
     }
@@ -144,33 +144,33 @@ fn value(text: &str, key: &str) -> String {
 
 /// After a restart: nothing that was acknowledged is lost; what was under way happened whole or not at all.
 fn check_acknowledged(node: &Node, client: &mut Client) {
-    let known = &mut client.known;
+    let model = &mut client.model;
     let link = std::fs::read_link(node.mount().join("vms").join(&client.name)).ok();
-    let there: Option<u64> = link.map(|l| l.to_str().unwrap().parse().unwrap());
-    match (known.id, there, known.pending) {
-        (Some(id), Some(there), _) => assert_eq!(id, there),
+    let found: Option<u64> = link.map(|l| l.to_str().unwrap().parse().unwrap());
+    match (model.id, found, model.pending) {
+        (Some(id), Some(found), _) => assert_eq!(id, found),
         (Some(id), None, Some(Op::Delete)) => {
-            known.deleted.push(id);
-            known.id = None;
+            model.deleted.push(id);
+            model.id = None;
         }
-        (None, Some(there), Some(Op::Create)) => {
-            assert!(!known.deleted.contains(&there), "number {there} was used again");
-            (known.id, known.desired) = (Some(there), Some("stopped"));
+        (None, Some(found), Some(Op::Create)) => {
+            assert!(!model.deleted.contains(&found), "number {found} was used again");
+            (model.id, model.desired) = (Some(found), Some("stopped"));
         }
         (None, None, _) => {}
-        (id, there, pending) => {
-            panic!("{}: acknowledged {id:?}, pending {pending:?}, but found {there:?}", client.name)
+        (id, found, pending) => {
+            panic!("{}: acknowledged {id:?}, pending {pending:?}, but found {found:?}", client.name)
         }
     }
-    let Some(id) = known.id else { return };
+    let Some(id) = model.id else { return };
     let desired = node.value(&format!("vms/{id}/status"), "desired").unwrap();
-    let allowed = match known.pending {
-        Some(Op::Start) => vec![known.desired.unwrap(), "running"],
-        Some(Op::Stop | Op::Kill) => vec![known.desired.unwrap(), "stopped"],
-        _ => vec![known.desired.unwrap()],
+    let allowed = match model.pending {
+        Some(Op::Start) => vec![model.desired.unwrap(), "running"],
+        Some(Op::Stop | Op::Kill) => vec![model.desired.unwrap(), "stopped"],
+        _ => vec![model.desired.unwrap()],
     };
     assert!(allowed.contains(&desired.as_str()), "{}: desired {desired}, but {allowed:?} were asked for", client.name);
-    known.desired = allowed.into_iter().find(|a| *a == desired);
+    model.desired = allowed.into_iter().find(|a| *a == desired);
 }
 
 /// Once all has settled: the tree, the processes and the leases say the same. Gives how many guests ran before and were not disturbed;
@@ -178,31 +178,31 @@ fn check_acknowledged(node: &Node, client: &mut Client) {
 fn check_agreement(node: &Node, clients: &mut [Client]) -> u32 {
     let mut undisturbed = 0;
     let mut running = BTreeSet::new();
-    let ids: BTreeSet<u64> = clients.iter().filter_map(|c| c.known.id).collect();
+    let ids: BTreeSet<u64> = clients.iter().filter_map(|c| c.model.id).collect();
     for client in clients.iter_mut() {
-        for gone in &client.known.deleted {
+        for gone in &client.model.deleted {
             node.wait_gone(*gone);
         }
-        let Some(id) = client.known.id else { continue };
+        let Some(id) = client.model.id else { continue };
         let state = node.wait(id);
         assert_eq!(
             Some(state.as_str()).filter(|s| *s != "defined").unwrap_or("stopped"),
-            client.known.desired.unwrap()
+            client.model.desired.unwrap()
         );
         if state == "running" {
             running.insert(id);
         }
         let status = node.read(&format!("vms/{id}/status"));
         let now = (value(&status, "pid"), value(&status, "generation"));
-        if let Some(settled) = &client.known.settled {
+        if let Some(settled) = &client.model.settled {
             assert_eq!(*settled, now, "{} was disturbed", client.name);
             undisturbed += 1;
         }
-        client.known.settled = (state == "running").then_some(now);
+        client.model.settled = (state == "running").then_some(now);
     }
-    let machines = node.machines();
-    let by_vm: BTreeMap<u64, u32> = machines.iter().map(|(pid, vm)| (*vm, *pid)).collect();
-    assert_eq!(by_vm.len(), machines.len(), "two processes of one VM: {machines:?}");
+    let processes = node.qemu_processes();
+    let by_vm: BTreeMap<u64, u32> = processes.iter().map(|(pid, vm)| (*vm, *pid)).collect();
+    assert_eq!(by_vm.len(), processes.len(), "two processes of one VM: {processes:?}");
     assert_eq!(by_vm.keys().copied().collect::<BTreeSet<_>>(), running, "processes and tree differ");
     let leases = node.read("ipam/default/leases");
     let held: BTreeSet<u64> = leases
@@ -214,15 +214,15 @@ fn check_agreement(node: &Node, clients: &mut [Client]) -> u32 {
 }
 
 /// Kills the node again while it starts, at a moment within the time that its last start took. Was that before it was ready?
-fn kill_a_start(node: &mut Node, random: &mut Random, start_took: Duration) -> bool {
-    let moment = Duration::from_millis(random.below(u64::try_from(start_took.as_millis()).unwrap().max(1)));
+fn kill_during_startup(node: &mut Node, random: &mut Random, startup_time: Duration) -> bool {
+    let delay = Duration::from_millis(random.below(u64::try_from(startup_time.as_millis()).unwrap().max(1)));
     let mut child = node.spawn();
-    std::thread::sleep(moment);
+    std::thread::sleep(delay);
     child.kill().unwrap();
-    let mut said = String::new();
-    std::io::Read::read_to_string(child.stdout.as_mut().unwrap(), &mut said).unwrap();
+    let mut stdout = String::new();
+    std::io::Read::read_to_string(child.stdout.as_mut().unwrap(), &mut stdout).unwrap();
     child.wait().unwrap();
-    !said.starts_with("ready")
+    !stdout.starts_with("ready")
 }
 
 /// Kills the node `times` times under load and checks everything after each restart.
@@ -234,24 +234,24 @@ fn kill_at_random_moments(times: u32) {
     let mut clients: Vec<Client> = (0..4)
         .map(|i| Client {
             name: format!("k{i}"),
-            gentle: i == 0,
+            keeps_running: i == 0,
             mount: node.mount(),
-            known: Known::default(),
+            model: VmModel::default(),
             random: Random(seed ^ (i + 1)),
         })
         .collect();
-    clients[0].begin();
+    clients[0].start_vm();
     let (mut undisturbed, mut early) = (0, 0);
-    let mut start_took = Duration::from_secs(1);
+    let mut startup_time = Duration::from_secs(1);
     for round in 0..times {
         for client in &mut clients[1..] {
-            client.gentle = random.below(2) == 0;
+            client.keeps_running = random.below(2) == 0;
         }
         let stop = AtomicBool::new(false);
         std::thread::scope(|scope| {
             for client in &mut clients {
                 let stop = &stop;
-                scope.spawn(move || client.play(stop));
+                scope.spawn(move || client.run(stop));
             }
             // The moment of the kill is what is random here; nothing is waited for.
             std::thread::sleep(Duration::from_millis(random.below(900)));
@@ -259,28 +259,28 @@ fn kill_at_random_moments(times: u32) {
             stop.store(true, Ordering::Relaxed);
         });
         if round % 2 == 1 {
-            early += u32::from(kill_a_start(&mut node, &mut random, start_took));
+            early += u32::from(kill_during_startup(&mut node, &mut random, startup_time));
         }
-        let begun = std::time::Instant::now();
+        let started = std::time::Instant::now();
         node.start();
-        start_took = begun.elapsed();
+        startup_time = started.elapsed();
         for client in &mut clients {
             check_acknowledged(&node, client);
         }
         undisturbed += check_agreement(&node, &mut clients);
         println!(
             "round {round}: {undisturbed} undisturbed so far, {early} starts killed, acknowledged {:?}",
-            clients.iter().map(|c| c.known.acknowledged).collect::<Vec<_>>()
+            clients.iter().map(|c| c.model.acknowledged).collect::<Vec<_>>()
         );
     }
-    for id in clients.iter().filter_map(|c| c.known.id) {
+    for id in clients.iter().filter_map(|c| c.model.id) {
         node.write(&format!("vms/{id}/ctl"), "kill\n").unwrap();
         assert_eq!(node.wait(id).replace("defined", "stopped"), "stopped");
         node.delete(id);
     }
     node.stop();
-    assert_eq!((node.machines(), node.host_objects()), (Vec::new(), Vec::new()), "left behind");
-    let acknowledged: u64 = clients.iter().map(|c| c.known.acknowledged).sum();
+    assert_eq!((node.qemu_processes(), node.host_objects()), (Vec::new(), Vec::new()), "left behind");
+    let acknowledged: u64 = clients.iter().map(|c| c.model.acknowledged).sum();
     assert!(undisturbed >= times, "only {undisturbed} running guests were watched through {times} kills");
     assert!(times < 10 || early > 0, "no start was killed before it was ready");
     assert!(acknowledged > u64::from(times), "only {acknowledged} commands were acknowledged: that proves nothing");

@@ -77,9 +77,9 @@ mod guest {
     #[test]
     fn a_real_guest_shows_progress_on_a_terminal_and_powers_off() {
         let node = Node::qemu();
-        let shown = succeeds(&node, "TERM=xterm script -qec 'blixard launch tiny web memory=128M' /dev/null");
-        assert!(shown.contains("web: booting"), "{shown:?}");
-        assert!(shown.contains(&format!("web is ready at {}", node.read("vms/web/ip").trim())), "{shown:?}");
+        let output = succeeds(&node, "TERM=xterm script -qec 'blixard launch tiny web memory=128M' /dev/null");
+        assert!(output.contains("web: booting"), "{output:?}");
+        assert!(output.contains(&format!("web is ready at {}", node.read("vms/web/ip").trim())), "{output:?}");
         assert_eq!(succeeds(&node, "blixard stop --grace 1h --timeout 5m web"), "web stopped\n");
     }
 

@@ -2,7 +2,7 @@
 //! typed at its console. `tests/transcripts/linux/*.sh` say what, and what is to be seen.
 
 use super::support::Node;
-use super::transcripts::{Step, check, script, steps_of};
+use super::transcripts::{Step, check_output, load_steps, to_script};
 use crate::support::images::{images, peer};
 use std::io::{Read, Write};
 use std::path::Path;
@@ -46,17 +46,17 @@ fn kernel_arguments() -> String {
 
 /// Whose a script is.
 #[derive(Debug, Clone, Copy)]
-pub enum Runs {
+pub enum ScriptMode {
     /// Somebody's at the console.
-    Typed,
+    Console,
     /// That of process 1, which ends the machine.
-    First,
+    Init,
 }
 
 /// A machine that is booted for a script.
-pub struct Machine {
+pub struct ScriptVm {
     /// How the script runs.
-    pub runs: Runs,
+    pub mode: ScriptMode,
     /// Its memory.
     pub memory_mib: u32,
     /// An archive of files that it has beside its own.
@@ -64,11 +64,11 @@ pub struct Machine {
 }
 
 /// The initrd with one more file in it, and these: archives may follow each other (Linux's Documentation/driver-api/early-userspace).
-fn initrd(folder: &Path, (name, script): (&str, &str), files: &[u8]) -> std::path::PathBuf {
-    std::fs::write(folder.join(name), script).unwrap();
+fn initrd(dir: &Path, (name, script): (&str, &str), files: &[u8]) -> std::path::PathBuf {
+    std::fs::write(dir.join(name), script).unwrap();
     let mut packer = Command::new("cpio")
         .args(["--create", "--format=newc", "--quiet"])
-        .current_dir(folder)
+        .current_dir(dir)
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .spawn()
@@ -79,20 +79,20 @@ fn initrd(folder: &Path, (name, script): (&str, &str), files: &[u8]) -> std::pat
     let mut bytes = std::fs::read(peer().join("initrd")).unwrap();
     bytes.extend(packed.stdout);
     bytes.extend(files);
-    let path = folder.join("initrd");
+    let path = dir.join("initrd");
     std::fs::write(&path, bytes).unwrap();
     path
 }
 
-impl Machine {
+impl ScriptVm {
     /// Boots it; the answer is what its console showed. Where it shows `press ^C`, that is done.
     pub fn boot(&self, script: &str) -> String {
-        let folder = tempfile::tempdir().unwrap();
-        let name = match self.runs {
-            Runs::Typed => "script",
-            Runs::First => "first",
+        let dir = tempfile::tempdir().unwrap();
+        let name = match self.mode {
+            ScriptMode::Console => "script",
+            ScriptMode::Init => "first",
         };
-        let mut machine = Command::new("timeout")
+        let mut qemu = Command::new("timeout")
             .args(["--kill-after=5", "900", "qemu-system-x86_64", "-M", "pc,vmport=off", "-accel", "tcg"])
             .args(["-m", &self.memory_mib.to_string()])
             .args(["-nodefaults", "-display", "none", "-no-reboot", "-serial", "stdio"])
@@ -101,24 +101,24 @@ impl Machine {
             .arg("-kernel")
             .arg(peer().join("kernel"))
             .arg("-initrd")
-            .arg(initrd(folder.path(), (name, script), &self.files))
+            .arg(initrd(dir.path(), (name, script), &self.files))
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .spawn()
             .unwrap();
-        let (mut keyboard, mut screen) = (machine.stdin.take().unwrap(), machine.stdout.take().unwrap());
-        let (mut shown, mut some, mut seen) = (Vec::new(), [0; 4096], 0);
-        while let Ok(count @ 1..) = screen.read(&mut some) {
-            shown.extend_from_slice(&some[..count]);
-            while let Some(at) = shown[seen..].windows(10).position(|w| w == b"\npress ^C\n") {
+        let (mut keyboard, mut screen) = (qemu.stdin.take().unwrap(), qemu.stdout.take().unwrap());
+        let (mut console, mut buffer, mut scanned) = (Vec::new(), [0; 4096], 0);
+        while let Ok(count @ 1..) = screen.read(&mut buffer) {
+            console.extend_from_slice(&buffer[..count]);
+            while let Some(at) = console[scanned..].windows(10).position(|w| w == b"\npress ^C\n") {
                 keyboard.write_all(b"\x03").unwrap();
-                seen += at + 9;
+                scanned += at + 9;
             }
         }
-        let status = machine.wait().unwrap();
-        let shown = String::from_utf8_lossy(&shown).into_owned();
-        assert!(status.success(), "the machine ended with {status}:\n{shown}");
-        shown
+        let status = qemu.wait().unwrap();
+        let console = String::from_utf8_lossy(&console).into_owned();
+        assert!(status.success(), "the machine ended with {status}:\n{console}");
+        console
     }
 }
 
@@ -134,10 +134,10 @@ mod guest {
         use super::*;
 
         #[test]
-        fn everyday_use_in_every_version() {
+        fn kernel_client_passes_the_transcripts_in_every_version() {
             let (port, images, socket) = (free_port(), images(), tempfile::tempdir().unwrap());
             let listen = format!("unix!{}/sock", socket.path().display());
-            let node = Node::with(&[
+            let node = Node::with_args(&[
                 "--hypervisor",
                 "simulated",
                 "--images",
@@ -148,19 +148,20 @@ mod guest {
                 &format!("tcp!127.0.0.1!{port}"),
             ]);
             let mut steps: Vec<Step> = Vec::new();
-            let mut typed = format!("{HELPERS}port={port}\n");
+            let mut commands = format!("{HELPERS}port={port}\n");
             for version in VERSIONS {
-                let (name, free) = (version.name, version.name.to_lowercase());
-                let these: Vec<Step> =
-                    version.transcripts.iter().flat_map(|file| steps_of(&format!("linux/{file}"))).collect();
-                typed += &format!("mounted {name}; name={free}\n{}cd /; umount /n/{name}\n", script(&these));
-                steps.extend(these);
+                let (name, vm_name) = (version.name, version.name.to_lowercase());
+                let version_steps: Vec<Step> =
+                    version.transcripts.iter().flat_map(|file| load_steps(&format!("linux/{file}"))).collect();
+                commands +=
+                    &format!("mounted {name}; name={vm_name}\n{}cd /; umount /n/{name}\n", to_script(&version_steps));
+                steps.extend(version_steps);
             }
-            let mounts = steps_of("linux/mounts.sh");
-            typed += &script(&mounts);
+            let mounts = load_steps("linux/mounts.sh");
+            commands += &to_script(&mounts);
             steps.extend(mounts);
-            let shown = Machine { runs: Runs::Typed, memory_mib: 256, files: Vec::new() }.boot(&typed);
-            check(&steps, &shown, &|| format!("trace:\n{}\nconsole:\n{shown}", node.trace_text()));
+            let console = ScriptVm { mode: ScriptMode::Console, memory_mib: 256, files: Vec::new() }.boot(&commands);
+            check_output(&steps, &console, &|| format!("trace:\n{}\nconsole:\n{console}", node.log_text()));
         }
     }
 }

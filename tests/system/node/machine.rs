@@ -1,12 +1,12 @@
 //! A node on a machine of its own: Debian's kernel, with cgroups of version 2 as Debian sets them up, and systemd. What runs the tests may have
 //! version 1, where other files say the same and the kernel is less strict.
 
-use super::linux::{Machine, Runs};
+use super::linux::{ScriptMode, ScriptVm};
 use crate::support::images::images;
 use std::process::Command;
 
 /// Makes the archive's files the whole machine, as a boot does: jobs are shut in by pivot_root(2), which a first root does not allow.
-const BEGIN: &str = r"
+const SWITCH_ROOT: &str = r"
 mkdir -p /mnt
 mount -t tmpfs -o size=75% root /mnt
 cp -a /usr /mnt
@@ -98,19 +98,20 @@ cat $tree/jobs/$job/wait $tree/jobs/$job/out; grep exit $tree/jobs/$job/result
 systemctl reboot
 "#;
 
-/// Boots it; the answer is what its console showed. `more` is what is to be packed besides.
-fn boot(more: &[&str], begin: &str, typed: &str, runs: Runs) -> String {
+/// Boots it; the answer is what its console showed. `extra_files` is what is to be packed besides.
+fn boot(extra_files: &[&str], init: &str, commands: &str, mode: ScriptMode) -> String {
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/system/node/machine.sh");
-    let packed = Command::new(script).arg(env!("CARGO_BIN_EXE_blixard")).args(more).output().unwrap();
+    let packed = Command::new(script).arg(env!("CARGO_BIN_EXE_blixard")).args(extra_files).output().unwrap();
     assert!(packed.status.success(), "{}", String::from_utf8_lossy(&packed.stderr));
-    let begin = BEGIN.replace("cat > node\n", &format!("cat > node <<'END OF NODE'\n{typed}END OF NODE\n")) + begin;
-    Machine { runs, memory_mib: 2_048, files: packed.stdout }.boot(&begin).replace('\r', "")
+    let init =
+        SWITCH_ROOT.replace("cat > node\n", &format!("cat > node <<'END OF NODE'\n{commands}END OF NODE\n")) + init;
+    ScriptVm { mode, memory_mib: 2_048, files: packed.stdout }.boot(&init).replace('\r', "")
 }
 
 #[track_caller]
-fn check(shown: &str, expected: &[&str]) {
+fn assert_contains_all(console: &str, expected: &[&str]) {
     for expected in expected {
-        assert!(shown.contains(expected), "{expected}:\n{shown}");
+        assert!(console.contains(expected), "{expected}:\n{console}");
     }
 }
 
@@ -118,8 +119,8 @@ mod guest {
     use super::*;
 
     #[test]
-    fn jobs_run_and_are_limited_with_cgroups_of_version_2() {
-        let shown = boot(&[], "exec chroot . /usr/bin/bash /node", JOBS, Runs::Typed);
+    fn jobs_run_and_are_limited_under_cgroup_v2() {
+        let console = boot(&[], "exec chroot . /usr/bin/bash /node", JOBS, ScriptMode::Console);
         let expected = [
             "cgroups v2 /sys/fs/cgroup/blixard/",
             "\nit is user 21",
@@ -128,12 +129,12 @@ mod guest {
             "\non\ncancelled\n",
             "\nno group of a job is left\n",
         ];
-        check(&shown, &expected);
+        assert_contains_all(&console, &expected);
     }
 
     #[test]
-    fn the_service_goes_on_through_what_happens_to_services() {
-        let shown = boot(&[images().to_str().unwrap()], SYSTEMD, SERVICE, Runs::First);
+    fn workloads_survive_a_service_kill_and_restart() {
+        let console = boot(&[images().to_str().unwrap()], SYSTEMD, SERVICE, ScriptMode::Init);
         let expected = [
             "\nfirst: active, web running\n",
             "\nkilled: active, web paused\n",
@@ -143,6 +144,6 @@ mod guest {
             "\nwithout a cluster: 78, 0 restarts\n",
             "the host goes down: its guests are asked to power off guests=1\n",
         ];
-        check(&shown, &expected);
+        assert_contains_all(&console, &expected);
     }
 }

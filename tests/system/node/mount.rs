@@ -1,9 +1,9 @@
 //! `blixard mount`: a node's tree over our own 9P client, as the kernel's users meet it there.
 
-use super::fuse::{blocked_cat_of, ends_by};
-use super::secure::{Secure, until};
-use super::support::{Node, PATIENCE_S, simulated};
-use super::tables::Fuse;
+use super::fuse::{assert_dies_from, blocked_cat_at};
+use super::secure::{SecureNode, poll_until};
+use super::support::{Node, TEST_TIMEOUT_S, simulated};
+use super::tables::FuseClient;
 use crate::support::table::run;
 use rustix::io::Errno;
 use rustix::process::{Pid, Signal, kill_process};
@@ -17,8 +17,8 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{UnixListener, UnixStream};
 
 /// A running `blixard mount` of a node.
-pub struct Remote {
-    folder: tempfile::TempDir,
+pub struct RemoteMount {
+    dir: tempfile::TempDir,
     identity: Option<PathBuf>,
     process: Option<Child>,
 }
@@ -29,46 +29,46 @@ fn command(arguments: &[&str]) -> Command {
     command
 }
 
-impl Remote {
-    pub fn of(node: &Node) -> Remote {
-        Remote::at(&node.dial())
+impl RemoteMount {
+    pub fn of_node(node: &Node) -> RemoteMount {
+        RemoteMount::at(&node.dial())
     }
 
-    pub fn at(dial: &str) -> Remote {
-        Remote::with(dial, None)
+    pub fn at(dial: &str) -> RemoteMount {
+        RemoteMount::with_identity(dial, None)
     }
 
-    fn with(dial: &str, identity: Option<PathBuf>) -> Remote {
-        let folder = tempfile::Builder::new().prefix("r").tempdir().unwrap();
-        let mut remote = Remote { folder, identity, process: None };
+    fn with_identity(dial: &str, identity: Option<PathBuf>) -> RemoteMount {
+        let dir = tempfile::Builder::new().prefix("r").tempdir().unwrap();
+        let mut remote = RemoteMount { dir, identity, process: None };
         remote.start(dial);
         remote
     }
 
     fn start(&mut self, dial: &str) {
-        let trace = std::fs::File::options().create(true).append(true).open(self.trace()).unwrap();
+        let log_file = std::fs::File::options().create(true).append(true).open(self.log_path()).unwrap();
         let mut command = command(&["mount", dial, self.path().to_str().unwrap()]);
         if let Some(identity) = &self.identity {
             command.arg("--identity").arg(identity);
         }
-        let mut child = command.stderr(trace).spawn().unwrap();
-        let mut said = String::new();
-        BufReader::new(child.stdout.take().unwrap()).read_line(&mut said).unwrap();
+        let mut child = command.stderr(log_file).spawn().unwrap();
+        let mut printed = String::new();
+        BufReader::new(child.stdout.take().unwrap()).read_line(&mut printed).unwrap();
         self.process = Some(child);
-        assert_eq!(said, format!("ready {}\n", self.path().display()), "{}", self.trace_text());
+        assert_eq!(printed, format!("ready {}\n", self.path().display()), "{}", self.log_text());
     }
 
-    fn trace(&self) -> PathBuf {
-        self.folder.path().join("trace")
+    fn log_path(&self) -> PathBuf {
+        self.dir.path().join("trace")
     }
 
-    fn trace_text(&self) -> String {
-        std::fs::read_to_string(self.trace()).unwrap()
+    fn log_text(&self) -> String {
+        std::fs::read_to_string(self.log_path()).unwrap()
     }
 
     /// The mounted tree.
     pub fn path(&self) -> PathBuf {
-        self.folder.path().join("mnt")
+        self.dir.path().join("mnt")
     }
 
     fn join(&self, path: &str) -> PathBuf {
@@ -87,9 +87,9 @@ impl Remote {
     fn new_vm(&self, line: &str) -> std::io::Result<u64> {
         let mut file = std::fs::File::options().read(true).write(true).open(self.join("vms/new"))?;
         file.write_all(format!("{line}\n").as_bytes())?;
-        let mut answer = String::new();
-        file.read_to_string(&mut answer)?;
-        Ok(answer.trim().parse().unwrap_or_else(|_| panic!("new answered {answer:?}")))
+        let mut response = String::new();
+        file.read_to_string(&mut response)?;
+        Ok(response.trim().parse().unwrap_or_else(|_| panic!("new answered {response:?}")))
     }
 
     fn shell(&self, line: &str) -> Output {
@@ -97,7 +97,7 @@ impl Remote {
     }
 
     /// What a shell line prints; it must succeed.
-    fn runs(&self, line: &str) -> String {
+    fn stdout_of(&self, line: &str) -> String {
         let output = self.shell(line);
         let (out, err) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
         assert!(output.status.success(), "{line}: {out}{err}");
@@ -105,24 +105,24 @@ impl Remote {
     }
 
     /// Sends a signal and waits for the end.
-    fn end(&mut self, signal: Signal) -> std::process::ExitStatus {
+    fn stop_with(&mut self, signal: Signal) -> std::process::ExitStatus {
         let mut child = self.process.take().unwrap();
         kill_process(Pid::from_child(&child), signal).unwrap();
         child.wait().unwrap()
     }
 
     /// Waits until the connection is there again.
-    fn wait_up(&self) {
-        let deadline = Instant::now() + Duration::from_secs(PATIENCE_S);
+    fn wait_for_reconnect(&self) {
+        let deadline = Instant::now() + Duration::from_secs(TEST_TIMEOUT_S);
         while let Err(error) = self.read("version") {
             assert_eq!(error.raw_os_error(), Some(Errno::HOSTDOWN.raw_os_error()), "{error}");
-            assert!(Instant::now() < deadline, "the mount does not come back; {}", self.trace_text());
+            assert!(Instant::now() < deadline, "the mount does not come back; {}", self.log_text());
             std::thread::sleep(Duration::from_millis(20));
         }
     }
 }
 
-impl Drop for Remote {
+impl Drop for RemoteMount {
     fn drop(&mut self) {
         if let Some(mut child) = self.process.take() {
             let _ = kill_process(Pid::from_child(&child), Signal::TERM);
@@ -137,42 +137,42 @@ fn errno<T: std::fmt::Debug>(result: std::io::Result<T>) -> Errno {
 }
 
 #[test]
-fn everyday_programs_work_far_away() {
+fn common_tools_work_on_a_remote_mount() {
     let node = simulated();
-    let remote = Remote::of(&node);
-    let runs = |line: &str| remote.runs(line);
+    let remote = RemoteMount::of_node(&node);
+    let sh = |line: &str| remote.stdout_of(line);
     for n in 0..3 {
-        runs(&format!("echo name=vm-{n} image=tiny > vms/new"));
+        sh(&format!("echo name=vm-{n} image=tiny > vms/new"));
     }
-    assert_eq!(runs("ls vms | grep -c vm-"), "3");
-    assert!(runs("ls -lR . | wc -l").parse::<u32>().unwrap() > 40);
-    assert_eq!(runs("find vms -name status | wc -l"), "3", "each object once, links aside");
+    assert_eq!(sh("ls vms | grep -c vm-"), "3");
+    assert!(sh("ls -lR . | wc -l").parse::<u32>().unwrap() > 40);
+    assert_eq!(sh("find vms -name status | wc -l"), "3", "each object once, links aside");
     assert_eq!(
-        runs("timeout 60 grep -rl 'image tiny' . | sort | tr '\\n' ' '"),
+        sh("timeout 60 grep -rl 'image tiny' . | sort | tr '\\n' ' '"),
         "./vms/1/status ./vms/2/status ./vms/3/status"
     );
-    assert_eq!(runs("wc -c < vms/1/status"), runs("cat vms/1/status | wc -c"));
-    assert_eq!(runs("tail -n 1 vms/list | cut -c 1"), "3");
-    assert_eq!(runs("cp vms/1/spec vms/new && ls vms | grep -cE '^[0-9]+$'"), "4", "a twin");
-    assert_eq!(runs("echo start | tee vms/1/ctl > /dev/null && cat vms/1/wait"), "running");
-    assert_eq!(runs("echo kill | dd of=vms/1/ctl bs=64k 2>/dev/null && cat vms/1/wait"), "stopped");
-    assert_eq!(runs("echo start >> vms/1/ctl && cat vms/1/wait"), "running");
-    assert_eq!(runs("printf 'stop\\r\\n' > vms/1/ctl && cat vms/1/wait"), "stopped");
-    assert_eq!(runs("exec 3<>vms/new; echo image=tiny >&3; read id <&3; echo $id"), "5");
+    assert_eq!(sh("wc -c < vms/1/status"), sh("cat vms/1/status | wc -c"));
+    assert_eq!(sh("tail -n 1 vms/list | cut -c 1"), "3");
+    assert_eq!(sh("cp vms/1/spec vms/new && ls vms | grep -cE '^[0-9]+$'"), "4", "a twin");
+    assert_eq!(sh("echo start | tee vms/1/ctl > /dev/null && cat vms/1/wait"), "running");
+    assert_eq!(sh("echo kill | dd of=vms/1/ctl bs=64k 2>/dev/null && cat vms/1/wait"), "stopped");
+    assert_eq!(sh("echo start >> vms/1/ctl && cat vms/1/wait"), "running");
+    assert_eq!(sh("printf 'stop\\r\\n' > vms/1/ctl && cat vms/1/wait"), "stopped");
+    assert_eq!(sh("exec 3<>vms/new; echo image=tiny >&3; read id <&3; echo $id"), "5");
     assert_eq!(
-        runs("cat > vms/new <<E\nimage=tiny name=a\nimage=tiny name=b\nE\ncat vms/a/state vms/b/state"),
+        sh("cat > vms/new <<E\nimage=tiny name=a\nimage=tiny name=b\nE\ncat vms/a/state vms/b/state"),
         "defined\ndefined"
     );
-    assert_eq!(runs("readlink vms/a; cd vms/a && basename $(pwd -P)"), "6\n6");
-    assert_eq!(runs("head -c 4 README"), "This");
-    assert_eq!(runs("test -w vms/1/ctl && ! test -w vms/1/status && echo right"), "right");
-    assert_eq!(runs("touch vms/1/ctl && truncate -s 0 vms/1/ctl && echo taken"), "taken");
-    assert_eq!(runs("stat -f -c %l ."), "255");
-    assert!(runs("cat sync").parse::<u64>().unwrap() > 5);
-    assert!(runs("timeout 5 cat log | grep -c vms/new").parse::<u32>().unwrap() >= 6);
-    assert_eq!(runs("rmdir vms/7 && ls vms | grep -c '^7$' || true"), "0");
+    assert_eq!(sh("readlink vms/a; cd vms/a && basename $(pwd -P)"), "6\n6");
+    assert_eq!(sh("head -c 4 README"), "This");
+    assert_eq!(sh("test -w vms/1/ctl && ! test -w vms/1/status && echo right"), "right");
+    assert_eq!(sh("touch vms/1/ctl && truncate -s 0 vms/1/ctl && echo taken"), "taken");
+    assert_eq!(sh("stat -f -c %l ."), "255");
+    assert!(sh("cat sync").parse::<u64>().unwrap() > 5);
+    assert!(sh("timeout 5 cat log | grep -c vms/new").parse::<u32>().unwrap() >= 6);
+    assert_eq!(sh("rmdir vms/7 && ls vms | grep -c '^7$' || true"), "0");
     // The write is not held up by the read that waits on the same descriptor.
-    assert_ne!(runs("exec 3<>events; timeout 60 head -c 3 <&3 & sleep 0.2; echo from=1 >&3; wait"), "");
+    assert_ne!(sh("exec 3<>events; timeout 60 head -c 3 <&3 & sleep 0.2; echo from=1 >&3; wait"), "");
     for refused in [
         "mkdir vms/x",
         "rm vms/1/ctl",
@@ -187,31 +187,31 @@ fn everyday_programs_work_far_away() {
         assert!(!remote.shell(refused).status.success(), "{refused}");
     }
     remote.shell("echo fly > vms/1/ctl");
-    assert!(runs("tail -n 1 err").contains("there are: start, stop"), "the sentence comes through");
-    assert!(runs("cat me").contains("dialect 9P2000.L"), "{}", runs("cat me"));
+    assert!(sh("tail -n 1 err").contains("there are: start, stop"), "the sentence comes through");
+    assert!(sh("cat me").contains("dialect 9P2000.L"), "{}", sh("cat me"));
 }
 
 #[test]
-fn both_mounts_show_one_tree() {
+fn local_and_remote_mounts_show_the_same_tree() {
     let node = simulated();
     node.new_vm("name=web image=tiny").unwrap();
-    let remote = Remote::of(&node);
+    let remote = RemoteMount::of_node(&node);
     let list = "find . -printf '%P %y %i %m %s %n %l\\n' | sort";
-    let here = node.shell("bash", list);
-    let here = String::from_utf8(here.stdout).unwrap();
+    let local = node.shell("bash", list);
+    let local = String::from_utf8(local.stdout).unwrap();
     // What nothing dates differs from one look to the next.
     let stable = |text: &str| {
-        let moves = ["clock ", "me ", "err ", "nodes/"];
-        text.lines().filter(|l| !moves.iter().any(|m| l.starts_with(m))).map(str::to_owned).collect::<Vec<_>>()
+        let volatile = ["clock ", "me ", "err ", "nodes/"];
+        text.lines().filter(|l| !volatile.iter().any(|m| l.starts_with(m))).map(str::to_owned).collect::<Vec<_>>()
     };
-    assert_eq!(stable(&remote.runs(list)), stable(here.trim()));
-    assert!(here.lines().count() > 40);
+    assert_eq!(stable(&remote.stdout_of(list)), stable(local.trim()));
+    assert!(local.lines().count() > 40);
 }
 
 #[test]
-fn what_a_name_means_is_asked_each_time() {
+fn names_are_not_cached() {
     let node = simulated();
-    let remote = Remote::of(&node);
+    let remote = RemoteMount::of_node(&node);
     let (one, two) = (node.new_vm("name=web image=tiny").unwrap(), node.new_vm("image=tiny").unwrap());
     for turn in 0..10 {
         let (from, to) = if turn % 2 == 0 { (one, two) } else { (two, one) };
@@ -241,14 +241,14 @@ fn what_a_name_means_is_asked_each_time() {
 }
 
 #[test]
-fn blocked_readers_end_at_a_signal_and_hold_up_nobody() {
+fn blocked_readers_are_interruptible_and_do_not_block_others() {
     let node = simulated();
-    let remote = Remote::of(&node);
-    let readers: Vec<Child> = (0..100).map(|_| blocked_cat_of(&remote.join("events"))).collect();
+    let remote = RemoteMount::of_node(&node);
+    let readers: Vec<Child> = (0..100).map(|_| blocked_cat_at(&remote.join("events"))).collect();
     assert!(remote.read("status").unwrap().contains("nodes 1 up of 1"), "others are served");
     assert_eq!(remote.new_vm("image=tiny").unwrap(), 1, "and can write");
     for (n, reader) in readers.into_iter().enumerate() {
-        ends_by(reader, if n % 2 == 0 { Signal::INT } else { Signal::KILL });
+        assert_dies_from(reader, if n % 2 == 0 { Signal::INT } else { Signal::KILL });
     }
     assert_eq!(remote.read("vms/1/state").unwrap(), "defined\n");
 }
@@ -257,7 +257,7 @@ fn blocked_readers_end_at_a_signal_and_hold_up_nobody() {
 fn a_hundred_readers_and_two_mounts_at_once() {
     let node = simulated();
     node.new_vm("name=web image=tiny").unwrap();
-    let remotes = [Remote::of(&node), Remote::of(&node)];
+    let remotes = [RemoteMount::of_node(&node), RemoteMount::of_node(&node)];
     let expected = node.read("vms/1/status");
     std::thread::scope(|scope| {
         for n in 0..100 {
@@ -274,14 +274,19 @@ fn a_hundred_readers_and_two_mounts_at_once() {
 
 /// The same as on a local mount: whatever the kernel cuts, a text that is too long is refused whole.
 #[test]
-fn a_write_arrives_whole_or_is_refused_whole_far_away() {
-    const MOST: usize = 64 * 1024;
+fn remote_write_is_accepted_or_rejected_as_a_whole() {
+    const WRITE_BYTES_MAX: usize = 64 * 1024;
     let node = simulated();
-    let remote = Remote::of(&node);
-    let mut text = vec![b' '; 3 * MOST];
+    let remote = RemoteMount::of_node(&node);
+    let mut text = vec![b' '; 3 * WRITE_BYTES_MAX];
     let aligned = text.as_ptr().align_offset(4096);
     for offset in [0, 1, 4095] {
-        for (length, fits) in [(MOST, true), (MOST + 1, false), (MOST + 4096, false), (2 * MOST, false)] {
+        for (length, fits) in [
+            (WRITE_BYTES_MAX, true),
+            (WRITE_BYTES_MAX + 1, false),
+            (WRITE_BYTES_MAX + 4096, false),
+            (2 * WRITE_BYTES_MAX, false),
+        ] {
             let lines = &mut text[aligned + offset..][..length];
             lines.fill(b'#');
             lines[..11].copy_from_slice(b"image=tiny\n");
@@ -292,8 +297,8 @@ fn a_write_arrives_whole_or_is_refused_whole_far_away() {
                 Ok(written) => assert!(fits && written == length, "{length} at {offset}: {written}"),
                 Err(error) => assert!(!fits, "{length} at {offset}: {error}"),
             }
-            let made = std::fs::read_dir(remote.join("vms")).unwrap().count() - before;
-            assert_eq!(made, usize::from(fits), "{length} at {offset}");
+            let created = std::fs::read_dir(remote.join("vms")).unwrap().count() - before;
+            assert_eq!(created, usize::from(fits), "{length} at {offset}");
         }
     }
 }
@@ -301,13 +306,13 @@ fn a_write_arrives_whole_or_is_refused_whole_far_away() {
 #[test]
 fn the_mount_survives_its_server() {
     let mut node = simulated();
-    let remote = Remote::of(&node);
+    let remote = RemoteMount::of_node(&node);
     remote.new_vm("name=web image=tiny").unwrap();
     let mut status = std::fs::File::open(remote.join("vms/1/status")).unwrap();
     let mut ctl = std::fs::File::options().write(true).open(remote.join("vms/1/ctl")).unwrap();
     let inside = remote.join("vms/1");
     let mut events = std::fs::File::open(remote.join("events")).unwrap();
-    let blocked = blocked_cat_of(&remote.join("events"));
+    let blocked = blocked_cat_at(&remote.join("events"));
     node.kill();
     assert!(!blocked.wait_with_output().unwrap().status.success());
     for path in ["version", "vms/1/status", "nothing"] {
@@ -317,7 +322,7 @@ fn the_mount_survives_its_server() {
     assert_eq!(errno(ctl.write(b"start\n")), Errno::HOSTDOWN, "nothing was done, and that is known");
     assert_eq!(errno(std::fs::read_dir(&inside)), Errno::HOSTDOWN);
     node.start();
-    remote.wait_up();
+    remote.wait_for_reconnect();
     let mut text = String::new();
     status.read_to_string(&mut text).unwrap();
     assert!(text.contains("name web"), "{text}");
@@ -340,27 +345,28 @@ fn the_mount_survives_its_server() {
 }
 
 /// Carries one connection after the other on to a server, as soon as there is one. Once it is deaf no answer comes back, until the next connection.
-async fn carry(listener: UnixListener, server: PathBuf, deaf: Arc<AtomicBool>) {
+async fn proxy(listener: UnixListener, server: PathBuf, drop_replies: Arc<AtomicBool>) {
     while let Ok((client, _)) = listener.accept().await {
-        deaf.store(false, Ordering::SeqCst);
+        drop_replies.store(false, Ordering::SeqCst);
         let server = loop {
             match UnixStream::connect(&server).await {
                 Ok(server) => break server,
                 Err(_) => tokio::time::sleep(Duration::from_millis(5)).await,
             }
         };
-        let ((mut asks, mut hears), (mut answers, mut told)) = (client.into_split(), server.into_split());
-        let answering = async {
+        let ((mut from_client, mut to_client), (mut from_server, mut to_server)) =
+            (client.into_split(), server.into_split());
+        let forward_replies = async {
             let mut part = [0; 4096];
-            while let Ok(length @ 1..) = answers.read(&mut part).await {
-                if !deaf.load(Ordering::SeqCst) && hears.write_all(&part[..length]).await.is_err() {
+            while let Ok(length @ 1..) = from_server.read(&mut part).await {
+                if !drop_replies.load(Ordering::SeqCst) && to_client.write_all(&part[..length]).await.is_err() {
                     return;
                 }
             }
         };
         tokio::select! {
-            _ = tokio::io::copy(&mut asks, &mut told) => {}
-            () = answering => {}
+            _ = tokio::io::copy(&mut from_client, &mut to_server) => {}
+            () = forward_replies => {}
         }
     }
 }
@@ -370,19 +376,19 @@ async fn carry(listener: UnixListener, server: PathBuf, deaf: Arc<AtomicBool>) {
 async fn writes_in_flight_take_effect_at_most_once() {
     const NEW: &str = "image=tiny memory=32M\n";
     let mut node = simulated();
-    let (between, deaf) = (node.folder().join("between"), Arc::new(AtomicBool::new(false)));
-    tokio::spawn(carry(UnixListener::bind(&between).unwrap(), node.data().join("sock"), deaf.clone()));
-    let remote = Remote::at(&format!("unix!{}", between.display()));
-    let made = |node: &Node| node.read("vms/list").lines().count() - 1;
+    let (proxy_socket, drop_replies) = (node.dir().join("between"), Arc::new(AtomicBool::new(false)));
+    tokio::spawn(proxy(UnixListener::bind(&proxy_socket).unwrap(), node.data().join("sock"), drop_replies.clone()));
+    let remote = RemoteMount::at(&format!("unix!{}", proxy_socket.display()));
+    let created = |node: &Node| node.read("vms/list").lines().count() - 1;
     let (mut acknowledged, mut unknown) = (0, 0);
     for _ in 0..3 {
         remote.write("vms/new", NEW).unwrap();
         acknowledged += 1;
         let mut new = std::fs::File::options().write(true).open(remote.join("vms/new")).unwrap();
-        deaf.store(true, Ordering::SeqCst);
+        drop_replies.store(true, Ordering::SeqCst);
         // One at a time: of one file the kernel lets the next write wait for the last.
         let writer = std::thread::spawn(move || new.write(NEW.as_bytes()));
-        until("that it is done", || made(&node) > acknowledged + unknown);
+        poll_until("that it is done", || created(&node) > acknowledged + unknown);
         node.kill();
         node.start();
         match writer.join().unwrap() {
@@ -392,10 +398,10 @@ async fn writes_in_flight_take_effect_at_most_once() {
                 unknown += 1;
             }
         }
-        remote.wait_up();
-        let made = made(&node);
+        remote.wait_for_reconnect();
+        let created = created(&node);
         let possible = acknowledged..=acknowledged + unknown;
-        assert!(possible.contains(&made), "{made} were made, and {possible:?} can be");
+        assert!(possible.contains(&created), "{created} were made, and {possible:?} can be");
     }
 }
 
@@ -405,14 +411,14 @@ mod slow {
     #[test]
     fn bad_input_over_a_remote_mount() {
         let node = simulated();
-        let remote = Remote::of(&node);
-        run(&mut Fuse(remote.path()));
+        let remote = RemoteMount::of_node(&node);
+        run(&mut FuseClient(remote.path()));
     }
 
     #[test]
-    fn a_server_that_is_stopped_hangs_nobody() {
+    fn frozen_server_does_not_hang_the_mount() {
         let node = simulated();
-        let remote = Remote::of(&node);
+        let remote = RemoteMount::of_node(&node);
         remote.new_vm("image=tiny").unwrap();
         let mut ctl = std::fs::File::options().write(true).open(remote.join("vms/1/ctl")).unwrap();
         let frozen = node.freeze();
@@ -422,7 +428,7 @@ mod slow {
         });
         drop(frozen);
         assert_eq!((read, write), (Errno::HOSTDOWN, Errno::TIMEDOUT));
-        remote.wait_up();
+        remote.wait_for_reconnect();
         // Its outcome was unknown; the server has taken it since or never will.
         assert!(["1", "2"].contains(&node.value("vms/1/status", "cpus").unwrap().as_str()));
         remote.write("vms/1/ctl", "set cpus=3\n").unwrap();
@@ -431,83 +437,84 @@ mod slow {
 }
 
 #[test]
-fn it_ends_clean_and_a_dead_mount_is_taken_over() {
+fn mount_exits_cleanly_and_takes_over_a_dead_mount() {
     let node = simulated();
-    let mut remote = Remote::of(&node);
+    let mut remote = RemoteMount::of_node(&node);
     let mut inside = Command::new("sleep").arg("1000").current_dir(remote.join("vms")).spawn().unwrap();
-    let reader = blocked_cat_of(&remote.join("events"));
-    assert!(remote.end(Signal::INT).success());
+    let reader = blocked_cat_at(&remote.join("events"));
+    assert!(remote.stop_with(Signal::INT).success());
     assert_eq!(std::fs::read_dir(remote.path()).unwrap().count(), 0, "the folder beneath is bare");
     drop(reader.wait_with_output().unwrap());
     inside.kill().unwrap();
     inside.wait().unwrap();
     remote.start(&node.dial());
-    assert!(!remote.end(Signal::KILL).success());
+    assert!(!remote.stop_with(Signal::KILL).success());
     assert_eq!(errno(std::fs::read_dir(remote.path())), Errno::NOTCONN);
     remote.start(&node.dial());
     assert!(remote.read("status").unwrap().contains("nodes 1 up"));
-    assert!(remote.end(Signal::TERM).success());
+    assert!(remote.stop_with(Signal::TERM).success());
 }
 
 #[test]
-fn it_says_what_cannot_be_used() {
+fn bad_mount_point_or_server_is_reported() {
     let node = simulated();
-    let folder = tempfile::tempdir().unwrap();
-    let said = |arguments: &[&str]| {
+    let dir = tempfile::tempdir().unwrap();
+    let printed = |arguments: &[&str]| {
         let output = command(arguments).output().unwrap();
         assert!(!output.status.success() && output.stdout.is_empty(), "{arguments:?}");
         String::from_utf8(output.stderr).unwrap()
     };
-    let (dial, free) = (node.dial(), folder.path().join("m"));
+    let (dial, free) = (node.dial(), dir.path().join("m"));
     let free = free.to_str().unwrap();
-    std::fs::write(folder.path().join("file"), "").unwrap();
-    let text = said(&["mount", &dial, folder.path().to_str().unwrap()]);
+    std::fs::write(dir.path().join("file"), "").unwrap();
+    let text = printed(&["mount", &dial, dir.path().to_str().unwrap()]);
     assert!(text.contains("is not empty"), "{text}");
-    let text = said(&["mount", &dial, folder.path().join("file").to_str().unwrap()]);
+    let text = printed(&["mount", &dial, dir.path().join("file").to_str().unwrap()]);
     assert!(text.contains("not a directory"), "{text}");
-    let text = said(&["mount", &dial, node.mount().to_str().unwrap()]);
+    let text = printed(&["mount", &dial, node.mount().to_str().unwrap()]);
     assert!(text.contains("is busy"), "{text}");
-    let text = said(&["mount", "unix!/nowhere/sock", free]);
+    let text = printed(&["mount", "unix!/nowhere/sock", free]);
     assert!(text.contains("no server answers at unix!/nowhere/sock"), "{text}");
-    let text = said(&["mount", "/nowhere", free]);
+    let text = printed(&["mount", "/nowhere", free]);
     assert!(text.contains("a dial string is as"), "{text}");
     assert!(!Path::new(free).exists(), "nothing was made for what can't be mounted");
 }
 
 /// Over TLS the certificate says who it is, on every machine; when it is revoked the mount is nobody's.
 #[test]
-fn it_is_who_its_certificate_says() {
-    let secure = Secure::start();
+fn tls_mount_acts_as_its_certificates_user() {
+    let secure = SecureNode::start();
     secure.node.write("users/new", "name=vic role=viewer\n").unwrap();
     let (root, vic) = (secure.issue("root"), secure.issue("vic"));
-    let (remote, viewer) = (Remote::with(&secure.tls(), Some(root)), Remote::with(&secure.tls(), Some(vic)));
+    let (remote, viewer) =
+        (RemoteMount::with_identity(&secure.tls(), Some(root)), RemoteMount::with_identity(&secure.tls(), Some(vic)));
     assert!(remote.read("me").unwrap().contains("user root\n"));
     assert!(viewer.read("me").unwrap().contains("user vic\n"));
     remote.write("vms/new", "name=web image=tiny\n").unwrap();
     assert!(viewer.read("vms/web/status").unwrap().contains("name web"));
     assert_eq!(errno(viewer.write("vms/1/ctl", "start\n")), Errno::ACCESS);
     assert_eq!(errno(viewer.write("vms/new", "image=tiny\n")), Errno::ACCESS);
-    assert!(viewer.runs("stat -c %a vms/1/ctl").contains("444"));
+    assert!(viewer.stdout_of("stat -c %a vms/1/ctl").contains("444"));
     remote.write("vms/1/ctl", "start\n").unwrap();
     assert_eq!(viewer.read("vms/1/wait").unwrap(), "running\n");
-    let blocked = blocked_cat_of(&viewer.join("events"));
+    let blocked = blocked_cat_at(&viewer.join("events"));
     std::fs::remove_dir(remote.join("users/vic")).unwrap();
     assert!(!blocked.wait_with_output().unwrap().status.success());
-    until("the session ends", || viewer.read("me").is_err());
-    assert_eq!(errno(viewer.read("me")), Errno::HOSTDOWN, "{}", viewer.trace_text());
+    poll_until("the session ends", || viewer.read("me").is_err());
+    assert_eq!(errno(viewer.read("me")), Errno::HOSTDOWN, "{}", viewer.log_text());
     assert!(remote.read("status").is_ok());
 }
 
 /// Without a dial string it is the server of `--at`, or of BLIXARD; and nobody but who has mounted it gets in.
 #[test]
-fn it_is_for_its_user_alone() {
+fn mount_is_private_to_its_user() {
     let node = simulated();
-    let folder = tempfile::tempdir().unwrap();
-    std::fs::set_permissions(folder.path(), std::os::unix::fs::PermissionsExt::from_mode(0o755)).unwrap();
-    let mount = folder.path().join("m");
+    let dir = tempfile::tempdir().unwrap();
+    std::fs::set_permissions(dir.path(), std::os::unix::fs::PermissionsExt::from_mode(0o755)).unwrap();
+    let mount = dir.path().join("m");
     let mut child = command(&["mount", mount.to_str().unwrap()]).env("BLIXARD", node.dial()).spawn().unwrap();
-    let mut said = String::new();
-    BufReader::new(child.stdout.take().unwrap()).read_line(&mut said).unwrap();
+    let mut printed = String::new();
+    BufReader::new(child.stdout.take().unwrap()).read_line(&mut printed).unwrap();
     let mine = std::fs::read_to_string(mount.join("status"));
     let theirs = Command::new("setpriv")
         .args(["--reuid=54321", "--regid=54321", "--clear-groups", "cat"])

@@ -1,6 +1,6 @@
 //! A node that serves everything at once: the mount, unix sockets, TLS, plain TCP on loopback, and TCP that proves nothing.
 
-use super::support::{Node, PATIENCE_S, begin};
+use super::support::{Node, TEST_TIMEOUT_S, init_cluster};
 use blixard::ninep::client::{Client, ClientError};
 use blixard::text::Dial;
 use std::os::unix::fs::PermissionsExt;
@@ -8,14 +8,14 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
-pub struct Secure {
+pub struct SecureNode {
     pub node: Node,
     /// A loopback address of this test's own.
     pub host: String,
 }
 
 /// No two tests run in one process at a time, so that none listens where another does.
-fn own_address() -> String {
+fn unique_address() -> String {
     let [_, a, b, c] = std::process::id().to_be_bytes();
     format!("127.{}.{b}.{c}", 64 + a % 64)
 }
@@ -32,48 +32,48 @@ pub fn ca(data: &Path, arguments: &[&str]) -> Output {
         .unwrap()
 }
 
-pub fn ca_done(data: &Path, arguments: &[&str]) -> String {
+pub fn ca_stdout(data: &Path, arguments: &[&str]) -> String {
     let output = ca(data, arguments);
     assert!(output.status.success(), "{arguments:?}: {}", String::from_utf8_lossy(&output.stderr));
     String::from_utf8(output.stdout).unwrap()
 }
 
-pub fn ca_refused(data: &Path, arguments: &[&str]) -> String {
+pub fn ca_error(data: &Path, arguments: &[&str]) -> String {
     let output = ca(data, arguments);
     assert_eq!(output.status.code(), Some(1), "{arguments:?}");
     String::from_utf8(output.stderr).unwrap()
 }
 
 /// Waits until something is so.
-pub fn until(what: &str, mut so: impl FnMut() -> bool) {
-    let deadline = Instant::now() + Duration::from_secs(PATIENCE_S);
-    while !so() {
+pub fn poll_until(what: &str, mut condition: impl FnMut() -> bool) {
+    let deadline = Instant::now() + Duration::from_secs(TEST_TIMEOUT_S);
+    while !condition() {
         assert!(Instant::now() < deadline, "{what} did not come about");
         std::thread::sleep(Duration::from_millis(5));
     }
 }
 
-impl Secure {
-    pub fn start() -> Secure {
-        let host = own_address();
+impl SecureNode {
+    pub fn start() -> SecureNode {
+        let host = unique_address();
         let listen = |dial: &str| dial.replace("HOST", &host);
         let (tls, tcp, insecure) = (listen("tls!HOST!5640"), listen("tcp!HOST!5641"), listen("tcp!HOST!5642"));
         let images = super::support::images().to_str().unwrap().to_owned();
-        let node = Node::prepared(|folder| {
+        let node = Node::prepared(|dir| {
             // Other nodes would come in elsewhere: here it is about those who are none.
-            begin(&folder.join("data"), &["--advertise", &format!("{host}!5639")]);
+            init_cluster(&dir.join("data"), &["--advertise", &format!("{host}!5639")]);
             // Other users of the machine come to the socket and to the mount.
-            std::fs::set_permissions(folder, PermissionsExt::from_mode(0o755)).unwrap();
-            let open = format!("unix!{}/sock", folder.display());
+            std::fs::set_permissions(dir, PermissionsExt::from_mode(0o755)).unwrap();
+            let open = format!("unix!{}/sock", dir.display());
             let arguments = ["--hypervisor", "simulated", "--images", &images, "--listen", &tls, "--listen", &tcp];
             let more = ["--insecure-listen", &insecure, "--listen", &open];
             arguments.iter().chain(&more).map(|a| (*a).to_owned()).collect()
         });
-        Secure { node, host }
+        SecureNode { node, host }
     }
 
     pub fn unix(&self) -> String {
-        format!("unix!{}/sock", self.node.folder().display())
+        format!("unix!{}/sock", self.node.dir().display())
     }
 
     pub fn tls(&self) -> String {
@@ -90,8 +90,8 @@ impl Secure {
 
     /// A new identity of this user.
     pub fn issue(&self, name: &str) -> PathBuf {
-        let path = self.node.folder().join(format!("{name}.pem"));
-        ca_done(&self.node.data(), &["issue", name, "--out", path.to_str().unwrap()]);
+        let path = self.node.dir().join(format!("{name}.pem"));
+        ca_stdout(&self.node.data(), &["issue", name, "--out", path.to_str().unwrap()]);
         path
     }
 
@@ -111,10 +111,10 @@ impl Secure {
     }
 
     /// Waits until the trace has this.
-    pub fn until_traced(&self, what: &str) {
-        let deadline = Instant::now() + Duration::from_secs(PATIENCE_S);
-        while !self.node.trace_text().contains(what) {
-            assert!(Instant::now() < deadline, "the trace has no {what:?}:\n{}", self.node.trace_text());
+    pub fn wait_for_log(&self, what: &str) {
+        let deadline = Instant::now() + Duration::from_secs(TEST_TIMEOUT_S);
+        while !self.node.log_text().contains(what) {
+            assert!(Instant::now() < deadline, "the trace has no {what:?}:\n{}", self.node.log_text());
             std::thread::sleep(Duration::from_millis(5));
         }
     }

@@ -1,19 +1,19 @@
 //! A start that is not wanted any more, at whatever moment: it ends cleanly, and the next one finds everything.
 
-use super::secure::until;
-use super::support::{Node, PATIENCE_S, await_end, simulated};
-use crate::support::images::images as images_made;
+use super::secure::poll_until;
+use super::support::{Node, TEST_TIMEOUT_S, await_exit, simulated};
+use crate::support::images::images as build_images;
 use rustix::process::{Pid, PidfdFlags, Signal, kill_process, pidfd_open};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus};
 use std::time::{Duration, Instant};
 
 /// Sends it a signal, and waits for its end with the suite's patience.
-fn end_by(mut child: Child, signal: Signal) -> ExitStatus {
+fn stop_with(mut child: Child, signal: Signal) -> ExitStatus {
     let pid = Pid::from_child(&child);
     let handle = pidfd_open(pid, PidfdFlags::empty()).unwrap();
     kill_process(pid, signal).unwrap();
-    await_end(&handle);
+    await_exit(&handle);
     if child.try_wait().unwrap().is_none() {
         child.kill().unwrap();
         panic!("it goes on after {signal:?}");
@@ -21,17 +21,17 @@ fn end_by(mut child: Child, signal: Signal) -> ExitStatus {
     child.wait().unwrap()
 }
 
-fn wait_for(path: &Path) {
-    let late = Instant::now() + Duration::from_secs(PATIENCE_S);
+fn wait_for_path(path: &Path) {
+    let deadline = Instant::now() + Duration::from_secs(TEST_TIMEOUT_S);
     while !path.exists() {
-        assert!(Instant::now() < late, "{} does not come", path.display());
+        assert!(Instant::now() < deadline, "{} does not come", path.display());
         std::thread::sleep(Duration::from_millis(5));
     }
 }
 
 /// An image of a terabyte keeps a start busy for an hour.
 #[test]
-fn a_signal_ends_a_start_that_takes_long() {
+fn signal_interrupts_a_slow_startup() {
     let images = tempfile::tempdir().unwrap();
     let image = images.path().join("huge");
     std::fs::create_dir(&image).unwrap();
@@ -40,40 +40,40 @@ fn a_signal_ends_a_start_that_takes_long() {
     let node = Node::unstarted(&["--hypervisor", "simulated", "--images", images.path().to_str().unwrap()]);
     for signal in [Signal::TERM, Signal::INT] {
         let child = node.spawn();
-        wait_for(&node.data().join("vms"));
-        let status = end_by(child, signal);
-        assert!(status.success(), "{signal:?}: {status}; its trace:\n{}", node.trace_text());
+        wait_for_path(&node.data().join("vms"));
+        let status = stop_with(child, signal);
+        assert!(status.success(), "{signal:?}: {status}; its trace:\n{}", node.log_text());
         std::fs::remove_dir(node.data().join("vms")).unwrap();
     }
 }
 
 /// As sd_notify(3) has it: what systemd starts after this finds the tree.
 #[test]
-fn a_service_manager_is_told_when_the_tree_is_there() {
+fn readiness_is_notified_once_the_tree_is_mounted() {
     let node = Node::unstarted(&["--hypervisor", "simulated"]);
-    let socket = node.folder().join("notify");
+    let socket = node.dir().join("notify");
     let manager = std::os::unix::net::UnixDatagram::bind(&socket).unwrap();
-    manager.set_read_timeout(Some(Duration::from_secs(PATIENCE_S))).unwrap();
+    manager.set_read_timeout(Some(Duration::from_secs(TEST_TIMEOUT_S))).unwrap();
     let child = node.command().env("NOTIFY_SOCKET", &socket).spawn().unwrap();
-    let mut said = [0; 64];
-    let length = manager.recv(&mut said);
-    let is_there = node.mount().join("status").exists();
-    assert!(end_by(child, Signal::TERM).success());
-    assert_eq!((&said[..length.unwrap()], is_there), (&b"READY=1\n"[..], true));
+    let mut message = [0; 64];
+    let length = manager.recv(&mut message);
+    let is_mounted = node.mount().join("status").exists();
+    assert!(stop_with(child, Signal::TERM).success());
+    assert_eq!((&message[..length.unwrap()], is_mounted), (&b"READY=1\n"[..], true));
 }
 
 #[test]
-fn a_start_that_is_ended_at_any_moment_loses_nothing() {
+fn startup_interrupted_at_any_time_loses_nothing() {
     let mut node = simulated();
     let id = node.new_vm("name=kept image=tiny").unwrap();
     node.stop();
-    for moment_ms in [20, 60, 120, 200, 300, 450, 700] {
+    for delay_ms in [20, 60, 120, 200, 300, 450, 700] {
         let child = node.spawn();
-        std::thread::sleep(Duration::from_millis(moment_ms));
-        let status = end_by(child, Signal::TERM);
+        std::thread::sleep(Duration::from_millis(delay_ms));
+        let status = stop_with(child, Signal::TERM);
         // So early that nothing listens yet, the signal itself ends it.
         let early = std::os::unix::process::ExitStatusExt::signal(&status) == Some(Signal::TERM.as_raw());
-        assert!(status.success() || early, "after {moment_ms} ms: {status}; its trace:\n{}", node.trace_text());
+        assert!(status.success() || early, "after {delay_ms} ms: {status}; its trace:\n{}", node.log_text());
     }
     node.start();
     assert_eq!(node.read(&format!("vms/{id}/state")), "defined\n");
@@ -81,36 +81,36 @@ fn a_start_that_is_ended_at_any_moment_loses_nothing() {
 }
 
 #[test]
-fn an_image_is_found_soon_after_it_is_there() {
-    let folder = tempfile::tempdir().unwrap();
-    let images = folder.path().to_str().unwrap();
-    let node = Node::with(&["--hypervisor", "simulated", "--images", images]);
+fn new_images_are_discovered_promptly() {
+    let dir = tempfile::tempdir().unwrap();
+    let images = dir.path().to_str().unwrap();
+    let node = Node::with_args(&["--hypervisor", "simulated", "--images", images]);
     assert!(node.new_vm("image=late").is_err());
-    let copy = format!("cp -r {}/tiny {images}/.late && mv {images}/.late {images}/late", images_made().display());
+    let copy = format!("cp -r {}/tiny {images}/.late && mv {images}/.late {images}/late", build_images().display());
     assert!(node.shell("sh", &copy).status.success());
-    until("the image", || node.read("images/list").contains("late"));
+    poll_until("the image", || node.read("images/list").contains("late"));
     node.new_vm("image=late").unwrap();
     assert!(node.shell("sh", &format!("cp -r {images}/late {images}/other && rm -r {images}/late")).status.success());
-    until("the other one", || node.read("images/list").contains("other"));
+    poll_until("the other one", || node.read("images/list").contains("other"));
     assert!(node.read("vms/1/why").contains("late"), "nobody has it any more");
-    let _mounted = Mounted::over(folder.path());
-    until("that it has none", || !node.read("images/list").contains("other"));
-    assert!(node.shell("sh", &format!("cp -r {}/tiny {images}/far", images_made().display())).status.success());
-    until("one on what was mounted", || node.read("images/list").contains("far"));
+    let _mounted = TmpfsMount::over(dir.path());
+    poll_until("that it has none", || !node.read("images/list").contains("other"));
+    assert!(node.shell("sh", &format!("cp -r {}/tiny {images}/far", build_images().display())).status.success());
+    poll_until("one on what was mounted", || node.read("images/list").contains("far"));
 }
 
 /// An empty file system over a folder, as a share that comes late.
-struct Mounted(PathBuf);
+struct TmpfsMount(PathBuf);
 
-impl Mounted {
-    fn over(folder: &Path) -> Mounted {
-        let mounted = Command::new("mount").args(["-t", "tmpfs", "images"]).arg(folder).status().unwrap();
+impl TmpfsMount {
+    fn over(dir: &Path) -> TmpfsMount {
+        let mounted = Command::new("mount").args(["-t", "tmpfs", "images"]).arg(dir).status().unwrap();
         assert!(mounted.success());
-        Mounted(folder.to_owned())
+        TmpfsMount(dir.to_owned())
     }
 }
 
-impl Drop for Mounted {
+impl Drop for TmpfsMount {
     fn drop(&mut self) {
         let _ended = Command::new("umount").arg("--lazy").arg(&self.0).status();
     }
@@ -118,7 +118,7 @@ impl Drop for Mounted {
 
 /// As after a log that has lost its end, or a backup in its place.
 #[test]
-fn a_disk_of_another_vm_of_its_number_is_set_aside() {
+fn stale_disk_with_the_same_vm_id_is_set_aside() {
     let node = simulated();
     let vms = node.data().join("vms");
     std::fs::create_dir_all(vms.join("1")).unwrap();
@@ -133,10 +133,10 @@ fn a_disk_of_another_vm_of_its_number_is_set_aside() {
 
 /// A backup was older than the disk, which has moved meanwhile.
 #[test]
-fn a_disk_that_is_newer_than_the_log_knows_is_the_vms() {
+fn disk_newer_than_the_log_is_kept() {
     let node = simulated();
     let id = node.new_vm("image=tiny disk=64M").unwrap();
-    let (ctl, folder) = (format!("vms/{id}/ctl"), node.data().join(format!("vms/{id}")));
+    let (ctl, dir) = (format!("vms/{id}/ctl"), node.data().join(format!("vms/{id}")));
     let run = || {
         node.write(&ctl, "start\n").unwrap();
         assert_eq!(node.wait(id), "running");
@@ -144,24 +144,24 @@ fn a_disk_that_is_newer_than_the_log_knows_is_the_vms() {
         assert_eq!(node.wait(id), "stopped");
     };
     run();
-    let (disk, of) = (folder.join("disk.qcow2"), folder.join("disk.of"));
-    let mark = std::fs::read_to_string(&of).unwrap();
+    let (disk, owner_file) = (dir.join("disk.qcow2"), dir.join("disk.of"));
+    let mark = std::fs::read_to_string(&owner_file).unwrap();
     std::fs::write(&disk, "what it had last").unwrap();
-    std::fs::write(&of, mark.replace(" 0 0", " 0 7")).unwrap();
+    std::fs::write(&owner_file, mark.replace(" 0 0", " 0 7")).unwrap();
     run();
     assert_eq!(std::fs::read_to_string(&disk).unwrap(), "what it had last");
     // One that was to be a copy, and never counted.
-    std::fs::write(&of, mark.replace(" 0 0", " 0 7 coming")).unwrap();
+    std::fs::write(&owner_file, mark.replace(" 0 0", " 0 7 coming")).unwrap();
     run();
     assert!(!disk.exists());
 }
 
 /// The same number, and no disk of its own.
 #[test]
-fn a_vm_without_a_disk_takes_no_other_ones_with_it() {
+fn deleting_a_diskless_vm_keeps_a_stale_disk() {
     let mut node = simulated();
     let vms = node.data().join("vms");
-    let leave = |vm: &str| {
+    let write_stale_disk = |vm: &str| {
         std::fs::create_dir_all(vms.join(vm)).unwrap();
         std::fs::write(vms.join(vm).join("disk.qcow2"), "of somebody else").unwrap();
         std::fs::write(vms.join(vm).join("disk.of"), "1 0 0").unwrap();
@@ -170,7 +170,7 @@ fn a_vm_without_a_disk_takes_no_other_ones_with_it() {
         let aside = std::fs::read_to_string(vms.join(format!("{vm}.removed-1/disk.qcow2")));
         aside.is_ok_and(|text| text == "of somebody else") && !vms.join(vm).join("disk.qcow2").exists()
     };
-    leave("1");
+    write_stale_disk("1");
     let id = node.new_vm("image=tiny").unwrap();
     node.write(&format!("vms/{id}/ctl"), "start\n").unwrap();
     assert_eq!(node.wait(id), "running");
@@ -179,7 +179,7 @@ fn a_vm_without_a_disk_takes_no_other_ones_with_it() {
     node.delete(id);
     assert!(is_kept("1"));
     // One of which the log knows nothing; what says that there was a disk is elsewhere.
-    leave("2");
+    write_stale_disk("2");
     std::fs::create_dir_all(node.data().join("disks")).unwrap();
     std::fs::write(node.data().join("disks/2"), "").unwrap();
     node.stop();

@@ -1,7 +1,7 @@
 //! A real node for the tests: the built binary, its data in a folder that goes away, its tree on a FUSE mount.
 
 pub use crate::support::images::images;
-use crate::support::leftovers::{job_groups, job_processes};
+use crate::support::leftovers::{job_cgroups, job_processes};
 use rustix::process::{Pid, Signal, kill_process};
 use std::io::{BufRead, BufReader, Read, Write};
 use std::os::fd::OwnedFd;
@@ -10,13 +10,13 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 /// How long anything that ends by itself may take on a busy machine, in seconds, before the test gives up on it.
-pub const PATIENCE_S: u64 = 300;
+pub const TEST_TIMEOUT_S: u64 = 300;
 
 /// One entry for each network device of this namespace. /sys/class/net shows the namespace in which /sys was mounted.
 const DEVICES: &str = "/proc/sys/net/ipv4/conf";
 
 /// `blixard cluster init` in this data folder.
-pub fn begin(data: &Path, arguments: &[&str]) {
+pub fn init_cluster(data: &Path, arguments: &[&str]) {
     let mut command = Command::new(env!("CARGO_BIN_EXE_blixard"));
     let command = command.args(["cluster", "init", "lab", "--data", data.to_str().unwrap()]).args(arguments);
     let output = command.stdin(Stdio::null()).output().unwrap();
@@ -38,7 +38,7 @@ impl Random {
 
 /// A node of its own: data, mount and socket below one folder.
 pub struct Node {
-    folder: tempfile::TempDir,
+    dir: tempfile::TempDir,
     arguments: Vec<String>,
     process: Option<Child>,
     /// Further environment variables of the daemon.
@@ -49,11 +49,11 @@ impl Node {
     /// Starts a node that drives real QEMU.
     pub fn qemu() -> Node {
         let images = images();
-        Node::with(&["--hypervisor", "qemu", "--images", images.to_str().unwrap()])
+        Node::with_args(&["--hypervisor", "qemu", "--images", images.to_str().unwrap()])
     }
 
     /// Starts a node with these further arguments.
-    pub fn with(arguments: &[&str]) -> Node {
+    pub fn with_args(arguments: &[&str]) -> Node {
         let mut node = Node::unstarted(arguments);
         node.start();
         node
@@ -61,33 +61,33 @@ impl Node {
 
     /// Starts a node with what `prepare` says once it has been told the folder, in which `data` is to be the node's data.
     pub fn prepared(prepare: impl FnOnce(&Path) -> Vec<String>) -> Node {
-        let folder = tempfile::Builder::new().prefix("n").tempdir().unwrap();
-        let arguments = prepare(folder.path());
-        let mut node = Node { folder, arguments, process: None, environment: Vec::new() };
+        let dir = tempfile::Builder::new().prefix("n").tempdir().unwrap();
+        let arguments = prepare(dir.path());
+        let mut node = Node { dir, arguments, process: None, environment: Vec::new() };
         node.start();
         node
     }
 
     /// A node that is to be started with these further arguments.
     pub fn unstarted(arguments: &[&str]) -> Node {
-        let folder = tempfile::Builder::new().prefix("n").tempdir().unwrap();
+        let dir = tempfile::Builder::new().prefix("n").tempdir().unwrap();
         let arguments = arguments.iter().map(|a| (*a).to_owned()).collect();
-        Node { folder, arguments, process: None, environment: Vec::new() }
+        Node { dir, arguments, process: None, environment: Vec::new() }
     }
 
     /// The folder with everything of the node.
-    pub fn folder(&self) -> &Path {
-        self.folder.path()
+    pub fn dir(&self) -> &Path {
+        self.dir.path()
     }
 
     /// The data folder.
     pub fn data(&self) -> PathBuf {
-        self.folder.path().join("data")
+        self.dir.path().join("data")
     }
 
     /// The mounted tree.
     pub fn mount(&self) -> PathBuf {
-        self.folder.path().join("mnt")
+        self.dir.path().join("mnt")
     }
 
     /// The dial string of its unix socket.
@@ -96,24 +96,24 @@ impl Node {
     }
 
     /// Where its trace goes.
-    pub fn trace(&self) -> PathBuf {
-        self.folder.path().join("trace")
+    pub fn log_path(&self) -> PathBuf {
+        self.dir.path().join("trace")
     }
 
     /// Starts the daemon and waits until the tree is there.
     pub fn start(&mut self) {
         assert!(self.process.is_none());
         let mut child = self.spawn();
-        let mut said = String::new();
-        BufReader::new(child.stdout.take().unwrap()).read_line(&mut said).unwrap();
+        let mut first_line = String::new();
+        BufReader::new(child.stdout.take().unwrap()).read_line(&mut first_line).unwrap();
         self.process = Some(child);
-        assert!(said.starts_with("ready"), "the node did not start; its trace:\n{}", self.trace_text());
+        assert!(first_line.starts_with("ready"), "the node did not start; its trace:\n{}", self.log_text());
     }
 
     /// Begins a cluster of this node alone, unless there is one.
-    pub fn begin(&self, arguments: &[&str]) {
+    pub fn ensure_cluster(&self, arguments: &[&str]) {
         if !self.data().join("member.toml").exists() {
-            begin(&self.data(), arguments);
+            init_cluster(&self.data(), arguments);
         }
     }
 
@@ -124,8 +124,8 @@ impl Node {
 
     /// The daemon, not started.
     pub fn command(&self) -> Command {
-        self.begin(&[]);
-        let trace = std::fs::File::options().create(true).append(true).open(self.trace()).unwrap();
+        self.ensure_cluster(&[]);
+        let log_file = std::fs::File::options().create(true).append(true).open(self.log_path()).unwrap();
         let mut command = Command::new(env!("CARGO_BIN_EXE_blixard"));
         command
             .args(["serve", "--data", self.data().to_str().unwrap(), "--mount", self.mount().to_str().unwrap()])
@@ -133,7 +133,7 @@ impl Node {
             .envs(self.environment.clone())
             .stdin(Stdio::null())
             .stdout(Stdio::piped())
-            .stderr(trace);
+            .stderr(log_file);
         command
     }
 
@@ -149,7 +149,7 @@ impl Node {
         let mut child = self.process.take().unwrap();
         kill_process(Pid::from_child(&child), Signal::TERM).unwrap();
         let status = child.wait().unwrap();
-        assert!(status.success(), "the node ended with {status}; its trace:\n{}", self.trace_text());
+        assert!(status.success(), "the node ended with {status}; its trace:\n{}", self.log_text());
     }
 
     /// Sends the daemon a signal.
@@ -158,7 +158,7 @@ impl Node {
     }
 
     /// The child of the daemon's that is `blixard VERB`.
-    pub fn child(&self, verb: &str) -> Pid {
+    pub fn child_pid(&self, verb: &str) -> Pid {
         let daemon = self.process.as_ref().unwrap().id().to_string();
         let found = Command::new("pgrep").args(["-P", &daemon, "-f", &format!("blixard {verb}$")]).output().unwrap();
         Pid::from_raw(String::from_utf8(found.stdout).unwrap().trim().parse().unwrap()).unwrap()
@@ -177,30 +177,30 @@ impl Node {
     }
 
     /// Stops the daemon, until what is given back is dropped: when this returns, none of its threads runs any more.
-    pub fn freeze(&self) -> Frozen<'_> {
+    pub fn freeze(&self) -> FreezeGuard<'_> {
         self.signal(Signal::STOP);
-        let frozen = Frozen(self);
+        let frozen = FreezeGuard(self);
         let tasks = format!("/proc/{}/task", self.process.as_ref().unwrap().id());
-        let runs = |task: std::io::Result<std::fs::DirEntry>| {
+        let is_running = |task: std::io::Result<std::fs::DirEntry>| {
             let stat = std::fs::read_to_string(task.unwrap().path().join("stat")).unwrap_or_default();
             !stat.rsplit_once(')').is_none_or(|(_, rest)| rest.starts_with(" T"))
         };
         // There is no event for "all threads have stopped".
-        while std::fs::read_dir(&tasks).unwrap().any(runs) {
+        while std::fs::read_dir(&tasks).unwrap().any(is_running) {
             std::thread::sleep(Duration::from_millis(1));
         }
         frozen
     }
 
     /// What the daemon wrote to stderr.
-    pub fn trace_text(&self) -> String {
-        std::fs::read_to_string(self.trace()).unwrap_or_default()
+    pub fn log_text(&self) -> String {
+        std::fs::read_to_string(self.log_path()).unwrap_or_default()
     }
 
     /// Reads a file of the tree.
     pub fn read(&self, path: &str) -> String {
         let at = self.mount().join(path);
-        std::fs::read_to_string(&at).unwrap_or_else(|e| panic!("reading {path}: {e}; trace:\n{}", self.trace_text()))
+        std::fs::read_to_string(&at).unwrap_or_else(|e| panic!("reading {path}: {e}; trace:\n{}", self.log_text()))
     }
 
     /// Writes to a file of the tree, in one write(2).
@@ -215,9 +215,9 @@ impl Node {
     pub fn new_vm(&self, line: &str) -> std::io::Result<u64> {
         let mut file = std::fs::File::options().read(true).write(true).open(self.mount().join("vms/new"))?;
         file.write_all(format!("{line}\n").as_bytes())?;
-        let mut answer = String::new();
-        file.read_to_string(&mut answer)?;
-        Ok(answer.trim().parse().unwrap_or_else(|_| panic!("new answered {answer:?}")))
+        let mut response = String::new();
+        file.read_to_string(&mut response)?;
+        Ok(response.trim().parse().unwrap_or_else(|_| panic!("new answered {response:?}")))
     }
 
     /// A value of a `key value` file.
@@ -231,12 +231,12 @@ impl Node {
         let (sender, receiver) = std::sync::mpsc::channel();
         let path = self.mount().join(format!("vms/{id}/wait"));
         std::thread::spawn(move || sender.send(std::fs::read_to_string(path)));
-        match receiver.recv_timeout(Duration::from_secs(PATIENCE_S)) {
+        match receiver.recv_timeout(Duration::from_secs(TEST_TIMEOUT_S)) {
             Ok(text) => text.unwrap_or_else(|e| panic!("vms/{id}/wait: {e}")).trim().to_owned(),
             Err(_) => panic!(
                 "vm {id} does not settle; {}\ntrace:\n{}",
                 self.read(&format!("vms/{id}/status")),
-                self.trace_text()
+                self.log_text()
             ),
         }
     }
@@ -267,12 +267,12 @@ impl Node {
             let found = file.lines().map_while(Result::ok).find(|l| l.contains(&wanted));
             sender.send(found)
         });
-        match receiver.recv_timeout(Duration::from_secs(PATIENCE_S)) {
+        match receiver.recv_timeout(Duration::from_secs(TEST_TIMEOUT_S)) {
             Ok(Some(line)) => line,
             other => {
-                let vm = stream.strip_suffix("/events").filter(|folder| folder.starts_with("vms/"));
+                let vm = stream.strip_suffix("/events").filter(|dir| dir.starts_with("vms/"));
                 let console = vm.map(|vm| self.read(&format!("{vm}/log"))).unwrap_or_default();
-                panic!("{stream} has no {what:?} ({other:?}); trace:\n{}\nconsole:\n{console}", self.trace_text())
+                panic!("{stream} has no {what:?} ({other:?}); trace:\n{}\nconsole:\n{console}", self.log_text())
             }
         }
     }
@@ -294,12 +294,12 @@ impl Node {
             }
             let _ = sender.send(());
         });
-        let seen = receiver.recv_timeout(Duration::from_secs(PATIENCE_S));
+        let seen = receiver.recv_timeout(Duration::from_secs(TEST_TIMEOUT_S));
         assert!(seen.is_ok(), "the console has no {until:?}; log:\n{}", self.read(&format!("vms/{id}/log")));
     }
 
     /// The machines' processes of this node: (pid, VM number), found by the folder in their command line.
-    pub fn machines(&self) -> Vec<(u32, u64)> {
+    pub fn qemu_processes(&self) -> Vec<(u32, u64)> {
         let below = format!("{}/vms/", self.data().display());
         let mut found = Vec::new();
         for entry in std::fs::read_dir("/proc").unwrap().flatten() {
@@ -319,8 +319,8 @@ impl Node {
     /// What the host has of this node beside its processes: bridges, taps and cgroups, as paths.
     pub fn host_objects(&self) -> Vec<PathBuf> {
         let tag = blixard::engine::agent::device_tag(&self.data());
-        let below = |folder: PathBuf| -> Vec<PathBuf> {
-            std::fs::read_dir(folder).into_iter().flatten().flatten().map(|e| e.path()).collect()
+        let below = |dir: PathBuf| -> Vec<PathBuf> {
+            std::fs::read_dir(dir).into_iter().flatten().flatten().map(|e| e.path()).collect()
         };
         let mut found = below(DEVICES.into());
         found.retain(|p| p.file_name().is_some_and(|n| n.to_string_lossy().starts_with(&format!("bx{tag}-"))));
@@ -329,7 +329,7 @@ impl Node {
             found.extend(below(base.clone()).into_iter().filter(|p| p.is_dir()));
             found.push(base);
         }
-        found.extend(job_groups(&self.data()));
+        found.extend(job_cgroups(&self.data()));
         found
     }
 
@@ -360,9 +360,9 @@ impl Node {
 }
 
 /// A daemon that is stopped.
-pub struct Frozen<'a>(&'a Node);
+pub struct FreezeGuard<'a>(&'a Node);
 
-impl Drop for Frozen<'_> {
+impl Drop for FreezeGuard<'_> {
     fn drop(&mut self) {
         self.0.signal(Signal::CONT);
     }
@@ -375,10 +375,10 @@ impl Drop for Node {
             let _ = kill_process(Pid::from_child(&child), Signal::TERM);
             let _ = child.wait();
         }
-        for (pid, _) in self.machines() {
-            end(pid);
+        for (pid, _) in self.qemu_processes() {
+            kill_and_wait(pid);
         }
-        self.job_processes().into_iter().for_each(end);
+        self.job_processes().into_iter().for_each(kill_and_wait);
         crate::support::leftovers::remove_network(&self.data());
         // What its fences looked at is in memory, and not below its folder.
         if let Ok(file) = std::fs::read_link(self.data().join("deadline")) {
@@ -390,7 +390,7 @@ impl Drop for Node {
                 let _ = Command::new("ip").args(["link", "delete"]).arg(object.file_name().unwrap()).output();
             } else {
                 // A fence ends after its machine.
-                let _ = blixard::engine::host::cgroups::remove_left(|| std::fs::remove_dir(&object));
+                let _ = blixard::engine::host::cgroups::remove_with_retry(|| std::fs::remove_dir(&object));
             }
         }
     }
@@ -401,20 +401,20 @@ pub fn simulated() -> Node {
     // A host of a real size: the simulated one has no end.
     let limits = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/system/node/small.toml");
     let (limits, images) = (limits.to_str().unwrap(), images());
-    Node::with(&["--hypervisor", "simulated", "--images", images.to_str().unwrap(), "--config", limits])
+    Node::with_args(&["--hypervisor", "simulated", "--images", images.to_str().unwrap(), "--config", limits])
 }
 
 /// SIGKILL by pid, and waits until the process is gone.
-pub fn end(pid: u32) {
+pub fn kill_and_wait(pid: u32) {
     let Some(pid) = i32::try_from(pid).ok().and_then(Pid::from_raw) else { return };
     let Ok(handle) = rustix::process::pidfd_open(pid, rustix::process::PidfdFlags::empty()) else { return };
     let _ = rustix::process::pidfd_send_signal(&handle, Signal::KILL);
-    await_end(&handle);
+    await_exit(&handle);
 }
 
 /// Waits until the process behind a pidfd is gone.
-pub fn await_end(handle: &OwnedFd) {
+pub fn await_exit(handle: &OwnedFd) {
     use rustix::event::{PollFd, PollFlags, Timespec, poll};
-    let patience = Timespec { tv_sec: PATIENCE_S as i64, tv_nsec: 0 };
-    let _ = poll(&mut [PollFd::new(handle, PollFlags::IN)], Some(&patience));
+    let timeout = Timespec { tv_sec: TEST_TIMEOUT_S as i64, tv_nsec: 0 };
+    let _ = poll(&mut [PollFd::new(handle, PollFlags::IN)], Some(&timeout));
 }

@@ -5,7 +5,7 @@ use std::path::Path;
 
 /// One typed line and what is to come back.
 pub struct Step {
-    pub typed: String,
+    pub command: String,
     expected: Vec<String>,
 }
 
@@ -13,17 +13,17 @@ pub struct Step {
 const MARKER: &str = "--8<--";
 
 /// The lines of a file below tests/transcripts.
-pub fn steps_of(name: &str) -> Vec<Step> {
+pub fn load_steps(name: &str) -> Vec<Step> {
     let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/transcripts").join(name);
-    steps(&std::fs::read_to_string(file).unwrap())
+    parse_steps(&std::fs::read_to_string(file).unwrap())
 }
 
 /// The lines of a text.
-pub fn steps(text: &str) -> Vec<Step> {
+pub fn parse_steps(text: &str) -> Vec<Step> {
     let mut steps: Vec<Step> = Vec::new();
     for line in text.lines().filter(|l| !l.starts_with('#') && !l.is_empty()) {
         match (line.strip_prefix("$ "), steps.last_mut()) {
-            (Some(typed), _) => steps.push(Step { typed: typed.to_owned(), expected: Vec::new() }),
+            (Some(command), _) => steps.push(Step { command: command.to_owned(), expected: Vec::new() }),
             (None, Some(step)) => step.expected.push(line.to_owned()),
             (None, None) => panic!("a transcript begins with a line that is typed, not {line:?}"),
         }
@@ -32,20 +32,20 @@ pub fn steps(text: &str) -> Vec<Step> {
 }
 
 /// `...` stands for anything: within a line, or, alone on a line, for any lines.
-fn matches(expected: &[String], seen: &[&str]) -> bool {
+fn matches(expected: &[String], actual: &[&str]) -> bool {
     match expected.split_first() {
-        None => seen.is_empty(),
-        Some((first, rest)) if first == "..." => (0..=seen.len()).any(|skip| matches(rest, &seen[skip..])),
+        None => actual.is_empty(),
+        Some((first, rest)) if first == "..." => (0..=actual.len()).any(|skip| matches(rest, &actual[skip..])),
         Some((first, rest)) => {
-            seen.split_first().is_some_and(|(s, more)| line_matches(first, s) && matches(rest, more))
+            actual.split_first().is_some_and(|(s, more)| line_matches(first, s) && matches(rest, more))
         }
     }
 }
 
-fn line_matches(expected: &str, seen: &str) -> bool {
+fn line_matches(expected: &str, actual: &str) -> bool {
     let mut parts = expected.split("...");
     let first = parts.next().unwrap_or_default();
-    let Some(mut rest) = seen.strip_prefix(first) else { return false };
+    let Some(mut rest) = actual.strip_prefix(first) else { return false };
     let mut parts = parts.peekable();
     while let Some(part) = parts.next() {
         if parts.peek().is_none() {
@@ -58,33 +58,33 @@ fn line_matches(expected: &str, seen: &str) -> bool {
 }
 
 /// All lines as one script for one shell, as they would go to it by hand; a marker tells the answers apart.
-pub fn script(steps: &[Step]) -> String {
-    steps.iter().map(|s| format!("{}\necho '{MARKER}'\n", s.typed)).collect()
+pub fn to_script(steps: &[Step]) -> String {
+    steps.iter().map(|s| format!("{}\necho '{MARKER}'\n", s.command)).collect()
 }
 
-/// Is what the script printed what the steps expect? `about` goes with what is wrong.
-pub fn check(steps: &[Step], said: &str, about: &dyn Fn() -> String) {
-    let lines: Vec<&str> = said.lines().collect();
-    let answers: Vec<&[&str]> = lines.split(|l| *l == MARKER).collect();
-    for (step, answer) in steps.iter().zip(&answers) {
+/// Is what the script printed what the steps expect? `context` goes with what is wrong.
+pub fn check_output(steps: &[Step], stdout: &str, context: &dyn Fn() -> String) {
+    let lines: Vec<&str> = stdout.lines().collect();
+    let outputs: Vec<&[&str]> = lines.split(|l| *l == MARKER).collect();
+    for (step, actual) in steps.iter().zip(&outputs) {
         assert!(
-            matches(&step.expected, answer),
-            "$ {}\nexpected {:#?}\nsaw {answer:#?}\n{}",
-            step.typed,
+            matches(&step.expected, actual),
+            "$ {}\nexpected {:#?}\nsaw {actual:#?}\n{}",
+            step.command,
             step.expected,
-            about()
+            context()
         );
     }
-    assert!(answers.len() > steps.len(), "it ended early: {said}{}", about());
+    assert!(outputs.len() > steps.len(), "it ended early: {stdout}{}", context());
 }
 
 /// Types a transcript into a shell, and looks at what it says.
-pub fn play(node: &Node, shell: &str, name: &str) {
-    let steps = steps_of(name);
-    let output = node.shell(shell, &script(&steps));
-    let (said, errors) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
-    let about = || format!("{shell}, {name}; stderr: {errors}\ntrace:\n{}", node.trace_text());
-    check(&steps, &said, &about);
+pub fn run_transcript(node: &Node, shell: &str, name: &str) {
+    let steps = load_steps(name);
+    let output = node.shell(shell, &to_script(&steps));
+    let (stdout, errors) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
+    let context = || format!("{shell}, {name}; stderr: {errors}\ntrace:\n{}", node.log_text());
+    check_output(&steps, &stdout, &context);
 }
 
 mod guest {
@@ -95,35 +95,35 @@ mod guest {
     fn what_the_readme_shows() {
         let text = std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("README.md")).unwrap();
         let (_, after) = text.split_once("the built-in image `tiny`:\n\n").unwrap();
-        let typed: Vec<&str> = after.lines().map_while(|l| l.strip_prefix("    ")).collect();
-        assert!(typed.len() > 5 && typed[0] == "cd /n/blixard", "{typed:#?}");
+        let command: Vec<&str> = after.lines().map_while(|l| l.strip_prefix("    ")).collect();
+        assert!(command.len() > 5 && command[0] == "cd /n/blixard", "{command:#?}");
         let node = Node::qemu();
-        let script = format!("set -e\n{}\ncat vms/$id/wait\n", typed[1..].join("\n"));
+        let script = format!("set -e\n{}\ncat vms/$id/wait\n", command[1..].join("\n"));
         let output = node.shell("bash", &script);
-        let said = String::from_utf8_lossy(&output.stdout);
-        assert!(output.status.success(), "{said}{}", String::from_utf8_lossy(&output.stderr));
-        let shown = ["running\n", "\nstate running\n", "Linux version", "stopped\n"];
-        assert!(shown.iter().all(|part| said.contains(part)), "{said}");
+        let stdout = String::from_utf8_lossy(&output.stdout);
+        assert!(output.status.success(), "{stdout}{}", String::from_utf8_lossy(&output.stderr));
+        let expected = ["running\n", "\nstate running\n", "Linux version", "stopped\n"];
+        assert!(expected.iter().all(|part| stdout.contains(part)), "{stdout}");
     }
 
     #[test]
-    fn one_machine_in_bash() {
-        play(&Node::qemu(), "bash", "one-machine.sh");
+    fn vm_transcript_passes_in_bash() {
+        run_transcript(&Node::qemu(), "bash", "one-machine.sh");
     }
 
     #[test]
-    fn one_machine_in_dash() {
-        play(&Node::qemu(), "dash", "one-machine.sh");
+    fn vm_transcript_passes_in_dash() {
+        run_transcript(&Node::qemu(), "dash", "one-machine.sh");
     }
 
     #[test]
-    fn one_machine_in_zsh() {
-        play(&Node::qemu(), "zsh", "one-machine.sh");
+    fn vm_transcript_passes_in_zsh() {
+        run_transcript(&Node::qemu(), "zsh", "one-machine.sh");
     }
 }
 
 #[test]
-fn dots_stand_for_anything() {
+fn ellipsis_is_a_wildcard() {
     let expected = |lines: &[&str]| lines.iter().map(|l| (*l).to_owned()).collect::<Vec<_>>();
     assert!(matches(&expected(&["a...c", "..."]), &["abc", "x", "y"]));
     assert!(matches(&expected(&["...b..."]), &["abc"]));

@@ -32,27 +32,27 @@ pub(super) const RESERVE_BYTES: u64 = 512 << 20;
 /// And so many files, if it has a number of them.
 pub(super) const RESERVE_FILES: u64 = 10_000;
 /// Bytes of a kept file between two looks at the room on the disk.
-pub(super) const PIECE_BYTES: u64 = 16 << 20;
+pub(super) const SPACE_CHECK_BYTES: u64 = 16 << 20;
 /// Bytes that are moved at once.
 pub(super) const CHUNK_BYTES: usize = 64 << 10;
 /// The longest sentence about what went wrong at a start, in bytes.
-pub(super) const SENTENCE_BYTES_MAX: usize = 4 << 10;
+pub(super) const ERROR_BYTES_MAX: usize = 4 << 10;
 /// So much is remembered of the names of files that have several, in bytes.
-pub(super) const NAMES_BYTES_MAX: usize = 1 << 20;
+pub(super) const HARD_LINK_BYTES_MAX: usize = 1 << 20;
 /// Sentences about files that could not be kept.
-pub(super) const FILES_LOST_MAX: usize = 8;
+pub(super) const COPY_ERRORS_MAX: usize = 8;
 
 /// How long a start may take on a busy host.
-pub(super) const START_WITHIN: Duration = Duration::from_secs(30);
+pub(super) const START_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a shim may take to answer what it knows.
-pub(super) const ANSWER_WITHIN: Duration = Duration::from_secs(10);
+pub(super) const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long what was killed may take to be gone.
-pub(super) const GONE_WITHIN: Duration = Duration::from_secs(10);
+pub(super) const KILL_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often a connection to a shim may end before its end is believed to be something else.
-pub(super) const CONNECTS_MAX: u32 = 3;
+pub(super) const RECONNECTS_MAX: u32 = 3;
 
 /// What else a job may take of the kernel, by setrlimit(2): what it begins with, and how far it may raise it. Whatever the daemon has.
-pub(super) const RESOURCES: &[(Resource, u64, u64)] = &[
+pub(super) const RLIMITS: &[(Resource, u64, u64)] = &[
     // No dump: it would lie in the work folder. And not 0, which counts for files only: 1 says that none goes to a program of the host
     // either (core(5)), which would be root there.
     (Resource::Core, 1, 1),

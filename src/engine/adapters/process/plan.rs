@@ -1,6 +1,6 @@
 //! What lies in a run folder: the plan that a shim is told, and how it went. Each is there as a whole, or not at all.
 
-use super::super::{Exit, How, Order};
+use super::super::{AttemptExit, AttemptOutcome, AttemptSpec};
 use rustix::fs::{AtFlags, Mode, OFlags, linkat, openat, unlinkat};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use std::fs::File;
@@ -29,9 +29,9 @@ const FILE_BYTES_USUAL: usize = 2 << 10;
 
 /// What a shim is told.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Plan {
+pub(super) struct ShimPlan {
     /// The order.
-    pub(super) order: Order,
+    pub(super) order: AttemptSpec,
     /// The uid, and gid, of the job.
     pub(super) uid: u32,
     /// The name of the job's cgroup.
@@ -43,12 +43,12 @@ pub(super) struct Plan {
     /// In which life of the host it was made.
     pub(super) boot_id: String,
     /// What runs instead of the job's command, if that is in a machine.
-    pub(super) machine: Option<Machine>,
+    pub(super) machine: Option<VmProcessSpec>,
 }
 
 /// A process of the host in which a job's command runs, as in a machine of its own.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(in crate::engine::adapters) struct Machine {
+pub(in crate::engine::adapters) struct VmProcessSpec {
     /// Words of blixard's own command line: the job's process is this very program.
     pub(in crate::engine::adapters) arguments: Vec<String>,
     /// Files of the host that it reads, and their names in `/image`.
@@ -63,7 +63,7 @@ pub(in crate::engine::adapters) struct Machine {
 
 /// Which process the shim is.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Shim {
+pub(super) struct ShimIdentity {
     /// Its number.
     pub(super) pid: u32,
     /// Field 22 of /proc/PID/stat.
@@ -74,28 +74,28 @@ pub(super) struct Shim {
 ///
 /// It is not synced. What is lost when the host falls is the end of a job that nobody was told of yet, and then the job is lost with
 /// it: what the cluster knows is in its log. Half a file is none: it can't be read as what it is to be.
-pub(super) fn write<T: Serialize>(folder: BorrowedFd<'_>, name: &str, value: &T) -> io::Result<()> {
+pub(super) fn write<T: Serialize>(dir: BorrowedFd<'_>, name: &str, value: &T) -> io::Result<()> {
     let text = serde_json::to_vec(value)?;
-    let beside = format!("{name}.{}", std::process::id());
+    let temp_name = format!("{name}.{}", std::process::id());
     let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::TRUNC | OFlags::CLOEXEC;
-    let file = openat(folder, &beside, flags, Mode::RUSR | Mode::WUSR)?;
+    let file = openat(dir, &temp_name, flags, Mode::RUSR | Mode::WUSR)?;
     let written = File::from(file)
         .write_all(&text)
-        .and_then(|()| linkat(folder, &beside, folder, name, AtFlags::empty()).map_err(io::Error::from));
-    unlinkat(folder, &beside, AtFlags::empty())?;
+        .and_then(|()| linkat(dir, &temp_name, dir, name, AtFlags::empty()).map_err(io::Error::from));
+    unlinkat(dir, &temp_name, AtFlags::empty())?;
     written
 }
 
 /// The same for a file that nobody reads before he is told to: who finds half of it comes after its writer was killed.
-pub(super) fn write_alone<T: Serialize>(folder: BorrowedFd<'_>, name: &str, value: &T) -> io::Result<()> {
+pub(super) fn write_in_place<T: Serialize>(dir: BorrowedFd<'_>, name: &str, value: &T) -> io::Result<()> {
     let text = serde_json::to_vec(value)?;
     let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
-    File::from(openat(folder, name, flags, Mode::RUSR | Mode::WUSR)?).write_all(&text)
+    File::from(openat(dir, name, flags, Mode::RUSR | Mode::WUSR)?).write_all(&text)
 }
 
 /// Reads one; None: it is not there, or says nothing.
-pub(super) fn read<T: DeserializeOwned>(folder: &Path, name: &str) -> io::Result<Option<T>> {
-    let path = folder.join(name);
+pub(super) fn read<T: DeserializeOwned>(dir: &Path, name: &str) -> io::Result<Option<T>> {
+    let path = dir.join(name);
     let mut text = Vec::with_capacity(FILE_BYTES_USUAL);
     match File::open(&path).and_then(|file| file.take(FILE_BYTES_MAX + 1).read_to_end(&mut text)) {
         Ok(_) if text.len() as u64 > FILE_BYTES_MAX => {
@@ -108,31 +108,31 @@ pub(super) fn read<T: DeserializeOwned>(folder: &Path, name: &str) -> io::Result
 }
 
 /// Opens a run folder.
-pub(super) fn open(folder: &Path) -> io::Result<File> {
+pub(super) fn open(dir: &Path) -> io::Result<File> {
     let flags = OFlags::DIRECTORY | OFlags::RDONLY | OFlags::CLOEXEC;
-    rustix::fs::open(folder, flags, Mode::empty()).map(File::from).map_err(io::Error::from)
+    rustix::fs::open(dir, flags, Mode::empty()).map(File::from).map_err(io::Error::from)
 }
 
 /// How it went, if that is known.
-pub(super) fn exit(folder: &Path) -> io::Result<Option<Exit>> {
-    read(folder, EXIT)
+pub(super) fn read_exit(dir: &Path) -> io::Result<Option<AttemptExit>> {
+    read(dir, EXIT)
 }
 
 /// Writes down how it went, unless that is known already; gives what is.
-pub(super) fn settle(folder: &Path, exit: &Exit) -> io::Result<Exit> {
-    match write(open(folder)?.as_fd(), EXIT, exit) {
+pub(super) fn record_exit(dir: &Path, exit: &AttemptExit) -> io::Result<AttemptExit> {
+    match write(open(dir)?.as_fd(), EXIT, exit) {
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
             // One that says nothing was cut off by a fall of the host.
-            self::exit(folder).map(|known| known.unwrap_or_else(|| exit.clone()))
+            self::read_exit(dir).map(|recorded| recorded.unwrap_or_else(|| exit.clone()))
         }
         written => written.map(|()| exit.clone()),
     }
 }
 
 /// The end of one that has no figures.
-pub(super) fn without_figures(how: How, started_ms: u64) -> Exit {
-    Exit {
-        how,
+pub(super) fn exit_without_stats(outcome: AttemptOutcome, started_ms: u64) -> AttemptExit {
+    AttemptExit {
+        outcome,
         out_of_memory: false,
         cpu_ms: 0,
         memory_peak_bytes: None,
@@ -140,8 +140,8 @@ pub(super) fn without_figures(how: How, started_ms: u64) -> Exit {
         ended_ms: now_ms(),
         out_bytes: 0,
         err_bytes: 0,
-        out_cut: false,
-        err_cut: false,
+        out_truncated: false,
+        err_truncated: false,
         files_lost: Vec::new(),
     }
 }
@@ -157,24 +157,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_first_end_stays() {
-        let folder = tempfile::tempdir().unwrap();
-        assert_eq!(exit(folder.path()).unwrap(), None);
-        let first = without_figures(How::Code(3), 5);
-        assert_eq!(settle(folder.path(), &first).unwrap(), first);
-        assert_eq!(settle(folder.path(), &without_figures(How::Cancelled, 6)).unwrap(), first);
-        assert_eq!(exit(folder.path()).unwrap(), Some(first));
-        assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 1, "nothing else is left");
+    fn the_first_recorded_exit_wins() {
+        let dir = tempfile::tempdir().unwrap();
+        assert_eq!(read_exit(dir.path()).unwrap(), None);
+        let first = exit_without_stats(AttemptOutcome::Code(3), 5);
+        assert_eq!(record_exit(dir.path(), &first).unwrap(), first);
+        assert_eq!(record_exit(dir.path(), &exit_without_stats(AttemptOutcome::Cancelled, 6)).unwrap(), first);
+        assert_eq!(read_exit(dir.path()).unwrap(), Some(first));
+        assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 1, "nothing else is left");
     }
 
     #[test]
-    fn what_is_no_end_is_none() {
-        let folder = tempfile::tempdir().unwrap();
+    fn a_malformed_exit_file_is_treated_as_absent() {
+        let dir = tempfile::tempdir().unwrap();
         for text in ["", "{", "{\"how\":\"Cancelled\"}"] {
-            std::fs::write(folder.path().join(EXIT), text).unwrap();
-            assert_eq!(exit(folder.path()).unwrap(), None, "{text}");
+            std::fs::write(dir.path().join(EXIT), text).unwrap();
+            assert_eq!(read_exit(dir.path()).unwrap(), None, "{text}");
         }
-        File::create(folder.path().join(EXIT)).unwrap().set_len(FILE_BYTES_MAX + 1).unwrap();
-        exit(folder.path()).unwrap_err();
+        File::create(dir.path().join(EXIT)).unwrap().set_len(FILE_BYTES_MAX + 1).unwrap();
+        read_exit(dir.path()).unwrap_err();
     }
 }

@@ -10,116 +10,120 @@ pub mod machine;
 pub mod pool;
 pub mod shared;
 
-pub use pool::Pool;
-pub use shared::Shared;
+pub use pool::PoolAdapter;
+pub use shared::SharedVmAdapter;
 
-use super::process::{Machine, Process};
-use super::{Adapter, AdapterError, Attempt, Boot, Exit, Order, Output, Which};
+use super::process::{ProcessAdapter, VmProcessSpec};
+use super::{Adapter, AdapterError, Attempt, AttemptExit, AttemptSpec, JobBootImage, JobOutput, OutputStream};
 use crate::engine::host::cgroups::mapping_overhead_bytes;
 use crate::engine::host::command;
 use crate::engine::hypervisor::Qemu;
-use crate::engine::hypervisor::qemu::{JobMachine, TRANSLATED_MIB};
-use crate::guest::exec_protocol::Ask;
+use crate::engine::hypervisor::qemu::{JobVmSpec, TCG_CACHE_MIB};
+use crate::guest::exec_protocol::GuestCommandSpec;
 use async_trait::async_trait;
-use shared::Place;
+use shared::ChannelClaim;
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
 /// The command, as the guest takes it: the first line of what the machine reads. In the run folder.
-const ASK: &str = "ask";
+const REQUEST_FILE: &str = "ask";
 /// Where a command begins in its guest.
-const WORK: &str = "/work";
+const GUEST_WORK_DIR: &str = "/work";
 /// The least memory of a guest, in bytes: a kernel, its modules and the agent.
 pub const MEMORY_BYTES_MIN: u64 = 96 << 20;
 /// What QEMU takes beside the guest's memory, in bytes: its own, and the code that it makes of the guest's when it emulates.
-const OVERHEAD_BYTES: u64 = (128 + TRANSLATED_MIB) << 20;
+const OVERHEAD_BYTES: u64 = (128 + TCG_CACHE_MIB) << 20;
 
 /// Commands in machines of their own.
 #[derive(Debug)]
-pub struct Vm {
-    process: Arc<Process>,
+pub struct VmAdapter {
+    process: Arc<ProcessAdapter>,
     qemu: Arc<Qemu>,
 }
 
-impl Vm {
+impl VmAdapter {
     /// With the sandboxes of `process`, and this QEMU.
-    pub fn new(process: Arc<Process>, qemu: Arc<Qemu>) -> Vm {
-        Vm { process, qemu }
+    pub fn new(process: Arc<ProcessAdapter>, qemu: Arc<Qemu>) -> VmAdapter {
+        VmAdapter { process, qemu }
     }
 
     /// What it boots, if it is an order for a machine.
-    fn check<'o>(&self, order: &'o Order) -> Result<&'o Boot, AdapterError> {
-        let Some(boot) = &order.boot else {
+    fn check<'o>(&self, spec: &'o AttemptSpec) -> Result<&'o JobBootImage, AdapterError> {
+        let Some(boot) = &spec.boot else {
             return Err(AdapterError::Refused("there is nothing to boot its machine from: say image=".to_owned()));
         };
-        if order.memory_bytes < MEMORY_BYTES_MIN {
-            let least = MEMORY_BYTES_MIN >> 20;
+        if spec.memory_bytes < MEMORY_BYTES_MIN {
+            let min_mib = MEMORY_BYTES_MIN >> 20;
             return Err(AdapterError::Refused(format!(
-                "memory= is at least {least}M in a machine: a kernel is in it, too"
+                "memory= is at least {min_mib}M in a machine: a kernel is in it, too"
             )));
         }
         Ok(boot)
     }
 
-    fn machine(&self, order: &Order, boot: &Boot) -> Machine {
-        let job = JobMachine {
-            cpus: order.cpus,
-            memory_bytes: order.memory_bytes,
+    fn process_spec(&self, spec: &AttemptSpec, boot: &JobBootImage) -> VmProcessSpec {
+        let job = JobVmSpec {
+            cpus: spec.cpus,
+            memory_bytes: spec.memory_bytes,
             kernel: "/image/kernel",
             initrd: "/image/initrd",
             cmdline: &boot.cmdline,
-            network: order.network,
+            network: spec.network,
         };
-        let arguments = ["machine", "--"].map(str::to_owned).into_iter().chain(self.qemu.for_job(&job)).collect();
+        let arguments = ["machine", "--"].map(str::to_owned).into_iter().chain(self.qemu.job_command(&job)).collect();
         let files = vec![(boot.kernel.clone(), "kernel".to_owned()), (boot.initrd.clone(), "initrd".to_owned())];
         let device = self.qemu.kvm().map(|(path, group)| (path.to_owned(), group));
-        let memory_bytes = OVERHEAD_BYTES + mapping_overhead_bytes(order.memory_bytes);
-        Machine { arguments, files, device, socket: None, memory_bytes }
+        let memory_bytes = OVERHEAD_BYTES + mapping_overhead_bytes(spec.memory_bytes);
+        VmProcessSpec { arguments, files, device, socket: None, memory_bytes }
     }
 }
 
 /// What the guest is asked.
-fn ask_of(order: &Order) -> Ask {
-    Ask {
-        argv: order.argv.clone(),
-        env: order.variables(),
-        dir: WORK.to_owned(),
-        disk_bytes: Some(order.disk_bytes),
-        input: order.input,
+fn exec_request(spec: &AttemptSpec) -> GuestCommandSpec {
+    GuestCommandSpec {
+        argv: spec.argv.clone(),
+        env: spec.variables(),
+        dir: GUEST_WORK_DIR.to_owned(),
+        disk_bytes: Some(spec.disk_bytes),
+        has_stdin: spec.input,
     }
 }
 
-fn failed(run_dir: &Path, error: &io::Error) -> AdapterError {
-    AdapterError::Failed(format!("{}: {error}", run_dir.join(ASK).display()))
+fn request_file_error(run_dir: &Path, error: &io::Error) -> AdapterError {
+    AdapterError::Failed(format!("{}: {error}", run_dir.join(REQUEST_FILE).display()))
 }
 
 #[async_trait]
-impl Adapter for Vm {
+impl Adapter for VmAdapter {
     fn name(&self) -> &'static str {
         "vm"
     }
 
     async fn probe(&self) -> Result<(), AdapterError> {
         self.process.probe().await?;
-        let said = command::run(self.qemu.binary(), &["--version"]).await;
-        said.map(drop)
+        let version = command::run(self.qemu.binary(), &["--version"]).await;
+        version
+            .map(drop)
             .map_err(|error| AdapterError::Unavailable(format!("jobs can't have machines of their own: {error}")))
     }
 
-    async fn start(&self, order: &Order) -> Result<Arc<dyn Attempt>, AdapterError> {
-        let boot = self.check(order)?;
-        let line = ask_of(order).print() + "\n";
-        std::fs::write(order.run_dir.join(ASK), line).map_err(|error| failed(&order.run_dir, &error))?;
-        let attempt =
-            self.process.begin(&Order { input: true, ..order.clone() }, Some(self.machine(order, boot))).await?;
-        Asked::tell(attempt, &order.run_dir, None).await
+    async fn start(&self, spec: &AttemptSpec) -> Result<Arc<dyn Attempt>, AdapterError> {
+        let boot = self.check(spec)?;
+        let line = exec_request(spec).print() + "\n";
+        std::fs::write(spec.run_dir.join(REQUEST_FILE), line)
+            .map_err(|error| request_file_error(&spec.run_dir, &error))?;
+        let attempt = self
+            .process
+            .start_attempt(&AttemptSpec { input: true, ..spec.clone() }, Some(self.process_spec(spec, boot)))
+            .await?;
+        VmAttempt::send_request(attempt, &spec.run_dir, None).await
     }
 
     async fn adopt(&self, run_dir: &Path) -> Result<Option<Arc<dyn Attempt>>, AdapterError> {
         match self.process.adopt(run_dir).await? {
             // Whoever started it may have been cut off before the machine was told what for.
-            Some(attempt) => Asked::tell(attempt, run_dir, None).await.map(Some),
+            Some(attempt) => VmAttempt::send_request(attempt, run_dir, None).await.map(Some),
             None => Ok(None),
         }
     }
@@ -128,69 +132,72 @@ impl Adapter for Vm {
         self.process.remove(run_dir).await
     }
 
-    async fn output(&self, run_dir: &Path, which: Which) -> Result<Box<dyn Output>, AdapterError> {
-        self.process.output(run_dir, which).await
+    async fn output(&self, run_dir: &Path, stream: OutputStream) -> Result<Box<dyn JobOutput>, AdapterError> {
+        self.process.output(run_dir, stream).await
     }
 }
 
 /// A machine that was told what it is for. That was the beginning of its input, which the job never sees.
-struct Asked {
+struct VmAttempt {
     attempt: Arc<dyn Attempt>,
     /// How long that was, in bytes.
-    asked_bytes: u64,
+    request_bytes: u64,
     /// Its channel to a machine that it visits.
-    _place: Option<Place>,
+    _channel: Option<ChannelClaim>,
 }
 
-impl Asked {
-    async fn tell(
+impl VmAttempt {
+    async fn send_request(
         attempt: Arc<dyn Attempt>,
         run_dir: &Path,
-        place: Option<Place>,
+        channel: Option<ChannelClaim>,
     ) -> Result<Arc<dyn Attempt>, AdapterError> {
-        let line = std::fs::read(run_dir.join(ASK)).map_err(|error| failed(run_dir, &error))?;
-        let asked = Asked { attempt, asked_bytes: line.len() as u64, _place: place };
-        let told = match asked.attempt.taken().await {
+        let line = std::fs::read(run_dir.join(REQUEST_FILE)).map_err(|error| request_file_error(run_dir, &error))?;
+        let vm_attempt = VmAttempt { attempt, request_bytes: line.len() as u64, _channel: channel };
+        let sent = match vm_attempt.attempt.input_accepted().await {
             // It was told before. Fed again, it would wait for a job that does not read.
-            Ok(taken) if taken >= asked.asked_bytes => Ok(taken),
-            Ok(_) => asked.attempt.feed(0, &line).await,
+            Ok(accepted) if accepted >= vm_attempt.request_bytes => Ok(accepted),
+            Ok(_) => vm_attempt.attempt.feed(0, &line).await,
             Err(error) => Err(error),
         };
-        match told {
+        match sent {
             // The errors: it has ended, or will say itself why it could not begin.
             Ok(_) | Err(AdapterError::Ended | AdapterError::InputClosed(_)) => {}
-            Err(error) => return Err(AdapterError::Unsure(error.to_string())),
+            Err(error) => return Err(AdapterError::Indeterminate(error.to_string())),
         }
-        let reads = Ask::parse(String::from_utf8_lossy(&line).trim_end_matches('\n')).is_ok_and(|ask| ask.input);
-        if !reads {
-            asked.attempt.end_input().await.map_err(|error| AdapterError::Unsure(error.to_string()))?;
+        let has_input = GuestCommandSpec::parse(String::from_utf8_lossy(&line).trim_end_matches('\n'))
+            .is_ok_and(|request| request.has_stdin);
+        if !has_input {
+            vm_attempt.attempt.end_input().await.map_err(|error| AdapterError::Indeterminate(error.to_string()))?;
         }
-        Ok(Arc::new(asked))
+        Ok(Arc::new(vm_attempt))
     }
 
-    fn of_job(&self, error: AdapterError) -> AdapterError {
+    fn adjust_offset(&self, error: AdapterError) -> AdapterError {
         match error {
-            AdapterError::InputClosed(taken) => AdapterError::InputClosed(taken.saturating_sub(self.asked_bytes)),
-            AdapterError::InputGap(taken) => AdapterError::InputGap(taken.saturating_sub(self.asked_bytes)),
+            AdapterError::InputClosed(accepted) => {
+                AdapterError::InputClosed(accepted.saturating_sub(self.request_bytes))
+            }
+            AdapterError::InputGap(accepted) => AdapterError::InputGap(accepted.saturating_sub(self.request_bytes)),
             error => error,
         }
     }
 }
 
 #[async_trait]
-impl Attempt for Asked {
+impl Attempt for VmAttempt {
     fn pid(&self) -> Option<u32> {
         self.attempt.pid()
     }
 
     async fn feed(&self, offset: u64, bytes: &[u8]) -> Result<u64, AdapterError> {
-        let taken = self.attempt.feed(offset.saturating_add(self.asked_bytes), bytes).await;
-        taken.map(|taken| taken.saturating_sub(self.asked_bytes)).map_err(|error| self.of_job(error))
+        let accepted = self.attempt.feed(offset.saturating_add(self.request_bytes), bytes).await;
+        accepted.map(|accepted| accepted.saturating_sub(self.request_bytes)).map_err(|error| self.adjust_offset(error))
     }
 
-    async fn taken(&self) -> Result<u64, AdapterError> {
-        let taken = self.attempt.taken().await;
-        taken.map(|taken| taken.saturating_sub(self.asked_bytes)).map_err(|error| self.of_job(error))
+    async fn input_accepted(&self) -> Result<u64, AdapterError> {
+        let accepted = self.attempt.input_accepted().await;
+        accepted.map(|accepted| accepted.saturating_sub(self.request_bytes)).map_err(|error| self.adjust_offset(error))
     }
 
     async fn end_input(&self) -> Result<(), AdapterError> {
@@ -201,7 +208,7 @@ impl Attempt for Asked {
         self.attempt.cancel(grace_ms).await
     }
 
-    async fn ended(&self) -> Result<Exit, AdapterError> {
+    async fn ended(&self) -> Result<AttemptExit, AdapterError> {
         self.attempt.ended().await
     }
 }

@@ -4,9 +4,11 @@
 //! A machine of a size is kept warm from the first job that wanted one until some time after the last. One that waits belongs to this life of
 //! the daemon: its shim ends it when the daemon is gone, however that went.
 
-use super::{ASK, Vm, ask_of, failed};
-use crate::engine::adapters::process::Held;
-use crate::engine::adapters::{Adapter, AdapterError, Attempt, Boot, Order, Output, Which, life};
+use super::{REQUEST_FILE, VmAdapter, exec_request, request_file_error};
+use crate::engine::adapters::process::WarmVmGuard;
+use crate::engine::adapters::{
+    Adapter, AdapterError, Attempt, AttemptSpec, JobBootImage, JobOutput, OutputStream, daemon_run_id,
+};
 use crate::util::blocking;
 use async_trait::async_trait;
 use std::io;
@@ -19,20 +21,20 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 /// What the folders of machines that wait begin with.
-const WARM: &str = "warm-";
+const WARM_PREFIX: &str = "warm-";
 /// So many of a size wait.
-const OF_A_SIZE: usize = 2;
+const WARM_PER_SHAPE: usize = 2;
 /// So much memory all of them have together, in bytes: it is promised to nobody else, and comes out of what a host keeps for itself.
-const BYTES_MAX: u64 = 1 << 30;
+const POOL_BYTES_MAX: u64 = 1 << 30;
 /// How long machines of a size are kept after the last job that wanted one.
-const KEPT_FOR: Duration = Duration::from_secs(600);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 /// The pause after one that could not be started.
-const FAILED_PAUSE: Duration = Duration::from_secs(30);
+const RETRY_DELAY: Duration = Duration::from_secs(30);
 
 /// What makes a machine fit for a job.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Size {
-    boot: Boot,
+struct WarmVmShape {
+    boot: JobBootImage,
     /// How long the kernel and the initrd are, and since when: an image can be replaced.
     files: [Option<(u64, SystemTime)>; 2],
     cpus: u32,
@@ -41,139 +43,141 @@ struct Size {
     network: bool,
 }
 
-impl Size {
-    async fn of(order: &Order) -> Option<Size> {
-        let Order { cpus, memory_bytes, disk_bytes, network, .. } = *order;
-        let boot = order.boot.clone()?;
+impl WarmVmShape {
+    async fn of(spec: &AttemptSpec) -> Option<WarmVmShape> {
+        let AttemptSpec { cpus, memory_bytes, disk_bytes, network, .. } = *spec;
+        let boot = spec.boot.clone()?;
         let file = move |path: &Path| std::fs::metadata(path).and_then(|file| Ok((file.len(), file.modified()?))).ok();
         let [kernel, initrd] = [&boot.kernel, &boot.initrd].map(PathBuf::clone);
         let files = blocking::run(move || [file(&kernel), file(&initrd)]).await.ok()?;
-        Some(Size { boot, files, cpus, memory_bytes, disk_bytes, network })
+        Some(WarmVmShape { boot, files, cpus, memory_bytes, disk_bytes, network })
     }
 }
 
 /// A machine that waits.
 #[derive(Debug)]
-struct Warm {
-    size: Size,
+struct WarmVm {
+    shape: WarmVmShape,
     run_dir: PathBuf,
-    held: Held,
+    guard: WarmVmGuard,
 }
 
 #[derive(Debug, Default)]
-struct Kept {
+struct WarmPoolState {
     /// The sizes that were wanted, and until when they are kept.
-    sizes: Vec<(Size, Instant)>,
-    warm: Vec<Warm>,
+    shapes: Vec<(WarmVmShape, Instant)>,
+    warm: Vec<WarmVm>,
     /// Counts the machines that were started to wait.
-    made: u64,
+    started_count: u64,
 }
 
-impl Kept {
+impl WarmPoolState {
     /// A size of which one more is to wait.
-    fn lacking(&self) -> Option<Size> {
-        let bytes: u64 = self.warm.iter().map(|warm| warm.size.memory_bytes).sum();
-        let of = |size: &Size| self.warm.iter().filter(|warm| warm.size == *size).count();
-        let fits = |size: &&Size| bytes.saturating_add(size.memory_bytes) <= BYTES_MAX && of(size) < OF_A_SIZE;
-        self.sizes.iter().map(|(size, _)| size).find(fits).cloned()
+    fn shape_to_fill(&self) -> Option<WarmVmShape> {
+        let bytes: u64 = self.warm.iter().map(|warm| warm.shape.memory_bytes).sum();
+        let count_of = |shape: &WarmVmShape| self.warm.iter().filter(|warm| warm.shape == *shape).count();
+        let fits = |shape: &&WarmVmShape| {
+            bytes.saturating_add(shape.memory_bytes) <= POOL_BYTES_MAX && count_of(shape) < WARM_PER_SHAPE
+        };
+        self.shapes.iter().map(|(shape, _)| shape).find(fits).cloned()
     }
 
     /// What is lacking, and when the next size is kept no longer.
-    fn outlook(&self) -> (Option<Size>, Option<Instant>) {
-        (self.lacking(), self.sizes.iter().map(|(_, until)| *until).min())
+    fn next_work(&self) -> (Option<WarmVmShape>, Option<Instant>) {
+        (self.shape_to_fill(), self.shapes.iter().map(|(_, until)| *until).min())
     }
 
     /// Those whose time is over.
-    fn take_old(&mut self, now: Instant) -> Vec<Warm> {
-        self.sizes.retain(|(_, until)| *until > now);
-        let sizes = &self.sizes;
-        self.warm.extract_if(.., |warm| !sizes.iter().any(|(size, _)| *size == warm.size)).collect()
+    fn take_expired(&mut self, now: Instant) -> Vec<WarmVm> {
+        self.shapes.retain(|(_, until)| *until > now);
+        let shapes = &self.shapes;
+        self.warm.extract_if(.., |warm| !shapes.iter().any(|(shape, _)| *shape == warm.shape)).collect()
     }
 }
 
 /// Machines that wait for jobs.
 #[derive(Debug)]
-pub struct Pool {
-    vm: Arc<Vm>,
-    folder: PathBuf,
-    kept: Mutex<Kept>,
+pub struct PoolAdapter {
+    vm: Arc<VmAdapter>,
+    dir: PathBuf,
+    state: Mutex<WarmPoolState>,
     changed: Notify,
 }
 
-impl Pool {
-    /// With the machines of `vm`. `folder` is where the run folders of jobs are: those of machines that wait are there, too, and their names
+impl PoolAdapter {
+    /// With the machines of `vm`. `dir` is where the run folders of jobs are: those of machines that wait are there, too, and their names
     /// begin with `warm-`.
-    pub fn new(vm: Arc<Vm>, folder: &Path) -> Pool {
-        Pool { vm, folder: folder.to_owned(), kept: Mutex::default(), changed: Notify::new() }
+    pub fn new(vm: Arc<VmAdapter>, dir: &Path) -> PoolAdapter {
+        PoolAdapter { vm, dir: dir.to_owned(), state: Mutex::default(), changed: Notify::new() }
     }
 
-    fn kept(&self) -> MutexGuard<'_, Kept> {
-        self.kept.lock().unwrap_or_else(PoisonError::into_inner)
+    fn state(&self) -> MutexGuard<'_, WarmPoolState> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// How many wait.
-    pub fn waiting(&self) -> usize {
-        self.kept().warm.len()
+    pub fn warm_count(&self) -> usize {
+        self.state().warm.len()
     }
 
     /// One that fits, if there is one; and more of them are wanted.
-    fn take(&self, size: &Size) -> Option<Warm> {
-        let mut kept = self.kept();
+    fn take(&self, shape: &WarmVmShape) -> Option<WarmVm> {
+        let mut state = self.state();
         // Those of an image that is not the same any more go.
-        kept.sizes.retain(|(known, _)| known != size && (known.boot != size.boot || known.files == size.files));
+        state.shapes.retain(|(known, _)| known != shape && (known.boot != shape.boot || known.files == shape.files));
         // The last that was wanted is the first to be made.
-        kept.sizes.insert(0, (size.clone(), Instant::now() + KEPT_FOR));
-        let found = kept.warm.iter().position(|warm| warm.size == *size);
-        let taken = found.map(|at| kept.warm.swap_remove(at));
-        drop(kept);
+        state.shapes.insert(0, (shape.clone(), Instant::now() + IDLE_TIMEOUT));
+        let found = state.warm.iter().position(|warm| warm.shape == *shape);
+        let taken = found.map(|at| state.warm.swap_remove(at));
+        drop(state);
         self.changed.notify_one();
         taken
     }
 
-    async fn hand_over(&self, warm: Warm, order: &Order) -> Result<Arc<dyn Attempt>, AdapterError> {
-        let line = ask_of(order).print() + "\n";
-        if let Err(error) = std::fs::write(warm.run_dir.join(ASK), line) {
-            let error = failed(&warm.run_dir, &error);
+    async fn hand_over(&self, warm: WarmVm, spec: &AttemptSpec) -> Result<Arc<dyn Attempt>, AdapterError> {
+        let line = exec_request(spec).print() + "\n";
+        if let Err(error) = std::fs::write(warm.run_dir.join(REQUEST_FILE), line) {
+            let error = request_file_error(&warm.run_dir, &error);
             self.discard(warm).await;
             return Err(error);
         }
-        self.vm.process.hand_over(warm.held, &warm.run_dir, order).await?;
-        self.vm.adopt(&order.run_dir).await?.ok_or(AdapterError::Ended)
+        self.vm.process.hand_over(warm.guard, &warm.run_dir, spec).await?;
+        self.vm.adopt(&spec.run_dir).await?.ok_or(AdapterError::Ended)
     }
 
-    async fn make(&self, size: Size) -> Result<(), AdapterError> {
+    async fn start_warm(&self, shape: WarmVmShape) -> Result<(), AdapterError> {
         let number = {
-            let mut kept = self.kept();
-            kept.made += 1;
-            kept.made
+            let mut state = self.state();
+            state.started_count += 1;
+            state.started_count
         };
-        let life = life();
-        let run_dir = self.folder.join(format!("{WARM}{life}-{number}"));
-        let made = std::fs::DirBuilder::new().recursive(true).mode(0o700).create(&run_dir);
-        made.map_err(|error| failed(&run_dir, &error))?;
-        let order = Order {
+        let run_id = daemon_run_id();
+        let run_dir = self.dir.join(format!("{WARM_PREFIX}{run_id}-{number}"));
+        let created = std::fs::DirBuilder::new().recursive(true).mode(0o700).create(&run_dir);
+        created.map_err(|error| request_file_error(&run_dir, &error))?;
+        let spec = AttemptSpec {
             // As no job is numbered, so that it has a user and a cgroup of its own.
-            job: u64::MAX - ((u64::from(life) << 24) | number),
+            job: u64::MAX - ((u64::from(run_id) << 24) | number),
             attempt: 0,
             index: None,
-            run_for_ms: None,
+            scheduled_ms: None,
             argv: vec!["true".to_owned()],
             env: Vec::new(),
-            cpus: size.cpus,
-            memory_bytes: size.memory_bytes,
-            disk_bytes: size.disk_bytes,
-            network: size.network,
+            cpus: shape.cpus,
+            memory_bytes: shape.memory_bytes,
+            disk_bytes: shape.disk_bytes,
+            network: shape.network,
             timeout_ms: None,
             grace_ms: 0,
             output_bytes_max: 0,
             input: true,
-            boot: Some(size.boot.clone()),
-            visits: None,
+            boot: Some(shape.boot.clone()),
+            shared_vm_dir: None,
             run_dir: run_dir.clone(),
         };
-        match self.vm.process.hold(&order, self.vm.machine(&order, &size.boot)).await {
-            Ok(held) => {
-                self.kept().warm.push(Warm { size, run_dir, held });
+        match self.vm.process.start_warm_vm(&spec, self.vm.process_spec(&spec, &shape.boot)).await {
+            Ok(guard) => {
+                self.state().warm.push(WarmVm { shape, run_dir, guard });
                 Ok(())
             }
             Err(error) => {
@@ -183,8 +187,8 @@ impl Pool {
         }
     }
 
-    async fn discard(&self, warm: Warm) {
-        drop(warm.held);
+    async fn discard(&self, warm: WarmVm) {
+        drop(warm.guard);
         if let Err(error) = self.vm.remove(&warm.run_dir).await {
             // The next start tries it again.
             tracing::warn!(%error, "a machine that waited for a job can't be removed");
@@ -192,16 +196,16 @@ impl Pool {
     }
 
     /// What a daemon that was killed has left of machines that waited. They ended with it.
-    async fn clear(&self) -> Result<(), AdapterError> {
-        let entries = match std::fs::read_dir(&self.folder) {
+    async fn remove_stale(&self) -> Result<(), AdapterError> {
+        let entries = match std::fs::read_dir(&self.dir) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-            entries => entries.map_err(|error| failed(&self.folder, &error))?,
+            entries => entries.map_err(|error| request_file_error(&self.dir, &error))?,
         };
-        let own = format!("{WARM}{}-", life());
+        let own = format!("{WARM_PREFIX}{}-", daemon_run_id());
         for entry in entries {
-            let path = entry.map_err(|error| failed(&self.folder, &error))?.path();
+            let path = entry.map_err(|error| request_file_error(&self.dir, &error))?.path();
             let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
-            if name.starts_with(WARM) && !name.starts_with(&own) {
+            if name.starts_with(WARM_PREFIX) && !name.starts_with(&own) {
                 self.vm.remove(&path).await?;
             }
         }
@@ -210,32 +214,32 @@ impl Pool {
 }
 
 #[async_trait]
-impl Adapter for Pool {
+impl Adapter for PoolAdapter {
     fn name(&self) -> &'static str {
         "pool"
     }
 
     async fn probe(&self) -> Result<(), AdapterError> {
-        self.clear().await?;
+        self.remove_stale().await?;
         self.vm.probe().await
     }
 
-    async fn start(&self, order: &Order) -> Result<Arc<dyn Attempt>, AdapterError> {
-        self.vm.check(order)?;
-        let size = Size::of(order).await;
-        while let Some(warm) = size.as_ref().and_then(|size| self.take(size)) {
-            match self.hand_over(warm, order).await {
-                Err(error @ AdapterError::Unsure(_)) => return Err(error),
+    async fn start(&self, spec: &AttemptSpec) -> Result<Arc<dyn Attempt>, AdapterError> {
+        self.vm.check(spec)?;
+        let shape = WarmVmShape::of(spec).await;
+        while let Some(warm) = shape.as_ref().and_then(|shape| self.take(shape)) {
+            match self.hand_over(warm, spec).await {
+                Err(error @ AdapterError::Indeterminate(_)) => return Err(error),
                 Ok(attempt) => return Ok(attempt),
                 Err(error) => {
                     tracing::debug!(%error, "a machine that waited can't be used");
-                    self.vm.remove(&order.run_dir).await?;
-                    let made = std::fs::DirBuilder::new().mode(0o700).create(&order.run_dir);
-                    made.map_err(|error| failed(&order.run_dir, &error))?;
+                    self.vm.remove(&spec.run_dir).await?;
+                    let created = std::fs::DirBuilder::new().mode(0o700).create(&spec.run_dir);
+                    created.map_err(|error| request_file_error(&spec.run_dir, &error))?;
                 }
             }
         }
-        self.vm.start(order).await
+        self.vm.start(spec).await
     }
 
     async fn adopt(&self, run_dir: &Path) -> Result<Option<Arc<dyn Attempt>>, AdapterError> {
@@ -246,23 +250,23 @@ impl Adapter for Pool {
         self.vm.remove(run_dir).await
     }
 
-    async fn output(&self, run_dir: &Path, which: Which) -> Result<Box<dyn Output>, AdapterError> {
-        self.vm.output(run_dir, which).await
+    async fn output(&self, run_dir: &Path, stream: OutputStream) -> Result<Box<dyn JobOutput>, AdapterError> {
+        self.vm.output(run_dir, stream).await
     }
 
-    async fn tend(&self, stop: CancellationToken) {
+    async fn run_background(&self, stop: CancellationToken) {
         while !stop.is_cancelled() {
-            let old = self.kept().take_old(Instant::now());
-            for warm in old {
+            let expired = self.state().take_expired(Instant::now());
+            for warm in expired {
                 self.discard(warm).await;
             }
-            let (lacking, next) = self.kept().outlook();
-            let failed = match lacking {
-                Some(size) => match self.make(size).await {
+            let (to_fill, next) = self.state().next_work();
+            let failed = match to_fill {
+                Some(shape) => match self.start_warm(shape).await {
                     Ok(()) => continue,
                     Err(error) => {
                         tracing::warn!(%error, "no machine can be kept ready for jobs");
-                        Some(Instant::now() + FAILED_PAUSE)
+                        Some(Instant::now() + RETRY_DELAY)
                     }
                 },
                 None => None,
@@ -279,7 +283,7 @@ impl Adapter for Pool {
                 () = self.changed.notified(), if failed.is_none() => {}
             }
         }
-        let all = std::mem::take(&mut self.kept().warm);
+        let all = std::mem::take(&mut self.state().warm);
         for warm in all {
             self.discard(warm).await;
         }

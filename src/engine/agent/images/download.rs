@@ -32,7 +32,7 @@ const METADATA_ADDRESSES: [IpAddr; 4] = [
 /// EINVAL with the reason.
 pub fn parse_url(text: &str) -> Result<Url, Refusal> {
     let url = Url::parse(text).map_err(|error| Refusal::invalid(format!("invalid URL '{}': {error}", shown(text))))?;
-    check_url(&url).map_err(|why| Refusal::invalid(format!("invalid URL: {why}")))?;
+    check_url(&url).map_err(|reason| Refusal::invalid(format!("invalid URL: {reason}")))?;
     Ok(url)
 }
 
@@ -76,7 +76,7 @@ fn check_redirect(previous: &[Url], next: &Url) -> Result<(), String> {
 fn redirect(attempt: Attempt<'_>) -> Action {
     match check_redirect(attempt.previous(), attempt.url()) {
         Ok(()) => attempt.follow(),
-        Err(why) => attempt.error(why),
+        Err(reason) => attempt.error(reason),
     }
 }
 
@@ -166,7 +166,7 @@ mod tests {
             "a.qcow2",
         ];
         for url in refused {
-            let message = parse_url(url).unwrap_err().sentence;
+            let message = parse_url(url).unwrap_err().message;
             assert!(message.starts_with("invalid URL") && !message.contains("secret"), "{message}");
         }
     }

@@ -4,7 +4,7 @@
 use super::import::storage_error;
 use super::store::ImageStore;
 use crate::engine::agent::report;
-use crate::engine::state::{Actual, Command, Image, NodeId, VmReport};
+use crate::engine::state::{ActualState, Command, Image, NodeId, VmReport};
 use crate::engine::storage::blobs::{BlobPin, BlobWriter};
 use crate::text::Refusal;
 use futures::TryStreamExt;
@@ -37,7 +37,7 @@ pub(super) async fn run(store: &ImageStore, name: &str, sha256: &str) {
             }
             Err(refusal) => {
                 tracing::warn!(image = name, %refusal, "cannot fetch the image; retrying");
-                tell_waiting_vms(store, name, &refusal).await;
+                update_waiting_vms(store, name, &refusal).await;
             }
         }
         tokio::time::sleep(delay).await;
@@ -65,7 +65,7 @@ async fn fetch(store: &ImageStore, image: &Image, round: usize) -> Result<BlobPi
 /// Takes the nodes that are up in turn, so that one bad copy does not block the fetch.
 fn choose_peer(store: &ImageStore, image: &Image, round: usize) -> Result<(NodeId, String), Refusal> {
     let state = store.engine.state();
-    let peers: Vec<_> = image.nodes.iter().filter_map(|id| state.node(*id)).filter(|node| node.is_there()).collect();
+    let peers: Vec<_> = image.nodes.iter().filter_map(|id| state.node(*id)).filter(|node| node.is_live()).collect();
     let peer = round.checked_rem(peers.len()).and_then(|index| peers.get(index));
     peer.map(|node| (node.id, node.name.clone())).ok_or_else(|| Refusal::again("every node that has it is down"))
 }
@@ -79,14 +79,14 @@ async fn copy(store: &ImageStore, image: &Image, node: NodeId, mut writer: BlobW
     Ok(writer)
 }
 
-async fn tell_waiting_vms(store: &ImageStore, image: &str, refusal: &Refusal) {
-    let sentence = waiting_message(image, &format!("which cannot be fetched yet: {refusal}"));
+async fn update_waiting_vms(store: &ImageStore, image: &str, refusal: &Refusal) {
+    let message = waiting_message(image, &format!("which cannot be fetched yet: {refusal}"));
     let state = store.engine.state();
-    let waiting = state.vms_on(store.node).filter(|vm| vm.actual == Actual::Starting && vm.uses_image(image));
+    let waiting = state.vms_on(store.node).filter(|vm| vm.actual == ActualState::Starting && vm.uses_image(image));
     let reports: Vec<Command> = waiting
-        .filter(|vm| vm.error.as_deref() != Some(&sentence))
+        .filter(|vm| vm.error.as_deref() != Some(&message))
         .map(|vm| {
-            let report = VmReport::Trouble { sentence: sentence.clone() };
+            let report = VmReport::Trouble { message: message.clone() };
             Command::VmReport { vm: vm.id, generation: vm.generation, report }
         })
         .collect();

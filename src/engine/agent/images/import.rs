@@ -1,7 +1,7 @@
 //! One import on this node: claim it, receive the source, verify it, unpack it, store it and report the outcome.
 
 use super::catalogue::{self, Checksum};
-use super::store::{ImageStore, ImportId, Progress};
+use super::store::{ImageStore, ImportId, ImportProgress};
 use super::upload::UploadInput;
 use super::{download, unpack};
 use crate::engine::agent::report;
@@ -105,7 +105,7 @@ impl Importer<'_> {
         if let Some(upload) = self.store.uploads().get(&self.id) {
             upload.fail(refusal);
         }
-        self.report(ImportReport::Failed { reason: refusal.sentence.clone() }).await;
+        self.report(ImportReport::Failed { reason: refusal.message.clone() }).await;
     }
 
     async fn open(&self) -> Result<Source, Refusal> {
@@ -137,7 +137,7 @@ impl Importer<'_> {
         let total_bytes = self.request.size_bytes.or(source.total_bytes);
         loop {
             let received_bytes = writer.size_bytes();
-            self.store.all_progress().insert(self.id, Progress { received_bytes, total_bytes });
+            self.store.all_progress().insert(self.id, ImportProgress { received_bytes, total_bytes });
             let next = tokio::time::timeout(IDLE_TIMEOUT, source.chunks.try_next()).await.map_err(|_| idle())??;
             let Some(chunk) = next else { return writer.finish().map_err(storage_error) };
             self.check_position(&chunk, received_bytes)?;

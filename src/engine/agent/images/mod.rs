@@ -14,11 +14,11 @@ mod watch;
 
 pub use download::parse_url;
 pub(super) use fetch::{STARTS_WITH_IMAGE, waiting_message};
-pub use store::{ImageStore, PeerReader, Progress};
+pub use store::{ImageStore, ImportProgress, PeerReader};
 pub use upload::Upload;
-pub(super) use watch::Watch;
+pub(super) use watch::ImagesWatch;
 
-use crate::engine::adapters::Boot;
+use crate::engine::adapters::JobBootImage;
 use crate::engine::hypervisor::HypervisorError;
 pub(super) use crate::engine::storage::blobs::hex;
 use crate::text::name;
@@ -37,9 +37,9 @@ use tokio::sync::Semaphore;
 /// So many threads may wait for the folder's disk, which may be a network's and never answer.
 const READERS_MAX: usize = 8;
 /// How long reading what an image says of itself may take.
-const READ_WITHIN: Duration = Duration::from_secs(10);
+const READ_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long looking through all images may come to nothing new: those that have changed are read whole, which takes what it takes.
-const SILENT_WITHIN: Duration = Duration::from_secs(30);
+const SCAN_STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The most ignored files that get a warning.
 const WARNINGS_MAX: usize = 16;
@@ -47,7 +47,7 @@ const WARNINGS_MAX: usize = 16;
 /// What `image.toml` says: paths are relative to its folder.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct ImageFile {
+struct ImageManifest {
     kernel: PathBuf,
     initrd: PathBuf,
     #[serde(default)]
@@ -56,26 +56,26 @@ struct ImageFile {
 
 /// An image as it is registered.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Found {
+pub(super) struct ScannedImage {
     pub(super) name: String,
     pub(super) size_bytes: u64,
     pub(super) sha256: String,
 }
 
 /// Every image that was found, and what is wrong with those that can't be used.
-type Scanned = (Vec<Found>, Vec<String>);
+type ScanResult = (Vec<ScannedImage>, Vec<String>);
 
 /// The folder of the images. A clone is the same one.
 #[derive(Debug, Clone)]
-pub(super) struct Images {
-    folder: Arc<Path>,
+pub(super) struct KernelImages {
+    dir: Arc<Path>,
     readers: Arc<Semaphore>,
     warnings: Arc<Mutex<Vec<String>>>,
 }
 
-impl Images {
-    pub(super) fn new(folder: &Path) -> Images {
-        Images { folder: folder.into(), readers: Arc::new(Semaphore::new(READERS_MAX)), warnings: Arc::default() }
+impl KernelImages {
+    pub(super) fn new(dir: &Path) -> KernelImages {
+        KernelImages { dir: dir.into(), readers: Arc::new(Semaphore::new(READERS_MAX)), warnings: Arc::default() }
     }
 
     /// The files that the last scan ignored.
@@ -84,40 +84,40 @@ impl Images {
     }
 
     fn note_ignored_files(&self) {
-        let ignored = ignored_files(&self.folder);
+        let ignored = ignored_files(&self.dir);
         let mut warnings = self.warnings.lock().unwrap_or_else(PoisonError::into_inner);
         ignored.iter().filter(|new| !warnings.contains(new)).for_each(|warning| tracing::warn!("{warning}"));
         *warnings = ignored;
     }
 
     /// How an image is booted. What can't be read now may be there in a moment.
-    pub(super) async fn read(&self, image: &str) -> Result<Boot, HypervisorError> {
-        let (folder, name) = (self.folder.clone(), image.to_owned());
-        let read = self.within(READ_WITHIN, move || read(&folder, &name)).await;
-        let (file, folder) = read.map_err(HypervisorError::Transient)??;
-        Ok(Boot { kernel: folder.join(file.kernel), initrd: folder.join(file.initrd), cmdline: file.cmdline })
+    pub(super) async fn read(&self, image: &str) -> Result<JobBootImage, HypervisorError> {
+        let (dir, name) = (self.dir.clone(), image.to_owned());
+        let read = self.run_blocking(READ_TIMEOUT, move || read(&dir, &name)).await;
+        let (file, dir) = read.map_err(HypervisorError::Transient)??;
+        Ok(JobBootImage { kernel: dir.join(file.kernel), initrd: dir.join(file.initrd), cmdline: file.cmdline })
     }
 
-    /// Looks through all of them; `data` has what is known of them from before.
+    /// Looks through all of them; `data_dir` has what is known of them from before.
     ///
     /// # Errors
     /// The folder does not answer: a sentence.
-    pub(super) async fn scan(&self, data: &Path) -> Result<Scanned, String> {
-        let (images, data) = (self.clone(), data.to_owned());
-        let done = Arc::new(AtomicU64::new(0));
-        let counts = done.clone();
+    pub(super) async fn scan(&self, data_dir: &Path) -> Result<ScanResult, String> {
+        let (images, data_dir) = (self.clone(), data_dir.to_owned());
+        let progress = Arc::new(AtomicU64::new(0));
+        let scan_progress = progress.clone();
         let mut scanning = std::pin::pin!(blocking::run(move || {
             images.note_ignored_files();
-            scan(&images.folder, &data, &counts)
+            scan(&images.dir, &data_dir, &scan_progress)
         }));
         let mut before = 0;
         loop {
-            if let Ok(scanned) = tokio::time::timeout(SILENT_WITHIN, &mut scanning).await {
+            if let Ok(scanned) = tokio::time::timeout(SCAN_STALL_TIMEOUT, &mut scanning).await {
                 return scanned;
             }
-            let now = done.load(Ordering::Relaxed);
+            let now = progress.load(Ordering::Relaxed);
             if now == std::mem::replace(&mut before, now) {
-                return Err(self.late(SILENT_WITHIN));
+                return Err(self.timeout_message(SCAN_STALL_TIMEOUT));
             }
         }
     }
@@ -126,36 +126,36 @@ impl Images {
     ///
     /// # Errors
     /// A sentence.
-    pub(super) async fn watch(&self, watch: &Arc<Watch>) -> Result<(), String> {
-        let (folder, watch) = (self.folder.clone(), watch.clone());
-        let watched = self.within(READ_WITHIN, move || watch.cover(&folder)).await?;
-        watched.map_err(|error| format!("{}: {error}", self.folder.display()))
+    pub(super) async fn watch(&self, watch: &Arc<ImagesWatch>) -> Result<(), String> {
+        let (dir, watch) = (self.dir.clone(), watch.clone());
+        let watched = self.run_blocking(READ_TIMEOUT, move || watch.add_watches(&dir)).await?;
+        watched.map_err(|error| format!("{}: {error}", self.dir.display()))
     }
 
-    fn late(&self, time: Duration) -> String {
-        format!("the folder of the images {} has not answered within {}s", self.folder.display(), time.as_secs())
+    fn timeout_message(&self, time: Duration) -> String {
+        format!("the folder of the images {} has not answered within {}s", self.dir.display(), time.as_secs())
     }
 
-    async fn within<T: Send + 'static>(
+    async fn run_blocking<T: Send + 'static>(
         &self,
         time: Duration,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, String> {
-        let done = async {
-            let place = self.readers.clone().acquire_owned().await.map_err(|error| error.to_string())?;
+        let progress = async {
+            let permit = self.readers.clone().acquire_owned().await.map_err(|error| error.to_string())?;
             blocking::run(move || {
-                let _place = place;
+                let _permit = permit;
                 work()
             })
             .await
         };
-        tokio::time::timeout(time, done).await.unwrap_or_else(|_elapsed| Err(self.late(time)))
+        tokio::time::timeout(time, progress).await.unwrap_or_else(|_elapsed| Err(self.timeout_message(time)))
     }
 }
 
-fn read(images: &Path, image: &str) -> Result<(ImageFile, PathBuf), HypervisorError> {
-    let folder = images.join(image);
-    let file = folder.join("image.toml");
+fn read(images: &Path, image: &str) -> Result<(ImageManifest, PathBuf), HypervisorError> {
+    let dir = images.join(image);
+    let file = dir.join("image.toml");
     let text = std::fs::read_to_string(&file).map_err(|e| match e.kind() {
         // Whoever replaces it may not be done.
         io::ErrorKind::NotFound => HypervisorError::Transient(format!(
@@ -164,18 +164,18 @@ fn read(images: &Path, image: &str) -> Result<(ImageFile, PathBuf), HypervisorEr
         )),
         _ => HypervisorError::Transient(format!("the image '{image}' can't be read: {}: {e}", file.display())),
     })?;
-    let wrong = |e: toml::de::Error| HypervisorError::Permanent(format!("{}: {}", file.display(), e.message()));
-    let parsed: ImageFile = toml::from_str(&text).map_err(wrong)?;
-    Ok((parsed, folder))
+    let faults = |e: toml::de::Error| HypervisorError::Permanent(format!("{}: {}", file.display(), e.message()));
+    let parsed: ImageManifest = toml::from_str(&text).map_err(faults)?;
+    Ok((parsed, dir))
 }
 
 /// A file's hash is remembered under its size and time: an image has many megabytes, and seldom changes.
 #[derive(Debug, Default, Serialize, Deserialize)]
-struct Hashes(BTreeMap<PathBuf, (u64, u128, String)>);
+struct HashCache(BTreeMap<PathBuf, (u64, u128, String)>);
 
-impl Hashes {
-    fn of(&mut self, path: &Path, done: &AtomicU64) -> io::Result<(u64, String)> {
-        done.fetch_add(1, Ordering::Relaxed);
+impl HashCache {
+    fn size_and_hash(&mut self, path: &Path, progress: &AtomicU64) -> io::Result<(u64, String)> {
+        progress.fetch_add(1, Ordering::Relaxed);
         let metadata = std::fs::metadata(path)?;
         let modified = metadata.modified()?.duration_since(UNIX_EPOCH).map_err(io::Error::other)?.as_nanos();
         if let Some((size, time, hash)) = self.0.get(path)
@@ -186,9 +186,9 @@ impl Hashes {
         let (mut file, mut hasher, mut buffer) = (std::fs::File::open(path)?, Sha256::new(), vec![0; 1 << 16]);
         loop {
             let n = file.read(&mut buffer)?;
-            let Some(piece) = buffer.get(..n).filter(|p| !p.is_empty()) else { break };
-            hasher.update(piece);
-            done.fetch_add(1, Ordering::Relaxed);
+            let Some(chunk) = buffer.get(..n).filter(|p| !p.is_empty()) else { break };
+            hasher.update(chunk);
+            progress.fetch_add(1, Ordering::Relaxed);
         }
         let hash = hex(&hasher.finalize());
         self.0.insert(path.to_owned(), (metadata.len(), modified, hash.clone()));
@@ -207,12 +207,12 @@ fn ignored_files(images: &Path) -> Vec<String> {
     files.iter().take(WARNINGS_MAX).map(warning).collect()
 }
 
-/// `done` counts what was read.
-fn scan(images: &Path, data: &Path, done: &AtomicU64) -> Scanned {
-    let cache = data.join("image-hashes");
-    let mut hashes: Hashes =
+/// `progress` counts what was read.
+fn scan(images: &Path, data_dir: &Path, progress: &AtomicU64) -> ScanResult {
+    let cache = data_dir.join("image-hashes");
+    let mut hashes: HashCache =
         std::fs::read(&cache).ok().and_then(|t| serde_json::from_slice(&t).ok()).unwrap_or_default();
-    let (mut found, mut wrong) = (Vec::new(), Vec::new());
+    let (mut found, mut faults) = (Vec::new(), Vec::new());
     let entries = match std::fs::read_dir(images) {
         Ok(entries) => entries,
         Err(error) => {
@@ -223,39 +223,42 @@ fn scan(images: &Path, data: &Path, done: &AtomicU64) -> Scanned {
         let path = images.join(&name);
         if name.starts_with('.') || !path.is_dir() {
             // The disk that it leads to may come yet.
-            let leads = path.read_link().ok().filter(|_| !path.exists() && !name.starts_with('.'));
-            wrong.extend(
-                leads.map(|to| format!("the image '{name}' can't be used: there is nothing at {}", to.display())),
+            let dangling = path.read_link().ok().filter(|_| !path.exists() && !name.starts_with('.'));
+            faults.extend(
+                dangling.map(|target| {
+                    format!("the image '{name}' can't be used: there is nothing at {}", target.display())
+                }),
             );
             continue;
         }
-        match hash(images, &name, &mut hashes, done) {
+        match hash(images, &name, &mut hashes, progress) {
             Ok(image) => found.push(image),
-            Err(why) => wrong.push(format!("the image '{name}' can't be used: {why}")),
+            Err(reason) => faults.push(format!("the image '{name}' can't be used: {reason}")),
         }
     }
     // Without the cache the next start takes longer, that is all.
     let _ = serde_json::to_vec(&hashes).map_err(io::Error::from).and_then(|text| std::fs::write(&cache, text));
     found.sort_by(|a, b| a.name.cmp(&b.name));
-    (found, wrong)
+    (found, faults)
 }
 
-fn hash(images: &Path, image: &str, hashes: &mut Hashes, done: &AtomicU64) -> Result<Found, String> {
-    name::check(image).map_err(|r| r.sentence)?;
-    let (file, folder) = read(images, image).map_err(|error| error.to_string())?;
-    let (mut size_bytes, mut all) = (0, Sha256::new());
+fn hash(images: &Path, image: &str, hashes: &mut HashCache, progress: &AtomicU64) -> Result<ScannedImage, String> {
+    name::check(image).map_err(|r| r.message)?;
+    let (file, dir) = read(images, image).map_err(|error| error.to_string())?;
+    let (mut size_bytes, mut hasher) = (0, Sha256::new());
     for part in [Path::new("image.toml"), &file.kernel, &file.initrd] {
-        let path = folder.join(part);
-        let (size, hash) = hashes.of(&path, done).map_err(|e| format!("{}: {e}", path.display()))?;
-        let is_others = std::fs::metadata(&path).is_ok_and(|of| of.permissions().mode() & 0o004 != 0);
+        let path = dir.join(part);
+        let (size, hash) = hashes.size_and_hash(&path, progress).map_err(|e| format!("{}: {e}", path.display()))?;
+        let is_world_readable =
+            std::fs::metadata(&path).is_ok_and(|metadata| metadata.permissions().mode() & 0o004 != 0);
         // Theirs are ordinary users' processes, if we may choose. This file we read for them.
-        if !is_others && part != Path::new("image.toml") && rustix::process::geteuid().is_root() {
+        if !is_world_readable && part != Path::new("image.toml") && rustix::process::geteuid().is_root() {
             return Err(format!("machines can't read {0}: chmod a+r {0}", path.display()));
         }
         size_bytes += size;
-        all.update(hash);
+        hasher.update(hash);
     }
-    Ok(Found { name: image.to_owned(), size_bytes, sha256: hex(&all.finalize()) })
+    Ok(ScannedImage { name: image.to_owned(), size_bytes, sha256: hex(&hasher.finalize()) })
 }
 
 #[cfg(test)]
@@ -264,10 +267,10 @@ mod tests {
     use std::sync::atomic::AtomicUsize;
 
     #[test]
-    fn what_can_t_be_used_is_told() {
-        let folder = tempfile::tempdir().unwrap();
+    fn unusable_images_are_reported() {
+        let dir = tempfile::tempdir().unwrap();
         let image = |name: &str, mode: u32| {
-            let image = folder.path().join(name);
+            let image = dir.path().join(name);
             std::fs::create_dir(&image).unwrap();
             std::fs::write(image.join("image.toml"), "kernel = 'k'\ninitrd = 'i'\n").unwrap();
             for file in ["k", "i"] {
@@ -277,38 +280,38 @@ mod tests {
         };
         image("good", 0o644);
         image("own", 0o600);
-        std::os::unix::fs::symlink("/nowhere/debian", folder.path().join("debian")).unwrap();
-        std::os::unix::fs::symlink("/nowhere/debian", folder.path().join(".new")).unwrap();
-        let (found, mut wrong) = scan(folder.path(), folder.path(), &AtomicU64::new(0));
-        wrong.sort();
-        assert_eq!(wrong.first().unwrap(), "the image 'debian' can't be used: there is nothing at /nowhere/debian");
+        std::os::unix::fs::symlink("/nowhere/debian", dir.path().join("debian")).unwrap();
+        std::os::unix::fs::symlink("/nowhere/debian", dir.path().join(".new")).unwrap();
+        let (found, mut faults) = scan(dir.path(), dir.path(), &AtomicU64::new(0));
+        faults.sort();
+        assert_eq!(faults.first().unwrap(), "the image 'debian' can't be used: there is nothing at /nowhere/debian");
         if rustix::process::geteuid().is_root() {
-            assert_eq!((found.len(), wrong.len()), (1, 2), "{wrong:?}");
-            assert!(wrong[1].ends_with(&format!("chmod a+r {}", folder.path().join("own/k").display())), "{wrong:?}");
+            assert_eq!((found.len(), faults.len()), (1, 2), "{faults:?}");
+            assert!(faults[1].ends_with(&format!("chmod a+r {}", dir.path().join("own/k").display())), "{faults:?}");
         }
     }
 
     /// Whoever opens a pipe that nobody writes to waits, as with a network's disk whose other end is gone.
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_folder_that_does_not_answer_holds_up_nothing_else() {
-        let folder = tempfile::tempdir().unwrap();
-        let dead = folder.path().join("dead");
+    async fn an_unresponsive_directory_blocks_a_bounded_number_of_threads() {
+        let dir = tempfile::tempdir().unwrap();
+        let dead = dir.path().join("dead");
         std::fs::create_dir(&dead).unwrap();
         let pipe = dead.join("image.toml");
         rustix::fs::mknodat(rustix::fs::CWD, &pipe, rustix::fs::FileType::Fifo, 0o600.into(), 0).unwrap();
-        let images = Images::new(folder.path());
-        let soon = Duration::from_millis(20);
-        let wait = Arc::new(AtomicUsize::new(0));
+        let images = KernelImages::new(dir.path());
+        let timeout = Duration::from_millis(20);
+        let blocked = Arc::new(AtomicUsize::new(0));
         for _ in 0..2 * READERS_MAX {
-            let (path, waits) = (folder.path().to_owned(), wait.clone());
+            let (path, counter) = (dir.path().to_owned(), blocked.clone());
             let read = move || {
-                waits.fetch_add(1, Ordering::Relaxed);
+                counter.fetch_add(1, Ordering::Relaxed);
                 read(&path, "dead")
             };
-            let late = images.within(soon, read).await.unwrap_err();
-            assert!(late.contains("has not answered"), "{late}");
+            let message = images.run_blocking(timeout, read).await.unwrap_err();
+            assert!(message.contains("has not answered"), "{message}");
         }
-        assert!(wait.load(Ordering::Relaxed) <= READERS_MAX);
+        assert!(blocked.load(Ordering::Relaxed) <= READERS_MAX);
         // Its other end is there again.
         drop(std::fs::OpenOptions::new().write(true).open(&pipe).unwrap());
         std::fs::remove_file(&pipe).unwrap();

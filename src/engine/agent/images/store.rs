@@ -10,7 +10,7 @@ use crate::engine::agent::report;
 use crate::engine::agent::vm::disk::DISK;
 use crate::engine::host::disks::qcow2;
 use crate::engine::state::image::{ImageSource, ImportStatus};
-use crate::engine::state::{Command, Image, ImageId, Kind, NodeId, State};
+use crate::engine::state::{Command, Image, ImageId, NodeId, ObjectKind, State};
 use crate::engine::storage::blobs::Blobs;
 use crate::text::Refusal;
 use crate::util::blocking;
@@ -36,7 +36,7 @@ pub type PeerReader = Arc<dyn Fn(NodeId, String, u64) -> BoxStream<'static, Resu
 
 /// How much of an import's source has arrived.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct Progress {
+pub struct ImportProgress {
     /// The bytes received.
     pub received_bytes: u64,
     /// The size of the source, if it is known.
@@ -59,7 +59,7 @@ impl ImportId {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-enum Task {
+enum ImageTask {
     Import(ImportId),
     /// Fails an upload that never starts.
     ExpireUpload(ImportId),
@@ -74,14 +74,14 @@ pub struct ImageStore {
     pub(super) engine: Engine,
     pub(super) node: NodeId,
     pub(super) blobs: Blobs,
-    vms_directory: PathBuf,
+    vms_dir: PathBuf,
     pub(super) sandbox_ids: Option<(u32, u32)>,
     pub(super) read_peer: PeerReader,
     pub(super) import_slots: Semaphore,
     pub(super) fetch_slots: Semaphore,
     pub(super) wake: Notify,
     uploads: Mutex<BTreeMap<ImportId, UploadInput>>,
-    progress: Mutex<BTreeMap<ImportId, Progress>>,
+    progress: Mutex<BTreeMap<ImportId, ImportProgress>>,
 }
 
 impl ImageStore {
@@ -92,15 +92,15 @@ impl ImageStore {
     pub fn open(
         engine: Engine,
         node: NodeId,
-        data: &Path,
+        data_dir: &Path,
         sandbox_ids: Option<(u32, u32)>,
         read_peer: PeerReader,
     ) -> io::Result<ImageStore> {
         Ok(ImageStore {
             engine,
             node,
-            blobs: Blobs::open(data)?,
-            vms_directory: data.join("vms"),
+            blobs: Blobs::open(data_dir)?,
+            vms_dir: data_dir.join("vms"),
             sandbox_ids,
             read_peer,
             import_slots: Semaphore::new(IMPORTS_MAX),
@@ -112,7 +112,7 @@ impl ImageStore {
     }
 
     /// The progress of an import that runs on this node.
-    pub fn progress(&self, image: &Image) -> Option<Progress> {
+    pub fn progress(&self, image: &Image) -> Option<ImportProgress> {
         self.all_progress().get(&ImportId::active(image)?).copied()
     }
 
@@ -137,12 +137,12 @@ impl ImageStore {
     /// The engine has ended, or a task has panicked.
     pub async fn run(self: Arc<Self>, stop: CancellationToken) -> Result<(), String> {
         let (mut tasks, mut running) = (JoinSet::new(), BTreeMap::new());
-        let mut changes = self.engine.gathered_changes();
+        let mut changes = self.engine.coalesced_changes();
         let mut swept_at = None;
         loop {
-            changes.see();
+            changes.mark_seen();
             self.start_and_abort(&mut tasks, &mut running);
-            let changed_at = Some(self.engine.state().directory(Kind::Image).objects.seq);
+            let changed_at = Some(self.engine.state().directory(ObjectKind::Image).objects.seq);
             if std::mem::replace(&mut swept_at, changed_at) != changed_at {
                 stop.run_until_cancelled(self.sweep()).await;
             }
@@ -163,7 +163,7 @@ impl ImageStore {
         }
     }
 
-    fn start_and_abort(self: &Arc<Self>, tasks: &mut JoinSet<()>, running: &mut BTreeMap<Task, AbortHandle>) {
+    fn start_and_abort(self: &Arc<Self>, tasks: &mut JoinSet<()>, running: &mut BTreeMap<ImageTask, AbortHandle>) {
         let wanted = self.wanted_tasks();
         running.iter().filter(|(task, _)| !wanted.contains(task)).for_each(|(_, handle)| handle.abort());
         for task in wanted {
@@ -171,46 +171,46 @@ impl ImageStore {
         }
     }
 
-    async fn run_task(self: Arc<Self>, task: Task) {
+    async fn run_task(self: Arc<Self>, task: ImageTask) {
         match task {
-            Task::Import(id) => import::run(&self, id).await,
-            Task::ExpireUpload(id) => import::expire_upload(&self, id).await,
-            Task::Fetch { name, sha256 } => fetch::run(&self, &name, &sha256).await,
+            ImageTask::Import(id) => import::run(&self, id).await,
+            ImageTask::ExpireUpload(id) => import::expire_upload(&self, id).await,
+            ImageTask::Fetch { name, sha256 } => fetch::run(&self, &name, &sha256).await,
         }
     }
 
-    fn wanted_tasks(&self) -> BTreeSet<Task> {
+    fn wanted_tasks(&self) -> BTreeSet<ImageTask> {
         // The lock comes first, so that the state is at least as new as every upload.
         let mut uploads = self.uploads();
         let state = self.engine.state();
         let imports = state.images().filter_map(|image| self.import_task(image, &uploads));
-        let wanted: BTreeSet<Task> = imports.chain(self.fetch_tasks(&state)).collect();
-        uploads.retain(|id, _| wanted.contains(&Task::Import(*id)));
-        self.all_progress().retain(|id, _| wanted.contains(&Task::Import(*id)));
+        let wanted: BTreeSet<ImageTask> = imports.chain(self.fetch_tasks(&state)).collect();
+        uploads.retain(|id, _| wanted.contains(&ImageTask::Import(*id)));
+        self.all_progress().retain(|id, _| wanted.contains(&ImageTask::Import(*id)));
         wanted
     }
 
-    fn import_task(&self, image: &Image, uploads: &BTreeMap<ImportId, UploadInput>) -> Option<Task> {
+    fn import_task(&self, image: &Image, uploads: &BTreeMap<ImportId, UploadInput>) -> Option<ImageTask> {
         let (id, import) = (ImportId::active(image)?, image.import.as_ref()?);
         let awaits_upload = import.status == ImportStatus::Pending && import.request.source == ImageSource::Upload;
         match awaits_upload {
-            true if uploads.contains_key(&id) => Some(Task::Import(id)),
-            true => (import.node == self.node).then_some(Task::ExpireUpload(id)),
-            false => (import.node == self.node).then_some(Task::Import(id)),
+            true if uploads.contains_key(&id) => Some(ImageTask::Import(id)),
+            true => (import.node == self.node).then_some(ImageTask::ExpireUpload(id)),
+            false => (import.node == self.node).then_some(ImageTask::Import(id)),
         }
     }
 
     /// The images that this node lacks and that its VMs use, that a drain hands to it, or whose file it has found.
-    fn fetch_tasks(&self, state: &State) -> Vec<Task> {
+    fn fetch_tasks(&self, state: &State) -> Vec<ImageTask> {
         let lacks = |image: &&Image| image.disk.is_some() && !image.nodes.contains(&self.node);
         let is_wanted = |image: &&Image| match image.nodes.is_empty() {
             true => image.failure().is_some() && self.blobs.path(&image.sha256).exists(),
             false => {
-                state.image_heir(image) == Some(self.node)
+                state.image_handover_target(image) == Some(self.node)
                     || state.vms_on(self.node).any(|vm| vm.uses_image(&image.name))
             }
         };
-        let task = |image: &Image| Task::Fetch { name: image.name.clone(), sha256: image.sha256.clone() };
+        let task = |image: &Image| ImageTask::Fetch { name: image.name.clone(), sha256: image.sha256.clone() };
         // Images with the same content share a file, so they are fetched one after the other.
         let by_content = state.images().filter(lacks).filter(is_wanted).map(|image| (&image.sha256, image));
         by_content.collect::<BTreeMap<_, _>>().into_values().map(task).collect()
@@ -243,7 +243,7 @@ impl ImageStore {
     /// left a cluster or lost part of its log, and they are unreadable without their base.
     fn bases_of_disks(&self) -> io::Result<BTreeSet<String>> {
         let mut bases = BTreeSet::new();
-        for directory in std::fs::read_dir(&self.vms_directory)? {
+        for directory in std::fs::read_dir(&self.vms_dir)? {
             let backing = qcow2::backing_name(&directory?.path().join(DISK));
             bases.extend(backing.as_deref().and_then(|name| name.rsplit('/').next()).map(str::to_owned));
         }
@@ -262,7 +262,7 @@ impl ImageStore {
         self.uploads.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(super) fn all_progress(&self) -> MutexGuard<'_, BTreeMap<ImportId, Progress>> {
+    pub(super) fn all_progress(&self) -> MutexGuard<'_, BTreeMap<ImportId, ImportProgress>> {
         self.progress.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

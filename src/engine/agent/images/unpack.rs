@@ -8,7 +8,7 @@ use crate::engine::host::sandbox::Sandbox;
 use crate::engine::state::DiskFormat;
 use crate::engine::state::image::IMAGE_BYTES_MAX;
 use crate::engine::storage::blobs::StagedBlob;
-use crate::engine::storage::disk_format::{self, Detected};
+use crate::engine::storage::disk_format::{self, DetectedFormat};
 use crate::text::Refusal;
 use crate::util::blocking;
 use bytes::BytesMut;
@@ -25,31 +25,33 @@ const EXPANSION_BASE_BYTES: u64 = 256 << 20;
 const BASE_TIMEOUT: Duration = Duration::from_secs(600);
 const READ_BYTES: usize = 1 << 20;
 
-fn invalid(why: impl Display) -> Refusal {
-    Refusal::invalid(format!("invalid image: {why}"))
+fn invalid(reason: impl Display) -> Refusal {
+    Refusal::invalid(format!("invalid image: {reason}"))
 }
 
 /// Returns the file to store, with its format and virtual size.
 pub(super) async fn unpack(store: &ImageStore, mut blob: StagedBlob) -> Result<(StagedBlob, DiskFormat, u64), Refusal> {
     let mut detected = inspect(&blob).await?;
-    if let Detected::Compressed(program) = detected {
+    if let DetectedFormat::Compressed(program) = detected {
         blob = decompress(store, &blob, program).await?;
         detected = inspect(&blob).await?;
     }
-    if let Detected::Foreign(format) = detected {
+    if let DetectedFormat::Foreign(format) = detected {
         blob = convert(store, blob, format).await?;
         detected = inspect(&blob).await?;
     }
     let (format, virtual_bytes) = match detected {
-        Detected::Qcow2 => (DiskFormat::Qcow2, virtual_size(store, &blob, "qcow2").await?),
-        Detected::Raw => (DiskFormat::Raw, blob.size_bytes),
-        Detected::Iso => (DiskFormat::Iso, blob.size_bytes),
-        Detected::Compressed(_) | Detected::Foreign(_) => return Err(invalid("it is packed twice; unpack it first")),
+        DetectedFormat::Qcow2 => (DiskFormat::Qcow2, virtual_size(store, &blob, "qcow2").await?),
+        DetectedFormat::Raw => (DiskFormat::Raw, blob.size_bytes),
+        DetectedFormat::Iso => (DiskFormat::Iso, blob.size_bytes),
+        DetectedFormat::Compressed(_) | DetectedFormat::Foreign(_) => {
+            return Err(invalid("it is packed twice; unpack it first"));
+        }
     };
     Ok((blob, format, virtual_bytes))
 }
 
-async fn inspect(blob: &StagedBlob) -> Result<Detected, Refusal> {
+async fn inspect(blob: &StagedBlob) -> Result<DetectedFormat, Refusal> {
     let path = blob.path().to_owned();
     blocking::run(move || disk_format::inspect(&path)).await.map_err(Refusal::fault)?.map_err(invalid)
 }

@@ -43,9 +43,9 @@ impl ImageStore {
     ///
     /// # Errors
     /// EBUSY: the image does not wait for one.
-    pub fn begin_upload(&self, image: &Image) -> Result<Upload, Refusal> {
+    pub fn start_upload(&self, image: &Image) -> Result<Upload, Refusal> {
         let name = &image.name;
-        let busy = |why: &str| Refusal::busy(format!("image '{name}' is busy: {why}"));
+        let busy = |reason: &str| Refusal::busy(format!("image '{name}' is busy: {reason}"));
         let (Some(id), Some(import)) = (ImportId::active(image), &image.import) else {
             return Err(busy(match image.failure() {
                 Some(_) => "its import has failed; write its name to images/new to try again",

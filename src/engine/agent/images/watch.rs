@@ -12,23 +12,23 @@ use tokio::io::unix::AsyncFd;
 
 /// The folder of the images, and those in it.
 #[derive(Debug)]
-pub(in crate::engine::agent) struct Watch {
+pub(in crate::engine::agent) struct ImagesWatch {
     events: AsyncFd<OwnedFd>,
     mounts: AsyncFd<OwnedFd>,
     /// The folder that was looked at last, and the mount that it was on.
-    covered: Mutex<(PathBuf, Option<String>)>,
+    watched: Mutex<(PathBuf, Option<String>)>,
 }
 
 /// The number of the mount that a folder is on, by the text of /proc/self/mountinfo: to ask the folder itself may take for ever.
-fn mount_of(folder: &Path, mounts: &str) -> Option<String> {
-    let below = |line: &&str| {
+fn mount_of(dir: &Path, mounts: &str) -> Option<String> {
+    let depth = |line: &&str| {
         // Of the last ones that are as deep, the last is on top.
         let escaped = line.split(' ').nth(4).unwrap_or_default();
         let point = ["040", "011", "012", "134"].iter().zip([" ", "\t", "\n", "\\"]);
         let point = point.fold(escaped.to_owned(), |point, (code, plain)| point.replace(&format!("\\{code}"), plain));
-        folder.starts_with(&point).then(|| Path::new(&point).components().count())
+        dir.starts_with(&point).then(|| Path::new(&point).components().count())
     };
-    let deepest = mounts.lines().filter(|line| below(line).is_some()).max_by_key(below)?;
+    let deepest = mounts.lines().filter(|line| depth(line).is_some()).max_by_key(depth)?;
     deepest.split(' ').next().map(str::to_owned)
 }
 
@@ -36,23 +36,23 @@ fn mounts() -> io::Result<String> {
     std::fs::read_to_string("/proc/self/mountinfo")
 }
 
-impl Watch {
-    pub(in crate::engine::agent) fn new() -> io::Result<Watch> {
+impl ImagesWatch {
+    pub(in crate::engine::agent) fn new() -> io::Result<ImagesWatch> {
         let events = inotify::init(CreateFlags::NONBLOCK | CreateFlags::CLOEXEC)?;
         let mounts = std::fs::File::open("/proc/self/mountinfo")?.into();
         #[expect(deprecated, reason = "deprecated for types whose descriptor may be another's; these own theirs")]
         let (events, mounts) = (AsyncFd::new(events)?, AsyncFd::with_interest(mounts, Interest::PRIORITY)?);
-        Ok(Watch { events, mounts, covered: Mutex::default() })
+        Ok(ImagesWatch { events, mounts, watched: Mutex::default() })
     }
 
     /// Hears of this folder and of those in it from now on. Those that it heard of already it goes on with.
-    pub(super) fn cover(&self, images: &Path) -> io::Result<()> {
+    pub(super) fn add_watches(&self, images: &Path) -> io::Result<()> {
         let changes = WatchFlags::CREATE | WatchFlags::DELETE | WatchFlags::MOVE | WatchFlags::MODIFY;
-        let goes = WatchFlags::MOVE_SELF | WatchFlags::DELETE_SELF;
-        let folder = images.canonicalize()?;
-        let mount = mount_of(&folder, &mounts()?);
-        *self.covered.lock().unwrap_or_else(PoisonError::into_inner) = (folder, mount);
-        inotify::add_watch(self.events.get_ref(), images, changes | goes | WatchFlags::ONLYDIR)?;
+        let self_changes = WatchFlags::MOVE_SELF | WatchFlags::DELETE_SELF;
+        let dir = images.canonicalize()?;
+        let mount = mount_of(&dir, &mounts()?);
+        *self.watched.lock().unwrap_or_else(PoisonError::into_inner) = (dir, mount);
+        inotify::add_watch(self.events.get_ref(), images, changes | self_changes | WatchFlags::ONLYDIR)?;
         // Those with a dot are none yet.
         let is_image = |entry: &std::fs::DirEntry| !entry.file_name().as_encoded_bytes().starts_with(b".");
         for entry in std::fs::read_dir(images)?.flatten().filter(is_image) {
@@ -66,18 +66,18 @@ impl Watch {
     }
 
     /// Returns when something has changed.
-    pub(in crate::engine::agent) async fn heard(&self) -> io::Result<()> {
+    pub(in crate::engine::agent) async fn next_event(&self) -> io::Result<()> {
         tokio::select! {
             changed = self.changed() => changed,
-            mounted = self.mounted() => mounted,
+            mounted = self.remounted() => mounted,
         }
     }
 
     /// Returns when the folder is on another mount than it was.
-    async fn mounted(&self) -> io::Result<()> {
+    async fn remounted(&self) -> io::Result<()> {
         loop {
-            let (folder, was) = self.covered.lock().unwrap_or_else(PoisonError::into_inner).clone();
-            if mount_of(&folder, &mounts()?) != was {
+            let (dir, previous) = self.watched.lock().unwrap_or_else(PoisonError::into_inner).clone();
+            if mount_of(&dir, &mounts()?) != previous {
                 return Ok(());
             }
             self.mounts.ready(Interest::PRIORITY).await?.clear_ready();
@@ -103,12 +103,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_mount_on_top_counts() {
+    fn the_topmost_mount_wins() {
         let line = |number: u32, point: &str| format!("{number} 1 0:1 / {point} rw - tmpfs none rw\n");
-        let under =
+        let mountinfo =
             [line(1, "/"), line(2, "/var/lib"), line(3, "/var/lib/my\\040images"), line(4, "/var/library")].concat();
-        let of = |folder: &str, mounts: &str| mount_of(Path::new(folder), mounts).unwrap();
-        assert_eq!((of("/var/lib/my images", &under).as_str(), of("/var/lib/x", &under).as_str()), ("3", "2"));
-        assert_eq!(of("/var/lib/my images", &(under + &line(9, "/var/lib/my\\040images"))), "9");
+        let mount_id = |dir: &str, mounts: &str| mount_of(Path::new(dir), mounts).unwrap();
+        assert_eq!(
+            (mount_id("/var/lib/my images", &mountinfo).as_str(), mount_id("/var/lib/x", &mountinfo).as_str()),
+            ("3", "2")
+        );
+        assert_eq!(mount_id("/var/lib/my images", &(mountinfo + &line(9, "/var/lib/my\\040images"))), "9");
     }
 }

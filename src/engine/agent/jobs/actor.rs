@@ -1,13 +1,13 @@
 //! One job: begins its attempt here or takes it back, gives it what it is to read, ends it when it is told to, says how it ended, and
 //! clears up what is no more wanted of it. It can be cut off at any point and begun again.
 
-use super::{Running, Shared, files};
-use crate::engine::adapters::registry::{Begun, Registry};
-use crate::engine::adapters::{AdapterError, Attempt, Exit, How, Order, vm};
-use crate::engine::state::job::spec::MACHINE_MEMORY_BYTES_MIN;
-use crate::engine::state::{ExitHow, Input, Isolation, Job, JobExit, JobId, JobReport, JobSpec, JobState};
+use super::{JobsShared, RunningGuard, files};
+use crate::engine::adapters::registry::{AdapterRegistry, StartedAttempt};
+use crate::engine::adapters::{AdapterError, Attempt, AttemptExit, AttemptOutcome, AttemptSpec, vm};
+use crate::engine::state::job::spec::VM_JOB_MEMORY_BYTES_MIN;
+use crate::engine::state::{ExitKind, InputMode, Isolation, Job, JobExit, JobId, JobReport, JobSpec, JobState};
 use crate::text::{Code, Refusal};
-use crate::util::mutants::{Mutant, planted};
+use crate::util::mutants::{Mutant, injected};
 use futures::FutureExt;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -16,151 +16,153 @@ use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
 /// The longest that is said of files which could not be kept, in bytes.
-const LOST_BYTES_MAX: usize = 1 << 10;
+const LOST_MESSAGE_BYTES_MAX: usize = 1 << 10;
 
 /// That an attempt has begun is told so long after: of one that is over by then one entry tells both, and a commit is spared.
-const BEGIN_TOLD_AFTER: Duration = Duration::from_millis(10);
+const START_REPORT_DELAY: Duration = Duration::from_millis(10);
 
 // What would be refused here is refused when it is asked for.
-const _: () = assert!(vm::MEMORY_BYTES_MIN == MACHINE_MEMORY_BYTES_MIN);
+const _: () = assert!(vm::MEMORY_BYTES_MIN == VM_JOB_MEMORY_BYTES_MIN);
 
 /// What an actor that has done its work is to do.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Next {
+pub(super) enum PassOutcome {
     /// Nothing, unless its job has one for this host again.
-    Rest,
+    Done,
     /// The job has gone on without the attempt that was here.
-    LookAgain,
+    Recheck,
 }
 
-pub(super) struct Actor {
-    shared: Arc<Shared>,
+pub(super) struct JobActor {
+    shared: Arc<JobsShared>,
     id: JobId,
     changed: Arc<Notify>,
 }
 
-impl Actor {
-    pub(super) fn new(shared: Arc<Shared>, id: JobId, changed: Arc<Notify>) -> Actor {
-        Actor { shared, id, changed }
+impl JobActor {
+    pub(super) fn new(shared: Arc<JobsShared>, id: JobId, changed: Arc<Notify>) -> JobActor {
+        JobActor { shared, id, changed }
     }
 
     /// Until nothing is to be done here, or something else is; an attempt that runs goes on beyond `stop`.
-    pub(super) async fn run(&self, stop: CancellationToken) -> Result<Next, String> {
+    pub(super) async fn run(&self, stop: CancellationToken) -> Result<PassOutcome, String> {
         tokio::select! {
-            () = stop.cancelled() => Ok(Next::Rest),
-            next = self.work() => next,
+            () = stop.cancelled() => Ok(PassOutcome::Done),
+            next = self.reconcile() => next,
         }
     }
 
-    async fn work(&self) -> Result<Next, String> {
+    async fn reconcile(&self) -> Result<PassOutcome, String> {
         let state = self.shared.engine.state();
         let job = state.job(self.id).cloned();
-        let stays = self.shared.stays(job.as_ref());
+        let keep = self.shared.attempt_to_keep(job.as_ref());
         drop(state);
-        clear(&self.shared.adapters, self.id, stays).await?;
+        remove_attempts(&self.shared.adapters, self.id, keep).await?;
         match job {
-            Some(job) if self.shared.is_active_here(&job) => self.attempt(&job).await,
-            Some(job) if self.shared.is_given_up_here(&job) => self.end(&job).await,
-            _ => Ok(Next::Rest),
+            Some(job) if self.shared.is_active_here(&job) => self.run_attempt(&job).await,
+            Some(job) if self.shared.is_lost_here(&job) => self.stop_lost_attempt(&job).await,
+            _ => Ok(PassOutcome::Done),
         }
     }
 
     /// Its attempt here was given up for lost: it ends, and what it has printed stays.
-    async fn end(&self, job: &Job) -> Result<Next, String> {
-        if planted(Mutant::JobGoesOn) {
-            return Ok(Next::Rest);
+    async fn stop_lost_attempt(&self, job: &Job) -> Result<PassOutcome, String> {
+        if injected(Mutant::JobGoesOn) {
+            return Ok(PassOutcome::Done);
         }
         let attempt = match self.shared.adapters.adopt(self.id.0, job.attempt).await {
-            Ok(Some(begun)) => begun.attempt,
-            Ok(None) | Err(AdapterError::Unavailable(_)) => return Ok(Next::Rest),
+            Ok(Some(launched)) => launched.attempt,
+            Ok(None) | Err(AdapterError::Unavailable(_)) => return Ok(PassOutcome::Done),
             Err(error) => return Err(error.to_string()),
         };
         attempt.cancel(job.spec.grace_ms).await.map_err(|error| error.to_string())?;
         tokio::select! {
-            exit = attempt.ended() => exit.map(|_exit| Next::Rest).map_err(|error| error.to_string()),
-            () = self.changed.notified() => Ok(Next::LookAgain),
+            exit = attempt.ended() => exit.map(|_exit| PassOutcome::Done).map_err(|error| error.to_string()),
+            () = self.changed.notified() => Ok(PassOutcome::Recheck),
         }
     }
 
-    async fn attempt(&self, job: &Job) -> Result<Next, String> {
+    async fn run_attempt(&self, job: &Job) -> Result<PassOutcome, String> {
         let adapters = &self.shared.adapters;
         let found = match adapters.adopt(self.id.0, job.attempt).await {
             // This host could run it when it got it, and can't look after it any more.
-            Err(AdapterError::Unavailable(why)) => {
-                return self.say(job.attempt, JobReport::Lost { sentence: format!("it is out of reach: {why}") }).await;
+            Err(AdapterError::Unavailable(reason)) => {
+                return self
+                    .report(job.attempt, JobReport::Lost { message: format!("it is out of reach: {reason}") })
+                    .await;
             }
             found => found.map_err(|error| error.to_string())?,
         };
-        if found.is_some() && job.state == JobState::Assigned && planted(Mutant::JobBegunAgain) {
-            clear(adapters, self.id, None).await?;
-            return self.begin(job).await;
+        if found.is_some() && job.state == JobState::Assigned && injected(Mutant::JobBegunAgain) {
+            remove_attempts(adapters, self.id, None).await?;
+            return self.start(job).await;
         }
         match (found, job.state) {
-            (Some(begun), _) => self.watch(&begun, job).await,
+            (Some(launched), _) => self.supervise(&launched, job).await,
             (None, JobState::Assigned) => {
                 // A former life may have been cut off between what it wrote down and the process: nothing has run, and it is in the way.
-                clear(adapters, self.id, None).await?;
-                self.begin(job).await
+                remove_attempts(adapters, self.id, None).await?;
+                self.start(job).await
             }
             (None, _) => {
-                let sentence = "nothing is left of it on its node".to_owned();
-                self.say(job.attempt, JobReport::Lost { sentence }).await
+                let message = "nothing is left of it on its node".to_owned();
+                self.report(job.attempt, JobReport::Lost { message }).await
             }
         }
     }
 
-    async fn begin(&self, job: &Job) -> Result<Next, String> {
-        let refused = |sentence: String, may_retry| JobReport::Refused { sentence, may_retry };
+    async fn start(&self, job: &Job) -> Result<PassOutcome, String> {
+        let refused = |message: String, may_retry| JobReport::Refused { message, may_retry };
         // It may have been told to end, or be elsewhere, while the adapter looked.
-        let wanted = self.shared.engine.state().job(self.id).cloned();
-        let Some(job) = wanted.filter(|now| self.shared.is_active_here(now) && now.attempt == job.attempt) else {
-            return Ok(Next::LookAgain);
+        let current = self.shared.engine.state().job(self.id).cloned();
+        let Some(job) = current.filter(|now| self.shared.is_active_here(now) && now.attempt == job.attempt) else {
+            return Ok(PassOutcome::Recheck);
         };
         let job = &*job;
-        if job.ending.is_some() {
-            return self.say(job.attempt, refused("it was told to end before it had begun".to_owned(), true)).await;
+        if job.stop_reason.is_some() {
+            return self.report(job.attempt, refused("it was told to end before it had begun".to_owned(), true)).await;
         }
-        let started = match self.order(job).await {
-            Ok(order) => {
-                let among = self.shared.engine.state().adapters_on(self.shared.node, &job.spec);
-                self.shared.adapters.start(&among, order).await
+        let started = match self.attempt_spec(job).await {
+            Ok(attempt_spec) => {
+                let candidates = self.shared.engine.state().adapters_on(self.shared.node, &job.spec);
+                self.shared.adapters.start(&candidates, attempt_spec).await
             }
-            Err(why) => Err(AdapterError::Failed(why)),
+            Err(reason) => Err(AdapterError::Failed(reason)),
         };
         match started {
-            Ok(begun) => self.watch(&begun, job).await,
+            Ok(launched) => self.supervise(&launched, job).await,
             Err(error) => {
                 // It may have begun: whoever finds nothing of it, after an end of this process, must not begin it.
-                if matches!(error, AdapterError::Unsure(_)) {
-                    let begun = JobReport::Started { pid: 0, adapter: String::new() };
-                    if self.say(job.attempt, begun).await? == Next::LookAgain {
-                        return Ok(Next::LookAgain);
+                if matches!(error, AdapterError::Indeterminate(_)) {
+                    let launched = JobReport::Started { pid: 0, adapter: String::new() };
+                    if self.report(job.attempt, launched).await? == PassOutcome::Recheck {
+                        return Ok(PassOutcome::Recheck);
                     }
                 }
-                let cleared = clear(&self.shared.adapters, self.id, None).await;
-                cleared.map_err(|left| format!("{error}; and then: {left}"))?;
+                let cleared = remove_attempts(&self.shared.adapters, self.id, None).await;
+                cleared.map_err(|cleanup_error| format!("{error}; and then: {cleanup_error}"))?;
                 let report = match error {
-                    AdapterError::Refused(sentence) => refused(sentence, false),
-                    error @ AdapterError::Unsure(_) => JobReport::Lost { sentence: error.to_string() },
-                    error => JobReport::Returned { sentence: error.to_string() },
+                    AdapterError::Refused(message) => refused(message, false),
+                    error @ AdapterError::Indeterminate(_) => JobReport::Lost { message: error.to_string() },
+                    error => JobReport::Returned { message: error.to_string() },
                 };
-                self.say(job.attempt, report).await
+                self.report(job.attempt, report).await
             }
         }
     }
 
     /// The error is a sentence.
-    async fn order(&self, job: &Job) -> Result<Order, String> {
+    async fn attempt_spec(&self, job: &Job) -> Result<AttemptSpec, String> {
         let spec = &job.spec;
-        let boot = match boots(spec) {
+        let boot = match boot_image(spec) {
             Some(image) => Some(self.shared.images.read(image).await.map_err(|error| error.to_string())?),
             None => None,
         };
-        Ok(Order {
+        Ok(AttemptSpec {
             job: self.id.0,
             attempt: job.attempt,
             index: job.index,
-            run_for_ms: job.run_for_ms,
+            scheduled_ms: job.run_for_ms,
             argv: argv_of(spec),
             env: spec.env.to_vec(),
             cpus: spec.cpus,
@@ -170,85 +172,92 @@ impl Actor {
             timeout_ms: spec.timeout_ms,
             grace_ms: spec.grace_ms,
             output_bytes_max: spec.output_bytes,
-            input: spec.input != Input::None,
+            input: spec.input != InputMode::None,
             boot,
-            visits: spec.vm.and_then(|vm| self.shared.run_dir(vm)),
+            shared_vm_dir: spec.vm.and_then(|vm| self.shared.run_dir(vm)),
             run_dir: PathBuf::new(),
         })
     }
 
     /// From its begin to its end. That it runs is told while it does, or with its end.
-    async fn watch(&self, Begun { attempt, adapter }: &Begun, job: &Job) -> Result<Next, String> {
+    async fn supervise(
+        &self,
+        StartedAttempt { attempt, adapter }: &StartedAttempt,
+        job: &Job,
+    ) -> Result<PassOutcome, String> {
         let (attempt, number) = (&**attempt, job.attempt);
-        let _running = Running::new(&self.shared, self.id, number);
+        let _running = RunningGuard::new(&self.shared, self.id, number);
         let started = || JobReport::Started { pid: attempt.pid().unwrap_or_default(), adapter: adapter.clone() };
-        let begun = async {
+        let launched = async {
             if job.state == JobState::Assigned {
-                tokio::time::sleep(BEGIN_TOLD_AFTER).await;
-                self.say(number, started()).await?;
+                tokio::time::sleep(START_REPORT_DELAY).await;
+                self.report(number, started()).await?;
             }
-            std::future::pending::<Result<Exit, String>>().await
+            std::future::pending::<Result<AttemptExit, String>>().await
         };
-        let fed = async {
-            if job.spec.input != Input::None {
+        let feeding = async {
+            if job.spec.input != InputMode::None {
                 self.feed(attempt, number).await?;
             }
-            std::future::pending::<Result<Exit, String>>().await
+            std::future::pending::<Result<AttemptExit, String>>().await
         };
         let ended = attempt.ended().map(|exit| exit.map_err(|error| error.to_string()));
         let exit = tokio::select! {
             biased;
-            never = fed => never?,
+            never = feeding => never?,
             exit = ended => exit?,
-            never = begun => never?,
-            moved = self.tell(attempt, number) => return moved.map(|()| Next::LookAgain),
+            never = launched => never?,
+            moved = self.forward_cancel(attempt, number) => return moved.map(|()| PassOutcome::Recheck),
         };
         // A VM that does not answer says nothing of what jobs are run with.
         if job.spec.vm.is_none() {
-            let boots = boots(&job.spec).map(|image| (image.to_owned(), job.spec.memory_bytes, job.spec.cpus));
-            self.shared.adapters.ended(adapter, &exit.how, boots);
+            let boot_key = boot_image(&job.spec).map(|image| (image.to_owned(), job.spec.memory_bytes, job.spec.cpus));
+            self.shared.adapters.record_outcome(adapter, &exit.outcome, boot_key);
         }
         // However soon it has ended, that it has begun is said before.
-        let is_untold = self.shared.engine.state().job(self.id).is_some_and(|job| job.state == JobState::Assigned);
-        self.say_all(number, is_untold.then(started).into_iter().chain([self.end_of(exit)]).collect()).await
+        let start_unreported =
+            self.shared.engine.state().job(self.id).is_some_and(|job| job.state == JobState::Assigned);
+        self.report_all(number, start_unreported.then(started).into_iter().chain([self.final_report(exit)]).collect())
+            .await
     }
 
     /// What is to be said of this end.
-    fn end_of(&self, exit: Exit) -> JobReport {
-        if exit.how == How::Cancelled && self.has_cut_archive() {
-            let sentence = "its files are no whole tar archive: in= has ended before the archive's end".to_owned();
-            return JobReport::Refused { sentence, may_retry: false };
+    fn final_report(&self, exit: AttemptExit) -> JobReport {
+        if exit.outcome == AttemptOutcome::Cancelled && self.has_truncated_archive() {
+            let message = "its files are no whole tar archive: in= has ended before the archive's end".to_owned();
+            return JobReport::Refused { message, may_retry: false };
         }
-        if exit.how == How::Cancelled && !self.is_told_to_end() {
+        if exit.outcome == AttemptOutcome::Cancelled && !self.is_cancel_requested() {
             // A former life ended it, since it did not say in time that it had begun.
-            return JobReport::Lost { sentence: "its node ended it, not knowing whether it had begun".to_owned() };
+            return JobReport::Lost { message: "its node ended it, not knowing whether it had begun".to_owned() };
         }
-        report_of(exit)
+        exit_report(exit)
     }
 
-    fn is_told_to_end(&self) -> bool {
-        self.shared.engine.state().job(self.id).is_none_or(|job| job.ending.is_some())
+    fn is_cancel_requested(&self) -> bool {
+        self.shared.engine.state().job(self.id).is_none_or(|job| job.stop_reason.is_some())
     }
 
     /// What is to be in its folder has ended in the middle, as when whoever wrote it was killed. tar(1) does not notice it between two files.
-    fn has_cut_archive(&self) -> bool {
+    fn has_truncated_archive(&self) -> bool {
         let state = self.shared.engine.state();
         let input = state.job_input(self.id).filter(|input| input.is_closed());
-        let is_archive = state.job(self.id).is_some_and(|job| job.spec.input == Input::Files);
-        is_archive && input.is_some_and(|input| !files::is_whole(&input.after(0).collect::<Vec<_>>().concat()))
+        let is_archive = state.job(self.id).is_some_and(|job| job.spec.input == InputMode::Files);
+        is_archive && input.is_some_and(|input| !files::is_complete(&input.chunks_from(0).collect::<Vec<_>>().concat()))
     }
 
     /// Ends the attempt when that is wanted; returns when it is not wanted here any more.
-    async fn tell(&self, attempt: &dyn Attempt, number: u64) -> Result<(), String> {
-        let ends = |job: &Arc<Job>| job.ending.is_some();
-        let mut told = planted(Mutant::JobCancelForgotten) && self.shared.engine.state().job(self.id).is_some_and(ends);
+    async fn forward_cancel(&self, attempt: &dyn Attempt, number: u64) -> Result<(), String> {
+        let is_ending = |job: &Arc<Job>| job.stop_reason.is_some();
+        let mut cancelled =
+            injected(Mutant::JobCancelForgotten) && self.shared.engine.state().job(self.id).is_some_and(is_ending);
         loop {
-            let wanted = self.shared.engine.state().job(self.id).cloned();
-            match wanted.filter(|job| self.shared.is_active_here(job) && job.attempt == number) {
+            let current = self.shared.engine.state().job(self.id).cloned();
+            match current.filter(|job| self.shared.is_active_here(job) && job.attempt == number) {
                 None => return Ok(()),
-                Some(job) if job.ending.is_some() && !told => {
+                Some(job) if job.stop_reason.is_some() && !cancelled => {
                     attempt.cancel(job.spec.grace_ms).await.map_err(|error| error.to_string())?;
-                    told = true;
+                    cancelled = true;
                 }
                 Some(_) => {}
             }
@@ -264,11 +273,11 @@ impl Actor {
             AdapterError::Ended | AdapterError::InputClosed(_) => None,
             error => Some(Err(error.to_string())),
         };
-        let mut taken = match attempt.taken().await {
-            Ok(taken) => taken,
+        let mut consumed = match attempt.input_accepted().await {
+            Ok(consumed) => consumed,
             Err(error) => return failed(error).unwrap_or(Ok(())),
         };
-        let again = taken;
+        let consumed_at_start = consumed;
         loop {
             changes.borrow_and_update();
             let state = self.shared.engine.state();
@@ -277,13 +286,13 @@ impl Actor {
             else {
                 return Ok(());
             };
-            let skipped = if planted(Mutant::JobInputAgain) { again } else { 0 };
-            let (next, closed) = (input.after(taken - skipped).next().map(<[u8]>::to_vec), input.is_closed());
+            let skipped = if injected(Mutant::JobInputAgain) { consumed_at_start } else { 0 };
+            let (next, closed) = (input.chunks_from(consumed - skipped).next().map(<[u8]>::to_vec), input.is_closed());
             drop(state);
             let done = match next {
-                Some(bytes) => attempt.feed(taken, &bytes).await.map(|now| taken = now),
+                Some(bytes) => attempt.feed(consumed, &bytes).await.map(|now| consumed = now),
                 // It waits for more, so that its command does not begin.
-                None if closed && self.has_cut_archive() => {
+                None if closed && self.has_truncated_archive() => {
                     return attempt.cancel(0).await.or_else(|error| failed(error).unwrap_or(Ok(())));
                 }
                 None if closed => return attempt.end_input().await.or_else(|error| failed(error).unwrap_or(Ok(()))),
@@ -301,48 +310,48 @@ impl Actor {
     }
 
     /// Reports. A refusal says that the job has gone on without this attempt: it is looked at anew.
-    async fn say(&self, attempt: u64, report: JobReport) -> Result<Next, String> {
-        self.say_all(attempt, vec![report]).await
+    async fn report(&self, attempt: u64, report: JobReport) -> Result<PassOutcome, String> {
+        self.report_all(attempt, vec![report]).await
     }
 
-    async fn say_all(&self, attempt: u64, reports: Vec<JobReport>) -> Result<Next, String> {
+    async fn report_all(&self, attempt: u64, reports: Vec<JobReport>) -> Result<PassOutcome, String> {
         match self.shared.report(self.id, attempt, reports).await {
-            Ok(()) => Ok(Next::Rest),
-            Err(Refusal { code: Code::Stale | Code::Denied | Code::NotFound, .. }) => Ok(Next::LookAgain),
+            Ok(()) => Ok(PassOutcome::Done),
+            Err(Refusal { code: Code::Stale | Code::Denied | Code::NotFound, .. }) => Ok(PassOutcome::Recheck),
             Err(refusal) => Err(refusal.to_string()),
         }
     }
 }
 
 /// Ends and removes each attempt but this one.
-pub(super) async fn clear(adapters: &Registry, job: JobId, stays: Option<u64>) -> Result<(), String> {
-    for attempt in adapters.attempts(job.0).into_iter().filter(|attempt| Some(*attempt) != stays) {
+pub(super) async fn remove_attempts(adapters: &AdapterRegistry, job: JobId, keep: Option<u64>) -> Result<(), String> {
+    for attempt in adapters.attempts(job.0).into_iter().filter(|attempt| Some(*attempt) != keep) {
         adapters.remove(job.0, attempt).await.map_err(|error| format!("attempt {attempt} of job {job}: {error}"))?;
     }
     Ok(())
 }
 
 /// The image that it boots. A process sees its node's own files, and boots nothing.
-fn boots(spec: &JobSpec) -> Option<&str> {
+fn boot_image(spec: &JobSpec) -> Option<&str> {
     spec.image.as_deref().filter(|_| spec.isolation != Isolation::Process)
 }
 
 /// What is run: with `in=files` its folder is unpacked first, by the tar(1) of wherever that is.
 fn argv_of(spec: &JobSpec) -> Vec<String> {
-    let unpacks = ["/bin/sh", "-c", "tar -xof - && exec \"$@\" </dev/null", "sh"].map(str::to_owned);
-    let before = unpacks.into_iter().filter(|_| spec.input == Input::Files);
-    before.chain(spec.argv.iter().cloned()).collect()
+    let unpack_prefix = ["/bin/sh", "-c", "tar -xof - && exec \"$@\" </dev/null", "sh"].map(str::to_owned);
+    let prefix = unpack_prefix.into_iter().filter(|_| spec.input == InputMode::Files);
+    prefix.chain(spec.argv.iter().cloned()).collect()
 }
 
-fn report_of(exit: Exit) -> JobReport {
-    let how = match exit.how {
-        How::Code(code) => ExitHow::Code(code),
-        How::Signal(signal) => ExitHow::Signal(signal),
-        How::TimedOut => ExitHow::TimedOut,
-        How::Cancelled => ExitHow::Ended,
-        How::NotStarted(sentence) => return JobReport::Refused { sentence, may_retry: true },
-        How::HostFault(sentence) => return JobReport::Returned { sentence },
-        How::Lost(sentence) => return JobReport::Lost { sentence },
+fn exit_report(exit: AttemptExit) -> JobReport {
+    let how = match exit.outcome {
+        AttemptOutcome::Code(code) => ExitKind::Code(code),
+        AttemptOutcome::Signal(signal) => ExitKind::Signal(signal),
+        AttemptOutcome::TimedOut => ExitKind::TimedOut,
+        AttemptOutcome::Cancelled => ExitKind::Ended,
+        AttemptOutcome::NotStarted(message) => return JobReport::Refused { message, may_retry: true },
+        AttemptOutcome::HostFault(message) => return JobReport::Returned { message },
+        AttemptOutcome::Lost(message) => return JobReport::Lost { message },
     };
     JobReport::Ended {
         exit: JobExit {
@@ -354,14 +363,14 @@ fn report_of(exit: Exit) -> JobReport {
             ended_ms: exit.ended_ms,
             out_bytes: exit.out_bytes,
             err_bytes: exit.err_bytes,
-            files_lost: lost_of(&exit.files_lost),
+            files_lost: lost_files_message(&exit.files_lost),
         },
     }
 }
 
 /// In one line, and not too long for the log: the names of files are in it.
-fn lost_of(sentences: &[String]) -> Option<Arc<str>> {
-    let all = sentences.join("; ").replace(char::is_control, " ");
-    let end = all.floor_char_boundary(LOST_BYTES_MAX);
-    all.get(..end).filter(|said| !said.is_empty()).map(Arc::from)
+fn lost_files_message(messages: &[String]) -> Option<Arc<str>> {
+    let all = messages.join("; ").replace(char::is_control, " ");
+    let end = all.floor_char_boundary(LOST_MESSAGE_BYTES_MAX);
+    all.get(..end).filter(|text| !text.is_empty()).map(Arc::from)
 }

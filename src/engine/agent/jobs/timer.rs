@@ -2,54 +2,54 @@
 //! a schedule makes then is told with it.
 
 use crate::engine::Engine;
-use crate::engine::state::job::schedule::Due;
-use crate::engine::state::{By, Command, JobId, NodeId, NodeRole, State};
+use crate::engine::state::job::schedule::DueRuns;
+use crate::engine::state::{Command, JobId, NodeId, NodeRole, Principal, State};
 use std::time::Duration;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 /// How soon the same is said again, if time has not come: for the cluster, as the others' clocks are behind, or for this node, whose clock was
 /// set back.
-const AGAIN_AFTER: Duration = Duration::from_millis(500);
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// The most schedules that are told of at once.
 const SCHEDULES_MAX: usize = 64;
 
 /// What is due next: when, whether that has come for the cluster, and the first job.
-type Next = (u64, bool, Option<JobId>);
+type NextDeadline = (u64, bool, Option<JobId>);
 
 /// Until `stop`.
-pub(super) async fn tell(engine: Engine, node: NodeId, stop: CancellationToken) -> Result<(), String> {
-    let mut changes = engine.gathered_changes();
+pub(super) async fn run_timer(engine: Engine, node: NodeId, stop: CancellationToken) -> Result<(), String> {
+    let mut changes = engine.coalesced_changes();
     // For what it was looked, and until when that is enough; other things may be due in between.
-    let mut looked: Vec<(Next, Instant)> = Vec::new();
+    let mut handled: Vec<(NextDeadline, Instant)> = Vec::new();
     loop {
-        changes.see();
+        changes.mark_seen();
         let state = engine.state();
         // Whoever does not vote has no say in what time it is.
-        let votes = state.node(node).is_some_and(|node| node.role == NodeRole::Voter);
+        let is_voter = state.node(node).is_some_and(|node| node.role == NodeRole::Voter);
         let scheduled = state.scheduled().next().map(|(ms, _)| ms);
-        let next = state.next_due_ms().into_iter().chain(scheduled).min().filter(|_| votes);
+        let next = state.next_due_ms().into_iter().chain(scheduled).min().filter(|_| is_voter);
         // What a schedule makes is said when time has come for the cluster, which is often with the entry that was just submitted.
         let next = next.map(|due| (due, due <= state.now().millis(), state.next_due_job()));
         drop(state);
         let now = engine.time().map_err(|error| error.to_string())?.millis();
-        looked.retain(|(_, until)| *until > Instant::now());
+        handled.retain(|(_, until)| *until > Instant::now());
         let wait = next.map(|next| {
-            let left = Duration::from_millis(next.0.saturating_sub(now));
+            let remaining = Duration::from_millis(next.0.saturating_sub(now));
             // However much else is committed meanwhile, and however near it seems to a clock that stands still.
-            let again = looked.iter().find(|(at, _)| *at == next).map(|(_, until)| *until - Instant::now());
-            left.max(again.unwrap_or_default())
+            let retry_in = handled.iter().find(|(at, _)| *at == next).map(|(_, until)| *until - Instant::now());
+            remaining.max(retry_in.unwrap_or_default())
         });
         tokio::select! {
             () = stop.cancelled() => return Ok(()),
             () = sleep(wait) => {
-                looked.extend(next.map(|next| (next, Instant::now() + AGAIN_AFTER)));
+                handled.extend(next.map(|next| (next, Instant::now() + RETRY_DELAY)));
                 let now = engine.time().map_err(|error| error.to_string())?.millis();
                 if next.is_some_and(|(due, ..)| due > now) {
                     continue;
                 }
-                let commands = due(&engine.state());
-                if let Err(refusal) = engine.submit(By::Agent, commands).await {
+                let commands = due_commands(&engine.state());
+                if let Err(refusal) = engine.submit(Principal::Agent, commands).await {
                     tracing::debug!(%refusal, "it can't be said that time has come for a job");
                 }
             }
@@ -59,12 +59,12 @@ pub(super) async fn tell(engine: Engine, node: NodeId, stop: CancellationToken) 
 }
 
 /// What is to be said now. Schedules go by the cluster's time: by this node's clock, which may be wrong, they would run early for all.
-fn due(state: &State) -> Vec<Command> {
+fn due_commands(state: &State) -> Vec<Command> {
     let now = state.now().millis();
     let scheduled = state.scheduled().take_while(|(ms, _)| *ms <= now).take(SCHEDULES_MAX);
     let runs = scheduled.filter_map(|(_, job)| {
         let (version, due) = state.runs_due(job, now)?;
-        let Due { runs_ms, done_ms, next_ms } = due;
+        let DueRuns { runs_ms, done_ms, next_ms } = due;
         Some(Command::JobRuns { job, version, runs_ms, done_ms, next_ms })
     });
     std::iter::once(Command::JobsDue).chain(runs).collect()

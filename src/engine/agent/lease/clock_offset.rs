@@ -1,7 +1,7 @@
 //! How far this host's time of day is from that of the node that leads: for people, since nothing is decided by it.
 
 use crate::engine::Engine;
-use crate::engine::host::fence_deadline::Term;
+use crate::engine::host::fence_deadline::LeaseTerm;
 use crate::util::clock::{DRIFT_MAX_MS, system_millis};
 use std::fmt;
 use std::time::Duration;
@@ -19,9 +19,9 @@ pub(crate) struct ClockOffset {
 }
 
 impl ClockOffset {
-    /// The leader's clock showed `leader_ms` at some moment of `took`, at the end of which ours showed `own_ms`.
-    fn of(leader_ms: u64, own_ms: u64, took: Duration) -> ClockOffset {
-        let half_ms = u64::try_from(took.as_millis() / 2).unwrap_or(u64::MAX);
+    /// The leader's clock showed `leader_ms` at some moment of `round_trip`, at the end of which ours showed `own_ms`.
+    fn from_round_trip(leader_ms: u64, own_ms: u64, round_trip: Duration) -> ClockOffset {
+        let half_ms = u64::try_from(round_trip.as_millis() / 2).unwrap_or(u64::MAX);
         let signed = |ms: u64| i64::try_from(ms).unwrap_or(i64::MAX);
         let ahead_ms = signed(own_ms.saturating_sub(half_ms)).saturating_sub(signed(leader_ms));
         ClockOffset { ahead_ms, error_ms: half_ms.saturating_add(2) }
@@ -29,11 +29,11 @@ impl ClockOffset {
 
     /// What is to be done about it, if something is.
     pub(crate) fn warning(self) -> Option<String> {
-        let (off_ms, most_ms) = (self.ahead_ms.unsigned_abs(), self.error_ms.saturating_add(DRIFT_MAX_MS));
-        let ahead = if self.ahead_ms > 0 { "ahead of" } else { "behind" };
-        (off_ms > most_ms).then(|| {
-            let by = seconds(off_ms);
-            format!("this machine's clock is {ahead} that of the node that leads by {by}: see which is wrong, and set it right")
+        let (offset_ms, limit_ms) = (self.ahead_ms.unsigned_abs(), self.error_ms.saturating_add(DRIFT_MAX_MS));
+        let direction = if self.ahead_ms > 0 { "ahead of" } else { "behind" };
+        (offset_ms > limit_ms).then(|| {
+            let amount = seconds(offset_ms);
+            format!("this machine's clock is {direction} that of the node that leads by {amount}: see which is wrong, and set it right")
         })
     }
 }
@@ -49,11 +49,11 @@ fn seconds(ms: u64) -> String {
     format!("{}.{:03}s", ms / 1_000, ms % 1_000)
 }
 
-/// Measures it after each renewal of this node's lease, until `stop`: what was found last is in `found`.
+/// Measures it after each renewal of this node's lease, until `stop`: what was found last is in `latest`.
 pub(crate) async fn measure(
     engine: Engine,
-    mut renewals: watch::Receiver<Term>,
-    found: watch::Sender<Option<ClockOffset>>,
+    mut renewals: watch::Receiver<LeaseTerm>,
+    latest: watch::Sender<Option<ClockOffset>>,
     stop: CancellationToken,
 ) -> Result<(), String> {
     loop {
@@ -61,14 +61,14 @@ pub(crate) async fn measure(
             () = stop.cancelled() => return Ok(()),
             renewed = renewals.changed() => renewed.map_err(|_| "nobody holds the lease".to_owned())?,
         }
-        let begun = Instant::now();
+        let started = Instant::now();
         let leader = tokio::select! {
             () = stop.cancelled() => return Ok(()),
             leader = engine.leader_clock() => leader,
         };
-        let took = begun.elapsed();
-        found.send_replace(match (leader, system_millis()) {
-            (Ok(Some(leader_ms)), Ok(own_ms)) => Some(ClockOffset::of(leader_ms, own_ms, took)),
+        let round_trip = started.elapsed();
+        latest.send_replace(match (leader, system_millis()) {
+            (Ok(Some(leader_ms)), Ok(own_ms)) => Some(ClockOffset::from_round_trip(leader_ms, own_ms, round_trip)),
             // It leads itself, or nobody can tell.
             _ => None,
         });
@@ -80,14 +80,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn half_of_the_way_is_taken_off() {
-        let offset = ClockOffset::of(1_000_000, 4_600_020, Duration::from_millis(40));
+    fn half_the_round_trip_is_subtracted() {
+        let offset = ClockOffset::from_round_trip(1_000_000, 4_600_020, Duration::from_millis(40));
         assert_eq!(offset, ClockOffset { ahead_ms: 3_600_000, error_ms: 22 });
         assert_eq!(offset.to_string(), "+3600.000s within 0.022s");
         assert!(offset.warning().unwrap().contains("ahead of that of the node that leads by 3600.000s"));
-        let offset = ClockOffset::of(1_000_300, 1_000_001, Duration::from_millis(3));
+        let offset = ClockOffset::from_round_trip(1_000_300, 1_000_001, Duration::from_millis(3));
         assert_eq!(offset.to_string(), "-0.300s within 0.003s");
         assert_eq!(offset.warning(), None);
-        assert!(ClockOffset::of(10_000, 1, Duration::ZERO).warning().unwrap().contains("is behind that"));
+        assert!(ClockOffset::from_round_trip(10_000, 1, Duration::ZERO).warning().unwrap().contains("is behind that"));
     }
 }

@@ -6,19 +6,19 @@
 
 use crate::engine::Engine;
 use crate::engine::log::Role;
-use crate::engine::state::{By, Command, Lease, NodeId, State};
-use crate::util::mutants::{Mutant, planted};
+use crate::engine::state::{Command, Lease, NodeId, Principal, State};
+use crate::util::mutants::{Mutant, injected};
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 /// The pause after something that the log did not take.
-const AGAIN_AFTER: Duration = Duration::from_millis(500);
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// How leases are set. What is safe is checked where it is configured.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Options {
+pub struct LeaseOptions {
     /// How long this node's lease lasts, in milliseconds.
     pub length_ms: u64,
     /// By how much the clocks of two machines may differ in speed, in hundredths.
@@ -27,9 +27,9 @@ pub struct Options {
     pub grace_ms: u64,
 }
 
-impl Options {
+impl LeaseOptions {
     /// For how long others wait until a lease of this length is over.
-    fn waited(self, length_ms: u64) -> Duration {
+    fn expiry_delay(self, length_ms: u64) -> Duration {
         let drift_ms = length_ms.saturating_mul(u64::from(self.drift_percent)).div_ceil(100);
         Duration::from_millis(length_ms.saturating_add(drift_ms).saturating_add(self.grace_ms))
     }
@@ -37,64 +37,67 @@ impl Options {
 
 /// When the renewals of other nodes were seen.
 #[derive(Debug, Default)]
-struct Seen(BTreeMap<NodeId, (u64, Instant)>);
+struct ObservedRenewals(BTreeMap<NodeId, (u64, Instant)>);
 
-impl Seen {
+impl ObservedRenewals {
     /// Looks at all leases, and says of whom one is over, and when the next one will be.
-    fn look(
+    fn scan(
         &mut self,
         state: &State,
-        own: NodeId,
-        options: Options,
+        this_node: NodeId,
+        options: LeaseOptions,
         now: Instant,
     ) -> (Vec<(NodeId, u64)>, Option<Instant>) {
         self.0.retain(|id, _| state.node(*id).is_some());
-        let (mut over, mut next) = (Vec::new(), None);
-        for node in state.nodes().filter(|node| node.id != own) {
+        let (mut overdue, mut next) = (Vec::new(), None);
+        for node in state.nodes().filter(|node| node.id != this_node) {
             let Lease { counter, length_ms, expired } = node.lease;
-            let seen = self.0.entry(node.id).or_insert((counter, now));
-            if seen.0 != counter {
-                *seen = (counter, now);
+            let observed = self.0.entry(node.id).or_insert((counter, now));
+            if observed.0 != counter {
+                *observed = (counter, now);
             }
             if counter == 0 || expired {
                 continue;
             }
-            let waited =
-                if planted(Mutant::LeaseHasty) { Duration::from_millis(length_ms) } else { options.waited(length_ms) };
+            let delay = if injected(Mutant::LeaseHasty) {
+                Duration::from_millis(length_ms)
+            } else {
+                options.expiry_delay(length_ms)
+            };
             // One that is too long for the clock is never over.
-            let Some(end) = seen.1.checked_add(waited) else { continue };
+            let Some(end) = observed.1.checked_add(delay) else { continue };
             if end <= now {
-                over.push((node.id, counter));
+                overdue.push((node.id, counter));
             } else {
                 next = Some(next.map_or(end, |next: Instant| next.min(end)));
             }
         }
-        (over, next)
+        (overdue, next)
     }
 }
 
 /// Watches the leases of the others until `stop`; the node that leads the log says when one is over.
 pub(crate) async fn watch(
     engine: Engine,
-    own: NodeId,
-    options: Options,
+    this_node: NodeId,
+    options: LeaseOptions,
     stop: CancellationToken,
 ) -> Result<(), String> {
-    let mut changes = engine.gathered_changes();
-    let mut seen = Seen::default();
+    let mut changes = engine.coalesced_changes();
+    let mut observed = ObservedRenewals::default();
     loop {
-        changes.see();
-        let (over, next) = seen.look(&engine.state(), own, options, Instant::now());
-        let leads = !over.is_empty() && engine.health().role == Role::Leader;
-        for (node, counter) in over.iter().filter(|_| leads) {
+        changes.mark_seen();
+        let (overdue, next) = observed.scan(&engine.state(), this_node, options, Instant::now());
+        let should_expire = !overdue.is_empty() && engine.health().role == Role::Leader;
+        for (node, counter) in overdue.iter().filter(|_| should_expire) {
             let expire = Command::LeaseExpire { node: *node, counter: *counter };
-            if let Err(refusal) = engine.submit(By::Agent, vec![expire]).await {
+            if let Err(refusal) = engine.submit(Principal::Agent, vec![expire]).await {
                 tracing::warn!(%node, %refusal, "that a lease is over could not be said; it is tried again");
             }
         }
         // What the log did not take is said again. Where another leads there is nothing to do: when this node comes to lead, the others'
         // renewals wake it.
-        let next = if leads { Some(Instant::now() + AGAIN_AFTER) } else { next };
+        let next = if should_expire { Some(Instant::now() + RETRY_DELAY) } else { next };
         tokio::select! {
             () = stop.cancelled() => return Ok(()),
             changed = changes.changed() => changed?,
@@ -109,8 +112,8 @@ mod tests {
     use crate::engine::state::{Entry, EntryId, NodeVerb};
     use crate::util::clock::HybridTime;
 
-    fn apply(state: &mut State, node: u64, by: By, command: Command) {
-        let last = state.last_of(NodeId(node)).map_or(0, |(_, n)| n);
+    fn apply(state: &mut State, node: u64, by: Principal, command: Command) {
+        let last = state.last_entry_of(NodeId(node)).map_or(0, |(_, n)| n);
         let id = EntryId { node: NodeId(node), boot: 1, n: last + 1 };
         let at = HybridTime::from_millis(1_000_000 + state.seq());
         let (next, outcome, _) = state.apply(state.seq() + 1, &Entry { id, at, by, commands: vec![command] });
@@ -118,7 +121,7 @@ mod tests {
         *state = next;
     }
 
-    const OPTIONS: Options = Options { length_ms: 10_000, drift_percent: 20, grace_ms: 2_000 };
+    const OPTIONS: LeaseOptions = LeaseOptions { length_ms: 10_000, drift_percent: 20, grace_ms: 2_000 };
 
     fn two_nodes() -> State {
         let mut state = State::new();
@@ -130,10 +133,10 @@ mod tests {
             admin_uid: 0,
             rules: Some(crate::engine::state::ENTRY_FORMAT),
         };
-        apply(&mut state, 1, By::Agent, init);
+        apply(&mut state, 1, Principal::Agent, init);
         let (secret_sha256, role) = ([7; 32], crate::engine::state::NodeRole::Voter);
         let invite = Command::InviteNew { secret_sha256, role, expires_ms: 2_000_000 };
-        apply(&mut state, 1, By::User(text("root")), invite);
+        apply(&mut state, 1, Principal::User(text("root")), invite);
         let join = Command::NodeJoin {
             secret_sha256,
             name: text("beta"),
@@ -141,51 +144,55 @@ mod tests {
             entry_format: crate::engine::state::ENTRY_FORMAT,
             release: text("1"),
         };
-        apply(&mut state, 1, By::Agent, join);
+        apply(&mut state, 1, Principal::Agent, join);
         state
     }
 
     #[test]
-    fn a_lease_is_over_for_the_others_later_than_for_its_holder() {
+    fn a_lease_expires_later_for_observers_than_for_its_holder() {
         let mut state = two_nodes();
-        let (mut seen, begin) = (Seen::default(), Instant::now());
-        let at = |ms: u64| begin + Duration::from_millis(ms);
-        assert_eq!(seen.look(&state, NodeId(1), OPTIONS, at(0)), (vec![], None), "it never had one");
+        let (mut observed, start) = (ObservedRenewals::default(), Instant::now());
+        let at = |ms: u64| start + Duration::from_millis(ms);
+        assert_eq!(observed.scan(&state, NodeId(1), OPTIONS, at(0)), (vec![], None), "it never had one");
         apply(
             &mut state,
             2,
-            By::Agent,
+            Principal::Agent,
             Command::LeaseRenew { counter: 1, length_ms: 10_000, claim: Default::default() },
         );
-        assert_eq!(seen.look(&state, NodeId(1), OPTIONS, at(1_000)), (vec![], Some(at(15_000))));
-        assert_eq!(seen.look(&state, NodeId(1), OPTIONS, at(14_999)).0, vec![]);
-        assert_eq!(seen.look(&state, NodeId(1), OPTIONS, at(15_000)).0, vec![(NodeId(2), 1)]);
+        assert_eq!(observed.scan(&state, NodeId(1), OPTIONS, at(1_000)), (vec![], Some(at(15_000))));
+        assert_eq!(observed.scan(&state, NodeId(1), OPTIONS, at(14_999)).0, vec![]);
+        assert_eq!(observed.scan(&state, NodeId(1), OPTIONS, at(15_000)).0, vec![(NodeId(2), 1)]);
         apply(
             &mut state,
             2,
-            By::Agent,
+            Principal::Agent,
             Command::LeaseRenew { counter: 2, length_ms: 10_000, claim: Default::default() },
         );
-        assert_eq!(seen.look(&state, NodeId(1), OPTIONS, at(15_001)), (vec![], Some(at(29_001))));
-        apply(&mut state, 1, By::Agent, Command::LeaseExpire { node: NodeId(2), counter: 1 });
+        assert_eq!(observed.scan(&state, NodeId(1), OPTIONS, at(15_001)), (vec![], Some(at(29_001))));
+        apply(&mut state, 1, Principal::Agent, Command::LeaseExpire { node: NodeId(2), counter: 1 });
         assert!(!state.node(NodeId(2)).unwrap().lease.expired, "it was renewed meanwhile");
-        apply(&mut state, 1, By::Agent, Command::LeaseExpire { node: NodeId(2), counter: 2 });
+        apply(&mut state, 1, Principal::Agent, Command::LeaseExpire { node: NodeId(2), counter: 2 });
         assert!(state.node(NodeId(2)).unwrap().lease.expired);
-        assert_eq!(seen.look(&state, NodeId(1), OPTIONS, at(99_000)), (vec![], None), "once is enough");
-        assert_eq!(seen.look(&state, NodeId(2), OPTIONS, at(99_000)), (vec![], None), "its own is not its business");
+        assert_eq!(observed.scan(&state, NodeId(1), OPTIONS, at(99_000)), (vec![], None), "once is enough");
+        assert_eq!(
+            observed.scan(&state, NodeId(2), OPTIONS, at(99_000)),
+            (vec![], None),
+            "its own is not its business"
+        );
     }
 
     #[test]
-    fn those_who_are_gone_are_forgotten() {
+    fn removed_nodes_are_forgotten() {
         let mut state = two_nodes();
-        let (mut seen, begin) = (Seen::default(), Instant::now());
-        seen.look(&state, NodeId(1), OPTIONS, begin);
-        assert_eq!(seen.0.len(), 1);
+        let (mut observed, start) = (ObservedRenewals::default(), Instant::now());
+        observed.scan(&state, NodeId(1), OPTIONS, start);
+        assert_eq!(observed.0.len(), 1);
         let command = Command::Node { node: NodeId(2), verb: NodeVerb::Remove, conditions: Default::default() };
         apply(
             &mut state,
             1,
-            By::Agent,
+            Principal::Agent,
             Command::LeaseRenew { counter: 1, length_ms: 10_000, claim: Default::default() },
         );
         let up = Command::NodeUp {
@@ -197,9 +204,9 @@ mod tests {
             arch: "x86_64".into(),
             disk_bytes: 0,
         };
-        apply(&mut state, 1, By::Agent, up);
-        apply(&mut state, 1, By::User("root".into()), command);
-        seen.look(&state, NodeId(1), OPTIONS, begin);
-        assert!(seen.0.is_empty());
+        apply(&mut state, 1, Principal::Agent, up);
+        apply(&mut state, 1, Principal::User("root".into()), command);
+        observed.scan(&state, NodeId(1), OPTIONS, start);
+        assert!(observed.0.is_empty());
     }
 }

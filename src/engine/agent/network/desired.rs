@@ -2,29 +2,35 @@
 
 use crate::engine::agent::vm::start::mac;
 use crate::engine::host::net::{Guest, HostNames, Pool, Port, Topology, Transport};
-use crate::engine::state::{Kind, NodeId, PortForward, Protocol, State, Vm};
+use crate::engine::state::{NodeId, ObjectKind, PortForward, Protocol, State, Vm};
 use crate::ipam::PoolServices;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 /// The desired network as of the last update.
 #[derive(Debug)]
-pub(super) struct Desired {
+pub(super) struct DesiredNetwork {
     node: NodeId,
     known: Arc<State>,
     pub(super) topology: Topology,
     pub(super) names: HostNames,
 }
 
-impl Desired {
-    pub(super) fn new(node: NodeId) -> Desired {
-        Desired { node, known: Arc::new(State::new()), topology: Topology::default(), names: HostNames::default() }
+impl DesiredNetwork {
+    pub(super) fn new(node: NodeId) -> DesiredNetwork {
+        DesiredNetwork {
+            node,
+            known: Arc::new(State::new()),
+            topology: Topology::default(),
+            names: HostNames::default(),
+        }
     }
 
     /// Catches up with `state`. Returns true if this host is affected.
     pub(super) fn update(&mut self, state: Arc<State>) -> bool {
         let known = std::mem::replace(&mut self.known, state.clone());
-        let mut changed = state.directory(Kind::Pool) != known.directory(Kind::Pool) && self.update_pools(&state);
+        let mut changed =
+            state.directory(ObjectKind::Pool) != known.directory(ObjectKind::Pool) && self.update_pools(&state);
         let (mut old_names, mut new_names) = (Vec::new(), Vec::new());
         for (before, now) in state.vms_changed_since(&known) {
             let Some(id) = now.or(before).map(|vm| vm.id.0) else { continue };
@@ -61,7 +67,7 @@ impl Desired {
 
     /// A VM counts from before its process is created until that is gone.
     fn guest(&self, state: &State, vm: &Vm) -> Option<Guest> {
-        let address = vm.ip.filter(|_| vm.node == Some(self.node) && vm.active())?;
+        let address = vm.ip.filter(|_| vm.node == Some(self.node) && vm.is_active())?;
         let pool = state.ipam().pool(vm.spec.pool())?.id();
         let ports = vm.spec.publish.iter().map(|forward| port(forward, address)).collect();
         Some(Guest { pool, mac: mac(vm.id.0), address, ports })

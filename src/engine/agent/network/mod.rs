@@ -6,7 +6,7 @@
 mod desired;
 mod user_mode;
 
-use super::{Options, Policy, Shared};
+use super::{AgentOptions, AgentShared, RestartPolicy};
 use crate::engine::PortCheck;
 use crate::engine::host::net::{DOMAIN, PortError, Report, ServiceMode, Services};
 use crate::engine::host::{HostError, HostParts};
@@ -14,7 +14,7 @@ use crate::engine::hypervisor::{HypervisorError, Nic};
 use crate::engine::state::{PortForward, State, VmId};
 use crate::ipam::Pool;
 use crate::text::{Code, Refusal};
-use desired::Desired;
+use desired::DesiredNetwork;
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::path::Path;
@@ -34,15 +34,15 @@ const RETRY_DELAY_MAX: Duration = Duration::from_secs(30);
 /// The network services of this host's guests.
 pub(super) struct GuestNetwork {
     /// Held by the task while it runs. None if guests are simulated.
-    reconciler: Option<Mutex<Reconciler>>,
+    reconciler: Option<Mutex<NetworkReconciler>>,
     /// The number of the latest request for a pass.
     requests: watch::Sender<u64>,
-    status: watch::Sender<Status>,
+    status: watch::Sender<PassStatus>,
 }
 
 /// The result of the latest pass.
 #[derive(Debug, Default)]
-struct Status {
+struct PassStatus {
     /// The latest request that it covers.
     request: u64,
     report: Report,
@@ -50,8 +50,8 @@ struct Status {
     own_ports: BTreeSet<u16>,
 }
 
-struct Reconciler {
-    desired: Desired,
+struct NetworkReconciler {
+    desired: DesiredNetwork,
     backend: Backend,
 }
 
@@ -60,12 +60,12 @@ enum Backend {
     UserMode(UserMode),
 }
 
-impl Reconciler {
-    async fn pass(&mut self, shared: &Shared) {
+impl NetworkReconciler {
+    async fn pass(&mut self, shared: &AgentShared) {
         // Read before the state, which then includes the VM of every request so far.
         let request = *shared.network.requests.borrow();
         self.desired.update(shared.engine.state());
-        let Desired { topology, names, .. } = &self.desired;
+        let DesiredNetwork { topology, names, .. } = &self.desired;
         let report = match &mut self.backend {
             Backend::Bridged(services) => services.apply(topology, names).await,
             Backend::UserMode(user_mode) => user_mode.apply(shared, topology).await,
@@ -75,7 +75,7 @@ impl Reconciler {
             for warning in report.warnings.iter().filter(|warning| !status.report.warnings.contains(warning)) {
                 tracing::warn!("{warning}");
             }
-            *status = Status { request, report, own_ports };
+            *status = PassStatus { request, report, own_ports };
         });
     }
 
@@ -88,16 +88,19 @@ impl Reconciler {
 }
 
 impl GuestNetwork {
-    pub(super) fn new(host: &HostParts, options: &Options) -> GuestNetwork {
+    pub(super) fn new(host: &HostParts, options: &AgentOptions) -> GuestNetwork {
         let backend = match &host.services {
             ServiceMode::Off => None,
             ServiceMode::UserMode => Some(Backend::UserMode(UserMode::default())),
-            ServiceMode::Bridged(bridged) => Some(Backend::Bridged(Box::new(Services::new(bridged, &options.data)))),
+            ServiceMode::Bridged(bridged) => {
+                Some(Backend::Bridged(Box::new(Services::new(bridged, &options.data_dir))))
+            }
         };
         GuestNetwork {
-            reconciler: backend.map(|backend| Mutex::new(Reconciler { desired: Desired::new(options.node), backend })),
+            reconciler: backend
+                .map(|backend| Mutex::new(NetworkReconciler { desired: DesiredNetwork::new(options.node), backend })),
             requests: watch::Sender::new(0),
-            status: watch::Sender::new(Status::default()),
+            status: watch::Sender::new(PassStatus::default()),
         }
     }
 
@@ -130,7 +133,7 @@ impl PortCheck for GuestNetwork {
 }
 
 /// Starts the task.
-pub(super) fn start(shared: &Arc<Shared>) -> Result<(), String> {
+pub(super) fn start(shared: &Arc<AgentShared>) -> Result<(), String> {
     let supervisor = shared.supervisor.upgrade().filter(|_| shared.network.reconciler.is_some());
     let weak = Arc::downgrade(shared);
     let task = move |stop: CancellationToken| {
@@ -140,13 +143,13 @@ pub(super) fn start(shared: &Arc<Shared>) -> Result<(), String> {
             stop.run_until_cancelled(follow(&shared)).await.unwrap_or(Ok(()))
         }
     };
-    supervisor.map_or(Ok(()), |supervisor| supervisor.start("network", Policy::VITAL, task))
+    supervisor.map_or(Ok(()), |supervisor| supervisor.start("network", RestartPolicy::VITAL, task))
 }
 
-async fn follow(shared: &Shared) -> Result<(), String> {
+async fn follow(shared: &AgentShared) -> Result<(), String> {
     let Some(reconciler) = &shared.network.reconciler else { return Ok(()) };
     let mut reconciler = reconciler.lock().await;
-    let (mut changes, mut requests) = (shared.engine.gathered_changes(), shared.network.requests.subscribe());
+    let (mut changes, mut requests) = (shared.engine.coalesced_changes(), shared.network.requests.subscribe());
     let mut retry_delay = RETRY_DELAY_MIN;
     loop {
         reconciler.pass(shared).await;
@@ -170,7 +173,7 @@ async fn follow(shared: &Shared) -> Result<(), String> {
 }
 
 /// The name servers and search domains of a guest in this pool, in an otherwise empty NIC.
-pub(super) fn resolver(shared: &Shared, state: &State, pool: &Pool) -> Nic {
+pub(super) fn resolver(shared: &AgentShared, state: &State, pool: &Pool) -> Nic {
     let served = matches!(shared.host.services, ServiceMode::Bridged(_)) && state.pool_services(pool).dns;
     match pool.gateway().filter(|_| served) {
         Some(gateway) => Nic { dns: vec![gateway], search: vec![DOMAIN.to_owned()], ..Nic::default() },
@@ -179,7 +182,7 @@ pub(super) fn resolver(shared: &Shared, state: &State, pool: &Pool) -> Nic {
 }
 
 /// Waits until the rules and services of a starting VM are in place. Its tap must exist, and its process must not.
-pub(super) async fn prepare(shared: &Shared, vm: u64) -> Result<(), HypervisorError> {
+pub(super) async fn prepare(shared: &AgentShared, vm: u64) -> Result<(), HypervisorError> {
     let network = &shared.network;
     let Some(reconciler) = &network.reconciler else { return Ok(()) };
     if shared.host.services == ServiceMode::UserMode {
@@ -196,7 +199,7 @@ pub(super) async fn prepare(shared: &Shared, vm: u64) -> Result<(), HypervisorEr
 }
 
 /// Under user-mode networking, hands a process that was just started or adopted its published ports.
-pub(super) fn instance_added(shared: &Shared) {
+pub(super) fn instance_added(shared: &AgentShared) {
     if shared.host.services == ServiceMode::UserMode {
         shared.network.request_pass();
     }
@@ -205,7 +208,7 @@ pub(super) fn instance_added(shared: &Shared) {
 /// QEMU binds the ports only after it has started, which is too late to refuse the start.
 fn check_user_mode_ports(state: &State, vm: u64) -> Result<(), HypervisorError> {
     let Some((vm, address)) = state.vm(VmId(vm)).and_then(|vm| Some((vm, vm.ip?))) else { return Ok(()) };
-    let failed = |why: &dyn std::fmt::Display| HypervisorError::Transient(format!("publish=: {why}"));
+    let failed = |reason: &dyn std::fmt::Display| HypervisorError::Transient(format!("publish=: {reason}"));
     vm.spec.publish.iter().map(|forward| desired::port(forward, address)).try_for_each(|port| {
         if port.host.is_ipv6() {
             return Err(failed(&"user-mode networking publishes only IPv4 ports; run the node as root"));
@@ -215,7 +218,7 @@ fn check_user_mode_ports(state: &State, vm: u64) -> Result<(), HypervisorError> 
 }
 
 /// Stops the services when the node shuts down, and removes the rules unless a guest still depends on them.
-pub(super) async fn shut_down(shared: &Shared) -> Result<(), HostError> {
+pub(super) async fn shut_down(shared: &AgentShared) -> Result<(), HostError> {
     let Some(reconciler) = &shared.network.reconciler else { return Ok(()) };
     let Backend::Bridged(services) = &mut reconciler.lock().await.backend else { return Ok(()) };
     services.stop_servers().await;
@@ -223,7 +226,7 @@ pub(super) async fn shut_down(shared: &Shared) -> Result<(), HostError> {
 }
 
 /// Removes the rules of a node that has left its cluster.
-pub(super) async fn clear(host: &HostParts, data: &Path) -> Result<(), HostError> {
+pub(super) async fn clear(host: &HostParts, data_dir: &Path) -> Result<(), HostError> {
     let ServiceMode::Bridged(options) = &host.services else { return Ok(()) };
-    Services::new(options, data).clear().await
+    Services::new(options, data_dir).clear().await
 }

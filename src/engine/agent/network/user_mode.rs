@@ -1,18 +1,18 @@
 //! Published ports under user-mode networking, where each QEMU listens on its guest's ports itself.
 
-use crate::engine::agent::Shared;
+use crate::engine::agent::AgentShared;
 use crate::engine::host::net::{Port, Report, Topology};
-use crate::engine::hypervisor::{HypervisorError, Record};
+use crate::engine::hypervisor::{HypervisorError, VmProcessId};
 use crate::engine::state::VmId;
 use std::collections::BTreeMap;
 
 /// The ports that each QEMU process is known to forward.
 #[derive(Debug, Default)]
-pub(super) struct UserMode(BTreeMap<u64, (Record, Vec<Port>)>);
+pub(super) struct UserMode(BTreeMap<u64, (VmProcessId, Vec<Port>)>);
 
 impl UserMode {
     /// Updates the processes whose ports differ from the topology or are unknown.
-    pub(super) async fn apply(&mut self, shared: &Shared, topology: &Topology) -> Report {
+    pub(super) async fn apply(&mut self, shared: &AgentShared, topology: &Topology) -> Report {
         self.0.retain(|vm, _| topology.guests.contains_key(vm));
         let mut updates = Vec::new();
         for (vm, guest) in &topology.guests {

@@ -1,8 +1,8 @@
 //! What a VM boots from on this host: its kernel or disk image, its CD-ROM, and its pinned machine type.
 
-use crate::engine::agent::Shared;
+use crate::engine::agent::AgentShared;
 use crate::engine::host::disks::Backing;
-use crate::engine::hypervisor::{Boot, BootImage, FirmwareBoot, HypervisorError, ImageFormat, KernelBoot, Machine};
+use crate::engine::hypervisor::{Boot, BootImage, FirmwareBoot, HypervisorError, ImageFormat, KernelBoot, LaunchSpec};
 use crate::engine::state::{DiskFormat, DiskImage, Firmware, State, Vm};
 use crate::engine::storage::blobs;
 use crate::util::atomic_file;
@@ -41,7 +41,7 @@ impl BootSource {
     }
 
     /// How the hypervisor boots the VM, with the image attached.
-    pub(crate) async fn resolve(&self, shared: &Shared, vm: u64) -> Result<Boot, HypervisorError> {
+    pub(crate) async fn resolve(&self, shared: &AgentShared, vm: u64) -> Result<Boot, HypervisorError> {
         match self {
             BootSource::Kernel(name) => {
                 let image = shared.images.read(name).await?;
@@ -54,7 +54,7 @@ impl BootSource {
                     DiskFormat::Iso => ImageFormat::Iso,
                 };
                 let image = Some(BootImage { path: image_path(shared, image), format });
-                let uefi_vars = (*firmware == Firmware::Uefi).then(|| shared.records.of(vm).join(UEFI_VARS));
+                let uefi_vars = (*firmware == Firmware::Uefi).then(|| shared.records.vm_dir(vm).join(UEFI_VARS));
                 Ok(Boot::Firmware { firmware: FirmwareBoot { image, uefi_vars } })
             }
         }
@@ -62,12 +62,12 @@ impl BootSource {
 }
 
 /// The file of an imported image on this host.
-pub(super) fn image_path(shared: &Shared, image: &DiskImage) -> PathBuf {
-    blobs::path(&shared.options.data, &image.sha256)
+pub(super) fn image_path(shared: &AgentShared, image: &DiskImage) -> PathBuf {
+    blobs::path(&shared.options.data_dir, &image.sha256)
 }
 
 /// The file of the VM's `cdrom=`.
-pub(super) fn cdrom_path(shared: &Shared, state: &State, vm: &Vm) -> Result<Option<PathBuf>, HypervisorError> {
+pub(super) fn cdrom_path(shared: &AgentShared, state: &State, vm: &Vm) -> Result<Option<PathBuf>, HypervisorError> {
     let Some(name) = &vm.spec.cdrom else { return Ok(None) };
     match state.image_named(name).and_then(|image| image.disk.as_ref()) {
         Some(image) => Ok(Some(image_path(shared, image))),
@@ -77,7 +77,7 @@ pub(super) fn cdrom_path(shared: &Shared, state: &State, vm: &Vm) -> Result<Opti
 
 /// Makes the backing chain match the disk. A disk that was written back is self-contained: the image must not show
 /// through its holes.
-pub(super) fn match_backing(shared: &Shared, machine: &mut Machine) -> Result<(), HypervisorError> {
+pub(super) fn match_backing(shared: &AgentShared, machine: &mut LaunchSpec) -> Result<(), HypervisorError> {
     let Some(disk) = &machine.disk else { return Ok(()) };
     let is_overlay = shared.host.disks.is_overlay(disk).map_err(|error| HypervisorError::Transient(error.0))?;
     let is_backing = |image: &BootImage| image.format != ImageFormat::Iso;
@@ -95,9 +95,9 @@ pub(super) fn match_backing(shared: &Shared, machine: &mut Machine) -> Result<()
 }
 
 /// The machine type of the VM's first start, so that a QEMU upgrade does not change its virtual hardware.
-pub(super) fn pin_machine_type(shared: &Shared, vm: u64) -> io::Result<Option<String>> {
+pub(super) fn pin_machine_type(shared: &AgentShared, vm: u64) -> io::Result<Option<String>> {
     let Some(newest) = shared.hypervisor.machine_type() else { return Ok(None) };
-    let path = shared.records.of(vm).join(MACHINE_TYPE);
+    let path = shared.records.vm_dir(vm).join(MACHINE_TYPE);
     match std::fs::read_to_string(&path) {
         Ok(pinned) if !pinned.trim().is_empty() => return Ok(Some(pinned.trim().to_owned())),
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),

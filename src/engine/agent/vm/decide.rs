@@ -1,48 +1,48 @@
 //! Which step an actor takes: a pure function of what is desired and of what it sees.
 
-use crate::engine::hypervisor::{Exit, Running};
-use crate::engine::state::{Actual, Desired, Vm, VmReport};
-use crate::util::mutants::{Mutant, planted};
+use crate::engine::hypervisor::{VcpuState, VmExit};
+use crate::engine::state::{ActualState, DesiredState, Vm, VmReport};
+use crate::util::mutants::{Mutant, injected};
 
 /// What the actor holds.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Seen {
+pub(crate) enum ObservedVm {
     /// No process.
-    Nothing,
+    Absent,
     /// The process of a start.
-    Machine {
+    Alive {
         /// Which start.
         generation: u64,
         /// Its CPUs.
-        running: Running,
+        running: VcpuState,
         /// Whether it has been asked to power off.
-        asked: Asked,
+        stop_phase: StopPhase,
     },
     /// The process of a start has ended, and this was not reported yet.
-    Ended {
+    Exited {
         /// Which start.
         generation: u64,
         /// How.
-        exit: Exit,
+        exit: VmExit,
     },
 }
 
 /// How far an end has come.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Asked {
+pub(crate) enum StopPhase {
     /// Not asked.
-    No,
+    NotRequested,
     /// Asked, and there is still time.
     PowerDown,
     /// Asked, and its time is over.
-    TooLate,
+    Overdue,
     /// Killed.
     Kill,
 }
 
 /// One step.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Step {
+pub(crate) enum VmStep {
     /// Start this generation.
     Start,
     /// Ask the guest to power off.
@@ -68,88 +68,100 @@ pub(crate) enum Step {
     /// Nothing to do until the retry is due.
     Retry,
     /// Nothing to do, and nothing to watch: the actor ends.
-    Rest,
+    Finish,
     /// It is not this node's any more: nothing of it may stay here.
     Abandon,
 }
 
-/// The step. `pid` is the process that is held, if one is; `here`: is the VM placed on this node? `leased`: does this node have its lease?
-pub(crate) fn decide(vm: &Vm, seen: &Seen, pid: u32, here: bool, leased: bool) -> Step {
-    match seen {
-        Seen::Nothing if !here => Step::Abandon,
-        Seen::Ended { .. } if !here => Step::Release(None),
+/// The step. `pid` is the process that is held, if one is; `is_local`: is the VM placed on this node? `has_lease`: does this node have its lease?
+pub(crate) fn decide(vm: &Vm, observed: &ObservedVm, pid: u32, is_local: bool, has_lease: bool) -> VmStep {
+    match observed {
+        ObservedVm::Absent if !is_local => VmStep::Abandon,
+        ObservedVm::Exited { .. } if !is_local => VmStep::Release(None),
         // It may run elsewhere by now.
-        Seen::Machine { asked, .. } if !here => end(*asked, true),
-        Seen::Ended { generation, exit } => Step::Release((*generation == vm.generation).then(|| ended(vm, exit))),
-        Seen::Machine { generation, .. } if *generation != vm.generation && planted(Mutant::OldMachine) => Step::Wait,
-        Seen::Machine { generation, asked, .. } if *generation != vm.generation => {
-            end(*asked, grace_ms(vm, *generation) == 0)
+        ObservedVm::Alive { stop_phase, .. } if !is_local => stop_step(*stop_phase, true),
+        ObservedVm::Exited { generation, exit } => {
+            VmStep::Release((*generation == vm.generation).then(|| exit_report(vm, exit)))
         }
-        Seen::Machine { running, asked, .. } => with_machine(vm, *running, *asked, pid),
-        Seen::Nothing => without(vm, leased),
+        ObservedVm::Alive { generation, .. } if *generation != vm.generation && injected(Mutant::OldMachine) => {
+            VmStep::Wait
+        }
+        ObservedVm::Alive { generation, stop_phase, .. } if *generation != vm.generation => {
+            stop_step(*stop_phase, grace_ms(vm, *generation) == 0)
+        }
+        ObservedVm::Alive { running, stop_phase, .. } => decide_with_process(vm, *running, *stop_phase, pid),
+        ObservedVm::Absent => decide_without_process(vm, has_lease),
     }
 }
 
 /// How long the end of this generation's machine may take: one that has to make way for the next has the spec's, until a user says otherwise.
 pub(crate) fn grace_ms(vm: &Vm, generation: u64) -> u64 {
-    if vm.generation == generation || vm.actual == Actual::Stopping { vm.stop_grace_ms } else { vm.spec.grace_ms }
+    if vm.generation == generation || vm.actual == ActualState::Stopping { vm.stop_grace_ms } else { vm.spec.grace_ms }
 }
 
-fn ended(vm: &Vm, exit: &Exit) -> VmReport {
+fn exit_report(vm: &Vm, exit: &VmExit) -> VmReport {
     match exit {
-        Exit::PoweredOff => VmReport::PoweredOff,
-        Exit::Killed => VmReport::Ended,
-        Exit::Fenced | Exit::Crashed(_) | Exit::Unbootable(_) if vm.actual == Actual::Stopping => VmReport::Ended,
-        Exit::Fenced => VmReport::Fenced,
-        Exit::Crashed(sentence) => VmReport::Failed { sentence: sentence.clone(), may_retry: true },
-        Exit::Unbootable(sentence) => VmReport::Failed { sentence: sentence.clone(), may_retry: false },
+        VmExit::PoweredOff => VmReport::PoweredOff,
+        VmExit::Killed => VmReport::Ended,
+        VmExit::Fenced | VmExit::Crashed(_) | VmExit::Unbootable(_) if vm.actual == ActualState::Stopping => {
+            VmReport::Ended
+        }
+        VmExit::Fenced => VmReport::Fenced,
+        VmExit::Crashed(message) => VmReport::Failed { message: message.clone(), may_retry: true },
+        VmExit::Unbootable(message) => VmReport::Failed { message: message.clone(), may_retry: false },
     }
 }
 
 /// The way to an end: ask, wait, kill.
-fn end(asked: Asked, at_once: bool) -> Step {
-    match asked {
-        Asked::Kill => Step::Wait,
-        _ if at_once => Step::Kill,
-        Asked::No => Step::PowerDown,
-        Asked::PowerDown => Step::Wait,
-        Asked::TooLate => Step::Kill,
+fn stop_step(stop_phase: StopPhase, force: bool) -> VmStep {
+    match stop_phase {
+        StopPhase::Kill => VmStep::Wait,
+        _ if force => VmStep::Kill,
+        StopPhase::NotRequested => VmStep::PowerDown,
+        StopPhase::PowerDown => VmStep::Wait,
+        StopPhase::Overdue => VmStep::Kill,
     }
 }
 
-fn with_machine(vm: &Vm, running: Running, asked: Asked, pid: u32) -> Step {
+fn decide_with_process(vm: &Vm, running: VcpuState, stop_phase: StopPhase, pid: u32) -> VmStep {
     match vm.actual {
-        Actual::Stopping => end(asked, vm.stop_grace_ms == 0),
+        ActualState::Stopping => stop_step(stop_phase, vm.stop_grace_ms == 0),
         // It did not obey.
-        _ if matches!(asked, Asked::Kill | Asked::TooLate) => end(asked, true),
-        Actual::Starting => Step::Report(VmReport::Started { pid }),
-        Actual::Running | Actual::Paused => match (vm.desired, running, vm.actual) {
-            (Desired::Paused, Running::Running, _) => Step::Pause,
-            (Desired::Running, Running::Paused, _) => Step::Resume,
-            (Desired::Paused, Running::Paused, Actual::Running) => Step::Report(VmReport::Paused),
-            (Desired::Running, Running::Running, Actual::Paused) => Step::Report(VmReport::Resumed),
-            _ => vm.disk_to_grow().map_or(Step::Wait, Step::GrowDisk),
+        _ if matches!(stop_phase, StopPhase::Kill | StopPhase::Overdue) => stop_step(stop_phase, true),
+        ActualState::Starting => VmStep::Report(VmReport::Started { pid }),
+        ActualState::Running | ActualState::Paused => match (vm.desired, running, vm.actual) {
+            (DesiredState::Paused, VcpuState::Running, _) => VmStep::Pause,
+            (DesiredState::Running, VcpuState::Paused, _) => VmStep::Resume,
+            (DesiredState::Paused, VcpuState::Paused, ActualState::Running) => VmStep::Report(VmReport::Paused),
+            (DesiredState::Running, VcpuState::Running, ActualState::Paused) => VmStep::Report(VmReport::Resumed),
+            _ => vm.disk_to_grow().map_or(VmStep::Wait, VmStep::GrowDisk),
         },
         // A process for which there should be none.
-        Actual::Defined | Actual::Stopped | Actual::Failed | Actual::Deleting | Actual::Waiting => end(asked, true),
+        ActualState::Defined
+        | ActualState::Stopped
+        | ActualState::Failed
+        | ActualState::Deleting
+        | ActualState::Waiting => stop_step(stop_phase, true),
     }
 }
 
-fn without(vm: &Vm, leased: bool) -> Step {
+fn decide_without_process(vm: &Vm, has_lease: bool) -> VmStep {
     match vm.actual {
         // It needs it to begin, and is to have it also if it rests.
-        Actual::Starting | Actual::Stopped | Actual::Failed if vm.disk_move.is_some() => Step::FetchDisk,
-        Actual::Starting | Actual::Deleting if vm.is_disk_being_written() => Step::Wait,
+        ActualState::Starting | ActualState::Stopped | ActualState::Failed if vm.disk_move.is_some() => {
+            VmStep::FetchDisk
+        }
+        ActualState::Starting | ActualState::Deleting if vm.is_disk_being_written() => VmStep::Wait,
         // Its fence would not let it begin, and that is nobody's failure.
-        Actual::Starting if vm.fenced && !leased => Step::Wait,
-        Actual::Starting => Step::Start,
-        Actual::Running | Actual::Paused => Step::Report(VmReport::Failed {
-            sentence: "its process is gone, and nobody saw it end: the host's log may say more; start it".to_owned(),
+        ActualState::Starting if vm.fenced && !has_lease => VmStep::Wait,
+        ActualState::Starting => VmStep::Start,
+        ActualState::Running | ActualState::Paused => VmStep::Report(VmReport::Failed {
+            message: "its process is gone, and nobody saw it end: the host's log may say more; start it".to_owned(),
             may_retry: true,
         }),
-        Actual::Stopping => Step::Report(VmReport::Ended),
-        Actual::Deleting => Step::Remove,
-        Actual::Failed if vm.retry_at_ms.is_some() => Step::Retry,
-        Actual::Defined | Actual::Stopped | Actual::Failed | Actual::Waiting => Step::Rest,
+        ActualState::Stopping => VmStep::Report(VmReport::Ended),
+        ActualState::Deleting => VmStep::Remove,
+        ActualState::Failed if vm.retry_at_ms.is_some() => VmStep::Retry,
+        ActualState::Defined | ActualState::Stopped | ActualState::Failed | ActualState::Waiting => VmStep::Finish,
     }
 }

@@ -4,7 +4,7 @@ use crate::engine::GuestAccess;
 use crate::engine::agent::Agent;
 use crate::engine::hypervisor::HypervisorError;
 use crate::engine::state::VmId;
-use crate::guest::client::Guest;
+use crate::guest::client::GuestClient;
 use crate::text::Refusal;
 use futures::future::BoxFuture;
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use std::time::Duration;
 const ADOPTION_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 impl GuestAccess for Agent {
-    fn guest(&self, vm: VmId) -> BoxFuture<'static, Result<Arc<Guest>, Refusal>> {
+    fn guest(&self, vm: VmId) -> BoxFuture<'static, Result<Arc<GuestClient>, Refusal>> {
         let shared = self.0.clone();
         Box::pin(async move {
             let instance = loop {

@@ -4,7 +4,7 @@
 //! next life of this process. Giving back is idempotent.
 
 use crate::engine::host::{HostError, HostParts};
-use crate::engine::hypervisor::Record;
+use crate::engine::hypervisor::VmProcessId;
 use crate::util::atomic_file;
 use crate::util::blocking;
 use serde::{Deserialize, Serialize};
@@ -16,7 +16,7 @@ use std::time::Duration;
 use tokio::sync::Semaphore;
 
 /// How long the host may take to take a resource back: longer than any of its own deadlines.
-const TAKEN_BACK_WITHIN: Duration = Duration::from_secs(60);
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Something that a machine holds.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -59,8 +59,8 @@ impl fmt::Display for Resource {
 
 impl Resource {
     /// A machine's process.
-    pub(crate) fn process(vm: u64, record: &Record) -> Resource {
-        let Record { pid, start_ticks, boot_id } = record.clone();
+    pub(crate) fn process(vm: u64, record: &VmProcessId) -> Resource {
+        let VmProcessId { pid, start_ticks, boot_id } = record.clone();
         Resource::Process { vm, pid, start_ticks, boot_id }
     }
 
@@ -69,15 +69,15 @@ impl Resource {
     /// # Errors
     /// The host refuses, or takes too long.
     pub async fn release(&self, host: &HostParts) -> Result<(), HostError> {
-        let given_back = tokio::time::timeout(TAKEN_BACK_WITHIN, self.give_back(host)).await;
-        given_back.unwrap_or_else(|_| Err(HostError(format!("not done within {}s", TAKEN_BACK_WITHIN.as_secs()))))
+        let released = tokio::time::timeout(RELEASE_TIMEOUT, self.release_inner(host)).await;
+        released.unwrap_or_else(|_| Err(HostError(format!("not done within {}s", RELEASE_TIMEOUT.as_secs()))))
     }
 
-    async fn give_back(&self, host: &HostParts) -> Result<(), HostError> {
+    async fn release_inner(&self, host: &HostParts) -> Result<(), HostError> {
         match self {
             Resource::Folder(path) => {
-                let folder = path.clone();
-                match blocking::run(move || std::fs::remove_dir_all(folder)).await.map_err(HostError)? {
+                let dir = path.clone();
+                match blocking::run(move || std::fs::remove_dir_all(dir)).await.map_err(HostError)? {
                     Err(error) if error.kind() != io::ErrorKind::NotFound => Err(HostError::io(path.display(), error)),
                     _ => Ok(()),
                 }
@@ -87,7 +87,7 @@ impl Resource {
             Resource::Disk(path) => host.disks.remove(path).await,
             Resource::Bridge(pool) => host.net.remove_bridge(*pool).await,
             Resource::Process { pid, start_ticks, boot_id, .. } => {
-                host.processes.end(*pid, *start_ticks, boot_id).await
+                host.processes.kill(*pid, *start_ticks, boot_id).await
             }
         }
     }
@@ -99,7 +99,7 @@ pub struct Leftovers {
     file: PathBuf,
     list: Mutex<Vec<(Resource, String)>>,
     /// Whoever has it may give back what is listed.
-    giving_back: Semaphore,
+    release_lock: Semaphore,
 }
 
 impl Leftovers {
@@ -107,8 +107,8 @@ impl Leftovers {
     ///
     /// # Errors
     /// The file can't be read.
-    pub fn open(data: &Path) -> io::Result<Leftovers> {
-        let file = data.join("leftovers");
+    pub fn open(data_dir: &Path) -> io::Result<Leftovers> {
+        let file = data_dir.join("leftovers");
         let list = match std::fs::read(&file) {
             Ok(text) => match serde_json::from_slice(&text) {
                 Ok(list) => list,
@@ -121,7 +121,7 @@ impl Leftovers {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
             Err(error) => return Err(error),
         };
-        Ok(Leftovers { file, list: Mutex::new(list), giving_back: Semaphore::new(1) })
+        Ok(Leftovers { file, list: Mutex::new(list), release_lock: Semaphore::new(1) })
     }
 
     fn change(&self, change: impl FnOnce(&mut Vec<(Resource, String)>)) {
@@ -135,7 +135,7 @@ impl Leftovers {
         }
     }
 
-    fn note(&self, resource: &Resource, error: &HostError) {
+    fn add(&self, resource: &Resource, error: &HostError) {
         tracing::warn!(%resource, %error, "could not be given back; it will be tried again");
         self.change(|list| {
             list.retain(|(r, _)| r != resource);
@@ -146,29 +146,29 @@ impl Leftovers {
     /// Gives a resource back; one that can't be is noted. True: it is gone.
     pub async fn release(&self, resource: &Resource, host: &HostParts) -> bool {
         // Of two who try at once, the one that fails late would note what the other has given back.
-        let _alone = if self.has(resource) { Some(self.giving_back.acquire().await) } else { None };
-        self.release_alone(resource, host).await
+        let _permit = if self.contains(resource) { Some(self.release_lock.acquire().await) } else { None };
+        self.release_locked(resource, host).await
     }
 
-    async fn release_alone(&self, resource: &Resource, host: &HostParts) -> bool {
+    async fn release_locked(&self, resource: &Resource, host: &HostParts) -> bool {
         match resource.release(host).await {
             Ok(()) => {
-                self.strike(resource);
+                self.unlist(resource);
                 true
             }
             Err(error) => {
-                self.note(resource, &error);
+                self.add(resource, &error);
                 false
             }
         }
     }
 
-    fn has(&self, resource: &Resource) -> bool {
+    fn contains(&self, resource: &Resource) -> bool {
         self.lock().iter().any(|(r, _)| r == resource)
     }
 
-    fn strike(&self, resource: &Resource) {
-        if self.has(resource) {
+    fn unlist(&self, resource: &Resource) {
+        if self.contains(resource) {
             self.change(|list| list.retain(|(r, _)| r != resource));
         }
     }
@@ -176,19 +176,19 @@ impl Leftovers {
     /// Tries all again.
     pub async fn retry(&self, host: &HostParts) {
         for (resource, _) in self.list() {
-            let _alone = self.giving_back.acquire().await;
+            let _permit = self.release_lock.acquire().await;
             // It may have found a new use since the list was read.
-            if self.has(&resource) {
-                self.release_alone(&resource, host).await;
+            if self.contains(&resource) {
+                self.release_locked(&resource, host).await;
             }
         }
     }
 
     /// What is listed is to be used again: it is not left over any more, and nobody is about to give it back.
     pub(crate) async fn claim(&self, resource: &Resource) {
-        if self.has(resource) {
-            let _alone = self.giving_back.acquire().await;
-            self.strike(resource);
+        if self.contains(resource) {
+            let _permit = self.release_lock.acquire().await;
+            self.unlist(resource);
         }
     }
 
@@ -208,21 +208,21 @@ impl Leftovers {
     }
 }
 
-/// Holds what a start has acquired so far. [`Guard::keep`] ends its duty; else [`Guard::undo`] gives everything back, the last
+/// Holds what a start has acquired so far. [`StartGuard::keep`] ends its duty; else [`StartGuard::undo`] gives everything back, the last
 /// first. A start that is cut off without either is cleared up by whoever finds its record.
-pub(crate) struct Guard<'h> {
+pub(crate) struct StartGuard<'h> {
     host: &'h HostParts,
     leftovers: &'h Leftovers,
     held: Vec<Resource>,
 }
 
-impl<'h> Guard<'h> {
-    pub(crate) fn new(host: &'h HostParts, leftovers: &'h Leftovers) -> Guard<'h> {
-        Guard { host, leftovers, held: Vec::new() }
+impl<'h> StartGuard<'h> {
+    pub(crate) fn new(host: &'h HostParts, leftovers: &'h Leftovers) -> StartGuard<'h> {
+        StartGuard { host, leftovers, held: Vec::new() }
     }
 
     /// From here on this resource may be there: said before it is acquired, since an acquisition may fail half-way.
-    pub(crate) async fn holds(&mut self, resource: Resource) {
+    pub(crate) async fn track(&mut self, resource: Resource) {
         self.leftovers.claim(&resource).await;
         self.held.push(resource);
     }

@@ -3,7 +3,7 @@
 pub mod qcow2;
 
 use super::HostError;
-use super::command::{PROGRAM_WITHIN, run};
+use super::command::{PROGRAM_TIMEOUT, run};
 use super::sandbox::Sandbox;
 use crate::text::size;
 use async_trait::async_trait;
@@ -18,7 +18,7 @@ use std::path::Path;
 use tokio::io::{AsyncSeekExt, AsyncWriteExt};
 
 /// A disk as it comes, in order.
-pub type Pieces = BoxStream<'static, Result<Bytes, HostError>>;
+pub type DiskChunks = BoxStream<'static, Result<Bytes, HostError>>;
 
 /// The image that an overlay's header names.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -33,27 +33,27 @@ pub struct Backing {
 #[async_trait]
 pub trait Disks: Send + Sync + 'static {
     /// Makes a disk of this size. One that is there grows to it, if it is smaller. `owner` (uid, gid) is to be able to use it.
-    async fn make(&self, path: &Path, bytes: u64, owner: Option<(u32, u32)>) -> Result<(), HostError>;
-    /// Like [`Disks::make`], but a new disk is a copy-on-write overlay of an image.
-    async fn make_overlay(
+    async fn create(&self, path: &Path, bytes: u64, owner: Option<(u32, u32)>) -> Result<(), HostError>;
+    /// Like [`Disks::create`], but a new disk is a copy-on-write overlay of an image.
+    async fn create_overlay(
         &self,
         path: &Path,
         bytes: u64,
         _backing: &Backing,
         owner: Option<(u32, u32)>,
     ) -> Result<(), HostError> {
-        self.make(path, bytes, owner).await
+        self.create(path, bytes, owner).await
     }
     /// True if the disk needs a backing image.
     fn is_overlay(&self, _path: &Path) -> Result<bool, HostError> {
         Ok(false)
     }
     /// Writes one that comes from another node. Until it is whole, and on the disk, it has another name. False: nothing came, since there was none.
-    async fn receive(&self, path: &Path, pieces: Pieces, owner: Option<(u32, u32)>) -> Result<bool, HostError>;
+    async fn receive(&self, path: &Path, chunks: DiskChunks, owner: Option<(u32, u32)>) -> Result<bool, HostError>;
     /// Opens it, to be read; None: there is none.
     fn open(&self, path: &Path) -> Result<Option<Box<dyn Read + Send>>, HostError>;
     /// Is it there?
-    fn has(&self, path: &Path) -> Result<bool, HostError>;
+    fn exists(&self, path: &Path) -> Result<bool, HostError>;
     /// Removes it, with all that is on it.
     async fn remove(&self, path: &Path) -> Result<(), HostError>;
 }
@@ -64,16 +64,16 @@ pub struct NoDisks;
 
 #[async_trait]
 impl Disks for NoDisks {
-    fn has(&self, _path: &Path) -> Result<bool, HostError> {
+    fn exists(&self, _path: &Path) -> Result<bool, HostError> {
         Ok(true)
     }
 
-    async fn make(&self, _path: &Path, _bytes: u64, _owner: Option<(u32, u32)>) -> Result<(), HostError> {
+    async fn create(&self, _path: &Path, _bytes: u64, _owner: Option<(u32, u32)>) -> Result<(), HostError> {
         Ok(())
     }
 
-    async fn receive(&self, _path: &Path, pieces: Pieces, _owner: Option<(u32, u32)>) -> Result<bool, HostError> {
-        pieces.try_fold(false, |_, _piece| std::future::ready(Ok(true))).await
+    async fn receive(&self, _path: &Path, chunks: DiskChunks, _owner: Option<(u32, u32)>) -> Result<bool, HostError> {
+        chunks.try_fold(false, |_, _chunk| std::future::ready(Ok(true))).await
     }
 
     fn open(&self, _path: &Path) -> Result<Option<Box<dyn Read + Send>>, HostError> {
@@ -86,27 +86,30 @@ impl Disks for NoDisks {
 }
 
 /// So much of the file system stays free of disks that come from elsewhere, in bytes: a node whose disk is full steps aside.
-const KEPT_FREE_BYTES: u64 = 1 << 30;
+const RESERVED_FREE_BYTES: u64 = 1 << 30;
 /// How much a resize may add to a file, in bytes: twice the largest L1 table that QEMU allows.
 const RESIZE_METADATA_BYTES_MAX: u64 = 64 << 20;
 /// After so many bytes it is looked again whether there is room.
-const LOOK_EVERY_BYTES: u64 = 64 << 20;
+const SPACE_CHECK_INTERVAL_BYTES: u64 = 64 << 20;
 
 fn free_bytes(path: &Path) -> Result<u64, HostError> {
-    let of = rustix::fs::statvfs(path).map_err(|error| HostError::io(path.display(), error))?;
-    Ok(of.f_bavail.saturating_mul(of.f_frsize))
+    let stat = rustix::fs::statvfs(path).map_err(|error| HostError::io(path.display(), error))?;
+    Ok(stat.f_bavail.saturating_mul(stat.f_frsize))
 }
 
 /// How much a copy of a disk may take on the file system of this file.
 pub(crate) fn usable_bytes(path: &Path) -> Result<u64, HostError> {
-    Ok(free_bytes(path)?.saturating_sub(KEPT_FREE_BYTES))
+    Ok(free_bytes(path)?.saturating_sub(RESERVED_FREE_BYTES))
 }
 
-fn check_room(path: &Path) -> Result<(), HostError> {
+fn check_free_space(path: &Path) -> Result<(), HostError> {
     let free = free_bytes(path)?;
-    if free < KEPT_FREE_BYTES + LOOK_EVERY_BYTES {
-        let (free, kept) = (size::print(free), size::print(KEPT_FREE_BYTES));
-        return Err(HostError(format!("{free} are free in {}, and {kept} stay free there: make room", path.display())));
+    if free < RESERVED_FREE_BYTES + SPACE_CHECK_INTERVAL_BYTES {
+        let (free, reserved) = (size::print(free), size::print(RESERVED_FREE_BYTES));
+        return Err(HostError(format!(
+            "{free} are free in {}, and {reserved} stay free there: make room",
+            path.display()
+        )));
     }
     Ok(())
 }
@@ -114,22 +117,22 @@ fn check_room(path: &Path) -> Result<(), HostError> {
 /// Writes what comes into a new file, holes where there is nothing but zeros, and has it on the disk; gives its size in bytes.
 pub(crate) async fn write_sparse<E: From<HostError>>(
     path: &Path,
-    mut pieces: BoxStream<'_, Result<Bytes, E>>,
+    mut chunks: BoxStream<'_, Result<Bytes, E>>,
 ) -> Result<u64, E> {
     let io = |error: io::Error| HostError::io(path.display(), error);
     let mut file = tokio::fs::File::create(path).await.map_err(io)?;
-    let (mut size, mut looked) = (0, 0);
-    while let Some(piece) = pieces.try_next().await? {
-        if looked <= size {
-            looked = size + LOOK_EVERY_BYTES;
-            check_room(path)?;
+    let (mut size, mut next_check) = (0, 0);
+    while let Some(chunk) = chunks.try_next().await? {
+        if next_check <= size {
+            next_check = size + SPACE_CHECK_INTERVAL_BYTES;
+            check_free_space(path)?;
         }
-        if piece.iter().all(|byte| *byte == 0) {
-            file.seek(SeekFrom::Current(piece.len().try_into().unwrap_or(i64::MAX))).await.map_err(io)?;
+        if chunk.iter().all(|byte| *byte == 0) {
+            file.seek(SeekFrom::Current(chunk.len().try_into().unwrap_or(i64::MAX))).await.map_err(io)?;
         } else {
-            file.write_all(&piece).await.map_err(io)?;
+            file.write_all(&chunk).await.map_err(io)?;
         }
-        size += piece.len() as u64;
+        size += chunk.len() as u64;
     }
     // What was written last may have failed, and only this says so.
     file.flush().await.map_err(io)?;
@@ -151,13 +154,13 @@ fn header(path: &Path) -> Result<Option<Header>, HostError> {
 }
 
 /// Makes a disk private to the user that its VM runs as.
-pub(crate) fn hand_over(path: &Path, owner: Option<(u32, u32)>) -> io::Result<()> {
+pub(crate) fn set_owner(path: &Path, owner: Option<(u32, u32)>) -> io::Result<()> {
     let (uid, gid) = owner.unzip();
     std::fs::set_permissions(path, PermissionsExt::from_mode(0o600))?;
     std::os::unix::fs::chown(path, uid, gid)
 }
 
-async fn create(
+async fn create_qcow2(
     path: &Path,
     bytes: u64,
     backing: Option<&Backing>,
@@ -172,8 +175,8 @@ async fn create(
     }
     arguments.extend([utf8(&partial)?, &bytes]);
     run("qemu-img", &arguments).await?;
-    let named = hand_over(&partial, owner).and_then(|()| std::fs::rename(&partial, path));
-    named.map_err(|error| HostError::io(path.display(), error))
+    let renamed = set_owner(&partial, owner).and_then(|()| std::fs::rename(&partial, path));
+    renamed.map_err(|error| HostError::io(path.display(), error))
 }
 
 /// Grows a disk that is smaller than `bytes`. The file is untrusted: no file that it names is opened, and root does
@@ -190,52 +193,56 @@ async fn grow(path: &Path, bytes: u64, owner: Option<(u32, u32)>) -> Result<(), 
     }
     let length = std::fs::metadata(path).map_err(|error| HostError::io(path.display(), error))?.len();
     let output = Some((path, length + RESIZE_METADATA_BYTES_MAX));
-    Sandbox { run_as: owner, inputs: &[], output, timeout: PROGRAM_WITHIN }.run("qemu-img", &arguments).await.map(drop)
+    Sandbox { run_as: owner, inputs: &[], output, timeout: PROGRAM_TIMEOUT }.run("qemu-img", &arguments).await.map(drop)
 }
 
 #[async_trait]
 impl Disks for QemuImg {
-    fn has(&self, path: &Path) -> Result<bool, HostError> {
+    fn exists(&self, path: &Path) -> Result<bool, HostError> {
         // One that can't be looked at is there, and is somebody's.
         path.try_exists().map_err(|e| HostError::io(path.display(), e))
     }
 
-    async fn make(&self, path: &Path, bytes: u64, owner: Option<(u32, u32)>) -> Result<(), HostError> {
-        if self.has(path)? { grow(path, bytes, owner).await } else { create(path, bytes, None, owner).await }
+    async fn create(&self, path: &Path, bytes: u64, owner: Option<(u32, u32)>) -> Result<(), HostError> {
+        if self.exists(path)? { grow(path, bytes, owner).await } else { create_qcow2(path, bytes, None, owner).await }
     }
 
-    async fn make_overlay(
+    async fn create_overlay(
         &self,
         path: &Path,
         bytes: u64,
         backing: &Backing,
         owner: Option<(u32, u32)>,
     ) -> Result<(), HostError> {
-        if self.has(path)? { grow(path, bytes, owner).await } else { create(path, bytes, Some(backing), owner).await }
+        if self.exists(path)? {
+            grow(path, bytes, owner).await
+        } else {
+            create_qcow2(path, bytes, Some(backing), owner).await
+        }
     }
 
     fn is_overlay(&self, path: &Path) -> Result<bool, HostError> {
         Ok(header(path)?.is_some_and(|header| header.has_backing_file))
     }
 
-    async fn receive(&self, path: &Path, pieces: Pieces, owner: Option<(u32, u32)>) -> Result<bool, HostError> {
+    async fn receive(&self, path: &Path, chunks: DiskChunks, owner: Option<(u32, u32)>) -> Result<bool, HostError> {
         let partial = path.with_extension("partial");
         let io = |error: io::Error| HostError::io(partial.display(), error);
-        let written = write_sparse(&partial, pieces).await;
+        let written = write_sparse(&partial, chunks).await;
         if written.is_err() {
             // It may be what has filled the disk.
-            let _as_far_as_it_goes = std::fs::remove_file(&partial);
+            let _best_effort = std::fs::remove_file(&partial);
         }
         let size = written?;
         if size == 0 {
             std::fs::remove_file(&partial).map_err(io)?;
             return Ok(false);
         }
-        hand_over(&partial, owner).map_err(io)?;
+        set_owner(&partial, owner).map_err(io)?;
         std::fs::rename(&partial, path).map_err(io)?;
         // The node that had it removes it when this is said: the name has to last.
-        let folder = path.parent().unwrap_or(path);
-        File::open(folder).and_then(|folder| folder.sync_all()).map_err(io)?;
+        let dir = path.parent().unwrap_or(path);
+        File::open(dir).and_then(|dir| dir.sync_all()).map_err(io)?;
         Ok(true)
     }
 
@@ -267,24 +274,24 @@ mod tests {
     use std::os::unix::fs::MetadataExt;
 
     #[tokio::test]
-    async fn a_disk_comes_whole_or_not_at_all() {
-        let folder = tempfile::tempdir().unwrap();
-        let disk = folder.path().join("disk.qcow2");
+    async fn a_disk_is_received_atomically() {
+        let dir = tempfile::tempdir().unwrap();
+        let disk = dir.path().join("disk.qcow2");
         let bytes = [vec![7_u8; 70_000], vec![0; 900_000], vec![9; 3], vec![0; 200_000]].concat();
-        let pieces = |count: usize| bytes.chunks(65_536).take(count).map(|piece| Ok(Bytes::copy_from_slice(piece)));
+        let chunks = |count: usize| bytes.chunks(65_536).take(count).map(|chunk| Ok(Bytes::copy_from_slice(chunk)));
         let fails = || Err(HostError("the line is cut".to_owned()));
-        let half: Vec<Result<Bytes, HostError>> = pieces(5).chain([fails()]).collect();
+        let half: Vec<Result<Bytes, HostError>> = chunks(5).chain([fails()]).collect();
         assert!(QemuImg.receive(&disk, stream::iter(half).boxed(), None).await.is_err());
         assert!(QemuImg.open(&disk).unwrap().is_none());
-        let whole: Vec<Result<Bytes, HostError>> = pieces(usize::MAX).collect();
+        let whole: Vec<Result<Bytes, HostError>> = chunks(usize::MAX).collect();
         assert!(QemuImg.receive(&disk, stream::iter(whole).boxed(), None).await.unwrap());
         let mut found = Vec::new();
         QemuImg.open(&disk).unwrap().unwrap().read_to_end(&mut found).unwrap();
         assert!(found == bytes);
         assert!(std::fs::metadata(&disk).unwrap().blocks() * 512 < 400_000, "what is empty takes no space");
-        let other = folder.path().join("other.qcow2");
+        let other = dir.path().join("other.qcow2");
         assert!(!QemuImg.receive(&other, stream::empty().boxed(), None).await.unwrap());
-        assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 1);
+        assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 1);
     }
 
     #[tokio::test]
@@ -293,7 +300,7 @@ mod tests {
         let disk = directory.path().join("disk.qcow2");
         let backing = Backing { name: "missing".to_owned(), format: "raw".to_owned() };
         for bytes in [8 << 20, 64 << 20] {
-            QemuImg.make_overlay(&disk, bytes, &backing, None).await.unwrap();
+            QemuImg.create_overlay(&disk, bytes, &backing, None).await.unwrap();
             assert_eq!(qcow2::backing_name(&disk).as_deref(), Some("missing"));
             let expected = Header { virtual_bytes: bytes, has_backing_file: true, has_data_file: false };
             assert_eq!(header(&disk).unwrap(), Some(expected));
@@ -302,21 +309,21 @@ mod tests {
 
     #[tokio::test]
     async fn a_disk_grows_and_never_shrinks() {
-        let folder = tempfile::tempdir().unwrap();
-        let disk = folder.path().join("disk.qcow2");
+        let dir = tempfile::tempdir().unwrap();
+        let disk = dir.path().join("disk.qcow2");
         let mut sizes = Vec::new();
         for mib in [8_u64, 64, 16] {
-            QemuImg.make(&disk, mib << 20, None).await.unwrap();
+            QemuImg.create(&disk, mib << 20, None).await.unwrap();
             sizes.push(header(&disk).unwrap().unwrap().virtual_bytes >> 20);
         }
         assert_eq!(sizes, [8, 64, 64]);
         // Whatever a machine has made of its disk, the host follows it nowhere.
-        let other = folder.path().join("other");
+        let other = dir.path().join("other");
         let options = format!("data_file={}", other.display());
         run("qemu-img", &["create", "-q", "-f", "qcow2", "-o", &options, disk.to_str().unwrap(), "8M"]).await.unwrap();
-        QemuImg.make(&disk, 64 << 20, None).await.unwrap();
+        QemuImg.create(&disk, 64 << 20, None).await.unwrap();
         assert_eq!(std::fs::metadata(&other).unwrap().len(), 8 << 20);
         std::fs::write(&disk, "of another kind").unwrap();
-        QemuImg.make(&disk, 64 << 20, None).await.unwrap();
+        QemuImg.create(&disk, 64 << 20, None).await.unwrap();
     }
 }

@@ -50,7 +50,7 @@ impl Bridges {
 
 #[async_trait]
 impl Net for Bridges {
-    async fn make_tap(&self, vm: u64, network: &Network, uid: Option<u32>) -> Result<Option<String>, HostError> {
+    async fn create_tap(&self, vm: u64, network: &Network, uid: Option<u32>) -> Result<Option<String>, HostError> {
         let (network, owner) = (network.clone(), uid.unwrap_or_else(|| rustix::process::geteuid().as_raw()));
         self.exclusively(move |names| create_tap(names, vm, &network, owner)).await.map(Some)
     }
@@ -71,9 +71,9 @@ impl Net for Bridges {
         self.exclusively(move |names| links::delete(&names.bridge(pool))).await
     }
 
-    async fn tidy_bridges(&self, pools: &[u64]) -> Result<(), HostError> {
+    async fn prune_bridges(&self, pools: &[u64]) -> Result<(), HostError> {
         let pools = pools.to_vec();
-        self.exclusively(move |names| tidy(names, &pools)).await
+        self.exclusively(move |names| prune(names, &pools)).await
     }
 
     fn describe(&self) -> String {
@@ -157,7 +157,7 @@ fn check_routes(network: IpNetwork) -> Result<(), HostError> {
     }
 }
 
-fn tidy(names: &Names, pools: &[u64]) -> Result<(), HostError> {
+fn prune(names: &Names, pools: &[u64]) -> Result<(), HostError> {
     let (all, prefix) = (links::all()?, names.prefix());
     let own: Vec<_> = all.iter().filter(|link| link.name.starts_with(&prefix)).collect();
     // Ports that an administrator added count too.

@@ -36,8 +36,8 @@ pub(super) struct Firewall {
 }
 
 impl Firewall {
-    pub(super) fn new(table: String, data: &Path) -> Firewall {
-        Firewall { table, script: data.join(SCRIPT), loaded: None, changes: None }
+    pub(super) fn new(table: String, data_dir: &Path) -> Firewall {
+        Firewall { table, script: data_dir.join(SCRIPT), loaded: None, changes: None }
     }
 
     /// Replaces the tables in one transaction, which keeps tracked connections. An empty ruleset removes them.

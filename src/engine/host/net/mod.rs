@@ -46,7 +46,7 @@ pub struct Network {
 #[async_trait]
 pub trait Net: Send + Sync + 'static {
     /// Makes the VM's tap on the network's bridge, owned by `uid`, and gives its name; None: there are no taps here.
-    async fn make_tap(&self, vm: u64, network: &Network, uid: Option<u32>) -> Result<Option<String>, HostError>;
+    async fn create_tap(&self, vm: u64, network: &Network, uid: Option<u32>) -> Result<Option<String>, HostError>;
     /// Removes the VM's tap.
     async fn remove_tap(&self, vm: u64) -> Result<(), HostError>;
     /// The VMs for which there are taps.
@@ -54,7 +54,7 @@ pub trait Net: Send + Sync + 'static {
     /// Removes a pool's bridge.
     async fn remove_bridge(&self, pool: u64) -> Result<(), HostError>;
     /// Removes the bridges of deleted pools, and all bridges if none has a port.
-    async fn tidy_bridges(&self, pools: &[u64]) -> Result<(), HostError>;
+    async fn prune_bridges(&self, pools: &[u64]) -> Result<(), HostError>;
     /// For `/nodes/NAME/status`.
     fn describe(&self) -> String;
 }
@@ -65,7 +65,7 @@ pub struct UserNet;
 
 #[async_trait]
 impl Net for UserNet {
-    async fn make_tap(&self, _vm: u64, _network: &Network, _uid: Option<u32>) -> Result<Option<String>, HostError> {
+    async fn create_tap(&self, _vm: u64, _network: &Network, _uid: Option<u32>) -> Result<Option<String>, HostError> {
         Ok(None)
     }
     async fn remove_tap(&self, _vm: u64) -> Result<(), HostError> {
@@ -77,7 +77,7 @@ impl Net for UserNet {
     async fn remove_bridge(&self, _pool: u64) -> Result<(), HostError> {
         Ok(())
     }
-    async fn tidy_bridges(&self, _pools: &[u64]) -> Result<(), HostError> {
+    async fn prune_bridges(&self, _pools: &[u64]) -> Result<(), HostError> {
         Ok(())
     }
     fn describe(&self) -> String {

@@ -4,7 +4,7 @@
 //! of forwarding. A table without a purpose is left out.
 
 use super::names::{DEVICE_PREFIX, Names};
-use super::sysctl::Opened;
+use super::sysctl::EnabledForwarding;
 use super::topology::{Guest, Topology};
 use std::net::{IpAddr, SocketAddr};
 
@@ -12,7 +12,7 @@ use std::net::{IpAddr, SocketAddr};
 pub(super) struct Ruleset<'a> {
     pub(super) names: &'a Names,
     pub(super) topology: &'a Topology,
-    pub(super) opened: &'a Opened,
+    pub(super) opened: &'a EnabledForwarding,
     /// The bridges that do not belong to a Blixard node.
     pub(super) host_bridges: &'a [String],
 }
@@ -243,14 +243,14 @@ mod tests {
         Topology { pools: [(1, pool)].into(), guests: [(7, guest)].into() }
     }
 
-    fn render(topology: &Topology, opened: &Opened) -> String {
+    fn render(topology: &Topology, opened: &EnabledForwarding) -> String {
         Ruleset { names: &Names::new("abcde"), topology, opened, host_bridges: &["br0".to_owned()] }.render()
     }
 
     #[test]
     fn no_rules_without_services_or_without_guests() {
-        assert_eq!(render(&topology(false), &Opened::default()), "");
-        assert_eq!(render(&Topology { guests: [].into(), ..topology(true) }, &Opened::default()), "");
+        assert_eq!(render(&topology(false), &EnabledForwarding::default()), "");
+        assert_eq!(render(&Topology { guests: [].into(), ..topology(true) }, &EnabledForwarding::default()), "");
     }
 
     #[test]
@@ -258,7 +258,7 @@ mod tests {
         let mut topology = topology(false);
         let port = Port { host: "192.0.2.1:53".parse().unwrap(), guest_port: 5353, transport: Transport::Udp };
         topology.guests.get_mut(&7).unwrap().ports.push(port);
-        let rules = render(&topology, &Opened::default());
+        let rules = render(&topology, &EnabledForwarding::default());
         assert!(rules.contains("ip daddr 192.0.2.1 udp dport 53 dnat ip to 10.42.0.7:5353"), "{rules}");
         assert!(rules.contains("iifname \"bxabcde-*\" ip daddr 127.0.0.0/8 drop"), "{rules}");
         assert!(!rules.contains("table bridge") && !rules.contains("@ip_pools"), "{rules}");
@@ -266,8 +266,8 @@ mod tests {
 
     #[test]
     fn only_forwarding_that_the_node_opened_is_restricted() {
-        assert!(!render(&topology(true), &Opened::default()).contains("goto restricted"));
-        let rules = render(&topology(true), &Opened { ipv4: Some(vec!["eth0".into()]), ipv6: false });
+        assert!(!render(&topology(true), &EnabledForwarding::default()).contains("goto restricted"));
+        let rules = render(&topology(true), &EnabledForwarding { ipv4: Some(vec!["eth0".into()]), ipv6: false });
         assert!(rules.contains("meta nfproto ipv4 iifname \"eth0\" goto restricted"), "{rules}");
         assert!(rules.contains("iifname \"br0\" oifname \"br0\" accept"), "{rules}");
         assert!(!rules.contains("meta nfproto ipv6"), "{rules}");
@@ -276,6 +276,6 @@ mod tests {
     #[test]
     fn nat_does_not_reach_link_local_addresses() {
         let rule = "iifname \"bxabcde-p1\" oifname != \"bx*\" ip daddr 169.254.0.0/16 drop";
-        assert!(render(&topology(true), &Opened::default()).contains(rule));
+        assert!(render(&topology(true), &EnabledForwarding::default()).contains(rule));
     }
 }

@@ -9,7 +9,7 @@ use super::firewall::{Firewall, FirewallError};
 use super::names::{DEVICE_PREFIX, Names};
 use super::ports::{Reservations, Transport};
 use super::ruleset::Ruleset;
-use super::sysctl::{self, Opened, Sysctls};
+use super::sysctl::{self, EnabledForwarding, Sysctls};
 use super::topology::{HostNames, Topology};
 use super::{blocking, links};
 use crate::engine::host::HostError;
@@ -148,8 +148,8 @@ impl Services {
 }
 
 /// The host's own bridges, if the ruleset restricts forwarding and must therefore exempt them.
-async fn host_bridges(opened: &Opened) -> Result<Vec<String>, HostError> {
-    if *opened == Opened::default() {
+async fn host_bridges(opened: &EnabledForwarding) -> Result<Vec<String>, HostError> {
+    if *opened == EnabledForwarding::default() {
         return Ok(Vec::new());
     }
     let names = blocking(links::bridges).await?.into_iter().map(|link| link.name);

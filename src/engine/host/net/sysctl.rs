@@ -55,7 +55,7 @@ fn host_interfaces(family: &str) -> impl Iterator<Item = String> {
 
 /// The forwarding that this node turns on, and that its ruleset must therefore restrict.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct Opened {
+pub(super) struct EnabledForwarding {
     /// The host's interfaces that are opened for IPv4 beside this node's bridges. None if IPv4 is left alone.
     pub(super) ipv4: Option<Vec<String>>,
     /// Whether IPv6 is opened, which affects all interfaces.
@@ -64,15 +64,15 @@ pub(super) struct Opened {
 
 /// The settings that a topology needs.
 #[derive(Debug, Default)]
-pub(super) struct Plan {
+pub(super) struct SysctlPlan {
     /// In the order in which they must be set.
     values: Vec<(String, &'static str)>,
-    pub(super) opened: Opened,
+    pub(super) opened: EnabledForwarding,
 }
 
 /// The original values of changed settings. They are void after a reboot.
 #[derive(Debug, Default, Serialize, Deserialize)]
-struct Journal {
+struct SysctlJournal {
     boot_id: String,
     originals: BTreeMap<String, String>,
 }
@@ -81,23 +81,23 @@ struct Journal {
 #[derive(Debug)]
 pub(super) struct Sysctls {
     file: PathBuf,
-    journal: Journal,
+    journal: SysctlJournal,
     changes: Option<Subscription>,
 }
 
 impl Sysctls {
     pub(super) fn open(data: &Path) -> Sysctls {
         let (file, boot_id) = (data.join(JOURNAL), boot_id().unwrap_or_default());
-        let stored = std::fs::read(&file).ok().and_then(|text| serde_json::from_slice::<Journal>(&text).ok());
+        let stored = std::fs::read(&file).ok().and_then(|text| serde_json::from_slice::<SysctlJournal>(&text).ok());
         let originals = stored.filter(|stored| stored.boot_id == boot_id).unwrap_or_default().originals;
-        Sysctls { file, journal: Journal { boot_id, originals }, changes: None }
+        Sysctls { file, journal: SysctlJournal { boot_id, originals }, changes: None }
     }
 
     /// Decides which settings are needed. Changes none.
-    pub(super) fn plan(&mut self, names: &Names, topology: &Topology) -> Plan {
+    pub(super) fn plan(&mut self, names: &Names, topology: &Topology) -> SysctlPlan {
         let routed: Vec<_> = topology.nat_pools().chain(topology.publishing_pools()).collect();
         self.watch(!routed.is_empty());
-        let mut plan = Plan::default();
+        let mut plan = SysctlPlan::default();
         let bridges: Vec<_> =
             routed.iter().filter(|(_, pool)| pool.network.is_ipv4()).map(|(id, _)| names.bridge(*id)).collect();
         if !bridges.is_empty() && read(IPV4_FORWARDING).as_deref() == Some("0") {
@@ -113,7 +113,7 @@ impl Sysctls {
         plan
     }
 
-    fn plan_ipv4(&self, plan: &mut Plan, bridges: &[String]) {
+    fn plan_ipv4(&self, plan: &mut SysctlPlan, bridges: &[String]) {
         let setting = |interface: &String| format!("ipv4/conf/{interface}/forwarding");
         let mut opened: Vec<_> =
             host_interfaces("ipv4").filter(|name| is_plain(name) && self.was(&setting(name), "0")).collect();
@@ -122,7 +122,7 @@ impl Sysctls {
         plan.opened.ipv4 = Some(opened);
     }
 
-    fn plan_ipv6(&self, plan: &mut Plan) {
+    fn plan_ipv6(&self, plan: &mut SysctlPlan) {
         // With accept_ra=1 a forwarding host ignores router advertisements and drops the routes learned from them.
         for interface in host_interfaces("ipv6").chain(["default".to_owned()]) {
             let setting = format!("ipv6/conf/{interface}/accept_ra");
@@ -141,7 +141,7 @@ impl Sysctls {
     }
 
     /// Restores the settings that the plan no longer needs. Must precede the removal of the rules that restrict them.
-    pub(super) fn restore_unneeded(&mut self, plan: &Plan) -> Result<(), HostError> {
+    pub(super) fn restore_unneeded(&mut self, plan: &SysctlPlan) -> Result<(), HostError> {
         let mut unneeded = self.journal.originals.clone();
         plan.values.iter().for_each(|(setting, _)| drop(unneeded.remove(setting)));
         if unneeded.is_empty() {
@@ -161,7 +161,7 @@ impl Sysctls {
     }
 
     /// Makes the planned settings. The rules that restrict them must be loaded.
-    pub(super) fn apply(&mut self, plan: &Plan) -> Result<(), HostError> {
+    pub(super) fn apply(&mut self, plan: &SysctlPlan) -> Result<(), HostError> {
         let before = self.journal.originals.clone();
         for (setting, _) in plan.values.iter().filter(|(setting, _)| !before.contains_key(setting)) {
             self.journal.originals.extend(read(setting).map(|original| (setting.clone(), original)));

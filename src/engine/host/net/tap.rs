@@ -19,7 +19,7 @@ const IFF_NO_PI: u16 = 0x1000;
 
 /// `struct ifreq` with the `ifr_flags` member of its union, padded to the union's 24 bytes.
 #[repr(C, align(8))]
-struct Request {
+struct IfReq {
     name: [u8; NAME_BYTES],
     flags: u16,
     padding: [u8; 22],
@@ -30,14 +30,14 @@ pub(super) fn create(name: &str, owner: u32) -> io::Result<()> {
     if name.len() >= NAME_BYTES {
         return Err(io::Error::other(format!("the name exceeds the kernel's limit of {} bytes", NAME_BYTES - 1)));
     }
-    let mut request = Request { name: [0; NAME_BYTES], flags: IFF_TAP | IFF_NO_PI, padding: [0; 22] };
+    let mut request = IfReq { name: [0; NAME_BYTES], flags: IFF_TAP | IFF_NO_PI, padding: [0; 22] };
     request.name.iter_mut().zip(name.bytes()).for_each(|(slot, byte)| *slot = byte);
     let tun = File::options().read(true).write(true).open(TUN)?;
-    // SAFETY: the descriptor belongs to the tun driver. TUNSETIFF reads and writes one `struct ifreq`; `Request` has
+    // SAFETY: the descriptor belongs to the tun driver. TUNSETIFF reads and writes one `struct ifreq`; `IfReq` has
     // that layout and is valid for any bytes. The other two take their argument by value and access no memory.
     #[allow(unsafe_code)]
     unsafe {
-        ioctl(&tun, Updater::<TUNSETIFF, Request>::new(&mut request))?;
+        ioctl(&tun, Updater::<TUNSETIFF, IfReq>::new(&mut request))?;
         ioctl(&tun, IntegerSetter::<TUNSETOWNER>::new_usize(owner as usize))?;
         ioctl(&tun, IntegerSetter::<TUNSETPERSIST>::new_usize(1))?;
     }

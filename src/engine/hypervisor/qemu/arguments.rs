@@ -1,10 +1,10 @@
 //! QEMU's command line: the fewest devices, and nothing that it may do beyond them.
 
 use super::drives::{self, INITRD_FD, KERNEL_FD};
-use super::{Accelerator, JobMachine, VISITS, files};
-use crate::engine::host::fence::MACHINE_NAME;
-use crate::engine::hypervisor::{Boot, Machine, Nic};
-use crate::guest::CHANNELS;
+use super::{Accelerator, EXEC_SLOTS, JobVmSpec, files};
+use crate::engine::host::fence::VM_NAME_PREFIX;
+use crate::engine::hypervisor::{Boot, LaunchSpec, Nic};
+use crate::guest::CHANNEL_NAME_PREFIX;
 use ipnetwork::{IpNetwork, Ipv4Network, Ipv6Network};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -16,75 +16,75 @@ pub(super) const CHANNEL_FD: u32 = 5;
 pub(super) const MACHINE_ALIAS: &str = "q35";
 
 /// What QEMU keeps of the code that it makes of the guest's, in MiB, at the most. By itself it takes up to 1 GiB, for which its cgroup has no room.
-pub const TRANSLATED_MIB: u64 = 128;
+pub const TCG_CACHE_MIB: u64 = 128;
 
 /// The arguments after the program's name. Paths are relative to the run folder or descriptors: the process may not be able
 /// to enter the folders above.
-pub(super) fn arguments(machine: &Machine, accelerator: Accelerator) -> Vec<String> {
-    let mut line = Line(Vec::new());
-    line.add("-name", format!("{MACHINE_NAME}{}", escape(&machine.run_dir.display().to_string())));
-    line.add("-uuid", machine.uuid.clone());
-    line.base(accelerator, machine.memory_bytes, machine.cpus);
-    line.board(machine.machine_type.as_deref().unwrap_or(MACHINE_ALIAS), &drives::machine_properties(machine));
+pub(super) fn arguments(spec: &LaunchSpec, accelerator: Accelerator) -> Vec<String> {
+    let mut args = ArgList(Vec::new());
+    args.add("-name", format!("{VM_NAME_PREFIX}{}", escape(&spec.run_dir.display().to_string())));
+    args.add("-uuid", spec.uuid.clone());
+    args.base(accelerator, spec.memory_bytes, spec.cpus);
+    args.board(spec.machine_type.as_deref().unwrap_or(MACHINE_ALIAS), &drives::machine_properties(spec));
     // A guest that goes off leaves its process, so that the reason is known whenever somebody looks; its reset is a reboot.
-    line.add("-action", "reboot=reset,shutdown=pause,panic=pause");
-    line.boot(machine, accelerator);
-    line.add("-chardev", format!("socket,id=monitor,fd={MONITOR_FD},server=on,wait=off"));
-    line.add("-qmp", "chardev:monitor");
-    line.add("-chardev", format!("pipe,id=console,path={}", files::CONSOLE));
-    line.add("-serial", "chardev:console");
-    line.add("-chardev", format!("socket,id=channel,fd={CHANNEL_FD},server=on,wait=off"));
+    args.add("-action", "reboot=reset,shutdown=pause,panic=pause");
+    args.boot(spec, accelerator);
+    args.add("-chardev", format!("socket,id=monitor,fd={MONITOR_FD},server=on,wait=off"));
+    args.add("-qmp", "chardev:monitor");
+    args.add("-chardev", format!("pipe,id=console,path={}", files::CONSOLE));
+    args.add("-serial", "chardev:console");
+    args.add("-chardev", format!("socket,id=channel,fd={CHANNEL_FD},server=on,wait=off"));
     // Port 0 is for a console.
-    line.add("-device", format!("virtio-serial-pci,max_ports={}", 2 + VISITS));
-    line.add("-device", format!("virtserialport,chardev=channel,name={CHANNELS}0"));
-    for number in 1..=VISITS {
-        let socket = format!("path={}{number}", files::VISIT);
-        line.add("-chardev", format!("socket,id=visit{number},{socket},server=on,wait=off"));
-        line.add("-device", format!("virtserialport,chardev=visit{number},name={CHANNELS}{number}"));
+    args.add("-device", format!("virtio-serial-pci,max_ports={}", 2 + EXEC_SLOTS));
+    args.add("-device", format!("virtserialport,chardev=channel,name={CHANNEL_NAME_PREFIX}0"));
+    for number in 1..=EXEC_SLOTS {
+        let socket = format!("path={}{number}", files::EXEC_SOCKET);
+        args.add("-chardev", format!("socket,id=visit{number},{socket},server=on,wait=off"));
+        args.add("-device", format!("virtserialport,chardev=visit{number},name={CHANNEL_NAME_PREFIX}{number}"));
     }
-    line.extend(drives::disk(machine));
-    if let Some(nic) = &machine.nic {
+    args.extend(drives::disk(spec));
+    if let Some(nic) = &spec.nic {
         match &nic.tap {
-            Some(tap) => line.add("-netdev", super::network::tap(tap, accelerator)),
-            None => line.add("-netdev", user_network(nic)),
+            Some(tap) => args.add("-netdev", super::network::tap(tap, accelerator)),
+            None => args.add("-netdev", user_network(nic)),
         };
         // Without an option ROM: nobody boots from it.
-        line.add("-device", format!("virtio-net-pci,netdev=net,mac={},romfile=", nic.mac));
+        args.add("-device", format!("virtio-net-pci,netdev=net,mac={},romfile=", nic.mac));
     }
     // By this a guest's kernel says that it has panicked.
-    line.add("-device", "pvpanic-pci");
+    args.add("-device", "pvpanic-pci");
     // Guests name devices by PCI slot, so a new device goes after the existing ones.
-    line.add("-device", "virtio-rng-pci");
-    line.extend(drives::seed(machine)).extend(drives::cdroms(machine));
-    line.0
+    args.add("-device", "virtio-rng-pci");
+    args.extend(drives::seed(spec)).extend(drives::cdroms(spec));
+    args.0
 }
 
 /// A VM that only shows whether KVM works. Its monitor is on standard input.
 pub(super) fn for_kvm_probe() -> Vec<String> {
-    let mut line = Line(Vec::new());
-    line.base(Accelerator::Kvm, 16 << 20, 1).board(MACHINE_ALIAS, "sata=off");
-    line.flag("-S").add("-qmp", "stdio");
-    line.0
+    let mut args = ArgList(Vec::new());
+    args.base(Accelerator::Kvm, 16 << 20, 1).board(MACHINE_ALIAS, "sata=off");
+    args.flag("-S").add("-qmp", "stdio");
+    args.0
 }
 
 /// A machine for one job. Its files are in its sandbox.
-pub(super) fn for_job(job: &JobMachine, accelerator: Accelerator) -> Vec<String> {
-    let mut line = Line(Vec::new());
-    line.base(accelerator, job.memory_bytes, job.cpus).board(MACHINE_ALIAS, "sata=off").flag("-no-reboot");
-    line.add("-kernel", job.kernel).add("-initrd", job.initrd);
+pub(super) fn for_job(job: &JobVmSpec, accelerator: Accelerator) -> Vec<String> {
+    let mut args = ArgList(Vec::new());
+    args.base(accelerator, job.memory_bytes, job.cpus).board(MACHINE_ALIAS, "sata=off").flag("-no-reboot");
+    args.add("-kernel", job.kernel).add("-initrd", job.initrd);
     // A kernel that can't go on ends its machine, and so the job.
-    let mut words = format!("console=ttyS0 {} panic=-1 blixard.job", kernel_words(job.cmdline, accelerator));
-    line.add("-chardev", "socket,id=channel,fd=0");
-    line.add("-device", "virtio-serial-pci,max_ports=2");
-    line.add("-device", format!("virtserialport,chardev=channel,name={CHANNELS}0"));
-    line.add("-chardev", "file,id=console,path=/dev/fd/1").add("-serial", "chardev:console");
+    let mut kernel_args = format!("console=ttyS0 {} panic=-1 blixard.job", tuned_cmdline(job.cmdline, accelerator));
+    args.add("-chardev", "socket,id=channel,fd=0");
+    args.add("-device", "virtio-serial-pci,max_ports=2");
+    args.add("-device", format!("virtserialport,chardev=channel,name={CHANNEL_NAME_PREFIX}0"));
+    args.add("-chardev", "file,id=console,path=/dev/fd/1").add("-serial", "chardev:console");
     if job.network {
         // QEMU's own network, as it lays it out when nothing is said.
-        line.add("-netdev", "user,id=net").add("-device", "virtio-net-pci,netdev=net,romfile=");
-        words.push_str(" blixard.ip=10.0.2.15/24 blixard.gw=10.0.2.2 blixard.dns=10.0.2.3");
+        args.add("-netdev", "user,id=net").add("-device", "virtio-net-pci,netdev=net,romfile=");
+        kernel_args.push_str(" blixard.ip=10.0.2.15/24 blixard.gw=10.0.2.2 blixard.dns=10.0.2.3");
     }
-    line.add("-append", words);
-    line.0
+    args.add("-append", kernel_args);
+    args.0
 }
 
 /// QEMU's user network, given the guest's own network, so that its address and its gateway mean there what they mean on a bridge.
@@ -102,10 +102,10 @@ fn user_network(nic: &Nic) -> String {
 
 /// The guest's address in each network that is large enough, its gateway and QEMU's name server there.
 fn user_networks(nic: &Nic) -> Vec<(IpNetwork, IpAddr, IpAddr)> {
-    let of_gateway = |network: IpNetwork| nic.gateways.iter().find(|g| network.contains(**g)).copied();
+    let gateway_of = |network: IpNetwork| nic.gateways.iter().find(|g| network.contains(**g)).copied();
     let network = |(address, prefix): &(IpAddr, u8)| {
         let guest = IpNetwork::new(*address, *prefix).ok()?;
-        match (guest, of_gateway(guest)?) {
+        match (guest, gateway_of(guest)?) {
             (IpNetwork::V4(v4), host @ IpAddr::V4(gateway)) if *prefix <= 29 => {
                 Some((guest, host, spare_v4(v4, gateway).into()))
             }
@@ -119,40 +119,40 @@ fn user_networks(nic: &Nic) -> Vec<(IpNetwork, IpAddr, IpAddr)> {
 }
 
 /// An address for QEMU's own name server: the last one that is neither the guest's nor its gateway's.
-fn spare_v4(of_guest: Ipv4Network, gateway: Ipv4Addr) -> Ipv4Addr {
-    let last = u32::from(of_guest.broadcast());
-    let free = |a: &Ipv4Addr| *a != of_guest.ip() && *a != gateway;
+fn spare_v4(guest_network: Ipv4Network, gateway: Ipv4Addr) -> Ipv4Addr {
+    let last = u32::from(guest_network.broadcast());
+    let free = |a: &Ipv4Addr| *a != guest_network.ip() && *a != gateway;
     (1..=3).map(|back| Ipv4Addr::from(last.wrapping_sub(back))).find(free).unwrap_or(gateway)
 }
 
 /// As [`spare_v4`].
-fn spare_v6(of_guest: Ipv6Network, gateway: Ipv6Addr) -> Ipv6Addr {
-    let last = u128::from(of_guest.broadcast());
-    let free = |a: &Ipv6Addr| *a != of_guest.ip() && *a != gateway;
+fn spare_v6(guest_network: Ipv6Network, gateway: Ipv6Addr) -> Ipv6Addr {
+    let last = u128::from(guest_network.broadcast());
+    let free = |a: &Ipv6Addr| *a != guest_network.ip() && *a != gateway;
     (1..=3).map(|back| Ipv6Addr::from(last.wrapping_sub(back))).find(free).unwrap_or(gateway)
 }
 
-struct Line(Vec<String>);
+struct ArgList(Vec<String>);
 
-impl Line {
-    fn add(&mut self, option: &str, value: impl Into<String>) -> &mut Line {
+impl ArgList {
+    fn add(&mut self, option: &str, value: impl Into<String>) -> &mut ArgList {
         self.0.extend([option.to_owned(), value.into()]);
         self
     }
 
-    fn extend(&mut self, arguments: Vec<(&str, String)>) -> &mut Line {
-        arguments.into_iter().fold(self, |line, (option, value)| line.add(option, value))
+    fn extend(&mut self, arguments: Vec<(&str, String)>) -> &mut ArgList {
+        arguments.into_iter().fold(self, |args, (option, value)| args.add(option, value))
     }
 
     /// The sandbox, CPUs and memory of every guest.
-    fn base(&mut self, accelerator: Accelerator, memory_bytes: u64, cpus: u32) -> &mut Line {
+    fn base(&mut self, accelerator: Accelerator, memory_bytes: u64, cpus: u32) -> &mut ArgList {
         self.flag("-nodefaults").flag("-no-user-config").add("-display", "none");
         self.add("-sandbox", "on,obsolete=deny,elevateprivileges=deny,spawn=deny,resourcecontrol=deny");
         let (accel, cpu) = match accelerator {
             Accelerator::Kvm => ("kvm".to_owned(), "host"),
             // Without SVM, QEMU omits the CPUID leaf with the address sizes. Linux then assumes 48 bits although it
             // uses 5-level paging, and returns corrupt paths in /proc.
-            Accelerator::Tcg => (format!("tcg,thread=multi,tb-size={TRANSLATED_MIB}"), "max,min-xlevel=0x8000000a"),
+            Accelerator::Tcg => (format!("tcg,thread=multi,tb-size={TCG_CACHE_MIB}"), "max,min-xlevel=0x8000000a"),
         };
         // Nested virtualisation would expose much more of the host's kernel to an untrusted guest.
         self.add("-accel", accel).add("-cpu", format!("{cpu},vmx=off,svm=off"));
@@ -160,27 +160,27 @@ impl Line {
     }
 
     /// With `graphics=off` SeaBIOS uses the serial port as its screen.
-    fn board(&mut self, machine_type: &str, properties: &str) -> &mut Line {
+    fn board(&mut self, machine_type: &str, properties: &str) -> &mut ArgList {
         self.add("-machine", format!("{},vmport=off,graphics=off,usb=off,smm=off,{properties}", escape(machine_type)))
     }
 
-    fn boot(&mut self, machine: &Machine, accelerator: Accelerator) -> &mut Line {
-        match &machine.boot {
+    fn boot(&mut self, spec: &LaunchSpec, accelerator: Accelerator) -> &mut ArgList {
+        match &spec.boot {
             Boot::Kernel(boot) => {
                 self.add("-kernel", format!("/proc/self/fd/{KERNEL_FD}"));
                 self.add("-initrd", format!("/proc/self/fd/{INITRD_FD}"));
-                self.add("-append", kernel_arguments(machine, &boot.cmdline, accelerator))
+                self.add("-append", kernel_arguments(spec, &boot.cmdline, accelerator))
             }
             Boot::Firmware { .. } => {
                 // Without this hint cloud-init probes the metadata addresses of public clouds.
                 // Without dsmode, bootcmd would run before the network is up. The seed cannot override this.
                 self.add("-smbios", "type=1,serial=ds=nocloud;dsmode=net");
-                self.add("-boot", "strict=on").extend(drives::flash(machine))
+                self.add("-boot", "strict=on").extend(drives::flash(spec))
             }
         }
     }
 
-    fn flag(&mut self, option: &str) -> &mut Line {
+    fn flag(&mut self, option: &str) -> &mut ArgList {
         self.0.push(option.to_owned());
         self
     }
@@ -191,21 +191,21 @@ fn escape(value: &str) -> String {
     value.replace(',', ",,")
 }
 
-fn kernel_arguments(machine: &Machine, cmdline: &str, accelerator: Accelerator) -> String {
-    let mut words = vec!["console=ttyS0".to_owned(), kernel_words(cmdline, accelerator)];
-    if let Some(nic) = &machine.nic {
-        words.extend(nic.addresses.iter().map(|(address, prefix)| format!("blixard.ip={address}/{prefix}")));
-        words.extend(nic.gateways.iter().map(|gateway| format!("blixard.gw={gateway}")));
-        words.extend(nic.dns.iter().map(|server| format!("blixard.dns={server}")));
-        words.extend(nic.search.iter().map(|domain| format!("blixard.search={domain}")));
+fn kernel_arguments(spec: &LaunchSpec, cmdline: &str, accelerator: Accelerator) -> String {
+    let mut kernel_args = vec!["console=ttyS0".to_owned(), tuned_cmdline(cmdline, accelerator)];
+    if let Some(nic) = &spec.nic {
+        kernel_args.extend(nic.addresses.iter().map(|(address, prefix)| format!("blixard.ip={address}/{prefix}")));
+        kernel_args.extend(nic.gateways.iter().map(|gateway| format!("blixard.gw={gateway}")));
+        kernel_args.extend(nic.dns.iter().map(|server| format!("blixard.dns={server}")));
+        kernel_args.extend(nic.search.iter().map(|domain| format!("blixard.search={domain}")));
         let servers = if nic.tap.is_none() { user_networks(nic) } else { Vec::new() };
-        words.extend(servers.iter().map(|(_, _, dns)| format!("blixard.dns={dns}")));
+        kernel_args.extend(servers.iter().map(|(_, _, dns)| format!("blixard.dns={dns}")));
     }
-    words.join(" ")
+    kernel_args.join(" ")
 }
 
 /// The image's own, and what the kernel would otherwise measure, slowly, against timers that emulation makes worse.
-fn kernel_words(cmdline: &str, accelerator: Accelerator) -> String {
+fn tuned_cmdline(cmdline: &str, accelerator: Accelerator) -> String {
     if accelerator == Accelerator::Kvm {
         return cmdline.to_owned();
     }
@@ -231,7 +231,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_user_network_is_the_guests_own() {
+    fn the_user_network_uses_the_guest_subnet() {
         let nic = |addresses: &[(&str, u8)], gateways: &[&str]| Nic {
             tap: None,
             mac: "52:54:00:00:00:01".into(),
@@ -250,8 +250,8 @@ mod tests {
     }
 
     #[test]
-    fn commas_in_folders_stay_in_the_folder() {
-        let machine = Machine {
+    fn commas_in_paths_are_escaped() {
+        let spec = LaunchSpec {
             vm: 1,
             generation: 1,
             uuid: "00000000-0000-0000-0000-000000000001".into(),
@@ -268,22 +268,22 @@ mod tests {
             run_dir: "/a,b/1".into(),
             run_as: None,
             cgroups: Vec::new(),
-            ..Machine::default()
+            ..LaunchSpec::default()
         };
-        let line = arguments(&machine, Accelerator::Kvm).join(" ");
-        assert!(line.contains("guest=/a,,b/1 "), "{line}");
-        assert!(line.contains(r#""filename":"../di,sk""#), "{line}");
-        assert!(line.contains("blixard.ip=10.42.0.2/16 blixard.gw=10.42.0.1"), "{line}");
-        assert!(!line.contains("tsc_early_khz"), "only for emulation: {line}");
+        let args = arguments(&spec, Accelerator::Kvm).join(" ");
+        assert!(args.contains("guest=/a,,b/1 "), "{args}");
+        assert!(args.contains(r#""filename":"../di,sk""#), "{args}");
+        assert!(args.contains("blixard.ip=10.42.0.2/16 blixard.gw=10.42.0.1"), "{args}");
+        assert!(!args.contains("tsc_early_khz"), "only for emulation: {args}");
     }
 
     #[test]
     fn no_guest_gets_nested_virtualisation() {
-        let job = JobMachine { cpus: 1, memory_bytes: 1 << 30, kernel: "k", initrd: "i", cmdline: "", network: false };
+        let job = JobVmSpec { cpus: 1, memory_bytes: 1 << 30, kernel: "k", initrd: "i", cmdline: "", network: false };
         let lines =
-            [arguments(&Machine::default(), Accelerator::Kvm), for_job(&job, Accelerator::Kvm), for_kvm_probe()];
-        for line in lines.map(|line| line.join(" ")) {
-            assert!(line.contains("-cpu host,vmx=off,svm=off "), "{line}");
+            [arguments(&LaunchSpec::default(), Accelerator::Kvm), for_job(&job, Accelerator::Kvm), for_kvm_probe()];
+        for args in lines.map(|args| args.join(" ")) {
+            assert!(args.contains("-cpu host,vmx=off,svm=off "), "{args}");
         }
     }
 }

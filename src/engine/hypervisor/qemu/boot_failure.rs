@@ -1,7 +1,7 @@
 //! Detection of an unbootable disk. Firmware reports it only on the serial console, and then waits for ever.
 
 use super::files;
-use super::qmp::{Event, Monitor};
+use super::qmp::{Monitor, QmpEvent};
 use bytes::Bytes;
 use serde_json::Value;
 use std::fs::File;
@@ -27,7 +27,7 @@ const UEFI_GAVE_UP: [&str; 2] = ["\"EFI Internal Shell\" from Fv(", "BdsDxe: No 
 
 /// What the console output since the last reset shows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Progress {
+enum BootProgress {
     /// Nothing wrong so far.
     Booting,
     /// SeaBIOS started the disk's boot sector, which has printed nothing.
@@ -36,21 +36,21 @@ enum Progress {
     Failed(&'static str),
 }
 
-fn progress(output: &str) -> Progress {
+fn progress(output: &str) -> BootProgress {
     if output.contains(BIOS_GAVE_UP) {
-        Progress::Failed(
+        BootProgress::Failed(
             "no bootable device: the BIOS found no boot loader on the disk or a CD-ROM; \
              if the image needs UEFI, set firmware=uefi",
         )
     } else if UEFI_GAVE_UP.iter().any(|message| output.contains(message)) {
-        Progress::Failed(
+        BootProgress::Failed(
             "no bootable device: UEFI found no boot loader on the disk or a CD-ROM; \
              if the image needs a BIOS, set firmware=bios",
         )
     } else if output.trim_end().ends_with(BIOS_STARTED_DISK) {
-        Progress::InBootSector
+        BootProgress::InBootSector
     } else {
-        Progress::Booting
+        BootProgress::Booting
     }
 }
 
@@ -90,9 +90,9 @@ impl BootWatch {
             self.output = self.output.resubscribe();
             let output = self.read_log(start).ok()?;
             let may_be_stuck = match progress(&String::from_utf8_lossy(&output)) {
-                Progress::Failed(message) => return Some(message),
+                BootProgress::Failed(message) => return Some(message),
                 _ if output.len() as u64 >= WINDOW_BYTES => return None,
-                progress => progress == Progress::InBootSector,
+                progress => progress == BootProgress::InBootSector,
             };
             tokio::select! {
                 true = is_stuck(&self.monitor), if may_be_stuck => return Some(STUCK),
@@ -112,10 +112,10 @@ impl BootWatch {
     }
 }
 
-async fn next_reset(events: &mut broadcast::Receiver<Event>) {
+async fn next_reset(events: &mut broadcast::Receiver<QmpEvent>) {
     loop {
         match events.recv().await {
-            Ok(Event::GuestReset) => return,
+            Ok(QmpEvent::GuestReset) => return,
             Ok(_) | Err(RecvError::Lagged(_)) => {}
             Err(RecvError::Closed) => std::future::pending().await,
         }
@@ -149,13 +149,13 @@ mod tests {
     #[test]
     fn only_the_last_resort_of_the_firmware_is_a_failure() {
         let disk = "SeaBIOS (version 1.16.2)\r\nBooting from Hard Disk...\r\n";
-        assert_eq!(progress(disk), Progress::InBootSector);
+        assert_eq!(progress(disk), BootProgress::InBootSector);
         let empty = format!("{disk}Boot failed: not a bootable disk\r\n\r\n");
-        assert_eq!(progress(&format!("{empty}Booting from DVD/CD...\r\n")), Progress::Booting);
-        assert!(matches!(progress(&format!("{empty}No bootable device.\r\n")), Progress::Failed(_)));
+        assert_eq!(progress(&format!("{empty}Booting from DVD/CD...\r\n")), BootProgress::Booting);
+        assert!(matches!(progress(&format!("{empty}No bootable device.\r\n")), BootProgress::Failed(_)));
         let skipped = "BdsDxe: failed to load Boot0001 \"UEFI Misc Device\" from PciRoot(0x0): Not Found\r\n";
-        assert_eq!(progress(skipped), Progress::Booting);
+        assert_eq!(progress(skipped), BootProgress::Booting);
         let shell = format!("{skipped}BdsDxe: loading Boot0002 \"EFI Internal Shell\" from Fv(7CB8BDC9)\r\n");
-        assert!(matches!(progress(&shell), Progress::Failed(_)));
+        assert!(matches!(progress(&shell), BootProgress::Failed(_)));
     }
 }

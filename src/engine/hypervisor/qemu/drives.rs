@@ -4,7 +4,7 @@
 //! format and never opens a file that an image header names.
 
 use super::firmware::OVMF_CODE;
-use crate::engine::hypervisor::{Boot, BootImage, ImageFormat, Machine};
+use crate::engine::hypervisor::{Boot, BootImage, ImageFormat, LaunchSpec};
 use serde_json::{Value, json};
 use std::path::{Path, PathBuf};
 
@@ -24,28 +24,28 @@ pub(super) const DISK_NODE: &str = "disk";
 type Argument = (&'static str, String);
 
 /// The files that QEMU inherits, with their descriptors.
-pub(super) fn inherited_files(machine: &Machine) -> Vec<(u32, &Path)> {
-    let boot = match &machine.boot {
+pub(super) fn inherited_files(spec: &LaunchSpec) -> Vec<(u32, &Path)> {
+    let boot = match &spec.boot {
         Boot::Kernel(boot) => [(KERNEL_FD, Some(&boot.kernel)), (INITRD_FD, Some(&boot.initrd))],
         Boot::Firmware { firmware } => {
-            [(IMAGE_FD, firmware.image.as_ref().map(|image| &image.path)), (SEED_FD, machine.seed.as_ref())]
+            [(IMAGE_FD, firmware.image.as_ref().map(|image| &image.path)), (SEED_FD, spec.seed.as_ref())]
         }
     };
-    let files = boot.into_iter().chain([(CDROM_FD, machine.cdrom.as_ref())]);
+    let files = boot.into_iter().chain([(CDROM_FD, spec.cdrom.as_ref())]);
     files.filter_map(|(fd, path)| Some((fd, path?.as_path()))).collect()
 }
 
 /// What the drives add to `-machine`.
-pub(super) fn machine_properties(machine: &Machine) -> String {
-    let sata = if cdrom_fds(machine).is_empty() { "off" } else { "on" };
-    let flash = if uefi_vars(machine).is_some() { ",pflash0=uefi-code,pflash1=uefi-vars" } else { "" };
+pub(super) fn machine_properties(spec: &LaunchSpec) -> String {
+    let sata = if cdrom_fds(spec).is_empty() { "off" } else { "on" };
+    let flash = if uefi_vars(spec).is_some() { ",pflash0=uefi-code,pflash1=uefi-vars" } else { "" };
     format!("sata={sata}{flash}")
 }
 
 /// The root disk of a disk image, or the data disk of a kernel image.
-pub(super) fn disk(machine: &Machine) -> Vec<Argument> {
-    let Some(path) = &machine.disk else { return Vec::new() };
-    let backing = match boot_image(machine).map(|image| image.format) {
+pub(super) fn disk(spec: &LaunchSpec) -> Vec<Argument> {
+    let Some(path) = &spec.disk else { return Vec::new() };
+    let backing = match boot_image(spec).map(|image| image.format) {
         Some(ImageFormat::Qcow2) => {
             json!({"driver": "qcow2", "read-only": true, "file": inherited(IMAGE_FD), "backing": null})
         }
@@ -53,9 +53,9 @@ pub(super) fn disk(machine: &Machine) -> Vec<Argument> {
         Some(ImageFormat::Iso) | None => Value::Null,
     };
     let mut arguments = if backing.is_null() { Vec::new() } else { vec![add_fd(IMAGE_FD)] };
-    let file = json!({"driver": "file", "discard": "unmap", "filename": from_run_dir(path, &machine.run_dir)});
+    let file = json!({"driver": "file", "discard": "unmap", "filename": from_run_dir(path, &spec.run_dir)});
     let node = json!({"driver": "qcow2", "node-name": DISK_NODE, "discard": "unmap", "file": file, "backing": backing});
-    let boot_order = if machine.boot.firmware().is_some() { ",bootindex=1" } else { "" };
+    let boot_order = if spec.boot.firmware().is_some() { ",bootindex=1" } else { "" };
     // The guest sees I/O errors. By default QEMU would pause it when the host's file system is full.
     let device = format!("virtio-blk-pci,drive={DISK_NODE},werror=report,rerror=report{boot_order}");
     arguments.extend([("-blockdev", node.to_string()), ("-device", device)]);
@@ -63,42 +63,42 @@ pub(super) fn disk(machine: &Machine) -> Vec<Argument> {
 }
 
 /// The CD-ROMs. They boot after the disk, so an installer runs only until it has made the disk bootable.
-pub(super) fn cdroms(machine: &Machine) -> Vec<Argument> {
+pub(super) fn cdroms(spec: &LaunchSpec) -> Vec<Argument> {
     let drive = |(port, fd): (usize, u32)| {
         let name = format!("cdrom{port}");
         let device = format!("ide-cd,drive={name},bus=ide.{port},bootindex={}", port + 2);
         [add_fd(fd), read_only_raw(&name, fd), ("-device", device)]
     };
-    cdrom_fds(machine).into_iter().enumerate().flat_map(drive).collect()
+    cdrom_fds(spec).into_iter().enumerate().flat_map(drive).collect()
 }
 
 /// The cloud-init seed.
-pub(super) fn seed(machine: &Machine) -> Vec<Argument> {
-    if machine.seed.is_none() || machine.boot.firmware().is_none() {
+pub(super) fn seed(spec: &LaunchSpec) -> Vec<Argument> {
+    if spec.seed.is_none() || spec.boot.firmware().is_none() {
         return Vec::new();
     }
     vec![add_fd(SEED_FD), read_only_raw("seed", SEED_FD), ("-device", "virtio-blk-pci,drive=seed".to_owned())]
 }
 
 /// The UEFI firmware and its variable store.
-pub(super) fn flash(machine: &Machine) -> Vec<Argument> {
-    let Some(vars) = uefi_vars(machine) else { return Vec::new() };
+pub(super) fn flash(spec: &LaunchSpec) -> Vec<Argument> {
+    let Some(vars) = uefi_vars(spec) else { return Vec::new() };
     let code = json!({"driver": "file", "node-name": "uefi-code", "read-only": true, "filename": OVMF_CODE});
-    let vars = json!({"driver": "file", "node-name": "uefi-vars", "filename": from_run_dir(vars, &machine.run_dir)});
+    let vars = json!({"driver": "file", "node-name": "uefi-vars", "filename": from_run_dir(vars, &spec.run_dir)});
     vec![("-blockdev", code.to_string()), ("-blockdev", vars.to_string())]
 }
 
-fn boot_image(machine: &Machine) -> Option<&BootImage> {
-    machine.boot.firmware()?.image.as_ref()
+fn boot_image(spec: &LaunchSpec) -> Option<&BootImage> {
+    spec.boot.firmware()?.image.as_ref()
 }
 
-fn uefi_vars(machine: &Machine) -> Option<&PathBuf> {
-    machine.boot.firmware()?.uefi_vars.as_ref()
+fn uefi_vars(spec: &LaunchSpec) -> Option<&PathBuf> {
+    spec.boot.firmware()?.uefi_vars.as_ref()
 }
 
-fn cdrom_fds(machine: &Machine) -> Vec<u32> {
-    let image = boot_image(machine).filter(|image| image.format == ImageFormat::Iso).map(|_| IMAGE_FD);
-    image.into_iter().chain(machine.cdrom.as_ref().map(|_| CDROM_FD)).collect()
+fn cdrom_fds(spec: &LaunchSpec) -> Vec<u32> {
+    let image = boot_image(spec).filter(|image| image.format == ImageFormat::Iso).map(|_| IMAGE_FD);
+    image.into_iter().chain(spec.cdrom.as_ref().map(|_| CDROM_FD)).collect()
 }
 
 fn add_fd(fd: u32) -> Argument {
@@ -124,18 +124,18 @@ mod tests {
     use super::*;
     use crate::engine::hypervisor::FirmwareBoot;
 
-    fn machine(format: Option<ImageFormat>) -> Machine {
+    fn machine(format: Option<ImageFormat>) -> LaunchSpec {
         let image = format.map(|format| BootImage { path: "/d/blobs/0a".into(), format });
-        Machine {
+        LaunchSpec {
             boot: Boot::Firmware { firmware: FirmwareBoot { image, uefi_vars: None } },
             disk: Some("/d/vms/7/disk.qcow2".into()),
             run_dir: "/d/vms/7/1".into(),
-            ..Machine::default()
+            ..LaunchSpec::default()
         }
     }
 
-    fn disk_node(machine: &Machine) -> Value {
-        let (_, node) = disk(machine).into_iter().find(|(option, _)| *option == "-blockdev").unwrap();
+    fn disk_node(spec: &LaunchSpec) -> Value {
+        let (_, node) = disk(spec).into_iter().find(|(option, _)| *option == "-blockdev").unwrap();
         serde_json::from_str(&node).unwrap()
     }
 
@@ -145,7 +145,7 @@ mod tests {
         assert_eq!(overlay["file"]["filename"], "../disk.qcow2");
         assert_eq!(overlay.pointer("/backing/backing"), Some(&Value::Null));
         assert_eq!(disk_node(&machine(Some(ImageFormat::Raw)))["backing"]["driver"], "raw");
-        let kernel = Machine { boot: Boot::default(), ..machine(None) };
+        let kernel = LaunchSpec { boot: Boot::default(), ..machine(None) };
         for self_contained in [machine(None), machine(Some(ImageFormat::Iso)), kernel] {
             assert_eq!(disk_node(&self_contained).get("backing"), Some(&Value::Null));
         }
@@ -153,11 +153,11 @@ mod tests {
 
     #[test]
     fn the_disk_boots_before_the_image_iso_and_the_cdrom() {
-        let machine = Machine { cdrom: Some("/d/blobs/0b".into()), ..machine(Some(ImageFormat::Iso)) };
-        let devices = disk(&machine).into_iter().chain(cdroms(&machine)).filter(|(option, _)| *option == "-device");
+        let spec = LaunchSpec { cdrom: Some("/d/blobs/0b".into()), ..machine(Some(ImageFormat::Iso)) };
+        let devices = disk(&spec).into_iter().chain(cdroms(&spec)).filter(|(option, _)| *option == "-device");
         let order: Vec<String> = devices.map(|(_, device)| device.rsplit(',').next().unwrap().to_owned()).collect();
         assert_eq!(order, ["bootindex=1", "bootindex=2", "bootindex=3"]);
         let files = [(IMAGE_FD, Path::new("/d/blobs/0a")), (CDROM_FD, Path::new("/d/blobs/0b"))];
-        assert_eq!(inherited_files(&machine), files);
+        assert_eq!(inherited_files(&spec), files);
     }
 }

@@ -3,7 +3,7 @@
 use super::files;
 use super::launch::connect;
 use crate::engine::hypervisor::HypervisorError;
-use crate::guest::client::Guest;
+use crate::guest::client::GuestClient;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,60 +11,60 @@ use tokio::sync::{Notify, watch};
 use tokio_util::task::AbortOnDropHandle;
 
 /// The pause before a guest is met again: one that comes and goes takes no more of this host.
-const AGAIN_PAUSE: Duration = Duration::from_millis(200);
+const RECONNECT_DELAY: Duration = Duration::from_millis(200);
 /// So long a guest is not listened to that has talked nonsense.
-const NONSENSE_PAUSE: Duration = Duration::from_secs(5);
+const FAILURE_DELAY: Duration = Duration::from_secs(5);
 
 /// The host's end.
 #[derive(Debug)]
-pub(super) struct Channel {
-    guest: watch::Receiver<Option<Arc<Guest>>>,
+pub(super) struct GuestChannel {
+    guest: watch::Receiver<Option<Arc<GuestClient>>>,
     /// How often a guest that had answered has begun anew.
     resets: watch::Receiver<u32>,
     reset: Arc<Notify>,
     _task: AbortOnDropHandle<()>,
 }
 
-impl Channel {
+impl GuestChannel {
     /// By the socket in this run folder.
-    pub(super) fn new(folder: OwnedFd) -> Channel {
-        let (met, guest) = watch::channel(None);
-        let (counts, resets) = watch::channel(0);
+    pub(super) fn new(dir: OwnedFd) -> GuestChannel {
+        let (current, guest) = watch::channel(None);
+        let (reset_count, resets) = watch::channel(0);
         let reset = Arc::new(Notify::new());
-        let is_reset = reset.clone();
+        let reset_signal = reset.clone();
         let task = tokio::spawn(async move {
             // Until nobody listens there any more: a guest that has started anew is met anew.
             loop {
-                let stream = match connect(&folder, files::CHANNEL).await {
+                let stream = match connect(&dir, files::CHANNEL).await {
                     Err(HypervisorError::Gone) => return,
                     stream => stream.map_err(|error| error.to_string()),
                 };
                 let guest = match stream {
                     // Whoever was here before may have been cut off in the middle of a message.
-                    Ok(stream) => Guest::meet(stream, true).await.map_err(|error| error.to_string()),
+                    Ok(stream) => GuestClient::connect(stream, true).await.map_err(|error| error.to_string()),
                     Err(why) => Err(why),
                 };
                 match guest {
                     Ok(guest) => {
                         let guest = Arc::new(guest);
-                        met.send_replace(Some(guest.clone()));
+                        current.send_replace(Some(guest.clone()));
                         let has_reset = tokio::select! {
-                            () = guest.ended() => false,
-                            () = is_reset.notified() => true,
+                            () = guest.closed() => false,
+                            () = reset_signal.notified() => true,
                         };
-                        met.send_replace(None);
-                        counts.send_modify(|count| *count += u32::from(has_reset));
+                        current.send_replace(None);
+                        reset_count.send_modify(|count| *count += u32::from(has_reset));
                         drop(guest);
-                        tokio::time::sleep(AGAIN_PAUSE).await;
+                        tokio::time::sleep(RECONNECT_DELAY).await;
                     }
                     Err(why) => {
                         tracing::debug!(why, "a guest's agent can't be talked with");
-                        tokio::time::sleep(NONSENSE_PAUSE).await;
+                        tokio::time::sleep(FAILURE_DELAY).await;
                     }
                 }
             }
         });
-        Channel { guest, resets, reset, _task: AbortOnDropHandle::new(task) }
+        GuestChannel { guest, resets, reset, _task: AbortOnDropHandle::new(task) }
     }
 
     /// Whom to tell that the guest has reset itself: who has answered is not there any more, though nothing has closed the channel.
@@ -73,7 +73,7 @@ impl Channel {
     }
 
     /// Resolves when a guest that had answered has reset itself more than so many times: how often.
-    pub(super) async fn resets_beyond(&self, seen: u32) -> u32 {
+    pub(super) async fn wait_for_reset(&self, seen: u32) -> u32 {
         let counted = self.resets.clone().wait_for(|count| *count > seen).await.map(|count| *count);
         match counted {
             Ok(count) => count,
@@ -88,17 +88,18 @@ impl Channel {
     }
 
     /// Resolves when the guest has answered.
-    pub(super) async fn guest(&self) -> Result<Arc<Guest>, HypervisorError> {
+    pub(super) async fn guest(&self) -> Result<Arc<GuestClient>, HypervisorError> {
         let mut guest = self.guest.clone();
-        let met = guest.wait_for(Option::is_some).await.map_err(|_| HypervisorError::Gone)?;
-        met.clone().ok_or(HypervisorError::Gone)
+        let current = guest.wait_for(Option::is_some).await.map_err(|_| HypervisorError::Gone)?;
+        current.clone().ok_or(HypervisorError::Gone)
     }
 
     /// Tells the guest's agent something.
-    pub(super) async fn tell(&self, verb: &str, within: Duration) -> Result<(), HypervisorError> {
-        let asked =
-            async { self.guest().await?.tell(verb).await.map_err(|e| HypervisorError::Transient(e.to_string())) };
-        let late = || HypervisorError::Transient(format!("the guest did not answer within {}s", within.as_secs()));
-        tokio::time::timeout(within, asked).await.unwrap_or_else(|_elapsed| Err(late()))
+    pub(super) async fn send_command(&self, verb: &str, timeout: Duration) -> Result<(), HypervisorError> {
+        let request =
+            async { self.guest().await?.write_ctl(verb).await.map_err(|e| HypervisorError::Transient(e.to_string())) };
+        let timed_out =
+            || HypervisorError::Transient(format!("the guest did not answer within {}s", timeout.as_secs()));
+        tokio::time::timeout(timeout, request).await.unwrap_or_else(|_elapsed| Err(timed_out()))
     }
 }

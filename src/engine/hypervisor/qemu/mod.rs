@@ -1,7 +1,7 @@
 //! QEMU: one process a machine, in its own session, which outlives us.
 //!
 //! - `arguments.rs`: the command line; `drives.rs`: its block devices; `firmware.rs`: UEFI
-//! - `launch.rs`: from a [`Machine`] to a process whose monitor answers; `fence.rs`: with a fence around it
+//! - `launch.rs`: from a [`LaunchSpec`] to a process whose monitor answers; `fence.rs`: with a fence around it
 //! - `instance.rs`: a running one; `boot_failure.rs`: detects an unbootable disk
 //! - `monitor.rs` (QMP), `channel.rs`: its sockets; `console.rs`, `complaints.rs`: what it prints, into files that `growth.rs` watches
 //! - `probe.rs`: what works on this host
@@ -21,11 +21,11 @@ mod probe;
 mod qmp;
 mod stderr;
 
-pub use arguments::TRANSLATED_MIB;
+pub use arguments::TCG_CACHE_MIB;
 
-use super::{Capabilities, Hypervisor, HypervisorError, Instance, Machine, Record, Spawned};
-use crate::engine::host::fence::{is_fence, is_machine_or_fence};
-use crate::engine::host::process::{boot_id, start_ticks, working_below};
+use super::{Capabilities, Hypervisor, HypervisorError, Instance, LaunchSpec, SpawnCallback, VmProcessId};
+use crate::engine::host::fence::{is_fence, is_vm_or_fence};
+use crate::engine::host::process::{boot_id, processes_with_cwd_below, start_ticks};
 use async_trait::async_trait;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
@@ -44,12 +44,12 @@ pub enum Accelerator {
 pub struct Qemu {
     binary: String,
     /// The program whose `fence` is the parent of fenced machines.
-    fence: Option<PathBuf>,
+    fence_binary: Option<PathBuf>,
     /// What the last probe found; TCG, which always works, before the first.
     accelerator: OnceLock<Accelerator>,
     /// The versioned type behind the machine alias, once a probe has found it.
     machine_type: OnceLock<String>,
-    growth: file_watch::Growth,
+    file_watcher: file_watch::FileWatcher,
 }
 
 impl Qemu {
@@ -57,17 +57,17 @@ impl Qemu {
     pub fn new(binary: impl Into<String>) -> Qemu {
         Qemu {
             binary: binary.into(),
-            fence: None,
+            fence_binary: None,
             accelerator: OnceLock::new(),
             machine_type: OnceLock::new(),
-            growth: file_watch::Growth::default(),
+            file_watcher: file_watch::FileWatcher::default(),
         }
     }
 
     /// With this program, a blixard, for fences; without one machines that are to be fenced can't be started.
     #[must_use]
-    pub fn fenced_by(self, blixard: PathBuf) -> Qemu {
-        Qemu { fence: Some(blixard), ..self }
+    pub fn with_fence_binary(self, blixard: PathBuf) -> Qemu {
+        Qemu { fence_binary: Some(blixard), ..self }
     }
 
     /// Its name or path.
@@ -77,7 +77,7 @@ impl Qemu {
 
     /// The command of a machine for one job, which is started in a sandbox of the job's. Its standard input is the channel to its guest, its
     /// standard output the guest's console.
-    pub fn for_job(&self, job: &JobMachine<'_>) -> Vec<String> {
+    pub fn job_command(&self, job: &JobVmSpec<'_>) -> Vec<String> {
         // Whoever asks all of a job to end means the command in the guest, which hears of it by its channel.
         let command = ["env", "--block-signal=TERM", &self.binary].map(str::to_owned);
         command.into_iter().chain(arguments::for_job(job, self.accelerator())).collect()
@@ -96,17 +96,17 @@ impl Qemu {
 }
 
 /// So many jobs can run in a machine at a time, beside what else runs there.
-pub const VISITS: usize = 4;
+pub const EXEC_SLOTS: usize = 4;
 
-/// The socket by which a job talks with the guest of a machine that runs: one of [`VISITS`], counted from 0. Whoever is at its other end may put
+/// The socket by which a job talks with the guest of a machine that runs: one of [`EXEC_SLOTS`], counted from 0. Whoever is at its other end may put
 /// anything in its place.
-pub fn visit(run_dir: &Path, number: usize) -> PathBuf {
-    run_dir.join(format!("{}{}", files::VISIT, number + 1))
+pub fn exec_socket(run_dir: &Path, number: usize) -> PathBuf {
+    run_dir.join(format!("{}{}", files::EXEC_SOCKET, number + 1))
 }
 
 /// A machine for one job: a guest that is there for its command alone.
 #[derive(Debug, Clone, Copy)]
-pub struct JobMachine<'a> {
+pub struct JobVmSpec<'a> {
     /// Virtual CPUs.
     pub cpus: u32,
     /// Memory of the guest, in bytes, in whole MiB.
@@ -123,7 +123,7 @@ pub struct JobMachine<'a> {
 
 /// What a program is started through so that it runs as this user, with nothing that we may do beyond it: setpriv(1). KVM's device
 /// is its group's on most hosts, so the process is in that.
-fn as_user((uid, gid): (u32, u32), accelerator: Accelerator) -> Vec<String> {
+fn setpriv_prefix((uid, gid): (u32, u32), accelerator: Accelerator) -> Vec<String> {
     let groups = match (accelerator, probe::kvm_group()) {
         (Accelerator::Kvm, Some(group)) => format!("--groups={group}"),
         _ => "--clear-groups".to_owned(),
@@ -149,13 +149,13 @@ mod files {
     pub fn open_as(
         path: &Path,
         options: &mut std::fs::OpenOptions,
-        is: fn(&std::fs::FileType) -> bool,
+        has_type: fn(&std::fs::FileType) -> bool,
     ) -> io::Result<std::fs::File> {
         let flags = rustix::fs::OFlags::NOFOLLOW | rustix::fs::OFlags::NONBLOCK;
         let flags = i32::try_from(flags.bits()).map_err(io::Error::other)?;
         let file = options.custom_flags(flags).open(path)?;
         let metadata = file.metadata()?;
-        if is(&metadata.file_type()) && metadata.nlink() == 1 {
+        if has_type(&metadata.file_type()) && metadata.nlink() == 1 {
             return Ok(file);
         }
         Err(io::Error::other(format!("{} is not a file of this machine alone", path.display())))
@@ -165,9 +165,9 @@ mod files {
     pub fn trim(path: &Path, kept_bytes: u64) {
         let punch = || -> io::Result<()> {
             let file = open(path, std::fs::File::options().write(true))?;
-            let surplus = file.metadata()?.len().saturating_sub(kept_bytes);
-            if surplus > 0 {
-                fallocate(&file, FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE, 0, surplus)?;
+            let excess = file.metadata()?.len().saturating_sub(kept_bytes);
+            if excess > 0 {
+                fallocate(&file, FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE, 0, excess)?;
             }
             Ok(())
         };
@@ -182,12 +182,12 @@ mod files {
     pub const MONITOR: &str = "qmp";
     /// QEMU is told this name, and opens the next two (`-chardev pipe`).
     pub const CONSOLE: &str = "console";
-    pub const CONSOLE_TYPED: &str = "console.in";
+    pub const CONSOLE_INPUT: &str = "console.in";
     pub const CONSOLE_LOG: &str = "console.out";
     pub const CHANNEL: &str = "channel";
     /// With a number: a channel for a job that runs in the machine.
-    pub const VISIT: &str = "visit";
-    pub const ERRORS: &str = "errors";
+    pub const EXEC_SOCKET: &str = "visit";
+    pub const STDERR: &str = "errors";
 }
 
 #[async_trait]
@@ -197,7 +197,7 @@ impl Hypervisor for Qemu {
     }
 
     fn console_log(&self, run_dir: &Path) -> std::io::Result<Vec<u8>> {
-        console::past(&run_dir.join(files::CONSOLE_LOG))
+        console::read_history(&run_dir.join(files::CONSOLE_LOG))
     }
 
     async fn probe(&self, run_as: Option<(u32, u32)>) -> Capabilities {
@@ -215,56 +215,57 @@ impl Hypervisor for Qemu {
         self.machine_type.get().cloned()
     }
 
-    async fn launch(&self, machine: &Machine, spawned: Spawned<'_>) -> Result<Arc<dyn Instance>, HypervisorError> {
-        let programs = launch::Programs { qemu: &self.binary, fence: self.fence.as_deref() };
-        launch::launch(&programs, self.accelerator(), &self.growth, machine, spawned).await
+    async fn launch(&self, vm: &LaunchSpec, on_spawn: SpawnCallback<'_>) -> Result<Arc<dyn Instance>, HypervisorError> {
+        let programs = launch::Programs { qemu: &self.binary, fence: self.fence_binary.as_deref() };
+        launch::launch(&programs, self.accelerator(), &self.file_watcher, vm, on_spawn).await
     }
 
-    async fn adopt(&self, machine: &Machine, record: Option<&Record>) -> Result<Arc<dyn Instance>, HypervisorError> {
+    async fn adopt(&self, vm: &LaunchSpec, record: Option<&VmProcessId>) -> Result<Arc<dyn Instance>, HypervisorError> {
         let found = match record {
             Some(record) => Some(record.clone()),
-            None => unrecorded(&machine.run_dir)?,
+            None => find_unrecorded(&vm.run_dir)?,
         };
         let attached = match &found {
-            Some(record) => launch::attach(&self.growth, machine, record).await,
+            Some(record) => launch::attach(&self.file_watcher, vm, record).await,
             None => Err(HypervisorError::Gone),
         };
-        if machine.fence.is_some() && attached.as_ref().is_err_and(|error| *error == HypervisorError::Gone) {
-            fence::await_end(&machine.run_dir).await?;
+        if vm.fence.is_some() && attached.as_ref().is_err_and(|error| *error == HypervisorError::Gone) {
+            fence::wait_for_fences(&vm.run_dir).await?;
         }
         attached
     }
 
-    async fn orphans(&self, vms_dir: &Path, known: &[PathBuf]) -> Result<Vec<(Record, PathBuf)>, HypervisorError> {
+    async fn orphans(&self, vms_dir: &Path, known: &[PathBuf]) -> Result<Vec<(VmProcessId, PathBuf)>, HypervisorError> {
         let mut found = Vec::new();
-        for (pid, folder) in working_in(vms_dir)?.into_iter().filter(|(_, folder)| !known.contains(folder)) {
-            found.extend(record_of(pid)?.map(|record| (record, folder)));
+        for (pid, dir) in vm_processes_below(vms_dir)?.into_iter().filter(|(_, dir)| !known.contains(dir)) {
+            found.extend(record_of(pid)?.map(|record| (record, dir)));
         }
         Ok(found)
     }
 }
 
 /// What names this process for ever; None: it has ended.
-fn record_of(pid: u32) -> Result<Option<Record>, HypervisorError> {
-    let unknown = |e: &dyn std::fmt::Display| HypervisorError::Transient(format!("process {pid}: {e}"));
-    let ticks = start_ticks(pid).map_err(|e| unknown(&e))?;
-    let boot_id = boot_id().map_err(|e| unknown(&e))?;
-    Ok(ticks.map(|start_ticks| Record { pid, start_ticks, boot_id }))
+fn record_of(pid: u32) -> Result<Option<VmProcessId>, HypervisorError> {
+    let to_error = |e: &dyn std::fmt::Display| HypervisorError::Transient(format!("process {pid}: {e}"));
+    let ticks = start_ticks(pid).map_err(|e| to_error(&e))?;
+    let boot_id = boot_id().map_err(|e| to_error(&e))?;
+    Ok(ticks.map(|start_ticks| VmProcessId { pid, start_ticks, boot_id }))
 }
 
 /// Machines and their fences, and what is about to become one. Others may work there, too: somebody who looks around in a shell.
-fn working_in(folder: &Path) -> Result<Vec<(u32, PathBuf)>, HypervisorError> {
-    let unknown = |e: std::io::Error| HypervisorError::Transient(format!("the processes in /proc can't be read: {e}"));
-    let mut found = working_below(folder).map_err(unknown)?;
-    let mut trouble = None;
-    found.retain(|(pid, _)| is_machine_or_fence(*pid).unwrap_or_else(|e| trouble.replace(e).is_some()));
-    trouble.map_or(Ok(found), |e| Err(unknown(e)))
+fn vm_processes_below(dir: &Path) -> Result<Vec<(u32, PathBuf)>, HypervisorError> {
+    let to_error = |e: std::io::Error| HypervisorError::Transient(format!("the processes in /proc can't be read: {e}"));
+    let mut found = processes_with_cwd_below(dir).map_err(to_error)?;
+    let mut scan_error = None;
+    found.retain(|(pid, _)| is_vm_or_fence(*pid).unwrap_or_else(|e| scan_error.replace(e).is_some()));
+    scan_error.map_or(Ok(found), |e| Err(to_error(e)))
 }
 
 /// The processes that work in this folder, and whether each is a fence; None: it is ending, and that can't be seen any more.
-fn working_at(run_dir: &Path) -> Result<Vec<(Record, Option<bool>)>, HypervisorError> {
+fn vm_processes_in(run_dir: &Path) -> Result<Vec<(VmProcessId, Option<bool>)>, HypervisorError> {
     let mut found = Vec::new();
-    for (pid, _) in working_in(run_dir.parent().unwrap_or(run_dir))?.into_iter().filter(|(_, folder)| folder == run_dir)
+    for (pid, _) in
+        vm_processes_below(run_dir.parent().unwrap_or(run_dir))?.into_iter().filter(|(_, dir)| dir == run_dir)
     {
         let Some(record) = record_of(pid)? else { continue };
         let fence = is_fence(pid).map_err(|e| HypervisorError::Transient(format!("process {pid}: {e}")))?;
@@ -274,13 +275,13 @@ fn working_at(run_dir: &Path) -> Result<Vec<(Record, Option<bool>)>, HypervisorE
 }
 
 /// The process that works in this folder: a machine whose start was cut off before its record was written.
-fn unrecorded(run_dir: &Path) -> Result<Option<Record>, HypervisorError> {
-    let found = working_at(run_dir)?;
-    let machine = found.iter().find(|(_, fence)| *fence == Some(false)).map(|(record, _)| record.clone());
-    if machine.is_none() && found.iter().any(|(_, fence)| *fence == Some(true)) {
+fn find_unrecorded(run_dir: &Path) -> Result<Option<VmProcessId>, HypervisorError> {
+    let found = vm_processes_in(run_dir)?;
+    let vm = found.iter().find(|(_, fence)| *fence == Some(false)).map(|(record, _)| record.clone());
+    if vm.is_none() && found.iter().any(|(_, fence)| *fence == Some(true)) {
         return Err(HypervisorError::Transient(
             "its fence is there, and the machine is not yet, or not any more".to_owned(),
         ));
     }
-    Ok(machine)
+    Ok(vm)
 }

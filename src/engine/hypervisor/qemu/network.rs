@@ -31,15 +31,15 @@ fn guest_may_open(mode: u32, group: u32, kvm_group: Option<u32>) -> bool {
 
 /// Makes a user-mode network forward exactly these ports. QMP has no commands for this; the human monitor has.
 pub(super) async fn forward_ports(monitor: &Monitor, ports: &[Port]) -> Result<(), HypervisorError> {
-    let current = parse_forwards(&human(monitor, "info usernet").await?);
+    let current = parse_forwards(&human_monitor_command(monitor, "info usernet").await?);
     for port in current.iter().filter(|port| !ports.contains(port)) {
-        human(monitor, &format!("hostfwd_remove net {}:{}", port.transport, port.host)).await?;
+        human_monitor_command(monitor, &format!("hostfwd_remove net {}:{}", port.transport, port.host)).await?;
     }
     let mut outcome = Ok(());
     for port in ports.iter().filter(|port| !current.contains(port)) {
         // Without a guest address QEMU uses the first one of its DHCP range, which is the guest's.
         let add = format!("hostfwd_add net {}:{}-:{}", port.transport, port.host, port.guest_port);
-        let error = human(monitor, &add).await?;
+        let error = human_monitor_command(monitor, &add).await?;
         if !error.is_empty() {
             outcome = Err(HypervisorError::Transient(format!("QEMU cannot listen on {port}: {error}")));
         }
@@ -47,7 +47,7 @@ pub(super) async fn forward_ports(monitor: &Monitor, ports: &[Port]) -> Result<(
     outcome
 }
 
-async fn human(monitor: &Monitor, command: &str) -> Result<String, HypervisorError> {
+async fn human_monitor_command(monitor: &Monitor, command: &str) -> Result<String, HypervisorError> {
     let output = monitor.execute_with("human-monitor-command", json!({ "command-line": command })).await?;
     Ok(output.as_str().unwrap_or_default().trim().to_owned())
 }

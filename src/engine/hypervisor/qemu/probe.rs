@@ -1,7 +1,7 @@
 //! What works on this host: is QEMU there, and does KVM really run a machine?
 
 use super::arguments::{MACHINE_ALIAS, for_kvm_probe};
-use super::{Accelerator, as_user};
+use super::{Accelerator, setpriv_prefix};
 use crate::engine::host::command::{package, run};
 use crate::engine::hypervisor::Capabilities;
 use std::os::unix::fs::MetadataExt;
@@ -13,7 +13,7 @@ use tokio::process::Command;
 
 /// How long the attempt with KVM may take. A working one needs a tenth of a second; of a host that has just been booted and is busy much more, and
 /// without KVM its machines would be slow until the next start.
-const KVM_WITHIN: Duration = Duration::from_secs(60);
+const KVM_PROBE_TIMEOUT: Duration = Duration::from_secs(60);
 /// The only architecture of guests.
 const GUEST_ARCH: &str = "x86_64";
 /// How much of QEMU's error output goes into a warning, in characters.
@@ -22,31 +22,31 @@ const STDERR_CHARS_MAX: usize = 400;
 pub(super) const KVM: &str = "/dev/kvm";
 /// What the kernel has below this if KVM runs on the processor's own virtualisation. Others that offer the device (pvm) run
 /// the firmware of a machine, and stop at instructions of usual kernels.
-const KVM_OF_PROCESSORS: [&str; 2] = ["/sys/module/kvm_intel", "/sys/module/kvm_amd"];
+const HARDWARE_KVM_MODULES: [&str; 2] = ["/sys/module/kvm_intel", "/sys/module/kvm_amd"];
 /// What the host keeps of its memory for itself: a part of 8.
-const KEPT_PART: u64 = 8;
+const HOST_MEMORY_DIVISOR: u64 = 8;
 
 /// The group that may use KVM's device.
 pub(super) fn kvm_group() -> Option<u32> {
-    const GROUP_READS_AND_WRITES: u32 = 0o060;
+    const GROUP_READ_WRITE: u32 = 0o060;
     let metadata = std::fs::metadata(KVM).ok()?;
-    (metadata.mode() & GROUP_READS_AND_WRITES == GROUP_READS_AND_WRITES).then(|| metadata.gid())
+    (metadata.mode() & GROUP_READ_WRITE == GROUP_READ_WRITE).then(|| metadata.gid())
 }
 
 pub(super) async fn probe(binary: &str, run_as: Option<(u32, u32)>) -> (Accelerator, Capabilities) {
     let mut capabilities = Capabilities { memory_bytes: memory_for_guests(), ..Capabilities::default() };
     match usable_version(binary, std::env::consts::ARCH).await {
         Ok(version) => capabilities.version = version,
-        Err(why) => {
-            capabilities.warnings.push(format!("no VM can run here: {why}"));
+        Err(reason) => {
+            capabilities.warnings.push(format!("no VM can run here: {reason}"));
             "none".clone_into(&mut capabilities.accelerator);
             return (Accelerator::Tcg, capabilities);
         }
     }
     let accelerator = match kvm_works(binary, run_as).await {
         Ok(()) => Accelerator::Kvm,
-        Err(why) => {
-            capabilities.warnings.push(format!("guests are emulated (TCG) and slow: {why}"));
+        Err(reason) => {
+            capabilities.warnings.push(format!("guests are emulated (TCG) and slow: {reason}"));
             Accelerator::Tcg
         }
     };
@@ -78,8 +78,8 @@ fn resolve_alias(list: &str) -> Option<&str> {
 }
 
 /// "QEMU 7.2.22" of "QEMU emulator version 7.2.22 (Debian ...)".
-fn version(said: &str) -> String {
-    let number = said.split_whitespace().skip_while(|w| *w != "version").nth(1).unwrap_or("of unknown version");
+fn version(output: &str) -> String {
+    let number = output.split_whitespace().skip_while(|w| *w != "version").nth(1).unwrap_or("of unknown version");
     format!("QEMU {number}")
 }
 
@@ -87,17 +87,17 @@ fn version(said: &str) -> String {
 /// without memory worth mentioning is made as guests' are, with its CPU, and ended.
 async fn kvm_works(binary: &str, run_as: Option<(u32, u32)>) -> Result<(), String> {
     std::fs::metadata(KVM).map_err(|e| format!("{KVM}: {e}"))?;
-    if !KVM_OF_PROCESSORS.iter().any(|module| Path::new(module).exists()) {
+    if !HARDWARE_KVM_MODULES.iter().any(|module| Path::new(module).exists()) {
         return Err(format!("{KVM} is there, but not by the processor's own virtualisation (kvm_intel or kvm_amd)"));
     }
     try_kvm(binary, run_as).await
 }
 
 async fn try_kvm(binary: &str, run_as: Option<(u32, u32)>) -> Result<(), String> {
-    let user = run_as.map(|ids| as_user(ids, Accelerator::Kvm)).unwrap_or_default();
-    let mut words = user.iter().map(String::as_str).chain([binary]);
-    let mut command = Command::new(words.next().unwrap_or(binary));
-    command.args(words).args(for_kvm_probe());
+    let user = run_as.map(|ids| setpriv_prefix(ids, Accelerator::Kvm)).unwrap_or_default();
+    let mut args = user.iter().map(String::as_str).chain([binary]);
+    let mut command = Command::new(args.next().unwrap_or(binary));
+    command.args(args).args(for_kvm_probe());
     command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped()).kill_on_drop(true);
     let attempt = async {
         let mut child = command.spawn()?;
@@ -110,7 +110,7 @@ async fn try_kvm(binary: &str, run_as: Option<(u32, u32)>) -> Result<(), String>
         }
         child.wait_with_output().await
     };
-    match tokio::time::timeout(KVM_WITHIN, attempt).await {
+    match tokio::time::timeout(KVM_PROBE_TIMEOUT, attempt).await {
         Ok(Ok(output)) if output.status.success() => Ok(()),
         Ok(Ok(output)) => {
             let stderr = String::from_utf8_lossy(&output.stderr).trim().replace('\n', "; ");
@@ -118,7 +118,9 @@ async fn try_kvm(binary: &str, run_as: Option<(u32, u32)>) -> Result<(), String>
             Err(format!("{KVM} is there, but a test VM ended with {}: {stderr}", output.status))
         }
         Ok(Err(error)) => Err(format!("a machine with KVM could not be tried: {error}")),
-        Err(_elapsed) => Err(format!("{KVM} is there, but a machine made with it hung for {}s", KVM_WITHIN.as_secs())),
+        Err(_elapsed) => {
+            Err(format!("{KVM} is there, but a machine made with it hung for {}s", KVM_PROBE_TIMEOUT.as_secs()))
+        }
     }
 }
 
@@ -127,7 +129,7 @@ fn memory_for_guests() -> u64 {
     let total = info.lines().find_map(|l| l.strip_prefix("MemTotal:")?.trim().strip_suffix(" kB")?.parse::<u64>().ok());
     let total_bytes = total.unwrap_or(0).saturating_mul(1024);
     // In whole units of what a VM may have.
-    (total_bytes - total_bytes / KEPT_PART) >> 20 << 20
+    (total_bytes - total_bytes / HOST_MEMORY_DIVISOR) >> 20 << 20
 }
 
 #[cfg(test)]
@@ -144,14 +146,14 @@ mod tests {
 
     #[tokio::test]
     async fn a_host_of_another_architecture_runs_no_guests() {
-        let why = usable_version("qemu-system-x86_64", "aarch64").await.unwrap_err();
-        assert!(why.contains("this host is aarch64"), "{why}");
+        let reason = usable_version("qemu-system-x86_64", "aarch64").await.unwrap_err();
+        assert!(reason.contains("this host is aarch64"), "{reason}");
     }
 
     #[tokio::test]
     async fn a_failed_kvm_probe_reports_the_error_output() {
         // Like QEMU with an unusable /dev/kvm, ls rejects these arguments on standard error and exits.
-        let why = try_kvm("ls", None).await.unwrap_err();
-        assert!(why.contains("ls: "), "{why}");
+        let reason = try_kvm("ls", None).await.unwrap_err();
+        assert!(reason.contains("ls: "), "{reason}");
     }
 }

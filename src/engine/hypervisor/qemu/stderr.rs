@@ -3,7 +3,7 @@
 //!
 //! As with the console's log, nobody looks while we are away.
 
-use super::file_watch::Growth;
+use super::file_watch::FileWatcher;
 use super::files;
 use std::path::Path;
 use std::time::Duration;
@@ -12,12 +12,12 @@ use tokio_util::task::AbortOnDropHandle;
 /// So much of each file stays on the disk, in bytes.
 const KEPT_BYTES: u64 = 256 * 1024;
 /// The pause between two looks at files that grow without end.
-const PAUSE: Duration = Duration::from_secs(1);
+const TRIM_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Bounds the file of the machine in this run folder, until it is deleted or what is returned is dropped.
-pub(super) fn bound(growth: &Growth, run_dir: &Path) -> AbortOnDropHandle<()> {
-    let path = run_dir.join(files::ERRORS);
-    let file = growth.of(&path);
+pub(super) fn spawn_trimmer(watcher: &FileWatcher, run_dir: &Path) -> AbortOnDropHandle<()> {
+    let path = run_dir.join(files::STDERR);
+    let file = watcher.watch_file(&path);
     AbortOnDropHandle::new(tokio::spawn(async move {
         // It may have grown while nobody looked.
         files::trim(&path, KEPT_BYTES);
@@ -26,13 +26,13 @@ pub(super) fn bound(growth: &Growth, run_dir: &Path) -> AbortOnDropHandle<()> {
             Err(error) => return tracing::warn!(file = %path.display(), %error, "can't be watched, and may grow"),
         };
         let mut trimmed_at = None;
-        while file.grows().await {
+        while file.changed().await {
             // To trim it is a change, too, of which the kernel tells.
             let length = std::fs::symlink_metadata(&path).map(|file| file.len()).ok();
             if std::mem::replace(&mut trimmed_at, length) != length {
                 files::trim(&path, KEPT_BYTES);
             }
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(TRIM_INTERVAL).await;
         }
     }))
 }
@@ -45,26 +45,26 @@ mod tests {
     use tokio::time::{sleep, timeout};
 
     #[tokio::test]
-    async fn what_a_machine_complains_of_is_bounded_on_disk() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join(files::ERRORS);
+    async fn stderr_is_bounded_on_disk() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join(files::STDERR);
         let mut file = std::fs::File::create(&path).unwrap();
-        let mut complain = || file.write_all(&[b'x'; 4 * KEPT_BYTES as usize]).unwrap();
-        let small = async || {
+        let mut write_errors = || file.write_all(&[b'x'; 4 * KEPT_BYTES as usize]).unwrap();
+        let wait_until_small = async || {
             let is_small = || std::fs::metadata(&path).unwrap().blocks() * 512 <= 2 * KEPT_BYTES;
             while !is_small() {
                 sleep(Duration::from_millis(20)).await;
             }
         };
-        complain();
-        let bounding = bound(&Growth::default(), folder.path());
-        timeout(Duration::from_secs(60), small()).await.expect("what was there before");
+        write_errors();
+        let trimmer = spawn_trimmer(&FileWatcher::default(), dir.path());
+        timeout(Duration::from_secs(60), wait_until_small()).await.expect("what was there before");
         for _ in 0..2 {
-            complain();
-            timeout(Duration::from_secs(60), small()).await.expect("what came later");
+            write_errors();
+            timeout(Duration::from_secs(60), wait_until_small()).await.expect("what came later");
         }
         drop(file);
         std::fs::remove_file(&path).unwrap();
-        timeout(Duration::from_secs(60), bounding).await.expect("a machine that is gone").unwrap();
+        timeout(Duration::from_secs(60), trimmer).await.expect("a machine that is gone").unwrap();
     }
 }

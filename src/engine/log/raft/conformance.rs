@@ -1,9 +1,9 @@
 //! openraft's own tests of what it stores in, over our files. Those that have the state machine make a snapshot are missing: here the engine does; and so
 //! is one that leaves out an entry, which is refused here.
 
-use super::state_machine::{Machine, Shared};
-use super::store::Store;
-use super::types::Types;
+use super::state_machine::{RaftSequencer, SequencerShared};
+use super::store::RaftStore;
+use super::types::RaftTypes;
 use super::{files, snapshots};
 use crate::engine::log::committed;
 use openraft::StorageError;
@@ -13,17 +13,21 @@ use tempfile::TempDir;
 
 struct Builder;
 
-type Tested = Suite<Types, Store, Machine, Builder, TempDir>;
+type ConformanceSuite = Suite<RaftTypes, RaftStore, RaftSequencer, Builder, TempDir>;
 
-impl StoreBuilder<Types, Store, Machine, TempDir> for Builder {
-    async fn build(&self) -> Result<(TempDir, Store, Machine), StorageError<Types>> {
-        let folder = tempfile::tempdir().unwrap();
-        let (entries, kept) = (folder.path().join(files::FOLDER), folder.path().join(snapshots::FOLDER));
-        std::fs::create_dir(&entries).unwrap();
-        std::fs::create_dir(&kept).unwrap();
-        let store = Store::open(&entries, files::read(&entries, None, false).unwrap()).unwrap();
+impl StoreBuilder<RaftTypes, RaftStore, RaftSequencer, TempDir> for Builder {
+    async fn build(&self) -> Result<(TempDir, RaftStore, RaftSequencer), StorageError<RaftTypes>> {
+        let dir = tempfile::tempdir().unwrap();
+        let (entries_dir, snapshots_dir) = (dir.path().join(files::DIR), dir.path().join(snapshots::DIR));
+        std::fs::create_dir(&entries_dir).unwrap();
+        std::fs::create_dir(&snapshots_dir).unwrap();
+        let store = RaftStore::open(&entries_dir, files::read(&entries_dir, None, false).unwrap()).unwrap();
         let (publisher, _committed) = committed::channel(1);
-        Ok((folder, store, Machine { shared: Shared::default(), folder: Arc::new(kept), publisher }))
+        Ok((
+            dir,
+            store,
+            RaftSequencer { shared: SequencerShared::default(), snapshot_dir: Arc::new(snapshots_dir), publisher },
+        ))
     }
 }
 
@@ -33,7 +37,7 @@ macro_rules! pass {
             #[tokio::test]
             async fn $test() {
                 let (_folder, store, machine) = Builder.build().await.unwrap();
-                Tested::$test(store, machine).await.unwrap();
+                ConformanceSuite::$test(store, machine).await.unwrap();
             }
         )*
     };

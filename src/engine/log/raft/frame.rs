@@ -8,13 +8,13 @@ use super::types::{Entry, LogId, Vote};
 use serde::{Deserialize, Serialize};
 use std::io;
 
-const HEAD_BYTES: usize = 12;
+const HEADER_BYTES: usize = 12;
 /// What a disk writes at once, in bytes, at the least.
 const SECTOR_BYTES: usize = 512;
 
 /// What is in the files. Numbers of variants are on disks: new ones come last.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub(super) enum Frame {
+pub(super) enum SegmentFrame {
     /// The first of each file: the vote by then, and the last entry before.
     Head { vote: Option<Vote>, last: Option<LogId> },
     /// For whom this node has voted.
@@ -28,18 +28,19 @@ pub(super) enum Frame {
 }
 
 /// Adds a frame; gives its size.
-pub(super) fn put(into: &mut Vec<u8>, frame: &Frame) -> io::Result<u32> {
-    let at = into.len();
-    into.extend([0; HEAD_BYTES]);
+pub(super) fn encode(into: &mut Vec<u8>, frame: &SegmentFrame) -> io::Result<u32> {
+    let offset = into.len();
+    into.extend([0; HEADER_BYTES]);
     *into = postcard::to_extend(frame, std::mem::take(into)).map_err(io::Error::other)?;
     let too_long = || io::Error::other("too much for one frame");
-    let (head, body) = into.get_mut(at..).and_then(<[u8]>::split_first_chunk_mut::<HEAD_BYTES>).ok_or_else(too_long)?;
-    let size = u32::try_from(HEAD_BYTES + body.len()).map_err(|_| too_long())?;
-    *head = head_of(size - HEAD_BYTES as u32, crc32fast::hash(body));
+    let (header, body) =
+        into.get_mut(offset..).and_then(<[u8]>::split_first_chunk_mut::<HEADER_BYTES>).ok_or_else(too_long)?;
+    let size = u32::try_from(HEADER_BYTES + body.len()).map_err(|_| too_long())?;
+    *header = header_for(size - HEADER_BYTES as u32, crc32fast::hash(body));
     Ok(size)
 }
 
-fn head_of(length: u32, checksum: u32) -> [u8; HEAD_BYTES] {
+fn header_for(length: u32, checksum: u32) -> [u8; HEADER_BYTES] {
     let [a, b, c, d] = length.to_le_bytes();
     let [e, f, g, h] = checksum.to_le_bytes();
     let [i, j, k, l] = crc32fast::hash(&[a, b, c, d, e, f, g, h]).to_le_bytes();
@@ -48,60 +49,65 @@ fn head_of(length: u32, checksum: u32) -> [u8; HEAD_BYTES] {
 
 /// Why there is no frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum NoFrame {
+pub(super) enum SegmentFrameError {
     /// Its writing was cut short.
-    Unfinished,
+    Torn,
     /// It was whole once.
     Damaged,
 }
 
 /// The frame with which `bytes` begin, which are at this place of a file; and its size.
-pub(super) fn take(bytes: &[u8], at: usize) -> Result<(Frame, u32), NoFrame> {
-    let (head, rest) = bytes.split_first_chunk::<HEAD_BYTES>().ok_or(NoFrame::Unfinished)?;
-    let [a, b, c, d, e, f, g, h, ..] = *head;
+pub(super) fn decode(bytes: &[u8], offset: usize) -> Result<(SegmentFrame, u32), SegmentFrameError> {
+    let (header, rest) = bytes.split_first_chunk::<HEADER_BYTES>().ok_or(SegmentFrameError::Torn)?;
+    let [a, b, c, d, e, f, g, h, ..] = *header;
     let (length, checksum) = (u32::from_le_bytes([a, b, c, d]), u32::from_le_bytes([e, f, g, h]));
-    if *head != head_of(length, checksum) {
-        return Err(if has_hole(head, at) { NoFrame::Unfinished } else { NoFrame::Damaged });
+    if *header != header_for(length, checksum) {
+        return Err(if has_hole(header, offset) { SegmentFrameError::Torn } else { SegmentFrameError::Damaged });
     }
-    let body = rest.get(..length as usize).ok_or(NoFrame::Unfinished)?;
+    let body = rest.get(..length as usize).ok_or(SegmentFrameError::Torn)?;
     if crc32fast::hash(body) != checksum {
-        return Err(if has_hole(body, at + HEAD_BYTES) { NoFrame::Unfinished } else { NoFrame::Damaged });
+        return Err(if has_hole(body, offset + HEADER_BYTES) {
+            SegmentFrameError::Torn
+        } else {
+            SegmentFrameError::Damaged
+        });
     }
-    let frame = postcard::from_bytes(body).map_err(|_| NoFrame::Damaged)?;
-    Ok((frame, length + HEAD_BYTES as u32))
+    let frame = postcard::from_bytes(body).map_err(|_| SegmentFrameError::Damaged)?;
+    Ok((frame, length + HEADER_BYTES as u32))
 }
 
 /// Is there nothing but zeros in a sector's share of it?
-fn has_hole(bytes: &[u8], at: usize) -> bool {
-    let (first, rest) = bytes.split_at_checked(SECTOR_BYTES - at % SECTOR_BYTES).unwrap_or((bytes, &[]));
+fn has_hole(bytes: &[u8], offset: usize) -> bool {
+    let (first, rest) = bytes.split_at_checked(SECTOR_BYTES - offset % SECTOR_BYTES).unwrap_or((bytes, &[]));
     std::iter::once(first).chain(rest.chunks(SECTOR_BYTES)).any(|part| part.iter().all(|byte| *byte == 0))
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::types::Records;
+    use super::super::types::RecordBatch;
     use super::*;
     use openraft::entry::{RaftEntry, RaftPayload};
     use openraft::vote::RaftLeaderId;
 
     fn frames() -> Vec<u8> {
-        let leader = openraft::type_config::alias::LeaderIdOf::<super::super::types::Types>::new(3, 1).to_committed();
-        let records = Records::join(&[vec![7; 700].into(), vec![8; 900].into()]).unwrap();
+        let leader =
+            openraft::type_config::alias::LeaderIdOf::<super::super::types::RaftTypes>::new(3, 1).to_committed();
+        let records = RecordBatch::join(&[vec![7; 700].into(), vec![8; 900].into()]).unwrap();
         let entry = Entry::new(LogId::new(leader, 9), openraft::EntryPayload::normal(records));
         let mut bytes = Vec::new();
-        put(&mut bytes, &Frame::Head { vote: None, last: None }).unwrap();
-        put(&mut bytes, &Frame::Entry(entry)).unwrap();
-        put(&mut bytes, &Frame::Truncated(None)).unwrap();
+        encode(&mut bytes, &SegmentFrame::Head { vote: None, last: None }).unwrap();
+        encode(&mut bytes, &SegmentFrame::Entry(entry)).unwrap();
+        encode(&mut bytes, &SegmentFrame::Truncated(None)).unwrap();
         bytes
     }
 
     /// How many frames there are, and why no more.
-    fn count(bytes: &[u8]) -> (usize, Option<NoFrame>) {
-        let (mut at, mut frames) = (0, 0);
-        while at < bytes.len() {
-            match take(&bytes[at..], at) {
-                Ok((_, size)) => at += size as usize,
-                Err(why) => return (frames, Some(why)),
+    fn count(bytes: &[u8]) -> (usize, Option<SegmentFrameError>) {
+        let (mut offset, mut frames) = (0, 0);
+        while offset < bytes.len() {
+            match decode(&bytes[offset..], offset) {
+                Ok((_, size)) => offset += size as usize,
+                Err(error) => return (frames, Some(error)),
             }
             frames += 1;
         }
@@ -109,28 +115,31 @@ mod tests {
     }
 
     #[test]
-    fn what_was_cut_short_is_unfinished() {
+    fn an_interrupted_write_is_torn() {
         let whole = frames();
         assert_eq!(count(&whole), (3, None));
         for length in 0..whole.len() {
-            let (frames, why) = count(&whole[..length]);
-            assert!(frames < 3 && why != Some(NoFrame::Damaged), "after {length} bytes");
+            let (frames, error) = count(&whole[..length]);
+            assert!(frames < 3 && error != Some(SegmentFrameError::Damaged), "after {length} bytes");
         }
         // The file is as long as it should be, and a sector has not come to the disk.
         let mut holed = whole.clone();
         holed[512..1024].fill(0);
-        assert_eq!(count(&holed), (1, Some(NoFrame::Unfinished)));
+        assert_eq!(count(&holed), (1, Some(SegmentFrameError::Torn)));
     }
 
     #[test]
-    fn a_bit_that_has_flipped_is_damage() {
+    fn a_flipped_bit_is_damage() {
         let whole = frames();
-        for at in 0..whole.len() {
+        for offset in 0..whole.len() {
             for bit in [0, 6] {
                 let mut flipped = whole.clone();
-                flipped[at] ^= 1 << bit;
-                let (frames, why) = count(&flipped);
-                assert!(frames < 3 && why == Some(NoFrame::Damaged), "bit {bit} of byte {at}: {frames} {why:?}");
+                flipped[offset] ^= 1 << bit;
+                let (frames, error) = count(&flipped);
+                assert!(
+                    frames < 3 && error == Some(SegmentFrameError::Damaged),
+                    "bit {bit} of byte {offset}: {frames} {error:?}"
+                );
             }
         }
     }

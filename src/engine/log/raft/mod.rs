@@ -27,78 +27,78 @@ mod store;
 mod types;
 mod writer;
 
-pub use members::{MemberChange, Voters};
-pub use network::{Ear, MESSAGE_BYTES_MAX};
-pub use secret::keep as keep_secret;
-pub use space::{DISK_RESERVE_BYTES, Room, check as check_room};
-pub use start::{PARTS, Stored, begin_with, is_begun, stored};
+pub use members::{MemberChange, RaftMembership};
+pub use network::{MESSAGE_BYTES_MAX, RaftRpcHandler};
+pub use secret::store as store_secret;
+pub use space::{DISK_RESERVE_BYTES, LogDiskSpace, check as check_disk_space};
+pub use start::{LOG_FILE_NAMES, OfflineLog, create_from_snapshot, log_exists, read_offline};
 
-use super::committed::{self, Committed, WAITING_MAX};
-use super::forward::{Answered, Forward, Forwarded, Whose};
+use super::committed::{self, CommitReceiver, QUEUED_APPENDS_MAX};
+use super::forward::{LeaderRequest, LeaderResponse, MemberTransport, RequestOrigin};
 use super::{AppendError, FormatCheck, Health, Log, LogError, Record, Snapshot, Watermark};
 use async_trait::async_trait;
 use bytes::Bytes;
-use network::Network;
+use network::RaftClientFactory;
 use openraft::entry::RaftEntry;
 use openraft::metrics::WaitError;
 use openraft::{Config, Instant, Raft, RaftMetrics, SnapshotPolicy};
-use precommit_feed::Telling;
-use seq_index::Numbered;
-use snapshots::{About, Packed};
-use start::make_folder;
-use state_machine::{Machine, Shared};
+use precommit_feed::PrecommitFeed;
+use seq_index::EntrySpan;
+use snapshots::{PackedSnapshot, SnapshotMetadata};
+use start::create_private_dir;
+use state_machine::{RaftSequencer, SequencerShared};
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
-use store::Store;
-use types::{LogId, Types};
-use watermark::MarkFile;
+use store::RaftStore;
+use types::{LogId, RaftTypes};
+use watermark::WatermarkFile;
 
 /// What to do when the log can't be believed.
-const ADVICE: &str =
+const DAMAGE_REMEDY: &str =
     "put back a backup of the data folder, or start once with --accept-loss to go on with what is left";
 /// Heartbeats without one from the leader after which another one is elected: at least, and at the most.
-const ELECTION_AFTER: (u32, u32) = (3, 6);
+const ELECTION_TIMEOUT_HEARTBEATS: (u32, u32) = (3, 6);
 /// Entries on their way to the disk, or to another node, at a time: each has up to a few hundred records.
-const ENTRIES_AT_ONCE: u64 = 64;
+const BATCH_ENTRIES_MAX: u64 = 64;
 /// How often a member that waits for the others says so.
-const STILL_WAITING: Duration = Duration::from_secs(10);
+const WAIT_WARNING_INTERVAL: Duration = Duration::from_secs(10);
 /// The pause before the others are asked again to let this node in.
-const ENTER_AGAIN_AFTER: Duration = Duration::from_millis(500);
+const JOIN_RETRY_DELAY: Duration = Duration::from_millis(500);
 /// How long it may take to hand over to another leader before this one ends.
-const HANDED_OVER_WITHIN: Duration = Duration::from_secs(1);
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
 /// So many bytes of the log are kept behind a snapshot at the most, for nodes that are away: they are read at each start.
-const KEPT_BYTES_MAX: u64 = 512 << 20;
+const RETAINED_BYTES_MAX: u64 = 512 << 20;
 
 /// Who this node is in Raft, and whom it may ask to be let in.
 #[derive(Clone)]
-pub struct Member {
+pub struct RaftMember {
     /// Its identity in Raft. The first node of a cluster is 1, and a log is begun by that one alone.
-    pub raft: u64,
+    pub raft_id: u64,
     /// Others, for a node that is yet to be let in.
     pub others: Vec<u64>,
     /// The way to them; None: this node is alone.
-    pub forward: Option<Arc<dyn Forward>>,
+    pub transport: Option<Arc<dyn MemberTransport>>,
     /// What hears them.
-    pub ear: Ear,
+    pub rpc_handler: RaftRpcHandler,
 }
 
-impl Member {
+impl RaftMember {
     /// The only one.
-    pub fn alone(raft: u64) -> Member {
-        Member { raft, others: Vec::new(), forward: None, ear: Ear::default() }
+    pub fn standalone(raft_id: u64) -> RaftMember {
+        RaftMember { raft_id, others: Vec::new(), transport: None, rpc_handler: RaftRpcHandler::default() }
     }
 }
 
 /// How the log is opened.
 #[derive(Debug, Clone)]
-pub struct OpenOptions {
+pub struct RaftOptions {
     /// Go on even if the log has lost what was acknowledged; the old mark, and what is damaged, are put aside.
     pub accept_loss: bool,
     /// Nobody else has a copy: what is lost here is lost, and nobody is waited for.
-    pub alone: bool,
+    pub standalone: bool,
     /// What users write is refused while fewer bytes are free; see [`DISK_RESERVE_BYTES`].
     pub disk_reserve_bytes: u64,
     /// How often the leader is heard, which is also how long the way to another member and back may take. It is the same on all of them.
@@ -114,11 +114,11 @@ const RAFT_LOG_KEEP: u64 = 100_000;
 /// A dead leader is replaced in less than a second.
 const HEARTBEAT: Duration = Duration::from_millis(100);
 
-impl Default for OpenOptions {
+impl Default for RaftOptions {
     fn default() -> Self {
-        OpenOptions {
+        RaftOptions {
             accept_loss: false,
-            alone: true,
+            standalone: true,
             disk_reserve_bytes: DISK_RESERVE_BYTES,
             heartbeat: HEARTBEAT,
             raft_log_keep: RAFT_LOG_KEEP,
@@ -129,24 +129,24 @@ impl Default for OpenOptions {
 
 /// The log of one node.
 pub struct RaftLog {
-    raft: Raft<Types, Machine>,
-    own: u64,
-    ear: Ear,
-    store: Store,
-    shared: Shared,
-    forward: Option<Arc<dyn Forward>>,
-    folder: PathBuf,
-    mark: MarkFile,
-    options: OpenOptions,
+    raft: Raft<RaftTypes, RaftSequencer>,
+    own_id: u64,
+    rpc_handler: RaftRpcHandler,
+    store: RaftStore,
+    shared: SequencerShared,
+    transport: Option<Arc<dyn MemberTransport>>,
+    dir: PathBuf,
+    mark: WatermarkFile,
+    options: RaftOptions,
     /// Linearizable reads that were begun.
-    reads_begun: AtomicU64,
+    reads_started: AtomicU64,
     /// The last of them, and what came of it. Whoever reads holds it until the answer is there, and those who wait share that.
     last_read: tokio::sync::Mutex<(u64, Result<u64, AppendError>)>,
 }
 
 impl std::fmt::Debug for RaftLog {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("RaftLog").field("folder", &self.folder).finish_non_exhaustive()
+        f.debug_struct("RaftLog").field("folder", &self.dir).finish_non_exhaustive()
     }
 }
 
@@ -154,85 +154,91 @@ fn failed(path: &Path) -> impl Fn(std::io::Error) -> LogError {
     move |error| LogError::Failed(format!("{}: {error}", path.display()))
 }
 
-fn damaged(path: &Path, what: impl Into<String>) -> LogError {
-    LogError::Damaged { path: path.display().to_string(), what: what.into(), advice: ADVICE.to_owned() }
+fn damaged(path: &Path, detail: impl Into<String>) -> LogError {
+    LogError::Damaged { path: path.display().to_string(), detail: detail.into(), advice: DAMAGE_REMEDY.to_owned() }
 }
 
 impl RaftLog {
-    /// Opens the log in `folder`, which is made if need be.
+    /// Opens the log in `dir`, which is made if need be.
     ///
     /// When it returns for a node alone, everything that the log has is committed and can be read; of a cluster, a leader is known.
     ///
     /// # Errors
     /// What is stored is damaged, or can't be had.
-    pub async fn open(folder: &Path, member: &Member, options: OpenOptions) -> Result<(RaftLog, Committed), LogError> {
-        let folder = make_folder(folder)?;
-        space::check(&folder, options.disk_reserve_bytes).map_err(LogError::Failed)?;
+    pub async fn open(
+        dir: &Path,
+        member: &RaftMember,
+        options: RaftOptions,
+    ) -> Result<(RaftLog, CommitReceiver), LogError> {
+        let dir = create_private_dir(dir)?;
+        space::check(&dir, options.disk_reserve_bytes).map_err(LogError::Failed)?;
         // A member of a cluster never goes on with less than it has said that it has: it begins anew, as another one.
-        let accept_loss = options.accept_loss && options.alone;
-        let mark = MarkFile::open(&folder, !is_begun(&folder), accept_loss)?;
-        let (publisher, committed) = committed::channel(WAITING_MAX);
+        let accept_loss = options.accept_loss && options.standalone;
+        let watermark_file = WatermarkFile::open(&dir, !log_exists(&dir), accept_loss)?;
+        let (publisher, committed) = committed::channel(QUEUED_APPENDS_MAX);
         let (store, newest) =
-            start::open(&folder, &mark, accept_loss, options.alone, options.formats.as_deref()).await?;
-        if options.alone {
-            let last = newest.as_ref().and_then(|about| about.last);
-            store.raise_vote(last, member.raft).await.map_err(failed(&folder))?;
+            start::open(&dir, &watermark_file, accept_loss, options.standalone, options.formats.as_deref()).await?;
+        if options.standalone {
+            let last = newest.as_ref().and_then(|metadata| metadata.last);
+            store.raise_vote(last, member.raft_id).await.map_err(failed(&dir))?;
         }
-        let (shared, snapshots) = (Shared::new(newest), Arc::new(folder.join(snapshots::FOLDER)));
-        let store = store.telling(Telling { shared: shared.clone(), writes: publisher.writes() });
-        let machine = Machine { shared: shared.clone(), folder: snapshots.clone(), publisher };
-        let secret = secret::read(&folder)?;
-        let network = Network { secret, snapshots, forward: member.forward.clone() };
+        let (shared, snapshot_dir) = (SequencerShared::new(newest), Arc::new(dir.join(snapshots::DIR)));
+        let store = store.precommit_feed(PrecommitFeed { shared: shared.clone(), sender: publisher.precommit() });
+        let state_machine = RaftSequencer { shared: shared.clone(), snapshot_dir: snapshot_dir.clone(), publisher };
+        let secret = secret::read(&dir)?;
+        let network = RaftClientFactory { secret, snapshot_dir, transport: member.transport.clone() };
         let raft =
-            match Raft::new(member.raft, Arc::new(config(options.heartbeat)), network, store.clone(), machine).await {
+            match Raft::new(member.raft_id, Arc::new(config(options.heartbeat)), network, store.clone(), state_machine)
+                .await
+            {
                 Ok(raft) => raft,
                 Err(error) => {
                     store.close().await;
-                    return Err(damaged(&folder, error.to_string()));
+                    return Err(damaged(&dir, error.to_string()));
                 }
             };
-        member.ear.open(secret, member.raft, raft.clone());
+        member.rpc_handler.open(secret, member.raft_id, raft.clone());
         let log = RaftLog {
             raft,
-            own: member.raft,
-            ear: member.ear.clone(),
+            own_id: member.raft_id,
+            rpc_handler: member.rpc_handler.clone(),
             store,
             shared,
-            forward: member.forward.clone(),
-            folder,
-            mark,
+            transport: member.transport.clone(),
+            dir,
+            mark: watermark_file,
             options,
-            reads_begun: AtomicU64::new(0),
+            reads_started: AtomicU64::new(0),
             last_read: tokio::sync::Mutex::new((0, Ok(0))),
         };
-        if let Err(error) = log.begin(&member.others).await {
+        if let Err(error) = log.bootstrap_or_join(&member.others).await {
             log.close().await;
             return Err(error);
         }
         Ok((log, committed))
     }
 
-    async fn begin(&self, others: &[u64]) -> Result<(), LogError> {
+    async fn bootstrap_or_join(&self, others: &[u64]) -> Result<(), LogError> {
         let unusable = |error: &dyn std::fmt::Display| LogError::Failed(format!("Raft can't start: {error}"));
-        if self.options.alone {
+        if self.options.standalone {
             if !self.raft.is_initialized().await.map_err(|error| unusable(&error))? {
-                let begun = self.raft.initialize(BTreeSet::from([self.own])).await;
-                begun.map_err(|error| unusable(&error))?;
+                let initialized = self.raft.initialize(BTreeSet::from([self.own_id])).await;
+                initialized.map_err(|error| unusable(&error))?;
             }
             return self.await_applied().await;
         }
         tokio::select! {
-            led = self.await_leader() => led?,
-            never = self.enter(others) => match never {},
+            outcome = self.await_leader() => outcome?,
+            never = self.request_join(others) => match never {},
         }
         // The others may never have come in: then all that there is is here, too, and nobody is left from whom more could come.
-        if self.alone() { self.await_applied().await } else { Ok(()) }
+        if self.is_sole_replica() { self.await_applied().await } else { Ok(()) }
     }
 
     /// Until everything that the log has is committed and can be read, however much that is.
     async fn await_applied(&self) -> Result<(), LogError> {
         loop {
-            match self.raft.wait_for_recovery(Some(STILL_WAITING)).await {
+            match self.raft.wait_for_recovery(Some(WAIT_WARNING_INTERVAL)).await {
                 Ok(_applied) => return Ok(()),
                 Err(WaitError::Timeout(..)) => tracing::warn!("the log is long, and still being read"),
                 Err(ended @ WaitError::ShuttingDown) => return Err(LogError::Failed(ended.to_string())),
@@ -243,25 +249,26 @@ impl RaftLog {
     /// Until there is a leader that counts this node, however long that takes. The one that it followed before it ended may be gone.
     async fn await_leader(&self) -> Result<(), LogError> {
         let mut waited = Duration::ZERO;
-        let counted = |metrics: &RaftMetrics<Types>| members::counts(metrics, self.own);
-        let follows = |metrics: &RaftMetrics<Types>| metrics.current_leader.is_some() && counted(metrics);
-        let leads = |metrics: &RaftMetrics<Types>| metrics.current_leader == Some(self.own) && counted(metrics);
+        let is_member = |metrics: &RaftMetrics<RaftTypes>| members::is_raft_member(metrics, self.own_id);
+        let follows = |metrics: &RaftMetrics<RaftTypes>| metrics.current_leader.is_some() && is_member(metrics);
+        let leads =
+            |metrics: &RaftMetrics<RaftTypes>| metrics.current_leader == Some(self.own_id) && is_member(metrics);
         loop {
-            let wait = self.raft.wait(Some(STILL_WAITING));
+            let wait = self.raft.wait(Some(WAIT_WARNING_INTERVAL));
             let follows = async {
-                self.ear.await_leader().await;
+                self.rpc_handler.await_leader().await;
                 wait.metrics(follows, "a leader").await
             };
-            let led = tokio::select! {
-                led = wait.metrics(leads, "to lead") => led,
-                led = follows => led,
+            let outcome = tokio::select! {
+                outcome = wait.metrics(leads, "to lead") => outcome,
+                outcome = follows => outcome,
             };
-            match led {
+            match outcome {
                 Ok(_led) => return Ok(()),
                 Err(ended @ WaitError::ShuttingDown) => return Err(LogError::Failed(ended.to_string())),
                 Err(WaitError::Timeout(..)) => {}
             }
-            waited += STILL_WAITING;
+            waited += WAIT_WARNING_INTERVAL;
             tracing::warn!(
                 waited_s = waited.as_secs(),
                 "waiting for the others: no majority of the voters is there, or they can't reach this node where it says that it is (--advertise)"
@@ -270,36 +277,36 @@ impl RaftLog {
     }
 
     /// Asks the others to be let in, as long as Raft does not count this node.
-    async fn enter(&self, others: &[u64]) -> std::convert::Infallible {
+    async fn request_join(&self, others: &[u64]) -> std::convert::Infallible {
         loop {
-            let is_in = members::counts(&members::metrics(&self.raft), self.own);
-            for other in others.iter().filter(|_| !is_in) {
-                let Some(forward) = &self.forward else { break };
-                let question = Forwarded::Relayed(Box::new(Forwarded::Enter(self.own)));
-                let answer = forward.forward(*other, &question, Whose::Own).await;
-                match answer.and_then(Answered::into_result) {
+            let is_member = members::is_raft_member(&members::metrics(&self.raft), self.own_id);
+            for other in others.iter().filter(|_| !is_member) {
+                let Some(forward) = &self.transport else { break };
+                let request = LeaderRequest::Relayed(Box::new(LeaderRequest::Enter(self.own_id)));
+                let response = forward.forward(*other, &request, RequestOrigin::Own).await;
+                match response.and_then(LeaderResponse::into_result) {
                     Ok(_) => break,
                     Err(error) => tracing::debug!(other, %error, "not let in"),
                 }
             }
-            tokio::time::sleep(ENTER_AGAIN_AFTER).await;
+            tokio::time::sleep(JOIN_RETRY_DELAY).await;
         }
     }
 
     /// The members of Raft, as this node knows them; None: a change of them is not yet committed.
-    pub fn voters(&self) -> Option<Voters> {
-        members::voters(&members::metrics(&self.raft))
+    pub fn membership(&self) -> Option<RaftMembership> {
+        members::membership(&members::metrics(&self.raft))
     }
 
     /// Has a leader ended half-way through a change of the members? Then [`MemberChange::Finish`] is due.
-    pub fn is_halfway(&self) -> bool {
-        members::is_halfway(&members::metrics(&self.raft))
+    pub fn is_in_joint_consensus(&self) -> bool {
+        members::is_in_joint_consensus(&members::metrics(&self.raft))
     }
 
     /// Makes a change of the membership; this node must be the leader.
     ///
     /// # Errors
-    /// It was not made, or it is not known; look at [`RaftLog::voters`].
+    /// It was not made, or it is not known; look at [`RaftLog::membership`].
     pub async fn change_members(&self, change: MemberChange) -> Result<(), AppendError> {
         members::change(&self.raft, change).await
     }
@@ -309,58 +316,61 @@ impl RaftLog {
     /// # Errors
     /// The file can't be read.
     pub fn secret(&self) -> Result<String, LogError> {
-        secret::text(&self.folder)
+        secret::read_hex(&self.dir)
     }
 
     /// How much room there is for it.
-    pub fn room(&self) -> Room {
-        Room::of(&self.folder, self.options.disk_reserve_bytes)
+    pub fn disk_space(&self) -> LogDiskSpace {
+        LogDiskSpace::measure(&self.dir, self.options.disk_reserve_bytes)
     }
 
     /// So much that the log itself goes on.
     fn check_space(&self) -> Result<(), AppendError> {
-        match self.room() {
-            Room::None(why) => Err(AppendError::Full(why)),
-            Room::Enough | Room::Little(_) => Ok(()),
+        match self.disk_space() {
+            LogDiskSpace::Critical(reason) => Err(AppendError::Full(reason)),
+            LogDiskSpace::Enough | LogDiskSpace::Low(_) => Ok(()),
         }
     }
 
     fn damaged(&self, error: &std::io::Error) -> LogError {
-        damaged(&self.folder, error.to_string())
+        damaged(&self.dir, error.to_string())
     }
 
     /// What a snapshot of the state after this record is of.
-    async fn about(&self, snapshot: &Snapshot) -> Result<About, AppendError> {
-        let not_done = |why: String| AppendError::NotDone(why);
-        let within = {
+    async fn snapshot_metadata(&self, snapshot: &Snapshot) -> Result<SnapshotMetadata, AppendError> {
+        let not_done = |reason: String| AppendError::NotDone(reason);
+        let position = {
             let mut numbers = self.shared.numbers();
-            numbers.last_within(snapshot.seq).map(|within| (within, numbers.members_by(within.index)))
+            numbers.last_within(snapshot.seq).map(|position| (position, numbers.members_at(position.index)))
         };
         let nothing = || not_done("nothing was applied since the last".to_owned());
-        let (Numbered { index, end, .. }, members) = within.ok_or_else(nothing)?;
+        let (EntrySpan { index, end, .. }, members) = position.ok_or_else(nothing)?;
         let entries = self.store.entries(index, index + 1, 0).await.map_err(|error| not_done(error.to_string()))?;
         let last = entries.first().map(RaftEntry::log_id);
         let last = Some(last.ok_or_else(|| not_done("the log was cut in this moment".to_owned()))?);
-        Ok(About { last, records: end, members, seq: snapshot.seq, size: snapshot.bytes.len() as u64 })
+        Ok(SnapshotMetadata { last, records: end, members, seq: snapshot.seq, size: snapshot.bytes.len() as u64 })
     }
 
     /// If this node leads, hands over to the member that has most: nobody has to wait for an election when it ends.
-    pub async fn hand_over(&self) {
+    pub async fn transfer_leadership(&self) {
         let metrics = members::metrics(&self.raft);
-        if metrics.current_leader != Some(self.own) {
+        if metrics.current_leader != Some(self.own_id) {
             return;
         }
-        let voters: BTreeSet<u64> = metrics.membership_config.voter_ids().filter(|voter| *voter != self.own).collect();
+        let voters: BTreeSet<u64> =
+            metrics.membership_config.voter_ids().filter(|voter| *voter != self.own_id).collect();
         // One that is there, and of those the one with most.
-        let heard = |id: &u64| metrics.heartbeat.as_ref().and_then(|heard| heard.get(id)?.map(|at| at.elapsed()));
-        let is_there = |id: &u64| heard(id).is_some_and(|ago| ago < self.options.heartbeat * ELECTION_AFTER.0);
+        let last_ack =
+            |id: &u64| metrics.heartbeat.as_ref().and_then(|last_ack| last_ack.get(id)?.map(|at| at.elapsed()));
+        let is_reachable =
+            |id: &u64| last_ack(id).is_some_and(|ago| ago < self.options.heartbeat * ELECTION_TIMEOUT_HEARTBEATS.0);
         let matched = metrics.replication.iter().flatten().filter(|(id, _)| voters.contains(id));
-        let most = matched.max_by_key(|(id, matched)| (is_there(id), matched.as_ref().map(LogId::index)));
-        let Some((next, _)) = most else { return };
+        let best = matched.max_by_key(|(id, matched)| (is_reachable(id), matched.as_ref().map(LogId::index)));
+        let Some((next, _)) = best else { return };
         if self.raft.trigger().transfer_leader(*next).await.is_ok() {
-            let other = |metrics: &RaftMetrics<Types>| metrics.current_leader.is_some_and(|id| id != self.own);
-            let handed = self.raft.wait(Some(HANDED_OVER_WITHIN)).metrics(other, "another leader").await;
-            tracing::info!(next, in_time = handed.is_ok(), "handed over to another leader");
+            let other = |metrics: &RaftMetrics<RaftTypes>| metrics.current_leader.is_some_and(|id| id != self.own_id);
+            let transferred = self.raft.wait(Some(TRANSFER_TIMEOUT)).metrics(other, "another leader").await;
+            tracing::info!(next, in_time = transferred.is_ok(), "handed over to another leader");
         }
     }
 }
@@ -370,10 +380,10 @@ fn config(heartbeat: Duration) -> Config {
     Config {
         cluster_name: "blixard".to_owned(),
         heartbeat_interval: ms(heartbeat),
-        election_timeout_min: ms(heartbeat * ELECTION_AFTER.0),
-        election_timeout_max: ms(heartbeat * ELECTION_AFTER.1),
-        max_payload_entries: ENTRIES_AT_ONCE,
-        max_append_entries: Some(ENTRIES_AT_ONCE),
+        election_timeout_min: ms(heartbeat * ELECTION_TIMEOUT_HEARTBEATS.0),
+        election_timeout_max: ms(heartbeat * ELECTION_TIMEOUT_HEARTBEATS.1),
+        max_payload_entries: BATCH_ENTRIES_MAX,
+        max_append_entries: Some(BATCH_ENTRIES_MAX),
         // A snapshot goes to whom the log has not what he lacks, and to nobody else.
         replication_lag_threshold: u64::MAX,
         // The engine says when there is one, and what of the log may go then.
@@ -390,26 +400,26 @@ fn config(heartbeat: Duration) -> Config {
 #[async_trait]
 impl Log for RaftLog {
     fn path(&self) -> String {
-        self.folder.display().to_string()
+        self.dir.display().to_string()
     }
 
     async fn append(&self, records: Vec<Bytes>) -> Result<(), AppendError> {
         self.check_space()?;
-        self.ask_leader(Forwarded::Append(records), Whose::Own).await.map(drop)
+        self.send_to_leader(LeaderRequest::Append(records), RequestOrigin::Own).await.map(drop)
     }
 
     async fn read(&self, after: u64, max: usize) -> Result<Vec<Record>, LogError> {
-        let gone = |upto| LogError::Failed(format!("records up to {upto} have been cut; {after} is before that"));
+        let gone = |up_to| LogError::Failed(format!("records up to {up_to} have been cut; {after} is before that"));
         let mut records: Vec<Record> = Vec::new();
         while records.len() < max {
             let reached = records.last().map_or(after, |last| last.seq);
             // At once: what comes after what is applied may never be committed.
-            let (place, applied) = {
+            let (position, applied) = {
                 let numbers = self.shared.numbers();
                 (numbers.with_record_after(reached), numbers.applied.map_or(0, |applied| applied.index()))
             };
-            let Some(Numbered { index, mut before, .. }) = place.map_err(gone)? else { break };
-            let entries = match self.store.entries(index, applied + 1, store::SENT_BYTES_MAX).await {
+            let Some(EntrySpan { index, mut before, .. }) = position.map_err(gone)? else { break };
+            let entries = match self.store.entries(index, applied + 1, store::SEND_BYTES_MAX).await {
                 Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Err(gone(before)),
                 entries => entries.map_err(|error| self.damaged(&error))?,
             };
@@ -429,78 +439,78 @@ impl Log for RaftLog {
     }
 
     async fn snapshot(&self) -> Result<Option<Snapshot>, LogError> {
-        let folder = self.folder.join(snapshots::FOLDER);
-        let reading = move || snapshots::newest(&folder)?.map(|packed| packed.unpack()).transpose();
+        let dir = self.dir.join(snapshots::DIR);
+        let reading = move || snapshots::newest(&dir)?.map(|packed| packed.unpack()).transpose();
         let read = tokio::task::spawn_blocking(reading).await.map_err(|error| LogError::Failed(error.to_string()))?;
         read.map_err(|error| self.damaged(&error))
     }
 
     async fn save_snapshot(&self, snapshot: Snapshot) -> Result<(), AppendError> {
-        let about = self.about(&snapshot).await?;
-        let newest = about.clone();
-        let folder = self.folder.join(snapshots::FOLDER);
+        let metadata = self.snapshot_metadata(&snapshot).await?;
+        let newest = metadata.clone();
+        let dir = self.dir.join(snapshots::DIR);
         let saving = move || {
-            let packed = Packed::new(about, &snapshot.bytes)?;
+            let packed = PackedSnapshot::new(metadata, &snapshot.bytes)?;
             // For this the reserve is there: the log can be cut afterwards.
-            space::check_for(&folder, packed.size()).map_err(std::io::Error::other)?;
-            snapshots::save(&folder, &packed)
+            space::check_for(&dir, packed.size()).map_err(std::io::Error::other)?;
+            snapshots::save(&dir, &packed)
         };
         let saved =
             tokio::task::spawn_blocking(saving).await.map_err(|error| AppendError::NotDone(error.to_string()))?;
         saved.map_err(|error| AppendError::NotDone(error.to_string()))?;
-        self.shared.keep(newest);
+        self.shared.record_snapshot(newest);
         self.raft.trigger().snapshot().await.map_err(|error| AppendError::Fatal(error.to_string()))
     }
 
-    async fn cut(&self, upto: u64) -> Result<(), AppendError> {
-        let Some(index) = self.shared.numbers().covered_by(upto) else { return Ok(()) };
+    async fn compact(&self, up_to: u64) -> Result<(), AppendError> {
+        let Some(index) = self.shared.numbers().covered_by(up_to) else { return Ok(()) };
         let applied = self.shared.numbers().applied.map_or(0, |applied| applied.index());
         // For those who are away more is kept than this node needs.
-        let kept = applied.saturating_sub(self.options.raft_log_keep);
-        let oldest = self.store.before_newest(KEPT_BYTES_MAX).map_or(0, |last| last.index());
-        let upto = index.min(kept.max(oldest));
-        let purged = self.raft.trigger().purge_log(upto).await;
+        let retained_after = applied.saturating_sub(self.options.raft_log_keep);
+        let oldest = self.store.last_entry_before_tail(RETAINED_BYTES_MAX).map_or(0, |last| last.index());
+        let up_to = index.min(retained_after.max(oldest));
+        let purged = self.raft.trigger().purge_log(up_to).await;
         purged.map_err(|error| AppendError::Fatal(error.to_string()))?;
-        let gone = self.store.ends().1.map_or(0, |purged| purged.index());
-        self.shared.numbers().forget(gone);
+        let gone = self.store.last_and_purged().1.map_or(0, |purged| purged.index());
+        self.shared.numbers().drop_up_to(gone);
         Ok(())
     }
 
     /// What a majority has is committed, and this disk may not have it yet: then a later mark is the next one.
-    fn mark(&self, watermark: Watermark) -> Result<(), LogError> {
-        let within = self.shared.numbers().with_record_after(watermark.seq.saturating_sub(1)).ok().flatten();
-        if within.is_some_and(|within| !self.store.is_on_disk(within.index)) {
+    fn store_watermark(&self, watermark: Watermark) -> Result<(), LogError> {
+        let position = self.shared.numbers().with_record_after(watermark.seq.saturating_sub(1)).ok().flatten();
+        if position.is_some_and(|position| !self.store.is_on_disk(position.index)) {
             return Ok(());
         }
         self.mark.set(watermark)
     }
 
-    fn last_mark(&self) -> Option<Watermark> {
+    fn watermark_at_open(&self) -> Option<Watermark> {
         self.mark.at_open()
     }
 
     async fn newest(&self) -> Result<u64, AppendError> {
-        self.newest_shared().await
+        self.newest_batched().await
     }
 
     async fn leader_clock(&self) -> Result<Option<u64>, AppendError> {
-        self.other_clock().await
+        self.remote_leader_clock().await
     }
 
-    fn full(&self) -> Option<String> {
-        self.room().want()
+    fn disk_full_message(&self) -> Option<String> {
+        self.disk_space().shortage_message()
     }
 
-    fn receives(&self) -> bool {
-        self.ear.receives()
+    fn is_receiving_snapshot(&self) -> bool {
+        self.rpc_handler.is_receiving_snapshot()
     }
 
     fn health(&self) -> Health {
-        members::health(&members::metrics(&self.raft), self.options.heartbeat, &self.ear)
+        members::health(&members::metrics(&self.raft), self.options.heartbeat, &self.rpc_handler)
     }
 
-    fn alone(&self) -> bool {
-        members::is_one(&members::metrics(&self.raft))
+    fn is_sole_replica(&self) -> bool {
+        members::has_single_member(&members::metrics(&self.raft))
     }
 
     async fn close(&self) {

@@ -12,31 +12,32 @@ const FILE: &str = "secret";
 ///
 /// # Errors
 /// The system's.
-pub fn keep(folder: &Path, text: &str) -> std::io::Result<()> {
-    std::fs::DirBuilder::new().recursive(true).mode(0o700).create(folder)?;
-    crate::util::atomic_file::replace(&folder.join(FILE), 0o600, format!("{text}\n").as_bytes())
+pub fn store(dir: &Path, text: &str) -> std::io::Result<()> {
+    std::fs::DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
+    crate::util::atomic_file::replace(&dir.join(FILE), 0o600, format!("{text}\n").as_bytes())
 }
 
 /// In hexadecimal.
-pub(super) fn text(folder: &Path) -> Result<String, LogError> {
-    let path = folder.join(FILE);
+pub(super) fn read_hex(dir: &Path) -> Result<String, LogError> {
+    let path = dir.join(FILE);
     let failed = |error: std::io::Error| LogError::Failed(format!("{}: {error}", path.display()));
     if !path.exists() {
-        keep(folder, &random_hex()?).map_err(failed)?;
+        store(dir, &random_hex()?).map_err(failed)?;
     }
     std::fs::read_to_string(&path).map(|text| text.trim().to_owned()).map_err(failed)
 }
 
-pub(super) fn read(folder: &Path) -> Result<[u8; SECRET_BYTES], LogError> {
-    let text = text(folder)?;
-    let digits = |nth: usize| text.get(2 * nth..2 * nth + 2).and_then(|digits| u8::from_str_radix(digits, 16).ok());
+pub(super) fn read(dir: &Path) -> Result<[u8; SECRET_BYTES], LogError> {
+    let text = read_hex(dir)?;
+    let digits =
+        |index: usize| text.get(2 * index..2 * index + 2).and_then(|digits| u8::from_str_radix(digits, 16).ok());
     let bytes: Option<Vec<u8>> = (0..SECRET_BYTES).map(digits).collect();
     let secret = bytes.and_then(|bytes| bytes.try_into().ok()).filter(|_| text.len() == 2 * SECRET_BYTES);
     secret.ok_or_else(|| {
         LogError::Failed(format!(
             "{} is invalid: it should be {} hexadecimal digits, the same on all nodes: copy it from another one; of a node alone \
              remove it, and a new one is made",
-            folder.join(FILE).display(),
+            dir.join(FILE).display(),
             2 * SECRET_BYTES
         ))
     })

@@ -1,13 +1,13 @@
 //! What a log begins with: what is on the disk, or a snapshot.
 
-use super::files::{self, Found};
-use super::snapshots::{self, About, Packed};
-use super::store::Store;
-use super::types::{LogId, StoredMembership, Types, Vote};
+use super::files::{self, RecoveredSegments};
+use super::snapshots::{self, PackedSnapshot, SnapshotMetadata};
+use super::store::RaftStore;
+use super::types::{LogId, RaftTypes, StoredMembership, Vote};
 use super::watermark;
-use super::watermark::MarkFile;
+use super::watermark::WatermarkFile;
 use super::{damaged, failed};
-use crate::engine::log::{Chain, FormatCheck, LogError, Record, Snapshot, Watermark};
+use crate::engine::log::{ChainHash, FormatCheck, LogError, Record, Snapshot, Watermark};
 use openraft::Membership;
 use openraft::type_config::alias::LeaderIdOf;
 use openraft::vote::RaftLeaderId;
@@ -17,99 +17,112 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
 /// What to do when there is nothing to go on with.
-const NOTHING_LEFT: &str = "nothing is left with which the log could go on: put back a backup of the data folder";
+const UNRECOVERABLE_REMEDY: &str =
+    "nothing is left with which the log could go on: put back a backup of the data folder";
 
 /// Opens what is in the folder of the log, which is made if need be; also gives what the newest snapshot is of.
 pub(super) async fn open(
-    folder: &Path,
-    mark: &MarkFile,
+    dir: &Path,
+    watermark_file: &WatermarkFile,
     accept_loss: bool,
-    alone: bool,
+    standalone: bool,
     formats: Option<&dyn FormatCheck>,
-) -> Result<(Store, Option<About>), LogError> {
-    let (entries, kept) = (make_folder(&folder.join(files::FOLDER))?, make_folder(&folder.join(snapshots::FOLDER))?);
-    let of_entries = entries.clone();
-    let reading = tokio::task::spawn_blocking(move || find(&of_entries, &kept, accept_loss));
-    let (found, newest) = reading.await.map_err(|error| LogError::Failed(error.to_string()))??;
+) -> Result<(RaftStore, Option<SnapshotMetadata>), LogError> {
+    let (segments_dir, snapshots_dir) =
+        (create_private_dir(&dir.join(files::DIR))?, create_private_dir(&dir.join(snapshots::DIR))?);
+    let owned_segments_dir = segments_dir.clone();
+    let reading = tokio::task::spawn_blocking(move || read_from_disk(&owned_segments_dir, &snapshots_dir, accept_loss));
+    let (recovered, newest) = reading.await.map_err(|error| LogError::Failed(error.to_string()))??;
     if let (Some(formats), Some(newest)) = (formats, &newest) {
-        let head = newest.unpack_head().map_err(|error| damaged(folder, error.to_string()))?;
-        formats.check_snapshot(&head).map_err(|what| unsupported(folder, what))?;
+        let head = newest.unpack_head().map_err(|error| damaged(dir, error.to_string()))?;
+        formats.check_snapshot(&head).map_err(|detail| unsupported(dir, detail))?;
     }
-    let newest = newest.map(|packed| packed.about);
-    if found.is_new && mark.at_open().is_some_and(|watermark| watermark.seq > 0) {
-        return Err(damaged(&entries, "the log is gone"));
+    let newest = newest.map(|packed| packed.metadata);
+    if recovered.is_new && watermark_file.at_open().is_some_and(|watermark| watermark.seq > 0) {
+        return Err(damaged(&segments_dir, "the log is gone"));
     }
-    let store = Store::open(&entries, found).map_err(failed(&entries))?;
+    let store = RaftStore::open(&segments_dir, recovered).map_err(failed(&segments_dir))?;
     // Before it votes, or tells anybody what it has.
-    if let Err(error) = check_end(&store, &entries, newest.as_ref(), mark, alone, formats).await {
+    if let Err(error) = check_end(&store, &segments_dir, newest.as_ref(), watermark_file, standalone, formats).await {
         store.close().await;
         return Err(error);
     }
     Ok((store, newest))
 }
 
-fn unsupported(path: &Path, what: String) -> LogError {
-    LogError::Version { path: path.display().to_string(), what }
+fn unsupported(path: &Path, detail: String) -> LogError {
+    LogError::Version { path: path.display().to_string(), detail }
 }
 
 /// What the mark says was on the disk once. The same pass checks the format of each record.
 async fn check_end(
-    store: &Store,
-    entries: &Path,
-    newest: Option<&About>,
-    mark: &MarkFile,
-    alone: bool,
+    store: &RaftStore,
+    segments_dir: &Path,
+    newest: Option<&SnapshotMetadata>,
+    watermark_file: &WatermarkFile,
+    standalone: bool,
     formats: Option<&dyn FormatCheck>,
 ) -> Result<(), LogError> {
-    let Some(Watermark { seq: marked, .. }) = mark.at_open() else { return Ok(()) };
-    let (last, before) = newest.map_or((None, 0), |about| (about.last, about.records));
+    let Some(Watermark { seq: watermark_seq, .. }) = watermark_file.at_open() else { return Ok(()) };
+    let (last, before) = newest.map_or((None, 0), |metadata| (metadata.last, metadata.records));
     let mut supported = Ok(());
     let check_formats = |records: Vec<Record>| {
         if let (Some(formats), Ok(())) = (formats, &supported) {
             supported = records.iter().try_for_each(|record| formats.check_record(record));
         }
     };
-    let records = store.records(last, before, check_formats).await;
-    supported.map_err(|what| unsupported(entries, what))?;
-    let records = records.map_err(|error| damaged(entries, error.to_string()))?;
+    let records = store.scan_records(last, before, check_formats).await;
+    supported.map_err(|detail| unsupported(segments_dir, detail))?;
+    let records = records.map_err(|error| damaged(segments_dir, error.to_string()))?;
     // A snapshot of another node's may end in the midst of an entry that was yet to come, and will.
-    if records >= marked || (!alone && newest.is_some_and(|about| about.seq >= marked)) {
+    if records >= watermark_seq || (!standalone && newest.is_some_and(|metadata| metadata.seq >= watermark_seq)) {
         return Ok(());
     }
-    Err(damaged(entries, format!("it ends at record {records}, but records up to {marked} were on this disk")))
+    Err(damaged(
+        segments_dir,
+        format!("it ends at record {records}, but records up to {watermark_seq} were on this disk"),
+    ))
 }
 
 /// What is on the disk: the log, and the newest whole snapshot. They must go on from one another.
-fn find(entries: &Path, kept: &Path, accept_loss: bool) -> Result<(Found, Option<Packed>), LogError> {
-    snapshots::tidy(kept).map_err(failed(kept))?;
+fn read_from_disk(
+    segments_dir: &Path,
+    snapshots_dir: &Path,
+    accept_loss: bool,
+) -> Result<(RecoveredSegments, Option<PackedSnapshot>), LogError> {
+    snapshots::remove_partial_files(snapshots_dir).map_err(failed(snapshots_dir))?;
     // That they have their names is on the disk, too, before anything is removed for it.
-    for folder in [kept, entries] {
-        File::open(folder).and_then(|folder| folder.sync_all()).map_err(failed(folder))?;
+    for dir in [snapshots_dir, segments_dir] {
+        File::open(dir).and_then(|dir| dir.sync_all()).map_err(failed(dir))?;
     }
-    let newest = snapshots::newest(kept).map_err(failed(kept))?;
-    let last = newest.as_ref().and_then(|packed| packed.about.last);
-    let found = files::read(entries, last, accept_loss)?;
-    if found.index.purged > last {
-        let what = "the snapshot is damaged after which the log goes on".to_owned();
-        return Err(LogError::Damaged { path: kept.display().to_string(), what, advice: NOTHING_LEFT.to_owned() });
+    let newest = snapshots::newest(snapshots_dir).map_err(failed(snapshots_dir))?;
+    let last = newest.as_ref().and_then(|packed| packed.metadata.last);
+    let recovered = files::read(segments_dir, last, accept_loss)?;
+    if recovered.index.purged > last {
+        let detail = "the snapshot is damaged after which the log goes on".to_owned();
+        return Err(LogError::Damaged {
+            path: snapshots_dir.display().to_string(),
+            detail,
+            advice: UNRECOVERABLE_REMEDY.to_owned(),
+        });
     }
-    Ok((found, newest))
+    Ok((recovered, newest))
 }
 
 /// Makes a folder for its owner alone, and says where it really is.
-pub(super) fn make_folder(folder: &Path) -> Result<PathBuf, LogError> {
-    let made = std::fs::DirBuilder::new().recursive(true).mode(0o700).create(folder);
-    made.and_then(|()| folder.canonicalize()).map_err(failed(folder))
+pub(super) fn create_private_dir(dir: &Path) -> Result<PathBuf, LogError> {
+    let created = std::fs::DirBuilder::new().recursive(true).mode(0o700).create(dir);
+    created.and_then(|()| dir.canonicalize()).map_err(failed(dir))
 }
 
 /// Is there a log in this folder?
-pub fn is_begun(folder: &Path) -> bool {
-    folder.join(files::FOLDER).exists()
+pub fn log_exists(dir: &Path) -> bool {
+    dir.join(files::DIR).exists()
 }
 
 /// What a log has that no node uses any more.
 #[derive(Debug)]
-pub struct Stored {
+pub struct OfflineLog {
     /// Its newest snapshot.
     pub snapshot: Option<Snapshot>,
     /// The records after it. Those that were never committed are among them: nobody is left who could tell.
@@ -124,43 +137,50 @@ pub struct Stored {
 ///
 /// # Errors
 /// There is no log, or it is damaged.
-pub async fn stored(folder: &Path, accept_loss: bool) -> Result<Stored, LogError> {
-    let mark = MarkFile::open(folder, false, accept_loss)?;
-    let (store, newest) = open(folder, &mark, accept_loss, false, None).await?;
-    let (covered, before) = newest.map_or((None, 0), |about| (about.last, about.records));
+pub async fn read_offline(dir: &Path, accept_loss: bool) -> Result<OfflineLog, LogError> {
+    let watermark_file = WatermarkFile::open(dir, false, accept_loss)?;
+    let (store, newest) = open(dir, &watermark_file, accept_loss, false, None).await?;
+    let (covered, before) = newest.map_or((None, 0), |metadata| (metadata.last, metadata.records));
     let mut records = Vec::new();
-    let read = store.records(covered, before, |some| records.extend(some)).await;
-    let last = store.ends().0.max(covered);
+    let read = store.scan_records(covered, before, |batch| records.extend(batch)).await;
+    let last = store.last_and_purged().0.max(covered);
     let last = last.map_or((0, 0), |last| (last.committed_leader_id().term, last.index()));
     store.close().await;
-    read.map_err(|error| damaged(folder, error.to_string()))?;
-    let kept = folder.join(snapshots::FOLDER);
-    let snapshot = snapshots::newest(&kept).and_then(|newest| newest.map(|packed| packed.unpack()).transpose());
-    Ok(Stored { snapshot: snapshot.map_err(failed(&kept))?, records, last, watermark: mark.at_open() })
+    read.map_err(|error| damaged(dir, error.to_string()))?;
+    let snapshots_dir = dir.join(snapshots::DIR);
+    let snapshot =
+        snapshots::newest(&snapshots_dir).and_then(|newest| newest.map(|packed| packed.unpack()).transpose());
+    Ok(OfflineLog {
+        snapshot: snapshot.map_err(failed(&snapshots_dir))?,
+        records,
+        last,
+        watermark: watermark_file.at_open(),
+    })
 }
 
 /// What a log is made of, in its folder: what is set aside when a node begins with a fresh one.
-pub const PARTS: [&str; 3] = [files::FOLDER, snapshots::FOLDER, watermark::FILE];
+pub const LOG_FILE_NAMES: [&str; 3] = [files::DIR, snapshots::DIR, watermark::FILE];
 
 /// Begins a log in this folder whose first record is the one after a snapshot, and whose only member is this one. `chain` is that of the hashes up
 /// to there.
 ///
 /// # Errors
 /// There is one already, or the disk refused.
-pub fn begin_with(folder: &Path, raft: u64, snapshot: &Snapshot, chain: Chain) -> Result<(), LogError> {
-    if is_begun(folder) {
-        return Err(LogError::Failed(format!("{} has a log already", folder.display())));
+pub fn create_from_snapshot(dir: &Path, raft_id: u64, snapshot: &Snapshot, chain: ChainHash) -> Result<(), LogError> {
+    if log_exists(dir) {
+        return Err(LogError::Failed(format!("{} has a log already", dir.display())));
     }
-    let (entries, kept) = (make_folder(&folder.join(files::FOLDER))?, make_folder(&folder.join(snapshots::FOLDER))?);
+    let (segments_dir, snapshots_dir) =
+        (create_private_dir(&dir.join(files::DIR))?, create_private_dir(&dir.join(snapshots::DIR))?);
     // As if this member had led once, and everything from then were in the snapshot.
-    let leader = LeaderIdOf::<Types>::new(1, raft).to_committed();
+    let leader = LeaderIdOf::<RaftTypes>::new(1, raft_id).to_committed();
     let last = Some(LogId::new(leader, 0));
-    let voters = Membership::new_with_defaults(vec![BTreeSet::from([raft])], []);
+    let voters = Membership::new_with_defaults(vec![BTreeSet::from([raft_id])], []);
     let members = StoredMembership::new(last, voters);
     let size = snapshot.bytes.len() as u64;
-    let about = About { last, records: snapshot.seq, members, seq: snapshot.seq, size };
-    let packed = Packed::new(about, &snapshot.bytes).map_err(failed(&kept))?;
-    snapshots::save(&kept, &packed).map_err(failed(&kept))?;
-    watermark::begin(folder, Watermark { seq: snapshot.seq, chain, digest: None })?;
-    files::begin(&entries, 1, Some(Vote::new(1, raft)), last).map(drop)
+    let metadata = SnapshotMetadata { last, records: snapshot.seq, members, seq: snapshot.seq, size };
+    let packed = PackedSnapshot::new(metadata, &snapshot.bytes).map_err(failed(&snapshots_dir))?;
+    snapshots::save(&snapshots_dir, &packed).map_err(failed(&snapshots_dir))?;
+    watermark::create(dir, Watermark { seq: snapshot.seq, chain, digest: None })?;
+    files::initialize(&segments_dir, 1, Some(Vote::new(1, raft_id)), last).map(drop)
 }

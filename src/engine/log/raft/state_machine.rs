@@ -1,9 +1,9 @@
 //! What openraft takes for the state machine: it numbers the records that are committed and passes them on. The state is the engine's.
 
-use super::seq_index::Numbers;
-use super::snapshots::{self, About, Given};
+use super::seq_index::SeqIndex;
+use super::snapshots::{self, SnapshotMetadata, SnapshotSource};
 use super::space;
-use super::types::{Entry, LogId, StoredMembership, Types};
+use super::types::{Entry, LogId, RaftTypes, StoredMembership};
 use crate::engine::log::Publisher;
 use futures::{Stream, TryStreamExt};
 use openraft::entry::RaftEntry;
@@ -16,52 +16,53 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 /// Shared with those who read the log.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Shared {
-    numbers: Arc<Mutex<Numbers>>,
+pub(super) struct SequencerShared {
+    numbers: Arc<Mutex<SeqIndex>>,
     /// What the newest snapshot on the disk is of.
-    newest: Arc<Mutex<Option<About>>>,
+    newest_snapshot: Arc<Mutex<Option<SnapshotMetadata>>>,
 }
 
-impl Shared {
+impl SequencerShared {
     /// Nothing is applied yet; this is what the newest snapshot on the disk is of.
-    pub(super) fn new(newest: Option<About>) -> Shared {
-        Shared { numbers: Arc::default(), newest: Arc::new(Mutex::new(newest)) }
+    pub(super) fn new(newest: Option<SnapshotMetadata>) -> SequencerShared {
+        SequencerShared { numbers: Arc::default(), newest_snapshot: Arc::new(Mutex::new(newest)) }
     }
 
     /// Nothing between lock and unlock can panic half-way through a change.
-    pub(super) fn numbers(&self) -> MutexGuard<'_, Numbers> {
+    pub(super) fn numbers(&self) -> MutexGuard<'_, SeqIndex> {
         self.numbers.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// There is another snapshot on the disk: the newest counts, whichever was written last.
-    pub(super) fn keep(&self, about: About) {
-        let mut newest = self.newest.lock().unwrap_or_else(PoisonError::into_inner);
-        if newest.as_ref().is_none_or(|newest| newest.seq <= about.seq) {
-            *newest = Some(about);
+    pub(super) fn record_snapshot(&self, metadata: SnapshotMetadata) {
+        let mut newest = self.newest_snapshot.lock().unwrap_or_else(PoisonError::into_inner);
+        if newest.as_ref().is_none_or(|newest| newest.seq <= metadata.seq) {
+            *newest = Some(metadata);
         }
     }
 
-    fn newest(&self) -> Option<SnapshotOf<Types, Given>> {
-        let newest = self.newest.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        newest.map(|about| described(Given::Newest(about)))
+    fn newest_snapshot(&self) -> Option<SnapshotOf<RaftTypes, SnapshotSource>> {
+        let newest = self.newest_snapshot.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        newest.map(|metadata| to_openraft_snapshot(SnapshotSource::Local(metadata)))
     }
 }
 
 /// See the module.
 #[derive(Debug, Clone)]
-pub(super) struct Machine {
-    pub(super) shared: Shared,
+pub(super) struct RaftSequencer {
+    pub(super) shared: SequencerShared,
     /// Where the snapshots are.
-    pub(super) folder: Arc<PathBuf>,
+    pub(super) snapshot_dir: Arc<PathBuf>,
     pub(super) publisher: Publisher,
 }
 
-impl Machine {
-    fn take(&self, entry: Entry) -> io::Result<u64> {
+impl RaftSequencer {
+    fn apply_entry(&self, entry: Entry) -> io::Result<u64> {
         let id = entry.log_id();
         let mut numbers = self.shared.numbers();
-        let invalid =
-            |what: &str| io::Error::new(io::ErrorKind::InvalidData, format!("entry {} of Raft {what}", id.index()));
+        let invalid = |problem: &str| {
+            io::Error::new(io::ErrorKind::InvalidData, format!("entry {} of Raft {problem}", id.index()))
+        };
         if numbers.applied.is_some_and(|last| id.index() != last.index() + 1) {
             return Err(invalid("does not follow the last one"));
         }
@@ -84,15 +85,15 @@ impl Machine {
 }
 
 /// A snapshot as openraft has it.
-pub(super) fn described(snapshot: Given) -> SnapshotOf<Types, Given> {
-    let About { last, members, .. } = snapshot.about();
+pub(super) fn to_openraft_snapshot(snapshot: SnapshotSource) -> SnapshotOf<RaftTypes, SnapshotSource> {
+    let SnapshotMetadata { last, members, .. } = snapshot.metadata();
     let (last_log_id, last_membership) = (*last, members.clone());
     Snapshot { meta: SnapshotMeta { last_log_id, last_membership }, snapshot }
 }
 
-impl RaftStateMachine<Types> for Machine {
-    type SnapshotData = Given;
-    type SnapshotBuilder = Machine;
+impl RaftStateMachine<RaftTypes> for RaftSequencer {
+    type SnapshotData = SnapshotSource;
+    type SnapshotBuilder = RaftSequencer;
 
     async fn applied_state(&mut self) -> io::Result<(Option<LogId>, StoredMembership)> {
         let numbers = self.shared.numbers();
@@ -101,52 +102,56 @@ impl RaftStateMachine<Types> for Machine {
 
     async fn apply<Strm>(&mut self, mut entries: Strm) -> io::Result<()>
     where
-        Strm: Stream<Item = Result<EntryResponder<Types>, io::Error>> + Unpin + OptionalSend,
+        Strm: Stream<Item = Result<EntryResponder<RaftTypes>, io::Error>> + Unpin + OptionalSend,
     {
-        while let Some((entry, waits)) = entries.try_next().await? {
-            let newest = self.take(entry)?;
-            if let Some(waits) = waits {
-                waits.send(newest);
+        while let Some((entry, responder)) = entries.try_next().await? {
+            let newest = self.apply_entry(entry)?;
+            if let Some(responder) = responder {
+                responder.send(newest);
             }
         }
         Ok(())
     }
 
-    async fn get_snapshot_builder(&mut self) -> Machine {
+    async fn get_snapshot_builder(&mut self) -> RaftSequencer {
         self.clone()
     }
 
     /// At a start, and from another node when this one was away for too long: what follows is told of again, and whoever applies it sees that
     /// something is missing.
-    async fn install_snapshot(&mut self, _meta: &SnapshotMetaOf<Types>, snapshot: Given) -> io::Result<()> {
-        let about = match snapshot {
-            Given::Newest(about) => about,
-            Given::Come(packed) => {
-                let (folder, about) = (self.folder.clone(), packed.about.clone());
+    async fn install_snapshot(
+        &mut self,
+        _meta: &SnapshotMetaOf<RaftTypes>,
+        snapshot: SnapshotSource,
+    ) -> io::Result<()> {
+        let metadata = match snapshot {
+            SnapshotSource::Local(metadata) => metadata,
+            SnapshotSource::Received(packed) => {
+                let (dir, metadata) = (self.snapshot_dir.clone(), packed.metadata.clone());
                 let saving = tokio::task::spawn_blocking(move || {
-                    space::check_for(&folder, packed.size()).map_err(io::Error::other)?;
-                    snapshots::save(&folder, &packed)
+                    space::check_for(&dir, packed.size()).map_err(io::Error::other)?;
+                    snapshots::save(&dir, &packed)
                 });
                 saving.await.map_err(io::Error::other)??;
-                self.shared.keep(about.clone());
-                about
+                self.shared.record_snapshot(metadata.clone());
+                metadata
             }
         };
-        self.shared.numbers().jump(about.last, about.records, about.members);
-        self.publisher.announce(about.seq);
+        self.shared.numbers().reset_to_snapshot(metadata.last, metadata.records, metadata.members);
+        self.publisher.announce(metadata.seq);
         Ok(())
     }
 
-    async fn get_current_snapshot(&mut self) -> io::Result<Option<SnapshotOf<Types, Given>>> {
-        Ok(self.shared.newest())
+    async fn get_current_snapshot(&mut self) -> io::Result<Option<SnapshotOf<RaftTypes, SnapshotSource>>> {
+        Ok(self.shared.newest_snapshot())
     }
 }
 
-impl RaftSnapshotBuilder<Types> for Machine {
-    type SnapshotData = Given;
+impl RaftSnapshotBuilder<RaftTypes> for RaftSequencer {
+    type SnapshotData = SnapshotSource;
 
     /// The engine makes them, when it finds that one is due: here the newest is looked up.
-    async fn build_snapshot(&mut self) -> io::Result<SnapshotOf<Types, Given>> {
-        self.shared.newest().ok_or_else(|| io::Error::new(io::ErrorKind::NotFound, "there is no snapshot yet"))
+    async fn build_snapshot(&mut self) -> io::Result<SnapshotOf<RaftTypes, SnapshotSource>> {
+        self.shared.newest_snapshot().ok_or_else(|| io::Error::new(io::ErrorKind::NotFound, "there is no snapshot yet"))
     }
 }

@@ -1,11 +1,11 @@
 //! Raft's log as openraft uses it: written by a thread of its own, the newest entries in memory, the others in the files.
 
-use super::files::{self, FILE_BYTES, Found, LogFile};
-use super::frame::{self, Frame};
-use super::index::{Index, Place};
-use super::precommit_feed::Telling;
-use super::types::{Entry, LogId, Types, Vote};
-use super::writer::{self, Done, Job, Jobs};
+use super::files::{self, LogSegment, RecoveredSegments, SEGMENT_BYTES};
+use super::frame::{self, SegmentFrame};
+use super::index::{EntryIndex, FrameLocation};
+use super::precommit_feed::PrecommitFeed;
+use super::types::{Entry, LogId, RaftTypes, Vote};
+use super::writer::{self, WriteCompletion, WriterHandle, WriterJob};
 use crate::engine::log::Record;
 use futures::stream::{self, Stream, TryStreamExt};
 use openraft::entry::RaftEntry;
@@ -21,52 +21,52 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::oneshot;
 
 /// The newest entries, which others are about to be sent, are in memory: so many bytes of them.
-const NEWEST_BYTES_MAX: usize = 8 << 20;
+const CACHE_BYTES_MAX: usize = 8 << 20;
 /// What an entry takes beside its records, in bytes, about.
-const ENTRY_BYTES: usize = 64;
+const ENTRY_OVERHEAD_BYTES: usize = 64;
 /// What is sent to another node at once, in bytes of entries, at the most; one entry may be longer.
-pub(super) const SENT_BYTES_MAX: u32 = 2 << 20;
+pub(super) const SEND_BYTES_MAX: u32 = 2 << 20;
 
-struct Log {
-    index: Index,
-    files: VecDeque<LogFile>,
+struct StoreState {
+    index: EntryIndex,
+    segments: VecDeque<LogSegment>,
     /// How long the newest file is, with what is on its way there.
     length: u32,
-    newest: Newest,
+    cache: EntryCache,
     /// Jobs that were given to the thread.
-    jobs: u64,
+    jobs_submitted: u64,
 }
 
 /// The end of the log, without gaps; each entry with the job that writes it.
 #[derive(Default)]
-struct Newest {
+struct EntryCache {
     entries: VecDeque<(u64, Entry)>,
     bytes: usize,
 }
 
-fn size_of(entry: &Entry) -> usize {
-    ENTRY_BYTES + if let openraft::EntryPayload::Normal(records) = &entry.payload { records.size() } else { 0 }
+fn entry_size(entry: &Entry) -> usize {
+    ENTRY_OVERHEAD_BYTES + if let openraft::EntryPayload::Normal(records) = &entry.payload { records.size() } else { 0 }
 }
 
-impl Newest {
+impl EntryCache {
     /// Adds one; forgets the oldest that are too many and can be read from the files.
     fn push(&mut self, job: u64, entry: Entry, written: u64) {
-        self.bytes += size_of(&entry);
+        self.bytes += entry_size(&entry);
         self.entries.push_back((job, entry));
-        while self.bytes > NEWEST_BYTES_MAX && self.entries.front().is_some_and(|(job, _)| *job <= written) {
+        while self.bytes > CACHE_BYTES_MAX && self.entries.front().is_some_and(|(job, _)| *job <= written) {
             self.pop();
         }
     }
 
     fn pop(&mut self) {
         if let Some((_, entry)) = self.entries.pop_front() {
-            self.bytes -= size_of(&entry);
+            self.bytes -= entry_size(&entry);
         }
     }
 
     fn truncate(&mut self, next: u64) {
         while let Some((_, entry)) = self.entries.pop_back_if(|(_, entry)| entry.log_id().index() >= next) {
-            self.bytes -= size_of(&entry);
+            self.bytes -= entry_size(&entry);
         }
     }
 
@@ -78,38 +78,38 @@ impl Newest {
 
 /// A handle; a clone is the same log.
 #[derive(Clone)]
-pub(super) struct Store {
-    folder: Arc<PathBuf>,
-    log: Arc<Mutex<Log>>,
-    jobs: Jobs,
+pub(super) struct RaftStore {
+    dir: Arc<PathBuf>,
+    state: Arc<Mutex<StoreState>>,
+    jobs: WriterHandle,
     /// Who is told of what is written.
-    telling: Option<Telling>,
+    precommit_feed: Option<PrecommitFeed>,
 }
 
-impl Store {
+impl RaftStore {
     /// Goes on with what was found in the folder.
-    pub(super) fn open(folder: &Path, found: Found) -> io::Result<Store> {
-        let Found { index, files, length, .. } = found;
-        let newest = files.back().map_or(1, |file| file.number);
-        let jobs = writer::start(folder, newest, u64::from(length))?;
-        let log = Log { index, files, length, newest: Newest::default(), jobs: 0 };
-        Ok(Store { folder: Arc::new(folder.to_owned()), log: Arc::new(Mutex::new(log)), jobs, telling: None })
+    pub(super) fn open(dir: &Path, recovered: RecoveredSegments) -> io::Result<RaftStore> {
+        let RecoveredSegments { index, segments, length, .. } = recovered;
+        let newest = segments.back().map_or(1, |file| file.number);
+        let jobs = writer::start(dir, newest, u64::from(length))?;
+        let log = StoreState { index, segments, length, cache: EntryCache::default(), jobs_submitted: 0 };
+        Ok(RaftStore { dir: Arc::new(dir.to_owned()), state: Arc::new(Mutex::new(log)), jobs, precommit_feed: None })
     }
 
     /// The same log, which tells of what it writes.
-    pub(super) fn telling(self, telling: Telling) -> Store {
-        Store { telling: Some(telling), ..self }
+    pub(super) fn precommit_feed(self, feed: PrecommitFeed) -> RaftStore {
+        RaftStore { precommit_feed: Some(feed), ..self }
     }
 
     /// Nothing between lock and unlock can panic half-way through a change.
-    fn log(&self) -> MutexGuard<'_, Log> {
-        self.log.lock().unwrap_or_else(PoisonError::into_inner)
+    fn state(&self) -> MutexGuard<'_, StoreState> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Has these written, after what was to be written before. Raft's core alone writes, one thing after the other: those of two at once would come in any
     /// order.
-    async fn write(&self, frames: Vec<Frame>, done: Done) -> io::Result<()> {
-        let jobs = self.log().prepare(frames, done, self.jobs.1.load(Ordering::Acquire))?;
+    async fn write(&self, frames: Vec<SegmentFrame>, done: WriteCompletion) -> io::Result<()> {
+        let jobs = self.state().prepare(frames, done, self.jobs.1.load(Ordering::Acquire))?;
         for job in jobs {
             self.jobs.0.send(job).await.map_err(|_| io::Error::other("the log was closed"))?;
         }
@@ -118,59 +118,59 @@ impl Store {
 
     /// As many of the entries from one index on, before the other one, as there are, up to so many bytes, but one at least.
     pub(super) async fn entries(&self, from: u64, to: u64, bytes_max: u32) -> io::Result<Vec<Entry>> {
-        let (places, newest) = {
-            let log = self.log();
-            let first = log.newest.first().unwrap_or(u64::MAX);
+        let (locations, newest) = {
+            let log = self.state();
+            let first = log.cache.first().unwrap_or(u64::MAX);
             let skipped = from.saturating_sub(first);
             // Skipped before anything else: a deque knows where its nth is.
-            let newest = log.newest.entries.iter().skip(usize::try_from(skipped).unwrap_or(usize::MAX));
+            let newest = log.cache.entries.iter().skip(usize::try_from(skipped).unwrap_or(usize::MAX));
             let newest = newest.map(|(_, entry)| entry).take_while(|entry| entry.log_id().index() < to);
             let mut bytes = 0;
-            let places: Vec<Place> =
-                up_to(bytes_max, &mut bytes, log.index.places(from, first.min(to)), |place| place.size);
-            let is_all = bytes <= bytes_max;
-            let newest: Vec<Entry> = up_to(bytes_max, &mut bytes, newest.filter(|_| is_all), |entry| {
-                u32::try_from(size_of(entry)).unwrap_or(u32::MAX)
+            let locations: Vec<FrameLocation> =
+                take_up_to(bytes_max, &mut bytes, log.index.locations(from, first.min(to)), |location| location.size);
+            let within_limit = bytes <= bytes_max;
+            let newest: Vec<Entry> = take_up_to(bytes_max, &mut bytes, newest.filter(|_| within_limit), |entry| {
+                u32::try_from(entry_size(entry)).unwrap_or(u32::MAX)
             })
             .into_iter()
             .cloned()
             .collect();
-            (places, newest)
+            (locations, newest)
         };
-        if places.is_empty() {
+        if locations.is_empty() {
             return Ok(newest);
         }
-        let folder = self.folder.clone();
-        let reading = tokio::task::spawn_blocking(move || read(&folder, &places));
+        let dir = self.dir.clone();
+        let reading = tokio::task::spawn_blocking(move || read_entries(&dir, &locations));
         let mut entries = reading.await.map_err(io::Error::other)??;
         entries.extend(newest);
         Ok(entries)
     }
 
     /// The last entry, and the last that was purged.
-    pub(super) fn ends(&self) -> (Option<LogId>, Option<LogId>) {
-        let log = self.log();
+    pub(super) fn last_and_purged(&self) -> (Option<LogId>, Option<LogId>) {
+        let log = self.state();
         (log.index.last, log.index.purged)
     }
 
     /// Is this entry on the disk, with all before it?
     pub(super) fn is_on_disk(&self, index: u64) -> bool {
-        let log = self.log();
-        let nth = log.newest.first().and_then(|first| usize::try_from(index.checked_sub(first)?).ok());
-        let written_by = nth.and_then(|nth| log.newest.entries.get(nth)).map(|(job, _)| *job);
+        let log = self.state();
+        let position = log.cache.first().and_then(|first| usize::try_from(index.checked_sub(first)?).ok());
+        let written_by = position.and_then(|position| log.cache.entries.get(position)).map(|(job, _)| *job);
         written_by.is_none_or(|job| job <= self.jobs.1.load(Ordering::Acquire))
     }
 
-    /// How many records there are, after a snapshot of so many of them up to this entry; `take` is given those after it.
-    pub(super) async fn records(
+    /// How many records there are, after a snapshot of so many of them up to this entry; `consume` is given those after it.
+    pub(super) async fn scan_records(
         &self,
         last: Option<LogId>,
         before: u64,
-        mut take: impl FnMut(Vec<Record>),
+        mut consume: impl FnMut(Vec<Record>),
     ) -> io::Result<u64> {
-        let (mut at, mut records) = (super::index::after(last.as_ref()), before);
+        let (mut at, mut records) = (super::index::next_index(last.as_ref()), before);
         loop {
-            let entries = self.entries(at, u64::MAX, SENT_BYTES_MAX).await?;
+            let entries = self.entries(at, u64::MAX, SEND_BYTES_MAX).await?;
             if entries.is_empty() {
                 return Ok(records);
             }
@@ -179,116 +179,121 @@ impl Store {
                 let openraft::EntryPayload::Normal(joined) = &entry.payload else { continue };
                 let split = joined.split(records).ok_or_else(|| io::Error::other("an entry has no records in it"))?;
                 records += split.len() as u64;
-                take(split);
+                consume(split);
             }
         }
     }
 
     /// The last entry before the newest files that take so many bytes together; None: there are no more.
-    pub(super) fn before_newest(&self, bytes: u64) -> Option<LogId> {
-        let log = self.log();
-        let kept = usize::try_from(bytes / u64::from(FILE_BYTES)).unwrap_or(usize::MAX);
-        log.files.iter().rev().nth(kept)?.before
+    pub(super) fn last_entry_before_tail(&self, bytes: u64) -> Option<LogId> {
+        let log = self.state();
+        let kept = usize::try_from(bytes / u64::from(SEGMENT_BYTES)).unwrap_or(usize::MAX);
+        log.segments.iter().rev().nth(kept)?.before
     }
 
     /// After a loss that was accepted, the vote is for no earlier term than what is left.
-    pub(super) async fn raise_vote(&self, covered: Option<LogId>, own: u64) -> io::Result<()> {
+    pub(super) async fn raise_vote(&self, covered: Option<LogId>, own_id: u64) -> io::Result<()> {
         let (last, vote) = {
-            let index = &self.log().index;
+            let index = &self.state().index;
             (index.last.max(covered), index.vote)
         };
         let Some(last) = last else { return Ok(()) };
-        let least = Vote::new(last.committed_leader_id().term, own);
+        let least = Vote::new(last.committed_leader_id().term, own_id);
         if vote.is_some_and(|vote| vote >= least) { Ok(()) } else { self.clone().save_vote(&least).await }
     }
 
     /// Ends the thread that writes, once it has written everything.
     pub(super) async fn close(&self) {
-        let (ended, end) = oneshot::channel();
-        if self.jobs.0.send(Job::End(ended)).await.is_ok() {
+        let (stopped_sender, end) = oneshot::channel();
+        if self.jobs.0.send(WriterJob::Stop(stopped_sender)).await.is_ok() {
             drop(end.await);
         }
     }
 }
 
 /// Those that come before there are too many bytes; the first one always.
-fn up_to<T>(most: u32, bytes: &mut u32, all: impl Iterator<Item = T>, size: impl Fn(&T) -> u32) -> Vec<T> {
+fn take_up_to<T>(limit: u32, bytes: &mut u32, items: impl Iterator<Item = T>, size: impl Fn(&T) -> u32) -> Vec<T> {
     let mut taken = Vec::new();
-    for one in all {
+    for item in items {
         let is_first = *bytes == 0;
-        *bytes = bytes.saturating_add(size(&one));
-        if !is_first && *bytes > most {
+        *bytes = bytes.saturating_add(size(&item));
+        if !is_first && *bytes > limit {
             break;
         }
-        taken.push(one);
+        taken.push(item);
     }
     taken
 }
 
 /// Reads entries from the files: neighbours at once.
-fn read(folder: &Path, places: &[Place]) -> io::Result<Vec<Entry>> {
-    let mut entries = Vec::with_capacity(places.len());
-    for near in places.chunk_by(|one, next| one.file == next.file && one.at + one.size == next.at) {
-        let Some(first) = near.first() else { continue };
-        let path = files::path(folder, first.file);
+fn read_entries(dir: &Path, locations: &[FrameLocation]) -> io::Result<Vec<Entry>> {
+    let mut entries = Vec::with_capacity(locations.len());
+    for run in locations.chunk_by(|item, next| item.segment == next.segment && item.offset + item.size == next.offset) {
+        let Some(first) = run.first() else { continue };
+        let path = files::path(dir, first.segment);
         let mut file = std::fs::File::open(&path)?;
-        file.seek(SeekFrom::Start(u64::from(first.at)))?;
-        let mut bytes = vec![0; near.iter().map(|place| place.size as usize).sum()];
+        file.seek(SeekFrom::Start(u64::from(first.offset)))?;
+        let mut bytes = vec![0; run.iter().map(|location| location.size as usize).sum()];
         file.read_exact(&mut bytes)?;
         let mut rest = bytes.as_slice();
-        for place in near {
-            match frame::take(rest, place.at as usize) {
-                Ok((Frame::Entry(entry), _)) => entries.push(entry),
+        for location in run {
+            match frame::decode(rest, location.offset as usize) {
+                Ok((SegmentFrame::Entry(entry), _)) => entries.push(entry),
                 _ => {
-                    let what = format!("{}: what is at byte {} was altered", path.display(), place.at);
-                    return Err(io::Error::new(io::ErrorKind::InvalidData, what));
+                    let message = format!("{}: what is at byte {} was altered", path.display(), location.offset);
+                    return Err(io::Error::new(io::ErrorKind::InvalidData, message));
                 }
             }
-            rest = rest.get(place.size as usize..).unwrap_or_default();
+            rest = rest.get(location.size as usize..).unwrap_or_default();
         }
     }
     Ok(entries)
 }
 
-impl Log {
+impl StoreState {
     /// Notes what is to be written, and gives what the thread has to do for it. `written` jobs are done.
-    fn prepare(&mut self, frames: Vec<Frame>, done: Done, written: u64) -> io::Result<Vec<Job>> {
+    fn prepare(
+        &mut self,
+        frames: Vec<SegmentFrame>,
+        done: WriteCompletion,
+        written: u64,
+    ) -> io::Result<Vec<WriterJob>> {
         let mut jobs = Vec::new();
         let mut bytes = Vec::new();
-        if self.length >= FILE_BYTES {
-            let number = self.files.back().map_or(1, |file| file.number + 1);
-            self.files.push_back(LogFile { number, before: self.index.last });
+        if self.length >= SEGMENT_BYTES {
+            let number = self.segments.back().map_or(1, |file| file.number + 1);
+            self.segments.push_back(LogSegment { number, before: self.index.last });
             self.length = 0;
-            jobs.push(Job::Begin(number));
-            self.add(&mut bytes, &Frame::Head { vote: self.index.vote, last: self.index.last })?;
+            jobs.push(WriterJob::StartSegment(number));
+            self.add(&mut bytes, &SegmentFrame::Head { vote: self.index.vote, last: self.index.last })?;
         }
-        self.jobs += 1;
+        self.jobs_submitted += 1;
         for frame in frames {
             self.add(&mut bytes, &frame)?;
             match frame {
-                Frame::Entry(entry) => self.newest.push(self.jobs, entry, written),
-                Frame::Truncated(last) => self.newest.truncate(super::index::after(last.as_ref())),
-                Frame::Purged(upto) => {
-                    while self.newest.first().is_some_and(|first| first <= upto.index()) {
-                        self.newest.pop();
+                SegmentFrame::Entry(entry) => self.cache.push(self.jobs_submitted, entry, written),
+                SegmentFrame::Truncated(last) => self.cache.truncate(super::index::next_index(last.as_ref())),
+                SegmentFrame::Purged(last_purged) => {
+                    while self.cache.first().is_some_and(|first| first <= last_purged.index()) {
+                        self.cache.pop();
                     }
                 }
-                Frame::Head { .. } | Frame::Vote(_) => {}
+                SegmentFrame::Head { .. } | SegmentFrame::Vote(_) => {}
             }
         }
-        jobs.push(Job::Write(bytes, done));
-        while self.files.get(1).is_some_and(|next| next.before <= self.index.purged)
-            && let Some(needless) = self.files.pop_front()
+        jobs.push(WriterJob::Write(bytes, done));
+        while self.segments.get(1).is_some_and(|next| next.before <= self.index.purged)
+            && let Some(obsolete) = self.segments.pop_front()
         {
-            jobs.push(Job::Remove(needless.number));
+            jobs.push(WriterJob::RemoveSegment(obsolete.number));
         }
         Ok(jobs)
     }
 
-    fn add(&mut self, bytes: &mut Vec<u8>, frame: &Frame) -> io::Result<()> {
-        let size = frame::put(bytes, frame)?;
-        let file = self.files.back().map_or(1, |file| file.number);
-        self.index.take(frame, Place { file, at: self.length, size }).map_err(io::Error::other)?;
+    fn add(&mut self, bytes: &mut Vec<u8>, frame: &SegmentFrame) -> io::Result<()> {
+        let size = frame::encode(bytes, frame)?;
+        let segment = self.segments.back().map_or(1, |segment| segment.number);
+        self.index.apply(frame, FrameLocation { segment, offset: self.length, size }).map_err(io::Error::other)?;
         self.length = self.length.saturating_add(size);
         Ok(())
     }
@@ -308,7 +313,7 @@ fn bounds(range: &impl RangeBounds<u64>) -> (u64, u64) {
     (from, to)
 }
 
-impl RaftLogReader<Types> for Store {
+impl RaftLogReader<RaftTypes> for RaftStore {
     async fn try_get_log_entries<RB: RangeBounds<u64> + Clone + Debug + OptionalSend>(
         &mut self,
         range: RB,
@@ -323,68 +328,68 @@ impl RaftLogReader<Types> for Store {
         RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
     {
         let (from, to) = bounds(&range);
-        let pieces = stream::try_unfold((self.clone(), from), move |(store, at)| async move {
-            let piece = if at < to { store.entries(at, to, SENT_BYTES_MAX).await? } else { Vec::new() };
-            let next = at + piece.len() as u64;
-            Ok::<_, io::Error>((next > at).then(|| (stream::iter(piece.into_iter().map(Ok)), (store, next))))
+        let chunks = stream::try_unfold((self.clone(), from), move |(store, at)| async move {
+            let chunk = if at < to { store.entries(at, to, SEND_BYTES_MAX).await? } else { Vec::new() };
+            let next = at + chunk.len() as u64;
+            Ok::<_, io::Error>((next > at).then(|| (stream::iter(chunk.into_iter().map(Ok)), (store, next))))
         });
-        Box::pin(pieces.try_flatten())
+        Box::pin(chunks.try_flatten())
     }
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
-        self.entries(start, end, SENT_BYTES_MAX).await
+        self.entries(start, end, SEND_BYTES_MAX).await
     }
 
     async fn read_vote(&mut self) -> io::Result<Option<Vote>> {
-        Ok(self.log().index.vote)
+        Ok(self.state().index.vote)
     }
 }
 
-impl RaftLogStorage<Types> for Store {
-    type LogReader = Store;
+impl RaftLogStorage<RaftTypes> for RaftStore {
+    type LogReader = RaftStore;
 
-    async fn get_log_state(&mut self) -> io::Result<LogState<Types>> {
-        let (last_log_id, last_purged_log_id) = self.ends();
+    async fn get_log_state(&mut self) -> io::Result<LogState<RaftTypes>> {
+        let (last_log_id, last_purged_log_id) = self.last_and_purged();
         Ok(LogState { last_purged_log_id, last_log_id })
     }
 
-    async fn get_log_reader(&mut self) -> Store {
+    async fn get_log_reader(&mut self) -> RaftStore {
         self.clone()
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
         let (done, written) = oneshot::channel();
-        self.write(vec![Frame::Vote(*vote)], Done::Waits(done)).await?;
+        self.write(vec![SegmentFrame::Vote(*vote)], WriteCompletion::Channel(done)).await?;
         written.await.map_err(io::Error::other)?
     }
 
-    async fn append<I>(&mut self, entries: I, callback: IOFlushed<Types>) -> io::Result<()>
+    async fn append<I>(&mut self, entries: I, callback: IOFlushed<RaftTypes>) -> io::Result<()>
     where
         I: IntoIterator<Item = Entry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
-        let frames: Vec<Frame> = entries.into_iter().map(Frame::Entry).collect();
+        let frames: Vec<SegmentFrame> = entries.into_iter().map(SegmentFrame::Entry).collect();
         let new = frames.len();
-        self.write(frames, Done::Raft(callback)).await?;
+        self.write(frames, WriteCompletion::Raft(callback)).await?;
         // While the disk is at work.
-        if let Some(telling) = &self.telling {
-            telling.tell(self.log().newest.entries.iter().map(|(_, entry)| entry), new);
+        if let Some(feed) = &self.precommit_feed {
+            feed.send(self.state().cache.entries.iter().map(|(_, entry)| entry), new);
         }
         Ok(())
     }
 
     async fn truncate_after(&mut self, last_log_id: Option<LogId>) -> io::Result<()> {
-        self.write(vec![Frame::Truncated(last_log_id)], Done::Nobody).await
+        self.write(vec![SegmentFrame::Truncated(last_log_id)], WriteCompletion::Ignore).await
     }
 
     async fn purge(&mut self, log_id: LogId) -> io::Result<()> {
-        self.write(vec![Frame::Purged(log_id)], Done::Nobody).await
+        self.write(vec![SegmentFrame::Purged(log_id)], WriteCompletion::Ignore).await
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::types::Records;
+    use super::super::types::RecordBatch;
     use super::*;
     use openraft::EntryPayload;
     use openraft::type_config::alias::LeaderIdOf;
@@ -430,31 +435,32 @@ mod tests {
         }
 
         /// Changes it; gives what is to be written.
-        fn take(&mut self, step: &Step) -> Vec<Frame> {
+        fn apply(&mut self, step: &Step) -> Vec<SegmentFrame> {
             match step {
                 Step::Append(count, size) => {
                     for n in 0..*count {
-                        let id = LogId::new(LeaderIdOf::<Types>::new(self.term, 1).to_committed(), after(self.last()));
-                        let records = Records::join(&[vec![n as u8; *size].into()]).unwrap();
+                        let id =
+                            LogId::new(LeaderIdOf::<RaftTypes>::new(self.term, 1).to_committed(), after(self.last()));
+                        let records = RecordBatch::join(&[vec![n as u8; *size].into()]).unwrap();
                         self.entries.push(Entry::new(id, EntryPayload::Normal(records)));
                     }
-                    self.entries[self.entries.len() - count..].iter().cloned().map(Frame::Entry).collect()
+                    self.entries[self.entries.len() - count..].iter().cloned().map(SegmentFrame::Entry).collect()
                 }
                 Step::Truncate(count) => {
                     let kept = self.entries.len().saturating_sub(*count as usize);
                     self.entries.truncate(kept);
-                    vec![Frame::Truncated(self.last())]
+                    vec![SegmentFrame::Truncated(self.last())]
                 }
                 Step::Purge(count) => {
                     let gone = self.entries.len().saturating_sub(*count as usize);
                     let purged = self.entries.drain(..gone).next_back().map(|entry| entry.log_id());
                     self.purged = purged.or(self.purged);
-                    purged.map(Frame::Purged).into_iter().collect()
+                    purged.map(SegmentFrame::Purged).into_iter().collect()
                 }
                 Step::Vote => {
                     self.term += 1;
                     self.vote = Some(Vote::new(self.term, 1));
-                    self.vote.map(Frame::Vote).into_iter().collect()
+                    self.vote.map(SegmentFrame::Vote).into_iter().collect()
                 }
                 Step::Restart => Vec::new(),
             }
@@ -462,14 +468,14 @@ mod tests {
     }
 
     fn after(last: Option<LogId>) -> u64 {
-        super::super::index::after(last.as_ref())
+        super::super::index::next_index(last.as_ref())
     }
 
-    fn open(folder: &Path) -> Store {
-        Store::open(folder, files::read(folder, None, false).unwrap()).unwrap()
+    fn open(dir: &Path) -> RaftStore {
+        RaftStore::open(dir, files::read(dir, None, false).unwrap()).unwrap()
     }
 
-    async fn there(store: &mut Store, term: u64) -> Model {
+    async fn read_back(store: &mut RaftStore, term: u64) -> Model {
         let state = store.get_log_state().await.unwrap();
         let entries = store.entries(0, u64::MAX, u32::MAX).await.unwrap();
         assert_eq!(entries.last().map(RaftEntry::log_id).or(state.last_purged_log_id), state.last_log_id);
@@ -478,8 +484,8 @@ mod tests {
     }
 
     /// The newest file that is begun, and up to where there is something in it.
-    fn newest(folder: &Path) -> (PathBuf, usize) {
-        let files = std::fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path());
+    fn newest_segment(dir: &Path) -> (PathBuf, usize) {
+        let files = std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
         let used = |path: PathBuf| {
             // One that nobody needs may go at this moment.
             let bytes = std::fs::read(&path).ok()?;
@@ -494,47 +500,48 @@ mod tests {
 
     /// Does the steps, each durable; the power fails while the last is written, of which so much of a thousand comes to the disk.
     async fn run(steps: Vec<Step>, written: usize) {
-        let folder = tempfile::tempdir().unwrap();
-        let (mut store, mut model) = (open(folder.path()), Model::default());
-        let (mut before, mut was) = (model.clone(), newest(folder.path()));
+        let dir = tempfile::tempdir().unwrap();
+        let (mut store, mut model) = (open(dir.path()), Model::default());
+        let (mut before, mut previous_segment) = (model.clone(), newest_segment(dir.path()));
         for step in &steps {
-            (before, was) = (model.clone(), newest(folder.path()));
+            (before, previous_segment) = (model.clone(), newest_segment(dir.path()));
             if matches!(step, Step::Restart) {
                 store.close().await;
-                store = open(folder.path());
+                store = open(dir.path());
             }
-            let (done, waits) = oneshot::channel();
-            store.write(model.take(step), Done::Waits(done)).await.unwrap();
-            waits.await.unwrap().unwrap();
-            assert_eq!(there(&mut store, model.term).await, model);
+            let (done, completion) = oneshot::channel();
+            store.write(model.apply(step), WriteCompletion::Channel(done)).await.unwrap();
+            completion.await.unwrap().unwrap();
+            assert_eq!(read_back(&mut store, model.term).await, model);
         }
         store.close().await;
-        let (file, length) = newest(folder.path());
-        let least = if file == was.0 { was.1 } else { 0 };
+        let (file, length) = newest_segment(dir.path());
+        let least = if file == previous_segment.0 { previous_segment.1 } else { 0 };
         // A disk writes whole sectors.
         let cut = (least + (length - least) * written / 1000).next_multiple_of(512).min(length);
         let mut bytes = std::fs::read(&file).unwrap();
         bytes[cut..].fill(0);
         std::fs::write(&file, bytes).unwrap();
-        let mut store = open(folder.path());
-        let found = there(&mut store, model.term).await;
+        let mut store = open(dir.path());
+        let recovered = read_back(&mut store, model.term).await;
         if cut == length {
-            assert_eq!(found, model);
+            assert_eq!(recovered, model);
         } else {
             // What was there before the last step, and of its entries the first ones.
-            let is_prefix = |of: &Model| found.entries == of.entries[..found.entries.len().min(of.entries.len())];
-            assert!(found.entries.len() >= before.entries.len().min(model.entries.len()));
-            assert!(is_prefix(&before) || is_prefix(&model) || found.purged < model.purged);
+            let is_prefix =
+                |of: &Model| recovered.entries == of.entries[..recovered.entries.len().min(of.entries.len())];
+            assert!(recovered.entries.len() >= before.entries.len().min(model.entries.len()));
+            assert!(is_prefix(&before) || is_prefix(&model) || recovered.purged < model.purged);
         }
-        store.write(vec![Frame::Vote(Vote::new(99, 1))], Done::Nobody).await.unwrap();
+        store.write(vec![SegmentFrame::Vote(Vote::new(99, 1))], WriteCompletion::Ignore).await.unwrap();
         store.close().await;
-        assert_eq!(open(folder.path()).read_vote().await.unwrap(), Some(Vote::new(99, 1)));
+        assert_eq!(open(dir.path()).read_vote().await.unwrap(), Some(Vote::new(99, 1)));
     }
 
     proptest! {
         #![proptest_config(ProptestConfig { cases: 20, ..ProptestConfig::default() })]
         #[test]
-        fn whatever_was_durable_is_there_after_a_power_cut(steps in steps(), written in 0..=1000_usize) {
+        fn durable_writes_survive_a_power_failure(steps in steps(), written in 0..=1000_usize) {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
             runtime.block_on(run(steps, written));
         }

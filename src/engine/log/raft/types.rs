@@ -8,8 +8,8 @@ use std::fmt;
 
 openraft::declare_raft_types!(
     /// The types that openraft is told.
-    pub Types:
-        D = Records,
+    pub RaftTypes:
+        D = RecordBatch,
         R = u64,
         NodeId = u64,
         Node = (),
@@ -17,28 +17,28 @@ openraft::declare_raft_types!(
 );
 
 /// The place of an entry in Raft's log: its index, and who led when it was written.
-pub(super) type LogId = LogIdOf<Types>;
-pub(super) type Vote = VoteOf<Types>;
-pub(super) type StoredMembership = StoredMembershipOf<Types>;
+pub(super) type LogId = LogIdOf<RaftTypes>;
+pub(super) type Vote = VoteOf<RaftTypes>;
+pub(super) type StoredMembership = StoredMembershipOf<RaftTypes>;
 /// An entry of Raft's log.
-pub(super) type Entry = <Types as openraft::RaftTypeConfig>::Entry;
+pub(super) type Entry = <RaftTypes as openraft::RaftTypeConfig>::Entry;
 
 /// Records that are one entry, as one piece of bytes: each with its length before it, in four bytes, the lowest first.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Records(Bytes);
+pub struct RecordBatch(Bytes);
 
 const LENGTH_BYTES: usize = size_of::<u32>();
 
-impl Records {
+impl RecordBatch {
     /// The records as one piece. None: one is longer than can be.
-    pub(super) fn join(records: &[Bytes]) -> Option<Records> {
+    pub(super) fn join(records: &[Bytes]) -> Option<RecordBatch> {
         let size = records.iter().map(|record| LENGTH_BYTES + record.len()).sum();
         let mut joined = BytesMut::with_capacity(size);
         for record in records {
             joined.put_u32_le(u32::try_from(record.len()).ok()?);
             joined.put_slice(record);
         }
-        Some(Records(joined.freeze()))
+        Some(RecordBatch(joined.freeze()))
     }
 
     /// The records again, numbered on from `after`; they share the memory. None: this was never joined.
@@ -74,13 +74,13 @@ impl Records {
     }
 }
 
-impl fmt::Debug for Records {
+impl fmt::Debug for RecordBatch {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{self}")
     }
 }
 
-impl fmt::Display for Records {
+impl fmt::Display for RecordBatch {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "records of {} bytes", self.0.len())
     }
@@ -93,21 +93,21 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_was_joined_comes_back_with_its_numbers(
+        fn joined_records_split_back_with_sequence_numbers(
             records in proptest::collection::vec(proptest::collection::vec(any::<u8>(), 0..200), 0..20),
             after in 0_u64..1_000,
         ) {
             let records: Vec<Bytes> = records.into_iter().map(Bytes::from).collect();
             let numbered = (after + 1..).zip(records.clone()).map(|(seq, bytes)| Record { seq, bytes });
-            let joined = Records::join(&records).unwrap();
+            let joined = RecordBatch::join(&records).unwrap();
             prop_assert_eq!(joined.count(), Some(records.len() as u64));
             prop_assert_eq!(joined.split(after), Some(numbered.collect()));
         }
 
         #[test]
-        fn what_was_never_joined_does_no_harm(bytes: Vec<u8>) {
+        fn arbitrary_bytes_are_parsed_safely(bytes: Vec<u8>) {
             let size = bytes.len();
-            let records = Records(bytes.into());
+            let records = RecordBatch(bytes.into());
             prop_assert_eq!(records.count(), records.split(0).map(|records| records.len() as u64));
             let records = records.split(0).unwrap_or_default();
             prop_assert!(records.iter().map(|record| record.bytes.len()).sum::<usize>() <= size);

@@ -1,7 +1,7 @@
 //! The mark: how far this node has acknowledged, and has it on its disk, kept beside the log, so that a log that lost its end is noticed.
 //!
 //! One fixed-size record, overwritten in place before anything is acknowledged: that survives the process's death. It is
-//! brought to the disk by a task of its own, at most [`SYNC_PAUSE`] later: after a power cut the mark may be that old, which can
+//! brought to the disk by a task of its own, at most [`SYNC_INTERVAL`] later: after a power cut the mark may be that old, which can
 //! only make it notice less, never accuse falsely.
 //!
 //! ```text
@@ -10,7 +10,7 @@
 //! ```
 //! The checksum is the start of the SHA-256 of the bytes before it.
 
-use crate::engine::log::{Chain, LogError, Watermark};
+use crate::engine::log::{ChainHash, LogError, Watermark};
 use sha2::{Digest, Sha256};
 use std::fs::{File, OpenOptions};
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
@@ -22,20 +22,20 @@ use tokio::sync::Notify;
 use tokio_util::task::AbortOnDropHandle;
 
 /// How long a mark may be in the page cache only.
-const SYNC_PAUSE: Duration = Duration::from_secs(1);
+const SYNC_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Its file, in the folder of the log.
 pub(super) const FILE: &str = "mark";
 const MAGIC_WITHOUT_DIGEST: &[u8] = b"blxmark2";
 const MAGIC_WITH_DIGEST: &[u8] = b"blxmark3";
-const MAGIC_OF_ANY: &[u8] = b"blxmark";
+const MAGIC_PREFIX: &[u8] = b"blxmark";
 const CHECKSUM_BYTES: usize = 8;
-const SIZE_WITHOUT_DIGEST: usize = 8 + 8 + size_of::<Chain>() + CHECKSUM_BYTES;
-const SIZE_WITH_DIGEST: usize = SIZE_WITHOUT_DIGEST + size_of::<Chain>();
+const SIZE_WITHOUT_DIGEST: usize = 8 + 8 + size_of::<ChainHash>() + CHECKSUM_BYTES;
+const SIZE_WITH_DIGEST: usize = SIZE_WITHOUT_DIGEST + size_of::<ChainHash>();
 
 /// The open mark file.
 #[derive(Debug)]
-pub(super) struct MarkFile {
+pub(super) struct WatermarkFile {
     file: Arc<File>,
     at_open: Option<Watermark>,
     /// Whether the file is known to be long enough on the disk for a digest.
@@ -44,20 +44,20 @@ pub(super) struct MarkFile {
     _syncing: AbortOnDropHandle<()>,
 }
 
-impl MarkFile {
+impl WatermarkFile {
     /// Opens or makes the mark. `fresh`: the log is new, so there need be none. `accept_loss`: an old one is put aside.
-    pub(super) fn open(folder: &Path, fresh: bool, accept_loss: bool) -> Result<MarkFile, LogError> {
-        let path = folder.join(FILE);
+    pub(super) fn open(dir: &Path, fresh: bool, accept_loss: bool) -> Result<WatermarkFile, LogError> {
+        let path = dir.join(FILE);
         if accept_loss && path.exists() {
-            put_aside(&path)?;
+            set_aside(&path)?;
         }
         let at_open = match read(&path)? {
-            Read::Mark(watermark) => Some(watermark),
-            Read::None if fresh || accept_loss => None,
+            StoredWatermark::Valid(watermark) => Some(watermark),
+            StoredWatermark::Missing if fresh || accept_loss => None,
             // The first start died while it wrote its first mark: nothing was acknowledged by then.
-            Read::Torn if fresh => None,
-            Read::None => return Err(unreadable(&path, "it is missing")),
-            Read::Torn | Read::Bad => return Err(unreadable(&path, "its checksum is wrong")),
+            StoredWatermark::Torn if fresh => None,
+            StoredWatermark::Missing => return Err(unreadable(&path, "it is missing")),
+            StoredWatermark::Torn | StoredWatermark::Corrupt => return Err(unreadable(&path, "its checksum is wrong")),
         };
         let file = OpenOptions::new().write(true).create(true).truncate(false).mode(0o600).open(&path);
         let file = Arc::new(file.map_err(|error| failed(&path, &error))?);
@@ -65,9 +65,9 @@ impl MarkFile {
             write(&file, Watermark::default()).and_then(|()| file.sync_all()).map_err(|error| failed(&path, &error))?;
         }
         let changed = Arc::new(Notify::new());
-        let syncing = AbortOnDropHandle::new(tokio::spawn(sync(file.clone(), changed.clone())));
+        let syncing = AbortOnDropHandle::new(tokio::spawn(sync_loop(file.clone(), changed.clone())));
         let is_extended = AtomicBool::new(at_open.is_some_and(|watermark| watermark.digest.is_some()));
-        Ok(MarkFile { file, at_open, is_extended, changed, _syncing: syncing })
+        Ok(WatermarkFile { file, at_open, is_extended, changed, _syncing: syncing })
     }
 
     /// The mark that was there; None when the log is new.
@@ -97,44 +97,46 @@ impl MarkFile {
 }
 
 /// Makes the mark of a log that begins with this record.
-pub(super) fn begin(folder: &Path, watermark: Watermark) -> Result<(), LogError> {
-    let path = folder.join(FILE);
-    let made = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&path);
-    made.and_then(|file| write(&file, watermark).and_then(|()| file.sync_all())).map_err(|error| failed(&path, &error))
+pub(super) fn create(dir: &Path, watermark: Watermark) -> Result<(), LogError> {
+    let path = dir.join(FILE);
+    let created = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&path);
+    created
+        .and_then(|file| write(&file, watermark).and_then(|()| file.sync_all()))
+        .map_err(|error| failed(&path, &error))
 }
 
-enum Read {
-    None,
+enum StoredWatermark {
+    Missing,
     /// No whole mark was ever written: it is short, or a hole that a power cut left.
     Torn,
-    Bad,
-    Mark(Watermark),
+    Corrupt,
+    Valid(Watermark),
 }
 
-fn read(path: &Path) -> Result<Read, LogError> {
+fn read(path: &Path) -> Result<StoredWatermark, LogError> {
     let bytes = match std::fs::read(path) {
         Ok(bytes) => bytes,
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(Read::None),
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(StoredWatermark::Missing),
         Err(error) => return Err(failed(path, &error)),
     };
     // Any other byte in the place of the version is damage.
-    let has_version = bytes.strip_prefix(MAGIC_OF_ANY).and_then(<[u8]>::first).is_some_and(u8::is_ascii_digit);
+    let has_version = bytes.strip_prefix(MAGIC_PREFIX).and_then(<[u8]>::first).is_some_and(u8::is_ascii_digit);
     if has_version && !bytes.starts_with(MAGIC_WITHOUT_DIGEST) && !bytes.starts_with(MAGIC_WITH_DIGEST) {
-        let what = format!("{} has a format that is not known here", path.display());
-        return Err(LogError::Version { path: path.parent().unwrap_or(path).display().to_string(), what });
+        let detail = format!("{} has a format that is not known here", path.display());
+        return Err(LogError::Version { path: path.parent().unwrap_or(path).display().to_string(), detail });
     }
     let torn = bytes.len() < SIZE_WITHOUT_DIGEST || bytes.iter().all(|byte| *byte == 0);
     Ok(match parse(&bytes) {
-        Some(watermark) => Read::Mark(watermark),
-        None if torn => Read::Torn,
-        None => Read::Bad,
+        Some(watermark) => StoredWatermark::Valid(watermark),
+        None if torn => StoredWatermark::Torn,
+        None => StoredWatermark::Corrupt,
     })
 }
 
 fn parse(bytes: &[u8]) -> Option<Watermark> {
     let (magic, rest) = bytes.split_first_chunk::<8>()?;
     let (seq, rest) = rest.split_first_chunk::<8>()?;
-    let (chain, rest) = rest.split_first_chunk::<{ size_of::<Chain>() }>()?;
+    let (chain, rest) = rest.split_first_chunk::<{ size_of::<ChainHash>() }>()?;
     let digest = if magic == MAGIC_WITH_DIGEST { Some(*rest.first_chunk()?) } else { None };
     let watermark = Watermark { seq: u64::from_le_bytes(*seq), chain: *chain, digest };
     // Zeros follow if the process died after it had extended the file.
@@ -158,22 +160,22 @@ fn write(file: &File, watermark: Watermark) -> std::io::Result<()> {
 }
 
 /// Brings marks to the disk, many at once.
-async fn sync(file: Arc<File>, changed: Arc<Notify>) {
+async fn sync_loop(file: Arc<File>, changed: Arc<Notify>) {
     loop {
         changed.notified().await;
         // Marks come by the thousand a second; the disk gets one of them each second.
-        tokio::time::sleep(SYNC_PAUSE).await;
+        tokio::time::sleep(SYNC_INTERVAL).await;
         let file = file.clone();
         match tokio::task::spawn_blocking(move || file.sync_data()).await {
             Ok(Ok(())) => {}
             Ok(Err(error)) => tracing::warn!(%error, "the log's mark did not reach the disk"),
-            Err(_runtime_ends) => return,
+            Err(_runtime_shut_down) => return,
         }
     }
 }
 
 /// Keeps the old mark beside the new one, for whoever wants to know what was lost.
-fn put_aside(path: &Path) -> Result<(), LogError> {
+fn set_aside(path: &Path) -> Result<(), LogError> {
     let aside = (1..=u32::MAX)
         .map(|number| PathBuf::from(format!("{}.lost-{number}", path.display())))
         .find(|candidate| !candidate.exists());
@@ -183,11 +185,11 @@ fn put_aside(path: &Path) -> Result<(), LogError> {
     }
 }
 
-fn unreadable(path: &Path, what: &str) -> LogError {
+fn unreadable(path: &Path, detail: &str) -> LogError {
     LogError::Damaged {
         path: path.display().to_string(),
-        what: format!("the mark can't be relied on: {what}, so nobody can tell whether the log is whole"),
-        advice: super::ADVICE.to_owned(),
+        detail: format!("the mark can't be relied on: {detail}, so nobody can tell whether the log is whole"),
+        advice: super::DAMAGE_REMEDY.to_owned(),
     }
 }
 
@@ -202,10 +204,10 @@ mod tests {
     #[tokio::test]
     async fn every_step_from_the_old_form_to_the_new_one_is_readable() {
         let directory = tempfile::tempdir().unwrap();
-        let open = || MarkFile::open(directory.path(), false, false).unwrap();
+        let open = || WatermarkFile::open(directory.path(), false, false).unwrap();
         let old = Watermark { seq: 7, chain: [1; 16], digest: None };
         let new = Watermark { seq: 8, chain: [2; 16], digest: Some([3; 16]) };
-        begin(directory.path(), old).unwrap();
+        create(directory.path(), old).unwrap();
         assert_eq!(open().at_open(), Some(old));
         open().extend_for(new).unwrap();
         assert_eq!(open().at_open(), Some(old));

@@ -4,13 +4,13 @@ mod text;
 
 use super::rules::{RULES_DISK_IMAGES, RULES_POSITIONAL};
 use super::{
-    AdapterVerb, Claim, CloudInit, ENTRY_FORMAT_MIN, JobAsk, JobExit, JobId, NodeChanges, NodeId, NodeRole, NodeVerb,
-    QueueVerb, RaftId, SettingsChanges, VmId, VmSpec,
+    AdapterVerb, CloudInit, ConsistencyChecksum, ENTRY_FORMAT_MIN, JobExit, JobId, JobRequest, NodeChanges, NodeId,
+    NodeRole, NodeVerb, QueueVerb, RaftId, SettingsChanges, VmId, VmSpec,
 };
 use crate::ipam::PoolSettings;
 use crate::text::Refusal;
 use crate::util::added;
-use crate::util::mutants::{Mutant, planted};
+use crate::util::mutants::{Mutant, injected};
 use serde::{Deserialize, Serialize};
 use std::fmt::Display;
 use std::net::IpAddr;
@@ -190,7 +190,8 @@ pub enum Command {
         /// Which node.
         node: NodeId,
         /// The identity that it had: if it has another by now, nothing changes.
-        was: RaftId,
+        #[serde(rename = "was")]
+        previous: RaftId,
     },
     /// A node says where it is reached and what it knows.
     NodeReach {
@@ -217,7 +218,7 @@ pub enum Command {
         /// How long the lease is, in milliseconds.
         length_ms: u64,
         /// What the node has.
-        claim: Claim,
+        claim: ConsistencyChecksum,
     },
     /// Somebody has waited for a node's renewal for longer than its lease can last.
     LeaseExpire {
@@ -238,7 +239,8 @@ pub enum Command {
     /// Makes a job.
     JobNew {
         /// What was asked for.
-        ask: Box<JobAsk>,
+        #[serde(rename = "ask")]
+        request: Box<JobRequest>,
         /// `id=KEY`: a repeated one gives the first one's number.
         key: Option<String>,
     },
@@ -318,7 +320,8 @@ pub enum Command {
     /// Whom Raft counts: of its leader.
     Votes {
         /// The entry that told so last: if there is a newer one by now, nothing changes.
-        was: u64,
+        #[serde(rename = "was")]
+        previous_seq: u64,
         /// Those with a vote.
         voters: Vec<RaftId>,
         /// It is getting one.
@@ -484,12 +487,12 @@ impl Conditions {
     ///
     /// # Errors
     /// ESTALE: it has another version by now.
-    pub(super) fn check_version(&self, of: impl Display, version: u64) -> Result<(), Refusal> {
-        match self.version.filter(|wanted| *wanted != version && !planted(Mutant::VersionUnchecked)) {
+    pub(super) fn check_version(&self, object: impl Display, version: u64) -> Result<(), Refusal> {
+        match self.version.filter(|expected| *expected != version && !injected(Mutant::VersionUnchecked)) {
             None => Ok(()),
-            Some(wanted) => {
-                let sentence = format!("version={wanted} did not match: {of} has version {version} by now");
-                Err(Refusal::stale(sentence))
+            Some(expected) => {
+                let message = format!("version={expected} did not match: {object} has version {version} by now");
+                Err(Refusal::stale(message))
             }
         }
     }
@@ -556,7 +559,8 @@ pub enum VmReport {
     /// It could not be started, or crashed. What was acquired has been given back, or is listed in the node's status.
     Failed {
         /// What happened and what to do.
-        sentence: String,
+        #[serde(rename = "sentence")]
+        message: String,
         /// False: it can't work until somebody changes something.
         may_retry: bool,
     },
@@ -571,7 +575,8 @@ pub enum VmReport {
     /// Something worth a line in `error` and `events` that changes no state.
     Trouble {
         /// What; empty: it is over.
-        sentence: String,
+        #[serde(rename = "sentence")]
+        message: String,
     },
     /// Its fence has ended it, since the node could not renew its lease.
     Fenced,
@@ -582,7 +587,8 @@ pub enum VmReport {
         /// Which copy it is to be.
         copy: u64,
         /// Why, in a sentence.
-        why: String,
+        #[serde(rename = "why")]
+        reason: String,
     },
     /// The node has the whole disk, which another one had.
     DiskHere {
@@ -631,18 +637,21 @@ pub enum JobReport {
     /// It could not be begun. Nothing is left of it.
     Refused {
         /// Why, and what to do.
-        sentence: String,
+        #[serde(rename = "sentence")]
+        message: String,
         /// False: it can't work until somebody changes something.
         may_retry: bool,
     },
     /// Its node could not begin it, by no fault of the job's: it may be another one's turn. Nothing is left of it.
     Returned {
         /// What is wrong there.
-        sentence: String,
+        #[serde(rename = "sentence")]
+        message: String,
     },
     /// It was begun, and what became of it can't be found out. Nothing of it runs.
     Lost {
         /// How that is known.
-        sentence: String,
+        #[serde(rename = "sentence")]
+        message: String,
     },
 }

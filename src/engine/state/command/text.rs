@@ -12,19 +12,19 @@ impl fmt::Display for Command {
         match self {
             Command::Init { cluster, node, admin, admin_uid, rules } => {
                 write!(f, "cluster init {} node={node} admin={} uid={admin_uid}", quote(cluster), quote(admin))?;
-                plain(f, "rules", *rules)
+                unquoted_attr(f, "rules", *rules)
             }
             Command::NodeUp { hypervisor, memory_bytes, cpus, vcpus_max, arch, disk_bytes, .. } => {
                 write!(f, "node up hypervisor={hypervisor} memory={} cpus={cpus}", size::print(*memory_bytes))?;
                 write!(f, " arch={} disk={}", quote(arch), size::print(*disk_bytes))?;
-                plain(f, "vcpus-max", *vcpus_max)
+                unquoted_attr(f, "vcpus-max", *vcpus_max)
             }
             Command::NodeDown => f.write_str("node down"),
             Command::VmNew { name, spec, key } => {
                 f.write_str("vms/new")?;
-                attribute(f, "name", name.as_deref())?;
+                quoted_attr(f, "name", name.as_deref())?;
                 write!(f, " {spec}")?;
-                attribute(f, "id", key.as_deref())
+                quoted_attr(f, "id", key.as_deref())
             }
             Command::Vm { vm, verb, conditions } => write!(f, "vms/{vm} {verb}{conditions}"),
             Command::VmReport { vm, generation, report } => {
@@ -59,32 +59,32 @@ impl fmt::Display for Command {
             }
             Command::SettingsSet { changes } => {
                 f.write_str("cluster set")?;
-                plain(f, "network-services", changes.network_services.map(yes_no::print))
+                unquoted_attr(f, "network-services", changes.network_services.map(yes_no::print))
             }
             Command::PoolDelete { name } => write!(f, "ipam/{} delete", quote(name)),
             Command::UserSet { name, role, uid } => {
                 write!(f, "users/{} set role={role}", quote(name))?;
-                plain(f, "uid", *uid)
+                unquoted_attr(f, "uid", *uid)
             }
             Command::UserNew { name, role, uid } => {
                 write!(f, "users/new name={} role={role}", quote(name))?;
-                plain(f, "uid", *uid)
+                unquoted_attr(f, "uid", *uid)
             }
             Command::UserNewWithin { name, role, uid, within } => {
                 write!(f, "users/new name={} role={role}", quote(name))?;
-                plain(f, "uid", *uid)?;
-                write!(f, " within={}", paths(within))
+                unquoted_attr(f, "uid", *uid)?;
+                write!(f, " within={}", vm_paths(within))
             }
             Command::UserSetWithin { name, role, uid, within } => {
                 write!(f, "users/{} set role={role}", quote(name))?;
-                plain(f, "uid", *uid)?;
-                write!(f, " within={}", paths(within))
+                unquoted_attr(f, "uid", *uid)?;
+                write!(f, " within={}", vm_paths(within))
             }
             Command::UserChange { name, role, uid, within } => {
                 write!(f, "users/{} set", quote(name))?;
-                plain(f, "role", *role)?;
-                plain(f, "uid", *uid)?;
-                plain(f, "within", within.as_deref().map(paths))
+                unquoted_attr(f, "role", *role)?;
+                unquoted_attr(f, "uid", *uid)?;
+                unquoted_attr(f, "within", within.as_deref().map(vm_paths))
             }
             Command::UserDelete { name } => write!(f, "users/{} delete", quote(name)),
             Command::CertificateRevoke { name, serial } => {
@@ -97,7 +97,7 @@ impl fmt::Display for Command {
                 let (name, address, release) = (quote(name), quote(address), quote(release));
                 write!(f, "node join name={name} address={address} format={entry_format} release={release}")
             }
-            Command::NodeRaftNew { node, was } => write!(f, "node {node} new-store raft={}", was.0),
+            Command::NodeRaftNew { node, previous } => write!(f, "node {node} new-store raft={}", previous.0),
             Command::NodeReach { address, entry_format, release } => {
                 let (address, release) = (quote(address), quote(release));
                 write!(f, "node reached-at address={address} format={entry_format} release={release}")
@@ -113,9 +113,9 @@ impl fmt::Display for Command {
             }
             Command::LeaseExpire { node, counter } => write!(f, "node {node} lease expire counter={counter}"),
             Command::NodeSet { node, changes, conditions } => write!(f, "node {node} set{changes}{conditions}"),
-            Command::JobNew { ask, key } => {
+            Command::JobNew { request: ask, key } => {
                 write!(f, "jobs/new {ask}")?;
-                attribute(f, "id", key.as_deref())
+                quoted_attr(f, "id", key.as_deref())
             }
             Command::Job { job, verb, conditions } => write!(f, "jobs/{job} {verb}{conditions}"),
             // What is in it is the job's alone.
@@ -136,7 +136,7 @@ impl fmt::Display for Command {
             }
             Command::NodeAdapters { adapters, broken } => {
                 write!(f, "node adapters={}", quote(&adapters.join(",")))?;
-                broken.iter().try_for_each(|(adapter, why)| write!(f, " broken={adapter} why={}", quote(why)))
+                broken.iter().try_for_each(|(adapter, reason)| write!(f, " broken={adapter} why={}", quote(reason)))
             }
             Command::Adapter { name, verb } => write!(f, "adapters/{} {verb}", quote(name)),
         }
@@ -146,20 +146,20 @@ impl fmt::Display for Command {
 fn pool_settings(f: &mut fmt::Formatter<'_>, settings: &PoolSettings) -> fmt::Result {
     let PoolSettings { dhcp, dns, nat, anti_spoofing } = *settings;
     let all = [("dhcp", dhcp), ("dns", dns), ("nat", nat), ("anti-spoofing", anti_spoofing)];
-    all.into_iter().try_for_each(|(key, value)| plain(f, key, value.map(yes_no::print)))
+    all.into_iter().try_for_each(|(key, value)| unquoted_attr(f, key, value.map(yes_no::print)))
 }
 
 /// VMs as `within=` has them.
-fn paths(vms: &[VmId]) -> String {
+fn vm_paths(vms: &[VmId]) -> String {
     vms.iter().map(|id| format!("vms/{id}")).collect::<Vec<_>>().join(",")
 }
 
-fn attribute(f: &mut fmt::Formatter<'_>, key: &str, value: Option<&str>) -> fmt::Result {
+fn quoted_attr(f: &mut fmt::Formatter<'_>, key: &str, value: Option<&str>) -> fmt::Result {
     value.map_or(Ok(()), |value| write!(f, " {key}={}", quote(value)))
 }
 
 /// A value that never needs quotes.
-fn plain(f: &mut fmt::Formatter<'_>, key: &str, value: Option<impl fmt::Display>) -> fmt::Result {
+fn unquoted_attr(f: &mut fmt::Formatter<'_>, key: &str, value: Option<impl fmt::Display>) -> fmt::Result {
     value.map_or(Ok(()), |value| write!(f, " {key}={value}"))
 }
 
@@ -170,22 +170,22 @@ impl fmt::Display for crate::engine::state::VmSpec {
         if let Some(disk_bytes) = self.disk_bytes {
             write!(f, " disk={}", size::print(disk_bytes))?;
         }
-        attribute(f, "pool", self.pool.as_deref())?;
+        quoted_attr(f, "pool", self.pool.as_deref())?;
         if let Some(ip) = self.ip {
             write!(f, " ip={ip}")?;
         }
         write!(f, " restart={} grace={} ha={}", self.restart, duration::print(self.grace_ms), self.ha)?;
         let Constraints { node, arch, labels, affinity, anti_affinity } = &self.constraints;
-        attribute(f, "node", node.as_deref())?;
-        attribute(f, "arch", arch.as_deref())?;
-        attribute(f, "labels", Some(labels.join(",")).filter(|labels| !labels.is_empty()).as_deref())?;
-        attribute(f, "affinity", affinity.as_deref())?;
-        attribute(f, "anti-affinity", anti_affinity.as_deref())?;
+        quoted_attr(f, "node", node.as_deref())?;
+        quoted_attr(f, "arch", arch.as_deref())?;
+        quoted_attr(f, "labels", Some(labels.join(",")).filter(|labels| !labels.is_empty()).as_deref())?;
+        quoted_attr(f, "affinity", affinity.as_deref())?;
+        quoted_attr(f, "anti-affinity", anti_affinity.as_deref())?;
         write!(f, " place={} priority={}", self.place, self.priority)?;
-        plain(f, "firmware", self.firmware)?;
-        attribute(f, "cdrom", self.cdrom.as_deref())?;
+        unquoted_attr(f, "firmware", self.firmware)?;
+        quoted_attr(f, "cdrom", self.cdrom.as_deref())?;
         self.publish.iter().try_for_each(|forward| write!(f, " publish={forward}"))?;
-        self.ssh_keys.iter().try_for_each(|key| attribute(f, "ssh-key", Some(key)))
+        self.ssh_keys.iter().try_for_each(|key| quoted_attr(f, "ssh-key", Some(key)))
     }
 }
 
@@ -202,31 +202,31 @@ impl fmt::Display for VmVerb {
             VmVerb::Delete => f.write_str("delete"),
             VmVerb::Address { pool, ip } => {
                 f.write_str("address")?;
-                attribute(f, "pool", pool.as_deref())?;
-                plain(f, "ip", *ip)
+                quoted_attr(f, "pool", pool.as_deref())?;
+                unquoted_attr(f, "ip", *ip)
             }
             VmVerb::Set { name, changes } => {
                 f.write_str("set")?;
-                attribute(f, "name", name.as_deref())?;
-                attribute(f, "image", changes.image.as_deref())?;
-                plain(f, "cpus", changes.cpus)?;
-                plain(f, "memory", changes.memory_bytes.map(size::print))?;
-                plain(f, "disk", changes.disk_bytes.map(size::print))?;
-                plain(f, "restart", changes.restart)?;
-                plain(f, "grace", changes.grace_ms.map(duration::print))?;
-                plain(f, "ha", changes.ha)?;
+                quoted_attr(f, "name", name.as_deref())?;
+                quoted_attr(f, "image", changes.image.as_deref())?;
+                unquoted_attr(f, "cpus", changes.cpus)?;
+                unquoted_attr(f, "memory", changes.memory_bytes.map(size::print))?;
+                unquoted_attr(f, "disk", changes.disk_bytes.map(size::print))?;
+                unquoted_attr(f, "restart", changes.restart)?;
+                unquoted_attr(f, "grace", changes.grace_ms.map(duration::print))?;
+                unquoted_attr(f, "ha", changes.ha)?;
                 let ConstraintChanges { node, arch, labels, affinity, anti_affinity } = &changes.constraints;
-                attribute(f, "node", node.as_deref())?;
-                attribute(f, "arch", arch.as_deref())?;
-                attribute(f, "labels", labels.as_ref().map(|labels| labels.join(",")).as_deref())?;
-                attribute(f, "affinity", affinity.as_deref())?;
-                attribute(f, "anti-affinity", anti_affinity.as_deref())?;
-                plain(f, "place", changes.place)?;
-                plain(f, "priority", changes.priority)?;
-                plain(f, "firmware", changes.firmware)?;
-                attribute(f, "cdrom", changes.cdrom.as_deref())?;
+                quoted_attr(f, "node", node.as_deref())?;
+                quoted_attr(f, "arch", arch.as_deref())?;
+                quoted_attr(f, "labels", labels.as_ref().map(|labels| labels.join(",")).as_deref())?;
+                quoted_attr(f, "affinity", affinity.as_deref())?;
+                quoted_attr(f, "anti-affinity", anti_affinity.as_deref())?;
+                unquoted_attr(f, "place", changes.place)?;
+                unquoted_attr(f, "priority", changes.priority)?;
+                unquoted_attr(f, "firmware", changes.firmware)?;
+                quoted_attr(f, "cdrom", changes.cdrom.as_deref())?;
                 match changes.publish.as_deref() {
-                    Some([]) => attribute(f, "publish", Some("")),
+                    Some([]) => quoted_attr(f, "publish", Some("")),
                     forwards => forwards.into_iter().flatten().try_for_each(|forward| write!(f, " publish={forward}")),
                 }
             }
@@ -255,17 +255,17 @@ impl fmt::Display for NodeVerb {
 impl fmt::Display for NodeChanges {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let percent = |ratio: Option<u32>| ratio.map(percent::print);
-        attribute(f, "labels", self.labels.as_ref().map(|labels| labels.join(",")).as_deref())?;
-        plain(f, "memory-ratio", percent(self.memory_percent))?;
-        plain(f, "cpu-ratio", percent(self.cpus_percent))?;
-        plain(f, "disk-ratio", percent(self.disk_percent))
+        quoted_attr(f, "labels", self.labels.as_ref().map(|labels| labels.join(",")).as_deref())?;
+        unquoted_attr(f, "memory-ratio", percent(self.memory_percent))?;
+        unquoted_attr(f, "cpu-ratio", percent(self.cpus_percent))?;
+        unquoted_attr(f, "disk-ratio", percent(self.disk_percent))
     }
 }
 
 impl fmt::Display for Conditions {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        plain(f, "version", self.version)?;
-        attribute(f, "id", self.key.as_deref())
+        unquoted_attr(f, "version", self.version)?;
+        quoted_attr(f, "id", self.key.as_deref())
     }
 }
 
@@ -275,26 +275,26 @@ impl fmt::Display for VmReport {
             VmReport::Started { pid } => write!(f, "started pid={pid}"),
             VmReport::GuestReady => f.write_str("guest-ready"),
             VmReport::GuestReset => f.write_str("guest-reset"),
-            VmReport::DiskLate { copy, why } => write!(f, "disk-late copy={copy} why={}", quote(why)),
+            VmReport::DiskLate { copy, reason } => write!(f, "disk-late copy={copy} why={}", quote(reason)),
             VmReport::DiskHere { copy } => write!(f, "disk-here copy={copy}"),
             VmReport::CloudInit(report) => write!(f, "cloud-init status={}", report.status),
             VmReport::DiskGrown { bytes } => write!(f, "disk-grown size={}", size::print(*bytes)),
             VmReport::DiskWrite(write) => write!(f, "disk-write status={} why={}", write.status, quote(&write.error)),
             VmReport::Paused => f.write_str("paused"),
             VmReport::Resumed => f.write_str("resumed"),
-            VmReport::Failed { sentence, may_retry } => write!(f, "failed retry={may_retry} why={}", quote(sentence)),
+            VmReport::Failed { message, may_retry } => write!(f, "failed retry={may_retry} why={}", quote(message)),
             VmReport::PoweredOff => f.write_str("powered-off"),
             VmReport::Ended => f.write_str("ended"),
             VmReport::Fenced => f.write_str("fenced"),
             VmReport::RetryDue => f.write_str("retry-due"),
             VmReport::Removed => f.write_str("removed"),
-            VmReport::Trouble { sentence } => write!(f, "trouble why={}", quote(sentence)),
+            VmReport::Trouble { message } => write!(f, "trouble why={}", quote(message)),
         }
     }
 }
 
 /// What was said, in the form that `new` takes.
-impl fmt::Display for crate::engine::state::JobAsk {
+impl fmt::Display for crate::engine::state::JobRequest {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (spec, list) = (&self.spec, |words: &[String]| Some(words.join(",")).filter(|list| !list.is_empty()));
         match &*spec.argv {
@@ -302,39 +302,39 @@ impl fmt::Display for crate::engine::state::JobAsk {
             words => write!(f, "argv={}", quote(&words.join("\n")))?,
         }
         let env: Vec<String> = spec.env.iter().map(|(name, value)| format!("{name}={value}")).collect();
-        attribute(f, "env", Some(env.join("\n")).filter(|env| !env.is_empty()).as_deref())?;
-        attribute(f, "queue", self.queue.as_deref())?;
-        attribute(f, "labels", list(&spec.labels).as_deref())?;
-        attribute(f, "image", self.image.as_deref())?;
-        plain(f, "vm", self.spec.vm)?;
-        plain(f, "isolation", self.isolation)?;
-        plain(f, "cpus", self.cpus)?;
-        plain(f, "memory", self.memory_bytes.map(size::print))?;
-        plain(f, "disk", self.disk_bytes.map(size::print))?;
+        quoted_attr(f, "env", Some(env.join("\n")).filter(|env| !env.is_empty()).as_deref())?;
+        quoted_attr(f, "queue", self.queue.as_deref())?;
+        quoted_attr(f, "labels", list(&spec.labels).as_deref())?;
+        quoted_attr(f, "image", self.image.as_deref())?;
+        unquoted_attr(f, "vm", self.spec.vm)?;
+        unquoted_attr(f, "isolation", self.isolation)?;
+        unquoted_attr(f, "cpus", self.cpus)?;
+        unquoted_attr(f, "memory", self.memory_bytes.map(size::print))?;
+        unquoted_attr(f, "disk", self.disk_bytes.map(size::print))?;
         write!(f, " output={}", size::print(spec.output_bytes))?;
         write!(f, " network={}", if spec.network { "yes" } else { "no" })?;
         write!(f, " in={}", spec.input)?;
-        plain(f, "timeout", self.timeout_ms.map(duration::print))?;
+        unquoted_attr(f, "timeout", self.timeout_ms.map(duration::print))?;
         write!(f, " grace={}", duration::print(spec.grace_ms))?;
-        plain(f, "deadline", spec.deadline_ms.map(rfc3339))?;
+        unquoted_attr(f, "deadline", spec.deadline_ms.map(rfc3339))?;
         match &spec.schedule {
             Some(schedule) => write!(f, " {schedule}")?,
-            None => plain(f, "at", spec.at_ms.map(rfc3339))?,
+            None => unquoted_attr(f, "at", spec.at_ms.map(rfc3339))?,
         }
-        plain(f, "count", spec.count)?;
+        unquoted_attr(f, "count", spec.count)?;
         write!(f, " retries={} backoff={} on-lost={}", spec.retries, duration::print(spec.backoff_ms), spec.on_lost)?;
         let after: Vec<String> = spec.after.iter().map(|id| id.to_string()).collect();
-        attribute(f, "after", list(&after).as_deref())?;
+        quoted_attr(f, "after", list(&after).as_deref())?;
         write!(f, " when={} priority={} keep={}", spec.when, spec.priority, duration::print(spec.keep_ms))?;
-        attribute(f, "need", list(&spec.need).as_deref())?;
-        attribute(f, "node", spec.node.as_deref())
+        quoted_attr(f, "need", list(&spec.need).as_deref())?;
+        quoted_attr(f, "node", spec.node.as_deref())
     }
 }
 
 /// As `spec` shows it: one line, every attribute, in the form that `new` takes.
 impl fmt::Display for crate::engine::state::JobSpec {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        crate::engine::state::JobAsk::from(self.clone()).fmt(f)
+        crate::engine::state::JobRequest::from(self.clone()).fmt(f)
     }
 }
 
@@ -356,7 +356,7 @@ impl fmt::Display for crate::engine::state::AdapterVerb {
             crate::engine::state::AdapterVerb::Enable { node } => ("enable", node),
         };
         f.write_str(verb)?;
-        attribute(f, "node", node.as_deref())
+        quoted_attr(f, "node", node.as_deref())
     }
 }
 
@@ -366,12 +366,12 @@ impl fmt::Display for crate::engine::state::JobReport {
             crate::engine::state::JobReport::Started { pid, adapter } => {
                 write!(f, "started pid={pid} adapter={}", quote(adapter))
             }
-            crate::engine::state::JobReport::Returned { sentence } => write!(f, "returned why={}", quote(sentence)),
+            crate::engine::state::JobReport::Returned { message } => write!(f, "returned why={}", quote(message)),
             crate::engine::state::JobReport::Ended { exit } => write!(f, "ended how={}", quote(&exit.how.to_string())),
-            crate::engine::state::JobReport::Refused { sentence, may_retry } => {
-                write!(f, "refused retry={may_retry} why={}", quote(sentence))
+            crate::engine::state::JobReport::Refused { message, may_retry } => {
+                write!(f, "refused retry={may_retry} why={}", quote(message))
             }
-            crate::engine::state::JobReport::Lost { sentence } => write!(f, "lost why={}", quote(sentence)),
+            crate::engine::state::JobReport::Lost { message } => write!(f, "lost why={}", quote(message)),
         }
     }
 }

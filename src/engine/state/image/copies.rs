@@ -1,8 +1,8 @@
 //! The copies of imported images: which nodes have one, which need one, and what happens when a node goes away.
 
 use super::{Image, ImportStatus};
-use crate::engine::state::apply::Work;
-use crate::engine::state::{Node, NodeId, Reply, Schedule, State, Vm, What};
+use crate::engine::state::apply::Transaction;
+use crate::engine::state::{EventKind, Node, NodeId, NodeScheduleState, Reply, State, Vm};
 use crate::text::Refusal;
 
 const NO_COPY: &str = "no node has a copy any more; import the same file again under this name";
@@ -24,8 +24,8 @@ impl Image {
 }
 
 /// True if the node is up and is not being emptied.
-fn stays(node: &Node) -> bool {
-    node.is_there() && matches!(node.schedule, Schedule::Open | Schedule::Cordoned)
+fn is_staying(node: &Node) -> bool {
+    node.is_live() && matches!(node.schedule, NodeScheduleState::Open | NodeScheduleState::Cordoned)
 }
 
 impl State {
@@ -36,18 +36,22 @@ impl State {
     }
 
     /// The node that must fetch the image because every node that has it is being drained or is down.
-    pub fn image_heir(&self, image: &Image) -> Option<NodeId> {
+    pub fn image_handover_target(&self, image: &Image) -> Option<NodeId> {
         let holders = || image.nodes.iter().filter_map(|node| self.nodes.get(node));
-        if image.disk.is_none() || holders().any(stays) || !holders().any(Node::is_there) {
+        if image.disk.is_none() || holders().any(is_staying) || !holders().any(Node::is_live) {
             return None;
         }
-        let can_serve = |node: &&Node| stays(node) && !node.address.is_empty();
-        self.nodes.values().filter(can_serve).min_by_key(|node| node.schedule != Schedule::Open).map(|node| node.id)
+        let can_serve = |node: &&Node| is_staying(node) && !node.address.is_empty();
+        self.nodes
+            .values()
+            .filter(can_serve)
+            .min_by_key(|node| node.schedule != NodeScheduleState::Open)
+            .map(|node| node.id)
     }
 
     /// An image of this node that another node must fetch before the drain can finish.
     pub fn image_to_hand_over(&self, node: NodeId) -> Option<&Image> {
-        self.images.values().find(|image| image.nodes.contains(&node) && self.image_heir(image).is_some())
+        self.images.values().find(|image| image.nodes.contains(&node) && self.image_handover_target(image).is_some())
     }
 
     /// Refuses to remove a node that has the only copy of an imported image.
@@ -64,17 +68,17 @@ impl State {
     }
 }
 
-impl Work<'_> {
+impl Transaction<'_> {
     /// The submitting node has gained or lost its copy of an image.
     pub(in crate::engine::state) fn image_copy(
         &mut self,
-        called: &str,
+        image_name: &str,
         sha256: &str,
         present: bool,
     ) -> Result<Reply, Refusal> {
-        let mut image = self.image_there(called)?;
+        let mut image = self.existing_image(image_name)?;
         if image.disk.as_ref().is_none_or(|disk| disk.sha256 != sha256) {
-            return Err(Refusal::stale(format!("image '{called}' has been replaced")));
+            return Err(Refusal::stale(format!("image '{image_name}' has been replaced")));
         }
         if image.nodes.contains(&self.node) == present {
             return Ok(Reply::Unchanged);
@@ -85,8 +89,8 @@ impl Work<'_> {
         } else {
             image = image.without_copies(|node| node == self.node);
         }
-        self.put_image(image, What::Set);
-        self.room_grew();
+        self.put_image(image, EventKind::Set);
+        self.capacity_freed();
         Ok(Reply::Done)
     }
 
@@ -95,8 +99,8 @@ impl Work<'_> {
         let imported = self.state.images.values().filter(|image| image.import.is_some());
         let changed = |image: &Image| Some(image.without_copies(|node| node == gone)).filter(|after| after != image);
         for image in imported.filter_map(changed).collect::<Vec<_>>() {
-            let what = image.failure().map_or(What::Set, What::failed);
-            self.put_image(image, what);
+            let event = image.failure().map_or(EventKind::Set, EventKind::failed);
+            self.put_image(image, event);
         }
     }
 }

@@ -11,9 +11,9 @@
 //! the node on which `data` is opened.
 
 use super::{DiskImage, Firmware, IMAGES_MAX, Image, SHA256_DIGITS};
-use crate::engine::state::apply::Work;
-use crate::engine::state::event::bounded;
-use crate::engine::state::{About, ImageId, NodeId, Operation, Reply, State, Subject, What};
+use crate::engine::state::apply::Transaction;
+use crate::engine::state::event::truncate_message;
+use crate::engine::state::{AccessTarget, EventKind, ImageId, NodeId, Operation, Reply, State, Subject};
 use crate::text::attrs::{quote, shown};
 use crate::text::{Refusal, name, size};
 use imbl::{OrdMap, OrdSet};
@@ -122,7 +122,7 @@ impl Import {
 
 impl Image {
     /// `importing`, `ready` or `failed`. A kernel image is always ready.
-    pub fn state_word(&self) -> &'static str {
+    pub fn state_name(&self) -> &'static str {
         match self.import.as_ref().map(|import| &import.status) {
             None | Some(ImportStatus::Ready) => "ready",
             Some(ImportStatus::Pending | ImportStatus::Running) => "importing",
@@ -169,7 +169,7 @@ impl Image {
     }
 
     pub(super) fn fail(&mut self, reason: &str) {
-        self.set_status(ImportStatus::Failed { reason: bounded(reason, REASON_BYTES_MAX) });
+        self.set_status(ImportStatus::Failed { reason: truncate_message(reason, REASON_BYTES_MAX) });
     }
 }
 
@@ -221,23 +221,27 @@ impl State {
     }
 }
 
-impl Work<'_> {
+impl Transaction<'_> {
     pub(in crate::engine::state) fn image_import(
         &mut self,
-        called: &str,
+        image_name: &str,
         request: &ImportRequest,
     ) -> Result<Reply, Refusal> {
-        self.allowed(About::Cluster, Operation::Create, "images/new")?;
+        self.check_permission(AccessTarget::Cluster, Operation::Create, "images/new")?;
         if matches!(request.source, ImageSource::Url { .. } | ImageSource::Catalogue { mirror: Some(_), .. }) {
             // The node would send requests from inside its own network on the user's behalf.
-            self.allowed(About::Cluster, Operation::Administer, "url= and mirror= (upload the file instead)")?;
+            self.check_permission(
+                AccessTarget::Cluster,
+                Operation::Administer,
+                "url= and mirror= (upload the file instead)",
+            )?;
         }
-        name::check(called)?;
+        name::check(image_name)?;
         request.check()?;
-        let previous = self.state.images.get(called).cloned();
+        let previous = self.state.images.get(image_name).cloned();
         previous.as_ref().map(|image| self.check_replaceable(image)).transpose()?;
-        let what = if previous.is_some() { What::Set } else { What::Created };
-        let mut image = previous.map_or_else(|| self.empty_image(called), Ok)?;
+        let event = if previous.is_some() { EventKind::Set } else { EventKind::Created };
+        let mut image = previous.map_or_else(|| self.empty_image(image_name), Ok)?;
         // An image that was ready before keeps its owner.
         let owner = image.import.take().filter(|_| image.disk.is_some()).map(|import| import.owner);
         image.import = Some(Import {
@@ -248,22 +252,22 @@ impl Work<'_> {
             status: ImportStatus::Pending,
         });
         let id = image.id;
-        self.put_image(image, what);
+        self.put_image(image, event);
         Ok(Reply::Created(id.0))
     }
 
-    fn empty_image(&mut self, called: &str) -> Result<Image, Refusal> {
+    fn empty_image(&mut self, image_name: &str) -> Result<Image, Refusal> {
         if self.state.images.len() >= IMAGES_MAX {
             return Err(Refusal::no_space(format!("no capacity: the limit is {IMAGES_MAX} images")));
         }
         self.state.last_image += 1;
         Ok(Image {
             id: ImageId(self.state.last_image),
-            name: called.to_owned(),
+            name: image_name.to_owned(),
             size_bytes: 0,
             sha256: String::new(),
             nodes: OrdSet::new(),
-            others: OrdMap::new(),
+            mismatched: OrdMap::new(),
             created: self.state.now,
             changed: self.state.now,
             changed_seq: self.seq,
@@ -276,7 +280,7 @@ impl Work<'_> {
     fn check_replaceable(&self, image: &Image) -> Result<(), Refusal> {
         let name = &image.name;
         let exists = |advice: &str| Err(Refusal::exists(format!("image '{name}' exists already{advice}")));
-        let is_up = |node| self.state.node(node).is_some_and(|node| node.is_there());
+        let is_up = |node| self.state.node(node).is_some_and(|node| node.is_live());
         match &image.import {
             Some(_) if image.failure().is_some() && image.disk.is_none() => Ok(()),
             Some(import) if import.is_active() && is_up(import.node) => {
@@ -288,17 +292,21 @@ impl Work<'_> {
     }
 
     /// Allows admins, and the owner of an imported image.
-    pub(in crate::engine::state) fn check_image_owner(&self, called: &str) -> Result<(), Refusal> {
-        match self.state.images.get(called).filter(|image| image.import.is_some()) {
-            Some(image) => self.allowed(About::Image(image.id), Operation::Control, format_args!("image '{called}'")),
-            None => self.allowed(About::Cluster, Operation::Administer, "images"),
+    pub(in crate::engine::state) fn check_image_owner(&self, image_name: &str) -> Result<(), Refusal> {
+        match self.state.images.get(image_name).filter(|image| image.import.is_some()) {
+            Some(image) => self.check_permission(
+                AccessTarget::Image(image.id),
+                Operation::Control,
+                format_args!("image '{image_name}'"),
+            ),
+            None => self.check_permission(AccessTarget::Cluster, Operation::Administer, "images"),
         }
     }
 
-    pub(in crate::engine::state) fn image_set_size(&mut self, called: &str, bytes: u64) -> Result<Reply, Refusal> {
-        self.check_image_owner(called)?;
+    pub(in crate::engine::state) fn image_set_size(&mut self, image_name: &str, bytes: u64) -> Result<Reply, Refusal> {
+        self.check_image_owner(image_name)?;
         check_size(bytes)?;
-        let mut image = self.image_there(called)?;
+        let mut image = self.existing_image(image_name)?;
         match &mut image.import {
             Some(import) if import.request.size_bytes == Some(bytes) => return Ok(Reply::Unchanged),
             Some(import) if import.is_active() && import.request.size_follows => {
@@ -306,22 +314,22 @@ impl Work<'_> {
             }
             _ => return Err(Refusal::invalid("invalid size=: it can be set only during an upload with size=later")),
         }
-        self.put_image(image, What::Set);
+        self.put_image(image, EventKind::Set);
         Ok(Reply::Done)
     }
 
     pub(in crate::engine::state) fn import_report(
         &mut self,
-        called: &str,
+        image_name: &str,
         attempt: u64,
         report: &ImportReport,
     ) -> Result<Reply, Refusal> {
-        let mut image = self.image_there(called)?;
-        let stale = || Refusal::stale(format!("image '{called}' is busy with another import"));
+        let mut image = self.existing_image(image_name)?;
+        let stale = || Refusal::stale(format!("image '{image_name}' is busy with another import"));
         let import = image.import.as_mut().filter(|import| import.attempt == attempt).ok_or_else(stale)?;
         if (report, &import.status) == (&ImportReport::Started, &ImportStatus::Pending) {
             (import.node, import.status) = (self.node, ImportStatus::Running);
-            self.put_image(image, What::Set);
+            self.put_image(image, EventKind::Set);
             return Ok(Reply::Done);
         }
         if import.node != self.node {
@@ -349,25 +357,25 @@ impl Work<'_> {
         (image.sha256, image.size_bytes, image.disk) = (disk.sha256.clone(), size_bytes, Some(disk.clone()));
         image.nodes = OrdSet::unit(self.node);
         image.set_status(ImportStatus::Ready);
-        self.put_image(image, What::Ready);
-        self.room_grew();
+        self.put_image(image, EventKind::Ready);
+        self.capacity_freed();
         Ok(Reply::Done)
     }
 
     fn fail_image(&mut self, mut image: Image, reason: &str) -> Reply {
         image.fail(reason);
-        self.put_image(image, What::failed(reason));
+        self.put_image(image, EventKind::failed(reason));
         Reply::Done
     }
 
-    pub(super) fn image_there(&self, called: &str) -> Result<Image, Refusal> {
-        let missing = || Refusal::not_found(format!("image '{}' was not found", shown(called)));
-        self.state.images.get(called).cloned().ok_or_else(missing)
+    pub(super) fn existing_image(&self, image_name: &str) -> Result<Image, Refusal> {
+        let missing = || Refusal::not_found(format!("image '{}' was not found", shown(image_name)));
+        self.state.images.get(image_name).cloned().ok_or_else(missing)
     }
 
-    pub(super) fn put_image(&mut self, mut image: Image, what: What) {
+    pub(super) fn put_image(&mut self, mut image: Image, event: EventKind) {
         (image.changed, image.changed_seq) = (self.state.now, self.seq);
-        self.event(Subject::Image(image.name.as_str().into()), what);
+        self.event(Subject::Image(image.name.as_str().into()), event);
         self.state.images.insert(image.name.clone(), image);
     }
 }

@@ -5,9 +5,9 @@ mod import;
 
 pub use import::{IMAGE_BYTES_MAX, ImageSource, Import, ImportReport, ImportRequest, ImportStatus, public_url};
 
-use super::apply::Work;
+use super::apply::Transaction;
 use super::keyword_enum::words;
-use super::{ImageId, NodeId, Reply, Subject, What};
+use super::{EventKind, ImageId, NodeId, Reply, Subject};
 use crate::text::attrs::shown;
 use crate::text::{Refusal, name};
 use crate::util::added;
@@ -35,7 +35,8 @@ pub struct Image {
     pub nodes: OrdSet<NodeId>,
     /// Those of them that have other files under this name, with their SHA-256 and size: older ones, while it is replaced on one node after the
     /// other, or by mistake.
-    pub others: OrdMap<NodeId, (String, u64)>,
+    #[serde(rename = "others")]
+    pub mismatched: OrdMap<NodeId, (String, u64)>,
     /// When it was registered.
     pub created: HybridTime,
     /// When it last changed.
@@ -94,119 +95,121 @@ impl Image {
     }
 
     /// The SHA-256 of the files that a node has under this name; None: it has none.
-    pub fn files_of(&self, node: NodeId) -> Option<&str> {
+    pub fn sha256_on(&self, node: NodeId) -> Option<&str> {
         let newest = self.nodes.contains(&node).then_some(self.sha256.as_str());
-        self.others.get(&node).map(|(files, _)| files.as_str()).or(newest)
+        self.mismatched.get(&node).map(|(hash, _)| hash.as_str()).or(newest)
     }
 
     /// What it is when this node has it no more.
-    fn without(&self, node: NodeId) -> Image {
-        let (nodes, others) = (self.nodes.without(&node), self.others.without(&node));
-        let mut image = Image { nodes, others, ..self.clone() };
+    fn without_node(&self, node: NodeId) -> Image {
+        let (nodes, mismatched) = (self.nodes.without(&node), self.mismatched.without(&node));
+        let mut image = Image { nodes, mismatched, ..self.clone() };
         // The newest files are gone with it.
-        if image.others.len() == image.nodes.len()
-            && let Some((files, size_bytes)) = image.others.values().next().cloned()
+        if image.mismatched.len() == image.nodes.len()
+            && let Some((hash, size_bytes)) = image.mismatched.values().next().cloned()
         {
-            (image.sha256, image.size_bytes) = (files, size_bytes);
-            image.others = image.but(&image.sha256);
+            (image.sha256, image.size_bytes) = (hash, size_bytes);
+            image.mismatched = image.copies_differing_from(&image.sha256);
         }
         image
     }
 
     /// Those that have other files than these.
-    fn but(&self, sha256: &str) -> OrdMap<NodeId, (String, u64)> {
-        let of = |id: &NodeId| self.others.get(id).cloned().unwrap_or_else(|| (self.sha256.clone(), self.size_bytes));
-        self.nodes.iter().map(|id| (*id, of(id))).filter(|(_, (files, _))| files != sha256).collect()
+    fn copies_differing_from(&self, sha256: &str) -> OrdMap<NodeId, (String, u64)> {
+        let copy_on =
+            |id: &NodeId| self.mismatched.get(id).cloned().unwrap_or_else(|| (self.sha256.clone(), self.size_bytes));
+        self.nodes.iter().map(|id| (*id, copy_on(id))).filter(|(_, (hash, _))| hash != sha256).collect()
     }
 }
 
-impl Work<'_> {
-    pub(super) fn image_register(&mut self, called: &str, size_bytes: u64, sha256: &str) -> Result<Reply, Refusal> {
-        name::check(called)?;
+impl Transaction<'_> {
+    pub(super) fn image_register(&mut self, image_name: &str, size_bytes: u64, sha256: &str) -> Result<Reply, Refusal> {
+        name::check(image_name)?;
         if sha256.len() != SHA256_DIGITS || !sha256.bytes().all(|b| b.is_ascii_hexdigit()) {
             return Err(Refusal::invalid(format!("invalid sha256: it has {SHA256_DIGITS} hexadecimal digits")));
         }
-        let known = self.state.images.get(called).cloned();
-        if known.as_ref().is_some_and(|image| image.import.is_some()) {
-            return Err(Refusal::exists(format!("an imported image '{called}' exists; rename the directory")));
+        let existing = self.state.images.get(image_name).cloned();
+        if existing.as_ref().is_some_and(|image| image.import.is_some()) {
+            return Err(Refusal::exists(format!("an imported image '{image_name}' exists; rename the directory")));
         }
         let node = self.node;
-        if known.as_ref().is_some_and(|image| image.files_of(node) == Some(sha256)) {
+        if existing.as_ref().is_some_and(|image| image.sha256_on(node) == Some(sha256)) {
             return Ok(Reply::Unchanged);
         }
-        if known.is_none() && self.state.images.len() >= IMAGES_MAX {
+        if existing.is_none() && self.state.images.len() >= IMAGES_MAX {
             return Err(Refusal::no_space(format!("no capacity: {IMAGES_MAX} images are the most")));
         }
-        let id = known.as_ref().map_or(ImageId(self.state.last_image + 1), |i| i.id);
+        let id = existing.as_ref().map_or(ImageId(self.state.last_image + 1), |i| i.id);
         self.state.last_image = self.state.last_image.max(id.0);
         let now = self.state.now;
         // The newest counts.
-        let others = known.as_ref().map(|image| image.without(node).but(sha256)).unwrap_or_default();
+        let mismatched =
+            existing.as_ref().map(|image| image.without_node(node).copies_differing_from(sha256)).unwrap_or_default();
         let image = Image {
             id,
-            name: called.to_owned(),
+            name: image_name.to_owned(),
             size_bytes,
             sha256: sha256.to_owned(),
-            nodes: known.as_ref().map(|i| i.nodes.clone()).unwrap_or_default().update(node),
-            others,
-            created: known.as_ref().map_or(now, |i| i.created),
+            nodes: existing.as_ref().map(|i| i.nodes.clone()).unwrap_or_default().update(node),
+            mismatched,
+            created: existing.as_ref().map_or(now, |i| i.created),
             changed: now,
             changed_seq: self.seq,
             disk: None,
             import: None,
         };
-        self.state.images.insert(called.to_owned(), image);
-        let (what, reply) =
-            if known.is_some() { (What::Set, Reply::Done) } else { (What::Created, Reply::Created(id.0)) };
-        self.event(Subject::Image(called.into()), what);
+        self.state.images.insert(image_name.to_owned(), image);
+        let (event, reply) =
+            if existing.is_some() { (EventKind::Set, Reply::Done) } else { (EventKind::Created, Reply::Created(id.0)) };
+        self.event(Subject::Image(image_name.into()), event);
         // Those that wait may wait for a node with this image.
-        self.room_grew();
+        self.capacity_freed();
         Ok(reply)
     }
 
     /// A node has its files no more. It is forgotten when nobody has them, and no VM wants them.
-    pub(super) fn image_gone(&mut self, called: &str) -> Result<Reply, Refusal> {
+    pub(super) fn image_removed_from_node(&mut self, image_name: &str) -> Result<Reply, Refusal> {
         let (node, now, seq) = (self.node, self.state.now, self.seq);
-        let missing = || Refusal::not_found(format!("image '{}' was not found", shown(called)));
-        let image = self.state.images.get_mut(called).ok_or_else(missing)?;
+        let missing = || Refusal::not_found(format!("image '{}' was not found", shown(image_name)));
+        let image = self.state.images.get_mut(image_name).ok_or_else(missing)?;
         if !image.nodes.contains(&node) || image.import.is_some() {
             return Ok(Reply::Unchanged);
         }
-        *image = image.without(node);
+        *image = image.without_node(node);
         (image.changed, image.changed_seq) = (now, seq);
-        if image.nodes.is_empty() && !self.state.vms.values().any(|vm| vm.uses_image(called)) {
-            return self.image_forget(called);
+        if image.nodes.is_empty() && !self.state.vms.values().any(|vm| vm.uses_image(image_name)) {
+            return self.image_forget(image_name);
         }
-        self.event(Subject::Image(called.into()), What::Set);
+        self.event(Subject::Image(image_name.into()), EventKind::Set);
         Ok(Reply::Done)
     }
 
     /// A node that is no member has no images.
-    pub(super) fn images_without(&mut self, node: NodeId) {
+    pub(super) fn remove_node_from_images(&mut self, node: NodeId) {
         self.lose_image_copies(node);
-        let named: Vec<String> =
+        let names: Vec<String> =
             self.state.images.values().filter(|i| i.nodes.contains(&node)).map(|i| i.name.clone()).collect();
-        for called in named {
-            if let Some(image) = self.state.images.get_mut(&called) {
-                *image = image.without(node);
+        for image_name in names {
+            if let Some(image) = self.state.images.get_mut(&image_name) {
+                *image = image.without_node(node);
                 (image.changed, image.changed_seq) = (self.state.now, self.seq);
-                self.event(Subject::Image(called.as_str().into()), What::Set);
+                self.event(Subject::Image(image_name.as_str().into()), EventKind::Set);
             }
         }
     }
 
-    pub(super) fn image_forget(&mut self, called: &str) -> Result<Reply, Refusal> {
-        if self.state.images.get(called).is_none() {
-            return Err(Refusal::not_found(format!("image '{}' was not found", shown(called))));
+    pub(super) fn image_forget(&mut self, image_name: &str) -> Result<Reply, Refusal> {
+        if self.state.images.get(image_name).is_none() {
+            return Err(Refusal::not_found(format!("image '{}' was not found", shown(image_name))));
         }
-        if let Some(vm) = self.state.vms.values().find(|vm| vm.uses_image(called)) {
-            return Err(Refusal::busy(format!("image '{called}' is busy: vm {} uses it", vm.id)));
+        if let Some(vm) = self.state.vms.values().find(|vm| vm.uses_image(image_name)) {
+            return Err(Refusal::busy(format!("image '{image_name}' is busy: vm {} uses it", vm.id)));
         }
-        if self.state.images.remove(called).is_some_and(|image| image.disk.is_some()) {
+        if self.state.images.remove(image_name).is_some_and(|image| image.disk.is_some()) {
             // A drain may have been waiting for a copy of it.
-            self.room_grew();
+            self.capacity_freed();
         }
-        self.event(Subject::Image(called.into()), What::Removed);
+        self.event(Subject::Image(image_name.into()), EventKind::Removed);
         Ok(Reply::Done)
     }
 }

@@ -68,9 +68,10 @@ impl Cron {
     /// EINVAL: which field or zone is wrong, and what would be right; or that it is never due in the [`HORIZON_YEARS`] after
     /// `now_ms`, as on 30 February.
     pub fn parse(text: &str, now_ms: u64) -> Result<Cron, Refusal> {
-        let wrong = |why: String| Err(Refusal::invalid(format!("invalid cron expression '{}': {why}", shown(text))));
+        let invalid =
+            |reason: String| Err(Refusal::invalid(format!("invalid cron expression '{}': {reason}", shown(text))));
         if text.len() > CRON_BYTES_MAX {
-            return wrong(format!("it has {} bytes, and {CRON_BYTES_MAX} are the most", text.len()));
+            return invalid(format!("it has {} bytes, and {CRON_BYTES_MAX} are the most", text.len()));
         }
         let words: Vec<&str> = text.split([' ', '\t']).filter(|word| !word.is_empty()).collect();
         let count = if words.first().is_some_and(|word| word.starts_with('@')) { 1 } else { FIELDS.len() };
@@ -78,19 +79,19 @@ impl Cron {
             Some((fields, [])) => (fields, UTC),
             Some((fields, [zone])) => (fields, *zone),
             _ => {
-                return wrong(
+                return invalid(
                     "it has five fields (minute, hour, day of the month, month, day of the week) and maybe a zone, as in 30 2 * * 1-5 Europe/Berlin"
                         .to_owned(),
                 );
             }
         };
-        if let Some(why) = misfit(fields) {
-            return wrong(why);
+        if let Some(reason) = field_error(fields) {
+            return invalid(reason);
         }
-        let cron = Cron { fields: fields.join(" "), zone: known_zone(zone)? };
+        let cron = Cron { fields: fields.join(" "), zone: canonical_zone(zone)? };
         match cron.next_after(now_ms) {
             Some(_) => Ok(cron),
-            None => wrong(format!("it is not due once in {HORIZON_YEARS} years")),
+            None => invalid(format!("it is not due once in {HORIZON_YEARS} years")),
         }
     }
 
@@ -99,10 +100,14 @@ impl Cron {
     pub fn next_after(&self, ms: u64) -> Option<u64> {
         let after = Timestamp::from_millisecond(i64::try_from(ms).ok()?).ok()?;
         let zone = TimeZoneDatabase::bundled().get(&self.zone).ok()?;
-        let fields = plain(&self.fields);
-        let is_any = |nth| fields.split(' ').nth(nth).is_some_and(|field| field.starts_with('*'));
-        let fits = parser(is_any(2) || is_any(4)).parse(fields).ok()?;
-        let due = if is_any(1) { by_time_passed(&fits, &zone, after) } else { by_the_clock(&fits, &zone, after) };
+        let fields = expand_nickname(&self.fields);
+        let is_wildcard = |index| fields.split(' ').nth(index).is_some_and(|field| field.starts_with('*'));
+        let pattern = parser(is_wildcard(2) || is_wildcard(4)).parse(fields).ok()?;
+        let due = if is_wildcard(1) {
+            next_for_wildcard_hours(&pattern, &zone, after)
+        } else {
+            next_for_fixed_hours(&pattern, &zone, after)
+        };
         u64::try_from(due?.as_millisecond()).ok()
     }
 }
@@ -113,34 +118,34 @@ impl fmt::Display for Cron {
     }
 }
 
-/// `both`: must both kinds of day fit?
-fn parser(both: bool) -> CronParser {
-    CronParser::builder().seconds(Seconds::Disallowed).year(Year::Disallowed).dom_and_dow(both).build()
+/// `match_both_days`: must both kinds of day fit?
+fn parser(match_both_days: bool) -> CronParser {
+    CronParser::builder().seconds(Seconds::Disallowed).year(Year::Disallowed).dom_and_dow(match_both_days).build()
 }
 
 /// The five fields that a nickname stands for.
-fn plain(fields: &str) -> &str {
-    NICKNAMES.iter().find(|(nickname, _)| *nickname == fields).map_or(fields, |(_, plain)| plain)
+fn expand_nickname(fields: &str) -> &str {
+    NICKNAMES.iter().find(|(nickname, _)| *nickname == fields).map_or(fields, |(_, expansion)| expansion)
 }
 
 /// What is wrong with the fields: each is tried alone, so that it can be named.
-fn misfit(fields: &[&str]) -> Option<String> {
+fn field_error(fields: &[&str]) -> Option<String> {
     if let [nickname] = fields {
         let known: Vec<&str> = NICKNAMES.iter().map(|(nickname, _)| *nickname).collect();
         return (!known.contains(nickname)).then(|| format!("there are {}", known.join(", ")));
     }
-    let fails = |(index, field): (usize, &&str)| {
-        let alone: Vec<&str> = (0..FIELDS.len()).map(|at| if at == index { *field } else { "*" }).collect();
+    let describe_error = |(index, field): (usize, &&str)| {
+        let isolated: Vec<&str> = (0..FIELDS.len()).map(|at| if at == index { *field } else { "*" }).collect();
         let legal = field.bytes().all(|b| b.is_ascii_alphanumeric() || b"*,-/#".contains(&b));
-        let taken = legal && parser(false).parse(&alone.join(" ")).is_ok();
-        let (name, takes) = FIELDS.get(index).filter(|_| !taken)?;
-        Some(format!("its {name} '{}' is not of {takes}", shown(field)))
+        let accepted = legal && parser(false).parse(&isolated.join(" ")).is_ok();
+        let (name, allowed) = FIELDS.get(index).filter(|_| !accepted)?;
+        Some(format!("its {name} '{}' is not of {allowed}", shown(field)))
     };
-    fields.iter().enumerate().find_map(fails)
+    fields.iter().enumerate().find_map(describe_error)
 }
 
 /// The zone's name, as the database writes it.
-fn known_zone(name: &str) -> Result<String, Refusal> {
+fn canonical_zone(name: &str) -> Result<String, Refusal> {
     let zones = TimeZoneDatabase::bundled();
     // A name alone is looked up: no path, and none of the names that stand for something of this host.
     if let Some(known) = zones.available().find(|known| known.as_str().eq_ignore_ascii_case(name)) {
@@ -154,12 +159,12 @@ fn known_zone(name: &str) -> Result<String, Refusal> {
 }
 
 /// What is due at hours that are named: on the wall first, and then when that is.
-fn by_the_clock(fits: &croner::Cron, zone: &TimeZone, after: Timestamp) -> Option<Timestamp> {
+fn next_for_fixed_hours(pattern: &croner::Cron, zone: &TimeZone, after: Timestamp) -> Option<Timestamp> {
     let mut wall = zone.to_datetime(after);
     loop {
-        wall = on_the_wall(fits, wall, false)?;
+        wall = next_wall_time(pattern, wall, false)?;
         // In the second of two equal hours the first one's times come up again, and are over.
-        let due = first_at(zone, wall).filter(|due| *due > after);
+        let due = first_instant_at(zone, wall).filter(|due| *due > after);
         if due.is_some() {
             return due;
         }
@@ -167,7 +172,7 @@ fn by_the_clock(fits: &croner::Cron, zone: &TimeZone, after: Timestamp) -> Optio
 }
 
 /// The first time at which the clock shows this, or what it shows when it has skipped it.
-fn first_at(zone: &TimeZone, wall: DateTime) -> Option<Timestamp> {
+fn first_instant_at(zone: &TimeZone, wall: DateTime) -> Option<Timestamp> {
     let shown = zone.to_ambiguous_timestamp(wall);
     match shown.offset() {
         AmbiguousOffset::Gap { before, .. } => {
@@ -181,11 +186,11 @@ fn first_at(zone: &TimeZone, wall: DateTime) -> Option<Timestamp> {
 }
 
 /// What is due at any hour: from one change of the clock to the next, the clock and the time go alike.
-fn by_time_passed(fits: &croner::Cron, zone: &TimeZone, after: Timestamp) -> Option<Timestamp> {
+fn next_for_wildcard_hours(pattern: &croner::Cron, zone: &TimeZone, after: Timestamp) -> Option<Timestamp> {
     let (mut from, mut inclusive) = (after, false);
     loop {
         let offset = zone.to_offset(from);
-        let due = offset.to_timestamp(on_the_wall(fits, offset.to_datetime(from), inclusive)?).ok()?;
+        let due = offset.to_timestamp(next_wall_time(pattern, offset.to_datetime(from), inclusive)?).ok()?;
         match zone.following(from).next().map(|change| change.timestamp()) {
             Some(change) if change <= due => (from, inclusive) = (change, true),
             _ => return Some(due),
@@ -194,19 +199,19 @@ fn by_time_passed(fits: &croner::Cron, zone: &TimeZone, after: Timestamp) -> Opt
 }
 
 /// The next time of the clock that fits.
-fn on_the_wall(fits: &croner::Cron, from: DateTime, inclusive: bool) -> Option<DateTime> {
-    let start = Wall { at: from, last_year: from.year().checked_add(HORIZON_YEARS)? };
-    fits.find_next_occurrence(&start, inclusive).ok().map(|found| found.at)
+fn next_wall_time(pattern: &croner::Cron, from: DateTime, inclusive: bool) -> Option<DateTime> {
+    let start = WallTime { at: from, last_year: from.year().checked_add(HORIZON_YEARS)? };
+    pattern.find_next_occurrence(&start, inclusive).ok().map(|found| found.at)
 }
 
 /// A time of the clock on the wall, for croner: it knows no zone, and ends the search at the horizon.
 #[derive(Debug, Clone)]
-struct Wall {
+struct WallTime {
     at: DateTime,
     last_year: i16,
 }
 
-impl CronDateTime for Wall {
+impl CronDateTime for WallTime {
     fn to_civil(&self) -> CivilDateTime {
         let part = |part: i8| u32::from(part.unsigned_abs());
         let (date, time) = (self.at.date(), self.at.time());
@@ -220,7 +225,7 @@ impl CronDateTime for Wall {
         Weekday::from_days_from_sunday(u32::from(self.at.weekday().to_sunday_zero_offset().unsigned_abs()))
     }
 
-    fn resolve_civil(&self, civil: CivilDateTime) -> Result<Resolution<Wall>, CronError> {
+    fn resolve_civil(&self, civil: CivilDateTime) -> Result<Resolution<WallTime>, CronError> {
         let part = |part: u32| i8::try_from(part).map_err(|_| CronError::InvalidDate);
         let year = i16::try_from(civil.year()).ok().filter(|year| *year <= self.last_year);
         let at = DateTime::new(
@@ -233,15 +238,15 @@ impl CronDateTime for Wall {
             0,
         );
         let at = at.map_err(|_| CronError::InvalidDate)?;
-        Ok(Resolution::Single(Wall { at, last_year: self.last_year }))
+        Ok(Resolution::Single(WallTime { at, last_year: self.last_year }))
     }
 
-    fn checked_add_seconds(&self, seconds: i64) -> Option<Wall> {
+    fn checked_add_seconds(&self, seconds: i64) -> Option<WallTime> {
         let at = self.at.checked_add(SignedDuration::from_secs(seconds)).ok()?;
-        Some(Wall { at, last_year: self.last_year })
+        Some(WallTime { at, last_year: self.last_year })
     }
 
-    fn cmp_instant(&self, other: &Wall) -> Ordering {
+    fn cmp_instant(&self, other: &WallTime) -> Ordering {
         self.at.cmp(&other.at)
     }
 }

@@ -11,25 +11,31 @@ impl State {
         for (id, job) in changed(&jobs.all, &before.jobs.all) {
             let rules = [
                 (*id == job.id && (1..=jobs.last).contains(&id.0), "its number is counted"),
-                (!job.active() || job.node.is_some(), "what is assigned has a node"),
-                (!job.active() || job.node.is_some_and(|node| self.nodes.contains_key(&node)), "its node exists"),
-                (!job.active() || job.attempt > 0, "attempts are counted"),
-                (job.ending.is_none() || job.active() || job.state.is_final(), "only what may run is told to end"),
+                (!job.is_active() || job.node.is_some(), "what is assigned has a node"),
+                (!job.is_active() || job.node.is_some_and(|node| self.nodes.contains_key(&node)), "its node exists"),
+                (!job.is_active() || job.attempt > 0, "attempts are counted"),
                 (
-                    job.state != JobState::Ready || (job.unmet == 0 && job.not_before_ms.is_none()),
+                    job.stop_reason.is_none() || job.is_active() || job.state.is_final(),
+                    "only what may run is told to end",
+                ),
+                (
+                    job.state != JobState::Ready || (job.unmet_deps == 0 && job.not_before_ms.is_none()),
                     "nothing holds what is ready",
                 ),
                 (
                     job.not_before_ms.is_none() || job.state == JobState::Pending,
                     "only what is pending waits for its time",
                 ),
-                (job.unmet == 0 || job.state == JobState::Pending, "only what is pending waits for others"),
+                (job.unmet_deps == 0 || job.state == JobState::Pending, "only what is pending waits for others"),
                 (
-                    job.array.is_none() || job.state.is_final() || (job.state == JobState::Pending && job.unmet > 0),
+                    job.array.is_none()
+                        || job.state.is_final()
+                        || (job.state == JobState::Pending && job.unmet_deps > 0),
                     "what stands for others waits for them",
                 ),
                 (
-                    job.array.is_none_or(|members| job.unmet + members.failed + members.cancelled <= members.count),
+                    job.array
+                        .is_none_or(|members| job.unmet_deps + members.failed + members.cancelled <= members.count),
                     "its jobs are counted",
                 ),
                 (job.failures <= job.spec.retries + 1, "it is tried as often as it may"),
@@ -49,68 +55,78 @@ impl State {
     /// Are the jobs where they are looked for?
     pub(crate) fn check_job_indexes(&self) -> Result<(), String> {
         let jobs = &self.jobs;
-        let each = || jobs.all.values();
+        let all_jobs = || jobs.all.values();
         let mut cpus: OrdMap<NodeId, u64> = OrdMap::new();
-        for (node, held) in each().filter_map(|job| job.holds()).filter(|(_, held)| held.cpus > 0) {
+        for (node, held) in all_jobs().filter_map(|job| job.allocation()).filter(|(_, held)| held.cpus > 0) {
             *cpus.entry(node).or_default() += held.cpus;
         }
-        let mut of_queue: OrdMap<u64, (&str, u64)> = OrdMap::new();
-        for job in each() {
+        let mut per_queue: OrdMap<u64, (&str, u64)> = OrdMap::new();
+        for job in all_jobs() {
             let number = jobs.queue_numbers.get(&*job.spec.queue).copied().unwrap_or_default();
-            of_queue.entry(number).or_insert((&job.spec.queue, 0)).1 += 1;
+            per_queue.entry(number).or_insert((&job.spec.queue, 0)).1 += 1;
         }
-        let waits = |(by, id): &(JobId, JobId)| {
-            let awaits = |job: &Job| job.spec.after.contains(by) || job.members().any(|id| id == *by);
+        let is_valid_dependency = |(dependency, id): &(JobId, JobId)| {
+            let awaits = |job: &Job| job.spec.after.contains(dependency) || job.members().any(|id| id == *dependency);
             self.job(*id).is_none_or(|job| job.state != JobState::Pending || awaits(job))
         };
         let rules = [
             (
-                each().all(|job| jobs.queue.is_waiting(job.id.0) == (job.state == JobState::Ready)),
+                all_jobs().all(|job| jobs.queue.is_waiting(job.id.0) == (job.state == JobState::Ready)),
                 "those that are ready wait in their queues",
             ),
-            (each().all(|job| jobs.queue.is_running(job.id.0) == job.active()), "those that have a node are counted"),
+            (
+                all_jobs().all(|job| jobs.queue.is_running(job.id.0) == job.is_active()),
+                "those that have a node are counted",
+            ),
             (
                 (jobs.queue.waiting(), jobs.queue.running())
                     == (
-                        each().filter(|job| job.state == JobState::Ready).count(),
-                        each().filter(|job| job.active()).count(),
+                        all_jobs().filter(|job| job.state == JobState::Ready).count(),
+                        all_jobs().filter(|job| job.is_active()).count(),
                     ),
                 "nobody else waits or is counted",
             ),
             (
-                each().all(|job| jobs.dead.contains(&(job.spec.queue.as_ref().into(), job.id)) == job.is_dead_letter()),
+                all_jobs()
+                    .all(|job| jobs.dead.contains(&(job.spec.queue.as_ref().into(), job.id)) == job.is_dead_letter()),
                 "the dead are known",
             ),
             (
                 jobs.queues
                     .values()
-                    .filter(|mark| mark.jobs > 0)
-                    .map(|mark| (&*mark.name, mark.jobs))
-                    .eq(of_queue.values().copied()),
+                    .filter(|record| record.jobs > 0)
+                    .map(|record| (&*record.name, record.jobs))
+                    .eq(per_queue.values().copied()),
                 "jobs are counted in their queues",
             ),
-            (jobs.due == each().filter_map(|job| Some((job.due_ms()?, job.id))).collect(), "what time brings is known"),
             (
-                jobs.placed == each().filter_map(|job| Some((job.holds()?.0, job.id))).collect(),
+                jobs.due == all_jobs().filter_map(|job| Some((job.due_ms()?, job.id))).collect(),
+                "what time brings is known",
+            ),
+            (
+                jobs.placed == all_jobs().filter_map(|job| Some((job.allocation()?.0, job.id))).collect(),
                 "those of each node are known",
             ),
             (
-                jobs.scheduled == each().filter_map(|job| Some((job.scheduled_ms()?, job.id))).collect(),
+                jobs.scheduled == all_jobs().filter_map(|job| Some((job.scheduled_ms()?, job.id))).collect(),
                 "schedules are known",
             ),
             (jobs.cpus == cpus, "CPUs are those that jobs have"),
-            (jobs.awaited.iter().all(waits), "who is waited for is waited for"),
+            (jobs.dependents.iter().all(is_valid_dependency), "who is waited for is waited for"),
             (
-                jobs.telling.iter().all(|id| self.job(*id).is_some_and(|job| job.state.is_final())),
+                jobs.notifying.iter().all(|id| self.job(*id).is_some_and(|job| job.state.is_final())),
                 "only of ends is told",
             ),
             (
-                jobs.inputs.iter().all(|(id, input)| jobs.all.contains_key(id) && input.is_counted()),
+                jobs.inputs.iter().all(|(id, input)| jobs.all.contains_key(id) && input.is_length_consistent()),
                 "inputs are of jobs",
             ),
-            (jobs.kept.as_ref().is_none_or(|kept| self.is_waited_for(kept)), "room is kept for one that waits"),
             (
-                jobs.counted_shares() == (jobs.shares.clone(), jobs.all_shares, jobs.kept_inputs.clone()),
+                jobs.reservation.as_ref().is_none_or(|reservation| self.is_holder_waiting(reservation)),
+                "room is kept for one that waits",
+            ),
+            (
+                jobs.recompute_usage() == (jobs.usage_by_user.clone(), jobs.total_usage, jobs.retained_inputs.clone()),
                 "what the jobs of each user have is counted",
             ),
         ];

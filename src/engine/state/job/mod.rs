@@ -34,19 +34,19 @@ mod recurring;
 pub mod schedule;
 pub mod spec;
 
-use super::event::{Event, Subject, What, bounded};
+use super::event::{Event, EventKind, Subject, truncate_message};
 use super::keyword_enum::words;
-use super::route::Matched;
+use super::route::MatchedRule;
 use super::vm::ERROR_BYTES_MAX;
-use super::{History, JobAsk, JobId, JobReport, JobSpec, Members, NodeId, OnLost, When};
+use super::{ArrayCounts, DependencyCondition, History, JobId, JobReport, JobRequest, JobSpec, NodeId, OnLost};
 use crate::text::Refusal;
 use crate::util::clock::HybridTime;
-use crate::util::mutants::{Mutant, planted};
+use crate::util::mutants::{Mutant, injected};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
 /// The longest pause before a retry, in milliseconds.
-pub const BACKOFF_MOST_MS: u64 = 600_000;
+pub const BACKOFF_MAX_MS: u64 = 600_000;
 /// How often a job may be lost with its node, or not be begun there by no fault of its own; then it is dead.
 pub const LOSSES_MAX: u32 = 10;
 
@@ -88,7 +88,7 @@ impl JobState {
 
 /// Why a job that has a node is to end.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Ending {
+pub enum JobStopReason {
     /// Somebody has said so.
     Cancelled,
     /// Its deadline has passed.
@@ -97,7 +97,7 @@ pub enum Ending {
 
 /// How the process of an attempt has ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum ExitHow {
+pub enum ExitKind {
     /// By itself, with this code.
     Code(u8),
     /// By this signal, which nobody here has sent.
@@ -109,13 +109,13 @@ pub enum ExitHow {
 }
 
 /// `code 3`, `signal 9`, `timed out`, `ended`.
-impl std::fmt::Display for ExitHow {
+impl std::fmt::Display for ExitKind {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            ExitHow::Code(code) => write!(f, "code {code}"),
-            ExitHow::Signal(signal) => write!(f, "signal {signal}"),
-            ExitHow::TimedOut => f.write_str("timed out"),
-            ExitHow::Ended => f.write_str("ended"),
+            ExitKind::Code(code) => write!(f, "code {code}"),
+            ExitKind::Signal(signal) => write!(f, "signal {signal}"),
+            ExitKind::TimedOut => f.write_str("timed out"),
+            ExitKind::Ended => f.write_str("ended"),
         }
     }
 }
@@ -124,7 +124,7 @@ impl std::fmt::Display for ExitHow {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JobExit {
     /// How it has ended.
-    pub how: ExitHow,
+    pub how: ExitKind,
     /// The kernel ended it, or a part of it, since it wanted more memory than it may have.
     pub out_of_memory: bool,
     /// What its processes used of the CPUs, in milliseconds.
@@ -145,7 +145,7 @@ pub struct JobExit {
 
 /// How far a schedule is carried out.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Runs {
+pub struct RunProgress {
     /// All that was due until then is made or left out, in milliseconds of the cluster's time.
     pub done_ms: u64,
     /// When the next one is due. None: never again, or when the last one has ended.
@@ -153,9 +153,11 @@ pub struct Runs {
     /// The last job that was made.
     pub last: Option<JobId>,
     /// How many were made.
-    pub made: u64,
+    #[serde(rename = "made")]
+    pub created: u64,
     /// What was asked for, without its command and variables, which are in the job: each that is made is routed anew.
-    pub ask: Arc<JobAsk>,
+    #[serde(rename = "ask")]
+    pub request: Arc<JobRequest>,
 }
 
 /// A job.
@@ -166,13 +168,14 @@ pub struct Job {
     /// What it is, as the routes made it of what was asked for.
     pub spec: Arc<JobSpec>,
     /// The rule that did.
-    pub rule: Option<Arc<Matched>>,
+    pub rule: Option<Arc<MatchedRule>>,
     /// Who made it.
     pub owner: Arc<str>,
     /// What is.
     pub state: JobState,
     /// To end, since this.
-    pub ending: Option<Ending>,
+    #[serde(rename = "ending")]
+    pub stop_reason: Option<JobStopReason>,
     /// Counts the attempts that were given to a node; 0 before the first.
     pub attempt: u64,
     /// Counts the changes of this object; `version=` compares it.
@@ -184,17 +187,18 @@ pub struct Job {
     /// How often it was lost with its node in that time, or could not be begun there by no fault of its own.
     pub losses: u32,
     /// How many of those that it waits for have not ended.
-    pub unmet: u32,
+    #[serde(rename = "unmet")]
+    pub unmet_deps: u32,
     /// Not before this, in milliseconds of the cluster's time.
     pub not_before_ms: Option<u64>,
     /// With a schedule: how far it is carried out.
-    pub runs: Option<Arc<Runs>>,
+    pub runs: Option<Arc<RunProgress>>,
     /// The job whose schedule has made it.
     pub run_of: Option<JobId>,
     /// For what time of the schedule, in milliseconds since the Unix epoch.
     pub run_for_ms: Option<u64>,
     /// Those that it stands for.
-    pub array: Option<Members>,
+    pub array: Option<ArrayCounts>,
     /// Which of an array it is, from 0 on.
     pub index: Option<u32>,
     /// The process on its node, for people to look at.
@@ -219,38 +223,38 @@ pub struct Job {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum JobChange {
     /// It was so already.
-    Nothing,
+    Unchanged,
     /// It is so now.
-    Now(What),
+    Changed(EventKind),
     /// It is to vanish.
     Remove,
 }
 
 impl Job {
-    /// One that has just been made. `unmet`: how many of those that it waits for have not ended.
+    /// One that has just been made. `unmet_deps`: how many of those that it waits for have not ended.
     pub(super) fn new(
         id: JobId,
         spec: impl Into<Arc<JobSpec>>,
-        rule: Option<Arc<Matched>>,
+        rule: Option<Arc<MatchedRule>>,
         owner: &str,
-        unmet: u32,
+        unmet_deps: u32,
         now: HybridTime,
     ) -> Job {
         let spec = spec.into();
         let mut job = Job {
             id,
-            not_before_ms: spec.at_ms.filter(|at| *at > now.millis() && !planted(Mutant::JobTooEarly)),
+            not_before_ms: spec.at_ms.filter(|at| *at > now.millis() && !injected(Mutant::JobTooEarly)),
             spec,
             rule,
             owner: owner.into(),
             state: JobState::Pending,
-            ending: None,
+            stop_reason: None,
             attempt: 0,
             version: 0,
             node: None,
             failures: 0,
             losses: 0,
-            unmet,
+            unmet_deps,
             runs: None,
             run_of: None,
             run_for_ms: None,
@@ -265,31 +269,31 @@ impl Job {
             changed_seq: 0,
             history: History::default(),
         };
-        if job.is_unhindered() {
+        if job.is_unblocked() {
             job.state = JobState::Ready;
         }
         job
     }
 
-    fn is_unhindered(&self) -> bool {
-        self.unmet == 0 && self.not_before_ms.is_none() && self.spec.schedule.is_none()
+    fn is_unblocked(&self) -> bool {
+        self.unmet_deps == 0 && self.not_before_ms.is_none() && self.spec.schedule.is_none()
     }
 
     /// May a node have a process of it?
-    pub fn active(&self) -> bool {
+    pub fn is_active(&self) -> bool {
         matches!(self.state, JobState::Assigned | JobState::Running)
     }
 
     /// Has it been tried as often as it may, more than once, and in vain?
     pub fn is_dead_letter(&self) -> bool {
-        let tries = self.spec.retries > 0 && self.failures > self.spec.retries;
-        self.state == JobState::Dead || (self.state == JobState::TimedOut && tries)
+        let exhausted = self.spec.retries > 0 && self.failures > self.spec.retries;
+        self.state == JobState::Dead || (self.state == JobState::TimedOut && exhausted)
     }
 
     /// Its last events, oldest first, at most [`super::HISTORY_MAX`].
     pub fn events(&self) -> impl Iterator<Item = Event> {
         let subject = Subject::Job(self.id);
-        self.history.iter().map(move |(seq, at, what)| Event { seq, at, subject: subject.clone(), what })
+        self.history.iter().map(move |(seq, at, kind)| Event { seq, at, subject: subject.clone(), kind })
     }
 
     /// When time will bring something, in milliseconds of the cluster's time: the end of its pause, its deadline, the end of its result.
@@ -299,90 +303,90 @@ impl Job {
             JobState::Pending if self.array.is_some() => None,
             JobState::Pending => self.not_before_ms.into_iter().chain(self.spec.deadline_ms).min(),
             JobState::Ready => self.spec.deadline_ms,
-            JobState::Assigned | JobState::Running if planted(Mutant::JobDeadline) => None,
-            JobState::Assigned | JobState::Running => self.spec.deadline_ms.filter(|_| self.ending.is_none()),
+            JobState::Assigned | JobState::Running if injected(Mutant::JobDeadline) => None,
+            JobState::Assigned | JobState::Running => self.spec.deadline_ms.filter(|_| self.stop_reason.is_none()),
             _ => Some(self.changed.millis().saturating_add(self.spec.keep_ms)),
         }
     }
 
     /// That time has come.
-    pub(super) fn due(&mut self, now: HybridTime) -> JobChange {
-        let has_come = |ms: Option<u64>| ms.is_some_and(|ms| ms <= now.millis());
+    pub(super) fn on_timer(&mut self, now: HybridTime) -> JobChange {
+        let is_due = |ms: Option<u64>| ms.is_some_and(|ms| ms <= now.millis());
         if self.state.is_final() {
-            return if has_come(self.due_ms()) { JobChange::Remove } else { JobChange::Nothing };
+            return if is_due(self.due_ms()) { JobChange::Remove } else { JobChange::Unchanged };
         }
         if self.array.is_some() {
-            return JobChange::Nothing;
+            return JobChange::Unchanged;
         }
-        if has_come(self.spec.deadline_ms) {
-            return self.end(Ending::Deadline);
+        if is_due(self.spec.deadline_ms) {
+            return self.request_stop(JobStopReason::Deadline);
         }
-        if !has_come(self.not_before_ms) {
-            return JobChange::Nothing;
+        if !is_due(self.not_before_ms) {
+            return JobChange::Unchanged;
         }
         self.not_before_ms = None;
-        self.go_on()
+        self.ready_if_unblocked()
     }
 
     /// One that it waits for has ended, with success or not.
-    pub(super) fn met(&mut self, by: JobId, succeeded: bool) -> JobChange {
-        if self.state != JobState::Pending || self.unmet == 0 {
-            return JobChange::Nothing;
+    pub(super) fn dependency_finished(&mut self, dependency: JobId, succeeded: bool) -> JobChange {
+        if self.state != JobState::Pending || self.unmet_deps == 0 {
+            return JobChange::Unchanged;
         }
-        self.unmet -= 1;
-        if !succeeded && self.spec.when == When::AllOk && !planted(Mutant::JobAfterFailed) {
-            self.error = Some(bounded(
-                &format!("job {by}, for which it waited, did not succeed; when=any-end would not mind"),
+        self.unmet_deps -= 1;
+        if !succeeded && self.spec.when == DependencyCondition::AllOk && !injected(Mutant::JobAfterFailed) {
+            self.error = Some(truncate_message(
+                &format!("job {dependency}, for which it waited, did not succeed; when=any-end would not mind"),
                 ERROR_BYTES_MAX,
             ));
-            self.unmet = 0;
+            self.unmet_deps = 0;
             return self.finish(JobState::Cancelled);
         }
-        self.go_on()
+        self.ready_if_unblocked()
     }
 
     /// Out of `pending`, if nothing holds it any more.
-    fn go_on(&mut self) -> JobChange {
-        if self.state != JobState::Pending || !self.is_unhindered() {
-            return JobChange::Now(What::Set);
+    fn ready_if_unblocked(&mut self) -> JobChange {
+        if self.state != JobState::Pending || !self.is_unblocked() {
+            return JobChange::Changed(EventKind::Set);
         }
         self.state = JobState::Ready;
-        JobChange::Now(What::Ready)
+        JobChange::Changed(EventKind::Ready)
     }
 
     /// It has a node.
-    pub(super) fn assign(&mut self, node: NodeId) -> What {
+    pub(super) fn assign(&mut self, node: NodeId) -> EventKind {
         self.attempt += 1;
         (self.state, self.node, self.pid, self.exit) = (JobState::Assigned, Some(node), None, None);
         self.adapter = None;
-        What::Starting { generation: self.attempt }
+        EventKind::Starting { generation: self.attempt }
     }
 
     /// There is no place for it any more.
-    pub(super) fn never(&mut self, sentence: &str) -> What {
-        self.say(sentence);
-        self.over(JobState::Failed)
+    pub(super) fn fail_unplaceable(&mut self, message: &str) -> EventKind {
+        self.set_error(message);
+        self.enter_final_state(JobState::Failed)
     }
 
     pub(super) fn cancel(&mut self) -> JobChange {
-        self.end(Ending::Cancelled)
+        self.request_stop(JobStopReason::Cancelled)
     }
 
-    fn end(&mut self, why: Ending) -> JobChange {
+    fn request_stop(&mut self, reason: JobStopReason) -> JobChange {
         match self.state {
             JobState::Pending | JobState::Ready => {
-                if why == Ending::Deadline {
-                    let begun = if self.attempt > 0 { "its next try had begun" } else { "it had begun" };
+                if reason == JobStopReason::Deadline {
+                    let start = if self.attempt > 0 { "its next try had begun" } else { "it had begun" };
                     let last = self.error.take().map(|last| format!("; the last one: {last}")).unwrap_or_default();
-                    self.say(&format!("its deadline passed before {begun}{last}"));
+                    self.set_error(&format!("its deadline passed before {start}{last}"));
                 }
-                self.finish(final_of(why))
+                self.finish(final_state_for(reason))
             }
-            JobState::Assigned | JobState::Running if self.ending.is_none() => {
-                self.ending = Some(why);
-                JobChange::Now(What::Stopping)
+            JobState::Assigned | JobState::Running if self.stop_reason.is_none() => {
+                self.stop_reason = Some(reason);
+                JobChange::Changed(EventKind::Stopping)
             }
-            _ => JobChange::Nothing,
+            _ => JobChange::Unchanged,
         }
     }
 
@@ -400,11 +404,11 @@ impl Job {
                 self.id
             ))),
             _ => {
-                (self.state, self.failures, self.losses, self.ending) = (JobState::Pending, 0, 0, None);
-                (self.error, self.exit, self.unmet) = (None, None, unmet);
+                (self.state, self.failures, self.losses, self.stop_reason) = (JobState::Pending, 0, 0, None);
+                (self.error, self.exit, self.unmet_deps) = (None, None, unmet);
                 self.not_before_ms = self.spec.at_ms.filter(|at| *at > now.millis());
                 self.schedule_from(now);
-                Ok(self.go_on())
+                Ok(self.ready_if_unblocked())
             }
         }
     }
@@ -418,136 +422,136 @@ impl Job {
 
     /// What its node says of the current attempt. `seed`: a number that is this entry's alone, for the pause.
     pub(super) fn report(&mut self, report: &JobReport, now: HybridTime, seed: u64) -> JobChange {
-        let may_say = self.active() || (planted(Mutant::JobGivenUp) && !self.state.is_final());
-        if !may_say {
-            return JobChange::Nothing;
+        let accepts_reports = self.is_active() || (injected(Mutant::JobGivenUp) && !self.state.is_final());
+        if !accepts_reports {
+            return JobChange::Unchanged;
         }
         match report {
-            JobReport::Started { .. } if self.state == JobState::Running => JobChange::Nothing,
+            JobReport::Started { .. } if self.state == JobState::Running => JobChange::Unchanged,
             JobReport::Started { pid, adapter } => {
                 (self.state, self.pid) = (JobState::Running, Some(*pid));
                 self.adapter = Some(adapter.as_str().into()).filter(|_| !adapter.is_empty());
-                JobChange::Now(What::Running { generation: self.attempt })
+                JobChange::Changed(EventKind::Running { generation: self.attempt })
             }
             JobReport::Ended { exit } => {
                 self.exit = Some(Arc::new(exit.clone()));
                 match exit.how {
-                    ExitHow::Code(0) => self.finish(JobState::Succeeded),
-                    ExitHow::TimedOut => self.fail("it took longer than its timeout", JobState::TimedOut, now, seed),
-                    how => self.fail(&sentence_of(how, exit.out_of_memory), JobState::Failed, now, seed),
+                    ExitKind::Code(0) => self.finish(JobState::Succeeded),
+                    ExitKind::TimedOut => self.fail("it took longer than its timeout", JobState::TimedOut, now, seed),
+                    how => self.fail(&exit_message(how, exit.out_of_memory), JobState::Failed, now, seed),
                 }
             }
-            JobReport::Refused { sentence, may_retry: true } => self.fail(sentence, JobState::Failed, now, seed),
-            JobReport::Refused { sentence, may_retry: false } => {
-                self.say(sentence);
-                self.finish(self.ending.map_or(JobState::Failed, final_of))
+            JobReport::Refused { message, may_retry: true } => self.fail(message, JobState::Failed, now, seed),
+            JobReport::Refused { message, may_retry: false } => {
+                self.set_error(message);
+                self.finish(self.stop_reason.map_or(JobState::Failed, final_state_for))
             }
-            JobReport::Returned { sentence } => self.returned(sentence, now, seed),
-            JobReport::Lost { sentence } => self.lost(sentence, now, seed),
+            JobReport::Returned { message } => self.attempt_returned(message, now, seed),
+            JobReport::Lost { message } => self.attempt_lost(message, now, seed),
         }
     }
 
     /// Nobody knows what became of its attempt.
-    pub(super) fn lost(&mut self, sentence: &str, now: HybridTime, seed: u64) -> JobChange {
-        if !self.active() {
-            return JobChange::Nothing;
+    pub(super) fn attempt_lost(&mut self, message: &str, now: HybridTime, seed: u64) -> JobChange {
+        if !self.is_active() {
+            return JobChange::Unchanged;
         }
-        self.say(sentence);
-        if let Some(why) = self.ending {
-            return self.finish(final_of(why));
+        self.set_error(message);
+        if let Some(reason) = self.stop_reason {
+            return self.finish(final_state_for(reason));
         }
-        if self.spec.on_lost == OnLost::Fail && !planted(Mutant::JobLostAgain) {
+        if self.spec.on_lost == OnLost::Fail && !injected(Mutant::JobLostAgain) {
             return self.finish(JobState::Failed);
         }
-        self.next_node(sentence, now, seed)
+        self.retry_after_loss(message, now, seed)
     }
 
     /// Nothing of it has run: that another node begins it is no second time.
-    fn returned(&mut self, sentence: &str, now: HybridTime, seed: u64) -> JobChange {
-        self.say(sentence);
-        match self.ending {
-            Some(why) => self.finish(final_of(why)),
-            None => self.next_node(sentence, now, seed),
+    fn attempt_returned(&mut self, message: &str, now: HybridTime, seed: u64) -> JobChange {
+        self.set_error(message);
+        match self.stop_reason {
+            Some(reason) => self.finish(final_state_for(reason)),
+            None => self.retry_after_loss(message, now, seed),
         }
     }
 
     /// Its node is the reason that it has to begin once more.
-    fn next_node(&mut self, sentence: &str, now: HybridTime, seed: u64) -> JobChange {
+    fn retry_after_loss(&mut self, message: &str, now: HybridTime, seed: u64) -> JobChange {
         self.losses = self.losses.saturating_add(1);
         if self.losses > LOSSES_MAX {
             return self.finish(JobState::Dead);
         }
-        self.pause(self.losses, now, seed, sentence)
+        self.back_off(self.losses, now, seed, message)
     }
 
     /// The attempt has failed: the next one, or the end.
-    fn fail(&mut self, sentence: &str, last: JobState, now: HybridTime, seed: u64) -> JobChange {
-        self.say(sentence);
-        if let Some(why) = self.ending {
-            if why == Ending::Deadline {
-                self.say("its deadline passed while it ran");
+    fn fail(&mut self, message: &str, last: JobState, now: HybridTime, seed: u64) -> JobChange {
+        self.set_error(message);
+        if let Some(reason) = self.stop_reason {
+            if reason == JobStopReason::Deadline {
+                self.set_error("its deadline passed while it ran");
             }
-            return self.finish(final_of(why));
+            return self.finish(final_state_for(reason));
         }
         self.failures = self.failures.saturating_add(1);
-        if self.failures <= self.spec.retries || planted(Mutant::JobRetries) {
-            return self.pause(self.failures, now, seed, sentence);
+        if self.failures <= self.spec.retries || injected(Mutant::JobRetries) {
+            return self.back_off(self.failures, now, seed, message);
         }
         self.finish(if last == JobState::Failed && self.spec.retries > 0 { JobState::Dead } else { last })
     }
 
-    fn pause(&mut self, nth: u32, now: HybridTime, seed: u64, sentence: &str) -> JobChange {
-        let doubled = self.spec.backoff_ms.saturating_mul(1 << nth.saturating_sub(1).min(20)).min(BACKOFF_MOST_MS);
+    fn back_off(&mut self, count: u32, now: HybridTime, seed: u64, message: &str) -> JobChange {
+        let doubled = self.spec.backoff_ms.saturating_mul(1 << count.saturating_sub(1).min(20)).min(BACKOFF_MAX_MS);
         // Up to a quarter more, so that those that failed together are not tried together.
-        let pause_ms = doubled + mixed(seed ^ self.id.0) % (doubled / 4 + 1);
+        let delay_ms = doubled + mix64(seed ^ self.id.0) % (doubled / 4 + 1);
         (self.state, self.pid) = (JobState::Pending, None);
-        self.not_before_ms = Some(now.millis().saturating_add(pause_ms));
-        JobChange::Now(What::waiting(sentence))
+        self.not_before_ms = Some(now.millis().saturating_add(delay_ms));
+        JobChange::Changed(EventKind::waiting(message))
     }
 
-    pub(super) fn say(&mut self, sentence: &str) {
-        self.error = Some(bounded(sentence, ERROR_BYTES_MAX));
+    pub(super) fn set_error(&mut self, message: &str) {
+        self.error = Some(truncate_message(message, ERROR_BYTES_MAX));
     }
 
     pub(super) fn finish(&mut self, state: JobState) -> JobChange {
-        JobChange::Now(self.over(state))
+        JobChange::Changed(self.enter_final_state(state))
     }
 
-    fn over(&mut self, state: JobState) -> What {
-        (self.state, self.pid, self.not_before_ms, self.unmet) = (state, None, None, 0);
-        let sentence = self.error.as_deref().unwrap_or_default();
+    fn enter_final_state(&mut self, state: JobState) -> EventKind {
+        (self.state, self.pid, self.not_before_ms, self.unmet_deps) = (state, None, None, 0);
+        let message = self.error.as_deref().unwrap_or_default();
         match state {
             JobState::Succeeded => {
                 self.error = None;
-                What::Succeeded
+                EventKind::Succeeded
             }
-            JobState::Cancelled => What::Cancelled,
-            JobState::TimedOut => What::TimedOut,
-            JobState::Dead => What::dead(sentence),
-            _ => What::failed(sentence),
+            JobState::Cancelled => EventKind::Cancelled,
+            JobState::TimedOut => EventKind::TimedOut,
+            JobState::Dead => EventKind::dead(message),
+            _ => EventKind::failed(message),
         }
     }
 }
 
-fn final_of(why: Ending) -> JobState {
-    match why {
-        Ending::Cancelled => JobState::Cancelled,
-        Ending::Deadline => JobState::TimedOut,
+fn final_state_for(reason: JobStopReason) -> JobState {
+    match reason {
+        JobStopReason::Cancelled => JobState::Cancelled,
+        JobStopReason::Deadline => JobState::TimedOut,
     }
 }
 
-fn sentence_of(how: ExitHow, out_of_memory: bool) -> String {
+fn exit_message(how: ExitKind, out_of_memory: bool) -> String {
     let memory = if out_of_memory { ": it wanted more memory than memory= gives it" } else { "" };
     match how {
-        ExitHow::Code(code) => format!("it ended with code {code}{memory}"),
-        ExitHow::Signal(signal) => format!("it was ended by signal {signal}{memory}"),
-        ExitHow::TimedOut => "it took longer than its timeout".to_owned(),
-        ExitHow::Ended => "it was ended".to_owned(),
+        ExitKind::Code(code) => format!("it ended with code {code}{memory}"),
+        ExitKind::Signal(signal) => format!("it was ended by signal {signal}{memory}"),
+        ExitKind::TimedOut => "it took longer than its timeout".to_owned(),
+        ExitKind::Ended => "it was ended".to_owned(),
     }
 }
 
 /// All bits of a number depend on all bits of this one: splitmix64's last steps (Steele 2014).
-fn mixed(number: u64) -> u64 {
+fn mix64(number: u64) -> u64 {
     let number = (number ^ (number >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     let number = (number ^ (number >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
     number ^ (number >> 31)
@@ -557,22 +561,24 @@ impl Job {
     /// What was due of its schedule before, while there was none, is not made up for.
     fn schedule_from(&mut self, now: HybridTime) {
         let now_ms = now.millis();
-        let anew = |runs: &Arc<Runs>| Arc::new(Runs { done_ms: now_ms, next_ms: Some(now_ms), ..Runs::clone(runs) });
-        self.runs = self.runs.as_ref().map(anew);
+        let restart = |runs: &Arc<RunProgress>| {
+            Arc::new(RunProgress { done_ms: now_ms, next_ms: Some(now_ms), ..RunProgress::clone(runs) })
+        };
+        self.runs = self.runs.as_ref().map(restart);
     }
 
     /// It is in a backup of another cluster: nobody knows what became of it there. A schedule goes on from now on.
-    pub(super) fn left_behind(&mut self, now: HybridTime) -> What {
+    pub(super) fn reset_after_restore(&mut self, now: HybridTime) -> EventKind {
         self.node = None;
         if self.state.is_final() {
-            return What::TakenOff;
+            return EventKind::Unassigned;
         }
         if self.runs.is_some() {
             self.schedule_from(now);
-            return What::Set;
+            return EventKind::Set;
         }
-        self.say("it had not ended when the backup was made, which is of another cluster: retry begins it here");
-        self.ending = None;
-        self.over(JobState::Cancelled)
+        self.set_error("it had not ended when the backup was made, which is of another cluster: retry begins it here");
+        self.stop_reason = None;
+        self.enter_final_state(JobState::Cancelled)
     }
 }

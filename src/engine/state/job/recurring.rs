@@ -1,18 +1,18 @@
 //! Jobs that are made again and again: what a schedule makes, once, whoever says that it is time.
 
-use super::schedule::{Due, MADE_UP_MAX};
-use super::{Job, JobChange, Runs};
-use crate::engine::state::apply::Work;
-use crate::engine::state::event::bounded;
+use super::schedule::{CATCH_UP_RUNS_MAX, DueRuns};
+use super::{Job, JobChange, RunProgress};
+use crate::engine::state::apply::Transaction;
+use crate::engine::state::event::truncate_message;
 use crate::engine::state::vm::ERROR_BYTES_MAX;
-use crate::engine::state::{About, JobAsk, JobId, JobSpec, JobState, Operation, Reply, State, What};
+use crate::engine::state::{AccessTarget, EventKind, JobId, JobRequest, JobSpec, JobState, Operation, Reply, State};
 use crate::text::{Code, Refusal};
-use crate::util::mutants::{Mutant, planted};
+use crate::util::mutants::{Mutant, injected};
 use std::sync::Arc;
 use thin_vec::ThinVec;
 
 /// How soon a schedule is looked at again whose queue, or whose user's share, was full, in milliseconds.
-const FULL_AGAIN_MS: u64 = 30_000;
+const FULL_RETRY_DELAY_MS: u64 = 30_000;
 
 impl State {
     /// When the schedules are due, in milliseconds of the cluster's time, and of which jobs; the first comes first.
@@ -21,25 +21,25 @@ impl State {
     }
 
     /// What the schedule of a job makes, if it is that time; with the job's version.
-    pub fn runs_due(&self, id: JobId, now_ms: u64) -> Option<(u64, Due)> {
+    pub fn runs_due(&self, id: JobId, now_ms: u64) -> Option<(u64, DueRuns)> {
         let job = self.job(id)?;
         let (schedule, runs) = (job.spec.schedule.as_ref()?, job.runs.as_ref()?);
         // No more at once than there is room for, and the others when there is some again.
-        let fits = |count: &usize| self.jobs.queue.room(&job.spec.queue, &job.owner, *count as u64).is_ok();
-        let most = (1..=MADE_UP_MAX).take_while(fits).count();
-        Some((job.version, schedule.due(runs.done_ms, now_ms, self.last_runs(runs), most.max(1))))
+        let fits = |count: &usize| self.jobs.queue.check_admission(&job.spec.queue, &job.owner, *count as u64).is_ok();
+        let capacity = (1..=CATCH_UP_RUNS_MAX).take_while(fits).count();
+        Some((job.version, schedule.due(runs.done_ms, now_ms, self.is_last_run_unfinished(runs), capacity.max(1))))
     }
 
     /// Is the last one that was made not over?
-    fn last_runs(&self, runs: &Runs) -> bool {
-        let last = runs.last.and_then(|last| self.job(last)).filter(|_| !planted(Mutant::RunOverlap));
+    fn is_last_run_unfinished(&self, runs: &RunProgress) -> bool {
+        let last = runs.last.and_then(|last| self.job(last)).filter(|_| !injected(Mutant::RunOverlap));
         last.is_some_and(|last| !last.state.is_final())
     }
 
     /// The run that holds back one that is due of this job's schedule.
-    pub fn held_by(&self, job: &Job) -> Option<JobId> {
-        let schedule = job.spec.schedule.as_ref().filter(|schedule| schedule.is_one_by_one())?;
-        let runs = job.runs.as_ref().filter(|runs| self.last_runs(runs))?;
+    pub fn blocking_run(&self, job: &Job) -> Option<JobId> {
+        let schedule = job.spec.schedule.as_ref().filter(|schedule| schedule.forbids_overlap())?;
+        let runs = job.runs.as_ref().filter(|runs| self.is_last_run_unfinished(runs))?;
         schedule.next_after(runs.done_ms).filter(|due| *due <= self.now.millis())?;
         runs.last
     }
@@ -52,7 +52,7 @@ impl Job {
     }
 }
 
-impl Work<'_> {
+impl Transaction<'_> {
     pub(crate) fn job_runs(
         &mut self,
         id: JobId,
@@ -60,97 +60,106 @@ impl Work<'_> {
         runs_ms: &[u64],
         (done_ms, next_ms): (u64, Option<u64>),
     ) -> Result<Reply, Refusal> {
-        let is_same = |job: &Job| job.version == version || planted(Mutant::RunTwice);
-        let as_seen = |job: &&Arc<Job>| !job.state.is_final() && is_same(job);
-        let Some(job) = self.state.job(id).filter(as_seen).cloned() else { return Ok(Reply::Unchanged) };
+        let is_same_version = |job: &Job| job.version == version || injected(Mutant::RunTwice);
+        let is_current = |job: &&Arc<Job>| !job.state.is_final() && is_same_version(job);
+        let Some(job) = self.state.job(id).filter(is_current).cloned() else { return Ok(Reply::Unchanged) };
         let Some(runs) = &job.runs else { return Ok(Reply::Unchanged) };
         let from_ms = runs.done_ms;
-        if runs_ms.len() > MADE_UP_MAX || next_ms.is_some_and(|next| next < done_ms) {
+        if runs_ms.len() > CATCH_UP_RUNS_MAX || next_ms.is_some_and(|next| next < done_ms) {
             return Err(Refusal::invalid(format!("invalid runs of job {id}: there are too many, or time goes back")));
         }
         // Another one has told of them already, or its clock is ahead of the cluster's.
         if done_ms < from_ms || done_ms > self.state.now.millis() {
             return Ok(Reply::Unchanged);
         }
-        let mut runs = Runs { done_ms, next_ms, ..Runs::clone(runs) };
+        let mut runs = RunProgress { done_ms, next_ms, ..RunProgress::clone(runs) };
         if (runs_ms.len(), done_ms, next_ms) == (0, from_ms, job.scheduled_ms()) {
             return Ok(Reply::Unchanged);
         }
         // Others have taken the room meanwhile: whoever looks again asks for fewer.
         let count = runs_ms.len() as u64;
-        if count > 1 && self.state.jobs.queue.room(&job.spec.queue, &job.owner, count).is_err() {
+        if count > 1 && self.state.jobs.queue.check_admission(&job.spec.queue, &job.owner, count).is_err() {
             return Ok(Reply::Unchanged);
         }
-        let (mut what, mut error) = (What::Set, job.error.clone());
-        let made_before = runs.made;
+        let (mut event, mut error) = (EventKind::Set, job.error.clone());
+        let created_before = runs.created;
         for for_ms in runs_ms {
-            match self.make_run(&job, &runs.ask, *for_ms) {
+            match self.create_run(&job, &runs.request, *for_ms) {
                 // It passes: what was due is due until then, or missed as `missed=` says.
-                Err(refusal) if refusal.code == Code::NoSpace && runs.made == made_before => {
-                    let again_ms = self.state.now.millis().saturating_add(FULL_AGAIN_MS);
-                    let sooner = next_ms.filter(|next| *next > self.state.now.millis() && *next < again_ms);
-                    (runs.done_ms, runs.next_ms) = (from_ms, Some(sooner.unwrap_or(again_ms)));
-                    let why = Some(bounded(&format!("it can't make a job yet: {}", refusal.sentence), ERROR_BYTES_MAX));
+                Err(refusal) if refusal.code == Code::NoSpace && runs.created == created_before => {
+                    let retry_ms = self.state.now.millis().saturating_add(FULL_RETRY_DELAY_MS);
+                    let sooner = next_ms.filter(|next| *next > self.state.now.millis() && *next < retry_ms);
+                    (runs.done_ms, runs.next_ms) = (from_ms, Some(sooner.unwrap_or(retry_ms)));
+                    let new_error = Some(truncate_message(
+                        &format!("it can't make a job yet: {}", refusal.message),
+                        ERROR_BYTES_MAX,
+                    ));
                     // Said once, however often it is looked.
-                    what = if error == why { What::Set } else { What::trouble(&refusal.sentence) };
-                    error = why;
+                    event = if error == new_error { EventKind::Set } else { EventKind::trouble(&refusal.message) };
+                    error = new_error;
                     break;
                 }
-                Ok(made) => {
-                    (runs.last, runs.made) = (Some(made), runs.made.saturating_add(1));
+                Ok(run) => {
+                    (runs.last, runs.created) = (Some(run), runs.created.saturating_add(1));
                     error = None;
                 }
                 Err(refusal) => {
-                    what = What::trouble(&refusal.sentence);
-                    error = Some(bounded(&format!("it could not make a job: {}", refusal.sentence), ERROR_BYTES_MAX));
+                    event = EventKind::trouble(&refusal.message);
+                    error = Some(truncate_message(
+                        &format!("it could not make a job: {}", refusal.message),
+                        ERROR_BYTES_MAX,
+                    ));
                 }
             }
         }
-        self.put_job(Job { runs: Some(Arc::new(runs)), error, ..Job::clone(&job) }, what);
+        self.put_job(Job { runs: Some(Arc::new(runs)), error, ..Job::clone(&job) }, event);
         Ok(Reply::Done)
     }
 
     /// By the rules that hold now.
-    fn make_run(&mut self, of: &Job, ask: &JobAsk, for_ms: u64) -> Result<JobId, Refusal> {
-        let route = self.state.routes.route(&ask.question(&of.owner)).accepted()?;
-        let (argv, env) = (of.spec.argv.clone(), of.spec.env.clone());
-        let spec = JobSpec { argv, env, schedule: None, at_ms: None, ..ask.routed(&route) };
+    fn create_run(&mut self, parent: &Job, request: &JobRequest, for_ms: u64) -> Result<JobId, Refusal> {
+        let route = self.state.routes.route(&request.route_query(&parent.owner)).into_result()?;
+        let (argv, env) = (parent.spec.argv.clone(), parent.spec.env.clone());
+        let spec = JobSpec { argv, env, schedule: None, at_ms: None, ..request.routed(&route) };
         spec.check()?;
-        self.check_place(&spec)?;
-        self.check_share(&of.owner, &spec)?;
-        let may = |about, operation| self.state.may(&of.owner, about, operation);
-        let uses_vm = spec.vm.is_none_or(|vm| may(About::Vm(vm), Operation::Control));
-        if !(may(About::Cluster, Operation::Create) && uses_vm) {
-            let sentence =
-                format!("no permission: user '{}', whose schedule it is, may not do this any more", of.owner);
-            return Err(Refusal::denied(sentence));
+        self.check_job_environment(&spec)?;
+        self.check_quota(&parent.owner, &spec)?;
+        let may = |about, operation| self.state.may(&parent.owner, about, operation);
+        let may_use_vm = spec.vm.is_none_or(|vm| may(AccessTarget::Vm(vm), Operation::Control));
+        if !(may(AccessTarget::Cluster, Operation::Create) && may_use_vm) {
+            let message =
+                format!("no permission: user '{}', whose schedule it is, may not do this any more", parent.owner);
+            return Err(Refusal::denied(message));
         }
-        let id = self.new_job_id(&spec.queue, &of.owner)?;
+        let id = self.new_job_id(&spec.queue, &parent.owner)?;
         let rule = route.rule.map(Arc::new);
-        let made = Job::new(id, spec, rule, &of.owner, 0, self.state.now);
-        let made = Job { run_of: Some(of.id), run_for_ms: Some(for_ms), ..made };
-        self.put_job(made, What::Created);
+        let run = Job::new(id, spec, rule, &parent.owner, 0, self.state.now);
+        let run = Job { run_of: Some(parent.id), run_for_ms: Some(for_ms), ..run };
+        self.put_job(run, EventKind::Created);
         Ok(id)
     }
 
     /// The end of what a schedule has made: what it held back may come now.
-    pub(super) fn run_has_ended(&mut self, ended: &Job) {
+    pub(super) fn on_run_finished(&mut self, ended: &Job) {
         let now_ms = self.state.now.millis();
-        let Some(of) = ended.run_of.and_then(|of| self.state.job(of)).cloned() else { return };
-        let Some(runs) = of.runs.as_ref().filter(|runs| runs.last == Some(ended.id)) else { return };
+        let Some(parent) = ended.run_of.and_then(|parent| self.state.job(parent)).cloned() else { return };
+        let Some(runs) = parent.runs.as_ref().filter(|runs| runs.last == Some(ended.id)) else { return };
         // It is looked at again now; whoever does finds out whether something was held back.
         let next_ms = Some(runs.next_ms.map_or(now_ms, |next| next.min(now_ms)));
-        let runs = Runs { next_ms, ..Runs::clone(runs) };
-        self.carry_out_job(Job { runs: Some(Arc::new(runs)), ..Job::clone(&of) }, JobChange::Now(What::Set));
+        let runs = RunProgress { next_ms, ..RunProgress::clone(runs) };
+        self.apply_job_change(
+            Job { runs: Some(Arc::new(runs)), ..Job::clone(&parent) },
+            JobChange::Changed(EventKind::Set),
+        );
     }
 
     /// One with a schedule. When it is due first, whoever looks at it next says: that is due now.
-    pub(crate) fn schedule(&mut self, mut job: Job, ask: &JobAsk) {
+    pub(crate) fn create_recurring_job(&mut self, mut job: Job, request: &JobRequest) {
         let done_ms = self.state.now.millis();
-        let spec = JobSpec { argv: Box::default(), env: ThinVec::new(), ..ask.spec.clone() };
-        let ask = Arc::new(JobAsk { spec, ..ask.clone() });
-        job.runs = Some(Arc::new(Runs { done_ms, next_ms: Some(done_ms), ask, ..Runs::default() }));
+        let spec = JobSpec { argv: Box::default(), env: ThinVec::new(), ..request.spec.clone() };
+        let request = Arc::new(JobRequest { spec, ..request.clone() });
+        job.runs = Some(Arc::new(RunProgress { done_ms, next_ms: Some(done_ms), request, ..RunProgress::default() }));
         debug_assert_eq!(job.state, JobState::Pending);
-        self.put_job(job, What::Created);
+        self.put_job(job, EventKind::Created);
     }
 }

@@ -9,7 +9,7 @@ use super::cron::{Cron, HORIZON_YEARS};
 use crate::engine::state::keyword_enum::words;
 use crate::text::attrs::{quote, shown};
 use crate::text::{Refusal, duration, time};
-use crate::util::mutants::{Mutant, planted};
+use crate::util::mutants::{Mutant, injected};
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
@@ -20,12 +20,12 @@ pub const AHEAD_MS_MAX: u64 = HORIZON_YEARS as u64 * 365 * 86_400_000;
 /// A run that is noticed this much later than it was due is not missed yet, in milliseconds: a new leader takes seconds.
 pub const LATE_MS_MAX: u64 = 60_000;
 /// The most missed runs that are made up for at once.
-pub const MADE_UP_MAX: usize = 100;
+pub const CATCH_UP_RUNS_MAX: usize = 100;
 
 words!(
     /// `missed=`: what becomes of runs that were due while nobody could start them, or while `overlap=no` held them back.
     #[derive(Default)]
-    Missed: "policy for missed runs" {
+    MissedPolicy: "policy for missed runs" {
         /// They are left out.
         Skip = "skip",
         /// All of them together are one run.
@@ -39,7 +39,7 @@ words!(
 words!(
     /// `overlap=`: may a run begin while the one before it is not over?
     #[derive(Default)]
-    Overlap: "policy for overlapping runs" {
+    OverlapPolicy: "policy for overlapping runs" {
         /// It may not: it counts as missed.
         #[default]
         No = "no",
@@ -50,7 +50,7 @@ words!(
 
 /// `every=`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Every {
+pub enum Recurrence {
     /// This many milliseconds.
     Interval(u64),
     /// By the clock.
@@ -59,18 +59,18 @@ pub enum Every {
 
 /// When a job is due.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Schedule {
+pub struct JobSchedule {
     /// The first run, or, with a cron expression, the time before which there is none.
     at_ms: Option<u64>,
-    every: Option<Every>,
-    missed: Missed,
-    overlap: Overlap,
+    every: Option<Recurrence>,
+    missed: MissedPolicy,
+    overlap: OverlapPolicy,
 }
 
 /// What is to be started.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Due {
-    /// When each run that is to be started now was due, oldest first, at most [`MADE_UP_MAX`].
+pub struct DueRuns {
+    /// When each run that is to be started now was due, oldest first, at most [`CATCH_UP_RUNS_MAX`].
     pub runs_ms: Vec<u64>,
     /// All that was due until then is started or left out: what to ask with the next time.
     pub done_ms: u64,
@@ -79,7 +79,7 @@ pub struct Due {
     pub next_ms: Option<u64>,
 }
 
-impl Schedule {
+impl JobSchedule {
     /// What `at=`, `every=`, `missed=` and `overlap=` say; None if neither of the first two is given.
     ///
     /// # Errors
@@ -87,10 +87,10 @@ impl Schedule {
     pub fn parse(
         at: Option<&str>,
         every: Option<&str>,
-        missed: Missed,
-        overlap: Overlap,
+        missed: MissedPolicy,
+        overlap: OverlapPolicy,
         now_ms: u64,
-    ) -> Result<Option<Schedule>, Refusal> {
+    ) -> Result<Option<JobSchedule>, Refusal> {
         let every = every.map(|text| parse_every(text, now_ms)).transpose()?;
         let at_ms = at.map(|text| parse_at(text, now_ms)).transpose()?;
         let at_ms = match (&every, at_ms) {
@@ -99,20 +99,20 @@ impl Schedule {
                 let (at, now) = (time::rfc3339(at_ms), time::rfc3339(now_ms));
                 return Err(Refusal::invalid(format!("invalid at={at}: it is past, now is {now}")));
             }
-            (Some(Every::Interval(interval_ms)), None) => Some(now_ms.saturating_add(*interval_ms)),
+            (Some(Recurrence::Interval(interval_ms)), None) => Some(now_ms.saturating_add(*interval_ms)),
             (_, at_ms) => at_ms,
         };
-        Ok(Some(Schedule { at_ms, every, missed, overlap }))
+        Ok(Some(JobSchedule { at_ms, every, missed, overlap }))
     }
 
     /// When it is due first after this time: strictly later. None: never again.
     pub fn next_after(&self, ms: u64) -> Option<u64> {
         let first_ms = self.at_ms.unwrap_or(0);
         match &self.every {
-            Some(Every::Cron(cron)) => cron.next_after(ms.max(first_ms.saturating_sub(1))),
+            Some(Recurrence::Cron(cron)) => cron.next_after(ms.max(first_ms.saturating_sub(1))),
             _ if ms < first_ms => Some(first_ms),
             None => None,
-            Some(Every::Interval(interval_ms)) => {
+            Some(Recurrence::Interval(interval_ms)) => {
                 let since_last = ms.saturating_sub(first_ms).checked_rem(*interval_ms)?;
                 ms.checked_add(interval_ms.saturating_sub(since_last))
             }
@@ -120,85 +120,87 @@ impl Schedule {
     }
 
     /// Does a run begin only when the one before it is over?
-    pub(super) fn is_one_by_one(&self) -> bool {
-        self.overlap == Overlap::No
+    pub(super) fn forbids_overlap(&self) -> bool {
+        self.overlap == OverlapPolicy::No
     }
 
     /// What is to be started now, at most so many, if all that was due until `done_ms` is dealt with. `running`: the last run is not over.
-    pub fn due(&self, done_ms: u64, now_ms: u64, running: bool, most: usize) -> Due {
-        let one = self.is_one_by_one();
-        let held = running && one;
+    pub fn due(&self, done_ms: u64, now_ms: u64, running: bool, limit: usize) -> DueRuns {
+        let no_overlap = self.forbids_overlap();
+        let is_delayed = running && no_overlap;
         let done_ms = done_ms.min(now_ms);
         let runs_ms = match self.missed {
-            _ if held => Vec::new(),
-            Missed::Skip => self.latest(done_ms, now_ms).into_iter().collect(),
-            Missed::Once => {
+            _ if is_delayed => Vec::new(),
+            MissedPolicy::Skip => self.latest(done_ms, now_ms).into_iter().collect(),
+            MissedPolicy::Once => {
                 let first = || self.next_after(done_ms).filter(|due| *due <= now_ms);
                 self.latest(done_ms, now_ms).or_else(first).into_iter().collect()
             }
-            Missed::All => self.each(done_ms, now_ms).take(if one { 1 } else { most }).collect::<Vec<_>>(),
+            MissedPolicy::All => {
+                self.occurrences(done_ms, now_ms).take(if no_overlap { 1 } else { limit }).collect::<Vec<_>>()
+            }
         };
         let done_ms = match self.missed {
-            Missed::Skip => now_ms,
-            _ if held => done_ms,
-            Missed::Once => now_ms,
-            Missed::All if planted(Mutant::RunMissed) => now_ms,
-            Missed::All if runs_ms.len() >= most || one => runs_ms.last().copied().unwrap_or(now_ms),
-            Missed::All => now_ms,
+            MissedPolicy::Skip => now_ms,
+            _ if is_delayed => done_ms,
+            MissedPolicy::Once => now_ms,
+            MissedPolicy::All if injected(Mutant::RunMissed) => now_ms,
+            MissedPolicy::All if runs_ms.len() >= limit || no_overlap => runs_ms.last().copied().unwrap_or(now_ms),
+            MissedPolicy::All => now_ms,
         };
         // What is held back, and what waits for the run that is started here, comes up when that run ends.
-        let waits = held || (one && !runs_ms.is_empty());
+        let waits = is_delayed || (no_overlap && !runs_ms.is_empty());
         let next_ms = self.next_after(if waits { now_ms } else { done_ms });
-        Due { runs_ms, done_ms, next_ms: next_ms.map(|next| next.max(now_ms)) }
+        DueRuns { runs_ms, done_ms, next_ms: next_ms.map(|next| next.max(now_ms)) }
     }
 
-    fn each(&self, after_ms: u64, until_ms: u64) -> impl Iterator<Item = u64> {
+    fn occurrences(&self, after_ms: u64, until_ms: u64) -> impl Iterator<Item = u64> {
         std::iter::successors(self.next_after(after_ms), |last| self.next_after(*last))
             .take_while(move |due| *due <= until_ms)
     }
 
     /// The last that was due, if it is not missed yet.
     fn latest(&self, done_ms: u64, now_ms: u64) -> Option<u64> {
-        self.each(done_ms.max(now_ms.saturating_sub(LATE_MS_MAX + 1)), now_ms).last()
+        self.occurrences(done_ms.max(now_ms.saturating_sub(LATE_MS_MAX + 1)), now_ms).last()
     }
 }
 
-fn parse_every(text: &str, now_ms: u64) -> Result<Every, Refusal> {
+fn parse_every(text: &str, now_ms: u64) -> Result<Recurrence, Refusal> {
     // A duration is one word, an expression of one word begins with '@'.
     if text.trim().contains([' ', '\t']) || text.starts_with('@') {
-        return Cron::parse(text, now_ms).map(Every::Cron);
+        return Cron::parse(text, now_ms).map(Recurrence::Cron);
     }
-    let wrong = |why: &str| Refusal::invalid(format!("invalid every={}: {why}", shown(text)));
+    let invalid = |reason: &str| Refusal::invalid(format!("invalid every={}: {reason}", shown(text)));
     let interval_ms = duration::parse(text)
-        .map_err(|_| wrong("it is an interval as 10m, or a cron expression as '30 2 * * 1-5 Europe/Berlin'"))?;
+        .map_err(|_| invalid("it is an interval as 10m, or a cron expression as '30 2 * * 1-5 Europe/Berlin'"))?;
     match interval_ms {
-        ..INTERVAL_MS_MIN => Err(wrong(&format!("{} is the least", duration::print(INTERVAL_MS_MIN)))),
-        INTERVAL_MS_MIN..=AHEAD_MS_MAX => Ok(Every::Interval(interval_ms)),
-        _ => Err(wrong(&format!("{} is the most", duration::print(AHEAD_MS_MAX)))),
+        ..INTERVAL_MS_MIN => Err(invalid(&format!("{} is the least", duration::print(INTERVAL_MS_MIN)))),
+        INTERVAL_MS_MIN..=AHEAD_MS_MAX => Ok(Recurrence::Interval(interval_ms)),
+        _ => Err(invalid(&format!("{} is the most", duration::print(AHEAD_MS_MAX)))),
     }
 }
 
 /// A time (RFC 3339), or a duration from now.
 fn parse_at(text: &str, now_ms: u64) -> Result<u64, Refusal> {
-    let wrong = |why: &str| Refusal::invalid(format!("invalid at={}: {why}", shown(text)));
+    let invalid = |reason: &str| Refusal::invalid(format!("invalid at={}: {reason}", shown(text)));
     let from_now = duration::parse(text).ok().and_then(|ms| now_ms.checked_add(ms));
     let time = || text.parse::<jiff::Timestamp>().ok().and_then(|time| u64::try_from(time.as_millisecond()).ok());
     let at_ms = from_now.or_else(time);
-    let at_ms = at_ms.ok_or_else(|| wrong("it is a time as 2026-12-24T18:00:00Z, or a duration from now as 10m"))?;
+    let at_ms = at_ms.ok_or_else(|| invalid("it is a time as 2026-12-24T18:00:00Z, or a duration from now as 10m"))?;
     if at_ms > now_ms.saturating_add(AHEAD_MS_MAX) {
-        return Err(wrong(&format!("{} from now is the most", duration::print(AHEAD_MS_MAX))));
+        return Err(invalid(&format!("{} from now is the most", duration::print(AHEAD_MS_MAX))));
     }
     Ok(at_ms)
 }
 
 /// As `new` takes it. An interval has its `at=` even if none was written: the twin keeps step.
-impl fmt::Display for Schedule {
+impl fmt::Display for JobSchedule {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let at = self.at_ms.map(|at_ms| format!("at={} ", time::rfc3339(at_ms))).unwrap_or_default();
         let every = match &self.every {
             None => String::new(),
-            Some(Every::Interval(interval_ms)) => format!("every={} ", duration::print(*interval_ms)),
-            Some(Every::Cron(cron)) => format!("every={} ", quote(&cron.to_string())),
+            Some(Recurrence::Interval(interval_ms)) => format!("every={} ", duration::print(*interval_ms)),
+            Some(Recurrence::Cron(cron)) => format!("every={} ", quote(&cron.to_string())),
         };
         write!(f, "{at}{every}missed={} overlap={}", self.missed, self.overlap)
     }

@@ -1,11 +1,11 @@
 //! What may be asked of a job: its attributes, their bounds and defaults.
 
-use super::BACKOFF_MOST_MS;
-use super::schedule::Schedule;
+use super::BACKOFF_MAX_MS;
+use super::schedule::JobSchedule;
 use crate::engine::state::keyword_enum::words;
-use crate::engine::state::route::{DEFAULT_QUEUE, Question, Route};
+use crate::engine::state::route::{DEFAULT_QUEUE, Route, RouteQuery};
 use crate::engine::state::vm::constraints::{PRIORITY_MAX, check_labels};
-use crate::engine::state::vm::spec::check_within;
+use crate::engine::state::vm::spec::check_range;
 use crate::engine::state::{Isolation, JobId, VmId};
 use crate::text::attrs::shown;
 use crate::text::{Refusal, duration, name, size};
@@ -19,7 +19,7 @@ pub const JOB_CPUS: RangeInclusive<u32> = 1..=64;
 /// Memory of one job, in bytes: all that its processes have together.
 pub const JOB_MEMORY_BYTES: RangeInclusive<u64> = 4 << 20..=1 << 40;
 /// The least memory of one that is a machine, in bytes.
-pub const MACHINE_MEMORY_BYTES_MIN: u64 = 96 << 20;
+pub const VM_JOB_MEMORY_BYTES_MIN: u64 = 96 << 20;
 /// What it may write to its folder, in bytes. The folder lies in memory while it runs.
 pub const JOB_DISK_BYTES: RangeInclusive<u64> = 1 << 20..=4 << 30;
 /// The longest command, all its words together, in bytes.
@@ -39,11 +39,11 @@ pub const KEEP_MS: RangeInclusive<u64> = 0..=365 * 86_400_000;
 /// How often it is tried again after a failure.
 pub const RETRIES_MAX: u32 = 100;
 /// The pause before the first retry, in milliseconds; it doubles with each failure, up to the last of these.
-pub const BACKOFF_MS: RangeInclusive<u64> = 0..=BACKOFF_MOST_MS;
+pub const BACKOFF_MS: RangeInclusive<u64> = 0..=BACKOFF_MAX_MS;
 /// The jobs that one may wait for.
 pub const AFTER_MAX: usize = 256;
 /// What it takes to know that one job waits for another, in bytes.
-const WAIT_BYTES: u64 = 64;
+const DEPENDENCY_BYTES: u64 = 64;
 /// How long a cancelled job may take to end by itself, in milliseconds.
 pub const JOB_GRACE_MS: RangeInclusive<u64> = 0..=600_000;
 
@@ -62,7 +62,7 @@ words!(
 words!(
     /// `in=`: what a job does with what is written to its `in`.
     #[derive(Default)]
-    Input: "input" {
+    InputMode: "input" {
         /// It has none.
         #[default]
         None = "none",
@@ -76,7 +76,7 @@ words!(
 words!(
     /// `when=`: how those must have ended that a job waits for.
     #[derive(Default)]
-    When: "condition" {
+    DependencyCondition: "condition" {
         /// All have succeeded; if one has not, this one is cancelled.
         #[default]
         AllOk = "all-ok",
@@ -101,7 +101,7 @@ pub struct JobSpec {
     /// May it reach the network of its node?
     pub network: bool,
     /// What it does with what is written to `in`.
-    pub input: Input,
+    pub input: InputMode,
     /// What is kept of each output, in bytes, within [`OUTPUT_BYTES`].
     pub output_bytes: u64,
     /// How long an attempt may run, in milliseconds, within [`TIMEOUT_MS`]; None: as long as it likes.
@@ -113,7 +113,7 @@ pub struct JobSpec {
     /// Not before this, in milliseconds of the cluster's time.
     pub at_ms: Option<u64>,
     /// When it is due again and again: it is then no job itself, but makes one each time.
-    pub schedule: Option<Box<Schedule>>,
+    pub schedule: Option<Box<JobSchedule>>,
     /// So many of it, within [`super::job_arrays::COUNT`], and one that stands for them all; None: it is one.
     pub count: Option<u32>,
     /// How often it is tried again after a failure, at most [`RETRIES_MAX`].
@@ -125,7 +125,7 @@ pub struct JobSpec {
     /// The jobs that it waits for: sorted, each once.
     pub after: ThinVec<JobId>,
     /// How these must have ended.
-    pub when: When,
+    pub when: DependencyCondition,
     /// Who goes first among those that are ready: the higher, at most [`PRIORITY_MAX`].
     pub priority: u8,
     /// How long its result stays, in milliseconds, within [`KEEP_MS`].
@@ -155,7 +155,7 @@ const _: () = assert!(size_of::<JobSpec>() <= 240);
 
 /// What somebody asks for. What the routes have a say in is there only if it was said; the same fields of `spec` mean nothing then.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct JobAsk {
+pub struct JobRequest {
     /// See [`JobSpec::queue`].
     pub queue: Option<String>,
     /// See [`JobSpec::image`].
@@ -173,16 +173,17 @@ pub struct JobAsk {
     /// `at=`, `deadline=` and `every=` in the words in which they were said: from now on is another time each time.
     pub times: String,
     /// Was `in=` said? Without it whoever reads the number back gets `in=open`, and others `in=none`.
-    pub says_input: bool,
+    #[serde(rename = "says_input")]
+    pub input_given: bool,
     /// The rest.
     pub spec: JobSpec,
 }
 
-impl From<JobSpec> for JobAsk {
+impl From<JobSpec> for JobRequest {
     /// All of it was said.
-    fn from(spec: JobSpec) -> JobAsk {
-        JobAsk {
-            says_input: true,
+    fn from(spec: JobSpec) -> JobRequest {
+        JobRequest {
+            input_given: true,
             queue: Some(spec.queue.to_string()),
             image: spec.image.as_deref().map(str::to_owned),
             isolation: Some(spec.isolation),
@@ -196,10 +197,10 @@ impl From<JobSpec> for JobAsk {
     }
 }
 
-impl JobAsk {
+impl JobRequest {
     /// As the routes are asked.
-    pub fn question(&self, user: &str) -> Question {
-        Question {
+    pub fn route_query(&self, user: &str) -> RouteQuery {
+        RouteQuery {
             user: user.to_owned(),
             queue: self.queue.clone(),
             labels: self.spec.labels.to_vec(),
@@ -244,7 +245,7 @@ impl Default for JobSpec {
             memory_bytes: 256 << 20,
             disk_bytes: 64 << 20,
             network: false,
-            input: Input::None,
+            input: InputMode::None,
             output_bytes: 16 << 20,
             timeout_ms: None,
             grace_ms: 10_000,
@@ -256,7 +257,7 @@ impl Default for JobSpec {
             backoff_ms: 1_000,
             on_lost: OnLost::default(),
             after: ThinVec::new(),
-            when: When::default(),
+            when: DependencyCondition::default(),
             priority: 5,
             keep_ms: 86_400_000,
             need: ThinVec::new(),
@@ -279,11 +280,11 @@ impl JobSpec {
     }
 
     /// How long its command and its variables are, and what its waits for others take, in bytes: what is large of a job.
-    pub fn said_bytes(&self) -> u64 {
+    pub fn quota_bytes(&self) -> u64 {
         let variables = self.env.iter().flat_map(|(name, value)| [name, value]);
         let labels = self.labels.iter().chain(&self.need);
         let texts: u64 = self.argv.iter().chain(variables).chain(labels).map(|text| text.len() as u64).sum();
-        texts.saturating_add(WAIT_BYTES.saturating_mul(self.after.len() as u64))
+        texts.saturating_add(DEPENDENCY_BYTES.saturating_mul(self.after.len() as u64))
     }
 
     /// Are all attributes within their bounds?
@@ -292,18 +293,18 @@ impl JobSpec {
     /// EINVAL: which is not, and what is allowed.
     pub fn check(&self) -> Result<(), Refusal> {
         self.check_command()?;
-        check_within("cpus", self.cpus, &JOB_CPUS, |cpus| cpus.to_string())?;
-        check_within("retries", self.retries, &(0..=RETRIES_MAX), |retries| retries.to_string())?;
-        check_within("priority", self.priority, &(0..=PRIORITY_MAX), |priority| priority.to_string())?;
-        check_within("memory", self.memory_bytes, &JOB_MEMORY_BYTES, size::print)?;
-        check_within("disk", self.disk_bytes, &JOB_DISK_BYTES, size::print)?;
-        check_within("output", self.output_bytes, &OUTPUT_BYTES, size::print)?;
+        check_range("cpus", self.cpus, &JOB_CPUS, |cpus| cpus.to_string())?;
+        check_range("retries", self.retries, &(0..=RETRIES_MAX), |retries| retries.to_string())?;
+        check_range("priority", self.priority, &(0..=PRIORITY_MAX), |priority| priority.to_string())?;
+        check_range("memory", self.memory_bytes, &JOB_MEMORY_BYTES, size::print)?;
+        check_range("disk", self.disk_bytes, &JOB_DISK_BYTES, size::print)?;
+        check_range("output", self.output_bytes, &OUTPUT_BYTES, size::print)?;
         if let Some(timeout_ms) = self.timeout_ms {
-            check_within("timeout", timeout_ms, &TIMEOUT_MS, duration::print)?;
+            check_range("timeout", timeout_ms, &TIMEOUT_MS, duration::print)?;
         }
-        check_within("grace", self.grace_ms, &JOB_GRACE_MS, duration::print)?;
-        check_within("backoff", self.backoff_ms, &BACKOFF_MS, duration::print)?;
-        check_within("keep", self.keep_ms, &KEEP_MS, duration::print)?;
+        check_range("grace", self.grace_ms, &JOB_GRACE_MS, duration::print)?;
+        check_range("backoff", self.backoff_ms, &BACKOFF_MS, duration::print)?;
+        check_range("keep", self.keep_ms, &KEEP_MS, duration::print)?;
         if self.after.len() > AFTER_MAX {
             return Err(Refusal::invalid(format!("invalid after=: {AFTER_MAX} jobs are the most")));
         }
@@ -312,7 +313,7 @@ impl JobSpec {
         }
         let named = [("node", self.node.as_deref()), ("image", self.image.as_deref()), ("queue", Some(&*self.queue))];
         for (key, name) in named.into_iter().filter_map(|(key, name)| Some((key, name?))) {
-            name::check(name).map_err(|refusal| Refusal::invalid(format!("{key}: {}", refusal.sentence)))?;
+            name::check(name).map_err(|refusal| Refusal::invalid(format!("{key}: {}", refusal.message)))?;
         }
         check_labels(&self.labels)?;
         self.check_count()?;
@@ -320,13 +321,13 @@ impl JobSpec {
             return Err(Refusal::invalid("invalid deadline=: it is over before at=, when the job may begin"));
         }
         if self.schedule.is_some()
-            && (self.input != Input::None || !self.after.is_empty() || self.deadline_ms.is_some())
+            && (self.input != InputMode::None || !self.after.is_empty() || self.deadline_ms.is_some())
         {
             return Err(Refusal::invalid(
                 "invalid every=: what is made again and again has no in=, after= or deadline=: these are of one job",
             ));
         }
-        check_labels(&self.need).map_err(|refusal| Refusal::invalid(refusal.sentence.replace("labels=", "need=")))
+        check_labels(&self.need).map_err(|refusal| Refusal::invalid(refusal.message.replace("labels=", "need=")))
     }
 
     fn check_command(&self) -> Result<(), Refusal> {
@@ -348,8 +349,8 @@ impl JobSpec {
                 self.env.len()
             )));
         }
-        let is_nul = |text: &String| text.contains('\0');
-        if self.argv.iter().any(is_nul) || self.env.iter().any(|(name, value)| is_nul(name) || is_nul(value)) {
+        let has_nul = |text: &String| text.contains('\0');
+        if self.argv.iter().any(has_nul) || self.env.iter().any(|(name, value)| has_nul(name) || has_nul(value)) {
             return Err(Refusal::invalid("invalid command: a byte 0 can't be in a word or a variable"));
         }
         if !self.env.is_sorted_by(|(a, _), (b, _)| a < b) {
@@ -362,8 +363,8 @@ impl JobSpec {
 /// As IEEE 1003.1 has names of variables; those that tell the job who it is are not to be set.
 fn check_variable(name: &str) -> Result<(), Refusal> {
     let legal = name.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'_');
-    let begins = name.bytes().next().is_some_and(|b| !b.is_ascii_digit());
-    if !legal || !begins {
+    let starts_legally = name.bytes().next().is_some_and(|b| !b.is_ascii_digit());
+    if !legal || !starts_legally {
         return Err(Refusal::invalid(format!(
             "invalid env='{}': a variable's name has letters, digits and '_', as in A=1",
             shown(name)
@@ -392,7 +393,7 @@ pub fn parse_env(text: &str) -> Result<Vec<(String, String)>, Refusal> {
     }
     env.sort();
     match env.iter().zip(env.iter().skip(1)).find(|(a, b)| a.0 == b.0) {
-        Some((twice, _)) => Err(Refusal::invalid(format!("invalid env=: '{}' comes twice", shown(&twice.0)))),
+        Some((duplicate, _)) => Err(Refusal::invalid(format!("invalid env=: '{}' comes twice", shown(&duplicate.0)))),
         None => Ok(env),
     }
 }
@@ -403,9 +404,9 @@ pub fn parse_env(text: &str) -> Result<Vec<(String, String)>, Refusal> {
 /// EINVAL: one is no number of a job.
 pub fn parse_after(text: &str) -> Result<Vec<JobId>, Refusal> {
     let number = |word: &str| {
-        let wrong = || Refusal::invalid(format!("invalid after='{}': numbers of jobs, as in 3,7", shown(word)));
+        let invalid = || Refusal::invalid(format!("invalid after='{}': numbers of jobs, as in 3,7", shown(word)));
         let digits = !word.is_empty() && word.bytes().all(|b| b.is_ascii_digit());
-        digits.then(|| word.parse().ok()).flatten().filter(|id| *id > 0).map(JobId).ok_or_else(wrong)
+        digits.then(|| word.parse().ok()).flatten().filter(|id| *id > 0).map(JobId).ok_or_else(invalid)
     };
     let mut jobs = text.split(',').map(number).collect::<Result<Vec<_>, _>>()?;
     jobs.sort_unstable();

@@ -4,8 +4,8 @@ mod port_forward;
 
 pub use port_forward::{PORT_FORWARDS_MAX, PortForward, Protocol};
 
-use super::apply::Work;
-use super::{Reply, State, Subject, Vm, VmId, What};
+use super::apply::Transaction;
+use super::{EventKind, Reply, State, Subject, Vm, VmId};
 use crate::ipam::{Pool, PoolServices, PoolSettings};
 use crate::text::Refusal;
 
@@ -35,7 +35,7 @@ impl State {
                 return Err(Refusal::exists(format!(
                     "publish={forward}: port {} exists already on {}; choose another host port",
                     forward.host_port,
-                    other.called()
+                    other.display_name()
                 )));
             }
         }
@@ -80,12 +80,12 @@ impl Vm {
     }
 }
 
-impl Work<'_> {
+impl Transaction<'_> {
     pub(super) fn pool_set(&mut self, name: &str, changes: PoolSettings) -> Result<Reply, Refusal> {
         if !self.state.ipam.change_settings(name, changes, self.state.now, self.seq)? {
             return Ok(Reply::Unchanged);
         }
-        self.event(Subject::Pool(name.into()), What::Set);
+        self.event(Subject::Pool(name.into()), EventKind::Set);
         Ok(Reply::Done)
     }
 }

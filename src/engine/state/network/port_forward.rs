@@ -45,7 +45,7 @@ impl FromStr for PortForward {
     type Err = Refusal;
 
     fn from_str(text: &str) -> Result<PortForward, Refusal> {
-        let invalid = |why: &str| Refusal::invalid(format!("invalid port mapping '{}': {why}", shown(text)));
+        let invalid = |reason: &str| Refusal::invalid(format!("invalid port mapping '{}': {reason}", shown(text)));
         let (ports, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
         let mut parts = ports.rsplitn(3, ':');
         let (Some(guest), Some(host)) = (parts.next(), parts.next()) else {

@@ -3,16 +3,17 @@
 //! What is decided here is what is wanted of Raft; its leader makes it so (`votes.rs`). A node's identity in Raft is given once: whoever has
 //! lost its store gets another, because the old one may have voted for what the new store has not.
 
-use super::{NodeChanges, RATIO_PERCENT, Ratios, Schedule};
-use crate::engine::state::apply::Work;
+use super::{NodeChanges, NodeScheduleState, OvercommitRatios, RATIO_PERCENT};
+use crate::engine::state::apply::Transaction;
 use crate::engine::state::keyword_enum::words;
 use crate::engine::state::vm::constraints::check_labels;
 use crate::engine::state::{
-    About, Conditions, ENTRY_FORMAT, ENTRY_FORMAT_MIN, Kind, Node, NodeId, Operation, Reply, State, Subject, What,
+    AccessTarget, Conditions, ENTRY_FORMAT, ENTRY_FORMAT_MIN, EventKind, Node, NodeId, ObjectKind, Operation, Reply,
+    State, Subject,
 };
 use crate::text::attrs::shown;
 use crate::text::{Refusal, name};
-use crate::util::mutants::{Mutant, planted};
+use crate::util::mutants::{Mutant, injected};
 use serde::{Deserialize, Serialize};
 
 /// Invitations that are open at a time: more machines than anybody starts in an hour.
@@ -63,7 +64,7 @@ pub struct Lease {
 
 /// Up to where a node had applied the log, and what came of it: two nodes that say something else of one entry have diverged.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Claim {
+pub struct ConsistencyChecksum {
     /// The entry.
     pub seq: u64,
     /// The first 8 bytes of the digest over all records up to it and what was decided about each.
@@ -80,7 +81,8 @@ pub struct Invite {
     /// Until when, in milliseconds of the cluster's time.
     pub expires_ms: u64,
     /// Who has made it: it is good as long as that is an admin.
-    pub by: String,
+    #[serde(rename = "by")]
+    pub issuer: String,
 }
 
 /// What can be done to a node.
@@ -105,7 +107,7 @@ pub enum NodeVerb {
 }
 
 /// Who joins, and with what.
-pub(crate) struct Joining<'c> {
+pub(crate) struct NodeJoinArgs<'c> {
     pub(crate) secret_sha256: &'c [u8; 32],
     pub(crate) name: &'c str,
     pub(crate) address: &'c str,
@@ -131,19 +133,19 @@ impl State {
     }
 
     /// The node that has this identity in Raft.
-    pub fn node_of_raft(&self, raft: RaftId) -> Option<&Node> {
+    pub fn node_by_raft_id(&self, raft: RaftId) -> Option<&Node> {
         self.nodes.values().find(|node| node.raft == raft)
     }
 }
 
-impl Work<'_> {
+impl Transaction<'_> {
     pub(crate) fn invite_new(
         &mut self,
         secret_sha256: [u8; 32],
         role: NodeRole,
         expires_ms: u64,
     ) -> Result<Reply, Refusal> {
-        self.allowed(About::Cluster, Operation::Administer, "nodes/new")?;
+        self.check_permission(AccessTarget::Cluster, Operation::Administer, "nodes/new")?;
         let now_ms = self.state.now.millis();
         if expires_ms <= now_ms || expires_ms > now_ms.saturating_add(INVITE_MS_MAX) {
             return Err(Refusal::invalid(
@@ -158,26 +160,26 @@ impl Work<'_> {
                 "no capacity: {INVITES_MAX} invitations are open, which is the most; wait until they are used or expire"
             )));
         }
-        let (id, by) = (self.state.last_invite + 1, self.user().to_owned());
+        let (id, issuer) = (self.state.last_invite + 1, self.user().to_owned());
         self.state.last_invite = id;
-        self.state.invites.insert(id, Invite { secret_sha256, role, expires_ms, by });
+        self.state.invites.insert(id, Invite { secret_sha256, role, expires_ms, issuer });
         Ok(Reply::Created(id))
     }
 
-    pub(crate) fn node_join(&mut self, joining: &Joining<'_>) -> Result<Reply, Refusal> {
-        name::check(joining.name)?;
-        check_address(joining.address)?;
-        check_format(joining.name, joining.entry_format, self.state.entry_format())?;
-        check_release(joining.release)?;
+    pub(crate) fn node_join(&mut self, join: &NodeJoinArgs<'_>) -> Result<Reply, Refusal> {
+        name::check(join.name)?;
+        check_address(join.address)?;
+        check_format(join.name, join.entry_format, self.state.entry_format())?;
+        check_release(join.release)?;
         // What it was told did not reach it, and it asks again.
-        let before = self.state.nodes.values().find(|node| node.joined_with == Some(*joining.secret_sha256));
+        let before = self.state.nodes.values().find(|node| node.joined_with == Some(*join.secret_sha256));
         if let Some(node) =
-            before.filter(|node| (node.name.as_str(), node.address.as_str()) == (joining.name, joining.address))
+            before.filter(|node| (node.name.as_str(), node.address.as_str()) == (join.name, join.address))
         {
             return Ok(Reply::Created(node.id.0));
         }
         let now_ms = self.state.now.millis();
-        let found = self.state.invites.iter().find(|(_, invite)| invite.secret_sha256 == *joining.secret_sha256);
+        let found = self.state.invites.iter().find(|(_, invite)| invite.secret_sha256 == *join.secret_sha256);
         let Some((id, invite)) = found.map(|(id, invite)| (*id, invite.clone())) else {
             return Err(unknown_token());
         };
@@ -186,13 +188,13 @@ impl Work<'_> {
                 "no permission: this token has expired; 'blixard cluster invite' makes a new one",
             ));
         }
-        if !self.state.may(&invite.by, About::Cluster, Operation::Administer) {
+        if !self.state.may(&invite.issuer, AccessTarget::Cluster, Operation::Administer) {
             return Err(Refusal::denied(format!(
                 "no permission: user '{}', who made this token, is no admin any more; 'blixard cluster invite' makes a new one",
-                invite.by
+                invite.issuer
             )));
         }
-        if let Some(node) = self.state.node_named(joining.name) {
+        if let Some(node) = self.state.node_named(join.name) {
             return Err(Refusal::exists(format!(
                 "node '{}' exists already, as number {}: join under another --name, or remove that one first if it is gone for \
                  good; the token is still good",
@@ -212,28 +214,28 @@ impl Work<'_> {
         let node = Node {
             role: invite.role,
             raft,
-            joined_with: Some(*joining.secret_sha256),
-            address: joining.address.to_owned(),
-            entry_format: joining.entry_format,
-            release: joining.release.to_owned(),
-            ..Node::new(node_id, joining.name, now, seq)
+            joined_with: Some(*join.secret_sha256),
+            address: join.address.to_owned(),
+            entry_format: join.entry_format,
+            release: join.release.to_owned(),
+            ..Node::new(node_id, join.name, now, seq)
         };
         self.state.nodes.insert(node_id, node);
-        self.state.stamps.insert(node_id, now);
+        self.state.timestamps.insert(node_id, now);
         // It has submitted nothing, and what it submits begins with its first start.
         self.state.submitters.insert(node_id, (0, 0));
-        self.event(Subject::Node(node_id, joining.name.into()), What::Created);
+        self.event(Subject::Node(node_id, join.name.into()), EventKind::Created);
         Ok(Reply::Created(node_id.0))
     }
 
-    pub(crate) fn node_raft_new(&mut self, id: NodeId, was: RaftId) -> Result<Reply, Refusal> {
+    pub(crate) fn node_raft_new(&mut self, id: NodeId, previous: RaftId) -> Result<Reply, Refusal> {
         let raft = RaftId(self.state.last_raft + 1);
-        let node = self.node_there(id)?;
-        if node.raft != was {
+        let node = self.existing_node(id)?;
+        if node.raft != previous {
             return Ok(Reply::Created(node.raft.0));
         }
         self.state.last_raft = raft.0;
-        self.change_node_of(id, What::NewStore, |node| node.raft = raft)?;
+        self.change_node_by_id(id, EventKind::NewStore, |node| node.raft = raft)?;
         Ok(Reply::Created(raft.0))
     }
 
@@ -242,13 +244,13 @@ impl Work<'_> {
             check_address(address)?;
         }
         check_release(release)?;
-        let node = self.node_there(self.node)?;
+        let node = self.existing_node(self.node)?;
         if (node.address.as_str(), node.entry_format, node.release.as_str()) == (address, entry_format, release) {
             return Ok(Reply::Unchanged);
         }
         let others = self.state.nodes.values().filter(|node| node.id != self.node).map(|node| node.entry_format).min();
         check_format(&node.name, entry_format, others.max(self.state.rules).unwrap_or(entry_format))?;
-        let reply = self.change_node(What::Set, |node| {
+        let reply = self.change_node(EventKind::Set, |node| {
             address.clone_into(&mut node.address);
             node.entry_format = entry_format;
             release.clone_into(&mut node.release);
@@ -266,14 +268,14 @@ impl Work<'_> {
             ))),
             NodeVerb::Promote if node.role == NodeRole::Voter => Ok(Reply::Unchanged),
             NodeVerb::Promote if self.state.voters().count() >= VOTERS_MAX => Err(too_many_voters()),
-            NodeVerb::Promote => self.change_node_of(id, What::Set, |node| node.role = NodeRole::Voter),
+            NodeVerb::Promote => self.change_node_by_id(id, EventKind::Set, |node| node.role = NodeRole::Voter),
             NodeVerb::Demote if node.role == NodeRole::Learner => Ok(Reply::Unchanged),
             NodeVerb::Demote => {
                 self.check_majority_without(&node)?;
-                self.change_node_of(id, What::Set, |node| node.role = NodeRole::Learner)
+                self.change_node_by_id(id, EventKind::Set, |node| node.role = NodeRole::Learner)
             }
             NodeVerb::Remove => self.node_remove(&node),
-            NodeVerb::Forget if node.is_there() => Err(Refusal::busy(format!(
+            NodeVerb::Forget if node.is_live() => Err(Refusal::busy(format!(
                 "node '{}' is busy being there: drain and remove it, or switch it off first",
                 node.name
             ))),
@@ -286,45 +288,47 @@ impl Work<'_> {
             NodeVerb::Forget => {
                 self.check_majority_without(&node)?;
                 let seq = self.seq;
-                self.each_on(id, |vm| vm.node_forgotten(&node.name, seq))?;
+                self.change_vms_on(id, |vm| vm.node_forgotten(&node.name, seq))?;
                 self.lose_disks_of(&node)?;
                 self.lose_image_copies(id);
-                self.jobs_lost(id, &format!("its node '{}' is gone for good", node.name));
+                self.mark_jobs_lost(id, &format!("its node '{}' is gone for good", node.name));
                 self.node_remove(&node)
             }
-            NodeVerb::Cordon | NodeVerb::Drain | NodeVerb::Undrain | NodeVerb::Leave => self.node_schedule(&node, verb),
+            NodeVerb::Cordon | NodeVerb::Drain | NodeVerb::Undrain | NodeVerb::Leave => {
+                self.set_node_schedule_state(&node, verb)
+            }
         }
     }
 
     /// A node that this user may change, if it is as it was thought to be.
     fn node_to_change(&self, id: NodeId, conditions: &Conditions) -> Result<Node, Refusal> {
-        let node = self.node_there(id)?;
-        self.allowed(About::Cluster, Operation::Administer, format_args!("nodes/{}", node.name))?;
+        let node = self.existing_node(id)?;
+        self.check_permission(AccessTarget::Cluster, Operation::Administer, format_args!("nodes/{}", node.name))?;
         conditions.check_version(format_args!("node '{}'", node.name), node.version).map(|()| node)
     }
 
-    fn node_schedule(&mut self, node: &Node, verb: NodeVerb) -> Result<Reply, Refusal> {
-        let (schedule, what) = match (verb, node.schedule) {
-            (NodeVerb::Cordon, _) => (Schedule::Cordoned, What::Cordoned),
-            (NodeVerb::Drain, Schedule::Drained) => return Ok(Reply::Unchanged),
-            (NodeVerb::Drain, _) => (Schedule::Draining, What::Draining),
+    fn set_node_schedule_state(&mut self, node: &Node, verb: NodeVerb) -> Result<Reply, Refusal> {
+        let (schedule, event) = match (verb, node.schedule) {
+            (NodeVerb::Cordon, _) => (NodeScheduleState::Cordoned, EventKind::Cordoned),
+            (NodeVerb::Drain, NodeScheduleState::Drained) => return Ok(Reply::Unchanged),
+            (NodeVerb::Drain, _) => (NodeScheduleState::Draining, EventKind::Draining),
             (NodeVerb::Leave, _) => {
                 self.check_majority_without(node)?;
-                (Schedule::Leaving, What::Leaving)
+                (NodeScheduleState::Leaving, EventKind::Leaving)
             }
-            _ => (Schedule::Open, What::Undrained),
+            _ => (NodeScheduleState::Open, EventKind::Undrained),
         };
         if schedule == node.schedule {
             return Ok(Reply::Unchanged);
         }
-        if matches!(schedule, Schedule::Draining | Schedule::Leaving) {
+        if matches!(schedule, NodeScheduleState::Draining | NodeScheduleState::Leaving) {
             self.state.draining.insert(node.id);
         } else {
             self.state.draining.remove(&node.id);
         }
         // What moves already moves on by itself.
-        let moving = node.moving.filter(|_| self.state.draining.contains(&node.id) || planted(Mutant::DrainGoesOn));
-        self.change_node_of(node.id, what, |node| (node.schedule, node.moving) = (schedule, moving))
+        let moving = node.moving.filter(|_| self.state.draining.contains(&node.id) || injected(Mutant::DrainGoesOn));
+        self.change_node_by_id(node.id, event, |node| (node.schedule, node.moving) = (schedule, moving))
     }
 
     pub(crate) fn node_set(
@@ -336,27 +340,27 @@ impl Work<'_> {
         let node = self.node_to_change(id, conditions)?;
         let labels = changes.labels.clone().unwrap_or_else(|| node.labels.clone());
         check_labels(&labels)?;
-        let ratios = Ratios {
+        let ratios = OvercommitRatios {
             memory_percent: changes.memory_percent.unwrap_or(node.ratios.memory_percent),
             cpus_percent: changes.cpus_percent.or(node.ratios.cpus_percent),
             disk_percent: changes.disk_percent.unwrap_or(node.ratios.disk_percent),
         };
         let given = [Some(ratios.memory_percent), ratios.cpus_percent, Some(ratios.disk_percent)];
         if given.into_iter().flatten().any(|ratio| !RATIO_PERCENT.contains(&ratio)) {
-            let (least, most) = (RATIO_PERCENT.start(), RATIO_PERCENT.end());
-            return Err(Refusal::invalid(format!("invalid ratio: {least}% to {most}% is allowed")));
+            let (min, max) = (RATIO_PERCENT.start(), RATIO_PERCENT.end());
+            return Err(Refusal::invalid(format!("invalid ratio: {min}% to {max}% is allowed")));
         }
         if (&labels, ratios) == (&node.labels, node.ratios) {
             return Ok(Reply::Unchanged);
         }
-        self.change_node_of(id, What::Set, |node| (node.labels, node.ratios) = (labels, ratios))
+        self.change_node_by_id(id, EventKind::Set, |node| (node.labels, node.ratios) = (labels, ratios))
     }
 
     pub(crate) fn node_remove(&mut self, node: &Node) -> Result<Reply, Refusal> {
         self.check_majority_without(node)?;
         let placed: Vec<String> = self.state.vms_on(node.id).map(|vm| vm.id.to_string()).take(9).collect();
         if !placed.is_empty() {
-            let advice = match node.is_there() {
+            let advice = match node.is_live() {
                 true => "drain it first",
                 false => "if it is gone for good 'forget' it; else bring it back and drain it",
             };
@@ -369,7 +373,7 @@ impl Work<'_> {
         if self.state.jobs_on(node.id).next().is_some() {
             return Err(Refusal::busy(format!("node '{}' is busy: jobs run there; drain it first", node.name)));
         }
-        if !self.state.is_empty(node.id) {
+        if !self.state.is_node_empty(node.id) {
             return Err(Refusal::busy(format!(
                 "node '{}' is busy giving away disks: wait until they are where their vms are",
                 node.name
@@ -379,18 +383,19 @@ impl Work<'_> {
         if self.state.votes(node) {
             self.state.draining.insert(node.id);
             return match node.schedule {
-                Schedule::Leaving => Ok(Reply::Done),
-                _ => self.change_node_of(node.id, What::Leaving, |node| node.schedule = Schedule::Leaving),
+                NodeScheduleState::Leaving => Ok(Reply::Done),
+                _ => self
+                    .change_node_by_id(node.id, EventKind::Leaving, |node| node.schedule = NodeScheduleState::Leaving),
             };
         }
-        self.give_up_moves_to(node.id);
-        self.images_without(node.id);
+        self.cancel_moves_to(node.id);
+        self.remove_node_from_images(node.id);
         self.state.draining.remove(&node.id);
         self.state.nodes.remove(&node.id);
-        self.state.stamps.remove(&node.id);
+        self.state.timestamps.remove(&node.id);
         self.state.submitters.remove(&node.id);
-        self.state.promised.remove(&node.id);
-        self.event(Subject::Node(node.id, node.name.as_str().into()), What::Removed);
+        self.state.allocated.remove(&node.id);
+        self.event(Subject::Node(node.id, node.name.as_str().into()), EventKind::Removed);
         self.raise_rules();
         Ok(Reply::Done)
     }
@@ -400,19 +405,19 @@ impl Work<'_> {
         if node.role != NodeRole::Voter {
             return Ok(());
         }
-        let is_other = |other: &&Node| other.id != node.id && self.state.is_to_vote(other);
+        let is_other = |other: &&Node| other.id != node.id && self.state.should_vote(other);
         let others: Vec<&Node> = self.state.voters().filter(is_other).collect();
-        let there = others.iter().filter(|other| other.is_there()).count();
+        let live = others.iter().filter(|other| other.is_live()).count();
         if others.is_empty() {
             return Err(Refusal::busy(format!(
                 "node '{}' is busy being the last voter: let another one in first",
                 node.name
             )));
         }
-        if 2 * there <= others.len() {
-            let missing: Vec<&str> = others.iter().filter(|o| !o.is_there()).map(|o| o.name.as_str()).collect();
+        if 2 * live <= others.len() {
+            let missing: Vec<&str> = others.iter().filter(|o| !o.is_live()).map(|o| o.name.as_str()).collect();
             return Err(Refusal::busy(format!(
-                "node '{}' is busy: without it {there} of {} voters would be there, which is no majority; bring back, or remove, {}",
+                "node '{}' is busy: without it {live} of {} voters would be there, which is no majority; bring back, or remove, {}",
                 node.name,
                 others.len(),
                 missing.join(", ")
@@ -422,7 +427,7 @@ impl Work<'_> {
     }
 
     pub(crate) fn lease_renew(&mut self, counter: u64, length_ms: u64) -> Result<Reply, Refusal> {
-        let node = self.node_there(self.node)?;
+        let node = self.existing_node(self.node)?;
         if counter != node.lease.counter + 1 {
             return Err(Refusal::stale(format!(
                 "the lease of node '{}' was renewed {} times, and this would be number {counter}",
@@ -431,14 +436,14 @@ impl Work<'_> {
         }
         let lease = Lease { counter, length_ms, expired: false };
         // A start whose agent is not up, and may never be, renews as well: it must not be given machines.
-        let has_agent = node.up_start == self.boot;
+        let has_agent = node.up_run == self.boot;
         if node.lease.expired {
-            let back = self.change_node(What::Back, |node| (node.lease, node.up) = (lease, has_agent));
-            self.each_on(self.node, |vm| vm.node_back(&node.name))?;
+            let back = self.change_node(EventKind::Back, |node| (node.lease, node.up) = (lease, has_agent));
+            self.change_vms_on(self.node, |vm| vm.node_back(&node.name))?;
             return back;
         }
         if node.up && !has_agent {
-            return self.change_node(What::Down, |node| (node.lease, node.up) = (lease, false));
+            return self.change_node(EventKind::Down, |node| (node.lease, node.up) = (lease, false));
         }
         // Not a change that anybody has to hear of: there are many each second.
         if let Some(node) = self.state.nodes.get_mut(&self.node) {
@@ -448,27 +453,28 @@ impl Work<'_> {
     }
 
     pub(crate) fn lease_expire(&mut self, id: NodeId, counter: u64) -> Result<Reply, Refusal> {
-        let node = self.node_there(id)?;
-        let renewed = node.lease.counter != counter && !planted(Mutant::LeaseCounter);
+        let node = self.existing_node(id)?;
+        let renewed = node.lease.counter != counter && !injected(Mutant::LeaseCounter);
         if renewed || node.lease.expired || counter == 0 {
             return Ok(Reply::Unchanged);
         }
-        self.change_node_of(id, What::Lost, |node| (node.lease.expired, node.up) = (true, false))?;
+        self.change_node_by_id(id, EventKind::Lost, |node| (node.lease.expired, node.up) = (true, false))?;
         // Those that it is sure to have ended begin elsewhere, or wait.
-        self.each_on(id, |vm| vm.node_lost(&node.name))?;
-        self.jobs_lost(id, "its node was lost: it has not renewed its lease");
+        self.change_vms_on(id, |vm| vm.node_lost(&node.name))?;
+        self.mark_jobs_lost(id, "its node was lost: it has not renewed its lease");
         Ok(Reply::Done)
     }
 
-    fn node_there(&self, id: NodeId) -> Result<Node, Refusal> {
-        let gone = || Refusal::not_found(format!("node {id} was not found: it has been removed, or never was"));
-        self.state.nodes.get(&id).cloned().ok_or_else(gone)
+    fn existing_node(&self, id: NodeId) -> Result<Node, Refusal> {
+        let missing_error =
+            || Refusal::not_found(format!("node {id} was not found: it has been removed, or never was"));
+        self.state.nodes.get(&id).cloned().ok_or_else(missing_error)
     }
 
-    pub(crate) fn change_node_of(
+    pub(crate) fn change_node_by_id(
         &mut self,
         id: NodeId,
-        what: What,
+        event: EventKind,
         change: impl FnOnce(&mut Node),
     ) -> Result<Reply, Refusal> {
         let (now, seq) = (self.state.now, self.seq);
@@ -478,11 +484,11 @@ impl Work<'_> {
         change(node);
         node.version += 1;
         (node.changed, node.changed_seq) = (now, seq);
-        node.history.push(seq, now, &what);
+        node.history.push(seq, now, &event);
         let subject = Subject::Node(id, node.name.as_str().into());
-        self.event(subject, what);
-        self.touch(Kind::Node);
-        self.room_grew();
+        self.event(subject, event);
+        self.touch(ObjectKind::Node);
+        self.capacity_freed();
         Ok(Reply::Done)
     }
 }
@@ -519,15 +525,15 @@ fn check_release(release: &str) -> Result<(), Refusal> {
     Err(Refusal::invalid(format!("invalid release: it has at most {RELEASE_BYTES_MAX} bytes")))
 }
 
-/// Can a node that knows formats up to this one be among those that write `spoken`?
-fn check_format(called: &str, known: u8, spoken: u8) -> Result<(), Refusal> {
-    if known < spoken {
+/// Can a node that knows formats up to this one be among those that write `in_use`?
+fn check_format(node_name: &str, supported: u8, in_use: u8) -> Result<(), Refusal> {
+    if supported < in_use {
         return Err(Refusal::invalid(format!(
-            "invalid version: node '{called}' knows entries up to format {known}, and this cluster writes format {spoken}: upgrade \
+            "invalid version: node '{node_name}' knows entries up to format {supported}, and this cluster writes format {in_use}: upgrade \
              its blixard first"
         )));
     }
-    if known < ENTRY_FORMAT_MIN {
+    if supported < ENTRY_FORMAT_MIN {
         return Err(Refusal::invalid(format!("invalid version: the oldest format of entries is {ENTRY_FORMAT_MIN}")));
     }
     Ok(())

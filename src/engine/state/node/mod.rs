@@ -3,11 +3,11 @@
 pub mod membership;
 pub mod votes;
 
-use super::apply::Work;
-use super::event::{Event, Subject, What};
+use super::apply::Transaction;
+use super::event::{Event, EventKind, Subject};
 use super::keyword_enum::words;
 use super::rules::RULES_POSITIONAL;
-use super::{History, Lease, NodeId, NodeRole, Offers, RaftId, Reply, Vm, VmId};
+use super::{AdapterOffers, History, Lease, NodeId, NodeRole, RaftId, Reply, Vm, VmId};
 use crate::text::{Refusal, name};
 use crate::util::clock::HybridTime;
 use serde::{Deserialize, Serialize};
@@ -27,7 +27,7 @@ pub const RATIO_PERCENT: RangeInclusive<u32> = 10..=10_000;
 words!(
     /// Does a node take VMs?
     #[derive(Default)]
-    Schedule: "schedule" {
+    NodeScheduleState: "schedule" {
         /// It does.
         #[default]
         Open = "open",
@@ -44,25 +44,25 @@ words!(
 
 /// Why a node takes no VMs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Closed {
+pub(crate) enum Unschedulable {
     Down,
     Lost,
-    Schedule(Schedule),
+    Schedule(NodeScheduleState),
 }
 
-impl std::fmt::Display for Closed {
+impl std::fmt::Display for Unschedulable {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            Closed::Down => f.write_str("down"),
-            Closed::Lost => f.write_str("lost"),
-            Closed::Schedule(schedule) => schedule.fmt(f),
+            Unschedulable::Down => f.write_str("down"),
+            Unschedulable::Lost => f.write_str("lost"),
+            Unschedulable::Schedule(schedule) => schedule.fmt(f),
         }
     }
 }
 
 /// How much of what a node has is promised to guests, in hundredths.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Ratios {
+pub struct OvercommitRatios {
     /// Of memory, within [`RATIO_PERCENT`].
     pub memory_percent: u32,
     /// Virtual CPUs of a host's CPUs; None: as many as they like, or as the node's configuration says.
@@ -71,9 +71,9 @@ pub struct Ratios {
     pub disk_percent: u32,
 }
 
-impl Default for Ratios {
-    fn default() -> Ratios {
-        Ratios { memory_percent: 100, cpus_percent: None, disk_percent: 100 }
+impl Default for OvercommitRatios {
+    fn default() -> OvercommitRatios {
+        OvercommitRatios { memory_percent: 100, cpus_percent: None, disk_percent: 100 }
     }
 }
 
@@ -82,11 +82,11 @@ impl Default for Ratios {
 pub struct NodeChanges {
     /// Sorted, each once.
     pub labels: Option<Vec<String>>,
-    /// See [`Ratios::memory_percent`].
+    /// See [`OvercommitRatios::memory_percent`].
     pub memory_percent: Option<u32>,
-    /// See [`Ratios::cpus_percent`].
+    /// See [`OvercommitRatios::cpus_percent`].
     pub cpus_percent: Option<u32>,
-    /// See [`Ratios::disk_percent`].
+    /// See [`OvercommitRatios::disk_percent`].
     pub disk_percent: Option<u32>,
 }
 
@@ -100,7 +100,8 @@ pub struct Node {
     /// Is its process up, as far as it has said?
     pub up: bool,
     /// Which of the node's starts was up last: the first part of its entries' numbers.
-    pub up_start: u64,
+    #[serde(rename = "up_start")]
+    pub up_run: u64,
     /// The host's boot_id, from its last `NodeUp`; empty before the first.
     pub host_boot: String,
     /// `qemu`, `simulated`, or [`NO_HYPERVISOR`].
@@ -118,11 +119,11 @@ pub struct Node {
     /// What VMs may ask for in `labels=`: sorted, each once.
     pub labels: Vec<String>,
     /// How much of it is promised.
-    pub ratios: Ratios,
+    pub ratios: OvercommitRatios,
     /// What it can run jobs with.
-    pub offers: Offers,
+    pub offers: AdapterOffers,
     /// Does it take VMs and jobs?
-    pub schedule: Schedule,
+    pub schedule: NodeScheduleState,
     /// The VM that a drain moves now.
     pub moving: Option<VmId>,
     /// What it is to be in Raft.
@@ -156,7 +157,7 @@ impl Node {
             id,
             name: name.to_owned(),
             up: false,
-            up_start: 0,
+            up_run: 0,
             host_boot: String::new(),
             hypervisor: String::new(),
             memory_bytes: 0,
@@ -165,9 +166,9 @@ impl Node {
             arch: String::new(),
             disk_bytes: 0,
             labels: Vec::new(),
-            offers: Offers::default(),
-            ratios: Ratios::default(),
-            schedule: Schedule::Open,
+            offers: AdapterOffers::default(),
+            ratios: OvercommitRatios::default(),
+            schedule: NodeScheduleState::Open,
             moving: None,
             role: NodeRole::Voter,
             raft: RaftId(id.0),
@@ -185,54 +186,54 @@ impl Node {
     }
 
     /// Is it there, as far as anybody knows?
-    pub fn is_there(&self) -> bool {
+    pub fn is_live(&self) -> bool {
         self.up && !self.lease.expired
     }
 
     /// Does it take VMs, and if not, why?
-    pub(super) fn is_open(&self) -> Result<(), Closed> {
+    pub(super) fn check_schedulable(&self) -> Result<(), Unschedulable> {
         match self.schedule {
-            _ if self.lease.expired => Err(Closed::Lost),
-            _ if !self.up => Err(Closed::Down),
-            Schedule::Open => Ok(()),
-            schedule => Err(Closed::Schedule(schedule)),
+            _ if self.lease.expired => Err(Unschedulable::Lost),
+            _ if !self.up => Err(Unschedulable::Down),
+            NodeScheduleState::Open => Ok(()),
+            schedule => Err(Unschedulable::Schedule(schedule)),
         }
     }
 
     /// Memory that may be promised, in bytes.
     pub fn memory_for_guests(&self) -> u64 {
-        percent(self.memory_bytes, self.ratios.memory_percent)
+        scale_percent(self.memory_bytes, self.ratios.memory_percent)
     }
 
     /// Virtual CPUs that may be promised; None: no limit.
     pub fn vcpus_for_guests(&self) -> Option<u64> {
-        let by_ratio = self.ratios.cpus_percent.map(|ratio| percent(u64::from(self.cpus), ratio));
+        let by_ratio = self.ratios.cpus_percent.map(|ratio| scale_percent(u64::from(self.cpus), ratio));
         by_ratio.into_iter().chain(self.vcpus_max.map(u64::from)).min()
     }
 
     /// CPUs that jobs may have together: those of the host, unless it is said how far they are promised.
     pub fn cpus_for_jobs(&self) -> u64 {
-        percent(u64::from(self.cpus), self.ratios.cpus_percent.unwrap_or(100))
+        scale_percent(u64::from(self.cpus), self.ratios.cpus_percent.unwrap_or(100))
     }
 
     /// Space for disks that may be promised, in bytes; None: it has not said what it has.
     pub fn disk_for_guests(&self) -> Option<u64> {
-        Some(self.disk_bytes).filter(|bytes| *bytes > 0).map(|bytes| percent(bytes, self.ratios.disk_percent))
+        Some(self.disk_bytes).filter(|bytes| *bytes > 0).map(|bytes| scale_percent(bytes, self.ratios.disk_percent))
     }
 
     /// Its last events, oldest first, at most [`super::HISTORY_MAX`].
     pub fn events(&self) -> impl Iterator<Item = Event> {
         let subject = Subject::Node(self.id, self.name.as_str().into());
-        self.history.iter().map(move |(seq, at, what)| Event { seq, at, subject: subject.clone(), what })
+        self.history.iter().map(move |(seq, at, kind)| Event { seq, at, subject: subject.clone(), kind })
     }
 }
 
-fn percent(of: u64, hundredths: u32) -> u64 {
-    u64::try_from(u128::from(of) * u128::from(hundredths) / 100).unwrap_or(u64::MAX)
+fn scale_percent(value: u64, ratio_percent: u32) -> u64 {
+    u64::try_from(u128::from(value) * u128::from(ratio_percent) / 100).unwrap_or(u64::MAX)
 }
 
 /// What a node says when it comes up.
-pub(super) struct NodeReport<'c> {
+pub(super) struct NodeUpArgs<'c> {
     pub(super) host_boot: &'c str,
     pub(super) hypervisor: &'c str,
     pub(super) memory_bytes: u64,
@@ -242,8 +243,8 @@ pub(super) struct NodeReport<'c> {
     pub(super) disk_bytes: u64,
 }
 
-impl Work<'_> {
-    pub(super) fn node_up(&mut self, report: &NodeReport<'_>) -> Result<Reply, Refusal> {
+impl Transaction<'_> {
+    pub(super) fn node_up(&mut self, report: &NodeUpArgs<'_>) -> Result<Reply, Refusal> {
         if report.host_boot.is_empty() || report.host_boot.len() > HOST_BOOT_BYTES_MAX {
             return Err(Refusal::invalid(format!("invalid boot_id: it has 1 to {HOST_BOOT_BYTES_MAX} bytes")));
         }
@@ -251,9 +252,9 @@ impl Work<'_> {
         if report.arch.len() > ARCH_BYTES_MAX {
             return Err(Refusal::invalid(format!("invalid architecture: it has at most {ARCH_BYTES_MAX} bytes")));
         }
-        let (mut earlier_boot, start) = (String::new(), self.boot);
-        let reply = self.change_node(What::Up, |node| {
-            (node.up, node.up_start, node.joined_with) = (true, start, None);
+        let (mut earlier_boot, run) = (String::new(), self.boot);
+        let reply = self.change_node(EventKind::Up, |node| {
+            (node.up, node.up_run, node.joined_with) = (true, run, None);
             earlier_boot = std::mem::replace(&mut node.host_boot, report.host_boot.to_owned());
             report.hypervisor.clone_into(&mut node.hypervisor);
             (node.memory_bytes, node.cpus) = (report.memory_bytes, report.cpus);
@@ -261,18 +262,18 @@ impl Work<'_> {
             report.arch.clone_into(&mut node.arch);
         })?;
         if !earlier_boot.is_empty() && earlier_boot != report.host_boot {
-            self.each_on(self.node, Vm::host_gone)?;
-            self.jobs_lost(self.node, "its host was started anew while it ran");
+            self.change_vms_on(self.node, Vm::host_gone)?;
+            self.mark_jobs_lost(self.node, "its host was started anew while it ran");
         }
         Ok(reply)
     }
 
     pub(super) fn node_down(&mut self) -> Result<Reply, Refusal> {
         // Its lease may go on for a while, and says no more that there is an agent.
-        self.change_node(What::Down, |node| (node.up, node.up_start) = (false, 0))
+        self.change_node(EventKind::Down, |node| (node.up, node.up_run) = (false, 0))
     }
 
-    pub(super) fn change_node(&mut self, what: What, change: impl FnOnce(&mut Node)) -> Result<Reply, Refusal> {
-        self.change_node_of(self.node, what, change)
+    pub(super) fn change_node(&mut self, kind: EventKind, change: impl FnOnce(&mut Node)) -> Result<Reply, Refusal> {
+        self.change_node_by_id(self.node, kind, change)
     }
 }

@@ -1,12 +1,12 @@
 //! Commands about queues, and how they are called: a queue is there from the first time that somebody names it.
 
-use super::bulk::Sweep;
+use super::bulk::QueueBulkOp;
 use super::dispatch::QUEUES_MAX;
-use super::settings::{QueueVerb, Settings};
-use crate::engine::state::apply::Work;
+use super::settings::{QueueSettings, QueueVerb};
+use crate::engine::state::apply::Transaction;
 use crate::engine::state::job::Job;
 use crate::engine::state::route::DEFAULT_QUEUE;
-use crate::engine::state::{About, JobId, Kind, Operation, Question, Reply, State, Subject, What};
+use crate::engine::state::{AccessTarget, EventKind, JobId, ObjectKind, Operation, Reply, RouteQuery, State, Subject};
 use crate::text::attrs::shown;
 use crate::text::{Refusal, name};
 use crate::util::clock::HybridTime;
@@ -15,11 +15,11 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 /// The most jobs that one entry makes or changes as parts of arrays and queues: no other entry is applied meanwhile.
-pub const AT_ONCE_MAX: usize = 16_384;
+pub const BULK_JOBS_MAX: usize = 16_384;
 
 /// A queue that was named.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct QueueMark {
+pub struct QueueRecord {
     /// Its name.
     pub name: Arc<str>,
     /// When somebody last changed it.
@@ -32,7 +32,7 @@ pub struct QueueMark {
 
 impl State {
     /// A queue by number.
-    pub fn queue(&self, number: u64) -> Option<&QueueMark> {
+    pub fn queue(&self, number: u64) -> Option<&QueueRecord> {
         self.jobs.queues.get(&number)
     }
 
@@ -42,9 +42,9 @@ impl State {
     }
 
     /// The queues with a number greater than `after`, by number.
-    pub fn queues_after(&self, after: u64) -> impl Iterator<Item = (u64, &QueueMark)> {
+    pub fn queues_after(&self, after: u64) -> impl Iterator<Item = (u64, &QueueRecord)> {
         let range = (Bound::Excluded(after), Bound::Unbounded);
-        self.jobs.queues.range(range).map(|(number, mark)| (*number, mark))
+        self.jobs.queues.range(range).map(|(number, record)| (*number, record))
     }
 
     /// The jobs of a queue that have failed more than once, and in vain, the newest first.
@@ -54,12 +54,12 @@ impl State {
     }
 
     /// Where a job would go, and why, in `key value` lines; and whether its queue takes it.
-    pub fn explain_route(&self, question: &Question) -> String {
-        let text = self.routes().explain(question);
-        let refused = self.routes().route(question).accepted().ok().and_then(|route| {
+    pub fn explain_route(&self, query: &RouteQuery) -> String {
+        let text = self.routes().explain(query);
+        let refused = self.routes().route(query).into_result().ok().and_then(|route| {
             self.jobs.queue.settings(&route.queue).check_isolation(&route.queue, route.isolation).err()
         });
-        refused.map_or(text.clone(), |refusal| format!("{text}rejected {}\n", refusal.sentence))
+        refused.map_or(text.clone(), |refusal| format!("{text}rejected {}\n", refusal.message))
     }
 
     /// What is said of a queue, in `key value` lines.
@@ -69,14 +69,14 @@ impl State {
     }
 
     /// The oldest queue that has no jobs, and of which nothing was set: the next job that names it makes it anew.
-    fn needless_queue(&self) -> Option<(u64, Arc<str>)> {
-        let is_needless = |mark: &QueueMark| {
-            mark.jobs == 0
-                && &*mark.name != DEFAULT_QUEUE
-                && self.jobs.queue.settings(&mark.name) == Settings::default()
+    fn evictable_queue(&self) -> Option<(u64, Arc<str>)> {
+        let is_evictable = |record: &QueueRecord| {
+            record.jobs == 0
+                && &*record.name != DEFAULT_QUEUE
+                && self.jobs.queue.settings(&record.name) == QueueSettings::default()
         };
-        let found = self.jobs.queues.iter().find(|(_, mark)| is_needless(mark));
-        found.map(|(number, mark)| (*number, mark.name.clone()))
+        let found = self.jobs.queues.iter().find(|(_, record)| is_evictable(record));
+        found.map(|(number, record)| (*number, record.name.clone()))
     }
 
     /// How many wait in a queue, and how many of its jobs have a node.
@@ -85,114 +85,114 @@ impl State {
     }
 }
 
-impl Work<'_> {
+impl Transaction<'_> {
     /// A number for a queue that is named for the first time.
-    pub(crate) fn number_queue(&mut self, called: &str) -> Result<u64, Refusal> {
-        if let Some(number) = self.state.queue_named(called) {
+    pub(crate) fn ensure_queue(&mut self, queue_name: &str) -> Result<u64, Refusal> {
+        if let Some(number) = self.state.queue_named(queue_name) {
             return Ok(number);
         }
-        name::check(called)?;
+        name::check(queue_name)?;
         if self.state.jobs.queues.len() >= QUEUES_MAX
-            && let Some((number, name)) = self.state.needless_queue()
+            && let Some((number, name)) = self.state.evictable_queue()
         {
-            self.forget_queue(&name, number);
+            self.remove_queue(&name, number);
         }
         let jobs = &mut self.state.jobs;
         // There is always room for the one that nobody has to name.
-        if jobs.queues.len() >= QUEUES_MAX && called != DEFAULT_QUEUE {
-            let sentence =
-                format!("no capacity: {QUEUES_MAX} queues are the most, and '{}' would be new", shown(called));
-            return Err(Refusal::no_space(sentence));
+        if jobs.queues.len() >= QUEUES_MAX && queue_name != DEFAULT_QUEUE {
+            let message =
+                format!("no capacity: {QUEUES_MAX} queues are the most, and '{}' would be new", shown(queue_name));
+            return Err(Refusal::no_space(message));
         }
         jobs.last_queue += 1;
-        let (number, name) = (jobs.last_queue, Arc::<str>::from(called));
+        let (number, name) = (jobs.last_queue, Arc::<str>::from(queue_name));
         jobs.queue_numbers.insert(name.clone(), number);
-        jobs.queues.insert(number, QueueMark { name, changed: self.state.now, changed_seq: self.seq, jobs: 0 });
-        self.touch_members(Kind::Queue);
+        jobs.queues.insert(number, QueueRecord { name, changed: self.state.now, changed_seq: self.seq, jobs: 0 });
+        self.touch_members(ObjectKind::Queue);
         Ok(number)
     }
 
-    pub(crate) fn queue_verb(&mut self, called: &str, verb: &QueueVerb) -> Result<Reply, Refusal> {
-        self.allowed(About::Cluster, Operation::Administer, "jobs/queues")?;
-        let is_new = self.state.queue_named(called).is_none();
-        let number = self.number_queue(called)?;
+    pub(crate) fn queue_verb(&mut self, queue_name: &str, verb: &QueueVerb) -> Result<Reply, Refusal> {
+        self.check_permission(AccessTarget::Cluster, Operation::Administer, "jobs/queues")?;
+        let is_new = self.state.queue_named(queue_name).is_none();
+        let number = self.ensure_queue(queue_name)?;
         let now_ms = self.state.now.millis();
         let queue = &mut self.state.jobs.queue;
-        let before = queue.settings(called);
+        let before = queue.settings(queue_name);
         match verb {
-            QueueVerb::Set(changes) => queue.set(called, changes, now_ms),
-            QueueVerb::Pause => queue.pause(called, true, now_ms),
-            QueueVerb::Resume => queue.pause(called, false, now_ms),
-            QueueVerb::Purge => return self.sweep(called, Sweep::Purge),
-            QueueVerb::Retry => return self.sweep(called, Sweep::Retry),
+            QueueVerb::Set(changes) => queue.set(queue_name, changes, now_ms),
+            QueueVerb::Pause => queue.pause(queue_name, true, now_ms),
+            QueueVerb::Resume => queue.pause(queue_name, false, now_ms),
+            QueueVerb::Purge => return self.start_bulk_op(queue_name, QueueBulkOp::Purge),
+            QueueVerb::Retry => return self.start_bulk_op(queue_name, QueueBulkOp::Retry),
             QueueVerb::Delete if is_new => {
-                return Err(Refusal::not_found(format!("the queue '{}' was not found", shown(called))));
+                return Err(Refusal::not_found(format!("the queue '{}' was not found", shown(queue_name))));
             }
-            QueueVerb::Delete => return self.queue_delete(called, number),
+            QueueVerb::Delete => return self.queue_delete(queue_name, number),
         }
-        if self.state.jobs.queue.settings(called) == before && !is_new {
+        if self.state.jobs.queue.settings(queue_name) == before && !is_new {
             return Ok(Reply::Unchanged);
         }
-        if let Some(mark) = self.state.jobs.queues.get_mut(&number) {
-            (mark.changed, mark.changed_seq) = (self.state.now, self.seq);
+        if let Some(record) = self.state.jobs.queues.get_mut(&number) {
+            (record.changed, record.changed_seq) = (self.state.now, self.seq);
         }
-        self.event(Subject::Queue(called.into()), if is_new { What::Created } else { What::Set });
+        self.event(Subject::Queue(queue_name.into()), if is_new { EventKind::Created } else { EventKind::Set });
         Ok(if is_new { Reply::Created(number) } else { Reply::Done })
     }
 
     /// Gives the name back, with all that was set; the next job that names it makes it anew.
-    fn queue_delete(&mut self, called: &str, number: u64) -> Result<Reply, Refusal> {
-        let jobs = self.state.queue(number).map_or(0, |mark| mark.jobs);
+    fn queue_delete(&mut self, queue_name: &str, number: u64) -> Result<Reply, Refusal> {
+        let jobs = self.state.queue(number).map_or(0, |record| record.jobs);
         if jobs > 0 {
             return Err(Refusal::busy(format!(
-                "the queue '{called}' is busy: it still has jobs ({jobs}, with those that have ended and are kept); delete them first"
+                "the queue '{queue_name}' is busy: it still has jobs ({jobs}, with those that have ended and are kept); delete them first"
             )));
         }
-        self.forget_queue(called, number);
+        self.remove_queue(queue_name, number);
         Ok(Reply::Done)
     }
 
-    fn forget_queue(&mut self, called: &str, number: u64) {
+    fn remove_queue(&mut self, queue_name: &str, number: u64) {
         let now_ms = self.state.now.millis();
         let jobs = &mut self.state.jobs;
-        jobs.queue.unset(called, now_ms);
-        jobs.queue_numbers.remove(called);
+        jobs.queue.unset(queue_name, now_ms);
+        jobs.queue_numbers.remove(queue_name);
         jobs.queues.remove(&number);
-        self.event(Subject::Queue(called.into()), What::Removed);
+        self.event(Subject::Queue(queue_name.into()), EventKind::Removed);
     }
 
     /// One more job is of this queue, or one less.
-    pub(crate) fn count_in_queue(&mut self, called: &str, count: impl FnOnce(u64) -> u64) {
-        if let Some(number) = self.state.queue_named(called)
-            && let Some(mark) = self.state.jobs.queues.get_mut(&number)
+    pub(crate) fn adjust_queue_job_count(&mut self, queue_name: &str, count: impl FnOnce(u64) -> u64) {
+        if let Some(number) = self.state.queue_named(queue_name)
+            && let Some(record) = self.state.jobs.queues.get_mut(&number)
         {
-            mark.jobs = count(mark.jobs);
+            record.jobs = count(record.jobs);
         }
     }
 
     /// So many more are made or changed.
-    pub(crate) fn change_jobs(&mut self, more: usize) -> Result<(), Refusal> {
+    pub(crate) fn charge_job_changes(&mut self, more: usize) -> Result<(), Refusal> {
         self.jobs_changed = self.jobs_changed.saturating_add(more);
-        if self.jobs_changed > AT_ONCE_MAX {
+        if self.jobs_changed > BULK_JOBS_MAX {
             return Err(Refusal::no_space(format!(
-                "no capacity: {AT_ONCE_MAX} jobs of arrays and queues are the most that one write makes or changes; write less at once"
+                "no capacity: {BULK_JOBS_MAX} jobs of arrays and queues are the most that one write makes or changes; write less at once"
             )));
         }
         Ok(())
     }
 
     /// Does this to each; what can't be done to one is left.
-    pub(crate) fn each_of(
+    pub(crate) fn change_each_job(
         &mut self,
         jobs: Vec<JobId>,
         change: impl Fn(&mut Self, &mut Job) -> Result<crate::engine::state::job::JobChange, Refusal>,
     ) -> Result<Reply, Refusal> {
-        self.change_jobs(jobs.len())?;
+        self.charge_job_changes(jobs.len())?;
         let mut reply = Reply::Unchanged;
         for id in jobs {
             let Some(mut job) = self.state.job(id).map(|job| Job::clone(job)) else { continue };
             if let Ok(change) = change(self, &mut job)
-                && self.carry_out_job(job, change) == Reply::Done
+                && self.apply_job_change(job, change) == Reply::Done
             {
                 reply = Reply::Done;
             }

@@ -2,20 +2,20 @@
 
 use crate::engine::state::Isolation;
 use crate::engine::state::vm::constraints::PRIORITY_MAX;
-use crate::text::attrs::{Attr, check_once, shown};
+use crate::text::attrs::{Attr, check_no_duplicates, shown};
 use crate::text::{Refusal, unknown};
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::ops::RangeInclusive;
 
 /// Jobs that a queue may run at once, in all and of one user, where it is limited.
-pub const RUNNING: RangeInclusive<u64> = 1..=1_000_000;
+pub const RUNNING_RANGE: RangeInclusive<u64> = 1..=1_000_000;
 /// Jobs that may begin in a second, where it is limited.
-pub const PER_SECOND: RangeInclusive<u64> = 1..=10_000;
+pub const PER_SECOND_RANGE: RangeInclusive<u64> = 1..=10_000;
 /// The weight of a queue beside others.
-pub const WEIGHT: RangeInclusive<u64> = 1..=1_000;
+pub const WEIGHT_RANGE: RangeInclusive<u64> = 1..=1_000;
 /// Jobs that may wait in a queue.
-pub const WAITING: RangeInclusive<u64> = 1..=1_000_000;
+pub const WAITING_RANGE: RangeInclusive<u64> = 1..=1_000_000;
 /// Jobs that may wait in a queue of which nothing else is said.
 pub const WAITING_MAX_DEFAULT: u64 = 100_000;
 /// The priority of a job that says nothing.
@@ -29,30 +29,30 @@ pub const SETTABLE: &[&str] =
 
 /// Some of the ways in which jobs run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Levels(u8);
+pub struct IsolationSet(u8);
 
-impl Levels {
+impl IsolationSet {
     fn bit(level: Isolation) -> u8 {
         1 << Isolation::ALL.iter().position(|known| *known == level).unwrap_or_default()
     }
 
     fn has(self, level: Isolation) -> bool {
-        self.0 & Levels::bit(level) != 0
+        self.0 & IsolationSet::bit(level) != 0
     }
 
-    fn parse(text: &str) -> Result<Levels, Refusal> {
+    fn parse(text: &str) -> Result<IsolationSet, Refusal> {
         let levels = text.split(',').map(str::parse::<Isolation>);
-        levels.map(|level| level.map(Levels::bit)).try_fold(0, |all, bit| Ok(all | bit?)).map(Levels)
+        levels.map(|level| level.map(IsolationSet::bit)).try_fold(0, |all, bit| Ok(all | bit?)).map(IsolationSet)
     }
 }
 
 /// As they are written, with commas between them.
-impl fmt::Display for Levels {
+impl fmt::Display for IsolationSet {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mut between = "";
+        let mut separator = "";
         for level in Isolation::ALL.iter().filter(|level| self.has(**level)) {
-            write!(f, "{between}{level}")?;
-            between = ",";
+            write!(f, "{separator}{level}")?;
+            separator = ",";
         }
         Ok(())
     }
@@ -60,26 +60,26 @@ impl fmt::Display for Levels {
 
 /// What is set of a queue.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Settings {
-    /// Jobs that run at once, within [`RUNNING`]; None: any number.
+pub struct QueueSettings {
+    /// Jobs that run at once, within [`RUNNING_RANGE`]; None: any number.
     pub running_max: Option<u64>,
-    /// Jobs of one user that run at once, within [`RUNNING`]; None: any number.
+    /// Jobs of one user that run at once, within [`RUNNING_RANGE`]; None: any number.
     pub per_user_max: Option<u64>,
-    /// Jobs that begin in a second, within [`PER_SECOND`]: so many at once, and as many in each second after; None: any number.
+    /// Jobs that begin in a second, within [`PER_SECOND_RANGE`]: so many at once, and as many in each second after; None: any number.
     pub per_second: Option<u64>,
-    /// Its share beside other queues in which jobs wait, within [`WEIGHT`].
+    /// Its share beside other queues in which jobs wait, within [`WEIGHT_RANGE`].
     pub weight: u64,
-    /// Jobs that may wait, within [`WAITING`].
+    /// Jobs that may wait, within [`WAITING_RANGE`].
     pub waiting_max: u64,
     /// How its jobs may run; None: in any way.
-    pub allowed: Option<Levels>,
+    pub allowed: Option<IsolationSet>,
     /// None of its jobs begins.
     pub paused: bool,
 }
 
-impl Default for Settings {
-    fn default() -> Settings {
-        Settings {
+impl Default for QueueSettings {
+    fn default() -> QueueSettings {
+        QueueSettings {
             running_max: None,
             per_user_max: None,
             per_second: None,
@@ -94,22 +94,22 @@ impl Default for Settings {
 /// What `set` changes; the outer None: as it was, the inner one: no limit.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct QueueChanges {
-    /// See [`Settings::running_max`].
+    /// See [`QueueSettings::running_max`].
     #[serde(with = "crate::engine::state::nested_option")]
     pub running_max: Option<Option<u64>>,
-    /// See [`Settings::per_user_max`].
+    /// See [`QueueSettings::per_user_max`].
     #[serde(with = "crate::engine::state::nested_option")]
     pub per_user_max: Option<Option<u64>>,
-    /// See [`Settings::per_second`].
+    /// See [`QueueSettings::per_second`].
     #[serde(with = "crate::engine::state::nested_option")]
     pub per_second: Option<Option<u64>>,
-    /// See [`Settings::weight`].
+    /// See [`QueueSettings::weight`].
     pub weight: Option<u64>,
-    /// See [`Settings::waiting_max`].
+    /// See [`QueueSettings::waiting_max`].
     pub waiting_max: Option<u64>,
-    /// See [`Settings::allowed`].
+    /// See [`QueueSettings::allowed`].
     #[serde(with = "crate::engine::state::nested_option")]
-    pub allowed: Option<Option<Levels>>,
+    pub allowed: Option<Option<IsolationSet>>,
 }
 
 /// What is asked of a queue.
@@ -135,7 +135,7 @@ impl QueueChanges {
     /// # Errors
     /// EINVAL: what is wrong, and what would be right.
     pub fn parse(attrs: &[Attr]) -> Result<QueueChanges, Refusal> {
-        check_once(attrs)?;
+        check_no_duplicates(attrs)?;
         let mut changes = QueueChanges::default();
         for attr in attrs {
             let key = attr.key.as_str();
@@ -147,13 +147,13 @@ impl QueueChanges {
                 || Refusal::invalid(format!("invalid attribute '{key}': a value is missing, as in {key}={example}"));
             let text = attr.value.as_deref().ok_or_else(missing)?;
             match key {
-                "running-max" => changes.running_max = Some(limit(key, text, RUNNING)?),
-                "per-user-max" => changes.per_user_max = Some(limit(key, text, RUNNING)?),
-                "per-second" => changes.per_second = Some(limit(key, text, PER_SECOND)?),
+                "running-max" => changes.running_max = Some(limit(key, text, RUNNING_RANGE)?),
+                "per-user-max" => changes.per_user_max = Some(limit(key, text, RUNNING_RANGE)?),
+                "per-second" => changes.per_second = Some(limit(key, text, PER_SECOND_RANGE)?),
                 "allow-isolation" if text == NO_LIMIT => changes.allowed = Some(None),
-                "allow-isolation" => changes.allowed = Some(Some(Levels::parse(text)?)),
-                "weight" => changes.weight = Some(number(key, text, WEIGHT)?),
-                _waiting_max => changes.waiting_max = Some(number(key, text, WAITING)?),
+                "allow-isolation" => changes.allowed = Some(Some(IsolationSet::parse(text)?)),
+                "weight" => changes.weight = Some(number(key, text, WEIGHT_RANGE)?),
+                _waiting_max => changes.waiting_max = Some(number(key, text, WAITING_RANGE)?),
             }
         }
         if changes == QueueChanges::default() {
@@ -163,22 +163,22 @@ impl QueueChanges {
     }
 }
 
-fn limit(key: &str, text: &str, within: RangeInclusive<u64>) -> Result<Option<u64>, Refusal> {
+fn limit(key: &str, text: &str, range: RangeInclusive<u64>) -> Result<Option<u64>, Refusal> {
     if text == NO_LIMIT {
         return Ok(None);
     }
-    let or_none = |r: Refusal| Refusal::invalid(format!("{}, or {NO_LIMIT}", r.sentence));
-    number(key, text, within).map(Some).map_err(or_none)
+    let or_none = |r: Refusal| Refusal::invalid(format!("{}, or {NO_LIMIT}", r.message));
+    number(key, text, range).map(Some).map_err(or_none)
 }
 
-fn number(key: &str, text: &str, within: RangeInclusive<u64>) -> Result<u64, Refusal> {
+fn number(key: &str, text: &str, range: RangeInclusive<u64>) -> Result<u64, Refusal> {
     let digits = !text.is_empty() && text.bytes().all(|b| b.is_ascii_digit());
-    let number = digits.then(|| text.parse().ok()).flatten().filter(|number| within.contains(number));
-    let (least, most) = (within.start(), within.end());
-    number.ok_or_else(|| Refusal::invalid(format!("invalid {key}={}: {least} to {most} is allowed", shown(text))))
+    let number = digits.then(|| text.parse().ok()).flatten().filter(|number| range.contains(number));
+    let (min, max) = (range.start(), range.end());
+    number.ok_or_else(|| Refusal::invalid(format!("invalid {key}={}: {min} to {max} is allowed", shown(text))))
 }
 
-impl Settings {
+impl QueueSettings {
     /// May a job of this queue run so?
     ///
     /// # Errors
@@ -194,8 +194,8 @@ impl Settings {
 
     /// With these changes.
     #[must_use]
-    pub fn with(&self, changes: &QueueChanges) -> Settings {
-        Settings {
+    pub fn with_changes(&self, changes: &QueueChanges) -> QueueSettings {
+        QueueSettings {
             running_max: changes.running_max.unwrap_or(self.running_max),
             per_user_max: changes.per_user_max.unwrap_or(self.per_user_max),
             per_second: changes.per_second.unwrap_or(self.per_second),
@@ -221,8 +221,8 @@ impl fmt::Display for QueueChanges {
             number(self.waiting_max),
             self.allowed.map(|allowed| allowed.map_or(NO_LIMIT.to_owned(), |levels| levels.to_string())),
         ];
-        let mut said = SETTABLE.iter().zip(values).filter_map(|(key, value)| Some((key, value?)));
-        said.try_for_each(|(key, value)| write!(f, " {key}={value}"))
+        let mut given = SETTABLE.iter().zip(values).filter_map(|(key, value)| Some((key, value?)));
+        given.try_for_each(|(key, value)| write!(f, " {key}={value}"))
     }
 }
 

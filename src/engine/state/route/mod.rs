@@ -12,7 +12,7 @@ mod syntax;
 use crate::text::attrs::{TEXT_BYTES_MAX, quote};
 use crate::text::kv::KeyValues;
 use crate::text::{Code, Refusal, duration, size};
-use rule::{Isolation, Limits, Rule};
+use rule::{Isolation, RoutingRule, RuleLimits};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
@@ -30,20 +30,20 @@ pub const DEFAULT_QUEUE: &str = "default";
 pub struct Routes {
     version: u64,
     text: Arc<str>,
-    rules: Arc<[Placed]>,
+    rules: Arc<[NumberedRule]>,
 }
 
 /// A rule, and where it stands in the text.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-struct Placed {
+struct NumberedRule {
     /// The number of its line, from 1.
     line: u32,
-    rule: Rule,
+    rule: RoutingRule,
 }
 
 /// What is asked for a job. None: the job says nothing about it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Question {
+pub struct RouteQuery {
     /// Whose job it is.
     pub user: String,
     /// The queue that it asks for.
@@ -70,7 +70,7 @@ pub struct Question {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Route {
     /// The rule that says so; None: none matched.
-    pub rule: Option<Matched>,
+    pub rule: Option<MatchedRule>,
     /// Its queue.
     pub queue: String,
     /// Its isolation.
@@ -92,12 +92,12 @@ pub struct Route {
     /// How long it may run, in milliseconds: its own, else the rule's default, else the rule's limit.
     pub timeout_ms: Option<u64>,
     /// The rule's limits, for what is still None: see [`Route::cpus_or`] and its like.
-    pub limits: Limits,
+    pub limits: RuleLimits,
 }
 
 /// The rule that matched.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Matched {
+pub struct MatchedRule {
     /// The number of its line, from 1.
     pub line: u32,
     /// The line.
@@ -106,28 +106,28 @@ pub struct Matched {
 
 /// Where a job goes.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Routed {
+pub enum RoutingDecision {
     /// There.
-    To(Box<Route>),
+    Accepted(Box<Route>),
     /// Nowhere.
     Rejected {
         /// The rule that says so.
-        rule: Matched,
+        rule: MatchedRule,
         /// Why, for whoever wanted the job.
-        sentence: String,
+        message: String,
     },
 }
 
-impl Routed {
+impl RoutingDecision {
     /// The route, or the refusal that the job's writer gets.
     ///
     /// # Errors
     /// EACCES with the rule's number and its sentence.
-    pub fn accepted(self) -> Result<Route, Refusal> {
+    pub fn into_result(self) -> Result<Route, Refusal> {
         match self {
-            Routed::To(route) => Ok(*route),
-            Routed::Rejected { rule, sentence } => {
-                Err(Refusal::denied(format!("permission denied by line {} of jobs/routes: {sentence}", rule.line)))
+            RoutingDecision::Accepted(route) => Ok(*route),
+            RoutingDecision::Rejected { rule, message } => {
+                Err(Refusal::denied(format!("permission denied by line {} of jobs/routes: {message}", rule.line)))
             }
         }
     }
@@ -153,15 +153,15 @@ impl Route {
         let list = |items: &[String]| Some(items.join(",")).filter(|list| !list.is_empty());
         text.line("queue", &self.queue)
             .line("isolation", self.isolation)
-            .maybe("adapter", self.adapter.as_deref())
-            .maybe("nodes", list(&self.nodes))
-            .maybe("node-labels", list(&self.node_labels))
-            .maybe("image", self.image.as_deref())
-            .maybe("cpus", self.cpus)
-            .maybe("memory", self.memory_bytes.map(size::print))
-            .maybe("disk", self.disk_bytes.map(size::print))
-            .maybe("timeout", self.timeout_ms.map(duration::print))
-            .maybe("limits", Some(self.limits.to_string()).filter(|limits| !limits.is_empty()))
+            .optional_line("adapter", self.adapter.as_deref())
+            .optional_line("nodes", list(&self.nodes))
+            .optional_line("node-labels", list(&self.node_labels))
+            .optional_line("image", self.image.as_deref())
+            .optional_line("cpus", self.cpus)
+            .optional_line("memory", self.memory_bytes.map(size::print))
+            .optional_line("disk", self.disk_bytes.map(size::print))
+            .optional_line("timeout", self.timeout_ms.map(duration::print))
+            .optional_line("limits", Some(self.limits.to_string()).filter(|limits| !limits.is_empty()))
     }
 }
 
@@ -193,59 +193,64 @@ impl Routes {
     /// [`ROUTES_BYTES_MAX`], [`RULES_MAX`].
     pub fn replaced(&self, text: &str) -> Result<Routes, Refusal> {
         check_bytes(text.len())?;
-        self.changed(text.to_owned(), parsed(text, 0)?)
+        self.changed(text.to_owned(), parse_rules(text, 0)?)
     }
 
     /// These rules behind those that are there: what `>>` does. Nothing written is the same version.
     ///
     /// # Errors
     /// As [`Routes::replaced`]; lines are counted from the first of `text`.
-    pub fn added(&self, text: &str) -> Result<Routes, Refusal> {
-        let open = if self.text.is_empty() || self.text.ends_with('\n') || text.is_empty() { "" } else { "\n" };
-        let before = [&*self.text, open].concat();
+    pub fn appended(&self, text: &str) -> Result<Routes, Refusal> {
+        let separator = if self.text.is_empty() || self.text.ends_with('\n') || text.is_empty() { "" } else { "\n" };
+        let before = [&*self.text, separator].concat();
         check_bytes(before.len().saturating_add(text.len()))?;
         let first = before.bytes().filter(|b| *b == b'\n').count();
-        let rules = [self.rules.to_vec(), parsed(text, first)?].concat();
+        let rules = [self.rules.to_vec(), parse_rules(text, first)?].concat();
         self.changed([&before, text].concat(), rules)
     }
 
-    fn changed(&self, text: String, rules: Vec<Placed>) -> Result<Routes, Refusal> {
+    fn changed(&self, text: String, rules: Vec<NumberedRule>) -> Result<Routes, Refusal> {
         if rules.len() > RULES_MAX {
-            let sentence = format!("no capacity: {} rules together, and {RULES_MAX} are the most", rules.len());
-            return Err(Refusal::no_space(sentence));
+            let message = format!("no capacity: {} rules together, and {RULES_MAX} are the most", rules.len());
+            return Err(Refusal::no_space(message));
         }
         let version = if *text == *self.text { self.version } else { self.version.saturating_add(1) };
         Ok(Routes { version, text: text.into(), rules: rules.into() })
     }
 
     /// Where this job goes. It costs at most a look at each rule.
-    pub fn route(&self, question: &Question) -> Routed {
-        match self.rules.iter().find(|placed| placed.rule.holds(question)) {
-            None => Rule::no_rule().routed(question, None),
-            Some(placed) => placed.rule.routed(question, Some(self.matched(placed))),
+    pub fn route(&self, query: &RouteQuery) -> RoutingDecision {
+        match self.rules.iter().find(|numbered| numbered.rule.matches(query)) {
+            None => RoutingRule::fallback().decide(query, None),
+            Some(numbered) => numbered.rule.decide(query, Some(self.matched(numbered))),
         }
     }
 
     /// Where this job would go, and why, in `key value` lines: the rule and what it gives, then of each rule before it the
     /// first condition that does not hold.
-    pub fn explain(&self, question: &Question) -> String {
-        let text = KeyValues::new().line("asked", question);
-        let text = match self.route(question) {
-            Routed::To(route) => match &route.rule {
+    pub fn explain(&self, query: &RouteQuery) -> String {
+        let text = KeyValues::new().line("asked", query);
+        let text = match self.route(query) {
+            RoutingDecision::Accepted(route) => match &route.rule {
                 Some(rule) => route.lines(text.line("rule", rule.line).line("text", &rule.text)),
                 None => route.lines(text.line("rule", "none")),
             },
-            Routed::Rejected { rule, sentence } => {
-                text.line("rule", rule.line).line("text", rule.text).line("rejected", sentence)
+            RoutingDecision::Rejected { rule, message } => {
+                text.line("rule", rule.line).line("text", rule.text).line("rejected", message)
             }
         };
-        let passed = self.rules.iter().map_while(|placed| Some((placed.line, placed.rule.fails(question)?)));
-        passed.fold(text, |text, (line, why)| text.line("passed-over", format_args!("{line} {why}"))).print()
+        let skipped = self
+            .rules
+            .iter()
+            .map_while(|numbered| Some((numbered.line, numbered.rule.first_failing_condition(query)?)));
+        skipped
+            .fold(text, |text, (line, condition)| text.line("passed-over", format_args!("{line} {condition}")))
+            .print()
     }
 
-    fn matched(&self, placed: &Placed) -> Matched {
-        let line = self.text.split('\n').nth(placed.line.saturating_sub(1) as usize);
-        Matched { line: placed.line, text: line.unwrap_or_default().trim().to_owned() }
+    fn matched(&self, numbered: &NumberedRule) -> MatchedRule {
+        let line = self.text.split('\n').nth(numbered.line.saturating_sub(1) as usize);
+        MatchedRule { line: numbered.line, text: line.unwrap_or_default().trim().to_owned() }
     }
 }
 
@@ -253,30 +258,30 @@ fn check_bytes(bytes: usize) -> Result<(), Refusal> {
     if bytes <= ROUTES_BYTES_MAX {
         return Ok(());
     }
-    let sentence = format!("the rules are too long: {bytes} bytes together, and {ROUTES_BYTES_MAX} are the most");
-    Err(Refusal::new(Code::TooLong, sentence))
+    let message = format!("the rules are too long: {bytes} bytes together, and {ROUTES_BYTES_MAX} are the most");
+    Err(Refusal::new(Code::TooLong, message))
 }
 
 /// The rules of a text whose first line has `before` lines before it.
-fn parsed(text: &str, before: usize) -> Result<Vec<Placed>, Refusal> {
+fn parse_rules(text: &str, before: usize) -> Result<Vec<NumberedRule>, Refusal> {
     let mut rules = Vec::new();
     for (index, line) in text.split('\n').enumerate() {
         let line = line.strip_suffix('\r').unwrap_or(line);
-        let here = |r: Refusal| Refusal::new(r.code, format!("line {}, {}", index + 1, r.sentence));
-        if let Some(rule) = syntax::parse(line).map_err(here)? {
+        let with_line_number = |r: Refusal| Refusal::new(r.code, format!("line {}, {}", index + 1, r.message));
+        if let Some(rule) = syntax::parse(line).map_err(with_line_number)? {
             // No text has as many lines: a longer one is refused.
             let line = u32::try_from(before + index + 1).unwrap_or(u32::MAX);
-            rules.push(Placed { line, rule });
+            rules.push(NumberedRule { line, rule });
         }
     }
     Ok(rules)
 }
 
 /// The question as it might have been written into `jobs/new`, and who asks.
-impl std::fmt::Display for Question {
+impl std::fmt::Display for RouteQuery {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "user={}", quote(&self.user))?;
-        let said = [
+        let attributes = [
             ("queue", self.queue.clone()),
             ("labels", Some(self.labels.join(",")).filter(|labels| !labels.is_empty())),
             ("image", self.image.clone()),
@@ -287,7 +292,8 @@ impl std::fmt::Display for Question {
             ("count", self.count.map(|count| count.to_string())),
             ("timeout", self.timeout_ms.map(duration::print)),
         ];
-        said.iter()
+        attributes
+            .iter()
             .filter_map(|(key, value)| Some((key, value.as_ref()?)))
             .try_for_each(|(key, value)| write!(f, " {key}={}", quote(value)))
     }

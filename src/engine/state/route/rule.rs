@@ -3,7 +3,7 @@
 //! A condition looks at what the job says, and not at what it would get: `memory>=4G` does not hold for a job that says
 //! nothing of memory. `memory=` (nothing behind it) holds for that one alone.
 
-use super::{DEFAULT_QUEUE, Matched, Question, Route, Routed};
+use super::{DEFAULT_QUEUE, MatchedRule, Route, RouteQuery, RoutingDecision};
 use crate::engine::state::keyword_enum::words;
 use crate::text::attrs::quote;
 use crate::text::{duration, size};
@@ -26,7 +26,7 @@ words!(
 
 words!(
     /// What a condition compares as words.
-    Word: "condition" {
+    TextAttribute: "condition" {
         /// Whose job it is.
         User = "user",
         /// The queue that it asks for.
@@ -40,7 +40,7 @@ words!(
 
 words!(
     /// What a condition compares as a number.
-    Number: "condition" {
+    NumericAttribute: "condition" {
         /// Virtual CPUs.
         Cpus = "cpus",
         /// Bytes of memory.
@@ -58,7 +58,8 @@ words!(
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Comparison {
     /// `memory=`: the job says nothing of it.
-    Unsaid,
+    #[serde(rename = "Unsaid")]
+    Unset,
     /// `memory=4G`.
     Exactly(u64),
     /// `memory>=4G`.
@@ -69,18 +70,18 @@ pub(crate) enum Comparison {
 
 /// What must hold.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Condition {
+pub(crate) enum RuleCondition {
     /// `user=ann,b*`: one of the patterns fits; `user!=...`: none does. An empty pattern fits what is not said.
-    Word { word: Word, not: bool, patterns: Vec<String> },
+    Word { word: TextAttribute, not: bool, patterns: Vec<String> },
     /// `labels=gpu,rack:*`: each pattern fits one of the labels; `labels!=...`: no pattern fits any. `labels=`: it has none.
     Labels { not: bool, patterns: Vec<String> },
     /// `memory>=4G`.
-    Number { number: Number, comparison: Comparison },
+    Number { number: NumericAttribute, comparison: Comparison },
 }
 
 /// What a job gets where neither it nor an action says anything.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Defaults {
+pub(crate) struct RuleDefaults {
     pub(crate) queue: Option<String>,
     pub(crate) image: Option<String>,
     pub(crate) isolation: Option<Isolation>,
@@ -92,7 +93,7 @@ pub(crate) struct Defaults {
 
 /// What is the most that a job may ask for.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Limits {
+pub struct RuleLimits {
     /// Virtual CPUs.
     pub cpus: Option<u32>,
     /// Memory in bytes.
@@ -107,14 +108,14 @@ pub struct Limits {
 
 /// What becomes of the job.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Actions {
+pub(crate) struct RuleActions {
     pub(crate) queue: Option<String>,
     pub(crate) isolation: Option<Isolation>,
     pub(crate) adapter: Option<String>,
     pub(crate) nodes: Vec<String>,
     pub(crate) node_labels: Vec<String>,
-    pub(crate) defaults: Defaults,
-    pub(crate) limits: Limits,
+    pub(crate) defaults: RuleDefaults,
+    pub(crate) limits: RuleLimits,
     /// None: all of them.
     pub(crate) allowed: Vec<Isolation>,
     /// It is refused with this sentence, and nothing else is said.
@@ -123,44 +124,44 @@ pub(crate) struct Actions {
 
 /// One line of the rules.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Rule {
-    pub(crate) conditions: Vec<Condition>,
-    pub(super) actions: Actions,
+pub(crate) struct RoutingRule {
+    pub(crate) conditions: Vec<RuleCondition>,
+    pub(super) actions: RuleActions,
 }
 
-impl Rule {
+impl RoutingRule {
     /// What holds where no rule does.
-    pub(super) fn no_rule() -> Rule {
-        Rule::default()
+    pub(super) fn fallback() -> RoutingRule {
+        RoutingRule::default()
     }
 
     /// Do all of its conditions hold?
-    pub(crate) fn holds(&self, question: &Question) -> bool {
-        self.conditions.iter().all(|condition| condition.holds(question))
+    pub(crate) fn matches(&self, query: &RouteQuery) -> bool {
+        self.conditions.iter().all(|condition| condition.holds(query))
     }
 
     /// The first of its conditions that does not hold.
-    pub(crate) fn fails(&self, question: &Question) -> Option<&Condition> {
-        self.conditions.iter().find(|condition| !condition.holds(question))
+    pub(crate) fn first_failing_condition(&self, query: &RouteQuery) -> Option<&RuleCondition> {
+        self.conditions.iter().find(|condition| !condition.holds(query))
     }
 
     /// What becomes of a job for which it holds.
-    pub(crate) fn routed(&self, question: &Question, rule: Option<Matched>) -> Routed {
-        let route = self.route(question, rule);
-        match (self.objection(&route, question), route.rule.clone()) {
-            (Some(sentence), Some(rule)) => Routed::Rejected { rule, sentence },
+    pub(crate) fn decide(&self, query: &RouteQuery, rule: Option<MatchedRule>) -> RoutingDecision {
+        let route = self.route(query, rule);
+        match (self.rejection_reason(&route, query), route.rule.clone()) {
+            (Some(message), Some(rule)) => RoutingDecision::Rejected { rule, message },
             // Where no rule is there is nothing to object to.
-            _ => Routed::To(Box::new(route)),
+            _ => RoutingDecision::Accepted(Box::new(route)),
         }
     }
 
-    fn route(&self, question: &Question, rule: Option<Matched>) -> Route {
+    fn route(&self, query: &RouteQuery, rule: Option<MatchedRule>) -> Route {
         let actions = &self.actions;
-        let Actions { defaults, limits, .. } = actions;
-        let image = question.image.as_ref().or(defaults.image.as_ref()).cloned();
-        let usual = if image.is_some() { Isolation::Vm } else { Isolation::Process };
-        let isolation = actions.isolation.or(question.isolation).or(defaults.isolation).unwrap_or(usual);
-        let queue = actions.queue.as_ref().or(question.queue.as_ref()).or(defaults.queue.as_ref());
+        let RuleActions { defaults, limits, .. } = actions;
+        let image = query.image.as_ref().or(defaults.image.as_ref()).cloned();
+        let default_isolation = if image.is_some() { Isolation::Vm } else { Isolation::Process };
+        let isolation = actions.isolation.or(query.isolation).or(defaults.isolation).unwrap_or(default_isolation);
+        let queue = actions.queue.as_ref().or(query.queue.as_ref()).or(defaults.queue.as_ref());
         Route {
             rule,
             queue: queue.map_or(DEFAULT_QUEUE, String::as_str).to_owned(),
@@ -169,17 +170,17 @@ impl Rule {
             nodes: actions.nodes.clone(),
             node_labels: actions.node_labels.clone(),
             image,
-            cpus: question.cpus.or(defaults.cpus),
-            memory_bytes: question.memory_bytes.or(defaults.memory_bytes),
-            disk_bytes: question.disk_bytes.or(defaults.disk_bytes),
+            cpus: query.cpus.or(defaults.cpus),
+            memory_bytes: query.memory_bytes.or(defaults.memory_bytes),
+            disk_bytes: query.disk_bytes.or(defaults.disk_bytes),
             // What may run for ever is more than any limit: so the limit is what it gets.
-            timeout_ms: question.timeout_ms.or(defaults.timeout_ms).or(limits.timeout_ms),
+            timeout_ms: query.timeout_ms.or(defaults.timeout_ms).or(limits.timeout_ms),
             limits: limits.clone(),
         }
     }
 
     /// Why the job can't have what it would get, as a sentence.
-    fn objection(&self, route: &Route, question: &Question) -> Option<String> {
+    fn rejection_reason(&self, route: &Route, query: &RouteQuery) -> Option<String> {
         let (actions, limits) = (&self.actions, &self.actions.limits);
         if actions.reject.is_some() {
             return actions.reject.clone();
@@ -188,18 +189,19 @@ impl Rule {
             let (given, allowed) = (route.isolation, list(&actions.allowed));
             return Some(format!("isolation={given} is not among what it allows: allow-isolation={allowed}"));
         }
-        let cpus = over("cpus", route.cpus.map(u64::from), limits.cpus.map(u64::from), |n| n.to_string());
-        let memory = || over("memory", route.memory_bytes, limits.memory_bytes, size::print);
-        let disk = || over("disk", route.disk_bytes, limits.disk_bytes, size::print);
-        let timeout = || over("timeout", route.timeout_ms, limits.timeout_ms, duration::print);
-        let count = || over("count", question.count.map(u64::from), limits.count.map(u64::from), |n| n.to_string());
+        let cpus = limit_violation("cpus", route.cpus.map(u64::from), limits.cpus.map(u64::from), |n| n.to_string());
+        let memory = || limit_violation("memory", route.memory_bytes, limits.memory_bytes, size::print);
+        let disk = || limit_violation("disk", route.disk_bytes, limits.disk_bytes, size::print);
+        let timeout = || limit_violation("timeout", route.timeout_ms, limits.timeout_ms, duration::print);
+        let count =
+            || limit_violation("count", query.count.map(u64::from), limits.count.map(u64::from), |n| n.to_string());
         cpus.or_else(memory).or_else(disk).or_else(timeout).or_else(count)
     }
 }
 
-fn over(key: &str, given: Option<u64>, most: Option<u64>, print: fn(u64) -> String) -> Option<String> {
-    let (given, most) = (given?, most?);
-    (given > most).then(|| format!("{key}={} is more than max-{key}={}", print(given), print(most)))
+fn limit_violation(key: &str, given: Option<u64>, limit: Option<u64>, print: fn(u64) -> String) -> Option<String> {
+    let (given, limit) = (given?, limit?);
+    (given > limit).then(|| format!("{key}={} is more than max-{key}={}", print(given), print(limit)))
 }
 
 /// With commas between them.
@@ -207,67 +209,67 @@ pub(crate) fn list(items: &[impl ToString]) -> String {
     items.iter().map(ToString::to_string).collect::<Vec<_>>().join(",")
 }
 
-impl Condition {
-    fn holds(&self, question: &Question) -> bool {
+impl RuleCondition {
+    fn holds(&self, query: &RouteQuery) -> bool {
         match self {
-            Condition::Word { word, not, patterns } => {
+            RuleCondition::Word { word, not: negated, patterns } => {
                 let isolation;
-                let said = match word {
-                    Word::User => Some(question.user.as_str()),
-                    Word::Queue => question.queue.as_deref(),
-                    Word::Image => question.image.as_deref(),
-                    Word::Isolation => {
-                        isolation = question.isolation.map(|isolation| isolation.to_string());
+                let given = match word {
+                    TextAttribute::User => Some(query.user.as_str()),
+                    TextAttribute::Queue => query.queue.as_deref(),
+                    TextAttribute::Image => query.image.as_deref(),
+                    TextAttribute::Isolation => {
+                        isolation = query.isolation.map(|isolation| isolation.to_string());
                         isolation.as_deref()
                     }
                 };
-                patterns.iter().any(|pattern| fits_said(pattern, said)) != *not
+                patterns.iter().any(|pattern| matches_optional(pattern, given)) != *negated
             }
-            Condition::Labels { not: false, patterns } => {
-                patterns.iter().all(|pattern| fits_any(pattern, &question.labels))
+            RuleCondition::Labels { not: false, patterns } => {
+                patterns.iter().all(|pattern| matches_any_label(pattern, &query.labels))
             }
-            Condition::Labels { not: true, patterns } => {
-                !patterns.iter().any(|pattern| fits_any(pattern, &question.labels))
+            RuleCondition::Labels { not: true, patterns } => {
+                !patterns.iter().any(|pattern| matches_any_label(pattern, &query.labels))
             }
-            Condition::Number { number, comparison } => comparison.holds(match number {
-                Number::Cpus => question.cpus.map(u64::from),
-                Number::Memory => question.memory_bytes,
-                Number::Disk => question.disk_bytes,
-                Number::Count => Some(question.count.map_or(1, u64::from)),
-                Number::Timeout => question.timeout_ms,
+            RuleCondition::Number { number, comparison } => comparison.holds(match number {
+                NumericAttribute::Cpus => query.cpus.map(u64::from),
+                NumericAttribute::Memory => query.memory_bytes,
+                NumericAttribute::Disk => query.disk_bytes,
+                NumericAttribute::Count => Some(query.count.map_or(1, u64::from)),
+                NumericAttribute::Timeout => query.timeout_ms,
             }),
         }
     }
 }
 
 impl Comparison {
-    fn holds(self, said: Option<u64>) -> bool {
-        match (self, said) {
-            (Comparison::Unsaid, said) => said.is_none(),
+    fn holds(self, given: Option<u64>) -> bool {
+        match (self, given) {
+            (Comparison::Unset, given) => given.is_none(),
             (_, None) => false,
-            (Comparison::Exactly(value), Some(said)) => said == value,
-            (Comparison::AtLeast(value), Some(said)) => said >= value,
-            (Comparison::AtMost(value), Some(said)) => said <= value,
+            (Comparison::Exactly(value), Some(given)) => given == value,
+            (Comparison::AtLeast(value), Some(given)) => given >= value,
+            (Comparison::AtMost(value), Some(given)) => given <= value,
         }
     }
 }
 
-fn fits_said(pattern: &str, said: Option<&str>) -> bool {
-    said.map_or(pattern.is_empty(), |said| fits(pattern, said))
+fn matches_optional(pattern: &str, given: Option<&str>) -> bool {
+    given.map_or(pattern.is_empty(), |given| glob_matches(pattern, given))
 }
 
-fn fits_any(pattern: &str, labels: &[String]) -> bool {
-    if pattern.is_empty() { labels.is_empty() } else { labels.iter().any(|label| fits(pattern, label)) }
+fn matches_any_label(pattern: &str, labels: &[String]) -> bool {
+    if pattern.is_empty() { labels.is_empty() } else { labels.iter().any(|label| glob_matches(pattern, label)) }
 }
 
 /// Does the pattern fit the whole text? `*` stands for any letters, or none. Each piece is looked for once, from left to
 /// right: the first place where one fits leaves the most for those after it.
-pub(crate) fn fits(pattern: &str, text: &str) -> bool {
+pub(crate) fn glob_matches(pattern: &str, text: &str) -> bool {
     let Some((head, rest)) = pattern.split_once('*') else { return pattern == text };
     let Some(mut text) = text.strip_prefix(head) else { return false };
     let (middle, tail) = rest.rsplit_once('*').unwrap_or(("", rest));
-    for piece in middle.split('*') {
-        match text.split_once(piece) {
+    for segment in middle.split('*') {
+        match text.split_once(segment) {
             Some((_, after)) => text = after,
             None => return false,
         }
@@ -275,17 +277,19 @@ pub(crate) fn fits(pattern: &str, text: &str) -> bool {
     text.ends_with(tail)
 }
 
-impl fmt::Display for Condition {
+impl fmt::Display for RuleCondition {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let sign = |not: &bool| if *not { "!" } else { "" };
+        let sign = |negated: &bool| if *negated { "!" } else { "" };
         match self {
-            Condition::Word { word, not, patterns } => {
-                write!(f, "{word}{}={}", sign(not), quote_value(&list(patterns)))
+            RuleCondition::Word { word, not: negated, patterns } => {
+                write!(f, "{word}{}={}", sign(negated), quote_value(&list(patterns)))
             }
-            Condition::Labels { not, patterns } => write!(f, "labels{}={}", sign(not), quote_value(&list(patterns))),
-            Condition::Number { number, comparison } => {
+            RuleCondition::Labels { not: negated, patterns } => {
+                write!(f, "labels{}={}", sign(negated), quote_value(&list(patterns)))
+            }
+            RuleCondition::Number { number, comparison } => {
                 let (sign, value) = match comparison {
-                    Comparison::Unsaid => return write!(f, "{number}="),
+                    Comparison::Unset => return write!(f, "{number}="),
                     Comparison::Exactly(value) => ("", *value),
                     Comparison::AtLeast(value) => (">", *value),
                     Comparison::AtMost(value) => ("<", *value),
@@ -296,12 +300,12 @@ impl fmt::Display for Condition {
     }
 }
 
-impl Number {
+impl NumericAttribute {
     fn print(self, value: u64) -> String {
         match self {
-            Number::Cpus | Number::Count => value.to_string(),
-            Number::Memory | Number::Disk => size::print(value),
-            Number::Timeout => duration::print(value),
+            NumericAttribute::Cpus | NumericAttribute::Count => value.to_string(),
+            NumericAttribute::Memory | NumericAttribute::Disk => size::print(value),
+            NumericAttribute::Timeout => duration::print(value),
         }
     }
 }
@@ -312,7 +316,7 @@ fn quote_value(value: &str) -> std::borrow::Cow<'_, str> {
 }
 
 /// `max-cpus=4 max-memory=8G`.
-impl fmt::Display for Limits {
+impl fmt::Display for RuleLimits {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let limits = [
             ("cpus", self.cpus.map(|cpus| cpus.to_string())),
@@ -321,7 +325,7 @@ impl fmt::Display for Limits {
             ("timeout", self.timeout_ms.map(duration::print)),
             ("count", self.count.map(|count| count.to_string())),
         ];
-        let said: Vec<_> = limits.iter().filter_map(|(key, n)| Some(format!("max-{key}={}", n.as_ref()?))).collect();
-        f.write_str(&said.join(" "))
+        let given: Vec<_> = limits.iter().filter_map(|(key, n)| Some(format!("max-{key}={}", n.as_ref()?))).collect();
+        f.write_str(&given.join(" "))
     }
 }

@@ -4,9 +4,11 @@
 //! its own: it is the attribute `memory>` with the value `4G`. A line of blanks or of comment is no rule.
 
 use super::RULE_BYTES_MAX;
-use super::rule::{Actions, Comparison, Condition, Isolation, Number, Rule, Word, list};
+use super::rule::{
+    Comparison, Isolation, NumericAttribute, RoutingRule, RuleActions, RuleCondition, TextAttribute, list,
+};
 use crate::engine::state::vm::constraints::parse_labels;
-use crate::text::attrs::{Attr, check_once, parse_words, shown};
+use crate::text::attrs::{Attr, check_no_duplicates, parse_words, shown};
 use crate::text::{Refusal, duration, name, size, unknown};
 use std::str::FromStr;
 
@@ -44,11 +46,10 @@ const NODES_MAX: usize = 64;
 ///
 /// # Errors
 /// EINVAL with the column: what is wrong, and what would be right.
-pub(crate) fn parse(line: &str) -> Result<Option<Rule>, Refusal> {
+pub(crate) fn parse(line: &str) -> Result<Option<RoutingRule>, Refusal> {
     if line.len() > RULE_BYTES_MAX {
-        let sentence =
-            format!("column 1: invalid rule: it has {} bytes, and {RULE_BYTES_MAX} are the most", line.len());
-        return Err(Refusal::invalid(sentence));
+        let message = format!("column 1: invalid rule: it has {} bytes, and {RULE_BYTES_MAX} are the most", line.len());
+        return Err(Refusal::invalid(message));
     }
     // Also in comments: who reads the rules has a terminal.
     if let Some(column) = line.chars().position(|c| c.is_control() && c != '\t') {
@@ -59,37 +60,39 @@ pub(crate) fn parse(line: &str) -> Result<Option<Rule>, Refusal> {
     let is_arrow = |word: &Attr| word.key == ARROW && word.value.is_none();
     let mut sides = words.split(is_arrow);
     let (Some(conditions), Some(actions), None) = (sides.next(), sides.next(), sides.next()) else {
-        let sentence =
+        let message =
             "invalid rule: one '->' stands between its conditions and its actions, as in user=ann -> queue=big";
-        return Err(at(first, sentence));
+        return Err(invalid_at(first, message));
     };
     if actions.is_empty() {
-        let sentence =
+        let message =
             "invalid rule: it does nothing; write default-queue=default behind '->' to leave jobs as they are";
-        return Err(at(first, sentence));
+        return Err(invalid_at(first, message));
     }
-    check_once(conditions)?;
-    check_once(actions)?;
-    let conditions =
-        conditions.iter().map(|word| condition(word).map_err(|r| here(word, r))).collect::<Result<_, _>>()?;
-    let mut taken = Actions::default();
+    check_no_duplicates(conditions)?;
+    check_no_duplicates(actions)?;
+    let conditions = conditions
+        .iter()
+        .map(|word| parse_condition(word).map_err(|r| with_column(word, r)))
+        .collect::<Result<_, _>>()?;
+    let mut parsed = RuleActions::default();
     for word in actions {
-        action(&mut taken, word).map_err(|r| here(word, r))?;
+        parse_action(&mut parsed, word).map_err(|r| with_column(word, r))?;
     }
-    check(&taken, actions.len()).map_err(|r| here(first, r))?;
-    Ok(Some(Rule { conditions, actions: taken }))
+    check_actions(&parsed, actions.len()).map_err(|r| with_column(first, r))?;
+    Ok(Some(RoutingRule { conditions, actions: parsed }))
 }
 
-fn at(word: &Attr, sentence: &str) -> Refusal {
-    here(word, Refusal::invalid(sentence))
+fn invalid_at(word: &Attr, message: &str) -> Refusal {
+    with_column(word, Refusal::invalid(message))
 }
 
-fn here(word: &Attr, refusal: Refusal) -> Refusal {
-    Refusal::new(refusal.code, format!("column {}: {}", word.column, refusal.sentence))
+fn with_column(word: &Attr, refusal: Refusal) -> Refusal {
+    Refusal::new(refusal.code, format!("column {}: {}", word.column, refusal.message))
 }
 
 /// The value of a word that is known.
-fn value<'w>(word: &'w Attr, kind: &str) -> Result<&'w str, Refusal> {
+fn required_value<'w>(word: &'w Attr, kind: &str) -> Result<&'w str, Refusal> {
     let key = &word.key;
     if word.secret {
         return Err(Refusal::invalid(format!("invalid {kind} '!{key}': it is no secret, so write it without '!'")));
@@ -98,7 +101,7 @@ fn value<'w>(word: &'w Attr, kind: &str) -> Result<&'w str, Refusal> {
     word.value.as_deref().ok_or_else(missing)
 }
 
-fn condition(word: &Attr) -> Result<Condition, Refusal> {
+fn parse_condition(word: &Attr) -> Result<RuleCondition, Refusal> {
     let (key, sign) = match word.key.char_indices().next_back() {
         Some((end, sign @ ('!' | '<' | '>'))) => (word.key.get(..end).unwrap_or_default(), Some(sign)),
         _ => (word.key.as_str(), None),
@@ -106,21 +109,21 @@ fn condition(word: &Attr) -> Result<Condition, Refusal> {
     if !CONDITIONS.contains(&key) {
         return Err(unknown_condition(key));
     }
-    let text = value(word, "condition")?;
-    let number = Number::from_str(key).ok();
+    let text = required_value(word, "condition")?;
+    let number = NumericAttribute::from_str(key).ok();
     if let (Some(sign @ ('<' | '>')), None) | (Some(sign @ '!'), Some(_)) = (sign, number) {
         let signs = if number.is_some() { "'=', '>=' or '<='" } else { "'=' or '!='" };
         return Err(Refusal::invalid(format!("invalid condition '{key}{sign}=': {key} is compared with {signs}")));
     }
-    let not = sign == Some('!');
+    let negated = sign == Some('!');
     if let Some(number) = number {
-        return comparison(number, sign, text).map(|comparison| Condition::Number { number, comparison });
+        return parse_comparison(number, sign, text).map(|comparison| RuleCondition::Number { number, comparison });
     }
     let patterns: Vec<String> = text.split(',').map(str::to_owned).collect();
     patterns.iter().try_for_each(|pattern| check_pattern(key, pattern, patterns.len()))?;
-    Ok(match Word::from_str(key) {
-        Ok(word) => Condition::Word { word, not, patterns },
-        Err(_labels) => Condition::Labels { not, patterns },
+    Ok(match TextAttribute::from_str(key) {
+        Ok(word) => RuleCondition::Word { word, not: negated, patterns },
+        Err(_labels) => RuleCondition::Labels { not: negated, patterns },
     })
 }
 
@@ -135,16 +138,16 @@ fn unknown_condition(key: &str) -> Refusal {
     unknown("condition", key, CONDITIONS)
 }
 
-fn comparison(number: Number, sign: Option<char>, text: &str) -> Result<Comparison, Refusal> {
-    if text.is_empty() && sign.is_none() && number != Number::Count {
-        return Ok(Comparison::Unsaid);
+fn parse_comparison(number: NumericAttribute, sign: Option<char>, text: &str) -> Result<Comparison, Refusal> {
+    if text.is_empty() && sign.is_none() && number != NumericAttribute::Count {
+        return Ok(Comparison::Unset);
     }
     let value = match number {
-        Number::Cpus | Number::Count => whole(number, text),
-        Number::Memory | Number::Disk => size::parse(text),
-        Number::Timeout => duration::parse(text),
+        NumericAttribute::Cpus | NumericAttribute::Count => parse_positive(number, text),
+        NumericAttribute::Memory | NumericAttribute::Disk => size::parse(text),
+        NumericAttribute::Timeout => duration::parse(text),
     };
-    let value = value.map_err(|r| named(number, &r))?;
+    let value = value.map_err(|r| with_key(number, &r))?;
     Ok(match sign {
         Some('>') => Comparison::AtLeast(value),
         Some(_) => Comparison::AtMost(value),
@@ -153,54 +156,54 @@ fn comparison(number: Number, sign: Option<char>, text: &str) -> Result<Comparis
 }
 
 /// Can anything be called what this pattern fits?
-fn check_pattern(key: &str, pattern: &str, of: usize) -> Result<(), Refusal> {
+fn check_pattern(key: &str, pattern: &str, pattern_count: usize) -> Result<(), Refusal> {
     let labels = key == "labels";
     let legal =
         |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit() || b".-*".contains(&b) || (labels && b"_:".contains(&b));
-    let wrong = |why: &str| Err(Refusal::invalid(format!("invalid {key}='{}': {why}", shown(pattern))));
+    let invalid = |reason: &str| Err(Refusal::invalid(format!("invalid {key}='{}': {reason}", shown(pattern))));
     match pattern {
-        "" if key == "user" => wrong("each job has a user; leave the condition out for all of them"),
-        "" if labels && of > 1 => wrong("nothing stands between two commas"),
+        "" if key == "user" => invalid("each job has a user; leave the condition out for all of them"),
+        "" if labels && pattern_count > 1 => invalid("nothing stands between two commas"),
         "" => Ok(()),
         _ if !pattern.bytes().all(legal) => {
-            wrong("it has a letter that none has; there are a-z, 0-9, '.', '-', and '*' for any")
+            invalid("it has a letter that none has; there are a-z, 0-9, '.', '-', and '*' for any")
         }
         _ if key == "isolation" && !pattern.contains('*') => Isolation::from_str(pattern).map(|_| ()),
         _ => Ok(()),
     }
 }
 
-fn named(key: impl std::fmt::Display, refusal: &Refusal) -> Refusal {
-    Refusal::new(refusal.code, format!("{key}: {}", refusal.sentence))
+fn with_key(key: impl std::fmt::Display, refusal: &Refusal) -> Refusal {
+    Refusal::new(refusal.code, format!("{key}: {}", refusal.message))
 }
 
 /// A whole number above 0.
-fn whole(key: impl std::fmt::Display, text: &str) -> Result<u64, Refusal> {
+fn parse_positive(key: impl std::fmt::Display, text: &str) -> Result<u64, Refusal> {
     let digits = !text.is_empty() && text.bytes().all(|b| b.is_ascii_digit());
     let number = digits.then(|| text.parse::<u32>().ok()).flatten().filter(|number| *number > 0);
-    let wrong = || Refusal::invalid(format!("invalid {key}={}: it is a whole number of 1 or more", shown(text)));
-    number.map(u64::from).ok_or_else(wrong)
+    let invalid = || Refusal::invalid(format!("invalid {key}={}: it is a whole number of 1 or more", shown(text)));
+    number.map(u64::from).ok_or_else(invalid)
 }
 
-fn action(actions: &mut Actions, word: &Attr) -> Result<(), Refusal> {
+fn parse_action(actions: &mut RuleActions, word: &Attr) -> Result<(), Refusal> {
     let key = word.key.as_str();
     if !ACTIONS.contains(&key) {
         return Err(unknown_action(key));
     }
-    let text = value(word, "action")?;
-    let named = |r: Refusal| named(key, &r);
-    let legal = || name::check(text).map(|()| Some(text.to_owned())).map_err(named);
-    let level = || text.parse().map(Some).map_err(named);
-    let count = || whole(key, text).map(|count| u32::try_from(count).ok());
-    let bytes = || size::parse(text).map_err(named).and_then(|bytes| some(key, text, bytes));
-    let millis = || duration::parse(text).map_err(named).and_then(|millis| some(key, text, millis));
-    let Actions { defaults, limits, .. } = actions;
+    let text = required_value(word, "action")?;
+    let add_key = |r: Refusal| with_key(key, &r);
+    let legal = || name::check(text).map(|()| Some(text.to_owned())).map_err(add_key);
+    let level = || text.parse().map(Some).map_err(add_key);
+    let count = || parse_positive(key, text).map(|count| u32::try_from(count).ok());
+    let bytes = || size::parse(text).map_err(add_key).and_then(|bytes| require_nonzero(key, text, bytes));
+    let millis = || duration::parse(text).map_err(add_key).and_then(|millis| require_nonzero(key, text, millis));
+    let RuleActions { defaults, limits, .. } = actions;
     match key {
         "queue" => actions.queue = legal()?,
         "isolation" => actions.isolation = level()?,
         "adapter" => actions.adapter = legal()?,
-        "nodes" => actions.node_names(text)?,
-        "labels" => actions.node_labels = parse_labels(text).and_then(|labels| listed(key, labels))?,
+        "nodes" => actions.set_nodes(text)?,
+        "labels" => actions.node_labels = parse_labels(text).and_then(|labels| require_nonempty(key, labels))?,
         "default-queue" => defaults.queue = legal()?,
         "default-image" => defaults.image = legal()?,
         "default-isolation" => defaults.isolation = level()?,
@@ -213,50 +216,50 @@ fn action(actions: &mut Actions, word: &Attr) -> Result<(), Refusal> {
         "max-disk" => limits.disk_bytes = bytes()?,
         "max-timeout" => limits.timeout_ms = millis()?,
         "max-count" => limits.count = count()?,
-        "allow-isolation" => actions.allow(text)?,
+        "allow-isolation" => actions.set_allowed(text)?,
         _reject => actions.reject(text)?,
     }
     Ok(())
 }
 
 fn unknown_action(key: &str) -> Refusal {
-    let plain = key.trim_end_matches(['!', '<', '>']);
-    match CONDITIONS.contains(&plain) {
-        true if ACTIONS.contains(&plain) => {
+    let bare_key = key.trim_end_matches(['!', '<', '>']);
+    match CONDITIONS.contains(&bare_key) {
+        true if ACTIONS.contains(&bare_key) => {
             Refusal::invalid(format!("invalid action '{}=': an action sets, with '=' alone", shown(key)))
         }
-        true => Refusal::invalid(format!("invalid action '{plain}': it is a condition, and stands before '->'")),
+        true => Refusal::invalid(format!("invalid action '{bare_key}': it is a condition, and stands before '->'")),
         false => unknown("action", key, ACTIONS),
     }
 }
 
 /// Nothing would do with none of it: whoever wants that says so.
-fn some(key: &str, text: &str, value: u64) -> Result<Option<u64>, Refusal> {
-    let none =
+fn require_nonzero(key: &str, text: &str, value: u64) -> Result<Option<u64>, Refusal> {
+    let zero_error =
         || Refusal::invalid(format!("invalid {key}={}: it is more than nothing; reject= refuses all", shown(text)));
-    (value > 0).then_some(Some(value)).ok_or_else(none)
+    (value > 0).then_some(Some(value)).ok_or_else(zero_error)
 }
 
-fn listed<T>(key: &str, items: Vec<T>) -> Result<Vec<T>, Refusal> {
+fn require_nonempty<T>(key: &str, items: Vec<T>) -> Result<Vec<T>, Refusal> {
     if items.is_empty() { Err(Refusal::invalid(format!("invalid {key}=: it names none"))) } else { Ok(items) }
 }
 
-impl Actions {
-    fn node_names(&mut self, text: &str) -> Result<(), Refusal> {
+impl RuleActions {
+    fn set_nodes(&mut self, text: &str) -> Result<(), Refusal> {
         let names: Vec<String> = text.split(',').filter(|name| !name.is_empty()).map(str::to_owned).collect();
-        names.iter().try_for_each(|node| name::check(node).map_err(|r| named("nodes", &r)))?;
+        names.iter().try_for_each(|node| name::check(node).map_err(|r| with_key("nodes", &r)))?;
         if names.len() > NODES_MAX {
-            let sentence = format!("invalid nodes=: {NODES_MAX} are the most; give them a label and use labels=");
-            return Err(Refusal::invalid(sentence));
+            let message = format!("invalid nodes=: {NODES_MAX} are the most; give them a label and use labels=");
+            return Err(Refusal::invalid(message));
         }
-        self.nodes = listed("nodes", names)?;
+        self.nodes = require_nonempty("nodes", names)?;
         Ok(())
     }
 
-    fn allow(&mut self, text: &str) -> Result<(), Refusal> {
+    fn set_allowed(&mut self, text: &str) -> Result<(), Refusal> {
         let levels = text.split(',').filter(|level| !level.is_empty()).map(str::parse);
-        let levels = levels.collect::<Result<_, _>>().map_err(|r| named("allow-isolation", &r))?;
-        self.allowed = listed("allow-isolation", levels)?;
+        let levels = levels.collect::<Result<_, _>>().map_err(|r| with_key("allow-isolation", &r))?;
+        self.allowed = require_nonempty("allow-isolation", levels)?;
         Ok(())
     }
 
@@ -272,16 +275,16 @@ impl Actions {
 }
 
 /// Do the actions of a rule go together?
-fn check(actions: &Actions, words: usize) -> Result<(), Refusal> {
-    let Actions { defaults, limits, .. } = actions;
+fn check_actions(actions: &RuleActions, words: usize) -> Result<(), Refusal> {
+    let RuleActions { defaults, limits, .. } = actions;
     if actions.reject.is_some() && words > 1 {
         return Err(Refusal::invalid("invalid rule: what is rejected gets nothing else; leave out the other actions"));
     }
-    for (key, twice) in [
+    for (key, is_redundant) in [
         ("queue", actions.queue.is_some() && defaults.queue.is_some()),
         ("isolation", actions.isolation.is_some() && defaults.isolation.is_some()),
     ] {
-        if twice {
+        if is_redundant {
             return Err(Refusal::invalid(format!(
                 "invalid rule: {key}= is set for all, so default-{key}= says nothing"
             )));
@@ -290,17 +293,17 @@ fn check(actions: &Actions, words: usize) -> Result<(), Refusal> {
     let level = actions.isolation.or(defaults.isolation);
     if let Some(level) = level.filter(|level| !actions.allowed.is_empty() && !actions.allowed.contains(level)) {
         let allowed = list(&actions.allowed);
-        let sentence =
+        let message =
             format!("invalid rule: it sets isolation={level}, and allow-isolation={allowed} does not allow it");
-        return Err(Refusal::invalid(sentence));
+        return Err(Refusal::invalid(message));
     }
-    for (key, default, most) in [
+    for (key, default, limit) in [
         ("cpus", defaults.cpus.map(u64::from), limits.cpus.map(u64::from)),
         ("memory", defaults.memory_bytes, limits.memory_bytes),
         ("disk", defaults.disk_bytes, limits.disk_bytes),
         ("timeout", defaults.timeout_ms, limits.timeout_ms),
     ] {
-        if default > most && most.is_some() {
+        if default > limit && limit.is_some() {
             return Err(Refusal::invalid(format!("invalid rule: default-{key}= is more than max-{key}=")));
         }
     }

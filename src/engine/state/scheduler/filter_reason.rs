@@ -1,17 +1,17 @@
 //! What a node has against a guest, a VM or a job: found without a word being written, since most are only counted.
 
-use super::job_placement::JOBS_OF_VM_MAX;
-use super::reservation::Waits;
-use crate::engine::state::node::Closed;
+use super::job_placement::JOBS_PER_VM_MAX;
+use super::reservation::ReservationHolder;
+use crate::engine::state::node::Unschedulable;
 use crate::engine::state::{Isolation, VmId};
 use crate::text::size;
 
 /// Why a node will not do.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Obstacle<'a> {
-    Closed(Closed),
+pub(crate) enum FilterReason<'a> {
+    Unschedulable(Unschedulable),
     Architecture {
-        wants: &'a str,
+        requested: &'a str,
     },
     /// No VM can run there.
     Hypervisor,
@@ -28,69 +28,71 @@ pub(crate) enum Obstacle<'a> {
     /// It does not have this VM, or the VM takes no job now.
     Guest(VmId),
     /// It has one, which has failed too often, or is switched off.
-    Resting(Isolation),
+    AdapterUnavailable(Isolation),
     Memory {
-        wants: u64,
-        left: u64,
+        requested: u64,
+        remaining: u64,
     },
     /// A job's folder lies in memory, too.
-    MemoryAndFolder {
-        wants: u64,
-        left: u64,
+    MemoryWithWorkDir {
+        requested: u64,
+        remaining: u64,
     },
     Cpus {
-        wants: u64,
-        left: u64,
+        requested: u64,
+        remaining: u64,
     },
     Disk {
-        wants: u64,
-        left: u64,
+        requested: u64,
+        remaining: u64,
     },
     /// What becomes free there is kept for somebody else.
-    Kept(Waits),
+    Reserved(ReservationHolder),
 }
 
-impl Obstacle<'_> {
+impl FilterReason<'_> {
     /// A clause, as it follows others.
-    pub(crate) fn of(&self, node: &str) -> String {
+    pub(crate) fn describe(&self, node: &str) -> String {
         let print = |bytes: &u64| size::print(*bytes);
         match self {
-            Obstacle::Closed(closed) => format!("{node} is {closed}"),
-            Obstacle::Architecture { wants } => format!("{node} has another architecture than {wants}"),
-            Obstacle::Hypervisor => format!("{node} can run no VM; nodes/{node}/status says why"),
-            Obstacle::Image(image) => format!("{node} does not have the image {image}"),
-            Obstacle::Label(label) => format!("{node} has no label {label}"),
-            Obstacle::Affinity(name) => format!("{node} is not where the others of affinity {name} are"),
-            Obstacle::AntiAffinity(name) => format!("{node} has another of anti-affinity {name}"),
-            Obstacle::OtherNode(wanted) => format!("{node} is not {wanted}, for which it asks"),
-            Obstacle::Route => format!("{node} is none of those to which its route leads"),
-            Obstacle::Isolation(isolation) => {
+            FilterReason::Unschedulable(reason) => format!("{node} is {reason}"),
+            FilterReason::Architecture { requested } => format!("{node} has another architecture than {requested}"),
+            FilterReason::Hypervisor => format!("{node} can run no VM; nodes/{node}/status says why"),
+            FilterReason::Image(image) => format!("{node} does not have the image {image}"),
+            FilterReason::Label(label) => format!("{node} has no label {label}"),
+            FilterReason::Affinity(name) => format!("{node} is not where the others of affinity {name} are"),
+            FilterReason::AntiAffinity(name) => format!("{node} has another of anti-affinity {name}"),
+            FilterReason::OtherNode(wanted) => format!("{node} is not {wanted}, for which it asks"),
+            FilterReason::Route => format!("{node} is none of those to which its route leads"),
+            FilterReason::Isolation(isolation) => {
                 format!("{node} can't run jobs with isolation={isolation}; nodes/{node}/status says why")
             }
-            Obstacle::Guest(vm) => {
-                format!("{node} has no vm {vm} whose guest answers and has fewer than {JOBS_OF_VM_MAX} jobs")
+            FilterReason::Guest(vm) => {
+                format!("{node} has no vm {vm} whose guest answers and has fewer than {JOBS_PER_VM_MAX} jobs")
             }
-            Obstacle::Resting(isolation) => {
+            FilterReason::AdapterUnavailable(isolation) => {
                 format!("{node} begins no job with isolation={isolation} for now; adapters/*/status says why")
             }
-            Obstacle::Memory { wants, left } => {
-                format!("it wants {} of memory, and {node} has {} left", print(wants), print(left))
+            FilterReason::Memory { requested, remaining } => {
+                format!("it wants {} of memory, and {node} has {} left", print(requested), print(remaining))
             }
-            Obstacle::MemoryAndFolder { wants, left } => {
+            FilterReason::MemoryWithWorkDir { requested, remaining } => {
                 format!(
                     "it wants {} of memory for itself and its folder, and {node} has {} left",
-                    print(wants),
-                    print(left)
+                    print(requested),
+                    print(remaining)
                 )
             }
-            Obstacle::Cpus { wants, left } => format!("it wants {wants} virtual CPUs, and {node} has {left} left"),
-            Obstacle::Disk { wants, left } => {
-                format!("it wants a disk of {}, and {node} has {} left for disks", print(wants), print(left))
+            FilterReason::Cpus { requested, remaining } => {
+                format!("it wants {requested} virtual CPUs, and {node} has {remaining} left")
             }
-            Obstacle::Kept(Waits::Job(job)) => {
+            FilterReason::Disk { requested, remaining } => {
+                format!("it wants a disk of {}, and {node} has {} left for disks", print(requested), print(remaining))
+            }
+            FilterReason::Reserved(ReservationHolder::Job(job)) => {
                 format!("{node} keeps what becomes free for job {job}, which was passed by smaller ones for long")
             }
-            Obstacle::Kept(Waits::Vm(vm)) => {
+            FilterReason::Reserved(ReservationHolder::Vm(vm)) => {
                 format!("{node} keeps what becomes free for vm {vm}, which has no room yet")
             }
         }

@@ -5,26 +5,26 @@
 //! A VM was to run already: it comes before any job, has room kept at once, and until it has begun no job begins there. VMs don't ask whether room is
 //! kept: if one takes it, whoever waits is given another.
 
-use super::filter_reason::Obstacle;
-use crate::engine::state::apply::Work;
+use super::filter_reason::FilterReason;
+use crate::engine::state::apply::Transaction;
 use crate::engine::state::job::Job;
-use crate::engine::state::queue::dispatch::{LEVEL_MS, Wishes};
-use crate::engine::state::queue::turn_ms;
-use crate::engine::state::{Actual, JobId, JobSpec, Node, NodeId, Promised, State, Vm, VmId};
+use crate::engine::state::queue::dispatch::{AGING_INTERVAL_MS, SchedulingClass};
+use crate::engine::state::queue::fully_aged_at_ms;
+use crate::engine::state::{ActualState, Allocation, JobId, JobSpec, Node, NodeId, State, Vm, VmId};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
 /// Room is kept for so long at the most, in milliseconds, and a job without `timeout=` counts as one that ends within that time; after it as one
 /// that stays.
-const KEPT_MAX_MS: u64 = 3_600_000;
+const RESERVATION_HORIZON_MS: u64 = 3_600_000;
 /// So long it may take until a job is gone whose time is over.
-const GONE_WITHIN_MS: u64 = 60_000;
+const JOB_CLEANUP_MS: u64 = 60_000;
 /// How often room is looked for, or looked after: it costs a look at all jobs that run.
-const LOOK_EVERY_MS: u64 = 10_000;
+const RESERVATION_CHECK_INTERVAL_MS: u64 = 10_000;
 
 /// For whom room is kept.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Waits {
+pub(crate) enum ReservationHolder {
     /// A VM that is to run, or that a drain is to move.
     Vm(VmId),
     /// A job that is ready.
@@ -33,238 +33,262 @@ pub(crate) enum Waits {
 
 /// What is kept.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct KeptRoom {
-    pub(crate) who: Waits,
+pub(crate) struct CapacityReservation {
+    #[serde(rename = "who")]
+    pub(crate) holder: ReservationHolder,
     /// Jobs of this queue who want the same may begin there: whose turn it is among them is for the queue to say.
-    kind: Option<(Arc<str>, Wishes)>,
+    #[serde(rename = "kind")]
+    class: Option<(Arc<str>, SchedulingClass)>,
     /// What it wants.
-    wants: Promised,
+    #[serde(rename = "wants")]
+    requested: Allocation,
     node: NodeId,
     /// By then it has begun, or the room is given back.
     until_ms: u64,
 }
 
-impl KeptRoom {
+impl CapacityReservation {
     fn is_for(&self, spec: &JobSpec) -> bool {
-        self.kind.as_ref().is_some_and(|(queue, wishes)| **queue == *spec.queue && *wishes == spec.wishes())
+        self.class.as_ref().is_some_and(|(queue, class)| **queue == *spec.queue && *class == spec.scheduling_class())
     }
 }
 
 /// What jobs hold of a node, and by when they are gone, in that order.
-type Ends = Vec<(u64, Promised)>;
+type ReleaseTimeline = Vec<(u64, Allocation)>;
 
-fn all_of<'e>(ends: impl IntoIterator<Item = &'e (u64, Promised)>) -> Promised {
-    ends.into_iter().fold(Promised::default(), |sum, (_, held)| sum.and(*held))
+fn total_allocation<'e>(releases: impl IntoIterator<Item = &'e (u64, Allocation)>) -> Allocation {
+    releases.into_iter().fold(Allocation::default(), |sum, (_, held)| sum.plus(*held))
 }
 
 /// Where it fits first of these nodes, once so much has ended, and by when. None: nowhere for sure.
-fn first_room<'n>(
-    ends: impl Iterator<Item = &'n (&'n Node, Ends)>,
-    fits: impl Fn(&Node, Promised) -> bool,
+fn earliest_fit<'n>(
+    releases: impl Iterator<Item = &'n (&'n Node, ReleaseTimeline)>,
+    fits: impl Fn(&Node, Allocation) -> bool,
 ) -> Option<(u64, NodeId)> {
-    let by_ms = |(node, ends): &'n (&Node, Ends)| {
+    let by_ms = |(node, releases): &'n (&Node, ReleaseTimeline)| {
         // Most often there is not enough even then: that is soon known.
-        if !fits(node, all_of(ends)) {
+        if !fits(node, total_allocation(releases)) {
             return None;
         }
-        let mut gone = Promised::default();
-        let until_ms = ends.iter().find_map(|(gone_ms, held)| {
-            gone = gone.and(*held);
-            fits(node, gone).then_some(*gone_ms)
+        let mut released = Allocation::default();
+        let until_ms = releases.iter().find_map(|(released_ms, held)| {
+            released = released.plus(*held);
+            fits(node, released).then_some(*released_ms)
         });
         Some((until_ms?, node.id))
     };
-    ends.filter_map(by_ms).min()
+    releases.filter_map(by_ms).min()
 }
 
 impl Job {
     /// By when its attempt is gone, in milliseconds of the cluster's time. None: not soon enough to wait for.
-    fn gone_by_ms(&self, now_ms: u64) -> Option<u64> {
-        let lasts_ms = if self.ending.is_some() { 0 } else { self.spec.timeout_ms.unwrap_or(KEPT_MAX_MS) };
+    fn released_by_ms(&self, now_ms: u64) -> Option<u64> {
+        let lasts_ms =
+            if self.stop_reason.is_some() { 0 } else { self.spec.timeout_ms.unwrap_or(RESERVATION_HORIZON_MS) };
         let ends_ms = self.changed.millis().saturating_add(lasts_ms);
         let ends_ms = self.spec.deadline_ms.map_or(ends_ms, |deadline| deadline.min(ends_ms));
-        let is_soon = ends_ms <= now_ms.saturating_add(KEPT_MAX_MS);
-        let gone_ms = ends_ms.saturating_add(self.spec.grace_ms).saturating_add(GONE_WITHIN_MS);
-        (is_soon && gone_ms > now_ms).then_some(gone_ms)
+        let is_soon = ends_ms <= now_ms.saturating_add(RESERVATION_HORIZON_MS);
+        let released_ms = ends_ms.saturating_add(self.spec.grace_ms).saturating_add(JOB_CLEANUP_MS);
+        (is_soon && released_ms > now_ms).then_some(released_ms)
     }
 }
 
 impl State {
     /// For whom this node's room is kept, if there is not enough for this job beside it.
-    pub(super) fn keeps_room_for(&self, node: &Node, spec: &JobSpec) -> Option<Waits> {
-        let kept = self.jobs.kept.as_ref().filter(|kept| kept.node == node.id && !kept.is_for(spec))?;
+    pub(super) fn blocking_reservation(&self, node: &Node, spec: &JobSpec) -> Option<ReservationHolder> {
+        let reservation = self
+            .jobs
+            .reservation
+            .as_ref()
+            .filter(|reservation| reservation.node == node.id && !reservation.is_for(spec))?;
         // A VM is not to wait until all must have ended that run there.
-        if let Waits::Job(_) = kept.who {
-            let gone = all_of(self.ends_on(node).iter().take_while(|(gone_ms, _)| *gone_ms <= kept.until_ms));
-            self.job_shortage(node, spec.takes().and(kept.wants), gone)?;
+        if let ReservationHolder::Job(_) = reservation.holder {
+            let released = total_allocation(
+                self.release_timeline(node).iter().take_while(|(released_ms, _)| *released_ms <= reservation.until_ms),
+            );
+            self.job_shortage(node, spec.resources().plus(reservation.requested), released)?;
         }
-        Some(kept.who)
+        Some(reservation.holder)
     }
 
     /// The node that keeps its room for this one.
-    pub(super) fn room_kept(&self, who: Waits) -> Option<&Node> {
-        self.nodes.get(&self.jobs.kept.as_ref().filter(|kept| kept.who == who)?.node)
+    pub(super) fn reserved_node(&self, holder: ReservationHolder) -> Option<&Node> {
+        self.nodes.get(&self.jobs.reservation.as_ref().filter(|reservation| reservation.holder == holder)?.node)
     }
 
     /// When what is kept is to be looked after, in milliseconds of the cluster's time.
-    pub(crate) fn look_after_room_ms(&self) -> Option<u64> {
-        self.jobs.kept.as_ref().map(|kept| kept.until_ms.min(self.jobs.look_for_room_ms))
+    pub(crate) fn next_reservation_check_ms(&self) -> Option<u64> {
+        self.jobs.reservation.as_ref().map(|reservation| reservation.until_ms.min(self.jobs.next_reservation_search_ms))
     }
 
-    fn ends_on(&self, node: &Node) -> Ends {
+    fn release_timeline(&self, node: &Node) -> ReleaseTimeline {
         let now_ms = self.now.millis();
-        let mut ends: Ends =
-            self.jobs_on(node.id).filter_map(|job| Some((job.gone_by_ms(now_ms)?, job.holds()?.1))).collect();
-        ends.sort_unstable_by_key(|(gone_ms, held)| (*gone_ms, held.cpus, held.bytes));
-        ends
+        let mut releases: ReleaseTimeline =
+            self.jobs_on(node.id).filter_map(|job| Some((job.released_by_ms(now_ms)?, job.allocation()?.1))).collect();
+        releases.sort_unstable_by_key(|(released_ms, held)| (*released_ms, held.cpus, held.memory_bytes));
+        releases
     }
 
-    fn ends(&self) -> Vec<(&Node, Ends)> {
-        self.nodes.values().map(|node| (node, self.ends_on(node))).collect()
+    fn release_timelines(&self) -> Vec<(&Node, ReleaseTimeline)> {
+        self.nodes.values().map(|node| (node, self.release_timeline(node))).collect()
     }
 
     /// Was this job, which fits nowhere now, passed for so long that room may be kept for it? All that comes is behind it, and has been for as
     /// long as a level of priority is worth.
-    pub(crate) fn is_passed_for_long(&self, job: &Job) -> bool {
+    pub(crate) fn is_starved(&self, job: &Job) -> bool {
         let (jobs, now_ms) = (&self.jobs, self.now.millis());
-        let passed_ms = now_ms.saturating_sub(turn_ms(job.changed.millis(), job.spec.priority));
-        jobs.kept.is_none() && passed_ms >= LEVEL_MS && now_ms >= jobs.look_for_room_ms
+        let starved_ms = now_ms.saturating_sub(fully_aged_at_ms(job.changed.millis(), job.spec.priority));
+        jobs.reservation.is_none() && starved_ms >= AGING_INTERVAL_MS && now_ms >= jobs.next_reservation_search_ms
     }
 
     /// The room to keep for a job, with the ends on each node. None: there will be none for sure.
-    fn room_for_job(&self, job: &Job, ends: &[(&Node, Ends)]) -> Option<KeptRoom> {
-        let (spec, wants) = (&job.spec, job.spec.takes());
-        let lacks_room = |node: &Node| {
-            matches!(self.job_obstacle(node, spec), Some(Obstacle::Cpus { .. } | Obstacle::MemoryAndFolder { .. }))
+    fn find_job_reservation(&self, job: &Job, releases: &[(&Node, ReleaseTimeline)]) -> Option<CapacityReservation> {
+        let (spec, requested) = (&job.spec, job.spec.resources());
+        let lacks_capacity = |node: &Node| {
+            matches!(
+                self.job_filter_reason(node, spec),
+                Some(FilterReason::Cpus { .. } | FilterReason::MemoryWithWorkDir { .. })
+            )
         };
-        let ends = ends.iter().filter(|(node, _)| lacks_room(node));
-        let (until_ms, node) = first_room(ends, |node, gone| self.job_shortage(node, wants, gone).is_none())?;
-        let kind = Some((Arc::from(&*spec.queue), spec.wishes()));
-        Some(KeptRoom { who: Waits::Job(job.id), kind, wants, node, until_ms })
+        let releases = releases.iter().filter(|(node, _)| lacks_capacity(node));
+        let (until_ms, node) =
+            earliest_fit(releases, |node, released| self.job_shortage(node, requested, released).is_none())?;
+        let class = Some((Arc::from(&*spec.queue), spec.scheduling_class()));
+        Some(CapacityReservation { holder: ReservationHolder::Job(job.id), class, requested, node, until_ms })
     }
 
     /// The same for a VM.
-    fn room_for_vm(&self, vm: &Vm, ends: &[(&Node, Ends)]) -> Option<KeptRoom> {
-        let wants = Promised { bytes: vm.spec.memory_bytes, cpus: vm.spec.cpus.into(), disk_bytes: 0 };
-        let ends = ends.iter().filter(|(node, _)| self.lacks_room(node, vm));
-        let (until_ms, node) = first_room(ends, |node, gone| self.shortage(node, vm, gone).is_none())?;
-        Some(KeptRoom { who: Waits::Vm(vm.id), kind: None, wants, node, until_ms })
+    fn find_vm_reservation(&self, vm: &Vm, releases: &[(&Node, ReleaseTimeline)]) -> Option<CapacityReservation> {
+        let requested = Allocation { memory_bytes: vm.spec.memory_bytes, cpus: vm.spec.cpus.into(), disk_bytes: 0 };
+        let releases = releases.iter().filter(|(node, _)| self.lacks_only_capacity_on(node, vm));
+        let (until_ms, node) = earliest_fit(releases, |node, released| self.vm_shortage(node, vm, released).is_none())?;
+        Some(CapacityReservation { holder: ReservationHolder::Vm(vm.id), class: None, requested, node, until_ms })
     }
 
     /// Could this VM begin on a node, if that will do? One that a drain is to move can anywhere else, and one with a disk only if it is given away.
-    fn may_come_to(&self, node: &Node, vm: &Vm) -> bool {
-        let is_its_place = vm.disk_at().is_none_or(|at| at == node.id || self.gives_disks(at));
-        is_its_place && (vm.node != Some(node.id) || vm.actual == Actual::Waiting)
+    fn may_move_to(&self, node: &Node, vm: &Vm) -> bool {
+        let disk_allows = vm.disk_node().is_none_or(|at| at == node.id || self.is_evacuating_disks(at));
+        disk_allows && (vm.node != Some(node.id) || vm.actual == ActualState::Waiting)
     }
 
     /// Is room all that this VM lacks on a node?
-    fn lacks_room(&self, node: &Node, vm: &Vm) -> bool {
-        self.may_come_to(node, vm)
-            && matches!(self.obstacle(node, vm), Some(Obstacle::Memory { .. } | Obstacle::Cpus { .. }))
+    fn lacks_only_capacity_on(&self, node: &Node, vm: &Vm) -> bool {
+        self.may_move_to(node, vm)
+            && matches!(self.vm_filter_reason(node, vm), Some(FilterReason::Memory { .. } | FilterReason::Cpus { .. }))
     }
 
     /// Is there a node where it is?
-    pub(super) fn lacks_only_room(&self, vm: &Vm) -> bool {
-        self.nodes.values().any(|node| self.lacks_room(node, vm))
+    pub(super) fn lacks_only_capacity(&self, vm: &Vm) -> bool {
+        self.nodes.values().any(|node| self.lacks_only_capacity_on(node, vm))
     }
 
     /// Has no VM room kept, and is it time to look for some?
-    pub(super) fn may_keep_room_for_vms(&self) -> bool {
-        let is_vms = |kept: &KeptRoom| matches!(kept.who, Waits::Vm(_));
-        !self.jobs.kept.as_ref().is_some_and(is_vms) && self.now.millis() >= self.look.for_room_ms
+    pub(super) fn may_reserve_for_vms(&self) -> bool {
+        let is_for_vm = |reservation: &CapacityReservation| matches!(reservation.holder, ReservationHolder::Vm(_));
+        !self.jobs.reservation.as_ref().is_some_and(is_for_vm)
+            && self.now.millis() >= self.reschedule_scan.next_reservation_search_ms
     }
 
     /// Is the VM to begin somewhere, or to be moved, as soon as there is room?
-    fn is_without_room(&self, vm: &Vm) -> bool {
+    fn awaits_capacity(&self, vm: &Vm) -> bool {
         let is_drained = || vm.node.is_some_and(|node| self.draining.contains(&node)) && vm.may_move();
-        vm.actual == Actual::Waiting || is_drained()
+        vm.actual == ActualState::Waiting || is_drained()
     }
 
     /// Does it still wait for whom this room is kept?
-    pub(crate) fn is_waited_for(&self, kept: &KeptRoom) -> bool {
-        match kept.who {
-            Waits::Job(job) => self.jobs.queue.is_waiting(job.0),
-            Waits::Vm(vm) => self.vm(vm).is_some_and(|vm| self.is_without_room(vm)),
+    pub(crate) fn is_holder_waiting(&self, reservation: &CapacityReservation) -> bool {
+        match reservation.holder {
+            ReservationHolder::Job(job) => self.jobs.queue.is_waiting(job.0),
+            ReservationHolder::Vm(vm) => self.vm(vm).is_some_and(|vm| self.awaits_capacity(vm)),
         }
     }
 
     /// Can it still come to what it is kept for?
-    fn is_of_use(&self, kept: &KeptRoom) -> bool {
-        let Some(node) = self.nodes.get(&kept.node) else { return false };
-        let gone = || all_of(&self.ends_on(node));
-        match kept.who {
-            Waits::Vm(vm) => self.vm(vm).filter(|vm| self.may_come_to(node, vm)).is_some_and(|vm| {
-                self.obstacle(node, vm).is_none()
-                    || self.lacks_room(node, vm) && self.shortage(node, vm, gone()).is_none()
+    fn is_reservation_viable(&self, reservation: &CapacityReservation) -> bool {
+        let Some(node) = self.nodes.get(&reservation.node) else { return false };
+        let released = || total_allocation(&self.release_timeline(node));
+        match reservation.holder {
+            ReservationHolder::Vm(vm) => self.vm(vm).filter(|vm| self.may_move_to(node, vm)).is_some_and(|vm| {
+                self.vm_filter_reason(node, vm).is_none()
+                    || self.lacks_only_capacity_on(node, vm) && self.vm_shortage(node, vm, released()).is_none()
             }),
-            Waits::Job(job) => self.job(job).is_some_and(|job| match self.job_obstacle(node, &job.spec) {
-                // All is there: if its queue is at its limits, others may have it.
-                None => self.queue_obstacle(job).is_none(),
-                Some(Obstacle::Cpus { .. } | Obstacle::MemoryAndFolder { .. }) => {
-                    self.job_shortage(node, kept.wants, gone()).is_none()
-                }
-                Some(_) => false,
-            }),
+            ReservationHolder::Job(job) => {
+                self.job(job).is_some_and(|job| match self.job_filter_reason(node, &job.spec) {
+                    // All is there: if its queue is at its limits, others may have it.
+                    None => self.queue_limit_reason(job).is_none(),
+                    Some(FilterReason::Cpus { .. } | FilterReason::MemoryWithWorkDir { .. }) => {
+                        self.job_shortage(node, reservation.requested, released()).is_none()
+                    }
+                    Some(_) => false,
+                })
+            }
         }
     }
 }
 
-impl Work<'_> {
+impl Transaction<'_> {
     /// Keeps room for the first of these VMs for which there will be some.
-    pub(super) fn keep_room_for_vms(&mut self, without: &[Arc<Vm>]) {
-        if without.is_empty() {
+    pub(super) fn reserve_for_vms(&mut self, unplaced: &[Arc<Vm>]) {
+        if unplaced.is_empty() {
             return;
         }
-        let ends = self.state.ends();
-        let kept = without.iter().find_map(|vm| self.state.room_for_vm(vm, &ends));
-        self.state.look.for_room_ms = self.state.now.millis().saturating_add(LOOK_EVERY_MS);
-        if kept.is_some() {
-            self.state.jobs.kept = kept;
+        let releases = self.state.release_timelines();
+        let reservation = unplaced.iter().find_map(|vm| self.state.find_vm_reservation(vm, &releases));
+        self.state.reschedule_scan.next_reservation_search_ms =
+            self.state.now.millis().saturating_add(RESERVATION_CHECK_INTERVAL_MS);
+        if reservation.is_some() {
+            self.state.jobs.reservation = reservation;
         }
     }
 
     /// Keeps room for the first of these for which there is some.
-    pub(crate) fn keep_room(&mut self, passed: &[Arc<Job>]) {
-        if !passed.is_empty() {
-            let ends = self.state.ends();
-            let mut wait = passed.iter().filter(|job| self.state.jobs.queue.is_waiting(job.id.0));
-            self.state.jobs.kept = wait.find_map(|job| self.state.room_for_job(job, &ends));
-            self.look_for_room_later();
+    pub(crate) fn reserve_for_jobs(&mut self, starved: &[Arc<Job>]) {
+        if !starved.is_empty() {
+            let releases = self.state.release_timelines();
+            let mut waiting = starved.iter().filter(|job| self.state.jobs.queue.is_waiting(job.id.0));
+            self.state.jobs.reservation = waiting.find_map(|job| self.state.find_job_reservation(job, &releases));
+            self.defer_reservation_check();
         }
     }
 
-    fn look_for_room_later(&mut self) {
-        self.state.jobs.look_for_room_ms = self.state.now.millis().saturating_add(LOOK_EVERY_MS);
+    fn defer_reservation_check(&mut self) {
+        self.state.jobs.next_reservation_search_ms =
+            self.state.now.millis().saturating_add(RESERVATION_CHECK_INTERVAL_MS);
     }
 
     /// Gives the room back if nobody waits for it any more, or can have it.
-    pub(crate) fn look_after_room(&mut self) {
-        let Some(kept) = &self.state.jobs.kept else { return };
+    pub(crate) fn revalidate_reservation(&mut self) {
+        let Some(reservation) = &self.state.jobs.reservation else { return };
         let (state, now_ms) = (&*self.state, self.state.now.millis());
-        let is_paused = match kept.who {
-            Waits::Job(job) => state.job(job).is_some_and(|job| state.jobs.queue.settings(&job.spec.queue).paused),
-            Waits::Vm(_) => false,
+        let is_paused = match reservation.holder {
+            ReservationHolder::Job(job) => {
+                state.job(job).is_some_and(|job| state.jobs.queue.settings(&job.spec.queue).paused)
+            }
+            ReservationHolder::Vm(_) => false,
         };
-        let is_time = now_ms >= state.jobs.look_for_room_ms;
-        let is_over = is_paused || kept.until_ms <= now_ms || !state.is_waited_for(kept);
-        if is_over || (is_time && !state.is_of_use(kept)) {
-            self.give_room_back();
+        let is_check_due = now_ms >= state.jobs.next_reservation_search_ms;
+        let is_over = is_paused || reservation.until_ms <= now_ms || !state.is_holder_waiting(reservation);
+        if is_over || (is_check_due && !state.is_reservation_viable(reservation)) {
+            self.release_reservation();
         }
-        if is_time {
-            self.look_for_room_later();
+        if is_check_due {
+            self.defer_reservation_check();
         }
     }
 
     /// This one begins there: was the room kept for it, or for one that wants the same?
-    pub(crate) fn room_is_taken(&mut self, job: &Job, node: NodeId) {
-        let is_for = |kept: &KeptRoom| kept.who == Waits::Job(job.id) || (kept.node == node && kept.is_for(&job.spec));
-        if self.state.jobs.kept.as_ref().is_some_and(is_for) {
-            self.give_room_back();
+    pub(crate) fn consume_reservation(&mut self, job: &Job, node: NodeId) {
+        let is_for = |reservation: &CapacityReservation| {
+            reservation.holder == ReservationHolder::Job(job.id)
+                || (reservation.node == node && reservation.is_for(&job.spec))
+        };
+        if self.state.jobs.reservation.as_ref().is_some_and(is_for) {
+            self.release_reservation();
         }
     }
 
-    fn give_room_back(&mut self) {
-        self.state.jobs.kept = None;
-        self.job_room_grew();
+    fn release_reservation(&mut self) {
+        self.state.jobs.reservation = None;
+        self.job_capacity_freed();
     }
 }

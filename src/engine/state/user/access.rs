@@ -1,24 +1,24 @@
 //! What narrows a user: the VMs that they are confined to, and the certificates of theirs that are not taken any more.
 
-use crate::engine::state::apply::Work;
-use crate::engine::state::{JobId, Reply, Role, State, Subject, User, VmId, What};
+use crate::engine::state::apply::Transaction;
+use crate::engine::state::{EventKind, JobId, Reply, Role, State, Subject, User, VmId};
 use crate::text::Refusal;
 use crate::text::attrs::shown;
 use crate::util::clock::HybridTime;
 use serde::{Deserialize, Serialize};
 
 /// The most VMs that a user is confined to: each `ls` looks at all of them, and whoever has more is better not confined.
-pub const WITHIN_MAX: usize = 64;
+pub const CONFINED_VMS_MAX: usize = 64;
 /// The most certificates of one user that are revoked; beyond it the user is deleted and made anew.
 pub const REVOKED_MAX: usize = 256;
 /// The longest serial number of a certificate, in hexadecimal digits (RFC 5280: 20 bytes).
 pub const SERIAL_DIGITS_MAX: usize = 40;
 /// The most names that something is kept of: those of users, and those that users have had.
-pub const ACCESS_MAX: usize = 131_072;
+pub const ACCESS_RECORDS_MAX: usize = 131_072;
 
 /// What is kept beside a user, by name. It outlives the user: who has the name next does not have its certificates.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Access {
+pub struct UserAccess {
     /// The VMs that they are confined to, by number; none: they are not confined.
     pub within: Vec<VmId>,
     /// The serial numbers of the certificates that are revoked, the oldest first.
@@ -29,7 +29,7 @@ pub struct Access {
 
 /// What an operation is about.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum About {
+pub enum AccessTarget {
     /// The cluster, or what belongs to it: nodes, images, pools, users.
     Cluster,
     /// A VM.
@@ -42,21 +42,21 @@ pub enum About {
 
 impl State {
     /// What is kept beside the user of this name, if anything.
-    pub fn access(&self, user: &str) -> Option<&Access> {
+    pub fn access(&self, user: &str) -> Option<&UserAccess> {
         self.access.get(user)
     }
 
     /// The VMs that a user is confined to; None: they are not confined.
-    pub fn within(&self, user: &str) -> Option<&[VmId]> {
+    pub fn confined_vms(&self, user: &str) -> Option<&[VmId]> {
         self.access.get(user).map(|access| access.within.as_slice()).filter(|within| !within.is_empty())
     }
 
     /// Is this inside of what the user is confined to?
-    pub fn reaches(&self, user: &str, about: About) -> bool {
-        match (self.within(user), about) {
+    pub fn confinement_allows(&self, user: &str, target: AccessTarget) -> bool {
+        match (self.confined_vms(user), target) {
             (None, _) => true,
-            (Some(within), About::Vm(id)) => within.contains(&id),
-            (Some(_), About::Cluster | About::Job(_) | About::Image(_)) => false,
+            (Some(within), AccessTarget::Vm(id)) => within.contains(&id),
+            (Some(_), AccessTarget::Cluster | AccessTarget::Job(_) | AccessTarget::Image(_)) => false,
         }
     }
 
@@ -64,12 +64,12 @@ impl State {
     ///
     /// # Errors
     /// EACCES with the reason.
-    pub fn admits(&self, name: &str, serial: &str, issued_ms: u64) -> Result<(), Refusal> {
+    pub fn check_user_certificate(&self, name: &str, serial: &str, issued_ms: u64) -> Result<(), Refusal> {
         let (access, known, name) = (self.access.get(name), self.users.contains_key(name), shown(name));
         if !known {
-            let sentence =
+            let message =
                 format!("no permission: there is no user '{name}'; an admin makes one by writing to users/new");
-            return Err(Refusal::denied(sentence));
+            return Err(Refusal::denied(message));
         }
         let Some(access) = access else { return Ok(()) };
         if access.revoked.iter().any(|revoked| revoked == serial) {
@@ -97,7 +97,7 @@ impl State {
                     "the VMs that a user is confined to are in order, each once",
                 ),
                 (access.within.iter().all(|id| (1..=self.last_vm).contains(&id.0)), "and have been there"),
-                (access.within.len() <= WITHIN_MAX && access.revoked.len() <= REVOKED_MAX, "they are bounded"),
+                (access.within.len() <= CONFINED_VMS_MAX && access.revoked.len() <= REVOKED_MAX, "they are bounded"),
                 (user.is_some() || (!confined && access.revoked.is_empty()), "nobody is not narrowed"),
                 (!confined || user.is_some_and(|u| u.role != Role::Admin), "no admin is confined"),
                 (access.issued_from <= self.now, "its times are past"),
@@ -106,15 +106,15 @@ impl State {
                 return Err(format!("broken: {rule}: access of {name}"));
             }
         }
-        if self.access.len() > ACCESS_MAX { Err("broken: access is bounded".to_owned()) } else { Ok(()) }
+        if self.access.len() > ACCESS_RECORDS_MAX { Err("broken: access is bounded".to_owned()) } else { Ok(()) }
     }
 }
 
-impl Work<'_> {
+impl Transaction<'_> {
     /// Makes or changes a user together with their confinement.
-    pub(crate) fn user_confined(
+    pub(crate) fn user_upsert_confined(
         &mut self,
-        called: &str,
+        name: &str,
         role: Role,
         uid: Option<u32>,
         within: &[VmId],
@@ -123,8 +123,10 @@ impl Work<'_> {
         let mut within = within.to_vec();
         within.sort_unstable();
         within.dedup();
-        if within.len() > WITHIN_MAX {
-            return Err(Refusal::no_space(format!("no capacity: a user is confined to {WITHIN_MAX} VMs at most")));
+        if within.len() > CONFINED_VMS_MAX {
+            return Err(Refusal::no_space(format!(
+                "no capacity: a user is confined to {CONFINED_VMS_MAX} VMs at most"
+            )));
         }
         if let Some(id) = within.iter().find(|id| !self.state.vms.contains_key(*id)) {
             return Err(Refusal::not_found(format!("vm {id} was not found, so nobody can be confined to it")));
@@ -132,15 +134,15 @@ impl Work<'_> {
         if role == Role::Admin && !within.is_empty() {
             return Err(Refusal::invalid("invalid within=: an admin can't be confined; give another role"));
         }
-        let mut access = self.state.access.get(called).cloned().unwrap_or_default();
+        let mut access = self.state.access.get(name).cloned().unwrap_or_default();
         let is_same = access.within == within;
         access.within = within;
         // First, so that a role of admin is looked at with the confinement that it is to have.
-        self.keep_access(called, access)?;
-        let reply = if is_new { self.user_new(called, role, uid)? } else { self.user_set(called, role, uid)? };
+        self.store_access(name, access)?;
+        let reply = if is_new { self.user_new(name, role, uid)? } else { self.user_set(name, role, uid)? };
         match reply {
             Reply::Unchanged if !is_same => {
-                self.touch_user(called);
+                self.touch_user(name);
                 Ok(Reply::Done)
             }
             reply => Ok(reply),
@@ -149,35 +151,35 @@ impl Work<'_> {
 
     pub(crate) fn user_change(
         &mut self,
-        called: &str,
+        name: &str,
         role: Option<Role>,
         uid: Option<u32>,
         within: Option<&[VmId]>,
     ) -> Result<Reply, Refusal> {
-        let user = self.user_there(called)?;
+        let user = self.existing_user(name)?;
         let (role, uid) = (role.unwrap_or(user.role), uid.or(user.uid));
         match within {
-            Some(within) => self.user_confined(called, role, uid, within, false),
-            None => self.user_set(called, role, uid),
+            Some(within) => self.user_upsert_confined(name, role, uid, within, false),
+            None => self.user_set(name, role, uid),
         }
     }
 
-    pub(crate) fn user_delete(&mut self, called: &str) -> Result<Reply, Refusal> {
-        let user = self.user_there(called)?;
+    pub(crate) fn user_delete(&mut self, name: &str) -> Result<Reply, Refusal> {
+        let user = self.existing_user(name)?;
         self.check_not_last_admin(&user)?;
         let issued_from = self.state.now;
-        self.keep_access(called, Access { issued_from, ..Access::default() })?;
-        self.state.users.remove(called);
+        self.store_access(name, UserAccess { issued_from, ..UserAccess::default() })?;
+        self.state.users.remove(name);
         self.state.user_ids.remove(&user.id);
         if let Some(uid) = user.uid {
             self.state.user_uids.remove(&uid);
         }
-        self.event(Subject::User(called.into()), What::Removed);
+        self.event(Subject::User(name.into()), EventKind::Removed);
         Ok(Reply::Done)
     }
 
-    pub(crate) fn certificate_revoke(&mut self, called: &str, serial: &str) -> Result<Reply, Refusal> {
-        self.user_there(called)?;
+    pub(crate) fn certificate_revoke(&mut self, name: &str, serial: &str) -> Result<Reply, Refusal> {
+        self.existing_user(name)?;
         let is_digit = |b: u8| b.is_ascii_digit() || (b'a'..=b'f').contains(&b);
         if serial.is_empty() || serial.len() > SERIAL_DIGITS_MAX || !serial.bytes().all(is_digit) {
             return Err(Refusal::invalid(format!(
@@ -186,7 +188,7 @@ impl Work<'_> {
                 shown(serial)
             )));
         }
-        let mut access = self.state.access.get(called).cloned().unwrap_or_default();
+        let mut access = self.state.access.get(name).cloned().unwrap_or_default();
         if access.revoked.iter().any(|revoked| revoked == serial) {
             return Ok(Reply::Unchanged);
         }
@@ -197,34 +199,34 @@ impl Work<'_> {
             )));
         }
         access.revoked.push(serial.to_owned());
-        self.keep_access(called, access)?;
-        self.touch_user(called);
+        self.store_access(name, access)?;
+        self.touch_user(name);
         Ok(Reply::Done)
     }
 
-    fn user_there(&self, called: &str) -> Result<User, Refusal> {
-        let missing = || Refusal::not_found(format!("user '{}' was not found", shown(called)));
-        self.state.users.get(called).cloned().ok_or_else(missing)
+    fn existing_user(&self, name: &str) -> Result<User, Refusal> {
+        let missing = || Refusal::not_found(format!("user '{}' was not found", shown(name)));
+        self.state.users.get(name).cloned().ok_or_else(missing)
     }
 
     /// What says nothing is not kept.
-    fn keep_access(&mut self, called: &str, access: Access) -> Result<(), Refusal> {
-        if access == Access::default() {
-            self.state.access.remove(called);
+    fn store_access(&mut self, name: &str, access: UserAccess) -> Result<(), Refusal> {
+        if access == UserAccess::default() {
+            self.state.access.remove(name);
             return Ok(());
         }
-        if self.state.access.len() >= ACCESS_MAX && !self.state.access.contains_key(called) {
-            return Err(Refusal::no_space(format!("no capacity: {ACCESS_MAX} names are remembered at most")));
+        if self.state.access.len() >= ACCESS_RECORDS_MAX && !self.state.access.contains_key(name) {
+            return Err(Refusal::no_space(format!("no capacity: {ACCESS_RECORDS_MAX} names are remembered at most")));
         }
-        self.state.access.insert(called.to_owned(), access);
+        self.state.access.insert(name.to_owned(), access);
         Ok(())
     }
 
     /// Something of the user has changed that is kept beside them.
-    fn touch_user(&mut self, called: &str) {
-        if let Some(user) = self.state.users.get_mut(called) {
+    fn touch_user(&mut self, name: &str) {
+        if let Some(user) = self.state.users.get_mut(name) {
             (user.changed, user.changed_seq) = (self.state.now, self.seq);
-            self.event(Subject::User(called.into()), What::Set);
+            self.event(Subject::User(name.into()), EventKind::Set);
         }
     }
 }

@@ -2,16 +2,16 @@
 
 pub mod access;
 
-use super::apply::Work;
+use super::apply::Transaction;
 use super::keyword_enum::words;
-use super::{About, Reply, State, Subject, UserId, What};
+use super::{AccessTarget, EventKind, Reply, State, Subject, UserId};
 use crate::text::attrs::shown;
 use crate::text::{Refusal, name};
 use crate::util::clock::HybridTime;
 use serde::{Deserialize, Serialize};
 
 /// The name of whoever the cluster doesn't know: may read what all may read.
-pub const NOBODY: &str = "none";
+pub const ANONYMOUS_USER: &str = "none";
 
 words!(
     /// What a user may do; each role may do what the ones before it may.
@@ -60,16 +60,16 @@ pub struct User {
 
 impl State {
     /// May this user do this to that? The mode bits are made by this, and `apply` asks it again.
-    pub fn may(&self, user: &str, about: About, operation: Operation) -> bool {
-        if !self.reaches(user, about) {
+    pub fn may(&self, user: &str, about: AccessTarget, operation: Operation) -> bool {
+        if !self.confinement_allows(user, about) {
             return false;
         }
         let role = self.users.get(user).map(|u| u.role);
         let owner = match about {
-            About::Vm(id) => self.owner_of(id),
-            About::Job(id) => self.owner_of_job(id),
-            About::Image(id) => self.owner_of_image(id),
-            About::Cluster => None,
+            AccessTarget::Vm(id) => self.owner_of_vm(id),
+            AccessTarget::Job(id) => self.owner_of_job(id),
+            AccessTarget::Image(id) => self.owner_of_image(id),
+            AccessTarget::Cluster => None,
         };
         match operation {
             Operation::Read => true,
@@ -80,53 +80,55 @@ impl State {
     }
 }
 
-impl Work<'_> {
-    pub(super) fn user_new(&mut self, called: &str, role: Role, uid: Option<u32>) -> Result<Reply, Refusal> {
-        name::check(called)?;
-        if self.state.users.contains_key(called) {
-            return Err(Refusal::exists(format!("the user '{called}' exists already; users/{called}/ctl changes it")));
-        }
-        self.user_set(called, role, uid)
-    }
-
-    pub(super) fn user_set(&mut self, called: &str, role: Role, uid: Option<u32>) -> Result<Reply, Refusal> {
-        name::check(called)?;
-        if called == NOBODY {
-            let sentence = format!("invalid name '{NOBODY}': it stands for whoever the cluster doesn't know");
-            return Err(Refusal::invalid(sentence));
-        }
-        if let Some(other) = uid.and_then(|uid| self.state.user_with_uid(uid)).filter(|u| u.name != called) {
-            return Err(Refusal::exists(format!("the uid exists already: it is user '{}'s", shown(&other.name))));
-        }
-        let known = self.state.users.get(called).cloned();
-        if known.as_ref().is_some_and(|u| u.role == role && u.uid == uid) {
-            return Ok(Reply::Unchanged);
-        }
-        if let Some(user) = known.as_ref().filter(|_| role != Role::Admin || uid.is_none()) {
-            self.check_not_last_admin(user)?;
-        }
-        if role == Role::Admin && self.state.within(called).is_some() {
-            return Err(Refusal::invalid(format!(
-                "invalid role=admin: user '{called}' is confined; set role=admin within= lifts that"
+impl Transaction<'_> {
+    pub(super) fn user_new(&mut self, user_name: &str, role: Role, uid: Option<u32>) -> Result<Reply, Refusal> {
+        name::check(user_name)?;
+        if self.state.users.contains_key(user_name) {
+            return Err(Refusal::exists(format!(
+                "the user '{user_name}' exists already; users/{user_name}/ctl changes it"
             )));
         }
-        if known.is_none() && self.state.users.len() >= USERS_MAX {
+        self.user_set(user_name, role, uid)
+    }
+
+    pub(super) fn user_set(&mut self, user_name: &str, role: Role, uid: Option<u32>) -> Result<Reply, Refusal> {
+        name::check(user_name)?;
+        if user_name == ANONYMOUS_USER {
+            let message = format!("invalid name '{ANONYMOUS_USER}': it stands for whoever the cluster doesn't know");
+            return Err(Refusal::invalid(message));
+        }
+        if let Some(other) = uid.and_then(|uid| self.state.user_with_uid(uid)).filter(|u| u.name != user_name) {
+            return Err(Refusal::exists(format!("the uid exists already: it is user '{}'s", shown(&other.name))));
+        }
+        let existing = self.state.users.get(user_name).cloned();
+        if existing.as_ref().is_some_and(|u| u.role == role && u.uid == uid) {
+            return Ok(Reply::Unchanged);
+        }
+        if let Some(user) = existing.as_ref().filter(|_| role != Role::Admin || uid.is_none()) {
+            self.check_not_last_admin(user)?;
+        }
+        if role == Role::Admin && self.state.confined_vms(user_name).is_some() {
+            return Err(Refusal::invalid(format!(
+                "invalid role=admin: user '{user_name}' is confined; set role=admin within= lifts that"
+            )));
+        }
+        if existing.is_none() && self.state.users.len() >= USERS_MAX {
             return Err(Refusal::no_space(format!("no capacity: {USERS_MAX} users are the most")));
         }
-        let id = known.as_ref().map_or(UserId(self.state.last_user + 1), |u| u.id);
+        let id = existing.as_ref().map_or(UserId(self.state.last_user + 1), |u| u.id);
         self.state.last_user = self.state.last_user.max(id.0);
-        let user = User { id, name: called.to_owned(), role, uid, changed: self.state.now, changed_seq: self.seq };
-        self.state.users.insert(called.to_owned(), user);
-        self.state.user_ids.insert(id, called.to_owned());
-        if let Some(before) = known.as_ref().and_then(|u| u.uid) {
+        let user = User { id, name: user_name.to_owned(), role, uid, changed: self.state.now, changed_seq: self.seq };
+        self.state.users.insert(user_name.to_owned(), user);
+        self.state.user_ids.insert(id, user_name.to_owned());
+        if let Some(before) = existing.as_ref().and_then(|u| u.uid) {
             self.state.user_uids.remove(&before);
         }
         if let Some(uid) = uid {
-            self.state.user_uids.insert(uid, called.to_owned());
+            self.state.user_uids.insert(uid, user_name.to_owned());
         }
-        let (what, reply) =
-            if known.is_some() { (What::Set, Reply::Done) } else { (What::Created, Reply::Created(id.0)) };
-        self.event(Subject::User(called.into()), what);
+        let (event, reply) =
+            if existing.is_some() { (EventKind::Set, Reply::Done) } else { (EventKind::Created, Reply::Created(id.0)) };
+        self.event(Subject::User(user_name.into()), event);
         Ok(reply)
     }
 
@@ -134,8 +136,8 @@ impl Work<'_> {
     pub(super) fn check_not_last_admin(&self, user: &User) -> Result<(), Refusal> {
         let is_admin = |u: &User| u.role == Role::Admin && u.uid.is_some();
         if is_admin(user) && self.state.users.values().filter(|u| is_admin(u)).count() == 1 {
-            let sentence = "is busy being the last admin with a uid: make another one first";
-            return Err(Refusal::busy(format!("user '{}' {sentence}", user.name)));
+            let message = "is busy being the last admin with a uid: make another one first";
+            return Err(Refusal::busy(format!("user '{}' {message}", user.name)));
         }
         Ok(())
     }

@@ -1,16 +1,16 @@
 //! Commands about VMs, with what they touch beside the VM itself: names, leases, promises of memory.
 
-use super::Change;
-use crate::engine::state::apply::Work;
-use crate::engine::state::scheduler::reschedule::WithoutRoom;
-use crate::engine::state::scheduler::vm_placement::{Group, Promised};
+use super::VmTransition;
+use crate::engine::state::apply::Transaction;
+use crate::engine::state::scheduler::reschedule::OnNoCapacity;
+use crate::engine::state::scheduler::vm_placement::{AffinityGroup, Allocation};
 use crate::engine::state::{
-    About, Actual, Conditions, Kind, NodeId, Operation, Reply, SpecChanges, Subject, Vm, VmId, VmReport, VmSpec,
-    VmVerb, What,
+    AccessTarget, ActualState, Conditions, EventKind, NodeId, ObjectKind, Operation, Reply, SpecChanges, Subject, Vm,
+    VmId, VmReport, VmSpec, VmVerb,
 };
 use crate::text::attrs::shown;
 use crate::text::{Refusal, name, nearest};
-use crate::util::mutants::{Mutant, planted};
+use crate::util::mutants::{Mutant, injected};
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -19,12 +19,12 @@ pub const VMS_MAX: usize = 1_000_000;
 /// How many names a sentence lists.
 const LISTED_MAX: usize = 8;
 
-impl Work<'_> {
-    pub(crate) fn vm_new(&mut self, called: Option<&str>, spec: &VmSpec) -> Result<Reply, Refusal> {
-        self.allowed(About::Cluster, Operation::Create, "vms/new")?;
+impl Transaction<'_> {
+    pub(crate) fn vm_new(&mut self, vm_name: Option<&str>, spec: &VmSpec) -> Result<Reply, Refusal> {
+        self.check_permission(AccessTarget::Cluster, Operation::Create, "vms/new")?;
         spec.check()?;
-        if let Some(called) = called {
-            self.check_vm_name(called, None)?;
+        if let Some(vm_name) = vm_name {
+            self.check_vm_name(vm_name, None)?;
         }
         self.check_image(&spec.image)?;
         let (spec, boot) = self.state.resolve_boot(spec)?;
@@ -38,19 +38,19 @@ impl Work<'_> {
         self.state.check_ports_free(id, &spec.publish)?;
         self.state.check_service_ports(&spec.publish)?;
         let ip = self.state.ipam.allocate(spec.pool(), id.0, spec.ip, self.state.now, self.seq)?;
-        self.touch(Kind::Pool);
+        self.touch(ObjectKind::Pool);
         self.state.last_vm = id.0;
-        let vm = Vm { boot: boot.map(Arc::new), ..Vm::new(id, called, &spec, self.user(), ip, self.state.now) };
-        self.put(vm, What::Created);
+        let vm = Vm { boot: boot.map(Arc::new), ..Vm::new(id, vm_name, &spec, self.user(), ip, self.state.now) };
+        self.store_vm(vm, EventKind::Created);
         Ok(Reply::Created(id.0))
     }
 
     /// Is this name legal, and free for this VM?
-    fn check_vm_name(&self, called: &str, for_vm: Option<VmId>) -> Result<(), Refusal> {
-        name::check(called)?;
-        match self.state.vm_names.get(called) {
+    fn check_vm_name(&self, vm_name: &str, for_vm: Option<VmId>) -> Result<(), Refusal> {
+        name::check(vm_name)?;
+        match self.state.vm_names.get(vm_name) {
             Some(id) if Some(*id) != for_vm => {
-                Err(Refusal::exists(format!("the name '{called}' exists already: vms/{id} has it")))
+                Err(Refusal::exists(format!("the name '{vm_name}' exists already: vms/{id} has it")))
             }
             _ => Ok(()),
         }
@@ -63,14 +63,14 @@ impl Work<'_> {
         let known: Vec<&str> = self.state.images.keys().map(String::as_str).collect();
         let hint = nearest(image, &known).map(|near| format!("did you mean '{near}'? ")).unwrap_or_default();
         let more = if known.len() > LISTED_MAX { ", ..." } else { "" };
-        let there_are = match known.as_slice() {
+        let available = match known.as_slice() {
             [] => "there are none".to_owned(),
             some => format!("there are: {}{more}", some.get(..LISTED_MAX).unwrap_or(some).join(", ")),
         };
-        Err(Refusal::not_found(format!("image '{}' was not found: {hint}{there_are}", shown(image))))
+        Err(Refusal::not_found(format!("image '{}' was not found: {hint}{available}", shown(image))))
     }
 
-    fn vm_there(&self, id: VmId) -> Result<Vm, Refusal> {
+    fn existing_vm(&self, id: VmId) -> Result<Vm, Refusal> {
         match self.state.vms.get(&id) {
             Some(vm) => Ok(Vm::clone(vm)),
             None if id.0 != 0 && id.0 <= self.state.last_vm => {
@@ -81,8 +81,8 @@ impl Work<'_> {
     }
 
     pub(crate) fn vm_verb(&mut self, id: VmId, verb: &VmVerb, conditions: &Conditions) -> Result<Reply, Refusal> {
-        let mut vm = self.vm_there(id)?;
-        self.allowed(About::Vm(id), Operation::Control, format_args!("vm {id}"))?;
+        let mut vm = self.existing_vm(id)?;
+        self.check_permission(AccessTarget::Vm(id), Operation::Control, format_args!("vm {id}"))?;
         conditions.check_version(format_args!("vm {id}"), vm.version)?;
         let change = match verb {
             VmVerb::Start => vm.start(),
@@ -101,19 +101,19 @@ impl Work<'_> {
             VmVerb::Userdata { text } => vm.set_userdata(text),
             VmVerb::PlaceDisk => self.place_disk(&mut vm),
         }?;
-        self.carry_out(vm, change, WithoutRoom::Refuse)
+        self.apply_vm_change(vm, change, OnNoCapacity::Refuse)
     }
 
-    fn vm_set(&self, vm: &mut Vm, called: Option<&str>, changes: &SpecChanges) -> Result<Change, Refusal> {
-        let name = match called {
+    fn vm_set(&self, vm: &mut Vm, vm_name: Option<&str>, changes: &SpecChanges) -> Result<VmTransition, Refusal> {
+        let name = match vm_name {
             Some("") => None,
-            Some(called) => {
-                self.check_vm_name(called, Some(vm.id))?;
-                Some(called.into())
+            Some(vm_name) => {
+                self.check_vm_name(vm_name, Some(vm.id))?;
+                Some(vm_name.into())
             }
             None => vm.name.clone(),
         };
-        let spec = Arc::new(vm.spec.with(changes));
+        let spec = Arc::new(vm.spec.with_changes(changes));
         self.state.check_boot(&spec, vm.boot.as_deref())?;
         spec.check()?;
         if spec.image != vm.spec.image {
@@ -128,93 +128,98 @@ impl Work<'_> {
                 vm.id
             )));
         }
-        self.state.check_disk(vm, spec.disk_bytes)?;
-        if vm.is_free() && spec.disk_bytes.is_some() {
+        self.state.check_disk_resize(vm, spec.disk_bytes)?;
+        if vm.is_diskless() && spec.disk_bytes.is_some() {
             vm.add_disk()?;
         }
         vm.set(name, spec)
     }
 
-    fn vm_address(&mut self, vm: &mut Vm, pool: Option<&str>, ip: Option<IpAddr>) -> Result<Change, Refusal> {
-        let is_there = pool.is_none_or(|pool| pool == vm.spec.pool()) && ip.is_none_or(|ip| vm.ip == Some(ip));
+    fn vm_address(&mut self, vm: &mut Vm, pool: Option<&str>, ip: Option<IpAddr>) -> Result<VmTransition, Refusal> {
+        let matches_current = pool.is_none_or(|pool| pool == vm.spec.pool()) && ip.is_none_or(|ip| vm.ip == Some(ip));
         // Whoever names nothing wants another one.
-        if is_there && (pool, ip) != (None, None) && vm.actual != Actual::Deleting {
+        if matches_current && (pool, ip) != (None, None) && vm.actual != ActualState::Deleting {
             if ip.is_none_or(|ip| vm.spec.ip == Some(ip)) {
-                return Ok(Change::Nothing);
+                return Ok(VmTransition::Unchanged);
             }
             vm.spec = Arc::new(VmSpec { ip, ..VmSpec::clone(&vm.spec) });
-            return Ok(Change::Now(What::Set));
+            return Ok(VmTransition::Changed(EventKind::Set));
         }
-        vm.check_off("its address can be changed")?;
+        vm.check_not_active("its address can be changed")?;
         let pool = pool.map_or_else(|| vm.spec.pool.clone(), |pool| Some(pool.to_owned()));
         let spec = VmSpec { pool, ip, ..VmSpec::clone(&vm.spec) };
         // The old one goes into quarantine, and is not what it gets.
         self.state.ipam.release_holder(vm.id.0, self.state.now, self.seq);
         vm.ip = Some(self.state.ipam.allocate(spec.pool(), vm.id.0, ip, self.state.now, self.seq)?);
         vm.spec = Arc::new(spec);
-        self.touch(Kind::Pool);
-        Ok(Change::Now(What::Set))
+        self.touch(ObjectKind::Pool);
+        Ok(VmTransition::Changed(EventKind::Set))
     }
 
     pub(crate) fn vm_report(&mut self, id: VmId, generation: u64, report: &VmReport) -> Result<Reply, Refusal> {
-        let mut vm = self.vm_there(id)?;
+        let mut vm = self.existing_vm(id)?;
         if let VmReport::DiskWrite(write) = report {
             let change = vm.disk_write_reported(self.node, write)?;
-            return self.carry_out(vm, change, WithoutRoom::Wait);
+            return self.apply_vm_change(vm, change, OnNoCapacity::Wait);
         }
         if vm.node != Some(self.node) {
             return Err(Refusal::denied(format!("no permission: vm {id} is not placed on node {}", self.node)));
         }
-        if generation != vm.generation && !planted(Mutant::Generation) {
-            let sentence = format!("vm {id} is at generation {}, and the report is about {generation}", vm.generation);
-            return Err(Refusal::stale(sentence));
+        if generation != vm.generation && !injected(Mutant::Generation) {
+            let message = format!("vm {id} is at generation {}, and the report is about {generation}", vm.generation);
+            return Err(Refusal::stale(message));
         }
         let change = vm.report(report, self.state.now)?;
-        self.carry_out(vm, change, WithoutRoom::Wait)
+        self.apply_vm_change(vm, change, OnNoCapacity::Wait)
     }
 
-    pub(crate) fn carry_out(&mut self, vm: Vm, change: Change, without_room: WithoutRoom) -> Result<Reply, Refusal> {
+    pub(crate) fn apply_vm_change(
+        &mut self,
+        vm: Vm,
+        change: VmTransition,
+        without_room: OnNoCapacity,
+    ) -> Result<Reply, Refusal> {
         match change {
-            Change::Nothing => return Ok(Reply::Unchanged),
-            Change::Now(what) => self.put(vm, what),
-            Change::Begin => self.begin(vm, without_room)?,
-            Change::Again => self.begin_again(vm)?,
-            Change::Remove => self.remove(&vm),
+            VmTransition::Unchanged => return Ok(Reply::Unchanged),
+            VmTransition::Changed(event_kind) => self.store_vm(vm, event_kind),
+            VmTransition::Start => self.start_vm(vm, without_room)?,
+            VmTransition::Restart => self.restart_vm_in_place(vm)?,
+            VmTransition::Remove => self.remove_vm(&vm),
         }
         Ok(Reply::Done)
     }
 
     /// Stores a changed VM, with all that follows from the change.
-    pub(crate) fn put(&mut self, mut vm: Vm, what: What) {
+    pub(crate) fn store_vm(&mut self, mut vm: Vm, event_kind: EventKind) {
         let (now, old) = (self.state.now, self.state.vms.get(&vm.id).cloned());
-        if vm.takes_jobs() && !old.as_ref().is_some_and(|old| old.takes_jobs()) {
-            self.job_room_grew();
+        if vm.accepts_jobs() && !old.as_ref().is_some_and(|old| old.accepts_jobs()) {
+            self.job_capacity_freed();
         }
         vm.version += 1;
         (vm.changed, vm.changed_seq) = (now, self.seq);
-        vm.history.push(self.seq, now, &what);
+        vm.history.push(self.seq, now, &event_kind);
         self.index_name(vm.id, old.as_deref().and_then(|old| old.name.as_ref()), vm.name.as_ref());
-        self.index_place(old.as_deref(), Some(&vm));
+        self.index_placement(old.as_deref(), Some(&vm));
         self.state.index_ports(old.as_deref(), Some(&vm));
-        self.promise(old.as_deref(), Some(&vm));
-        self.group(old.as_deref(), Some(&vm));
-        self.event(Subject::Vm(vm.id), what);
+        self.update_vm_allocation(old.as_deref(), Some(&vm));
+        self.index_vm_groups(old.as_deref(), Some(&vm));
+        self.event(Subject::Vm(vm.id), event_kind);
         self.state.vms.insert(vm.id, Arc::new(vm));
     }
 
-    fn remove(&mut self, vm: &Vm) {
+    fn remove_vm(&mut self, vm: &Vm) {
         if let Some(old) = self.state.vms.remove(&vm.id) {
             self.index_name(vm.id, old.name.as_ref(), None);
-            self.index_place(Some(&old), None);
+            self.index_placement(Some(&old), None);
             self.state.index_ports(Some(&old), None);
-            self.promise(Some(&old), None);
-            self.group(Some(&old), None);
+            self.update_vm_allocation(Some(&old), None);
+            self.index_vm_groups(Some(&old), None);
         }
         // Jobs that were to run in it are looked at once more: they never will. And a drain may have waited for this.
-        self.room_grew();
+        self.capacity_freed();
         self.state.ipam.release_holder(vm.id.0, self.state.now, self.seq);
-        self.touch(Kind::Pool);
-        self.event(Subject::Vm(vm.id), What::Removed);
+        self.touch(ObjectKind::Pool);
+        self.event(Subject::Vm(vm.id), EventKind::Removed);
     }
 
     fn index_name(&mut self, id: VmId, old: Option<&Arc<str>>, new: Option<&Arc<str>>) {
@@ -227,52 +232,53 @@ impl Work<'_> {
         if let Some(new) = new {
             self.state.vm_names.insert(new.clone(), id);
         }
-        self.touch_members(Kind::Vm);
+        self.touch_members(ObjectKind::Vm);
     }
 
     /// Takes back what the VM was promised before, and promises what it is to have now.
-    fn promise(&mut self, old: Option<&Vm>, new: Option<&Vm>) {
-        let holds = |vm: Option<&Vm>| -> Vec<(NodeId, Promised)> { vm.into_iter().flat_map(Vm::holds).collect() };
+    fn update_vm_allocation(&mut self, old: Option<&Vm>, new: Option<&Vm>) {
+        let holds =
+            |vm: Option<&Vm>| -> Vec<(NodeId, Allocation)> { vm.into_iter().flat_map(Vm::allocations).collect() };
         let (before, now) = (holds(old), holds(new));
         if before == now {
             return;
         }
-        for (node, promised) in &before {
-            self.promised_on(*node, |sum| sum.less(*promised));
+        for (node, allocated) in &before {
+            self.adjust_node_allocation(*node, |sum| sum.minus(*allocated));
         }
-        for (node, promised) in &now {
-            self.promised_on(*node, |sum| sum.and(*promised));
+        for (node, allocated) in &now {
+            self.adjust_node_allocation(*node, |sum| sum.plus(*allocated));
         }
         if !before.is_empty() {
-            self.room_grew();
+            self.capacity_freed();
         }
     }
 
-    pub(crate) fn promised_on(&mut self, node: NodeId, change: impl FnOnce(Promised) -> Promised) {
-        match change(self.state.promised(node)) {
-            nothing if nothing == Promised::default() => self.state.promised.remove(&node),
-            promised => self.state.promised.insert(node, promised),
+    pub(crate) fn adjust_node_allocation(&mut self, node: NodeId, change: impl FnOnce(Allocation) -> Allocation) {
+        match change(self.state.allocated(node)) {
+            nothing if nothing == Allocation::default() => self.state.allocated.remove(&node),
+            allocated => self.state.allocated.insert(node, allocated),
         };
     }
 
     /// Where the VMs of each group are.
-    fn group(&mut self, old: Option<&Vm>, new: Option<&Vm>) {
-        let counted = |vm: Option<&Vm>| -> Vec<(Group, NodeId)> {
+    fn index_vm_groups(&mut self, old: Option<&Vm>, new: Option<&Vm>) {
+        let memberships = |vm: Option<&Vm>| -> Vec<(AffinityGroup, NodeId)> {
             let groups = |vm: &Vm| -> Vec<_> {
-                vm.places_counted().flat_map(|node| Group::of(vm).map(move |group| (group, node))).collect()
+                vm.group_nodes().flat_map(|node| AffinityGroup::of(vm).map(move |group| (group, node))).collect()
             };
             vm.map(groups).unwrap_or_default()
         };
-        let (before, now) = (counted(old), counted(new));
+        let (before, now) = (memberships(old), memberships(new));
         // A VM that waits may have been set so that other nodes will do.
-        let asks_otherwise = old.zip(new).is_some_and(|(old, new)| old.spec != new.spec);
-        if before != now || asks_otherwise {
-            self.room_grew();
+        let spec_changed = old.zip(new).is_some_and(|(old, new)| old.spec != new.spec);
+        if before != now || spec_changed {
+            self.capacity_freed();
         }
         for (group, node) in before {
             let nodes = self.state.groups.entry(group.clone()).or_default();
-            let less = nodes.get(&node).copied().unwrap_or_default().saturating_sub(1);
-            let _ = if less == 0 { nodes.remove(&node) } else { nodes.insert(node, less) };
+            let remaining = nodes.get(&node).copied().unwrap_or_default().saturating_sub(1);
+            let _ = if remaining == 0 { nodes.remove(&node) } else { nodes.insert(node, remaining) };
             if nodes.is_empty() {
                 self.state.groups.remove(&group);
             }

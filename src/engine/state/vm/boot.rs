@@ -1,8 +1,8 @@
 //! VMs that boot from a disk image: the image that they are pinned to, and the attributes that depend on it.
 
 use super::spec::UNIT_BYTES;
-use super::{Change, Vm};
-use crate::engine::state::{DiskFormat, DiskImage, Firmware, Ha, State, VmSpec, What};
+use super::{Vm, VmTransition};
+use crate::engine::state::{DiskFormat, DiskImage, EventKind, Firmware, HaPolicy, State, VmSpec};
 use crate::text::{Refusal, size};
 use std::sync::Arc;
 
@@ -41,14 +41,14 @@ impl State {
                 None => Ok(()),
             };
         };
-        if spec.ha == Ha::Restart {
+        if spec.ha == HaPolicy::Restart {
             return Err(Refusal::invalid(format!(
                 "invalid ha=restart: a VM of the disk image '{name}' has its root disk on one node; leave out ha="
             )));
         }
         if spec.firmware == Some(Firmware::Uefi) && spec.memory_bytes < UEFI_MEMORY_BYTES_MIN {
-            let (given, least) = (size::print(spec.memory_bytes), size::print(UEFI_MEMORY_BYTES_MIN));
-            return Err(Refusal::invalid(format!("invalid memory={given}: firmware=uefi needs at least {least}")));
+            let (given, minimum) = (size::print(spec.memory_bytes), size::print(UEFI_MEMORY_BYTES_MIN));
+            return Err(Refusal::invalid(format!("invalid memory={given}: firmware=uefi needs at least {minimum}")));
         }
         match spec.disk_bytes.filter(|bytes| image.format != DiskFormat::Iso && *bytes < smallest_disk(image)) {
             Some(bytes) => Err(Refusal::invalid(format!(
@@ -83,21 +83,21 @@ impl Vm {
 
     /// The size to grow the root disk to, if `disk=` was raised while the VM runs. A data disk grows at the next start.
     pub fn disk_to_grow(&self) -> Option<u64> {
-        self.spec.disk_bytes.filter(|bytes| self.boot.is_some() && self.runs_with().disk_bytes < Some(*bytes))
+        self.spec.disk_bytes.filter(|bytes| self.boot.is_some() && self.effective_spec().disk_bytes < Some(*bytes))
     }
 
     /// Its node has grown the root disk of the running VM.
-    pub(super) fn disk_grown(&mut self, bytes: u64) -> Change {
-        if self.disk_to_grow().is_none_or(|wanted| bytes > wanted) || self.runs_with().disk_bytes >= Some(bytes) {
-            return Change::Nothing;
+    pub(super) fn disk_grown(&mut self, bytes: u64) -> VmTransition {
+        if self.disk_to_grow().is_none_or(|wanted| bytes > wanted) || self.effective_spec().disk_bytes >= Some(bytes) {
+            return VmTransition::Unchanged;
         }
-        self.begun_with = Some(Arc::new(VmSpec { disk_bytes: Some(bytes), ..self.runs_with().clone() }));
-        Change::Now(What::DiskGrown)
+        self.started_spec = Some(Arc::new(VmSpec { disk_bytes: Some(bytes), ..self.effective_spec().clone() }));
+        VmTransition::Changed(EventKind::DiskGrown)
     }
 
     /// True if it needs the image to start, or runs with it.
     pub fn uses_image(&self, name: &str) -> bool {
-        self.images().chain(self.runs_with().cdrom.as_deref()).any(|image| image == name)
+        self.images().chain(self.effective_spec().cdrom.as_deref()).any(|image| image == name)
     }
 }
 

@@ -1,8 +1,8 @@
 //! A VM's cloud-init user data, and the result that its guest reported.
 
-use super::{Actual, Change, ERROR_BYTES_MAX, Vm};
-use crate::engine::state::What;
-use crate::engine::state::event::bounded;
+use super::{ActualState, ERROR_BYTES_MAX, Vm, VmTransition};
+use crate::engine::state::EventKind;
+use crate::engine::state::event::truncate_message;
 use crate::engine::state::keyword_enum::words;
 use crate::text::{Refusal, userdata};
 use serde::{Deserialize, Serialize};
@@ -34,7 +34,7 @@ pub struct CloudInit {
 impl CloudInit {
     /// A report with its errors cut to the length that is stored.
     pub fn new(status: CloudInitStatus, errors: &str) -> CloudInit {
-        CloudInit { status, errors: bounded(errors, ERROR_BYTES_MAX) }
+        CloudInit { status, errors: truncate_message(errors, ERROR_BYTES_MAX) }
     }
 }
 
@@ -47,7 +47,7 @@ impl Vm {
 
     /// The report to show. A VM that is off keeps the result of its last boot, if cloud-init got that far.
     pub fn cloud_init_shown(&self) -> Option<&CloudInit> {
-        self.cloud_init.as_ref().filter(|report| self.active() || report.status != CloudInitStatus::Running)
+        self.cloud_init.as_ref().filter(|report| self.is_active() || report.status != CloudInitStatus::Running)
     }
 
     /// Checks that the VM can have user data.
@@ -65,8 +65,8 @@ impl Vm {
     }
 
     /// Replaces the user data; an empty text removes it. The seed is rebuilt at the next start.
-    pub(in crate::engine::state) fn set_userdata(&mut self, text: &str) -> Result<Change, Refusal> {
-        if self.actual == Actual::Deleting {
+    pub(in crate::engine::state) fn set_userdata(&mut self, text: &str) -> Result<VmTransition, Refusal> {
+        if self.actual == ActualState::Deleting {
             return self.being_deleted();
         }
         if !text.is_empty() {
@@ -74,17 +74,17 @@ impl Vm {
         }
         userdata::check_size(text.len())?;
         if self.userdata.as_deref().unwrap_or_default() == text {
-            return Ok(Change::Nothing);
+            return Ok(VmTransition::Unchanged);
         }
         self.userdata = (!text.is_empty()).then(|| text.into());
-        Ok(Change::Now(What::Set))
+        Ok(VmTransition::Changed(EventKind::Set))
     }
 
-    pub(super) fn cloud_init_reported(&mut self, report: &CloudInit) -> Change {
+    pub(super) fn cloud_init_reported(&mut self, report: &CloudInit) -> VmTransition {
         let report = CloudInit::new(report.status, &report.errors);
         if self.started.is_none() || self.cloud_init.as_ref() == Some(&report) {
-            return Change::Nothing;
+            return VmTransition::Unchanged;
         }
-        Change::Now(What::CloudInit(self.cloud_init.insert(report).status))
+        VmTransition::Changed(EventKind::CloudInit(self.cloud_init.insert(report).status))
     }
 }

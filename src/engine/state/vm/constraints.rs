@@ -14,7 +14,7 @@ pub const PRIORITY_MAX: u8 = 9;
 words!(
     /// `place=`: which of the nodes that will do.
     #[derive(Default)]
-    Place: "placement" {
+    PlacementPolicy: "placement" {
         /// The one with the most free memory: what fails with a node is as little as can be.
         #[default]
         Spread = "spread",
@@ -67,7 +67,7 @@ impl Constraints {
         ] {
             if let Some(value) = value {
                 let check = if key == "arch" { check_label } else { name::check };
-                check(value).map_err(|refusal| Refusal::invalid(format!("{key}: {}", refusal.sentence)))?;
+                check(value).map_err(|refusal| Refusal::invalid(format!("{key}: {}", refusal.message)))?;
             }
         }
         check_labels(&self.labels)
@@ -75,7 +75,7 @@ impl Constraints {
 
     /// With these changes.
     #[must_use]
-    pub fn with(&self, changes: &ConstraintChanges) -> Constraints {
+    pub fn with_changes(&self, changes: &ConstraintChanges) -> Constraints {
         let changed = |old: &Option<String>, new: &Option<String>| match new {
             None => old.clone(),
             Some(new) => Some(new.clone()).filter(|new| !new.is_empty()),
@@ -132,19 +132,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn labels_are_kept_sorted_each_once() {
+    fn labels_are_sorted_and_deduplicated() {
         assert_eq!(parse_labels("ssd,rack:3,ssd").unwrap(), ["rack:3", "ssd"]);
         assert_eq!(parse_labels("").unwrap(), Vec::<String>::new());
-        assert!(parse_labels("SSD").unwrap_err().sentence.contains("a-z"));
+        assert!(parse_labels("SSD").unwrap_err().message.contains("a-z"));
         let many: Vec<String> = (0..=LABELS_MAX).map(|n| format!("l{n}")).collect();
         assert!(parse_labels(&many.join(",")).is_err());
     }
 
     #[test]
-    fn an_empty_change_takes_a_constraint_away() {
+    fn an_empty_value_removes_a_constraint() {
         let text = |text: &str| Some(text.to_owned());
         let before = Constraints { node: text("a"), affinity: text("db"), ..Constraints::default() };
-        let after = before.with(&ConstraintChanges { node: text(""), arch: text("x86_64"), ..Default::default() });
+        let after =
+            before.with_changes(&ConstraintChanges { node: text(""), arch: text("x86_64"), ..Default::default() });
         assert_eq!(after, Constraints { arch: text("x86_64"), affinity: text("db"), ..Constraints::default() });
         assert!(after.check().is_ok());
         assert!(Constraints { node: text("A b"), ..Constraints::default() }.check().is_err());

@@ -3,12 +3,12 @@
 //! The node that has the disk reports the start of the write before it takes any data, so the log orders the write
 //! against starts, moves and other writes. Those that come later wait until the node has reported the outcome.
 
-use super::{Actual, Change, Desired, ERROR_BYTES_MAX, Vm};
-use crate::engine::state::apply::Work;
-use crate::engine::state::event::bounded;
+use super::{ActualState, DesiredState, ERROR_BYTES_MAX, Vm, VmTransition};
+use crate::engine::state::apply::Transaction;
+use crate::engine::state::event::truncate_message;
 use crate::engine::state::keyword_enum::words;
 use crate::engine::state::scheduler::vm_placement::place;
-use crate::engine::state::{NodeId, What};
+use crate::engine::state::{EventKind, NodeId};
 use crate::text::Refusal;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
@@ -42,7 +42,7 @@ impl DiskWrite {
 
     /// A write that failed for this reason.
     pub fn failed(error: &str) -> DiskWrite {
-        DiskWrite { status: DiskWriteStatus::Failed, error: bounded(error, ERROR_BYTES_MAX) }
+        DiskWrite { status: DiskWriteStatus::Failed, error: truncate_message(error, ERROR_BYTES_MAX) }
     }
 }
 
@@ -58,11 +58,11 @@ impl Vm {
     /// EINVAL: it has no disk. EBUSY: it is not stopped, or its disk is being moved or written.
     pub fn check_disk_writable(&self) -> Result<(), Refusal> {
         let id = self.id;
-        if self.is_free() {
+        if self.is_diskless() {
             return Err(Refusal::invalid(format!("invalid write: vm {id} has no disk; set disk= first")));
         }
-        self.check_off("its disk can be written")?;
-        let obstacle = if self.actual == Actual::Waiting || self.retry_at_ms.is_some() {
+        self.check_not_active("its disk can be written")?;
+        let reason = if self.actual == ActualState::Waiting || self.retry_at_ms.is_some() {
             "it is waiting to be started; stop it first"
         } else if self.disk_move.is_some() {
             "its disk is being moved to another node; wait for that"
@@ -71,7 +71,7 @@ impl Vm {
         } else {
             return Ok(());
         };
-        Err(Refusal::busy(format!("vm {id} is busy: {obstacle}")))
+        Err(Refusal::busy(format!("vm {id} is busy: {reason}")))
     }
 
     /// Applies a node's report. It is about the disk, so it holds for any generation.
@@ -79,17 +79,18 @@ impl Vm {
         &mut self,
         node: NodeId,
         write: &DiskWrite,
-    ) -> Result<Change, Refusal> {
-        if self.disk_at() != Some(node) {
+    ) -> Result<VmTransition, Refusal> {
+        if self.disk_node() != Some(node) {
             return Err(Refusal::stale(format!("the disk of vm {} is not on node {node} any more", self.id)));
         }
         match write.status {
             DiskWriteStatus::Writing => self.check_disk_writable()?,
-            _ if !self.is_disk_being_written() => return Ok(Change::Nothing),
+            _ if !self.is_disk_being_written() => return Ok(VmTransition::Unchanged),
             DiskWriteStatus::Done | DiskWriteStatus::Failed => {}
         }
-        self.disk_write = Some(DiskWrite { status: write.status, error: bounded(&write.error, ERROR_BYTES_MAX) });
-        Ok(Change::Now(What::DiskWrite(write.status)))
+        self.disk_write =
+            Some(DiskWrite { status: write.status, error: truncate_message(&write.error, ERROR_BYTES_MAX) });
+        Ok(VmTransition::Changed(EventKind::DiskWrite(write.status)))
     }
 
     /// Ends a write whose node can no longer report on it.
@@ -101,17 +102,17 @@ impl Vm {
     }
 }
 
-impl Work<'_> {
+impl Transaction<'_> {
     /// Chooses a node for a disk that has none, so that it can be written before the VM starts.
-    pub(in crate::engine::state) fn place_disk(&self, vm: &mut Vm) -> Result<Change, Refusal> {
-        if vm.disk_at().is_some() {
-            return Ok(Change::Nothing);
+    pub(in crate::engine::state) fn place_disk(&self, vm: &mut Vm) -> Result<VmTransition, Refusal> {
+        if vm.disk_node().is_some() {
+            return Ok(VmTransition::Unchanged);
         }
         vm.check_disk_writable()?;
-        let placed = place(self.state, vm, None).or_else(|_no_room| place(self.state, &vm.as_it_rests(), None))?;
-        (vm.node, vm.why) = (Some(placed.node), Some("its disk was written there".into()));
+        let placed = place(self.state, vm, None).or_else(|_no_capacity| place(self.state, &vm.as_disk_only(), None))?;
+        (vm.node, vm.placement_reason) = (Some(placed.node), Some("its disk was written there".into()));
         // Only a VM that has had a generation can have files on a node.
-        (vm.desired, vm.actual, vm.generation) = (Desired::Stopped, Actual::Stopped, vm.generation.max(1));
-        Ok(Change::Now(What::Stopped))
+        (vm.desired, vm.actual, vm.generation) = (DesiredState::Stopped, ActualState::Stopped, vm.generation.max(1));
+        Ok(VmTransition::Changed(EventKind::Stopped))
     }
 }

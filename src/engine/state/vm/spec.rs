@@ -1,6 +1,6 @@
 //! What may be asked of a VM: its attributes, their bounds and defaults.
 
-use super::constraints::{ConstraintChanges, Constraints, PRIORITY_MAX, Place};
+use super::constraints::{ConstraintChanges, Constraints, PRIORITY_MAX, PlacementPolicy};
 use crate::engine::state::keyword_enum::words;
 use crate::engine::state::network::PORT_FORWARDS_MAX;
 use crate::engine::state::rules::RULES_DISK_IMAGES;
@@ -40,15 +40,15 @@ pub struct VmSpec {
     /// A static address in that pool.
     pub ip: Option<IpAddr>,
     /// What to do when it ends by itself.
-    pub restart: Restart,
+    pub restart: RestartPolicy,
     /// How long a stop waits for the guest before it is by force, in milliseconds, within [`GRACE_MS`].
     pub grace_ms: u64,
     /// What happens to it when its node is lost.
-    pub ha: Ha,
+    pub ha: HaPolicy,
     /// Which nodes will do.
     pub constraints: Constraints,
     /// Which of them.
-    pub place: Place,
+    pub place: PlacementPolicy,
     /// Who goes first when several wait for room: the higher, at most [`PRIORITY_MAX`].
     pub priority: u8,
     /// What boots a disk image. None for a kernel image, and in a command for the image's default.
@@ -77,15 +77,15 @@ pub struct SpecChanges {
     /// See [`VmSpec::disk_bytes`]. It only grows: a root disk at once, a data disk at the next start.
     pub disk_bytes: Option<u64>,
     /// See [`VmSpec::restart`]; at once.
-    pub restart: Option<Restart>,
+    pub restart: Option<RestartPolicy>,
     /// See [`VmSpec::grace_ms`]; at once.
     pub grace_ms: Option<u64>,
     /// See [`VmSpec::ha`]; at the next start.
-    pub ha: Option<Ha>,
+    pub ha: Option<HaPolicy>,
     /// See [`VmSpec::constraints`]; at the next start.
     pub constraints: ConstraintChanges,
     /// See [`VmSpec::place`]; at the next start.
-    pub place: Option<Place>,
+    pub place: Option<PlacementPolicy>,
     /// See [`VmSpec::priority`]; at once.
     pub priority: Option<u8>,
     /// See [`VmSpec::firmware`]; at the next start.
@@ -118,7 +118,7 @@ fn newest_rules<const N: usize>(attributes: [(bool, u8); N]) -> u8 {
 words!(
     /// `restart=`: what happens when a VM that should run has ended.
     #[derive(Default)]
-    Restart: "restart policy" {
+    RestartPolicy: "restart policy" {
         /// It stays `failed` or `stopped`.
         Never = "never",
         /// A crash starts it again, with a growing pause; its own power-off stops it.
@@ -132,7 +132,7 @@ words!(
 words!(
     /// `ha=`: what happens to a VM whose node can't be heard any more.
     #[derive(Default)]
-    Ha: "ha policy" {
+    HaPolicy: "ha policy" {
         /// It runs on wherever it is, and is started nowhere else before its node says that it has ended.
         #[default]
         Stay = "stay",
@@ -150,11 +150,11 @@ impl Default for VmSpec {
             disk_bytes: None,
             pool: None,
             ip: None,
-            restart: Restart::default(),
+            restart: RestartPolicy::default(),
             grace_ms: 30_000,
-            ha: Ha::default(),
+            ha: HaPolicy::default(),
             constraints: Constraints::default(),
-            place: Place::default(),
+            place: PlacementPolicy::default(),
             priority: 5,
             firmware: None,
             cdrom: None,
@@ -170,22 +170,22 @@ impl VmSpec {
     /// # Errors
     /// EINVAL: which is not, and what is allowed.
     pub fn check(&self) -> Result<(), Refusal> {
-        name::check(&self.image).map_err(|r| Refusal::invalid(format!("image: {}", r.sentence)))?;
-        name::check(self.pool()).map_err(|r| Refusal::invalid(format!("pool: {}", r.sentence)))?;
-        check_within("cpus", self.cpus, &CPUS, |cpus| cpus.to_string())?;
+        name::check(&self.image).map_err(|r| Refusal::invalid(format!("image: {}", r.message)))?;
+        name::check(self.pool()).map_err(|r| Refusal::invalid(format!("pool: {}", r.message)))?;
+        check_range("cpus", self.cpus, &CPUS, |cpus| cpus.to_string())?;
         check_bytes("memory", self.memory_bytes, &MEMORY_BYTES)?;
         if let Some(disk_bytes) = self.disk_bytes {
             check_bytes("disk", disk_bytes, &DISK_BYTES)?;
-            if self.ha == Ha::Restart {
+            if self.ha == HaPolicy::Restart {
                 return Err(Refusal::invalid(
                     "invalid ha=restart: a disk is on one node and can't be had elsewhere when that is lost; leave out disk=, or ha=",
                 ));
             }
         }
         self.constraints.check()?;
-        check_within("priority", self.priority, &(0..=PRIORITY_MAX), |priority| priority.to_string())?;
+        check_range("priority", self.priority, &(0..=PRIORITY_MAX), |priority| priority.to_string())?;
         if let Some(cdrom) = &self.cdrom {
-            name::check(cdrom).map_err(|r| Refusal::invalid(format!("cdrom: {}", r.sentence)))?;
+            name::check(cdrom).map_err(|r| Refusal::invalid(format!("cdrom: {}", r.message)))?;
         }
         check_count("ssh-key", self.ssh_keys.len(), SSH_KEYS_MAX)?;
         self.ssh_keys.iter().try_for_each(|key| ssh_key::check(key))?;
@@ -220,7 +220,7 @@ impl VmSpec {
     /// # Errors
     /// EINVAL: what is allowed.
     pub fn check_grace(grace_ms: u64) -> Result<(), Refusal> {
-        check_within("grace", grace_ms, &GRACE_MS, duration::print)
+        check_range("grace", grace_ms, &GRACE_MS, duration::print)
     }
 
     /// The pool's name.
@@ -230,7 +230,7 @@ impl VmSpec {
 
     /// With these changes.
     #[must_use]
-    pub fn with(&self, changes: &SpecChanges) -> VmSpec {
+    pub fn with_changes(&self, changes: &SpecChanges) -> VmSpec {
         VmSpec {
             image: changes.image.as_ref().unwrap_or(&self.image).clone(),
             cpus: changes.cpus.unwrap_or(self.cpus),
@@ -241,7 +241,7 @@ impl VmSpec {
             restart: changes.restart.unwrap_or(self.restart),
             grace_ms: changes.grace_ms.unwrap_or(self.grace_ms),
             ha: changes.ha.unwrap_or(self.ha),
-            constraints: self.constraints.with(&changes.constraints),
+            constraints: self.constraints.with_changes(&changes.constraints),
             place: changes.place.unwrap_or(self.place),
             priority: changes.priority.unwrap_or(self.priority),
             firmware: changes.firmware.or(self.firmware),
@@ -259,8 +259,8 @@ fn check_count(key: &str, count: usize, limit: usize) -> Result<(), Refusal> {
     Err(Refusal::invalid(format!("invalid {key}=: it is given {count} times, and the limit is {limit}")))
 }
 
-fn check_bytes(key: &str, bytes: u64, within: &RangeInclusive<u64>) -> Result<(), Refusal> {
-    check_within(key, bytes, within, size::print)?;
+fn check_bytes(key: &str, bytes: u64, range: &RangeInclusive<u64>) -> Result<(), Refusal> {
+    check_range(key, bytes, range, size::print)?;
     if bytes.is_multiple_of(UNIT_BYTES) {
         return Ok(());
     }
@@ -272,15 +272,15 @@ fn check_bytes(key: &str, bytes: u64, within: &RangeInclusive<u64>) -> Result<()
 ///
 /// # Errors
 /// EINVAL: what is allowed.
-pub(crate) fn check_within<T: PartialOrd + Copy>(
+pub(crate) fn check_range<T: PartialOrd + Copy>(
     key: &str,
     value: T,
-    within: &RangeInclusive<T>,
+    range: &RangeInclusive<T>,
     print: impl Fn(T) -> String,
 ) -> Result<(), Refusal> {
-    if within.contains(&value) {
+    if range.contains(&value) {
         return Ok(());
     }
-    let (given, least, most) = (print(value), print(*within.start()), print(*within.end()));
-    Err(Refusal::invalid(format!("invalid {key}={given}: {least} to {most} is allowed")))
+    let (given, min, max) = (print(value), print(*range.start()), print(*range.end()));
+    Err(Refusal::invalid(format!("invalid {key}={given}: {min} to {max} is allowed")))
 }

@@ -14,50 +14,50 @@ use std::time::Duration;
 /// The current file is closed and compressed when it has so many bytes.
 pub(super) const FILE_BYTES_MAX: u64 = 16 * 1024 * 1024;
 /// So much of it gathers before it goes to the disk.
-const HURRY_BYTES: u64 = 256 * 1024;
+const WRITEBACK_BYTES: u64 = 256 * 1024;
 /// All files together: the oldest go beyond this.
-const ALL_BYTES_MAX: u64 = 1024 * 1024 * 1024;
+const TOTAL_BYTES_MAX: u64 = 1024 * 1024 * 1024;
 /// Files are kept so long at least, if there is room.
 const AGE_MAX: Duration = Duration::from_secs(90 * 24 * 3600);
 /// The fastest: text packs well at any level.
 const COMPRESSION_LEVEL: i32 = 1;
 /// How far who packs gives way to others: far, but not so far that the next file is full before on a busy machine.
-const PACKING_NICE: i32 = 10;
+const COMPRESSION_NICE: i32 = 10;
 /// More than the longest line: 64 KiB of commands and one more command, all of it quotes to be doubled, and a reason.
 const LINE_BYTES_MAX: u64 = 1024 * 1024;
 
 /// The trail being written.
-pub(super) struct Writer {
-    folder: PathBuf,
+pub(super) struct SegmentWriter {
+    dir: PathBuf,
     current: File,
     current_bytes: u64,
     /// So many of them are on the disk, or on their way.
-    hurried: u64,
+    writeback_offset: u64,
     file_bytes_max: u64,
     /// The number of the last line.
     newest: u64,
-    packing: Packing,
+    compressor: Compressor,
 }
 
-impl Writer {
+impl SegmentWriter {
     /// Opens the trail; a line that was cut off at the end is taken away.
-    pub(super) fn open(folder: &Path, file_bytes_max: u64) -> std::io::Result<Writer> {
-        std::fs::DirBuilder::new().recursive(true).mode(0o700).create(folder)?;
-        drop_oldest(folder, ALL_BYTES_MAX)?;
-        let files = list(folder)?;
+    pub(super) fn open(dir: &Path, file_bytes_max: u64) -> std::io::Result<SegmentWriter> {
+        std::fs::DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
+        drop_oldest(dir, TOTAL_BYTES_MAX)?;
+        let files = list(dir)?;
         let (path, newest) = match files.last() {
-            Some(file) if !file.packed => (file.path.clone(), repair(file)?),
+            Some(file) if !file.compressed => (file.path.clone(), repair(file)?),
             // It ended between compressing one file and making the next.
             Some(file) => {
                 let newest = last_seq(file)?;
-                (path_of(folder, newest + 1), newest)
+                (path_of(dir, newest + 1), newest)
             }
-            None => (path_of(folder, 1), 0),
+            None => (path_of(dir, 1), 0),
         };
         let current = append_to(&path)?;
         let current_bytes = current.metadata()?.len();
-        let (folder, hurried, packing) = (folder.to_owned(), current_bytes, Packing::default());
-        Ok(Writer { folder, current, current_bytes, hurried, file_bytes_max, newest, packing })
+        let (dir, writeback_offset, compressor) = (dir.to_owned(), current_bytes, Compressor::default());
+        Ok(SegmentWriter { dir, current, current_bytes, writeback_offset, file_bytes_max, newest, compressor })
     }
 
     /// The number of the last line; 0 if there is none.
@@ -70,17 +70,21 @@ impl Writer {
         self.current.write_all(lines.as_bytes())?;
         self.current_bytes += lines.len() as u64;
         self.newest = newest;
-        if self.current_bytes - self.hurried >= HURRY_BYTES {
-            atomic_file::hurry(&self.current, self.hurried, self.current_bytes - self.hurried);
-            self.hurried = self.current_bytes;
+        if self.current_bytes - self.writeback_offset >= WRITEBACK_BYTES {
+            atomic_file::start_writeback(
+                &self.current,
+                self.writeback_offset,
+                self.current_bytes - self.writeback_offset,
+            );
+            self.writeback_offset = self.current_bytes;
         }
         if self.current_bytes >= self.file_bytes_max { self.rotate() } else { Ok(()) }
     }
 
     /// Puts lines above `upto` aside, into files named `.lost`: the log has lost those entries, and will use their numbers again.
     pub(super) fn rewind(&mut self, upto: u64) -> std::io::Result<()> {
-        self.packing.finish();
-        let (kept, lost): (Vec<_>, Vec<_>) = list(&self.folder)?.into_iter().partition(|file| file.first <= upto);
+        self.compressor.finish();
+        let (kept, lost): (Vec<_>, Vec<_>) = list(&self.dir)?.into_iter().partition(|file| file.first <= upto);
         for file in lost {
             std::fs::rename(&file.path, format!("{}.lost", file.path.display()))?;
         }
@@ -88,16 +92,16 @@ impl Writer {
             let lines: Vec<String> = lines_of(last)?.collect::<std::io::Result<_>>()?;
             let split =
                 lines.iter().position(|line| line::seq(line).is_some_and(|seq| seq > upto)).unwrap_or(lines.len());
-            let (stay, go) = lines.split_at_checked(split).unwrap_or((&lines, &[]));
-            write_lines(&self.folder.join(format!("{:020}.log.lost", upto + 1)), go)?;
-            let plain = path_of(&self.folder, last.first);
-            write_lines(&plain.with_extension("new"), stay)?;
+            let (retained, dropped) = lines.split_at_checked(split).unwrap_or((&lines, &[]));
+            write_lines(&self.dir.join(format!("{:020}.log.lost", upto + 1)), dropped)?;
+            let plain = path_of(&self.dir, last.first);
+            write_lines(&plain.with_extension("new"), retained)?;
             std::fs::rename(plain.with_extension("new"), &plain)?;
-            if last.packed {
+            if last.compressed {
                 std::fs::remove_file(&last.path)?;
             }
         }
-        *self = Writer::open(&self.folder, self.file_bytes_max)?;
+        *self = SegmentWriter::open(&self.dir, self.file_bytes_max)?;
         self.newest = upto;
         Ok(())
     }
@@ -110,14 +114,14 @@ impl Writer {
     /// Begins a new file, and has the old one packed.
     fn rotate(&mut self) -> std::io::Result<()> {
         self.current.sync_all()?;
-        self.packing.finish();
-        let old: Vec<Segment> = list(&self.folder)?.into_iter().filter(|file| !file.packed).collect();
-        self.current = append_to(&path_of(&self.folder, self.newest + 1))?;
-        (self.current_bytes, self.hurried) = (0, 0);
-        let folder = self.folder.clone();
-        self.packing = Packing::begin(move || {
-            old.iter().try_for_each(|file| pack(&file.path))?;
-            drop_oldest(&folder, ALL_BYTES_MAX)
+        self.compressor.finish();
+        let old: Vec<Segment> = list(&self.dir)?.into_iter().filter(|file| !file.compressed).collect();
+        self.current = append_to(&path_of(&self.dir, self.newest + 1))?;
+        (self.current_bytes, self.writeback_offset) = (0, 0);
+        let dir = self.dir.clone();
+        self.compressor = Compressor::start(move || {
+            old.iter().try_for_each(|file| compress(&file.path))?;
+            drop_oldest(&dir, TOTAL_BYTES_MAX)
         });
         Ok(())
     }
@@ -126,17 +130,17 @@ impl Writer {
 /// Older files that are being packed, on a thread of its own: lines are written meanwhile, and the processor is first of all for others. What can't be
 /// packed is with the next one.
 #[derive(Default)]
-struct Packing(Option<JoinHandle<()>>);
+struct Compressor(Option<JoinHandle<()>>);
 
-impl Packing {
-    fn begin(pack: impl FnOnce() -> std::io::Result<()> + Send + 'static) -> Packing {
+impl Compressor {
+    fn start(task: impl FnOnce() -> std::io::Result<()> + Send + 'static) -> Compressor {
         let warn = |error: std::io::Error| tracing::warn!(%error, "a file of the audit trail is not packed yet");
-        let pack = move || {
+        let task = move || {
             // Of this thread alone (setpriority(2)); that it can't be set is no reason not to pack.
-            let _as_others = rustix::process::setpriority_process(None, PACKING_NICE);
-            pack().unwrap_or_else(warn);
+            let _best_effort = rustix::process::setpriority_process(None, COMPRESSION_NICE);
+            task().unwrap_or_else(warn);
         };
-        Packing(std::thread::Builder::new().name("audit-pack".to_owned()).spawn(pack).map_err(warn).ok())
+        Compressor(std::thread::Builder::new().name("audit-pack".to_owned()).spawn(task).map_err(warn).ok())
     }
 
     /// Waits for its end.
@@ -145,7 +149,7 @@ impl Packing {
     }
 }
 
-impl Drop for Packing {
+impl Drop for Compressor {
     /// Whoever opens the trail next finds nobody else at work there.
     fn drop(&mut self) {
         self.finish();
@@ -157,11 +161,11 @@ impl Drop for Packing {
 struct Segment {
     path: PathBuf,
     first: u64,
-    packed: bool,
+    compressed: bool,
 }
 
-fn path_of(folder: &Path, first: u64) -> PathBuf {
-    folder.join(format!("{first:020}.log"))
+fn path_of(dir: &Path, first: u64) -> PathBuf {
+    dir.join(format!("{first:020}.log"))
 }
 
 fn append_to(path: &Path) -> std::io::Result<File> {
@@ -177,25 +181,25 @@ fn write_lines(path: &Path, lines: &[String]) -> std::io::Result<()> {
 }
 
 /// The files in order. Of a file that is there twice (packing was interrupted) the plain one counts.
-fn list(folder: &Path) -> std::io::Result<Vec<Segment>> {
+fn list(dir: &Path) -> std::io::Result<Vec<Segment>> {
     let mut files = Vec::new();
-    for entry in std::fs::read_dir(folder)? {
+    for entry in std::fs::read_dir(dir)? {
         let path = entry?.path();
         let Some(name) = path.file_name().and_then(|name| name.to_str()) else { continue };
-        let (name, packed) = name.strip_suffix(".zst").map_or((name, false), |name| (name, true));
+        let (name, compressed) = name.strip_suffix(".zst").map_or((name, false), |name| (name, true));
         let Some(first) = name.strip_suffix(".log").and_then(|first| first.parse().ok()) else { continue };
-        files.push(Segment { path, first, packed });
+        files.push(Segment { path, first, compressed });
     }
-    files.sort_by_key(|file| (file.first, file.packed));
+    files.sort_by_key(|file| (file.first, file.compressed));
     files.dedup_by_key(|file| file.first);
     Ok(files)
 }
 
 /// As [`list`], beside whoever packs: a file that is replaced while the folder is read may be seen under neither name.
-fn list_steady(folder: &Path) -> std::io::Result<Vec<Segment>> {
-    let mut before = list(folder)?;
+fn list_stable(dir: &Path) -> std::io::Result<Vec<Segment>> {
+    let mut before = list(dir)?;
     loop {
-        let files = list(folder)?;
+        let files = list(dir)?;
         if files == before {
             return Ok(files);
         }
@@ -206,7 +210,7 @@ fn list_steady(folder: &Path) -> std::io::Result<Vec<Segment>> {
 /// Cuts what is after the last whole line off a plain file, and gives that line's number.
 fn repair(file: &Segment) -> std::io::Result<u64> {
     let mut reader = BufReader::new(File::open(&file.path)?);
-    let (mut whole, mut newest) = (0_u64, file.first.saturating_sub(1));
+    let (mut complete, mut newest) = (0_u64, file.first.saturating_sub(1));
     let mut line = String::new();
     loop {
         line.clear();
@@ -218,15 +222,15 @@ fn repair(file: &Segment) -> std::io::Result<u64> {
                     None if line.starts_with('#') => {}
                     None => break,
                 }
-                whole += size as u64;
+                complete += size as u64;
             }
             _ => break,
         }
     }
     let length = std::fs::metadata(&file.path)?.len();
-    if length > whole {
-        tracing::warn!(path = %file.path.display(), bytes = length - whole, "an unfinished line at the end of the audit trail is taken away");
-        OpenOptions::new().write(true).open(&file.path)?.set_len(whole)?;
+    if length > complete {
+        tracing::warn!(path = %file.path.display(), bytes = length - complete, "an unfinished line at the end of the audit trail is taken away");
+        OpenOptions::new().write(true).open(&file.path)?.set_len(complete)?;
     }
     Ok(newest)
 }
@@ -240,25 +244,25 @@ fn last_seq(file: &Segment) -> std::io::Result<u64> {
 }
 
 /// A file's whole lines, unpacked as they are read.
-fn lines_of(file: &Segment) -> std::io::Result<Lines> {
-    let (plain, packed) = match File::open(&file.path) {
+fn lines_of(file: &Segment) -> std::io::Result<LineStream> {
+    let (plain, compressed) = match File::open(&file.path) {
         // It was packed in this moment.
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound && !file.packed => {
-            (File::open(packed_path(&file.path))?, true)
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound && !file.compressed => {
+            (File::open(compressed_path(&file.path))?, true)
         }
-        opened => (opened?, file.packed),
+        opened => (opened?, file.compressed),
     };
-    if packed {
-        let unpacked = zstd::stream::read::Decoder::new(plain)?;
-        return Ok(Box::new(BufReader::new(unpacked).lines()));
+    if compressed {
+        let decoder = zstd::stream::read::Decoder::new(plain)?;
+        return Ok(Box::new(BufReader::new(decoder).lines()));
     }
     // The last line may be on its way; up to its newline only.
-    let whole = whole_bytes(&plain)?;
-    Ok(Box::new(BufReader::new(plain.take(whole)).lines()))
+    let complete = complete_bytes(&plain)?;
+    Ok(Box::new(BufReader::new(plain.take(complete)).lines()))
 }
 
 /// How many bytes of a file that is being written end with a newline.
-fn whole_bytes(mut file: &File) -> std::io::Result<u64> {
+fn complete_bytes(mut file: &File) -> std::io::Result<u64> {
     let length = file.seek(SeekFrom::End(0))?;
     let tail = length.min(LINE_BYTES_MAX);
     file.seek(SeekFrom::Start(length - tail))?;
@@ -269,30 +273,30 @@ fn whole_bytes(mut file: &File) -> std::io::Result<u64> {
     Ok(length.saturating_sub(cut as u64))
 }
 
-fn packed_path(plain: &Path) -> PathBuf {
+fn compressed_path(plain: &Path) -> PathBuf {
     plain.with_extension("log.zst")
 }
 
 /// Replaces a plain file by a packed one, so that one of the two is whole at any moment.
-fn pack(path: &Path) -> std::io::Result<()> {
-    let packed = packed_path(path);
-    let temporary = packed.with_extension("zst.new");
+fn compress(path: &Path) -> std::io::Result<()> {
+    let compressed = compressed_path(path);
+    let temporary = compressed.with_extension("zst.new");
     let to = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&temporary)?;
     zstd::stream::copy_encode(File::open(path)?, &to, COMPRESSION_LEVEL)?;
     to.sync_all()?;
-    std::fs::rename(&temporary, &packed)?;
+    std::fs::rename(&temporary, &compressed)?;
     std::fs::remove_file(path)
 }
 
 /// Lets the oldest packed files go until all together are within the bounds. Their age is counted up to the earlier of the times at which the last
 /// two were packed, and not up to now: a host that boots with its clock years ahead must not take all for old.
-fn drop_oldest(folder: &Path, bytes_max: u64) -> std::io::Result<()> {
+fn drop_oldest(dir: &Path, bytes_max: u64) -> std::io::Result<()> {
     let mut files = Vec::new();
-    for file in list(folder)?.into_iter().filter(|file| file.packed) {
+    for file in list(dir)?.into_iter().filter(|file| file.compressed) {
         let metadata = std::fs::metadata(&file.path)?;
         files.push((file.path, metadata.len(), metadata.modified()?));
     }
-    let Some(now) = files.iter().rev().take(2).map(|(.., packed)| *packed).min() else { return Ok(()) };
+    let Some(now) = files.iter().rev().take(2).map(|(.., compressed)| *compressed).min() else { return Ok(()) };
     let mut all: u64 = files.iter().map(|(_, bytes, _)| bytes).sum();
     for (path, bytes, modified) in files {
         let age = now.duration_since(modified).unwrap_or_default();
@@ -306,172 +310,167 @@ fn drop_oldest(folder: &Path, bytes_max: u64) -> std::io::Result<()> {
 }
 
 /// The lines of a file.
-type Lines = Box<dyn Iterator<Item = std::io::Result<String>> + Send>;
+type LineStream = Box<dyn Iterator<Item = std::io::Result<String>> + Send>;
 
 /// Where whoever has read last has left off: a file that was begun anew for each piece would be read a thousand times.
 #[derive(Default)]
-pub(super) struct LeftOff(Mutex<Option<Place>>);
+pub(super) struct ReadCursor(Mutex<Option<CursorPosition>>);
 
-struct Place {
+struct CursorPosition {
     /// What was read began after this entry.
     after: u64,
     /// That, in case that not all of it was of use.
-    read: Vec<String>,
-    rest: Lines,
+    page: Vec<String>,
+    rest: LineStream,
 }
 
-impl std::fmt::Debug for LeftOff {
+impl std::fmt::Debug for ReadCursor {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("LeftOff")
     }
 }
 
-impl LeftOff {
-    fn place(&self) -> MutexGuard<'_, Option<Place>> {
+impl ReadCursor {
+    fn position(&self) -> MutexGuard<'_, Option<CursorPosition>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// The first lines after this entry, `max` at the most, and those that follow them in their file, if that is known.
-    fn after(&self, seq: u64, max: usize) -> Option<(Vec<String>, Lines)> {
-        let upto = |line: &String| line::upto(line).unwrap_or_default();
-        let is_there = |place: &mut Place| {
-            let left = place.read.iter().filter(|line| upto(line) > seq).count();
-            place.after <= seq && place.read.last().is_some_and(|last| seq <= upto(last)) && left <= max
+    fn resume_after(&self, seq: u64, max: usize) -> Option<(Vec<String>, LineStream)> {
+        let upto = |line: &String| line::last_covered_seq(line).unwrap_or_default();
+        let is_hit = |position: &mut CursorPosition| {
+            let left = position.page.iter().filter(|line| upto(line) > seq).count();
+            position.after <= seq && position.page.last().is_some_and(|last| seq <= upto(last)) && left <= max
         };
-        let Place { mut read, rest, .. } = self.place().take_if(is_there)?;
-        read.retain(|line| upto(line) > seq);
-        Some((read, rest))
+        let CursorPosition { mut page, rest, .. } = self.position().take_if(is_hit)?;
+        page.retain(|line| upto(line) > seq);
+        Some((page, rest))
     }
 }
 
 /// Up to `max` lines after `seq`, and the number of the first line that there still is.
-pub(super) fn read_after(
-    folder: &Path,
-    left_off: &LeftOff,
-    seq: u64,
-    max: usize,
-) -> std::io::Result<(u64, Vec<String>)> {
-    let files = list_steady(folder)?;
-    let begins = files.first().map_or(1, |file| file.first);
+pub(super) fn read_after(dir: &Path, cursor: &ReadCursor, seq: u64, max: usize) -> std::io::Result<(u64, Vec<String>)> {
+    let files = list_stable(dir)?;
+    let first_seq = files.first().map_or(1, |file| file.first);
     // The last file that begins at or before the wanted line, and all later ones.
     let start = files.partition_point(|file| file.first <= seq + 1).saturating_sub(1);
-    let (found, known) = left_off.after(seq, max).map(|(read, rest)| (read, Ok(rest))).unzip();
+    let (found, known) = cursor.resume_after(seq, max).map(|(read, rest)| (read, Ok(rest))).unzip();
     let mut found: Vec<String> = found.unwrap_or_default();
     // What comes after that file, or was added to it since, is found from its beginning.
     for lines in known.into_iter().chain(files.iter().skip(start).map(lines_of)) {
         let mut lines = lines?;
-        let last = found.last().and_then(|line| line::upto(line)).unwrap_or(seq);
+        let last = found.last().and_then(|line| line::last_covered_seq(line)).unwrap_or(seq);
         while found.len() < max {
             let Some(line) = lines.next().transpose()? else { break };
-            if line::upto(&line).is_some_and(|upto| upto > last) {
+            if line::last_covered_seq(&line).is_some_and(|upto| upto > last) {
                 found.push(line);
             }
         }
         if found.len() >= max {
-            *left_off.place() = Some(Place { after: seq, read: found.clone(), rest: lines });
+            *cursor.position() = Some(CursorPosition { after: seq, page: found.clone(), rest: lines });
             break;
         }
     }
-    Ok((begins, found))
+    Ok((first_seq, found))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn fill(writer: &mut Writer, numbers: std::ops::RangeInclusive<u64>) {
+    fn fill(writer: &mut SegmentWriter, numbers: std::ops::RangeInclusive<u64>) {
         for number in numbers {
             writer.append(&format!("{number} a line of some length\n"), number).unwrap();
         }
     }
 
-    fn numbers(folder: &Path, after: u64, max: usize) -> Vec<u64> {
-        let (_, lines) = read_after(folder, &LeftOff::default(), after, max).unwrap();
-        lines.iter().map(|line| line::upto(line).unwrap()).collect()
+    fn numbers(dir: &Path, after: u64, max: usize) -> Vec<u64> {
+        let (_, lines) = read_after(dir, &ReadCursor::default(), after, max).unwrap();
+        lines.iter().map(|line| line::last_covered_seq(line).unwrap()).collect()
     }
 
     #[test]
-    fn whoever_reads_on_finds_what_whoever_begins_does() {
-        let folder = tempfile::tempdir().unwrap();
-        let mut writer = Writer::open(folder.path(), 700).unwrap();
+    fn a_resumed_read_matches_a_fresh_read() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut writer = SegmentWriter::open(dir.path(), 700).unwrap();
         fill(&mut writer, 1..=60);
-        let left_off = LeftOff::default();
-        let on = |after, max| {
-            let (_, lines) = read_after(folder.path(), &left_off, after, max).unwrap();
-            lines.iter().map(|line| line::upto(line).unwrap()).collect::<Vec<u64>>()
+        let cursor = ReadCursor::default();
+        let resumed = |after, max| {
+            let (_, lines) = read_after(dir.path(), &cursor, after, max).unwrap();
+            lines.iter().map(|line| line::last_covered_seq(line).unwrap()).collect::<Vec<u64>>()
         };
         // Not all of a piece is of use to everybody, some go back, and more is written meanwhile.
         for after in [0, 7, 12, 20, 18, 3, 25, 40, 55, 59, 60] {
-            assert_eq!(on(after, 10), numbers(folder.path(), after, 10), "{after}");
+            assert_eq!(resumed(after, 10), numbers(dir.path(), after, 10), "{after}");
         }
         fill(&mut writer, 61..=64);
-        assert_eq!((on(58, 3), on(61, 3), on(64, 3)), (vec![59, 60, 61], vec![62, 63, 64], vec![]));
+        assert_eq!((resumed(58, 3), resumed(61, 3), resumed(64, 3)), (vec![59, 60, 61], vec![62, 63, 64], vec![]));
     }
 
     /// Whoever looks for an entry there is to know that it may have been.
     #[test]
-    fn says_which_lines_are_missing() {
-        let folder = tempfile::tempdir().unwrap();
-        let mut writer = Writer::open(folder.path(), 500).unwrap();
+    fn missing_lines_are_noted() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut writer = SegmentWriter::open(dir.path(), 500).unwrap();
         fill(&mut writer, 1..=2);
-        writer.append(&format!("{}3 to 7\n", line::MISSING), 7).unwrap();
+        writer.append(&format!("{}3 to 7\n", line::MISSING_PREFIX), 7).unwrap();
         fill(&mut writer, 8..=9);
-        assert_eq!(numbers(folder.path(), 0, 100), [1, 2, 7, 8, 9]);
-        assert_eq!(numbers(folder.path(), 2, 1), [7]);
-        assert_eq!(numbers(folder.path(), 7, 100), [8, 9]);
+        assert_eq!(numbers(dir.path(), 0, 100), [1, 2, 7, 8, 9]);
+        assert_eq!(numbers(dir.path(), 2, 1), [7]);
+        assert_eq!(numbers(dir.path(), 7, 100), [8, 9]);
     }
 
     #[test]
-    fn rotates_packs_and_reads_across_files() {
-        let folder = tempfile::tempdir().unwrap();
-        let mut writer = Writer::open(folder.path(), 500).unwrap();
+    fn rotates_compresses_and_reads_across_files() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut writer = SegmentWriter::open(dir.path(), 500).unwrap();
         fill(&mut writer, 1..=100);
-        writer.packing.finish();
-        assert!(list(folder.path()).unwrap().iter().filter(|file| file.packed).count() > 3);
-        assert_eq!(numbers(folder.path(), 0, 1000), (1..=100).collect::<Vec<_>>());
-        assert_eq!(numbers(folder.path(), 41, 5), vec![42, 43, 44, 45, 46]);
-        assert_eq!(numbers(folder.path(), 100, 5), Vec::<u64>::new());
+        writer.compressor.finish();
+        assert!(list(dir.path()).unwrap().iter().filter(|file| file.compressed).count() > 3);
+        assert_eq!(numbers(dir.path(), 0, 1000), (1..=100).collect::<Vec<_>>());
+        assert_eq!(numbers(dir.path(), 41, 5), vec![42, 43, 44, 45, 46]);
+        assert_eq!(numbers(dir.path(), 100, 5), Vec::<u64>::new());
     }
 
     #[test]
-    fn goes_on_where_it_was_and_takes_away_half_a_line() {
-        let folder = tempfile::tempdir().unwrap();
-        let mut writer = Writer::open(folder.path(), 1000).unwrap();
+    fn reopening_truncates_a_torn_line() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut writer = SegmentWriter::open(dir.path(), 1000).unwrap();
         fill(&mut writer, 1..=10);
         writer.append("11 half a li", 10).unwrap();
         drop(writer);
-        assert_eq!(numbers(folder.path(), 8, 10), vec![9, 10]);
-        let mut writer = Writer::open(folder.path(), 1000).unwrap();
+        assert_eq!(numbers(dir.path(), 8, 10), vec![9, 10]);
+        let mut writer = SegmentWriter::open(dir.path(), 1000).unwrap();
         assert_eq!(writer.newest(), 10);
         fill(&mut writer, 11..=12);
-        assert_eq!(numbers(folder.path(), 8, 10), vec![9, 10, 11, 12]);
+        assert_eq!(numbers(dir.path(), 8, 10), vec![9, 10, 11, 12]);
     }
 
     #[test]
-    fn survives_the_end_between_packing_and_the_next_file() {
-        let folder = tempfile::tempdir().unwrap();
-        let mut writer = Writer::open(folder.path(), 200).unwrap();
+    fn survives_a_crash_between_compression_and_the_next_file() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut writer = SegmentWriter::open(dir.path(), 200).unwrap();
         fill(&mut writer, 1..=30);
         drop(writer);
-        let current = list(folder.path()).unwrap().pop().unwrap();
-        if !current.packed {
-            pack(&current.path).unwrap();
+        let current = list(dir.path()).unwrap().pop().unwrap();
+        if !current.compressed {
+            compress(&current.path).unwrap();
         }
-        assert_eq!(Writer::open(folder.path(), 200).unwrap().newest(), 30);
+        assert_eq!(SegmentWriter::open(dir.path(), 200).unwrap().newest(), 30);
     }
 
     #[test]
-    fn lines_of_lost_entries_are_put_aside() {
+    fn lines_of_lost_entries_are_moved_aside() {
         for upto in [0, 3, 25, 29] {
-            let folder = tempfile::tempdir().unwrap();
-            let mut writer = Writer::open(folder.path(), 300).unwrap();
+            let dir = tempfile::tempdir().unwrap();
+            let mut writer = SegmentWriter::open(dir.path(), 300).unwrap();
             fill(&mut writer, 1..=30);
             writer.rewind(upto).unwrap();
             fill(&mut writer, upto + 1..=upto + 20);
             drop(writer);
-            assert_eq!(numbers(folder.path(), 0, 1000), (1..=upto + 20).collect::<Vec<_>>());
-            assert_eq!(Writer::open(folder.path(), 300).unwrap().newest(), upto + 20);
-            let lost = std::fs::read_dir(folder.path())
+            assert_eq!(numbers(dir.path(), 0, 1000), (1..=upto + 20).collect::<Vec<_>>());
+            assert_eq!(SegmentWriter::open(dir.path(), 300).unwrap().newest(), upto + 20);
+            let lost = std::fs::read_dir(dir.path())
                 .unwrap()
                 .filter(|entry| entry.as_ref().unwrap().path().extension().is_some_and(|end| end == "lost"));
             assert!(lost.count() > 0);
@@ -479,32 +478,35 @@ mod tests {
     }
 
     #[test]
-    fn the_oldest_go_first() {
-        let folder = tempfile::tempdir().unwrap();
-        let mut writer = Writer::open(folder.path(), 300).unwrap();
+    fn the_oldest_files_are_deleted_first() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut writer = SegmentWriter::open(dir.path(), 300).unwrap();
         fill(&mut writer, 1..=100);
-        writer.packing.finish();
-        drop_oldest(folder.path(), 300).unwrap();
-        let (begins, lines) = read_after(folder.path(), &LeftOff::default(), 0, 1000).unwrap();
-        assert!(begins > 1);
-        assert_eq!(line::seq(&lines[0]), Some(begins));
+        writer.compressor.finish();
+        drop_oldest(dir.path(), 300).unwrap();
+        let (first_seq, lines) = read_after(dir.path(), &ReadCursor::default(), 0, 1000).unwrap();
+        assert!(first_seq > 1);
+        assert_eq!(line::seq(&lines[0]), Some(first_seq));
     }
 
     #[test]
-    fn one_wrong_time_makes_none_old() {
-        let folder = tempfile::tempdir().unwrap();
-        fill(&mut Writer::open(folder.path(), 300).unwrap(), 1..=100);
-        let packed = || list(folder.path()).unwrap().into_iter().filter(|file| file.packed).collect::<Vec<_>>();
-        let all = packed();
+    fn one_wrong_timestamp_expires_nothing() {
+        let dir = tempfile::tempdir().unwrap();
+        fill(&mut SegmentWriter::open(dir.path(), 300).unwrap(), 1..=100);
+        let compressed = || list(dir.path()).unwrap().into_iter().filter(|file| file.compressed).collect::<Vec<_>>();
+        let all = compressed();
         assert!(all.len() > 2);
         let now = std::time::SystemTime::now();
         // So many of the newest were packed now, and the others long ago.
-        for (new, stay) in [(0, all.len()), (1, all.len()), (2, 2)] {
-            for (nth, file) in all.iter().rev().enumerate() {
-                File::open(&file.path).unwrap().set_modified(if nth < new { now } else { now - AGE_MAX * 2 }).unwrap();
+        for (new, retained) in [(0, all.len()), (1, all.len()), (2, 2)] {
+            for (index, file) in all.iter().rev().enumerate() {
+                File::open(&file.path)
+                    .unwrap()
+                    .set_modified(if index < new { now } else { now - AGE_MAX * 2 })
+                    .unwrap();
             }
-            Writer::open(folder.path(), 300).unwrap();
-            assert_eq!(packed().len(), stay, "with {new} new ones");
+            SegmentWriter::open(dir.path(), 300).unwrap();
+            assert_eq!(compressed().len(), retained, "with {new} new ones");
         }
     }
 }

@@ -1,8 +1,8 @@
 //! One line of the audit trail.
 
-use crate::engine::state::{By, Command, Reply};
-use crate::engine::storage::replica::Step;
-use crate::text::attrs::{quote, quote_from};
+use crate::engine::state::{Command, Principal, Reply};
+use crate::engine::storage::replica::AppliedRecord;
+use crate::text::attrs::{escape_from, quote};
 use crate::text::time::rfc3339;
 use std::fmt::{self, Write};
 
@@ -11,38 +11,38 @@ const COMMANDS_TEXT_MAX: usize = 64 * 1024;
 
 /// Adds `SEQ TIME user=U node=N id=N.B.N result=R [reason=S] command=C`, without the newline. An entry that was appended twice has two
 /// lines, the second with `result=repeated`: every number of the log is in the trail.
-pub(super) fn add(lines: &mut String, step: &Step) {
+pub(super) fn add(lines: &mut String, step: &AppliedRecord) {
     // Into a String nothing can fail.
     let _infallible = write(lines, step);
 }
 
-fn write(lines: &mut String, step: &Step) -> fmt::Result {
+fn write(lines: &mut String, step: &AppliedRecord) -> fmt::Result {
     let entry = &step.entry;
     let user = match &entry.by {
-        By::User(name) => quote(name),
-        By::Agent => "agent".into(),
+        Principal::User(name) => quote(name),
+        Principal::Agent => "agent".into(),
     };
     write!(lines, "{} {} user={user} node={} id={}", step.seq, rfc3339(entry.at.millis()), entry.id.node, entry.id)?;
     write_result(lines, step)?;
-    if let (false, Err(refusal)) = (step.repeated, &step.outcome) {
-        let nth = refusal.nth.map(|nth| format!("command {}: ", nth + 1)).unwrap_or_default();
-        write!(lines, " reason={}", quote(&format!("{nth}{}", refusal.sentence)))?;
+    if let (false, Err(refusal)) = (step.is_duplicate, &step.outcome) {
+        let index = refusal.index.map(|index| format!("command {}: ", index + 1)).unwrap_or_default();
+        write!(lines, " reason={}", quote(&format!("{index}{}", refusal.message)))?;
     }
     lines.push_str(" command='");
     let at = lines.len();
     write_commands(lines, &entry.commands)?;
-    quote_from(lines, at);
+    escape_from(lines, at);
     lines.push('\'');
     Ok(())
 }
 
-fn write_result(lines: &mut String, step: &Step) -> fmt::Result {
+fn write_result(lines: &mut String, step: &AppliedRecord) -> fmt::Result {
     match &step.outcome {
-        _ if step.repeated => lines.push_str(" result=repeated"),
+        _ if step.is_duplicate => lines.push_str(" result=repeated"),
         Ok(replies) => {
-            let each = replies.chunk_by(PartialEq::eq).filter_map(<[Reply]>::first);
-            for (nth, reply) in each.enumerate() {
-                lines.push_str(if nth == 0 { " result=" } else { "," });
+            let distinct = replies.chunk_by(PartialEq::eq).filter_map(<[Reply]>::first);
+            for (index, reply) in distinct.enumerate() {
+                lines.push_str(if index == 0 { " result=" } else { "," });
                 match reply {
                     Reply::Done => lines.push_str("done"),
                     Reply::Unchanged => lines.push_str("unchanged"),
@@ -56,7 +56,7 @@ fn write_result(lines: &mut String, step: &Step) -> fmt::Result {
 }
 
 /// True if the line is about the same entry as the step, and has another result.
-pub(super) fn has_other_result(line: &str, step: &Step) -> bool {
+pub(super) fn has_other_result(line: &str, step: &AppliedRecord) -> bool {
     let Some((_, rest)) = line.split_once(&format!(" id={}", step.entry.id)) else { return false };
     let mut result = String::new();
     let _infallible = write_result(&mut result, step);
@@ -65,9 +65,9 @@ pub(super) fn has_other_result(line: &str, step: &Step) -> bool {
 
 /// All commands, `; ` between them, bounded.
 fn write_commands(lines: &mut String, commands: &[Command]) -> fmt::Result {
-    let begin = lines.len();
+    let start = lines.len();
     for (done, command) in commands.iter().enumerate() {
-        if lines.len() - begin >= COMMANDS_TEXT_MAX {
+        if lines.len() - start >= COMMANDS_TEXT_MAX {
             return write!(lines, "; and {} more", commands.len() - done);
         }
         lines.push_str(if done == 0 { "" } else { "; " });
@@ -77,11 +77,11 @@ fn write_commands(lines: &mut String, commands: &[Command]) -> fmt::Result {
 }
 
 /// How a note begins that says which lines are missing.
-pub(super) const MISSING: &str = "# there are no lines for the entries ";
+pub(super) const MISSING_PREFIX: &str = "# there are no lines for the entries ";
 
 /// The last entry of which a line tells, or a note. None for what is neither.
-pub(super) fn upto(line: &str) -> Option<u64> {
-    match line.strip_prefix(MISSING) {
+pub(super) fn last_covered_seq(line: &str) -> Option<u64> {
+    match line.strip_prefix(MISSING_PREFIX) {
         Some(missing) => missing.rsplit(' ').next()?.parse().ok(),
         None => seq(line),
     }

@@ -17,7 +17,7 @@ const HEAD_BYTES: u64 = 36_864;
 
 /// A format that can be imported.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Detected {
+pub enum DetectedFormat {
     /// qcow2, self-contained.
     Qcow2,
     /// A raw disk.
@@ -45,28 +45,28 @@ const UNSUPPORTED: &[(usize, &[u8], &str)] = &[
 ///
 /// # Errors
 /// It is not an image, or it cannot be used.
-pub fn inspect(path: &Path) -> Result<Detected, String> {
+pub fn inspect(path: &Path) -> Result<DetectedFormat, String> {
     let file = File::open(path).map_err(unreadable)?;
     let len = file.metadata().map_err(unreadable)?.len();
     let head = read_at(&file, 0, len.min(HEAD_BYTES))?;
     let has = |offset: usize, magic: &[u8]| head.get(offset..).is_some_and(|rest| rest.starts_with(magic));
     let compressions = [(&b"\x1f\x8b\x08"[..], "gzip"), (b"\xfd7zXZ\0", "xz"), (b"\x28\xb5\x2f\xfd", "zstd")];
     if let Some((_, program)) = compressions.into_iter().find(|(magic, _)| has(0, magic)) {
-        Ok(Detected::Compressed(program))
+        Ok(DetectedFormat::Compressed(program))
     } else if has(0, qcow2::MAGIC) {
-        qcow2::check(&file).map(|_| Detected::Qcow2)
+        qcow2::check(&file).map(|_| DetectedFormat::Qcow2)
     } else if has(0, b"KDMV") {
-        check_vmdk(&head).map(|()| Detected::Foreign("vmdk"))
+        check_vmdk(&head).map(|()| DetectedFormat::Foreign("vmdk"))
     } else if has(0, b"vhdxfile") {
-        Ok(Detected::Foreign("vhdx"))
+        Ok(DetectedFormat::Foreign("vhdx"))
     } else if has(64, b"\x7f\x10\xda\xbe") {
-        check_length(vdi_bytes(&head), len, "vdi").map(|()| Detected::Foreign("vdi"))
-    } else if let Some((.., what)) = UNSUPPORTED.iter().find(|(offset, magic, _)| has(*offset, magic)) {
-        Err(format!("the file is {what}"))
+        check_length(vdi_bytes(&head), len, "vdi").map(|()| DetectedFormat::Foreign("vdi"))
+    } else if let Some((.., description)) = UNSUPPORTED.iter().find(|(offset, magic, _)| has(*offset, magic)) {
+        Err(format!("the file is {description}"))
     } else if has(ISO_DESCRIPTOR, b"\x01CD001") {
-        check_length(iso_bytes(&head), len, "ISO").map(|()| Detected::Iso)
+        check_length(iso_bytes(&head), len, "ISO").map(|()| DetectedFormat::Iso)
     } else {
-        check_raw(&head, len).map(|()| Detected::Raw)
+        check_raw(&head, len).map(|()| DetectedFormat::Raw)
     }
 }
 
@@ -121,8 +121,8 @@ fn check_raw(head: &[u8], len: u64) -> Result<(), String> {
     let text = String::from_utf8_lossy(head);
     if is_text(&text) {
         let is_markup = text.trim_start_matches(|c: char| c.is_whitespace() || c == '\u{feff}').starts_with('<');
-        let what = if is_markup { "an HTML or XML page" } else { "text" };
-        return Err(format!("the file is {what}, not a disk image; {FORMATS}"));
+        let description = if is_markup { "an HTML or XML page" } else { "text" };
+        return Err(format!("the file is {description}, not a disk image; {FORMATS}"));
     }
     check_length(partitioned_bytes(head), len, "raw")?;
     if !len.is_multiple_of(SECTOR_BYTES) {
@@ -152,7 +152,7 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    fn inspected(bytes: &[u8]) -> Result<Detected, String> {
+    fn inspected(bytes: &[u8]) -> Result<DetectedFormat, String> {
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(file.path(), bytes).unwrap();
         inspect(file.path())
@@ -162,7 +162,7 @@ mod tests {
     fn a_raw_disk_must_hold_its_partitions() {
         let mut disk = vec![0; 8 * 512];
         (disk[450], disk[454], disk[458], disk[510], disk[511]) = (0x83, 1, 7, 0x55, 0xaa);
-        assert_eq!(inspected(&disk), Ok(Detected::Raw));
+        assert_eq!(inspected(&disk), Ok(DetectedFormat::Raw));
         assert!(inspected(&disk[..7 * 512]).unwrap_err().contains("truncated"));
         disk[512..520].copy_from_slice(b"EFI PART");
         disk[544] = 8;
@@ -183,7 +183,7 @@ mod tests {
         ) {
             let mut bytes = bytes;
             bytes[..24].copy_from_slice(&[b"QFI\xfb\0\0\0\x03", &[0; 15][..], &[cluster_bits]].concat());
-            prop_assert!(matches!(inspected(&bytes), Ok(Detected::Qcow2) | Err(_)));
+            prop_assert!(matches!(inspected(&bytes), Ok(DetectedFormat::Qcow2) | Err(_)));
         }
     }
 }

@@ -3,85 +3,85 @@
 
 mod write;
 
-use crate::engine::PieceReader;
+use crate::engine::ChunkReader;
 use crate::engine::state::{DiskId, Vm, VmId};
-use crate::fs::core::handles::{Open, not_for};
+use crate::fs::core::handles::{OpenContext, not_open_for};
 use crate::fs::core::server::is_node;
-use crate::fs::core::table::Asked;
-use crate::fs::core::tree::{Answer, Handle, OpenMode, gone};
+use crate::fs::core::table::RequestContext;
+use crate::fs::core::tree::{Completion, Handle, OpenMode, gone};
 use crate::fs::forward;
 use crate::text::Refusal;
 use bytes::Bytes;
 use std::sync::Arc;
 use tokio::sync::Mutex;
 
-struct Disk {
-    open: Open,
+struct DiskReadHandle {
+    open: OpenContext,
     /// None until the first read: whoever only opens it costs nothing.
-    reading: Arc<Mutex<Option<Reading>>>,
+    reading: Arc<Mutex<Option<DiskRead>>>,
 }
 
-struct Reading {
+struct DiskRead {
     /// None: the VM has none yet.
-    reader: Option<PieceReader>,
-    of: Contents,
+    reader: Option<ChunkReader>,
+    version: DiskVersion,
 }
 
 /// What can only change when the VM runs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Contents {
+struct DiskVersion {
     disk: DiskId,
     /// None: it is on its way to the VM's node, and none can begin without it.
     generation: Option<u64>,
 }
 
-impl Contents {
+impl DiskVersion {
     /// Of a VM that writes nothing now.
-    fn of(vm: &Vm) -> Result<Contents, Refusal> {
+    fn of(vm: &Vm) -> Result<DiskVersion, Refusal> {
         let generation = Some(vm.generation).filter(|_| vm.disk_move.is_none());
-        if generation.is_some() && vm.active() {
+        if generation.is_some() && vm.is_active() {
             let (id, actual) = (vm.id, vm.actual);
             return Err(Refusal::busy(format!("vm {id} is {actual}, and busy with its disk: stop it, then read it")));
         }
         if vm.is_disk_being_written() {
             return Err(Refusal::busy(format!("vm {} is busy: its disk is being written; wait for that", vm.id)));
         }
-        Ok(Contents { disk: vm.disk, generation })
+        Ok(DiskVersion { disk: vm.disk, generation })
     }
 }
 
 /// Opens it.
-pub(crate) fn open(asked: &Asked<'_>, how: OpenMode) -> Result<Arc<dyn Handle>, Refusal> {
-    if how.write {
-        return Ok(write::open(asked, how));
+pub(crate) fn open(request: &RequestContext<'_>, mode: OpenMode) -> Result<Arc<dyn Handle>, Refusal> {
+    if mode.write {
+        return Ok(write::open(request, mode));
     }
-    if let Some(elsewhere) = forward::of_disk(asked, how)? {
-        return Ok(elsewhere);
+    if let Some(forwarded) = forward::open_disk(request, mode)? {
+        return Ok(forwarded);
     }
-    Ok(Arc::new(Disk { open: Open::of(asked), reading: Arc::default() }))
+    Ok(Arc::new(DiskReadHandle { open: OpenContext::of(request), reading: Arc::default() }))
 }
 
-async fn reader(open: &Open, id: VmId) -> Result<Option<PieceReader>, Refusal> {
+async fn reader(open: &OpenContext, id: VmId) -> Result<Option<ChunkReader>, Refusal> {
     match open.server.host().disks() {
-        Some(disks) if !is_node(&open.who) => disks.export(id).await,
+        Some(disks) if !is_node(&open.caller) => disks.export(id).await,
         _ => open.server.host().vm_disk(id),
     }
 }
 
-async fn read(open: &Open, reading: &mut Option<Reading>, count: usize) -> Result<Bytes, Refusal> {
+async fn read(open: &OpenContext, reading: &mut Option<DiskRead>, count: usize) -> Result<Bytes, Refusal> {
     let id = VmId(open.object);
-    let contents = || Contents::of(open.server.state().vm(id).ok_or_else(gone)?);
-    let of = contents()?;
+    let current_version = || DiskVersion::of(open.server.state().vm(id).ok_or_else(gone)?);
+    let version = current_version()?;
     let reading = match reading {
         Some(reading) => reading,
-        none => none.insert(Reading { reader: reader(open, id).await?, of }),
+        none => none.insert(DiskRead { reader: reader(open, id).await?, version }),
     };
     let bytes = match &mut reading.reader {
         Some(reader) => reader.read(count).await.map_err(Refusal::again)?,
         None => Bytes::new(),
     };
     // What was read ahead is as old as the reading.
-    if contents()? != reading.of {
+    if current_version()? != reading.version {
         return Err(Refusal::again(
             "interrupted: the vm was started meanwhile, and what was read is not whole: begin anew",
         ));
@@ -89,17 +89,17 @@ async fn read(open: &Open, reading: &mut Option<Reading>, count: usize) -> Resul
     Ok(bytes)
 }
 
-impl Handle for Disk {
-    fn read(&self, _offset: u64, count: usize) -> Answer<Bytes> {
+impl Handle for DiskReadHandle {
+    fn read(&self, _offset: u64, count: usize) -> Completion<Bytes> {
         let (open, reading) = (self.open.clone(), self.reading.clone());
-        Answer::Later(Box::pin(async move {
+        Completion::Later(Box::pin(async move {
             let mut reading = reading.lock().await;
             let read = read(&open, &mut reading, count).await;
-            open.noted(read)
+            open.record_error(read)
         }))
     }
 
-    fn write(&self, _offset: u64, _data: Bytes) -> Answer<usize> {
-        Answer::Now(Err(not_for("writing")))
+    fn write(&self, _offset: u64, _data: Bytes) -> Completion<usize> {
+        Completion::Now(Err(not_open_for("writing")))
     }
 }

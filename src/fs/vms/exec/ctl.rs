@@ -1,6 +1,6 @@
 //! The verbs of `vms/ID/exec/N/ctl`.
 
-use super::session::{Session, guest_failure};
+use super::session::{HostExecSession, guest_failure};
 use crate::guest::session::WindowSize;
 use crate::text::Refusal;
 use crate::text::attrs::{self, shown};
@@ -52,7 +52,7 @@ impl Verb {
         }
     }
 
-    pub(super) async fn apply(self, session: &Session) -> Result<(), Refusal> {
+    pub(super) async fn apply(self, session: &HostExecSession) -> Result<(), Refusal> {
         match self {
             Verb::Signal(signal) => session.command.signal(signal).await.map_err(|error| guest_failure(&error))?,
             Verb::Resize(_) if !session.has_terminal => {

@@ -2,11 +2,11 @@
 
 use super::ctl::{self, Verb};
 use super::request::InputMode;
-use super::session::{Cursor, Output, SessionRef};
+use super::session::{Cursor, ExecOutput, SessionRef};
 use crate::engine::state::VmId;
-use crate::fs::core::handles::{Open, not_for};
-use crate::fs::core::table::Asked;
-use crate::fs::core::tree::{Answer, Handle, OpenMode, gone};
+use crate::fs::core::handles::{OpenContext, not_open_for};
+use crate::fs::core::table::RequestContext;
+use crate::fs::core::tree::{Completion, Handle, OpenMode, gone};
 use crate::fs::forward;
 use crate::text::Refusal;
 use bytes::Bytes;
@@ -15,80 +15,84 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::runtime::Handle as Runtime;
 use tokio::sync::{Mutex, OwnedMutexGuard};
 
-type Opened = Result<Arc<dyn Handle>, Refusal>;
+type OpenResult = Result<Arc<dyn Handle>, Refusal>;
 
 #[derive(Debug, Clone, Copy)]
-enum Role {
+enum SessionFileRole {
     Ctl,
     In,
-    Output(Output),
+    Output(ExecOutput),
     Wait,
 }
 
-pub(super) fn open_ctl(asked: &Asked<'_>, how: OpenMode) -> Opened {
-    open(asked, how, "ctl", Role::Ctl)
+pub(super) fn open_ctl(request: &RequestContext<'_>, mode: OpenMode) -> OpenResult {
+    open(request, mode, "ctl", SessionFileRole::Ctl)
 }
 
-pub(super) fn open_in(asked: &Asked<'_>, how: OpenMode) -> Opened {
-    open(asked, how, "in", Role::In)
+pub(super) fn open_in(request: &RequestContext<'_>, mode: OpenMode) -> OpenResult {
+    open(request, mode, "in", SessionFileRole::In)
 }
 
-pub(super) fn open_out(asked: &Asked<'_>, how: OpenMode) -> Opened {
-    open(asked, how, "out", Role::Output(Output::Stdout))
+pub(super) fn open_out(request: &RequestContext<'_>, mode: OpenMode) -> OpenResult {
+    open(request, mode, "out", SessionFileRole::Output(ExecOutput::Stdout))
 }
 
-pub(super) fn open_err(asked: &Asked<'_>, how: OpenMode) -> Opened {
-    open(asked, how, "err", Role::Output(Output::Stderr))
+pub(super) fn open_err(request: &RequestContext<'_>, mode: OpenMode) -> OpenResult {
+    open(request, mode, "err", SessionFileRole::Output(ExecOutput::Stderr))
 }
 
-pub(super) fn open_wait(asked: &Asked<'_>, how: OpenMode) -> Opened {
-    open(asked, how, "wait", Role::Wait)
+pub(super) fn open_wait(request: &RequestContext<'_>, mode: OpenMode) -> OpenResult {
+    open(request, mode, "wait", SessionFileRole::Wait)
 }
 
-fn open(asked: &Asked<'_>, how: OpenMode, name: &str, role: Role) -> Opened {
-    let sessions = asked.server.exec_sessions();
-    if let Some(remote) = forward::of_vm(asked, &format!("exec/{}/{name}", asked.member), how, None)? {
+fn open(request: &RequestContext<'_>, mode: OpenMode, name: &str, role: SessionFileRole) -> OpenResult {
+    let sessions = request.server.exec_sessions();
+    if let Some(remote) = forward::open_vm_file(request, &format!("exec/{}/{name}", request.member), mode, None)? {
         return Ok(match (role, sessions.runtime.clone()) {
-            (Role::In, Some(runtime)) if how.write => Arc::new(RemoteInput { remote, runtime, written: false.into() }),
+            (SessionFileRole::In, Some(runtime)) if mode.write => {
+                Arc::new(RemoteInput { remote, runtime, written: false.into() })
+            }
             _ => remote,
         });
     }
-    let session = sessions.get(VmId(asked.object), asked.member, &asked.who.user).ok_or_else(gone)?;
-    let (open, session) = (Open::of(asked), SessionRef::new(session));
-    Ok(Arc::new(SessionFile(Arc::new(Shared { open, session, role, how, reading: Mutex::default() }))))
+    let session = sessions.get(VmId(request.object), request.member, &request.caller.user).ok_or_else(gone)?;
+    let (open, session) = (OpenContext::of(request), SessionRef::new(session));
+    Ok(Arc::new(SessionFile(Arc::new(SessionFileShared { open, session, role, mode, reading: Mutex::default() }))))
 }
 
 /// A file of a session on this node.
-struct SessionFile(Arc<Shared>);
+struct SessionFile(Arc<SessionFileShared>);
 
-struct Shared {
-    open: Open,
+struct SessionFileShared {
+    open: OpenContext,
     session: SessionRef,
-    role: Role,
-    how: OpenMode,
-    reading: Mutex<Reading>,
+    role: SessionFileRole,
+    mode: OpenMode,
+    reading: Mutex<ReadState>,
 }
 
 #[derive(Default)]
-struct Reading {
+struct ReadState {
     /// `out`, `err`: held from the first read until the close.
     cursor: Option<OwnedMutexGuard<Cursor>>,
     /// `ctl`, `wait`: the unread rest of the text.
     text: Option<Bytes>,
 }
 
-impl Shared {
+impl SessionFileShared {
     async fn read(&self, count: usize) -> Result<Bytes, Refusal> {
         let mut reading = self.reading.lock().await;
         let text = match (self.role, reading.text.take()) {
             (_, Some(rest)) => rest,
-            (Role::Ctl, None) => Bytes::from_static(ctl::USAGE.as_bytes()),
-            (Role::In, None) => Bytes::new(),
-            (Role::Wait, None) if self.how.nonblock && self.session.status().is_none() => return Ok(Bytes::new()),
-            (Role::Wait, None) => format!("{}\n", self.session.wait().await?).into(),
+            (SessionFileRole::Ctl, None) => Bytes::from_static(ctl::USAGE.as_bytes()),
+            (SessionFileRole::In, None) => Bytes::new(),
+            (SessionFileRole::Wait, None) if self.mode.nonblock && self.session.status().is_none() => {
+                return Ok(Bytes::new());
+            }
+            (SessionFileRole::Wait, None) => format!("{}\n", self.session.wait().await?).into(),
             // `grep -r` opens files this way, and must not consume the output of a running copy.
-            (Role::Output(_), None) if self.how.nonblock => return Ok(Bytes::new()),
-            (Role::Output(output), None) => {
+            (SessionFileRole::Output(_), None) if self.mode.nonblock => return Ok(Bytes::new()),
+            (SessionFileRole::Output(output), None) => {
                 let cursor = match &mut reading.cursor {
                     Some(cursor) => cursor,
                     unclaimed => unclaimed.insert(self.session.claim(output).await),
@@ -102,30 +106,30 @@ impl Shared {
 
     async fn write(&self, data: Bytes) -> Result<(), Refusal> {
         match self.role {
-            Role::Ctl => Verb::parse(&data)?.apply(&self.session).await,
-            Role::In => self.session.write_input(data).await,
-            Role::Output(_) | Role::Wait => Err(not_for("writing")),
+            SessionFileRole::Ctl => Verb::parse(&data)?.apply(&self.session).await,
+            SessionFileRole::In => self.session.write_input(data).await,
+            SessionFileRole::Output(_) | SessionFileRole::Wait => Err(not_open_for("writing")),
         }
     }
 }
 
-impl Drop for Shared {
+impl Drop for SessionFileShared {
     fn drop(&mut self) {
-        if matches!(self.role, Role::In) && self.how.write && self.session.input_mode == InputMode::Open {
+        if matches!(self.role, SessionFileRole::In) && self.mode.write && self.session.input_mode == InputMode::Open {
             self.session.end_input();
         }
     }
 }
 
 impl Handle for SessionFile {
-    fn read(&self, _offset: u64, count: usize) -> Answer<Bytes> {
+    fn read(&self, _offset: u64, count: usize) -> Completion<Bytes> {
         let shared = self.0.clone();
-        Answer::Later(Box::pin(async move { shared.open.noted(shared.read(count).await) }))
+        Completion::Later(Box::pin(async move { shared.open.record_error(shared.read(count).await) }))
     }
 
-    fn write(&self, _offset: u64, data: Bytes) -> Answer<usize> {
+    fn write(&self, _offset: u64, data: Bytes) -> Completion<usize> {
         let (shared, length) = (self.0.clone(), data.len());
-        Answer::Later(Box::pin(async move { shared.open.noted(shared.write(data).await).map(|()| length) }))
+        Completion::Later(Box::pin(async move { shared.open.record_error(shared.write(data).await).map(|()| length) }))
     }
 }
 
@@ -138,11 +142,11 @@ struct RemoteInput {
 }
 
 impl Handle for RemoteInput {
-    fn read(&self, offset: u64, count: usize) -> Answer<Bytes> {
+    fn read(&self, offset: u64, count: usize) -> Completion<Bytes> {
         self.remote.read(offset, count)
     }
 
-    fn write(&self, offset: u64, data: Bytes) -> Answer<usize> {
+    fn write(&self, offset: u64, data: Bytes) -> Completion<usize> {
         self.written.store(true, Ordering::Relaxed);
         self.remote.write(offset, data)
     }

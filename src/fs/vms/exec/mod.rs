@@ -16,9 +16,9 @@ mod session;
 
 pub(crate) use registry::ExecSessions;
 
-use crate::engine::state::{About, Actual, Operation, VmId};
-use crate::fs::core::subdirectories::{Scope, Subdirectory};
-use crate::fs::core::table::{Content, File};
+use crate::engine::state::{AccessTarget, ActualState, Operation, VmId};
+use crate::fs::core::subdirectories::{MemberScope, Subdirectory};
+use crate::fs::core::table::{FileContent, FileDef};
 
 pub(crate) static DIRECTORY: Subdirectory = Subdirectory {
     kind: super::KIND.number,
@@ -32,54 +32,65 @@ pub(crate) static DIRECTORY: Subdirectory = Subdirectory {
     member_name,
 };
 
-static FILES: &[File] = &[File {
+static FILES: &[FileDef] = &[FileDef {
     number: 17,
     name: "new",
-    content: Content::Stream(new::open, Some(Operation::Control)),
+    content: FileContent::Stream(new::open, Some(Operation::Control)),
     help: "write a command to run in the guest, read the session's number",
 }];
 
-static SESSION_FILES: &[File] = &[
-    File {
+static SESSION_FILES: &[FileDef] = &[
+    FileDef {
         number: 18,
         name: "ctl",
-        content: Content::Stream(files::open_ctl, Some(Operation::Control)),
+        content: FileContent::Stream(files::open_ctl, Some(Operation::Control)),
         help: "signal, resize, eof, close; reading it shows them",
     },
-    File {
+    FileDef {
         number: 19,
         name: "in",
-        content: Content::Stream(files::open_in, Some(Operation::Control)),
+        content: FileContent::Stream(files::open_in, Some(Operation::Control)),
         help: "the command's standard input",
     },
-    File { number: 20, name: "out", content: Content::Kept(files::open_out), help: "its standard output, read once" },
-    File { number: 21, name: "err", content: Content::Kept(files::open_err), help: "its standard error, read once" },
-    File {
+    FileDef {
+        number: 20,
+        name: "out",
+        content: FileContent::Restricted(files::open_out),
+        help: "its standard output, read once",
+    },
+    FileDef {
+        number: 21,
+        name: "err",
+        content: FileContent::Restricted(files::open_err),
+        help: "its standard error, read once",
+    },
+    FileDef {
         number: 22,
         name: "wait",
-        content: Content::Kept(files::open_wait),
+        content: FileContent::Restricted(files::open_wait),
         help: "blocks until it has exited; then its exit status",
     },
 ];
 
-fn members(scope: &Scope<'_>) -> Vec<(u64, String)> {
-    let numbers = scope.server.exec_sessions().numbers(VmId(scope.object), &scope.who.user);
+fn members(scope: &MemberScope<'_>) -> Vec<(u64, String)> {
+    let numbers = scope.server.exec_sessions().numbers(VmId(scope.object), &scope.caller.user);
     numbers.into_iter().filter_map(|number| Some((number, member_name(scope, number)?))).collect()
 }
 
-fn find(scope: &Scope<'_>, name: &str) -> Option<u64> {
+fn find(scope: &MemberScope<'_>, name: &str) -> Option<u64> {
     name.parse().ok().filter(|number| member_name(scope, *number).is_some_and(|found| found == name))
 }
 
 /// A look-up cannot wait for another node. So for a VM that runs elsewhere every number resolves, and the first read or
 /// write finds out whether the session exists.
-fn member_name(scope: &Scope<'_>, number: u64) -> Option<String> {
+fn member_name(scope: &MemberScope<'_>, number: u64) -> Option<String> {
     let vm = scope.state.vm(VmId(scope.object))?;
     let exists = match vm.node {
         Some(node) if node != scope.server.node() => {
-            matches!(vm.actual, Actual::Running | Actual::Paused | Actual::Stopping)
+            matches!(vm.actual, ActualState::Running | ActualState::Paused | ActualState::Stopping)
         }
-        _ => scope.server.exec_sessions().get(vm.id, number, &scope.who.user).is_some(),
+        _ => scope.server.exec_sessions().get(vm.id, number, &scope.caller.user).is_some(),
     };
-    (exists && scope.state.may(&scope.who.user, About::Vm(vm.id), Operation::Control)).then(|| number.to_string())
+    (exists && scope.state.may(&scope.caller.user, AccessTarget::Vm(vm.id), Operation::Control))
+        .then(|| number.to_string())
 }

@@ -1,13 +1,13 @@
 //! `vms/ID/exec/new`: the clone file that starts sessions.
 
 use super::registry::too_many;
-use super::request::{Request, USAGE};
-use super::session::{Session, SessionRef, guest_failure};
-use crate::engine::state::{Actual, State, VmId};
-use crate::fs::core::handles::Open;
-use crate::fs::core::reply_buffer::Answers;
-use crate::fs::core::table::Asked;
-use crate::fs::core::tree::{Answer, Handle, OpenMode, gone};
+use super::request::{ExecRequest, USAGE};
+use super::session::{HostExecSession, SessionRef, guest_failure};
+use crate::engine::state::{ActualState, State, VmId};
+use crate::fs::core::handles::OpenContext;
+use crate::fs::core::reply_buffer::ReplyBuffer;
+use crate::fs::core::table::RequestContext;
+use crate::fs::core::tree::{Completion, Handle, OpenMode, gone};
 use crate::fs::forward;
 use crate::ninep::client::ClientError;
 use crate::text::{Code, Refusal};
@@ -29,27 +29,27 @@ enum Started {
 
 #[derive(Clone)]
 struct NewFile {
-    open: Open,
-    answer: Answers,
+    open: OpenContext,
+    reply: ReplyBuffer,
     started: Arc<Mutex<Option<Started>>>,
 }
 
-pub(super) fn open(asked: &Asked<'_>, _how: OpenMode) -> Result<Arc<dyn Handle>, Refusal> {
-    Ok(Arc::new(NewFile { open: Open::of(asked), answer: Answers::default(), started: Arc::default() }))
+pub(super) fn open(request: &RequestContext<'_>, _mode: OpenMode) -> Result<Arc<dyn Handle>, Refusal> {
+    Ok(Arc::new(NewFile { open: OpenContext::of(request), reply: ReplyBuffer::default(), started: Arc::default() }))
 }
 
 impl Handle for NewFile {
-    fn read(&self, _offset: u64, count: usize) -> Answer<Bytes> {
-        self.answer.read(count, || Bytes::from_static(USAGE.as_bytes()))
+    fn read(&self, _offset: u64, count: usize) -> Completion<Bytes> {
+        self.reply.read(count, || Bytes::from_static(USAGE.as_bytes()))
     }
 
-    fn write(&self, _offset: u64, data: Bytes) -> Answer<usize> {
+    fn write(&self, _offset: u64, data: Bytes) -> Completion<usize> {
         if data.is_empty() {
-            return Answer::Now(Ok(0));
+            return Completion::Now(Ok(0));
         }
         let file = self.clone();
-        self.answer.compute(data.len(), async move {
-            let (number, started) = file.open.noted(start(&file.open, data).await)?;
+        self.reply.compute(data.len(), async move {
+            let (number, started) = file.open.record_error(start(&file.open, data).await)?;
             *file.started.lock().unwrap_or_else(PoisonError::into_inner) = Some(started);
             Ok(number)
         })
@@ -57,15 +57,15 @@ impl Handle for NewFile {
 }
 
 /// Starts a session and returns its number as a line.
-async fn start(open: &Open, line: Bytes) -> Result<(String, Started), Refusal> {
-    let (request, state, vm) = (Request::parse(&line)?, open.server.state(), VmId(open.object));
+async fn start(open: &OpenContext, line: Bytes) -> Result<(String, Started), Refusal> {
+    let (request, state, vm) = (ExecRequest::parse(&line)?, open.server.state(), VmId(open.object));
     check_ready(&state, vm)?;
     let read_write = OpenMode { read: true, write: true, ..OpenMode::default() };
-    match forward::of_vm(&open.asked(&state), "exec/new", read_write, forward::ANSWERS_WITHIN)? {
+    match forward::open_vm_file(&open.request(&state), "exec/new", read_write, forward::READ_TIMEOUT)? {
         Some(new) => start_remote(new, vm, line).await,
         None => {
-            let late = |_| Refusal::timed_out(format!("timed out: the guest agent in VM {vm} did not answer"));
-            timeout(START_TIMEOUT, start_local(open, vm, &request)).await.map_err(late)?
+            let timed_out = |_| Refusal::timed_out(format!("timed out: the guest agent in VM {vm} did not answer"));
+            timeout(START_TIMEOUT, start_local(open, vm, &request)).await.map_err(timed_out)?
         }
     }
 }
@@ -73,17 +73,17 @@ async fn start(open: &Open, line: Bytes) -> Result<(String, Started), Refusal> {
 fn check_ready(state: &State, id: VmId) -> Result<(), Refusal> {
     let vm = state.vm(id).ok_or_else(gone)?;
     match vm.actual {
-        Actual::Running if vm.guest_ready => Ok(()),
-        Actual::Running | Actual::Starting => Err(Refusal::busy(format!(
+        ActualState::Running if vm.guest_ready => Ok(()),
+        ActualState::Running | ActualState::Starting => Err(Refusal::busy(format!(
             "busy: no guest agent has answered in VM {id}: it is still booting (vms/{id}/ready waits for that), or \
              its image does not run blixard-guest"
         ))),
-        Actual::Paused => Err(Refusal::busy(format!("busy: VM {id} is paused; resume it first"))),
+        ActualState::Paused => Err(Refusal::busy(format!("busy: VM {id} is paused; resume it first"))),
         other => Err(Refusal::busy(format!("busy: VM {id} is not running (it is {other}); start it first"))),
     }
 }
 
-async fn start_local(open: &Open, vm: VmId, request: &Request) -> Result<(String, Started), Refusal> {
+async fn start_local(open: &OpenContext, vm: VmId, request: &ExecRequest) -> Result<(String, Started), Refusal> {
     let slot = open.server.exec_sessions().reserve(vm)?;
     let guest = open.server.host().guest(vm).await?;
     let (command, lease) = guest.start_session(&request.spec).await.map_err(|error| match error {
@@ -93,8 +93,8 @@ async fn start_local(open: &Open, vm: VmId, request: &Request) -> Result<(String
     let number = slot.number();
     // Arguments may contain secrets.
     let program = request.spec.argv.first();
-    tracing::info!(%vm, session = number, user = open.who.user, ?program, "started an exec session");
-    let session = Session::spawn(slot, open.who.user.clone(), request, command, lease);
+    tracing::info!(%vm, session = number, user = open.caller.user, ?program, "started an exec session");
+    let session = HostExecSession::spawn(slot, open.caller.user.clone(), request, command, lease);
     Ok((format!("{number}\n"), Started::Local { _session: session }))
 }
 

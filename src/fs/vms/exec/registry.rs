@@ -1,6 +1,6 @@
 //! The exec sessions of one node, by VM and number.
 
-use super::session::Session;
+use super::session::HostExecSession;
 use crate::engine::state::VmId;
 use crate::fs::core::qid::MEMBER_MAX;
 use crate::text::Refusal;
@@ -24,7 +24,7 @@ pub(crate) struct ExecSessions {
 struct Table {
     last_number: u64,
     /// None while the session is being started.
-    sessions: BTreeMap<Key, Option<Arc<Session>>>,
+    sessions: BTreeMap<Key, Option<Arc<HostExecSession>>>,
 }
 
 /// A reserved number. Dropping it removes the session from the registry.
@@ -79,14 +79,15 @@ impl ExecSessions {
     }
 
     /// A session, if it belongs to this user.
-    pub(super) fn get(&self, vm: VmId, number: u64, user: &str) -> Option<Arc<Session>> {
+    pub(super) fn get(&self, vm: VmId, number: u64, user: &str) -> Option<Arc<HostExecSession>> {
         lock(&self.table).sessions.get(&(vm, number))?.clone().filter(|session| session.is_visible_to(user))
     }
 
     /// The numbers of a user's sessions in a VM, in ascending order.
     pub(super) fn numbers(&self, vm: VmId, user: &str) -> Vec<u64> {
         let table = lock(&self.table);
-        let is_own = |entry: &Option<Arc<Session>>| entry.as_ref().is_some_and(|session| session.is_visible_to(user));
+        let is_own =
+            |entry: &Option<Arc<HostExecSession>>| entry.as_ref().is_some_and(|session| session.is_visible_to(user));
         table.sessions.range(keys_of(vm)).filter(|(_, entry)| is_own(entry)).map(|((_, number), _)| *number).collect()
     }
 }
@@ -97,7 +98,7 @@ impl Slot {
     }
 
     /// Makes the started session visible.
-    pub(super) fn publish(&self, session: Arc<Session>) {
+    pub(super) fn publish(&self, session: Arc<HostExecSession>) {
         lock(&self.table).sessions.insert(self.key, Some(session));
     }
 }

@@ -36,14 +36,14 @@ pub(super) enum InputMode {
 
 /// A parsed line.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Request {
+pub(super) struct ExecRequest {
     pub(super) spec: SessionSpec,
     pub(super) input: InputMode,
     pub(super) linger: Duration,
 }
 
-impl Request {
-    pub(super) fn parse(data: &[u8]) -> Result<Request, Refusal> {
+impl ExecRequest {
+    pub(super) fn parse(data: &[u8]) -> Result<ExecRequest, Refusal> {
         let words = parse_line(data)?;
         check_attributes(&words)?;
         let value = |key: &str| words.iter().find(|word| word.key == key).and_then(|word| word.value.as_deref());
@@ -53,7 +53,7 @@ impl Request {
         let shell = value("cmd").into_iter().flat_map(|line| ["/bin/sh", "-c", line]);
         let shell = shell.map(|arg| Attr { key: "arg".into(), value: Some(arg.into()), secret: false, column: 1 });
         let rest = words.iter().filter(|word| !matches!(word.key.as_str(), "cmd" | "in" | "linger")).cloned();
-        Ok(Request {
+        Ok(ExecRequest {
             spec: SessionSpec::from_attrs(shell.chain(rest))?,
             input: value("in").map_or(Ok(InputMode::None), parse_input_mode)?,
             linger: value("linger").map_or(Ok(LINGER_DEFAULT), parse_linger)?,
@@ -67,7 +67,7 @@ fn parse_line(data: &[u8]) -> Result<Vec<Attr>, Refusal> {
         let message = format!("the command exceeds the limit of {} KiB", crate::guest::session::SPEC_BYTES_MAX >> 10);
         return Err(Refusal::new(Code::TooLong, message));
     }
-    attrs::check_whole(data)?;
+    attrs::check_not_split(data)?;
     let line = attrs::utf8(data)?.trim_end_matches(['\r', '\n']);
     if line.contains('\n') {
         return Err(Refusal::invalid(r"invalid command: write one line; within quotes, \n stands for a newline"));
@@ -90,7 +90,7 @@ fn check_attributes(words: &[Attr]) -> Result<(), Refusal> {
         }
     }
     let single: Vec<Attr> = words.iter().filter(|word| !REPEATABLE.contains(&word.key.as_str())).cloned().collect();
-    attrs::check_once(&single)
+    attrs::check_no_duplicates(&single)
 }
 
 fn parse_input_mode(text: &str) -> Result<InputMode, Refusal> {
@@ -116,16 +116,16 @@ mod tests {
 
     #[test]
     fn a_shell_line_becomes_arguments() {
-        let request = Request::parse(b"cmd='echo a' env=A=1 env=B=2\r\n").unwrap();
+        let request = ExecRequest::parse(b"cmd='echo a' env=A=1 env=B=2\r\n").unwrap();
         assert_eq!(request.spec.argv, ["/bin/sh", "-c", "echo a"]);
         assert_eq!((request.spec.env.len(), request.input, request.linger), (2, InputMode::None, LINGER_DEFAULT));
-        let request = Request::parse(b"arg=printf arg='\x1b' arg='' in=held linger=0s").unwrap();
+        let request = ExecRequest::parse(b"arg=printf arg='\x1b' arg='' in=held linger=0s").unwrap();
         assert_eq!(request.spec.argv, ["printf", "\x1b", ""]);
         assert_eq!((request.input, request.linger), (InputMode::Held, Duration::ZERO));
     }
 
     #[test]
-    fn bad_lines_say_what_would_be_right() {
+    fn errors_for_bad_lines_suggest_a_fix() {
         for (line, hint) in [
             ("uname -a", "cmd='uname -a'"),
             ("cmd=a arg=b", "not both"),
@@ -136,8 +136,8 @@ mod tests {
             ("cmd=a in=yes", "none, open or held"),
             ("in=open", "names no program"),
         ] {
-            let refusal = Request::parse(line.as_bytes()).unwrap_err();
-            assert!(refusal.code == Code::Invalid && refusal.sentence.contains(hint), "{line}: {refusal}");
+            let refusal = ExecRequest::parse(line.as_bytes()).unwrap_err();
+            assert!(refusal.code == Code::Invalid && refusal.message.contains(hint), "{line}: {refusal}");
         }
     }
 }

@@ -1,9 +1,9 @@
 //! The host's side of one exec session, and the task that ends it.
 
 use super::registry::Slot;
-use super::request::{InputMode, Request};
-use crate::guest::client::{Running, SessionLease};
-use crate::guest::exec_protocol::End;
+use super::request::{ExecRequest, InputMode};
+use crate::guest::client::{GuestCommandHandle, SessionLease};
+use crate::guest::exec_protocol::GuestExitReason;
 use crate::ninep::client::ClientError;
 use crate::text::{Code, Refusal};
 use bytes::Bytes;
@@ -26,7 +26,7 @@ const END_OF_TRANSMISSION: u8 = 4;
 
 /// One of a command's two outputs.
 #[derive(Debug, Clone, Copy)]
-pub(super) enum Output {
+pub(super) enum ExecOutput {
     Stdout,
     Stderr,
 }
@@ -41,9 +41,9 @@ pub(super) struct Cursor {
 }
 
 /// A session.
-pub(super) struct Session {
+pub(super) struct HostExecSession {
     user: String,
-    pub(super) command: Running,
+    pub(super) command: GuestCommandHandle,
     pub(super) input_mode: InputMode,
     pub(super) has_terminal: bool,
     /// None after the end of the input.
@@ -60,19 +60,19 @@ pub(super) struct Session {
 }
 
 /// Counts as an open file of a session until it is dropped.
-pub(super) struct SessionRef(Arc<Session>);
+pub(super) struct SessionRef(Arc<HostExecSession>);
 
 impl SessionRef {
-    pub(super) fn new(session: Arc<Session>) -> SessionRef {
+    pub(super) fn new(session: Arc<HostExecSession>) -> SessionRef {
         session.open_files.send_modify(|count| *count += 1);
         SessionRef(session)
     }
 }
 
 impl Deref for SessionRef {
-    type Target = Arc<Session>;
+    type Target = Arc<HostExecSession>;
 
-    fn deref(&self) -> &Arc<Session> {
+    fn deref(&self) -> &Arc<HostExecSession> {
         &self.0
     }
 }
@@ -94,17 +94,17 @@ pub(super) fn guest_failure(error: &ClientError) -> Refusal {
     }
 }
 
-impl Session {
+impl HostExecSession {
     /// Publishes a command that the guest has started, and spawns the task that ends the session.
     pub(super) fn spawn(
         slot: Slot,
         user: String,
-        request: &Request,
-        command: Running,
+        request: &ExecRequest,
+        command: GuestCommandHandle,
         lease: SessionLease,
     ) -> SessionRef {
         let (sender, queue) = mpsc::channel(QUEUED_WRITES_MAX);
-        let session = Arc::new(Session {
+        let session = Arc::new(HostExecSession {
             user,
             command,
             input_mode: request.input,
@@ -148,10 +148,12 @@ impl Session {
     }
 
     async fn watch_exit(&self) -> Result<(), Refusal> {
-        let status = match self.command.wait().await.map_err(|error| guest_failure(&error))?.how {
-            End::Code(code) => code,
-            End::Signal(signal) => signal.saturating_add(128),
-            End::Refused(_) => return Err(Refusal::fault("the guest agent could not get the exit status")),
+        let status = match self.command.wait().await.map_err(|error| guest_failure(&error))?.reason {
+            GuestExitReason::Code(code) => code,
+            GuestExitReason::Signal(signal) => signal.saturating_add(128),
+            GuestExitReason::SpawnFailed(_) => {
+                return Err(Refusal::fault("the guest agent could not get the exit status"));
+            }
         };
         self.status.send_replace(Some(status));
         Ok(())
@@ -161,14 +163,14 @@ impl Session {
     async fn forward_input(&self, mut queue: mpsc::Receiver<Bytes>) -> Result<(), ClientError> {
         let (mut offset, mut at_line_start) = (0, true);
         while let Some(data) = queue.recv().await {
-            self.command.feed(offset, &data).await?;
+            self.command.write_stdin(offset, &data).await?;
             offset += data.len() as u64;
             at_line_start = data.ends_with(b"\n");
         }
         match (self.has_terminal, at_line_start) {
-            (false, _) => self.command.end_input().await,
-            (true, true) => self.command.feed(offset, &[END_OF_TRANSMISSION]).await,
-            (true, false) => self.command.feed(offset, &[END_OF_TRANSMISSION; 2]).await,
+            (false, _) => self.command.close_stdin().await,
+            (true, true) => self.command.write_stdin(offset, &[END_OF_TRANSMISSION]).await,
+            (true, false) => self.command.write_stdin(offset, &[END_OF_TRANSMISSION; 2]).await,
         }
     }
 
@@ -193,21 +195,21 @@ impl Session {
     }
 
     /// Waits until no other open file reads this output. Two readers would each get parts of it.
-    pub(super) async fn claim(&self, output: Output) -> OwnedMutexGuard<Cursor> {
+    pub(super) async fn claim(&self, output: ExecOutput) -> OwnedMutexGuard<Cursor> {
         let cursor = match output {
-            Output::Stdout => &self.stdout,
-            Output::Stderr => &self.stderr,
+            ExecOutput::Stdout => &self.stdout,
+            ExecOutput::Stderr => &self.stderr,
         };
         cursor.clone().lock_owned().await
     }
 
     /// Reads on in an output. Cancelling this loses nothing, because the guest keeps data until a later offset is read.
-    pub(super) async fn read(&self, output: Output, cursor: &mut Cursor, count: usize) -> Result<Bytes, Refusal> {
+    pub(super) async fn read(&self, output: ExecOutput, cursor: &mut Cursor, count: usize) -> Result<Bytes, Refusal> {
         if cursor.buffered.is_empty() {
             let fetch = async {
                 match output {
-                    Output::Stdout => self.command.out(cursor.offset).await,
-                    Output::Stderr => self.command.err(cursor.offset).await,
+                    ExecOutput::Stdout => self.command.read_stdout(cursor.offset).await,
+                    ExecOutput::Stderr => self.command.read_stderr(cursor.offset).await,
                 }
             };
             cursor.buffered = tokio::select! {

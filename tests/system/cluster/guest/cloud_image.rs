@@ -1,6 +1,6 @@
 //! README's first example, with a Debian cloud image. A boot under emulation takes minutes, so one test checks everything.
 
-use crate::cluster::lab::{Lab, Node, cluster_with, until};
+use crate::cluster::lab::{Lab, Node, cluster_with_config, wait_for};
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
@@ -26,7 +26,7 @@ fn a_stock_cloud_image_becomes_a_server() {
     let lab = Lab::new(2);
     let _upstream = UpstreamDns::start(&lab);
     let config = format!("[network]\ndns_upstream = ['{OUTSIDE_ADDRESS}']\n");
-    let mut web = Web::launch(&lab, cluster_with(&config, "qemu", &lab, 1).remove(0));
+    let mut web = Web::launch(&lab, cluster_with_config(&config, "qemu", &lab, 1).remove(0));
 
     web.is_configured_by_cloud_init();
     web.resolves_names();
@@ -39,7 +39,7 @@ fn a_stock_cloud_image_becomes_a_server() {
     web.node.blixard(&["kill", "web"]);
     let id = web.status("id");
     web.node.write("vms/web/ctl", "delete\n").unwrap();
-    until("the VM's removal", || !web.node.path(&format!("vms/{id}")).exists());
+    wait_for("the VM's removal", || !web.node.path(&format!("vms/{id}")).exists());
     web.node.blixard(&["image", "rm", "debian"]);
     web.node.stop();
 }
@@ -52,7 +52,7 @@ struct Web {
 
 impl Web {
     fn launch(lab: &Lab, node: Node) -> Web {
-        let web = Web { node, namespace: lab.namespace(0), directory: lab.folder().to_owned() };
+        let web = Web { node, namespace: lab.namespace(0), directory: lab.dir().to_owned() };
         let (key, userdata) = (web.file("key"), web.file("web.yaml"));
         output_of(Command::new("ssh-keygen").args(["-q", "-t", "ed25519", "-N", "", "-C", "ann's key", "-f", &key]));
         let ssh_key = format!("ssh-key={}", std::fs::read_to_string(web.file("key.pub")).unwrap().trim());
@@ -77,7 +77,7 @@ impl Web {
         let address_of = |name: &str| self.exec(&format!("getent ahostsv4 {name} | head -n 1 | cut -d' ' -f1"));
         // Another VM, because the guest can answer for its own name from /etc/hosts.
         self.node.new_object("vms/new", "name=db image=debian").unwrap();
-        until("the new VM's name", || address_of("db.blixard") == self.node.read("vms/db/ip"));
+        wait_for("the new VM's name", || address_of("db.blixard") == self.node.read("vms/db/ip"));
         assert_eq!(address_of("outside.example").trim(), OUTSIDE_ADDRESS);
         self.node.write("vms/db/ctl", "delete\n").unwrap();
     }
@@ -92,7 +92,7 @@ impl Web {
 
     fn serves_its_published_port(&self, lab: &Lab) {
         let mut connection = None;
-        until("the guest's web server", || {
+        wait_for("the guest's web server", || {
             connection = self.connect_to_published_port(lab).ok();
             connection.is_some()
         });
@@ -173,7 +173,7 @@ impl Drop for Web {
 }
 
 fn assert_serves_the_page(mut connection: TcpStream) {
-    connection.set_read_timeout(Some(crate::cluster::lab::PATIENCE)).unwrap();
+    connection.set_read_timeout(Some(crate::cluster::lab::TEST_TIMEOUT)).unwrap();
     connection.write_all(b"GET / HTTP/1.0\r\n\r\n").unwrap();
     let mut response = String::new();
     connection.read_to_string(&mut response).unwrap();

@@ -1,25 +1,27 @@
 //! Disks of real guests: they go along when their node is to be empty, and can be read.
 
-use crate::cluster::lab::{Lab, cluster_of, until};
+use crate::cluster::lab::{Lab, cluster_with_hypervisor, wait_for};
 
 /// What is on a disk of QEMU's, which begins with this.
-const QCOW2: &[u8] = b"QFI\xfb";
+const QCOW2_MAGIC: &[u8] = b"QFI\xfb";
 
 #[test]
-fn a_disk_goes_along_when_its_node_is_to_be_empty() {
+fn drain_moves_disks_with_their_vms() {
     let lab = Lab::new(2);
-    let nodes = cluster_of("qemu", &lab, 2);
+    let nodes = cluster_with_hypervisor("qemu", &lab, 2);
     let [alpha, beta] = &nodes[..] else { panic!() };
-    let make = |name: &str| {
+    let create = |name: &str| {
         let id =
             alpha.new_object("vms/new", &format!("name={name} image=tiny memory=128M disk=64M node=beta")).unwrap();
         alpha.write(&format!("vms/{id}/ctl"), "start\n").unwrap();
         assert_eq!(alpha.read(&format!("vms/{id}/wait")), "running\n");
-        until("the guest", || alpha.value(&format!("vms/{id}/status"), "guest").is_some_and(|guest| guest == "ready"));
+        wait_for("the guest", || {
+            alpha.value(&format!("vms/{id}/status"), "guest").is_some_and(|guest| guest == "ready")
+        });
         id
     };
-    let (rests, runs) = (make("rests"), make("runs"));
-    for (id, word) in [(&rests, "sleep"), (&runs, "awake")] {
+    let (stopped, running) = (create("rests"), create("runs"));
+    for (id, word) in [(&stopped, "sleep"), (&running, "awake")] {
         let typed = format!("echo {word} > /dev/vda; sync; echo written-$((40+2))\n");
         alpha.type_at_console(&format!("vms/{id}/console"), &typed, "written-42");
         alpha.write(&format!("vms/{id}/ctl"), "set node=\n").unwrap();
@@ -28,21 +30,25 @@ fn a_disk_goes_along_when_its_node_is_to_be_empty() {
     assert_eq!(alpha.read("vms/rests/wait"), "stopped\n");
     let disk = |path: &str| std::fs::read(alpha.path(path));
     let before = disk("vms/rests/disk").unwrap();
-    assert!(before.starts_with(QCOW2));
+    assert!(before.starts_with(QCOW2_MAGIC));
     assert_eq!(disk("vms/runs/disk").unwrap_err().raw_os_error(), Some(rustix::io::Errno::BUSY.raw_os_error()));
 
     alpha.write("nodes/beta/ctl", "drain\n").unwrap();
-    until("the drain", || alpha.value("nodes/beta/status", "schedule").is_some_and(|schedule| schedule == "drained"));
-    for id in [&rests, &runs] {
+    wait_for("the drain", || {
+        alpha.value("nodes/beta/status", "schedule").is_some_and(|schedule| schedule == "drained")
+    });
+    for id in [&stopped, &running] {
         assert_eq!(alpha.value(&format!("vms/{id}/status"), "node").as_deref(), Some("alpha"));
-        until("its folder", || !beta.data().join("vms").join(id).exists());
+        wait_for("its folder", || !beta.data().join("vms").join(id).exists());
     }
     assert!(disk("vms/rests/disk").unwrap() == before, "not a byte is another one");
     beta.read("sync");
     assert_eq!(beta.read("vms/runs/wait"), "running\n");
     alpha.write("vms/rests/ctl", "start\n").unwrap();
     for (name, word) in [("rests", "sleep"), ("runs", "awake")] {
-        until("the guest", || beta.value(&format!("vms/{name}/status"), "guest").is_some_and(|guest| guest == "ready"));
+        wait_for("the guest", || {
+            beta.value(&format!("vms/{name}/status"), "guest").is_some_and(|guest| guest == "ready")
+        });
         beta.type_at_console(&format!("vms/{name}/console"), "head -c 5 /dev/vda\n", word);
     }
     for name in ["rests", "runs"] {

@@ -1,12 +1,12 @@
 //! Exec sessions through a node that does not run the VM.
 
-use crate::cluster::lab::{Lab, cluster_of, until};
+use crate::cluster::lab::{Lab, cluster_with_hypervisor, wait_for};
 use std::io::{Read, Write};
 
 #[test]
 fn exec_and_cp_work_through_another_node() {
     let lab = Lab::new(2);
-    let nodes = cluster_of("qemu", &lab, 2);
+    let nodes = cluster_with_hypervisor("qemu", &lab, 2);
     let [other, owner] = &nodes[..] else { panic!() };
     other.new_object("vms/new", "name=web image=tiny memory=128M node=beta").unwrap();
     other.write("vms/web/ctl", "start\n").unwrap();
@@ -16,7 +16,7 @@ fn exec_and_cp_work_through_another_node() {
     let output = other.command(&["exec", "-n", "web", "sh", "-c", "echo out; echo err >&2; exit 3"]).output().unwrap();
     assert_eq!((output.status.code(), &output.stdout[..], &output.stderr[..]), (Some(3), &b"out\n"[..], &b"err\n"[..]));
 
-    let (sent, received) = (lab.folder().join("sent"), lab.folder().join("received"));
+    let (sent, received) = (lab.dir().join("sent"), lab.dir().join("received"));
     let data: Vec<u8> = (0..250_000_u32).flat_map(u32::to_le_bytes).collect();
     std::fs::write(&sent, &data).unwrap();
     other.blixard(&["cp", sent.to_str().unwrap(), "web:/tmp/data"]);
@@ -33,7 +33,7 @@ fn exec_and_cp_work_through_another_node() {
     assert_eq!(other.read(&file("out")), "0\n");
     assert_eq!(owner.read(&file("wait")), "0\n");
     drop(new);
-    until("the sessions to end", || std::fs::read_dir(owner.path("vms/web/exec")).unwrap().count() == 1);
+    wait_for("the sessions to end", || std::fs::read_dir(owner.path("vms/web/exec")).unwrap().count() == 1);
     assert!(other.try_read(&file("wait")).unwrap_err().contains("No such file"));
 
     other.write("vms/web/ctl", "kill\n").unwrap();

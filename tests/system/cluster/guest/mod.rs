@@ -1,6 +1,6 @@
 //! A real guest in a real cluster: what only the node knows on which it runs is read and written on another.
 
-use super::lab::{Lab, NAMES, PATIENCE, cluster_of, until};
+use super::lab::{Lab, NAMES, TEST_TIMEOUT, cluster_with_hypervisor, wait_for};
 use rustix::process::{Pid, Signal};
 use std::process::{Child, Command, Stdio};
 use std::time::Instant;
@@ -12,19 +12,19 @@ mod root_disks;
 mod stopped;
 
 #[test]
-fn what_only_the_owner_knows_is_asked_of_it() {
+fn owner_only_files_are_forwarded() {
     let lab = Lab::new(2);
-    let mut nodes = cluster_of("qemu", &lab, 2);
+    let mut nodes = cluster_with_hypervisor("qemu", &lab, 2);
     let id = nodes[0].new_object("vms/new", "name=web image=tiny memory=128M").unwrap();
     nodes[0].write(&format!("vms/{id}/ctl"), "start\n").unwrap();
     nodes[1].read("sync");
     assert_eq!(nodes[1].read(&format!("vms/{id}/wait")), "running\n");
-    let on = nodes[1].value("vms/web/status", "node").unwrap();
-    let owner = nodes.iter().position(|node| NAMES[node.at] == on).unwrap();
+    let owner_name = nodes[1].value("vms/web/status", "node").unwrap();
+    let owner = nodes.iter().position(|node| NAMES[node.index] == owner_name).unwrap();
     let other = 1 - owner;
-    until("the guest", || nodes[other].value("vms/web/status", "guest").is_some_and(|guest| guest == "ready"));
+    wait_for("the guest", || nodes[other].value("vms/web/status", "guest").is_some_and(|guest| guest == "ready"));
     let ready = |log: &str| log.contains("blixard: ready");
-    until("the ready line, on both", || {
+    wait_for("the ready line, on both", || {
         ready(&nodes[other].read("vms/web/log")) && ready(&nodes[owner].read("vms/web/log"))
     });
     nodes[other].type_at_console("vms/web/console", "echo from-$((40+2))-afar\n", "from-42-afar");
@@ -37,25 +37,32 @@ fn what_only_the_owner_knows_is_asked_of_it() {
 
     // What it has used, as its node counts it, and how busy that node is.
     let number = |text: Option<String>| blixard::text::size::parse(&text.unwrap_or_default()).unwrap();
-    for at in [owner, other] {
-        let of = |key: &str| nodes[at].value("vms/web/stats", key);
-        assert_eq!(of("running").as_deref(), Some("yes"));
-        assert_eq!(of("pid"), nodes[other].value("vms/web/status", "pid"));
-        assert!(of("cpu-time").unwrap().trim_end_matches('s').parse::<f64>().unwrap() > 0.1, "{:?}", of("cpu-time"));
-        assert!(number(of("memory-resident")) > 16 << 20, "{:?}", of("memory-resident"));
-        assert!(number(of("net-sent-packets")) > 0, "{}", nodes[at].read("vms/web/stats"));
-        assert_eq!(of("disk-written").as_deref(), Some("0"), "it has no disk");
-        let of = |key: &str| nodes[at].value(&format!("nodes/{on}/stats"), key);
-        assert_eq!(of("machines").as_deref(), Some("1"));
-        assert!(number(of("memory")) > number(of("memory-available")) && number(of("disk")) > number(of("disk-free")));
+    for index in [owner, other] {
+        let stat = |key: &str| nodes[index].value("vms/web/stats", key);
+        assert_eq!(stat("running").as_deref(), Some("yes"));
+        assert_eq!(stat("pid"), nodes[other].value("vms/web/status", "pid"));
+        assert!(
+            stat("cpu-time").unwrap().trim_end_matches('s').parse::<f64>().unwrap() > 0.1,
+            "{:?}",
+            stat("cpu-time")
+        );
+        assert!(number(stat("memory-resident")) > 16 << 20, "{:?}", stat("memory-resident"));
+        assert!(number(stat("net-sent-packets")) > 0, "{}", nodes[index].read("vms/web/stats"));
+        assert_eq!(stat("disk-written").as_deref(), Some("0"), "it has no disk");
+        let stat = |key: &str| nodes[index].value(&format!("nodes/{owner_name}/stats"), key);
+        assert_eq!(stat("machines").as_deref(), Some("1"));
+        assert!(
+            number(stat("memory")) > number(stat("memory-available"))
+                && number(stat("disk")) > number(stat("disk-free"))
+        );
     }
-    let elsewhere = NAMES[nodes[other].at];
+    let elsewhere = NAMES[nodes[other].index];
     assert_eq!(nodes[owner].value(&format!("nodes/{elsewhere}/stats"), "machines").as_deref(), Some("0"));
-    until("a quorum", || nodes[owner].value(&format!("nodes/{elsewhere}/stats"), "quorum").unwrap() == "yes");
+    wait_for("a quorum", || nodes[owner].value(&format!("nodes/{elsewhere}/stats"), "quorum").unwrap() == "yes");
 
     // With the rights of who asks: a viewer reads, and does not type.
     nodes[owner].blixard(&["new", "users", "name=eve", "role=viewer"]);
-    let identity = lab.folder().join("eve.pem");
+    let identity = lab.dir().join("eve.pem");
     nodes[0].blixard(&["ca", "issue", "eve", "--out", identity.to_str().unwrap()]);
     let dial = format!("tls!{}!5640", nodes[other].address());
     nodes[other].read("sync");
@@ -66,11 +73,11 @@ fn what_only_the_owner_knows_is_asked_of_it() {
 
     // Its machine runs on when its daemon dies, and nobody waits for ever for who is gone.
     nodes[owner].kill();
-    let begun = Instant::now();
+    let started = Instant::now();
     let error = nodes[other].try_read("vms/web/log").unwrap_err();
-    assert!(error.contains("Host is down") && begun.elapsed() < PATIENCE, "{error}");
-    assert!(nodes[other].read("err").contains(&format!("node '{on}', which has it, can't be asked")));
-    for path in ["vms/web/stats", &format!("nodes/{on}/stats")] {
+    assert!(error.contains("Host is down") && started.elapsed() < TEST_TIMEOUT, "{error}");
+    assert!(nodes[other].read("err").contains(&format!("node '{owner_name}', which has it, can't be asked")));
+    for path in ["vms/web/stats", &format!("nodes/{owner_name}/stats")] {
         let error = nodes[other].try_read(path).unwrap_err();
         assert!(error.contains("Host is down"), "{path}: {error}");
     }
@@ -79,94 +86,98 @@ fn what_only_the_owner_knows_is_asked_of_it() {
     nodes[other].write(&format!("vms/{id}/ctl"), "kill\n").unwrap();
     assert_eq!(nodes[other].read(&format!("vms/{id}/wait")), "stopped\n");
     nodes.iter_mut().for_each(|node| node.signal(rustix::process::Signal::TERM));
-    nodes.iter_mut().for_each(|node| drop(node.await_end()));
+    nodes.iter_mut().for_each(|node| drop(node.await_exit()));
 }
 
 /// A node is emptied: its guest is stopped there and started on the other one, and nothing of it stays behind.
 #[test]
 fn a_drained_node_ends_up_empty() {
     let lab = Lab::new(2);
-    let nodes = cluster_of("qemu", &lab, 2);
+    let nodes = cluster_with_hypervisor("qemu", &lab, 2);
     let [alpha, beta] = &nodes[..] else { panic!() };
     let id = alpha.new_object("vms/new", "name=web image=tiny memory=128M node=beta grace=20s").unwrap();
     alpha.write(&format!("vms/{id}/ctl"), "start\n").unwrap();
     assert_eq!(alpha.read(&format!("vms/{id}/wait")), "running\n");
     assert_eq!(alpha.value("vms/web/status", "node").unwrap(), "beta");
     assert_eq!(alpha.value("vms/web/status", "why").unwrap(), "it asks for node=beta");
-    until("the guest", || alpha.value("vms/web/status", "guest").is_some_and(|guest| guest == "ready"));
+    wait_for("the guest", || alpha.value("vms/web/status", "guest").is_some_and(|guest| guest == "ready"));
     alpha.write("nodes/beta/ctl", "drain\n").unwrap();
-    until("why it stays", || alpha.value("nodes/beta/status", "stays").is_some_and(|why| why.contains("node=beta")));
+    wait_for("why it stays", || {
+        alpha.value("nodes/beta/status", "stays").is_some_and(|reason| reason.contains("node=beta"))
+    });
     assert_eq!(alpha.value("vms/web/status", "state").unwrap(), "running", "nobody is stopped who has nowhere to go");
     alpha.write("vms/web/ctl", "set node=\n").unwrap();
-    until("the move", || alpha.value("vms/web/status", "node").is_some_and(|node| node == "alpha"));
+    wait_for("the move", || alpha.value("vms/web/status", "node").is_some_and(|node| node == "alpha"));
     beta.read("sync");
     assert_eq!(beta.read(&format!("vms/{id}/wait")), "running\n");
-    until("the drain", || alpha.value("nodes/beta/status", "schedule").is_some_and(|schedule| schedule == "drained"));
+    wait_for("the drain", || {
+        alpha.value("nodes/beta/status", "schedule").is_some_and(|schedule| schedule == "drained")
+    });
     assert_eq!(alpha.value("nodes/beta/status", "vms").unwrap(), "0");
-    until("its folder", || !beta.data().join("vms").join(&id).exists());
-    until("the guest, once more", || beta.value("vms/web/status", "guest").is_some_and(|guest| guest == "ready"));
-    until("its log, which is asked of alpha now", || beta.read("vms/web/log").contains("blixard: ready"));
+    wait_for("its folder", || !beta.data().join("vms").join(&id).exists());
+    wait_for("the guest, once more", || beta.value("vms/web/status", "guest").is_some_and(|guest| guest == "ready"));
+    wait_for("its log, which is asked of alpha now", || beta.read("vms/web/log").contains("blixard: ready"));
     beta.write("vms/web/ctl", "kill\n").unwrap();
     assert_eq!(beta.read(&format!("vms/{id}/wait")), "stopped\n");
 }
 
 /// Its VM has begun elsewhere by then: nobody may find it twice.
 #[test]
-fn what_a_forgotten_node_had_ends_when_it_comes_back() {
+fn forgotten_node_kills_its_workloads_when_it_returns() {
     let lab = Lab::new(3);
-    let mut nodes = cluster_of("qemu", &lab, 3);
+    let mut nodes = cluster_with_hypervisor("qemu", &lab, 3);
     let id = nodes[0].new_object("vms/new", "name=web image=tiny memory=128M disk=64M node=gamma").unwrap();
     nodes[0].write(&format!("vms/{id}/ctl"), "start\n").unwrap();
     assert_eq!(nodes[0].read(&format!("vms/{id}/wait")), "running\n");
     let job = nodes[0].new_object("jobs/new", "cmd='sleep 1000' isolation=process need=gone on-lost=fail").unwrap();
     nodes[0].write("nodes/gamma/ctl", "set labels=gone\n").unwrap();
-    until("the job", || nodes[0].value(&format!("jobs/{job}/status"), "state").is_some_and(|state| state == "running"));
+    wait_for("the job", || {
+        nodes[0].value(&format!("jobs/{job}/status"), "state").is_some_and(|state| state == "running")
+    });
     nodes[0].write(&format!("vms/{id}/ctl"), "set node=\n").unwrap();
     nodes[2].read("sync");
     let pid = |path: &str| nodes[0].value(path, "pid").unwrap();
     let pids = [pid("vms/web/status"), pid(&format!("jobs/{job}/status"))];
     // One that has ended, and that nobody has asked about yet, has no command line.
-    let runs = |pid: &&String| std::fs::read(format!("/proc/{pid}/cmdline")).is_ok_and(|line| !line.is_empty());
+    let is_running = |pid: &&String| std::fs::read(format!("/proc/{pid}/cmdline")).is_ok_and(|line| !line.is_empty());
     nodes[2].kill();
-    until("that it is given up", || nodes[0].write("nodes/gamma/ctl", "forget\n").is_ok());
+    wait_for("that it is given up", || nodes[0].write("nodes/gamma/ctl", "forget\n").is_ok());
     nodes[0].write(&format!("vms/{id}/ctl"), "start\n").unwrap();
     assert_eq!(nodes[0].read(&format!("vms/{id}/wait")), "running\n");
-    assert_eq!(pids.iter().filter(runs).count(), 2, "nobody was there to end them");
+    assert_eq!(pids.iter().filter(is_running).count(), 2, "nobody was there to end them");
     nodes[2].spawn(&[]);
-    let trace = nodes[2].await_end();
-    assert!(trace.contains("removed from the cluster, and what ran here of it has ended"), "{trace}");
-    assert_eq!(pids.iter().filter(runs).count(), 0, "{trace}");
+    let log = nodes[2].await_exit();
+    assert!(log.contains("removed from the cluster, and what ran here of it has ended"), "{log}");
+    assert_eq!(pids.iter().filter(is_running).count(), 0, "{log}");
     // Its disk stays for whoever wants it, and is not what the next VM of this number finds.
     let vms = nodes[2].data().join("vms");
     assert!(vms.join(format!("{id}.removed-1/disk.qcow2")).exists() && !vms.join(&id).exists());
     let (others, gamma) = nodes.split_at_mut(2);
     gamma[0].join(&others[1]);
-    until("its line in the trail", || gamma[0].read("log").contains("forget"));
+    wait_for("its line in the trail", || gamma[0].read("log").contains("forget"));
     others[0].write("vms/web/ctl", "kill\n").unwrap();
     assert_eq!(others[0].read(&format!("vms/{id}/wait")), "stopped\n");
 }
 
 /// The command lines of processes that name this folder.
-fn processes_of(folder: &std::path::Path) -> Vec<String> {
+fn processes_of(dir: &std::path::Path) -> Vec<String> {
     let entries = std::fs::read_dir("/proc").unwrap().flatten();
     let lines = entries.filter_map(|entry| std::fs::read_to_string(entry.path().join("cmdline")).ok());
-    lines.filter(|line| line.contains(folder.to_str().unwrap())).collect()
+    lines.filter(|line| line.contains(dir.to_str().unwrap())).collect()
 }
 
 /// What `./run --cluster 3` does when everything is built.
-struct Script {
-    folder: tempfile::TempDir,
+struct ClusterScript {
+    dir: tempfile::TempDir,
     name: String,
     process: Option<Child>,
 }
 
-impl Script {
+impl ClusterScript {
     fn command(&self, program: &str) -> Command {
         let mut command = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/setup/").to_owned() + program);
         command.arg("3").env("BLIXARD_LAB_NAME", &self.name).stdin(Stdio::null());
-        command
-            .env("BLIXARD_LAB", self.folder.path().join("lab"))
-            .env("BLIXARD_LAB_MOUNTS", self.folder.path().join("n"));
+        command.env("BLIXARD_LAB", self.dir.path().join("lab")).env("BLIXARD_LAB_MOUNTS", self.dir.path().join("n"));
         command
             .env("BLIXARD_BINARY", env!("CARGO_BIN_EXE_blixard"))
             .env("BLIXARD_IMAGES", crate::support::images::images());
@@ -175,13 +186,13 @@ impl Script {
 
     /// Until it says that everything is there.
     fn start(&mut self) {
-        let said = self.folder.path().join("said");
-        let file = std::fs::File::create(&said).unwrap();
+        let transcript = self.dir.path().join("said");
+        let file = std::fs::File::create(&transcript).unwrap();
         self.process = Some(self.command("cluster").stdout(file.try_clone().unwrap()).stderr(file).spawn().unwrap());
-        let text = || std::fs::read_to_string(&said).unwrap();
-        until("a cluster", || {
-            let ended = self.process.as_mut().unwrap().try_wait().unwrap();
-            assert!(ended.is_none(), "{ended:?}: {}", text());
+        let text = || std::fs::read_to_string(&transcript).unwrap();
+        wait_for("a cluster", || {
+            let exit = self.process.as_mut().unwrap().try_wait().unwrap();
+            assert!(exit.is_none(), "{exit:?}: {}", text());
             text().contains("== in another shell")
         });
     }
@@ -195,15 +206,15 @@ impl Script {
     }
 
     fn read(&self, path: &str) -> String {
-        std::fs::read_to_string(self.folder.path().join("n").join(path)).unwrap()
+        std::fs::read_to_string(self.dir.path().join("n").join(path)).unwrap()
     }
 }
 
-impl Drop for Script {
+impl Drop for ClusterScript {
     fn drop(&mut self) {
         self.stop();
         // What its nodes' fences looked at is in memory, and not below its folder.
-        let nodes = std::fs::read_dir(self.folder.path().join("lab")).into_iter().flatten().flatten();
+        let nodes = std::fs::read_dir(self.dir.path().join("lab")).into_iter().flatten().flatten();
         for file in nodes.filter_map(|node| std::fs::read_link(node.path().join("deadline")).ok()) {
             let _gone = std::fs::remove_file(file);
         }
@@ -215,32 +226,33 @@ impl Drop for Script {
 /// The lines of README.md that a reader types beside `./run --cluster 3`, with this test's folders in the place of the machine's.
 #[test]
 fn what_the_readme_shows() {
-    let (folder, name) =
-        (tempfile::Builder::new().prefix("c").tempdir().unwrap(), format!("bx{}r", std::process::id()));
-    let mut script = Script { folder, name, process: None };
+    let (dir, name) = (tempfile::Builder::new().prefix("c").tempdir().unwrap(), format!("bx{}r", std::process::id()));
+    let mut script = ClusterScript { dir, name, process: None };
     script.start();
     let readme = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/README.md")).unwrap();
     let (_, section) = readme.split_once("## Three machines, one tree\n").unwrap();
     let (_, part) = section.split_once("In another shell (the tests type these lines):\n").unwrap();
     let typed: Vec<&str> = part.split("\n## ").next().unwrap().lines().filter_map(|l| l.strip_prefix("    ")).collect();
     assert!(typed.len() >= 8, "{typed:?}");
-    let within = |path: &str| format!("{}/", script.folder.path().join(path).display());
+    let within = |path: &str| format!("{}/", script.dir.path().join(path).display());
     let typed = typed.join("\n").replace("/n/", &within("n")).replace("/var/lib/blixard-lab/", &within("lab"));
     let output = Command::new("bash").args(["-euc", &typed]).stdin(Stdio::null()).output().unwrap();
-    let said = format!("{}{}", String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
-    assert!(output.status.success(), "{typed}\n{said}");
+    let transcript = format!("{}{}", String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
+    assert!(output.status.success(), "{typed}\n{transcript}");
     assert!(
-        said.contains("gamma  3   up     open      voter") && said.contains("running\n") && said.contains("quorum yes"),
-        "{said}"
+        transcript.contains("gamma  3   up     open      voter")
+            && transcript.contains("running\n")
+            && transcript.contains("quorum yes"),
+        "{transcript}"
     );
     let status = script.read("beta/vms/web/status");
     assert!(status.contains("\ncpus 2\n") && !status.contains("\nnode alpha\n"), "{status}");
     // The one that ran before was ended on its node, though nobody was there any more to do it.
-    let there = script.folder.path().join("lab/alpha/vms");
-    assert_eq!(processes_of(&there), Vec::<String>::new());
+    let old_vms_dir = script.dir.path().join("lab/alpha/vms");
+    assert_eq!(processes_of(&old_vms_dir), Vec::<String>::new());
     script.stop();
     script.start();
-    until("that what it had is gone", || !there.join("1").exists());
-    std::fs::write(script.folder.path().join("n/beta/vms/web/ctl"), "kill\n").unwrap();
+    wait_for("that what it had is gone", || !old_vms_dir.join("1").exists());
+    std::fs::write(script.dir.path().join("n/beta/vms/web/ctl"), "kill\n").unwrap();
     assert_eq!(script.read("beta/vms/web/wait"), "stopped\n");
 }

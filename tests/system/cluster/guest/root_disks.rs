@@ -1,6 +1,6 @@
 //! The root disk of a disk-image VM in a cluster: it moves in a drain, and is read and written through any node.
 
-use crate::cluster::lab::{Lab, Node, cluster_of, until};
+use crate::cluster::lab::{Lab, Node, cluster_with_hypervisor, wait_for};
 use crate::support::boot_counter;
 
 fn ctl(node: &Node, line: &str, state: &str) {
@@ -10,15 +10,15 @@ fn ctl(node: &Node, line: &str, state: &str) {
 
 fn await_boot(node: &Node, count: u16) {
     let line = boot_counter::line(count, 8);
-    until(&line, || node.try_read("vms/web/log").is_ok_and(|log| log.contains(&line)));
+    wait_for(&line, || node.try_read("vms/web/log").is_ok_and(|log| log.contains(&line)));
 }
 
 #[test]
-fn an_overlay_moves_with_its_uefi_variables_and_is_restored_through_another_node() {
+fn overlay_moves_with_uefi_vars_and_is_restored_via_another_node() {
     let lab = Lab::new(2);
-    let nodes = cluster_of("qemu", &lab, 2);
+    let nodes = cluster_with_hypervisor("qemu", &lab, 2);
     let [alpha, beta] = &nodes[..] else { panic!() };
-    let image = boot_counter::build(lab.folder());
+    let image = boot_counter::build(lab.dir());
     alpha.blixard(&["image", "import", "counter", image.to_str().unwrap()]);
     let id = alpha.new_object("vms/new", "name=web image=counter memory=128M disk=8M node=beta firmware=uefi").unwrap();
     let file = |node: &Node, name: &str| std::fs::read(node.data().join("vms").join(&id).join(name)).unwrap();
@@ -32,17 +32,19 @@ fn an_overlay_moves_with_its_uefi_variables_and_is_restored_through_another_node
     await_boot(alpha, 1);
 
     alpha.write("nodes/beta/ctl", "drain\n").unwrap();
-    until("the drain", || alpha.value("nodes/beta/status", "schedule").is_some_and(|schedule| schedule == "drained"));
+    wait_for("the drain", || {
+        alpha.value("nodes/beta/status", "schedule").is_some_and(|schedule| schedule == "drained")
+    });
     await_boot(alpha, 2);
     assert_eq!(alpha.value("vms/web/status", "node").as_deref(), Some("alpha"));
     assert!(file(alpha, "efivars.fd") == variables);
     assert!(file(alpha, "disk.qcow2")[8..16] != [0; 8], "it is still an overlay");
-    until("the old copy to go", || !beta.data().join("vms").join(&id).exists());
+    wait_for("the old copy to go", || !beta.data().join("vms").join(&id).exists());
 
     ctl(beta, "stop grace=1h", "stopped");
     let mut backup = std::fs::read(beta.path("vms/web/disk")).unwrap();
     std::fs::write(beta.path("vms/web/disk"), &backup[..backup.len() - 1]).unwrap();
-    until("err", || beta.read("err").contains("truncated"));
+    wait_for("err", || beta.read("err").contains("truncated"));
     // The count is in the second sector of the only data cluster, which is the last in the file.
     let count_at = backup.len() - (64 << 10) + 512;
     assert_eq!(std::mem::replace(&mut backup[count_at], 41), 2);

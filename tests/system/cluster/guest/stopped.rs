@@ -2,7 +2,7 @@
 //!
 //! The network namespaces of a lab have one list of processes between them, so that whoever looks at it sees the machines of all nodes.
 
-use crate::cluster::lab::{Lab, NAMES, Node, await_same, cluster_with, until};
+use crate::cluster::lab::{Lab, NAMES, Node, await_convergence, cluster_with_config, wait_for};
 use blixard::engine::host::fence_deadline::{open, read};
 use blixard::engine::host::{BootClock, HostClock};
 use blixard::text::time::rfc3339;
@@ -15,16 +15,16 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 /// A lease that is over soon: the others wait for eight seconds.
-const SHORT: &str = "[lease]\nlength = \"6s\"\ndrift = \"10%\"\ngrace = \"1s\"\n";
+const SHORT_LEASE: &str = "[lease]\nlength = \"6s\"\ndrift = \"10%\"\ngrace = \"1s\"\n";
 /// What of that comes after the lease itself, for clocks of another speed and as grace, in milliseconds; less what a time service may do meanwhile. It
 /// is more than either of them.
-const BESIDES_MS: u64 = 600 + 1_000 - 450;
+const EXPIRY_MARGIN_MS: u64 = 600 + 1_000 - 450;
 /// A look at all processes takes some milliseconds, and this comes after it.
-const BETWEEN_LOOKS: Duration = Duration::from_millis(2);
+const SCAN_INTERVAL: Duration = Duration::from_millis(2);
 
 /// A machine's process.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-struct Machine {
+struct QemuProcess {
     pid: i32,
     uuid: String,
     /// Stopped by a signal, or killed and about to go: it is there, and does nothing.
@@ -32,7 +32,7 @@ struct Machine {
 }
 
 /// The machines of this lab that have a process now.
-fn machines(folder: &str) -> Vec<Machine> {
+fn qemu_processes(dir: &str) -> Vec<QemuProcess> {
     let mut found = Vec::new();
     for entry in std::fs::read_dir("/proc").unwrap().flatten() {
         let Some(pid) = entry.file_name().to_str().and_then(|name| name.parse::<i32>().ok()) else { continue };
@@ -40,12 +40,12 @@ fn machines(folder: &str) -> Vec<Machine> {
         let line = String::from_utf8_lossy(&line).into_owned();
         let words: Vec<&str> = line.split('\0').collect();
         // Its fence and what it is started by have the same words, behind another program.
-        if !words[0].contains("qemu-system") || !line.contains(folder) {
+        if !words[0].contains("qemu-system") || !line.contains(dir) {
             continue;
         }
-        let at = words.iter().position(|word| *word == "-uuid").unwrap();
+        let index = words.iter().position(|word| *word == "-uuid").unwrap();
         let stopped = is_stopped(&entry.path());
-        found.push(Machine { pid, uuid: words[at + 1].to_owned(), stopped });
+        found.push(QemuProcess { pid, uuid: words[index + 1].to_owned(), stopped });
     }
     found
 }
@@ -64,56 +64,56 @@ fn is_stopped(process: &Path) -> bool {
 }
 
 /// Looks for machines all the time.
-struct Watch {
+struct Scanner {
     stop: std::sync::Arc<AtomicBool>,
-    thread: JoinHandle<Seen>,
+    thread: JoinHandle<ScanResults>,
 }
 
 /// What a watch has seen.
 #[derive(Debug, Default)]
-struct Seen {
-    looks: u64,
+struct ScanResults {
+    scans: u64,
     pids: BTreeSet<i32>,
     /// Looks with more than one process of one uuid.
-    two: Vec<Vec<Machine>>,
+    duplicates: Vec<Vec<QemuProcess>>,
 }
 
-impl Seen {
+impl ScanResults {
     /// Of these looks, those in which more than one of them could do something.
-    fn two_that_run(&self) -> Vec<&Vec<Machine>> {
-        self.two.iter().filter(|look| look.iter().filter(|machine| !machine.stopped).count() > 1).collect()
+    fn running_duplicates(&self) -> Vec<&Vec<QemuProcess>> {
+        self.duplicates.iter().filter(|scan| scan.iter().filter(|qemu| !qemu.stopped).count() > 1).collect()
     }
 }
 
-impl Watch {
-    fn begin(lab: &Lab) -> Watch {
+impl Scanner {
+    fn start(lab: &Lab) -> Scanner {
         let stop = std::sync::Arc::new(AtomicBool::new(false));
-        let (told, folder) = (stop.clone(), lab.folder().to_str().unwrap().to_owned());
-        let look = move || {
-            let mut seen = Seen::default();
-            while !told.load(Ordering::Relaxed) {
-                let there = machines(&folder);
-                seen.looks += 1;
-                seen.pids.extend(there.iter().map(|machine| machine.pid));
-                let uuids: BTreeSet<&String> = there.iter().map(|machine| &machine.uuid).collect();
-                if uuids.len() < there.len() {
-                    seen.two.push(there);
+        let (stop_flag, dir) = (stop.clone(), lab.dir().to_str().unwrap().to_owned());
+        let scan = move || {
+            let mut results = ScanResults::default();
+            while !stop_flag.load(Ordering::Relaxed) {
+                let found = qemu_processes(&dir);
+                results.scans += 1;
+                results.pids.extend(found.iter().map(|qemu| qemu.pid));
+                let uuids: BTreeSet<&String> = found.iter().map(|qemu| &qemu.uuid).collect();
+                if uuids.len() < found.len() {
+                    results.duplicates.push(found);
                 }
-                std::thread::sleep(BETWEEN_LOOKS);
+                std::thread::sleep(SCAN_INTERVAL);
             }
-            seen
+            results
         };
-        Watch { stop, thread: std::thread::spawn(look) }
+        Scanner { stop, thread: std::thread::spawn(scan) }
     }
 
-    fn end(self) -> Seen {
+    fn finish(self) -> ScanResults {
         self.stop.store(true, Ordering::Relaxed);
         self.thread.join().unwrap()
     }
 }
 
 /// Three nodes, and a guest on one of them.
-struct Bed {
+struct Fixture {
     nodes: Vec<Node>,
     /// Where the guest is at first.
     owner: usize,
@@ -122,65 +122,69 @@ struct Bed {
     id: String,
 }
 
-impl Bed {
-    fn new(lab: &Lab) -> Bed {
-        let nodes = cluster_with(SHORT, "qemu", lab, 3);
+impl Fixture {
+    fn new(lab: &Lab) -> Fixture {
+        let nodes = cluster_with_config(SHORT_LEASE, "qemu", lab, 3);
         let id = nodes[0].new_object("vms/new", "name=web image=tiny memory=128M ha=restart").unwrap();
         nodes[0].write(&format!("vms/{id}/ctl"), "start\n").unwrap();
         assert_eq!(nodes[0].read(&format!("vms/{id}/wait")), "running\n");
-        let on = nodes[0].value("vms/web/status", "node").unwrap();
-        let owner = nodes.iter().position(|node| NAMES[node.at] == on).unwrap();
-        Bed { nodes, owner, other: (owner + 1) % 3, id }
+        let owner_name = nodes[0].value("vms/web/status", "node").unwrap();
+        let owner = nodes.iter().position(|node| NAMES[node.index] == owner_name).unwrap();
+        Fixture { nodes, owner, other: (owner + 1) % 3, id }
     }
 
-    fn of_vm(&self, key: &str) -> Option<String> {
+    fn vm_status(&self, key: &str) -> Option<String> {
         self.nodes[self.other].value(&format!("vms/{}/status", self.id), key)
     }
 
-    fn await_it_elsewhere(&self) {
-        until("the machine, elsewhere", || {
-            let elsewhere = self.of_vm("node").is_some_and(|node| node != NAMES[self.owner]);
-            elsewhere && self.of_vm("state").as_deref() == Some("running")
+    fn await_failover(&self) {
+        wait_for("the machine, elsewhere", || {
+            let elsewhere = self.vm_status("node").is_some_and(|node| node != NAMES[self.owner]);
+            elsewhere && self.vm_status("state").as_deref() == Some("running")
         });
-        assert_eq!(self.of_vm("generation").unwrap(), "2");
+        assert_eq!(self.vm_status("generation").unwrap(), "2");
     }
 
     /// The owner's lease was over for the others later than for itself, by all that is configured.
-    fn was_lost_late_enough(&self) {
+    fn assert_expiry_margin(&self) {
         let term = read(&open(&self.nodes[self.owner].data().join("deadline")).unwrap()).unwrap();
-        let ended_ms = system_millis().unwrap() - (HostClock.now_ns() - term.ends_ns) / 1_000_000;
+        let ended_ms = system_millis().unwrap() - (HostClock.now_ns() - term.expires_ns) / 1_000_000;
         // By the entry's own stamp: the cluster's time, which `status` shows, is behind by as much as most voters have been silent.
         let other = &self.nodes[self.other];
         let owner = other.value(&format!("nodes/{}/status", NAMES[self.owner]), "id").unwrap();
         let (log, expiry) = (other.read("log"), format!("result=done command='node {owner} lease expire"));
         let line = log.lines().rfind(|line| line.contains(&expiry)).unwrap_or_else(|| panic!("{log}"));
         let lost = line.split(' ').nth(1).unwrap().to_owned();
-        assert!(lost >= rfc3339(ended_ms + BESIDES_MS), "it ended at {}, and was lost at {lost}", rfc3339(ended_ms));
+        assert!(
+            lost >= rfc3339(ended_ms + EXPIRY_MARGIN_MS),
+            "it ended at {}, and was lost at {lost}",
+            rfc3339(ended_ms)
+        );
     }
 
     /// The owner has said that the VM is another's by now.
-    fn owner_has_said_so(&self) {
-        let (vm, said) = (format!("vm={}", self.id), "its machine has ended here, and the vm is another node's");
-        let trace = self.nodes[self.owner].trace_text();
-        assert!(trace.lines().any(|line| line.contains(&vm) && line.contains(said)), "{trace}");
+    fn assert_owner_logged_move(&self) {
+        let (vm, message) = (format!("vm={}", self.id), "its machine has ended here, and the vm is another node's");
+        let trace = self.nodes[self.owner].log_text();
+        assert!(trace.lines().any(|line| line.contains(&vm) && line.contains(message)), "{trace}");
     }
 
     /// The owner goes on, and finds out that the VM is another's by now.
-    fn owner_finds_out(&self) {
+    fn await_owner_cleanup(&self) {
         let owner = &self.nodes[self.owner];
-        until("that it is back", || owner.try_read("sync").is_ok());
-        until("that it clears up", || !owner.data().join("vms").join(&self.id).exists());
-        let folder = owner.data().to_str().unwrap().to_owned();
-        assert_eq!(machines(&folder), [], "nothing of it runs there");
-        let trace = owner.trace_text();
+        wait_for("that it is back", || owner.try_read("sync").is_ok());
+        wait_for("that it clears up", || !owner.data().join("vms").join(&self.id).exists());
+        let dir = owner.data().to_str().unwrap().to_owned();
+        assert_eq!(qemu_processes(&dir), [], "nothing of it runs there");
+        let trace = owner.log_text();
         assert!(!trace.contains(" ERROR "), "{trace}");
         let status = format!("nodes/{}/status", NAMES[self.owner]);
-        until("that it is not lost any more", || owner.value(&status, "state").is_some_and(|state| state == "up"));
+        wait_for("that it is not lost any more", || owner.value(&status, "state").is_some_and(|state| state == "up"));
         assert_eq!(owner.value(&status, "machines").unwrap(), "0");
-        await_same(&self.nodes);
+        await_convergence(&self.nodes);
     }
 
-    fn end(&self) {
+    fn kill_vm(&self) {
         let other = &self.nodes[self.other];
         other.write("vms/web/ctl", "kill\n").unwrap();
         assert_eq!(other.read("vms/web/wait"), "stopped\n");
@@ -188,60 +192,60 @@ impl Bed {
 }
 
 /// An owner goes away, and comes back when its machine runs elsewhere.
-fn there_never_are_two(away: fn(&Lab, &Node), back: fn(&Lab, &Node)) -> (Lab, Bed) {
+fn check_failover(disconnect: fn(&Lab, &Node), reconnect: fn(&Lab, &Node)) -> (Lab, Fixture) {
     let lab = Lab::new(3);
-    let bed = Bed::new(&lab);
-    let watch = Watch::begin(&lab);
-    away(&lab, &bed.nodes[bed.owner]);
-    bed.await_it_elsewhere();
-    bed.was_lost_late_enough();
-    back(&lab, &bed.nodes[bed.owner]);
-    bed.owner_finds_out();
-    bed.end();
-    let seen = watch.end();
-    assert!(seen.looks > 100 && seen.pids.len() == 2, "{} looks, {:?}", seen.looks, seen.pids);
-    assert!(seen.two.is_empty(), "{:?}", seen.two);
-    (lab, bed)
+    let fixture = Fixture::new(&lab);
+    let scanner = Scanner::start(&lab);
+    disconnect(&lab, &fixture.nodes[fixture.owner]);
+    fixture.await_failover();
+    fixture.assert_expiry_margin();
+    reconnect(&lab, &fixture.nodes[fixture.owner]);
+    fixture.await_owner_cleanup();
+    fixture.kill_vm();
+    let results = scanner.finish();
+    assert!(results.scans > 100 && results.pids.len() == 2, "{} looks, {:?}", results.scans, results.pids);
+    assert!(results.duplicates.is_empty(), "{:?}", results.duplicates);
+    (lab, fixture)
 }
 
 #[test]
-fn there_never_are_two_when_the_owner_stands_still() {
-    let (_lab, bed) = there_never_are_two(|_, owner| owner.signal(Signal::STOP), |_, owner| owner.signal(Signal::CONT));
-    bed.owner_has_said_so();
+fn vm_never_runs_twice_when_the_owner_is_frozen() {
+    let (_lab, fixture) = check_failover(|_, owner| owner.signal(Signal::STOP), |_, owner| owner.signal(Signal::CONT));
+    fixture.assert_owner_logged_move();
 }
 
 /// Its daemon is there, and ends its machine in time, of itself.
 #[test]
-fn there_never_are_two_when_the_owner_is_cut_off() {
-    let (_lab, _bed) = there_never_are_two(|lab, owner| lab.cut_off(&[owner.at]), |lab, _| lab.carry_all());
+fn vm_never_runs_twice_when_the_owner_is_partitioned() {
+    let (_lab, _fixture) = check_failover(|lab, owner| lab.partition(&[owner.index]), |lab, _| lab.heal());
 }
 
 /// When whoever stops the daemon stops the fence and its machine as well, nobody is there to end it: it is there beside its successor,
 /// and does nothing. Its fence ends it as soon as it goes on.
 #[test]
-fn one_that_stands_still_with_its_fence_is_ended_when_that_goes_on() {
+fn vm_frozen_with_its_fence_is_killed_when_the_fence_resumes() {
     let lab = Lab::new(3);
-    let bed = Bed::new(&lab);
-    let machine = machines(lab.folder().to_str().unwrap()).remove(0);
-    let fence = blixard::engine::host::process::parent(u32::try_from(machine.pid).unwrap()).unwrap().unwrap();
+    let fixture = Fixture::new(&lab);
+    let qemu = qemu_processes(lab.dir().to_str().unwrap()).remove(0);
+    let fence = blixard::engine::host::process::parent(u32::try_from(qemu.pid).unwrap()).unwrap().unwrap();
     let fence = Pid::from_raw(i32::try_from(fence).unwrap()).unwrap();
     let group = rustix::process::getpgid(Some(fence)).unwrap();
     assert_eq!(
-        rustix::process::getpgid(Pid::from_raw(machine.pid)).unwrap(),
+        rustix::process::getpgid(Pid::from_raw(qemu.pid)).unwrap(),
         group,
         "the machine is of its fence's group"
     );
-    let watch = Watch::begin(&lab);
-    bed.nodes[bed.owner].signal(Signal::STOP);
+    let scanner = Scanner::start(&lab);
+    fixture.nodes[fixture.owner].signal(Signal::STOP);
     kill_process_group(group, Signal::STOP).unwrap();
-    bed.await_it_elsewhere();
+    fixture.await_failover();
     kill_process(fence, Signal::CONT).unwrap();
-    until("its end", || machines(lab.folder().to_str().unwrap()).iter().all(|there| there.pid != machine.pid));
-    bed.nodes[bed.owner].signal(Signal::CONT);
-    bed.owner_finds_out();
-    bed.owner_has_said_so();
-    bed.end();
-    let seen = watch.end();
-    assert!(seen.pids.len() == 2 && !seen.two.is_empty(), "it was to be there, and stopped: {seen:?}");
-    assert!(seen.two_that_run().is_empty(), "{:?}", seen.two_that_run());
+    wait_for("its end", || qemu_processes(lab.dir().to_str().unwrap()).iter().all(|found| found.pid != qemu.pid));
+    fixture.nodes[fixture.owner].signal(Signal::CONT);
+    fixture.await_owner_cleanup();
+    fixture.assert_owner_logged_move();
+    fixture.kill_vm();
+    let results = scanner.finish();
+    assert!(results.pids.len() == 2 && !results.duplicates.is_empty(), "it was to be there, and stopped: {results:?}");
+    assert!(results.running_duplicates().is_empty(), "{:?}", results.running_duplicates());
 }

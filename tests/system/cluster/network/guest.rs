@@ -1,7 +1,7 @@
 //! Real guests on a real node, configured through the tree.
 
 use super::{HOST, HOST_ADDRESS, Namespace, OUTSIDE, OUTSIDE_ADDRESS, OUTSIDE_NAME, Upstream, assert_echoes, ip};
-use crate::cluster::lab::{Lab, Node, cluster_with, until};
+use crate::cluster::lab::{Lab, Node, cluster_with_config, wait_for};
 use std::io::ErrorKind;
 use std::net::TcpListener;
 use std::os::unix::fs::PermissionsExt;
@@ -14,7 +14,7 @@ fn run(node: &Node, vm: &str, command: &str) -> String {
     let mark = node.read(&format!("vms/{vm}/log")).len();
     let (line, done) = (format!("{command}; echo done-$(({mark}))\n"), format!("done-{mark}"));
     node.type_at_console(&format!("vms/{vm}/console"), &line, &done);
-    until("the log", || node.read(&format!("vms/{vm}/log")).contains(&done));
+    wait_for("the log", || node.read(&format!("vms/{vm}/log")).contains(&done));
     node.read(&format!("vms/{vm}/log")).split_off(mark)
 }
 
@@ -29,7 +29,7 @@ struct KillGuests(std::path::PathBuf);
 
 impl Drop for KillGuests {
     fn drop(&mut self) {
-        for (pid, _) in blixard::engine::host::process::working_below(&self.0).unwrap_or_default() {
+        for (pid, _) in blixard::engine::host::process::processes_with_cwd_below(&self.0).unwrap_or_default() {
             let pid = rustix::process::Pid::from_raw(pid as i32).unwrap();
             let _ = rustix::process::kill_process(pid, rustix::process::Signal::KILL);
         }
@@ -39,10 +39,10 @@ impl Drop for KillGuests {
 #[test]
 fn a_guest_has_every_service_and_keeps_its_flows_when_the_daemon_dies() {
     let lab = Lab::new(2);
-    let _guests = KillGuests(lab.folder().to_owned());
+    let _guests = KillGuests(lab.dir().to_owned());
     let (host, outside) = (Namespace::of(&lab, HOST), Namespace::of(&lab, OUTSIDE));
     let _upstream = Upstream::start(&outside);
-    let mut nodes = cluster_with(&format!("network.dns_upstream = ['{OUTSIDE_ADDRESS}']"), "qemu", &lab, 1);
+    let mut nodes = cluster_with_config(&format!("network.dns_upstream = ['{OUTSIDE_ADDRESS}']"), "qemu", &lab, 1);
     let node = &mut nodes[0];
     node.new_object("vms/new", "name=web image=tiny memory=128M publish=7007:7").unwrap();
     assert_eq!(control(node, "web", "start"), "running");
@@ -63,27 +63,27 @@ fn a_guest_has_every_service_and_keeps_its_flows_when_the_daemon_dies() {
     let mut flows = [outbound, public(7007).unwrap(), host.connect("127.0.0.1:7007").unwrap()];
 
     node.kill();
-    until("the end of dnsmasq", || host.dnsmasqs().is_empty());
+    wait_for("the end of dnsmasq", || host.dnsmasqs().is_empty());
     flows.iter_mut().for_each(assert_echoes);
     node.start(&[]);
-    until("dnsmasq", || !host.dnsmasqs().is_empty());
+    wait_for("dnsmasq", || !host.dnsmasqs().is_empty());
     flows.iter_mut().for_each(assert_echoes);
     host.sh("nft flush ruleset");
-    until("the repair", || host.sh("nft list ruleset").contains("dport 7007"));
+    wait_for("the repair", || host.sh("nft list ruleset").contains("dport 7007"));
 
     let _host_program = host.call(|| TcpListener::bind("127.0.0.1:7009")).unwrap();
     assert_eq!(node.write("vms/web/ctl", "set publish=7009:7").unwrap_err().kind(), ErrorKind::AlreadyExists);
     assert!(node.read("err").contains("a listener on port 7009/tcp exists already on this host"));
     node.write("vms/web/ctl", "set publish=7008:7").unwrap();
-    until("the new port", || public(7008).is_ok());
+    wait_for("the new port", || public(7008).is_ok());
     assert_echoes(&mut public(7008).unwrap());
     assert_eq!(public(7007).unwrap_err().kind(), ErrorKind::ConnectionRefused);
 
     node.write("vms/web/ctl", "set publish=").unwrap();
     node.write("ctl", "set network-services=no").unwrap();
-    until("the services to stop", || host.sh("nft list ruleset").is_empty() && host.dnsmasqs().is_empty());
+    wait_for("the services to stop", || host.sh("nft list ruleset").is_empty() && host.dnsmasqs().is_empty());
     node.write("ipam/default/ctl", "set nat=yes").unwrap();
-    until("NAT", || host.sh("nft list ruleset").contains("masquerade"));
+    wait_for("NAT", || host.sh("nft list ruleset").contains("masquerade"));
     assert_eq!(node.value("nodes/alpha/status", "warning"), None);
     assert_eq!(control(node, "web", "kill"), "stopped");
     node.stop();
@@ -91,9 +91,9 @@ fn a_guest_has_every_service_and_keeps_its_flows_when_the_daemon_dies() {
 }
 
 #[test]
-fn a_port_that_is_taken_by_the_time_of_the_start_fails_it() {
+fn start_fails_if_a_published_port_is_in_use() {
     let lab = Lab::new(1);
-    let mut nodes = cluster_with("", "qemu", &lab, 1);
+    let mut nodes = cluster_with_config("", "qemu", &lab, 1);
     let node = &mut nodes[0];
     node.new_object("vms/new", "name=web image=tiny memory=128M restart=never publish=7007:7").unwrap();
     let _host_program = Namespace::of(&lab, HOST).call(|| TcpListener::bind("0.0.0.0:7007")).unwrap();
@@ -110,14 +110,14 @@ fn a_port_that_is_taken_by_the_time_of_the_start_fails_it() {
 #[test]
 fn a_host_without_nft_and_dnsmasq_runs_guests_and_warns() {
     let lab = Lab::new(1);
-    let _guests = KillGuests(lab.folder().to_owned());
+    let _guests = KillGuests(lab.dir().to_owned());
     let mut node = Node::new(&lab, HOST);
     // Debian installs both in /usr/sbin.
-    let wrapper = lab.folder().join("blixard");
+    let wrapper = lab.dir().join("blixard");
     std::fs::write(&wrapper, format!("#!/bin/sh\nPATH=/usr/bin exec '{}' \"$@\"\n", node.program.display())).unwrap();
     std::fs::set_permissions(&wrapper, PermissionsExt::from_mode(0o755)).unwrap();
     (node.program, node.hypervisor) = (wrapper, "qemu");
-    node.found();
+    node.bootstrap();
     node.new_object("vms/new", "name=web image=tiny memory=128M").unwrap();
     let forwarding = || Namespace::of(&lab, HOST).sysctl("ipv4/conf/eth0/forwarding");
     let before = forwarding();
@@ -133,7 +133,7 @@ fn a_host_without_nft_and_dnsmasq_runs_guests_and_warns() {
 #[test]
 fn an_ordinary_user_has_dhcp_dns_and_published_ports() {
     let lab = Lab::new(2);
-    let _guests = KillGuests(lab.folder().to_owned());
+    let _guests = KillGuests(lab.dir().to_owned());
     let _upstream = Upstream::start(&Namespace::of(&lab, OUTSIDE));
     let mut command = Namespace::of(&lab, HOST).command("unshare");
     command.args([
@@ -141,7 +141,7 @@ fn an_ordinary_user_has_dhcp_dns_and_published_ports() {
         "bash",
         concat!(env!("CARGO_MANIFEST_DIR"), "/tests/system/cluster/network/user-mode.sh"),
     ]);
-    command.arg(lab.folder()).arg(env!("CARGO_BIN_EXE_blixard")).arg(crate::support::images::images());
+    command.arg(lab.dir()).arg(env!("CARGO_BIN_EXE_blixard")).arg(crate::support::images::images());
     let output = command.env("UPSTREAM", OUTSIDE_ADDRESS).env("ECHO_SERVER", ECHO_SERVER).output().unwrap();
     let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
     assert!(output.status.success(), "{text}");

@@ -3,7 +3,7 @@
 mod guest;
 mod services;
 
-use super::lab::{Lab, PATIENCE, until};
+use super::lab::{Lab, TEST_TIMEOUT, wait_for};
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use std::io::{Read, Write};
 use std::net::{IpAddr, SocketAddr, TcpStream};
@@ -60,8 +60,8 @@ impl Namespace {
     }
 
     fn connect(&self, to: &str) -> std::io::Result<TcpStream> {
-        let stream = self.call(|| TcpStream::connect_timeout(&to.parse().unwrap(), PATIENCE))?;
-        stream.set_read_timeout(Some(PATIENCE))?;
+        let stream = self.call(|| TcpStream::connect_timeout(&to.parse().unwrap(), TEST_TIMEOUT))?;
+        stream.set_read_timeout(Some(TEST_TIMEOUT))?;
         Ok(stream)
     }
 
@@ -87,7 +87,7 @@ impl Upstream {
         let mut command = namespace.command("dnsmasq");
         command.args(["--no-daemon", "--conf-file=/dev/null", "--no-resolv", "--no-hosts", "--local=/example/"]);
         let upstream = Upstream(command.arg(format!("--host-record={name},{address}")).spawn().unwrap());
-        until("the upstream resolver", || namespace.connect("127.0.0.1:53").is_ok());
+        wait_for("the upstream resolver", || namespace.connect("127.0.0.1:53").is_ok());
         upstream
     }
 

@@ -1,7 +1,7 @@
 //! The host's network services against the real kernel, nft and dnsmasq. Namespaces on veth pairs stand in for guests.
 
 use super::{HOST, HOST_ADDRESS, Namespace, OUTSIDE, OUTSIDE_ADDRESS, OUTSIDE_NAME, Upstream, ip};
-use crate::cluster::lab::{Lab, PATIENCE, until};
+use crate::cluster::lab::{Lab, TEST_TIMEOUT, wait_for};
 use blixard::engine::agent::device_tag;
 use blixard::engine::host::net::{
     Bridges, Guest, HostNames, Names, Net, Network, Pool, Port, Report, ServiceOptions, Services, Topology, Transport,
@@ -30,7 +30,7 @@ struct Fixture {
 impl Fixture {
     fn new(network: &str, gateway: &str) -> Fixture {
         let lab = Lab::new(5);
-        let (host, outside, tag) = (Namespace::of(&lab, HOST), Namespace::of(&lab, OUTSIDE), device_tag(lab.folder()));
+        let (host, outside, tag) = (Namespace::of(&lab, HOST), Namespace::of(&lab, OUTSIDE), device_tag(lab.dir()));
         host.enter();
         // A new namespace inherits the IPv4 settings of the machine that runs the tests.
         host.sh("sysctl -qw net.ipv4.ip_forward=0 net.ipv4.conf.default.forwarding=0");
@@ -39,7 +39,7 @@ impl Fixture {
         let (network, gateway) = (network.parse().unwrap(), Some(ip(gateway)));
         let pool = Pool { network, gateway, dhcp: true, dns: true, nat: true, anti_spoofing: true };
         Fixture {
-            services: Services::new(&options, lab.folder()),
+            services: Services::new(&options, lab.dir()),
             bridges: runtime.block_on(Bridges::detect(&tag)).unwrap(),
             topology: Topology { pools: [(POOL, pool)].into(), guests: [].into() },
             names: HostNames::default(),
@@ -67,7 +67,7 @@ impl Fixture {
         let pool = self.topology.pools[&POOL];
         let gateway = pool.gateway.map(|gateway| (gateway, pool.network.prefix()));
         let network = Network { pool: POOL, gateway, guest: Some(address) };
-        self.runtime.block_on(self.bridges.make_tap(vm, &network, None)).map(Option::unwrap).map_err(|error| error.0)
+        self.runtime.block_on(self.bridges.create_tap(vm, &network, None)).map(Option::unwrap).map_err(|error| error.0)
     }
 
     /// Attaches guest 1 or 2, with a veth pair in place of its tap.
@@ -110,7 +110,8 @@ impl Fixture {
     /// Makes passes, each only when the services ask for one, until the condition holds.
     fn repair_until(&mut self, condition: impl Fn(&Fixture) -> bool) {
         while !condition(self) {
-            self.runtime.block_on(async { tokio::time::timeout(PATIENCE, self.services.disturbed()).await.unwrap() });
+            self.runtime
+                .block_on(async { tokio::time::timeout(TEST_TIMEOUT, self.services.disturbed()).await.unwrap() });
             self.apply();
         }
     }
@@ -118,7 +119,7 @@ impl Fixture {
     /// Replaces the services as a restart of the daemon does.
     fn restart(&mut self) {
         self.runtime.block_on(self.services.stop_servers());
-        self.services = Services::new(&self.options, self.lab.folder());
+        self.services = Services::new(&self.options, self.lab.dir());
     }
 
     /// Everything outside its own devices that the node might change.
@@ -136,9 +137,9 @@ impl Fixture {
             sender.sh("ip link set eth1 up");
         }
         let forwarding = || self.host.sh("bridge link").matches("state forwarding").count() == 2;
-        until("both ports", || forwarding() && sender.sh("ip link").matches("state UP").count() == 2);
+        wait_for("both ports", || forwarding() && sender.sh("ip link").matches("state UP").count() == 2);
         let link_local = format!("ip -brief -6 address show {} scope link | grep -o 'fe80[^/]*'", self.bridge());
-        until("the link-local address", || self.host.try_sh(&link_local).status.success());
+        wait_for("the link-local address", || self.host.try_sh(&link_local).status.success());
         let script = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/system/cluster/network/frames.py");
         sender.sh(&format!("python3 {script} eth0 eth1 {}", self.host.sh(&link_local)))
     }
@@ -168,7 +169,7 @@ fn udp(namespace: &Namespace, address: &str) -> UdpSocket {
 
 /// Sends datagrams until one arrives.
 fn deliver(sender: &UdpSocket, to: &str, receiver: &UdpSocket) {
-    until(to, || sender.send_to(b"data", to).is_ok() && receiver.recv(&mut [0; 8]).is_ok());
+    wait_for(to, || sender.send_to(b"data", to).is_ok() && receiver.recv(&mut [0; 8]).is_ok());
 }
 
 /// Whether the host forwards a datagram. Counters before and after the node's chain show its fate.
@@ -180,7 +181,7 @@ fn is_forwarded(host: &Namespace, sender: &Namespace, to: &str) -> bool {
     host.sh(&format!("nft 'table inet probe {{ {} {} }}'", chain("before", -10), chain("after", 10)));
     let counted = |chain: &str| !host.sh(&format!("nft list chain inet probe {chain}")).contains("packets 0 ");
     let socket = udp(sender, if to.starts_with('[') { "[::]:0" } else { "0.0.0.0:0" });
-    until("the datagram", || socket.send_to(b"data", to).is_ok() && counted("before"));
+    wait_for("the datagram", || socket.send_to(b"data", to).is_ok() && counted("before"));
     let forwarded = counted("after");
     host.sh("nft delete table inet probe");
     forwarded
@@ -224,7 +225,7 @@ fn dhcp_serves_the_leases_and_follows_an_address_to_another_vm() {
 fn dns_answers_for_vms_and_forwards_the_rest_but_only_on_the_bridge() {
     let mut fixture = Fixture::ipv4();
     let (guest, _upstream) = (fixture.attach(1, "10.42.0.2"), Upstream::start(&fixture.outside));
-    let resolves = |name: &str, address: &str| until(name, || lookup(&guest, name, "10.42.0.1").contains(address));
+    let resolves = |name: &str, address: &str| wait_for(name, || lookup(&guest, name, "10.42.0.1").contains(address));
     fixture.set_name("db", "10.42.7.7");
     fixture.apply();
     resolves("db.blixard", "10.42.7.7");
@@ -288,12 +289,12 @@ fn the_host_is_untouched_without_services_and_restored_after_them() {
     fixture.topology.guests.clear();
     fixture.apply();
     assert_eq!(fixture.host_settings(), before);
-    assert_eq!(std::fs::read_dir(fixture.lab.folder()).unwrap().count(), 0);
+    assert_eq!(std::fs::read_dir(fixture.lab.dir()).unwrap().count(), 0);
     assert!(!fixture.options.names.run_dir().exists());
 }
 
 #[test]
-fn a_flushed_ruleset_is_restored_and_the_nodes_own_changes_cause_no_repair() {
+fn flushed_ruleset_is_restored_without_a_repair_loop() {
     let mut fixture = Fixture::ipv4();
     fixture.pool().nat = false;
     fixture.attach(1, "10.42.0.2");
@@ -377,7 +378,7 @@ fn anti_spoofing_passes_only_a_guests_own_frames() {
 }
 
 #[test]
-fn an_ipv6_pool_has_the_same_services_and_the_host_keeps_its_autoconfiguration() {
+fn ipv6_pool_has_all_services_and_the_host_keeps_slaac() {
     let mut fixture = Fixture::new("fd00::/64", "fd00::1");
     let (host, outside) = (fixture.host.clone(), fixture.outside.clone());
     host.sh("ip address add 2001:db8::1/64 dev eth0 nodad");
@@ -389,17 +390,17 @@ fn an_ipv6_pool_has_the_same_services_and_the_host_keeps_its_autoconfiguration()
     fixture.apply();
     assert_eq!(host.sysctl("ipv6/conf/eth0/accept_ra"), "2");
 
-    until("a router advertisement", || guest.sh("ip -6 route show default").contains("proto ra"));
+    wait_for("a router advertisement", || guest.sh("ip -6 route show default").contains("proto ra"));
     // A SOLICIT with a client id and a request for one address (RFC 8415).
     let solicit = [&[1, 0, 0, 1][..], &[0, 1, 0, 10, 0, 3, 0, 1, 0x52, 0x54, 0, 0, 0, 1], &[0, 3, 0, 12], &[0; 12]];
     let index = guest.sh("ip -oneline link show eth0 | cut -d: -f1");
     let (client, leased) = (udp(&guest, "[::]:546"), "fd00::2".parse::<Ipv6Addr>().unwrap().octets());
-    until("a DHCPv6 offer", || {
+    wait_for("a DHCPv6 offer", || {
         let mut reply = [0; 512];
         client.send_to(&solicit.concat(), format!("[ff02::1:2%{index}]:547")).unwrap();
         client.recv(&mut reply).is_ok() && reply.windows(16).any(|bytes| bytes == leased)
     });
-    until("the name", || lookup(&guest, "web.blixard", "fd00::1").contains("fd00::2"));
+    wait_for("the name", || lookup(&guest, "web.blixard", "fd00::1").contains("fd00::2"));
     assert_eq!(source_seen(&guest, "[2001:db8::2]:80", &listen(&outside, "[::]:80")), ip("2001:db8::1"));
     assert_eq!(source_seen(&outside, "[2001:db8::1]:8080", &listen(&guest, "[::]:80")), ip("2001:db8::2"));
     assert!(!is_forwarded(&host, &outside, "[fd00::2]:9"));
@@ -424,11 +425,11 @@ fn a_network_that_the_host_uses_is_refused_and_idle_bridges_are_removed() {
     }
     fixture.make_tap(1, address).unwrap();
     fixture.runtime.block_on(async {
-        fixture.bridges.tidy_bridges(&[POOL]).await.unwrap();
+        fixture.bridges.prune_bridges(&[POOL]).await.unwrap();
         assert_eq!(fixture.bridges.taps().await.unwrap(), [1]);
         fixture.bridges.remove_tap(1).await.unwrap();
         assert!(host.sh("ip link").contains(&fixture.bridge()));
-        fixture.bridges.tidy_bridges(&[POOL]).await.unwrap();
+        fixture.bridges.prune_bridges(&[POOL]).await.unwrap();
     });
     assert!(!host.sh("ip link").contains(&fixture.bridge()));
 }

@@ -1,7 +1,7 @@
 //! A cluster of an older release is upgraded node by node while it is written to: what the older one can't read is refused until the last one is
 //! replaced, and nothing is lost. An older one does not get into a cluster of the newer release.
 
-use super::lab::{Lab, NAMES, Node, await_same, await_voters, form, until};
+use super::lab::{Lab, NAMES, Node, await_convergence, await_voters, form_cluster, wait_for};
 use blixard::engine::state::{ENTRY_FORMAT, STATE_FORMAT, STATE_FORMAT_MIN};
 use rustix::io::Errno;
 use std::path::PathBuf;
@@ -14,7 +14,7 @@ mod soak;
 const NEW_VM: &str = "name=published image=tiny publish=18080:80\n";
 
 /// The program that stands for the older release: Cargo builds it with the tests.
-fn older() -> PathBuf {
+fn older_binary() -> PathBuf {
     let test = std::env::current_exe().unwrap();
     let program = test.parent().and_then(|deps| deps.parent()).unwrap().join("examples/older");
     assert!(program.exists(), "{} is missing: cargo build --example older", program.display());
@@ -22,15 +22,18 @@ fn older() -> PathBuf {
 }
 
 /// Asks for what only the newer format has, on each node: nobody takes it while one can't read it.
-fn is_refused(nodes: &[Node], old: &[&str]) {
+fn assert_new_format_refused(nodes: &[Node], old: &[&str]) {
     for node in nodes {
         let refused = node.write("vms/new", NEW_VM).unwrap_err();
         assert_eq!(refused.raw_os_error(), Some(Errno::AGAIN.raw_os_error()), "{refused}");
         let err = node.read("err");
-        let said = err.lines().last().unwrap();
+        let message = err.lines().last().unwrap();
         let newest = format!("can't read this command yet (format {ENTRY_FORMAT}): upgrade it first");
-        assert!(said.contains(&newest), "{said}");
-        assert!(old.iter().any(|name| said.contains(&format!("node '{name}'"))), "{said} should name one of {old:?}");
+        assert!(message.contains(&newest), "{message}");
+        assert!(
+            old.iter().any(|name| message.contains(&format!("node '{name}'"))),
+            "{message} should name one of {old:?}"
+        );
     }
 }
 
@@ -52,63 +55,63 @@ fn write_users(node: &Node, client: &str, stop: &CancellationToken, count: &Atom
 }
 
 #[test]
-fn node_by_node_and_nothing_is_lost() {
+fn rolling_upgrade_loses_no_write() {
     let lab = Lab::new(3);
-    let machine = |at| {
-        let mut node = Node::new(&lab, at);
-        node.program = older();
+    let old_node = |index| {
+        let mut node = Node::new(&lab, index);
+        node.program = older_binary();
         node
     };
-    let mut nodes = form((0..3).map(machine).collect());
+    let mut nodes = form_cluster((0..3).map(old_node).collect());
     let formats = |nodes: &[Node]| -> Vec<String> {
-        let of = |name: &&str| nodes[0].value(&format!("nodes/{name}/status"), "entry-format").unwrap();
-        NAMES.iter().take(3).map(of).collect()
+        let format_of = |name: &&str| nodes[0].value(&format!("nodes/{name}/status"), "entry-format").unwrap();
+        NAMES.iter().take(3).map(format_of).collect()
     };
     let (before, newest) = ((ENTRY_FORMAT - 1).to_string(), ENTRY_FORMAT.to_string());
-    await_same(&nodes);
+    await_convergence(&nodes);
     assert_eq!(formats(&nodes), [&*before; 3]);
     let mut acknowledged = Vec::new();
-    for at in 0..3 {
-        is_refused(&nodes, &NAMES[at..3]);
-        let (stop, count, name) = (CancellationToken::new(), AtomicUsize::new(0), NAMES[at]);
-        let (before, rest) = nodes.split_at_mut(at);
+    for index in 0..3 {
+        assert_new_format_refused(&nodes, &NAMES[index..3]);
+        let (stop, count, name) = (CancellationToken::new(), AtomicUsize::new(0), NAMES[index]);
+        let (before, rest) = nodes.split_at_mut(index);
         let (replaced, after) = rest.split_first_mut().unwrap();
         std::thread::scope(|scope| {
             let writing = stop.drop_guard_ref();
             let others = before.iter().chain(after.iter());
             let writers: Vec<_> = others
                 .map(|node| {
-                    scope.spawn(|| write_users(node, &format!("to-{name}-by-{}", NAMES[node.at]), &stop, &count))
+                    scope.spawn(|| write_users(node, &format!("to-{name}-by-{}", NAMES[node.index]), &stop, &count))
                 })
                 .collect();
             replaced.stop();
-            for trouble in ["that this node goes down", "commands still on their way"] {
-                assert!(!replaced.trace_text().contains(trouble), "it has not said goodbye");
+            for warning in ["that this node goes down", "commands still on their way"] {
+                assert!(!replaced.log_text().contains(warning), "it has not said goodbye");
             }
             // It is down, and lost as soon as its lease is over.
             let down = |node: &Node| node.value(&format!("nodes/{name}/status"), "state").unwrap() != "up";
-            until("that the others know it to be gone", || before.iter().chain(after.iter()).all(down));
+            wait_for("that the others know it to be gone", || before.iter().chain(after.iter()).all(down));
             let so_far = count.load(Ordering::Relaxed);
-            until("writes without it", || count.load(Ordering::Relaxed) > so_far + 10);
+            wait_for("writes without it", || count.load(Ordering::Relaxed) > so_far + 10);
             replaced.program = env!("CARGO_BIN_EXE_blixard").into();
             replaced.start(&[]);
-            until("that it is back", || replaced.try_read("sync").is_ok());
+            wait_for("that it is back", || replaced.try_read("sync").is_ok());
             drop(writing);
             acknowledged.extend(writers.into_iter().flat_map(|writer| writer.join().unwrap()));
         });
-        await_same(&nodes);
+        await_convergence(&nodes);
     }
     assert_eq!(formats(&nodes), [&*newest; 3]);
     nodes[1].write("vms/new", NEW_VM).unwrap();
-    await_same(&nodes);
+    await_convergence(&nodes);
     // There is no way back, and who tries it loses nothing.
     nodes[2].stop();
-    nodes[2].program = older();
-    let refused = nodes[2].refused(&[]);
+    nodes[2].program = older_binary();
+    let refused = nodes[2].start_error(&[]);
     assert!(refused.contains("is another version's") && refused.contains("nothing was changed"), "{refused}");
     nodes[2].program = env!("CARGO_BIN_EXE_blixard").into();
     nodes[2].start(&[]);
-    await_same(&nodes);
+    await_convergence(&nodes);
     assert_eq!(nodes[0].value(&format!("nodes/{}/status", NAMES[2]), "raft-id").unwrap(), "3", "its store is the same");
     for node in &nodes {
         assert!(node.read("vms/published/spec").contains("publish=18080:80"), "all have taken it");
@@ -119,31 +122,31 @@ fn node_by_node_and_nothing_is_lost() {
 fn check_users(node: &Node, acknowledged: &[String]) {
     let list = node.read("users/list");
     let lost: Vec<_> = acknowledged.iter().filter(|name| !list.contains(&format!("\n{name} "))).collect();
-    assert!(lost.is_empty(), "{}: lost {lost:?}", NAMES[node.at]);
+    assert!(lost.is_empty(), "{}: lost {lost:?}", NAMES[node.index]);
 }
 
 #[test]
 fn old_and_new_nodes_join_a_mixed_cluster() {
     let lab = Lab::new(3);
-    let mut nodes: Vec<Node> = (0..3).map(|at| Node::new(&lab, at)).collect();
-    (nodes[0].program, nodes[2].program) = (older(), older());
+    let mut nodes: Vec<Node> = (0..3).map(|index| Node::new(&lab, index)).collect();
+    (nodes[0].program, nodes[2].program) = (older_binary(), older_binary());
     let [alpha, beta, gamma] = &mut nodes[..] else { panic!() };
-    alpha.found();
+    alpha.bootstrap();
     beta.join(alpha);
     gamma.join(beta);
     await_voters(&nodes, 3);
-    await_same(&nodes);
-    is_refused(&nodes, &["alpha", "gamma"]);
+    await_convergence(&nodes);
+    assert_new_format_refused(&nodes, &["alpha", "gamma"]);
 }
 
 /// It would stop at the first entry, or the first snapshot, that it can't read.
 #[test]
-fn who_is_too_old_or_too_new_to_join_is_told_so_and_is_no_member() {
+fn node_with_an_incompatible_format_cannot_join() {
     let lab = Lab::new(2);
     let (mut alpha, mut beta) = (Node::new(&lab, 0), Node::new(&lab, 1));
-    alpha.found();
+    alpha.bootstrap();
     let (token, address) = (alpha.token("voter"), beta.address());
-    let joins = ["--name", "beta", "--join", &token, "--advertise", &address];
+    let join_args = ["--name", "beta", "--join", &token, "--advertise", &address];
     let (entries, snapshots) = (ENTRY_FORMAT - 1, (STATE_FORMAT_MIN - 1).to_string());
     let newer = (STATE_FORMAT + 1).to_string();
     let others: [(&[&str], String); 3] = [
@@ -151,15 +154,15 @@ fn who_is_too_old_or_too_new_to_join_is_told_so_and_is_no_member() {
         (&[], format!("knows entries up to format {entries}, and this cluster writes format {ENTRY_FORMAT}: upgrade")),
         (&["--snapshots", &snapshots], format!("this cluster's snapshots have format {STATE_FORMAT}, and blixard ")),
     ];
-    beta.program = older();
-    for (more, why) in others {
-        let said = beta.refused(&[&joins[..], more].concat());
-        assert!(said.contains("invalid version: ") && said.contains(&why), "{said}");
-        assert!(!beta.data().join("member.toml").exists(), "half joined: {said}");
+    beta.program = older_binary();
+    for (extra_args, reason) in others {
+        let message = beta.start_error(&[&join_args[..], extra_args].concat());
+        assert!(message.contains("invalid version: ") && message.contains(&reason), "{message}");
+        assert!(!beta.data().join("member.toml").exists(), "half joined: {message}");
     }
     assert!(!alpha.read("nodes/list").contains("beta"));
     // Upgraded, it gets in with the same token.
     beta.program = env!("CARGO_BIN_EXE_blixard").into();
-    beta.start(&joins);
+    beta.start(&join_args);
     await_voters(&[alpha, beta], 2);
 }

@@ -1,11 +1,11 @@
 //! Disk images and ISOs under SeaBIOS and UEFI.
 
 use super::qemu;
-use crate::hypervisor::{Bed, within};
+use crate::hypervisor::{Fixture, with_timeout};
 use crate::support::boot_counter;
 use blixard::engine::host::disks::{Backing, Disks, QemuImg};
 use blixard::engine::hypervisor::{
-    Boot, BootImage, Exit, FirmwareBoot, Hypervisor, ImageFormat, Instance, Machine, Running,
+    Boot, BootImage, FirmwareBoot, Hypervisor, ImageFormat, Instance, LaunchSpec, VcpuState, VmExit,
 };
 use std::path::Path;
 
@@ -21,24 +21,24 @@ enum Firmware {
 }
 
 /// A VM of this image with an 8 MiB root disk. It has no network card, so no guest tries a network boot.
-async fn machine(bed: &Bed, firmware: Firmware, image: &Path, format: ImageFormat) -> Machine {
-    let machine = bed.machine(1);
+async fn machine(fixture: &Fixture, firmware: Firmware, image: &Path, format: ImageFormat) -> LaunchSpec {
+    let machine = fixture.machine(1);
     let disk = machine.run_dir.with_file_name("disk.qcow2");
     // QEMU must open the image that it is given, whatever the header says.
     let backing = Backing { name: "missing".to_owned(), format: "raw".to_owned() };
     match format {
-        ImageFormat::Iso => QemuImg.make(&disk, 8 << 20, machine.run_as).await.unwrap(),
-        _ => QemuImg.make_overlay(&disk, 8 << 20, &backing, machine.run_as).await.unwrap(),
+        ImageFormat::Iso => QemuImg.create(&disk, 8 << 20, machine.run_as).await.unwrap(),
+        _ => QemuImg.create_overlay(&disk, 8 << 20, &backing, machine.run_as).await.unwrap(),
     }
     let uefi_vars = (firmware == Firmware::Uefi).then(|| disk.with_file_name("efivars.fd"));
     let firmware = FirmwareBoot { image: Some(BootImage { path: image.to_owned(), format }), uefi_vars };
-    Machine { boot: Boot::Firmware { firmware }, disk: Some(disk), nic: None, ..machine }
+    LaunchSpec { boot: Boot::Firmware { firmware }, disk: Some(disk), nic: None, ..machine }
 }
 
-async fn expect_output(instance: &dyn Instance, machine: &Machine, text: &str) {
+async fn expect_output(instance: &dyn Instance, machine: &LaunchSpec, text: &str) {
     let mut console = instance.console().await.unwrap();
     let log = || String::from_utf8_lossy(&qemu().console_log(&machine.run_dir).unwrap()).into_owned();
-    within(text, async {
+    with_timeout(text, async {
         while !log().contains(text) {
             tokio::select! {
                 _more = console.output.recv() => {}
@@ -50,9 +50,9 @@ async fn expect_output(instance: &dyn Instance, machine: &Machine, text: &str) {
 }
 
 async fn iso_boots(firmware: Firmware, iso: &str, banner: &str) {
-    let bed = Bed::new();
-    let machine = machine(&bed, firmware, Path::new(iso), ImageFormat::Iso).await;
-    let instance = bed.launch(&qemu(), &machine).await.unwrap();
+    let fixture = Fixture::new();
+    let machine = machine(&fixture, firmware, Path::new(iso), ImageFormat::Iso).await;
+    let instance = fixture.launch(&qemu(), &machine).await.unwrap();
     expect_output(&*instance, &machine, banner).await;
 }
 
@@ -73,45 +73,45 @@ async fn the_ipxe_iso_boots_under_uefi() {
 
 #[tokio::test]
 async fn a_guest_without_an_agent_reboots_sees_a_grown_disk_and_obeys_acpi() {
-    let (bed, qemu) = (Bed::new(), qemu());
-    let image = boot_counter::build(bed.folder.path());
+    let (fixture, qemu) = (Fixture::new(), qemu());
+    let image = boot_counter::build(fixture.dir.path());
     let pristine = std::fs::read(&image).unwrap();
     qemu.probe(None).await;
-    let machine = Machine {
+    let machine = LaunchSpec {
         machine_type: Some(qemu.machine_type().unwrap()),
         // Both are bootable, and neither may boot before the disk.
         cdrom: Some(GRUB_ISO.into()),
         seed: Some(GRUB_ISO.into()),
-        ..machine(&bed, Firmware::Bios, &image, ImageFormat::Raw).await
+        ..machine(&fixture, Firmware::Bios, &image, ImageFormat::Raw).await
     };
-    let instance = bed.launch(&qemu, &machine).await.unwrap();
+    let instance = fixture.launch(&qemu, &machine).await.unwrap();
     expect_output(&*instance, &machine, &boot_counter::line(1, 8)).await;
     drop(instance);
 
-    let instance = qemu.adopt(&machine, Some(&bed.record())).await.unwrap();
+    let instance = qemu.adopt(&machine, Some(&fixture.record())).await.unwrap();
     instance.grow_disk(32 << 20).await.unwrap();
     instance.grow_disk(16 << 20).await.unwrap();
     instance.console().await.unwrap().input.send("r".into()).await.unwrap();
     expect_output(&*instance, &machine, &boot_counter::line(2, 32)).await;
-    assert_eq!(instance.running().await, Ok(Running::Running));
+    assert_eq!(instance.vcpu_state().await, Ok(VcpuState::Running));
     instance.power_down().await.unwrap();
-    assert_eq!(within("off", instance.exited()).await, Exit::PoweredOff);
+    assert_eq!(with_timeout("off", instance.exited()).await, VmExit::PoweredOff);
     assert!(std::fs::read(&image).unwrap() == pristine, "the guest wrote to the image");
 }
 
-async fn is_unbootable(firmware: Firmware, disk: &[u8], advice: &str) {
-    let bed = Bed::new();
-    let image = bed.folder.path().join("image");
+async fn assert_unbootable(firmware: Firmware, disk: &[u8], advice: &str) {
+    let fixture = Fixture::new();
+    let image = fixture.dir.path().join("image");
     std::fs::write(&image, disk).unwrap();
-    let machine = machine(&bed, firmware, &image, ImageFormat::Raw).await;
-    let instance = bed.launch(&qemu(), &machine).await.unwrap();
-    let exit = within("the failure", instance.exited()).await;
-    assert!(matches!(&exit, Exit::Unbootable(message) if message.contains(advice)), "{exit:?}");
+    let machine = machine(&fixture, firmware, &image, ImageFormat::Raw).await;
+    let instance = fixture.launch(&qemu(), &machine).await.unwrap();
+    let exit = with_timeout("the failure", instance.exited()).await;
+    assert!(matches!(&exit, VmExit::Unbootable(message) if message.contains(advice)), "{exit:?}");
 }
 
 #[tokio::test]
 async fn an_empty_disk_is_unbootable_under_bios() {
-    is_unbootable(Firmware::Bios, &[0; 512], "the BIOS found no boot loader").await;
+    assert_unbootable(Firmware::Bios, &[0; 512], "the BIOS found no boot loader").await;
 }
 
 #[tokio::test]
@@ -120,10 +120,10 @@ async fn a_partition_table_without_boot_code_is_unbootable_under_bios() {
     // The protective entry of a GPT disk, and the signature.
     sector[446..462].copy_from_slice(&[0, 0, 2, 0, 0xee, 0xff, 0xff, 0xff, 1, 0, 0, 0, 0xff, 7, 0, 0]);
     sector[510..].copy_from_slice(&[0x55, 0xaa]);
-    is_unbootable(Firmware::Bios, &sector, "boot sector loads nothing").await;
+    assert_unbootable(Firmware::Bios, &sector, "boot sector loads nothing").await;
 }
 
 #[tokio::test]
 async fn a_disk_for_bios_is_unbootable_under_uefi() {
-    is_unbootable(Firmware::Uefi, &std::fs::read(GRUB_ISO).unwrap(), "set firmware=bios").await;
+    assert_unbootable(Firmware::Uefi, &std::fs::read(GRUB_ISO).unwrap(), "set firmware=bios").await;
 }

@@ -1,7 +1,7 @@
 //! VMs of disk images on one node: the overlay, growing it, exporting it and writing it back.
 
-use super::until_logged;
-use crate::node::support::{Node, PATIENCE_S};
+use super::wait_for_console;
+use crate::node::support::{Node, TEST_TIMEOUT_S};
 use crate::support::boot_counter;
 use std::fs::File;
 use std::io::Write;
@@ -10,15 +10,15 @@ use std::time::{Duration, Instant};
 /// Runs a script in the tree, with `$F` as a directory for files.
 #[track_caller]
 fn run(node: &Node, script: &str) -> String {
-    let output = node.shell_with("bash", &format!("set -e\n{script}"), &[("F", node.folder().to_str().unwrap())]);
-    assert!(output.status.success(), "{script}\n{output:?}\n{}{}", node.read("err"), node.trace_text());
+    let output = node.shell_with("bash", &format!("set -e\n{script}"), &[("F", node.dir().to_str().unwrap())]);
+    assert!(output.status.success(), "{script}\n{output:?}\n{}{}", node.read("err"), node.log_text());
     String::from_utf8(output.stdout).unwrap().trim().to_owned()
 }
 
 /// A node with the qcow2 image `counter`.
 fn node() -> Node {
     let node = Node::qemu();
-    boot_counter::build(node.folder());
+    boot_counter::build(node.dir());
     run(&node, "qemu-img convert -f raw -O qcow2 $F/counter.raw $F/counter.qcow2");
     run(&node, "blixard image import counter $F/counter.qcow2");
     node
@@ -42,7 +42,7 @@ fn ctl(node: &Node, id: u64, line: &str, state: &str) {
 #[track_caller]
 fn boot(node: &Node, id: u64, count: u16, disk_mib: u16) {
     ctl(node, id, "start", "running");
-    until_logged(node, id, &boot_counter::line(count, disk_mib));
+    wait_for_console(node, id, &boot_counter::line(count, disk_mib));
     ctl(node, id, "stop grace=1h", "stopped");
 }
 
@@ -55,9 +55,9 @@ fn assert_write(node: &Node, id: u64, outcome: &str, error: &str) {
 }
 
 #[track_caller]
-fn until(what: &str, is_so: impl Fn() -> bool) {
-    let deadline = Instant::now() + Duration::from_secs(PATIENCE_S);
-    while !is_so() {
+fn wait_for(what: &str, condition: impl Fn() -> bool) {
+    let deadline = Instant::now() + Duration::from_secs(TEST_TIMEOUT_S);
+    while !condition() {
         assert!(Instant::now() < deadline, "timed out waiting for {what}");
         std::thread::sleep(Duration::from_millis(20));
     }
@@ -77,7 +77,7 @@ fn the_root_disk_is_private_survives_stops_and_grows() {
 
     ctl(&node, id, "set disk=16M", "stopped");
     ctl(&node, id, "start", "running");
-    until_logged(&node, id, &boot_counter::line(2, 16));
+    wait_for_console(&node, id, &boot_counter::line(2, 16));
     let pid = status(&node, id, "pid");
     node.kill();
     node.start();
@@ -105,9 +105,9 @@ fn an_unbootable_disk_fails_with_advice_and_boots_from_a_cdrom() {
     node.write(&format!("vms/{id}/ctl"), "start\n").unwrap();
     assert_eq!(node.read(&format!("vms/{id}/ready")), "failed\n");
     assert!(status(&node, id, "error").starts_with("no bootable device"), "{}", status(&node, id, "error"));
-    assert_eq!(node.machines(), []);
+    assert_eq!(node.qemu_processes(), []);
     ctl(&node, id, "set cdrom=grub\nstart", "running");
-    until_logged(&node, id, "GNU GRUB");
+    wait_for_console(&node, id, "GNU GRUB");
     ctl(&node, id, "kill", "stopped");
 }
 
@@ -117,7 +117,7 @@ fn an_iso_boots_until_something_is_installed_on_the_disk() {
     run(&node, "blixard image import grub /usr/lib/grub-rescue/grub-rescue-cdrom.iso");
     let id = node.new_vm("image=grub memory=64M disk=8M").unwrap();
     ctl(&node, id, "start", "running");
-    until_logged(&node, id, "GNU GRUB");
+    wait_for_console(&node, id, "GNU GRUB");
     ctl(&node, id, "kill", "stopped");
     run(&node, &format!("cp --sparse=always $F/counter.qcow2 vms/{id}/disk"));
     assert_write(&node, id, "done", "");
@@ -140,14 +140,14 @@ fn an_export_is_self_contained_and_restores_this_vm_or_a_new_one() {
     assert_eq!(disk_files(&node, id), "disk.of disk.qcow2");
 
     // A start waits for the write that is in progress.
-    let backup = std::fs::read(node.folder().join("backup")).unwrap();
+    let backup = std::fs::read(node.dir().join("backup")).unwrap();
     let mut disk = File::create(node.mount().join(format!("vms/{new}/disk"))).unwrap();
     disk.write_all(&backup[..4096]).unwrap();
     node.write(&format!("vms/{new}/ctl"), "start\n").unwrap();
     disk.write_all(&backup[4096..]).unwrap();
     assert_eq!([status(&node, new, "state"), status(&node, new, "disk-write")], ["starting", "writing"]);
     drop(disk);
-    until_logged(&node, new, &boot_counter::line(2, 8));
+    wait_for_console(&node, new, &boot_counter::line(2, 8));
     run(&node, &format!("cp $F/backup vms/{new}/disk 2>&1 | grep busy"));
     ctl(&node, new, "kill", "stopped");
 
@@ -158,7 +158,7 @@ fn an_export_is_self_contained_and_restores_this_vm_or_a_new_one() {
 }
 
 #[test]
-fn a_bad_or_interrupted_write_leaves_the_disk_as_it_was() {
+fn bad_or_interrupted_write_leaves_the_disk_unchanged() {
     let mut node = node();
     let id = new_vm(&node);
     boot(&node, id, 1, 8);
@@ -180,11 +180,11 @@ fn a_bad_or_interrupted_write_leaves_the_disk_as_it_was() {
     for (print, error) in refused_later {
         run(&node, &format!("{print} > vms/{id}/disk || true"));
         assert_write(&node, id, "failed", error);
-        until("err", || node.read("err").contains(error));
+        wait_for("err", || node.read("err").contains(error));
     }
 
     let mut disk = File::create(node.mount().join(format!("vms/{id}/disk"))).unwrap();
-    disk.write_all(&std::fs::read(node.folder().join("counter.qcow2")).unwrap()).unwrap();
+    disk.write_all(&std::fs::read(node.dir().join("counter.qcow2")).unwrap()).unwrap();
     node.kill();
     drop(disk);
     node.start();

@@ -1,6 +1,6 @@
 //! Real guests: a Debian kernel under QEMU, one process each.
 
-use super::support::{Node, PATIENCE_S, images};
+use super::support::{Node, TEST_TIMEOUT_S, images};
 use blixard::engine::host::GUEST_UID_BASE;
 use rustix::process::{Pid, Signal, kill_process};
 use std::collections::BTreeSet;
@@ -13,8 +13,8 @@ mod disk_images;
 mod fence;
 
 /// The console's log, when this is in it.
-fn until_logged(node: &Node, id: u64, wanted: &str) -> String {
-    let deadline = Instant::now() + Duration::from_secs(PATIENCE_S);
+fn wait_for_console(node: &Node, id: u64, wanted: &str) -> String {
+    let deadline = Instant::now() + Duration::from_secs(TEST_TIMEOUT_S);
     loop {
         let log = node.read(&format!("vms/{id}/log"));
         if log.contains(wanted) {
@@ -29,7 +29,7 @@ mod slow {
     use super::*;
 
     #[test]
-    fn eight_at_once_and_nothing_left() {
+    fn eight_guests_run_concurrently_and_leave_nothing() {
         let node = Node::qemu();
         let ids: Vec<u64> =
             (0..8).map(|i| node.new_vm(&format!("name=g{i} image=tiny cpus=1 memory=128M")).unwrap()).collect();
@@ -41,13 +41,13 @@ mod slow {
             node.wait_line(&format!("vms/{id}/events"), "guest ready");
         }
 
-        let machines = node.machines();
-        assert_eq!(machines.iter().map(|(_, vm)| *vm).collect::<BTreeSet<_>>(), ids.iter().copied().collect());
+        let processes = node.qemu_processes();
+        assert_eq!(processes.iter().map(|(_, vm)| *vm).collect::<BTreeSet<_>>(), ids.iter().copied().collect());
         let status = |id: &u64, key: &str| node.value(&format!("vms/{id}/status"), key);
         assert_eq!(ids.iter().filter_map(|id| status(id, "ip")).collect::<BTreeSet<_>>().len(), 8, "an address twice");
         for id in &ids {
             let pid: u32 = status(id, "pid").unwrap().parse().unwrap();
-            assert!(machines.contains(&(pid, *id)), "vm {id}: status says pid {pid}, the host has {machines:?}");
+            assert!(processes.contains(&(pid, *id)), "vm {id}: status says pid {pid}, the host has {processes:?}");
             // Whoever breaks out of a guest is nobody on its host, and has no right to the next guest.
             let own = GUEST_UID_BASE + u32::try_from(*id).unwrap();
             let uids = format!("Uid:\t{own}\t{own}\t{own}\t{own}\n");
@@ -56,7 +56,7 @@ mod slow {
                 assert!(process.contains(line), "vm {id} has no {line:?}:\n{process}");
             }
             // The guest answers when it is ready, and prints it besides: which of the two comes first nobody has promised.
-            let log = until_logged(&node, *id, "blixard: ready");
+            let log = wait_for_console(&node, *id, "blixard: ready");
             let ip = status(id, "ip").unwrap();
             assert!(log.contains(&ip), "vm {id}: its console does not show its own address {ip}:\n{log}");
         }
@@ -68,7 +68,7 @@ mod slow {
             assert_eq!(node.wait(*id), "stopped");
             node.delete(*id);
         }
-        assert_eq!(node.machines(), []);
+        assert_eq!(node.qemu_processes(), []);
         let left: Vec<_> = std::fs::read_dir(node.data().join("vms")).unwrap().map(|e| e.unwrap().path()).collect();
         assert!(left.is_empty(), "files left: {left:?}");
         assert_eq!(node.read("ipam/default/leases").lines().filter(|l| l.contains("vm")).count(), 0, "leases are left");
@@ -85,21 +85,21 @@ mod slow {
 }
 
 #[test]
-fn a_guest_prints_on_while_its_daemon_stands_still_and_each_byte_is_logged_once() {
+fn console_output_is_logged_once_while_the_daemon_is_frozen() {
     let node = Node::qemu();
     let id = node.new_vm("image=tiny memory=128M").unwrap();
     node.write(&format!("vms/{id}/ctl"), "start\n").unwrap();
     node.wait_line(&format!("vms/{id}/events"), "guest ready");
     node.type_at_console(id, "echo on-$((40 + 2)); sleep 2; seq 5000; echo end-$((40 + 2))", "on-42");
     let (frozen, file) = (node.freeze(), node.data().join(format!("vms/{id}/1/console.out")));
-    super::secure::until("its last line", || std::fs::read_to_string(&file).unwrap().contains("end-42"));
+    super::secure::poll_until("its last line", || std::fs::read_to_string(&file).unwrap().contains("end-42"));
     drop(frozen);
     let log = node.read(&format!("vms/{id}/log")).replace('\r', "");
     assert!(log.contains(&(1..=5000).map(|line| format!("{line}\n")).collect::<String>()), "{log}");
 }
 
 #[test]
-fn a_disk_keeps_what_was_written_to_it() {
+fn disk_contents_survive_a_stop() {
     let node = Node::qemu();
     let id = node.new_vm("image=tiny memory=128M disk=64M").unwrap();
     let start = || {
@@ -123,25 +123,25 @@ fn a_disk_keeps_what_was_written_to_it() {
 
 /// systemd's answer is the only thing here that is not real: tests/system/node/machine.rs has the real one, where a guest would boot for minutes.
 #[test]
-fn a_host_that_goes_down_lets_its_guests_power_off() {
+fn host_shutdown_powers_guests_off() {
     let mut node = Node::qemu();
     let id = node.new_vm("image=tiny memory=128M restart=on-failure").unwrap();
     node.write(&format!("vms/{id}/ctl"), "start\n").unwrap();
     node.wait_line(&format!("vms/{id}/events"), "guest ready generation 1");
     node.kill();
 
-    let systemctl = node.folder().join("systemctl");
+    let systemctl = node.dir().join("systemctl");
     std::fs::write(&systemctl, "#!/bin/sh\necho stopping; exit 1\n").unwrap();
     std::fs::set_permissions(&systemctl, std::os::unix::fs::PermissionsExt::from_mode(0o755)).unwrap();
-    let path = format!("{}:{}", node.folder().display(), std::env::var("PATH").unwrap());
-    let mut goes_down = node.command().env("PATH", path).spawn().unwrap();
-    let mut said = String::new();
-    BufReader::new(goes_down.stdout.take().unwrap()).read_line(&mut said).unwrap();
-    kill_process(Pid::from_child(&goes_down), Signal::TERM).unwrap();
-    assert!(goes_down.wait().unwrap().success(), "{}", node.trace_text());
-    assert_eq!(node.machines(), []);
-    let trace = node.trace_text();
-    assert!(trace.contains("exit=PoweredOff"), "{trace}");
+    let path = format!("{}:{}", node.dir().display(), std::env::var("PATH").unwrap());
+    let mut daemon = node.command().env("PATH", path).spawn().unwrap();
+    let mut stdout = String::new();
+    BufReader::new(daemon.stdout.take().unwrap()).read_line(&mut stdout).unwrap();
+    kill_process(Pid::from_child(&daemon), Signal::TERM).unwrap();
+    assert!(daemon.wait().unwrap().success(), "{}", node.log_text());
+    assert_eq!(node.qemu_processes(), []);
+    let log_text = node.log_text();
+    assert!(log_text.contains("exit=PoweredOff"), "{log_text}");
 
     // Nobody has stopped it: it is to run.
     node.start();
@@ -149,7 +149,7 @@ fn a_host_that_goes_down_lets_its_guests_power_off() {
 }
 
 #[test]
-fn a_stop_in_the_middle_of_a_boot_is_heard() {
+fn stop_during_boot_powers_the_guest_off() {
     let node = Node::qemu();
     // Its grace is longer than this test's patience.
     let id = node.new_vm("image=tiny memory=128M grace=1h").unwrap();
@@ -161,7 +161,7 @@ fn a_stop_in_the_middle_of_a_boot_is_heard() {
 }
 
 #[test]
-fn a_guest_that_boots_anew_is_silent_until_it_answers_and_hears_a_stop_then() {
+fn rebooting_guest_is_silent_and_still_obeys_a_stop() {
     let node = Node::qemu();
     // Longer than this test's patience.
     let id = node.new_vm("image=tiny memory=128M grace=1h").unwrap();
@@ -177,17 +177,17 @@ fn a_guest_that_boots_anew_is_silent_until_it_answers_and_hears_a_stop_then() {
 }
 
 #[test]
-fn after_a_pause_a_guest_has_the_time() {
+fn guest_clock_is_correct_after_a_pause() {
     let node = Node::qemu();
     let id = node.new_vm("image=tiny memory=128M").unwrap();
-    let tell = |verb: &str| node.write(&format!("vms/{id}/ctl"), &format!("{verb}\n")).unwrap();
-    tell("start");
+    let send = |verb: &str| node.write(&format!("vms/{id}/ctl"), &format!("{verb}\n")).unwrap();
+    send("start");
     assert_eq!(node.read(&format!("vms/{id}/ready")), "ready\n");
-    tell("pause");
+    send("pause");
     assert_eq!(node.wait(id), "paused");
     std::thread::sleep(Duration::from_secs(5));
     let before = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap().as_secs();
-    tell("resume");
+    send("resume");
     assert_eq!(node.wait(id), "running");
     node.type_at_console(id, "echo at-$(date +%s)-$((40 + 2))", "-42");
     let log = node.read(&format!("vms/{id}/log"));
@@ -196,26 +196,26 @@ fn after_a_pause_a_guest_has_the_time() {
         .rev()
         .find_map(|line| line.split_once("at-")?.1.trim_end().strip_suffix("-42")?.parse::<u64>().ok());
     assert!(at.unwrap() + 1 >= before, "{at:?} and {before}");
-    tell("kill");
+    send("kill");
     assert_eq!(node.wait(id), "stopped");
     node.delete(id);
 }
 
 #[test]
-fn a_panic_is_a_crash_and_whoever_wants_it_gone_is_heard_at_once() {
+fn kill_overrides_a_restart_and_a_panic_is_a_crash() {
     let node = Node::qemu();
     // Longer than this test's patience.
     let id = node.new_vm("image=tiny memory=128M grace=1h restart=never").unwrap();
-    let tell = |verb: &str| node.write(&format!("vms/{id}/ctl"), &format!("{verb}\n")).unwrap();
-    tell("start");
+    let send = |verb: &str| node.write(&format!("vms/{id}/ctl"), &format!("{verb}\n")).unwrap();
+    send("start");
     assert_eq!(node.wait(id), "running");
     node.wait_line(&format!("vms/{id}/events"), "guest ready generation 1");
     // Nobody there hears it power off any more.
     node.type_at_console(id, "killall -STOP blixard-guest acpid; echo deaf-$((40 + 2))", "deaf-42");
-    tell("restart");
-    tell("kill");
+    send("restart");
+    send("kill");
     assert_eq!(node.wait(id), "stopped");
-    tell("start");
+    send("start");
     assert_eq!(node.wait(id), "running");
     node.wait_line(&format!("vms/{id}/events"), "guest ready generation 3");
     node.type_at_console(id, "echo c > /proc/sysrq-trigger", "Kernel panic");
@@ -225,24 +225,24 @@ fn a_panic_is_a_crash_and_whoever_wants_it_gone_is_heard_at_once() {
 }
 
 #[test]
-fn a_disk_that_is_gone_is_no_empty_one() {
+fn missing_disk_is_not_replaced_by_an_empty_one() {
     let node = Node::qemu();
     let id = node.new_vm("image=tiny memory=128M disk=64M restart=never").unwrap();
-    let tell = |verb: &str| node.write(&format!("vms/{id}/ctl"), &format!("{verb}\n")).unwrap();
-    tell("start");
+    let send = |verb: &str| node.write(&format!("vms/{id}/ctl"), &format!("{verb}\n")).unwrap();
+    send("start");
     assert_eq!(node.wait(id), "running");
-    tell("kill");
+    send("kill");
     assert_eq!(node.wait(id), "stopped");
     let (disk, elsewhere) = (node.data().join(format!("vms/{id}/disk.qcow2")), node.data().join("elsewhere"));
     std::fs::rename(&disk, &elsewhere).unwrap();
-    tell("start");
+    send("start");
     assert_eq!(node.wait(id), "failed");
     let error = node.value(&format!("vms/{id}/status"), "error").unwrap();
     assert!(error.contains("is gone: is its file system mounted?"), "{error}");
     std::fs::rename(&elsewhere, &disk).unwrap();
-    tell("start");
+    send("start");
     assert_eq!(node.wait(id), "running");
-    tell("kill");
+    send("kill");
     assert_eq!(node.wait(id), "stopped");
     node.delete(id);
 }
@@ -268,44 +268,44 @@ fn a_guest_outlives_the_daemon() {
     node.write(&format!("vms/{id}/ctl"), "start\n").unwrap();
     assert_eq!(node.wait(id), "running");
     node.wait_line(&format!("vms/{id}/events"), "guest ready");
-    let (machines, status) = (node.machines(), node.read("vms/web/status"));
+    let (processes, status) = (node.qemu_processes(), node.read("vms/web/status"));
     for end in [Node::kill, Node::stop] {
         end(&mut node);
-        assert_eq!(node.machines(), machines, "the guest must not notice");
+        assert_eq!(node.qemu_processes(), processes, "the guest must not notice");
         node.start();
-        assert_eq!(node.machines(), machines);
+        assert_eq!(node.qemu_processes(), processes);
         assert_eq!(node.read("vms/web/status"), status, "the same tree");
         assert_eq!(node.wait(id), "running");
     }
     node.write("vms/web/ctl", "stop\n").unwrap();
     assert_eq!(node.wait(id), "stopped");
-    assert_eq!(node.machines(), []);
+    assert_eq!(node.qemu_processes(), []);
 }
 
 /// The copy has records of the machine as if it were its own, and a disk to which the guest does not write.
 #[test]
-fn a_copied_data_folder_is_refused_and_its_guest_runs_on() {
+fn copied_data_dir_is_refused_and_the_guest_keeps_running() {
     let mut node = Node::qemu();
     let id = node.new_vm("image=tiny memory=128M").unwrap();
     node.write(&format!("vms/{id}/ctl"), "start\n").unwrap();
     assert_eq!(node.wait(id), "running");
-    let machines = node.machines();
+    let processes = node.qemu_processes();
     node.kill();
     let copy = Node::unstarted(&["--hypervisor", "qemu", "--images", images().to_str().unwrap()]);
     assert!(Command::new("cp").arg("-a").args([node.data(), copy.data()]).status().unwrap().success());
     let mut refused = copy.spawn();
-    let mut said = String::new();
-    BufReader::new(refused.stdout.take().unwrap()).read_line(&mut said).unwrap();
+    let mut stdout = String::new();
+    BufReader::new(refused.stdout.take().unwrap()).read_line(&mut stdout).unwrap();
     // One that is not refused would go on.
     refused.kill().unwrap();
     refused.wait().unwrap();
-    let (trace, why) = (copy.trace_text(), format!("vm {id} runs on with its disk in {}", node.data().display()));
-    assert!(said.is_empty() && trace.contains(&why), "{said}{trace}");
-    assert_eq!((machines.len(), node.machines()), (1, machines));
+    let (log_text, reason) = (copy.log_text(), format!("vm {id} runs on with its disk in {}", node.data().display()));
+    assert!(stdout.is_empty() && log_text.contains(&reason), "{stdout}{log_text}");
+    assert_eq!((processes.len(), node.qemu_processes()), (1, processes));
 }
 
 /// What an ordinary user types; $B is the program, $IMAGES the images. The user is Debian's `daemon`: fusermount3 wants one with a name.
-const ORDINARY: &str = r#"
+const UNPRIVILEGED_SCRIPT: &str = r#"
 set -eu
 "$B" cluster init lab --data "$HOME/data" > /dev/null
 exec 3< <(exec "$B" serve --data "$HOME/data" --mount "$HOME/n" --images "$IMAGES" --listen "tcp!127.0.0.1!$PORT")
@@ -345,14 +345,14 @@ fn string(text: &str) -> Vec<u8> {
 }
 
 /// Version, attach, walk to `path`, open with these flags and read: what a client says all at once.
-fn conversation(path: &[&str], flags: u32) -> String {
+fn read_requests(path: &[&str], flags: u32) -> String {
     let number = |n: u32| n.to_le_bytes();
-    let (root, fid, nobody) = (number(0), number(1), number(u32::MAX));
+    let (root, fid, nofid) = (number(0), number(1), number(u32::MAX));
     let names: Vec<u8> = path.iter().flat_map(|name| string(name)).collect();
     let count = u16::try_from(path.len()).unwrap().to_le_bytes();
     [
         message(100, u16::MAX, &[&number(8192), &string("9P2000.L")]),
-        message(104, 1, &[&root, &nobody, &string("root"), &string(""), &number(0)]),
+        message(104, 1, &[&root, &nofid, &string("root"), &string(""), &number(0)]),
         message(110, 2, &[&root, &fid, &count, &names]),
         message(12, 3, &[&fid, &number(flags)]),
         message(116, 4, &[&fid, &[0; 8], &number(4096)]),
@@ -366,12 +366,12 @@ fn hexadecimal(bytes: &[u8]) -> String {
 }
 
 /// Ends the machines below a folder, which outlive a node that is not told to stop them: a test that fails leaves none.
-struct EndsBelow(std::path::PathBuf);
+struct KillVmsOnDrop(std::path::PathBuf);
 
-impl Drop for EndsBelow {
+impl Drop for KillVmsOnDrop {
     fn drop(&mut self) {
-        let found = blixard::engine::host::process::working_below(&self.0).unwrap_or_default();
-        found.into_iter().for_each(|(pid, _)| super::support::end(pid));
+        let found = blixard::engine::host::process::processes_with_cwd_below(&self.0).unwrap_or_default();
+        found.into_iter().for_each(|(pid, _)| super::support::kill_and_wait(pid));
     }
 }
 
@@ -381,9 +381,9 @@ fn free_port() -> u16 {
 }
 
 #[test]
-fn an_ordinary_user_has_all_but_cgroups_and_taps_and_its_guest_is_nobody() {
+fn unprivileged_node_works_and_its_guest_is_unauthenticated() {
     let home = tempfile::Builder::new().prefix("plain").tempdir().unwrap();
-    let _ends = EndsBelow(home.path().to_owned());
+    let _cleanup = KillVmsOnDrop(home.path().to_owned());
     let at = |name: &str| home.path().join(name).display().to_string();
     // The program, the images and a device that all may open, each where the user can get at it, in a mount namespace of its own.
     let script = format!(
@@ -403,23 +403,23 @@ fn an_ordinary_user_has_all_but_cgroups_and_taps_and_its_guest_is_nobody() {
     );
     let output = Command::new("unshare")
         .args(["--mount", "--propagation", "private", "bash", "-c", &script])
-        .env("ORDINARY", ORDINARY)
+        .env("ORDINARY", UNPRIVILEGED_SCRIPT)
         .env("PORT", free_port().to_string())
-        .env("ME", conversation(&["me"], 0))
-        .env("NEW", conversation(&["vms", "new"], 2))
+        .env("ME", read_requests(&["me"], 0))
+        .env("NEW", read_requests(&["vms", "new"], 2))
         .stdin(Stdio::null())
         .output()
         .unwrap();
-    let (said, wrong) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
-    assert!(output.status.success(), "{said}\n{wrong}");
-    assert!(said.starts_with("running\nguest ready\n") && said.ends_with("stopped\n"), "{said}\n{wrong}");
-    assert!(said.contains("missing not running as root: guests have no cgroups and no taps"), "{said}");
-    assert!(said.contains("guest-uid 1\n") && said.contains("network user\n"), "{said}");
+    let (stdout, stderr) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
+    assert!(output.status.success(), "{stdout}\n{stderr}");
+    assert!(stdout.starts_with("running\nguest ready\n") && stdout.ends_with("stopped\n"), "{stdout}\n{stderr}");
+    assert!(stdout.contains("missing not running as root: guests have no cgroups and no taps"), "{stdout}");
+    assert!(stdout.contains("guest-uid 1\n") && stdout.contains("network user\n"), "{stdout}");
     // The guest says that it is root, and its QEMU has the uid of the node's own admin.
-    let answers: Vec<&str> = said.lines().filter(|line| line.contains("=host-42")).collect();
-    let [me, new] = answers[..] else { panic!("the guest did not ask twice: {said}") };
-    assert!([me, new].iter().all(|answer| answer.contains(&hexadecimal(b"9P2000.L"))), "it reached its host: {said}");
-    assert!(me.contains(&hexadecimal(b"user none\nrole none\n")), "{said}");
+    let replies: Vec<&str> = stdout.lines().filter(|line| line.contains("=host-42")).collect();
+    let [me, new] = replies[..] else { panic!("the guest did not ask twice: {stdout}") };
+    assert!([me, new].iter().all(|reply| reply.contains(&hexadecimal(b"9P2000.L"))), "it reached its host: {stdout}");
+    assert!(me.contains(&hexadecimal(b"user none\nrole none\n")), "{stdout}");
     let denied = hexadecimal(&[11, 0, 0, 0, 7, 3, 0, 13, 0, 0, 0]);
-    assert!(new.contains(&denied), "Tlopen for writing is EACCES: {said}");
+    assert!(new.contains(&denied), "Tlopen for writing is EACCES: {stdout}");
 }

@@ -1,20 +1,20 @@
 //! Jobs that would do harm, the whole way: each ends as it should, the daemon goes on, and nothing of them is left.
 
-use super::{end_of, leaves_nothing, line_of, new_job, out, text, whole};
+use super::{delete_jobs_and_assert_clean, final_state, job_stdout, new_job, next_line, read_bytes, read_text};
 use crate::node::support::Node;
 use std::io::BufReader;
 
 /// The result of a job that is made by this line, and how it ends.
-fn ended(node: &Node, line: &str, state: &str) -> (u64, String) {
+fn run_job(node: &Node, line: &str, state: &str) -> (u64, String) {
     let id = new_job(node, &format!("{line} in=none"));
-    assert_eq!(end_of(node, id), state, "{line}: {}", node.read(&format!("jobs/{id}/status")));
+    assert_eq!(final_state(node, id), state, "{line}: {}", node.read(&format!("jobs/{id}/status")));
     (id, node.read(&format!("jobs/{id}/result")))
 }
 
 /// The daemon has not stumbled: it takes the next job, and none of its tasks had to be begun again.
-fn goes_on(node: &Node) {
-    let (id, _) = ended(node, "cmd='echo next'", "succeeded");
-    assert_eq!(out(node, id), "next\n");
+fn assert_daemon_healthy(node: &Node) {
+    let (id, _) = run_job(node, "cmd='echo next'", "succeeded");
+    assert_eq!(job_stdout(node, id), "next\n");
     let name = node.read("nodes/list").lines().nth(1).unwrap().split_whitespace().next().unwrap().to_owned();
     let status = node.read(&format!("nodes/{name}/status"));
     let tasks: Vec<&str> = status.lines().filter(|line| line.starts_with("task ")).collect();
@@ -22,39 +22,39 @@ fn goes_on(node: &Node) {
         !tasks.is_empty() && tasks.iter().all(|line| !line.contains("restarts=") || line.ends_with("restarts=0")),
         "{status}"
     );
-    leaves_nothing(node);
+    delete_jobs_and_assert_clean(node);
 }
 
 #[test]
-fn a_fork_bomb_and_one_that_does_not_obey() {
+fn fork_bomb_and_job_ignoring_sigterm_are_killed() {
     let node = Node::qemu();
-    ended(&node, "cmd='f() { f | f & }; f & exec sleep 1000' timeout=1s grace=0s", "timed-out");
+    run_job(&node, "cmd='f() { f | f & }; f & exec sleep 1000' timeout=1s grace=0s", "timed-out");
     let command = "trap \"\" TERM; echo on; while :; do sleep 1; done";
     let id = new_job(&node, &format!("cmd='{command}' in=none grace=100ms"));
     let path = node.mount().join(format!("jobs/{id}/out"));
-    assert_eq!(line_of(&mut BufReader::new(std::fs::File::open(path).unwrap())), "on\n");
+    assert_eq!(next_line(&mut BufReader::new(std::fs::File::open(path).unwrap())), "on\n");
     node.write(&format!("jobs/{id}/ctl"), "cancel\n").unwrap();
-    assert_eq!(end_of(&node, id), "cancelled");
+    assert_eq!(final_state(&node, id), "cancelled");
     // Who leaves children behind has ended with them.
-    ended(&node, "cmd='setsid sleep 1000 & (sleep 1000 &) ; echo off'", "succeeded");
-    goes_on(&node);
+    run_job(&node, "cmd='setsid sleep 1000 & (sleep 1000 &) ; echo off'", "succeeded");
+    assert_daemon_healthy(&node);
 }
 
 #[test]
-fn endless_output_and_too_much_of_memory_or_disk() {
+fn output_memory_and_disk_limits_apply() {
     let node = Node::qemu();
     // More than the limit and a pipe hold has been printed when it says so.
     let id = new_job(&node, "cmd='yes endless | head -c 1M; echo on >&2; exec yes' in=none output=64K grace=0s");
     node.wait_line(&format!("jobs/{id}/err"), "on");
     node.write(&format!("jobs/{id}/ctl"), "cancel\n").unwrap();
-    assert_eq!(end_of(&node, id), "cancelled");
+    assert_eq!(final_state(&node, id), "cancelled");
     let result = node.read(&format!("jobs/{id}/result"));
-    let printed = whole(&node, &format!("jobs/{id}/out"));
-    assert_eq!(&printed[..65_536], &"endless\n".repeat(8_192).as_bytes()[..65_536]);
-    assert!(printed[65_536..].starts_with(b"\n# cut: ") && printed.len() < 65_600, "{} bytes", printed.len());
+    let stdout = read_bytes(&node, &format!("jobs/{id}/out"));
+    assert_eq!(&stdout[..65_536], &"endless\n".repeat(8_192).as_bytes()[..65_536]);
+    assert!(stdout[65_536..].starts_with(b"\n# cut: ") && stdout.len() < 65_600, "{} bytes", stdout.len());
     assert!(!result.contains("\nout 65536\n"), "what was cut is counted: {result}");
 
-    let (_, result) = ended(&node, "cmd='exec tail /dev/zero' memory=16M disk=1M", "failed");
+    let (_, result) = run_job(&node, "cmd='exec tail /dev/zero' memory=16M disk=1M", "failed");
     assert!(result.contains("\nmemory-limit reached\n"), "{result}");
     assert!(
         result.contains("\nerror it was ended by signal 9: it wanted more memory than memory= gives it\n"),
@@ -62,21 +62,21 @@ fn endless_output_and_too_much_of_memory_or_disk() {
     );
 
     let (id, result) =
-        ended(&node, "cmd='head -c 100000000 /dev/zero > file; stat -c %s file; exit 28' disk=4M", "failed");
-    assert!(text(&node, &format!("jobs/{id}/err")).contains("No space left on device"));
-    assert_eq!((out(&node, id).as_str(), result.contains("\nexit code 28\n")), ("4194304\n", true), "{result}");
-    goes_on(&node);
+        run_job(&node, "cmd='head -c 100000000 /dev/zero > file; stat -c %s file; exit 28' disk=4M", "failed");
+    assert!(read_text(&node, &format!("jobs/{id}/err")).contains("No space left on device"));
+    assert_eq!((job_stdout(&node, id).as_str(), result.contains("\nexit code 28\n")), ("4194304\n", true), "{result}");
+    assert_daemon_healthy(&node);
 }
 
 #[test]
-fn who_looks_for_the_host_s_files_or_for_its_network() {
+fn host_files_and_network_are_unreachable() {
     let node = Node::qemu();
     let data = node.data();
-    let looks = format!("cat {0}/member.toml {0}/sock /etc/shadow; ls /root {0}; id -u; exit 1", data.display());
-    let (id, _) = ended(&node, &format!("cmd='{looks}'"), "failed");
-    let said = text(&node, &format!("jobs/{id}/err"));
-    assert_eq!(said.matches("No such file or directory").count(), 5, "{said}");
-    let uid = out(&node, id);
+    let script = format!("cat {0}/member.toml {0}/sock /etc/shadow; ls /root {0}; id -u; exit 1", data.display());
+    let (id, _) = run_job(&node, &format!("cmd='{script}'"), "failed");
+    let stderr = read_text(&node, &format!("jobs/{id}/err"));
+    assert_eq!(stderr.matches("No such file or directory").count(), 5, "{stderr}");
+    let uid = job_stdout(&node, id);
     assert!(uid.lines().count() == 1 && uid.trim().parse::<u64>().unwrap() > 65_535, "nobody's uid: {uid}");
 
     let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
@@ -84,21 +84,21 @@ fn who_looks_for_the_host_s_files_or_for_its_network() {
     let connect = format!(
         "cmd='perl -MIO::Socket -e ''print IO::Socket::INET->new(PeerAddr => \"127.0.0.1:{port}\") ? \"open\" : \"$!\"'''"
     );
-    let (id, _) = ended(&node, &connect, "succeeded");
-    assert_eq!(out(&node, id), "Connection refused", "that is its own loopback");
-    let (id, _) = ended(&node, &format!("{connect} network=yes"), "succeeded");
-    assert_eq!(out(&node, id), "open", "it was asked for");
-    goes_on(&node);
+    let (id, _) = run_job(&node, &connect, "succeeded");
+    assert_eq!(job_stdout(&node, id), "Connection refused", "that is its own loopback");
+    let (id, _) = run_job(&node, &format!("{connect} network=yes"), "succeeded");
+    assert_eq!(job_stdout(&node, id), "open", "it was asked for");
+    assert_daemon_healthy(&node);
 }
 
 #[test]
-fn a_node_that_ends_with_results_that_it_keeps_leaves_no_cgroup() {
+fn stopped_node_keeps_results_but_leaves_no_cgroup() {
     let mut node = Node::qemu();
-    let (id, _) = ended(&node, "cmd='echo kept'", "succeeded");
-    super::until(&node, "the end of its shim", || node.job_processes().is_empty());
+    let (id, _) = run_job(&node, "cmd='echo kept'", "succeeded");
+    super::wait_for(&node, "the end of its shim", || node.job_processes().is_empty());
     node.stop();
     assert!(node.host_objects().is_empty(), "{:?}", node.host_objects());
     node.start();
-    assert_eq!(out(&node, id), "kept\n");
-    leaves_nothing(&node);
+    assert_eq!(job_stdout(&node, id), "kept\n");
+    delete_jobs_and_assert_clean(&node);
 }

@@ -1,23 +1,26 @@
 //! Jobs with machines of their own, on a real daemon: real guests.
 
-use super::{end_of, leaves_nothing, new_job, nothing_is_left, number, out, text, until};
+use super::{
+    assert_no_job_resources, delete_jobs_and_assert_clean, final_state, job_stdout, new_job, parse_number, read_text,
+    wait_for,
+};
 use crate::node::support::{Node, Random};
 use rustix::process::{Signal, kill_process};
 use std::path::PathBuf;
 use std::time::Duration;
 
 /// The folders of machines that wait for jobs.
-fn warm_folders(node: &Node) -> Vec<PathBuf> {
+fn warm_dirs(node: &Node) -> Vec<PathBuf> {
     let entries = std::fs::read_dir(node.data().join("jobs")).unwrap().flatten();
     entries.filter(|entry| entry.file_name().to_str().unwrap().starts_with("warm-")).map(|entry| entry.path()).collect()
 }
 
-fn warm(node: &Node) -> usize {
-    warm_folders(node).len()
+fn warm_count(node: &Node) -> usize {
+    warm_dirs(node).len()
 }
 
 #[test]
-fn a_job_has_a_machine_of_its_own() {
+fn job_runs_in_its_own_vm() {
     let node = Node::qemu();
     let refused = |line: &str| node.write("jobs/new", line).unwrap_err().raw_os_error().unwrap();
     assert_eq!(refused("cmd=true image=tony\n"), 2);
@@ -27,75 +30,75 @@ fn a_job_has_a_machine_of_its_own() {
 
     let id = new_job(&node, "cmd='uname -r; sort; cat /etc/hostname; exit 4' image=tiny memory=128M in=open");
     node.write(&format!("jobs/{id}/in"), "pear\napple\n").unwrap();
-    assert_eq!(end_of(&node, id), "failed");
+    assert_eq!(final_state(&node, id), "failed");
     let host = rustix::system::uname().release().to_string_lossy().into_owned();
-    let said = out(&node, id);
-    assert!(said.ends_with("\napple\npear\n") && !said.starts_with(&host), "{said}");
-    let status = text(&node, &format!("jobs/{id}/status"));
+    let stdout = job_stdout(&node, id);
+    assert!(stdout.ends_with("\napple\npear\n") && !stdout.starts_with(&host), "{stdout}");
+    let status = read_text(&node, &format!("jobs/{id}/status"));
     assert!(status.contains("\nisolation vm\n") && status.contains("\nimage tiny\n"), "{status}");
-    assert!(text(&node, &format!("jobs/{id}/result")).contains("\nexit code 4\n"));
+    assert!(read_text(&node, &format!("jobs/{id}/result")).contains("\nexit code 4\n"));
 
     let files = "d=$(mktemp -d); echo there > $d/file; blixard run 'cat file; pwd' --files $d image=tiny memory=128M -f; rm -r $d";
     assert_eq!(String::from_utf8_lossy(&node.shell("sh", files).stdout), "there\n/work\n");
-    leaves_nothing(&node);
+    delete_jobs_and_assert_clean(&node);
 }
 
 #[test]
-fn several_jobs_run_in_a_vm_that_is_there() {
+fn several_jobs_run_in_an_existing_vm() {
     let mut node = Node::qemu();
     let vm = node.new_vm("name=web image=tiny memory=192M").unwrap();
-    let waits = new_job(&node, "cmd='cat /seen; echo out; echo err >&2; cat' vm=web in=open");
-    assert!(text(&node, &format!("jobs/{waits}/why")).contains(&format!("has no vm {vm} whose guest answers")));
+    let waiting = new_job(&node, "cmd='cat /seen; echo out; echo err >&2; cat' vm=web in=open");
+    assert!(read_text(&node, &format!("jobs/{waiting}/why")).contains(&format!("has no vm {vm} whose guest answers")));
     node.write(&format!("vms/{vm}/ctl"), "start\n").unwrap();
-    until(&node, "the guest", || node.value("vms/web/status", "guest").as_deref() == Some("ready"));
+    wait_for(&node, "the guest", || node.value("vms/web/status", "guest").as_deref() == Some("ready"));
     // Two at a time, each with a folder of its own, and what one leaves in the machine the other sees.
     let other = new_job(
         &node,
         &format!("cmd='echo 7 > /seen; pwd; ls -A; touch left; setsid sleep 1000 & exec sleep 1000' vm={vm} in=none"),
     );
-    until(&node, "the folder of the other", || out_now(&node, other).starts_with("/work/"));
+    wait_for(&node, "the folder of the other", || stdout_so_far(&node, other).starts_with("/work/"));
     let third = new_job(&node, "cmd='cat /seen' vm=web in=none");
-    assert_eq!((end_of(&node, third), out(&node, third)), ("succeeded".to_owned(), "7\n".to_owned()));
-    let result = text(&node, &format!("jobs/{third}/result"));
+    assert_eq!((final_state(&node, third), job_stdout(&node, third)), ("succeeded".to_owned(), "7\n".to_owned()));
+    let result = read_text(&node, &format!("jobs/{third}/result"));
     assert!(result.contains("\ncpu ") && result.contains("\nmemory-peak "), "{result}");
     // It goes on without the daemon, and ends by its input.
     node.kill();
     node.start();
-    node.write(&format!("jobs/{waits}/in"), "read\n").unwrap();
-    assert_eq!(end_of(&node, waits), "succeeded");
-    assert!(out(&node, waits).ends_with("out\nread\n"), "{}", out(&node, waits));
-    assert_eq!(text(&node, &format!("jobs/{waits}/err")).lines().last(), Some("err"));
+    node.write(&format!("jobs/{waiting}/in"), "read\n").unwrap();
+    assert_eq!(final_state(&node, waiting), "succeeded");
+    assert!(job_stdout(&node, waiting).ends_with("out\nread\n"), "{}", job_stdout(&node, waiting));
+    assert_eq!(read_text(&node, &format!("jobs/{waiting}/err")).lines().last(), Some("err"));
     // One that is told to end ends, and nothing of it is left in there; one whose VM goes is lost.
     node.write(&format!("jobs/{other}/ctl"), "cancel\n").unwrap();
-    assert_eq!(end_of(&node, other), "cancelled");
-    let looks = new_job(&node, "cmd='ls /work; ps | grep \"[s]leep 1000\"; true' vm=web in=none");
-    assert_eq!(end_of(&node, looks), "succeeded");
-    assert_eq!(out(&node, looks), format!("{looks}-1\n"), "there is nothing but its own folder");
+    assert_eq!(final_state(&node, other), "cancelled");
+    let probe = new_job(&node, "cmd='ls /work; ps | grep \"[s]leep 1000\"; true' vm=web in=none");
+    assert_eq!(final_state(&node, probe), "succeeded");
+    assert_eq!(job_stdout(&node, probe), format!("{probe}-1\n"), "there is nothing but its own folder");
     // An agent that is killed has a successor.
     node.type_at_console(vm, "killall -KILL blixard-guest; echo killed-$((40 + 2))", "killed-42");
     let lost = new_job(&node, "cmd='echo on; exec sleep 1000' vm=web in=none retries=0 on-lost=fail");
-    until(&node, "that it runs", || out_now(&node, lost) == "on\n");
+    wait_for(&node, "that it runs", || stdout_so_far(&node, lost) == "on\n");
     node.write(&format!("vms/{vm}/ctl"), "kill\n").unwrap();
-    assert_eq!(end_of(&node, lost), "failed");
-    assert!(text(&node, &format!("jobs/{lost}/status")).contains("its VM has gone"));
+    assert_eq!(final_state(&node, lost), "failed");
+    assert!(read_text(&node, &format!("jobs/{lost}/status")).contains("its VM has gone"));
     node.wait(vm);
     node.delete(vm);
     // The network that VMs share stays; of the jobs nothing does.
-    for id in [waits, other, third, looks, lost] {
+    for id in [waiting, other, third, probe, lost] {
         std::fs::remove_dir(node.mount().join(format!("jobs/{id}"))).unwrap();
     }
-    until(&node, "that nothing of a job is left", || {
+    wait_for(&node, "that nothing of a job is left", || {
         std::fs::read_dir(node.data().join("jobs")).unwrap().next().is_none() && node.job_processes().is_empty()
     });
 }
 
 /// What it has printed so far.
-fn out_now(node: &Node, id: u64) -> String {
+fn stdout_so_far(node: &Node, id: u64) -> String {
     String::from_utf8(node.shell("sh", &format!("blixard logs {id}")).stdout).unwrap()
 }
 
 /// So many jobs in machines, and SIGKILLs of the daemon: each byte and each code is right, and nothing is left.
-fn many(jobs: u64, pause_ms: u64) {
+fn run_jobs_with_kills(jobs: u64, pause_ms: u64) {
     let mut node = Node::qemu();
     let mut random = Random(u64::from(std::process::id()));
     let codes: Vec<u64> = (0..jobs).map(|_| random.below(4) * random.below(80)).collect();
@@ -122,92 +125,92 @@ fn many(jobs: u64, pause_ms: u64) {
     }
     println!("{jobs} jobs, {kills} kills");
     let list = node.read("jobs/list");
-    let ids = list.lines().skip(1).map(|line| number(line.split_whitespace().next().unwrap()));
+    let ids = list.lines().skip(1).map(|line| parse_number(line.split_whitespace().next().unwrap()));
     for id in ids {
         let n = usize::try_from(id - 1).unwrap();
         let (code, lines): (u64, String) = (codes[n], (n..=n + 3000).map(|line| format!("{line}\n")).collect());
-        let result = text(&node, &format!("jobs/{id}/result"));
+        let result = read_text(&node, &format!("jobs/{id}/result"));
         assert!(result.contains(&format!("\nexit code {code}\n")), "{id}: {result}");
         // The one moment at which a kill costs an attempt; nothing of that has run.
         let events = node.shell("sh", &format!("sed -E '/ (succeeded|failed)/q' jobs/{id}/events")).stdout;
-        let cut_short =
+        let interrupted =
             String::from_utf8(events).unwrap().matches("the daemon went while it gave the job its machine").count();
-        let attempt = format!("\nattempt {}\n", 1 + cut_short);
-        assert!(result.contains(&attempt), "it was lost, and run again: {}", node.trace_text());
-        assert!(out(&node, id) == lines, "{id}: {result}");
-        assert_eq!(text(&node, &format!("jobs/{id}/err")), format!("{n}\n"));
+        let attempt = format!("\nattempt {}\n", 1 + interrupted);
+        assert!(result.contains(&attempt), "it was lost, and run again: {}", node.log_text());
+        assert!(job_stdout(&node, id) == lines, "{id}: {result}");
+        assert_eq!(read_text(&node, &format!("jobs/{id}/err")), format!("{n}\n"));
     }
-    leaves_nothing_but_warm(&mut node);
+    restart_and_assert_clean(&mut node);
 }
 
 /// What waits for jobs goes when the daemon ends.
-fn leaves_nothing_but_warm(node: &mut Node) {
+fn restart_and_assert_clean(node: &mut Node) {
     node.stop();
     node.start();
-    leaves_nothing(node);
-    nothing_is_left(node);
+    delete_jobs_and_assert_clean(node);
+    assert_no_job_resources(node);
 }
 
 mod slow {
     use super::*;
 
     #[test]
-    fn some_machines_through_some_kills() {
-        many(8, 4_000);
+    fn vm_jobs_survive_daemon_kills() {
+        run_jobs_with_kills(8, 4_000);
     }
 
     /// The shim is made when the daemon is dead already, of what that has handed over.
     #[test]
-    fn a_machine_that_was_to_wait_goes_though_its_daemon_never_saw_it() {
+    fn warm_vm_started_after_its_daemon_died_exits() {
         let mut node = Node::qemu();
-        let nursery = node.child("shim");
-        kill_process(nursery, Signal::STOP).unwrap();
+        let zygote = node.child_pid("shim");
+        kill_process(zygote, Signal::STOP).unwrap();
         new_job(&node, "cmd=true image=tiny isolation=pool memory=128M");
-        let has = |node: &Node, name: &str| warm_folders(node).iter().any(|folder| folder.join(name).exists());
-        until(&node, "a machine that is asked for", || has(&node, "socket"));
+        let has = |node: &Node, name: &str| warm_dirs(node).iter().any(|dir| dir.join(name).exists());
+        wait_for(&node, "a machine that is asked for", || has(&node, "socket"));
         // To hand it over is the next thing that the daemon does, and nothing shows it.
         std::thread::sleep(Duration::from_secs(2));
         node.kill();
-        kill_process(nursery, Signal::CONT).unwrap();
-        until(&node, "its end", || has(&node, "exit"));
+        kill_process(zygote, Signal::CONT).unwrap();
+        wait_for(&node, "its end", || has(&node, "exit"));
         node.start();
-        end_of(&node, 1);
-        leaves_nothing_but_warm(&mut node);
+        final_state(&node, 1);
+        restart_and_assert_clean(&mut node);
     }
 
     #[test]
-    fn machines_that_wait_go_with_their_daemon_however_that_goes() {
+    fn warm_vms_exit_when_the_daemon_stops_or_is_killed() {
         let mut node = Node::qemu();
         let run = |node: &Node| {
             let id = new_job(
                 node,
                 "cmd='echo 1 > /seen; cat /proc/sys/kernel/random/boot_id' image=tiny isolation=pool memory=128M",
             );
-            assert_eq!(end_of(node, id), "succeeded", "{}", text(node, &format!("jobs/{id}/err")));
-            out(node, id)
+            assert_eq!(final_state(node, id), "succeeded", "{}", read_text(node, &format!("jobs/{id}/err")));
+            job_stdout(node, id)
         };
         let first = run(&node);
-        until(&node, "machines that wait", || warm(&node) == 2);
+        wait_for(&node, "machines that wait", || warm_count(&node) == 2);
         assert_ne!(run(&node), first, "each has its own");
-        until(&node, "machines that wait", || warm(&node) == 2);
+        wait_for(&node, "machines that wait", || warm_count(&node) == 2);
         node.kill();
-        until(&node, "the end of all machines", || node.job_processes().is_empty());
+        wait_for(&node, "the end of all machines", || node.job_processes().is_empty());
         node.start();
-        until(&node, "that nothing is left of them", || warm(&node) == 0);
-        leaves_nothing(&node);
+        wait_for(&node, "that nothing is left of them", || warm_count(&node) == 0);
+        delete_jobs_and_assert_clean(&node);
         // A daemon that ends in order takes them along, and all that there was of them.
         run(&node);
-        until(&node, "machines that wait", || warm(&node) == 2);
+        wait_for(&node, "machines that wait", || warm_count(&node) == 2);
         node.stop();
-        assert_eq!((warm(&node), node.job_processes().len()), (0, 0));
+        assert_eq!((warm_count(&node), node.job_processes().len()), (0, 0));
         node.start();
-        leaves_nothing(&node);
+        delete_jobs_and_assert_clean(&node);
     }
 }
 
 mod soak {
     #[test]
-    fn fifty_machines_and_a_kill_every_five_seconds() {
-        super::many(50, 5_000);
+    fn fifty_vm_jobs_survive_a_kill_every_five_seconds() {
+        super::run_jobs_with_kills(50, 5_000);
     }
 }

@@ -6,123 +6,122 @@ mod kills;
 mod many;
 mod shown;
 
-use super::support::{Node, PATIENCE_S};
-use super::transcripts::play;
+use super::support::{Node, TEST_TIMEOUT_S};
+use super::transcripts::run_transcript;
 use rustix::process::{Pid, Signal, kill_process};
 use std::io::{BufRead, BufReader, Read, Write};
 use std::process::{Child, Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
 /// Waits until something is so that nothing tells of.
-fn until(node: &Node, what: &str, mut so: impl FnMut() -> bool) {
-    let deadline = Instant::now() + Duration::from_secs(PATIENCE_S);
-    while !so() {
-        assert!(Instant::now() < deadline, "{what} did not come about; trace:\n{}", node.trace_text());
+fn wait_for(node: &Node, what: &str, mut condition: impl FnMut() -> bool) {
+    let deadline = Instant::now() + Duration::from_secs(TEST_TIMEOUT_S);
+    while !condition() {
+        assert!(Instant::now() < deadline, "{what} did not come about; trace:\n{}", node.log_text());
         std::thread::sleep(Duration::from_millis(20));
     }
 }
 
 /// What of a job's files can be read to its end within the patience of a test.
-fn whole(node: &Node, path: &str) -> Vec<u8> {
+fn read_bytes(node: &Node, path: &str) -> Vec<u8> {
     let (sender, receiver) = std::sync::mpsc::channel();
     let at = node.mount().join(path);
     std::thread::spawn(move || sender.send(std::fs::read(at)));
-    match receiver.recv_timeout(Duration::from_secs(PATIENCE_S)) {
-        Ok(read) => read.unwrap_or_else(|error| panic!("{path}: {error}; trace:\n{}", node.trace_text())),
-        Err(_) => panic!("{path} does not end; {}\ntrace:\n{}", node.read("jobs/list"), node.trace_text()),
+    match receiver.recv_timeout(Duration::from_secs(TEST_TIMEOUT_S)) {
+        Ok(read) => read.unwrap_or_else(|error| panic!("{path}: {error}; trace:\n{}", node.log_text())),
+        Err(_) => panic!("{path} does not end; {}\ntrace:\n{}", node.read("jobs/list"), node.log_text()),
     }
 }
 
-fn text(node: &Node, path: &str) -> String {
-    String::from_utf8_lossy(&whole(node, path)).into_owned()
+fn read_text(node: &Node, path: &str) -> String {
+    String::from_utf8_lossy(&read_bytes(node, path)).into_owned()
 }
 
 /// Makes a job, and gives its number.
 fn new_job(node: &Node, line: &str) -> u64 {
     let mut file = std::fs::File::options().read(true).write(true).open(node.mount().join("jobs/new")).unwrap();
     file.write_all(format!("{line}\n").as_bytes()).unwrap_or_else(|e| panic!("{line}: {e}: {}", node.read("err")));
-    let mut answer = String::new();
-    file.read_to_string(&mut answer).unwrap();
-    answer.trim().parse().unwrap_or_else(|_| panic!("new answered {answer:?}"))
+    let mut response = String::new();
+    file.read_to_string(&mut response).unwrap();
+    response.trim().parse().unwrap_or_else(|_| panic!("new answered {response:?}"))
 }
 
 /// The state in which a job ends.
-fn end_of(node: &Node, id: u64) -> String {
-    text(node, &format!("jobs/{id}/wait")).trim().to_owned()
+fn final_state(node: &Node, id: u64) -> String {
+    read_text(node, &format!("jobs/{id}/wait")).trim().to_owned()
 }
 
-fn out(node: &Node, id: u64) -> String {
-    text(node, &format!("jobs/{id}/out"))
+fn job_stdout(node: &Node, id: u64) -> String {
+    read_text(node, &format!("jobs/{id}/out"))
 }
 
 /// Deletes each job; then nothing is left of any: no process, cgroup, folder, nor promise.
-fn leaves_nothing(node: &Node) {
+fn delete_jobs_and_assert_clean(node: &Node) {
     let ids: Vec<u64> =
-        node.read("jobs/list").lines().skip(1).map(|l| number(l.split_whitespace().next().unwrap())).collect();
+        node.read("jobs/list").lines().skip(1).map(|l| parse_number(l.split_whitespace().next().unwrap())).collect();
     for id in ids {
         if !node.mount().join(format!("jobs/{id}")).exists() {
             // It was one of an array, and went with it.
             continue;
         }
         let _ = node.write(&format!("jobs/{id}/ctl"), "cancel\n");
-        end_of(node, id);
+        final_state(node, id);
         std::fs::remove_dir(node.mount().join(format!("jobs/{id}"))).unwrap();
     }
-    nothing_is_left(node);
+    assert_no_job_resources(node);
 }
 
-fn number(text: &str) -> u64 {
+fn parse_number(text: &str) -> u64 {
     text.parse().unwrap_or_else(|_| panic!("{text:?} is no number"))
 }
 
 /// What there is on the host, and what is promised, when there is no job any more.
-fn nothing_is_left(node: &Node) {
-    let folders =
-        || std::fs::read_dir(node.data().join("jobs")).unwrap().flatten().map(|e| e.path()).collect::<Vec<_>>();
-    until(node, &format!("that nothing of a job is left in {:?}", folders()), || folders().is_empty());
-    until(node, "that no process of a job is left", || node.job_processes().is_empty());
+fn assert_no_job_resources(node: &Node) {
+    let dirs = || std::fs::read_dir(node.data().join("jobs")).unwrap().flatten().map(|e| e.path()).collect::<Vec<_>>();
+    wait_for(node, &format!("that nothing of a job is left in {:?}", dirs()), || dirs().is_empty());
+    wait_for(node, "that no process of a job is left", || node.job_processes().is_empty());
     let objects = || node.host_objects();
-    until(node, &format!("that nothing is left of {:?}", objects()), || objects().is_empty());
+    wait_for(node, &format!("that nothing is left of {:?}", objects()), || objects().is_empty());
     let mounts = std::fs::read_to_string("/proc/mounts").unwrap();
     assert!(!mounts.contains(node.data().to_str().unwrap()), "{mounts}");
     let name = node.read("nodes/list").lines().nth(1).unwrap().split_whitespace().next().unwrap().to_owned();
     let json: serde_json::Value = serde_json::from_str(&node.read(&format!("nodes/{name}/json"))).unwrap();
     assert_eq!((json["memory_promised"].as_u64(), json["vcpus_promised"].as_u64()), (Some(0), Some(0)), "{json}");
-    until(node, "that no task of a job is left", || {
+    wait_for(node, "that no task of a job is left", || {
         node.value(&format!("nodes/{name}/status"), "jobs-here").as_deref() == Some("0")
     });
 }
 
-fn everyday(shell: &str) {
+fn run_job_transcript(shell: &str) {
     let node = Node::qemu();
-    play(&node, shell, "jobs/everyday.sh");
-    leaves_nothing(&node);
+    run_transcript(&node, shell, "jobs/everyday.sh");
+    delete_jobs_and_assert_clean(&node);
 }
 
 #[test]
-fn a_day_in_bash() {
-    everyday("bash");
+fn job_transcript_passes_in_bash() {
+    run_job_transcript("bash");
 }
 
 #[test]
-fn a_day_in_dash() {
-    everyday("dash");
+fn job_transcript_passes_in_dash() {
+    run_job_transcript("dash");
 }
 
 #[test]
-fn a_day_in_zsh() {
-    everyday("zsh");
+fn job_transcript_passes_in_zsh() {
+    run_job_transcript("zsh");
 }
 
 #[test]
-fn a_day_over_9p() {
+fn job_transcript_passes_over_9p() {
     let node = Node::qemu();
-    play(&node, "bash", "jobs/commands.sh");
-    leaves_nothing(&node);
+    run_transcript(&node, "bash", "jobs/commands.sh");
+    delete_jobs_and_assert_clean(&node);
 }
 
 /// The command line, as somebody who looks on starts it.
-fn follows(node: &Node, arguments: &[&str]) -> Child {
+fn spawn_cli(node: &Node, arguments: &[&str]) -> Child {
     Command::new(env!("CARGO_BIN_EXE_blixard"))
         .args(arguments)
         .env("BLIXARD", node.dial())
@@ -133,212 +132,216 @@ fn follows(node: &Node, arguments: &[&str]) -> Child {
         .unwrap()
 }
 
-fn text_of(bytes: &[u8]) -> String {
+fn lossy_text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }
 
 /// The next line that it prints.
-fn line_of(output: &mut impl BufRead) -> String {
+fn next_line(output: &mut impl BufRead) -> String {
     let mut line = String::new();
     output.read_line(&mut line).unwrap();
     line
 }
 
 #[test]
-fn ctrl_c_cancels_what_is_followed_and_shows_its_last_words() {
+fn ctrl_c_cancels_a_followed_job_and_shows_its_final_output() {
     let node = Node::qemu();
     let command = "trap 'echo bye; exit 7' TERM; echo on; while :; do sleep 0.1; done";
-    let mut child = follows(&node, &["run", command, "--follow"]);
-    let mut said = BufReader::new(child.stdout.take().unwrap());
-    assert_eq!(line_of(&mut said), "on\n");
+    let mut child = spawn_cli(&node, &["run", command, "--follow"]);
+    let mut transcript = BufReader::new(child.stdout.take().unwrap());
+    assert_eq!(next_line(&mut transcript), "on\n");
     kill_process(Pid::from_child(&child), Signal::INT).unwrap();
-    assert_eq!(line_of(&mut said), "bye\n");
+    assert_eq!(next_line(&mut transcript), "bye\n");
     assert_eq!(child.wait().unwrap().code(), Some(130));
-    assert_eq!(end_of(&node, 1), "cancelled");
+    assert_eq!(final_state(&node, 1), "cancelled");
     assert_eq!(node.value("jobs/1/result", "exit").as_deref(), Some("ended"));
-    leaves_nothing(&node);
+    delete_jobs_and_assert_clean(&node);
 }
 
 #[test]
-fn whatever_ends_the_command_line_ends_what_it_follows_or_feeds() {
+fn terminating_the_cli_cancels_the_job_it_follows_or_feeds() {
     let node = Node::qemu();
-    let mut fed = follows(&node, &["run", "cat; echo that was all", "-i"]);
+    let mut fed = spawn_cli(&node, &["run", "cat; echo that was all", "-i"]);
     // It stays open: to wait for a child closes its own.
     let mut input = fed.stdin.take().unwrap();
     input.write_all(b"the first half\n").unwrap();
-    assert_eq!(line_of(&mut BufReader::new(fed.stdout.take().unwrap())), "1\n");
+    assert_eq!(next_line(&mut BufReader::new(fed.stdout.take().unwrap())), "1\n");
     kill_process(Pid::from_child(&fed), Signal::TERM).unwrap();
-    assert_eq!((fed.wait().unwrap().code(), &*end_of(&node, 1)), (Some(130), "cancelled"), "half is not all");
+    assert_eq!((fed.wait().unwrap().code(), &*final_state(&node, 1)), (Some(130), "cancelled"), "half is not all");
     drop(input);
     let piped = node.shell("sh", "blixard run 'while :; do echo on; sleep 0.1; done' -f | head -n 1");
-    assert_eq!((&*text_of(&piped.stdout), &*end_of(&node, 2)), ("on\n", "cancelled"));
+    assert_eq!((&*lossy_text(&piped.stdout), &*final_state(&node, 2)), ("on\n", "cancelled"));
     let several = node.shell("sh", "id=$(blixard run 'sleep 60'); blixard cancel 99 $id");
-    assert!(several.status.code() == Some(1) && text_of(&several.stderr).contains("jobs/99/ctl"));
-    assert_eq!(end_of(&node, 3), "cancelled");
+    assert!(several.status.code() == Some(1) && lossy_text(&several.stderr).contains("jobs/99/ctl"));
+    assert_eq!(final_state(&node, 3), "cancelled");
     let unquoted = node.shell("sh", "blixard run echo hello");
-    assert!(text_of(&unquoted.stderr).contains("blixard run 'echo hello'"), "{}", text_of(&unquoted.stderr));
-    leaves_nothing(&node);
+    assert!(lossy_text(&unquoted.stderr).contains("blixard run 'echo hello'"), "{}", lossy_text(&unquoted.stderr));
+    delete_jobs_and_assert_clean(&node);
 }
 
 #[test]
-fn what_is_typed_comes_out_as_it_is_typed() {
+fn interactive_input_is_streamed_line_by_line() {
     let node = Node::qemu();
-    let mut child = follows(&node, &["run", "while read -r line; do echo \"got $line\"; done; exit 3", "-i", "-f"]);
-    let mut typed = child.stdin.take().unwrap();
-    let mut said = BufReader::new(child.stdout.take().unwrap());
+    let mut child = spawn_cli(&node, &["run", "while read -r line; do echo \"got $line\"; done; exit 3", "-i", "-f"]);
+    let mut stdin = child.stdin.take().unwrap();
+    let mut transcript = BufReader::new(child.stdout.take().unwrap());
     for n in 0..5 {
-        writeln!(typed, "line {n}").unwrap();
-        assert_eq!(line_of(&mut said), format!("got line {n}\n"));
+        writeln!(stdin, "line {n}").unwrap();
+        assert_eq!(next_line(&mut transcript), format!("got line {n}\n"));
     }
-    drop(typed);
-    assert_eq!(line_of(&mut said), "");
+    drop(stdin);
+    assert_eq!(next_line(&mut transcript), "");
     assert_eq!(child.wait().unwrap().code(), Some(3));
-    leaves_nothing(&node);
+    delete_jobs_and_assert_clean(&node);
 }
 
 #[test]
-fn who_follows_ends_as_the_job_does_whatever_there_is_still_to_read() {
+fn follow_exits_with_the_job_despite_unread_input() {
     let node = Node::qemu();
-    let mut open = follows(&node, &["run", "echo hi; exit 3", "-i", "-f"]);
-    let typed = open.stdin.take().unwrap();
-    let mut said = String::new();
-    open.stdout.take().unwrap().read_to_string(&mut said).unwrap();
-    assert_eq!((&*said, open.wait().unwrap().code()), ("hi\n", Some(3)), "nothing was typed, and nothing ended");
-    drop(typed);
+    let mut open = spawn_cli(&node, &["run", "echo hi; exit 3", "-i", "-f"]);
+    let stdin = open.stdin.take().unwrap();
+    let mut transcript = String::new();
+    open.stdout.take().unwrap().read_to_string(&mut transcript).unwrap();
+    assert_eq!((&*transcript, open.wait().unwrap().code()), ("hi\n", Some(3)), "nothing was typed, and nothing ended");
+    drop(stdin);
     let head = node.shell("sh", "seq 1 1000 | blixard run 'head -n 1' -i -f");
     assert_eq!((String::from_utf8_lossy(&head.stdout), head.status.code()), ("1\n".into(), Some(0)));
-    leaves_nothing(&node);
+    delete_jobs_and_assert_clean(&node);
 }
 
 #[test]
-fn what_can_t_be_given_whole_is_not_taken_for_whole() {
+fn oversized_input_cancels_the_job() {
     let node = Node::qemu();
-    let much = node.shell("sh", "head -c 2M /dev/zero | blixard run 'wc -c' -i -f");
-    let said = String::from_utf8_lossy(&much.stderr);
-    assert!(said.contains("a job is given 1024 KiB to read at most"), "{said}");
-    assert_eq!(much.status.code(), Some(125), "none of the codes of a job");
-    assert_eq!(end_of(&node, 1), "cancelled");
-    assert_eq!(out(&node, 1), "");
-    leaves_nothing(&node);
+    let oversized = node.shell("sh", "head -c 2M /dev/zero | blixard run 'wc -c' -i -f");
+    let transcript = String::from_utf8_lossy(&oversized.stderr);
+    assert!(transcript.contains("a job is given 1024 KiB to read at most"), "{transcript}");
+    assert_eq!(oversized.status.code(), Some(125), "none of the codes of a job");
+    assert_eq!(final_state(&node, 1), "cancelled");
+    assert_eq!(job_stdout(&node, 1), "");
+    delete_jobs_and_assert_clean(&node);
 }
 
 #[test]
-fn what_was_given_in_part_is_gone_on_with_by_its_key() {
+fn partial_input_resumes_by_idempotency_key() {
     let mut node = Node::qemu();
     for _ in 0..2 {
-        let whole = node.shell("sh", "seq 3 | blixard run 'wc -l' -i -f id=whole");
-        assert_eq!((&*text_of(&whole.stdout), whole.status.code()), ("3\n", Some(0)));
+        let complete = node.shell("sh", "seq 3 | blixard run 'wc -l' -i -f id=whole");
+        assert_eq!((&*lossy_text(&complete.stdout), complete.status.code()), ("3\n", Some(0)));
     }
-    let mut cut = follows(&node, &["run", "wc -l", "-i", "id=cut"]);
+    let mut cut = spawn_cli(&node, &["run", "wc -l", "-i", "id=cut"]);
     let mut input = cut.stdin.take().unwrap();
     input.write_all(b"1\n").unwrap();
     let status = node.mount().join("jobs/2/status");
-    let has_some = || std::fs::read_to_string(&status).is_ok_and(|status| status.contains("\ninput 2 so far\n"));
-    until(&node, "what it was given", has_some);
+    let has_partial_input =
+        || std::fs::read_to_string(&status).is_ok_and(|status| status.contains("\ninput 2 so far\n"));
+    wait_for(&node, "what it was given", has_partial_input);
     // Who goes down has ended nobody's input.
     node.kill();
     drop(input);
     cut.wait().unwrap();
     node.start();
     let other = node.shell("sh", "seq 2 4 | blixard run 'wc -l' -i -f id=cut");
-    assert!(other.status.code() == Some(125) && text_of(&other.stderr).contains("job 2 was given something else"));
-    let whole = node.shell("sh", "seq 3 | blixard run 'wc -l' -i -f id=cut");
-    assert_eq!((&*text_of(&whole.stdout), whole.status.code()), ("3\n", Some(0)));
-    leaves_nothing(&node);
+    assert!(other.status.code() == Some(125) && lossy_text(&other.stderr).contains("job 2 was given something else"));
+    let complete = node.shell("sh", "seq 3 | blixard run 'wc -l' -i -f id=cut");
+    assert_eq!((&*lossy_text(&complete.stdout), complete.status.code()), ("3\n", Some(0)));
+    delete_jobs_and_assert_clean(&node);
 }
 
 #[test]
-fn who_is_told_to_end_does_so_although_nobody_reads_what_it_prints() {
+fn cli_exits_on_sigterm_while_its_stdout_is_blocked() {
     let node = Node::qemu();
-    let mut child = follows(&node, &["run", "yes", "-f"]);
-    let mut said = BufReader::new(child.stdout.take().unwrap());
-    assert_eq!(line_of(&mut said), "y\n");
+    let mut child = spawn_cli(&node, &["run", "yes", "-f"]);
+    let mut transcript = BufReader::new(child.stdout.take().unwrap());
+    assert_eq!(next_line(&mut transcript), "y\n");
     // By then it has more to say than the pipe takes.
-    until(&node, "enough output", || node.shell("sh", "blixard logs 1").stdout.len() > 1 << 20);
+    wait_for(&node, "enough output", || node.shell("sh", "blixard logs 1").stdout.len() > 1 << 20);
     kill_process(Pid::from_child(&child), Signal::TERM).unwrap();
-    assert_eq!((child.wait().unwrap().code(), &*end_of(&node, 1)), (Some(130), "cancelled"));
-    leaves_nothing(&node);
+    assert_eq!((child.wait().unwrap().code(), &*final_state(&node, 1)), (Some(130), "cancelled"));
+    delete_jobs_and_assert_clean(&node);
 }
 
 #[test]
-fn a_folder_is_given_whole_or_not_at_all() {
+fn input_directory_is_delivered_completely_or_not_at_all() {
     let node = Node::qemu();
-    let said = |output: Output| format!("{}{}", text_of(&output.stdout), text_of(&output.stderr));
+    let transcript = |output: Output| format!("{}{}", lossy_text(&output.stdout), lossy_text(&output.stderr));
     let run = |command: &str, more: &str| {
         let line = format!("d=$(mktemp -d) && mkdir $d/a && echo of > $d/a/b && ln -s b $d/a/c && {more}");
         node.shell("sh", &format!("{line} blixard run '{command}' --files $d -f; code=$?; rm -r $d; exit $code"))
     };
     let same = run("cat a/b a/c; readlink a/c; cat; exit 3", "");
-    assert_eq!((same.status.code(), &*text_of(&same.stdout)), (Some(3), "of\nof\nb\n"));
-    let much = run("echo never", "head -c 2M /dev/zero > $d/large;");
-    assert!(much.status.code() == Some(125) && said(much).contains("1024 KiB"));
-    assert_eq!((end_of(&node, 2), out(&node, 2)), ("cancelled".to_owned(), String::new()));
+    assert_eq!((same.status.code(), &*lossy_text(&same.stdout)), (Some(3), "of\nof\nb\n"));
+    let oversized = run("echo never", "head -c 2M /dev/zero > $d/large;");
+    assert!(oversized.status.code() == Some(125) && transcript(oversized).contains("1024 KiB"));
+    assert_eq!((final_state(&node, 2), job_stdout(&node, 2)), ("cancelled".to_owned(), String::new()));
     let none = node.shell("sh", "blixard run true --files /nowhere");
-    assert!(none.status.code() == Some(1) && said(none).contains("No such file"));
+    assert!(none.status.code() == Some(1) && transcript(none).contains("No such file"));
     assert_eq!(new_job(&node, "cmd=true in=none"), 3, "there was no other job");
-    assert_eq!(end_of(&node, 3), "succeeded");
+    assert_eq!(final_state(&node, 3), "succeeded");
     // Cut off between two files, where tar(1) sees no fault.
     let cut = new_job(&node, "cmd='echo never' in=files");
     let archive = node.shell("sh", "d=$(mktemp -d) && echo 1 > $d/a && tar -C $d -c a; rm -r $d").stdout;
     std::fs::write(node.mount().join(format!("jobs/{cut}/in")), &archive[..1_024]).unwrap();
-    assert_eq!((end_of(&node, cut), out(&node, cut)), ("failed".to_owned(), String::new()));
+    assert_eq!((final_state(&node, cut), job_stdout(&node, cut)), ("failed".to_owned(), String::new()));
     assert!(node.read(&format!("jobs/{cut}/result")).contains("no whole tar archive"));
     // What can't be kept is told.
     let pipe = new_job(&node, "cmd='mkfifo p'");
-    assert_eq!(end_of(&node, pipe), "succeeded");
+    assert_eq!(final_state(&node, pipe), "succeeded");
     let result = node.read(&format!("jobs/{pipe}/result"));
     assert!(result.contains("files-lost p: neither a file nor a folder nor a link\n"), "{result}");
-    leaves_nothing(&node);
+    delete_jobs_and_assert_clean(&node);
 }
 
 #[test]
-fn everybody_sees_what_a_job_prints_while_it_does() {
+fn all_readers_see_output_while_the_job_runs() {
     let node = Node::qemu();
     let id = new_job(&node, "cmd='while read -r line; do echo \"got $line\"; done' in=open");
     let open = || BufReader::new(std::fs::File::open(node.mount().join(format!("jobs/{id}/out"))).unwrap());
     let (mut one, mut other) = (open(), open());
-    let mut logs = follows(&node, &["logs", "-f", &id.to_string()]);
+    let mut logs = spawn_cli(&node, &["logs", "-f", &id.to_string()]);
     let mut third = BufReader::new(logs.stdout.take().unwrap());
     let mut input = std::fs::File::options().write(true).open(node.mount().join(format!("jobs/{id}/in"))).unwrap();
     for n in 0..3 {
         input.write_all(format!("{n}\n").as_bytes()).unwrap();
         let expected = format!("got {n}\n");
-        assert_eq!([line_of(&mut one), line_of(&mut other), line_of(&mut third)], [&*expected, &*expected, &*expected]);
+        assert_eq!(
+            [next_line(&mut one), next_line(&mut other), next_line(&mut third)],
+            [&*expected, &*expected, &*expected]
+        );
         let so_far: String = (0..=n).map(|n| format!("got {n}\n")).collect();
         let now = node.shell("sh", &format!("blixard logs {id}"));
         assert_eq!(String::from_utf8_lossy(&now.stdout), so_far, "who does not want to wait");
     }
     drop(input);
-    assert_eq!(end_of(&node, id), "succeeded");
-    assert_eq!([line_of(&mut one), line_of(&mut other), line_of(&mut third)], ["", "", ""]);
+    assert_eq!(final_state(&node, id), "succeeded");
+    assert_eq!([next_line(&mut one), next_line(&mut other), next_line(&mut third)], ["", "", ""]);
     assert!(logs.wait().unwrap().success());
-    assert_eq!(out(&node, id), "got 0\ngot 1\ngot 2\n", "who comes later sees the same");
-    leaves_nothing(&node);
+    assert_eq!(job_stdout(&node, id), "got 0\ngot 1\ngot 2\n", "who comes later sees the same");
+    delete_jobs_and_assert_clean(&node);
 }
 
 #[test]
-fn what_is_too_long_is_cut_and_says_so() {
+fn excess_output_is_truncated_with_a_marker() {
     let node = Node::qemu();
     let id = new_job(&node, "cmd='head -c 5000 /dev/zero; echo end >&2' output=1K in=none");
-    assert_eq!(end_of(&node, id), "succeeded");
-    let printed = whole(&node, &format!("jobs/{id}/out"));
-    assert_eq!(&printed[..1024], &[0; 1024]);
-    assert_eq!(&printed[1024..], b"\n# cut: 3976 bytes more\n");
+    assert_eq!(final_state(&node, id), "succeeded");
+    let stdout = read_bytes(&node, &format!("jobs/{id}/out"));
+    assert_eq!(&stdout[..1024], &[0; 1024]);
+    assert_eq!(&stdout[1024..], b"\n# cut: 3976 bytes more\n");
     assert_eq!(node.value(&format!("jobs/{id}/result"), "out").as_deref(), Some("5000"));
-    leaves_nothing(&node);
+    delete_jobs_and_assert_clean(&node);
 }
 
 #[test]
-fn the_end_of_keep_takes_everything_with_it() {
+fn expired_job_is_removed_completely() {
     let node = Node::qemu();
     let mut events = BufReader::new(std::fs::File::open(node.mount().join("jobs/events")).unwrap());
     let ids: Vec<u64> = (0..3).map(|n| new_job(&node, &format!("cmd='echo {n}' keep=100ms in=none"))).collect();
     let mut gone = 0;
     while gone < ids.len() {
-        let line = line_of(&mut events);
+        let line = next_line(&mut events);
         assert!(!line.is_empty(), "the events ended");
         gone += usize::from(line.ends_with(" removed\n"));
     }
     assert_eq!(node.read("jobs/list").lines().count(), 1);
-    nothing_is_left(&node);
+    assert_no_job_resources(&node);
 }

@@ -72,7 +72,7 @@ impl Expected {
         let mut lost = Vec::new();
         for file in files {
             let old = std::fs::read(self.0.path().join(file)).unwrap();
-            let new = facts(file, &shown(node, file, &old));
+            let new = facts(file, &current_contents(node, file, &old));
             let is_checked = |key: &str| !VOLATILE_KEYS.contains(&key) && !ignored(file).contains(&key);
             let missing = facts(file, &old).into_iter().filter(|fact| is_checked(&fact.0) && !new.contains(fact));
             lost.extend(missing.map(|(key, value)| format!("{file}: {key} {value}")));
@@ -86,7 +86,7 @@ fn name(file: &str) -> &str {
 }
 
 /// What the node shows for an expected file. Some of those describe a file of the tree without being a copy of it.
-fn shown(node: &Node, file: &str, old: &[u8]) -> Vec<u8> {
+fn current_contents(node: &Node, file: &str, old: &[u8]) -> Vec<u8> {
     let path = node.mount().join(file);
     let read = |path: &Path| std::fs::read(path).unwrap_or_else(|error| panic!("{file}: {error}"));
     match name(file) {

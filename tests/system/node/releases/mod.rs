@@ -2,11 +2,11 @@
 
 mod expected;
 
-use super::secure::until;
+use super::secure::poll_until;
 use super::support::{Node, images, simulated};
 use crate::support::releases;
 use crate::support::releases::Release;
-use blixard::engine::log::{Log, Member, OpenOptions, RaftLog, Snapshot};
+use blixard::engine::log::{Log, RaftLog, RaftMember, RaftOptions, Snapshot};
 use blixard::engine::state::{ENTRY_FORMAT, STATE_FORMAT};
 use expected::Expected;
 use std::collections::{BTreeMap, BTreeSet};
@@ -63,11 +63,11 @@ fn newest_snapshot_format(node: &Node) -> u8 {
 fn await_migrated(node: &Node) {
     assert_eq!(node.value("status", "rules"), Some(ENTRY_FORMAT.to_string()));
     assert_eq!(stamp(node), Some(ENTRY_FORMAT));
-    until("a snapshot in the new format", || newest_snapshot_format(node) == STATE_FORMAT);
+    poll_until("a snapshot in the new format", || newest_snapshot_format(node) == STATE_FORMAT);
 }
 
 #[test]
-fn the_data_directory_of_every_release_opens_whole() {
+fn data_dir_of_every_release_opens_without_loss() {
     for release in Release::all() {
         let (mut node, expected) = unpacked(release);
         node.start();
@@ -84,7 +84,7 @@ fn the_data_directory_of_every_release_opens_whole() {
 }
 
 #[test]
-fn the_backup_of_every_release_is_restored_whole() {
+fn backup_of_every_release_restores_without_loss() {
     for release in Release::all() {
         let expected = Expected::of(release);
         let mut node = node_at_time_of(&expected);
@@ -100,9 +100,9 @@ fn the_backup_of_every_release_is_restored_whole() {
 }
 
 /// A daemon that gets SIGKILL when this is dropped.
-struct Doomed(Child);
+struct KillOnDrop(Child);
 
-impl Drop for Doomed {
+impl Drop for KillOnDrop {
     fn drop(&mut self) {
         self.0.kill().unwrap();
         self.0.wait().unwrap();
@@ -120,8 +120,8 @@ fn kill_while_stamping(node: &Node) {
     let nonblocking = rustix::fs::OFlags::NONBLOCK.bits() as i32;
     let mut fifo = std::fs::File::options().read(true).write(true).custom_flags(nonblocking).open(&temporary).unwrap();
     while fifo.write(&[0; 4096]).is_ok() {}
-    let daemon = Doomed(node.spawn());
-    until("the write of the stamp", || {
+    let daemon = KillOnDrop(node.spawn());
+    poll_until("the write of the stamp", || {
         let descriptors = std::fs::read_dir(format!("/proc/{}/fd", daemon.0.id())).unwrap().flatten();
         let has_fifo = descriptors.filter_map(|entry| std::fs::read_link(entry.path()).ok()).any(|to| to == temporary);
         has_fifo && std::fs::read_link(format!("/proc/{}/exe", daemon.0.id())).is_ok_and(|exe| exe.ends_with("blixard"))
@@ -144,8 +144,8 @@ fn a_migration_that_is_killed_at_any_step_resumes() {
     kill_while_stamping(&node);
     assert_eq!((stamp(&node), snapshots(&node)), (Some(Release::FIRST.0), old_snapshots));
     // With the new stamp and watermark, and half of the new snapshot.
-    let daemon = Doomed(node.spawn());
-    until("the new snapshot", || newest_snapshot_format(&node) == STATE_FORMAT);
+    let daemon = KillOnDrop(node.spawn());
+    poll_until("the new snapshot", || newest_snapshot_format(&node) == STATE_FORMAT);
     drop(daemon);
     let newest = snapshots(&node).pop_last().unwrap();
     let bytes = std::fs::read(&newest).unwrap();
@@ -177,7 +177,7 @@ fn contents(directory: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
 fn files_changed_by_refused_start(node: &Node, reason: &str) -> Vec<String> {
     let before = contents(&node.data());
     assert!(!node.spawn().wait().unwrap().success());
-    let trace = node.trace_text();
+    let trace = node.log_text();
     let message = trace.lines().last().unwrap();
     assert!(message.contains(reason) && message.contains("nothing was changed"), "{trace}");
     let after = contents(&node.data());
@@ -203,7 +203,7 @@ fn a_newer_or_unknown_stamp_is_refused_before_anything_is_touched() {
 async fn a_newer_snapshot_or_entry_is_refused_without_a_stamp() {
     for (is_snapshot, newer) in [(true, STATE_FORMAT + 1), (false, ENTRY_FORMAT + 1)] {
         let (node, _) = unpacked(Release::FIRST);
-        let opened = RaftLog::open(&node.data().join("log"), &Member::alone(1), OpenOptions::default()).await;
+        let opened = RaftLog::open(&node.data().join("log"), &RaftMember::standalone(1), RaftOptions::default()).await;
         let (log, _committed) = opened.unwrap();
         if is_snapshot {
             let mut bytes = log.snapshot().await.unwrap().unwrap().bytes.to_vec();
@@ -231,7 +231,7 @@ fn a_replay_that_contradicts_the_audit_trail_is_refused() {
 }
 
 #[test]
-fn everything_that_a_release_offered_is_still_there() {
+fn interface_of_every_release_still_exists() {
     let mut node = simulated();
     let populate = releases::directory().join("populate");
     let interface = releases::directory().join("interface");

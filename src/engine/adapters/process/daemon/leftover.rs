@@ -1,9 +1,9 @@
 //! What a job may leave: processes, if its shim was killed, its cgroup, and folders.
 
-use crate::engine::adapters::process::limits::GONE_WITHIN;
-use crate::engine::adapters::process::plan::Plan;
+use crate::engine::adapters::process::limits::KILL_TIMEOUT;
+use crate::engine::adapters::process::plan::ShimPlan;
 use crate::engine::host::process::{Process, start_ticks};
-use crate::engine::host::{Groups, HostError};
+use crate::engine::host::{CgroupTree, HostError};
 use crate::util::blocking;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -14,23 +14,24 @@ use std::sync::Arc;
 ///
 /// # Errors
 /// Somebody is still there: a sentence.
-pub(crate) async fn end_group(plan: &Plan) -> Result<(), String> {
-    let ending = async {
-        for folder in &plan.cgroups {
-            let procs = folder.join("cgroup.procs");
-            while let Some(process) = first_of(&procs).map_err(|error| format!("{}: {error}", procs.display()))? {
+pub(crate) async fn kill_cgroup(plan: &ShimPlan) -> Result<(), String> {
+    let killing = async {
+        for dir in &plan.cgroups {
+            let procs = dir.join("cgroup.procs");
+            while let Some(process) = first_process(&procs).map_err(|error| format!("{}: {error}", procs.display()))? {
                 process.kill().map_err(|error| format!("process {}: {error}", process.pid()))?;
-                process.ended().await;
+                process.exited().await;
             }
         }
         Ok(())
     };
-    let late = |_| format!("processes of job {} are still there after {}s", plan.order.job, GONE_WITHIN.as_secs());
-    tokio::time::timeout(GONE_WITHIN, ending).await.map_err(late)?
+    let timed_out =
+        |_| format!("processes of job {} are still there after {}s", plan.order.job, KILL_TIMEOUT.as_secs());
+    tokio::time::timeout(KILL_TIMEOUT, killing).await.map_err(timed_out)?
 }
 
 /// A process of the group that can't be mistaken for another one.
-fn first_of(procs: &Path) -> io::Result<Option<Process>> {
+fn first_process(procs: &Path) -> io::Result<Option<Process>> {
     for pid in members(procs)? {
         let Some(ticks) = start_ticks(pid)? else { continue };
         if let Some(process) = Process::open(pid, ticks)?
@@ -53,7 +54,7 @@ fn members(procs: &Path) -> io::Result<Vec<u32>> {
     }
 }
 
-pub(super) async fn remove_group(groups: &Arc<Groups>, plan: &Plan) -> Result<(), HostError> {
+pub(super) async fn remove_cgroup(groups: &Arc<CgroupTree>, plan: &ShimPlan) -> Result<(), HostError> {
     let (groups, group) = (groups.clone(), plan.group.clone());
     blocking::run(move || groups.remove(&group)).await.map_err(HostError)?
 }
@@ -62,23 +63,23 @@ pub(super) async fn remove_group(groups: &Arc<Groups>, plan: &Plan) -> Result<()
 ///
 /// # Errors
 /// The system's.
-pub(crate) async fn remove_folder(folder: PathBuf) -> io::Result<()> {
+pub(crate) async fn remove_tree(dir: PathBuf) -> io::Result<()> {
     // Most often there is none, and another thread need not be asked for that.
-    if std::fs::symlink_metadata(&folder).is_err_and(|error| error.kind() == io::ErrorKind::NotFound) {
+    if std::fs::symlink_metadata(&dir).is_err_and(|error| error.kind() == io::ErrorKind::NotFound) {
         return Ok(());
     }
-    blocking::run(move || remove_all_of(&folder)).await.map_err(io::Error::other)?
+    blocking::run(move || remove_tree_blocking(&dir)).await.map_err(io::Error::other)?
 }
 
 /// The same, by this thread.
-pub(crate) fn remove_all_of(folder: &Path) -> io::Result<()> {
-    match std::fs::remove_dir_all(folder) {
+pub(crate) fn remove_tree_blocking(dir: &Path) -> io::Result<()> {
+    match std::fs::remove_dir_all(dir) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
         _ => Ok(()),
     }
 }
 
 /// Removes what is removed with its parent at the latest.
-pub(super) async fn discard(folder: PathBuf) {
-    let _ = remove_folder(folder).await;
+pub(super) async fn discard(dir: PathBuf) {
+    let _ = remove_tree(dir).await;
 }

@@ -2,9 +2,9 @@
 //! there is no more, since there is no shim.
 
 use crate::engine::adapters::process::limits::CHUNK_BYTES;
-use crate::engine::adapters::process::shim::client::{Link, failed};
-use crate::engine::adapters::process::shim::protocol::{Reply, Request};
-use crate::engine::adapters::{AdapterError, Output, Which};
+use crate::engine::adapters::process::shim::client::{ShimClient, run_dir_error};
+use crate::engine::adapters::process::shim::protocol::{ShimReply, ShimRequest};
+use crate::engine::adapters::{AdapterError, JobOutput, OutputStream};
 use crate::util::blocking;
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -14,23 +14,23 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-pub(crate) struct Printed {
+pub(crate) struct ShimOutputReader {
     run_dir: PathBuf,
-    which: Which,
+    stream: OutputStream,
     file: Option<Arc<File>>,
     /// The shim is gone: what is in the file is all.
     complete: bool,
 }
 
-impl Printed {
-    pub(crate) fn new(run_dir: &Path, which: Which) -> Printed {
-        Printed { run_dir: run_dir.to_owned(), which, file: None, complete: false }
+impl ShimOutputReader {
+    pub(crate) fn new(run_dir: &Path, stream: OutputStream) -> ShimOutputReader {
+        ShimOutputReader { run_dir: run_dir.to_owned(), stream, file: None, complete: false }
     }
 
-    async fn written(&mut self, offset: u64, count: usize) -> io::Result<Bytes> {
+    async fn read_file(&mut self, offset: u64, count: usize) -> io::Result<Bytes> {
         let file = match &self.file {
             Some(file) => file.clone(),
-            None => match File::open(self.run_dir.join(self.which.name())) {
+            None => match File::open(self.run_dir.join(self.stream.name())) {
                 Ok(file) => self.file.insert(Arc::new(file)).clone(),
                 // The job has printed nothing so far.
                 Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Bytes::new()),
@@ -50,25 +50,25 @@ impl Printed {
     /// Returns when there is more than that, or no more to come.
     async fn wait(&mut self, offset: u64) -> Result<(), AdapterError> {
         // A connection for each time: the shim has few places, and whoever reads may have paused for good.
-        let Some(mut link) = Link::open(&self.run_dir).await? else {
+        let Some(mut link) = ShimClient::connect(&self.run_dir).await? else {
             self.complete = true;
             return Ok(());
         };
-        let request = Request::More { which: self.which, offset };
-        match link.ask(request, &[]).await.map_err(|error| failed(&self.run_dir, error))? {
+        let request = ShimRequest::More { which: self.stream, offset };
+        match link.request(request, &[]).await.map_err(|error| run_dir_error(&self.run_dir, error))? {
             // The last: asked again, it is refused.
-            Some(Reply::More(_)) | None => {}
-            Some(Reply::Busy) => {
+            Some(ShimReply::More(_)) | None => {}
+            Some(ShimReply::Busy) => {
                 return Err(AdapterError::Failed("too many read the job's output: try again".to_owned()));
             }
-            Some(other) => return Err(failed(&self.run_dir, format!("the job's shim answered '{other}'"))),
+            Some(other) => return Err(run_dir_error(&self.run_dir, format!("the job's shim answered '{other}'"))),
         }
         Ok(())
     }
 }
 
 #[async_trait]
-impl Output for Printed {
+impl JobOutput for ShimOutputReader {
     async fn read(&mut self, offset: u64, count: usize) -> Result<Bytes, AdapterError> {
         if count == 0 {
             return Ok(Bytes::new());
@@ -85,6 +85,6 @@ impl Output for Printed {
     }
 
     async fn read_now(&mut self, offset: u64, count: usize) -> Result<Bytes, AdapterError> {
-        self.written(offset, count).await.map_err(|error| failed(&self.run_dir, error))
+        self.read_file(offset, count).await.map_err(|error| run_dir_error(&self.run_dir, error))
     }
 }

@@ -12,10 +12,10 @@ pub(super) mod rootfs;
 mod seccomp;
 
 use super::limits;
-use super::plan::Plan;
+use super::plan::ShimPlan;
 use nix::sched::{CloneFlags, setns, unshare};
-use prebuilt::Ready;
-use rootfs::{OWN, PLAIN, named, read_only, text_of, tmpfs, write};
+use prebuilt::Prebuilt;
+use rootfs::{BASE_MOUNT_FLAGS, JOB_ETC_DIR, mount_tmpfs, read_small_file, remount_read_only, with_context, write};
 use rustix::fs::{Mode, OFlags};
 use rustix::mount::{MountFlags, mount};
 use std::io;
@@ -23,68 +23,69 @@ use std::os::fd::OwnedFd;
 use std::path::Path;
 
 /// Where the job's work folder is.
-pub(super) const WORK: &str = "/work";
+pub(super) const WORK_DIR: &str = "/work";
 
 /// Namespaces of one's own beside that of processes, in which this one is the first, and the job's root. Gives the work folder.
 ///
 /// # Errors
 /// The kernel refuses.
-pub(super) fn enter(plan: &Plan, ready: Ready) -> io::Result<OwnedFd> {
+pub(super) fn enter(plan: &ShimPlan, prebuilt: Prebuilt) -> io::Result<OwnedFd> {
     // While the host's files are in sight.
-    let etc = etc(plan);
-    match ready.network {
+    let etc = etc_files(plan);
+    match prebuilt.network {
         _ if plan.order.network => {}
-        Some(network) => setns(network, CloneFlags::CLONE_NEWNET).map_err(named("a network"))?,
-        None => network::enter_new().map_err(named("a network"))?,
+        Some(network) => setns(network, CloneFlags::CLONE_NEWNET).map_err(with_context("a network"))?,
+        None => network::enter_new().map_err(with_context("a network"))?,
     }
-    let of_its_own = CloneFlags::CLONE_NEWNS | CloneFlags::CLONE_NEWIPC | CloneFlags::CLONE_NEWUTS;
-    match (&plan.machine, ready.root) {
+    let private_namespaces = CloneFlags::CLONE_NEWNS | CloneFlags::CLONE_NEWIPC | CloneFlags::CLONE_NEWUTS;
+    match (&plan.machine, prebuilt.root) {
         (None, Some(root)) => {
-            setns(root, CloneFlags::CLONE_NEWNS).map_err(named("the root"))?;
-            unshare(of_its_own).map_err(named("new namespaces"))?;
+            setns(root, CloneFlags::CLONE_NEWNS).map_err(with_context("the root"))?;
+            unshare(private_namespaces).map_err(with_context("new namespaces"))?;
         }
         (machine, _) => {
-            unshare(of_its_own).map_err(named("new namespaces"))?;
-            rootfs::make(machine.as_ref())?;
+            unshare(private_namespaces).map_err(with_context("new namespaces"))?;
+            rootfs::build(machine.as_ref())?;
         }
     }
-    rustix::system::sethostname(host_name(plan).as_bytes()).map_err(named("the host name"))?;
-    furnish(plan, &etc)?;
+    rustix::system::sethostname(host_name(plan).as_bytes()).map_err(with_context("the host name"))?;
+    mount_job_dirs(plan, &etc)?;
     let flags = OFlags::DIRECTORY | OFlags::RDONLY | OFlags::CLOEXEC;
-    rustix::fs::open(WORK, flags, Mode::empty()).map_err(named(WORK))
+    rustix::fs::open(WORK_DIR, flags, Mode::empty()).map_err(with_context(WORK_DIR))
 }
 
-fn host_name(plan: &Plan) -> String {
+fn host_name(plan: &ShimPlan) -> String {
     format!("job-{}", plan.order.job)
 }
 
 /// What is the job's own in /etc.
-fn etc(plan: &Plan) -> Vec<(&'static str, Vec<u8>)> {
+fn etc_files(plan: &ShimPlan) -> Vec<(&'static str, Vec<u8>)> {
     let (uid, name) = (plan.uid, host_name(plan));
     let passwd = format!(
-        "root:x:0:0:root:/:/usr/sbin/nologin\njob:x:{uid}:{uid}:job:{WORK}:/bin/sh\nnobody:x:65534:65534:nobody:/:/usr/sbin/nologin\n"
+        "root:x:0:0:root:/:/usr/sbin/nologin\njob:x:{uid}:{uid}:job:{WORK_DIR}:/bin/sh\nnobody:x:65534:65534:nobody:/:/usr/sbin/nologin\n"
     );
     let group = format!("root:x:0:\njob:x:{uid}:\nnogroup:x:65534:\n");
     let mut files = vec![("passwd", passwd.into()), ("group", group.into()), ("hostname", format!("{name}\n").into())];
     if plan.order.network {
-        let of_host = ["hosts", "resolv.conf"].map(|name| Some((name, text_of(&Path::new("/etc").join(name))?)));
-        files.extend(of_host.into_iter().flatten());
+        let host_files =
+            ["hosts", "resolv.conf"].map(|name| Some((name, read_small_file(&Path::new("/etc").join(name))?)));
+        files.extend(host_files.into_iter().flatten());
     } else {
         files.push(("hosts", format!("127.0.0.1 localhost {name}\n::1 localhost\n").into()));
     }
     files
 }
 
-fn furnish(plan: &Plan, etc: &[(&str, Vec<u8>)]) -> io::Result<()> {
-    tmpfs(OWN, &format!("mode=0755,size={},nr_inodes={}", limits::ROOT_BYTES, limits::ROOT_FILES))?;
+fn mount_job_dirs(plan: &ShimPlan, etc: &[(&str, Vec<u8>)]) -> io::Result<()> {
+    mount_tmpfs(JOB_ETC_DIR, &format!("mode=0755,size={},nr_inodes={}", limits::ROOT_BYTES, limits::ROOT_FILES))?;
     for (name, text) in etc {
-        write(&format!("{OWN}/{name}"), text)?;
+        write(&format!("{JOB_ETC_DIR}/{name}"), text)?;
     }
-    read_only(OWN)?;
-    mount("proc", "/proc", "proc", PLAIN | MountFlags::NOEXEC, None).map_err(named("/proc"))?;
+    remount_read_only(JOB_ETC_DIR)?;
+    mount("proc", "/proc", "proc", BASE_MOUNT_FLAGS | MountFlags::NOEXEC, None).map_err(with_context("/proc"))?;
     let (order, uid) = (&plan.order, plan.uid);
-    tmpfs("/tmp", &format!("mode=1777,size={},nr_inodes={}", order.memory_bytes, limits::FILES_MAX))?;
+    mount_tmpfs("/tmp", &format!("mode=1777,size={},nr_inodes={}", order.memory_bytes, limits::FILES_MAX))?;
     // Without a size there would be no limit, and 0 is none.
     let disk_bytes = order.disk_bytes.max(1);
-    tmpfs(WORK, &format!("mode=0700,uid={uid},gid={uid},size={disk_bytes},nr_inodes={}", limits::FILES_MAX))
+    mount_tmpfs(WORK_DIR, &format!("mode=0700,uid={uid},gid={uid},size={disk_bytes},nr_inodes={}", limits::FILES_MAX))
 }

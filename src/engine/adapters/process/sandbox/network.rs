@@ -13,21 +13,21 @@ pub(super) fn enter_new() -> io::Result<()> {
 
 /// Nothing was ever sent in the one of this process. What can't be found out was.
 pub(super) fn is_unused() -> bool {
-    std::fs::read_to_string("/proc/self/net/dev").is_ok_and(|devices| counts_nothing(&devices))
+    std::fs::read_to_string("/proc/self/net/dev").is_ok_and(|devices| has_zero_counters(&devices))
 }
 
 /// Of /proc/net/dev: two lines of titles, and one of figures for each device.
-fn counts_nothing(devices: &str) -> bool {
-    let mut figures = devices.lines().skip(2).map(|line| line.split_once(':').map_or("", |(_, figures)| figures));
-    let is_nothing =
-        |figures: &str| !figures.trim().is_empty() && figures.split_whitespace().all(|figure| figure == "0");
-    figures.next().is_some_and(is_nothing) && figures.next().is_none()
+fn has_zero_counters(devices: &str) -> bool {
+    let mut counters = devices.lines().skip(2).map(|line| line.split_once(':').map_or("", |(_, counters)| counters));
+    let all_zero =
+        |counters: &str| !counters.trim().is_empty() && counters.split_whitespace().all(|counter| counter == "0");
+    counters.next().is_some_and(all_zero) && counters.next().is_none()
 }
 
 /// `ip link set lo up`, as rtnetlink(7) has it: a header and an ifinfomsg, 32 bytes in all.
 fn start_loopback() -> io::Result<()> {
     const NEW_LINK: u16 = 16;
-    const REQUEST_AND_ANSWER: u16 = 1 | 4;
+    const REQUEST_AND_ACK: u16 = 1 | 4;
     const LOOPBACK: i32 = 1;
     const UP: u32 = 1;
     // Without a protocol it is NETLINK_ROUTE, which is 0.
@@ -35,7 +35,7 @@ fn start_loopback() -> io::Result<()> {
     let mut message = Vec::with_capacity(32);
     message.extend_from_slice(&32_u32.to_ne_bytes());
     message.extend_from_slice(&NEW_LINK.to_ne_bytes());
-    message.extend_from_slice(&REQUEST_AND_ANSWER.to_ne_bytes());
+    message.extend_from_slice(&REQUEST_AND_ACK.to_ne_bytes());
     // The sequence and our address; then the family, a gap and the device's kind: whatever they are.
     message.extend_from_slice(&[0; 12]);
     message.extend_from_slice(&LOOPBACK.to_ne_bytes());
@@ -43,9 +43,9 @@ fn start_loopback() -> io::Result<()> {
     message.extend_from_slice(&UP.to_ne_bytes());
     sendto(&kernel, &message, SendFlags::empty(), &SocketAddrNetlink::new(0, 0))?;
     // The answer is an error's number after its header, 0 if there is none, negative else.
-    let mut answer = [0_u8; 128];
-    recv(&kernel, answer.as_mut_slice(), RecvFlags::empty())?;
-    let code: [u8; 4] = answer.get(16..20).and_then(|code| code.try_into().ok()).unwrap_or([0xff; 4]);
+    let mut reply = [0_u8; 128];
+    recv(&kernel, reply.as_mut_slice(), RecvFlags::empty())?;
+    let code: [u8; 4] = reply.get(16..20).and_then(|code| code.try_into().ok()).unwrap_or([0xff; 4]);
     match i32::from_ne_bytes(code) {
         0 => Ok(()),
         code => Err(io::Error::from_raw_os_error(code.saturating_neg())),
@@ -57,13 +57,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_network_in_which_something_was_sent_is_used() {
-        let titles = "Inter-|   Receive       |  Transmit\n face |bytes    packets|bytes    packets\n";
-        assert!(counts_nothing(&format!("{titles}    lo:       0       0    0    0\n")));
+    fn traffic_marks_a_namespace_as_used() {
+        let header = "Inter-|   Receive       |  Transmit\n face |bytes    packets|bytes    packets\n";
+        assert!(has_zero_counters(&format!("{header}    lo:       0       0    0    0\n")));
         for devices in ["", "    lo:      84       1       84    1\n", " lo: 0 0 0\n eth0: 0 0 0\n", "    lo: \n", "lo"]
         {
-            assert!(!counts_nothing(&format!("{titles}{devices}")), "{devices}");
+            assert!(!has_zero_counters(&format!("{header}{devices}")), "{devices}");
         }
-        assert!(!counts_nothing(""));
+        assert!(!has_zero_counters(""));
     }
 }

@@ -6,11 +6,11 @@
 //! one's processes are gone. A job has no right to change a network; what it can leave there are connections that the kernel still knows, and
 //! for them it must have sent something, which the network's only device has counted.
 
-use super::fork::{Forked, OneThread, fork};
+use super::fork::{Forked, SingleThreaded, fork};
 use super::network;
 use super::rootfs;
-use super::rootfs::{MadeFrom, made_from};
-use super::seccomp::Filter;
+use super::rootfs::{RootVersion, current_version};
+use super::seccomp::SyscallFilter;
 use crate::engine::adapters::process::plan;
 use nix::sched::{CloneFlags, setns, unshare};
 use rustix::process::{Pid, chroot, fchdir};
@@ -25,68 +25,73 @@ const NETWORKS_MAX: usize = 16;
 
 /// What a shim is handed of it. What is not there it makes itself, or finds out why that can't be.
 #[derive(Debug)]
-pub(crate) struct Ready {
+pub(crate) struct Prebuilt {
     pub(crate) root: Option<Rc<OwnedFd>>,
     pub(crate) network: Option<OwnedFd>,
     /// The host's /proc, which is out of sight from the root.
     pub(crate) proc: Rc<File>,
-    pub(crate) filter: Rc<Filter>,
+    pub(crate) filter: Rc<SyscallFilter>,
 }
 
 /// What there is.
 #[derive(Debug)]
-pub(crate) struct Stock {
-    host: Host,
-    root: Option<(Rc<OwnedFd>, MadeFrom)>,
+pub(crate) struct NamespaceCache {
+    host: HostNamespaces,
+    root: Option<(Rc<OwnedFd>, RootVersion)>,
     networks: Vec<OwnedFd>,
     /// Those of shims that run.
-    lent: HashMap<Pid, OwnedFd>,
+    in_use: HashMap<Pid, OwnedFd>,
     proc: Rc<File>,
-    filter: Rc<Filter>,
+    filter: Rc<SyscallFilter>,
 }
 
 /// Where this process is at home.
 #[derive(Debug)]
-struct Host {
+struct HostNamespaces {
     root: File,
     mounts: File,
     network: File,
-    processes: File,
+    pid_namespace: File,
 }
 
-impl Stock {
-    pub(crate) fn new() -> io::Result<Stock> {
-        let processes = File::open("/proc/self/ns/pid")?;
-        let host = Host { root: plan::open("/".as_ref())?, mounts: mounts()?, network: network()?, processes };
-        let (proc, filter) = (Rc::new(plan::open("/proc".as_ref())?), Rc::new(Filter::new()?));
-        Ok(Stock { host, root: None, networks: Vec::new(), lent: HashMap::new(), proc, filter })
+impl NamespaceCache {
+    pub(crate) fn new() -> io::Result<NamespaceCache> {
+        let pid_namespace = File::open("/proc/self/ns/pid")?;
+        let host = HostNamespaces {
+            root: plan::open("/".as_ref())?,
+            mounts: open_mount_namespace()?,
+            network: open_network_namespace()?,
+            pid_namespace,
+        };
+        let (proc, filter) = (Rc::new(plan::open("/proc".as_ref())?), Rc::new(SyscallFilter::new()?));
+        Ok(NamespaceCache { host, root: None, networks: Vec::new(), in_use: HashMap::new(), proc, filter })
     }
 
     /// For the next job.
     ///
     /// # Errors
     /// This process is not at home any more.
-    pub(crate) fn next(&mut self) -> io::Result<Ready> {
+    pub(crate) fn take_prebuilt(&mut self) -> io::Result<Prebuilt> {
         let network = match self.networks.pop() {
-            None if self.lent.len() < NETWORKS_MAX => self.host.make_network()?.ok(),
+            None if self.in_use.len() < NETWORKS_MAX => self.host.make_network()?.ok(),
             network => network,
         };
-        let made_from = made_from();
-        if self.root.as_ref().is_none_or(|(_, from)| *from != made_from) {
-            self.root = self.host.make_root()?.ok().map(|root| (Rc::new(root), made_from));
+        let version = current_version();
+        if self.root.as_ref().is_none_or(|(_, cached_version)| *cached_version != version) {
+            self.root = self.host.make_root()?.ok().map(|root| (Rc::new(root), version));
         }
         let root = self.root.as_ref().map(|(root, _)| root.clone());
-        Ok(Ready { root, network, proc: self.proc.clone(), filter: self.filter.clone() })
+        Ok(Prebuilt { root, network, proc: self.proc.clone(), filter: self.filter.clone() })
     }
 
     /// Becomes two, of which the new one is the first process of a pid namespace.
     ///
     /// # Errors
     /// This process is not at home any more. Within: there is no other process.
-    pub(crate) fn fork_first(&self, one_thread: &OneThread) -> io::Result<io::Result<Forked>> {
-        let forked = unshare(CloneFlags::CLONE_NEWPID).map_err(io::Error::from).and_then(|()| fork(one_thread));
+    pub(crate) fn fork_as_init(&self, single_threaded: &SingleThreaded) -> io::Result<io::Result<Forked>> {
+        let forked = unshare(CloneFlags::CLONE_NEWPID).map_err(io::Error::from).and_then(|()| fork(single_threaded));
         if !matches!(forked, Ok(Forked::Child)) {
-            setns(&self.host.processes, CloneFlags::CLONE_NEWPID)?;
+            setns(&self.host.pid_namespace, CloneFlags::CLONE_NEWPID)?;
         }
         Ok(forked)
     }
@@ -94,29 +99,30 @@ impl Stock {
     /// In a copy of this process, which has no use for it and ends without looking at it again. It is not freed: that would cost more, since a
     /// copy's memory is copied where it is written to.
     pub(crate) fn close(&self) {
-        let host = [&self.host.root, &self.host.mounts, &self.host.network, &self.host.processes].map(File::as_raw_fd);
-        let networks = self.networks.iter().chain(self.lent.values()).map(OwnedFd::as_raw_fd);
+        let host =
+            [&self.host.root, &self.host.mounts, &self.host.network, &self.host.pid_namespace].map(File::as_raw_fd);
+        let networks = self.networks.iter().chain(self.in_use.values()).map(OwnedFd::as_raw_fd);
         for fd in host.into_iter().chain(networks) {
             let _ = nix::unistd::close(fd);
         }
     }
 
     /// The host's mounts are others.
-    pub(crate) fn forget_root(&mut self) {
+    pub(crate) fn invalidate_root(&mut self) {
         self.root = None;
     }
 
     /// This shim has it.
-    pub(crate) fn lend(&mut self, shim: Pid, ready: Ready) {
-        self.lent.extend(ready.network.map(|network| (shim, network)));
+    pub(crate) fn mark_in_use(&mut self, shim: Pid, prebuilt: Prebuilt) {
+        self.in_use.extend(prebuilt.network.map(|network| (shim, network)));
     }
 
     /// This shim has ended, and whether it has seen the end of all that could reach the network.
     ///
     /// # Errors
     /// This process is not at home any more.
-    pub(crate) fn take_back(&mut self, shim: Pid, all_ended: bool) -> io::Result<()> {
-        let Some(network) = self.lent.remove(&shim).filter(|_| all_ended) else { return Ok(()) };
+    pub(crate) fn recycle(&mut self, shim: Pid, all_ended: bool) -> io::Result<()> {
+        let Some(network) = self.in_use.remove(&shim).filter(|_| all_ended) else { return Ok(()) };
         if self.host.is_unused(&network)? {
             self.networks.push(network);
         }
@@ -124,24 +130,24 @@ impl Stock {
     }
 }
 
-impl Host {
+impl HostNamespaces {
     fn make_root(&self) -> io::Result<io::Result<OwnedFd>> {
-        let made = unshare(CloneFlags::CLONE_NEWNS).map_err(io::Error::from).and_then(|()| {
+        let created = unshare(CloneFlags::CLONE_NEWNS).map_err(io::Error::from).and_then(|()| {
             // The new one's: once the root is made, nothing of /proc is in sight.
-            let made = mounts()?;
-            rootfs::make(None).map(|()| OwnedFd::from(made))
+            let created = open_mount_namespace()?;
+            rootfs::build(None).map(|()| OwnedFd::from(created))
         });
         setns(&self.mounts, CloneFlags::CLONE_NEWNS)?;
         // That led to the namespace's root, which need not be the one that this process has.
         fchdir(&self.root)?;
         chroot(".")?;
-        Ok(made)
+        Ok(created)
     }
 
     fn make_network(&self) -> io::Result<io::Result<OwnedFd>> {
-        let made = network::enter_new().and_then(|()| network().map(OwnedFd::from));
+        let created = network::enter_new().and_then(|()| open_network_namespace().map(OwnedFd::from));
         setns(&self.network, CloneFlags::CLONE_NEWNET)?;
-        Ok(made)
+        Ok(created)
     }
 
     fn is_unused(&self, network: impl AsFd) -> io::Result<bool> {
@@ -151,10 +157,10 @@ impl Host {
     }
 }
 
-fn mounts() -> io::Result<File> {
+fn open_mount_namespace() -> io::Result<File> {
     File::open("/proc/self/ns/mnt")
 }
 
-fn network() -> io::Result<File> {
+fn open_network_namespace() -> io::Result<File> {
     File::open("/proc/self/ns/net")
 }

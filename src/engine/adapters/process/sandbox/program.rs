@@ -11,9 +11,9 @@ const SHELL: &std::ffi::CStr = c"/bin/sh";
 
 pub(crate) struct Program {
     /// Where it may be, in the order in which it is looked for.
-    places: Vec<CString>,
-    words: Vec<CString>,
-    variables: Vec<CString>,
+    candidates: Vec<CString>,
+    argv: Vec<CString>,
+    env: Vec<CString>,
 }
 
 impl Program {
@@ -21,48 +21,46 @@ impl Program {
     ///
     /// # Errors
     /// There is no word, or one has a NUL in it.
-    pub(crate) fn new(words: &[String], variables: &BTreeMap<String, String>) -> io::Result<Program> {
-        let name = words.first().ok_or_else(|| io::Error::other("there is no program"))?;
-        let places = if name.contains('/') {
+    pub(crate) fn new(argv: &[String], env: &BTreeMap<String, String>) -> io::Result<Program> {
+        let name = argv.first().ok_or_else(|| io::Error::other("there is no program"))?;
+        let candidates = if name.contains('/') {
             vec![name.clone()]
         } else {
-            let path = variables.get("PATH").map_or("", String::as_str);
+            let path = env.get("PATH").map_or("", String::as_str);
             // An empty one is the working folder.
-            path.split(':')
-                .map(|folder| if folder.is_empty() { name.clone() } else { format!("{folder}/{name}") })
-                .collect()
+            path.split(':').map(|dir| if dir.is_empty() { name.clone() } else { format!("{dir}/{name}") }).collect()
         };
-        let all =
+        let to_c_strings =
             |texts: &mut dyn Iterator<Item = String>| texts.map(CString::new).collect::<Result<Vec<_>, NulError>>();
         Ok(Program {
-            places: all(&mut places.into_iter())?,
-            words: all(&mut words.iter().cloned())?,
-            variables: all(&mut variables.iter().map(|(name, value)| format!("{name}={value}")))?,
+            candidates: to_c_strings(&mut candidates.into_iter())?,
+            argv: to_c_strings(&mut argv.iter().cloned())?,
+            env: to_c_strings(&mut env.iter().map(|(name, value)| format!("{name}={value}")))?,
         })
     }
 
     /// Comes back only if it can't be started.
-    pub(super) fn become_it(&self) -> io::Error {
-        let mut why = Errno::ENOENT;
-        for place in &self.places {
-            let mut error = exec(place, &self.words, &self.variables);
+    pub(super) fn execute(&self) -> io::Error {
+        let mut errno = Errno::ENOENT;
+        for candidate in &self.candidates {
+            let mut error = exec(candidate, &self.argv, &self.env);
             if error == Errno::ENOEXEC {
-                let script = [&[SHELL.to_owned(), place.clone()], self.words.get(1..).unwrap_or_default()].concat();
-                error = exec(SHELL, &script, &self.variables);
+                let script = [&[SHELL.to_owned(), candidate.clone()], self.argv.get(1..).unwrap_or_default()].concat();
+                error = exec(SHELL, &script, &self.env);
             }
             match error {
                 Errno::ENOENT | Errno::ENOTDIR => {}
                 // There may be one behind it that may be started.
-                Errno::EACCES => why = error,
+                Errno::EACCES => errno = error,
                 error => return error.into(),
             }
         }
-        why.into()
+        errno.into()
     }
 }
 
-fn exec(path: &std::ffi::CStr, words: &[CString], variables: &[CString]) -> Errno {
-    match execve(path, words, variables) {
+fn exec(path: &std::ffi::CStr, argv: &[CString], env: &[CString]) -> Errno {
+    match execve(path, argv, env) {
         Err(error) => error,
         Ok(never) => match never {},
     }
@@ -72,18 +70,18 @@ fn exec(path: &std::ffi::CStr, words: &[CString], variables: &[CString]) -> Errn
 mod tests {
     use super::*;
 
-    fn places(name: &str, path: Option<&str>) -> Vec<String> {
-        let variables = path.map(|path| ("PATH".to_owned(), path.to_owned())).into_iter().collect();
-        let program = Program::new(&[name.to_owned()], &variables).unwrap();
-        program.places.into_iter().map(|place| place.into_string().unwrap()).collect()
+    fn candidates_for(name: &str, path: Option<&str>) -> Vec<String> {
+        let env = path.map(|path| ("PATH".to_owned(), path.to_owned())).into_iter().collect();
+        let program = Program::new(&[name.to_owned()], &env).unwrap();
+        program.candidates.into_iter().map(|candidate| candidate.into_string().unwrap()).collect()
     }
 
     #[test]
-    fn it_is_looked_for_as_execvp_does() {
-        assert_eq!(places("true", Some("/usr/bin:/bin")), ["/usr/bin/true", "/bin/true"]);
-        assert_eq!(places("true", Some("/bin:")), ["/bin/true", "true"]);
-        assert_eq!(places("./true", Some("/bin")), ["./true"]);
-        assert_eq!(places("true", None), ["true"]);
+    fn path_lookup_matches_execvp() {
+        assert_eq!(candidates_for("true", Some("/usr/bin:/bin")), ["/usr/bin/true", "/bin/true"]);
+        assert_eq!(candidates_for("true", Some("/bin:")), ["/bin/true", "true"]);
+        assert_eq!(candidates_for("./true", Some("/bin")), ["./true"]);
+        assert_eq!(candidates_for("true", None), ["true"]);
         assert!(Program::new(&[], &BTreeMap::new()).is_err());
     }
 }

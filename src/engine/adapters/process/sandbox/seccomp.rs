@@ -35,14 +35,14 @@ const FORBIDDEN: &[i64] = &[
 
 /// Sockets that a job may have. Others are of no network namespace (vsock(7): the hypervisor would be near), or seldom looked at; and what waits in those
 /// of netlink(7) is in nobody's cgroup: a job of a few MiB could take all of the host's memory. The C library does without them.
-const FAMILIES: &[i32] = &[libc::AF_UNIX, libc::AF_INET, libc::AF_INET6];
+const ALLOWED_FAMILIES: &[i32] = &[libc::AF_UNIX, libc::AF_INET, libc::AF_INET6];
 
 /// Calls of the x32 ABI begin here, with the same effects. No processor but x86 has any.
-const X32: u32 = 0x4000_0000;
+const X32_SYSCALL_BIT: u32 = 0x4000_0000;
 
 /// Where a filter finds what it looks at: the call's number, and the half of its first argument in which all is that is asked here (seccomp(2)).
-const NUMBER: u32 = 0;
-const FIRST_ARGUMENT: u32 = if cfg!(target_endian = "little") { 16 } else { 20 };
+const NUMBER_OFFSET: u32 = 0;
+const FIRST_ARGUMENT_OFFSET: u32 = if cfg!(target_endian = "little") { 16 } else { 20 };
 
 /// Programs for other processors, whose calls have other numbers, are killed from here on: a process that starts none of them does not notice.
 ///
@@ -50,9 +50,9 @@ const FIRST_ARGUMENT: u32 = if cfg!(target_endian = "little") { 16 } else { 20 }
 ///
 /// # Errors
 /// This processor is not known, or the kernel has no such filters.
-pub(super) fn forbid_other_processors() -> io::Result<()> {
-    let processor = TargetArch::try_from(std::env::consts::ARCH).map_err(io::Error::other)?;
-    let filter = SeccompFilter::new(BTreeMap::new(), SeccompAction::Allow, SeccompAction::Trap, processor);
+pub(super) fn forbid_other_architectures() -> io::Result<()> {
+    let architecture = TargetArch::try_from(std::env::consts::ARCH).map_err(io::Error::other)?;
+    let filter = SeccompFilter::new(BTreeMap::new(), SeccompAction::Allow, SeccompAction::Trap, architecture);
     let program = BpfProgram::try_from(filter.map_err(io::Error::other)?).map_err(io::Error::other)?;
     apply_filter(&program).map_err(io::Error::other)
 }
@@ -62,35 +62,35 @@ pub(super) fn forbid_other_processors() -> io::Result<()> {
 /// The kernel asks each new filter about every call that there is, to know what is always allowed. So a call is found by halves in here: one after the
 /// other that took a quarter of a millisecond of each job's start.
 #[derive(Debug)]
-pub(crate) struct Filter(BpfProgram);
+pub(crate) struct SyscallFilter(BpfProgram);
 
-impl Filter {
+impl SyscallFilter {
     /// # Errors
     /// It can't be so long.
-    pub(crate) fn new() -> io::Result<Filter> {
-        let mut program = vec![load(NUMBER)];
-        program.extend(when(libc::BPF_JGE, X32, &[refuse(libc::ENOSYS)])?);
-        let calls: Vec<_> = calls()?.into_iter().collect();
-        program.extend(by_halves(&calls)?);
-        Ok(Filter(program))
+    pub(crate) fn new() -> io::Result<SyscallFilter> {
+        let mut program = vec![load(NUMBER_OFFSET)];
+        program.extend(when(libc::BPF_JGE, X32_SYSCALL_BIT, &[refuse(libc::ENOSYS)])?);
+        let calls: Vec<_> = syscall_rules()?.into_iter().collect();
+        program.extend(binary_search(&calls)?);
+        Ok(SyscallFilter(program))
     }
 
     /// From here on they are refused to this process and to all that it makes.
     ///
     /// # Errors
     /// The kernel has no such filters.
-    pub(super) fn forbid(&self) -> io::Result<()> {
+    pub(super) fn install(&self) -> io::Result<()> {
         apply_filter(&self.0).map_err(io::Error::other)
     }
 }
 
 /// By number, what is said of each that is not just allowed.
-fn calls() -> io::Result<BTreeMap<u32, BpfProgram>> {
-    let mut clone = vec![load(FIRST_ARGUMENT)];
+fn syscall_rules() -> io::Result<BTreeMap<u32, BpfProgram>> {
+    let mut clone = vec![load(FIRST_ARGUMENT_OFFSET)];
     clone.extend(when(libc::BPF_JSET, libc::CLONE_NEWUSER.unsigned_abs(), &[refuse(libc::EPERM)])?);
     clone.push(allow());
-    let mut socket = vec![load(FIRST_ARGUMENT)];
-    for family in FAMILIES {
+    let mut socket = vec![load(FIRST_ARGUMENT_OFFSET)];
+    for family in ALLOWED_FAMILIES {
         socket.extend(when(libc::BPF_JEQ, family.unsigned_abs(), &[allow()])?);
     }
     socket.push(refuse(libc::EPERM));
@@ -102,40 +102,40 @@ fn calls() -> io::Result<BTreeMap<u32, BpfProgram>> {
         (libc::SYS_socket, socket),
         (libc::SYS_clone3, vec![refuse(libc::ENOSYS)]),
     ];
-    let number = |(call, said)| Ok((u32::try_from(call).map_err(io::Error::other)?, said));
+    let number = |(call, action)| Ok((u32::try_from(call).map_err(io::Error::other)?, action));
     refused.chain(others).map(number).collect()
 }
 
-fn by_halves(calls: &[(u32, BpfProgram)]) -> io::Result<BpfProgram> {
+fn binary_search(calls: &[(u32, BpfProgram)]) -> io::Result<BpfProgram> {
     let (below, rest) = calls.split_at(calls.len() / 2);
-    let Some(((call, said), above)) = rest.split_first() else { return Ok(vec![allow()]) };
-    let mut program = when(libc::BPF_JEQ, *call, said)?;
-    program.extend(when(libc::BPF_JGE, *call, &by_halves(above)?)?);
-    program.extend(by_halves(below)?);
+    let Some(((call, action), above)) = rest.split_first() else { return Ok(vec![allow()]) };
+    let mut program = when(libc::BPF_JEQ, *call, action)?;
+    program.extend(when(libc::BPF_JGE, *call, &binary_search(above)?)?);
+    program.extend(binary_search(below)?);
     Ok(program)
 }
 
 /// Does this if what was loaded compares so; else goes on behind it.
-fn when(comparison: u32, with: u32, then: &[sock_filter]) -> io::Result<BpfProgram> {
-    let over = u8::try_from(then.len()).map_err(io::Error::other)?;
-    let compare = sock_filter { jf: over, ..step(libc::BPF_JMP | comparison | libc::BPF_K, with) };
+fn when(comparison: u32, operand: u32, then: &[sock_filter]) -> io::Result<BpfProgram> {
+    let skip = u8::try_from(then.len()).map_err(io::Error::other)?;
+    let compare = sock_filter { jf: skip, ..instruction(libc::BPF_JMP | comparison | libc::BPF_K, operand) };
     Ok([&[compare], then].concat())
 }
 
-fn load(from: u32) -> sock_filter {
-    step(libc::BPF_LD | libc::BPF_W | libc::BPF_ABS, from)
+fn load(offset: u32) -> sock_filter {
+    instruction(libc::BPF_LD | libc::BPF_W | libc::BPF_ABS, offset)
 }
 
 fn allow() -> sock_filter {
-    step(libc::BPF_RET | libc::BPF_K, SeccompAction::Allow.into())
+    instruction(libc::BPF_RET | libc::BPF_K, SeccompAction::Allow.into())
 }
 
 fn refuse(errno: i32) -> sock_filter {
-    step(libc::BPF_RET | libc::BPF_K, SeccompAction::Errno(errno.unsigned_abs()).into())
+    instruction(libc::BPF_RET | libc::BPF_K, SeccompAction::Errno(errno.unsigned_abs()).into())
 }
 
 /// The codes of all steps are below 256 (linux/bpf_common.h).
-fn step(code: u32, k: u32) -> sock_filter {
+fn instruction(code: u32, k: u32) -> sock_filter {
     sock_filter { code: code as u16, jt: 0, jf: 0, k }
 }
 
@@ -144,7 +144,7 @@ mod tests {
     use super::*;
 
     /// What the kernel would say, and after how many steps.
-    fn say(program: &[sock_filter], number: u32, argument: u32) -> (u32, usize) {
+    fn interpret(program: &[sock_filter], number: u32, argument: u32) -> (u32, usize) {
         let (mut at, mut loaded) = (0, 0);
         let mut steps = 0;
         loop {
@@ -152,7 +152,7 @@ mod tests {
             let jump = |holds: bool| usize::from(if holds { jt } else { jf });
             (at, steps) = (at + 1, steps + 1);
             match u32::from(code) {
-                0x20 => loaded = if k == NUMBER { number } else { argument },
+                0x20 => loaded = if k == NUMBER_OFFSET { number } else { argument },
                 0x15 => at += jump(loaded == k),
                 0x35 => at += jump(loaded >= k),
                 0x45 => at += jump(loaded & k != 0),
@@ -163,9 +163,9 @@ mod tests {
     }
 
     #[test]
-    fn each_call_is_allowed_or_refused_as_it_is_listed() {
-        let Filter(program) = Filter::new().unwrap();
-        let [allowed, eperm, enosys] = [allow(), refuse(libc::EPERM), refuse(libc::ENOSYS)].map(|said| said.k);
+    fn each_system_call_is_allowed_or_denied_as_listed() {
+        let SyscallFilter(program) = SyscallFilter::new().unwrap();
+        let [allowed, eperm, enosys] = [allow(), refuse(libc::EPERM), refuse(libc::ENOSYS)].map(|action| action.k);
         for number in 0..1_000_u32 {
             let call = i64::from(number);
             let expected = match call {
@@ -174,17 +174,21 @@ mod tests {
                 _ if FORBIDDEN.contains(&call) => eperm,
                 _ => allowed,
             };
-            let (said, steps) = say(&program, number, 0);
-            assert_eq!(said, expected, "{number}");
+            let (action, steps) = interpret(&program, number, 0);
+            assert_eq!(action, expected, "{number}");
             assert!(steps < 20, "{number}: {steps} steps");
-            assert_eq!(say(&program, number | X32, 0).0, enosys, "{number}");
+            assert_eq!(interpret(&program, number | X32_SYSCALL_BIT, 0).0, enosys, "{number}");
         }
-        let of = |call: i64, argument: i32| say(&program, call as u32, argument.unsigned_abs()).0;
-        assert_eq!(of(libc::SYS_clone, libc::CLONE_NEWUSER | libc::SIGCHLD), eperm);
-        assert_eq!(of(libc::SYS_clone, libc::CLONE_VM | libc::CLONE_VFORK | libc::SIGCHLD), allowed);
+        let action_for = |call: i64, argument: i32| interpret(&program, call as u32, argument.unsigned_abs()).0;
+        assert_eq!(action_for(libc::SYS_clone, libc::CLONE_NEWUSER | libc::SIGCHLD), eperm);
+        assert_eq!(action_for(libc::SYS_clone, libc::CLONE_VM | libc::CLONE_VFORK | libc::SIGCHLD), allowed);
         for family in 0..64 {
-            let expected = if FAMILIES.contains(&family) { allowed } else { eperm };
-            assert_eq!([of(libc::SYS_socket, family), of(libc::SYS_socketpair, family)], [expected; 2], "{family}");
+            let expected = if ALLOWED_FAMILIES.contains(&family) { allowed } else { eperm };
+            assert_eq!(
+                [action_for(libc::SYS_socket, family), action_for(libc::SYS_socketpair, family)],
+                [expected; 2],
+                "{family}"
+            );
         }
     }
 }

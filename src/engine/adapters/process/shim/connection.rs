@@ -1,8 +1,8 @@
 //! One connection to a shim: what has come of a request, and what it waits for. Bounded: a line, and what is fed at once. Who asks waits for the
 //! answer before asking again.
 
-use super::protocol::{FEED_BYTES_MAX, LINE_BYTES_MAX, Reply, Request};
-use crate::engine::adapters::Which;
+use super::protocol::{FEED_BYTES_MAX, LINE_BYTES_MAX, ShimReply, ShimRequest};
+use crate::engine::adapters::OutputStream;
 use rustix::event::PollFlags;
 use rustix::io::Errno;
 use std::io::Write;
@@ -11,129 +11,129 @@ use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
 
 /// So much is taken from a connection before others are looked at, in bytes.
-const PIECE_BYTES: usize = 16 << 10;
+const READ_BYTES_MAX: usize = 16 << 10;
 
 /// What an answer waits for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Wants {
+pub(crate) enum DeferredReply {
     /// The job's pipe is to take so many bytes, which are here, and belong there in its input.
     Feed { offset: u64, count: usize },
     /// The output is to be longer than that.
-    More { which: Which, offset: u64 },
+    More { which: OutputStream, offset: u64 },
     /// The job's time is to begin.
-    Begun,
+    ClockStart,
 }
 
 #[derive(Debug)]
-pub(crate) struct Talk {
+pub(crate) struct ShimConnection {
     stream: UnixStream,
     /// What has come and is not done yet.
-    heard: Vec<u8>,
-    wants: Option<Wants>,
-    over: bool,
+    buffer: Vec<u8>,
+    pending: Option<DeferredReply>,
+    closed: bool,
 }
 
-impl Talk {
+impl ShimConnection {
     /// None: it is gone already.
-    pub(crate) fn new(stream: UnixStream) -> Option<Talk> {
+    pub(crate) fn new(stream: UnixStream) -> Option<ShimConnection> {
         stream.set_nonblocking(true).ok()?;
-        Some(Talk { stream, heard: Vec::new(), wants: None, over: false })
+        Some(ShimConnection { stream, buffer: Vec::new(), pending: None, closed: false })
     }
 
     pub(super) fn stream(&self) -> &UnixStream {
         &self.stream
     }
 
-    pub(super) fn goes_on(&self) -> bool {
-        !self.over
+    pub(super) fn is_open(&self) -> bool {
+        !self.closed
     }
 
-    pub(crate) fn waits(&self) -> bool {
-        self.wants.is_some()
+    pub(crate) fn has_pending(&self) -> bool {
+        self.pending.is_some()
     }
 
-    pub(crate) fn feeds(&self) -> bool {
-        !self.over && matches!(self.wants, Some(Wants::Feed { .. }))
+    pub(crate) fn is_feeding(&self) -> bool {
+        !self.closed && matches!(self.pending, Some(DeferredReply::Feed { .. }))
     }
 
-    pub(crate) fn follows(&self) -> bool {
-        matches!(self.wants, Some(Wants::More { .. }))
+    pub(crate) fn is_following(&self) -> bool {
+        matches!(self.pending, Some(DeferredReply::More { .. }))
     }
 
     /// Whoever is at its other end is to say that the job's time begins.
-    pub(crate) fn holds(&self) -> bool {
-        matches!(self.wants, Some(Wants::Begun))
+    pub(crate) fn is_holding(&self) -> bool {
+        matches!(self.pending, Some(DeferredReply::ClockStart))
     }
 
-    pub(super) fn want(&mut self, wants: Wants) {
-        self.wants = Some(wants);
+    pub(super) fn defer(&mut self, pending: DeferredReply) {
+        self.pending = Some(pending);
     }
 
-    /// Takes what has come, by way of `piece`. What is not fed yet when its feeder goes is not fed: it is not counted as taken.
-    pub(super) fn hear(&mut self, flags: PollFlags, piece: &mut [MaybeUninit<u8>]) {
-        if self.waits() {
-            self.over |= flags.intersects(PollFlags::HUP | PollFlags::ERR);
+    /// Takes what has come, by way of `scratch`. What is not fed yet when its feeder goes is not fed: it is not counted as taken.
+    pub(super) fn receive(&mut self, flags: PollFlags, scratch: &mut [MaybeUninit<u8>]) {
+        if self.has_pending() {
+            self.closed |= flags.intersects(PollFlags::HUP | PollFlags::ERR);
             return;
         }
-        let room = (LINE_BYTES_MAX + FEED_BYTES_MAX).saturating_sub(self.heard.len()).min(PIECE_BYTES);
-        let room = room.min(piece.len());
-        match rustix::io::read(&self.stream, piece.get_mut(..room).unwrap_or_default()) {
-            Ok((come, _rest)) if !come.is_empty() => self.heard.extend_from_slice(come),
+        let capacity = (LINE_BYTES_MAX + FEED_BYTES_MAX).saturating_sub(self.buffer.len()).min(READ_BYTES_MAX);
+        let capacity = capacity.min(scratch.len());
+        match rustix::io::read(&self.stream, scratch.get_mut(..capacity).unwrap_or_default()) {
+            Ok((received, _rest)) if !received.is_empty() => self.buffer.extend_from_slice(received),
             Err(Errno::AGAIN | Errno::INTR) => {}
-            Ok(_) | Err(_) => self.over = true,
+            Ok(_) | Err(_) => self.closed = true,
         }
     }
 
     /// The next request that is there as a whole; Some(None): it is not known.
-    pub(crate) fn next(&mut self) -> Option<Option<Request>> {
-        if self.over || self.waits() {
+    pub(crate) fn next_request(&mut self) -> Option<Option<ShimRequest>> {
+        if self.closed || self.has_pending() {
             return None;
         }
-        let Some(end) = self.heard.iter().take(LINE_BYTES_MAX).position(|byte| *byte == b'\n') else {
-            self.over |= self.heard.len() >= LINE_BYTES_MAX;
+        let Some(end) = self.buffer.iter().take(LINE_BYTES_MAX).position(|byte| *byte == b'\n') else {
+            self.closed |= self.buffer.len() >= LINE_BYTES_MAX;
             return None;
         };
-        let line = self.heard.get(..end).unwrap_or_default();
-        let request = str::from_utf8(line).ok().and_then(Request::parse);
-        let follows = match request {
-            Some(Request::Feed { count, .. }) => count,
+        let line = self.buffer.get(..end).unwrap_or_default();
+        let request = str::from_utf8(line).ok().and_then(ShimRequest::parse);
+        let payload_bytes = match request {
+            Some(ShimRequest::Feed { count, .. }) => count,
             _ => 0,
         };
-        if self.heard.len() < end + 1 + follows {
+        if self.buffer.len() < end + 1 + payload_bytes {
             return None;
         }
-        self.heard.drain(..=end);
+        self.buffer.drain(..=end);
         Some(request)
     }
 
-    /// Gives the job's pipe what it takes of what is fed here; `taken` is what it has so far. Gives what it has then.
-    pub(crate) fn feed(&mut self, pipe: &OwnedFd, taken: u64) -> Result<u64, Errno> {
-        let Some(Wants::Feed { offset, count }) = self.wants else { return Ok(taken) };
-        let known = usize::try_from(taken.saturating_sub(offset)).unwrap_or(usize::MAX).min(count);
-        let rest = self.heard.get(known..count).unwrap_or_default();
+    /// Gives the job's pipe what it takes of what is fed here; `accepted` is what it has so far. Gives what it has then.
+    pub(crate) fn feed(&mut self, pipe: &OwnedFd, accepted: u64) -> Result<u64, Errno> {
+        let Some(DeferredReply::Feed { offset, count }) = self.pending else { return Ok(accepted) };
+        let already_written = usize::try_from(accepted.saturating_sub(offset)).unwrap_or(usize::MAX).min(count);
+        let rest = self.buffer.get(already_written..count).unwrap_or_default();
         let written = if rest.is_empty() { 0 } else { rustix::io::write(pipe, rest)? };
-        let now = taken.saturating_add(u64::try_from(written).unwrap_or(0));
+        let total = accepted.saturating_add(u64::try_from(written).unwrap_or(0));
         if written == rest.len() {
-            self.answer(Reply::Taken(now));
+            self.send_reply(ShimReply::Taken(total));
         }
-        Ok(now)
+        Ok(total)
     }
 
-    pub(super) fn tell_of_more(&mut self, which: Which, length: u64) {
-        if let Some(Wants::More { which: wanted, offset }) = self.wants
+    pub(super) fn notify_output(&mut self, which: OutputStream, length: u64) {
+        if let Some(DeferredReply::More { which: wanted, offset }) = self.pending
             && wanted == which
             && length > offset
         {
-            self.answer(Reply::More(length));
+            self.send_reply(ShimReply::More(length));
         }
     }
 
     /// Answers what was asked last. Who does not read answers is given up.
-    pub(crate) fn answer(&mut self, reply: Reply) {
-        if let Some(Wants::Feed { count, .. }) = self.wants.take() {
-            self.heard.drain(..count.min(self.heard.len()));
+    pub(crate) fn send_reply(&mut self, reply: ShimReply) {
+        if let Some(DeferredReply::Feed { count, .. }) = self.pending.take() {
+            self.buffer.drain(..count.min(self.buffer.len()));
         }
         let line = format!("{reply}\n");
-        self.over |= !matches!(self.stream.write(line.as_bytes()), Ok(count) if count == line.len());
+        self.closed |= !matches!(self.stream.write(line.as_bytes()), Ok(count) if count == line.len());
     }
 }

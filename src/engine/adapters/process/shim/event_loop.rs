@@ -1,13 +1,13 @@
 //! The shim's one loop: moves what the job prints and reads, looks at the clock, and answers on the socket, until the job's first process
 //! has ended.
 
-use super::capped_output::{Kept, OutputFile};
-use super::connection::{Talk, Wants};
-use super::init::{self, Children};
-use super::protocol::{Reply, Request};
+use super::capped_output::{CappedOutput, OutputFile};
+use super::connection::{DeferredReply, ShimConnection};
+use super::init::{self, ChildReaper};
+use super::protocol::{ShimReply, ShimRequest};
 use crate::engine::adapters::process::limits::{CHUNK_BYTES, CONNECTIONS_MAX, FOLLOWERS_MAX};
 use crate::engine::adapters::process::plan;
-use crate::engine::adapters::{How, Which};
+use crate::engine::adapters::{AttemptOutcome, OutputStream};
 use crate::engine::host::{BootClock, HostClock};
 use rustix::buffer::spare_capacity;
 use rustix::event::{PollFd, PollFlags, poll};
@@ -22,7 +22,7 @@ use std::os::unix::net::UnixListener;
 
 /// The job's first process.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Job {
+pub(crate) struct MainProcess {
     /// As it is numbered in the job.
     pub(crate) pid: Pid,
     /// As the host counts it.
@@ -30,128 +30,128 @@ pub(crate) struct Job {
 }
 
 /// Our ends of the job's streams.
-pub(crate) struct Streams {
+pub(crate) struct ShimStreams {
     pub(crate) input: Option<OwnedFd>,
     /// Standard output and error, and where they go.
-    pub(super) outputs: [(OwnedFd, Kept<OutputFile>); 2],
+    pub(super) outputs: [(OwnedFd, CappedOutput<OutputFile>); 2],
 }
 
 /// One of the job's outputs.
-struct Stream {
-    which: Which,
+struct OutputPipe {
+    which: OutputStream,
     /// None: it is at its end.
     pipe: Option<OwnedFd>,
-    kept: Kept<OutputFile>,
+    output: CappedOutput<OutputFile>,
 }
 
 /// The job's input.
-struct Input {
+struct InputPipe {
     /// None: it takes no more.
     pipe: Option<OwnedFd>,
-    taken: u64,
+    accepted_bytes: u64,
     /// It is to be closed when nobody feeds it any more.
-    ends: bool,
+    eof_requested: bool,
 }
 
 /// When the job is to be ended, on the clock that goes on while the host sleeps.
-struct Times {
+struct Deadlines {
     timer: OwnedFd,
     /// Its time is over then; and so long it has from then on.
-    over: Option<(u64, u64)>,
+    timeout: Option<(u64, u64)>,
     /// All of it is killed then.
     kill_ns: Option<u64>,
     /// It was asked to end, because of this.
-    asked: Option<How>,
+    stop_reason: Option<AttemptOutcome>,
 }
 
-pub(crate) struct Serve {
+pub(crate) struct ShimLoop {
     listener: UnixListener,
-    children: Children,
-    job: Job,
-    input: Input,
-    outputs: [Stream; 2],
-    times: Times,
-    talks: Vec<Talk>,
+    children: ChildReaper,
+    job: MainProcess,
+    input: InputPipe,
+    outputs: [OutputPipe; 2],
+    deadlines: Deadlines,
+    connections: Vec<ShimConnection>,
     /// Room for what is read; empty between two reads. No more of it is touched than has come: each page that a shim writes to is a fault.
     chunk: Vec<u8>,
     /// When its time began, if that was said.
-    begun_ms: Option<u64>,
+    clock_started_ms: Option<u64>,
 }
 
 /// What there is to wait for. The order is that in which it is looked at: what ends the job by itself comes before what would end it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Source {
+enum EventSource {
     Children,
     Out,
     Err,
     Input,
     Timer,
-    Talk(usize),
+    Connection(usize),
     Listener,
 }
 
-const MS: u64 = 1_000_000;
+const NS_PER_MS: u64 = 1_000_000;
 
-impl Serve {
+impl ShimLoop {
     /// `timeout` is so long, and so long again between SIGTERM and SIGKILL, in milliseconds from now.
     pub(crate) fn new(
         listener: UnixListener,
-        children: Children,
-        job: Job,
-        streams: Streams,
+        children: ChildReaper,
+        job: MainProcess,
+        streams: ShimStreams,
         timeout: Option<(u64, u64)>,
-    ) -> io::Result<Serve> {
-        let Streams { input, outputs: [(out, kept_out), (err, kept_err)] } = streams;
+    ) -> io::Result<ShimLoop> {
+        let ShimStreams { input, outputs: [(out, out_sink), (err, err_sink)] } = streams;
         let timer = timerfd_create(TimerfdClockId::Boottime, TimerfdFlags::CLOEXEC | TimerfdFlags::NONBLOCK)?;
-        let over = timeout.map(|(after_ms, grace_ms)| (later(after_ms), grace_ms));
-        let mut times = Times { timer, over, kill_ns: None, asked: None };
-        times.arm()?;
-        Ok(Serve {
+        let deadline = timeout.map(|(after_ms, grace_ms)| (deadline_ns(after_ms), grace_ms));
+        let mut deadlines = Deadlines { timer, timeout: deadline, kill_ns: None, stop_reason: None };
+        deadlines.arm()?;
+        Ok(ShimLoop {
             listener,
             children,
             job,
-            input: Input { pipe: input, taken: 0, ends: false },
+            input: InputPipe { pipe: input, accepted_bytes: 0, eof_requested: false },
             outputs: [
-                Stream { which: Which::Out, pipe: Some(out), kept: kept_out },
-                Stream { which: Which::Err, pipe: Some(err), kept: kept_err },
+                OutputPipe { which: OutputStream::Out, pipe: Some(out), output: out_sink },
+                OutputPipe { which: OutputStream::Err, pipe: Some(err), output: err_sink },
             ],
-            times,
-            talks: Vec::new(),
+            deadlines,
+            connections: Vec::new(),
             chunk: Vec::with_capacity(CHUNK_BYTES),
-            begun_ms: None,
+            clock_started_ms: None,
         })
     }
 
     /// When its time began, in milliseconds since 1970, if that was later than its start.
-    pub(super) fn begun_ms(&self) -> Option<u64> {
-        self.begun_ms
+    pub(super) fn clock_started_ms(&self) -> Option<u64> {
+        self.clock_started_ms
     }
 
     /// Returns when the job's first process has ended, with how it did, and why it was asked to, if it was.
-    pub(super) fn until_the_job_ends(&mut self) -> io::Result<(WaitStatus, Option<How>)> {
+    pub(super) fn run_until_exit(&mut self) -> io::Result<(WaitStatus, Option<AttemptOutcome>)> {
         loop {
             for (source, flags) in self.wait()? {
                 match source {
-                    Source::Children => {
+                    EventSource::Children => {
                         let job = |(pid, status)| (pid == self.job.pid).then_some(status);
-                        if let Some(status) = self.children.take_leave()?.into_iter().find_map(job) {
-                            return Ok((status, self.times.asked.take()));
+                        if let Some(status) = self.children.reap()?.into_iter().find_map(job) {
+                            return Ok((status, self.deadlines.stop_reason.take()));
                         }
                     }
-                    Source::Out => self.take_output(Which::Out)?,
-                    Source::Err => self.take_output(Which::Err)?,
-                    Source::Input => self.feed(flags),
-                    Source::Timer => self.times.look()?,
-                    Source::Talk(index) => self.talk(index, flags)?,
-                    Source::Listener => self.accept(),
+                    EventSource::Out => self.read_output(OutputStream::Out)?,
+                    EventSource::Err => self.read_output(OutputStream::Err)?,
+                    EventSource::Input => self.feed(flags),
+                    EventSource::Timer => self.deadlines.on_timer()?,
+                    EventSource::Connection(index) => self.serve_connection(index, flags)?,
+                    EventSource::Listener => self.accept(),
                 }
             }
-            if self.talks.iter().any(|talk| talk.holds() && !talk.goes_on()) {
-                let why = "the daemon went while it gave the job its machine".to_owned();
-                self.times.end_within(0, How::Lost(why))?;
+            if self.connections.iter().any(|connection| connection.is_holding() && !connection.is_open()) {
+                let reason = "the daemon went while it gave the job its machine".to_owned();
+                self.deadlines.stop_with_grace(0, AttemptOutcome::Lost(reason))?;
             }
-            self.talks.retain(Talk::goes_on);
-            self.input.close_if_done(&self.talks);
+            self.connections.retain(ShimConnection::is_open);
+            self.input.close_if_done(&self.connections);
         }
     }
 
@@ -162,33 +162,34 @@ impl Serve {
         self.outputs.each_mut().map(|stream| {
             // No more than there is now, so this ends also if somebody outside of the job was given its other end. After a splice(2) it can be more than the
             // pipe's size.
-            let there = stream.pipe.as_ref().and_then(|pipe| rustix::io::ioctl_fionread(pipe).ok()).unwrap_or(0);
-            let mut left = usize::try_from(there).unwrap_or(usize::MAX);
+            let available = stream.pipe.as_ref().and_then(|pipe| rustix::io::ioctl_fionread(pipe).ok()).unwrap_or(0);
+            let mut left = usize::try_from(available).unwrap_or(usize::MAX);
             while left > 0 {
-                match stream.take(chunk) {
+                match stream.read_chunk(chunk) {
                     Ok(count) if count > 0 => left = left.saturating_sub(count),
                     _ => break,
                 }
             }
-            stream.kept.end()
+            stream.output.finish()
         })
     }
 
-    fn wait(&self) -> io::Result<Vec<(Source, PollFlags)>> {
-        let mut sources = vec![(Source::Children, PollFd::new(&self.children, PollFlags::IN))];
-        for (source, stream) in [Source::Out, Source::Err].into_iter().zip(&self.outputs) {
+    fn wait(&self) -> io::Result<Vec<(EventSource, PollFlags)>> {
+        let mut sources = vec![(EventSource::Children, PollFd::new(&self.children, PollFlags::IN))];
+        for (source, stream) in [EventSource::Out, EventSource::Err].into_iter().zip(&self.outputs) {
             sources.extend(stream.pipe.iter().map(|pipe| (source, PollFd::new(pipe, PollFlags::IN))));
         }
-        let wanted = if self.talks.iter().any(Talk::feeds) { PollFlags::OUT } else { PollFlags::empty() };
-        sources.extend(self.input.pipe.iter().map(|pipe| (Source::Input, PollFd::new(pipe, wanted))));
-        sources.push((Source::Timer, PollFd::new(&self.times.timer, PollFlags::IN)));
-        for (index, talk) in self.talks.iter().enumerate() {
+        let wanted =
+            if self.connections.iter().any(ShimConnection::is_feeding) { PollFlags::OUT } else { PollFlags::empty() };
+        sources.extend(self.input.pipe.iter().map(|pipe| (EventSource::Input, PollFd::new(pipe, wanted))));
+        sources.push((EventSource::Timer, PollFd::new(&self.deadlines.timer, PollFlags::IN)));
+        for (index, connection) in self.connections.iter().enumerate() {
             // Who waits for an answer is not listened to, but heard when it goes.
-            let wanted = if talk.waits() { PollFlags::empty() } else { PollFlags::IN };
-            sources.push((Source::Talk(index), PollFd::new(talk.stream(), wanted)));
+            let wanted = if connection.has_pending() { PollFlags::empty() } else { PollFlags::IN };
+            sources.push((EventSource::Connection(index), PollFd::new(connection.stream(), wanted)));
         }
-        if self.talks.len() < CONNECTIONS_MAX {
-            sources.push((Source::Listener, PollFd::new(&self.listener, PollFlags::IN)));
+        if self.connections.len() < CONNECTIONS_MAX {
+            sources.push((EventSource::Listener, PollFd::new(&self.listener, PollFlags::IN)));
         }
         let (sources, mut fds): (Vec<_>, Vec<_>) = sources.into_iter().unzip();
         match poll(&mut fds, None) {
@@ -200,16 +201,16 @@ impl Serve {
         Ok(ready.filter(|(_, flags)| !flags.is_empty()).collect())
     }
 
-    fn take_output(&mut self, which: Which) -> io::Result<()> {
+    fn read_output(&mut self, which: OutputStream) -> io::Result<()> {
         for stream in self.outputs.iter_mut().filter(|stream| stream.which == which) {
-            match stream.take(&mut self.chunk) {
+            match stream.read_chunk(&mut self.chunk) {
                 Ok(0) => stream.pipe = None,
                 Ok(_) | Err(Errno::AGAIN | Errno::INTR) => {}
                 Err(error) => return Err(error.into()),
             }
-            let length = stream.kept.kept();
-            for talk in &mut self.talks {
-                talk.tell_of_more(which, length);
+            let length = stream.output.stored_bytes();
+            for connection in &mut self.connections {
+                connection.notify_output(which, length);
             }
         }
         Ok(())
@@ -218,11 +219,11 @@ impl Serve {
     /// Gives the job what is fed, as much as its pipe takes.
     fn feed(&mut self, flags: PollFlags) {
         let reader_is_gone = flags.intersects(PollFlags::ERR | PollFlags::NVAL);
-        let feeder = self.talks.iter_mut().find(|talk| talk.feeds());
+        let feeder = self.connections.iter_mut().find(|connection| connection.is_feeding());
         let Some(pipe) = &self.input.pipe else { return };
-        if !reader_is_gone && let Some(talk) = feeder {
-            match talk.feed(pipe, self.input.taken) {
-                Ok(taken) => self.input.taken = taken,
+        if !reader_is_gone && let Some(connection) = feeder {
+            match connection.feed(pipe, self.input.accepted_bytes) {
+                Ok(accepted) => self.input.accepted_bytes = accepted,
                 Err(Errno::AGAIN | Errno::INTR) => {}
                 // The job has closed it.
                 Err(_) => self.input.pipe = None,
@@ -231,146 +232,154 @@ impl Serve {
             self.input.pipe = None;
         }
         if self.input.pipe.is_none() {
-            let taken = self.input.taken;
-            self.talks.iter_mut().filter(|talk| talk.feeds()).for_each(|talk| talk.answer(Reply::Closed(taken)));
+            let accepted = self.input.accepted_bytes;
+            self.connections
+                .iter_mut()
+                .filter(|connection| connection.is_feeding())
+                .for_each(|connection| connection.send_reply(ShimReply::Closed(accepted)));
         }
     }
 
     fn accept(&mut self) {
         // One that went away again, or a lack of descriptors: whoever is there is met the next time.
         if let Ok((stream, _)) = self.listener.accept() {
-            self.talks.extend(Talk::new(stream));
+            self.connections.extend(ShimConnection::new(stream));
         }
     }
 
-    fn talk(&mut self, index: usize, flags: PollFlags) -> io::Result<()> {
-        let Some(talk) = self.talks.get_mut(index) else { return Ok(()) };
-        talk.hear(flags, self.chunk.spare_capacity_mut());
+    fn serve_connection(&mut self, index: usize, flags: PollFlags) -> io::Result<()> {
+        let Some(connection) = self.connections.get_mut(index) else { return Ok(()) };
+        connection.receive(flags, self.chunk.spare_capacity_mut());
         loop {
-            let Some(asked) = self.talks.get_mut(index).and_then(Talk::next) else { return Ok(()) };
-            let reply = match asked {
-                Some(request) => self.obey(index, request)?,
-                None => Some(Reply::What),
+            let Some(parsed) = self.connections.get_mut(index).and_then(ShimConnection::next_request) else {
+                return Ok(());
             };
-            if let (Some(reply), Some(talk)) = (reply, self.talks.get_mut(index)) {
-                talk.answer(reply);
+            let reply = match parsed {
+                Some(request) => self.handle_request(index, request)?,
+                None => Some(ShimReply::Unknown),
+            };
+            if let (Some(reply), Some(connection)) = (reply, self.connections.get_mut(index)) {
+                connection.send_reply(reply);
             }
         }
     }
 
     /// None: the answer comes later.
-    fn obey(&mut self, index: usize, request: Request) -> io::Result<Option<Reply>> {
+    fn handle_request(&mut self, index: usize, request: ShimRequest) -> io::Result<Option<ShimReply>> {
         Ok(match request {
-            Request::Job => Some(Reply::Job(Some(self.job.host_pid))),
-            Request::Taken => Some(Reply::Taken(self.input.taken)),
-            Request::EndInput => {
-                self.input.ends = true;
-                Some(Reply::Taken(self.input.taken))
+            ShimRequest::Job => Some(ShimReply::Job(Some(self.job.host_pid))),
+            ShimRequest::Taken => Some(ShimReply::Taken(self.input.accepted_bytes)),
+            ShimRequest::EndInput => {
+                self.input.eof_requested = true;
+                Some(ShimReply::Taken(self.input.accepted_bytes))
             }
-            Request::Cancel { grace_ms } => {
-                self.times.end_within(grace_ms, How::Cancelled)?;
-                Some(Reply::Done)
+            ShimRequest::Cancel { grace_ms } => {
+                self.deadlines.stop_with_grace(grace_ms, AttemptOutcome::Cancelled)?;
+                Some(ShimReply::Done)
             }
-            Request::Feed { offset, count } => {
-                let taken = self.input.taken;
-                if self.input.pipe.is_none() || self.input.ends {
-                    return Ok(Some(Reply::Closed(taken)));
+            ShimRequest::Feed { offset, count } => {
+                let accepted = self.input.accepted_bytes;
+                if self.input.pipe.is_none() || self.input.eof_requested {
+                    return Ok(Some(ShimReply::Closed(accepted)));
                 }
-                if offset > taken {
-                    return Ok(Some(Reply::Gap(taken)));
+                if offset > accepted {
+                    return Ok(Some(ShimReply::Gap(accepted)));
                 }
-                self.want(index, Wants::Feed { offset, count });
+                self.defer_reply(index, DeferredReply::Feed { offset, count });
                 None
             }
-            Request::Hold => {
-                self.want(index, Wants::Begun);
+            ShimRequest::Hold => {
+                self.defer_reply(index, DeferredReply::ClockStart);
                 None
             }
-            Request::Begin { timeout_ms, grace_ms, output_bytes_max } => {
-                self.begun_ms = Some(plan::now_ms());
-                self.outputs.iter_mut().for_each(|stream| stream.kept.limit(output_bytes_max));
-                self.times.over = (timeout_ms > 0).then(|| (later(timeout_ms), grace_ms));
-                self.times.arm()?;
-                self.talks.iter_mut().filter(|talk| talk.holds()).for_each(|talk| talk.answer(Reply::Done));
-                Some(Reply::Done)
+            ShimRequest::Begin { timeout_ms, grace_ms, output_bytes_max } => {
+                self.clock_started_ms = Some(plan::now_ms());
+                self.outputs.iter_mut().for_each(|stream| stream.output.set_limit(output_bytes_max));
+                self.deadlines.timeout = (timeout_ms > 0).then(|| (deadline_ns(timeout_ms), grace_ms));
+                self.deadlines.arm()?;
+                self.connections
+                    .iter_mut()
+                    .filter(|connection| connection.is_holding())
+                    .for_each(|connection| connection.send_reply(ShimReply::Done));
+                Some(ShimReply::Done)
             }
-            Request::More { which, offset } => {
+            ShimRequest::More { which, offset } => {
                 let stream = self.outputs.iter().find(|stream| stream.which == which);
-                let length = stream.map_or(0, |stream| stream.kept.kept());
+                let length = stream.map_or(0, |stream| stream.output.stored_bytes());
                 if length > offset {
-                    return Ok(Some(Reply::More(length)));
+                    return Ok(Some(ShimReply::More(length)));
                 }
-                if self.talks.iter().filter(|talk| talk.follows()).count() >= FOLLOWERS_MAX {
-                    return Ok(Some(Reply::Busy));
+                if self.connections.iter().filter(|connection| connection.is_following()).count() >= FOLLOWERS_MAX {
+                    return Ok(Some(ShimReply::Busy));
                 }
-                self.want(index, Wants::More { which, offset });
+                self.defer_reply(index, DeferredReply::More { which, offset });
                 None
             }
         })
     }
 
-    fn want(&mut self, index: usize, wants: Wants) {
-        if let Some(talk) = self.talks.get_mut(index) {
-            talk.want(wants);
+    fn defer_reply(&mut self, index: usize, pending: DeferredReply) {
+        if let Some(connection) = self.connections.get_mut(index) {
+            connection.defer(pending);
         }
     }
 }
 
-impl Stream {
+impl OutputPipe {
     /// The next that is there. 0: it is at its end.
-    fn take(&mut self, chunk: &mut Vec<u8>) -> Result<usize, Errno> {
+    fn read_chunk(&mut self, chunk: &mut Vec<u8>) -> Result<usize, Errno> {
         let Some(pipe) = &self.pipe else { return Ok(0) };
         let count = rustix::io::read(pipe, spare_capacity(chunk))?;
         if count > 0 {
-            self.kept.take_if_room(chunk);
+            self.output.append_if_space(chunk);
             chunk.clear();
         }
         Ok(count)
     }
 }
 
-impl Input {
-    fn close_if_done(&mut self, talks: &[Talk]) {
-        if self.ends && !talks.iter().any(Talk::feeds) {
+impl InputPipe {
+    fn close_if_done(&mut self, connections: &[ShimConnection]) {
+        if self.eof_requested && !connections.iter().any(ShimConnection::is_feeding) {
             self.pipe = None;
         }
     }
 }
 
-impl Times {
+impl Deadlines {
     /// The timer has gone off: is it time?
-    fn look(&mut self) -> io::Result<()> {
+    fn on_timer(&mut self) -> io::Result<()> {
         let now_ns = HostClock.now_ns();
         if self.kill_ns.is_some_and(|kill_ns| kill_ns <= now_ns) {
             init::kill_all()?;
             self.kill_ns = None;
         }
-        if let Some((over_ns, grace_ms)) = self.over
-            && over_ns <= now_ns
+        if let Some((timeout_ns, grace_ms)) = self.timeout
+            && timeout_ns <= now_ns
         {
-            self.over = None;
-            self.end_within(grace_ms, How::TimedOut)?;
+            self.timeout = None;
+            self.stop_with_grace(grace_ms, AttemptOutcome::TimedOut)?;
         }
         // Set anew it is not readable any more.
         self.arm()
     }
 
     /// Asks all of it to end, and sees to it that it does. The first cause counts; of the times the earliest.
-    fn end_within(&mut self, grace_ms: u64, why: How) -> io::Result<()> {
-        let at_ns = later(grace_ms);
+    fn stop_with_grace(&mut self, grace_ms: u64, reason: AttemptOutcome) -> io::Result<()> {
+        let at_ns = deadline_ns(grace_ms);
         self.kill_ns = Some(self.kill_ns.map_or(at_ns, |before_ns| before_ns.min(at_ns)));
-        self.asked.get_or_insert(why);
-        init::ask_all_to_end()?;
+        self.stop_reason.get_or_insert(reason);
+        init::terminate_all()?;
         self.arm()
     }
 
     fn arm(&mut self) -> io::Result<()> {
-        const NS: u64 = 1_000_000_000;
-        let next_ns = self.over.map(|(over_ns, _)| over_ns).into_iter().chain(self.kill_ns).min();
+        const NS_PER_SECOND: u64 = 1_000_000_000;
+        let next_ns = self.timeout.map(|(timeout_ns, _)| timeout_ns).into_iter().chain(self.kill_ns).min();
         // 0 would stop it.
         let at_ns = next_ns.map_or(0, |next_ns| next_ns.max(1));
-        let seconds = i64::try_from(at_ns / NS).unwrap_or(i64::MAX);
-        let at = Timespec { tv_sec: seconds, tv_nsec: i64::try_from(at_ns % NS).unwrap_or(0) };
+        let seconds = i64::try_from(at_ns / NS_PER_SECOND).unwrap_or(i64::MAX);
+        let at = Timespec { tv_sec: seconds, tv_nsec: i64::try_from(at_ns % NS_PER_SECOND).unwrap_or(0) };
         let once = Itimerspec { it_interval: Timespec { tv_sec: 0, tv_nsec: 0 }, it_value: at };
         timerfd_settime(&self.timer, TimerfdTimerFlags::ABSTIME, &once)?;
         Ok(())
@@ -378,6 +387,6 @@ impl Times {
 }
 
 /// So long from now, on the boot clock.
-fn later(after_ms: u64) -> u64 {
-    HostClock.now_ns().saturating_add(after_ms.saturating_mul(MS))
+fn deadline_ns(after_ms: u64) -> u64 {
+    HostClock.now_ns().saturating_add(after_ms.saturating_mul(NS_PER_MS))
 }

@@ -19,23 +19,23 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
 /// One copy.
-pub(crate) struct Copy<'c> {
+pub(crate) struct TreeCopy<'c> {
     /// Whose the copies are.
     owner: u32,
     into: BorrowedFd<'c>,
     /// Files with several names, and the first one that each has in the copy: as with the job, it takes room once.
-    named: HashMap<u64, PathBuf>,
+    hard_links: HashMap<u64, PathBuf>,
     /// The names in there, in bytes.
-    named_bytes: usize,
-    lost: Lost,
+    hard_link_bytes: usize,
+    errors: CopyErrors,
 }
 
 /// What could not be copied: sentences, the first few.
-pub(crate) type Lost = Vec<String>;
+pub(crate) type CopyErrors = Vec<String>;
 
 /// Is there anything in the folder?
-pub(crate) fn is_empty(folder: BorrowedFd<'_>) -> io::Result<bool> {
-    let mut entries = Dir::read_from(folder)?;
+pub(crate) fn is_empty(dir: BorrowedFd<'_>) -> io::Result<bool> {
+    let mut entries = Dir::read_from(dir)?;
     Ok(!entries.any(|entry| entry.is_ok_and(|e| !is_dots(e.file_name()))))
 }
 
@@ -47,8 +47,8 @@ fn is_dots(name: &CStr) -> bool {
 ///
 /// # Errors
 /// No more than what the host keeps for itself.
-pub(super) fn check_room(on: impl AsFd, bytes: u64) -> io::Result<()> {
-    let disk = fstatvfs(on)?;
+pub(super) fn check_free_space(fd: impl AsFd, bytes: u64) -> io::Result<()> {
+    let disk = fstatvfs(fd)?;
     let reserve = limits::RESERVE_BYTES.min(disk.f_blocks.saturating_mul(disk.f_frsize) / 2);
     // Some file systems don't count files, and have 0 of them.
     let files_reserve = limits::RESERVE_FILES.min(disk.f_files / 2);
@@ -58,40 +58,41 @@ pub(super) fn check_room(on: impl AsFd, bytes: u64) -> io::Result<()> {
     Ok(())
 }
 
-impl Copy<'_> {
+impl TreeCopy<'_> {
     /// Copies what is in one folder, of one file system, into another, which is empty. Goes on behind what can't be copied.
-    pub(crate) fn all(owner: u32, from: BorrowedFd<'_>, into: BorrowedFd<'_>) -> Lost {
-        let mut copy = Copy { owner, into, named: HashMap::new(), named_bytes: 0, lost: Lost::new() };
-        copy.folder(from, into, Path::new(""), 0);
-        copy.lost
+    pub(crate) fn run(owner: u32, from: BorrowedFd<'_>, into: BorrowedFd<'_>) -> CopyErrors {
+        let mut copy =
+            TreeCopy { owner, into, hard_links: HashMap::new(), hard_link_bytes: 0, errors: CopyErrors::new() };
+        copy.copy_dir(from, into, Path::new(""), 0);
+        copy.errors
     }
 
-    fn folder(&mut self, from: BorrowedFd<'_>, into: BorrowedFd<'_>, path: &Path, depth: usize) {
+    fn copy_dir(&mut self, from: BorrowedFd<'_>, into: BorrowedFd<'_>, path: &Path, depth: usize) {
         let entries = match Dir::read_from(from) {
             Ok(entries) => entries,
-            Err(error) => return self.say(path, error),
+            Err(error) => return self.record_error(path, error),
         };
         for entry in entries {
             let entry = match entry {
                 Ok(entry) if is_dots(entry.file_name()) => continue,
                 Ok(entry) => entry,
-                Err(error) => return self.say(path, error),
+                Err(error) => return self.record_error(path, error),
             };
             let name = entry.file_name();
             let path = path.join(OsStr::from_bytes(name.to_bytes()));
-            if let Err(why) = self.entry(from, into, name, &path, depth) {
-                self.say(&path, why);
+            if let Err(reason) = self.copy_entry(from, into, name, &path, depth) {
+                self.record_error(&path, reason);
             }
         }
     }
 
-    fn say(&mut self, path: &Path, why: impl std::fmt::Display) {
-        if self.lost.len() < limits::FILES_LOST_MAX {
-            self.lost.push(format!("{}: {why}", path.display()));
+    fn record_error(&mut self, path: &Path, reason: impl std::fmt::Display) {
+        if self.errors.len() < limits::COPY_ERRORS_MAX {
+            self.errors.push(format!("{}: {reason}", path.display()));
         }
     }
 
-    fn entry(
+    fn copy_entry(
         &mut self,
         from: BorrowedFd<'_>,
         into: BorrowedFd<'_>,
@@ -99,23 +100,23 @@ impl Copy<'_> {
         path: &Path,
         depth: usize,
     ) -> io::Result<()> {
-        let found = statat(from, name, AtFlags::SYMLINK_NOFOLLOW)?;
-        check_room(into, u64::try_from(found.st_blocks).unwrap_or(0).saturating_mul(512))?;
-        match FileType::from_raw_mode(found.st_mode) {
-            FileType::RegularFile if found.st_nlink > 1 => match self.named.get(&found.st_ino) {
+        let stat = statat(from, name, AtFlags::SYMLINK_NOFOLLOW)?;
+        check_free_space(into, u64::try_from(stat.st_blocks).unwrap_or(0).saturating_mul(512))?;
+        match FileType::from_raw_mode(stat.st_mode) {
+            FileType::RegularFile if stat.st_nlink > 1 => match self.hard_links.get(&stat.st_ino) {
                 Some(first) => Ok(linkat(self.into, first, into, name, AtFlags::empty())?),
                 // Copied once for each name, they might take more room than there is.
-                None if self.named_bytes >= limits::NAMES_BYTES_MAX => {
+                None if self.hard_link_bytes >= limits::HARD_LINK_BYTES_MAX => {
                     Err(io::Error::other("it has several names, and too many others have, too"))
                 }
                 None => {
-                    self.file(from, into, name, &found)?;
-                    self.named_bytes += path.as_os_str().len();
-                    self.named.insert(found.st_ino, path.to_owned());
+                    self.copy_file(from, into, name, &stat)?;
+                    self.hard_link_bytes += path.as_os_str().len();
+                    self.hard_links.insert(stat.st_ino, path.to_owned());
                     Ok(())
                 }
             },
-            FileType::RegularFile => self.file(from, into, name, &found),
+            FileType::RegularFile => self.copy_file(from, into, name, &stat),
             FileType::Symlink => {
                 symlinkat(readlinkat(from, name, Vec::new())?, into, name)?;
                 let (owner, group) = self.owner();
@@ -129,19 +130,19 @@ impl Copy<'_> {
                 let inner = openat(from, name, flags, Mode::empty())?;
                 mkdirat(into, name, Mode::RWXU)?;
                 let copy = openat(into, name, flags, Mode::empty())?;
-                self.folder(inner.as_fd(), copy.as_fd(), path, depth + 1);
-                self.finish(&copy, &found)
+                self.copy_dir(inner.as_fd(), copy.as_fd(), path, depth + 1);
+                self.set_owner_and_mode(&copy, &stat)
             }
             _ => Err(io::Error::other("neither a file nor a folder nor a link")),
         }
     }
 
-    fn file(&self, from: BorrowedFd<'_>, into: BorrowedFd<'_>, name: &CStr, found: &Stat) -> io::Result<()> {
+    fn copy_file(&self, from: BorrowedFd<'_>, into: BorrowedFd<'_>, name: &CStr, stat: &Stat) -> io::Result<()> {
         let reading = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
         let from = openat(from, name, reading, Mode::empty())?;
         let writing = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         let copy = openat(into, name, writing, Mode::RUSR | Mode::WUSR)?;
-        let length = u64::try_from(found.st_size).unwrap_or(0);
+        let length = u64::try_from(stat.st_size).unwrap_or(0);
         ftruncate(&copy, length)?;
         let mut at = 0;
         while at < length {
@@ -153,27 +154,27 @@ impl Copy<'_> {
             let mut read = start;
             seek(&copy, SeekFrom::Start(start))?;
             while read < end {
-                let piece = (end - read).min(limits::PIECE_BYTES);
-                check_room(&copy, piece)?;
-                let count = usize::try_from(piece).unwrap_or(usize::MAX);
+                let chunk_bytes = (end - read).min(limits::SPACE_CHECK_BYTES);
+                check_free_space(&copy, chunk_bytes)?;
+                let count = usize::try_from(chunk_bytes).unwrap_or(usize::MAX);
                 if sendfile(&copy, &from, Some(&mut read), count)? == 0 {
                     break;
                 }
             }
             at = end;
         }
-        self.finish(&copy, found)
+        self.set_owner_and_mode(&copy, stat)
     }
 
     fn owner(&self) -> (Option<Uid>, Option<Gid>) {
         (Some(Uid::from_raw(self.owner)), Some(Gid::from_raw(self.owner)))
     }
 
-    fn finish(&self, copy: &OwnedFd, found: &Stat) -> io::Result<()> {
+    fn set_owner_and_mode(&self, copy: &OwnedFd, stat: &Stat) -> io::Result<()> {
         let (owner, group) = self.owner();
         rustix::fs::fchown(copy, owner, group)?;
-        fchmod(copy, Mode::from_raw_mode(found.st_mode as RawMode & 0o777))?;
-        debug_assert!(fstat(copy).is_ok_and(|made| made.st_uid == self.owner));
+        fchmod(copy, Mode::from_raw_mode(stat.st_mode as RawMode & 0o777))?;
+        debug_assert!(fstat(copy).is_ok_and(|copy_stat| copy_stat.st_uid == self.owner));
         Ok(())
     }
 }
@@ -194,13 +195,13 @@ mod tests {
     use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt, symlink};
     use std::path::Path;
 
-    fn copy(from: &Path, into: &Path) -> Lost {
+    fn copy(from: &Path, into: &Path) -> CopyErrors {
         let open = |path| File::open(path).unwrap();
-        Copy::all(rustix::process::getuid().as_raw(), open(from).as_fd(), open(into).as_fd())
+        TreeCopy::run(rustix::process::getuid().as_raw(), open(from).as_fd(), open(into).as_fd())
     }
 
     #[test]
-    fn files_folders_and_links_are_copied_and_nothing_else() {
+    fn only_files_directories_and_links_are_copied() {
         let (from, into) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         let (a, b) = (from.path(), into.path());
         assert!(is_empty(File::open(a).unwrap().as_fd()).unwrap());
@@ -219,14 +220,14 @@ mod tests {
         let (copied, mut end) = (File::open(b.join("hole")).unwrap(), [0; 3]);
         copied.read_exact_at(&mut end, 1 << 40).unwrap();
         assert_eq!(&end, b"end");
-        let found = copied.metadata().unwrap();
-        assert_eq!(found.len(), (1 << 40) + 3);
-        assert!(found.blocks() < 1000, "{} blocks: the hole was filled", found.blocks());
+        let stat = copied.metadata().unwrap();
+        assert_eq!(stat.len(), (1 << 40) + 3);
+        assert!(stat.blocks() < 1000, "{} blocks: the hole was filled", stat.blocks());
         assert_eq!(std::fs::read_dir(b).unwrap().count(), 2, "no pipe");
     }
 
     #[test]
-    fn what_has_many_names_takes_room_once() {
+    fn hard_links_are_preserved() {
         let (from, into) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         std::fs::create_dir(from.path().join("inner")).unwrap();
         std::fs::write(from.path().join("inner/0"), vec![7; 1 << 16]).unwrap();
@@ -240,15 +241,15 @@ mod tests {
     }
 
     #[test]
-    fn the_depth_is_bounded_and_sentences_are_few() {
+    fn depth_and_error_count_are_limited() {
         let (from, into) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         let deep: std::path::PathBuf = (0..=limits::FILES_DEPTH_MAX).map(|_| "d").collect();
         std::fs::create_dir_all(from.path().join(&deep)).unwrap();
-        for number in 0..limits::FILES_LOST_MAX + 5 {
+        for number in 0..limits::COPY_ERRORS_MAX + 5 {
             let path = from.path().join(format!("pipe{number}"));
             rustix::fs::mknodat(rustix::fs::CWD, path, FileType::Fifo, Mode::RUSR, 0).unwrap();
         }
-        assert_eq!(copy(from.path(), into.path()).len(), limits::FILES_LOST_MAX);
+        assert_eq!(copy(from.path(), into.path()).len(), limits::COPY_ERRORS_MAX);
         assert!(into.path().join(deep.parent().unwrap()).is_dir());
         assert!(!into.path().join(&deep).exists());
     }

@@ -14,37 +14,37 @@ use std::os::fd::{AsFd, BorrowedFd};
 /// too, which hear of their own here.
 ///
 /// And of SIGTERM, by which a host that shuts down asks all to end: the first process of a namespace would not heed it otherwise.
-pub(crate) struct Children(SignalFd);
+pub(crate) struct ChildReaper(SignalFd);
 
-impl Children {
-    pub(crate) fn new() -> io::Result<Children> {
+impl ChildReaper {
+    pub(crate) fn new() -> io::Result<ChildReaper> {
         let signals: SigSet = [Signal::SIGCHLD, Signal::SIGTERM].into_iter().collect();
         signals.thread_block()?;
-        Ok(Children(SignalFd::with_flags(&signals, SfdFlags::SFD_NONBLOCK | SfdFlags::SFD_CLOEXEC)?))
+        Ok(ChildReaper(SignalFd::with_flags(&signals, SfdFlags::SFD_NONBLOCK | SfdFlags::SFD_CLOEXEC)?))
     }
 
     /// Waits for all that have ended, and says how.
     ///
     /// # Errors
     /// This process is to end.
-    pub(super) fn take_leave(&self) -> io::Result<Vec<(Pid, WaitStatus)>> {
+    pub(super) fn reap(&self) -> io::Result<Vec<(Pid, WaitStatus)>> {
         while let Some(signal) = self.0.read_signal()? {
             if signal.ssi_signo == Signal::SIGTERM as u32 {
                 return Err(io::Error::other("it was told to end"));
             }
         }
-        ended(WaitOptions::NOHANG)
+        wait_all(WaitOptions::NOHANG)
     }
 }
 
-impl AsFd for Children {
+impl AsFd for ChildReaper {
     fn as_fd(&self) -> BorrowedFd<'_> {
         self.0.as_fd()
     }
 }
 
 /// SIGTERM to all others of the namespace. Who is stopped is to hear it, too.
-pub(super) fn ask_all_to_end() -> io::Result<()> {
+pub(super) fn terminate_all() -> io::Result<()> {
     signal_all(Signal::SIGTERM)?;
     signal_all(Signal::SIGCONT)
 }
@@ -55,9 +55,9 @@ pub(super) fn kill_all() -> io::Result<()> {
 }
 
 /// The same, and returns when they are gone.
-pub(super) fn end_all() -> io::Result<()> {
+pub(super) fn kill_and_reap_all() -> io::Result<()> {
     kill_all()?;
-    ended(WaitOptions::empty()).map(drop)
+    wait_all(WaitOptions::empty()).map(drop)
 }
 
 fn signal_all(signal: Signal) -> io::Result<()> {
@@ -73,7 +73,7 @@ fn signal_all(signal: Signal) -> io::Result<()> {
 }
 
 /// Waits for children until there is none, or none for which it need not be waited.
-fn ended(options: WaitOptions) -> io::Result<Vec<(Pid, WaitStatus)>> {
+fn wait_all(options: WaitOptions) -> io::Result<Vec<(Pid, WaitStatus)>> {
     let mut all = Vec::new();
     loop {
         match wait(options) {

@@ -3,7 +3,7 @@
 //! A later daemon talks with the shims of an earlier one: what is here keeps its meaning, and what a shim does not know it answers with
 //! `what`.
 
-use crate::engine::adapters::Which;
+use crate::engine::adapters::OutputStream;
 use std::fmt;
 
 /// The longest line, in bytes, with its end.
@@ -13,7 +13,7 @@ pub(crate) const FEED_BYTES_MAX: usize = 64 << 10;
 
 /// What a shim is asked.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Request {
+pub(crate) enum ShimRequest {
     /// Which process is the job's first?
     Job,
     /// How much of its input has the job taken?
@@ -25,7 +25,7 @@ pub(crate) enum Request {
     /// End it, and give it so long.
     Cancel { grace_ms: u64 },
     /// Say when this output is longer than that.
-    More { which: Which, offset: u64 },
+    More { which: OutputStream, offset: u64 },
     /// Say when its time has begun. If this connection ends before that, nobody wants the job any more.
     Hold,
     /// Its time begins now. It may run so long, 0 for as long as it likes, has so long when it is told to end, and so much of each output is
@@ -33,42 +33,42 @@ pub(crate) enum Request {
     Begin { timeout_ms: u64, grace_ms: u64, output_bytes_max: u64 },
 }
 
-impl fmt::Display for Request {
+impl fmt::Display for ShimRequest {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Request::Job => f.write_str("job"),
-            Request::Taken => f.write_str("taken"),
-            Request::Feed { offset, count } => write!(f, "feed {offset} {count}"),
-            Request::EndInput => f.write_str("end"),
-            Request::Cancel { grace_ms } => write!(f, "cancel {grace_ms}"),
-            Request::More { which, offset } => write!(f, "more {} {offset}", which.name()),
-            Request::Hold => f.write_str("hold"),
-            Request::Begin { timeout_ms, grace_ms, output_bytes_max } => {
+            ShimRequest::Job => f.write_str("job"),
+            ShimRequest::Taken => f.write_str("taken"),
+            ShimRequest::Feed { offset, count } => write!(f, "feed {offset} {count}"),
+            ShimRequest::EndInput => f.write_str("end"),
+            ShimRequest::Cancel { grace_ms } => write!(f, "cancel {grace_ms}"),
+            ShimRequest::More { which, offset } => write!(f, "more {} {offset}", which.name()),
+            ShimRequest::Hold => f.write_str("hold"),
+            ShimRequest::Begin { timeout_ms, grace_ms, output_bytes_max } => {
                 write!(f, "begin {timeout_ms} {grace_ms} {output_bytes_max}")
             }
         }
     }
 }
 
-impl Request {
+impl ShimRequest {
     /// From the line, without its end. None: it is not known here, or too much is fed at once.
-    pub(crate) fn parse(line: &str) -> Option<Request> {
+    pub(crate) fn parse(line: &str) -> Option<ShimRequest> {
         let words: Vec<&str> = line.split(' ').collect();
         match *words.as_slice() {
-            ["job"] => Some(Request::Job),
-            ["taken"] => Some(Request::Taken),
+            ["job"] => Some(ShimRequest::Job),
+            ["taken"] => Some(ShimRequest::Taken),
             ["feed", offset, count] => {
                 let count = count.parse().ok().filter(|count| *count <= FEED_BYTES_MAX)?;
-                Some(Request::Feed { offset: offset.parse().ok()?, count })
+                Some(ShimRequest::Feed { offset: offset.parse().ok()?, count })
             }
-            ["end"] => Some(Request::EndInput),
-            ["cancel", grace_ms] => Some(Request::Cancel { grace_ms: grace_ms.parse().ok()? }),
+            ["end"] => Some(ShimRequest::EndInput),
+            ["cancel", grace_ms] => Some(ShimRequest::Cancel { grace_ms: grace_ms.parse().ok()? }),
             ["more", which, offset] => {
-                let which = [Which::Out, Which::Err].into_iter().find(|w| w.name() == which)?;
-                Some(Request::More { which, offset: offset.parse().ok()? })
+                let which = [OutputStream::Out, OutputStream::Err].into_iter().find(|w| w.name() == which)?;
+                Some(ShimRequest::More { which, offset: offset.parse().ok()? })
             }
-            ["hold"] => Some(Request::Hold),
-            ["begin", timeout_ms, grace_ms, output_bytes_max] => Some(Request::Begin {
+            ["hold"] => Some(ShimRequest::Hold),
+            ["begin", timeout_ms, grace_ms, output_bytes_max] => Some(ShimRequest::Begin {
                 timeout_ms: timeout_ms.parse().ok()?,
                 grace_ms: grace_ms.parse().ok()?,
                 output_bytes_max: output_bytes_max.parse().ok()?,
@@ -80,7 +80,7 @@ impl Request {
 
 /// What it answers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Reply {
+pub(crate) enum ShimReply {
     /// The job's first process, as the host counts; none: there is no job any more.
     Job(Option<u32>),
     /// The job has taken so much of its input.
@@ -96,38 +96,38 @@ pub(crate) enum Reply {
     /// Too many wait for more already.
     Busy,
     /// What was asked is not known here.
-    What,
+    Unknown,
 }
 
-impl fmt::Display for Reply {
+impl fmt::Display for ShimReply {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Reply::Job(pid) => write!(f, "job {}", pid.unwrap_or(0)),
-            Reply::Taken(bytes) => write!(f, "taken {bytes}"),
-            Reply::Closed(bytes) => write!(f, "closed {bytes}"),
-            Reply::Gap(bytes) => write!(f, "gap {bytes}"),
-            Reply::Done => f.write_str("done"),
-            Reply::More(bytes) => write!(f, "more {bytes}"),
-            Reply::Busy => f.write_str("busy"),
-            Reply::What => f.write_str("what"),
+            ShimReply::Job(pid) => write!(f, "job {}", pid.unwrap_or(0)),
+            ShimReply::Taken(bytes) => write!(f, "taken {bytes}"),
+            ShimReply::Closed(bytes) => write!(f, "closed {bytes}"),
+            ShimReply::Gap(bytes) => write!(f, "gap {bytes}"),
+            ShimReply::Done => f.write_str("done"),
+            ShimReply::More(bytes) => write!(f, "more {bytes}"),
+            ShimReply::Busy => f.write_str("busy"),
+            ShimReply::Unknown => f.write_str("what"),
         }
     }
 }
 
-impl Reply {
+impl ShimReply {
     /// From the line, without its end.
-    pub(crate) fn parse(line: &str) -> Option<Reply> {
+    pub(crate) fn parse(line: &str) -> Option<ShimReply> {
         let (word, number) = line.split_once(' ').unwrap_or((line, ""));
         let bytes = number.parse::<u64>();
         match (word, bytes) {
-            ("job", Ok(pid)) => Some(Reply::Job(u32::try_from(pid).ok().filter(|pid| *pid != 0))),
-            ("taken", Ok(bytes)) => Some(Reply::Taken(bytes)),
-            ("closed", Ok(bytes)) => Some(Reply::Closed(bytes)),
-            ("gap", Ok(bytes)) => Some(Reply::Gap(bytes)),
-            ("more", Ok(bytes)) => Some(Reply::More(bytes)),
-            ("done", Err(_)) if number.is_empty() => Some(Reply::Done),
-            ("busy", Err(_)) if number.is_empty() => Some(Reply::Busy),
-            ("what", Err(_)) if number.is_empty() => Some(Reply::What),
+            ("job", Ok(pid)) => Some(ShimReply::Job(u32::try_from(pid).ok().filter(|pid| *pid != 0))),
+            ("taken", Ok(bytes)) => Some(ShimReply::Taken(bytes)),
+            ("closed", Ok(bytes)) => Some(ShimReply::Closed(bytes)),
+            ("gap", Ok(bytes)) => Some(ShimReply::Gap(bytes)),
+            ("more", Ok(bytes)) => Some(ShimReply::More(bytes)),
+            ("done", Err(_)) if number.is_empty() => Some(ShimReply::Done),
+            ("busy", Err(_)) if number.is_empty() => Some(ShimReply::Busy),
+            ("what", Err(_)) if number.is_empty() => Some(ShimReply::Unknown),
             _ => None,
         }
     }
@@ -138,59 +138,59 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    fn which() -> impl Strategy<Value = Which> {
-        prop_oneof![Just(Which::Out), Just(Which::Err)]
+    fn which() -> impl Strategy<Value = OutputStream> {
+        prop_oneof![Just(OutputStream::Out), Just(OutputStream::Err)]
     }
 
     proptest! {
         #[test]
-        fn what_is_asked_is_understood(offset: u64, count in 0..=FEED_BYTES_MAX, grace_ms: u64, which in which()) {
+        fn requests_round_trip(offset: u64, count in 0..=FEED_BYTES_MAX, grace_ms: u64, which in which()) {
             let all = [
-                Request::Job,
-                Request::Taken,
-                Request::Feed { offset, count },
-                Request::EndInput,
-                Request::Cancel { grace_ms },
-                Request::More { which, offset },
+                ShimRequest::Job,
+                ShimRequest::Taken,
+                ShimRequest::Feed { offset, count },
+                ShimRequest::EndInput,
+                ShimRequest::Cancel { grace_ms },
+                ShimRequest::More { which, offset },
             ];
             for request in all {
                 let line = request.to_string();
                 prop_assert!(line.len() < LINE_BYTES_MAX);
-                prop_assert_eq!(Request::parse(&line), Some(request));
+                prop_assert_eq!(ShimRequest::parse(&line), Some(request));
             }
         }
 
         #[test]
-        fn what_is_answered_is_understood(bytes: u64, pid in 1..=u32::MAX) {
+        fn replies_round_trip(bytes: u64, pid in 1..=u32::MAX) {
             let all = [
-                Reply::Job(Some(pid)),
-                Reply::Job(None),
-                Reply::Taken(bytes),
-                Reply::Closed(bytes),
-                Reply::Gap(bytes),
-                Reply::Done,
-                Reply::More(bytes),
-                Reply::Busy,
-                Reply::What,
+                ShimReply::Job(Some(pid)),
+                ShimReply::Job(None),
+                ShimReply::Taken(bytes),
+                ShimReply::Closed(bytes),
+                ShimReply::Gap(bytes),
+                ShimReply::Done,
+                ShimReply::More(bytes),
+                ShimReply::Busy,
+                ShimReply::Unknown,
             ];
             for reply in all {
                 let line = reply.to_string();
                 prop_assert!(line.len() < LINE_BYTES_MAX);
-                prop_assert_eq!(Reply::parse(&line), Some(reply));
+                prop_assert_eq!(ShimReply::parse(&line), Some(reply));
             }
         }
     }
 
     #[test]
-    fn nothing_else_is() {
+    fn malformed_lines_are_rejected() {
         let too_much = format!("feed 0 {}", FEED_BYTES_MAX + 1);
         for line in
             ["", "jobs", "feed 1", "feed -1 2", &too_much, "cancel", "cancel x", "more in 0", "more out", "end 1"]
         {
-            assert_eq!(Request::parse(line), None, "{line}");
+            assert_eq!(ShimRequest::parse(line), None, "{line}");
         }
         for line in ["", "taken", "taken x", "done 1", "more", "what 3"] {
-            assert_eq!(Reply::parse(line), None, "{line}");
+            assert_eq!(ShimReply::parse(line), None, "{line}");
         }
     }
 }

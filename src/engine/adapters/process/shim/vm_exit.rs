@@ -3,7 +3,7 @@
 //! Whoever breaks out of the guest may write there, too. So it is read like anything from a job: not through links, and not without a limit;
 //! and nothing in it is more than words about this job.
 
-use crate::engine::adapters::How;
+use crate::engine::adapters::AttemptOutcome;
 use rustix::fs::{Mode, OFlags};
 use serde::{Deserialize, Serialize};
 use std::fs::File;
@@ -14,11 +14,11 @@ const PATH: &str = "/tmp/.verdict";
 /// The longest, in bytes.
 const BYTES_MAX: u64 = 64 << 10;
 /// The longest sentence in it, in bytes: of all that there may be, each letter may take six.
-const SENTENCE_BYTES_MAX: usize = 4 << 10;
+const MESSAGE_BYTES_MAX: usize = 4 << 10;
 
 /// What became of the command.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Verdict {
+pub(crate) struct VmExitReport {
     /// It never ran, by no fault of its own: a sentence. Another host may begin it.
     pub host_fault: Option<String>,
     /// It never ran, or its machine has failed: a sentence.
@@ -28,40 +28,44 @@ pub(crate) struct Verdict {
     /// The signal that has ended it.
     pub signal: Option<u8>,
     /// It had ended like this before anybody told it to: whatever was too late after that was not the command.
-    pub by_itself: Option<How>,
+    #[serde(rename = "by_itself")]
+    pub unforced_exit: Option<AttemptOutcome>,
     /// The guest's kernel ended processes for want of memory.
     pub out_of_memory: bool,
     /// What the command has used, as its guest says: time on CPUs in milliseconds, and memory in bytes.
-    pub used: Option<(u64, u64)>,
+    #[serde(rename = "used")]
+    pub usage: Option<(u64, u64)>,
     /// What of the job's folder could not be kept.
     pub files_lost: Vec<String>,
 }
 
-impl Verdict {
+impl VmExitReport {
     /// Without it the job's end is what its process says.
     pub(crate) fn write(&mut self) {
-        let sentences = [&mut self.host_fault, &mut self.refused, &mut self.lost].into_iter().flatten();
-        for sentence in sentences.chain(&mut self.files_lost) {
-            sentence.truncate(sentence.floor_char_boundary(SENTENCE_BYTES_MAX));
+        let messages = [&mut self.host_fault, &mut self.refused, &mut self.lost].into_iter().flatten();
+        for message in messages.chain(&mut self.files_lost) {
+            message.truncate(message.floor_char_boundary(MESSAGE_BYTES_MAX));
         }
         let _ = serde_json::to_vec(self).map_err(std::io::Error::from).and_then(|text| std::fs::write(PATH, text));
     }
 
     /// How it had ended before it was told to.
-    pub(super) fn by_itself(&self) -> Option<How> {
-        self.by_itself.clone().filter(|how| matches!(how, How::Code(_) | How::Signal(_)))
+    pub(super) fn unforced_exit(&self) -> Option<AttemptOutcome> {
+        self.unforced_exit
+            .clone()
+            .filter(|outcome| matches!(outcome, AttemptOutcome::Code(_) | AttemptOutcome::Signal(_)))
     }
 
     /// How it has ended, if its process can't say that.
-    pub(crate) fn how(&self) -> Option<How> {
-        let host_fault = self.host_fault.clone().map(How::HostFault);
-        let refused = || self.refused.clone().map(How::NotStarted);
-        let lost = || self.lost.clone().map(How::Lost);
-        host_fault.or_else(refused).or_else(lost).or_else(|| self.signal.map(How::Signal))
+    pub(crate) fn outcome(&self) -> Option<AttemptOutcome> {
+        let host_fault = self.host_fault.clone().map(AttemptOutcome::HostFault);
+        let refused = || self.refused.clone().map(AttemptOutcome::NotStarted);
+        let lost = || self.lost.clone().map(AttemptOutcome::Lost);
+        host_fault.or_else(refused).or_else(lost).or_else(|| self.signal.map(AttemptOutcome::Signal))
     }
 
     /// What is there; nothing, if there is nothing that makes sense.
-    pub(crate) fn read() -> Verdict {
+    pub(crate) fn read() -> VmExitReport {
         let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
         let mut text = Vec::new();
         let read = rustix::fs::open(PATH, flags, Mode::empty())

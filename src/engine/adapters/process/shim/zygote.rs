@@ -8,14 +8,14 @@
 //! socket the message has it, and then the nursery: if that is killed nobody has it any more, so who connects is refused and knows that there
 //! is no shim.
 
-use super::init::Children;
-use crate::engine::adapters::process::limits::START_WITHIN;
+use super::init::ChildReaper;
+use crate::engine::adapters::process::limits::START_TIMEOUT;
 use crate::engine::adapters::process::plan;
 use crate::engine::adapters::process::plan::FAULT;
-use crate::engine::adapters::process::sandbox::exec::renounce;
-use crate::engine::adapters::process::sandbox::fork::{Forked, OneThread, end_with};
-use crate::engine::adapters::process::sandbox::prebuilt::{Ready, Stock};
-use crate::engine::adapters::process::sandbox::rootfs::named;
+use crate::engine::adapters::process::sandbox::exec::restrict_privileges;
+use crate::engine::adapters::process::sandbox::fork::{Forked, SingleThreaded, exit_with};
+use crate::engine::adapters::process::sandbox::prebuilt::{NamespaceCache, Prebuilt};
+use crate::engine::adapters::process::sandbox::rootfs::with_context;
 use rustix::cmsg_space;
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::fs::Mode;
@@ -34,140 +34,140 @@ use std::process::Stdio;
 use std::sync::{Mutex, PoisonError};
 
 /// What is handed over for a job: its run folder, and its socket, which listens.
-const HANDED: usize = 2;
+const FDS_PER_JOB: usize = 2;
 
 /// How a shim ends that has seen the end of all processes of its job, and has handed nothing of theirs to anybody.
-pub(super) const ALL_ENDED: i32 = 0;
+pub(super) const CLEAN_EXIT: i32 = 0;
 
 /// Memory as it is needed, and not at once for what may come: else the allocator (mimalloc) has three huge pages from the start, which each copy
 /// takes apart when it first writes to them. A job's program is not told of it.
-const ALLOCATOR: (&str, &str) = ("MIMALLOC_ARENA_EAGER_COMMIT", "0");
+const ALLOCATOR_ENV: (&str, &str) = ("MIMALLOC_ARENA_EAGER_COMMIT", "0");
 
 /// The daemon's end.
 #[derive(Debug)]
-pub(crate) struct Nursery {
+pub(crate) struct Zygote {
     program: PathBuf,
     /// None: none has been needed yet.
-    process: Mutex<Option<OwnedFd>>,
+    connection: Mutex<Option<OwnedFd>>,
 }
 
-impl Nursery {
+impl Zygote {
     /// `program` is blixard's own.
-    pub(crate) fn new(program: &Path) -> Nursery {
-        Nursery { program: program.to_owned(), process: Mutex::default() }
+    pub(crate) fn new(program: &Path) -> Zygote {
+        Zygote { program: program.to_owned(), connection: Mutex::default() }
     }
 
-    /// A shim for this run folder, with this socket. Blocks while the nursery has too much to do, and for [`START_WITHIN`] at most.
+    /// A shim for this run folder, with this socket. Blocks while the nursery has too much to do, and for [`START_TIMEOUT`] at most.
     ///
     /// # Errors
     /// There is no shim, and will be none.
     pub(crate) fn start_shim(&self, run_dir: BorrowedFd<'_>, socket: BorrowedFd<'_>) -> io::Result<()> {
-        let handed = [run_dir, socket];
-        let mut process = self.process.lock().unwrap_or_else(PoisonError::into_inner);
-        match process.as_ref().map(|process| hand(process, &handed)) {
+        let fds = [run_dir, socket];
+        let mut connection = self.connection.lock().unwrap_or_else(PoisonError::into_inner);
+        match connection.as_ref().map(|connection| send_fds(connection, &fds)) {
             // The first, or somebody has ended the last one.
             None | Some(Err(Errno::PIPE | Errno::CONNRESET)) => {}
-            Some(handed) => return Ok(handed?),
+            Some(fds) => return Ok(fds?),
         }
-        let started = start(&self.program).map_err(named(self.program.display()))?;
-        hand(&started, &handed)?;
-        *process = Some(started);
+        let started = spawn_zygote(&self.program).map_err(with_context(self.program.display()))?;
+        send_fds(&started, &fds)?;
+        *connection = Some(started);
         Ok(())
     }
 }
 
-fn start(program: &Path) -> io::Result<OwnedFd> {
+fn spawn_zygote(program: &Path) -> io::Result<OwnedFd> {
     // Of packets: each is there as a whole, or not at all.
     let (ours, theirs) = socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None)?;
-    set_socket_timeout(&ours, Timeout::Send, Some(START_WITHIN))?;
+    set_socket_timeout(&ours, Timeout::Send, Some(START_TIMEOUT))?;
     let mut command = tokio::process::Command::new(program);
-    command.arg("shim").env_clear().envs([ALLOCATOR]).current_dir("/");
+    command.arg("shim").env_clear().envs([ALLOCATOR_ENV]).current_dir("/");
     command.stdin(Stdio::from(theirs)).stdout(Stdio::null()).stderr(Stdio::null());
     // It is not waited for here: the runtime takes note of its end, if this daemon lives to see it.
     command.spawn().map(|_child| ours)
 }
 
-fn hand(process: &OwnedFd, handed: &[BorrowedFd<'_>; HANDED]) -> Result<(), Errno> {
-    let mut space = [MaybeUninit::uninit(); cmsg_space!(ScmRights(HANDED))];
+fn send_fds(connection: &OwnedFd, fds: &[BorrowedFd<'_>; FDS_PER_JOB]) -> Result<(), Errno> {
+    let mut space = [MaybeUninit::uninit(); cmsg_space!(ScmRights(FDS_PER_JOB))];
     let mut control = SendAncillaryBuffer::new(&mut space);
-    control.push(SendAncillaryMessage::ScmRights(handed));
+    control.push(SendAncillaryMessage::ScmRights(fds));
     // A packet of nothing would be taken for the end.
-    sendmsg(process, &[IoSlice::new(b"j")], &mut control, SendFlags::NOSIGNAL).map(drop)
+    sendmsg(connection, &[IoSlice::new(b"j")], &mut control, SendFlags::NOSIGNAL).map(drop)
 }
 
 /// The next that is handed over; None: there is no daemon any more.
-fn take(daemon: &OwnedFd) -> io::Result<Option<[OwnedFd; HANDED]>> {
-    let mut space = [MaybeUninit::uninit(); cmsg_space!(ScmRights(HANDED))];
+fn receive_fds(daemon: &OwnedFd) -> io::Result<Option<[OwnedFd; FDS_PER_JOB]>> {
+    let mut space = [MaybeUninit::uninit(); cmsg_space!(ScmRights(FDS_PER_JOB))];
     let mut control = RecvAncillaryBuffer::new(&mut space);
     let mut byte = [0];
-    let got = recvmsg(daemon, &mut [IoSliceMut::new(&mut byte)], &mut control, RecvFlags::CMSG_CLOEXEC)?;
-    if got.bytes == 0 {
+    let received = recvmsg(daemon, &mut [IoSliceMut::new(&mut byte)], &mut control, RecvFlags::CMSG_CLOEXEC)?;
+    if received.bytes == 0 {
         return Ok(None);
     }
-    let handed = control.drain().filter_map(|message| match message {
-        RecvAncillaryMessage::ScmRights(handed) => Some(handed),
+    let fds = control.drain().filter_map(|message| match message {
+        RecvAncillaryMessage::ScmRights(fds) => Some(fds),
         _ => None,
     });
-    let handed: Vec<OwnedFd> = handed.flatten().collect();
-    handed.try_into().map(Some).map_err(|_few| io::Error::other("no descriptor is free"))
+    let fds: Vec<OwnedFd> = fds.flatten().collect();
+    fds.try_into().map(Some).map_err(|_few| io::Error::other("no descriptor is free"))
 }
 
 /// What a shim has from the nursery.
-pub(crate) struct Given {
+pub(crate) struct ShimResources {
     pub(crate) run_dir: OwnedFd,
     /// It listens.
     pub(crate) socket: OwnedFd,
-    pub(crate) ready: Ready,
+    pub(crate) prebuilt: Prebuilt,
     /// Its own.
-    pub(super) children: Children,
+    pub(super) children: ChildReaper,
 }
 
 /// The nursery itself: makes shims until there is no daemon any more. Standard input is its end of the connection. `shim` is what a shim does:
-/// its code is [`ALL_ENDED`], or another one.
-pub(crate) fn run(shim: fn(&mut OneThread, Given) -> i32) -> io::Result<()> {
-    let mut one_thread = OneThread::prove()?;
-    close_others()?;
+/// its code is [`CLEAN_EXIT`], or another one.
+pub(crate) fn run(shim: fn(&mut SingleThreaded, ShimResources) -> i32) -> io::Result<()> {
+    let mut single_threaded = SingleThreaded::verify()?;
+    close_inherited_fds()?;
     // What a terminal tells the daemon is not for this process.
     rustix::process::setsid()?;
     // What a shim makes says itself who may what.
     rustix::process::umask(Mode::empty());
-    renounce()?;
+    restrict_privileges()?;
     let daemon = rustix::io::fcntl_dupfd_cloexec(rustix::stdio::stdin(), 3)?;
-    silence()?;
-    let children = Children::new()?;
+    redirect_stdio_to_null()?;
+    let children = ChildReaper::new()?;
     let mounts = File::open("/proc/self/mountinfo")?;
-    let mut stock = Stock::new()?;
+    let mut cache = NamespaceCache::new()?;
     loop {
-        let mut all = [
+        let mut poll_fds = [
             PollFd::new(&daemon, PollFlags::IN),
             PollFd::new(&children, PollFlags::IN),
             // There are others than at the last look (proc(5)).
             PollFd::new(&mounts, PollFlags::PRI),
         ];
-        match poll(&mut all, None) {
+        match poll(&mut poll_fds, None) {
             Err(Errno::INTR) => continue,
             polled => drop(polled?),
         }
-        let [told, ended, mounted] = all.map(|one| !one.revents().is_empty());
-        if ended {
-            for (shim, status) in children.take_leave()? {
-                stock.take_back(shim, status.exit_status() == Some(ALL_ENDED))?;
+        let [has_request, has_exits, mounts_changed] = poll_fds.map(|poll_fd| !poll_fd.revents().is_empty());
+        if has_exits {
+            for (shim, status) in children.reap()? {
+                cache.recycle(shim, status.exit_status() == Some(CLEAN_EXIT))?;
             }
         }
-        if mounted {
-            stock.forget_root();
+        if mounts_changed {
+            cache.invalidate_root();
         }
-        if !told {
+        if !has_request {
             continue;
         }
-        let Some([run_dir, socket]) = take(&daemon)? else { return Ok(()) };
-        let ready = stock.next()?;
-        match stock.fork_first(&one_thread)? {
-            Ok(Forked::Parent(shim)) => stock.lend(shim, ready),
+        let Some([run_dir, socket]) = receive_fds(&daemon)? else { return Ok(()) };
+        let prebuilt = cache.take_prebuilt()?;
+        match cache.fork_as_init(&single_threaded)? {
+            Ok(Forked::Parent(shim)) => cache.mark_in_use(shim, prebuilt),
             Ok(Forked::Child) => {
-                stock.close();
+                cache.close();
                 drop((daemon, mounts));
-                end_with(|| shim(&mut one_thread, Given { run_dir, socket, ready, children }))
+                exit_with(|| shim(&mut single_threaded, ShimResources { run_dir, socket, prebuilt, children }))
             }
             // Nobody will take the socket: why is written down before it is let go of.
             Err(error) => {
@@ -178,16 +178,16 @@ pub(crate) fn run(shim: fn(&mut OneThread, Given) -> i32) -> io::Result<()> {
 }
 
 /// Standard input, output and error are nothing from now on.
-fn silence() -> io::Result<()> {
-    let nothing = File::options().read(true).write(true).open("/dev/null")?;
-    rustix::stdio::dup2_stdin(&nothing)?;
-    rustix::stdio::dup2_stdout(&nothing)?;
-    rustix::stdio::dup2_stderr(&nothing)?;
+fn redirect_stdio_to_null() -> io::Result<()> {
+    let null = File::options().read(true).write(true).open("/dev/null")?;
+    rustix::stdio::dup2_stdin(&null)?;
+    rustix::stdio::dup2_stdout(&null)?;
+    rustix::stdio::dup2_stderr(&null)?;
     Ok(())
 }
 
 /// Whatever the daemon was started with and has left open: the jobs would have it, too.
-fn close_others() -> io::Result<()> {
+fn close_inherited_fds() -> io::Result<()> {
     let number = |entry: io::Result<DirEntry>| entry.ok()?.file_name().to_str()?.parse::<RawFd>().ok();
     let open: Vec<RawFd> = std::fs::read_dir("/proc/self/fd")?.filter_map(number).collect();
     for fd in open.into_iter().filter(|fd| *fd > 2) {

@@ -1,46 +1,46 @@
 //! What the guest's own agent says, and is told.
 
-use super::{Actor, grace_ms, in_time, sleep_until};
+use super::{VmActor, grace_ms, sleep_until, with_timeout};
 use crate::engine::hypervisor::{HypervisorError, Instance};
 use crate::engine::state::{Vm, VmReport};
 use std::time::Duration;
 
 /// How long a guest may take to hear what time it is.
-const CLOCK_SET_WITHIN: Duration = Duration::from_secs(2);
+const SET_CLOCK_TIMEOUT: Duration = Duration::from_secs(2);
 
-impl Actor {
+impl VmActor {
     /// It boots anew, and has forgotten what it was asked.
-    pub(super) async fn guest_was_reset(&mut self, vm: &Vm, resets: u32) -> Result<(), String> {
-        let Some(held) = &mut self.held else { return Ok(()) };
-        (held.resets, held.heard, held.cloud_init) = (resets, false, None);
-        match held.generation {
+    pub(super) async fn on_guest_reset(&mut self, vm: &Vm, resets: u32) -> Result<(), String> {
+        let Some(owned) = &mut self.owned else { return Ok(()) };
+        (owned.resets, owned.power_down_received, owned.cloud_init) = (resets, false, None);
+        match owned.generation {
             generation if generation == vm.generation => self.report(generation, VmReport::GuestReset).await,
             _ => Ok(()),
         }
     }
 
-    pub(super) async fn guest_says(&mut self, ready: Result<(), HypervisorError>) -> Result<(), String> {
-        let Some(held) = &mut self.held else { return Ok(()) };
+    pub(super) async fn on_guest_ready(&mut self, ready: Result<(), HypervisorError>) -> Result<(), String> {
+        let Some(owned) = &mut self.owned else { return Ok(()) };
         if ready.is_err() {
             // The channel is gone, and so will be the machine; a guest that breaks its channel has none.
-            held.guest_lost = true;
+            owned.guest_lost = true;
             return Ok(());
         }
-        let (generation, instance) = (held.generation, held.instance.clone());
-        let (late_at, grace) = (held.late_at, held.grace_ms);
-        let is_to_hear = held.is_to_hear();
-        held.heard |= is_to_hear;
+        let (generation, instance) = (owned.generation, owned.instance.clone());
+        let (deadline, grace) = (owned.deadline, owned.grace_ms);
+        let needs_resend = owned.needs_power_down_resend();
+        owned.power_down_received |= needs_resend;
         self.report(generation, VmReport::GuestReady).await?;
-        if !is_to_hear {
+        if !needs_resend {
             return Ok(());
         }
         // A guest that was asked to power off while it still booted has not heard it: it is asked again.
-        let asked = tokio::select! {
-            asked = in_time(instance.power_down()) => asked,
-            () = sleep_until(late_at) => Ok(()),
-            () = self.becomes(|vm| grace_ms(vm, generation) < grace) => Ok(()),
+        let resent = tokio::select! {
+            resent = with_timeout(instance.power_down()) => resent,
+            () = sleep_until(deadline) => Ok(()),
+            () = self.wait_until(|vm| grace_ms(vm, generation) < grace) => Ok(()),
         };
-        if let Err(error) = asked {
+        if let Err(error) = resent {
             tracing::debug!(vm = %self.id, %error, "can't be asked again to power off; its grace goes on");
         }
         Ok(())
@@ -49,12 +49,12 @@ impl Actor {
     /// A machine's clock has stood still while it was paused.
     pub(super) async fn set_clock(&self, instance: &dyn Instance) {
         let Ok(now) = self.shared.engine.time() else { return };
-        let telling = async {
+        let request = async {
             let guest = instance.guest().await.map_err(|error| error.to_string())?;
-            guest.tell(&format!("clock {}", now.millis())).await.map_err(|error| error.to_string())
+            guest.write_ctl(&format!("clock {}", now.millis())).await.map_err(|error| error.to_string())
         };
-        let told = tokio::time::timeout(CLOCK_SET_WITHIN, telling).await;
-        if let Err(error) = told.unwrap_or_else(|_| Err("it does not answer".to_owned())) {
+        let result = tokio::time::timeout(SET_CLOCK_TIMEOUT, request).await;
+        if let Err(error) = result.unwrap_or_else(|_| Err("it does not answer".to_owned())) {
             tracing::debug!(vm = %self.id, error, "the guest's clock can't be set");
         }
     }

@@ -1,26 +1,26 @@
 //! A VM whose image is not on this node yet. The image store fetches it; the actor only waits.
 
-use super::Actor;
+use super::VmActor;
 use crate::engine::agent::images::waiting_message;
-use crate::engine::state::{Actual, State, Vm, VmReport};
+use crate::engine::state::{ActualState, State, Vm, VmReport};
 use tokio_util::sync::CancellationToken;
 
-impl Actor {
+impl VmActor {
     /// Waits until this node has the VM's images, or the start is called off. The wait has no deadline.
     pub(super) async fn await_images(&self, vm: &Vm, stop: &CancellationToken) -> Result<(), String> {
-        let mut changes = self.shared.engine.gathered_changes();
+        let mut changes = self.shared.engine.coalesced_changes();
         let mut announced = None;
         loop {
-            changes.see();
+            changes.mark_seen();
             let Some((image, failure)) = self.awaited_image(&self.shared.engine.state(), vm.generation) else {
-                return self.trouble_is_over().await;
+                return self.clear_condition().await;
             };
             if let Some(reason) = failure {
-                let sentence = format!("its image '{image}' has failed: {reason}");
-                return self.report(vm.generation, VmReport::Failed { sentence, may_retry: false }).await;
+                let message = format!("its image '{image}' has failed: {reason}");
+                return self.report(vm.generation, VmReport::Failed { message, may_retry: false }).await;
             }
             if announced.as_ref() != Some(&image) {
-                self.trouble(waiting_message(&image, "which this node is fetching")).await?;
+                self.set_condition(waiting_message(&image, "which this node is fetching")).await?;
                 announced = Some(image);
             }
             tokio::select! {
@@ -32,7 +32,7 @@ impl Actor {
 
     /// The name of the image that this generation waits for, with its failure.
     fn awaited_image(&self, state: &State, generation: u64) -> Option<(String, Option<String>)> {
-        let vm = state.vm(self.id).filter(|vm| vm.generation == generation && vm.actual == Actual::Starting)?;
+        let vm = state.vm(self.id).filter(|vm| vm.generation == generation && vm.actual == ActualState::Starting)?;
         let image = state.missing_image(vm, vm.node.filter(|node| *node == self.shared.options.node)?)?;
         Some((image.name.clone(), image.failure().map(str::to_owned)))
     }

@@ -12,15 +12,15 @@ mod images;
 
 pub(crate) use condition::{BEFORE_IT_IS_GONE, START_ANEW};
 
-use super::decide::{Asked, Seen, Step, decide, grace_ms};
+use super::decide::{ObservedVm, StopPhase, VmStep, decide, grace_ms};
 use super::disk::is_superseded;
-use super::record::MachineRecord;
-use super::start::{Look, end_processes, give_back, plan, release, remove, remove_record, start};
-use crate::engine::agent::{AGAIN_AFTER, Shared};
-use crate::engine::hypervisor::{Exit, HypervisorError, Instance, Record, Running};
-use crate::engine::state::{Actual, Command, Desired, State, Vm, VmId, VmReport};
+use super::record::VmRecord;
+use super::start::{SearchScope, kill_processes, plan, release, release_resources, remove, remove_record, start};
+use crate::engine::agent::{AgentShared, HOST_RETRY_DELAY};
+use crate::engine::hypervisor::{HypervisorError, Instance, VcpuState, VmExit, VmProcessId};
+use crate::engine::state::{ActualState, Command, DesiredState, State, Vm, VmId, VmReport};
 use crate::text::{Code, Refusal};
-use crate::util::mutants::{Mutant, planted};
+use crate::util::mutants::{Mutant, injected};
 use condition::ASKED_AGAIN;
 use futures::FutureExt;
 use std::sync::Arc;
@@ -31,29 +31,29 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
 /// How long a hypervisor may take to do what it is told: longer than its own deadlines.
-const OBEYS_WITHIN: Duration = Duration::from_secs(30);
+const HYPERVISOR_TIMEOUT: Duration = Duration::from_secs(30);
 /// A machine that is still there so long after it was killed is killed again.
-const KILLED_WITHIN: Duration = Duration::from_secs(10);
+const KILL_TIMEOUT: Duration = Duration::from_secs(10);
 /// How soon a machine that does not answer is asked again: a busy host's machines are late.
-pub(crate) const ASKED_AGAIN_AFTER: Duration = Duration::from_secs(5);
+pub(crate) const VM_RETRY_DELAY: Duration = Duration::from_secs(5);
 /// How long a hypervisor may take to end a process whose guest went off: longer than its own deadline.
-const DISCARDS_WITHIN: Duration = Duration::from_secs(20);
+const DISCARD_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// What is said of a machine that its fence has ended.
-const FENCED: &str = "ended by its fence: this node could not renew its lease in time";
+const FENCED_MESSAGE: &str = "ended by its fence: this node could not renew its lease in time";
 
 /// A machine that an actor holds.
-struct Held {
+struct OwnedVm {
     generation: u64,
     instance: Arc<dyn Instance>,
-    running: Running,
-    asked: Asked,
+    running: VcpuState,
+    stop_phase: StopPhase,
     /// When its time to power off, or to be gone after it was killed, is over.
-    late_at: Option<Instant>,
+    deadline: Option<Instant>,
     /// It said that it was asked to power off when this was its grace.
     grace_ms: u64,
     /// The guest was there when it was asked to power off.
-    heard: bool,
+    power_down_received: bool,
     /// How often its guest has reset itself.
     resets: u32,
     /// Whether it was told to end at once.
@@ -62,95 +62,96 @@ struct Held {
     guest_lost: bool,
     /// The task that follows cloud-init in the current boot.
     cloud_init: Option<AbortOnDropHandle<()>>,
-    ended: Option<Box<Exit>>,
+    exit: Option<Box<VmExit>>,
 }
 
-impl Held {
-    fn new(generation: u64, instance: Arc<dyn Instance>, running: Running) -> Held {
-        Held {
+impl OwnedVm {
+    fn new(generation: u64, instance: Arc<dyn Instance>, running: VcpuState) -> OwnedVm {
+        OwnedVm {
             generation,
             instance,
             running,
-            asked: Asked::No,
-            late_at: None,
+            stop_phase: StopPhase::NotRequested,
+            deadline: None,
             grace_ms: 0,
-            heard: false,
+            power_down_received: false,
             resets: 0,
             killed: false,
             guest_lost: false,
             cloud_init: None,
-            ended: None,
+            exit: None,
         }
     }
 
     /// Is there a time by which it is to be gone?
-    fn waits(&self) -> bool {
-        matches!(self.asked, Asked::PowerDown | Asked::Kill)
+    fn is_stopping(&self) -> bool {
+        matches!(self.stop_phase, StopPhase::PowerDown | StopPhase::Kill)
     }
 
     /// Was it asked to power off while the guest still booted, or did so again?
-    fn is_to_hear(&self) -> bool {
-        self.asked == Asked::PowerDown && !self.heard
+    fn needs_power_down_resend(&self) -> bool {
+        self.stop_phase == StopPhase::PowerDown && !self.power_down_received
     }
 }
 
 /// What the CPUs of this generation are to do, if it is to go on here.
-fn wants(vm: Option<&Vm>, generation: u64) -> Option<Running> {
+fn desired_run_state(vm: Option<&Vm>, generation: u64) -> Option<VcpuState> {
     let vm = vm.filter(|vm| vm.generation == generation)?;
     match (vm.actual, vm.desired) {
-        (Actual::Running | Actual::Paused, Desired::Paused) => Some(Running::Paused),
-        (Actual::Running | Actual::Paused, Desired::Running) => Some(Running::Running),
+        (ActualState::Running | ActualState::Paused, DesiredState::Paused) => Some(VcpuState::Paused),
+        (ActualState::Running | ActualState::Paused, DesiredState::Running) => Some(VcpuState::Running),
         _ => None,
     }
 }
 
 /// What the hypervisor says, if it says so in time.
-async fn in_time<T>(call: impl Future<Output = Result<T, HypervisorError>>) -> Result<T, HypervisorError> {
-    let hangs = || HypervisorError::Transient(format!("the hypervisor hangs: {}s are over", OBEYS_WITHIN.as_secs()));
-    tokio::time::timeout(OBEYS_WITHIN, call).await.unwrap_or_else(|_| Err(hangs()))
+async fn with_timeout<T>(call: impl Future<Output = Result<T, HypervisorError>>) -> Result<T, HypervisorError> {
+    let timed_out =
+        || HypervisorError::Transient(format!("the hypervisor hangs: {}s are over", HYPERVISOR_TIMEOUT.as_secs()));
+    tokio::time::timeout(HYPERVISOR_TIMEOUT, call).await.unwrap_or_else(|_| Err(timed_out()))
 }
 
 /// The actor of one VM.
-pub(crate) struct Actor {
-    shared: Arc<Shared>,
+pub(crate) struct VmActor {
+    shared: Arc<AgentShared>,
     id: VmId,
     changed: Arc<Notify>,
-    held: Option<Held>,
+    owned: Option<OwnedVm>,
     /// How a machine ended of which a former life could not report it: its generation, and how.
-    former: Option<Box<(u64, Exit)>>,
+    unreported_exit: Option<Box<(u64, VmExit)>>,
 }
 
-impl Actor {
-    pub(crate) fn new(shared: Arc<Shared>, id: VmId, changed: Arc<Notify>) -> Actor {
-        Actor { shared, id, changed, held: None, former: None }
+impl VmActor {
+    pub(crate) fn new(shared: Arc<AgentShared>, id: VmId, changed: Arc<Notify>) -> VmActor {
+        VmActor { shared, id, changed, owned: None, unreported_exit: None }
     }
 
     /// Until there is nothing to do and nothing to watch.
     pub(crate) async fn run(mut self, stop: CancellationToken) -> Result<(), String> {
-        Box::pin(self.find(&stop)).await?;
+        Box::pin(self.recover(&stop)).await?;
         loop {
             if stop.is_cancelled() {
                 return Ok(());
             }
             // Before the state: what is decided by it is then not older than the lease.
-            let tenure = self.shared.lease.tenure();
+            let lease_epoch = self.shared.lease.lease_epoch();
             let state = self.shared.engine.state();
             let Some(vm) = state.vm(self.id).cloned() else {
                 return Box::pin(self.abandon(&stop)).await;
             };
             match self.decide(&vm) {
-                Step::Rest => return Ok(()),
-                Step::Abandon => return Box::pin(self.abandon(&stop)).await,
-                Step::Wait | Step::Retry => {
+                VmStep::Finish => return Ok(()),
+                VmStep::Abandon => return Box::pin(self.abandon(&stop)).await,
+                VmStep::Wait | VmStep::Retry => {
                     // The state must not be kept while waiting: it would keep every object of it.
                     drop(state);
                     self.wait(&vm, &stop).await?;
                 }
-                Step::Start if state.missing_image(&vm, self.shared.options.node).is_some() => {
+                VmStep::Start if state.missing_image(&vm, self.shared.options.node).is_some() => {
                     drop(state);
                     Box::pin(self.await_images(&vm, &stop)).await?;
                 }
-                Step::Start => Box::pin(self.start(state, &vm, tenure, &stop)).await?,
+                VmStep::Start => Box::pin(self.start(state, &vm, lease_epoch, &stop)).await?,
                 step => {
                     drop(state);
                     Box::pin(self.act(step, &vm, &stop)).await?;
@@ -159,138 +160,151 @@ impl Actor {
         }
     }
 
-    fn decide(&mut self, vm: &Vm) -> Step {
-        let here = vm.node == Some(self.shared.options.node);
-        let leased = self.shared.lease.is_held();
-        if vm.fenced && vm.actual == Actual::Starting {
-            self.shared.lease.want();
+    fn decide(&mut self, vm: &Vm) -> VmStep {
+        let is_local = vm.node == Some(self.shared.options.node);
+        let has_lease = self.shared.lease.is_held();
+        if vm.fenced && vm.actual == ActualState::Starting {
+            self.shared.lease.require();
         }
-        let Some(held) = &mut self.held else {
-            let seen = match self.former.as_deref().cloned() {
-                Some((generation, exit)) => Seen::Ended { generation, exit },
-                None => Seen::Nothing,
+        let Some(owned) = &mut self.owned else {
+            let observed = match self.unreported_exit.as_deref().cloned() {
+                Some((generation, exit)) => ObservedVm::Exited { generation, exit },
+                None => ObservedVm::Absent,
             };
-            return decide(vm, &seen, 0, here, leased);
+            return decide(vm, &observed, 0, is_local, has_lease);
         };
-        let (generation, pid) = (held.generation, held.instance.record().pid);
-        if let Some(exit) = &held.ended {
-            return decide(vm, &Seen::Ended { generation, exit: Exit::clone(exit) }, pid, here, leased);
+        let (generation, pid) = (owned.generation, owned.instance.record().pid);
+        if let Some(exit) = &owned.exit {
+            return decide(vm, &ObservedVm::Exited { generation, exit: VmExit::clone(exit) }, pid, is_local, has_lease);
         }
-        if held.asked == Asked::PowerDown {
+        if owned.stop_phase == StopPhase::PowerDown {
             // A later stop may have shortened the grace.
             let grace_ms = grace_ms(vm, generation);
-            if let Some(at) = &mut held.late_at
-                && grace_ms < held.grace_ms
+            if let Some(at) = &mut owned.deadline
+                && grace_ms < owned.grace_ms
             {
-                *at = at.checked_sub(Duration::from_millis(held.grace_ms - grace_ms)).unwrap_or_else(Instant::now);
-                held.grace_ms = grace_ms;
+                *at = at.checked_sub(Duration::from_millis(owned.grace_ms - grace_ms)).unwrap_or_else(Instant::now);
+                owned.grace_ms = grace_ms;
             }
         }
-        if held.waits() && held.late_at.is_none_or(|at| at <= Instant::now()) {
-            held.asked = Asked::TooLate;
+        if owned.is_stopping() && owned.deadline.is_none_or(|at| at <= Instant::now()) {
+            owned.stop_phase = StopPhase::Overdue;
         }
-        decide(vm, &Seen::Machine { generation, running: held.running, asked: held.asked }, pid, here, leased)
+        decide(
+            vm,
+            &ObservedVm::Alive { generation, running: owned.running, stop_phase: owned.stop_phase },
+            pid,
+            is_local,
+            has_lease,
+        )
     }
 
     /// Waits until no process of the VM is left. False: we are to stop before that.
-    async fn surely_ended(
+    async fn ensure_terminated(
         &self,
-        process: Option<&Record>,
-        look: Look,
+        process: Option<&VmProcessId>,
+        scope: SearchScope,
         stop: &CancellationToken,
     ) -> Result<bool, String> {
-        if planted(Mutant::Successor) {
+        if injected(Mutant::Successor) {
             return Ok(true);
         }
-        let mut has_said = false;
-        while let Err(sentence) = end_processes(&self.shared, self.id.0, process, look).await {
-            has_said = true;
-            self.trouble(sentence).await?;
+        let mut reported = false;
+        while let Err(message) = kill_processes(&self.shared, self.id.0, process, scope).await {
+            reported = true;
+            self.set_condition(message).await?;
             tokio::select! {
                 () = stop.cancelled() => return Ok(false),
-                () = tokio::time::sleep(AGAIN_AFTER) => {}
+                () = tokio::time::sleep(HOST_RETRY_DELAY) => {}
             }
         }
-        if has_said {
-            self.trouble_is_over().await?;
+        if reported {
+            self.clear_condition().await?;
         }
         Ok(true)
     }
 
-    async fn hold(&mut self, generation: u64, instance: Arc<dyn Instance>) {
+    async fn take_ownership(&mut self, generation: u64, instance: Arc<dyn Instance>) {
         self.shared.instances().insert(self.id, instance.clone());
         crate::engine::agent::network::instance_added(&self.shared);
-        let pauses = self.shared.engine.state().vm(self.id).is_some_and(|vm| vm.desired == Desired::Paused);
-        let running = match in_time(instance.running()).await {
+        let should_pause = self.shared.engine.state().vm(self.id).is_some_and(|vm| vm.desired == DesiredState::Paused);
+        let running = match with_timeout(instance.vcpu_state()).await {
             Ok(running) => running,
             // Its end will be seen.
-            Err(HypervisorError::Gone) => Running::Running,
+            Err(HypervisorError::Gone) => VcpuState::Running,
             // One that does not say is told what to do, whatever it does.
-            Err(_) if pauses => Running::Running,
-            Err(_) => Running::Paused,
+            Err(_) if should_pause => VcpuState::Running,
+            Err(_) => VcpuState::Paused,
         };
-        self.held = Some(Held::new(generation, instance, running));
+        self.owned = Some(OwnedVm::new(generation, instance, running));
     }
 
-    async fn act(&mut self, step: Step, vm: &Vm, stop: &CancellationToken) -> Result<(), String> {
+    async fn act(&mut self, step: VmStep, vm: &Vm, stop: &CancellationToken) -> Result<(), String> {
         match step {
-            Step::PowerDown => self.power_down(vm).await,
-            Step::Kill => self.kill().await,
-            Step::Pause | Step::Resume => self.set_running(stop).await,
-            Step::Release(report) => self.release(vm, report, stop).await,
-            Step::Report(report) => self.report(vm.generation, report).await,
-            Step::Remove => self.remove(vm, stop).await,
-            Step::FetchDisk => self.fetch_disk(vm, stop).await,
-            Step::GrowDisk(bytes) => self.grow_disk(bytes, stop).await,
-            Step::Start | Step::Wait | Step::Retry | Step::Rest | Step::Abandon => Ok(()),
+            VmStep::PowerDown => self.power_down(vm).await,
+            VmStep::Kill => self.kill().await,
+            VmStep::Pause | VmStep::Resume => self.set_running(stop).await,
+            VmStep::Release(report) => self.release(vm, report, stop).await,
+            VmStep::Report(report) => self.report(vm.generation, report).await,
+            VmStep::Remove => self.remove(vm, stop).await,
+            VmStep::FetchDisk => self.fetch_disk(vm, stop).await,
+            VmStep::GrowDisk(bytes) => self.grow_disk(bytes, stop).await,
+            VmStep::Start | VmStep::Wait | VmStep::Retry | VmStep::Finish | VmStep::Abandon => Ok(()),
         }
     }
 
-    async fn start(&mut self, state: Arc<State>, vm: &Vm, tenure: u64, stop: &CancellationToken) -> Result<(), String> {
-        let planned = plan(&self.shared, &state, vm, tenure);
+    async fn start(
+        &mut self,
+        state: Arc<State>,
+        vm: &Vm,
+        lease_epoch: u64,
+        stop: &CancellationToken,
+    ) -> Result<(), String> {
+        let planned = plan(&self.shared, &state, vm, lease_epoch);
         drop(state);
         let started = match planned {
             Ok(plan) => {
                 let generation = vm.generation;
-                let unwanted = self.becomes(move |vm| vm.generation != generation || vm.actual != Actual::Starting);
-                start(&self.shared, plan, unwanted).await
+                let cancelled =
+                    self.wait_until(move |vm| vm.generation != generation || vm.actual != ActualState::Starting);
+                start(&self.shared, plan, cancelled).await
             }
             Err(error) => Err(error),
         };
         match started {
             Ok(Some((generation, instance))) => {
                 let pid = instance.record().pid;
-                self.hold(generation, instance).await;
+                self.take_ownership(generation, instance).await;
                 self.report(vm.generation, VmReport::Started { pid }).await
             }
             // What was cut off may be there still, and whoever sees nothing of it would report that it has ended.
-            Ok(None) => self.nothing_left(stop).await.map(drop),
+            Ok(None) => self.clean_up_failed_start(stop).await.map(drop),
             Err(HypervisorError::NoLease) => {
                 // It is begun again when there is a lease, if it is to begin here then.
                 tracing::info!(vm = %self.id, generation = vm.generation, "the lease was over before it was started");
-                self.nothing_left(stop).await.map(drop)
+                self.clean_up_failed_start(stop).await.map(drop)
             }
             Err(error) => {
                 let may_retry = !matches!(error, HypervisorError::Permanent(_));
-                let sentence = match error {
+                let message = match error {
                     HypervisorError::Gone => {
                         "the machine was gone as soon as it had started; see its log, then start it".to_owned()
                     }
                     other => other.to_string(),
                 };
-                tracing::warn!(vm = %self.id, generation = vm.generation, %sentence, "could not be started");
+                tracing::warn!(vm = %self.id, generation = vm.generation, %message, "could not be started");
                 // Once this is said, it may be begun on another node; what is tied to this one asks first what is left.
-                if vm.is_free() && !self.nothing_left(stop).await? {
+                if vm.is_diskless() && !self.clean_up_failed_start(stop).await? {
                     return Ok(());
                 }
-                self.report(vm.generation, VmReport::Failed { sentence, may_retry }).await
+                self.report(vm.generation, VmReport::Failed { message, may_retry }).await
             }
         }
     }
 
     /// Waits until nothing runs of a start that came to nothing. False: we are to stop before that.
-    async fn nothing_left(&self, stop: &CancellationToken) -> Result<bool, String> {
-        let ended = self.surely_ended(None, Look::Everywhere, stop).await?;
+    async fn clean_up_failed_start(&self, stop: &CancellationToken) -> Result<bool, String> {
+        let ended = self.ensure_terminated(None, SearchScope::Everywhere, stop).await?;
         if ended {
             remove_record(&self.shared, self.id.0);
         }
@@ -298,63 +312,63 @@ impl Actor {
     }
 
     /// Until the VM, as it is desired and known, is like this, or is no more.
-    async fn becomes(&self, like: impl Fn(&Vm) -> bool) {
-        while self.shared.engine.state().vm(self.id).is_some_and(|vm| !like(vm)) {
+    async fn wait_until(&self, predicate: impl Fn(&Vm) -> bool) {
+        while self.shared.engine.state().vm(self.id).is_some_and(|vm| !predicate(vm)) {
             self.changed.notified().await;
         }
     }
 
     async fn power_down(&mut self, vm: &Vm) -> Result<(), String> {
-        let Some(held) = &mut self.held else { return Ok(()) };
-        let (generation, grace) = (held.generation, grace_ms(vm, held.generation));
-        held.grace_ms = grace;
-        held.late_at = Instant::now().checked_add(Duration::from_millis(grace));
-        held.asked = Asked::PowerDown;
-        held.heard = held.instance.guest_ready().now_or_never().is_some();
-        let (instance, watched) = (held.instance.clone(), held.instance.clone());
-        let (late_at, id) = (held.late_at, self.id);
-        let ask = async {
-            while let Err(error) = in_time(instance.power_down()).await
+        let Some(owned) = &mut self.owned else { return Ok(()) };
+        let (generation, grace) = (owned.generation, grace_ms(vm, owned.generation));
+        owned.grace_ms = grace;
+        owned.deadline = Instant::now().checked_add(Duration::from_millis(grace));
+        owned.stop_phase = StopPhase::PowerDown;
+        owned.power_down_received = owned.instance.guest_ready().now_or_never().is_some();
+        let (instance, watched) = (owned.instance.clone(), owned.instance.clone());
+        let (deadline, id) = (owned.deadline, self.id);
+        let request = async {
+            while let Err(error) = with_timeout(instance.power_down()).await
                 && error != HypervisorError::Gone
             {
                 tracing::warn!(vm = %id, %error, "can't be asked to power off; it is asked again until its grace is over");
-                tokio::time::sleep(ASKED_AGAIN_AFTER).await;
+                tokio::time::sleep(VM_RETRY_DELAY).await;
             }
         };
         tokio::select! {
-            () = ask => {}
+            () = request => {}
             _exit = watched.exited() => {}
-            () = sleep_until(late_at) => {}
+            () = sleep_until(deadline) => {}
             // It is wanted sooner.
-            () = self.becomes(|vm| grace_ms(vm, generation) < grace) => {}
+            () = self.wait_until(|vm| grace_ms(vm, generation) < grace) => {}
         }
         Ok(())
     }
 
     /// By the hypervisor; if that does not help, by the host.
     async fn kill(&mut self) -> Result<(), String> {
-        let Some(held) = &mut self.held else { return Ok(()) };
-        let again = held.killed;
-        (held.asked, held.killed) = (Asked::Kill, true);
-        let instance = held.instance.clone();
-        let told = in_time(instance.kill()).await;
-        if again || !matches!(told, Ok(()) | Err(HypervisorError::Gone)) {
-            tracing::error!(vm = %self.id, ?told, "its hypervisor can't kill it; the host is to do it");
+        let Some(owned) = &mut self.owned else { return Ok(()) };
+        let already_killed = owned.killed;
+        (owned.stop_phase, owned.killed) = (StopPhase::Kill, true);
+        let instance = owned.instance.clone();
+        let result = with_timeout(instance.kill()).await;
+        if already_killed || !matches!(result, Ok(()) | Err(HypervisorError::Gone)) {
+            tracing::error!(vm = %self.id, ?result, "its hypervisor can't kill it; the host is to do it");
             let record = instance.record();
-            if let Err(sentence) = end_processes(&self.shared, self.id.0, Some(&record), Look::Known).await {
-                self.trouble(sentence).await?;
+            if let Err(message) = kill_processes(&self.shared, self.id.0, Some(&record), SearchScope::Known).await {
+                self.set_condition(message).await?;
             }
         }
-        if let Some(held) = &mut self.held {
-            held.late_at = Instant::now().checked_add(KILLED_WITHIN);
+        if let Some(owned) = &mut self.owned {
+            owned.deadline = Instant::now().checked_add(KILL_TIMEOUT);
         }
         Ok(())
     }
 
     /// The machine that is held has ended like this.
-    fn has_ended(&mut self, exit: Exit) {
-        if let Some(held) = &mut self.held {
-            held.ended = Some(Box::new(exit));
+    fn set_exited(&mut self, exit: VmExit) {
+        if let Some(owned) = &mut self.owned {
+            owned.exit = Some(Box::new(exit));
         }
     }
 
@@ -362,43 +376,44 @@ impl Actor {
     /// out the guest's disks, and what it was told before it may still do.
     async fn set_running(&mut self, stop: &CancellationToken) -> Result<(), String> {
         loop {
-            let Some(held) = &self.held else { return Ok(()) };
-            let (instance, generation) = (held.instance.clone(), held.generation);
-            let Some(wanted) = wants(self.shared.engine.state().vm(self.id).map(Arc::as_ref), generation) else {
+            let Some(owned) = &self.owned else { return Ok(()) };
+            let (instance, generation) = (owned.instance.clone(), owned.generation);
+            let Some(wanted) = desired_run_state(self.shared.engine.state().vm(self.id).map(Arc::as_ref), generation)
+            else {
                 return Ok(());
             };
-            let tell = async {
+            let command = async {
                 match wanted {
-                    Running::Running => instance.resume().await,
-                    Running::Paused => instance.pause().await,
+                    VcpuState::Running => instance.resume().await,
+                    VcpuState::Paused => instance.pause().await,
                 }
             };
-            let told = tokio::select! {
+            let result = tokio::select! {
                 biased;
                 // What has gone off is neither paused nor resumed.
                 exit = instance.exited() => {
-                    self.has_ended(exit);
+                    self.set_exited(exit);
                     return Ok(());
                 }
-                told = in_time(tell) => told,
-                () = self.becomes(|vm| wants(Some(vm), generation) != Some(wanted)) => continue,
+                result = with_timeout(command) => result,
+                () = self.wait_until(|vm| desired_run_state(Some(vm), generation) != Some(wanted)) => continue,
             };
-            let Err(error) = told else {
-                self.held.iter_mut().for_each(|held| held.running = wanted);
-                if wanted == Running::Running {
+            let Err(error) = result else {
+                self.owned.iter_mut().for_each(|owned| owned.running = wanted);
+                if wanted == VcpuState::Running {
                     Box::pin(self.set_clock(&*instance)).await;
                 }
-                return self.trouble_is_over().await;
+                return self.clear_condition().await;
             };
             if error == HypervisorError::Gone
-                && let Ok(exit) = tokio::time::timeout(OBEYS_WITHIN, instance.exited()).await
+                && let Ok(exit) = tokio::time::timeout(HYPERVISOR_TIMEOUT, instance.exited()).await
             {
-                self.has_ended(exit);
+                self.set_exited(exit);
                 return Ok(());
             }
-            let verb = if wanted == Running::Paused { "paused" } else { "resumed" };
-            self.trouble(format!("it can't be {verb} yet: {error}{ASKED_AGAIN}")).await?;
-            if self.waits(stop).await {
+            let verb = if wanted == VcpuState::Paused { "paused" } else { "resumed" };
+            self.set_condition(format!("it can't be {verb} yet: {error}{ASKED_AGAIN}")).await?;
+            if self.wait_to_retry(stop).await {
                 return Ok(());
             }
         }
@@ -407,27 +422,27 @@ impl Actor {
     /// The machine has ended: what it held is given back. How it ended is kept until the log has it.
     async fn release(&mut self, vm: &Vm, report: Option<VmReport>, stop: &CancellationToken) -> Result<(), String> {
         let mut record = None;
-        if let Some(held) = &self.held {
-            record = Some(held.instance.record());
-            self.note_exit(held);
+        if let Some(owned) = &self.owned {
+            record = Some(owned.instance.record());
+            self.save_exit(owned);
             // What does not end in time is ended by the host.
-            let _ = tokio::time::timeout(DISCARDS_WITHIN, held.instance.discard()).await;
+            let _ = tokio::time::timeout(DISCARD_TIMEOUT, owned.instance.discard()).await;
         }
         // Whatever the hypervisor says: a machine whose process is there must never have a successor.
-        if !self.surely_ended(record.as_ref(), Look::Known, stop).await? {
+        if !self.ensure_terminated(record.as_ref(), SearchScope::Known, stop).await? {
             return Ok(());
         }
         self.shared.instances().remove(&self.id);
-        give_back(&self.shared, self.id.0).await;
+        release_resources(&self.shared, self.id.0).await;
         if report == Some(VmReport::Fenced) {
-            self.trouble(FENCED.to_owned()).await?;
+            self.set_condition(FENCED_MESSAGE.to_owned()).await?;
         }
         if let Some(report) = report {
             self.report(vm.generation, report).await?;
         }
-        (self.held, self.former) = (None, None);
+        (self.owned, self.unreported_exit) = (None, None);
         remove_record(&self.shared, self.id.0);
-        self.note_if_elsewhere();
+        self.log_if_elsewhere();
         Ok(())
     }
 
@@ -437,34 +452,32 @@ impl Actor {
     }
 
     /// Says so when a machine has ended that was not this node's any more.
-    fn note_if_elsewhere(&self) {
+    fn log_if_elsewhere(&self) {
         if self.is_elsewhere() {
             tracing::info!(vm = %self.id, "its machine has ended here, and the vm is another node's by now, or no more");
         }
     }
 
     /// Writes down how the machine ended, since nobody can be asked when its process is gone.
-    fn note_exit(&self, held: &Held) {
-        let noted = self.shared.records.read(self.id.0).and_then(|record| match record {
-            Some(record) => {
-                self.shared.records.write(&MachineRecord { exit: held.ended.as_deref().cloned(), ..record })
-            }
+    fn save_exit(&self, owned: &OwnedVm) {
+        let saved = self.shared.records.read(self.id.0).and_then(|record| match record {
+            Some(record) => self.shared.records.write(&VmRecord { exit: owned.exit.as_deref().cloned(), ..record }),
             None => Ok(()),
         });
-        if let Err(error) = noted {
+        if let Err(error) = saved {
             tracing::warn!(vm = %self.id, %error, "how it ended can't be written down; it is only reported");
         }
     }
 
     /// The VM is to vanish; it does when nothing of it is left, since its address is free for others then.
     async fn remove(&mut self, vm: &Vm, stop: &CancellationToken) -> Result<(), String> {
-        let Err(sentence) = remove(&self.shared, self.id.0).await else {
+        let Err(message) = remove(&self.shared, self.id.0).await else {
             return self.report(vm.generation, VmReport::Removed).await;
         };
-        self.trouble(sentence).await?;
+        self.set_condition(message).await?;
         tokio::select! {
             () = stop.cancelled() => {}
-            () = tokio::time::sleep(AGAIN_AFTER) => {}
+            () = tokio::time::sleep(HOST_RETRY_DELAY) => {}
         }
         Ok(())
     }
@@ -484,24 +497,24 @@ impl Actor {
     async fn wait(&mut self, vm: &Vm, stop: &CancellationToken) -> Result<(), String> {
         self.follow_cloud_init(vm);
         let now = Instant::now();
-        let retry = vm.retry_at_ms.filter(|_| self.held.is_none()).map(|at_ms| {
+        let retry = vm.retry_at_ms.filter(|_| self.owned.is_none()).map(|at_ms| {
             // Counted from the failure by this host's own clock: nobody else's clock matters.
             now + Duration::from_millis(at_ms.saturating_sub(vm.changed.millis()))
         });
-        if self.held.is_none() && vm.fenced && vm.actual == Actual::Starting {
+        if self.owned.is_none() && vm.fenced && vm.actual == ActualState::Starting {
             return Box::pin(self.wait_for_lease(stop)).await;
         }
-        let (exit, ready, reset, late_at) = match &self.held {
-            Some(held) => {
-                let (watched, asked) = (held.instance.clone(), held.instance.clone());
-                let (seen, resets) = (held.resets, held.instance.clone());
-                let is_news = held.generation == vm.generation && !vm.guest_ready && vm.pid.is_some();
-                let wants = (is_news || held.is_to_hear()) && !held.guest_lost;
+        let (exit, ready, reset, deadline) = match &self.owned {
+            Some(owned) => {
+                let (watched, ready_instance) = (owned.instance.clone(), owned.instance.clone());
+                let (observed, resets) = (owned.resets, owned.instance.clone());
+                let unreported = owned.generation == vm.generation && !vm.guest_ready && vm.pid.is_some();
+                let await_ready = (unreported || owned.needs_power_down_resend()) && !owned.guest_lost;
                 (
                     Some(async move { watched.exited().await }),
-                    wants.then_some(async move { asked.guest_ready().await }),
-                    async move { resets.guest_reset(seen).await }.boxed(),
-                    held.late_at.filter(|_| held.waits()),
+                    await_ready.then_some(async move { ready_instance.guest_ready().await }),
+                    async move { resets.guest_reset(observed).await }.boxed(),
+                    owned.deadline.filter(|_| owned.is_stopping()),
                 )
             }
             None => (None, None, std::future::pending().boxed(), None),
@@ -509,13 +522,13 @@ impl Actor {
         tokio::select! {
             () = self.changed.notified() => Ok(()),
             () = stop.cancelled() => Ok(()),
-            exit = or_never(exit) => {
-                self.has_ended(exit);
+            exit = or_pending(exit) => {
+                self.set_exited(exit);
                 Ok(())
             }
-            ready = or_never(ready) => Box::pin(self.guest_says(ready)).await,
-            resets = reset => Box::pin(self.guest_was_reset(vm, resets)).await,
-            () = sleep_until(late_at.or(retry)) => match retry {
+            ready = or_pending(ready) => Box::pin(self.on_guest_ready(ready)).await,
+            resets = reset => Box::pin(self.on_guest_reset(vm, resets)).await,
+            () = sleep_until(deadline.or(retry)) => match retry {
                 Some(_) => Box::pin(self.report(vm.generation, VmReport::RetryDue)).await,
                 None => Ok(()),
             },
@@ -527,35 +540,36 @@ impl Actor {
         tokio::select! {
             () = self.changed.notified() => {}
             () = stop.cancelled() => {}
-            () = self.shared.lease.held() => {}
+            () = self.shared.lease.wait_until_held() => {}
         }
         Ok(())
     }
 
     /// The VM is no more, or is another node's: nothing of it may stay but a disk that others don't have.
     async fn abandon(&mut self, stop: &CancellationToken) -> Result<(), String> {
-        if let Some(held) = self.held.take() {
+        if let Some(owned) = self.owned.take() {
             self.shared.instances().remove(&self.id);
-            if !self.surely_ended(Some(&held.instance.record()), Look::Known, stop).await? {
+            if !self.ensure_terminated(Some(&owned.instance.record()), SearchScope::Known, stop).await? {
                 return Ok(());
             }
-            self.note_if_elsewhere();
+            self.log_if_elsewhere();
         }
         let state = self.shared.engine.state();
         // What only this node has of it stays, also if the others think that this node is gone for good.
-        let keeps = |vm: &Arc<Vm>| !vm.is_free() && !is_superseded(&self.shared, vm) && !planted(Mutant::DiskLeft);
-        let keeps = state.vm(self.id).is_some_and(keeps);
+        let keep_disk =
+            |vm: &Arc<Vm>| !vm.is_diskless() && !is_superseded(&self.shared, vm) && !injected(Mutant::DiskLeft);
+        let keep_disk = state.vm(self.id).is_some_and(keep_disk);
         drop(state);
-        if keeps {
+        if keep_disk {
             release(&self.shared, self.id.0).await;
-        } else if let Err(why) = remove(&self.shared, self.id.0).await {
-            tracing::warn!(vm = %self.id, why, "of a vm that is no more, or not here");
+        } else if let Err(reason) = remove(&self.shared, self.id.0).await {
+            tracing::warn!(vm = %self.id, reason, "of a vm that is no more, or not here");
         }
         Ok(())
     }
 }
 
-async fn or_never<T>(future: Option<impl Future<Output = T>>) -> T {
+async fn or_pending<T>(future: Option<impl Future<Output = T>>) -> T {
     match future {
         Some(future) => future.await,
         None => std::future::pending().await,
@@ -576,13 +590,13 @@ mod tests {
     /// A hundred thousand machines on one host are a hundred thousand of these, almost all of them waiting.
     const ACTOR_BYTES_MAX: usize = 1_024;
 
-    fn bytes_of<F: Future>(_: impl FnOnce(Actor, CancellationToken) -> F) -> usize {
+    fn future_size<F: Future>(_: impl FnOnce(VmActor, CancellationToken) -> F) -> usize {
         size_of::<F>()
     }
 
     #[test]
-    fn an_actor_that_waits_is_small() {
-        let bytes = bytes_of(Actor::run);
+    fn an_idle_actor_is_small() {
+        let bytes = future_size(VmActor::run);
         assert!(bytes <= ACTOR_BYTES_MAX, "{bytes} bytes");
     }
 }

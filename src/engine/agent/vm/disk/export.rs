@@ -1,12 +1,12 @@
 //! Exporting a VM's disk as a self-contained qcow2 file.
 
 use super::{DISK, admit_reader, stream_file, unreadable};
-use crate::engine::PieceReader;
-use crate::engine::agent::Shared;
+use crate::engine::ChunkReader;
+use crate::engine::agent::AgentShared;
 use crate::engine::agent::vm::boot::image_path;
-use crate::engine::agent::vm::record::remove_if_there;
+use crate::engine::agent::vm::record::remove_if_exists;
 use crate::engine::host::disks::qcow2::Header;
-use crate::engine::host::disks::{hand_over, usable_bytes};
+use crate::engine::host::disks::{set_owner, usable_bytes};
 use crate::engine::host::sandbox::Sandbox;
 use crate::engine::state::{DiskFormat, DiskImage, Vm, VmId};
 use crate::text::Refusal;
@@ -23,8 +23,8 @@ const EXPORT_PREFIX: &str = "disk.export-";
 const BASE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The disk, to be read from its beginning. None: it is the data disk of a VM that never ran.
-pub(super) async fn export(shared: &Shared, id: VmId) -> Result<Option<PieceReader>, Refusal> {
-    let (permit, disk) = (admit_reader(shared, id)?, shared.records.of(id.0).join(DISK));
+pub(super) async fn export(shared: &AgentShared, id: VmId) -> Result<Option<ChunkReader>, Refusal> {
+    let (permit, disk) = (admit_reader(shared, id)?, shared.records.vm_dir(id.0).join(DISK));
     let vm = shared.engine.state().vm(id).cloned().ok_or_else(|| Refusal::not_found("the VM was not found"))?;
     let is_overlay = shared.host.disks.is_overlay(&disk);
     match (shared.host.disks.open(&disk).map_err(|error| unreadable(id, error))?, &vm.boot) {
@@ -38,18 +38,18 @@ pub(super) async fn export(shared: &Shared, id: VmId) -> Result<Option<PieceRead
 }
 
 /// Merges the overlay and its image into a file without a name. qemu-img cannot write qcow2 to a pipe.
-async fn flatten(shared: &Shared, vm: &Vm, image: &DiskImage, disk: &Path) -> Result<File, Refusal> {
+async fn flatten(shared: &AgentShared, vm: &Vm, image: &DiskImage, disk: &Path) -> Result<File, Refusal> {
     let (base, owner) = (image_path(shared, image), shared.host.guest_ids(vm.id.0));
     if !base.exists() {
-        if let Some(why) = shared.engine.state().image_named(&vm.spec.image).and_then(|image| image.failure()) {
-            return Err(unreadable(vm.id, format!("its image '{}' has failed: {why}", vm.spec.image)));
+        if let Some(reason) = shared.engine.state().image_named(&vm.spec.image).and_then(|image| image.failure()) {
+            return Err(unreadable(vm.id, format!("its image '{}' has failed: {reason}", vm.spec.image)));
         }
         return Err(Refusal::again(format!("busy: this node is still fetching the image '{}'", vm.spec.image)));
     }
     if Header::read(disk).map_err(|error| unreadable(vm.id, error))?.is_none_or(|header| header.has_data_file) {
         return Err(unreadable(vm.id, "its qcow2 header is corrupt"));
     }
-    let output = Flattened::create(disk, owner).map_err(|error| unreadable(vm.id, error))?;
+    let output = FlattenedCopy::create(disk, owner).map_err(|error| unreadable(vm.id, error))?;
     let sandbox = Sandbox {
         run_as: owner,
         inputs: &[("overlay", disk), ("image", &base)],
@@ -78,20 +78,21 @@ fn backing_chain(format: DiskFormat) -> Value {
 }
 
 /// The name of a flattened copy. It is removed on drop.
-struct Flattened(PathBuf);
+struct FlattenedCopy(PathBuf);
 
-impl Flattened {
-    fn create(disk: &Path, owner: Option<(u32, u32)>) -> io::Result<Flattened> {
+impl FlattenedCopy {
+    fn create(disk: &Path, owner: Option<(u32, u32)>) -> io::Result<FlattenedCopy> {
         static NEXT: AtomicU64 = AtomicU64::new(0);
-        let copy = Flattened(disk.with_file_name(format!("{EXPORT_PREFIX}{}", NEXT.fetch_add(1, Ordering::Relaxed))));
+        let copy =
+            FlattenedCopy(disk.with_file_name(format!("{EXPORT_PREFIX}{}", NEXT.fetch_add(1, Ordering::Relaxed))));
         File::create(&copy.0)?;
-        hand_over(&copy.0, owner).map(|()| copy)
+        set_owner(&copy.0, owner).map(|()| copy)
     }
 }
 
-impl Drop for Flattened {
+impl Drop for FlattenedCopy {
     fn drop(&mut self) {
-        if let Err(error) = remove_if_there(&self.0) {
+        if let Err(error) = remove_if_exists(&self.0) {
             tracing::warn!(file = %self.0.display(), %error, "an exported copy cannot be removed");
         }
     }
@@ -101,5 +102,5 @@ impl Drop for Flattened {
 pub(super) fn remove_stale_copies(directory: &Path) {
     let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
     let stale = entries.filter(|entry| entry.file_name().to_string_lossy().starts_with(EXPORT_PREFIX));
-    stale.for_each(|entry| drop(Flattened(entry.path())));
+    stale.for_each(|entry| drop(FlattenedCopy(entry.path())));
 }

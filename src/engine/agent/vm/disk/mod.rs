@@ -6,15 +6,15 @@ mod write_back;
 
 pub(crate) use write_back::WriteLocks;
 
-use super::record::remove_if_there;
+use super::record::remove_if_exists;
 use super::resources::Resource;
-use super::start::claim_folder;
-use crate::engine::PieceReader;
-use crate::engine::agent::decommission::free_aside;
-use crate::engine::agent::{Agent, Shared, disk_marks};
+use super::start::claim_vm_dir;
+use crate::engine::ChunkReader;
+use crate::engine::agent::decommission::unused_aside_path;
+use crate::engine::agent::{Agent, AgentShared, disk_markers_dir};
 use crate::engine::host::HostError;
 use crate::engine::host::disks::Backing;
-use crate::engine::hypervisor::Machine;
+use crate::engine::hypervisor::LaunchSpec;
 use crate::engine::local::vm_disks::{DiskUpload, VmDisks};
 use crate::engine::state::{DiskId, DiskMove, NodeId, Vm, VmId};
 use crate::text::Refusal;
@@ -32,99 +32,99 @@ use tokio::sync::OwnedSemaphorePermit;
 /// A VM's disk, in its folder.
 pub(crate) const DISK: &str = "disk.qcow2";
 /// Beside it: whose it is, and which.
-pub(crate) const DISK_OF: &str = "disk.of";
+pub(crate) const DISK_LABEL: &str = "disk.of";
 /// Disks that are read from this node at once.
-pub(crate) const READ_MAX: usize = 4;
+pub(crate) const DISK_READERS_MAX: usize = 4;
 
 /// Reads a VM's disk on the node that has it, from its beginning to its end: the top knows the way.
-pub type DiskOf = Arc<dyn Fn(NodeId, VmId) -> BoxStream<'static, Result<Bytes, Refusal>> + Send + Sync>;
+pub type OpenRemoteDisk = Arc<dyn Fn(NodeId, VmId) -> BoxStream<'static, Result<Bytes, Refusal>> + Send + Sync>;
 
 /// What is written beside a disk. The VM's number alone may be another one's, which a log knew that has lost its end, or that a backup has taken the
 /// place of; and a node may have one that does not count any more.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Mark {
+pub(crate) struct DiskLabel {
     /// When the VM was made.
-    made: u64,
+    vm_created: u64,
     disk: DiskId,
     /// It is a copy that counts only if the log says so.
-    is_coming: bool,
+    is_incoming: bool,
 }
 
-impl Mark {
-    pub(crate) fn of(vm: &Vm) -> Mark {
-        Mark { made: vm.created.0, disk: vm.disk, is_coming: false }
+impl DiskLabel {
+    pub(crate) fn of(vm: &Vm) -> DiskLabel {
+        DiskLabel { vm_created: vm.created.0, disk: vm.disk, is_incoming: false }
     }
 
     /// As it is written; None: by nobody here.
-    fn parse(text: &str) -> Option<Mark> {
+    fn parse(text: &str) -> Option<DiskLabel> {
         let mut words = text.split(' ');
         let mut number = || words.next()?.parse().ok();
-        let (made, disk) = (number()?, DiskId { since: number()?, copy: number()? });
-        Some(Mark { made, disk, is_coming: words.next().is_some() })
+        let (vm_created, disk) = (number()?, DiskId { since: number()?, copy: number()? });
+        Some(DiskLabel { vm_created, disk, is_incoming: words.next().is_some() })
     }
 
     /// Is this the disk that the VM is to have? One that is newer than the log knows was brought here after a backup was restored, and is what that one
     /// had last.
-    fn is_fit(&self, wanted: &Mark) -> bool {
+    fn is_valid_for(&self, wanted: &DiskLabel) -> bool {
         let (own, other) = ((self.disk.since, self.disk.copy), (wanted.disk.since, wanted.disk.copy));
-        self.made == wanted.made && (own == other || own > other && !self.is_coming)
+        self.vm_created == wanted.vm_created && (own == other || own > other && !self.is_incoming)
     }
 
     /// Is it only what the VM's disk was copied from, or was to be a copy of it?
-    fn is_superseded(&self, now: &Mark) -> bool {
-        let is_same = (self.made, self.disk.since) == (now.made, now.disk.since);
-        is_same && (self.disk.copy < now.disk.copy || self.is_coming && self.disk.copy != now.disk.copy)
+    fn is_superseded(&self, current: &DiskLabel) -> bool {
+        let is_same = (self.vm_created, self.disk.since) == (current.vm_created, current.disk.since);
+        is_same && (self.disk.copy < current.disk.copy || self.is_incoming && self.disk.copy != current.disk.copy)
     }
 }
 
-impl fmt::Display for Mark {
+impl fmt::Display for DiskLabel {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let coming = if self.is_coming { " coming" } else { "" };
-        write!(f, "{} {} {}{coming}", self.made, self.disk.since, self.disk.copy)
+        let suffix = if self.is_incoming { " coming" } else { "" };
+        write!(f, "{} {} {}{suffix}", self.vm_created, self.disk.since, self.disk.copy)
     }
 }
 
 /// A file that says that the VM's disk was made: elsewhere than the disk, whose file system may be missing.
-pub(super) fn disk_mark(shared: &Shared, vm: u64) -> PathBuf {
-    disk_marks(&shared.options.data).join(vm.to_string())
+pub(super) fn creation_marker(shared: &AgentShared, vm: u64) -> PathBuf {
+    disk_markers_dir(&shared.options.data_dir).join(vm.to_string())
 }
 
-fn note_made(shared: &Shared, vm: u64) -> io::Result<()> {
-    let mark = disk_mark(shared, vm);
+fn mark_created(shared: &AgentShared, vm: u64) -> io::Result<()> {
+    let mark = creation_marker(shared, vm);
     std::fs::create_dir_all(mark.parent().unwrap_or(&mark)).and_then(|()| std::fs::write(&mark, ""))
 }
 
 /// What is written beside the disk in this folder.
-enum Whose {
+enum DiskOwner {
     /// Nothing: it was brought back by hand, or there is none.
-    Nobody,
-    Known(Mark),
+    Unlabelled,
+    Known(DiskLabel),
     /// Nothing that was written here.
-    Unreadable,
+    Malformed,
 }
 
-fn whose_disk(folder: &Path) -> io::Result<Whose> {
-    match std::fs::read_to_string(folder.join(DISK_OF)) {
-        Ok(text) if text.is_empty() => Ok(Whose::Nobody),
-        Ok(text) => Ok(Mark::parse(&text).map_or(Whose::Unreadable, Whose::Known)),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Whose::Nobody),
+fn read_owner(dir: &Path) -> io::Result<DiskOwner> {
+    match std::fs::read_to_string(dir.join(DISK_LABEL)) {
+        Ok(text) if text.is_empty() => Ok(DiskOwner::Unlabelled),
+        Ok(text) => Ok(DiskLabel::parse(&text).map_or(DiskOwner::Malformed, DiskOwner::Known)),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(DiskOwner::Unlabelled),
         Err(error) => Err(error),
     }
 }
 
 /// Sets the disk aside that is in a VM's folder, if there is one: whose data that is nobody knows here.
-fn set_disk_aside(shared: &Shared, vm: u64) -> io::Result<()> {
-    let folder = shared.records.of(vm);
-    let path = folder.join(DISK);
+fn set_disk_aside(shared: &AgentShared, vm: u64) -> io::Result<()> {
+    let dir = shared.records.vm_dir(vm);
+    let path = dir.join(DISK);
     if !path.try_exists()? {
         return Ok(());
     }
     // Whatever happens next, this VM has had none.
-    remove_if_there(&disk_mark(shared, vm))?;
-    let aside = free_aside(&folder)?;
+    remove_if_exists(&creation_marker(shared, vm))?;
+    let aside = unused_aside_path(&dir)?;
     std::fs::create_dir(&aside)?;
-    for name in transfer::COMPANION_FILES.into_iter().filter(|name| folder.join(name).exists()) {
-        std::fs::rename(folder.join(name), aside.join(name))?;
+    for name in transfer::COMPANION_FILES.into_iter().filter(|name| dir.join(name).exists()) {
+        std::fs::rename(dir.join(name), aside.join(name))?;
     }
     std::fs::rename(path, aside.join(DISK))?;
     tracing::warn!(vm, aside = %aside.display(), "there was another disk in its folder; it is set aside");
@@ -132,57 +132,57 @@ fn set_disk_aside(shared: &Shared, vm: u64) -> io::Result<()> {
 }
 
 /// Before what is there of a VM is removed: the disk of another one is set aside.
-pub(super) fn keep_disk_of_another_vm(shared: &Shared, vm: &Vm) -> io::Result<()> {
-    match whose_disk(&shared.records.of(vm.id.0))? {
-        Whose::Known(mark) if mark.made == vm.created.0 => Ok(()),
-        Whose::Nobody => Ok(()),
-        Whose::Known(_) | Whose::Unreadable => set_disk_aside(shared, vm.id.0),
+pub(super) fn preserve_foreign_disk(shared: &AgentShared, vm: &Vm) -> io::Result<()> {
+    match read_owner(&shared.records.vm_dir(vm.id.0))? {
+        DiskOwner::Known(mark) if mark.vm_created == vm.created.0 => Ok(()),
+        DiskOwner::Unlabelled => Ok(()),
+        DiskOwner::Known(_) | DiskOwner::Malformed => set_disk_aside(shared, vm.id.0),
     }
 }
 
-fn write_mark(shared: &Shared, vm: u64, mark: Mark) -> io::Result<()> {
-    atomic_file::replace(&shared.records.of(vm).join(DISK_OF), 0o644, mark.to_string().as_bytes())
+fn write_label(shared: &AgentShared, vm: u64, mark: DiskLabel) -> io::Result<()> {
+    atomic_file::replace(&shared.records.vm_dir(vm).join(DISK_LABEL), 0o644, mark.to_string().as_bytes())
 }
 
 /// Writes beside a disk whose it is, once. Another one is set aside.
-fn claim(shared: &Shared, vm: u64, wanted: Mark) -> io::Result<()> {
-    match whose_disk(&shared.records.of(vm))? {
-        Whose::Known(mark) if mark == wanted => return Ok(()),
-        Whose::Known(mark) if mark.is_fit(&wanted) => {}
-        Whose::Nobody => {}
-        Whose::Known(_) | Whose::Unreadable => set_disk_aside(shared, vm)?,
+fn claim(shared: &AgentShared, vm: u64, wanted: DiskLabel) -> io::Result<()> {
+    match read_owner(&shared.records.vm_dir(vm))? {
+        DiskOwner::Known(mark) if mark == wanted => return Ok(()),
+        DiskOwner::Known(mark) if mark.is_valid_for(&wanted) => {}
+        DiskOwner::Unlabelled => {}
+        DiskOwner::Known(_) | DiskOwner::Malformed => set_disk_aside(shared, vm)?,
     }
-    write_mark(shared, vm, wanted)
+    write_label(shared, vm, wanted)
 }
 
 /// Makes the disk of a machine that is to begin, if it has none, or a smaller one. It stays when the start fails: it has the user's data.
 ///
 /// # Errors
 /// What the host says; or it was made and is gone, which no other try mends: then `Ok(Some)` says so in a sentence.
-pub(super) async fn make(
-    shared: &Shared,
-    (bytes, mark): (Option<u64>, Mark),
+pub(super) async fn ensure_created(
+    shared: &AgentShared,
+    (bytes, mark): (Option<u64>, DiskLabel),
     backing: Option<Backing>,
-    machine: &Machine,
+    machine: &LaunchSpec,
 ) -> Result<Option<String>, HostError> {
     let (Some(path), Some(bytes)) = (&machine.disk, bytes) else { return Ok(None) };
     claim(shared, machine.vm, mark).map_err(|error| HostError::io(path.display(), error))?;
-    if let Some(gone) = is_gone(shared, machine.vm)? {
-        return Ok(Some(gone));
+    if let Some(message) = missing_disk_message(shared, machine.vm)? {
+        return Ok(Some(message));
     }
     shared.leftovers.claim(&Resource::Disk(path.clone())).await;
     match backing {
-        Some(backing) => shared.host.disks.make_overlay(path, bytes, &backing, machine.run_as).await?,
-        None => shared.host.disks.make(path, bytes, machine.run_as).await?,
+        Some(backing) => shared.host.disks.create_overlay(path, bytes, &backing, machine.run_as).await?,
+        None => shared.host.disks.create(path, bytes, machine.run_as).await?,
     }
-    note_made(shared, machine.vm).map_err(|error| HostError::io("the note that it was made", error))?;
+    mark_created(shared, machine.vm).map_err(|error| HostError::io("the note that it was made", error))?;
     Ok(None)
 }
 
 /// Some: the disk was made here and is gone, with what to do, in a sentence.
-fn is_gone(shared: &Shared, vm: u64) -> Result<Option<String>, HostError> {
-    let (path, mark) = (shared.records.of(vm).join(DISK), disk_mark(shared, vm));
-    if !mark.exists() || shared.host.disks.has(&path)? {
+fn missing_disk_message(shared: &AgentShared, vm: u64) -> Result<Option<String>, HostError> {
+    let (path, mark) = (shared.records.vm_dir(vm).join(DISK), creation_marker(shared, vm));
+    if !mark.exists() || shared.host.disks.exists(&path)? {
         return Ok(None);
     }
     Ok(Some(format!(
@@ -196,73 +196,74 @@ fn is_gone(shared: &Shared, vm: u64) -> Result<Option<String>, HostError> {
 ///
 /// # Errors
 /// A sentence.
-pub(crate) async fn fetch(shared: &Shared, vm: &Vm, disk: DiskMove) -> Result<(), String> {
-    let folder = shared.records.of(vm.id.0);
-    let path = folder.join(DISK);
-    let mark = Mark { disk: DiskId { copy: disk.copy, ..vm.disk }, is_coming: true, ..Mark::of(vm) };
-    let io = |error: io::Error| format!("{}: {error}", folder.display());
-    claim_folder(shared, vm.id.0).await.map_err(io)?;
+pub(crate) async fn fetch(shared: &AgentShared, vm: &Vm, disk: DiskMove) -> Result<(), String> {
+    let dir = shared.records.vm_dir(vm.id.0);
+    let path = dir.join(DISK);
+    let mark = DiskLabel { disk: DiskId { copy: disk.copy, ..vm.disk }, is_incoming: true, ..DiskLabel::of(vm) };
+    let io = |error: io::Error| format!("{}: {error}", dir.display());
+    claim_vm_dir(shared, vm.id.0).await.map_err(io)?;
     shared.leftovers.claim(&Resource::Disk(path.clone())).await;
-    let whose = whose_disk(&folder).map_err(io)?;
-    if !matches!(whose, Whose::Known(known) if known == mark) {
-        if !matches!(whose, Whose::Known(known) if known.is_superseded(&mark)) {
+    let owner = read_owner(&dir).map_err(io)?;
+    if !matches!(owner, DiskOwner::Known(known) if known == mark) {
+        if !matches!(owner, DiskOwner::Known(known) if known.is_superseded(&mark)) {
             set_disk_aside(shared, vm.id.0).map_err(io)?;
         }
         shared.host.disks.remove(&path).await.map_err(|error| error.to_string())?;
         // From here on whatever is there under the disk's own name is this copy, whole.
-        write_mark(shared, vm.id.0, mark).map_err(io)?;
-    } else if shared.host.disks.has(&path).map_err(|error| error.to_string())? {
+        write_label(shared, vm.id.0, mark).map_err(io)?;
+    } else if shared.host.disks.exists(&path).map_err(|error| error.to_string())? {
         // A former life has brought it, and could not say so.
         return Ok(());
     }
-    let pieces = (shared.options.disk_of)(disk.from, vm.id).map(|piece| piece.map_err(|why| HostError(why.sentence)));
-    let pieces = match vm.boot {
-        Some(_) => transfer::receive_companions(&folder, pieces.boxed()).await.map_err(|error| error.to_string())?,
-        None => pieces.boxed(),
+    let chunks = (shared.options.open_remote_disk)(disk.from, vm.id)
+        .map(|chunk| chunk.map_err(|refusal| HostError(refusal.message)));
+    let chunks = match vm.boot {
+        Some(_) => transfer::receive_companions(&dir, chunks.boxed()).await.map_err(|error| error.to_string())?,
+        None => chunks.boxed(),
     };
-    let came = shared.host.disks.receive(&path, pieces, shared.host.guest_ids(vm.id.0)).await;
-    if came.map_err(|error| error.to_string())? {
-        note_made(shared, vm.id.0).map_err(io)?;
+    let received = shared.host.disks.receive(&path, chunks, shared.host.guest_ids(vm.id.0)).await;
+    if received.map_err(|error| error.to_string())? {
+        mark_created(shared, vm.id.0).map_err(io)?;
     }
     Ok(())
 }
 
 /// The log has it that the copy here is the disk that counts.
-pub(super) fn confirm(shared: &Shared, vm: VmId) -> io::Result<()> {
-    let mark = shared.engine.state().vm(vm).map(|vm| Mark::of(vm));
-    let is_here = |mark: &Mark| -> io::Result<bool> {
-        let known = whose_disk(&shared.records.of(vm.0))?;
-        Ok(matches!(known, Whose::Known(known) if known == Mark { is_coming: true, ..*mark }))
+pub(super) fn confirm(shared: &AgentShared, vm: VmId) -> io::Result<()> {
+    let mark = shared.engine.state().vm(vm).map(|vm| DiskLabel::of(vm));
+    let is_here = |mark: &DiskLabel| -> io::Result<bool> {
+        let known = read_owner(&shared.records.vm_dir(vm.0))?;
+        Ok(matches!(known, DiskOwner::Known(known) if known == DiskLabel { is_incoming: true, ..*mark }))
     };
     match mark {
-        Some(mark) if is_here(&mark)? => write_mark(shared, vm.0, mark),
+        Some(mark) if is_here(&mark)? => write_label(shared, vm.0, mark),
         _ => Ok(()),
     }
 }
 
 /// Is what this node has of a VM's disk only what it was copied from, or was to be a copy? While the log does not know where the disk is, nothing is.
-pub(super) fn is_superseded(shared: &Shared, vm: &Vm) -> bool {
-    let whose = whose_disk(&shared.records.of(vm.id.0));
-    vm.disk_at().is_some() && matches!(whose, Ok(Whose::Known(mark)) if mark.is_superseded(&Mark::of(vm)))
+pub(super) fn is_superseded(shared: &AgentShared, vm: &Vm) -> bool {
+    let owner = read_owner(&shared.records.vm_dir(vm.id.0));
+    vm.disk_node().is_some() && matches!(owner, Ok(DiskOwner::Known(mark)) if mark.is_superseded(&DiskLabel::of(vm)))
 }
 
 #[async_trait]
 impl VmDisks for Agent {
-    async fn export(&self, vm: VmId) -> Result<Option<PieceReader>, Refusal> {
+    async fn export(&self, vm: VmId) -> Result<Option<ChunkReader>, Refusal> {
         export::export(&self.0, vm).await
     }
 
-    async fn begin_write(&self, vm: VmId) -> Result<DiskUpload, Refusal> {
-        write_back::begin(&self.0, vm).await
+    async fn start_write(&self, vm: VmId) -> Result<DiskUpload, Refusal> {
+        write_back::start(&self.0, vm).await
     }
 }
 
 /// At startup: ends the writes and exports that the previous run left unfinished.
-pub(crate) async fn recover(shared: &Shared) -> io::Result<()> {
+pub(crate) async fn recover(shared: &AgentShared) -> io::Result<()> {
     write_back::recover_all(shared).await;
     for vm in shared.records.vms()? {
         write_back::remove_upload(shared, VmId(vm));
-        export::remove_stale_copies(&shared.records.of(vm));
+        export::remove_stale_copies(&shared.records.vm_dir(vm));
     }
     Ok(())
 }
@@ -272,8 +273,8 @@ fn unreadable(vm: VmId, error: impl fmt::Display) -> Refusal {
 }
 
 /// A VM's disk as another node receives it (see `transfer.rs`); None: it was never made.
-pub(crate) fn read_for_move(shared: &Shared, vm: VmId) -> Result<Option<PieceReader>, Refusal> {
-    let (permit, directory) = (admit_reader(shared, vm)?, shared.records.of(vm.0));
+pub(crate) fn read_for_move(shared: &AgentShared, vm: VmId) -> Result<Option<ChunkReader>, Refusal> {
+    let (permit, directory) = (admit_reader(shared, vm)?, shared.records.vm_dir(vm.0));
     let companions = match shared.engine.state().vm(vm).is_some_and(|vm| vm.boot.is_some()) {
         true => transfer::encode_companions(&directory).map_err(|error| unreadable(vm, error))?,
         false => Vec::new(),
@@ -282,27 +283,27 @@ pub(crate) fn read_for_move(shared: &Shared, vm: VmId) -> Result<Option<PieceRea
     Ok(disk.map(|disk| stream_file(permit, io::Cursor::new(companions).chain(disk))))
 }
 
-fn stream_file(permit: OwnedSemaphorePermit, mut file: impl Read + Send + 'static) -> PieceReader {
-    PieceReader::begin(permit, move |out| io::copy(&mut file, out).map(drop))
+fn stream_file(permit: OwnedSemaphorePermit, mut file: impl Read + Send + 'static) -> ChunkReader {
+    ChunkReader::spawn(permit, move |out| io::copy(&mut file, out).map(drop))
 }
 
 /// Checks that the disk in a VM's directory is its own and is not in use, and takes a reader's slot.
-fn admit_reader(shared: &Shared, vm: VmId) -> Result<OwnedSemaphorePermit, Refusal> {
+fn admit_reader(shared: &AgentShared, vm: VmId) -> Result<OwnedSemaphorePermit, Refusal> {
     let failed = |error: HostError| unreadable(vm, error);
-    if let Some(gone) = is_gone(shared, vm.0).map_err(failed)? {
-        return Err(Refusal::fault(gone));
+    if let Some(message) = missing_disk_message(shared, vm.0).map_err(failed)? {
+        return Err(Refusal::fault(message));
     }
     let state = shared.engine.state();
-    let is_its = |known: Mark| state.vm(vm).is_some_and(|vm| vm.created.0 == known.made);
-    match whose_disk(&shared.records.of(vm.0)) {
-        Ok(Whose::Known(known)) if is_its(known) => {}
-        Ok(Whose::Nobody) => {}
+    let is_own = |known: DiskLabel| state.vm(vm).is_some_and(|vm| vm.created.0 == known.vm_created);
+    match read_owner(&shared.records.vm_dir(vm.0)) {
+        Ok(DiskOwner::Known(known)) if is_own(known) => {}
+        Ok(DiskOwner::Unlabelled) => {}
         // Another one's is not for whoever may read this one's.
-        Ok(Whose::Known(_) | Whose::Unreadable) => {
-            let folder = shared.records.of(vm.0);
+        Ok(DiskOwner::Known(_) | DiskOwner::Malformed) => {
+            let dir = shared.records.vm_dir(vm.0);
             return Err(Refusal::busy(format!(
-                "vm {vm} is busy with a disk in {} that is not its own, by {DISK_OF}: put its own there, or start it, which sets that one aside",
-                folder.display()
+                "vm {vm} is busy with a disk in {} that is not its own, by {DISK_LABEL}: put its own there, or start it, which sets that one aside",
+                dir.display()
             )));
         }
         Err(error) => return Err(failed(HostError(error.to_string()))),
@@ -313,7 +314,7 @@ fn admit_reader(shared: &Shared, vm: VmId) -> Result<OwnedSemaphorePermit, Refus
             "the disk of vm {vm} is busy: {process} can't be ended, and may write to it"
         )));
     }
-    shared.disks_read.clone().try_acquire_owned().map_err(|_full| {
-        Refusal::again(format!("interrupted: {READ_MAX} disks are read from this node already; try again"))
+    shared.disk_read_slots.clone().try_acquire_owned().map_err(|_full| {
+        Refusal::again(format!("interrupted: {DISK_READERS_MAX} disks are read from this node already; try again"))
     })
 }

@@ -4,9 +4,9 @@
 //! [`COMPANION_FILES`], each as a big-endian 32-bit length and that many bytes. Length 0 means that there is none.
 
 use crate::engine::agent::vm::boot::{MACHINE_TYPE, UEFI_VARS};
-use crate::engine::agent::vm::record::remove_if_there;
+use crate::engine::agent::vm::record::remove_if_exists;
 use crate::engine::host::HostError;
-use crate::engine::host::disks::Pieces;
+use crate::engine::host::disks::DiskChunks;
 use crate::util::atomic_file;
 use bytes::{Buf, BytesMut};
 use futures::{StreamExt, TryStreamExt, stream};
@@ -37,26 +37,26 @@ pub(super) fn encode_companions(directory: &Path) -> io::Result<Vec<u8>> {
 }
 
 /// Stores the companion files at the start of the stream in this directory, and returns the rest: the disk.
-pub(super) async fn receive_companions(directory: &Path, mut pieces: Pieces) -> Result<Pieces, HostError> {
+pub(super) async fn receive_companions(directory: &Path, mut chunks: DiskChunks) -> Result<DiskChunks, HostError> {
     // An empty stream means that the disk was never created.
-    let Some(first) = pieces.try_next().await? else { return Ok(stream::empty().boxed()) };
+    let Some(first) = chunks.try_next().await? else { return Ok(stream::empty().boxed()) };
     let mut buffer = BytesMut::from(first);
     for name in COMPANION_FILES {
-        let length = take(&mut buffer, &mut pieces, size_of::<u32>()).await?.get_u32();
+        let length = take(&mut buffer, &mut chunks, size_of::<u32>()).await?.get_u32();
         if length > FILE_BYTES_MAX {
             return Err(HostError(format!("the other node sent {length} bytes for {name}, which is too many")));
         }
-        let (contents, path) = (take(&mut buffer, &mut pieces, length as usize).await?, directory.join(name));
-        let stored = if length == 0 { remove_if_there(&path) } else { atomic_file::replace(&path, 0o600, &contents) };
+        let (contents, path) = (take(&mut buffer, &mut chunks, length as usize).await?, directory.join(name));
+        let stored = if length == 0 { remove_if_exists(&path) } else { atomic_file::replace(&path, 0o600, &contents) };
         stored.map_err(|error| HostError::io(path.display(), error))?;
     }
-    Ok(stream::iter([Ok(buffer.freeze())]).chain(pieces).boxed())
+    Ok(stream::iter([Ok(buffer.freeze())]).chain(chunks).boxed())
 }
 
-async fn take(buffer: &mut BytesMut, pieces: &mut Pieces, count: usize) -> Result<BytesMut, HostError> {
+async fn take(buffer: &mut BytesMut, chunks: &mut DiskChunks, count: usize) -> Result<BytesMut, HostError> {
     while buffer.len() < count {
-        let piece = pieces.try_next().await?.ok_or_else(|| HostError("the transfer was truncated".to_owned()))?;
-        buffer.extend_from_slice(&piece);
+        let chunk = chunks.try_next().await?.ok_or_else(|| HostError("the transfer was truncated".to_owned()))?;
+        buffer.extend_from_slice(&chunk);
     }
     Ok(buffer.split_to(count))
 }
@@ -66,8 +66,8 @@ mod tests {
     use super::*;
     use bytes::Bytes;
 
-    fn in_pieces(bytes: &[u8]) -> Pieces {
-        stream::iter(bytes.chunks(3).map(|piece| Ok(Bytes::copy_from_slice(piece))).collect::<Vec<_>>()).boxed()
+    fn chunked(bytes: &[u8]) -> DiskChunks {
+        stream::iter(bytes.chunks(3).map(|chunk| Ok(Bytes::copy_from_slice(chunk))).collect::<Vec<_>>()).boxed()
     }
 
     #[tokio::test]
@@ -76,10 +76,10 @@ mod tests {
         std::fs::write(from.path().join(UEFI_VARS), "variables").unwrap();
         std::fs::write(to.path().join(MACHINE_TYPE), "stale").unwrap();
         let sent = [encode_companions(from.path()).unwrap(), b"disk".to_vec()].concat();
-        let disk = receive_companions(to.path(), in_pieces(&sent)).await.unwrap();
+        let disk = receive_companions(to.path(), chunked(&sent)).await.unwrap();
         assert_eq!(disk.try_collect::<Vec<_>>().await.unwrap().concat(), b"disk");
         assert_eq!(std::fs::read(to.path().join(UEFI_VARS)).unwrap(), b"variables");
         assert!(!to.path().join(MACHINE_TYPE).exists());
-        assert!(receive_companions(to.path(), in_pieces(&sent[..10])).await.is_err());
+        assert!(receive_companions(to.path(), chunked(&sent[..10])).await.is_err());
     }
 }

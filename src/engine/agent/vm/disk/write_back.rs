@@ -3,20 +3,20 @@
 //! The upload file is created before the write is reported. It goes away when it is renamed to the disk, or after the
 //! failure is reported. So after a crash its presence tells the outcome.
 
-use super::{DISK, Mark, claim, note_made};
-use crate::engine::agent::Shared;
-use crate::engine::agent::vm::record::remove_if_there;
+use super::{DISK, DiskLabel, claim, mark_created};
+use crate::engine::agent::AgentShared;
+use crate::engine::agent::vm::record::remove_if_exists;
 use crate::engine::agent::vm::resources::Resource;
-use crate::engine::agent::vm::start::claim_folder;
+use crate::engine::agent::vm::start::claim_vm_dir;
 use crate::engine::host::HostError;
 use crate::engine::host::disks::qcow2::{Header, check_upload_header};
-use crate::engine::host::disks::{hand_over, write_sparse};
+use crate::engine::host::disks::{set_owner, write_sparse};
 use crate::engine::local::vm_disks::{DiskUpload, UploadReceiver};
-use crate::engine::state::{By, Command, DiskWrite, DiskWriteStatus, VmId, VmReport};
+use crate::engine::state::{Command, DiskWrite, DiskWriteStatus, Principal, VmId, VmReport};
 use crate::engine::storage::disk_format::qcow2;
 use crate::text::{Code, Refusal, size};
 use crate::util::blocking;
-use crate::util::supervisor::Policy;
+use crate::util::supervisor::RestartPolicy;
 use bytes::Bytes;
 use futures::{StreamExt, stream};
 use std::collections::HashMap;
@@ -34,7 +34,7 @@ const UPLOAD: &str = "disk.upload";
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A write that has not started yet: its data, and where to answer whether it may start.
-type Pending = (UploadReceiver, oneshot::Sender<Result<(), Refusal>>);
+type PendingWrite = (UploadReceiver, oneshot::Sender<Result<(), Refusal>>);
 
 /// Gives each VM's upload file to one task at a time. The log alone does not: a task cleans up after its last report.
 #[derive(Default)]
@@ -53,12 +53,12 @@ impl WriteLocks {
     }
 }
 
-fn upload_path(shared: &Shared, vm: VmId) -> PathBuf {
-    shared.records.of(vm.0).join(UPLOAD)
+fn upload_path(shared: &AgentShared, vm: VmId) -> PathBuf {
+    shared.records.vm_dir(vm.0).join(UPLOAD)
 }
 
 /// Starts a write. It runs in its own task, because it outlives the close of the file.
-pub(super) async fn begin(shared: &Arc<Shared>, vm: VmId) -> Result<DiskUpload, Refusal> {
+pub(super) async fn start(shared: &Arc<AgentShared>, vm: VmId) -> Result<DiskUpload, Refusal> {
     let going_down = || Refusal::again("interrupted: the node is going down");
     let ((upload, data), (started, has_started)) = (DiskUpload::channel(), oneshot::channel());
     let (weak, pending) = (Arc::downgrade(shared), Mutex::new(Some((data, started))));
@@ -72,12 +72,17 @@ pub(super) async fn begin(shared: &Arc<Shared>, vm: VmId) -> Result<DiskUpload, 
         }
     };
     let name = format!("disk-write/{vm}/{}", shared.disk_writes.tasks_started.fetch_add(1, Ordering::Relaxed));
-    shared.supervisor.upgrade().ok_or_else(going_down)?.start(&name, Policy::ACTOR, task).map_err(Refusal::again)?;
+    shared
+        .supervisor
+        .upgrade()
+        .ok_or_else(going_down)?
+        .start(&name, RestartPolicy::ACTOR, task)
+        .map_err(Refusal::again)?;
     has_started.await.map_err(|_cancelled| going_down())?.map(|()| upload)
 }
 
 /// `pending` is None if the task is restarted after a panic.
-async fn run(shared: &Shared, vm: VmId, pending: Option<Pending>) {
+async fn run(shared: &AgentShared, vm: VmId, pending: Option<PendingWrite>) {
     let _exclusive = shared.disk_writes.of(vm).lock_owned().await;
     let Some((mut data, started)) = pending else { return recover(shared, vm).await };
     let admitted = admit(shared, vm).await;
@@ -92,7 +97,7 @@ async fn run(shared: &Shared, vm: VmId, pending: Option<Pending>) {
     let outcome = match written {
         Ok(()) => DiskWrite::new(DiskWriteStatus::Done),
         Err(refusal) => {
-            let outcome = DiskWrite::failed(&refusal.sentence);
+            let outcome = DiskWrite::failed(&refusal.message);
             data.fail(refusal);
             outcome
         }
@@ -108,36 +113,36 @@ fn io_error(error: impl std::fmt::Display) -> Refusal {
     Refusal::fault(format!("the disk cannot be written: {error}"))
 }
 
-async fn admit(shared: &Shared, vm: VmId) -> Result<(), Refusal> {
-    claim_folder(shared, vm.0).await.map_err(io_error)?;
+async fn admit(shared: &AgentShared, vm: VmId) -> Result<(), Refusal> {
+    claim_vm_dir(shared, vm.0).await.map_err(io_error)?;
     let upload = upload_path(shared, vm);
-    File::create(&upload).and_then(|_| hand_over(&upload, None)).map_err(io_error)?;
-    shared.engine.submit(By::Agent, vec![report(vm, DiskWrite::new(DiskWriteStatus::Writing))]).await.map(drop)
+    File::create(&upload).and_then(|_| set_owner(&upload, None)).map_err(io_error)?;
+    shared.engine.submit(Principal::Agent, vec![report(vm, DiskWrite::new(DiskWriteStatus::Writing))]).await.map(drop)
 }
 
-async fn receive_and_commit(shared: &Shared, id: VmId, data: &mut UploadReceiver) -> Result<(), Refusal> {
+async fn receive_and_commit(shared: &AgentShared, id: VmId, data: &mut UploadReceiver) -> Result<(), Refusal> {
     let vm = shared.engine.state().vm(id).cloned().ok_or_else(|| Refusal::not_found("the VM was not found"))?;
     let (upload, disk_bytes) = (upload_path(shared, id), vm.spec.disk_bytes.unwrap_or_default());
-    let pieces = stream::try_unfold((data, 0), |(data, received)| async move {
-        let piece = next_piece(data, received, disk_bytes).await.map_err(WriteError)?;
-        Ok(piece.map(|piece| {
-            let received = received + piece.len() as u64;
-            (piece, (data, received))
+    let chunks = stream::try_unfold((data, 0), |(data, received)| async move {
+        let chunk = next_chunk(data, received, disk_bytes).await.map_err(WriteError)?;
+        Ok(chunk.map(|chunk| {
+            let received = received + chunk.len() as u64;
+            (chunk, (data, received))
         }))
     });
-    write_sparse(&upload, pieces.boxed()).await.map_err(|WriteError(refusal)| refusal)?;
+    write_sparse(&upload, chunks.boxed()).await.map_err(|WriteError(refusal)| refusal)?;
     check_upload_header(Header::read(&upload).map_err(io_error)?, disk_bytes)?;
     let file = File::open(&upload).map_err(io_error)?;
     let complete = blocking::run(move || qcow2::check(&file)).await.map_err(io_error)?;
     complete.map_err(|problem| Refusal::invalid(format!("invalid disk: {problem}")))?;
-    hand_over(&upload, shared.host.guest_ids(id.0)).map_err(io_error)?;
+    set_owner(&upload, shared.host.guest_ids(id.0)).map_err(io_error)?;
 
-    let (directory, disk) = (shared.records.of(id.0), shared.records.of(id.0).join(DISK));
-    claim(shared, id.0, Mark::of(&vm)).map_err(io_error)?;
+    let (directory, disk) = (shared.records.vm_dir(id.0), shared.records.vm_dir(id.0).join(DISK));
+    claim(shared, id.0, DiskLabel::of(&vm)).map_err(io_error)?;
     shared.leftovers.claim(&Resource::Disk(disk.clone())).await;
     // Freeing the blocks of a large old disk takes time.
     blocking::run(move || std::fs::rename(upload, disk)).await.map_err(io_error)?.map_err(io_error)?;
-    if let Err(error) = File::open(directory).and_then(|dir| dir.sync_all()).and_then(|()| note_made(shared, id.0)) {
+    if let Err(error) = File::open(directory).and_then(|dir| dir.sync_all()).and_then(|()| mark_created(shared, id.0)) {
         tracing::warn!(vm = %id, %error, "the disk was replaced, but its directory could not be synced");
     }
     Ok(())
@@ -152,19 +157,19 @@ impl From<HostError> for WriteError {
     }
 }
 
-async fn next_piece(data: &mut UploadReceiver, received: u64, disk_bytes: u64) -> Result<Option<Bytes>, Refusal> {
+async fn next_chunk(data: &mut UploadReceiver, received: u64, disk_bytes: u64) -> Result<Option<Bytes>, Refusal> {
     let idle = |_| Refusal::again(format!("interrupted: no data came for {}s", IDLE_TIMEOUT.as_secs()));
-    let piece = tokio::time::timeout(IDLE_TIMEOUT, data.next()).await.map_err(idle)?;
+    let chunk = tokio::time::timeout(IDLE_TIMEOUT, data.next()).await.map_err(idle)?;
     // qcow2 metadata takes up to 1/32 of the data, with the smallest clusters.
     let limit = disk_bytes + disk_bytes / 32 + (16 << 20);
-    if received + piece.as_ref().map_or(0, |piece| piece.len() as u64) > limit {
+    if received + chunk.as_ref().map_or(0, |chunk| chunk.len() as u64) > limit {
         let disk = size::print(disk_bytes);
         return Err(Refusal::new(Code::TooLong, format!("the file is too long for a disk of {disk}")));
     }
-    Ok(piece)
+    Ok(chunk)
 }
 
-async fn finish(shared: &Shared, vm: VmId, outcome: DiskWrite) {
+async fn finish(shared: &AgentShared, vm: VmId, outcome: DiskWrite) {
     // The upload may have filled the file system that the log needs for the report.
     let _already_renamed = File::options().write(true).truncate(true).open(upload_path(shared, vm));
     if let Err(refusal) = shared.report(report(vm, outcome)).await {
@@ -173,15 +178,15 @@ async fn finish(shared: &Shared, vm: VmId, outcome: DiskWrite) {
     remove_upload(shared, vm);
 }
 
-pub(super) fn remove_upload(shared: &Shared, vm: VmId) {
-    if let Err(error) = remove_if_there(&upload_path(shared, vm)) {
+pub(super) fn remove_upload(shared: &AgentShared, vm: VmId) {
+    if let Err(error) = remove_if_exists(&upload_path(shared, vm)) {
         tracing::warn!(%vm, %error, "an upload of its disk cannot be removed");
     }
 }
 
 /// Reports the outcome of a write that was cut off.
-async fn recover(shared: &Shared, vm: VmId) {
-    let was_renamed = !upload_path(shared, vm).exists() && shared.records.of(vm.0).join(DISK).exists();
+async fn recover(shared: &AgentShared, vm: VmId) {
+    let was_renamed = !upload_path(shared, vm).exists() && shared.records.vm_dir(vm.0).join(DISK).exists();
     let outcome = match was_renamed {
         true => DiskWrite::new(DiskWriteStatus::Done),
         false => DiskWrite::failed("interrupted: the node was restarted; the disk is unchanged"),
@@ -190,9 +195,9 @@ async fn recover(shared: &Shared, vm: VmId) {
 }
 
 /// At startup: ends the writes of the previous run.
-pub(super) async fn recover_all(shared: &Shared) {
+pub(super) async fn recover_all(shared: &AgentShared) {
     let state = shared.engine.state();
-    for vm in state.vms().filter(|vm| vm.is_disk_being_written() && vm.disk_at() == Some(shared.options.node)) {
+    for vm in state.vms().filter(|vm| vm.is_disk_being_written() && vm.disk_node() == Some(shared.options.node)) {
         recover(shared, vm.id).await;
     }
 }

@@ -7,8 +7,8 @@ mod guest_agent;
 
 pub(crate) use guest_agent::GuestAgent;
 
-use super::record::{Records, remove_if_there};
-use crate::engine::hypervisor::Machine;
+use super::record::{VmRecords, remove_if_exists};
+use crate::engine::hypervisor::LaunchSpec;
 use crate::engine::state::Vm;
 use crate::util::blocking;
 use fatfs::{FileSystem, FormatVolumeOptions, FsOptions};
@@ -43,7 +43,7 @@ impl Seed {
     }
 
     /// Writes the seed into the machine's run directory and returns its path. The machine's NIC must be final.
-    pub(crate) async fn write(self, machine: &Machine, agent: &GuestAgent) -> io::Result<PathBuf> {
+    pub(crate) async fn write(self, machine: &LaunchSpec, agent: &GuestAgent) -> io::Result<PathBuf> {
         let nic = machine.nic.as_ref();
         let mut files: Vec<(&str, Vec<u8>)> = vec![
             ("meta-data", documents::meta_data(&machine.uuid, &self.hostname, &self.ssh_keys).into()),
@@ -60,9 +60,9 @@ impl Seed {
 }
 
 /// Removes the seeds of a VM whose process has ended. Its run directories stay, for their console logs.
-pub(crate) fn remove(records: &Records, vm: u64) {
+pub(crate) fn remove(records: &VmRecords, vm: u64) {
     for path in records.run_dirs(vm).iter().map(|run_dir| run_dir.join(FILE_NAME)) {
-        if let Err(error) = remove_if_there(&path) {
+        if let Err(error) = remove_if_exists(&path) {
             tracing::warn!(path = %path.display(), %error, "cannot remove the cloud-init seed");
         }
     }

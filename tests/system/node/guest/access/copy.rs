@@ -1,7 +1,7 @@
 //! `blixard cp`.
 
 use super::Fixture;
-use crate::node::secure::until;
+use crate::node::secure::poll_until;
 use rustix::process::{Pid, Signal, kill_process};
 use std::io::Write;
 
@@ -37,17 +37,17 @@ fn files_and_directories_are_copied_whole_or_not_at_all() {
     f.fails("blixard cp data web:/small/file", 1, "No space left");
     let mut upload = f.command(&["cp", "-", "web:/small/file"]).spawn().unwrap();
     upload.stdin.as_mut().unwrap().write_all(b"partial").unwrap();
-    f.until_guest("grep -q partial /small/.blixard-cp.*");
+    f.wait_in_guest("grep -q partial /small/.blixard-cp.*");
     upload.kill().unwrap();
     upload.wait().unwrap();
-    f.until_guest("test \"$(ls -A /small)\" = file");
+    f.wait_in_guest("test \"$(ls -A /small)\" = file");
     assert_eq!(f.ok("blixard cp web:/small/file -"), "old\n");
 
     f.ok("blixard exec web mkfifo /tmp/endless");
     let mut download = f.command(&["cp", "web:/tmp/endless", "back/data"]).spawn().unwrap();
-    until("the download to start", || f.ok("ls -A back").contains(".blixard-cp"));
+    poll_until("the download to start", || f.ok("ls -A back").contains(".blixard-cp"));
     kill_process(Pid::from_child(&download), Signal::TERM).unwrap();
     assert_eq!(download.wait().unwrap().code(), Some(143));
     assert!(!f.ok("cmp data back/data; ls -A . back").contains(".blixard-cp"));
-    f.until_no_sessions();
+    f.wait_for_no_sessions();
 }

@@ -48,11 +48,11 @@ fn streams_statuses_and_signals_pass_through() {
     let mut child = spawn(&f, "trap 'touch /tmp/hangup; exit' HUP; echo started; while :; do sleep 1; done");
     child.kill().unwrap();
     child.wait().unwrap();
-    f.until_guest("test -e /tmp/hangup");
+    f.wait_in_guest("test -e /tmp/hangup");
 
     // More commands than either side keeps at a time.
     f.ok("for i in $(seq 70); do blixard exec web true; done");
-    f.until_no_sessions();
+    f.wait_for_no_sessions();
 }
 
 #[test]
@@ -70,7 +70,7 @@ fn daemons_outlive_their_session_and_the_host_daemon() {
     assert_eq!(child.wait_with_output().unwrap().status.code(), Some(125));
     f.node.start();
     f.ok("blixard exec web -- rm -f /tmp/pipes /tmp/terminal");
-    f.until_guest("test -e /tmp/pipes -a -e /tmp/terminal -a ! -e /proc/$(cat /tmp/pid)");
+    f.wait_in_guest("test -e /tmp/pipes -a -e /tmp/terminal -a ! -e /proc/$(cat /tmp/pid)");
 
     let child = spawn(&f, "echo started; sleep 1000");
     f.node.write("vms/web/ctl", "pause\n").unwrap();
@@ -83,5 +83,5 @@ fn daemons_outlive_their_session_and_the_host_daemon() {
     assert_eq!(f.node.read("vms/web/wait"), "stopped\n");
     f.fails("blixard exec web true", 125, "is not running");
     f.fails("blixard console web", 1, "is not running");
-    f.until_no_sessions();
+    f.wait_for_no_sessions();
 }

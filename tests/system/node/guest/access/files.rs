@@ -14,7 +14,7 @@ fn a_shell_runs_commands_through_the_files() {
         grep -r HELLO . || echo untouched
         cat $n/out $n/err $n/wait $n/out $n/wait"#);
     assert_eq!(session, "ctl err in out wait\ninterrupted\nuntouched\nHELLO\nwarning\n3\n3\n");
-    f.until_no_sessions();
+    f.wait_for_no_sessions();
 
     // Without an open file, a session lasts for its linger time.
     let held = f.ok(r#"cd $EXEC; n=$(blixard new vms/web/exec cmd=cat in=held linger=1h)
@@ -22,11 +22,11 @@ fn a_shell_runs_commands_through_the_files() {
         test ! -e $n"#);
     assert_eq!(held, "one\ntwo\n0\n");
     f.ok(r#"echo "cmd='sleep 1000' linger=300ms" > $EXEC/new"#);
-    f.until_no_sessions();
+    f.wait_for_no_sessions();
 
     // A session is private to its user, and only those who control the VM can start one.
     f.node.write("users/new", "name=ann role=admin uid=54321\nname=vic role=viewer uid=54322\n").unwrap();
-    std::fs::set_permissions(f.node.folder(), PermissionsExt::from_mode(0o755)).unwrap();
+    std::fs::set_permissions(f.node.dir(), PermissionsExt::from_mode(0o755)).unwrap();
     let number = f.ok("blixard new vms/web/exec cmd='echo started; exec sleep 1000' linger=1h");
     let as_user = |uid: u32, line: &str| format!("setpriv --reuid {uid} --regid {uid} --clear-groups {line}");
     let session = format!("$EXEC/{}", number.trim());
@@ -46,7 +46,7 @@ fn a_shell_runs_commands_through_the_files() {
     // No session survives into the VM's next start.
     f.node.write("vms/web/ctl", "kill\n").unwrap();
     assert_eq!(f.node.read("vms/web/wait"), "stopped\n");
-    f.until_no_sessions();
+    f.wait_for_no_sessions();
     f.start();
     assert_eq!(f.ok("blixard exec web echo again"), "again\n");
 }

@@ -5,7 +5,7 @@ mod exec;
 mod files;
 mod terminal;
 
-use crate::node::secure::until;
+use crate::node::secure::poll_until;
 use crate::node::support::Node;
 use std::process::{Command, Output, Stdio};
 
@@ -60,11 +60,11 @@ impl Fixture {
     }
 
     /// Waits until a shell line succeeds in the guest.
-    fn until_guest(&self, line: &str) {
-        until(line, || self.command(&["exec", "web", "sh", "-c", line]).output().unwrap().status.success());
+    fn wait_in_guest(&self, line: &str) {
+        poll_until(line, || self.command(&["exec", "web", "sh", "-c", line]).output().unwrap().status.success());
     }
 
-    fn until_no_sessions(&self) {
-        until("the sessions to end", || self.ok("ls $EXEC") == "new\n");
+    fn wait_for_no_sessions(&self) {
+        poll_until("the sessions to end", || self.ok("ls $EXEC") == "new\n");
     }
 }

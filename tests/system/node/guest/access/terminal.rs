@@ -1,7 +1,7 @@
 //! `blixard exec` and `blixard console` on a real pseudo-terminal.
 
 use super::Fixture;
-use crate::node::support::PATIENCE_S;
+use crate::node::support::TEST_TIMEOUT_S;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::{Pid, Signal, kill_process};
 use rustix::pty::{OpenptFlags, ioctl_tiocgptpeer, openpt, unlockpt};
@@ -44,7 +44,7 @@ impl Terminal {
     #[track_caller]
     fn expect(&mut self, text: &str) {
         while !self.unread.contains(text) {
-            let timeout = Timespec { tv_sec: PATIENCE_S.try_into().unwrap(), tv_nsec: 0 };
+            let timeout = Timespec { tv_sec: TEST_TIMEOUT_S.try_into().unwrap(), tv_nsec: 0 };
             let ready = poll(&mut [PollFd::new(&self.master, PollFlags::IN)], Some(&timeout)).unwrap();
             assert_eq!(ready, 1, "no {text:?} in {:?}", self.unread);
             let mut buffer = [0; 4096];
@@ -111,7 +111,7 @@ fn exec_gives_the_command_a_terminal() {
     shell.expect("run2");
     kill_process(Pid::from_child(&shell.child), Signal::TERM).unwrap();
     assert_eq!(shell.finish(), Some(143));
-    f.until_guest("for pid in $(cat /tmp/pids); do test ! -e /proc/$pid || exit 1; done");
+    f.wait_in_guest("for pid in $(cat /tmp/pids); do test ! -e /proc/$pid || exit 1; done");
 
     assert_eq!(
         f.ok("printf abc | blixard exec -t web sh -c 'cat > /tmp/typed'; blixard cp web:/tmp/typed -"),
