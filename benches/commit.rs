@@ -1,6 +1,7 @@
-//! What a commit costs: `Engine::submit` beside a bare append to a file, durable both, in the same run.
+//! Benchmark of a durable commit: `Engine::submit` against a bare file append, in the same run.
 //!
-//! `cargo bench --bench commit [-- --seconds N] [-- --dir FOLDER]`. The bare append is write(2) and fdatasync(2) of as many bytes.
+//! `cargo bench --bench commit [-- --seconds N] [-- --dir DIR]`. The bare append is a write(2) and fdatasync(2) of the
+//! same size.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing)]
 
 use blixard::engine::log::{RaftLog, RaftMember, RaftOptions};
@@ -14,11 +15,11 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// The size of an entry like the ones that the engine submits here.
+/// The approximate size of the entries that this benchmark submits.
 const ENTRY_BYTES: usize = 32;
 const WRITERS: [usize; 3] = [1, 64, 256];
 
-/// The only member of a cluster that is yet to be founded.
+/// Opens the engine of a single-node cluster that is not bootstrapped yet.
 async fn open_single_node(dir: &Path) -> Engine {
     let data = DataDir::open(dir).unwrap();
     let dir = data.path().join("log");
@@ -49,13 +50,13 @@ impl Stats {
     }
 }
 
-/// So many writers, each with one write at a time, for so long.
+/// Measures `writers` closed-loop writers for `seconds`.
 async fn measure<F, W>(writers: usize, seconds: f64, write: F) -> Stats
 where
     F: Fn(usize) -> W + Clone + Send + 'static,
     W: Future<Output = ()> + Send + 'static,
 {
-    // What happens once only should not be in the figures.
+    // Warm up, to exclude one-time costs.
     for _ in 0..50 {
         write(0).await;
     }
@@ -84,7 +85,7 @@ where
     Stats { latencies, elapsed }
 }
 
-/// A file to which entries are appended, each brought to the disk alone.
+/// The file for the bare appends, each of which is synced separately.
 fn bare(dir: &Path) -> Arc<File> {
     Arc::new(File::options().create_new(true).append(true).open(dir.join("bare")).unwrap())
 }

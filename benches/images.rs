@@ -1,4 +1,5 @@
-//! Importing an image beside `cp` plus `sha256sum` of the same file, and the memory that the import adds to the daemon.
+//! Benchmark of an image import against `cp` plus `sha256sum` of the same file, and the memory that the import adds to
+//! the daemon.
 //!
 //! `cargo bench --bench images [-- --size 4G] [--rounds 3]`, as root. It needs twice the size in free space.
 #![allow(clippy::unwrap_used, clippy::expect_used)]
@@ -63,7 +64,7 @@ fn seconds(command: &mut Command) -> f64 {
 fn write_image(path: &Path, bytes: u64) {
     let mut block = Vec::new();
     File::open("/dev/urandom").unwrap().take(MIB).read_to_end(&mut block).unwrap();
-    // No signature and no partition table by chance.
+    // Avoid an accidental format signature or partition table.
     block.iter_mut().take(1_024).for_each(|byte| *byte = 1);
     let mut file = File::create(path).unwrap();
     (0..bytes / MIB).for_each(|_| file.write_all(&block).unwrap());

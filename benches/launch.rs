@@ -1,5 +1,5 @@
-//! Launching VMs from a disk image: the time to the firmware's first output beside plain QEMU and libvirt, and the disk
-//! space of 20 VMs. Only Blixard's time includes creating the overlay and the cloud-init seed.
+//! Benchmark of launching VMs from a disk image: the time to the firmware's first output against plain QEMU and
+//! libvirt, and the disk space of 20 VMs. Only Blixard's time includes creating the overlay and the cloud-init seed.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::indexing_slicing)]
 
 #[path = "peers/mod.rs"]

@@ -1,7 +1,8 @@
-//! What a node costs beside its peers, measured in the same run: reads over FUSE and 9P beside libfuse and diod, a VM's start beside plain
-//! QEMU and libvirt, listing beside virsh, memory.
+//! Benchmark of one node against comparable tools, in the same run: reads over FUSE and 9P against libfuse and diod, VM
+//! start against plain QEMU and libvirt, listing against virsh, and memory use.
 //!
-//! `./bench` installs the peers and runs this. Figures are for ratios: the machine is shared and noisy.
+//! `./bench` installs the other tools and runs this. Use the ratios, not the absolute numbers: the host is shared and
+//! noisy.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::indexing_slicing)]
 
 #[path = "peers/mod.rs"]
@@ -16,7 +17,7 @@ use std::time::{Duration, Instant};
 
 const SECONDS: f64 = 3.0;
 
-/// How often `act` is done per second by so many threads.
+/// The total calls of `act` per second on `threads` threads.
 fn rate(threads: usize, act: impl Fn() + Sync) -> f64 {
     let start = Instant::now();
     let counts: u64 = std::thread::scope(|scope| {
@@ -45,7 +46,7 @@ fn print_value(label: &str, ours: f64, unit: &str) {
     println!("{label:<44} {ours:>12.1} {unit}");
 }
 
-/// libfuse's least program, mounted.
+/// A mount of a minimal libfuse program.
 struct Hello {
     mount: tempfile::TempDir,
 }
@@ -73,7 +74,7 @@ fn read_file(path: &Path) {
 }
 
 fn fuse_reads(node: &Node) {
-    let Some(hello) = Hello::start() else { return println!("(no libfuse here: ./bench builds it)") };
+    let Some(hello) = Hello::start() else { return println!("(the libfuse program is missing: ./bench builds it)") };
     let (ours, theirs) = (node.at("vms/1/status"), hello.mount.path().join("vms/1/status"));
     for threads in [1, 4] {
         let peer = rate(threads, || read_file(&theirs));
@@ -99,15 +100,15 @@ fn fuse_reads(node: &Node) {
     }
 }
 
-/// Commands through a ctl, each in its own write(2), durable when that returns. Beside: what one command costs a shell that only
-/// looks (`./bench commit` has a bare one).
+/// Measures ctl commands, each in its own write(2) and durable on return. The baseline is a read of a status file.
+/// `./bench commit` measures a bare commit.
 fn ctl_commits(node: &Node) {
     const WRITERS: [usize; 2] = [1, 64];
     let ids = node.new_vms(&"image=tiny memory=64M\n".repeat(WRITERS[1]));
     for writers in WRITERS {
         let next = std::sync::atomic::AtomicUsize::new(0);
         let commits = rate(writers, || {
-            // Each is another value, so that each is an entry that changes something.
+            // Vary the value, so that every entry changes the state.
             let n = next.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
             let id = ids[n % ids.len()];
             node.write(&format!("vms/{id}/ctl"), &format!("set grace={}s\n", 1 + n / ids.len() % 3600));
@@ -183,7 +184,7 @@ fn remote_reads(node: &Node) {
 fn ninep_reads(node: &Node) {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let Some(diod) = Diod::start(&[("status", node.read("vms/1/status").len())]) else {
-        return println!("(no diod here: ./bench installs it)");
+        return println!("(diod is not installed: ./bench installs it)");
     };
     let ours = format!("unix!{}/sock", node.data().display());
     let theirs = format!("tcp!127.0.0.1!{}", diod.port);
@@ -194,7 +195,7 @@ fn ninep_reads(node: &Node) {
     }
 }
 
-/// Until a file has something in it. The same look, a millisecond apart, at every contender's.
+/// Waits until a file is not empty. Every contender is polled in the same way, once per millisecond.
 fn wait_for_output(path: &Path) {
     while std::fs::metadata(path).map_or(0, |m| m.len()) == 0 {
         std::thread::sleep(Duration::from_millis(1));
@@ -216,7 +217,8 @@ fn blixard_start(node: &Node, id: u64, generation: u64) -> f64 {
     elapsed_ms
 }
 
-/// Our machine's own arguments, with paths instead of descriptors, and without the tap, which is ours alone.
+/// The QEMU command line of a Blixard VM, with paths instead of descriptors and user networking instead of the tap
+/// device.
 fn plain_arguments(node: &Node, id: u64, dir: &Path) -> Vec<String> {
     node.write(&format!("vms/{id}/ctl"), "start\n");
     assert_eq!(node.read(&format!("vms/{id}/wait")).trim(), "running");
@@ -301,8 +303,8 @@ fn starts() {
     print_value("  over plain QEMU", ours - plain, "ms");
     let at = arguments.iter().position(|a| a == "-append").unwrap();
     match libvirt_start(&arguments[at + 1]) {
-        Some(libvirt) => row("  the same beside libvirt", ours, "virsh create", libvirt, "ms"),
-        None => println!("  (no libvirt here, or it did not start the domain)"),
+        Some(libvirt) => row("  the same against libvirt", ours, "virsh create", libvirt, "ms"),
+        None => println!("  (libvirt is missing, or did not start the domain)"),
     }
 }
 
@@ -312,7 +314,7 @@ fn many_vms() {
     let idle = node.rss_kib();
     print_value("memory of an idle node", idle as f64 / 1024.0, "MiB");
     let create_vms = |n: usize| {
-        // 64 KiB a write at most.
+        // A write is at most 64 KiB.
         for chunk in (0..n).collect::<Vec<_>>().chunks(1_000) {
             let ids = node.new_vms(&"image=tiny memory=128M\n".repeat(chunk.len()));
             for id in ids {
@@ -322,7 +324,7 @@ fn many_vms() {
     };
     let started = Instant::now();
     create_vms(1_000);
-    print_value("1,000 simulated VMs made and started", started.elapsed().as_secs_f64() * 1e3, "ms");
+    print_value("1,000 simulated VMs created and started", started.elapsed().as_secs_f64() * 1e3, "ms");
     let domains = libvirt_thousand();
     let status = 1e6 / rate(1, || read_file(&node.at("vms/500/status")));
     let list = 1e3 / rate(1, || read_file(&node.at("vms/list")));
@@ -341,7 +343,7 @@ fn many_vms() {
     assert_eq!(node.read(&format!("vms/{last}/wait")).trim(), "running");
     std::thread::sleep(Duration::from_secs(2));
     print_value("memory of a node with 10,000 running VMs", node.rss_kib() as f64 / 1024.0, "MiB");
-    print_value("  a VM", (node.rss_kib() - idle) as f64 * 1024.0 / 10_000.0, "bytes");
+    print_value("  per VM", (node.rss_kib() - idle) as f64 * 1024.0 / 10_000.0, "bytes");
     print_value("list of 10,000 VMs", 1e3 / rate(1, || read_file(&node.at("vms/list"))), "ms");
     print_value(
         "ls of 10,000 VMs",
@@ -350,7 +352,7 @@ fn many_vms() {
     );
 }
 
-/// Milliseconds of domstate and of list over one connection, with 1,000 defined domains.
+/// The milliseconds per `domstate` and per `list` over one connection, with 1,000 defined domains.
 fn libvirt_thousand() -> Option<(f64, f64)> {
     virsh(&["version"])?;
     let dir = tempfile::tempdir().unwrap();

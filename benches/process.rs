@@ -1,4 +1,4 @@
-//! What it costs that a command is a contained job: beside plain fork and exec, and bubblewrap if it is there, in the same run.
+//! Benchmark of a sandboxed job against plain fork and exec and, if it is installed, bubblewrap, in the same run.
 //!
 //! `cargo bench --bench process [-- --count N]`, as root.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing)]
@@ -9,9 +9,10 @@ use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// What bubblewrap is told to give about the same root.
-const BWRAP: &str = "setpriv --reuid 2000000001 --regid 2000000001 --clear-groups bwrap --unshare-all --die-with-parent --ro-bind /usr /usr \
-                     --symlink usr/bin /bin --symlink usr/lib /lib --symlink usr/lib64 /lib64 --proc /proc --dev /dev --tmpfs /tmp --tmpfs /work true";
+/// A bubblewrap command line that gives about the same root file system.
+const BWRAP: &str = "setpriv --reuid 2000000001 --regid 2000000001 --clear-groups bwrap --unshare-all --die-with-parent --ro-bind \
+     /usr /usr --symlink usr/bin /bin --symlink usr/lib /lib --symlink usr/lib64 /lib64 --proc /proc --dev /dev \
+     --tmpfs /tmp --tmpfs /work true";
 
 fn print(label: &str, mut times: Vec<Duration>) {
     times.sort_unstable();
@@ -72,7 +73,7 @@ async fn first_output(adapter: &ProcessAdapter, spec: AttemptSpec) -> Duration {
     first
 }
 
-/// So many at once, all of them: jobs a second.
+/// Runs `count` jobs, `at_once` at a time, and returns jobs per second.
 async fn throughput(adapter: &Arc<ProcessAdapter>, dir: &Path, first: u64, count: u64, at_once: u64) -> f64 {
     let started_at = Instant::now();
     let lanes = (0..at_once).map(|lane| {
@@ -99,7 +100,7 @@ fn main() {
     let has_bwrap = Command::new("bwrap").arg("--version").stdout(Stdio::null()).status().is_ok();
     let mut times: [Vec<Duration>; 7] = Default::default();
     for number in 0..count {
-        // In turns, so that what else the machine does hits all alike.
+        // Interleaved, so that a change of the host's load affects all alike.
         times[0].push(time_command("true"));
         times[1].push(time_command("sh -c true"));
         let done = runtime.block_on(time_job(&adapter, attempt_spec(dir.path(), 1 + number, &["true"])));
@@ -124,6 +125,6 @@ fn main() {
     }
     for at_once in [1, 2, 4, 8] {
         let rate = runtime.block_on(throughput(&adapter, dir.path(), 2_000_000 * at_once, 500, at_once));
-        println!("{:<40} {rate:>9.0}", format!("jobs a second, {at_once} at once"));
+        println!("{:<40} {rate:>9.0}", format!("jobs per second, {at_once} at once"));
     }
 }

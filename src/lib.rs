@@ -1,27 +1,27 @@
-//! Blixard makes a cluster of machines into a file tree.
+//! Blixard presents a cluster of VMs and jobs as a file tree.
 //!
-//! The map. A room imports only from rooms further down (`tests/architecture.rs` checks it):
+//! A module may import only from modules further down this list, which `tests/architecture.rs` enforces:
 //!
-//! - [`serve`]: `blixard serve`: puts the rooms together
-//! - [`mount`]: `blixard mount`: another node's tree on a folder
-//! - [`cli`]: the verbs of the command line that talk to a running node
-//! - [`cluster`]: the beginning of a cluster, and how a machine joins one
-//! - [`restore`]: a new cluster from a backup
-//! - [`ca`]: the cluster's authority: certificates for users and nodes
-//! - [`config`]: configuration, typed; every mistake names key, value and what is allowed
-//! - [`fs`]: the tree: what a file is, what a directory is; served over FUSE and 9P
-//! - [`engine`]: what is true: the replicated state machine, its log, and the hands on each host
-//! - [`guest`]: between a host and the agent in its guests; the agent itself
-//! - [`member`]: what this machine is in its cluster
-//! - [`peers`]: between nodes: one port, mutual TLS, what members of Raft say to each other
-//! - [`ninep`]: 9P messages, and a client: knows only `text`
-//! - [`ipam`]: pools and leases: pure
-//! - [`durable`]: small files that are replaced as a whole
-//! - [`added`]: fields that were added to stored types
+//! - [`serve`]: `blixard serve`, the daemon that connects the other modules
+//! - [`mount`]: `blixard mount`, which mounts a remote node's tree
+//! - [`cli`]: the commands that act on a running node
+//! - [`cluster`]: bootstrapping and joining a cluster
+//! - [`restore`]: creating a new cluster from a backup
+//! - [`ca`]: the cluster's certificate authority, for users and nodes
+//! - [`config`]: typed configuration; every error names the key, the value and the allowed values
+//! - [`fs`]: the file tree, served over FUSE and 9P
+//! - [`engine`]: the replicated state machine, its log, and the agent and drivers on each host
+//! - [`guest`]: the guest agent and its protocol
+//! - [`member`]: this node's stored cluster membership
+//! - [`peers`]: node-to-node transport: one port, mutual TLS and the Raft RPCs
+//! - [`ninep`]: 9P messages and a client
+//! - [`ipam`]: address pools and leases (pure)
+//! - [`durable`]: atomic replacement of small files
+//! - [`added`]: backward-compatible fields added to stored types
 //! - [`clock`]: the hybrid logical clock
-//! - [`mutants`]: faults that can be planted, for the simulator alone
-//! - [`signals`]: what tells a process to end
-//! - [`text`]: `attr=value`, `key value`, columns, sizes, durations, refusals: parsing and printing
+//! - [`mutants`]: injectable bugs, for the simulator only
+//! - [`signals`]: shutdown signals
+//! - [`text`]: parsing and printing of `attr=value`, `key value`, columns, sizes, durations and refusals
 
 pub mod cli;
 pub mod cluster;

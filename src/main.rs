@@ -1,4 +1,5 @@
-//! The command line: `blixard serve` is a node, `blixard check-config` explains a configuration, everything else talks to a node.
+//! The command line. `blixard serve` runs a node and `blixard check-config` validates a configuration. Most other
+//! commands are clients of a running node.
 
 use blixard::cli;
 use blixard::cli::mount;
@@ -21,7 +22,7 @@ use std::process::ExitCode;
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// A cluster of machines as a file tree.
+/// A cluster of VMs and jobs as a file tree.
 #[derive(Debug, Parser)]
 #[command(name = "blixard", version, about, disable_help_subcommand = true)]
 struct CommandLine {
@@ -33,74 +34,74 @@ struct CommandLine {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Be a node: serve the tree, run VMs, until SIGINT or SIGTERM
+    /// Run a node: serve the tree and run VMs until SIGINT or SIGTERM
     Serve {
         #[command(flatten)]
         flags: NodeFlags,
-        /// Go on although the log has lost commands that were acknowledged; what was lost is set aside
+        /// Start even though the log has lost acknowledged commands; the damaged part is set aside
         #[arg(long)]
         accept_loss: bool,
-        /// Join the cluster of this token, which 'blixard cluster invite' prints there; of no effect once it has joined. '-': it is the
-        /// first line of the standard input, where no other user of this machine sees it
+        /// Join a cluster with a token from 'blixard cluster invite'; ignored once joined. Use '-' to read the token
+        /// from the first line of stdin, which hides it from other local users
         #[arg(long, value_name = "TOKEN")]
         join: Option<String>,
-        /// The name or address of this machine by which other nodes reach it, as alpha or 10.0.0.1!5640
+        /// The host name or address at which other nodes reach this one, such as alpha or 10.0.0.1!5640
         #[arg(long, value_name = "HOST[!PORT]")]
         advertise: Option<String>,
     },
-    /// Begin a cluster, or let a machine into one
+    /// Bootstrap a cluster, or invite a node to one
     #[command(subcommand)]
     Cluster(bootstrap::ClusterCommand),
-    /// Begin a new cluster from a backup, with this machine as its only node
+    /// Create a new cluster from a backup, with this host as its only node
     Restore(restore::RestoreArgs),
-    /// Mount a node's tree on a folder, for you alone, until SIGINT or SIGTERM
+    /// Mount a node's tree on a directory, for the current user only, until SIGINT or SIGTERM
     #[command(override_usage = "blixard mount [OPTIONS] [DIAL] <DIR>")]
     Mount {
-        /// The node, as tls!alpha!5640 (else that of --at), and the folder
+        /// The node, such as tls!alpha!5640 (default: that of --at), and the mount point
         #[arg(num_args = 1..=2, required = true, value_names = ["DIAL", "DIR"])]
         place: Vec<String>,
     },
-    /// Show the configuration, and every mistake in it
+    /// Print the effective configuration, or every error in it
     CheckConfig(NodeFlags),
-    /// Be the parent of a machine's process, and end it when the node's lease is over; a node starts this itself
+    /// Supervise a VM's process and kill it when the node's lease expires (internal)
     #[command(hide = true)]
     Fence(FenceArgs),
-    /// Make the parents of jobs' processes, as the node at the other end of standard input asks; a node starts this itself
+    /// Fork a shim for each job that the node requests on stdin (internal)
     #[command(hide = true)]
     Shim,
-    /// Be a job that is a machine: boot it, and have the command run there; a node starts this itself
+    /// Run a job in its own VM: boot the VM and run the command in it (internal)
     #[command(hide = true)]
     Machine {
-        /// Start none, and talk with the one whose channel is there
+        /// Use the existing channel of a running VM instead of booting one
         #[arg(long)]
         visit: bool,
-        /// The machine's command
+        /// The hypervisor's command line
         #[arg(last = true, required_unless_present = "visit")]
         command: Vec<OsString>,
     },
-    /// The cluster's authority: certificates for users and nodes
+    /// Manage the cluster's certificate authority: certificates for users and nodes
     #[command(subcommand)]
     Ca(ca::CaCommand),
     #[command(flatten)]
     Verb(cli::ClientCommand),
 }
 
-/// What a fence is told.
+/// The arguments of `blixard fence`.
 #[derive(Debug, Args)]
 struct FenceArgs {
-    /// The file with the deadline
+    /// The file that holds the deadline
     #[arg(long, value_name = "FILE")]
     deadline: PathBuf,
-    /// The tenure in which the machine is started
+    /// The lease epoch in which the VM is started
     #[arg(long, value_name = "NUMBER")]
     tenure: u64,
-    /// The pipe for what has become of it
+    /// The FIFO on which the VM's status is reported
     #[arg(long, value_name = "FIFO")]
     tell: PathBuf,
-    /// A cgroup to be in, with the machine
+    /// A cgroup to join, together with the VM
     #[arg(long, value_name = "DIR")]
     cgroup: Vec<PathBuf>,
-    /// The machine's command
+    /// The hypervisor's command line
     #[arg(last = true, required = true)]
     command: Vec<OsString>,
 }
@@ -113,37 +114,38 @@ impl From<FenceArgs> for fence::FenceOptions {
     }
 }
 
-/// What a node is told. Without a flag the environment (BLIXARD_NAME, BLIXARD_DATA, ...) is asked, then the file.
+/// Node options. A flag overrides the environment (BLIXARD_NAME, BLIXARD_DATA, ...), which overrides the configuration
+/// file.
 #[derive(Debug, Args)]
 struct NodeFlags {
-    /// The configuration; default: /etc/blixard.toml if it is there
+    /// The configuration file; default: /etc/blixard.toml if it exists
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
-    /// The node's name; default: the host's
+    /// The node's name; default: the host name
     #[arg(long, value_name = "NODE")]
     name: Option<String>,
-    /// Where everything is kept; default: /var/lib/blixard
+    /// The data directory; default: /var/lib/blixard
     #[arg(long, value_name = "DIR")]
     data: Option<String>,
-    /// Where the tree is mounted; default: /n/blixard
+    /// The tree's mount point; default: /n/blixard
     #[arg(long, value_name = "DIR")]
     mount: Option<String>,
-    /// Where 9P is served, as unix!/run/blixard/sock, tls!*!5640 or tcp!127.0.0.1!564; may be given more than once
+    /// An address to serve 9P on, such as unix!/run/blixard/sock, tls!*!5640 or tcp!127.0.0.1!564; may be repeated
     #[arg(long, value_name = "DIAL")]
     listen: Vec<String>,
-    /// Where it is served without asking who is there, as tcp!*!564: everybody may read there, nobody may write
+    /// An address to serve 9P on without authentication, such as tcp!*!564; anyone can read, and writes are refused
     #[arg(long, value_name = "DIAL")]
     insecure_listen: Vec<String>,
-    /// qemu or simulated
+    /// The hypervisor: qemu or simulated
     #[arg(long, value_name = "HYPERVISOR")]
     hypervisor: Option<String>,
-    /// Where images are; default: /var/lib/blixard/images
+    /// The image directory; default: /var/lib/blixard/images
     #[arg(long, value_name = "DIR")]
     images: Option<String>,
-    /// How much is traced: info, debug, blixard::fs=debug
+    /// The log filter, such as info, debug or blixard::fs=debug
     #[arg(long, value_name = "LEVEL")]
     trace: Option<String>,
-    /// Trace as JSON
+    /// Log in JSON
     #[arg(long)]
     json: bool,
 }
@@ -166,7 +168,7 @@ impl From<NodeFlags> for config::ConfigFlags {
 }
 
 fn print_error(text: impl std::fmt::Display) {
-    // If stderr can't be written, there is nobody left to tell.
+    // If stderr cannot be written, there is nowhere else to report the error.
     let _ = writeln!(std::io::stderr(), "blixard: {text}");
 }
 
@@ -208,7 +210,7 @@ fn main() -> ExitCode {
         Command::Mount { place } => mount_at(&args.at, &place),
         Command::CheckConfig(flags) => load_config(flags).and_then(|config| print(&config.print())),
         Command::Ca(verb) => match (run_ca(&verb), verb) {
-            // Who is revoked is for the cluster to know.
+            // Revocations are stored in the cluster's state.
             (Ok(text), ca::CaCommand::Revoke { name, .. }) => {
                 let path = format!("users/{name}/ctl");
                 let write = cli::ClientCommand::Write { path, text: Some(text), append: false, wait: None };
@@ -230,7 +232,7 @@ fn mount_at(at: &cli::ConnectArgs, place: &[String]) -> Result<(), String> {
     let (dial, dir) = match place {
         [dir] => (at.at.clone(), dir),
         [dial, dir, ..] => (dial.parse().map_err(|refusal: Refusal| refusal.message)?, dir),
-        [] => return Err("which folder?".to_owned()),
+        [] => return Err("a mount point is required".to_owned()),
     };
     mount::mount(&dial, at.options(), Path::new(dir)).map_err(|error| error.to_string())
 }
@@ -241,14 +243,14 @@ fn run_ca(verb: &ca::CaCommand) -> Result<String, String> {
     ca::run(verb, &data_dir).map_err(|error| error.to_string())
 }
 
-/// The data folder and the name that the node will have.
+/// The configured data directory and node name.
 fn data_dir_and_name(first: &bootstrap::InitArgs) -> Result<(PathBuf, String), String> {
     let (config, data_dir, name) = (first.config.clone(), first.data.clone(), first.node.clone());
     load_data_dir_and_name(config::ConfigFlags { config, data: data_dir, name, ..config::ConfigFlags::default() })
 }
 
 fn load_data_dir_and_name(options: config::ConfigFlags) -> Result<(PathBuf, String), String> {
-    // Where it will listen is no matter yet.
+    // A placeholder: the listen addresses do not matter here.
     let options = config::ConfigFlags { listen: vec!["unix!/run/blixard/sock".to_owned()], ..options };
     let config = Config::load(&options, std::env::vars_os()).map_err(|errors| errors.to_string())?;
     Ok((config.data_dir, config.name))

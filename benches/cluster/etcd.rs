@@ -1,4 +1,5 @@
-//! etcd's side: Debian's, three of them on the same machines, and clients that speak its own protocol (gRPC over HTTP/2, connections kept).
+//! The etcd contender: three members from Debian's package on the same hosts, and clients that use its native protocol
+//! (gRPC over persistent HTTP/2 connections).
 
 use crate::lab::{Lab, wait_for};
 use crate::load::{CLIENTS_PER_CONNECTION, Client, Contender, Task, in_namespace};
@@ -9,25 +10,23 @@ use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use tokio::net::TcpStream;
 
-/// The size of a value.
 pub const VALUE_BYTES: usize = 200;
-/// Where clients and the other members come in.
+/// The client port and the peer port.
 const PORT: u16 = 2379;
 const PEER_PORT: u16 = 2380;
-/// What of an answer may be on its way, in bytes: more than any has.
+/// The HTTP/2 flow-control window, larger than any response.
 const WINDOW_BYTES: u32 = 1 << 20;
 
-/// The members.
 pub struct Etcd {
     namespaces: Vec<String>,
     dirs: Vec<PathBuf>,
     processes: Vec<Option<Child>>,
-    /// Members speak TLS with each other, as Blixard's do.
+    /// The members use TLS between them, as Blixard's nodes do.
     tls: bool,
 }
 
 impl Etcd {
-    /// Three members; None: there is no etcd here.
+    /// Starts three members. Returns `None` if etcd is not installed.
     pub fn start(lab: &Lab, tls: bool) -> Option<Etcd> {
         let installed = Command::new("etcd").arg("--version").stdout(Stdio::null()).stderr(Stdio::null()).status();
         installed.ok()?;
@@ -39,7 +38,7 @@ impl Etcd {
         Some(etcd)
     }
 
-    /// Where a member hears the others.
+    /// A member's peer URL.
     fn url(&self, at: usize) -> String {
         format!("http{}://10.98.0.{}:{PEER_PORT}", if self.tls { "s" } else { "" }, at + 1)
     }
@@ -67,7 +66,7 @@ impl Etcd {
         wait_for("that etcd is ready", || self.status(at).is_some_and(|(_, leader)| leader != 0));
     }
 
-    /// Its identity, and whom it takes for the leader.
+    /// A member's id, and the id of the leader that it knows.
     fn status(&self, at: usize) -> Option<(u64, u64)> {
         in_namespace(&self.namespaces[at], || async {
             let response = GrpcConnection::connect().await.ok()?.call("Maintenance/Status", Bytes::new()).await.ok()?;
@@ -91,14 +90,13 @@ impl Etcd {
         &self.dirs[at]
     }
 
-    /// Ends it by this signal.
+    /// Stops a member with this signal.
     pub fn kill(&mut self, at: usize, signal: rustix::process::Signal) {
         let mut child = self.processes[at].take().unwrap();
         rustix::process::kill_process(rustix::process::Pid::from_child(&child), signal).unwrap();
         child.wait().unwrap();
     }
 
-    /// Starts it again.
     pub fn restart(&mut self, at: usize) {
         self.spawn(at);
         self.await_ready(at);
@@ -141,7 +139,7 @@ impl Contender for Etcd {
             let channel = GrpcConnection::connect().await?;
             for _ in 0..CLIENTS_PER_CONNECTION.min(clients - connected.len()) {
                 let mut client = EtcdClient::new(channel.clone(), connected.len(), Task::Write);
-                // So that there is something to be read.
+                // Write first, so that there is a value to read.
                 client.operate().await?;
                 connected.push(EtcdClient { task, ..client });
             }
@@ -150,7 +148,7 @@ impl Contender for Etcd {
     }
 }
 
-/// A connection that is kept.
+/// A persistent gRPC connection.
 #[derive(Clone)]
 pub struct GrpcConnection(SendRequest<Bytes>);
 
@@ -166,7 +164,7 @@ impl GrpcConnection {
         Ok(GrpcConnection(channel))
     }
 
-    /// A unary call: a message, and the message that answers it.
+    /// Makes a unary call.
     pub async fn call(&self, method: &str, message: Bytes) -> Result<Bytes, String> {
         let text = |error: h2::Error| error.to_string();
         let request = Request::post(format!("http://127.0.0.1:{PORT}/etcdserverpb.{method}"))
@@ -194,7 +192,7 @@ impl GrpcConnection {
             check(&trailers)?;
         }
         if framed.len() < 5 {
-            return Err("there is no message in the answer".to_owned());
+            return Err("the response has no message".to_owned());
         }
         Ok(framed.split_off(5).freeze())
     }
@@ -215,14 +213,14 @@ fn put_varint(mut number: u64, into: &mut BytesMut) {
     into.put_u8(number as u8);
 }
 
-/// A field of bytes in protobuf's encoding.
+/// Encodes a length-delimited protobuf field.
 fn put_bytes(field: u64, bytes: &[u8], into: &mut BytesMut) {
     put_varint(field << 3 | 2, into);
     put_varint(bytes.len() as u64, into);
     into.put_slice(bytes);
 }
 
-/// A field's value; etcd's answers have these two kinds here.
+/// A protobuf field value. The responses used here have only these two wire types.
 enum Value<'m> {
     Number(u64),
     Bytes(&'m [u8]),
@@ -258,7 +256,7 @@ fn fields(mut message: &[u8]) -> impl Iterator<Item = (u64, Value<'_>)> {
     })
 }
 
-/// One client, with a key of its own.
+/// A client with its own key.
 pub struct EtcdClient {
     connection: GrpcConnection,
     task: Task,
@@ -281,10 +279,10 @@ impl Client for EtcdClient {
     async fn operate(&mut self) -> Result<(), String> {
         match self.task {
             Task::Write => self.connection.call("KV/Put", self.put.clone()).await.map(drop),
-            // Unless it is asked to be serializable only, a range is linearizable.
+            // A range is linearizable unless `serializable` is set.
             Task::Read => {
                 let response = self.connection.call("KV/Range", self.range.clone()).await?;
-                if response.len() > VALUE_BYTES { Ok(()) } else { Err("the value is not there".to_owned()) }
+                if response.len() > VALUE_BYTES { Ok(()) } else { Err("the value is missing".to_owned()) }
             }
         }
     }

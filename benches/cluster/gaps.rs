@@ -1,5 +1,5 @@
-//! For how long nobody's write succeeds when the leader dies: a write is begun every few milliseconds, each by another client, whether or
-//! not the earlier ones have been answered, through a node that stays.
+//! Measures the write outage when the leader dies. The load is open-loop: every few milliseconds another client starts
+//! a write through a surviving node, whether or not earlier writes have completed.
 
 use crate::load::{Client, Contender, Task, in_namespace};
 use std::cell::RefCell;
@@ -7,28 +7,27 @@ use std::collections::VecDeque;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-/// The pause between two writes.
 const WRITE_INTERVAL: Duration = Duration::from_millis(10);
-/// Clients: so many writes can be on their way before the first has to be answered.
+/// The number of clients, which bounds the writes in flight.
 const CLIENTS: usize = 256;
-/// What goes well before the leader is ended.
+/// The time under load before the leader is killed.
 const LEAD_TIME: Duration = Duration::from_secs(1);
-/// So many writes that were begun after the end must have succeeded until it is over.
+/// The measurement ends once this many writes that started after the kill have succeeded.
 const RECOVERED_WRITES: usize = 50;
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// What is known of the writes.
 #[derive(Default)]
 struct WriteLog {
-    /// When a write succeeded.
+    /// The completion times of the successful writes.
     times: Vec<Instant>,
     killed_at: Option<Instant>,
-    /// How many of those have succeeded that were begun after the end.
+    /// The successful writes that started after the kill.
     recovered: usize,
     refused: usize,
 }
 
-/// The longest time without a success, and how many were refused meanwhile, when `kill_leader` ends the leader.
+/// Kills the leader by calling `kill_leader`. Returns the longest time without a successful write, and the number of
+/// rejected writes.
 pub fn measure_outage<P: Contender>(
     peer: &P,
     namespace: &str,
@@ -44,14 +43,14 @@ pub fn measure_outage<P: Contender>(
         let mut ticks = tokio::time::interval(WRITE_INTERVAL);
         while written.borrow().recovered < RECOVERED_WRITES {
             ticks.tick().await;
-            assert!(started.elapsed() < RECOVERY_TIMEOUT, "{}: no write succeeds again", peer.name());
+            assert!(started.elapsed() < RECOVERY_TIMEOUT, "{}: writes did not recover", peer.name());
             if started.elapsed() >= LEAD_TIME
                 && let Some(kill_leader) = kill_leader.take()
             {
                 written.borrow_mut().killed_at = Some(Instant::now());
                 kill_leader();
             }
-            // All may be waiting for their answers.
+            // All clients may be waiting for responses.
             let Some(mut client) = idle.borrow_mut().pop_front() else { continue };
             let (idle, written) = (idle.clone(), written.clone());
             tokio::task::spawn_local(async move {
@@ -71,7 +70,7 @@ pub fn measure_outage<P: Contender>(
         let written = written.borrow();
         let last = Instant::now();
         let from = written.killed_at.unwrap_or(last);
-        // The success before the end is the first that counts.
+        // Measure from the last success before the kill.
         let before = written.times.iter().copied().filter(|time| *time <= from).max().unwrap_or(from);
         let times: Vec<Instant> =
             std::iter::once(before).chain(written.times.iter().copied().filter(|time| *time > from)).collect();

@@ -1,5 +1,5 @@
-//! How a load is made: so many clients, each with one operation at a time, all on one thread in the network namespace of the machine whose
-//! server they ask, so that the servers have what is left of this computer.
+//! Closed-loop load generator. Each client has one operation in flight. All clients run on one thread, in the network
+//! namespace of their server, which leaves the other CPUs to the servers.
 
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use std::cell::RefCell;
@@ -8,42 +8,36 @@ use std::os::fd::AsFd;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-/// Clients that share a connection.
 pub const CLIENTS_PER_CONNECTION: usize = 16;
-/// For so long before what counts, what happens once only.
+/// Excludes one-time costs from the measurement.
 const WARM_UP: Duration = Duration::from_millis(300);
 
-/// What is done.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Task {
-    /// A write, answered when it is committed.
+    /// A write that returns once it is committed.
     Write,
-    /// A linearizable read of some two hundred bytes.
+    /// A linearizable read of about 200 bytes.
     Read,
 }
 
-/// Who does one operation after the other.
 pub trait Client {
-    /// One operation, to its answer.
+    /// Performs one operation and waits for its response.
     fn operate(&mut self) -> impl Future<Output = Result<(), String>>;
 }
 
-/// A cluster of three.
+/// A three-node cluster under test.
 pub trait Contender: Sync {
-    /// Who asks it.
     type Client: Client + 'static;
-    /// What it is called.
     fn name(&self) -> &'static str;
-    /// The position of the node that leads.
+    /// The index of the leader.
     fn leader(&self) -> usize;
-    /// The servers' processes.
     fn pids(&self) -> Vec<u32>;
-    /// So many clients of the node at this position, to be called in its namespace.
+    /// Connects clients to the node at this index. Call this in that node's namespace.
     fn connect(&self, at: usize, task: Task, clients: usize)
     -> impl Future<Output = Result<Vec<Self::Client>, String>>;
 }
 
-/// Runs this on a thread of its own in the network namespace.
+/// Runs a future on its own thread in a network namespace.
 pub fn in_namespace<T: Send, F: Future<Output = T>>(namespace: &str, run: impl FnOnce() -> F + Send) -> T {
     std::thread::scope(|scope| {
         let thread = scope.spawn(|| {
@@ -56,52 +50,51 @@ pub fn in_namespace<T: Send, F: Future<Output = T>>(namespace: &str, run: impl F
     })
 }
 
-/// What was measured.
 #[derive(Debug, Clone, Default)]
 pub struct Stats {
     latencies: Vec<Duration>,
     elapsed: Duration,
-    /// What of the time the clients' thread had a processor.
+    /// The CPU time of the clients' thread.
     client_cpu: Duration,
-    /// What all three servers had of the processors.
+    /// The total CPU time of the three servers.
     servers_cpu: Duration,
 }
 
 impl Stats {
-    /// Of latencies that are sorted.
+    /// `latencies` must be sorted.
     pub fn new(latencies: Vec<Duration>, elapsed: Duration, client_cpu: Duration, servers_cpu: Duration) -> Stats {
         Stats { latencies, elapsed, client_cpu, servers_cpu }
     }
 
-    /// Operations a second.
+    /// Operations per second.
     pub fn rate(&self) -> f64 {
         self.latencies.len() as f64 / self.elapsed.as_secs_f64()
     }
 
-    /// In milliseconds.
+    /// A latency quantile, in milliseconds.
     pub fn quantile(&self, q: f64) -> f64 {
         let index = ((self.latencies.len() - 1) as f64 * q) as usize;
         self.latencies[index].as_secs_f64() * 1e3
     }
 
-    /// The servers' cost of an operation, all three together, in microseconds.
+    /// The total CPU time of the three servers per operation.
     pub fn servers_us(&self) -> f64 {
         self.servers_cpu.as_secs_f64() * 1e6 / self.latencies.len() as f64
     }
 
-    /// The clients' own cost of an operation, in microseconds.
+    /// The clients' CPU time per operation.
     pub fn client_us(&self) -> f64 {
         self.client_cpu.as_secs_f64() * 1e6 / self.latencies.len() as f64
     }
 }
 
-/// What this thread has had of the processors.
+/// The CPU time of this thread.
 fn cpu_time() -> Duration {
     let time = rustix::time::clock_gettime(rustix::time::ClockId::ThreadCPUTime);
     Duration::new(time.tv_sec as u64, time.tv_nsec as u32)
 }
 
-/// What all threads of these processes have had of the processors. Threads that have ended meanwhile are not counted.
+/// The CPU time of all threads of these processes. Threads that have exited are not counted.
 pub fn cpu_time_of(pids: &[u32]) -> Duration {
     let threads = pids.iter().flat_map(|pid| std::fs::read_dir(format!("/proc/{pid}/task")).unwrap());
     let schedstat = |path: std::path::PathBuf| std::fs::read_to_string(path.join("schedstat")).ok();
@@ -109,7 +102,7 @@ pub fn cpu_time_of(pids: &[u32]) -> Duration {
     Duration::from_nanos(nanoseconds.sum())
 }
 
-/// Keeps so many clients of the node at this position busy.
+/// Measures the node at this index under load from `clients` clients.
 pub fn measure<P: Contender>(
     contender: &P,
     namespace: &str,
@@ -151,7 +144,7 @@ pub fn measure<P: Contender>(
             worker.await.unwrap();
         }
         let mut latencies = latencies.take();
-        assert!(!latencies.is_empty(), "{}: not one operation in {seconds} s", contender.name());
+        assert!(!latencies.is_empty(), "{}: no operation completed in {seconds} s", contender.name());
         latencies.sort_unstable();
         Stats::new(latencies, end - start, client_cpu, servers_cpu)
     })

@@ -1,10 +1,16 @@
-//! What a cluster of three costs beside etcd's: commits through the leader and through a follower, linearizable reads, the time without a
-//! leader, growth at rest. Both clusters stand on the same machines (network namespaces), on the same file system, with fsync, in the same
-//! run, and are measured in turn.
+//! Benchmark of a three-node cluster against etcd: commits through the leader and a follower, linearizable reads,
+//! failover time, and growth while idle. Both clusters use the same hosts (network namespaces) and file system, with
+//! fsync, and are measured alternately in one run.
 //!
-//! `./bench cluster` installs etcd and runs this. `cargo bench --bench cluster [-- --quick] [-- --seconds N] [-- --rounds N] [-- --only WORD]
-//! [-- --clients N] [-- --tls]`, where WORD is commits, reads, gaps or rest. Figures are for ratios: the computer is shared and noisy, and the clients are on it too. Nodes of
-//! Blixard speak TLS with each other and keep an audit trail; etcd's members speak plain HTTP, or TLS, too, with `--tls`.
+//! `./bench cluster` installs etcd and runs this. Directly:
+//!
+//! ```text
+//! cargo bench --bench cluster -- [--quick] [--seconds N] [--rounds N] [--only WORD] [--clients N] [--tls]
+//! ```
+//!
+//! WORD is commits, reads, gaps or rest. Use the ratios, not the absolute numbers: the host is shared and noisy, and
+//! also runs the clients. Blixard's nodes use TLS between them and keep an audit log. etcd's members use plain HTTP, or
+//! TLS with `--tls`.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::indexing_slicing)]
 
 mod etcd;
@@ -25,19 +31,18 @@ use rustix::process::{Pid, Signal, kill_process};
 use std::time::Duration;
 use tree::BlixardCluster;
 
-/// Writers, or readers, at a time.
+/// The numbers of concurrent writers and readers.
 const WRITERS: [usize; 3] = [1, 64, 256];
 const READERS: [usize; 2] = [1, 64];
 
-/// How long and how often it is measured.
 struct Options {
     seconds: f64,
     rounds: usize,
-    /// How often the leader is ended, in each of the two ways.
+    /// How often the leader is killed with each of the two signals.
     kills: usize,
     idle: Duration,
     only: Option<String>,
-    /// So many clients alone.
+    /// Measure only this number of clients.
     clients: Option<usize>,
 }
 
@@ -70,7 +75,7 @@ fn median(mut values: Vec<f64>) -> f64 {
     values[values.len() / 2]
 }
 
-/// The rounds of one side.
+/// The rounds of one contender.
 struct Rounds(Vec<Stats>);
 
 impl Rounds {
@@ -86,7 +91,7 @@ impl Rounds {
     }
 }
 
-/// The median of the rounds' own ratios: what else the computer does hits some of them.
+/// The median of the per-round ratios, which tolerates noise in single rounds.
 fn ratio(ours: &Rounds, theirs: &Rounds, metric: impl Fn(&Stats) -> f64) -> f64 {
     median(ours.0.iter().zip(&theirs.0).map(|(ours, theirs)| metric(ours) / metric(theirs)).collect())
 }
@@ -96,7 +101,8 @@ fn print_header() {
     println!("{:<26} {:>4}  {columns}  {columns}   ratio", "blixard, then etcd", "at");
 }
 
-/// One row: both in turn, round by round. One client is judged by its median, many by how much they do together.
+/// Prints one row, alternating between the contenders each round. One client is compared by median latency, several by
+/// throughput.
 fn compare(
     options: &Options,
     lab: &Lab,
@@ -124,7 +130,7 @@ fn compare(
 
 fn throughput(options: &Options, lab: &Lab, peers: (&BlixardCluster, &Etcd)) {
     println!(
-        "one write of Blixard's is an entry of about {} bytes, one of etcd's a value of {}",
+        "a Blixard write is an entry of about {} bytes; an etcd write is a value of {} bytes",
         tree::entry_bytes(),
         etcd::VALUE_BYTES
     );
@@ -143,7 +149,7 @@ fn format_gaps(gaps: &[f64]) -> String {
     gaps.iter().map(|gap| format!("{gap:.2}")).collect::<Vec<_>>().join(" ")
 }
 
-/// The leader is ended, again and again.
+/// Measures failover by killing the leader repeatedly.
 fn failover(options: &Options, lab: &Lab, tree: &mut BlixardCluster, etcd: &mut Etcd) {
     println!("\nseconds without a successful write (through a follower), each time");
     for (signal, name) in [(Signal::KILL, "SIGKILL"), (Signal::TERM, "SIGTERM")] {
@@ -177,10 +183,10 @@ fn failover(options: &Options, lab: &Lab, tree: &mut BlixardCluster, etcd: &mut 
     }
 }
 
-/// What one server takes, in KiB, by part.
+/// The resource usage of one server by component, in KiB.
 type Usage = Vec<(&'static str, u64)>;
 
-/// The parts of a node's data folder that grow.
+/// The parts of a node's data directory that grow.
 const PARTS: [(&str, &str); 3] = [("raft log", "log/raft"), ("snapshots", "log/snapshots"), ("audit", "audit")];
 
 fn usage(tree: &BlixardCluster, etcd: &Etcd) -> Vec<(String, Usage)> {
@@ -199,13 +205,11 @@ fn usage(tree: &BlixardCluster, etcd: &Etcd) -> Vec<(String, Usage)> {
     ours.chain(theirs).collect()
 }
 
-/// What both take while nothing happens. What grows in a minute is bounded: Raft's log by limits.log_keep, the snapshots by their number, which is two,
-/// the audit trail by its days and bytes; renewals of leases are not in the latter.
+/// Measures the usage of both while idle. The growth is bounded: the Raft log by limits.log_keep, the snapshots by
+/// their count of two, and the audit log by its age and size limits. Lease renewals are not audited.
 fn idle_growth(options: &Options, tree: &BlixardCluster, etcd: &Etcd) {
     let seconds = options.idle.as_secs_f64();
-    println!(
-        "\nat rest, over {seconds:.0} s: KiB (entries: their number) now, and by how much more in a day if it went on so"
-    );
+    println!("\nidle for {seconds:.0} s: current KiB (for entries, their count) and extrapolated growth per day");
     let before = usage(tree, etcd);
     std::thread::sleep(options.idle);
     for ((server, before), (_, after)) in before.into_iter().zip(usage(tree, etcd)) {
@@ -222,7 +226,9 @@ fn main() {
     let lab = Lab::new(3);
     let mut tree = BlixardCluster::start(&lab);
     let tls = std::env::args().any(|argument| argument == "--tls");
-    let Some(mut etcd) = Etcd::start(&lab, tls) else { return println!("(no etcd here: ./bench installs it)") };
+    let Some(mut etcd) = Etcd::start(&lab, tls) else {
+        return println!("(etcd is not installed: ./bench installs it)");
+    };
     if options.includes("commits") || options.includes("reads") {
         throughput(&options, &lab, (&tree, &etcd));
     }

@@ -1,4 +1,4 @@
-//! What a cluster takes while nobody asks anything of it: memory and disk, at the beginning and some minutes later.
+//! Memory and disk usage, for the measurement of an idle cluster.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -10,7 +10,7 @@ pub fn rss_kib(pid: u32) -> u64 {
     line.trim().trim_end_matches(" kB").parse().unwrap()
 }
 
-/// What a folder takes of the disk, in KiB. What vanishes meanwhile is not there.
+/// The disk usage of a directory. Files that vanish during the scan are skipped.
 pub fn disk_kib(dir: &Path) -> u64 {
     let Ok(entries) = std::fs::read_dir(dir) else { return 0 };
     let size_of_entry = |entry: std::fs::DirEntry| match entry.metadata() {
@@ -21,7 +21,7 @@ pub fn disk_kib(dir: &Path) -> u64 {
     entries.flatten().map(size_of_entry).sum()
 }
 
-/// What the files of a folder have in them, in KiB: without the zeros at their ends, over which a log is yet to be written.
+/// The size of a directory's files without trailing zeros, which are preallocated log space.
 pub fn written_kib(dir: &Path) -> u64 {
     let Ok(entries) = std::fs::read_dir(dir) else { return 0 };
     let files = entries.flatten().filter_map(|entry| std::fs::read(entry.path()).ok());

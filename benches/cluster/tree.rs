@@ -1,4 +1,4 @@
-//! Blixard's side: three nodes, and clients that write and read files of the tree over 9P on loopback.
+//! The Blixard contender: three nodes, and clients that read and write the tree over 9P on loopback.
 
 use crate::lab::{self, Lab, Node};
 use crate::load::{CLIENTS_PER_CONNECTION, Client, Contender, Task};
@@ -18,21 +18,20 @@ use tokio::net::TcpStream;
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::sync::{Notify, oneshot};
 
-/// Where each node listens on its own loopback.
+/// Each node listens on this port of its own loopback.
 const PORT: u16 = 5641;
 const MSIZE: u32 = 64 * 1024;
-/// Tags, and as many fids, that each client has to itself.
+/// The tags, and as many fids, reserved for each client.
 const TAGS_PER_CLIENT: u16 = 8;
-/// VMs, which never run: each writer changes its own.
+/// Each writer changes its own VM. The VMs never run.
 pub const VMS: usize = 256;
 
-/// The nodes.
 pub struct BlixardCluster {
     pub nodes: Vec<Node>,
 }
 
 impl BlixardCluster {
-    /// Three voters, and the VMs.
+    /// Starts three voters and creates the VMs.
     pub fn start(lab: &Lab) -> BlixardCluster {
         let mut nodes: Vec<Node> = (0..3).map(|at| Node::new(lab, at)).collect();
         for node in &mut nodes {
@@ -52,7 +51,7 @@ impl BlixardCluster {
         BlixardCluster { nodes }
     }
 
-    /// What was ended by this signal starts again.
+    /// Restarts a node that was stopped with this signal.
     pub fn restart(&mut self, at: usize, signal: Signal) {
         match signal {
             Signal::KILL => self.nodes[at].kill(),
@@ -64,18 +63,18 @@ impl BlixardCluster {
     }
 }
 
-/// What a writer writes, the one and the other in turn: one change of one VM, which makes an entry of some 200 bytes. As etcd does of a value,
-/// it is kept with its object, and no index knows of it.
+/// The two commands that a writer alternates between. Each changes one VM and makes an entry of about 200 bytes. Like
+/// an etcd value, the data is stored with its object and is not indexed.
 fn changes(vm: usize) -> [Bytes; 2] {
     ["a", "b"].map(|letter| Bytes::from(format!("set labels={} cpus=2\n", labels(letter, vm).join(","))))
 }
 
-/// Three of the greatest length.
+/// Three labels of maximum length.
 fn labels(letter: &str, vm: usize) -> Vec<String> {
     ["n", "o", "p"].map(|first| format!("{first}{}{vm:03}", letter.repeat(59))).into()
 }
 
-/// The size of the entry that a write makes, nearly.
+/// The approximate size of the entry that a write creates.
 pub fn entry_bytes() -> usize {
     let constraints = ConstraintChanges { labels: Some(labels("a", 100).into()), ..ConstraintChanges::default() };
     let change = Command::Vm {
@@ -117,10 +116,10 @@ impl Contender for BlixardCluster {
     }
 }
 
-/// An answer: its type and what follows the header.
+/// A response: its message type and body.
 type RawResponse = (u8, Vec<u8>);
 
-/// A connection, attached: fid 0 is the root. Those who use it share its writes, as they come together.
+/// An attached 9P connection, with the root as fid 0. Concurrent requests are batched into one write.
 pub struct NinepConnection {
     output: RefCell<BytesMut>,
     more: Notify,
@@ -169,11 +168,11 @@ impl NinepConnection {
                 }
             }
         }
-        // Whoever waits hears that there is no answer.
+        // Fail all pending requests.
         self.waiting.borrow_mut().clear();
     }
 
-    /// Sends a request; the answer comes as the server likes.
+    /// Sends a request without waiting. Responses may arrive in any order.
     fn post(&self, tag: u16, request: &Request<'_>) -> oneshot::Receiver<RawResponse> {
         let (sender, receiver) = oneshot::channel();
         self.waiting.borrow_mut().insert(tag, sender);
@@ -182,7 +181,7 @@ impl NinepConnection {
         receiver
     }
 
-    /// Asks, and waits for an answer that is no refusal.
+    /// Sends a request and waits for a successful response.
     pub async fn call(&self, tag: u16, request: &Request<'_>) -> Result<(), String> {
         expect_success(request.kind(), self.post(tag, request)).await
     }
@@ -197,15 +196,14 @@ impl NinepConnection {
 }
 
 async fn expect_success(sent: u8, response: oneshot::Receiver<RawResponse>) -> Result<(), String> {
-    let (kind, body) = response.await.map_err(|_| "the connection has ended".to_owned())?;
-    // R is T and one, but for the errors.
+    let (kind, body) = response.await.map_err(|_| "the connection was closed".to_owned())?;
+    // The type of an R-message is that of its T-message plus one, except for errors.
     if kind == sent + 1 {
         return Ok(());
     }
     Err(format!("{:?}", Reply::decode(Dialect::L, kind, &body)))
 }
 
-/// One client.
 pub struct TreeClient {
     link: Rc<NinepConnection>,
     base: u16,
@@ -231,8 +229,8 @@ impl TreeClient {
         self.link.call(self.base, &Request::Write { fid: self.base.into(), offset: 0, data }).await
     }
 
-    /// The barrier, then the file, as `blixard cat --sync` does it: walk, open and read of `sync` are sent together, and its clunk with
-    /// the read of the file.
+    /// Reads the barrier and then the file, as `blixard cat --sync` does: the walk, open and read of `sync` are
+    /// pipelined, and its clunk is sent with the read of the file.
     async fn read(&mut self) -> Result<(), String> {
         let (link, base) = (&self.link, self.base);
         let (fid, sync, count) = (u32::from(base), u32::from(base + 1), MSIZE / 2);

@@ -1,11 +1,11 @@
-//! A whole node with very many jobs: what it takes of memory, and how long their lists take to be read at its mount.
+//! A real node with very many jobs: its memory use, and the time to read the job lists through its mount.
 
 use super::Daemon;
 use blixard::ninep::linux::open;
 use std::io::{BufRead, BufReader, Read};
 use std::time::Instant;
 
-/// As many as may wait in a queue.
+/// The default limit of waiting jobs in a queue.
 const WAITING: usize = 100_000;
 const FINISHED: usize = 1_000_000;
 const JOBS_PER_WRITE: usize = 1_000;
@@ -18,22 +18,20 @@ fn mib(daemon: &Daemon, key: &str) -> u64 {
 }
 
 fn show(daemon: &Daemon, count: usize, label: &str) {
-    println!("a node with {count} {label} jobs: {} MiB, and {} at most", mib(daemon, "VmRSS:"), mib(daemon, "VmHWM:"));
+    println!("a node with {count} {label} jobs: {} MiB, peak {} MiB", mib(daemon, "VmRSS:"), mib(daemon, "VmHWM:"));
     for (name, heading) in [("list", 1), ("json", 0)] {
         let (start, path) = (Instant::now(), daemon.dir.path().join("n/jobs").join(name));
-        // In pieces as cat(1) takes them.
+        // Use the buffer size of cat(1).
         let mut file = BufReader::with_capacity(128 << 10, std::fs::File::open(path).unwrap());
         file.fill_buf().unwrap();
         let first = start.elapsed();
         assert_eq!(file.by_ref().split(b'\n').map(Result::unwrap).count(), count + heading);
         let (all, resident) = (start.elapsed(), mib(daemon, "VmRSS:"));
-        println!(
-            "  jobs/{name}: its first line after {first:.1?}, all after {all:.1?}; {resident} MiB while it is open"
-        );
+        println!("  jobs/{name}: first line after {first:.1?}, all after {all:.1?}; {resident} MiB while open");
     }
 }
 
-/// Prints both for jobs that wait, and for those that have ended: by a purge, which is the fastest way.
+/// Measures waiting jobs and finished jobs. A purge is the fastest way to finish them.
 pub async fn lists() {
     let daemon = Daemon::start("simulated");
     let client = daemon.client().await;

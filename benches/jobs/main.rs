@@ -1,8 +1,11 @@
-//! What jobs cost, beside their peers, in one run.
+//! Benchmark of jobs against comparable tools, in one run.
 //!
-//! `./bench jobs` installs the peers and runs this. `cargo bench --bench jobs [-- --seconds N] [-- --only WORD]`, where WORD is queue, processes, memory or lists.
-//! Figures are for ratios. Peers: beanstalkd with fsync on every write (the queue alone: `queue.rs`), task-spooler and nq (1,000 × `true`), plain fork
-//! and exec, and QEMU alone (what a job costs beside these). Sandboxes alone say what can be had at all.
+//! `./bench jobs` installs the other tools and runs this. Directly: `cargo bench --bench jobs [-- --seconds N] [--
+//! --only WORD]`, where WORD is queue, processes, memory or lists.
+//!
+//! Use the ratios, not the absolute numbers. The queue alone is compared with beanstalkd with fsync on every write, and
+//! 1,000 × `true` with task-spooler and nq. Start latency is compared with plain fork and exec and with plain QEMU.
+//! Bare sandboxes give the lower bound.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing, clippy::panic)]
 
 mod lists;
@@ -19,20 +22,20 @@ use blixard::util::clock::HybridTime;
 use std::process::{Child, Command, Stdio};
 use std::time::Instant;
 
-/// As in what is shipped: it rounds sizes up in its own way.
+/// The same allocator as in the shipped binary, because its size classes affect memory use.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// Of so many rounds, in turn with the peer's, the median counts.
+/// The result is the median of this many rounds, alternating with the other tool.
 const ROUNDS: usize = 5;
-/// Jobs that do nothing, one after the other.
+/// The number of no-op jobs in a batch.
 const NOOP_JOBS: usize = 1_000;
 
 fn argument(name: &str) -> Option<String> {
     std::env::args().skip_while(|argument| argument != name).nth(1)
 }
 
-/// A process that ends with this.
+/// A child process that is terminated on drop.
 struct ChildGuard(Child);
 
 impl Drop for ChildGuard {
@@ -42,7 +45,7 @@ impl Drop for ChildGuard {
     }
 }
 
-/// A node of its own.
+/// A private single-node cluster.
 struct Daemon {
     process: ChildGuard,
     dir: tempfile::TempDir,
@@ -73,7 +76,8 @@ impl Daemon {
         Daemon { process: ChildGuard(child), dir }
     }
 
-    /// As many jobs at a time as there are clients: what is measured is the queue, not how many CPUs there are.
+    /// Raises the node's capacity so that every client can have a job running. The benchmark measures the queue, not
+    /// the CPU count.
     async fn raise_capacity(&self) {
         let client = self.client().await;
         let nodes = client.read_all("nodes/list").await.unwrap();
@@ -100,7 +104,7 @@ fn median(mut values: Vec<f64>) -> f64 {
     values[values.len() / 2]
 }
 
-/// From the write of all to the end of the last, in seconds.
+/// The seconds from submitting the batch to the end of its last job.
 async fn run_noop_jobs(client: &Client) -> f64 {
     let file = client.open("jobs/new", open::READ_WRITE).await.unwrap();
     let start = Instant::now();
@@ -108,7 +112,7 @@ async fn run_noop_jobs(client: &Client) -> f64 {
     let numbers = file.write_and_read(lines.as_bytes()).await.unwrap();
     let ids: Vec<&str> = str::from_utf8(&numbers).unwrap().lines().collect();
     assert_eq!(ids.len(), NOOP_JOBS);
-    // As of task-spooler: it is waited for the last, and then seen that the others have ended, too.
+    // As with task-spooler: wait for the last job, then check that the others have ended.
     let wait = async |id: &str| client.read_first(&format!("jobs/{id}/wait")).await.unwrap();
     wait(ids[NOOP_JOBS - 1]).await;
     let ends = futures::future::join_all(ids.into_iter().map(wait)).await;
@@ -123,14 +127,15 @@ async fn processes() {
     let cpus = std::thread::available_parallelism().unwrap().get();
     let dir = tempfile::tempdir().unwrap();
     let spooler = format!(
-        "tsp -S {cpus}; for i in $(seq {NOOP_JOBS}); do tsp -n true; done; tsp -w; while tsp | grep -q 'queued\\|running'; do tsp -w; done; tsp -K"
+        "tsp -S {cpus}; for i in $(seq {NOOP_JOBS}); do tsp -n true; done; tsp -w; while tsp | grep -q \
+         'queued\\|running'; do tsp -w; done; tsp -K"
     );
     let nq = format!("for i in $(seq {NOOP_JOBS}); do nq -q true; done; fq -q; nq -w");
     let sandbox = "bwrap --unshare-all --ro-bind / / --dev /dev --proc /proc --tmpfs /tmp true";
     let peer = |line: &str| {
         seconds_of(Command::new("/bin/sh").args(["-c", line]).env("TMPDIR", dir.path()).env("NQDIR", dir.path()))
     };
-    // Before there are machines that wait: they take the processor.
+    // Run this before there are pooled VMs, which use CPU time.
     let (mut ours, mut spoolers) = (Vec::new(), Vec::new());
     for _ in 0..ROUNDS {
         ours.push(run_noop_jobs(&client).await);
@@ -141,12 +146,13 @@ async fn processes() {
         seconds.map_or("-".to_owned(), |seconds| format!("{seconds:.2} s ({:.2})", ours / seconds))
     };
     println!(
-        "{NOOP_JOBS} x true, in one write: {ours:.2} s; by a client's process each, task-spooler: {}; nq: {} (target: no slower than task-spooler)",
+        "{NOOP_JOBS} x true, in one write: {ours:.2} s; with one client process per job, task-spooler: {}; nq: {} \
+         (target: no slower than task-spooler)",
         format_time(spooler),
         format_time(peer(&nq))
     );
     let sandboxes = peer(&format!("seq {NOOP_JOBS} | xargs -P {cpus} -I{{}} {sandbox}"));
-    println!("{NOOP_JOBS} x true in a sandbox of bubblewrap's, which nobody queues: {}", format_time(sandboxes));
+    println!("{NOOP_JOBS} x true in bubblewrap sandboxes, without a queue: {}", format_time(sandboxes));
     starts::starts(&daemon).await;
 }
 
@@ -155,7 +161,7 @@ fn resident_bytes() -> f64 {
     statm.split(' ').nth(1).unwrap().parse::<f64>().unwrap() * rustix::param::page_size() as f64
 }
 
-/// A cluster of one node with room for many jobs, and a user.
+/// The entries that bootstrap one large node and a user.
 fn bootstrap_entries() -> [(Principal, Vec<Asked>); 4] {
     let text = str::to_owned;
     let up = Asked::NodeUp {
@@ -200,7 +206,7 @@ fn success_report() -> JobReport {
     JobReport::Ended { exit }
 }
 
-/// A state with so many jobs, made by entries as the log has them.
+/// Builds a state with `count` jobs by applying log entries, and prints its memory use.
 fn jobs_in_memory(count: u64, finished: bool) -> State {
     let mut state = State::new();
     let mut n = 0;
@@ -213,7 +219,7 @@ fn jobs_in_memory(count: u64, finished: bool) -> State {
         *state = next;
     };
     bootstrap_entries().into_iter().for_each(|(by, commands)| apply(&mut state, by, commands));
-    // Those that are not finished wait for room, but for the first few.
+    // Unfinished jobs wait for capacity, except for the first few.
     let spec = JobSpec { argv: JobSpec::shell("true"), ..JobSpec::default() };
     let before = resident_bytes();
     let start = Instant::now();
@@ -228,7 +234,7 @@ fn jobs_in_memory(count: u64, finished: bool) -> State {
     let bytes = (resident_bytes() - before) / count as f64;
     let label = if finished { "finished" } else { "waiting" };
     println!(
-        "{count} {label} jobs: {bytes:.0} bytes each; {:.1} us to make each; target 1024 for a waiting one",
+        "{count} {label} jobs: {bytes:.0} bytes each; {:.1} us to create each; target 1024 bytes per waiting job",
         start.elapsed().as_secs_f64() * 1e6 / count as f64,
     );
     state
@@ -238,7 +244,8 @@ fn main() {
     let seconds = argument("--seconds").map_or(1.0, |text| text.parse().unwrap());
     let only = argument("--only");
     let is_selected = |word: &str| only.as_deref().is_none_or(|only| only == word);
-    // First, and one is kept while the other is made: memory that was given back would be used again unseen.
+    // Measure memory first, and keep one state while building the other: freed memory would be reused without showing
+    // in the RSS.
     if is_selected("memory") {
         let _both = [jobs_in_memory(100_000, false), jobs_in_memory(1_000_000, true)];
     }

@@ -1,7 +1,8 @@
-//! The queue alone, beside beanstalkd with fsync on every write: a whole node over its socket, whose jobs are simulated and cost nothing.
+//! The job queue against beanstalkd with fsync on every write. Blixard is a real node, used over its socket, with
+//! simulated jobs that cost nothing.
 //!
-//! All clients of either are in one thread, and have one request on its way each. Beside one client stands what nobody can beat who answers when the
-//! disk has it: a server that does nothing else.
+//! All clients run on one thread, each with one request in flight. With a single client there is also the upper bound
+//! for any durable server: one that only writes and syncs.
 
 use super::{ChildGuard, Daemon, ROUNDS, median};
 use blixard::ninep::client::{Client, ClientFile};
@@ -15,12 +16,12 @@ use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
 use tokio::task::{JoinSet, LocalSet};
 
-/// What a client does again and again.
+/// The operation that a client repeats.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Workload {
-    /// A job that stays in the queue.
+    /// Submit a job that stays in the queue.
     Submit,
-    /// A job from its submission to its end.
+    /// Submit a job and wait until it has finished.
     Cycle,
 }
 
@@ -29,7 +30,7 @@ trait QueueClient: 'static {
     async fn operate(&mut self, workload: Workload);
 }
 
-/// How often a second all of them do it.
+/// The total operations per second of all clients.
 async fn rate(clients: Vec<impl QueueClient>, workload: Workload, seconds: f64) -> f64 {
     let (start, mut tasks) = (Instant::now(), JoinSet::new());
     for mut client in clients {
@@ -45,7 +46,7 @@ async fn rate(clients: Vec<impl QueueClient>, workload: Workload, seconds: f64) 
     tasks.join_all().await.into_iter().sum::<u64>() as f64 / start.elapsed().as_secs_f64()
 }
 
-/// A connection to a node, and `jobs/new`, open.
+/// A connection to a node, with `jobs/new` open.
 struct BlixardClient(Client, ClientFile);
 
 impl QueueClient for BlixardClient {
@@ -100,7 +101,7 @@ impl QueueClient for BeanstalkClient {
     }
 }
 
-/// None: it is not installed.
+/// Returns `None` if beanstalkd is not installed.
 async fn beanstalkd(count: usize, workload: Workload, seconds: f64) -> Option<f64> {
     let dir = tempfile::tempdir().unwrap();
     let port = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
@@ -120,11 +121,12 @@ async fn beanstalkd(count: usize, workload: Workload, seconds: f64) -> Option<f6
     Some(rate(clients, workload, seconds).await)
 }
 
-/// One client of a server that writes what comes, waits for the disk, and answers. A cycle is two of these: a job's submission is to last, and its end.
+/// The rate of one client against a server that only writes, syncs and responds. A cycle takes two requests, because
+/// both the submission and the completion must be durable.
 fn bare(workload: Workload, seconds: f64) -> f64 {
     const BYTES: usize = 300;
     let file = tempfile::tempfile().unwrap();
-    // Over what is there: a file that grows costs the file system more.
+    // Preallocate: appending to a file costs the file system more than overwriting.
     file.write_all_at(&vec![0; 16 << 20], 0).unwrap();
     file.sync_all().unwrap();
     let (mut client, mut server) = UnixStream::pair().unwrap();
@@ -169,12 +171,12 @@ async fn compare(label: &str, count: usize, workload: Workload, target: &str, se
     }
 }
 
-/// Each round takes so many seconds.
+/// Runs the comparison, with rounds of `seconds` each.
 pub fn queue(seconds: f64) {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     println!(
         "{:<42} {:>7} {:>10} {:>10} {:>7} {:>8}",
-        "a second", "clients", "blixard", "beanstalkd", "ratio", "target"
+        "per second", "clients", "blixard", "beanstalkd", "ratio", "target"
     );
     LocalSet::new().block_on(&runtime, async {
         compare("submit", 1, Workload::Submit, "1", seconds).await;

@@ -1,4 +1,5 @@
-//! How long it takes from a job's submission to the first that it prints, for each isolation, beside fork and exec, and beside QEMU alone.
+//! The latency from a job's submission to its first output for each isolation level, against fork and exec and against
+//! plain QEMU.
 
 use super::{Daemon, median};
 use blixard::ninep::client::Client;
@@ -7,17 +8,17 @@ use std::io::{BufRead, BufReader};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-/// Processes are many, as they vary; machines are few, as they take seconds where they are emulated.
+/// Sample counts: many processes, because their times vary, and few VMs, because they take seconds under emulation.
 const PROCESSES: usize = 50;
 const VMS: usize = 5;
-/// What machines are measured with.
+/// The attributes of the jobs that run in VMs.
 const VM_ATTRIBUTES: &str = "image=tiny memory=128M disk=1M";
 
 fn ms_since(start: Instant) -> f64 {
     start.elapsed().as_secs_f64() * 1e3
 }
 
-/// A job that prints a letter, until that is read.
+/// The milliseconds from submitting a job until its first output is read.
 async fn first_output(client: &Client, attributes: &str) -> f64 {
     let file = client.open("jobs/new", open::READ_WRITE).await.unwrap();
     let start = Instant::now();
@@ -39,7 +40,7 @@ async fn read(client: &Client, path: &str) -> String {
     String::from_utf8(client.read_all(path).await.unwrap()).unwrap()
 }
 
-/// What QEMU is started with for a job, made fit for a life without one.
+/// The QEMU command line of a job's VM, adapted to run without a job.
 async fn plain_arguments(client: &Client, images: &str) -> Vec<String> {
     let file = client.open("jobs/new", open::READ_WRITE).await.unwrap();
     file.write(0, format!("cmd='sleep 1000' in=none isolation=vm {VM_ATTRIBUTES}\n").as_bytes()).await.unwrap();
@@ -64,7 +65,7 @@ async fn plain_arguments(client: &Client, images: &str) -> Vec<String> {
     words.trim_end_matches('\0').split('\0').map(plain).collect()
 }
 
-/// Until there is a shell in it.
+/// The milliseconds until plain QEMU has booted to a shell.
 fn plain_qemu(arguments: &[String]) -> f64 {
     let start = Instant::now();
     let mut qemu = Command::new(&arguments[0]);
@@ -79,7 +80,7 @@ fn plain_qemu(arguments: &[String]) -> f64 {
     elapsed_ms
 }
 
-/// A VM for `isolation=shared`.
+/// Starts a VM for `isolation=shared`.
 async fn start_shared_vm(client: &Client) {
     let file = client.open("vms/new", open::READ_WRITE).await.unwrap();
     file.write(0, b"name=host image=tiny memory=128M\n").await.unwrap();
@@ -90,7 +91,10 @@ async fn start_shared_vm(client: &Client) {
 }
 
 fn row(label: &str, ours: f64, peer_name: &str, peer: f64, target: &str) {
-    println!("  isolation={label:<8} {ours:>8.1} ms; {peer_name}: {peer:.1} ms; more: {:+.1} ms{target}", ours - peer);
+    println!(
+        "  isolation={label:<8} {ours:>8.1} ms; {peer_name}: {peer:.1} ms; overhead: {:+.1} ms{target}",
+        ours - peer
+    );
 }
 
 /// Prints a line for each isolation.
@@ -104,7 +108,7 @@ pub async fn starts(daemon: &Daemon) {
     }
     row("process", median(ours), "fork and exec", median(plain), " (target 5)");
     let Ok(images) = std::env::var("BLIXARD_IMAGES") else {
-        return println!("  (no images to boot machines from: ./bench makes them)");
+        return println!("  (no images to boot VMs from: ./bench builds them)");
     };
     let arguments = plain_arguments(&client, &images).await;
     let plain = median((0..VMS).map(|_| plain_qemu(&arguments)).collect());
@@ -114,7 +118,7 @@ pub async fn starts(daemon: &Daemon) {
             "shared" => "isolation=shared vm=host memory=16M disk=1M".to_owned(),
             _ => format!("isolation={isolation} {VM_ATTRIBUTES}"),
         };
-        // The first one has machines made that wait for the others.
+        // The first job fills the pool for the others, and is not counted.
         let mut ours = Vec::new();
         for _ in 0..=VMS {
             ours.push(first_output(&client, &attributes).await);
@@ -124,7 +128,7 @@ pub async fn starts(daemon: &Daemon) {
         }
         row(isolation, median(ours.split_off(1)), "QEMU alone, to its shell", plain, "");
     }
-    // It would outlive its daemon.
+    // The VM would outlive the daemon.
     client.open("vms/host/ctl", open::WRITE_ONLY).await.unwrap().write(0, b"kill").await.unwrap();
     assert_eq!(read(&client, "vms/host/wait").await, "stopped\n");
 }

@@ -1,5 +1,5 @@
-//! The client that loads both servers: messages made beforehand, so many operations at a time on so many connections, all from one
-//! thread, so that the servers have what is left of the machine.
+//! The 9P load generator for both servers. Messages are encoded in advance, and all connections run on one thread,
+//! which leaves the other CPUs to the servers.
 
 use blixard::ninep::{Dialect, NOFID, NOTAG, NumericId, Reply, Request};
 use bytes::BytesMut;
@@ -8,20 +8,19 @@ use std::io::{ErrorKind, Read, Write};
 use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
-/// The longest message, in bytes: diod's own limit.
+/// The maximum message size in bytes, which is diod's limit.
 pub const MSIZE: u32 = 64 * 1024;
 
-/// One operation: requests, each sent when the one before it is answered, and the types of their answers.
+/// A sequence of requests, each sent after the response to the previous one, with the expected response types.
 pub struct Operation {
     messages: Vec<Vec<u8>>,
     response_kinds: Vec<u8>,
 }
 
 impl Operation {
-    /// These requests under this tag.
     pub fn new(tag: u16, requests: &[Request<'_>]) -> Operation {
         let messages = requests.iter().map(|r| encoded(tag, r)).collect();
-        // R is T and one, but for the errors.
+        // The type of an R-message is that of its T-message plus one, except for errors.
         let response_kinds = requests.iter().map(|r| r.kind() + 1).collect();
         Operation { messages, response_kinds }
     }
@@ -33,7 +32,7 @@ fn encoded(tag: u16, request: &Request<'_>) -> Vec<u8> {
     bytes.to_vec()
 }
 
-/// A received message: its type and what follows the header.
+/// A received message: its type and body.
 pub struct Response {
     kind: u8,
     body: Vec<u8>,
@@ -51,7 +50,7 @@ struct Slot {
     started: Instant,
 }
 
-/// A connection, attached: fid 0 is the root.
+/// An attached connection, with the root as fid 0.
 pub struct Connection {
     stream: TcpStream,
     input: Vec<u8>,
@@ -72,7 +71,7 @@ impl Connection {
         connection
     }
 
-    /// Asks and waits for the answer, which must be no refusal.
+    /// Sends a request and waits for its response, which must not be an error.
     pub fn call(&mut self, request: &Request<'_>) -> Response {
         self.call_with_tag(1, request)
     }
@@ -89,13 +88,13 @@ impl Connection {
         response
     }
 
-    /// What it is to do, each at the same time as the others.
+    /// Sets the operations that this connection runs concurrently.
     pub fn load(&mut self, operations: Vec<Operation>) {
         let started = Instant::now();
         self.slots = operations.into_iter().map(|operation| Slot { operation, step: 0, started }).collect();
     }
 
-    /// Begins all its operations.
+    /// Starts all operations.
     fn start(&mut self) {
         for slot in &mut self.slots {
             (slot.step, slot.started) = (0, Instant::now());
@@ -105,12 +104,13 @@ impl Connection {
     }
 
     fn send(&mut self) {
-        // Little is ever on the way: it fits.
+        // Little data is ever in flight, so this does not block.
         self.stream.write_all(&self.output).unwrap();
         self.output.clear();
     }
 
-    /// Receives what there is and goes on with it; the answer is how many operations ended for good.
+    /// Processes the received responses and sends the next requests. Returns how many operations finished after `end`
+    /// and were not restarted.
     fn advance(&mut self, end: Instant, latencies: &mut Vec<Duration>) -> usize {
         let count = match self.stream.read(&mut self.input[self.filled..]) {
             Ok(0) => panic!("the server closed the connection"),
@@ -128,7 +128,7 @@ impl Connection {
             at += length;
             let (kind, tag) = (header[4], u16::from_le_bytes([header[5], header[6]]));
             let slot = &mut self.slots[usize::from(tag)];
-            assert_eq!(kind, slot.operation.response_kinds[slot.step], "what the server answered");
+            assert_eq!(kind, slot.operation.response_kinds[slot.step], "unexpected response type");
             slot.step += 1;
             if slot.step == slot.operation.messages.len() {
                 latencies.push(now - slot.started);
@@ -152,7 +152,7 @@ impl Connection {
 /// All connections to one server.
 pub struct Load {
     connections: Vec<Connection>,
-    /// Which of them have something; none where one alone can be waited for.
+    /// An epoll instance for the connections, or `None` if there is only one, which is read directly.
     ready: Option<std::os::fd::OwnedFd>,
 }
 
@@ -169,7 +169,7 @@ impl Load {
         Load { connections, ready }
     }
 
-    /// Keeps every operation going for so long; the answer is how long each took, and how long all.
+    /// Repeats all operations for `time`. Returns the latency of each, and the total elapsed time.
     pub fn run(&mut self, time: Duration) -> (Vec<Duration>, Duration) {
         let started = Instant::now();
         let (end, mut latencies) = (started + time, Vec::with_capacity(1 << 16));

@@ -1,7 +1,7 @@
-//! What 9P costs here and with diod: the same client, files of the same sizes, the same run, round by round in turn.
+//! Benchmark of the 9P server against diod: the same client and file sizes, in alternating rounds of one run.
 //!
-//! `./bench ninep` runs it. `cargo bench --bench ninep [-- --seconds N] [-- --only WORD]`. Figures are for ratios: the machine is shared and
-//! noisy, and the client is on it too.
+//! `./bench ninep` runs it. Directly: `cargo bench --bench ninep [-- --seconds N] [-- --only WORD]`. Use the ratios,
+//! not the absolute numbers: the host is shared and noisy, and also runs the client.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::indexing_slicing)]
 
 mod client;
@@ -14,12 +14,11 @@ use peers::{Diod, Node};
 use std::time::Duration;
 use tasks::{TASKS, Task};
 
-/// Rounds of each server, in turn. The ratio is the median of the rounds': what else the machine does hits some of them.
+/// Rounds per server. The reported ratio is the median of the per-round ratios, which tolerates noise in single rounds.
 const ROUNDS: usize = 9;
-/// Connections, and operations at a time on each.
+/// (connections, concurrent operations per connection).
 const SHAPES: &[(usize, usize)] = &[(1, 1), (1, 32), (8, 16), (32, 1), (32, 32), (64, 1)];
 
-/// A server, as the client sees it.
 #[derive(Clone)]
 struct Server {
     pid: u32,
@@ -27,13 +26,13 @@ struct Server {
     aname: String,
 }
 
-/// What was measured of one server.
+/// The measurements of one server.
 #[derive(Default)]
 struct Stats {
     latencies: Vec<Duration>,
     elapsed: Duration,
     cpu: Duration,
-    /// Operations a second, of each round.
+    /// Operations per second in each round.
     rates: Vec<f64>,
 }
 
@@ -51,7 +50,7 @@ impl Stats {
         self.latencies.len() as f64 / self.elapsed.as_secs_f64()
     }
 
-    /// In microseconds.
+    /// A latency quantile, in microseconds.
     fn quantile(&mut self, q: f64) -> f64 {
         let index = ((self.latencies.len() - 1) as f64 * q) as usize;
         self.latencies.select_nth_unstable(index).1.as_secs_f64() * 1e6
@@ -67,7 +66,7 @@ impl Stats {
     }
 }
 
-/// What all threads of a process have had of the processors.
+/// The CPU time of all threads of a process.
 fn cpu_time(pid: u32) -> Duration {
     let threads = std::fs::read_dir(format!("/proc/{pid}/task")).unwrap();
     let schedstat = |path: std::path::PathBuf| std::fs::read_to_string(path.join("schedstat")).ok();
@@ -85,14 +84,14 @@ fn load(server: &Server, task: &Task, (connections, depth): (usize, usize)) -> L
     Load::new(prepared.collect())
 }
 
-/// Both servers in turn.
+/// Measures both servers in alternating rounds.
 fn compare(servers: [&Server; 2], tasks: [&Task; 2], shape: (usize, usize), seconds: f64) -> [Stats; 2] {
     let mut loads = [load(servers[0], tasks[0], shape), load(servers[1], tasks[1], shape)];
     let mut stats = [Stats::default(), Stats::default()];
     let time = Duration::from_secs_f64(seconds);
     for round in 0..=ROUNDS {
         for n in 0..2 {
-            // The first round is for what happens once only.
+            // The first round is a warm-up.
             let mut warm_up = Stats::default();
             let into = if round == 0 { &mut warm_up } else { &mut stats[n] };
             into.add(servers[n], &mut loads[n], time);
@@ -101,7 +100,7 @@ fn compare(servers: [&Server; 2], tasks: [&Task; 2], shape: (usize, usize), seco
     stats
 }
 
-/// The table's head; `peer` is what it is compared with.
+/// Prints the table header. `peer` names the baseline.
 fn print_header(peer: &str) {
     let columns = format!("{:>9} {:>8} {:>8} {:>7}", "ops/s", "p50 µs", "p99 µs", "cpu µs");
     println!("\n{:<44} {:>7} {columns}   {columns}   ratio", format!("against {peer}"), "c × d");
@@ -120,7 +119,7 @@ fn argument(name: &str) -> Option<String> {
     std::env::args().skip_while(|argument| argument != name).nth(1)
 }
 
-/// So many machines that do not run.
+/// Starts a node with this many VMs, none of them running.
 fn node_with(vms: usize) -> Node {
     let node = Node::start("simulated");
     for chunk in (0..vms).collect::<Vec<_>>().chunks(1_000) {
@@ -129,11 +128,11 @@ fn node_with(vms: usize) -> Node {
     node
 }
 
-/// What diod serves is as our tree is: the same names, the same sizes.
+/// Starts diod on a directory with the same names and sizes as the node's tree.
 fn diod_like(node: &Node, vms: usize) -> Option<Diod> {
     let size = |path: &str| std::fs::metadata(node.at(path)).unwrap().len() as usize;
     let files = ["vms/1/status", "vms/1/ctl"].map(|path| (path.to_owned(), size(path)));
-    // Directories are there when something is in them.
+    // A directory is only created if it contains a file.
     let others = (2..=vms).map(|n| (format!("vms/{n}/state"), 8));
     let top_files = ["vms/new", "vms/list", "vms/json", "vms/events"].map(|path| (path.to_owned(), 0));
     let all: Vec<_> = files.into_iter().chain(others).chain(top_files).collect();
@@ -146,7 +145,7 @@ fn main() {
     let nodes = [node_with(1_000), node_with(10_000)];
     let ours = [&nodes[0], &nodes[1]].map(|n| Server { pid: n.pid(), port: n.port, aname: String::new() });
     let peers = [diod_like(&nodes[0], 1_000), diod_like(&nodes[1], 10_000)];
-    let [Some(small), Some(large)] = &peers else { return println!("(no diod here: ./bench installs it)") };
+    let [Some(small), Some(large)] = &peers else { return println!("(diod is not installed: ./bench installs it)") };
     let theirs = [small, large].map(|d| Server { pid: d.pid(), port: d.port, aname: d.path.clone() });
 
     print_header("diod, tmpfs");
@@ -157,7 +156,7 @@ fn main() {
             row(task.name, *shape, stats, task.target(*shape));
         }
     }
-    print_header("the same of a file that is constant");
+    print_header("the same operation on a constant file");
     for [state, constant] in tasks::PAIRS.iter().filter(|[state, _]| state.name.contains(&only)) {
         for shape in SHAPES {
             let stats = &mut compare([&ours[0], &ours[0]], [state, constant], *shape, seconds);

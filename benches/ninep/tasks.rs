@@ -1,16 +1,16 @@
-//! What is measured: operations that a client's user knows as one, and what is wanted of each as a multiple of diod's rate.
+//! The measured operations, each a single action from the user's point of view, with its target rate as a multiple of
+//! diod's.
 
 use crate::client::{Connection, MSIZE, Operation};
 use blixard::ninep::field::{Cursor, Field};
 use blixard::ninep::{Data, Dialect, DirEntry, IO_HEADER_BYTES, List, Reply, Request, linux};
 use bytes::BytesMut;
 
-/// One operation.
 pub struct Task {
     pub name: &'static str,
-    /// In the tree with 10,000 machines, not that with 1,000.
+    /// Uses the tree with 10,000 VMs instead of 1,000.
     pub large: bool,
-    /// Connections, operations at a time, and the multiple that is wanted.
+    /// (connections, concurrent operations, target ratio).
     targets: &'static [(usize, usize, f64)],
     /// Prepares the connection for the operation with this tag.
     pub operation: fn(&mut Connection, u16) -> Operation,
@@ -24,7 +24,7 @@ impl Task {
 
 const CONSTANT: &[&str] = &["vms", "1", "ctl"];
 const STATE: &[&str] = &["vms", "1", "status"];
-/// More than the files have.
+/// The read size, larger than any of the files.
 const COUNT: u32 = 4096;
 
 const fn task(name: &'static str, operation: fn(&mut Connection, u16) -> Operation) -> Task {
@@ -43,7 +43,7 @@ pub const TASKS: &[Task] = &[
     Task { large: true, ..task("list of 10,000", list) },
 ];
 
-/// A file of the state, and beside it one that never changes.
+/// Pairs of the same operation on a file rendered from the state and on a constant file.
 pub const PAIRS: &[[Task; 2]] = &[
     [task("read of status", |c, tag| read(c, tag, STATE)), task("", |c, tag| read(c, tag, CONSTANT))],
     [
@@ -53,7 +53,7 @@ pub const PAIRS: &[[Task; 2]] = &[
     [task("walk, stat, clunk of status", |_, tag| walk_stat(tag, STATE)), task("", |_, tag| walk_stat(tag, CONSTANT))],
 ];
 
-/// The fid that the operation with this tag has to itself.
+/// The fid reserved for the operation with this tag.
 fn fid_of(tag: u16) -> u32 {
     100 + u32::from(tag)
 }
@@ -86,14 +86,14 @@ fn walk_stat(tag: u16, path: &[&'static str]) -> Operation {
     Operation::new(tag, &[walk(fid, path, scratch), stat, Request::Clunk { fid }])
 }
 
-/// A command that is parsed and does nothing.
+/// Writes a command that is parsed but does nothing.
 fn write(connection: &mut Connection, tag: u16) -> Operation {
     let fid = fid_of(tag);
     open(connection, fid, CONSTANT, linux::open::WRITE_ONLY);
     Operation::new(tag, &[Request::Write { fid, offset: 0, data: Data(b"# nothing to do\n") }])
 }
 
-/// The offsets with which a client goes on are learned beforehand: they are the same each time.
+/// Lists `vms`. The readdir offsets are the same each time, so they are collected in advance.
 fn list(connection: &mut Connection, tag: u16) -> Operation {
     let (fid, count) = (fid_of(tag), MSIZE - IO_HEADER_BYTES);
     open(connection, fid, &["vms"], linux::open::READ_ONLY);

@@ -1,4 +1,4 @@
-//! What the benches measure: a node of the built binary, and diod.
+//! The servers that the benchmarks measure: a node of the built binary, and diod.
 #![allow(dead_code, reason = "each bench uses some of it")]
 
 use std::io::{BufRead, BufReader, Read, Write};
@@ -6,30 +6,29 @@ use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-/// A port that is free.
 fn free_port() -> u16 {
     std::net::TcpListener::bind(("127.0.0.1", 0)).unwrap().local_addr().unwrap().port()
 }
 
-/// A node of the built binary, ended with its VMs at the end.
+/// A node of the built binary. Dropping it stops the node and its VMs.
 pub struct Node {
     dir: tempfile::TempDir,
     child: Child,
-    /// Where it listens on loopback.
+    /// The TCP port on loopback.
     pub port: u16,
 }
 
 impl Node {
     pub fn start(hypervisor: &str) -> Node {
         let dir = tempfile::Builder::new().prefix("b").tempdir().unwrap();
-        let images = std::env::var("BLIXARD_IMAGES").expect("./bench names the images");
+        let images = std::env::var("BLIXARD_IMAGES").expect("BLIXARD_IMAGES is not set; run this through ./bench");
         let (data, mount) = (dir.path().join("data"), dir.path().join("n"));
         let port = free_port();
         let init = Command::new(env!("CARGO_BIN_EXE_blixard"))
             .args(["cluster", "init", "bench", "--data", data.to_str().unwrap()])
             .output()
             .unwrap();
-        assert!(init.status.success(), "the cluster was not begun");
+        assert!(init.status.success(), "cluster init failed");
         let mut child = Command::new(env!("CARGO_BIN_EXE_blixard"))
             .args(["serve", "--hypervisor", hypervisor, "--images", &images, "--trace", "error"])
             .args(["--data", data.to_str().unwrap(), "--mount", mount.to_str().unwrap()])
@@ -71,12 +70,10 @@ impl Node {
         std::fs::read_to_string(self.at(path)).unwrap()
     }
 
-    /// The process.
     pub fn pid(&self) -> u32 {
         self.child.id()
     }
 
-    /// Resident memory in KiB.
     pub fn rss_kib(&self) -> u64 {
         let status = std::fs::read_to_string(format!("/proc/{}/status", self.child.id())).unwrap();
         let line = status.lines().find_map(|l| l.strip_prefix("VmRSS:")).unwrap();
@@ -97,18 +94,18 @@ impl Drop for Node {
     }
 }
 
-/// diod over a folder in memory with files of these sizes.
+/// A diod server that exports a directory on tmpfs.
 pub struct Diod {
     child: Child,
     _dir: tempfile::TempDir,
-    /// Where it listens on loopback.
+    /// The TCP port on loopback.
     pub port: u16,
-    /// What it exports.
+    /// The exported path.
     pub path: String,
 }
 
 impl Diod {
-    /// Starts it; None: there is none here.
+    /// Starts diod with files of the given names and sizes. Returns `None` if it is not installed.
     pub fn start(files: &[(&str, usize)]) -> Option<Diod> {
         let dir = tempfile::Builder::new().prefix("diod").tempdir_in("/dev/shm").ok()?;
         for (name, size) in files {
@@ -123,7 +120,7 @@ impl Diod {
             .stderr(Stdio::null())
             .spawn()
             .ok()?;
-        // It says nothing when it is ready.
+        // diod does not signal readiness, so poll its port.
         for _ in 0..100 {
             if std::net::TcpStream::connect(("127.0.0.1", port)).is_ok() {
                 return Some(Diod { child, _dir: dir, port, path: export });
@@ -133,7 +130,6 @@ impl Diod {
         None
     }
 
-    /// The process.
     pub fn pid(&self) -> u32 {
         self.child.id()
     }

@@ -1,4 +1,4 @@
-//! `blixard run`, `jobs`, `logs` and `cancel`.
+//! The job commands: `blixard run`, `jobs`, `logs` and `cancel`.
 
 use super::progress::{Spinner, record_output, with_spinner};
 use super::{Failure, at, cat, explain, print, quote_attribute, read_error_log, stdout_closed};
@@ -18,57 +18,57 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::net::unix::pipe;
 
-/// The pause before a node is asked again that did not answer.
+/// The delay before retrying an unreachable node.
 const RETRY_DELAY: std::time::Duration = std::time::Duration::from_secs(1);
-/// How long whoever reads our output may pause when the job was cancelled.
+/// How long the reader of our output may stall after the job was cancelled.
 const OUTPUT_STALL_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(5);
-/// What timeout(1) ends with when the time was over.
+/// The exit status of timeout(1) on a timeout.
 const EXIT_TIMED_OUT: u8 = 124;
-/// What env(1) and others end with when they could not begin what they were to run, and so when nobody knows.
+/// The exit status of env(1) and similar tools when they fail themselves. Also used when the job's outcome is unknown.
 pub(super) const EXIT_NEVER_RAN: u8 = 125;
-/// What the shell ends with after SIGINT.
+/// The exit status that a shell reports for SIGINT.
 const EXIT_CANCELLED: u8 = 128 + 2;
-/// What is read of the standard input at a time, in bytes.
+/// The size of one read of the job's input.
 const INPUT_BYTES: usize = 64 << 10;
 
-/// What to run.
+/// The arguments of `blixard run`.
 #[derive(Debug, Clone, Args)]
 pub struct Run {
-    /// A line for the shell
+    /// The shell command line to run
     cmd: String,
-    /// How; `blixard cat jobs/new` shows what there is
+    /// The job's attributes; `blixard cat jobs/new` lists them
     #[arg(value_name = "ATTR=VALUE")]
     attrs: Vec<String>,
-    /// Print its output as it comes, and end as it ends: with its code, with 128 and its signal, with 124 when its time was over. Ctrl-C
-    /// cancels it, and so does whatever else ends this
+    /// Stream the job's output and exit with its status: its exit code, 128 plus its signal, or 124 on a timeout.
+    /// Interrupting or terminating this command cancels the job
     #[arg(short, long)]
     follow: bool,
-    /// Give it the standard input to read
+    /// Send standard input to the job
     #[arg(short = 'i', long, conflicts_with = "files")]
     stdin: bool,
-    /// What is in this folder is in the one that it begins in: up to 1 MiB, as an archive
+    /// Copy this directory's contents into the job's working directory; at most 1 MiB as a tar archive
     #[arg(long, value_name = "FOLDER")]
     files: Option<PathBuf>,
 }
 
 impl Run {
-    /// Does it end as the job does?
+    /// True if the command exits with the job's status.
     pub(super) fn follows(&self) -> bool {
         self.follow
     }
 }
 
-/// What a job has printed.
+/// The arguments of `blixard logs`.
 #[derive(Debug, Clone, Args)]
 pub struct Logs {
-    /// Go on until it has ended
+    /// Follow the output until the job ends
     #[arg(short, long)]
     follow: bool,
-    /// The job
+    /// The job's number
     job: u64,
 }
 
-/// Makes a job, and follows it if that is wanted.
+/// Submits a job, and follows it if requested.
 pub(super) async fn run(client: &Client, run: &Run) -> Result<ExitCode, Failure> {
     if let Some(word) = run.attrs.iter().find(|word| !word.contains('=')) {
         return Err(Failure::Unquoted { cmd: run.cmd.clone(), word: word.clone() });
@@ -76,11 +76,11 @@ pub(super) async fn run(client: &Client, run: &Run) -> Result<ExitCode, Failure>
     let has = |attribute: &str| run.attrs.iter().any(|word| word.starts_with(attribute));
     if run.follow && has("every=") {
         return Err(Failure::InvalidArguments(
-            "every= makes a job each time, and --follow shows one: leave one of them away",
+            "every= creates many jobs, but --follow follows one; use only one of them",
         ));
     }
     if run.stdin && has("in=") && !has("in=open") {
-        return Err(Failure::InvalidArguments("--stdin and in= both say what it reads: leave one of them away"));
+        return Err(Failure::InvalidArguments("--stdin and in= both set the job's input; use only one of them"));
     }
     let mut words = vec![quote_attribute(&format!("cmd={}", run.cmd))];
     words.extend(run.attrs.iter().map(|word| quote_attribute(word)));
@@ -111,12 +111,12 @@ pub(super) async fn run(client: &Client, run: &Run) -> Result<ExitCode, Failure>
     let done = tokio::select! {
         done = &mut work => done,
         () = signals.recv() => {
-            // While what it reads is open: it must not take a part for all of it.
+            // Cancel while the job's input is still open, so that it does not take partial input for complete.
             cancel_one(client, &job).await?;
             let ended = async { if run.follow { work.await } else { Ok(EXIT_CANCELLED) } };
             tokio::select! {
                 ended = ended => ended,
-                // Who asks twice has no time for its grace.
+                // A second signal skips the job's grace period.
                 () = signals.recv() => Ok(EXIT_CANCELLED),
                 () = output_stalled(client, &job) => Ok(EXIT_CANCELLED),
             }
@@ -127,7 +127,7 @@ pub(super) async fn run(client: &Client, run: &Run) -> Result<ExitCode, Failure>
             cancel_one(client, &job).await?;
             Err(failure)
         }
-        // None of the job's own codes: it runs on.
+        // The job is still running, so there is no exit status to report.
         Err(Failure::At { error: error @ (ClientError::Closed(_) | ClientError::Lost(_)), .. }) if run.follow => {
             Err(Failure::ConnectionLost { job: job.clone(), error })
         }
@@ -135,12 +135,12 @@ pub(super) async fn run(client: &Client, run: &Run) -> Result<ExitCode, Failure>
     }
 }
 
-/// How many pieces of output were printed.
+/// The number of output chunks printed so far.
 static CHUNKS_PRINTED: AtomicU64 = AtomicU64::new(0);
 
-/// Returns when a job has ended that was cancelled, and what it had printed is not read any more.
+/// Returns when the cancelled job has ended and our output is no longer being read.
 async fn output_stalled(client: &Client, job: &str) {
-    // If that can't be heard, nothing of it comes either.
+    // If this read fails, no more output will arrive either.
     let _ended = client.read_first(&format!("jobs/{job}/wait")).await;
     let mut before = None;
     while before != Some(CHUNKS_PRINTED.load(Ordering::Relaxed)) {
@@ -149,7 +149,7 @@ async fn output_stalled(client: &Client, job: &str) {
     }
 }
 
-/// Gives a job what it is to read, and follows it if that is wanted.
+/// Sends the job its input, and follows it if requested.
 async fn feed_and_follow(
     client: &Client,
     job: &str,
@@ -177,19 +177,19 @@ async fn feed_and_follow(
     });
     tokio::pin!(ended);
     tokio::select! {
-        // It may end without having read all that there is.
+        // The job may end without reading all of its input.
         ended = &mut ended => return ended,
         fed = fed => fed?,
     }
     ended.await
 }
 
-/// What a job is given, and whether that was all: asked at its end.
+/// A job's input, and a future to await at EOF, which fails if the input was truncated.
 type InputSource = (Box<dyn AsyncRead + Send + Unpin>, BoxFuture<'static, io::Result<()>>);
 
-/// What is in a folder, as a tar archive that is made as it is read.
+/// Streams the contents of a directory as a tar archive.
 fn archive(dir: &Path) -> io::Result<InputSource> {
-    // Said before there is a job.
+    // Fail early, before the job is submitted.
     std::fs::read_dir(dir)?;
     let (sender, receiver) = pipe::pipe()?;
     let (mut tar, dir) = (tar::Builder::new(std::fs::File::from(sender.into_blocking_fd()?)), dir.to_owned());
@@ -198,32 +198,34 @@ fn archive(dir: &Path) -> io::Result<InputSource> {
     Ok((Box::new(receiver), async move { archiver.await.map_err(io::Error::other)? }.boxed()))
 }
 
-/// Was the job told that what it has is all that there is to read?
+/// True if the job's input has been closed as complete.
 async fn is_input_complete(client: &Client, job: &str) -> Result<bool, Failure> {
     let status = read_key_values(client, &format!("jobs/{job}/status")).await?;
     Ok(status.get("input").is_some_and(|input| !input.ends_with(" so far")))
 }
 
-/// With `id=` the job may have been made before: then it is to be given the same, and what it has is not given again. False: it has all of it.
+/// Skips the input that the job already has, and fails if it differs. With `id=` the job may be from an earlier
+/// submission. Returns false if its input is already complete.
 async fn skip_sent_input(client: &Client, job: &str, (input, _): &mut InputSource) -> Result<bool, Failure> {
     let path = format!("jobs/{job}/in");
     let has = client.read_all(&path).await.map_err(at(&path))?;
     let is_open = !is_input_complete(client, job).await?;
-    // Of one that was told that this is all, whether there is more.
+    // If the input is closed, read one more byte to detect longer input.
     let count = has.len() as u64 + u64::from(!is_open);
     let mut prefix = Vec::new();
     input.take(count).read_to_end(&mut prefix).await.map_err(Failure::Input)?;
     if prefix == has { Ok(is_open) } else { Err(Failure::InputMismatch { job: job.to_owned() }) }
 }
 
-/// All of it, or as much as the job reads. What can't be given to it whole must not be taken for whole: it is cancelled.
+/// Sends the input until it ends or the job ends. On a failure, cancels the job, so that it does not take partial input
+/// for complete.
 async fn feed_or_cancel(client: &Client, job: &str, source: InputSource) -> Result<(), Failure> {
     let path = format!("jobs/{job}/in");
-    // Its close is the end of what there is, and so comes last.
+    // Closing the file ends the input, so it stays open until after any cancellation.
     let file = client.open(&path, open::WRITE_ONLY).await.map_err(at(&path))?;
     match feed(&file, &path, source).await {
         Err(Failure::At { error: ClientError::Refused { errno }, .. }) if errno == Code::Busy.errno() => {
-            // It has ended without it; or somebody has said meanwhile that what it had was all.
+            // Either the job has ended without the rest, or another client has closed its input.
             if is_input_complete(client, job).await? {
                 Err(Failure::InputMismatch { job: job.to_owned() })
             } else {
@@ -249,16 +251,16 @@ async fn feed(file: &ClientFile, path: &str, (mut input, whole): InputSource) ->
     }
 }
 
-/// Follows a job. If it stands for others it is these that are followed, one after the other, and the first code that is not 0 is theirs.
+/// Follows a job, or each member of an array in turn. Returns the first non-zero exit status.
 async fn follow_all(client: &Client, job: &str) -> Result<u8, Failure> {
     let (mut code, members) = (0, array_members(client, job).await?);
     for member in &members {
         let ended = match follow(client, member).await {
-            // Its keep= was over before it was its turn: what came of it the array knows.
+            // The member's keep= expired before we reached it. Use the array's state in place of its own.
             Err(Failure::At { error: ClientError::Refused { errno }, .. })
                 if errno == Code::NotFound.errno() && members.len() > 1 =>
             {
-                let _ignored = writeln!(io::stderr(), "blixard: job {member}: what it printed is not kept any more");
+                let _ignored = writeln!(io::stderr(), "blixard: job {member}: its output has expired");
                 let state = read_state(client, job).await?;
                 if is_final(&state) && state != "succeeded" { 1 } else { 0 }
             }
@@ -269,7 +271,7 @@ async fn follow_all(client: &Client, job: &str) -> Result<u8, Failure> {
     Ok(code)
 }
 
-/// The jobs that an array stands for; of any other, itself.
+/// The members of an array, or the job itself if it is not an array.
 async fn array_members(client: &Client, job: &str) -> Result<Vec<String>, Failure> {
     let path = format!("jobs/{job}/status");
     let status = client.read_all(&path).await.map_err(at(&path))?;
@@ -279,17 +281,18 @@ async fn array_members(client: &Client, job: &str) -> Result<Vec<String>, Failur
     Ok(members.map_or_else(|| vec![job.to_owned()], |members| members.map(|member| member.to_string()).collect()))
 }
 
-/// Prints what each attempt prints, as the job's events tell of them, up to the job's end. Of what was before only the last attempt is there.
+/// Watches the job's events and prints each attempt's output until the job ends. Of the attempts before this call, only
+/// the last one has output.
 async fn follow(client: &Client, job: &str) -> Result<u8, Failure> {
     let path = format!("jobs/{job}/events");
     let mut events = client.open(&path, open::READ_ONLY).await.map_err(at(&path))?;
     let (mut lines, mut offset) = (String::new(), 0);
-    // That it runs may have been said so long ago that nobody knows it any more.
+    // The `running` event may be too old to be replayed.
     let is_running = read_state(client, job).await? == "running";
     let mut printed = if is_running { print_new_attempt(client, job, 0).await? } else { 0 };
     let mut label = format!("job {job}");
     loop {
-        // What it prints is not waited for here, and so nothing is drawn between its lines.
+        // Output is not awaited here, so the spinner is never drawn between its lines.
         let part = with_spinner(&label, events.read(offset)).await.map_err(at(&path))?;
         offset += part.len() as u64;
         lines.push_str(&String::from_utf8_lossy(&part));
@@ -299,7 +302,7 @@ async fn follow(client: &Client, job: &str) -> Result<u8, Failure> {
             label = format!("job {job}: {field}");
             match field.split(' ').next().unwrap_or_default() {
                 "running" => printed = print_new_attempt(client, job, printed).await?,
-                // It may have been tried again since.
+                // The job may have been retried since this event.
                 "succeeded" | "failed" | "cancelled" | "timed" | "dead" if !has_ended(client, job).await? => {}
                 "succeeded" | "failed" | "cancelled" | "timed" | "dead" | "removed" => {
                     return finish(client, job, printed).await;
@@ -311,7 +314,7 @@ async fn follow(client: &Client, job: &str) -> Result<u8, Failure> {
             if has_ended(client, job).await? {
                 return finish(client, job, printed).await;
             }
-            // So much has happened meanwhile that the rest was not kept for us.
+            // We fell too far behind and the event stream was closed. Reopen it.
             events = client.open(&path, open::READ_ONLY).await.map_err(at(&path))?;
             (lines, offset) = (String::new(), 0);
         }
@@ -332,18 +335,18 @@ async fn has_ended(client: &Client, job: &str) -> Result<bool, Failure> {
     read_state(client, job).await.map(|state| is_final(&state))
 }
 
-/// A file of `key value` lines.
+/// Reads a file of `key value` lines.
 async fn read_key_values(client: &Client, path: &str) -> Result<BTreeMap<String, String>, Failure> {
     let text = client.read_all(path).await.map_err(at(path))?;
     let text = String::from_utf8_lossy(&text);
     Ok(text.lines().filter_map(|line| line.split_once(' ')).map(|(key, value)| (key.into(), value.into())).collect())
 }
 
-/// The output of its current attempt, unless that was printed. Gives the number of the last that was.
+/// Prints the current attempt's output unless it was printed already. Returns the number of the last attempt printed.
 async fn print_new_attempt(client: &Client, job: &str, printed: u64) -> Result<u64, Failure> {
     let status = read_key_values(client, &format!("jobs/{job}/status")).await?;
     let attempt = status.get("attempt").and_then(|attempt| attempt.parse().ok()).unwrap_or(0);
-    // One that was lost has none, and what comes is the next one's.
+    // A lost attempt has no output; reading now would return the next attempt's.
     let is_queued = status.get("state").is_some_and(|state| matches!(&**state, "pending" | "ready"));
     if attempt <= printed
         || (is_queued && !read_key_values(client, &format!("jobs/{job}/result")).await?.contains_key("exit"))
@@ -354,7 +357,8 @@ async fn print_new_attempt(client: &Client, job: &str, printed: u64) -> Result<u
     Ok(attempt)
 }
 
-/// What its result says, and the output of its last attempt if that was over before it was seen to run.
+/// Prints the last attempt's output if it ended before we saw it running, and returns the exit status for the job's
+/// result.
 async fn finish(client: &Client, job: &str, printed: u64) -> Result<u8, Failure> {
     let result = read_key_values(client, &format!("jobs/{job}/result")).await?;
     let field = |key: &str| result.get(key).map_or("", String::as_str);
@@ -377,10 +381,10 @@ async fn finish(client: &Client, job: &str, printed: u64) -> Result<u8, Failure>
     })
 }
 
-/// Both outputs of the current attempt, each to its own of ours, to their ends. While its node can't be asked the job may run on there: it is asked
-/// again. One that was lost with its node ends there.
+/// Copies the current attempt's stdout and stderr to ours until both end. Retries while the node is unreachable, since
+/// the job may still be running there. Stops if the attempt was lost with its node.
 async fn stream_output(client: &Client, job: &str, attempt: u64) -> Result<(), Failure> {
-    let line = Spinner::new(&format!("job {job}: has printed nothing yet"));
+    let line = Spinner::new(&format!("job {job}: no output yet"));
     let (out, err) = (Cell::new(0), Cell::new(0));
     let copy = async |name: &str, shown: &Cell<u64>| {
         let path = format!("jobs/{job}/{name}");
@@ -396,16 +400,17 @@ async fn stream_output(client: &Client, job: &str, attempt: u64) -> Result<(), F
             Err(Failure::At { error: ClientError::Refused { errno }, .. }) if errno == Code::HostDown.errno() => {}
             printed => return printed.map(drop),
         }
-        // Before it is looked: what is opened after the attempt was lost is the next one's.
+        // Sleep before the check, not after it: a file opened after the attempt is lost belongs to the next attempt.
         tokio::time::sleep(RETRY_DELAY).await;
         if !is_output_available(client, job, attempt).await? {
-            let _ignored = writeln!(io::stderr(), "blixard: job {job}: its node is lost, and what it printed last");
+            let _ignored = writeln!(io::stderr(), "blixard: job {job}: its node is lost, along with its latest output");
             return Ok(());
         }
     }
 }
 
-/// Is the output of this attempt on its node, which can't be asked in this moment? False: the attempt was lost with it.
+/// True if the attempt's output may still be readable from its currently unreachable node. False if the attempt was
+/// lost with the node.
 async fn is_output_available(client: &Client, job: &str, attempt: u64) -> Result<bool, Failure> {
     let status = read_key_values(client, &format!("jobs/{job}/status")).await?;
     let field = |key: &str| status.get(key).map_or("", String::as_str);
@@ -416,7 +421,7 @@ async fn is_output_available(client: &Client, job: &str, attempt: u64) -> Result
         return Ok(true);
     }
     let node = field("node").to_owned();
-    // If it goes on elsewhere, or its node is none any more, nobody waits for what it has printed there.
+    // Do not wait for the output if the job continues elsewhere or its node was removed.
     let has_ended =
         is_final(field("state")) && read_key_values(client, &format!("jobs/{job}/result")).await?.contains_key("exit");
     if !has_ended || node.is_empty() {
@@ -430,7 +435,7 @@ async fn is_output_available(client: &Client, job: &str, attempt: u64) -> Result
     }
 }
 
-/// What was not shown before. `line`: what is on the terminal until there is something.
+/// Prints the file, skipping the bytes that were already printed. The spinner is cleared at the first output.
 async fn copy_to(
     file: &ClientFile,
     path: &str,
@@ -449,7 +454,7 @@ async fn copy_to(
         let Some(new) = part.get(skip_bytes..).filter(|new| !new.is_empty()) else { continue };
         line.iter().for_each(|line| line.clear());
         let new = new.to_vec();
-        // Whoever reads it may pause, and signals are to be heard all the same.
+        // Print on another thread, so that a stalled reader does not block signal handling.
         let print = move || match to_stderr {
             true => {
                 record_output(&new);
@@ -457,14 +462,15 @@ async fn copy_to(
             }
             false => print(&new),
         };
-        // It is, whoever waits for that.
+        // The write completes even if this future is dropped.
         shown.set(offset);
         tokio::task::spawn_blocking(print).await.map_err(|error| Failure::Output(io::Error::other(error)))??;
         CHUNKS_PRINTED.fetch_add(1, Ordering::Relaxed);
     }
 }
 
-/// What a job has printed so far, or to its end. Of an array: what each of its jobs has, whatever is wrong with the others.
+/// Prints a job's output so far, or follows it. For an array, prints each member's; one member's failure does not
+/// affect the others.
 pub(super) async fn logs(client: &Client, logs: &Logs) -> Result<ExitCode, Failure> {
     let mut code = ExitCode::SUCCESS;
     for job in array_members(client, &logs.job.to_string()).await? {
@@ -486,7 +492,7 @@ async fn print_once(client: &Client, job: &str) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Says what was wrong with one of several jobs, if it was about that one. False: something was.
+/// Reports a refusal that concerns one of several jobs, and returns false. Other failures are propagated.
 async fn report_refusal(client: &Client, done: Result<(), Failure>, before: Vec<u8>) -> Result<bool, Failure> {
     let Err(Failure::At { path, error: error @ ClientError::Refused { .. } }) = done else {
         return done.map(|()| true);
@@ -496,7 +502,7 @@ async fn report_refusal(client: &Client, done: Result<(), Failure>, before: Vec<
     Ok(false)
 }
 
-/// Cancels jobs: each that can be, whatever is wrong with the others.
+/// Cancels each job. One job's failure does not affect the others.
 pub(super) async fn cancel(client: &Client, jobs: &[u64]) -> Result<ExitCode, Failure> {
     let mut code = ExitCode::SUCCESS;
     for job in jobs {
@@ -515,7 +521,6 @@ async fn cancel_one(client: &Client, job: &str) -> Result<(), Failure> {
     ctl.write(0, b"cancel\n").await.map_err(at(&path))
 }
 
-/// All jobs.
 pub(super) async fn list(client: &Client) -> Result<(), Failure> {
     cat(client, &["jobs/list".to_owned()]).await
 }

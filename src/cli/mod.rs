@@ -1,5 +1,6 @@
-//! The verbs of the command line that talk to a running node, over 9P as everybody else does: new, ls, cat, write, rm, status; and those
-//! of `jobs.rs`.
+//! The CLI commands that talk to a running node. They are ordinary 9P clients.
+//!
+//! This module has the dispatch and the generic file commands: `new`, `ls`, `cat`, `write`, `rm` and `status`.
 
 mod guest_access;
 mod image;
@@ -23,83 +24,82 @@ use std::time::Duration;
 use tokio::io::Interest;
 use tokio::net::unix::pipe;
 
-/// Requests at a time while a directory is listed with attributes.
+/// The number of concurrent stat requests in a long listing.
 const CONCURRENT_STATS: usize = 64;
-/// The exit code of what a closed pipe has ended, as the shell gives it to what SIGPIPE kills.
+/// The exit status after a closed pipe, as the shell reports it for SIGPIPE.
 const EXIT_PIPE_CLOSED: u8 = 128 + 13;
 
-/// Which node.
+/// Options for connecting to a node.
 #[derive(Debug, Clone, Args)]
 pub struct ConnectArgs {
-    /// The node, as a dial string: unix!/run/blixard/sock, tls!alpha!5640 or tcp!127.0.0.1!564
+    /// The node to connect to, as a dial string: unix!/run/blixard/sock, tls!alpha!5640 or tcp!127.0.0.1!564
     #[arg(long, env = "BLIXARD", global = true, value_name = "DIAL", default_value = "unix!/run/blixard/sock")]
     pub at: Dial,
-    /// Who you are over TLS, as `blixard ca issue` wrote it; default: ~/.config/blixard/identity.pem
+    /// Your TLS identity file, as written by `blixard ca issue`; default: ~/.config/blixard/identity.pem
     #[arg(long, env = "BLIXARD_IDENTITY", global = true, value_name = "FILE")]
     pub identity: Option<PathBuf>,
-    /// Print every message to the standard error
+    /// Print every 9P message to standard error
     #[arg(short = 'D', global = true)]
     pub prints: bool,
 }
 
 impl ConnectArgs {
-    /// How to connect.
     pub fn options(&self) -> ClientOptions {
         ClientOptions { identity: self.identity.clone(), print_messages: self.prints, ..ClientOptions::default() }
     }
 }
 
-/// What to do there.
+/// The commands that run against a node.
 #[derive(Debug, Clone, Subcommand)]
 pub enum ClientCommand {
     /// A command about VMs.
     #[command(flatten)]
     Vm(vms::VmCommand),
-    /// Make an object, and print its number
+    /// Create an object and print its number
     New {
-        /// What kind: the directory whose `new` file takes it, such as vms
+        /// The kind of object: a directory that has a `new` file, such as vms
         kind: String,
-        /// What it is to be; `blixard cat KIND/new` shows what there is
+        /// The object's attributes; `blixard cat KIND/new` lists them
         #[arg(value_name = "ATTR=VALUE")]
         attrs: Vec<String>,
-        /// Wait until it has settled, at most for this long if it is given, and print the state
+        /// Wait until the object has settled, with an optional timeout, and print its state
         #[arg(long, value_name = "DURATION", num_args = 0..=1, require_equals = true, default_missing_value = "")]
         wait: Option<WaitTimeout>,
     },
     /// List a directory
     Ls {
-        /// With attributes
+        /// Show mode, owner, size and modification time
         #[arg(short)]
         long: bool,
-        /// Which
+        /// The directory or file to list
         #[arg(default_value = "/")]
         path: String,
     },
-    /// Print files, as they come: streams too
+    /// Print files; streams are followed
     Cat {
-        /// First wait until the node's tree has everything that was committed anywhere before
+        /// First wait until the node has applied everything committed in the cluster so far
         #[arg(long)]
         sync: bool,
-        /// Which
+        /// The files to print
         #[arg(required = true)]
         paths: Vec<String>,
     },
-    /// Write a text to a file in one write, which takes effect as a whole or not at all
+    /// Write text to a file in a single, atomic write
     Write {
-        /// The file
+        /// The file to write
         path: String,
-        /// The text; '-' or none: what comes on the standard input
+        /// The text; standard input if omitted or '-'
         text: Option<String>,
-        /// Add to what is there, as >> does
+        /// Append to the file, as >> does
         #[arg(short, long)]
         append: bool,
-        /// Then wait until the object has settled, at most for this long if it is given, and print the state
+        /// Then wait until the object has settled, with an optional timeout, and print its state
         #[arg(long, value_name = "DURATION", num_args = 0..=1, require_equals = true, default_missing_value = "")]
         wait: Option<WaitTimeout>,
     },
     /// Remove an object's directory
     Rm {
-        /// Which
+        /// The directory to remove
         path: String,
     },
     /// Run a command as root in a VM, and exit with its status
@@ -108,26 +108,26 @@ pub enum ClientCommand {
     Cp(guest_access::Cp),
     /// Connect the terminal to a VM's serial console; Ctrl-] detaches
     Console(guest_access::Console),
-    /// Print the cluster's status and the machines
+    /// Print the cluster's status and the list of VMs
     Status,
-    /// Run a command once, as a job: print its number, or follow it
+    /// Run a command as a job, and print its number or follow its output
     Run(jobs::Run),
     /// Import, list and delete images
     #[command(subcommand)]
     Image(image::ImageCommand),
-    /// Print all jobs, a line each
+    /// List all jobs, one per line
     Jobs,
-    /// Print what a job has printed
+    /// Print a job's output
     Logs(jobs::Logs),
-    /// End jobs
+    /// Cancel jobs
     Cancel {
-        /// Which
+        /// The job numbers
         #[arg(required = true)]
         jobs: Vec<u64>,
     },
 }
 
-/// How long to wait; none: for ever.
+/// The timeout of `--wait`; `None` waits indefinitely.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct WaitTimeout(Option<Duration>);
 
@@ -142,70 +142,70 @@ impl std::str::FromStr for WaitTimeout {
     }
 }
 
-/// Why a verb has failed.
+/// The failure of a CLI command.
 #[derive(Debug, thiserror::Error)]
 enum Failure {
     #[error("{path}: {error}")]
     At { path: String, error: ClientError },
     #[error("{error}{}", connect_hint(.error))]
     Connect { error: ClientError },
-    #[error("the input can't be read: {0}")]
+    #[error("cannot read the input: {0}")]
     Input(io::Error),
     #[error("{}: {error}", .path.display())]
     LocalFile { path: PathBuf, error: io::Error },
     #[error(
-        "invalid attribute '{word}': it has no '='. If it belongs to the command, quote that: blixard run '{cmd} {word}'"
+        "invalid attribute '{word}': it has no '='; if it is part of the command, quote the command: blixard run \
+         '{cmd} {word}'"
     )]
     Unquoted { cmd: String, word: String },
     #[error("image '{name}': {reason}")]
     Image { name: String, reason: String },
     #[error("invalid arguments: {0}")]
     InvalidArguments(&'static str),
-    #[error("{error}; how job {job} ends is not known here: 'blixard logs -f {job}' goes on with it")]
+    #[error("{error}; the outcome of job {job} is unknown; resume with 'blixard logs -f {job}'")]
     ConnectionLost { job: String, error: ClientError },
-    #[error("invalid text: it has more than {0} bytes, which is the most in one write")]
+    #[error("invalid text: it exceeds the limit of {0} bytes for one write")]
     TooLong(usize),
-    #[error("can't write to the standard output: {0}")]
+    #[error("cannot write to standard output: {0}")]
     Output(io::Error),
-    #[error(
-        "job {job} was given something else to read before, or a part of this and no more: with another id= it is a job of its own"
-    )]
+    #[error("job {job} already received different or incomplete input; use another id= to submit a new job")]
     InputMismatch { job: String },
     #[error(
-        "job {job} has ended, and what it has printed is on node '{node}', which can't be reached: 'blixard logs {job}' shows it when that is back"
+        "job {job} has ended, but its output is on node '{node}', which is unreachable; run 'blixard logs {job}' \
+         when the node is back"
     )]
     OutputUnreachable { job: String, node: String },
     #[error("{0}")]
     GuestAccess(String),
-    /// Whoever read our output has gone: that is not an error.
-    #[error("nobody reads the output")]
+    /// The reader of standard output has exited. This is not reported as an error.
+    #[error("the output pipe was closed")]
     PipeClosed,
-    #[error("timed out: {path} had nothing to say within {limit}")]
+    #[error("timed out after {limit} waiting for {path}")]
     WaitTimedOut { path: String, limit: String },
-    #[error("{path}: the state it settled in is '{state}'; its status says why")]
+    #[error("{path}: settled in state '{state}'; see its status for the reason")]
     SettledAsFailed { path: String, state: String },
     #[error("{0}")]
     Vm(String),
-    #[error("the runtime can't start: {0}")]
+    #[error("cannot start the runtime: {0}")]
     Runtime(io::Error),
 }
 
-/// What to do about it.
+/// A hint to append to a connection error.
 fn connect_hint(error: &ClientError) -> &'static str {
     match error {
         ClientError::Unreachable { .. } => {
-            "; is a node running? start one with 'blixard serve', or name another with --at or BLIXARD"
+            "; is a node running? start one with 'blixard serve', or select another with --at or BLIXARD"
         }
         _ => "",
     }
 }
 
-/// Does it; says what went wrong on the standard error.
+/// Runs the command and reports a failure on standard error.
 pub fn run(at: &ConnectArgs, verb: &ClientCommand) -> ExitCode {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(Failure::Runtime);
     let done = runtime.and_then(|runtime| {
         let done = runtime.block_on(connect_and_run(at, verb));
-        // A read of the standard input that nobody waits for any more is not waited for.
+        // Do not wait for an abandoned read of standard input.
         runtime.shutdown_background();
         done
     });
@@ -213,9 +213,9 @@ pub fn run(at: &ConnectArgs, verb: &ClientCommand) -> ExitCode {
         Ok(code) => code,
         Err(Failure::PipeClosed) => ExitCode::from(EXIT_PIPE_CLOSED),
         Err(failure) => {
-            // If that can't be written either, there is nobody left to tell. In one write: programs side by side may share it.
+            // A failure here cannot be reported. Use one write, because other processes may share standard error.
             let _ = io::stderr().write_all(format!("blixard: {failure}\n").as_bytes());
-            // None of the codes that a job may end with.
+            // Keep our failures distinct from the exit status of the job or command.
             match verb {
                 ClientCommand::Run(run) if run.follows() => ExitCode::from(jobs::EXIT_NEVER_RAN),
                 ClientCommand::Exec(_) => ExitCode::from(jobs::EXIT_NEVER_RAN),
@@ -265,13 +265,13 @@ fn at(path: &str) -> impl Fn(ClientError) -> Failure {
     move |error| Failure::At { path: path.to_owned(), error }
 }
 
-/// 9P2000.L carries an errno alone; the sentence is in `/err`, where the user's own errors are, the newest last.
+/// Reads `/err`, which has the user's own error messages, newest last. 9P2000.L itself carries only an errno.
 async fn read_error_log(client: &Client) -> Vec<u8> {
-    // A server without the file has only its errnos to say.
+    // A server without this file reports errnos only.
     client.read_all("err").await.unwrap_or_default()
 }
 
-/// The error, with the sentence if `/err` has got one since `before`.
+/// Adds the message to the error if `/err` has gained one since `before`.
 async fn explain(client: &Client, error: ClientError, before: Vec<u8>) -> ClientError {
     let ClientError::Refused { errno } = error else { return error };
     match find_error_message(
@@ -284,14 +284,14 @@ async fn explain(client: &Client, error: ClientError, before: Vec<u8>) -> Client
     }
 }
 
-/// The newest sentence that is not in `before` and can be about this errno: the same user may have done something else meanwhile.
+/// The newest message that is not in `before` and fits the errno. The same user may have caused other errors meanwhile.
 fn find_error_message<'t>(errno: i32, before: &str, now: &'t str) -> Option<&'t str> {
-    // The oldest are dropped when there are many.
+    // The server drops the oldest lines when there are too many.
     let known = before.lines().last().filter(|known| !known.is_empty());
     let after_known = || known.and_then(|known| now.rsplit_once(known)).map_or(now, |(_, new)| new);
     let new = now.strip_prefix(before).unwrap_or_else(after_known);
     let word = Code::from_errno(errno).map_or("", Code::keyword);
-    // Each line is a time and a sentence; a server may leave the time away.
+    // Each line is a timestamp and a message; a server may omit the timestamp.
     let message = |line: &'t str| match line.split_once(' ') {
         Some((time, message)) if time.ends_with('Z') => message,
         _ => line,
@@ -303,7 +303,7 @@ async fn new(client: &Client, kind: &str, words: &[String], wait: Option<WaitTim
     let path = format!("{kind}/new");
     let mut line = words.iter().map(|word| quote_attribute(word)).collect::<Vec<_>>().join(" ");
     if kind == "jobs" && wait.is_some() && !words.iter().any(|word| word.starts_with("in=")) {
-        // Else it is one that waits for what it is to read, and nobody has its number yet.
+        // Otherwise the job would wait for input, and no other client knows its number yet.
         line.push_str(" in=none");
     }
     line.push('\n');
@@ -319,7 +319,7 @@ async fn new(client: &Client, kind: &str, words: &[String], wait: Option<WaitTim
     Ok(())
 }
 
-/// `attr=value` as a line of the tree has it. The shell has taken its own quotes off.
+/// Quotes `attr=value` in the tree's syntax. The shell has already removed its own quotes.
 fn quote_attribute(word: &str) -> String {
     match word.split_once('=') {
         Some((attr, value)) => format!("{attr}={}", attrs::quote(value)),
@@ -327,7 +327,8 @@ fn quote_attribute(word: &str) -> String {
     }
 }
 
-/// `fails`: what is no success either, but for who has asked for it.
+/// Reads a `wait` file and prints the state. `fails` lists further states that count as a failure unless the user asked
+/// for them.
 async fn wait_until_settled(
     file: &ClientFile,
     path: &str,
@@ -345,7 +346,7 @@ async fn wait_until_settled(
     };
     let line = line.map_err(at(path))?;
     print(&line)?;
-    // A VM's state, or a job's.
+    // The state of a VM or a job.
     let line = String::from_utf8_lossy(&line);
     let state = line.trim();
     if ["failed", "dead", "timed-out"].contains(&state) || fails.contains(&state) {
@@ -377,13 +378,13 @@ async fn write(
     }
     let dir = path.trim_end_matches('/').rsplit_once('/').map_or("", |(dir, _)| dir);
     let wait_path = format!("{dir}/wait");
-    // Before the write: what is written may take its name away, or all of it; and where there is nothing to wait for nothing is to be done.
+    // Open it before the write, which may rename or delete the object. If there is no `wait` file, nothing is written.
     let waits = match wait {
         Some(wait) => Some((wait, client.open(&wait_path, open::READ_ONLY).await.map_err(at(&wait_path))?)),
         None => None,
     };
     file.write(0, &data).await.map_err(at(path))?;
-    // Of what a job reads its close is the end.
+    // Closing a job's `in` file ends its input.
     drop(file);
     match waits {
         Some((wait, file)) => wait_until_settled(&file, &wait_path, wait, &[]).await,
@@ -391,7 +392,7 @@ async fn write(
     }
 }
 
-/// All of the standard input, but no more than the longest message and a byte: a longer text is refused anyway.
+/// Reads standard input, up to one byte more than the largest 9P message. Longer input is refused anyway.
 fn read_stdin() -> Result<Vec<u8>, Failure> {
     let mut text = Vec::new();
     io::stdin().lock().take(u64::from(MSIZE_MAX) + 1).read_to_end(&mut text).map_err(Failure::Input)?;
@@ -421,10 +422,10 @@ async fn print_file(file: &ClientFile, path: &str) -> Result<(), Failure> {
     }
 }
 
-/// Ends when nobody reads our output any more, so that `cat events | grep -m 1 x` ends with its grep, and not at the event
-/// after that.
+/// Returns when the reader of standard output has exited, so that `cat events | grep -m 1 x` ends with grep and not at
+/// the next event.
 async fn stdout_closed() {
-    // What can't be watched, such as a file, never goes away.
+    // An output that cannot be polled, such as a regular file, never closes.
     let watched = io::stdout().as_fd().try_clone_to_owned().and_then(pipe::Sender::from_owned_fd_unchecked);
     let Ok(output) = watched else { return pending().await };
     let Ok(_gone) = output.ready(Interest::ERROR).await else { return pending().await };
@@ -461,7 +462,7 @@ async fn ls(client: &Client, path: &str, long: bool) -> Result<(), Failure> {
         }
         let path = if dir.is_empty() { name.clone() } else { format!("{dir}/{name}") };
         match long_line(client, &path, &name, kind).await {
-            // It has gone since the directory was read.
+            // The entry was removed after the directory was read.
             Err(Failure::At { error: ClientError::Refused { errno }, .. }) if errno == NOT_FOUND => Ok(None),
             other => other.map(Some),
         }
@@ -486,7 +487,7 @@ async fn long_line(client: &Client, path: &str, name: &str, kind: u8) -> Result<
     Ok(format!("{mode} {nlink:>3} {uid:>5} {gid:>5} {size:>8} {changed} {name}{target}\n"))
 }
 
-/// As `ls -l` prints it.
+/// Formats a mode as `ls -l` does.
 fn format_mode(bits: u32) -> String {
     let kind = match bits & mode::TYPE {
         mode::DIRECTORY => 'd',
@@ -520,7 +521,7 @@ mod tests {
         let message = |errno| find_error_message(errno, before, &now);
         assert_eq!(message(Code::NotFound.errno()), Some("vm 7 was not found"));
         assert_eq!(message(Code::Invalid.errno()), Some("invalid verb 'fly'"));
-        assert_eq!(message(Code::Busy.errno()), None, "that was before");
+        assert_eq!(message(Code::Busy.errno()), None, "that message predates the command");
         assert_eq!(find_error_message(Code::Busy.errno(), "", before), Some("busy with something"));
         assert_eq!(find_error_message(Code::Busy.errno(), before, before), None);
     }

@@ -1,4 +1,4 @@
-//! `blixard mount`: another node's tree on a folder of this machine, until it is told to end.
+//! `blixard mount`: mounts a remote node's tree on a local directory until a shutdown signal arrives.
 
 use crate::fs::fuse::{self, FuseError, FuseMount};
 use crate::fs::remote::{RemoteTree, ServerLink};
@@ -11,47 +11,44 @@ use std::sync::Arc;
 use tokio::runtime::Handle;
 use tracing_subscriber::EnvFilter;
 
-/// Threads that carry answers back. One does it: with more, each answer wakes up another.
+/// Runtime worker threads. One is enough: with more, every response wakes another thread.
 const THREADS: usize = 1;
-/// What is said on the standard error: what goes wrong, and what the connection does.
+/// The filter for the log on stderr: warnings and changes of the connection's state.
 const LOG_FILTER: &str = "warn,polyfuse=error,blixard=info";
 
-/// Why there is no mount, or no more.
+/// The reason that mounting failed or the mount ended.
 #[derive(Debug, thiserror::Error)]
 pub enum MountError {
-    /// The server.
+    /// The 9P connection failed.
     #[error("{0}")]
     Client(#[from] ClientError),
-    /// The folder.
+    /// The FUSE mount failed.
     #[error(transparent)]
     Fuse(#[from] FuseError),
-    /// The system.
     #[error("{0}: {1}")]
     Io(&'static str, std::io::Error),
-    /// Somebody else took it away.
-    #[error("somebody has unmounted {0}")]
+    /// Another process unmounted the directory.
+    #[error("{0} was unmounted by another process")]
     Unmounted(String),
 }
 
-/// Mounts the tree of this server on a folder, for the user who does, until SIGINT, SIGTERM or SIGHUP.
-///
-/// # Errors
-/// See [`MountError`].
+/// Mounts the server's tree on `dir`, for the current user only, until SIGINT, SIGTERM or SIGHUP.
 pub fn mount(dial: &Dial, options: ClientOptions, dir: &Path) -> Result<(), MountError> {
     let subscriber = tracing_subscriber::fmt().with_writer(std::io::stderr).with_ansi(std::io::stderr().is_terminal());
-    // The terminal that we were started at may be gone by then, and that is no reason to end.
+    // The mount must survive the loss of the terminal that it was started from.
     let subscriber = subscriber.log_internal_errors(false);
-    // Another trace, as in tests, stays.
+    // Keep a subscriber that is already installed, as in tests.
     let _ = subscriber.with_env_filter(EnvFilter::new(LOG_FILTER)).try_init();
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(THREADS).enable_all().build();
-    let runtime = runtime.map_err(|error| MountError::Io("no runtime", error))?;
+    let runtime = runtime.map_err(|error| MountError::Io("cannot create the runtime", error))?;
     let mounted = runtime.block_on(run(dial, options, dir));
     runtime.shutdown_background();
     mounted
 }
 
 async fn run(dial: &Dial, options: ClientOptions, dir: &Path) -> Result<(), MountError> {
-    let mut signals = ShutdownSignals::listen().map_err(|error| MountError::Io("no signals", error))?;
+    let mut signals =
+        ShutdownSignals::listen().map_err(|error| MountError::Io("cannot install signal handlers", error))?;
     let remote = RemoteTree::new(ServerLink::connect(dial.clone(), options).await?);
     let fuse_options = fuse::FuseOptions { all_users: false, write_bytes_max: remote.write_bytes_max() };
     let fuse = FuseMount::mount(Arc::new(remote), Handle::current(), dir, fuse_options)?;
@@ -64,9 +61,9 @@ async fn run(dial: &Dial, options: ClientOptions, dir: &Path) -> Result<(), Moun
     result
 }
 
-/// One line on stdout, for whoever started us and waits.
+/// Prints the readiness line that a parent process can wait for.
 fn print_ready(dir: &Path) {
     let mut stdout = std::io::stdout();
-    // Nobody listening is no fault: the line is lost, and the tree is there.
+    // A closed stdout is not an error: the tree is mounted regardless.
     let _ = writeln!(stdout, "ready {}", dir.display()).and_then(|()| stdout.flush());
 }

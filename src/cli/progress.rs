@@ -1,29 +1,29 @@
-//! A line on the terminal that says what is waited for, and for how long by now. Where the standard error is no terminal there is none.
+//! A progress spinner that shows the current wait and its elapsed time. It is hidden if standard error is not a
+//! terminal.
 
 use indicatif::{ProgressBar, ProgressStyle};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-/// How often the line is drawn anew: what counts seconds needs no more.
+/// Often enough for a display of seconds.
 const REDRAW_INTERVAL: Duration = Duration::from_millis(250);
-/// What is over sooner is not worth a line that comes and goes.
+/// Shorter waits get no spinner, to avoid flicker.
 const SPINNER_DELAY: Duration = Duration::from_millis(300);
 
-/// Does what was printed last end within a line? Drawing there would wipe it out.
+/// True if the last output did not end with a newline. Drawing the spinner would erase that line.
 static IS_MID_LINE: AtomicBool = AtomicBool::new(false);
 
-/// To be told of whatever is printed, on the standard output or error.
+/// Must be called with everything that is printed to standard output or error.
 pub(super) fn record_output(bytes: &[u8]) {
     if let Some(last) = bytes.last() {
         IS_MID_LINE.store(*last != b'\n', Ordering::Relaxed);
     }
 }
 
-/// The line. It goes when it is dropped, or before.
+/// A spinner line. Dropping it clears it.
 pub(super) struct Spinner(ProgressBar);
 
 impl Spinner {
-    /// Draws it.
     pub(super) fn new(label: &str) -> Spinner {
         if IS_MID_LINE.load(Ordering::Relaxed) {
             return Spinner(ProgressBar::hidden());
@@ -36,7 +36,7 @@ impl Spinner {
         Spinner(bar)
     }
 
-    /// Makes room for something else, for good.
+    /// Removes the spinner permanently, to make way for other output.
     pub(super) fn clear(&self) {
         if !self.0.is_finished() {
             self.0.finish_and_clear();
@@ -50,7 +50,7 @@ impl Drop for Spinner {
     }
 }
 
-/// Waits for something, and shows that it does.
+/// Awaits a future, showing a spinner if it takes a while.
 pub(super) async fn with_spinner<T>(label: &str, future: impl Future<Output = T>) -> T {
     tokio::pin!(future);
     if let Ok(done) = tokio::time::timeout(SPINNER_DELAY, &mut future).await {

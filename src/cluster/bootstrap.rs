@@ -1,7 +1,7 @@
-//! `blixard cluster`: the beginning of a cluster, invitations; and how a machine joins one.
+//! Cluster bootstrap, invitations and joining (`blixard cluster`).
 //!
-//! A token says everything that a machine needs to find the cluster and to know that it is the right one: where members are, the
-//! hash of the authority's certificate, and a secret that works once. Knows `ca`, `member`, `peers`, `ninep` (identities) and `text`.
+//! A join token has everything that a host needs to find and authenticate the cluster: member addresses, the hash of
+//! the CA certificate, and a single-use secret.
 
 use super::ca;
 use super::ca::CaError;
@@ -20,93 +20,79 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use std::path::{Path, PathBuf};
 
-/// What a token begins with: what it is, and in which form.
+/// Identifies a token and its format version.
 const TOKEN_PREFIX: &str = "blixard1.";
 
-/// The first node of a cluster.
+/// Options for the first node of a cluster.
 #[derive(Debug, Clone, Args)]
 pub struct InitArgs {
-    /// The configuration that the node will have; default: /etc/blixard.toml if it is there
+    /// The node's configuration file; default: /etc/blixard.toml if it exists
     #[arg(long, value_name = "FILE")]
     pub config: Option<PathBuf>,
-    /// Where everything is to be kept; default: as configured, else /var/lib/blixard
+    /// The data directory; default: as configured, else /var/lib/blixard
     #[arg(long, value_name = "DIR")]
     pub data: Option<String>,
-    /// The node's name; default: as configured, else the machine's
+    /// The node's name; default: as configured, else the host name
     #[arg(long, value_name = "NODE")]
     pub node: Option<String>,
-    /// The name or address of this machine by which other nodes will reach it, as alpha or 10.0.0.1!5640; without, it stays alone
+    /// The name or address at which other nodes reach this one, such as alpha or 10.0.0.1!5640; without it, no node can
+    /// join
     #[arg(long, value_name = "HOST[!PORT]")]
     pub advertise: Option<String>,
 }
 
-/// What to do.
+/// The subcommands of `blixard cluster`.
 #[derive(Debug, Clone, Subcommand)]
 pub enum ClusterCommand {
-    /// Begin a cluster with this machine as its first node
+    /// Create a cluster with this host as its first node
     Init {
         /// The cluster's name
         name: String,
-        /// Where and as what
+        /// Options for the first node
         #[command(flatten)]
         first: InitArgs,
     },
-    /// Print a token with which one machine may join: there, blixard serve --join TOKEN --advertise HOST
+    /// Print a single-use join token; on the new host, run blixard serve --join TOKEN --advertise HOST
     Invite {
-        /// What it is to be: voter, learner or worker
+        /// The new node's role: voter, learner or worker
         #[arg(long, default_value = "voter")]
         role: String,
-        /// How long the token is good
+        /// How long the token is valid
         #[arg(long, default_value = "1h")]
         expires: String,
     },
 }
 
-/// Why it can't be done. Each message says what would be right.
+/// The failure to create or join a cluster.
 #[derive(Debug, thiserror::Error)]
 pub enum ClusterError {
-    /// A name, an address, a token, or the cluster said no.
+    /// A name, address or token is invalid, or the cluster refused the request.
     #[error("{0}")]
     Refused(Refusal),
-    /// The authority.
     #[error(transparent)]
     Ca(#[from] CaError),
-    /// The member file.
     #[error(transparent)]
     Member(#[from] MemberError),
-    /// There is a log, and nothing that says whose.
-    #[error("{} has a log already, of a cluster that is not known any more: name another --data, or move it away", .0.display())]
-    OrphanedLog(PathBuf),
-    /// A token of another cluster.
+    /// The data directory has a Raft log but no member file.
     #[error(
-        "{} is node '{name}' of cluster '{cluster}' already, and the token is another cluster's: name another --data, or move that one away once \
-         nothing runs from there (pgrep -af 'guest={}/vms|blixard shim'); without --join it goes on where it is", .data.display(), .data.display()
+        "{} already has the log of an unknown cluster; use another --data, or move the directory away", .0.display())]
+    OrphanedLog(PathBuf),
+    /// The token is for a different cluster than the data directory.
+    #[error(
+        "{} is node '{name}' of cluster '{cluster}' already, and the token is for another cluster; use another \
+         --data, or move the directory away once nothing runs from it (pgrep -af 'guest={}/vms|blixard shim'); omit \
+         --join to stay in the current cluster", .data.display(), .data.display()
     )]
-    WrongCluster {
-        /// The data folder.
-        data: PathBuf,
-        /// The node there.
-        name: String,
-        /// Its cluster.
-        cluster: String,
-    },
-    /// The node's own certificate.
+    WrongCluster { data: PathBuf, name: String, cluster: String },
+    /// This node's identity file cannot be loaded.
     #[error(transparent)]
     Identity(#[from] IdentityError),
-    /// The secret of Raft's members.
+    /// The secret shared by the Raft members cannot be stored.
     #[error("{}: {source}", .path.display())]
-    Io {
-        /// The file.
-        path: PathBuf,
-        /// What the system said.
-        source: std::io::Error,
-    },
+    Io { path: PathBuf, source: std::io::Error },
 }
 
-/// Is this folder no cluster's, so that one may begin in it, or it may join one?
-///
-/// # Errors
-/// What is there.
+/// Checks that the data directory belongs to no cluster, so that it can create or join one.
 pub fn check_no_cluster(data: &Path) -> Result<(), ClusterError> {
     match Member::read(data) {
         Err(MemberError::Missing(_)) if log_exists(&data.join("log")) => {
@@ -118,10 +104,7 @@ pub fn check_no_cluster(data: &Path) -> Result<(), ClusterError> {
     }
 }
 
-/// Is this token one of the cluster that this folder belongs to?
-///
-/// # Errors
-/// It is another's, or it can't be told.
+/// Checks that the token is for the cluster to which the data directory belongs.
 pub fn check_token(token: &str, data: &Path, member: &Member) -> Result<(), ClusterError> {
     let token = JoinToken::parse(token).map_err(ClusterError::Refused)?;
     let identity = Identity::read(&ca::node_identity(data))?;
@@ -135,37 +118,32 @@ pub fn check_token(token: &str, data: &Path, member: &Member) -> Result<(), Clus
     })
 }
 
-/// Begins a cluster; the answer is what to print.
-///
-/// # Errors
-/// See [`ClusterError`]; nothing is half made but an authority, which the next try finds.
+/// Creates a cluster and returns the text to print. A failure leaves at most a CA behind, which the next attempt
+/// reuses.
 pub fn init(name: &str, data: &Path, node: &str, advertise: Option<&str>) -> Result<String, ClusterError> {
     check_no_cluster(data)?;
     let address = advertise.map(member_file::address).transpose().map_err(ClusterError::Refused)?.unwrap_or_default();
     let member = Member::first(name, node, &address).map_err(ClusterError::Refused)?;
     let hosts = hosts_of(&address)?;
     bootstrap_ca(data, &member, &hosts)?;
-    // It comes last: without it the authority of an interrupted beginning is nobody's.
+    // The member file is the commit point: without it, the CA of an interrupted init belongs to no cluster.
     member.write(data)?;
     let next_step = match address.is_empty() {
-        true => "it is alone until it is started with --advertise HOST".to_owned(),
-        false => format!("others will reach it at {address}; 'blixard cluster invite' lets one in"),
+        true => "no other node can join until it is started with --advertise HOST".to_owned(),
+        false => format!("other nodes will reach it at {address}; add one with 'blixard cluster invite'"),
     };
     let data = data.display();
     Ok(format!(
-        "cluster '{name}' begins with node '{node}' in {data}: {next_step}\nstart it: blixard serve --data {data}\n"
+        "created cluster '{name}' with node '{node}' in {data}: {next_step}\nstart it: blixard serve --data {data}\n"
     ))
 }
 
-/// This machine as its certificate is to name it.
+/// This node as named in its certificate.
 pub fn named_node(member: &Member) -> ca::NamedNode<'_> {
     ca::NamedNode { name: &member.name, number: member.node }
 }
 
-/// Begins the authority of a new cluster; one that an interrupted beginning has left is taken.
-///
-/// # Errors
-/// The authority's.
+/// Creates the CA of a new cluster, or reuses one left by an interrupted init.
 pub fn bootstrap_ca(data: &Path, member: &Member, hosts: &[String]) -> Result<(), CaError> {
     let node = named_node(member);
     match ca::bootstrap(data, node, hosts) {
@@ -174,10 +152,7 @@ pub fn bootstrap_ca(data: &Path, member: &Member, hosts: &[String]) -> Result<()
     }
 }
 
-/// The hosts of a certificate for an address.
-///
-/// # Errors
-/// It is no address.
+/// The hosts to put in the certificate for an advertised address.
 pub fn hosts_of(address: &str) -> Result<Vec<String>, ClusterError> {
     match address {
         "" => Ok(Vec::new()),
@@ -185,7 +160,7 @@ pub fn hosts_of(address: &str) -> Result<Vec<String>, ClusterError> {
     }
 }
 
-/// What a token says.
+/// The contents of a join token.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct JoinToken {
     authority_sha256: [u8; 32],
@@ -194,7 +169,7 @@ struct JoinToken {
 }
 
 fn invalid_token(reason: &str) -> Refusal {
-    Refusal::invalid(format!("invalid token: {reason}; it is the whole of what 'blixard cluster invite' prints"))
+    Refusal::invalid(format!("invalid token: {reason}; pass the complete output of 'blixard cluster invite'"))
 }
 
 impl JoinToken {
@@ -205,57 +180,51 @@ impl JoinToken {
 
     fn parse(text: &str) -> Result<JoinToken, Refusal> {
         let text = text.trim();
-        let body = text.strip_prefix(TOKEN_PREFIX).ok_or_else(|| invalid_token("it does not begin as one"))?;
+        let body = text.strip_prefix(TOKEN_PREFIX).ok_or_else(|| invalid_token("it has the wrong prefix"))?;
         let bytes = URL_SAFE_NO_PAD.decode(body).map_err(|error| invalid_token(&error.to_string()))?;
-        postcard::from_bytes(&bytes).map_err(|_| invalid_token("it is not whole"))
+        postcard::from_bytes(&bytes).map_err(|_| invalid_token("it is truncated"))
     }
 }
 
-/// A new token, and the SHA-256 of its secret, which is what the cluster knows of it.
-///
-/// # Errors
-/// No address to give, no random bytes, no identity.
+/// Creates a join token. Also returns the SHA-256 of its secret, which is all that the cluster stores.
 pub fn create_token(identity: &Identity, addresses: Vec<String>) -> Result<(String, [u8; 32]), Refusal> {
     if addresses.is_empty() {
         return Err(Refusal::busy(
-            "no node of this cluster can be reached by others (busy with itself): start one with --advertise HOST, then invite",
+            "busy: no node of this cluster advertises an address; start one with --advertise HOST, then invite",
         ));
     }
     let mut secret = [0; SECRET_BYTES];
     rustix::rand::getrandom(&mut secret, rustix::rand::GetRandomFlags::empty())
-        .map_err(|error| Refusal::fault(format!("no random bytes from the kernel: {error}")))?;
+        .map_err(|error| Refusal::fault(format!("cannot get random bytes from the kernel: {error}")))?;
     let authority_sha256 =
-        tls::authority_sha256(identity).ok_or_else(|| Refusal::fault("the node's identity names no authority"))?;
+        tls::authority_sha256(identity).ok_or_else(|| Refusal::fault("the node's identity has no CA certificate"))?;
     let token = JoinToken { authority_sha256, secret, addresses };
     Ok((token.print()?, Sha256::digest(secret).into()))
 }
 
-/// Who joins.
+/// The node that is joining.
 #[derive(Debug, Clone, Copy)]
 pub struct Joiner<'a> {
-    /// Its data folder.
     pub data_dir: &'a Path,
-    /// How it is to be called.
     pub name: &'a str,
-    /// Where others will reach it.
+    /// The address at which other nodes will reach it.
     pub advertise: Option<&'a str>,
-    /// The highest format of entries that it knows.
+    /// The newest entry format that it supports.
     pub entry_format: u8,
-    /// The oldest format of snapshots that it reads. The first release admits only nodes that name its own.
+    /// The oldest snapshot format that it reads. The first release admits only nodes that report that release's own
+    /// format.
     pub state_format: u8,
 }
 
-/// Joins the cluster of a token. When this fails the data folder belongs to no cluster, as before.
-///
-/// # Errors
-/// See [`ClusterError`].
+/// Joins the token's cluster. After a failure the data directory still belongs to no cluster.
 pub async fn join(token: &str, joiner: Joiner<'_>) -> Result<Member, ClusterError> {
     let Joiner { data_dir, name, advertise, entry_format, state_format } = joiner;
     let token = JoinToken::parse(token).map_err(ClusterError::Refused)?;
     check_no_cluster(data_dir)?;
     let address = advertise.map(member_file::address).transpose().map_err(ClusterError::Refused)?.ok_or_else(|| {
         ClusterError::Refused(Refusal::invalid(
-            "invalid: --advertise HOST is missing: the name or address of this machine by which the other nodes reach it",
+            "invalid arguments: --advertise HOST is required; give the name or address at which other nodes reach \
+             this host",
         ))
     })?;
     let (key, request) = ca::create_signing_request(name)?;
@@ -281,21 +250,21 @@ pub async fn join(token: &str, joiner: Joiner<'_>) -> Result<Member, ClusterErro
     Ok(member)
 }
 
-/// Asks one member after the other until one answers.
+/// Sends the join request to each member in turn until one responds.
 async fn request_join(token: &JoinToken, join_request: &PeerRequest) -> Result<JoinGrant, Refusal> {
     let mut failures = Vec::new();
     for address in &token.addresses {
         match call_join(token.authority_sha256, address, join_request).await {
             Ok(PeerResponse::Welcome(welcome)) => return Ok(*welcome),
-            Ok(_other) => return Err(Refusal::fault(format!("invalid answer of {address}"))),
-            // It can't be reached, or is none that can let others in at this moment: another may be.
+            Ok(_other) => return Err(Refusal::fault(format!("invalid response from {address}"))),
+            // This member is unreachable or cannot admit nodes right now; try the next.
             Err(refusal) if matches!(refusal.code, Code::HostDown | Code::Again) => failures.push(refusal.message),
             Err(refusal) => return Err(refusal),
         }
     }
     Err(Refusal::new(
         Code::HostDown,
-        format!("no member of the cluster could let this machine in: {}", failures.join("; ")),
+        format!("no member of the cluster could admit this host: {}", failures.join("; ")),
     ))
 }
 
@@ -318,8 +287,8 @@ mod tests {
     fn a_cluster_is_initialized_only_once() {
         let dir = tempfile::tempdir().unwrap();
         let data = dir.path().join("data");
-        assert!(init("Lab", &data, "alpha", None).is_err(), "not a name");
-        assert!(init("lab", &data, "alpha", Some("*")).is_err(), "not an address");
+        assert!(init("Lab", &data, "alpha", None).is_err(), "bad name");
+        assert!(init("lab", &data, "alpha", Some("*")).is_err(), "bad address");
         assert!(!data.exists());
         init("lab", &data, "alpha", Some("localhost")).unwrap();
         let again = init("lab", &data, "alpha", None).unwrap_err().to_string();

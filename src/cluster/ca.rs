@@ -1,8 +1,9 @@
-//! `blixard ca`: the cluster's own authority, and the certificates by which users and nodes know each other over TLS.
+//! The cluster's certificate authority (`blixard ca`). It issues the certificates that authenticate users and nodes
+//! over TLS.
 //!
-//! In DATA/ca, which is closed to others: `ca.key` and `ca.pem` are the authority, `node.pem` is the node's identity, `issued`
-//! has a line for each certificate. Whoever has `ca.key` can be anybody. What is revoked is known to the cluster, not here.
-//! Knows `ninep` (identities), `clock` and `text`.
+//! Its files are in the private directory DATA/ca: `ca.key` and `ca.pem` are the CA's key and certificate, `node.pem`
+//! is this node's identity, and `issued` has one line per certificate. The holder of `ca.key` can impersonate any user
+//! or node. Revocations are stored in the replicated state, not here.
 
 use crate::ninep::tls::cert_info::{CertInfo, CertPurpose};
 use crate::text::attrs::{quote, shown};
@@ -20,158 +21,135 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// How long the authority is valid, in days: longer than a cluster's machines last.
+/// Validity of the CA certificate: longer than the life of a cluster's hardware.
 const AUTHORITY_DAYS: u64 = 3_650;
-/// How long a certificate is valid unless it is said, in days.
+/// Default validity of a user certificate.
 const USER_CERT_DAYS: u64 = 365;
-/// The most days that can be asked for: no certificate outlives its authority.
+/// The longest validity that can be requested. It equals the CA's own.
 const DAYS_MAX: u64 = AUTHORITY_DAYS;
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
-/// Nodes' certificates begin so much earlier, for users whose clocks are behind.
+/// Node and CA certificates are backdated by this much, for clients whose clocks are behind.
 const CLOCK_SKEW_MARGIN: Duration = Duration::from_secs(60 * 60);
-/// A serial number, in bytes: random, so that none can be guessed and none comes twice.
+/// Serial numbers are random, so they are unpredictable and do not repeat.
 const SERIAL_BYTES: usize = 16;
-/// The attribute `serialNumber` of a name: the number of a device, here of a node (X.520, 6.2.9).
+/// OID of the `serialNumber` name attribute (X.520, 6.2.9), which holds the node's number.
 const SERIAL_NUMBER_OID: [u64; 4] = [2, 5, 4, 5];
-/// What is read of a file here at most, in bytes: a key, a certificate, or a hundred thousand lines of what was issued.
+/// Read limit for a CA file. It allows for a hundred thousand lines in `issued`.
 const FILE_BYTES_MAX: u64 = 16 * 1024 * 1024;
 
-/// Where the authority is.
+/// Location of the certificate authority.
 #[derive(Debug, Clone, Args)]
 pub struct CaLocation {
-    /// The node's data folder; default: as configured, else /var/lib/blixard
+    /// The node's data directory; default: as configured, else /var/lib/blixard
     #[arg(long, value_name = "DIR")]
     data: Option<String>,
 }
 
-/// What to do with it.
+/// The subcommands of `blixard ca`.
 #[derive(Debug, Clone, Subcommand)]
 pub enum CaCommand {
-    /// Issue a certificate: the identity of a user, or of another node
+    /// Issue a certificate for a user or for another node
     Issue {
-        /// Where the authority is
+        /// Location of the certificate authority
         #[command(flatten)]
         place: CaLocation,
-        /// The user's name, or the node's
+        /// The name of the user or node
         name: String,
-        /// It is for a node: its number, as nodes/list has it
+        /// Issue a node certificate for this node number, as shown in nodes/list
         #[arg(long, value_name = "NUMBER", requires = "host")]
         node: Option<u64>,
-        /// A name or address by which others reach that node; may be given more than once
+        /// A host name or address at which the node is reachable; may be repeated
         #[arg(long, value_name = "HOST", requires = "node")]
         host: Vec<String>,
-        /// How long it is valid; default: a user's 365, a node's 3650
+        /// Validity in days; default: 365 for a user, 3650 for a node
         #[arg(long, value_parser = clap::value_parser!(u64).range(1..=DAYS_MAX))]
         days: Option<u64>,
-        /// The file to write, which must not be there yet; '-': the standard output; default: NAME.pem
+        /// The output file, which must not exist, or '-' for standard output; default: NAME.pem
         #[arg(long, value_name = "FILE")]
         out: Option<PathBuf>,
     },
-    /// List what was issued
+    /// List the certificates issued on this node
     List {
-        /// Where the authority is
+        /// Location of the certificate authority
         #[command(flatten)]
         place: CaLocation,
     },
-    /// Have the cluster take a user's certificates no more: this one, or all that were issued here; ends their connections
+    /// Revoke one of a user's certificates, or all that this node issued, and close their connections
     Revoke {
-        /// Where the authority is
+        /// Location of the certificate authority
         #[command(flatten)]
         place: CaLocation,
         /// The user's name
         name: String,
-        /// Which, as `blixard ca list` shows it
+        /// The serial number, as shown by `blixard ca list`; default: all of the user's certificates
         serial: Option<String>,
     },
 }
 
-/// Why it can't be done. Each message says what would be right.
+/// The failure of a CA operation.
 #[derive(Debug, thiserror::Error)]
 pub enum CaError {
-    /// No authority.
-    #[error("not found: there is no authority's key in {}: it is on the nodes that vote, since 'blixard cluster init'; or name the folder with --data", .0.display())]
+    #[error(
+        "CA key not found in {}: only voters have it, after 'blixard cluster init'; use --data for another data \
+         directory", .0.display())]
     Missing(PathBuf),
-    /// One already.
-    #[error("there is an authority in {} already; whoever wants another one moves that folder away first, and issues all certificates anew", .0.display())]
+    #[error(
+        "there is already a CA in {}; to replace it, move that directory away and reissue all certificates", .0.display())]
     Exists(PathBuf),
-    /// Others may read the authority's key.
-    #[error("{} has mode {mode:04o}, so that others can read the authority's private key; chmod 600 it, or, if others may have seen it, make a new authority", .path.display())]
-    KeyExposed {
-        /// The file.
-        path: PathBuf,
-        /// Its permission bits.
-        mode: u32,
-    },
-    /// The system refused.
+    #[error(
+        "{} has mode {mode:04o}, so other users can read the CA's private key; chmod 600 it, or create a new CA if \
+         it may have been exposed", .path.display())]
+    KeyExposed { path: PathBuf, mode: u32 },
     #[error("{}: {source}", .path.display())]
-    Io {
-        /// The file.
-        path: PathBuf,
-        /// What it said.
-        source: io::Error,
-    },
-    /// Not a name.
+    Io { path: PathBuf, source: io::Error },
+    /// The user or node name is invalid.
     #[error("{0}")]
     Name(Refusal),
-    /// Nothing to revoke.
+    /// The user has no unexpired certificate to revoke.
     #[error(
-        "not found: no certificate that is still valid was issued here for user '{0}'; give its SERIAL, or see 'blixard ca list'"
+        "not found: this node issued no unexpired certificate for user '{0}'; give a SERIAL, or see 'blixard ca list'"
     )]
     NothingIssued(String),
-    /// Not a serial number, or not of one certificate of this user.
-    #[error(
-        "invalid serial number '{serial}': 'blixard ca list' shows those of '{user}'; so many digits are enough that it is the only one"
-    )]
-    Serial {
-        /// What was given.
-        serial: String,
-        /// Whose it was to be.
-        user: String,
-    },
-    /// This machine's clock.
+    /// The serial number is malformed, or does not identify exactly one of the user's certificates.
+    #[error("invalid serial number '{serial}': 'blixard ca list' shows those of '{user}'; a unique prefix is enough")]
+    Serial { serial: String, user: String },
     #[error(transparent)]
     Clock(#[from] ClockError),
-    /// Cryptography.
-    #[error("the certificate can't be made: {0}")]
+    #[error("cannot create the certificate: {0}")]
     Crypto(#[from] rcgen::Error),
-    /// What was made is not what was wanted.
-    #[error("the certificate can't be made: {0}")]
+    /// A newly signed certificate could not be parsed.
+    #[error("cannot create the certificate: {0}")]
     Unparsable(String),
 }
 
-/// A node as its certificate names it. The number tells it from another node that has its name later.
+/// A node as named in its certificate. The number distinguishes it from a later node with the same name.
 #[derive(Debug, Clone, Copy)]
 pub struct NamedNode<'a> {
-    /// Its name.
     pub name: &'a str,
-    /// Its number.
     pub number: u64,
 }
 
-/// Whose a certificate is to be.
+/// The subject of a certificate.
 #[derive(Clone, Copy)]
 enum Subject<'a> {
     User(&'a str),
     Node(NamedNode<'a>),
 }
 
-/// The file of the node's identity.
+/// The path of this node's identity file.
 pub fn node_identity(data_dir: &Path) -> PathBuf {
     data_dir.join("ca/node.pem")
 }
 
 impl CaCommand {
-    /// The data folder that was named.
+    /// The value of `--data`.
     pub fn data(&self) -> Option<&String> {
         let (CaCommand::Issue { place, .. } | CaCommand::List { place } | CaCommand::Revoke { place, .. }) = self;
         place.data.as_ref()
     }
 }
 
-/// Does it, with the authority of this data folder; the answer is what to print.
-///
-/// # Errors
-/// See [`CaError`].
+/// Runs a subcommand on the CA in this data directory and returns the text to print.
 pub fn run(verb: &CaCommand, data_dir: &Path) -> Result<String, CaError> {
     match verb {
         CaCommand::Issue { name, node, host, days, out, .. } => {
@@ -186,14 +164,14 @@ pub fn run(verb: &CaCommand, data_dir: &Path) -> Result<String, CaError> {
     }
 }
 
-/// The lines for `users/NAME/ctl` that revoke these certificates.
+/// The lines to write to `users/NAME/ctl` to revoke the certificates.
 fn revoke_commands(data_dir: &Path, user: &str, serial: Option<&str>) -> Result<String, CaError> {
     name::check(user).map_err(CaError::Name)?;
     let line = |serial: &str| format!("revoke cert={}\n", quote(serial));
     let issued = Authority::dir(data_dir).issued();
     if let Some(serial) = serial {
         let issued = match issued {
-            // Another voter may have issued it, or this be no voter.
+            // Another voter may have issued it, or this node may not be a voter.
             Err(CaError::Missing(_)) => Vec::new(),
             issued => issued?,
         };
@@ -205,7 +183,7 @@ fn revoke_commands(data_dir: &Path, user: &str, serial: Option<&str>) -> Result<
     if lines.is_empty() { Err(CaError::NothingIssued(user.to_owned())) } else { Ok(lines) }
 }
 
-/// The serial number that is meant: as it is, or the only one of this user's that begins so.
+/// Expands a unique prefix of one of the user's serial numbers. An unknown serial number is accepted if it is complete.
 fn expand_serial(given: &str, user: &str, issued: &[IssuedCert]) -> Result<String, CaError> {
     let has_prefix = |issued: &&IssuedCert| !given.is_empty() && issued.serial.starts_with(given);
     match issued.iter().filter(has_prefix).collect::<Vec<_>>().as_slice() {
@@ -215,10 +193,8 @@ fn expand_serial(given: &str, user: &str, issued: &[IssuedCert]) -> Result<Strin
     }
 }
 
-/// Makes the authority of a new cluster, and the identity of its first node, which others reach at these hosts.
-///
-/// # Errors
-/// There is one already, or the system's.
+/// Creates the CA of a new cluster and the identity of its first node, which is reachable at `hosts`. Fails if a CA
+/// exists.
 pub fn bootstrap(data_dir: &Path, node: NamedNode<'_>, hosts: &[String]) -> Result<(), CaError> {
     let dir = Authority::dir(data_dir);
     if dir.0.join("ca.pem").exists() {
@@ -232,34 +208,25 @@ pub fn bootstrap(data_dir: &Path, node: NamedNode<'_>, hosts: &[String]) -> Resu
     issue_node_identity(data_dir, node, hosts)
 }
 
-/// Makes a new identity for this node, for these hosts.
-///
-/// # Errors
-/// The authority's key is not here, or the system's.
+/// Issues a new identity for this node, valid for `hosts`. Requires the CA key.
 pub fn issue_node_identity(data_dir: &Path, node: NamedNode<'_>, hosts: &[String]) -> Result<(), CaError> {
     let authority = Authority::load(data_dir)?;
     let identity = authority.issue(Subject::Node(node), &with_local_hosts(hosts, node.name), DAYS_MAX)?;
     authority.dir.write_file("node.pem", 0o600, &identity)
 }
 
-/// Is the authority's key here, so that others can be let in?
+/// True if this node has the CA key and can therefore admit other nodes.
 pub fn has_authority_key(data_dir: &Path) -> bool {
     Authority::dir(data_dir).0.join("ca.key").exists()
 }
 
-/// The authority's private key, for a node that is to let others in as well.
-///
-/// # Errors
-/// It is not here, or can't be read.
+/// The CA's private key, to pass to another node that will admit nodes too.
 pub fn authority_key(data_dir: &Path) -> Result<String, CaError> {
     Authority::load(data_dir)?;
     Authority::dir(data_dir).read_file("ca.key")
 }
 
-/// A key for a machine that wants to join, and its request for a certificate; both in PEM.
-///
-/// # Errors
-/// A name that can't be one.
+/// Generates the key and the certificate signing request of a joining node, both in PEM.
 pub fn create_signing_request(node: &str) -> Result<(String, String), CaError> {
     name::check(node).map_err(CaError::Name)?;
     let key = KeyPair::generate()?;
@@ -270,7 +237,8 @@ pub fn create_signing_request(node: &str) -> Result<(String, String), CaError> {
     Ok((key.serialize_pem(), request))
 }
 
-/// A machine's request for a node's certificate, which can be granted once the node has a number. Of the request only the key counts.
+/// A joining node's certificate signing request. It can be signed once the node has a number. Only its public key is
+/// used.
 pub struct SigningRequest {
     authority: Authority,
     csr: CertificateSigningRequestParams,
@@ -278,20 +246,14 @@ pub struct SigningRequest {
 }
 
 impl SigningRequest {
-    /// Looks at a request, in PEM, of a node that others reach at these hosts.
-    ///
-    /// # Errors
-    /// The authority's key is not here; the request is none, or these are no hosts.
+    /// Parses and validates the PEM request of a node that is reachable at `hosts`. Requires the CA key.
     pub fn parse(data_dir: &Path, hosts: &[String], request: &str) -> Result<SigningRequest, CaError> {
         CertificateParams::new(hosts)?;
         let csr = CertificateSigningRequestParams::from_pem(request)?;
         Ok(SigningRequest { authority: Authority::load(data_dir)?, csr, hosts: hosts.to_vec() })
     }
 
-    /// The node's certificate, and the authority's, in PEM.
-    ///
-    /// # Errors
-    /// A name that can't be one; this machine's clock; the certificate can't be noted.
+    /// Signs and records the node's certificate. Returns it, followed by the CA certificate, in PEM.
     pub fn sign(&self, node: NamedNode<'_>) -> Result<String, CaError> {
         let SigningRequest { authority, csr, hosts } = self;
         let params = authority.params(Subject::Node(node), &with_local_hosts(hosts, node.name), DAYS_MAX)?;
@@ -301,10 +263,7 @@ impl SigningRequest {
     }
 }
 
-/// Keeps what a node was given that has joined.
-///
-/// # Errors
-/// The system's.
+/// Stores the credentials that a node received when it joined.
 pub fn store_credentials(
     data_dir: &Path,
     key: &str,
@@ -329,7 +288,7 @@ fn create_dirs(data_dir: &Path) -> Result<(), CaError> {
     Ok(())
 }
 
-/// The hosts of a node, with those by which it reaches itself.
+/// `hosts` plus the names at which a node reaches itself.
 fn with_local_hosts(hosts: &[String], node: &str) -> Vec<String> {
     let mut all: Vec<String> = hosts.to_vec();
     for own in [node, "localhost", "127.0.0.1", "::1"] {
@@ -340,10 +299,10 @@ fn with_local_hosts(hosts: &[String], node: &str) -> Vec<String> {
     all
 }
 
-/// Where an authority is, or is to be.
+/// The CA directory, which may not exist yet.
 struct CaDir(PathBuf);
 
-/// A certificate that was issued: a line of `issued`.
+/// One line of `issued`.
 struct IssuedCert {
     serial: String,
     purpose: String,
@@ -359,7 +318,7 @@ impl CaDir {
         move |source| CaError::Io { path: path.clone(), source }
     }
 
-    /// Writes a file as a whole: it has what it had before, or this.
+    /// Replaces a file atomically.
     fn write_file(&self, file: &str, mode: u32, text: &str) -> Result<(), CaError> {
         atomic_file::replace(&self.0.join(file), mode, text.as_bytes()).map_err(self.io_error(file))
     }
@@ -376,7 +335,7 @@ impl CaDir {
         }
     }
 
-    /// Notes a certificate before anybody has it.
+    /// Appends a certificate to `issued`. Called before the certificate is handed out.
     fn record_issued(&self, cert_info: &CertInfo) -> Result<(), CaError> {
         let CertInfo { serial, purpose, name, issued_ms, expires_ms, .. } = cert_info;
         let line = format!("{serial} {purpose} {name} {} {} {expires_ms}\n", rfc3339(*issued_ms), rfc3339(*expires_ms));
@@ -388,10 +347,10 @@ impl CaDir {
         append().map_err(self.io_error("issued"))
     }
 
-    /// All that were issued, the oldest first.
+    /// The certificates issued on this node, oldest first.
     fn issued(&self) -> Result<Vec<IssuedCert>, CaError> {
         let text = match self.read_file("issued") {
-            // Another voter has issued all that there are.
+            // All certificates so far were issued by other voters.
             Err(CaError::Missing(_)) if self.0.join("ca.key").exists() => String::new(),
             text => text?,
         };
@@ -419,7 +378,6 @@ fn list(data_dir: &Path) -> Result<String, CaError> {
     Ok(table.print())
 }
 
-/// The authority.
 struct Authority {
     dir: CaDir,
     certificate: String,
@@ -443,7 +401,7 @@ impl Authority {
         Ok(Authority { dir, certificate, issuer })
     }
 
-    /// A new identity, in PEM: its key, its certificate, and the authority's.
+    /// Issues an identity in PEM: a private key, its certificate, and the CA certificate.
     fn issue(&self, subject: Subject<'_>, hosts: &[String], days: u64) -> Result<String, CaError> {
         let params = self.params(subject, hosts, days)?;
         let key = KeyPair::generate()?;
@@ -454,7 +412,7 @@ impl Authority {
 }
 
 impl Authority {
-    /// What a new certificate says, with a number of its own.
+    /// The parameters of a new certificate, with a random serial number.
     fn params(&self, subject: Subject<'_>, hosts: &[String], days: u64) -> Result<CertificateParams, CaError> {
         let (Subject::User(name) | Subject::Node(NamedNode { name, .. })) = subject;
         name::check(name).map_err(CaError::Name)?;
@@ -467,7 +425,7 @@ impl Authority {
     }
 }
 
-/// Valid from so long ago for so many days.
+/// Makes the certificate valid from `backdate` before now until `days` after now.
 fn set_validity(params: &mut CertificateParams, backdate: Duration, days: u64) -> Result<(), ClockError> {
     let now = Duration::from_millis(system_millis()?);
     let epoch = date_time_ymd(1970, 1, 1);
@@ -482,7 +440,7 @@ fn authority_params(node: &str) -> Result<CertificateParams, ClockError> {
     params.distinguished_name.push(DnType::CommonName, format!("blixard authority of {node}"));
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-    // Days more than any certificate of it, so that those of the same day fit in.
+    // One extra day, so that it covers certificates of maximum validity issued on the same day.
     set_validity(&mut params, CLOCK_SKEW_MARGIN, AUTHORITY_DAYS + 1)?;
     Ok(params)
 }
@@ -496,7 +454,7 @@ fn leaf_params(subject: Subject<'_>, hosts: &[String], days: u64) -> Result<Cert
         Subject::User(name) => {
             params.distinguished_name.push(DnType::CommonName, name);
             params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
-            // It begins now: what was issued for an earlier user of the name is told by it.
+            // Not backdated: the start time identifies certificates issued to an earlier user of the same name.
             set_validity(&mut params, Duration::ZERO, days)?;
         }
         Subject::Node(NamedNode { name, number }) => {
@@ -509,7 +467,7 @@ fn leaf_params(subject: Subject<'_>, hosts: &[String], days: u64) -> Result<Cert
     Ok(params)
 }
 
-/// Writes an identity where it was wanted; the answer is what to print.
+/// Writes an identity to a new file, or returns it if `path` is `-`. The result is the text to print.
 fn write_identity(path: PathBuf, identity: &str) -> Result<String, CaError> {
     if path == Path::new("-") {
         return Ok(identity.to_owned());

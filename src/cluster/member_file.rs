@@ -1,7 +1,7 @@
-//! What this machine is in its cluster: DATA/member.toml, written by `blixard cluster init` or when the machine joined.
+//! This node's cluster membership, stored in DATA/member.toml by `blixard cluster init` or on joining.
 //!
-//! Without it a data folder belongs to no cluster, and nothing is begun by accident: a first node whose disk was lost would
-//! otherwise be a second cluster of the same name. Knows `peers` (addresses) and `text`.
+//! A data directory without this file belongs to no cluster, and no cluster is bootstrapped implicitly. Otherwise a
+//! first node that lost its disk would become a second cluster with the same name.
 
 use crate::peers::Peer;
 use crate::text::{Dial, Refusal, name};
@@ -11,83 +11,71 @@ use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
 
-/// The file in the data folder.
+/// The file's name in the data directory.
 const MEMBER_FILE: &str = "member.toml";
 
-/// Why it can't be read or written. Each message says what would be right.
+/// An error reading or writing the member file. The messages include the remedy.
 #[derive(Debug, thiserror::Error)]
 pub enum MemberError {
-    /// There is none.
+    /// The data directory has no member file.
     #[error(
-        "not found: {data} belongs to no cluster yet: begin one with 'blixard cluster init NAME --data {data}', or join one with \
-         'blixard serve --join TOKEN' (TOKEN is what 'blixard cluster invite' prints on a node that is in); \
-         if this was a node and its disk is lost, join it anew: never begin a second cluster in its place", data = .0.display()
+        "not found: {data} does not belong to a cluster yet: create one with 'blixard cluster init NAME --data \
+         {data}', or join one with 'blixard serve --join TOKEN' (run 'blixard cluster invite' on an existing node to \
+         get TOKEN); if this node lost its disk, join again: never create a second cluster in its place", data = .0.display()
     )]
     Missing(PathBuf),
-    /// There is one already.
-    #[error("{} is node '{name}' of cluster '{cluster}' already; to let others reach it: blixard serve --advertise HOST; to begin another cluster, name another --data", .path.display())]
+    /// The data directory already has a member file.
+    #[error(
+        "{} is already node '{name}' of cluster '{cluster}'; to make it reachable, run 'blixard serve --advertise \
+         HOST'; to create another cluster, use a different --data", .path.display())]
     Exists {
-        /// The data folder.
+        /// The data directory.
         path: PathBuf,
-        /// The node there.
+        /// The existing node's name.
         name: String,
-        /// Its cluster.
         cluster: String,
     },
-    /// Something else is in it.
-    #[error("{} is invalid: {reason}; it is written by blixard alone: put back a backup of it", .path.display())]
-    Invalid {
-        /// The file.
-        path: PathBuf,
-        /// What is wrong.
-        reason: String,
-    },
-    /// The system refused.
+    /// The member file is malformed.
+    #[error("{} is invalid: {reason}; only blixard should write this file: restore it from a backup", .path.display())]
+    Invalid { path: PathBuf, reason: String },
     #[error("{}: {source}", .path.display())]
-    Io {
-        /// The file.
-        path: PathBuf,
-        /// What it said.
-        source: io::Error,
-    },
+    Io { path: PathBuf, source: io::Error },
 }
 
-/// What this machine is.
+/// The contents of the member file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Member {
     /// The cluster's name.
     pub cluster: String,
     /// The node's name.
     pub name: String,
-    /// The node's number.
+    /// The node's id.
     pub node: u64,
-    /// Its identity in Raft.
+    /// The node's Raft id.
     pub raft: u64,
-    /// Where other nodes reach it, as `HOST!PORT`; empty: nobody does.
+    /// The advertised address, as `HOST!PORT`; empty if other nodes cannot reach this one.
     #[serde(default)]
     pub address: String,
-    /// Its store was begun: if it is not there any more it has been lost, and is not begun again under the same identity.
+    /// The log store has been created. If it is missing later, it was lost and must not be recreated under the same
+    /// Raft id.
     #[serde(default)]
     pub formed: bool,
-    /// It is not part of Raft, and follows the log of a member.
+    /// The node is not a Raft member; it follows a member's replication feed.
     #[serde(default)]
     pub worker: bool,
-    /// The numbers of the nodes that were removed: they are not to be heard also before the log is open, which says so.
+    /// The ids of removed nodes. The log has them too, but they must be rejected before the log is open.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub removed: BTreeSet<u64>,
-    /// The other members, as they were when this was written last.
+    /// The other members at the time of the last write.
     #[serde(default, rename = "peer", skip_serializing_if = "Vec::is_empty")]
     pub peers: Vec<Peer>,
 }
 
 impl Member {
-    /// The number in Raft of whoever has begun a cluster.
+    /// The Raft id of the node that bootstrapped the cluster.
     pub const FIRST_RAFT_ID: u64 = 1;
 
-    /// The first node of a new cluster.
-    ///
-    /// # Errors
-    /// A name or address that can't be one.
+    /// The first node of a new cluster. Fails if either name is invalid.
     pub fn first(cluster: &str, node: &str, address: &str) -> Result<Member, Refusal> {
         name::check(cluster).map_err(|r| Refusal::invalid(format!("cluster: {}", r.message)))?;
         name::check(node).map_err(|r| Refusal::invalid(format!("node: {}", r.message)))?;
@@ -104,10 +92,7 @@ impl Member {
         })
     }
 
-    /// Reads it.
-    ///
-    /// # Errors
-    /// There is none, or it is no such file.
+    /// Reads the member file in `data_dir`.
     pub fn read(data_dir: &Path) -> Result<Member, MemberError> {
         let path = data_dir.join(MEMBER_FILE);
         let text = match std::fs::read_to_string(&path) {
@@ -120,10 +105,7 @@ impl Member {
         toml::from_str(&text).map_err(|error| MemberError::Invalid { path, reason: error.message().to_owned() })
     }
 
-    /// Writes it, whole or not at all.
-    ///
-    /// # Errors
-    /// The system's.
+    /// Replaces the member file atomically.
     pub fn write(&self, data_dir: &Path) -> Result<(), MemberError> {
         let path = data_dir.join(MEMBER_FILE);
         let text = toml::to_string(self)
@@ -132,10 +114,7 @@ impl Member {
     }
 }
 
-/// What is there of this name goes out of the way, as `NAME.removed`.
-///
-/// # Errors
-/// The system's.
+/// Renames the entry `file_name` to `NAME.removed`, if it exists.
 pub fn set_aside_entry(data_dir: &Path, file_name: &str) -> Result<(), MemberError> {
     let (path, aside) = (data_dir.join(file_name), data_dir.join(format!("{file_name}.removed")));
     let io_error = |source| MemberError::Io { path: path.clone(), source };
@@ -148,11 +127,10 @@ pub fn set_aside_entry(data_dir: &Path, file_name: &str) -> Result<(), MemberErr
     std::fs::rename(&path, &aside).map_err(io_error)
 }
 
-/// The node is no member any more: its file is set aside, so that the folder can join anew, and so are its store, its authority and its audit
-/// trail, which are that cluster's. The member file goes last: who was interrupted finds out once more that he was removed.
+/// Sets aside a removed node's audit trail, log, CA and member file, so that the data directory can join a cluster
+/// again.
 ///
-/// # Errors
-/// The system's.
+/// The member file goes last, so that a node interrupted here discovers its removal again on the next start.
 pub fn set_aside(data_dir: &Path) -> Result<(), MemberError> {
     for file_name in ["audit", "log", "ca", MEMBER_FILE] {
         set_aside_entry(data_dir, file_name)?;
@@ -160,10 +138,8 @@ pub fn set_aside(data_dir: &Path) -> Result<(), MemberError> {
     Ok(())
 }
 
-/// Ends a [`set_aside`] that was cut off when nothing but the member file was left: without the authority nobody can be asked any more.
-///
-/// # Errors
-/// The system's.
+/// Completes a [`set_aside`] that was interrupted with only the member file left. Without its CA, the node could not
+/// contact a peer to learn of its removal.
 pub fn finish_set_aside(data_dir: &Path) -> Result<(), MemberError> {
     match !data_dir.join("ca").exists() && data_dir.join("ca.removed").exists() {
         true => set_aside_entry(data_dir, MEMBER_FILE),
@@ -171,18 +147,15 @@ pub fn finish_set_aside(data_dir: &Path) -> Result<(), MemberError> {
     }
 }
 
-/// `HOST` or `HOST!PORT` as an address that other nodes can dial.
-///
-/// # Errors
-/// What is wrong with it, and how one looks.
+/// Normalizes `HOST` or `HOST!PORT` to an address that other nodes can dial.
 pub fn address(text: &str) -> Result<String, Refusal> {
     match format!("tls!{text}").parse() {
         Ok(Dial::Tls { host, port }) if host != crate::text::dial::ANY_HOST && port != 0 => {
             Ok(format!("{host}!{port}"))
         }
         _ => Err(Refusal::invalid(format!(
-            "invalid address '{}': it is a name or address of this machine by which the other nodes reach it, as alpha, 10.0.0.1 \
-             or alpha!5640",
+            "invalid address '{}': expected a host name or address at which other nodes reach this one, such as \
+             alpha, 10.0.0.1 or alpha!5640",
             crate::text::attrs::shown(text)
         ))),
     }
@@ -222,7 +195,7 @@ mod tests {
         Member::first("lab", "alpha", "alpha!5640").unwrap().write(data_dir).unwrap();
         std::fs::create_dir(data_dir.join("ca")).unwrap();
         finish_set_aside(data_dir).unwrap();
-        assert!(Member::read(data_dir).is_ok(), "it was never begun");
+        assert!(Member::read(data_dir).is_ok(), "set_aside was never started");
         std::fs::rename(data_dir.join("ca"), data_dir.join("ca.removed")).unwrap();
         finish_set_aside(data_dir).unwrap();
         assert!(matches!(Member::read(data_dir), Err(MemberError::Missing(_))));

@@ -1,7 +1,7 @@
-//! `blixard restore`: a new cluster from a backup, with this machine as its only node.
+//! `blixard restore`: creates a new cluster from a backup, with this host as its only node.
 //!
-//! The authority and the secret of Raft's members are new: nothing of the old cluster gets in here by mistake. A file
-//! that can't be used is refused before anything is written. Knows `ca`, `clock`, `cluster`, `member` and `engine`.
+//! The CA and the Raft members' secret are new, so nodes of the old cluster cannot connect by mistake. An unusable
+//! backup is rejected before anything is written.
 
 use super::bootstrap::{ClusterError, InitArgs, bootstrap_ca, check_no_cluster, hosts_of};
 use super::ca::CaError;
@@ -19,63 +19,51 @@ use clap::Args;
 use std::fs::File;
 use std::path::{Path, PathBuf};
 
-/// What to restore, and as what.
+/// The arguments of `blixard restore`.
 #[derive(Debug, Clone, Args)]
 pub struct RestoreArgs {
-    /// The backup: cat /n/blixard/backup > FILE; or the data folder of a node whose cluster is gone for good
+    /// A backup (cat /n/blixard/backup > FILE), or the data directory of a node whose cluster is permanently lost
     file: PathBuf,
-    /// Where and as what
+    /// The new node's data directory, name and address
     #[command(flatten)]
     first: InitArgs,
-    /// Of a data folder whose log is damaged: go on with what is left. The folder is changed by that: keep a copy
+    /// If the data directory's log is damaged, restore what is left. This modifies the directory, so keep a copy
     #[arg(long)]
     accept_loss: bool,
-    /// Only say whether it is whole, and what is in it
+    /// Only verify the backup and summarize its contents
     #[arg(long, conflicts_with_all = ["node", "advertise"])]
     check: bool,
 }
 
-/// Why it can't be done. Each message says what would be right.
+/// The reason that a restore failed. The messages include the remedy.
 #[derive(Debug, thiserror::Error)]
 pub enum RestoreError {
-    /// The file.
+    /// The backup file is unreadable or damaged.
     #[error("{}: {source}", .path.display())]
-    Backup {
-        /// Which.
-        path: PathBuf,
-        /// What is wrong with it.
-        source: BackupError,
-    },
-    /// A name or an address.
+    Backup { path: PathBuf, source: BackupError },
+    /// An argument is invalid, such as a name or an address.
     #[error("{0}")]
     Refused(Refusal),
-    /// The data folder.
     #[error(transparent)]
     DataDir(#[from] DataDirError),
-    /// The member file.
     #[error(transparent)]
     Member(#[from] MemberError),
-    /// The authority.
     #[error(transparent)]
     Ca(#[from] CaError),
-    /// An address, the machine's name, or the secret of Raft's members.
+    /// Bootstrapping failed: the address, the host name or the Raft members' secret.
     #[error(transparent)]
     Cluster(#[from] ClusterError),
-    /// The store.
     #[error(transparent)]
     Log(#[from] LogError),
-    /// What came of it can't be.
-    #[error("the backup can't be made a cluster's beginning: {0}")]
+    /// The restored state violates an invariant.
+    #[error("cannot create a cluster from this backup: {0}")]
     State(String),
-    /// The system.
     #[error("{0}: {1}")]
     Io(&'static str, std::io::Error),
 }
 
-/// Does it; the answer is what to print. `configured` gives the data folder and the node's name.
-///
-/// # Errors
-/// See [`RestoreError`].
+/// Restores or checks the backup, and returns the text to print. `configured` supplies the data directory and the
+/// node's name.
 pub fn run(
     arguments: &RestoreArgs,
     configured: impl FnOnce(&InitArgs) -> Result<(PathBuf, String), String>,
@@ -83,7 +71,7 @@ pub fn run(
     let RestoreArgs { file, first, accept_loss, check } = arguments;
     let (head, state, last) = read_source(file, *accept_loss)?;
     if *check {
-        let last = last.map(|(term, index)| format!(", to which term {term} and entry {index} of Raft have led"));
+        let last = last.map(|(term, index)| format!(", as of Raft term {term} and entry {index}"));
         return Ok(format!("{}{}\n", describe_backup(&head, &state), last.unwrap_or_default()));
     }
     let refused = |message: String| RestoreError::Refused(Refusal::invalid(message));
@@ -111,7 +99,7 @@ pub fn run(
     Ok(report(&head, &state, &data_dir, &name))
 }
 
-/// What there is to begin from; of a data folder also term and index of Raft's last entry.
+/// The backup's header and state. For a data directory, also the term and index of the last Raft entry.
 type RestoreSource = (BackupHeader, State, Option<(u64, u64)>);
 
 fn read_source(from: &Path, accept_loss: bool) -> Result<RestoreSource, RestoreError> {
@@ -119,7 +107,8 @@ fn read_source(from: &Path, accept_loss: bool) -> Result<RestoreSource, RestoreE
     let log = from.join("log");
     if from.is_dir() && !raft::log_exists(&log) {
         let message = format!(
-            "not found: there is no log in {}: name the data folder of a node that was no worker, or a file with a backup",
+            "not found: there is no log in {}: specify a backup file, or the data directory of a node that was not a \
+             worker",
             from.display()
         );
         return Err(RestoreError::Refused(Refusal::not_found(message)));
@@ -128,9 +117,9 @@ fn read_source(from: &Path, accept_loss: bool) -> Result<RestoreSource, RestoreE
         let opened = File::open(from).map_err(|error| damaged(error.into()))?;
         return backup::read(opened).map(|(head, state)| (head, state, None)).map_err(damaged);
     }
-    // No node uses it meanwhile.
+    // Lock the directory, so that no node uses it meanwhile.
     let _lock = lock_data_dir(from)?;
-    let failed = |error| RestoreError::Io("what the folder has can't be read", error);
+    let failed = |error| RestoreError::Io("cannot read the data directory", error);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(failed)?;
     let (state, last) = runtime.block_on(replay_offline_log(&log, accept_loss))?;
     Ok((BackupHeader::of(&state).map_err(failed)?, State::clone(&state), Some(last)))
@@ -146,25 +135,26 @@ fn write_data_dir(data_dir: &Path, member: &Member, state: &State) -> Result<(),
         && let Err(error) = std::fs::remove_dir_all(&log)
         && error.kind() != std::io::ErrorKind::NotFound
     {
-        tracing::warn!(%error, path = %log.display(), "what was begun of a log can't be removed");
+        tracing::warn!(%error, path = %log.display(), "cannot remove the partially created log");
     }
     result
 }
 
 fn bootstrap(data_dir: &Path, log: &Path, member: &Member, state: &State) -> Result<(), RestoreError> {
     let hosts = hosts_of(&member.address)?;
-    // The old cluster's authority may be in other hands by now: this one has its own.
+    // The old cluster's CA may be compromised, so the new cluster gets its own.
     member_file::set_aside_entry(data_dir, "ca")?;
     bootstrap_ca(data_dir, member, &hosts)?;
     let (snapshot, chain) = first_snapshot(state);
     raft::create_from_snapshot(log, member.raft, &snapshot, chain)?;
-    // The member file comes last: without it the folder belongs to no cluster.
+    // Write the member file last: without it the directory belongs to no cluster.
     Ok(member.write(data_dir)?)
 }
 
 fn describe_backup(head: &BackupHeader, state: &State) -> String {
     format!(
-        "a whole backup of cluster '{}' at entry {} of {}, made by blixard {}: {} VMs, {} nodes, {} users, {} images",
+        "a complete backup of cluster '{}' at entry {} of {}, made by blixard {}: {} VMs, {} nodes, {} users, {} \
+         images",
         head.cluster,
         head.seq,
         rfc3339(head.at_ms),
@@ -187,7 +177,7 @@ fn report(head: &BackupHeader, state: &State, data_dir: &Path, node: &str) -> St
         })
         .collect();
     let mut text = format!(
-        "cluster '{}' begins again after entry {} of {} with node '{node}' alone, in {}: {} VMs, {} users\n",
+        "restored cluster '{}' at entry {} of {}, with '{node}' as its only node, in {}: {} VMs, {} users\n",
         head.cluster,
         head.seq,
         rfc3339(head.at_ms),
@@ -197,12 +187,12 @@ fn report(head: &BackupHeader, state: &State, data_dir: &Path, node: &str) -> St
     );
     if failed > 0 {
         text.push_str(&format!(
-            "{failed} VMs were to run on nodes that are no more; they are failed until somebody starts them: vms/list\n\
-             see to it that the old nodes are not started any more: they would run them, too\n"
+            "{failed} VMs were assigned to nodes that are gone; they stay failed until you start them: see vms/list\n\
+             make sure that the old nodes are never started again: they would run these VMs too\n"
         ));
     }
     text.push_str(&format!(
-        "its admins: {}\nstart it: blixard serve --data {}\n",
+        "admins: {}\nto start it: blixard serve --data {}\n",
         admins.join(", "),
         data_dir.display()
     ));

@@ -1,28 +1,25 @@
-//! Where a value came from, and what is wrong with it.
+//! Configuration errors, and the sources of values.
 
 use std::fmt;
 use std::path::PathBuf;
 
-/// The most mistakes that are printed; the rest is counted.
+/// The number of errors that are printed; the rest are only counted.
 const SHOWN_MAX: usize = 20;
 
-/// Where a value came from. Later ones go before earlier ones.
+/// The source of a value, in increasing precedence.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ConfigSource {
-    /// Nobody set it.
     Default,
     /// The configuration file.
     File {
-        /// Which file, as it was named.
+        /// The path as the user gave it.
         path: PathBuf,
         /// Counted from 1.
         line: usize,
         /// In characters, counted from 1.
         column: usize,
     },
-    /// An environment variable.
     Variable(String),
-    /// A flag of the command line.
     Flag(&'static str),
 }
 
@@ -30,7 +27,7 @@ impl fmt::Display for ConfigSource {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             ConfigSource::Default => f.write_str("default"),
-            // As compilers print places, so that editors can jump there.
+            // The format that compilers use, so that editors can jump to the location.
             ConfigSource::File { path, line, column } => write!(f, "{}:{line}:{column}", path.display()),
             ConfigSource::Variable(name) => f.write_str(name),
             ConfigSource::Flag(flag) => f.write_str(flag),
@@ -38,14 +35,12 @@ impl fmt::Display for ConfigSource {
     }
 }
 
-/// One mistake: where it is, which key it is about, what is wrong and what would be right.
+/// One configuration error.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ConfigError {
-    /// Where.
     pub source: ConfigSource,
-    /// The key, as `trace.level`; empty where it is about no key (a line that is no TOML).
+    /// The key, such as `trace.level`; empty if the error concerns no key, as with a syntax error.
     pub key: String,
-    /// The sentence.
     pub message: String,
 }
 
@@ -59,12 +54,12 @@ impl fmt::Display for ConfigError {
     }
 }
 
-/// All mistakes of a configuration: at least one.
+/// All errors in a configuration. Never empty.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ConfigErrors(Vec<ConfigError>);
 
 impl ConfigErrors {
-    /// Ok if there is none. Those of the file come first, as they stand in it.
+    /// Returns `Ok` if there are no errors. Otherwise sorts the file's errors first, by position.
     pub(super) fn check_empty(mut errors: Vec<ConfigError>) -> Result<(), ConfigErrors> {
         errors.sort_by_key(|error| match error.source {
             ConfigSource::File { line, column, .. } => (line, column),
@@ -73,7 +68,6 @@ impl ConfigErrors {
         if errors.is_empty() { Ok(()) } else { Err(ConfigErrors(errors)) }
     }
 
-    /// Each of them.
     pub fn iter(&self) -> impl Iterator<Item = &ConfigError> {
         self.0.iter()
     }
@@ -87,7 +81,7 @@ impl fmt::Display for ConfigErrors {
         }
         match self.0.len().saturating_sub(SHOWN_MAX) {
             0 => Ok(()),
-            more => write!(f, "\nand {more} more mistakes"),
+            more => write!(f, "\nand {more} more errors"),
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The file: TOML, with the place of each value.
+//! The TOML configuration file parser. It records the line and column of each value.
 
 use super::Setting;
 use super::error::{ConfigError, ConfigSource};
@@ -9,10 +9,10 @@ use std::path::Path;
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
-/// The longest file, in bytes: a hundred times what all keys need.
+/// A hundred times the size of a file that sets every key.
 const FILE_BYTES_MAX: usize = 256 * 1024;
 
-/// What a file says; it must be there.
+/// Reads a file that must exist.
 pub(super) fn read(path: &Path, named_by: &ConfigSource, errors_out: &mut Vec<ConfigError>) -> Vec<Setting> {
     match std::fs::File::open(path) {
         Ok(file) => read_open(path, file, named_by, errors_out),
@@ -23,7 +23,7 @@ pub(super) fn read(path: &Path, named_by: &ConfigSource, errors_out: &mut Vec<Co
     }
 }
 
-/// What a file says; nothing if it is not there.
+/// Reads a file; a missing file has no settings.
 pub(super) fn read_if_exists(path: &Path, errors_out: &mut Vec<ConfigError>) -> Vec<Setting> {
     match std::fs::File::open(path) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Vec::new(),
@@ -32,7 +32,7 @@ pub(super) fn read_if_exists(path: &Path, errors_out: &mut Vec<ConfigError>) -> 
 }
 
 fn unreadable(path: &Path, named_by: &ConfigSource, reason: &str) -> ConfigError {
-    let message = format!("the configuration file {} can't be read: {reason}", path.display());
+    let message = format!("cannot read the configuration file {}: {reason}", path.display());
     ConfigError { source: named_by.clone(), key: String::new(), message }
 }
 
@@ -43,13 +43,13 @@ fn read_open(
     errors_out: &mut Vec<ConfigError>,
 ) -> Vec<Setting> {
     let mut bytes = Vec::new();
-    // One byte more than allowed shows that there is more.
+    // Read one extra byte to detect an oversized file.
     if let Err(error) = file.take(FILE_BYTES_MAX as u64 + 1).read_to_end(&mut bytes) {
         errors_out.push(unreadable(path, named_by, &error.to_string()));
         return Vec::new();
     }
     if bytes.len() > FILE_BYTES_MAX {
-        errors_out.push(unreadable(path, named_by, &format!("it has more than {FILE_BYTES_MAX} bytes")));
+        errors_out.push(unreadable(path, named_by, &format!("it is larger than {FILE_BYTES_MAX} bytes")));
         return Vec::new();
     }
     match std::str::from_utf8(&bytes) {
@@ -63,7 +63,7 @@ fn read_open(
     }
 }
 
-/// What a text says. Where it is no TOML only that is told: what can be guessed of the rest would be noise.
+/// Parses the text. If it has TOML syntax errors, only those are reported, since further errors would be noise.
 pub(super) fn parse(path: &Path, text: &str, errors_out: &mut Vec<ConfigError>) -> Vec<Setting> {
     let source_file = SourceFile { path, text };
     let (table, errors) = DeTable::parse_recoverable(text);
@@ -78,7 +78,7 @@ pub(super) fn parse(path: &Path, text: &str, errors_out: &mut Vec<ConfigError>) 
     settings
 }
 
-/// A text and the file it is of: where something is.
+/// A file's path and text, for turning byte offsets into locations.
 struct SourceFile<'a> {
     path: &'a Path,
     text: &'a str,
@@ -111,7 +111,7 @@ impl SourceFile<'_> {
             } else if let DeValue::Table(inner) = value.get_ref() {
                 self.walk(&path, inner, settings, errors_out);
             } else {
-                let message = format!("invalid value: it is {}, and [{path}] is a section of keys", kind_of(value));
+                let message = format!("invalid value: found {}, expected the section [{path}]", kind_of(value));
                 errors_out.push(self.error_at(value.span().start, &path, message));
             }
         }
@@ -123,13 +123,13 @@ impl SourceFile<'_> {
             None => String::new(),
         };
         let names: Vec<_> = KEYS.iter().map(|key| key.name).collect();
-        self.error_at(span.start, &display_key(path), format!("invalid key: {hint}there are: {}", names.join(", ")))
+        self.error_at(span.start, &display_key(path), format!("invalid key: {hint}valid keys: {}", names.join(", ")))
     }
 
-    /// The texts of a value: one, or those of a list.
+    /// The raw values of a scalar or a list.
     fn raw_values(&self, key: &ConfigKey, value: &Spanned<DeValue<'_>>) -> Result<Vec<RawValue>, Vec<ConfigError>> {
         let DeValue::Array(items) = value.get_ref() else {
-            // A list of one may be written without its brackets.
+            // A one-element list may omit its brackets.
             return self.text(key, value).map(|text| vec![text]).map_err(|error| vec![error]);
         };
         if !key.is_list {
@@ -149,7 +149,8 @@ impl SourceFile<'_> {
     fn text(&self, key: &ConfigKey, value: &Spanned<DeValue<'_>>) -> Result<RawValue, ConfigError> {
         let text = match (key.kind, value.get_ref()) {
             (ValueKind::Text | ValueKind::Number, DeValue::String(text)) => text.to_string(),
-            // Written in whatever base, it is a decimal from here on; what fits nothing is refused as it was written.
+            // Normalize any base to decimal. A number that does not fit in a `u64` is passed on as written, and
+            // rejected later.
             (ValueKind::Number, DeValue::Integer(number)) => u64::from_str_radix(number.as_str(), number.radix())
                 .map_or_else(|_| number.to_string(), |n| n.to_string()),
             (ValueKind::Bool, DeValue::Boolean(on)) => on.to_string(),
@@ -159,12 +160,12 @@ impl SourceFile<'_> {
     }
 
     fn wrong_kind(&self, key: &ConfigKey, value: &Spanned<DeValue<'_>>) -> ConfigError {
-        let message = format!("invalid value: it is {}, and this key takes {}", kind_of(value), key.allowed);
+        let message = format!("invalid value: found {}, expected {}", kind_of(value), key.allowed);
         self.error_at(value.span().start, key.name, message)
     }
 }
 
-/// A path of keys as a sentence may show it.
+/// Formats a dotted key for an error message.
 fn display_key(path: &str) -> String {
     crate::text::attrs::shown(path)
 }
@@ -174,9 +175,9 @@ fn kind_of(value: &Spanned<DeValue<'_>>) -> &'static str {
         DeValue::String(_) => "a string",
         DeValue::Integer(_) => "an integer",
         DeValue::Float(_) => "a float",
-        DeValue::Boolean(_) => "true or false",
-        DeValue::Datetime(_) => "a time",
+        DeValue::Boolean(_) => "a boolean",
+        DeValue::Datetime(_) => "a date or time",
         DeValue::Array(_) => "a list",
-        DeValue::Table(_) => "a section of keys",
+        DeValue::Table(_) => "a section",
     }
 }

@@ -1,4 +1,4 @@
-//! The keys: one row each. What a key is called, what it takes, and how its text becomes a value.
+//! The table of configuration keys: each key's name, type, parser and printer.
 
 use super::error::ConfigSource;
 use super::{Config, Hypervisor, VARIABLE_PREFIX};
@@ -8,24 +8,25 @@ use std::net::{IpAddr, SocketAddr};
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
 
-/// Guest memory of a node, in bytes: at least one small guest's.
+/// Total guest memory of a node. The minimum fits one small guest.
 const MEMORY_BYTES: RangeInclusive<u64> = 32 << 20..=1 << 50;
 /// Virtual CPUs of a node.
 const CPUS: RangeInclusive<u32> = 1..=65_536;
-/// A lease in milliseconds: one that is shorter is over whenever a disk is slow, and with one that is longer nobody would wait for the end.
+/// A shorter lease would expire whenever a disk is slow; a longer one would make failover uselessly slow.
 const LEASE_MS: RangeInclusive<u64> = 1_000..=600_000;
-/// Difference of clocks in speed, in hundredths: where no time service slews, crystals differ by far less than one.
+/// The difference in rate between clocks. Without slewing by a time service, crystals differ by far less than 1%.
 const LEASE_DRIFT_PERCENT: RangeInclusive<u32> = 1..=100;
-/// What is waited besides, in milliseconds: below that a fence that is a little late is too late.
+/// With a shorter grace period, a slightly late fence would be too late.
 const LEASE_GRACE_MS: RangeInclusive<u64> = 1_000..=600_000;
-/// Clock drift in milliseconds: more than a minute would make times useless to people.
+/// A clock offset of more than a minute would make timestamps useless to readers.
 const DRIFT_MS: RangeInclusive<u64> = 1..=60_000;
-/// Heartbeats in milliseconds: more often, and a disk that is slow for a moment ends a leader; more rarely, and an election takes as long as leases.
+/// With a shorter interval, a brief disk stall deposes the leader; with a longer one, an election takes as long as a
+/// lease.
 const HEARTBEAT_MS: RangeInclusive<u64> = 50..=500;
-/// Entries of Raft's log: fewer, and a node that is started again would need a snapshot; with more the disk is full of them.
+/// With fewer Raft log entries, a restarted node would need a snapshot; more would fill the disk.
 const LOG_KEEP: RangeInclusive<u64> = 1_000..=10_000_000;
 
-/// What a key takes in the file.
+/// The TOML type of a key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ValueKind {
     /// A string.
@@ -36,29 +37,27 @@ pub(super) enum ValueKind {
     Bool,
 }
 
-/// A text that somebody gave, and where.
+/// An unparsed value and its source.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct RawValue {
     pub(super) text: String,
     pub(super) source: ConfigSource,
 }
 
-/// What is wrong, and where.
+/// Error messages, each with the source of the bad value.
 type ValueErrors = Vec<(ConfigSource, String)>;
 
-/// One key.
+/// One row of the key table.
 pub(super) struct ConfigKey {
-    /// As in the file: `trace.level` is `level` in `[trace]`.
+    /// The dotted name: `trace.level` is `level` in `[trace]`.
     pub(super) name: &'static str,
-    /// The flag, if there is one.
     pub(super) flag: Option<&'static str>,
-    /// What it takes in the file.
     pub(super) kind: ValueKind,
-    /// A list in the file; several flags; words in the variable.
+    /// The key takes a list: a TOML array, a repeated flag, or a space-separated variable.
     pub(super) is_list: bool,
-    /// What is allowed, with an example, for the sentences.
+    /// The allowed values, with an example, for error messages.
     pub(super) allowed: &'static str,
-    /// Sets the value; what is wrong leaves it as it was.
+    /// Parses and stores the value. Invalid values are not stored.
     pub(super) set: fn(&mut Config, &[RawValue]) -> ValueErrors,
     /// The value as text.
     pub(super) get: fn(&Config) -> String,
@@ -71,7 +70,7 @@ pub(super) const KEYS: &[ConfigKey] = &[
         flag: Some("--name"),
         kind: ValueKind::Text,
         is_list: false,
-        allowed: "a name, as \"alpha\"",
+        allowed: "a name, such as \"alpha\"",
         set: |config, texts| set_scalar(&mut config.name, texts, parse_node_name),
         get: |config| config.name.clone(),
     },
@@ -80,7 +79,7 @@ pub(super) const KEYS: &[ConfigKey] = &[
         flag: Some("--data"),
         kind: ValueKind::Text,
         is_list: false,
-        allowed: "a folder, as \"/var/lib/blixard\"",
+        allowed: "a directory, such as \"/var/lib/blixard\"",
         set: |config, texts| set_scalar(&mut config.data_dir, texts, parse_path),
         get: |config| config.data_dir.display().to_string(),
     },
@@ -89,7 +88,7 @@ pub(super) const KEYS: &[ConfigKey] = &[
         flag: Some("--mount"),
         kind: ValueKind::Text,
         is_list: false,
-        allowed: "a folder, as \"/n/blixard\"",
+        allowed: "a directory, such as \"/n/blixard\"",
         set: |config, texts| set_scalar(&mut config.mount, texts, parse_path),
         get: |config| config.mount.display().to_string(),
     },
@@ -98,7 +97,7 @@ pub(super) const KEYS: &[ConfigKey] = &[
         flag: Some("--listen"),
         kind: ValueKind::Text,
         is_list: true,
-        allowed: "a list of dial strings, as [\"unix!/run/blixard/sock\", \"tls!*!5640\", \"tcp!127.0.0.1!564\"]",
+        allowed: "a list of dial strings, such as [\"unix!/run/blixard/sock\", \"tls!*!5640\", \"tcp!127.0.0.1!564\"]",
         set: |config, texts| set_list(&mut config.listen, texts, parse_dial),
         get: |config| format_dials(&config.listen),
     },
@@ -107,7 +106,7 @@ pub(super) const KEYS: &[ConfigKey] = &[
         flag: Some("--insecure-listen"),
         kind: ValueKind::Text,
         is_list: true,
-        allowed: "a list of tcp! dial strings, as [\"tcp!*!564\"]",
+        allowed: "a list of tcp! dial strings, such as [\"tcp!*!564\"]",
         set: |config, texts| set_list(&mut config.insecure_listen, texts, parse_insecure_dial),
         get: |config| format_dials(&config.insecure_listen),
     },
@@ -125,7 +124,7 @@ pub(super) const KEYS: &[ConfigKey] = &[
         flag: Some("--images"),
         kind: ValueKind::Text,
         is_list: false,
-        allowed: "a folder, as \"/var/lib/blixard/images\"",
+        allowed: "a directory, such as \"/var/lib/blixard/images\"",
         set: |config, texts| set_scalar(&mut config.images, texts, parse_path),
         get: |config| config.images.display().to_string(),
     },
@@ -134,7 +133,7 @@ pub(super) const KEYS: &[ConfigKey] = &[
         flag: None,
         kind: ValueKind::Text,
         is_list: false,
-        allowed: "a file, as \"/usr/lib/blixard/blixard-guest.gz\"",
+        allowed: "a file, such as \"/usr/lib/blixard/blixard-guest.gz\"",
         set: |config, texts| set_scalar(&mut config.guest_agent, texts, |text| parse_path(text).map(Some)),
         get: |config| config.guest_agent_path().display().to_string(),
     },
@@ -143,7 +142,7 @@ pub(super) const KEYS: &[ConfigKey] = &[
         flag: Some("--trace"),
         kind: ValueKind::Text,
         is_list: false,
-        allowed: "a level, as \"info\" or \"warn,blixard::fs=debug\"",
+        allowed: "a log level, such as \"info\" or \"warn,blixard::fs=debug\"",
         set: |config, texts| set_scalar(&mut config.trace.level, texts, parse_log_filter),
         get: |config| config.trace.level.clone(),
     },
@@ -161,7 +160,7 @@ pub(super) const KEYS: &[ConfigKey] = &[
         flag: None,
         kind: ValueKind::Number,
         is_list: false,
-        allowed: "a size from 32M to 1P, as \"8G\"",
+        allowed: "a size from 32M to 1P, such as \"8G\"",
         set: |config, texts| set_scalar(&mut config.limits.memory_bytes, texts, |text| parse_memory(text).map(Some)),
         get: |config| config.limits.memory_bytes.map(size::print).unwrap_or_default(),
     },
@@ -179,7 +178,7 @@ pub(super) const KEYS: &[ConfigKey] = &[
         flag: None,
         kind: ValueKind::Text,
         is_list: false,
-        allowed: "a duration from 1ms to 1m, as \"500ms\"",
+        allowed: "a duration from 1ms to 1m, such as \"500ms\"",
         set: |config, texts| {
             set_scalar(&mut config.limits.drift_max_ms, texts, |text| parse_duration_in(text, DRIFT_MS))
         },
@@ -190,7 +189,7 @@ pub(super) const KEYS: &[ConfigKey] = &[
         flag: None,
         kind: ValueKind::Text,
         is_list: false,
-        allowed: "a duration from 1s to 10m, as \"10s\"",
+        allowed: "a duration from 1s to 10m, such as \"10s\"",
         set: |config, texts| set_scalar(&mut config.lease.length_ms, texts, |text| parse_duration_in(text, LEASE_MS)),
         get: |config| duration::print(config.lease.length_ms),
     },
@@ -199,7 +198,7 @@ pub(super) const KEYS: &[ConfigKey] = &[
         flag: None,
         kind: ValueKind::Text,
         is_list: false,
-        allowed: "a difference in speed from 1% to 100%, as \"20%\"",
+        allowed: "a percentage from 1% to 100%, such as \"20%\"",
         set: |config, texts| set_scalar(&mut config.lease.drift_percent, texts, parse_drift_percent),
         get: |config| percent::print(config.lease.drift_percent),
     },
@@ -208,7 +207,7 @@ pub(super) const KEYS: &[ConfigKey] = &[
         flag: None,
         kind: ValueKind::Text,
         is_list: false,
-        allowed: "a duration from 1s to 10m, as \"2s\"",
+        allowed: "a duration from 1s to 10m, such as \"2s\"",
         set: |config, texts| {
             set_scalar(&mut config.lease.grace_ms, texts, |text| parse_duration_in(text, LEASE_GRACE_MS))
         },
@@ -228,7 +227,7 @@ pub(super) const KEYS: &[ConfigKey] = &[
         flag: None,
         kind: ValueKind::Text,
         is_list: false,
-        allowed: "a duration from 50ms to 500ms, as \"100ms\"",
+        allowed: "a duration from 50ms to 500ms, such as \"100ms\"",
         set: |config, texts| {
             set_scalar(&mut config.limits.heartbeat_ms, texts, |text| parse_duration_in(text, HEARTBEAT_MS))
         },
@@ -239,20 +238,20 @@ pub(super) const KEYS: &[ConfigKey] = &[
         flag: None,
         kind: ValueKind::Text,
         is_list: true,
-        allowed: "a list of addresses, as [\"192.0.2.53\", \"[2001:db8::53]:5353\"]",
+        allowed: "a list of addresses, such as [\"192.0.2.53\", \"[2001:db8::53]:5353\"]",
         set: |config, texts| set_list(&mut config.dns_upstream, texts, parse_name_server),
         get: |config| config.dns_upstream.iter().map(SocketAddr::to_string).collect::<Vec<_>>().join(","),
     },
 ];
 
 impl ConfigKey {
-    /// The environment variable.
+    /// The name of the key's environment variable.
     pub(super) fn variable(&self) -> String {
         format!("{VARIABLE_PREFIX}{}", self.name.replace('.', "_").to_uppercase())
     }
 }
 
-/// The variable that one of an unknown name was probably meant to be.
+/// The known variable closest to an unknown one.
 pub(super) fn nearest_variable(variable: &str) -> Option<String> {
     let word = variable.strip_prefix(VARIABLE_PREFIX)?.to_lowercase().replace('_', ".");
     let names: Vec<&str> = KEYS.iter().map(|key| key.name).collect();
@@ -260,7 +259,7 @@ pub(super) fn nearest_variable(variable: &str) -> Option<String> {
     KEYS.iter().find(|key| key.name == near).map(ConfigKey::variable)
 }
 
-/// The key that a path of the file was probably meant to be: by its whole path, or by its last part in another section.
+/// The known key closest to an unknown one, by its full path or else by its last component.
 pub(super) fn nearest_key(path: &str) -> Option<&'static str> {
     let names: Vec<&str> = KEYS.iter().map(|key| key.name).collect();
     let last = |path: &'static str| path.rsplit('.').next().unwrap_or(path);
@@ -299,21 +298,21 @@ fn parse_node_name(text: &RawValue) -> Result<String, String> {
     name::check(&text.text).map(|()| text.text.clone()).map_err(|refusal| refusal.message)
 }
 
-/// A path, made absolute: in a variable or flag it may be relative to the working folder, in a file it may not, as
-/// nobody could say to what.
+/// Parses a path and makes it absolute. A variable or flag may be relative to the working directory. A path in a file
+/// must be absolute, because its base would be ambiguous.
 fn parse_path(text: &RawValue) -> Result<PathBuf, String> {
     let shown = text.text.escape_debug();
     if text.text.is_empty() {
-        return Err("invalid folder: it is empty; a folder is as /var/lib/blixard".to_owned());
+        return Err("invalid path: it is empty; expected a path such as /var/lib/blixard".to_owned());
     }
     if text.text.contains('\0') {
-        return Err(format!("invalid folder '{shown}': it has a NUL byte"));
+        return Err(format!("invalid path '{shown}': it contains a NUL byte"));
     }
     if matches!(text.source, ConfigSource::File { .. }) && !text.text.starts_with('/') {
-        return Err(format!("invalid folder '{shown}': in a file it must be absolute, beginning with '/'"));
+        return Err(format!("invalid path '{shown}': paths in a configuration file must be absolute"));
     }
     std::path::absolute(&text.text)
-        .map_err(|e| format!("invalid folder '{shown}': the working folder can't be found: {e}"))
+        .map_err(|e| format!("invalid path '{shown}': cannot determine the working directory: {e}"))
 }
 
 fn format_dials(dials: &[Dial]) -> String {
@@ -323,7 +322,7 @@ fn format_dials(dials: &[Dial]) -> String {
 fn parse_insecure_dial(text: &RawValue) -> Result<Dial, String> {
     match text.text.parse::<Dial>().map_err(|refusal| refusal.message)? {
         dial @ Dial::Tcp { .. } => Ok(dial),
-        dial => Err(format!("invalid dial string '{dial}': only tcp! can be insecure; give it as --listen {dial}")),
+        dial => Err(format!("invalid dial string '{dial}': only tcp! can be insecure; use --listen {dial}")),
     }
 }
 
@@ -335,8 +334,8 @@ fn parse_dial(text: &RawValue) -> Result<Dial, String> {
             match path.as_os_str().len() {
                 ..=UNIX_PATH_BYTES_MAX => Ok(Dial::Unix(path)),
                 bytes => Err(format!(
-                    "invalid dial string: the socket's whole path, {}, has {bytes} bytes, and {UNIX_PATH_BYTES_MAX} are \
-                     the most",
+                    "invalid dial string: the socket's absolute path, {}, has {bytes} bytes; the limit is \
+                     {UNIX_PATH_BYTES_MAX}",
                     path.display()
                 )),
             }
@@ -347,11 +346,11 @@ fn parse_dial(text: &RawValue) -> Result<Dial, String> {
             if host == "localhost" || address.is_some_and(|a| a.to_canonical().is_loopback()) {
                 return Ok(Dial::Tcp { host, port });
             }
-            let name = if address.is_some() { "an address of this machine alone" } else { "known to be this machine" };
+            let name = if address.is_some() { "a loopback address" } else { "known to be a loopback address" };
             Err(format!(
-                "invalid dial string '{}': '{}' is not {name}, and over plain TCP only loopback is served, because the \
-                 kernel can't say who asks from elsewhere; use tls!HOST!PORT, where certificates say it, or \
-                 --insecure-listen, where everybody may read and nobody may write, or tcp!127.0.0.1!{port}",
+                "invalid dial string '{}': '{}' is not {name}; plain TCP serves only loopback, because the kernel \
+                 cannot identify remote users; use tls!HOST!PORT (certificates), --insecure-listen (anonymous and \
+                 read-only) or tcp!127.0.0.1!{port}",
                 text.text.escape_debug(),
                 host.escape_debug()
             ))
@@ -380,7 +379,7 @@ fn parse_log_filter(text: &RawValue) -> Result<String, String> {
 }
 
 fn parse_bool(text: &RawValue) -> Result<bool, String> {
-    text.text.parse().map_err(|_| format!("invalid value '{}': it is true or false", text.text.escape_debug()))
+    text.text.parse().map_err(|_| format!("invalid value '{}': must be true or false", text.text.escape_debug()))
 }
 
 fn parse_memory(text: &RawValue) -> Result<u64, String> {
@@ -389,14 +388,14 @@ fn parse_memory(text: &RawValue) -> Result<u64, String> {
     if MEMORY_BYTES.contains(&bytes) {
         Ok(bytes)
     } else {
-        Err(format!("invalid size '{}': it is from {min} to {max}", text.text.escape_debug()))
+        Err(format!("invalid size '{}': must be from {min} to {max}", text.text.escape_debug()))
     }
 }
 
 fn parse_cpus(text: &RawValue) -> Result<u32, String> {
     let number = text.text.parse().ok().filter(|n| CPUS.contains(n));
     number.ok_or_else(|| {
-        format!("invalid number '{}': it is from {} to {}", text.text.escape_debug(), CPUS.start(), CPUS.end())
+        format!("invalid number '{}': must be from {} to {}", text.text.escape_debug(), CPUS.start(), CPUS.end())
     })
 }
 
@@ -404,18 +403,18 @@ fn parse_log_keep(text: &RawValue) -> Result<u64, String> {
     let number = text.text.parse().ok().filter(|n| LOG_KEEP.contains(n));
     number.ok_or_else(|| {
         let (min, max) = (LOG_KEEP.start(), LOG_KEEP.end());
-        format!("invalid number '{}': it is from {min} to {max}", text.text.escape_debug())
+        format!("invalid number '{}': must be from {min} to {max}", text.text.escape_debug())
     })
 }
 
-/// A duration in milliseconds.
+/// Parses a duration, in milliseconds, and checks its range.
 fn parse_duration_in(text: &RawValue, range_ms: RangeInclusive<u64>) -> Result<u64, String> {
     let ms = duration::parse(&text.text).map_err(|refusal| refusal.message)?;
     let (min, max) = (duration::print(*range_ms.start()), duration::print(*range_ms.end()));
     if range_ms.contains(&ms) {
         Ok(ms)
     } else {
-        Err(format!("invalid duration '{}': it is from {min} to {max}", text.text.escape_debug()))
+        Err(format!("invalid duration '{}': must be from {min} to {max}", text.text.escape_debug()))
     }
 }
 
@@ -423,6 +422,6 @@ fn parse_drift_percent(text: &RawValue) -> Result<u32, String> {
     let number = percent::parse(&text.text).ok().filter(|n| LEASE_DRIFT_PERCENT.contains(n));
     number.ok_or_else(|| {
         let (min, max) = (LEASE_DRIFT_PERCENT.start(), LEASE_DRIFT_PERCENT.end());
-        format!("invalid difference '{}': it is from {min}% to {max}%", text.text.escape_debug())
+        format!("invalid percentage '{}': must be from {min}% to {max}%", text.text.escape_debug())
     })
 }

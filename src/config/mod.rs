@@ -1,8 +1,7 @@
-//! The configuration of a node: a TOML file, then the environment, then flags; what comes later wins.
+//! Node configuration, read from a TOML file, the environment and flags, in increasing precedence.
 //!
-//! Each key is one row of the table in `key.rs`. All that is given is checked, also what is overridden, and every
-//! mistake is told at once, with its place, its key, what is wrong and what is allowed. Knows `text`, and the clock's
-//! usual limit.
+//! Each key is one row of the `KEYS` table. Every value is validated, even if it is overridden. All errors are reported
+//! together, each with its location, its key and the allowed values.
 
 mod error;
 mod file;
@@ -19,28 +18,30 @@ use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
-/// The file that is read when none is named, if it is there.
+/// The file that is read, if it exists, when no other is given.
 pub const DEFAULT_FILE: &str = "/etc/blixard.toml";
 const DEFAULT_DATA: &str = "/var/lib/blixard";
 const DEFAULT_MOUNT: &str = "/n/blixard";
 const DEFAULT_IMAGES: &str = "/var/lib/blixard/images";
-/// A node that dies is replaced after 14 s: two renewals of three may be lost, and a leader. A time service slews by a twelfth at most
-/// (83,333 ppm, chrony's `maxslewrate`): two machines that do so in opposite ways differ by 1.083 / 0.917. And a busy host's fence
-/// comes late, and a killed process is not gone at once.
+/// With these values a dead node is replaced after 14 s, and a lease survives two lost renewals out of three and a
+/// leader change.
+///
+/// A time service slews by at most one twelfth (83,333 ppm, chrony's `maxslewrate`), so two hosts that slew in opposite
+/// directions differ by 1.083 / 0.917. The grace period covers a late fence on a busy host and the time that a killed
+/// process takes to exit.
 const DEFAULT_LEASE: LeaseConfig = LeaseConfig { length_ms: 10_000, drift_percent: 20, grace_ms: 2_000 };
-/// The socket of a node with the default data folder; with another one it is `sock` in that.
+/// The socket of a node with the default data directory. With another data directory it is DATA/sock.
 pub const DEFAULT_SOCKET: &str = "/run/blixard/sock";
-/// What each variable begins with: `trace.level` is BLIXARD_TRACE_LEVEL.
+/// The prefix of environment variables: `trace.level` is BLIXARD_TRACE_LEVEL.
 const VARIABLE_PREFIX: &str = "BLIXARD_";
-/// Names the file, as `--config` does.
+/// The environment variable equivalent to `--config`.
 const FILE_VARIABLE: &str = "BLIXARD_CONFIG";
 
-/// What runs the machines.
+/// The hypervisor that runs VMs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Hypervisor {
-    /// QEMU.
     Qemu,
-    /// None at all: it only behaves as if.
+    /// A simulation that runs no real VMs.
     Simulated,
 }
 
@@ -56,81 +57,75 @@ impl Hypervisor {
     }
 }
 
-/// What the trace shows, and how.
+/// Logging settings.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LogConfig {
-    /// As `info` or `warn,blixard::fs=debug`.
+    /// The log filter, such as `info` or `warn,blixard::fs=debug`.
     pub level: String,
-    /// One JSON object a line.
+    /// Log one JSON object per line.
     pub json: bool,
 }
 
-/// Kept unless it is said: a node may be away for minutes while hundreds of commits a second go on, and needs no snapshot.
+/// Enough for a node to be down for minutes, at hundreds of commits per second, and catch up without a snapshot.
 const DEFAULT_LOG_KEEP: u64 = 100_000;
-/// Longer than the way across a continent and back.
+/// Longer than a round trip across a continent.
 const DEFAULT_HEARTBEAT_MS: u64 = 100;
 
-/// What is bounded.
+/// The `[limits]` section.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LimitsConfig {
-    /// Memory that all guests of this node may have together, in bytes; None: what the host has to spare.
+    /// Total memory for this node's guests; `None` uses the host's spare memory.
     pub memory_bytes: Option<u64>,
-    /// Virtual CPUs that all guests of this node may have together; None: no limit, they share the host's.
+    /// Total virtual CPUs for this node's guests; `None` is unlimited, and they share the host's CPUs.
     pub cpus: Option<u32>,
-    /// How far another node's stamp may be ahead of this machine's clock, in milliseconds.
+    /// How far another node's timestamp may be ahead of this host's clock.
     pub drift_max_ms: u64,
-    /// Entries of Raft's log that are kept for nodes that are away.
+    /// The number of Raft log entries retained for lagging nodes.
     pub log_keep: u64,
-    /// How often members of Raft hear their leader, in milliseconds, and the longest way from one to another and back.
+    /// The Raft heartbeat interval, which is also the longest supported round trip between members.
     pub heartbeat_ms: u64,
 }
 
-/// So many heartbeats a lease lasts at least.
+/// The minimum lease length, in heartbeats.
 const LEASE_HEARTBEATS_MIN: u64 = 20;
 
-/// How this node's lease is, and how those of the others are watched.
+/// The length of this node's lease, and the margins for expiring other nodes' leases.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LeaseConfig {
-    /// How long it lasts, in milliseconds.
     pub length_ms: u64,
-    /// By how much the clocks of two machines may differ in speed, in hundredths.
+    /// The largest assumed difference in rate between two hosts' clocks.
     pub drift_percent: u32,
-    /// What is waited besides, in milliseconds, before another one's lease is taken for over.
+    /// An extra delay before another node's lease is considered expired.
     pub grace_ms: u64,
 }
 
-/// The configuration of a node, checked.
+/// The validated configuration of a node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Config {
-    /// The node's name.
     pub name: String,
-    /// The data folder, absolute.
+    /// The data directory, absolute.
     pub data_dir: PathBuf,
     /// Where the tree is mounted, absolute.
     pub mount: PathBuf,
-    /// Where 9P is served. There is always a unix socket among them: the command line needs one.
+    /// The 9P listen addresses. They always include a Unix socket, which the CLI needs.
     pub listen: Vec<Dial>,
-    /// Where plain TCP is served besides, to whoever comes: they are nobody.
+    /// Additional plain TCP addresses. Their clients are unauthenticated and act as `nobody`.
     pub insecure_listen: Vec<Dial>,
-    /// What runs the machines.
     pub hypervisor: Hypervisor,
-    /// The folder of the images, absolute.
+    /// The image directory, absolute.
     pub images: PathBuf,
     /// The `blixard-guest` executable for cloud-init seeds, absolute. None: the one in the images directory.
     pub guest_agent: Option<PathBuf>,
-    /// The trace.
     pub trace: LogConfig,
-    /// The limits.
     pub limits: LimitsConfig,
-    /// The leases.
     pub lease: LeaseConfig,
     /// The resolvers that guests' DNS queries are forwarded to. Empty means the host's.
     pub dns_upstream: Vec<std::net::SocketAddr>,
-    /// Where each key that was set came from.
+    /// The source of each key that was set.
     sources: BTreeMap<&'static str, ConfigSource>,
 }
 
-/// What the flags of the command line say: text, as it was typed.
+/// The unparsed values of the command-line flags.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ConfigFlags {
     /// `--config FILE`
@@ -141,9 +136,9 @@ pub struct ConfigFlags {
     pub data: Option<String>,
     /// `--mount DIR`
     pub mount: Option<String>,
-    /// `--listen DIAL`, as often as wanted
+    /// `--listen DIAL`, repeatable
     pub listen: Vec<String>,
-    /// `--insecure-listen DIAL`, as often as wanted
+    /// `--insecure-listen DIAL`, repeatable
     pub insecure_listen: Vec<String>,
     /// `--hypervisor qemu|simulated`
     pub hypervisor: Option<String>,
@@ -151,12 +146,12 @@ pub struct ConfigFlags {
     pub images: Option<String>,
     /// `--trace LEVEL`
     pub trace: Option<String>,
-    /// `--json`: the trace as JSON
+    /// `--json`: log in JSON
     pub json: bool,
 }
 
 impl ConfigFlags {
-    /// What was given for a key, if anything.
+    /// The values given for a key, if any.
     fn values_for(&self, key: &ConfigKey) -> Option<Vec<String>> {
         let one = |text: &Option<String>| text.clone().map(|t| vec![t]);
         match key.name {
@@ -174,7 +169,7 @@ impl ConfigFlags {
     }
 }
 
-/// A key with what one source says of it.
+/// A key with its values from one source.
 struct Setting {
     key: &'static ConfigKey,
     source: ConfigSource,
@@ -182,10 +177,8 @@ struct Setting {
 }
 
 impl Config {
-    /// The configuration from flags, variables and the file that they name (else [`DEFAULT_FILE`] if it is there).
-    ///
-    /// # Errors
-    /// All mistakes.
+    /// Loads the configuration from flags, environment variables and the file that they name, or else [`DEFAULT_FILE`]
+    /// if it exists. Returns all errors, not only the first.
     pub fn load(
         options: &ConfigFlags,
         variables: impl IntoIterator<Item = (OsString, OsString)>,
@@ -248,7 +241,7 @@ impl Config {
         self.sources.get(key).cloned().unwrap_or(ConfigSource::Default)
     }
 
-    /// One line a key: its value and where that came from.
+    /// A table with each key's value and source.
     pub fn print(&self) -> String {
         let mut table = Table::new(&["key", "value", "from"]);
         for key in KEYS {
@@ -257,15 +250,13 @@ impl Config {
         table.print()
     }
 
-    /// Can the folders be used by whoever runs this? To be asked before anything is made.
-    ///
-    /// # Errors
-    /// All that can't be; as an ordinary user it says which flags to give.
+    /// Checks that the current user can use the configured directories. Call this before creating anything. If a
+    /// default is inaccessible, the error suggests flags.
     pub fn check_paths(&self) -> Result<(), ConfigErrors> {
         ConfigErrors::check_empty(path_checks::check(self, &|path, mode| rustix::fs::access(path, mode)))
     }
 
-    /// What follows from other keys, and what must fit together.
+    /// Fills in derived defaults and checks the constraints between keys.
     fn finalize(&mut self, errors: &mut Vec<ConfigError>) {
         if !self.sources.contains_key("name") {
             let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
@@ -273,7 +264,8 @@ impl Config {
                 Some(name) => self.name = name,
                 None => {
                     let message = format!(
-                        "invalid name: nothing of this machine's own, '{host}', can be one; say name = 'NODE', or give it as a flag"
+                        "invalid name: cannot derive a node name from the host name '{host}'; set name = 'NODE', or \
+                         use the flag"
                     );
                     errors.push(self.error_for("name", message));
                 }
@@ -283,8 +275,8 @@ impl Config {
         if self.lease.length_ms < min_ms {
             let (length, min) = (duration::print(self.lease.length_ms), duration::print(min_ms));
             let message = format!(
-                "invalid duration {length}: it is at least {min}, {LEASE_HEARTBEATS_MIN} heartbeats (limits.heartbeat): an election takes as \
-                 long, and all leases would be over after each"
+                "invalid duration {length}: must be at least {min}, {LEASE_HEARTBEATS_MIN} heartbeats \
+                 (limits.heartbeat), or every election would expire all leases"
             );
             errors.push(self.error_for("lease.length", message));
         }
@@ -301,15 +293,15 @@ impl Config {
             let socket = self.default_socket();
             if socket.as_os_str().len() > UNIX_PATH_BYTES_MAX {
                 let message = format!(
-                    "invalid socket {}: a socket's path has at most {UNIX_PATH_BYTES_MAX} bytes; \
-                     give --listen unix!PATH with a shorter one",
+                    "invalid socket {}: the path exceeds the limit of {UNIX_PATH_BYTES_MAX} bytes; give --listen \
+                     unix!PATH with a shorter one",
                     socket.display()
                 );
                 errors.push(self.error_for("data", message));
             }
             self.listen.insert(0, Dial::Unix(socket));
         }
-        // Of a data folder that is hidden the socket within is not told as well.
+        // If the data directory is hidden by the mount, do not also report the socket inside it.
         let data_hidden = self.data_dir.starts_with(&self.mount);
         let should_report =
             |key: &str, path: &Path| key != "listen" || !data_hidden || !path.starts_with(&self.data_dir);
@@ -317,7 +309,8 @@ impl Config {
             self.own_paths().filter(|(key, path)| path.starts_with(&self.mount) && should_report(key, path))
         {
             let (path, mount) = (path.display(), self.mount.display());
-            let message = format!("invalid folder {path}: it would be hidden by the tree on {mount} (mount)");
+            let message =
+                format!("invalid directory {path}: it would be hidden by the tree mounted on {mount} (mount)");
             errors.push(self.error_for(key, message));
         }
     }
@@ -330,7 +323,7 @@ impl Config {
         if self.data_dir == Path::new(DEFAULT_DATA) { DEFAULT_SOCKET.into() } else { self.data_dir.join("sock") }
     }
 
-    /// Each path that the node uses beside the tree itself, with its key.
+    /// The paths that the node uses, other than the mount point, each with its key.
     fn own_paths(&self) -> impl Iterator<Item = (&'static str, &Path)> {
         let sockets = self.listen.iter().filter_map(|dial| match dial {
             Dial::Unix(path) => Some(("listen", path.as_path())),
@@ -340,7 +333,7 @@ impl Config {
     }
 }
 
-/// What the variables say.
+/// The settings from the environment.
 struct EnvSettings {
     settings: Vec<Setting>,
     file: Option<PathBuf>,
@@ -359,10 +352,10 @@ impl EnvSettings {
             match (key, value.to_str()) {
                 (None, _) if variable == FILE_VARIABLE => read.file = Some(value.into()),
                 (None, _) => {
-                    // Others may have variables of this prefix too, as our own scripts do: only what is nearly a
-                    // key's is a mistake.
+                    // Other programs, including our scripts, use this prefix too. Report only a name that is close to a
+                    // key's.
                     if let Some(near) = key::nearest_variable(variable) {
-                        wrong(&format!("invalid variable: there is none of this name; did you mean {near}?"));
+                        wrong(&format!("invalid variable: unknown name; did you mean {near}?"));
                     }
                 }
                 (Some(_), None) => wrong("invalid value: it is not UTF-8"),
@@ -374,7 +367,7 @@ impl EnvSettings {
 }
 
 impl Setting {
-    /// From a variable: what may be given several times is separated by spaces.
+    /// Parses an environment variable. List values are separated by whitespace.
     fn from_variable(key: &'static ConfigKey, value: &str, source: ConfigSource) -> Setting {
         let text = |text: &str| RawValue { text: text.to_owned(), source: source.clone() };
         let values = if key.is_list { value.split_whitespace().map(text).collect() } else { vec![text(value)] };
@@ -391,8 +384,8 @@ fn flag_settings(options: &ConfigFlags) -> impl Iterator<Item = Setting> {
     })
 }
 
-/// A machine's name as a node's: its first label, in lower case, `-` for what a name can't have, `node-` before a mere
-/// number.
+/// Derives a node name from a host name: the first label in lower case, with `-` for illegal characters, and the prefix
+/// `node-` if it is all digits.
 fn node_name_from_host(host: &str) -> Option<String> {
     let label = host.split('.').next().unwrap_or_default().to_lowercase();
     let letter = |c: char| if c.is_ascii_lowercase() || c.is_ascii_digit() { c } else { '-' };

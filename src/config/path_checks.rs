@@ -1,4 +1,5 @@
-//! Can the folders be used by whoever runs this? Looked at before anything is made, so that the answer names flags.
+//! Access checks for the configured directories. They run before anything is created, so that an error can name the
+//! flag to change.
 
 use super::{Config, ConfigError, ConfigSource};
 use crate::text::Dial;
@@ -6,10 +7,10 @@ use rustix::fs::Access;
 use rustix::io::Errno;
 use std::path::{Path, PathBuf};
 
-/// access(2), or what a test puts in its place.
+/// access(2), or a test's replacement.
 pub(super) type AccessFn<'a> = &'a dyn Fn(&Path, Access) -> Result<(), Errno>;
 
-/// What can't be used.
+/// Returns an error for each unusable path.
 pub(super) fn check(config: &Config, access: AccessFn<'_>) -> Vec<ConfigError> {
     let mut errors = Vec::new();
     let mut record = |key: &str, result: Result<(), PathError>| {
@@ -20,7 +21,7 @@ pub(super) fn check(config: &Config, access: AccessFn<'_>) -> Vec<ConfigError> {
         }
     };
     record("data", check_writable(&config.data_dir, access));
-    // A mount point that is there is the mount's own business: a dead mount, or a bare folder of mode 0555.
+    // An existing mount point is left to the mount code: it may be a stale mount, or an empty directory with mode 0555.
     if access(&config.mount, Access::EXISTS) == Err(Errno::NOENT) {
         record("mount", check_writable(&config.mount, access));
     }
@@ -33,37 +34,37 @@ pub(super) fn check(config: &Config, access: AccessFn<'_>) -> Vec<ConfigError> {
     errors
 }
 
-/// Why a folder can't be used.
+/// The reason that a directory is unusable.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 enum PathError {
-    #[error("permission denied: {} can't be made, because {} can't be written", .path.display(), .within.display())]
+    #[error("permission denied: cannot create {}, because {} is not writable", .path.display(), .within.display())]
     CannotCreate { path: PathBuf, within: PathBuf },
-    #[error("permission denied: {} can't be {what}", .path.display())]
+    #[error("permission denied: {} cannot be {what}", .path.display())]
     Denied { path: PathBuf, what: &'static str },
-    #[error("invalid folder {}: {} is a file", .path.display(), .within.display())]
+    #[error("invalid directory {}: {} is a file", .path.display(), .within.display())]
     NotADirectory { path: PathBuf, within: PathBuf },
-    #[error("not found: there is no folder {}", .path.display())]
+    #[error("directory not found: {}", .path.display())]
     Missing { path: PathBuf },
-    #[error("{} can't be used: {errno}", .path.display())]
+    #[error("cannot use {}: {errno}", .path.display())]
     Other { path: PathBuf, errno: Errno },
 }
 
-/// What to do where a default can't be used.
+/// The hint for an unusable default path.
 fn hint_for(error: &PathError) -> &'static str {
     match error {
         PathError::CannotCreate { .. } | PathError::Denied { .. } => {
-            "; run it as root, or give folders of your own: --data ~/.local/share/blixard --mount ~/n/blixard \
-             --images ~/.local/share/blixard/images"
+            "; run as root, or use your own directories: --data ~/.local/share/blixard --mount ~/n/blixard --images \
+             ~/.local/share/blixard/images"
         }
         PathError::NotADirectory { .. } | PathError::Missing { .. } | PathError::Other { .. } => "",
     }
 }
 
-/// A folder that is there and can be written, or can be made.
+/// Checks that a directory is writable or can be created.
 fn check_writable(path: &Path, access: AccessFn<'_>) -> Result<(), PathError> {
     for within in path.ancestors() {
         match access(within, Access::EXISTS) {
-            // Not there, or beneath a file: the folder above tells more.
+            // It is missing or below a file; check its parent.
             Err(Errno::NOENT | Errno::NOTDIR) => continue,
             Err(Errno::ACCESS) => return Err(PathError::Denied { path: path.to_owned(), what: "reached" }),
             Err(errno) => return Err(PathError::Other { path: path.to_owned(), errno }),
@@ -86,7 +87,7 @@ fn check_writable(path: &Path, access: AccessFn<'_>) -> Result<(), PathError> {
     Err(PathError::Missing { path: path.to_owned() })
 }
 
-/// A folder that can be read. One that nobody named need not be there: a node may have no images.
+/// Checks that a directory is readable. The default may be missing, since a node need not have images.
 fn check_readable(path: &Path, source: ConfigSource, access: AccessFn<'_>) -> Result<(), PathError> {
     match access(path, Access::READ_OK | Access::EXEC_OK) {
         Ok(()) if path.is_dir() => Ok(()),

@@ -1,4 +1,4 @@
-//! Every mistake is told with its place, its key, what it is and what is allowed.
+//! Configuration tests: every error reports its location, its key and the allowed values.
 
 use super::*;
 use std::os::unix::ffi::OsStringExt;
@@ -7,7 +7,7 @@ fn options() -> ConfigFlags {
     ConfigFlags { name: Some("alpha".into()), config: Some("/dev/null".into()), ..ConfigFlags::default() }
 }
 
-/// Loads a file of this text; what comes back is the configuration, or the mistakes without the file's folder.
+/// Loads a file with this text. Errors are returned with the file's directory stripped.
 fn load_file(text: &[u8]) -> Result<Config, Vec<String>> {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("b.toml");
@@ -54,12 +54,29 @@ fn defaults() {
 
 #[test]
 fn a_file_can_set_every_key() {
-    let text = "name = 'beta'\ndata = '/d'\nmount = '/m'\nlisten = ['tcp!127.0.0.1!0', 'unix!/s']\n\
-                insecure_listen = 'tcp!*!564'\n\
-                hypervisor = 'simulated'\nimages = '/i'\nguest_agent = '/a'\n[trace]\nlevel = 'warn,blixard::fs=debug'\njson = true\n\
-                [limits]\nmemory = '8G'\ncpus = 4\ndrift = '1s'\nlog_keep = 5000\nheartbeat = '200ms'\n\
-                [lease]\nlength = '5s'\ndrift = '2%'\ngrace = '1500ms'\n\
-                [network]\ndns_upstream = ['192.0.2.53', '[2001:db8::53]:5353']\n";
+    let text = "name = 'beta'\n\
+         data = '/d'\n\
+         mount = '/m'\n\
+         listen = ['tcp!127.0.0.1!0', 'unix!/s']\n\
+         insecure_listen = 'tcp!*!564'\n\
+         hypervisor = 'simulated'\n\
+         images = '/i'\n\
+         guest_agent = '/a'\n\
+         [trace]\n\
+         level = 'warn,blixard::fs=debug'\n\
+         json = true\n\
+         [limits]\n\
+         memory = '8G'\n\
+         cpus = 4\n\
+         drift = '1s'\n\
+         log_keep = 5000\n\
+         heartbeat = '200ms'\n\
+         [lease]\n\
+         length = '5s'\n\
+         drift = '2%'\n\
+         grace = '1500ms'\n\
+         [network]\n\
+         dns_upstream = ['192.0.2.53', '[2001:db8::53]:5353']\n";
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("b.toml");
     std::fs::write(&path, text).unwrap();
@@ -78,7 +95,7 @@ fn a_file_can_set_every_key() {
     assert_eq!(config.lease, LeaseConfig { length_ms: 5_000, drift_percent: 2, grace_ms: 1_500 });
     assert_eq!(config.dns_upstream, ["192.0.2.53:53", "[2001:db8::53]:5353"].map(|server| server.parse().unwrap()));
     assert!(config.trace.json);
-    // Each key of the table was set by this file, and its place is known.
+    // The file sets every key in the table, and each location is recorded.
     for key in KEYS {
         assert!(matches!(config.source(key.name), ConfigSource::File { .. }), "{}", key.name);
     }
@@ -116,7 +133,7 @@ fn flags_override_variables_which_override_the_file() {
         (config.name.as_str(), config.data_dir.to_str(), config.mount.to_str()),
         ("flag", Some("/env"), Some("/file-m"))
     );
-    // A list replaces a list; the node's own socket is always there.
+    // A list replaces the earlier list; the node's own socket is always added.
     let listen: Vec<_> = config.listen.iter().map(Dial::to_string).collect();
     assert_eq!(listen, ["unix!/env/sock", "tcp!::1!1", "tcp!localhost!2"]);
     assert_eq!(config.source("name"), ConfigSource::Flag("--name"));
@@ -133,43 +150,45 @@ fn the_file_may_be_named_by_a_variable() {
     assert_eq!(Config::load(&ConfigFlags::default(), variables).unwrap().name, "beta");
     let message =
         Config::load(&ConfigFlags::default(), [("BLIXARD_CONFIG".into(), "/nowhere/b.toml".into())]).unwrap_err();
-    let expected = "BLIXARD_CONFIG: the configuration file /nowhere/b.toml can't be read: No such file or directory";
+    let expected = "BLIXARD_CONFIG: cannot read the configuration file /nowhere/b.toml: No such file or directory";
     assert!(message.to_string().starts_with(expected), "{message}");
 }
 
 #[test]
 fn file_errors_have_a_location_key_and_message() {
-    let all = "name, data, mount, listen, insecure_listen, hypervisor, images, guest_agent, trace.level, trace.json, limits.memory, limits.cpus, \
-               limits.drift, lease.length, lease.drift, lease.grace, limits.log_keep, limits.heartbeat, network.dns_upstream";
+    let all = "name, data, mount, listen, insecure_listen, hypervisor, images, guest_agent, trace.level, trace.json, \
+         limits.memory, limits.cpus, limits.drift, lease.length, lease.drift, lease.grace, limits.log_keep, \
+         limits.heartbeat, network.dns_upstream";
     for (text, message) in [
-        ("name = 5", "b.toml:1:8: name: invalid value: it is an integer, and this key takes a name, as \"alpha\""),
-        ("\n\n  name = 'A'", "b.toml:3:10: name: invalid name 'A': a name begins with a letter a to z or a digit"),
-        ("name = '42'", "b.toml:1:8: name: invalid name '42': only digits would be a number; put a letter into it"),
-        ("data = ''", "b.toml:1:8: data: invalid folder: it is empty"),
-        ("data = 'x'", "b.toml:1:8: data: invalid folder 'x': in a file it must be absolute"),
+        ("name = 5", "b.toml:1:8: name: invalid value: found an integer, expected a name, such as \"alpha\""),
+        ("\n\n  name = 'A'", "b.toml:3:10: name: invalid name 'A': "),
+        ("name = '42'", "b.toml:1:8: name: invalid name '42': "),
+        ("data = ''", "b.toml:1:8: data: invalid path: it is empty"),
+        ("data = 'x'", "b.toml:1:8: data: invalid path 'x': paths in a configuration file must be absolute"),
         ("data = '/a'\ndata = '/b'", "b.toml:2:1: invalid TOML: duplicate key"),
         ("data = ", "b.toml:1:8: invalid TOML: "),
         ("data = [", "b.toml:1:9: invalid TOML: "),
-        ("data = ['/x']", "b.toml:1:8: data: invalid value: it is a list, and this key takes a folder"),
-        ("data = 1.5", "b.toml:1:8: data: invalid value: it is a float"),
-        ("data = 2026-11-24", "b.toml:1:8: data: invalid value: it is a time"),
-        ("data = { a = 1 }", "b.toml:1:8: data: invalid value: it is a section of keys"),
-        ("mount = true", "b.toml:1:9: mount: invalid value: it is true or false"),
+        ("data = ['/x']", "b.toml:1:8: data: invalid value: found a list, expected a directory"),
+        ("data = 1.5", "b.toml:1:8: data: invalid value: found a float"),
+        ("data = 2026-11-24", "b.toml:1:8: data: invalid value: found a date or time"),
+        ("data = { a = 1 }", "b.toml:1:8: data: invalid value: found a section"),
+        ("mount = true", "b.toml:1:9: mount: invalid value: found a boolean"),
         (
             "data = '/x'\nmount = '/x'",
-            "b.toml:1:8: data: invalid folder /x: it would be hidden by the tree on /x (mount)",
+            "b.toml:1:8: data: invalid directory /x: it would be hidden by the tree mounted on /x (mount)",
         ),
         (
             "mount = '/run'",
-            "default: listen: invalid folder /run/blixard/sock: it would be hidden by the tree on /run (mount)",
+            "default: listen: invalid directory /run/blixard/sock: it would be hidden by the tree mounted on /run \
+             (mount)",
         ),
-        ("images = '/n/blixard/i'", "b.toml:1:10: images: invalid folder /n/blixard/i: it would be hidden"),
-        ("listen = 'unix!/n/blixard/s'", "b.toml:1:10: listen: invalid folder /n/blixard/s: it would be hidden"),
+        ("images = '/n/blixard/i'", "b.toml:1:10: images: invalid directory /n/blixard/i: it would be hidden"),
+        ("listen = 'unix!/n/blixard/s'", "b.toml:1:10: listen: invalid directory /n/blixard/s: it would be hidden"),
+        ("listen = [\n  'unix!/s',\n  7 ]", "b.toml:3:3: listen: invalid value: found an integer, expected a list"),
         (
-            "listen = [\n  'unix!/s',\n  7 ]",
-            "b.toml:3:3: listen: invalid value: it is an integer, and this key takes a list",
+            "listen = ['unix!s']",
+            "b.toml:1:11: listen: invalid path 's': paths in a configuration file must be absolute",
         ),
-        ("listen = ['unix!s']", "b.toml:1:11: listen: invalid folder 's': in a file it must be absolute"),
         ("listen = ['unix!/s', 'unix!/s']", "b.toml:1:10: listen: invalid dial string 'unix!/s': it is given twice"),
         (
             "listen = ['/s']",
@@ -180,45 +199,33 @@ fn file_errors_have_a_location_key_and_message() {
             "hypervisor = 'qemo'",
             "b.toml:1:14: hypervisor: invalid hypervisor 'qemo': did you mean 'qemu'? there are: qemu, simulated",
         ),
-        ("trace = 'info'", "b.toml:1:9: trace: invalid value: it is a string, and [trace] is a section of keys"),
+        ("trace = 'info'", "b.toml:1:9: trace: invalid value: found a string, expected the section [trace]"),
         ("[trace]\nlevel = 'inof'", "b.toml:2:9: trace.level: invalid level 'inof': did you mean 'info'?"),
-        (
-            "[trace]\njson = 'yes'",
-            "b.toml:2:8: trace.json: invalid value: it is a string, and this key takes true or false",
-        ),
-        ("limits.memory = '1M'", "b.toml:1:17: limits.memory: invalid size '1M': it is from 32M to 1P"),
-        ("limits.memory = '1E'", "b.toml:1:17: limits.memory: invalid size '1E': it is from 32M to 1P"),
+        ("[trace]\njson = 'yes'", "b.toml:2:8: trace.json: invalid value: found a string, expected true or false"),
+        ("limits.memory = '1M'", "b.toml:1:17: limits.memory: invalid size '1M': must be from 32M to 1P"),
+        ("limits.memory = '1E'", "b.toml:1:17: limits.memory: invalid size '1E': must be from 32M to 1P"),
         ("limits.memory = 'much'", "b.toml:1:17: limits.memory: invalid size 'much': a size is digits"),
-        ("limits.cpus = 0", "b.toml:1:15: limits.cpus: invalid number '0': it is from 1 to 65536"),
-        ("limits.cpus = -1", "b.toml:1:15: limits.cpus: invalid number '-1': it is from 1 to 65536"),
-        (
-            "limits.cpus = true",
-            "b.toml:1:15: limits.cpus: invalid value: it is true or false, and this key takes a number",
-        ),
-        ("limits.log_keep = 10", "b.toml:1:19: limits.log_keep: invalid number '10': it is from 1000 to 10000000"),
-        ("limits.heartbeat = '1s'", "b.toml:1:20: limits.heartbeat: invalid duration '1s': it is from 50ms to 500ms"),
-        ("limits.drift = '0s'", "b.toml:1:16: limits.drift: invalid duration '0s': it is from 1ms to 1m"),
+        ("limits.cpus = 0", "b.toml:1:15: limits.cpus: invalid number '0': must be from 1 to 65536"),
+        ("limits.cpus = -1", "b.toml:1:15: limits.cpus: invalid number '-1': must be from 1 to 65536"),
+        ("limits.cpus = true", "b.toml:1:15: limits.cpus: invalid value: found a boolean, expected a number"),
+        ("limits.log_keep = 10", "b.toml:1:19: limits.log_keep: invalid number '10': must be from 1000 to 10000000"),
+        ("limits.heartbeat = '1s'", "b.toml:1:20: limits.heartbeat: invalid duration '1s': must be from 50ms to 500ms"),
+        ("limits.drift = '0s'", "b.toml:1:16: limits.drift: invalid duration '0s': must be from 1ms to 1m"),
         (
             "lease.length = '5s'\nlimits.heartbeat = '500ms'",
-            "b.toml:1:16: lease.length: invalid duration 5s: it is at least 10s, 20 heartbeats",
+            "b.toml:1:16: lease.length: invalid duration 5s: must be at least 10s, 20 heartbeats",
         ),
-        ("lease.length = '999ms'", "b.toml:1:16: lease.length: invalid duration '999ms': it is from 1s to 10m"),
-        ("lease.drift = '0%'", "b.toml:1:15: lease.drift: invalid difference '0%': it is from 1% to 100%"),
-        ("lease.drift = '2'", "b.toml:1:15: lease.drift: invalid difference '2': it is from 1% to 100%"),
-        ("lease.grace = '0s'", "b.toml:1:15: lease.grace: invalid duration '0s': it is from 1s to 10m"),
-        (
-            "limits.drift = 500",
-            "b.toml:1:16: limits.drift: invalid value: it is an integer, and this key takes a duration",
-        ),
-        ("nmae = 'x'", &format!("b.toml:1:1: nmae: invalid key: did you mean 'name'? there are: {all}")),
-        ("zzzzzz = 1", &format!("b.toml:1:1: zzzzzz: invalid key: there are: {all}")),
+        ("lease.length = '999ms'", "b.toml:1:16: lease.length: invalid duration '999ms': must be from 1s to 10m"),
+        ("lease.drift = '0%'", "b.toml:1:15: lease.drift: invalid percentage '0%': must be from 1% to 100%"),
+        ("lease.drift = '2'", "b.toml:1:15: lease.drift: invalid percentage '2': must be from 1% to 100%"),
+        ("lease.grace = '0s'", "b.toml:1:15: lease.grace: invalid duration '0s': must be from 1s to 10m"),
+        ("limits.drift = 500", "b.toml:1:16: limits.drift: invalid value: found an integer, expected a duration"),
+        ("nmae = 'x'", &format!("b.toml:1:1: nmae: invalid key: did you mean 'name'? valid keys: {all}")),
+        ("zzzzzz = 1", &format!("b.toml:1:1: zzzzzz: invalid key: valid keys: {all}")),
         ("[trcae]\nlevel = 'info'", "b.toml:1:2: trcae: invalid key: "),
         ("[trace]\nleval = 'info'", "b.toml:2:1: trace.leval: invalid key: did you mean 'trace.level'?"),
         ("level = 'info'", "b.toml:1:1: level: invalid key: did you mean 'trace.level'?"),
-        (
-            "[[trace]]\nlevel = 'info'",
-            "b.toml:1:1: trace: invalid value: it is a list, and [trace] is a section of keys",
-        ),
+        ("[[trace]]\nlevel = 'info'", "b.toml:1:1: trace: invalid value: found a list, expected the section [trace]"),
     ] {
         let error = only_error_in(text);
         assert!(error.starts_with(message), "{text:?}\n gave {error}\n want {message}");
@@ -239,10 +246,10 @@ fn integers_are_accepted_in_any_base() {
 fn binary_and_oversized_files_are_rejected() {
     let errors = load_file(b"name = 'a'\n# \xff").unwrap_err();
     assert_eq!(errors, ["b.toml:2:3: invalid text: it is not UTF-8"]);
-    assert!(load_file(&vec![b'#'; 300_000]).unwrap_err()[0].contains("it has more than 262144 bytes"));
+    assert!(load_file(&vec![b'#'; 300_000]).unwrap_err()[0].contains("it is larger than 262144 bytes"));
     assert!(load_file(b"name = 'a\0b'").unwrap_err()[0].starts_with("b.toml:1:"));
     let message = load_flags(|o| o.config = Some("/dev".into())).unwrap_err();
-    assert!(message.starts_with("--config: the configuration file /dev can't be read: Is a directory"), "{message}");
+    assert!(message.starts_with("--config: cannot read the configuration file /dev: Is a directory"), "{message}");
 }
 
 #[test]
@@ -260,7 +267,7 @@ fn all_errors_are_reported_together() {
     let path = dir.path().join("b.toml");
     std::fs::write(&path, many).unwrap();
     let message = load_flags(|o| o.config = Some(path)).unwrap_err();
-    assert_eq!((message.lines().count(), message.lines().last()), (21, Some("and 10 more mistakes")));
+    assert_eq!((message.lines().count(), message.lines().last()), (21, Some("and 10 more errors")));
 }
 
 #[test]
@@ -272,14 +279,11 @@ fn overridden_values_are_validated() {
 #[test]
 fn errors_name_the_variable_or_flag() {
     let message = load_variables(&[("BLIXARD_DATA", "")]).unwrap_err();
-    assert!(message.starts_with("BLIXARD_DATA: data: invalid folder: it is empty"), "{message}");
+    assert!(message.starts_with("BLIXARD_DATA: data: invalid path: it is empty"), "{message}");
     let message = load_variables(&[("BLIXARD_TRACE_LVEL", "info")]).unwrap_err();
-    assert_eq!(
-        message,
-        "BLIXARD_TRACE_LVEL: invalid variable: there is none of this name; did you mean BLIXARD_TRACE_LEVEL?"
-    );
+    assert_eq!(message, "BLIXARD_TRACE_LVEL: invalid variable: unknown name; did you mean BLIXARD_TRACE_LEVEL?");
     let message = load_variables(&[("BLIXARD_TRACE_JSON", "1")]).unwrap_err();
-    assert_eq!(message, "BLIXARD_TRACE_JSON: trace.json: invalid value '1': it is true or false");
+    assert_eq!(message, "BLIXARD_TRACE_JSON: trace.json: invalid value '1': must be true or false");
     assert!(load_variables(&[("BLIXARD_PROFILE", "dev"), ("BLIXARD", "unix!/s"), ("HOME", "/")]).is_ok());
     let odd = [("BLIXARD_DATA".into(), OsString::from_vec(vec![b'/', 0xff]))];
     assert_eq!(Config::load(&options(), odd).unwrap_err().to_string(), "BLIXARD_DATA: invalid value: it is not UTF-8");
@@ -312,7 +316,7 @@ fn flag_paths_are_relative_to_the_working_directory() {
     let message = load_flags(|o| o.data = Some(format!("/{}", "d".repeat(120)))).unwrap_err();
     assert!(message.contains("give --listen unix!PATH with a shorter one"), "{message}");
     let message = load_flags(|o| o.listen = vec![format!("unix!{}", "d".repeat(107))]).unwrap_err();
-    assert!(message.contains("and 107 are the most"), "{message}");
+    assert!(message.contains("the limit is 107"), "{message}");
 }
 
 #[test]
@@ -345,7 +349,7 @@ fn unusable_paths_are_reported() {
     })
     .unwrap();
     let message = config.check_paths().unwrap_err().to_string();
-    assert_eq!(message, format!("--images: images: not found: there is no folder {}", path_in("new/images")));
+    assert_eq!(message, format!("--images: images: directory not found: {}", path_in("new/images")));
     let config = load_flags(|o| {
         o.data = Some(path_in("file/data"));
         o.mount = Some(path_in("n"));
@@ -356,14 +360,14 @@ fn unusable_paths_are_reported() {
     let message = config.check_paths().unwrap_err().to_string();
     assert_eq!(
         message,
-        format!("--data: data: invalid folder {}: {} is a file", path_in("file/data"), path_in("file"))
+        format!("--data: data: invalid directory {}: {} is a file", path_in("file/data"), path_in("file"))
     );
 }
 
 #[test]
 fn an_unprivileged_user_gets_a_hint_about_flags() {
     use rustix::{fs::Access, io::Errno};
-    // As nobody: all can be looked at, /tmp alone can be written, and the images are in root's own folder.
+    // An unprivileged user: only /tmp is writable, and the image directory is private to root.
     let unprivileged_access = |path: &Path, mode: Access| match path.to_str().unwrap_or_default() {
         "/var/lib/blixard/images" => Err(Errno::ACCESS),
         "/" | "/tmp" | "/var" | "/var/lib" | "/run" if mode == Access::EXISTS => Ok(()),
@@ -374,18 +378,18 @@ fn an_unprivileged_user_gets_a_hint_about_flags() {
     let message = |config: &Config| {
         path_checks::check(config, &unprivileged_access).iter().map(ConfigError::to_string).collect::<Vec<_>>()
     };
-    let hint = "; run it as root, or give folders of your own: --data ~/.local/share/blixard --mount ~/n/blixard \
-                  --images ~/.local/share/blixard/images";
+    let hint = "; run as root, or use your own directories: --data ~/.local/share/blixard --mount ~/n/blixard --images \
+         ~/.local/share/blixard/images";
     let config = load_flags(|_| ()).unwrap();
     let expected = [
-        "data: permission denied: /var/lib/blixard can't be made, because /var/lib can't be written",
-        "mount: permission denied: /n/blixard can't be made, because / can't be written",
-        "images: permission denied: /var/lib/blixard/images can't be read",
-        "listen: permission denied: /run/blixard can't be made, because /run can't be written",
+        "data: permission denied: cannot create /var/lib/blixard, because /var/lib is not writable",
+        "mount: permission denied: cannot create /n/blixard, because / is not writable",
+        "images: permission denied: /var/lib/blixard/images cannot be read",
+        "listen: permission denied: cannot create /run/blixard, because /run is not writable",
     ];
     assert_eq!(message(&config), expected.map(|e| format!("default: {e}{hint}")));
     let config = load_flags(|o| (o.data, o.mount) = (Some("/tmp/d".into()), Some("/tmp/m".into()))).unwrap();
     assert_eq!(message(&config), [format!("default: {}{hint}", expected[2])]);
     let config = load_flags(|o| (o.data, o.mount) = (Some("/var/lib".into()), Some("/tmp/m".into()))).unwrap();
-    assert_eq!(message(&config)[0], "--data: data: permission denied: /var/lib can't be written");
+    assert_eq!(message(&config)[0], "--data: data: permission denied: /var/lib cannot be written");
 }

@@ -1,18 +1,16 @@
-//! Why an engine can't go on. The difference decides with what the node begins again.
+//! Fatal engine errors. The kind determines how the node restarts.
 
-/// Why.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum EngineFailure {
-    /// This node's copy of the log is not what the others have: it needs a fresh one.
+    /// This node's copy of the log differs from the other nodes'. It must rejoin with an empty store.
     #[error("this node's copy of the log has diverged: {0}")]
     Diverged(String),
-    /// The log can't go on in this process; what it has on the disk is as good as after any death.
+    /// The log has stopped in this process. Its files are as valid as after any crash.
     #[error("the log has ended: {0}")]
     LogEnded(String),
-    /// The log has what another version of blixard has written.
+    /// The log was written by an incompatible release.
     #[error("{0}")]
     Version(String),
-    /// Something else.
     #[error("{0}")]
     Other(String),
 }

@@ -1,4 +1,4 @@
-//! The engine's handle: what the tree and the agent hold. Submit, look, wait for news.
+//! The engine's handle, held by the tree and the agent: submit commands, read the state, and watch for changes.
 
 use super::commit::appender::Appender;
 use super::commit::applier::Applier;
@@ -32,18 +32,18 @@ use std::time::Duration;
 use tokio::sync::{Semaphore, watch};
 use tokio_util::task::AbortOnDropHandle;
 
-/// How the engine is set.
+/// The engine's configuration.
 #[derive(Debug, Clone)]
 pub struct EngineOptions {
-    /// How long a submitter waits for a place in the queue and then for the outcome, together.
+    /// The total time that a submitter waits for a queue slot and then for the outcome.
     pub submit_timeout: Duration,
-    /// A snapshot is due after so many records, or so many bytes of records, whichever comes first; of a large state later.
+    /// A snapshot is due after this many records or `snapshot_every_bytes` of records, whichever comes first. A large
+    /// state is snapshotted less often.
     pub snapshot_every_records: u64,
-    /// See [`EngineOptions::snapshot_every_records`].
     pub snapshot_every_bytes: u64,
-    /// The folder of the audit trail; None keeps a short one in memory.
+    /// The audit trail's directory. `None` keeps a short trail in memory.
     pub audit_dir: Option<PathBuf>,
-    /// The newest format of entries that this node reads: [`ENTRY_FORMAT`], unless it stands for an older release.
+    /// The newest entry format that this node reads: [`ENTRY_FORMAT`], unless it is emulating an older release.
     pub entry_format: u8,
     /// The stamp of the data directory, which follows the rules in force.
     pub stamp: Option<FormatStamp>,
@@ -54,8 +54,8 @@ pub struct EngineOptions {
 }
 
 impl Default for EngineOptions {
-    /// Ten seconds: longer than an election takes, shorter than people wait. Snapshots often enough that a start replays for
-    /// a second at most and the log stays small.
+    /// The submit timeout is longer than an election and shorter than a user will wait. Snapshots are frequent enough
+    /// that startup replays for at most a second and the log stays small.
     fn default() -> Self {
         EngineOptions {
             submit_timeout: Duration::from_secs(10),
@@ -70,18 +70,18 @@ impl Default for EngineOptions {
     }
 }
 
-/// How long a node of a cluster may hear nothing new at its start, once there is a leader, before it has come as far as the others are.
+/// How long a starting node may go without progress while it catches up with the leader.
 const CATCH_UP_STALL_TIMEOUT: Duration = Duration::from_secs(60);
-/// The pause between two tries.
+/// The delay between attempts to catch up.
 const CATCH_UP_RETRY_DELAY: Duration = Duration::from_millis(200);
-/// How long closing waits for what has been submitted to be appended and applied.
+/// How long closing waits for submitted entries to be appended and applied.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long closing waits for its snapshot. The service unit allows 60 s for the whole stop.
 const FINAL_SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(20);
-/// How long a reader waits for the audit trail to have what is applied.
+/// How long a reader waits for the audit trail to catch up with the applied state.
 const AUDIT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The handle; a clone is the same engine. When the last one is dropped, the engine's tasks end.
+/// A handle to the engine. Clones share the same state, and the tasks stop when the last clone is dropped.
 #[derive(Debug, Clone)]
 pub struct Engine {
     shared: Arc<EngineShared>,
@@ -95,18 +95,18 @@ struct EngineShared {
     submissions: Mutex<Option<Arc<SubmissionQueue>>>,
     audit_reader: AuditReader,
     options: EngineOptions,
-    /// For those that follow the log.
+    /// The replication feed for nodes that follow the log.
     feed: ReplicationFeed,
-    /// A place for each backup that is being read.
+    /// Limits the number of concurrent backup readers.
     backup_slots: Arc<Semaphore>,
-    /// A snapshot is wanted with the next entry.
+    /// Requests a snapshot at the next entry.
     snapshot_requested: Arc<AtomicBool>,
     failed: watch::Receiver<Option<EngineFailure>>,
     /// None once closed.
     tasks: Mutex<Option<EngineTasks>>,
 }
 
-/// What runs; each ends when its handle is dropped.
+/// The engine's tasks. Each is aborted when its handle is dropped.
 struct EngineTasks {
     appender: AbortOnDropHandle<()>,
     applier: AbortOnDropHandle<()>,
@@ -122,8 +122,8 @@ impl std::fmt::Debug for EngineShared {
 }
 
 impl Engine {
-    /// Opens the engine over a log: recovers the state and starts the tasks. `boot` counts this node's starts and must be
-    /// higher than that of any earlier start.
+    /// Opens the engine on a log: recovers the state and starts the tasks. `boot` counts this node's starts, and must
+    /// be higher than in any earlier start.
     pub async fn open(
         log: Arc<dyn Log>,
         committed: CommitReceiver,
@@ -134,7 +134,7 @@ impl Engine {
         Self::open_with(log, committed, clock, node, boot, EngineOptions::default()).await
     }
 
-    /// As [`Engine::open`], with other settings.
+    /// Like [`Engine::open`], with explicit options.
     pub async fn open_with(
         log: Arc<dyn Log>,
         committed: CommitReceiver,
@@ -144,11 +144,11 @@ impl Engine {
         options: EngineOptions,
     ) -> Result<Engine, LogError> {
         let (mut recorder, audit_reader, audit_writer) = audit::open(options.audit_dir.as_deref())
-            .map_err(|error| LogError::Failed(format!("the audit trail can't be opened: {error}")))?;
+            .map_err(|error| LogError::Failed(format!("cannot open the audit trail: {error}")))?;
         let (failure_sender, failed) = watch::channel(None);
         let writing = audit_writer
             .start()
-            .map_err(|error| LogError::Failed(format!("the audit trail has no thread: {error}")))?;
+            .map_err(|error| LogError::Failed(format!("cannot start the audit trail's thread: {error}")))?;
         let audit_writer = supervise("audit trail", writing, failure_sender.clone());
         let Recovered { replica, view, snapshot, replayed, rules_raised, check } =
             recover(&*log, (&recorder, &audit_reader), node, options.entry_format, options.saved_events.as_deref())
@@ -157,7 +157,7 @@ impl Engine {
         if let Some(stamp) = &mut stamp {
             stamp.raise(replica.state.rules()).map_err(|error| LogError::Failed(error.to_string()))?;
         }
-        // In a cluster the log may reach further than this node knows yet.
+        // In a cluster, the log may extend further than this node knows yet.
         if log.is_sole_replica() {
             recorder.rewind_to(replica.seq).await.map_err(LogError::Failed)?;
         }
@@ -219,7 +219,7 @@ impl Engine {
         Ok(engine)
     }
 
-    /// In a cluster, first comes as far as the others are; then the clock goes on from what the log has.
+    /// Catches up with the cluster, if there is one, then resumes the clock from the log's latest timestamp.
     async fn finish_open(&self, node: NodeId, boot: u64) -> Result<(), LogError> {
         let shared = &self.shared;
         if !shared.log.is_sole_replica() {
@@ -231,8 +231,8 @@ impl Engine {
                 shared.log.watermark_at_open().filter(|watermark| watermark.seq > newest)
             {
                 return Err(LogError::Failed(format!(
-                    "the cluster's log ends at record {newest}, but records up to {seq} were acknowledged on this node: the others \
-                     have lost them"
+                    "the cluster's log ends at record {newest}, but records up to {seq} were acknowledged on this \
+                     node: the other nodes have lost them"
                 )));
             }
         }
@@ -245,11 +245,11 @@ impl Engine {
         Ok(())
     }
 
-    /// Submits one transaction and waits for its outcome: when this returns `Ok`, the commands are durable, have taken effect, and
-    /// [`Engine::state`] shows it. Dropping the future does not take the commands back.
+    /// Submits one transaction and waits for its outcome. On `Ok`, the commands are durable, applied, and visible in
+    /// [`Engine::state`]. Dropping the future does not cancel them.
     ///
-    /// Refusals of the engine's own: EAGAIN and ENOSPC when nothing was done; ETIMEDOUT, with the entry's id, when it is
-    /// not known what became of it.
+    /// The engine itself returns EAGAIN or ENOSPC when nothing was done, and ETIMEDOUT, with the entry's ID, when the
+    /// outcome is unknown.
     pub async fn submit(&self, by: Principal, commands: Vec<Command>) -> Result<Vec<Reply>, Refusal> {
         let (_seq, outcome) = self.submit_entry(by, commands).await?;
         outcome
@@ -264,78 +264,71 @@ impl Engine {
         }
     }
 
-    /// The newest state. Keep it as long as you like: it never changes, and writers go on beside it.
+    /// The newest state. It is immutable, and holding it does not block writers.
     pub fn state(&self) -> Arc<State> {
         self.shared.view.state()
     }
 
-    /// What is in the log after a record: at most `max` records, or the snapshot if they have been cut.
-    ///
-    /// # Errors
-    /// EIO: the log can't be read.
+    /// Up to `max` records after `after`, or the snapshot if they have been compacted. Fails with EIO if the log cannot
+    /// be read.
     pub async fn log_after(&self, after: u64, max: usize) -> Result<FeedResponse, Refusal> {
         let page = self.shared.feed.read_after(after, max).await;
-        page.map_err(|error| Refusal::fault(format!("the log can't be read: {error}")))
+        page.map_err(|error| Refusal::fault(format!("cannot read the log: {error}")))
     }
 
-    /// How long ago something was applied here last.
+    /// The time since this node last applied an entry.
     pub fn age(&self) -> Duration {
         self.shared.view.age()
     }
 
-    /// Up to where this node has applied the log, and what came of it.
+    /// This node's consistency checksum: its applied sequence number and state digest.
     pub fn claim(&self) -> ConsistencyChecksum {
         self.shared.view.claim()
     }
 
-    /// A hash over everything that was decided up to the entry `seq`, in hexadecimal, if that is the newest that was applied: the same on
-    /// all nodes, or one of them has gone wrong.
+    /// The hex digest of all outcomes up to the entry `seq`, if that is the newest applied entry. It is the same on all
+    /// nodes unless one has diverged.
     pub fn digest_of(&self, seq: u64) -> Option<String> {
         self.shared.view.digest_of(seq).map(|digest| digest.iter().map(|byte| format!("{byte:02x}")).collect())
     }
 
-    /// What this node's own hybrid clock shows; it goes on while nothing is submitted.
-    ///
-    /// # Errors
-    /// The clock of the machine can't be read.
+    /// This node's hybrid clock, which advances even while nothing is submitted. Fails if the system clock cannot be
+    /// read.
     pub fn time(&self) -> Result<HybridTime, ClockError> {
         self.shared.clock.peek()
     }
 
-    /// Why users can write nothing through this node, for want of room on its disk: a sentence.
+    /// A message if this node rejects users' writes because its disk is nearly full.
     pub fn disk_full_reason(&self) -> Option<String> {
         self.shared.log.disk_full_message()
     }
 
-    /// What the clock of the node that leads shows while it is asked, in milliseconds since the Unix epoch. None: nobody else leads.
-    ///
-    /// # Errors
-    /// It does not answer.
+    /// Queries the leader's wall clock, in milliseconds since the Unix epoch. Returns `None` unless another node is the
+    /// leader.
     pub async fn leader_clock(&self) -> Result<Option<u64>, AppendError> {
         self.shared.log.leader_clock().await
     }
 
-    /// The number of the newest applied entry; wakes at each change.
+    /// Watches the number of the newest applied entry.
     pub fn changes(&self) -> watch::Receiver<u64> {
         self.shared.view.changes()
     }
 
-    /// As [`Engine::changes`], for who looks at the whole state and need not be woken by each entry of many.
+    /// Like [`Engine::changes`], but rate-limited, for tasks that rescan the whole state.
     pub fn coalesced_changes(&self) -> ChangeWatch {
         ChangeWatch::new(self.changes())
     }
 
-    /// What happened after the entry `seq`: at most `max` events, and the rest of the last one's entry. Go on with the
+    /// Up to `max` events after the entry `seq`, plus the remaining events of the last one's entry. Continue from the
     /// last event's `seq`.
     pub fn events_after(&self, seq: u64, max: usize) -> Events {
         self.shared.view.events_after(seq, max)
     }
 
-    /// Returns when this node has applied everything that was committed anywhere before the call: up to which entry that is. It
-    /// asks the leader, and puts nothing into the log.
+    /// A read barrier: waits until this node has applied everything committed before the call, and returns that
+    /// sequence number. It queries the leader and appends nothing.
     ///
-    /// # Errors
-    /// EAGAIN: no majority has answered in time.
+    /// Fails with EAGAIN if no majority responds in time.
     pub async fn sync(&self) -> Result<u64, Refusal> {
         self.catch_up(self.shared.options.submit_timeout).await
     }
@@ -345,14 +338,14 @@ impl Engine {
             EngineFailure::Diverged(detail) => LogError::Damaged {
                 path: self.shared.log.path(),
                 detail,
-                advice: "it is made anew from the others".to_owned(),
+                advice: "it will be rebuilt from the other nodes".to_owned(),
             },
             EngineFailure::Version(detail) => LogError::Version { path: self.shared.log.path(), detail },
             other => LogError::Failed(other.to_string()),
         }
     }
 
-    /// Those who lead may be starting as well.
+    /// Catches up at startup, with retries, because the other nodes may be starting too.
     async fn catch_up_at_start(&self) -> Result<u64, LogError> {
         let mut deadline = tokio::time::Instant::now() + CATCH_UP_STALL_TIMEOUT;
         loop {
@@ -368,7 +361,7 @@ impl Engine {
             if now >= deadline {
                 return Err(LogError::Failed(refusal.message));
             }
-            tracing::warn!(%refusal, "waiting for the others");
+            tracing::warn!(%refusal, "waiting for the other nodes");
             tokio::time::sleep(CATCH_UP_RETRY_DELAY).await;
         }
     }
@@ -385,19 +378,18 @@ impl Engine {
             reached.map(drop).map_err(|_ended| Refusal::again("busy: the node is going down"))?;
             Ok(newest)
         };
-        let timed_out = |_| {
-            Refusal::again(format!("busy: no quorum: nothing was heard of the leader within {} s", timeout.as_secs()))
-        };
+        let timed_out =
+            |_| Refusal::again(format!("busy: no quorum: the leader did not respond within {} s", timeout.as_secs()));
         tokio::time::timeout(timeout, catching_up).await.map_err(timed_out)?
     }
 
-    /// How the log is at this moment, as far as this node knows.
+    /// The log's current health, as this node sees it.
     pub fn health(&self) -> Health {
         self.shared.log.health()
     }
 
-    /// Waits until the engine can't go on, and says why. The process must end then: what is in the log is safe, and a new start
-    /// finds it. Never returns after [`Engine::close`].
+    /// Waits for a fatal error. The process must then exit: the log is safe, and a restart recovers from it. Never
+    /// returns after [`Engine::close`].
     pub async fn failed(&self) -> EngineFailure {
         let mut failed = self.shared.failed.clone();
         let reason = match failed.wait_for(Option::is_some).await {
@@ -410,7 +402,7 @@ impl Engine {
         }
     }
 
-    /// The engine's own tasks, and whether each still runs; none when it is closed. One that ends is the engine's end.
+    /// The engine's tasks, and whether each is running. Empty once closed. The engine fails if any of them stops.
     pub fn tasks(&self) -> Vec<(&'static str, bool)> {
         let tasks = self.shared.tasks.lock().unwrap_or_else(PoisonError::into_inner);
         let Some(EngineTasks { appender, applier, snapshots, audit_writer, .. }) = &*tasks else { return Vec::new() };
@@ -419,57 +411,56 @@ impl Engine {
             .to_vec()
     }
 
-    /// The audit trail after the entry `seq`: at most `max` lines, up to what [`Engine::state`] shows now.
+    /// Up to `max` audit lines after the entry `seq`, current as of [`Engine::state`].
     pub async fn audit_after(&self, seq: u64, max: usize) -> Result<AuditLines, Refusal> {
         let applied = *self.shared.view.changes().borrow();
         match tokio::time::timeout(AUDIT_TIMEOUT, self.shared.audit_reader.read_after(seq, max, applied)).await {
-            Ok(lines) => lines.map_err(|error| Refusal::fault(format!("invalid answer from the disk: {error}"))),
+            Ok(lines) => lines.map_err(|error| Refusal::fault(format!("invalid response from the disk: {error}"))),
             Err(_elapsed) => Err(Refusal::again("busy: the audit trail is being written; try again")),
         }
     }
 
-    /// Has a snapshot of the state written with the next entry, which the next renewal of a lease is at the latest, and the log cut behind the one
-    /// before it: on this node alone.
+    /// Requests a local snapshot at the next entry, which is the next lease renewal at the latest. The log is then
+    /// compacted up to the previous snapshot.
     pub fn snapshot(&self) {
         self.shared.snapshot_requested.store(true, Ordering::Relaxed);
     }
 
-    /// Begins to read a backup of what [`Engine::state`] shows now.
-    ///
-    /// # Errors
-    /// EBUSY: as many are being read as can be at a time.
+    /// Streams a backup of the current state. Fails with EBUSY if too many are being read.
     pub fn backup(&self) -> Result<ChunkReader, Refusal> {
         let slot = self.shared.backup_slots.clone().try_acquire_owned().map_err(|_none| {
             Refusal::busy(format!(
-                "busy: {BACKUPS_MAX} backups are being read from this node, which is the most: try again"
+                "busy: the limit of {BACKUPS_MAX} concurrent backups from this node is reached: try again"
             ))
         })?;
         Ok(backup::stream(self.state(), slot))
     }
 
-    /// Ends it: takes no more submissions, lets those that are in the queue come through, closes the log. Bounded in time.
+    /// Stops accepting submissions, drains the queue, and closes the log, all in bounded time.
     pub async fn close(&self) {
         self.close_with(async {}).await;
     }
 
-    /// The same, and ends what brings the log here: when the queue has come through, which it can't without that, and before the log is closed.
+    /// Like [`Engine::close`], but also awaits `stop_transport`: after the queue has drained, which needs the
+    /// transport, and before the log is closed.
     pub async fn close_with(&self, stop_transport: impl Future<Output = ()>) {
-        // The queue ends when its last sender goes: submitters that are waiting for a place keep it open until they have it.
+        // The queue closes when its last sender is dropped. Submitters that are waiting for a slot keep it open until
+        // they get one.
         self.shared.submissions.lock().unwrap_or_else(PoisonError::into_inner).take();
         let tasks = self.shared.tasks.lock().unwrap_or_else(PoisonError::into_inner).take();
         let Some(EngineTasks { appender, applier, snapshots, audit_writer, final_snapshot }) = tasks else {
             return stop_transport.await;
         };
         if tokio::time::timeout(CLOSE_TIMEOUT, appender).await.is_err() {
-            tracing::warn!("closing with commands still on their way; the next start will show what became of them");
+            tracing::warn!("closing with commands still in flight; the next start will show their outcome");
         }
         stop_transport.await;
         drop(applier);
         self.stop_snapshots(snapshots, final_snapshot).await;
         self.save_events().await;
-        // It ends when the tasks that record are gone, and has written everything by then.
+        // The writer finishes its queue and exits once all recorders are dropped.
         if tokio::time::timeout(CLOSE_TIMEOUT, audit_writer).await.is_err() {
-            tracing::warn!("closing before the audit trail was written; the next start adds what is missing");
+            tracing::warn!("closing before the audit trail was flushed; the next start adds the missing lines");
         }
         self.shared.log.close().await;
     }
@@ -484,7 +475,7 @@ impl Engine {
         }
     }
 
-    /// Ends the snapshot task, after a last snapshot if this is a clean stop.
+    /// Stops the snapshot task, after a final snapshot if this is a clean stop.
     async fn stop_snapshots(&self, task: AbortOnDropHandle<()>, final_snapshot: FinalSnapshot) {
         if !self.shared.options.snapshot_at_close || self.shared.failed.borrow().is_some() {
             return;
@@ -499,30 +490,33 @@ impl Engine {
     }
 }
 
-/// A start whose number was used before would take its entries for repetitions of old ones.
+/// Rejects a reused start number, whose entries would be mistaken for duplicates of old ones.
 fn check_boot(state: &State, node: NodeId, boot: u64) -> Result<(), LogError> {
     match state.last_entry_of(node) {
         Some((last, _)) if last >= boot => Err(LogError::Copied(format!(
-            "this data folder is an old one: by it this is start {boot} of node {node}, and the log has entries of start {last}. If another machine goes on \
-             with a copy of it, end that one. Then have the node removed, and this machine join again; a worker, or a node alone, can go on when {last} is written into its file boot"
+            "this data directory is out of date: it says that this is start {boot} of node {node}, but the log has \
+             entries from start {last}. If another host is running a copy of it, stop that one. Then remove the node \
+             and let this host join again; a worker or a single node can instead continue once {last} is written to \
+             its file boot"
         ))),
         _ => Ok(()),
     }
 }
 
-/// What not every node can read must wait until the last one is upgraded.
+/// Rejects commands that some node cannot read until it is upgraded.
 fn check_formats(state: &State, commands: &[Command]) -> Result<(), Refusal> {
     let needed = commands.iter().map(Command::since).max().unwrap_or_default();
     match state.nodes().find(|node| node.entry_format < needed) {
         None => Ok(()),
         Some(node) => Err(Refusal::again(format!(
-            "busy: node '{}' runs blixard {}, which can't read this command yet (format {needed}): upgrade it first; nothing was done",
+            "busy: node '{}' runs blixard {}, which cannot read this command yet (format {needed}): upgrade it \
+             first; nothing was done",
             node.name, node.release
         ))),
     }
 }
 
-/// Runs a task of the engine; when it fails or panics, the engine has failed.
+/// Spawns an engine task. If it fails or panics, the engine fails.
 fn supervise<E: Into<EngineFailure>>(
     name: &'static str,
     task: impl Future<Output = Result<(), E>> + Send + 'static,
@@ -532,10 +526,10 @@ fn supervise<E: Into<EngineFailure>>(
         let reason = match AssertUnwindSafe(task).catch_unwind().await {
             Ok(Ok(())) => return,
             Ok(Err(cause)) => match cause.into() {
-                EngineFailure::Other(cause) => EngineFailure::Other(format!("the {name} can't go on: {cause}")),
+                EngineFailure::Other(cause) => EngineFailure::Other(format!("the {name} failed: {cause}")),
                 known => known,
             },
-            Err(_panic) => EngineFailure::Other(format!("the {name} has panicked; the trace has more")),
+            Err(_panic) => EngineFailure::Other(format!("the {name} panicked; see the daemon's log")),
         };
         tracing::error!("{name}: {reason}");
         failure_sender.send_if_modified(|failed| {

@@ -1,4 +1,4 @@
-//! What is true, and the way to change it: the handle that the tree and the agent share.
+//! The engine: the replicated state and its write path, behind a handle that the tree and the agent share.
 
 pub mod adapters;
 pub mod agent;
@@ -31,43 +31,46 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use state::{JobId, VmId};
 
-/// What only the host itself knows, for the files of the tree that show it. Implemented by the agent.
+/// Host-local data and operations that the tree exposes. Implemented by the agent.
 pub trait LocalHost: GuestAccess + Send + Sync + 'static {
     /// A VM's past console output, oldest first, bounded; empty if it never ran here.
     fn console_log(&self, vm: VmId) -> Result<Bytes, Refusal>;
     /// Opens a VM's serial console.
     fn console(&self, vm: VmId) -> BoxFuture<'static, Result<hypervisor::Console, Refusal>>;
-    /// A VM's disk in the form in which it moves to another node; None: there is none here.
+    /// A VM's disk, encoded for transfer to another node; `None` if it is not on this host.
     fn vm_disk(&self, vm: VmId) -> Result<Option<ChunkReader>, Refusal>;
     /// Export and write-back of disks; None if this host stores none.
     fn disks(&self) -> Option<&dyn local::vm_disks::VmDisks> {
         None
     }
-    /// Lines for `/vms/ID/stats`: what its machine here has used since it was started.
+    /// Lines for `/vms/ID/stats`: the VM's resource usage since it started on this host.
     fn vm_stats(&self, vm: VmId) -> BoxFuture<'static, Result<Vec<(&'static str, String)>, Refusal>>;
-    /// What an attempt of a job prints, from its beginning on; None: there is nothing of it on this host.
+    /// The output of a job attempt, from its start; `None` if the attempt is not on this host.
     fn job_output(
         &self,
         job: JobId,
         attempt: u64,
         stream: OutputStream,
     ) -> BoxFuture<'static, Result<Option<Box<dyn JobOutput>>, Refusal>>;
-    /// What an attempt of a job has left in its work folder, as a tar archive; None: there is nothing of it on this host.
+    /// The files that a job attempt left in its working directory, as a tar archive; `None` if the attempt is not on
+    /// this host.
     fn job_files(&self, job: JobId, attempt: u64) -> Result<Option<ChunkReader>, Refusal>;
-    /// Resolves when this attempt of a job runs here, which the log hears a little later. Of another host's, never.
+    /// Resolves when the attempt starts on this host, shortly before the log records it. Never resolves for another
+    /// host's attempt.
     fn job_started(&self, _job: JobId, _attempt: u64) -> BoxFuture<'static, ()> {
         Box::pin(std::future::pending())
     }
-    /// Lines for `/nodes/NAME/stats`: how busy this host is.
+    /// Lines for `/nodes/NAME/stats`: this host's load.
     fn node_stats(&self) -> Result<Vec<(&'static str, String)>, Refusal>;
-    /// Lines for `/nodes/NAME/status`: hypervisor, accelerator, what is missing, what could not be undone, the supervision tree.
+    /// Lines for `/nodes/NAME/status`: hypervisor, accelerator, missing prerequisites, failed cleanups and the
+    /// supervision tree.
     fn status(&self) -> Vec<(String, String)>;
     /// The check of published ports against this host.
     fn ports(&self) -> Option<&dyn PortCheck> {
         None
     }
-    /// A token with which one machine may join, and the SHA-256 of its secret.
+    /// Creates a single-use join token. Also returns the SHA-256 of its secret.
     fn invite(&self) -> Result<(String, [u8; 32]), Refusal>;
-    /// Sets the level of the trace, as `info` or `blixard::fs=debug`.
+    /// Sets the log filter, such as `info` or `blixard::fs=debug`.
     fn set_log_filter(&self, directive: &str) -> Result<(), Refusal>;
 }

@@ -1,4 +1,4 @@
-//! `/backup`: the whole state at one sequence number, for admins. A stream: it is made as it is read.
+//! `/backup`: the whole state at one sequence number, for admins. It is a stream, generated as it is read.
 
 use super::core::handles::{OpenContext, not_open_for};
 use super::core::table::RequestContext;
@@ -12,11 +12,10 @@ use tokio::sync::Mutex;
 
 struct BackupHandle {
     open: OpenContext,
-    /// None until the first read: whoever only opens it costs nothing.
+    /// Created at the first read, so that an open alone costs nothing.
     reader: Arc<Mutex<Option<ChunkReader>>>,
 }
 
-/// Opens it.
 pub(super) fn open(request: &RequestContext<'_>, _mode: OpenMode) -> Result<Arc<dyn Handle>, Refusal> {
     Ok(Arc::new(BackupHandle { open: OpenContext::of(request), reader: Arc::default() }))
 }
@@ -24,9 +23,9 @@ pub(super) fn open(request: &RequestContext<'_>, _mode: OpenMode) -> Result<Arc<
 impl Handle for BackupHandle {
     fn read(&self, _offset: u64, count: usize) -> Completion<Bytes> {
         let (open, reader) = (self.open.clone(), self.reader.clone());
-        // The role may have been another at the open.
+        // The user's role may have changed since the open.
         if !open.server.state().may(&open.caller.user, AccessTarget::Cluster, Operation::Administer) {
-            let message = format!("no permission to read 'backup': user '{}' is no admin any more", open.caller.user);
+            let message = format!("no permission to read 'backup': user '{}' is no longer an admin", open.caller.user);
             return Completion::Now(open.record_error(Err(Refusal::denied(message))));
         }
         Completion::Later(Box::pin(async move {

@@ -1,5 +1,5 @@
-//! `/err`: the last errors of each user, in whole sentences. Who reads it over the connection on which something was refused sees what was refused
-//! there: of programs that a user runs side by side each finds its own.
+//! `/err`: the full messages of each user's recent errors. If errors occurred on the reader's own connection, only
+//! those are shown, so each of a user's concurrent programs finds its own.
 
 use super::access::per_user::PerUser;
 use super::core::tree::Caller;
@@ -7,30 +7,31 @@ use crate::text::{Refusal, time::rfc3339};
 use std::collections::VecDeque;
 use std::sync::{Mutex, PoisonError};
 
-/// Sentences that are kept of each user.
+/// Messages kept per user.
 const MESSAGES_MAX: usize = 64;
-/// Users of whom sentences are kept; beyond it those of the one that erred longest ago go.
+/// Users whose messages are kept. Beyond this, the user with the least recent error is evicted.
 const USERS_MAX: usize = 1_024;
-/// A sentence, in bytes.
+/// Maximum length of a message.
 const MESSAGE_BYTES_MAX: usize = 2_048;
 
 #[derive(Debug, Default)]
 struct UserErrors {
     last_ms: u64,
-    /// Where each was refused, and the sentence.
+    /// Pairs of the originating connection and the message.
     messages: VecDeque<(String, String)>,
 }
 
-/// The last errors of all users.
+/// The recent errors of all users.
 #[derive(Debug, Default)]
 pub(super) struct RecentErrors(Mutex<PerUser<UserErrors, USERS_MAX>>);
 
 impl RecentErrors {
-    /// Keeps a refusal, at the time that the node's clock shows; None: it shows none.
+    /// Records an error. `now_ms` is `None` if the node's clock is unusable.
     pub(super) fn record(&self, caller: &Caller, refusal: &Refusal, now_ms: Option<u64>) {
         let mut users = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let user_errors = users.touch(caller);
-        // Later than the one before, if by a millisecond that has not come yet: a reader who compares sees that there is a new one.
+        // Timestamps strictly increase, even if that runs ahead of the clock, so a reader can detect a new error by
+        // comparing contents.
         user_errors.last_ms = now_ms.unwrap_or(0).max(user_errors.last_ms.saturating_add(1));
         let time =
             now_ms.map_or_else(|| format!("unknown-time-{}", user_errors.last_ms), |_| rfc3339(user_errors.last_ms));
@@ -42,7 +43,7 @@ impl RecentErrors {
         user_errors.messages.push_back((caller.from.clone(), format!("{time} {truncated}\n")));
     }
 
-    /// A user is no more; the next one of this name is somebody else.
+    /// Drops the errors of a deleted user, so that a new user with the same name does not see them.
     pub(super) fn forget(&self, user: &str) {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).forget(user);
     }
@@ -80,7 +81,7 @@ mod tests {
         assert_eq!(mine.lines().count(), MESSAGES_MAX);
         assert_eq!(mine.lines().last(), Some("1970-01-01T00:16:40.099Z number 99"));
         assert_eq!(errors.text_for(&user(1_500)), "1970-01-01T00:00:01.500Z one two\n");
-        assert_eq!(errors.text_for(&user(0)), "", "long ago");
+        assert_eq!(errors.text_for(&user(0)), "", "evicted");
         errors.forget("ann");
         assert_ne!(errors.text_for(&user(1_500)), "");
         errors.forget("none");
@@ -96,7 +97,7 @@ mod tests {
         }
         let lines = |from| errors.text_for(&ann(from)).lines().map(|line| line[25..].to_owned()).collect::<Vec<_>>();
         assert_eq!((lines("pid:1"), lines("pid:2")), (vec!["to pid:1".to_owned()], vec!["to pid:2".to_owned()]));
-        assert_eq!((lines("").len(), lines("pid:3").len()), (3, 3), "who looks around sees all");
+        assert_eq!((lines("").len(), lines("pid:3").len()), (3, 3), "a connection without errors sees all");
     }
 
     #[test]

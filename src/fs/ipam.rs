@@ -1,4 +1,4 @@
-//! `/ipam`: pools of addresses and their leases.
+//! `/ipam`: address pools and their leases.
 
 use super::core::table::{CloneFile, FileContent, FileDef, KindTable, ObjectMeta, RequestContext};
 use super::core::tree::OpenMode;
@@ -21,9 +21,9 @@ static FILES: &[FileDef] = &[
 static CLONE_FILE: CloneFile = CloneFile { right: Operation::Administer, command: new, usage };
 
 static OBJECT_FILES: &[FileDef] = &[
-    FileDef { number: 1, name: "ctl", content: FileContent::Ctl(VERBS), help: "verbs; reading it shows them" },
+    FileDef { number: 1, name: "ctl", content: FileContent::Ctl(VERBS), help: "control verbs; read it to list them" },
     FileDef { number: 2, name: "status", content: FileContent::Text(status), help: "key value lines" },
-    FileDef { number: 3, name: "leases", content: FileContent::Text(leases), help: "one line a lease" },
+    FileDef { number: 3, name: "leases", content: FileContent::Text(leases), help: "one line per lease" },
 ];
 
 fn by_id(state: &State, id: u64) -> Option<&Pool> {
@@ -65,7 +65,7 @@ static VERBS: &[Verb] = &[
     Verb {
         name: "delete",
         attributes: &[],
-        help: "remove the pool; not while addresses of it are leased",
+        help: "remove the pool; fails while it has leases",
         action: VerbAction::Command(|asked, _| Ok(Command::PoolDelete { name: pool(asked)?.name().to_owned() })),
     },
     Verb {
@@ -147,11 +147,11 @@ fn list(request: &RequestContext<'_>) -> Result<String, Refusal> {
 }
 
 fn usage(_state: &State) -> String {
-    "# Write attr=value here, one pool a line; read its number back on the same open file.\n\
+    "# Write attr=value here, one pool per line; read its number back from the same open file.\n\
      # name=NAME          letters a-z, digits, '.' and '-'; required\n\
-     # network=NETWORK    as 10.43.0.0/16 or fd00::/64; required\n\
-     # gateway=ADDRESS    the router's; default: the network's first\n\
-     # reserved=RANGES    never leased, as 10.43.0.2-10.43.0.9,10.43.1.1; default: none\n\
+     # network=NETWORK    such as 10.43.0.0/16 or fd00::/64; required\n\
+     # gateway=ADDRESS    the router's address; default: the first in the network\n\
+     # reserved=RANGES    never leased, such as 10.43.0.2-10.43.0.9,10.43.1.1; default: none\n\
      # dhcp=yes|no        serve leases by DHCP or DHCPv6; default: network-services in /status\n\
      # dns=yes|no         run a resolver on the gateway address; same default\n\
      # nat=yes|no         masquerade traffic that leaves the host; same default\n\
@@ -161,7 +161,7 @@ fn usage(_state: &State) -> String {
 
 fn parse_address(text: &str) -> Result<IpAddr, Refusal> {
     text.parse().map_err(|_| {
-        Refusal::invalid(format!("invalid address '{}': an address is as 10.43.0.1 or fd00::1", shown(text)))
+        Refusal::invalid(format!("invalid address '{}': expected an address such as 10.43.0.1 or fd00::1", shown(text)))
     })
 }
 
@@ -176,12 +176,12 @@ fn parse_ranges(text: &str) -> Result<Vec<(IpAddr, IpAddr)>, Refusal> {
 fn new(_request: &RequestContext<'_>, attrs: &[Attr], _mode: OpenMode) -> Result<Command, Refusal> {
     let known = [&["name", "network", "gateway", "reserved"], SERVICES].concat();
     let attributes = Attributes::new(attrs, &known, "ipam/new")?;
-    let missing =
-        |key: &str| Refusal::invalid(format!("invalid pool: {key}= is missing; reading ipam/new shows what it takes"));
+    let missing = |key: &str| Refusal::invalid(format!("invalid pool: {key}= is missing; read ipam/new for its usage"));
     let parse_name = |text: &str| name::check(text).map(|()| text.to_owned());
     let network = |text: &str| {
-        text.parse()
-            .map_err(|_| Refusal::invalid(format!("invalid network '{}': a network is as 10.43.0.0/16", shown(text))))
+        text.parse().map_err(|_| {
+            Refusal::invalid(format!("invalid network '{}': expected a network such as 10.43.0.0/16", shown(text)))
+        })
     };
     Ok(Command::PoolNew {
         name: attributes.parsed("name", parse_name)?.ok_or_else(|| missing("name"))?,

@@ -1,4 +1,4 @@
-//! `/`: the cluster's own files, and the directories of the kinds.
+//! `/`: the cluster-wide files and the directories of the object kinds.
 
 use super::core::table::{FileContent, FileDef, KindTable, RequestContext};
 use super::core::verbs::{Attributes, LocalAction, Verb, VerbAction};
@@ -7,7 +7,7 @@ use crate::engine::log::Role;
 use crate::engine::state::{ActualState, Command, ENTRY_FORMAT, Operation, RaftId, STATE_FORMAT, SettingsChanges};
 use crate::text::{Refusal, duration, kv::KeyValues, time::rfc3339, yes_no};
 
-/// The directories, in the order in which they are listed.
+/// The kind directories, in listing order.
 pub(super) static KINDS: &[&KindTable] = &[
     &super::vms::KIND,
     &super::nodes::KIND,
@@ -27,7 +27,7 @@ pub(super) static FILES: &[FileDef] = &[
         number: 4,
         name: "events",
         content: FileContent::Stream(events::open_all, Some(Operation::Read)),
-        help: "live: one line an event, from now on",
+        help: "live: one line per event, from now on",
     },
     FileDef {
         number: 5,
@@ -39,16 +39,21 @@ pub(super) static FILES: &[FileDef] = &[
         number: 6,
         name: "err",
         content: FileContent::Live(err),
-        help: "your last errors, newest last, in whole sentences",
+        help: "the full messages of your recent errors, newest last",
     },
     FileDef {
         number: 7,
         name: "sync",
         content: FileContent::Stream(streams::sync, None),
-        help: "a barrier: gives the number up to which this tree is now current",
+        help: "a read barrier: gives the sequence number up to which this tree is current",
     },
     FileDef { number: 8, name: "clock", content: FileContent::Live(clock), help: "the hybrid logical clock" },
-    FileDef { number: 9, name: "me", content: FileContent::Live(me), help: "who the server takes you for" },
+    FileDef {
+        number: 9,
+        name: "me",
+        content: FileContent::Live(me),
+        help: "your user, role and authentication method",
+    },
     FileDef {
         number: 10,
         name: "backup",
@@ -58,12 +63,12 @@ pub(super) static FILES: &[FileDef] = &[
     FileDef { number: 11, name: "ctl", content: FileContent::Ctl(VERBS), help: "cluster verbs; read it for them" },
 ];
 
-/// What can be done to the cluster as a whole; the rest is done to its nodes and users.
+/// The cluster-wide verbs. All other administration goes through the ctl files of nodes and users.
 static VERBS: &[Verb] = &[
     Verb {
         name: "snapshot",
         attributes: &[],
-        help: "write a snapshot of the state now, and cut the log of this node behind the one before",
+        help: "write a snapshot now, and discard this node's log up to the previous snapshot",
         action: VerbAction::Local(snapshot),
     },
     Verb {
@@ -85,7 +90,9 @@ fn set(_request: &RequestContext<'_>, attributes: &Attributes<'_>) -> Result<Com
 fn snapshot(request: &RequestContext<'_>, _attributes: &Attributes<'_>) -> Result<LocalAction, Refusal> {
     let engine = request.server.engine().clone();
     if engine.health().role == Role::Worker {
-        return Err(Refusal::busy("busy: this node is a worker and has no log: write this to the ctl of a member"));
+        return Err(Refusal::busy(
+            "busy: this node is a worker and has no log; write this to the ctl of a voter or learner",
+        ));
     }
     Ok(Box::new(move || {
         engine.snapshot();
@@ -93,25 +100,24 @@ fn snapshot(request: &RequestContext<'_>, _attributes: &Attributes<'_>) -> Resul
     }))
 }
 
-/// What is said of two or four.
+/// The warning in `/status` for an even number of voters.
 const EVEN_VOTERS_WARNING: &str =
-    "an even number of voters survives no more failures than one less: let one more in, or demote one";
+    "an even number of voters tolerates no more failures than one fewer: add a voter or demote one";
 
 fn readme(_request: &RequestContext<'_>) -> Result<String, Refusal> {
     let mut text = String::from(
-        "This tree is Blixard: what ls, cat and echo can't do, it can't do.\n\
-         \n\
-         id=$(blixard new vms name=web image=tiny cpus=1 memory=128M)     make a VM\n\
+        "This is a Blixard cluster. Read files to see its state; write to ctl files to change it.\n\n\
+         id=$(blixard new vms name=web image=tiny cpus=1 memory=128M)     create a VM\n\
          exec 3<>vms/new; echo image=tiny >&3; read id <&3                the same by hand\n\
          echo start > vms/$id/ctl; cat vms/$id/wait                       start it; wait until it runs\n\
-         cat vms/web/status; cat vms/web/log                              look at it\n\
+         cat vms/web/status; cat vms/web/log                              inspect it\n\
          echo stop > vms/web/ctl; cat vms/web/wait; rmdir vms/$id         stop it; delete it\n\
-         blixard run 'uname -a' --follow                                  a command, somewhere in the cluster\n\
-         tail -n 1 err                                                    why the last write was refused\n\
-         \n\
-         A ctl shows its verbs when it is read, and a `new` what it takes. Attributes are attr=value;\n\
-         quotes for spaces: 'it''s'. All lines of one write take effect, or none. Names are links to numbers.\n\
-         Verbs of VMs, jobs and nodes take version=N (only if status shows that) and id=KEY (only once).\n\n",
+         blixard run 'uname -a' --follow                                  run a command in the cluster\n\
+         tail -n 1 err                                                    why the last write failed\n\n\
+         Read a ctl file for its verbs, and a `new` file for its attributes. Attributes are attr=value;\n\
+         quote spaces: 'it''s'. All lines of one write take effect, or none. Names are links to numbers.\n\
+         Verbs of VMs, jobs and nodes take version=N (only if status shows that version) and id=KEY (apply only \
+         once).\n\n",
     );
     let mut section = |dir: &str, files: &[FileDef]| {
         for file in files {
@@ -146,7 +152,7 @@ fn status(request: &RequestContext<'_>) -> Result<String, Refusal> {
     let health = request.server.engine().health();
     let leader = health.leader.and_then(|raft| state.node_by_raft_id(RaftId(raft)));
     let voters = state.voters().count();
-    // Leases are renewed by entries, so that the newest is never old where entries come.
+    // Lease renewals are log entries, so the newest entry is always recent while commits are arriving.
     let age_s = request.server.engine().age().as_secs();
     let text = KeyValues::new()
         .line("cluster", state.cluster().unwrap_or("-"))

@@ -1,4 +1,4 @@
-//! `/users`: who is known, and what they may do.
+//! `/users`: the users and their permissions.
 
 use super::core::table::{CloneFile, FileContent, FileDef, KindTable, ObjectMeta, RequestContext};
 use super::core::tree::OpenMode;
@@ -7,7 +7,7 @@ use crate::engine::state::{Command, ObjectKind, Operation, Role, State, User, Us
 use crate::text::{Attr, Refusal, attrs::shown, columns::Table, kv::KeyValues, name, time::rfc3339};
 
 static FILES: &[FileDef] = &[
-    FileDef { number: 1, name: "list", content: FileContent::Text(list), help: "one line a user" },
+    FileDef { number: 1, name: "list", content: FileContent::Text(list), help: "one line per user" },
     FileDef {
         number: 2,
         name: "new",
@@ -19,7 +19,7 @@ static FILES: &[FileDef] = &[
 static CLONE_FILE: CloneFile = CloneFile { right: Operation::Administer, command: new, usage };
 
 static OBJECT_FILES: &[FileDef] = &[
-    FileDef { number: 1, name: "ctl", content: FileContent::Ctl(VERBS), help: "verbs; reading it shows them" },
+    FileDef { number: 1, name: "ctl", content: FileContent::Ctl(VERBS), help: "control verbs; read it to list them" },
     FileDef { number: 2, name: "status", content: FileContent::Text(status), help: "key value lines" },
 ];
 
@@ -53,15 +53,14 @@ static VERBS: &[Verb] = &[
     Verb {
         name: "set",
         attributes: &["role", "uid", "within"],
-        help: "change the role, the uid, or the VMs that the user is confined to: within=vms/1,vms/2, or within='' for none",
+        help: "change the role, the uid, or the VMs that the user is confined to: within=vms/1,vms/2, or within='' for \
+             none",
         action: VerbAction::Command(|asked, attributes| {
             let name = user(asked)?.name.clone();
             let (role, uid) = (attributes.parsed("role", str::parse)?, attributes.number("uid")?);
             let within = attributes.parsed("within", |text| parse_within(asked.state, text))?;
             if role.is_none() && uid.is_none() && within.is_none() {
-                return Err(Refusal::invalid(
-                    "invalid set: there is no attribute to change; role, uid and within can be",
-                ));
+                return Err(Refusal::invalid("invalid set: give at least one of role, uid and within"));
             }
             Ok(Command::UserChange { name, role, uid, within })
         }),
@@ -69,7 +68,7 @@ static VERBS: &[Verb] = &[
     Verb {
         name: "revoke",
         attributes: &["cert"],
-        help: "take the certificate cert=SERIAL no more, and end the connections that came in by it",
+        help: "revoke the certificate cert=SERIAL and close the connections that use it",
         action: VerbAction::Command(|asked, attributes| {
             let missing =
                 || Refusal::invalid("invalid revoke: cert= is missing; 'blixard ca list' shows the serial numbers");
@@ -80,16 +79,16 @@ static VERBS: &[Verb] = &[
     Verb {
         name: "delete",
         attributes: &[],
-        help: "forget the user, and end their connections; their objects stay, and are the next one's of this name",
+        help: "delete the user and close their connections; their objects stay, and pass to the next user with this name",
         action: VerbAction::Command(|asked, _| Ok(Command::UserDelete { name: user(asked)?.name.clone() })),
     },
 ];
 
-/// The VMs of `within=`: paths of their directories, by number or name.
+/// Parses `within=`: a list of VM directories, by id or name.
 fn parse_within(state: &State, text: &str) -> Result<Vec<VmId>, Refusal> {
     let resolve_vm = |path: &str| {
         let name = path.trim_matches('/').strip_prefix("vms/").ok_or_else(|| {
-            Refusal::invalid(format!("invalid path '{}': within= takes VMs, as vms/1,vms/web", shown(path)))
+            Refusal::invalid(format!("invalid path '{}': within= takes VMs, such as vms/1,vms/web", shown(path)))
         })?;
         let numbered = name.parse().ok().map(VmId).filter(|id| state.vm(*id).is_some());
         let found = numbered.or_else(|| state.vm_named(name).map(|vm| vm.id));
@@ -98,7 +97,7 @@ fn parse_within(state: &State, text: &str) -> Result<Vec<VmId>, Refusal> {
     text.split(',').filter(|path| !path.is_empty()).map(resolve_vm).collect()
 }
 
-/// As `within=` has it; None: not confined.
+/// The user's VMs in the syntax of `within=`; `None` if the user is not confined.
 pub(super) fn within(state: &State, user: &str) -> Option<String> {
     let paths = |within: &[VmId]| within.iter().map(|id| format!("vms/{id}")).collect::<Vec<_>>().join(",");
     state.confined_vms(user).map(paths)
@@ -133,18 +132,18 @@ fn list(request: &RequestContext<'_>) -> Result<String, Refusal> {
 }
 
 fn usage(_state: &State) -> String {
-    "# Write attr=value here, one user a line; read the number back on the same open file.\n\
+    "# Write attr=value here, one user per line; read the number back from the same open file.\n\
      # name=NAME    letters a-z, digits, '.' and '-'; required\n\
-     # role=viewer  viewer (reads), operator (makes objects and changes their own), admin (everything)\n\
-     # uid=UID      who that is on the nodes; default: nobody\n\
-     # within=VMS   all that the user sees, as vms/1,vms/2; default: everything\n"
+     # role=viewer  viewer (reads), operator (creates objects and changes their own), admin (everything)\n\
+     # uid=UID      the user's Unix uid on the nodes; default: none\n\
+     # within=VMS   confine the user to these VMs, such as vms/1,vms/2; default: not confined\n"
         .to_owned()
 }
 
 fn new(request: &RequestContext<'_>, attrs: &[Attr], _mode: OpenMode) -> Result<Command, Refusal> {
     let attributes = Attributes::new(attrs, &["name", "role", "uid", "within"], "users/new")?;
     let parse_name = |text: &str| name::check(text).map(|()| text.to_owned());
-    let missing = || Refusal::invalid("invalid user: name= is missing; reading users/new shows what it takes");
+    let missing = || Refusal::invalid("invalid user: name= is missing; read users/new for its usage");
     let name = attributes.parsed("name", parse_name)?.ok_or_else(missing)?;
     let role = attributes.parsed("role", str::parse)?.unwrap_or(Role::Viewer);
     let uid = attributes.number("uid")?;

@@ -1,5 +1,5 @@
-//! The host's side of the channel: commands in the guest. Whatever the guest answers is bounded, and nothing of it is believed beyond its own
-//! commands' output and ends.
+//! The host's client for the guest agent. Every response is bounded in size, and the guest is trusted only for its own
+//! commands' output and exit status.
 
 use super::exec_protocol::{GuestCommandSpec, GuestExit};
 use super::session::{SessionSpec, WindowSize};
@@ -10,16 +10,17 @@ use bytes::Bytes;
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite};
 
-/// How long a guest may take to answer what it knows: an emulated one on a busy host.
+/// The timeout for non-blocking requests. It allows for an emulated guest on a busy host.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
-/// How often a guest is asked whether it is still there.
+/// The interval between liveness probes.
 const PROBE_INTERVAL: Duration = Duration::from_secs(60);
-/// So many questions in a row a guest that works may leave unanswered: one whose processors and memory are all taken, on a busy host.
+/// This many consecutive failed probes mean that the guest hangs. A working guest can miss a few if its CPUs and memory
+/// are exhausted and the host is busy.
 const FAILED_PROBES_MAX: u32 = 5;
-/// The longest line that a guest says, in bytes.
+/// The longest line accepted from a guest.
 const LINE_BYTES_MAX: u32 = 4_096;
 
-/// A guest that answers.
+/// A connection to a guest agent.
 pub struct GuestClient(Client);
 
 impl std::fmt::Debug for GuestClient {
@@ -28,7 +29,7 @@ impl std::fmt::Debug for GuestClient {
     }
 }
 
-/// A command in it.
+/// A command running in a guest.
 pub struct GuestCommandHandle {
     number: u64,
     ctl: ClientFile,
@@ -44,11 +45,11 @@ pub struct SessionLease {
 }
 
 impl GuestClient {
-    /// Waits until the guest is there, however long that takes: the caller sets the deadline. `resumes`: somebody may have talked with it
-    /// over this channel before.
+    /// Waits for the guest agent, without a timeout: the caller sets the deadline. Set `resumes` if the channel may
+    /// have carried an earlier connection.
     ///
     /// # Errors
-    /// The channel has ended, or what is at its other end is no agent.
+    /// The channel closed, or the peer is not a guest agent.
     pub async fn connect(
         stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
         resumes: bool,
@@ -58,12 +59,13 @@ impl GuestClient {
         Client::from_stream(stream, MSIZE).await.map(GuestClient)
     }
 
-    /// Resolves when the channel has ended.
+    /// Resolves when the channel has closed.
     pub async fn closed(&self) {
         self.0.closed().await;
     }
 
-    /// Resolves when the guest has answered nothing for some minutes, not even that it is there. To its machine one that hangs is one that works.
+    /// Resolves when the guest has failed its liveness probes for several minutes. The hypervisor cannot distinguish a
+    /// hung guest from a working one.
     pub async fn wait_until_unresponsive(&self) {
         let mut failed_probes = 0;
         while failed_probes < FAILED_PROBES_MAX {
@@ -73,18 +75,12 @@ impl GuestClient {
         }
     }
 
-    /// A verb of its `ctl`.
-    ///
-    /// # Errors
-    /// It refuses, or does not answer.
+    /// Writes a verb to the guest's `ctl`.
     pub async fn write_ctl(&self, verb: &str) -> Result<(), ClientError> {
         self.0.open("ctl", open::WRITE_ONLY).await?.write_with_timeout(Some(REQUEST_TIMEOUT), 0, verb.as_bytes()).await
     }
 
-    /// Starts a command. It ends with this conversation at the latest.
-    ///
-    /// # Errors
-    /// It refuses, or does not answer.
+    /// Starts a job. The guest kills it when this connection closes.
     pub async fn start(&self, spec: &GuestCommandSpec) -> Result<GuestCommandHandle, ClientError> {
         let new = self.0.open("exec/new", open::READ_WRITE).await?;
         self.start_with(&new, &spec.print()).await
@@ -103,7 +99,8 @@ impl GuestClient {
         new.write_with_timeout(Some(REQUEST_TIMEOUT), 0, line.as_bytes()).await?;
         let reply = new.read_some(0, LINE_BYTES_MAX, Some(REQUEST_TIMEOUT)).await?;
         let number = std::str::from_utf8(&reply).ok().and_then(|reply| reply.trim_end().parse().ok());
-        let number = number.ok_or_else(|| ClientError::Protocol("a guest's command has no number".to_owned()))?;
+        let number =
+            number.ok_or_else(|| ClientError::Protocol("the guest did not return a command number".to_owned()))?;
         let open = async |name: &str, flags: u32| self.0.open(&format!("exec/{number}/{name}"), flags).await;
         Ok(GuestCommandHandle {
             number,
@@ -117,31 +114,22 @@ impl GuestClient {
 }
 
 impl GuestCommandHandle {
-    /// Its number in its guest.
+    /// The command's number in the guest.
     pub fn number(&self) -> u64 {
         self.number
     }
 
-    /// A signal to all of it.
-    ///
-    /// # Errors
-    /// The guest does not answer.
+    /// Signals all of the command's processes.
     pub async fn signal(&self, signal: u8) -> Result<(), ClientError> {
         self.write_ctl(&format!("signal {signal}")).await
     }
 
-    /// Changes the size of a session's terminal.
-    ///
-    /// # Errors
-    /// It has no terminal, or the guest does not answer.
+    /// Resizes a session's terminal. Fails if the session has none.
     pub async fn resize(&self, size: WindowSize) -> Result<(), ClientError> {
         self.write_ctl(&format!("resize {size}")).await
     }
 
-    /// Its input is complete.
-    ///
-    /// # Errors
-    /// The guest does not answer.
+    /// Closes stdin.
     pub async fn close_stdin(&self) -> Result<(), ClientError> {
         self.write_ctl("end").await
     }
@@ -150,10 +138,10 @@ impl GuestCommandHandle {
         self.ctl.write_with_timeout(Some(REQUEST_TIMEOUT), 0, verb.as_bytes()).await
     }
 
-    /// Gives it what belongs at this offset of its input, and waits until it has all of it, however long that takes.
+    /// Writes to stdin at `offset` and waits, without a timeout, until the command has accepted every byte.
     ///
     /// # Errors
-    /// It reads no more (EPIPE), or the guest is gone.
+    /// The command has closed its stdin, or the connection is lost.
     pub async fn write_stdin(&self, offset: u64, bytes: &[u8]) -> Result<(), ClientError> {
         let mut position = offset;
         for chunk in bytes.chunks(self.input.write_max().max(1)) {
@@ -163,29 +151,20 @@ impl GuestCommandHandle {
         Ok(())
     }
 
-    /// What it prints from this offset on, when there is something. Nothing: that was all. What came before is not there any more.
-    ///
-    /// # Errors
-    /// The guest is gone.
+    /// Waits for stdout at `offset`; empty means end of output. The guest discards everything before `offset`.
     pub async fn read_stdout(&self, offset: u64) -> Result<Bytes, ClientError> {
         self.read_stdout.read(offset).await
     }
 
-    /// The same of its standard error.
-    ///
-    /// # Errors
-    /// The guest is gone.
+    /// Like [`GuestCommandHandle::read_stdout`], for stderr.
     pub async fn read_stderr(&self, offset: u64) -> Result<Bytes, ClientError> {
         self.read_stderr.read(offset).await
     }
 
-    /// Waits for its end.
-    ///
-    /// # Errors
-    /// The guest is gone, or what it says makes no sense.
+    /// Waits for the command to exit.
     pub async fn wait(&self) -> Result<GuestExit, ClientError> {
         let reply = self.wait.read_some(0, LINE_BYTES_MAX, None).await?;
         let ended = std::str::from_utf8(&reply).ok().and_then(|reply| GuestExit::parse(reply.trim_end()));
-        ended.ok_or_else(|| ClientError::Protocol("how a guest's command has ended makes no sense".to_owned()))
+        ended.ok_or_else(|| ClientError::Protocol("the guest returned a malformed exit status".to_owned()))
     }
 }

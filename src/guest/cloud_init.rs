@@ -12,10 +12,10 @@ pub const WAIT_ARGUMENT: &str = "wait-cloud-init";
 pub const RUNNING_LINE: &[u8] = b"running\n";
 /// Where the seed's boothook installs the agent.
 const AGENT_PATH: &str = "/run/blixard-guest/blixard-guest";
-/// The most output that is read.
+/// The maximum amount of output that is read.
 const OUTPUT_BYTES_MAX: usize = 1 << 20;
 
-/// What is known about cloud-init in a guest.
+/// The state of cloud-init in a guest.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum CloudInitProgress {
     /// It has not finished.
@@ -33,10 +33,7 @@ pub struct CloudInitWatch {
 }
 
 impl CloudInitWatch {
-    /// Starts the command.
-    ///
-    /// # Errors
-    /// The guest does not respond.
+    /// Starts the command in the guest.
     pub async fn start(guest: &GuestClient) -> Result<CloudInitWatch, ClientError> {
         let argv = vec![AGENT_PATH.to_owned(), WAIT_ARGUMENT.to_owned()];
         let command =
@@ -44,8 +41,8 @@ impl CloudInitWatch {
         Ok(CloudInitWatch { command, output: Vec::new() })
     }
 
-    /// Waits for the next change, without a deadline. [`CloudInitProgress::Running`] comes at most once, and is the only value
-    /// that another one follows.
+    /// Waits for the next change, without a deadline. [`CloudInitProgress::Running`] comes at most once, and is the
+    /// only value that another one follows.
     ///
     /// # Errors
     /// The connection to the guest ended, or the command was killed.

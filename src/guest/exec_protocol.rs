@@ -1,24 +1,24 @@
-//! A command for a guest, and how it has ended: each a line, printed at one end and parsed at the other.
+//! The guest exec protocol: a command and its exit status, each encoded as one line.
 
 use crate::text::{Refusal, attrs, attrs::quote, size};
 
-/// A command that a guest is to run.
+/// A command to run in a guest.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct GuestCommandSpec {
-    /// The program and its words.
+    /// The program and its arguments.
     pub argv: Vec<String>,
-    /// Variables beside those that every command has.
+    /// Environment variables in addition to the defaults.
     pub env: Vec<(String, String)>,
-    /// Where it begins: absolute. Made if it is not there.
+    /// The absolute working directory. It is created if missing.
     pub dir: String,
-    /// So much may be written to that folder, in bytes, which is then in memory and the command's alone; None: as it is.
+    /// If set, `dir` becomes a private tmpfs of this size.
     pub disk_bytes: Option<u64>,
-    /// Is there something for it to read?
+    /// Whether stdin is a pipe rather than `/dev/null`.
     pub has_stdin: bool,
 }
 
 impl GuestCommandSpec {
-    /// As `exec/new` takes it.
+    /// Formats the line that is written to `exec/new`.
     pub fn print(&self) -> String {
         let mut line: Vec<String> = self.argv.iter().map(|word| format!("arg={}", quote(word))).collect();
         line.extend(self.env.iter().map(|(name, value)| format!("env={}", quote(&format!("{name}={value}")))));
@@ -28,10 +28,7 @@ impl GuestCommandSpec {
         line.join(" ")
     }
 
-    /// From such a line.
-    ///
-    /// # Errors
-    /// EINVAL: what is wrong with it.
+    /// Parses a line from [`GuestCommandSpec::print`]. Fails with EINVAL.
     pub fn parse(line: &str) -> Result<GuestCommandSpec, Refusal> {
         let mut spec = GuestCommandSpec { dir: "/".to_owned(), ..GuestCommandSpec::default() };
         for attr in attrs::parse_words(line)? {
@@ -40,56 +37,55 @@ impl GuestCommandSpec {
                 "arg" => spec.argv.push(value),
                 "env" => {
                     let pair = value.split_once('=').map(|(name, value)| (name.to_owned(), value.to_owned()));
-                    spec.env.push(pair.ok_or_else(|| Refusal::invalid("invalid env=: it is NAME=VALUE"))?);
+                    spec.env.push(pair.ok_or_else(|| Refusal::invalid("invalid env=: expected NAME=VALUE"))?);
                 }
                 "dir" => spec.dir = value,
                 "disk" => spec.disk_bytes = Some(size::parse(&value)?),
                 "in" => spec.has_stdin = value == "open",
-                other => return Err(Refusal::invalid(format!("invalid word '{}'", attrs::shown(other)))),
+                other => return Err(Refusal::invalid(format!("invalid attribute '{}'", attrs::shown(other)))),
             }
         }
         if spec.argv.first().is_none_or(String::is_empty) || !spec.dir.starts_with('/') {
-            return Err(Refusal::invalid("invalid command: it has a program, arg=, and an absolute dir="));
+            return Err(Refusal::invalid("invalid command: it needs a program in arg= and an absolute dir="));
         }
         Ok(spec)
     }
 }
 
-/// How a command in a guest has ended.
+/// How a guest command terminated.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum GuestExitReason {
-    /// By itself, with this code.
+    /// It exited with this code.
     Code(u8),
-    /// By this signal.
+    /// It was killed by this signal.
     Signal(u8),
-    /// It never ran: a sentence.
+    /// It could not be started; holds the error message.
     SpawnFailed(String),
 }
 
-/// What a command has used, with all processes that it has waited for (wait4(2)).
+/// The resource usage of a command and all processes that it waited for (wait4(2)).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct GuestUsage {
-    /// Time on the guest's CPUs, in milliseconds.
+    /// Guest CPU time, user plus system.
     pub cpu_ms: u64,
-    /// The most memory that one of them had, in bytes.
+    /// The largest peak resident set size of any one process.
     pub memory_peak_bytes: u64,
 }
 
-/// How it has ended, and what is known beside that.
+/// The exit status of a guest command, with related details.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct GuestExit {
-    /// How.
     pub reason: GuestExitReason,
-    /// The guest's kernel has ended processes for want of memory while it ran.
+    /// The guest's OOM killer killed a process while the command ran.
     pub out_of_memory: bool,
-    /// There is something in the folder in which it began.
+    /// The working directory is not empty.
     pub leaves_files: bool,
-    /// None: it never ran.
+    /// None if the command never ran.
     pub usage: Option<GuestUsage>,
 }
 
 impl GuestExit {
-    /// As `wait` gives it, without a newline.
+    /// Formats the line that `wait` returns, without the newline.
     pub fn print(&self) -> String {
         let reason = match &self.reason {
             GuestExitReason::Code(code) => format!("code={code}"),
@@ -102,7 +98,7 @@ impl GuestExit {
         std::iter::once(reason.as_str()).chain(flags).chain(usage.as_deref()).collect()
     }
 
-    /// None: it makes no sense.
+    /// Returns None if the line is malformed.
     pub fn parse(line: &str) -> Option<GuestExit> {
         let words = attrs::parse_line(line).ok()?;
         let (reason, rest) = words.split_first()?;

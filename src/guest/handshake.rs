@@ -1,14 +1,17 @@
-//! How two ends find each other over a channel that knows no connections: a virtio-serial port, on which the bytes of an earlier
-//! conversation may still lie, in both directions, and on which neither hears for sure that the other one has begun anew.
+//! The handshake that synchronizes host and guest on a connectionless channel.
+//!
+//! A virtio-serial port may still hold bytes of an earlier connection in both directions, and neither side reliably
+//! learns that the other has restarted.
 //!
 //! ```text
-//!   guest                                   host
-//!     │ ◀──────────────── so many zeros that they end any message   (only if there was a conversation before)
-//!     │ ◀───────────────────── "\nanybody?\n" │  lost with what lay there, if the guest was in a conversation; then it comes by itself
-//!     │ "\nblixard guest 1\n" ─────────────▶ │  until this line comes, nothing counts; the number is the version of what follows
-//!     │ ◀──────────────── "\nhello MARKER\n" │  until this line comes, nothing counts
-//!     │ "\nhello MARKER\n" ────────────────▶ │  until this very line comes, nothing counts
-//!     │ ◀─────────────── 9P ───────────────▶ │
+//! guest                             host
+//!   │ ◀──────────────────────── zeros │  on reconnect only: enough to end any partial message
+//!   │ ◀────────────── "\nanybody?\n" ─│  probe; a guest that was connected loses it with the
+//!   │                                 │  stale bytes, and then sends its banner unprompted
+//!   │─ "\nblixard guest 1\n" ───────▶ │  banner with the protocol version; earlier input is skipped
+//!   │ ◀─────────── "\nhello NONCE\n" ─│  earlier input is skipped
+//!   │─ "\nhello NONCE\n" ───────────▶ │  input is skipped until this exact line
+//!   │ ◀───────────── 9P ────────────▶ │
 //! ```
 
 use super::MSIZE;
@@ -16,25 +19,27 @@ use std::io;
 use std::time::Duration;
 use tokio::io::{AsyncBufRead, AsyncBufReadExt, AsyncRead, AsyncWrite, AsyncWriteExt, BufReader};
 
-/// What the guest says whenever it is ready for a conversation, before its version.
+/// The guest sends this, followed by its version, whenever it is ready for a connection.
 const BANNER: &str = "blixard guest";
-/// The version of the tree and of the lines in it: another one is needed when a host and a guest would misunderstand each other.
+/// The version of the guest's tree and line formats. Change it when an old peer would misinterpret them.
 const VERSION: &str = "1";
-/// What the host asks of one that has said so to somebody else.
+/// Asks the guest to resend a banner that an earlier host consumed.
 const PROBE: &str = "anybody?";
-/// What both say to begin one.
+/// The prefix of the line that the host sends and the guest echoes.
 const HELLO: &str = "hello ";
-/// The end of a line that is looked at, in bytes: longer ones are none of ours.
+/// Longer lines cannot be part of the handshake and are skipped.
 const LINE_BYTES_MAX: usize = 128;
-/// What is passed over at most before the other end is given up, in bytes: far more than channels hold.
+/// The handshake fails after skipping this much input, which is far more than a channel buffers.
 const SKIPPED_BYTES_MAX: usize = 16 << 20;
-/// How long a guest that has invited may take to greet back. One that has begun anew in between has lost the greeting, and never does.
+/// How long a guest may take to echo the hello after its banner. A guest that restarted in between has lost the hello
+/// and never replies.
 const ECHO_TIMEOUT: Duration = Duration::from_secs(45);
 
-/// The host's side. `resumes`: there may have been a conversation before. The caller says how long a guest may take to come.
+/// Performs the host's side of the handshake. Set `resumes` if the channel may have carried an earlier connection. The
+/// caller sets the deadline for the guest's banner.
 ///
 /// # Errors
-/// The channel has ended, nothing on it makes sense, or the guest falls silent half-way.
+/// The channel closed, the peer sent only garbage or another version, or the guest stopped responding halfway.
 pub async fn connect<S: AsyncRead + AsyncWrite + Unpin>(stream: S, resumes: bool) -> io::Result<BufReader<S>> {
     let mut nonce = [0_u8; 16];
     rustix::rand::getrandom(&mut nonce, rustix::rand::GetRandomFlags::empty())?;
@@ -48,21 +53,19 @@ pub async fn connect<S: AsyncRead + AsyncWrite + Unpin>(stream: S, resumes: bool
     let version = banner.trim_start_matches(BANNER).trim_start();
     if version != VERSION {
         let message = format!(
-            "the agent in its image has version '{version}', and this blixard knows {VERSION}: make the image anew"
+            "the guest agent in the image has version '{version}', but this blixard supports {VERSION}: rebuild the \
+             image"
         );
         return Err(io::Error::new(io::ErrorKind::InvalidData, message));
     }
     let hello = format!("{HELLO}{nonce}");
     stream.write_all(format!("\n{hello}\n").as_bytes()).await?;
-    let timed_out = |_| io::Error::new(io::ErrorKind::TimedOut, "its agent was there, and does not greet back");
+    let timed_out = |_| io::Error::new(io::ErrorKind::TimedOut, "the guest agent did not complete the handshake");
     tokio::time::timeout(ECHO_TIMEOUT, skip_to_line(&mut stream, |line| line == hello)).await.map_err(timed_out)??;
     Ok(stream)
 }
 
-/// The guest's side: resolves when a host has greeted.
-///
-/// # Errors
-/// The channel has ended.
+/// Performs the guest's side of the handshake. Resolves when a host has sent its hello.
 pub async fn accept<S: AsyncRead + AsyncWrite + Unpin>(stream: S) -> io::Result<BufReader<S>> {
     let mut stream = BufReader::new(stream);
     loop {
@@ -75,7 +78,7 @@ pub async fn accept<S: AsyncRead + AsyncWrite + Unpin>(stream: S) -> io::Result<
     }
 }
 
-/// Passes over everything up to such a line.
+/// Skips input up to the first line that satisfies `wanted`, and returns that line.
 async fn skip_to_line(stream: &mut (impl AsyncBufRead + Unpin), wanted: impl Fn(&str) -> bool) -> io::Result<String> {
     let (mut line, mut skipped) = (Vec::new(), 0_usize);
     while skipped < SKIPPED_BYTES_MAX {
@@ -85,7 +88,7 @@ async fn skip_to_line(stream: &mut (impl AsyncBufRead + Unpin), wanted: impl Fn(
         }
         let end = buffered.iter().position(|byte| *byte == b'\n');
         let part = buffered.get(..end.unwrap_or(buffered.len())).unwrap_or_default();
-        // One byte more than a line may have says that it is none.
+        // Keep one byte beyond the limit, to recognize an overlong line.
         let capacity = (LINE_BYTES_MAX + 1).saturating_sub(line.len());
         line.extend(part.iter().take(capacity));
         let consumed = part.len() + usize::from(end.is_some());
@@ -100,7 +103,7 @@ async fn skip_to_line(stream: &mut (impl AsyncBufRead + Unpin), wanted: impl Fn(
             line.clear();
         }
     }
-    Err(io::Error::new(io::ErrorKind::InvalidData, "nothing that comes from the other end makes sense"))
+    Err(io::Error::new(io::ErrorKind::InvalidData, "the peer sent no valid handshake"))
 }
 
 #[cfg(test)]
@@ -111,11 +114,11 @@ mod tests {
     #[tokio::test]
     async fn the_handshake_skips_stale_bytes() {
         let (mut host, mut guest) = duplex(1 << 20);
-        // Half a message each way, and an old greeting.
+        // Half a message in each direction, and a stale handshake.
         host.write_all(b"\x20\0\0\0half\nhello 0123\n").await.unwrap();
         guest.write_all(b"old\nblixard guest 1\nhello 99\n").await.unwrap();
         let handshake = async {
-            // As a session that was in the middle of a message, and finds zeros in the place of the next one.
+            // Act as a 9P session that was in the middle of a message and reads zeros in place of the next one.
             let mut rest = vec![0; MSIZE as usize + 10];
             guest.read_exact(&mut rest).await.unwrap();
             let mut stream = accept(guest).await.unwrap();
@@ -132,7 +135,7 @@ mod tests {
     async fn a_probe_recovers_a_lost_banner() {
         let (host, mut guest) = duplex(1 << 20);
         let guest_side = async {
-            // What it has said at first was heard by a host that is gone.
+            // An earlier host consumed the guest's first banner.
             let mut received = String::new();
             let probe = format!("\n{PROBE}\n");
             let mut buffer = vec![0; MSIZE as usize + probe.len()];
@@ -150,7 +153,7 @@ mod tests {
         let (host, mut guest) = duplex(1 << 16);
         guest.write_all(b"\nblixard guest 7\n").await.unwrap();
         let message = connect(host, false).await.map(drop).unwrap_err().to_string();
-        assert!(message.contains("version '7', and this blixard knows 1"), "{message}");
+        assert!(message.contains("version '7', but this blixard supports 1"), "{message}");
     }
 
     #[tokio::test(start_paused = true)]

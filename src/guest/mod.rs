@@ -1,20 +1,21 @@
-//! What a host and the agent in a guest have to do with each other: 9P over a virtio-serial port. The guest serves a small tree; the host
-//! is its client, and believes nothing of what it says.
+//! The guest agent protocol: 9P over a virtio-serial port. The guest serves a small file tree. The host is the client
+//! and treats every response as untrusted.
 //!
 //! ```text
-//!   /ctl           poweroff; clock MS: what time it is, in milliseconds since 1970
-//!   /exec/new      write a command (ask.rs), read its number back on the same open file
-//!   /exec/session  the same for an exec session (session.rs), which lasts until this file is closed
-//!   /exec/N/ctl    signal NUMBER: to all of it; end: its input is complete; resize COLUMNSxROWS
-//!   /exec/N/in     what it reads, by offset: what it has taken before is passed over
-//!   /exec/N/out    what it prints, by offset; whoever reads from an offset has all that came before. A command whose output nobody takes waits
-//!   /exec/N/err    the same of its standard error
-//!   /exec/N/wait   one line, when it has ended: how
+//!   /ctl           poweroff; clock MS: set the time, in milliseconds since 1970
+//!   /exec/new      write a command, then read its number from the same open file
+//!   /exec/session  the same for an exec session, which lasts until this file is closed
+//!   /exec/N/ctl    signal NUMBER: signal all its processes; end: close stdin; resize COLUMNSxROWS
+//!   /exec/N/in     stdin, by offset; bytes that were already accepted are skipped
+//!   /exec/N/out    stdout, by offset; a read acknowledges all earlier bytes. The command blocks
+//!                  while its output is not read
+//!   /exec/N/err    the same for stderr
+//!   /exec/N/wait   blocks until the command exits, then returns its exit status as one line
 //! ```
 //!
-//! - [`greeting`]: how a conversation begins on a channel that knows no connections
-//! - [`ask`]: a command and its end, as lines
-//! - [`session`]: the command of an exec session, as a line
+//! - [`greeting`]: the handshake that starts a connection on a connectionless channel
+//! - [`ask`]: the line formats of a command and its exit status
+//! - [`session`]: the line format of an exec session's command
 //! - [`client`]: the host's side
 //! - [`agent`]: the guest's side, the program `blixard-guest`
 
@@ -25,8 +26,8 @@ pub mod exec_protocol;
 pub mod handshake;
 pub mod session;
 
-/// What the names of the guest's ends of channels begin with; a number follows. The first is the host's own, the others are for jobs that run in a
-/// machine beside others. Whatever was started over a channel ends with the conversation on it.
+/// The prefix of the virtio-serial port names in the guest; a number follows. The first port is the host's own, the
+/// others are for jobs that share the VM. A job started over a channel is killed when that channel's connection closes.
 pub const CHANNEL_NAME_PREFIX: &str = "org.blixard.agent.";
-/// The longest 9P message on it, in bytes.
+/// The maximum 9P message size on a channel, in bytes.
 pub const MSIZE: u32 = 64 * 1024;

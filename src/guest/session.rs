@@ -11,9 +11,7 @@ pub const SPEC_BYTES_MAX: usize = 60 * 1024;
 /// The size of a terminal, written `COLUMNSxROWS`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct WindowSize {
-    /// Characters per line.
     pub columns: u16,
-    /// Lines.
     pub rows: u16,
 }
 

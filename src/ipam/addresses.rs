@@ -1,14 +1,14 @@
-//! A set of addresses kept as merged intervals, so that the lowest free one is found without looking at each.
+//! An interval set of addresses, so that finding the lowest free address needs no linear scan.
 
 use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
 
-/// Intervals `start..=end`, disjoint and never adjacent.
+/// Maps `start` to `end` of inclusive intervals, which are disjoint and never adjacent.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct AddressSet(OrdMap<u128, u128>);
 
 impl AddressSet {
-    /// The interval that holds `address`.
+    /// The interval that contains `address`.
     fn interval(&self, address: u128) -> Option<(u128, u128)> {
         self.0.range(..=address).next_back().map(|(s, e)| (*s, *e)).filter(|(_, end)| *end >= address)
     }
@@ -26,10 +26,10 @@ impl AddressSet {
         (free <= last).then_some(free)
     }
 
-    /// Adds `start..=end`; what of it is in the set already stays.
+    /// Adds `start..=end`, which may overlap the set.
     pub(super) fn insert(&mut self, start: u128, end: u128) {
         let (mut start, mut end) = (start, end);
-        // Swallow what overlaps or touches.
+        // Merge overlapping and adjacent intervals.
         while let Some((s, e)) = self.touching(start, end) {
             self.0.remove(&s);
             start = start.min(s);
@@ -43,7 +43,6 @@ impl AddressSet {
         (e.saturating_add(1) >= start).then_some((s, e))
     }
 
-    /// Takes one address out.
     pub(super) fn remove(&mut self, address: u128) {
         let Some((start, end)) = self.interval(address) else { return };
         self.0.remove(&start);
@@ -55,12 +54,12 @@ impl AddressSet {
         }
     }
 
-    /// How many addresses.
+    /// The number of addresses, saturating at `u128::MAX`.
     pub(super) fn count(&self) -> u128 {
         self.0.iter().fold(0, |sum: u128, (start, end)| sum.saturating_add((end - start).saturating_add(1)))
     }
 
-    /// How many intervals: what it costs.
+    /// The number of intervals, which determines memory use.
     #[cfg(test)]
     pub(super) fn intervals(&self) -> usize {
         self.0.len()

@@ -1,11 +1,13 @@
-//! Pools of addresses and their leases: pure. No clock, no I/O; time comes in as an argument.
+//! IP address management (IPAM): pools and leases. Pure: there is no clock and no I/O, and time is passed as an
+//! argument.
 //!
-//! Invariants: an address is leased at most once; a lease has one holder; what is reserved (and the gateway, and the
-//! network's own addresses) is never leased; memory is in proportion to leases, whatever the network's size.
+//! Invariants: an address is leased at most once; a lease has one holder; reserved ranges, the gateway and the network
+//! and broadcast addresses are never leased; memory use is proportional to the number of leases, not to the network's
+//! size.
 //!
-//! A released address is in quarantine for [`QUARANTINE_MS`]: not given by itself even if nothing else is free, as its
-//! packets could reach the wrong guest. Who asks for it by name may have it: that is how a VM that is made anew
-//! keeps its address, and whoever does so knows whose it was.
+//! A released address is quarantined for [`QUARANTINE_MS`]. It is not allocated automatically in that time, even if no
+//! other address is free, because packets for its old holder could reach the new one. It can still be requested
+//! explicitly, which is how a recreated VM keeps its address.
 
 mod addresses;
 mod pool;
@@ -21,74 +23,56 @@ use ipnetwork::IpNetwork;
 use serde::{Deserialize, Serialize};
 use std::net::IpAddr;
 
-/// How long a released address is not given to anybody who did not ask for it by name, in milliseconds: as long as
-/// neighbours may remember its old holder (ARP and neighbour caches: a minute).
+/// How long a released address is withheld from automatic allocation. ARP and neighbour caches may remember its old
+/// holder for a minute.
 pub const QUARANTINE_MS: u64 = 60_000;
-/// The most pools of a cluster.
+/// The maximum number of pools in a cluster.
 pub const POOLS_MAX: usize = 1_024;
-/// The most reserved ranges of one pool.
+/// The maximum number of reserved ranges in a pool.
 pub const RESERVED_MAX: usize = 64;
 
-/// Why there is no address, or no pool.
+/// An error from a pool or lease operation.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum IpamError {
-    /// No such pool.
-    #[error("not found: there is no pool '{0}' (ipam/list shows them)")]
+    #[error("not found: there is no pool '{0}' (see ipam/list)")]
     NoPool(String),
-    /// The name is taken.
-    #[error("the pool '{0}' exists already")]
+    #[error("the pool '{0}' already exists")]
     PoolExists(String),
-    /// The networks overlap.
-    #[error("invalid network {network}: it overlaps with {other} of the pool '{pool}'")]
+    #[error("invalid network {network}: it overlaps {other} of the pool '{pool}'")]
     Overlap {
-        /// The new one.
+        /// The requested network.
         network: IpNetwork,
-        /// The old one.
+        /// The existing pool's network.
         other: IpNetwork,
-        /// Its pool.
+        /// The existing pool.
         pool: String,
     },
-    /// Something about the pool is wrong.
+    /// The pool's definition is invalid.
     #[error("{0}")]
     Invalid(String),
-    /// It has leases.
-    #[error("the pool '{pool}' is busy: {leases} addresses of it are leased (ipam/{pool}/leases)")]
-    Busy {
-        /// The pool.
-        pool: String,
-        /// How many.
-        leases: usize,
-    },
-    /// There is no room.
+    /// The pool still has leases.
+    #[error("the pool '{pool}' is busy: {leases} of its addresses are leased (see ipam/{pool}/leases)")]
+    Busy { pool: String, leases: usize },
     #[error("the pool '{pool}' is exhausted: all {size} addresses are in use{next_available}")]
     Exhausted {
-        /// The pool.
         pool: String,
-        /// How many it has.
+        /// The number of usable addresses.
         size: u128,
-        /// When the next one comes free, if one is in quarantine.
+        /// A message suffix with the time until the next quarantine ends; empty if there is none.
         next_available: String,
     },
-    /// The wanted address has a holder.
-    #[error("the address {address} of the pool '{pool}' exists already: vms/{holder} holds it")]
+    /// The requested address is already leased.
+    #[error("a lease on {address} already exists in the pool '{pool}': vms/{holder} holds it")]
     AlreadyLeased {
-        /// The address.
         address: IpAddr,
-        /// The pool.
         pool: String,
-        /// Who has it.
+        /// The id of the VM that holds the lease.
         holder: u64,
     },
-    /// The wanted address can't be leased.
+    /// The requested address can never be leased from this pool.
     #[error("invalid address {address}: {reason}")]
-    NotLeasable {
-        /// The address.
-        address: IpAddr,
-        /// Why not.
-        reason: String,
-    },
-    /// Too many pools.
-    #[error("no capacity: {POOLS_MAX} pools are the most")]
+    NotLeasable { address: IpAddr, reason: String },
+    #[error("no capacity: the limit is {POOLS_MAX} pools")]
     TooManyPools,
 }
 
@@ -105,21 +89,20 @@ impl From<IpamError> for Refusal {
     }
 }
 
-/// All pools. A clone costs nothing.
+/// All pools. Cloning is O(1).
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Ipam {
     pools: OrdMap<String, Pool>,
     last_id: u64,
-    /// What was in quarantine in pools that are gone, and until when, in milliseconds: a new pool may have the same addresses.
+    /// Quarantined addresses of deleted pools, with their expiry in milliseconds. A new pool may cover the same
+    /// addresses.
     #[serde(rename = "left")]
     orphaned_quarantine: OrdMap<IpAddr, u64>,
 }
 
 impl Ipam {
-    /// Makes a pool and gives its number, which is never used again. Without `gateway` it is the network's first address.
-    ///
-    /// # Errors
-    /// See [`IpamError`].
+    /// Creates a pool and returns its id, which is never reused. `gateway` defaults to the network's first usable
+    /// address.
     pub fn new_pool(
         &mut self,
         name: &str,
@@ -136,7 +119,7 @@ impl Ipam {
         if self.pools.len() >= POOLS_MAX {
             return Err(IpamError::TooManyPools);
         }
-        // Of two networks that overlap one holds the other.
+        // If two networks overlap, one contains the other.
         let overlapping = |pool: &&Pool| pool.network().contains(network.ip()) || network.contains(pool.network().ip());
         if let Some(other) = self.pools.values().find(overlapping) {
             return Err(IpamError::Overlap { network, other: other.network(), pool: other.name().to_owned() });
@@ -154,10 +137,7 @@ impl Ipam {
         Ok(id)
     }
 
-    /// Changes the settings of a pool. Returns false if it had them already.
-    ///
-    /// # Errors
-    /// No such pool.
+    /// Changes the settings of a pool. Returns false if nothing changed.
     pub fn change_settings(
         &mut self,
         name: &str,
@@ -177,10 +157,7 @@ impl Ipam {
         }
     }
 
-    /// Forgets a pool that has no leases.
-    ///
-    /// # Errors
-    /// No such pool, or it has leases.
+    /// Deletes a pool. Fails if it has leases.
     pub fn delete_pool(&mut self, name: &str, now: HybridTime) -> Result<(), IpamError> {
         let pool = self.pools.get(name).ok_or_else(|| IpamError::NoPool(name.to_owned()))?;
         let leases = pool.leases().len();
@@ -196,10 +173,7 @@ impl Ipam {
         }
     }
 
-    /// Leases the wanted address, or the lowest that is free and was not just released.
-    ///
-    /// # Errors
-    /// See [`IpamError`]; then nothing changes.
+    /// Leases the `wanted` address, or else the lowest one that is free and not quarantined. On error no lease changes.
     pub fn allocate(
         &mut self,
         pool: &str,
@@ -212,7 +186,7 @@ impl Ipam {
         pool.allocate(holder, wanted, now, seq)
     }
 
-    /// Gives back every address of this holder; they go into quarantine.
+    /// Releases and quarantines every address of `holder`.
     pub fn release_holder(&mut self, holder: u64, now: HybridTime, seq: u64) {
         let held: Vec<String> = self.pools.values().filter(|p| p.holds(holder)).map(|p| p.name().to_owned()).collect();
         for name in held {
@@ -222,28 +196,24 @@ impl Ipam {
         }
     }
 
-    /// One pool.
     pub fn pool(&self, name: &str) -> Option<&Pool> {
         self.pools.get(name)
     }
 
-    /// All pools, by name.
+    /// All pools, ordered by name.
     pub fn pools(&self) -> impl DoubleEndedIterator<Item = &Pool> {
         self.pools.values()
     }
 
-    /// What must always hold; the first breach in a sentence.
-    ///
-    /// # Errors
-    /// A breach.
+    /// Checks the invariants and describes the first violation.
     pub fn check(&self) -> Result<(), String> {
         self.pools.values().try_for_each(Pool::check)
     }
 }
 
-/// "; the next comes free in 12s".
+/// The suffix of [`IpamError::Exhausted`], such as "; the next is available in 12s".
 fn next_available_suffix(millis: Option<u64>) -> String {
-    millis.map(|ms| format!("; the next comes free in {}", duration::print(ms))).unwrap_or_default()
+    millis.map(|ms| format!("; the next is available in {}", duration::print(ms))).unwrap_or_default()
 }
 
 #[cfg(test)]

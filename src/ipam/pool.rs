@@ -1,4 +1,4 @@
-//! One pool: a network, what of it is never leased, and its leases.
+//! An address pool: a network, its reserved addresses and its leases.
 
 use super::addresses::AddressSet;
 use super::{IpamError, PoolSettings, QUARANTINE_MS, RESERVED_MAX, next_available_suffix};
@@ -10,12 +10,11 @@ use ipnetwork::IpNetwork;
 use serde::{Deserialize, Serialize};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-/// Who has an address, and since when.
+/// A VM's lease on an address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Lease {
-    /// The VM's number.
+    /// The VM's id.
     pub holder: u64,
-    /// Since when.
     pub since: HybridTime,
 }
 
@@ -27,12 +26,12 @@ pub struct Pool {
     network: IpNetwork,
     gateway: Option<IpAddr>,
     reserved: Vec<(IpAddr, IpAddr)>,
-    /// Leased, in quarantine or never leased.
+    /// Addresses that are leased, quarantined or reserved.
     used: AddressSet,
     leases: OrdMap<u128, Lease>,
-    /// (holder, address).
+    /// An index of `leases` by (holder, address).
     holders: OrdSet<(u64, u128)>,
-    /// address → when its quarantine ends, in milliseconds; and the same the other way round.
+    /// Maps an address to the end of its quarantine, in milliseconds. `quarantine_ends` is the reverse index.
     quarantine: OrdMap<u128, u64>,
     quarantine_ends: OrdSet<(u64, u128)>,
     changed: HybridTime,
@@ -41,7 +40,7 @@ pub struct Pool {
     settings: PoolSettings,
 }
 
-/// Networks that no guest's address is of.
+/// Special-purpose networks, which cannot hold guest addresses.
 const SPECIAL_NETWORKS: &[(IpAddr, u8, &str)] = &[
     (IpAddr::V4(Ipv4Addr::new(0, 0, 0, 0)), 8, "this network, RFC 791"),
     (IpAddr::V4(Ipv4Addr::new(127, 0, 0, 0)), 8, "loopback, RFC 1122"),
@@ -50,12 +49,12 @@ const SPECIAL_NETWORKS: &[(IpAddr, u8, &str)] = &[
     (IpAddr::V6(Ipv6Addr::new(0xff00, 0, 0, 0, 0, 0, 0, 0)), 8, "multicast, RFC 4291"),
 ];
 
-/// The special network that this one overlaps with, and what it is.
+/// The special-purpose network that `network` overlaps, with its description.
 fn overlapping_special_network(network: IpNetwork) -> Option<(IpNetwork, &'static str)> {
     let networks = SPECIAL_NETWORKS
         .iter()
         .filter_map(|(ip, prefix, description)| Some((IpNetwork::new(*ip, *prefix).ok()?, *description)));
-    // Of two networks that overlap one holds the other.
+    // If two networks overlap, one contains the other.
     networks.into_iter().find(|(special, _)| special.contains(network.network()) || network.contains(special.network()))
 }
 
@@ -78,16 +77,19 @@ impl Pool {
     ) -> Result<Pool, IpamError> {
         let invalid = |reason: String| Err(IpamError::Invalid(reason));
         if network.ip() != network.network() {
-            return invalid(format!("invalid network {network}: the network's own address is {}", network.network()));
+            return invalid(format!(
+                "invalid network {network}: host bits are set; the network address is {}",
+                network.network()
+            ));
         }
         if let Some((special, description)) = overlapping_special_network(network) {
             return invalid(format!(
-                "invalid network {network}: guests can't have addresses of {special} ({description})"
+                "invalid network {network}: guests cannot have addresses in {special} ({description})"
             ));
         }
         if reserved.len() > RESERVED_MAX {
             return invalid(format!(
-                "invalid pool: {} reserved ranges, and {RESERVED_MAX} are the most",
+                "invalid pool: it has {} reserved ranges; the limit is {RESERVED_MAX}",
                 reserved.len()
             ));
         }
@@ -110,20 +112,20 @@ impl Pool {
         if let Some((from, to)) = reserved.iter().find(|(f, t)| !network.contains(*f) || !network.contains(*t) || f > t)
         {
             return invalid(format!(
-                "invalid reserved range {from}-{to}: it is not within {network}, from low to high"
+                "invalid reserved range {from}-{to}: it must be within {network} and run from low to high"
             ));
         }
         if let Some(gateway) = gateway.filter(|g| !network.contains(*g) || !(first..=last).contains(&address_bits(*g)))
         {
-            return invalid(format!("invalid gateway {gateway}: it is no address that a host of {network} may have"));
+            return invalid(format!("invalid gateway {gateway}: it is not a host address of {network}"));
         }
-        // A network of one address has no room for a router.
+        // A single-address network has no address left for a gateway.
         pool.gateway = gateway.or_else(|| (first < last).then(|| pool.address(first)));
         pool.used = pool.never_leased();
         Ok(pool)
     }
 
-    /// What is reserved, and the gateway.
+    /// The reserved ranges and the gateway.
     fn never_leased(&self) -> AddressSet {
         let mut never = AddressSet::default();
         for (from, to) in &self.reserved {
@@ -135,14 +137,14 @@ impl Pool {
         never
     }
 
-    /// The first and the last address that a host may have.
+    /// The first and last host address.
     fn host_range(&self) -> (u128, u128) {
         let (first, last) = (address_bits(self.network.network()), address_bits(self.network.broadcast()));
         match self.network {
-            // RFC 3021: both addresses of a /31 are hosts'.
+            // RFC 3021: both addresses of a /31 are host addresses.
             IpNetwork::V4(v4) if v4.prefix() >= 31 => (first, last),
             IpNetwork::V4(_) => (first + 1, last - 1),
-            // RFC 4291: the first address is every router's (anycast); RFC 6164: not on a /127.
+            // RFC 4291: the first address is the subnet-router anycast address, except on a /127 (RFC 6164).
             IpNetwork::V6(v6) if v6.prefix() >= 127 => (first, last),
             IpNetwork::V6(_) => (first + 1, last),
         }
@@ -170,7 +172,7 @@ impl Pool {
                 self.used.lowest_free(first, last).ok_or_else(|| self.exhausted(now))?
             }
         };
-        // Who asks for an address by name may have it out of quarantine.
+        // An explicit request may take a quarantined address.
         self.leave_quarantine(bits);
         self.used.insert(bits, bits);
         self.leases.insert(bits, Lease { holder, since: now });
@@ -184,13 +186,13 @@ impl Pool {
         let bits = address_bits(address);
         let (first, last) = self.host_range();
         if !self.network.contains(address) {
-            return not_leasable(format!("it is not in {} of the pool '{}'", self.network, self.name));
+            return not_leasable(format!("it is outside the network {} of the pool '{}'", self.network, self.name));
         }
         if let Some(lease) = self.leases.get(&bits) {
             return Err(IpamError::AlreadyLeased { address, pool: self.name.clone(), holder: lease.holder });
         }
         if bits < first || bits > last {
-            return not_leasable(format!("it is the network's own in {}", self.network));
+            return not_leasable(format!("it is the network or broadcast address of {}", self.network));
         }
         if self.used.contains(bits) && !self.quarantine.contains_key(&bits) {
             return not_leasable(format!("it is reserved in the pool '{}'", self.name));
@@ -252,12 +254,12 @@ impl Pool {
         }
     }
 
-    /// What is in quarantine, and until when, in milliseconds.
+    /// The quarantined addresses, with their expiry in milliseconds.
     pub(super) fn quarantine(&self) -> impl Iterator<Item = (IpAddr, u64)> {
         self.quarantine.iter().map(|(bits, end_ms)| (self.address(*bits), *end_ms))
     }
 
-    /// Takes into quarantine what of these it could lease.
+    /// Quarantines those of `addresses` that this pool could otherwise lease.
     pub(super) fn inherit_quarantine(&mut self, addresses: impl Iterator<Item = (IpAddr, u64)>) {
         let (first, last) = self.host_range();
         for (address, end_ms) in addresses.filter(|(address, _)| self.network.contains(*address)).collect::<Vec<_>>() {
@@ -276,58 +278,54 @@ impl Pool {
         }
     }
 
-    /// Its number.
     pub fn id(&self) -> u64 {
         self.id
     }
 
-    /// Its name.
     pub fn name(&self) -> &str {
         &self.name
     }
 
-    /// Its network.
     pub fn network(&self) -> IpNetwork {
         self.network
     }
 
-    /// The router's address.
     pub fn gateway(&self) -> Option<IpAddr> {
         self.gateway
     }
 
-    /// The ranges that are never leased, as they were given.
+    /// The reserved ranges, as configured.
     pub fn reserved(&self) -> &[(IpAddr, IpAddr)] {
         &self.reserved
     }
 
-    /// The leases, by address.
+    /// The leases, ordered by address.
     pub fn leases(&self) -> impl ExactSizeIterator<Item = (IpAddr, &Lease)> {
         self.leases.iter().map(|(bits, lease)| (self.address(*bits), lease))
     }
 
-    /// Addresses in quarantine.
+    /// The number of quarantined addresses.
     pub fn quarantined(&self) -> usize {
         self.quarantine.len()
     }
 
-    /// How many addresses hosts could have if nothing were reserved.
+    /// The number of host addresses, including reserved ones.
     pub fn size(&self) -> u128 {
         let (first, last) = self.host_range();
         (last - first).saturating_add(1)
     }
 
-    /// When it or a lease of it last changed.
+    /// When the pool or one of its leases last changed.
     pub fn changed(&self) -> HybridTime {
         self.changed
     }
 
-    /// The entry that last changed it.
+    /// The sequence number of the log entry that last changed the pool.
     pub fn changed_seq(&self) -> u64 {
         self.changed_seq
     }
 
-    /// What the set of used addresses costs.
+    /// The number of intervals in `used`, a measure of its memory use.
     #[cfg(test)]
     pub(super) fn used_intervals(&self) -> usize {
         self.used.intervals()
@@ -336,7 +334,7 @@ impl Pool {
     pub(super) fn check(&self) -> Result<(), String> {
         let violation = |description: &str| Err(format!("pool {}: {description}", self.name));
         if self.leases.len() != self.holders.len() || self.quarantine.len() != self.quarantine_ends.len() {
-            return violation("an index does not match");
+            return violation("an index is inconsistent");
         }
         let (first, last) = self.host_range();
         for (bits, lease) in &self.leases {
@@ -344,21 +342,21 @@ impl Pool {
                 return violation(&format!("{} should not be leased", self.address(*bits)));
             }
             if !self.holders.contains(&(lease.holder, *bits)) {
-                return violation(&format!("the lease of {} is in no index", self.address(*bits)));
+                return violation(&format!("the lease of {} is missing from the holder index", self.address(*bits)));
             }
         }
         for (bits, end_ms) in &self.quarantine {
             if !self.used.contains(*bits) || !self.quarantine_ends.contains(&(*end_ms, *bits)) {
-                return violation(&format!("{} is in quarantine by halves", self.address(*bits)));
+                return violation(&format!("the quarantine of {} is inconsistent", self.address(*bits)));
             }
         }
         let never = self.never_leased();
         if self.leases.keys().chain(self.quarantine.keys()).any(|bits| never.contains(*bits)) {
-            return violation("what is reserved was leased");
+            return violation("a reserved address was leased");
         }
-        // With what was looked at above: nothing is used that is not one of the three.
+        // With the checks above, this shows that every used address is reserved, leased or quarantined.
         if self.used.count() != never.count() + self.leases.len() as u128 + self.quarantine.len() as u128 {
-            return violation("an address is lost: neither free nor leased nor in quarantine nor reserved");
+            return violation("an address has leaked: it is not free, leased, quarantined or reserved");
         }
         Ok(())
     }

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-/// What an admin has set for one pool. None follows the cluster's default.
+/// The services that an admin has set for one pool. None follows the cluster's default.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct PoolSettings {

@@ -1,4 +1,4 @@
-//! Pools against a simple model: sets of addresses.
+//! Tests of pools, including a property test against a simple set-based model.
 
 use super::*;
 use proptest::prelude::*;
@@ -18,7 +18,7 @@ fn ip(text: &str) -> IpAddr {
     text.parse().unwrap()
 }
 
-/// A lease of whatever is next, at this time.
+/// Allocates the next free address at time `ms`.
 fn allocate_next(ipam: &mut Ipam, holder: u64, ms: u64) -> Result<String, String> {
     ipam.allocate("p", holder, None, at(ms), 2).map(|a| a.to_string()).map_err(|e| e.to_string())
 }
@@ -26,11 +26,11 @@ fn allocate_next(ipam: &mut Ipam, holder: u64, ms: u64) -> Result<String, String
 #[test]
 fn allocates_the_lowest_address_outside_quarantine() {
     let mut ipam = ipam("10.0.0.0/29");
-    assert_eq!(allocate_next(&mut ipam, 1, 0).unwrap(), "10.0.0.2", "the first is the gateway's");
+    assert_eq!(allocate_next(&mut ipam, 1, 0).unwrap(), "10.0.0.2", "the first address is the gateway");
     assert_eq!(allocate_next(&mut ipam, 2, 0).unwrap(), "10.0.0.3");
     ipam.release_holder(1, at(1_000), 3);
     assert_eq!(allocate_next(&mut ipam, 3, 2_000).unwrap(), "10.0.0.4", "10.0.0.2 is in quarantine");
-    assert_eq!(allocate_next(&mut ipam, 4, 61_000).unwrap(), "10.0.0.2", "now it is not");
+    assert_eq!(allocate_next(&mut ipam, 4, 61_000).unwrap(), "10.0.0.2", "the quarantine has ended");
     assert_eq!(allocate_next(&mut ipam, 5, 61_000).unwrap(), "10.0.0.5");
     assert_eq!(allocate_next(&mut ipam, 6, 61_000).unwrap(), "10.0.0.6");
     assert_eq!(
@@ -46,12 +46,12 @@ fn an_exhausted_pool_reports_the_next_expiry() {
     assert_eq!(allocate_next(&mut ipam, 1, 0).unwrap(), "10.0.0.2");
     ipam.release_holder(1, at(62_000), 4);
     let error = ipam.allocate("p", 2, None, at(63_000), 5).unwrap_err();
-    let message = "the pool 'p' is exhausted: all 2 addresses are in use; the next comes free in 59s";
+    let message = "the pool 'p' is exhausted: all 2 addresses are in use; the next is available in 59s";
     assert_eq!(error.to_string(), message);
     assert_eq!(Refusal::from(error), Refusal::no_space(message));
     assert_eq!(ipam.pool("p").unwrap().quarantined(), 1);
     let explicit = ipam.allocate("p", 2, Some(ip("10.0.0.2")), at(63_000), 5);
-    assert_eq!(explicit, Ok(ip("10.0.0.2")), "who asks for it by name may have it out of quarantine");
+    assert_eq!(explicit, Ok(ip("10.0.0.2")), "an explicit request overrides the quarantine");
     assert_eq!(ipam.pool("p").unwrap().quarantined(), 0);
     ipam.check().unwrap();
 }
@@ -132,7 +132,7 @@ fn only_an_empty_pool_is_deleted_and_its_id_is_not_reused() {
     assert_eq!(ipam.new_pool("p", "10.0.0.0/24".parse().unwrap(), None, &[], at(0), 3), Ok(2));
 }
 
-/// Else a guest of the new pool would get packets for one of the old.
+/// Otherwise a guest in the new pool could receive packets meant for a guest in the old one.
 #[test]
 fn a_new_pool_inherits_the_quarantine() {
     let mut ipam = ipam("10.0.0.0/29");
@@ -179,13 +179,13 @@ fn a_large_network_costs_no_more_than_its_leases() {
         let full = postcard::to_stdvec(&ipam).unwrap();
         assert!(empty < 100, "{empty}");
         assert!(full.len() < 10_000 * 80, "{}", full.len());
-        assert_eq!(ipam.pool("p").map(|p| p.used_intervals()), Some(1), "one run");
+        assert_eq!(ipam.pool("p").map(|p| p.used_intervals()), Some(1), "the used addresses form one interval");
         assert_eq!(postcard::from_bytes::<Ipam>(&full).unwrap(), ipam);
         ipam.check().unwrap();
     }
 }
 
-/// What the pool `p` should hold: addresses by who has them, and until when the others are in quarantine.
+/// The expected state of pool `p`: the holder of each leased address and the expiry of each quarantined one.
 #[derive(Debug, Default)]
 struct Model {
     usable: Vec<IpAddr>,
@@ -195,7 +195,7 @@ struct Model {
 }
 
 impl Model {
-    /// The lowest address that may be given; of a large network only its beginning matters.
+    /// The lowest address that can be allocated. Only the start of a large network is modelled.
     fn lowest(&self) -> Option<IpAddr> {
         let taken =
             |a: &IpAddr| self.reserved.contains(a) || self.held.contains_key(a) || self.quarantined.contains_key(a);
@@ -208,7 +208,7 @@ impl Model {
         self.quarantined.extend(released.into_iter().map(|a| (a, end_ms)));
     }
 
-    /// What asking for this very address should give.
+    /// Whether an explicit request for `address` should succeed.
     fn can_lease(&self, address: &IpAddr) -> bool {
         self.usable.contains(address) && !self.reserved.contains(address) && !self.held.contains_key(address)
     }
@@ -216,13 +216,13 @@ impl Model {
 
 #[derive(Debug, Clone)]
 enum Step {
-    /// The holder asks for any address.
+    /// The holder requests any address.
     Any(u64),
-    /// The holder asks for the address of this place in the network.
+    /// The holder requests the address at this index in the network.
     Specific(u64, usize),
-    /// The holder gives everything back.
+    /// The holder releases all its addresses.
     Release(u64),
-    /// So many milliseconds pass.
+    /// Time advances by this many milliseconds.
     Advance(u64),
 }
 
@@ -235,7 +235,7 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// A network, a range of it to reserve by places, and its usable addresses (the first two thousand).
+/// A network, and optionally a range to reserve, as indexes into its usable addresses.
 fn networks() -> impl Strategy<Value = (&'static str, Option<(usize, usize)>)> {
     let network = prop_oneof![
         Just(("10.0.0.0/16", 10_usize)),
@@ -253,7 +253,7 @@ fn networks() -> impl Strategy<Value = (&'static str, Option<(usize, usize)>)> {
     })
 }
 
-/// The addresses that hosts may have, by the book and one by one.
+/// The host addresses among the network's first 5,000, enumerated naively from the RFC rules.
 fn usable(network: IpNetwork) -> Vec<IpAddr> {
     let is_special = |address: &IpAddr| match network {
         IpNetwork::V4(v4) => v4.prefix() < 31 && (*address == network.network() || *address == network.broadcast()),
@@ -301,7 +301,7 @@ proptest! {
                     }
                 }
             }
-            prop_assert_eq!(before.check(), Ok(()), "the version before is as it was");
+            prop_assert_eq!(before.check(), Ok(()), "the earlier clone is still consistent");
             let pool = ipam.pool("p").unwrap();
             let leased: BTreeMap<_, _> = pool.leases().map(|(a, l)| (a, l.holder)).collect();
             prop_assert_eq!(&leased, &model.held);

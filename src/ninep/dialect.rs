@@ -1,23 +1,22 @@
-//! The dialects of 9P: which one a session speaks is agreed on by Tversion.
+//! The 9P dialects. Tversion negotiates the dialect of a session.
 
 use std::fmt;
 
-/// One of the three dialects that are spoken here.
+/// One of the three supported dialects.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Dialect {
-    /// 9P2000: Plan 9's own.
+    /// 9P2000, the original Plan 9 protocol.
     Plain,
-    /// 9P2000.u: the same messages, some with fields more, for what Unix has and Plan 9 has not.
+    /// 9P2000.u: the same messages, some with extra fields for Unix features.
     U,
     /// 9P2000.L: Linux's system calls as messages.
     L,
 }
 
 impl Dialect {
-    /// All of them.
     pub const ALL: [Dialect; 3] = [Dialect::Plain, Dialect::U, Dialect::L];
 
-    /// How Tversion and Rversion name it.
+    /// The version string in Tversion and Rversion.
     pub const fn name(self) -> &'static str {
         match self {
             Dialect::Plain => "9P2000",
@@ -26,10 +25,10 @@ impl Dialect {
         }
     }
 
-    /// What is agreed on with a client that asks for `version`; none: "unknown".
+    /// The dialect to use with a client that requests `version`. For None the reply is "unknown".
     ///
-    /// version(5): what follows a period is a variant, which may be answered with the protocol without it, and 9Pnnnn may be
-    /// answered with any number that is not larger. lib9p answers so too, and Linux's client and 9pserve go on in 9P2000 then.
+    /// By version(5), a server may reply without the variant that follows a period, and may answer 9Pnnnn with any
+    /// number that is not larger. lib9p does the same, and Linux's client and 9pserve then continue in 9P2000.
     pub fn negotiate(version: &str) -> Option<Dialect> {
         if let Some(exact) = Dialect::ALL.into_iter().find(|dialect| dialect.name() == version) {
             return Some(exact);
@@ -47,14 +46,13 @@ impl fmt::Display for Dialect {
     }
 }
 
-/// In which dialects a message exists.
+/// The dialects in which a message exists.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum DialectSet {
-    /// In every one.
     Everywhere,
-    /// In 9P2000.L alone.
+    /// 9P2000.L only.
     InL,
-    /// In 9P2000 and 9P2000.u.
+    /// 9P2000 and 9P2000.u.
     NotInL,
 }
 

@@ -1,71 +1,62 @@
-//! What 9P messages are made of: numbers (little-endian), strings, counted data, qids, lists. Decoding borrows from the
-//! received bytes, checks every bound, and allocates nothing. A field that only some dialects have takes no bytes in others.
+//! Codecs for the fields of 9P messages: little-endian integers, strings, counted data, qids and lists.
+//!
+//! Decoding borrows from the received bytes, checks every bound and does not allocate. A field that exists only in some
+//! dialects takes no bytes in the others.
 
 use super::WALK_NAMES_MAX;
 use super::dialect::Dialect;
 use bytes::{BufMut, BytesMut};
 use std::marker::PhantomData;
 
-/// Why bytes are no message, or a message can't be made into bytes.
+/// An error decoding or encoding a message.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Malformed {
-    /// It ends in the middle of a field, or a count says more than there is.
-    #[error("invalid message: it ends {missing} bytes too early, or a count in it lies")]
+    /// The message ends in the middle of a field, or a count exceeds the remaining bytes.
+    #[error("invalid message: it ends {missing} bytes too early, or a count in it is wrong")]
     Truncated {
-        /// How many bytes the field that doesn't fit needs more.
+        /// The number of bytes that the field lacks.
         missing: usize,
     },
-    /// It goes on behind its last field.
+    /// Bytes follow the last field.
     #[error("invalid message: {0} bytes follow its last field")]
     Trailing(usize),
     /// A string is not UTF-8.
     #[error("invalid message: a string in it is not UTF-8")]
     NotUtf8,
-    /// More names or qids than a walk may have.
-    #[error("invalid message: {0} names in a walk, and 16 is the most")]
+    /// A walk has too many names or qids.
+    #[error("invalid message: a walk has {0} names; the limit is 16")]
     TooManyNames(usize),
-    /// A string of more than 65,535 bytes, or data of more than 4 GiB.
+    /// A string exceeds 65,535 bytes, or data exceeds 4 GiB.
     #[error("invalid message: a field of {0} bytes is too long for its count")]
     TooLong(usize),
-    /// No message of the dialect has this number in this direction.
+    /// The dialect has no message of this type in this direction.
     #[error("invalid message: there is no message type {kind} in {dialect}")]
-    UnknownType {
-        /// The number.
-        kind: u8,
-        /// The dialect that is spoken.
-        dialect: Dialect,
-    },
-    /// The size field says less than a header has, or more than was agreed on.
-    #[error("invalid message: a size of {size} bytes, which is not within 7 and the agreed {size_max}")]
+    UnknownType { kind: u8, dialect: Dialect },
+    /// The size field is smaller than a header or larger than the negotiated msize.
+    #[error("invalid message: its size of {size} bytes is not between 7 and the negotiated {size_max}")]
     Size {
-        /// What the message says.
         size: u32,
-        /// The agreed msize.
+        /// The negotiated msize.
         size_max: u32,
     },
 }
 
-/// What is left to decode of a message.
+/// The undecoded remainder of a message.
 #[derive(Debug, Clone)]
 pub struct Cursor<'a> {
     rest: &'a [u8],
 }
 
 impl<'a> Cursor<'a> {
-    /// Decodes from the start of `bytes`.
     pub fn new(bytes: &'a [u8]) -> Self {
         Cursor { rest: bytes }
     }
 
-    /// Is nothing left?
     pub fn is_empty(&self) -> bool {
         self.rest.is_empty()
     }
 
-    /// The next `count` bytes.
-    ///
-    /// # Errors
-    /// [`Malformed::Truncated`] if there are fewer.
+    /// Consumes the next `count` bytes, or fails with [`Malformed::Truncated`].
     pub fn take(&mut self, count: usize) -> Result<&'a [u8], Malformed> {
         let Some((taken, rest)) = self.rest.split_at_checked(count) else {
             return Err(Malformed::Truncated { missing: count.saturating_sub(self.rest.len()) });
@@ -82,10 +73,7 @@ impl<'a> Cursor<'a> {
         Ok(*taken)
     }
 
-    /// The end of the message.
-    ///
-    /// # Errors
-    /// [`Malformed::Trailing`] if something is left.
+    /// Fails with [`Malformed::Trailing`] if any bytes remain.
     pub fn finish(self) -> Result<(), Malformed> {
         if self.rest.is_empty() { Ok(()) } else { Err(Malformed::Trailing(self.rest.len())) }
     }
@@ -93,16 +81,9 @@ impl<'a> Cursor<'a> {
 
 /// One field of a message.
 pub trait Field<'a>: Sized {
-    /// Decodes it.
-    ///
-    /// # Errors
-    /// What doesn't fit or isn't allowed.
     fn get(dialect: Dialect, from: &mut Cursor<'a>) -> Result<Self, Malformed>;
 
-    /// Appends it to `into`.
-    ///
-    /// # Errors
-    /// [`Malformed::TooLong`] for what its count can't say.
+    /// Appends the field to `into`. Fails with [`Malformed::TooLong`] if its length overflows its count.
     fn put(&self, dialect: Dialect, into: &mut BytesMut) -> Result<(), Malformed>;
 }
 
@@ -133,7 +114,7 @@ impl<'a> Field<'a> for &'a str {
     }
 }
 
-/// Bytes with a count of 32 bits before them: what Rread and Twrite carry.
+/// Bytes with a 32-bit length prefix: the payload of Rread and Twrite.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Data<'a>(pub &'a [u8]);
 
@@ -149,7 +130,7 @@ impl<'a> Field<'a> for Data<'a> {
     }
 }
 
-/// A field that 9P2000 lacks: there it takes no bytes, and is read as the default.
+/// A field that 9P2000 lacks. In that dialect it takes no bytes and decodes as the default.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Extended<T>(pub T);
 
@@ -168,7 +149,7 @@ impl<'a, T: Field<'a> + Default> Field<'a> for Extended<T> {
     }
 }
 
-/// A field at a message's end that some clients leave out; then it is read as the default.
+/// A trailing field that some clients omit. It then decodes as the default.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Tail<T>(pub T);
 
@@ -181,12 +162,12 @@ impl<'a, T: Field<'a> + Default> Field<'a> for Tail<T> {
     }
 }
 
-/// A user's or group's number, which 9P2000 lacks: there it takes no bytes, and is read as [`NumericId::NONE`].
+/// A numeric uid or gid. In 9P2000 it takes no bytes and decodes as [`NumericId::NONE`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct NumericId(pub u32);
 
 impl NumericId {
-    /// Nobody's: the name counts, or there is nothing to be said.
+    /// No id: the name applies instead, if there is one.
     pub const NONE: NumericId = NumericId(u32::MAX);
 }
 
@@ -205,14 +186,14 @@ impl Field<'_> for NumericId {
     }
 }
 
-/// The server's own name of a file: its kind, its version, its path.
+/// The server's unique identifier of a file: its type, version and path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Qid {
     /// [`Qid::DIRECTORY`], [`Qid::LINK`], or [`Qid::FILE`].
     pub kind: u8,
     /// Changes when the content does.
     pub version: u32,
-    /// One file's alone, for ever.
+    /// Unique to one file and never reused.
     pub path: u64,
 }
 
@@ -236,10 +217,11 @@ impl Field<'_> for Qid {
     }
 }
 
-/// Names and qids are the same in every dialect.
+/// Names and qids are encoded the same way in every dialect.
 const ANY_DIALECT: Dialect = Dialect::Plain;
 
-/// The names of a Twalk or the qids of an Rwalk: at most 16, checked when it was decoded, decoded again as it is read.
+/// The names of a Twalk or the qids of an Rwalk, at most 16. They are validated on decoding, and decoded again on
+/// iteration.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct List<'a, T> {
     count: u16,
@@ -248,10 +230,7 @@ pub struct List<'a, T> {
 }
 
 impl<'a, T: Field<'a>> List<'a, T> {
-    /// A list of these, whose bytes are kept in `scratch`.
-    ///
-    /// # Errors
-    /// More than 16, or a name that is too long.
+    /// Encodes `items` into `scratch`. Fails for more than 16 items or an overlong name.
     pub fn of(items: &[T], scratch: &'a mut BytesMut) -> Result<Self, Malformed> {
         let count = u16::try_from(items.len()).map_err(|_| Malformed::TooManyNames(items.len()))?;
         if items.len() > WALK_NAMES_MAX {
@@ -262,17 +241,14 @@ impl<'a, T: Field<'a>> List<'a, T> {
         Ok(List { count, raw: scratch, of: PhantomData })
     }
 
-    /// How many.
     pub fn len(&self) -> usize {
         self.count.into()
     }
 
-    /// None?
     pub fn is_empty(&self) -> bool {
         self.count == 0
     }
 
-    /// They, in order.
     pub fn iter(&self) -> impl Iterator<Item = T> + use<'a, T> {
         let mut cursor = Cursor::new(self.raw);
         (0..self.count).map_while(move |_| T::get(ANY_DIALECT, &mut cursor).ok())
@@ -302,21 +278,19 @@ impl<'a, T: Field<'a>> Field<'a> for List<'a, T> {
 /// One record in the data of an Rreaddir.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DirEntry<'a> {
-    /// Which file.
     pub qid: Qid,
-    /// The offset of the Treaddir that goes on after it.
+    /// The Treaddir offset at which to continue after this entry.
     pub offset: u64,
-    /// Its kind, as d_type of readdir(3) has it.
+    /// The `d_type` of readdir(3).
     pub kind: u8,
-    /// Its name.
     pub name: &'a str,
 }
 
 impl DirEntry<'_> {
-    /// The bytes of a record besides its name's.
+    /// The size of a record without its name.
     const FIXED_BYTES: usize = 13 + 8 + 1 + 2;
 
-    /// How many bytes it takes in an Rreaddir.
+    /// The encoded size in an Rreaddir, in bytes.
     pub fn size(&self) -> usize {
         DirEntry::FIXED_BYTES + self.name.len()
     }

@@ -1,5 +1,5 @@
-//! Messages in a stream of bytes. [`FrameReader`] gathers what arrives until messages are whole and shows them where they lie;
-//! [`FrameWriter`] gathers what is to be sent, large data without a copy, and sends it with as few system calls as it can.
+//! Message framing. [`FrameReader`] buffers received bytes and yields complete messages in place. [`FrameWriter`]
+//! buffers outgoing messages, without copying large payloads, and writes them with few system calls.
 
 use super::dialect::Dialect;
 use super::field::Malformed;
@@ -11,29 +11,29 @@ use std::pin::{Pin, pin};
 use std::task::{Context, Poll, ready};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite};
 
-/// The room that a read finds at least, in bytes: many small messages, or the start of a large one. A buffer grows by what
-/// has arrived, never by what a message says of itself.
+/// The minimum growth of the read buffer: enough for many small messages or the start of a large one. The buffer grows
+/// in proportion to the bytes received, never to the size that a message claims.
 const READ_BYTES_MIN: usize = 8 * 1024;
-/// A buffer that had to hold more than this is given back when it is empty, in bytes.
+/// A buffer that grew beyond this is freed once it is empty.
 const RETAINED_BYTES_MAX: usize = 256 * 1024;
-/// Data at least this long is sent from where it lies instead of being copied behind its header, in bytes.
+/// A payload of at least this size is sent from its own buffer instead of being copied after its header.
 const ZERO_COPY_BYTES_MIN: usize = 4 * 1024;
-/// The most pieces in one writev(2): beyond a few dozen there is nothing to be won.
+/// The maximum number of slices in one writev(2). More than a few dozen gain nothing.
 const IO_SLICES_MAX: usize = 32;
 
-/// Received bytes, of which the front may be whole messages.
+/// A buffer of received bytes, which may start with complete messages.
 #[derive(Debug, Default)]
 pub struct FrameReader {
     buffer: BytesMut,
-    /// It has held more than [`RETAINED_BYTES_MAX`].
+    /// The buffer has held more than [`RETAINED_BYTES_MAX`].
     grown: bool,
 }
 
 impl FrameReader {
-    /// The next message if it is whole: its header and what follows it. It stays until [`FrameReader::consume`].
+    /// The header and body of the next message, if it is complete. It stays buffered until [`FrameReader::consume`].
     ///
     /// # Errors
-    /// [`Malformed::Size`]: the stream can't be understood any further. It is seen as soon as the size is here.
+    /// [`Malformed::Size`], as soon as the size field has arrived. The stream cannot be parsed any further.
     pub fn message(&self, size_max: u32) -> Result<Option<(Header, &[u8])>, Malformed> {
         let Some(size) = self.buffer.first_chunk::<4>().map(|bytes| u32::from_le_bytes(*bytes)) else {
             return Ok(None);
@@ -45,7 +45,7 @@ impl FrameReader {
         Ok(Some((Header::decode(message)?, message.get(HEADER_BYTES..).unwrap_or_default())))
     }
 
-    /// Passes over the message with this header.
+    /// Discards the message with this header.
     pub fn consume(&mut self, header: Header) {
         let size = usize::try_from(header.size).unwrap_or(usize::MAX);
         self.buffer.advance(size.min(self.buffer.len()));
@@ -54,7 +54,7 @@ impl FrameReader {
         }
     }
 
-    /// Receives more; 0 is the end of the stream.
+    /// Reads more bytes from the stream; 0 means end of stream.
     pub fn poll_fill(
         &mut self,
         stream: &mut (impl AsyncRead + Unpin),
@@ -64,55 +64,45 @@ impl FrameReader {
         if self.buffer.capacity().saturating_sub(length) < READ_BYTES_MIN / 2 {
             self.buffer.reserve(length.max(READ_BYTES_MIN));
         }
-        // `read_buf` keeps nothing between two polls, so that it can be made anew for each.
+        // `read_buf` keeps no state between polls, so its future can be recreated for each one.
         let count = ready!(pin!(stream.read_buf(&mut self.buffer)).poll(context))?;
         self.grown |= self.buffer.len() > RETAINED_BYTES_MAX;
         Poll::Ready(Ok(count))
     }
 }
 
-/// What is to be sent.
+/// A buffer of outgoing messages.
 #[derive(Debug, Default)]
 pub struct FrameWriter {
-    /// Pieces before the tail, none of them empty.
+    /// Non-empty chunks that are sent before `tail`.
     chunks: VecDeque<Bytes>,
-    /// Small messages, one behind the other.
+    /// Small messages, concatenated.
     tail: BytesMut,
-    /// The bytes of `pieces`.
+    /// The total size of `chunks`.
     chunk_bytes: usize,
 }
 
 impl FrameWriter {
-    /// How many bytes wait.
+    /// The number of unsent bytes.
     pub fn len(&self) -> usize {
         self.chunk_bytes + self.tail.len()
     }
 
-    /// Nothing waits?
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// Appends a reply; on an error nothing.
-    ///
-    /// # Errors
-    /// As those of [`Reply::encode`].
+    /// Appends a reply. On error the buffer is unchanged.
     pub fn reply(&mut self, dialect: Dialect, tag: u16, reply: &Reply<'_>) -> Result<(), Malformed> {
         reply.encode(dialect, tag, &mut self.tail)
     }
 
-    /// Appends a request; on an error nothing.
-    ///
-    /// # Errors
-    /// As those of [`Request::encode`].
+    /// Appends a request. On error the buffer is unchanged.
     pub fn request(&mut self, dialect: Dialect, tag: u16, request: &Request<'_>) -> Result<(), Malformed> {
         request.encode(dialect, tag, &mut self.tail)
     }
 
-    /// Appends an Rread or an Rreaddir; on an error nothing. Long data is not copied.
-    ///
-    /// # Errors
-    /// [`Malformed::TooLong`]
+    /// Appends an Rread or Rreaddir, without copying large data. On error the buffer is unchanged.
     pub fn data(&mut self, kind: u8, tag: u16, data: Bytes) -> Result<(), Malformed> {
         append_data_header(kind, tag, data.len(), &mut self.tail)?;
         if data.len() < ZERO_COPY_BYTES_MIN {
@@ -125,7 +115,7 @@ impl FrameWriter {
         Ok(())
     }
 
-    /// Sends some of it; the answer is how much.
+    /// Writes once and returns the number of bytes written.
     pub fn poll_send(
         &mut self,
         stream: &mut (impl AsyncWrite + Unpin),
@@ -146,7 +136,7 @@ impl FrameWriter {
         Poll::Ready(Ok(sent))
     }
 
-    /// Sends all of it, and what a layer below, such as TLS, has taken and not sent yet.
+    /// Writes everything, then flushes any buffering layer below, such as TLS.
     pub fn poll_send_all(
         &mut self,
         stream: &mut (impl AsyncWrite + Unpin),
@@ -185,7 +175,7 @@ mod tests {
     #[tokio::test]
     async fn send_all_flushes_a_buffering_stream() {
         let (ours, mut theirs) = tokio::io::duplex(64 * 1024);
-        // As TLS does, it takes more than it sends.
+        // Like TLS, this accepts more bytes than it sends.
         let mut stream = BufWriter::new(ours);
         let mut output = FrameWriter::default();
         let data = Bytes::from(vec![7; ZERO_COPY_BYTES_MIN]);

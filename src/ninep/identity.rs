@@ -1,4 +1,4 @@
-//! An identity: who one is to others, in one PEM file with a private key, its certificate, and the authority's certificates.
+//! A TLS identity: one PEM file with a private key, its certificate and the CA certificates.
 
 use super::tls::cert_info::{CertInfo, CertPurpose};
 use super::tls::revoked_nodes::RevokedNodes;
@@ -11,46 +11,33 @@ use std::io::{self, Read};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-/// The longest file, in bytes: a key and a dozen certificates.
+/// The maximum file size: enough for a key and a dozen certificates.
 const FILE_BYTES_MAX: u64 = 256 * 1024;
-/// Permission bits that nobody but the owner may have on a private key.
+/// The group and other permission bits, which must be clear on a private key.
 const OTHERS_MODE: u32 = 0o077;
 
-/// Why an identity can't be used. Each message says what would be right.
+/// The reason that an identity cannot be used. The messages include the remedy.
 #[derive(Debug, thiserror::Error)]
 pub enum IdentityError {
-    /// The file can't be had.
-    #[error("the identity {} can't be read: {source}; {advice}", .path.display())]
+    #[error("cannot read the identity {}: {source}; {advice}", .path.display())]
     Unreadable {
-        /// The file.
         path: PathBuf,
-        /// What the system said.
         source: io::Error,
-        /// What would make one.
+        /// How to obtain a readable identity.
         advice: &'static str,
     },
-    /// Others may read the private key.
+    /// Other users can access the private key.
     #[error(
-        "the identity {} has mode {mode:04o}, so that others can read its private key; chmod 600 it, or, if others may \
-         have seen it, have it revoked and issue a new one", .path.display()
+        "the identity {} has mode {mode:04o}, so other users can read its private key; chmod 600 it, or, if the key \
+         may have leaked, revoke it and issue a new one", .path.display()
     )]
-    InsecureMode {
-        /// The file.
-        path: PathBuf,
-        /// Its permission bits.
-        mode: u32,
-    },
-    /// Something is missing in it, or it is none.
+    InsecureMode { path: PathBuf, mode: u32 },
+    /// The file is incomplete, malformed or unsuitable.
     #[error("the identity {} is invalid: {reason}", .path.display())]
-    Invalid {
-        /// The file.
-        path: PathBuf,
-        /// What is wrong.
-        reason: String,
-    },
+    Invalid { path: PathBuf, reason: String },
 }
 
-/// Who one is.
+/// A private key with its certificate and the trusted CA certificates.
 pub struct Identity {
     path: PathBuf,
     cert_info: CertInfo,
@@ -61,15 +48,15 @@ pub struct Identity {
 }
 
 impl std::fmt::Debug for Identity {
-    /// Without the key.
+    /// Omits the private key.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Identity").field("path", &self.path).field("holder", &self.cert_info).finish_non_exhaustive()
     }
 }
 
 impl Identity {
-    /// The file of a user's identity: what BLIXARD_IDENTITY names, else `blixard/identity.pem` in the user's folder of
-    /// configurations.
+    /// The default path of a user's identity: `$BLIXARD_IDENTITY`, or else `blixard/identity.pem` in the XDG
+    /// configuration directory.
     pub fn default_path() -> PathBuf {
         let variable = |name: &str| std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
         let home = || variable("HOME").unwrap_or_else(|| PathBuf::from("/")).join(".config");
@@ -77,17 +64,17 @@ impl Identity {
         variable("BLIXARD_IDENTITY").unwrap_or_else(|| config_dir().join("blixard/identity.pem"))
     }
 
-    /// Reads the file.
+    /// Loads an identity file.
     ///
     /// # Errors
-    /// It is not there, others may read it, it is no identity, or its time has not come or is over.
+    /// The file is missing, accessible to other users or malformed, or its certificate is outside its validity period.
     pub fn read(path: &Path) -> Result<Identity, IdentityError> {
         let unreadable = |source: io::Error| {
             let advice = match source.kind() {
                 io::ErrorKind::NotFound => {
-                    "a node's is made by 'blixard cluster init', a user's by 'blixard ca issue NAME'"
+                    "'blixard cluster init' creates a node's identity, and 'blixard ca issue NAME' a user's"
                 }
-                _ => "it must be a file that you may read",
+                _ => "it must be a file that you can read",
             };
             IdentityError::Unreadable { path: path.to_owned(), source, advice }
         };
@@ -103,21 +90,22 @@ impl Identity {
 
     fn parse(path: &Path, text: &[u8]) -> Result<Identity, IdentityError> {
         let invalid = |reason: String| IdentityError::Invalid { path: path.to_owned(), reason };
-        let requirement = "a private key, its certificate, and the authority's certificate are needed, in PEM";
+        let requirement = "it must contain a private key, its certificate and the CA certificate, in PEM";
         let key = PrivateKeyDer::from_pem_slice(text)
             .map_err(|_| invalid(format!("it has no private key; {requirement}")))?;
         let certificates: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(text).collect();
-        let certificates = certificates.map_err(|error| invalid(format!("it is no PEM: {error}; {requirement}")))?;
+        let certificates =
+            certificates.map_err(|error| invalid(format!("it is not valid PEM: {error}; {requirement}")))?;
         let (leaf, authorities) = match certificates.split_first() {
             None => return Err(invalid(format!("it has no certificate; {requirement}"))),
             Some((_, [])) => return Err(invalid(format!("it has only one certificate; {requirement}"))),
             Some((leaf, authorities)) => (leaf.clone(), authorities.to_vec()),
         };
         let cert_info =
-            CertInfo::from_der(&leaf).map_err(|reason| invalid(format!("its certificate is not right: {reason}")))?;
-        let now_ms = system_millis().map_err(|error| invalid(format!("whether it is valid can't be told: {error}")))?;
+            CertInfo::from_der(&leaf).map_err(|reason| invalid(format!("its certificate is malformed: {reason}")))?;
+        let now_ms = system_millis().map_err(|error| invalid(format!("cannot check its validity period: {error}")))?;
         cert_info.check_time(now_ms).map_err(|reason| {
-            invalid(format!("its certificate, of '{}', is out of date: {reason}; issue a new one", cert_info.name))
+            invalid(format!("its certificate for '{}' is out of date: {reason}; issue a new one", cert_info.name))
         })?;
         Ok(Identity {
             path: path.to_owned(),
@@ -129,45 +117,40 @@ impl Identity {
         })
     }
 
-    /// The same, which takes none of these for a server, whatever host its certificate names.
+    /// Makes this identity reject the server certificates of `revoked_nodes` nodes, regardless of their host names.
     pub fn with_revoked_nodes(self, revoked_nodes: RevokedNodes) -> Identity {
         Identity { revoked_nodes, ..self }
     }
 
-    /// Whom it refuses.
+    /// The nodes whose server certificates are rejected.
     pub fn revoked_nodes(&self) -> &RevokedNodes {
         &self.revoked_nodes
     }
 
-    /// Whose it is.
+    /// The details of this identity's certificate.
     pub fn cert_info(&self) -> &CertInfo {
         &self.cert_info
     }
 
-    /// Is it for this?
-    ///
-    /// # Errors
-    /// It is for something else.
+    /// Fails unless the certificate has the `wanted` purpose.
     pub fn check_purpose(&self, wanted: CertPurpose) -> Result<(), IdentityError> {
         self.cert_info.check_purpose(wanted).map_err(|reason| self.unusable(&reason))
     }
 
-    /// Its certificate.
     pub(super) fn chain(&self) -> Vec<CertificateDer<'static>> {
         self.chain.clone()
     }
 
-    /// The authorities whose certificates it believes.
+    /// The trusted CA certificates.
     pub(super) fn authorities(&self) -> &[CertificateDer<'static>] {
         &self.authorities
     }
 
-    /// Its private key.
     pub(super) fn key(&self) -> PrivateKeyDer<'static> {
         self.key.clone_key()
     }
 
-    /// The error of an identity that is none for this use.
+    /// Builds the error for an identity that is unsuitable for its intended use.
     pub(super) fn unusable(&self, reason: &dyn Display) -> IdentityError {
         IdentityError::Invalid { path: self.path.clone(), reason: reason.to_string() }
     }

@@ -1,4 +1,4 @@
-//! The numbers that 9P2000.L takes from Linux, whatever machine is at either end: open flags, masks, modes, d_type.
+//! The Linux constants that 9P2000.L uses on every platform: open flags, masks, modes and `d_type`.
 
 use super::dialect::Dialect;
 use super::field::{Cursor, Field, Malformed};
@@ -6,13 +6,13 @@ use bytes::BytesMut;
 
 /// Flags of Tlopen (P9_DOTL_* of Linux's `include/net/9p/9p.h`: those of x86).
 pub mod open {
-    /// The bits of the access mode.
+    /// O_ACCMODE.
     pub const ACCESS: u32 = 0o3;
-    /// For reading.
+    /// O_RDONLY.
     pub const READ_ONLY: u32 = 0;
-    /// For writing.
+    /// O_WRONLY.
     pub const WRITE_ONLY: u32 = 0o1;
-    /// For both.
+    /// O_RDWR.
     pub const READ_WRITE: u32 = 0o2;
     /// O_TRUNC.
     pub const TRUNCATE: u32 = 0o1000;
@@ -26,14 +26,13 @@ pub mod open {
 
 /// Bits of Tgetattr's mask.
 pub mod getattr {
-    /// All that stat(2) shows.
+    /// All attributes that stat(2) returns.
     pub const BASIC: u64 = 0x7ff;
-    /// The data version.
     pub const DATA_VERSION: u64 = 0x2000;
-    /// Asks, and in the answer says, that offsets mean nothing to this file: it has one cursor an open. Our own bit; who doesn't
-    /// know it leaves it out of the answer.
+    /// A Blixard extension. In a reply, the file is a stream: it ignores offsets and has one cursor per open. Other
+    /// servers leave the bit clear.
     pub const STREAM: u64 = 1 << 62;
-    /// Asks, and in the answer says, that in its directory the file's name never means another file. Our own bit, too.
+    /// A Blixard extension. In a reply, the file's name in its directory never refers to another file.
     pub const STABLE_NAME: u64 = 1 << 63;
 }
 
@@ -47,19 +46,19 @@ pub mod setattr {
     pub const GID: u32 = 0x4;
     /// truncate(2).
     pub const SIZE: u32 = 0x8;
-    /// utimes(2); without [`ATIME_SET`]: now.
+    /// utimes(2); the current time unless [`ATIME_SET`] is also set.
     pub const ATIME: u32 = 0x10;
-    /// utimes(2); without [`MTIME_SET`]: now.
+    /// utimes(2); the current time unless [`MTIME_SET`] is also set.
     pub const MTIME: u32 = 0x20;
-    /// To a given time.
+    /// Use the atime in the request.
     pub const ATIME_SET: u32 = 0x80;
-    /// To a given time.
+    /// Use the mtime in the request.
     pub const MTIME_SET: u32 = 0x100;
 }
 
 /// The type bits of a mode.
 pub mod mode {
-    /// The mask.
+    /// S_IFMT.
     pub const TYPE: u32 = 0o170_000;
     /// S_IFDIR.
     pub const DIRECTORY: u32 = 0o040_000;
@@ -88,7 +87,7 @@ pub const NAME_MAX: u32 = 255;
 
 macro_rules! attributes {
     ($($(#[doc = $doc:literal])* $field:ident: $type:ty,)*) => {
-        /// What stat(2) says, as Rgetattr carries it.
+        /// The stat(2) attributes in an Rgetattr.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
         pub struct Attributes { $( $(#[doc = $doc])* pub $field: $type, )* }
 
@@ -106,35 +105,25 @@ macro_rules! attributes {
 attributes! {
     /// Type and permission bits.
     mode: u32,
-    /// Owner.
     uid: u32,
-    /// Group.
     gid: u32,
-    /// Number of links.
     nlink: u64,
     /// Device of a special file.
     rdev: u64,
-    /// Bytes.
+    /// The size in bytes.
     size: u64,
-    /// The best size for reads and writes, in bytes.
+    /// The preferred I/O size, in bytes.
     blksize: u64,
-    /// Blocks of 512 bytes.
+    /// The number of 512-byte blocks.
     blocks: u64,
-    /// Last read: seconds.
     atime_sec: u64,
-    /// Last read: nanoseconds.
     atime_nsec: u64,
-    /// Last change: seconds.
     mtime_sec: u64,
-    /// Last change: nanoseconds.
     mtime_nsec: u64,
-    /// Last change of the attributes: seconds.
     ctime_sec: u64,
-    /// Last change of the attributes: nanoseconds.
     ctime_nsec: u64,
-    /// Creation: seconds.
+    /// The creation time.
     btime_sec: u64,
-    /// Creation: nanoseconds.
     btime_nsec: u64,
     /// The inode's generation, which has no bit in [`getattr::BASIC`].
     generation: u64,

@@ -1,17 +1,19 @@
-//! 9P: the messages of its three dialects, how they travel, and a client. Knows `text`, and from `clock` what time it is, for certificates.
+//! The 9P protocol: the messages of its three dialects, their framing, and a client. It depends only on `text`, and on
+//! `clock` for certificate validity.
 //!
-//! - [`dialect`]: 9P2000, 9P2000.u, 9P2000.L
-//! - [`message`]: every message, as one table of requests and one of replies
-//! - [`field`]: what messages are made of: numbers, strings, qids, lists; bounds-checked, borrowed from the received bytes
-//! - [`frame`]: messages in a stream of bytes: buffers for both directions
-//! - [`sockets`]: what TCP connections are told
-//! - [`stat`]: what 9P2000 and .u say of a file
-//! - [`print`]: messages as lines of text
-//! - [`linux`]: the numbers that .L takes from Linux: open flags, attribute masks, modes
-//! - [`client`]: a client
-//! - [`tls`], with [`identity`], [`holder`] and [`removed`]: who is who, by certificates
+//! - [`dialect`]: 9P2000, 9P2000.u and 9P2000.L
+//! - [`message`]: all messages, as one table of requests and one of replies
+//! - [`field`]: bounds-checked, zero-copy codecs for numbers, strings, qids and lists
+//! - [`frame`]: message framing, with read and write buffers
+//! - [`sockets`]: TCP socket options
+//! - [`stat`]: the stat structure of 9P2000 and 9P2000.u
+//! - [`print`]: messages formatted as text
+//! - [`linux`]: the Linux constants that 9P2000.L uses: open flags, attribute masks and modes
+//! - [`client`]: the client
+//! - [`tls`], with [`identity`], [`holder`] and [`removed`]: certificate authentication
 //!
-//! Protocol: intro(5) of Plan 9's manual and the files beside it; for .u its draft by E. Van Hensbergen; for .L diod's `protocol.md` and Linux's `net/9p/client.c`.
+//! References: intro(5) and the rest of section 5 of the Plan 9 manual; E. Van Hensbergen's draft for 9P2000.u; diod's
+//! `protocol.md` and Linux's `net/9p/client.c` for 9P2000.L.
 
 pub mod client;
 pub mod dialect;
@@ -30,24 +32,24 @@ pub use field::{Data, DirEntry, Extended, List, Malformed, NumericId, Qid};
 pub use message::{Header, Reply, Request};
 pub use stat::Stat;
 
-/// 9P2000.L as Tversion names it.
+/// The version string of 9P2000.L.
 pub const VERSION_L: &str = Dialect::L.name();
-/// What Rversion says when the dialect that was asked for is not spoken.
+/// The version in Rversion when the requested dialect is not supported.
 pub const VERSION_UNKNOWN: &str = "unknown";
 
-/// The tag of Tversion, and of nothing else.
+/// The tag reserved for Tversion.
 pub const NOTAG: u16 = u16::MAX;
 /// The afid of a Tattach without authentication.
 pub const NOFID: u32 = u32::MAX;
-/// The n_uname of who gives a name, or nothing.
+/// The n_uname of a client that sends no numeric uid.
 pub const NONUNAME: NumericId = NumericId::NONE;
 
-/// What Twrite and Rread need besides their data, with room to spare (IOHDRSZ of fcall(3)), in bytes.
+/// The header space to allow for in Twrite and Rread (IOHDRSZ of fcall(3)).
 pub const IO_HEADER_BYTES: u32 = 24;
-/// The most names that one Twalk holds (MAXWELEM of fcall(3)).
+/// The maximum number of names in one Twalk (MAXWELEM of fcall(3)).
 pub const WALK_NAMES_MAX: usize = 16;
 
-/// The smallest msize that is agreed on, in bytes: what Plan 9 and old Linux use by default.
+/// The smallest accepted msize, in bytes: the default of Plan 9 and of older Linux kernels.
 pub const MSIZE_MIN: u32 = 8 * 1024;
-/// The largest msize, in bytes: Linux's own limit on TCP. It bounds what one message can cost.
+/// The largest msize, in bytes: Linux's own limit on TCP. It bounds the memory that one message can use.
 pub const MSIZE_MAX: u32 = 1024 * 1024;

@@ -1,11 +1,12 @@
-//! Messages as text, one line each, in the format of fcall(3), which plan9port's programs print with `-D`:
+//! Debug formatting of messages, one per line, in the fcall(3) format that plan9port's programs print with `-D`:
 //!
 //! ```text
 //! Tversion tag 65535 msize 8192 version '9P2000'
 //! Twalk tag 1 fid 0 newfid 1 nwname 2 0:vms 1:42
 //! Rwalk tag 1 nwqid 2 0:(0000000000000002 3 d) 1:(000000000000002a 7 d)
 //! ```
-//! What fcall(3) has not, because 9P2000 has not, is printed in the same way: the name of each field, and its value.
+//!
+//! Messages and fields that 9P2000 lacks are printed in the same style: each field's name, then its value.
 
 use super::dialect::Dialect;
 use super::field::{Data, Extended, List, NumericId, Qid, Tail};
@@ -14,10 +15,10 @@ use super::stat::{CountedStat, Stat, mode};
 use super::{Reply, Request};
 use std::fmt::{self, Display, Formatter, Write};
 
-/// The bytes of data that are shown (DUMPL of fcall(3)).
+/// How many bytes of data are shown (DUMPL of fcall(3)).
 const DATA_BYTES_SHOWN: usize = 64;
 
-/// A message that can be printed as one line.
+/// Displays a message as one line.
 #[derive(Debug, Clone, Copy)]
 pub struct MessageDisplay<M> {
     dialect: Dialect,
@@ -25,12 +26,12 @@ pub struct MessageDisplay<M> {
     message: M,
 }
 
-/// A request as a line.
+/// Formats a request.
 pub fn request<'m>(dialect: Dialect, tag: u16, message: &'m Request<'m>) -> MessageDisplay<&'m Request<'m>> {
     MessageDisplay { dialect, tag, message }
 }
 
-/// A reply as a line.
+/// Formats a reply.
 pub fn reply<'m>(dialect: Dialect, tag: u16, message: &'m Reply<'m>) -> MessageDisplay<&'m Reply<'m>> {
     MessageDisplay { dialect, tag, message }
 }
@@ -49,7 +50,7 @@ impl Display for MessageDisplay<&Reply<'_>> {
     }
 }
 
-/// A field that can be shown, with its name and a space before it.
+/// A field that can be printed after a space and its name.
 pub(super) trait Show {
     fn show(&self, dialect: Dialect, name: &str, formatter: &mut Formatter<'_>) -> fmt::Result;
 }
@@ -77,7 +78,7 @@ impl Show for u32 {
     }
 }
 
-/// Text on one line, whatever is in it.
+/// Displays text on one line by escaping control characters.
 struct OneLine<'a>(&'a str);
 
 impl Display for OneLine<'_> {
@@ -174,7 +175,7 @@ impl Show for Data<'_> {
 impl Show for CountedStat<'_> {
     fn show(&self, dialect: Dialect, _: &str, formatter: &mut Formatter<'_>) -> fmt::Result {
         let Stat { kind, qid, mode, atime, mtime, .. } = &self.0;
-        // As fcall(3) prints them: what a Twstat leaves alone is -1.
+        // Print as fcall(3) does: a field that Twstat leaves unchanged is -1.
         let (length, dev) = (self.0.length.cast_signed(), self.0.dev.cast_signed());
         let Stat { name, uid, gid, muid, extension, n_uid, n_gid, n_muid, .. } = &self.0;
         formatter.write_str(" stat")?;
@@ -197,7 +198,7 @@ impl Show for Attributes {
     }
 }
 
-/// Permissions as `ls -l` has them: dirmodefmt of fcall(3).
+/// Displays permissions in the style of `ls -l`, like dirmodefmt of fcall(3).
 struct Permissions(u32);
 
 impl Display for Permissions {

@@ -1,4 +1,4 @@
-//! How TCP connections are made, and what they are told from their beginning, on both ends.
+//! TCP connection setup, and the socket options that both ends use.
 
 use rustix::net::sockopt;
 use std::io;
@@ -6,23 +6,21 @@ use std::time::Duration;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-/// After how long without a sign of life the other end is asked for one, how often it is asked, and in what intervals: a machine that has gone
-/// without a word is missed within a minute, and takes nobody's place for longer.
+/// The TCP keepalive idle time, probe count and probe interval. A dead peer is detected within a minute, which frees
+/// its connection slot.
 const KEEPALIVE: (Duration, u32, Duration) = (Duration::from_secs(30), 3, Duration::from_secs(10));
 
-/// While something that was sent is not acknowledged nobody is asked for a sign of life: after so long the connection is over, in milliseconds.
+/// TCP_USER_TIMEOUT. Keepalive probes are not sent while data is unacknowledged, so this bounds that case.
 const USER_TIMEOUT_MS: u32 = 60_000;
 
-/// How long one address of a host may take to answer when it has others: a line that is down swallows what is sent to it.
+/// The connect timeout for each address of a host but the last. A link that is down drops packets silently.
 const PER_ADDRESS_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Connects to the first address of a host that answers. The last one has all the time that the caller has.
-///
-/// # Errors
-/// None does: what the last one said.
+/// Connects to the first address of `host` that accepts. The last address is limited only by the caller's timeout. If
+/// all fail, returns the last error.
 pub async fn connect(host: &str, port: u16) -> io::Result<TcpStream> {
     let mut addresses = tokio::net::lookup_host((host, port)).await?.peekable();
-    let mut last_error = io::Error::new(io::ErrorKind::NotFound, "its name has no address");
+    let mut last_error = io::Error::new(io::ErrorKind::NotFound, "the host name has no address");
     while let Some(address) = addresses.next() {
         let connecting = TcpStream::connect(address);
         let connected = match addresses.peek() {
@@ -39,11 +37,7 @@ pub async fn connect(host: &str, port: u16) -> io::Result<TcpStream> {
     Err(last_error)
 }
 
-/// What is sent goes at once: it was gathered before, and there is nothing for Nagle's algorithm to wait for. And the other end is asked whether
-/// it is still there.
-///
-/// # Errors
-/// The kernel does not do that.
+/// Enables keepalive and disables Nagle's algorithm, which would only add delay because writes are already batched.
 pub fn configure(stream: &TcpStream) -> io::Result<()> {
     stream.set_nodelay(true)?;
     let (idle, probes, interval) = KEEPALIVE;

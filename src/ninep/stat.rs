@@ -1,4 +1,4 @@
-//! What 9P2000 and 9P2000.u say of a file: the record of stat(5), alone or one of many in a directory that is read.
+//! The stat(5) record of 9P2000 and 9P2000.u, used in Rstat, Twstat and directory reads.
 
 use super::dialect::Dialect;
 use super::field::{Cursor, Extended, Field, Malformed, NumericId, Qid};
@@ -10,7 +10,7 @@ pub mod mode {
     pub const DIRECTORY: u32 = 0x8000_0000;
     /// DMAPPEND: every write goes to the end.
     pub const APPEND: u32 = 0x4000_0000;
-    /// DMEXCL: open once at a time.
+    /// DMEXCL: only one client may have the file open.
     pub const EXCLUSIVE: u32 = 0x2000_0000;
     /// DMSYMLINK of .u: a symbolic link.
     pub const LINK: u32 = 0x0200_0000;
@@ -24,7 +24,7 @@ pub mod mode {
 
 /// Bits of Topen's and Tcreate's `mode`: open(5).
 pub mod open {
-    /// The bits of what it is opened for.
+    /// The mask of the access mode.
     pub const ACCESS: u8 = 3;
     /// OREAD.
     pub const READ: u8 = 0;
@@ -32,59 +32,56 @@ pub mod open {
     pub const WRITE: u8 = 1;
     /// ORDWR.
     pub const READ_WRITE: u8 = 2;
-    /// OEXEC: as OREAD, of what may be executed.
+    /// OEXEC: like OREAD, but requires execute permission.
     pub const EXECUTE: u8 = 3;
     /// OTRUNC.
     pub const TRUNCATE: u8 = 0x10;
-    /// OCEXEC: means nothing to a server, as the manual has it; Linux never sends it.
+    /// OCEXEC: servers ignore it, according to the manual; Linux never sends it.
     pub const CLOSE_ON_EXEC: u8 = 0x20;
-    /// ORCLOSE: remove it when the fid is clunked.
+    /// ORCLOSE: remove the file when the fid is clunked.
     pub const REMOVE_ON_CLOSE: u8 = 0x40;
-    /// OAPPEND of Linux's .u, with which Linux opens for `>>`.
+    /// OAPPEND of Linux's .u, which Linux sends for `>>`.
     pub const APPEND: u8 = 0x80;
 }
 
-/// The bytes of a record besides those of its strings, its own size field among them: in 9P2000, and more of them in .u.
+/// The size of a 9P2000 record without its strings' contents, including the size field. 9P2000.u adds
+/// `FIXED_BYTES_DOTU`.
 const FIXED_BYTES: usize = 2 + 2 + 4 + 13 + 4 + 4 + 4 + 8 + 4 * 2;
 const FIXED_BYTES_DOTU: usize = 2 + 3 * 4;
 
 /// A file's attributes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Stat<'a> {
-    /// For the kernel's use: the type of its server.
+    /// For kernel use: the server type.
     pub kind: u16,
-    /// For the kernel's use: which server of that type.
+    /// For kernel use: the server instance.
     pub dev: u32,
-    /// Which file.
     pub qid: Qid,
     /// Permissions, and bits of [`mode`].
     pub mode: u32,
-    /// Last read, in seconds.
+    /// The last access, in seconds since the epoch.
     pub atime: u32,
-    /// Last change, in seconds.
+    /// The last modification, in seconds since the epoch.
     pub mtime: u32,
-    /// Bytes; 0 for directories.
+    /// The size in bytes; 0 for directories.
     pub length: u64,
-    /// Its name in its directory; `/` for the root.
+    /// The name in the parent directory; `/` for the root.
     pub name: &'a str,
-    /// Its owner.
+    /// The owner's name.
     pub uid: &'a str,
-    /// Its group.
+    /// The group's name.
     pub gid: &'a str,
-    /// Who changed it last.
+    /// The name of the user who last modified the file.
     pub muid: &'a str,
     /// A link's target.
     pub extension: Extended<&'a str>,
-    /// Its owner.
     pub n_uid: NumericId,
-    /// Its group.
     pub n_gid: NumericId,
-    /// Who changed it last.
     pub n_muid: NumericId,
 }
 
 impl Stat<'_> {
-    /// The record of a Twstat that changes nothing: stat(5).
+    /// The "don't touch" values of stat(5): a Twstat with this record changes nothing.
     pub const UNTOUCHED: Stat<'static> = Stat {
         kind: u16::MAX,
         dev: u32::MAX,
@@ -103,7 +100,7 @@ impl Stat<'_> {
         n_muid: NumericId::NONE,
     };
 
-    /// How many bytes the record takes.
+    /// The encoded size of the record, in bytes.
     pub fn size(&self, dialect: Dialect) -> usize {
         let dotu_bytes = if dialect == Dialect::Plain { 0 } else { FIXED_BYTES_DOTU + self.extension.0.len() };
         FIXED_BYTES + self.name.len() + self.uid.len() + self.gid.len() + self.muid.len() + dotu_bytes
@@ -157,7 +154,7 @@ impl<'a> Field<'a> for Stat<'a> {
     }
 }
 
-/// A record with one more count before it, as Rstat and Twstat have it ("to simplify conversion", stat(5) says).
+/// A record with an extra length prefix, as in Rstat and Twstat; see stat(5).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct CountedStat<'a>(pub Stat<'a>);
 

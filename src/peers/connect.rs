@@ -1,4 +1,4 @@
-//! Connections to other nodes.
+//! Outgoing connections to other nodes.
 
 use super::{CONNECT_TIMEOUT, Service, UNACKED_TIMEOUT, host_and_port};
 use crate::ninep::identity::Identity;
@@ -7,17 +7,14 @@ use crate::ninep::tls::{self, ClientStream};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-/// Connects to another node, for this.
-///
-/// # Errors
-/// Why not, as a sentence.
+/// Opens a TLS connection to another node for `service`.
 pub async fn connect(identity: &Identity, address: &str, service: Service) -> Result<ClientStream, String> {
     let (host, stream) = dial(address).await?;
     let handshake = tls::connect_with_protocol(identity, &host, stream, service.protocol());
     timeout(CONNECT_TIMEOUT, handshake).await.map_err(|_elapsed| timeout_message(address))?
 }
 
-/// A TCP connection to an address, and its host.
+/// Opens a TCP connection to `address`, and returns it with the address's host part.
 pub(super) async fn dial(address: &str) -> Result<(String, TcpStream), String> {
     let (host, port) = host_and_port(address).map_err(|refusal| refusal.message)?;
     let connecting = timeout(CONNECT_TIMEOUT, sockets::connect(&host, port));
@@ -31,21 +28,21 @@ pub(super) async fn dial(address: &str) -> Result<(String, TcpStream), String> {
 }
 
 fn timeout_message(address: &str) -> String {
-    format!("{address} has not answered within {} s", CONNECT_TIMEOUT.as_secs())
+    format!("{address} did not respond within {} s", CONNECT_TIMEOUT.as_secs())
 }
 
-/// No waiting for more to send, and none for ever for who is gone.
+/// Sets TCP_NODELAY and keepalive. A failure is only logged.
 pub(super) fn configure_socket(stream: &TcpStream) {
     if let Err(error) = sockets::configure(stream) {
-        tracing::debug!(%error, "a connection is not looked after");
+        tracing::debug!(%error, "cannot set the socket options");
     }
 }
 
-/// Among nodes, who soon make another connection: who does not acknowledge what was sent is soon given up. A connection on which nothing is sent
-/// for long ends with the first question for a sign of life that gets lost, so that this is nothing for users.
+/// Sets a short TCP_USER_TIMEOUT, for connections between nodes, which reconnect quickly. It is unsuitable for users:
+/// an idle connection would close after one lost keepalive probe.
 pub(super) fn set_short_user_timeout(stream: &TcpStream) {
     let timeout_ms = u32::try_from(UNACKED_TIMEOUT.as_millis()).unwrap_or(u32::MAX);
     if let Err(error) = rustix::net::sockopt::set_tcp_user_timeout(stream, timeout_ms) {
-        tracing::debug!(%error, "TCP_USER_TIMEOUT could not be set");
+        tracing::debug!(%error, "cannot set TCP_USER_TIMEOUT");
     }
 }

@@ -1,7 +1,9 @@
-//! The way to the node that leads the log: connections that are kept, one question at a time on each. What is in a question is not known here.
+//! The client for requests to the Raft leader: pooled connections with one request at a time on each. Requests are
+//! opaque bytes here.
 //!
-//! Invariant: a node that does not answer any more costs each who asks it one deadline, however many ask. Who waits for a place waits no longer
-//! than for an answer, and goes away without asking when whom they mean has fallen silent meanwhile: by then another may lead.
+//! Invariant: an unresponsive node costs each caller one timeout, however many callers there are. A caller waits no
+//! longer for a slot than for a response. It fails without sending if its target timed out while it waited, because
+//! another node may be the leader by then.
 
 use super::connect::connect;
 use super::{Peer, Service};
@@ -12,46 +14,45 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::sync::{Semaphore, watch};
 use tokio::time::{Instant, timeout};
 
-/// How long an answer may take: a commit, elections aside. Whoever leads and can't commit is not waited for longer, because
-/// another may lead by then.
+/// The response timeout: enough for a commit, but not for an election. If the leader cannot commit in this time,
+/// another node may have replaced it.
 pub const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
-/// Questions of others that are on their way at a time: a commit takes no longer for what comes with it, so that a few are enough for
-/// hundreds of workers.
+/// The maximum number of relayed requests in flight. Commits are batched, so a few serve hundreds of workers.
 const RELAYED_MAX: usize = 8;
 
-/// What a question is for. Each kind has connections of its own, so that none waits for another.
+/// The class of a request. Each class has its own connections, so that it never waits behind another.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LeaderRequestClass {
-    /// An append of this node: one at a time.
+    /// This node's appends, one at a time.
     Append,
-    /// A read: one at a time, which is shared by all who come together.
+    /// Reads, one at a time. Concurrent readers share one request.
     Read,
-    /// An append that is carried for a machine that is not part of Raft.
+    /// Appends relayed for workers, which are not Raft members.
     Relayed,
 }
 
-/// Why there is no answer.
+/// The reason that a request got no response.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum LeaderCallError {
-    /// The question was not sent.
+    /// The request was not sent.
     NotSent(String),
-    /// It may have been heard.
+    /// The request may have been received.
     Lost(String),
 }
 
 trait DuplexStream: AsyncRead + AsyncWrite + Unpin + Send {}
 impl<S: AsyncRead + AsyncWrite + Unpin + Send> DuplexStream for S {}
 
-/// A connection that waits for the next question, and to where.
+/// An idle connection and its remote address.
 type IdleConnection = (String, Box<dyn DuplexStream>);
 
-/// The connections for one kind of question.
+/// The connection pool of one request class.
 struct LeaderPool {
-    /// One for each question that may be on its way.
+    /// One permit for each request that may be in flight.
     slots: Semaphore,
-    /// No more than there are places.
+    /// Never more than there are slots.
     idle: Mutex<Vec<IdleConnection>>,
-    /// Who has left a question without an answer last, and when that was known.
+    /// The Raft id of the member that last failed to respond, and when that was detected.
     last_failure: Mutex<Option<(u64, Instant)>>,
 }
 
@@ -64,7 +65,8 @@ impl LeaderPool {
         LeaderPool { slots: Semaphore::new(slots), idle: Mutex::default(), last_failure: Mutex::default() }
     }
 
-    /// A kept connection to there. Those to elsewhere are of no more use: there is one leader.
+    /// Takes an idle connection to `address`. Connections to other addresses are dropped, because there is only one
+    /// leader.
     fn take(&self, address: &str) -> Option<IdleConnection> {
         let mut idle = locked(&self.idle);
         idle.retain(|(to, _)| to == address);
@@ -76,7 +78,8 @@ impl LeaderPool {
     }
 }
 
-/// A question on its way: when it is given up, for whatever reason, those who wait behind it hear of it.
+/// Guards a request in flight. If it is dropped without a response, for any reason, it records the failure for the
+/// callers queued behind it.
 struct LeaderCallGuard<'a> {
     pool: &'a LeaderPool,
     raft: u64,
@@ -91,7 +94,7 @@ impl Drop for LeaderCallGuard<'_> {
     }
 }
 
-/// The lines to whoever leads.
+/// The pooled connections to the current leader.
 pub struct LeaderClient {
     identity: Arc<Identity>,
     peers: watch::Receiver<Vec<Peer>>,
@@ -101,7 +104,7 @@ pub struct LeaderClient {
 }
 
 impl LeaderClient {
-    /// No connection yet.
+    /// Creates the client. It connects on first use.
     pub fn new(identity: Arc<Identity>, peers: watch::Receiver<Vec<Peer>>) -> LeaderClient {
         LeaderClient {
             identity,
@@ -112,10 +115,7 @@ impl LeaderClient {
         }
     }
 
-    /// Asks the member with this identity in Raft. Who finds all places of its kind taken waits for one, in turn.
-    ///
-    /// # Errors
-    /// No answer.
+    /// Sends a request to the member with this Raft id. If all slots of its class are taken, it waits in FIFO order.
     pub async fn call(
         &self,
         raft: u64,
@@ -130,15 +130,16 @@ impl LeaderClient {
         };
         let arrived = Instant::now();
         let not_sent = |reason: String| LeaderCallError::NotSent(reason);
-        let timed_out = |_| not_sent(format!("the questions before it have taken {} s", RESPONSE_TIMEOUT.as_secs()));
+        let timed_out =
+            |_| not_sent(format!("earlier requests held all connections for {} s", RESPONSE_TIMEOUT.as_secs()));
         let permit = timeout(RESPONSE_TIMEOUT, pool.slots.acquire()).await.map_err(timed_out)?;
-        let _permit = permit.map_err(|_closed| not_sent("the lines are closed".to_owned()))?;
+        let _permit = permit.map_err(|_closed| not_sent("the connection pool is closed".to_owned()))?;
         if pool.failed_since(raft, arrived) {
-            return Err(not_sent(format!("member {raft} has left the question before it without an answer")));
+            return Err(not_sent(format!("member {raft} did not respond to the previous request")));
         }
-        // Not before there is a place: it may have moved.
+        // Look up the address only after getting a slot: it may have changed meanwhile.
         let address = self.peers.borrow().iter().find(|peer| peer.raft == raft).map(|peer| peer.address.clone());
-        let address = address.ok_or_else(|| not_sent(format!("member {raft} is not known here yet")))?;
+        let address = address.ok_or_else(|| not_sent(format!("member {raft} is not yet known to this node")))?;
         let mut guard = LeaderCallGuard { pool, raft, answered: false };
         let response = self.exchange(pool, address, request, response_bytes_max).await?;
         guard.answered = true;
@@ -152,8 +153,8 @@ impl LeaderClient {
         request: &[u8],
         response_bytes_max: u32,
     ) -> Result<Vec<u8>, LeaderCallError> {
-        let silent = || format!("no answer of {address} within {} s", RESPONSE_TIMEOUT.as_secs());
-        // Out of the kept ones while it is used: a line that was given up half-way is of no more use.
+        let silent = || format!("no response from {address} within {} s", RESPONSE_TIMEOUT.as_secs());
+        // The connection leaves the pool while in use, because an exchange abandoned halfway makes it unusable.
         let mut stream = match pool.take(&address) {
             Some((_, stream)) => stream,
             None => {
@@ -174,11 +175,11 @@ impl LeaderClient {
     }
 }
 
-/// Reads one message of at most so many bytes.
+/// Reads one length-prefixed message of at most `bytes_max` bytes.
 pub(super) async fn read(stream: &mut (impl AsyncRead + Unpin), bytes_max: u32) -> std::io::Result<Vec<u8>> {
     let size = stream.read_u32().await?;
     if size > bytes_max {
-        let reason = format!("a message of {size} bytes, and at most {bytes_max} are taken");
+        let reason = format!("a message of {size} bytes exceeds the limit of {bytes_max}");
         return Err(std::io::Error::new(std::io::ErrorKind::InvalidData, reason));
     }
     let mut bytes = Vec::new();
@@ -189,7 +190,7 @@ pub(super) async fn read(stream: &mut (impl AsyncRead + Unpin), bytes_max: u32) 
     Ok(bytes)
 }
 
-/// Writes one message.
+/// Writes one length-prefixed message.
 pub(super) async fn write(stream: &mut (impl AsyncWrite + Unpin), bytes: &[u8]) -> std::io::Result<()> {
     let size = u32::try_from(bytes.len()).map_err(|_| std::io::ErrorKind::InvalidData)?;
     let mut message = Vec::with_capacity(bytes.len() + 4);

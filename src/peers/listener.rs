@@ -1,4 +1,5 @@
-//! The port at which other nodes, and users over TLS, come in: the handshake, who it is, what for, and on to whoever serves that.
+//! The TLS listener for other nodes and for users. It performs the handshake, checks the client's certificate against
+//! the requested service, and dispatches the connection.
 
 use super::rpc::{PeerRequest, PeerResponse, RPC_TIMEOUT, read, write};
 use super::{Service, connect, leader_client};
@@ -15,32 +16,35 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
-/// How long it is waited before the next accept(2) when the machine has no descriptor or memory left for one.
+/// The delay before retrying accept(2) after an error, such as running out of descriptors or memory.
 pub(super) const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(200);
-/// Connections of nodes at a time. Those of users are counted where 9P is served.
+/// The maximum number of concurrent node connections. User connections are counted by the 9P server.
 const CONNECTIONS_MAX: usize = 4096;
-/// Of them, machines that want to join at a time. They have proved nothing, so that they have few places, and none of the others'.
+/// The maximum number of concurrent join requests. They are unauthenticated, so they are limited to a few slots of
+/// their own.
 pub const JOINS_MAX: usize = 16;
 
-/// Who serves what comes in.
+/// The handlers for the services on the peer port.
 pub trait PeerHandler: Send + Sync + 'static {
-    /// A connection for 9P, of a user or a node, to its end.
+    /// Serves a user's or node's 9P connection until it closes.
     fn serve_ninep(&self, stream: ServerStream, cert_info: CertInfo, from: SocketAddr) -> BoxFuture<'static, ()>;
-    /// What another member of Raft says, of at most so many bytes, and the answer. None: it is not for this node, or not yet.
+    /// Handles one Raft message and returns the response. None if the message is not for this node, or the node is not
+    /// ready.
     fn handle_raft(&self, message: Vec<u8>) -> BoxFuture<'static, Option<Vec<u8>>>;
-    /// The longest that it may say, in bytes.
+    /// The maximum size of a Raft message.
     fn raft_bytes_max(&self) -> u32;
-    /// A question to the node that leads the log, as bytes; the answer, too. None: the node has no log yet.
+    /// Handles one encoded request to the Raft leader and returns the encoded response. None if this node has no log
+    /// yet.
     fn handle_leader_request(&self, request: Vec<u8>, cert_info: CertInfo) -> BoxFuture<'static, Option<Vec<u8>>>;
-    /// Returns when this node is no member any more.
+    /// Resolves when the node with this certificate has been removed.
     fn wait_for_removal(&self, cert_info: CertInfo) -> BoxFuture<'static, ()>;
-    /// The longest such question, in bytes.
+    /// The maximum size of a request to the leader.
     fn leader_bytes_max(&self) -> u32;
-    /// A question of a node; `caller` is None for one that wants to join.
+    /// Handles a membership RPC. `caller` is None for a join request.
     fn handle_rpc(&self, request: PeerRequest, caller: Option<CertInfo>) -> BoxFuture<'static, PeerResponse>;
 }
 
-/// Serves until `stop`.
+/// Accepts and serves connections until `stop`.
 pub async fn serve(
     listener: TcpListener,
     acceptor: PeerAcceptor,
@@ -54,7 +58,8 @@ pub async fn serve(
         tokio::select! {
             () = stop.cancelled() => break,
             Some(joined) = connections.join_next() => {
-                if let Err(error) = joined { tracing::error!(%error, "a connection has panicked, and was closed") }
+                if let Err(error) = joined { tracing::error!(%error,
+                    "a connection task panicked; the connection was closed") }
             }
             accepted = listener.accept(), if connections.len() < CONNECTIONS_MAX => match accepted {
                 Ok((stream, from)) => {
@@ -68,7 +73,7 @@ pub async fn serve(
                     });
                 }
                 Err(error) => {
-                    tracing::warn!(%error, "no connection could be accepted");
+                    tracing::warn!(%error, "cannot accept a connection");
                     tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
                 }
             },
@@ -77,7 +82,7 @@ pub async fn serve(
     connections.shutdown().await;
 }
 
-/// A connection from its handshake to its end.
+/// Serves one connection, from the handshake until it closes.
 async fn serve_connection(
     stream: TcpStream,
     from: SocketAddr,
@@ -87,7 +92,7 @@ async fn serve_connection(
     joins: &Semaphore,
 ) -> Result<(), String> {
     connect::configure_socket(&stream);
-    let timed_out = |_| format!("it has not proved who it is within {} s", HANDSHAKE_TIMEOUT.as_secs());
+    let timed_out = |_| format!("it did not authenticate within {} s", HANDSHAKE_TIMEOUT.as_secs());
     let tls_handshake = async { timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream)).await.map_err(timed_out)? };
     let (stream, cert_info, protocol) = handshake.run(tls_handshake).await?;
     drop(handshake);
@@ -95,7 +100,8 @@ async fn serve_connection(
     if matches!(service, Some(Service::Raft | Service::Leader)) {
         connect::set_short_user_timeout(stream.get_ref().0);
     }
-    // What a node has open ends when it is removed; whose 9P is served is looked at there, and who asks is to hear it.
+    // Close a node's Raft and leader connections when it is removed. The 9P server revokes its own sessions, and an RPC
+    // caller must be able to learn of its removal.
     let removal = match (&cert_info, service) {
         (Some(cert_info), Some(Service::Raft | Service::Leader)) => handler.wait_for_removal(cert_info.clone()),
         _ => Box::pin(std::future::pending()),
@@ -115,14 +121,14 @@ async fn dispatch(
     handler: &Arc<dyn PeerHandler>,
     joins: &Semaphore,
 ) -> Result<(), String> {
-    let service = service.ok_or("it asks for a protocol that is not spoken here")?;
+    let service = service.ok_or("it requested an unsupported protocol")?;
     match (service, cert_info) {
         (Service::Join, _) => {
-            let too_many = |_| format!("{JOINS_MAX} others ask to be let in, which is the most at a time");
+            let too_many = |_| format!("the limit of {JOINS_MAX} concurrent join requests is reached");
             let _permit = joins.try_acquire().map_err(too_many)?;
             serve_rpc(stream, None, handler).await
         }
-        (_, None) => Err("the client has shown no certificate".to_owned()),
+        (_, None) => Err("the client presented no certificate".to_owned()),
         (Service::Ninep, Some(cert_info)) => {
             handler.serve_ninep(stream, cert_info, from).await;
             Ok(())
@@ -139,29 +145,31 @@ async fn dispatch(
     }
 }
 
-/// Answers one message of another member's Raft after the other.
+/// Serves another member's Raft messages, one at a time.
 async fn serve_raft(mut stream: ServerStream, handler: &Arc<dyn PeerHandler>) -> Result<(), String> {
     loop {
-        // Its end is no fault; nor is a message for who is not there yet, or not any more: the connection ends, and the other tries again.
+        // A closed connection is not an error, nor is a message that arrives before Raft starts or after it stops. The
+        // connection closes and the peer retries.
         let Ok(message) = leader_client::read(&mut stream, handler.raft_bytes_max()).await else { return Ok(()) };
         let Some(response) = handler.handle_raft(message).await else { return Ok(()) };
         if let Err(error) = leader_client::write(&mut stream, &response).await {
-            tracing::debug!(%error, "an answer could not be given");
+            tracing::debug!(%error, "cannot send a response");
             return Ok(());
         }
     }
 }
 
-/// Answers one question after the other, until the other side has had enough.
+/// Serves requests to the leader, one at a time, until the peer disconnects.
 async fn serve_leader_requests(
     mut stream: ServerStream,
     cert_info: CertInfo,
     handler: &Arc<dyn PeerHandler>,
 ) -> Result<(), String> {
     loop {
-        // Its end is no fault.
+        // A closed connection is not an error.
         let Ok(request) = leader_client::read(&mut stream, handler.leader_bytes_max()).await else { return Ok(()) };
-        // Whoever asks waits no longer, and asks another: what is carried on for nobody stands in the way of those who still wait.
+        // After this timeout the caller has given up and tries another node. Continuing would only delay callers that
+        // still wait.
         let Ok(response) =
             timeout(leader_client::RESPONSE_TIMEOUT, handler.handle_leader_request(request, cert_info.clone())).await
         else {
@@ -169,7 +177,7 @@ async fn serve_leader_requests(
         };
         let response = response.ok_or("the node is starting and has no log yet")?;
         if let Err(error) = leader_client::write(&mut stream, &response).await {
-            tracing::debug!(%error, "an answer could not be given");
+            tracing::debug!(%error, "cannot send a response");
             return Ok(());
         }
     }
@@ -181,14 +189,14 @@ async fn serve_rpc(
     handler: &Arc<dyn PeerHandler>,
 ) -> Result<(), String> {
     let received = timeout(HANDSHAKE_TIMEOUT, read(&mut stream)).await;
-    let request: PeerRequest = received.map_err(|_| "it has not said what it wants".to_owned())??;
+    let request: PeerRequest = received.map_err(|_| "it sent no request in time".to_owned())??;
     let exchange = async {
         let joins = matches!(request, PeerRequest::Join { .. });
         if joins != caller.is_none() {
-            return Err("a machine joins before it has a certificate, and asks everything else with it".to_owned());
+            return Err("only a join request may use the join protocol; all others require a certificate".to_owned());
         }
         let response = handler.handle_rpc(request, caller).await;
         write(&mut stream, &response).await
     };
-    timeout(RPC_TIMEOUT, exchange).await.map_err(|_| "the answer took too long".to_owned())?
+    timeout(RPC_TIMEOUT, exchange).await.map_err(|_| "the request timed out".to_owned())?
 }

@@ -1,8 +1,11 @@
-//! Between nodes: one port, mutual TLS with certificates of the cluster's own authority, and several things carried by it.
+//! Node-to-node transport: several services on one port, over mutual TLS with certificates from the cluster's own CA.
 //!
-//! What a connection is for is said by its protocol (ALPN, RFC 7301): a [`Service`]. Who may begin one is [`entrance`]'s to say. Knows `ninep` (TLS,
-//! identities), `text` and `clock`; what is asked of a node beside the log is in [`ask`], what of the one that leads the log in [`lead`], and what
-//! members of Raft say to each other goes by [`wires`].
+//! A connection selects its [`Service`] with ALPN (RFC 7301).
+//!
+//! - [`entrance`]: the listener, which authorizes and dispatches connections
+//! - [`ask`]: membership RPCs outside the log
+//! - [`lead`]: requests to the Raft leader
+//! - [`wires`]: the transport for Raft's own messages
 
 pub mod connect;
 pub mod leader_client;
@@ -14,32 +17,30 @@ use crate::text::{Dial, Refusal};
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
-/// How long a connection to another node may take, the handshake included.
+/// The timeout for connecting to another node. It applies to TCP and to the TLS handshake separately.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long the other side of a connection may leave what was sent unacknowledged (TCP_USER_TIMEOUT): a node that is cut off is not
-/// waited for longer.
+/// How long sent data may stay unacknowledged (TCP_USER_TIMEOUT). It bounds the wait for a partitioned node.
 pub const UNACKED_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What a connection between nodes is for.
+/// The service that a connection to the peer port uses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Service {
-    /// The tree, in 9P; also what a connection without a protocol gets.
+    /// The tree, over 9P. Also the default for a connection without ALPN.
     Ninep,
-    /// What members of Raft say to each other.
+    /// Raft messages between members.
     Raft,
-    /// Questions of a member to the one that leads the log, one after the other.
+    /// A member's requests to the Raft leader, one at a time.
     Leader,
-    /// One question of a member, one answer: see [`ask`].
+    /// One membership RPC from a node; see [`ask`].
     Rpc,
-    /// The same of a machine that is not in yet, and so has no certificate.
+    /// One join RPC from a node that has no certificate yet.
     Join,
 }
 
 impl Service {
-    /// All of them.
     pub const ALL: [Service; 5] = [Service::Ninep, Service::Raft, Service::Leader, Service::Rpc, Service::Join];
 
-    /// Its name in ALPN.
+    /// The ALPN protocol name.
     pub fn protocol(self) -> &'static [u8] {
         match self {
             Service::Ninep => b"9p",
@@ -50,7 +51,7 @@ impl Service {
         }
     }
 
-    /// Which one a protocol is; none is 9P.
+    /// The service for an ALPN protocol. No protocol means 9P.
     pub fn from_alpn(protocol: Option<&[u8]>) -> Option<Service> {
         match protocol {
             None => Some(Service::Ninep),
@@ -59,19 +60,16 @@ impl Service {
     }
 }
 
-/// Another member.
+/// Another Raft member.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Peer {
-    /// Its identity in Raft.
+    /// The member's Raft id.
     pub raft: u64,
-    /// Where it is reached, as `HOST!PORT`.
+    /// The member's address, as `HOST!PORT`.
     pub address: String,
 }
 
-/// Host and port of an address `HOST!PORT`.
-///
-/// # Errors
-/// It is none.
+/// Splits a `HOST!PORT` address.
 pub fn host_and_port(address: &str) -> Result<(String, u16), Refusal> {
     match format!("tls!{address}").parse()? {
         Dial::Tls { host, port } => Ok((host, port)),

@@ -1,8 +1,8 @@
-//! The way of Raft's messages to other members: connections that are kept, on each one message at a time and its answer. What is in a message is not
-//! known here; it may come twice.
+//! The Raft transport: pooled connections to the other members, each carrying one request and response at a time.
+//! Messages are opaque bytes here and may be delivered twice.
 //!
-//! A handshake, and an answer of a slow disk, can take longer than whoever has a message waits. So they go on without him, and the next one finds the
-//! connection.
+//! A TLS handshake, or a response from a member with a slow disk, can outlast the caller's timeout. Both therefore run
+//! in background tasks, and the next caller finds the connection in the pool.
 
 use super::connect::connect;
 use super::leader_client::{read, write};
@@ -17,13 +17,13 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout, timeout_at};
 
-/// Connections to a member that are kept while nothing is said on them: entries, heartbeats and votes go their own ways.
+/// The maximum number of idle connections per member. Entries, heartbeats and votes are sent concurrently.
 const IDLE_MAX: usize = 4;
-/// How long a connection is used after its handshake: a certificate is looked at anew now and then.
+/// How long a connection is reused after its handshake, so that certificates are verified again periodically.
 const CONNECTION_LIFETIME: Duration = Duration::from_secs(10 * 60);
 
-/// An answer is waited for so long at least, also when whoever asked has given up: a slow disk is no reason for another handshake. With ten heartbeats a
-/// second that is ten connections to a silent member at the most.
+/// The minimum wait for a response, even after the caller has given up, so that a slow disk does not force a new
+/// handshake. At ten heartbeats per second, this allows at most ten connections to an unresponsive member.
 const RESPONSE_TIMEOUT_MIN: Duration = Duration::from_secs(1);
 
 struct RaftConnection {
@@ -37,11 +37,11 @@ type Connecting = Shared<BoxFuture<'static, Result<(), String>>>;
 #[derive(Default)]
 struct RaftPoolState {
     idle: Vec<RaftConnection>,
-    /// One at a time to each address.
+    /// The connection attempts in progress, at most one per address.
     connecting: BTreeMap<String, Connecting>,
 }
 
-/// See the module. A clone is the same.
+/// The connection pool for Raft messages. Clones share the pool.
 #[derive(Clone)]
 pub struct RaftTransport(Arc<RaftTransportInner>);
 
@@ -52,7 +52,7 @@ struct RaftTransportInner {
 }
 
 impl RaftTransport {
-    /// No connection yet.
+    /// Creates the transport. It connects on first use.
     pub fn new(identity: Arc<Identity>, peers: watch::Receiver<Vec<Peer>>) -> RaftTransport {
         RaftTransport(Arc::new(RaftTransportInner { identity, peers, state: Mutex::default() }))
     }
@@ -61,10 +61,8 @@ impl RaftTransport {
         self.0.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Says something to the member with this identity in Raft, and gives its answer of at most so many bytes.
-    ///
-    /// # Errors
-    /// There is none: a sentence. It may have been heard.
+    /// Sends a message to the member with this Raft id and returns its response. After an error, the message may still
+    /// have been delivered.
     pub async fn call(
         &self,
         raft: u64,
@@ -74,8 +72,8 @@ impl RaftTransport {
     ) -> Result<Vec<u8>, String> {
         let deadline = Instant::now() + limit;
         let address = self.0.peers.borrow().iter().find(|peer| peer.raft == raft).map(|peer| peer.address.clone());
-        let address = address.ok_or_else(|| format!("member {raft} is not known here yet"))?;
-        let timed_out = |_| format!("no answer of {address} within {} ms", limit.as_millis());
+        let address = address.ok_or_else(|| format!("member {raft} is not yet known to this node"))?;
+        let timed_out = |_| format!("no response from {address} within {} ms", limit.as_millis());
         let message = Arc::new(message);
         let mut is_new = false;
         loop {
@@ -92,14 +90,15 @@ impl RaftTransport {
             ));
             match timeout_at(deadline, task).await.map_err(timed_out)?.map_err(|error| error.to_string())? {
                 Ok(response) => return Ok(response),
-                // One that was kept may have ended meanwhile. A new one says what is the matter.
+                // A pooled connection may have closed while idle, so retry. Only an error on a new connection is
+                // reported.
                 Err(_closed) if !is_new => {}
                 Err(error) => return Err(format!("{address}: {error}")),
             }
         }
     }
 
-    /// Says it, and keeps the connection when the answer is there.
+    /// Performs one exchange, and returns the connection to the pool on success.
     async fn exchange(
         self,
         mut connection: RaftConnection,
@@ -128,12 +127,12 @@ impl RaftTransport {
         if !is_full && connection.connected_at.elapsed() < CONNECTION_LIFETIME {
             state.idle.push(connection);
         }
-        // Those of members that are none any more, or have moved.
+        // Drop connections to members that were removed or have moved.
         let peers = self.0.peers.borrow();
         state.idle.retain(|idle| peers.iter().any(|peer| peer.address == idle.address));
     }
 
-    /// The connection that is being made to there, which is kept then.
+    /// Starts or joins the connection attempt to `address`. The new connection goes into the pool.
     fn connecting(&self, address: &str) -> Connecting {
         let mut state = self.state();
         if let Some(connecting) = state.connecting.get(address) {

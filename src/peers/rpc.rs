@@ -1,7 +1,7 @@
-//! What one machine asks another beside the log: to be let in, for a new identity in Raft, for a certificate.
+//! Membership RPCs outside the log: joining, getting a new Raft id, announcing an address and renewing a certificate.
 //!
-//! One question a connection, one answer: a length of four bytes (big-endian), then JSON. What is in an answer can be secret, so it
-//! goes to whoever has proved who they are, by a certificate or by a token, and never into the tree.
+//! Each connection carries one request and one response, each a 4-byte big-endian length followed by JSON. Responses
+//! can contain secrets, so they go only to peers authenticated by a certificate or token, and never into the tree.
 
 use super::{CONNECT_TIMEOUT, Peer, Service, connect};
 use crate::ninep::identity::Identity;
@@ -13,122 +13,119 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::time::timeout;
 
-/// Length of the secret in a token, in bytes.
+/// The length of the secret in a join token.
 pub const SECRET_BYTES: usize = 16;
-/// The longest question or answer, in bytes: a key, a few certificates, and a hundred members.
+/// The maximum message size: enough for a key, a few certificates and a hundred members.
 const MESSAGE_BYTES_MAX: u32 = 256 * 1024;
-/// How long an answer may take: an entry of the log, elections included.
+/// The RPC timeout: enough to commit a log entry, including elections.
 pub const RPC_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// What is asked.
+/// A membership request.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PeerRequest {
-    /// To be let in.
+    /// Join the cluster.
     Join {
-        /// The secret of the token.
+        /// The secret from the join token.
         secret: [u8; SECRET_BYTES],
-        /// How the node is to be called.
+        /// The new node's name.
         name: String,
-        /// Where others will reach it.
+        /// The node's advertised address.
         address: String,
-        /// The highest format of entries that it knows.
+        /// The newest log entry format that the node supports.
         entry_format: u8,
-        /// The oldest format of snapshots that it reads. The first release admits only nodes that name its own.
+        /// The oldest snapshot format that the node reads. The first release admits only nodes that send its own
+        /// format.
         state_format: u8,
-        /// The version of its blixard.
+        /// The node's Blixard version.
         release: String,
-        /// A request for a certificate (PKCS #10), in PEM.
+        /// A certificate signing request (PKCS #10), in PEM.
         request: String,
     },
-    /// For a new identity in Raft: the store is lost.
+    /// Request a new Raft id, because the log store was lost.
     NewRaft {
-        /// The asker's number among the nodes: another machine may have its name by now.
+        /// The caller's node id. Its name is not enough: another node may have taken it.
         node: u64,
-        /// The identity that it had.
+        /// The caller's previous Raft id.
         was: u64,
     },
-    /// To be reached here, which may be elsewhere than before.
+    /// Announce the caller's address, which may have changed.
     Moved {
-        /// The asker's identity in Raft.
+        /// The caller's Raft id.
         raft: u64,
-        /// Where the asker is by now.
+        /// The caller's current address.
         address: String,
     },
-    /// For a new certificate of the asker; one that votes gets the authority's key with it.
+    /// Request a new certificate. A voter also receives the CA key.
     Certify {
-        /// Where the asker is by now.
+        /// The caller's current address.
         address: String,
-        /// A request for a certificate (PKCS #10), in PEM.
+        /// A certificate signing request (PKCS #10), in PEM.
         request: String,
     },
 }
 
-/// What is answered.
+/// The response to a membership request.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PeerResponse {
-    /// Come in.
+    /// The join was accepted.
     Welcome(Box<JoinGrant>),
-    /// The new identity, and who else is there.
+    /// The new Raft id and the current members.
     Raft {
-        /// The identity.
         raft: u64,
         /// The other members.
         peers: Vec<Peer>,
-        /// The secret of Raft's members, which may be lost with the store.
+        /// The Raft members' shared secret, which may have been lost with the store.
         secret: String,
     },
-    /// It is known; these are the other members.
+    /// The address was recorded.
     Noted {
-        /// Where they are.
+        /// The other members.
         peers: Vec<Peer>,
     },
-    /// The asker is no member any more.
+    /// The caller has been removed from the cluster.
     Removed,
-    /// What was asked for.
+    /// The new certificate.
     Certified {
-        /// The certificate and the authority's, in PEM.
+        /// The node's certificate and the CA certificate, in PEM.
         certificates: String,
-        /// The authority's key, for who may let others in.
+        /// The CA key, for a node that may admit others.
         authority_key: Option<String>,
     },
-    /// No.
     Refused(Refusal),
 }
 
-/// What a machine is given that comes in.
+/// The credentials and membership that a joining node receives.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JoinGrant {
     /// The cluster's name.
     pub cluster: String,
-    /// The node's number.
+    /// The new node's id.
     pub node: u64,
-    /// Its identity in Raft.
+    /// The new node's Raft id.
     pub raft: u64,
-    /// Its certificate and the authority's, in PEM.
+    /// The node's certificate and the CA certificate, in PEM.
     pub certificates: String,
-    /// The authority's key, for who may let others in.
+    /// The CA key, for a node that may admit others.
     pub authority_key: Option<String>,
-    /// The secret of Raft's members, for who is to be one.
+    /// The Raft members' shared secret, for a node that will be a member.
     pub secret: Option<String>,
     /// The other members.
     pub peers: Vec<Peer>,
-    /// The numbers of the nodes that were removed.
+    /// The ids of removed nodes.
     pub removed: BTreeSet<u64>,
 }
 
-/// Asks a member. `identity` is this node's.
-///
-/// # Errors
-/// It could not be reached, or refused.
+/// Sends a request to the member at `address`, authenticated with this node's `identity`. A refusal is returned as an
+/// error.
 pub async fn call(identity: &Identity, address: &str, request: &PeerRequest) -> Result<PeerResponse, Refusal> {
     let stream = connect::connect(identity, address, Service::Rpc).await.map_err(unreachable)?;
     exchange(stream, request).await
 }
 
-/// Asks a member to let this machine in, which has no certificate yet; the member's authority must be the one of the token.
+/// Sends a join request, without a client certificate. The member's CA must match the hash from the token.
 ///
 /// # Errors
-/// It could not be reached, is another cluster's, or refused.
+/// The member is unreachable, belongs to another cluster or refuses.
 pub async fn call_join(
     authority_sha256: [u8; 32],
     address: &str,
@@ -136,7 +133,7 @@ pub async fn call_join(
 ) -> Result<PeerResponse, Refusal> {
     let (host, stream) = connect::dial(address).await.map_err(unreachable)?;
     let handshake = tls::connect_pinned(authority_sha256, &host, stream, Service::Join.protocol());
-    let timed_out = |_| unreachable(format!("{address} has not answered within {} s", CONNECT_TIMEOUT.as_secs()));
+    let timed_out = |_| unreachable(format!("{address} did not respond within {} s", CONNECT_TIMEOUT.as_secs()));
     let stream = timeout(CONNECT_TIMEOUT, handshake).await.map_err(timed_out)?.map_err(unreachable)?;
     exchange(stream, request).await
 }
@@ -155,36 +152,30 @@ async fn exchange(
     };
     let result = timeout(RPC_TIMEOUT, round_trip).await;
     let timed_out =
-        |_| Refusal::timed_out(format!("no answer within {} s; what became of it is not known", RPC_TIMEOUT.as_secs()));
+        |_| Refusal::timed_out(format!("no response within {} s; the outcome is unknown", RPC_TIMEOUT.as_secs()));
     match result.map_err(timed_out)?.map_err(unreachable)? {
         PeerResponse::Refused(refusal) => Err(refusal),
         response => Ok(response),
     }
 }
 
-/// Reads one message.
-///
-/// # Errors
-/// As a sentence.
+/// Reads one length-prefixed JSON message.
 pub(super) async fn read<T: DeserializeOwned>(stream: &mut (impl AsyncRead + Unpin)) -> Result<T, String> {
     let size = stream
         .read_u32()
         .await
-        .map_err(|error| format!("the connection has ended: {}", tls::describe_disconnect(&error)))?;
+        .map_err(|error| format!("the connection closed: {}", tls::describe_disconnect(&error)))?;
     if size > MESSAGE_BYTES_MAX {
-        return Err(format!("invalid message of {size} bytes: at most {MESSAGE_BYTES_MAX} are taken"));
+        return Err(format!("invalid message of {size} bytes: the limit is {MESSAGE_BYTES_MAX}"));
     }
     let mut text = Vec::new();
     let read = stream.take(u64::from(size)).read_to_end(&mut text).await;
-    read.map_err(|error| format!("the connection has ended: {error}"))?;
+    read.map_err(|error| format!("the connection closed: {error}"))?;
     serde_json::from_slice(&text)
-        .map_err(|error| format!("invalid message: {error}; is it another version of blixard?"))
+        .map_err(|error| format!("invalid message: {error}; is the peer running another version of blixard?"))
 }
 
-/// Writes one message.
-///
-/// # Errors
-/// As a sentence.
+/// Writes one length-prefixed JSON message.
 pub(super) async fn write(stream: &mut (impl AsyncWrite + Unpin), message: &impl Serialize) -> Result<(), String> {
     let text = serde_json::to_vec(message).map_err(|error| error.to_string())?;
     let size = u32::try_from(text.len()).map_err(|error| error.to_string())?;
@@ -193,5 +184,5 @@ pub(super) async fn write(stream: &mut (impl AsyncWrite + Unpin), message: &impl
         stream.write_all(&text).await?;
         stream.flush().await
     };
-    written.await.map_err(|error| format!("the connection has ended: {error}"))
+    written.await.map_err(|error| format!("the connection closed: {error}"))
 }

@@ -1,5 +1,7 @@
-//! A member that is elsewhere by now. The log has the address by which it was reached, and a new one comes into it only when the member can
-//! take part again, for which the others must reach it. So it tells each of them by itself, before its own log is open.
+//! Address changes of members.
+//!
+//! A member's new address enters the log only once the member participates again, which requires the others to reach
+//! it. So it announces the address to each of them directly, before its own log is open.
 
 use crate::cluster::member_file::Member;
 use crate::ninep::identity::Identity;
@@ -11,10 +13,10 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::watch;
 
-/// The pause before they are told again.
+/// The delay between announcements.
 const ANNOUNCE_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Where members have said that they are, by their identity in Raft: (what the log had then, where they are).
+/// The addresses that members have announced: Raft id to (address in the log at the time, announced address).
 #[derive(Debug, Default)]
 pub(super) struct AddressOverrides(Mutex<BTreeMap<u64, (String, String)>>);
 
@@ -23,7 +25,7 @@ impl AddressOverrides {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// This member says that it is at `address`. What it has said before counts no more.
+    /// Records that the member `raft` is at `address`, replacing any earlier announcement.
     pub(super) fn record(&self, raft: u64, logged: &str, address: &str) {
         match logged == address {
             true => self.lock().remove(&raft),
@@ -31,7 +33,8 @@ impl AddressOverrides {
         };
     }
 
-    /// The members of the log as they are to be reached. What the log has learnt since counts.
+    /// Applies the announced addresses to the members from the log. An override is dropped once the log's address
+    /// changes.
     pub(super) fn apply(&self, mut peers: Vec<Peer>) -> Vec<Peer> {
         let mut overrides = self.lock();
         overrides.retain(|raft, (logged, _)| peers.iter().any(|peer| peer.raft == *raft && peer.address == *logged));
@@ -43,7 +46,7 @@ impl AddressOverrides {
         peers
     }
 
-    /// What one of the members of the log is told: the others, as they are to be reached.
+    /// The members except `caller`, with announced addresses applied.
     pub(super) fn peers_for(&self, caller: u64, members: Vec<Peer>) -> Vec<Peer> {
         let mut others = self.apply(members);
         others.retain(|peer| peer.raft != caller);
@@ -51,9 +54,11 @@ impl AddressOverrides {
     }
 }
 
-/// Tells the others where this node is, again and again: one that has begun anew meanwhile has forgotten it. From them it hears who has come and who
-/// has moved while it was away: one of these may lead, and without it the log, which says so too, is never open. Returns when they say that it
-/// is no member any more.
+/// Announces this node's address repeatedly, because a peer that restarts forgets it. Returns when a peer reports that
+/// this node was removed.
+///
+/// The responses list the members that joined or moved while this node was down. One of them may be the leader, without
+/// which the log never opens.
 pub(super) async fn announce(identity: &Identity, member: &Member, peers: &watch::Sender<Vec<Peer>>) {
     loop {
         let known = peers.borrow().clone();
@@ -67,7 +72,7 @@ pub(super) async fn announce(identity: &Identity, member: &Member, peers: &watch
     }
 }
 
-/// Adds those that are not known, and takes the newer addresses. True: there is something new.
+/// Adds unknown peers and updates the addresses of known ones. Returns whether anything changed.
 fn merge_peers(known: &mut Vec<Peer>, responses: Vec<Peer>) -> bool {
     let before = known.clone();
     for peer in responses {
@@ -79,16 +84,16 @@ fn merge_peers(known: &mut Vec<Peer>, responses: Vec<Peer>) -> bool {
     *known != before
 }
 
-/// What the others say.
+/// The peers' response to an announcement.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum AnnounceOutcome {
-    /// This node is no member any more.
+    /// This node was removed from the cluster.
     Removed,
-    /// Who the other members are, as far as one has answered.
+    /// The other members, as listed by the peers that responded.
     Members(Vec<Peer>),
 }
 
-/// Tells the others where this node is.
+/// Announces this node's address to all `peers`, once.
 pub(super) async fn announce_once(identity: &Identity, member: &Member, peers: &[Peer]) -> AnnounceOutcome {
     let request = PeerRequest::Moved { raft: member.raft, address: member.address.clone() };
     let responses = peers.iter().map(async |peer| match call(identity, &peer.address, &request).await {
@@ -96,7 +101,7 @@ pub(super) async fn announce_once(identity: &Identity, member: &Member, peers: &
         Ok(PeerResponse::Noted { peers }) => AnnounceOutcome::Members(peers),
         Ok(_other) => AnnounceOutcome::Members(Vec::new()),
         Err(why) => {
-            tracing::debug!(to = %peer.address, %why, "not told where this node is");
+            tracing::debug!(to = %peer.address, %why, "cannot announce this node's address");
             AnnounceOutcome::Members(Vec::new())
         }
     });
@@ -112,19 +117,20 @@ pub(super) async fn announce_once(identity: &Identity, member: &Member, peers: &
     )
 }
 
-/// Is it, or is this folder older than its node? Whoever says so goes by the identity in Raft, and a node that has begun anew has another one. By the
-/// node's number nothing is mistaken.
+/// Confirms a reported removal. The report is based on the Raft id, which also changes when a node rejoins with an
+/// empty store, so this data directory may only be a stale copy. The node id is unambiguous.
 async fn confirm_removal(identity: &Identity, address: &str, member: &Member) -> bool {
     match call(identity, address, &PeerRequest::NewRaft { node: member.node, was: member.raft }).await {
         Ok(PeerResponse::Removed) => true,
         Ok(_still_member) => {
             tracing::error!(
-                "this data folder is an old one: its node has begun anew since. Put back the newer one; or have the node removed, and this machine join again"
+                "this data directory is stale: its node has since rejoined with an empty store; restore the newer \
+                 directory, or remove the node and join this host again"
             );
             false
         }
         Err(why) => {
-            tracing::debug!(to = %address, %why, "not told whether this node is removed");
+            tracing::debug!(to = %address, %why, "cannot confirm whether this node was removed");
             false
         }
     }
@@ -155,16 +161,12 @@ mod tests {
             assert_eq!(overrides.apply(logged()), [peer(1, "a!1"), peer(2, "new!1")]);
         }
         assert_eq!(overrides.apply(vec![peer(2, "newer!1")]), [peer(2, "newer!1")]);
-        assert_eq!(overrides.apply(logged()), logged(), "it is forgotten");
+        assert_eq!(overrides.apply(logged()), logged(), "the override was dropped");
         overrides.record(2, "old!1", "new!1");
         assert_eq!(overrides.peers_for(2, logged()), [peer(1, "a!1")]);
-        assert_eq!(
-            overrides.apply(logged()),
-            [peer(1, "a!1"), peer(2, "new!1")],
-            "it was answered, and is not forgotten"
-        );
+        assert_eq!(overrides.apply(logged()), [peer(1, "a!1"), peer(2, "new!1")], "the override survives a response");
         overrides.record(2, "old!1", "wrong!1");
         overrides.record(2, "old!1", "old!1");
-        assert_eq!(overrides.apply(logged()), logged(), "it was a mistake");
+        assert_eq!(overrides.apply(logged()), logged(), "the announcement was withdrawn");
     }
 }

@@ -1,5 +1,6 @@
-//! What a node without the authority's key asks of one that has it: a certificate for where it is by now, and, once it votes, the key itself. Else
-//! nobody could join any more when those that had it are gone.
+//! Certificate renewal for a node without the CA key. It requests a certificate for its current address from a member
+//! that has the key, and the key itself once it is a voter. Otherwise no node could join after the original key holders
+//! are gone.
 
 use crate::cluster::ca;
 use crate::cluster::member_file::Member;
@@ -15,13 +16,11 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-/// The pause before the others are asked again for the key.
+/// The delay before requesting the CA key again.
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 
-/// Has this node certified at this address, by whichever of the others can, and keeps what it is given.
-///
-/// # Errors
-/// None of them could: what each said.
+/// Obtains a certificate for `address` from the first peer that can issue one, and stores it. The error lists every
+/// peer's failure.
 pub(super) async fn renew_certificate(
     data_dir: &Path,
     name: &str,
@@ -38,15 +37,15 @@ pub(super) async fn renew_certificate(
             Ok(PeerResponse::Certified { certificates, authority_key }) => {
                 return ca::store_credentials(data_dir, &key, &certificates, authority_key.as_deref()).map_err(fault);
             }
-            Ok(_other) => errors.push(format!("invalid answer of {}", peer.address)),
+            Ok(_other) => errors.push(format!("invalid response from {}", peer.address)),
             Err(refusal) => errors.push(refusal.message),
         }
     }
-    let message = format!("no member could certify that this node is at {address}: {}", errors.join("; "));
+    let message = format!("no member could issue a certificate for this node at {address}: {}", errors.join("; "));
     Err(Refusal::new(Code::HostDown, message))
 }
 
-/// A member that may come to vote.
+/// Fetches the CA key when this member becomes a voter.
 #[derive(Clone)]
 pub(super) struct CaKeyFetcher {
     pub(super) engine: Engine,
@@ -57,7 +56,7 @@ pub(super) struct CaKeyFetcher {
 }
 
 impl CaKeyFetcher {
-    /// Until it has the authority's key, or `stop`.
+    /// Runs until this node has the CA key, or until `stop`.
     pub(super) async fn await_key(self, stop: CancellationToken) -> Result<(), String> {
         let own = NodeId(self.member.node);
         let mut changes = self.engine.coalesced_changes();
@@ -81,9 +80,9 @@ impl CaKeyFetcher {
         let Member { name, address, .. } = &self.member;
         let renewed = renew_certificate(&self.data_dir, name, address, &self.identity, &peers).await;
         if let Err(refusal) = &renewed {
-            tracing::warn!(%refusal, "this node votes, and can't let others in yet");
+            tracing::warn!(%refusal, "this node is a voter but cannot admit nodes yet");
         }
-        // One that is behind does not know yet that this node votes.
+        // A lagging peer may not know yet that this node is a voter, and then sends no key.
         ca::has_authority_key(&self.data_dir)
     }
 }

@@ -13,23 +13,23 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// How long the other node may take for a piece: its disk may be busy.
+/// The timeout for one chunk. The remote node's disk may be busy.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// An open disk; the connection lasts as long.
+/// An open remote file and the connection that it needs.
 struct RemoteRead {
     file: ClientFile,
     _client: Client,
     offset: u64,
 }
 
-/// See [`OpenRemoteDisk`]. `identity` is this node's.
+/// Creates the [`OpenRemoteDisk`] callback. `identity` is the path of this node's identity.
 pub(super) fn disk_reader(engine: &Engine, identity: PathBuf) -> OpenRemoteDisk {
     let read = peer_reader(engine, identity);
     Arc::new(move |node, vm| read(node, format!("vms/{vm}/disk"), 0))
 }
 
-/// See [`PeerReader`]. `identity` is this node's.
+/// Creates the [`PeerReader`] callback. `identity` is the path of this node's identity.
 pub(super) fn peer_reader(engine: &Engine, identity: PathBuf) -> PeerReader {
     let engine = engine.clone();
     Arc::new(move |node, path, offset| {
@@ -50,7 +50,7 @@ async fn open_remote(
     path: &str,
     offset: u64,
 ) -> Result<RemoteRead, Refusal> {
-    let gone = || Refusal::new(Code::HostDown, format!("node {node} is not in this cluster any more"));
+    let gone = || Refusal::new(Code::HostDown, format!("node {node} is no longer in this cluster"));
     let address = engine.state().node(node).map(|node| node.address.clone()).ok_or_else(gone)?;
     let dial: Dial = format!("tls!{address}").parse()?;
     let removed = RevokedNodes::new(engine.state().removed_node_ids().collect());
@@ -60,7 +60,7 @@ async fn open_remote(
     Ok(RemoteRead { file, _client: client, offset })
 }
 
-/// The next piece; None at the end.
+/// Reads the next chunk; None at end of file.
 async fn next_chunk(mut reading: RemoteRead) -> Result<Option<(Bytes, RemoteRead)>, Refusal> {
     let chunk = reading.file.read_some(reading.offset, u32::MAX, Some(CHUNK_TIMEOUT)).await;
     let chunk = chunk.map_err(|error| refusal(&error))?;

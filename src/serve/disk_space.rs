@@ -1,5 +1,7 @@
-//! Room on the disk of a member: what comes from the others is written whether this node wants it or not, and a disk that is full is the end of its
-//! log. It ends before, and begins again when there is room; the others have a majority meanwhile, or wait for it.
+//! Free disk space monitoring on a member.
+//!
+//! A member must write every replicated entry, and a full disk would make its log fail. So it stops before the disk is
+//! full and resumes when there is space again. Meanwhile the other members either have a majority or wait for it.
 
 use super::membership_sync::NodeExitReason;
 use crate::engine::Engine;
@@ -9,24 +11,21 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
-/// How often a node that waits for room looks for it: a file system tells nobody.
+/// The interval for polling free space. File systems send no notification.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Before anything is written: returns when there is room for the log in this data folder.
+/// Waits until the data directory has enough free space for the log. Call it before writing anything.
 pub(super) async fn wait_for_space(data_dir: &Path) {
     let mut is_logged = false;
     while let Err(why) = check_disk_space(data_dir, DISK_RESERVE_BYTES) {
         if !std::mem::replace(&mut is_logged, true) {
-            tracing::error!(why, "this node waits for room on its disk before it takes part again");
+            tracing::error!(why, "this node is waiting for free disk space before it participates again");
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
-/// Looks as the log grows how much room is left, until `stop`.
-///
-/// # Errors
-/// So little that the process has to end: a sentence.
+/// Checks the free space as the log grows, until `stop`. Fails when there is so little that the process must exit.
 pub(super) async fn watch(
     engine: Engine,
     store: Arc<RaftLog>,
@@ -43,13 +42,13 @@ pub(super) async fn watch(
             }
             LogDiskSpace::Critical(why) | LogDiskSpace::Low(why) => {
                 if !was_low {
-                    tracing::error!(why, "users can write nothing through this node");
+                    tracing::error!(why, "disk space is low: users cannot write through this node");
                 }
                 true
             }
             LogDiskSpace::Enough => {
                 if was_low {
-                    tracing::info!("there is room on the disk again");
+                    tracing::info!("there is enough free disk space again");
                 }
                 false
             }

@@ -1,4 +1,4 @@
-//! What this host does its work with: machines and jobs that are real, or simulated.
+//! Selects the drivers that run VMs and jobs on this host, real or simulated.
 
 use super::own_executable;
 use crate::config::{self, Config};
@@ -14,20 +14,20 @@ use std::sync::Arc;
 /// QEMU's binary.
 const QEMU: &str = "qemu-system-x86_64";
 
-/// The hands of a host.
+/// The hypervisor, host facilities and job adapters of this host.
 pub(super) struct HostDrivers {
     pub(super) hypervisor: Arc<dyn Hypervisor>,
     pub(super) host: HostParts,
-    /// What runs jobs.
+    /// The available job adapters.
     pub(super) adapters: Vec<Arc<dyn Adapter>>,
-    /// Why others can't, in sentences.
+    /// The reasons that other adapters are unavailable.
     pub(super) adapters_missing: Vec<String>,
-    /// The uids of guests and jobs, who are nobody when they connect; None: they have ours.
+    /// The uids of guests and jobs, which are anonymous when they connect. None if they run under the daemon's uid.
     pub(super) guest_uids: Option<Range<u32>>,
 }
 
 impl HostDrivers {
-    /// As the configuration wants them, and as far as the host has them.
+    /// Creates the configured drivers, as far as the host supports them.
     pub(super) async fn detect(config: &Config, data_dir: &Path) -> HostDrivers {
         match config.hypervisor {
             config::Hypervisor::Qemu => {
@@ -45,7 +45,7 @@ impl HostDrivers {
                         adapters.extend([processes as Arc<dyn Adapter>, vm, pool, shared]);
                     }
                     Err(reason) => adapters_missing
-                        .push(format!("the adapters process, vm, pool and shared can't be used: {reason}")),
+                        .push(format!("the adapters process, vm, pool and shared cannot be used: {reason}")),
                 }
                 let host = HostParts::detect(&tag, &config.dns_upstream).await;
                 let guest_uids = host.guest_uids();
@@ -55,7 +55,7 @@ impl HostDrivers {
                 let simulated = Arc::new(Simulated::default());
                 let jobs = adapters::SimulatedAdapter::new(Arc::new(HostClock));
                 let (hypervisor, host) = (simulated.clone(), HostParts::none(simulated));
-                // What is simulated has no processes: nobody who connects is a guest.
+                // Simulated guests have no processes, so no client can be a guest.
                 HostDrivers {
                     hypervisor,
                     host,

@@ -1,4 +1,5 @@
-//! What the node that leads appends for others, and what not. Pure: knows the state, and who asks.
+//! The leader's admission policy for requests forwarded by other nodes. Pure: it depends only on the state and the
+//! caller's certificate.
 
 use crate::engine::log::forward::LeaderRequest;
 use crate::engine::log::{BATCH_BYTES_MAX, BATCH_RECORDS_MAX, RECORD_BYTES_MAX};
@@ -6,17 +7,17 @@ use crate::engine::state::{Entry, NodeRole, RaftId, State};
 use crate::ninep::tls::cert_info::CertInfo;
 use bytes::Bytes;
 
-/// May this node have this appended? What can't be read must not get into the log, where nobody could go on behind it; and a machine that has no
-/// part in the log speaks for itself alone. A member may relay what another has submitted.
+/// Checks that the caller may forward this request. An undecodable entry must not reach the log, because no node could
+/// apply anything after it. A worker may append only its own entries; a member may relay those of other nodes.
 pub(super) fn check_forwarded(state: &State, cert: &CertInfo, request: &LeaderRequest) -> Result<(), String> {
     let records = match request {
         LeaderRequest::Append(records) => records,
         LeaderRequest::Relayed(request) => return check_forwarded(state, cert, request),
         LeaderRequest::Newest | LeaderRequest::Clock => return Ok(()),
         LeaderRequest::Enter(raft) => {
-            // A member may relay it: the state says who is to be in.
+            // Any member may relay this, so the state decides, not the caller.
             let is_member = state.node_by_raft_id(RaftId(*raft)).is_some_and(|node| node.role != NodeRole::Worker);
-            return if is_member { Ok(()) } else { Err(format!("no member is number {raft} in Raft")) };
+            return if is_member { Ok(()) } else { Err(format!("no member has the Raft id {raft}")) };
         }
     };
     let caller = state
@@ -25,7 +26,8 @@ pub(super) fn check_forwarded(state: &State, cert: &CertInfo, request: &LeaderRe
     let size = records.iter().map(Bytes::len).sum::<usize>();
     if records.len() > BATCH_RECORDS_MAX || size > BATCH_BYTES_MAX {
         return Err(format!(
-            "invalid append: {} records of {size} bytes; {BATCH_RECORDS_MAX} and {BATCH_BYTES_MAX} are the most",
+            "invalid append: {} records of {size} bytes; the limits are {BATCH_RECORDS_MAX} records and \
+             {BATCH_BYTES_MAX} bytes",
             records.len()
         ));
     }
@@ -49,7 +51,7 @@ mod tests {
         Entry { id: EntryId { node: NodeId(node), boot: 1, n }, at: HybridTime::from_millis(1_000), by, commands }
     }
 
-    /// Alpha, which has founded the cluster, and the worker of this name.
+    /// A cluster of alpha, which bootstrapped it, and a worker with this name.
     fn state(worker: &str) -> State {
         let (secret_sha256, admin) = ([7; 32], Principal::User("root".to_owned()));
         let init = Command::Init {

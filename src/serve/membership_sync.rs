@@ -1,5 +1,5 @@
-//! Follows who belongs to the cluster: keeps the member file as the state has it, and, on the node that leads Raft,
-//! makes Raft as the state wants it: one change at a time.
+//! Membership synchronization: keeps the member file in step with the state and, on the leader, reconciles Raft's
+//! membership with the state, one change at a time.
 
 use super::address_change;
 use super::address_change::{AddressOverrides, AnnounceOutcome};
@@ -18,42 +18,43 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-/// The pause before a change is tried again that could not be made, or whose time has not come: a learner that is still behind.
+/// The delay before retrying a change that failed or is not yet possible, such as promoting a learner that is still
+/// behind.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
-/// A node that was removed is told by the log, which it no longer gets when it is out of Raft.
+/// Time for a removed node to learn of its removal from the log, which it stops receiving once it is out of Raft.
 const REMOVAL_GRACE: Duration = Duration::from_secs(1);
-/// A node that gets nothing for so long looks whether there is something that it should have got.
+/// After this long without an entry, a node checks whether it has missed any.
 const STALL_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// What a node finds out about itself that ends its process.
+/// A condition, detected by the node itself, that ends its process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum NodeExitReason {
-    /// It is no member any more.
+    /// The node was removed from the cluster.
     Removed,
-    /// It can't go on as it is, and may when it is started anew: there is no room on its disk, or nothing comes from the others.
+    /// The node cannot continue, but may after a restart: its disk is full, or it receives no entries.
     Restart,
 }
 
-/// What it works with.
+/// The membership synchronization task.
 #[derive(Clone)]
 pub(super) struct MembershipSync {
     pub(super) engine: Engine,
     pub(super) log: Arc<dyn Log>,
-    /// None: this machine is a worker, which is no part of Raft.
+    /// None on a worker, which is not a Raft member.
     pub(super) store: Option<Arc<RaftLog>>,
     pub(super) data_dir: PathBuf,
     pub(super) member: Member,
     pub(super) identity: Arc<Identity>,
     pub(super) peers: watch::Sender<Vec<Peer>>,
     pub(super) address_overrides: Arc<AddressOverrides>,
-    /// The entry that last changed which nodes there are.
+    /// The sequence number of the entry that last added or removed a node.
     pub(super) membership_seq: watch::Sender<u64>,
-    /// Where what it finds out about this node is left for who ends it.
+    /// Records why this task ended the node, for the shutdown path.
     pub(super) exit_reason: Arc<OnceLock<NodeExitReason>>,
 }
 
 impl MembershipSync {
-    /// Until `stop`.
+    /// Runs until `stop`.
     pub(super) async fn run(self, stop: CancellationToken) -> Result<(), String> {
         let mut changes = self.engine.coalesced_changes();
         let mut written = Member { formed: true, ..self.member.clone() };
@@ -67,7 +68,7 @@ impl MembershipSync {
             let changed = state.directory(ObjectKind::Node).members.seq;
             self.membership_seq.send_if_modified(|known| std::mem::replace(known, changed) != changed);
             self.update_peers(&state, &mut written).await?;
-            // Not before: one that has just left had to be told so.
+            // Revoke only now, after a removed node has had time to learn of its removal.
             self.identity.revoked_nodes().set(written.removed.clone());
             let next = self.reconcile(&state).await;
             drop(state);
@@ -78,7 +79,8 @@ impl MembershipSync {
                     () = tokio::time::sleep(next.unwrap_or_default()), if next.is_some() => break,
                     () = tokio::time::sleep(STALL_TIMEOUT), if !self.log.is_sole_replica() => self.check_stall(&mut changes).await?,
                 }
-                // Thousands of entries a second are about something else: then it is looked only now and then, for who leads may have changed.
+                // Thousands of unrelated entries may arrive per second. Without a change to the nodes, reconcile only
+                // periodically, in case the leader has changed.
                 if self.engine.state().directory(ObjectKind::Node).objects != nodes
                     || checked_at.elapsed() >= RETRY_DELAY
                 {
@@ -88,10 +90,11 @@ impl MembershipSync {
         }
     }
 
-    /// One that has left is a peer for a moment more: the record that tells it so is on its way.
+    /// Updates the member file and the peer list. A removed member stays a peer briefly, so that it receives the record
+    /// of its removal.
     async fn update_peers(&self, state: &State, written: &mut Member) -> Result<(), String> {
         let peers = self.address_overrides.apply(peers_of(state, self.member.node));
-        // One that has moved has said so itself, and is known here before the file has it.
+        // This includes addresses that members announced directly, which are known before the file has them.
         let member = Member { peers: peers.clone(), removed: state.removed_node_ids().collect(), ..written.clone() };
         if *written != member {
             member.write(&self.data_dir).map_err(|error| error.to_string())?;
@@ -103,7 +106,7 @@ impl MembershipSync {
         let known = self.peers.borrow().clone();
         let has_left = |old: &Peer| peers.iter().all(|peer| peer.address != old.address);
         let gone: Vec<Peer> = known.into_iter().filter(has_left).collect();
-        // A worker tells it nothing, and is not to ask it.
+        // A worker skips the delay: it sends the removed member nothing, and must not send it requests.
         if !gone.is_empty() && self.store.is_some() {
             self.publish(state, &gone);
             tokio::time::sleep(REMOVAL_GRACE).await;
@@ -112,20 +115,21 @@ impl MembershipSync {
         Ok(())
     }
 
-    /// Under the lock of those that read it: what a member says of itself in this moment comes before or after, and is not lost.
+    /// Computes the peer list under the channel's lock, so that a concurrent address announcement is not lost.
     fn publish(&self, state: &State, extra: &[Peer]) {
         let logged = peers_of(state, self.member.node);
         self.peers.send_modify(|peers| *peers = [&*self.address_overrides.apply(logged), extra].concat());
     }
 
-    /// One step towards what the state wants of Raft, if one is due and this node leads. Gives when to look for the next one.
+    /// On the leader, takes one step towards the Raft membership that the state requires. Returns the delay before the
+    /// next step, if one may be needed.
     async fn reconcile(&self, state: &State) -> Option<Duration> {
         let store = self.store.as_ref().filter(|store| store.health().role == Role::Leader)?;
         let Some(members) = raft_members(store) else {
             if store.is_in_joint_consensus()
                 && let Err(error) = store.change_members(MemberChange::Finish).await
             {
-                tracing::warn!(%error, "a change of Raft's membership could not be finished; it is tried again");
+                tracing::warn!(%error, "cannot finish a Raft membership change; retrying");
             }
             return Some(RETRY_DELAY);
         };
@@ -134,36 +138,36 @@ impl MembershipSync {
             RaftStep::Record(command) => self.engine.submit(Principal::Agent, vec![*command]).await.is_ok(),
             RaftStep::Change(change) => self.change(store, &members, change).await,
         };
-        // What has come of it is told at once.
+        // After a successful step, record its result at once.
         Some(if is_done { Duration::ZERO } else { RETRY_DELAY })
     }
 
     async fn change(&self, store: &RaftLog, members: &RaftMembers, change: RaftChange) -> bool {
         if let RaftChange::Remove(_) = change {
-            // What is removed here may have joined in this moment: look again when everything committed is here.
+            // The member may have only just joined. Check again after applying everything that is committed.
             let synced = self.engine.sync().await;
             tokio::time::sleep(REMOVAL_GRACE).await;
             if synced.is_err() || self.engine.state().raft_step(members) != Some(RaftStep::Change(change)) {
                 return false;
             }
         }
-        tracing::info!(?change, "Raft's membership is changed");
+        tracing::info!(?change, "changing the Raft membership");
         let result = match change {
             RaftChange::Remove(raft) => store.change_members(MemberChange::Remove(raft.0)).await,
             RaftChange::Demote(raft) => store.change_members(MemberChange::Demote(raft.0)).await,
             RaftChange::Promote(raft) => store.change_members(MemberChange::Promote(raft.0)).await,
         };
         if let Err(error) = &result {
-            tracing::warn!(?change, %error, "Raft's membership could not be changed; it is tried again");
+            tracing::warn!(?change, %error, "cannot change the Raft membership; retrying");
         }
         result.is_ok()
     }
 
-    /// Nothing has come for a while: is there something that should have?
+    /// After a period without entries, checks whether this node is stuck or has been removed.
     async fn check_stall(&self, changes: &mut ChangeWatch) -> Result<(), String> {
         let seen = changes.newest();
         let Ok(newest) = self.log.newest().await else {
-            // It may have been removed while it was cut off: then nobody tells it anything any more.
+            // The node may have been removed while it was partitioned, in which case no member sends it anything.
             let peers = self.peers.borrow().clone();
             return match address_change::announce_once(&self.identity, &self.member, &peers).await {
                 AnnounceOutcome::Removed => {
@@ -172,29 +176,31 @@ impl MembershipSync {
                 AnnounceOutcome::Members(_) => Ok(()),
             };
         };
-        // A worker turns to another member by itself.
+        // A worker switches to another member by itself.
         if newest <= seen || self.store.is_none() {
             return Ok(());
         }
         match tokio::time::timeout(STALL_TIMEOUT, changes.changed()).await {
             Ok(_changed) => Ok(()),
-            // It is looked again.
+            // The log is still receiving data, so check again later.
             Err(_elapsed) if self.log.is_receiving_snapshot() => Ok(()),
             Err(_elapsed) => {
-                let message = format!("the others are at record {newest}, and nothing after {seen} comes here");
+                let message = format!(
+                    "the other members are at record {newest}, but this node has received nothing after {seen}"
+                );
                 Err(self.record_exit(NodeExitReason::Restart, &message))
             }
         }
     }
 
-    /// Leaves the verdict, and gives the sentence.
+    /// Records the exit reason and returns the message.
     fn record_exit(&self, reason: NodeExitReason, message: &str) -> String {
         let _first = self.exit_reason.set(reason);
         message.to_owned()
     }
 }
 
-/// Who is in Raft; None: it can't be told now.
+/// Raft's current membership, or None if it cannot be determined now.
 fn raft_members(store: &RaftLog) -> Option<RaftMembers> {
     let RaftMembership { voters, learners, caught_up } = store.membership()?;
     let known = |ids: BTreeSet<u64>| ids.into_iter().map(RaftId).collect();

@@ -1,7 +1,9 @@
-//! `blixard serve`: puts the rooms together, and takes them apart again.
+//! `blixard serve`: the daemon's startup and shutdown.
 //!
-//! Up: trace, data folder, the other nodes, log, engine, agent, tree, sockets, mount; then one line on stdout says that it is ready. Down: the same the
-//! other way round. It is crash-only: when a part can't go on the process ends with an error, and its next start finds everything.
+//! The startup order is logging, data directory, peer listener, log, engine, agent, tree, sockets and mount. A line on
+//! stdout then reports readiness. Shutdown runs in reverse.
+//!
+//! The daemon is crash-only: when a component fails, the process exits with an error, and the next start recovers.
 
 mod address_change;
 mod cert_renewal;
@@ -46,74 +48,60 @@ use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 use tracing_subscriber::{EnvFilter, Layer, fmt, reload};
 
-/// The pause before a process puts a new one in its place.
+/// The delay before the process re-executes itself.
 const REEXEC_DELAY: Duration = Duration::from_millis(500);
-/// Instead of a token: it is read.
+/// The `--join` value that means "read the token from stdin".
 const TOKEN_FROM_STDIN: &str = "-";
-/// What brings the log to a node and carries it to others: without these nobody hears that it goes down, and it hears no answer. And the lease, on
-/// which guests depend that are to power off.
+/// The tasks that stop last. Without the first two, which carry the log between nodes, the node could neither announce
+/// its shutdown nor receive the response. Guests depend on the lease while they power off.
 const TASKS_STOPPED_LAST: &[&str] = &["peers", "follow", "lease"];
 
-/// Why a node can't serve, or serves no longer. Each message is for whoever started it.
+/// The reason that a node failed to start or stopped. The messages are for the operator.
 #[derive(Debug, thiserror::Error)]
 pub enum ServeError {
-    /// The configuration.
     #[error("{0}")]
     Config(#[from] config::ConfigErrors),
-    /// The data folder.
     #[error(transparent)]
     DataDir(#[from] engine::DataDirError),
-    /// The log.
     #[error(transparent)]
     Log(#[from] engine::log::LogError),
-    /// The cluster could not be made.
-    #[error("the cluster can't be made: {0}")]
+    /// Bootstrapping the cluster failed.
+    #[error("cannot create the cluster: {0}")]
     Init(Refusal),
-    /// The agent.
     #[error(transparent)]
     Agent(#[from] agent::AgentError),
-    /// A socket.
     #[error(transparent)]
     Listen(#[from] ninep::ListenError),
-    /// The mount.
     #[error(transparent)]
     Mount(#[from] crate::fs::fuse::FuseError),
-    /// The system.
     #[error("{0}: {1}")]
     Io(&'static str, std::io::Error),
-    /// What this machine is in its cluster.
     #[error(transparent)]
     Member(#[from] MemberError),
-    /// It could not join.
     #[error("{0}")]
     Join(#[from] ClusterError),
-    /// Its identity among the nodes.
+    /// The node's TLS identity is unusable.
     #[error(transparent)]
     Identity(IdentityError),
-    /// The port where others come in.
-    #[error("can't listen on port {port}, where the other nodes come in (--advertise): {source}{}", bind_hint(source, *port))]
-    Port {
-        /// The port.
-        port: u16,
-        /// What the kernel said.
-        source: std::io::Error,
-    },
-    /// The store can't go on; another start begins with a fresh one, from the others.
-    #[error("{0}; starting anew with a fresh store")]
+    /// The peer port could not be bound.
+    #[error("cannot listen on port {port} for the other nodes (--advertise): {source}{}", bind_hint(source, *port))]
+    Port { port: u16, source: std::io::Error },
+    /// The log store is unusable. The next start rejoins with an empty store and catches up from the other members.
+    #[error("{0}; restarting with an empty store")]
     StaleStore(String),
-    /// The log of this node can't go on in this process; another start can.
-    #[error("{0}; starting anew")]
+    /// The log cannot continue in this process, but a restart can recover it.
+    #[error("{0}; restarting")]
     Restart(String),
-    /// The engine can't go on.
-    #[error("the node can't go on: {0}; start it again, its guests run on")]
+    #[error("the node cannot continue: {0}; restart it; its guests keep running")]
     Engine(engine::EngineFailure),
-    /// It is no member any more.
+    /// The node was removed from the cluster.
     #[error(
-        "this node has been removed from the cluster, and what ran here of it has ended; to have it in again, invite it anew"
+        "this node has been removed from the cluster, and its VMs and jobs have been stopped; to add it again, \
+         create a new invitation"
     )]
     Removed,
-    /// A part ended that it can't do without.
-    #[error("the node can't go on: {0}; start it again, its guests run on")]
+    /// An essential task ended.
+    #[error("the node cannot continue: {0}; restart it; its guests keep running")]
     Failed(String),
 }
 
@@ -121,7 +109,8 @@ pub enum ServeError {
 const EXIT_NO_CLUSTER: u8 = 78;
 
 impl ServeError {
-    /// What the process ends with: another start by itself is of no use to a node that belongs to no cluster.
+    /// The process's exit status. A node without a cluster gets a distinct one, because restarting it automatically
+    /// would not help.
     pub fn exit_code(&self) -> ExitCode {
         match self {
             ServeError::Removed | ServeError::Member(MemberError::Missing(_)) => ExitCode::from(EXIT_NO_CLUSTER),
@@ -130,27 +119,29 @@ impl ServeError {
     }
 }
 
-/// What to do about a port that can't be had, where that is not plain.
+/// Advice for a bind error whose remedy is not obvious.
 fn bind_hint(why: &std::io::Error, port: u16) -> String {
     match why.kind() {
         std::io::ErrorKind::AddrNotAvailable => format!(
-            "; this machine does not have that address: if it is one in front of it (NAT), say where to listen, as listen = [\"tls!*!{port}\"]"
+            "; this host does not have that address: if it is behind NAT, set the address to listen on, such as \
+             listen = [\"tls!*!{port}\"]"
         ),
         _ => String::new(),
     }
 }
 
-/// How a node is started, beside its configuration.
+/// Startup options that are not part of the configuration.
 #[derive(Debug, Clone)]
 pub struct StartOptions {
-    /// Go on although the log has lost what was acknowledged.
+    /// Start even though the log has lost acknowledged entries.
     pub accept_loss: bool,
-    /// The token of the cluster to join, or `-`: the first line of the standard input is it. Of no effect once it has joined that one.
+    /// The join token, or `-` to read it from the first line of stdin. Ignored if the node has already joined that
+    /// cluster.
     pub join: Option<String>,
-    /// Where other nodes reach it from now on.
+    /// The new advertised address.
     pub advertise: Option<String>,
-    /// The newest format of entries that it reads, and says that it reads. Nobody can set it but who builds a program of this library: a
-    /// release is of [`ENTRY_FORMAT`].
+    /// The newest entry format that the node reads and advertises. Only programs that link this library can change it;
+    /// a release uses [`ENTRY_FORMAT`].
     pub entry_format: u8,
 }
 
@@ -160,31 +151,29 @@ impl Default for StartOptions {
     }
 }
 
-/// Serves until SIGINT or SIGTERM. When the store can't go on and the others have everything, it puts a new process of itself in its
-/// place, which begins with a fresh one.
-///
-/// # Errors
-/// See [`ServeError`].
+/// Serves until SIGINT or SIGTERM. If the log fails and the other members have all its data, the process re-executes
+/// itself, with an empty store if necessary.
 pub fn serve(config: &Config, start: &StartOptions) -> Result<(), ServeError> {
     let set_trace_level = init_logging(config)?;
     config.check_paths()?;
     raise_descriptor_limit();
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
-    let runtime = runtime.map_err(|e| ServeError::Io("no runtime", e))?;
+    let runtime = runtime.map_err(|e| ServeError::Io("cannot create the runtime", e))?;
     let served = runtime.block_on(async {
-        let mut signals = ShutdownSignals::listen().map_err(|error| ServeError::Io("no signals", error))?;
+        let mut signals =
+            ShutdownSignals::listen().map_err(|error| ServeError::Io("cannot install signal handlers", error))?;
         match run(config, start, set_trace_level, &mut signals).await {
             Err(error @ (ServeError::StaleStore(_) | ServeError::Restart(_))) => tokio::select! {
                 biased;
-                // Also if that was while it went down.
+                // This includes a signal that arrived during the shutdown.
                 () = signals.recv() => Ok(()),
-                // Should that lead here again, it is not to be at once.
+                // Avoid a tight restart loop if the failure repeats.
                 () = tokio::time::sleep(REEXEC_DELAY) => Err(error),
             },
             served => served,
         }
     });
-    // What still blocks by now, such as a rendering for a reader, must not keep the process.
+    // Blocking tasks, such as rendering a file for a reader, must not delay the exit.
     runtime.shutdown_background();
     match served {
         Err(ServeError::StaleStore(why) | ServeError::Restart(why)) => Err(reexec(why)),
@@ -192,39 +181,42 @@ pub fn serve(config: &Config, start: &StartOptions) -> Result<(), ServeError> {
     }
 }
 
-/// This process becomes a new one with the same arguments: of a log that has failed nothing can be closed or used again.
+/// Re-executes this process with the same arguments, because a failed log can be neither closed nor reopened. Returns
+/// only on error.
 fn reexec(why: String) -> ServeError {
     use std::os::unix::process::CommandExt;
-    tracing::warn!(why, "starting anew");
+    tracing::warn!(why, "restarting");
     let mut arguments = std::env::args_os();
     let _program = arguments.next();
-    ServeError::Io("can't start anew", std::process::Command::new(own_executable()).args(arguments).exec())
+    ServeError::Io("cannot restart", std::process::Command::new(own_executable()).args(arguments).exec())
 }
 
-/// Each machine and each connection holds descriptors, and the usual soft limit of 1024 is for programs that call select(2).
+/// Every VM and connection holds descriptors, and the usual soft limit of 1024 exists only for programs that call
+/// select(2).
 fn raise_descriptor_limit() {
     use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
     let limit = getrlimit(Resource::Nofile);
     if let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit }) {
-        tracing::warn!(%error, soft = ?limit.current, "the limit of open files can't be raised");
+        tracing::warn!(%error, soft = ?limit.current, "cannot raise the limit of open files");
     }
 }
 
-/// The trace goes to stderr, as text or JSON; its level can be changed while it runs.
+/// Sets up logging to stderr, as text or JSON. Returns the callback that changes the filter at run time.
 fn init_logging(config: &Config) -> Result<SetLogFilter, ServeError> {
     let level = log_filter_for(&config.trace.level).map_err(|refusal| ServeError::Failed(refusal.message))?;
     let (level, handle) = reload::Layer::new(level);
     let output = fmt::layer().with_writer(std::io::stderr).with_ansi(std::io::stderr().is_terminal());
     let output = if config.trace.json { output.json().boxed() } else { output.boxed() };
-    // A second start in one process, as in tests, keeps the first one's trace.
+    // A second start in one process, as in tests, keeps the first subscriber.
     let _ = tracing_subscriber::registry().with(output.with_filter(level)).try_init();
     Ok(Arc::new(move |level| {
-        handle.reload(log_filter_for(level)?).map_err(|e| Refusal::fault(format!("the trace can't be changed: {e}")))
+        handle.reload(log_filter_for(level)?).map_err(|e| Refusal::fault(format!("cannot change the log filter: {e}")))
     }))
 }
 
-/// A level without a module is ours; the libraries below have much to say, and say it from `warn` on. openraft says ten times a second
-/// that a node is not there, which is in the events once: who wants to read that asks for `openraft=warn`.
+/// Builds the log filter. A level without a module applies to Blixard only; dependencies are verbose and log from
+/// `warn` up. openraft is off, because it reports an unreachable node ten times per second, which the events record
+/// once. `openraft=warn` enables it.
 fn log_filter_for(level: &str) -> Result<EnvFilter, Refusal> {
     log_filter::check(level)?;
     let ours =
@@ -240,7 +232,8 @@ async fn run(
     set_trace_level: SetLogFilter,
     signals: &mut ShutdownSignals,
 ) -> Result<(), ServeError> {
-    // A worker has no log here, and a node alone takes nothing when there is little room.
+    // Only a member with peers waits for free space: a worker has no local log, and a single node refuses writes when
+    // space is low.
     if Member::read(&config.data_dir).is_ok_and(|member| !member.worker && !member.peers.is_empty()) {
         tokio::select! {
             () = disk_space::wait_for_space(&config.data_dir) => {}
@@ -277,8 +270,8 @@ async fn run(
         opened = opening => opened,
         why = supervisor.escalated() => Err(ServeError::Failed(why)),
         () = signals.recv() => {
-            // As at any death: the next start finds the log as it is. Until the process is gone the store's own tasks may write, so
-            // nobody else gets the folder before.
+            // Treat this like a crash: the next start recovers the log. The store's tasks may write until the process
+            // exits, so keep the directory locked until then.
             std::mem::forget(data_dir);
             return Ok(());
         }
@@ -292,7 +285,7 @@ async fn run(
             data_dir.undo_start()?;
             return Err(error);
         }
-        // There is a leader, and still nothing comes: as good as a log that has ended.
+        // There is a leader, but no entries arrive. Treat this like a failed log.
         Err(ServeError::Log(error)) if has_peers(config) => return Err(ServeError::Restart(error.to_string())),
         Err(error) => return Err(error),
     };
@@ -309,18 +302,19 @@ async fn run(
         entry_format: start.entry_format,
     };
     let served = node.run(&peer_service, set_trace_level, signals).await;
-    // A start that was cut short has not ended them, and they would wait for a log that takes nothing more.
+    // An interrupted start leaves these tasks running, and they would wait on a log that accepts no more entries.
     supervisor.stop_first().await;
     engine.close_with(supervisor.stop()).await;
     tokio::select! {
         biased;
         result = node.handle_exit(served) => result,
-        // What runs here of a cluster that it is no part of is ended by the next start.
+        // If the node was removed, the next start stops the remaining VMs and jobs.
         () = signals.recv() => Ok(()),
     }
 }
 
-/// This node is no member any more: what runs here of the cluster ends, and the folder can join another one. Gives the last word.
+/// Decommissions this removed node: stops its VMs and jobs, and frees the data directory to join another cluster.
+/// Returns the error to exit with.
 async fn decommission_node(config: &Config, data_dir: &Path) -> ServeError {
     let HostDrivers { hypervisor, host, adapters, adapters_missing, .. } = HostDrivers::detect(config, data_dir).await;
     let decommissioned = agent::decommission(data_dir, &*hypervisor, &host, (adapters, adapters_missing)).await;
@@ -330,7 +324,8 @@ async fn decommission_node(config: &Config, data_dir: &Path) -> ServeError {
     }
 }
 
-/// The program that this process is, also when its file was replaced meanwhile: fences are to be of the same release.
+/// The path of the running executable, even if its file has been replaced. Fences must run the same release as the
+/// daemon.
 fn own_executable() -> PathBuf {
     std::env::current_exe().ok().filter(|program| program.exists()).unwrap_or_else(|| {
         let pid = std::process::id();
@@ -338,7 +333,7 @@ fn own_executable() -> PathBuf {
     })
 }
 
-/// Are there others who have everything that this node has?
+/// Whether other members hold a copy of this node's log.
 fn has_peers(config: &Config) -> bool {
     Member::read(&config.data_dir).is_ok_and(|member| !member.peers.is_empty())
 }
@@ -349,27 +344,27 @@ fn stale_store(data_dir: &Path, why: String) -> ServeError {
     }
     match rejoin::mark_store_unusable(data_dir, &why) {
         Ok(()) => ServeError::StaleStore(why),
-        Err(error) => ServeError::Io("that the store is of no use can't be noted", error),
+        Err(error) => ServeError::Io("cannot mark the store as unusable", error),
     }
 }
 
-/// The first line of the standard input.
+/// Reads the join token from the first line of stdin.
 async fn read_token_from_stdin() -> Result<String, ServeError> {
     let read = tokio::task::spawn_blocking(|| std::io::stdin().lines().next().transpose()).await;
     let line = read.map_err(std::io::Error::other).and_then(|line| line);
-    Ok(line.map_err(|error| ServeError::Io("the token can't be read", error))?.unwrap_or_default().trim().to_owned())
+    Ok(line.map_err(|error| ServeError::Io("cannot read the token", error))?.unwrap_or_default().trim().to_owned())
 }
 
-/// What this machine is: as it was, or as it becomes by joining.
+/// Loads the member file, or joins a cluster if there is none. Also applies a change of the advertised address.
 async fn member(config: &Config, data_dir: &Path, start: &StartOptions) -> Result<Member, ServeError> {
     member_file::finish_set_aside(data_dir)?;
     let mut member = match (Member::read(data_dir), &start.join) {
         (Err(MemberError::Missing(_)), Some(token)) => {
-            // A node that can't serve would be counted among those who are to vote.
+            // Check before joining: a node that cannot serve would still count as a voter.
             fuse::check()?;
             let advertise = start.advertise.as_deref();
             if let Some(Ok(address)) = advertise.map(member_file::address) {
-                // Before there is a node that can't be reached.
+                // Check the port first, so that no unreachable node is added.
                 peer_service::bind(&address, &config.listen).await?;
             }
             let (entry_format, state_format) = (start.entry_format, STATE_FORMAT_MIN);
@@ -384,7 +379,8 @@ async fn member(config: &Config, data_dir: &Path, start: &StartOptions) -> Resul
     }
     if start.join.is_some() && member.raft == Member::FIRST_RAFT_ID {
         let message = format!(
-            "{} has begun the cluster '{}' itself and joins no other: without --join it goes on; to join one, name another --data, or move that one away",
+            "{} bootstrapped the cluster '{}' and cannot join another: omit --join to start it; to join a cluster, \
+             use a different --data or move this directory away",
             data_dir.display(),
             member.cluster
         );
@@ -393,9 +389,9 @@ async fn member(config: &Config, data_dir: &Path, start: &StartOptions) -> Resul
     let named = config.source("name") != config::ConfigSource::Default;
     if named && config.name != member.name {
         let detail =
-            format!("is node '{}' of cluster '{}' and can't become '{}'", member.name, member.cluster, config.name);
+            format!("is node '{}' of cluster '{}' and cannot become '{}'", member.name, member.cluster, config.name);
         let source = config.source("name");
-        let message = format!("{} {detail}, as {source} has it: leave that away", data_dir.display());
+        let message = format!("{} {detail}, as set by {source}: remove that setting", data_dir.display());
         return Err(ClusterError::Refused(Refusal::invalid(message)).into());
     }
     if let Some(advertise) = &start.advertise {
@@ -423,11 +419,11 @@ fn hybrid_clock(config: &Config) -> Arc<HybridClock> {
     Arc::new(clock.with_monotonic(|| HostClock.now_ns() / 1_000_000))
 }
 
-/// A log that is open, and the engine over it.
+/// An open log and its engine.
 struct OpenedEngine {
     engine: Engine,
     log: Arc<dyn Log>,
-    /// None: of a worker.
+    /// None on a worker.
     store: Option<Arc<RaftLog>>,
 }
 
@@ -442,7 +438,7 @@ fn engine_options(data_dir: &DataDir, entry_format: u8) -> engine::EngineOptions
     }
 }
 
-/// Opens the log of a machine that has none of its own.
+/// Opens a worker's log, which follows a member's replication feed.
 async fn open_worker_engine(
     config: &Config,
     data_dir: &DataDir,
@@ -462,7 +458,7 @@ async fn open_worker_engine(
     let (log, publisher, committed) = WorkerLog::open(members.clone());
     let follows = log.publish_start();
     let follow = move |stop: CancellationToken| members.clone().follow(follows.clone(), publisher.clone(), stop);
-    // Before the engine is open: at its start it waits for what the others have by then.
+    // Start this before the engine, which waits on opening until it has caught up with the members.
     supervisor.start("follow", RestartPolicy::VITAL, follow).map_err(ServeError::Failed)?;
     let log: Arc<dyn Log> = Arc::new(log);
     let clock = hybrid_clock(config);
@@ -514,7 +510,7 @@ async fn open_engine(
     Ok(OpenedEngine { engine, log: log.clone(), store: Some(log) })
 }
 
-/// The name of whoever starts the cluster, by passwd(5): its first admin.
+/// The current user's name from passwd(5). This user becomes the new cluster's first admin.
 fn user_name() -> String {
     let uid = rustix::process::getuid().as_raw().to_string();
     let passwd = std::fs::read_to_string("/etc/passwd").unwrap_or_default();

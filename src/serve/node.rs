@@ -1,4 +1,5 @@
-//! A node whose log is open: its agent, its tree and who reaches it, up and down again, and what follows from its end.
+//! The lifecycle of a node once its log is open: starting and stopping the agent, the tree and its frontends, and
+//! deciding how the process exits.
 
 use super::cert_renewal::CaKeyFetcher;
 use super::drivers::HostDrivers;
@@ -26,11 +27,11 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
-/// How long a node that goes down tries to say so: without a quorum nobody can be told.
+/// The timeout for committing the node's shutdown, which is impossible without a quorum.
 const ANNOUNCE_DOWN_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long systemd may take to say whether the host goes down.
+/// The timeout for asking systemd whether the host is shutting down.
 const SYSTEMCTL_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a node may take to stop when its guests are gone.
+/// The time allowed for the node to stop after its guests have powered off.
 const STOP_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A node whose log is open.
@@ -40,17 +41,17 @@ pub(super) struct NodeRuntime<'n> {
     pub(super) member: &'n Member,
     pub(super) engine: &'n Engine,
     pub(super) log: &'n Arc<dyn Log>,
-    /// None: of a worker.
+    /// None on a worker.
     pub(super) store: Option<&'n Arc<RaftLog>>,
     pub(super) supervisor: &'n Supervisor,
-    /// What the node has found out about itself, if it was that which ended it.
+    /// Set by a task that detects a condition which must end the process.
     pub(super) exit_reason: &'n Arc<OnceLock<NodeExitReason>>,
     /// See [`Start::entry_format`].
     pub(super) entry_format: u8,
 }
 
 impl NodeRuntime<'_> {
-    /// What to do about the end of a node: whether it is one, and with what it begins again.
+    /// Decides what follows the result of serving: exit, decommission, restart, or rejoin with an empty store.
     pub(super) async fn handle_exit(&self, served: Result<(), ServeError>) -> Result<(), ServeError> {
         let Err(error) = served else { return Ok(()) };
         if self.exit_reason.get() == Some(&NodeExitReason::Removed) {
@@ -60,11 +61,11 @@ impl NodeRuntime<'_> {
             && matches!(refusal.code, Code::Again | Code::TimedOut)
             && has_peers(self.config)
         {
-            // The others have lost their leader while this node came up.
+            // The cluster lost its leader while this node was starting.
             return Err(ServeError::Restart(error.to_string()));
         }
         if self.member.worker {
-            // It has nothing that could be stale: it begins with what a member tells.
+            // A worker has no store that could be stale. It restarts from a member's feed.
             return Err(match error {
                 ServeError::Engine(reason) => ServeError::Restart(reason.to_string()),
                 error => error,
@@ -93,14 +94,14 @@ impl NodeRuntime<'_> {
         set_trace_level: SetLogFilter,
         signals: &mut ShutdownSignals,
     ) -> Result<(), ServeError> {
-        // A start that is not awaited to its end leaves what a killed one leaves: the next start takes it back.
+        // A cancelled start leaves the same state as a crash, and the next start recovers from it.
         let RunningNode { agent, server, stop_sockets, fuse } = tokio::select! {
             up = self.start(peer_service, set_trace_level) => up?,
             result = wait_for_exit(signals, self.engine, self.supervisor) => return result,
         };
         let result = tokio::select! {
             result = wait_for_exit(signals, self.engine, self.supervisor) => result,
-            () = fuse.unmounted() => Err(ServeError::Failed("somebody has unmounted the tree".to_owned())),
+            () = fuse.unmounted() => Err(ServeError::Failed("the tree was unmounted by another process".to_owned())),
         };
         if let Some(store) = self.store.filter(|_| result.is_ok()) {
             store.transfer_leadership().await;
@@ -108,14 +109,14 @@ impl NodeRuntime<'_> {
         server.shut_down_on_close();
         fuse.unmount().await;
         stop_sockets.cancel();
-        // First those who start machines, then what the machines of nobody had.
+        // First stop the tasks that start VMs, then clean up the resources that no VM uses.
         self.supervisor.stop_first().await;
         if result.is_ok() {
             shut_down(&agent, signals).await;
             match tokio::time::timeout(ANNOUNCE_DOWN_TIMEOUT, agent.shut_down_network()).await {
                 Ok(Ok(())) => {}
-                Ok(Err(error)) => tracing::warn!(%error, "bridges are left"),
-                Err(_) => tracing::warn!("bridges are left: the host does not answer in time"),
+                Ok(Err(error)) => tracing::warn!(%error, "cannot remove unused bridges"),
+                Err(_) => tracing::warn!("cannot remove unused bridges: timed out"),
             }
         }
         result
@@ -183,7 +184,7 @@ impl NodeRuntime<'_> {
             identity: ca::node_identity(data_dir),
             sessions: server.sessions().clone(),
         };
-        // At the port where other nodes come in, users do, too.
+        // The peer port also serves users, so it is not bound a second time.
         let is_peer_port =
             |dial: &&Dial| matches!(dial, Dial::Tls { port, .. } if *port == peer_service.port && *port != 0);
         let listen: Vec<Dial> = config.listen.iter().filter(|dial| !is_peer_port(dial)).cloned().collect();
@@ -193,10 +194,10 @@ impl NodeRuntime<'_> {
         let fuse_options = fuse::FuseOptions { all_users: true, write_bytes_max: fuse::WRITE_BYTES_MAX };
         let local = Arc::new(fuse::LocalTree(tree));
         let fuse = FuseMount::mount(local, tokio::runtime::Handle::current(), &config.mount, fuse_options)?;
-        // Nobody listening is no fault: the line is lost, and the node serves.
+        // A closed stdout is not an error: the node serves regardless.
         let _printed = writeln!(std::io::stdout(), "ready {}", config.mount.display());
         if let Err(error) = sd_notify::notify(&[sd_notify::NotifyState::Ready]) {
-            tracing::warn!(%error, "systemd can't be told that this node is ready, and will start it anew");
+            tracing::warn!(%error, "cannot notify systemd that this node is ready; systemd will restart it");
         }
         tracing::info!(mount = %config.mount.display(), data_dir = %config.data_dir.display(), "ready");
         Ok(RunningNode { agent, server, stop_sockets, fuse })
@@ -214,7 +215,8 @@ impl NodeRuntime<'_> {
         Ok(store)
     }
 
-    /// A node alone takes nothing when there is little room; to a member things come all the same.
+    /// Starts the free space monitor. A single node refuses writes when space is low, but a member receives entries
+    /// regardless.
     fn watch_disk_space(&self) -> Result<(), ServeError> {
         let Some(store) = self.store.cloned() else { return Ok(()) };
         let (engine, exit_reason) = (self.engine.clone(), self.exit_reason.clone());
@@ -228,7 +230,7 @@ impl NodeRuntime<'_> {
         self.supervisor.start("room", policy, start).map_err(ServeError::Failed)
     }
 
-    /// One that joined to learn may come to vote.
+    /// Starts the CA key fetcher, because a node that joined as a learner may become a voter.
     fn start_ca_key_fetcher(&self, peer_service: &PeerService) -> Result<(), ServeError> {
         if self.member.worker || ca::has_authority_key(self.data_dir) {
             return Ok(());
@@ -258,7 +260,7 @@ impl NodeRuntime<'_> {
             membership_seq: peer_service.membership_seq(),
             exit_reason: self.exit_reason.clone(),
         };
-        // What it finds out can't be mended by another try.
+        // Restarting the task cannot fix the conditions that it reports.
         let policy = RestartPolicy {
             mode: crate::util::supervisor::RestartMode::Transient,
             restarts_max: 0,
@@ -269,14 +271,14 @@ impl NodeRuntime<'_> {
     }
 }
 
-/// Says that the node goes down, and lets its guests power off if its host does, too.
+/// Commits the node's shutdown, and powers off its guests if the host is shutting down too.
 async fn shut_down(agent: &Agent, signals: &mut ShutdownSignals) {
     let mut announcement = pin!(agent.report_down());
     let requested = tokio::time::timeout(ANNOUNCE_DOWN_TIMEOUT, &mut announcement).await;
     match &requested {
         Ok(Ok(())) => {}
-        Ok(Err(refusal)) => tracing::warn!(%refusal, "the log does not take it that this node goes down"),
-        Err(_) => tracing::warn!("there is no quorum to tell that this node goes down"),
+        Ok(Err(refusal)) => tracing::warn!(%refusal, "the log refused this node's shutdown entry"),
+        Err(_) => tracing::warn!("cannot record this node's shutdown: there is no quorum"),
     }
     if host_is_shutting_down().await {
         extend_stop_timeout(agent::GUEST_SHUTDOWN_TIMEOUT + STOP_TIMEOUT);
@@ -288,41 +290,41 @@ async fn shut_down(agent: &Agent, signals: &mut ShutdownSignals) {
         };
         tokio::select! {
             () = agent.power_off_guests() => {}
-            // Its lease goes on, and so it may be given more.
+            // Keep trying to commit the shutdown: the lease is still being renewed, so more work could be placed here.
             () = keep_announcing => {}
-            // Whoever asks again does not want to wait.
+            // A second signal skips the wait.
             () = signals.recv() => {}
         }
     }
 }
 
-/// Is this process told to end because its host goes down? Without systemd nobody can say.
+/// Whether the host is shutting down. Always false without systemd.
 async fn host_is_shutting_down() -> bool {
     let query = tokio::process::Command::new("systemctl").arg("is-system-running").kill_on_drop(true).output();
     match tokio::time::timeout(SYSTEMCTL_TIMEOUT, query).await {
-        // It says so with an exit code of 1 (systemctl(1)).
+        // Ignore the exit status, which is 1 in this state (systemctl(1)).
         Ok(Ok(output)) => output.stdout.trim_ascii() == b"stopping",
         Ok(Err(error)) if error.kind() == std::io::ErrorKind::NotFound => false,
         Ok(Err(error)) => {
-            tracing::warn!(%error, "systemctl does not say whether the host goes down");
+            tracing::warn!(%error, "cannot ask systemctl whether the host is shutting down");
             false
         }
         Err(_) => {
-            tracing::warn!("systemctl does not say in time whether the host goes down");
+            tracing::warn!("timed out asking systemctl whether the host is shutting down");
             false
         }
     }
 }
 
-/// Else systemd kills what takes longer to stop than its unit says.
+/// Extends the unit's stop timeout, after which systemd would kill the process.
 fn extend_stop_timeout(by: Duration) {
     let extension_us = u32::try_from(by.as_micros()).unwrap_or(u32::MAX);
     if let Err(error) = sd_notify::notify(&[sd_notify::NotifyState::ExtendTimeoutUsec(extension_us)]) {
-        tracing::warn!(%error, "systemd can't be told that this takes a while");
+        tracing::warn!(%error, "cannot ask systemd to extend the stop timeout");
     }
 }
 
-/// A node that is up.
+/// The running components of a node.
 struct RunningNode {
     agent: Agent,
     server: crate::fs::Server,
@@ -330,7 +332,7 @@ struct RunningNode {
     fuse: FuseMount,
 }
 
-/// Runs what has been made once and can't be made again, so that its end is one of the process.
+/// Supervises a task that cannot be restarted. If it ends early, the process exits.
 pub(super) fn start_once<R>(
     supervisor: &Supervisor,
     name: &'static str,
@@ -343,9 +345,9 @@ where
     let start = move |supervisor_stop: CancellationToken| {
         let run = run.lock().unwrap_or_else(std::sync::PoisonError::into_inner).take();
         async move {
-            let Some(run) = run else { return Err(format!("{name} can't be started twice")) };
+            let Some(run) = run else { return Err(format!("{name} cannot be started twice")) };
             run(supervisor_stop.clone()).await;
-            if supervisor_stop.is_cancelled() { Ok(()) } else { Err(format!("{name} has ended")) }
+            if supervisor_stop.is_cancelled() { Ok(()) } else { Err(format!("{name} stopped unexpectedly")) }
         }
     };
     let policy = RestartPolicy {
@@ -356,14 +358,14 @@ where
     supervisor.start(name, policy, start).map_err(ServeError::Failed)
 }
 
-/// Whoever is not to be connected any more is not for long.
+/// Starts the task that closes revoked sessions.
 fn start_session_revocation(supervisor: &Supervisor, server: &crate::fs::Server) -> Result<(), ServeError> {
     let server = server.clone();
     let start = move |supervisor_stop: CancellationToken| {
         let watching = server.clone().watch_sessions();
         async move {
             tokio::select! {
-                () = watching => Err("the engine has ended".to_owned()),
+                () = watching => Err("the engine stopped".to_owned()),
                 () = supervisor_stop.cancelled() => Ok(()),
             }
         }
@@ -371,12 +373,12 @@ fn start_session_revocation(supervisor: &Supervisor, server: &crate::fs::Server)
     supervisor.start("sessions", RestartPolicy::VITAL, start).map_err(ServeError::Failed)
 }
 
-/// The 9P server as a task of the tree of supervision.
+/// Runs the 9P server as a supervised task. Returns the token that stops it early.
 fn start_sockets(supervisor: &Supervisor, server: ninep::Server) -> Result<CancellationToken, ServeError> {
     let stop = CancellationToken::new();
     let requested = stop.clone();
     start_once(supervisor, "9p", move |supervisor_stop| async move {
-        // Whichever comes first: our own end, or that of all tasks.
+        // Stop on this server's own token or on the supervisor's, whichever is first.
         let either = requested.child_token();
         let _guard = either.clone().drop_guard();
         tokio::select! {
@@ -384,14 +386,14 @@ fn start_sockets(supervisor: &Supervisor, server: ninep::Server) -> Result<Cance
             () = supervisor_stop.cancelled() => {}
         }
         if requested.is_cancelled() {
-            // It was asked to, and nobody is to wonder.
+            // The stop was requested. Wait for the supervisor, which would treat an early return as a failure.
             supervisor_stop.cancelled().await;
         }
     })?;
     Ok(stop)
 }
 
-/// Until whoever started us has had enough, or it can't go on.
+/// Waits for a shutdown signal or a fatal failure.
 async fn wait_for_exit(
     signals: &mut ShutdownSignals,
     engine: &Engine,

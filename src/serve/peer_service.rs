@@ -1,4 +1,4 @@
-//! What a node is to other nodes: the port where they come in, the ways by which it reaches them, and the answers to what they ask.
+//! The peer service: the listener for other nodes, the clients that reach them, and the handlers for their requests.
 
 use super::ServeError;
 use super::address_change::AddressOverrides;
@@ -41,47 +41,47 @@ use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-/// How long it may take until this node has noted who has joined: its own entry, and a file.
+/// How long this node may take to record a new member: to apply the entry and write the member file.
 const MEMBER_RECORDED_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a machine that joins waits for the name of a node that leaves: Raft has to do without that one first.
+/// How long a join waits for a leaving node to release its name. That node must be removed from Raft first.
 const NAME_RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// What is there once the log is open.
+/// The components that exist once the log is open.
 struct OpenLog {
     engine: Engine,
-    /// None: this machine is a worker, which is no part of Raft.
+    /// None on a worker, which is not a Raft member.
     store: Option<Arc<RaftLog>>,
 }
 
-/// What comes in is served by this; before the log is open, only the members of Raft speak to each other.
+/// Handles incoming peer connections. Until the log is open, it serves only Raft messages.
 #[derive(Clone)]
 struct PeerDispatcher(Arc<PeerDispatcherInner>);
 
 struct PeerDispatcherInner {
     data_dir: PathBuf,
     raft_handler: RaftRpcHandler,
-    /// The others, as the member file has them.
+    /// The other members, as in the member file.
     peers: watch::Sender<Vec<Peer>>,
     address_overrides: Arc<AddressOverrides>,
     revoked_nodes: RevokedNodes,
-    /// The entry that last changed which nodes there are.
+    /// The sequence number of the entry that last added or removed a node.
     membership_seq: watch::Sender<u64>,
     opened: OnceLock<OpenLog>,
     ninep_acceptor: OnceLock<NinepDispatcher>,
 }
 
-/// This node among the others.
+/// This node's side of all node-to-node communication.
 pub(super) struct PeerService {
     dispatcher: PeerDispatcher,
     pub(super) identity: Arc<Identity>,
-    /// The others, and where they are.
+    /// The other members and their addresses.
     pub(super) peers: watch::Sender<Vec<Peer>>,
-    /// The port where they come in; 0: none.
+    /// The peer port, or 0 if there is none.
     pub(super) port: u16,
 }
 
 impl PeerService {
-    /// Opens the port, if the node has an address.
+    /// Opens the peer port, if the node has an address.
     pub(super) async fn start(
         member: &Member,
         data_dir: &Path,
@@ -119,7 +119,7 @@ impl PeerService {
         Ok(port)
     }
 
-    /// The way to the other members.
+    /// Creates the log's client for the other members.
     pub(super) fn forwarder(&self) -> Arc<dyn MemberTransport> {
         Arc::new(PeerForwarder {
             leader: self.leader_client(),
@@ -127,39 +127,40 @@ impl PeerService {
         })
     }
 
-    /// What hears them.
+    /// The handler for incoming Raft messages.
     pub(super) fn raft_handler(&self) -> RaftRpcHandler {
         self.dispatcher.0.raft_handler.clone()
     }
 
-    /// Lines for questions to members.
+    /// Creates a client for requests to the leader.
     pub(super) fn leader_client(&self) -> LeaderClient {
         LeaderClient::new(self.identity.clone(), self.peers.subscribe())
     }
 
-    /// The log is open: from now on questions are answered.
+    /// Enables the requests that need an open log.
     pub(super) fn set_engine(&self, engine: &Engine, store: Option<&Arc<RaftLog>>) {
         let _first = self.dispatcher.0.opened.set(OpenLog { engine: engine.clone(), store: store.cloned() });
     }
 
-    /// To be told of the entry that last changed which nodes there are: what those have open who are none any more ends.
+    /// The channel for the sequence number of the entry that last added or removed a node. An update closes the
+    /// connections of removed nodes.
     pub(super) fn membership_seq(&self) -> watch::Sender<u64> {
         self.dispatcher.0.membership_seq.clone()
     }
 
-    /// Where members have said that they are.
+    /// The addresses that members have announced.
     pub(super) fn address_overrides(&self) -> Arc<AddressOverrides> {
         self.dispatcher.0.address_overrides.clone()
     }
 
-    /// The tree is there: from now on 9P is served at the port as well.
+    /// Enables 9P on the peer port, once the tree exists.
     pub(super) fn enable_ninep(&self, ninep_acceptor: NinepDispatcher) {
         let _first = self.dispatcher.0.ninep_acceptor.set(ninep_acceptor);
     }
 }
 
 impl PeerDispatcher {
-    /// Each speaks for itself alone.
+    /// Records a member's new address. A member can announce only its own.
     async fn handle_address_change(
         &self,
         opened: &OpenLog,
@@ -178,7 +179,7 @@ impl PeerDispatcher {
         Ok(PeerResponse::Noted { peers: self.0.address_overrides.peers_for(raft, members_of(&opened.engine.state())) })
     }
 
-    /// Users are asked about at the tree, and nodes when it is known what they want.
+    /// The admission check during the TLS handshake. The 9P server checks users; nodes are checked later, per service.
     fn admit(&self, cert_info: &CertInfo) -> Result<(), String> {
         match (cert_info.purpose, self.0.ninep_acceptor.get()) {
             (CertPurpose::User, Some(ninep_acceptor)) => ninep_acceptor.admit(cert_info),
@@ -187,7 +188,8 @@ impl PeerDispatcher {
         }
     }
 
-    /// One that has just joined, of which this node has not heard yet, may be the very one from which it is to hear of it.
+    /// Whether the node is known to have been removed. An unknown node is not rejected: it may have just joined, and be
+    /// the one that replicates its own join entry to this node.
     fn is_removed(&self, node: &CertInfo) -> bool {
         let Some(number) = node.node else { return true };
         match self.0.opened.get() {
@@ -199,20 +201,20 @@ impl PeerDispatcher {
     async fn join(&self, opened: &OpenLog, peer_request: PeerRequest) -> Result<PeerResponse, Refusal> {
         let PeerRequest::Join { secret, name, address, entry_format, state_format, release, request } = peer_request
         else {
-            return Err(Refusal::invalid("invalid question"));
+            return Err(Refusal::invalid("invalid request"));
         };
         self.check_has_ca_key()?;
         // Whether the node reads the newest snapshots follows from its entry format, which `NodeJoin` checks.
         let cluster_format = opened.engine.state().format();
         if !(STATE_FORMAT_MIN..=cluster_format).contains(&state_format) {
             return Err(Refusal::invalid(format!(
-                "invalid version: this cluster's snapshots have format {cluster_format}, and blixard {release} knows format {state_format}: \
-                 use the version that the others have, {}",
+                "invalid version: this cluster's snapshots have format {cluster_format}, but blixard {release} \
+                 supports format {state_format}: use the same version as the other nodes, {}",
                 env!("CARGO_PKG_VERSION")
             )));
         }
         let secret_sha256 = Sha256::digest(secret).into();
-        // Whoever reaches the port can ask, so that nothing is signed or written into the log for who holds no token.
+        // Any peer that reaches the port can request a join, so sign and log nothing without a valid token.
         if !opened.engine.state().knows_token(&secret_sha256) {
             opened.engine.sync().await?;
             if !opened.engine.state().knows_token(&secret_sha256) {
@@ -220,7 +222,7 @@ impl PeerDispatcher {
             }
         }
         let hosts = bootstrap::hosts_of(&address).map_err(|error| Refusal::invalid(error.to_string()))?;
-        // Before anything is decided: a request that can't be granted lets nobody in.
+        // Validate first: a signing request that cannot be granted must not add a node.
         let request = ca::SigningRequest::parse(&self.0.data_dir, &hosts, &request);
         let request = request.map_err(|error| Refusal::invalid(format!("invalid request: {error}")))?;
         let command = Command::NodeJoin { secret_sha256, name: name.clone(), address, entry_format, release };
@@ -236,7 +238,7 @@ impl PeerDispatcher {
             _ => None,
         });
         let state = opened.engine.state();
-        let gone = || Refusal::fault("the node that has just joined is gone already");
+        let gone = || Refusal::fault("the node was removed right after it joined");
         let node = node.and_then(|id| state.node(NodeId(id))).ok_or_else(gone)?;
         if node.role != NodeRole::Worker {
             self.wait_until_recorded(node.raft.0).await?;
@@ -260,16 +262,16 @@ impl PeerDispatcher {
         if ca::has_authority_key(&self.0.data_dir) {
             return Ok(());
         }
-        Err(Refusal::again("busy: this node has not the authority's key and can't let others in; another voter can"))
+        Err(Refusal::again("busy: this node does not have the CA key and cannot admit nodes; try another voter"))
     }
 
-    /// For who votes: it may have to let others in when nobody else is left.
+    /// The CA key, if `node` is a voter. It may have to admit nodes when no other voter is left.
     fn authority_key(&self, subject: &Node) -> Result<Option<String>, Refusal> {
         let key = (subject.role == NodeRole::Voter).then(|| ca::authority_key(&self.0.data_dir));
         key.transpose().map_err(|error| Refusal::fault(error.to_string()))
     }
 
-    /// Each for itself alone.
+    /// Issues a new certificate. A node can request only its own.
     fn certify(
         &self,
         opened: &OpenLog,
@@ -283,7 +285,7 @@ impl PeerDispatcher {
         let state = opened.engine.state();
         let node = node_of_certificate(&state, caller).ok_or_else(|| node_removed_error(caller))?;
         if state.nodes().any(|other| other.id != node.id && other.up && other.address == address) {
-            return Err(Refusal::denied(format!("no permission: another node is at {address}")));
+            return Err(Refusal::denied(format!("no permission: another node has the address {address}")));
         }
         let request = ca::SigningRequest::parse(&self.0.data_dir, &hosts, request).map_err(|error| invalid(&error))?;
         Ok(PeerResponse::Certified {
@@ -292,25 +294,26 @@ impl PeerDispatcher {
         })
     }
 
-    /// Until the member file of this node names the new member. Before that nobody is told that it is in: a node whose file says that it is
-    /// alone would begin a store of its own from what it has.
+    /// Waits until this node's member file lists the new member. The join must not be confirmed earlier: a node whose
+    /// file lists no peers would rebuild a single-member store from its own data.
     async fn wait_until_recorded(&self, raft: u64) -> Result<(), Refusal> {
         let mut peers = self.0.peers.subscribe();
         let known = peers.wait_for(|peers| peers.iter().any(|peer| peer.raft == raft));
         match timeout(MEMBER_RECORDED_TIMEOUT, known).await {
             Ok(Ok(_known)) => Ok(()),
-            _ => Err(Refusal::again("busy: the node could not note who is in; join again with the same token")),
+            _ => Err(Refusal::again("busy: this node could not record the new member; join again with the same token")),
         }
     }
 
-    /// Until the node of this name is none any more.
+    /// Waits until the leaving node with this name has been removed.
     async fn wait_until_left(&self, opened: &OpenLog, name: &str) -> Result<(), Refusal> {
         let mut nodes = self.0.membership_seq.subscribe();
         let left = nodes.wait_for(|_changed| !is_leaving(opened, name));
         match timeout(NAME_RELEASE_TIMEOUT, left).await {
             Ok(Ok(_left)) => Ok(()),
             _ => Err(Refusal::busy(format!(
-                "node '{name}' is busy leaving: join again when 'nodes/list' has it no more, or under another --name; the token is still good"
+                "node '{name}' is busy leaving: join again when it is gone from 'nodes/list', or use another --name; \
+                 the token is still valid"
             ))),
         }
     }
@@ -324,7 +327,7 @@ impl PeerDispatcher {
         let Some(Node { id, .. }) = find_caller(opened, caller, |known| known.id.0 == node).await? else {
             return Ok(PeerResponse::Removed);
         };
-        // Before anything is decided.
+        // Fetch this first, so that a failure commits nothing.
         let secret = members_secret(opened)?;
         let command = Command::NodeRaftNew { node: id, previous: RaftId(previous_raft_id) };
         let replies = opened.engine.submit(Principal::Agent, vec![command]).await?;
@@ -333,35 +336,35 @@ impl PeerDispatcher {
                 let peers = self.0.address_overrides.peers_for(*raft, members_of(&opened.engine.state()));
                 Ok(PeerResponse::Raft { raft: *raft, peers, secret })
             }
-            other => Err(Refusal::fault(format!("invalid answer of the log: {other:?}"))),
+            other => Err(Refusal::fault(format!("invalid reply from the log: {other:?}"))),
         }
     }
 }
 
-/// Is there a node of this name that is to be none any more?
+/// Whether a node with this name is being removed.
 fn is_leaving(opened: &OpenLog, name: &str) -> bool {
     opened.engine.state().node_named(name).is_some_and(|node| node.schedule == NodeScheduleState::Leaving)
 }
 
-/// The secret of Raft's members.
+/// The Raft members' shared secret.
 fn members_secret(opened: &OpenLog) -> Result<String, Refusal> {
-    let store = opened.store.as_ref().ok_or_else(|| Refusal::again("busy: this node is a worker; ask a member"))?;
+    let store = opened.store.as_ref().ok_or_else(|| Refusal::again("busy: this node is a worker; try a member"))?;
     store.secret().map_err(|error| Refusal::fault(error.to_string()))
 }
 
-/// The certificate that a node asks for.
+/// Signs the node's certificate request.
 fn sign_certificate(request: &ca::SigningRequest, node: &Node) -> Result<String, Refusal> {
     let certificate = request.sign(ca::NamedNode { name: &node.name, number: node.id.0 });
-    // Another member may be able to.
+    // Retryable, because another member may succeed.
     certificate.map_err(|error| Refusal::again(format!("interrupted: {error}")))
 }
 
-/// The node whose certificate this is: none if it was removed, also when another has its name by now.
+/// The node that owns this certificate. None if it was removed, even if another node now has its name.
 fn node_of_certificate<'s>(state: &'s State, cert_info: &CertInfo) -> Option<&'s Node> {
     state.node_for_certificate(&cert_info.name, cert_info.node)
 }
 
-/// The node that asks, if it is still the one that `predicate` tells.
+/// The calling node, if it still exists and satisfies `predicate`.
 async fn find_caller(
     opened: &OpenLog,
     caller: &CertInfo,
@@ -371,7 +374,7 @@ async fn find_caller(
     if let Some(node) = find() {
         return Ok(Some(node));
     }
-    // This node may not have heard of it yet.
+    // This node's state may be stale.
     opened.engine.sync().await?;
     Ok(find())
 }
@@ -380,37 +383,39 @@ fn node_removed_error(caller: &CertInfo) -> Refusal {
     Refusal::not_found(format!("node '{}' was not found: it has been removed", caller.name))
 }
 
-/// Who this node is to others, and whom it refuses as far as its member file knows.
+/// Loads this node's TLS identity, which rejects the removed nodes listed in the member file.
 pub(super) fn load_identity(data_dir: &Path, member: &Member) -> Result<Identity, ServeError> {
     let identity = Identity::read(&ca::node_identity(data_dir)).map_err(ServeError::Identity)?;
     Ok(identity.with_revoked_nodes(RevokedNodes::new(member.removed.clone())))
 }
 
-/// Whoever came as another node would be told that it has been removed, and would end what it has.
+/// Checks that the certificate is this node's. With another node's certificate, it would be treated as removed and
+/// would stop its VMs.
 fn check_identity(identity: &Identity, member: &Member) -> Result<(), ServeError> {
     let CertInfo { name, node, .. } = identity.cert_info();
     if (name, *node) == (&member.name, Some(member.node)) {
         return Ok(());
     }
-    let node_id = node.map_or("no number".to_owned(), |number| format!("number {number}"));
+    let node_id = node.map_or("no node id".to_owned(), |number| format!("id {number}"));
     Err(ServeError::Failed(format!(
-        "the certificate ca/node.pem is one of '{name}' with {node_id}, and this is node '{}', number {number}: put the right one there, or have it \
-         issued by 'blixard ca issue {} --node {number} --host HOST' on a node that votes",
+        "the certificate ca/node.pem belongs to '{name}' with {node_id}, but this is node '{}' with id {number}: \
+         install the right certificate, or issue one on a voter with 'blixard ca issue {} --node {number} --host \
+         HOST'",
         member.name,
         member.name,
         number = member.node
     )))
 }
 
-/// The port where other nodes come in, and its number.
+/// Binds the peer port, and returns the listener and the port number.
 pub(super) async fn bind(address: &str, listen: &[Dial]) -> Result<(TcpListener, u16), ServeError> {
     let (host, port) = host_and_port(address).map_err(|refusal| ServeError::Failed(refusal.message))?;
     let bound = TcpListener::bind(&bind_addresses(&host, port, listen)[..]).await;
     bound.map(|listener| (listener, port)).map_err(|source| ServeError::Port { port, source })
 }
 
-/// Where the port is opened: where TLS is to be listened for at this port; else at the address by which others reach it; else, as a name
-/// may stand for anything, everywhere.
+/// The addresses to bind: that of a TLS `listen` entry for this port, or else the advertised address. A host name could
+/// resolve to anything, so it binds all interfaces.
 fn bind_addresses(host: &str, port: u16, listen: &[Dial]) -> Vec<SocketAddr> {
     let all_interfaces = vec![(Ipv6Addr::UNSPECIFIED, port).into(), (Ipv4Addr::UNSPECIFIED, port).into()];
     let configured = listen.iter().find_map(|dial| match dial {
@@ -423,21 +428,21 @@ fn bind_addresses(host: &str, port: u16, listen: &[Dial]) -> Vec<SocketAddr> {
     }
 }
 
-/// The members that can be reached.
+/// All members that have an address.
 fn members_of(state: &State) -> Vec<Peer> {
-    /// Nodes count from 1.
+    /// Node ids start at 1.
     const NO_NODE: u64 = 0;
     peers_of(state, NO_NODE)
 }
 
-/// The members other than this node that can be reached.
+/// The members that have an address, except the node `own`.
 pub(super) fn peers_of(state: &State, own: u64) -> Vec<Peer> {
     let is_member = |node: &&Node| node.role != NodeRole::Worker && !node.address.is_empty();
     let others = state.nodes().filter(|node| node.id.0 != own).filter(is_member);
     others.map(|node| Peer { raft: node.raft.0, address: node.address.clone() }).collect()
 }
 
-/// The way of questions to the node that leads, and of what Raft says to the others.
+/// Carries forwarded requests to the leader, and Raft messages to the other members.
 struct PeerForwarder {
     leader: LeaderClient,
     raft: RaftTransport,
@@ -460,7 +465,7 @@ impl MemberTransport for PeerForwarder {
         match self.leader.call(leader, class, &bytes, LEADER_REQUEST_BYTES_MAX).await {
             Ok(response) => postcard::from_bytes(&response).map_err(|error| AppendError::Unknown(error.to_string())),
             Err(LeaderCallError::NotSent(reason)) => Err(AppendError::NotDone(reason)),
-            // A read has changed nothing.
+            // A lost read has no effect.
             Err(LeaderCallError::Lost(reason)) if peer_request.is_read() => Err(AppendError::NotDone(reason)),
             Err(LeaderCallError::Lost(reason)) => Err(AppendError::Unknown(reason)),
         }
@@ -503,9 +508,9 @@ impl PeerHandler for PeerDispatcher {
                     }
                 }
                 (Ok(_), None) => LeaderResponse::NotDone("a worker has no log".to_owned()),
-                (Err(error), _) => {
-                    LeaderResponse::NotDone(format!("invalid question: {error}; is it another version of blixard?"))
-                }
+                (Err(error), _) => LeaderResponse::NotDone(format!(
+                    "invalid request: {error}; is the peer running another version of blixard?"
+                )),
             };
             postcard::to_stdvec(&response).ok()
         })
@@ -529,7 +534,7 @@ impl PeerHandler for PeerDispatcher {
         let dispatcher = self.clone();
         Box::pin(async move {
             let Some(opened) = dispatcher.0.opened.get() else {
-                return PeerResponse::Refused(Refusal::again("busy: the node is starting; ask again, or ask another"));
+                return PeerResponse::Refused(Refusal::again("busy: the node is starting; retry, or try another node"));
             };
             let response = match (peer_request, &caller) {
                 (peer_request @ PeerRequest::Join { .. }, _) => dispatcher.join(opened, peer_request).await,
@@ -543,7 +548,7 @@ impl PeerHandler for PeerDispatcher {
                     dispatcher.certify(opened, &address, &request, caller)
                 }
                 (PeerRequest::NewRaft { .. } | PeerRequest::Moved { .. } | PeerRequest::Certify { .. }, None) => {
-                    Err(Refusal::denied("no permission: only a node asks this"))
+                    Err(Refusal::denied("no permission: this request needs a node certificate"))
                 }
             };
             response.unwrap_or_else(PeerResponse::Refused)

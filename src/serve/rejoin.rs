@@ -1,7 +1,8 @@
-//! A node whose store can't go on begins with a fresh one, as another identity in Raft, when the others can do without the old one.
+//! Rejoin: a node whose log store is unusable starts again with an empty store and a new Raft id, provided that the
+//! cluster can do without the old one.
 //!
-//! That the others can is proved by their answer: the new identity is an entry of the log, committed by a majority that counts the old
-//! identity among its members. The old store is set aside and stays there for whoever wants to look.
+//! The peers' response proves that it can: the new id is a log entry, committed by a majority of a membership that
+//! still includes the old id. The old store is set aside for inspection.
 
 use super::{ServeError, decommission_node};
 use crate::cluster::member_file::Member;
@@ -14,27 +15,27 @@ use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// In the log's folder: the store can't go on, and why.
+/// The file in the log directory that marks the store as unusable. It holds the reason.
 const MARKER_FILE: &str = "rejoin";
-/// What the folder of a store that was set aside begins with; its identity in Raft follows.
+/// The directory name prefix of a store that was set aside. Its Raft id follows.
 const ASIDE_PREFIX: &str = "aside-";
-/// So many are kept.
+/// The number of old stores that are kept.
 const ASIDE_MAX: usize = 2;
-/// The pause before the others are asked again.
+/// The delay before asking the peers again.
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 
-/// Notes that the store can't go on.
+/// Marks the store as unusable.
 pub(super) fn mark_store_unusable(data_dir: &Path, reason: &str) -> std::io::Result<()> {
     std::fs::write(data_dir.join("log").join(MARKER_FILE), format!("{reason}\n"))
 }
 
-/// Must this node begin anew? Its store was found to be of no use, or is not there although it was.
+/// Whether this node must rejoin: its store is marked unusable, or was created and is now missing.
 pub(super) fn is_needed(data_dir: &Path, member: &Member) -> bool {
     let log = data_dir.join("log");
     log.join(MARKER_FILE).exists() || (member.formed && !log_exists(&log))
 }
 
-/// Asks the others for a new identity until one of them answers, and sets the old store aside.
+/// Requests a new Raft id until a peer grants one, then sets the old store aside.
 pub(super) async fn rejoin(
     config: &Config,
     data_dir: &Path,
@@ -44,7 +45,8 @@ pub(super) async fn rejoin(
     let was = member.raft;
     if member.peers.is_empty() {
         return Err(ServeError::Failed(format!(
-            "the log of node '{}' is lost, and nobody else has one: put back a backup of {}, or move it away and begin a new cluster",
+            "the log of node '{}' is lost, and no other node has a copy: restore {} from a backup, or move it away \
+             and create a new cluster",
             member.name,
             data_dir.display()
         )));
@@ -54,28 +56,29 @@ pub(super) async fn rejoin(
             break grant;
         }
         tracing::warn!(
-            "the store of this node can't go on, and no majority of the others answers: waiting for them; if there never will be one again, \
-             'blixard restore' makes a new cluster of what a member's data folder has"
+            "this node's store is unusable, and no majority of the other members responds; waiting for them; if the \
+             majority is lost for good, 'blixard restore' creates a new cluster from a member's data directory"
         );
         tokio::time::sleep(RETRY_DELAY).await;
     };
     let log = data_dir.join("log");
-    let aside = set_aside(&log, was).map_err(|error| ServeError::Io("the old store can't be set aside", error))?;
-    store_secret(&log, &secret).map_err(|error| ServeError::Io("the members' secret can't be kept", error))?;
+    let aside = set_aside(&log, was).map_err(|error| ServeError::Io("cannot set the old store aside", error))?;
+    store_secret(&log, &secret).map_err(|error| ServeError::Io("cannot store the Raft members' secret", error))?;
     let member = Member { raft, peers, formed: false, ..member.clone() };
     member.write(data_dir)?;
-    // Last: whenever it ends before, the next start asks again, and never goes on as the old one without its store.
+    // Remove the marker last. After a crash before this point, the next start requests an id again, and never runs
+    // under the old id without its store.
     match std::fs::remove_file(log.join(MARKER_FILE)) {
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-            return Err(ServeError::Io("the note about the old store can't be removed", error));
+            return Err(ServeError::Io("cannot remove the rejoin marker", error));
         }
         _ => {}
     }
-    tracing::warn!(was, now = raft, aside = %aside.display(), "this node begins with a fresh store");
+    tracing::warn!(was, now = raft, aside = %aside.display(), "this node rejoins with an empty store");
     Ok(member)
 }
 
-/// What the others have given to begin with.
+/// The peers' grant of a new Raft id.
 struct RejoinGrant {
     raft: u64,
     peers: Vec<Peer>,
@@ -94,14 +97,16 @@ async fn request_raft_id(
             Ok(PeerResponse::Removed) => {
                 return Err(decommission_node(config, data_dir).await);
             }
-            Ok(other) => tracing::warn!(address = %peer.address, ?other, "an answer to something else"),
-            Err(refusal) => tracing::warn!(address = %peer.address, %refusal, "no new identity"),
+            Ok(other) => {
+                tracing::warn!(address = %peer.address, ?other, "unexpected response to a request for a new Raft id")
+            }
+            Err(refusal) => tracing::warn!(address = %peer.address, %refusal, "cannot get a new Raft id"),
         }
     }
     Ok(None)
 }
 
-/// Moves the store of this identity aside, and removes those that were set aside long before.
+/// Moves the store of this Raft id aside, and deletes the oldest ones beyond [`ASIDE_MAX`].
 fn set_aside(log: &Path, was: u64) -> std::io::Result<PathBuf> {
     let aside = log.join(format!("{ASIDE_PREFIX}{was}"));
     std::fs::create_dir_all(&aside)?;
@@ -111,7 +116,7 @@ fn set_aside(log: &Path, was: u64) -> std::io::Result<PathBuf> {
             std::fs::rename(&from, aside.join(part))?;
         }
     }
-    // A power cut must not bring the old store back to the new identity.
+    // A power failure must not bring the old store back under the new id.
     File::open(log)?.sync_all()?;
     let mut raft_ids: Vec<u64> = Vec::new();
     for entry in std::fs::read_dir(log)? {

@@ -1,5 +1,7 @@
-//! A machine that is not part of Raft: it follows the log of a member over 9P (`nodes/NAME/work`), has its appends carried to the node that leads
-//! by the same member, and turns to another one when that one falls silent. Its guests run on meanwhile.
+//! A worker's link to the cluster. A worker is not a Raft member: it follows one member's replication feed over 9P
+//! (`nodes/NAME/work`), and that member relays its appends to the leader.
+//!
+//! If the member stops responding, the worker fails over to another one. Its guests keep running meanwhile.
 
 use crate::engine::log::forward::{LEADER_REQUEST_BYTES_MAX, LeaderRequest, LeaderResponse};
 use crate::engine::log::worker_log::{
@@ -18,37 +20,37 @@ use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 
-/// How long a member may say nothing before it is asked whether there is something to say.
+/// After this long without data, the worker checks whether the member is idle or stuck.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long one step of asking for a part of the log may take.
+/// The timeout for one step of fetching a range of the log.
 const FETCH_STEP_TIMEOUT: Duration = Duration::from_secs(5);
-/// The pause before another member is tried.
+/// The delay before trying another member.
 const FAILOVER_DELAY: Duration = Duration::from_millis(250);
 
-/// The members, of which one is followed.
+/// A worker's client for the members, one of which it follows at a time.
 pub(super) struct WorkerUpstream {
-    /// This machine's name among the nodes.
+    /// This worker's node name.
     name: String,
-    /// As whom it connects to them.
+    /// The connection options, with this worker's identity.
     options: ClientOptions,
     leader: LeaderClient,
     peers: watch::Receiver<Vec<Peer>>,
-    /// Which of them is followed: counts on when one falls silent.
+    /// Selects the followed member, modulo the number of members. Incremented on each failover.
     turn: watch::Sender<usize>,
     connected: AtomicBool,
-    /// A connection that is kept for parts of the log.
+    /// A cached connection for fetching ranges of the log.
     client: Mutex<Option<Arc<Client>>>,
 }
 
 impl WorkerUpstream {
-    /// For the worker of this name and number.
+    /// Creates the client for the worker with this name and node id.
     pub(super) fn new(
         (name, node): (&str, u64),
         options: ClientOptions,
         leader: LeaderClient,
         peers: watch::Receiver<Vec<Peer>>,
     ) -> WorkerUpstream {
-        // Each begins with another one, so that all have about as many workers.
+        // Start at the node id, which spreads the workers evenly over the members.
         let turn = watch::Sender::new(usize::try_from(node).unwrap_or_default());
         WorkerUpstream {
             name: name.to_owned(),
@@ -61,19 +63,19 @@ impl WorkerUpstream {
         }
     }
 
-    /// The member whose turn it is.
+    /// The member selected by `turn`.
     fn member_for(&self, turn: usize) -> Result<Peer, String> {
         let peers = self.peers.borrow();
         let index = turn.checked_rem(peers.len()).unwrap_or_default();
-        peers.get(index).cloned().ok_or_else(|| "this worker knows no member".to_owned())
+        peers.get(index).cloned().ok_or_else(|| "this worker knows no members".to_owned())
     }
 
     fn turn(&self) -> usize {
         *self.turn.borrow()
     }
 
-    /// Whose turn it was has failed: the next one. Of several who find that out the first is right, and the others would turn away from a
-    /// member that nobody has tried yet.
+    /// Fails over from the member selected by `failed_turn`. Only the first of several concurrent callers advances; the
+    /// others would skip a member that has not been tried.
     fn fail_over(&self, failed_turn: usize) {
         let next = |turn: &mut usize| {
             if *turn != failed_turn {
@@ -94,7 +96,7 @@ impl WorkerUpstream {
         Client::connect_with(&dial, &self.options).await.map_err(|error| error.to_string())
     }
 
-    /// The member's `work`, to be read after a record.
+    /// Opens the member's feed, positioned after the record `after`.
     async fn open_feed(&self, client: &Client, after: u64, extra_flags: u32) -> Result<ClientFile, String> {
         let path = format!("nodes/{}/work", self.name);
         let file = client.open(&path, flags::READ_WRITE | extra_flags).await.map_err(|error| error.to_string())?;
@@ -124,7 +126,7 @@ impl WorkerUpstream {
         let (mut collector, mut lines) = (FeedAssembler::default(), LineSplitter::default());
         let mut is_complete = false;
         while !is_complete && collector.records() < max {
-            // What comes first is not known before it is there.
+            // Until the first line has arrived, it may be a snapshot.
             let may_be_snapshot = lines.offset == 0 || collector.is_snapshot();
             let limit = if may_be_snapshot { SNAPSHOT_STEP_TIMEOUT } else { FETCH_STEP_TIMEOUT };
             let data = file.read_some(lines.offset, u32::MAX, Some(limit)).await;
@@ -143,7 +145,7 @@ impl WorkerUpstream {
         collector.finish()
     }
 
-    /// Asks the member that is followed, and turns to another if that one does not answer.
+    /// Sends a request to the followed member, and fails over if it does not respond.
     async fn call_followed(&self, request: &LeaderRequest) -> Result<LeaderResponse, AppendError> {
         let turn = self.turn();
         let member = self.member_for(turn).map_err(AppendError::NotDone)?;
@@ -156,7 +158,7 @@ impl WorkerUpstream {
                 return postcard::from_bytes(&response).map_err(|error| AppendError::Unknown(error.to_string()));
             }
             Err(LeaderCallError::NotSent(why)) => AppendError::NotDone(why),
-            // A read has changed nothing.
+            // A lost read has no effect.
             Err(LeaderCallError::Lost(why)) if is_read => AppendError::NotDone(why),
             Err(LeaderCallError::Lost(why)) => AppendError::Unknown(why),
         };
@@ -164,13 +166,15 @@ impl WorkerUpstream {
         Err(error)
     }
 
-    /// Is this the newest record, as whoever leads says through the member that is followed?
+    /// Whether `last` is the newest record, according to the leader, queried through the followed member.
     async fn is_caught_up(&self, last: u64) -> bool {
         matches!(self.call_followed(&LeaderRequest::Relayed(Box::new(LeaderRequest::Newest))).await, Ok(LeaderResponse::Newest(newest)) if newest <= last)
     }
 
-    /// Follows a member's log from after a record, until it falls silent. `first_read_timeout`: for its first word. That may be a snapshot, which takes time to
-    /// load; or the member is itself behind, and others are not: so each is waited for longer than the one before.
+    /// Follows one member's feed after the record `last`, until the member stops responding.
+    ///
+    /// The first data may be a snapshot that is slow to load, or this member may lag while others do not. So
+    /// `first_read_timeout` starts short and doubles with each member that times out.
     async fn follow_one(
         &self,
         turn: usize,
@@ -190,12 +194,12 @@ impl WorkerUpstream {
                     Err(_elapsed) if self.is_caught_up(*last).await => {}
                     Err(_elapsed) => {
                         *first_read_timeout = (*first_read_timeout * 2).min(SNAPSHOT_STEP_TIMEOUT);
-                        return Err(format!("it has said nothing for {} s", limit.as_secs()));
+                        return Err(format!("it has sent nothing for {} s", limit.as_secs()));
                     }
                 }
             };
             if data.is_empty() {
-                return Err("it tells no more of its log".to_owned());
+                return Err("it closed its replication feed".to_owned());
             }
             self.connected.store(true, Ordering::SeqCst);
             *first_read_timeout = IDLE_TIMEOUT;
@@ -206,7 +210,7 @@ impl WorkerUpstream {
                         *last = record.seq;
                         records.push(record);
                     }
-                    // Whoever applies the records sees the gap, and asks for the snapshot: here it is not needed.
+                    // Skip the snapshot. The applier sees the gap in the records and fetches the snapshot itself.
                     FeedLine::Snapshot(seq, ..) => {
                         publisher.publish(std::mem::take(&mut records));
                         *last = seq;
@@ -220,7 +224,8 @@ impl WorkerUpstream {
         }
     }
 
-    /// Follows the members' log until `stop`, whichever of them there is, from when it is said after which record.
+    /// Follows the log through any available member until `stop`. Starts once `follows` gives the record to resume
+    /// after.
     pub(super) async fn follow(
         self: Arc<WorkerUpstream>,
         mut follows: watch::Receiver<Option<u64>>,
@@ -231,20 +236,21 @@ impl WorkerUpstream {
             start_seq = follows.wait_for(Option::is_some) => start_seq.ok().and_then(|seq| *seq),
             () = stop.cancelled() => return Ok(()),
         };
-        let mut last = start_seq.ok_or("the log that it is for was closed")?;
+        let mut last = start_seq.ok_or("the worker's log was closed")?;
         let mut first_read_timeout = IDLE_TIMEOUT;
         loop {
             let turn = self.turn();
             let mut turns = self.turn.subscribe();
             let followed = tokio::select! {
                 followed = self.follow_one(turn, &mut last, &publisher, &mut first_read_timeout) => followed,
-                // Who has asked it in vain has turned away from it: what was appended through another one is to be seen soon.
-                _turned = turns.wait_for(|now| *now != turn) => Err("it does not answer".to_owned()),
+                // A failed request caused a failover. Switch at once, so that entries appended through the new member
+                // become visible quickly.
+                _turned = turns.wait_for(|now| *now != turn) => Err("it does not respond".to_owned()),
                 () = stop.cancelled() => return Ok(()),
             };
             if let Err(why) = followed {
                 let member = self.member_for(turn).map(|peer| peer.address).unwrap_or_default();
-                tracing::warn!(member, why, "a member is not followed any more; another one is tried");
+                tracing::warn!(member, why, "stopped following a member; trying another");
             }
             self.fail_over(turn);
             tokio::select! {
@@ -255,16 +261,16 @@ impl WorkerUpstream {
     }
 }
 
-/// Has a member tell of its log from after a record on.
+/// Positions a member's feed after the record `after`.
 async fn seek_feed(feed: &ClientFile, after: u64) -> Result<(), String> {
     let from = format!("from={}\n", after + 1);
     feed.write(0, from.as_bytes()).await.map(drop).map_err(|error| error.to_string())
 }
 
-/// Makes lines of what is read.
+/// Splits the feed into parsed lines.
 #[derive(Default)]
 struct LineSplitter {
-    /// How far it was read.
+    /// The number of bytes read so far.
     offset: u64,
     rest: Vec<u8>,
 }
@@ -296,7 +302,7 @@ impl Upstream for WorkerUpstream {
         part
     }
 
-    /// One member that is gone is no reason to refuse anything: what has not reached it goes to the next.
+    /// One dead member must not fail a request, so a request that was not applied is retried on the next member.
     async fn request(&self, request: LeaderRequest) -> Result<LeaderResponse, AppendError> {
         let (started, members) = (Instant::now(), self.peers.borrow().len());
         for _ in 1..members {

@@ -1,19 +1,20 @@
-//! `attr=value` lines, as in ndb(6): `name=web cpus=2 cmd='uname -a' # a comment`.
+//! The parser for `attr=value` lines, as in ndb(6): `name=web cpus=2 cmd='uname -a' # a comment`.
 //!
-//! A word is bare, or quoted with `'` or `"` in whole or in part; within quotes `\n` is a newline, `\\` a backslash, and the quote
-//! itself `''` or `\"`. A word without `=` is a verb or a flag. `!attr=value` marks a secret.
+//! A word is bare, or quoted with `'` or `"` in whole or in part. Within quotes, `\n` is a newline, `\\` is a
+//! backslash, and the quote itself is `''` or `\"`. A word without `=` is a verb or a flag. `!attr=value` marks a
+//! secret.
 
 use super::Refusal;
 use std::borrow::Cow;
 use std::collections::BTreeSet;
 
-/// The longest text that one write may hold, in bytes (rule 4 of the tree).
+/// The maximum size of one write.
 pub const TEXT_BYTES_MAX: usize = 64 * 1024;
 
-/// Programs write what is longer than their buffer in parts of a multiple of this, in bytes (stdio's have 4 or 8 KiB).
+/// Programs split long output into writes of a multiple of this size. stdio's buffers are 4 or 8 KiB.
 const BUFFER_BYTES: usize = 4096;
 
-/// For so many words a line is given room at once: few have more.
+/// The initial capacity for the words of a line. Few lines have more.
 const WORDS_CAPACITY: usize = 8;
 
 /// The attributes that a line may give more than once.
@@ -22,34 +23,34 @@ const REPEATABLE: &[&str] = &["ssh-key", "publish"];
 /// One word of a line.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Attr {
-    /// What stands before `=`, or the whole word if there is none.
+    /// The text before `=`, or the whole word if there is none.
     pub key: String,
-    /// What stands behind `=`; None for a bare word.
+    /// The text after `=`; None for a bare word.
     pub value: Option<String>,
-    /// `!attr=value`: must never be shown again.
+    /// Written as `!attr=value`. The value must never be displayed.
     pub secret: bool,
-    /// Where it begins in its line, in characters from 1.
+    /// The word's position in its line, in characters, counted from 1.
     pub column: usize,
 }
 
-/// One line that says something.
+/// A line that is neither blank nor a comment.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AttrLine {
-    /// Its number in the text, from 1.
+    /// The line number, counted from 1.
     pub number: usize,
-    /// Its words, at least one.
+    /// The words; never empty.
     pub attrs: Vec<Attr>,
 }
 
-/// The lines of a text that say something; blank ones and comments are passed over.
+/// Parses all lines, skipping blank lines and comments.
 ///
 /// # Errors
-/// EMSGSIZE beyond [`TEXT_BYTES_MAX`]; EINVAL with line and column for what is no UTF-8, has a control character but tab, an open quote, an
-/// attribute twice, or a word that says nothing.
+/// EMSGSIZE beyond [`TEXT_BYTES_MAX`]. EINVAL, with line and column, for invalid UTF-8, a control character other than
+/// tab, an unclosed quote, a repeated attribute or an empty word.
 pub fn parse_lines(text: &[u8]) -> Result<Vec<AttrLine>, Refusal> {
     if text.len() > TEXT_BYTES_MAX {
         let message =
-            format!("the text is too long: {} bytes, and {TEXT_BYTES_MAX} is the most in one write", text.len());
+            format!("the text is too long: {} bytes exceed the limit of {TEXT_BYTES_MAX} per write", text.len());
         return Err(Refusal::new(super::Code::TooLong, message));
     }
     check_not_split(text)?;
@@ -67,25 +68,23 @@ pub fn parse_lines(text: &[u8]) -> Result<Vec<AttrLine>, Refusal> {
     Ok(lines)
 }
 
-/// Each write takes effect for itself, and of a line that a program's buffer has cut both parts would mean something else.
-///
-/// # Errors
-/// EMSGSIZE: it fills a buffer and does not end with a line.
+/// Rejects a write that looks split by the writer's buffer: a multiple of the buffer size that ends within a line. Each
+/// write takes effect on its own, so both halves of the line would be misinterpreted. Fails with EMSGSIZE.
 pub fn check_not_split(text: &[u8]) -> Result<(), Refusal> {
     if text.is_empty() || !text.len().is_multiple_of(BUFFER_BYTES) || text.ends_with(b"\n") {
         return Ok(());
     }
     let message = format!(
-        "the text is too long for the program that writes it: it ends within a line after {} bytes, so that more must follow; gather it: \
-         ... | dd bs=64k iflag=fullblock of=FILE",
+        "the text is too long for the writing program's buffer: it ends in the middle of a line after {} bytes; send \
+         it in one write: ... | dd bs=64k iflag=fullblock of=FILE",
         text.len()
     );
     Err(Refusal::new(super::Code::TooLong, message))
 }
 
-/// A terminal obeys control characters when somebody prints this later: they could hide what stands before them.
+/// Rejects control characters. If the text is printed to a terminal later, they could hide the preceding text.
 fn check_controls(line: &str) -> Result<(), Refusal> {
-    // Those from U+0080 on begin with 0xC2.
+    // Fast path. In UTF-8, the control characters from U+0080 on start with 0xC2.
     if !line.bytes().any(|byte| matches!(byte, 1..=8 | 11..=31 | 0x7f | 0xc2)) {
         return Ok(());
     }
@@ -95,10 +94,7 @@ fn check_controls(line: &str) -> Result<(), Refusal> {
     })
 }
 
-/// The bytes as text.
-///
-/// # Errors
-/// EINVAL with line and column of what is no UTF-8.
+/// Decodes UTF-8. Fails with EINVAL and the line and column of the first invalid byte.
 pub fn utf8(text: &[u8]) -> Result<&str, Refusal> {
     std::str::from_utf8(text).map_err(|e| not_utf8(text, e.valid_up_to()))
 }
@@ -110,20 +106,14 @@ fn not_utf8(text: &[u8], at: usize) -> Refusal {
     Refusal::invalid(format!("line {line}, column {column}: invalid text: it is not UTF-8"))
 }
 
-/// The words of one line without its newline; none for a blank line or a comment.
-///
-/// # Errors
-/// EINVAL with the column.
+/// Parses one line, without its newline. A blank line or a comment has no words. Fails with EINVAL and the column.
 pub fn parse_line(line: &str) -> Result<Vec<Attr>, Refusal> {
     let attrs = parse_words(line)?;
     check_no_duplicates(&attrs)?;
     Ok(attrs)
 }
 
-/// The same, where a line may say an attribute more than once: a rule has two sides.
-///
-/// # Errors
-/// EINVAL with the column.
+/// Like [`parse_line`], but any attribute may be repeated, as on the two sides of a rule.
 pub fn parse_words(line: &str) -> Result<Vec<Attr>, Refusal> {
     let mut scanner = Scanner { rest: line, column: 1 };
     let mut attrs = Vec::with_capacity(WORDS_CAPACITY);
@@ -150,7 +140,7 @@ fn invalid_at(column: usize, message: &str) -> Refusal {
     Refusal::invalid(format!("column {column}: {message}"))
 }
 
-/// A word as a sentence may show it: bounded, and without control characters.
+/// Truncates and escapes a word for use in an error message.
 pub fn shown(word: &str) -> String {
     const SHOWN_CHARS_MAX: usize = 64;
     let mut text: String = word.chars().take(SHOWN_CHARS_MAX).flat_map(char::escape_debug).collect();
@@ -181,7 +171,7 @@ impl<'a> Scanner<'a> {
         Ok(c)
     }
 
-    /// The letters that mean themselves wherever they stand: most of a line. Perhaps none.
+    /// Consumes the run of plain characters, which may be empty. They make up most of a line.
     fn take_plain(&mut self) -> &'a str {
         let end = self.rest.bytes().position(|byte| !is_plain_byte(byte)).unwrap_or(self.rest.len());
         let (run, rest) = self.rest.split_at_checked(end).unwrap_or(("", self.rest));
@@ -243,22 +233,20 @@ impl<'a> Scanner<'a> {
         Err(invalid_at(column, "invalid line: this quote is not closed before the end of the line"))
     }
 
-    /// What stands for the escape whose backslash was just read.
+    /// Decodes the escape sequence whose backslash was just read.
     fn escape(&mut self, quote: char) -> Result<char, Refusal> {
         let column = self.column.saturating_sub(1);
         match self.next()? {
             Some('n') => Ok('\n'),
             Some('\\') => Ok('\\'),
             Some('"') if quote == '"' => Ok('"'),
-            _ if quote == '"' => {
-                Err(invalid_at(column, r#"invalid escape: within these quotes there are \n, \\ and \""#))
-            }
-            _ => Err(invalid_at(column, r"invalid escape: within quotes there are \n and \\")),
+            _ if quote == '"' => Err(invalid_at(column, r#"invalid escape: within double quotes, use \n, \\ or \""#)),
+            _ => Err(invalid_at(column, r"invalid escape: within single quotes, use \n or \\")),
         }
     }
 }
 
-/// The value as it must be written so that [`parse_line`] reads it back.
+/// Quotes a value if necessary, so that [`parse_line`] reads it back unchanged.
 pub fn quote(value: &str) -> Cow<'_, str> {
     if is_bare_word(value) {
         return Cow::Borrowed(value);
@@ -270,24 +258,25 @@ pub fn quote(value: &str) -> Cow<'_, str> {
     Cow::Owned(quoted)
 }
 
-/// Is every byte so? Looks at all of them, many at a time, which is sooner done than to end at the first one that is not.
+/// Whether all bytes satisfy `predicate`. It does not short-circuit, which lets the loop vectorize and is faster.
 pub fn all_bytes(text: &str, predicate: impl Fn(u8) -> bool) -> bool {
     text.bytes().fold(true, |all, byte| all & predicate(byte))
 }
 
-/// A letter that means itself, within quotes and without.
+/// Whether the byte is an ASCII character with no special meaning, inside or outside quotes.
 fn is_plain_byte(byte: u8) -> bool {
     byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'.' | b'_' | b'/' | b':' | b',')
 }
 
-/// Does it need no quotes?
+/// Whether the value needs no quotes.
 fn is_bare_word(value: &str) -> bool {
     let plain = |c: char| !matches!(c, ' ' | '\t' | '\'' | '#' | '=' | '!' | '\\' | '"' | '\r') && !c.is_control();
-    // Nearly all are of usual letters, and the audit trail asks for every value of every command.
+    // Try the fast check first: it covers nearly all values, and the audit trail calls this for every value of every
+    // command.
     !value.is_empty() && (all_bytes(value, is_plain_byte) || value.chars().all(plain))
 }
 
-/// Makes what a text has from this byte on into what stands between two quotes.
+/// Escapes `text` in place from the byte offset `at` on, for use between single quotes.
 pub fn escape_from(text: &mut String, at: usize) {
     if text.get(at..).is_some_and(|added| !all_bytes(added, |byte| !is_escaped(byte))) {
         let added = text.split_off(at);
@@ -295,12 +284,12 @@ pub fn escape_from(text: &mut String, at: usize) {
     }
 }
 
-/// A letter that is written otherwise within quotes.
+/// Whether the byte must be escaped between single quotes.
 fn is_escaped(byte: u8) -> bool {
     matches!(byte, b'\'' | b'\n' | b'\\')
 }
 
-/// Adds a text to what stands between two quotes.
+/// Appends `text`, escaped for use between single quotes.
 fn push_quoted(into: &mut String, text: &str) {
     let mut rest = text;
     while let Some((run, found)) = rest.bytes().position(is_escaped).and_then(|at| rest.split_at_checked(at)) {
@@ -353,7 +342,7 @@ mod tests {
         assert_eq!(outcome(b"start =x"), "line 1, column 7: invalid word: there is no attribute before '='");
         assert_eq!(outcome(b"!start"), "line 1, column 1: invalid word: '!' marks a secret, as !attr=value");
         assert_eq!(outcome(b"a=1 '' b"), "line 1, column 5: invalid word: it is empty");
-        assert_eq!(outcome(b"a='\\t'"), r"line 1, column 4: invalid escape: within quotes there are \n and \\");
+        assert_eq!(outcome(b"a='\\t'"), r"line 1, column 4: invalid escape: within single quotes, use \n or \\");
         assert_eq!(parse_lines(&vec![b'#'; TEXT_BYTES_MAX + 1]).unwrap_err().code, super::super::Code::TooLong);
     }
 
@@ -413,7 +402,7 @@ mod tests {
         }
     }
 
-    /// The line that these words came from, in its plainest form.
+    /// Formats words as a canonical line.
     fn format_line(attrs: &[Attr]) -> String {
         let word = |a: &Attr| {
             let value = a.value.as_ref().map(|v| format!("={}", quote(v))).unwrap_or_default();

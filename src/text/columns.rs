@@ -1,9 +1,9 @@
-//! Aligned columns: a heading, then one line an object, so that awk and sort work.
+//! Tables with aligned columns: a heading, then one line per object, so that awk and sort work.
 
 use super::one_line;
 use std::fmt::Write;
 
-/// A table in the making.
+/// A table builder.
 #[derive(Debug, Clone)]
 pub struct Table {
     widths: Vec<usize>,
@@ -11,15 +11,14 @@ pub struct Table {
 }
 
 impl Table {
-    /// A table with this heading.
     pub fn new(heading: &[&str]) -> Table {
         let mut table = Table { widths: vec![0; heading.len()], rows: Vec::new() };
         table.row(heading.iter().map(|h| (*h).to_owned()));
         table
     }
 
-    /// Adds a row. An empty or missing cell becomes `-`, so that every row has as many words as the heading (if no cell
-    /// has spaces: only the last may).
+    /// Adds a row. An empty or missing cell becomes `-`, so that every row has as many fields as the heading. Only the
+    /// last cell may contain spaces.
     pub fn row(&mut self, cells: impl IntoIterator<Item = String>) -> &mut Table {
         let filled = |cell: String| if cell.is_empty() { "-".to_owned() } else { one_line(&cell).into_owned() };
         let all = cells.into_iter().chain(std::iter::repeat_with(String::new));
@@ -31,7 +30,7 @@ impl Table {
         self
     }
 
-    /// The text: columns two spaces apart, nothing behind the last.
+    /// Formats the table, with two spaces between columns and no trailing spaces.
     pub fn print(&self) -> String {
         let mut text = String::new();
         for row in &self.rows {
@@ -46,7 +45,7 @@ impl Table {
         text
     }
 
-    /// Prints the rows so far and forgets them. Those that follow have columns that are at least as wide.
+    /// Formats the rows so far and removes them. Later rows get columns that are at least as wide.
     pub fn flush(&mut self) -> String {
         let text = self.print();
         self.rows.clear();

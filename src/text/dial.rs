@@ -1,4 +1,4 @@
-//! Dial strings, as dial(3) of Plan 9 has them: `tcp!127.0.0.1!564`, `tls!alpha!5640`, `unix!/run/blixard/sock`.
+//! Dial strings, as in Plan 9's dial(3): `tcp!127.0.0.1!564`, `tls!alpha!5640`, `unix!/run/blixard/sock`.
 
 use super::{Refusal, attrs::shown};
 use serde::{Deserialize, Serialize};
@@ -6,51 +6,52 @@ use std::net::Ipv6Addr;
 use std::path::PathBuf;
 use std::str::FromStr;
 
-/// The longest path of a unix socket, in bytes: sun_path of unix(7) less its NUL.
+/// The longest Unix socket path: `sun_path` of unix(7) without its NUL.
 pub const UNIX_PATH_BYTES_MAX: usize = 107;
 
-/// The port that 9P has with IANA.
+/// The IANA port for 9P.
 pub const NINEP_PORT: u16 = 564;
 
-/// The port of 9P over TLS, unless another is given.
+/// The default port for 9P over TLS.
 pub const TLS_PORT: u16 = 5640;
 
-/// The host that stands for all addresses of this machine, where one listens.
+/// The wildcard host, which listens on all local addresses.
 pub const ANY_HOST: &str = "*";
 
-/// Where a server listens.
+/// A server's address.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub enum Dial {
-    /// A host (name or address) and a port.
+    /// Plain TCP.
     Tcp {
-        /// Name or address.
+        /// A host name or IP address.
         host: String,
-        /// Port; 0 lets the kernel choose when listening.
+        /// When listening, 0 lets the kernel choose.
         port: u16,
     },
-    /// A host and a port at which TLS is spoken.
+    /// TLS over TCP.
     Tls {
-        /// Name or address.
+        /// A host name or IP address.
         host: String,
-        /// Port; 0 lets the kernel choose when listening.
+        /// When listening, 0 lets the kernel choose.
         port: u16,
     },
-    /// The path of a unix socket.
+    /// The path of a Unix socket.
     Unix(PathBuf),
 }
 
-/// A port: a number, or what dial(3) calls the service.
+/// Parses a port number. dial(3)'s service names for 9P give `default_port`.
 fn parse_port(text: &str, default_port: u16) -> Option<u16> {
     match text {
         "9fs" | "9pfs" => Some(default_port),
-        // parse() would take "+564" too.
+        // parse() alone would also accept "+564".
         number if number.bytes().all(|b| b.is_ascii_digit()) => number.parse().ok(),
         _ => None,
     }
 }
 
-/// alpha:5640 would be looked up as a name. An address of IPv6 may name its link, as fe80::1%eth0.
+/// Rejects `alpha:5640`, which would be looked up as a host name. An IPv6 address may have a zone, as in
+/// `fe80::1%eth0`.
 fn is_host(text: &str) -> bool {
     let address = text.split('%').next().unwrap_or(text);
     !text.contains(':') || address.parse::<Ipv6Addr>().is_ok()
@@ -61,32 +62,32 @@ impl FromStr for Dial {
 
     fn from_str(text: &str) -> Result<Dial, Refusal> {
         let invalid = |reason: &str| {
-            let form = "a dial string is as tcp!127.0.0.1!564, tls!alpha!5640 or unix!/run/blixard/sock";
+            let form = "expected a form such as tcp!127.0.0.1!564, tls!alpha!5640 or unix!/run/blixard/sock";
             Refusal::invalid(format!("invalid dial string '{}': {reason}; {form}", shown(text)))
         };
         match text.split_once('!') {
             Some(("unix", path)) if path.len() > UNIX_PATH_BYTES_MAX => {
-                Err(invalid(&format!("the path has {} bytes, and a socket's has at most 107", path.len())))
+                Err(invalid(&format!("the path has {} bytes, and the limit for a socket is 107", path.len())))
             }
-            Some(("unix", "")) => Err(invalid("there is no path")),
+            Some(("unix", "")) => Err(invalid("the path is missing")),
             Some(("unix", path)) if path.contains('\0') => Err(invalid("the path has a NUL byte")),
             Some(("unix", path)) => Ok(Dial::Unix(path.into())),
             Some((network @ ("tcp" | "tls"), rest)) => {
                 let default_port = if network == "tls" { TLS_PORT } else { NINEP_PORT };
                 let (host, text) = rest.split_once('!').unwrap_or((rest, "9fs"));
                 let port =
-                    parse_port(text, default_port).ok_or_else(|| invalid("the port is no number up to 65535"))?;
+                    parse_port(text, default_port).ok_or_else(|| invalid("the port must be a number up to 65535"))?;
                 match (network, host) {
-                    (_, "") => Err(invalid("there is no host")),
-                    (_, host) if !is_host(host) => {
-                        Err(invalid("a ':' is for IPv6 addresses, without brackets; the port comes after a '!'"))
-                    }
+                    (_, "") => Err(invalid("the host is missing")),
+                    (_, host) if !is_host(host) => Err(invalid(
+                        "':' is only for IPv6 addresses, written without brackets; put the port after a '!'",
+                    )),
                     ("tls", host) => Ok(Dial::Tls { host: host.to_owned(), port }),
                     (_, host) => Ok(Dial::Tcp { host: host.to_owned(), port }),
                 }
             }
             Some((network, _)) => Err(invalid(&format!("the network '{}' is unknown", shown(network)))),
-            None => Err(invalid("there is no '!' in it")),
+            None => Err(invalid("it has no '!'")),
         }
     }
 }

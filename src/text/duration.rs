@@ -4,13 +4,14 @@ use super::{Refusal, attrs::shown};
 
 const UNITS: &[(&str, u64)] = &[("d", 86_400_000), ("h", 3_600_000), ("m", 60_000), ("s", 1_000), ("ms", 1)];
 
-/// Milliseconds of a duration: numbers each with a unit (d h m s ms), larger units first, each at most once.
+/// Parses a duration into milliseconds. Each number has a unit (d, h, m, s or ms); larger units come first, each at
+/// most once.
 ///
 /// # Errors
-/// EINVAL for anything else, and for what does not fit 64 bits.
+/// EINVAL for any other text, or if the result overflows 64 bits.
 pub fn parse(text: &str) -> Result<u64, Refusal> {
     let invalid =
-        || Refusal::invalid(format!("invalid duration '{}': a duration is as 30s, 1h30m or 500ms", shown(text)));
+        || Refusal::invalid(format!("invalid duration '{}': expected a form such as 30s, 1h30m or 500ms", shown(text)));
     let (mut rest, mut units, mut total) = (text, UNITS, 0_u64);
     while !rest.is_empty() {
         let (digits, after) = rest.split_at(rest.find(|c: char| !c.is_ascii_digit()).ok_or_else(invalid)?);

@@ -1,23 +1,22 @@
-//! `key value` lines: what `status` is made of.
+//! `key value` lines, the format of `status` files.
 
 use super::one_line;
 use std::borrow::Cow;
 use std::fmt::{Display, Write};
 
-/// Room for the usual text, in bytes.
+/// The initial capacity, enough for a typical text.
 const INITIAL_CAPACITY_BYTES: usize = 512;
 
-/// A `key value` text in the making.
+/// A builder for `key value` lines.
 #[derive(Debug, Clone, Default)]
 pub struct KeyValues(String);
 
 impl KeyValues {
-    /// An empty one.
     pub fn new() -> KeyValues {
         KeyValues(String::with_capacity(INITIAL_CAPACITY_BYTES))
     }
 
-    /// Adds a line. Newlines and other control characters within the value become spaces: one fact a line.
+    /// Adds a line. Newlines and other control characters in the value become spaces, so that each key has one line.
     #[must_use]
     pub fn line(mut self, key: &str, value: impl Display) -> KeyValues {
         self.0.extend([key, " "]);
@@ -44,7 +43,6 @@ impl KeyValues {
         }
     }
 
-    /// The text.
     pub fn print(self) -> String {
         self.0
     }

@@ -1,21 +1,18 @@
-//! Levels of the trace: `info`, or `warn,blixard::fs=debug`: words with commas between them, each a level for all or for
-//! one module.
+//! Log filters, such as `info` or `warn,blixard::fs=debug`: comma-separated levels, each global or for one module.
 
 use super::{Refusal, attrs::shown, unknown};
 
-/// The levels, from nothing to everything.
+/// The levels, from least to most verbose.
 pub const LEVELS: &[&str] = &["off", "error", "warn", "info", "debug", "trace"];
-/// The longest text, in bytes: more modules than there are.
+/// The maximum filter length, enough to name every module.
 const FILTER_BYTES_MAX: usize = 1_024;
 
-/// Is this a level? What the subscriber itself would take is more, and hides slips: to it `inof` is a module.
-///
-/// # Errors
-/// EINVAL with what is wrong.
+/// Validates a filter. This is stricter than `tracing_subscriber`, which would accept the typo `inof` as a module name.
+/// Fails with EINVAL.
 pub fn check(text: &str) -> Result<(), Refusal> {
     if text.len() > FILTER_BYTES_MAX {
         return Err(Refusal::invalid(format!(
-            "invalid level: it has {} bytes, and {FILTER_BYTES_MAX} are the most",
+            "invalid level: it has {} bytes; the limit is {FILTER_BYTES_MAX}",
             text.len()
         )));
     }
@@ -23,7 +20,8 @@ pub fn check(text: &str) -> Result<(), Refusal> {
         let (module, level) = word.split_once('=').map_or((None, word), |(module, level)| (Some(module), level));
         let is_path_char = |c: char| c.is_ascii_alphanumeric() || c == '_' || c == ':';
         if module.is_some_and(|m| m.is_empty() || !m.chars().all(is_path_char)) {
-            let message = format!("invalid level '{}': before '=' stands a module, as blixard::fs=debug", shown(word));
+            let message =
+                format!("invalid level '{}': expected a module before '=', such as blixard::fs=debug", shown(word));
             return Err(Refusal::invalid(message));
         }
         if !LEVELS.contains(&level) {

@@ -1,4 +1,4 @@
-//! Text as the tree speaks it: parsing and printing, used by every room. Knows nothing of Blixard.
+//! Parsing and printing of the tree's text formats. Every module uses this one, and it depends on no other.
 
 pub mod attrs;
 pub mod columns;
@@ -19,12 +19,12 @@ pub use attrs::{Attr, AttrLine};
 pub use dial::Dial;
 pub use refusal::{Code, Refusal};
 
-/// The word of `known` that `word` was probably meant to be: the nearest one, if it is near enough to be worth saying.
+/// The word in `known` that is closest to `word`, if it is close enough to suggest.
 pub fn nearest<'a>(word: &str, known: &[&'a str]) -> Option<&'a str> {
     let length = word.chars().count();
     let distance = |known: &str| {
-        // A third of the letters may be wrong (Damerau–Levenshtein); more is another word. The distance is at least
-        // the difference in length, so it is not computed for what is far too long: that would cost much.
+        // Allow a Damerau–Levenshtein distance of up to a third of the length. The distance is at least the difference
+        // in length, which avoids the expensive computation for very long input.
         let distance_max = known.len().max(3) / 3;
         let near = known.chars().count().abs_diff(length) <= distance_max;
         near.then(|| strsim::damerau_levenshtein(word, known)).filter(|d| *d <= distance_max)
@@ -32,14 +32,14 @@ pub fn nearest<'a>(word: &str, known: &[&'a str]) -> Option<&'a str> {
     known.iter().filter_map(|known| Some((distance(known)?, *known))).min_by_key(|(d, _)| *d).map(|(_, known)| known)
 }
 
-/// `invalid KIND 'word': did you mean 'near'? there are: a, b, c`.
+/// The refusal for an unknown word: `invalid KIND 'word': did you mean 'near'? expected one of: a, b, c`.
 pub fn unknown(kind: &str, word: &str, known: &[&str]) -> Refusal {
     let hint = nearest(word, known).map(|n| format!("did you mean '{n}'? ")).unwrap_or_default();
-    Refusal::invalid(format!("invalid {kind} '{}': {hint}there are: {}", attrs::shown(word), known.join(", ")))
+    Refusal::invalid(format!("invalid {kind} '{}': {hint}expected one of: {}", attrs::shown(word), known.join(", ")))
 }
 
-/// A text of others as it may stand within a line: without newlines and other control characters, which could begin
-/// a line of their own or steer the terminal of who reads it.
+/// Replaces control characters in untrusted text with spaces. They could forge a new line or control the reader's
+/// terminal.
 fn one_line(text: &str) -> std::borrow::Cow<'_, str> {
     if text.contains(char::is_control) { text.replace(char::is_control, " ").into() } else { text.into() }
 }
@@ -57,6 +57,6 @@ mod tests {
         assert_eq!(nearest("", &["start", "stop"]), None);
         assert_eq!(nearest(&"s".repeat(1 << 20), &["start", "stop"]), None);
         let message = unknown("verb", "strat", &["start", "stop"]).message;
-        assert_eq!(message, "invalid verb 'strat': did you mean 'start'? there are: start, stop");
+        assert_eq!(message, "invalid verb 'strat': did you mean 'start'? expected one of: start, stop");
     }
 }

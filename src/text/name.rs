@@ -1,38 +1,35 @@
-//! Names of objects: `[a-z0-9][a-z0-9.-]{0,62}`, never all digits, never the name of a file beside them.
+//! Object names: `[a-z0-9][a-z0-9.-]{0,62}`, but neither all digits nor reserved.
 
 use super::Refusal;
 use super::attrs::{all_bytes, shown};
 
-/// The longest name, in bytes: a DNS label's (RFC 1035).
+/// The maximum length, that of a DNS label (RFC 1035).
 pub const NAME_BYTES_MAX: usize = 63;
 
-/// Files that stand beside the objects of a kind, or may come to stand there: no object is called so.
+/// The names of files that share a directory with objects, now or in future. No object may use them.
 pub const RESERVED: &[&str] = &["ctl", "events", "json", "list", "new", "status"];
 
-/// Is this a legal name?
-///
-/// # Errors
-/// EINVAL with the rule that was broken.
+/// Validates a name. Fails with EINVAL and the violated rule.
 pub fn check(name: &str) -> Result<(), Refusal> {
     let is_alphanumeric = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit();
     let invalid = |reason: &str| Err(Refusal::invalid(format!("invalid name '{}': {reason}", shown(name))));
     if name.is_empty() {
-        return invalid("a name has at least one letter");
+        return invalid("it is empty");
     }
     if name.len() > NAME_BYTES_MAX {
-        return invalid(&format!("it has {} bytes, and a name has at most {NAME_BYTES_MAX}", name.len()));
+        return invalid(&format!("it has {} bytes; the limit is {NAME_BYTES_MAX}", name.len()));
     }
     if !name.bytes().next().is_some_and(is_alphanumeric) {
-        return invalid("a name begins with a letter a to z or a digit");
+        return invalid("it must start with a lowercase letter or a digit");
     }
     if !all_bytes(name, |b| is_alphanumeric(b) || b == b'.' || b == b'-') {
-        return invalid("a name has only the letters a to z, digits, '.' and '-'");
+        return invalid("it may contain only lowercase letters a to z, digits, '.' and '-'");
     }
     if all_bytes(name, |b| b.is_ascii_digit()) {
-        return invalid("only digits would be a number; put a letter into it");
+        return invalid("a name of only digits would be taken for an id; add a letter");
     }
     if RESERVED.contains(&name) {
-        return invalid("a file beside the objects is called so");
+        return invalid("it is reserved");
     }
     Ok(())
 }

@@ -1,19 +1,16 @@
-//! Hundredths, as `150%`.
+//! Percentages, such as `150%`.
 
 use super::Refusal;
 use super::attrs::shown;
 
-/// `150%` as 150.
-///
-/// # Errors
-/// EINVAL: it is not that.
+/// Parses `150%` as 150. Fails with EINVAL.
 pub fn parse(text: &str) -> Result<u32, Refusal> {
     let digits = text.strip_suffix('%').filter(|digits| digits.bytes().all(|b| b.is_ascii_digit()));
-    let invalid = || Refusal::invalid(format!("invalid ratio '{}': it is in hundredths, as 150%", shown(text)));
+    let invalid = || Refusal::invalid(format!("invalid ratio '{}': expected a percentage, such as 150%", shown(text)));
     digits.and_then(|digits| digits.parse().ok()).ok_or_else(invalid)
 }
 
-/// The other way round.
+/// Formats 150 as `150%`.
 pub fn print(percent: u32) -> String {
     format!("{percent}%")
 }

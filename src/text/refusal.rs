@@ -1,35 +1,35 @@
-//! A refusal: what was asked for can't be, and why, in a sentence for the person who asked.
+//! Refusals: the errors returned to users, each an errno with a message.
 //!
-//! A refusal is not a fault: it goes to the writer (as errno and sentence), not into the trace.
+//! A refusal is not an internal fault. It goes to the caller, not to the daemon's log.
 
 use serde::{Deserialize, Serialize};
 
-/// What kind of refusal; each is one errno (`namespace` rule 5 says when each is used).
+/// The kind of a refusal. Each maps to one errno.
 ///
-/// The order of the variants is part of the encoding of outcomes: add at the end only.
+/// The variant order is part of the stored encoding of outcomes, so only append new variants.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Code {
-    /// EINVAL: it can't be parsed, or a value is out of its bounds.
+    /// EINVAL: the input cannot be parsed, or a value is out of range.
     Invalid,
     /// ENOENT: there is no such object or file.
     NotFound,
-    /// EEXIST: there is one already.
+    /// EEXIST: the object already exists.
     Exists,
-    /// EACCES: it is not yours.
+    /// EACCES: the caller lacks permission.
     Denied,
-    /// EBUSY: not in this state.
+    /// EBUSY: the object's current state does not allow it.
     Busy,
     /// ENOSPC: no capacity, or a pool or a limit is exhausted.
     NoSpace,
     /// ESTALE: `version=` did not match.
     Stale,
-    /// EAGAIN: no quorum (or not ready yet); nothing was done.
+    /// EAGAIN: there is no quorum, or the node is not ready; nothing was changed.
     Again,
     /// ETIMEDOUT: the outcome is unknown.
     TimedOut,
-    /// EINTR: the caller interrupted it.
+    /// EINTR: the caller interrupted the operation.
     Interrupted,
-    /// EHOSTDOWN: the node that knows is gone.
+    /// EHOSTDOWN: the responsible node is unreachable.
     HostDown,
     /// EMSGSIZE: the write was split or is too long.
     TooLong,
@@ -37,22 +37,21 @@ pub enum Code {
     IsDirectory,
     /// ENOTDIR: a file where a directory is needed.
     NotDirectory,
-    /// EPERM: this file can never take that operation.
+    /// EPERM: this file never allows the operation.
     NotPermitted,
-    /// ENOTEMPTY: the directory can't be removed.
+    /// ENOTEMPTY: the directory cannot be removed.
     NotEmpty,
-    /// ENAMETOOLONG: the name is longer than any name can be.
+    /// ENAMETOOLONG: the name exceeds the maximum length.
     NameTooLong,
-    /// EBADF: the file was not opened for this.
+    /// EBADF: the file was not opened for this operation.
     BadFile,
-    /// EIO: a fault of ours; the trace has more.
+    /// EIO: an internal fault; the daemon's log has details.
     Fault,
-    /// EOPNOTSUPP: this operation does not exist here.
+    /// EOPNOTSUPP: the operation is not supported.
     Unsupported,
 }
 
 impl Code {
-    /// All of them.
     pub const ALL: [Code; 20] = [
         Code::Invalid,
         Code::NotFound,
@@ -76,7 +75,7 @@ impl Code {
         Code::Unsupported,
     ];
 
-    /// The one with this errno, if there is one.
+    /// The code for this errno, if there is one.
     pub fn from_errno(errno: i32) -> Option<Code> {
         Code::ALL.into_iter().find(|code| code.errno() == errno)
     }
@@ -109,7 +108,8 @@ impl Code {
         errno.raw_os_error()
     }
 
-    /// A word that each sentence of this kind has, by which clients that are told no errno find it (9pfuse of plan9port); empty: none.
+    /// The keyword that every message with this code must contain, or empty if there is none. Clients that receive no
+    /// errno, such as plan9port's 9pfuse, derive it from the keyword.
     pub fn keyword(self) -> &'static str {
         match self {
             Code::Invalid => "invalid",
@@ -122,27 +122,25 @@ impl Code {
     }
 }
 
-/// An errno and a whole sentence that says what was wrong and what would be right.
+/// An errno and a message that states the problem and the remedy.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[error("{message}")]
 pub struct Refusal {
-    /// Which errno.
     pub code: Code,
-    /// The sentence, without a final newline.
+    /// The message, without a final newline.
     #[serde(rename = "sentence")]
     pub message: String,
-    /// Which of several things that were asked for together it is about, counted from 0. None: all, or the only one.
+    /// The zero-based index of the refused command in a batch. None if the refusal covers the whole request.
     #[serde(rename = "nth")]
     pub index: Option<usize>,
 }
 
 impl Refusal {
-    /// A refusal with this code and sentence.
     pub fn new(code: Code, message: impl Into<String>) -> Self {
         Refusal { code, message: message.into(), index: None }
     }
 
-    /// The same, about the nth of several.
+    /// Attributes the refusal to the command at `index` in a batch.
     #[must_use]
     pub fn with_index(self, index: usize) -> Self {
         Refusal { index: Some(index), ..self }

@@ -1,16 +1,19 @@
-//! Sizes: `512M`, `1G`. Binary suffixes, in text as in QEMU's and libvirt's.
+//! Byte sizes, such as `512M` and `1G`. The suffixes are binary, as in QEMU and libvirt.
 
 use super::{Refusal, attrs::shown};
 
 const SUFFIXES: &[(char, u32)] = &[('E', 60), ('P', 50), ('T', 40), ('G', 30), ('M', 20), ('K', 10)];
 
-/// Bytes of a size: digits, then at most one of K, M, G, T, P, E (powers of 1024; lower case is taken too).
+/// Parses a size into bytes: digits and an optional K, M, G, T, P or E (powers of 1024, in either case).
 ///
 /// # Errors
-/// EINVAL for anything else, and for more than 2^64 - 1 bytes.
+/// EINVAL for any other text, or for more than 2^64 - 1 bytes.
 pub fn parse(text: &str) -> Result<u64, Refusal> {
     let invalid = || {
-        Refusal::invalid(format!("invalid size '{}': a size is digits and one of K M G T P E, as 512M", shown(text)))
+        Refusal::invalid(format!(
+            "invalid size '{}': expected digits and one of K M G T P E, such as 512M",
+            shown(text)
+        ))
     };
     let last = text.chars().next_back().ok_or_else(invalid)?;
     let shift = SUFFIXES.iter().find(|(s, _)| *s == last.to_ascii_uppercase()).map(|(_, shift)| *shift);
@@ -19,7 +22,7 @@ pub fn parse(text: &str) -> Result<u64, Refusal> {
         return Err(invalid());
     }
     let count = digits.parse().ok().and_then(|count: u64| count.checked_mul(1 << shift.unwrap_or(0)));
-    count.ok_or_else(|| Refusal::invalid(format!("invalid size '{}': no size is 16E or more", shown(text))))
+    count.ok_or_else(|| Refusal::invalid(format!("invalid size '{}': it must be less than 16E", shown(text))))
 }
 
 /// The shortest exact text: the largest suffix that divides the bytes.
@@ -45,7 +48,7 @@ mod tests {
             assert!(parse(invalid).is_err(), "{invalid}");
         }
         for large in ["16E", "99999999999999999999"] {
-            assert!(parse(large).unwrap_err().message.ends_with("no size is 16E or more"), "{large}");
+            assert!(parse(large).unwrap_err().message.ends_with("it must be less than 16E"), "{large}");
         }
         assert_eq!(print(1536 << 20), "1536M");
         assert_eq!(print(0), "0");

@@ -2,17 +2,17 @@
 
 use super::{Refusal, attrs::shown, duration};
 
-/// `2026-11-24T10:56:27.123Z`. What is beyond the year 9999 is printed as its last moment.
+/// Formats a time as `2026-11-24T10:56:27.123Z`. Times after the year 9999 are clamped.
 pub fn rfc3339(millis: u64) -> String {
     let millis = i64::try_from(millis).unwrap_or(i64::MAX);
     let time = jiff::Timestamp::from_millisecond(millis).unwrap_or(jiff::Timestamp::MAX);
     format!("{time:.3}")
 }
 
-/// Milliseconds since the epoch of a time in RFC 3339, or of a duration from now, as `90s`.
+/// Parses an RFC 3339 time, or a duration from now such as `90s`, into milliseconds since the epoch.
 ///
 /// # Errors
-/// EINVAL: it is neither, or before the epoch.
+/// EINVAL for any other text, or for a time before the epoch.
 pub fn parse(text: &str, now_ms: u64) -> Result<u64, Refusal> {
     if let Ok(from_now) = duration::parse(text) {
         return Ok(now_ms.saturating_add(from_now));
@@ -20,7 +20,7 @@ pub fn parse(text: &str, now_ms: u64) -> Result<u64, Refusal> {
     let time = text.parse::<jiff::Timestamp>().ok().and_then(|time| u64::try_from(time.as_millisecond()).ok());
     time.ok_or_else(|| {
         Refusal::invalid(format!(
-            "invalid time '{}': a time is as 2026-12-24T18:00:00Z, or a duration from now, as 1h30m",
+            "invalid time '{}': expected a time such as 2026-12-24T18:00:00Z, or a duration from now such as 1h30m",
             shown(text)
         ))
     })
@@ -41,7 +41,7 @@ mod tests {
         assert_eq!(super::parse("2026-11-24T12:56:27.120+02:00", 0), Ok(1_795_517_787_120));
         assert_eq!(super::parse("1m30s", 1_000), Ok(91_000));
         for invalid in ["", "tomorrow", "2026-11-24", "1900-01-01T00:00:00Z", "2026-11-24T10:56:27"] {
-            assert!(super::parse(invalid, 0).unwrap_err().message.contains("a time is as"), "{invalid}");
+            assert!(super::parse(invalid, 0).unwrap_err().message.contains("expected a time such as"), "{invalid}");
         }
     }
 }

@@ -6,7 +6,7 @@ use super::{Code, Refusal, attrs, size};
 use saphyr_parser::{Event, Marker, Parser};
 use std::cell::Cell;
 
-/// The most user data of one VM, in bytes. Every node keeps it in memory.
+/// The maximum size of one VM's user data. Every node keeps it in memory.
 pub const BYTES_MAX: usize = 64 * 1024;
 
 const BOM: &[u8] = b"\xef\xbb\xbf";
@@ -19,7 +19,7 @@ enum Format {
     Unchecked,
 }
 
-/// The beginnings by which cloud-init recognises a format, in lowercase. The first match counts.
+/// The prefixes by which cloud-init recognises a format, in lowercase. The first match wins.
 const HEADERS: &[(&str, Format)] = &[
     ("#cloud-config-archive", Format::YamlSequence),
     ("#cloud-config-jsonp", Format::Unchecked),
@@ -52,7 +52,7 @@ pub fn normalize(bytes: &[u8]) -> Result<String, Refusal> {
     Ok(text.trim_ascii_start().to_owned())
 }
 
-/// Checks the beginning of user data, and reports only errors that no continuation can correct.
+/// Checks a prefix of user data, and reports only errors that no continuation can correct.
 ///
 /// # Errors
 /// As [`normalize`].

@@ -1,4 +1,4 @@
-//! How files come to the disk: a small one is replaced as a whole, a long one goes there as it grows.
+//! Atomic file replacement, and early writeback for large files.
 
 use std::ffi::OsString;
 use std::fs::{File, OpenOptions};
@@ -7,11 +7,8 @@ use std::num::NonZeroU64;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
-/// Replaces the file, or makes it, with this mode. When this returns it is on the disk; whenever it is cut off the file has what it had before, or this.
-/// What a former try has left half written beside it is written over.
-///
-/// # Errors
-/// The system's; the file has what it had.
+/// Atomically and durably creates or replaces a file with this mode. After a crash or an error the file has either its
+/// old or its new contents. A temporary file left by an earlier attempt is overwritten.
 pub fn replace(path: &Path, mode: u32, bytes: &[u8]) -> io::Result<()> {
     let mut name = path.file_name().map_or_else(OsString::new, OsString::from);
     name.push(".new");
@@ -19,7 +16,7 @@ pub fn replace(path: &Path, mode: u32, bytes: &[u8]) -> io::Result<()> {
     let mut file = OpenOptions::new().write(true).create(true).truncate(true).mode(mode).open(&temp_path)?;
     let written = file.write_all(bytes).and_then(|()| file.sync_all()).and_then(|()| std::fs::rename(&temp_path, path));
     if written.is_err() {
-        // It may be what has filled the disk.
+        // The temporary file may have filled the disk.
         let _best_effort = std::fs::remove_file(&temp_path);
     }
     written?;
@@ -29,10 +26,11 @@ pub fn replace(path: &Path, mode: u32, bytes: &[u8]) -> io::Result<()> {
     }
 }
 
-/// Has the kernel begin to bring this part of the file to the disk, and does not wait for it: what gathers until somebody syncs the file keeps the disk
-/// from all others then. A file system that can't be hurried writes when it likes.
+/// Starts writeback of a range of the file without waiting for it. Otherwise dirty pages accumulate, and the final
+/// fsync stalls all other users of the disk. This is only a hint, which a file system may ignore.
 pub fn start_writeback(file: &File, offset: u64, bytes: u64) {
-    // As a side effect Linux begins to write what it can't forget yet (posix_fadvise(2)). sync_file_range(2) does the same, and has no safe wrapper.
+    // As a side effect of DONTNEED, Linux starts writing the dirty pages (posix_fadvise(2)). sync_file_range(2) does
+    // the same but has no safe wrapper.
     let _best_effort = rustix::fs::fadvise(file, offset, NonZeroU64::new(bytes), rustix::fs::Advice::DontNeed);
 }
 
@@ -50,7 +48,7 @@ mod tests {
             assert_eq!(std::fs::read_to_string(&path).unwrap(), text);
         }
         assert_eq!(std::fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
-        assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 1, "nothing else is left");
+        assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 1, "no temporary file is left");
         assert!(replace(&dir.path().join("missing/file"), 0o600, b"").is_err());
     }
 }

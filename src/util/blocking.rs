@@ -1,14 +1,11 @@
-//! Work that would keep a thread of the runtime from its other tasks.
+//! Runs blocking work off the async runtime's threads.
 //!
-//! A runtime of one thread has no other thread to spare: there the work is done at once. So nothing in a simulation depends on how fast a
-//! thread of the pool is.
+//! On a single-threaded runtime the work runs inline, so that a simulation never depends on the timing of a pool
+//! thread.
 
 use tokio::runtime::{Handle, RuntimeFlavor};
 
-/// Does it, on a thread that may block if there is one.
-///
-/// # Errors
-/// It has panicked, or the runtime is going down: a sentence.
+/// Runs `work` on the blocking pool, if there is one. Fails if it panics or the runtime is shutting down.
 pub(crate) async fn run<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, String> {
     if Handle::current().runtime_flavor() == RuntimeFlavor::CurrentThread {
         return Ok(work());

@@ -1,4 +1,4 @@
-//! What is made as it is read: a thread writes, and no more than a few pieces wait to be read.
+//! Streams generated data to a reader. A blocking thread writes it into a bounded channel of chunks.
 
 use bytes::{Bytes, BytesMut};
 use std::io::{self, Write};
@@ -6,21 +6,21 @@ use std::time::Duration;
 use tokio::runtime::Handle;
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 
-/// The size of a piece, in bytes: what a read over 9P or FUSE takes at most.
+/// The chunk size: the largest read over 9P or FUSE.
 pub(crate) const CHUNK_BYTES: usize = 64 * 1024;
-/// How many pieces wait to be read.
+/// How many chunks may wait to be read.
 const QUEUED_CHUNKS_MAX: usize = 4;
-/// What nobody has read a piece of for so long is given up: its thread is for others.
+/// A stream that is not read for this long is abandoned, to free its thread.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A piece on its way to its reader; the last one says so, since a channel that has ended may have ended too early.
+/// A message to the reader. The end is explicit, because a closed channel may mean that the stream was cut short.
 enum StreamMessage {
     Bytes(Bytes),
     End,
     Failed(String),
 }
 
-/// Who reads it.
+/// The reading end of a stream.
 #[derive(Debug)]
 pub struct ChunkReader {
     chunks: mpsc::Receiver<StreamMessage>,
@@ -28,7 +28,7 @@ pub struct ChunkReader {
     ended: bool,
 }
 
-/// Sends what is written to it in pieces.
+/// The writing end. It splits the data into chunks.
 pub(crate) struct ChunkWriter {
     buffer: BytesMut,
     sender: mpsc::Sender<StreamMessage>,
@@ -37,7 +37,7 @@ pub(crate) struct ChunkWriter {
 
 impl ChunkWriter {
     fn send(&self, chunk: StreamMessage) -> io::Result<()> {
-        // A thread of the runtime's for what blocks: nothing else waits for it.
+        // Blocking is safe here: this runs on the runtime's blocking pool.
         self.runtime
             .block_on(self.sender.send_timeout(chunk, IDLE_TIMEOUT))
             .map_err(|_closed_or_timed_out| io::Error::from(io::ErrorKind::BrokenPipe))
@@ -61,7 +61,7 @@ impl Write for ChunkWriter {
 }
 
 impl ChunkReader {
-    /// Begins to write, on a thread of the runtime's that is for what blocks; it ends with the reader, and the permit with it.
+    /// Runs `write` on the runtime's blocking pool. Dropping the reader stops it, which releases `permit`.
     pub(crate) fn spawn(
         permit: OwnedSemaphorePermit,
         write: impl FnOnce(&mut ChunkWriter) -> io::Result<()> + Send + 'static,
@@ -76,25 +76,27 @@ impl ChunkReader {
                 Err(error) => StreamMessage::Failed(error.to_string()),
             };
             if out.send(last).is_err() {
-                tracing::debug!("what was made as it was read was not read to its end");
+                tracing::debug!("a stream was not read to its end");
             }
         });
         ChunkReader { chunks, pending: Bytes::new(), ended: false }
     }
 
-    /// Up to `count` bytes more; none at its end. Dropping the future loses nothing.
+    /// Reads up to `count` bytes. Returns no bytes at the end. Cancel safe.
     ///
     /// # Errors
-    /// It ended before its end: nobody had read for too long, or it could not be written.
+    /// The stream was cut short, because the reader was idle for too long or the writer failed.
     pub async fn read(&mut self, count: usize) -> Result<Bytes, String> {
         while self.pending.is_empty() && !self.ended {
             match self.chunks.recv().await {
                 Some(StreamMessage::Bytes(bytes)) => self.pending = bytes,
                 Some(StreamMessage::End) => self.ended = true,
-                Some(StreamMessage::Failed(reason)) => return Err(format!("it can't be read to its end: {reason}")),
+                Some(StreamMessage::Failed(reason)) => {
+                    return Err(format!("cannot generate the rest of the data: {reason}"));
+                }
                 None => {
                     return Err(format!(
-                        "interrupted: it was given up before its end, as what nobody reads for {} s: begin anew",
+                        "interrupted: the stream was abandoned, which happens after {} s without a read: start again",
                         IDLE_TIMEOUT.as_secs()
                     ));
                 }

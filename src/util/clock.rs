@@ -1,39 +1,40 @@
 //! The hybrid logical clock (Kulkarni et al., "Logical Physical Clocks", 2014).
 //!
-//! A stamp is 64 bits: 48 of milliseconds (`l`) and 16 of counter (`c`). Each stamp is greater than all before it and
-//! than all that were observed. When `c` is full it carries into `l`, as 65,536 stamps within a millisecond are no reason to refuse one.
+//! A timestamp has 64 bits: 48 of milliseconds (`l`) and 16 of counter (`c`). Each is greater than every timestamp
+//! issued or observed before. `c` overflows into `l`, so more than 65,536 timestamps in one millisecond are not an
+//! error.
 //!
-//! A physical clock that was set back, or stands still, does not stop the time: it goes on from where it was, by the clock that nobody sets, at half the
-//! speed, until the physical one has caught up. Else whatever waits for a time would wait for as long as the clock was set back.
+//! If the wall clock steps back or stops, time continues at half the speed of the monotonic clock until the wall clock
+//! catches up. Otherwise every deadline would be delayed by the size of the step.
 //!
-//! One that was set forward by more than an hour is believed when it has stayed so for ten minutes. A time server that is wrong for a moment would else
-//! end whatever was to be kept for a day.
+//! A forward step of more than an hour is accepted only after it has persisted for ten minutes. Otherwise a briefly
+//! wrong time server would expire everything that is retained for a day.
 //!
-//! Bounds: `l` is never more than the drift limit ahead of the newest physical time that this clock has read (or of what
-//! its own log holds, see [`HybridClock::resume`]), the carry included: with the usual limit that is 32 million stamps
-//! while the physical clock stands still; then it is an error until it goes on. There is no fallback value: a physical
-//! clock that can't be read is an error.
+//! Bounds: `l`, including the carry, is never more than the drift limit ahead of the latest physical time that this
+//! clock has read (or resumed from; see [`HybridClock::resume`]). With the default limit, that allows 32 million
+//! timestamps while physical time is stopped; further requests fail until it advances. An unreadable wall clock is an
+//! error, with no fallback value.
 
 use serde::{Deserialize, Serialize};
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// How far a stamp may be ahead of the receiver's own clock, in milliseconds, unless set otherwise.
+/// The default limit on how far a timestamp may be ahead of the receiver's clock.
 pub const DRIFT_MAX_MS: u64 = 500;
-/// What the 48 bits of milliseconds can hold: the year 10889.
+/// The largest value of the 48-bit physical part: the year 10889.
 pub const MILLIS_MAX: u64 = (1 << 48) - 1;
 
-/// A physical clock that was set forward by more than this, in milliseconds, is not believed at once.
+/// A larger forward step of the wall clock is not accepted at once.
 const FORWARD_STEP_MAX_MS: u64 = 3_600_000;
-/// How long it must have stayed so, in milliseconds.
+/// How long such a step must persist to be accepted.
 const STEP_ACCEPT_DELAY_MS: u64 = 600_000;
 
-/// A moment of hybrid time: 48 bits of milliseconds since the Unix epoch, 16 bits of counter.
+/// A hybrid timestamp: 48 bits of milliseconds since the Unix epoch and a 16-bit counter.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct HybridTime(pub u64);
 
 impl HybridTime {
-    /// The stamp with this physical part and a counter of 0. Beyond [`MILLIS_MAX`] it is the last moment.
+    /// The timestamp with this physical part and a counter of 0. Saturates at [`MILLIS_MAX`].
     pub fn from_millis(millis: u64) -> HybridTime {
         HybridTime(millis.min(MILLIS_MAX) << 16)
     }
@@ -43,44 +44,35 @@ impl HybridTime {
         self.0 >> 16
     }
 
-    /// The counter.
+    /// The logical part.
     pub fn counter(self) -> u16 {
         // The low 16 bits: the mask makes the conversion exact.
         u16::try_from(self.0 & 0xffff).unwrap_or(u16::MAX)
     }
 }
 
-/// Why there is no stamp.
+/// The failure to issue or accept a timestamp.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ClockError {
-    /// The physical clock gave no time.
-    #[error("the clock of this machine can't be read: {0}")]
+    #[error("cannot read the system clock: {0}")]
     Unreadable(String),
-    /// The physical clock is beyond what a stamp holds.
-    #[error("the clock of this machine says {0} ms since 1970, which no stamp can hold: set it right")]
+    /// The wall clock's reading does not fit in a timestamp.
+    #[error("the system clock reads {0} ms since 1970, which is out of range; correct the clock")]
     OutOfRange(u64),
-    /// A stamp from elsewhere is too far ahead.
+    /// A remote timestamp is ahead by more than the drift limit.
     #[error(
-        "a stamp is {ahead_ms} ms ahead of this machine's clock, and {limit_ms} ms is the most: set the clocks right"
+        "a timestamp is {ahead_ms} ms ahead of this host's clock, and the limit is {limit_ms} ms; synchronize the \
+         clocks"
     )]
-    TooFarAhead {
-        /// By how much.
-        ahead_ms: u64,
-        /// The limit.
-        limit_ms: u64,
-    },
-    /// More stamps were drawn than the limit allows while the physical clock stood still.
-    #[error("the clock of this machine stands still or was set back, and stamps ran {limit_ms} ms ahead: set it right")]
-    RunAhead {
-        /// The limit.
-        limit_ms: u64,
-    },
+    TooFarAhead { ahead_ms: u64, limit_ms: u64 },
+    /// Local timestamps reached the drift limit while physical time did not advance.
+    #[error(
+        "the system clock has stopped or was set back, and timestamps are {limit_ms} ms ahead of it; correct the clock"
+    )]
+    RunAhead { limit_ms: u64 },
 }
 
-/// Milliseconds since the Unix epoch by the system's clock.
-///
-/// # Errors
-/// A clock before 1970 or beyond 64 bits.
+/// The wall clock, in milliseconds since the Unix epoch. Fails before 1970 or beyond 64 bits.
 pub fn system_millis() -> Result<u64, ClockError> {
     let since = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
     let since = since.map_err(|_| ClockError::Unreadable("it is set before 1970".to_owned()))?;
@@ -93,15 +85,16 @@ type WallClock = Box<dyn Fn() -> Result<u64, ClockError> + Send + Sync>;
 pub struct HybridClock {
     physical: WallClock,
     drift_max_ms: u64,
-    /// The newest stamp that was given or observed.
+    /// The latest timestamp issued or observed.
     last: AtomicU64,
-    /// The newest physical time that was read, in milliseconds.
+    /// The latest physical time that was read.
     physical_max_ms: AtomicU64,
-    /// When that was, by `steady`. Written before it, so that who reads the two finds no time that is too late.
+    /// The monotonic time of that reading. It is written first, so that a concurrent reader never overestimates the
+    /// time.
     physical_max_at: AtomicU64,
-    /// When the physical clock was first seen after a leap that is not believed yet, by `steady`; 0: there is none.
+    /// The monotonic time at which a forward step that is not yet accepted was first seen; 0 if there is none.
     step_seen_at: AtomicU64,
-    /// Milliseconds by a clock that nobody sets; 0: there is none.
+    /// The monotonic clock, in milliseconds. Returns 0 if none is configured.
     monotonic: Box<dyn Fn() -> u64 + Send + Sync>,
 }
 
@@ -115,7 +108,7 @@ impl std::fmt::Debug for HybridClock {
 }
 
 impl HybridClock {
-    /// A clock over a physical one, which gives milliseconds since the Unix epoch.
+    /// Creates a clock from a wall clock that returns milliseconds since the Unix epoch.
     pub fn new(
         physical: impl Fn() -> Result<u64, ClockError> + Send + Sync + 'static,
         drift_max_ms: u64,
@@ -131,13 +124,13 @@ impl HybridClock {
         }
     }
 
-    /// That goes on by this clock, in milliseconds from whenever, when the physical one was set back. Without it the time stands still then.
+    /// Adds a monotonic clock, in milliseconds from any origin. Without one, time stops while the wall clock is behind.
     #[must_use]
     pub fn with_monotonic(self, monotonic: impl Fn() -> u64 + Send + Sync + 'static) -> HybridClock {
         HybridClock { monotonic: Box::new(monotonic), ..self }
     }
 
-    /// A clock over the system's, with the usual drift limit.
+    /// Uses the system's wall clock and the default drift limit.
     pub fn system() -> HybridClock {
         HybridClock::new(system_millis, DRIFT_MAX_MS)
     }
@@ -148,14 +141,15 @@ impl HybridClock {
             return Err(ClockError::OutOfRange(now_ms));
         }
         let now_ms = self.filter_forward_step(now_ms);
-        // Only when it is ahead of the time as it went on meanwhile: that goes on from its newest reading.
+        // Record only a reading that is ahead of the extrapolated time, since extrapolation restarts from the recorded
+        // reading.
         if now_ms > self.extrapolated_ms() {
             self.record_physical(now_ms);
         }
         Ok(now_ms)
     }
 
-    /// What the physical clock says; after a leap for a while what it would say without.
+    /// Returns the wall clock's reading, or the expected time while a forward step is not yet accepted.
     fn filter_forward_step(&self, now_ms: u64) -> u64 {
         let (monotonic, newest_ms) = ((self.monotonic)(), self.physical_max_ms.load(Ordering::Acquire));
         let since_ms = monotonic.saturating_sub(self.physical_max_at.load(Ordering::Acquire));
@@ -174,28 +168,29 @@ impl HybridClock {
         self.physical_max_ms.fetch_max(physical_ms, Ordering::AcqRel);
     }
 
-    /// The newest physical time, and half of what has passed since.
+    /// The latest physical time plus half of the monotonic time since.
     fn extrapolated_ms(&self) -> u64 {
         let newest_ms = self.physical_max_ms.load(Ordering::Acquire);
         let since_ms = (self.monotonic)().saturating_sub(self.physical_max_at.load(Ordering::Acquire));
         newest_ms.saturating_add(since_ms / 2).min(MILLIS_MAX)
     }
 
-    /// The physical time as it goes on, whatever was done to its clock.
+    /// The physical time, which keeps advancing even if the wall clock stepped back.
     fn read_advancing(&self) -> Result<u64, ClockError> {
         Ok(self.read()?.max(self.extrapolated_ms()))
     }
 
-    /// A stamp for something that happens now ("send or local event").
+    /// Issues a timestamp (the paper's "send or local event").
     ///
     /// # Errors
-    /// The physical clock can't be read, is absurd, or stands still while stamps run ahead of it.
+    /// The wall clock is unreadable or out of range, or timestamps have run ahead of it by the drift limit.
     pub fn now(&self) -> Result<HybridTime, ClockError> {
         let physical_ms = self.read_advancing()?;
         let physical = HybridTime::from_millis(physical_ms).0;
         let next = |last: u64| {
-            // Looked at after `last` was: who moved `last` had noted the physical time that allowed it before (the
-            // release and acquire of `last` order it), so a thread that was held up here is not refused for its delay.
+            // Read this after `last`. The thread that advanced `last` had already recorded the physical time that
+            // allowed it (ordered by the release and acquire on `last`), so a thread that was delayed here does not
+            // fail spuriously.
             let newest_ms = self.extrapolated_ms().max(physical_ms);
             let limit = HybridTime::from_millis(newest_ms.saturating_add(self.drift_max_ms)).0 | 0xffff;
             Some(last.checked_add(1)?.max(physical)).filter(|next| *next <= limit)
@@ -206,10 +201,10 @@ impl HybridClock {
         }
     }
 
-    /// Takes note of a stamp from elsewhere ("receive event"): later stamps are greater.
+    /// Observes a remote timestamp (the paper's "receive event"), so that later timestamps are greater.
     ///
     /// # Errors
-    /// It is more than the drift limit ahead of the physical clock; then nothing changes.
+    /// The timestamp is ahead of the wall clock by more than the drift limit. It is then ignored.
     pub fn observe(&self, stamp: HybridTime) -> Result<(), ClockError> {
         let ahead_ms = stamp.millis().saturating_sub(self.read()?);
         if ahead_ms > self.drift_max_ms {
@@ -219,24 +214,22 @@ impl HybridClock {
         Ok(())
     }
 
-    /// Goes on from the newest stamp of the node's own log, however far the physical clock was set back meanwhile.
+    /// Resumes from the latest timestamp in the node's own log, however far the wall clock has stepped back since.
     pub fn resume(&self, stamp: HybridTime) {
-        // What it says first is believed: since the log's newest stamp the node may have been off for months. That it can't be read who draws a stamp hears.
+        // Always accept the first reading: the node may have been off for months. A read error is reported by the next
+        // `now`.
         let _first = self.read();
         self.record_physical(stamp.millis());
         self.last.fetch_max(stamp.0, Ordering::AcqRel);
     }
 
-    /// The hybrid time as it would be stamped now, without drawing a stamp: at least the newest one, and the physical clock's reading
-    /// if that is later. For those who show the time.
-    ///
-    /// # Errors
-    /// The physical clock can't be read, or is absurd.
+    /// The current time for display, without issuing a timestamp: the later of the last timestamp and the physical
+    /// time.
     pub fn peek(&self) -> Result<HybridTime, ClockError> {
         Ok(self.last().max(HybridTime::from_millis(self.read_advancing()?)))
     }
 
-    /// The newest stamp that was given or observed.
+    /// The latest timestamp issued or observed.
     pub fn last(&self) -> HybridTime {
         HybridTime(self.last.load(Ordering::Acquire))
     }
@@ -255,7 +248,7 @@ mod tests {
         (HybridClock::new(move || Ok(read.load(Ordering::Relaxed)), DRIFT_MAX_MS), physical)
     }
 
-    /// And beside it a clock that nobody sets, but for the test.
+    /// Like `clock`, with a monotonic clock that the test also sets.
     fn clock_with_monotonic(start_ms: u64) -> (HybridClock, Arc<AtomicU64>, Arc<AtomicU64>) {
         let ((clock, physical), monotonic) = (clock(start_ms), Arc::new(AtomicU64::new(77)));
         let read = monotonic.clone();
@@ -292,7 +285,7 @@ mod tests {
         let before = clock.last();
         let error = clock.observe(HybridTime::from_millis(1_000_501)).unwrap_err();
         assert_eq!(error, ClockError::TooFarAhead { ahead_ms: 501, limit_ms: 500 });
-        assert_eq!(clock.last(), before, "a refused stamp leaves no trace");
+        assert_eq!(clock.last(), before, "a rejected timestamp changes nothing");
     }
 
     #[test]
@@ -308,9 +301,9 @@ mod tests {
         clock.resume(HybridTime((8 + 500) << 16 | 0xffff));
         clock.physical_max_ms.store(8, Ordering::Relaxed);
         assert_eq!(clock.now(), Err(ClockError::RunAhead { limit_ms: 500 }));
-        assert_eq!(clock.last(), HybridTime((8 + 500) << 16 | 0xffff), "a refused stamp leaves no trace");
+        assert_eq!(clock.last(), HybridTime((8 + 500) << 16 | 0xffff), "a rejected timestamp changes nothing");
         physical.store(9, Ordering::Relaxed);
-        assert_eq!(clock.now(), Ok(HybridTime((9 + 500) << 16)), "the physical clock going on cures it");
+        assert_eq!(clock.now(), Ok(HybridTime((9 + 500) << 16)), "it recovers when the wall clock advances");
     }
 
     #[test]
@@ -328,8 +321,8 @@ mod tests {
         let (clock, physical) = clock(10_000_000);
         let first = clock.now().unwrap();
         physical.store(1_000, Ordering::Relaxed);
-        assert_eq!(clock.now(), Ok(HybridTime(first.0 + 1)), "l stays, c counts on");
-        // What others say is measured by the clock as it is now.
+        assert_eq!(clock.now(), Ok(HybridTime(first.0 + 1)), "l is unchanged and c increments");
+        // Remote timestamps are checked against the current wall clock.
         let ahead = clock.observe(HybridTime::from_millis(10_000_000)).unwrap_err();
         assert_eq!(ahead, ClockError::TooFarAhead { ahead_ms: 9_999_000, limit_ms: 500 });
         physical.store(10_000_001, Ordering::Relaxed);
@@ -346,7 +339,7 @@ mod tests {
             assert_eq!(clock.now().unwrap().millis(), 10_000_000 + seconds * 500);
             assert_eq!(clock.peek().unwrap().millis(), 10_000_000 + seconds * 500);
         }
-        // It goes on, too, and has caught up after as long again as it was set back.
+        // The wall clock advances too, and catches up after twice the size of the step.
         for second in 2..3_000 {
             monotonic.fetch_add(1_000, Ordering::Relaxed);
             physical.store(9_000_000 + second * 1_000, Ordering::Relaxed);
@@ -365,14 +358,14 @@ mod tests {
         };
         const YEAR_MS: u64 = 365 * 24 * 3_600_000;
         assert_eq!(after(0, 10_000_000), 10_000_000);
-        assert_eq!(after(1_000, 13_500_000), 13_500_000, "an hour is no leap");
+        assert_eq!(after(1_000, 13_500_000), 13_500_000, "a step of under an hour is accepted");
         assert_eq!(after(1_000, YEAR_MS), 13_501_000);
         assert_eq!(after(60_000, YEAR_MS + 60_000), 13_561_000);
-        assert_eq!(after(1_000, 13_562_000), 13_562_000, "it is right again");
+        assert_eq!(after(1_000, 13_562_000), 13_562_000, "the wall clock is correct again");
         assert_eq!(after(1_000, YEAR_MS), 13_563_000);
         assert_eq!(after(599_999, YEAR_MS + 599_999), 14_162_999);
         assert_eq!(after(1, YEAR_MS + 600_000), YEAR_MS + 600_000);
-        // It is no leap that the node was off.
+        // Downtime is not treated as a forward step.
         let clock = HybridClock::new(|| Ok(YEAR_MS), DRIFT_MAX_MS).with_monotonic(|| 77);
         clock.resume(HybridTime::from_millis(10_000_000));
         assert_eq!(clock.now().unwrap().millis(), YEAR_MS);
@@ -405,11 +398,11 @@ mod tests {
 
     #[derive(Debug, Clone)]
     enum Step {
-        /// The physical clock moves by so many milliseconds.
+        /// The wall clock moves by this many milliseconds.
         Physical(i64),
-        /// A stamp is drawn.
+        /// A timestamp is issued.
         Now,
-        /// A stamp so far from the physical clock comes in, with this counter.
+        /// A remote timestamp arrives, with this offset from the wall clock and this counter.
         Observe(i64, u16),
     }
 
@@ -417,7 +410,7 @@ mod tests {
         prop_oneof![
             (-100_000_i64..100_000).prop_map(Step::Physical),
             Just(Step::Now),
-            // A counter that is full at the bound is rightly an error.
+            // Avoid a full counter, which is correctly an error at the drift limit.
             (-2_000_i64..2_000, 0_u16..60_000).prop_map(|(ms, c)| Step::Observe(ms, c)),
         ]
     }

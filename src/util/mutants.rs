@@ -1,20 +1,19 @@
-//! Faults that can be planted, to see that the simulator finds them (`./sim --list-mutants`).
+//! Mutation testing: bugs that can be injected to check that the simulator finds them (`./sim --list-mutants`).
 //!
-//! Without the feature `mutants`, which no node is built with, none of them is there: [`injected`] is false when it is compiled.
+//! Nodes are built without the `mutants` feature. [`injected`] is then constant false, and the bugs are compiled out.
 
 macro_rules! mutants {
     ($($mutant:ident $name:literal $what:literal)*) => {
-        /// A fault.
+        /// An injectable bug.
         #[derive(Debug, Clone, Copy, PartialEq, Eq)]
         pub enum Mutant {
             $(#[doc = $what] $mutant,)*
         }
 
         impl Mutant {
-            /// All of them.
             pub const ALL: &[Mutant] = &[$(Mutant::$mutant,)*];
 
-            /// Its name, and what it does, in a few words.
+            /// The mutant's name and a short description.
             pub fn describe(self) -> (&'static str, &'static str) {
                 match self {
                     $(Mutant::$mutant => ($name, $what),)*
@@ -25,57 +24,57 @@ macro_rules! mutants {
 }
 
 mutants! {
-    LeaseCounter "lease-counter" "a lease is taken for over though it was renewed meanwhile"
-    LeaseHasty "lease-hasty" "who watches a lease allows for no drift of clocks and no time on the way"
-    Generation "generation" "a report about an older generation is taken"
-    Dedupe "dedupe" "an entry that comes twice takes effect twice"
-    OldBoot "old-boot" "an entry of a former life of a node is taken"
-    Quarantine "quarantine" "a released address is given away at once"
-    EarlyAnswer "early-answer" "a writer is told that it is done before it is committed"
-    UnknownIsRefused "unknown-is-refused" "an append of unknown outcome is said not to have been done"
-    AheadUnchecked "ahead-unchecked" "what was applied ahead is shown, whatever was committed"
-    StaleSync "stale-sync" "a barrier asks nobody"
-    SnapshotPart "snapshot-part" "a snapshot leaves the keys of repeated commands out"
-    TimeBack "time-back" "the cluster's time is that of the last entry"
-    OldMachine "old-machine" "a machine of an older generation is left alone"
-    RecordIgnored "record-ignored" "an agent does not look for what its former life has started"
-    DiskLeft "disk-left" "a disk that goes to another node is removed before it is there"
-    Successor "successor" "a machine is given up before its process has gone"
-    KeyForgotten "key-forgotten" "a command with a key is done as often as it is written"
-    VersionUnchecked "version-unchecked" "version= is taken for a wish"
-    StayMoved "stay-moved" "of a lost node all VMs are begun elsewhere, whether it is sure to have ended them or not"
-    PromiseKept "promise-kept" "memory stays promised to what does not run"
-    ApartIgnored "apart-ignored" "placement does not ask for anti-affinity"
-    PromiseLate "promise-late" "what is being started, or is to be moved somewhere, takes no room there yet"
-    DrainGoesOn "drain-goes-on" "a drain that was cancelled moves on"
-    FenceEarly "fence-early" "fences are told of a renewal when it is sent, and not when it is acknowledged"
-    FenceDeaf "fence-deaf" "a deadline that is over ends no machine"
-    VoteForgotten "vote-forgotten" "a node that is removed ends though Raft still counts its vote"
-    TenureKept "tenure-kept" "a lease that was over goes on as if it had not been"
-    JobAttempt "job-attempt" "what is reported of an older attempt of a job is taken, whoever says it"
-    JobGivenUp "job-given-up" "what is reported of an attempt that was given up for lost is taken"
-    JobLostAgain "job-lost-again" "a job that is lost is begun again, whether it may be or not"
-    JobRoomKept "job-room-kept" "what a job had of its node is never given back"
-    JobAfterFailed "job-after-failed" "a job that has failed counts as one that has succeeded for those that wait for it"
-    JobTooEarly "job-too-early" "at= is not looked at"
-    JobRetries "job-retries" "a job is tried again as often as it fails"
-    JobInputAgain "job-input-again" "who takes an attempt back gives it all that it is to read once more"
-    JobCancelForgotten "job-cancel-forgotten" "who takes an attempt back does not look whether it has been cancelled"
-    JobDeadline "job-deadline" "a deadline is not looked at any more once a job has a node"
-    JobFolderStays "job-folder-stays" "what is left of a job that is gone stays when its agent was away"
-    JobBegunAgain "job-begun-again" "who takes an attempt back that was not yet reported begins it anew"
-    JobTurn "job-turn" "priority= is not looked at"
-    JobGoesOn "job-goes-on" "an attempt that was given up for lost goes on"
-    QueueRunningMax "queue-running-max" "running-max= is not looked at"
-    QueueUserMax "queue-user-max" "per-user-max= is not looked at"
-    QueuePerSecond "queue-per-second" "per-second= is not looked at"
-    QueueWeight "queue-weight" "weight= is not looked at"
-    QueueBehind "queue-behind" "a queue that waits for room loses its place while others begin jobs elsewhere"
-    QueueFull "queue-full" "waiting-max= is not looked at"
-    QueueGoesOn "queue-goes-on" "a queue that is paused goes on"
-    RunTwice "run-twice" "what several nodes say to be due is made as often as they say it"
-    RunOverlap "run-overlap" "overlap=no is not looked at"
-    RunMissed "run-missed" "with missed=all one of several that are due is made"
+    LeaseCounter "lease-counter" "a lease is expired although it was renewed meanwhile"
+    LeaseHasty "lease-hasty" "lease expiry allows for neither clock drift nor network delay"
+    Generation "generation" "a report about an older generation is accepted"
+    Dedupe "dedupe" "a duplicate entry is applied twice"
+    OldBoot "old-boot" "an entry from a node's previous run is accepted"
+    Quarantine "quarantine" "a released address is reallocated at once"
+    EarlyAnswer "early-answer" "a write is acknowledged before it is committed"
+    UnknownIsRefused "unknown-is-refused" "an append with an unknown outcome is reported as not applied"
+    AheadUnchecked "ahead-unchecked" "speculatively applied state is published regardless of the committed entries"
+    StaleSync "stale-sync" "a read barrier contacts no other node"
+    SnapshotPart "snapshot-part" "a snapshot omits the idempotency keys"
+    TimeBack "time-back" "cluster time is the last entry's timestamp and can go backwards"
+    OldMachine "old-machine" "a VM process of an older generation is left running"
+    RecordIgnored "record-ignored" "an agent does not adopt the VMs that its previous run started"
+    DiskLeft "disk-left" "a disk that moves to another node is removed before it has arrived"
+    Successor "successor" "a VM is released before its process has exited"
+    KeyForgotten "key-forgotten" "a command with an idempotency key is applied every time it is written"
+    VersionUnchecked "version-unchecked" "version= is not enforced"
+    StayMoved "stay-moved" "all VMs of a lost node are restarted elsewhere, even those it may not have stopped"
+    PromiseKept "promise-kept" "memory stays allocated to VMs that are not running"
+    ApartIgnored "apart-ignored" "placement ignores anti-affinity"
+    PromiseLate "promise-late" "a VM that is starting or about to move reserves no capacity on its target"
+    DrainGoesOn "drain-goes-on" "a cancelled drain keeps moving VMs"
+    FenceEarly "fence-early" "fence deadlines are extended when a renewal is sent, not when it is acknowledged"
+    FenceDeaf "fence-deaf" "an expired fence deadline kills no VM"
+    VoteForgotten "vote-forgotten" "a removed node shuts down while it is still a Raft voter"
+    TenureKept "tenure-kept" "an expired lease resumes in the same epoch"
+    JobAttempt "job-attempt" "a report about an older attempt of a job is accepted from any node"
+    JobGivenUp "job-given-up" "a report about an attempt that was declared lost is accepted"
+    JobLostAgain "job-lost-again" "a lost job is restarted even if that is not allowed"
+    JobRoomKept "job-room-kept" "a job's reservation on its node is never released"
+    JobAfterFailed "job-after-failed" "a failed job counts as successful for the jobs that depend on it"
+    JobTooEarly "job-too-early" "at= is ignored"
+    JobRetries "job-retries" "a failed job is retried without limit"
+    JobInputAgain "job-input-again" "an adopted attempt is sent its whole input again"
+    JobCancelForgotten "job-cancel-forgotten" "an adopted attempt is not checked for cancellation"
+    JobDeadline "job-deadline" "a job's deadline is ignored once the job has a node"
+    JobFolderStays "job-folder-stays" "the files of a job deleted while its agent was down are not removed"
+    JobBegunAgain "job-begun-again" "an adopted attempt that was not yet reported is started again"
+    JobTurn "job-turn" "priority= is ignored"
+    JobGoesOn "job-goes-on" "an attempt that was declared lost keeps running"
+    QueueRunningMax "queue-running-max" "running-max= is ignored"
+    QueueUserMax "queue-user-max" "per-user-max= is ignored"
+    QueuePerSecond "queue-per-second" "per-second= is ignored"
+    QueueWeight "queue-weight" "weight= is ignored"
+    QueueBehind "queue-behind" "a queue that waits for capacity loses its turn while others start jobs elsewhere"
+    QueueFull "queue-full" "waiting-max= is ignored"
+    QueueGoesOn "queue-goes-on" "a paused queue keeps starting jobs"
+    RunTwice "run-twice" "a run that several nodes report as due is created once per report"
+    RunOverlap "run-overlap" "overlap=no is ignored"
+    RunMissed "run-missed" "with missed=all, only one of several due runs is created"
 }
 
 #[cfg(feature = "mutants")]
@@ -85,12 +84,12 @@ mod choice {
 
     static INJECTED: OnceLock<Mutant> = OnceLock::new();
 
-    /// Plants one in this process, for good. Of several, the first stays.
+    /// Injects a bug for the life of this process. Only the first call has an effect.
     pub fn inject(mutant: Mutant) {
         let _first = INJECTED.set(mutant);
     }
 
-    /// Is it there?
+    /// Whether `mutant` is the injected bug.
     pub fn injected(mutant: Mutant) -> bool {
         INJECTED.get() == Some(&mutant)
     }
@@ -99,7 +98,7 @@ mod choice {
 #[cfg(feature = "mutants")]
 pub use choice::{inject, injected};
 
-/// Is it there?
+/// Always false without the `mutants` feature.
 #[cfg(not(feature = "mutants"))]
 pub const fn planted(_mutant: Mutant) -> bool {
     false

@@ -1,9 +1,9 @@
-//! Supervision: every background task of the program hangs in one tree, is restarted when it ends or panics, and is given up, or
-//! ends the process, when that happens too often.
+//! Task supervisor, after Erlang/OTP's `one_for_one` supervisors. Every background task runs under it, and is restarted
+//! when it exits or panics.
 //!
-//! After Erlang/OTP's supervisors (one_for_one): a child has a restart policy and an intensity, so many restarts within a time.
-//! Beyond it the child is given up (one machine's actor harms no other) or the failure escalates: the process ends and is
-//! started again. It is crash-only; the guests don't notice.
+//! Each child has a restart policy and an intensity: a maximum number of restarts per time window. Beyond that, the
+//! child is given up, so that one VM's actor harms no other, or the failure escalates and the process exits to be
+//! restarted. The design is crash-only: guests keep running.
 
 use futures::FutureExt;
 use std::collections::{BTreeMap, VecDeque};
@@ -16,53 +16,50 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
-/// The most children of one supervisor: one a machine of a host, and some.
+/// The most children of one supervisor: one per VM on the host, with headroom.
 pub const CHILDREN_MAX: usize = 200_000;
-/// How long the children may take to end when they are told to, all together.
+/// The total time that the children get to stop.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
-/// The pause before a restart: a child that fails at once must not take a whole core.
+/// The delay before a restart, so that a child that fails immediately cannot occupy a core.
 const RESTART_DELAY: Duration = Duration::from_millis(50);
 
-/// When a child that has ended is started again.
+/// When a child is restarted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RestartMode {
-    /// Always: it is to run as long as the process does.
+    /// Always: the child should run as long as the process does.
     Permanent,
-    /// When it failed or panicked; a plain end is its end.
+    /// Only after an error or a panic.
     Transient,
 }
 
-/// What happens when a child is restarted too often.
+/// The action taken when a child exceeds its restart limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LimitAction {
-    /// The process is to end.
+    /// The process must exit.
     Escalate,
-    /// The child stays down, and the status says so.
+    /// The child stays down, and the status shows it.
     GiveUp,
 }
 
-/// How a child is kept.
+/// A child's restart policy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RestartPolicy {
-    /// When it is started again.
     pub mode: RestartMode,
-    /// So many restarts...
+    /// The most restarts allowed within `window`.
     pub restarts_max: usize,
-    /// ...within this time.
     pub window: Duration,
-    /// And beyond that.
     pub on_limit: LimitAction,
 }
 
 impl RestartPolicy {
-    /// For what the process can't do without.
+    /// For tasks that the process cannot run without.
     pub const VITAL: RestartPolicy = RestartPolicy {
         mode: RestartMode::Permanent,
         restarts_max: 5,
         window: Duration::from_secs(60),
         on_limit: LimitAction::Escalate,
     };
-    /// For the actor of one machine.
+    /// For the actor of one VM or job.
     pub const ACTOR: RestartPolicy = RestartPolicy {
         mode: RestartMode::Transient,
         restarts_max: 5,
@@ -71,12 +68,10 @@ impl RestartPolicy {
     };
 }
 
-/// How a child is doing.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ChildHealth {
-    /// It runs.
     Running,
-    /// It has been given up, for this reason.
+    /// Holds the last failure.
     GivenUp(String),
 }
 
@@ -93,21 +88,20 @@ struct SupervisorShared {
     children: Mutex<BTreeMap<Arc<str>, Child>>,
     escalated: watch::Sender<Option<String>>,
     stop: CancellationToken,
-    /// Of all children but those that end last.
+    /// Cancels all children except those in `last`.
     stop_first: CancellationToken,
     last: &'static [&'static str],
 }
 
-/// A supervisor; a clone is the same one. Its children end with [`Supervisor::stop`], or with the last clone.
+/// A handle to a supervisor. Its children stop on [`Supervisor::stop`], or when the last clone is dropped.
 #[derive(Debug, Clone)]
 pub struct Supervisor(Arc<SupervisorShared>);
 
-/// A supervisor as its children and what they share may hold it: it does not keep them alive.
+/// A handle that does not keep the children alive, for use by the children and their shared state.
 #[derive(Debug, Clone)]
 pub struct WeakSupervisor(Weak<SupervisorShared>);
 
 impl WeakSupervisor {
-    /// The supervisor; None once it is gone.
     pub fn upgrade(&self) -> Option<Supervisor> {
         self.0.upgrade().map(Supervisor)
     }
@@ -120,19 +114,18 @@ impl Default for Supervisor {
 }
 
 impl Supervisor {
-    /// One without children.
     pub fn new() -> Supervisor {
         Supervisor::with_last(&[])
     }
 
-    /// One whose children of these names go on until [`Supervisor::stop`], since others need them to end well.
+    /// Children with these names keep running until [`Supervisor::stop`], because the others need them to shut down
+    /// cleanly.
     pub fn with_last(last: &'static [&'static str]) -> Supervisor {
         let stop = CancellationToken::new();
         let (stop_first, escalated) = (stop.child_token(), watch::Sender::new(None));
         Supervisor(Arc::new(SupervisorShared { children: Mutex::default(), escalated, stop, stop_first, last }))
     }
 
-    /// For those whose life is the supervisor's to end.
     pub fn downgrade(&self) -> WeakSupervisor {
         WeakSupervisor(Arc::downgrade(&self.0))
     }
@@ -141,10 +134,9 @@ impl Supervisor {
         self.0.children.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Starts a child. `start` makes its future, anew for each restart; the token tells it to end.
+    /// Starts a child. `start` creates its future for each run, and the token signals it to stop.
     ///
-    /// # Errors
-    /// There is a child of that name, or there are too many.
+    /// Fails if the name is taken or there are too many children.
     pub fn start<F, R>(&self, name: &str, policy: RestartPolicy, start: F) -> Result<(), String>
     where
         F: Fn(CancellationToken) -> R + Send + Sync + 'static,
@@ -153,10 +145,7 @@ impl Supervisor {
         self.start_with_handler(name, policy, start, |_failure| std::future::ready(()))
     }
 
-    /// As [`Supervisor::start`]; when the child is given up, `on_give_up` is told its last failure.
-    ///
-    /// # Errors
-    /// As [`Supervisor::start`].
+    /// Like [`Supervisor::start`], but calls `on_give_up` with the last failure if the child is given up.
     pub fn start_with_handler<F, R, G, T>(
         &self,
         name: &str,
@@ -173,14 +162,14 @@ impl Supervisor {
         let name: Arc<str> = name.into();
         let mut children = self.children();
         if children.contains_key(&name) {
-            return Err(format!("the task {name} exists already"));
+            return Err(format!("the task {name} already exists"));
         }
         if children.len() >= CHILDREN_MAX {
-            return Err(format!("no capacity: {CHILDREN_MAX} tasks are the most"));
+            return Err(format!("no capacity: the limit is {CHILDREN_MAX} tasks"));
         }
         let child = Child { health: ChildHealth::Running, restarts: 0, last_failure: None, task: None };
         children.insert(name.clone(), child);
-        // A weak reference: a task must not keep the supervisor that owns it.
+        // A weak reference: a task must not keep its own supervisor alive.
         let runner = ChildRunner { name: name.clone(), shared: Arc::downgrade(&self.0), policy };
         let stop = if self.0.last.contains(&&*name) { &self.0.stop } else { &self.0.stop_first };
         let task = AbortOnDropHandle::new(tokio::spawn(runner.run(start, on_give_up, stop.child_token())));
@@ -190,7 +179,7 @@ impl Supervisor {
         Ok(())
     }
 
-    /// Takes a child that has been given up off the list. One that runs stays.
+    /// Removes a child that has been given up. A running child is not affected.
     pub fn forget(&self, name: &str) {
         let mut children = self.children();
         if children.get(name).is_some_and(|child| child.health != ChildHealth::Running) {
@@ -198,10 +187,10 @@ impl Supervisor {
         }
     }
 
-    /// Resolves, with the reason, when the process has to end.
+    /// Waits until a failure escalates, and returns the reason.
     pub async fn escalated(&self) -> String {
         let mut escalated = self.0.escalated.subscribe();
-        // What is looked at must not be held while waiting: it would bind whoever waits to one thread.
+        // Do not hold the watch guard across an await: the future would not be `Send`.
         let reason = match escalated.wait_for(Option::is_some).await {
             Ok(reason) => reason.clone(),
             Err(_ended) => None,
@@ -212,7 +201,8 @@ impl Supervisor {
         }
     }
 
-    /// One line a child that is alone in its kind (`KIND/NUMBER`), one line a kind else, and one for each that had trouble.
+    /// Status lines. Children named `KIND/NUMBER` are counted per kind, and listed only if they have failed. Every
+    /// other child gets its own line.
     pub fn status_lines(&self) -> Vec<String> {
         let children = self.children();
         let mut lines = Vec::new();
@@ -236,14 +226,15 @@ impl Supervisor {
         lines
     }
 
-    /// Tells all children to end, at once, and waits for them, all within bounded time.
+    /// Signals all children to stop, and waits for them up to [`STOP_TIMEOUT`].
     pub async fn stop(&self) {
         self.0.stop.cancel();
         let children = std::mem::take(&mut *self.children());
         Supervisor::join_children(children).await;
     }
 
-    /// The same of all that don't end last; no others begin any more.
+    /// Like [`Supervisor::stop`], but spares the children that stop last. Other children started after this are
+    /// cancelled at once.
     pub async fn stop_first(&self) {
         self.0.stop_first.cancel();
         let stopping = {
@@ -259,13 +250,13 @@ impl Supervisor {
     async fn join_children(children: BTreeMap<Arc<str>, Child>) {
         let deadline = Instant::now() + STOP_TIMEOUT;
         for task in children.into_values().filter_map(|child| child.task) {
-            // One that does not end in time is dropped, which aborts it.
+            // On timeout the handle is dropped, which aborts the task.
             let _ = tokio::time::timeout_at(deadline, task).await;
         }
     }
 }
 
-/// Keeps one child alive.
+/// Runs and restarts one child.
 struct ChildRunner {
     name: Arc<str>,
     shared: Weak<SupervisorShared>,
@@ -282,16 +273,16 @@ impl ChildRunner {
     {
         let mut restarts: VecDeque<Instant> = VecDeque::new();
         loop {
-            // Boxed: the future lives only as long as it runs, and panics inside making it are caught as well.
+            // Box the future so that it takes memory only while it runs. Panics while creating it are caught too.
             let result = AssertUnwindSafe(async { Box::pin(start(stop.clone())).await }).catch_unwind().await;
             let failure = match result {
                 _ if stop.is_cancelled() => return,
                 Ok(Ok(())) if self.policy.mode == RestartMode::Transient => return self.deregister(),
-                Ok(Ok(())) => "it ended by itself".to_owned(),
+                Ok(Ok(())) => "it exited unexpectedly".to_owned(),
                 Ok(Err(reason)) => reason,
                 Err(panic) => format!("it panicked: {}", panic_message(&*panic)),
             };
-            tracing::error!(task = %self.name, %failure, "a task has failed");
+            tracing::error!(task = %self.name, %failure, "task failed");
             let now = Instant::now();
             restarts.push_back(now);
             while restarts.front().is_some_and(|at| now.duration_since(*at) > self.policy.window) {
@@ -338,10 +329,9 @@ impl ChildRunner {
     }
 }
 
-/// What a panic said.
 fn panic_message(panic: &(dyn std::any::Any + Send)) -> String {
     let text = panic.downcast_ref::<&str>().copied().or_else(|| panic.downcast_ref::<String>().map(String::as_str));
-    text.unwrap_or("the trace has more").to_owned()
+    text.unwrap_or("see the daemon's log").to_owned()
 }
 
 #[cfg(test)]
@@ -350,7 +340,7 @@ mod tests {
     use std::sync::atomic::{AtomicU64, Ordering};
     use tokio::sync::Notify;
 
-    /// Fails in turn by panic and by error, `failures` times, then runs on and says so.
+    /// A child that fails `failures` times, alternating panics and errors, then notifies and keeps running.
     fn failing(
         failures: u64,
     ) -> (Arc<Notify>, impl Fn(CancellationToken) -> futures::future::BoxFuture<'static, Result<(), String>>) {
@@ -423,7 +413,7 @@ mod tests {
             .unwrap();
         assert!(tokio::time::timeout(Duration::from_secs(30 * 60), supervisor.escalated()).await.is_err());
         assert_eq!(count.load(Ordering::Relaxed), 51);
-        assert!(supervisor.status_lines().is_empty(), "it ended");
+        assert!(supervisor.status_lines().is_empty(), "the child has exited");
     }
 
     #[tokio::test(start_paused = true)]

@@ -1,4 +1,4 @@
-//! The engine over a log in memory: submitting, applying, recovering, and what it says when the log misbehaves.
+//! Engine tests on an in-memory log: submit, apply, recovery, and handling of log faults.
 
 use async_trait::async_trait;
 use blixard::engine::log::committed::{self, CommitReceiver};
@@ -16,7 +16,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Generous: nothing here should take long, whatever else the machine does.
+/// Long enough for a loaded host.
 const TEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 fn init() -> Vec<Command> {
@@ -46,7 +46,7 @@ async fn start(log: (MemoryLog, CommitReceiver), boot: u64) -> Engine {
     start_with(log, boot, EngineOptions { submit_timeout: TEST_TIMEOUT, ..EngineOptions::default() }).await.unwrap()
 }
 
-/// An engine with a cluster in it, and another handle of its log.
+/// An engine with a bootstrapped cluster, and a second handle to its log.
 async fn cluster() -> (Engine, MemoryLog) {
     let (log, committed) = MemoryLog::open();
     let engine = start((log.clone(), committed), 1).await;
@@ -117,7 +117,7 @@ async fn write_with_a_lost_reply_applies_once() {
         vec![AppendFault::LoseResponse],
         vec![AppendFault::LoseRequest],
         vec![AppendFault::LoseRequest, AppendFault::LoseResponse, AppendFault::LoseRequest],
-        // Once in doubt, "not done" is no answer for what was sent before.
+        // Once an append's outcome is unknown, a later `NotDone` does not cover the earlier attempt.
         vec![AppendFault::LoseRequest, AppendFault::Refuse(AppendError::NotDone("no leader".into()))],
     ] {
         let (engine, log) = cluster().await;
@@ -154,10 +154,10 @@ async fn timed_out_write_is_reported_unknown_and_never_applies_later() {
     let refusal = engine.submit(root(), user("ann")).await.unwrap_err();
     assert_eq!(refusal.code, Code::TimedOut);
     assert!(refusal.message.contains("1.1.2") && refusal.message.contains("/log"), "{refusal}");
-    // Behind it, and never sent.
+    // Queued behind the first write and never sent.
     let refusal = engine.submit(root(), user("bob")).await.unwrap_err();
     assert_eq!((refusal.code, refusal.message.contains("nothing was done")), (Code::Again, true), "{refusal}");
-    // Both may have been done elsewhere by now.
+    // Neither may take effect now: the clients may have repeated them elsewhere.
     let mut changes = engine.changes();
     tokio::time::timeout(TEST_TIMEOUT, changes.wait_for(|seq| *seq >= 2)).await.unwrap().unwrap();
     engine.submit(root(), user("cid")).await.unwrap();
@@ -193,7 +193,7 @@ async fn fatal_log_error_fails_the_engine() {
     assert_eq!(refusal.code, Code::Again);
 }
 
-/// What renewals of two other voters say is not what this node has: it is the one that has gone wrong.
+/// If the lease renewals of two other voters carry a different checksum, this node is the one that diverged.
 #[tokio::test(flavor = "multi_thread")]
 async fn diverged_node_stops() {
     let (engine, log) = cluster().await;
@@ -247,7 +247,7 @@ async fn restart_from_a_snapshot_after_compaction_gives_the_same_state() {
     let engine = start_with((log.clone(), committed), 1, options.clone()).await.unwrap();
     engine.submit(Principal::Agent, init()).await.unwrap();
     let mut n = 0;
-    // Until two snapshots have been made, and the log was cut behind the first.
+    // Write until two snapshots exist and the log has been compacted up to the first.
     while blixard::engine::log::Log::read(&log, 0, 1).await.is_ok() {
         engine.submit(root(), user(&format!("user{n}"))).await.unwrap();
         n += 1;
@@ -260,7 +260,7 @@ async fn restart_from_a_snapshot_after_compaction_gives_the_same_state() {
     engine.submit(root(), user("afterwards")).await.unwrap();
 }
 
-/// Else the log of a machine that is off at night would grow for ever.
+/// Otherwise the log of a host that is switched off every night would grow without bound.
 #[tokio::test(start_paused = true)]
 async fn frequently_restarted_node_still_compacts_its_log() {
     let mut log = MemoryLog::open();
@@ -275,7 +275,7 @@ async fn frequently_restarted_node_still_compacts_its_log() {
         let commands = if boot == 1 { init() } else { user(&format!("user{boot}")) };
         engine.submit(if boot == 1 { Principal::Agent } else { root() }, commands).await.unwrap();
         engine.submit(root(), user(&format!("other{boot}"))).await.unwrap();
-        // A snapshot that is under way is not waited for.
+        // Closing does not wait for a snapshot in progress.
         tokio::time::sleep(Duration::from_secs(1)).await;
         engine.close().await;
         log = handle.reopen();
@@ -286,7 +286,7 @@ async fn frequently_restarted_node_still_compacts_its_log() {
 async fn snapshot_is_taken_on_request() {
     let (engine, log) = cluster().await;
     engine.submit(root(), user("ann")).await.unwrap();
-    assert!(log.snapshot().await.unwrap().is_none(), "none is due for long");
+    assert!(log.snapshot().await.unwrap().is_none(), "no snapshot is due yet");
     engine.snapshot();
     engine.submit(root(), user("bob")).await.unwrap();
     let deadline = tokio::time::Instant::now() + TEST_TIMEOUT;
@@ -294,7 +294,7 @@ async fn snapshot_is_taken_on_request() {
         assert!(tokio::time::Instant::now() < deadline, "no snapshot was made");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
-    // The entry before was answered, and may still have been at work.
+    // The previous entry was acknowledged, but the applier may not have finished with it.
     let seq = log.snapshot().await.unwrap().unwrap().seq;
     assert!((2..=3).contains(&seq), "{seq}");
 }
@@ -370,7 +370,7 @@ async fn events_are_ordered_and_regenerated_by_replay() {
     assert!(all.iter().any(|event| event.seq == 2));
     assert_eq!(engine.events_after(2, 1000), Events::Some(vec![]));
     engine.close().await;
-    // Replayed from the log: the events are made again.
+    // Replay regenerates the events.
     let engine = start(log.reopen(), 2).await;
     assert_eq!(engine.events_after(0, 1000), Events::Some(all));
 }
@@ -439,11 +439,11 @@ async fn audit_log_records_user_command_and_result() {
     assert_eq!(engine.audit_after(2, 1).await.unwrap().lines, vec![third.clone()]);
 }
 
-/// The log of a member that has nothing yet: what the others have comes to it at a time, all at once.
+/// The log of an empty member, which receives all records at once at `arrives_at`.
 struct DelayedLog {
     source: MemoryLog,
     arrives_at: Instant,
-    /// Does it say that something is on its way?
+    /// Whether the log reports a transfer in progress.
     reports_progress: bool,
 }
 

@@ -1,7 +1,7 @@
-//! The attempts of jobs on all hosts, whether anybody looks after them or not.
+//! Ground truth for job attempts on all hosts, whether or not a daemon tracks them.
 //!
-//! Here it is known what was begun and what runs, whatever is reported. Nothing of it is taken from the adapter under test: when an attempt
-//! ends follows from what its submitter meant it to do.
+//! It records which attempts started and which are running, independently of any report. End times come from the
+//! submitter's intended behaviour, not from the adapter under test.
 
 use crate::joblog::JobRecord;
 use crate::world::World;
@@ -11,19 +11,18 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
 
-/// The variable by which a job is known again.
+/// The environment variable that identifies a job.
 pub const TOKEN: &str = "T";
 
-/// What a job does, as its submitter means it.
+/// A job's intended behaviour.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum JobBehaviour {
-    /// Ends after so many milliseconds with this code, and has printed this.
+    /// Prints `output` and exits with `code` after `after_ms`.
     Exit { after_ms: u64, code: u8, output: String },
-    /// Prints what it reads, until that ends.
+    /// Copies stdin to stdout until EOF.
     Copy,
 }
 
-/// An attempt that was begun.
 #[derive(Debug)]
 struct StartedAttempt {
     job: u64,
@@ -31,19 +30,19 @@ struct StartedAttempt {
     cpus: u32,
     memory_bytes: u64,
     copies: bool,
-    /// When it ends, by its host's boot-time clock, in microseconds, as far as that is known.
+    /// The end time on the host's boot clock, if known.
     ends_us: Option<u64>,
 }
 
-/// Of all hosts.
+/// The attempts of all hosts.
 #[derive(Default)]
 pub struct Attempts {
-    /// By the token of the job.
+    /// By job token.
     behaviours: BTreeMap<u64, JobBehaviour>,
     present: BTreeMap<(usize, PathBuf), StartedAttempt>,
-    /// By job: each attempt that was ever begun, and on which host.
+    /// By job: every attempt ever started, and its host.
     history: BTreeMap<u64, Vec<(u64, usize)>>,
-    /// Attempts that were begun.
+    /// The number of attempts started.
     pub starts: u64,
 }
 
@@ -51,13 +50,13 @@ fn boot_us(world: &World, host: usize) -> u64 {
     world.hosts[host].boot_us.load(Ordering::Relaxed)
 }
 
-/// The token among a job's variables.
+/// The token in a job's environment.
 pub fn token_in(env: &[(String, String)]) -> Option<u64> {
     env.iter().find(|(name, _)| name == TOKEN).and_then(|(_, value)| value.parse().ok())
 }
 
 impl Attempts {
-    /// Somebody means a job to do this.
+    /// Records a job's intended behaviour.
     pub fn set_behaviour(&mut self, token: u64, behaviour: JobBehaviour) {
         self.behaviours.insert(token, behaviour);
     }
@@ -66,7 +65,7 @@ impl Attempts {
         self.behaviours.get(&token)
     }
 
-    /// What runs now, in (host, job, attempt). What has fallen out of the log's sight is among it.
+    /// The running attempts as (host, job, attempt), including those that the log no longer tracks.
     pub fn running(&self, world: &World) -> Vec<(usize, u64, u64)> {
         let is_running =
             |host: usize, started: &StartedAttempt| started.ends_us.is_none_or(|ends| ends > boot_us(world, host));
@@ -74,7 +73,7 @@ impl Attempts {
         running.map(|((host, _), started)| (*host, started.job, started.attempt)).collect()
     }
 
-    /// An attempt begins on a host. `local_state`: what the host's own node showed when it said so.
+    /// Records the start of an attempt. `local_state` is the host's state when it decided to start it.
     pub fn record_start(
         &mut self,
         world: &World,
@@ -84,11 +83,11 @@ impl Attempts {
         local_state: &State,
     ) {
         let (job, attempt) = (spec.job, spec.attempt);
-        world.trace(format_args!("job {job} attempt {attempt} begins on node {}", host + 1));
+        world.trace(format_args!("job {job} attempt {attempt} starts on node {}", host + 1));
         self.starts += 1;
         match known {
             Some(known) => self.check_start(world, host, spec, known),
-            None => world.violation(format!("job {job} is begun, and the log has none")),
+            None => world.violation(format!("job {job} started but is not in the log")),
         }
         let wanted = local_state.job(blixard::engine::state::JobId(job)).is_some_and(|local_state| {
             local_state.is_active()
@@ -98,7 +97,7 @@ impl Attempts {
         });
         if !wanted {
             world.violation(format!(
-                "job {job} attempt {attempt} is begun on node {}, which shows that it should not be",
+                "job {job} attempt {attempt} started on node {}, whose state does not allow it",
                 host + 1
             ));
         }
@@ -107,10 +106,10 @@ impl Attempts {
         let behaviour = token_in(&spec.env).and_then(|token| self.behaviours.get(&token));
         let natural_end = match behaviour {
             Some(JobBehaviour::Exit { after_ms, .. }) => Some(ends(*after_ms)),
-            // What is to read nothing has read it all.
+            // Without input, the job sees EOF at once.
             Some(JobBehaviour::Copy) => (!spec.input).then_some(now),
             None => {
-                world.violation(format!("job {job} is begun, and nobody meant it to do anything"));
+                world.violation(format!("job {job} started but has no intended behaviour"));
                 None
             }
         };
@@ -122,17 +121,17 @@ impl Attempts {
         self.history.entry(job).or_default().push((attempt, host));
     }
 
-    /// Whether this attempt may begin, by what the log has said of the job.
+    /// Checks against the job's log history that this attempt may start.
     fn check_start(&self, world: &World, host: usize, spec: &AttemptSpec, known: &JobRecord) {
         let (job, attempt) = (spec.job, spec.attempt);
         let before = self.history.get(&job).map(Vec::as_slice).unwrap_or_default();
         let is_once = known.spec.retries == 0 && known.spec.on_lost == OnLost::Fail;
         if is_once && before.len() as u64 > known.retried {
-            world.violation(format!("job {job} is to run once at most, and is begun again: {before:?}"));
+            world.violation(format!("job {job} must run at most once but started again: {before:?}"));
         }
         if let Some((_, other)) = before.iter().find(|(number, _)| *number == attempt) {
             world.violation(format!(
-                "job {job} attempt {attempt} is begun twice: on nodes {} and {}",
+                "job {job} attempt {attempt} started twice: on nodes {} and {}",
                 other + 1,
                 host + 1
             ));
@@ -140,18 +139,22 @@ impl Attempts {
         for (other_host, _, number) in self.running(world).into_iter().filter(|(_, other, _)| *other == job) {
             if other_host == host || (known.spec.on_lost == OnLost::Fail && known.retried == 0) {
                 world.violation(format!(
-                    "job {job} attempt {attempt} is begun on node {} while attempt {number} runs on node {}",
+                    "job {job} attempt {attempt} started on node {} while attempt {number} runs on node {}",
                     host + 1,
                     other_host + 1
                 ));
             }
         }
         if known.assigned.get(&attempt) != Some(&NodeId(host as u64 + 1)) {
-            world.violation(format!("job {job} attempt {attempt} is begun on node {}: {:?}", host + 1, known.assigned));
+            world.violation(format!(
+                "job {job} attempt {attempt} started on node {}, but the assignments are {:?}",
+                host + 1,
+                known.assigned
+            ));
         }
     }
 
-    /// What of a host is taken by attempts that run and that the log knows to be there: CPUs and memory.
+    /// The CPUs and memory used on a host by running attempts that the log knows about.
     pub fn usage(&self, world: &World, host: usize, is_tracked: impl Fn(u64, u64) -> bool) -> (u64, u64) {
         let now = boot_us(world, host);
         let here = self
@@ -162,7 +165,7 @@ impl Attempts {
         known.fold((0, 0), |sum, (_, started)| (sum.0 + u64::from(started.cpus), sum.1 + started.memory_bytes))
     }
 
-    /// It ends now: it was told to, or has read all.
+    /// Ends the attempt now, because it was cancelled or reached EOF.
     pub fn end(&mut self, world: &World, host: usize, run_dir: &Path) {
         let now = boot_us(world, host);
         if let Some(started) = self.present.get_mut(&(host, run_dir.to_owned())) {
@@ -170,19 +173,18 @@ impl Attempts {
         }
     }
 
-    /// It reads no more: it ends if that is all that it does.
+    /// Closes the attempt's input, which ends a copying job.
     pub fn end_input(&mut self, world: &World, host: usize, run_dir: &Path) {
         if self.present.get(&(host, run_dir.to_owned())).is_some_and(|started| started.copies) {
             self.end(world, host, run_dir);
         }
     }
 
-    /// Nothing is left of it.
     pub fn remove(&mut self, host: usize, run_dir: &Path) {
         self.present.remove(&(host, run_dir.to_owned()));
     }
 
-    /// The host's power fails.
+    /// Drops all attempts of a host that lost power.
     pub fn power_off(&mut self, host: usize) {
         self.present.retain(|(at, _), _| *at != host);
     }

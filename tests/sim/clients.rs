@@ -1,4 +1,4 @@
-//! Clients: random work on files, and a record of what they were told.
+//! Simulated clients: random operations on the tree, with each outcome recorded in the history.
 
 use crate::history::{ClientOutcome, OperationId};
 use crate::linear::OperationKind;
@@ -11,20 +11,19 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-/// Machines beside the registers, at most: more make runs slower, not better.
+/// The maximum number of VMs besides the registers. More only slow the runs down.
 const VMS_MAX: usize = 8;
 
-/// One client.
 pub struct SimClient {
     pub world: Arc<World>,
     pub node: usize,
     pub tree: Client,
-    /// The newest version of each register that it has seen.
+    /// The newest version of each register that this client has seen.
     pub seen: BTreeMap<u64, u64>,
 }
 
 impl SimClient {
-    /// Until its node ends.
+    /// Runs until its node stops.
     pub async fn run(mut self) {
         loop {
             let pause = self.world.random().between(5, 330);
@@ -53,7 +52,7 @@ impl SimClient {
         self.world.history().has_capacity(register).then_some(register)
     }
 
-    /// Sets the value; `conditional`: only if nobody else has meanwhile.
+    /// Writes the register. With `conditional`, this is a compare-and-swap on the last seen version.
     async fn write_register(&mut self, conditional: bool) {
         let Some(register) = self.register() else { return };
         let version = self.seen.get(&register).copied().filter(|_| conditional);
@@ -68,12 +67,12 @@ impl SimClient {
         let call = self.world.history().call(register, operation);
         let result = self.tree.write(&format!("vms/{register}/ctl"), &text).await;
         self.write_returned(value, call, operation, &result);
-        // The tree that took a write shows it.
+        // Read-your-writes: the node that accepted a write must show it.
         let before = self.seen.get(&register).copied().unwrap_or(0);
         if let (Ok(()), Ok((_, version))) = (result, self.read_status(register).await) {
             self.check_monotonic(register, version);
             if version <= before {
-                self.world.violation(format!("node {} does not show what was written there: {text}", self.node + 1));
+                self.world.violation(format!("node {} does not show its own write: {text}", self.node + 1));
             }
         }
     }
@@ -98,13 +97,14 @@ impl SimClient {
         let field = |key: &str| {
             let mut lines = status.lines();
             let found = lines.find_map(|line| line.strip_prefix(key)?.strip_prefix(' '));
-            found.map(str::to_owned).ok_or_else(|| Refusal::fault(format!("a status has no {key}: {status}")))
+            found.map(str::to_owned).ok_or_else(|| Refusal::fault(format!("the status has no {key}: {status}")))
         };
-        let version = field("version")?.parse().map_err(|_| Refusal::fault("a version is a number"))?;
+        let version = field("version")?.parse().map_err(|_| Refusal::fault("the version is not a number"))?;
         Ok((duration::parse(&field("grace")?)?, version))
     }
 
-    /// `sync`: behind a barrier, and so part of the history. Else it is only seen whether what one tree shows goes back.
+    /// With `sync`, reads after a barrier and records the read in the history. Otherwise only checks that reads are
+    /// monotonic.
     async fn read_register(&mut self, sync: bool) {
         let Some(register) = self.register() else { return };
         if !sync {
@@ -167,13 +167,13 @@ impl SimClient {
         }
     }
 
-    /// What has a key is written once more, by whoever comes along, on whatever node: so it is done once, if it was not.
+    /// Retries a write that has an idempotency key, from any client on any node. It must take effect at most once.
     async fn retry_keyed_write(&mut self) {
         let last = self.world.history().resubmittable.pop();
         let Some((token, text)) = last else { return };
         let result = self.tree.request("vms/new", &text).await.map(drop);
         let outcome = ClientOutcome::from_response(&result, ClientOutcome::Done);
-        // That it is not done now says nothing of the first time.
+        // A refusal now reveals nothing about the first attempt.
         self.world
             .history()
             .record_outcome(token, if outcome == ClientOutcome::Refused { ClientOutcome::Unknown } else { outcome });
@@ -200,7 +200,7 @@ impl SimClient {
         self.world.history().record_outcome(token, ClientOutcome::from_response(&result, ClientOutcome::Unchanged));
     }
 
-    /// Nodes are emptied, and filled again.
+    /// Sends a random verb to a node, such as drain or undrain.
     async fn send_node_verb(&mut self) {
         let (node, verb) = {
             let mut random = self.world.random();

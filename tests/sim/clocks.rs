@@ -1,27 +1,26 @@
-//! The clocks of one host: they drift within what the leases allow for, the wall clock jumps and stands still, and the boot-time clock does
-//! not (by clock_gettime(2) it never does, not even over a suspend).
+//! The clocks of one simulated host. They drift within the lease's allowance. The wall clock also jumps and stops; the
+//! boot clock never does, even across a suspend (clock_gettime(2)).
 
 use crate::random::Random;
 use crate::world::{Host, START_MS};
 use std::sync::atomic::Ordering;
 
-/// Two clocks together differ by less than one part in a hundred, which is what the leases allow for.
+/// Keeps any two clocks within 1% of each other, which is the lease's drift allowance.
 const DRIFT_PPM: u64 = 4_900;
 
-/// See the module.
 #[derive(Debug)]
 pub struct HostClocks {
     rate_ppm: u64,
     wall_us: u64,
     boot_us: u64,
-    /// What the host's runtime has been given of the boot-time clock, in milliseconds.
+    /// The boot clock time already passed on to the host's runtime.
     reported_ms: u64,
     frozen_until: u64,
 }
 
 impl HostClocks {
     pub fn new(random: &mut Random) -> HostClocks {
-        // Wall clocks of a cluster are some hundred milliseconds apart.
+        // The wall clocks of a cluster are a few hundred milliseconds apart.
         let wall_us = START_MS * 1_000 + random.below(400_000);
         let mut clocks = HostClocks { rate_ppm: 1_000_000, wall_us, boot_us: 0, reported_ms: 0, frozen_until: 0 };
         if random.percent(70) {
@@ -30,7 +29,8 @@ impl HostClocks {
         clocks
     }
 
-    /// So much of the world's time has passed: what the host's own clock makes of it, in whole milliseconds.
+    /// Advances the clocks by `dt_ms` of simulated time. Returns the whole milliseconds that elapsed on the host's own
+    /// clock.
     pub fn advance(&mut self, now: u64, dt_ms: u64, host: &Host) -> u64 {
         let local_us = dt_ms * self.rate_ppm / 1_000;
         self.boot_us += local_us;

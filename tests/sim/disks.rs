@@ -1,4 +1,5 @@
-//! What is on the disks of all hosts. Of each it is known which machine has written to it last: none may begin with less than its VM has written.
+//! Ground truth for VM disks on all hosts. Each disk records its last writer, so that a VM starting from stale data is
+//! detected.
 
 use crate::steward::id_of;
 use crate::world::World;
@@ -17,20 +18,20 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Of all hosts.
+/// The disks of all hosts.
 #[derive(Default)]
 pub struct DiskModel {
-    /// What is on the disk of a VM on a host: the number of the last machine that could write to it; 0: nothing yet.
+    /// By host and VM: the serial number of the last VM process that could write to the disk, or 0 if none.
     last_writer: BTreeMap<(usize, u64), u64>,
-    /// The same of the disk that counts, since the VM has had it (see `DiskId::since`).
+    /// The same for the authoritative disk, by VM and `DiskId::since`.
     newest: BTreeMap<(u64, u64), u64>,
     launches: u64,
-    /// Disks that were brought to another host.
+    /// The number of disks copied to another host.
     pub moved: u64,
 }
 
 impl DiskModel {
-    /// A machine begins, and writes.
+    /// Records that a VM process starts and writes to its disk.
     fn record_start(&mut self, world: &World, host: usize, machine: &LaunchSpec) {
         if machine.disk.is_none() {
             return;
@@ -41,14 +42,16 @@ impl DiskModel {
         let reference = world.reference();
         let Some(vm) = reference.state.vm(VmId(machine.vm)) else { return };
         if vm.disk_node() != Some(id_of(host)) {
-            // It was overtaken meanwhile, and writes to what does not count any more.
+            // The start has been superseded, so it writes to a disk that is no longer authoritative.
             return;
         }
         let newest = self.newest.insert((machine.vm, vm.disk.since), self.launches);
         if vm.generation == machine.generation && newest.is_some() && newest != found {
             drop(reference);
             let (vm, node) = (machine.vm, host + 1);
-            world.violation(format!("vm {vm} begins on node {node} with {found:?}, and has written {newest:?}"));
+            world.violation(format!(
+                "vm {vm} starts on node {node} with disk contents {found:?}, but last wrote {newest:?}"
+            ));
         }
     }
 }
@@ -59,7 +62,7 @@ pub struct HostDisks {
     pub host: usize,
 }
 
-/// The folder of a VM's disk has its number.
+/// The VM id, which is the name of the disk's directory.
 fn vm_of(path: &Path) -> u64 {
     path.parent().and_then(|dir| dir.file_name()?.to_str()?.parse().ok()).unwrap_or_default()
 }
@@ -94,7 +97,7 @@ impl Disks for HostDisks {
     }
 }
 
-/// The way to the disks of other hosts: slow, and cut off now and then.
+/// Fetches disks from other hosts, with delays and occasional failures.
 pub fn disk_fetcher(world: &Arc<World>) -> OpenRemoteDisk {
     let world = world.clone();
     Arc::new(move |node, vm| {
@@ -115,7 +118,8 @@ pub fn disk_fetcher(world: &Arc<World>) -> OpenRemoteDisk {
                 if wanted.is_some_and(|disk| disk.from == node) {
                     world.violation(format!("the disk of vm {vm} is copied from node {node} while it runs there"));
                 }
-                // Who asks has not heard that the move was taken back. It gets what no machine has written, and none may begin with.
+                // The requester has not yet seen that the move was rolled back. Return a value that no VM has written,
+                // so that starting from it is a violation.
                 return Ok(Some(Bytes::copy_from_slice(&u64::MAX.to_le_bytes())));
             }
             Ok(world.disks().last_writer.get(&(host, vm.0)).map(|number| Bytes::copy_from_slice(&number.to_le_bytes())))
@@ -125,7 +129,7 @@ pub fn disk_fetcher(world: &Arc<World>) -> OpenRemoteDisk {
 }
 
 impl World {
-    /// A machine is about to begin on a host.
+    /// Called just before a VM process starts on a host.
     pub fn record_vm_start(&self, host: usize, machine: &LaunchSpec) {
         self.disks().record_start(self, host, machine);
     }

@@ -1,4 +1,4 @@
-//! Many seeds: each in a process of its own, as many at once as there are processors.
+//! The seed driver: runs each seed in its own process, one per CPU at a time.
 
 use crate::run::{Counts, Report};
 use blixard::util::mutants::Mutant;
@@ -8,29 +8,29 @@ use std::process::{Command, Output};
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-/// What a seed must have seen to count.
+/// The minimum activity for a seed to count.
 const COMMANDS_MIN: u64 = 200;
 const FAULTS_MIN: u64 = 3;
 const EXPIRIES_MIN: u64 = 1;
-/// Every so many seeds one is run twice, and must come to the same.
+/// One seed in this many is run twice to check determinism.
 const REPEAT_EVERY: u64 = 20;
-/// Seeds within which each planted fault has to be found.
+/// Each injected bug must be found within this many seeds.
 pub const MUTANT_SEEDS: u64 = 400;
-/// Seeds that have found something once: they come first. One a line, and what it was.
+/// Seeds that once found a bug, which run first. One per line, with a description.
 const REGRESSIONS: &str = include_str!("regressions.txt");
-/// For planted faults that few seeds find, one that did: a seed a line, and the fault's name.
+/// For injected bugs that few seeds find, a seed that did. One per line, with the bug's name.
 const KNOWN_MUTANT_SEEDS: &str = include_str!("finders.txt");
 
-/// The line by which a run tells its driver what came of it.
+/// The line with which a run reports its result to the driver.
 pub fn encode_report(report: &Report) -> Result<String, serde_json::Error> {
     serde_json::to_string(report)
 }
 
-/// What came of a seed, by its line.
+/// Parses a run's report from its output.
 fn parse_report(output: &Output) -> Report {
     serde_json::from_slice(&output.stdout).unwrap_or_else(|_| {
         let stderr = String::from_utf8_lossy(&output.stderr);
-        let violation = format!("it ended with {} and said nothing but: {}", output.status, stderr.trim());
+        let violation = format!("the run exited with {} and no report: {}", output.status, stderr.trim());
         Report { violations: vec![violation], ..Report::default() }
     })
 }
@@ -49,36 +49,36 @@ fn run_in_child(seed: u64, mutant: Option<Mutant>) -> io::Result<Report> {
     Ok(parse_report(&command.output()?))
 }
 
-/// As [`run_in_child`]; now and then it is run twice.
+/// Like [`run_in_child`], but runs some seeds twice and compares the results.
 fn run_checked(seed: u64, mutant: Option<Mutant>) -> io::Result<Report> {
     let mut report = run_in_child(seed, mutant)?;
     if seed.is_multiple_of(REPEAT_EVERY) {
         let again = run_in_child(seed, mutant)?;
         if again.hash != report.hash {
-            report.violations.push(format!("the same seed came to {} and to {}", report.hash, again.hash));
+            report.violations.push(format!("the same seed gave hashes {} and {}", report.hash, again.hash));
         }
     }
     Ok(report)
 }
 
-/// How many seeds are wanted, and how long may be taken.
+/// The number of seeds to run, and the time limit.
 #[derive(Debug, Clone, Copy)]
 pub struct SearchOptions {
     pub seeds: u64,
     pub first: u64,
     pub time_limit: Option<Duration>,
     pub mutant: Option<Mutant>,
-    /// No more after the first that fails.
+    /// Stop at the first failing seed.
     pub fail_fast: bool,
 }
 
-/// What came of many.
+/// The totals of many runs.
 #[derive(Debug, Default)]
 pub struct Summary {
     pub run: u64,
     pub counted: u64,
     pub counts: Counts,
-    /// Seeds that failed, and the first thing that was wrong with each.
+    /// The failed seeds, each with its first violation.
     pub failed: Vec<(u64, String)>,
 }
 
@@ -91,7 +91,7 @@ impl Summary {
     }
 }
 
-/// The seeds that lines begin with, each with the next word.
+/// The leading seed of each line, with the word that follows it.
 fn seeds_in(text: &str) -> impl Iterator<Item = (u64, &str)> {
     text.lines().filter_map(|line| {
         let mut words = line.split_whitespace();
@@ -99,8 +99,8 @@ fn seeds_in(text: &str) -> impl Iterator<Item = (u64, &str)> {
     })
 }
 
-/// The seeds that come first. Of those that have found a planted fault only such as the search would come to anyhow: they spare the way there, and
-/// one that finds nothing any more costs a run.
+/// The seeds to run first. For an injected bug, these are only the known seeds that the search would reach anyway: they
+/// save time, and a stale one costs just one run.
 fn priority_seeds(options: SearchOptions) -> VecDeque<u64> {
     let Some(mutant) = options.mutant else { return seeds_in(REGRESSIONS).map(|(seed, _)| seed).collect() };
     let searched = options.first..options.first.saturating_add(options.seeds);
@@ -109,7 +109,7 @@ fn priority_seeds(options: SearchOptions) -> VecDeque<u64> {
     finders.map(|(seed, _)| seed).collect()
 }
 
-/// Runs seeds until enough of them count, or the time is over.
+/// Runs seeds until enough of them count or time runs out.
 pub fn run_many(options: SearchOptions) -> io::Result<Summary> {
     let deadline = options.time_limit.map(|limit| Instant::now() + limit);
     let queue = Mutex::new((priority_seeds(options), options.first));
@@ -118,7 +118,7 @@ pub fn run_many(options: SearchOptions) -> io::Result<Summary> {
     let next = || {
         let done = lock();
         let enough = done.counted >= options.seeds || (options.fail_fast && !done.failed.is_empty());
-        // Seeds that don't count are not to go on for ever.
+        // Bound the number of runs in case too few seeds count.
         let enough = enough || done.run >= 3 * options.seeds + 20;
         if enough || deadline.is_some_and(|deadline| Instant::now() > deadline) {
             return None;

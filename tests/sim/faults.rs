@@ -1,44 +1,44 @@
-//! What goes wrong, and when. Each seed has some kinds of faults and not others: what is rare in a mixture of all is common in some.
+//! The fault schedule. Each seed enables a random subset of fault kinds (swarm testing), so that combinations that are
+//! rare in a full mix become common.
 
 use crate::machines::FaultRates;
 use crate::run::Simulation;
 use std::collections::BTreeMap;
 
-/// Kinds of faults.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum FaultKind {
-    /// A process is killed and begins again.
+    /// The daemon is killed and restarted.
     Crash,
-    /// The same in the midst of what it does.
+    /// The daemon is killed in the middle of an operation.
     CrashMidway,
     /// The host loses power.
     Reboot,
-    /// A process is stopped, and goes on as if nothing had been.
+    /// The daemon is frozen, then resumes.
     FreezeDaemon,
-    /// The same, and all that runs on its host with it.
+    /// The whole host is frozen, then resumes.
     FreezeHost,
-    /// Some nodes do not hear the others.
+    /// The network is partitioned.
     Partition,
-    /// One direction between two nodes is cut.
+    /// One direction of a link is cut.
     OneWay,
-    /// Whoever leads is alone.
+    /// The leader is isolated.
     IsolateLeader,
-    /// Another one leads.
+    /// Leadership changes.
     NewLeader,
-    /// One applies nothing for a while.
+    /// A node stops applying entries for a while.
     Lag,
-    /// One loses its store.
+    /// A node loses its store.
     LoseStore,
     /// Messages are lost.
     Loss,
-    /// Messages are slow.
+    /// Messages are delayed.
     Delay,
     WallJump,
     WallStops,
     Drift,
-    /// A machine crashes or powers off by itself.
+    /// A VM crashes or powers off by itself.
     VmExit,
-    /// A host's hypervisor fails, hangs and lies.
+    /// A host's hypervisor fails, hangs and reports false results.
     HypervisorFaults,
 }
 
@@ -63,7 +63,7 @@ const KINDS: &[FaultKind] = &[
     FaultKind::HypervisorFaults,
 ];
 
-/// The end of a fault that lasts.
+/// The recovery from a lasting fault.
 #[derive(Debug)]
 enum Recovery {
     Network,
@@ -71,13 +71,12 @@ enum Recovery {
     Hypervisor(usize),
 }
 
-/// See the module.
 pub struct FaultSchedule {
     kinds: Vec<FaultKind>,
     next_at: u64,
-    /// The longest pause between two faults, in milliseconds.
+    /// The longest pause between two faults.
     pause_max_ms: u64,
-    /// When some node is away for longer than a lease lasts.
+    /// The times at which a node goes down for longer than a lease.
     outages_at: Vec<u64>,
     recoveries: BTreeMap<(u64, u64), Recovery>,
     last_recovery_id: u64,
@@ -101,7 +100,7 @@ impl FaultSchedule {
         }
     }
 
-    /// What is due.
+    /// Runs the faults and recoveries that are due.
     pub fn step(&mut self, simulation: &mut Simulation) {
         let now = simulation.world.now();
         while let Some(entry) = self.recoveries.first_entry().filter(|entry| entry.key().0 <= now) {
@@ -133,17 +132,17 @@ impl FaultSchedule {
         self.recoveries.insert((at, self.last_recovery_id), recovery);
     }
 
-    /// A node is away for so long that its lease ends.
+    /// Takes a node down until its lease has expired.
     fn inject_outage(&mut self, simulation: &mut Simulation) {
         let world = simulation.world.clone();
         let (method, node, duration_ms) = {
             let mut random = world.random();
             (random.below(6), random.index(world.nodes), random.between(19_000, 26_000))
         };
-        // Mostly one that others have something to begin of.
+        // Prefer the node with the most fenced VMs, which the others must then restart.
         let fullest = world.vms().most_fenced().filter(|_| world.random().percent(70));
         let node = fullest.unwrap_or(node);
-        world.fault(format_args!("node {} is away for {duration_ms} ms, in way {method}", node + 1));
+        world.fault(format_args!("node {} is down for {duration_ms} ms, by method {method}", node + 1));
         match method {
             0 => simulation.kill(node, duration_ms),
             1 => simulation.freeze_daemon(node, duration_ms),

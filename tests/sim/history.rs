@@ -1,25 +1,25 @@
-//! What the clients did, and what they were told.
+//! Client history: the operations that clients issued and the responses they received.
 
 use crate::linear::{OPERATIONS_MAX, Operation, OperationKind, is_linearizable};
 use crate::reference::Effect;
 use blixard::text::{Code, Refusal};
 use std::collections::BTreeMap;
 
-/// What a client was told of a command.
+/// The outcome of a command as its client observed it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ClientOutcome {
-    /// It took effect.
+    /// The command took effect.
     Done,
-    /// It was so already, or it was asked for before.
+    /// The command was a no-op or a duplicate.
     Unchanged,
-    /// It took no effect and never will.
+    /// The command took no effect and never will.
     Refused,
-    /// Nothing that is certain, or nothing at all.
+    /// The response was inconclusive or never arrived.
     Unknown,
 }
 
 impl ClientOutcome {
-    /// What the answer to a write says of it; `on_success`: what an Ok means.
+    /// Classifies the response to a write. `on_success` is the outcome that `Ok` stands for.
     pub fn from_response(response: &Result<(), Refusal>, on_success: ClientOutcome) -> ClientOutcome {
         match response {
             Ok(()) => on_success,
@@ -32,28 +32,27 @@ impl ClientOutcome {
 #[derive(Debug)]
 struct Submitted {
     description: String,
-    /// It may be written again with its key.
+    /// Has an idempotency key, so it may be resubmitted.
     keyed: bool,
     outcome: ClientOutcome,
 }
 
-/// See the module.
 #[derive(Default)]
 pub struct History {
     clock: u64,
     registers: BTreeMap<u64, Vec<Operation>>,
-    /// (value, version) that each register began with.
+    /// The initial (value, version) of each register.
     initial: BTreeMap<u64, (u64, u64)>,
     commands: BTreeMap<u64, Submitted>,
     last_token: u64,
-    /// Commands with keys: each token and line of `vms/new`.
+    /// The token and `vms/new` line of each keyed command, for resubmission.
     pub resubmittable: Vec<(u64, String)>,
-    /// Writes that were answered.
+    /// Writes with a definite outcome.
     pub answered: u64,
     pub reads: u64,
 }
 
-/// Where an operation's end is to be noted.
+/// Identifies an operation in flight: (register, index in its history).
 pub type OperationId = (u64, usize);
 
 impl History {
@@ -62,13 +61,13 @@ impl History {
         self.clock
     }
 
-    /// A number that no other command has.
+    /// Returns a number that identifies one command.
     pub fn next_token(&mut self) -> u64 {
         self.last_token += 1;
         self.last_token
     }
 
-    /// An object is used as a register from now on.
+    /// Starts using an object as a register.
     pub fn add_register(&mut self, register: u64, value: u64, version: u64) {
         self.initial.insert(register, (value, version));
     }
@@ -77,12 +76,12 @@ impl History {
         self.initial.keys().copied().collect()
     }
 
-    /// Is there room for more of this register's history?
+    /// Whether this register's history can take another operation.
     pub fn has_capacity(&self, register: u64) -> bool {
         self.registers.get(&register).is_none_or(|history| history.len() < OPERATIONS_MAX)
     }
 
-    /// An operation on a register begins.
+    /// Records the invocation of an operation on a register.
     pub fn call(&mut self, register: u64, kind: OperationKind) -> OperationId {
         let called = self.tick();
         let history = self.registers.entry(register).or_default();
@@ -90,13 +89,13 @@ impl History {
         (register, history.len() - 1)
     }
 
-    /// It ended, and this is what it was; None: it did nothing, and never will.
+    /// Records the completion of an operation. `None` means that it had no effect and never will.
     pub fn returned(&mut self, (register, index): OperationId, kind: Option<OperationKind>) {
         let now = self.tick();
         if let Some(operation) = self.registers.get_mut(&register).and_then(|history| history.get_mut(index)) {
             match kind {
                 Some(kind) => (operation.kind, operation.returned) = (kind, Some(now)),
-                // A swap that is known not to have been done and may always be: no demand on the order.
+                // Replace it with a swap that can never match, which does not constrain the order.
                 None => {
                     (operation.kind, operation.called) =
                         (OperationKind::Swap { version: u64::MAX, value: 0, done: None }, now)
@@ -105,12 +104,12 @@ impl History {
         }
     }
 
-    /// A command is written.
+    /// Records the submission of a command.
     pub fn submit(&mut self, token: u64, description: String, keyed: bool) {
         self.commands.entry(token).or_insert(Submitted { description, keyed, outcome: ClientOutcome::Unknown });
     }
 
-    /// What its writer was told. Of one that was written again with its key, that it was done counts most.
+    /// Records the outcome that the client saw. For a keyed command, a success is never overwritten by a later retry.
     pub fn record_outcome(&mut self, token: u64, outcome: ClientOutcome) {
         self.answered += u64::from(outcome != ClientOutcome::Unknown);
         if let Some(command) = self.commands.get_mut(&token)
@@ -120,7 +119,7 @@ impl History {
         }
     }
 
-    /// What was said and what has happened must be the same; one sentence each for what is not.
+    /// Compares the observed outcomes with the actual effects. Returns one message per mismatch.
     pub fn check(&self, effects: &BTreeMap<u64, Effect>) -> Vec<String> {
         let mut violations = Vec::new();
         let none = Effect::default();

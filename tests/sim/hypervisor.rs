@@ -1,4 +1,5 @@
-//! The hypervisor and the processes of one host, as its agent has them: they fail, hang and lie as the host is in the mood for.
+//! Simulated hypervisor and process table of one host. Calls fail, hang or return false results at the host's current
+//! fault rates.
 
 use crate::machines::{VmProcess, boot_id, power_off};
 use crate::world::World;
@@ -14,14 +15,13 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{broadcast, mpsc};
 
-/// One host's hypervisor and processes.
 #[derive(Clone)]
 pub struct SimHypervisor {
     pub world: Arc<World>,
     pub host: usize,
 }
 
-/// How late whoever watches a machine may hear of its end.
+/// The longest delay before a watcher learns that a VM has exited.
 const EXIT_REPORT_DELAY_MAX: Duration = Duration::from_secs(20);
 
 fn failed(operation: &str) -> HypervisorError {
@@ -29,7 +29,7 @@ fn failed(operation: &str) -> HypervisorError {
 }
 
 impl SimHypervisor {
-    /// A call, as the host is in the mood for it. `false_result` is what is said when nothing was done.
+    /// Runs a call with fault injection. `false_result` is the false result to return without performing the call.
     async fn call<T>(
         &self,
         operation: &str,
@@ -85,7 +85,7 @@ impl Processes for SimHypervisor {
             let _ = status.wait_for(|status| status.gone).await;
             Ok(())
         };
-        // What says that a process is gone says the truth: nothing could be built on less.
+        // Never report falsely that a process is gone: the agent has to be able to rely on that.
         self.call("ending a process", None, ending).await.map_err(|error| HostError(error.to_string()))
     }
 
@@ -124,7 +124,7 @@ impl Hypervisor for SimHypervisor {
                 self.world.record_vm_start(self.host, machine);
             }
             let process = launched.ok_or(HypervisorError::NoLease)?;
-            // It can be cut off here: there is a process, and nothing says so.
+            // Cancellation point: the process exists but is not recorded yet.
             self.world.yield_randomly().await;
             if let Err(error) = spawned(&process.record) {
                 self.kill(process.record.pid);
@@ -155,7 +155,7 @@ impl Hypervisor for SimHypervisor {
     }
 }
 
-/// A machine as its agent holds it.
+/// The agent's handle to a VM.
 struct VmHandle {
     process: Arc<VmProcess>,
     host: SimHypervisor,
@@ -224,7 +224,7 @@ impl Instance for VmHandle {
                 status.wait_for(|status| status.exit.is_some()).await.ok().and_then(|status| status.exit.clone());
             exit_status.unwrap_or(VmExit::Killed)
         };
-        // The kernel says that a process has ended; if that never came, nothing could be built on it. It may come late.
+        // The kernel always reports a process exit, and the agent relies on that. The report may be late.
         let late = async {
             let exit = exit_status().await;
             tokio::time::sleep(EXIT_REPORT_DELAY_MAX).await;
@@ -232,7 +232,7 @@ impl Instance for VmHandle {
         };
         let false_result = VmExit::Crashed("it says so; start it".to_owned());
         tokio::select! {
-            // Who watches has no other word for what it can't see.
+            // `exited` cannot return an error, so a failed watch is reported as a kill.
             exit = self.host.call("watching", Some(false_result), async { Ok(exit_status().await) }) => exit.unwrap_or(VmExit::Killed),
             exit = late => exit,
         }

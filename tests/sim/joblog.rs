@@ -1,5 +1,5 @@
-//! What the log says of jobs, entry by entry, in the plainest words and by nothing that the code under test has counted: when a job may have a
-//! node, why it ended, that it stays ended.
+//! Oracle for jobs. Checks each log entry, without using any bookkeeping of the code under test: when a job may be
+//! assigned, why it ended, and that it stays ended.
 
 use crate::attempts::{Attempts, JobBehaviour, token_in};
 use crate::queuelog::QueueOracle;
@@ -10,39 +10,40 @@ use blixard::engine::state::{
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-/// As the documentation has it: one that was lost so often is dead.
+/// The documented limit: a job with more lost attempts is dead.
 const LOSSES_MAX: u64 = 10;
 
-/// So much waiting counts as a level of priority.
+/// Priority aging: waiting this long is worth one priority level.
 const AGING_STEP_MS: u64 = 60_000;
-/// Of more jobs in a queue some are passed over for once: it looks at 64 in a go, and goes on behind them with the next one.
+/// Ordering is only checked in queues with at most this many jobs. The scheduler scans 64 jobs per pass and resumes
+/// after them, so in a longer queue it may skip some for one pass.
 const ORDER_CHECK_JOBS_MAX: usize = 32;
 
-/// What is known of a job, whether it still is or not.
+/// The oracle's record of a job. It is kept after the job is removed.
 #[derive(Debug, Clone)]
 pub struct JobRecord {
     pub spec: JobSpec,
-    /// How often it was begun anew by its user.
+    /// How often a user retried the job.
     pub retried: u64,
-    /// Where each attempt was given to.
+    /// The node of each attempt.
     pub assigned: BTreeMap<u64, NodeId>,
-    /// Its ends: the entry, when, and how.
+    /// Each time the job ended: (entry, time in ms, final state).
     pub ends: Vec<(u64, u64, JobState)>,
-    /// Was it ever told to be cancelled?
+    /// Whether cancellation was requested.
     pub cancelled: bool,
-    /// What its input is, and whether that is all.
+    /// The input so far, and whether it is closed.
     pub input: Vec<u8>,
     pub closed: bool,
     pub removed: bool,
-    /// Attempts that failed, and that were lost, since it was begun anew.
+    /// Failed and lost attempts since the last user retry.
     failures: u64,
     losses: u64,
-    /// Attempts in that time.
+    /// Attempts since the last user retry.
     tries: u64,
-    /// The pause after its last attempt ends between these.
+    /// The backoff after the last attempt ends between these two times.
     not_before_ms: u64,
     backoff_until_ms: u64,
-    /// Since which entry it is ready, or was when it got its node, and since when, in milliseconds of the cluster's time.
+    /// When the job last became ready: (entry, cluster time in ms).
     ready: (u64, u64),
 }
 
@@ -73,11 +74,10 @@ impl JobRecord {
     }
 }
 
-/// See the module.
 #[derive(Default)]
 pub struct JobOracle {
     records: BTreeMap<u64, JobRecord>,
-    /// Attempts that were given to a node.
+    /// Attempts that were assigned to a node.
     pub assigned: u64,
     pub ended: u64,
     pub lost: u64,
@@ -89,7 +89,7 @@ fn is_open(node: &Node) -> bool {
     node.up && !node.lease.expired && node.schedule == NodeScheduleState::Open
 }
 
-/// Why a job should not be on this node, whatever room there is.
+/// The reason why a job must not run on this node, ignoring capacity.
 fn unfit_reason(spec: &JobSpec, node: &Node) -> Option<String> {
     if !is_open(node) {
         return Some("it takes none".to_owned());
@@ -103,12 +103,12 @@ fn unfit_reason(spec: &JobSpec, node: &Node) -> Option<String> {
     spec.need.iter().find(|label| !node.labels.contains(label)).map(|label| format!("it has no label {label}"))
 }
 
-/// Memory that a job takes of its node: its folder lies there, too.
+/// The node memory that a job uses, including its working directory.
 fn memory_of(spec: &JobSpec) -> u64 {
     spec.memory_bytes + spec.disk_bytes
 }
 
-/// CPUs and memory of a node that jobs have.
+/// The CPUs and memory that active jobs use on a node.
 pub fn used_by_jobs(state: &State, id: NodeId) -> (u64, u64) {
     let active = state.jobs().filter(|job| job.is_active() && job.node == Some(id));
     active.fold((0, 0), |sum, job| (sum.0 + u64::from(job.spec.cpus), sum.1 + memory_of(&job.spec)))
@@ -121,7 +121,7 @@ fn reports_on(entry: &Entry, id: JobId) -> impl Iterator<Item = &JobReport> {
     })
 }
 
-/// Is it, which had ended, to begin anew: by itself, or as one of the dead of its queue?
+/// Whether the entry retries this finished job, directly or through its queue.
 fn is_retried(entry: &Entry, old: &Job) -> bool {
     let of_queue = |command: &Command| matches!(command, Command::Queue { name, verb: QueueVerb::Retry } if **name == *old.spec.queue);
     let has_retry = |job| has_verb(entry, job, &JobVerb::Retry);
@@ -129,7 +129,7 @@ fn is_retried(entry: &Entry, old: &Job) -> bool {
     has_retry(old.id) || old.members().any(has_retry) || ((old.is_dead_letter() || is_array) && of_queue)
 }
 
-/// Do these two fit on the same nodes, whatever else is there?
+/// Whether both jobs have the same constraints and size, and so fit on the same nodes.
 pub fn same_class(a: &JobSpec, b: &JobSpec) -> bool {
     (&a.need, &a.node) == (&b.need, &b.node)
         && (a.cpus, a.memory_bytes, a.disk_bytes) == (b.cpus, b.memory_bytes, b.disk_bytes)
@@ -151,7 +151,8 @@ impl JobOracle {
         self.records.iter().map(|(id, record)| (*id, record))
     }
 
-    /// An entry has led from one state to the next: what is wrong with what it says of jobs. `replies`: None, it was refused.
+    /// Checks the effect of one entry on jobs and returns the violations. `replies` is `None` if the entry was
+    /// rejected.
     pub fn check_entry(
         &mut self,
         before: &State,
@@ -188,7 +189,7 @@ impl JobOracle {
         violations
     }
 
-    /// What is said to a queue is said to its jobs: to those that wait in it, or to its dead ones.
+    /// Applies a queue verb to the queue's jobs: purge to the ready ones, retry to the dead ones.
     fn on_queue_verb(&mut self, before: &State, after: &State, name: &str, verb: QueueVerb) {
         for job in before.jobs().filter(|job| job.spec.queue.as_ref() == name) {
             let Some(record) = self.records.get_mut(&job.id.0) else { continue };
@@ -201,7 +202,7 @@ impl JobOracle {
         }
     }
 
-    /// A command that was taken.
+    /// Records an accepted command.
     fn on_command(
         &mut self,
         before: &State,
@@ -265,7 +266,7 @@ impl JobOracle {
         attempts: &Attempts,
         violations: &mut Vec<String>,
     ) {
-        // What a schedule makes is as the schedule is, but for that.
+        // A scheduled run has the spec of its parent, without the schedule.
         let of = new.run_of.filter(|_| old.is_none()).and_then(|of| self.records.get(&of.0));
         if let Some(run) = of.map(|of| JobRecord::new(JobSpec { schedule: None, ..of.spec.clone() })) {
             self.records.insert(new.id.0, run);
@@ -297,7 +298,7 @@ impl JobOracle {
             let count = if failed { &mut record.failures } else { &mut record.losses };
             *count += 1;
             let doubled = record.spec.backoff_ms.saturating_mul(1 << (*count - 1).min(20)).min(600_000);
-            // Up to a quarter longer, by chance.
+            // Jitter adds up to a quarter.
             (record.not_before_ms, record.backoff_until_ms) = (now + doubled, now + doubled + doubled / 4);
             self.lost += u64::from(!failed && new.state != JobState::Succeeded);
             if !failed && !returned && record.spec.on_lost == OnLost::Fail && !new.state.is_final() {
@@ -328,7 +329,7 @@ impl JobOracle {
         }
     }
 
-    /// It was given to a node.
+    /// Checks the assignment of a job to a node.
     fn on_assigned(&mut self, after: &State, job: &Job, violations: &mut Vec<String>) {
         let (id, now) = (job.id, after.now().millis());
         let Some(node) = job.node else {
@@ -337,7 +338,7 @@ impl JobOracle {
         };
         self.assigned += 1;
         let unmet: Vec<JobId> = {
-            // Whoever asks for it once more asks for it however those have ended.
+            // A user retry ignores how the dependencies ended.
             let any_end = job.spec.when == DependencyCondition::AnyEnd
                 || self.records.get(&id.0).is_some_and(|record| record.retried > 0);
             let ok = |(_, _, state): &(u64, u64, JobState)| any_end || *state == JobState::Succeeded;
@@ -372,8 +373,9 @@ impl JobOracle {
         }
     }
 
-    /// One that went before another one of the same wishes, which is still ready: that one has a higher priority, and has not come so much later
-    /// that waiting makes up for it; or it has the same, and came earlier. Whoever runs as many as a user may lets others go first.
+    /// Checks that the job did not overtake a ready job of the same class. The other job goes first if it has a higher
+    /// priority that aging does not offset, or the same priority and became ready earlier. Jobs of a user who is at the
+    /// per-user limit may be overtaken.
     fn check_order(&self, after: &State, job: &Job, queues: &QueueOracle) -> Option<String> {
         let same = |other: &Job| {
             let is_same = other.spec.queue == job.spec.queue && same_class(&other.spec, &job.spec);
@@ -396,7 +398,8 @@ impl JobOracle {
         Some(format!("job {} has a node before job {}, whose turn it was", job.id, first.id))
     }
 
-    /// Jobs whose time has come and that have not ended, though there is a node for them or they have one; or whose time to go has come.
+    /// Finds a job that has not settled: it is due and unfinished although it has or could have a node, or it has
+    /// outlived its retention time.
     pub fn unsettled(
         &self,
         state: &State,
@@ -412,11 +415,11 @@ impl JobOracle {
             let record = self.records.get(&job.id.0)?;
             match job.state {
                 JobState::Pending if job.spec.after.iter().any(|on| waiting.contains(on)) => {}
-                // The cluster's time stands still when most clocks were set back.
+                // Cluster time stalls when a majority of the clocks were set back.
                 JobState::Pending if record.backoff_until_ms.max(record.spec.at_ms.unwrap_or(0)) > now => {}
                 JobState::Assigned | JobState::Running if record.spec.deadline_ms.is_some_and(|at| at > now) => {}
                 JobState::Ready if queues.is_rate_limited(state, &job.spec.queue) => {}
-                // Those that run are looked at themselves: they may go on until a deadline that is far.
+                // The running jobs are checked separately: they may run until a distant deadline.
                 JobState::Ready if queues.is_at_running_limit(state, job) => {}
                 JobState::Ready => {
                     let fits = |node: &&Node| {
@@ -442,7 +445,7 @@ impl JobOracle {
     }
 }
 
-/// Why a job should not have ended as it has.
+/// Checks that the job had a reason to end in this state.
 fn check_final_state(record: &JobRecord, entry: &Entry, job: &Job, now: u64) -> Option<String> {
     let reported = |wanted: fn(&JobReport) -> bool| reports_on(entry, job.id).any(wanted);
     let late = record.spec.deadline_ms.is_some_and(|deadline| deadline <= now);
@@ -458,7 +461,7 @@ fn check_final_state(record: &JobRecord, entry: &Entry, job: &Job, now: u64) -> 
     (!justified).then(|| format!("job {} is {}, for no reason: {record:?}", job.id, job.state))
 }
 
-/// An attempt ended in a way in which it can't.
+/// Checks that the exit of an attempt is possible for its command.
 fn check_exit(record: &JobRecord, job: &Job, how: ExitKind, attempts: &Attempts) -> Option<String> {
     let behavior = token_in(&record.spec.env).and_then(|token| attempts.behaviour(token))?;
     let code = match behavior {

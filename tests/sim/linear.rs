@@ -1,30 +1,29 @@
-//! Is a history linearizable? Wing and Gong's search with Lowe's memory of what was tried (2017), for one object.
+//! Linearizability checker for one object: Wing and Gong's search with Lowe's memoization (2017).
 //!
-//! The object is a register with a version: each write adds one to it. An operation of unknown outcome may have taken effect at any time
-//! after its call, or never.
+//! The object is a register whose version increases by one with each write. An operation with an unknown outcome may
+//! have taken effect at any time after its invocation, or never.
 
 use std::collections::HashSet;
 
-/// More than any history of one register has.
+/// The longest history of one register. The search keeps sets of operations in a `u128`.
 pub const OPERATIONS_MAX: usize = 128;
-/// A search that has tried so many states is given up: nothing is said of that history.
+/// After this many states the search gives up and accepts the history.
 const STATES_MAX: usize = 2_000_000;
 
-/// What was done, and seen.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum OperationKind {
     Write(u64),
-    /// Only if the version is this. Some(false): it was not.
+    /// Compare-and-swap on the version. `done` is `Some(false)` if the version did not match.
     Swap {
         version: u64,
         value: u64,
         done: Option<bool>,
     },
-    /// It saw (value, version).
+    /// The (value, version) that was read.
     Read(u64, u64),
 }
 
-/// An operation and its time, counted in events. `returned` is None if it is not known what became of it.
+/// An operation with its logical invocation and response times. `returned` is `None` if the outcome is unknown.
 #[derive(Debug, Clone, Copy)]
 pub struct Operation {
     pub called: u64,
@@ -34,7 +33,7 @@ pub struct Operation {
 
 type Register = (u64, u64);
 
-/// The register after the operation; None: it can't have been so.
+/// The register after the operation, or `None` if the operation is impossible in this state.
 fn apply((value, version): Register, operation: &Operation) -> Option<Register> {
     match operation.kind {
         OperationKind::Write(new) => Some((new, version + 1)),
@@ -47,13 +46,13 @@ fn apply((value, version): Register, operation: &Operation) -> Option<Register> 
     }
 }
 
-/// Is there an order that explains all of it?
+/// Whether some sequential order explains the whole history.
 pub fn is_linearizable(initial: Register, history: &[Operation]) -> bool {
-    assert!(history.len() <= OPERATIONS_MAX, "a history that is too long is not looked at");
+    assert!(history.len() <= OPERATIONS_MAX, "the history is too long to check");
     let completed: u128 =
         history.iter().enumerate().filter(|(_, op)| op.returned.is_some()).map(|(at, _)| 1 << at).sum();
     let (mut visited, mut stack) = (HashSet::new(), vec![(0_u128, initial)]);
-    // Writes of unknown outcome that nobody has seen differ in nothing but when they were called.
+    // Unobserved writes with an unknown outcome differ only in invocation time, so only the first is tried.
     let is_seen =
         |value: u64| history.iter().any(|op| matches!(op.kind, OperationKind::Read(seen, _) if seen == value));
     let unseen: u128 = (0..history.len())
@@ -68,7 +67,7 @@ pub fn is_linearizable(initial: Register, history: &[Operation]) -> bool {
             return true;
         }
         let first_unseen = (unseen & !done).trailing_zeros() as usize;
-        // Whatever returned before another one was called comes before it.
+        // An operation that returned before another was invoked must be ordered before it.
         let open = |at: &usize| done & (1 << at) == 0;
         let first_return = (0..history.len()).filter(open).filter_map(|at| history[at].returned).min();
         for at in (0..history.len()).filter(open) {
@@ -79,7 +78,7 @@ pub fn is_linearizable(initial: Register, history: &[Operation]) -> bool {
                 continue;
             }
             if let Some(next) = apply(register, &history[at])
-                // What may never have been done need not be done without effect.
+                // Skip an operation with an unknown outcome if it would change nothing.
                 && (next != register || history[at].returned.is_some())
                 && visited.insert((done | 1 << at, next))
             {
@@ -90,7 +89,7 @@ pub fn is_linearizable(initial: Register, history: &[Operation]) -> bool {
     false
 }
 
-/// That the checker itself sees what it is to see.
+/// Tests the checker on known good and bad histories.
 pub fn self_test() -> Result<(), String> {
     let op = |called, returned, kind| Operation { called, returned: Some(returned), kind };
     let lost = Operation { called: 1, returned: None, kind: OperationKind::Write(7) };
@@ -112,7 +111,7 @@ pub fn self_test() -> Result<(), String> {
     for (histories, expected) in [(good, true), (bad, false)] {
         for history in histories {
             if is_linearizable((0, 0), history) != expected {
-                return Err(format!("the checker says the wrong thing of {history:?}"));
+                return Err(format!("the linearizability checker gives the wrong verdict for {history:?}"));
             }
         }
     }

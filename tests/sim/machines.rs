@@ -1,7 +1,7 @@
-//! The machines of all hosts, whether anybody looks after them or not.
+//! The VM processes of all hosts, whether or not an agent manages them.
 //!
-//! Here it is known what runs, whatever is reported: two processes of one VM, anywhere, at once, are a violation; so are two processes with
-//! one address.
+//! This is the ground truth, independent of any report. Two simultaneous processes of one VM, or with one address, are
+//! a violation.
 
 use crate::world::World;
 use blixard::engine::host::BootClock;
@@ -14,34 +14,32 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use tokio::sync::watch;
 
-/// Memory of a host in bytes, as a rule: room for some machines, not for all.
+/// The default memory of a host: enough for some of the VMs, but not for all.
 pub const MEMORY_BYTES: u64 = 2 << 30;
 
-/// What becomes of calls on a host, in hundredths: the rest is as it should be.
+/// The probability of each fault for calls on a host, in percent. All other calls behave normally.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct FaultRates {
-    /// Says that it failed, and nothing was done.
+    /// Returns an error and has no effect.
     pub fails: u64,
-    /// Does it, and says that it failed.
+    /// Takes effect but returns an error.
     pub fails_after_effect: u64,
-    /// Never answers.
+    /// Never returns.
     pub hangs: u64,
-    /// Says that it is done, and nothing was.
+    /// Returns success but has no effect.
     pub false_success: u64,
     /// Takes up to ten seconds.
     pub slow: u64,
 }
 
-/// How a machine is.
 #[derive(Debug, Clone, Default)]
 pub struct ProcessStatus {
     pub exit: Option<VmExit>,
     pub paused: bool,
-    /// There is no process any more.
+    /// The process no longer exists.
     pub gone: bool,
 }
 
-/// The process of a machine.
 pub struct VmProcess {
     pub host: usize,
     vm: u64,
@@ -51,11 +49,11 @@ pub struct VmProcess {
     pub record: VmProcessId,
     pub status: watch::Sender<ProcessStatus>,
     pub ready_at: u64,
-    /// It ignores the power button.
+    /// The guest ignores the power button.
     pub ignores_power_button: bool,
-    /// It ends when its host's lease does.
+    /// Kills the process when the host's lease expires.
     fence: Option<FenceSpec>,
-    /// When its fence looks at the deadline again, by the host's boot-time clock.
+    /// When the fence next reads the deadline, on the host's boot-time clock.
     next_check_ns: AtomicU64,
 }
 
@@ -65,7 +63,6 @@ impl VmProcess {
     }
 }
 
-/// Of all hosts.
 #[derive(Default)]
 pub struct VmProcesses {
     all: BTreeMap<u32, Arc<VmProcess>>,
@@ -73,28 +70,28 @@ pub struct VmProcesses {
     last_pid: u32,
     fault_rates: BTreeMap<usize, FaultRates>,
     pub launches: u64,
-    /// Machines that a fence has ended.
+    /// VMs that a fence has killed.
     pub fenced: u64,
-    /// Hosts that stand still as a whole: nothing of theirs runs before.
+    /// Frozen hosts, each with the time at which it resumes.
     frozen: BTreeMap<usize, u64>,
 }
 
-/// How late a fence may come to look, after its host stood still, in milliseconds.
+/// The longest delay before a fence runs after its host resumes.
 const FENCE_DELAY_MAX_MS: u64 = 400;
 
 impl VmProcesses {
-    /// A process by itself, in (host, vm, generation).
+    /// The (host, vm, generation) of each running process.
     pub fn running(&self) -> Vec<(usize, u64, u64)> {
         let matching = self.all.values().filter(|machine| machine.exists() && machine.status.borrow().exit.is_none());
         matching.map(|machine| (machine.host, machine.vm, machine.generation)).collect()
     }
 
-    /// Processes whose guest went off, and that nobody has ended.
+    /// The number of processes whose guest has powered off and that were not killed yet.
     pub fn lingering(&self) -> usize {
         self.all.values().filter(|machine| machine.exists() && machine.status.borrow().exit.is_some()).count()
     }
 
-    /// The host with the most machines that have a fence.
+    /// The host with the most VMs that have a fence.
     pub fn most_fenced(&self) -> Option<usize> {
         let mut count: BTreeMap<usize, usize> = BTreeMap::new();
         self.all
@@ -104,12 +101,11 @@ impl VmProcesses {
         count.into_iter().max_by_key(|(_, machines)| *machines).map(|(host, _)| host)
     }
 
-    /// The process of this number on a host.
     pub fn process(&self, host: usize, pid: u32) -> Option<Arc<VmProcess>> {
         self.all.get(&pid).filter(|machine| machine.host == host).cloned()
     }
 
-    /// A process is killed: it will be gone then.
+    /// Schedules a process to die at time `at`.
     pub fn kill_at(&mut self, at: u64, pid: u32) {
         self.dying.insert((at, pid), ());
     }
@@ -118,7 +114,7 @@ impl VmProcesses {
         self.fault_rates.get(&host).copied().unwrap_or_default()
     }
 
-    /// The host where a process of this VM is.
+    /// The host that has a process of this VM.
     pub fn host_of(&self, vm: u64) -> Option<usize> {
         self.all.values().find(|machine| machine.vm == vm).map(|machine| machine.host)
     }
@@ -132,18 +128,18 @@ impl VmProcesses {
         self.frozen.clear();
     }
 
-    /// Does the host stand still? Then nothing on it does anything, and its fences end what they have to when it goes on.
+    /// Nothing runs on a frozen host. Its fences act when it resumes.
     pub fn is_frozen(&self, host: usize) -> bool {
         self.frozen.contains_key(&host)
     }
 
-    /// The host stands still, with its fences and all that they look after.
+    /// Freezes a host, including its fences and VMs.
     pub fn freeze(&mut self, world: &World, host: usize, duration_ms: u64) {
         let late = world.random().below(FENCE_DELAY_MAX_MS);
         self.frozen.insert(host, world.now() + duration_ms + late);
     }
 
-    /// What was killed some time ago is gone; so is what its fence ends, whether anybody looks after it or not.
+    /// Removes the processes whose kill is due and runs the fences, with or without an agent.
     pub fn step(&mut self, world: &World) {
         let now = world.now();
         self.frozen.retain(|_, until| *until > now);
@@ -171,7 +167,7 @@ impl VmProcesses {
         });
     }
 
-    /// Some machine of the host ends by itself. False: there is none.
+    /// Makes a random VM crash or power off. Returns false if there is no VM.
     pub fn exit_random_vm(&mut self, world: &World) -> bool {
         let pids: Vec<u32> = self.all.keys().copied().collect();
         let Some(pid) = world.random().pick(&pids).copied() else { return false };
@@ -183,7 +179,7 @@ impl VmProcesses {
         true
     }
 
-    /// The host's power fails: nobody is told.
+    /// Kills all processes of a host without notice.
     pub fn cut_power(&mut self, world: &World, host: usize) {
         let pids: Vec<u32> = self.all.iter().filter(|(_, m)| m.host == host).map(|(pid, _)| *pid).collect();
         for pid in pids {
@@ -191,7 +187,8 @@ impl VmProcesses {
         }
     }
 
-    /// A fence does what it does whether the daemon lives or not: it sleeps until the deadline that it has read, and reads again.
+    /// Runs a VM's fence, which is independent of the daemon: it sleeps until the deadline it last read, then reads it
+    /// again.
     fn run_fence(&mut self, world: &World, machine: &VmProcess) {
         let (Some(fence), clock) = (&machine.fence, BootTime::of(world, machine.host)) else { return };
         if clock.now_ns() < machine.next_check_ns.load(Ordering::Relaxed) {
@@ -212,7 +209,7 @@ impl VmProcesses {
         }
     }
 
-    /// None: it would be fenced, and the host's lease is over.
+    /// Returns `None` if the VM needs a fence and the host's lease has expired.
     pub fn launch(&mut self, world: &World, host: usize, machine: &LaunchSpec) -> Option<Arc<VmProcess>> {
         if let Some(fence) = &machine.fence
             && !allows(&fence.deadline, fence.lease_epoch, &BootTime::of(world, host))
@@ -244,7 +241,8 @@ impl VmProcesses {
         Some(process)
     }
 
-    /// No other process has its VM or its address. One on a host that stands still does nothing until its fence has looked.
+    /// Checks that no other process has the same VM or address. Processes on a frozen host do not count, because their
+    /// fence runs before they do.
     fn check_unique(&self, world: &World, machine: &VmProcess) {
         let others = self.all.values().filter(|other| other.record.pid != machine.record.pid);
         for other in others.filter(|other| !self.frozen.contains_key(&other.host)) {
@@ -269,14 +267,14 @@ impl VmProcesses {
     }
 }
 
-/// The guest goes off; its process waits for whoever wants to know why.
+/// Powers the guest off. The process stays so that the exit reason can be read.
 pub fn power_off(machine: &VmProcess) {
     machine.status.send_modify(|status| {
         status.exit.get_or_insert(VmExit::PoweredOff);
     });
 }
 
-/// What a host's boot-time clock shows at a moment.
+/// A reading of a host's boot-time clock.
 struct BootTime(u64);
 
 impl BootTime {

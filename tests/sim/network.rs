@@ -1,18 +1,16 @@
-//! Who hears whom: each direction of each pair of nodes may be cut, lose, and delay.
+//! Simulated network. Each direction between two nodes can be cut, lose messages or delay them.
 
 use crate::random::Random;
 use std::collections::BTreeSet;
 
-/// See the module.
 #[derive(Debug, Default)]
 pub struct Network {
-    /// Nothing passes from the first to the second.
+    /// Cut links, as (from, to).
     cut: BTreeSet<(usize, usize)>,
-    /// Nothing passes from or to these.
+    /// Nodes that can neither send nor receive.
     isolated: BTreeSet<usize>,
-    /// So many of a hundred messages are lost.
+    /// Message loss, in percent.
     pub loss_percent: u64,
-    /// The longest delay of a message, in milliseconds.
     pub delay_max_ms: u64,
 }
 
@@ -22,7 +20,7 @@ impl Network {
         from == to || !(isolated || self.cut.contains(&(from, to)))
     }
 
-    /// Connections need both directions.
+    /// Whether both directions are open, as a connection requires.
     pub fn is_connected(&self, one: usize, other: usize) -> bool {
         self.is_open(one, other) && self.is_open(other, one)
     }
@@ -36,7 +34,7 @@ impl Network {
         self.cut(other, one);
     }
 
-    /// All is well, but for those that are away.
+    /// Clears all faults, except that isolated nodes stay isolated.
     pub fn heal(&mut self) {
         *self = Network { delay_max_ms: 8, isolated: std::mem::take(&mut self.isolated), ..Network::default() };
     }
@@ -49,7 +47,7 @@ impl Network {
         self.isolated.remove(&node);
     }
 
-    /// When a message arrives, in milliseconds from now; None: it is lost.
+    /// The delay of one message in milliseconds, or `None` if it is lost.
     pub fn transmit(&self, from: usize, to: usize, random: &mut Random) -> Option<u64> {
         let lost = !self.is_open(from, to) || (from != to && random.percent(self.loss_percent));
         let delay = if from == to { 0 } else { random.below(self.delay_max_ms + 1) };

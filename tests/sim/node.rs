@@ -1,5 +1,5 @@
-//! One node: a runtime of one thread with a clock of its own, in which the real engine, agent and tree live. Its end at any moment is the
-//! end of the runtime: whatever waits in it is dropped where it stands.
+//! A simulated node: the real engine, agent and tree on a single-threaded runtime with its own clock. A crash drops the
+//! runtime, which cancels every task at its current await point.
 
 use crate::clients::SimClient;
 use crate::disks::{self, HostDisks};
@@ -30,16 +30,16 @@ use tokio::runtime::{Builder, Runtime};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-/// Why a life of a node ended by itself.
+/// Why a node's daemon exited on its own.
 #[derive(Debug)]
 pub enum DaemonExit {
-    /// The next one needs a fresh store.
+    /// The next run needs an empty store.
     Stale(String),
-    /// The next one may go on.
+    /// The next run can keep the store.
     Restart(String),
 }
 
-/// What the world may know of a running node.
+/// The parts of a running node that the simulator can access.
 #[derive(Default)]
 pub struct NodeHandles {
     engine: Mutex<Option<Engine>>,
@@ -61,35 +61,34 @@ impl NodeHandles {
     }
 }
 
-/// A runtime and where its clock is.
+/// One run of the daemon: a runtime and its clock.
 struct DaemonRun {
     runtime: Runtime,
     started: Instant,
-    /// What its clock shows, in milliseconds since it began.
+    /// The runtime's clock, in milliseconds since the start.
     at_ms: u64,
     handles: Arc<NodeHandles>,
-    /// The newest entry that was seen of it.
+    /// The newest entry observed on this node.
     seen_seq: u64,
-    /// Its events were seen up to this entry, if any were.
+    /// The entry up to which its events were checked.
     events_seq: Option<u64>,
 }
 
-/// See the module.
 pub struct Node {
     world: Arc<World>,
     index: usize,
     pub dir: PathBuf,
-    /// What its jobs run with: it goes on when the node's process ends.
+    /// The job adapter. It outlives the daemon.
     jobs: SimulatedAdapter,
     runs: u64,
     daemon: Option<DaemonRun>,
-    /// It is not let run until then.
+    /// The node is frozen until this time.
     pub frozen_until: u64,
-    /// It is no part of Raft.
+    /// A worker is not a Raft member.
     pub is_worker: bool,
-    /// When the next life begins, if none runs.
+    /// When the daemon next starts, if it is down.
     pub starts_at: Option<u64>,
-    /// Time that it was not let run, in milliseconds of its own clock.
+    /// The time spent frozen, on the node's own clock.
     missed_ms: u64,
 }
 
@@ -117,24 +116,24 @@ impl Node {
         self.daemon.is_some()
     }
 
-    /// Its engine, once it is open.
+    /// The engine, once it is open.
     pub fn engine(&self) -> Option<Engine> {
         self.daemon.as_ref().and_then(|run| run.handles.engine().clone())
     }
 
-    /// Its tree, once it is served.
+    /// A client of the tree, once it is served.
     pub fn tree(&self) -> Option<Client> {
         self.daemon.as_ref().and_then(|run| run.handles.tree().clone())
     }
 
-    /// Runs something in it that is not a part of it.
+    /// Spawns a simulator task on the node's runtime.
     pub fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         if let Some(run) = &self.daemon {
             run.runtime.spawn(task);
         }
     }
 
-    /// A process begins, if its store can be had.
+    /// Starts the daemon, or tries again later if its store is not available yet.
     pub fn start(&mut self) -> std::io::Result<()> {
         if !self.is_worker && !self.world.raft().ensure_store(self.index) {
             self.starts_at = Some(self.world.now() + 500);
@@ -184,22 +183,23 @@ impl Node {
         Ok(())
     }
 
-    /// The process is gone, from one moment to the next.
+    /// Kills the daemon instantly.
     pub fn crash(&mut self) {
         self.world.raft().stop_node(self.index);
         self.daemon = None;
         self.frozen_until = 0;
     }
 
-    /// The host has begun anew: what was kept in its memory is gone, and what ran.
+    /// Simulates a host reboot: running jobs and files in memory are lost.
     pub fn reboot_host(&self) {
         self.jobs.crash();
         self.world.attempts().power_off(self.index);
-        // There may have been none.
+        // The file may not exist.
         let _ = std::fs::remove_file(self.dir.join("deadline"));
     }
 
-    /// Lets it run on for so many milliseconds of its own clock. `polls`: then stops it in the midst of whatever it does after so many steps.
+    /// Runs the node for `own_ms` on its own clock. With `polls`, interrupts it after that many scheduler steps
+    /// instead.
     pub fn run(&mut self, own_ms: u64, polls: Option<u64>) {
         let Some(run) = &mut self.daemon else { return };
         if self.world.now() < self.frozen_until {
@@ -223,12 +223,12 @@ impl Node {
         });
     }
 
-    /// How its life ended, if it did.
+    /// The reason why the daemon exited, if it has.
     pub fn take_exit(&mut self) -> Option<DaemonExit> {
         self.daemon.as_ref().and_then(|run| run.handles.exit().take())
     }
 
-    /// Looks at what it shows now.
+    /// Compares the node's current state and events with the reference.
     pub fn observe(&mut self) {
         let Some(run) = &mut self.daemon else { return };
         let Some(engine) = run.handles.engine().clone() else { return };
@@ -251,14 +251,14 @@ impl Node {
     }
 }
 
-/// A node's log, what it hears of it, and a worker's line to the members.
+/// A node's log, its stream of committed records and, for a worker, its connection to the members.
 type LogParts = (
     Arc<dyn Log>,
     committed::CommitReceiver,
     Option<(Arc<SimUpstream>, watch::Receiver<Option<u64>>, committed::Publisher)>,
 );
 
-/// What `blixard serve` does, without sockets, FUSE and a disk.
+/// The equivalent of `blixard serve`, without sockets, FUSE or a disk.
 async fn run_daemon(
     world: Arc<World>,
     index: usize,
@@ -295,7 +295,7 @@ async fn run_daemon(
     };
     let (agent, server) = match served {
         Ok(served) => served,
-        // It takes a quorum to come up.
+        // Startup needs a quorum.
         Err(reason) => return DaemonExit::Restart(reason),
     };
     let workers = world.random().between(1, 3) + u64::from(world.nodes < 5);
@@ -320,7 +320,7 @@ async fn run_daemon(
 
 fn failed_to_open(world: &World, index: usize, reason: &str) -> DaemonExit {
     world.trace(format_args!("node {} can't open its engine: {reason}", index + 1));
-    // A start that finds that its store has ended says so as of a damaged one, and is right.
+    // Startup correctly reports a store whose Raft core has stopped as damaged.
     if world.raft().health(index).fatal_error.is_some() {
         return DaemonExit::Stale(reason.to_owned());
     }
@@ -331,7 +331,7 @@ fn failed_to_open(world: &World, index: usize, reason: &str) -> DaemonExit {
 }
 
 fn classify_failure(world: &World, index: usize, reason: &EngineFailure) -> DaemonExit {
-    // The log loses and changes nothing, so whoever finds that it did, or can't go on with it, is wrong.
+    // The simulated log never loses or changes records, so divergence or a fatal error is a bug.
     match reason {
         other if world.raft().health(index).fatal_error.is_some() => DaemonExit::Stale(other.to_string()),
         EngineFailure::LogEnded(reason) => DaemonExit::Restart(reason.clone()),
@@ -346,7 +346,7 @@ fn classify_failure(world: &World, index: usize, reason: &EngineFailure) -> Daem
     }
 }
 
-/// Everything over the engine.
+/// Starts the layers above the engine.
 async fn serve(
     world: &Arc<World>,
     index: usize,
@@ -381,7 +381,8 @@ async fn serve(
         guest_agent: dir.join("blixard-guest"),
         memory_bytes: None,
         cpus: Some(8).filter(|_| !world.config.is_large),
-        // Of a large cluster times are told: those of a node's defaults. Else no more is allowed than clocks do here.
+        // A large cluster reports timings, so it uses the default drift. Otherwise allow no more drift than the
+        // simulated clocks have.
         lease: expiry::LeaseOptions {
             length_ms: 10_000,
             drift_percent: if world.config.is_large { 20 } else { 1 },

@@ -1,22 +1,21 @@
-//! Where a VM may be, in the plainest words: looked at whenever an entry places one, and by nothing that the code under test has counted.
+//! Oracle for VM placement. Checks every entry that places a VM, without using any bookkeeping of the code under test.
 
 use crate::joblog::used_by_jobs;
 use blixard::engine::state::{ActualState, Command, Entry, Node, NodeId, NodeScheduleState, State, Vm, VmId, VmVerb};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-/// See the module.
 #[derive(Default)]
 pub struct PlacementOracle {
-    /// What each VM's generation was begun with: memory in bytes, virtual CPUs.
+    /// The memory in bytes and the vCPUs with which each VM's current generation started.
     started_with: BTreeMap<VmId, (u64, u64)>,
-    /// Generations that were begun somewhere.
+    /// Generations that were placed.
     pub placed: u64,
-    /// VMs that a drain has begun to move.
+    /// Moves that a drain has started.
     pub moves: u64,
 }
 
-/// Is there a process of it, or may there be one again without anybody asking?
+/// Whether the VM has a process, or may get one again without a user request.
 fn uses_capacity(vm: &Vm) -> bool {
     match vm.actual {
         ActualState::Starting | ActualState::Running | ActualState::Paused | ActualState::Stopping => true,
@@ -33,7 +32,7 @@ fn is_open(node: &Node) -> bool {
     node.up && !node.lease.expired && node.schedule == NodeScheduleState::Open
 }
 
-/// Why a VM should not be placed on this node, whatever room there is.
+/// The reason why a VM must not be placed on this node, ignoring capacity.
 fn unfit_reason(state: &State, vm: &Vm, node: &Node) -> Option<String> {
     let constraints = &vm.spec.constraints;
     let others = || state.vms().filter(|other| other.id != vm.id && other.owner == vm.owner);
@@ -69,7 +68,7 @@ fn unfit_reason(state: &State, vm: &Vm, node: &Node) -> Option<String> {
 }
 
 impl PlacementOracle {
-    /// What of this node is taken by others than this VM: memory and CPUs.
+    /// The memory and CPUs in use on a node, leaving out the VM `except`.
     fn usage(&self, state: &State, node: NodeId, except: Option<VmId>) -> (u64, u64) {
         let (cpus, memory) = used_by_jobs(state, node);
         let mut sum = (memory, cpus);
@@ -85,7 +84,7 @@ impl PlacementOracle {
         sum
     }
 
-    /// An entry has led from one state to the next: what is wrong with whatever it has placed.
+    /// Checks the placements that one entry made and returns the violations.
     pub fn check_entry(&mut self, before: &State, after: &State, entry: &Entry) -> Vec<String> {
         let (mut violations, mut nodes) = (Vec::new(), BTreeSet::new());
         for (old, new) in after.vms_changed_since(before) {
@@ -101,19 +100,19 @@ impl PlacementOracle {
                 self.placed += 1;
                 self.started_with.insert(vm.id, (vm.spec.memory_bytes, u64::from(vm.spec.cpus)));
                 nodes.extend(vm.node);
-                // A user who restarts it asks for it where it is.
+                // A user restart keeps the VM on its node.
                 violations.extend(
                     vm.node.filter(|_| !is_restarted(entry, vm.id)).and_then(|id| check_placement(after, vm, id)),
                 );
             }
-            // It rests, and its disk is brought elsewhere.
+            // The VM is stopped and its disk is moving to another node.
             let previous_move = old.and_then(|old| old.disk_move);
             if vm.disk_move.is_some()
                 && vm.disk_move != previous_move
                 && old.is_some_and(|old| old.generation == vm.generation)
             {
                 self.moves += 1;
-                // With whom it is there counts when it begins.
+                // Affinity only applies when the VM starts.
                 let mut without_affinity = Vm::clone(vm);
                 let constraints = &mut Arc::make_mut(&mut without_affinity.spec).constraints;
                 (constraints.affinity, constraints.anti_affinity) = (None, None);
@@ -138,7 +137,7 @@ impl PlacementOracle {
         violations
     }
 
-    /// A node on which something was placed has room for all that is there.
+    /// Checks that a node that received a VM or job is not over capacity.
     fn check_capacity(&self, state: &State, id: NodeId) -> Option<String> {
         let node = state.node(id)?;
         let (memory, cpus) = self.usage(state, id, None);
@@ -150,17 +149,17 @@ impl PlacementOracle {
             .then(|| format!("{memory} bytes and {cpus} CPUs are taken of node {id}, which has {:?}", capacity(node)))
     }
 
-    /// CPUs and memory that a job could have of a node.
+    /// The CPUs and memory of a node that are free for a job.
     pub fn free_for_job(&self, state: &State, node: &Node) -> (u64, u64) {
         let (memory, cpus) = self.usage(state, node.id, None);
         let job_cpus = u64::from(node.cpus).saturating_sub(used_by_jobs(state, node.id).0);
         (capacity(node).1.saturating_sub(cpus).min(job_cpus), capacity(node).0.saturating_sub(memory))
     }
 
-    /// Is there a node that would do for a VM that waits?
+    /// Finds a node that could take a waiting VM.
     pub fn find_fitting_node<'s>(&self, state: &'s State, vm: &Vm) -> Option<&'s Node> {
         let disk_at = vm.disk_move.map(|disk| disk.from).or(vm.node).filter(|_| vm.spec.disk_bytes.is_some());
-        // A node that is to be empty gives its disks away.
+        // A drained or leaving node hands its disks over.
         let releases_disks = |node: &Node| {
             let is_left = matches!(
                 node.schedule,
@@ -191,13 +190,13 @@ fn is_restarted(entry: &Entry, id: VmId) -> bool {
     entry.commands.iter().any(restarts)
 }
 
-/// What VMs leave to the host for their page tables.
+/// The memory reserved on the host for the page tables of its VMs.
 fn mapping_overhead(state: &State, node: &Node) -> u64 {
     let is_counted = state.rules() >= blixard::engine::state::rules::RULES_DISK_IMAGES;
     if is_counted { capacity(node).0.div_ceil(129).next_multiple_of(1 << 20) } else { 0 }
 }
 
-/// Memory and CPUs that guests may have.
+/// The memory and CPUs available to guests.
 fn capacity(node: &Node) -> (u64, u64) {
     let memory = u128::from(node.memory_bytes) * u128::from(node.ratios.memory_percent) / 100;
     (memory as u64, node.vcpus_max.map_or(u64::MAX, u64::from))

@@ -1,5 +1,5 @@
-//! What the log says of queues, entry by entry, in the plainest words and by nothing that the code under test has counted: whose jobs may begin,
-//! how many at once and in a second, how queues share what there is, and when one is full.
+//! Oracle for queues. Checks each log entry, without using any bookkeeping of the code under test: pauses, concurrency
+//! and rate limits, fair sharing, and when a queue is full.
 
 use crate::joblog::same_class;
 use blixard::engine::state::{Command, Entry, Job, JobId, JobState, Outcome, QueueChanges, QueueVerb, Reply, State};
@@ -7,10 +7,10 @@ use blixard::text::Code;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-/// The queue of a job that names none.
+/// The queue of a job that does not name one.
 const DEFAULT_QUEUE: &str = "default";
 
-/// What was said of a queue, and what it has begun.
+/// A queue's settings and its recent starts.
 #[derive(Debug, Clone)]
 struct Queue {
     running_max: Option<u64>,
@@ -19,13 +19,13 @@ struct Queue {
     weight: u64,
     waiting_max: u64,
     paused: bool,
-    /// When jobs of it began since `per-second=` is what it is, in milliseconds of the cluster's time.
+    /// The cluster times of the starts since `per-second=` last changed.
     starts_ms: Vec<u64>,
-    /// When it last began one.
+    /// The time of the last start.
     last_start_ms: u64,
 }
 
-/// As the documentation has it.
+/// The documented defaults.
 impl Default for Queue {
     fn default() -> Queue {
         Queue {
@@ -54,7 +54,8 @@ impl Queue {
         }
     }
 
-    /// So many may begin at once, and as many in each second after: since any of its starts there were no more than that.
+    /// Checks the token bucket: a burst of `per_second` starts, then `per_second` each second, measured from any
+    /// earlier start.
     fn exceeds_rate(&self, now_ms: u64) -> bool {
         let Some(per_second) = self.per_second else { return false };
         let starts = self.starts_ms.len() as u64;
@@ -63,15 +64,15 @@ impl Queue {
     }
 }
 
-/// See the module.
 #[derive(Default)]
 pub struct QueueOracle {
     queues: BTreeMap<String, Queue>,
-    /// One to which nothing was said.
+    /// Stands in for a queue that was never configured.
     unconfigured: Queue,
-    /// Of each job that waits for nothing but room: how many of the same wishes other queues have begun since its own has begun one.
+    /// For each job that waits only for capacity: how many jobs of its class each other queue has started since its own
+    /// queue last started one.
     overtaken: BTreeMap<JobId, BTreeMap<String, u64>>,
-    /// How often something was said to a queue.
+    /// Accepted queue commands.
     pub commands: u64,
 }
 
@@ -89,36 +90,37 @@ impl QueueOracle {
         self.queues.get(queue).unwrap_or(&self.unconfigured)
     }
 
-    /// Those that are paused.
+    /// The names of the paused queues.
     pub fn paused(&self) -> impl Iterator<Item = &String> {
         self.queues.iter().filter(|(_, queue)| queue.paused).map(|(name, _)| name)
     }
 
-    /// May a queue have to wait for time before it begins the next one? The cluster's time stands still when most clocks were set back.
+    /// Whether the rate limit may be delaying the next start. Cluster time stalls when a majority of the clocks were
+    /// set back.
     pub fn is_rate_limited(&self, state: &State, queue: &str) -> bool {
         let queue = self.queue(queue);
         queue.per_second.is_some() && state.now().millis() < queue.last_start_ms + 1_000
     }
 
-    /// How many more may be asked to wait in a queue.
+    /// How many more waiting jobs the queue accepts.
     pub fn free_slots(&self, state: &State, queue: &str) -> u64 {
         self.queue(queue).waiting_max.saturating_sub(waiting_in(state, queue))
     }
 
-    /// May its user run one more of its queue?
+    /// Whether the job's owner is below the queue's per-user limit.
     pub fn is_below_user_limit(&self, state: &State, job: &Job) -> bool {
         let queue = &job.spec.queue;
         self.queue(queue).per_user_max.is_none_or(|max| running_in(state, queue, Some(&job.owner)) < max)
     }
 
-    /// Do as many run as may, of its queue or of its user there?
+    /// Whether the queue or the job's owner is at its concurrency limit.
     pub fn is_at_running_limit(&self, state: &State, job: &Job) -> bool {
         let queue = &job.spec.queue;
         self.queue(queue).running_max.is_some_and(|max| running_in(state, queue, None) >= max)
             || !self.is_below_user_limit(state, job)
     }
 
-    /// An entry has led from one state to the next: what is wrong with what it says of queues.
+    /// Checks the effect of one entry on queues and returns the violations.
     pub fn check_entry(&mut self, before: &State, after: &State, entry: &Entry, outcome: &Outcome) -> Vec<String> {
         let mut violations = Vec::new();
         match outcome {
@@ -142,7 +144,7 @@ impl QueueOracle {
         violations
     }
 
-    /// A command that was taken.
+    /// Checks an accepted command.
     fn on_command(&mut self, before: &State, after: &State, command: &Command, reply: &Reply) -> Option<String> {
         match (command, reply) {
             (Command::JobNew { request, .. }, Reply::Created(id)) => {
@@ -162,7 +164,7 @@ impl QueueOracle {
 
     fn on_verb(&mut self, before: &State, after: &State, name: &str, verb: &QueueVerb) -> Option<String> {
         self.commands += 1;
-        // What was shared by other weights says nothing.
+        // Counts from before a change of weights are meaningless.
         self.overtaken.clear();
         let now = after.now().millis();
         let queue = self.queues.entry(name.to_owned()).or_default();
@@ -189,7 +191,7 @@ impl QueueOracle {
         None
     }
 
-    /// There was no room, as is said: only a full queue has none here.
+    /// Checks a "no space" rejection. In the simulator only a full queue can cause one.
     fn check_rejection(&self, before: &State, entry: &Entry) -> Option<String> {
         let [Command::JobNew { request, .. }] = entry.commands.as_slice() else { return None };
         let queue = request.queue.as_deref().unwrap_or(DEFAULT_QUEUE);
@@ -197,7 +199,8 @@ impl QueueOracle {
         (free_slots > 0).then(|| format!("a job is refused by queue {queue}, which has room for {free_slots} more"))
     }
 
-    /// A job was given to a node. Those that run only get more while an entry gives them out, so what holds at its end held at each.
+    /// Checks the start of a job. Running counts only grow while an entry assigns jobs, so a limit that holds after the
+    /// entry held at each start.
     fn on_start(&mut self, after: &State, job: &Job, violations: &mut Vec<String>) {
         let (name, now) = (&job.spec.queue, after.now().millis());
         let queue = self.queues.entry(name.to_string()).or_default();
@@ -226,7 +229,7 @@ impl QueueOracle {
         queue.last_start_ms = now;
     }
 
-    /// Is there nothing that holds a job up but that there is no room for it?
+    /// Whether the job waits only for capacity.
     fn may_start(&self, state: &State, job: &Job) -> bool {
         if job.state != JobState::Ready {
             return false;
@@ -235,12 +238,12 @@ impl QueueOracle {
         !queue.paused && queue.per_second.is_none() && !self.is_at_running_limit(state, job)
     }
 
-    /// A queue got more than its share beside another one, in which a job of the same wishes still waits.
+    /// Checks that no queue exceeded its share while another queue has a job of the same class waiting.
     ///
-    /// Each start costs 1 / weight, and the next one is of the queue that has paid least. When the first begins, whoever waits has paid no more than a
-    /// round, which is 1, above the one that began last before. The other one may have paid less than that one, as it had waited for room, too: then
-    /// it has a round, and is where the others are. So before its own last start of these it has paid no more since than the one that waits, and two
-    /// rounds.
+    /// Each start costs 1 / weight, and the queue that has paid least starts next. A round costs 1. At the first start,
+    /// the waiting queue has paid at most one round more than the queue that started last. The starting queue may have
+    /// paid less than that, if it was also waiting for capacity: it then gets one round and is level with the others.
+    /// So before its last start in this entry it has paid at most two rounds more than the waiting queue.
     fn check_fair_share(&self, after: &State, started: &[Arc<Job>]) -> Option<String> {
         if started.len() < 2 {
             return None;
@@ -256,7 +259,8 @@ impl QueueOracle {
                 let (got, other) = (started.iter().filter(is_same_class).count(), self.queue(name));
                 if cost(got.saturating_sub(1), other) > cost(had, own) + 2.0 {
                     return Some(format!(
-                        "queue {name} of weight {} begins {got} jobs, and queue {} of weight {} {had}, where job {} waits",
+                        "queue {name} of weight {} begins {got} jobs, and queue {} of weight {} {had}, where job {} \
+                         waits",
                         other.weight, waiter.spec.queue, own.weight, waiter.id
                     ));
                 }
@@ -265,10 +269,11 @@ impl QueueOracle {
         None
     }
 
-    /// A job waits for nothing but room, and another queue goes on beginning such jobs.
+    /// Checks that no job starves, waiting only for capacity while another queue keeps starting jobs of its class.
     ///
-    /// That one may have been behind, as it had waited for room, too: then it has a round, which is as many starts as its weight. After that it is where
-    /// the others are, and the queue that waits is a round ahead of that at most. So there are two rounds, and one more where both have paid the same.
+    /// The other queue may be behind, if it was also waiting for capacity. It then gets one round, which is as many
+    /// starts as its weight, and is level with the others. The waiting queue is at most one round ahead of that. The
+    /// bound is therefore two rounds, plus one start for a tie.
     fn check_starvation(&mut self, after: &State, started: &[Arc<Job>]) -> Option<String> {
         let queue_started = |job: &Job| started.iter().any(|other| other.spec.queue == job.spec.queue);
         let mut overtaken = std::mem::take(&mut self.overtaken);

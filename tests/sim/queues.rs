@@ -1,5 +1,5 @@
-//! Clients that look after queues: they set their limits and shares, pause, purge and delete them, ask more of them than they may begin, and have
-//! jobs made again and again.
+//! Workload for queues: sets limits and weights, pauses, purges and deletes queues, overloads them, and creates
+//! schedules.
 
 use crate::random::Random;
 use crate::submitters::submit_sleep;
@@ -13,17 +13,17 @@ use std::time::Duration;
 
 /// Queues with limits.
 const LIMITED: &[&str] = &["ci", "batch"];
-/// Queues that only share.
+/// Queues with a weight and no limits.
 const SHARED: &[&str] = &["left", "right"];
-/// Schedules at a time, at most: more make runs slower, not better.
+/// The most schedules at a time. More would slow the simulation without adding coverage.
 const SCHEDULES_MAX: usize = 2;
 
-/// The name of a queue, that of those who name none among them.
+/// A random queue name, possibly the default queue.
 pub fn random_queue(random: &mut Random) -> &'static str {
     random.pick(&["ci", "ci", "batch", "left", "right", "default"]).copied().unwrap_or("default")
 }
 
-/// The tree as one of the users has it.
+/// A client for a random user.
 pub fn random_user(world: &World, tree: &Client) -> Client {
     if world.random().percent(40) { tree.as_user(ANN) } else { tree.clone() }
 }
@@ -32,14 +32,13 @@ fn has_schedule(job: &&Arc<Job>) -> bool {
     job.spec.schedule.is_some() && !job.state.is_final()
 }
 
-/// One client.
 pub struct QueueClient {
     pub world: Arc<World>,
     pub tree: Client,
 }
 
 impl QueueClient {
-    /// Until its node ends.
+    /// Runs until the node stops.
     pub async fn run(self) {
         loop {
             let pause = self.world.random().between(200, 1_500 * self.world.nodes as u64);
@@ -60,14 +59,14 @@ impl QueueClient {
     }
 
     async fn write(&self, queue: &str, text: &str) {
-        // A queue is there from the first time that it is named.
+        // If the write fails, the queue may not exist yet: create it.
         if self.tree.write(&format!("jobs/queues/{queue}/ctl"), text).await.is_err() {
             let changes = text.strip_prefix("set").unwrap_or_default();
             let _ = self.tree.write("jobs/queues/new", &format!("name={queue}{changes}")).await;
         }
     }
 
-    /// Limits, each of them or none.
+    /// Sets, clears or keeps each limit at random.
     async fn set_limits(&self) {
         let (queue, text) = {
             let mut random = self.world.random();
@@ -95,7 +94,7 @@ impl QueueClient {
         self.write(queue, verb).await;
     }
 
-    /// More jobs at once than a queue may begin.
+    /// Submits more jobs at once than a queue may start.
     async fn burst(&self) {
         let queue = self.world.random().pick(LIMITED).copied().unwrap_or_default();
         for _ in 0..6 {
@@ -104,7 +103,7 @@ impl QueueClient {
         }
     }
 
-    /// Jobs of two queues, more than there is room for, whose time comes in the same moment: they begin as the queues' weights say.
+    /// Submits more jobs than fit to two queues, all due at the same time, so that the weights decide the order.
     async fn compete_by_weight(&self) {
         let weights = {
             let mut random = self.world.random();
@@ -121,7 +120,8 @@ impl QueueClient {
         }
     }
 
-    /// Jobs of two queues want the same place, which one has at a time; meanwhile a third queue begins others elsewhere.
+    /// Makes two queues compete for a node that fits one job at a time, while a third queue starts jobs on another
+    /// node.
     async fn compete_for_node(&self) {
         let (here, elsewhere) = {
             let mut random = self.world.random();
@@ -134,13 +134,13 @@ impl QueueClient {
         let at = rfc3339(self.world.reference().state.now().millis() + 6_000);
         for index in 0..28 {
             let (queue, node) = if index % 2 == 0 { (SHARED[index / 2 % 2], &here) } else { ("default", &elsewhere) };
-            // More than half of what a node has.
+            // More than half of a node's memory.
             let attrs = format!("queue={queue} at={at} node={node} cpus=1 memory=1100M disk=1M keep=5s");
             submit_sleep(&self.world, &self.tree, 700, &attrs).await;
         }
     }
 
-    /// Jobs are to be made again and again, or no more.
+    /// Creates or cancels a schedule.
     async fn change_schedules(&self) {
         let scheduled: Vec<u64> =
             self.world.reference().state.jobs().filter(has_schedule).map(|job| job.id.0).collect();
@@ -155,11 +155,12 @@ impl QueueClient {
     }
 }
 
-/// How long a run takes at most, in milliseconds, and the schedule.
+/// Returns the longest duration of a run in milliseconds, and the attributes of a random schedule.
 fn schedule(random: &mut Random) -> (u64, String) {
     let missed = random.pick(&["skip", "once", "all"]).copied().unwrap_or_default();
     let overlap = random.pick(&["no", "no", "yes"]).copied().unwrap_or_default();
-    // Most clocks may leap together, by hours: then all of them at once are many, and they are to end while the rest settles.
+    // A majority of the clocks may jump hours ahead. All missed runs then start together, and must finish within the
+    // settling time.
     let is_many = missed == "all" && overlap == "yes";
     let max_ms = if is_many { 800 } else { 4_000 };
     let every = match random.below(4) {

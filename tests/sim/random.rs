@@ -1,4 +1,4 @@
-//! Numbers from a seed, and a process in which nothing else is random, nor a matter of the machine.
+//! Seeded random numbers, and libc overrides that remove all other randomness and host dependence from the process.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
@@ -25,7 +25,7 @@ impl Random {
         mix(self.0)
     }
 
-    /// Less than `bound`; 0 if that is 0.
+    /// A number below `bound`, or 0 if `bound` is 0.
     pub fn below(&mut self, bound: u64) -> u64 {
         if bound == 0 { 0 } else { self.u64() % bound }
     }
@@ -34,7 +34,7 @@ impl Random {
         self.below(length as u64) as usize
     }
 
-    /// Both ends are possible.
+    /// A number in the inclusive range.
     pub fn between(&mut self, min: u64, max: u64) -> u64 {
         min + self.below(max - min + 1)
     }
@@ -54,40 +54,40 @@ impl Random {
     }
 }
 
-/// What the process's own randomness comes from: the keys of hash maps, and from them tokio's choices in `select!`.
+/// The source of the process's own randomness: hash map keys and, through them, tokio's choices in `select!`.
 static ENTROPY: AtomicU64 = AtomicU64::new(0);
 
-/// Processors of each host that is simulated.
+/// The CPUs of each simulated host.
 const PROCESSORS: usize = 4;
-/// This process simulates hosts.
+/// Set in a process that runs a simulation.
 static IS_FIXED: AtomicBool = AtomicBool::new(false);
 
-/// Before anything else in this process has asked for randomness.
+/// Seeds the process's own randomness. Call this before anything uses it.
 pub fn fix_entropy(seed: u64) {
     IS_FIXED.store(true, Ordering::SeqCst);
     ENTROPY.store(mix(seed ^ GOLDEN), Ordering::SeqCst);
 }
 
-/// In place of the C library's getrandom(2), which std asks for the keys of its hash maps: the same numbers for the same seed.
+/// Overrides libc's getrandom(2), which std uses for hash map keys, to make them depend only on the seed.
 ///
 /// # Safety
-/// As getrandom(2): `buffer` has room for `length` bytes.
+/// As for getrandom(2): `buffer` is valid for writes of `length` bytes.
 #[allow(unsafe_code)]
 #[unsafe(no_mangle)]
 unsafe extern "C" fn getrandom(buffer: *mut u8, length: usize, _flags: u32) -> isize {
     for at in 0..length {
         let number = mix(ENTROPY.fetch_add(GOLDEN, Ordering::SeqCst));
-        // SAFETY: the caller promises room for `length` bytes, and `at` is less.
+        // SAFETY: the caller guarantees `length` writable bytes, and `at < length`.
         unsafe { buffer.add(at).write(number as u8) };
     }
     isize::try_from(length).unwrap_or(isize::MAX)
 }
 
-/// In place of the C library's sched_getaffinity(2), which std asks how many processors there are: jobs have the same room on whatever machine this
-/// runs. Who runs many seeds is told the truth.
+/// Overrides libc's sched_getaffinity(2), which std uses to count CPUs, so that job capacity does not depend on the
+/// real host. The multi-seed driver gets the real count.
 ///
 /// # Safety
-/// As sched_getaffinity(2): `set` has room for `length` bytes.
+/// As for sched_getaffinity(2): `set` is valid for writes of `length` bytes.
 #[allow(unsafe_code)]
 #[unsafe(no_mangle)]
 unsafe extern "C" fn sched_getaffinity(_process: i32, length: usize, set: *mut u8) -> i32 {
@@ -95,7 +95,7 @@ unsafe extern "C" fn sched_getaffinity(_process: i32, length: usize, set: *mut u
     let count = if IS_FIXED.load(Ordering::SeqCst) { PROCESSORS } else { available() };
     for at in 0..length {
         let bits = count.saturating_sub(at * 8).min(8);
-        // SAFETY: the caller promises room for `length` bytes, and `at` is less.
+        // SAFETY: the caller guarantees `length` writable bytes, and `at < length`.
         unsafe { set.add(at).write(((1_u16 << bits) - 1) as u8) };
     }
     0

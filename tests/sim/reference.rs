@@ -1,4 +1,5 @@
-//! The log once more, applied where nothing goes wrong: what it must have led to on every node, and the rules that hold entry by entry.
+//! Reference replica: applies the log without faults, checks the invariants after each entry, and provides the state
+//! that every node must reach.
 
 use crate::attempts::token_in;
 use crate::joblog::JobOracle;
@@ -14,43 +15,42 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::atomic::Ordering;
 
-/// What a command of a client has come to: the entries by which it took effect, and the VMs that it has made.
+/// The effect of a client command: the entries that applied it and the objects that it created.
 #[derive(Debug, Default)]
 pub struct Effect {
     pub entries: BTreeSet<u64>,
     pub created: BTreeSet<u64>,
 }
 
-/// See the module.
 #[derive(Default)]
 pub struct Reference {
     pub state: State,
-    /// The states at some entries.
+    /// The states at sampled entries.
     states: BTreeMap<u64, State>,
     applied: BTreeMap<NodeId, (u64, u64)>,
-    /// By the token in the command.
+    /// Keyed by the command's token.
     pub effects: BTreeMap<u64, Effect>,
     released: BTreeMap<IpAddr, u64>,
-    /// When its holder first submitted a renewal, by its boot clock, in microseconds.
+    /// When each lease renewal was first submitted, in microseconds on the holder's boot clock.
     renewals: BTreeMap<(NodeId, u64), u64>,
     pub expiries: u64,
-    /// What each node last said to be due, since when, and how often it has.
+    /// For each node: what it last reported as due, since when, and how many times.
     due_reports: BTreeMap<NodeId, (Due, u64, u64)>,
     pub placements: PlacementOracle,
     pub jobs: JobOracle,
     pub queues: QueueOracle,
     pub schedules: ScheduleOracle,
-    /// What has happened, in order.
+    /// All events, in order.
     events: Vec<Event>,
 }
 
-/// When time brings jobs something, and when the first schedule is due, and whose.
+/// The next job timer, and the next due schedule with its job.
 type Due = (Option<u64>, Option<(u64, JobId)>);
 
-/// To compare two states costs as much as they are large: after one of so many entries they are.
+/// Comparing states takes time proportional to their size, so only one entry in this many is compared.
 const COMPARE_INTERVAL: u64 = 32;
 
-/// The number that makes a client's command known again.
+/// The token that identifies a client's command.
 pub fn token_of(command: &Command) -> Option<u64> {
     use blixard::engine::state::VmVerb;
     let (grace_ms, key) = match command {
@@ -65,7 +65,7 @@ pub fn token_of(command: &Command) -> Option<u64> {
 }
 
 impl Reference {
-    /// A node hands records to its log. With a renewal its lease begins.
+    /// Called when a node submits records. A lease starts when its renewal is submitted.
     pub fn on_submit(&mut self, world: &World, node: usize, records: &[Bytes]) {
         if world.config.is_large {
             return;
@@ -80,11 +80,11 @@ impl Reference {
         }
     }
 
-    /// Records are committed.
+    /// Applies committed records.
     pub fn on_commit(&mut self, world: &World, records: &[Bytes]) {
         for bytes in records {
             match Entry::decode(bytes) {
-                // Of a large cluster it is only known what the log leads to.
+                // A large cluster only tracks the state and skips the checks.
                 Ok(entry) if world.config.is_large => self.state = self.state.apply(self.state.seq() + 1, &entry).0,
                 Ok(entry) => self.apply_entry(world, &entry),
                 Err(error) => world.violation(format!("a committed record can't be read: {error}")),
@@ -137,7 +137,7 @@ impl Reference {
         self.record_releases(&before);
     }
 
-    /// What is wrong with what an entry has led to of jobs, their queues and their schedules.
+    /// Runs the job, queue and schedule oracles on one entry.
     fn check_jobs(&mut self, world: &World, before: &State, entry: &Entry, outcome: &Outcome) -> Vec<String> {
         let (after, replies) = (&self.state, outcome.as_deref().ok());
         let mut violations = self.queues.check_entry(before, after, entry, outcome);
@@ -146,7 +146,7 @@ impl Reference {
         violations
     }
 
-    /// What must be true of a command that was taken.
+    /// Checks the invariants of an accepted command.
     fn check_command(&mut self, world: &World, before: &State, entry: &Entry, command: &Command, reply: &Reply) {
         let seq = self.state.seq();
         if let (Some(token), true) = (token_of(command), *reply != Reply::Unchanged) {
@@ -161,7 +161,8 @@ impl Reference {
                 let known = before.vm(*vm).map(|vm| (vm.generation, vm.node));
                 if known != Some((*generation, Some(entry.id.node))) {
                     world.violation(format!(
-                        "entry {seq}: a report about generation {generation} of vm {vm} by node {} is taken; the vm is at {known:?}",
+                        "entry {seq}: a report about generation {generation} of vm {vm} by node {} is taken; the vm \
+                         is at {known:?}",
                         entry.id.node
                     ));
                 }
@@ -185,7 +186,8 @@ impl Reference {
         }
     }
 
-    /// However its clock goes, a node says a few times a second at most that something is due: twice for the same, and when there is more to look at.
+    /// Checks that a node submits `JobsDue` at most a few times a second, whatever its clock does: twice for the same
+    /// due time, and again if more work remains.
     fn due_reports(&mut self, world: &World, node: NodeId, due: Due) {
         let now = world.now();
         let (last, since, count) = self.due_reports.entry(node).or_insert((due, now, 0));
@@ -201,7 +203,7 @@ impl Reference {
         }
     }
 
-    /// Others say that a lease is over: by its holder's clock it must be, too.
+    /// Checks that a lease that other nodes expire has also expired on its holder's clock.
     fn check_expiry(&mut self, world: &World, node: NodeId, counter: u64) {
         self.expiries += 1;
         let length_ms = self.state.node(node).map_or(0, |node| node.lease.length_ms);
@@ -211,13 +213,14 @@ impl Reference {
         let started = self.renewals.get(&(node, newest)).copied().unwrap_or(0);
         if now < started + length_ms * 1_000 {
             world.violation(format!(
-                "the lease {counter} of node {node} is said to be over {} ms after number {newest} of {length_ms} ms had begun",
+                "the lease {counter} of node {node} is said to be over {} ms after number {newest} of {length_ms} ms \
+                 had begun",
                 (now - started) / 1_000
             ));
         }
     }
 
-    /// Addresses that came free by this entry.
+    /// Records the addresses that this entry released.
     fn record_releases(&mut self, before: &State) {
         let now = self.state.now().millis();
         for (old, new) in self.state.vms_changed_since(before) {
@@ -227,7 +230,7 @@ impl Reference {
         }
     }
 
-    /// A node has this state: it must be the one that the log leads to.
+    /// Checks a node's state against the reference at the same entry.
     pub fn compare(&self, world: &World, node: usize, state: &State) {
         if self.states.get(&state.seq()).is_some_and(|known| known != state) {
             world.violation(format!(
@@ -238,7 +241,8 @@ impl Reference {
         }
     }
 
-    /// A node tells of events: all of them, in their order, from where it began, or after what it says that it has lost. Up to which entry.
+    /// Checks that a node reports all events in order, from its start or from after a gap that it reported. Returns the
+    /// last entry checked.
     pub fn compare_events(&self, world: &World, node: usize, engine: &Engine, after: Option<u64>) -> Option<u64> {
         let from = after.unwrap_or(0);
         match engine.events_after(from, usize::MAX) {
@@ -255,7 +259,7 @@ impl Reference {
         }
     }
 
-    /// One of the records, for whoever wants to know how far it is.
+    /// The sequence number of the last applied entry.
     pub fn seq(&self) -> u64 {
         self.state.seq()
     }

@@ -1,6 +1,6 @@
-//! Workers as cheap as they can be and still be honest: they have no replica of their own, look at that of a voter, do at once what it says of
-//! their machines, and report as agents do, an entry for each report. What they append is carried by the voter that they follow, and comes again
-//! until it is taken. Their leases are real; a worker whose lease is over ends what depends on it.
+//! Lightweight workers for the scale simulation. They have no replica: each reads a voter's state, acts on it
+//! immediately, and reports like an agent, with one entry per report. Appends go through that voter and are retried
+//! until accepted. Leases are real: a worker whose lease expires kills its fenced VMs.
 
 use crate::node::Node;
 use crate::raft::{LeaderResponse, LogRequest};
@@ -14,18 +14,17 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use tokio::sync::oneshot;
 
-/// As the voters' agents have it.
+/// The same as for the voters' agents.
 const LEASE_MS: u64 = 10_000;
-/// Renewals within one length.
+/// Renewals per lease length.
 const RENEWALS: u64 = 3;
-/// Records of one append, as the engine's appender has it.
+/// Records per append, as in the engine's appender.
 const RECORDS_MAX: usize = 256;
-/// An answer that takes longer does not come.
 const RESPONSE_TIMEOUT_MS: u64 = 5_000;
-/// The pause before an append is sent again.
+/// The delay before an append is retried.
 const RETRY_DELAY_MS: u64 = 300;
 
-/// A machine of a worker.
+/// A VM on a worker.
 #[derive(Debug, Clone, Copy)]
 struct Guest {
     generation: u64,
@@ -37,12 +36,11 @@ struct PendingAppend {
     records: Arc<LogRequest>,
     at: u64,
     renews: bool,
-    /// None: it is to be sent again.
+    /// `None` while waiting to retry.
     response: Option<oneshot::Receiver<LeaderResponse>>,
     retry_at: u64,
 }
 
-/// One worker.
 struct LightWorker {
     id: NodeId,
     follows: usize,
@@ -52,19 +50,18 @@ struct LightWorker {
     renew_at: u64,
     lease_ends: u64,
     guests: BTreeMap<VmId, Guest>,
-    /// When a guest is up, or gone.
+    /// When each guest finishes booting or stopping.
     due: BTreeSet<(u64, VmId)>,
     reports: VecDeque<Command>,
     pending: Option<PendingAppend>,
 }
 
-/// All of them.
 #[derive(Default)]
 pub struct LightWorkers {
     all: BTreeMap<NodeId, LightWorker>,
-    /// What was seen of each voter.
+    /// The last state observed on each voter.
     seen: BTreeMap<usize, Arc<State>>,
-    /// Where a process of each VM is.
+    /// The node of each VM's process.
     processes: BTreeMap<VmId, NodeId>,
     last_pid: u32,
 }
@@ -74,7 +71,7 @@ impl LightWorker {
         self.reports.push_back(Command::VmReport { vm, generation, report });
     }
 
-    /// `now`: the cluster's time, behind which no stamp may be.
+    /// `now` is the cluster time. No timestamp may be earlier.
     fn records(&mut self, world: &World, now: HybridTime, renewal: Option<Command>) -> Vec<Bytes> {
         let reports = self.reports.len().min(RECORDS_MAX);
         let commands: Vec<Command> = renewal.into_iter().chain(self.reports.drain(..reports)).collect();
@@ -88,7 +85,7 @@ impl LightWorker {
         commands.into_iter().map(&mut record).collect()
     }
 
-    /// Sends what there is to be said, again if need be.
+    /// Sends pending reports and lease renewals, or retries the append in flight.
     fn append(&mut self, world: &World, nodes: &[Node]) {
         let now = world.now();
         if let Some(pending) = &mut self.pending {
@@ -143,7 +140,7 @@ impl LightWorker {
 }
 
 impl LightWorkers {
-    /// A machine joined as a worker: it begins.
+    /// Starts a worker that has joined.
     pub fn start(&mut self, world: &World, id: NodeId, follows: usize, memory_bytes: u64, image: &Image) {
         let mut random = world.random();
         let up = Command::NodeUp {
@@ -185,22 +182,22 @@ impl LightWorkers {
         self.all.keys().copied().collect()
     }
 
-    /// The host of a worker is gone, with all that ran there.
+    /// Kills a worker's host and all its VMs.
     pub fn kill(&mut self, id: NodeId) {
         self.all.remove(&id);
         self.processes.retain(|_, node| *node != id);
     }
 
-    /// Where a process of which VM is.
+    /// The node of each VM's process.
     pub fn processes(&self) -> &BTreeMap<VmId, NodeId> {
         &self.processes
     }
 
-    /// All do what is to be done now.
+    /// Advances all workers.
     pub fn step(&mut self, world: &World, nodes: &[Node]) {
         for (voter, node) in nodes.iter().enumerate() {
             let Some(engine) = node.engine() else {
-                // Whoever followed it looks at another one, and at all that it has there.
+                // The voter is down. Its workers switch to another voter and resynchronize all their VMs.
                 if self.seen.remove(&voter).is_some() {
                     self.switch_voter(world, voter, nodes);
                 }
@@ -258,7 +255,7 @@ impl LightWorkers {
         }
     }
 
-    /// A worker sees what is to be of a VM that is its own, or was.
+    /// Reconciles one VM that is, or was, on this worker.
     fn reconcile(&mut self, world: &World, id: NodeId, vm_id: VmId, vm: Option<&Arc<Vm>>) {
         let guest = self.all.get(&id).and_then(|worker| worker.guests.get(&vm_id)).copied();
         let Some(vm) = vm.filter(|vm| vm.node == Some(id)) else { return self.remove_vm(id, vm_id) };
@@ -305,7 +302,7 @@ impl LightWorkers {
         }
     }
 
-    /// What is due at a worker.
+    /// Handles a worker's lease expiry and timers.
     fn run_timers(&mut self, world: &World, id: NodeId) {
         let now = world.now();
         let Some(worker) = self.all.get_mut(&id) else { return };

@@ -1,4 +1,4 @@
-//! Whether jobs have come to rest, once nothing goes wrong any more.
+//! Checks that jobs settle after the faults have stopped.
 
 use crate::attempts::JobBehaviour;
 use crate::run::{Membership, Simulation};
@@ -10,11 +10,10 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-/// The pause before what was not done is asked for again.
 const RETRY_DELAY_MS: u64 = 2_000;
 
-/// Ends what would go on for ever: what waits for more to read, what nobody and no time ends, schedules that have made what they should, and pauses of
-/// queues. Their limits stay: all has to come through them.
+/// Ends everything that would run forever: closes open inputs, cancels long jobs without a time limit and schedules
+/// that are up to date, and resumes paused queues. Queue limits stay, so all jobs have to pass through them.
 #[derive(Default)]
 pub struct JobFinisher {
     submitted_at: u64,
@@ -34,7 +33,7 @@ impl JobFinisher {
     }
 }
 
-/// Was the cluster's time set by clocks that were ahead, so that it waits for those of its voters?
+/// Whether clocks that ran ahead advanced the cluster time, so that it stalls until the voters' clocks catch up.
 fn is_time_stalled(world: &World, state: &State) -> bool {
     let hosts: Vec<_> = state.voters().filter_map(|node| world.hosts.get(node.id.0 as usize - 1)).collect();
     2 * hosts.iter().filter(|host| host.wall_ms.load(Ordering::Relaxed) < state.now().millis()).count() >= hosts.len()
@@ -70,7 +69,7 @@ fn finishing_commands(world: &World) -> Vec<Command> {
     commands
 }
 
-/// What is not yet as it should be.
+/// Describes something that has not settled yet.
 pub fn unsettled(simulation: &Simulation) -> Option<String> {
     let world = &simulation.world;
     let reference = world.reference();
@@ -79,7 +78,7 @@ pub fn unsettled(simulation: &Simulation) -> Option<String> {
     if let Some(reason) = reference.jobs.unsettled(state, &reference.queues, free_capacity) {
         return Some(reason);
     }
-    // On a host that is no member any more nobody looks after what was given up there.
+    // No agent cleans up abandoned attempts on a host that has left the cluster.
     let is_in = |host: &usize| simulation.membership[*host] == Membership::Joined;
     let should_run = |id: u64| state.job(JobId(id)).is_some_and(|job| job.is_active());
     let running = world.attempts().running(world);
@@ -96,7 +95,7 @@ pub fn unsettled(simulation: &Simulation) -> Option<String> {
     None
 }
 
-/// A folder that is no result that is kept.
+/// Finds an attempt directory that is not a retained result.
 fn find_leftover(state: &State, index: usize, dir: &Path) -> Option<String> {
     let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
     let names: BTreeSet<String> = entries.filter_map(|entry| entry.file_name().into_string().ok()).collect();
@@ -108,7 +107,8 @@ fn find_leftover(state: &State, index: usize, dir: &Path) -> Option<String> {
     })
 }
 
-/// What was kept of each that succeeded is read where it is, through the tree: `state`, `result` and `out`. Gives how many there were.
+/// Reads `state`, `result` and `out` of each succeeded job through the tree of its node, and checks them. Returns a
+/// counter of the checks still running.
 pub fn check_results(simulation: &Simulation) -> Arc<AtomicUsize> {
     let world = simulation.world.clone();
     let pending = Arc::new(AtomicUsize::new(0));
@@ -130,7 +130,7 @@ pub fn check_results(simulation: &Simulation) -> Arc<AtomicUsize> {
             let state = tree.read(&format!("jobs/{id}/state")).await;
             let result = tree.read(&format!("jobs/{id}/result")).await;
             let out = tree.read(&format!("jobs/{id}/out")).await;
-            // It may have gone meanwhile.
+            // The job may have been removed in the meantime.
             if world.reference().jobs.record(id.0).is_some_and(|record| !record.removed) {
                 let is_right = state.as_deref() == Ok("succeeded\n")
                     && result.as_ref().is_ok_and(|result| result.contains("\nexit code 0\n"))

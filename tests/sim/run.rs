@@ -1,4 +1,5 @@
-//! One seed: a cluster is formed, works while things go wrong, and then, when nothing does any more, has to come to rest.
+//! Runs one seed: forms a cluster, runs the workload under faults, then stops the faults and waits for the cluster to
+//! settle.
 
 use crate::clocks::HostClocks;
 use crate::faults::FaultSchedule;
@@ -18,18 +19,18 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
-/// What the formation of a cluster may take, in milliseconds of its time.
+/// The time limit for forming the cluster, in simulated time.
 const FORM_TIMEOUT_MS: u64 = 120_000;
-/// How long a cluster may take to come to rest, once nothing goes wrong any more: the longest pause before a retry is a minute, and what the host
-/// refused is tried again after half a minute.
+/// The time limit for settling after the last fault. The longest retry backoff is a minute, and an operation that the
+/// host refused is retried after 30 s.
 const SETTLE_TIMEOUT_MS: u64 = 240_000;
-/// Objects whose histories are looked at.
+/// The number of objects whose histories are checked for linearizability.
 const REGISTERS: usize = 3;
 
-/// What panicked, anywhere in this process.
+/// The panics of all threads in this process.
 pub static PANICS: Mutex<Vec<String>> = Mutex::new(Vec::new());
 
-/// How much there was of it.
+/// Activity counters of a run.
 #[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
 pub struct Counts {
     pub commands: u64,
@@ -38,30 +39,30 @@ pub struct Counts {
     pub expiries: u64,
     pub entries: u64,
     pub launches: u64,
-    /// Generations that were placed, each of which was looked at.
+    /// VM generations that were placed and checked.
     pub placed: u64,
-    /// VMs that drains have begun to move.
+    /// Moves that drains have started.
     pub moves: u64,
-    /// Disks that were brought to another host.
+    /// Disks that were moved to another host.
     pub disks: u64,
-    /// Machines that fences have ended.
+    /// VMs that fences have killed.
     pub fenced: u64,
     /// Nodes that joined later.
     pub joined: u64,
     /// Nodes that left, or were forgotten.
     #[serde(rename = "gone")]
     pub left: u64,
-    /// Times that a worker was told of a snapshot, or turned to another member.
+    /// Times that a worker was referred to a snapshot or switched to another member.
     #[serde(rename = "turned")]
     pub upstream_switches: u64,
-    /// Attempts of jobs that were begun.
+    /// Job attempts that were started.
     pub attempts: u64,
     pub jobs_ended: u64,
     pub jobs_lost: u64,
     pub jobs_retried: u64,
-    /// Jobs that schedules have made.
+    /// Jobs that schedules have created.
     pub jobs_scheduled: u64,
-    /// Times that a queue was told something.
+    /// Accepted queue commands.
     #[serde(rename = "queues_told")]
     pub queue_commands: u64,
     pub simulated_ms: u64,
@@ -92,7 +93,7 @@ impl Counts {
     }
 }
 
-/// What came of a seed.
+/// The result of one seed.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct Report {
     pub hash: String,
@@ -100,7 +101,6 @@ pub struct Report {
     pub violations: Vec<String>,
 }
 
-/// Is the node of a host a part of the cluster?
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Membership {
     NotJoined,
@@ -108,13 +108,12 @@ pub enum Membership {
     Left,
 }
 
-/// See the module.
 pub struct Simulation {
     pub world: Arc<World>,
     pub nodes: Vec<Node>,
     pub clocks: Vec<HostClocks>,
     pub membership: Vec<Membership>,
-    /// Nodes to be killed in the midst of their next time, after so many steps, and for how long.
+    /// Nodes to kill partway through their next time slice: (node, scheduler steps, downtime in ms).
     pending_kills: Vec<(usize, u64, u64)>,
 }
 
@@ -133,7 +132,7 @@ impl Simulation {
         Ok(Simulation { world: world.clone(), nodes: nodes?, clocks, membership, pending_kills: Vec::new() })
     }
 
-    /// All go on by so many milliseconds of the world's time.
+    /// Advances everything by `dt_ms` of simulated time.
     pub fn advance(&mut self, dt_ms: u64) -> Result<(), BoxError> {
         let now = self.world.now() + dt_ms;
         self.world.set_now(now);
@@ -157,7 +156,7 @@ impl Simulation {
         Ok(())
     }
 
-    /// Whoever has ended begins again, as the service's manager has it.
+    /// Restarts a daemon that has exited, as a service manager would.
     fn supervise(&mut self, index: usize) -> Result<(), BoxError> {
         let now = self.world.now();
         let node = &mut self.nodes[index];
@@ -213,19 +212,19 @@ impl Simulation {
     }
 
     pub fn lose_store(&mut self, index: usize, downtime_ms: u64) {
-        // Whoever loses more of a cluster's stores than it can spare has lost the cluster.
+        // Losing more stores than the cluster can spare would be unrecoverable.
         if !self.nodes[index].is_worker && self.world.raft().can_spare(index) {
             self.kill(index, downtime_ms);
             self.world.raft().wipe_store(index);
         }
     }
 
-    /// Those that are in the cluster.
+    /// The hosts that are in the cluster.
     pub fn members(&self) -> Vec<usize> {
         (0..self.world.nodes).filter(|index| self.membership[*index] == Membership::Joined).collect()
     }
 
-    /// A machine that has joined begins.
+    /// Starts a node that has joined.
     pub fn admit(&mut self, index: usize, role: NodeRole) {
         self.membership[index] = Membership::Joined;
         self.nodes[index].is_worker = role == NodeRole::Worker;
@@ -236,7 +235,7 @@ impl Simulation {
         self.world.joined.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// A node that is no member any more ends for good.
+    /// Permanently stops a node that is no longer a member.
     pub fn retire(&mut self, index: usize) {
         self.kill(index, 0);
         self.membership[index] = Membership::Left;
@@ -245,12 +244,12 @@ impl Simulation {
         self.world.left.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Some node is asked for this, and nobody waits for its answer.
+    /// Submits commands on a random node without waiting for the result.
     pub fn submit_detached(&self, by: Principal, commands: Vec<Command>) {
         self.submit_in_order(vec![(by, commands)]);
     }
 
-    /// One after the other.
+    /// Like `submit_detached`, for several entries in order. Stops at the first failure.
     pub fn submit_in_order(&self, entries: Vec<(Principal, Vec<Command>)>) {
         let up: Vec<&Node> = self.nodes.iter().filter(|node| node.engine().is_some()).collect();
         let Some(node) = self.world.random().pick(&up).copied() else { return };
@@ -264,7 +263,7 @@ impl Simulation {
         });
     }
 
-    /// Runs until it is so.
+    /// Runs the simulation until the condition holds.
     fn run_until(
         &mut self,
         description: &str,
@@ -282,7 +281,7 @@ impl Simulation {
         Ok(())
     }
 
-    /// Commands are submitted by the first node, as often as it takes.
+    /// Submits commands on the first node that is up, and waits for the result.
     fn submit(&mut self, by: &Principal, commands: Vec<Command>) -> Result<Vec<Reply>, BoxError> {
         let has_engine = |node: &Node| node.engine().is_some();
         let index = self.nodes.iter().position(has_engine).ok_or("no node has an engine")?;
@@ -304,7 +303,7 @@ impl Simulation {
         result.map_err(|refusal| refusal.to_string().into())
     }
 
-    /// One node after the other becomes a member and is up.
+    /// Joins the initial nodes one at a time, waiting for each to come up.
     pub fn form(&mut self) -> Result<(), BoxError> {
         let root = Principal::User("root".to_owned());
         for index in 0..self.world.formed {
@@ -338,7 +337,7 @@ impl Simulation {
         while let Some(result) = { self.world.raft().reconcile_membership(&self.world) } {
             self.submit(&Principal::Agent, vec![result])?;
         }
-        // Somebody beside root, whose jobs are their own.
+        // A second user, so that not all jobs belong to root.
         let ann = Command::UserNew { name: "ann".to_owned(), role: Role::Operator, uid: Some(ANN) };
         self.submit(&root, vec![ann])?;
         self.run_until("an image", FORM_TIMEOUT_MS, |all| all.world.reference().state.images().len() > 0)?;
@@ -353,7 +352,7 @@ impl Simulation {
         Ok(())
     }
 
-    /// Nothing is wrong any more, and nobody works.
+    /// Stops the faults and the workload.
     fn heal(&mut self) {
         self.world.busy.store(false, Ordering::Relaxed);
         for index in 0..self.world.nodes {
@@ -376,7 +375,7 @@ impl Simulation {
         self.world.trace(format_args!("nothing goes wrong any more"));
     }
 
-    /// What is not yet as it should be.
+    /// Describes something that has not settled yet.
     fn unsettled(&self) -> Option<String> {
         let reference = self.world.reference();
         let state = &reference.state;
@@ -422,7 +421,7 @@ impl Simulation {
         rest::unsettled(self)
     }
 
-    /// All nodes are to take VMs again.
+    /// Undrains all nodes.
     fn undrain_nodes(&mut self) -> Result<(), BoxError> {
         let closed = |node: &&blixard::engine::state::Node| node.schedule != NodeScheduleState::Open;
         let closed: Vec<_> = self.world.reference().state.nodes().filter(closed).map(|node| node.id).collect();
@@ -443,7 +442,8 @@ impl Simulation {
             if !opened && self.members().iter().all(|index| self.nodes[*index].engine().is_some()) {
                 opened = self.undrain_nodes().is_ok();
             }
-            // Nodes renew their leases, so the log goes on: it is settled for moments, again and again.
+            // Lease renewals keep the log growing, so the cluster is only ever settled for a moment. Count those
+            // moments.
             let unsettled =
                 self.unsettled().or_else(|| (!operator.is_done()).then(|| "somebody joins or leaves".to_owned()));
             settled = if unsettled.is_none() { settled + 1 } else { settled };
@@ -458,7 +458,7 @@ impl Simulation {
         }
     }
 
-    /// What jobs have printed, and what they have read.
+    /// Checks the output and input of jobs.
     fn check_jobs(&mut self) -> Result<(), BoxError> {
         let pending = rest::check_results(self);
         self.run_until("told what jobs have printed", 30_000, |_| pending.load(Ordering::Relaxed) == 0)?;
@@ -487,11 +487,11 @@ impl Simulation {
     }
 }
 
-/// Runs a seed to its end, in this process: it is deterministic only if nothing else was done in it before.
+/// Runs a seed in this process. The run is deterministic only in a fresh process.
 pub fn run(seed: u64, dir: &Path, printed: bool) -> Report {
     let nodes = [3, 3, 3, 5, 5, 7][(seed % 6) as usize];
     let world = World::new(seed, nodes, printed);
-    // What panics outside the nodes has been noted by the hook.
+    // The panic hook has already recorded a panic outside the nodes.
     if let Ok(Err(failed)) = std::panic::catch_unwind(AssertUnwindSafe(|| simulate(&world, dir))) {
         world.violation(failed.to_string());
     }
@@ -543,7 +543,7 @@ fn simulate(world: &Arc<World>, dir: &Path) -> Result<(), BoxError> {
         operator.step(&mut simulation);
         let dt_ms = world.random().between(1, 10);
         simulation.advance(dt_ms)?;
-        // What is broken stays broken: the first thing that is wrong says most.
+        // Stop at the first violation: later ones are usually its consequences.
         if !world.violations().is_empty() {
             return Ok(());
         }

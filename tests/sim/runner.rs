@@ -1,5 +1,6 @@
-//! What carries jobs out on one host, as its agent has it: blixard's own `SimulatedAdapter`, which fails, hangs and is slow as the host is in the mood
-//! for. It keeps what an adapter promises: what says that it was not begun was not, and each call but the wait for the end is bounded in time.
+//! The job adapter of one host: Blixard's `SimulatedAdapter` adapter with injected failures, hangs and delays. It keeps
+//! the adapter contract: a failed start has started nothing, and every call except the wait for exit takes bounded
+//! time.
 
 use crate::wishes::RATIO_PERCENT_MAX;
 use crate::world::World;
@@ -13,12 +14,12 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The longest that a call takes which has to be bounded in time.
+/// The longest hang of a call that must take bounded time.
 const HANG_MAX_MS: u64 = 15_000;
-/// The longest that a slow one takes.
+/// The longest delay of a slow call.
 const SLOW_MAX_MS: u64 = 4_000;
 
-/// One host's adapter, in one life of its node.
+/// A host's adapter for one run of its daemon.
 #[derive(Clone)]
 pub struct FaultyAdapter {
     pub world: Arc<World>,
@@ -27,7 +28,7 @@ pub struct FaultyAdapter {
     pub simulated: SimulatedAdapter,
 }
 
-/// Does a call that fails do what it should before?
+/// Whether a call may take effect before it fails.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum FailureMode {
     NoEffect,
@@ -35,7 +36,7 @@ enum FailureMode {
 }
 
 impl FaultyAdapter {
-    /// A call, as the host is in the mood for it.
+    /// Runs a call with fault injection.
     async fn call<T>(
         &self,
         operation: &str,
@@ -73,18 +74,18 @@ impl FaultyAdapter {
         effect.await
     }
 
-    /// The order is carried out, and the world looks at it.
+    /// Starts the attempt and records it for checking.
     async fn start_attempt(&self, order: &AttemptSpec, node_state: &State) -> Result<Arc<dyn Attempt>, AdapterError> {
         let attempt = self.simulated.start(order).await?;
         let record = self.world.reference().jobs.record(order.job).cloned();
         self.world.attempts().record_start(&self.world, self.host, order, record.as_ref(), node_state);
         self.check_capacity(order.job);
-        // It can be cut off here: there is an attempt, and nobody was told.
+        // Cancellation point: the attempt exists but the agent does not know yet.
         self.world.yield_randomly().await;
         Ok(attempt)
     }
 
-    /// What runs here by the log's will fits into what the node has.
+    /// Checks that the attempts that the log assigns to this node fit on it.
     fn check_capacity(&self, job: u64) {
         let state = self.world.reference().state.clone();
         let id = NodeId(self.host as u64 + 1);
@@ -93,7 +94,7 @@ impl FaultyAdapter {
             state.job(JobId(job)).is_some_and(|job| job.is_active() && job.node == Some(id) && job.attempt == attempt)
         };
         let (cpus, memory) = self.world.attempts().usage(&self.world, self.host, is_assigned);
-        // What was placed stays when less is given to guests from then on.
+        // Lowering the memory ratio does not evict jobs, so check against the highest ratio.
         let memory_max = node.memory_bytes / 100 * u64::from(RATIO_PERCENT_MAX);
         if cpus > u64::from(node.cpus) || memory > memory_max {
             self.world.violation(format!(
@@ -108,7 +109,7 @@ impl FaultyAdapter {
     }
 }
 
-/// It outlives the agent, as a real one does, and so its attempts have folders.
+/// Like a real adapter, this one outlives the agent, so its attempts have directories.
 #[async_trait]
 impl Adapter for FaultyAdapter {
     fn name(&self) -> &'static str {
@@ -120,7 +121,7 @@ impl Adapter for FaultyAdapter {
     }
 
     async fn start(&self, order: &AttemptSpec) -> Result<Arc<dyn Attempt>, AdapterError> {
-        // Before anything waits: whoever says that it is to begin has looked just now.
+        // Read the state before the first await: the agent has just decided on it to start this attempt.
         let node_state = self.engine.state();
         let attempt = self.call("beginning", FailureMode::NoEffect, self.start_attempt(order, &node_state)).await?;
         Ok(self.handle(attempt, &order.run_dir))
@@ -146,7 +147,7 @@ impl Adapter for FaultyAdapter {
     }
 }
 
-/// An attempt as the agent holds it.
+/// The agent's handle to an attempt.
 struct AttemptHandle {
     host: FaultyAdapter,
     attempt: Arc<dyn Attempt>,
@@ -160,7 +161,7 @@ impl Attempt for AttemptHandle {
     }
 
     async fn feed(&self, offset: u64, bytes: &[u8]) -> Result<u64, AdapterError> {
-        // Now and then only a part is taken before it fails.
+        // Sometimes accept only a prefix and then fail.
         let part = self.host.world.random().index(bytes.len() + 1);
         let cut = {
             let rates = self.host.world.vms().fault_rates(self.host.host);

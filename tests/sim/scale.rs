@@ -1,4 +1,4 @@
-//! A large cluster, on a good day and on one bad one: how long it takes until everything runs, and what it costs.
+//! Scale simulation: measures the time and memory that a large cluster needs to start all VMs, fail over and drain.
 
 use crate::reporters::LightWorkers;
 use crate::run::Simulation;
@@ -13,19 +13,18 @@ use std::path::Path;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Instant;
 
-/// Memory of each VM, in bytes.
+/// The memory of each VM.
 const VM_BYTES: u64 = 64 << 20;
-/// Commands in one entry of whoever makes the VMs.
+/// Commands per entry when creating VMs.
 const BATCH: usize = 250;
-/// Entries of theirs on the way at once.
+/// Entries in flight at once.
 const IN_FLIGHT_MAX: usize = 8;
-/// What a part may take, in milliseconds of the cluster's time.
+/// The time limit of a phase, in simulated time.
 const PHASE_TIMEOUT_MS: u64 = 4 * 3_600_000;
-/// The same of a failover, whatever the cluster's size: twice what it takes, which is a lease, what the others wait besides, and a start.
+/// The time limit of a failover at any cluster size: twice the sum of lease, grace period and VM start.
 const FAILOVER_TIMEOUT_MS: u64 = 30_000;
-/// How often it is looked whether everything runs.
 const POLL_INTERVAL_MS: u64 = 200;
-/// Where the VMs' addresses are from: the usual pool is too small.
+/// The VMs' address pool. The default pool is too small.
 const POOL: (&str, &str) = ("large", "10.64.0.0/10");
 
 type BoxError = Box<dyn std::error::Error>;
@@ -42,7 +41,7 @@ impl std::str::FromStr for Size {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Size, String> {
-        let invalid = || format!("'{text}' is no size: it is like voters=5,workers=200,vms=100000");
+        let invalid = || format!("invalid size '{text}': expected a value like voters=5,workers=200,vms=100000");
         let mut fields = BTreeMap::new();
         for pair in text.split(',') {
             let (key, number) = pair.split_once('=').ok_or_else(invalid)?;
@@ -58,7 +57,7 @@ struct LargeCluster {
     simulation: Simulation,
     workers: LightWorkers,
     started: Instant,
-    /// When this part is to be over, by the cluster's time.
+    /// The deadline of the current phase, in simulated time.
     deadline_ms: u64,
 }
 
@@ -69,7 +68,7 @@ fn memory_mib(key: &str) -> u64 {
     line.and_then(|line| line.trim().trim_end_matches(" kB").parse::<u64>().ok()).unwrap_or(0) / 1_024
 }
 
-/// Runs it, and prints what came of each part. False: something was wrong.
+/// Runs all phases and prints their results. Returns false if there was a violation.
 pub fn run(size: Size, dir: &Path) -> Result<bool, BoxError> {
     let per_node = (size.vms / (size.voters + size.workers) + 1) as u64;
     let plan = WorldConfig { memory_bytes: (2 * per_node + 8) * VM_BYTES, is_large: true };
@@ -84,7 +83,10 @@ pub fn run(size: Size, dir: &Path) -> Result<bool, BoxError> {
     cluster.phase("all VMs run", PHASE_TIMEOUT_MS, |cluster| cluster.create(size.vms))?;
     let replicas = size.voters + 1;
     let grown = memory_mib("VmRSS").saturating_sub(before) * 1_048_576;
-    println!("memory a VM: {} bytes in each of {replicas} copies, logs included", grown as usize / size.vms / replicas);
+    println!(
+        "memory per VM: {} bytes in each of {replicas} replicas, including logs",
+        grown as usize / size.vms / replicas
+    );
     let lost = size.workers.div_ceil(10);
     cluster
         .phase(&format!("{lost} workers and a voter died"), FAILOVER_TIMEOUT_MS, |cluster| cluster.kill_hosts(lost))?;
@@ -144,13 +146,13 @@ impl LargeCluster {
                 }
             }
             if self.world().now() > self.deadline_ms {
-                return Err(format!("not in time: {description}").into());
+                return Err(format!("timed out waiting for: {description}").into());
             }
             self.advance()?;
         }
     }
 
-    /// Transactions are submitted by the first node, some at once; what each has given.
+    /// Submits transactions on the first node, several at a time, and returns their replies.
     fn submit(&mut self, entries: Vec<(Principal, Vec<Command>)>) -> Result<Vec<Vec<Reply>>, BoxError> {
         type ResultSlot = Arc<Mutex<Option<Result<Vec<Reply>, String>>>>;
         let (mut rest, mut done) = (VecDeque::from(entries), Vec::new());
@@ -199,14 +201,14 @@ impl LargeCluster {
             self.submit(vec![(root(), vec![invite])])?;
             let joined = self.submit(vec![(Principal::Agent, vec![join])])?;
             let Some([Reply::Created(id)]) = joined.first().map(Vec::as_slice) else {
-                return Err(format!("a worker has joined, and it says {joined:?}").into());
+                return Err(format!("unexpected reply to a worker's join: {joined:?}").into());
             };
             let image = self.world().reference().state.image_named("tiny").cloned().ok_or("there is no image")?;
             let (world, memory_bytes) = (self.world().clone(), self.world().config.memory_bytes);
             self.workers.start(&world, NodeId(*id), index % voters, memory_bytes, &image);
         }
         let all = voters + workers;
-        self.run_until("all nodes there", |_, state| {
+        self.run_until("all nodes up", |_, state| {
             let images = state.image_named("tiny").map_or(0, |image| image.nodes.len());
             images == all && state.nodes().filter(|node| node.is_live() && node.lease.counter > 0).count() == all
         })
@@ -233,7 +235,7 @@ impl LargeCluster {
             Reply::Created(id) => {
                 Ok(Command::Vm { vm: VmId(*id), verb: VmVerb::Start, conditions: Conditions::default() })
             }
-            other => Err(format!("a VM was made, and it says {other:?}")),
+            other => Err(format!("unexpected reply to creating a VM: {other:?}")),
         };
         let starts: Result<Vec<_>, String> =
             created.iter().map(|batch| Ok((root(), batch.iter().map(start).collect::<Result<_, String>>()?))).collect();
@@ -241,7 +243,7 @@ impl LargeCluster {
         self.until_running()
     }
 
-    /// Everything that was started runs, on nodes that are there, and its processes are there.
+    /// Waits until every started VM is running on a live node and has a process.
     fn until_running(&mut self) -> Result<(), BoxError> {
         self.run_until("all running", |cluster, state| {
             let is_there = |id: Option<NodeId>| id.and_then(|id| state.node(id)).is_some_and(|node| node.is_live());
@@ -250,7 +252,7 @@ impl LargeCluster {
         })
     }
 
-    /// Exactly those processes are there that should be.
+    /// Whether the existing processes are exactly those that the state requires.
     fn processes_match(&self, state: &State) -> bool {
         let voters = self.simulation.nodes.len() as u64;
         let running = self.world().vms().running();
@@ -261,7 +263,7 @@ impl LargeCluster {
         voters > 0 && actual == expected.collect()
     }
 
-    /// Hosts die for good, all at once; a voter that leads nothing is among them.
+    /// Permanently kills `lost` workers and the last voter, all at once.
     fn kill_hosts(&mut self, lost: usize) -> Result<(), BoxError> {
         let ids = self.workers.ids();
         ids.iter().take(lost).for_each(|id| self.workers.kill(*id));
@@ -269,7 +271,7 @@ impl LargeCluster {
             let last = self.simulation.nodes.len() - 1;
             self.simulation.cut_power(last, PHASE_TIMEOUT_MS);
         }
-        self.run_until("all known to be lost", |_, state| {
+        self.run_until("all dead workers detected", |_, state| {
             ids.iter().take(lost).all(|id| state.node(*id).is_some_and(|n| !n.is_live()))
         })?;
         self.until_running()
@@ -277,7 +279,7 @@ impl LargeCluster {
 
     fn drain(&mut self) -> Result<(), BoxError> {
         let id = self.workers.ids().first().copied().ok_or("there is no worker")?;
-        println!("    on it are {} VMs", self.world().reference().state.vm_count_on(id));
+        println!("    it has {} VMs", self.world().reference().state.vm_count_on(id));
         let drain = Command::Node { node: id, verb: NodeVerb::Drain, conditions: Conditions::default() };
         self.submit(vec![(root(), vec![drain])])?;
         self.run_until("drained", |_, state| {
@@ -286,10 +288,10 @@ impl LargeCluster {
         self.until_running()
     }
 
-    /// All voters that are up have come to the same.
+    /// Checks that all live voters have reached the same state.
     fn check_final_state(&mut self) -> Result<(), BoxError> {
         let engines: Vec<Engine> = self.simulation.nodes.iter().filter_map(|node| node.engine()).collect();
-        self.run_until("all at one entry", |_, state| {
+        self.run_until("all voters at the same entry", |_, state| {
             engines.iter().all(|engine| engine.state().seq() == state.seq())
         })?;
         let hash = self.world().reference().state.hash();

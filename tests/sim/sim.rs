@@ -1,4 +1,4 @@
-//! The simulator: a whole cluster in one process, on simulated time, from one seed. See docs/simulator.md.
+//! Deterministic simulator: runs a whole cluster in one process, on simulated time, from one seed.
 #![allow(clippy::indexing_slicing, clippy::panic)]
 
 mod attempts;
@@ -42,42 +42,42 @@ use run::Report;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
-/// As in what is shipped.
+/// The same allocator as in the shipped binary.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// A whole cluster in one process, on simulated time, from one seed. Exits with 1 when something was wrong.
+/// Simulate a whole cluster in one process, deterministically from a seed. Exits with 1 on a violation.
 #[derive(Debug, Parser)]
 #[command(name = "sim")]
 struct Arguments {
-    /// So many seeds that count: with 200 commands, 3 faults and 1 lease that expires.
+    /// Run until this many seeds qualify. A seed qualifies with at least 200 commands, 3 faults and 1 lease expiry.
     #[arg(long)]
     seeds: Option<u64>,
     /// The first seed.
     #[arg(long, default_value_t = 1)]
     first: u64,
-    /// No longer than so many minutes.
+    /// Stop after this many minutes.
     #[arg(long)]
     minutes: Option<u64>,
-    /// One seed: prints what came of it.
+    /// Run one seed and print its report.
     #[arg(long)]
     seed: Option<u64>,
-    /// Prints the trace of that one seed, and the last state if something was wrong.
+    /// With --seed: print the trace, and the final state if there was a violation.
     #[arg(long)]
     trace: bool,
-    /// Plants a fault, and looks for it.
+    /// Inject this bug and search for a seed that detects it.
     #[arg(long)]
     mutant: Option<String>,
-    /// Shows the faults that can be planted.
+    /// List the bugs that can be injected.
     #[arg(long)]
     list_mutants: bool,
-    /// Plants each of them, and fails if one is not found.
+    /// Inject each bug in turn, and fail if one goes undetected.
     #[arg(long)]
     mutants: bool,
-    /// A large cluster, on one bad day: voters=5,workers=200,vms=100000.
+    /// Simulate a large cluster, for example voters=5,workers=200,vms=100000.
     #[arg(long)]
     scale: Option<scale::Size>,
-    /// For the driver of many seeds.
+    /// Print the report in the format that the multi-seed driver reads.
     #[arg(long, hide = true)]
     one: bool,
 }
@@ -96,7 +96,7 @@ fn main() -> ExitCode {
 
 type BoxError = Box<dyn std::error::Error>;
 
-/// True: nothing was wrong.
+/// Returns true if there was no violation.
 fn dispatch(arguments: &Arguments) -> Result<bool, BoxError> {
     let mutant = arguments.mutant.as_deref().map(find_mutant).transpose()?;
     if arguments.list_mutants {
@@ -129,21 +129,23 @@ fn dispatch(arguments: &Arguments) -> Result<bool, BoxError> {
     let summary = driver::run_many(options)?;
     print_summary(&summary, started.elapsed());
     if summary.failed.is_empty() && time_limit.is_none() && summary.counted < seeds {
-        return Err(
-            format!("only {} of {} seeds count: too little happens in them", summary.counted, summary.run).into()
-        );
+        return Err(format!(
+            "only {} of {} seeds qualify: the others have too little activity",
+            summary.counted, summary.run
+        )
+        .into());
     }
     Ok(summary.failed.is_empty())
 }
 
 fn find_mutant(name: &str) -> Result<Mutant, String> {
     let found = Mutant::ALL.iter().find(|mutant| mutant.describe().0 == name);
-    found.copied().ok_or_else(|| format!("there is no fault '{name}' to be planted: --list-mutants shows them"))
+    found.copied().ok_or_else(|| format!("unknown mutant '{name}'; see --list-mutants"))
 }
 
 /// Runs one seed in this process.
 fn run_seed(seed: u64, mutant: Option<Mutant>, arguments: &Arguments) -> Result<bool, BoxError> {
-    // Before anything in this process asks for chance.
+    // This must come before any use of randomness in the process.
     random::fix_entropy(seed);
     if let Some(mutant) = mutant {
         inject(mutant);
@@ -192,7 +194,10 @@ fn print_report(seed: u64, report: &Report) {
 
 fn print_summary(summary: &Summary, elapsed: Duration) {
     println!(
-        "{} seeds in {} s, {} of them count: {} commands, {} reads, {} faults, {} expiries, {} entries, {} machines started, {} placed, {} moved by drains, {} disks brought along, {} fenced, {} nodes joined later, {} went, {} times a worker turned, {} attempts of jobs, {} jobs ended, {} lost, {} retried, {} made by schedules, {} times a queue was told something, {} simulated hours",
+        "{} seeds in {} s, {} qualify: {} commands, {} reads, {} faults, {} expiries, {} entries, {} VMs started, {} \
+         placed, {} moved by drains, {} disks moved, {} fenced, {} nodes joined later, {} left, {} worker upstream \
+         switches, {} job attempts, {} jobs ended, {} lost, {} retried, {} created by schedules, {} queue commands, \
+         {} simulated hours",
         summary.run,
         elapsed.as_secs(),
         summary.counted,
@@ -222,7 +227,7 @@ fn print_summary(summary: &Summary, elapsed: Duration) {
     }
 }
 
-/// Each planted fault must be found.
+/// Checks that every injected bug is detected.
 fn check_all_mutants(first: u64) -> Result<bool, BoxError> {
     let mut all_found = true;
     for mutant in Mutant::ALL {

@@ -1,4 +1,4 @@
-//! The log as one node has it: the engine's trait over the simulated Raft.
+//! One node's implementation of the engine's `Log` trait on the simulated Raft.
 
 use crate::raft::{LeaderResponse, LogRequest};
 use crate::world::World;
@@ -9,11 +9,11 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// As the real one: so long it is waited for a leader before an append is refused.
+/// How long an append waits for a leader before it is rejected, as in the real log.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 
-/// The handle of one life of a node's process.
+/// The log handle of one run of a daemon.
 pub struct SimLog {
     pub world: Arc<World>,
     pub node: usize,
@@ -22,7 +22,7 @@ pub struct SimLog {
 }
 
 impl SimLog {
-    /// Asks whoever leads, as often as it takes to find one that does.
+    /// Sends a request to the leader, retrying until one is found or the timeout passes.
     async fn request(&self, request: LogRequest) -> LeaderResponse {
         let deadline = Instant::now() + LEADER_TIMEOUT;
         let request = Arc::new(request);

@@ -1,26 +1,24 @@
-//! Whoever runs the cluster: machines join it and leave it, and some die for good and are forgotten. And Raft's members follow what the
-//! state wants of them, one at a time, as the node that leads sees to.
+//! Simulated cluster operator: joins nodes, decommissions them, and forgets those that die permanently. It also drives
+//! the leader's reconciliation of the Raft membership, one change at a time.
 
 use crate::run::{Membership, Simulation};
 use crate::world::World;
 use blixard::engine::state::{Command, Conditions, ENTRY_FORMAT, NodeId, NodeRole, NodeVerb, Principal, State};
 use std::collections::BTreeMap;
 
-/// The pause before what was not done is asked for again.
 const RETRY_DELAY_MS: u64 = 3_000;
-/// The longest time after which a node that was removed hears of it.
+/// The longest delay before a removed node learns of its removal.
 const REMOVAL_DELAY_MAX_MS: u64 = 3_000;
-/// The time of a join that is not asked for any more.
+/// The time of a join that is no longer requested.
 const NEVER: u64 = u64::MAX;
 
-/// See the module.
 #[derive(Default)]
 pub struct Operator {
-    /// When which machine joins, and as what.
+    /// Planned joins: (time, host, role).
     joins: Vec<(u64, usize, NodeRole)>,
     leaves_at: Option<u64>,
     dies_at: Option<u64>,
-    /// Died for good, and is to be forgotten.
+    /// A permanently dead host that has yet to be forgotten.
     dead: Option<usize>,
     submitted_at: u64,
     retire_at: BTreeMap<usize, u64>,
@@ -39,7 +37,8 @@ fn verb(node: usize, verb: NodeVerb) -> Command {
     Command::Node { node: id_of(node), verb, conditions: Conditions::default() }
 }
 
-/// Users may have taken the votes of all others before anybody knew that this one is dead: who is to vote now.
+/// Picks a learner to promote if the dead node is the only voter. Users may have demoted all others before the death
+/// was noticed.
 fn replacement_voter(state: &State, dead: NodeId) -> Option<NodeId> {
     let is_alone = state.voters().all(|node| node.id == dead);
     state.nodes().find(|node| is_alone && node.id != dead && node.role == NodeRole::Learner).map(|node| node.id)
@@ -61,15 +60,14 @@ impl Operator {
         Operator { joins, leaves_at, dies_at, ..Operator::default() }
     }
 
-    /// Nobody joins or leaves any more; what is dead is still to be forgotten.
+    /// Stops further joins and departures. A dead node is still forgotten.
     pub fn finish(&mut self, world: &World) {
         let known = |index: usize| world.reference().state.node(id_of(index)).is_some();
-        // What was asked for may still come through, and then the machine has to be there.
+        // Keep the entries: a submitted join may still commit, and then the node has to start.
         self.joins.iter_mut().filter(|(_, index, _)| !known(*index)).for_each(|(at, ..)| *at = NEVER);
         (self.leaves_at, self.dies_at) = (None, None);
     }
 
-    /// Is everything done?
     pub fn is_done(&self) -> bool {
         self.joins.iter().all(|(at, ..)| *at == NEVER) && self.dead.is_none() && self.retire_at.is_empty()
     }
@@ -109,7 +107,7 @@ impl Operator {
         self.join(simulation);
     }
 
-    /// Those that are no members any more end when they hear of it.
+    /// Stops nodes that have learned of their removal.
     fn retire_removed(&mut self, simulation: &mut Simulation) {
         let world = simulation.world.clone();
         let now = world.now();
@@ -150,7 +148,7 @@ impl Operator {
         simulation.submit_detached(root(), vec![verb(leaving, NodeVerb::Leave)]);
     }
 
-    /// A host dies for good: of voters one that the others can do without, whoever else is away.
+    /// Kills a host permanently. A voter is only killed if the cluster can spare it, whichever other node is down.
     fn kill_host(&mut self, simulation: &mut Simulation) {
         let world = simulation.world.clone();
         let members: Vec<usize> = simulation.members();
@@ -180,7 +178,7 @@ impl Operator {
             return;
         }
         let name = {
-            // The machine that has left comes back with a fresh disk, or another one takes its place.
+            // Reuse the name of a node that has left, as if it came back with a new disk, or else take a new name.
             let gone: Vec<usize> =
                 (0..index).filter(|other| simulation.membership[*other] == Membership::Left).collect();
             let names: Vec<String> = gone.into_iter().map(|other| world.name_of(other)).collect();

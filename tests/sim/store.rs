@@ -1,16 +1,15 @@
-//! One node's copy of the log: the records, as far as it has applied what Raft has committed, and snapshots of its own.
+//! One node's copy of the log: the committed records that it has applied, and its own snapshots.
 
 use blixard::engine::log::{Record, Snapshot};
 use bytes::Bytes;
 use std::collections::VecDeque;
 
-/// See the module.
 #[derive(Debug, Clone, Default)]
 pub struct Store {
     pub records: VecDeque<Record>,
     pub cut: u64,
     pub snapshots: Vec<Snapshot>,
-    /// How many of Raft's entries are in it.
+    /// The number of Raft entries applied.
     pub applied: usize,
 }
 
@@ -19,7 +18,7 @@ impl Store {
         self.cut + self.records.len() as u64
     }
 
-    /// The next entry; its records, numbered.
+    /// Applies the next Raft entry and returns its records with their sequence numbers.
     pub fn apply(&mut self, all: &[Bytes]) -> Vec<Record> {
         self.applied += 1;
         let numbered = (self.newest() + 1..).zip(all).map(|(seq, bytes)| Record { seq, bytes: bytes.clone() });
@@ -36,7 +35,7 @@ impl Store {
         }
     }
 
-    /// As the real one: whatever is said, nothing goes that is not in a snapshot.
+    /// Like the real store, never drops records that no snapshot covers.
     pub fn cut(&mut self, upto: u64) {
         let upto = upto.min(self.snapshots.last().map_or(0, |snapshot| snapshot.seq));
         while self.cut < upto && self.records.pop_front().is_some() {

@@ -1,4 +1,4 @@
-//! Clients that submit jobs, give them to read, tell them what to do, and look at what becomes of them.
+//! Workload for jobs: submits them, writes their input, sends ctl verbs and checks what the tree shows.
 
 use crate::attempts::{JobBehaviour, TOKEN};
 use crate::history::ClientOutcome;
@@ -11,21 +11,20 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-/// Jobs that have not ended, at most: more make runs slower, not better.
+/// The most unfinished jobs at a time. More would slow the simulation without adding coverage.
 const JOBS_MAX: usize = 24;
-/// The newest jobs: those that somebody still does something with.
+/// Clients only act on this many of the newest jobs.
 const RECENT: usize = 20;
 
-/// One client.
 pub struct JobClient {
     pub world: Arc<World>,
     pub node: usize,
     pub tree: Client,
-    /// The newest version of each job that it has seen.
+    /// The newest version of each job that this client has seen.
     pub seen: BTreeMap<u64, u64>,
 }
 
-/// What a job does, and the words for that.
+/// A random command: its attributes and its expected behavior.
 fn command(random: &mut Random) -> (String, JobBehaviour) {
     let ends = |after_ms, code, prints: &str| JobBehaviour::Exit { after_ms, code, output: prints.to_owned() };
     match random.below(22) {
@@ -48,7 +47,7 @@ fn command(random: &mut Random) -> (String, JobBehaviour) {
             let word = random.below(1_000);
             (format!("cmd='echo to be {word}'"), ends(0, 0, &format!("to be {word}\n")))
         }
-        // Only time, or somebody, ends these.
+        // Only a timeout, deadline or cancellation ends these.
         16..18 => {
             let ms = random.between(1_000, 25_000);
             (format!("cmd='sleep 1h' deadline={ms}ms"), ends(3_600_000, 0, ""))
@@ -57,7 +56,7 @@ fn command(random: &mut Random) -> (String, JobBehaviour) {
     }
 }
 
-/// Wishes about one job, each with a space before it. `others`: jobs that it may wait for.
+/// Random job attributes, each preceded by a space. `others` are the possible dependencies.
 fn random_attrs(random: &mut Random, nodes: &[String], others: &[u64], has_no_deadline: bool) -> String {
     let mut text = String::new();
     let mut add = |word: String| text = format!("{text} {word}");
@@ -103,7 +102,7 @@ fn random_attrs(random: &mut Random, nodes: &[String], others: &[u64], has_no_de
 }
 
 impl JobClient {
-    /// Until its node ends.
+    /// Runs until the node stops.
     pub async fn run(mut self) {
         loop {
             let pause = self.world.random().between(100, 800 * self.world.nodes as u64);
@@ -167,7 +166,7 @@ impl JobClient {
         }
     }
 
-    /// More jobs of the same wishes than a node has room for at a time, whose priorities say in which order they go.
+    /// Submits more jobs of one class than a node can run at once, so that priority decides their order.
     async fn overload_node(&mut self) {
         let node = self.world.name_of(self.world.random().index(self.world.nodes));
         for _ in 0..5 {
@@ -177,7 +176,7 @@ impl JobClient {
         }
     }
 
-    /// Several writes, with pauses; the close is the end, if it is heard.
+    /// Writes the job's input in chunks, with pauses. Closing the file ends the input, unless the close is lost.
     async fn write_input(&self, job: u64, token: u64) {
         let chunks = self.world.random().below(5);
         let Ok(input) = self.tree.open_for_writing(&format!("jobs/{job}/in")) else { return };
@@ -207,7 +206,7 @@ impl JobClient {
             let mut random = self.world.random();
             let verbs = ["cancel", "cancel", "retry", "retry", "delete", "go"];
             let verb = random.pick(&verbs).copied().unwrap_or_default();
-            // What runs nowhere is cancelled soon enough.
+            // Prefer active jobs, since the others are cancelled often enough.
             let candidates = if verb == "cancel" && random.percent(70) { &active } else { &recent };
             let Some(job) = random.pick(candidates).copied() else { return };
             (job, verb)
@@ -218,7 +217,8 @@ impl JobClient {
         self.world.history().record_outcome(token, ClientOutcome::from_response(&response, ClientOutcome::Unchanged));
     }
 
-    /// What one tree shows of a job never goes back, and an end that is shown is one that there was.
+    /// Checks that a job's version never decreases on one node, and that a final state shown is one that the job
+    /// reached.
     async fn check_status(&mut self) {
         let recent = self.recent();
         let Some(job) = self.world.random().pick(&recent).copied() else { return };
@@ -236,7 +236,7 @@ impl JobClient {
         check_shown(&self.world, job, field("state").unwrap_or_default());
     }
 
-    /// Somebody waits for a job, for as long as it takes.
+    /// Waits for a job in the background, without a timeout.
     fn wait(&self) {
         let recent = self.recent();
         let Some(job) = self.world.random().pick(&recent).copied() else { return };
@@ -249,7 +249,7 @@ impl JobClient {
     }
 }
 
-/// A job is submitted that does nothing for some time.
+/// Submits a job that sleeps.
 pub async fn submit_sleep(world: &World, tree: &Client, max_ms: u64, attrs: &str) {
     let token = world.history().next_token();
     let ms = world.random().between(500, max_ms);
@@ -260,7 +260,7 @@ pub async fn submit_sleep(world: &World, tree: &Client, max_ms: u64, attrs: &str
     world.history().record_outcome(token, ClientOutcome::from_response(&response, ClientOutcome::Done));
 }
 
-/// A state that a tree shows: if it is an end, it is one that the job came to.
+/// Checks that a final state shown by the tree is one that the job reached.
 fn check_shown(world: &World, job: u64, word: &str) {
     if !["pending", "ready", "assigned", "running"].contains(&word) {
         check_ended(world, job, word);
@@ -279,7 +279,7 @@ fn check_ended(world: &World, job: u64, word: &str) {
     }
 }
 
-/// What was written for jobs to read, piece by piece.
+/// The chunks written to each job's input, with the outcome of each write.
 #[derive(Default)]
 pub struct InputHistory(BTreeMap<u64, Vec<(String, ClientOutcome)>>);
 
@@ -296,7 +296,8 @@ impl InputHistory {
         }
     }
 
-    /// What a job was given is what was acknowledged, in order; what nobody was told of may be there, once.
+    /// Checks that a job's input consists of the acknowledged chunks, in order. A chunk with an unknown outcome may
+    /// appear once.
     pub fn check(&self, job: u64, input: &[u8]) -> Option<String> {
         let written = self.0.get(&job).map(Vec::as_slice).unwrap_or_default();
         let text = String::from_utf8_lossy(input);

@@ -1,33 +1,33 @@
-//! What the log says of schedules, entry by entry: which jobs each makes, by an account of its own of when it is due.
+//! Oracle for schedules. Computes the due times independently and checks the jobs that each log entry creates.
 
 use crate::joblog::JobOracle;
 use crate::queuelog::QueueOracle;
 use blixard::engine::state::{Command, Entry, Job, JobId, JobRequest, JobVerb, Reply, State};
 use std::collections::BTreeMap;
 
-/// As the documentation has it: what is noticed no later than this is not missed.
+/// The documented limit: a run that is at most this late does not count as missed.
 const LATE_MS: u64 = 60_000;
-/// When nothing is wrong, what is due is made within this time.
+/// Without faults, a due run is created within this time.
 const SOON_MS: u64 = 5_000;
-/// A schedule that has found its queue full looks again after this time.
+/// How long a schedule waits after finding its queue full.
 const QUEUE_FULL_RETRY_MS: u64 = 30_000;
 
-/// When a schedule is due, and how far it was carried out.
+/// A schedule's due times and progress.
 #[derive(Debug, Clone)]
 struct ScheduleRecord {
-    /// A time at which it is due, before which it is not, and the pause between two of them, in milliseconds.
+    /// The first due time, and the interval between due times.
     first_ms: u64,
     every_ms: u64,
     missed: String,
     may_overlap: bool,
-    /// All that was due until then is made or left out.
+    /// All runs due up to this time were created or skipped.
     done_ms: u64,
     last: Option<JobId>,
-    /// It has found its queue full, and rests until then.
+    /// The schedule found its queue full and waits until this time.
     backoff_until_ms: u64,
 }
 
-/// The value of a key among words as they were said.
+/// The value of `key` in the submitted attribute text.
 fn attr_value<'a>(times: &'a str, key: &str) -> Option<&'a str> {
     let (_, rest) = times.split_once(&format!("{key}="))?;
     let end = ["at=", "every=", "missed=", "overlap="].iter().filter_map(|next| rest.find(&format!(" {next}"))).min();
@@ -35,12 +35,13 @@ fn attr_value<'a>(times: &'a str, key: &str) -> Option<&'a str> {
 }
 
 impl ScheduleRecord {
-    /// What clients here ask for: so many seconds, or a cron expression for each so many minutes of an hour, in a zone whose hours begin with ours.
+    /// Parses the forms that the workload uses: a number of seconds, or a cron expression for every N minutes in a time
+    /// zone with a whole-hour offset.
     fn parse(ask: &JobRequest, now_ms: u64) -> Option<ScheduleRecord> {
         let every = attr_value(&ask.times, "every")?;
         let (first_ms, every_ms) = match every.strip_suffix('s').and_then(|seconds| seconds.parse::<u64>().ok()) {
             Some(seconds) => {
-                // From when it was said on, which only the node knows that was told.
+                // The interval counts from submission, a time that only the receiving node knows.
                 let spec = serde_json::to_value(&ask.spec.schedule).ok()?;
                 (spec.get("at_ms")?.as_u64()?, seconds * 1_000)
             }
@@ -62,17 +63,18 @@ impl ScheduleRecord {
         })
     }
 
-    /// How many of its times there are until then.
+    /// The number of due times up to `until_ms`.
     fn times(&self, until_ms: u64) -> u64 {
         until_ms.checked_sub(self.first_ms).map_or(0, |since| since / self.every_ms + 1)
     }
 
-    /// How many come after the one time, up to the other.
+    /// The number of due times in `(after_ms, until_ms]`.
     fn due(&self, after_ms: u64, until_ms: u64) -> u64 {
         self.times(until_ms).saturating_sub(self.times(after_ms))
     }
 
-    /// How many jobs are to be made of what was due until then. `is_held`: the last one is not over, and none may begin beside it.
+    /// The number of jobs to create for the due times up to `until_ms`. `is_held` means that the last run is unfinished
+    /// and overlap is not allowed.
     fn expected_runs(&self, until_ms: u64, is_held: bool) -> u64 {
         let due = self.due(self.done_ms, until_ms);
         match &*self.missed {
@@ -84,11 +86,10 @@ impl ScheduleRecord {
     }
 }
 
-/// See the module.
 #[derive(Default)]
 pub struct ScheduleOracle {
     all: BTreeMap<JobId, ScheduleRecord>,
-    /// Jobs that schedules have made.
+    /// Jobs that schedules have created.
     pub created: u64,
 }
 
@@ -97,7 +98,8 @@ fn is_open(state: &State, job: JobId) -> bool {
 }
 
 impl ScheduleOracle {
-    /// An entry has led from one state to the next: what is wrong with what it has made of schedules. `replies`: None, it was refused.
+    /// Checks the effect of one entry on schedules and returns the violations. `replies` is `None` if the entry was
+    /// rejected.
     pub fn check_entry(
         &mut self,
         (before, after): (&State, &State),
@@ -121,7 +123,7 @@ impl ScheduleOracle {
                         ScheduleRecord::parse(request, after.now().millis()).map(|record| (JobId(*id), record)),
                     );
                 }
-                // What was due while it was cancelled is not made up for.
+                // Runs that were due while the schedule was cancelled are not made up.
                 (Command::Job { job, verb: JobVerb::Retry, .. }, Reply::Done) => {
                     self.all.get_mut(job).into_iter().for_each(|record| record.done_ms = after.now().millis());
                 }
@@ -138,7 +140,7 @@ impl ScheduleOracle {
         violations
     }
 
-    /// What was due of a schedule until then is said to be made or left out.
+    /// Checks an entry that claims to have created or skipped all runs due up to `until_ms`.
     fn check_runs(
         &mut self,
         (before, after): (&State, &State),
@@ -157,7 +159,7 @@ impl ScheduleOracle {
                 "the schedule of job {parent} is carried out until {until_ms}, at {now}: {previous:?}"
             ));
         }
-        // One that a user has begun anew may run beside others.
+        // A run that a user retried may overlap with others.
         let was_retried = |job: JobId| jobs.record(job.0).is_some_and(|known| known.retried > 0);
         let is_held =
             !previous.may_overlap && previous.last.is_some_and(|last| is_open(before, last) && !was_retried(last));
@@ -169,7 +171,7 @@ impl ScheduleOracle {
             new >= queues.free_slots(before, &spec.queue)
         });
         if is_full && created.is_empty() && expected > 0 {
-            // It stays due until there is room.
+            // The run stays due until the queue has space.
             (record.done_ms, record.backoff_until_ms) = (previous.done_ms, now + QUEUE_FULL_RETRY_MS);
         }
         let may_be_less = is_full || previous.last.is_some_and(was_retried);
@@ -185,12 +187,12 @@ impl ScheduleOracle {
             .then(|| format!("{concurrent} jobs of the schedule of job {parent} are there at once: {previous:?}"))
     }
 
-    /// Has it found its queue full, and is it not yet time to look again?
+    /// Whether the schedule is waiting after it found its queue full.
     pub fn is_backing_off(&self, state: &State, parent: JobId) -> bool {
         self.all.get(&parent).is_some_and(|record| record.backoff_until_ms > state.now().millis())
     }
 
-    /// Was all made that is due, or does the last one hold the next one back?
+    /// Whether all due runs were created, or the last run is holding back the next.
     pub fn is_up_to_date(&self, state: &State, parent: JobId) -> bool {
         let soon = state.now().millis().saturating_sub(SOON_MS);
         self.all.get(&parent).is_none_or(|record| {

@@ -1,4 +1,4 @@
-//! The tree as a client uses it: by paths.
+//! A path-based client of the file tree.
 
 use blixard::fs::Server;
 use blixard::fs::core::tree::{Caller, Completion, Credential, FileKind, Handle, OpenMode, QidPath, Tree};
@@ -6,7 +6,7 @@ use blixard::text::Refusal;
 use bytes::Bytes;
 use std::sync::Arc;
 
-/// The uid of a user who is not root.
+/// The uid of a non-root user.
 pub const ANN: u32 = 1_000;
 
 /// A client of one node's tree.
@@ -24,13 +24,13 @@ async fn wait<T>(answer: Completion<T>) -> Result<T, Refusal> {
 }
 
 impl Client {
-    /// Root.
+    /// A client for root.
     pub fn new(server: Server) -> Client {
         let caller = server.caller(&Credential::Uid(0), "the simulator", "direct");
         Client { server, caller }
     }
 
-    /// The same tree, as this user has it now.
+    /// A client of the same tree for another user, with that user's current role.
     pub fn as_user(&self, uid: u32) -> Client {
         let caller = self.server.caller(&Credential::Uid(uid), "the simulator", "direct");
         Client { server: self.server.clone(), caller }
@@ -66,14 +66,14 @@ impl Client {
         self.open(path, OpenMode { write: true, ..OpenMode::default() }).map(OpenFile)
     }
 
-    /// Writes, and reads the answer on the same open file.
+    /// Writes a request and reads the response from the same open file.
     pub async fn request(&self, path: &str, text: &str) -> Result<String, Refusal> {
         let handle = self.open(path, OpenMode { read: true, write: true, ..OpenMode::default() })?;
         wait(handle.write(0, Bytes::copy_from_slice(text.as_bytes()))).await?;
         read_all(&*handle).await
     }
 
-    /// A linearizable barrier; then the tree shows at least what was committed when it began.
+    /// A linearizable barrier. Afterwards the tree shows at least everything committed before the call.
     pub async fn sync(&self) -> Result<u64, Refusal> {
         let handle = self.open("sync", OpenMode { read: true, ..OpenMode::default() })?;
         let text = wait(handle.read(0, 64)).await?;
@@ -81,7 +81,7 @@ impl Client {
     }
 }
 
-/// A file that is open for writing; it is closed when this is dropped.
+/// A file that is open for writing. It is closed on drop.
 pub struct OpenFile(Arc<dyn Handle>);
 
 impl OpenFile {

@@ -1,5 +1,5 @@
-//! A worker's line to the members, whose logs it follows: one at a time, and another one when that falls silent. What is told on it is the text
-//! that members tell; it is cut, slow and silent as the network is.
+//! A worker's simulated connection to the members. It follows one member's log and switches to another when that one
+//! goes silent. It carries the real feed text, subject to the faults of the simulated network.
 
 use crate::raft::LogRequest;
 use crate::simlog::SimLog;
@@ -15,18 +15,17 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
-/// As a worker's real line has it: how long a member may say nothing.
+/// How long a member may stay silent, as on a real worker.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(5);
-/// And the pause before another one is tried.
+/// The delay before the next member is tried.
 const RETRY_DELAY: Duration = Duration::from_millis(250);
-/// Records that a member tells at once.
+/// Records per response.
 const RECORDS_MAX: usize = 256;
 
-/// See the module.
 pub struct SimUpstream {
     pub world: Arc<World>,
     pub worker: usize,
-    /// Counts on when the member that is followed falls silent.
+    /// Selects the member to follow. Incremented when that member goes silent.
     turn: AtomicUsize,
     connected: AtomicBool,
 }
@@ -51,7 +50,7 @@ impl SimUpstream {
         self.world.raft().nth_member(turn)
     }
 
-    /// Something goes from one end to the other and is answered, or nothing comes back.
+    /// Simulates a round trip, which may fail.
     async fn round_trip(&self, member: usize) -> Result<(), String> {
         let round_trip = self.world.raft().round_trip_ms(&self.world, self.worker, member);
         match round_trip {
@@ -65,7 +64,7 @@ impl SimUpstream {
         Ok(())
     }
 
-    /// What a member tells of its log after a record.
+    /// Fetches the part of a member's log that follows record `after`.
     async fn fetch_part(
         &self,
         member: usize,
@@ -111,7 +110,7 @@ impl SimUpstream {
                     *last = records.last().map_or(*last, |newest| newest.seq);
                     publisher.publish(records);
                 }
-                // Whoever applies the records sees the gap, and asks for the snapshot.
+                // The applier sees the gap and requests the snapshot.
                 FeedBatch::Compacted(seq) | FeedBatch::Snapshot(Snapshot { seq, .. }) => {
                     self.world.upstream_switches.fetch_add(1, Ordering::Relaxed);
                     self.world.trace(format_args!("worker {} is told of a snapshot", self.worker + 1));
@@ -124,7 +123,7 @@ impl SimUpstream {
         }
     }
 
-    /// Follows the members' log, whichever of them there is, from when it is said after which record.
+    /// Follows the log of any available member, once `follows` gives the position to start from.
     pub async fn follow(self: Arc<SimUpstream>, mut follows: watch::Receiver<Option<u64>>, publisher: Publisher) {
         let Some(mut last) = follows.wait_for(Option::is_some).await.ok().and_then(|seq| *seq) else { return };
         loop {
@@ -170,7 +169,7 @@ impl Upstream for SimUpstream {
         };
         if let Err(reason) = self.round_trip(member).await {
             self.switch_member(turn);
-            // It may have arrived, if it was not refused: here it has not.
+            // A real request might have arrived unless it was refused. In the simulation it never has.
             return Err(AppendError::NotDone(reason));
         }
         let run = self.world.raft().members[member].run;
@@ -180,7 +179,7 @@ impl Upstream for SimUpstream {
             other => other,
         })?;
         let response = timeout(Duration::from_millis(timeout_ms), response).await;
-        // And the member's own answer may be lost on its way.
+        // The member's response to the worker may be lost too.
         let arrives = self.world.raft().round_trip_ms(&self.world, self.worker, member).is_some();
         match response {
             Ok(Ok(response)) if arrives => {

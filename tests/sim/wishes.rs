@@ -1,5 +1,5 @@
-//! What clients wish for when they place: words for `vms/new`, for a machine's `set`, and for a node's. Few labels and few groups, so that
-//! they meet.
+//! Random placement attributes for `vms/new` and for `set` on a VM or node. There are few labels and groups, so that
+//! constraints interact.
 
 use crate::random::Random;
 
@@ -10,7 +10,7 @@ fn pick<'a>(all: &[&'a str], random: &mut Random) -> &'a str {
     random.pick(all).copied().unwrap_or_default()
 }
 
-/// For a new machine; begins with a space if it is not empty.
+/// Attributes for a new VM, each preceded by a space.
 pub fn for_new_vm(random: &mut Random, nodes: &[String]) -> String {
     let mut text = String::new();
     let mut add = |word: String| text = format!("{text} {word}");
@@ -34,7 +34,7 @@ pub fn for_new_vm(random: &mut Random, nodes: &[String]) -> String {
     text
 }
 
-/// Memory of a machine: three of the largest fill a host.
+/// The memory of a VM. Three of the largest fill a host.
 pub fn memory(random: &mut Random) -> &'static str {
     pick_static(&["256M", "512M", "512M", "640M"], random)
 }
@@ -43,7 +43,7 @@ fn pick_static(all: &[&'static str], random: &mut Random) -> &'static str {
     random.pick(all).copied().unwrap_or_default()
 }
 
-/// `set` of a machine.
+/// A `set` command for a VM.
 pub fn set_for_vm(random: &mut Random) -> String {
     match random.below(8) {
         0 => "set labels=".to_owned(),
@@ -57,10 +57,10 @@ pub fn set_for_vm(random: &mut Random) -> String {
     }
 }
 
-/// The most of its memory that anybody lets a node give to guests.
+/// The highest `memory-ratio` that the workload sets.
 pub const RATIO_PERCENT_MAX: u32 = 150;
 
-/// `set` of a node.
+/// A `set` command for a node.
 pub fn set_for_node(random: &mut Random) -> String {
     if random.percent(30) {
         return format!("set memory-ratio={}", pick(&["60%", "100%", "150%"], random));

@@ -1,4 +1,4 @@
-//! What all nodes of a simulation share: time, chance, the log, the hosts, and what has been seen.
+//! State shared by all nodes of a simulation: time, randomness, the log, the hosts and the oracles.
 
 use crate::attempts::Attempts;
 use crate::disks::DiskModel;
@@ -12,36 +12,33 @@ use sha2::{Digest, Sha256};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-/// When the world begins, in milliseconds since 1970.
+/// The wall-clock time at which a simulation starts, in Unix milliseconds.
 pub const START_MS: u64 = 1_800_000_000_000;
-/// Faults are counted by name; so many are the most that one says of a run.
+/// The most violations that one run reports.
 const VIOLATIONS_MAX: usize = 20;
 
-/// One machine as all see it: its clocks.
+/// The clocks of one host.
 #[derive(Debug, Default)]
 pub struct Host {
-    /// What its wall clock shows, in milliseconds since 1970.
+    /// The wall clock, in Unix milliseconds.
     pub wall_ms: AtomicU64,
-    /// Its boot-time clock in microseconds; goes on over reboots, so that it can be compared.
+    /// The boot-time clock. It continues across reboots so that readings stay comparable.
     pub boot_us: AtomicU64,
-    /// Counts its reboots.
     pub reboots: AtomicU64,
 }
 
-/// How large it is.
 #[derive(Debug, Clone, Copy)]
 pub struct WorldConfig {
-    /// Memory of a host, in bytes.
+    /// The memory of each host.
     pub memory_bytes: u64,
-    /// So large that not every entry can be looked at: nobody works but whoever runs it, and nothing goes wrong by itself.
+    /// Scale mode: no per-entry checks, no random workload and no random faults.
     pub is_large: bool,
 }
 
-/// See the module.
 pub struct World {
-    /// Hosts, those that may join later among them.
+    /// The number of hosts, including those that may join later.
     pub nodes: usize,
-    /// Hosts whose nodes are there from the beginning: members first, then workers.
+    /// The number of hosts in the initial cluster. Members come first, then workers.
     pub formed: usize,
     pub members: usize,
     names: Mutex<Vec<String>>,
@@ -58,13 +55,13 @@ pub struct World {
     pub hosts: Vec<Host>,
     trace: Mutex<Trace>,
     violations: Mutex<Vec<String>>,
-    /// Clients are to work.
+    /// Whether clients generate load.
     pub busy: AtomicBool,
     pub faults: AtomicU64,
-    /// Nodes that came later, and that are no members any more.
+    /// Nodes that joined later, and nodes that left.
     pub joined: AtomicU64,
     pub left: AtomicU64,
-    /// Times that a worker was told of a snapshot, or turned to another member.
+    /// Times that a worker was referred to a snapshot or switched to another member.
     pub upstream_switches: AtomicU64,
 }
 
@@ -90,7 +87,7 @@ impl World {
         )
     }
 
-    /// So many members, workers, and machines that may join later.
+    /// Creates a world with the given numbers of members, workers and spare hosts that may join later.
     pub fn with(seed: u64, [members, workers, spares]: [usize; 3], printed: bool, config: WorldConfig) -> Arc<World> {
         let (formed, nodes) = (members + workers, members + workers + spares);
         let mut random = Random::new(seed);
@@ -122,7 +119,7 @@ impl World {
         })
     }
 
-    /// What the node of a host is called in the cluster.
+    /// The node name of a host.
     pub fn name_of(&self, index: usize) -> String {
         lock(&self.names)[index].clone()
     }
@@ -131,7 +128,7 @@ impl World {
         name.clone_into(&mut lock(&self.names)[index]);
     }
 
-    /// The world's own time: milliseconds since its beginning.
+    /// The simulated time, in milliseconds since the start.
     pub fn now(&self) -> u64 {
         self.now_ms.load(Ordering::Relaxed)
     }
@@ -156,7 +153,7 @@ impl World {
         lock(&self.disks)
     }
 
-    /// Of jobs. Not to be held when the reference is asked for.
+    /// Job attempts. Do not lock the reference while holding this lock.
     pub fn attempts(&self) -> MutexGuard<'_, Attempts> {
         lock(&self.attempts)
     }
@@ -173,7 +170,7 @@ impl World {
         lock(&self.reference)
     }
 
-    /// A line of the trace: part of its hash, and printed if that was asked for.
+    /// Adds a line to the trace hash, and prints it if tracing is on.
     pub fn trace(&self, line: std::fmt::Arguments<'_>) {
         let mut trace = lock(&self.trace);
         let line = format!("{:>7} {line}\n", self.now());
@@ -183,19 +180,19 @@ impl World {
         }
     }
 
-    /// Over all lines so far.
+    /// The hash of all trace lines so far.
     pub fn trace_hash(&self) -> String {
         let hash = lock(&self.trace).hash.clone().finalize();
         hash.iter().take(8).map(|byte| format!("{byte:02x}")).collect()
     }
 
-    /// A fault happens.
+    /// Records an injected fault.
     pub fn fault(&self, message: std::fmt::Arguments<'_>) {
         self.faults.fetch_add(1, Ordering::Relaxed);
         self.trace(format_args!("FAULT {message}"));
     }
 
-    /// Something that must never be.
+    /// Records an invariant violation.
     pub fn violation(&self, message: String) {
         self.trace(format_args!("VIOLATION {message}"));
         let mut violations = lock(&self.violations);
@@ -208,7 +205,7 @@ impl World {
         lock(&self.violations).clone()
     }
 
-    /// Lets others go first, or not: what is ready at once is not always done in the same order.
+    /// Yields a random number of times, to vary the order of tasks that are ready together.
     pub async fn yield_randomly(&self) {
         let yields = self.random().below(4);
         for _ in 0..yields {

@@ -1,4 +1,4 @@
-//! What jobs are run with: who offers it, what is left alone or switched off, and that whatever an attempt holds is given back.
+//! Job adapters: which nodes offer them, broken and disabled adapters, and the release of an attempt's resources.
 
 use super::cluster::{Cluster, NODE, node_up, node_verb, user};
 use super::jobs::{cluster, ended, job_spec, job_verb, started};
@@ -27,13 +27,13 @@ fn broken_adapter_gets_no_jobs_until_it_recovers() {
     let mut cluster = cluster();
     cluster.submit_ok(Principal::Agent, offers(&[], &["process"]));
     let job = cluster.create_job(job_spec());
-    assert_eq!(cluster.job_state(job), JobState::Ready, "it is taken, and waits");
+    assert_eq!(cluster.job_state(job), JobState::Ready, "the job is accepted and waits");
     let reason = cluster.state.explain_job(cluster.expect_job(job));
     assert!(reason.starts_with("alpha begins no job with isolation=process for now"), "{reason}");
     let since = cluster.state.node(NODE).unwrap().offers.broken[0].since;
     cluster.advance(5_000);
     cluster.submit_ok(Principal::Agent, offers(&["vm"], &["process"]));
-    assert_eq!(cluster.state.node(NODE).unwrap().offers.broken[0].since, since, "it is the same fault");
+    assert_eq!(cluster.state.node(NODE).unwrap().offers.broken[0].since, since, "the fault keeps its start time");
     let beta = join(&mut cluster, "beta");
     submit_from(&mut cluster, beta, offers(&["process"], &[])).unwrap();
     assert_eq!(cluster.expect_job(job).node, Some(NodeId(beta)), "another node takes it");
@@ -63,7 +63,7 @@ fn pool_job_can_run_with_the_vm_adapter() {
     assert_eq!(
         cluster.submit_err(user("ann"), new_job(shared)).0,
         Code::NoSpace,
-        "what is shared is no machine of its own"
+        "the vm adapter does not provide shared isolation"
     );
 }
 
@@ -102,7 +102,7 @@ fn returned_job_is_retried_even_if_at_most_once() {
         assert_eq!(cluster.expect_job(job).failures, 0);
         cluster.advance(3_600_000);
     }
-    assert_eq!(cluster.job_state(job), JobState::Dead, "not for ever");
+    assert_eq!(cluster.job_state(job), JobState::Dead, "retries are bounded");
 }
 
 #[test]
@@ -113,7 +113,7 @@ fn returned_job_rotates_through_all_nodes() {
         let adapters = Command::NodeAdapters { adapters: vec!["process".to_owned()], broken: Vec::new() };
         submit_from(&mut cluster, node, adapters).unwrap();
     }
-    // The first node has less room than the others: left to that it would never get the job.
+    // Give the first node less free capacity, so that capacity alone would never select it.
     cluster.create_job(JobSpec { cpus: 1, node: Some("alpha".into()), ..job_spec() });
     let job = cluster.create_job(job_spec());
     let mut visited = Vec::new();
@@ -128,14 +128,14 @@ fn returned_job_rotates_through_all_nodes() {
                 submit_from(&mut cluster, node.0, Command::JobReport { job: JobId(job), attempt, report }).unwrap(),
             ),
         }
-        // Time goes on when a majority says so.
+        // Cluster time only advances with a majority.
         cluster.advance(3_600_000);
         [2, 3].into_iter().for_each(|node| drop(submit_from(&mut cluster, node, Command::JobsDue).unwrap()));
     }
     assert_eq!(visited, [2, 3, 1, 2, 3, 1]);
 }
 
-/// Something that happens to jobs, or to their nodes.
+/// An event that affects jobs or their node.
 #[derive(Debug, Clone)]
 enum Step {
     New {
@@ -144,7 +144,7 @@ enum Step {
         retries: u32,
         once: bool,
     },
-    /// Of the job with this number, or the next lower one that is there.
+    /// A report about the job with this id.
     Report(u64, JobReport),
     Verb(u64, JobVerb),
     Pass(u64),
@@ -185,7 +185,7 @@ fn apply_step(cluster: &mut Cluster, step: &Step) {
             let memory_bytes = memory_mib << 20;
             cluster.create_job(JobSpec { cpus: *cpus, memory_bytes, retries: *retries, on_lost, ..job_spec() });
         }
-        // What can't be said or done now is refused, and that is well.
+        // Steps that are illegal in the current state are rejected, which is fine.
         Step::Report(job, report) => drop(cluster.job_report(*job, report.clone())),
         Step::Verb(job, verb) => drop(cluster.submit(user("ann"), job_verb(*job, *verb))),
         Step::Pass(ms) => cluster.advance(*ms),
@@ -196,14 +196,14 @@ fn apply_step(cluster: &mut Cluster, step: &Step) {
 }
 
 proptest! {
-    /// What runs holds its room by being in the state as what it is: there is no slot that could be forgotten.
+    /// Allocations are derived from the state of each job, so there is no separate slot that could leak.
     #[test]
     fn all_capacity_is_released_after_any_sequence(steps in steps()) {
         let mut cluster = cluster();
         for step in &steps {
             apply_step(&mut cluster, step);
             let (cpus, memory) = (cluster.state.allocated(NODE).cpus, cluster.state.allocated(NODE).memory_bytes);
-            prop_assert!(cpus <= 4 && memory <= super::cluster::NODE_MEMORY_BYTES, "it is bounded");
+            prop_assert!(cpus <= 4 && memory <= super::cluster::NODE_MEMORY_BYTES, "the node is not overcommitted");
         }
         cluster.submit_ok(user("root"), node_verb(1, NodeVerb::Cordon));
         let ids: Vec<JobId> = cluster.state.jobs().map(|job| job.id).collect();

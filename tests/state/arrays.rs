@@ -1,4 +1,4 @@
-//! Arrays: one job that stands for many.
+//! Job arrays: one parent job for many members.
 
 use super::cluster::{Cluster, node_verb, user};
 use super::jobs::{cluster, ended, job_spec, job_verb, started};
@@ -35,9 +35,9 @@ fn array_creates_members_and_dependents_wait_for_all() {
     }
     cluster.advance(1);
     assert_eq!((cluster.job_state(array), cluster.job_state(last)), (JobState::Succeeded, JobState::Assigned));
-    assert_eq!(cluster.expect_job(array).attempt, 0, "it never had a node");
+    assert_eq!(cluster.expect_job(array).attempt, 0, "the array itself is never assigned");
     cluster.submit_ok(user("ann"), job_verb(array, JobVerb::Delete));
-    assert_eq!(cluster.state.jobs().count(), 1, "its jobs go with it");
+    assert_eq!(cluster.state.jobs().count(), 1, "the members are deleted with the array");
 }
 
 #[test]
@@ -47,7 +47,7 @@ fn array_verbs_apply_to_every_member() {
     cluster.job_report(array + 1, started()).unwrap();
     cluster.job_report(array + 2, ended(ExitKind::Code(0))).unwrap();
     cluster.submit_ok(user("ann"), job_verb(array, JobVerb::Cancel));
-    assert_eq!(cluster.job_state(array), JobState::Pending, "one has to end first");
+    assert_eq!(cluster.job_state(array), JobState::Pending, "active members have to end first");
     for member in [array + 1, array + 3] {
         cluster.job_report(member, ended(ExitKind::Ended)).unwrap();
     }
@@ -57,7 +57,7 @@ fn array_verbs_apply_to_every_member() {
     let states = |cluster: &Cluster| (0..4).map(|index| cluster.job_state(array + index)).collect::<Vec<_>>();
     assert_eq!(states(&cluster), [JobState::Pending, JobState::Assigned, JobState::Succeeded, JobState::Assigned]);
     cluster.job_report(array + 1, ended(ExitKind::Code(1))).unwrap();
-    // One alone is tried again while the others are not over.
+    // Retry a single member while others are still unfinished.
     cluster.submit_ok(user("ann"), job_verb(array + 1, JobVerb::Retry));
     cluster.job_report(array + 3, ended(ExitKind::Code(0))).unwrap();
     assert_eq!(cluster.job_state(array), JobState::Pending);
@@ -75,7 +75,11 @@ fn work_per_write_is_bounded() {
     let dependencies: Vec<JobId> = (0..100).map(|_| JobId(cluster.create_job(job_spec()))).collect();
     let waiting =
         |count: usize| vec![new_job(JobSpec { after: dependencies.iter().copied().collect(), ..array_of(100) }); count];
-    assert_eq!(cluster.submit_all(user("ann"), waiting(2)).unwrap_err().code, Code::NoSpace, "a wait is work, too");
+    assert_eq!(
+        cluster.submit_all(user("ann"), waiting(2)).unwrap_err().code,
+        Code::NoSpace,
+        "dependencies count towards the limit"
+    );
     cluster.submit_all(user("ann"), waiting(1)).unwrap();
     let array = cluster.create_job(array_of(1_000));
     let cancels = |count| (0..count).map(|_| job_verb(array, JobVerb::Cancel)).collect::<Vec<_>>();
@@ -84,7 +88,7 @@ fn work_per_write_is_bounded() {
     while cluster.state.next_due_ms().is_some_and(|due| due <= cluster.now_ms) {
         cluster.submit_ok(Principal::Agent, Command::JobsDue);
     }
-    assert_eq!(cluster.job_state(array), JobState::Cancelled, "nobody else has to write anything");
+    assert_eq!(cluster.job_state(array), JobState::Cancelled, "the cancellation completes without further writes");
 }
 
 #[test]
@@ -116,7 +120,7 @@ fn arrays_are_bounded_and_created_atomically() {
     assert_eq!(cluster.state.jobs().count(), before);
 }
 
-/// What it says of them stays true when some are gone.
+/// The array's summary stays correct after members are removed.
 #[test]
 fn removed_members_keep_their_outcome() {
     let mut cluster = cluster();
@@ -124,7 +128,7 @@ fn removed_members_keep_their_outcome() {
     cluster.job_report(array + 1, ended(ExitKind::Code(1))).unwrap();
     cluster.job_report(array + 2, ended(ExitKind::Code(0))).unwrap();
     cluster.advance(100_000);
-    assert!(cluster.state.job(JobId(array + 1)).is_none(), "its time is over");
+    assert!(cluster.state.job(JobId(array + 1)).is_none(), "its retention time has passed");
     cluster.job_report(array + 3, ended(ExitKind::Code(1))).unwrap();
     cluster.advance(1);
     assert_eq!(cluster.job_state(array), JobState::Failed);
@@ -136,13 +140,13 @@ fn removed_members_keep_their_outcome() {
 }
 
 proptest! {
-    /// In whatever order they end, are cancelled and tried again: it has succeeded if, and only if, each has in the end.
+    /// For any order of exits, cancellations and retries, the array succeeds exactly if all members finally succeed.
     #[test]
     fn array_state_follows_its_members(steps in proptest::collection::vec((1_u64..5, 0_u8..4), 0..40)) {
         let mut cluster = cluster();
         let array = cluster.create_job(array_of(4));
         for (index, action) in steps {
-            // What can't be said or done now is refused.
+            // Steps that are illegal in the current state are rejected.
             let _ = match action {
                 0 => cluster.job_report(array + index, ended(ExitKind::Code(0))),
                 1 => cluster.job_report(array + index, ended(ExitKind::Code(1))),

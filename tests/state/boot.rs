@@ -11,7 +11,7 @@ use blixard::text::Code;
 
 const MIB: u64 = 1 << 20;
 
-/// A cluster with the disk image `debian` of just over 99 MiB, which wants UEFI, and the ISO `installer`.
+/// A cluster with the UEFI disk image `debian`, of just over 99 MiB, and the ISO `installer`.
 fn with_images() -> Cluster {
     let mut cluster = Cluster::new();
     let images =

@@ -1,4 +1,4 @@
-//! A state with a clock and a counter of entries, to be driven command by command.
+//! Test fixture: a state with a clock and an entry counter, driven one command at a time.
 
 use blixard::engine::state::{
     Command, Conditions, Entry, EntryId, Event, NodeId, NodeVerb, Outcome, Principal, Reply, Role, State, Vm, VmId,
@@ -8,9 +8,9 @@ use blixard::text::{Code, Refusal};
 use blixard::util::clock::HybridTime;
 
 pub const NODE: NodeId = NodeId(1);
-/// The memory that the VMs of a node can have together.
+/// The total memory available to the VMs of a node.
 pub const VM_MEMORY_BYTES: u64 = 4 << 30;
-/// A node has that and the 1/128 that it needs to map it.
+/// The VMs' memory plus 1/128 for their page tables.
 pub const NODE_MEMORY_BYTES: u64 = VM_MEMORY_BYTES + VM_MEMORY_BYTES / 128;
 /// 2026-01-01.
 pub const START_MS: u64 = 1_767_225_600_000;
@@ -61,7 +61,7 @@ pub fn image(name: &str) -> Command {
 }
 
 impl Cluster {
-    /// Nothing yet.
+    /// A state that is not bootstrapped yet.
     pub fn empty() -> Cluster {
         Cluster { state: State::new(), log: Vec::new(), events: Vec::new(), now_ms: START_MS, last_entry: 0 }
     }
@@ -86,7 +86,7 @@ impl Cluster {
         cluster
     }
 
-    /// The next entry, not applied.
+    /// Builds the next entry without applying it.
     pub fn entry(&mut self, by: Principal, commands: Vec<Command>) -> Entry {
         self.last_entry += 1;
         let id = EntryId { node: NODE, boot: 1, n: self.last_entry };
@@ -127,7 +127,7 @@ impl Cluster {
         }
     }
 
-    /// A VM of root's, and its number.
+    /// Creates a VM owned by root and returns its id.
     pub fn create_vm(&mut self, spec: VmSpec) -> u64 {
         match self.submit_ok(user("root"), new_vm(None, spec)) {
             Reply::Created(id) => id,
@@ -139,7 +139,7 @@ impl Cluster {
         self.submit(user("root"), verb(vm, vm_verb))
     }
 
-    /// A report about the current generation.
+    /// Submits a report about the VM's current generation.
     pub fn report(&mut self, vm: u64, report: VmReport) -> Result<Reply, Refusal> {
         let generation = self.find_vm(vm).map_or(0, |vm| vm.generation);
         self.submit(Principal::Agent, Command::VmReport { vm: VmId(vm), generation, report })
@@ -153,7 +153,7 @@ impl Cluster {
         self.find_vm(vm).unwrap()
     }
 
-    /// A VM that runs.
+    /// Creates a VM and brings it to `running`.
     pub fn running_vm(&mut self, spec: VmSpec) -> u64 {
         let vm = self.create_vm(spec);
         self.verb(vm, VmVerb::Start).unwrap();

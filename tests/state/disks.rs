@@ -1,4 +1,4 @@
-//! Disks that go along when their node is to be empty: one always counts, and the others never do.
+//! Moving disks off a drained node. Exactly one copy is authoritative at any time.
 
 use super::cluster::{Cluster, node_verb, user};
 use super::moves::{expire_lease, node_of, node_report, placed_at, quarter_spec, submit_from, three_nodes};
@@ -11,7 +11,7 @@ fn with_disk() -> VmSpec {
     VmSpec { disk_bytes: Some(1 << 20), ..quarter_spec() }
 }
 
-/// One that runs on beta, with a disk, and is being moved away.
+/// A VM with a disk that a drain is moving off beta.
 fn moving_vm() -> (Cluster, u64) {
     let mut cluster = three_nodes();
     let vm = placed_at(&mut cluster, "beta", with_disk());
@@ -40,9 +40,9 @@ fn vm_starts_once_its_disk_has_arrived() {
     assert_eq!(node_report(&mut cluster, vm, VmReport::Started { pid: 4 }).unwrap_err().code, Code::Invalid);
     let copied = copy(&cluster, vm);
     node_report(&mut cluster, vm, VmReport::DiskHere { copy: copied + 1 }).unwrap();
-    assert!(cluster.expect_vm(vm).disk_move.is_some(), "that was another copy");
+    assert!(cluster.expect_vm(vm).disk_move.is_some(), "the report was for another copy");
     let (code, _) = cluster.submit_err(user("root"), node_verb(2, NodeVerb::Remove));
-    assert_eq!(code, Code::Busy, "the only one that counts is there");
+    assert_eq!(code, Code::Busy, "the node still has the authoritative copy");
     node_report(&mut cluster, vm, VmReport::DiskHere { copy: copied }).unwrap();
     assert_eq!(
         (cluster.expect_vm(vm).disk_node(), cluster.expect_vm(vm).disk.copy),
@@ -52,7 +52,7 @@ fn vm_starts_once_its_disk_has_arrived() {
     assert_eq!(schedule(&cluster, 2), NodeScheduleState::Drained);
     cluster.submit_ok(user("root"), node_verb(2, NodeVerb::Remove));
 
-    // What rests goes without being started.
+    // A stopped VM moves without being started.
     let (node, generation) = (node_of(&cluster, stopped).unwrap(), cluster.expect_vm(stopped).generation);
     cluster.submit_ok(user("root"), node_verb(node, NodeVerb::Drain));
     assert_eq!(
@@ -72,15 +72,15 @@ fn disk_stays_at_the_source_if_the_target_is_lost() {
     let (target, copied) = (node_of(&cluster, vm).unwrap(), copy(&cluster, vm));
     expire_lease(&mut cluster, target);
     let bytes = |node| cluster.state.allocated(NodeId(node)).memory_bytes;
-    assert_eq!((bytes(target), bytes(2)), (0, 0), "what it was promised there is promised nowhere else");
+    assert_eq!((bytes(target), bytes(2)), (0, 0), "neither the lost target nor the source has an allocation");
     let new_target = node_of(&cluster, vm).unwrap();
     assert!(new_target != target && new_target != 2, "{:?}", cluster.expect_vm(vm));
     assert_eq!(
         (cluster.expect_vm(vm).actual, cluster.expect_vm(vm).disk_node()),
         (ActualState::Starting, Some(NodeId(2)))
     );
-    assert_ne!(copy(&cluster, vm), copied, "what the lost node has is not this one");
-    // It had brought the whole of it, and says so too late.
+    assert_ne!(copy(&cluster, vm), copied, "the lost node's copy is superseded");
+    // The lost node had finished its copy, but reports it too late.
     let late = VmReport::DiskHere { copy: copied };
     let command =
         Command::VmReport { vm: cluster.expect_vm(vm).id, generation: cluster.expect_vm(vm).generation, report: late };
@@ -100,7 +100,7 @@ fn disk_move_is_cancelled_by_undrain() {
     cluster.submit_ok(user("root"), node_verb(2, NodeVerb::Undrain));
     cluster.verb(vm, VmVerb::Start).unwrap();
     assert_eq!((node_of(&cluster, vm), cluster.expect_vm(vm).disk_move), (Some(2), None));
-    assert_eq!(cluster.expect_vm(vm).disk.copy, 0, "it is the one that was there");
+    assert_eq!(cluster.expect_vm(vm).disk.copy, 0, "the original copy is used");
 }
 
 #[test]
@@ -112,7 +112,7 @@ fn disk_is_lost_when_its_source_node_is_forgotten() {
     cluster.submit_ok(user("root"), node_verb(2, NodeVerb::Forget));
     assert_eq!((cluster.expect_vm(vm).actual, cluster.expect_vm(vm).disk_move), (ActualState::Stopped, None));
     assert!(cluster.expect_vm(vm).error.as_ref().unwrap().contains("its disk was on node 'beta'"));
-    assert_ne!(cluster.expect_vm(vm).disk, before, "what that node has is not what it begins with");
+    assert_ne!(cluster.expect_vm(vm).disk, before, "the forgotten node's copy is superseded");
     cluster.verb(vm, VmVerb::Start).unwrap();
 }
 
@@ -131,7 +131,7 @@ fn failed_copy_does_not_block_diskless_vms() {
     node_report(&mut cluster, vm, late.clone()).unwrap();
     assert_eq!(cluster.expect_vm(other).actual, ActualState::Stopping);
     assert_eq!(node_report(&mut cluster, vm, late), Ok(vec![Reply::Unchanged]));
-    // But none that runs is stopped to find that its disk can't be copied either.
+    // But no running VM is stopped whose disk would probably fail to copy too.
     node_report(&mut cluster, other, VmReport::Ended).unwrap();
     node_report(&mut cluster, other, VmReport::Started { pid: 4 }).unwrap();
     assert_eq!(cluster.expect_vm(third).actual, ActualState::Running);
@@ -155,7 +155,7 @@ fn stopped_vm_needs_no_memory_on_the_target() {
     cluster.submit_ok(user("root"), node_verb(2, NodeVerb::Drain));
     assert_eq!(cluster.expect_vm(large).disk_node(), Some(NodeId(2)));
     assert_ne!(node_of(&cluster, large), Some(2));
-    // Deleted on its way, and the node is lost to which it went: where the disk is it is cleared up.
+    // The VM is deleted during the move and the target is lost. The source node cleans up the disk.
     let target = node_of(&cluster, large).unwrap();
     cluster.verb(large, VmVerb::Delete).unwrap();
     expire_lease(&mut cluster, target);

@@ -1,4 +1,4 @@
-//! Which entries are taken, and that all of one's commands take effect or none.
+//! Log entries: which are accepted, and that their commands apply atomically.
 
 use super::cluster::{Cluster, NODE, START_MS, image, new_vm, spec, user, verb};
 use blixard::engine::state::{Command, Conditions, Entry, NodeId, Principal, Reply, VmId, VmVerb};
@@ -19,7 +19,7 @@ fn init() -> Command {
 #[test]
 fn cluster_is_bootstrapped_once() {
     let mut cluster = Cluster::empty();
-    assert_eq!(cluster.submit_err(Principal::Agent, Command::NodeDown).0, Code::Denied, "nobody is a member yet");
+    assert_eq!(cluster.submit_err(Principal::Agent, Command::NodeDown).0, Code::Denied, "there are no members yet");
     assert_eq!(cluster.submit(Principal::Agent, init()), Ok(Reply::Created(1)));
     assert_eq!(cluster.state.cluster(), Some("c"));
     assert_eq!(cluster.state.user_with_uid(0).unwrap().name, "root");
@@ -68,22 +68,22 @@ fn entry_applies_once_and_a_new_boot_supersedes_older_ones() {
     let mut cluster = Cluster::new();
     let first = cluster.entry(user("root"), vec![new_vm(Some("web"), spec())]);
     let second = cluster.entry(user("root"), vec![new_vm(Some("db"), spec())]);
-    // A gap in the numbers is no fault: an entry may have been refused before it came into the log.
+    // Gaps in entry numbers are legal: an entry may have been rejected before it reached the log.
     cluster.apply(second.clone()).unwrap();
     let accepted = |cluster: &mut Cluster, entry: &Entry| {
         let (hash, seq) = (cluster.state.hash(), cluster.state.seq());
         let accepted = cluster.apply(entry.clone()).is_ok();
-        assert_eq!(cluster.state.seq(), seq + 1, "each place of the log counts");
-        assert_eq!(accepted, cluster.state.hash() != hash, "what is not taken changes nothing");
+        assert_eq!(cluster.state.seq(), seq + 1, "every entry advances the sequence number");
+        assert_eq!(accepted, cluster.state.hash() != hash, "a rejected entry changes nothing");
         accepted
     };
-    assert!(!accepted(&mut cluster, &second), "the same again");
-    assert!(!accepted(&mut cluster, &first), "an older one of the same boot");
+    assert!(!accepted(&mut cluster, &second), "a duplicate");
+    assert!(!accepted(&mut cluster, &first), "an older entry of the same boot");
     let mut of_boot_2 = cluster.entry(Principal::Agent, vec![Command::NodeDown]);
     (of_boot_2.id.boot, of_boot_2.id.n) = (2, 1);
     assert!(accepted(&mut cluster, &of_boot_2));
     let late = cluster.entry(Principal::Agent, vec![Command::NodeDown]);
-    assert!(!accepted(&mut cluster, &late), "boot 1 is closed");
+    assert!(!accepted(&mut cluster, &late), "boot 1 is superseded");
     assert_eq!(cluster.state.last_entry_of(NODE), Some((2, 1)));
 }
 
@@ -103,7 +103,11 @@ fn timestamps_of_a_node_never_decrease() {
 #[test]
 fn an_entry_has_a_bounded_number_of_commands() {
     let mut cluster = Cluster::new();
-    assert_eq!(cluster.submit_all(Principal::Agent, vec![]).unwrap_err().code, Code::TimedOut, "it closes its number");
+    assert_eq!(
+        cluster.submit_all(Principal::Agent, vec![]).unwrap_err().code,
+        Code::TimedOut,
+        "an empty entry is an abort record"
+    );
     let max = Entry::COMMANDS_MAX;
     assert_eq!(cluster.submit_all(Principal::Agent, vec![Command::NodeDown; max + 1]).unwrap_err().code, Code::Invalid);
     assert_eq!(cluster.submit_all(Principal::Agent, vec![Command::NodeDown; max]).unwrap().len(), max);
@@ -171,9 +175,9 @@ fn idempotency_key_replays_the_first_reply_for_a_day() {
     }
     let (code, message) = cluster.submit_err(user("root"), new("db"));
     assert_eq!((code, message.contains("another command")), (Code::Exists, true), "{message}");
-    // Keys are their user's own.
+    // Idempotency keys are per user.
     assert_eq!(cluster.submit_ok(user("ann"), new("db")), Reply::Created(vm + 2));
-    // What was refused is not remembered.
+    // A rejected command does not record its key.
     assert_eq!(cluster.submit_err(user("bob"), new("db")).0, Code::Exists);
     cluster.submit_ok(user("root"), verb(vm + 2, VmVerb::Delete));
     assert_eq!(cluster.submit_ok(user("bob"), new("db")), Reply::Created(vm + 3));

@@ -1,4 +1,4 @@
-//! Imported images: who may do what, which node does the work, and what becomes of the last copy.
+//! Imported images: permissions, which node runs the import, and the handling of the last copy.
 
 use super::cluster::{Cluster, image, new_vm, node_verb, spec, user};
 use super::moves::{expire_lease, submit_from, three_nodes};
@@ -30,7 +30,7 @@ fn ready(digit: &str) -> ImportReport {
     ImportReport::Ready { disk, size_bytes: 1 << 20 }
 }
 
-/// Ann uploads a file, whose hash is made of this digit, to a node other than the first.
+/// Uploads a file as ann to a node other than the first. Its hash consists of `digit`.
 fn upload(cluster: &mut Cluster, node: u64, digit: &str) {
     cluster.submit_ok(user("ann"), import(ImageSource::Upload));
     for step in [ImportReport::Started, ready(digit)] {

@@ -1,4 +1,4 @@
-//! Jobs: the whole table, dependencies, times, turns, room, input.
+//! Jobs: the transition table, dependencies, timers, ordering, capacity and input.
 
 use super::cluster::{Cluster, NODE, image, node_up, node_verb, user};
 use super::moves::{join, submit_from};
@@ -42,7 +42,7 @@ pub fn ended(how: ExitKind) -> JobReport {
     JobReport::Ended { exit: exit(how) }
 }
 
-/// One node of four CPUs that can run processes.
+/// One node with four CPUs and the process adapter.
 pub fn cluster() -> Cluster {
     let mut cluster = Cluster::new();
     cluster.submit_ok(
@@ -91,7 +91,7 @@ fn row_of(job: &Job) -> String {
     format!("{}{}", job.state, if job.is_active() && job.stop_reason.is_some() { "!" } else { "" })
 }
 
-/// What a column does; None: it is no command about the job.
+/// Performs the action of a table column. Returns `None` if the action is not a command on the job.
 fn apply_column(cluster: &mut Cluster, job: u64, column: &str) -> Option<Result<Reply, Refusal>> {
     let refused = |may_retry| JobReport::Refused { message: "no such program".to_owned(), may_retry };
     let lost = JobReport::Lost { message: "nothing of it is there".to_owned() };
@@ -125,7 +125,7 @@ fn apply_column(cluster: &mut Cluster, job: u64, column: &str) -> Option<Result<
             cluster.first_node_verb(NodeVerb::Cordon);
             return None;
         }
-        other => panic!("what is {other}?"),
+        other => panic!("unknown column {other}"),
     })
 }
 
@@ -142,7 +142,7 @@ fn path_to(row: &str) -> &'static [&'static str] {
         "cancelled" => &["cancel", "ended"],
         "timed-out" => &["timed-out", "pause", "timed-out"],
         "dead" => &["code-1", "pause", "code-1"],
-        other => panic!("how does one get to {other}?"),
+        other => panic!("no path to row {other}"),
     }
 }
 
@@ -158,10 +158,10 @@ fn job_in_row(row: &str, spec: JobSpec) -> (Cluster, u64) {
     (cluster, job)
 }
 
-/// What a column leads to, as the table has it.
+/// Performs a column's action and returns the result in the table's notation.
 fn observe(cluster: &mut Cluster, job: u64, column: &str) -> String {
     let version = cluster.expect_job(job).version;
-    // So that one that becomes ready is seen to be: a node that takes it would make it assigned at once.
+    // Cordon the node, or a job that becomes ready would be assigned immediately.
     cluster.first_node_verb(NodeVerb::Cordon);
     let outcome = apply_column(cluster, job, column);
     match (outcome, cluster.state.job(JobId(job))) {
@@ -175,7 +175,7 @@ fn observe(cluster: &mut Cluster, job: u64, column: &str) -> String {
 
 fn spec_for(retries: u32, on_lost: OnLost, column: &str) -> JobSpec {
     let deadline_ms = (column == "deadline").then_some(super::cluster::START_MS + HOUR_MS);
-    // `go` is about what it reads.
+    // `go` closes the input, so it needs an open one.
     JobSpec {
         retries,
         on_lost,
@@ -192,7 +192,7 @@ fn check_cells(cells: &Cells, retries: u32, on_lost: OnLost, path: &[&str]) {
             apply_column(&mut cluster, job, step);
         }
         let observed = observe(&mut cluster, job, column);
-        // A retry of what waits for nothing goes on at once.
+        // A retried job without dependencies becomes ready immediately.
         let observed = if column == "retry" && observed == "ready" { "pending" } else { &observed };
         assert_eq!(observed, *cell, "{column} on {row}");
     }
@@ -235,7 +235,7 @@ fn job_table_is_complete() {
     for section in ["reports", "time"] {
         assert_eq!(rows(&sections[section]), rows(&sections["verbs"]));
     }
-    // Every state, verb and report is in it: a new one does not compile here.
+    // The table covers every state, verb and report: a new variant breaks these matches.
     let states = |state: JobState| match state {
         JobState::Pending | JobState::Ready | JobState::Assigned | JobState::Running | JobState::Succeeded => {}
         JobState::Failed | JobState::Cancelled | JobState::TimedOut | JobState::Dead => {}
@@ -271,7 +271,7 @@ fn job_starts_after_all_dependencies_succeed() {
     assert_eq!(cluster.job_state(last), JobState::Pending);
     cluster.job_report(first[0], ended(ExitKind::Code(0))).unwrap();
     assert_eq!(cluster.job_state(last), JobState::Assigned);
-    // All have ended already.
+    // The dependency has already ended.
     let after = cluster.create_job(JobSpec { after: [JobId(first[0])].into(), ..job_spec() });
     assert_eq!(cluster.job_state(after), JobState::Assigned);
 }
@@ -292,8 +292,8 @@ fn failed_dependency_cancels_the_job_with_a_reason() {
         cluster.expect_job(strict).error.as_deref().unwrap().starts_with("job 1, for which it waited, did not succeed")
     );
     assert_eq!(cluster.job_state(lenient), JobState::Assigned);
-    assert_eq!(cluster.job_state(third), JobState::Cancelled, "and so on along the chain, at once");
-    // The first has ended already.
+    assert_eq!(cluster.job_state(third), JobState::Cancelled, "cancellation propagates along the chain immediately");
+    // The dependency has already ended.
     let (strict, lenient) = (
         cluster.create_job(spec_with(DependencyCondition::AllOk)),
         cluster.create_job(spec_with(DependencyCondition::AnyEnd)),
@@ -356,7 +356,7 @@ fn schedule_uses_cluster_time_and_stops_with_its_user() {
     );
     cluster.advance(60_000);
     assert_eq!((create_due_runs(&mut cluster, 0), jobs(&cluster)), (Reply::Done, 2));
-    // Each goes by the rules that hold when it is made.
+    // Each run is routed by the rules in force when it is created.
     let rules = |text: &str| Command::Routes { text: text.to_owned(), add: false };
     for (rule, job_count) in [("user=ann -> reject='not now'", 2), ("user=ann -> queue=night", 3), ("", 4)] {
         cluster.submit_ok(user("root"), rules(rule));
@@ -368,7 +368,7 @@ fn schedule_uses_cluster_time_and_stops_with_its_user() {
     assert!(cluster.expect_job(of).events().any(|event| event.to_string().contains("not now")));
     cluster.submit_ok(user("root"), Command::UserDelete { name: "ann".to_owned() });
     cluster.advance(60_000);
-    assert_eq!((create_due_runs(&mut cluster, 0), jobs(&cluster)), (Reply::Done, 4), "nobody may do it any more");
+    assert_eq!((create_due_runs(&mut cluster, 0), jobs(&cluster)), (Reply::Done, 4), "the owner no longer exists");
     assert!(cluster.expect_job(of).events().last().unwrap().to_string().contains("no permission: user 'ann'"));
 }
 
@@ -396,7 +396,7 @@ fn job_fails_if_its_owner_loses_access_to_the_vm() {
     let set_role = |role| Command::UserSet { name: "ann".to_owned(), role, uid: Some(1) };
     cluster.submit_ok(user("root"), set_role(Role::Admin));
     let job = cluster.create_job(JobSpec { vm: Some(VmId(vm)), isolation: Isolation::Shared, ..job_spec() });
-    assert_eq!(cluster.job_state(job), JobState::Ready, "the guest does not answer yet");
+    assert_eq!(cluster.job_state(job), JobState::Ready, "the guest is not ready yet");
     cluster.submit_ok(user("root"), set_role(Role::Operator));
     cluster.report(vm, VmReport::GuestReady).unwrap();
     assert_eq!(cluster.job_state(job), JobState::Failed);
@@ -443,7 +443,7 @@ fn many_dependents_are_updated_in_batches() {
     cluster.submit_all(user("ann"), many).unwrap();
     cluster.submit_ok(user("ann"), job_verb(first, JobVerb::Cancel));
     let (code, _) = cluster.submit_err(user("ann"), job_verb(first, JobVerb::Delete));
-    assert_eq!(code, Code::Busy, "not before all know how it has ended");
+    assert_eq!(code, Code::Busy, "not before all dependents are updated");
     let pending = |state: &State| state.jobs().filter(|job| job.state == JobState::Pending).count();
     assert!((1..1_000).contains(&pending(&cluster.state)));
     while cluster.state.next_due_ms().is_some_and(|due| due <= cluster.now_ms) {
@@ -489,8 +489,8 @@ fn retried_job_waits_for_start_time_and_open_dependencies() {
     cluster.advance(HOUR_MS);
     assert_eq!((cluster.job_state(early), cluster.job_state(after)), (JobState::Assigned, JobState::Pending));
     cluster.job_report(first, ended(ExitKind::Code(1))).unwrap();
-    assert_eq!(cluster.job_state(after), JobState::Cancelled, "the other one did not succeed");
-    // That is over, and whoever tries it again knows.
+    assert_eq!(cluster.job_state(after), JobState::Cancelled, "its dependency failed");
+    // The dependency has ended, and a user retry ignores how.
     cluster.submit_ok(user("ann"), job_verb(after, JobVerb::Retry));
     assert_eq!(cluster.job_state(after), JobState::Assigned);
 }
@@ -548,7 +548,7 @@ fn key_of_a_deleted_schedule_creates_a_new_one() {
     assert_eq!(cluster.submit_ok(user("ann"), ask(&nightly)), first);
     let Reply::Created(id) = first else { panic!("{first:?}") };
     cluster.submit_ok(user("ann"), job_verb(id, JobVerb::Cancel));
-    assert_eq!(cluster.submit_ok(user("ann"), ask(&nightly)), first, "it can be tried again");
+    assert_eq!(cluster.submit_ok(user("ann"), ask(&nightly)), first, "the cancelled schedule can still be retried");
     cluster.submit_ok(user("ann"), job_verb(id, JobVerb::Delete));
     let second = cluster.submit_ok(user("ann"), ask(&nightly));
     assert_ne!(second, first);
@@ -567,7 +567,7 @@ fn jobs_start_by_priority_then_by_id() {
     let assigned = |cluster: &Cluster| -> Vec<u64> {
         jobs.iter().copied().filter(|job| cluster.job_state(*job) == JobState::Assigned).collect()
     };
-    assert_eq!(assigned(&cluster), [jobs[2]], "its four CPUs are all");
+    assert_eq!(assigned(&cluster), [jobs[2]], "it takes all four CPUs");
     cluster.job_report(jobs[2], ended(ExitKind::Code(0))).unwrap();
     assert_eq!(assigned(&cluster), [jobs[0], jobs[1], jobs[3], jobs[4]]);
 }
@@ -577,7 +577,7 @@ fn cpu_ratio_scales_job_capacity() {
     let mut cluster = cluster();
     let jobs: Vec<u64> = (0..9).map(|_| cluster.create_job(JobSpec { cpus: 1, ..job_spec() })).collect();
     let assigned = |cluster: &Cluster| jobs.iter().filter(|job| cluster.job_state(**job) == JobState::Assigned).count();
-    assert_eq!(assigned(&cluster), 4, "there are four");
+    assert_eq!(assigned(&cluster), 4, "the node has four CPUs");
     let changes = NodeChanges { cpus_percent: Some(200), ..NodeChanges::default() };
     cluster.submit_ok(user("root"), Command::NodeSet { node: NodeId(1), changes, conditions: Conditions::default() });
     assert_eq!(assigned(&cluster), 8);
@@ -630,7 +630,7 @@ fn lost_jobs_retry_or_fail_and_late_reports_have_no_effect() {
         cluster.job_report(again, JobReport::Lost { message: format!("loss {loss}") }).unwrap();
         cluster.advance(HOUR_MS);
     }
-    assert_eq!(cluster.job_state(again), JobState::Dead, "not for ever");
+    assert_eq!(cluster.job_state(again), JobState::Dead, "retries are bounded");
 }
 
 #[test]
@@ -642,7 +642,7 @@ fn a_node_is_drained_when_its_jobs_have_ended() {
     let schedule = |cluster: &Cluster| cluster.state.node(NODE).unwrap().schedule.to_string();
     assert_eq!(schedule(&cluster), "draining");
     let next = cluster.create_job(job_spec());
-    assert_eq!(cluster.job_state(next), JobState::Ready, "it takes no more");
+    assert_eq!(cluster.job_state(next), JobState::Ready, "a draining node takes no new jobs");
     cluster.job_report(job, ended(ExitKind::Code(0))).unwrap();
     assert_eq!(schedule(&cluster), "drained");
 }
@@ -663,7 +663,7 @@ fn schedule_never_succeeds_and_resumes_from_its_retry() {
     assert_eq!(cluster.job_state(last), JobState::Assigned);
     cluster.submit_ok(user("ann"), job_verb(of, JobVerb::Retry));
     let due = |cluster: &Cluster| cluster.state.runs_due(JobId(of), cluster.now_ms).unwrap().1.runs_ms.len();
-    assert_eq!(due(&cluster), 0, "nothing of that hour is made up for");
+    assert_eq!(due(&cluster), 0, "runs missed while cancelled are not made up");
     cluster.advance(120_000);
     assert_eq!(due(&cluster), 2);
 }
@@ -704,7 +704,7 @@ fn input_is_kept_in_order_until_success_within_bounds() {
     assert_eq!(cluster.submit_err(user("ann"), write(b"three", false)).0, Code::Busy);
     assert_eq!(cluster.submit_ok(user("ann"), write(b"", true)), Reply::Unchanged);
     cluster.job_report(job, ended(ExitKind::Code(1))).unwrap();
-    assert!(read(&cluster).is_some(), "the next try reads it, too");
+    assert!(read(&cluster).is_some(), "the input is kept for the next attempt");
     cluster.advance(10_000);
     cluster.job_report(job, ended(ExitKind::Code(0))).unwrap();
     assert_eq!(read(&cluster), None);
@@ -734,7 +734,7 @@ fn only_its_owner_and_admins_change_a_job() {
     super::moves::join(&mut cluster, "beta");
     let mut entry = cluster.entry(Principal::Agent, vec![other]);
     entry.id = blixard::engine::state::EntryId { node: NodeId(2), boot: 9, n: 1 };
-    assert_eq!(cluster.apply(entry).unwrap_err().code, Code::Denied, "it is not on that node");
+    assert_eq!(cluster.apply(entry).unwrap_err().code, Code::Denied, "the job is not on the reporting node");
 }
 
 #[test]
@@ -750,13 +750,17 @@ fn job_key_lasts_a_day_and_while_the_job_is_unfinished() {
     for _ in 0..39 {
         cluster.advance(HOUR_MS);
         let again = keyed_job(&cluster, "at=40h");
-        assert_eq!(cluster.submit_ok(user("ann"), again), Reply::Created(id), "the same words");
+        assert_eq!(cluster.submit_ok(user("ann"), again), Reply::Created(id), "the same attribute text");
     }
-    // Whoever reads the number back writes the same line in another way.
+    // A client that reads the id back submits the same line with a different default input.
     let Command::JobNew { mut request, key } = keyed_job(&cluster, "at=40h") else { panic!() };
     request.spec.input = InputMode::Open;
     let explicit = Command::JobNew { request: request.clone(), key: key.clone() };
-    assert_eq!(cluster.submit_err(user("ann"), explicit).0, Code::Exists, "it is to read something");
+    assert_eq!(
+        cluster.submit_err(user("ann"), explicit).0,
+        Code::Exists,
+        "an explicit in=open makes it a different command"
+    );
     request.input_given = false;
     assert_eq!(cluster.submit_ok(user("ann"), Command::JobNew { request, key }), Reply::Created(id));
     let other = keyed_job(&cluster, "at=41h");
@@ -794,13 +798,13 @@ fn queue_limits_pause_purge_and_dead_letter_retry() {
     assert_eq!(cluster.job_state(other), JobState::Assigned);
     cluster.submit_ok(user("root"), queue_verb("slow", QueueVerb::Pause));
     cluster.job_report(jobs[0], ended(ExitKind::Code(0))).unwrap();
-    assert_eq!(states(&cluster), [JobState::Succeeded, JobState::Ready, JobState::Ready], "it is paused");
+    assert_eq!(states(&cluster), [JobState::Succeeded, JobState::Ready, JobState::Ready], "the queue is paused");
     assert!(reason(&cluster).starts_with("its queue 'slow' is paused\n"), "{}", reason(&cluster));
     assert_eq!(cluster.submit_err(user("ann"), queue_verb("slow", QueueVerb::Resume)).0, Code::Denied);
     cluster.submit_ok(user("root"), queue_verb("slow", QueueVerb::Resume));
     assert_eq!(states(&cluster)[1..], [JobState::Assigned, JobState::Ready]);
     cluster.submit_ok(user("root"), queue_verb("slow", QueueVerb::Purge));
-    assert_eq!(states(&cluster)[1..], [JobState::Assigned, JobState::Cancelled], "those that run go on");
+    assert_eq!(states(&cluster)[1..], [JobState::Assigned, JobState::Cancelled], "active jobs are not purged");
     let dead = cluster.create_job(JobSpec { retries: 1, backoff_ms: 0, ..of("fast") });
     for _ in 0..2 {
         cluster.job_report(dead, ended(ExitKind::Code(1))).unwrap();
@@ -812,7 +816,10 @@ fn queue_limits_pause_purge_and_dead_letter_retry() {
         cluster.job_report(slow, ended(ExitKind::TimedOut)).unwrap();
         cluster.advance(1);
     }
-    assert!(cluster.state.queue_status("fast").contains("dead 2\n"), "one that takes too long each time, too");
+    assert!(
+        cluster.state.queue_status("fast").contains("dead 2\n"),
+        "a job that always times out is a dead letter too"
+    );
     cluster.submit_ok(user("root"), queue_verb("fast", QueueVerb::Retry));
     assert_eq!((cluster.job_state(dead), cluster.job_state(slow)), (JobState::Assigned, JobState::Assigned));
     assert!(cluster.state.queue_status("fast").contains("dead 0\n"));
@@ -838,7 +845,8 @@ fn unused_queue_is_evicted_for_a_new_one() {
 mod slow {
     use super::*;
 
-    /// More than one entry may change: the rest follows by itself, none of them begins meanwhile, and what comes later is none of them.
+    /// The queue has more jobs than one entry may change. The purge continues on its own, starts none of them
+    /// meanwhile, and spares jobs submitted later.
     #[test]
     fn purge_of_a_large_queue_runs_to_completion() {
         const ARRAYS: u64 = 20;
@@ -883,7 +891,7 @@ fn only_an_empty_queue_is_deleted_and_its_id_is_not_reused() {
     assert_eq!(cluster.state.queue_named("night"), None);
     assert_eq!(cluster.submit_err(user("root"), delete()).0, Code::NotFound);
     let job = cluster.create_job(JobSpec { queue: "night".into(), ..job_spec() });
-    assert_eq!(cluster.job_state(job), JobState::Assigned, "nothing is left of what was set");
+    assert_eq!(cluster.job_state(job), JobState::Assigned, "the old settings are gone");
     assert_eq!(cluster.state.queue_named("night"), Some(2));
 }
 

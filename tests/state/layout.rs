@@ -1,7 +1,7 @@
 //! Golden tests of the stored layouts: every name, position and type of every variant and field.
 //!
-//! Each release lists what it added in `named.txt` and `positional.txt`. With `BLIXARD_RECORD` set, the lists of the
-//! current rules are written and not compared; tests/releases/record does that.
+//! Each release lists its additions in `named.txt` and `positional.txt`. With `BLIXARD_RECORD` set, the lists of the
+//! current rules are written instead of compared; tests/releases/record does that.
 
 use crate::support::releases::Release;
 use crate::tracer::{Mode, sample, samples};
@@ -17,7 +17,7 @@ fn layout<T: DeserializeOwned>(root: &str, mode: &Mode) -> Lines {
     samples::<T>(root, mode).into_iter().flat_map(|(_, trace)| trace.lines).collect()
 }
 
-/// What older releases stored, none of which may be missing from `today`.
+/// The layout lines of older releases. Checks that none is missing from `today`.
 fn released(file: &str, first: Release, today: &Lines) -> Lines {
     let older = Release::all().filter(|release| release.0 >= first.0 && *release != Release::CURRENT);
     let released: Lines = older.flat_map(|release| release.lines(file)).collect();
@@ -26,7 +26,7 @@ fn released(file: &str, first: Release, today: &Lines) -> Lines {
     released
 }
 
-/// Compares what the current rules add with their golden file.
+/// Compares the additions of the current rules with their golden file.
 fn check_additions(file: &str, additions: &Lines) {
     if std::env::var_os("BLIXARD_RECORD").is_some() {
         let text: String = additions.iter().map(|line| format!("{line}\n")).collect();

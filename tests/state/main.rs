@@ -1,5 +1,5 @@
-//! The state machine: every transition of its table, random sequences against a simple model, and that the same log always
-//! gives the same state.
+//! Tests of the state machine: every transition, random command sequences against a simple model, and deterministic
+//! replay.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::indexing_slicing)]
 
 mod adapters;

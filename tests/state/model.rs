@@ -1,4 +1,4 @@
-//! A naive model of the state machine: hash maps, no indexes, the table of transitions as it is written.
+//! A naive model of the state machine: hash maps, no indexes, and the transition table as written.
 
 use super::cluster::{NODE_MEMORY_BYTES, START_MS};
 use super::table::{Cells, sections};
@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::{IpAddr, Ipv4Addr};
 use std::rc::Rc;
 
-/// What a command gives: a reply, or the errno of a refusal.
+/// A reply, or the errno of a rejection.
 type ModelResult = Result<Reply, &'static str>;
 
 #[derive(Clone, Debug, PartialEq)]
@@ -41,10 +41,10 @@ pub struct Model {
     table: Rc<BTreeMap<String, Cells>>,
     now_ms: u64,
     users: HashMap<String, (Role, Option<u32>)>,
-    /// The VMs that users are confined to, of those who are.
+    /// The VMs that each confined user may access.
     pub within: HashMap<String, Vec<u64>>,
     pub revoked: HashMap<String, Vec<String>>,
-    /// What each is, and whether the node has it.
+    /// Each image's hash, and whether the node has it.
     images: HashMap<String, (String, bool)>,
     pools: HashMap<String, ModelPool>,
     pub vms: HashMap<u64, ModelVm>,
@@ -56,7 +56,7 @@ pub struct Model {
 }
 
 impl Model {
-    /// As [`Cluster::new`] leaves it.
+    /// The model of [`Cluster::new`].
     pub fn new() -> Model {
         let pool = |net: [u8; 4], last: u32| {
             let net = u32::from(Ipv4Addr::from(net));
@@ -97,7 +97,7 @@ impl Model {
         results
     }
 
-    /// Whoever waits and finds room begins, in their turn.
+    /// Starts the waiting VMs that fit, in priority order.
     fn start_waiting(&mut self) {
         let mut waiting: Vec<(u8, u64)> = self
             .vms
@@ -182,7 +182,7 @@ impl Model {
             | Command::ImageSetSize { .. }
             | Command::ImageReport { .. }
             | Command::ImageCopy { .. }
-            | Command::Votes { .. } => panic!("the model knows one node: tests/state/nodes.rs is about several"),
+            | Command::Votes { .. } => panic!("the model has only one node; multi-node commands have their own tests"),
             Command::JobNew { .. }
             | Command::Job { .. }
             | Command::JobInput { .. }
@@ -192,7 +192,7 @@ impl Model {
             | Command::Routes { .. }
             | Command::Queue { .. }
             | Command::NodeAdapters { .. }
-            | Command::Adapter { .. } => panic!("the model knows no jobs: tests/state/jobs.rs is about them"),
+            | Command::Adapter { .. } => panic!("the model has no jobs; job commands have their own tests"),
             Command::NodeUp { host_boot, memory_bytes, .. } => agent.map(|()| self.node_up(host_boot, *memory_bytes)),
             Command::NodeDown => agent.map(|()| {
                 self.up = false;
@@ -233,7 +233,9 @@ impl Model {
                 if self.pools.contains_key(name) {
                     return Err("EEXIST");
                 }
-                let (ipnetwork::IpNetwork::V4(network), ..) = (network,) else { panic!("the model knows IPv4 only") };
+                let (ipnetwork::IpNetwork::V4(network), ..) = (network,) else {
+                    panic!("the model only supports IPv4")
+                };
                 let (first, last) = (u32::from(network.network()) + 2, u32::from(network.broadcast()) - 1);
                 self.pools.insert(name.clone(), ModelPool { first, last, ..ModelPool::default() });
                 Ok(self.next_id("pool"))
@@ -356,7 +358,7 @@ impl Model {
             let mut ids: Vec<u64> = self.vms.keys().copied().collect();
             ids.sort_unstable();
             let cells = ids.into_iter().map(|id| (id, self.cell(&self.vms[&id], "host-reboot")));
-            // What ends gives its room to what begins again.
+            // Stop VMs first, so that the restarting ones can use their memory.
             let (restarting, end): (Vec<_>, Vec<_>) = cells.partition(|(_, cell)| cell.ends_with('+'));
             for (id, cell) in end.into_iter().chain(restarting) {
                 let mut vm = self.vms[&id].clone();
@@ -420,7 +422,7 @@ impl Model {
         pool.quarantine.retain(|_, until_ms| *until_ms > now_ms);
         let wanted = spec.ip.map(|ip| match ip {
             IpAddr::V4(v4) => u32::from(v4),
-            IpAddr::V6(_) => panic!("the model knows IPv4 only"),
+            IpAddr::V6(_) => panic!("the model only supports IPv4"),
         });
         let address = match wanted {
             Some(ip) if pool.leases.contains_key(&ip) => return Err("EEXIST"),
@@ -436,7 +438,7 @@ impl Model {
         Ok(IpAddr::V4(address.into()))
     }
 
-    /// What the table says, by the VM's restart policy.
+    /// The table cell for this VM, taking its restart policy into account.
     fn cell(&self, vm: &ModelVm, column: &str) -> String {
         let ran_ms = vm.started_ms.map_or(0, |at| self.now_ms - at);
         let column = if column == "powered-off" && vm.spec.restart == RestartPolicy::Always && ran_ms >= 10_000 {
@@ -499,7 +501,7 @@ impl Model {
             }
             VmVerb::Start if cell.ends_with('+') => vm.failures = 0,
             VmVerb::Restart => vm.failures = 0,
-            // No node has anything of it.
+            // The VM has no data on any node.
             VmVerb::Delete if cell == "D/deleting" && !vm.placed => cell = "gone".to_owned(),
             VmVerb::Delete => vm.name = None,
             VmVerb::Set { name, changes } => {
@@ -520,7 +522,7 @@ impl Model {
                     cell = cell.trim_end_matches('*').to_owned();
                 }
             }
-            // It has what is named.
+            // The VM already has the requested pool and address.
             VmVerb::Address { pool, ip }
                 if (pool.is_some() || ip.is_some())
                     && pool.as_deref().is_none_or(|pool| pool == vm.spec.pool())
@@ -587,7 +589,7 @@ impl Model {
         self.transition(id, vm, &cell, true)
     }
 
-    /// Goes where a cell leads.
+    /// Applies the transition in a table cell.
     fn transition(&mut self, id: u64, mut vm: ModelVm, cell: &str, by_agent: bool) -> ModelResult {
         match cell {
             "=" => return Ok(Reply::Unchanged),

@@ -1,4 +1,4 @@
-//! VMs that change their node: lost nodes, drains, and those that wait for room.
+//! Rescheduling of VMs: lost nodes, drains, and VMs that wait for capacity.
 
 use super::cluster::{Cluster, NODE, VM_MEMORY_BYTES, image, node_up, node_verb, spec, user, verb};
 use blixard::engine::state::{
@@ -12,7 +12,7 @@ use proptest::prelude::*;
 use proptest::sample::select;
 use std::sync::Arc;
 
-/// Memory of which a node has room for four.
+/// A quarter of a node's VM memory.
 const QUARTER: u64 = VM_MEMORY_BYTES / 4;
 
 pub fn quarter_spec() -> VmSpec {
@@ -23,7 +23,7 @@ pub fn ha_spec() -> VmSpec {
     VmSpec { ha: HaPolicy::Restart, ..quarter_spec() }
 }
 
-/// What another node submits.
+/// Submits a command as the agent of a node other than the first.
 pub fn submit_from(cluster: &mut Cluster, node: u64, command: Command) -> Outcome {
     let last = cluster.state.last_entry_of(NodeId(node)).map_or(0, |(_, n)| n);
     let id = EntryId { node: NodeId(node), boot: 1, n: last + 1 };
@@ -31,7 +31,7 @@ pub fn submit_from(cluster: &mut Cluster, node: u64, command: Command) -> Outcom
     cluster.apply(Entry { id, at, by: Principal::Agent, commands: vec![command] })
 }
 
-/// A node that is up and has a lease.
+/// Adds a node that is up and has a lease.
 pub fn join(cluster: &mut Cluster, name: &str) -> u64 {
     let secret_sha256 = [u8::try_from(cluster.state.seq() % 251).unwrap(); 32];
     let expires_ms = cluster.state.now().millis() + 1_000;
@@ -73,7 +73,7 @@ fn renew_first(cluster: &mut Cluster) {
     cluster.submit_ok(Principal::Agent, Command::LeaseRenew { counter, length_ms: 10_000, claim: Default::default() });
 }
 
-/// What the VM's node says of its current generation.
+/// Submits a report about the VM's current generation from its node.
 pub fn node_report(cluster: &mut Cluster, vm: u64, report: VmReport) -> Outcome {
     let (node, generation) = (cluster.expect_vm(vm).node.unwrap().0, cluster.expect_vm(vm).generation);
     let command = Command::VmReport { vm: VmId(vm), generation, report };
@@ -103,7 +103,7 @@ fn constrain(cluster: &mut Cluster, vm: u64, constraints: ConstraintChanges) {
     cluster.verb(vm, VmVerb::Set { name: None, changes }).unwrap();
 }
 
-/// A host that was booted anew: all of its VMs are looked at in one entry.
+/// After a host reboot, one entry handles all VMs of the host.
 #[test]
 fn affinity_after_a_reboot_only_counts_vms_that_stay() {
     type Action = fn(&mut Cluster, u64);
@@ -124,7 +124,7 @@ fn affinity_after_a_reboot_only_counts_vms_that_stay() {
         assert!(
             cluster.expect_vm(vms[1]).actual == ActualState::Stopped || cluster.expect_vm(vms[1]).node == Some(NODE)
         );
-        assert_eq!(cluster.expect_vm(vms[0]).node, Some(NODE), "its group is there alone");
+        assert_eq!(cluster.expect_vm(vms[0]).node, Some(NODE), "the rest of its affinity group is there");
     }
 }
 
@@ -136,7 +136,7 @@ fn fenced_vms_of_a_lost_node_restart_elsewhere() {
     assert_eq!((cluster.expect_vm(moves).actual, cluster.expect_vm(moves).generation), (ActualState::Starting, 2));
     assert_ne!(node_of(&cluster, moves), Some(2));
     assert_eq!((cluster.expect_vm(stays).actual, node_of(&cluster, stays)), (ActualState::Running, Some(2)));
-    // What the lost node says of the generation that it had comes too late.
+    // The lost node's report about the old generation comes too late.
     let late = Command::VmReport { vm: VmId(moves), generation: 1, report: VmReport::Ended };
     assert_eq!(submit_from(&mut cluster, 2, late).unwrap_err().code, Code::Denied);
     renew(&mut cluster, 2);
@@ -164,7 +164,7 @@ fn drain_does_not_wait_for_a_lost_target() {
     } else {
         expire_lease(&mut cluster, there);
     }
-    assert_eq!(cluster.expect_vm(vms[1]).actual, ActualState::Stopping, "it is its turn");
+    assert_eq!(cluster.expect_vm(vms[1]).actual, ActualState::Stopping, "the drain moves on to the next VM");
 }
 
 #[test]
@@ -187,7 +187,7 @@ fn failover_uses_the_ha_setting_at_start() {
     let (was, is) = (placed_at(&mut cluster, "beta", ha_spec()), placed_at(&mut cluster, "beta", quarter_spec()));
     cluster.verb(was, set(HaPolicy::Stay)).unwrap();
     cluster.verb(is, set(HaPolicy::Restart)).unwrap();
-    // Begun anew over a process that has no fence: the old one may be there until the new one runs.
+    // Restarted from a process without a fence, which may exist until the new one runs.
     let over = placed_at(&mut cluster, "beta", quarter_spec());
     cluster.verb(over, set(HaPolicy::Restart)).unwrap();
     cluster.verb(over, VmVerb::Restart).unwrap();
@@ -213,7 +213,7 @@ fn vm_on_a_lost_node_shows_an_error_until_it_returns() {
     assert_eq!(cluster.expect_vm(off).error, None);
     renew(&mut cluster, 2);
     assert_eq!(cluster.expect_vm(vm).error, None);
-    // What it says of itself stays.
+    // An error that the node reported itself is kept.
     let slow = "the disk is slow".to_owned();
     expire_lease(&mut cluster, 2);
     node_report(&mut cluster, vm, VmReport::Trouble { message: slow.clone() }).unwrap();
@@ -265,7 +265,7 @@ fn vms_without_capacity_wait_by_priority_with_a_reason() {
     assert_eq!((cluster.expect_vm(huge).actual, node_of(&cluster, huge)), (ActualState::Starting, Some(2)));
 }
 
-/// One that waits for another thing than room is in nobody's way.
+/// A VM that waits for something other than capacity does not block others.
 #[test]
 fn vm_waiting_for_an_image_does_not_block_others() {
     let mut cluster = three_nodes();
@@ -305,8 +305,8 @@ fn differing_images_with_one_name_are_distinguished() {
     };
     assert_eq!(register_on(&mut cluster, 1, "a"), (false, vec![]));
     assert_eq!(register_on(&mut cluster, 2, "a"), (false, vec![]));
-    assert_eq!(register_on(&mut cluster, 2, "b"), (false, vec![1]), "the newest counts");
-    assert_eq!(register_on(&mut cluster, 1, "a"), (true, vec![1]), "that was known");
+    assert_eq!(register_on(&mut cluster, 2, "b"), (false, vec![1]), "the newest registration wins");
+    assert_eq!(register_on(&mut cluster, 1, "a"), (true, vec![1]), "already registered");
     assert_eq!(register_on(&mut cluster, 3, "b"), (false, vec![1]));
     assert_eq!(register_on(&mut cluster, 1, "b"), (false, vec![]));
     assert_eq!(register_on(&mut cluster, 2, "c"), (false, vec![1, 3]));
@@ -316,7 +316,7 @@ fn differing_images_with_one_name_are_distinguished() {
     cluster.state.check().unwrap();
 }
 
-/// What is too much for one entry is gone on with at the next, whatever that is about.
+/// Work that exceeds one entry continues with the next entry, whatever its commands.
 #[test]
 fn drain_removes_many_stopped_vms_in_batches() {
     let mut cluster = three_nodes();
@@ -360,10 +360,10 @@ fn a_drain_moves_one_at_a_time_and_ends_with_the_node_empty() {
         assert_eq!(moving, [*vm], "{index}");
         assert_eq!(cluster.state.node(NodeId(2)).unwrap().moving, Some(VmId(*vm)));
         let target = cluster.expect_vm(*vm).reserved.unwrap();
-        assert!(cluster.state.allocated(target).memory_bytes >= QUARTER, "room is kept for it");
+        assert!(cluster.state.allocated(target).memory_bytes >= QUARTER, "memory is reserved for it");
         node_report(&mut cluster, *vm, VmReport::Ended).unwrap();
         assert_eq!((cluster.expect_vm(*vm).actual, cluster.expect_vm(*vm).node), (ActualState::Starting, Some(target)));
-        // The next one follows when this one runs.
+        // The next VM moves once this one is running.
         assert_eq!(vms.iter().filter(|vm| cluster.expect_vm(**vm).actual == ActualState::Stopping).count(), 0);
         node_report(&mut cluster, *vm, VmReport::Started { pid: 4 }).unwrap();
     }
@@ -386,7 +386,7 @@ fn drain_waits_for_capacity_and_lists_remaining_vms() {
         (placed_at(&mut cluster, "beta", quarter_spec()), VmSpec { disk_bytes: Some(1 << 20), ..quarter_spec() });
     let disk = placed_at(&mut cluster, "beta", disk);
     cluster.submit_ok(user("root"), node_verb(2, NodeVerb::Drain));
-    assert_eq!(cluster.expect_vm(vm).actual, ActualState::Running, "nobody is stopped who has nowhere to go");
+    assert_eq!(cluster.expect_vm(vm).actual, ActualState::Running, "a VM without a target is not stopped");
     let stays = cluster.state.drain_blockers(cluster.state.node(NodeId(2)).unwrap());
     assert_eq!(stays.iter().map(|(vm, _)| vm.0).collect::<Vec<_>>(), [vm, disk]);
     assert!(stays[0].1.contains("no capacity") && stays[1].1.contains("no capacity"), "{stays:?}");
@@ -395,7 +395,7 @@ fn drain_waits_for_capacity_and_lists_remaining_vms() {
         (cluster.expect_vm(vm).actual, cluster.expect_vm(vm).reserved),
         (ActualState::Stopping, Some(NodeId(delta)))
     );
-    // Cancelled: what moves already moves on, and nothing else.
+    // After undrain, the move in progress completes and no other starts.
     cluster.submit_ok(user("root"), node_verb(2, NodeVerb::Undrain));
     node_report(&mut cluster, vm, VmReport::Ended).unwrap();
     assert_eq!(node_of(&cluster, vm), Some(delta));
@@ -428,7 +428,7 @@ fn forgetting_a_node_releases_its_vms() {
     let (code, message) = cluster.submit_err(user("root"), node_verb(2, NodeVerb::Forget));
     assert_eq!((code, message.contains("its lease is not over")), (Code::Busy, true), "{message}");
     expire_lease(&mut cluster, 2);
-    assert_eq!(cluster.expect_vm(free).actual, ActualState::Running, "it may be");
+    assert_eq!(cluster.expect_vm(free).actual, ActualState::Running, "it may still be running");
     cluster.submit_ok(user("root"), node_verb(2, NodeVerb::Forget));
     assert_eq!((cluster.expect_vm(free).actual, cluster.expect_vm(free).generation), (ActualState::Starting, 2));
     assert_eq!((cluster.expect_vm(disk).actual, cluster.expect_vm(disk).node), (ActualState::Stopped, None));
@@ -481,7 +481,7 @@ fn vm_does_not_start_if_its_disk_is_on_an_excluded_node() {
     );
 }
 
-/// Its drain was cancelled, and then the node went to which it was on its way.
+/// The drain is cancelled, and then the move's target node is forgotten.
 #[test]
 fn moving_vm_finds_a_new_target_if_its_target_is_forgotten() {
     let mut cluster = three_nodes();
@@ -568,7 +568,7 @@ fn any_step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// What an agent that does its work would say next of a VM.
+/// Submits the next report that a working agent would send for this VM.
 fn agent_step(cluster: &mut Cluster, vm: u64) {
     let Some(is) = cluster.find_vm(vm).filter(|vm| vm.node.is_some_and(|id| cluster.state.node(id).unwrap().is_live()))
     else {
@@ -592,7 +592,7 @@ fn agent_step(cluster: &mut Cluster, vm: u64) {
     node_report(cluster, vm, report).unwrap();
 }
 
-/// Nobody waits for whom there is room, and no drain rests that could go on.
+/// Checks that no VM waits although it fits somewhere, and that no drain stalls although it could continue.
 fn check_no_stall(state: &State) -> Result<(), TestCaseError> {
     for vm in state.vms().filter(|vm| vm.actual == ActualState::Waiting) {
         prop_assert!(!state.explain_vm(vm).contains("will do"), "{}\n{:?}", state.explain_vm(vm), vm);
@@ -616,7 +616,7 @@ fn apply_step(cluster: &mut Cluster, step: &Step) {
     let there = |cluster: &Cluster, node: u64| cluster.state.node(NodeId(node)).is_some();
     match step {
         Step::New(spec) => drop(cluster.create_vm(spec.clone())),
-        // A refusal is an answer.
+        // Rejections are expected.
         Step::Verb(vm, action) => drop(cluster.submit(user("root"), verb(*vm, action.clone()))),
         Step::AgentStep(vm) => agent_step(cluster, *vm),
         Step::Node(node, action) => drop(cluster.submit(user("root"), node_verb(*node, *action))),
@@ -636,7 +636,7 @@ fn apply_step(cluster: &mut Cluster, step: &Step) {
 proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
 
-    /// The invariants are looked at after each entry by the cluster itself; what is promised never exceeds what there is.
+    /// Allocations never exceed capacity. The fixture checks the invariants after each entry.
     #[test]
     fn no_vm_waits_while_it_fits_somewhere(steps in proptest::collection::vec(any_step(), 1..150)) {
         let mut cluster = three_nodes();
@@ -645,12 +645,13 @@ proptest! {
             apply_step(&mut cluster, step);
             check_no_stall(&cluster.state)?;
             for node in cluster.state.nodes() {
-                prop_assert!(cluster.state.allocated(node.id).memory_bytes <= node.memory_bytes, "{:?} after {step:?}", node.name);
+                prop_assert!(cluster.state.allocated(node.id).memory_bytes <= node.memory_bytes,
+                    "{:?} after {step:?}", node.name);
             }
         }
     }
 
-    /// When all is well again everybody is where he is to be: what is wanted runs, and what is drained is empty.
+    /// Once all nodes are back, every VM settles and no drain stalls.
     #[test]
     fn cluster_settles_once_all_nodes_are_back(steps in proptest::collection::vec(any_step(), 1..100)) {
         let mut cluster = three_nodes();

@@ -1,4 +1,4 @@
-//! What one user does must not take from the others: places in queues, room in the state, room for input.
+//! Per-user quotas: one user cannot exhaust the queues, the state or the input space for the others.
 
 use super::cluster::{Cluster, user};
 use super::jobs::{cluster, ended, job_spec, job_verb, started};
@@ -45,7 +45,7 @@ fn job_specs_of_one_user_leave_space_for_others() {
     let mut cluster = cluster();
     let spec =
         JobSpec { argv: JobSpec::shell(&"x".repeat(16_000)), at_ms: Some(cluster.now_ms + DAY_MS), ..job_spec() };
-    // Of 15 MiB.
+    // Each array takes 15 MiB.
     let new_job = || Command::JobNew { request: Box::new(array(1_000, spec.clone()).into()), key: None };
     let mut created = Vec::new();
     for (name, arrays) in [("ann", 8), ("bob", 4), ("root", 2)] {
@@ -53,14 +53,14 @@ fn job_specs_of_one_user_leave_space_for_others() {
         let (code, message) = cluster.submit_err(user(name), new_job());
         assert_eq!((code, message.contains("beside those of others")), (Code::NoSpace, true), "{message}");
     }
-    // Who has most waits until he has less, and who has little goes on.
+    // The heaviest user is blocked until their usage drops. A light user can continue.
     let small = || Command::JobNew { request: Box::new(job_spec().into()), key: None };
     cluster.submit_err(user("ann"), small());
     cluster.submit_ok(user("root"), small());
     for array in created.iter().take(2) {
         let Reply::Created(array) = array else { panic!("{array:?}") };
         cluster.submit_ok(user("ann"), job_verb(*array, JobVerb::Cancel));
-        // Those that wait for the end of its jobs hear of some with each entry.
+        // Each entry processes only some of the cancelled members.
         (0..4).for_each(|_| cluster.advance(1));
         cluster.submit_ok(user("ann"), job_verb(*array, JobVerb::Delete));
     }
@@ -68,7 +68,7 @@ fn job_specs_of_one_user_leave_space_for_others() {
     cluster.submit_ok(user("root"), new_job());
 }
 
-/// A job that begins tomorrow, with a megabyte to read: its number.
+/// Creates a job that starts tomorrow and has 1 MiB of input. Returns its id.
 fn job_with_input(cluster: &mut Cluster, name: &str) -> Result<u64, Code> {
     let spec = JobSpec { input: InputMode::Open, at_ms: Some(cluster.now_ms + DAY_MS), ..job_spec() };
     let new_job = Command::JobNew { request: Box::new(spec.into()), key: None };
@@ -83,7 +83,7 @@ fn job_input_of_one_user_leaves_space_for_others() {
     let inputs: Vec<u64> = std::iter::from_fn(|| job_with_input(&mut cluster, "ann").ok()).collect();
     assert_eq!((inputs.len(), job_with_input(&mut cluster, "ann")), (128, Err(Code::NoSpace)));
     assert_eq!(std::iter::from_fn(|| job_with_input(&mut cluster, "bob").ok()).count(), 64);
-    // Whoever has too much can still say that it was all.
+    // A user over quota can still close an input.
     let last = cluster.state.jobs().rfind(|job| &*job.owner == "ann").unwrap().id;
     cluster.submit_ok(user("ann"), Command::JobInput { job: last, bytes: Vec::new(), end: true });
     for job in &inputs[..2] {

@@ -1,4 +1,4 @@
-//! Several nodes: who is let in, who votes, who goes, leases; and that nothing of it can be had by a wrong word.
+//! Cluster membership: joining, voting, removal and leases, and the rejection of invalid requests.
 
 use crate::cluster::{Cluster, NODE, image, node_up, user};
 use blixard::engine::state::{
@@ -25,7 +25,7 @@ fn join_command(secret: u8, name: &str) -> Command {
     }
 }
 
-/// Lets a node in and brings it up; gives its number.
+/// Joins a node, brings it up and returns its id.
 fn join(cluster: &mut Cluster, name: &str, role: NodeRole) -> u64 {
     invite(cluster, 1, role);
     let Reply::Created(id) = cluster.submit_ok(Principal::Agent, join_command(1, name)) else { panic!() };
@@ -33,7 +33,7 @@ fn join(cluster: &mut Cluster, name: &str, role: NodeRole) -> u64 {
     id
 }
 
-/// An entry of another node.
+/// Submits a command as the agent of another node, in that node's current boot.
 pub fn submit_as_node(cluster: &mut Cluster, node: u64, command: Command) -> Outcome {
     let (boot, n) = cluster.state.last_entry_of(NodeId(node)).unwrap_or((1, 0));
     let id = EntryId { node: NodeId(node), boot: boot.max(1), n: n + 1 };
@@ -57,7 +57,7 @@ fn expire(node: u64, counter: u64) -> Command {
 fn token_admits_one_node() {
     let mut cluster = Cluster::new();
     let refused = |cluster: &mut Cluster, command| cluster.submit_err(Principal::Agent, command);
-    assert!(refused(&mut cluster, join_command(1, "beta")).1.contains("not known here"), "nobody was invited");
+    assert!(refused(&mut cluster, join_command(1, "beta")).1.contains("not known here"), "there is no invitation");
     invite(&mut cluster, 1, NodeRole::Voter);
     assert_eq!(refused(&mut cluster, join_command(1, "alpha")).0, Code::Exists);
     assert_eq!(refused(&mut cluster, join_command(1, "Beta")).0, Code::Invalid);
@@ -73,19 +73,23 @@ fn token_admits_one_node() {
     assert_eq!(
         cluster.submit_ok(Principal::Agent, join_command(1, "beta")),
         Reply::Created(2),
-        "no refusal has used it up"
+        "rejected joins do not consume the token"
     );
     assert_eq!(
         cluster.submit_ok(Principal::Agent, join_command(1, "beta")),
         Reply::Created(2),
-        "what it was told may have been lost"
+        "a join can be repeated if its reply was lost"
     );
     assert_eq!(refused(&mut cluster, join_command(1, "gamma")).0, Code::Denied);
     submit_as_node(&mut cluster, 2, node_up("boot-x")).unwrap();
-    assert_eq!(refused(&mut cluster, join_command(1, "beta")).0, Code::Denied, "it is in, and the token is used up");
+    assert_eq!(
+        refused(&mut cluster, join_command(1, "beta")).0,
+        Code::Denied,
+        "the node is up, so the token is consumed"
+    );
     let beta = cluster.state.node(NodeId(2)).unwrap();
     assert_eq!((beta.raft, beta.role, beta.up), (RaftId(2), NodeRole::Voter, true));
-    // A user can't let anybody in, however mighty; and only an admin invites.
+    // No user can submit a join, not even root. Only an admin can invite.
     assert_eq!(cluster.submit_err(user("root"), join_command(1, "x")).0, Code::Denied);
     let expires_ms = cluster.now_ms + 1;
     let by_operator = Command::InviteNew { secret_sha256: [2; 32], role: NodeRole::Voter, expires_ms };
@@ -121,10 +125,10 @@ fn node_ids_and_raft_ids_are_never_reused() {
     assert!(cluster.state.node(NodeId(3)).is_none());
     assert_eq!(join(&mut cluster, "gamma", NodeRole::Voter), 4);
     assert_eq!(cluster.state.node(NodeId(4)).unwrap().raft, RaftId(4));
-    // What the removed one still sends is nobody's.
+    // Entries from the removed node are rejected.
     let late = submit_as_node(&mut cluster, 3, renew(1)).unwrap_err();
     assert_eq!(late.code, Code::Denied, "{late}");
-    // A lost store: a new identity once, however often it is asked for.
+    // A lost store gets one new Raft id, however often it is requested.
     let lost = Command::NodeRaftNew { node: NodeId(2), previous: RaftId(2) };
     assert_eq!(cluster.submit_ok(Principal::Agent, lost.clone()), Reply::Created(5));
     assert_eq!(cluster.submit_ok(Principal::Agent, lost), Reply::Created(5));
@@ -168,20 +172,20 @@ fn lease_expires_by_counter_not_by_clock() {
     let mut cluster = Cluster::new();
     join(&mut cluster, "beta", NodeRole::Voter);
     let lease = |cluster: &Cluster| cluster.state.node(NodeId(2)).unwrap().lease;
-    assert_eq!(cluster.submit_ok(Principal::Agent, expire(2, 0)), Reply::Unchanged, "it never had one");
-    assert_eq!(submit_as_node(&mut cluster, 2, renew(2)).unwrap_err().code, Code::Stale, "none is left out");
+    assert_eq!(cluster.submit_ok(Principal::Agent, expire(2, 0)), Reply::Unchanged, "the node never had a lease");
+    assert_eq!(submit_as_node(&mut cluster, 2, renew(2)).unwrap_err().code, Code::Stale, "counters cannot be skipped");
     submit_as_node(&mut cluster, 2, renew(1)).unwrap();
     submit_as_node(&mut cluster, 2, renew(2)).unwrap();
     assert_eq!(cluster.submit_ok(Principal::Agent, expire(2, 1)), Reply::Unchanged, "it was renewed since");
     cluster.now_ms += 1_000 * HOUR_MS;
     cluster.submit_ok(Principal::Agent, Command::NodeDown);
-    assert!(!lease(&cluster).expired, "no clock ends it");
+    assert!(!lease(&cluster).expired, "time alone does not expire a lease");
     cluster.submit_ok(Principal::Agent, expire(2, 2));
     assert!(lease(&cluster).expired && !cluster.state.node(NodeId(2)).unwrap().up);
     assert_eq!(cluster.submit_ok(Principal::Agent, expire(2, 2)), Reply::Unchanged, "once");
     submit_as_node(&mut cluster, 2, renew(3)).unwrap();
     assert!(cluster.state.node(NodeId(2)).unwrap().is_live(), "it is back");
-    assert_eq!(cluster.submit_err(user("root"), expire(2, 3)).0, Code::Denied, "no user says so");
+    assert_eq!(cluster.submit_err(user("root"), expire(2, 3)).0, Code::Denied, "users cannot expire a lease");
 }
 
 #[test]
@@ -232,14 +236,14 @@ fn cluster_writes_a_format_that_all_nodes_can_read() {
     assert_eq!(cluster.state.entry_format(), ENTRY_FORMAT);
     assert!(
         submit_as_node(&mut cluster, 2, reach(ENTRY_FORMAT_MIN)).is_err(),
-        "nobody goes back while the others write the newer one"
+        "a node cannot downgrade while the cluster writes the newer format"
     );
     assert_eq!(cluster.state.entry_format(), ENTRY_FORMAT);
     let encoded: State = State::decode(&cluster.state.encode()).unwrap();
     assert_eq!(encoded, cluster.state);
 }
 
-/// A process that renews and never gets as far as to look after machines must not be given any.
+/// A daemon that renews its lease but never starts its agent must not be assigned VMs.
 #[test]
 fn node_with_a_lease_but_no_agent_is_not_up() {
     let mut cluster = Cluster::new();
@@ -253,11 +257,11 @@ fn node_with_a_lease_but_no_agent_is_not_up() {
         cluster.apply(Entry { id, at, by: Principal::Agent, commands: vec![command] }).unwrap();
     };
     submit_in_boot(&mut cluster, 2, 1, renew(2));
-    assert!(!is_up(&cluster), "the next start has only renewed yet");
+    assert!(!is_up(&cluster), "the new run has only renewed so far");
     cluster.submit_ok(Principal::Agent, expire(beta, 2));
     submit_in_boot(&mut cluster, 2, 2, renew(3));
     let node = cluster.state.node(NodeId(beta)).unwrap();
-    assert!(!node.up && !node.lease.expired, "it is back, and no more");
+    assert!(!node.up && !node.lease.expired, "it has a lease again but is not up");
     submit_in_boot(&mut cluster, 2, 3, node_up("boot-x"));
     assert!(is_up(&cluster));
     cluster.submit_ok(Principal::Agent, expire(beta, 3));

@@ -1,4 +1,4 @@
-//! Random sequences of commands, each compared with the model.
+//! Random command sequences, compared with the model after each step.
 
 use super::cluster::{Cluster, NODE, image, user};
 use super::model::{Model, ModelVm};
@@ -10,7 +10,7 @@ use proptest::prelude::*;
 use proptest::strategy::ValueTree;
 use proptest::test_runner::{FileFailurePersistence, RngAlgorithm, TestRng, TestRunner};
 
-/// What of a cluster the model knows.
+/// The cluster's VMs in the model's representation.
 fn as_model(cluster: &Cluster) -> Vec<(u64, ModelVm)> {
     let model = |vm: &Vm| ModelVm {
         name: vm.name.as_deref().map(str::to_owned),
@@ -30,7 +30,7 @@ fn as_model(cluster: &Cluster) -> Vec<(u64, ModelVm)> {
     cluster.state.vms().map(|vm| (vm.id.0, model(vm))).collect()
 }
 
-/// Plays the steps, and compares each with the model.
+/// Applies the steps and compares each result with the model.
 pub fn check_against_model(steps: &[Step]) -> Cluster {
     let (mut cluster, mut model) = (Cluster::new(), Model::new());
     for step in steps {
@@ -65,12 +65,12 @@ proptest! {
     }
 }
 
-/// That the steps get about is not left to luck: else the model would be compared on refusals alone.
+/// Guards the generator's coverage: otherwise the model might only be compared on rejections.
 #[test]
 fn random_commands_reach_every_row_of_the_table() {
     let rng = TestRng::deterministic_rng(RngAlgorithm::ChaCha);
     let mut runner = TestRunner::new_with_rng(ProptestConfig::default(), rng);
-    // There is one node, which is drained to nowhere.
+    // This row needs a drain, which a single node has no target for.
     let mut missing: Vec<String> = rows(&sections()["verbs"]).into_iter().filter(|row| row != "P/stopping").collect();
     for _ in 0..200 {
         let steps = proptest::collection::vec(any::<Step>(), 120).new_tree(&mut runner).unwrap().current();

@@ -1,4 +1,4 @@
-//! Queues as one would write them without thought of cost: lists that are gone through from end to end.
+//! A naive model of the job queues: plain lists that are scanned in full.
 
 use blixard::engine::state::queue::dispatch::{
     AGING_INTERVAL_MS, FIT_TEST_COST, FIT_TESTS_MAX, PopResult, QUEUES_MAX, QueueKey, SchedulingClass,
@@ -22,20 +22,20 @@ struct Queue {
     running: Vec<(u64, String)>,
     pass: u64,
     ready: bool,
-    /// It would be, with more room.
+    /// The queue would be ready if there were more capacity.
     needs_capacity: bool,
-    /// Free starts in thousandths, and when.
+    /// The rate limiter's tokens in thousandths, and when they were counted.
     tokens: (u64, u64),
     scanned_until: Option<(u64, u64)>,
     cost: u64,
     resume: Option<((u64, u64), u64)>,
     is_resumed: bool,
     round: (u64, u64),
-    /// It has used up a go in vain, and lets the others go first.
+    /// The queue used up a pass without starting a job, and yields to the others.
     yields: bool,
 }
 
-/// What one go may cost, in moves.
+/// The budget of one scheduling pass, in moves.
 const PASS_BUDGET: u64 = FIT_TESTS_MAX * FIT_TEST_COST;
 
 impl Queue {
@@ -44,12 +44,12 @@ impl Queue {
         self.settings.per_user_max.is_none_or(|max| running < max)
     }
 
-    /// The first that was passed over, of a kind.
+    /// The position of the first skipped job of a class.
     fn first_skipped(&self, class: SchedulingClass) -> Option<(u64, u64)> {
         self.jobs.iter().filter(|job| job.skipped && job.class == class).map(|job| job.turn).min()
     }
 
-    /// Who is looked at next, by place in the list.
+    /// The index of the next job to examine.
     fn next(&self) -> Option<usize> {
         let first = |job: &Job| self.first_skipped(job.class) == Some(job.turn) && Some(job.turn) > self.scanned_until;
         let is_candidate = |job: &Job| if job.skipped { first(job) } else { self.may_run(&job.user) };
@@ -61,7 +61,7 @@ impl Queue {
         (self.tokens.0 + per_second * (now_ms - self.tokens.1)).min(per_second * 1_000)
     }
 
-    /// Has it something to look at, and would it with more room?
+    /// Returns (has a job to examine, would have one with more capacity).
     fn readiness(&self, capacity_epoch: u64, now_ms: u64) -> (bool, bool) {
         let full = self.settings.running_max.is_some_and(|max| self.running.len() as u64 >= max);
         let skipped = self.jobs.iter().any(|job| job.skipped);
@@ -72,7 +72,6 @@ impl Queue {
     }
 }
 
-/// All queues.
 #[derive(Debug, Clone, Default)]
 pub struct Model {
     queues: BTreeMap<String, Queue>,
@@ -83,7 +82,8 @@ pub struct Model {
 }
 
 impl Model {
-    /// Brings up to date which queues are ready; one that comes back begins where the others are, unless it waited for room.
+    /// Updates which queues are ready. A queue that becomes ready catches up to the virtual time, unless it was waiting
+    /// for capacity.
     fn update_readiness(&mut self) {
         let (capacity_epoch, now_ms, virtual_time) = (self.capacity_epoch, self.now_ms, self.virtual_time);
         for queue in self.queues.values_mut() {
@@ -105,7 +105,7 @@ impl Model {
         self.update_readiness();
     }
 
-    /// Gives its queue and its user.
+    /// Removes a waiting job and returns its queue and user.
     pub fn remove(&mut self, job: u64) -> (String, String) {
         let (name, queue) = self.queues.iter_mut().find(|(_, q)| q.jobs.iter().any(|w| w.job == job)).unwrap();
         let removed = queue.jobs.remove(queue.jobs.iter().position(|waiting| waiting.job == job).unwrap());
@@ -145,7 +145,7 @@ impl Model {
         self.update_readiness();
     }
 
-    /// What begins next; `examined` gets the jobs that were looked at.
+    /// Selects the next job to start. The examined jobs are appended to `examined`.
     pub fn pop(&mut self, fits: impl Fn(u64) -> bool, examined: &mut Vec<u64>) -> PopResult {
         self.update_readiness();
         if self.queues.values().all(|queue| !queue.ready) {
@@ -241,7 +241,7 @@ impl Model {
         None
     }
 
-    /// Waiting, running, and running of this user.
+    /// Returns (waiting, running, running for this user).
     pub fn counts(&self, queue: &str, user: &str) -> (u64, u64, u64) {
         let Some(queue) = self.queues.get(queue) else { return (0, 0, 0) };
         let of_user = queue.running.iter().filter(|(_, owner)| owner == user).count();

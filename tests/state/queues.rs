@@ -1,4 +1,4 @@
-//! Queues: fairness, limits, order and ageing, against a model, and what a job that waits costs.
+//! Job queues: fairness, limits, ordering and aging, a comparison with the model, and the memory cost of a waiting job.
 
 use super::queue_model::Model;
 use blixard::engine::state::queue::dispatch::{
@@ -10,7 +10,7 @@ use blixard::text::{Code, Refusal};
 use proptest::prelude::*;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Each wants something else.
+/// Pushes a job with a scheduling class of its own.
 fn push(ready: &mut ReadyQueues, job: u64, queue: &str, user: &str, priority: u8, now_ms: u64) -> bool {
     ready.push(job, QueueKey { queue, user, class: job }, priority, now_ms)
 }
@@ -27,7 +27,7 @@ fn changes(line: &str) -> Result<QueueChanges, Refusal> {
     QueueChanges::parse(&parse_line(line).unwrap())
 }
 
-/// All that begins now, in order, where everything fits and nothing ends.
+/// Pops all jobs that can start now, in order, assuming that all fit and none ends.
 fn pop_all(ready: &mut ReadyQueues, now_ms: u64) -> Vec<u64> {
     let next = |ready: &mut ReadyQueues| match ready.pop(now_ms, |_| true) {
         PopResult::Job(job) => Some(job),
@@ -43,13 +43,13 @@ fn jobs_pop_by_priority_then_fifo() {
     for (job, priority) in [(1, 0), (2, 5), (3, 9), (4, 5), (5, 9), (6, 0), (7, 200)] {
         assert!(push(&mut ready, job, "q", "ann", priority, 0));
     }
-    assert!(!push(&mut ready, 3, "other", "bob", 9, 0), "it waits already");
+    assert!(!push(&mut ready, 3, "other", "bob", 9, 0), "the job is already waiting");
     assert_eq!((ready.waiting(), ready.is_waiting(3), ready.is_running(3)), (7, true, false));
     assert_eq!(pop_all(&mut ready, 0), [3, 5, 7, 2, 4, 1, 6]);
     assert_eq!((ready.waiting(), ready.running(), ready.is_running(3)), (0, 7, true));
-    assert!(!push(&mut ready, 3, "q", "ann", 9, 0), "it runs already");
+    assert!(!push(&mut ready, 3, "q", "ann", 9, 0), "the job is already running");
     assert!(!ready.remove(3, place("ann", 3), 0) && ready.ended(3, 0) && !ready.ended(3, 0));
-    assert!(push(&mut ready, 3, "q", "ann", 9, 0), "it may wait again");
+    assert!(push(&mut ready, 3, "q", "ann", 9, 0), "an ended job can be pushed again");
 }
 
 #[test]
@@ -61,7 +61,7 @@ fn waiting_raises_priority() {
         pop_all(&mut ready, wait_ms)
     };
     assert_eq!(order(2 * AGING_INTERVAL_MS - 1), [2, 1]);
-    assert_eq!(order(2 * AGING_INTERVAL_MS), [1, 2], "as high, and longer there");
+    assert_eq!(order(2 * AGING_INTERVAL_MS), [1, 2], "equal priority after aging, and older");
 }
 
 #[test]
@@ -73,19 +73,19 @@ fn queue_and_user_limits_are_enforced() {
     }
     push(&mut ready, 11, "q", "bob", 0, 0);
     push(&mut ready, 12, "q", "bob", 0, 0);
-    assert_eq!(pop_all(&mut ready, 0), [1, 2, 11], "ann is at her limit, and then the queue");
+    assert_eq!(pop_all(&mut ready, 0), [1, 2, 11], "ann reaches her limit, then the queue reaches its own");
     assert_eq!((ready.counts("q"), ready.running_of("q", "ann"), ready.running_of("q", "bob")), ((9, 3), 2, 1));
     ready.ended(11, 0);
     assert_eq!(pop_all(&mut ready, 0), [12]);
     ready.ended(12, 0);
-    assert_eq!(pop_all(&mut ready, 0), [0_u64; 0], "only ann's wait");
+    assert_eq!(pop_all(&mut ready, 0), [0_u64; 0], "only ann's jobs are waiting");
     ready.ended(1, 0);
     assert_eq!(pop_all(&mut ready, 0), [3]);
     set(&mut ready, "q", "running-max=none per-user-max=4", 0);
     assert_eq!(pop_all(&mut ready, 0), [4, 5]);
     set(&mut ready, "q", "per-user-max=1", 0);
     ready.ended(2, 0);
-    assert_eq!(pop_all(&mut ready, 0), [0_u64; 0], "more run than may");
+    assert_eq!(pop_all(&mut ready, 0), [0_u64; 0], "ann is over the new limit");
     set(&mut ready, "q", "per-user-max=none", 0);
     assert_eq!(pop_all(&mut ready, 0), [6, 7, 8, 9, 10]);
     assert_eq!(ready.check(0), Ok(()));
@@ -99,13 +99,13 @@ fn rate_limit_spaces_out_starts() {
         push(&mut ready, job, "q", "ann", 5, 1_000_000);
     }
     assert_eq!(pop_all(&mut ready, 1_000_000), [1, 2, 3, 4]);
-    assert_eq!(ready.pop(1_000_000, |_| true), PopResult::Wait(Some(1_000_250)), "when to come back");
+    assert_eq!(ready.pop(1_000_000, |_| true), PopResult::Wait(Some(1_000_250)), "the time of the next token");
     assert_eq!(ready.pop(1_000_249, |_| true), PopResult::Wait(Some(1_000_250)));
     assert_eq!(ready.check(1_000_249), Ok(()));
     assert_eq!(pop_all(&mut ready, 1_000_250), [5]);
     assert_eq!(pop_all(&mut ready, 1_000_900), [6, 7]);
-    assert_eq!(ready.pop(1_000_900, |_| true), PopResult::Wait(Some(1_001_000)), "what is over of a start is kept");
-    // A change keeps what is used up.
+    assert_eq!(ready.pop(1_000_900, |_| true), PopResult::Wait(Some(1_001_000)), "a partial token is kept");
+    // Changing the rate keeps the tokens already spent.
     set(&mut ready, "q", "per-second=1", 1_000_900);
     assert_eq!(ready.pop(1_000_900, |_| true), PopResult::Wait(Some(1_001_300)));
     set(&mut ready, "q", "per-second=none", 1_000_900);
@@ -131,7 +131,7 @@ fn purge_drops_waiting_jobs_but_not_later_ones() {
     let mut ready = ReadyQueues::default();
     (1..=10).for_each(|job| assert!(push(&mut ready, job, "q", if job % 2 == 0 { "ann" } else { "bob" }, 5, 0)));
     push(&mut ready, 11, "r", "ann", 5, 0);
-    assert_eq!(ready.pop(0, |job| job > 1), PopResult::Job(2), "1 is passed over");
+    assert_eq!(ready.pop(0, |job| job > 1), PopResult::Job(2), "job 1 is skipped");
     ready.purge("q", 0);
     push(&mut ready, 12, "q", "ann", 0, 0);
     assert_eq!(pop_all(&mut ready, 0), [11, 12]);
@@ -150,7 +150,7 @@ fn full_queue_rejects_jobs() {
     assert_eq!(refusal.code, Code::NoSpace);
     assert_eq!(refusal.message, "no capacity: 1 jobs wait in the queue 'q', and its waiting-max is 2");
     assert_eq!(pop_all(&mut ready, 0), [1]);
-    assert_eq!(ready.check_admission("q", "ann", 2), Ok(()), "those that run don't wait");
+    assert_eq!(ready.check_admission("q", "ann", 2), Ok(()), "running jobs do not count as waiting");
     for n in 1..QUEUES_MAX {
         set(&mut ready, &format!("q{n}"), "weight=2", 0);
     }
@@ -167,7 +167,7 @@ fn one_user_cannot_fill_a_queue_for_others() {
     assert_eq!(ready.check_admission("q", "ann", WAITING_MAX_DEFAULT), Ok(()));
     assert!(ready.check_admission("q", "ann", WAITING_MAX_DEFAULT + 1).is_err());
     set(&mut ready, "q", "waiting-max=200", 0);
-    // However they got there.
+    // `push` does not enforce the limit, so the queue can be over it.
     assert!((1..=300).all(|job| push(&mut ready, job, "q", "ann", 5, 0)));
     assert!(ready.check_admission("q", "ann", 1).is_err() && ready.check_admission("q", "bob", 3).is_err());
     assert_eq!(ready.check_admission("q", "bob", 2), Ok(()));
@@ -228,7 +228,7 @@ fn invalid_changes_are_rejected() {
     assert!(QueueChanges::parse(&twice).unwrap_err().message.ends_with("'weight' is given twice"));
 }
 
-/// Jobs 1 to 500 don't fit, then come some that do.
+/// A queue of 503 jobs. The tests treat the first 500 as not fitting.
 fn long_queue() -> ReadyQueues {
     let mut ready = ReadyQueues::default();
     (1..=503).for_each(|job| assert!(push(&mut ready, job, "q", &format!("u{}", job % 7), 5, 0)));
@@ -250,7 +250,7 @@ fn unplaceable_jobs_are_skipped_in_bounded_passes() {
         assert_eq!(ready.check(0), Ok(()));
     }
     assert_eq!((pass_count, ready.is_running(501)), (500 / FIT_TESTS_MAX, true));
-    assert_eq!(examined, (1..=501).collect::<Vec<_>>(), "in turn, each once");
+    assert_eq!(examined, (1..=501).collect::<Vec<_>>(), "in order, each once");
     examined.clear();
     assert_eq!(
         ready.pop(0, |job| {
@@ -259,7 +259,7 @@ fn unplaceable_jobs_are_skipped_in_bounded_passes() {
         }),
         PopResult::Job(502)
     );
-    assert_eq!(examined, [502], "and not again");
+    assert_eq!(examined, [502], "skipped jobs are not examined again");
     assert_eq!(
         ready.pop(0, |job| {
             examined.push(job);
@@ -279,13 +279,13 @@ fn scan_reaches_the_tail_despite_frequent_restarts() {
     let mut ready = long_queue();
     let passes = (1..100).find(|_| {
         ready.capacity_freed(0);
-        // There are always new ones, which do not fit either.
+        // New jobs keep arriving, and do not fit either.
         let job = 1_000 + ready.waiting() as u64;
         push(&mut ready, job, "q", "new", 5, 0);
         ready.pop(0, |job| (501..=503).contains(&job)) == PopResult::Job(501)
     });
     assert_eq!(passes, Some(500 / FIT_TESTS_MAX + 1));
-    // And then the first again, though new ones have come meanwhile.
+    // The scan then returns to the head, despite the new arrivals.
     let first = (1..100).find(|n| {
         ready.capacity_freed(0);
         push(&mut ready, 2_000 + n, "q", "new", 5, 0);
@@ -305,7 +305,7 @@ fn scan_returns_to_the_head_despite_new_arrivals() {
         ready.pop(0, |job| job == 1 || job > 200) == PopResult::Job(1)
     });
     assert_eq!(passes, Some(1));
-    // A round that has looked at many is gone on with first, but not beyond what was there when it began.
+    // A long scan is resumed first, but only up to the jobs that existed when it started.
     ready.capacity_freed(0);
     let next: Vec<_> = (0..3).map(|_| ready.pop(0, |job| job > 200)).collect();
     assert_eq!(next, [PopResult::Again, PopResult::Again, PopResult::Again]);
@@ -322,12 +322,12 @@ fn blocked_queue_does_not_block_others() {
     push(&mut ready, 1, "large", "ann", 9, 0);
     push(&mut ready, 2, "small", "ann", 0, 0);
     assert_eq!(ready.pop(0, |job| job == 2), PopResult::Job(2));
-    assert_eq!(ready.pop(0, |_| true), PopResult::Wait(None), "no more room than before");
+    assert_eq!(ready.pop(0, |_| true), PopResult::Wait(None), "capacity has not grown");
     ready.ended(2, 0);
     assert_eq!(ready.pop(0, |_| true), PopResult::Job(1));
 }
 
-/// Ten thousand jobs that want the same, and fit nowhere, cost the other queue nothing, however often room is freed.
+/// Ten thousand unplaceable jobs of one class cost the other queue nothing, however often capacity is freed.
 #[test]
 fn unplaceable_class_does_not_slow_other_queues() {
     let mut ready = ReadyQueues::default();
@@ -341,13 +341,13 @@ fn unplaceable_class_does_not_slow_other_queues() {
             job >= 10_000
         });
         assert_eq!(next, PopResult::Job(job));
-        assert!(examined <= 2, "asked {examined} times");
+        assert!(examined <= 2, "examined {examined} jobs");
         assert!(ready.ended(job, 0));
     }
     assert_eq!(ready.pop(0, |_| true), PopResult::Job(0));
 }
 
-/// If each of them wants something else, they are looked at all the same, and the other queue begins its jobs in between.
+/// Jobs of distinct classes are each examined, and the other queue starts its jobs in between.
 #[test]
 fn scan_of_many_classes_interleaves_with_other_queues() {
     let mut ready = ReadyQueues::default();
@@ -357,20 +357,20 @@ fn scan_of_many_classes_interleaves_with_other_queues() {
     for pass in 1..=100 {
         match ready.pop(0, |job| job >= 999) {
             PopResult::Job(999) => {
-                assert!((10..=20).contains(&started), "{started} others have begun in {pass} goes");
+                assert!((10..=20).contains(&started), "{started} other jobs started in {pass} passes");
                 return;
             }
             PopResult::Job(job) => {
                 started += 1;
-                assert!(ready.ended(job, 0), "there is room again");
+                assert!(ready.ended(job, 0), "the job was running");
             }
             next => assert_eq!(next, PopResult::Again),
         }
     }
-    panic!("the last was never looked at");
+    panic!("the last job was never examined");
 }
 
-/// There is one place, for which others always wait, too: whoever is behind a motley crowd gets it all the same.
+/// There is one slot, and other jobs always wait for it. A job behind many unplaceable classes still gets it.
 #[test]
 fn job_behind_many_classes_gets_a_contended_slot() {
     for (backlog, before) in [(64, 0), (200, 0), (1, 63)] {
@@ -394,7 +394,7 @@ fn job_behind_many_classes_gets_a_contended_slot() {
     }
 }
 
-/// One that had no chance is asked next, and then the first again.
+/// A scan resumes with the job that it did not reach, and then returns to the head.
 #[test]
 fn head_of_a_queue_is_not_skipped_forever() {
     let mut ready = ReadyQueues::default();
@@ -402,14 +402,14 @@ fn head_of_a_queue_is_not_skipped_forever() {
     push(&mut ready, 1, "q", "ann", 9, 0);
     (100..1_000).for_each(|job| assert!(push(&mut ready, job, "q", "bob", 0, 0)));
     (2_000..2_100).for_each(|job| assert!(push(&mut ready, job, "z", "cyd", 0, 0)));
-    assert_eq!(ready.pop(0, |_| false), PopResult::Again, "the last look was at the first of q");
+    assert_eq!(ready.pop(0, |_| false), PopResult::Again, "the pass ends at the head of q");
     assert_eq!(ready.pop(0, |job| (2_000..5_000).contains(&job)), PopResult::Job(2_000));
     ready.capacity_freed(0);
     let order: Vec<PopResult> = (0..9).map(|_| ready.pop(0, |job| job < 2_000)).collect();
     assert!(order.contains(&PopResult::Job(1)), "{order:?}");
 }
 
-/// Two queues want the same place, which one job has at a time, while a third one begins jobs elsewhere as often.
+/// Two queues compete for a single slot, while a third starts jobs elsewhere at the same rate.
 #[test]
 fn contended_slot_is_shared_by_weight() {
     for weight in [1, 4] {
@@ -446,7 +446,8 @@ fn resident_bytes() -> u64 {
     pages.split(' ').nth(1).unwrap().parse::<u64>().unwrap() * 4_096
 }
 
-/// The place alone, without its job (`./bench jobs` has both): of few users, of as many as jobs, and read from a snapshot.
+/// Measures a queue entry without its job (`./bench jobs` measures both): with few users, with one user per job, and
+/// after loading a snapshot.
 #[test]
 fn queue_entry_uses_little_memory() {
     const JOBS: u64 = 100_000;
@@ -458,13 +459,13 @@ fn queue_entry_uses_little_memory() {
             push(&mut ready, job, "q", &format!("user-{}", job % users), (job % 10) as u8, job);
         }
         let each = (resident_bytes().saturating_sub(before)) / JOBS;
-        assert!((16..1_024).contains(&each), "{users} users: {each} bytes a job");
+        assert!((16..1_024).contains(&each), "{users} users: {each} bytes per job");
         let bytes = postcard::to_stdvec(&ready).unwrap();
         let before = resident_bytes();
         let read: ReadyQueues = postcard::from_bytes(&bytes).unwrap();
         let again = (resident_bytes().saturating_sub(before)) / JOBS;
-        println!("{users} users: {each} bytes a job, {again} when read, {} encoded", bytes.len() as u64 / JOBS);
-        assert!(again < 1_024, "{users} users: {again} bytes a job, when read");
+        println!("{users} users: {each} bytes per job, {again} after loading, {} encoded", bytes.len() as u64 / JOBS);
+        assert!(again < 1_024, "{users} users: {again} bytes per job after loading");
         assert_eq!(read.counts("q"), (JOBS, 0));
         kept.push((ready, read));
     }
@@ -513,12 +514,12 @@ fn any_step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// Jobs are of sizes from 0 to 5; where there is room for 5 each fits.
+/// Job sizes range from 0 to 5, so a capacity of 5 fits any job.
 fn size_of(job: u64) -> u64 {
     job * 7 % 6
 }
 
-/// One kind of each size, or more of them than are looked at in one go.
+/// One class per size or, with `are_many`, more classes than one pass examines.
 fn class_of(job: u64, are_many: bool) -> u64 {
     if are_many { job % 300 } else { size_of(job) }
 }
@@ -555,7 +556,7 @@ proptest! {
                     let fits = |job: u64| size_of(job) <= capacity;
                     let next = ready.pop(now_ms, |job| { examined.push(job); fits(job) });
                     let model_next = model.pop(fits, &mut expected);
-                    prop_assert_eq!(examined, expected, "the same are looked at");
+                    prop_assert_eq!(examined, expected, "the same jobs are examined");
                     match next {
                         PopResult::Wait(until_ms) => {
                             prop_assert_eq!(model_next, PopResult::Wait(None));
@@ -601,7 +602,7 @@ proptest! {
         prop_assert_eq!(read, ready);
     }
 
-    /// Whatever is set, a start keeps to the limits that hold then; and in any time as many begin as that time has for.
+    /// Every start respects the limits in force, and no interval has more starts than the rate allows.
     #[test]
     fn limits_are_never_exceeded(
         changes in any_changes(), steps in proptest::collection::vec((0..3_usize, 0..300_u64, any::<bool>()), 1..150)
@@ -638,8 +639,8 @@ proptest! {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
-    /// Queues in which jobs always wait share the starts by weight, to within a start for each queue; so each is served
-    /// within a bound, too.
+    /// Backlogged queues share starts by weight, to within one start per queue. This also bounds the wait of each
+    /// queue.
     #[test]
     fn starts_are_shared_by_weight(weights in proptest::collection::vec(1_u64..20, 2..6), rounds in 1_usize..20, slots in 1_usize..8) {
         let mut ready = ReadyQueues::default();
@@ -651,21 +652,21 @@ proptest! {
         }
         let (mut served, mut running) = (vec![0_u64; weights.len()], std::collections::VecDeque::new());
         for start in 1..=starts {
-            let PopResult::Job(job) = ready.pop(0, |_| true) else { panic!("some wait") };
+            let PopResult::Job(job) = ready.pop(0, |_| true) else { panic!("jobs are waiting") };
             served[(job % 10) as usize] += 1;
             running.push_back(job);
             if running.len() > slots {
                 ready.ended(running.pop_front().unwrap(), 0);
             }
             for (count, weight) in served.iter().zip(&weights) {
-                // count = start * weight / in_all, as whole numbers.
+                // count = start * weight / in_all, in integer arithmetic.
                 let off = (count * total_weight).abs_diff(start * weight);
                 prop_assert!(off <= total_weight * weights.len() as u64, "{served:?} of {weights:?} after {start}");
             }
         }
     }
 
-    /// What a queue did not use is not saved up: one that was empty for long has no more than its share afterwards.
+    /// An idle queue accumulates no credit: afterwards it gets no more than its share.
     #[test]
     fn idle_queue_accumulates_no_credit(idle in 1_u64..200, weight in 1_u64..10) {
         let mut ready = ReadyQueues::default();
@@ -681,8 +682,8 @@ proptest! {
 }
 
 proptest! {
-    /// However many of the highest priority come, a job of the lowest is passed only by those that came before it or within
-    /// nine levels after it.
+    /// A job of the lowest priority is only overtaken by jobs that arrived before it, or within nine aging steps after
+    /// it.
     #[test]
     fn low_priority_job_does_not_starve(before in 0_u64..20, arrivals in proptest::collection::vec((0..AGING_INTERVAL_MS, 0..10_u8), 1..200)) {
         let (mut ready, mut now_ms) = (ReadyQueues::default(), 0);
@@ -709,7 +710,7 @@ proptest! {
         prop_assert!(started);
     }
 
-    /// What was pushed and not removed comes out once, equals in the order in which they came.
+    /// Each job that was pushed and not removed is popped once, in arrival order within a priority.
     #[test]
     fn each_job_pops_once_in_order(
         jobs in proptest::collection::vec((0..3_usize, 0..3_usize, 0..10_u8, any::<bool>()), 1..200)

@@ -11,7 +11,7 @@ use std::io::Read;
 use std::mem::discriminant;
 use std::sync::Arc;
 
-/// Where the decision digest is in a snapshot. The state follows it.
+/// The position of the decision digest in a snapshot. The state follows it.
 const DIGEST: std::ops::Range<usize> = 24..40;
 
 /// The snapshot of a fixture, and its whole log from the first entry on.
@@ -88,7 +88,7 @@ async fn logs_replay_to_the_same_decisions() {
 
 #[tokio::test]
 async fn stored_histories_have_the_events_of_a_replay() {
-    // Sentences may be reworded.
+    // Compare only the kinds of events: their messages may be reworded.
     let events = |history: &History| history.iter().map(|(seq, at, event)| (seq, at, discriminant(&event))).collect();
     let histories = |state: &State| -> Vec<Vec<_>> {
         let (vms, jobs) = (state.vms().map(|vm| &vm.history), state.jobs().map(|job| &job.history));

@@ -1,4 +1,5 @@
-//! The same log gives the same state: again, from a snapshot on, with entries twice, from bytes.
+//! Determinism: the same log gives the same state on replay, from a snapshot, with duplicate entries and after
+//! encoding.
 
 use super::cluster::{Cluster, NODE, spec, user};
 use super::play::check_against_model;
@@ -38,19 +39,19 @@ proptest! {
 
         let twice: Vec<Entry> = before.iter().chain(before).chain(after).cloned().collect();
         let twice = replay(State::new(), &twice);
-        // The places in the log differ, and with them what objects say of when they changed: not what they are.
+        // Duplicates shift the sequence numbers that objects record for their last change, but nothing else.
         let summary = |state: &State| state.vms().map(|vm| (vm.id, vm.name.clone(), vm.actual, vm.generation, vm.version)).collect::<Vec<_>>();
         prop_assert_eq!(summary(&twice), summary(state));
         prop_assert_eq!(twice.ipam().pools().map(|p| p.leases().len()).sum::<usize>(), state.vms().len());
 
         let again = replay(state.clone(), log);
-        prop_assert_eq!(again.hash(), state.hash(), "what was applied changes nothing when it comes again");
+        prop_assert_eq!(again.hash(), state.hash(), "reapplying the log changes nothing");
         prop_assert_eq!(again.seq(), 2 * state.seq());
     }
 }
 
 proptest! {
-    /// What no submitter would write: the invariants hold all the same, or the program would not be told from a broken one.
+    /// The invariants hold even for corrupted entries. Otherwise bad input could not be distinguished from a bug.
     #[test]
     fn no_entry_breaks_an_invariant(
         steps in proptest::collection::vec(any::<Step>(), 30),
@@ -63,10 +64,10 @@ proptest! {
             let at = at.index(bytes.len());
             bytes[at] ^= flip;
             if let Ok(mut corrupted) = Entry::decode(&bytes) {
-                // It would be refused for its number or stamp else, which is tested elsewhere.
+                // Otherwise the entry would be rejected for its id or timestamp, which other tests cover.
                 corrupted.id = EntryId { node: NODE, boot, n: 1 };
                 corrupted.at = corrupted.at.max(cluster.state.newest_timestamp(NODE).unwrap());
-                // It checks the invariants.
+                // The fixture checks the invariants.
                 let _outcome = cluster.apply(corrupted);
             }
         }
@@ -126,5 +127,5 @@ fn a_different_state_has_a_different_hash() {
     cluster.submit(user("root"), super::cluster::verb(vm, VmVerb::Delete)).unwrap_err();
     hashes.push(cluster.state.hash());
     hashes.dedup();
-    assert_eq!(hashes.len(), 4, "a refused entry is noted as submitted");
+    assert_eq!(hashes.len(), 4, "a rejected entry is still recorded as submitted");
 }

@@ -1,4 +1,4 @@
-//! A state out of a backup as a new cluster's first: whatever it was, it holds together, and nothing of it means something else than before.
+//! Restoring a backup as the first state of a new cluster: any state restores consistently and keeps its meaning.
 
 use super::cluster::{Cluster, spec, user};
 use super::jobs::job_spec;
@@ -21,12 +21,12 @@ fn check_vm(old: &Vm, new: &Vm, seq: u64) {
     assert_eq!((new.generation, new.desired), (old.generation, old.desired));
     assert!(
         !new.is_active() && new.actual != ActualState::Waiting && new.retry_at_ms.is_none(),
-        "none is started by itself"
+        "no VM starts on its own"
     );
     let was_to_run = matches!(old.desired, DesiredState::Running | DesiredState::Paused);
     assert_eq!(new.actual == ActualState::Failed, was_to_run, "{old:?}");
     if old.node.is_none() && old.is_settled() {
-        assert_eq!(new, old, "of what was nowhere nothing has changed");
+        assert_eq!(new, old, "an unplaced VM is unchanged");
         return;
     }
     assert_eq!((new.node, new.version, new.changed_seq), (None, old.version + 1, seq));
@@ -34,15 +34,15 @@ fn check_vm(old: &Vm, new: &Vm, seq: u64) {
     assert!(error.contains("it was on node 'alpha'") || old.actual == ActualState::Waiting, "{error}");
 }
 
-/// What must be the same, and what must not.
+/// Checks the parts that a restore must keep and the parts that it must change.
 fn check(before: &State) {
     let after = before.restored(&FIRST).unwrap();
     after.check().unwrap();
     assert_eq!(after.seq(), before.seq() + 1);
     let node = after.nodes().next().unwrap();
     assert_eq!((after.nodes().len(), node.name.as_str(), node.raft), (1, "omega", RaftId(1)));
-    assert!(before.nodes().all(|old| old.id < node.id), "numbers are not used again");
-    assert!(!node.up && after.last_entry_of(node.id) == Some((0, 0)), "it has said nothing yet");
+    assert!(before.nodes().all(|old| old.id < node.id), "node ids are not reused");
+    assert!(!node.up && after.last_entry_of(node.id) == Some((0, 0)), "the new node has submitted nothing yet");
     assert!(after.users().eq(before.users()));
     assert!(after.images().map(|image| &image.name).eq(before.images().map(|image| &image.name)));
     for old in before.vms() {
@@ -52,7 +52,7 @@ fn check(before: &State) {
         }
     }
     assert_eq!(after.allocated(node.id), Default::default());
-    // It can be backed up again.
+    // The restored state can be backed up again.
     assert_eq!(State::decode(&after.encode()).unwrap(), after);
 }
 
@@ -88,7 +88,7 @@ fn restore_keeps_schedules_and_cancels_other_jobs() {
     assert_eq!([state_of(running), state_of(waiting)], [Some(JobState::Cancelled); 2]);
     assert_eq!(state_of(schedule), Some(JobState::Pending));
     let (_version, due) = state.runs_due(JobId(schedule), two_days_later + 1).unwrap();
-    assert!(due.runs_ms.is_empty(), "what was due before was the old cluster's");
+    assert!(due.runs_ms.is_empty(), "earlier runs belong to the old cluster");
     assert!(state.scheduled().any(|(_, job)| job == JobId(schedule)));
 }
 

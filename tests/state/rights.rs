@@ -1,4 +1,4 @@
-//! Who may do what: by the table below, of which the mode bits and `apply` must agree.
+//! Permissions. The mode bits and `apply` must both agree with the table below.
 
 use super::cluster::{Cluster, image, new_vm, node_up, spec, user, verb};
 use super::jobs::job_spec;
@@ -29,7 +29,7 @@ fn confine(name: &str, role: Role, uid: u32, within: &[u64]) -> Command {
 
 #[test]
 fn each_role_has_exactly_its_permissions() {
-    // A VM of ann's; the columns are USERS.
+    // VM 1 belongs to ann. The columns are `USERS`.
     let table: [(Command, Operation, AccessTarget, [bool; 6]); 10] = [
         (new_vm(None, spec()), Operation::Create, AccessTarget::Cluster, [true, true, true, false, false, false]),
         (
@@ -109,7 +109,7 @@ fn only_agents_report_and_agents_cannot_act_as_users() {
     ] {
         assert_eq!(cluster.submit_err(Principal::Agent, command).0, Code::Denied);
     }
-    // Whether an image is there is for the agent to see; while a VM wants it, it is known.
+    // The agent reports whether the node has an image. The image stays registered while a VM uses it.
     cluster.verb(vm, VmVerb::Kill).unwrap();
     cluster.report(vm, VmReport::Ended).unwrap();
     cluster.submit_ok(Principal::Agent, Command::ImageForget { name: "tiny".into() });
@@ -133,14 +133,14 @@ fn user_changes_always_leave_an_admin() {
     assert_eq!(
         cluster.submit_err(user("root"), user_set("root", Role::Admin, None)).0,
         Code::Busy,
-        "nobody would know them"
+        "the last admin needs a uid"
     );
     cluster.submit_ok(user("root"), user_set("afar", Role::Admin, None));
-    assert_eq!(cluster.submit_err(user("root"), delete("root")).0, Code::Busy, "the other has no uid");
+    assert_eq!(cluster.submit_err(user("root"), delete("root")).0, Code::Busy, "the other admin has no uid");
     cluster.submit_ok(user("root"), user_set("ann", Role::Admin, Some(1)));
     cluster.submit_ok(user("ann"), user_set("root", Role::Viewer, None));
     assert_eq!(cluster.state.user_with_uid(0), None);
-    // Who owns something but is no operator any more may not change it.
+    // An owner who is no longer an operator cannot change the VM.
     cluster.submit_ok(user("bob"), new_vm(None, spec()));
     cluster.submit_ok(user("ann"), user_set("bob", Role::Viewer, Some(2)));
     assert_eq!(cluster.submit_err(user("bob"), verb(1, VmVerb::Start)).0, Code::Denied);
@@ -153,7 +153,7 @@ fn confined_user_cannot_act_outside_the_confinement() {
         cluster.submit_ok(user("ann"), new_vm(None, spec()));
     }
     cluster.submit_ok(user("root"), confine("ann", Role::Operator, 1, &[2, 2]));
-    assert_eq!(cluster.state.confined_vms("ann"), Some(&[VmId(2)][..]), "in order, each once");
+    assert_eq!(cluster.state.confined_vms("ann"), Some(&[VmId(2)][..]), "sorted and deduplicated");
     for (about, allowed) in
         [(AccessTarget::Vm(VmId(1)), false), (AccessTarget::Vm(VmId(2)), true), (AccessTarget::Cluster, false)]
     {
@@ -166,7 +166,7 @@ fn confined_user_cannot_act_outside_the_confinement() {
     assert_eq!(cluster.submit_err(user("ann"), verb(1, VmVerb::Start)).0, Code::Denied);
     assert_eq!(cluster.submit_err(user("ann"), new_vm(None, spec())).0, Code::Denied);
     cluster.submit_ok(user("ann"), verb(2, VmVerb::Start));
-    // Another role and uid leave it as it is; only within= changes it.
+    // Changing the role or uid keeps the confinement. Only within= changes it.
     cluster.submit_ok(user("root"), user_set("ann", Role::Viewer, Some(9)));
     assert!(cluster.state.confined_vms("ann").is_some());
     assert_eq!(cluster.submit_err(user("root"), user_set("ann", Role::Admin, Some(9))).0, Code::Invalid);
@@ -187,7 +187,7 @@ fn last_admin_stays_and_recreated_user_loses_old_certs() {
     assert!(admits(&cluster, "aa", first_ms).is_ok());
     cluster.submit_ok(user("root"), revoke("ann", "aa"));
     assert!(admits(&cluster, "aa", first_ms).unwrap_err().message.contains("is revoked"));
-    assert!(admits(&cluster, "bb", first_ms).is_ok(), "another of hers");
+    assert!(admits(&cluster, "bb", first_ms).is_ok(), "her other certificate is still valid");
     cluster.now_ms += 5_000;
     cluster.submit_ok(user("root"), delete("ann"));
     assert_eq!(cluster.state.user_with_uid(1), None);
@@ -196,7 +196,7 @@ fn last_admin_stays_and_recreated_user_loses_old_certs() {
     for serial in ["aa", "bb"] {
         assert!(admits(&cluster, serial, first_ms).unwrap_err().message.contains("an earlier user 'ann'"));
     }
-    assert!(admits(&cluster, "cc", second_ms).is_ok(), "one of the new user's");
+    assert!(admits(&cluster, "cc", second_ms).is_ok(), "a certificate of the new user is valid");
 }
 
 #[test]
@@ -213,7 +213,7 @@ fn revocations_are_bounded_and_validated() {
     assert_eq!(cluster.submit_err(user("root"), revoke("ann", "ffffff")).0, Code::NoSpace);
 }
 
-/// What an admin has begun does not outlive their role: an invitation, and a job that is told what to do in somebody else's VM.
+/// An admin's invitation, and the input of their job in another user's VM, stop working when they lose the role.
 #[test]
 fn admin_privileges_in_use_end_with_the_role() {
     let mut cluster = Cluster::new();

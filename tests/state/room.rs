@@ -1,4 +1,4 @@
-//! Room that is kept for a VM, or for a job that wants much of a node, among small jobs that never cease.
+//! Reservations: capacity that is held for a VM or a large job despite an endless stream of small jobs.
 
 use super::cluster::{Cluster, VM_MEMORY_BYTES, node_up, node_verb, spec, user};
 use super::jobs::{cluster, ended, job_spec, job_verb};
@@ -11,13 +11,13 @@ use proptest::prelude::*;
 
 const MINUTE_MS: u64 = 60_000;
 
-/// One of a CPU.
+/// A job with one CPU.
 fn small(timeout_ms: Option<u64>) -> JobSpec {
     JobSpec { timeout_ms, ..job_spec() }
 }
 
-/// A node of four CPUs that is full of small jobs, of which one ends each half minute and another one comes, until this is so. In
-/// minutes, an hour at most. Those of priority 9 stay.
+/// Every 30 s, ends one small job and submits another, until the condition holds. Returns the minutes taken, or `None`
+/// after an hour. Jobs of priority 9 never end.
 fn churn_until(
     cluster: &mut Cluster,
     timeout_ms: Option<u64>,
@@ -52,11 +52,12 @@ fn large_job_is_not_starved_by_small_ones() {
         let (mut cluster, big) = full_node(timeout_ms);
         let started_after =
             churn_until(&mut cluster, timeout_ms, |cluster| cluster.job_state(big) == JobState::Assigned);
-        // Four minutes until all that comes is behind it, one more, and two until the last of the small ones has ended.
+        // Four minutes until new arrivals rank behind it, one more until it gets a reservation, and two until the last
+        // small job has ended.
         assert!((5..=8).contains(&started_after.unwrap()), "{started_after:?}");
         cluster.job_report(big, ended(ExitKind::Code(0))).unwrap();
         let small = cluster.state.jobs().filter(|job| job.state == JobState::Assigned).count();
-        assert_eq!(small, 4, "the others go on");
+        assert_eq!(small, 4, "the small jobs continue");
     }
 }
 
@@ -90,7 +91,7 @@ fn reservation_is_released_when_no_longer_needed() {
     }
 }
 
-/// Else a node would stand half empty for a job that can't begin.
+/// Otherwise the node would stay half empty for a job that cannot start.
 #[test]
 fn no_reservation_next_to_long_running_jobs() {
     let mut cluster = cluster();
@@ -106,12 +107,12 @@ fn no_reservation_next_to_long_running_jobs() {
     assert_eq!((running, cluster.job_state(stays)), (4, JobState::Assigned));
 }
 
-/// The number of a job's node.
+/// The id of a job's node.
 fn job_node(cluster: &Cluster, job: u64) -> u64 {
     cluster.expect_job(job).node.unwrap().0
 }
 
-/// A job has ended well, says its node, whichever that is.
+/// Reports from the job's node that the job has succeeded.
 fn finish_job(cluster: &mut Cluster, job: u64) {
     let (node, attempt, report) = (job_node(cluster, job), cluster.expect_job(job).attempt, ended(ExitKind::Code(0)));
     match node {
@@ -128,13 +129,13 @@ fn two_nodes() -> Cluster {
     cluster
 }
 
-/// The cluster's time is what its nodes say between them.
+/// Advances the time on both nodes, since cluster time needs a majority.
 fn advance_both(cluster: &mut Cluster, ms: u64) {
     cluster.advance(ms);
     submit_from(cluster, 2, Command::JobsDue).unwrap();
 }
 
-/// The one that has run for longest.
+/// The job that has run longest.
 fn oldest(cluster: &Cluster) -> Option<u64> {
     let running = cluster.state.jobs().filter(|job| job.state == JobState::Assigned);
     running.min_by_key(|job| (job.changed, job.id)).map(|job| job.id.0)
@@ -150,14 +151,14 @@ fn reservation_allows_backfill_and_ends_on_a_start_elsewhere() {
     finish_job(&mut cluster, on_alpha[0]);
     let reason = cluster.state.explain_job(cluster.expect_job(big));
     assert!(reason.starts_with("alpha keeps what becomes free for it\n"), "{reason}");
-    // Beside its three there is room for one.
+    // One CPU remains beside the three reserved.
     let of_alpha = || JobSpec { node: Some("alpha".into()), priority: 0, ..job_spec() };
     let beside: Vec<u64> = (0..2).map(|_| cluster.create_job(of_alpha())).collect();
     finish_job(&mut cluster, on_alpha[1]);
     assert_eq!((job_node(&cluster, beside[0]), cluster.job_state(beside[1])), (1, JobState::Ready));
     let reason = cluster.state.explain_job(cluster.expect_job(beside[1]));
     assert!(reason.starts_with(&format!("alpha keeps what becomes free for job {big}")), "{reason}");
-    // Elsewhere all ends at once: it begins there, and alpha has room for everybody again.
+    // Beta frees enough at once. The large job starts there, and alpha's reservation is released.
     on_beta[..3].iter().for_each(|job| finish_job(&mut cluster, *job));
     assert_eq!((job_node(&cluster, big), job_node(&cluster, beside[1])), (2, 1));
 }
@@ -192,7 +193,7 @@ fn job_is_not_starved_by_a_queue_of_larger_jobs() {
     assert!(started_after.is_some());
 }
 
-/// A week is too long to leave a node empty.
+/// A week is too long to leave a node idle.
 #[test]
 fn no_reservation_waits_for_a_week_long_job() {
     let mut cluster = cluster();
@@ -203,7 +204,7 @@ fn no_reservation_waits_for_a_week_long_job() {
     assert!(small.iter().all(|job| cluster.job_state(*job) == JobState::Assigned));
 }
 
-/// Alpha is full of jobs that have a quarter of its memory each, of which others wait; beta has a VM that wants half of it.
+/// Alpha is full of jobs that each take a quarter of its memory, and more are waiting. Beta has a VM that needs half.
 fn full_of_memory(spec: VmSpec) -> (Cluster, u64) {
     let mut cluster = cluster();
     join(&mut cluster, "beta");
@@ -220,7 +221,7 @@ fn quarter_job() -> JobSpec {
     JobSpec { memory_bytes: VM_MEMORY_BYTES / 4 - spec.disk_bytes, ..spec }
 }
 
-/// How many jobs end, each followed by another one, until this is so.
+/// Ends jobs one by one, each replaced by a new one, until the condition holds. Returns the index of the last.
 fn finish_jobs_until(cluster: &mut Cluster, condition: impl Fn(&Cluster) -> bool) -> Option<usize> {
     (0..20).find(|_| {
         let first = cluster.state.jobs_on(NodeId(1)).map(|job| job.id.0).next().unwrap();
@@ -238,11 +239,11 @@ fn failover_takes_precedence_over_jobs() {
     assert_eq!(cluster.expect_vm(vm).actual, ActualState::Waiting);
     let started_after =
         finish_jobs_until(&mut cluster, |cluster| cluster.expect_vm(vm).actual == ActualState::Starting);
-    assert_eq!(started_after, Some(1), "the second that ends makes room for it");
-    assert_eq!(cluster.state.jobs_on(NodeId(1)).count(), 2, "beside it there is room for two");
+    assert_eq!(started_after, Some(1), "the second job to end frees enough memory");
+    assert_eq!(cluster.state.jobs_on(NodeId(1)).count(), 2, "two jobs fit beside the VM");
     let first = cluster.state.jobs_on(NodeId(1)).map(|job| job.id.0).next().unwrap();
     cluster.job_report(first, ended(ExitKind::Code(0))).unwrap();
-    assert_eq!(cluster.state.jobs_on(NodeId(1)).count(), 2, "nothing is kept any more");
+    assert_eq!(cluster.state.jobs_on(NodeId(1)).count(), 2, "the reservation is released");
 }
 
 #[test]
@@ -259,14 +260,14 @@ fn explain_names_the_holder_of_a_reservation() {
         Some(&*format!("alpha keeps what becomes free for vm {vm}, which has no room yet"))
     );
     cluster.verb(vm, VmVerb::Stop { grace_ms: None }).unwrap();
-    assert_eq!(cluster.state.jobs_on(NodeId(1)).count(), 4, "nobody waits for it any more");
+    assert_eq!(cluster.state.jobs_on(NodeId(1)).count(), 4, "the reservation is released");
 }
 
 #[test]
 fn drain_takes_precedence_over_jobs() {
     let (mut cluster, vm) = full_of_memory(ha_spec());
     cluster.submit_ok(user("root"), node_verb(2, NodeVerb::Drain));
-    assert_eq!(cluster.expect_vm(vm).actual, ActualState::Running, "there is no room for it yet");
+    assert_eq!(cluster.expect_vm(vm).actual, ActualState::Running, "the VM does not fit yet");
     let moves = finish_jobs_until(&mut cluster, |cluster| cluster.expect_vm(vm).actual == ActualState::Stopping);
     assert_eq!(moves, Some(1));
     assert_eq!(cluster.state.explain_vm(cluster.expect_vm(vm)).matches("keeps what").count(), 0);
@@ -279,7 +280,7 @@ fn reservation_ends_if_the_vms_disk_cannot_move() {
     submit_from(&mut cluster, 2, node_up("boot-2")).unwrap();
     finish_jobs_until(&mut cluster, |_| true);
     assert_eq!((cluster.expect_vm(vm).actual, cluster.state.jobs_on(NodeId(1)).count()), (ActualState::Waiting, 3));
-    // The disk is given away no more. Then there is room on alpha, which is of no use to it.
+    // The disk is no longer handed over, so capacity on alpha is of no use to the VM.
     cluster.submit_ok(user("root"), node_verb(2, NodeVerb::Cordon));
     finish_jobs_until(&mut cluster, |_| true);
     advance_both(&mut cluster, 20_000);
@@ -339,7 +340,7 @@ fn apply_step(cluster: &mut Cluster, step: &Step) {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(100))]
 
-    /// Small jobs come as fast as others end, for as long as it takes.
+    /// Every job eventually runs, although small jobs arrive as fast as others end.
     #[test]
     fn every_job_eventually_runs(steps in steps()) {
         let mut cluster = two_nodes();
@@ -353,7 +354,7 @@ proptest! {
         let mut rounds = 0;
         while waiting(&cluster) > 0 {
             rounds += 1;
-            prop_assert!(rounds < 400, "{} wait for ever", waiting(&cluster));
+            prop_assert!(rounds < 400, "{} jobs starve", waiting(&cluster));
             cluster.create_job(JobSpec { queue: "small".into(), ..job_spec() });
             apply_step(&mut cluster, &Step::End);
             advance_both(&mut cluster, MINUTE_MS / 2);

@@ -1,4 +1,4 @@
-//! Routing: the table of cases, and what holds for any rules.
+//! Job routing: the table of cases, and properties that hold for any rules.
 
 use blixard::engine::state::route::{
     DEFAULT_QUEUE, ROUTES_BYTES_MAX, RULE_BYTES_MAX, RULES_MAX, RouteQuery, Routes, RoutingDecision,
@@ -9,7 +9,7 @@ use proptest::prelude::*;
 
 const CASES: &str = include_str!("routing_cases.txt");
 
-/// A job as a case writes it.
+/// Parses a job in the notation of the cases.
 fn parse_request(text: &str) -> RouteQuery {
     let mut request = RouteQuery::default();
     for attr in parse_line(text).unwrap() {
@@ -25,13 +25,13 @@ fn parse_request(text: &str) -> RouteQuery {
             "isolation" => request.isolation = Some(value.parse().unwrap()),
             "count" => request.count = Some(value.parse().unwrap()),
             "timeout" => request.timeout_ms = Some(duration::parse(&value).unwrap()),
-            other => panic!("no attribute of a job: {other}"),
+            other => panic!("unknown job attribute: {other}"),
         }
     }
     request
 }
 
-/// What became of it, as a case writes it.
+/// Formats a routing result in the notation of the cases.
 fn outcome(routed: &RoutingDecision) -> String {
     let route = match routed {
         RoutingDecision::Rejected { rule, message } => return format!("{} rejected {message}", rule.line),
@@ -79,7 +79,7 @@ fn routing_matches_the_table_of_cases() {
             (title, rules, table) = (next, String::new(), Routes::default());
         } else if let Some((job, expected)) = line.split_once("=> ") {
             assert_eq!(outcome(&table.route(&parse_request(job))), expected, "{title}: {job}");
-            assert_eq!(table.text(), rules, "what is read is what was written");
+            assert_eq!(table.text(), rules, "the text reads back as written");
             cases += 1;
         } else if !title.is_empty() {
             rules.push_str(line.strip_prefix("    ").unwrap_or(line));
@@ -104,7 +104,7 @@ fn changes_are_atomic_and_versioned() {
     let same = first.replaced("# ours\nuser=ann -> queue=a").unwrap();
     assert_eq!(same.version(), 1, "the same text is the same version");
     assert_eq!(first.appended("").unwrap(), first);
-    // A last line that is open is ended first.
+    // An unterminated last line gets its newline first.
     let more = first.appended("user=bob -> queue=b\n# the end\n").unwrap();
     assert_eq!(more.text(), "# ours\nuser=ann -> queue=a\nuser=bob -> queue=b\n# the end\n");
     assert_eq!((more.version(), more.len()), (2, 2));
@@ -114,7 +114,7 @@ fn changes_are_atomic_and_versioned() {
     let none = last.replaced("").unwrap();
     assert_eq!((none.version(), none.text(), none.is_empty()), (4, "", true));
     assert_eq!(Routes::default().appended("-> queue=a").unwrap(), routes("-> queue=a"));
-    // Read and written again, nothing has changed; nor in a snapshot.
+    // The rules survive a round trip through text and through a snapshot.
     assert_eq!(last.replaced(last.text()).unwrap(), last);
     assert_eq!(postcard::from_bytes::<Routes>(&postcard::to_stdvec(&last).unwrap()).unwrap(), last);
 }
@@ -130,7 +130,7 @@ fn bad_line_is_reported_and_rejects_the_write() {
     assert_eq!(said(&long), "line 1, column 1: invalid rule: it has 4112 bytes, and 4096 are the most");
     let nodes: Vec<String> = (0..65).map(|n| format!("n{n}")).collect();
     assert!(said(&format!("-> nodes={}", nodes.join(","))).contains("64 are the most"));
-    // Lines of what is added are counted in what was written.
+    // Line numbers in an error count from the start of the appended text.
     let added = routes("-> queue=a\n").appended("# x\n-> quue=b\n").unwrap_err();
     assert!(added.message.starts_with("line 2, column 4: invalid action 'quue'"), "{added}");
 }
@@ -161,7 +161,7 @@ fn last_of_many_rules_matches() {
 fn defaults_are_capped_by_the_limits() {
     let Ok(route) = routes("-> max-cpus=2 max-memory=1G max-disk=4G").route(&parse_request("user=ann")).into_result()
     else {
-        panic!("it was refused")
+        panic!("the job was rejected")
     };
     assert_eq!((route.cpus_or(1), route.cpus_or(4)), (1, 2));
     assert_eq!((route.memory_bytes_or(256 << 20), route.memory_bytes_or(2 << 30)), (256 << 20, 1 << 30));
@@ -189,14 +189,16 @@ fn explain_shows_the_match_and_the_skipped_rules() {
         "user=bob -> queue=a\n\
          user=ann memory>=8G image!=tiny -> queue=b # big ones\n\
          labels=gpu count<=5 timeout=1h cpus=2 disk= labels!=old -> queue=c\n\
-         user=ann -> queue=d nodes=n1,n2 labels=ssd adapter=process max-cpus=4 max-memory=8G max-disk=9G max-timeout=1h max-count=3\n\
+         user=ann -> queue=d nodes=n1,n2 labels=ssd adapter=process max-cpus=4 max-memory=8G max-disk=9G \
+         max-timeout=1h max-count=3\n\
          -> reject='who are you?'\n",
     );
     assert_eq!(
         table.explain(&parse_request("user=ann memory=4G cpus=2 disk=1G")),
         "asked user=ann cpus=2 memory=4G disk=1G\n\
          rule 4\n\
-         text user=ann -> queue=d nodes=n1,n2 labels=ssd adapter=process max-cpus=4 max-memory=8G max-disk=9G max-timeout=1h max-count=3\n\
+         text user=ann -> queue=d nodes=n1,n2 labels=ssd adapter=process max-cpus=4 max-memory=8G max-disk=9G \
+         max-timeout=1h max-count=3\n\
          queue d\n\
          isolation process\n\
          adapter process\n\
@@ -236,7 +238,7 @@ fn explain_shows_the_match_and_the_skipped_rules() {
     );
 }
 
-/// Conditions and jobs out of few words, so that they meet.
+/// Conditions and jobs use a small vocabulary so that they often match.
 fn any_condition() -> impl Strategy<Value = String> {
     prop_oneof![
         "(user|queue|image)!?=(a|b|a\\*|\\*b|\\*,c)",
@@ -305,7 +307,7 @@ fn line_of(routed: &RoutingDecision) -> Option<u32> {
     }
 }
 
-/// Everything but which line it was.
+/// The outcome without its line number.
 fn result_of(routed: &RoutingDecision) -> String {
     outcome(routed).split_once(' ').unwrap().1.to_owned()
 }
@@ -317,7 +319,7 @@ proptest! {
         let table = routes(&text);
         prop_assert_eq!(table.text(), text.as_str());
         prop_assert_eq!(&routes(table.text()), &table);
-        // Adding is writing both together.
+        // Appending equals writing both texts together.
         let whole = if text.is_empty() || text.ends_with('\n') || more.is_empty() { text + &more } else { text + "\n" + &more };
         let added = table.appended(&more).unwrap();
         prop_assert_eq!(added.text(), whole.as_str());

@@ -1,4 +1,4 @@
-//! The rules number: when it rises, that it never falls, and what it gates.
+//! The rules number: when it rises, that it never falls, and the features that it gates.
 
 use crate::cluster::{Cluster, image, new_vm, node_up, node_verb, spec, user};
 use crate::nodes::submit_as_node;

@@ -1,4 +1,4 @@
-//! Schedules: cron expressions over changes of the clock, intervals, and runs that were missed.
+//! Schedules: cron expressions across daylight saving changes, intervals, and missed runs.
 
 use blixard::engine::state::job::cron::{CRON_BYTES_MAX, Cron};
 use blixard::engine::state::job::schedule::{
@@ -16,7 +16,7 @@ fn ms(text: &str) -> u64 {
     text.parse::<jiff::Timestamp>().unwrap().as_millisecond().try_into().unwrap()
 }
 
-/// Without the milliseconds, which are always 000 here.
+/// Formats a time without the milliseconds, which are always 000 here.
 fn text(ms: u64) -> String {
     rfc3339(ms).replace(".000Z", "Z")
 }
@@ -25,7 +25,7 @@ fn cron(expression: &str) -> Cron {
     Cron::parse(expression, ms("2026-01-01T00:00:00Z")).unwrap_or_else(|r| panic!("{r}"))
 }
 
-/// The first few times it is due.
+/// The first `count` due times after `after`.
 fn due_after(expression: &str, after: &str, count: usize) -> Vec<String> {
     let cron = cron(expression);
     let next = |last: &u64| cron.next_after(*last);
@@ -46,10 +46,10 @@ fn common_expressions_give_the_next_due_time() {
         ("0 0 L * *", "2026-02-10T00:00:00Z", "2026-02-28T00:00:00Z"),
         ("0 0 * * fri#2", "2026-06-01T00:00:00Z", "2026-06-12T00:00:00Z"),
         ("0 0 15W * *", "2026-08-01T00:00:00Z", "2026-08-14T00:00:00Z"),
-        // One kind of day is enough, where both are given.
+        // If both day fields are restricted, either one matches.
         ("0 0 13 * 5", "2026-06-08T00:00:00Z", "2026-06-12T00:00:00Z"),
         ("0 0 13 * 5", "2026-06-12T00:00:00Z", "2026-06-13T00:00:00Z"),
-        // Both must fit where one begins with a star: the first Sunday of the month.
+        // If one starts with a star, both must match: here, the first Sunday of the month.
         ("0 3 1-7 * */7", "2026-06-08T00:00:00Z", "2026-07-05T03:00:00Z"),
         ("0 3 */2 * mon", "2026-06-02T00:00:00Z", "2026-06-15T03:00:00Z"),
         ("0 0 29 2 *", "2026-06-01T00:00:00Z", "2028-02-29T00:00:00Z"),
@@ -72,36 +72,32 @@ fn common_expressions_give_the_next_due_time() {
 #[test]
 fn skipped_hour_in_spring_runs_once() {
     let before = "2026-03-29T00:00:00Z";
-    // A named hour: what is skipped is due at 03:00, all of it together once.
+    // With a fixed hour, all skipped times collapse into one run at 03:00.
     assert_eq!(due_after("30 2 * * * Europe/Berlin", before, 2), ["2026-03-29T01:00:00Z", "2026-03-30T00:30:00Z"]);
     assert_eq!(due_after("0 2 * * * Europe/Berlin", before, 2), ["2026-03-29T01:00:00Z", "2026-03-30T00:00:00Z"]);
     assert_eq!(due_after("*/10 2 * * * Europe/Berlin", before, 2), ["2026-03-29T01:00:00Z", "2026-03-30T00:00:00Z"]);
     assert_eq!(due_after("0,30 2,3 * * * Europe/Berlin", before, 2), ["2026-03-29T01:00:00Z", "2026-03-29T01:30:00Z"]);
-    // Any hour: time that passes.
+    // With a wildcard hour, runs follow elapsed time.
     let due = due_after("*/30 * * * * Europe/Berlin", before, 4);
     assert_eq!(due, ["2026-03-29T00:30:00Z", "2026-03-29T01:00:00Z", "2026-03-29T01:30:00Z", "2026-03-29T02:00:00Z"]);
     assert_eq!(due_after("30 */2 * * * Europe/Berlin", before, 2), ["2026-03-29T02:30:00Z", "2026-03-29T04:30:00Z"]);
-    assert_eq!(
-        due_after("0 */2 * * * Europe/Berlin", before, 1),
-        ["2026-03-29T02:00:00Z"],
-        "not at what would be 02:00"
-    );
+    assert_eq!(due_after("0 */2 * * * Europe/Berlin", before, 1), ["2026-03-29T02:00:00Z"], "not at the skipped 02:00");
 }
 
 /// Europe/Berlin, 2026-10-25: at 01:00 UTC the clock goes from 03:00 to 02:00.
 #[test]
 fn repeated_hour_in_autumn_runs_once_for_a_fixed_hour() {
     let before = "2026-10-24T23:50:00Z";
-    // A named hour: the first time.
+    // With a fixed hour, only the first occurrence is due.
     assert_eq!(due_after("30 2 * * * Europe/Berlin", before, 2), ["2026-10-25T00:30:00Z", "2026-10-26T01:30:00Z"]);
     assert_eq!(
         due_after("0,30 2 * * * Europe/Berlin", before, 3),
         ["2026-10-25T00:00:00Z", "2026-10-25T00:30:00Z", "2026-10-26T01:00:00Z"]
     );
     assert_eq!(due_after("0 3 * * * Europe/Berlin", before, 1), ["2026-10-25T02:00:00Z"]);
-    // Asked in the midst of the second of the two hours.
+    // Starting from the middle of the repeated hour.
     assert_eq!(due_after("30 2 * * * Europe/Berlin", "2026-10-25T01:10:00Z", 1), ["2026-10-26T01:30:00Z"]);
-    // Any hour: time that passes, so both.
+    // With a wildcard hour, runs follow elapsed time, so both occurrences are due.
     let due = due_after("*/30 * * * * Europe/Berlin", before, 5);
     assert_eq!(
         due,
@@ -126,7 +122,7 @@ fn unusual_clock_changes_are_handled() {
         due_after("15 2 * * * Australia/Lord_Howe", "2026-10-03T15:00:00Z", 2),
         ["2026-10-03T15:30:00Z", "2026-10-04T15:15:00Z"]
     );
-    // At midnight: the day begins at 01:00.
+    // At midnight: the day starts at 01:00.
     assert_eq!(
         due_after("0 0 * * * Africa/Cairo", "2026-04-23T00:00:00Z", 2),
         ["2026-04-23T22:00:00Z", "2026-04-24T21:00:00Z"]
@@ -136,14 +132,15 @@ fn unusual_clock_changes_are_handled() {
         due_after("0 12 * * * Pacific/Apia", "2011-12-29T21:59:00Z", 3),
         ["2011-12-29T22:00:00Z", "2011-12-30T10:00:00Z", "2011-12-30T22:00:00Z"]
     );
-    // Long after the last change that the database lists one by one.
+    // Long after the last transition that the database lists explicitly.
     assert_eq!(due_after("30 2 31 3 * Europe/Berlin", "2052-03-01T00:00:00Z", 1), ["2052-03-31T01:00:00Z"]);
 }
 
 #[test]
 fn bad_expressions_are_rejected_with_a_reason() {
     let error_of = |text: &str| Cron::parse(text, ms("2026-01-01T00:00:00Z")).unwrap_err().message;
-    let fields_hint = "it has five fields (minute, hour, day of the month, month, day of the week) and maybe a zone, as in 30 2 * * 1-5 Europe/Berlin";
+    let fields_hint = "it has five fields (minute, hour, day of the month, month, day of the week) and maybe a zone, as in 30 2 * \
+         * 1-5 Europe/Berlin";
     for short in ["", "* * * *", "* * * * * UTC x", "@daily UTC x"] {
         assert_eq!(error_of(short), format!("invalid cron expression '{short}': {fields_hint}"));
     }
@@ -175,7 +172,7 @@ fn bad_expressions_are_rejected_with_a_reason() {
         error_of("* * * * * Europe/Berln"),
         "invalid time zone 'Europe/Berln': did you mean 'Europe/Berlin'? zones are named as in Europe/Berlin or UTC"
     );
-    // Names that a host's files or settings would stand behind.
+    // Names that would depend on a host's files or settings.
     for host in ["posix/Europe/Berlin", "right/UTC", "localtime", "../etc/localtime", ":UTC", "CET-1CEST", "local"] {
         assert!(error_of(&format!("* * * * * {host}")).starts_with("invalid time zone"), "{host}");
     }
@@ -201,12 +198,12 @@ fn nothing_is_due_past_the_end_of_the_calendar() {
     assert_eq!(cron("0 * 1 1 *").next_after(ms("9999-06-01T00:00:00Z")), None);
 }
 
-/// Does the clock's time fit one minute, one hour, and any day? None: any.
+/// Whether the wall time matches the minute and hour. `None` matches any value.
 fn wall_time_matches(wall: DateTime, minute: Option<i8>, hour: Option<i8>) -> bool {
     minute.is_none_or(|minute| wall.minute() == minute) && hour.is_none_or(|hour| wall.hour() == hour)
 }
 
-/// The same by looking at each minute: what the doc of `cron.rs` says, word by word.
+/// Reference implementation: checks each minute against the documented rules of `Cron`.
 fn minute_by_minute(zone: &TimeZone, minute: Option<i8>, hour: Option<i8>, from: u64, until: u64) -> Vec<u64> {
     let wall = |ms: u64| zone.to_datetime(jiff::Timestamp::from_millisecond(ms as i64).unwrap());
     let minutes = || (from / MINUTE + 1..=until / MINUTE).map(|n| n * MINUTE);
@@ -216,7 +213,7 @@ fn minute_by_minute(zone: &TimeZone, minute: Option<i8>, hour: Option<i8>, from:
     let mut due = std::collections::BTreeSet::new();
     let mut shown_until = wall(from);
     for ms in minutes() {
-        // All that the clock has gone through since, also by a jump, and has not shown before.
+        // Visit each wall-clock minute that was reached or jumped over for the first time.
         let mut fitting = false;
         while shown_until < wall(ms) {
             shown_until = shown_until.checked_add(jiff::SignedDuration::from_mins(1)).unwrap();
@@ -240,7 +237,7 @@ fn any_zone() -> impl Strategy<Value = &'static str> {
     ]
 }
 
-/// Around the two changes of 2026, or anywhere in the years around.
+/// A time near one of the clock changes of 2026, or any time up to 2100.
 fn any_time() -> impl Strategy<Value = u64> {
     let around = |text: &str| {
         let at = ms(text);
@@ -273,13 +270,13 @@ proptest! {
     ) {
         let part = |part: Option<i8>| part.map_or("*".to_owned(), |n| n.to_string());
         let cron = cron(&format!("{} {} * * * {zone}", part(minute), part(hour)));
-        // Before the first change that is surely none: the first hour that comes twice is then seen from its beginning.
+        // Start at noon UTC, away from any change, so that a repeated hour is seen from its start.
         let from = from / (24 * HOUR) * (24 * HOUR) + 12 * HOUR;
         let until = from + 24 * HOUR;
         let due: Vec<u64> =
             std::iter::successors(cron.next_after(from), |last| cron.next_after(*last)).take_while(|due| *due <= until).collect();
         let zone = TimeZoneDatabase::bundled().get(zone).unwrap();
-        // Before 1900 and in some zones long after it, clocks were off by seconds.
+        // Before 1900, and in some zones much later, UTC offsets had seconds.
         prop_assume!(zone.to_offset(jiff::Timestamp::from_millisecond(from as i64).unwrap()).seconds() % 60 == 0);
         prop_assert_eq!(due, minute_by_minute(&zone, minute, hour, from, until));
     }
@@ -292,8 +289,8 @@ proptest! {
         let (a, b) = (a.min(b), a.max(b));
         let (first, second) = (cron.next_after(a).unwrap(), cron.next_after(b).unwrap());
         prop_assert!(first > a && second > b);
-        prop_assert!(first <= second, "never falling");
-        prop_assert_eq!(cron.next_after(first - 1), Some(first), "it is due when it says");
+        prop_assert!(first <= second, "due times are monotonic");
+        prop_assert_eq!(cron.next_after(first - 1), Some(first), "it is due at the returned time");
         prop_assert_eq!(cron.next_after(a + (first - a) / 2), Some(first), "and not before");
         if first > b {
             prop_assert_eq!(first, second);
@@ -339,7 +336,7 @@ fn at_and_every_give_the_due_times() {
     assert_eq!(times(Some("2026-12-24T19:00:00+01:00"), None, 9), ["2026-12-24T18:00:00Z"]);
     assert_eq!(times(None, Some("10m"), 2), ["2026-06-01T10:10:00Z", "2026-06-01T10:20:00Z"]);
     assert_eq!(times(Some("1m"), Some("10m"), 2), ["2026-06-01T10:01:00Z", "2026-06-01T10:11:00Z"]);
-    // An interval keeps step with a beginning that is past.
+    // An interval stays aligned to a start in the past.
     assert_eq!(times(Some("2026-01-01T00:07:00Z"), Some("1h"), 2), ["2026-06-01T10:07:00Z", "2026-06-01T11:07:00Z"]);
     assert_eq!(times(None, Some("0 12 * * *"), 2), ["2026-06-01T12:00:00Z", "2026-06-02T12:00:00Z"]);
     assert_eq!(times(Some("2026-07-01T12:00:00Z"), Some("0 12 * * *"), 1), ["2026-07-01T12:00:00Z"]);
@@ -365,7 +362,7 @@ fn bad_schedules_are_rejected_with_a_reason() {
     assert_eq!(AHEAD_MS_MAX, 18_250 * 24 * HOUR);
     assert_eq!(error_of(Some("18251d"), None), "invalid at=18251d: 18250d from now is the most");
     assert!(error_of(Some("9999-01-01T00:00:00Z"), None).ends_with("18250d from now is the most"));
-    assert!(error_of(Some("213503982334d"), None).starts_with("invalid at="), "more than there is");
+    assert!(error_of(Some("213503982334d"), None).starts_with("invalid at="), "overflow");
     assert_eq!(
         error_of(None, Some("10")),
         "invalid every=10: it is an interval as 10m, or a cron expression as '30 2 * * 1-5 Europe/Berlin'"
@@ -396,7 +393,7 @@ fn schedule_round_trips_through_its_attributes() {
     }
 }
 
-/// Due runs in minutes from `now()`, and the next look.
+/// The due runs, the progress and the next wake-up, in minutes from `now()`.
 fn minutes(due: &DueRuns) -> (Vec<u64>, u64, Option<u64>) {
     let minutes = |ms: u64| (ms - now()) / MINUTE;
     (due.runs_ms.iter().map(|ms| minutes(*ms)).collect(), minutes(due.done_ms), due.next_ms.map(minutes))
@@ -404,7 +401,7 @@ fn minutes(due: &DueRuns) -> (Vec<u64>, u64, Option<u64>) {
 
 #[test]
 fn missed_runs_follow_the_policy() {
-    // Due each 10 minutes; looked at after 35.
+    // Due every 10 minutes, and evaluated after 35.
     let late = |missed, overlap, running| {
         minutes(&every("10m", missed, overlap).due(now(), now() + 35 * MINUTE, running, CATCH_UP_RUNS_MAX))
     };
@@ -414,9 +411,9 @@ fn missed_runs_follow_the_policy() {
     }
     assert_eq!(late(MissedPolicy::All, OverlapPolicy::Yes, false), (vec![10, 20, 30], 35, Some(40)));
     assert_eq!(late(MissedPolicy::All, OverlapPolicy::Yes, true), (vec![10, 20, 30], 35, Some(40)));
-    // One after the other: the next is asked for when this one ends.
+    // One run at a time: the next is requested when this one ends.
     assert_eq!(late(MissedPolicy::All, OverlapPolicy::No, false), (vec![10], 10, Some(40)));
-    // Held back by one that runs.
+    // Held back by a run in progress.
     assert_eq!(late(MissedPolicy::Skip, OverlapPolicy::No, true), (vec![], 35, Some(40)));
     assert_eq!(late(MissedPolicy::Once, OverlapPolicy::No, true), (vec![], 0, Some(40)));
     assert_eq!(late(MissedPolicy::All, OverlapPolicy::No, true), (vec![], 0, Some(40)));
@@ -430,14 +427,14 @@ fn a_little_late_is_not_missed() {
     assert_eq!(at(0), [now() + 30 * MINUTE]);
     assert_eq!(at(LATE_MS_MAX), [now() + 30 * MINUTE]);
     assert_eq!(at(LATE_MS_MAX + 1), [0_u64; 0]);
-    // The one that is not missed stands for those that are.
+    // The run that is on time replaces the missed ones.
     let once =
         every("10m", MissedPolicy::Once, OverlapPolicy::No).due(now(), now() + 30 * MINUTE, false, CATCH_UP_RUNS_MAX);
     assert_eq!(minutes(&once), (vec![30], 30, Some(40)));
-    // What is done is not done again, and a clock that went back does no harm.
+    // Completed runs are not repeated, even if the clock goes back.
     assert_eq!(skip.due(now() + 30 * MINUTE, now() + 30 * MINUTE, false, CATCH_UP_RUNS_MAX).runs_ms, [0_u64; 0]);
     assert_eq!(skip.due(now() + 50 * MINUTE, now() + 30 * MINUTE, false, CATCH_UP_RUNS_MAX).runs_ms, [0_u64; 0]);
-    // Once in a life.
+    // A one-shot schedule.
     let at = schedule(Some("10m"), None, MissedPolicy::Once, OverlapPolicy::No);
     assert_eq!(minutes(&at.due(now(), now() + 5 * MINUTE, false, CATCH_UP_RUNS_MAX)), (vec![], 5, Some(10)));
     assert_eq!(minutes(&at.due(now(), now() + 500 * MINUTE, false, CATCH_UP_RUNS_MAX)), (vec![10], 500, None));
@@ -448,7 +445,7 @@ fn catch_up_is_bounded() {
     let all = every("1s", MissedPolicy::All, OverlapPolicy::Yes);
     let first = all.due(now(), now() + HOUR, false, CATCH_UP_RUNS_MAX);
     assert_eq!(first.runs_ms.len(), CATCH_UP_RUNS_MAX);
-    assert_eq!((first.done_ms, first.next_ms), (now() + 100_000, Some(now() + HOUR)), "and the rest at once");
+    assert_eq!((first.done_ms, first.next_ms), (now() + 100_000, Some(now() + HOUR)), "the rest is due immediately");
     assert_eq!(all.due(first.done_ms, now() + HOUR, false, CATCH_UP_RUNS_MAX).runs_ms[0], now() + 101_000);
 }
 
@@ -460,8 +457,8 @@ fn any_schedule() -> impl Strategy<Value = JobSchedule> {
 }
 
 proptest! {
-    /// Looked at now and then, with a run that is over at times: nothing is started twice, nor before it is due, nor what the
-    /// policies forbid; and with `missed=all` nothing is left out.
+    /// With evaluations at random times, no run starts twice, early or against the policies. With `missed=all`, none is
+    /// left out.
     #[test]
     fn runs_never_start_twice_or_early(schedule in any_schedule(), steps in proptest::collection::vec((0..40 * MINUTE, any::<bool>()), 1..30)) {
         let printed = schedule.to_string();
@@ -473,7 +470,7 @@ proptest! {
             prop_assert!(due.next_ms.is_none_or(|next| next >= at));
             for run in &due.runs_ms {
                 prop_assert!(*run > last && *run <= at, "in order, and not early");
-                prop_assert_eq!(schedule.next_after(run - 1), Some(*run), "at a time at which it is due");
+                prop_assert_eq!(schedule.next_after(run - 1), Some(*run), "runs start at due times");
                 prop_assert!(!printed.contains("missed=skip") || at - run <= LATE_MS_MAX);
                 last = *run;
             }
@@ -484,7 +481,7 @@ proptest! {
             started.extend(due.runs_ms);
             done = due.done_ms;
         }
-        // Until all is made up for.
+        // Catch up on all remaining runs.
         for _ in 0..10_000 {
             let due = schedule.due(done, at, false, CATCH_UP_RUNS_MAX);
             started.extend(&due.runs_ms);

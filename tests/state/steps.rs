@@ -1,4 +1,4 @@
-//! Random steps: what somebody might do next, mostly sensible, over few names and numbers so that they meet.
+//! Generator of random, mostly sensible steps. It uses few names and ids so that commands interact.
 
 use super::cluster::{Cluster, NODE_MEMORY_BYTES, VM_MEMORY_BYTES, image, new_vm, node_up};
 use super::transitions::failed;
@@ -21,35 +21,35 @@ pub struct Step {
 #[derive(Debug, Clone)]
 enum Action {
     Command(Command),
-    /// On one of the VMs that there are.
+    /// A verb on an existing VM.
     Verb {
         vm: VmSelector,
         verb: VmVerb,
         conditions: Conditions,
     },
-    /// Of the VM's generation, or one near it.
+    /// A report whose generation differs from the VM's by `off`.
     Report {
         vm: VmSelector,
         off: i8,
         report: VmReport,
     },
-    /// What an agent that does its work would say next.
+    /// The report that a working agent would send next.
     AgentStep {
         vm: VmSelector,
     },
 }
 
-/// Which of the VMs that there are; mostly the last ones.
+/// Selects an existing VM, counting from the newest.
 type VmSelector = u64;
 
 fn select_vm(cluster: &Cluster, pick: VmSelector) -> u64 {
     let count = u64::try_from(cluster.state.vms().len()).unwrap();
     let index = usize::try_from(pick.min(count.saturating_sub(1))).unwrap();
-    // Beyond what there is: one that is gone, or never was.
+    // High values are used as ids, of a VM that may be deleted or may never have existed.
     if pick >= 12 { pick - 11 } else { cluster.state.vms().rev().nth(index).map_or(1, |vm| vm.id.0) }
 }
 
-/// What the state of a VM calls for.
+/// The report that the VM's state calls for.
 fn next_report(cluster: &Cluster, vm: u64) -> VmReport {
     let Some(vm) = cluster.find_vm(vm) else { return VmReport::Ended };
     match (vm.actual, vm.desired) {
@@ -65,7 +65,7 @@ fn next_report(cluster: &Cluster, vm: u64) -> VmReport {
 }
 
 impl Step {
-    /// The commands, about the VMs as they are now.
+    /// The step's commands, resolved against the current VMs.
     pub fn commands(&self, cluster: &Cluster) -> Vec<Command> {
         let report = |vm: u64, off: i8, report: VmReport| {
             let generation = cluster.find_vm(vm).map_or(0, |vm| vm.generation).saturating_add_signed(off.into());
@@ -73,7 +73,7 @@ impl Step {
         };
         let command = |action: &Action| match action {
             Action::Command(command) => command.clone(),
-            // There is nothing to do anything to.
+            // There is no VM to act on yet.
             Action::Verb { .. } if cluster.state.vms().len() == 0 => new_vm(None, VmSpec::default()),
             Action::Verb { vm, verb, conditions } => {
                 let (vm, verb) = (VmId(select_vm(cluster, *vm)), verb.clone());

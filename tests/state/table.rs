@@ -1,15 +1,15 @@
-//! `transitions.txt`, which is also in the module's documentation, as a table: (section, row, column) → cell.
+//! Parser for the transition tables that the module documentation includes: (section, row, column) → cell.
 
 use std::collections::BTreeMap;
 
 pub type Cells = BTreeMap<(String, String), String>;
 
-/// The sections by their names (`verbs`, `reports`, `never`, `always`), each with its cells by (row, column).
+/// The VM table's sections by name (`verbs`, `reports`, `never`, `always`), each with its cells by (row, column).
 pub fn sections() -> BTreeMap<String, Cells> {
     parse(include_str!("../../src/engine/state/vm/transitions.txt"))
 }
 
-/// The same of jobs.
+/// The job table's sections.
 pub fn job_sections() -> BTreeMap<String, Cells> {
     parse(include_str!("../../src/engine/state/job/transitions.txt"))
 }
@@ -28,7 +28,7 @@ fn parse(text: &str) -> BTreeMap<String, Cells> {
                 let section = sections.entry(heading[0].to_owned()).or_default();
                 for (column, cell) in heading[1..].iter().zip(cells) {
                     let before = section.insert((row.to_string(), column.to_string()), cell.to_string());
-                    assert_eq!(before, None, "{row} is there twice");
+                    assert_eq!(before, None, "duplicate row {row}");
                 }
             }
         }
@@ -36,14 +36,12 @@ fn parse(text: &str) -> BTreeMap<String, Cells> {
     sections
 }
 
-/// The rows of a section.
 pub fn rows(cells: &Cells) -> Vec<String> {
     let mut rows: Vec<String> = cells.keys().map(|(row, _)| row.clone()).collect();
     rows.dedup();
     rows
 }
 
-/// The columns of a section.
 pub fn columns(cells: &Cells) -> Vec<String> {
     let mut columns: Vec<String> = cells.keys().map(|(_, column)| column.clone()).collect();
     columns.sort();

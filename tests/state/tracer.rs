@@ -27,7 +27,7 @@ pub enum Mode {
 /// The variant to pick for the enum at each path. The default is the first.
 pub type Choices = BTreeMap<String, usize>;
 
-/// What one run saw.
+/// The record of one run.
 #[derive(Debug)]
 pub struct Trace {
     mode: Mode,

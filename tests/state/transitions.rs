@@ -1,4 +1,4 @@
-//! Walks the whole table: every row is reached by verbs and reports alone, and from it every column is tried.
+//! Walks the whole VM transition table: reaches every row by verbs and reports alone, then tries every column.
 
 use super::cluster::{Cluster, NODE, node_up, node_verb, spec, user, verb};
 use super::table::{Cells, columns, rows, sections};
@@ -8,7 +8,7 @@ use blixard::engine::state::{
 use blixard::text::{Code, Refusal};
 use std::collections::BTreeSet;
 
-/// How a table calls what a VM is in.
+/// The table's name for the VM's state.
 pub fn row_of(vm: &Vm) -> String {
     let desired = match vm.desired {
         DesiredState::Running => 'R',
@@ -20,7 +20,7 @@ pub fn row_of(vm: &Vm) -> String {
     format!("{desired}/{}{due}", vm.actual)
 }
 
-/// How a table calls a refusal.
+/// The table's name for an error code.
 pub fn errno(code: Code) -> &'static str {
     match code {
         Code::Busy => "EBUSY",
@@ -38,7 +38,7 @@ pub fn failed(may_retry: bool) -> VmReport {
     VmReport::Failed { message: "it broke".to_owned(), may_retry }
 }
 
-/// What a column does.
+/// Performs the action of a table column.
 pub fn apply_column(cluster: &mut Cluster, vm: u64, column: &str) -> Result<Reply, Refusal> {
     let set = || VmVerb::Set { name: None, changes: SpecChanges { cpus: Some(2), ..SpecChanges::default() } };
     match column {
@@ -78,14 +78,14 @@ pub fn apply_column(cluster: &mut Cluster, vm: u64, column: &str) -> Result<Repl
         "host-reboot" => {
             let version = cluster.expect_vm(vm).version;
             cluster.submit_ok(Principal::Agent, node_up("boot-2"));
-            // The reply is about the node; what it means for this VM is seen by its version.
+            // The reply is about the node, so the effect on this VM is derived from its version.
             Ok(if cluster.expect_vm(vm).version == version { Reply::Unchanged } else { Reply::Done })
         }
-        other => panic!("what is {other}?"),
+        other => panic!("unknown column {other}"),
     }
 }
 
-/// The way to a row, from a VM that was just made.
+/// The columns that lead from a new VM to a row.
 fn path_to(row: &str) -> &'static [&'static str] {
     match row {
         "S/defined" => &[],
@@ -97,7 +97,7 @@ fn path_to(row: &str) -> &'static [&'static str] {
         "P/paused" => &["start", "started", "pause", "paused"],
         "S/stopping" => &["start", "started", "stop"],
         "R/stopping" => &["start", "started", "stop", "start"],
-        // Nothing but a drain ends what is to be paused afterwards.
+        // Only a drain stops a VM whose desired state is paused.
         "P/stopping" => &["start", "started", "pause", "drain"],
         "S/stopped" => &["start", "started", "stop", "ended"],
         "R/failed" => &["start", "failed-for-good"],
@@ -107,7 +107,7 @@ fn path_to(row: &str) -> &'static [&'static str] {
         "D/deleting" => &["start", "started", "kill", "ended", "delete"],
         "R/waiting" => &["start", "started", "stop", "start", "cordon", "ended"],
         "P/waiting" => &["start", "started", "stop", "start", "cordon", "ended", "pause"],
-        other => panic!("how does one get to {other}?"),
+        other => panic!("no path to row {other}"),
     }
 }
 
@@ -136,8 +136,8 @@ fn check_cells(cells: &Cells, restart: RestartPolicy) {
             }
             (Ok(Reply::Done), None) => "gone".to_owned(),
             (Ok(Reply::Done), Some(after)) => {
-                assert_eq!(after.version, before.version + 1, "{row} {column}: a change counts");
-                assert_eq!(after.history.len(), before.history.len() + 1, "{row} {column}: a change is an event");
+                assert_eq!(after.version, before.version + 1, "{row} {column}: a change increments the version");
+                assert_eq!(after.history.len(), before.history.len() + 1, "{row} {column}: a change adds an event");
                 format!("{}{}", row_of(after), "+".repeat(usize::try_from(generations).unwrap()))
             }
             (Err(refusal), Some(after)) => {
@@ -162,10 +162,10 @@ fn reports_match_the_table() {
 
 #[test]
 fn verbs_do_not_depend_on_the_restart_policy() {
-    // But that with `never` no retry is ever due.
+    // With `never`, no retry is ever pending, so those rows are unreachable.
     let verbs: Cells = sections()["verbs"].clone().into_iter().filter(|((row, _), _)| !row.ends_with('*')).collect();
     check_cells(&verbs, RestartPolicy::Never);
-    // And with `always` one always is.
+    // With `always`, a retry is always pending.
     let verbs: Cells =
         sections()["verbs"].clone().into_iter().filter(|((row, _), _)| !row.ends_with("/failed")).collect();
     check_cells(&verbs, RestartPolicy::Always);
@@ -197,7 +197,7 @@ fn table_is_complete_and_closed() {
         }
     }
     assert_eq!(known, rows(&sections["reports"]).into_iter().collect());
-    // Every verb and every report has a column: a new one does not compile here.
+    // Every verb and report has a column: a new variant breaks these matches.
     let verbs = |verb: &VmVerb| match verb {
         VmVerb::Start | VmVerb::Stop { .. } | VmVerb::Kill | VmVerb::Restart => {}
         VmVerb::Pause | VmVerb::Resume | VmVerb::Delete | VmVerb::Set { .. } | VmVerb::Address { .. } => {}
@@ -230,7 +230,7 @@ fn settled_matches_the_table() {
     }
 }
 
-/// Is there a node that may report?
+/// Whether the VM in this row has a node that may report.
 fn accepts_reports(cells: &Cells, row: &str) -> bool {
     cells[&(row.to_owned(), "trouble".to_owned())] != "EACCES"
 }

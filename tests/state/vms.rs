@@ -1,4 +1,4 @@
-//! What a VM's commands touch beside its state: names, addresses, memory, attributes, retries, events.
+//! Effects of VM commands beyond the state machine: names, addresses, memory, attributes, retries and events.
 
 use super::cluster::{Cluster, START_MS, VM_MEMORY_BYTES, image, new_vm, node_up, spec, user, verb};
 use super::transitions::failed;
@@ -34,7 +34,7 @@ fn names_are_unique_legal_and_freed_by_delete() {
     cluster.verb(second, set(Some(""), SpecChanges::default())).unwrap();
     assert!(cluster.state.vm_named("db").is_none());
     cluster.verb(second, set(Some("db"), SpecChanges::default())).unwrap();
-    // A name is free as soon as its VM is deleted, though its agent is still clearing up.
+    // A name is free as soon as its VM is deleted, even while the agent is still cleaning up.
     cluster.verb(second, VmVerb::Kill).unwrap();
     cluster.report(second, VmReport::Ended).unwrap();
     cluster.verb(second, VmVerb::Delete).unwrap();
@@ -91,14 +91,14 @@ fn memory_is_allocated_to_active_vms_up_to_capacity() {
     let refusal = cluster.verb(second, VmVerb::Start).unwrap_err();
     assert_eq!(refusal.code, Code::NoSpace);
     assert!(refusal.message.contains("2049M") && refusal.message.contains("2047M"), "{refusal}");
-    // A restart has its own memory to go to.
+    // A restart reuses the VM's own memory.
     cluster.verb(first, VmVerb::Restart).unwrap();
     cluster.verb(first, VmVerb::Kill).unwrap();
-    assert_eq!(cluster.verb(second, VmVerb::Start).unwrap_err().code, Code::NoSpace, "it is not gone yet");
+    assert_eq!(cluster.verb(second, VmVerb::Start).unwrap_err().code, Code::NoSpace, "the first VM has not ended yet");
     cluster.report(first, VmReport::Ended).unwrap();
     cluster.verb(second, VmVerb::Start).unwrap();
     assert_eq!(cluster.state.allocated(super::cluster::NODE).memory_bytes, big().memory_bytes);
-    // Where nobody is there to refuse, it waits until there is room.
+    // A start without a user to reject, as after a reboot, waits for capacity.
     cluster.report(second, VmReport::Started { pid: 1 }).unwrap();
     cluster
         .verb(second, set(None, SpecChanges { memory_bytes: Some(VM_MEMORY_BYTES * 2), ..Default::default() }))
@@ -206,11 +206,11 @@ fn disk_grows_up_to_the_free_space_of_its_node() {
     cluster.verb(vm, VmVerb::Kill).unwrap();
     cluster.report(vm, VmReport::Ended).unwrap();
     cluster.verb(vm, disk(1 << 30)).unwrap();
-    assert_eq!(cluster.expect_vm(vm).node, None, "it is made where there is room");
+    assert_eq!(cluster.expect_vm(vm).node, None, "the VM is placed again, where the disk fits");
     cluster.verb(vm, VmVerb::Start).unwrap();
     cluster.report(vm, VmReport::Started { pid: 7 }).unwrap();
     cluster.verb(vm, disk(2 << 30)).unwrap();
-    assert_eq!(cluster.expect_vm(vm).effective_spec().disk_bytes, Some(1 << 30), "it grows with its next start");
+    assert_eq!(cluster.expect_vm(vm).effective_spec().disk_bytes, Some(1 << 30), "the disk grows at the next start");
     let refusal = cluster.verb(vm, disk(1 << 30)).unwrap_err();
     assert!(refusal.code == Code::Invalid && refusal.message.contains("only grows"), "{refusal}");
     let refusal = cluster.verb(vm, disk(5 << 30)).unwrap_err();
@@ -226,7 +226,7 @@ fn requesting_the_current_address_keeps_it() {
     let address = |pool: Option<&str>, ip| VmVerb::Address { pool: pool.map(str::to_owned), ip };
     assert_eq!(cluster.verb(vm, address(Some("default"), None)), Ok(Reply::Unchanged));
     assert_eq!(cluster.verb(vm, address(None, None)).unwrap_err().code, Code::Busy);
-    // Named, it is kept also by a twin that is made from its spec.
+    // Naming the address pins it in the spec, so a copy made from the spec keeps it too.
     assert_eq!((cluster.expect_vm(vm).spec.ip, cluster.verb(vm, address(None, ip))), (None, Ok(Reply::Done)));
     assert_eq!((cluster.expect_vm(vm).spec.ip, cluster.expect_vm(vm).ip), (ip, ip));
     assert_eq!(cluster.verb(vm, address(Some("default"), ip)), Ok(Reply::Unchanged));
@@ -258,7 +258,7 @@ fn a_crash_loop_backs_off_and_ends() {
     let mut delays = Vec::new();
     loop {
         cluster.report(vm, VmReport::Started { pid: 1 }).unwrap();
-        // A guest that has come up and crashes then is in a loop all the same.
+        // A guest that comes up before each crash is still in a crash loop.
         cluster.report(vm, VmReport::GuestReady).unwrap();
         assert_eq!(cluster.expect_vm(vm).error, None);
         cluster.report(vm, failed(true)).unwrap();

@@ -1,4 +1,5 @@
-//! Whom Raft counts and who is a member: the state on one side, Raft on the other, one step at a time, and a node that is no member ends.
+//! Reconciliation of the Raft configuration with the cluster membership, one step at a time. A node stops once it is no
+//! longer a member, so it must lose its vote first.
 
 use crate::cluster::{Cluster, node_up, node_verb, user};
 use blixard::engine::state::{
@@ -10,14 +11,13 @@ use blixard::util::clock::HybridTime;
 use proptest::prelude::*;
 use std::collections::BTreeSet;
 
-/// A cluster, and Raft, whose leader does what the state says.
+/// A cluster state and a Raft configuration whose leader follows that state.
 struct Fixture {
     cluster: Cluster,
     raft: RaftMembers,
 }
 
 impl Fixture {
-    /// So many voters.
     fn new(voters: u64) -> Fixture {
         let mut cluster = Cluster::new();
         let reach =
@@ -31,7 +31,7 @@ impl Fixture {
         fixture
     }
 
-    /// An entry of this node.
+    /// Submits a command from this node.
     fn submit_from(&mut self, node: NodeId, by: Principal, command: Command) -> Result<Reply, Refusal> {
         let (boot, n) = self.cluster.state.last_entry_of(node).unwrap();
         let id = EntryId { node, boot: boot.max(1), n: n + 1 };
@@ -39,13 +39,13 @@ impl Fixture {
         self.cluster.apply(Entry { id, at, by, commands: vec![command] }).map(|mut replies| replies.remove(0))
     }
 
-    /// An entry of one that is a member yet.
+    /// Submits a command from a node that is still a member.
     fn submit(&mut self, by: Principal, command: Command) -> Result<Reply, Refusal> {
         let node = self.cluster.state.nodes().last().unwrap().id;
         self.submit_from(node, by, command)
     }
 
-    /// One that has joined, and of which nothing was heard yet.
+    /// Joins a node without bringing it up.
     fn join_without_start(&mut self) -> NodeId {
         let (secret_sha256, expires_ms) = ([1; 32], self.cluster.now_ms + 1_000);
         let invite = Command::InviteNew { secret_sha256, role: NodeRole::Voter, expires_ms };
@@ -65,7 +65,7 @@ impl Fixture {
         self.raft.caught_up.insert(raft);
     }
 
-    /// One step of the leader. False: there is none, or it must wait.
+    /// Performs one step of the leader. Returns false if there is none, or it has to wait.
     fn step(&mut self) -> bool {
         match self.cluster.state.raft_step(&self.raft) {
             None | Some(RaftStep::Retry) => return false,
@@ -87,7 +87,7 @@ impl Fixture {
 
     fn settle(&mut self) {
         let steps = (0..100).take_while(|_| self.step()).count();
-        assert!(steps < 100, "it comes to no rest");
+        assert!(steps < 100, "the configuration does not converge");
     }
 
     fn verb(&mut self, node: u64, verb: NodeVerb) {
@@ -98,7 +98,7 @@ impl Fixture {
         self.cluster.state.node(NodeId(node)).is_some()
     }
 
-    /// Nodes that are no members any more have ended: is Raft left with a majority?
+    /// Whether Raft keeps a majority once the nodes that are no longer members have stopped.
     fn has_majority(&self) -> bool {
         let members =
             self.raft.voters.iter().filter(|raft| self.cluster.state.node_by_raft_id(**raft).is_some()).count();
@@ -111,7 +111,7 @@ fn two_of_three_nodes_are_removed_after_losing_their_votes() {
     let mut fixture = Fixture::new(3);
     fixture.verb(2, NodeVerb::Remove);
     fixture.verb(1, NodeVerb::Remove);
-    assert!(fixture.is_member(1) && fixture.is_member(2), "Raft counts them still");
+    assert!(fixture.is_member(1) && fixture.is_member(2), "they are still Raft voters");
     let last = fixture.submit(user("root"), node_verb(3, NodeVerb::Remove)).unwrap_err();
     assert!(last.code == Code::Busy && last.message.contains("the last voter"), "{last:?}");
     fixture.settle();
@@ -129,10 +129,10 @@ fn leader_stays_until_the_others_are_voters_again() {
         fixture.verb(node, NodeVerb::Promote);
         fixture.raft.caught_up.clear();
     }
-    assert_eq!(fixture.raft.voters, BTreeSet::from([RaftId(1)]), "they have not everything yet");
+    assert_eq!(fixture.raft.voters, BTreeSet::from([RaftId(1)]), "the learners have not caught up");
     fixture.verb(1, NodeVerb::Leave);
     fixture.settle();
-    assert!(fixture.is_member(1), "nobody else votes");
+    assert!(fixture.is_member(1), "it is the only voter");
     fixture.raft.caught_up.extend([RaftId(2), RaftId(3)]);
     fixture.settle();
     assert!(!fixture.is_member(1) && fixture.has_majority());
@@ -143,7 +143,7 @@ fn first_node_stays_until_there_is_another_voter() {
     let mut fixture = Fixture::new(1);
     fixture.join();
     fixture.verb(1, NodeVerb::Remove);
-    assert!(fixture.is_member(1), "the leader has told nothing yet");
+    assert!(fixture.is_member(1), "the leader has not recorded the voters yet");
     fixture.settle();
     assert!(!fixture.is_member(1) && fixture.has_majority());
 }
@@ -163,7 +163,7 @@ fn node_that_never_starts_does_not_stall_cluster_time() {
         }
     }
     fixture.submit_from(NodeId(1), user("root"), node_verb(2, NodeVerb::Remove)).unwrap();
-    assert!(!fixture.is_member(2), "Raft has never counted it");
+    assert!(!fixture.is_member(2), "it never was a Raft voter");
 }
 
 #[test]
@@ -186,7 +186,7 @@ fn one_fast_clock_cannot_advance_time_during_a_voter_change() {
 fn pending_removal_can_be_cancelled() {
     let mut fixture = Fixture::new(3);
     fixture.verb(2, NodeVerb::Remove);
-    assert!(fixture.step(), "its vote is taken");
+    assert!(fixture.step(), "its vote is removed");
     fixture.verb(2, NodeVerb::Undrain);
     fixture.settle();
     assert!(fixture.is_member(2) && fixture.raft.voters.len() == 3);
@@ -233,13 +233,13 @@ fn single_node_logs_no_votes_command() {
     assert!(!alone.cluster.log.iter().any(has_votes));
 }
 
-/// What may come between two steps of the leader.
+/// An event between two steps of the leader.
 #[derive(Debug, Clone)]
 enum Action {
     Verb(usize, NodeVerb),
     Join,
     Step,
-    /// Learners have everything, or have not.
+    /// Sets whether the learners have caught up.
     CaughtUp(bool),
 }
 
@@ -254,7 +254,7 @@ fn any_action() -> impl Strategy<Value = Action> {
 }
 
 proptest! {
-    /// Whatever is asked for between whichever steps: who ends has no vote, and all comes to rest.
+    /// For any interleaving of verbs and steps, no node stops while it has a vote, and the configuration converges.
     #[test]
     fn no_node_is_removed_while_it_votes(actions in proptest::collection::vec(any_action(), 1..60)) {
         let mut fixture = Fixture::new(3);
@@ -271,7 +271,8 @@ proptest! {
                 }
             }
             for raft in &fixture.raft.voters {
-                prop_assert!(fixture.cluster.state.node_by_raft_id(*raft).is_some(), "{raft:?} has gone with its vote");
+                prop_assert!(fixture.cluster.state.node_by_raft_id(*raft).is_some(),
+                    "{raft:?} left while it had a vote");
             }
         }
         fixture.raft.caught_up = fixture.raft.learners.clone();

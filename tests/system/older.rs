@@ -1,6 +1,7 @@
-//! A stand-in for the previous release: a node that supports and announces only the rules before the newest ones. It
-//! takes the arguments of `blixard serve` that the lab gives. With `--snapshots FORMAT` it only asks to join, as a node
-//! whose oldest snapshot format is that one.
+//! A stand-in for the previous release: a node that supports and announces only the previous entry format.
+//!
+//! It takes the `blixard serve` arguments that the lab passes. With `--snapshots FORMAT` it only requests to join, as a
+//! node whose oldest snapshot format is `FORMAT`.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
 use blixard::cluster::bootstrap::{Joiner, join};
@@ -10,7 +11,7 @@ use blixard::serve::{StartOptions, serve};
 
 fn main() {
     let mut arguments = std::env::args().skip(1);
-    assert_eq!(arguments.next().as_deref(), Some("serve"), "it is nothing but a node");
+    assert_eq!(arguments.next().as_deref(), Some("serve"), "only serve is supported");
     let (mut options, mut start) =
         (ConfigFlags::default(), StartOptions { entry_format: ENTRY_FORMAT - 1, ..StartOptions::default() });
     let mut snapshots: Option<u8> = None;
@@ -25,11 +26,11 @@ fn main() {
             "--images" => options.images = value,
             "--join" => start.join = value,
             "--advertise" => start.advertise = value,
-            "--snapshots" => snapshots = value.map(|format| format.parse().expect("a format is a number")),
-            other => panic!("{other} is not known here"),
+            "--snapshots" => snapshots = value.map(|format| format.parse().expect("the format must be a number")),
+            other => panic!("unknown flag {other}"),
         }
     }
-    let config = Config::load(&options, std::env::vars_os()).expect("the configuration is right");
+    let config = Config::load(&options, std::env::vars_os()).expect("a valid configuration");
     let result = match snapshots {
         Some(state_format) => request_join(&config, &start, state_format),
         None => serve(&config, &start).map_err(|error| error.to_string()),
@@ -40,7 +41,7 @@ fn main() {
     }
 }
 
-/// In the newest format of entries: what it knows of snapshots is all that can be wrong with it.
+/// Announces the newest entry format, so that only the snapshot format can cause a rejection.
 fn request_join(config: &Config, start: &StartOptions, state_format: u8) -> Result<(), String> {
     let (token, advertise) = (start.join.as_deref().expect("--join"), start.advertise.as_deref());
     let joiner =

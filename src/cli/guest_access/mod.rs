@@ -58,7 +58,7 @@ async fn vm_directory(client: &Client, vm: &str) -> Result<String, Failure> {
     }
 }
 
-/// The errno of a refusal.
+/// The errno with which the server refused a request.
 fn code_of(error: &ClientError) -> Option<Code> {
     match error {
         ClientError::Refused { errno } | ClientError::Explained { errno, .. } => Code::from_errno(*errno),

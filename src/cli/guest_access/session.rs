@@ -10,8 +10,8 @@ use bytes::Bytes;
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt};
 
-/// The pause before a write that the node refused for lack of room is repeated. The node repeats a refusal of the same
-/// bytes for one second.
+/// The delay before retrying a write that the node refused because its buffer was full. The node replays a refusal of
+/// the same bytes for one second.
 const WRITE_RETRY_DELAY: Duration = Duration::from_millis(1100);
 /// How much of a helper command's standard error is kept for a message, in bytes.
 const MESSAGE_BYTES_MAX: usize = 2048;
@@ -132,8 +132,8 @@ impl Session {
         }
     }
 
-    /// Runs `input` and `output` until `output` is done, then returns its result and the exit status. A command may exit
-    /// without reading all of its input.
+    /// Runs `input` and `output` until `output` is done, then returns its result and the exit status. A command may
+    /// exit without reading all of its input.
     pub(super) async fn run<T>(
         &self,
         input: impl Future<Output = Result<(), Failure>>,

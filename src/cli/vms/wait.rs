@@ -54,7 +54,7 @@ fn label(status: &Status) -> &str {
     Some(status.get("name")).filter(|name| !name.is_empty()).unwrap_or(status.get("id"))
 }
 
-/// Says where the VM stands and what to look at.
+/// Describes the VM's state and names the command to run next.
 fn explain(status: &Status) -> String {
     let vm = label(status);
     let guest_log = format!("see 'blixard exec {vm} -- tail /var/log/cloud-init-output.log'");

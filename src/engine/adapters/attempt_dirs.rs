@@ -1,7 +1,9 @@
-//! Where the attempts of a host are: one folder each, `DATA/jobs/JOB-ATTEMPT-ADAPTER`, 0700. What is in one is its adapter's.
+//! The index of this host's attempt directories, `DATA/jobs/JOB-ATTEMPT-ADAPTER` (mode 0700). Each adapter owns the
+//! contents of its directories.
 //!
-//! The folders are what a later life of the daemon knows. It reads their names once; from then on it asks the file system for nothing that it
-//! has done itself. Invariant: no folder is there that is not known here. A place is noted before its folder is made, and forgotten after it has gone.
+//! The directories are the daemon's only record of attempts across restarts. Their names are read once, at startup, and
+//! then tracked in memory. Invariant: every attempt directory on disk is in the index. An entry is added before its
+//! directory is created, and removed after it is deleted.
 
 use arcstr::ArcStr;
 use std::collections::BTreeSet;
@@ -9,7 +11,7 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-/// One attempt, with the adapter that was to begin it.
+/// Identifies an attempt and the adapter chosen to start it.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct AttemptDir {
     pub(super) job: u64,
@@ -22,7 +24,7 @@ impl AttemptDir {
         format!("{}-{}-{}", self.job, self.attempt, self.adapter)
     }
 
-    /// None: it is the name of something else, as of a machine that waits for a job.
+    /// Parses a directory name. Returns `None` for other directories, such as that of a warm VM.
     fn parse(name: &str) -> Option<AttemptDir> {
         let mut parts = name.splitn(3, '-');
         let (job, attempt) = (parts.next()?.parse().ok()?, parts.next()?.parse().ok()?);
@@ -31,7 +33,7 @@ impl AttemptDir {
     }
 }
 
-/// All of this host: one for each job that runs here or whose result is kept here, and those that are being removed.
+/// All attempt directories on this host: those of running jobs, of retained results, and those being removed.
 #[derive(Debug)]
 pub(super) struct AttemptDirs {
     dir: PathBuf,
@@ -39,8 +41,8 @@ pub(super) struct AttemptDirs {
 }
 
 impl AttemptDirs {
-    /// Those in this folder, which is made if need be. One that has only a job's number for its name is an error: what runs in it would be
-    /// taken for never begun.
+    /// Scans the directory, creating it if necessary. A subdirectory in the old layout, named by a job number alone, is
+    /// an error: its attempt would be treated as never started.
     pub(super) fn open(dir: PathBuf) -> io::Result<AttemptDirs> {
         std::fs::create_dir_all(&dir)?;
         let (mut known, mut adapters) = (BTreeSet::new(), BTreeSet::<ArcStr>::new());
@@ -48,11 +50,12 @@ impl AttemptDirs {
             let Ok(name) = entry?.file_name().into_string() else { continue };
             if name.parse::<u64>().is_ok() {
                 return Err(io::Error::other(format!(
-                    "the folder {name} is that of a job of an older blixard, which this one can't take back: delete the job with that version, or remove the folder if nothing of it runs"
+                    "the directory {name} belongs to a job of an older blixard, which this version cannot adopt; \
+                     delete the job with the older version, or remove the directory if the job is not running"
                 )));
             }
             let Some(mut attempt_dir) = AttemptDir::parse(&name) else { continue };
-            // One copy of each name: there may be a million places.
+            // Intern the adapter names: there may be a million entries.
             attempt_dir.adapter = adapters.take(&attempt_dir.adapter).unwrap_or(attempt_dir.adapter);
             adapters.insert(attempt_dir.adapter.clone());
             known.insert(attempt_dir);
@@ -64,28 +67,28 @@ impl AttemptDirs {
         self.known.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The jobs that have any.
+    /// The jobs that have at least one entry.
     pub(super) fn jobs(&self) -> BTreeSet<u64> {
         self.known().iter().map(|attempt_dir| attempt_dir.job).collect()
     }
 
-    /// Those of one job, by attempt.
+    /// A job's entries, in order of attempt.
     pub(super) fn of_job(&self, job: u64) -> Vec<AttemptDir> {
         let first = AttemptDir { job, attempt: 0, adapter: ArcStr::new() };
         self.known().range(first..).take_while(|attempt_dir| attempt_dir.job == job).cloned().collect()
     }
 
-    /// Its folder, whether that is there or not.
+    /// The attempt's directory, which may not exist.
     pub(super) fn dir(&self, attempt_dir: &AttemptDir) -> PathBuf {
         self.dir.join(attempt_dir.name())
     }
 
-    /// Something may be there from now on.
+    /// Call this before creating the directory.
     pub(super) fn insert(&self, attempt_dir: AttemptDir) {
         self.known().insert(attempt_dir);
     }
 
-    /// Nothing is there any more.
+    /// Call this after deleting the directory.
     pub(super) fn remove(&self, attempt_dir: &AttemptDir) {
         self.known().remove(attempt_dir);
     }
@@ -113,6 +116,6 @@ mod tests {
         );
         std::fs::create_dir(dir.path().join("7")).unwrap();
         let refused = AttemptDirs::open(dir.path().to_owned()).unwrap_err().to_string();
-        assert!(refused.starts_with("the folder 7 is that of a job of an older blixard"), "{refused}");
+        assert!(refused.starts_with("the directory 7 belongs to a job of an older blixard"), "{refused}");
     }
 }

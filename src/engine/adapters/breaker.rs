@@ -1,31 +1,33 @@
-//! A circuit breaker (Nygard, Release It!): what has failed several times in a row is left alone for a while, and then tried out.
+//! A circuit breaker (Nygard, "Release It!"). An adapter that fails repeatedly is disabled for a while and then probed.
 //!
 //! ```text
-//!            FAULTS_MAX faults in a row            its time has come: it is tried out
-//!   closed ─────────────────────────────▶ open ◀──────────────────────────────────────┐
-//!      ▲                                   │                                          │ it failed: twice the pause
-//!      └───────────────────────────────────┴──────────────────────────────────────────┘
-//!                        it worked; but the next fault opens it again, until an attempt has run
+//!            FAULTS_MAX consecutive faults
+//!   closed ─────────────────────────────────▶ open ◀──────────────────────────┐
+//!      ▲                                       │ the backoff ends: probe      │
+//!      └───────────────────────────────────────┴──────────────────────────────┘
+//!                the probe succeeds              it fails: double the backoff
 //! ```
-//! Pure: it is told the time.
+//!
+//! After a successful probe, a single fault reopens the breaker, until an attempt has run. The breaker is pure: the
+//! caller passes the time.
 
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// So many faults in a row open it: one may be bad luck.
+/// The number of consecutive faults that open the breaker. A single one may be chance.
 pub const FAULTS_MAX: u32 = 3;
-/// The first pause. It doubles each time that it was in vain.
+/// The first backoff. It doubles each time the breaker reopens.
 pub const BACKOFF_INITIAL: Duration = Duration::from_secs(10);
-/// The longest pause: what somebody has repaired is found so soon.
+/// The longest backoff, which bounds the time to notice a repair.
 pub const BACKOFF_MAX: Duration = Duration::from_secs(600);
 
-/// One adapter's.
+/// The circuit breaker of one adapter.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Breaker {
-    /// In a row.
+    /// Consecutive faults.
     faults: u32,
-    /// How often it was opened since an attempt has run.
+    /// How often it has opened since an attempt last ran.
     openings: u32,
     open: Option<OpenState>,
 }
@@ -37,25 +39,25 @@ struct OpenState {
 }
 
 impl Breaker {
-    /// Why nothing is let through; None: it is closed.
+    /// The reason that the breaker is open; `None` if it is closed.
     pub(super) fn open(&self) -> Option<Arc<str>> {
         self.open.as_ref().map(|open| open.reason.clone())
     }
 
-    /// When it is to be tried out.
+    /// The time of the next probe.
     pub(super) fn next_probe(&self) -> Option<Instant> {
         self.open.as_ref().map(|open| open.until)
     }
 
-    /// An attempt has run.
+    /// Records that an attempt ran.
     pub(super) fn record_success(&mut self) {
-        // One that was let through before it opened says nothing of now.
+        // An attempt admitted before the breaker opened is no evidence of recovery.
         if self.open.is_none() {
             *self = Breaker::default();
         }
     }
 
-    /// An attempt could not be begun, by no fault of its own.
+    /// Records that an attempt failed to start because of the host.
     pub(super) fn record_fault(&mut self, reason: &str, now: Instant) {
         self.faults = self.faults.saturating_add(1);
         if self.open.is_none() && self.faults >= FAULTS_MAX {
@@ -63,7 +65,7 @@ impl Breaker {
         }
     }
 
-    /// It was tried out.
+    /// Records the result of a probe.
     pub(super) fn record_probe(&mut self, outcome: Result<(), String>, now: Instant) {
         match outcome {
             Ok(()) => self.open = None,
@@ -92,7 +94,7 @@ mod tests {
     }
 
     proptest! {
-        /// Against the sentences of the drawing.
+        /// Checks the transitions of the diagram in the module documentation.
         #[test]
         fn consecutive_faults_open_the_breaker_with_growing_backoff(
             steps in proptest::collection::vec(
@@ -126,7 +128,7 @@ mod tests {
                     prop_assert_eq!(breaker.next_probe(), Some(now + pause));
                     pause = (pause * 2).min(BACKOFF_MAX);
                 } else if !matches!(step, Step::Tried(true)) {
-                    prop_assert_eq!(breaker.next_probe(), was_open, "it stays as it was");
+                    prop_assert_eq!(breaker.next_probe(), was_open, "the next probe is unchanged");
                 }
                 prop_assert_eq!(breaker.open().is_some(), breaker.next_probe().is_some());
             }

@@ -1,8 +1,9 @@
-//! What carries a job out: an adapter starts one attempt of it, takes a running one back, and keeps its output and its end.
+//! Job adapters. An adapter starts an attempt of a job, adopts a running one, and stores its output and exit status.
 //!
-//! One implementation a folder: `process/` is a command on this host, contained, `vm/` one in a machine of its own; `registry.rs` has those of a
-//! host. Knows nothing of the state machine: it is handed an [`AttemptSpec`] and gives an [`Attempt`]. An attempt outlives the daemon that started it;
-//! what it leaves lies in its run folder.
+//! The `process` adapter runs a sandboxed command on this host, and the `vm` adapter runs it in a VM. The
+//! [`AdapterRegistry`] holds a host's adapters. Adapters do not depend on the state machine: they take an
+//! [`AttemptSpec`] and return an [`Attempt`]. An attempt outlives the daemon that started it, and its results are
+//! stored in its run directory.
 
 mod attempt_dirs;
 pub mod breaker;
@@ -24,63 +25,64 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, LazyLock};
 use tokio_util::sync::CancellationToken;
 
-/// In a run folder: what the job has left in its work folder. It is there after the job's end, unless that was nothing.
+/// The entry in a run directory that holds the files from the job's working directory. It exists after the job ends,
+/// unless the job left no files.
 pub const SAVED_FILES: &str = "files";
 
-/// What a machine boots from: an image, as this host has it.
+/// The local files of the image that a VM boots.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JobBootImage {
-    /// The kernel's file.
     pub kernel: PathBuf,
-    /// The initrd's.
     pub initrd: PathBuf,
-    /// Words for the kernel.
+    /// The kernel command line.
     pub cmdline: String,
 }
 
-/// What is to be run: one attempt of one job. Valid for this attempt alone.
+/// The specification of one attempt of one job.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AttemptSpec {
     /// The job's number.
     pub job: u64,
-    /// Which attempt this is; a later one never has an earlier one's folder.
+    /// The attempt's number. Attempts never share a run directory.
     pub attempt: u64,
-    /// The index in an array of jobs.
+    /// The job's index in its array.
     pub index: Option<u32>,
-    /// The time of its schedule for which it was made, in milliseconds since the Unix epoch.
+    /// For a recurring job, the scheduled time of this run, in milliseconds since the Unix epoch.
     #[serde(rename = "run_for_ms")]
     pub scheduled_ms: Option<u64>,
-    /// The program, absolute or to be found in the PATH of the place where it runs, and its arguments. A `cmd=` is `/bin/sh -c CMD`.
+    /// The program and its arguments. The program is an absolute path or is looked up in the job's PATH. `cmd=` becomes
+    /// `/bin/sh -c CMD`.
     pub argv: Vec<String>,
-    /// Variables of the job beside those that every job has ([`AttemptSpec::variables`]); names without `=` and NUL.
+    /// Environment variables in addition to the standard ones ([`AttemptSpec::variables`]). Names contain no `=` or
+    /// NUL.
     pub env: Vec<(String, String)>,
-    /// CPUs' worth of time that all of it may have, at least 1.
+    /// The CPU limit for all of the job's processes, at least 1.
     pub cpus: u32,
-    /// Memory that all of it may have, in bytes.
+    /// The memory limit for all of the job's processes.
     pub memory_bytes: u64,
-    /// What it may keep in its work folder, in bytes.
+    /// The size limit of the working directory.
     pub disk_bytes: u64,
-    /// May it reach the network?
+    /// Whether the job has network access.
     pub network: bool,
-    /// So long may it run, on a clock that goes on while the host sleeps and while the daemon is away.
+    /// The run time limit, on a clock that keeps counting while the host is suspended or the daemon is down.
     pub timeout_ms: Option<u64>,
-    /// So long it has between SIGTERM and SIGKILL when its time is over.
+    /// The time between SIGTERM and SIGKILL after a timeout.
     pub grace_ms: u64,
-    /// So much is kept of its standard output, and as much of its standard error, in bytes.
+    /// The limit on stored output, for stdout and stderr each.
     pub output_bytes_max: u64,
-    /// Is there anything to read for it? Else its input is at its end from the start.
+    /// Whether the job has input. If not, its stdin is at EOF from the start.
     pub input: bool,
-    /// What it runs in, if that is a machine.
+    /// The image to boot, if the job gets its own VM.
     pub boot: Option<JobBootImage>,
-    /// The run folder of the machine in which it runs beside others, if it does.
+    /// The run directory of the VM, if the job runs in one that it shares with other jobs.
     #[serde(rename = "visits")]
     pub shared_vm_dir: Option<PathBuf>,
-    /// A folder of this attempt alone, 0700, that exists if its adapter [`Adapter::survives_restart`] the daemon.
+    /// The attempt's private directory, mode 0700. It exists only if [`Adapter::survives_restart`] is true.
     pub run_dir: PathBuf,
 }
 
 impl AttemptSpec {
-    /// All variables of the job: what every job is told of itself, then its own.
+    /// The job's environment: the standard `BLIXARD_*` variables, then its own.
     pub fn variables(&self) -> Vec<(String, String)> {
         let own = [("BLIXARD_JOB", self.job), ("BLIXARD_ATTEMPT", self.attempt)];
         let mut all: Vec<_> = own.map(|(name, number)| (name.to_owned(), number.to_string())).into();
@@ -91,92 +93,90 @@ impl AttemptSpec {
     }
 }
 
-/// What can go wrong; each message is a sentence that a user can act on.
+/// An adapter failure. Each message is meant for the user.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum AdapterError {
-    /// It can't work on this host until somebody changes something: another adapter may.
+    /// The adapter cannot work on this host until an operator intervenes. Another adapter may work.
     #[error("{0}")]
     Unavailable(String),
-    /// This order can't be carried out, here or elsewhere, now or later.
+    /// A permanent failure: this spec cannot run on any host.
     #[error("{0}")]
     Refused(String),
-    /// It did not work, and may the next time.
+    /// A transient failure; a retry may succeed.
     #[error("{0}")]
     Failed(String),
-    /// Nobody can tell whether it was begun: nothing else may begin it in its place.
-    #[error("{0}; it may have begun")]
+    /// It is unknown whether the attempt started, so no other adapter may start it instead.
+    #[error("{0}; it may have started")]
     Indeterminate(String),
-    /// The attempt has ended: [`Attempt::ended`] says how.
+    /// The attempt has ended; [`Attempt::ended`] returns its exit status.
     #[error("the job has ended")]
     Ended,
-    /// The job reads no more: it has closed its input, or its end was told before. It has taken so many bytes.
-    #[error("the job's input is closed: it has taken {0} bytes")]
+    /// The job closed its input, or the input was already ended. Holds the number of bytes accepted.
+    #[error("the job's input is closed after {0} bytes")]
     InputClosed(u64),
-    /// What is fed does not follow what was taken, which is this many bytes.
-    #[error("the job has taken {0} bytes of its input, and what is fed begins after that")]
+    /// The offset is beyond the input accepted so far. Holds the number of bytes accepted.
+    #[error("gap in the job's input: only {0} bytes were received before this write")]
     InputGap(u64),
 }
 
-/// How an attempt has ended.
+/// How an attempt ended.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum AttemptOutcome {
-    /// Its first process has ended with this code.
+    /// Its main process exited with this code.
     Code(u8),
-    /// This signal has ended its first process.
+    /// Its main process was killed by this signal.
     Signal(u8),
-    /// Its time was over, and it was ended.
+    /// It was stopped at its time limit.
     TimedOut,
-    /// It was cancelled, and ended.
+    /// It was stopped by a cancellation.
     Cancelled,
-    /// There was never a process of it: the sentence says why. As when there is no such program.
+    /// It never started, for the given reason, such as a missing program.
     NotStarted(String),
-    /// There was never a process of it, by no fault of its own: the sentence says what is wrong with its host. As when its machine does not boot.
+    /// It never started because of the given fault of the host, such as a VM that does not boot.
     HostFault(String),
-    /// Nobody knows how it has ended, as after a fall of the host; nothing of it runs any more. The sentence says what is known.
+    /// Its outcome is unknown, as after a host crash, and none of its processes remain. The message has any known
+    /// details.
     Lost(String),
 }
 
-/// The end of an attempt, and what it has used.
+/// The outcome and resource usage of an attempt.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AttemptExit {
-    /// How it ended.
     #[serde(rename = "how")]
     pub outcome: AttemptOutcome,
-    /// The kernel has killed processes of it because its memory was used up.
+    /// The OOM killer killed at least one of its processes.
     pub out_of_memory: bool,
-    /// Time on CPUs of all of it.
+    /// The CPU time of all its processes.
     pub cpu_ms: u64,
-    /// The most memory that all of it had at once, in bytes; None: not known.
+    /// The peak memory of all its processes together; `None` if unknown.
     pub memory_peak_bytes: Option<u64>,
-    /// When its first process was started, in milliseconds since 1970 by this host's wall clock.
+    /// When its main process started, in milliseconds since the Unix epoch on this host's wall clock.
     pub started_ms: u64,
-    /// When it was seen to have ended, by the same clock.
+    /// When its end was observed, on the same clock.
     pub ended_ms: u64,
-    /// What it has written to its standard output, in bytes, kept or not.
+    /// Bytes written to stdout, including any that were discarded.
     pub out_bytes: u64,
-    /// The same of its standard error.
+    /// The same for stderr.
     pub err_bytes: u64,
-    /// Not all of its standard output is kept; a line at the end of it says so.
+    /// The stored stdout is truncated, and ends with a notice of that.
     #[serde(rename = "out_cut")]
     pub out_truncated: bool,
-    /// The same of its standard error.
+    /// The same for stderr.
     #[serde(rename = "err_cut")]
     pub err_truncated: bool,
-    /// What of its work folder could not be kept: sentences, at most a few.
+    /// A few messages about files of the working directory that could not be saved.
     pub files_lost: Vec<String>,
 }
 
-/// One of a job's two outputs.
+/// A job's stdout or stderr.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum OutputStream {
-    /// Standard output.
     Out,
-    /// Standard error.
     Err,
 }
 
 impl OutputStream {
-    /// `out` or `err`: its file's name.
+    /// The name of its file: `out` or `err`.
     pub fn name(self) -> &'static str {
         match self {
             OutputStream::Out => "out",
@@ -185,97 +185,89 @@ impl OutputStream {
     }
 }
 
-/// A number of this life of the daemon, which no other one has: a pid comes again, in a container at each start.
+/// A random ID for this run of the daemon. A PID would not do: PIDs repeat, in a container at every start.
 fn daemon_run_id() -> u32 {
     static LIFE: LazyLock<u32> = LazyLock::new(|| {
-        // Its keys are random.
+        // `RandomState` has random keys.
         let random = RandomState::new().build_hasher().finish();
         u32::try_from(random >> 32).unwrap_or_default()
     });
     *LIFE
 }
 
-/// Starts attempts and takes running ones back.
+/// Starts attempts and adopts running ones.
 #[async_trait]
 pub trait Adapter: Send + Sync + 'static {
-    /// `process`.
+    /// The adapter's name, such as `process`.
     fn name(&self) -> &'static str;
 
-    /// Is what it has begun still there for a later life of the daemon? That finds an attempt by its folder. Else no folder is made, and its path is
-    /// only the attempt's name.
+    /// True if attempts survive a restart of the daemon, which then finds them by their run directories. If false, no
+    /// directory is created, and its path only identifies the attempt.
     fn survives_restart(&self) -> bool {
         true
     }
 
-    /// Can it work here? Bounded in time; may be called again.
-    ///
-    /// # Errors
-    /// It can't: what is missing.
+    /// Checks that the adapter can work on this host; the error names the missing prerequisite. Takes bounded time and
+    /// may be repeated.
     async fn probe(&self) -> Result<(), AdapterError>;
 
-    /// Starts it, and returns when its first process is there. Bounded in time. A folder in which something was started before is refused.
+    /// Starts an attempt and returns once its main process exists. Takes bounded time. Refuses a run directory that was
+    /// used before.
     ///
     /// # Errors
-    /// It was not started, and nothing runs; or that is not known. What has been made is gone with [`Adapter::remove`].
+    /// Nothing is running, unless the error is [`AdapterError::Indeterminate`]. [`Adapter::remove`] cleans up any
+    /// leftovers.
     async fn start(&self, spec: &AttemptSpec) -> Result<Arc<dyn Attempt>, AdapterError>;
 
-    /// The attempt of this folder, which a former life of the daemon may have started: whether it still runs or has ended meanwhile.
-    /// None: nothing was ever started in it. Any number may adopt at once, and again.
-    ///
-    /// # Errors
-    /// It can't be found out.
+    /// Adopts the attempt in this run directory, running or ended, which a previous run of the daemon may have started.
+    /// Returns `None` if none was ever started there. May be called concurrently and repeatedly.
     async fn adopt(&self, run_dir: &Path) -> Result<Option<Arc<dyn Attempt>>, AdapterError>;
 
-    /// Ends what runs of it, and removes what is left of it outside of its folder, and the folder. Idempotent.
-    ///
-    /// # Errors
-    /// Something is still there.
+    /// Kills the attempt and removes its run directory and all its other resources. Idempotent. Fails if anything
+    /// remains.
     async fn remove(&self, run_dir: &Path) -> Result<(), AdapterError>;
 
-    /// What it does beside its attempts, until `stop`; after that nothing of it is left.
+    /// Runs the adapter's background work until `stop`, and cleans that work up before returning.
     async fn run_background(&self, stop: CancellationToken) {
         stop.cancelled().await;
     }
 
-    /// What the attempt of this folder prints, while it runs and after.
-    ///
-    /// # Errors
-    /// It can't be opened.
+    /// Opens an attempt's output, while it runs or afterwards.
     async fn output(&self, run_dir: &Path, stream: OutputStream) -> Result<Box<dyn JobOutput>, AdapterError>;
 }
 
-/// One attempt that was started. Dropping it does not end it.
+/// A started attempt. Dropping the handle does not stop it.
 #[async_trait]
 pub trait Attempt: Send + Sync + 'static {
-    /// Its first process, as this host counts them; None: it is not known, or there is none any more.
+    /// The host PID of its main process; `None` if it is unknown or has exited.
     fn pid(&self) -> Option<u32>;
 
-    /// Gives the job what follows the first `offset` bytes of its input, and waits until the job's pipe has all of it. Gives how many
-    /// bytes the job has taken since its start. What it had before is passed over, so that bytes which are fed twice are read once. Not
-    /// bounded in time: a job that does not read keeps it waiting until the job ends.
+    /// Writes input starting at `offset`, and waits until the job's pipe has accepted all of it. Returns the total
+    /// number of bytes accepted. Bytes accepted earlier are skipped, so a retry does not duplicate input. If the job
+    /// does not read, this blocks until the job ends.
     ///
-    /// A call that is dropped may have been taken in part: [`Attempt::input_accepted`] tells.
+    /// A dropped call may have been partly accepted; see [`Attempt::input_accepted`].
     async fn feed(&self, offset: u64, bytes: &[u8]) -> Result<u64, AdapterError>;
 
-    /// How many bytes of its input the job's pipe has taken since its start, over all lives of the daemon.
+    /// The total number of input bytes that the job's pipe has accepted, across restarts of the daemon.
     async fn input_accepted(&self) -> Result<u64, AdapterError>;
 
-    /// What was fed was all (idempotent). A call that feeds and waits is finished first. A job that has ended is no error.
+    /// Closes the job's input, after any pending `feed` has finished. Idempotent, and succeeds if the job has ended.
     async fn end_input(&self) -> Result<(), AdapterError>;
 
-    /// Asks all of it to end (SIGTERM), and ends it after this time (SIGKILL); returns when it was asked. Again with a shorter time, it is
-    /// shortened. One that has ended is no error.
+    /// Sends SIGTERM to all its processes, and SIGKILL after `grace_ms`. Returns without waiting for the exit. A later
+    /// call can shorten the grace period. Succeeds if the job has ended.
     async fn cancel(&self, grace_ms: u64) -> Result<(), AdapterError>;
 
-    /// Resolves when nothing of it runs any more, with how it went. May be awaited by several, and again.
+    /// Waits until all its processes have exited. May be called concurrently and repeatedly.
     async fn ended(&self) -> Result<AttemptExit, AdapterError>;
 }
 
-/// What a job prints, by offset.
+/// A job's output, read by offset.
 #[async_trait]
 pub trait JobOutput: Send + 'static {
-    /// At most `count` bytes from `offset` on; waits until there is one. Nothing: the output is complete, and has no more.
+    /// Reads up to `count` bytes at `offset`, waiting for at least one. An empty result is the end of the output.
     async fn read(&mut self, offset: u64, count: usize) -> Result<Bytes, AdapterError>;
-    /// The same without waiting for the job. Nothing: there is no more by now.
+    /// Like `read`, without waiting. An empty result means that no more output is available yet.
     async fn read_now(&mut self, offset: u64, count: usize) -> Result<Bytes, AdapterError>;
 }

@@ -1,10 +1,9 @@
-//! The adapters of one host, by name: which of them begins an attempt, and with which one an attempt is.
+//! The registry of a host's adapters. It chooses the adapter that starts an attempt and routes later calls to it.
 //!
-//! An attempt's folder has its adapter's name in its own (`places.rs`). So whoever looks at the attempt later, in whatever life of the daemon, asks
-//! the same adapter.
+//! An attempt's directory name includes its adapter's name, so the same adapter is used after a restart of the daemon.
 //!
-//! An adapter that fails several times in a row is left alone for a while (`breaker.rs`): the next one begins what it would have, and who asks
-//! what this host has to offer is not told of it.
+//! Each adapter has a circuit breaker. While that is open, the next adapter starts the attempts, and the host does not
+//! offer the disabled one.
 
 use super::attempt_dirs::{AttemptDir, AttemptDirs};
 use super::breaker::Breaker;
@@ -20,20 +19,21 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 
-/// An adapter, and whether it is left alone now.
+/// An adapter with its circuit breaker.
 struct AdapterEntry {
     adapter: Arc<dyn Adapter>,
-    /// Its name, for all of its places.
+    /// The adapter's name, shared by all its index entries.
     name: ArcStr,
     breaker: Mutex<Breaker>,
-    /// Machines that have come up here. Of any other one that does not, it may be its own fault.
+    /// The VM configurations that have booted on this host. If any other fails to boot, the configuration may be at
+    /// fault.
     known_good: Mutex<HashSet<BootConfig>>,
 }
 
-/// What a machine boots, with how much memory in bytes, and how many CPUs.
+/// A VM configuration: image, memory in bytes, and number of CPUs.
 pub type BootConfig = (String, u64, u32);
 
-/// So many are remembered.
+/// The number of known good configurations that are remembered.
 const KNOWN_GOOD_MAX: usize = 1024;
 
 impl AdapterEntry {
@@ -42,28 +42,26 @@ impl AdapterEntry {
     }
 }
 
-/// An attempt that runs, or has ended, and its adapter's name.
+/// A running or ended attempt, with its adapter's name.
 pub struct StartedAttempt {
-    /// The attempt.
     pub attempt: Arc<dyn Attempt>,
-    /// The adapter's name.
     pub adapter: String,
 }
 
-/// What can be used on this host now, and what not.
+/// The current availability of this host's adapters.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct AdapterAvailability {
-    /// The names of those that can be.
+    /// The names of the usable adapters.
     pub adapters: Vec<String>,
-    /// The names of those that are left alone, and why.
+    /// The names of the adapters whose breaker is open, each with the reason.
     pub broken: Vec<(String, String)>,
 }
 
-/// What jobs can be run with on this host.
+/// The job adapters of this host.
 pub struct AdapterRegistry {
     entries: Vec<AdapterEntry>,
     attempt_dirs: AttemptDirs,
-    /// Why there are no others, in sentences.
+    /// Messages that explain why other adapters are unavailable.
     missing: Vec<String>,
     availability: watch::Sender<AdapterAvailability>,
 }
@@ -73,11 +71,8 @@ fn dir_error(dir: &Path, error: impl std::fmt::Display) -> AdapterError {
 }
 
 impl AdapterRegistry {
-    /// Finds the attempts in `dir`, which is made if need be, and tries the adapters out, all at a time. `missing`: why there are no others, in
-    /// sentences.
-    ///
-    /// # Errors
-    /// The folder can't be made or read.
+    /// Scans `dir` for attempts, creating it if necessary, and probes all adapters concurrently. `missing` explains why
+    /// other adapters are unavailable.
     pub async fn open(
         dir: &Path,
         adapters: Vec<Arc<dyn Adapter>>,
@@ -96,12 +91,12 @@ impl AdapterRegistry {
         Ok(registry)
     }
 
-    /// The jobs of which there is something here.
+    /// The jobs that have an attempt on this host.
     pub fn jobs(&self) -> BTreeSet<u64> {
         self.attempt_dirs.jobs()
     }
 
-    /// The attempts of a job of which there is something here, in their order.
+    /// A job's attempts on this host, in order.
     pub fn attempts(&self, job: u64) -> Vec<u64> {
         let mut attempts: Vec<u64> =
             self.attempt_dirs.of_job(job).iter().map(|attempt_dir| attempt_dir.attempt).collect();
@@ -109,12 +104,12 @@ impl AdapterRegistry {
         attempts
     }
 
-    /// One at most, unless a host that fell has brought back the folder of an adapter that could not begin it.
+    /// Normally at most one. A host crash can bring back the directory of an adapter that failed to start the attempt.
     fn dirs_of(&self, job: u64, attempt: u64) -> impl Iterator<Item = AttemptDir> + use<> {
         self.attempt_dirs.of_job(job).into_iter().filter(move |attempt_dir| attempt_dir.attempt == attempt)
     }
 
-    /// What is done beside the attempts, until `stop`; after that nothing of it is left.
+    /// Runs the adapters' background work and the retry probes until `stop`, and cleans that work up before returning.
     pub async fn run_background(&self, stop: &CancellationToken) {
         let adapters = join_all(self.entries.iter().map(|entry| entry.adapter.run_background(stop.clone())));
         tokio::join!(adapters, stop.run_until_cancelled(self.reprobe_loop()));
@@ -123,13 +118,13 @@ impl AdapterRegistry {
     async fn probe_adapter(&self, entry: &AdapterEntry) {
         let outcome = entry.adapter.probe().await.map_err(|error| error.to_string());
         if let Err(why) = &outcome {
-            tracing::warn!(adapter = entry.adapter.name(), why, "no jobs can be run with it for now");
+            tracing::warn!(adapter = entry.adapter.name(), why, "adapter probe failed; it is disabled for now");
         }
         entry.breaker().record_probe(outcome, Instant::now());
         self.publish_availability();
     }
 
-    /// Tries out what was left alone, each when its time has come. Never ends.
+    /// Probes each disabled adapter when its backoff ends. Never returns.
     async fn reprobe_loop(&self) {
         let mut offers = self.availability.subscribe();
         loop {
@@ -152,7 +147,7 @@ impl AdapterRegistry {
         }
     }
 
-    /// What can be used now, as it changes.
+    /// Subscribes to the availability of the adapters.
     pub fn watch_availability(&self) -> watch::Receiver<AdapterAvailability> {
         self.availability.subscribe()
     }
@@ -172,7 +167,7 @@ impl AdapterRegistry {
         });
     }
 
-    /// Why there are no others, in sentences.
+    /// Messages that explain why other adapters are unavailable.
     pub fn missing(&self) -> &[String] {
         &self.missing
     }
@@ -188,14 +183,15 @@ impl AdapterRegistry {
         let entry = self.find(name)?;
         let open = entry.breaker().open();
         open.map_or(Ok(entry), |why| {
-            Err(AdapterError::Unavailable(format!("the adapter {name} has failed several times and rests: {why}")))
+            Err(AdapterError::Unavailable(format!("the adapter {name} is disabled after repeated failures: {why}")))
         })
     }
 
-    /// Starts an attempt with the first of these that can, as [`Adapter::start`]. The order's `run_dir` is chosen here.
+    /// Starts an attempt with the first of these adapters that succeeds; see [`Adapter::start`]. This sets the spec's
+    /// `run_dir`.
     ///
     /// # Errors
-    /// The order's fault, or that of the last one that was tried. What [`AdapterRegistry::remove`] removes may be left.
+    /// The spec is refused, or the last adapter tried has failed. [`AdapterRegistry::remove`] cleans up any leftovers.
     pub async fn start(&self, candidates: &[&str], mut spec: AttemptSpec) -> Result<StartedAttempt, AdapterError> {
         let mut fault = None;
         for name in candidates {
@@ -218,27 +214,28 @@ impl AdapterRegistry {
                 Err(AdapterError::Refused(why)) => return Err(AdapterError::Refused(why)),
                 Err(error) => error,
             };
-            // A VM that is visited may just have gone, which says nothing of the host.
+            // A shared VM may simply have stopped, which is not a fault of the host.
             if spec.shared_vm_dir.is_none() {
                 entry.breaker().record_fault(&error.to_string(), Instant::now());
                 self.publish_availability();
             }
-            // What is there of it stays until that is told: without it nobody would know that it may have begun.
+            // Keep its directory until this is reported: that is the only record that it may have started.
             if matches!(error, AdapterError::Indeterminate(_)) {
                 return Err(error);
             }
-            // Only when nothing is left of it may another one begin it.
+            // Another adapter may start it only after this one has cleaned up.
             if let Err(cleanup_error) = entry.adapter.remove(&spec.run_dir).await {
-                return Err(AdapterError::Failed(format!("{error}; and then: {cleanup_error}")));
+                return Err(AdapterError::Failed(format!("{error}; cleanup also failed: {cleanup_error}")));
             }
             self.attempt_dirs.remove(&attempt_dir);
             fault = Some(error);
         }
-        Err(fault.unwrap_or_else(|| AdapterError::Unavailable("this host has no adapter for it".to_owned())))
+        Err(fault.unwrap_or_else(|| AdapterError::Unavailable("this host has no adapter for the job".to_owned())))
     }
 
-    /// An attempt with this adapter has ended like this. Only now it is known whether it has worked: a machine may be started, and never boot. That is the
-    /// host's fault if such a machine has come up here before; nobody's image is to keep others from theirs.
+    /// Reports an attempt's outcome to the adapter's breaker. Success is known only now, because a started VM may never
+    /// boot. A failed boot counts against the host only if that configuration has booted here before, so that one
+    /// user's broken image cannot disable the adapter.
     pub fn record_outcome(&self, adapter: &str, outcome: &AttemptOutcome, boot_config: Option<BootConfig>) {
         let Ok(entry) = self.find(adapter) else { return };
         let mut known_good = entry.known_good.lock().unwrap_or_else(PoisonError::into_inner);
@@ -256,15 +253,12 @@ impl AdapterRegistry {
                 }
                 known_good.extend(boot_config);
             }
-            // It may never have come so far.
+            // These do not show whether the attempt got as far as running.
             AttemptOutcome::TimedOut | AttemptOutcome::Cancelled | AttemptOutcome::Lost(_) => {}
         }
     }
 
-    /// An attempt of a job, as [`Adapter::adopt`].
-    ///
-    /// # Errors
-    /// Its adapter's, or that this host has it no more.
+    /// Adopts an attempt; see [`Adapter::adopt`]. Fails if this host no longer has its adapter.
     pub async fn adopt(&self, job: u64, attempt: u64) -> Result<Option<StartedAttempt>, AdapterError> {
         for attempt_dir in self.dirs_of(job, attempt) {
             if let Some(attempt) =
@@ -276,11 +270,8 @@ impl AdapterRegistry {
         Ok(None)
     }
 
-    /// Ends what runs of an attempt, and removes all of it, as [`Adapter::remove`]. What is of an adapter that this host has no more stays, until it
-    /// has it again.
-    ///
-    /// # Errors
-    /// Something is still there.
+    /// Kills and removes an attempt; see [`Adapter::remove`]. If this host no longer has its adapter, the attempt stays
+    /// until the adapter is back.
     pub async fn remove(&self, job: u64, attempt: u64) -> Result<(), AdapterError> {
         for attempt_dir in self.dirs_of(job, attempt) {
             match self.find(&attempt_dir.adapter) {
@@ -288,21 +279,19 @@ impl AdapterRegistry {
                     entry.adapter.remove(&self.attempt_dirs.dir(&attempt_dir)).await?;
                     self.attempt_dirs.remove(&attempt_dir);
                 }
-                Err(why) => tracing::warn!(job, attempt, %why, "an attempt can't be removed"),
+                Err(why) => tracing::warn!(job, attempt, %why, "cannot remove an attempt"),
             }
         }
         Ok(())
     }
 
-    /// The run folder of an attempt; None: there is nothing of it.
+    /// The run directory of an attempt; `None` if the attempt is not on this host.
     pub fn run_dir(&self, job: u64, attempt: u64) -> Option<PathBuf> {
         self.dirs_of(job, attempt).next().map(|attempt_dir| self.attempt_dirs.dir(&attempt_dir))
     }
 
-    /// What an attempt prints, as [`Adapter::output`]; None: there is nothing of it.
-    ///
-    /// # Errors
-    /// Its adapter's, or that this host has it no more.
+    /// Opens an attempt's output; `None` if the attempt is not on this host. Fails if this host no longer has its
+    /// adapter.
     pub async fn output(
         &self,
         job: u64,
@@ -323,7 +312,7 @@ mod tests {
     use async_trait::async_trait;
     use std::sync::Mutex;
 
-    /// A simulated one with a name of its own, whose starts end like this.
+    /// A simulated adapter with its own name and a configurable result of `start`.
     struct FakeAdapter {
         name: &'static str,
         inner: SimulatedAdapter,
@@ -355,7 +344,7 @@ mod tests {
 
         async fn start(&self, spec: &AttemptSpec) -> Result<Arc<dyn Attempt>, AdapterError> {
             assert!(spec.run_dir.is_dir());
-            // What it leaves when it fails is there to be removed.
+            // Leave a file, so that a failed start needs cleanup.
             std::fs::write(spec.run_dir.join("plan"), self.name).unwrap();
             let starts = self.start_result.lock().unwrap().clone();
             starts.map(|()| self.inner.start(spec))?.await
@@ -422,7 +411,10 @@ mod tests {
             let spec = AttemptSpec { shared_vm_dir: Some(dir.path().to_owned()), ..test_spec(attempt) };
             let started = registry.start(&["pool", "vm"], spec).await;
             assert!(matches!(started, Err(AdapterError::Indeterminate(_))));
-            assert!(registry.run_dir(7, attempt).unwrap().is_dir(), "what may have begun is still to be seen");
+            assert!(
+                registry.run_dir(7, attempt).unwrap().is_dir(),
+                "an attempt that may have started keeps its directory"
+            );
         }
         assert_eq!(vm.inner.starts_of(7), 0);
         assert_eq!(registry.watch_availability().borrow().adapters, ["pool", "vm"]);
@@ -435,7 +427,7 @@ mod tests {
             let (pool, vm) = (FakeAdapter::new("pool", Err(first)), FakeAdapter::new("vm", Ok(())));
             let registry = open(dir.path(), &[&pool, &vm]).await;
             registry.start(&["pool", "vm"], test_spec(1)).await.unwrap();
-            assert_eq!(names_in(dir.path()), ["7-1-vm"], "nothing is left of the first");
+            assert_eq!(names_in(dir.path()), ["7-1-vm"], "the first adapter's directory is removed");
             assert_eq!(read_stdout(&registry).await.as_deref(), Some("here\n"));
             *pool.start_result.lock().unwrap() = Ok(());
             let later = open(dir.path(), &[&pool, &vm]).await;
@@ -478,7 +470,9 @@ mod tests {
         open(dir.path(), &[&vm]).await.start(&["vm"], test_spec(1)).await.unwrap();
         let missing = vec!["/dev/kvm is not there".to_owned()];
         let without = AdapterRegistry::open(dir.path(), Vec::new(), missing).await.unwrap();
-        let Err(AdapterError::Unavailable(why)) = without.adopt(7, 1).await else { panic!("it is found") };
+        let Err(AdapterError::Unavailable(why)) = without.adopt(7, 1).await else {
+            panic!("adopt did not report the missing adapter")
+        };
         assert_eq!(why, "this host has no adapter vm; /dev/kvm is not there");
         assert!(without.start(&["vm"], test_spec(1)).await.is_err());
         without.remove(7, 1).await.unwrap();
@@ -526,10 +520,10 @@ mod tests {
         }
         let started = Instant::now();
         let Err(AdapterError::Unavailable(why)) = registry.start(&["vm"], test_spec(1)).await else {
-            panic!("it is let through");
+            panic!("the open breaker admitted an attempt");
         };
-        assert!(why.contains("rests: no KVM") && names_in(dir.path()).is_empty(), "{why}");
-        // Tried out in vain after 10 and 20 s more; then it works.
+        assert!(why.contains("repeated failures: no KVM") && names_in(dir.path()).is_empty(), "{why}");
+        // The probes after 10 s and after a further 20 s fail; the third succeeds.
         tokio::time::sleep(BACKOFF_INITIAL * 4).await;
         assert!(!offers.has_changed().unwrap());
         *vm.start_result.lock().unwrap() = Ok(());

@@ -1,7 +1,8 @@
-//! Jobs without processes: for nodes whose machines are simulated, and for tests of what is above. An attempt is in the memory of the
-//! process, and goes on while nobody looks after it, by the host's boot-time clock.
+//! The simulated adapter: jobs without processes, for nodes with the simulated hypervisor and for tests of higher
+//! layers. Attempts exist only in memory, and progress by the host's boot clock even while they are not observed.
 //!
-//! It knows some programs: `true`, `false`, `exit N`, `sleep DURATION`, `echo WORDS`, `cat`. Every other one is not found (code 127).
+//! It simulates `true`, `false`, `exit N`, `sleep DURATION`, `echo WORDS` and `cat`. Any other program exits with 127
+//! (not found).
 
 use super::{Adapter, AdapterError, Attempt, AttemptExit, AttemptOutcome, AttemptSpec, JobOutput, OutputStream};
 use crate::engine::host::BootClock;
@@ -14,22 +15,23 @@ use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::watch;
 
-/// Its name.
+/// The adapter's name.
 pub const SIMULATED: &str = "simulated";
-/// The most attempts at a time.
+/// The limit on attempts that exist at once.
 const RUNS_MAX: usize = 1 << 20;
 
-/// The attempts of a host. A clone is the same host.
+/// The simulated attempts of a host. Clones share them.
 #[derive(Clone)]
 pub struct SimulatedAdapter {
     clock: Arc<dyn BootClock>,
-    /// By run folder, as bytes, which are compared faster than paths; None: it was started, and the host has fallen since.
+    /// Keyed by run directory, as an `OsString` because that compares faster than a path. `None` is an attempt lost in
+    /// a host crash.
     runs: Arc<Mutex<BTreeMap<OsString, Option<Arc<SimulatedRun>>>>>,
-    /// By job: how often one was started.
+    /// The number of attempts started, by job.
     starts: Arc<Mutex<BTreeMap<u64, u64>>>,
 }
 
-/// What a program does.
+/// The behaviour of a simulated program.
 #[derive(Debug, Clone)]
 enum SimulatedProgram {
     Exits { after_ns: u64, code: u8, prints: String },
@@ -63,7 +65,7 @@ struct SimulatedRun {
     inputs: watch::Sender<RunInputs>,
 }
 
-/// What it has been told.
+/// The input and commands that an attempt has received.
 #[derive(Debug, Clone, Default)]
 struct RunInputs {
     input: Vec<u8>,
@@ -72,7 +74,6 @@ struct RunInputs {
 }
 
 impl SimulatedAdapter {
-    /// A host on which nothing runs.
     pub fn new(clock: Arc<dyn BootClock>) -> SimulatedAdapter {
         SimulatedAdapter { clock, runs: Arc::default(), starts: Arc::default() }
     }
@@ -81,7 +82,7 @@ impl SimulatedAdapter {
         self.runs.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The host falls, as when its power goes: what ran is lost. What had ended, and what that has printed, stays.
+    /// Simulates a host crash. Running attempts are lost; ended ones and their output remain.
     pub fn crash(&self) {
         let runs = |run: &mut Arc<SimulatedRun>| run.end().is_none_or(|(at, _)| at > run.clock.now_ns());
         self.runs().values_mut().for_each(|run| drop(run.take_if(runs)));
@@ -91,12 +92,12 @@ impl SimulatedAdapter {
         self.starts.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// How many attempts of a job were started here.
+    /// The number of a job's attempts that were started here.
     pub fn starts_of(&self, job: u64) -> u64 {
         self.starts().get(&job).copied().unwrap_or_default()
     }
 
-    /// The orders of those that run now.
+    /// The specs of the running attempts.
     pub fn running(&self) -> Vec<AttemptSpec> {
         let runs = self.runs();
         let running = runs.values().flatten().filter(|run| run.end().is_none_or(|(at, _)| at > run.clock.now_ns()));
@@ -121,10 +122,13 @@ impl Adapter for SimulatedAdapter {
     async fn start(&self, spec: &AttemptSpec) -> Result<Arc<dyn Attempt>, AdapterError> {
         let mut runs = self.runs();
         if runs.len() >= RUNS_MAX {
-            return Err(AdapterError::Failed(format!("no capacity: {RUNS_MAX} attempts are the most")));
+            return Err(AdapterError::Failed(format!("no capacity: the limit is {RUNS_MAX} attempts")));
         }
         if runs.contains_key(spec.run_dir.as_os_str()) {
-            return Err(AdapterError::Refused(format!("{}: something was started there", spec.run_dir.display())));
+            return Err(AdapterError::Refused(format!(
+                "{}: this run directory was already used",
+                spec.run_dir.display()
+            )));
         }
         let (clock, program) = (self.clock.clone(), SimulatedProgram::parse(&spec.argv));
         let started_ns = clock.now_ns();
@@ -159,7 +163,7 @@ impl Adapter for SimulatedAdapter {
 }
 
 impl SimulatedRun {
-    /// When it ends, by the boot-time clock, and how, as far as is known now.
+    /// The end time on the boot clock and the outcome, given the events so far.
     fn end(&self) -> Option<(u64, AttemptOutcome)> {
         let inputs = self.inputs.borrow();
         let own_exit = match &self.program {
@@ -176,7 +180,6 @@ impl SimulatedRun {
         own_exit.into_iter().chain(timed_out).chain(cancelled).min_by_key(|(at, _)| *at)
     }
 
-    /// Waits for its end.
     async fn ended(&self) -> AttemptExit {
         let mut inputs = self.inputs.subscribe();
         loop {
@@ -226,7 +229,7 @@ impl SimulatedRun {
         }
     }
 
-    /// At most so much of what is kept after so many bytes.
+    /// Up to `count` bytes of the stored output, starting at `offset`.
     fn output_at(&self, stream: OutputStream, offset: u64, count: usize) -> Bytes {
         let printed = self.full_output(stream);
         let kept = printed.len().min(usize::try_from(self.spec.output_bytes_max).unwrap_or(usize::MAX));
@@ -235,7 +238,7 @@ impl SimulatedRun {
     }
 }
 
-/// One that somebody looks after; None: it is lost.
+/// A handle to an attempt; `None` if the attempt was lost.
 struct SimulatedAttempt(Option<Arc<SimulatedRun>>);
 
 impl SimulatedAttempt {
@@ -291,7 +294,7 @@ impl Attempt for SimulatedAttempt {
 
     async fn ended(&self) -> Result<AttemptExit, AdapterError> {
         let lost = || AttemptExit {
-            outcome: AttemptOutcome::Lost("its host has fallen while it ran".to_owned()),
+            outcome: AttemptOutcome::Lost("the host crashed while the job was running".to_owned()),
             out_of_memory: false,
             cpu_ms: 0,
             memory_peak_bytes: None,
@@ -378,7 +381,7 @@ mod tests {
             assert_eq!(attempt.ended().await.unwrap().outcome, AttemptOutcome::Code(code), "{line}");
             let mut out = host.output(&run_dir, OutputStream::Out).await.unwrap();
             assert_eq!(out.read(0, 100).await.unwrap(), printed, "{line}");
-            assert!(host.start(&test_spec(line, &run_dir)).await.is_err(), "one attempt, one folder");
+            assert!(host.start(&test_spec(line, &run_dir)).await.is_err(), "a run directory is used only once");
         }
         assert!(host.running().is_empty());
     }
@@ -391,7 +394,7 @@ mod tests {
         drop(attempt);
         let attempt = host.adopt(dir.path()).await.unwrap().unwrap();
         assert_eq!(attempt.input_accepted().await.unwrap(), 4);
-        assert_eq!(attempt.feed(2, b"e two").await.unwrap(), 7, "what it had is passed over");
+        assert_eq!(attempt.feed(2, b"e two").await.unwrap(), 7, "bytes already accepted are skipped");
         assert_eq!(attempt.feed(9, b"x").await, Err(AdapterError::InputGap(7)));
         attempt.end_input().await.unwrap();
         assert_eq!(attempt.ended().await.unwrap().outcome, AttemptOutcome::Code(0));
@@ -404,7 +407,7 @@ mod tests {
         let lost = host.adopt(&other).await.unwrap().unwrap();
         assert!(matches!(lost.ended().await.unwrap().outcome, AttemptOutcome::Lost(_)));
         let ended = host.adopt(dir.path()).await.unwrap().unwrap();
-        assert_eq!(ended.ended().await.unwrap().outcome, AttemptOutcome::Code(0), "what had ended has ended");
+        assert_eq!(ended.ended().await.unwrap().outcome, AttemptOutcome::Code(0), "an ended attempt survives a crash");
         host.remove(dir.path()).await.unwrap();
         assert!(host.adopt(dir.path()).await.unwrap().is_none());
     }

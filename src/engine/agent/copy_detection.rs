@@ -1,5 +1,7 @@
-//! Where a data folder comes from. One that was copied while its machines ran tells of them as if they were its own: their guests go on, for the old
-//! folder or on the old host, and write to the disks there.
+//! Detection of a copied or moved data directory.
+//!
+//! A copy made while VMs were running lists them as its own, but they keep writing to their disks in the old directory
+//! or on the old host.
 
 use super::AgentError;
 use super::vm::record::VmRecords;
@@ -7,19 +9,16 @@ use crate::engine::host::process::{boot_id, start_ticks};
 use crate::util::atomic_file;
 use std::path::{Path, PathBuf};
 
-/// In the data folder: what host has used it last.
+/// The file in the data directory that names the host that last used it.
 const HOST_FILE: &str = "host";
-/// The hardware's own number (SMBIOS), which no new system changes.
+/// The SMBIOS product UUID, which survives reinstalling the OS.
 const PRODUCT_UUID_PATH: &str = "/sys/class/dmi/id/product_uuid";
 
-/// Refuses a folder whose machines may run elsewhere, and notes that this host has it now. To be asked before anything is said in the node's name: it may
-/// be somebody else's by now.
-///
-/// # Errors
-/// It is refused, or can't be read.
+/// Rejects a data directory whose VMs may be running elsewhere, and records this host as its user. Call this before
+/// submitting anything as the node, whose identity may be in use on another host.
 pub fn check_origin(data_dir: &Path) -> Result<(), AgentError> {
     let records = VmRecords::open(data_dir).map_err(|error| AgentError::Io(data_dir.to_owned(), error))?;
-    // Without one, or for who may not read it, nothing can be told.
+    // If the UUID is missing or unreadable, the host check is skipped.
     let this_host = std::fs::read_to_string(PRODUCT_UUID_PATH).unwrap_or_default().trim().to_owned();
     check_with_host(data_dir, &records, &boot_id()?, &this_host)
 }
@@ -29,7 +28,7 @@ fn check_with_host(data_dir: &Path, records: &VmRecords, host_boot: &str, this_h
     let previous_host = std::fs::read_to_string(&file).unwrap_or_default().trim().to_owned();
     let is_other_host = !previous_host.is_empty() && !this_host.is_empty() && previous_host != this_host;
     for vm in records.vms().map_err(|error| AgentError::Io(records.root().to_owned(), error))? {
-        // One that can't be read is for its actor.
+        // An unreadable record is left to the VM's actor.
         let Ok(Some(record)) = records.read(vm) else { continue };
         let Some(process) = record.process.filter(|_| record.exit.is_none()) else { continue };
         let recorded_dir = record.machine.run_dir;
@@ -57,7 +56,7 @@ mod tests {
     use crate::engine::agent::vm::record::VmRecord;
     use crate::engine::hypervisor::{LaunchSpec, VmProcessId};
 
-    /// A data folder as it is after a VM's start there, in this process.
+    /// Sets up a data directory as if a VM had started in it, with this process as the VM's.
     fn with_running_vm(data_dir: &Path, this_host: &str) -> VmRecords {
         let records = VmRecords::open(data_dir).unwrap();
         check_with_host(data_dir, &records, &boot_id().unwrap(), this_host).unwrap();
@@ -86,7 +85,7 @@ mod tests {
         let copied = copy(first.path(), second.path());
         let refused = check_with_host(second.path(), &copied, &boot, "one").unwrap_err().to_string();
         assert!(refused.starts_with("vm 7 ") && refused.contains(first.path().to_str().unwrap()), "{refused}");
-        // The host was started anew: whatever ran is gone.
+        // After a reboot of the host, no old process can be running.
         check_with_host(second.path(), &copied, "another", "one").unwrap();
     }
 

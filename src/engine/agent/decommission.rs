@@ -1,4 +1,5 @@
-//! A node that was removed from its cluster: what runs here of it may have begun elsewhere by now, with the same addresses, and ends.
+//! Decommissioning of a node that was removed from its cluster. Its VMs and jobs are killed, because they may already
+//! have restarted elsewhere with the same addresses.
 
 use super::jobs;
 use super::vm::disk::DISK_LABEL;
@@ -13,18 +14,17 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-/// Ends all jobs and machines of this data folder and gives back what they held. What the machines have written stays, in folders called
-/// `NUMBER.removed-1`.
+/// Kills all jobs and VMs of this data directory and releases their resources. The VMs' data is kept, in directories
+/// named `NUMBER.removed-1`.
 ///
-/// # Errors
-/// Something can't be ended, or given back: it is tried again by the next call.
+/// If something cannot be killed or released, this fails and the next call retries.
 pub async fn decommission(
     data_dir: &Path,
     hypervisor: &dyn Hypervisor,
     host: &HostParts,
     (adapters, missing): (Vec<Arc<dyn Adapter>>, Vec<String>),
 ) -> Result<(), AgentError> {
-    // One that does not end keeps no machine running.
+    // A job that cannot be killed must not keep the VMs running, so its error is checked later.
     let jobs_ended = jobs::terminate_all(&data_dir.join("jobs"), adapters, &missing).await;
     let io = |error| AgentError::Io(data_dir.to_owned(), error);
     let (records, leftovers) = (VmRecords::open(data_dir).map_err(io)?, Leftovers::open(data_dir).map_err(io)?);
@@ -41,10 +41,11 @@ pub async fn decommission(
     let leftover = leftovers.list().first().map(|(resource, reason)| format!("{resource}: {reason}"));
     if let Some(leftover) = jobs_ended.err().or(leftover) {
         return Err(AgentError::Task(format!(
-            "this node has been removed from its cluster, and not all that it had there ends: {leftover}; mend that, and start it again"
+            "this node was removed from its cluster, but its cleanup failed: {leftover}; fix that, then start it again"
         )));
     }
-    // Another cluster's VM of the same number must not find what is there. Each by itself, for the folder may be a file system of its own.
+    // A VM with the same number in another cluster must not find this data. Move each directory separately, because
+    // their parent may be a mount point.
     records.vms().and_then(|vms| vms.into_iter().try_for_each(|vm| set_aside(&records, vm).map(drop))).map_err(io)?;
     match std::fs::remove_dir_all(disk_markers_dir(data_dir)) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(io(error)),
@@ -52,17 +53,17 @@ pub async fn decommission(
     }
 }
 
-/// What is in a VM's folder is nobody's any more; gives where it is then.
+/// Moves a VM's directory aside, and returns its new path.
 pub(super) fn set_aside(records: &VmRecords, vm: u64) -> io::Result<PathBuf> {
     let dir = records.vm_dir(vm);
     let aside = unused_aside_path(&dir)?;
     std::fs::rename(&dir, &aside)?;
-    // Whoever brings it back as another VM's means it.
+    // Remove the label, so that an operator can deliberately restore the disk to another VM.
     remove_if_exists(&aside.join(DISK_LABEL))?;
     Ok(aside)
 }
 
-/// Where what is in a VM's folder can be set aside: `NUMBER.removed-1`, or the next one that is free.
+/// The first unused name of the form `NUMBER.removed-N` next to a VM's directory.
 pub(super) fn unused_aside_path(dir: &Path) -> io::Result<PathBuf> {
     let mut asides = (1..=u64::MAX).map(|index| dir.with_extension(format!("removed-{index}")));
     asides.find(|aside| !aside.exists()).ok_or_else(|| io::ErrorKind::AlreadyExists.into())

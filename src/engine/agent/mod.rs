@@ -1,20 +1,17 @@
-//! The agent: the hands of one host. It makes what is desired so, and reports what is.
+//! The node agent: reconciles this host with the desired state, and reports the actual state to the log.
 //!
-//! - `supervisor.rs`: keeps every task of the program alive
-//! - `reconciler.rs`: wakes the actor of each VM that has changed; at the start, finds what former lives left behind
-//! - `actor.rs`: one VM: looks at what is desired and at what it sees, does one step, reports; `decide.rs`: which step, purely
-//! - `start.rs`: from a VM to a running machine: the list of what is acquired; `resources.rs`: giving it back
-//! - `boot.rs`: the images that a VM boots from, and its machine type
-//! - `seed/`: the cloud-init seed of a VM of a disk image
-//! - `disk.rs`: a VM's disk here, and how it comes from the node that has it
-//! - `holder.rs`: this node's own lease, which its fenced machines depend on; `lease.rs`: those of the others
-//! - `jobs/`: the jobs of this host
-//! - `network/`: DHCP, DNS, NAT, published ports and anti-spoofing for this host's guests
-//! - `clock_offset.rs`: how far this host's time of day is from the leader's
-//! - `stats.rs`: what machines have used, and how busy the host is
-//! - `record.rs`, `images.rs`: what this host knows beside the log; `origin.rs`: whether that is about this host
-//! - `host_down.rs`: guests that power off before their host does
-//! - `parting.rs`: what a node ends that was removed from its cluster
+//! - VMs: the reconciler wakes one [`Actor`](actor::Actor) per changed VM. The actor picks a step with a pure function,
+//!   performs it and reports. Starting a VM acquires its disk, images, cloud-init seed and host resources; stopping it
+//!   releases them.
+//! - Jobs: runs the attempts that are placed on this node.
+//! - Images: imports, fetches and registers the images of this host.
+//! - Leases: renews this node's lease, on which its fenced VMs depend, and expires those of other nodes.
+//! - Network: DHCP, DNS, NAT, published ports and anti-spoofing for this host's guests.
+//! - Local records: state kept outside the log, and detection of a data directory that was copied or moved.
+//! - Monitoring: VM and host stats, and the offset of the wall clock from the leader's.
+//! - Teardown: powering off guests before the host shuts down, and decommissioning a removed node.
+//!
+//! The [`Supervisor`] restarts tasks that fail.
 
 mod copy_detection;
 mod decommission;
@@ -61,104 +58,97 @@ use vm::reconciler::ActorSlot;
 use vm::record::VmRecords;
 use vm::seed::GuestAgent;
 
-/// The first pause after a submission that could not be made; it doubles up to [`REPORT_BACKOFF_MAX`].
+/// The initial delay before a failed report is retried. It doubles up to [`REPORT_BACKOFF_MAX`].
 const REPORT_BACKOFF_MIN: Duration = Duration::from_millis(100);
-/// How soon what the host refused is tried again: it says nothing when what was busy comes free.
+/// The delay before a failed host operation is retried. The host gives no notification when a busy resource is freed.
 const HOST_RETRY_DELAY: Duration = Duration::from_secs(30);
-/// So long nothing may change among the images before they are looked at.
+/// The images directory is rescanned once it has not changed for this long.
 const IMAGES_DEBOUNCE: Duration = Duration::from_secs(2);
-/// After so long they are looked at all the same.
+/// The longest that continuous changes can postpone a rescan.
 const IMAGES_DEBOUNCE_MAX: Duration = Duration::from_secs(60);
-/// See [`REPORT_BACKOFF_MIN`].
 const REPORT_BACKOFF_MAX: Duration = Duration::from_secs(5);
 
-/// Why an agent can't begin.
+/// Why the agent failed to start.
 #[derive(Debug, thiserror::Error)]
 pub enum AgentError {
-    /// A file of the data folder.
+    /// An I/O error in the data directory.
     #[error("{0}: {1}")]
     Io(PathBuf, std::io::Error),
-    /// The host.
     #[error(transparent)]
     Host(#[from] HostError),
-    /// The hypervisor.
     #[error(transparent)]
     Hypervisor(#[from] HypervisorError),
-    /// The log took no report.
-    #[error("this node can't report that it is up: {0}")]
+    /// The log rejected the `NodeUp` report.
+    #[error("cannot report that this node is up: {0}")]
     Refused(Refusal),
     /// A task could not be started.
     #[error("{0}")]
     Task(String),
-    /// The data folder was copied or moved while a machine ran.
+    /// The data directory was copied or moved while a VM was running.
     #[error(
-        "vm {vm} runs on with its disk in {dir}, from where this data folder was copied or moved: what its guest writes would be lost; \
-         put that folder back, start blixard with it, and stop its VMs before it moves", dir = .dir.display()
+        "vm {vm} is still running with its disk in {dir}, from which this data directory was copied or moved: the \
+         guest's writes would be lost; restore that directory, start blixard with it, and stop its VMs before moving \
+         it", dir = .dir.display()
     )]
     DataDirMoved {
-        /// The VM.
         vm: u64,
-        /// Where it belongs.
+        /// The original data directory.
         dir: PathBuf,
     },
-    /// The data folder is another host's, on which a machine may run.
+    /// The data directory comes from another host, where a VM may still be running.
     #[error(
-        "vm {vm} may still run on the host from which this data folder comes ({previous_host} in /sys/class/dmi/id/product_uuid): stop its VMs there, or turn it off for good; \
-         then remove {file}, and start again", file = .file.display()
+        "vm {vm} may still be running on the host that this data directory came from ({previous_host} in \
+         /sys/class/dmi/id/product_uuid): stop its VMs there, or power that host off permanently; then remove {file} \
+         and start again", file = .file.display()
     )]
     OtherHost {
-        /// The VM.
         vm: u64,
-        /// That host's number.
+        /// The product UUID of the other host.
         previous_host: String,
-        /// What tells whose it is.
+        /// The file that records which host the directory belongs to.
         file: PathBuf,
     },
 }
 
-/// Changes the level of the trace: main has the subscriber.
+/// Changes the log filter. It is a callback because `main` owns the tracing subscriber.
 pub type SetLogFilter = Arc<dyn Fn(&str) -> Result<(), Refusal> + Send + Sync>;
 
-/// Makes a token with which one machine may join, and the SHA-256 of its secret: the top knows how.
+/// Creates a single-use join token, and returns it with the SHA-256 of its secret. The daemon's wiring supplies it.
 pub type CreateJoinToken = Arc<dyn Fn() -> Result<(String, [u8; 32]), Refusal> + Send + Sync>;
 
-/// How an agent is set.
+/// The agent's configuration.
 #[derive(Clone)]
 pub struct AgentOptions {
-    /// Which node it is.
     pub node: NodeId,
-    /// The data folder.
+    /// The data directory.
     pub data_dir: PathBuf,
-    /// The images folder.
+    /// The images directory.
     pub images_dir: PathBuf,
     /// The `blixard-guest` executable for cloud-init seeds.
     pub guest_agent: PathBuf,
-    /// Memory that guests may have, in bytes; None: what the hypervisor finds.
+    /// Total memory available to guests. `None` uses the amount that the hypervisor detects.
     pub memory_bytes: Option<u64>,
-    /// Virtual CPUs that guests may have together; None: no limit.
+    /// Total vCPUs available to guests. `None` means no limit.
     pub cpus: Option<u32>,
-    /// This node's lease, and how those of the others are watched.
+    /// Settings for renewing this node's lease and expiring those of other nodes.
     pub lease: lease::expiry::LeaseOptions,
-    /// See [`SetLogFilter`].
     pub set_log_filter: SetLogFilter,
-    /// See [`CreateJoinToken`].
     pub create_join_token: CreateJoinToken,
-    /// See [`OpenRemoteDisk`].
     pub open_remote_disk: OpenRemoteDisk,
-    /// What jobs can be run with.
+    /// The adapters available for running jobs.
     pub adapters: Vec<Arc<dyn Adapter>>,
-    /// Why others are not there, in sentences.
+    /// One message per unavailable adapter, with the reason.
     pub adapters_missing: Vec<String>,
 }
 
-/// The letters that tell the devices of this data folder from another's on the same host.
+/// A short tag that distinguishes this data directory's network devices from those of other daemons on the same host.
 pub fn device_tag(data_dir: &Path) -> String {
     use std::os::unix::ffi::OsStrExt;
     let hash = images::hex(&Sha256::digest(data_dir.as_os_str().as_bytes()));
     hash.chars().take(5).collect()
 }
 
-/// Where it is marked which VMs' disks were made.
+/// The directory of markers that record which VMs' disks have been created.
 fn disk_markers_dir(data_dir: &Path) -> PathBuf {
     data_dir.join("disks")
 }
@@ -167,13 +157,13 @@ fn host_cpus() -> u32 {
     std::thread::available_parallelism().map_or(1, |n| u32::try_from(n.get()).unwrap_or(u32::MAX))
 }
 
-/// The size of the file system that guests' disks are on, in bytes.
+/// The size of the file system that holds the guests' disks.
 fn disk_bytes(data_dir: &Path) -> Result<u64, std::io::Error> {
     let stat = rustix::fs::statvfs(data_dir)?;
     Ok(stat.f_blocks.saturating_mul(stat.f_frsize))
 }
 
-/// What all parts of the agent share.
+/// State shared by all parts of the agent.
 struct AgentShared {
     engine: Engine,
     hypervisor: Arc<dyn Hypervisor>,
@@ -193,19 +183,20 @@ struct AgentShared {
     /// The VMs that have, or had, an actor.
     actors: Mutex<HashMap<VmId, ActorSlot>>,
     actors_created: AtomicU64,
-    /// Places for those who read disks here.
+    /// Limits the number of concurrent disk readers.
     disk_read_slots: Arc<Semaphore>,
     disk_writes: vm::disk::WriteLocks,
-    /// Machines that run, for those who want their consoles.
+    /// The running VMs, for console access.
     instances: Mutex<HashMap<VmId, Arc<dyn Instance>>>,
 }
 
-/// Reports in one entry, again and again until the log has it: a report is idempotent. A refusal is an answer.
+/// Submits the commands as one entry. Reports are idempotent, so transient errors are retried until the entry commits.
+/// Any other refusal is returned.
 async fn report(engine: &Engine, commands: &[Command]) -> Result<(), Refusal> {
     report_with_retry(engine, commands, |code| matches!(code, Code::Again | Code::TimedOut | Code::NoSpace)).await
 }
 
-/// As [`report`], again only if it is refused for such a reason.
+/// Like [`report`], but retries only the codes that `is_transient` accepts.
 async fn report_with_retry(
     engine: &Engine,
     commands: &[Command],
@@ -217,7 +208,7 @@ async fn report_with_retry(
             Ok(_replies) => return Ok(()),
             Err(refusal) if is_transient(refusal.code) => {
                 let command = commands.last().map(tracing::field::display);
-                tracing::warn!(command, %refusal, "a report could not be made; it will be tried again");
+                tracing::warn!(command, %refusal, "report failed; retrying");
                 tokio::time::sleep(delay).await;
                 delay = (delay * 2).min(REPORT_BACKOFF_MAX);
             }
@@ -226,7 +217,6 @@ async fn report_with_retry(
     }
 }
 
-/// The pools that there are.
 fn pool_ids(state: &State) -> Vec<u64> {
     state.ipam().pools().map(|pool| pool.id()).collect()
 }
@@ -245,16 +235,12 @@ impl AgentShared {
     }
 }
 
-/// The agent of this host. A clone is the same one.
+/// A handle to this host's agent. Clones share the same state.
 #[derive(Clone)]
 pub struct Agent(Arc<AgentShared>);
 
 impl Agent {
-    /// Finds out what the host can do, says that the node is up, registers its images, takes back the machines that run, and
-    /// ends what belongs to nothing.
-    ///
-    /// # Errors
-    /// See [`AgentError`].
+    /// Probes the host, registers its images, reports the node up, adopts running VMs and removes orphaned resources.
     pub async fn start(
         engine: Engine,
         hypervisor: Arc<dyn Hypervisor>,
@@ -266,7 +252,7 @@ impl Agent {
             let path = path.to_owned();
             move |error| AgentError::Io(path, error)
         };
-        // First of all: what runs here may depend on it.
+        // Leases come first: VMs that are already running may depend on them.
         let lease = start_leases(&engine, &host, &supervisor, &options)?;
         let clock_offset = start_clock_offset(&engine, &lease, &supervisor)?;
         let records = VmRecords::open(&options.data_dir).map_err(io(&options.data_dir.join("vms")))?;
@@ -283,7 +269,7 @@ impl Agent {
             arch: std::env::consts::ARCH.to_owned(),
             disk_bytes: disk_bytes(records.root()).map_err(io(records.root()))?,
         };
-        // Before what was to run here begins again: it needs its image.
+        // Register images before `NodeUp` restarts this node's VMs, which need them.
         let image_faults = scan_images(&engine, &images, &options).await;
         engine.submit(Principal::Agent, vec![up]).await.map_err(AgentError::Refused)?;
         let jobs = JobRunner::start(&engine, &options, &images, &supervisor).await?;
@@ -317,17 +303,16 @@ impl Agent {
         Ok(agent)
     }
 
-    /// Makes images known that come or change, and those unknown that go. Until `stop`.
+    /// Watches the images directory until `stop`, registering new or changed images and unregistering removed ones.
     ///
-    /// # Errors
-    /// None: what is wrong is in the node's `status`.
+    /// Never fails: problems appear in the node's `status`.
     pub async fn watch_images(self, stop: CancellationToken) -> Result<(), String> {
         let watching = async {
             loop {
                 let Err(reason) = self.watch_images_dir().await;
                 self.rescan_images().await;
-                // The folder may be made yet, or come back.
-                let fault = format!("images that come or go are not seen at once: {reason}");
+                // The directory may still be created, or reappear.
+                let fault = format!("changes to the images directory are detected late: {reason}");
                 self.0.image_faults().push(fault);
                 tokio::time::sleep(HOST_RETRY_DELAY).await;
             }
@@ -343,15 +328,15 @@ impl Agent {
         let watch = Arc::new(ImagesWatch::new().map_err(|error| error.to_string())?);
         loop {
             self.0.images.watch(&watch).await?;
-            // Also at first: they may have changed between the look at the start and now.
+            // Also scan on the first pass: images may have changed since the scan at startup.
             self.rescan_images().await;
-            // What is wrong may come right unheard: a disk that is there again, a file that may be read.
+            // A fault can clear without an inotify event, for example when a disk returns or a file becomes readable.
             let has_faults = !self.0.image_faults().is_empty();
             tokio::select! {
                 event = watch.next_event() => event.map_err(|error| error.to_string())?,
                 () = tokio::time::sleep(HOST_RETRY_DELAY), if has_faults => continue,
             }
-            // Whoever copies one is not done before it is quiet; and what was just made is to be heard of, too.
+            // Debounce until a copy in progress has finished, and add watches for new subdirectories meanwhile.
             let deadline = tokio::time::Instant::now() + IMAGES_DEBOUNCE_MAX;
             while tokio::time::Instant::now() < deadline
                 && let Ok(event) = tokio::time::timeout(IMAGES_DEBOUNCE, watch.next_event()).await
@@ -369,31 +354,26 @@ impl Agent {
         self.0.guest_agent.check().await;
     }
 
-    /// Says that the node goes down, and takes nothing more, until the log has it. The machines run on; the tasks are the supervisor's.
-    ///
-    /// # Errors
-    /// The log refuses it.
+    /// Reports that the node is going down and accepts no more work, retrying until the entry commits. VMs keep
+    /// running; the supervisor stops the tasks.
     pub async fn report_down(&self) -> Result<(), Refusal> {
         self.0.report(Command::NodeDown).await
     }
 
     /// Stops DHCP and DNS. Removes the bridges and firewall rules unless a VM is still running.
-    ///
-    /// # Errors
-    /// The host does not let them go.
     pub async fn shut_down_network(&self) -> Result<(), HostError> {
         let pools = pool_ids(&self.0.engine.state());
         let services = network::shut_down(&self.0).await;
         self.0.host.net.prune_bridges(&pools).await.and(services)
     }
 
-    /// What could not be given back.
+    /// Resources that could not be released, each with the reason.
     pub fn leftovers(&self) -> Vec<(Resource, String)> {
         self.0.leftovers.list()
     }
 }
 
-/// This node's own lease, and the watch over the others'.
+/// Starts the tasks that renew this node's lease and expire those of other nodes.
 fn start_leases(
     engine: &Engine,
     host: &HostParts,
@@ -417,7 +397,7 @@ fn start_leases(
     Ok(holder)
 }
 
-/// The measurement of this host's clock, at each renewal of its lease.
+/// Starts the task that measures the clock offset at each lease renewal.
 fn start_clock_offset(
     engine: &Engine,
     lease: &Arc<LeaseHolder>,
@@ -430,7 +410,7 @@ fn start_clock_offset(
     Ok(clock_offset)
 }
 
-/// Looks through the images' folder, and tells the log what is there. Gives what is wrong, in sentences.
+/// Scans the images directory and updates the log to match. Returns one message per problem.
 async fn scan_images(engine: &Engine, images: &KernelImages, options: &AgentOptions) -> Vec<String> {
     match images.scan(&options.data_dir).await {
         Ok((found, scan_faults)) => [scan_faults, register_images(engine, options.node, found).await].concat(),
@@ -438,8 +418,8 @@ async fn scan_images(engine: &Engine, images: &KernelImages, options: &AgentOpti
     }
 }
 
-/// Makes the images of this host known, and those that are gone unknown. What is refused is the images' fault, told in a sentence
-/// each, and no reason not to serve.
+/// Registers this host's images and unregisters those that are gone. A refusal concerns only that image, so it is
+/// returned as a message and does not stop the agent.
 async fn register_images(engine: &Engine, node: NodeId, found: Vec<images::ScannedImage>) -> Vec<String> {
     let state = engine.state();
     let is_present = |name: &str| found.iter().any(|image| image.name == name);
@@ -451,15 +431,15 @@ async fn register_images(engine: &Engine, node: NodeId, found: Vec<images::Scann
         state.image_named(&image.name).and_then(|known| known.sha256_on(node)) == Some(image.sha256.as_str())
     };
     let mut commands: Vec<(String, Command)> =
-        gone.map(|name| (format!("the image '{name}' is not there any more"), Command::ImageForget { name })).collect();
+        gone.map(|name| (format!("the image '{name}' is no longer present"), Command::ImageForget { name })).collect();
     let changed: Vec<images::ScannedImage> = found.iter().filter(|image| !is_known(image)).cloned().collect();
     drop(state);
     commands.extend(changed.into_iter().map(|images::ScannedImage { name, size_bytes, sha256 }| {
-        (format!("the image '{name}' can't be used"), Command::ImageRegister { name, size_bytes, sha256 })
+        (format!("the image '{name}' cannot be used"), Command::ImageRegister { name, size_bytes, sha256 })
     }));
     let mut faults = Vec::new();
     for (context, command) in commands {
-        // There may be as many images as the cluster takes: that does not pass.
+        // `NoSpace` is not retried here: the cluster's image limit is not transient.
         let commands = [command];
         let registered = report_with_retry(engine, &commands, |code| matches!(code, Code::Again | Code::TimedOut));
         if let Err(refusal) = registered.await {
@@ -471,7 +451,7 @@ async fn register_images(engine: &Engine, node: NodeId, found: Vec<images::Scann
 
 impl LocalHost for Agent {
     fn console_log(&self, vm: VmId) -> Result<Bytes, Refusal> {
-        let unreadable = |e| Refusal::fault(format!("the console's log can't be read: {e}"));
+        let unreadable = |e| Refusal::fault(format!("cannot read the console log: {e}"));
         let mut text = Vec::new();
         for run_dir in self.0.records.run_dirs(vm.0) {
             text.extend(self.0.hypervisor.console_log(&run_dir).map_err(unreadable)?);
@@ -482,8 +462,7 @@ impl LocalHost for Agent {
     fn console(&self, vm: VmId) -> BoxFuture<'static, Result<Console, Refusal>> {
         let instance = self.0.instances().get(&vm).cloned();
         Box::pin(async move {
-            let not_running =
-                || Refusal::busy(format!("vm {vm} is not running: its console is busy with nothing; start it"));
+            let not_running = || Refusal::busy(format!("console busy: vm {vm} is not running; start it"));
             instance.ok_or_else(not_running)?.console().await.map_err(|error| match error {
                 HypervisorError::Gone => not_running(),
                 other => Refusal::fault(other.to_string()),
@@ -548,10 +527,7 @@ impl LocalHost for Agent {
         shared.jobs.status().into_iter().for_each(|(key, value)| line(&key, value));
         let image_faults = shared.image_faults().clone();
         for missing in shared.capabilities.warnings.iter().chain(&shared.host.missing) {
-            line(
-                "missing",
-                format!("{missing} (found when this node was started: when that is mended, start it anew)"),
-            );
+            line("missing", format!("{missing} (detected at startup: restart this node after fixing it)"));
         }
         image_faults.into_iter().for_each(|fault| line("missing", fault));
         shared.images.warnings().into_iter().for_each(|warning| line("warning", warning));

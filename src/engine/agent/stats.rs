@@ -1,4 +1,4 @@
-//! What the machines of this host have used, and how busy it is: for `stats` in the tree, made when it is read.
+//! Resource usage of this host and its VMs, collected when a `stats` file is read.
 
 use super::AgentShared;
 use crate::engine::host::stats;
@@ -8,7 +8,7 @@ use crate::engine::state::VmId;
 use crate::text::{Code, Refusal, duration, size};
 use std::time::Duration;
 
-/// How long a hypervisor may take to say it: whoever reads waits, and nobody else.
+/// The timeout for the hypervisor's stats. Only the reader waits.
 const STATS_TIMEOUT: Duration = Duration::from_secs(5);
 
 type StatLines = Vec<(&'static str, String)>;
@@ -21,12 +21,12 @@ fn fault(error: impl std::fmt::Display) -> Refusal {
     Refusal::fault(error.to_string())
 }
 
-/// Of a VM: that it does not run here, or its figures.
+/// A VM's stats, or `running no` if it is not running here.
 pub(super) async fn of_vm(shared: &AgentShared, vm: VmId) -> Result<StatLines, Refusal> {
     let not_running = || vec![("running", "no".to_owned())];
     let Some(instance) = shared.instances().get(&vm).cloned() else { return Ok(not_running()) };
     let response = tokio::time::timeout(STATS_TIMEOUT, instance.stats()).await;
-    let timed_out = |_| Refusal::timed_out(format!("the hypervisor of vm {vm} says nothing"));
+    let timed_out = |_| Refusal::timed_out(format!("the hypervisor of vm {vm} did not respond"));
     let VmStats { process, disks } = match response.map_err(timed_out)? {
         Err(HypervisorError::Gone) => return Ok(not_running()),
         result => result.map_err(fault)?,
@@ -44,7 +44,7 @@ pub(super) async fn of_vm(shared: &AgentShared, vm: VmId) -> Result<StatLines, R
         lines.push(("disk-errors", errors.to_string()));
     }
     if let Some(DeviceStats { received_bytes, received_packets, sent_bytes, sent_packets }) = tap_stats(shared, vm)? {
-        // What the host receives, the guest has sent.
+        // The tap's counters are from the host's side, so the directions are swapped.
         lines.push(("net-received", size::print(sent_bytes)));
         lines.push(("net-received-packets", sent_packets.to_string()));
         lines.push(("net-sent", size::print(received_bytes)));
@@ -53,7 +53,7 @@ pub(super) async fn of_vm(shared: &AgentShared, vm: VmId) -> Result<StatLines, R
     Ok(lines)
 }
 
-/// Of its card, if it has a tap: QEMU's user network counts nothing.
+/// The counters of the VM's tap, if it has one. QEMU's user-mode network has no counters.
 fn tap_stats(shared: &AgentShared, vm: VmId) -> Result<Option<DeviceStats>, Refusal> {
     let record = shared.records.read(vm.0).map_err(fault)?;
     match record.and_then(|record| record.machine.nic?.tap) {
@@ -62,10 +62,9 @@ fn tap_stats(shared: &AgentShared, vm: VmId) -> Result<Option<DeviceStats>, Refu
     }
 }
 
-/// Of this host.
 pub(super) fn of_host(shared: &AgentShared) -> Result<StatLines, Refusal> {
     let host = stats::of_host().map_err(fault)?;
-    // Where guests' disks are.
+    // The file system that holds the guests' disks.
     let vms = shared.records.root();
     let disk = rustix::fs::statvfs(vms);
     let disk = disk.map_err(|error| Refusal::new(Code::Fault, format!("{}: {error}", vms.display())))?;

@@ -1,7 +1,8 @@
-//! The appender: takes what has gathered in the queue and appends it to the log as one commit, one append at a time.
+//! The appender: drains the submission queue into the log in batches, with one append in flight at a time.
 //!
-//! Invariant: an append of unknown outcome is sent again, with the same entries or their closings, before anything newer. The state
-//! machine takes an entry only once, so sending again is harmless; going on without knowing would lose order.
+//! Invariant: an append with an unknown outcome is retried, with the same entries or their abort records, before
+//! anything newer is sent. The state machine applies each entry only once, so retrying is safe. Moving on without
+//! knowing the outcome could reorder entries.
 
 use super::group_commit::GroupCommit;
 use super::pending::{PendingEntry, Waiters};
@@ -16,14 +17,13 @@ use std::time::Duration;
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
-/// The pause before an append of unknown outcome is sent again, at first.
+/// The initial delay before an append with an unknown outcome is retried.
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(50);
-/// The longest pause; they double up to it. Short against the time that an election takes.
+/// The delay doubles up to this limit, which is short compared with an election.
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(1);
 
-const APPLIER_STOPPED: &str = "the applier has ended";
+const APPLIER_STOPPED: &str = "the applier has stopped";
 
-/// See the module.
 pub(crate) struct Appender {
     pub(crate) queue: mpsc::Receiver<PendingEntry>,
     pub(crate) log: Arc<dyn Log>,
@@ -33,7 +33,7 @@ pub(crate) struct Appender {
 }
 
 impl Appender {
-    /// Runs until the queue is closed and empty (Ok) or the log can't go on (what it said).
+    /// Runs until the queue is closed and empty, or the log fails.
     pub(crate) async fn run(mut self) -> Result<(), EngineFailure> {
         let mut received = Vec::with_capacity(BATCH_RECORDS_MAX);
         let (mut newest, mut group_commit) = (0, GroupCommit::new());
@@ -46,15 +46,16 @@ impl Appender {
             }
             group_commit.appended(started);
         }
-        // Closing: whoever waits for what was just appended is to get an answer.
+        // On shutdown, wait until the submitters of the last append have their results.
         let answered = self.applied.wait_for(|n| *n >= newest).await;
         answered.map(drop).map_err(|_ended| EngineFailure::Other(APPLIER_STOPPED.to_owned()))
     }
 
-    /// Appends one batch, as often as it takes to know what became of it: the number of its last entry, or None if it was
-    /// refused.
+    /// Appends one batch, retrying until its outcome is known. Returns the number of its last entry, or `None` if it
+    /// was rejected.
     async fn append(&mut self, mut batch: Vec<PendingEntry>) -> Result<Option<u64>, EngineFailure> {
-        // What nodes have to say, their leases above all, goes on into the room that is kept.
+        // When the log is full, only users' entries are rejected. Agents' entries, above all lease renewals, use the
+        // reserved space.
         if let Some(reason) = self.log.disk_full_message() {
             let user_entries: Vec<PendingEntry> = batch.extract_if(.., |pending| pending.from_user).collect();
             self.reject(&user_entries, &Refusal::no_space(format!("{reason}; nothing was done")));
@@ -87,11 +88,11 @@ impl Appender {
                     return Ok(None);
                 }
                 Err(error) => {
-                    tracing::warn!(%error, "an append will be sent again");
+                    tracing::warn!(%error, "the outcome of an append is unknown; retrying");
                     in_doubt = true;
                 }
             }
-            // It may come through late; then there is nothing to send again.
+            // The append may commit late, which makes the retry unnecessary.
             let seen = self.applied.wait_for(|n| *n >= last);
             if let Ok(result) = tokio::time::timeout(delay, seen).await {
                 let ended = |_| EngineFailure::Other(APPLIER_STOPPED.to_owned());
@@ -106,7 +107,7 @@ impl Appender {
     }
 }
 
-/// Takes from the front what fits into one append; at least one.
+/// Takes as many entries from the front as fit in one append, and at least one.
 fn take_batch(waiting: &mut VecDeque<PendingEntry>) -> Vec<PendingEntry> {
     let mut batch = Vec::with_capacity(waiting.len());
     let mut size = 0;

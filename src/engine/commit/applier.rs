@@ -1,7 +1,11 @@
-//! The applier: takes committed records in order, applies them, and lets everybody know.
+//! The applier: applies committed records in order and publishes the results.
 //!
-//! Order of effects for each batch: the mark (so that a later loss would be noticed), then the view that readers see and the
-//! wake-up of those who wait for news, then the answers to the submitters, then what nobody waits for.
+//! The effects of each batch happen in this order:
+//!
+//! 1. Write the durable watermark, so that a later loss of records is detected.
+//! 2. Publish the view to readers, and wake the watchers.
+//! 3. Reply to the submitters.
+//! 4. Do the background work: audit lines and snapshots.
 
 use super::divergence::DivergenceDetector;
 use super::pending::{Waiters, outcome_unknown};
@@ -18,16 +22,16 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
 
-/// So many records are enough to be applied before the result is shown. Readers see each batch at once, whole.
+/// The target number of records per batch. Readers see each batch atomically.
 pub(super) const APPLY_BATCH_MAX: usize = 256;
-/// How long a record that was announced may take to become readable: a snapshot may end in the midst of an entry, which comes after it.
+/// How long an announced record may take to become readable. A snapshot can end in the middle of a log entry, which
+/// arrives after it.
 const READABLE_TIMEOUT: Duration = Duration::from_secs(10);
-/// The pause between two looks for it.
+/// The polling interval for such a record.
 const READABLE_POLL_INTERVAL: Duration = Duration::from_millis(2);
-/// The pause before a log that could not be read is read again.
+/// The delay before a failed log read is retried.
 const READ_RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// See the module.
 pub(crate) struct Applier {
     pub(crate) replica: Replica,
     pub(crate) log: Arc<dyn Log>,
@@ -36,18 +40,19 @@ pub(crate) struct Applier {
     pub(crate) snapshots: SnapshotScheduler,
     pub(crate) batch_applier: BatchApplier,
     pub(crate) speculative: SpeculativeApply,
-    /// What the last run had acknowledged, until this one has come so far: the records and decisions must be the same.
+    /// Checks that replay reproduces the records and results that the previous run acknowledged. `None` once replay has
+    /// caught up.
     pub(crate) replay_check: Option<ReplayCheck>,
     /// The stamp of the data directory, if there is a directory.
     pub(crate) stamp: Option<FormatStamp>,
     /// The highest `n` of this node and boot that has been applied.
     pub(crate) applied: watch::Sender<u64>,
-    /// Whether the others have what this node has.
+    /// Detects divergence from other nodes' replicas.
     pub(crate) divergence: DivergenceDetector,
 }
 
 impl Applier {
-    /// Runs until the log ends, which is always a fault: the engine drops this task before it closes the log.
+    /// Runs until the log ends, which is always a failure: the engine drops this task before it closes the log.
     pub(crate) async fn run(mut self, mut committed: CommitReceiver) -> Result<(), EngineFailure> {
         let mut records = Vec::with_capacity(APPLY_BATCH_MAX);
         let mut written = committed.precommit();
@@ -61,7 +66,7 @@ impl Applier {
                 }
             };
             if !is_open {
-                return Err(EngineFailure::LogEnded("it gives no more records".to_owned()));
+                return Err(EngineFailure::LogEnded("its stream of records was closed".to_owned()));
             }
             self.apply_received(&records).await?;
             records.clear();
@@ -73,7 +78,7 @@ impl Applier {
         }
     }
 
-    /// Applies records as they came: old ones are skipped, missing ones are read.
+    /// Applies received records, skipping duplicates and reading any gaps from the log.
     async fn apply_received(&mut self, records: &[Record]) -> Result<(), EngineFailure> {
         let mut rest = records;
         loop {
@@ -91,17 +96,18 @@ impl Applier {
         }
     }
 
-    /// Reads and applies what the channel had no room for, up to and including `upto`.
+    /// Reads and applies the records that overflowed the channel, up to and including `upto`.
     async fn catch_up(&mut self, upto: u64) -> Result<(), EngineFailure> {
-        tracing::debug!(from = self.replica.seq, upto, "reading records that were not passed on");
+        tracing::debug!(from = self.replica.seq, upto, "reading missed records from the log");
         let mut deadline = tokio::time::Instant::now() + READABLE_TIMEOUT;
         while self.replica.seq < upto {
             let after = self.replica.seq;
             let (records, delay, missing) = match self.log.read(after, APPLY_BATCH_MAX).await {
-                // It is in an entry that is yet to be applied here: there is no event to wait for.
-                Ok(records) => (records, READABLE_POLL_INTERVAL, "it was announced and is not in the log".to_owned()),
-                // Perhaps this node was away for so long that they have been cut: then there is a snapshot. But a worker may have asked one
-                // member for the records, and another one for the snapshot: that one has the records.
+                // The record is in a log entry that is not applied here yet. There is no event to wait for, so poll.
+                Ok(records) => (records, READABLE_POLL_INTERVAL, "it was announced but is not in the log".to_owned()),
+                // If this node was away for long, the records may have been compacted into a snapshot. But a worker may
+                // have asked one member for the records and another for the snapshot, and that member still has the
+                // records, so retry.
                 Err(error) => {
                     if self.install_snapshot().await.map_err(|reason| format!("{error} ({reason})"))? {
                         deadline = tokio::time::Instant::now() + READABLE_TIMEOUT;
@@ -123,7 +129,7 @@ impl Applier {
         Ok(())
     }
 
-    /// Goes on from the newest snapshot in the log; false: there is none that is newer than what is here.
+    /// Installs the log's newest snapshot. Returns false if it is no newer than the replica.
     async fn install_snapshot(&mut self) -> Result<bool, String> {
         let snapshot = self.log.snapshot().await.map_err(|error| error.to_string())?;
         let Some(snapshot) = snapshot.filter(|snapshot| snapshot.seq > self.replica.seq) else { return Ok(false) };
@@ -131,7 +137,7 @@ impl Applier {
         tracing::info!(
             from = self.replica.seq,
             to = replica.seq,
-            "going on from a snapshot: the records before it have been cut"
+            "installing a snapshot: the records before it have been compacted"
         );
         self.replica = replica;
         self.replay_check.take_if(|check| check.end() <= self.replica.seq);
@@ -147,17 +153,19 @@ impl Applier {
         Ok(true)
     }
 
-    /// Own entries up to this one are in the state, and what came of each can't be seen any more.
+    /// Completes this node's entries up to `n` with an unknown outcome: they are in the snapshot, which does not keep
+    /// their results.
     fn complete_as_unknown(&self, n: u64) {
         let result = |n| {
             let id = EntryId { node: self.batch_applier.node, boot: self.batch_applier.boot, n };
-            (n, (0, Err(outcome_unknown(id, "the node was behind, and got a snapshot with the command in it"))))
+            (n, (0, Err(outcome_unknown(id, "the node was behind, and received a snapshot that includes the command"))))
         };
         self.waiters.complete(self.waiters.waiting_up_to(n).into_iter().map(result));
         self.applied.send_replace(n);
     }
 
-    /// The records that were acknowledged must be there; until they are, the mark stays where it is.
+    /// Checks replay against the watermark. The watermark does not move until all acknowledged records have been
+    /// replayed.
     fn check_watermark(&mut self, checkpoint: &RecordCheckpoint) -> Result<(), EngineFailure> {
         ReplayCheck::advance(&mut self.replay_check, checkpoint).map_err(|mismatch| match mismatch {
             ReplayError::Damaged(detail) => EngineFailure::Diverged(detail),
@@ -176,7 +184,7 @@ impl Applier {
         Ok(())
     }
 
-    /// What others have claimed to have, beside what this node has.
+    /// Compares other nodes' consistency checksums with this node's.
     fn check_divergence(&mut self, checkpoint: &RecordCheckpoint) -> Result<(), EngineFailure> {
         self.divergence.record_local(consistency_checksum(checkpoint.seq, &checkpoint.digest));
         for (node, claim) in checkpoint.claims.iter().filter(|(node, _)| *node != self.batch_applier.node) {
@@ -186,7 +194,7 @@ impl Applier {
         Ok(())
     }
 
-    /// Applies consecutive records, as far as that is not done, and shows the result.
+    /// Applies consecutive records, reusing speculative results where possible, and publishes them.
     async fn apply(&mut self, records: &[Record]) -> Result<(), EngineFailure> {
         let mut rest = records;
         while !rest.is_empty() {

@@ -1,16 +1,15 @@
-//! The changes of the state for those who look at all of it, and not at what changed: the entries of a busy log wake them together.
+//! A rate-limited change notification for tasks that rescan the whole state. Under load, many entries share one wakeup.
 
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-/// So far apart at least are two looks. A change that comes after a rest is seen at once.
+/// The shortest interval between wakeups. A change after an idle period is delivered at once.
 const WAKEUP_INTERVAL_MIN: Duration = Duration::from_millis(10);
 
-/// See the module.
 pub struct ChangeWatch {
     newest: watch::Receiver<u64>,
-    /// Nobody is woken before.
+    /// The earliest time of the next wakeup.
     next: Instant,
 }
 
@@ -24,20 +23,17 @@ impl ChangeWatch {
         *self.newest.borrow()
     }
 
-    /// What has been applied until now is no change any more: whoever calls it looks at the state after that.
+    /// Marks all entries applied so far as seen. Call this before reading the state.
     pub fn mark_seen(&mut self) {
         self.newest.borrow_and_update();
     }
 
-    /// Waits for another entry than the one that was seen, and sees it. Dropping it loses nothing.
-    ///
-    /// # Errors
-    /// The engine has ended.
+    /// Waits for an unseen entry and marks it as seen. Cancel-safe. Fails if the engine has stopped.
     pub async fn changed(&mut self) -> Result<(), String> {
         if Instant::now() < self.next {
             tokio::time::sleep_until(self.next).await;
         }
-        self.newest.changed().await.map_err(|_| "the engine has ended".to_owned())?;
+        self.newest.changed().await.map_err(|_| "the engine has stopped".to_owned())?;
         self.next = Instant::now() + WAKEUP_INTERVAL_MIN;
         Ok(())
     }
@@ -63,7 +59,7 @@ mod tests {
         while changes.changed().await.is_ok() {
             wakeups += 1;
         }
-        // Every ten milliseconds of a second, and once for what came after the last of these.
+        // One wakeup per 10 ms for a second, and one more for the entries after the last.
         assert_eq!((wakeups, changes.newest()), (101, 1_000));
         entries.await.unwrap();
     }

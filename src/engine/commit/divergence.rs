@@ -1,10 +1,12 @@
-//! Is this node's copy what the others have? Each renewal of a lease says up to where its node had applied, and what came of it; whoever
-//! applies the renewal compares that with its own past. A copy from which a majority of the voters differs is the wrong one.
+//! Replica divergence detection.
+//!
+//! Each lease renewal carries its node's applied sequence number and state digest. Every node that applies the renewal
+//! compares that with its own recent digests. A replica that disagrees with a majority of the voters is the wrong one.
 
 use crate::engine::state::{ConsistencyChecksum, NodeId, State};
 use std::collections::{BTreeMap, VecDeque};
 
-/// How far back a claim can be compared, in entries. A renewal is applied moments after it was made.
+/// How many entries back a checksum can be compared. A renewal is applied moments after it is submitted.
 const RECENT_DIGESTS_MAX: usize = 8_192;
 
 /// The digests of the last entries, oldest first.
@@ -13,7 +15,7 @@ pub(crate) struct RecentDigests(VecDeque<ConsistencyChecksum>);
 
 impl RecentDigests {
     pub(crate) fn push(&mut self, own: ConsistencyChecksum) {
-        // After a jump to a snapshot there is a gap, and nothing in it to compare with.
+        // Installing a snapshot leaves a gap, and lookups need consecutive entries.
         if self.0.back().is_some_and(|last| last.seq + 1 != own.seq) {
             self.0.clear();
         }
@@ -23,40 +25,34 @@ impl RecentDigests {
         self.0.push_back(own);
     }
 
-    /// Whether the claim has the digest of its entry. None if that entry is not among the recent ones.
+    /// Whether the checksum matches the local digest of its entry. `None` if that entry is not among the recent ones.
     pub(super) fn agrees_with(&self, claim: ConsistencyChecksum) -> Option<bool> {
         let position = usize::try_from(claim.seq.checked_sub(self.0.front()?.seq)?).ok()?;
         Some(self.0.get(position)?.digest == claim.digest)
     }
 }
 
-/// See the module.
 #[derive(Debug, Default)]
 pub(crate) struct DivergenceDetector {
     recent: RecentDigests,
-    /// The others, and whether the last thing that they claimed differs from what was so here.
+    /// For each other node, whether its latest checksum differed from the local one.
     differs: BTreeMap<NodeId, bool>,
 }
 
 impl DivergenceDetector {
-    /// This is so here.
     pub(crate) fn record_local(&mut self, own: ConsistencyChecksum) {
         self.recent.push(own);
     }
 
-    /// Another node claims this.
     pub(crate) fn record_remote(&mut self, node: NodeId, claim: ConsistencyChecksum) {
         let Some(agrees) = self.recent.agrees_with(claim) else { return };
         let differs = !agrees;
         if self.differs.insert(node, differs) != Some(differs) && differs {
-            tracing::error!(%node, seq = claim.seq, "a node's copy of the state differs from this one's");
+            tracing::error!(%node, seq = claim.seq, "another node's replica differs from this one's");
         }
     }
 
-    /// Whether a majority of the voters has something else than this node.
-    ///
-    /// # Errors
-    /// A sentence: this copy is wrong.
+    /// Fails if a majority of the voters disagree with this node, which means that this replica is wrong.
     pub(crate) fn check(&self, state: &State, own: NodeId) -> Result<(), String> {
         let voters = state.voters().count();
         let disagreeing =
@@ -64,7 +60,7 @@ impl DivergenceDetector {
         if 2 * disagreeing <= voters {
             return Ok(());
         }
-        Err(format!("{disagreeing} of {voters} voters have decided something else than this node up to the same entry"))
+        Err(format!("{disagreeing} of {voters} voters reached a different state from this node's at the same entry"))
     }
 }
 
@@ -116,11 +112,11 @@ mod tests {
         (1..=10).for_each(|seq| detector.record_local(claim(seq, seq * 7)));
         detector.record_remote(NodeId(2), claim(9, 63));
         detector.record_remote(NodeId(3), claim(9, 1));
-        assert!(detector.check(&state, own).is_ok(), "one is no majority of three");
+        assert!(detector.check(&state, own).is_ok(), "one of three is not a majority");
         detector.record_remote(NodeId(2), claim(10, 1));
         assert!(detector.check(&state, own).unwrap_err().contains("2 of 3 voters"));
         detector.record_remote(NodeId(3), claim(10, 70));
-        assert!(detector.check(&state, own).is_ok(), "it has healed");
+        assert!(detector.check(&state, own).is_ok(), "the replicas agree again");
     }
 
     #[test]
@@ -131,7 +127,7 @@ mod tests {
         for seq in [0, 4, 11, u64::MAX] {
             (2..=3).for_each(|node| detector.record_remote(NodeId(node), claim(seq, 1)));
         }
-        // A jump: what was before it is not this copy's past any more.
+        // After a snapshot is installed, earlier digests are forgotten.
         detector.record_local(claim(100, 7));
         (2..=3).for_each(|node| detector.record_remote(NodeId(node), claim(7, 1)));
         assert!(detector.check(&state, own).is_ok());

@@ -1,31 +1,33 @@
-//! How an append waits a moment for those whom the last one has answered: many of them write again at once. Without it those who write together
-//! fall into groups that wait for each other, and there are more appends than need be.
+//! Group commit: delay an append briefly so that concurrent writers share one fsync.
 //!
-//! Strangers, who come when they like, lose by it. Nothing that is seen of one append tells which they are, so both ways are tried, and the one that
-//! brings more entries into the log is kept until the next trial.
+//! Closed-loop clients write again as soon as they get a reply. Without a linger they split into groups that wait for
+//! each other, which causes extra appends.
+//!
+//! Lingering hurts open-loop clients. A single append does not show which kind is writing, so both modes are measured,
+//! and the one with the higher throughput is kept until the next trial.
 
 use crate::engine::log::BATCH_RECORDS_MAX;
 use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
-/// Nobody waits for fewer than so many: it would cost them more than another append.
+/// Below this many writers, lingering costs more than another append.
 const WRITERS_MIN: usize = 8;
-/// How long it is waited for them, in appends as long as the last one: they are to be answered, to write again, and to be read.
+/// The linger time, as a multiple of the last append's duration. It must cover the reply and the writer's next request.
 const LINGER_FACTOR: u32 = 4;
-/// And at most.
 const LINGER_MAX: Duration = Duration::from_millis(15);
-/// After so many appends all are waited for again, if some had not come; twice as many each time that they don't.
+/// After a linger times out, the target batch size stays reduced for this many appends. The count doubles with each
+/// consecutive timeout.
 const BACKOFF_APPENDS: std::ops::RangeInclusive<u32> = 2..=64;
 
-/// Those who write at a time.
+/// Decides how long to linger before each append.
 pub(crate) struct GroupCommit {
     deadline: Instant,
-    /// How many came in time when not all did.
+    /// The target batch size. After a timeout, it is the number of entries that arrived in time.
     target_size: usize,
-    /// For so many appends more that is enough.
+    /// Appends left before the target is reset.
     backoff_left: u32,
-    /// And so many the next time.
+    /// The value of `backoff_left` after the next timeout.
     next_backoff: u32,
     selector: ModeSelector,
 }
@@ -43,14 +45,14 @@ impl GroupCommit {
         }
     }
 
-    /// Takes more from the queue, until all have come who are due or the time for that is over. `peak`: so many waited for an answer at once since the
-    /// last append began.
+    /// Receives more entries until the expected number has arrived or the deadline passes. `peak` is the most
+    /// submitters that waited at once since the last append started.
     pub(crate) async fn linger<T>(&mut self, queue: &mut mpsc::Receiver<T>, batch: &mut Vec<T>, peak: usize) {
         let expected = peak.min(self.target_size);
         if self.selector.lingers && expected >= WRITERS_MIN && batch.len() < expected {
             let fill =
                 async { while batch.len() < expected && queue.recv_many(batch, expected - batch.len()).await > 0 {} };
-            // One timer for all who come: each wakes the runtime for a look at it.
+            // Use one timer for the whole batch, because registering each timer wakes the runtime.
             let _in_time = tokio::time::timeout_at(self.deadline, fill).await;
             if batch.len() < expected {
                 (self.target_size, self.backoff_left) = (batch.len(), self.next_backoff);
@@ -62,7 +64,7 @@ impl GroupCommit {
         self.selector.start_append(batch.len(), peak);
     }
 
-    /// An append that was begun then has ended.
+    /// Records the completion of an append.
     pub(crate) fn appended(&mut self, started: Instant) {
         let (now, append_time) = (Instant::now(), started.elapsed());
         self.deadline = now + (append_time * LINGER_FACTOR).min(LINGER_MAX);
@@ -74,33 +76,35 @@ impl GroupCommit {
     }
 }
 
-/// So many appends tell how good a way is.
+/// The number of appends in one throughput sample.
 const SAMPLE_APPENDS: u32 = 32;
-/// The better way is kept for so many times as long before the other one is tried again: longer each time that it is no better.
+/// How many samples the better mode is kept for before the next trial. The count doubles each time the other mode
+/// loses.
 const HOLD_SAMPLES: std::ops::RangeInclusive<u32> = 8..=64;
-/// To wait is to bring so much more, or nobody is kept waiting: those who write at their own pace write as much either way.
+/// Lingering must improve throughput by this factor. Open-loop clients have the same throughput in both modes, so a tie
+/// means no lingering.
 const GAIN_MIN: f64 = 1.05;
-/// Where nothing comes for so many appends' time, nobody writes.
+/// A gap longer than this many append durations counts as idle, and is not measured.
 const IDLE_FACTOR: u32 = 8;
 
-/// Which way is better.
+/// Measures throughput with and without lingering, and picks the better mode.
 struct ModeSelector {
-    /// The way that is gone now.
+    /// The current mode.
     lingers: bool,
-    /// Entries a second that were appended without waiting, and with it.
+    /// Entries per second without lingering, and with it.
     rates: (f64, f64),
-    /// Entries that are being appended; None: fewer write than anybody waits for, and there is nothing to find out.
+    /// The size of the append in flight. `None` if there are too few writers for it to be measured.
     in_flight: Option<usize>,
-    /// What has been appended since this way was measured last: entries, in so many appends and so much time.
+    /// The current sample: `entries` in `appends` appends, over `time`.
     entries: usize,
     appends: u32,
     time: Duration,
-    /// The end of the last append.
+    /// When the last append completed.
     last_completed: Instant,
-    /// For so long this way is kept; none: it is being tried.
+    /// Samples left in this mode. 0 means that the mode is on trial.
     samples_left: u32,
     hold_samples: u32,
-    /// The other way was better the last time: a disk's whim, if it is not so once more.
+    /// The other mode won the last trial. It must win twice in a row, because disk latency is noisy.
     needs_confirmation: bool,
 }
 
@@ -120,7 +124,7 @@ impl ModeSelector {
         }
     }
 
-    /// So many entries are appended next, when so many wait at once.
+    /// Records the size of the next append. `peak` is the number of concurrent submitters.
     fn start_append(&mut self, entries: usize, peak: usize) {
         self.in_flight = (peak >= WRITERS_MIN).then_some(entries);
     }
@@ -165,11 +169,11 @@ mod tests {
 
     const APPEND_TIME: Duration = Duration::from_millis(4);
     const APPENDS: u32 = 3_200;
-    /// An append that is over before those who think come back.
+    /// An append that is shorter than the clients' think time.
     const FAST_APPEND_TIME: Duration = Duration::from_millis(1);
 
-    /// So many writers, each of whom writes again as soon as it is answered; every other one begins while the first append is under way. How
-    /// many entries an append has, and how much longer it all takes than the appends.
+    /// Runs closed-loop writers, half of which start during the first append. Returns the mean batch size and the total
+    /// time spent lingering.
     async fn run_closed_loop(writers: usize) -> (f64, Duration) {
         let (sender, mut queue) = mpsc::channel(BATCH_RECORDS_MAX);
         let (waiters, newest) = (Arc::new(Waiters::default()), Arc::new(AtomicU64::new(0)));
@@ -195,7 +199,7 @@ mod tests {
             tokio::time::sleep(APPEND_TIME).await;
             entries += batch.len();
             waiters.complete(batch.drain(..).map(|n| (n, (0, Ok(Vec::new())))));
-            // The quickest of them are back before the append is over.
+            // The fastest writers resubmit before the append completes.
             tokio::task::yield_now().await;
             group_commit.appended(started);
             queue.recv_many(&mut batch, BATCH_RECORDS_MAX).await;
@@ -203,7 +207,8 @@ mod tests {
         (entries as f64 / f64::from(APPENDS), start.elapsed() - APPEND_TIME * APPENDS)
     }
 
-    /// So many clients, each of whom thinks for three appends' time or so before it writes: how many are answered in an append's time.
+    /// Runs clients that think for about three append durations before each write. Returns the entries per append
+    /// duration.
     async fn run_with_think_time(clients: usize, lingers: bool) -> f64 {
         let (sender, mut queue) = mpsc::channel(BATCH_RECORDS_MAX);
         let (waiters, newest) = (Arc::new(Waiters::default()), Arc::new(AtomicU64::new(0)));
@@ -211,7 +216,7 @@ mod tests {
             let (sender, waiters, newest) = (sender.clone(), waiters.clone(), newest.clone());
             tokio::spawn(async move {
                 for round in 0.. {
-                    // Each time another while.
+                    // Vary the think time.
                     tokio::time::sleep(FAST_APPEND_TIME * ((index * 37 + round * 61) % 7)).await;
                     let n = newest.fetch_add(1, Ordering::Relaxed);
                     let reply = waiters.add(n);
@@ -241,7 +246,10 @@ mod tests {
     async fn open_loop_clients_are_not_delayed() {
         for clients in [16, 64, 256] {
             let (with, without) = (run_with_think_time(clients, true).await, run_with_think_time(clients, false).await);
-            assert!(with > without * 0.92, "{clients} clients: {with} entries in an append's time, and not {without}");
+            assert!(
+                with > without * 0.92,
+                "{clients} clients: {with} entries per append duration with lingering, {without} without"
+            );
         }
     }
 

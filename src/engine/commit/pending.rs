@@ -1,9 +1,9 @@
-//! Entries on their way into the log, and those who wait for their outcome.
+//! Pending entries: the submission queue that feeds the appender, and the submitters waiting for outcomes.
 //!
-//! An entry gets its number, its stamp and its place in the queue in one step, so that the three orders are the same.
-//! From then on it is the appender's: a submitter who goes away changes nothing. But no entry takes effect long after its submitter was to have an
-//! answer, when they may have done it again elsewhere: one that was not sent by then never is, and of one that was sent the appender sends the
-//! closing instead, see [`PendingEntry::abort_record`].
+//! An entry gets its number, timestamp and queue position in one step, so the three orders agree. From then on the
+//! appender owns it, and a submitter that goes away has no effect. But an entry must not take effect long after its
+//! deadline, when the submitter may have retried elsewhere. An entry that is unsent at its deadline is never sent. For
+//! one that was sent, the appender resends an abort record instead; see [`PendingEntry::abort_record`].
 
 use crate::engine::log::{BATCH_RECORDS_MAX, RECORD_BYTES_MAX};
 use crate::engine::state::{Command, Entry, EntryId, NodeId, Outcome, Principal};
@@ -16,20 +16,20 @@ use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
-/// How many entries may wait for the appender: two appends' worth. Later submitters wait for a place within their
-/// deadline. With the largest entries this holds 128 MiB.
+/// Capacity of the appender's queue: two full batches. Further submitters wait for a slot until their deadline. With
+/// the largest entries the queue holds 128 MiB.
 const QUEUE_MAX: usize = 2 * BATCH_RECORDS_MAX;
 
-/// An entry with its number, ready to be appended.
+/// A numbered entry, ready to be appended.
 #[derive(Debug)]
 pub(crate) struct PendingEntry {
     id: EntryId,
     at: HybridTime,
-    /// When its submitter is to have an answer.
+    /// When the submitter stops waiting.
     deadline: Instant,
-    /// A user has asked for it.
+    /// Submitted on behalf of a user.
     pub(crate) from_user: bool,
-    /// The entry.
+    /// The encoded entry.
     pub(crate) bytes: Bytes,
 }
 
@@ -39,31 +39,33 @@ impl PendingEntry {
         self.id.n
     }
 
-    /// What is to be sent of an entry that may have been sent before: itself, or its closing when nobody waits for it any more.
+    /// The bytes to resend for an entry that may have been sent already: the entry itself, or its abort record once the
+    /// deadline has passed.
     pub(crate) fn resend_bytes(&self, now: Instant) -> Bytes {
         if now < self.deadline { self.bytes.clone() } else { self.abort_record() }
     }
 
-    /// An entry with the same identity that does nothing. The state machine takes the one of the two that is first in the log.
+    /// An empty entry with the same id. The state machine applies whichever of the two is first in the log.
     fn abort_record(&self) -> Bytes {
         Entry { id: self.id, at: self.at, by: Principal::Agent, commands: Vec::new() }.encode().into()
     }
 }
 
-/// What became of an entry, and where in the log it is (0: nowhere).
+/// An entry's sequence number in the log (0 if it was never appended) and its outcome.
 pub(crate) type Applied = (u64, Outcome);
 
-/// Those who wait. At most one a queued or appended entry, so as bounded as the queue.
+/// The submitters waiting for an outcome. There is at most one per queued or appended entry, so the queue bounds their
+/// number.
 #[derive(Debug, Default)]
 pub(crate) struct Waiters(Mutex<WaiterTable>);
 
 #[derive(Debug, Default)]
 struct WaiterTable {
-    /// By the number of their entry.
+    /// Keyed by entry number.
     by_entry: BTreeMap<u64, oneshot::Sender<Applied>>,
     /// See [`Waiters::take_peak`].
     peak: usize,
-    /// The highest number of an entry that may have been sent.
+    /// The highest entry number that may have been sent.
     last_sent: u64,
 }
 
@@ -80,24 +82,25 @@ impl Waiters {
         receiver
     }
 
-    /// How many have waited at once since this was asked last.
+    /// The highest number of concurrent waiters since the previous call.
     pub(crate) fn take_peak(&self) -> usize {
         let mut table = self.lock();
         let now = table.by_entry.len();
         std::mem::replace(&mut table.peak, now)
     }
 
-    /// Those who wait for an entry up to this one.
+    /// The numbers, up to and including `n`, of the entries that have a waiter.
     pub(crate) fn waiting_up_to(&self, n: u64) -> Vec<u64> {
         self.lock().by_entry.range(..=n).map(|(n, _)| *n).collect()
     }
 
-    /// These are sent now, but for those whose time is over: they are taken out, and their submitters told so.
+    /// Marks a batch as sent. Entries past their deadline are removed from it, and their submitters get an error.
     pub(crate) fn mark_sent(&self, batch: &mut Vec<PendingEntry>) {
         let Some(last) = batch.last().map(PendingEntry::n) else { return };
         let mut table = self.lock();
         table.last_sent = last;
-        // With the lock, so that it is later than whenever somebody has stopped waiting.
+        // Read the clock under the lock, so that it is later than the deadline of any submitter that has already
+        // withdrawn.
         let now = Instant::now();
         for expired in batch.extract_if(.., |pending| now >= pending.deadline) {
             if let Some(waiter) = table.by_entry.remove(&expired.n()) {
@@ -106,14 +109,14 @@ impl Waiters {
         }
     }
 
-    /// Nobody waits for this one any more. True: it has not been sent, and never will be.
+    /// Removes the waiter of an entry. Returns true if the entry has not been sent and never will be.
     fn withdraw(&self, n: u64) -> bool {
         let mut table = self.lock();
         table.by_entry.remove(&n);
         n > table.last_sent
     }
 
-    /// Answers those who wait for these entries, if somebody still does.
+    /// Delivers outcomes to the submitters that are still waiting.
     pub(crate) fn complete(&self, outcomes: impl IntoIterator<Item = (u64, Applied)>) {
         let mut table = self.lock();
         for (n, applied) in outcomes {
@@ -132,12 +135,13 @@ pub(crate) struct SubmissionQueue {
     clock: Arc<HybridClock>,
     node: NodeId,
     boot: u64,
-    /// The number of the newest entry. Held over numbering, stamping and queueing, and over nothing that waits.
+    /// The number of the newest entry. The lock is held across numbering, timestamping and queueing, none of which
+    /// blocks.
     newest: Mutex<u64>,
 }
 
 impl SubmissionQueue {
-    /// The queue's two ends.
+    /// Returns both ends of the queue.
     pub(crate) fn new(
         waiters: Arc<Waiters>,
         clock: Arc<HybridClock>,
@@ -158,7 +162,7 @@ impl SubmissionQueue {
         let deadline = Instant::now() + timeout;
         let permit = match tokio::time::timeout_at(deadline, self.queue.reserve()).await {
             Ok(Ok(permit)) => permit,
-            Ok(Err(_closed)) => return Err(Refusal::again("busy: the node is going down; nothing was done")),
+            Ok(Err(_closed)) => return Err(Refusal::again("busy: the node is shutting down; nothing was done")),
             Err(_elapsed) => {
                 return Err(Refusal::again("busy: too many commands are waiting to be written; nothing was done"));
             }
@@ -166,19 +170,19 @@ impl SubmissionQueue {
         let (id, mut outcome_rx) = self.enqueue(permit, by, commands, deadline)?;
         match tokio::time::timeout_at(deadline, &mut outcome_rx).await {
             Ok(Ok(applied)) => Ok(applied),
-            Ok(Err(_engine_ended)) => Err(outcome_unknown(id, "the node went down before the answer came")),
+            Ok(Err(_engine_ended)) => Err(outcome_unknown(id, "the node shut down before the outcome was known")),
             Err(_elapsed) => {
                 let withdrawn = self.waiters.withdraw(id.n);
                 match outcome_rx.try_recv() {
                     Ok(applied) => Ok(applied),
                     Err(_) if withdrawn => Err(never_sent()),
-                    Err(_) => Err(outcome_unknown(id, &format!("no answer within {} s", timeout.as_secs_f32()))),
+                    Err(_) => Err(outcome_unknown(id, &format!("no response within {} s", timeout.as_secs_f32()))),
                 }
             }
         }
     }
 
-    /// Numbers, stamps and queues an entry: one step for all who come together.
+    /// Numbers, timestamps and queues an entry, atomically with respect to concurrent submitters.
     fn enqueue(
         &self,
         permit: mpsc::Permit<'_, PendingEntry>,
@@ -198,7 +202,7 @@ impl SubmissionQueue {
     }
 }
 
-/// An entry's bytes, if it is within the limits.
+/// Encodes an entry, or rejects it if it exceeds the limits.
 fn encode(entry: &Entry) -> Result<Bytes, Refusal> {
     let count = entry.commands.len();
     if count == 0 {
@@ -208,7 +212,7 @@ fn encode(entry: &Entry) -> Result<Bytes, Refusal> {
         let max = Entry::COMMANDS_MAX;
         return Err(Refusal::new(
             Code::TooLong,
-            format!("invalid: {count} commands in one transaction; at most {max} fit"),
+            format!("invalid: {count} commands in one transaction; the limit is {max}"),
         ));
     }
     let bytes = entry.encode();
@@ -216,20 +220,22 @@ fn encode(entry: &Entry) -> Result<Bytes, Refusal> {
         let size = bytes.len();
         return Err(Refusal::new(
             Code::TooLong,
-            format!("invalid: a transaction of {size} bytes; at most {RECORD_BYTES_MAX} fit: write it in parts"),
+            format!(
+                "invalid: a transaction of {size} bytes exceeds the limit of {RECORD_BYTES_MAX}; write it in parts"
+            ),
         ));
     }
     Ok(bytes.into())
 }
 
-/// The answer to whoever has waited behind others in vain.
+/// The error for an entry that timed out in the queue.
 fn never_sent() -> Refusal {
-    Refusal::again("busy: what was written through this node before has no answer yet; nothing was done")
+    Refusal::again("busy: earlier writes through this node are still pending; nothing was done")
 }
 
-/// The answer to whoever can't be told what came of an entry.
+/// The error for an entry whose outcome is unknown.
 pub(crate) fn outcome_unknown(id: EntryId, reason: &str) -> Refusal {
     Refusal::timed_out(format!(
-        "interrupted: {reason}; whether the command took effect is not known: look for id {id} in /log"
+        "interrupted: {reason}; the command may or may not have taken effect: look for id {id} in /log"
     ))
 }

@@ -1,4 +1,5 @@
-//! At the start: the newest snapshot, and the log after it, checked against the mark that the last run left.
+//! Recovery at startup: loads the newest snapshot, replays the log after it, and checks the result against the previous
+//! run's watermark.
 
 use super::applier::APPLY_BATCH_MAX;
 use super::replay_check::{ReplayCheck, decided_differently};
@@ -14,9 +15,9 @@ use crate::engine::storage::saved_events::SavedEvents;
 use std::path::Path;
 use std::sync::Arc;
 
-/// What to do about a log that has lost or changed what was acknowledged.
+/// The remedy for a log that has lost or altered acknowledged records.
 const DAMAGE_REMEDY: &str =
-    "put back a backup of the data folder, or start once with --accept-loss to go on with what is left";
+    "restore a backup of the data directory, or start once with --accept-loss to continue with the remaining records";
 
 fn unreadable(path: String, error: ReplayError) -> LogError {
     match error {
@@ -25,10 +26,11 @@ fn unreadable(path: String, error: ReplayError) -> LogError {
     }
 }
 
-/// The state that the log in this folder leads to, which no node uses any more, and term and index of Raft's last entry.
+/// Replays the log in `dir`, which no node may be using. Returns the state, and the term and index of the last Raft
+/// entry.
 ///
 /// # Errors
-/// It is damaged, and no loss was accepted; it is another version's.
+/// The log is damaged and `accept_loss` is not set, or an incompatible version wrote it.
 pub async fn replay_offline_log(dir: &Path, accept_loss: bool) -> Result<(Arc<State>, (u64, u64)), LogError> {
     let OfflineLog { snapshot, records, last, watermark } = raft::read_offline(dir, accept_loss).await?;
     let unreadable = |error| unreadable(dir.display().to_string(), error);
@@ -53,13 +55,13 @@ fn replay(
     Ok(steps)
 }
 
-/// What a node begins with.
+/// The state that a node starts with.
 pub(crate) struct Recovered {
     pub(crate) replica: Replica,
     pub(crate) view: Arc<View>,
     /// The last record of the newest snapshot, and the snapshot's size in bytes.
     pub(crate) snapshot: Option<(u64, u64)>,
-    /// The records after it, and their bytes.
+    /// The number of records replayed after the snapshot, and their total size.
     pub(crate) replayed: (u64, u64),
     /// One of those records raised the rules, so the snapshot that belongs to the raise is missing.
     pub(crate) rules_raised: bool,
@@ -67,7 +69,7 @@ pub(crate) struct Recovered {
     pub(crate) check: Option<ReplayCheck>,
 }
 
-/// The state as the log has it, and the view of it. What the audit trail lacks is added to it.
+/// Rebuilds the state and its view from the log, and adds missing lines to the audit trail.
 pub(crate) async fn recover(
     log: &dyn Log,
     (audit, trail): (&AuditRecorder, &AuditReader),
@@ -91,7 +93,7 @@ pub(crate) async fn recover(
     loop {
         let records = match log.read(replica.seq, APPLY_BATCH_MAX).await {
             Ok(records) => records,
-            // The others have sent a newer snapshot meanwhile.
+            // A newer snapshot has arrived from the leader meanwhile.
             Err(error) => match log.snapshot().await?.filter(|snapshot| snapshot.seq > replica.seq) {
                 Some(newer) => {
                     replica = from_snapshot(&newer)?;
@@ -122,7 +124,7 @@ pub(crate) async fn recover(
         view.publish(replica.state.clone(), replica.digest, events);
     }
     match check.as_ref().map(ReplayCheck::end) {
-        // In a cluster the others have it, and it comes.
+        // A cluster member receives the missing records from the others, so only a single node fails here.
         Some(seq) if log.is_sole_replica() => {
             Err(damaged(format!("it ends at record {}, but records up to {seq} were acknowledged", replica.seq)))
         }

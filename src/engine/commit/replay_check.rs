@@ -15,7 +15,7 @@ use crate::engine::storage::replica::{ReplayError, consistency_checksum};
 #[derive(Debug)]
 pub(crate) struct ReplayCheck {
     watermark: Watermark,
-    /// The node whose log it is. None if that is not known.
+    /// The node that owns the log, if known.
     own_node: Option<NodeId>,
     replayed: RecentDigests,
     /// The newest entry for which some node logged the digest that the replay reached.
@@ -41,7 +41,7 @@ impl ReplayCheck {
         self.watermark.digest.is_some()
     }
 
-    /// Takes the next replayed entry, and ends the check when the entry is at the watermark.
+    /// Processes the next replayed entry, and ends the check when the entry is at the watermark.
     ///
     /// # Errors
     /// The records are not the acknowledged ones, or they were decided differently.
@@ -71,14 +71,15 @@ impl ReplayCheck {
         }
         let differs_at = match digest {
             Some(digest) => (digest != position.digest).then_some(seq),
-            // Digests are cumulative. A wrong claim that a later one outweighs is from a copy that was replaced since.
+            // Digests are cumulative. If a later checksum matches, an earlier mismatch came from a copy that has since
+            // been replaced.
             None => self.disputed.filter(|_| self.disputed > self.confirmed),
         };
         differs_at.map_or(Ok(()), |seq| Err(decided_differently(seq)))
     }
 }
 
-/// The error for a replay that has left the original run by this entry.
+/// The error for a replay that has diverged from the original run by this entry.
 pub(super) fn decided_differently(seq: u64) -> ReplayError {
     ReplayError::Version(format!(
         "replaying the entries up to {seq} leads to other decisions than the original run made"

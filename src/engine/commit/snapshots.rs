@@ -1,7 +1,8 @@
-//! When a snapshot is due, and the task that writes it and cuts the log behind the one before.
+//! Snapshot scheduling, and the task that writes snapshots and compacts the log up to the previous one.
 //!
-//! Each is the whole state, and each node writes its own. So that a large state is not most of what is written, the next one is due the later the
-//! larger the last one was: what is written of them stays proportional to the records, and a start has about half a state of records to apply.
+//! Each node writes its own snapshots, and each holds the whole state. The interval grows with the size of the last
+//! snapshot. This keeps snapshot I/O proportional to log I/O, and limits the replay at startup to records of about half
+//! the state's size.
 
 use crate::engine::log::{AppendError, Log, Record, Role};
 use crate::engine::storage::audit::AuditRecorder;
@@ -11,22 +12,22 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use tokio::sync::mpsc;
 
-/// What a record takes in the log, nearly, in bytes.
+/// The approximate size of a typical record in the log.
 const TYPICAL_RECORD_BYTES: u64 = 256;
 /// How much larger field names make a state before compression. Most records are positional and have none.
 const FIELD_NAME_FACTOR: u64 = 4;
 
-/// Decides, on the applier's side, when a snapshot is due, and hands a version of the state to the task.
+/// Runs in the applier: decides when a snapshot is due, and sends the current state to the writer task.
 pub(crate) struct SnapshotScheduler {
-    /// A snapshot is due after so many records or bytes at least, whichever comes first.
+    /// The minimum interval in records and in bytes. A snapshot is due when either is reached.
     every_records: u64,
     every_bytes: u64,
-    /// Records and bytes since the last one.
+    /// The records and bytes applied since the last snapshot.
     records: u64,
     bytes: u64,
-    /// Somebody wants one now.
+    /// A snapshot was explicitly requested.
     requested: Arc<AtomicBool>,
-    /// What the last one took, in bytes.
+    /// The size of the last snapshot, in bytes.
     size: Arc<AtomicU64>,
     task: mpsc::Sender<Replica>,
     /// The newest state, for [`FinalSnapshot`].
@@ -44,23 +45,26 @@ impl FinalSnapshot {
     pub(crate) async fn request(self) {
         let newest = self.newest.lock().unwrap_or_else(PoisonError::into_inner).take();
         if let Some(replica) = newest {
-            // If the task has ended, the engine has reported why.
+            // If the task has ended, the engine has already reported the error.
             let _ended = self.task.send(replica).await;
         }
     }
 }
 
-/// What [`write_snapshots`] hears.
+/// The input of [`write_snapshots`].
 pub(crate) struct SnapshotQueue {
     states: mpsc::Receiver<Replica>,
     size: Arc<AtomicU64>,
-    /// The last record of the last one.
+    /// The sequence number of the previous snapshot.
     previous: Option<u64>,
 }
 
 impl SnapshotScheduler {
-    /// And where [`write_snapshots`] hears of it: with room for one, since while one is being written none is due. `last`: the last record of the
-    /// newest one, and its size; `since`: the records that there are since, and their bytes. A node that is started often must have snapshots, too.
+    /// Also returns the queue for [`write_snapshots`]. It holds one state, since no snapshot is due while one is being
+    /// written.
+    ///
+    /// `last` is the sequence number and size of the newest snapshot. `records` and `bytes` count the log after it, so
+    /// that a node that restarts often still takes snapshots.
     pub(crate) fn new(
         (every_records, every_bytes): (u64, u64),
         last: Option<(u64, u64)>,
@@ -99,20 +103,20 @@ impl SnapshotScheduler {
         self.records >= self.every_records.max(half / TYPICAL_RECORD_BYTES) || self.bytes >= self.every_bytes.max(half)
     }
 
-    /// Counts records just applied.
+    /// Counts newly applied records.
     pub(crate) fn count(&mut self, records: &[Record]) {
         self.records += records.len() as u64;
         self.bytes += records.iter().map(|record| record.bytes.len() as u64).sum::<u64>();
     }
 
-    /// Asks for a snapshot if one is due. Never waits.
+    /// Queues a snapshot if one is due. Never waits.
     pub(super) fn snapshot_if_due(&mut self, replica: &Replica) {
         *self.newest.lock().unwrap_or_else(PoisonError::into_inner) = Some(replica.clone());
         let requested = self.requested.load(Ordering::Relaxed);
         if !self.is_due() && !requested {
             return;
         }
-        // A version of the state costs a few reference counts. If the task is still at work, it is asked again later.
+        // Cloning the state only increments a few reference counts. If the task is busy, a later call retries.
         if self.task.try_send(replica.clone()).is_ok() {
             (self.records, self.bytes) = (0, 0);
             self.requested.store(false, Ordering::Relaxed);
@@ -120,7 +124,7 @@ impl SnapshotScheduler {
     }
 }
 
-/// Writes snapshots until nobody can ask for one any more; ends early when the log can't go on.
+/// Writes snapshots until the queue is closed. Ends early if the log has failed.
 pub(crate) async fn write_snapshots(
     mut queue: SnapshotQueue,
     log: Arc<dyn Log>,
@@ -133,9 +137,9 @@ pub(crate) async fn write_snapshots(
         if log.health().role == Role::Worker || previous == Some(seq) {
             continue;
         }
-        // A start replays from the snapshot on: what is before it must be in the trail, whatever happens.
+        // A restart replays only from the snapshot, so the audit lines of earlier entries must be durable first.
         audit.sync().await?;
-        // Encoding a large state takes long enough to be in the way of others on this thread.
+        // Encoding a large state would block the async runtime for too long.
         let snapshot = blocking::run(move || replica.snapshot()).await?;
         queue.size.store(snapshot.bytes.len() as u64, Ordering::Relaxed);
         match save(&*log, snapshot, previous).await {
@@ -144,14 +148,14 @@ pub(crate) async fn write_snapshots(
                 previous = Some(seq);
             }
             Err(AppendError::Fatal(reason)) => return Err(reason),
-            Err(error) => tracing::warn!(seq, %error, "no snapshot this time; the next one is tried as it falls due"),
+            Err(error) => tracing::warn!(seq, %error, "cannot write a snapshot; retrying when the next one is due"),
         }
     }
     Ok(())
 }
 
-/// Saves a snapshot; then what is older than the one before is not needed any more: if the newest is damaged one day, the
-/// one before and the records after it still give the state.
+/// Saves a snapshot and compacts the log up to the previous one. If the newest is ever damaged, the state can still be
+/// rebuilt from the previous one and the records after it.
 async fn save(log: &dyn Log, snapshot: crate::engine::log::Snapshot, previous: Option<u64>) -> Result<(), AppendError> {
     log.save_snapshot(snapshot).await?;
     match previous {

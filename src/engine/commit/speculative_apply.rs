@@ -1,7 +1,8 @@
-//! What is being written is applied before it is committed, while the disks are at work, and shown when it is.
+//! Speculative apply: records are applied to a copy of the state while they are being written to disk, and the result
+//! is published when they commit.
 //!
-//! To apply is pure: the same records after the same state always do the same. So nothing is ever taken back. If other records are committed, which
-//! happens when another node has begun to lead, what was made of these is dropped.
+//! Apply is pure, so the same records on the same state always give the same result, and nothing needs rolling back. If
+//! different records commit, as after a leader change, the speculative result is discarded.
 
 use super::pending::Applied;
 use crate::engine::log::{ChainHash, Record};
@@ -11,37 +12,38 @@ use crate::engine::storage::replica::{AppliedRecord, ReplayError, Replica};
 use crate::util::mutants::{Mutant, injected};
 use std::collections::VecDeque;
 
-/// So many appends may be made ahead. A node has one on its way at a time, and there are seldom more nodes that write at once.
+/// The most appends applied speculatively. Each node has one append in flight, and more concurrent writing nodes than
+/// this are rare.
 const SPECULATIVE_BATCHES_MAX: usize = 8;
 
-/// Whose entries are answered here, and what is read.
+/// Applies batches of records, and collects the results of the entries that this node submitted in this run.
 #[derive(Debug, Clone)]
 pub(crate) struct BatchApplier {
     pub(crate) node: NodeId,
     pub(crate) boot: u64,
-    /// The newest format of entries that is read.
+    /// The newest entry format that this node can read.
     pub(crate) entry_format: u8,
     pub(crate) audit: AuditRecorder,
 }
 
-/// What is known of one record after it.
+/// The hashes of the log and the state after one record.
 #[derive(Debug)]
 pub(crate) struct RecordCheckpoint {
     pub(crate) seq: u64,
     pub(crate) chain: ChainHash,
     pub(crate) digest: ChainHash,
-    /// What its submitter says in it of its own copy.
+    /// The consistency checksums that the record's submitter reported for its own replica.
     pub(crate) claims: Vec<(NodeId, ConsistencyChecksum)>,
 }
 
-/// What consecutive records do, ready to be shown.
+/// The result of applying consecutive records, ready to be published.
 #[derive(Debug)]
 pub(crate) struct AppliedBatch {
-    /// The copy after them.
+    /// The replica after the last record.
     pub(crate) replica: Replica,
     pub(crate) checkpoints: Vec<RecordCheckpoint>,
     pub(crate) events: Vec<Event>,
-    /// For those who wait here.
+    /// Results for local submitters, by entry number.
     pub(crate) results: Vec<(u64, Applied)>,
     pub(crate) audit_lines: Option<AuditBatch>,
 }
@@ -83,14 +85,14 @@ impl RecordCheckpoint {
     }
 }
 
-/// See the module.
+/// The queue of speculative results.
 #[derive(Debug, Default)]
 pub(crate) struct SpeculativeApply {
-    /// The oldest first; each goes on from the one before.
+    /// Oldest first. Each builds on the previous one.
     batches: VecDeque<(ReplicaVersion, Vec<Record>, AppliedBatch)>,
 }
 
-/// Which copy something was made from.
+/// The sequence number and digest of the replica that a batch was applied to.
 type ReplicaVersion = (u64, ChainHash);
 
 fn version_of(replica: &Replica) -> ReplicaVersion {
@@ -98,10 +100,11 @@ fn version_of(replica: &Replica) -> ReplicaVersion {
 }
 
 impl SpeculativeApply {
-    /// Begins with what is being written. What does not follow what is known is left to whoever applies it later, as is what can't be read.
+    /// Speculatively applies records that are being written. Records that leave a gap or cannot be decoded are left to
+    /// the normal apply path.
     pub(crate) fn speculate(&mut self, applier: &BatchApplier, replica: &Replica, records: Vec<Record>) {
         let Some(first) = records.first().map(|record| record.seq) else { return };
-        // Others were being written in their place.
+        // These records replace uncommitted ones at the same positions.
         while self.batches.back().is_some_and(|(_, _, batch)| batch.replica.seq >= first) {
             self.batches.pop_back();
         }
@@ -114,7 +117,8 @@ impl SpeculativeApply {
         }
     }
 
-    /// What the first of these records do after this copy, if it has been made, and how many they are.
+    /// Returns the speculative result for a prefix of `records`, with the prefix's length, if it was computed from this
+    /// replica.
     pub(crate) fn take(&mut self, replica: &Replica, records: &[Record]) -> Option<(usize, AppliedBatch)> {
         let (base, expected, batch) = self.batches.pop_front()?;
         let is_match = base == version_of(replica) && records.starts_with(&expected);
@@ -140,7 +144,7 @@ mod tests {
         Record { seq, bytes: Entry { id, at: HybridTime::from_millis(seq), by, commands }.encode().into() }
     }
 
-    /// An append of so many records; `letter` tells it from another one in its place.
+    /// An append of `count` records. `letter` distinguishes it from a competing append at the same position.
     fn append(after: u64, count: u64, letter: char) -> Vec<Record> {
         let init = |name: &str| Command::Init {
             cluster: "c".to_owned(),
@@ -150,7 +154,7 @@ mod tests {
             rules: Some(ENTRY_FORMAT),
         };
         let user = |name: String| Command::UserNew { name, role: Role::Viewer, uid: None };
-        // Every fifth is refused, as its name is taken.
+        // Every fifth command is rejected, because its name is taken.
         let command = |seq: u64| match seq {
             1 => init("alpha"),
             seq => user(format!("{letter}{}", seq - u64::from(seq % 5 == 0))),
@@ -166,16 +170,16 @@ mod tests {
     #[derive(Debug, Clone, Copy)]
     enum Speculation {
         Nothing,
-        /// What is committed then.
+        /// The records that later commit.
         Correct,
-        /// Another leader's, and then what is committed.
+        /// Another leader's records, then the ones that commit.
         WrongThenCorrect,
-        /// What is never committed.
+        /// Only records that never commit.
         Wrong,
     }
 
     proptest! {
-        /// Whatever was told, the same is shown as if nothing had been.
+        /// The published state does not depend on which records were applied speculatively.
         #[test]
         fn speculative_apply_matches_normal_apply(
             appends in proptest::collection::vec((1_u64..6, 0_usize..4), 1..20),

@@ -1,4 +1,4 @@
-//! What readers see: the newest state, its number, and the last events. Written by the applier alone.
+//! The read view: the latest applied state, its sequence number and the recent events. Only the applier writes it.
 
 use crate::engine::log::ChainHash;
 use crate::engine::state::{ConsistencyChecksum, Event, State};
@@ -11,48 +11,47 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-/// How many events are kept for readers who come late: at about 200 bytes each a bound of some 4 MiB.
+/// Number of events kept for readers that fall behind. At about 200 bytes each, they take some 4 MiB.
 pub const EVENTS_MAX: usize = 16_384;
 
-/// The events after a place, or why there are none.
+/// The result of reading the events after a sequence number.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Events {
-    /// In order; empty if nothing has happened since. All events of one entry are together in one answer.
+    /// The events in order; empty if there are no new ones. The events of one entry are never split across results.
     Some(Vec<Event>),
-    /// Events after that place have been dropped; those after `oldest` are still there.
+    /// Some of the requested events have been dropped. Those after `oldest` are still available.
     Lost {
-        /// Go on with `events_after(oldest, ..)`.
+        /// Resume with `events_after(oldest, ..)`.
         oldest: u64,
     },
 }
 
-/// The last events.
+/// A ring buffer of the recent events.
 #[derive(Debug)]
 struct EventRing {
     events: VecDeque<Event>,
-    /// Events of entries up to this one are gone.
+    /// The events of entries up to this one have been dropped.
     dropped: u64,
 }
 
-/// A state, and the digest of all that was decided on the way to it.
+/// A state and the digest of all decisions that led to it.
 #[derive(Debug)]
 struct PublishedState {
     state: Arc<State>,
     digest: ChainHash,
 }
 
-/// See the module.
 #[derive(Debug)]
 pub(crate) struct View {
     published: ArcSwap<PublishedState>,
-    /// When that was, for who wants to know how old it is: no clock is asked that people set.
+    /// When the last entry was applied. Monotonic, so setting the wall clock does not affect the age.
     last_applied_at: Mutex<Instant>,
     ring: Mutex<EventRing>,
     newest: watch::Sender<u64>,
 }
 
 impl View {
-    /// The view of a state just recovered; events before it are not known.
+    /// The view of a freshly recovered state, with no earlier events.
     pub(crate) fn new(state: Arc<State>, digest: ChainHash, seq: u64) -> Self {
         View {
             published: ArcSwap::from_pointee(PublishedState { state, digest }),
@@ -62,7 +61,7 @@ impl View {
         }
     }
 
-    /// The recent events, for the next start.
+    /// The recent events, to be saved for the next run of the daemon.
     pub(crate) fn save_events(&self) -> SavedEvents {
         let ring = self.ring.lock().unwrap_or_else(PoisonError::into_inner);
         SavedEvents {
@@ -72,19 +71,19 @@ impl View {
         }
     }
 
-    /// Takes the events that led to the current state from the previous run.
+    /// Restores the events that led to the current state, as saved by the previous run.
     pub(super) fn restore_events(&self, saved: SavedEvents) {
         let ring = EventRing { events: saved.events.into(), dropped: saved.after };
         *self.ring.lock().unwrap_or_else(PoisonError::into_inner) = ring;
     }
 
-    /// Shows a state that came as a whole: what happened on the way to it is not known.
+    /// Publishes a state installed from a snapshot. The events that led to it are unknown.
     pub(crate) fn publish_snapshot(&self, state: Arc<State>, digest: ChainHash, seq: u64) {
         *self.ring.lock().unwrap_or_else(PoisonError::into_inner) = EventRing { events: VecDeque::new(), dropped: seq };
         self.published.store(Arc::new(PublishedState { state, digest }));
     }
 
-    /// Shows a new state and what happened on the way to it.
+    /// Publishes a new state and the events that led to it.
     pub(crate) fn publish(&self, state: Arc<State>, digest: ChainHash, events: Vec<Event>) {
         {
             let mut ring = self.ring.lock().unwrap_or_else(PoisonError::into_inner);
@@ -94,13 +93,13 @@ impl View {
         self.published.store(Arc::new(PublishedState { state, digest }));
     }
 
-    /// Wakes those who wait for news. After [`View::publish`], so that who wakes finds what woke them.
+    /// Wakes the watchers. Call after [`View::publish`], so that a woken reader sees the change.
     pub(crate) fn notify_watchers(&self, seq: u64) {
         *self.last_applied_at.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now();
         self.newest.send_replace(seq);
     }
 
-    /// How long ago the last entry was applied here, or the node was started.
+    /// Time since the last entry was applied on this node, or since the node started.
     pub(crate) fn age(&self) -> Duration {
         self.last_applied_at.lock().unwrap_or_else(PoisonError::into_inner).elapsed()
     }
@@ -109,13 +108,13 @@ impl View {
         self.published.load().state.clone()
     }
 
-    /// The digest of the state whose number this is, if that is the newest.
+    /// The digest of the current state, if `seq` is its sequence number.
     pub(crate) fn digest_of(&self, seq: u64) -> Option<ChainHash> {
         let published = self.published.load();
         (published.state.seq() == seq).then_some(published.digest)
     }
 
-    /// What this node has.
+    /// The consistency checksum of the current state.
     pub(crate) fn claim(&self) -> ConsistencyChecksum {
         let published = self.published.load();
         consistency_checksum(published.state.seq(), &published.digest)
@@ -132,7 +131,7 @@ impl View {
         }
         let start = ring.events.partition_point(|event| event.seq <= seq);
         let mut found: Vec<Event> = ring.events.iter().skip(start).take(max.max(1)).cloned().collect();
-        // Whoever goes on with the last number must not miss the rest of that entry's events.
+        // A reader resumes after the last sequence number, so it must get the rest of that entry's events now.
         if let Some(last) = found.last().map(|event| event.seq) {
             let next = start + found.len();
             found.extend(ring.events.iter().skip(next).take_while(|event| event.seq == last).cloned());
@@ -142,7 +141,7 @@ impl View {
 }
 
 impl EventRing {
-    /// Drops the oldest, always all of one entry, until no more than [`EVENTS_MAX`] are left.
+    /// Drops the oldest events, a whole entry at a time, until at most [`EVENTS_MAX`] remain.
     fn trim(&mut self) {
         while self.events.len() > EVENTS_MAX {
             let Some(first) = self.events.pop_front() else { return };

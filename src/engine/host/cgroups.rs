@@ -1,6 +1,6 @@
-//! Cgroups: accounting, and limits on what a group of processes may take. One for each machine, beside the guest's memory.
+//! Cgroups: resource limits and accounting. Each VM gets one, sized for the guest's memory plus QEMU's overhead.
 //!
-//! cgroup v2 where it has the controllers, else the hierarchies of v1 that are mounted.
+//! Uses cgroup v2 if it has the controllers, and otherwise the mounted v1 hierarchies.
 
 use super::HostError;
 use std::fs::File;
@@ -8,7 +8,7 @@ use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-/// Memory that QEMU may take beside the guest's, in bytes: its code, device models, and under emulation the translated code.
+/// QEMU's memory allowance on top of the guest's: its code, device models and, under emulation, translated code.
 const QEMU_OVERHEAD_BYTES: u64 = 1 << 30;
 
 /// The memory that the host needs to map a guest's: page tables and KVM's metadata, which are charged to its cgroup.
@@ -16,29 +16,23 @@ pub fn mapping_overhead_bytes(guest_bytes: u64) -> u64 {
     guest_bytes / 128
 }
 
-/// Threads of one machine: one a virtual CPU (at most 64) and QEMU's own pool.
+/// The thread limit of one VM: one per vCPU (at most 64), plus QEMU's own pool.
 const THREADS_MAX: u64 = 256;
 
-/// Groups of processes.
+/// Per-VM cgroups.
 pub trait Cgroups: Send + Sync + 'static {
-    /// Makes the groups of a machine, and gives their folders (none where there are no cgroups). Who wants more CPU time than there is gets it by
-    /// the number of its virtual CPUs.
-    ///
-    /// # Errors
-    /// The kernel refuses.
+    /// Creates a VM's cgroups and returns their directories, or none if the host has no cgroups. Under contention, CPU
+    /// time is shared in proportion to vCPUs.
     fn create(&self, vm: u64, cpus: u32, memory_bytes: u64) -> Result<Vec<PathBuf>, HostError>;
-    /// Removes them.
-    ///
-    /// # Errors
-    /// The kernel refuses: a process is still in one.
+    /// Removes a VM's cgroups. Fails if a process is still in one.
     fn remove(&self, vm: u64) -> Result<(), HostError>;
-    /// The VMs for which there are groups.
+    /// The VMs that have cgroups.
     fn list(&self) -> Vec<u64>;
     /// For `/nodes/NAME/status`.
     fn describe(&self) -> String;
 }
 
-/// A host without cgroups, or where we may not use them.
+/// For a host without cgroups, or without permission to use them.
 #[derive(Debug, Clone, Copy)]
 pub struct NoCgroups;
 
@@ -57,59 +51,59 @@ impl Cgroups for NoCgroups {
     }
 }
 
-/// What the processes of a group may take together.
+/// The resource limits of a cgroup.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct CgroupLimits {
-    /// Memory, in bytes; None: all.
+    /// `None` means unlimited.
     pub memory_bytes: Option<u64>,
-    /// Memory that may be moved to a swap device counts, too: there is no more than the limit, wherever it is.
+    /// Prevents swap from extending the memory limit.
     pub without_swap: bool,
-    /// Processes and threads; None: as many as there may be.
+    /// The limit on processes and threads. `None` means unlimited.
     pub tasks_max: Option<u64>,
-    /// CPUs' worth of time; None: all.
+    /// The CPU quota, in whole CPUs. `None` means unlimited.
     pub cpus: Option<u32>,
-    /// Its part where there is not enough time for all: so many times that of a group with 1. 0 is 1.
+    /// The CPU share under contention, as a multiple of the default. 0 is treated as 1.
     pub weight: u32,
 }
 
-/// How often it is tried to remove a group that somebody is about to leave: for 0.4 s in all.
+/// Attempts to remove a cgroup whose last process is still exiting. They take 0.4 s in total.
 const REMOVE_ATTEMPTS: u32 = 13;
-/// The pause after the first time; it doubles each time.
+/// The delay after the first attempt. It doubles each time.
 const REMOVE_BACKOFF_MIN: std::time::Duration = std::time::Duration::from_micros(100);
-/// How often the folder that all nodes of a host share is made anew.
+/// Attempts to recreate the parent directory that all nodes on a host share.
 const CREATE_BASE_ATTEMPTS: u32 = 16;
 const MOUNT: &str = "/sys/fs/cgroup";
-/// The hierarchies of v1 that a group is in.
+/// The v1 hierarchies that each cgroup joins.
 const V1_CONTROLLERS: &[&str] = &["memory", "pids", "cpu", "cpuacct"];
-/// The controllers of v2 that groups have, where the host has them.
+/// The v2 controllers to enable, if the host has them.
 const V2_CONTROLLERS: &[&str] = &["memory", "pids", "cpu"];
-/// A CPU's time is given out in periods of this length, in microseconds: the kernel's own default.
+/// The CPU quota period: the kernel's default.
 const CPU_PERIOD_US: u64 = 100_000;
-/// The largest weight: what v2 takes at most, in parts of its default.
+/// The largest weight: the v2 maximum, as a multiple of the default.
 const WEIGHT_MAX: u32 = 100;
 
-/// The kernel's groups below one folder, by name.
+/// A set of named cgroups under one base directory.
 #[derive(Debug)]
 pub struct CgroupTree {
-    /// The folder of them all in each hierarchy; there while there are groups in it.
+    /// The base directory in each hierarchy. It exists only while it has cgroups.
     bases: Vec<PathBuf>,
     version: u8,
-    /// The controllers that there are.
+    /// The available controllers.
     controllers: Vec<&'static str>,
-    /// One makes or removes at a time: the folders above are of all groups. True: they are there, as they are to be.
+    /// Serializes creation and removal, because all cgroups share the base directories. True if those exist and are
+    /// configured.
     lock_bases: Mutex<bool>,
 }
 
-/// Removes a group's folder (idempotent).
+/// Removes a cgroup's directory (idempotent).
 fn remove_group(dir: &Path) -> io::Result<()> {
     remove_with_retry(|| std::fs::remove_dir(dir))
 }
 
-/// Removes a group's folder, as it is told how (idempotent). The last process of one that was seen to end may be in it for a moment: since Linux
-/// 6.18 the kernel takes a process out of its group only when it has been switched away from for the last time, and v1 tells nobody.
+/// Removes a cgroup's directory with `remove` (idempotent), retrying on EBUSY.
 ///
-/// # Errors
-/// The kernel refuses: somebody is still in it.
+/// A process that has been seen to exit can stay in its cgroup for a moment. Since Linux 6.18 the kernel removes it
+/// only after its last context switch, and v1 gives no notification.
 pub fn remove_with_retry(remove: impl Fn() -> io::Result<()>) -> io::Result<()> {
     for attempt in 1..REMOVE_ATTEMPTS {
         match ignore_not_found(remove()) {
@@ -123,11 +117,11 @@ pub fn remove_with_retry(remove: impl Fn() -> io::Result<()>) -> io::Result<()> 
 }
 
 impl CgroupTree {
-    /// What this host has, with a folder `blixard/NAME` in each hierarchy. Two of the same name in use at once could each remove the
-    /// folder before the other has made a group in it.
+    /// Detects the host's hierarchies, using `blixard/NAME` as the base in each. Fails if there are none or they are
+    /// not writable.
     ///
-    /// # Errors
-    /// There is none, or we may not write there.
+    /// Do not use two instances with the same name at once: each could remove the base before the other has created a
+    /// cgroup in it.
     pub fn detect(name: &str) -> Result<CgroupTree, HostError> {
         let mount = Path::new(MOUNT);
         let controllers = std::fs::read_to_string(mount.join("cgroup.controllers")).unwrap_or_default();
@@ -144,16 +138,13 @@ impl CgroupTree {
         }
         let bases = roots.iter().map(|root| root.join("blixard").join(name)).collect();
         let found = CgroupTree { bases, version, controllers, lock_bases: Mutex::default() };
-        // Whether we may, is found out before the first group.
+        // Check for permission now, rather than at the first cgroup.
         found.create_bases()?;
         found.remove_bases(&mut found.lock_bases());
         Ok(found)
     }
 
-    /// Makes the group of this name (idempotent), and gives its folder in each hierarchy.
-    ///
-    /// # Errors
-    /// The kernel refuses.
+    /// Creates the named cgroup (idempotent), and returns its directory in each hierarchy.
     pub fn create(&self, name: &str, limits: &CgroupLimits) -> Result<Vec<PathBuf>, HostError> {
         let mut bases_exist = self.lock_bases();
         if !*bases_exist {
@@ -163,7 +154,7 @@ impl CgroupTree {
         let (dirs, files) = (self.dirs(name), limits.files(self.version));
         for (number, dir) in dirs.iter().enumerate() {
             self.create_dir(dir).map_err(|e| HostError::io(dir.display(), e))?;
-            // In v1 each hierarchy has the files of its own controller.
+            // In v1, each hierarchy has only its own controller's files.
             let only = self.controllers.get(number).filter(|_| self.version == 1);
             let applies = |file: &str| only.is_none_or(|only| file.split('.').next() == Some(only));
             for (path, limit) in
@@ -175,10 +166,7 @@ impl CgroupTree {
         Ok(dirs)
     }
 
-    /// Removes the group of this name (idempotent).
-    ///
-    /// # Errors
-    /// The kernel refuses: a process is still in it.
+    /// Removes the named cgroup (idempotent). Fails if a process is still in it.
     pub fn remove(&self, name: &str) -> Result<(), HostError> {
         let mut bases_exist = self.lock_bases();
         for dir in self.dirs(name) {
@@ -188,7 +176,7 @@ impl CgroupTree {
         Ok(())
     }
 
-    /// Removes the group of this name if there is no other, and nobody in it.
+    /// Removes the named cgroup if it is empty and the only one.
     pub fn remove_if_alone(&self, name: &str) {
         let mut bases_exist = self.lock_bases();
         if self.list().iter().all(|other| other == name) {
@@ -199,15 +187,15 @@ impl CgroupTree {
         }
     }
 
-    /// Where the group of this name is in each hierarchy, whether it is there or not.
+    /// The named cgroup's directory in each hierarchy, whether or not it exists.
     pub fn dirs(&self, name: &str) -> Vec<PathBuf> {
         self.bases.iter().map(|base| base.join(name)).collect()
     }
 
-    /// The names of all groups, sorted.
+    /// The names of all cgroups, sorted.
     pub fn list(&self) -> Vec<String> {
         let entries = self.bases.iter().filter_map(|b| std::fs::read_dir(b).ok()).flatten().flatten();
-        // Beside the groups are the kernel's own files.
+        // Skip the kernel's control files.
         let dirs = entries.filter(|e| e.file_type().is_ok_and(|t| t.is_dir()));
         let mut names: Vec<String> = dirs.filter_map(|e| e.file_name().into_string().ok()).collect();
         names.sort_unstable();
@@ -215,18 +203,18 @@ impl CgroupTree {
         names
     }
 
-    /// For people: the version, and where they are.
+    /// The cgroup version and the base directories, for display.
     pub fn describe(&self) -> String {
         let bases: Vec<_> = self.bases.iter().map(|b| b.display().to_string()).collect();
         format!("v{} {}", self.version, bases.join(" "))
     }
 
-    /// Which of memory, processes and CPU time can't be limited here.
+    /// The controllers that are unavailable, among memory, pids and cpu.
     pub fn missing_controllers(&self) -> Vec<&'static str> {
         V2_CONTROLLERS.iter().copied().filter(|controller| !self.controllers.contains(controller)).collect()
     }
 
-    /// Below its base, which another life of this node may have removed as its own.
+    /// Creates a cgroup's directory. Recreates the base if another run of this node has removed it.
     fn create_dir(&self, dir: &Path) -> io::Result<()> {
         match std::fs::create_dir(dir) {
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
@@ -240,7 +228,7 @@ impl CgroupTree {
 
     fn create_bases(&self) -> Result<(), HostError> {
         for base in &self.bases {
-            // Another node on this host may just have removed the folder that both share.
+            // Another node on this host may have just removed the shared parent.
             let created = (0..CREATE_BASE_ATTEMPTS).find_map(|_| match std::fs::create_dir_all(base) {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => None,
                 created => Some(created),
@@ -251,8 +239,8 @@ impl CgroupTree {
             if self.version == 2 {
                 enable_controllers(base, &self.controllers)?;
             }
-            // All guests and jobs together weigh as much as they may take: beside another program they are not one program. In v2 the file is there
-            // once the controller is handed down.
+            // Weight the parent by the number of CPUs, so that all guests and jobs together do not compete as a single
+            // program. In v2 the file exists only once the controller is enabled.
             if let Some(parent) = base.parent() {
                 let cpus = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
                 let (file, value) = weight(u32::try_from(cpus).unwrap_or(WEIGHT_MAX), self.version);
@@ -262,12 +250,12 @@ impl CgroupTree {
         Ok(())
     }
 
-    /// Empty folders are of no use to anybody; the kernel keeps those with groups in them.
+    /// Removes the base directories if they are empty. The kernel refuses otherwise.
     fn remove_bases(&self, bases_exist: &mut bool) {
         for base in &self.bases {
             if ignore_not_found(std::fs::remove_dir(base)).is_ok() {
                 *bases_exist = false;
-                // Other nodes of this host may have theirs in it.
+                // This fails if other nodes on this host still use the parent.
                 let _ = base.parent().map(std::fs::remove_dir);
             }
         }
@@ -278,8 +266,8 @@ impl CgroupTree {
     }
 }
 
-/// In v2, groups have the controllers that every folder above hands down, and each can hand down what it was handed itself: the hierarchy's
-/// root first.
+/// Enables the v2 controllers for the children of `base`. A cgroup can enable only the controllers that its parent has
+/// enabled, so start at the root.
 fn enable_controllers(base: &Path, controllers: &[&str]) -> Result<(), HostError> {
     let enabled: Vec<String> = controllers.iter().map(|c| format!("+{c}")).collect();
     let dirs: Vec<&Path> = base.ancestors().take(3).collect();
@@ -290,30 +278,30 @@ fn enable_controllers(base: &Path, controllers: &[&str]) -> Result<(), HostError
     Ok(())
 }
 
-/// The file of a weight, and what stands for so many times the kernel's own default.
+/// The weight file, and its value for this multiple of the kernel's default.
 fn weight(multiple: u32, version: u8) -> (&'static str, String) {
     let (file, default) = if version == 1 { ("cpu.shares", 1_024) } else { ("cpu.weight", 100) };
     (file, (default * multiple.min(WEIGHT_MAX)).to_string())
 }
 
-/// Writes a group's file, if it is there: a host may lack its controller, or not count swap.
+/// Writes a control file if it exists. The host may lack its controller, or swap accounting.
 fn write_control(path: &Path, value: &str) -> Result<(), HostError> {
     let written = File::options().write(true).open(path).and_then(|mut file| file.write_all(value.as_bytes()));
     ignore_not_found(written).map_err(|error| HostError::io(path.display(), error))
 }
 
 impl CgroupLimits {
-    /// The files of this version, in an order that the kernel takes, and what is written to each that is there.
+    /// The control files and values for this cgroup version, in an order that the kernel accepts.
     fn files(&self, version: u8) -> Vec<(&'static str, String)> {
         let of = |first, second| if version == 1 { first } else { second };
         let mut files = Vec::new();
         if let Some(memory_bytes) = self.memory_bytes {
             files.push((of("memory.limit_in_bytes", "memory.max"), memory_bytes.to_string()));
             if self.without_swap {
-                // v1 where swap is not counted: it is used for what can't be kept otherwise.
+                // On v1 without swap accounting, this makes swap a last resort.
                 files.push((of("memory.swappiness", "memory.swap.max"), "0".to_owned()));
                 if version == 1 {
-                    // Of memory and swap together, and not below the other limit.
+                    // This limits memory plus swap, and must not be below the memory limit.
                     files.push(("memory.memsw.limit_in_bytes", memory_bytes.to_string()));
                 }
             }
@@ -340,15 +328,13 @@ fn ignore_not_found(result: io::Result<()>) -> io::Result<()> {
     }
 }
 
-/// The groups of machines, by number.
+/// The host's VM cgroups, named by VM number.
 #[derive(Debug)]
 pub struct HostCgroups(CgroupTree);
 
 impl HostCgroups {
-    /// What this host has, with a folder `blixard/TAG` in each hierarchy.
-    ///
-    /// # Errors
-    /// There is none, or we may not write there.
+    /// Detects the host's hierarchies, using `blixard/TAG` as the base in each. Fails if there are none or they are not
+    /// writable.
     pub fn detect(tag: &str) -> Result<HostCgroups, HostError> {
         CgroupTree::detect(tag).map(HostCgroups)
     }
@@ -382,7 +368,7 @@ impl Cgroups for HostCgroups {
 mod tests {
     use super::*;
 
-    /// By the kernel's own rules, with whatever controller it has for v2: a host with v1 has one that v1 does not use.
+    /// Runs against the real kernel, with any available v2 controller. A v1 host still has one that v1 does not use.
     #[test]
     fn controllers_are_enabled_from_the_root_down() {
         let roots = [MOUNT.to_owned(), format!("{MOUNT}/unified")];
@@ -410,7 +396,7 @@ mod tests {
     #[test]
     fn cpu_weight_is_proportional_to_vcpus() {
         if !rustix::process::geteuid().is_root() {
-            eprintln!("skipped: only root may make cgroups");
+            eprintln!("skipped: only root can create cgroups");
             return;
         }
         let groups = HostCgroups::detect(&format!("test{}", std::process::id())).unwrap();

@@ -1,29 +1,28 @@
-//! The clock that leases and fences count on: CLOCK_BOOTTIME, which goes on while the host is suspended. Nobody can set it; what
-//! slews the time of day slews it, too.
+//! The clock for leases and fences: `CLOCK_BOOTTIME`, which keeps running while the host is suspended. It cannot be
+//! set, but is slewed along with the wall clock.
 
 use async_trait::async_trait;
 use rustix::time::{ClockId, clock_gettime};
 use std::time::Duration;
 
-/// A clock that only goes forward, from the start of the host.
+/// A monotonic clock that counts from the host's boot.
 #[async_trait]
 pub trait BootClock: Send + Sync + 'static {
-    /// Nanoseconds since the host was started.
     fn now_ns(&self) -> u64;
 
-    /// Returns when the clock shows this, or later.
+    /// Sleeps until the clock reads at least `at_ns`.
     async fn sleep_until(&self, at_ns: u64) {
         loop {
             match at_ns.saturating_sub(self.now_ns()) {
                 0 => return,
-                // The runtime's clock may be behind this one, and is never ahead of it.
+                // The runtime's clock can run behind this one, but never ahead of it.
                 left_ns => tokio::time::sleep(Duration::from_nanos(left_ns)).await,
             }
         }
     }
 }
 
-/// The host's own.
+/// The real `CLOCK_BOOTTIME`.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct HostClock;
 
@@ -39,7 +38,7 @@ impl BootClock for HostClock {
 mod tests {
     use super::*;
 
-    /// The first value of /proc/uptime is CLOCK_BOOTTIME's (proc(5)), in hundredths of a second.
+    /// The first field of /proc/uptime is `CLOCK_BOOTTIME` (proc(5)), to a hundredth of a second.
     fn uptime_ns() -> u64 {
         let text = std::fs::read_to_string("/proc/uptime").unwrap();
         let hundredths: u64 = text.split(' ').next().unwrap().replace('.', "").parse().unwrap();

@@ -1,19 +1,16 @@
-//! Running a program of the host to its end, with a deadline and bounded output.
+//! Runs a host program to completion, with a timeout and a bounded error message.
 
 use super::HostError;
 use std::process::Stdio;
 use std::time::Duration;
 use tokio::process::Command;
 
-/// How long `nft`, `qemu-img` and their like may take.
+/// The timeout for programs such as `nft` and `qemu-img`.
 pub const PROGRAM_TIMEOUT: Duration = Duration::from_secs(20);
-/// How much of what a program says goes into an error, in bytes.
+/// How much of a program's stderr goes into an error.
 const STDERR_BYTES_MAX: usize = 512;
 
-/// Runs it, and gives what it printed.
-///
-/// # Errors
-/// It can't be run, fails (the error has what it said), or takes too long; then it is ended.
+/// Runs a program and returns its stdout. If it fails, the error includes its stderr. If it times out, it is killed.
 pub async fn run(program: &str, arguments: &[&str]) -> Result<Vec<u8>, HostError> {
     let mut command = Command::new(program);
     command.args(arguments).stdin(Stdio::null()).kill_on_drop(true);
@@ -25,7 +22,7 @@ pub async fn run(program: &str, arguments: &[&str]) -> Result<Vec<u8>, HostError
         }
         Ok(Err(error)) => return Err(HostError::io(command_line, error)),
         Err(_elapsed) => {
-            return Err(HostError(format!("{command_line}: no answer within {}s", PROGRAM_TIMEOUT.as_secs())));
+            return Err(HostError(format!("{command_line}: timed out after {}s", PROGRAM_TIMEOUT.as_secs())));
         }
     };
     if output.status.success() {
@@ -35,7 +32,7 @@ pub async fn run(program: &str, arguments: &[&str]) -> Result<Vec<u8>, HostError
     Err(HostError(format!("{command_line}: {}", String::from_utf8_lossy(&stderr).trim())))
 }
 
-/// Debian's package of a program.
+/// The Debian package that provides a program.
 pub fn package(program: &str) -> &str {
     match program {
         "nft" => "nftables",

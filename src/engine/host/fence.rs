@@ -1,11 +1,13 @@
-//! `blixard fence`: the parent of one machine's process, which ends it when its node's lease is over.
+//! `blixard fence`: a watchdog that is the parent of one VM's process, and kills it when the node's lease expires.
 //!
-//! It is a process of its own, so that a daemon that is stopped, killed or wedged is no reason for a machine to live on while others start
-//! it elsewhere. The daemon starts it with the machine's command as arguments. The deadline is a file (`deadline.rs`), which the daemon
-//! writes, and which this process reads when its timer goes off. Whatever is wrong with the file ends the machine, and so does the death
-//! of this process: the command asks the kernel for SIGKILL when its parent dies.
+//! It is a separate process, so that a stopped, killed or hung daemon cannot leave a VM running while other nodes
+//! restart it. The daemon starts it with the VM's command as arguments, and keeps the [`deadline`] file up to date. The
+//! fence rereads that file whenever its timer fires.
 //!
-//! Small on purpose: no runtime, no threads, and nothing that waits for a disk between the timer and the SIGKILL.
+//! Any problem with the file kills the VM. So does the death of the fence, because the command sets SIGKILL as its
+//! parent-death signal.
+//!
+//! It is deliberately small: no runtime, no threads, and no disk I/O between the timer and the SIGKILL.
 
 use super::clock::{BootClock, HostClock};
 use super::fence_deadline;
@@ -28,41 +30,41 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitCode};
 
-/// The variable by which the command is told who its parent is: if it finds another one, it came too late to hear of its death.
+/// The environment variable that passes the fence's PID to the command. If the command finds a different parent, the
+/// fence died before the parent-death signal was set.
 pub const PARENT_VARIABLE: &str = "BLIXARD_FENCE";
-/// The longest line about a start, in bytes: what fits into a pipe at once (PIPE_BUF has 4096).
+/// The longest status line. It is below `PIPE_BUF` (4096), so the write is atomic.
 pub const STATUS_BYTES_MAX: usize = 512;
 
-/// What a fence is told.
+/// A fence's arguments.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FenceOptions {
-    /// The deadline's file.
+    /// The deadline file.
     pub deadline: PathBuf,
-    /// The tenure in which the machine is started.
+    /// The lease epoch in which the VM is started.
     pub lease_epoch: u64,
-    /// A pipe with a name (fifo(7)) for one line: what has become of the start.
+    /// A FIFO that receives one line: the result of the start.
     pub status_fifo: PathBuf,
-    /// The cgroups to be in, with the machine.
+    /// The cgroups that the fence and the VM join.
     pub cgroups: Vec<PathBuf>,
-    /// The machine's command. The working folder is its run folder.
+    /// The VM's command. The working directory is its run directory.
     pub command: Vec<OsString>,
 }
 
-/// The line about a start.
+/// The result of a start, as the fence reports it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum FenceStatus {
-    /// The machine's process is this one, and started then (field 22 of /proc/PID/stat).
+    /// The VM's process is running.
     Started {
-        /// Its number.
         pid: u32,
-        /// In clock ticks since boot.
+        /// Its start time in clock ticks since boot: field 22 of /proc/PID/stat.
         start_ticks: u64,
     },
-    /// There was one, and it has ended already.
+    /// The process started and has already exited.
     Exited,
-    /// The lease was over before there was a process.
+    /// The lease had expired, so no process was started.
     LeaseExpired,
-    /// There is no process, because of this.
+    /// The process could not be started.
     Failed(String),
 }
 
@@ -78,7 +80,7 @@ impl fmt::Display for FenceStatus {
 }
 
 impl FenceStatus {
-    /// From the line, without its end. None: nobody has written that.
+    /// Parses a status line without its newline.
     pub fn parse(line: &str) -> Option<FenceStatus> {
         match line.split_once(' ').unwrap_or((line, "")) {
             ("started", rest) => {
@@ -93,17 +95,14 @@ impl FenceStatus {
     }
 }
 
-/// Is this process a fence? Until it has become its command, a fence's child is one, too. None: it has ended.
-///
-/// # Errors
-/// The kernel does not say.
+/// Is this process a fence? A fence's child also counts until it execs. Returns `None` if the process has exited.
 pub fn is_fence(pid: u32) -> io::Result<Option<bool>> {
-    // What has ended has none.
+    // An exited process has an empty command line.
     let line = command_line(pid)?.filter(|line| !line.is_empty());
     Ok(line.map(|line| runs_fence(&line)))
 }
 
-/// Its words, each with a NUL behind it; None: there is no such process.
+/// The NUL-terminated arguments of a process, or `None` if it does not exist.
 fn command_line(pid: u32) -> io::Result<Option<Vec<u8>>> {
     match std::fs::read(format!("/proc/{pid}/cmdline")) {
         Err(error) if is_gone(&error) => Ok(None),
@@ -115,37 +114,32 @@ fn runs_fence(line: &[u8]) -> bool {
     line.split(|byte| *byte == 0).nth(1) == Some(b"fence")
 }
 
-/// What a machine's name begins with in its command line; its run folder follows.
+/// The prefix of a VM's name in its command line. The run directory follows it.
 pub const VM_NAME_PREFIX: &str = "guest=";
 
-/// Is this process a machine of ours, by the name that it was given, or the fence of one? Of one that is ending that can't be seen any more: it may be.
-///
-/// # Errors
-/// The kernel does not say.
+/// Is this process one of our VMs or a fence, judging by its command line? An exiting process has none and might be
+/// either, so it counts.
 pub fn is_vm_or_fence(pid: u32) -> io::Result<bool> {
     let Some(line) = command_line(pid)? else { return Ok(false) };
     let is_vm = || line.split(|byte| *byte == 0).any(|word| word.starts_with(VM_NAME_PREFIX.as_bytes()));
     Ok(line.is_empty() || runs_fence(&line) || is_vm())
 }
 
-/// The run folder of the machine that this process is, by its name; None: it is none.
-///
-/// # Errors
-/// The kernel does not say.
+/// The run directory named in this process's command line, or `None` if it is not a VM.
 pub fn run_dir_by_name(pid: u32) -> io::Result<Option<PathBuf>> {
     Ok(command_line(pid)?.and_then(|line| parse_run_dir(&line)))
 }
 
 fn parse_run_dir(line: &[u8]) -> Option<PathBuf> {
     let name = line.split(|byte| *byte == 0).find_map(|word| word.strip_prefix(VM_NAME_PREFIX.as_bytes()))?;
-    // A comma in it is doubled; the first that is not ends it.
+    // Commas in the value are doubled. The first single comma ends it.
     let name = String::from_utf8_lossy(name).replace(",,", "\0");
     name.split(',').next().map(|dir| dir.replace('\0', ",").into())
 }
 
-/// Starts the machine and stays until it has ended, one way or the other.
+/// Starts the VM and supervises it until it exits or is killed.
 pub fn run(options: &FenceOptions) -> ExitCode {
-    // Without somebody who listens there is nobody to start a machine for.
+    // If the daemon is not reading the FIFO, do not start the VM.
     let fifo = File::options().write(true).custom_flags(nonblocking()).open(&options.status_fifo);
     let Ok(mut fifo) = fifo else { return ExitCode::FAILURE };
     let started = start_and_report(options, &mut fifo);
@@ -172,7 +166,7 @@ fn start_and_report(options: &FenceOptions, fifo: &mut File) -> io::Result<Optio
         Ok(Some(mut fenced)) => {
             let status = fenced.status().and_then(|status| write_status(fifo, &status));
             if status.is_err() {
-                // A machine that nobody knows of.
+                // The daemon would not know about this VM.
                 fenced.kill()?;
                 return Ok(None);
             }
@@ -183,19 +177,19 @@ fn start_and_report(options: &FenceOptions, fifo: &mut File) -> io::Result<Optio
     }
 }
 
-/// A machine with its fence around.
+/// A running VM under its fence.
 struct FencedVm {
     child: Child,
-    /// Readable when the child has ended.
+    /// A pidfd, readable when the child has exited.
     pidfd: OwnedFd,
-    /// Readable when it is time to look at the deadline.
+    /// Readable when the deadline must be checked.
     timer: OwnedFd,
     deadline: File,
     lease_epoch: u64,
 }
 
 impl FencedVm {
-    /// None: the lease is over.
+    /// Returns `None` if the lease has expired.
     fn start(options: &FenceOptions) -> io::Result<Option<FencedVm>> {
         let with_path = |path: &Path| {
             let path = path.display().to_string();
@@ -219,7 +213,7 @@ impl FencedVm {
         command.args(arguments).env(PARENT_VARIABLE, std::process::id().to_string());
         let mut child = command.spawn().map_err(with_path(Path::new(program)))?;
         let pidfd = pidfd_open(Pid::from_child(&child), PidfdFlags::empty()).map_err(io::Error::from);
-        // The sockets of the machine are its own from here on: who connects to one that is gone must hear so.
+        // Close our copies of the VM's sockets, so that connecting to a dead VM fails.
         match pidfd.and_then(|pidfd| redirect_stdio_to_null().map(|()| pidfd)) {
             Ok(pidfd) => Ok(Some(FencedVm { child, pidfd, timer, deadline, lease_epoch: options.lease_epoch })),
             Err(error) => {
@@ -232,7 +226,7 @@ impl FencedVm {
 
     fn status(&self) -> io::Result<FenceStatus> {
         let pid = self.child.id();
-        // It is not reaped yet, so its number is its own.
+        // The child has not been reaped, so its PID cannot have been reused.
         let started = start_ticks(pid)?;
         Ok(match started {
             Some(start_ticks) => FenceStatus::Started { pid, start_ticks },
@@ -240,10 +234,10 @@ impl FencedVm {
         })
     }
 
-    /// Until the machine has ended, or its time is over.
+    /// Waits until the VM exits, and kills it if the lease expires first.
     fn supervise(&mut self) -> ExitCode {
-        // What has been used so far stays in memory, so that ending a machine waits for no disk; a part of it at least was used already.
-        // Who may not lock memory does without.
+        // Lock pages in memory as they are used, so that killing the VM does not wait for a disk. At least part of that
+        // path has been used already. Without permission to lock memory, continue anyway.
         let _ = mlockall(MlockAllFlags::CURRENT | MlockAllFlags::FUTURE | MlockAllFlags::ONFAULT);
         loop {
             match self.wait_and_check() {
@@ -251,12 +245,12 @@ impl FencedVm {
                 Ok(FenceCheck::Exited) => {
                     return if self.child.wait().is_ok() { ExitCode::SUCCESS } else { ExitCode::FAILURE };
                 }
-                // Also if it can't be found out.
+                // Also kill the VM if the deadline cannot be determined.
                 Ok(FenceCheck::LeaseExpired) | Err(_) => break,
             }
         }
         let ended = self.child.kill();
-        // The agent is told after the deed: this may wait for a disk.
+        // Write the marker after the kill, because it may block on a disk.
         let marked = std::env::current_dir().and_then(|run_dir| fence_deadline::mark_fenced(&run_dir));
         match (ended, marked, self.child.wait()) {
             (Ok(()), Ok(()), Ok(_)) => ExitCode::SUCCESS,
@@ -264,11 +258,11 @@ impl FencedVm {
         }
     }
 
-    /// Waits for the timer or the machine's end.
+    /// Waits for the timer or the VM's exit, and checks the deadline.
     fn wait_and_check(&self) -> io::Result<FenceCheck> {
         let mut fds = [PollFd::new(&self.pidfd, PollFlags::IN), PollFd::new(&self.timer, PollFlags::IN)];
         match poll(&mut fds, None) {
-            // It was stopped, and goes on: the time counted meanwhile.
+            // The fence was stopped and continued. The clock kept running meanwhile.
             Err(Errno::INTR) => {}
             polled => drop(polled?),
         }
@@ -280,7 +274,7 @@ impl FencedVm {
         if !term.allows(self.lease_epoch, HostClock.now_ns()) {
             return Ok(FenceCheck::LeaseExpired);
         }
-        // Set anew it is not readable any more.
+        // Rearming also clears the timer's readiness.
         arm(&self.timer, term)?;
         Ok(FenceCheck::Running)
     }
@@ -291,14 +285,14 @@ impl FencedVm {
     }
 }
 
-/// What a fence sees.
+/// The result of one deadline check.
 enum FenceCheck {
     Running,
     Exited,
     LeaseExpired,
 }
 
-/// The timer goes off when the term is over.
+/// Sets the timer to fire when the lease expires.
 fn arm(timer: &OwnedFd, term: LeaseTerm) -> io::Result<()> {
     const NS: u64 = 1_000_000_000;
     let seconds = i64::try_from(term.expires_ns / NS).unwrap_or(i64::MAX);

@@ -1,20 +1,19 @@
-//! The deadline of a node: until when its fenced machines may live, in a small file that their fences read.
+//! The fence deadline: a small file that tells a node's fences how long its fenced VMs may keep running.
 //!
-//! The agent writes it after each renewal of the node's lease that was acknowledged; nobody else writes it. It lies in memory
-//! (tmpfs), where a disk that hangs holds up no fence, and where nothing of an earlier life of the host is found; the data folder
-//! has a link to it.
+//! Only the agent writes it, after each acknowledged lease renewal. It is on tmpfs, so a hung disk cannot block a fence
+//! and no stale file survives a reboot. The data directory has a symlink to it.
 //!
 //! ```text
-//! 00000000000000000001 00000004711000000000 93c2d1f0a5b6e788    tenure, end in ns of CLOCK_BOOTTIME, check
+//! 00000000000000000001 00000004711000000000 93c2d1f0a5b6e788    epoch, expiry in CLOCK_BOOTTIME ns, checksum
 //! 00000000000000000001 00000004714333000000 07aa61bcd2e94f15
 //! ```
 //!
-//! The two lines are written in turn, in place, so that a reader who comes in the middle of a write has the other one: the later of
-//! those that are whole counts, and the end never goes back.
+//! The two lines are overwritten alternately, in place, so a reader that sees a torn write still has the other line.
+//! The later valid line counts, and the expiry never moves backwards.
 //!
-//! A **tenure** is an unbroken chain of leases: each renewal was acknowledged before the lease before it was over. Once it was over others
-//! may have started the machines, so what was started in an earlier tenure ends even if the node has a lease again before its fence
-//! has come to look.
+//! A **lease epoch** is an unbroken chain of leases: each renewal was acknowledged before the previous lease expired.
+//! After an expiry, other nodes may have started the VMs. A VM from an earlier epoch is therefore killed even if the
+//! node regains its lease before the fence checks.
 
 use super::HostError;
 use super::clock::BootClock;
@@ -26,24 +25,23 @@ use std::os::fd::AsFd;
 use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
-/// A line of the file, in bytes.
 const LINE_BYTES: usize = 20 + 1 + 20 + 1 + 16 + 1;
-/// The link in the data folder.
+/// The symlink in the data directory.
 const LINK: &str = "deadline";
-/// The file systems that are in memory, by statfs(2).
+/// The statfs(2) magic numbers of tmpfs and ramfs.
 const MEMORY_FS_MAGICS: [FsWord; 2] = [0x0102_1994, 0x8584_58f6];
 
-/// Which lease it is, and until when.
+/// A lease's epoch and expiry.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct LeaseTerm {
-    /// Counts the unbroken chains of leases; 0: there never was one.
+    /// Counts unbroken chains of leases. 0 means that there has never been a lease.
     pub epoch: u64,
-    /// When the lease is over, in nanoseconds of the host's boot clock.
+    /// When the lease expires, on the host's boot clock.
     pub expires_ns: u64,
 }
 
 impl LeaseTerm {
-    /// The term after a renewal that was acknowledged by `now_ns`, and by which the lease lasts until `expires_ns`.
+    /// The term after a renewal until `expires_ns` that was acknowledged by `now_ns`.
     pub fn renewed(self, expires_ns: u64, now_ns: u64) -> LeaseTerm {
         let unbroken = self.epoch > 0 && (now_ns < self.expires_ns || injected(Mutant::TenureKept));
         LeaseTerm {
@@ -52,7 +50,7 @@ impl LeaseTerm {
         }
     }
 
-    /// May a machine of this tenure live now?
+    /// May a VM from this epoch be running now?
     pub fn allows(self, epoch: u64, now_ns: u64) -> bool {
         self.epoch == epoch && (now_ns < self.expires_ns || injected(Mutant::FenceDeaf))
     }
@@ -67,7 +65,7 @@ impl LeaseTerm {
         (u64::from_str_radix(words.next()?, 16).ok()? == term.checksum()).then_some(term)
     }
 
-    /// By which a line that is half an older one is told from a whole one: SplitMix64's mixing (Steele, Lea, Flood 2014).
+    /// A checksum that detects a torn line, using SplitMix64's mixing function (Steele, Lea, Flood 2014).
     fn checksum(self) -> u64 {
         [self.epoch, self.expires_ns].into_iter().fold(0x9e37_79b9_7f4a_7c15, |hash: u64, word| {
             let z = hash.wrapping_add(word);
@@ -78,17 +76,14 @@ impl LeaseTerm {
     }
 }
 
-/// Reads the term in an open file.
-///
-/// # Errors
-/// It can't be read, or no line of it is whole.
+/// Reads the term from an open file. Fails if neither line is valid.
 pub fn read(file: &File) -> io::Result<LeaseTerm> {
     let [first, second] = read_lines(file)?;
     first.max(second).ok_or_else(malformed)
 }
 
 fn malformed() -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, "it is no deadline")
+    io::Error::new(io::ErrorKind::InvalidData, "the deadline file is malformed")
 }
 
 fn read_lines(file: &File) -> io::Result<[Option<LeaseTerm>; 2]> {
@@ -101,30 +96,27 @@ fn read_lines(file: &File) -> io::Result<[Option<LeaseTerm>; 2]> {
     Ok([LeaseTerm::from_line(first), LeaseTerm::from_line(second)])
 }
 
-/// Opens a deadline's file to read it.
-///
-/// # Errors
-/// The system's.
+/// Opens a deadline file for reading.
 pub fn open(path: &Path) -> io::Result<File> {
     File::open(path)
 }
 
-/// May a machine of this tenure live now, by the file of that path? One that can't be read allows nothing.
+/// Does the file at `path` allow a VM from this epoch to run now? An unreadable file allows nothing.
 pub fn allows(path: &Path, epoch: u64, clock: &dyn BootClock) -> bool {
     open(path).and_then(|file| read(&file)).is_ok_and(|term| term.allows(epoch, clock.now_ns()))
 }
 
-/// Where deadlines lie.
+/// Where deadline files are kept.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum DeadlineDir {
-    /// Below the first of these folders that is in memory.
+    /// Under the first of these directories that is memory-backed.
     Memory(Vec<PathBuf>),
-    /// In the data folder itself: for machines that are simulated, which hang with no disk and outlive no host.
+    /// In the data directory itself. This is for simulated VMs, which neither block on a disk nor outlive the host.
     Data,
 }
 
 impl DeadlineDir {
-    /// The folders in memory that hosts have: /run on most, /dev/shm in containers too.
+    /// The usual tmpfs directories: /run on most hosts, and /dev/shm, which containers have too.
     pub fn of_host() -> DeadlineDir {
         let runtime_dir = if rustix::process::geteuid().is_root() {
             Some("/run".into())
@@ -134,7 +126,7 @@ impl DeadlineDir {
         DeadlineDir::Memory(runtime_dir.into_iter().chain([PathBuf::from("/dev/shm")]).collect())
     }
 
-    /// Makes a file with this term, in the first folder that takes it.
+    /// Creates a file with this term in the first usable directory.
     fn new_file(&self, data_dir: &Path, term: LeaseTerm) -> Result<(PathBuf, File), HostError> {
         let DeadlineDir::Memory(dirs) = self else {
             let path = data_dir.join(LINK);
@@ -150,18 +142,18 @@ impl DeadlineDir {
             }
         }
         Err(HostError(format!(
-            "there is no folder in memory where a deadline could lie, and so no ha=restart{reasons}"
+            "ha=restart is unavailable: there is no tmpfs directory for the fence deadline{reasons}"
         )))
     }
 }
 
-/// A folder of ours alone in one that is in memory.
+/// Creates a private subdirectory of a memory-backed directory.
 fn private_dir(parent: &Path) -> io::Result<PathBuf> {
     let fs_type = rustix::fs::statfs(parent)?.f_type;
     if !MEMORY_FS_MAGICS.contains(&fs_type) {
         return Err(io::Error::other("it is not in memory (tmpfs)"));
     }
-    // Not /run/blixard: who runs us as a service may have that removed at each end.
+    // Not /run/blixard, which a service manager may remove whenever the daemon stops.
     let uid = rustix::process::geteuid().as_raw();
     let dir = parent.join(format!("blixard-deadlines-{uid}"));
     match std::fs::DirBuilder::new().mode(0o700).create(&dir) {
@@ -172,15 +164,15 @@ fn private_dir(parent: &Path) -> io::Result<PathBuf> {
     if found.is_dir() && found.uid() == uid && found.mode() & 0o077 == 0 {
         return Ok(dir);
     }
-    Err(io::Error::other(format!("{} is not a folder of our own alone", dir.display())))
+    Err(io::Error::other(format!("{} is not a private directory of this user", dir.display())))
 }
 
-/// A file with this term twice.
+/// Creates a file with this term on both lines.
 fn create_file(path: &Path, term: LeaseTerm) -> io::Result<File> {
     let file = File::options().read(true).write(true).create(true).truncate(true).mode(0o600).open(path)?;
     let written = file.write_all_at(term.to_line().repeat(2).as_bytes(), 0);
     if written.is_err() {
-        // It is as good as none, and nobody would ever find it.
+        // Nothing would ever find the incomplete file to remove it.
         let _ = std::fs::remove_file(path);
     }
     written.map(|()| file)
@@ -192,21 +184,18 @@ fn random_name() -> io::Result<String> {
     Ok(format!("{:016x}", u64::from_ne_bytes(random)))
 }
 
-/// The deadline's file as who writes it has it.
+/// The writer's handle to the deadline file.
 #[derive(Debug)]
 pub struct DeadlineFile {
     file: File,
     path: PathBuf,
-    /// The line that is written next.
+    /// The index of the line to overwrite next.
     next: usize,
     term: LeaseTerm,
 }
 
 impl DeadlineFile {
-    /// The file of this data folder, if there is one.
-    ///
-    /// # Errors
-    /// It can't be opened or read.
+    /// Opens this data directory's deadline file, if there is a valid one.
     pub fn find(data_dir: &Path, dir: &DeadlineDir) -> Result<Option<DeadlineFile>, HostError> {
         let link = data_dir.join(LINK);
         let failed = |error: io::Error| HostError::io(link.display(), error);
@@ -218,7 +207,7 @@ impl DeadlineFile {
             },
         };
         let file = match File::options().read(true).write(true).custom_flags(nofollow()).open(&path) {
-            // As after a start of the host.
+            // This is normal after a reboot.
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             file => file.map_err(failed)?,
         };
@@ -231,15 +220,12 @@ impl DeadlineFile {
             lines => lines.map_err(failed)?,
         };
         let [first, second] = lines;
-        // The one that is not whole, or older, is written first.
+        // Overwrite the torn or older line first.
         let next = usize::from(first >= second);
         Ok(first.max(second).map(|term| DeadlineFile { file, path, next, term }))
     }
 
-    /// The file of this data folder; made with this term if there is none.
-    ///
-    /// # Errors
-    /// It can be neither found nor made.
+    /// Opens this data directory's deadline file, or creates it with this term.
     pub fn find_or_create(data_dir: &Path, dir: &DeadlineDir, term: LeaseTerm) -> Result<DeadlineFile, HostError> {
         if let Some(mut found) = DeadlineFile::find(data_dir, dir)? {
             found.write(term).map_err(|e| HostError::io(found.path.display(), e))?;
@@ -252,7 +238,7 @@ impl DeadlineFile {
             let linked =
                 std::os::unix::fs::symlink(&path, &new).and_then(|()| std::fs::rename(&new, data_dir.join(LINK)));
             if let Err(error) = linked {
-                // Nobody would ever find it.
+                // Without the link, nothing would ever find the file.
                 let _ = std::fs::remove_file(&path);
                 return Err(HostError::io(data_dir.join(LINK).display(), error));
             }
@@ -260,20 +246,16 @@ impl DeadlineFile {
         Ok(DeadlineFile { file, path, next: 0, term })
     }
 
-    /// Where it is: in memory, and the same as long as the host is up.
+    /// The file's path, which is stable until the host reboots.
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// What it says.
     pub fn term(&self) -> LeaseTerm {
         self.term
     }
 
-    /// Writes a term down. One that is not later than what it says is none.
-    ///
-    /// # Errors
-    /// The system's; the file says what it said.
+    /// Writes a term, unless it is no later than the current one. On error, the previous term remains valid.
     pub fn write(&mut self, term: LeaseTerm) -> io::Result<()> {
         if term <= self.term {
             return Ok(());
@@ -289,22 +271,19 @@ fn nofollow() -> i32 {
     i32::try_from(OFlags::NOFOLLOW.bits()).unwrap_or(0)
 }
 
-/// The file by which a fence says that it has ended a machine: which generation. It lies beside the run folder and not in it, which is
-/// the guest's.
+/// The path of the marker that records which generation a fence has killed, and this run directory's generation. The
+/// marker is outside the run directory, which belongs to the guest's uid.
 fn fenced_marker(run_dir: &Path) -> Option<(PathBuf, &str)> {
     Some((run_dir.parent()?.join("fenced"), run_dir.file_name()?.to_str()?))
 }
 
-/// A fence has ended the machine of this run folder.
-///
-/// # Errors
-/// The system's.
+/// Records that a fence has killed the VM of this run directory.
 pub fn mark_fenced(run_dir: &Path) -> io::Result<()> {
     let (marker, generation) = fenced_marker(run_dir).ok_or(io::ErrorKind::InvalidInput)?;
     std::fs::write(marker, format!("{generation}\n"))
 }
 
-/// Did a fence say that it has ended the machine of this run folder?
+/// Did a fence kill the VM of this run directory?
 pub fn was_fenced(run_dir: &Path) -> bool {
     fenced_marker(run_dir).is_some_and(|(marker, generation)| {
         std::fs::read_to_string(marker).is_ok_and(|text| text.strip_suffix('\n') == Some(generation))
@@ -320,8 +299,12 @@ mod tests {
         let first = LeaseTerm::default().renewed(100, 0);
         assert_eq!(first, LeaseTerm { epoch: 1, expires_ns: 100 });
         assert_eq!(first.renewed(150, 99), LeaseTerm { epoch: 1, expires_ns: 150 });
-        assert_eq!(first.renewed(90, 50), first, "it never goes back");
-        assert_eq!(first.renewed(200, 100), LeaseTerm { epoch: 2, expires_ns: 200 }, "acknowledged as it was over");
+        assert_eq!(first.renewed(90, 50), first, "the expiry never moves backwards");
+        assert_eq!(
+            first.renewed(200, 100),
+            LeaseTerm { epoch: 2, expires_ns: 200 },
+            "a renewal acknowledged at the expiry starts a new epoch"
+        );
         assert!(first.allows(1, 99) && !first.allows(1, 100) && !first.allows(2, 99) && !first.allows(0, 0));
     }
 
@@ -343,7 +326,7 @@ mod tests {
         assert_eq!(again.term(), LeaseTerm { epoch: 2, expires_ns: 20 });
     }
 
-    /// Whatever part of a write a reader sees, it reads the term before or the one after.
+    /// A reader that sees any part of a write gets either the old term or the new one.
     #[test]
     fn a_torn_write_is_ignored() {
         let data_dir = tempfile::tempdir().unwrap();
@@ -362,7 +345,7 @@ mod tests {
             }
             std::fs::write(file.path(), after).unwrap();
         }
-        // A next life writes over the line that is not whole.
+        // The next run overwrites the torn line.
         let mut torn = std::fs::read(file.path()).unwrap();
         torn[3] ^= 1;
         std::fs::write(file.path(), torn).unwrap();
@@ -402,10 +385,10 @@ mod tests {
         assert_eq!(std::fs::metadata(path.parent().unwrap()).unwrap().mode() & 0o777, 0o700);
         assert_eq!(std::fs::read_link(data_dir.path().join(LINK)).unwrap(), path);
         assert_eq!(DeadlineFile::find(data_dir.path(), &location).unwrap().unwrap().term(), term);
-        // After a start of the host the link leads to nothing.
+        // After a reboot, the link dangles.
         std::fs::remove_file(&path).unwrap();
         assert!(DeadlineFile::find(data_dir.path(), &location).unwrap().is_none());
-        // What lies on a disk may be of an earlier one.
+        // A file on disk may be from an earlier boot.
         std::fs::write(disk.path().join("old"), term.to_line().repeat(2)).unwrap();
         std::fs::remove_file(data_dir.path().join(LINK)).unwrap();
         std::os::unix::fs::symlink(disk.path().join("old"), data_dir.path().join(LINK)).unwrap();

@@ -1,6 +1,7 @@
-//! What touches the kernel of one host: processes, cgroups, networks, disks, its clock. Behind traits, so that tests can make each fail.
+//! The host abstraction: processes, cgroups, networking, disks and the clock. Each is behind a trait, so that tests can
+//! inject failures.
 //!
-//! Everything here is idempotent: making what is there and removing what isn't are no errors.
+//! Every operation is idempotent: creating something that exists, or removing something that does not, is not an error.
 
 pub mod cgroups;
 pub mod clock;
@@ -24,24 +25,22 @@ use std::net::SocketAddr;
 use std::ops::Range;
 use std::sync::Arc;
 
-/// Why the host did not do what was asked. The message is a sentence that a user can act on.
+/// A failed host operation, with a message that a user can act on.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct HostError(pub String);
 
 impl HostError {
-    /// "WHAT: the kernel's words".
+    /// Formats `CONTEXT: ERROR`.
     pub fn io(context: impl std::fmt::Display, error: impl std::fmt::Display) -> HostError {
         HostError(format!("{context}: {error}"))
     }
 }
 
-/// The host as the agent uses it.
+/// The host facilities that the agent uses.
 #[derive(Clone)]
 pub struct HostParts {
-    /// Ending processes.
     pub processes: Arc<dyn Processes>,
-    /// Limits and accounting of processes.
     pub cgroups: Arc<dyn Cgroups>,
     /// Bridges and taps.
     pub net: Arc<dyn Net>,
@@ -49,24 +48,25 @@ pub struct HostParts {
     pub services: ServiceMode,
     /// Data disks.
     pub disks: Arc<dyn Disks>,
-    /// By which leases are counted.
+    /// The clock that leases are measured on.
     pub clock: Arc<dyn BootClock>,
-    /// Where the deadline of fenced machines lies.
+    /// Where the fence deadline file is kept.
     pub deadlines: DeadlineDir,
-    /// Guests run as this uid plus the VM's number; None: as we do.
+    /// Guests run as this uid plus the VM's number. `None` runs them as the daemon's user.
     pub guest_uid_base: Option<u32>,
-    /// What does not work here and why, in sentences.
+    /// One message per unavailable feature, with the reason.
     pub missing: Vec<String>,
 }
 
-/// The first uid of guests: far above what people, services and containers have. Each VM has one of its own, so that one
-/// machine's process can't touch another's.
+/// The first guest uid, far above those of users, services and containers. Each VM gets its own, so that one VM's
+/// process cannot interfere with another's.
 pub const GUEST_UID_BASE: u32 = 2_000_000_000;
-/// So many uids from [`GUEST_UID_BASE`] are used; later VMs share them.
+/// The size of the guest uid range. VM numbers beyond it wrap around.
 pub const GUEST_UIDS: u32 = 100_000_000;
-/// The first uid of jobs that are processes of the host: each has one of its own, as a guest has.
+/// The first uid for process jobs. Like a guest, each job gets its own.
 pub const JOB_UID_BASE: u32 = GUEST_UID_BASE + GUEST_UIDS;
-/// So many uids from [`JOB_UID_BASE`] are used; later jobs share them. The last one is below 2^31: some programs take more for negative.
+/// The size of the job uid range. Job numbers beyond it wrap around. The range ends below 2^31, because some programs
+/// treat larger uids as negative.
 pub const JOB_UIDS: u32 = 40_000_000;
 
 /// The uid and gid of a job's processes.
@@ -75,14 +75,16 @@ pub fn job_uid(job: u64) -> u32 {
 }
 
 impl HostParts {
-    /// What this host can do. `tag` tells the devices of this data folder from another's: at most 6 letters.
+    /// Detects this host's capabilities. `tag`, of at most 6 characters, distinguishes this data directory's devices
+    /// from other daemons'.
     pub async fn detect(tag: &str, dns_upstream: &[SocketAddr]) -> HostParts {
         let mut missing = Vec::new();
         let (disks, processes) = (Arc::new(QemuImg), Arc::new(HostProcesses));
         let (clock, deadlines) = (Arc::new(HostClock), DeadlineDir::of_host());
         if !rustix::process::geteuid().is_root() {
-            missing
-                .push("not running as root: guests have no cgroups and no taps, and run as this very user".to_owned());
+            missing.push(
+                "not running as root: guests have no cgroups and no taps, and run as the current user".to_owned(),
+            );
             let (cgroups, net, services) = (Arc::new(NoCgroups), Arc::new(UserNet), ServiceMode::UserMode);
             return HostParts {
                 processes,
@@ -107,7 +109,7 @@ impl HostParts {
         let (net, services): (Arc<dyn Net>, _) = match Bridges::detect(tag).await {
             Ok(bridges) => (Arc::new(bridges), ServiceMode::Bridged(options)),
             Err(error) => {
-                missing.push(format!("guests have QEMU's user network instead of taps: {error}"));
+                missing.push(format!("guests use QEMU's user network instead of taps: {error}"));
                 (Arc::new(UserNet), ServiceMode::UserMode)
             }
         };
@@ -115,7 +117,7 @@ impl HostParts {
         HostParts { processes, cgroups, net, services, disks, clock, deadlines, guest_uid_base, missing }
     }
 
-    /// A host that gives nothing: for machines that are simulated, and so are their processes.
+    /// A host with no real resources, for simulated VMs and their simulated processes.
     pub fn none(processes: Arc<dyn Processes>) -> HostParts {
         let (cgroups, net, disks) = (Arc::new(NoCgroups), Arc::new(UserNet), Arc::new(NoDisks));
         let (clock, deadlines, services) = (Arc::new(HostClock), DeadlineDir::Data, ServiceMode::Off);
@@ -132,12 +134,12 @@ impl HostParts {
         }
     }
 
-    /// All uids that processes of guests and of jobs may have; None: they have ours.
+    /// The uid range of all guest and job processes, or `None` if they run as the daemon's user.
     pub fn guest_uids(&self) -> Option<Range<u32>> {
         self.guest_uid_base.map(|base| base..base + GUEST_UIDS + JOB_UIDS)
     }
 
-    /// The uid and gid that the VM's process is to have.
+    /// The uid and gid for a VM's process.
     pub fn guest_ids(&self, vm: u64) -> Option<(u32, u32)> {
         let offset = u32::try_from(vm % u64::from(GUEST_UIDS)).unwrap_or(0);
         self.guest_uid_base.map(|base| (base + offset, base + offset))

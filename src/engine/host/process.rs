@@ -1,4 +1,5 @@
-//! Processes: which one it is, for ever; when it ends; ending it. By pidfd, never by looking at /proc again and again.
+//! Process handles based on pidfd: identify a process despite pid reuse, wait for its exit without polling /proc, and
+//! kill it.
 
 use super::fence::run_dir_by_name;
 use super::{GUEST_UID_BASE, GUEST_UIDS, HostError};
@@ -13,13 +14,11 @@ use std::sync::OnceLock;
 use std::time::Duration;
 use tokio::io::unix::AsyncFd;
 
-/// How long a killed process may take to be gone.
+/// How long a process may take to exit after SIGKILL.
 const KILL_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// /proc/sys/kernel/random/boot_id: another one means another life of the host, which no process sees.
-///
-/// # Errors
-/// It can't be read.
+/// Reads /proc/sys/kernel/random/boot_id. The id changes when the host reboots, which no process survives, so it is
+/// cached.
 pub fn boot_id() -> Result<String, HostError> {
     static CACHED: OnceLock<String> = OnceLock::new();
     if let Some(id) = CACHED.get() {
@@ -30,46 +29,45 @@ pub fn boot_id() -> Result<String, HostError> {
     Ok(CACHED.get_or_init(|| id.trim().to_owned()).clone())
 }
 
-/// Field 22 of /proc/PID/stat (proc(5)): when the process started, in clock ticks since boot. None for one that has ended.
+/// The process's start time in clock ticks since boot (field 22 of /proc/PID/stat, proc(5)). None if it has exited.
 ///
 /// # Errors
-/// It can't be read, so that nothing is known: a process is never taken for ended because of that.
+/// The file cannot be read. Callers must not treat that as an exit.
 pub fn start_ticks(pid: u32) -> io::Result<Option<u64>> {
     let stat = match std::fs::read(format!("/proc/{pid}/stat")) {
         Err(error) if is_gone(&error) => return Ok(None),
         other => other?,
     };
     parse_start_ticks(&String::from_utf8_lossy(&stat))
-        .ok_or_else(|| io::Error::other(format!("/proc/{pid}/stat can't be understood")))
+        .ok_or_else(|| io::Error::other(format!("cannot parse /proc/{pid}/stat")))
 }
 
-/// There is no such process (any more): the kernel says so in one of two ways.
+/// Whether the error means "no such process". The kernel reports that as ENOENT or ESRCH.
 pub(super) fn is_gone(error: &io::Error) -> bool {
     let errno = error.raw_os_error().map(rustix::io::Errno::from_raw_os_error);
     matches!(errno, Some(rustix::io::Errno::NOENT | rustix::io::Errno::SRCH))
 }
 
-/// Field 4 of /proc/PID/stat: its parent. None for one that has ended.
-///
-/// # Errors
-/// It can't be read.
+/// The parent's pid (field 4 of /proc/PID/stat). None if the process has exited.
 pub fn parent(pid: u32) -> io::Result<Option<u32>> {
     let stat = match std::fs::read(format!("/proc/{pid}/stat")) {
         Err(error) if is_gone(&error) => return Ok(None),
         other => other?,
     };
     let found = stat_fields(&String::from_utf8_lossy(&stat)).and_then(|mut fields| fields.nth(1)?.parse().ok());
-    found.map(Some).ok_or_else(|| io::Error::other(format!("/proc/{pid}/stat can't be understood")))
+    found.map(Some).ok_or_else(|| io::Error::other(format!("cannot parse /proc/{pid}/stat")))
 }
 
-/// The fields of a stat file from the third on.
+/// The fields of a stat file, starting at the third.
 pub(super) fn stat_fields(stat: &str) -> Option<std::str::SplitWhitespace<'_>> {
-    // The name, in parentheses, may hold anything; what follows the last ')' is plain.
+    // The command name, in parentheses, may contain any character, so split at the last ')'.
     stat.rsplit_once(')').map(|(_, fields)| fields.split_whitespace())
 }
 
-/// The start time in the text of a stat file; Some(None): the process has ended, and only its parent has not looked yet. A process whose
-/// first thread has ended is a zombie by its state, and goes on while another thread is there, as one that waits for a disk.
+/// Parses the start time from a stat file. `Some(None)` means that the process has exited but is not reaped yet.
+///
+/// A process whose main thread has exited shows as a zombie, but counts as alive while it has another thread, such as
+/// one blocked on disk I/O.
 fn parse_start_ticks(stat: &str) -> Option<Option<u64>> {
     let mut fields = stat_fields(stat)?;
     let state = fields.next()?;
@@ -77,7 +75,7 @@ fn parse_start_ticks(stat: &str) -> Option<Option<u64>> {
     if matches!(state, "Z" | "X") && threads <= 1 { Some(None) } else { fields.nth(1)?.parse().ok().map(Some) }
 }
 
-/// A process that can't be mistaken for a later one with the same number.
+/// A handle to a process that is safe against pid reuse.
 #[derive(Debug)]
 pub struct Process {
     pid: u32,
@@ -85,40 +83,31 @@ pub struct Process {
 }
 
 impl Process {
-    /// The process with this pid, if it is the one that started then. Must be called within a runtime.
-    ///
-    /// # Errors
-    /// The kernel refuses.
+    /// Opens the process with this pid, if its start time matches. Must be called within a Tokio runtime.
     pub fn open(pid: u32, started_ticks: u64) -> io::Result<Option<Process>> {
         let Some(raw) = i32::try_from(pid).ok().and_then(Pid::from_raw) else { return Ok(None) };
         let handle = match pidfd_open(raw, PidfdFlags::NONBLOCK) {
             Ok(handle) => handle,
             Err(Errno::SRCH) => return Ok(None),
-            // The number may be a thread's by now: which of the two it is then depends on the kernel, and EINVAL has other reasons, too.
+            // The pid may have been reused for a thread. The errno then depends on the kernel version, and EINVAL also
+            // has other causes.
             Err(Errno::NOENT | Errno::INVAL) if start_ticks(pid)? != Some(started_ticks) => return Ok(None),
             Err(error) => return Err(error.into()),
         };
-        // Looked at after the handle is held: the number can't change hands in between unseen.
+        // Check after opening the pidfd, so that pid reuse in between cannot go unnoticed.
         if start_ticks(pid)? != Some(started_ticks) {
             return Ok(None);
         }
-        #[expect(
-            deprecated,
-            reason = "deprecated for types whose descriptor may be another's; an OwnedFd's is its own"
-        )]
+        #[expect(deprecated, reason = "deprecated for types that may not own their descriptor; an OwnedFd does")]
         let handle = AsyncFd::new(handle)?;
         Ok(Some(Process { pid, handle }))
     }
 
-    /// Its number.
     pub fn pid(&self) -> u32 {
         self.pid
     }
 
-    /// Sends it SIGKILL. One that has ended already is no error.
-    ///
-    /// # Errors
-    /// The kernel refuses.
+    /// Sends SIGKILL. Succeeds if the process has already exited.
     pub fn kill(&self) -> io::Result<()> {
         match pidfd_send_signal(self.handle.get_ref(), Signal::KILL) {
             Ok(()) | Err(rustix::io::Errno::SRCH) => Ok(()),
@@ -126,30 +115,27 @@ impl Process {
         }
     }
 
-    /// Resolves when it has ended. Reaps it if it is our child.
+    /// Resolves when the process has exited. Reaps it if it is our child.
     pub async fn exited(&self) {
-        // The handle becomes readable at the end and stays so. An error here can only be the runtime's own end.
+        // A pidfd becomes readable on exit and stays readable. This fails only if the runtime is shutting down.
         let _ = self.handle.readable().await;
         let _ = waitid(WaitId::PidFd(self.handle.get_ref().as_fd()), WaitIdOptions::EXITED | WaitIdOptions::NOHANG);
     }
 }
 
-/// Ends processes.
+/// Kills processes.
 #[async_trait]
 pub trait Processes: Send + Sync + 'static {
-    /// Kills the process with this pid that started then, in the life of the host with this boot_id, and returns when it is gone.
+    /// Kills the process with this pid, start time and boot id, and waits for it to exit.
     async fn kill(&self, pid: u32, start_ticks: u64, boot: &str) -> Result<(), HostError>;
 
-    /// In which life the host is. Where processes are simulated, so may be its lives.
-    ///
-    /// # Errors
-    /// It can't be read.
+    /// The host's current boot id. A simulation overrides it to simulate reboots.
     fn boot_id(&self) -> Result<String, HostError> {
         boot_id()
     }
 }
 
-/// The kernel's processes.
+/// The real processes of this host.
 #[derive(Debug, Clone, Copy)]
 pub struct HostProcesses;
 
@@ -157,32 +143,34 @@ pub struct HostProcesses;
 impl Processes for HostProcesses {
     async fn kill(&self, pid: u32, start_ticks: u64, boot: &str) -> Result<(), HostError> {
         let failed = |e: io::Error| HostError::io(format!("process {pid}"), e);
-        // After a boot of the host another process may have both numbers.
+        // After a reboot, another process may have the same pid and start time.
         if boot_id()? != boot {
             return Ok(());
         }
         let Some(process) = Process::open(pid, start_ticks).map_err(failed)? else { return Ok(()) };
         process.kill().map_err(failed)?;
         tokio::time::timeout(KILL_TIMEOUT, process.exited()).await.map_err(|_| {
-            HostError(format!("process {pid} was killed and is still there after {}s", KILL_TIMEOUT.as_secs()))
+            HostError(format!("process {pid} was killed but has not exited after {}s", KILL_TIMEOUT.as_secs()))
         })
     }
 }
 
-/// Processes whose working folder is below `dir`, and their working folders: how machines are found that no record names. Of a process of
-/// another user's the kernel does not tell everybody where it works, not even root in some containers: a machine of ours has it in its name.
+/// Lists the processes whose working directory is below `dir`, with that directory. This finds VMs that have no record.
+///
+/// The kernel may hide the working directory of another user's process, in some containers even from root. A VM's run
+/// directory is then taken from the name on its command line.
 ///
 /// # Errors
-/// /proc can't be read, so that nothing is known.
+/// /proc cannot be read. Callers must not treat that as an empty list.
 pub fn processes_with_cwd_below(dir: &Path) -> io::Result<Vec<(u32, PathBuf)>> {
     let mut found = Vec::new();
     for entry in std::fs::read_dir("/proc")? {
         let entry = entry?;
         let Some(pid) = entry.file_name().to_str().and_then(|n| n.parse::<u32>().ok()) else { continue };
         let cwd = match std::fs::read_link(entry.path().join("cwd")) {
-            // It has just ended, or is so deep in folders that the kernel can't say where: none of ours is.
+            // The process has just exited, or its path is too long for the kernel to report, which none of ours is.
             Err(error) if is_gone(&error) || Errno::from_io_error(&error) == Some(Errno::NAMETOOLONG) => continue,
-            // Whatever others call themselves: what we have started for a guest runs as the guest's.
+            // Any process can claim a VM's name, so trust the name only if the process runs under a guest uid.
             Err(error) if matches!(Errno::from_io_error(&error), Some(Errno::ACCESS | Errno::PERM)) => {
                 let is_guest_uid =
                     |owner: u32| owner.checked_sub(GUEST_UID_BASE).is_some_and(|index| index < GUEST_UIDS);
@@ -201,8 +189,8 @@ pub fn processes_with_cwd_below(dir: &Path) -> io::Result<Vec<(u32, PathBuf)>> {
     Ok(found)
 }
 
-/// Is this folder the same for that process as for us? One in a container may have another at the same place. What can't be found out is no reason
-/// to take it for a stranger.
+/// Whether the path is the same directory for that process as for us. A process in a container may have a different one
+/// mounted there. True if this cannot be determined.
 fn sees_same_dir(pid: u32, dir: &Path) -> bool {
     let root = PathBuf::from(format!("/proc/{pid}/root"));
     let theirs = std::fs::metadata(root.join(dir.strip_prefix("/").unwrap_or(dir)));
@@ -229,19 +217,19 @@ mod tests {
         assert_eq!(parse_start_ticks("7 (a) b) S 1 7 7 0 -1 0 0 0 0 0 0 0 0 0 20 0 1 0 4321 0"), Some(Some(4321)));
         assert_eq!(parse_start_ticks("7 (x) Z 1 7 7 0 -1 0 0 0 0 0 0 0 0 0 20 0 1 0 4321 0"), Some(None));
         let with_a_thread = "7 (x) Z 1 7 7 0 -1 0 0 0 0 0 0 0 0 0 20 0 2 0 4321 0";
-        assert_eq!(parse_start_ticks(with_a_thread), Some(Some(4321)), "only its first thread has ended");
-        assert_eq!(parse_start_ticks("7 (x) S 1"), None, "cut off");
+        assert_eq!(parse_start_ticks(with_a_thread), Some(Some(4321)), "only the main thread has exited");
+        assert_eq!(parse_start_ticks("7 (x) S 1"), None, "truncated");
         assert_eq!(parent(own).unwrap(), Some(std::os::unix::process::parent_id()));
         assert_eq!(parent(gone).unwrap(), None);
     }
 
-    /// As in a container whose root may not trace others.
+    /// Simulates a container whose root lacks CAP_SYS_PTRACE.
     #[test]
     fn a_process_with_a_hidden_cwd_is_found_by_name() {
         use rustix::thread::{CapabilitySet, capabilities, set_capabilities};
         use std::os::unix::process::CommandExt;
         if !rustix::process::geteuid().is_root() {
-            // Nobody else can start a process as somebody else.
+            // Only root can start a process as another user.
             return;
         }
         let spawn = |uid| {
@@ -249,7 +237,7 @@ mod tests {
             child.args(["-c", "read word", "guest=/nowhere/vms/7/1,debug-threads=on"]);
             child.uid(uid).stdin(std::process::Stdio::piped()).spawn().unwrap()
         };
-        // Somebody else may call himself what he likes.
+        // A process with a non-guest uid can claim the same name.
         let mut children = [spawn(GUEST_UID_BASE + 7), spawn(65534)];
         let found = std::thread::scope(|scope| {
             let scan = || {
@@ -267,7 +255,7 @@ mod tests {
         }
     }
 
-    /// As in a container that has a data folder of its own at the same place.
+    /// Simulates a container that has its own data directory at the same path.
     #[test]
     fn a_process_with_another_mount_at_the_path_is_ignored() {
         use std::io::BufRead;

@@ -38,7 +38,7 @@ mount -n -o remount,bind,ro,nosuid,nodev /sys
 exec unshare --root=/sys --wd=/ "$@"
 "#;
 
-/// What a sandboxed program may use.
+/// The files and resources that a sandboxed program may use.
 #[derive(Debug, Clone, Copy)]
 pub struct Sandbox<'a> {
     /// Its uid and gid, which must be able to use the files. None if the daemon is not root.
@@ -61,10 +61,7 @@ pub struct Sandboxed {
 }
 
 impl Sandbox<'_> {
-    /// Runs a program to its end and returns its standard output.
-    ///
-    /// # Errors
-    /// It cannot be started, fails or times out.
+    /// Runs a program to completion and returns its standard output. Fails if the program fails or times out.
     pub async fn run(&self, program: &str, arguments: &[&str]) -> Result<Vec<u8>, HostError> {
         let run = async {
             let (process, stdout) = self.spawn(program, arguments).await?;
@@ -76,9 +73,6 @@ impl Sandbox<'_> {
     }
 
     /// Starts a program. The caller reads its standard output, calls [`Sandboxed::wait`] meanwhile and sets a deadline.
-    ///
-    /// # Errors
-    /// It cannot be started.
     pub async fn spawn(&self, program: &str, arguments: &[&str]) -> Result<(Sandboxed, ChildStdout), HostError> {
         let mut command = self.command();
         command.arg(program).args(arguments);
@@ -122,10 +116,7 @@ impl Sandbox<'_> {
 }
 
 impl Sandboxed {
-    /// Waits for the program to exit.
-    ///
-    /// # Errors
-    /// It failed; the message has the start of its standard error.
+    /// Waits for the program to exit. If it failed, the error includes the start of its standard error.
     pub async fn wait(mut self) -> Result<(), HostError> {
         let stderr = read_prefix(self.child.stderr.take(), STDERR_BYTES_MAX).await;
         let status = self.child.wait().await.map_err(|error| HostError::io(&self.program, error))?;
@@ -141,7 +132,8 @@ fn failure(program: &str, status: ExitStatus, stderr: &str) -> HostError {
     HostError(format!("{program} failed ({status}): {stderr}"))
 }
 
-/// Reads a pipe to its end and keeps its start. A read error ends it early; the exit status tells the outcome.
+/// Reads a pipe to EOF and returns the first `bytes_max` bytes. A read error ends it early; the exit status decides the
+/// outcome.
 async fn read_prefix(pipe: Option<impl AsyncRead + Unpin>, bytes_max: u64) -> Vec<u8> {
     let mut start = Vec::new();
     if let Some(mut pipe) = pipe

@@ -1,41 +1,35 @@
-//! Figures of this host and of processes on it, as the kernel has them: proc(5).
+//! Host, process and network device stats, read from proc(5).
 
 use super::HostError;
 use super::process::{is_gone, stat_fields};
 use std::time::Duration;
 
-/// What a process has used.
+/// A process's resource usage.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct ProcessStats {
-    /// Time on a CPU, of all its threads.
+    /// The CPU time of all its threads.
     pub cpu: Duration,
-    /// Memory that it has now, in bytes.
     pub resident_bytes: u64,
 }
 
-/// What has gone over a network device, as the host sees it.
+/// A network device's counters, from the host's side.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct DeviceStats {
-    /// Bytes that the host received from it.
     pub received_bytes: u64,
-    /// Packets that the host received from it.
     pub received_packets: u64,
-    /// Bytes that the host sent to it.
     pub sent_bytes: u64,
-    /// Packets that the host sent to it.
     pub sent_packets: u64,
 }
 
-/// What a host has, and how busy it is.
+/// A host's uptime, load and memory.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct HostStats {
-    /// Since it was started.
     pub uptime: Duration,
-    /// Processes that ran or waited for a CPU or a disk, on the average of one, five and fifteen minutes.
+    /// The load averages over 1, 5 and 15 minutes.
     pub load: String,
-    /// Memory in bytes.
+    /// `MemTotal`.
     pub memory_bytes: u64,
-    /// What programs could have of it, in bytes.
+    /// `MemAvailable`.
     pub available_bytes: u64,
 }
 
@@ -44,13 +38,10 @@ fn read(path: &str) -> Result<String, HostError> {
 }
 
 fn parse_error(path: &str) -> HostError {
-    HostError::io(path, "what is in it can't be understood")
+    HostError::io(path, "cannot parse its contents")
 }
 
-/// Of a process; None: it has ended.
-///
-/// # Errors
-/// The kernel does not say.
+/// A process's stats, or `None` if it has exited.
 pub fn of_process(pid: u32) -> Result<Option<ProcessStats>, HostError> {
     let (stat_path, status_path) = (format!("/proc/{pid}/stat"), format!("/proc/{pid}/status"));
     let [stat, status] = [&stat_path, &status_path].map(|path| match std::fs::read(path) {
@@ -61,30 +52,27 @@ pub fn of_process(pid: u32) -> Result<Option<ProcessStats>, HostError> {
     let (Some(stat), Some(status)) = (stat?, status?) else { return Ok(None) };
     let ticks = cpu_ticks(&stat).ok_or_else(|| parse_error(&stat_path))?;
     let cpu_ms = ticks.saturating_mul(1_000) / rustix::param::clock_ticks_per_second().max(1);
-    // What has ended, and was not waited for, has none.
+    // A zombie has no `VmRSS` line.
     let resident_bytes = kb_field_bytes(&status, "VmRSS:").unwrap_or(0);
     Ok(Some(ProcessStats { cpu: Duration::from_millis(cpu_ms), resident_bytes }))
 }
 
-/// Fields 14 and 15 of /proc/PID/stat: in user and in kernel mode.
+/// The sum of fields 14 and 15 of /proc/PID/stat: user and system time.
 fn cpu_ticks(stat: &str) -> Option<u64> {
     let mut fields = stat_fields(stat)?.skip(11);
     let mut next = || fields.next()?.parse::<u64>().ok();
     Some(next()?.saturating_add(next()?))
 }
 
-/// The bytes of a line `KEY  COUNT kB`.
+/// The value of a `KEY  COUNT kB` line, in bytes.
 fn kb_field_bytes(text: &str, key: &str) -> Option<u64> {
     let rest = text.lines().find_map(|line| line.strip_prefix(key))?;
     rest.trim().strip_suffix("kB")?.trim().parse::<u64>().ok()?.checked_mul(1024)
 }
 
-/// Of a network device of this process's network namespace; None: there is none of that name.
-///
-/// # Errors
-/// The kernel does not say.
+/// The counters of a device in this thread's network namespace, or `None` if it does not exist.
 pub fn of_device(name: &str) -> Result<Option<DeviceStats>, HostError> {
-    // Not below /sys, which shows the namespace in which it was mounted.
+    // Do not use /sys, which shows the namespace in which it was mounted.
     let path = "/proc/thread-self/net/dev";
     let text = read(path)?;
     let line = text.lines().find_map(|line| line.trim_start().strip_prefix(name)?.strip_prefix(':'));
@@ -97,10 +85,6 @@ fn parse_device(line: &str) -> Option<DeviceStats> {
     Some(DeviceStats { received_bytes: at(0)?, received_packets: at(1)?, sent_bytes: at(8)?, sent_packets: at(9)? })
 }
 
-/// Of this host.
-///
-/// # Errors
-/// The kernel does not say.
 pub fn of_host() -> Result<HostStats, HostError> {
     let (uptime, load, memory) = (read("/proc/uptime")?, read("/proc/loadavg")?, read("/proc/meminfo")?);
     let seconds =
@@ -125,7 +109,7 @@ mod tests {
         let (before, started) = (own(), std::time::Instant::now());
         let ballast = vec![1_u8; 64 << 20];
         while own().cpu < before.cpu + Duration::from_millis(50) {
-            assert!(started.elapsed() < Duration::from_secs(60), "its time does not go on");
+            assert!(started.elapsed() < Duration::from_secs(60), "its CPU time does not advance");
         }
         assert!(own().resident_bytes >= before.resident_bytes + (32 << 20), "{}", ballast.len());
         assert_eq!(of_process(u32::MAX / 2).unwrap(), None);

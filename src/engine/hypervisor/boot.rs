@@ -10,10 +10,7 @@ pub enum Boot {
     /// The hypervisor loads a kernel.
     Kernel(KernelBoot),
     /// Firmware boots the root disk, or a CD-ROM if the disk is not bootable.
-    Firmware {
-        /// The firmware and the image.
-        firmware: FirmwareBoot,
-    },
+    Firmware { firmware: FirmwareBoot },
 }
 
 impl Default for Boot {
@@ -55,9 +52,8 @@ pub struct FirmwareBoot {
 /// An immutable file that a VM boots from.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BootImage {
-    /// The file.
     pub path: PathBuf,
-    /// Its format. It is never probed.
+    /// The format is never probed.
     pub format: ImageFormat,
 }
 

@@ -1,7 +1,7 @@
-//! What a hypervisor is to the agent: something that launches machines and takes running ones back.
+//! The hypervisor interface, through which the agent launches VMs and adopts running ones.
 //!
-//! One implementation a file or folder: `qemu/`, `simulated.rs`. Knows nothing of the state machine:
-//! it is handed a [`LaunchSpec`] and gives an [`Instance`].
+//! It is implemented by [`Qemu`] and [`Simulated`]. A hypervisor knows nothing of the state machine: it takes a
+//! [`LaunchSpec`] and returns an [`Instance`].
 
 mod boot;
 pub mod qemu;
@@ -19,20 +19,19 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-/// Everything that a hypervisor has to know to run one VM; made by the agent, valid for one generation.
+/// Everything that a hypervisor needs to run one generation of a VM. Built by the agent.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LaunchSpec {
-    /// The VM's number.
+    /// The VM's id.
     pub vm: u64,
-    /// The start that this is; a later one never reuses sockets or logs of an earlier one.
+    /// Identifies this start of the VM. Generations never share sockets or logs.
     pub generation: u64,
-    /// The machine's UUID (RFC 9562, hyphenated), the same over all generations.
+    /// The VM's UUID (RFC 9562, hyphenated), the same in all generations.
     pub uuid: String,
     /// Virtual CPUs, at least 1.
     pub cpus: u32,
     /// Guest memory in bytes, a multiple of 1 MiB.
     pub memory_bytes: u64,
-    /// How it boots.
     #[serde(flatten)]
     pub boot: Boot,
     /// The versioned machine type. None selects the hypervisor's newest.
@@ -48,37 +47,38 @@ pub struct LaunchSpec {
     pub seed: Option<PathBuf>,
     /// The network card, if the VM has one.
     pub nic: Option<Nic>,
-    /// A folder of this generation alone, 0700, that exists: sockets, pid file, console log.
+    /// This generation's private directory for sockets, the pid file and the console log. It must exist, with mode
+    /// 0700.
     pub run_dir: PathBuf,
-    /// Run as this uid and gid instead of our own, where we may change it.
+    /// The uid and gid to run as, if the daemon is allowed to switch user.
     pub run_as: Option<(u32, u32)>,
-    /// The cgroup folders that the process is to be put into, already made.
+    /// The cgroup directories that the process joins. They must exist.
     pub cgroups: Vec<PathBuf>,
-    /// It may live only as long as its node has its lease; None: it stays whatever happens.
+    /// If set, the VM is killed when its node's lease expires.
     #[serde(default)]
     pub fence: Option<FenceSpec>,
 }
 
-/// What ends a machine when its node's lease is over.
+/// The settings of the fence that kills a VM when its node's lease expires.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FenceSpec {
-    /// The file with the deadline (`engine/host/deadline.rs`).
+    /// The file that holds the lease deadline.
     pub deadline: PathBuf,
-    /// The tenure in which it was decided to start the machine.
+    /// The lease epoch in which the start was decided.
     #[serde(rename = "tenure")]
     pub lease_epoch: u64,
 }
 
-/// A machine's network card.
+/// A VM's network card.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Nic {
-    /// The tap device on the host; without one the guest has QEMU's user network.
+    /// The tap device on the host. None selects QEMU's user-mode networking.
     pub tap: Option<String>,
-    /// The card's address, `52:54:00:...`.
+    /// The MAC address, `52:54:00:...`.
     pub mac: String,
-    /// The guest's addresses with their prefix lengths, in the order in which they are to be set.
+    /// The guest's addresses with their prefix lengths, in configuration order.
     pub addresses: Vec<(IpAddr, u8)>,
-    /// Default routes, at most one a family.
+    /// Default routes, at most one per address family.
     pub gateways: Vec<IpAddr>,
     /// Name servers. Empty without a tap: QEMU's user network announces its own by DHCP.
     #[serde(default)]
@@ -88,102 +88,99 @@ pub struct Nic {
     pub search: Vec<String>,
 }
 
-/// How a running machine is found again after the daemon was away. Written to disk by the agent.
+/// Identifies a VM's process, so that a restarted daemon can find it. The agent stores it on disk.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VmProcessId {
-    /// The process.
     pub pid: u32,
-    /// Field 22 of /proc/PID/stat, in clock ticks since boot: with the pid it names one process for ever.
+    /// The start time in clock ticks since boot (field 22 of /proc/PID/stat). It guards against pid reuse.
     pub start_ticks: u64,
-    /// /proc/sys/kernel/random/boot_id when it was started.
+    /// The host's boot id when the process started.
     pub boot_id: String,
 }
 
-/// So much of a machine's console output is kept, in bytes: a few thousand lines.
+/// How much of a VM's console output is kept: a few thousand lines.
 pub const CONSOLE_LOG_BYTES_MAX: u64 = 1 << 20;
 
-/// What the guest or its machine is doing, as the hypervisor sees it.
+/// Whether a VM's virtual CPUs are running.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum VcpuState {
-    /// The CPUs run.
     Running,
-    /// The CPUs are stopped.
     Paused,
 }
 
-/// Why a machine is no more. It is written down before the process goes that could be asked again.
+/// Why a VM stopped. It is persisted before the process is discarded, because only the process could report it again.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum VmExit {
-    /// The guest powered itself off (or did so when asked).
+    /// The guest powered off, by itself or on request.
     PoweredOff,
-    /// We killed it.
+    /// The daemon killed it.
     Killed,
-    /// Its fence ended it: the node's lease was over.
+    /// The fence killed it because the node's lease expired.
     Fenced,
-    /// Anything else; the sentence says what is known and what to do.
+    /// Any other cause. The message gives the known details and the remedy.
     Crashed(String),
-    /// The firmware found nothing to boot. The message says what to change.
+    /// The firmware found nothing to boot. The message gives the remedy.
     Unbootable(String),
 }
 
-/// What can go wrong; each message is a sentence that a user can act on.
+/// A hypervisor failure. Each message is one that a user can act on.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum HypervisorError {
-    /// It can't work until somebody changes something (no binary, bad image): no retry by itself.
+    /// Needs a change by the operator (missing binary, bad image). It is not retried automatically.
     #[error("{0}")]
     Permanent(String),
-    /// It may work the next time.
+    /// A retry may succeed.
     #[error("{0}")]
     Transient(String),
-    /// The process is gone.
-    #[error("the machine is gone")]
+    /// The process has exited.
+    #[error("the VM's process has exited")]
     Gone,
-    /// It is to be fenced, and the node's lease was over before there was a process.
-    #[error("the lease of this node was over before the machine was started")]
+    /// The VM needs a fence, and the node's lease expired before its process was started.
+    #[error("this node's lease expired before the VM was started")]
     NoLease,
 }
 
-/// What a hypervisor can do on this host; printed in `/nodes/NAME/status`.
+/// The hypervisor's capabilities on this host, shown in `/nodes/NAME/status`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Capabilities {
-    /// Its name and version, as `QEMU 7.2.22`; empty if it is missing.
+    /// The name and version, such as `QEMU 7.2.22`. Empty if the hypervisor is missing.
     pub version: String,
     /// `kvm`, `tcg` or `simulated`.
     pub accelerator: String,
-    /// What is missing or slower than it could be: whole sentences.
+    /// Messages about features that are missing or slow.
     pub warnings: Vec<String>,
-    /// Memory that guests may have on this host, in bytes.
+    /// Memory available to guests on this host.
     pub memory_bytes: u64,
 }
 
 impl Capabilities {
-    /// Can guests run on this host at all?
+    /// Whether this host can run guests at all.
     pub fn can_run_guests(&self) -> bool {
         !self.version.is_empty()
     }
 }
 
-/// Writes down which process a launch has made.
+/// A callback that persists the record of a newly spawned process.
 pub type SpawnCallback<'a> = &'a (dyn for<'r> Fn(&'r VmProcessId) -> std::io::Result<()> + Send + Sync + 'a);
 
 fn record_write_error(error: &std::io::Error) -> HypervisorError {
     HypervisorError::Transient(format!(
-        "its process can't be written down: {error}; see that the data folder can be written to, then start it"
+        "cannot record the VM's process: {error}; make sure that the data directory is writable, then start the VM"
     ))
 }
 
-/// Launches machines and takes running ones back.
+/// Launches VMs and adopts running ones.
 #[async_trait]
 pub trait Hypervisor: Send + Sync + 'static {
     /// `qemu` or `simulated`.
     fn name(&self) -> &'static str;
 
-    /// The past console output of the machine with this run folder, oldest first, at most [`CONSOLE_LOG_BYTES_MAX`] of it.
-    /// Empty if it never ran.
+    /// The last [`CONSOLE_LOG_BYTES_MAX`] bytes of console output of the VM with this run directory. Empty if it never
+    /// ran.
     fn console_log(&self, run_dir: &std::path::Path) -> std::io::Result<Vec<u8>>;
 
-    /// Finds out what works here for machines that run as this uid and gid (None: as ourselves). Bounded in time; may be called
-    /// again.
+    /// Detects the capabilities available to VMs that run as this uid and gid (None: the daemon's own). Takes bounded
+    /// time and may be called repeatedly.
     async fn probe(&self, run_as: Option<(u32, u32)>) -> Capabilities;
 
     /// The newest versioned machine type that the probe found, such as `pc-q35-7.2`.
@@ -191,29 +188,33 @@ pub trait Hypervisor: Send + Sync + 'static {
         None
     }
 
-    /// Starts the machine's process and waits until its control socket answers. On an error nothing is left behind.
-    /// `on_spawn` is called as soon as there is a process, before anything else: it writes the record down.
+    /// Starts the VM's process and waits until its control socket responds. On error, nothing is left behind.
+    ///
+    /// `on_spawn` is called as soon as the process exists, before any other step, to persist its record.
     async fn launch(
         &self,
         spec: &LaunchSpec,
         on_spawn: SpawnCallback<'_>,
     ) -> Result<Arc<dyn Instance>, HypervisorError>;
 
-    /// Takes back a machine that a former life of this daemon started. `record` is None if that life ended between
-    /// the spawn and the writing down: then the process is found by what is in `run_dir`.
-    /// `Err(Gone)`: there is no such process any more. Whether its fence has ended it, is known then.
+    /// Adopts a VM that a previous run of the daemon started. `record` is None if that run ended between spawning the
+    /// process and recording it; the process is then found through `run_dir`.
+    ///
+    /// Returns `Err(Gone)` if the process no longer exists. By then its fence has recorded whether it killed the VM.
     async fn adopt(
         &self,
         spec: &LaunchSpec,
         record: Option<&VmProcessId>,
     ) -> Result<Arc<dyn Instance>, HypervisorError>;
 
-    /// Processes of this hypervisor, fences among them, that were started for machines below `vms_dir` and whose run folder is not in
-    /// `known`: (record, run folder). One that is being started may make another while this looks: whoever has ended those that
-    /// were found looks again.
+    /// Lists the VM and fence processes whose run directory is below `vms_dir` and not in `known`, each with that
+    /// directory.
+    ///
+    /// A process that is starting up may spawn another during the scan, so the caller must scan again after killing
+    /// these.
     ///
     /// # Errors
-    /// The host does not say what runs.
+    /// The host's processes cannot be listed.
     async fn orphans(
         &self,
         vms_dir: &std::path::Path,
@@ -221,57 +222,53 @@ pub trait Hypervisor: Send + Sync + 'static {
     ) -> Result<Vec<(VmProcessId, PathBuf)>, HypervisorError>;
 }
 
-/// What a machine has used since it was started; what its hypervisor can't say is None.
+/// A VM's resource usage since it started. A field is None if the hypervisor cannot report it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct VmStats {
-    /// Its process.
     pub process: Option<ProcessStats>,
-    /// Its disks, all together.
+    /// The sum over all disks.
     pub disks: Option<DiskStats>,
 }
 
-/// What went from and to disks.
+/// Disk I/O counters.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct DiskStats {
-    /// Reads.
     pub reads: u64,
-    /// Bytes that were read.
     pub read_bytes: u64,
-    /// Writes.
     pub writes: u64,
-    /// Bytes that were written.
     pub written_bytes: u64,
-    /// What the guest was told that it could not be done, for want of space above all.
+    /// Operations that failed in the guest, mostly because the host ran out of space.
     pub errors: u64,
 }
 
-/// One running machine. Dropping it does not end the machine.
+/// A running VM. Dropping it does not stop the VM.
 #[async_trait]
 pub trait Instance: Send + Sync + 'static {
-    /// Which process it is.
+    /// Identifies the VM's process.
     fn record(&self) -> VmProcessId;
-    /// Are its CPUs running?
     async fn vcpu_state(&self) -> Result<VcpuState, HypervisorError>;
     /// Stops the CPUs (idempotent).
     async fn pause(&self) -> Result<(), HypervisorError>;
-    /// Lets the CPUs run (idempotent).
+    /// Resumes the CPUs (idempotent).
     async fn resume(&self) -> Result<(), HypervisorError>;
-    /// Asks the guest to power off, by its channel and by ACPI; returns when it was asked, not when it is done.
+    /// Asks the guest to power off, through the guest agent or ACPI. Does not wait for the shutdown.
     async fn power_down(&self) -> Result<(), HypervisorError>;
-    /// Ends the process at once (idempotent); returns when it was told, [`Instance::exited`] says when it is gone.
+    /// Kills the process (idempotent). Returns once the signal is sent; [`Instance::exited`] waits for the exit.
     async fn kill(&self) -> Result<(), HypervisorError>;
-    /// Resolves when the machine is no more, with the reason: its process is gone (pidfd), or its guest went off and the process
-    /// only waits to be discarded. May be awaited by several, and again.
+    /// Resolves with the reason when the VM has stopped: its process has exited (pidfd), or its guest has powered off
+    /// and the process is waiting to be discarded. May be awaited concurrently and repeatedly.
     async fn exited(&self) -> VmExit;
-    /// Ends the process that a machine leaves when its guest went off (idempotent); returns when it is gone, or when it does not go.
+    /// Terminates the process that remains after the guest has powered off (idempotent). Returns when it has exited, or
+    /// after a timeout.
     async fn discard(&self);
-    /// Resolves when the guest has answered on its channel for the first time in this generation.
+    /// Resolves when the guest agent first responds in this generation.
     async fn guest_ready(&self) -> Result<(), HypervisorError>;
-    /// Resolves when a guest that had answered has reset itself more often than `seen` times since this machine was found: how often.
+    /// Resolves with the reset count once it exceeds `seen`. Only resets of a guest whose agent had responded are
+    /// counted, since the VM was launched or adopted.
     async fn guest_reset(&self, _seen: u32) -> u32 {
         std::future::pending().await
     }
-    /// The agent in the guest, when it has answered.
+    /// Waits for the guest agent to respond, and returns the connection to it.
     async fn guest(&self) -> Result<Arc<GuestClient>, HypervisorError>;
     /// Grows the writable disk to this size. A disk that is already as large is left alone.
     async fn grow_disk(&self, _bytes: u64) -> Result<(), HypervisorError> {
@@ -281,18 +278,18 @@ pub trait Instance: Send + Sync + 'static {
     async fn forward_ports(&self, _ports: &[crate::engine::host::net::Port]) -> Result<(), HypervisorError> {
         Ok(())
     }
-    /// What it has used.
+    /// The VM's resource usage.
     async fn stats(&self) -> Result<VmStats, HypervisorError> {
         Ok(VmStats::default())
     }
-    /// The serial console, live: bytes as they come, from now on, and what is written goes to the guest.
+    /// Attaches to the live serial console. Earlier output is not replayed.
     async fn console(&self) -> Result<Console, HypervisorError>;
 }
 
-/// An open console: both ends are bounded; a reader that is too slow loses the oldest output.
+/// An open console. Both channels are bounded; a slow reader loses the oldest output.
 pub struct Console {
-    /// What the guest prints.
+    /// Output from the guest.
     pub output: tokio::sync::broadcast::Receiver<bytes::Bytes>,
-    /// What is typed.
+    /// Input to the guest.
     pub input: tokio::sync::mpsc::Sender<bytes::Bytes>,
 }

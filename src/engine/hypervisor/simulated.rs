@@ -1,7 +1,7 @@
-//! Machines that are not there: the same behaviour without processes, for tests, for trying things out, and for large numbers.
+//! A simulated hypervisor: the same behaviour without processes, for tests, demos and large-scale runs.
 //!
-//! Everything is in the handle: an agent that is started anew with the same handle finds its machines again, as it would find
-//! processes. What is to go wrong is said beforehand, with [`Simulated::set_behaviour`].
+//! All state is in the handle. An agent that restarts with the same handle adopts its VMs, as it would adopt processes.
+//! Faults are configured in advance with [`Simulated::set_behaviour`].
 
 use super::{
     Capabilities, Console, FenceSpec, Hypervisor, HypervisorError, Instance, LaunchSpec, SpawnCallback, VcpuState,
@@ -18,17 +18,17 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::{broadcast, mpsc, watch};
 
-/// Memory that the simulated host offers, in bytes: room for a hundred thousand machines.
+/// The simulated host's memory: enough for 100,000 VMs.
 const MEMORY_BYTES: u64 = 1 << 50;
 
-/// How a machine behaves.
+/// The timing and faults of a simulated VM.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Behaviour {
-    /// From launch to the guest's first answer.
+    /// The time from launch until the guest agent first responds.
     pub boot: Duration,
-    /// It never answers, and ignores the power button.
+    /// The guest never responds, and ignores the power button.
     pub hangs: bool,
-    /// From being killed to being gone.
+    /// The time from a kill until the exit.
     pub kill_delay: Duration,
 }
 
@@ -40,7 +40,7 @@ struct SimulatedHost {
     clock: Arc<dyn BootClock>,
 }
 
-/// A hypervisor whose machines are simulated. A clone is the same one.
+/// A hypervisor with simulated VMs. Clones share their state.
 #[derive(Clone)]
 pub struct Simulated(Arc<Mutex<SimulatedHost>>);
 
@@ -50,7 +50,6 @@ impl fmt::Debug for Simulated {
     }
 }
 
-/// One simulated machine.
 #[derive(Debug)]
 struct SimulatedVm {
     record: VmProcessId,
@@ -67,12 +66,12 @@ impl Default for Simulated {
 }
 
 impl Simulated {
-    /// Machines that behave like this. Their fences have the host's clock.
+    /// Fences use the host's clock.
     pub fn new(behaviour: Behaviour) -> Simulated {
         Simulated::with_clock(behaviour, Arc::new(HostClock))
     }
 
-    /// Machines that behave like this, and whose fences have this clock.
+    /// Fences use `clock`.
     pub fn with_clock(behaviour: Behaviour, clock: Arc<dyn BootClock>) -> Simulated {
         let shared = SimulatedHost { vms: BTreeMap::new(), behaviour, last_pid: 0, launches: 0, clock };
         Simulated(Arc::new(Mutex::new(shared)))
@@ -82,18 +81,18 @@ impl Simulated {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Machines launched from now on behave like this.
+    /// Sets the behaviour of VMs launched from now on.
     pub fn set_behaviour(&self, behaviour: Behaviour) {
         self.shared().behaviour = behaviour;
     }
 
-    /// The machine with this run folder ends so, by itself. False: there is none.
+    /// Makes the VM with this run directory exit by itself. Returns false if there is no such VM.
     pub fn end(&self, run_dir: &Path, exit: VmExit) -> bool {
         let found = self.shared().vms.remove(run_dir);
         found.as_ref().is_some_and(|m| m.set_exit(exit))
     }
 
-    /// Kills the machine with this run folder, and returns when it is gone.
+    /// Kills the VM with this run directory and waits for it to exit.
     async fn kill(&self, run_dir: &Path) {
         let kill_delay = self.shared().vms.get(run_dir).map(|m| m.behaviour.kill_delay);
         if let Some(kill_delay) = kill_delay.filter(|kill_delay| !kill_delay.is_zero()) {
@@ -102,14 +101,14 @@ impl Simulated {
         self.end(run_dir, VmExit::Killed);
     }
 
-    /// The run folders of the machines that are there.
+    /// The run directories of the live VMs.
     pub fn run_dirs(&self) -> Vec<PathBuf> {
         self.fence_all();
         self.shared().vms.keys().cloned().collect()
     }
 
-    /// What fences do. They are woken at their deadlines, and whoever looks for machines sees none whose deadline is past: those who
-    /// were to be woken may be gone with their runtime, as processes would not be.
+    /// Stops every VM whose lease has expired. Fence tasks do this at their deadlines, but unlike real fence processes
+    /// they die with their runtime. So this also runs before VMs are listed.
     fn fence_all(&self) {
         let fenced = |(run_dir, m): (&PathBuf, &Arc<SimulatedVm>)| m.fence.is_some().then(|| run_dir.clone());
         let fenced: Vec<PathBuf> = self.shared().vms.iter().filter_map(fenced).collect();
@@ -126,11 +125,11 @@ impl Simulated {
             && self.end(run_dir, VmExit::Fenced)
             && let Err(error) = mark_fenced(run_dir)
         {
-            tracing::warn!(run_dir = %run_dir.display(), %error, "that a machine was fenced can't be noted");
+            tracing::warn!(run_dir = %run_dir.display(), %error, "cannot record that a VM was fenced");
         }
     }
 
-    /// One machine's fence: returns when it has ended.
+    /// Runs one VM's fence until the VM has exited.
     async fn run_fence(&self, run_dir: PathBuf, fence: FenceSpec) {
         let clock = self.shared().clock.clone();
         while self.shared().vms.contains_key(&run_dir) {
@@ -173,7 +172,7 @@ impl Hypervisor for Simulated {
         Capabilities {
             version: "simulated".to_owned(),
             accelerator: "simulated".to_owned(),
-            warnings: vec!["machines are simulated: there are no guests".to_owned()],
+            warnings: vec!["VMs are simulated: there are no guests".to_owned()],
             memory_bytes: MEMORY_BYTES,
         }
     }
@@ -202,7 +201,7 @@ impl Hypervisor for Simulated {
                 launched: tokio::time::Instant::now(),
             })
         };
-        // As with processes: it is there before it is written down.
+        // Like a real process, the VM exists before it is recorded.
         self.shared().vms.insert(spec.run_dir.clone(), vm.clone());
         if let Err(error) = on_spawn(&vm.record) {
             self.end(&spec.run_dir, VmExit::Killed);
@@ -245,7 +244,7 @@ impl Processes for Simulated {
     }
 }
 
-/// A machine as its agent holds it.
+/// The agent's handle to a simulated VM.
 struct SimulatedInstance {
     vm: Arc<SimulatedVm>,
     run_dir: PathBuf,
@@ -292,7 +291,7 @@ impl Instance for SimulatedInstance {
     }
 
     async fn kill(&self) -> Result<(), HypervisorError> {
-        // It dies whether or not its agent lives to see it.
+        // The VM exits even if the caller is cancelled.
         let (hypervisor, run_dir) = (self.hypervisor.clone(), self.run_dir.clone());
         tokio::spawn(async move { hypervisor.kill(&run_dir).await });
         Ok(())
@@ -318,7 +317,7 @@ impl Instance for SimulatedInstance {
     }
 
     async fn guest(&self) -> Result<Arc<GuestClient>, HypervisorError> {
-        Err(HypervisorError::Permanent("a simulated machine has no guest that could run anything".to_owned()))
+        Err(HypervisorError::Permanent("a simulated VM has no guest to run commands in".to_owned()))
     }
 
     async fn console(&self) -> Result<Console, HypervisorError> {

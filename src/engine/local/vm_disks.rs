@@ -44,7 +44,7 @@ impl DiskUpload {
     /// The write has failed, possibly because of earlier data.
     pub async fn write(&self, data: Bytes) -> Result<(), Refusal> {
         self.chunks.send(data).await.map_err(|_closed| {
-            self.failure.get().cloned().unwrap_or_else(|| Refusal::again("interrupted: the node is going down"))
+            self.failure.get().cloned().unwrap_or_else(|| Refusal::again("interrupted: the node is shutting down"))
         })
     }
 }

@@ -1,10 +1,10 @@
-//! The way of committed records from the log to whoever applies them: bounded, never blocking the log.
+//! The channel that carries committed records from the log to the applier. It is bounded and never blocks the log.
 //!
-//! Invariant: a record that did not fit is never forgotten. Its number is noted before the attempt, so that whoever has
-//! emptied the channel sees that there is more and reads it from the log.
+//! Invariant: a dropped record is never lost. Its sequence number is stored before the send, so an applier that has
+//! drained the channel sees that there are more records and reads them from the log.
 //!
-//! Beside it a log may tell what it writes, before that is committed: whoever applies it can begin. Nothing depends on that. It may never be
-//! committed, and what is not told is missed by nobody.
+//! A log may also send records before they are committed, for speculative apply. This is only a hint: such records may
+//! never be committed, and omitting them is harmless.
 
 use super::Record;
 use bytes::Bytes;
@@ -12,13 +12,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use tokio::sync::mpsc;
 
-/// How many appends may wait to be applied. More than there are on their way at a time, so that in ordinary use nothing is dropped; with
-/// appends of the largest size it is a bound of 256 MiB.
+/// How many appends may wait to be applied. This exceeds the number in flight, so nothing is dropped in normal use.
+/// With the largest appends it bounds memory at 256 MiB.
 pub const QUEUED_APPENDS_MAX: usize = 128;
-/// How many appends that are being written may wait for whoever can begin with them.
+/// How many uncommitted appends may wait for speculative apply.
 const PRECOMMIT_APPENDS_MAX: usize = 16;
 
-/// The log's end.
+/// The log's end of the channel.
 #[derive(Debug, Clone)]
 pub struct Publisher {
     appends: mpsc::Sender<Vec<Record>>,
@@ -26,18 +26,18 @@ pub struct Publisher {
     newest: Arc<AtomicU64>,
 }
 
-/// Where a log tells what it writes.
+/// Sends uncommitted records for speculative apply.
 #[derive(Debug, Clone)]
 pub struct PrecommitSender(mpsc::Sender<Vec<Record>>);
 
 impl PrecommitSender {
-    /// These are being written, and may be committed soon, or never. Never blocks, never fails.
+    /// Sends records that are being written and may or may not be committed. Never blocks or fails.
     pub fn send(&self, records: Vec<Record>) {
         let _dropped_when_full = self.0.try_send(records);
     }
 }
 
-/// The applier's end.
+/// The applier's end of the channel.
 #[derive(Debug)]
 pub struct CommitReceiver {
     appends: mpsc::Receiver<Vec<Record>>,
@@ -45,7 +45,7 @@ pub struct CommitReceiver {
     newest: Arc<AtomicU64>,
 }
 
-/// A new way with room for the records of `capacity` appends (at least 1).
+/// Creates a channel that holds the records of `capacity` appends (at least 1).
 pub fn channel(capacity: usize) -> (Publisher, CommitReceiver) {
     let (sender, receiver) = mpsc::channel(capacity.max(1));
     let (writes, precommit) = mpsc::channel(PRECOMMIT_APPENDS_MAX);
@@ -55,30 +55,30 @@ pub fn channel(capacity: usize) -> (Publisher, CommitReceiver) {
 }
 
 impl Publisher {
-    /// Passes on what was committed together, or drops it if there is no room. Never blocks, never fails.
+    /// Sends the records of one commit, or drops them if the channel is full. Never blocks or fails.
     pub fn publish(&self, records: Vec<Record>) {
         let Some(last) = records.last() else { return };
-        // The number first: when the receiver has taken what made the channel full, it must find that there is more.
+        // Store the number first, so that a receiver that has drained a full channel sees that there is more.
         self.newest.fetch_max(last.seq, Ordering::SeqCst);
         let _dropped_when_full = self.appends.try_send(records);
     }
 
-    /// Where what is being written is told. It may outlive the log: whoever applies does not wait for it.
+    /// The sender for uncommitted records. It may outlive the log: the applier does not wait for it to be dropped.
     pub fn precommit(&self) -> PrecommitSender {
         self.precommit.clone()
     }
 
-    /// There are records up to this one, which were not passed on: they are in a snapshot.
+    /// Announces records up to `seq` that were not sent, because they arrived in a snapshot.
     pub fn announce(&self, seq: u64) {
         self.newest.fetch_max(seq, Ordering::SeqCst);
-        // Whoever waits is woken by something that he has.
+        // Wake the receiver with a dummy record, which it skips as already applied.
         self.publish(vec![Record { seq: 0, bytes: Bytes::new() }]);
     }
 }
 
 impl CommitReceiver {
-    /// Waits for records and moves them to the end of `into`, append by append, until those have come that wait, or `enough` are there. False:
-    /// the log has ended.
+    /// Waits for records and moves whole appends to the end of `into`, until the channel is empty or `into` has
+    /// `enough` records. Returns false if the log is closed.
     pub async fn receive(&mut self, into: &mut Vec<Record>, enough: usize) -> bool {
         let Some(mut append) = self.appends.recv().await else { return false };
         into.append(&mut append);
@@ -90,13 +90,13 @@ impl CommitReceiver {
         true
     }
 
-    /// Where what is being written comes, append by append: for the first who asks.
+    /// Takes the receiver of uncommitted appends. Later calls get a closed channel.
     pub fn precommit(&mut self) -> mpsc::Receiver<Vec<Record>> {
         std::mem::replace(&mut self.precommit, mpsc::channel(1).1)
     }
 
-    /// The newest number that was published, if nothing waits any more: what lies between the last received one and
-    /// this must be read from the log.
+    /// The newest published sequence number, if the channel is empty. Records between the last received one and this
+    /// must be read from the log.
     pub fn newest_when_empty(&self) -> Option<u64> {
         self.appends.is_empty().then(|| self.newest.load(Ordering::SeqCst))
     }
@@ -121,7 +121,7 @@ mod tests {
         let mut got = Vec::new();
         assert_eq!(committed.newest_when_empty(), None);
         assert!(committed.receive(&mut got, 2).await);
-        assert_eq!((got.len(), committed.newest_when_empty()), (2, None), "two are enough");
+        assert_eq!((got.len(), committed.newest_when_empty()), (2, None), "stops at two records");
         assert!(committed.receive(&mut got, 10).await);
         assert_eq!(got, vec![record(1), record(2), record(3)]);
         assert_eq!(committed.newest_when_empty(), Some(5));

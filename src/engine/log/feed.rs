@@ -1,8 +1,10 @@
-//! What a member tells of its log to those that follow it: records, or the newest snapshot where they have been cut.
+//! The replication feed that a member serves to workers: records, or the newest snapshot if the records have been
+//! compacted.
 //!
-//! A snapshot can have hundreds of megabytes, and after a loss of power all workers want it at once. So it is in memory once, unpacked, for as
-//! long as anybody reads it; it is made into text a few parts at a time; and few get more than its first part at a time. The others wait for a
-//! place, and who waits in vain asks again. The first part alone costs no place: it tells a follower where the log goes on.
+//! A snapshot can be hundreds of megabytes, and after a power failure all workers request it at once. So all readers
+//! share one unpacked copy, it is encoded a few chunks at a time, and reading past the first chunk needs one of a few
+//! slots. A reader that times out waiting for a slot retries. The first chunk needs no slot, because it shows a worker
+//! where the log continues.
 
 use super::worker_log::SNAPSHOT_CHUNK_BYTES;
 use super::{Log, LogError, Record, Snapshot};
@@ -16,41 +18,38 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
 
-/// How many are told a whole snapshot at a time: enough to fill a network, and few enough that each is done soon.
+/// The number of slots for reading a whole snapshot: enough to saturate a network, few enough that each reader finishes
+/// soon.
 const READERS_MAX: usize = 8;
-/// Parts of a snapshot that are made into text at once.
+/// How many snapshot chunks are encoded per read.
 const CHUNKS_PER_READ: usize = 8;
-/// How long it is waited for a place. Whoever asks waits somewhat longer, see [`super::followed::SNAPSHOT_STEP_TIMEOUT`].
+/// How long a reader waits for a slot. The worker's own timeout, [`super::followed::SNAPSHOT_STEP_TIMEOUT`], is longer.
 const SLOT_TIMEOUT: Duration = Duration::from_secs(15);
-/// Who has read nothing for so long has no place any more.
+/// A reader that is idle for this long loses its slot and its snapshot.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The log as it is told.
+/// Serves a log to workers.
 pub struct ReplicationFeed {
     log: Arc<dyn Log>,
-    /// What was loaded last, while anybody reads it. Locked while it is loaded: there is never more than one on its way.
+    /// The last loaded snapshot, while it has readers. The lock is held during a load, so only one runs at a time.
     newest: tokio::sync::Mutex<Weak<Snapshot>>,
     slots: Arc<Semaphore>,
 }
 
-/// What the log has after a place.
+/// The feed's response for a position in the log.
 pub enum FeedResponse {
-    /// The records that follow; none: there are no more yet.
+    /// The following records. Empty if there are none yet.
     Records(Vec<Record>),
-    /// They have been cut; it goes on after this.
+    /// The records have been compacted. The log continues after this snapshot.
     Snapshot(SnapshotReader),
 }
 
 impl ReplicationFeed {
-    /// Of this log.
     pub fn new(log: Arc<dyn Log>) -> ReplicationFeed {
         ReplicationFeed { log, newest: tokio::sync::Mutex::default(), slots: Arc::new(Semaphore::new(READERS_MAX)) }
     }
 
-    /// What is in the log after a record: at most `max` records.
-    ///
-    /// # Errors
-    /// The log's.
+    /// Up to `max` records after `after`, or a snapshot if they have been compacted.
     pub async fn read_after(&self, after: u64, max: usize) -> Result<FeedResponse, LogError> {
         let missing = match self.records_after(after, max).await {
             Ok(records) => return Ok(FeedResponse::Records(records)),
@@ -67,10 +66,10 @@ impl ReplicationFeed {
         if records.first().is_none_or(|first| first.seq == after + 1) {
             return Ok(records);
         }
-        Err(LogError::Failed(format!("the record {} is not in the log any more", after + 1)))
+        Err(LogError::Failed(format!("record {} is no longer in the log", after + 1)))
     }
 
-    /// The one that others read, if the log still goes on after it, else the newest.
+    /// The snapshot that is already loaded, if the log still continues from it. Otherwise loads the newest.
     async fn snapshot_after(&self, after: u64) -> Result<Option<Arc<Snapshot>>, LogError> {
         let mut newest = self.newest.lock().await;
         if let Some(snapshot) = newest.upgrade().filter(|snapshot| snapshot.seq > after)
@@ -84,39 +83,40 @@ impl ReplicationFeed {
     }
 }
 
-/// Records as text, a line each.
+/// Encodes records as text, one per line.
 pub fn encode_records(records: &[Record]) -> String {
     let mut text = String::new();
     for Record { seq, bytes } in records {
         let result = writeln!(text, "{seq} {}", STANDARD_NO_PAD.encode(bytes));
-        debug_assert!(result.is_ok(), "text takes everything");
+        debug_assert!(result.is_ok(), "writing to a String cannot fail");
     }
     text
 }
 
-/// Up to so many parts of a snapshot as text, a line each, from the `index` on (0 is the first); and which one is next, if there is one.
+/// Encodes up to `max` snapshot chunks, one per line, starting at `index` (from 0). Also returns the index of the next
+/// chunk, if any.
 fn encode_chunks(Snapshot { seq, bytes }: &Snapshot, index: usize, max: usize) -> (String, Option<usize>) {
     let count = bytes.len().div_ceil(SNAPSHOT_CHUNK_BYTES);
     let mut text = String::new();
     for (index, chunk) in bytes.chunks(SNAPSHOT_CHUNK_BYTES).enumerate().skip(index).take(max) {
         let result = writeln!(text, "snapshot {seq} {}/{count} {}", index + 1, STANDARD_NO_PAD.encode(chunk));
-        debug_assert!(result.is_ok(), "text takes everything");
+        debug_assert!(result.is_ok(), "writing to a String cannot fail");
     }
     (text, index.checked_add(max).filter(|next| *next < count))
 }
 
-/// What a reader holds until it has been silent for too long.
+/// The resources that a reader holds until its idle timeout.
 struct ReaderResources {
     snapshot: Arc<Snapshot>,
     slot: Option<OwnedSemaphorePermit>,
 }
 
-/// A snapshot that is being read.
+/// One worker's read of a snapshot.
 pub struct SnapshotReader {
     seq: u64,
     held: Arc<Mutex<Option<ReaderResources>>>,
     slots: Arc<Semaphore>,
-    /// Told of each read.
+    /// Signalled on each read, to reset the idle timeout.
     activity: watch::Sender<()>,
     _idle_timer: AbortOnDropHandle<()>,
 }
@@ -140,20 +140,20 @@ impl SnapshotReader {
         SnapshotReader { seq, held, slots, activity, _idle_timer: AbortOnDropHandle::new(idle_timer) }
     }
 
-    /// The last record that is in it.
+    /// The last record in the snapshot.
     pub fn seq(&self) -> u64 {
         self.seq
     }
 
-    /// As text from its `index` part on (0 is the first), and which part is next, if there is one. The first comes alone, at once; who reads
-    /// on waits for a place. Asking for the same part again gives the same.
+    /// Encodes chunks starting at `index` (from 0), and returns the index of the next chunk, if any. Chunk 0 is
+    /// returned alone and immediately; later ones wait for a slot. Repeating a call gives the same result.
     ///
     /// # Errors
-    /// EAGAIN: there was no place; nothing was read for too long.
+    /// EAGAIN if no slot became free in time, or the reader was idle for too long.
     pub async fn text(&self, index: usize) -> Result<(String, Option<usize>), Refusal> {
         self.activity.send_replace(());
         let expired = || {
-            let message = format!("interrupted: nothing was read for {} s: begin anew", IDLE_TIMEOUT.as_secs());
+            let message = format!("interrupted: nothing was read for {} s: start again", IDLE_TIMEOUT.as_secs());
             Refusal::again(message)
         };
         let current = || locked(&self.held).as_ref().map(|held| (held.snapshot.clone(), held.slot.is_some()));
@@ -171,7 +171,9 @@ impl SnapshotReader {
     async fn acquire_slot(&self) -> Result<OwnedSemaphorePermit, Refusal> {
         let waited = timeout(SLOT_TIMEOUT, self.slots.clone().acquire_owned()).await;
         waited.ok().and_then(Result::ok).ok_or_else(|| {
-            let message = format!("busy: {READERS_MAX} others are told a snapshot by this node: ask again, or another");
+            let message = format!(
+                "busy: this node is already sending a snapshot to {READERS_MAX} readers: retry, or use another node"
+            );
             Refusal::again(message)
         })
     }
@@ -183,7 +185,7 @@ mod tests {
     use crate::engine::log::worker_log::{FeedAssembler, FeedBatch, LINE_BYTES_MAX};
     use crate::engine::log::{MemoryLog, RECORD_BYTES_MAX};
 
-    /// Ten records of which the first eight have been cut, and a snapshot of so many bytes.
+    /// A log of ten records with the first eight compacted, and a snapshot of `size` bytes.
     async fn compacted_log(size: usize) -> (Arc<MemoryLog>, Snapshot) {
         let (log, _committed) = MemoryLog::open();
         log.append((0..10).map(|n| vec![n].into()).collect()).await.unwrap();
@@ -218,7 +220,7 @@ mod tests {
         let feed = ReplicationFeed::new(log);
         let numbers = |response| match response {
             FeedResponse::Records(records) => records.iter().map(|record: &Record| record.seq).collect::<Vec<_>>(),
-            FeedResponse::Snapshot(_) => panic!("they are there"),
+            FeedResponse::Snapshot(_) => panic!("expected records"),
         };
         assert_eq!(numbers(feed.read_after(8, 4).await.unwrap()), [9, 10]);
         assert_eq!(numbers(feed.read_after(9, 4).await.unwrap()), [10]);
@@ -236,7 +238,11 @@ mod tests {
             while let Some(index) = next {
                 let (more, then) = reader.text(index).await.unwrap();
                 assert!(more.lines().count() <= CHUNKS_PER_READ);
-                assert_eq!(reader.text(index).await.unwrap(), (more.clone(), then), "the same again");
+                assert_eq!(
+                    reader.text(index).await.unwrap(),
+                    (more.clone(), then),
+                    "a repeated read gives the same result"
+                );
                 (text, next, count) = (text + &more, then, count + 1);
             }
             assert_eq!(count, 1 + (size.div_ceil(SNAPSHOT_CHUNK_BYTES) - 1).div_ceil(CHUNKS_PER_READ));
@@ -257,19 +263,19 @@ mod tests {
         }
         let shared = locked(&reading[0].held).as_ref().unwrap().snapshot.clone();
         assert!(Arc::ptr_eq(&shared, &locked(&first.held).as_ref().unwrap().snapshot), "it is loaded once");
-        // The first part is for all, the rest is waited for, but not for ever.
+        // The first chunk needs no slot. Later chunks wait for one, with a timeout.
         first.text(0).await.unwrap();
         let refusal = first.text(1).await.unwrap_err();
         assert!(refusal.message.starts_with("busy"), "{refusal}");
         let (waited, ()) = tokio::join!(first.text(1), async { drop(reading.pop()) });
         waited.unwrap();
-        // When the records after it have been cut, it is of no more use.
+        // A loaded snapshot is replaced once the records after it have been compacted.
         log.save_snapshot(Snapshot { seq: 9, ..(*shared).clone() }).await.unwrap();
         assert_eq!(reader(&feed).await.seq(), 8);
         log.compact(9).await.unwrap();
         assert_eq!(reader(&feed).await.seq(), 9);
         drop((shared, reading, first));
-        assert_eq!(feed.newest.lock().await.strong_count(), 0, "nobody reads it, and it is kept all the same");
+        assert_eq!(feed.newest.lock().await.strong_count(), 0, "the snapshot is still in memory without readers");
     }
 
     #[tokio::test(start_paused = true)]

@@ -1,4 +1,4 @@
-//! What members ask of the one that leads, and how it gets there: whoever opens the log knows a way.
+//! Requests that nodes forward to the leader, and the transport trait that the log's owner implements for them.
 
 use super::AppendError;
 use async_trait::async_trait;
@@ -6,26 +6,26 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
-/// The longest question in bytes: an append of the largest size, and what its encoding adds.
+/// The largest request: an append of the largest size plus encoding overhead.
 pub const LEADER_REQUEST_BYTES_MAX: u32 = 4 * 1024 * 1024;
 
-/// What is asked of the leader.
+/// A request to the leader.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum LeaderRequest {
     /// Append these records as one commit.
     Append(#[serde(with = "records")] Vec<Bytes>),
-    /// The number of the newest committed record, once the leader has made sure that it leads.
+    /// Get the sequence number of the newest committed record, after the leader has confirmed its leadership.
     Newest,
-    /// Of a machine that is not part of Raft: ask this of the node that leads, whoever that is.
+    /// A worker's request, which the receiving member relays to the current leader.
     Relayed(Box<LeaderRequest>),
-    /// What the leader's clock shows.
+    /// Read the leader's clock.
     Clock,
-    /// To let this identity into Raft, without a vote: it is the asker's own.
+    /// Add the sender, under this Raft id, as a learner.
     Enter(u64),
 }
 
 impl LeaderRequest {
-    /// Does it change nothing, so that an answer that is lost has done no harm?
+    /// Whether the request changes nothing, so that a lost response is harmless.
     pub fn is_read(&self) -> bool {
         match self {
             LeaderRequest::Newest | LeaderRequest::Clock => true,
@@ -35,7 +35,7 @@ impl LeaderRequest {
     }
 }
 
-/// Records as sequences of bytes: without a copy on the way out.
+/// Serializes records as byte strings, without copying them.
 mod records {
     use super::Bytes;
     use serde::{Deserialize, Deserializer, Serializer};
@@ -51,14 +51,14 @@ mod records {
     }
 }
 
-/// What the leader answers.
+/// The leader's response.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum LeaderResponse {
-    /// They are committed.
+    /// The records are committed.
     Appended,
-    /// The number.
+    /// The newest committed sequence number.
     Newest(u64),
-    /// See [`AppendError::NotDone`]; also of a node that does not lead.
+    /// See [`AppendError::NotDone`]. Also sent by a node that is not the leader.
     NotDone(String),
     /// See [`AppendError::Full`].
     Full(String),
@@ -69,10 +69,7 @@ pub enum LeaderResponse {
 }
 
 impl LeaderResponse {
-    /// The answer as the asker's own log would have given it.
-    ///
-    /// # Errors
-    /// What the leader has answered.
+    /// Converts the response to the result that a local log would return.
     pub(super) fn into_result(self) -> Result<u64, AppendError> {
         match self {
             LeaderResponse::Appended => Ok(0),
@@ -89,33 +86,33 @@ impl From<AppendError> for LeaderResponse {
         match error {
             AppendError::NotDone(reason) => LeaderResponse::NotDone(reason),
             AppendError::Full(reason) => LeaderResponse::Full(reason),
-            // That the leader's log can't go on is its own end, and not the asker's.
+            // A fatal error on the leader is not fatal for the requester.
             AppendError::Unknown(reason) | AppendError::Fatal(reason) => LeaderResponse::Unknown(reason),
         }
     }
 }
 
-/// Whose a question is: this node's own never waits behind those that it carries for others.
+/// Where a request comes from. A node's own requests never queue behind those that it relays.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RequestOrigin {
-    /// This node's; also a read that it shares with others.
+    /// This node's, including a read that it shares with relayed ones.
     Own,
-    /// Of a machine that is not part of Raft.
+    /// A worker's.
     Relayed,
 }
 
-/// The way to other members.
+/// The transport to other members.
 #[async_trait]
 pub trait MemberTransport: Send + Sync + 'static {
-    /// Asks the member with this identity in Raft. An answer that did not come is [`AppendError::Unknown`]; a question that was not
-    /// sent is [`AppendError::NotDone`].
+    /// Sends a request to the member with this Raft id. Fails with [`AppendError::NotDone`] if the request was not
+    /// sent, and with [`AppendError::Unknown`] if no response arrived.
     async fn forward(
         &self,
         leader: u64,
         request: &LeaderRequest,
         origin: RequestOrigin,
     ) -> Result<LeaderResponse, AppendError>;
-    /// Tells the member with this identity what another member's Raft has to say, and brings its answer. The error is a sentence; what was said
-    /// may have been heard all the same, and may come twice.
+    /// Sends a Raft message to the member with this id and returns the response. After an error the message may still
+    /// have been delivered. It may also be delivered twice.
     async fn send_raft(&self, member: u64, message: Vec<u8>, timeout: Duration) -> Result<Vec<u8>, String>;
 }

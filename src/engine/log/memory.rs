@@ -1,6 +1,6 @@
-//! A log in memory: for tests and for the simulator. It forgets everything when its last handle is dropped.
+//! An in-memory log for tests and the simulator. Its contents are lost when the last handle is dropped.
 //!
-//! Handles are clones of one log, so that a test can open it again as a process would after a crash.
+//! Clones share one log, so a test can reopen it as a process would after a crash.
 
 use super::committed::{self, CommitReceiver, Publisher, QUEUED_APPENDS_MAX};
 use super::{AppendError, Health, Log, LogError, Record, Role, Snapshot, Watermark};
@@ -9,20 +9,20 @@ use bytes::Bytes;
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-/// What happens to the next append.
+/// A fault to inject into an append.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum AppendFault {
-    /// It fails and nothing is written.
+    /// The append fails and nothing is written.
     Refuse(AppendError),
-    /// It is written, and the answer is lost.
+    /// The records are written, but the response is lost.
     LoseResponse,
-    /// The answer is "unknown", and nothing is written.
+    /// Nothing is written, and the outcome is reported as unknown.
     LoseRequest,
 }
 
 #[derive(Debug, Default)]
 struct MemoryStore {
-    /// Records after `cut`, in order.
+    /// The records after `compacted`, in order.
     records: VecDeque<Record>,
     compacted: u64,
     snapshots: Vec<Snapshot>,
@@ -37,7 +37,6 @@ impl MemoryStore {
     }
 }
 
-/// The log in memory.
 #[derive(Debug, Clone)]
 pub struct MemoryLog {
     store: Arc<Mutex<MemoryStore>>,
@@ -51,12 +50,12 @@ impl MemoryLog {
         Self::with_store(Arc::default(), QUEUED_APPENDS_MAX)
     }
 
-    /// The same log as after a restart of the process: what was committed is there, what was on its way is not.
+    /// Simulates a restart: committed records survive, and those queued for the applier are not delivered.
     pub fn reopen(&self) -> (MemoryLog, CommitReceiver) {
         Self::with_store(self.store.clone(), QUEUED_APPENDS_MAX)
     }
 
-    /// As [`MemoryLog::reopen`], with room for so few committed records that some will be dropped.
+    /// Like [`MemoryLog::reopen`], with a channel small enough to drop committed records.
     pub fn reopen_with_capacity(&self, capacity: usize) -> (MemoryLog, CommitReceiver) {
         Self::with_store(self.store.clone(), capacity)
     }
@@ -67,24 +66,24 @@ impl MemoryLog {
         (MemoryLog { store, publisher, initial_watermark }, committed)
     }
 
-    /// What is to happen to the coming appends, one each, in order.
+    /// Queues faults for the next appends, one each.
     pub fn inject(&self, faults: impl IntoIterator<Item = AppendFault>) {
         self.store().faults.extend(faults);
     }
 
-    /// Forgets the newest records, as a damaged disk would.
+    /// Drops the newest records, as a damaged disk would.
     pub fn lose_tail(&self, count: usize) {
         let mut store = self.store();
         let keep = store.records.len().saturating_sub(count);
         store.records.truncate(keep);
     }
 
-    /// How many appends were tried.
+    /// The number of appends attempted.
     pub fn appends(&self) -> u64 {
         self.store().appends
     }
 
-    /// No code between lock and unlock can panic half-way through a change, so a poisoned lock is still whole.
+    /// Poisoning is ignored: no code can panic in the middle of a change.
     fn store(&self) -> MutexGuard<'_, MemoryStore> {
         self.store.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -110,7 +109,7 @@ impl Log for MemoryLog {
         store.records.extend(records.iter().cloned());
         self.publisher.publish(records);
         match fault {
-            Some(_) => Err(AppendError::Unknown("the answer was lost".into())),
+            Some(_) => Err(AppendError::Unknown("the response was lost".into())),
             None => Ok(()),
         }
     }
@@ -119,7 +118,9 @@ impl Log for MemoryLog {
         let store = self.store();
         if after < store.compacted {
             let compacted = store.compacted;
-            return Err(LogError::Failed(format!("records up to {compacted} have been cut; {after} is before that")));
+            return Err(LogError::Failed(format!(
+                "cannot read after record {after}: records up to {compacted} have been compacted"
+            )));
         }
         let skip = usize::try_from(after - store.compacted).unwrap_or(usize::MAX);
         Ok(store.records.iter().skip(skip).take(max).cloned().collect())

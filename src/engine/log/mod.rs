@@ -1,4 +1,4 @@
-//! The log: one totally ordered, durable sequence of records. What is in a record it does not know.
+//! The replicated log: a totally ordered, durable sequence of opaque records.
 
 pub mod committed;
 pub mod feed;
@@ -18,95 +18,94 @@ pub use worker_log::WorkerLog;
 use async_trait::async_trait;
 use bytes::Bytes;
 
-/// The largest record in bytes. A write of 64 KiB (the tree's limit) makes an entry of at most about twice that.
+/// The largest record. A write of 64 KiB (the tree's limit) produces an entry of at most about twice that size.
 pub const RECORD_BYTES_MAX: usize = 256 * 1024;
-/// The most records in one append: enough to share a commit among all who wait, few enough to answer soon.
+/// The most records in one append: enough for all waiting writers to share a commit, few enough to keep latency low.
 pub const BATCH_RECORDS_MAX: usize = 256;
-/// The most bytes in one append: what others write at the same time waits for as much.
+/// The most bytes in one append. It bounds the delay for concurrent writers.
 pub const BATCH_BYTES_MAX: usize = 2 * 1024 * 1024;
 
 /// One committed record.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Record {
-    /// Its place, counted from 1 without gaps.
+    /// The sequence number, starting at 1, without gaps.
     pub seq: u64,
     /// An encoded entry.
     pub bytes: Bytes,
 }
 
-/// The largest state that is kept or taken, in bytes: 2 KiB for each of 2,000,000 jobs, of which one takes up to 1.3 KiB with field names.
-/// It bounds what a damaged file could make us allocate.
+/// The largest state that is stored or accepted: 2 KiB for each of 2,000,000 jobs (a job takes up to 1.3 KiB with field
+/// names). It bounds the allocation that a damaged file can cause.
 pub const STATE_BYTES_MAX: u64 = 4 << 30;
 
-/// The whole state as it was after the record `seq`.
+/// The whole state after the record `seq`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Snapshot {
-    /// The last record that is in it.
+    /// The last record included.
     pub seq: u64,
-    /// The encoded state; the log keeps it compressed, and checks it.
+    /// The encoded state. The log stores it compressed and checksummed.
     pub bytes: Bytes,
 }
 
-/// Why an append failed. The difference decides what the submitter may say to its user.
+/// Why an append failed. The variant determines the errno that the user gets.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum AppendError {
-    /// Nothing was done and nothing will be: EAGAIN.
+    /// Nothing was written, and nothing will be: EAGAIN.
     #[error("nothing was written: {0}")]
     NotDone(String),
-    /// Nothing was done and nothing will be, for want of room on the disk: ENOSPC.
+    /// Like `NotDone`, because the disk is full: ENOSPC.
     #[error("nothing was written: {0}")]
     Full(String),
-    /// It may be in the log, now or later: send the same records again before anything newer, or say ETIMEDOUT.
+    /// The records may be committed, now or later. Resend them before any newer records, or report ETIMEDOUT.
     #[error("the outcome is unknown: {0}")]
     Unknown(String),
-    /// This log can't go on; the process must end and be started again.
-    #[error("the log can't go on: {0}")]
+    /// The log has failed. The process must restart.
+    #[error("the log has failed: {0}")]
     Fatal(String),
 }
 
-/// Why the log can't be read or opened. Each message says what to do.
+/// Why the log cannot be read or opened. Each message gives the remedy.
 #[derive(Debug, thiserror::Error)]
 pub enum LogError {
-    /// What is stored is not what was written.
+    /// The stored data is corrupt.
     #[error("the log in {path} is damaged: {detail}; {advice}")]
     Damaged {
-        /// The data folder.
+        /// The data directory.
         path: String,
-        /// What was found.
         detail: String,
-        /// What a person can do about it.
+        /// The remedy for the operator.
         advice: String,
     },
-    /// Another version of blixard has written it.
+    /// An incompatible version of blixard wrote the log.
     #[error(
-        "the log in {path} is another version's: {detail}; nothing was changed: start the blixard that was here last, or a newer one"
+        "the log in {path} was written by another version: {detail}; nothing was changed: start the blixard version \
+         that last ran here, or a newer one"
     )]
     Version {
-        /// The data folder.
+        /// The data directory.
         path: String,
-        /// What was found.
         detail: String,
     },
-    /// The node has gone on elsewhere, or with a newer copy of this data folder.
+    /// This data directory is a stale copy: the node has since run elsewhere, or from a newer copy.
     #[error("{0}")]
     Copied(String),
-    /// The disk refused, or Raft has ended.
-    #[error("the log can't be used: {0}")]
+    /// A disk error, or Raft has shut down.
+    #[error("the log is unusable: {0}")]
     Failed(String),
 }
 
-/// What this node is in the log's cluster.
+/// This node's role in replication.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Role {
-    /// It orders the records. A node alone leads itself.
+    /// Orders the records. A single node is its own leader.
     Leader,
-    /// It votes, and follows a leader.
+    /// A voter that follows a leader.
     Follower,
-    /// It votes, and looks for a leader.
+    /// A voter that is standing for election.
     Candidate,
-    /// It gets the records, and has no vote.
+    /// Replicates the log but does not vote.
     Learner,
-    /// It is not part of Raft, and follows the log of a member.
+    /// Not a Raft member; follows a member's log.
     Worker,
 }
 
@@ -122,27 +121,26 @@ impl std::fmt::Display for Role {
     }
 }
 
-/// How the log is at this moment, as far as this node knows.
+/// The log's current status, as this node sees it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Health {
-    /// What this node is.
     pub role: Role,
-    /// Raft's term: counts the elections.
+    /// The Raft term.
     pub term: u64,
-    /// The leader's identity in Raft, if this node knows one.
+    /// The leader's Raft id, if known.
     pub leader: Option<u64>,
-    /// Whether records can be committed: there is a leader, and if it is this node, a majority has answered it lately.
+    /// Whether records can be committed: there is a leader and, if it is this node, a majority has responded recently.
     pub quorum: bool,
-    /// How many vote.
+    /// The number of voters.
     pub voters: usize,
-    /// Raft entries that this node has and has not applied yet.
+    /// The number of Raft entries that this node has received but not applied.
     pub lag: u64,
-    /// Why the log can't go on, if it can't.
+    /// The fatal error, if the log has failed.
     pub fatal_error: Option<String>,
 }
 
-/// A hash over all records up to one, or over what was decided about them: XXH3's 128 bits, against accidents. Whoever may write records need not forge
-/// any.
+/// A running XXH3-128 hash over all records up to some point, or over the decisions on them. It only detects accidents:
+/// a party that can append records has no need to forge any.
 pub type ChainHash = [u8; 16];
 
 /// The durable watermark: how far this node has applied and acknowledged the log.
@@ -156,61 +154,65 @@ pub struct Watermark {
     pub digest: Option<ChainHash>,
 }
 
-/// Tells whether stored records and snapshots have a format that their reader supports. An error is a sentence.
+/// Checks that stored records and snapshots are in a format that the reader supports. Errors are messages for the
+/// operator.
 pub trait FormatCheck: std::fmt::Debug + Send + Sync {
-    /// Checks a record.
     fn check_record(&self, record: &Record) -> Result<(), String>;
     /// Checks a snapshot, of which only the first [`SNAPSHOT_HEAD_BYTES`] are given.
     fn check_snapshot(&self, head: &Snapshot) -> Result<(), String>;
 }
 
-/// How much of a snapshot is enough to tell its format.
+/// How much of a snapshot is enough to identify its format.
 pub const SNAPSHOT_HEAD_BYTES: u64 = 64;
 
-/// The log as the engine uses it. Implementations: `memory.rs`, `raft/`, `followed.rs`.
+/// The engine's interface to the log, implemented by [`MemoryLog`], [`RaftLog`] and [`WorkerLog`].
 ///
-/// Committed records come through the [`CommitReceiver`] that opening gave, in order of `seq`; it is bounded and the
-/// log drops what does not fit: whoever sees a gap reads the missing records with [`Log::read`].
+/// Committed records arrive in `seq` order through the [`CommitReceiver`] receiver returned when the log is opened.
+/// That channel is bounded and drops records when full. A consumer that sees a gap fetches the missing records with
+/// [`Log::read`].
 #[async_trait]
 pub trait Log: Send + Sync + 'static {
-    /// Where it is, for messages to people.
+    /// The log's location, for messages.
     fn path(&self) -> String;
-    /// Appends the records in this order as one commit; resolves when they are durable.
+    /// Appends the records, in order, as one commit. Resolves when they are durable.
     async fn append(&self, records: Vec<Bytes>) -> Result<(), AppendError>;
     /// Up to `max` committed records after `after`, in order.
     async fn read(&self, after: u64, max: usize) -> Result<Vec<Record>, LogError>;
     /// The newest snapshot.
     async fn snapshot(&self) -> Result<Option<Snapshot>, LogError>;
-    /// Stores a snapshot, on this node alone; older ones may be dropped once it is durable.
+    /// Stores a snapshot on this node only. Older ones may be deleted once it is durable.
     async fn save_snapshot(&self, snapshot: Snapshot) -> Result<(), AppendError>;
-    /// This node needs no records any more up to and including `up_to`; there must be a snapshot at or after it. The log may keep them for others.
+    /// Allows the records up to and including `up_to` to be deleted. A snapshot at or after `up_to` must exist. The log
+    /// may keep the records for other nodes.
     async fn compact(&self, up_to: u64) -> Result<(), AppendError>;
-    /// Stores the watermark. Called before the records up to it are acknowledged;
-    /// at the next opening a log that ends before it is [`LogError::Damaged`].
+    /// Stores the watermark. Called before the records up to it are acknowledged. If the log ends before the watermark
+    /// when it is next opened, that is [`LogError::Damaged`].
     fn store_watermark(&self, watermark: Watermark) -> Result<(), LogError>;
-    /// The mark that was there when the log was opened, if any.
+    /// The watermark that was stored when the log was opened, if any.
     fn watermark_at_open(&self) -> Option<Watermark>;
-    /// The records up to this one were read at the start, and those after it are to be published. A log that does so by itself need not hear that.
+    /// Reports that startup has replayed the records up to this one, so publishing should continue after it. A log that
+    /// tracks this itself can ignore the call.
     fn publish_after(&self, _seq: u64) {}
-    /// The number of the newest record that was committed anywhere before the call (a linearizable read: the leader has made
-    /// sure that it still leads).
+    /// The sequence number of the newest record committed anywhere before the call. This is a linearizable read: the
+    /// leader confirms its leadership first.
     async fn newest(&self) -> Result<u64, AppendError>;
-    /// What the clock of the node that leads shows while it is asked, in milliseconds since the Unix epoch. None: nobody else leads.
+    /// The leader's clock at some point during the call, in milliseconds since the Unix epoch. None unless another node
+    /// is the leader.
     async fn leader_clock(&self) -> Result<Option<u64>, AppendError> {
         Ok(None)
     }
-    /// Why nothing that users want can be written through this node, for want of room: a sentence.
+    /// An error message if this node rejects user writes for lack of disk space.
     fn disk_full_message(&self) -> Option<String> {
         None
     }
-    /// Is a snapshot coming from another node, or being taken up? It may take minutes, and until then no record comes.
+    /// Whether a snapshot is being received or installed. That can take minutes, during which no records arrive.
     fn is_receiving_snapshot(&self) -> bool {
         false
     }
-    /// How it is. Looks at what this node knows, and waits for nothing.
+    /// The current status, from local knowledge. Never waits.
     fn health(&self) -> Health;
-    /// Whether nobody but this node has a copy.
+    /// Whether this node has the only copy of the log.
     fn is_sole_replica(&self) -> bool;
-    /// Ends it cleanly, in bounded time.
+    /// Shuts the log down cleanly, in bounded time.
     async fn close(&self);
 }

@@ -1,8 +1,8 @@
-//! The log of a machine that is not part of Raft: it has no copy of its own, follows that of a member, and has it carry its appends to the node
-//! that leads. Which member that is, and how it is reached, whoever opens it knows.
+//! The log of a worker, a node that is not a Raft member. It has no local copy: it follows a member's log, and that
+//! member relays its appends to the leader. The [`Upstream`] chooses and connects to the member.
 //!
-//! What a member tells is text, a record a line: `SEQ BASE64`. Where the records that are asked for have been cut, it is the snapshot first, in
-//! parts: `snapshot SEQ NTH/COUNT BASE64`.
+//! The member's feed is text with one record per line: `SEQ BASE64`. If the requested records have been compacted, the
+//! feed starts with the snapshot, in chunks: `snapshot SEQ INDEX/COUNT BASE64`.
 
 use super::committed::{self, CommitReceiver, Publisher, QUEUED_APPENDS_MAX};
 use super::forward::{LeaderRequest, LeaderResponse};
@@ -16,32 +16,32 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-/// Bytes of a snapshot in one line.
+/// Bytes of a snapshot per line.
 pub(super) const SNAPSHOT_CHUNK_BYTES: usize = 32 * 1024;
-/// The longest line: a record of the largest size.
+/// The longest line, which holds a record of the largest size.
 pub const LINE_BYTES_MAX: usize = 512 * 1024;
-/// How long one step of reading a snapshot from a member may take: it has to load it, or others are told it before.
+/// The timeout for one step of reading a snapshot from a member, which may have to load it or serve other workers
+/// first.
 pub const SNAPSHOT_STEP_TIMEOUT: Duration = Duration::from_secs(30);
-/// The pause before a member is asked again, or another one.
+/// The delay before retrying with the same or another member.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 
-/// What a member has told of its log after a place.
+/// The result of reading a member's log after a given record.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum FeedBatch {
-    /// The records that follow; none: there are no more yet.
+    /// The following records. Empty if there are none yet.
     Records(Vec<Record>),
-    /// They have been cut; it goes on after this.
+    /// The records have been compacted. The log continues after this snapshot.
     Snapshot(Snapshot),
-    /// The same, of which only this was wanted: up to where the snapshot goes.
+    /// Like `Snapshot`, if only the snapshot's sequence number was requested.
     Compacted(u64),
 }
 
-/// One line of it.
+/// One line of the feed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum FeedLine {
-    /// A record.
     Record(Record),
-    /// A part of a snapshot: its record, which part, of how many, and what is in it.
+    /// A chunk of a snapshot: the sequence number, the chunk's index (from 1), the chunk count and the data.
     Snapshot(u64, usize, usize, Vec<u8>),
 }
 
@@ -49,7 +49,7 @@ impl std::str::FromStr for FeedLine {
     type Err = String;
 
     fn from_str(line: &str) -> Result<FeedLine, String> {
-        let malformed = || "a member tells of its log what is no record".to_owned();
+        let malformed = || "malformed line in a member's log feed".to_owned();
         let bytes = |text: &str| STANDARD_NO_PAD.decode(text).map_err(|_| malformed());
         let words: Vec<&str> = line.split(' ').collect();
         match words.as_slice() {
@@ -68,36 +68,34 @@ impl std::str::FromStr for FeedLine {
     }
 }
 
-/// Puts lines together to a part.
+/// Assembles feed lines into a [`FeedBatch`].
 #[derive(Debug, Default)]
 pub struct FeedAssembler {
     records: Vec<Record>,
     snapshot: Vec<u8>,
-    /// How many parts of the snapshot there are, and of which one.
+    /// The number of chunks received of the snapshot at `seq`.
     chunks: usize,
     seq: u64,
     complete: Option<Snapshot>,
 }
 
 impl FeedAssembler {
-    /// One more line. True: it is whole; records alone are whole whenever nothing more comes.
-    ///
-    /// # Errors
-    /// The lines don't belong together: a sentence.
+    /// Adds a line. Returns true once a snapshot is complete; a batch of records is complete whenever the feed stops.
+    /// Fails if the line does not continue the previous ones.
     pub fn push(&mut self, line: FeedLine) -> Result<bool, String> {
         match line {
             FeedLine::Record(record) => self.records.push(record),
             FeedLine::Snapshot(_, index, ..) if index != self.chunks + 1 => {
-                return Err("a part of a snapshot is missing".to_owned());
+                return Err("a snapshot chunk is missing".to_owned());
             }
             FeedLine::Snapshot(seq, ..) if self.chunks > 0 && seq != self.seq => {
-                return Err("a part is of another snapshot".to_owned());
+                return Err("a chunk belongs to a different snapshot".to_owned());
             }
             FeedLine::Snapshot(seq, index, count, bytes) => {
                 (self.chunks, self.seq) = (index, seq);
                 self.snapshot.extend(bytes);
                 if self.snapshot.len() as u64 > STATE_BYTES_MAX {
-                    return Err(format!("a snapshot has more than {STATE_BYTES_MAX} bytes"));
+                    return Err(format!("the snapshot exceeds {STATE_BYTES_MAX} bytes"));
                 }
                 if index == count {
                     self.complete = Some(Snapshot { seq, bytes: std::mem::take(&mut self.snapshot).into() });
@@ -107,42 +105,40 @@ impl FeedAssembler {
         Ok(self.complete.is_some())
     }
 
-    /// How many records there are.
+    /// The number of records received.
     pub fn records(&self) -> usize {
         self.records.len()
     }
 
-    /// Has a snapshot begun?
+    /// Whether any snapshot chunk has been received.
     pub fn is_snapshot(&self) -> bool {
         self.chunks > 0
     }
 
-    /// What it is.
-    ///
-    /// # Errors
-    /// A snapshot that is not whole: a sentence.
+    /// Returns the assembled batch. Fails if a snapshot is incomplete.
     pub fn finish(self) -> Result<FeedBatch, String> {
         match self.complete {
             Some(snapshot) => Ok(FeedBatch::Snapshot(snapshot)),
-            None if self.chunks > 0 => Err("a snapshot ends in the middle".to_owned()),
+            None if self.chunks > 0 => Err("the snapshot is truncated".to_owned()),
             None => Ok(FeedBatch::Records(self.records)),
         }
     }
 }
 
-/// A member whose log is followed: whichever there is.
+/// The connection to whichever member is currently being followed.
 #[async_trait]
 pub trait Upstream: Send + Sync + 'static {
-    /// What there is now after a record: at most about `max` records; of a snapshot nothing but its number, or, if it is `want_snapshot`, all of
-    /// it. The error is a sentence; another member is asked the next time.
+    /// Fetches up to about `max` of the records after `after`, without waiting for new ones. If they have been
+    /// compacted, returns the snapshot if `want_snapshot` is set, and otherwise only its sequence number. After an
+    /// error the next call tries another member.
     async fn fetch(&self, after: u64, max: usize, want_snapshot: bool) -> Result<FeedBatch, String>;
-    /// Has it carry a question to the node that leads.
+    /// Relays a request to the leader through the member.
     async fn request(&self, request: LeaderRequest) -> Result<LeaderResponse, AppendError>;
-    /// Does a member answer, as far as is known?
+    /// Whether a member is reachable, as far as is known.
     fn is_reachable(&self) -> bool;
 }
 
-/// The log of a machine that is not part of Raft.
+/// The log of a node that is not a Raft member.
 pub struct WorkerLog {
     upstream: Arc<dyn Upstream>,
     publish_start: watch::Sender<Option<u64>>,
@@ -150,19 +146,19 @@ pub struct WorkerLog {
 }
 
 impl WorkerLog {
-    /// Opens it; whoever hears of records from the member publishes them.
+    /// Opens the log. The caller publishes the records that it receives from the member.
     pub fn open(upstream: Arc<dyn Upstream>) -> (WorkerLog, Publisher, CommitReceiver) {
         let (publisher, committed) = committed::channel(QUEUED_APPENDS_MAX);
         let (publish_start, _receiver) = watch::channel(None);
         (WorkerLog { upstream, publish_start, closed: CancellationToken::new() }, publisher, committed)
     }
 
-    /// Tells whoever publishes what comes after which record that is. None: what was before is still being read.
+    /// The record after which publishing should start. None while startup is still replaying the log.
     pub fn publish_start(&self) -> watch::Receiver<Option<u64>> {
         self.publish_start.subscribe()
     }
 
-    /// Asks until a member answers: without one there is nothing else to do, and guests run on meanwhile.
+    /// Retries until a member responds. Nothing else can be done without one, and guests keep running meanwhile.
     async fn fetch(&self, after: u64, max: usize, want_snapshot: bool) -> Result<FeedBatch, LogError> {
         loop {
             let why = tokio::select! {
@@ -172,7 +168,7 @@ impl WorkerLog {
                 },
                 () = self.closed.cancelled() => return Err(LogError::Failed("it was closed".to_owned())),
             };
-            tracing::warn!(why, "no member tells of its log; it is tried again");
+            tracing::warn!(why, "cannot read the log from any member; retrying");
             tokio::time::sleep(RETRY_DELAY).await;
         }
     }
@@ -196,7 +192,7 @@ impl Log for WorkerLog {
         match self.fetch(after, max, false).await? {
             FeedBatch::Records(records) => Ok(records),
             FeedBatch::Snapshot(_) | FeedBatch::Compacted(_) => {
-                Err(LogError::Failed(format!("the record {} was cut", after + 1)))
+                Err(LogError::Failed(format!("record {} has been compacted", after + 1)))
             }
         }
     }
@@ -208,17 +204,17 @@ impl Log for WorkerLog {
         }
     }
 
-    /// The members' business.
+    /// Only members store snapshots.
     async fn save_snapshot(&self, _snapshot: Snapshot) -> Result<(), AppendError> {
-        Err(AppendError::NotDone("a worker writes no snapshots".to_owned()))
+        Err(AppendError::NotDone("a worker does not store snapshots".to_owned()))
     }
 
-    /// The members' business.
+    /// Only members compact the log.
     async fn compact(&self, _up_to: u64) -> Result<(), AppendError> {
-        Err(AppendError::NotDone("a worker cuts nothing".to_owned()))
+        Err(AppendError::NotDone("a worker does not compact the log".to_owned()))
     }
 
-    /// There is nothing here that could be lost.
+    /// A worker stores no records, so it cannot lose any.
     fn store_watermark(&self, _watermark: Watermark) -> Result<(), LogError> {
         Ok(())
     }

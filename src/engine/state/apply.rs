@@ -1,16 +1,19 @@
-//! Taking an entry: is it new, is it allowed, does every command of it hold? All of them take effect, or none.
+//! Applies a log entry as a transaction: either all its commands take effect, or none.
 //!
-//! In this order:
-//! 1. Its submitter is a member: a node of the cluster. Only the entry that founds the cluster comes from nobody.
-//! 2. It is newer than the last one of that node: its boot is higher, or the same with a higher number. What comes a second time,
-//!    or late from a boot that a newer one has closed, changes nothing but the place in the log that the state is at.
-//! 3. Its stamp is not behind the node's last one. From the stamps comes the cluster's time, [`State::now`], and from it every time
-//!    in the state. No clock is read: that a stamp is not too far ahead is checked by its submitter.
-//! 4. It has a bounded number of commands. With none it closes its number: should the one that it stands for come later, that changes nothing.
-//! 5. Each command, in order, on a copy: does its key say that it was done before; may its user do this to that object; does
-//!    the object take it. The first refusal is the entry's and says which command it is about, and the copy is dropped.
+//! The checks, in order:
+//! 1. The submitter is a node of the cluster. Only the bootstrap entry is exempt.
+//! 2. The entry is newer than that node's last one: it has a higher boot, or the same boot and a higher number. A
+//!    duplicate, or a late entry from a superseded boot, only advances the state's sequence number.
+//! 3. Its timestamp is not older than the node's last one. The timestamps determine the cluster's time, [`State::now`],
+//!    and with it every time in the state. No clock is read; the submitter checks that its timestamp is not too far
+//!    ahead.
+//! 4. The number of commands is within the limit. An entry without commands is an abort record: it uses up its id, so
+//!    the original entry has no effect if it arrives later.
+//! 5. Each command runs in order on a copy of the state: first the idempotency key is looked up, then permissions are
+//!    checked, then the entity handles the command. The first refusal becomes the entry's outcome, with the index of
+//!    the command, and the copy is dropped.
 //!
-//! An entry that is refused after the second step has been submitted all the same: it can't come again.
+//! An entry that is refused after step 2 still counts as submitted, so it cannot be applied later.
 
 use super::node::NodeUpArgs;
 use super::node::membership::NodeJoinArgs;
@@ -28,37 +31,40 @@ use ipnetwork::IpNetwork;
 use std::fmt::Display;
 use std::net::IpAddr;
 
-/// The node that a cluster begins with.
+/// The node that bootstraps the cluster.
 const FIRST_NODE: NodeId = NodeId(1);
 
-/// An entry at work on a copy of the state.
+/// The application of one entry to a working copy of the state.
 pub(super) struct Transaction<'e> {
     pub(super) state: &'e mut State,
     pub(super) seq: u64,
     pub(super) node: NodeId,
-    /// Which start of the node it is that submits.
+    /// The submitting node's boot number, which identifies the run of its daemon.
     pub(super) boot: u64,
     pub(super) by: &'e Principal,
-    /// Jobs that were made or changed for others' sake: those of arrays and queues.
+    /// How many jobs were created or changed indirectly, through arrays and queues.
     pub(super) jobs_changed: usize,
     events: Vec<Event>,
 }
 
 impl State {
-    /// The state after the entry, what became of it, and what happened. `seq` is its place in the log, one more than [`State::seq`].
+    /// Returns the state after the entry, the entry's outcome and its events. `seq` is its sequence number, one more
+    /// than [`State::seq`].
     ///
-    /// An entry that was applied before changes nothing but `seq`.
+    /// A duplicate entry changes nothing but `seq`.
     pub fn apply(&self, seq: u64, entry: &Entry) -> (State, Outcome, Vec<Event>) {
-        debug_assert_eq!(seq, self.seq + 1, "entries are applied in their order, without gaps");
+        debug_assert_eq!(seq, self.seq + 1, "entries must be applied in order, without gaps");
         let (next, outcome, events) = self.decide(seq, entry);
         debug_assert!(!next.is_check_due() || next.check().is_ok(), "{:?} after {entry:?}", next.check());
         (next, outcome, events)
     }
 
-    /// As [`State::apply`], onto this very state: what several entries change is then copied once, and not by each of them. None: the entry was
-    /// refused after some of its commands had taken effect, and this is no state any more.
+    /// Like [`State::apply`], but in place, so that data changed by several entries is copied only once.
+    ///
+    /// Returns None if a command was refused. Earlier commands may have taken effect, so the state must then be
+    /// discarded.
     pub fn apply_in_place(&mut self, seq: u64, entry: &Entry) -> Option<(Outcome, Vec<Event>)> {
-        debug_assert_eq!(seq, self.seq + 1, "entries are applied in their order, without gaps");
+        debug_assert_eq!(seq, self.seq + 1, "entries must be applied in order, without gaps");
         self.seq = seq;
         if let Err(refusal) = self.admit(entry) {
             return Some((Err(refusal), Vec::new()));
@@ -70,8 +76,8 @@ impl State {
         Some((Ok(replies), events))
     }
 
-    /// Debug builds look at the whole state now and then, the rarer the more there is. Tests of the state and the simulator do so after each
-    /// entry, once for all nodes.
+    /// Debug builds check all invariants periodically, less often as the state grows. State tests and the simulator
+    /// check after each entry, once for all nodes.
     fn is_check_due(&self) -> bool {
         let objects = self.vms.len() + self.users.len() + self.jobs.all.len();
         self.seq.is_multiple_of(if objects < 64 { 64 } else { (objects as u64).next_power_of_two().max(256) })
@@ -94,11 +100,14 @@ impl State {
         }
     }
 
-    /// Notes that the submitter has submitted this, unless it is not to be taken at all.
+    /// Runs the entry-level checks (steps 1 to 4), records the entry as submitted and advances the cluster's time.
     fn admit(&mut self, entry: &Entry) -> Result<(), Refusal> {
         let is_bootstrap = self.cluster.is_none() && matches!(entry.commands.as_slice(), [Command::Init { .. }]);
         if !is_bootstrap && !self.nodes.contains_key(&entry.id.node) {
-            return Err(Refusal::denied(format!("no permission: node {} is no member of this cluster", entry.id.node)));
+            return Err(Refusal::denied(format!(
+                "no permission: node {} is not a member of this cluster",
+                entry.id.node
+            )));
         }
         let position = (entry.id.boot, entry.id.n);
         let before = |last: (u64, u64)| match last {
@@ -112,7 +121,7 @@ impl State {
         if let Some(newest) = self.timestamps.get_mut(&entry.id.node) {
             if entry.at < *newest {
                 return Err(Refusal::invalid(format!(
-                    "invalid entry {}: its stamp lies before an older one's",
+                    "invalid entry {}: its timestamp is older than that of the node's previous entry",
                     entry.id
                 )));
             }
@@ -124,11 +133,13 @@ impl State {
             self.advance_cluster_time(if is_bootstrap { entry.at } else { self.median_timestamp() });
         }
         if entry.commands.is_empty() {
-            return Err(Refusal::timed_out("interrupted: its submitter had stopped waiting for it; nothing was done"));
+            return Err(Refusal::timed_out(
+                "interrupted: the submitter gave up waiting for the entry; nothing was done",
+            ));
         }
         if entry.commands.len() > Entry::COMMANDS_MAX {
             let (count, limit) = (entry.commands.len(), Entry::COMMANDS_MAX);
-            return Err(Refusal::invalid(format!("invalid entry: it has {count} commands, and at most {limit} fit")));
+            return Err(Refusal::invalid(format!("invalid entry: it has {count} commands, and the limit is {limit}")));
         }
         Ok(())
     }
@@ -139,8 +150,11 @@ impl State {
         self.idempotency_keys.expire(now, |id| jobs.all.get(&id).is_some_and(|job| !job.state.is_final()));
     }
 
-    /// The lower median of those whom Raft counts, so that no minority of fast clocks moves it. What is wanted of a node does not matter: one that is to get
-    /// a vote may never come up, and without one that is to lose its vote a minority could be left to count alone.
+    /// The lower median of the newest timestamps of Raft's current voters, so that a minority of fast clocks cannot
+    /// advance it.
+    ///
+    /// Desired roles are ignored. A future voter may never come up, and leaving out a departing voter could let a
+    /// minority decide alone.
     fn median_timestamp(&self) -> HybridTime {
         let voters = self.nodes.values().filter(|node| self.is_known_voter(node));
         let mut timestamps: Vec<_> = voters.filter_map(|node| self.newest_timestamp(node.id)).collect();
@@ -170,7 +184,7 @@ impl Transaction<'_> {
         Ok(replies)
     }
 
-    /// A command, unless its key says that it was done before.
+    /// Runs a command, or returns its earlier reply if its idempotency key was already used.
     fn run_idempotent(&mut self, command: &Command) -> Result<Reply, Refusal> {
         self.check_rules(command)?;
         let Some(key) = Self::idempotency_key(command) else { return self.dispatch_command(command) };
@@ -189,7 +203,8 @@ impl Transaction<'_> {
         Ok(reply)
     }
 
-    /// Is what the line makes sure of not there any more? A schedule that was removed is made anew: nothing else would say that there is none.
+    /// Whether the idempotency key refers to a recurring job that has since been removed. Such a job is recreated;
+    /// otherwise the caller would never learn that it is missing.
     fn is_schedule_gone(&self, command: &Command, reply: &Reply) -> bool {
         match (command, reply) {
             (Command::JobNew { request, .. }, Reply::Created(id)) => {
@@ -306,7 +321,7 @@ impl Transaction<'_> {
         }
     }
 
-    /// What nodes say of themselves and of each other.
+    /// Dispatches the commands that only agents submit.
     fn dispatch_agent_command(&mut self, command: &Command) -> Result<Reply, Refusal> {
         match command {
             Command::NodeJoin { secret_sha256, name, address, entry_format, release } => {
@@ -320,17 +335,17 @@ impl Transaction<'_> {
             Command::JobRuns { job, version, runs_ms, done_ms, next_ms } => {
                 self.job_runs(*job, *version, runs_ms, (*done_ms, *next_ms))
             }
-            // What time brings follows at the end of each entry.
+            // Time-driven changes run at the end of every entry.
             Command::JobsDue => Ok(Reply::Unchanged),
             Command::NodeAdapters { adapters, broken } => self.node_adapters(adapters, broken),
             Command::ImageReport { name, attempt, report } => self.import_report(name, *attempt, report),
             Command::ImageCopy { name, sha256, present } => self.image_copy(name, sha256, *present),
             Command::Votes { previous_seq: previous, voters, next } => self.record_voters(*previous, voters, *next),
-            other => Err(Refusal::fault(format!("the command '{other}' has nobody to take it"))),
+            other => Err(Refusal::fault(format!("there is no handler for the command '{other}'"))),
         }
     }
 
-    /// Who is behind the entry.
+    /// The user who submitted the entry.
     pub(super) fn user(&self) -> &str {
         match self.by {
             Principal::User(name) => name,
@@ -358,18 +373,18 @@ impl Transaction<'_> {
             AccessTarget::Cluster => None,
         };
         let role = self.state.user_named(user).map_or("no role".to_owned(), |u| format!("the role {}", u.role));
-        let owned = owner.map(|owner| format!(", which is user '{owner}'s")).unwrap_or_default();
+        let owned = owner.map(|owner| format!(", which belongs to user '{owner}'")).unwrap_or_default();
         Err(Refusal::denied(format!("no permission for {object}{owned}: user '{}' has {role}", shown(user))))
     }
 
     fn require_agent(&self) -> Result<(), Refusal> {
         match self.by {
             Principal::Agent => Ok(()),
-            Principal::User(_) => Err(Refusal::denied("no permission: only a node's own agent reports what is on it")),
+            Principal::User(_) => Err(Refusal::denied("no permission: only a node's agent can submit this command")),
         }
     }
 
-    /// Something happened: it will be in `events`, and in the times of the directory.
+    /// Emits an event, and updates the modification time of the subject's directory.
     pub(super) fn event(&mut self, subject: Subject, object: EventKind) {
         if let Some(kind) = subject.kind() {
             match object {
@@ -380,19 +395,19 @@ impl Transaction<'_> {
         self.events.push(Event { seq: self.seq, at: self.state.now, subject, kind: object });
     }
 
-    /// Something in an object of this kind has changed.
+    /// Records that an object of this kind has changed.
     pub(super) fn touch(&mut self, kind: ObjectKind) {
         let touched = LastChange { seq: self.seq, at: self.state.now };
         self.state.directories.entry(kind).or_default().objects = touched;
     }
 
-    /// Which objects of this kind there are, or what they are called, has changed.
+    /// Records that an object of this kind was created, removed or renamed.
     pub(super) fn touch_members(&mut self, kind: ObjectKind) {
         let touched = LastChange { seq: self.seq, at: self.state.now };
         self.state.directories.insert(kind, DirectoryTimes { members: touched, objects: touched });
     }
 
-    /// `id=KEY` of a command.
+    /// The command's idempotency key (`id=KEY`).
     fn idempotency_key(command: &Command) -> Option<&str> {
         match command {
             Command::VmNew { key, .. } | Command::JobNew { key, .. } => key.as_deref(),
@@ -415,7 +430,7 @@ impl Transaction<'_> {
             return Err(Refusal::exists(format!("the cluster '{cluster}' exists already")));
         }
         if self.node != FIRST_NODE {
-            return Err(Refusal::invalid("invalid entry: the first node of a cluster is number 1"));
+            return Err(Refusal::invalid("invalid entry: the first node of a cluster must have id 1"));
         }
         name::check(cluster)?;
         name::check(node)?;
@@ -428,13 +443,14 @@ impl Transaction<'_> {
         self.state.nodes.insert(FIRST_NODE, first);
         self.state.timestamps.insert(FIRST_NODE, now);
         (self.state.last_node, self.state.last_raft) = (FIRST_NODE.0, FIRST_NODE.0);
-        // Of kinds without an object the directory is as old as the cluster.
+        // Empty directories get the cluster's creation time.
         [ObjectKind::Vm, ObjectKind::Image, ObjectKind::Job, ObjectKind::Queue, ObjectKind::Adapter]
             .into_iter()
             .for_each(|kind| self.touch_members(kind));
         self.event(Subject::Node(FIRST_NODE, node.into()), EventKind::Created);
         self.user_set(admin, Role::Admin, Some(admin_uid))?;
-        let network = DEFAULT_NETWORK.parse().map_err(|e| Refusal::fault(format!("the default network: {e}")))?;
+        let network =
+            DEFAULT_NETWORK.parse().map_err(|e| Refusal::fault(format!("cannot parse the default network: {e}")))?;
         self.pool_new(DEFAULT_POOL, network, None, &[], PoolSettings::default())?;
         self.event(Subject::Cluster, EventKind::Created);
         Ok(Reply::Created(FIRST_NODE.0))
@@ -474,7 +490,7 @@ mod tests {
         ) {
             let mut state = State::new();
             for (node, timestamp) in timestamps {
-                // Nodes join as they are first heard of, with a stamp behind the others' or not.
+                // A node joins when it first appears. Its timestamp may be behind the others'.
                 let id = NodeId(node + 1);
                 state.nodes.entry(id).or_insert_with(|| Node::new(id, "n", HybridTime(0), 1));
                 let newest = state.timestamps.entry(id).or_default();
@@ -483,7 +499,8 @@ mod tests {
                 state.advance_cluster_time(state.median_timestamp());
                 prop_assert!(state.now >= before);
                 let reached = state.timestamps.values().filter(|newest| **newest >= state.now).count();
-                prop_assert!(state.now == before || 2 * reached > state.nodes.len(), "a minority can't move it");
+                prop_assert!(state.now == before || 2 * reached > state.nodes.len(),
+                    "a minority cannot advance the time");
             }
         }
     }

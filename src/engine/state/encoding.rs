@@ -5,8 +5,8 @@
 //! | entries 15 and 16, state 22 | postcard, positional; frozen |
 //! | entries 17 and later, state 23 | MessagePack with named fields and variants |
 //!
-//! An entry is written in the oldest format that has its commands, and a state in the oldest one that has its rules.
-//! A cluster that is upgraded node by node therefore writes only what all its nodes can read. Both encodings are
+//! An entry is written in the oldest format that has its commands, and a state in the oldest one that has its rules. A
+//! cluster that is upgraded node by node therefore writes only formats that all its nodes can read. Both encodings are
 //! canonical: equal values give equal bytes.
 
 use super::rules::{RULES_DISK_IMAGES, RULES_POSITIONAL};
@@ -28,7 +28,6 @@ pub const STATE_FORMAT_MIN: u8 = 22;
 
 /// The initial buffer size for an entry: few need more.
 const ENTRY_BYTES_TYPICAL: usize = 256;
-/// Length of a SHA-256.
 const HASH_BYTES: usize = 32;
 
 /// Why stored bytes could not be decoded.
@@ -37,7 +36,6 @@ pub enum DecodeError {
     /// Written by a release with another format.
     #[error("it has format {found}, and this blixard knows format {known}")]
     UnknownFormat {
-        /// The stored format.
         found: u8,
         /// The newest format that is supported.
         known: u8,
@@ -45,9 +43,8 @@ pub enum DecodeError {
     /// Written under the rules of a newer release.
     #[error("it has rules {found}, and this blixard knows rules {known}")]
     UnknownRules {
-        /// The stored rules number.
         found: u8,
-        /// The highest one that is supported.
+        /// The highest supported rules number.
         known: u8,
     },
     /// The bytes changed after they were written.
@@ -98,7 +95,7 @@ impl Encoding {
         };
         match decoded.map_err(DecodeError::Damaged)? {
             (value, []) => Ok(value),
-            (_, trailing) => Err(DecodeError::Damaged(format!("{} bytes too many", trailing.len()))),
+            (_, trailing) => Err(DecodeError::Damaged(format!("{} trailing bytes", trailing.len()))),
         }
     }
 }
@@ -125,17 +122,11 @@ impl Entry {
     }
 
     /// Reverses [`Entry::encode`].
-    ///
-    /// # Errors
-    /// The format is unknown, or the bytes are damaged.
     pub fn decode(bytes: &[u8]) -> Result<Entry, DecodeError> {
         Entry::decode_upto(bytes, ENTRY_FORMAT)
     }
 
     /// Like [`Entry::decode`], for a node that supports no format after `newest`.
-    ///
-    /// # Errors
-    /// The format is unknown, or the bytes are damaged.
     pub fn decode_upto(bytes: &[u8], newest: u8) -> Result<Entry, DecodeError> {
         let (format, body) = split_format(bytes)?;
         Entry::check_format(format, newest)?;
@@ -149,9 +140,6 @@ impl Entry {
     }
 
     /// Checks the first byte of an entry for a node that supports the rules up to `newest`.
-    ///
-    /// # Errors
-    /// The format is unknown.
     pub fn check_format(format: u8, newest: u8) -> Result<(), DecodeError> {
         check_format(format, ENTRY_FORMAT_MIN, newest)
     }
@@ -164,17 +152,11 @@ impl State {
     }
 
     /// Checks the first byte of a state for a node that supports the rules up to `newest`.
-    ///
-    /// # Errors
-    /// The format is unknown.
     pub fn check_format(format: u8, newest: u8) -> Result<(), DecodeError> {
         check_format(format, STATE_FORMAT_MIN, state_format(newest))
     }
 
     /// Checks that a node that supports the rules up to `newest` can use this state.
-    ///
-    /// # Errors
-    /// Its rules are newer.
     pub fn check_rules_upto(&self, newest: u8) -> Result<(), DecodeError> {
         check_rules(self.rules(), newest)
     }
@@ -196,9 +178,6 @@ impl State {
     }
 
     /// Reverses [`State::encode`].
-    ///
-    /// # Errors
-    /// The format is unknown, or the bytes are damaged.
     pub fn decode(bytes: &[u8]) -> Result<State, DecodeError> {
         let (format, rest) = split_format(bytes)?;
         State::check_format(format, ENTRY_FORMAT)?;
@@ -211,9 +190,6 @@ impl State {
     }
 
     /// Writes the state in [`State::format`], without the format byte and the hash.
-    ///
-    /// # Errors
-    /// The writer's.
     pub fn write_body(&self, into: impl Write) -> io::Result<()> {
         Encoding::of_state(self.format()).write(self, into)
     }
@@ -240,8 +216,8 @@ impl State {
         Ok(state)
     }
 
-    /// SHA-256 over everything but [`State::seq`]. It is equal on nodes that made the same decisions, and an entry
-    /// that is not admitted leaves it unchanged. It costs as much as a snapshot.
+    /// SHA-256 over everything but [`State::seq`]. It is equal on nodes that made the same decisions, and an entry that
+    /// is not admitted leaves it unchanged. It costs as much as a snapshot.
     pub fn hash(&self) -> [u8; 32] {
         let mut decided = self.clone();
         decided.seq = 0;

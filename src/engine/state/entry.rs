@@ -1,65 +1,64 @@
-//! What the log holds: an entry is one transaction of commands, stamped by its submitter.
+//! Log entries. An entry is one transaction of commands, timestamped by its submitter.
 
 use super::{Command, NodeId};
 use crate::text::Refusal;
 use crate::util::clock::HybridTime;
 use serde::{Deserialize, Serialize};
 
-/// Names an entry for ever: an entry that was appended twice takes effect once.
+/// Identifies an entry permanently, so that an entry appended twice takes effect only once.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct EntryId {
     /// The node that submitted it.
     pub node: NodeId,
-    /// Which life of that node's process, counted up; the first entry of a new one closes the older ones.
+    /// Counts the runs of that node's daemon. The first entry of a new run invalidates entries of earlier runs.
     pub boot: u64,
-    /// Counted up from 1 within the boot; taken only if greater than the last one applied.
+    /// Counts from 1 within the run. An entry is admitted only if this exceeds the last applied value.
     pub n: u64,
 }
 
-/// `NODE.BOOT.N`, as `/log` shows it and as a sentence about an unknown outcome names it.
+/// `NODE.BOOT.N`, as shown in `/log` and in errors about an unknown outcome.
 impl std::fmt::Display for EntryId {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "{}.{}.{}", self.node, self.boot, self.n)
     }
 }
 
-/// On whose behalf.
+/// The principal on whose behalf an entry is submitted.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Principal {
-    /// A user, by name; `none` is whoever the cluster doesn't know.
+    /// A user, by name. Unknown users are called `none`.
     User(String),
-    /// The agent of the submitting node itself: reports.
+    /// The submitting node's agent, which sends reports.
     Agent,
 }
 
-/// One transaction: all of its commands take effect or none does.
+/// One transaction: either all of its commands take effect or none does.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Entry {
-    /// Who submitted it, and its place among what they submitted.
     pub id: EntryId,
-    /// When, by the submitter's hybrid clock.
+    /// The time on the submitter's hybrid clock.
     pub at: HybridTime,
-    /// For whom.
     pub by: Principal,
-    /// What, in order; at most [`Entry::COMMANDS_MAX`]. None: nobody waits any more for the one that had this identity, and it is not to take effect.
+    /// At most [`Entry::COMMANDS_MAX`] commands, applied in order. An empty list is an abort record: the submitter has
+    /// given up on the entry with this ID, which must not take effect later.
     pub commands: Vec<Command>,
 }
 
 impl Entry {
-    /// The most commands in one transaction: what a write of 64 KiB can hold of the shortest ones (`stop\n`), rounded up.
+    /// The most commands in one transaction: the number of shortest commands (`stop\n`) in a 64 KiB write, rounded up.
     pub const COMMANDS_MAX: usize = 16_384;
 }
 
-/// What one command gave back.
+/// The result of one successful command.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Reply {
-    /// It is so.
+    /// The command took effect.
     Done,
-    /// It was so already: nothing changed.
+    /// The command had nothing to change.
     Unchanged,
-    /// The new object's number.
+    /// The new object's ID.
     Created(u64),
 }
 
-/// What became of an entry.
+/// The result of applying an entry.
 pub type Outcome = Result<Vec<Reply>, Refusal>;

@@ -1,4 +1,4 @@
-//! What happened: events, compact as they are kept, and as the line that `events` shows.
+//! Events: their compact stored form, and their text in `events` files.
 
 use super::{CloudInitStatus, JobId, NodeId, ObjectKind, VmId};
 use crate::util::clock::HybridTime;
@@ -7,135 +7,115 @@ use std::borrow::Cow;
 use std::fmt;
 use std::sync::Arc;
 
-/// The longest sentence that an event carries, in bytes; the object's `error` has more of it.
+/// The longest message in an event. The object's `error` allows a longer one.
 pub const EVENT_MESSAGE_BYTES_MAX: usize = 240;
 
-/// Something that happened.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Event {
-    /// The entry that made it so.
+    /// The entry that caused it.
     pub seq: u64,
-    /// When, by the cluster's time.
+    /// Cluster time.
     pub at: HybridTime,
-    /// To what.
     pub subject: Subject,
-    /// What.
     #[serde(rename = "what")]
     pub kind: EventKind,
 }
 
-/// What an event is about.
+/// The object that an event is about.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Subject {
-    /// The cluster itself.
     Cluster,
-    /// A VM.
     Vm(VmId),
-    /// A node, by number and name.
+    /// The node's ID and name.
     Node(NodeId, Arc<str>),
-    /// An image, by name.
     Image(Arc<str>),
-    /// A pool, by name.
     Pool(Arc<str>),
-    /// A user, by name.
     User(Arc<str>),
-    /// A job.
     Job(JobId),
-    /// The rules by which jobs are routed.
+    /// The job routing rules.
     Routes,
-    /// A queue of jobs, by name.
     Queue(Arc<str>),
-    /// What jobs are run with, by name.
     Adapter(Arc<str>),
 }
 
-/// What happened to it. The order of variants is part of the format: add at the end only.
+/// The type and details of an event. The order of variants is part of the stored format: only append.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum EventKind {
-    /// It was made.
     Created,
     /// Attributes changed.
     Set,
-    /// Its agent has begun to start it.
+    /// The agent is starting it.
     Starting {
-        /// Which start.
         generation: u64,
     },
-    /// It runs.
     Running {
-        /// Which start.
         generation: u64,
     },
-    /// The guest has answered.
+    /// The guest has responded.
     GuestReady {
-        /// Which start.
         generation: u64,
     },
-    /// Its CPUs are to be stopped, or to run again.
+    /// A pause was requested.
     Pausing,
-    /// See [`EventKind::Pausing`].
+    /// A resume was requested.
     Resuming,
-    /// Its CPUs are stopped.
     Paused,
-    /// Its CPUs run again.
     Resumed,
-    /// Its agent has begun to end it.
+    /// The agent is stopping it.
     Stopping,
-    /// It was ended, or powered itself off.
+    /// It was stopped, or powered itself off.
     Stopped,
-    /// It could not be started, or crashed.
+    /// It failed to start, or crashed.
     Failed(Arc<str>),
-    /// Something is wrong, but its state is as it was. Empty: it is over.
+    /// A problem that does not change the object's state. An empty message means that it has cleared.
     Trouble(Arc<str>),
-    /// Its agent has begun to clear up what is left of it.
+    /// The agent is removing its resources.
     Deleting,
-    /// It is no more.
     Removed,
-    /// A node's process has started, or ended cleanly.
+    /// A node's daemon has started.
     Up,
-    /// See [`EventKind::Up`].
+    /// A node's daemon has shut down cleanly.
     Down,
-    /// It is to be started again when its agent has ended it.
+    /// It will be started again once the agent has stopped it.
     StartingAgain,
-    /// A node begins with a fresh store.
+    /// A node rejoins with an empty store.
     NewStore,
     /// A node has not renewed its lease in time.
     Lost,
-    /// A node that was lost is there again.
+    /// A lost node has returned, or a broken adapter has recovered.
     Back,
-    /// A VM is to run, and no node has room for it: why.
+    /// A VM has no eligible node, or a job is waiting to be retried; carries the reason.
     Waiting(Arc<str>),
-    /// A VM ends where it is, to begin on this node.
+    /// A VM is stopping in order to start on the named node.
     Moving(Arc<str>),
-    /// A VM that does not run is on no node any more.
+    /// A stopped VM or finished job is no longer assigned to a node.
     #[serde(rename = "TakenOff")]
     Unassigned,
-    /// A node takes no more VMs.
+    /// A node accepts no new VMs.
     Cordoned,
-    /// And is to be empty.
+    /// A node accepts no new VMs and is being emptied.
     Draining,
     /// A node has become empty.
     Drained,
-    /// A node takes VMs again.
+    /// A node accepts VMs again.
     Undrained,
-    /// A node is to be empty, and then no member any more.
+    /// A node is being drained and will then be removed from the cluster.
     Leaving,
-    /// A job waits for its turn and a node.
+    /// A job is queued for a node, or an image has been imported.
     Ready,
-    /// A job has ended with code 0.
+    /// A job exited with code 0.
     Succeeded,
-    /// A job was ended by somebody, or because of one that it waited for.
+    /// A job was cancelled by a user or because a dependency did not succeed.
     Cancelled,
-    /// A job took too long.
+    /// A job exceeded its timeout or deadline.
     TimedOut,
-    /// A job has failed as often as it may.
+    /// A job has exhausted its retries.
     Dead(Arc<str>),
-    /// The guest has reset itself, and boots anew.
+    /// The guest has reset itself and is rebooting.
     GuestReset {
-        /// Which start.
         generation: u64,
     },
-    /// A VM's node has its disk, which was on another one.
+    /// A VM's disk has been copied to its new node.
     DiskMoved,
     /// Every node supports these rules, and they are now in force.
     RulesRaised(u8),
@@ -164,14 +144,14 @@ impl EventKind {
         EventKind::Dead(truncate_message(message, EVENT_MESSAGE_BYTES_MAX))
     }
 
-    /// The same without the sentence for people, if it has one; names stay.
+    /// The event without its human-readable message, for the decision digest. Names are kept.
     pub fn without_message(&self) -> Cow<'_, EventKind> {
         match self {
             EventKind::Failed(_) => Cow::Owned(EventKind::Failed(Arc::default())),
             EventKind::Trouble(_) => Cow::Owned(EventKind::Trouble(Arc::default())),
             EventKind::Waiting(_) => Cow::Owned(EventKind::Waiting(Arc::default())),
             EventKind::Dead(_) => Cow::Owned(EventKind::Dead(Arc::default())),
-            // Each by its name: of a new one it is to be said which it is.
+            // No wildcard arm, so that each new variant must be classified.
             EventKind::Created
             | EventKind::Set
             | EventKind::Starting { .. }
@@ -212,14 +192,14 @@ impl EventKind {
     }
 }
 
-/// At most so many bytes of a sentence, cut between letters, as one line.
+/// Truncates a message to `bytes_max` at a character boundary and replaces line breaks with spaces.
 pub(super) fn truncate_message(message: &str, bytes_max: usize) -> Arc<str> {
     let end = message.floor_char_boundary(bytes_max);
     message.get(..end).unwrap_or(message).replace(['\n', '\r'], " ").into()
 }
 
 impl Subject {
-    /// The kind of object, if it is one of many.
+    /// None for singletons, which have no directory.
     pub fn kind(&self) -> Option<ObjectKind> {
         match self {
             Subject::Cluster | Subject::Routes => None,
@@ -235,7 +215,7 @@ impl Subject {
     }
 }
 
-/// Its path in the tree.
+/// The subject's path in the tree.
 impl fmt::Display for Subject {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -301,7 +281,7 @@ impl fmt::Display for EventKind {
     }
 }
 
-/// `SEQ TIME SUBJECT WHAT`, without a newline.
+/// `SEQ TIME SUBJECT DESCRIPTION`, without a newline.
 impl fmt::Display for Event {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} {} {} {}", self.seq, crate::text::time::rfc3339(self.at.millis()), self.subject, self.kind)

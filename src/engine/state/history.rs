@@ -1,23 +1,23 @@
-//! The last events of one object, packed: ten bytes an event, so that each of 10,000 VMs can afford its own.
+//! Per-object event history, delta-encoded to about ten bytes per event so that each of 10,000 VMs can have one.
 
 use super::EventKind;
 use super::encoding::append;
 use crate::util::clock::HybridTime;
 use serde::{Deserialize, Serialize};
 
-/// How many events of its own an object keeps.
+/// The number of events kept per object.
 pub const HISTORY_MAX: usize = 64;
 
-/// Room for nearly every event, in bytes.
+/// A buffer size that fits almost every event.
 const PACKED_BYTES_TYPICAL: usize = 16;
 
-/// One event as it is packed: how much later than the one before it, and what.
+/// One packed event: the seq and milliseconds since the previous event, and its kind.
 type PackedEvent = (u64, u64, EventKind);
 
-/// The last [`HISTORY_MAX`] events of an object, oldest first. Of their times the milliseconds are kept.
+/// The last [`HISTORY_MAX`] events of an object, oldest first. Times are truncated to milliseconds.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct History {
-    /// (seq, milliseconds) that the first event counts from.
+    /// The (seq, milliseconds) that the first event's deltas are relative to.
     before: (u64, u64),
     /// (seq, milliseconds) of the last event.
     last: (u64, u64),
@@ -27,7 +27,7 @@ pub struct History {
 }
 
 impl History {
-    /// Adds what happened, and drops the oldest if there are too many.
+    /// Appends an event, dropping the oldest one if the history is full.
     pub(super) fn push(&mut self, seq: u64, at: HybridTime, kind: &EventKind) {
         let mut kept: &[u8] = &self.packed;
         if usize::from(self.count) >= HISTORY_MAX
@@ -39,14 +39,14 @@ impl History {
         }
         let (delta_seq, delta_ms) = (seq.saturating_sub(self.last.0), at.millis().saturating_sub(self.last.1));
         let event = append(Vec::with_capacity(PACKED_BYTES_TYPICAL), &(delta_seq, delta_ms, kind));
-        // As one piece of exactly this size: it is kept.
+        // Allocate exactly the size needed, because the buffer is long-lived.
         let packed = [kept, &event].concat();
         self.last = (seq.max(self.last.0), at.millis().max(self.last.1));
         self.count = self.count.saturating_add(1);
         self.packed = packed.into();
     }
 
-    /// (seq, time, what), oldest first.
+    /// Yields (seq, time, kind), oldest first.
     pub fn iter(&self) -> impl Iterator<Item = (u64, HybridTime, EventKind)> {
         let (mut rest, (mut seq, mut ms)) = (&*self.packed, self.before);
         std::iter::from_fn(move || {
@@ -56,12 +56,10 @@ impl History {
         })
     }
 
-    /// How many events.
     pub fn len(&self) -> usize {
         usize::from(self.count)
     }
 
-    /// Has nothing happened?
     pub fn is_empty(&self) -> bool {
         self.count == 0
     }

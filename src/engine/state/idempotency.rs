@@ -1,4 +1,5 @@
-//! `id=KEY`: a repeated write of what is not idempotent gets the first one's answer: for a day, and of a job as long as it has not ended.
+//! Idempotency keys (`id=KEY`). A repeated command gets the original reply. A key is kept for a day, and for as long as
+//! the job that it created is unfinished.
 
 use super::job::spec::InputMode;
 use super::{Command, JobId, Reply};
@@ -8,34 +9,33 @@ use imbl::{OrdMap, OrdSet};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
-/// How long a key is remembered, in milliseconds of the cluster's time: a day.
+/// How long a key is kept, in cluster time: one day.
 pub const KEY_RETENTION_MS: u64 = 86_400_000;
-/// The most keys that are remembered; beyond it whoever has most of them loses the oldest of theirs.
+/// The most keys kept. Beyond this, the user with the most keys loses their oldest.
 pub const KEYS_MAX: usize = 100_000;
-/// So many of jobs that have not ended are passed over for one that is forgotten.
+/// How many keys of unfinished jobs one eviction may skip.
 const EVICTION_SKIPS_MAX: usize = 64;
-/// The longest key, in bytes.
 pub const KEY_BYTES_MAX: usize = 128;
 
 type UserKey = (String, String);
 
-/// What a key stands for.
+/// The command digest and reply stored for a key.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct KeyRecord {
     at_ms: u64,
     command: [u8; 16],
     reply: Reply,
-    /// The job that it has made.
+    /// The job that the command created.
     job: Option<JobId>,
 }
 
-/// The keys of all users.
+/// The idempotency keys of all users.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct IdempotencyKeys {
     #[serde(rename = "kept")]
     records: OrdMap<UserKey, KeyRecord>,
     by_age: OrdSet<(u64, UserKey)>,
-    /// Each user's, by age.
+    /// Each user's keys, by age.
     #[serde(rename = "of_users")]
     by_user: OrdMap<String, OrdSet<(u64, String)>>,
 }
@@ -47,7 +47,7 @@ fn digest(command: &Command) -> [u8; 16] {
             if !std::mem::take(&mut request.input_given) {
                 request.spec.input = InputMode::None;
             }
-            // An hour from now is another time each time that it is said.
+            // A relative time resolves differently on each submission, so hash its text instead.
             if !request.times.is_empty() {
                 (request.spec.at_ms, request.spec.deadline_ms, request.spec.schedule) = (None, None, None);
             }
@@ -61,25 +61,27 @@ fn digest(command: &Command) -> [u8; 16] {
 }
 
 impl IdempotencyKeys {
-    /// The answer that this key got, if it is remembered.
+    /// The stored reply for this key, if any.
     ///
     /// # Errors
-    /// The key is illegal, or stood for another command.
+    /// EINVAL if the key is malformed; EEXIST if it was used for a different command.
     pub(super) fn lookup(&self, user: &str, key: &str, command: &Command) -> Result<Option<Reply>, Refusal> {
         if key.is_empty() || key.len() > KEY_BYTES_MAX || key.chars().any(char::is_control) {
             return Err(Refusal::invalid(format!(
-                "invalid id='{}': a key has 1 to {KEY_BYTES_MAX} letters",
+                "invalid id='{}': a key must be 1 to {KEY_BYTES_MAX} bytes long, without control characters",
                 shown(key)
             )));
         }
         match self.records.get(&(user.to_owned(), key.to_owned())) {
             Some(record) if record.command == digest(command) => Ok(Some(record.reply.clone())),
-            Some(_) => Err(Refusal::exists(format!("the key id='{}' exists already, for another command", shown(key)))),
+            Some(_) => {
+                Err(Refusal::exists(format!("the key id='{}' exists already for a different command", shown(key))))
+            }
             None => Ok(None),
         }
     }
 
-    /// Remembers an answer, and forgets what is too much: of the oldest what is not of a job that has not ended.
+    /// Stores a reply. Above [`KEYS_MAX`], evicts the oldest keys, skipping those of unfinished jobs.
     pub(super) fn insert(
         &mut self,
         (user, key): (&str, &str),
@@ -101,7 +103,7 @@ impl IdempotencyKeys {
         self.index(at_ms, user, key);
         let mut skipped = 0;
         while self.records.len() > KEYS_MAX {
-            // Nobody's are forgotten for somebody else's many.
+            // Evict from the heaviest user, so that one user cannot displace the keys of others.
             let Some((user, keys)) = self.by_user.iter().max_by_key(|(_, keys)| keys.len()) else { return };
             let Some((at_ms, key)) = keys.get_min().cloned() else { return };
             let name = (user.clone(), key);
@@ -131,7 +133,7 @@ impl IdempotencyKeys {
         }
     }
 
-    /// Forgets what is too old. `is_unfinished`: has this job not ended? Its key is kept for another day.
+    /// Removes expired keys. The key of an unfinished job is renewed for another day.
     pub(super) fn expire(&mut self, now: HybridTime, is_unfinished: impl Fn(JobId) -> bool) {
         let is_expired = |at_ms: u64| at_ms.saturating_add(KEY_RETENTION_MS) <= now.millis();
         while let Some((at_ms, name)) = self.by_age.get_min().filter(|(at, _)| is_expired(*at)).cloned() {
@@ -156,7 +158,7 @@ impl IdempotencyKeys {
         if self.by_age.iter().map(|(at_ms, name)| (*at_ms, name)).eq(by_age) && users.eq(by_user) {
             Ok(())
         } else {
-            Err("the index of keys does not match".to_owned())
+            Err("the idempotency key indexes do not match the keys".to_owned())
         }
     }
 }
@@ -189,12 +191,16 @@ mod tests {
         insert(&mut keys, "bob", 0);
         (1..=KEYS_MAX).for_each(|n| insert(&mut keys, "ann", n));
         assert_eq!(keys.records.len(), KEYS_MAX);
-        assert_eq!(keys.lookup("bob", &key(0), &Command::NodeDown), Ok(Some(Reply::Done)), "the oldest of all");
+        assert_eq!(
+            keys.lookup("bob", &key(0), &Command::NodeDown),
+            Ok(Some(Reply::Done)),
+            "bob keeps the oldest key of all"
+        );
         assert_eq!(keys.lookup("ann", &key(1), &Command::NodeDown), Ok(None));
         assert_eq!(keys.lookup("ann", &key(2), &Command::NodeDown), Ok(Some(Reply::Done)));
         assert_eq!(keys.check(), Ok(()));
         keys.expire(HybridTime::from_millis(KEY_RETENTION_MS + 99_000), |_| false);
-        assert_eq!(keys.records.len(), 1_000, "those of the last second");
+        assert_eq!(keys.records.len(), 1_000, "only the keys of the last second remain");
         assert_eq!(keys.check(), Ok(()));
     }
 }

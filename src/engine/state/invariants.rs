@@ -1,4 +1,4 @@
-//! Every invariant of the state, in one function: tests, debug builds and simulators call it.
+//! The invariants of the state. Tests, debug builds and simulators check them through [`State::check`].
 
 use super::event::EVENT_MESSAGE_BYTES_MAX;
 use super::scheduler::vm_placement::{AffinityGroup, wait_order};
@@ -13,7 +13,7 @@ use imbl::ordmap::DiffItem;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-/// The pairs that a VM can be in: the rows of `transitions.txt`.
+/// The valid (desired, actual) states of a VM: the rows of `transitions.txt`.
 const VALID_VM_STATES: &[(DesiredState, ActualState)] = &[
     (DesiredState::Stopped, ActualState::Defined),
     (DesiredState::Running, ActualState::Starting),
@@ -33,29 +33,25 @@ const VALID_VM_STATES: &[(DesiredState, ActualState)] = &[
     (DesiredState::Paused, ActualState::Waiting),
 ];
 
-/// What costs a look at everything is looked at after one entry of so many: an index that is wrong stays so.
+/// Checks that scan the whole state run only once per this many entries. A wrong index stays wrong, so it is still
+/// caught.
 const INDEX_CHECK_INTERVAL: u64 = 8;
 
-/// A rule, and whether it holds.
+/// Whether an invariant holds, and its description.
 type Invariant = (bool, &'static str);
 
 impl State {
-    /// What must always hold; the first breach in a sentence.
+    /// Checks all invariants, and describes the first violation.
     ///
-    /// Not among it: that what is promised on a node fits its memory, because a node may come up with less than it had.
-    ///
-    /// # Errors
-    /// A breach.
+    /// It is not an invariant that a node's allocations fit its memory, because a node may restart with less memory.
     pub fn check(&self) -> Result<(), String> {
         self.check_since(&State::new())
     }
 
-    /// As [`State::check`], of a state that came out of `before`, in which all of it held: what both share is not looked at again.
-    ///
-    /// # Errors
-    /// A breach.
+    /// Like [`State::check`], for a state derived from the valid state `before`. Skips the parts that both share.
     pub fn check_since(&self, before: &State) -> Result<(), String> {
-        // What an object may name: with the same of them, and time that goes on, only what has changed can be wrong.
+        // If the nodes and images that objects can refer to are the same, and time only advances, only changed objects
+        // can be invalid.
         let same_names = self.nodes.keys().eq(before.nodes.keys()) && self.images.keys().eq(before.images.keys());
         let known = if same_names { before } else { &State::new() };
         if self.ipam != before.ipam {
@@ -65,7 +61,7 @@ impl State {
             self.idempotency_keys.check()?;
         }
         changed(&self.vms, &known.vms).try_for_each(|(id, vm)| {
-            check_all(&[(*id == vm.id, "its key is its number")], || format!("vm {id}"))?;
+            check_all(&[(*id == vm.id, "its key is its id")], || format!("vm {id}"))?;
             check_all(&self.vm_invariants(vm), || format!("vm {vm:?}"))
         })?;
         self.check_cluster()?;
@@ -86,47 +82,56 @@ impl State {
         let (failed, named) = (vm.actual == ActualState::Failed, vm.name.as_deref());
         let is_running = matches!(vm.actual, ActualState::Running | ActualState::Paused);
         vec![
-            ((1..=self.last_vm).contains(&vm.id.0), "its number is counted"),
-            (VALID_VM_STATES.contains(&(vm.desired, vm.actual)), "it is in a state of the table"),
-            ((vm.generation == 0) == (vm.actual == ActualState::Defined), "generation 0 is never started"),
-            (vm.generation > 0 || vm.node.is_none(), "it is placed when it is first started"),
+            ((1..=self.last_vm).contains(&vm.id.0), "its id has been allocated"),
+            (VALID_VM_STATES.contains(&(vm.desired, vm.actual)), "its state is in the transition table"),
+            (
+                (vm.generation == 0) == (vm.actual == ActualState::Defined),
+                "its generation is 0 exactly if it was never started",
+            ),
+            (vm.generation > 0 || vm.node.is_none(), "it has no node before its first start"),
             (vm.node.is_none_or(|n| self.nodes.contains_key(&n)), "its node exists"),
             (
                 vm.node.is_some() || !(vm.is_active() || vm.actual == ActualState::Deleting),
-                "what has a node's part is on a node",
+                "an active or deleting VM has a node",
             ),
-            (vm.reserved.is_none() || vm.actual == ActualState::Stopping, "room is kept for what ends elsewhere"),
-            (vm.reserved.is_none_or(|n| self.nodes.contains_key(&n)), "where it is to go exists"),
+            (vm.reserved.is_none() || vm.actual == ActualState::Stopping, "only a stopping VM has a reservation"),
+            (vm.reserved.is_none_or(|n| self.nodes.contains_key(&n)), "its reserved node exists"),
             (
                 vm.actual != ActualState::Waiting
                     || (vm.placement_reason.is_some() && vm.node.is_none() == vm.is_diskless()),
-                "what waits is nowhere",
+                "a waiting VM has a reason, and a node only if it is bound to one",
             ),
             (
                 vm.disk_move.is_none_or(|disk| Some(disk.from) != vm.node && self.nodes.contains_key(&disk.from)),
-                "a disk comes from another node, which exists",
+                "a disk moves from another node, which exists",
             ),
-            (vm.disk_copy_error.is_none() || vm.disk_move.is_some(), "only a disk that is on its way is late"),
-            (vm.disk_move.is_none() || !vm.is_diskless(), "only a disk is on its way"),
-            (vm.disk_move.is_none() || !is_running, "what runs has its disk"),
-            ((vm.allocated_bytes > 0) == (vm.allocated_cpus > 0), "memory and CPUs are promised together"),
-            (!vm.is_active() || vm.allocated_bytes > 0, "what may have a process has memory promised"),
+            (vm.disk_copy_error.is_none() || vm.disk_move.is_some(), "only a moving disk has a transfer problem"),
+            (vm.disk_move.is_none() || !vm.is_diskless(), "only a VM that is bound to a node has a disk move"),
+            (vm.disk_move.is_none() || !is_running, "a running VM has no disk move"),
+            ((vm.allocated_bytes > 0) == (vm.allocated_cpus > 0), "memory and CPUs are allocated together"),
+            (!vm.is_active() || vm.allocated_bytes > 0, "an active VM has memory allocated"),
             (
                 vm.is_active() || vm.retry_at_ms.is_some() || vm.allocated_bytes == 0,
-                "only what is to run has memory promised",
+                "only an active or retrying VM has memory allocated",
             ),
-            (vm.retry_at_ms.is_none() || failed, "only failed ones are retried"),
+            (vm.retry_at_ms.is_none() || failed, "only a failed VM is retried"),
             (!failed || (vm.failures > 0 && vm.error.is_some()), "a failure is counted and explained"),
-            (vm.pid.is_none() || is_running || vm.actual == ActualState::Stopping, "a pid is that of a process"),
-            (!is_running || (vm.pid.is_some() && vm.started.is_some()), "what runs has a pid and was started"),
-            (vm.guest_ready <= vm.started.is_some(), "only a guest that runs is ready"),
-            (vm.ip.is_some(), "it has its address until it is gone"),
+            (
+                vm.pid.is_none() || is_running || vm.actual == ActualState::Stopping,
+                "only a VM with a process has a pid",
+            ),
+            (!is_running || (vm.pid.is_some() && vm.started.is_some()), "a running VM has a pid and a start time"),
+            (vm.guest_ready <= vm.started.is_some(), "only a started guest is ready"),
+            (vm.ip.is_some(), "it has an address until it is removed"),
             (named.is_none_or(|n| name::check(n).is_ok()), "its name is legal"),
-            (named.is_none() || vm.actual != ActualState::Deleting, "its name is free as soon as it is deleted"),
+            (named.is_none() || vm.actual != ActualState::Deleting, "its name is released when deletion starts"),
             (vm.spec.check().is_ok() && self.images.contains_key(&vm.spec.image), "its spec is within bounds"),
             (vm.error.as_ref().is_none_or(|e| e.len() <= ERROR_BYTES_MAX), "its error is bounded"),
-            (vm.version > 0 && is_well_formed(&vm.history, self.seq), "its history is whole"),
-            (vm.changed_seq <= self.seq && vm.changed <= self.now && vm.created <= vm.changed, "its times are past"),
+            (vm.version > 0 && is_well_formed(&vm.history, self.seq), "its history is well-formed"),
+            (
+                vm.changed_seq <= self.seq && vm.changed <= self.now && vm.created <= vm.changed,
+                "its timestamps are not in the future",
+            ),
         ]
     }
 
@@ -137,7 +142,7 @@ impl State {
             (self.cluster.is_some() == (admins > 0), "a cluster has an admin"),
             (
                 self.directories.values().all(|d| d.members.seq <= d.objects.seq && d.objects.seq <= self.seq),
-                "times are past",
+                "directory times are not in the future",
             ),
         ];
         check_all(&invariants, || "the cluster".to_owned())
@@ -146,30 +151,36 @@ impl State {
     fn check_objects(&self, before: &State) -> Result<(), String> {
         for (key, node) in changed(&self.nodes, &before.nodes) {
             check_all(
-                &[(is_well_formed(&node.history, self.seq) && node.changed_seq <= self.seq, "its history is whole")],
+                &[(
+                    is_well_formed(&node.history, self.seq) && node.changed_seq <= self.seq,
+                    "its history is well-formed",
+                )],
                 || format!("node {key}"),
             )?;
         }
         for (key, node) in &self.nodes {
             let submitted = self.submitters.contains_key(key);
             let invariants = [
-                (*key == node.id && submitted, "its key is its number, and it has submitted something"),
-                (!node.up || !node.host_boot.is_empty() || node.lease.counter > 0, "what is up has said what it is"),
-                (key.0 <= self.last_node && node.raft.0 <= self.last_raft, "its numbers are counted"),
+                (*key == node.id && submitted, "its key is its id, and it has submitted an entry"),
                 (
-                    self.node_by_raft_id(node.raft).is_some_and(|one| one.id == *key),
-                    "nobody else has its identity in Raft",
+                    !node.up || !node.host_boot.is_empty() || node.lease.counter > 0,
+                    "a node that is up has reported its boot id or renewed its lease",
                 ),
+                (
+                    key.0 <= self.last_node && node.raft.0 <= self.last_raft,
+                    "its node id and Raft id have been allocated",
+                ),
+                (self.node_by_raft_id(node.raft).is_some_and(|one| one.id == *key), "its Raft id is unique"),
             ];
             check_all(&invariants, || format!("node {key}"))?;
         }
         for (key, image) in &self.images {
             let invariants = [
-                (*key == image.name && (1..=self.last_image).contains(&image.id.0), "its number is counted"),
+                (*key == image.name && (1..=self.last_image).contains(&image.id.0), "its id has been allocated"),
                 (image.nodes.iter().all(|node| self.nodes.contains_key(node)), "its nodes exist"),
                 (
                     image.mismatched.keys().all(|node| image.nodes.contains(node)),
-                    "those that have another one have one",
+                    "a node with a different version of it is one of its nodes",
                 ),
                 (image.disk.is_none() || image.import.is_some(), "a disk image was imported"),
                 (
@@ -181,7 +192,9 @@ impl State {
         }
         for (key, user) in &self.users {
             let id_allocated = *key == user.name && (1..=self.last_user).contains(&user.id.0);
-            check_all(&[(id_allocated && key != ANONYMOUS_USER, "its number is counted")], || format!("user {key}"))?;
+            check_all(&[(id_allocated && key != ANONYMOUS_USER, "its id has been allocated")], || {
+                format!("user {key}")
+            })?;
         }
         Ok(())
     }
@@ -195,12 +208,12 @@ impl State {
         let uids: OrdMap<u32, String> = self.users.values().filter_map(|u| Some((u.uid?, u.name.clone()))).collect();
         let with_uid = self.users.values().filter(|u| u.uid.is_some()).count();
         let invariants = [
-            (names.len() == named.len(), "no two VMs have one name"),
-            (uids.len() == with_uid && ids.len() == self.users.len(), "no two users have one uid or number"),
+            (names.len() == named.len(), "VM names are unique"),
+            (uids.len() == with_uid && ids.len() == self.users.len(), "user ids and uids are unique"),
             (ids == self.user_ids && uids == self.user_uids, "the indexes of users match"),
             (names == self.vm_names, "the index of names matches"),
-            (nodes.len() == self.nodes.len(), "no two nodes have one name"),
-            (self.timestamps.keys().eq(self.nodes.keys()), "each node has a stamp"),
+            (nodes.len() == self.nodes.len(), "node names are unique"),
+            (self.timestamps.keys().eq(self.nodes.keys()), "each node has a timestamp"),
         ];
         check_all(&invariants, || "names".to_owned())
     }
@@ -219,7 +232,7 @@ impl State {
                 }
             }
         }
-        // One in a VM that is gone holds nothing, until its own end is told.
+        // A job in a removed VM holds no resources while its own exit is still unreported.
         for (node, held) in
             self.jobs().filter_map(|job| job.allocation()).filter(|(_, held)| *held != Allocation::default())
         {
@@ -233,12 +246,12 @@ impl State {
         let drains = |node: &&Node| matches!(node.schedule, NodeScheduleState::Draining | NodeScheduleState::Leaving);
         let draining = self.nodes.values().filter(drains).map(|node| node.id).collect();
         let invariants = [
-            (allocated == self.allocated, "what is promised is what VMs and jobs hold"),
-            (groups == self.groups, "the groups are where their VMs are"),
-            (self.placed == placed, "the index of nodes matches"),
-            (self.disks_leaving == leaving, "the disks that are on their way are known"),
-            (self.waiting == waiting, "those that wait are known"),
-            (self.draining == draining, "those that are drained are known"),
+            (allocated == self.allocated, "the allocations match the resources that VMs and jobs hold"),
+            (groups == self.groups, "the group counts match the VMs' placement"),
+            (self.placed == placed, "the index of VMs by node matches"),
+            (self.disks_leaving == leaving, "the index of moving disks matches"),
+            (self.waiting == waiting, "the index of waiting VMs matches"),
+            (self.draining == draining, "the index of draining nodes matches"),
         ];
         check_all(&invariants, || format!("{:?}", self.allocated))
     }
@@ -257,16 +270,17 @@ impl State {
         let mut leased = 0;
         for (address, lease) in self.ipam.pools().flat_map(|p| p.leases()) {
             let holder = self.vms.get(&VmId(lease.holder));
-            check_all(&[(holder.is_some_and(|vm| vm.ip == Some(address)), "its holder has it")], || {
-                format!("{address}")
-            })?;
+            check_all(
+                &[(holder.is_some_and(|vm| vm.ip == Some(address)), "the lease's holder has this address")],
+                || format!("{address}"),
+            )?;
             leased += 1;
         }
         check_all(&[(leased == self.vms.len(), "each VM has one lease")], || "leases".to_owned())
     }
 }
 
-/// What is in this map and was not, or not so, in the one before.
+/// The entries of `now` that are new or differ from `before`.
 pub(super) fn changed<'a, K: Ord, V: PartialEq>(
     now: &'a OrdMap<K, V>,
     before: &'a OrdMap<K, V>,
@@ -284,7 +298,7 @@ fn check_all(invariants: &[Invariant], subject: impl FnOnce() -> String) -> Resu
     }
 }
 
-/// Can it be read to its end, in order and within bounds?
+/// Whether a history decodes completely, is ordered, and is within its limits.
 fn is_well_formed(history: &History, seq: u64) -> bool {
     let bounded = |what: &EventKind| match what {
         EventKind::Failed(message)
@@ -293,7 +307,7 @@ fn is_well_formed(history: &History, seq: u64) -> bool {
         | EventKind::Dead(message) => message.len() <= EVENT_MESSAGE_BYTES_MAX,
         _ => true,
     };
-    // Read once: this is asked of every object.
+    // Decode only once: this runs for every object.
     let (mut count, mut last) = (0, 0);
     for (at, _, what) in history.iter() {
         if !(last..=seq).contains(&at) || !bounded(&what) {
@@ -344,7 +358,7 @@ mod tests {
         let mut broken = valid.clone();
         Arc::make_mut(broken.jobs.all.get_mut(&JobId(1)).unwrap()).failures = 7;
         for found in [broken.check(), broken.check_since(&valid)] {
-            assert!(found.unwrap_err().contains("it is tried as often as it may"));
+            assert!(found.unwrap_err().contains("a job's failures do not exceed its retries"));
         }
     }
 }

@@ -1,6 +1,6 @@
-//! Enums that are one lower-case word each, where people read and write them.
+//! Keyword enums: each variant is printed and parsed as one lowercase word.
 
-/// Makes an enum of words: `ALL`, `WORDS`, `Display` and `FromStr`, whose error lists the words.
+/// Defines a keyword enum with `ALL`, `WORDS`, `Display` and a `FromStr` whose error lists the valid words.
 macro_rules! words {
     ($(#[$doc:meta])* $name:ident: $kind:literal { $($(#[$variant_doc:meta])* $variant:ident = $word:literal),* $(,)? }) => {
         $(#[$doc])*
@@ -8,9 +8,9 @@ macro_rules! words {
         pub enum $name { $($(#[$variant_doc])* $variant),* }
 
         impl $name {
-            /// All of them.
+            /// All variants.
             pub const ALL: &[$name] = &[$($name::$variant),*];
-            /// Their words, in the same order.
+            /// The keywords, in the order of `ALL`.
             pub const WORDS: &[&str] = &[$($word),*];
         }
 

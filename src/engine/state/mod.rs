@@ -1,27 +1,25 @@
-//! The replicated state machine: [`State::apply`] is the one place where a decision is taken.
+//! The replicated state machine. Every decision is made in [`State::apply`].
 //!
-//! Pure: no clock, no I/O, no randomness, no floats, no iteration over hash maps. Time and ids come inside the entry.
-//! Each node computes the same [`State`] from the same log. A state is a value: readers keep one as long as they like.
+//! It is pure: no clock, I/O, randomness, floats or iteration over hash maps. Timestamps and ids come in the entry, so
+//! each node computes the same [`State`] from the same log. A state is an immutable value that readers may keep as long
+//! as they like.
 //!
-//! - `apply.rs`: takes an entry: is it new, is it allowed; then hands each command to the entity that it is about
-//! - `vm.rs`: the VM and its transitions, drawn there; `spec.rs`: what may be asked of one; `vms.rs`: what else a command
-//!   about one touches: names, leases, promises of memory; `constraints.rs`, `placement.rs`: which node it goes to
-//! - `moves.rs`: VMs that change their node: of lost and of drained nodes, and those that wait for room
-//! - `job.rs`: the job and its transitions, drawn there; `job_spec.rs`: what may be asked of one; `job_input.rs`: what it reads; `jobs.rs`, `job_queues.rs`, `job_runs.rs`: what
-//!   else a command about one touches: turns, times, dependencies, promises
-//! - `job_arrays.rs`: one job that stands for many
-//! - `job_adapters.rs`: what jobs are run with, and where; `job_placement.rs`: which node a job goes to; `job_shares.rs`: what each user's have of
-//!   what all share
-//! - `room.rs`: room that is kept for a VM or a job
-//! - `membership.rs`: who belongs to the cluster, who is to vote, leases; `votes.rs`: whom Raft counts, and how it follows
-//! - `node.rs`, `image.rs`, `user.rs`: the other entities (pools are in the room `ipam`); `access.rs`: what narrows a user
-//! - `event.rs`, `history.rs`, `directory.rs`: what happened, to what, and when last; `keys.rs`: `id=KEY`
-//! - `routes.rs`: the routing rules of jobs; `rule.rs`: what one is and does; `rule_text.rs`: how it is written
-//! - `queues.rs`: which job begins next; `queue.rs`: one queue; `queue_settings.rs`: what may be set of one
-//! - `schedule.rs`: when a job is due; `cron.rs`: cron expressions in time zones
-//! - `restored.rs`: a state out of a backup as the beginning of a new cluster
-//! - `network/`: pool services and published ports; `settings.rs`: cluster settings; `rules.rs`: what an upgrade enables
-//! - `encoding.rs`: entries and states as bytes; `check.rs`: every invariant in one function
+//! - Entries: `apply` rejects duplicates, checks permissions and dispatches each [`Command`] to its entity.
+//!   `idempotency` implements `id=KEY`.
+//! - VMs: [`Vm`] and its state diagram, [`VmSpec`], and the effects of commands on names, address leases and
+//!   allocations.
+//! - Jobs: [`Job`] and its state diagram, [`JobSpec`], input, dependencies, arrays, adapters, per-user quotas, and
+//!   schedules with cron expressions.
+//! - Queues decide which job starts next. [`Routes`] are the routing rules for jobs.
+//! - Scheduling: [`Constraints`], placement of VMs and jobs, reservations, and rescheduling of VMs that are waiting or
+//!   on lost or drained nodes.
+//! - Nodes: [`Node`], cluster membership, leases, and the voters that Raft should have.
+//! - Other entities: [`Image`], [`User`] with [`UserAccess`] restrictions, pool services and published ports, and
+//!   [`ClusterSettings`]. Address pools are in [`Ipam`].
+//! - Changes: [`Event`], each object's [`History`], and the modification times of each [`DirectoryTimes`].
+//! - Formats: `encoding` serializes entries and states, `rules` gates features on upgrades, and `restore` turns a
+//!   backup into the initial state of a new cluster.
+//! - [`State::check`] verifies every invariant.
 
 mod apply;
 pub mod command;
@@ -100,32 +98,32 @@ macro_rules! id {
     };
 }
 id!(
-    /// A VM's number: given by the cluster from 1 up, never used again.
+    /// A VM's id. Assigned by the cluster from 1 upwards, and never reused.
     VmId
 );
 id!(
-    /// A job's number: given by the cluster from 1 up, never used again.
+    /// A job's id. Assigned by the cluster from 1 upwards, and never reused.
     JobId
 );
 id!(
-    /// A node's number: given by the cluster from 1 up, never used again; also its Raft id.
+    /// A node's id. Assigned by the cluster from 1 upwards, and never reused. Its Raft id is a separate [`RaftId`].
     NodeId
 );
 id!(
-    /// An image's number.
+    /// An image's id.
     ImageId
 );
 id!(
-    /// A user's number.
+    /// A user's id.
     UserId
 );
 
-/// The pool that a cluster begins with, and that a VM's address comes from unless it says otherwise.
+/// The pool that is created at bootstrap. VMs get their addresses from it unless they name another.
 pub const DEFAULT_POOL: &str = "default";
-/// Its network.
+/// The network of the default pool.
 pub const DEFAULT_NETWORK: &str = "10.42.0.0/16";
 
-/// Everything that is replicated. A clone costs nothing.
+/// The whole replicated state. Cloning is cheap.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct State {
     seq: u64,
@@ -139,14 +137,15 @@ pub struct State {
     user_ids: OrdMap<UserId, String>,
     user_uids: OrdMap<u32, String>,
     ipam: Ipam,
-    /// The last applied (boot, n) of each node.
+    /// The (boot, n) of each node's last applied entry.
     submitters: OrdMap<NodeId, (u64, u64)>,
-    /// The newest stamp of each node's entries. Not in the node, so that an entry costs no copy of one.
+    /// The newest timestamp of each node's entries. It is kept outside [`Node`], so that applying an entry does not
+    /// copy a node.
     #[serde(rename = "stamps")]
     timestamps: OrdMap<NodeId, HybridTime>,
     #[serde(rename = "keys")]
     idempotency_keys: IdempotencyKeys,
-    /// What is promised on each node.
+    /// The resources allocated on each node.
     #[serde(rename = "promised")]
     allocated: OrdMap<NodeId, Allocation>,
     last_vm: u64,
@@ -160,13 +159,13 @@ pub struct State {
     last_raft: u64,
     /// The VMs of each node.
     placed: OrdSet<(NodeId, VmId)>,
-    /// The VMs whose disks are on their way from each node.
+    /// The VMs whose disks are being moved, by source node.
     disks_leaving: OrdSet<(NodeId, VmId)>,
-    /// The VMs that wait, in their turn.
+    /// The waiting VMs, in scheduling order.
     waiting: OrdSet<(u8, VmId)>,
-    /// How many of each group are on which node.
+    /// For each placement group, the number of its VMs on each node.
     groups: OrdMap<scheduler::vm_placement::AffinityGroup, OrdMap<NodeId, u64>>,
-    /// The nodes that are to become empty.
+    /// The nodes that are being drained.
     draining: OrdSet<NodeId>,
     #[serde(rename = "look")]
     reschedule_scan: scheduler::reschedule::WaitingScan,
@@ -184,57 +183,56 @@ pub struct State {
 }
 
 impl State {
-    /// Before the first entry.
+    /// The state before the first entry.
     pub fn new() -> State {
         State::default()
     }
 
-    /// The last entry that was applied.
+    /// The sequence number of the last applied entry.
     pub fn seq(&self) -> u64 {
         self.seq
     }
 
-    /// The cluster's time: the median of its nodes' newest stamps, never falling.
+    /// The cluster's time: the median of the voters' newest timestamps. It never decreases.
     pub fn now(&self) -> HybridTime {
         self.now
     }
 
-    /// The cluster's name, once it has one.
+    /// The cluster's name. None before bootstrap.
     pub fn cluster(&self) -> Option<&str> {
         self.cluster.as_deref()
     }
 
-    /// A VM.
     pub fn vm(&self, id: VmId) -> Option<&Arc<Vm>> {
         self.vms.get(&id)
     }
 
-    /// Is, or was, there a VM of this number?
+    /// Whether a VM with this id exists or once existed.
     pub fn vm_ever_existed(&self, id: VmId) -> bool {
         (1..=self.last_vm).contains(&id.0)
     }
 
-    /// A VM by name.
     pub fn vm_named(&self, name: &str) -> Option<&Arc<Vm>> {
         self.vms.get(self.vm_names.get(name)?)
     }
 
-    /// All VMs, by number.
+    /// All VMs, in id order.
     pub fn vms(&self) -> impl ExactSizeIterator<Item = &Arc<Vm>> + DoubleEndedIterator {
         self.vms.values()
     }
 
-    /// The VMs with a number greater than `after`, by number.
+    /// The VMs with an id greater than `after`, in id order.
     pub fn vms_after(&self, after: VmId) -> impl Iterator<Item = &Arc<Vm>> {
         self.vms.range((std::ops::Bound::Excluded(after), std::ops::Bound::Unbounded)).map(|(_, vm)| vm)
     }
 
-    /// Those of them that have a name. It looks no further than at the last of these.
+    /// Like [`State::vms_after`], for named VMs only. Stops early once all named VMs have been returned.
     pub fn named_vms_after(&self, after: VmId) -> impl Iterator<Item = &Arc<Vm>> {
         self.vms_after(after).filter(|vm| vm.name.is_some()).take(self.vm_names.len())
     }
 
-    /// What is not the same VM in `older`: (before, now) of each, in no particular order. It costs as much as has changed.
+    /// The VMs that differ from `older`, as (old, new) pairs in no particular order. The cost is proportional to the
+    /// changes.
     pub fn vms_changed_since<'a>(&'a self, older: &'a State) -> impl Iterator<Item = VmChange<'a>> {
         older.vms.diff(&self.vms).map(|item| match item {
             imbl::ordmap::DiffItem::Add(_, vm) => (None, Some(vm)),
@@ -243,117 +241,113 @@ impl State {
         })
     }
 
-    /// The owner of a VM, for the rights on it.
+    /// The owner of a VM, for permission checks.
     fn owner_of_vm(&self, id: VmId) -> Option<&str> {
         self.vms.get(&id).map(|vm| &*vm.owner)
     }
 
-    /// What changed last among the objects of a kind.
+    /// When the objects of a kind last changed.
     pub fn directory(&self, kind: ObjectKind) -> DirectoryTimes {
         self.directories.get(&kind).copied().unwrap_or_default()
     }
 
-    /// A node.
     pub fn node(&self, id: NodeId) -> Option<&Node> {
         self.nodes.get(&id)
     }
 
-    /// A node by name.
     pub fn node_named(&self, name: &str) -> Option<&Node> {
         self.nodes.values().find(|n| n.name == name)
     }
 
-    /// The node that a certificate names: none if another has its name by now.
+    /// The node that a certificate identifies. Both name and id must match, because a name can be reused.
     pub fn node_for_certificate(&self, name: &str, number: Option<u64>) -> Option<&Node> {
         self.nodes.get(&NodeId(number?)).filter(|node| node.name == name)
     }
 
-    /// Was there a node of this number once, and is none any more? One that has just joined may not be known here yet.
+    /// Whether a node with this id has been removed. False for an id that this replica has not seen yet, such as a node
+    /// that has just joined.
     pub fn is_node_removed(&self, id: NodeId) -> bool {
         id.0 <= self.last_node && !self.nodes.contains_key(&id)
     }
 
-    /// The numbers of all nodes that are gone.
+    /// The ids of all removed nodes.
     pub fn removed_node_ids(&self) -> impl Iterator<Item = u64> {
         (1..=self.last_node).filter(|number| self.is_node_removed(NodeId(*number)))
     }
 
-    /// All nodes, by number.
+    /// All nodes, in id order.
     pub fn nodes(&self) -> impl ExactSizeIterator<Item = &Node> {
         self.nodes.values()
     }
 
-    /// The VMs that are placed on a node, by number.
+    /// The VMs placed on a node, in id order.
     pub fn vms_on(&self, node: NodeId) -> impl Iterator<Item = &Arc<Vm>> {
         let placed = self.placed.range((node, VmId(0))..=(node, VmId(u64::MAX)));
         placed.filter_map(|(_, vm)| self.vms.get(vm))
     }
 
-    /// How many they are.
+    /// The number of VMs placed on a node.
     pub fn vm_count_on(&self, node: NodeId) -> usize {
         self.placed.range((node, VmId(0))..=(node, VmId(u64::MAX))).count()
     }
 
-    /// What is promised to guests on a node.
+    /// The resources allocated to VMs and jobs on a node.
     pub fn allocated(&self, node: NodeId) -> Allocation {
         self.allocated.get(&node).copied().unwrap_or_default()
     }
 
-    /// An image by name.
     pub fn image_named(&self, name: &str) -> Option<&Image> {
         self.images.get(name)
     }
 
-    /// The rules by which jobs are routed.
+    /// The routing rules for jobs.
     pub fn routes(&self) -> &Routes {
         &self.routes
     }
 
-    /// All images, by name.
+    /// All images, in name order.
     pub fn images(&self) -> impl ExactSizeIterator<Item = &Image> {
         self.images.values()
     }
 
-    /// A user by name.
     pub fn user_named(&self, name: &str) -> Option<&User> {
         self.users.get(name)
     }
 
-    /// A user.
     pub fn user(&self, id: UserId) -> Option<&User> {
         self.users.get(self.user_ids.get(&id)?)
     }
 
-    /// The user with this uid on the nodes.
+    /// The user with this Unix uid on the nodes.
     pub fn user_with_uid(&self, uid: u32) -> Option<&User> {
         self.users.get(self.user_uids.get(&uid)?)
     }
 
-    /// The numbers of the users, those greater than `after`, in order.
+    /// The user ids greater than `after`, in order.
     pub fn users_after(&self, after: UserId) -> impl Iterator<Item = UserId> {
         self.user_ids.range((std::ops::Bound::Excluded(after), std::ops::Bound::Unbounded)).map(|(id, _)| *id)
     }
 
-    /// All users, by name.
+    /// All users, in name order.
     pub fn users(&self) -> impl ExactSizeIterator<Item = &User> {
         self.users.values()
     }
 
-    /// The pools.
+    /// The address pools.
     pub fn ipam(&self) -> &Ipam {
         &self.ipam
     }
 
-    /// The newest stamp of an entry that this node has submitted; before its first, the time at which it became a member.
+    /// The newest timestamp of this node's entries, or the time it joined if it has submitted none.
     pub fn newest_timestamp(&self, node: NodeId) -> Option<HybridTime> {
         self.timestamps.get(&node).copied()
     }
 
-    /// The last applied (boot, n) of a node.
+    /// The (boot, n) of a node's last applied entry.
     pub fn last_entry_of(&self, node: NodeId) -> Option<(u64, u64)> {
         self.submitters.get(&node).copied()
     }
 }
 
-/// A VM before and after; None: it was not there, or is no more.
+/// A VM before and after a change. None on the side where it does not exist.
 pub type VmChange<'a> = (Option<&'a Arc<Vm>>, Option<&'a Arc<Vm>>);

@@ -1,43 +1,38 @@
-//! What changed last among the objects of one kind: for the times and versions of the files that show them all.
+//! Modification times and versions for each object directory and its summary files.
 
 use crate::util::clock::HybridTime;
 use serde::{Deserialize, Serialize};
 
-/// The kinds of objects, one directory each.
+/// The kinds of objects; each has one directory in the tree.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum ObjectKind {
-    /// VMs.
     Vm,
-    /// Nodes.
     Node,
-    /// Images.
     Image,
-    /// Pools of addresses.
+    /// Address pools.
     Pool,
-    /// Users.
     User,
-    /// Jobs.
     Job,
-    /// Queues of jobs.
+    /// Job queues.
     Queue,
-    /// What jobs are run with.
+    /// Job adapters.
     Adapter,
 }
 
-/// An entry that changed something, and when.
+/// The entry that last changed something, and its time.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LastChange {
-    /// Which entry; 0: none has.
+    /// 0 if there has been no change.
     pub seq: u64,
-    /// The cluster's time of it.
+    /// Cluster time.
     pub at: HybridTime,
 }
 
-/// The last changes among the objects of one kind.
+/// The latest changes to the objects of one kind.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DirectoryTimes {
-    /// Which objects there are, or what they are called: what `ls` shows.
+    /// The last creation, deletion or rename, which changes the output of `ls`.
     pub members: LastChange,
-    /// Anything in any of them: what `list` and `json` show.
+    /// The last change to any object, which changes `list` and `json`.
     pub objects: LastChange,
 }

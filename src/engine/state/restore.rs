@@ -1,7 +1,8 @@
-//! A state out of a backup as the beginning of a new cluster: what belongs to the nodes that are no more goes, everything else stays.
+//! Restore: turns the state from a backup into the initial state of a new cluster. Everything tied to the old nodes is
+//! dropped; the rest is kept.
 //!
-//! Numbers go on where they were, and the change itself has a sequence number of its own, so that what was seen of the old cluster (versions,
-//! cursors, generations) never means something else in the new one.
+//! IDs continue from their old values, and the restore takes a sequence number of its own, so that versions, cursors
+//! and generations seen in the old cluster never mean something else in the new one.
 
 use super::event::{EventKind, truncate_message};
 use super::job::Job;
@@ -19,27 +20,28 @@ use std::sync::Arc;
 /// The only node of the new cluster.
 #[derive(Debug, Clone, Copy)]
 pub struct FirstNode<'a> {
-    /// Its name.
     pub name: &'a str,
-    /// Where others will reach it; empty: nobody does.
+    /// Where other nodes will reach it; empty if they cannot.
     pub address: &'a str,
-    /// The version of its blixard.
+    /// Its blixard version.
     pub release: &'a str,
-    /// The time there, in milliseconds since 1970: what is kept for a while is kept from then on.
+    /// Its clock, in milliseconds since the Unix epoch. Retention periods of the objects that the restore changes start
+    /// then.
     pub now_ms: u64,
 }
 
-/// The identity in Raft of whoever begins a store.
+/// The Raft identity of the node that bootstraps a store.
 const FIRST_RAFT: RaftId = RaftId(1);
 
 impl State {
-    /// As the first state of a new cluster with this node alone, under the next sequence number.
+    /// Returns the initial state of a new single-node cluster, at the next sequence number.
     ///
-    /// VMs that were placed on a node can't be known to have ended there, and those that waited for room may have found it later: none is
-    /// started by itself, and each says so. Invitations were the old authority's.
+    /// A VM that had a node may still be running there, and a waiting VM may have been placed after the backup. So no
+    /// VM is started automatically, and each one's `error` explains why. Invitations are dropped, because they belong
+    /// to the old certificate authority.
     ///
     /// # Errors
-    /// EINVAL: the node's name can't be one.
+    /// EINVAL if the node's name is invalid.
     pub fn restored(&self, first: &FirstNode<'_>) -> Result<State, Refusal> {
         name::check(first.name)?;
         let mut state = self.clone();
@@ -49,7 +51,7 @@ impl State {
         let (seq, now) = (state.seq, state.now);
         for vm in self.vms.values().filter(|vm| vm.node.is_some() || vm.reserved.is_some() || would_autostart(vm)) {
             if vm.actual == ActualState::Deleting {
-                // Nothing of it is here.
+                // It has no resources in this cluster, so the deletion is complete.
                 state.vms.remove(&vm.id);
                 state.index_ports(Some(vm), None);
                 state.ipam.release_holder(vm.id.0, now, seq);
@@ -82,7 +84,7 @@ impl State {
         Ok(state)
     }
 
-    /// This node instead of all others, and nothing that was theirs.
+    /// Replaces all nodes with the new one, and clears everything that refers to them.
     fn replace_nodes(&mut self, first: &FirstNode<'_>) {
         let (seq, now) = (self.seq, self.now);
         self.last_node += 1;
@@ -116,27 +118,29 @@ impl State {
     }
 }
 
-/// Would it be started without anybody asking?
+/// True if the VM would be started automatically.
 fn would_autostart(vm: &Vm) -> bool {
     matches!(vm.desired, DesiredState::Running | DesiredState::Paused)
         && (vm.actual != ActualState::Failed || vm.retry_at_ms.is_some())
 }
 
-/// A VM whose node is no more, and what has happened to it: it is nowhere, and begins with nothing.
+/// Detaches a VM from its old node and releases its resources. Returns the VM and its event.
 fn detach_from_old_node(mut vm: Vm, old_node: Option<&str>) -> (Vm, EventKind) {
     let autostart = would_autostart(&vm);
-    let location = old_node.map_or("it waited for room".to_owned(), |old_node| format!("it was on node '{old_node}'"));
+    let location =
+        old_node.map_or("it was waiting for capacity".to_owned(), |old_node| format!("it was on node '{old_node}'"));
     let disk = if old_node.is_some() && !vm.is_diskless() {
         format!(
-            "; its disk is there: bring vms/{} of that data folder into that of a node and set node= to that one, else it begins with an empty one",
+            "; its disk is on that node: copy vms/{} from that node's data directory to a new node's and set node= \
+             to the new node, or it starts with an empty disk",
             vm.id
         )
     } else {
         String::new()
     };
     let advice =
-        if autostart { ": make sure that it does not run there any more, then start it, or delete it" } else { "" };
-    let message = format!("{location} when the backup was made, which is of another cluster{advice}{disk}");
+        if autostart { ": make sure that it is not running in the old cluster, then start or delete it" } else { "" };
+    let message = format!("{location} in the backup that this cluster was restored from{advice}{disk}");
     (vm.node, vm.disk_move, vm.disk_copy_error, vm.reserved) = (None, None, None, None);
     vm.abandon_disk_write();
     (vm.pid, vm.started, vm.guest_ready) = (None, None, false);
@@ -155,7 +159,8 @@ fn detach_from_old_node(mut vm: Vm, old_node: Option<&str>) -> (Vm, EventKind) {
 }
 
 impl Jobs {
-    /// As the beginning of a new cluster: what had not ended is cancelled, since nobody knows what became of it. Schedules go on.
+    /// The jobs of a restored cluster. Unfinished jobs are cancelled, because their outcome is unknown; recurring jobs
+    /// continue.
     fn restored(&self, seq: u64, now: HybridTime) -> Jobs {
         let mut jobs = Jobs {
             all: self.all.clone(),

@@ -4,11 +4,10 @@ use super::apply::Transaction;
 use super::{EventKind, ObjectKind, Reply, State, Subject};
 use serde::{Deserialize, Serialize};
 
-/// The settings of a cluster.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ClusterSettings {
-    /// Whether DHCP, DNS, NAT and anti-spoofing are on in pools that do not say otherwise.
+    /// Whether DHCP, DNS, NAT and anti-spoofing are on in pools that do not override them.
     pub network_services: bool,
 }
 
@@ -17,17 +16,15 @@ impl ClusterSettings {
     pub(super) const NEW_CLUSTER: ClusterSettings = ClusterSettings { network_services: true };
 }
 
-/// What `set` in the root's `ctl` changes. None leaves a setting as it is.
+/// Changes made by `set` in the root's `ctl`. None keeps a setting.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct SettingsChanges {
-    /// See [`ClusterSettings::network_services`].
     #[serde(skip_serializing_if = "Option::is_none")]
     pub network_services: Option<bool>,
 }
 
 impl State {
-    /// The cluster's settings.
     pub fn settings(&self) -> ClusterSettings {
         self.settings
     }

@@ -39,7 +39,6 @@ pub fn path(data: &Path, sha256: &str) -> PathBuf {
     data.join(BLOBS).join(sha256)
 }
 
-/// The blob store.
 #[derive(Debug)]
 pub struct Blobs {
     directory: PathBuf,
@@ -55,9 +54,6 @@ pub struct BlobPin {
 
 impl Blobs {
     /// Opens the store of a data directory and removes the temporary files of earlier runs.
-    ///
-    /// # Errors
-    /// The directories cannot be created.
     pub fn open(data: &Path) -> io::Result<Blobs> {
         let directory = data.join(BLOBS);
         ignore_missing(fs::remove_dir_all(directory.join(TMP)))?;
@@ -72,17 +68,11 @@ impl Blobs {
     }
 
     /// The number of bytes that may still be written.
-    ///
-    /// # Errors
-    /// The file system does not answer.
     pub fn available_bytes(&self) -> io::Result<u64> {
         available_bytes(&File::open(&self.directory)?)
     }
 
     /// Creates an empty file that is removed when it is dropped.
-    ///
-    /// # Errors
-    /// The file cannot be created.
     pub fn temp_file(&self) -> io::Result<TempFile> {
         let path = self.temp_path();
         let file = File::options().read(true).write(true).create_new(true).open(&path)?;
@@ -90,18 +80,12 @@ impl Blobs {
     }
 
     /// Starts a new blob.
-    ///
-    /// # Errors
-    /// The file cannot be created.
     pub fn writer(&self) -> io::Result<BlobWriter> {
         Ok(BlobWriter::new(self.temp_file()?))
     }
 
-    /// Continues a blob whose hash is known, after the bytes that are already here. What the writer adds is kept if
-    /// it is dropped. A committed blob is continued at its end, which verifies it again.
-    ///
-    /// # Errors
-    /// The partial file cannot be opened or read.
+    /// Continues a blob whose hash is known, after the bytes that are already here. The appended data is kept if the
+    /// writer is dropped. A committed blob is continued at its end, which verifies it again.
     pub async fn resume(&self, sha256: &str) -> io::Result<BlobWriter> {
         let committed = Some(self.path(sha256)).filter(|path| path.exists());
         let path = committed.unwrap_or_else(|| self.directory.join(PARTIAL).join(sha256));
@@ -118,9 +102,6 @@ impl Blobs {
     }
 
     /// Makes a staged blob durable under its hash.
-    ///
-    /// # Errors
-    /// It cannot be synced or renamed.
     pub async fn commit(&self, mut staged: StagedBlob) -> io::Result<BlobPin> {
         sync(staged.temp.file.clone()).await?;
         let sha256: Arc<str> = staged.sha256.as_str().into();
@@ -131,11 +112,8 @@ impl Blobs {
         Ok(BlobPin { _sha256: sha256 })
     }
 
-    /// Removes the blobs and partial blobs that are neither pinned nor in `live`. It blocks. `live` is called after
-    /// the pins are read, so a blob that is recorded before its pin is dropped is always in one of the two.
-    ///
-    /// # Errors
-    /// A directory cannot be read or a file cannot be removed.
+    /// Removes the blobs and partial blobs that are neither pinned nor in `live`. Blocks. `live` is called after the
+    /// pins are read, so a blob that is recorded before its pin is dropped is always in one of the two.
     pub fn collect(&self, live: impl FnOnce() -> BTreeSet<String>) -> io::Result<()> {
         let mut garbage = Vec::new();
         let mut pins = self.pins();
@@ -173,7 +151,6 @@ pub struct TempFile {
 }
 
 impl TempFile {
-    /// Where it is.
     pub fn path(&self) -> &Path {
         &self.path
     }
@@ -226,9 +203,6 @@ impl BlobWriter {
     }
 
     /// Appends a hole that ends at `len`, unless the blob is that long already.
-    ///
-    /// # Errors
-    /// The runtime is shutting down.
     pub async fn extend_to(mut self, len: u64) -> io::Result<BlobWriter> {
         while self.len < len {
             let count = usize::try_from(len - self.len).unwrap_or(BLOCK_BYTES).min(BLOCK_BYTES);
@@ -238,9 +212,6 @@ impl BlobWriter {
     }
 
     /// Ends the blob. The file is removed unless it is committed, or was resumed and has the expected hash.
-    ///
-    /// # Errors
-    /// The size or the mode of the file cannot be set.
     pub fn finish(self) -> io::Result<StagedBlob> {
         let BlobWriter { mut temp, hasher, len, .. } = self;
         let sha256 = hex(&hasher.finalize());
@@ -294,12 +265,11 @@ pub struct StagedBlob {
     temp: TempFile,
     /// The SHA-256 of the file in hexadecimal.
     pub sha256: String,
-    /// The size of the file.
     pub size_bytes: u64,
 }
 
 impl StagedBlob {
-    /// Where it is. The file is read-only.
+    /// The path of the file, which is read-only.
     pub fn path(&self) -> &Path {
         self.temp.path()
     }

@@ -1,4 +1,4 @@
-//! The data folder: for one process at a time, for its owner alone; it counts the starts.
+//! The data directory: locked by one process at a time, private to its owner, with a counter of daemon starts.
 
 use super::format_stamp::FormatStamp;
 use crate::engine::state::ENTRY_FORMAT;
@@ -13,76 +13,62 @@ use std::path::{Path, PathBuf};
 use std::sync::mpsc;
 use std::time::Duration;
 
-/// How long the lock of a process that is gone may be held by a child that it had just forked: until that becomes its own program, which has
-/// nothing of ours open.
+/// How long a dead daemon's lock may stay held by a child that it had just forked. The child closes the descriptor when
+/// it execs.
 const STALE_LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Why the data folder can't be used. Each message says what would be right.
+/// Why the data directory cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum DataDirError {
-    /// Another process has it.
+    /// Another process holds the lock.
     #[error(
-        "the data folder {path} is busy: blixard with pid {pid} is using it; stop that one, or choose another --data"
+        "the data directory {path} is busy: blixard with pid {pid} is using it; stop that process, or choose another \
+         --data"
     )]
     InUse {
-        /// The folder.
         path: PathBuf,
-        /// What the other one wrote into the lock file.
+        /// The contents of the lock file.
         pid: String,
     },
-    /// It belongs to somebody else.
+    /// Another user owns the directory.
     #[error(
-        "permission denied: the data folder {path} belongs to uid {owner}, and this is uid {uid}; run as its owner, or choose another --data"
+        "permission denied: the data directory {path} belongs to uid {owner}, and this is uid {uid}; run as its \
+         owner, or choose another --data"
     )]
     Owner {
-        /// The folder.
         path: PathBuf,
-        /// Whose it is.
         owner: u32,
-        /// Who we are.
+        /// This process's effective uid.
         uid: u32,
     },
-    /// A file of ours has something else in it.
+    /// The start counter is corrupt.
     #[error(
-        "{path} is invalid: it should be a number, the count of starts, and is {found:?}; write a number higher than any before"
+        "{path} is invalid: it should hold the number of starts, but holds {found:?}; write a number higher than any \
+         used before"
     )]
-    Boot {
-        /// The file.
-        path: PathBuf,
-        /// What is in it.
-        found: String,
-    },
+    Boot { path: PathBuf, found: String },
     /// Its stamp names a format that this release does not support.
     #[error(
         "invalid version: the data directory {path} has format '{found}', and this blixard supports formats up to \
          {ENTRY_FORMAT}; nothing was changed: start the release that last used it, or a newer one"
     )]
     Format {
-        /// The directory.
         path: PathBuf,
         /// The contents of the stamp.
         found: String,
     },
-    /// The system refused.
-    #[error("the data folder can't be used: {path}: {error}")]
-    Io {
-        /// The file or folder.
-        path: PathBuf,
-        /// What the system said.
-        error: std::io::Error,
-    },
+    #[error("the data directory cannot be used: {path}: {error}")]
+    Io { path: PathBuf, error: std::io::Error },
 }
 
-/// Keeps everybody else from a data folder for as long as the file is open, and changes nothing else there.
-///
-/// # Errors
-/// Its format is not supported, somebody uses it, or the system's.
+/// Locks a data directory until the returned file is closed, without changing anything else in it. Fails if its format
+/// is unsupported or it is in use.
 pub fn lock_data_dir(dir: &Path) -> Result<File, DataDirError> {
     FormatStamp::read(dir)?;
     lock(dir)
 }
 
-/// The data folder, locked for as long as this lives.
+/// The data directory, locked until this is dropped.
 #[derive(Debug)]
 pub struct DataDir {
     path: PathBuf,
@@ -92,7 +78,7 @@ pub struct DataDir {
 }
 
 impl DataDir {
-    /// Makes the folder if need be (0700), checks its format, locks it, and counts this start.
+    /// Creates the directory if needed (mode 0700), checks its format, locks it, and increments the start counter.
     pub fn open(path: &Path) -> Result<DataDir, DataDirError> {
         let failed = |error| DataDirError::Io { path: path.to_owned(), error };
         DirBuilder::new().recursive(true).mode(0o700).create(path).map_err(failed)?;
@@ -106,7 +92,7 @@ impl DataDir {
         Ok(DataDir { path, boot, stamp, _lock: lock })
     }
 
-    /// Where it is: absolute, without symbolic links.
+    /// The canonical path.
     pub fn path(&self) -> &Path {
         &self.path
     }
@@ -116,15 +102,13 @@ impl DataDir {
         self.stamp.clone()
     }
 
-    /// Takes this start back, in which nothing was done: the next one has its number, and so finds what this one has found.
-    ///
-    /// # Errors
-    /// The system's.
+    /// Undoes the counter increment of a start that did nothing. The next start gets the same number, and so sees the
+    /// same situation.
     pub fn undo_start(self) -> Result<(), DataDirError> {
         write_count(&self.path.join("boot"), self.boot - 1)
     }
 
-    /// The number of this start: 1 the first time, higher each time.
+    /// The number of this start, counting from 1.
     pub fn boot(&self) -> u64 {
         self.boot
     }
@@ -139,7 +123,7 @@ fn check_owner(path: &Path) -> Result<(), DataDirError> {
     Ok(())
 }
 
-/// Secrets and guests' disks are in it: nobody else may look.
+/// Removes group and other access, because the directory holds secrets and guests' disks.
 fn make_private(path: &Path) -> Result<(), DataDirError> {
     let failed = |error| DataDirError::Io { path: path.to_owned(), error };
     let metadata = std::fs::metadata(path).map_err(failed)?;
@@ -149,7 +133,7 @@ fn make_private(path: &Path) -> Result<(), DataDirError> {
     std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o700)).map_err(failed)
 }
 
-/// Takes the lock; the kernel gives it back when the process ends, however it ends.
+/// Takes the lock. The kernel releases it however the process exits.
 fn lock(dir: &Path) -> Result<File, DataDirError> {
     let path = dir.join("lock");
     let failed = |error| DataDirError::Io { path: path.clone(), error };
@@ -173,25 +157,26 @@ fn lock(dir: &Path) -> Result<File, DataDirError> {
     Ok(file)
 }
 
-/// Does a process of this number run? If that can't be told it does.
+/// Is the process with this PID running? Assumes so if that cannot be determined.
 fn is_running(pid: &str) -> bool {
     let Some(pid) = pid.parse().ok().and_then(Pid::from_raw) else { return true };
     match pidfd_open(pid, PidfdFlags::empty()) {
         Ok(handle) => {
             let now = Timespec { tv_sec: 0, tv_nsec: 0 };
-            // Readable: it has ended, and its parent has not asked yet.
+            // A readable pidfd means a zombie: the process has exited but has not been reaped.
             poll(&mut [PollFd::new(&handle, PollFlags::IN)], Some(&now)) != Ok(1)
         }
-        // There is none, or the number is a thread's by now.
+        // There is no such process, or the PID now belongs to a thread.
         Err(error) => !matches!(error, Errno::SRCH | Errno::NOENT),
     }
 }
 
-/// Waits for a lock that nobody has for long. None: it was not given in time; the thread that waits for it ends with this process.
+/// Waits for a lock that should be released soon. Returns `None` on timeout; the waiting thread then lives until the
+/// process exits.
 fn wait_for_stale_lock(file: File) -> Option<std::io::Result<File>> {
     let (sender, receiver) = mpsc::sync_channel(1);
     let spawned = std::thread::Builder::new().name("lock".to_owned()).spawn(move || {
-        // Whoever asked may be gone.
+        // The caller may have timed out.
         let _ = sender.send(file.lock().map(|()| file));
     });
     if let Err(error) = spawned {
@@ -200,7 +185,7 @@ fn wait_for_stale_lock(file: File) -> Option<std::io::Result<File>> {
     receiver.recv_timeout(STALE_LOCK_TIMEOUT).ok()
 }
 
-/// Reads the number of the last start, and writes the next one so that it is there whatever happens after.
+/// Durably increments the start counter, and returns the new value.
 fn count_start(dir: &Path) -> Result<u64, DataDirError> {
     let path = dir.join("boot");
     let failed = |error| DataDirError::Io { path: path.clone(), error };
@@ -234,7 +219,7 @@ mod tests {
         assert_eq!(dir.boot(), 2);
         dir.undo_start().unwrap();
         let dir = DataDir::open(&path).unwrap();
-        assert_eq!(dir.boot(), 2, "the last one did nothing");
+        assert_eq!(dir.boot(), 2, "the previous start was undone");
         assert_eq!(std::fs::metadata(dir.path()).unwrap().permissions().mode() & 0o777, 0o700);
     }
 
@@ -258,7 +243,7 @@ mod tests {
         let held = File::open(path.join("lock")).unwrap();
         held.try_lock().unwrap();
         let opening = std::thread::spawn(move || DataDir::open(&path));
-        // So that it finds the lock taken; it must not matter if it comes later.
+        // Let the thread find the lock held. The test must also pass if it arrives later.
         std::thread::sleep(Duration::from_millis(100));
         drop(held);
         let opened = opening.join().unwrap().unwrap();
@@ -291,7 +276,7 @@ mod tests {
         let path = parent.path().join("data");
         std::fs::create_dir(&path).unwrap();
         if !rustix::process::geteuid().is_root() {
-            eprintln!("skipped: only root can give a folder to somebody else");
+            eprintln!("skipped: only root can chown a directory to another user");
             return;
         }
         std::os::unix::fs::chown(&path, Some(4711), None).unwrap();

@@ -14,11 +14,11 @@ use std::path::{Path, PathBuf};
 
 const FILE: &str = "format";
 
-/// The stamp of one data directory.
+/// The format stamp of one data directory.
 #[derive(Debug, Clone)]
 pub struct FormatStamp {
     path: PathBuf,
-    /// None: there is no file yet.
+    /// None if the file does not exist yet.
     rules: Option<u8>,
 }
 
@@ -41,10 +41,7 @@ impl FormatStamp {
         }
     }
 
-    /// Records durably that the directory is used under these rules. The stamp never falls.
-    ///
-    /// # Errors
-    /// The file cannot be written.
+    /// Records durably that the directory is used under these rules. The stamp never decreases.
     pub fn raise(&mut self, rules: u8) -> Result<(), DataDirError> {
         if self.rules >= Some(rules) {
             return Ok(());

@@ -1,4 +1,4 @@
-//! This node's copy of the state, and how a record changes it: decode, apply, chain. Pure but for its memory.
+//! This node's replica of the state. Each record is decoded, applied and added to the running hashes. No I/O.
 
 use crate::engine::failure::EngineFailure;
 use crate::engine::log::{ChainHash, FormatCheck, Record, Snapshot, Watermark};
@@ -9,28 +9,30 @@ use serde::{Serialize, Serializer};
 use std::sync::Arc;
 use xxhash_rust::xxh3::Xxh3Default;
 
-/// First bytes of a snapshot: what it is and in which format.
+/// The first bytes of a snapshot. The digit is the format version.
 const SNAPSHOT_MAGIC: &[u8; 8] = b"blxsnap4";
 const SNAPSHOT_MAGIC_OF_ANY_VERSION: &[u8] = b"blxsnap";
 
-/// The state after `seq` records whose hashes chain up to `chain`.
+/// The state after `seq` records, with the running hashes up to that point.
 #[derive(Debug, Clone)]
 pub(crate) struct Replica {
     pub(crate) state: Arc<State>,
     pub(crate) seq: u64,
-    /// `chain(n) = XXH3(chain(n-1) ‖ record n)`, and zeros for n = 0. Two copies with the same chain have seen the same log.
+    /// `chain(n) = XXH3(chain(n-1) ‖ record n)`, and zeros for n = 0. Replicas with the same chain have seen the same
+    /// log.
     pub(crate) chain: ChainHash,
-    /// The same over the records and what was decided about each, see [`encode_decision`]. Two copies with the same digest are the same.
+    /// A running hash over the records and the decision on each; see [`encode_decision`]. Replicas with the same digest
+    /// have made the same decisions.
     pub(crate) digest: ChainHash,
 }
 
-/// Why a copy can't go on with what the log has. Each is a sentence.
+/// Why a replica cannot apply the log. Each variant holds the error message.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ReplayError {
-    /// Another version of blixard has written it: nothing is wrong with it.
+    /// The data is intact, but an incompatible version of blixard wrote it.
     #[error("{0}")]
     Version(String),
-    /// It is not what was written.
+    /// The data is corrupt.
     #[error("{0}")]
     Damaged(String),
 }
@@ -46,7 +48,7 @@ impl From<ReplayError> for EngineFailure {
 
 impl ReplayError {
     fn new(error: DecodeError, what: std::fmt::Arguments<'_>) -> ReplayError {
-        let message = format!("{what} can't be read: {error}");
+        let message = format!("cannot read {what}: {error}");
         match error {
             DecodeError::UnknownFormat { .. } | DecodeError::UnknownRules { .. } => ReplayError::Version(message),
             DecodeError::Damaged(_) => ReplayError::Damaged(message),
@@ -62,9 +64,11 @@ fn hash<const PARTS: usize>(parts: [&[u8]; PARTS]) -> ChainHash {
     hasher.digest128().to_be_bytes()
 }
 
-/// What was decided about an entry, as bytes: what each command did, or which errno the entry was refused with and for which command; and
-/// what happened to what. The sentences are not in it. They are for people, and a release that words one better decides nothing else: its
-/// nodes must agree with those that are not upgraded yet.
+/// Encodes the decision on an entry for the digest: each command's reply, or the errno and the index of the refused
+/// command, followed by the events.
+///
+/// Messages are left out. A release may reword them, and its nodes must still agree with nodes that are not upgraded
+/// yet.
 fn encode_decision(outcome: &Outcome, events: &[Event], into: &mut Vec<u8>) -> Result<(), String> {
     let outcome = outcome.as_ref().map_err(|refusal| (refusal.code, refusal.index));
     let mut buffer = std::mem::take(into);
@@ -74,7 +78,7 @@ fn encode_decision(outcome: &Outcome, events: &[Event], into: &mut Vec<u8>) -> R
     Ok(())
 }
 
-/// Events without their sentences.
+/// Serializes events without their messages.
 struct EventsWithoutMessages<'a>(&'a [Event]);
 
 impl Serialize for EventsWithoutMessages<'_> {
@@ -85,42 +89,43 @@ impl Serialize for EventsWithoutMessages<'_> {
     }
 }
 
-/// What a node says of the digest that it has after so many records.
+/// The consistency checksum that a node reports for its digest after `seq` records.
 pub(crate) fn consistency_checksum(seq: u64, digest: &ChainHash) -> ConsistencyChecksum {
     let (first, _) = digest.split_first_chunk::<8>().map_or(([0; 8], [].as_slice()), |(first, rest)| (*first, rest));
     ConsistencyChecksum { seq, digest: u64::from_be_bytes(first) }
 }
 
-/// The snapshot that a log begins with which goes on from this state and has none of its records, and the chain up to there: its own, as
-/// no other log has these records.
+/// The initial snapshot of a new log that continues from this state, and its chain hash. The hash is derived from the
+/// state, because the new log shares no records with any other.
 pub fn first_snapshot(state: &State) -> (Snapshot, ChainHash) {
     let chain = hash([&state.encode()]);
     let replica = Replica { state: Arc::new(state.clone()), seq: state.seq(), chain, digest: chain };
     (replica.snapshot(), chain)
 }
 
-/// What one record did.
+/// The result of applying one record.
 #[derive(Debug)]
 pub(crate) struct AppliedRecord {
     pub(crate) seq: u64,
-    /// See [`Replica::chain`], up to this record.
+    /// [`Replica::chain`] after this record.
     pub(crate) chain: ChainHash,
-    /// See [`Replica::digest`], up to this record.
+    /// [`Replica::digest`] after this record.
     pub(crate) digest: ChainHash,
     pub(crate) entry: Entry,
-    /// The entry had been applied before: appended twice, it took effect once.
+    /// The entry is a duplicate of an earlier one, and had no effect.
     pub(crate) is_duplicate: bool,
     pub(crate) outcome: Outcome,
     pub(crate) events: Vec<Event>,
 }
 
 impl Replica {
-    /// Before the first record.
+    /// The replica before the first record.
     pub(crate) fn new() -> Self {
         Replica { state: Arc::new(State::new()), seq: 0, chain: ChainHash::default(), digest: ChainHash::default() }
     }
 
-    /// The records that come next, if they have this format or an older one. An entry that can't be read is not gone on without.
+    /// Applies the next records. Fails on an entry that is unreadable or has a format above `newest_format`; entries
+    /// are never skipped.
     pub(crate) fn apply_records(
         &mut self,
         records: &[Record],
@@ -154,7 +159,8 @@ impl Replica {
         Ok(steps)
     }
 
-    /// The same, with a way back from each: if one of them is refused, or there are no others.
+    /// Applies each record to its own copy of the state, so that it can be rolled back. Used for a single record, and
+    /// for a batch in which an entry is refused.
     fn apply_each(&mut self, records: &[Record], newest_format: u8) -> Result<Vec<AppliedRecord>, ReplayError> {
         let mut scratch = Vec::new();
         let apply_one = |record: &Record| {
@@ -170,13 +176,13 @@ impl Replica {
     fn decode_entry(&self, record: &Record, newest_format: u8) -> Result<Entry, ReplayError> {
         let seq = record.seq;
         if seq != self.seq + 1 {
-            return Err(ReplayError::Damaged(format!("record {seq} came where record {} was due", self.seq + 1)));
+            return Err(ReplayError::Damaged(format!("received record {seq}, expected record {}", self.seq + 1)));
         }
         Entry::decode_upto(&record.bytes, newest_format)
             .map_err(|error| ReplayError::new(error, format_args!("entry {seq} of the log")))
     }
 
-    /// What a record did, with the chains up to it. `bytes` is room for what was decided: one for many records.
+    /// Advances the running hashes over an applied record. `bytes` is a scratch buffer that is reused across records.
     fn advance(
         &mut self,
         record: &Record,
@@ -206,7 +212,6 @@ impl Replica {
         Watermark { seq: self.seq, chain: self.chain, digest }
     }
 
-    /// As a snapshot.
     pub(crate) fn snapshot(&self) -> Snapshot {
         let state = self.state.encode();
         let mut bytes = BytesMut::with_capacity(SNAPSHOT_MAGIC.len() + 2 * size_of::<ChainHash>() + state.len());
@@ -217,7 +222,6 @@ impl Replica {
         Snapshot { seq: self.seq, bytes: bytes.freeze() }
     }
 
-    /// From a snapshot.
     pub(crate) fn from_snapshot(snapshot: &Snapshot) -> Result<Self, ReplayError> {
         let (chain, digest, state) = split_snapshot(snapshot)?;
         let state = State::decode(state).map_err(|error| unreadable_snapshot(snapshot, error))?;
@@ -233,7 +237,7 @@ fn split_snapshot(snapshot: &Snapshot) -> Result<(ChainHash, ChainHash, &[u8]), 
         None if snapshot.bytes.starts_with(SNAPSHOT_MAGIC_OF_ANY_VERSION) => {
             return Err(ReplayError::Version(format!("the snapshot of record {} has an unknown format", snapshot.seq)));
         }
-        None => return Err(damaged("it does not begin as one")),
+        None => return Err(damaged("it lacks the snapshot magic number")),
     };
     let (chain, body) = body.split_first_chunk().ok_or_else(|| damaged("it is too short"))?;
     let (digest, state) = body.split_first_chunk().ok_or_else(|| damaged("it is too short"))?;
@@ -244,7 +248,7 @@ fn unreadable_snapshot(snapshot: &Snapshot, error: DecodeError) -> ReplayError {
     ReplayError::new(error, format_args!("the snapshot of record {}", snapshot.seq))
 }
 
-/// The formats of a node that supports the rules up to this number. Damage is left for the replay to report.
+/// Accepts the formats of a node that supports the rules up to this number. Damage is left for the replay to report.
 #[derive(Debug, Clone, Copy)]
 pub struct SupportedFormats(pub u8);
 
@@ -308,7 +312,7 @@ mod tests {
             rules: Some(ENTRY_FORMAT),
         };
         let user = |name: &str| Command::UserNew { name: text(name), role: Role::Viewer, uid: None };
-        // The fourth is refused after its first command has taken effect; the fifth comes twice.
+        // The fourth entry is refused after its first command has taken effect. The fifth is appended twice.
         let all = [
             vec![init],
             vec![user("a")],

@@ -1,8 +1,8 @@
 //! The recent events, saved at a clean stop.
 //!
-//! A node rebuilds its events by replaying the log, but after a clean stop it starts from a snapshot and replays nothing.
-//! Without this file, `from=SEQ` could not resume across a restart. The file is only a cache: if it is missing, damaged or
-//! belongs to another snapshot, readers are told which events are lost.
+//! A node rebuilds its events by replaying the log, but after a clean stop it starts from a snapshot and replays
+//! nothing. Without this file, `from=SEQ` could not resume across a restart. The file is only a cache: if it is
+//! missing, damaged or belongs to another snapshot, readers get a notice of the lost events.
 
 use crate::engine::log::ChainHash;
 use crate::engine::state::Event;

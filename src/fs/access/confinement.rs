@@ -1,5 +1,5 @@
-//! What a user who is confined to some objects sees: those, the way down to them, and what is about the user alone. Everything
-//! else is not there for them, over whatever front they come.
+//! Visibility rules for confined users. Such a user sees only the permitted objects, the directories that lead to them,
+//! and the per-user files. Everything else is hidden, on every frontend.
 
 use crate::engine::state::{ANONYMOUS_USER, AccessTarget, ImageId, JobId, LastChange, State, VmId};
 use crate::fs::core::qid::{LINK, QidParts, ROOT};
@@ -9,10 +9,10 @@ use crate::fs::root::FILES as ROOT_FILES;
 use crate::fs::{images, jobs, vms};
 use crate::text::Refusal;
 
-/// The files of the root that are about nobody else.
+/// The root files that reveal nothing about other users.
 const OPEN_TO_ALL: &[&str] = &["README", "version", "err", "sync", "me"];
 
-/// What an operation on a place is about.
+/// The object against which an operation on this file is authorized.
 pub(crate) fn access_target(qid_path: QidPath) -> AccessTarget {
     match QidParts::unpack(qid_path) {
         QidParts { kind, object, .. } if kind == vms::KIND.number && object != 0 => AccessTarget::Vm(VmId(object)),
@@ -24,7 +24,7 @@ pub(crate) fn access_target(qid_path: QidPath) -> AccessTarget {
     }
 }
 
-/// Is this place there, for this user?
+/// Whether the file is visible to the user.
 pub(crate) fn is_visible(state: &State, user: &str, qid_path: QidPath) -> bool {
     if state.confined_vms(user).is_none() {
         return true;
@@ -40,24 +40,24 @@ pub(crate) fn is_visible(state: &State, user: &str, qid_path: QidPath) -> bool {
     }
 }
 
-/// ENOENT of what is not there for the caller. EACCES if they are another user by now: what they have open was opened as somebody else. Who was nobody
-/// stays that.
+/// Fails with ENOENT if the file is hidden from the caller, and with EACCES if the caller's uid now maps to a different
+/// user than at the open. An anonymous caller stays anonymous.
 pub(crate) fn check_visible(state: &State, caller: &Caller, qid_path: QidPath) -> Result<(), Refusal> {
     let is_other = |uid| state.user_with_uid(uid).map_or(ANONYMOUS_USER, |user| &user.name) != caller.user;
     if let Some(uid) = caller.uid.filter(|uid| caller.user != ANONYMOUS_USER && is_other(*uid)) {
-        return Err(Refusal::denied(format!("no permission: uid {uid} is not user '{}' any more", caller.user)));
+        return Err(Refusal::denied(format!("no permission: uid {uid} is no longer user '{}'", caller.user)));
     }
     if is_visible(state, &caller.user, qid_path) { Ok(()) } else { Err(gone()) }
 }
 
-/// What changed last in `/vms`, as far as this user sees it.
+/// The last change in `/vms` among the VMs that a confined user sees.
 pub(crate) fn last_visible_change(state: &State, allowed: &[VmId]) -> LastChange {
     let vms = allowed.iter().filter_map(|id| state.vm(*id));
     let last = vms.map(|vm| (vm.changed_seq, vm.changed)).max().unwrap_or_default();
     LastChange { seq: last.0, at: last.1 }
 }
 
-/// The entries of `/vms` after a cookie: as [`Server::visit_kind_dir`] gives them, of these VMs alone.
+/// Like [`Server::visit_kind_dir`] for `/vms`, but lists only the given VMs.
 pub(crate) fn visit_vms(state: &State, allowed: &[VmId], after: u64, visit: &mut dyn FnMut(DirEntry) -> bool) {
     let pack = |qid_path: QidParts| qid_path.pack();
     let visible_vms = || allowed.iter().filter_map(|id| state.vm(*id));
@@ -75,6 +75,6 @@ pub(crate) fn visit_vms(state: &State, allowed: &[VmId], after: u64, visit: &mut
             cookie: Server::LINK_COOKIE_BASE + vm.id.0,
         })
     });
-    // `all` ends when the visitor has had enough.
+    // `all` stops as soon as the visitor returns false.
     directories.chain(links).filter(|entry| entry.cookie > after).all(visit);
 }

@@ -1,11 +1,12 @@
-//! Places that many share, and nobody can have alone: who asks for one more has no more of them than are left to all others.
+//! A fair-share limiter: a holder may take another slot only while it holds fewer than remain free.
 //!
-//! So one user has half of them at the most, the next half of the rest, and whoever comes finds one as long as there is any.
+//! So one user gets at most half of the slots, the next half of the rest, and a new user gets one as long as any is
+//! free.
 
 use std::collections::HashMap;
 use std::hash::Hash;
 
-/// So many places, and who has how many of them.
+/// The number of free slots, and the number that each holder has.
 #[derive(Debug)]
 pub(crate) struct FairSlots<W> {
     free: usize,
@@ -17,10 +18,10 @@ impl<W: Eq + Hash> FairSlots<W> {
         FairSlots { free: capacity, taken: HashMap::new() }
     }
 
-    /// Takes a place.
+    /// Takes a slot.
     ///
     /// # Errors
-    /// Nothing was taken: they have so many already, which is what is left.
+    /// The number of slots already held, if that is at least the number of free ones.
     pub(crate) fn acquire(&mut self, holder: W) -> Result<(), usize> {
         let held = self.taken.get(&holder).copied().unwrap_or_default();
         if held >= self.free {
@@ -31,7 +32,6 @@ impl<W: Eq + Hash> FairSlots<W> {
         Ok(())
     }
 
-    /// Gives one back.
     pub(crate) fn release(&mut self, holder: &W) {
         let Some(held) = self.taken.get_mut(holder) else { return };
         (*held, self.free) = (*held - 1, self.free + 1);
@@ -53,12 +53,12 @@ mod tests {
         };
         assert_eq!([1, 2, 3].map(|holder| greedy(&mut slots, holder)), [50, 25, 13]);
         assert_eq!(slots.acquire(1), Err(50));
-        // What others give back is no more than half the greedy one's.
+        // Slots released by others do not take the greedy holder beyond half.
         (0..25).for_each(|_| slots.release(&2));
         assert_eq!((slots.acquire(1), slots.acquire(4)), (Err(50), Ok(())));
         (0..50).for_each(|_| slots.release(&1));
         (0..13).for_each(|_| slots.release(&3));
         slots.release(&4);
-        assert_eq!((slots.free, slots.taken.len()), (100, 0), "nothing is kept of who has gone");
+        assert_eq!((slots.free, slots.taken.len()), (100, 0), "holders without slots leave no entry");
     }
 }

@@ -1,5 +1,5 @@
-//! How many files each user has open, over all fronts and connections, and how much is kept for them: none takes all that there may be, or the
-//! memory that they need.
+//! Per-user quotas on open files and on the text buffered for them, across all frontends and connections. No user can
+//! exhaust the file slots or the memory.
 
 use crate::fs::core::tree::Caller;
 use crate::text::Refusal;
@@ -7,31 +7,30 @@ use std::collections::HashMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-/// Of one user. A stream that is open may keep some ten KiB.
+/// Open files per user. An open stream may buffer a few tens of KiB.
 const FILES_PER_USER_MAX: usize = 4096;
-/// The texts of all files that one user has open, in bytes; one text may be longer.
+/// Total text buffered for one user's open files. A single text may exceed it.
 const TEXT_BYTES_MAX: usize = 256 << 20;
 
-/// Whoever the cluster does not know has the same name, and another uid.
+/// Anonymous users share one name and differ by uid.
 type UserKey = (Option<u32>, String);
 
-/// What a user has open.
 #[derive(Debug, Default)]
 struct QuotaUsage {
     files: usize,
     text_bytes: usize,
 }
 
-/// Counts of those who have some open.
+/// The usage of each user who has open files.
 #[derive(Debug, Default)]
 pub(crate) struct OpenQuota(Arc<Mutex<HashMap<UserKey, QuotaUsage>>>);
 
-/// One that is open; dropped, it is closed.
+/// One open file's share of the quota, released on drop.
 #[derive(Debug)]
 pub(crate) struct QuotaGuard {
     users: Arc<Mutex<HashMap<UserKey, QuotaUsage>>>,
     key: UserKey,
-    /// Of its text.
+    /// The size of its buffered text.
     bytes: AtomicUsize,
 }
 
@@ -40,17 +39,14 @@ fn lock(users: &Mutex<HashMap<UserKey, QuotaUsage>>) -> MutexGuard<'_, HashMap<U
 }
 
 impl OpenQuota {
-    /// One more.
-    ///
-    /// # Errors
-    /// EAGAIN: there are too many.
+    /// Counts one more open file. Fails with EAGAIN at the limit.
     pub(crate) fn acquire(&self, caller: &Caller) -> Result<QuotaGuard, Refusal> {
         let key = (caller.uid, caller.user.clone());
         let mut users = lock(&self.0);
         let usage = users.entry(key.clone()).or_default();
         if usage.files >= FILES_PER_USER_MAX {
             let message =
-                format!("busy: user '{}' has {FILES_PER_USER_MAX} files open, which is the most", caller.user);
+                format!("busy: user '{}' has reached the limit of {FILES_PER_USER_MAX} open files", caller.user);
             return Err(Refusal::again(message));
         }
         usage.files += 1;
@@ -59,10 +55,8 @@ impl OpenQuota {
 }
 
 impl QuotaGuard {
-    /// A text of so many bytes is to be kept for it, instead of what was.
-    ///
-    /// # Errors
-    /// EAGAIN: the user's other files keep too much.
+    /// Sets the size of this file's buffered text. Fails with EAGAIN if, together with the user's other files, it
+    /// exceeds the limit.
     pub(crate) fn charge(&self, bytes: usize) -> Result<(), Refusal> {
         let mut users = lock(&self.users);
         let Some(usage) = users.get_mut(&self.key) else { return Ok(()) };
@@ -70,7 +64,7 @@ impl QuotaGuard {
         if others > 0 && others + bytes > TEXT_BYTES_MAX {
             let (user, limit_mib) = (&self.key.1, TEXT_BYTES_MAX >> 20);
             let message =
-                format!("busy: what user '{user}' has open takes {limit_mib} MiB, which is the most; close some");
+                format!("busy: the open files of user '{user}' exceed the limit of {limit_mib} MiB; close some");
             return Err(Refusal::again(message));
         }
         usage.text_bytes = others + bytes;
@@ -102,7 +96,7 @@ mod tests {
         let user = |uid| Caller { uid: Some(uid), user: "none".into(), ..Caller::default() };
         let mut open: Vec<QuotaGuard> = (0..FILES_PER_USER_MAX).map(|_| files.acquire(&user(7)).unwrap()).collect();
         assert!(files.acquire(&user(7)).is_err());
-        assert!(files.acquire(&user(8)).is_ok(), "somebody else");
+        assert!(files.acquire(&user(8)).is_ok(), "another user");
         open.pop();
         assert!(files.acquire(&user(7)).is_ok());
         drop(open);

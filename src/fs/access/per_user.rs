@@ -1,12 +1,12 @@
-//! What is kept of each user, and of no more users than that.
+//! A per-user map with least-recently-updated eviction.
 
 use crate::fs::core::tree::Caller;
 use std::collections::BTreeMap;
 
-/// Of so many users at most; beyond it that goes which was renewed longest ago. The nameless are told by uid.
+/// Holds values for at most `WRITE_BYTES_MAX` users. Anonymous users are distinguished by uid.
 #[derive(Debug)]
 pub(crate) struct PerUser<T, const MOST: usize> {
-    /// Counts how often one was renewed.
+    /// A counter that orders the updates.
     tick: u64,
     entries: BTreeMap<(String, Option<u32>), (u64, T)>,
 }
@@ -18,7 +18,7 @@ impl<T, const MOST: usize> Default for PerUser<T, MOST> {
 }
 
 impl<T: Default, const MOST: usize> PerUser<T, MOST> {
-    /// What is kept of this user, to be changed: it is the newest then.
+    /// The user's value, created if necessary and marked as the most recently updated.
     pub(crate) fn touch(&mut self, caller: &Caller) -> &mut T {
         let key = (caller.user.clone(), caller.uid);
         if !self.entries.contains_key(&key) && self.entries.len() >= MOST {
@@ -31,12 +31,11 @@ impl<T: Default, const MOST: usize> PerUser<T, MOST> {
         &mut stored.1
     }
 
-    /// None: nothing is kept of this user.
     pub(crate) fn get(&self, caller: &Caller) -> Option<&T> {
         self.entries.get(&(caller.user.clone(), caller.uid)).map(|(_, stored)| stored)
     }
 
-    /// A user is no more; the next one of this name is somebody else.
+    /// Drops the values of a deleted user, so that a new user with the same name does not see them.
     pub(crate) fn forget(&mut self, user: &str) {
         self.entries.retain(|(name, _), _| name != user);
     }

@@ -1,5 +1,7 @@
-//! Ends the connections of those who are not to be in any more: whose certificate was revoked, who was deleted, whose uid is
-//! another user's by now, whose node was removed, who is confined to something else. A role needs no watching: rights are asked for with each request.
+//! Session revocation: closes connections whose certificate was revoked, whose user was deleted, whose uid now maps to
+//! another user, whose node was removed, or whose user's confinement changed.
+//!
+//! Role changes need no revocation, because permissions are checked on every request.
 
 use super::sessions::SessionInfo;
 use crate::engine::state::{ObjectKind, State};
@@ -8,7 +10,7 @@ use crate::fs::core::tree::{Credential, Tree};
 use std::time::Duration;
 use tokio::time::{Instant, sleep_until};
 
-/// How long a node that was removed can still read: that it was removed, which a worker hears of in no other way.
+/// How long a removed node may keep reading. This is the only way for a worker to learn of its removal.
 const REMOVED_NODE_GRACE: Duration = Duration::from_secs(1);
 
 fn is_node(session: &SessionInfo) -> bool {
@@ -16,11 +18,12 @@ fn is_node(session: &SessionInfo) -> bool {
 }
 
 impl Server {
-    /// Watches for as long as the engine goes on.
+    /// Closes revoked sessions until the engine stops.
     pub async fn watch_sessions(self) {
         let mut changes = self.engine().changes();
         let mut previous = self.state();
-        // All are looked at once: an earlier watch may have ended before it saw everything.
+        // None forces one initial check of all sessions: an earlier watcher may have stopped before it saw every
+        // change.
         let mut checked_seqs = None;
         let mut node_check_at = None;
         loop {
@@ -57,9 +60,9 @@ impl Server {
         }
         let user = self.caller(&caller.credential, caller.auth_method, "").user;
         if user != caller.user {
-            return Some(format!("user '{}' is '{user}' by now", caller.user));
+            return Some(format!("user '{}' now maps to '{user}'", caller.user));
         }
         (previous.confined_vms(&user) != current.confined_vms(&user))
-            .then(|| format!("user '{user}' is confined otherwise by now"))
+            .then(|| format!("the confinement of user '{user}' has changed"))
     }
 }

@@ -1,5 +1,5 @@
-//! Who is connected: one entry a connection, counted by the connection itself, seen in `/nodes/NAME/sessions`; and how one
-//! is ended from outside. Bounded: users have places together, and so have nodes, and nobody has all of them (`shares.rs`).
+//! The registry of 9P connections. Each has an entry with its counters, which `/nodes/NAME/sessions` shows and through
+//! which it can be terminated. Users and nodes have separate pools of slots, each under a fair-share limit.
 
 use super::fair_slots::FairSlots;
 use crate::fs::core::tree::Credential;
@@ -12,35 +12,33 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-/// Connections that users have together at a time.
+/// Concurrent connections of all users together.
 pub const USERS_CONNECTIONS_MAX: usize = 2048;
-/// As many are for nodes alone: for two of each worker, spread over three members.
+/// Connections reserved for nodes: two per worker, spread over three members.
 pub const NODES_CONNECTIONS_MAX: usize = 768;
 
-/// Over how long a rate is taken.
+/// The window over which the request rate is measured.
 const RATE_WINDOW_MS: u64 = 10_000;
 
-/// Who comes in.
+/// The identity of a connection's peer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ConnectionIdentity {
-    /// The user that the tree takes them for.
+    /// The user that the credential maps to.
     pub user: String,
-    /// What is known of them.
     pub credential: Credential,
-    /// How they were recognised.
+    /// The authentication method.
     pub auth_method: &'static str,
-    /// Where they are.
+    /// The peer's address or pid.
     pub from: String,
 }
 
-/// A connection. Its counters have one writer, the connection's own task.
+/// One connection's entry. Only the connection's own task writes its counters.
 #[derive(Debug)]
 pub struct SessionInfo {
-    /// Its number, counted up since the server was started.
+    /// Increases with each connection since the server started.
     pub id: u64,
-    /// Who it is.
     pub identity: ConnectionIdentity,
-    /// Since when, milliseconds since the epoch.
+    /// The connect time, in milliseconds since the epoch.
     pub since_ms: u64,
     started: Instant,
     dialect: Mutex<Option<&'static str>>,
@@ -55,7 +53,7 @@ pub struct SessionInfo {
     close: CancellationToken,
 }
 
-/// Requests of this window of time and of the one before.
+/// A sliding-window rate: the request counts of the current and the previous window.
 #[derive(Debug, Default)]
 struct RequestRate {
     window: AtomicU64,
@@ -64,7 +62,7 @@ struct RequestRate {
 }
 
 impl RequestRate {
-    /// Moves on to a window.
+    /// Advances to a window.
     fn advance(&self, window: u64) {
         let last = self.window.load(Ordering::Relaxed);
         if last != window {
@@ -80,7 +78,7 @@ impl RequestRate {
         add(&self.current, 1);
     }
 
-    /// Of the last [`RATE_WINDOW_MS`] before this time: what is left of the window before counts by its part.
+    /// The rate over the last [`RATE_WINDOW_MS`]. The previous window is weighted by its overlap with that span.
     fn per_second(&self, at_ms: u64) -> u64 {
         let (window, into_ms) = (at_ms / RATE_WINDOW_MS, at_ms % RATE_WINDOW_MS);
         let (now, before) = (self.current.load(Ordering::Relaxed), self.previous.load(Ordering::Relaxed));
@@ -90,13 +88,13 @@ impl RequestRate {
             _ => (0, 0),
         };
         let weighted = now * RATE_WINDOW_MS + before * (RATE_WINDOW_MS - into_ms);
-        // The first window is shorter than the others.
+        // The connection may be younger than one window.
         let span_ms = at_ms.clamp(1, RATE_WINDOW_MS);
         weighted * 1000 / RATE_WINDOW_MS / span_ms
     }
 }
 
-/// There is one writer: no read-modify-write is needed.
+/// Each counter has a single writer, so no atomic read-modify-write is needed.
 fn add(counter: &AtomicU64, amount: u64) {
     counter.store(counter.load(Ordering::Relaxed).wrapping_add(amount), Ordering::Relaxed);
 }
@@ -106,13 +104,13 @@ impl SessionInfo {
         u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX)
     }
 
-    /// A version was agreed on.
+    /// Records the result of version negotiation.
     pub fn record_version(&self, dialect: &'static str, msize: u32) {
         *self.dialect.lock().unwrap_or_else(PoisonError::into_inner) = Some(dialect);
         self.msize.store(msize, Ordering::Relaxed);
     }
 
-    /// A request was handled; so many fids and waiting requests there are now.
+    /// Counts a request, and records the current numbers of fids and pending requests.
     pub fn record_request(&self, fids: usize, pending: usize) {
         add(&self.requests, 1);
         self.rate.count(self.age_ms());
@@ -120,30 +118,28 @@ impl SessionInfo {
         self.pending.store(pending, Ordering::Relaxed);
     }
 
-    /// So many bytes have come.
     pub fn record_received(&self, bytes: usize) {
         add(&self.bytes_in, bytes as u64);
     }
 
-    /// So many bytes have gone.
     pub fn record_sent(&self, bytes: usize) {
         add(&self.bytes_out, bytes as u64);
     }
 
-    /// Is to be ended for this reason.
+    /// Asks the connection to terminate.
     pub fn terminate(&self, reason: String) {
-        // The first reason is the one that is told.
+        // Only the first reason is reported.
         let _ = self.close_reason.set(reason);
         self.close.cancel();
     }
 
-    /// Waits until it is to be ended, and says why.
+    /// Waits for a termination request and returns its reason.
     pub async fn terminated(&self) -> String {
         self.close.cancelled().await;
         self.close_reason.get().cloned().unwrap_or_default()
     }
 
-    /// What can be said of it now.
+    /// A snapshot of the counters.
     pub fn snapshot(&self) -> SessionStats {
         SessionStats {
             dialect: *self.dialect.lock().unwrap_or_else(PoisonError::into_inner),
@@ -158,29 +154,25 @@ impl SessionInfo {
     }
 }
 
-/// The counters of a connection at one time.
+/// A snapshot of a connection's counters.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SessionStats {
-    /// The dialect, once one is agreed on.
+    /// `None` before version negotiation.
     pub dialect: Option<&'static str>,
-    /// The longest message, in bytes; 0 until it is agreed on.
+    /// 0 before version negotiation.
     pub msize: u32,
-    /// Fids.
     pub fids: usize,
-    /// Requests that wait for their answers.
+    /// Pending requests.
     pub pending: usize,
-    /// Requests so far.
     pub requests: u64,
-    /// Bytes received so far.
     pub bytes_in: u64,
-    /// Bytes sent so far.
     pub bytes_out: u64,
-    /// Requests a second, over the last ten seconds or so.
+    /// Averaged over about the last ten seconds.
     pub requests_per_second: u64,
 }
 
-/// Whose places a connection takes. A node's are its own, whoever it asks for: strangers can't take them, though a node is nobody, as they
-/// are, until it has said for whom it asks.
+/// Whose share a connection counts against. A node always uses its own, whichever user it acts for. Until it attaches
+/// it is anonymous, but unauthenticated peers must not be able to take its slots.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 enum SlotOwner {
     User(String),
@@ -238,16 +230,16 @@ impl Sessions {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Lets somebody in, for as long as the answer is kept.
+    /// Registers a connection until the returned guard is dropped.
     ///
     /// # Errors
-    /// EAGAIN: the user has as many connections as are left for all others, or this machine's clock can't be read.
+    /// EAGAIN: the peer has used up its fair share, or the system clock cannot be read.
     pub fn register(self: &Arc<Self>, identity: ConnectionIdentity) -> Result<SessionGuard, Refusal> {
         let since_ms = system_millis().map_err(|error| Refusal::again(error.to_string()))?;
         let mut table = self.lock();
         let owner = SlotOwner::of(&identity);
         table.slots_for(&owner).acquire(owner.clone()).map_err(|held| {
-            let message = format!("busy: {owner} has {held} connections, and no more are left for all others");
+            let message = format!("busy: {owner} has {held} connections; the remaining slots are reserved for others");
             Refusal::new(Code::Again, message)
         })?;
         table.last_id += 1;
@@ -271,12 +263,12 @@ impl Sessions {
         Ok(SessionGuard { sessions: self.clone(), session })
     }
 
-    /// All, in the order in which they came.
+    /// All connections, oldest first.
     pub fn all(&self) -> Vec<Arc<SessionInfo>> {
         self.lock().sessions.values().cloned().collect()
     }
 
-    /// Ends those for which there is a reason.
+    /// Terminates each connection for which the callback returns a reason.
     pub fn terminate_matching(&self, reason: impl Fn(&SessionInfo) -> Option<String>) {
         for session in self.all() {
             if let Some(reason) = reason(&session) {
@@ -286,7 +278,7 @@ impl Sessions {
     }
 }
 
-/// A connection's place among the others; given back when it is dropped.
+/// A connection's registration and slot, released on drop.
 #[derive(Debug)]
 pub struct SessionGuard {
     sessions: Arc<Sessions>,
@@ -294,7 +286,6 @@ pub struct SessionGuard {
 }
 
 impl SessionGuard {
-    /// The connection's entry.
     pub fn session(&self) -> &Arc<SessionInfo> {
         &self.session
     }
@@ -328,11 +319,11 @@ mod tests {
         let mut guards: Vec<_> = std::iter::from_fn(|| sessions.register(anonymous_identity("ann")).ok()).collect();
         assert_eq!(guards.len(), USERS_CONNECTIONS_MAX / 2);
         assert_eq!(sessions.register(anonymous_identity("ann")).unwrap_err().code, Code::Again);
-        assert!(sessions.register(anonymous_identity("bob")).is_ok(), "others come in");
+        assert!(sessions.register(anonymous_identity("bob")).is_ok(), "other users can connect");
         guards.pop();
         assert!(sessions.register(anonymous_identity("ann")).is_ok());
         drop(guards);
-        assert!(sessions.all().is_empty(), "nothing is kept of who has gone");
+        assert!(sessions.all().is_empty(), "closed connections leave no entry");
     }
 
     #[test]
@@ -346,7 +337,7 @@ mod tests {
         let _beta: Vec<_> = std::iter::from_fn(|| sessions.register(node("beta")).ok()).collect();
         let refusal = sessions.register(node("beta")).unwrap_err();
         assert!(refusal.message.contains("node 'beta'"), "{refusal}");
-        assert!(sessions.register(node("gamma")).is_ok(), "other nodes come in");
+        assert!(sessions.register(node("gamma")).is_ok(), "other nodes can connect");
     }
 
     #[tokio::test]
@@ -366,12 +357,12 @@ mod tests {
     fn the_request_rate_uses_a_sliding_window() {
         let rate = RequestRate::default();
         (0..1000).for_each(|_| rate.count(500));
-        assert_eq!(rate.per_second(500), 2000, "of the half second that there was");
+        assert_eq!(rate.per_second(500), 2000, "averaged over the first half second");
         assert_eq!(rate.per_second(10_000), 100);
         assert_eq!(rate.per_second(15_000), 50);
         assert_eq!(rate.per_second(20_000), 0);
         (0..1000).for_each(|_| rate.count(12_000));
         assert_eq!(rate.per_second(12_000), 180);
-        assert_eq!(rate.per_second(31_000), 0, "long ago");
+        assert_eq!(rate.per_second(31_000), 0, "both windows have expired");
     }
 }

@@ -1,4 +1,4 @@
-//! What is in a directory: names, places, listings; and what may be made or removed there, which is little.
+//! Directory operations: name lookup, listing, removal, and the errors for attempts to create files.
 
 use super::qid::{LINK, QidParts, ROOT};
 use super::server::{Resolved, Server};
@@ -9,19 +9,20 @@ use crate::engine::state::{Command, State};
 use crate::fs::root::{FILES as ROOT_FILES, KINDS};
 use crate::text::{Code, Refusal, attrs::shown, nearest};
 
-/// The directory of this name of a kind, in another's or in the root.
+/// Looks up the directory of an object kind by name, inside another kind's directory or, with `None`, in the root.
 fn find_kind_dir(within: Option<u8>, name: &str) -> Option<QidPath> {
     let kind = KINDS.iter().find(|kind| kind.parent == within && kind.name == name)?;
     Some(QidParts::new(kind.number, 0, 0).pack())
 }
 
 impl Server {
-    /// Cookies: files come first, by number; then the directories of kinds; then objects, by number; then links, by their object's number.
+    /// Readdir cookies order the entries: files by number, then kind directories, then objects by id, then links by
+    /// their object's id.
     const KIND_COOKIE_BASE: u64 = 1 << 47;
     pub(crate) const OBJECT_COOKIE_BASE: u64 = 1 << 48;
     pub(crate) const LINK_COOKIE_BASE: u64 = 2 << 48;
 
-    /// The files of a table as entries after a cookie. False: the visitor has had enough.
+    /// Visits a table's files after a cookie. Returns false if the visitor stopped.
     pub(super) fn visit_files(
         files: &[FileDef],
         directory: QidParts,
@@ -41,7 +42,8 @@ impl Server {
         Server::visit_kinds(None, Server::OBJECT_COOKIE_BASE, after, visit);
     }
 
-    /// The directories of kinds in the directory of another, or in the root; their cookies follow `cookie_base`. False: the visitor has had enough.
+    /// Visits the kind directories inside another kind's directory or the root, with cookies counted from
+    /// `cookie_base`. Returns false if the visitor stopped.
     fn visit_kinds(within: Option<u8>, cookie_base: u64, after: u64, visit: &mut dyn FnMut(DirEntry) -> bool) -> bool {
         let kinds = KINDS.iter().filter(|kind| kind.parent == within && cookie_base + u64::from(kind.number) > after);
         kinds.map(|kind| (kind, QidParts::new(kind.number, 0, 0).pack())).all(|(kind, qid_path)| {
@@ -147,7 +149,7 @@ impl Server {
         }
     }
 
-    /// The command that a removal is.
+    /// The command that implements an unlink or rmdir.
     pub(super) fn removal_command(
         &self,
         caller: &Caller,
@@ -160,15 +162,17 @@ impl Server {
         match (self.resolve(&state, caller, qid_path)?, directory) {
             (Resolved::Object(kind, _), true) => match (kind.delete)(&state, QidParts::unpack(qid_path).object) {
                 Some(command) => Ok(command),
-                None => {
-                    not_permitted(format!("no permission for rmdir: objects of /{} can't be deleted so", kind.name))
-                }
+                None => not_permitted(format!(
+                    "no permission for rmdir: objects in /{} cannot be deleted with rmdir",
+                    kind.name
+                )),
             },
             (Resolved::Object(..) | Resolved::Subdirectory(..) | Resolved::KindDir(_) | Resolved::Root, false) => {
                 Err(Refusal::new(Code::IsDirectory, "invalid rm: this is a directory; rmdir deletes an object"))
             }
             (Resolved::Link(_), false) => not_permitted(format!(
-                "no permission to rm '{}': it is a name; `set name=` in its ctl takes the name away, rmdir of the number deletes",
+                "no permission to rm '{}': it is an object's name; write `set name=` to its ctl to remove the name, \
+                 or rmdir the numbered directory to delete the object",
                 shown(name)
             )),
             (Resolved::File(_, _, Some(_)), false) => not_permitted(format!(
@@ -182,18 +186,18 @@ impl Server {
         }
     }
 
-    /// Why this can't be made there, and what would make something.
+    /// The error for an attempt to create a file, with a hint at the supported way.
     pub(super) fn creation_error(&self, caller: &Caller, dir: QidPath, name: &str, creation: CreateKind) -> Refusal {
         let hint = match self.resolve(&self.state(), caller, dir) {
             Ok(Resolved::KindDir(kind)) if kind.files.iter().any(|f| f.name == "new") => {
-                format!("to make one, write attributes to /{}/new", kind.name)
+                format!("to create an object, write attributes to /{}/new", kind.name)
             }
-            _ => "nothing can be made here".to_owned(),
+            _ => "nothing can be created here".to_owned(),
         };
         let name = shown(name);
         Refusal::not_permitted(match creation {
             CreateKind::File => {
-                format!("no permission to make the file '{name}': {hint}; write to the files that are there")
+                format!("no permission to create the file '{name}': {hint}; write to the existing files")
             }
             CreateKind::Directory => format!("no permission for mkdir '{name}': {hint}"),
             CreateKind::Link => {
@@ -201,10 +205,10 @@ impl Server {
             }
             CreateKind::Special => format!("no permission for a special file '{name}': {hint}"),
             CreateKind::Rename => {
-                format!("no permission to rename to '{name}': `set name=` in an object's ctl does that")
+                format!("no permission to rename to '{name}': write `set name=` to the object's ctl instead")
             }
             CreateKind::Attributes => {
-                "no permission: owners, modes and times of this tree follow from the cluster".to_owned()
+                "no permission: owners, modes and times in this tree are derived from the cluster state".to_owned()
             }
         })
     }

@@ -1,4 +1,4 @@
-//! What has happened: `events` of everything, of a kind, of an object; and `/log`, the audit trail.
+//! Event streams: the `events` files of the cluster, of each kind and of each object, and the audit trail `/log`.
 
 use super::streams::{StreamChunk, StreamHandle, StreamPosition};
 use super::table::RequestContext;
@@ -9,11 +9,11 @@ use crate::text::Refusal;
 use futures::future::BoxFuture;
 use std::sync::Arc;
 
-/// Events that are made into text at once.
+/// Events rendered per batch.
 const BATCH_MAX: usize = 256;
-/// A piece of the log is not made longer than this and one line, in bytes: each open file may keep one.
+/// A chunk of `/log` exceeds this by at most one line. Each open file may buffer one chunk.
 const CHUNK_BYTES: usize = 16 << 10;
-/// Lines of the log that are read for a piece: about as many as there is room for.
+/// Audit lines fetched per chunk: about as many as fit.
 const CHUNK_LINES: usize = 64;
 
 /// Which events a stream shows.
@@ -38,7 +38,7 @@ impl EventFilter {
         }
     }
 
-    /// Nothing more can happen to what is gone for ever.
+    /// Whether the event ends the stream: a removed object has no further events.
     fn ends_with(self, event: &Event) -> bool {
         matches!(self, EventFilter::Vm(_) | EventFilter::Job(_))
             && self.matches(event)
@@ -56,7 +56,7 @@ pub(crate) fn open_all_vms(request: &RequestContext<'_>, mode: OpenMode) -> Resu
     Ok(Arc::new(events(request, mode, EventFilter::Vms)))
 }
 
-/// `/vms/ID/events`: the VM's history, then live, until it is gone.
+/// `/vms/ID/events`: the VM's history, then live events until it is removed.
 pub(crate) fn open_vm(request: &RequestContext<'_>, mode: OpenMode) -> Result<Arc<dyn Handle>, Refusal> {
     let id = VmId(request.object);
     let history: String =
@@ -69,14 +69,14 @@ pub(crate) fn open_all_jobs(request: &RequestContext<'_>, mode: OpenMode) -> Res
     Ok(Arc::new(events(request, mode, EventFilter::Jobs)))
 }
 
-/// `/jobs/ID/events`: the job's history, then live, until it is gone.
+/// `/jobs/ID/events`: the job's history, then live events until it is removed.
 pub(crate) fn open_job(request: &RequestContext<'_>, mode: OpenMode) -> Result<Arc<dyn Handle>, Refusal> {
     let id = JobId(request.object);
     let history = request.state.job(id).into_iter().flat_map(|job| job.events()).map(|e| format!("{e}\n")).collect();
     Ok(Arc::new(events(request, mode, EventFilter::Job(id)).with_prefix(history)))
 }
 
-/// `/nodes/NAME/events`: the node's history, then live.
+/// `/nodes/NAME/events`: the node's history, then live events.
 pub(crate) fn open_node(request: &RequestContext<'_>, mode: OpenMode) -> Result<Arc<dyn Handle>, Refusal> {
     let id = NodeId(request.object);
     let history: String =
@@ -97,7 +97,8 @@ fn events_after(engine: &Engine, range: StreamPosition, filter: EventFilter) -> 
         Events::Lost { oldest } => {
             let (from, lost) = (oldest + 1, range.after + 1);
             let text = format!(
-                "# lost: the events from {lost} to {oldest} are gone here; go on with from={from}, or see /log\n"
+                "# lost: the events from {lost} to {oldest} are no longer on this node; resume with from={from}, or \
+                 see /log\n"
             );
             StreamChunk { text: text.into(), upto: range.after, part: 0, end: true }
         }
@@ -109,7 +110,7 @@ fn events_after(engine: &Engine, range: StreamPosition, filter: EventFilter) -> 
     }
 }
 
-/// `/log`: the audit trail, up to what was there when it was opened, or when it was told where to go on.
+/// `/log`: the audit trail, up to the newest entry at the time of the open or of the last `from=` write.
 pub(crate) fn open_log(request: &RequestContext<'_>, mode: OpenMode) -> Result<Arc<dyn Handle>, Refusal> {
     let engine = request.server.engine().clone();
     let source = Box::new(move |range: StreamPosition| -> BoxFuture<'static, _> {
@@ -126,7 +127,7 @@ async fn lines_after(engine: &Engine, range: StreamPosition) -> Result<StreamChu
         text.push_str(&format!("# the trail begins at {}\n", found.first_seq));
     }
     for line in &found.lines {
-        // The next piece goes on from there.
+        // The next chunk continues from here.
         if text.len() > CHUNK_BYTES {
             break;
         }

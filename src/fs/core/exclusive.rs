@@ -1,27 +1,26 @@
-//! What one reader at a time may have, in the hands of the one who waits; given back even when the wait is dropped.
+//! Exclusive checkout of a value by one blocked read. The value is returned on drop, so also when the read is
+//! cancelled.
 
 use crate::text::Refusal;
 use std::sync::{Mutex, PoisonError};
 
-/// Something that is lent.
+/// A guard that holds the checked-out value.
 pub(crate) struct Checkout<'l, T> {
     slot: &'l Mutex<Option<T>>,
-    /// Always there but while it is given back.
+    /// `None` only during drop.
     value: Option<T>,
 }
 
 impl<T> Checkout<'_, T> {
-    /// # Errors
-    /// EBUSY: somebody has it.
+    /// Takes the value out of `slot`. Fails with EBUSY if it is already checked out.
     pub(crate) fn take(slot: &Mutex<Option<T>>) -> Result<Checkout<'_, T>, Refusal> {
         let value = slot.lock().unwrap_or_else(PoisonError::into_inner).take();
         match value {
             Some(value) => Ok(Checkout { slot, value: Some(value) }),
-            None => Err(Refusal::busy("busy: another read of this open file is waiting already")),
+            None => Err(Refusal::busy("busy: another read is already waiting on this open file")),
         }
     }
 
-    /// The thing itself.
     pub(crate) fn get(&mut self) -> Option<&mut T> {
         self.value.as_mut()
     }

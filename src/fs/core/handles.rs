@@ -1,4 +1,4 @@
-//! Open files: texts, ctls and clone files; and what holds for every open file.
+//! File handles for text, ctl and clone files, and the access checks common to all handles.
 
 use super::error_replay::ErrorReplay;
 use super::listing::PagedListing;
@@ -15,10 +15,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use tokio::runtime::{Handle as Runtime, RuntimeFlavor};
 
-/// A part that is shorter than one of so many of a text is a copy of its own: else an answer that nobody fetches would keep all of it.
+/// A slice shorter than 1/N of its text is copied. Otherwise a reply that the client never reads would keep the whole
+/// text alive.
 const COPY_RATIO: usize = 4;
 
-/// Part of a text.
+/// Up to `count` bytes of `text` from `offset`.
 pub(crate) fn slice(text: &Bytes, offset: u64, count: usize) -> Bytes {
     let start = usize::try_from(offset).unwrap_or(usize::MAX).min(text.len());
     let part = text.slice(start..start.saturating_add(count).min(text.len()));
@@ -29,7 +30,7 @@ pub(crate) fn not_open_for(operation: &str) -> Refusal {
     Refusal::new(Code::BadFile, format!("invalid use: this file was not opened for {operation}"))
 }
 
-/// What an open handle needs of its open: who, where, and the tree.
+/// The context that a handle keeps from its open: the server, the caller and the object.
 #[derive(Clone)]
 pub(crate) struct OpenContext {
     pub(crate) server: Server,
@@ -52,20 +53,20 @@ impl OpenContext {
         RequestContext { server: &self.server, state, caller: &self.caller, object: self.object, member: self.member }
     }
 
-    /// Notes a refusal in the caller's `/err` on its way out.
+    /// Passes a result through, recording any error in the caller's `/err`.
     pub(crate) fn record_error<T>(&self, result: Result<T, Refusal>) -> Result<T, Refusal> {
         result.inspect_err(|refusal| self.server.record_error_for(&self.caller, refusal))
     }
 }
 
-/// Any open file: it is used for what it was opened for, read by who may still see it, and written by who may still write it.
+/// Wraps every handle. Enforces the open mode, and rechecks visibility on each read and permission on each write.
 pub(crate) struct GuardedHandle {
     pub(crate) handle: Arc<dyn Handle>,
     pub(crate) open: OpenContext,
     pub(crate) file: &'static FileDef,
     pub(crate) qid_path: QidPath,
     pub(crate) mode: OpenMode,
-    /// As long as it is open.
+    /// Holds a slot of the user's open file quota until the close.
     pub(super) _quota: Option<Arc<QuotaGuard>>,
     pub(crate) error_replay: Arc<ErrorReplay>,
 }
@@ -82,7 +83,7 @@ impl Handle for GuardedHandle {
             Completion::Now(data) => Completion::Now(data),
             Completion::Later(wait) => {
                 let (open, file, qid_path) = (self.open.clone(), self.file, self.qid_path);
-                // Much may have been decided meanwhile.
+                // Permissions may have changed during the wait.
                 Completion::Later(Box::pin(async move {
                     let data = wait.await?;
                     open.server.recheck_read(&open.caller, file, qid_path).map(|()| data)
@@ -112,21 +113,21 @@ impl Handle for GuardedHandle {
     }
 }
 
-/// A finite text. Made at the first read from the state at the open; a read at the beginning makes it anew (rule 8), unless nothing
-/// has changed it since.
+/// A finite text, rendered at the first read from the state at the open. A later read at offset 0 renders it again if
+/// it may have changed.
 pub(crate) struct TextHandle {
     open: OpenContext,
     qid_path: QidPath,
     file: &'static FileDef,
     text: Mutex<RenderedText>,
-    /// For whom it is kept; None: for an admin.
+    /// The quota charged for the text; `None` for an admin.
     quota: Option<Arc<QuotaGuard>>,
 }
 
-/// The text of an open, before and after it was made.
+/// A handle's text, before and after rendering.
 enum RenderedText {
     Unrendered(Arc<State>),
-    /// With the entry that it is dated by, if one does.
+    /// The text, with the sequence number that versions it, if there is one.
     Whole(Option<u64>, Bytes),
     Paged(Box<PagedListing>),
 }
@@ -142,7 +143,7 @@ impl TextHandle {
         TextHandle { open, qid_path, file, text: Mutex::new(RenderedText::Unrendered(state)), quota }
     }
 
-    /// What is to be read of this state.
+    /// Renders the text from this state.
     fn render_from(&self, state: Arc<State>) -> Result<RenderedText, Refusal> {
         if let FileContent::Listing(listing) = self.file.content
             && listing.is_long(&state)
@@ -159,7 +160,7 @@ impl TextHandle {
         self.open.record_error(self.quota.as_ref().map_or(Ok(()), |quota| quota.charge(bytes)))
     }
 
-    /// What takes the place of what was made, for a read from there.
+    /// The replacement for the current text, if a read at `offset` calls for one.
     fn refreshed(&self, rendered: &RenderedText, offset: u64) -> Result<Option<RenderedText>, Refusal> {
         let now = || self.open.server.state();
         let is_current = |seq: u64| Some(seq) == Server::text_version(&now(), self.qid_path, self.file);
@@ -167,7 +168,8 @@ impl TextHandle {
             RenderedText::Unrendered(_) => Ok(None),
             RenderedText::Whole(Some(seq), _) if offset > 0 || is_current(*seq) => Ok(None),
             _ if offset == 0 => self.render_from(now()).map(Some),
-            // What a machine has printed gets longer: who has read all of it, as `tail -f` does, reads on, unless its beginning is gone by now.
+            // A VM's log grows. A reader at the end, such as `tail -f`, gets the new data, unless the start of the log
+            // has been dropped meanwhile.
             RenderedText::Whole(_, read)
                 if matches!(self.file.content, FileContent::NodeLocal(_)) && offset == read.len() as u64 =>
             {
@@ -193,13 +195,13 @@ impl TextHandle {
     }
 }
 
-/// Does what may take long. What else is to be done by this thread, commits among it, another one does meanwhile.
+/// Runs slow work, handing this thread's other tasks, including commits, to another worker.
 fn run_blocking<T>(work: impl FnOnce() -> T) -> T {
     let runtime = Runtime::try_current().map(|runtime| runtime.runtime_flavor());
     if matches!(runtime, Ok(RuntimeFlavor::MultiThread)) { tokio::task::block_in_place(work) } else { work() }
 }
 
-/// The text of a finite file.
+/// Renders a finite file.
 pub(crate) fn render(file: &FileDef, request: &RequestContext<'_>) -> Result<Bytes, Refusal> {
     match &file.content {
         FileContent::Text(text) | FileContent::Live(text) | FileContent::NodeLocal(text) => {
@@ -225,16 +227,16 @@ impl Handle for TextHandle {
     }
 }
 
-/// A ctl: its usage is read, verbs are written.
+/// A ctl file: reads return the usage, writes are verbs.
 pub(crate) struct CtlHandle {
     text: TextHandle,
     verbs: &'static [Verb],
 }
 
-/// What a write to a ctl asks for.
+/// The parsed contents of a write to a ctl file.
 #[derive(Default)]
 struct CtlPlan {
-    /// Each with its line.
+    /// Each with its line number.
     commands: Vec<(usize, Command)>,
     local_actions: Vec<LocalAction>,
 }
@@ -244,11 +246,11 @@ impl CtlHandle {
         CtlHandle { text, verbs }
     }
 
-    /// What a text asks for, or the first line that is wrong.
+    /// Parses a write, or fails at the first bad line.
     fn plan(&self, data: &[u8]) -> Result<CtlPlan, Refusal> {
         if data.starts_with(verbs::USAGE_HEADER.as_bytes()) {
-            // Whoever saves it from an editor has not meant every verb there.
-            return Err(Refusal::invalid("invalid text: this is what reading this file shows; write the verb alone"));
+            // Saving the file from an editor must not run every verb in the usage text.
+            return Err(Refusal::invalid("invalid text: this is the file's usage text; write only the verb"));
         }
         let lines = attrs::parse_lines(data)?;
         let open = &self.text.open;
@@ -268,7 +270,7 @@ impl CtlHandle {
     }
 }
 
-/// A refusal of one line of several names it.
+/// Adds the line number to an error if the write had several lines.
 fn with_line_number(refusal: Refusal, number: usize, lines: usize) -> Refusal {
     match lines {
         1 => refusal,
@@ -276,7 +278,7 @@ fn with_line_number(refusal: Refusal, number: usize, lines: usize) -> Refusal {
     }
 }
 
-/// Submits what the lines of a write ask for; a refusal of one of several names its line.
+/// Submits the commands of a write as one transaction. With several lines, an error names the failing one.
 pub(crate) async fn submit(open: &OpenContext, lines: Vec<(usize, Command)>) -> Result<Vec<Reply>, Refusal> {
     let (numbers, commands): (Vec<usize>, Vec<Command>) = lines.into_iter().unzip();
     let by = Principal::User(open.caller.user.clone());
@@ -314,8 +316,8 @@ impl Handle for CtlHandle {
     }
 }
 
-/// A text that is written as a whole: the first write of an open takes the place of what is there, unless it was opened to add; what
-/// comes after it goes behind it, as with any file.
+/// A text file that is replaced as a whole. The first write of an open replaces the contents, unless it was opened to
+/// append. Later writes append.
 pub(crate) struct ReplaceableHandle {
     text: TextHandle,
     definition: &'static ReplaceableFile,
@@ -343,7 +345,7 @@ impl Handle for ReplaceableHandle {
         let command = (self.definition.command)(text, append);
         Completion::Later(Box::pin(async move {
             let written = submit(&open, vec![(1, command)]).await;
-            // One that was refused has taken nothing's place. Of one that is not known it may have.
+            // A rejected write replaced nothing, but one that timed out may have.
             if written.as_ref().is_err_and(|refusal| refusal.code != Code::TimedOut) {
                 appends.store(append, Ordering::SeqCst);
             }
@@ -352,7 +354,7 @@ impl Handle for ReplaceableHandle {
     }
 }
 
-/// A clone file: attributes are written, the new objects' numbers are read back on the same open.
+/// A clone file: write attributes, then read the new objects' ids from the same open.
 pub(crate) struct CloneHandle {
     open: OpenContext,
     clone_file: &'static CloneFile,
@@ -368,9 +370,7 @@ impl CloneHandle {
     fn commands(&self, data: &[u8]) -> Result<Vec<(usize, Command)>, Refusal> {
         let lines = attrs::parse_lines(data)?;
         if lines.is_empty() {
-            return Err(Refusal::invalid(
-                "invalid text: there is nothing in it to make; reading this file shows what it takes",
-            ));
+            return Err(Refusal::invalid("invalid text: no attributes were given; read this file for its usage"));
         }
         let state = self.open.server.state();
         let request = self.open.request(&state);

@@ -1,5 +1,6 @@
-//! Texts with a line for each VM or job. A long one is made page by page as it is read, of one version of the state: it is as consistent as
-//! one that is made at once, and neither its first line nor the memory that it takes depends on how many there are.
+//! Listings with one line per VM or job. A long listing is rendered page by page as it is read, from a single snapshot
+//! of the state. It is as consistent as one rendered at once, but its time to first line and its memory use do not
+//! depend on the number of objects.
 
 use crate::engine::state::State;
 use crate::text::columns::Table;
@@ -8,54 +9,54 @@ use serde_json::Value;
 use std::fmt::Write;
 use std::sync::Arc;
 
-/// A text about more objects than these takes milliseconds to make.
+/// Listings of more objects than this take milliseconds to render, and are paged.
 const PAGING_THRESHOLD: usize = 5_000;
-/// Objects on a page of a long text.
+/// Objects per page.
 const PAGE_OBJECTS: usize = 256;
 
-/// What is shown of each object with a greater number than this, by number.
+/// Yields the id and rendering of each object with an id above the given one, in id order.
 type RowsAfter<T> = fn(&State, u64) -> Box<dyn Iterator<Item = (u64, T)> + '_>;
 
-/// All objects of a kind.
+/// A listing of all objects of one kind.
 pub(crate) struct Listing {
-    /// How many there are.
+    /// The number of objects.
     pub(crate) count: fn(&State) -> usize,
     pub(crate) format: ListingFormat,
 }
 
-/// How they are shown.
+/// The output format.
 pub(crate) enum ListingFormat {
-    /// Under this heading. A column gets wider from the page on that needs it.
+    /// A table with this heading. A column widens from the first page that needs it.
     Columns(&'static [&'static str], RowsAfter<Vec<String>>),
-    /// As an array.
+    /// A JSON array.
     Json(RowsAfter<Value>),
 }
 
-/// Where a page begins: all that is needed to make it.
+/// The start of a page, with all the state needed to render it.
 #[derive(Clone, Default)]
 struct PageCursor {
-    /// In the text, in bytes.
+    /// The byte offset in the text.
     offset: u64,
-    /// The number of the last object before it; 0: none.
+    /// The id of the last object before the page; 0 for the first page.
     after: u64,
-    /// Without rows, and as wide as those before it.
+    /// An empty table that carries the column widths of the earlier pages.
     table: Option<Table>,
-    /// The text has ended before it.
+    /// There are no more pages.
     is_end: bool,
 }
 
 impl Listing {
-    /// Is it to be read by [`PagedListing`]?
+    /// Whether the listing must be read through [`PagedListing`].
     pub(super) fn is_long(&self, state: &State) -> bool {
         (self.count)(state) > PAGING_THRESHOLD
     }
 
-    /// All on one page.
+    /// Renders the whole listing as one page.
     pub(crate) fn whole(&self, state: &State) -> String {
         self.page(state, &mut PageCursor::default(), usize::MAX)
     }
 
-    /// The page that begins at the mark, which is moved to its end.
+    /// Renders the page at the cursor and advances the cursor past it.
     fn page(&self, state: &State, cursor: &mut PageCursor, objects_max: usize) -> String {
         let mut objects = 0;
         let text = match self.format {
@@ -83,27 +84,28 @@ impl Listing {
     }
 }
 
-/// A long text that is being read.
+/// An open paged listing.
 pub(crate) struct PagedListing {
     listing: &'static Listing,
     state: Arc<State>,
-    /// Of the pages before `next`, for who seeks back.
+    /// The cursors of the pages before `next`, for seeking backward.
     cursors: Vec<PageCursor>,
-    /// The text from where the last read began up to `next`: a shell's `read` takes a block, and comes back for its second line.
+    /// The text from the start of the last read up to `next`. It is kept because a shell's `read` fetches a block and
+    /// then seeks back to its second line.
     window: BytesMut,
     next: PageCursor,
 }
 
 impl PagedListing {
-    /// What one counts as among the texts that its user has open, in bytes. It is more than a read and a page take, so that nobody has many: each
-    /// keeps a version of the state alive, and may keep a thread busy.
+    /// The charge against the user's quota of open text. It deliberately exceeds the memory of a read and a page, so
+    /// that a user can have only a few: each pins a version of the state and may keep a thread busy.
     pub(super) const QUOTA_BYTES: usize = 8 << 20;
 
     pub(crate) fn new(listing: &'static Listing, state: Arc<State>) -> PagedListing {
         PagedListing { listing, state, cursors: Vec::new(), window: BytesMut::new(), next: PageCursor::default() }
     }
 
-    /// So many bytes from there; fewer only at the end.
+    /// Reads `count` bytes at `offset`; fewer only at the end.
     pub(crate) fn read(&mut self, offset: u64, count: usize) -> Bytes {
         while offset < self.window_start()
             && let Some(earlier) = self.cursors.pop()
@@ -143,7 +145,7 @@ mod tests {
     }
 
     const FULL: u64 = 4 * PAGE_OBJECTS as u64;
-    /// Empty, ending with a page, and ending within one.
+    /// Listings that are empty, end at a page boundary, and end within a page.
     static SAMPLES: [Listing; 6] =
         [json::<0>(), json::<FULL>(), json::<1_500>(), columns::<0>(), columns::<FULL>(), columns::<1_500>()];
 

@@ -1,4 +1,5 @@
-//! Commands that follow from a close: whoever closed is not there any more to be told, so that they are submitted until the log has them.
+//! Commands triggered by closing a file. A close cannot report an error, so they are retried in the background until
+//! they are committed or rejected for good.
 
 use crate::engine::Engine;
 use crate::engine::state::{Command, Principal};
@@ -10,14 +11,13 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
-/// How many may wait: as many as there are files that the fronts let be open.
+/// Queue capacity: the number of open files that the frontends allow.
 const QUEUE_MAX: usize = 65_536;
-/// How many are submitted at a time.
+/// Commands submitted concurrently.
 const BATCH_MAX: usize = 64;
-/// The pause when the log takes nothing now.
+/// The delay after a transient failure.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// Those that wait.
 #[derive(Debug, Default)]
 pub(crate) struct OnCloseQueue {
     queue: Mutex<VecDeque<(Principal, Command)>>,
@@ -30,7 +30,7 @@ impl OnCloseQueue {
         self.queue.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The node goes down, and lets go of what is open: nobody has closed that.
+    /// Ignores further commands. Handles dropped during shutdown must not count as closed by their users.
     pub(crate) fn shut_down(&self) {
         self.shutting_down.store(true, Ordering::SeqCst);
     }
@@ -45,7 +45,7 @@ impl OnCloseQueue {
         }
         let mut queue = self.queue();
         if queue.len() >= QUEUE_MAX {
-            tracing::error!(%command, "is lost: {QUEUE_MAX} others wait for the log");
+            tracing::error!(%command, "dropped an on-close command: {QUEUE_MAX} others are queued");
             return;
         }
         queue.push_back((by, command));
@@ -53,7 +53,7 @@ impl OnCloseQueue {
         self.queued.notify_one();
     }
 
-    /// Submits them as they come, until `stop`.
+    /// Submits queued commands until `stop`.
     pub(crate) async fn run(&self, engine: &Engine, stop: CancellationToken) {
         loop {
             let batch: Vec<(Principal, Command)> = {
@@ -77,7 +77,7 @@ impl OnCloseQueue {
                     retry = true;
                     self.queue().push_back((by, command));
                 } else {
-                    tracing::debug!(%command, %refusal, "came too late");
+                    tracing::debug!(%command, %refusal, "an on-close command was rejected");
                 }
             }
             if retry {

@@ -1,4 +1,5 @@
-//! Places packed into 64 bits: the qid.path of 9P and the inode number of FUSE, the same on every node and after restarts.
+//! Qid path encoding: a file's identity packed into 64 bits, used as the 9P qid.path and the FUSE inode number. It is
+//! the same on every node and across restarts.
 //!
 //! ```text
 //!   63     56 55     48 47                          0
@@ -6,11 +7,12 @@
 //!   │ kind   │ file    │ object                      │
 //!   └────────┴─────────┴─────────────────────────────┘
 //! ```
-//! The root directory is kind 0, file 0, object 1: the number 1 that FUSE wants. Its files are of object 1, too. A kind's own directory
-//! and files are of object 0, which no object has. File 0 is the directory itself, [`LINK`] the link with the object's name.
+//! The root directory is kind 0, file 0, object 1, which packs to the inode number 1 that FUSE requires. The root's
+//! files also have object 1. A kind's own directory and files have object 0, which no real object has. File 0 is the
+//! directory itself, and [`LINK`] is the link with the object's name.
 //!
-//! A member of an object's subdirectory (`vms/7/exec/N`) and the member's files need two numbers. Their places have
-//! bit 62 set, and bits 47 to 0 are split into the member (20 bits) and the object (28 bits).
+//! A member of an object's subdirectory (`vms/7/exec/N`) and the member's files need two numbers. Their paths have bit
+//! 62 set, and bits 47 to 0 are split into the member (20 bits) and the object (28 bits).
 
 use super::tree::QidPath;
 
@@ -18,32 +20,32 @@ use super::tree::QidPath;
 pub(crate) const ROOT: u8 = 0;
 /// The file number of the link with an object's name.
 pub(crate) const LINK: u8 = 255;
-/// Objects have 48 bits.
+/// Object ids have 48 bits.
 const OBJECT_MASK: u64 = (1 << 48) - 1;
-/// The bit of the kind that marks the place of a member.
+/// The bit of the kind that marks a member's path.
 const MEMBER_FLAG: u8 = 1 << 6;
-/// The width of the object in the place of a member.
+/// The width of the object id in a member's path.
 const PARENT_BITS: u32 = 28;
-/// The highest number of an object that can have members.
+/// The highest id of an object that can have members.
 pub(super) const PARENT_MAX: u64 = (1 << PARENT_BITS) - 1;
-/// The highest number of a member.
+/// The highest member number.
 pub(crate) const MEMBER_MAX: u64 = OBJECT_MASK >> PARENT_BITS;
 
-/// A place taken apart.
+/// An unpacked qid path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct QidParts {
-    /// Which directory of the root; [`ROOT`] for the root.
+    /// The object kind; [`ROOT`] for the root.
     pub(crate) kind: u8,
-    /// Which file of its table; 0 for the directory itself.
+    /// The file's number in its table; 0 for the directory itself.
     pub(crate) file: u8,
-    /// Which object; 0 for the kind itself.
+    /// The object id; 0 for the kind's own directory and files.
     pub(crate) object: u64,
-    /// Which member of the object's subdirectory; 0 for none.
+    /// The member of the object's subdirectory; 0 for none.
     pub(crate) member: u64,
 }
 
 impl QidParts {
-    /// The place of an object's file, or of the object's directory if `file` is 0.
+    /// The path of an object's file, or of the object's directory if `file` is 0.
     pub(crate) fn new(kind: u8, file: u8, object: u64) -> QidParts {
         QidParts { kind, file, object, member: 0 }
     }

@@ -1,6 +1,8 @@
-//! What is read back from a file that answers what is written to it, as a clone file does: one cursor an open, which a write sets back.
+//! The reply buffer of a clone-style file, where a write is followed by a read of its reply. Each open has one cursor,
+//! which a write resets.
 //!
-//! A read that comes while a write is on its way into the log waits for it. So a client may send both at once, and has its answer after one journey.
+//! A read that arrives while a write is being committed waits for that write. A client can therefore pipeline both and
+//! get the reply in one round trip.
 
 use super::handles::{OpenContext, slice, submit};
 use super::tree::Completion;
@@ -10,29 +12,29 @@ use bytes::Bytes;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::Notify;
 
-/// See the module. A clone is the same.
+/// Clones share the same buffer.
 #[derive(Clone, Default)]
 pub(crate) struct ReplyBuffer(Arc<ReplyBufferShared>);
 
 #[derive(Default)]
 struct ReplyBufferShared {
     state: Mutex<ReplyState>,
-    /// A write has ended.
+    /// Notified when a write completes.
     written: Notify,
 }
 
 #[derive(Default)]
 struct ReplyState {
-    /// None: nothing was written or read so far.
+    /// `None` before the first read or write.
     text: Option<Bytes>,
-    /// So much of it has been read, in bytes.
+    /// The number of bytes already read.
     offset: usize,
-    /// So many writes are on their way.
+    /// The number of writes in flight.
     writes_in_flight: usize,
 }
 
 impl ReplyState {
-    /// None: it is not known yet.
+    /// Returns `None` while the reply is not ready.
     fn take(&mut self, count: usize) -> Option<Bytes> {
         let part = slice(self.text.as_ref().filter(|_| self.writes_in_flight == 0)?, self.offset as u64, count);
         self.offset += part.len();
@@ -40,7 +42,7 @@ impl ReplyState {
     }
 }
 
-/// A write that is on its way, until it is answered or dropped.
+/// Counts a write as in flight until it completes or is cancelled.
 struct InFlightWrite(ReplyBuffer);
 
 impl InFlightWrite {
@@ -67,7 +69,7 @@ impl ReplyBuffer {
         (state.text, state.offset) = (Some(Bytes::from(text)), 0);
     }
 
-    /// Before the first write its usage is read. The wait is as bounded as the write is.
+    /// Reads the reply, or the usage text before the first write. The write's own timeout bounds the wait.
     pub(crate) fn read(&self, count: usize, usage: impl FnOnce() -> Bytes) -> Completion<Bytes> {
         let mut state = self.state();
         state.text.get_or_insert_with(usage);
@@ -86,7 +88,7 @@ impl ReplyBuffer {
         }))
     }
 
-    /// Answers a write of `size` bytes with the text that `work` produces.
+    /// Handles a write of `size` bytes; the reply is the text that `work` produces.
     pub(crate) fn compute(
         &self,
         size: usize,
@@ -101,7 +103,7 @@ impl ReplyBuffer {
         }))
     }
 
-    /// Submits what was written, and answers with what `render` makes of the replies.
+    /// Submits the written commands; the reply is the text that `render` makes from their results.
     pub(crate) fn submit(
         &self,
         open: &OpenContext,
@@ -109,7 +111,7 @@ impl ReplyBuffer {
         commands: Result<Vec<(usize, Command)>, Refusal>,
         render: impl FnOnce(Vec<Reply>) -> String + Send + 'static,
     ) -> Completion<usize> {
-        // After a refusal there is nothing to be read, least of all what an earlier write was answered.
+        // After a rejected write there must be nothing to read, above all not the reply to an earlier write.
         self.set(String::new());
         let commands = match open.record_error(commands) {
             Ok(commands) => commands,

@@ -1,4 +1,4 @@
-//! The tree itself: walk, stat, readdir, open and remove, all of them derived from the tables.
+//! The [`Tree`] implementation: walk, stat, readdir, open and remove, all derived from the directory tables.
 
 use super::handles::{CloneHandle, CtlHandle, GuardedHandle, OpenContext, ReplaceableHandle, TextHandle};
 use super::on_close::OnCloseQueue;
@@ -31,10 +31,10 @@ use std::hash::{DefaultHasher, Hasher};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 
-/// The longest name on a path, in bytes, as Linux has it (NAME_MAX).
+/// Linux's NAME_MAX.
 const NAME_BYTES_MAX: usize = 255;
 
-/// The tree over an engine and the host that it runs on. A clone is the same one.
+/// The tree over an engine and its host. Clones share the same state.
 #[derive(Clone)]
 pub struct Server(Arc<ServerShared>);
 
@@ -55,15 +55,15 @@ struct ServerShared {
     userdata: Drafts,
 }
 
-/// A version of as many bits as a qid has for it.
+/// Truncates a version to the 32 bits of a qid.
 fn qid_version(of: u64) -> u32 {
     u32::try_from(of & u64::from(u32::MAX)).unwrap_or(0)
 }
 
-/// What is known of a place without looking into it: of a file also which one it is, and of which object.
+/// A stat that ignores the contents and, for a file, its table row and object id.
 type BaseStat = (Stat, Option<(&'static FileDef, u64)>);
 
-/// What is at a place.
+/// The entry that a qid path resolves to.
 pub(crate) enum Resolved {
     Root,
     /// A kind's directory.
@@ -74,16 +74,16 @@ pub(crate) enum Resolved {
     Subdirectory(&'static Subdirectory, ObjectMeta, Option<String>),
     /// The link with an object's name.
     Link(ObjectMeta),
-    /// A file of a kind's directory.
+    /// A file in a kind's directory.
     KindFile(&'static KindTable, &'static FileDef),
-    /// A file of the root, or of the object with this number.
+    /// A file of the root, or of the object with this id.
     File(&'static FileDef, u64, Option<ObjectMeta>),
 }
 
 impl Server {
-    /// The tree that this node serves.
+    /// Creates the tree that this node serves.
     ///
-    /// `identity` is the node's, with which other nodes are asked for what they alone know.
+    /// `identity` is the path of the node's TLS identity, used to forward requests to other nodes.
     pub fn new(engine: Engine, host: Arc<dyn LocalHost>, node: NodeId, identity: PathBuf) -> Server {
         Server(Arc::new(ServerShared {
             engine,
@@ -117,7 +117,7 @@ impl Server {
         self.0.on_close.is_shutting_down()
     }
 
-    /// The connections to other nodes.
+    /// The pool of connections to other nodes.
     pub(crate) fn peer_pool(&self) -> &PeerPool {
         &self.0.peer_pool
     }
@@ -127,7 +127,7 @@ impl Server {
         &self.0.exec_sessions
     }
 
-    /// The file of the node's identity.
+    /// The path of the node's TLS identity.
     pub(crate) fn identity(&self) -> &Path {
         &self.0.identity
     }
@@ -140,17 +140,17 @@ impl Server {
         &*self.0.host
     }
 
-    /// Who is connected; the 9P server is told of it.
+    /// The registry of connections, shared with the 9P server.
     pub fn sessions(&self) -> &Arc<Sessions> {
         &self.0.sessions
     }
 
-    /// Carries out what follows from closes, until `stop`.
+    /// Runs the background work triggered by closing files, until `stop`.
     pub async fn run_on_close(&self, stop: tokio_util::sync::CancellationToken) {
         tokio::join!(self.0.on_close.run(&self.0.engine, stop.clone()), self.0.userdata.run(self, stop));
     }
 
-    /// The node goes down: that what is open is let go from here on is nobody's close.
+    /// Call at shutdown: handles dropped from now on do not count as closed by their users.
     pub fn shut_down_on_close(&self) {
         self.0.on_close.shut_down();
     }
@@ -159,7 +159,7 @@ impl Server {
         &self.0.userdata
     }
 
-    /// Submits what follows from a close, as soon as that can be.
+    /// Queues a command triggered by a close.
     pub(crate) fn submit_on_close(&self, by: Principal, command: crate::engine::state::Command) {
         self.0.on_close.push(by, command);
     }
@@ -172,25 +172,25 @@ impl Server {
         self.0.engine.state()
     }
 
-    /// The time by which `in an hour` is meant: while nothing is written the state's own stands still.
+    /// The current time, for resolving relative times. The state's own time does not advance while nothing is written.
     pub(crate) fn now(&self) -> Result<HybridTime, Refusal> {
         let now = self.engine().time().map_err(|error| Refusal::again(error.to_string()))?;
-        // By the cluster's time, if this machine's clock is behind it.
+        // Use the cluster's time if this host's clock is behind it.
         Ok(now.max(self.state().now()))
     }
 
-    /// A user is no more.
+    /// Drops the errors and the explain reply of a deleted user.
     pub(crate) fn forget_errors(&self, user: &str) {
         self.0.errors.forget(user);
         self.0.explain_cache.forget(user);
     }
 
-    /// The texts last made.
+    /// The cache of rendered texts.
     pub(crate) fn text_cache(&self) -> &TextCache {
         &self.0.text_cache
     }
 
-    /// What each user was answered last in `jobs/ctl`.
+    /// Each user's last reply from `jobs/ctl`.
     pub(crate) fn explain_cache(&self) -> &ExplainCache {
         &self.0.explain_cache
     }
@@ -201,11 +201,11 @@ impl Server {
 
     pub(crate) fn record_error_for(&self, caller: &Caller, refusal: &Refusal) {
         let now =
-            self.engine().time().inspect_err(|error| tracing::warn!(%error, "a refusal is kept without its time"));
+            self.engine().time().inspect_err(|error| tracing::warn!(%error, "recording an error without a timestamp"));
         self.0.errors.record(caller, refusal, now.ok().map(|now| now.millis()));
     }
 
-    /// What is at a place, for this caller.
+    /// Resolves a qid path, as seen by this caller.
     pub(crate) fn resolve(&self, state: &State, caller: &Caller, qid_path: QidPath) -> Result<Resolved, Refusal> {
         check_visible(state, caller, qid_path)?;
         let parts = QidParts::unpack(qid_path);
@@ -239,7 +239,7 @@ impl Server {
         RequestContext { server: self, state, caller, object, member: 0 }
     }
 
-    /// The right that writing a file needs; None: nobody can.
+    /// The right needed to write a file; `None` if it is read-only.
     fn write_right(file: &FileDef, in_object: bool) -> Option<Operation> {
         match &file.content {
             FileContent::Text(_) | FileContent::Listing(_) | FileContent::Live(_) | FileContent::NodeLocal(_) => None,
@@ -255,7 +255,8 @@ impl Server {
         }
     }
 
-    /// May the caller write the file at this place? What has no owner is the cluster's: only admins change it.
+    /// Whether the caller may write the file. Files without an owner belong to the cluster, and only admins may change
+    /// them.
     fn may_write(&self, state: &State, caller: &Caller, file: &FileDef, qid_path: QidPath) -> bool {
         let in_object = !matches!(QidParts::unpack(qid_path), QidParts { kind: ROOT, .. } | QidParts { object: 0, .. });
         if matches!(file.content, FileContent::AdminOnly(_, true)) {
@@ -265,7 +266,7 @@ impl Server {
             .is_some_and(|right| state.may(&caller.user, access_target(qid_path), right))
     }
 
-    /// May the caller read it? Who sees a file may, unless it is for fewer, and nodes.
+    /// Whether the caller may read a visible file. Restricted files need a right, except that nodes may read them all.
     fn may_read(state: &State, caller: &Caller, file: &FileDef, qid_path: QidPath) -> bool {
         let right = match file.content {
             FileContent::AdminOnly(..) => Operation::Administer,
@@ -276,7 +277,7 @@ impl Server {
         is_node(caller) || state.may(&caller.user, access_target(qid_path), right)
     }
 
-    /// What the caller may do with a file.
+    /// The permission bits that reflect the caller's access to a file.
     fn mode(&self, state: &State, caller: &Caller, file: &FileDef, qid_path: QidPath) -> u32 {
         let read = if Server::may_read(state, caller, file, qid_path) { 0o444 } else { 0 };
         read | if self.may_write(state, caller, file, qid_path) { 0o222 } else { 0 }
@@ -287,7 +288,7 @@ impl Server {
         user.and_then(|name| state.user_named(name)).and_then(|u| u.uid).unwrap_or(0)
     }
 
-    /// What stat tells of a place but for what is in it.
+    /// The part of a stat that does not depend on the file's contents.
     fn base_stat(&self, state: &State, caller: &Caller, qid_path: QidPath) -> Result<BaseStat, Refusal> {
         let base = Stat {
             qid_path,
@@ -327,7 +328,7 @@ impl Server {
                 let mode = self.mode(state, caller, file, qid_path);
                 (touched(state.directory(kind.entity).objects, Stat { mode, ..base }), Some((file, 0)))
             }
-            // Numbers are never used again, names are.
+            // Ids are never reused, but names are.
             Resolved::Object(kind, object) => {
                 let nlink = 2 + u32::try_from(subdirectories::of_kind(kind.number).count()).unwrap_or(0);
                 (Stat { cacheable: kind.numbered, nlink, ..of(&object, base) }, None)
@@ -344,7 +345,7 @@ impl Server {
             }
             Resolved::File(file, id, object) => {
                 let mode = self.mode(state, caller, file, qid_path);
-                // It is asked of another node, or a text of this one, as the object moves.
+                // The file changes between a forwarded stream and a local text when the VM moves.
                 let cacheable = !matches!(file.content, FileContent::NodeLocal(_));
                 let stat = Stat { mode, cacheable, ..base };
                 let versioned = match &object {
@@ -356,7 +357,7 @@ impl Server {
         })
     }
 
-    /// What stat tells of a file from its content. What nothing dates has the content's hash for its version.
+    /// Completes a file's stat from its contents. A text without a sequence number uses its hash as the version.
     fn file_stat(
         &self,
         request: &RequestContext<'_>,
@@ -371,7 +372,7 @@ impl Server {
             }
             FileContent::Blob(blob) => ((FileKind::File, (blob.size)(request)), versioned.version),
             FileContent::NodeLocal(_) if forward::vm_is_remote(request) => ((FileKind::Stream, 0), versioned.version),
-            // `ls -l` is not to wait until a hundred thousand objects are written out, and then thrown away.
+            // `ls -l` must not wait for a hundred thousand objects to be rendered and then discarded.
             FileContent::Listing(listing) if listing.is_long(request.state) => ((FileKind::File, 0), versioned.version),
             FileContent::Text(_) | FileContent::Listing(_) | FileContent::Ctl(_) => {
                 (finite(&self.text_of(request, qid_path, file)?), versioned.version)
@@ -439,7 +440,7 @@ impl Server {
         Ok(OpenedFile { handle, stream, commands })
     }
 
-    /// Admins are not counted.
+    /// Charges an open to the user's quota. Admins are exempt.
     fn acquire_quota(&self, request: &RequestContext<'_>) -> Result<Option<QuotaGuard>, Refusal> {
         if request.state.may(&request.caller.user, AccessTarget::Cluster, Operation::Administer) {
             return Ok(None);
@@ -448,7 +449,7 @@ impl Server {
         quota.map(Some).inspect_err(|refusal| self.record_error_for(request.caller, refusal))
     }
 
-    /// May the caller write what is there now?
+    /// Checks against the current state that the caller may write the file.
     pub(super) fn recheck_write(&self, caller: &Caller, qid_path: QidPath) -> Result<(), Refusal> {
         let state = self.state();
         let checked = match self.resolve(&state, caller, qid_path) {
@@ -461,7 +462,7 @@ impl Server {
         checked.inspect_err(|refusal| self.record_error_for(caller, refusal))
     }
 
-    /// Is what was opened still there for the caller, and may they still read it?
+    /// Checks that an open file is still visible to and readable by the caller.
     pub(super) fn recheck_read(&self, caller: &Caller, file: &FileDef, qid_path: QidPath) -> Result<(), Refusal> {
         let state = self.state();
         check_visible(&state, caller, qid_path)?;
@@ -488,11 +489,11 @@ impl Server {
         }
         let message = match file.content {
             FileContent::Restricted(_) | FileContent::Blob(_) => format!(
-                "no permission to read '{}': it is for whoever may control this, and user '{}' may not (see /me)",
+                "no permission to read '{}': it needs the right to control the object, which user '{}' lacks (see /me)",
                 file.name, caller.user
             ),
             _ => format!(
-                "no permission to read '{}': it is for admins and nodes, and user '{}' is none (see /me)",
+                "no permission to read '{}': it is for admins and nodes, and user '{}' is neither (see /me)",
                 file.name, caller.user
             ),
         };
@@ -512,9 +513,9 @@ impl Server {
             | FileContent::NodeLocal(_)
             | FileContent::AdminOnly(_, false)
             | FileContent::Stream(_, None) => {
-                format!("no permission: '{}' is only read", file.name)
+                format!("no permission: '{}' is read-only", file.name)
             }
-            _ => format!("no permission to write '{}': user '{}' has no right to (see /me)", file.name, caller.user),
+            _ => format!("no permission to write '{}': user '{}' lacks the right (see /me)", file.name, caller.user),
         };
         let refusal = Refusal::denied(message);
         self.record_error_for(caller, &refusal);
@@ -522,7 +523,7 @@ impl Server {
     }
 }
 
-/// Is it another node that asks for itself?
+/// Whether the caller is another node acting on its own behalf.
 pub(crate) fn is_node(caller: &Caller) -> bool {
     caller.authenticated_by == AUTH_BY_NODE && caller.user == ANONYMOUS_USER
 }
@@ -536,7 +537,7 @@ impl Tree for Server {
                 let admitted = state.check_user_certificate(name, serial, *issued_ms).is_ok();
                 (None, state.user_named(name).filter(|_| admitted))
             }
-            // A member's word for who is asking there: nodes trust each other with everything.
+            // A member node vouches for the user: nodes trust each other fully.
             Credential::Node { name, number, user } => {
                 (None, state.user_named(user).filter(|_| state.node_for_certificate(name, *number).is_some()))
             }
@@ -552,7 +553,7 @@ impl Tree for Server {
                 self.state().check_user_certificate(name, serial, *issued_ms)
             }
             Credential::Node { name, number, .. } if self.state().node_for_certificate(name, *number).is_none() => {
-                Err(Refusal::denied(format!("no permission: node '{name}' is not in this cluster, or not any more")))
+                Err(Refusal::denied(format!("no permission: node '{name}' is not a member of this cluster")))
             }
             Credential::Uid(_) | Credential::Node { .. } | Credential::Unknown => Ok(()),
         }
@@ -566,7 +567,7 @@ impl Tree for Server {
         if name.len() > NAME_BYTES_MAX {
             return Err(Refusal::new(
                 Code::NameTooLong,
-                format!("the name '{}' is too long: {NAME_BYTES_MAX} bytes are the most", shown(name)),
+                format!("the name '{}' is too long: the limit is {NAME_BYTES_MAX} bytes", shown(name)),
             ));
         }
         let resolved = self.resolve(&state, caller, dir)?;

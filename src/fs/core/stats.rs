@@ -1,4 +1,4 @@
-//! `vms/ID/stats` and `nodes/NAME/stats`: what moves by itself, made when it is read, asked of the node that knows.
+//! `vms/ID/stats` and `nodes/NAME/stats`: live metrics, sampled at each read by the node that has them.
 
 use super::server::Server;
 use super::streams::{self, StreamChunk, StreamHandle, StreamPosition};
@@ -14,7 +14,6 @@ fn print(lines: impl IntoIterator<Item = (&'static str, String)>) -> String {
     lines.into_iter().fold(KeyValues::new(), |text, (key, value)| text.line(key, value)).print()
 }
 
-/// Of a VM.
 pub(crate) fn open_vm(request: &RequestContext<'_>, mode: OpenMode) -> Result<Arc<dyn Handle>, Refusal> {
     if let Some(forwarded) = forward::open_vm_file(request, "stats", mode, forward::READ_TIMEOUT)? {
         return Ok(forwarded);
@@ -29,7 +28,7 @@ pub(crate) fn open_vm(request: &RequestContext<'_>, mode: OpenMode) -> Result<Ar
     Ok(Arc::new(StreamHandle::new(request, mode, 0, source)))
 }
 
-/// How this node is among the others: its own status has that, too.
+/// This node's Raft health and clock offset, which its `status` also shows.
 fn raft_lines(server: &Server) -> impl Iterator<Item = (&'static str, String)> + use<> {
     let health = server.engine().health();
     let quorum = if health.quorum { "yes" } else { "no" };
@@ -43,7 +42,6 @@ fn raft_lines(server: &Server) -> impl Iterator<Item = (&'static str, String)> +
     lines.into_iter().chain(offset.map(|(_, offset)| ("clock-offset", offset)))
 }
 
-/// Of a node.
 pub(crate) fn open_node(request: &RequestContext<'_>, mode: OpenMode) -> Result<Arc<dyn Handle>, Refusal> {
     if let Some(forwarded) = forward::open_node_file(request, "stats", mode)? {
         return Ok(forwarded);

@@ -1,8 +1,9 @@
-//! Open files that wait or never end. They ignore offsets: one cursor an open, which a write sets back.
+//! Stream handles: files that block or never end. They ignore offsets. Each open has one cursor, which a write can
+//! move.
 //!
-//! A stream asks its source for the next piece whenever what it gave has been read. Readers of one open share the cursor:
-//! each piece goes to one of them, in order, none twice. Every wait is for a change of the state, and ends when its
-//! future is dropped.
+//! A stream fetches the next chunk from its source once the previous one has been read. Readers of one open share the
+//! cursor, so each byte goes to exactly one of them, in order. A blocked read waits for a state change and is cancelled
+//! by dropping its future.
 
 use super::handles::OpenContext;
 use super::table::RequestContext;
@@ -16,19 +17,20 @@ use futures::future::BoxFuture;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::watch;
 
-/// What a source has after a place.
+/// The data that a source returns for a position.
 pub(crate) struct StreamChunk {
-    /// Text; empty: none that is shown.
+    /// May be empty if everything in the range was filtered out.
     pub(crate) text: Bytes,
-    /// Up to where it goes. If that is where it was asked to begin and there is no text, there is nothing yet.
+    /// The last sequence number covered. If it equals the requested position and there is no text, no data is available
+    /// yet.
     pub(crate) upto: u64,
-    /// Of something large that comes in parts: which part is next; 0: another thing begins.
+    /// For a large item that is sent in parts, the index of the next part; 0 at the start of an item.
     pub(crate) part: usize,
-    /// The stream ends with it.
+    /// This is the last chunk.
     pub(crate) end: bool,
 }
 
-/// Where a source is to begin, and the newest entry when the stream was opened or set back.
+/// Where a source should start, and the newest entry when the stream was opened or last repositioned.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct StreamPosition {
     pub(crate) after: u64,
@@ -37,16 +39,16 @@ pub(crate) struct StreamPosition {
     pub(crate) part: usize,
 }
 
-/// What a stream is read from.
+/// Produces a stream's chunks.
 pub(crate) type StreamSource =
     Box<dyn Fn(StreamPosition) -> BoxFuture<'static, Result<StreamChunk, Refusal>> + Send + Sync>;
 
-/// How far an open has been read.
+/// The read position of one open.
 struct StreamCursor {
-    /// Counts the pieces and the setting back: who has waited sees whether it is still where it was.
+    /// Incremented at each chunk and each seek, so that a reader can detect that the cursor moved while it waited.
     generation: u64,
     position: StreamPosition,
-    /// Given by the source, not read yet.
+    /// Fetched from the source but not yet read.
     pending: Bytes,
     ended: bool,
 }
@@ -55,17 +57,16 @@ struct StreamShared {
     open: OpenContext,
     source: StreamSource,
     cursor: Mutex<StreamCursor>,
-    /// Wakes readers when a write has set the cursor back.
+    /// Wakes readers when a write has moved the cursor.
     repositioned: watch::Sender<()>,
     nonblock: bool,
     resumable: bool,
 }
 
-/// An open stream.
 pub(crate) struct StreamHandle(Arc<StreamShared>);
 
 impl StreamHandle {
-    /// One that begins after the entry `after`.
+    /// A stream that starts after the entry `after`.
     pub(crate) fn new(request: &RequestContext<'_>, mode: OpenMode, after: u64, source: StreamSource) -> StreamHandle {
         let position = StreamPosition { after, newest: request.state.seq(), part: 0 };
         let cursor = Mutex::new(StreamCursor { generation: 0, position, pending: Bytes::new(), ended: false });
@@ -80,13 +81,13 @@ impl StreamHandle {
         }))
     }
 
-    /// With a text that comes before all else.
+    /// Prepends a text to the stream.
     pub(super) fn with_prefix(self, text: String) -> StreamHandle {
         self.0.cursor().pending = Bytes::from(text);
         self
     }
 
-    /// That takes `from=SEQ`, and goes on there.
+    /// Lets a write of `from=SEQ` reposition the stream.
     pub(crate) fn resumable(self) -> StreamHandle {
         match Arc::try_unwrap(self.0) {
             Ok(shared) => StreamHandle(Arc::new(StreamShared { resumable: true, ..shared })),
@@ -104,7 +105,7 @@ impl StreamShared {
         self.open.server.engine()
     }
 
-    /// Up to `count` bytes of what is there; None: the source is to be asked.
+    /// Takes up to `count` buffered bytes. `None` means that the source must be asked.
     fn take(&self, count: usize) -> Option<Bytes> {
         let mut cursor = self.cursor();
         match cursor.pending.len() {
@@ -113,7 +114,8 @@ impl StreamShared {
         }
     }
 
-    /// Keeps what the source gave, unless another reader or a write was faster. True: there is nothing yet.
+    /// Buffers a chunk, unless another reader or a write has moved the cursor. Returns true if no data is available
+    /// yet.
     fn store(&self, generation: u64, chunk: StreamChunk) -> bool {
         let mut cursor = self.cursor();
         if cursor.generation != generation {
@@ -166,10 +168,10 @@ impl StreamShared {
 }
 
 fn shutting_down() -> Refusal {
-    Refusal::again("interrupted: the node is going down")
+    Refusal::again("interrupted: the node is shutting down")
 }
 
-/// The number of `from=SEQ`, the only thing that can be written to a stream.
+/// Parses `from=SEQ`, the only text that can be written to a stream.
 fn parse_from(data: &[u8]) -> Result<u64, Refusal> {
     let lines = attrs::parse_lines(data)?;
     let words: &[Attr] = match lines.as_slice() {
@@ -177,10 +179,11 @@ fn parse_from(data: &[u8]) -> Result<u64, Refusal> {
         [line] => &line.attrs,
         [_, second, ..] => {
             let number = second.number;
-            return Err(Refusal::invalid(format!("line {number}: invalid text: a stream goes on at one place")));
+            return Err(Refusal::invalid(format!("line {number}: invalid text: write a single from=SEQ line")));
         }
     };
-    let missing = || Refusal::invalid("invalid text: only from=SEQ can be written here, and the stream goes on there");
+    let missing =
+        || Refusal::invalid("invalid text: write from=SEQ to resume the stream there; nothing else is accepted");
     Attributes::new(words, &["from"], "a stream")?.number("from")?.ok_or_else(missing)
 }
 
@@ -207,7 +210,7 @@ impl Handle for StreamHandle {
     }
 }
 
-/// A text that is made when it is read, and then ends.
+/// A finite stream whose text is rendered at the first read.
 pub(crate) fn text(
     request: &RequestContext<'_>,
     mode: OpenMode,
@@ -220,10 +223,10 @@ pub(crate) fn text(
     Arc::new(StreamHandle::new(request, mode, 0, source))
 }
 
-/// What `wait` says of what is gone.
+/// The line that `wait` returns for a deleted object.
 pub(crate) const DELETED: &str = "deleted";
 
-/// A stream of one line: what `probe` says of the object when it says something; until then it is waited for.
+/// A one-line stream. A read blocks until `probe` returns a line for the object.
 pub(crate) fn one_line(
     request: &RequestContext<'_>,
     mode: OpenMode,
@@ -243,7 +246,7 @@ pub(crate) fn one_line(
     Ok(Arc::new(StreamHandle::new(request, mode, 0, source)))
 }
 
-/// `vms/ID/wait`: one line, when the VM has settled or is gone.
+/// `vms/ID/wait`: returns one line once the VM has settled or been deleted.
 pub(crate) fn wait(request: &RequestContext<'_>, mode: OpenMode) -> Result<Arc<dyn Handle>, Refusal> {
     one_line(request, mode, |state, id| match state.vm(VmId(id)) {
         None => Some(DELETED.to_owned()),
@@ -251,7 +254,7 @@ pub(crate) fn wait(request: &RequestContext<'_>, mode: OpenMode) -> Result<Arc<d
     })
 }
 
-/// `ready`: blocks until the guest of the last start answers and its cloud-init has finished, or the VM is off.
+/// `ready`: blocks until the guest of the latest start responds and its cloud-init has finished, or the VM is off.
 pub(crate) fn ready(request: &RequestContext<'_>, mode: OpenMode) -> Result<Arc<dyn Handle>, Refusal> {
     one_line(request, mode, |state, id| match state.vm(VmId(id)) {
         None => Some(DELETED.to_owned()),
@@ -260,7 +263,7 @@ pub(crate) fn ready(request: &RequestContext<'_>, mode: OpenMode) -> Result<Arc<
     })
 }
 
-/// `sync`: the number up to which this tree is now current.
+/// `sync`: a read barrier that returns the sequence number up to which this tree is current.
 pub(crate) fn sync(request: &RequestContext<'_>, mode: OpenMode) -> Result<Arc<dyn Handle>, Refusal> {
     let engine = request.server.engine().clone();
     let source = Box::new(move |position: StreamPosition| -> BoxFuture<'static, _> {

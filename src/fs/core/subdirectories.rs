@@ -23,7 +23,7 @@ pub(crate) struct Subdirectory {
     pub(crate) number: u8,
     pub(crate) name: &'static str,
     pub(crate) files: &'static [FileDef],
-    /// Stands for a member's name in the README.
+    /// The placeholder for a member's name in the README.
     pub(crate) member_label: &'static str,
     pub(crate) member_files: &'static [FileDef],
     /// The numbers and names of the members that the caller sees, ordered by number.
@@ -34,7 +34,7 @@ pub(crate) struct Subdirectory {
     pub(crate) member_name: fn(&MemberScope<'_>, u64) -> Option<String>,
 }
 
-/// The context of a look-up of members.
+/// The context of a member lookup.
 pub(crate) struct MemberScope<'a> {
     pub(crate) server: &'a Server,
     pub(crate) state: &'a State,
@@ -47,7 +47,7 @@ pub(crate) fn of_kind(kind: u8) -> impl Iterator<Item = &'static Subdirectory> {
     SUBDIRECTORIES.iter().copied().filter(move |directory| directory.kind == kind)
 }
 
-/// The subdirectory that a place is, or lies in.
+/// The subdirectory that a qid path refers to or lies in.
 pub(super) fn containing(parts: QidParts) -> Option<&'static Subdirectory> {
     of_kind(parts.kind).filter(|_| parts.object != 0).find(|directory| {
         let mut files = directory.files.iter().chain(directory.member_files);
@@ -78,7 +78,7 @@ impl Subdirectory {
         if parts.member == 0 { self.files } else { self.member_files }
     }
 
-    /// Resolves a place for which [`containing`] returned this subdirectory.
+    /// Resolves a qid path for which [`containing`] returned this subdirectory.
     pub(crate) fn resolve(
         &'static self,
         server: &Server,
@@ -140,7 +140,7 @@ impl Subdirectory {
         entries.filter(|entry| entry.cookie > after).all(visit);
     }
 
-    /// The parent of a place for which [`containing`] returned this subdirectory.
+    /// The parent of a qid path for which [`containing`] returned this subdirectory.
     pub(crate) fn parent(&self, parts: QidParts) -> QidPath {
         match parts {
             QidParts { file, .. } if file != self.number => QidParts { file: self.number, ..parts },
@@ -151,7 +151,7 @@ impl Subdirectory {
     }
 }
 
-/// None if the numbers do not fit into a place.
+/// `None` if the numbers do not fit in a qid path.
 fn member_qid_path(directory: QidParts, member: u64) -> Option<QidPath> {
     let fits = directory.object <= PARENT_MAX && (1..=MEMBER_MAX).contains(&member);
     fits.then(|| QidParts { member, ..directory }.pack())

@@ -1,4 +1,4 @@
-//! What the tables of the directories are made of: a file is a line, a kind of object is a table.
+//! The types of the static directory tables. A file is one row, and each kind of object has a table of files.
 
 use super::listing::Listing;
 use super::server::Server;
@@ -9,20 +9,18 @@ use crate::text::Refusal;
 use crate::util::clock::HybridTime;
 use std::sync::Arc;
 
-/// A file of a directory: one line of its table.
+/// One row of a directory's table.
 pub(crate) struct FileDef {
-    /// Its number in places; never changes, never used again.
+    /// The file's number in qid paths. It must never change or be reused.
     pub(crate) number: u8,
-    /// Its name.
     pub(crate) name: &'static str,
-    /// What it is made of.
     pub(crate) content: FileContent,
-    /// For people: one line.
+    /// A one-line description for the README.
     pub(crate) help: &'static str,
 }
 
 impl FileDef {
-    /// What it is to who opens it.
+    /// The file type that clients see.
     pub(crate) fn kind(&self) -> tree::FileKind {
         match self.content {
             FileContent::Blob(_) => tree::FileKind::File,
@@ -39,45 +37,42 @@ impl FileDef {
     }
 }
 
-/// What a file is made of.
+/// How a file is read and written.
 pub(crate) enum FileContent {
-    /// Text of nothing but the objects that it is about: it changes when they do. Made when it is read.
+    /// A text that depends only on its object, so it changes only when the object does. Rendered on read.
     Text(RenderFn),
-    /// The same of all objects of a kind, which may be millions.
+    /// Like `Text`, but for all objects of a kind, of which there may be millions.
     Listing(&'static Listing),
-    /// Text of something else as well: of who asks, of this host, of other objects.
+    /// A text that also depends on the caller, this host or other objects.
     Live(RenderFn),
-    /// Text that only the node knows where the VM is. Elsewhere it is fetched from there as it is read, and has no size before that.
+    /// A text that only the VM's node has. Other nodes forward reads there and report size 0.
     NodeLocal(RenderFn),
-    /// Verbs are written, their usage is read.
+    /// A ctl file: writes are verbs, reads return the usage.
     Ctl(&'static [Verb]),
-    /// A text that is read, and written as a whole or added to.
+    /// A text that can be read, replaced as a whole or appended to.
     Replaceable(&'static ReplaceableFile),
-    /// A large, seekable file for those who may control the object. Nodes may read it.
+    /// A large, seekable file for users who may control the object. Nodes may read it.
     Blob(&'static BlobFile),
-    /// A clone file: attributes are written, numbers are read.
+    /// A clone file: write attributes, read the new ids.
     New(&'static CloneFile),
-    /// Whatever blocks, answers, or never ends. The right that writing it needs, if it can be written.
+    /// A file that blocks, replies to writes or never ends, with the right needed to write it (`None` if read-only).
     Stream(OpenFn, Option<Operation>),
     /// A stream that users who may control the object can read and write. Nodes can read it.
     Restricted(OpenFn),
-    /// A stream for admins and nodes, which they can write, too, or not.
+    /// A stream for admins and nodes only. The flag makes it writable.
     AdminOnly(OpenFn, bool),
 }
 
-/// Makes a text.
 pub(crate) type RenderFn = fn(&RequestContext<'_>) -> Result<String, Refusal>;
 
-/// Opens a stream.
 pub(crate) type OpenFn = fn(&RequestContext<'_>, OpenMode) -> Result<Arc<dyn Handle>, Refusal>;
 
-/// What a text that is written as a whole needs.
+/// The definition of a text file that is replaced as a whole.
 pub(crate) struct ReplaceableFile {
-    /// The right that writing it needs.
+    /// The right needed to write it.
     pub(crate) right: Operation,
-    /// The text.
     pub(crate) text: fn(&State) -> String,
-    /// A write, in place of what is there, or behind it.
+    /// Builds the command for a write. The flag is true for an append.
     pub(crate) command: fn(String, bool) -> Command,
 }
 
@@ -89,64 +84,63 @@ pub(crate) struct BlobFile {
     pub(crate) truncate: fn(&RequestContext<'_>, u64),
 }
 
-/// What `new` needs to know of a kind.
+/// The definition of a kind's `new` file.
 pub(crate) struct CloneFile {
-    /// The right that it needs.
+    /// The right needed to write it.
     pub(crate) right: Operation,
-    /// A line of attributes as a command. It knows how the file was opened: who reads the number back may have more to say.
+    /// Parses a line of attributes into a command. The open mode matters, because a client that reads the id back may
+    /// go on to send input.
     pub(crate) command: fn(&RequestContext<'_>, &[crate::text::Attr], OpenMode) -> Result<Command, Refusal>,
-    /// What it takes, with defaults: what is read from it.
+    /// The usage text, with the attributes and their defaults.
     pub(crate) usage: fn(&State) -> String,
 }
 
-/// Who asks, for which object, when the state was this.
+/// The context of a request: the caller, the object and a snapshot of the state.
 pub(crate) struct RequestContext<'a> {
     pub(crate) server: &'a Server,
     pub(crate) state: &'a Arc<State>,
     pub(crate) caller: &'a Caller,
-    /// The object's number; of the root and of a kind's own files 0.
+    /// The object's id; 0 for files of the root and of a kind's directory.
     pub(crate) object: u64,
     /// The member of the object's subdirectory that an opened file belongs to; 0 for none.
     pub(crate) member: u64,
 }
 
-/// A directory of objects below the root.
+/// The table of one kind of object, and of its directory.
 pub(crate) struct KindTable {
-    /// Its number in places; never changes.
+    /// The kind's number in qid paths. It must never change.
     pub(crate) number: u8,
-    /// Its name.
     pub(crate) name: &'static str,
-    /// The number of the kind whose directory this one is in; None: the root.
+    /// The number of the kind whose directory contains this one; `None` for the root.
     pub(crate) parent: Option<u8>,
-    /// Its own files.
+    /// The files in the kind's directory.
     pub(crate) files: &'static [FileDef],
     /// The files of each object.
     pub(crate) object_files: &'static [FileDef],
-    /// Are its directories named by number, with a link for the name? Else they are named by name.
+    /// Whether object directories are named by id, with a link for the name. Otherwise they are named by name.
     pub(crate) numbered: bool,
-    /// The object with this name.
+    /// Looks up an object's id by name.
     pub(crate) find: fn(&State, &str) -> Option<u64>,
-    /// An object.
+    /// Looks up an object by id.
     pub(crate) object: fn(&State, u64) -> Option<ObjectMeta>,
-    /// The objects with numbers greater than this, by number.
+    /// The objects with an id above the given one, in id order.
     pub(crate) after: fn(&State, u64) -> ObjectIter<'_>,
-    /// Those of them that have a link for their name.
+    /// Like `after`, but only the objects that have a name link.
     pub(crate) linked_after: fn(&State, u64) -> ObjectIter<'_>,
-    /// What its objects are to the state machine.
+    /// The corresponding kind in the state machine.
     pub(crate) entity: ObjectKind,
-    /// What rmdir of an object is.
+    /// The command that implements rmdir of an object; `None` if it is not supported.
     pub(crate) delete: fn(&State, u64) -> Option<Command>,
 }
 
-/// Objects: their numbers and names.
+/// An iterator over object ids and names.
 pub(crate) type ObjectIter<'s> = Box<dyn Iterator<Item = (u64, Option<&'s str>)> + 's>;
 
-/// What all objects have.
+/// The metadata common to all objects.
 pub(crate) struct ObjectMeta {
     pub(crate) name: Option<String>,
-    /// Whose it is; None: the cluster's.
+    /// `None` if it belongs to the cluster.
     pub(crate) owner: Option<String>,
-    /// When it last changed.
     pub(crate) changed: HybridTime,
     /// The entry that last changed it.
     pub(crate) changed_seq: u64,

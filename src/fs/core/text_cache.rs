@@ -1,5 +1,5 @@
-//! Texts as they are made, and those that were made already: one look at a file asks for its text several times (its size, then its bytes), and many look at
-//! the same ones.
+//! A cache of rendered texts. One read of a file needs its text several times (for the size, then the bytes), and many
+//! clients read the same files.
 
 use super::handles::render;
 use super::qid::QidParts;
@@ -12,20 +12,19 @@ use crate::text::Refusal;
 use bytes::Bytes;
 use std::sync::{Mutex, PoisonError};
 
-/// From here on a text is long, in bytes: few are kept, and each costs much to make.
+/// Texts of at least this size are long: they are expensive to render, and only a few are cached.
 const LONG_BYTES_MIN: usize = 16 << 10;
-/// Longer ones are not kept, in bytes.
+/// Larger texts are not cached.
 const BYTES_MAX: usize = 8 << 20;
-/// How many long texts are kept, the newest.
+/// The number of long texts cached; the newest are kept.
 const LONG_SLOTS: usize = 4;
-/// How many places there are for short texts. Each is that of many files, so that they never lock out each other; with texts of
-/// some hundred bytes all together come to a quarter of a MiB, and to 8 MiB at the most.
+/// Slots in the direct-mapped cache of short texts. Each has its own lock, so different files rarely contend. With
+/// texts of a few hundred bytes they total a quarter of a MiB, and at most 8 MiB.
 const SHORT_SLOTS: usize = 512;
 
-/// A text, and the entry that its objects last changed with.
+/// A file, the sequence number of the last change to its objects, and its text.
 type CachedText = (QidPath, u64, Bytes);
 
-/// The texts last made.
 pub(crate) struct TextCache {
     long: Mutex<Vec<CachedText>>,
     short: Box<[Mutex<Option<CachedText>>]>,
@@ -42,14 +41,14 @@ fn has_key(entry: &CachedText, qid_path: QidPath, seq: u64) -> bool {
 }
 
 impl TextCache {
-    /// Where a short text of this place is kept: neighbouring objects and files each have their own.
+    /// The slot for a file's short text. Neighbouring objects and files map to different slots.
     fn short(&self, qid_path: QidPath) -> Option<&Mutex<Option<CachedText>>> {
-        // Fibonacci hashing (Knuth, volume 3, 6.4): the upper bits depend on all of the place.
+        // Fibonacci hashing (Knuth, volume 3, 6.4): the upper bits depend on the whole qid path.
         let hash = qid_path.0.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32;
         self.short.get(usize::try_from(hash).unwrap_or(0) % SHORT_SLOTS)
     }
 
-    /// The text of a place as of that entry.
+    /// The cached text of a file at this sequence number.
     pub(crate) fn get(&self, qid_path: QidPath, seq: u64) -> Option<Bytes> {
         if let Some(slot) = self.short(qid_path) {
             let cached = slot.lock().unwrap_or_else(PoisonError::into_inner);
@@ -61,7 +60,7 @@ impl TextCache {
         cached.iter().find(|entry| has_key(entry, qid_path, seq)).map(|(.., text)| text.clone())
     }
 
-    /// Keeps it in place of an older one of the same place.
+    /// Caches a text, unless a newer one of the same file is cached.
     pub(crate) fn insert(&self, qid_path: QidPath, seq: u64, text: &Bytes) {
         if text.len() > BYTES_MAX {
             return;
@@ -86,7 +85,8 @@ impl TextCache {
 }
 
 impl Server {
-    /// The entry that dates a text: the last that changed what it is about. None: nothing does.
+    /// The sequence number that versions a text: that of the last change to its objects. `None` if the text depends on
+    /// more than those.
     pub(super) fn text_version(state: &State, qid_path: QidPath, file: &FileDef) -> Option<u64> {
         let parts = QidParts::unpack(qid_path);
         let kind = KINDS
@@ -99,14 +99,14 @@ impl Server {
         }
     }
 
-    /// The text of a finite file.
+    /// The text of a finite file, from the cache if possible.
     pub(super) fn text_of(
         &self,
         request: &RequestContext<'_>,
         qid_path: QidPath,
         file: &'static FileDef,
     ) -> Result<Bytes, Refusal> {
-        // What nothing dates is made anew.
+        // An unversioned text is rendered each time.
         let Some(seq) = Server::text_version(request.state, qid_path, file) else { return render(file, request) };
         if let Some(text) = self.text_cache().get(qid_path, seq) {
             return Ok(text);
@@ -131,7 +131,7 @@ mod tests {
         cache.insert(qid_path(1), 6, &text(b'c'));
         assert_eq!((cache.get(qid_path(1), 6), cache.get(qid_path(1), 5)), (Some(text(b'c')), None));
         (10..10 + LONG_SLOTS as u64).for_each(|n| cache.insert(qid_path(n), 7, &text(b'd')));
-        assert_eq!(cache.get(qid_path(1), 6), None, "only so many are kept");
+        assert_eq!(cache.get(qid_path(1), 6), None, "the oldest is evicted");
     }
 
     #[test]
@@ -144,6 +144,6 @@ mod tests {
         (0..files).for_each(|n| cache.insert(QidPath(n), 7, &text(n)));
         let found: Vec<_> = (0..files).filter_map(|n| cache.get(QidPath(n), 7).map(|found| (n, found))).collect();
         assert!(found.iter().all(|(n, found)| *found == text(*n)));
-        assert!((SHORT_SLOTS / 2..=SHORT_SLOTS).contains(&found.len()), "{} are kept", found.len());
+        assert!((SHORT_SLOTS / 2..=SHORT_SLOTS).contains(&found.len()), "{} are cached", found.len());
     }
 }

@@ -1,169 +1,152 @@
-//! What a tree is to the fronts that serve it (`fuse.rs`, `ninep/`): places, stats, open files.
+//! The interface between a file tree and the FUSE and 9P frontends that serve it: qid paths, stats and handles.
 //!
-//! The tree never sees which front is asking, and a front never sees what a file is about. Everything but reading and
-//! writing an open file answers at once; those two may wait, and are cancelled by dropping what they returned.
+//! The tree does not depend on which frontend calls it, and a frontend knows nothing of what a file means. Only read,
+//! write and remove may block, and they are cancelled by dropping the returned future. All other operations return
+//! immediately.
 
 use crate::text::{Code, Refusal};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use std::sync::Arc;
 
-/// A place in the tree: what a fid or an inode stands for. It is the qid.path and the inode number: kind, file and id
-/// packed, the same on every node and after restarts. The root is 1.
+/// The identity of a file, which a fid or an inode refers to. It is both the qid.path and the inode number, packed from
+/// kind, file and id, and is the same on every node and across restarts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct QidPath(pub u64);
 
 impl QidPath {
-    /// `/`. FUSE wants it to be inode 1.
+    /// `/`. FUSE requires it to be inode 1.
     pub const ROOT: QidPath = QidPath(1);
 }
 
-/// What a front knows of who is at its other end; nothing that they say of themselves is among it.
+/// The verified identity of a frontend's peer. An ordinary client's own claims are not part of it.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub enum Credential {
     /// The uid that the kernel reported.
     Uid(u32),
-    /// A certificate that the cluster's authority has signed, and whose key they have.
+    /// A certificate signed by the cluster's CA, whose private key the peer holds.
     Certificate {
-        /// The user that it was issued for.
+        /// The user that it was issued to.
         name: String,
-        /// Its number, in hexadecimal.
+        /// In hexadecimal.
         serial: String,
-        /// When it was issued, milliseconds since the epoch.
+        /// Milliseconds since the epoch.
         issued_ms: u64,
     },
-    /// A node of the cluster, which says for whom it asks.
+    /// A node of the cluster, acting for a user that it names.
     Node {
-        /// The node's name, by its certificate.
+        /// The node's name, from its certificate.
         name: String,
-        /// Its number, by the same.
+        /// The node's id, from its certificate.
         number: Option<u64>,
-        /// The user's name, by its word; empty until it has said it.
+        /// The user that the node vouches for; empty until it attaches.
         user: String,
     },
-    /// Nothing.
+    /// An unauthenticated peer.
     Unknown,
 }
 
-/// How a user is recognised for whom another node asks.
+/// The authentication method of a request that another node forwarded.
 pub const AUTH_BY_NODE: &str = "another node's word";
 
-/// Who is asking.
+/// The authenticated originator of a request.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Caller {
-    /// The uid that the kernel reported, if it did.
+    /// The uid that the kernel reported, if any.
     pub uid: Option<u32>,
-    /// The name by which the cluster knows them (`none`: it doesn't).
+    /// The cluster user's name; `none` for an anonymous caller.
     pub user: String,
-    /// How they were recognised: `fuse uid`, `unix socket uid`, ... for `/me`.
+    /// The authentication method, such as `unix socket uid`, as shown in `/me`.
     pub authenticated_by: &'static str,
-    /// The front and its dialect: `fuse`, `9P2000.L`, ... for `/me` alone.
+    /// The frontend or dialect, such as `fuse` or `9P2000.L`. Only shown in `/me`.
     pub dialect: &'static str,
-    /// Where they are, if that is not this machine: for `/me` alone.
+    /// The address or pid of the connection; may be empty. It is shown in `/me` and selects the errors that `/err`
+    /// shows.
     pub from: String,
 }
 
-/// What kind of thing is at a place.
+/// The type of a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FileKind {
-    /// A directory.
     Directory,
-    /// A file whose text is made when it is opened.
+    /// A seekable file, usually a text rendered from the state at the open.
     File,
-    /// A file that ignores offsets: streams, `new`, `ctl`, whatever answers (one cursor an open).
+    /// A file that ignores offsets and has one cursor per open, such as `events` or `new`.
     Stream,
-    /// A symbolic link.
     Link,
 }
 
-/// What `stat` says of a place, to the caller who asked.
+/// A file's attributes, as seen by one caller.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Stat {
-    /// Which place.
     pub qid_path: QidPath,
-    /// What is there.
     pub kind: FileKind,
-    /// Permission bits (0o777); for this caller they tell the truth.
+    /// Permission bits (0o777) that reflect this caller's actual access.
     pub mode: u32,
-    /// The size that an open now would have; 0 for streams and directories; a link's target length.
+    /// The size if opened now. 0 for streams and directories; for a link, the length of its target.
     pub size: u64,
-    /// The qid's version: changes when the content does.
+    /// The qid version, which changes with the content.
     pub version: u32,
-    /// Last change, milliseconds since the epoch, by the cluster's clock.
+    /// Milliseconds since the epoch, by the cluster's clock.
     pub mtime_ms: u64,
-    /// The owner's name.
     pub owner: String,
     /// The owner's uid on this node.
     pub owner_uid: u32,
-    /// The group's id on this node.
+    /// The gid on this node.
     pub group_gid: u32,
-    /// Number of links (2 + subdirectories for a directory, 1 else).
+    /// 2 plus the number of subdirectories for a directory; otherwise 1.
     pub nlink: u32,
-    /// True: as long as its directory is the same, its name never means another place, not even when this one is gone. So the
-    /// way to it may be remembered, though not that it is there.
+    /// Whether the directory entry may be cached: within the same directory the name never refers to another file, even
+    /// after this one is removed. The file's existence may not be cached.
     pub cacheable: bool,
 }
 
-/// What a qid has of a place.
+/// The fields of a qid.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct QidInfo {
-    /// Which place.
     pub qid_path: QidPath,
-    /// What is there.
     pub kind: FileKind,
-    /// Changes when the content does.
+    /// Changes with the content.
     pub version: u32,
 }
 
 impl QidInfo {
-    /// That of what was stat'ed.
     pub fn of(stat: &Stat) -> QidInfo {
         QidInfo { qid_path: stat.qid_path, kind: stat.kind, version: stat.version }
     }
 }
 
-/// One entry of a directory.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DirEntry {
-    /// Its name.
     pub name: String,
-    /// What is there.
     pub qid_path: QidPath,
-    /// What kind of thing.
     pub kind: FileKind,
-    /// Reading on after this entry starts with this cookie; it stays valid while objects come and go.
+    /// Resumes the listing after this entry. It stays valid while objects are created and deleted.
     pub cookie: u64,
 }
 
 /// How a file is opened.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct OpenMode {
-    /// For reading.
     pub read: bool,
-    /// For writing.
     pub write: bool,
     /// O_TRUNC.
     pub truncate: bool,
     /// O_APPEND.
     pub append: bool,
-    /// O_NONBLOCK: a stream then gives what there is and ends.
+    /// O_NONBLOCK: a stream returns the available data and then end of file.
     pub nonblock: bool,
 }
 
-/// An answer that is here, or one that has to be waited for. Dropping the future cancels the wait; a command that
-/// was handed to the log may still take effect.
+/// A result that is available now, or a future for it. Dropping the future cancels the wait, but a command already
+/// submitted to the log may still take effect.
 pub enum Completion<T> {
-    /// Here it is.
     Now(Result<T, Refusal>),
-    /// Wait for it.
     Later(BoxFuture<'static, Result<T, Refusal>>),
 }
 
 impl<T> Completion<T> {
     /// Waits for the result.
-    ///
-    /// # Errors
-    /// The refusal that the answer carries.
     pub async fn resolve(self) -> Result<T, Refusal> {
         match self {
             Completion::Now(result) => result,
@@ -172,52 +155,50 @@ impl<T> Completion<T> {
     }
 }
 
-/// An open file. One open has one handle; calls on it may come concurrently, and the handle orders them where it matters.
-/// Dropping it is the close.
+/// An open file. Each open has its own handle. Calls may be concurrent, and the handle serializes them where necessary.
+/// Dropping it closes the file.
 pub trait Handle: Send + Sync {
-    /// Up to `count` bytes from `offset`; an empty answer is the end. Streams ignore `offset`.
+    /// Reads up to `count` bytes at `offset`. An empty result is end of file. Streams ignore `offset`.
     fn read(&self, offset: u64, count: usize) -> Completion<Bytes>;
-    /// Takes all of `data` or refuses all of it; the answer is its length.
+    /// Writes all of `data` and returns its length, or rejects all of it.
     fn write(&self, offset: u64, data: Bytes) -> Completion<usize>;
 }
 
-/// What an open gives.
+/// The result of an open.
 pub struct OpenedFile {
-    /// The open file.
     pub handle: Arc<dyn Handle>,
-    /// True: offsets are ignored (FOPEN_STREAM), one cursor.
+    /// Offsets are ignored and there is one cursor (FOPEN_STREAM).
     pub stream: bool,
-    /// True: what is written are lines that take effect write by write, so that a write which the client has cut at its
-    /// transfer size must be refused.
+    /// Each write holds command lines that take effect on their own, so a write that the client split at its transfer
+    /// size must be rejected.
     pub commands: bool,
 }
 
-/// A tree, as the fronts see it.
+/// A file tree, as the frontends see it.
 pub trait Tree: Send + Sync + 'static {
-    /// Who is this? Whoever is not to be let in is nobody.
+    /// Maps a credential to a caller. An unknown or revoked credential maps to the anonymous user.
     fn caller(&self, credential: &Credential, authenticated_by: &'static str, dialect: &'static str) -> Caller;
 
-    /// May they come in at all? Asked before a session begins.
+    /// Checks whether the peer may connect. Called before a session starts.
     fn admit(&self, _credential: &Credential) -> Result<(), Refusal> {
         Ok(())
     }
 
-    /// The place of `name` in `dir`. `..` is the parent; of the root, the root.
+    /// Looks up `name` in `dir`. `..` is the parent, and the root is its own parent.
     fn walk(&self, caller: &Caller, dir: QidPath, name: &str) -> Result<QidPath, Refusal>;
 
-    /// The name of a place in its directory; of the root, `/`.
+    /// A file's name in its directory; `/` for the root.
     fn name(&self, caller: &Caller, qid_path: QidPath) -> Result<String, Refusal>;
 
-    /// What is at a place.
     fn stat(&self, caller: &Caller, qid_path: QidPath) -> Result<Stat, Refusal>;
 
-    /// What stat says of it as far as a qid has it, for who needs no more: a size may cost the making of a text.
+    /// Only the qid fields. This can be cheaper than `stat`, whose size may require rendering a text.
     fn qid_info(&self, caller: &Caller, qid_path: QidPath) -> Result<QidInfo, Refusal> {
         self.stat(caller, qid_path).map(|stat| QidInfo::of(&stat))
     }
 
-    /// Calls `visit` for each entry of `dir` after the one with cookie `after` (0: from the start) until it says false.
-    /// `.` and `..` are not among them.
+    /// Calls `visit` for each entry of `dir` after the cookie `after` (0 for the start), until it returns false. `.`
+    /// and `..` are not listed.
     fn readdir(
         &self,
         caller: &Caller,
@@ -226,27 +207,28 @@ pub trait Tree: Send + Sync + 'static {
         visit: &mut dyn FnMut(DirEntry) -> bool,
     ) -> Result<(), Refusal>;
 
-    /// A link's target, relative to its directory. It has no slash: it names an object beside it.
+    /// A link's target. It contains no slash: it names an object in the same directory.
     fn readlink(&self, caller: &Caller, qid_path: QidPath) -> Result<String, Refusal>;
 
     /// Opens a file (not a directory).
     fn open(&self, caller: &Caller, qid_path: QidPath, mode: OpenMode) -> Result<OpenedFile, Refusal>;
 
-    /// rmdir or rm of `name` in `dir`; `directory` tells which. An object's directory is deleted by rmdir.
+    /// Removes `name` from `dir`: rmdir if `directory` is set, otherwise unlink. rmdir of an object's directory deletes
+    /// the object.
     fn remove(&self, caller: &Caller, dir: QidPath, name: &str, directory: bool) -> Completion<()>;
 
-    /// O_TRUNC, `truncate`, setattr of the size: accepted on what can be written and means nothing, else refused.
+    /// O_TRUNC, `truncate` or a setattr of the size. Rejected on read-only files, and a no-op on most others.
     fn truncate(&self, caller: &Caller, qid_path: QidPath, size: u64) -> Result<(), Refusal>;
 
-    /// Why an attempt to make `name` in `dir` (create, mkdir, symlink, link, mknod, rename to it) is refused. Each
-    /// front shows the sentence.
+    /// The error for an attempt to create `name` in `dir` (create, mkdir, symlink, link, mknod or rename).
     fn refuse_create(&self, caller: &Caller, dir: QidPath, name: &str, creation: CreateKind) -> Refusal;
 
-    /// Notes a refusal for `/err`; the fronts call it for what they refuse themselves (codec, limits).
+    /// Records an error in the caller's `/err`. Frontends call it for their own errors, such as codec errors and
+    /// limits.
     fn record_error(&self, caller: &Caller, refusal: &Refusal);
 }
 
-/// What somebody tried to make; only for the sentence of the refusal.
+/// The kind of unsupported change that was attempted. It only selects the error message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CreateKind {
     /// open(O_CREAT), creat.
@@ -263,7 +245,7 @@ pub enum CreateKind {
     Attributes,
 }
 
-/// The refusal of a front for a place that is not in the tree any more.
+/// The error for a file that has been removed from the tree.
 pub fn gone() -> Refusal {
-    Refusal::new(Code::NotFound, "not found: it is not there any more")
+    Refusal::new(Code::NotFound, "not found: it has been removed")
 }

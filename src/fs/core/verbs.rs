@@ -1,4 +1,4 @@
-//! What is written to a ctl: one verb a line, with its attributes, all lines of a write one transaction.
+//! Parses writes to ctl files: one verb per line, with its attributes. All lines of a write form one transaction.
 
 use super::table::RequestContext;
 use crate::engine::state::{Command, Conditions};
@@ -7,34 +7,34 @@ use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::sync::{PoisonError, RwLock};
 
-/// A verb: one line of a ctl's table.
+/// One row of a ctl file's verb table.
 pub(crate) struct Verb {
-    /// The word.
     pub(crate) name: &'static str,
-    /// The attributes that it takes.
+    /// The attributes that it accepts.
     pub(crate) attributes: &'static [&'static str],
-    /// What it does: one line.
+    /// A one-line description for the usage text.
     pub(crate) help: &'static str,
-    /// What it is.
     pub(crate) action: VerbAction,
 }
 
-/// What a verb is.
+/// The effect of a verb.
 pub(crate) enum VerbAction {
-    /// A command for the log.
+    /// Builds a command for the replicated log.
     Command(fn(&RequestContext<'_>, &Attributes<'_>) -> Result<Command, Refusal>),
-    /// Something that only this node does, when the rest of the write was found right and has taken effect.
+    /// Builds a node-local action, which runs after the whole write has been validated and its commands have taken
+    /// effect.
     Local(fn(&RequestContext<'_>, &Attributes<'_>) -> Result<LocalAction, Refusal>),
 }
 
-/// What this node is to do; it was looked at before, and is not expected to be refused.
+/// A node-local action. It has already been validated and is not expected to fail.
 pub(crate) type LocalAction = Box<dyn FnOnce() -> Result<(), Refusal> + Send>;
 
-/// The attributes of a line, already known to be known.
+/// The attributes of a line, with their keys validated.
 pub(crate) struct Attributes<'l>(&'l [Attr]);
 
 impl<'l> Attributes<'l> {
-    /// Takes the attributes of a line; each must be known, have a value, and be no secret.
+    /// Checks that each attribute is known, has a value and is not marked secret. `context` names the file or verb in
+    /// errors.
     pub(crate) fn new(attrs: &'l [Attr], known: &[&str], context: &str) -> Result<Attributes<'l>, Refusal> {
         for attr in attrs {
             if !known.contains(&attr.key.as_str()) {
@@ -46,7 +46,7 @@ impl<'l> Attributes<'l> {
             }
             if attr.secret {
                 return Err(Refusal::invalid(format!(
-                    "invalid attribute '!{}': it is no secret, so write it without '!'",
+                    "invalid attribute '!{}': it is not a secret, so write it without '!'",
                     attr.key
                 )));
             }
@@ -60,17 +60,16 @@ impl<'l> Attributes<'l> {
         Ok(Attributes(attrs))
     }
 
-    /// All of them.
     pub(crate) fn all(&self) -> &'l [Attr] {
         self.0
     }
 
-    /// A value as it was written.
+    /// An attribute's raw value.
     pub(crate) fn text(&self, key: &str) -> Option<&'l str> {
         self.0.iter().find(|a| a.key == key).and_then(|a| a.value.as_deref())
     }
 
-    /// A value, parsed; a refusal names the attribute.
+    /// An attribute's parsed value. An error names the attribute.
     pub(crate) fn parsed<T>(
         &self,
         key: &str,
@@ -90,10 +89,10 @@ impl<'l> Attributes<'l> {
         self.text(key).map(|_| parsed.collect()).transpose()
     }
 
-    /// A whole number.
+    /// An attribute's value as an unsigned integer.
     pub(crate) fn number<T: std::str::FromStr>(&self, key: &str) -> Result<Option<T>, Refusal> {
         let number = |text: &str| {
-            // FromStr would take a sign.
+            // FromStr would accept a sign.
             let digits = !text.is_empty() && text.bytes().all(|b| b.is_ascii_digit());
             let invalid =
                 || Refusal::invalid(format!("invalid {key}={}: it must be a whole number in digits", shown(text)));
@@ -108,32 +107,35 @@ impl<'l> Attributes<'l> {
     }
 }
 
-/// Puts the attribute's name before a refusal of its value.
+/// Prefixes an error with the attribute's name.
 fn prefix_with_key(key: &str) -> impl Fn(Refusal) -> Refusal {
     move |refusal| Refusal::new(refusal.code, format!("{key}=: {}", refusal.message))
 }
 
-/// What a line asks for.
+/// A parsed ctl line.
 pub(crate) enum ParsedLine {
     Empty,
     Command(Box<Command>),
     Local(LocalAction),
 }
 
-/// Finds the verb of a line, and what it asks for. Nothing is done yet.
+/// Parses a line against a verb table, without executing it.
 pub(crate) fn parse_verb(verbs: &[Verb], request: &RequestContext<'_>, line: &[Attr]) -> Result<ParsedLine, Refusal> {
     let Some((word, attrs)) = line.split_first() else { return Ok(ParsedLine::Empty) };
     let names: Vec<&str> = verbs.iter().map(|v| v.name).collect();
     if word.value.is_some() {
-        let message =
-            format!("invalid line: it begins with '{}=' where a verb must be: {}", shown(&word.key), names.join(", "));
+        let message = format!(
+            "invalid line: it starts with '{}=' instead of a verb; the verbs are: {}",
+            shown(&word.key),
+            names.join(", ")
+        );
         return Err(Refusal::invalid(message));
     }
     let verb = verbs.iter().find(|v| v.name == word.key).ok_or_else(|| unknown("verb", &word.key, &names))?;
     if let Some(second) = attrs.iter().find(|a| a.value.is_none() && names.contains(&a.key.as_str())) {
-        return Err(Refusal::invalid(format!("invalid line: a second verb '{}': write one verb a line", second.key)));
+        return Err(Refusal::invalid(format!("invalid line: a second verb '{}': write one verb per line", second.key)));
     }
-    // It would hold up every other writer of the file: the kernel lets one in at a time.
+    // A blocking write would hold up the file's other writers, because the kernel allows one at a time.
     if attrs.iter().any(|a| a.key == "wait") {
         return Err(Refusal::invalid(
             "invalid wait=: a write does not wait; read the file `wait` after it, or use blixard write --wait",
@@ -148,7 +150,7 @@ pub(crate) fn parse_verb(verbs: &[Verb], request: &RequestContext<'_>, line: &[A
     }
 }
 
-/// What is read from a ctl. A table never changes, so it is made once; the tables are known by where they are.
+/// A ctl file's usage text. Tables are static, so each is rendered once and cached by its address.
 pub(crate) fn usage(verbs: &'static [Verb]) -> Bytes {
     static CACHE: RwLock<BTreeMap<usize, Bytes>> = RwLock::new(BTreeMap::new());
     let table = verbs.as_ptr().addr();
@@ -160,7 +162,7 @@ pub(crate) fn usage(verbs: &'static [Verb]) -> Bytes {
     text
 }
 
-/// The first line of what is read from a ctl.
+/// The first line of every ctl file's usage text.
 pub(super) const USAGE_HEADER: &str = "# One verb a line; all lines of one write take effect, or none.\n";
 
 fn print(verbs: &[Verb]) -> String {

@@ -1,6 +1,8 @@
-//! Files that only the owner of an object knows, such as a console: asked of the owner over 9P, as the user who asks here.
+//! Request forwarding: a file that only the object's node can serve, such as a console, is opened on that node over 9P
+//! as the calling user.
 //!
-//! A question that came from another node is never passed on: two nodes that each believe in the other would pass it for ever.
+//! A request from another node is never forwarded again: two nodes that each consider the other the owner would loop
+//! forever.
 
 pub(super) mod peer_pool;
 
@@ -18,35 +20,35 @@ use std::time::Duration;
 use tokio::sync::OnceCell;
 use tokio::time::timeout;
 
-/// How long the other node may take to answer a read; None: it may have nothing to say for as long as it likes.
+/// The timeout of a forwarded read. `None` for streams that may stay idle indefinitely.
 pub(super) type ReadTimeout = Option<Duration>;
 
-/// Of a file that has an end.
+/// The read timeout for finite files.
 pub(super) const READ_TIMEOUT: ReadTimeout = Some(Duration::from_secs(10));
 
-/// How long a node may take to answer at first that the others don't hear any more.
+/// The timeout for opening a file on a node that is marked lost.
 const LOST_NODE_OPEN_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// A file that is open on another node, from its first use on.
+/// A file on another node, opened at its first use.
 struct ForwardedFile {
     open: OpenContext,
-    /// Where it is, as `vms/7/console`.
+    /// The path in the tree, such as `vms/7/console`.
     path: String,
     mode: OpenMode,
     read_timeout: ReadTimeout,
     node: Node,
     remote: OnceCell<(Arc<PeerConnection>, ClientFile)>,
-    /// How far it was read: whatever is passed on has one cursor.
+    /// The read offset. A forwarded stream has a single cursor.
     cursor: Mutex<u64>,
 }
 
-/// Is the VM on another node?
+/// Whether the VM is on another node.
 pub(super) fn vm_is_remote(request: &RequestContext<'_>) -> bool {
     let vm = request.state.vm(VmId(request.object));
     vm.and_then(|vm| vm.node).is_some_and(|node| node != request.server.node())
 }
 
-/// Opens the file of a VM on the node where the VM is, if that is another one.
+/// Opens a VM's file on the VM's node. Returns `None` if it needs no forwarding.
 pub(super) fn open_vm_file(
     request: &RequestContext<'_>,
     file: &str,
@@ -56,21 +58,22 @@ pub(super) fn open_vm_file(
     let vm = request.state.vm(VmId(request.object)).ok_or_else(super::core::tree::gone)?;
     let Some(node) = vm.node.filter(|node| *node != request.server.node()) else { return Ok(None) };
     let Some(node) = request.state.node(node) else { return Ok(None) };
-    let moved = || format!("vm {} is on node '{}' by now; ask again", request.object, node.name);
+    let moved = || format!("vm {} has moved to node '{}'; try again", request.object, node.name);
     open_at(request, node, format!("vms/{}/{file}", request.object), mode, read_timeout, moved).map(Some)
 }
 
-/// Opens the disk of a VM on the node that has it, if that is another one.
+/// Opens a VM's disk on the node that stores it. Returns `None` if it needs no forwarding.
 pub(super) fn open_disk(request: &RequestContext<'_>, mode: OpenMode) -> Result<Option<Arc<dyn Handle>>, Refusal> {
     let vm = request.state.vm(VmId(request.object)).ok_or_else(super::core::tree::gone)?;
     let Some(node) = vm.disk_node().filter(|node| *node != request.server.node()) else { return Ok(None) };
-    let gone = || Refusal::new(Code::HostDown, format!("node {node}, which has it, is not in this cluster any more"));
+    let gone =
+        || Refusal::new(Code::HostDown, format!("the file is on node {node}, which is no longer in this cluster"));
     let node = request.state.node(node).ok_or_else(gone)?;
-    let moved = || format!("the disk of vm {} is on node '{}' by now; ask again", request.object, node.name);
+    let moved = || format!("the disk of vm {} has moved to node '{}'; try again", request.object, node.name);
     open_at(request, node, format!("vms/{}/disk", request.object), mode, None, moved).map(Some)
 }
 
-/// Opens the file of an image on a node that has it.
+/// Opens an image's data on a node that has a copy.
 pub(super) fn open_image(
     request: &RequestContext<'_>,
     image: &Image,
@@ -83,7 +86,7 @@ pub(super) fn open_image(
     Ok(Arc::new(SeekableHandle(forwarded)))
 }
 
-/// Opens the file of a job on the node where its last attempt is.
+/// Opens a job's file on the node of its last attempt.
 pub(super) fn open_job_file(
     request: &RequestContext<'_>,
     node: NodeId,
@@ -91,13 +94,14 @@ pub(super) fn open_job_file(
     mode: OpenMode,
 ) -> Result<Arc<dyn Handle>, Refusal> {
     let path = format!("jobs/{}/{file}", request.object);
-    let gone = || Refusal::new(Code::HostDown, format!("node {node}, which had it, is not in this cluster any more"));
+    let gone =
+        || Refusal::new(Code::HostDown, format!("the file was on node {node}, which is no longer in this cluster"));
     let node = request.state.node(node).ok_or_else(gone)?;
-    let moved = || format!("job {} is on node '{}' by now; ask again", request.object, node.name);
+    let moved = || format!("job {} has moved to node '{}'; try again", request.object, node.name);
     open_at(request, node, path, mode, None, moved)
 }
 
-/// Opens the file of a node on that node, if it is another one.
+/// Opens a node's file on that node. Returns `None` for the local node.
 pub(super) fn open_node_file(
     request: &RequestContext<'_>,
     file: &str,
@@ -107,11 +111,11 @@ pub(super) fn open_node_file(
     if node.id == request.server.node() {
         return Ok(None);
     }
-    let other = || format!("node '{}' is another one than was asked; ask again", node.name);
+    let other = || format!("the request for node '{}' reached a different node; try again", node.name);
     open_at(request, node, format!("nodes/{}/{file}", node.name), mode, READ_TIMEOUT, other).map(Some)
 }
 
-/// Opens a path on another node. `misrouted`: what to say to a node that takes this one for the other.
+/// Opens a path on another node. `misrouted` builds the error for a request that was already forwarded to this node.
 fn open_at(
     request: &RequestContext<'_>,
     node: &Node,
@@ -144,7 +148,7 @@ impl ForwardedFile {
         let connect = || async {
             let node = &self.node;
             if node.address.is_empty() {
-                return Err(Refusal::new(Code::HostDown, format!("node '{}' has no address for others", node.name)));
+                return Err(Refusal::new(Code::HostDown, format!("node '{}' has no peer address", node.name)));
             }
             let dial = format!("tls!{}", node.address).parse()?;
             let server = &self.open.server;
@@ -159,12 +163,12 @@ impl ForwardedFile {
             let opened = server.peer_pool().open(&target, server.identity(), &self.path, flags | nonblock);
             let opened = match node.is_live() {
                 true => opened.await,
-                // Perhaps it is the others alone who don't hear it.
+                // Try briefly anyway: the node may still be reachable from here.
                 false => match timeout(LOST_NODE_OPEN_TIMEOUT, opened).await {
                     Ok(opened) => opened,
                     Err(_elapsed) => {
                         server.peer_pool().forget(&target);
-                        let message = format!("node '{}', which has it, is lost, or down", node.name);
+                        let message = format!("the file is on node '{}', which is lost or down", node.name);
                         return Err(Refusal::new(Code::HostDown, message));
                     }
                 },
@@ -175,14 +179,14 @@ impl ForwardedFile {
     }
 
     fn refusal(&self, error: &ClientError) -> Refusal {
-        let message = format!("node '{}', which has it, says: {error}", self.node.name);
+        let message = format!("node '{}', which has the file, reports: {error}", self.node.name);
         match error {
             ClientError::Refused { errno } | ClientError::Explained { errno, .. } => {
                 Refusal::new(Code::from_errno(*errno).unwrap_or(Code::Fault), message)
             }
             _ => Refusal::new(
                 Code::HostDown,
-                format!("node '{}', which has it, can't be asked: {error}", self.node.name),
+                format!("node '{}', which has the file, cannot be reached: {error}", self.node.name),
             ),
         }
     }

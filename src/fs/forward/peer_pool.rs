@@ -1,5 +1,5 @@
-//! Connections to other nodes, one for each node and user who asks, or a few: whoever reads a thousand files there, or keeps as many open, takes one
-//! place among those that the other node has for this one.
+//! A pool of 9P connections to other nodes, keyed by node and user. Files share a connection, so a user who opens
+//! thousands takes only one or a few of the connection slots that the peer allows this node.
 
 use crate::ninep::client::{Client, ClientError, ClientFile, ClientOptions};
 use crate::ninep::tls::revoked_nodes::RevokedNodes;
@@ -10,21 +10,23 @@ use std::collections::{BTreeSet, VecDeque};
 use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-/// Connections that are kept though nothing is open over them: whoever asks each ten seconds is not to greet each time.
+/// Connections kept in the pool even when idle, so that a client polling every ten seconds does not need a handshake
+/// each time.
 const POOLED_MAX: usize = 64;
-/// Files that are open over one: half as many as can wait for an answer there.
+/// Open files per connection: half the number of requests that may be pending on it.
 const FILES_MAX: usize = 480;
 
-/// Where a connection leads, and for whom.
+/// The pool key: the peer's address and the user.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct PeerKey {
     pub dial: Dial,
     pub user: String,
-    /// The nodes that it must not lead to. So none that was made before a node was removed is used after.
+    /// The removed nodes, which the connection must not reach. As part of the key, this prevents reuse of a connection
+    /// made before a removal.
     pub removed: BTreeSet<u64>,
 }
 
-/// A connection, or its beginning: all who wait for it hear of its failure together.
+/// A connection that may still be connecting. All its waiters share the outcome.
 pub(crate) struct PeerConnection(Shared<BoxFuture<'static, Result<Arc<Client>, Arc<ClientError>>>>);
 
 impl PeerConnection {
@@ -38,7 +40,7 @@ impl PeerConnection {
         PeerConnection(connecting.boxed().shared())
     }
 
-    /// Has it come to nothing, or ended?
+    /// Whether connecting failed or the connection has closed.
     fn is_closed(&self) -> bool {
         self.0
             .peek()
@@ -50,7 +52,7 @@ impl PeerConnection {
     }
 }
 
-/// Those that were used last, the newest at the end.
+/// The pooled connections, least recently used first.
 #[derive(Default)]
 pub(crate) struct PeerPool(Mutex<VecDeque<(PeerKey, Arc<PeerConnection>)>>);
 
@@ -59,7 +61,7 @@ impl PeerPool {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The line that leads there.
+    /// Returns a pooled connection to the target, or a new one.
     fn get_or_connect(&self, key: &PeerKey, identity: &Path) -> Arc<PeerConnection> {
         let mut pool = self.lock();
         pool.retain(|(_, connection)| !connection.is_closed());
@@ -68,21 +70,18 @@ impl PeerPool {
         let existing = existing.and_then(|at| pool.remove(at)).map(|(_, connection)| connection);
         let connection = existing.unwrap_or_else(|| Arc::new(PeerConnection::new(key, identity)));
         pool.push_back((key.clone(), connection.clone()));
-        // Over one that is dropped here files may be open still: it lasts as long as they do.
+        // An evicted connection stays alive while files are open on it.
         let excess = pool.len().saturating_sub(POOLED_MAX);
         pool.drain(..excess);
         connection
     }
 
-    /// Whoever goes there next begins anew.
+    /// Drops the target's connections, so that the next open reconnects.
     pub fn forget(&self, key: &PeerKey) {
         self.lock().retain(|(other, _)| other != key);
     }
 
-    /// Opens a file there. It lasts no longer than the line that comes with it.
-    ///
-    /// # Errors
-    /// As for [`Client::open`] and [`Client::connect_with`].
+    /// Opens a file on the peer. The caller must hold the returned connection while it uses the file.
     pub async fn open(
         &self,
         key: &PeerKey,
@@ -93,13 +92,13 @@ impl PeerPool {
         let connection = self.get_or_connect(key, identity);
         let opened = connection.open(path, flags).await;
         match opened.as_ref().err().map(AsRef::as_ref) {
-            // It has ended since it was used last, and that is heard of only now.
+            // The pooled connection had closed unnoticed. Retry once.
             Some(ClientError::Closed(_) | ClientError::Lost(_)) => {
                 let connection = self.get_or_connect(key, identity);
                 let file = connection.open(path, flags).await?;
                 return Ok((connection, file));
             }
-            // Nobody knows yet whether it has: others are to try another one.
+            // The connection may be dead, so later opens must use another.
             Some(ClientError::TimedOut(_)) => self.lock().retain(|(_, other)| !Arc::ptr_eq(other, &connection)),
             _ => {}
         }

@@ -1,4 +1,4 @@
-//! Open files, by the number that the kernel gives back with each read and write.
+//! The open file table, keyed by the FUSE file handle that the kernel passes with each read and write.
 
 use crate::fs::access::fair_slots::FairSlots;
 use crate::fs::core::tree::{Handle, OpenedFile};
@@ -6,13 +6,13 @@ use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, PoisonError, RwLock};
 
-/// The most files that are open at once.
+/// Maximum number of open files.
 const OPEN_MAX: usize = 65_536;
 
 /// An open file, and whether it is a stream.
 type OpenEntry = (Arc<dyn Handle>, bool);
 
-/// Those that are open, with whose they are, and whose the places are.
+/// The open files with their owners' uids, and the fair-share limiter for their slots.
 type FileTableState = (HashMap<u64, (OpenEntry, u32)>, FairSlots<u32>);
 
 /// The open files of a mount.
@@ -28,7 +28,7 @@ impl Default for FileTable {
 }
 
 impl FileTable {
-    /// Keeps an open file of this user's, and gives its number; None: there are too many.
+    /// Registers an open file of this user and returns its file handle, or `None` if no slot is available.
     pub(super) fn insert(&self, uid: u32, opened: OpenedFile) -> Option<u64> {
         let (open, slots) = &mut *self.open.write().unwrap_or_else(PoisonError::into_inner);
         slots.acquire(uid).ok()?;
@@ -42,7 +42,7 @@ impl FileTable {
         open.0.get(&fh).map(|(open, _)| open.clone())
     }
 
-    /// Forgets it; dropping the handle is its close, and happens outside the lock.
+    /// Removes the file. Dropping its handle closes it, which happens outside the lock.
     pub(super) fn close(&self, fh: u64) {
         let closed = {
             let (open, slots) = &mut *self.open.write().unwrap_or_else(PoisonError::into_inner);

@@ -1,4 +1,4 @@
-//! A tree of this process, as something to mount: inodes are its places.
+//! Implements [`Mountable`] for the tree of this process. Inode numbers are the tree's qid paths.
 
 use super::mounted::{Attributes, LookupEntry, Mountable, ReaddirBuffer, StatFs};
 use super::operations::BLOCK_BYTES;
@@ -13,10 +13,9 @@ use std::time::Duration;
 
 /// `.` and `..` come before the tree's own entries.
 const DOTS: u64 = 2;
-/// The longest name, in bytes.
 const NAME_BYTES_MAX: u32 = 255;
 
-/// A tree that can be mounted.
+/// A mountable in-process tree.
 pub struct LocalTree(pub Arc<dyn Tree>);
 
 fn type_bits(kind: FileKind) -> u32 {
@@ -73,7 +72,8 @@ impl Mountable for LocalTree {
         Completion::Now(self.stat(&self.caller(uid), inode))
     }
 
-    /// The kernel comes here without a lookup, and reads a directory only if it opens.
+    /// The kernel may open a directory without a lookup, and reads it only if the open succeeds, so access is checked
+    /// here.
     fn open_directory(&self, uid: u32, inode: u64) -> Completion<u64> {
         Completion::Now(self.0.stat(&self.caller(uid), QidPath(inode)).map(|_| 0))
     }
@@ -102,7 +102,7 @@ impl Mountable for LocalTree {
         self.0.remove(&self.caller(uid), QidPath(directory), name, is_directory)
     }
 
-    /// Truncation and times are taken where the file can be written, and mean nothing: `>`, touch and tee work.
+    /// Truncation and time changes are accepted on writable files and ignored, so that `>`, touch and tee work.
     fn truncate(&self, uid: u32, inode: u64, size: Option<u64>) -> Completion<Attributes> {
         let caller = self.caller(uid);
         let truncated = self.0.truncate(&caller, QidPath(inode), size.unwrap_or(0));
@@ -113,7 +113,7 @@ impl Mountable for LocalTree {
         Completion::Now(Err(self.0.refuse_create(&self.caller(uid), QidPath(directory), name, creation)))
     }
 
-    /// There is no disk behind it: no blocks, and nothing to run out of.
+    /// There is no backing disk, so all counts are zero.
     fn statfs(&self, _uid: u32) -> Completion<StatFs> {
         Completion::Now(Ok(StatFs {
             block_bytes: BLOCK_BYTES,

@@ -1,12 +1,10 @@
-//! The FUSE front: a mount, a few threads that take requests, and an end.
+//! The FUSE frontend: mounting, the request threads and unmounting.
 //!
-//! polyfuse decodes and leaves the loop to us, because a process that is blocked in a read must be interruptible (docs/decisions.md).
-//! What is answered at once is answered on the thread that took the request; what waits becomes a task, and occupies no thread.
+//! polyfuse decodes requests and leaves the loop to us, because a process blocked in a read must be interruptible
+//! (docs/decisions.md). A request that can complete immediately is served on the thread that received it. One that must
+//! wait becomes a task and occupies no thread.
 //!
-//! - `mounted.rs`: what can be mounted; `local.rs`: a tree of this process as such
-//! - `operations.rs`: one function a request
-//! - `waiting.rs`: requests that wait, and their interruption
-//! - `files.rs`: open files; `mountpoint.rs`: where to mount, and what may be there
+//! [`Mountable`] is the interface to the mounted tree, and [`LocalTree`] implements it for the tree of this process.
 
 mod files;
 mod local;
@@ -28,67 +26,57 @@ use std::time::Duration;
 use tokio::runtime::Handle as Runtime;
 use tokio::sync::watch;
 
-/// The longest write that arrives as one, in bytes: a page more than the tree takes. Wherever in a page a program's text begins, so
-/// many pages hold one that is not too long, and of one that is too long at least a byte too many: it is refused whole. No more,
-/// since polyfuse zeroes a buffer of this size for each request.
+/// The largest write that the kernel delivers unsplit: one page more than the tree accepts. Whatever the alignment of
+/// the caller's buffer, this many pages hold any acceptable write whole, and hold at least one byte too many of an
+/// oversized write, which is then rejected as a whole. It is no larger because polyfuse zeroes a buffer of this size
+/// for each request.
 pub const WRITE_BYTES_MAX: u32 = 64 * 1024 + PAGE_BYTES;
-/// A page: by these the kernel cuts a write.
+/// The kernel splits writes at page boundaries.
 pub const PAGE_BYTES: u32 = 4096;
-/// Threads that take requests. More than the cores: one may be in the middle of rendering a long list.
+/// Request threads. More than the cores, because one may be busy rendering a long list.
 const THREADS: usize = 4;
-/// How long the end waits for the threads. They stay as long as some process holds a file or its working folder in the mount; the
-/// end of our process ends them.
+/// How long unmounting waits for the threads. They keep running while any process has an open file or its working
+/// directory in the mount, and otherwise end with this process.
 const UNMOUNT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Why there is no mount.
+/// Why mounting failed.
 #[derive(Debug, thiserror::Error)]
 pub enum FuseError {
-    /// The place can't be used.
+    /// The mount point is unusable, or the host lacks FUSE.
     #[error("{0}")]
     Setup(String),
     /// The kernel or fusermount3 refused.
-    #[error("{path} can't be mounted: {error}; is Debian's package fuse3 installed?")]
-    Mount {
-        /// Where.
-        path: PathBuf,
-        /// What was said.
-        error: io::Error,
-    },
-    /// No thread could be started.
-    #[error("no thread for the mount: {0}")]
+    #[error("cannot mount {path}: {error}; is the Debian package fuse3 installed?")]
+    Mount { path: PathBuf, error: io::Error },
+    /// A request thread could not be started.
+    #[error("cannot start a FUSE thread: {0}")]
     Thread(io::Error),
 }
 
-/// How it is mounted.
+/// Mount options.
 #[derive(Debug, Clone, Copy)]
 pub struct FuseOptions {
-    /// For all users of the host, where root mounts it; else only for the user who does.
+    /// Allow access by all users of the host. Takes effect only when root mounts.
     pub all_users: bool,
-    /// The longest write that arrives as one, in bytes; 4096 at least.
+    /// The largest write that the kernel delivers unsplit; at least 4096.
     pub write_bytes_max: u32,
 }
 
-/// Something mounted.
+/// An active FUSE mount.
 pub struct FuseMount {
     path: PathBuf,
     frontend: Arc<FuseFrontend>,
     running: watch::Receiver<usize>,
 }
 
-/// Can a tree be mounted on this machine?
-///
-/// # Errors
-/// What is missing, and how it is had.
+/// Checks that this host supports FUSE mounts. The error names the missing part and how to get it.
 pub fn check() -> Result<(), FuseError> {
     mountpoint::check_device()?;
     mountpoint::check_fusermount()
 }
 
 impl FuseMount {
-    /// Mounts it; requests that wait run on `runtime`.
-    ///
-    /// # Errors
-    /// See [`FuseError`].
+    /// Mounts the tree. Requests that must wait run on `runtime`.
     pub fn mount(
         mounted: Arc<dyn Mountable>,
         runtime: Runtime,
@@ -127,34 +115,34 @@ impl FuseMount {
         Ok(FuseMount { path, frontend, running: receiver })
     }
 
-    /// Resolves when the mount has gone, by us or by somebody else.
+    /// Resolves when the file system is unmounted, by this process or another.
     pub async fn unmounted(&self) {
         let mut running = self.running.clone();
         // A closed channel means the same: no thread is left.
         let _ = running.wait_for(|n| *n == 0).await;
     }
 
-    /// Unmounts, also when it is in use: who uses it gets ENOTCONN.
+    /// Unmounts, even if the mount is in use. Processes that still use it get ENOTCONN.
     pub async fn unmount(&self) {
         if let Err(error) = mountpoint::detach(&self.path) {
-            tracing::warn!(path = %self.path.display(), %error, "can't be unmounted");
+            tracing::warn!(path = %self.path.display(), %error, "cannot unmount");
         }
         self.frontend.interrupt_all();
-        // Threads that stay longer end with the process.
+        // Threads that outlast the timeout end with the process.
         let _ = tokio::time::timeout(UNMOUNT_TIMEOUT, self.unmounted()).await;
     }
 }
 
-/// Takes requests until the mount is gone.
+/// Serves requests until the file system is unmounted.
 fn serve(session: &Session, frontend: &Arc<FuseFrontend>) {
     loop {
         match session.next_request() {
             Ok(Some(request)) => frontend.handle(request),
             Ok(None) => return,
-            // A signal, or a request that was taken back while it was read.
+            // A signal arrived, or the kernel cancelled the request while it was being read.
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
             Err(error) => {
-                tracing::error!(%error, "the kernel's requests can't be read any more");
+                tracing::error!(%error, "cannot read FUSE requests from the kernel");
                 return;
             }
         }

@@ -1,4 +1,5 @@
-//! What is mounted: the few operations that the kernel asks for, speaking inodes, each answered now or later.
+//! The inode-based interface between the FUSE frontend and a tree. Each operation completes immediately or returns a
+//! future.
 
 use crate::fs::core::tree::{Completion, CreateKind, OpenMode, OpenedFile};
 use crate::text::Refusal;
@@ -10,54 +11,44 @@ use std::time::Duration;
 /// The inode of the root, which the kernel knows without a lookup.
 pub const ROOT_INODE: u64 = 1;
 
-/// What stat(2) shows.
+/// The fields of stat(2).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Attributes {
-    /// Which file.
     pub inode: u64,
-    /// Type and permission bits, as st_mode has them.
+    /// Type and permission bits, as in st_mode.
     pub mode: u32,
-    /// Number of links.
     pub links: u32,
-    /// Owner.
     pub uid: u32,
-    /// Group.
     pub gid: u32,
-    /// Bytes.
+    /// In bytes.
     pub size: u64,
-    /// Last change, since the epoch.
+    /// Modification time since the epoch.
     pub modified: Duration,
 }
 
-/// What a name led to.
+/// The result of a lookup.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LookupEntry {
-    /// What is there.
     pub attributes: Attributes,
-    /// The kernel may remember the way: in this directory, the name never means another file, not even when this one is gone.
+    /// The kernel may cache the entry: in this directory the name never refers to another file, even after this one is
+    /// removed.
     pub cacheable: bool,
 }
 
-/// What statfs(2) shows.
+/// The fields of statfs(2).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct StatFs {
-    /// Bytes in a block.
     pub block_bytes: u32,
-    /// Blocks.
     pub blocks: u64,
-    /// Free ones.
     pub blocks_free: u64,
-    /// Those that are free for everybody.
+    /// Free blocks available to unprivileged users.
     pub blocks_available: u64,
-    /// Inodes.
     pub files: u64,
-    /// Free ones.
     pub files_free: u64,
-    /// The longest name, in bytes.
     pub name_bytes_max: u32,
 }
 
-/// A part of a directory, with room for as much as the kernel asked for.
+/// A readdir reply buffer of the size that the kernel requested.
 pub struct ReaddirBuffer(ReaddirOut);
 
 impl ReaddirBuffer {
@@ -69,51 +60,48 @@ impl ReaddirBuffer {
         self.0
     }
 
-    /// Adds an entry, whose type bits are those of `mode`; reading goes on after it at `offset`. False: there is no room for it.
+    /// Adds an entry with the type bits of `mode`. `offset` is where reading resumes after it. Returns false if the
+    /// buffer is full.
     pub fn push(&mut self, name: &str, inode: u64, mode: u32, offset: u64) -> bool {
         !self.0.entry(OsStr::new(name), inode, mode >> 12, offset)
     }
 }
 
-/// What can be mounted. `uid` is that of the process which asks. Dropping what is answered later cancels it.
+/// A tree that can be mounted. `uid` is that of the calling process. Dropping a returned future cancels the operation.
 pub trait Mountable: Send + Sync + 'static {
-    /// What `name` is in a directory. Each answer that reaches the kernel is one lookup of the inode, until it is forgotten.
+    /// Looks up `name` in a directory. Each reply that reaches the kernel increments the inode's lookup count.
     fn lookup(&self, uid: u32, directory: u64, name: &str) -> Completion<LookupEntry>;
 
-    /// The kernel forgets so many lookups of an inode.
+    /// Decrements an inode's lookup count.
     fn forget(&self, _inode: u64, _lookups: u64) {}
 
-    /// What stat(2) shows.
+    /// stat(2).
     fn attributes(&self, uid: u32, inode: u64) -> Completion<Attributes>;
 
-    /// Opens a directory; the number is given back with each [`Mountable::readdir`].
+    /// Opens a directory and returns the handle that is passed to each [`Mountable::readdir`].
     fn open_directory(&self, uid: u32, inode: u64) -> Completion<u64>;
 
-    /// The entries of a directory after the one with this offset (0: from the start), as many as there is room for; `.` and `..`
-    /// are among them.
+    /// Fills `listing` with the entries after `offset` (0 for the start), including `.` and `..`.
     fn readdir(&self, uid: u32, inode: u64, fh: u64, offset: u64, listing: ReaddirBuffer) -> Completion<ReaddirBuffer>;
 
-    /// The end of an open directory.
     fn close_directory(&self, _fh: u64) {}
 
-    /// A link's target.
     fn readlink(&self, uid: u32, inode: u64) -> Completion<String>;
 
-    /// Opens a file.
     fn open(&self, uid: u32, inode: u64, mode: OpenMode) -> Completion<OpenedFile>;
 
-    /// rmdir(2), or unlink(2).
+    /// rmdir(2) or unlink(2).
     fn remove(&self, uid: u32, directory: u64, name: &str, is_directory: bool) -> Completion<()>;
 
-    /// truncate(2); without a size the change of times that touch(1) wants. The answer is what stat(2) shows then.
+    /// truncate(2) or, without a size, the time change of touch(1). Returns the new attributes.
     fn truncate(&self, uid: u32, inode: u64, size: Option<u64>) -> Completion<Attributes>;
 
-    /// Why `name` can't be made in a directory, or be changed.
+    /// Produces the error for an attempt to create or change `name` in a directory.
     fn refuse_create(&self, uid: u32, directory: u64, name: &str, creation: CreateKind) -> Completion<Infallible>;
 
-    /// What statfs(2) shows.
+    /// statfs(2).
     fn statfs(&self, uid: u32) -> Completion<StatFs>;
 
-    /// Notes a refusal of the front itself where the user finds it.
+    /// Records an error of the frontend itself in the user's `/err`.
     fn record_error(&self, uid: u32, refusal: &Refusal);
 }

@@ -1,4 +1,4 @@
-//! Where a tree is mounted: what may be there, and a mount that a killed server left.
+//! Mount point checks, and cleanup of a stale mount left by a killed server.
 
 use super::FuseError;
 use rustix::io::Errno;
@@ -8,16 +8,15 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-/// The type that our mounts have in /proc/self/mountinfo.
+/// The file system type of our mounts in /proc/self/mountinfo.
 const FS_TYPE: &str = "fuse.blixard";
-/// Where the kernel takes file servers.
 const DEVICE: &str = "/dev/fuse";
 
 fn setup_error(message: String) -> FuseError {
     FuseError::Setup(message)
 }
 
-/// Makes the folder ready: it exists, nothing is mounted there, and nothing is hidden that was there before us.
+/// Ensures that the directory exists, that nothing is mounted on it, and that mounting hides no unrelated files.
 pub(super) fn prepare(path: &Path) -> Result<(), FuseError> {
     let shown = path.display();
     match std::fs::metadata(path) {
@@ -26,21 +25,21 @@ pub(super) fn prepare(path: &Path) -> Result<(), FuseError> {
         }
         Ok(_) => {}
         Err(error) if is_stale_mount(&error) => {
-            tracing::info!(path = %shown, "the mount of a server that was killed is taken over");
+            tracing::info!(path = %shown, "replacing the stale mount of a killed server");
             detach(path).map_err(|e| {
-                setup_error(format!("{shown} has a dead mount that can't be removed: {e}; umount -l {shown}"))
+                setup_error(format!("{shown} has a stale mount that cannot be removed: {e}; run umount -l {shown}"))
             })?;
             return prepare(path);
         }
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
             std::fs::create_dir_all(path)
-                .map_err(|e| setup_error(format!("{shown} can't be made: {e}; choose another place")))?;
+                .map_err(|e| setup_error(format!("cannot create {shown}: {e}; choose another mount point")))?;
         }
-        Err(error) => return Err(setup_error(format!("{shown} can't be used: {error}"))),
+        Err(error) => return Err(setup_error(format!("cannot use {shown}: {error}"))),
     }
     match mounted_fs_type(path).map_err(|e| setup_error(format!("/proc/self/mountinfo: {e}")))? {
         Some(kind) if kind == FS_TYPE => {
-            return Err(setup_error(format!("{shown} is busy: another blixard serves its tree there")));
+            return Err(setup_error(format!("{shown} is busy: another blixard tree is mounted there")));
         }
         Some(kind) => {
             return Err(setup_error(format!("{shown} is busy: a file system of type {kind} is mounted there")));
@@ -48,50 +47,53 @@ pub(super) fn prepare(path: &Path) -> Result<(), FuseError> {
         None => {}
     }
     let mut entries = std::fs::read_dir(path).map_err(|e| setup_error(format!("{shown}: {e}")))?;
-    // Nothing is to land on the local disk while the tree is not mounted. fusermount3 mounts only where its user may write.
+    // Read-only, so that no write lands on the local disk while the tree is unmounted. For other users than root it
+    // stays writable, because fusermount3 requires that.
     let mode = if rustix::process::geteuid().is_root() { 0o555 } else { 0o755 };
     if let Some(Ok(first)) = entries.next() {
         let found = std::fs::metadata(path).map_err(|e| setup_error(format!("{shown}: {e}")))?;
         if mode != 0o555 || found.permissions().mode() & 0o777 != mode {
             return Err(setup_error(format!(
-                "{shown} is not empty: choose an empty folder, so that nothing is hidden"
+                "{shown} is not empty: choose an empty directory, so that the mount hides no files"
             )));
         }
-        // It is ours. Root may write there all the same, when the node is off, and that is no reason for it to stay off.
-        tracing::warn!(first = %first.path().display(), "what was written to {shown} while nothing was mounted there is hidden by the tree");
+        // The mode shows that the directory is ours. Root can still write to it while the node is down, which must not
+        // keep the node from starting.
+        tracing::warn!(first = %first.path().display(),
+            "the mount hides files that were written to {shown} while it was unmounted");
     }
     std::fs::set_permissions(path, PermissionsExt::from_mode(mode)).map_err(|e| setup_error(format!("{shown}: {e}")))
 }
 
-/// Who mounts for us.
+/// The mount helper.
 pub(super) const FUSERMOUNT: &str = "/usr/bin/fusermount3";
 
 pub(super) fn check_fusermount() -> Result<(), FuseError> {
     if Path::new(FUSERMOUNT).exists() {
         return Ok(());
     }
-    Err(setup_error(format!("{FUSERMOUNT} is not there: apt-get install fuse3")))
+    Err(setup_error(format!("{FUSERMOUNT} is missing: apt-get install fuse3")))
 }
 
-/// FUSE's device can be opened: what fusermount3 says if not reaches nobody.
+/// Checks that the FUSE device can be opened, because fusermount3's own error message does not reach the user.
 pub(super) fn check_device() -> Result<(), FuseError> {
     match std::fs::File::options().read(true).write(true).open(DEVICE) {
         Ok(_) => Ok(()),
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            Err(setup_error(format!("{DEVICE} is not there: load the kernel's module, modprobe fuse")))
+            Err(setup_error(format!("{DEVICE} is missing: load the kernel module with modprobe fuse")))
         }
-        Err(error) => {
-            Err(setup_error(format!("{DEVICE} can't be opened: {error}; all may, on Debian: chmod 666 {DEVICE}")))
-        }
+        Err(error) => Err(setup_error(format!(
+            "cannot open {DEVICE}: {error}; to allow all users, as Debian does: chmod 666 {DEVICE}"
+        ))),
     }
 }
 
-/// Is this what a mount says whose server is dead?
+/// Whether the error comes from a mount whose server has died.
 fn is_stale_mount(error: &io::Error) -> bool {
     error.raw_os_error() == Some(Errno::NOTCONN.raw_os_error())
 }
 
-/// The type of what is mounted there, by proc(5)'s mountinfo.
+/// The type of the file system mounted at `path`, from mountinfo; see proc(5).
 fn mounted_fs_type(path: &Path) -> io::Result<Option<String>> {
     let path = path.canonicalize()?;
     let text = std::fs::read("/proc/self/mountinfo")?;
@@ -100,14 +102,14 @@ fn mounted_fs_type(path: &Path) -> io::Result<Option<String>> {
         let mut fields = line.split(|b| *b == b' ');
         if fields.nth(4).is_some_and(|field| unescape(field) == path.as_os_str().as_bytes()) {
             let kind = fields.skip_while(|f| *f != b"-").nth(1).unwrap_or_default();
-            // The last one is on top.
+            // The last match is the topmost mount.
             found = Some(String::from_utf8_lossy(kind).into_owned());
         }
     }
     Ok(found)
 }
 
-/// Spaces and the like are written as `\040`.
+/// Decodes octal escapes, such as `\040` for a space.
 fn unescape(field: &[u8]) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(field.len());
     let mut rest = field;
@@ -128,11 +130,11 @@ fn unescape(field: &[u8]) -> Vec<u8> {
     bytes
 }
 
-/// Takes the mount away from the path, even if it is in use.
+/// Unmounts lazily, so it works even if the mount is in use.
 pub(super) fn detach(path: &Path) -> io::Result<()> {
     if rustix::process::geteuid().is_root() {
         return match rustix::mount::unmount(path, rustix::mount::UnmountFlags::DETACH) {
-            // It is gone already.
+            // EINVAL and ENOENT: already unmounted.
             Err(Errno::INVAL | Errno::NOENT) | Ok(()) => Ok(()),
             Err(error) => Err(error.into()),
         };

@@ -1,4 +1,4 @@
-//! One function a request: what the kernel asks, in the tree's words.
+//! FUSE request dispatch: translates each kernel request into an operation on the mounted tree.
 
 use super::files::FileTable;
 use super::mounted::{Attributes, LookupEntry, Mountable, ReaddirBuffer};
@@ -17,17 +17,17 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::runtime::Handle as Runtime;
 
-/// What `stat` recommends for reads and writes, in bytes: what one write may hold.
+/// The I/O size that `stat` recommends, which is also the limit of one write.
 pub(super) const BLOCK_BYTES: u32 = 64 * 1024;
-/// The bit of fuse_open_out that polyfuse has no setter for: one cursor, offsets mean nothing (FOPEN_STREAM of linux/fuse.h).
+/// FOPEN_STREAM of linux/fuse.h: the file has no offset. polyfuse has no setter for this bit of fuse_open_out.
 const OPEN_STREAM: u32 = 1 << 4;
 /// Reads and writes bypass the page cache (FOPEN_DIRECT_IO).
 const OPEN_DIRECT: u32 = 1 << 0;
-/// How long the kernel may keep the way to what is lasting. What is gone by then is refused when it is looked at or opened; the end
-/// lets the kernel forget it.
+/// How long the kernel may cache a stable directory entry. A file removed in the meantime fails at stat or open; the
+/// expiry lets the kernel forget it.
 const ENTRY_TTL: Duration = Duration::from_secs(3600);
 
-/// The front: what all threads share.
+/// The state shared by all request threads.
 pub(super) struct FuseFrontend {
     mounted: Arc<dyn Mountable>,
     runtime: Runtime,
@@ -43,7 +43,7 @@ fn utf8_name(name: &OsStr) -> Result<&str, Refusal> {
     name.to_str().ok_or_else(|| Refusal::not_found("the name was not found: it is not UTF-8"))
 }
 
-/// An answer about a name, if it is one.
+/// Runs `act` on the name, or fails if it is not UTF-8.
 fn with_utf8_name<T>(name: &OsStr, act: impl FnOnce(&str) -> Completion<T>) -> Completion<T> {
     utf8_name(name).map_or_else(|refusal| Completion::Now(Err(refusal)), act)
 }
@@ -52,8 +52,9 @@ fn not_open<T>() -> Completion<T> {
     Completion::Now(Err(Refusal::new(Code::BadFile, "not open")))
 }
 
-/// How much to read. Of a long read(2) the kernel asks for a part, and if that comes full, for the next: a stream that has no more would
-/// block it with what it has got. So a stream fills no request that may be such a part.
+/// The number of bytes to read. The kernel splits a long read(2) into several requests, and sends the next whenever one
+/// is filled. A stream with no more data would then block a reader that already has some. So a stream never fills a
+/// request that may be part of a longer read.
 fn read_count(size: u32, stream: bool) -> usize {
     let count = if stream { size.min(BLOCK_BYTES) } else { size };
     usize::try_from(count).unwrap_or(0)
@@ -109,7 +110,7 @@ fn access(request: &Request, attributes: &Attributes, mask: u32) -> io::Result<(
     if allowed { request.reply(()) } else { request.reply_error(Errno::ACCESS.raw_os_error()) }
 }
 
-/// What a request would make, and where, if it is one of those that nobody may.
+/// The directory, name and type of file that a request would create. All such requests are rejected.
 fn creation_target<'a, T>(operation: &'a Operation<'_, T>) -> Option<(u64, &'a OsStr, CreateKind)> {
     Some(match operation {
         Operation::Create(op) => (op.parent(), op.name(), CreateKind::File),
@@ -131,12 +132,12 @@ impl FuseFrontend {
         self.waiting.interrupt_all();
     }
 
-    /// Answers a request, now or later.
+    /// Serves a request, immediately or in a task.
     pub(super) fn handle(&self, request: Request) {
         if let Err(error) = self.dispatch(request) {
-            // ENOENT: whoever asked was interrupted, and waits no more.
+            // ENOENT: the caller was interrupted and is no longer waiting.
             if error.raw_os_error() != Some(Errno::NOENT.raw_os_error()) {
-                tracing::warn!(%error, "an answer did not reach the kernel");
+                tracing::warn!(%error, "cannot send a FUSE reply");
             }
         }
     }
@@ -207,7 +208,8 @@ impl FuseFrontend {
                 self.mounted.close_directory(op.fh());
                 request.reply(())
             }
-            // A write has said all by itself, so there is nothing to say at a close: the kernel then asks no more.
+            // Each write reports its own result, so a close has nothing to report. ENOSYS stops the kernel from sending
+            // more flushes.
             Operation::Flush(_) => request.reply_error(Errno::NOSYS.raw_os_error()),
             Operation::Fsync(_) | Operation::Fsyncdir(_) => request.reply(()),
             Operation::Unlink(op) => {
@@ -225,7 +227,8 @@ impl FuseFrontend {
             Operation::Statfs(_) => self.statfs(request),
             Operation::Interrupt(op) => match self.waiting.interrupt(op.unique()) {
                 true => Ok(()),
-                // The kernel asks again as long as the request is under way: another thread may be just taking it.
+                // Another thread may be about to register the request. On EAGAIN the kernel resends the interrupt while
+                // the request is pending.
                 false => request.reply_error(Errno::AGAIN.raw_os_error()),
             },
             Operation::Forget(forgets) => {
@@ -233,19 +236,20 @@ impl FuseFrontend {
                 Ok(())
             }
             Operation::NotifyReply(..) => Ok(()),
-            // The kernel then does without, or says that there is no such thing here.
+            // The kernel either falls back or reports the operation as unsupported.
             _ => request.reply_error(Errno::NOSYS.raw_os_error()),
         }
     }
 
-    /// Replies now, or makes a task of the wait.
+    /// Replies immediately, or spawns a task that waits for the result.
     fn reply<T: Send + 'static>(
         &self,
         request: Request,
         answer: Completion<T>,
         send: impl FnOnce(&Request, T) -> io::Result<()> + Send + 'static,
     ) -> io::Result<()> {
-        // To who does not want to wait, as Go's runtime, EAGAIN means that poll(2) will tell when it is worth another try, and nobody would.
+        // On EAGAIN a non-blocking writer, such as Go's runtime, waits in poll(2) for a readiness notification that
+        // would never come.
         let is_nonblocking_write =
             matches!(request.operation(), Ok(Operation::Write(op, _)) if open_mode(op.flags()).nonblock);
         let errno = move |refusal: &Refusal| match refusal.code {
@@ -258,9 +262,10 @@ impl FuseFrontend {
             Completion::Later(future) => future,
         };
         let unique = request.unique();
-        // All else is answered within seconds, and a change that was begun is not taken back.
+        // Other requests complete within seconds, and a change that has started cannot be undone.
         let interruptible = matches!(request.operation(), Ok(Operation::Read(_)));
-        // When the mount ends all are told. A program that hears EINTR does the same again, and a change would be made twice.
+        // Unmounting cancels all requests. A program retries on EINTR, which would apply a change twice, so only
+        // side-effect-free requests get it.
         let cancel_code = match request.operation() {
             Ok(Operation::Read(_) | Operation::Lookup(_) | Operation::Getattr(_) | Operation::Open(_)) => {
                 Code::Interrupted
@@ -270,8 +275,9 @@ impl FuseFrontend {
         let interrupted = match self.waiting.register(unique, request.uid(), interruptible) {
             Ok(interrupted) => interrupted,
             Err(held) => {
-                let message =
-                    format!("busy: {held} requests of yours wait already, and no more are left for all others");
+                let message = format!(
+                    "busy: you already have {held} blocked requests; the remaining slots are reserved for other users"
+                );
                 let refusal = Refusal::again(message);
                 self.mounted.record_error(request.uid(), &refusal);
                 return request.reply_error(errno(&refusal));
@@ -289,15 +295,15 @@ impl FuseFrontend {
                 Err(refusal) => request.reply_error(errno(&refusal)),
             };
             if let Err(error) = sent {
-                tracing::debug!(%error, "an answer did not reach the kernel");
+                tracing::debug!(%error, "cannot send a FUSE reply");
             }
         };
         self.spawn_eagerly(work);
         Ok(())
     }
 
-    /// Begins something on this thread, and goes on with it on the runtime where it is woken up: another thread is woken for an
-    /// answer that is here, and not to send a question or to wait.
+    /// Polls the future once on this thread, and continues it on the runtime when it is woken. This avoids a thread
+    /// switch just to send a request or start waiting.
     fn spawn_eagerly(&self, work: impl Future<Output = ()> + Send + 'static) {
         let runtime = self.runtime.clone();
         let schedule = move |work: Runnable| {
@@ -318,12 +324,13 @@ impl FuseFrontend {
                 out.ttl_entry(ENTRY_TTL);
             }
             fill_attr(out.attr(), &found.attributes);
-            // What does not reach the kernel was no lookup.
+            // A reply that did not reach the kernel does not count as a lookup.
             request.reply(out).inspect_err(|_| mounted.forget(found.attributes.inode, 1))
         })
     }
 
-    /// Truncation and times are the mounted's to take. Owners and modes are the cluster's.
+    /// Passes truncation and time changes to the tree. Rejects changes of owner and mode, which come from the cluster
+    /// state.
     fn set_attributes(&self, uid: u32, op: &op::Setattr<'_>) -> Completion<Attributes> {
         if op.mode().is_none() && op.uid().is_none() && op.gid().is_none() {
             return self.mounted.truncate(uid, op.ino(), op.size());
@@ -379,7 +386,7 @@ mod tests {
 
     #[test]
     fn a_stream_never_fills_a_part_of_a_longer_read() {
-        // The parts of a read that begins anywhere in a page: as many bytes as fit into the pages of one request.
+        // Request sizes of a split read at various buffer alignments: as many bytes as fit in the pages of one request.
         for part in [WRITE_BYTES_MAX, WRITE_BYTES_MAX - 1, WRITE_BYTES_MAX - 4095] {
             assert!(read_count(part, true) < part as usize, "{part}");
             assert_eq!(read_count(part, false), part as usize);

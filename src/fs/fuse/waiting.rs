@@ -1,30 +1,29 @@
-//! Requests that wait: how many there are, and how each is interrupted.
+//! Blocked FUSE requests: their limit and their interruption.
 
 use crate::fs::access::fair_slots::FairSlots;
 use std::collections::HashMap;
 use std::sync::{Mutex, PoisonError};
 use tokio_util::sync::CancellationToken;
 
-/// The most requests that wait at once: each is a process that is blocked.
+/// Maximum number of blocked requests. Each is a blocked process.
 const BLOCKED_MAX: usize = 16_384;
 
-/// A request that waits.
 #[derive(Debug)]
 struct BlockedRequest {
     uid: u32,
     cancel: CancellationToken,
-    /// May a signal end it? Only what changes nothing: a program that was told EINTR does it again.
+    /// Whether a signal may cancel the request. Only requests without side effects qualify, because a program retries
+    /// on EINTR.
     interruptible: bool,
 }
 
 #[derive(Debug)]
 struct BlockedTable {
-    /// By the kernel's number.
+    /// Keyed by the kernel's unique request id.
     requests: HashMap<u64, BlockedRequest>,
     slots: FairSlots<u32>,
 }
 
-/// The requests that wait.
 #[derive(Debug)]
 pub(super) struct BlockedRequests(Mutex<BlockedTable>);
 
@@ -42,7 +41,7 @@ impl BlockedRequests {
     /// Registers a request.
     ///
     /// # Errors
-    /// This user has so many already, and no more are left for all others.
+    /// The number of slots that the user already holds, if the rest are reserved for other users.
     pub(super) fn register(&self, unique: u64, uid: u32, interruptible: bool) -> Result<CancellationToken, usize> {
         let mut table = self.lock();
         table.slots.acquire(uid)?;
@@ -58,7 +57,8 @@ impl BlockedRequests {
         }
     }
 
-    /// Interrupts a request, if a signal may end it. False: it does not wait, since it has been answered, or is just being taken by another thread.
+    /// Cancels a request if it is interruptible. Returns false if it is not registered: it has completed, or another
+    /// thread is about to register it.
     pub(super) fn interrupt(&self, unique: u64) -> bool {
         let table = self.lock();
         let waiter = table.requests.get(&unique);

@@ -16,7 +16,7 @@ use std::sync::Arc;
 
 pub(super) static DATA: BlobFile = BlobFile { open, size, truncate };
 
-/// The most that one read returns, which is also the largest 9P message.
+/// The largest read, which is also the largest 9P message.
 const READ_BYTES_MAX: u64 = 1 << 20;
 
 fn store(server: &Server) -> Result<&Arc<ImageStore>, Refusal> {
@@ -42,7 +42,7 @@ fn open(request: &RequestContext<'_>, mode: OpenMode) -> Result<Arc<dyn Handle>,
     let (image, open) = (image(request)?, OpenContext::of(request));
     let size_bytes = readable_bytes(image);
     if mode.write {
-        // The mode bits allow the open. A refusal is for the write, where every client reports it.
+        // The mode bits allow the open. Any error is deferred to the write, where every client reports it.
         let upload = match image.import {
             Some(_) => store(request.server).and_then(|store| store.start_upload(image)).map(Arc::new),
             None => Err(Refusal::invalid("invalid write: this is a kernel image; import a disk under another name")),

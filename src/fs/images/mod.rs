@@ -1,4 +1,4 @@
-//! `/images`: what VMs boot from.
+//! `/images`: the images that VMs boot from.
 
 mod data;
 mod new;
@@ -13,7 +13,7 @@ use crate::text::{Refusal, columns::Table, kv::KeyValues, size, time::rfc3339};
 use std::sync::Arc;
 
 static FILES: &[FileDef] = &[
-    FileDef { number: 1, name: "list", content: FileContent::Text(list), help: "one line an image" },
+    FileDef { number: 1, name: "list", content: FileContent::Text(list), help: "one line per image" },
     FileDef {
         number: 2,
         name: "new",
@@ -23,7 +23,7 @@ static FILES: &[FileDef] = &[
 ];
 
 static OBJECT_FILES: &[FileDef] = &[
-    FileDef { number: 1, name: "ctl", content: FileContent::Ctl(VERBS), help: "verbs; reading it shows them" },
+    FileDef { number: 1, name: "ctl", content: FileContent::Ctl(VERBS), help: "control verbs; read it to list them" },
     FileDef { number: 2, name: "status", content: FileContent::Live(status), help: "key value lines" },
     FileDef {
         number: 3,
@@ -112,7 +112,7 @@ fn image<'a>(request: &'a RequestContext<'_>) -> Result<&'a Image, Refusal> {
     by_id(request.state, request.object).ok_or_else(super::core::tree::gone)
 }
 
-/// The names of some nodes.
+/// The comma-separated names of the nodes.
 fn node_names<'a>(state: &State, nodes: impl Iterator<Item = &'a NodeId>) -> String {
     let names = nodes.filter_map(|id| state.node(*id)).map(|node| node.name.as_str());
     names.collect::<Vec<_>>().join(",")

@@ -1,4 +1,4 @@
-//! `/adapters`: what jobs are run with.
+//! `/adapters`: the adapters that run jobs.
 
 use crate::engine::state::job::adapters::isolations_of;
 use crate::engine::state::{AdapterRecord, AdapterVerb, Command, Node, ObjectKind, State};
@@ -8,15 +8,15 @@ use crate::fs::core::verbs::{Verb, VerbAction};
 use crate::text::{Refusal, columns::Table, kv::KeyValues, name, time::rfc3339};
 
 static FILES: &[FileDef] =
-    &[FileDef { number: 1, name: "list", content: FileContent::Live(list), help: "one line an adapter" }];
+    &[FileDef { number: 1, name: "list", content: FileContent::Live(list), help: "one line per adapter" }];
 
 static OBJECT_FILES: &[FileDef] = &[
-    FileDef { number: 1, name: "ctl", content: FileContent::Ctl(VERBS), help: "verbs; reading it shows them" },
+    FileDef { number: 1, name: "ctl", content: FileContent::Ctl(VERBS), help: "control verbs; read it to list them" },
     FileDef {
         number: 2,
         name: "status",
         content: FileContent::Live(status),
-        help: "key value lines: where it is offered, where not and why, what runs",
+        help: "key value lines: the nodes that offer it, where it is disabled or broken, and running jobs",
     },
 ];
 
@@ -43,7 +43,7 @@ static VERBS: &[Verb] = &[
     Verb {
         name: "disable",
         attributes: &["node"],
-        help: "begin no more jobs with it, on one node or on all; those that run go on",
+        help: "stop starting jobs with it, on one node or on all; running jobs continue",
         action: VerbAction::Command(|asked, attributes| {
             verb(asked, AdapterVerb::Disable { node: attributes.parsed("node", parse_name)? })
         }),
@@ -51,7 +51,7 @@ static VERBS: &[Verb] = &[
     Verb {
         name: "enable",
         attributes: &["node"],
-        help: "begin jobs with it again",
+        help: "allow it to start jobs again",
         action: VerbAction::Command(|asked, attributes| {
             verb(asked, AdapterVerb::Enable { node: attributes.parsed("node", parse_name)? })
         }),
@@ -70,7 +70,7 @@ fn verb(request: &RequestContext<'_>, verb: AdapterVerb) -> Result<Command, Refu
     Ok(Command::Adapter { name: mark(request)?.name.to_string(), verb })
 }
 
-/// The names of the nodes of which this holds, with commas between them.
+/// The comma-separated names of the nodes that match `predicate`.
 fn node_names(state: &State, predicate: impl Fn(&Node) -> bool) -> String {
     let names: Vec<&str> = state.nodes().filter(|node| predicate(node)).map(|node| node.name.as_str()).collect();
     names.join(",")

@@ -1,4 +1,4 @@
-//! The attributes of a job: what `new` takes.
+//! Parses the job attributes that are written to `jobs/new`.
 
 use crate::engine::state::job::schedule::JobSchedule;
 use crate::engine::state::job::spec::{parse_after, parse_env};
@@ -9,7 +9,7 @@ use crate::fs::core::tree::OpenMode;
 use crate::fs::core::verbs::Attributes;
 use crate::text::{Attr, Refusal, attrs::shown, duration, name, size, time};
 
-/// What `new` takes, and `explain`.
+/// The attributes accepted by `new` and `explain`.
 pub(crate) const ATTRIBUTES: &[&str] = &[
     "cmd",
     "argv",
@@ -45,46 +45,49 @@ pub(crate) const ATTRIBUTES: &[&str] = &[
     "id",
 ];
 
-/// What reading `jobs/new` shows.
+/// The usage text of `jobs/new`.
 pub(crate) fn usage(_state: &State) -> String {
     let spec = JobSpec::default();
     let duration = duration::print;
     format!(
-        "# Write attr=value here, one job a line; read its number back on the same open file.\n\
-         # cmd=LINE         a line for /bin/sh, as in cmd='sort | uniq -c'; or\n\
-         # argv=WORDS       a program and its words, one a line, as in argv=\"ls\\n-l\"\n\
-         # env=A=1          variables, one a line, as in env=\"A=1\\nB=two words\"; on a command line env=$'A=1\\nB=two words'\n\
-         # in=open          it reads what is written to its file `in`, up to the close, or to the verb go;\n\
-         #                  files: a tar archive is written there, of what is in its folder when it begins;\n\
-         #                  none: nothing. Default: open if the number is read back, else none\n\
-         # queue=QUEUE      in which it waits for its turn\n\
-         # labels=A,B       for the routes, which see them: jobs/routes\n\
-         # image=IMAGE      what it runs in; then isolation=vm\n\
-         # isolation=process  a process of a node, shut in; vm: a machine of its own; pool, shared\n\
-         # vm=VM            inside this VM, beside what else runs there, as in vm=web; then isolation=shared\n\
+        "# Write attr=value here, one job per line; read its number back from the same open file.\n\
+         # cmd=LINE         a command line for /bin/sh, as in cmd='sort | uniq -c'; or\n\
+         # argv=WORDS       a program and its arguments, one per line, as in argv=\"ls\\n-l\"\n\
+         # env=A=1          variables, one per line, as in env=\"A=1\\nB=two words\"; on a command line \
+         env=$'A=1\\nB=two words'\n\
+         # in=open          stdin is the data written to the job's file `in`, until it is closed or the verb go is \
+         sent;\n\
+         #                  files: a tar archive written to `in` is unpacked into the working directory;\n\
+         #                  none: no input. Default: open if the number is read back, else none\n\
+         # queue=QUEUE      the queue to wait in\n\
+         # labels=A,B       labels for the rules in jobs/routes to match\n\
+         # image=IMAGE      the image to run in; implies isolation=vm\n\
+         # isolation=process  a sandboxed process on a node; vm: a dedicated VM; pool, shared\n\
+         # vm=VM            run inside this existing VM, as in vm=web; implies isolation=shared\n\
          # cpus={}           1 to 64\n\
-         # memory={}     4M to 1T, of all its processes together\n\
-         # disk={}        1M to 4G, of the folder that it begins in\n\
-         # output={}      what is kept of each of out and err\n\
-         # network={}      yes: that of its node\n\
-         # timeout=1h       how long an attempt may run; default: as long as it likes\n\
-         # grace={}        how long it may take to end when it is told to\n\
+         # memory={}     4M to 1T, for all its processes together\n\
+         # disk={}        1M to 4G, the size of the working directory\n\
+         # output={}      how much of each of out and err is kept\n\
+         # network={}      yes: use the node's network\n\
+         # timeout=1h       how long an attempt may run; default: no limit\n\
+         # grace={}        how long it may take to exit after SIGTERM\n\
          # deadline=TIME    when it must have ended: a time, or a duration from now\n\
-         # at=TIME          not before: a time, or a duration from now\n\
-         # every=10m        again and again, a job of its own each time; or a cron expression with a time zone, as in\n\
-         #                  every='30 2 * * 1-5 Europe/Berlin'; BLIXARD_DUE tells each for what time it is\n\
-         # missed=once      of runs that were due while nobody could begin them: once, all, or skip\n\
-         # overlap=no       yes: a run may begin while the one before it is not over\n\
-         # count=N          1 to 1000 of it, each with its number in BLIXARD_INDEX, from 0 on, and one job that stands for all\n\
-         # retries={}        how often it is tried again after a failure\n\
-         # backoff={}       the pause before the first retry; it doubles each time, up to 10m\n\
-         # on-lost={}    when its node is lost: retry runs it once more, so that it may run twice; or fail\n\
-         # after=3,7        only when these jobs have ended; when={}: with success; any-end: however\n\
-         # priority={}       0 to 9: who goes first among those that are ready\n\
-         # keep={}          how long its result and output stay\n\
-         # need=A,B         only on nodes that have all of these labels\n\
-         # node=NODE        only there; default: anywhere\n\
-         # id=KEY           writing the same again gives the first one's number\n",
+         # at=TIME          the earliest start: a time, or a duration from now\n\
+         # every=10m        repeat, with a new job for each run; or a cron expression with a time zone, as in\n\
+         #                  every='30 2 * * 1-5 Europe/Berlin'; each run gets its due time in BLIXARD_DUE\n\
+         # missed=once      for runs that could not start when they were due: once, all, or skip\n\
+         # overlap=no       yes: a run may start before the previous one has ended\n\
+         # count=N          an array of 1 to 1000 jobs, numbered from 0 in BLIXARD_INDEX, plus one parent job\n\
+         # retries={}        how many times to retry after a failure\n\
+         # backoff={}       the delay before the first retry; it doubles each time, up to 10m\n\
+         # on-lost={}    if its node is lost: retry runs it again, so it may run twice; or fail\n\
+         # after=3,7        start only after these jobs have ended; when={}: they must succeed; any-end: they need \
+         not\n\
+         # priority={}       0 to 9: the order among ready jobs\n\
+         # keep={}          how long its result and output are kept\n\
+         # need=A,B         run only on nodes that have all of these labels\n\
+         # node=NODE        run only on this node; default: any\n\
+         # id=KEY           idempotency key: repeating the write returns the first job's number\n",
         spec.cpus,
         size::print(spec.memory_bytes),
         size::print(spec.disk_bytes),
@@ -104,29 +107,29 @@ fn parse_name(text: &str) -> Result<String, Refusal> {
     name::check(text).map(|()| text.to_owned())
 }
 
-/// By its number or its name.
+/// Resolves a VM by id or name.
 fn resolve_vm(state: &State, text: &str) -> Result<VmId, Refusal> {
     let numbered = text.parse().ok().map(VmId).filter(|id| state.vm(*id).is_some());
     let found = numbered.or_else(|| state.vm_named(text).map(|vm| vm.id));
     found.ok_or_else(|| Refusal::not_found(format!("vm '{}' was not found", shown(text))))
 }
 
-/// One of two words.
+/// Parses one of two keywords as a boolean.
 fn parse_flag(text: &str, yes: &str, no: &str) -> Result<bool, Refusal> {
     match text {
         text if text == yes => Ok(true),
         text if text == no => Ok(false),
-        other => Err(Refusal::invalid(format!("invalid '{}': {yes} or {no} is allowed", shown(other)))),
+        other => Err(Refusal::invalid(format!("invalid '{}': expected {yes} or {no}", shown(other)))),
     }
 }
 
-/// `every=` with what belongs to it.
+/// Parses `every=` and its related attributes.
 fn schedule(attributes: &Attributes<'_>, now_ms: u64) -> Result<Option<Box<JobSchedule>>, Refusal> {
     let (missed, overlap) = (attributes.parsed("missed", str::parse)?, attributes.parsed("overlap", str::parse)?);
     let Some(every) = attributes.text("every") else {
         return match (missed, overlap) {
             (None, None) => Ok(None),
-            _ => Err(Refusal::invalid("invalid job: missed= and overlap= belong to every=, which is missing")),
+            _ => Err(Refusal::invalid("invalid job: missed= and overlap= require every=")),
         };
     };
     let (missed, overlap) = (missed.unwrap_or_default(), overlap.unwrap_or_default());
@@ -134,38 +137,38 @@ fn schedule(attributes: &Attributes<'_>, now_ms: u64) -> Result<Option<Box<JobSc
         .map(|schedule| schedule.map(Box::new))
 }
 
-/// A deadline, which is no use when it has passed.
+/// Rejects a deadline in the past.
 fn check_deadline(at_ms: u64, now_ms: u64) -> Result<u64, Refusal> {
     if at_ms > now_ms {
         return Ok(at_ms);
     }
     let (at, now) = (time::rfc3339(at_ms), time::rfc3339(now_ms));
-    Err(Refusal::invalid(format!("invalid deadline {at}: it has passed, since it is {now}")))
+    Err(Refusal::invalid(format!("invalid deadline {at}: it is in the past; the time is now {now}")))
 }
 
-/// A command, given as a line or as words.
+/// The command, from either `cmd=` or `argv=`.
 fn argv(attributes: &Attributes<'_>) -> Result<Box<[String]>, Refusal> {
     match (attributes.text("cmd"), attributes.text("argv")) {
         (Some(""), _) | (_, Some("")) | (None, None) => Err(Refusal::invalid(
-            "invalid job: cmd= is missing, as in cmd='sort | uniq -c'; reading jobs/new shows what it takes",
+            "invalid job: cmd= is missing, as in cmd='sort | uniq -c'; read jobs/new for its usage",
         )),
-        (Some(_), Some(_)) => Err(Refusal::invalid("invalid job: cmd= and argv= are two commands; give one")),
+        (Some(_), Some(_)) => Err(Refusal::invalid("invalid job: give cmd= or argv=, not both")),
         (Some(line), None) => Ok(JobSpec::shell(line)),
         (None, Some(words)) => Ok(words.split('\n').map(str::to_owned).collect()),
     }
 }
 
-/// A line of `new`.
+/// Parses a line written to `new`.
 pub(crate) fn new(request: &RequestContext<'_>, attrs: &[Attr], mode: OpenMode) -> Result<Command, Refusal> {
     let job_request = parse_job_request(request, attrs, mode, "jobs/new")?;
     let key = attrs.iter().find(|attr| attr.key == "id").and_then(|attr| attr.value.clone());
     Ok(Command::JobNew { request: Box::new(job_request), key })
 }
 
-/// Where no command is needed.
+/// The context name of `explain`, which needs no command.
 pub(super) const EXPLAIN: &str = "explain";
 
-/// What a line asks for.
+/// Parses the attributes of one line. `context` names the file or verb in error messages.
 pub(crate) fn parse_job_request(
     request: &RequestContext<'_>,
     attrs: &[Attr],

@@ -1,15 +1,15 @@
-//! What each user was answered last in `jobs/ctl`: whoever reads it back without having kept the file open finds it there.
+//! Each user's last reply from `jobs/ctl`, so that it can be read back after the file is reopened.
 
 use crate::fs::access::per_user::PerUser;
 use crate::fs::core::tree::Caller;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-/// Users of whom an answer is kept, the newest.
+/// Replies are kept for this many of the most recent users.
 const USERS_MAX: usize = 256;
-/// The longest answer that is kept, in bytes.
+/// Maximum length of a stored reply.
 const BYTES_MAX: usize = 64 * 1024;
 
-/// The last answers of all users.
+/// The last reply of each user.
 #[derive(Debug, Default)]
 pub(crate) struct ExplainCache(Mutex<PerUser<String, USERS_MAX>>);
 
@@ -18,13 +18,14 @@ impl ExplainCache {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Keeps an answer in place of the one before; one that is too long is not kept, nor is the older one taken for it.
+    /// Replaces the user's reply. An oversized reply clears it, so that the previous one is not mistaken for the new
+    /// one.
     pub(crate) fn store(&self, caller: &Caller, reply: &str) {
         let fits = reply.len() <= BYTES_MAX;
         *self.lock().touch(caller) = if fits { reply.to_owned() } else { String::new() };
     }
 
-    /// Empty: there is none.
+    /// The user's last reply; empty if there is none.
     pub(crate) fn last_reply(&self, caller: &Caller) -> String {
         self.lock().get(caller).cloned().unwrap_or_default()
     }

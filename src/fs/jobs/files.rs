@@ -1,4 +1,4 @@
-//! `jobs/ID/get`: what a job has left in its folder, as a tar archive, from the node where it was.
+//! `jobs/ID/get`: a tar archive of the working directory that a job left, served by the node where it ran.
 
 use crate::engine::ChunkReader;
 use crate::engine::state::JobId;
@@ -13,7 +13,7 @@ use tokio::sync::Mutex;
 
 /// Where the archive comes from.
 enum ArchiveSource {
-    /// There is none: the job never had a node, or nothing of it is left there.
+    /// The job never had a node, or its files are gone.
     Empty,
     Local(ChunkReader),
     Remote(Arc<dyn Handle>),
@@ -26,13 +26,12 @@ struct JobArchiveHandle {
     source: Arc<Mutex<Option<ArchiveSource>>>,
 }
 
-/// Opens it.
 pub(crate) fn get(request: &RequestContext<'_>, mode: OpenMode) -> Result<Arc<dyn Handle>, Refusal> {
     request.state.job(JobId(request.object)).ok_or_else(gone)?;
     Ok(Arc::new(JobArchiveHandle { open: OpenContext::of(request), mode, source: Arc::default() }))
 }
 
-/// Waits until the job has ended; None: it has not, and nobody wants to wait.
+/// Waits for the job to end, then opens the archive. Returns `None` for a non-blocking read of an unfinished job.
 async fn open_source(open: &OpenContext, mode: OpenMode) -> Result<Option<ArchiveSource>, Refusal> {
     let mut changes = open.server.engine().changes();
     let id = JobId(open.object);
@@ -46,7 +45,7 @@ async fn open_source(open: &OpenContext, mode: OpenMode) -> Result<Option<Archiv
         if mode.nonblock {
             return Ok(None);
         }
-        changes.changed().await.map_err(|_closed| Refusal::again("interrupted: the node is going down"))?;
+        changes.changed().await.map_err(|_closed| Refusal::again("interrupted: the node is shutting down"))?;
     };
     let request = open.request(&state);
     Ok(Some(match job.node {

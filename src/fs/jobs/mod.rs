@@ -1,4 +1,4 @@
-//! `/jobs`: commands that run once.
+//! `/jobs`: commands that run to completion.
 
 pub(super) mod adapters;
 mod attrs;
@@ -23,7 +23,7 @@ static FILES: &[FileDef] = &[
         content: FileContent::New(&CLONE_FILE),
         help: "write attributes, read the new job's number",
     },
-    FileDef { number: 2, name: "list", content: FileContent::Listing(&render::LIST), help: "one line a job" },
+    FileDef { number: 2, name: "list", content: FileContent::Listing(&render::LIST), help: "one line per job" },
     FileDef {
         number: 3,
         name: "json",
@@ -34,19 +34,19 @@ static FILES: &[FileDef] = &[
         number: 4,
         name: "events",
         content: FileContent::Stream(events::open_all_jobs, Some(Operation::Read)),
-        help: "live: one line an event of a job",
+        help: "live: one line per job event",
     },
     FileDef {
         number: 5,
         name: "routes",
         content: FileContent::Replaceable(&ROUTES),
-        help: "the rules by which jobs are routed; the first match wins",
+        help: "the job routing rules; the first match wins",
     },
     FileDef {
         number: 6,
         name: "ctl",
         content: FileContent::Stream(routes::open, Some(Operation::Read)),
-        help: "write `explain` and attributes, read back where such a job goes",
+        help: "write `explain` and attributes, then read where such a job would be routed",
     },
 ];
 
@@ -59,14 +59,14 @@ static ROUTES: ReplaceableFile = ReplaceableFile {
 static CLONE_FILE: CloneFile = CloneFile { right: Operation::Create, command: attrs::new, usage: attrs::usage };
 
 static OBJECT_FILES: &[FileDef] = &[
-    FileDef { number: 1, name: "ctl", content: FileContent::Ctl(VERBS), help: "verbs; reading it shows them" },
+    FileDef { number: 1, name: "ctl", content: FileContent::Ctl(VERBS), help: "control verbs; read it to list them" },
     FileDef { number: 2, name: "status", content: FileContent::Text(render::status), help: "key value lines" },
     FileDef { number: 3, name: "state", content: FileContent::Text(render::state), help: "its state, one word" },
     FileDef {
         number: 4,
         name: "spec",
         content: FileContent::Text(render::spec),
-        help: "what was asked for, as `new` takes it",
+        help: "the job's attributes, in the syntax of `new`",
     },
     FileDef {
         number: 5,
@@ -78,49 +78,49 @@ static OBJECT_FILES: &[FileDef] = &[
         number: 6,
         name: "events",
         content: FileContent::Stream(events::open_job, Some(Operation::Read)),
-        help: "what has happened to it, then live",
+        help: "its past events, then live ones",
     },
     FileDef {
         number: 7,
         name: "wait",
         content: FileContent::Stream(streams::wait, None),
-        help: "blocks until it has ended; then its state",
+        help: "blocks until the job has ended, then gives its state",
     },
     FileDef {
         number: 8,
         name: "in",
         content: FileContent::Stream(streams::input, Some(Operation::Control)),
-        help: "what it reads: write it; the close is its end",
+        help: "its input: write it here; closing the file ends it",
     },
     FileDef {
         number: 9,
         name: "out",
         content: FileContent::Stream(|asked, how| streams::output(asked, how, OutputStream::Out), None),
-        help: "what it writes to stdout, from the beginning on, until it has ended",
+        help: "its stdout, from the start until the job ends",
     },
     FileDef {
         number: 10,
         name: "err",
         content: FileContent::Stream(|asked, how| streams::output(asked, how, OutputStream::Err), None),
-        help: "the same of stderr",
+        help: "its stderr, likewise",
     },
     FileDef {
         number: 11,
         name: "result",
         content: FileContent::Text(render::result),
-        help: "what it came to: how it ended, where, when, what it used",
+        help: "the outcome: exit status, node, times and resource usage",
     },
     FileDef {
         number: 12,
         name: "why",
         content: FileContent::Live(render::why),
-        help: "what it waits for; if that is a node, what each has against it",
+        help: "why it is waiting; if for a node, why each node is unsuitable",
     },
     FileDef {
         number: 13,
         name: "get",
         content: FileContent::Stream(files::get, None),
-        help: "what it has left in its folder, as a tar archive, when it has ended",
+        help: "a tar archive of its working directory, once it has ended",
     },
 ];
 
@@ -157,25 +157,25 @@ static VERBS: &[Verb] = &[
     Verb {
         name: "go",
         attributes: CONDITIONS,
-        help: "its input is complete: what it reads ends here",
+        help: "mark its input as complete",
         action: VerbAction::Command(|asked, attributes| verb(asked, attributes, JobVerb::Go)),
     },
     Verb {
         name: "cancel",
         attributes: CONDITIONS,
-        help: "end it: SIGTERM to all of it, SIGKILL after its grace time",
+        help: "stop it: SIGTERM to all its processes, SIGKILL after the grace period",
         action: VerbAction::Command(|asked, attributes| verb(asked, attributes, JobVerb::Cancel)),
     },
     Verb {
         name: "retry",
         attributes: CONDITIONS,
-        help: "begin it once more, after an end without success",
+        help: "run it again after it has ended unsuccessfully",
         action: VerbAction::Command(|asked, attributes| verb(asked, attributes, JobVerb::Retry)),
     },
     Verb {
         name: "delete",
         attributes: CONDITIONS,
-        help: "remove it with its output; not before its end",
+        help: "remove the job and its output; it must have ended",
         action: VerbAction::Command(|asked, attributes| verb(asked, attributes, JobVerb::Delete)),
     },
 ];

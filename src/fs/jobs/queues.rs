@@ -1,4 +1,4 @@
-//! `/jobs/queues`: in which jobs wait for their turn.
+//! `/jobs/queues`: the job queues.
 
 use crate::engine::state::queue::settings::SETTABLE;
 use crate::engine::state::{Command, ObjectKind, Operation, QueueChanges, QueueVerb, State};
@@ -8,30 +8,30 @@ use crate::fs::core::verbs::{Attributes, Verb, VerbAction};
 use crate::text::{Attr, Refusal, columns::Table, name, time::rfc3339};
 
 static FILES: &[FileDef] = &[
-    FileDef { number: 1, name: "list", content: FileContent::Live(list), help: "one line a queue" },
+    FileDef { number: 1, name: "list", content: FileContent::Live(list), help: "one line per queue" },
     FileDef {
         number: 2,
         name: "new",
         content: FileContent::New(&CLONE_FILE),
-        help: "write name= and what `set` takes; a job makes its queue, too",
+        help: "write name= and any attributes of `set`; naming a queue in a job also creates it",
     },
 ];
 
 static CLONE_FILE: CloneFile = CloneFile { right: Operation::Administer, command: new, usage };
 
 static OBJECT_FILES: &[FileDef] = &[
-    FileDef { number: 1, name: "ctl", content: FileContent::Ctl(VERBS), help: "verbs; reading it shows them" },
+    FileDef { number: 1, name: "ctl", content: FileContent::Ctl(VERBS), help: "control verbs; read it to list them" },
     FileDef {
         number: 2,
         name: "status",
         content: FileContent::Live(status),
-        help: "key value lines: limits, who waits",
+        help: "key value lines: limits and waiting jobs",
     },
     FileDef {
         number: 3,
         name: "dead",
         content: FileContent::Live(dead),
-        help: "one line a job that has failed more than once, and in vain; the newest first",
+        help: "one line per job that failed despite retries, newest first",
     },
 ];
 
@@ -60,7 +60,7 @@ static VERBS: &[Verb] = &[
     Verb {
         name: "set",
         attributes: SETTABLE,
-        help: "limits (none: no limit) and the share beside other queues",
+        help: "set its limits (none: no limit) and its weight relative to other queues",
         action: VerbAction::Command(|asked, attributes| {
             verb(asked, QueueVerb::Set(QueueChanges::parse(attributes.all())?))
         }),
@@ -68,31 +68,31 @@ static VERBS: &[Verb] = &[
     Verb {
         name: "pause",
         attributes: &[],
-        help: "let none of its jobs begin; those that run go on",
+        help: "stop starting its jobs; running jobs continue",
         action: VerbAction::Command(|asked, _| verb(asked, QueueVerb::Pause)),
     },
     Verb {
         name: "resume",
         attributes: &[],
-        help: "let them begin again",
+        help: "allow its jobs to start again",
         action: VerbAction::Command(|asked, _| verb(asked, QueueVerb::Resume)),
     },
     Verb {
         name: "purge",
         attributes: &[],
-        help: "cancel those that are ready and wait in it, 16384 at a time",
+        help: "cancel its ready jobs, 16384 at a time",
         action: VerbAction::Command(|asked, _| verb(asked, QueueVerb::Purge)),
     },
     Verb {
         name: "retry",
         attributes: &[],
-        help: "begin its dead jobs once more, and those that took too long each time, 16384 at a time",
+        help: "rerun its dead jobs and those whose every attempt timed out, 16384 at a time",
         action: VerbAction::Command(|asked, _| verb(asked, QueueVerb::Retry)),
     },
     Verb {
         name: "delete",
         attributes: &[],
-        help: "give its name back, if no job is of it any more",
+        help: "delete the queue if it has no jobs left",
         action: VerbAction::Command(|asked, _| verb(asked, QueueVerb::Delete)),
     },
 ];
@@ -105,29 +105,31 @@ fn verb(request: &RequestContext<'_>, verb: QueueVerb) -> Result<Command, Refusa
     Ok(Command::Queue { name: queue_name(request)?, verb })
 }
 
-/// A line of `new`.
+/// Parses a line written to `new`.
 fn new(request: &RequestContext<'_>, attrs: &[Attr], _mode: OpenMode) -> Result<Command, Refusal> {
     let (named, set): (Vec<Attr>, Vec<Attr>) = attrs.iter().cloned().partition(|attr| attr.key == "name");
     let attributes = Attributes::new(&named, &["name"], "jobs/queues/new")?;
     let parse_name = |text: &str| name::check(text).map(|()| text.to_owned());
-    let missing = || Refusal::invalid("invalid queue: name= is missing; reading jobs/queues/new shows what it takes");
+    let missing = || Refusal::invalid("invalid queue: name= is missing; read jobs/queues/new for its usage");
     let name = attributes.parsed("name", parse_name)?.ok_or_else(missing)?;
     if request.state.queue_named(&name).is_some() {
-        return Err(Refusal::exists(format!("the queue '{name}' exists already: jobs/queues/{name}/ctl changes it")));
+        return Err(Refusal::exists(format!(
+            "the queue '{name}' already exists: change it through jobs/queues/{name}/ctl"
+        )));
     }
     let changes = if set.is_empty() { QueueChanges::default() } else { QueueChanges::parse(&set)? };
     Ok(Command::Queue { name, verb: QueueVerb::Set(changes) })
 }
 
 fn usage(_state: &State) -> String {
-    "# Write attr=value here, one queue a line.\n\
-     # name=NAME        letters a-z, digits, '.' and '-'; a job that names a queue makes it, too\n\
-     # running-max=N    how many of its jobs run at once; none: no limit\n\
-     # per-user-max=N   how many of one user's; none: no limit\n\
-     # per-second=N     how many begin in a second; none: no limit\n\
-     # weight=1         1 to 1000: its share of the starts beside other queues in which jobs wait\n\
-     # allow-isolation=vm,pool  how its jobs may run; none: in any way\n\
-     # waiting-max=100000  how many may wait; more are refused with ENOSPC, but for a hundredth of them that each user has anyway\n"
+    "# Write attr=value here, one queue per line.\n\
+     # name=NAME        letters a-z, digits, '.' and '-'; naming a queue in a job also creates it\n\
+     # running-max=N    how many of its jobs may run at once; none: no limit\n\
+     # per-user-max=N   the same for each user; none: no limit\n\
+     # per-second=N     how many jobs may start per second; none: no limit\n\
+     # weight=1         1 to 1000: its share of the starts, relative to other queues with waiting jobs\n\
+     # allow-isolation=vm,pool  the isolations that its jobs may use; none: any\n\
+     # waiting-max=100000  how many jobs may wait; more fail with ENOSPC, but each user may always have 1% of this\n"
         .to_owned()
 }
 
@@ -135,7 +137,7 @@ fn status(request: &RequestContext<'_>) -> Result<String, Refusal> {
     Ok(request.state.queue_status(&queue_name(request)?))
 }
 
-/// How many dead jobs are listed: who has more needs `jobs/list`.
+/// Maximum number of dead jobs listed. `jobs/list` has them all.
 const DEAD_LISTED_MAX: usize = 1_000;
 
 fn dead(request: &RequestContext<'_>) -> Result<String, Refusal> {

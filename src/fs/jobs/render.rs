@@ -1,4 +1,4 @@
-//! A job as text: `status`, `spec`, `result`, `json`, a line of `list`.
+//! Renders a job as text: `status`, `spec`, `result`, `why`, `json` and its row in `list`.
 
 use crate::engine::state::{Job, JobExit, JobId, JobInput, JobState, JobStopReason, State};
 use crate::fs::core::listing::{Listing, ListingFormat};
@@ -6,12 +6,12 @@ use crate::fs::core::table::RequestContext;
 use crate::text::{Refusal, duration, kv::KeyValues, size, time::rfc3339};
 use serde_json::{Value, json};
 
-/// The job that is asked for.
+/// The job that the request refers to.
 pub(crate) fn job<'a>(request: &'a RequestContext<'_>) -> Result<&'a Job, Refusal> {
     request.state.job(JobId(request.object)).map(AsRef::as_ref).ok_or_else(crate::fs::core::tree::gone)
 }
 
-/// What it has used in a VM that was there only the guest knows, and may not have said.
+/// For a job in an existing VM, only the guest knows the resource usage, and it may not have reported it.
 fn is_measured(job: &Job, exit: &JobExit) -> bool {
     job.spec.vm.is_none() || exit.memory_peak_bytes > 0
 }
@@ -20,7 +20,7 @@ fn node_name<'a>(state: &'a State, job: &Job) -> Option<&'a str> {
     job.node.and_then(|id| state.node(id)).map(|node| node.name.as_str())
 }
 
-/// What the user sees of its command.
+/// The command as shown to users.
 pub(crate) fn command(job: &Job) -> String {
     match &*job.spec.argv {
         [sh, c, line] if sh == "/bin/sh" && c == "-c" => line.clone(),
@@ -28,7 +28,7 @@ pub(crate) fn command(job: &Job) -> String {
     }
 }
 
-/// Its size, and whether more may come.
+/// The input's size, marked if more may follow.
 fn input_text(input: &JobInput) -> String {
     size::print(input.len()) + if input.is_closed() { "" } else { " so far" }
 }
@@ -95,7 +95,7 @@ pub(crate) fn spec(request: &RequestContext<'_>) -> Result<String, Refusal> {
     Ok(format!("{}\n", job(request)?.spec))
 }
 
-/// Of the last attempt that has ended; before the first has there is nothing but the state.
+/// The result of the last finished attempt. Until one has finished, there are no exit fields.
 pub(crate) fn result(request: &RequestContext<'_>) -> Result<String, Refusal> {
     let job = job(request)?;
     let mut text = KeyValues::new()
@@ -119,7 +119,7 @@ pub(crate) fn result(request: &RequestContext<'_>) -> Result<String, Refusal> {
     Ok(text.optional_line("error", job.error.as_deref()).print())
 }
 
-/// It changes with the nodes and with other jobs.
+/// The `why` file. Its text also depends on the nodes and on other jobs.
 pub(crate) fn why(request: &RequestContext<'_>) -> Result<String, Refusal> {
     let (job, state) = (job(request)?, request.state);
     Ok(match job.state {
@@ -127,17 +127,17 @@ pub(crate) fn why(request: &RequestContext<'_>) -> Result<String, Refusal> {
         JobState::Pending => {
             let dependencies = job.spec.after.iter().filter(|_| job.array.is_none());
             let unfinished = dependencies.filter(|id| state.job(**id).is_some_and(|job| !job.state.is_final()));
-            let after: String = unfinished.map(|id| format!("it waits for job {id}\n")).collect();
-            let time = job.not_before_ms.map(|ms| format!("it waits until {}\n", rfc3339(ms))).unwrap_or_default();
+            let after: String = unfinished.map(|id| format!("waiting for job {id}\n")).collect();
+            let time = job.not_before_ms.map(|ms| format!("waiting until {}\n", rfc3339(ms))).unwrap_or_default();
             let runs = job.runs.as_deref().and_then(|runs| runs.next_ms);
             let runs = match state.blocking_run(job) {
                 Some(last) => {
-                    format!("it is time for the next job, which is made when job {last} has ended: overlap=no\n")
+                    format!("the next run is due and will be created when job {last} has ended: overlap=no\n")
                 }
-                None => runs.map(|ms| format!("it makes a job at {}\n", rfc3339(ms))).unwrap_or_default(),
+                None => runs.map(|ms| format!("the next run will be created at {}\n", rfc3339(ms))).unwrap_or_default(),
             };
             let members =
-                job.array.map(|members| format!("it waits for {} of its {} jobs\n", job.unmet_deps, members.count));
+                job.array.map(|members| format!("waiting for {} of its {} jobs\n", job.unmet_deps, members.count));
             after + &time + &runs + &members.unwrap_or_default()
         }
         _ => String::new(),

@@ -1,4 +1,4 @@
-//! `jobs/ctl`: where a job would go, and why, without making it.
+//! `jobs/ctl`: a dry run of job routing, which explains where a job would go without creating it.
 
 use crate::fs::core::handles::OpenContext;
 use crate::fs::core::reply_buffer::ReplyBuffer;
@@ -8,13 +8,12 @@ use crate::text::{Refusal, attrs, unknown};
 use bytes::Bytes;
 use std::sync::Arc;
 
-const USAGE: &str = "# explain ATTR=VALUE ...   as for jobs/new: where such a job of yours would go, and why\n\
-                     #                          the last answer is read here: echo explain memory=4G > jobs/ctl; cat jobs/ctl\n";
+const USAGE: &str = "# explain ATTR=VALUE ...   attributes as for jobs/new: show where your job would be routed, and why\n\
+     #                          read the last reply here: echo explain memory=4G > jobs/ctl; cat jobs/ctl\n";
 
-/// The most lines of one write: what is said of each is kept until it was read.
+/// Maximum number of lines per write. Each line's explanation is buffered until it is read.
 const LINES_MAX: usize = 16;
 
-/// Opens it.
 pub(crate) fn open(request: &RequestContext<'_>, mode: OpenMode) -> Result<Arc<dyn Handle>, Refusal> {
     Ok(Arc::new(ExplainHandle { open: OpenContext::of(request), mode, reply: ReplyBuffer::default() }))
 }
@@ -31,7 +30,9 @@ impl ExplainHandle {
         let mut text = String::new();
         let lines = attrs::parse_lines(data)?;
         if lines.len() > LINES_MAX {
-            return Err(Refusal::invalid(format!("invalid text: {LINES_MAX} lines are explained at once at most")));
+            return Err(Refusal::invalid(format!(
+                "invalid text: at most {LINES_MAX} lines can be explained in one write"
+            )));
         }
         for line in lines {
             let Some((word, attributes)) = line.attrs.split_first() else { continue };
@@ -52,14 +53,14 @@ impl ExplainHandle {
 
 impl Handle for ExplainHandle {
     fn read(&self, _offset: u64, count: usize) -> Completion<Bytes> {
-        // Whoever has asked by another open, as two commands of a shell do, finds the answer below the usage.
+        // A reply to a write on an earlier open, as with two shell commands, is shown below the usage.
         let usage =
             || Bytes::from(format!("{USAGE}{}", self.open.server.explain_cache().last_reply(&self.open.caller)));
         self.reply.read(count, usage)
     }
 
     fn write(&self, _offset: u64, data: Bytes) -> Completion<usize> {
-        // After a refusal there is nothing to be read.
+        // After a rejected write there must be no reply to read.
         self.reply.set(String::new());
         self.open.server.explain_cache().store(&self.open.caller, "");
         Completion::Now(self.open.record_error(self.explain(&data)).map(|text| {

@@ -15,10 +15,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use tokio::sync::OnceCell;
 
-/// The longest write to `in`, in bytes: it is one entry of the log.
+/// The largest write to `in`. Each write is one log entry.
 const WRITE_BYTES_MAX: usize = 128 << 10;
 
-/// `jobs/ID/wait`: one line, when the job has ended or is gone.
+/// `jobs/ID/wait`: returns one line once the job has ended or been deleted.
 pub(crate) fn wait(request: &RequestContext<'_>, mode: OpenMode) -> Result<Arc<dyn Handle>, Refusal> {
     streams::one_line(request, mode, |state, id| match state.job(JobId(id)) {
         None => Some(streams::DELETED.to_owned()),
@@ -26,7 +26,8 @@ pub(crate) fn wait(request: &RequestContext<'_>, mode: OpenMode) -> Result<Arc<d
     })
 }
 
-/// `jobs/ID/in`: what is written is kept for the job, and the close of an open for writing is its end. Reading gives what was written.
+/// `jobs/ID/in`: the job's input. Writes append to it, and closing a writable open ends it. Reads return the input so
+/// far.
 pub(crate) fn input(request: &RequestContext<'_>, mode: OpenMode) -> Result<Arc<dyn Handle>, Refusal> {
     let (read_offset, unconfirmed_writes) = (AtomicU64::new(0), Arc::new(AtomicU64::new(0)));
     Ok(Arc::new(JobInputHandle {
@@ -39,11 +40,11 @@ pub(crate) fn input(request: &RequestContext<'_>, mode: OpenMode) -> Result<Arc<
 
 struct JobInputHandle {
     open: OpenContext,
-    /// How far it was read through this open.
+    /// The read offset of this open.
     read_offset: AtomicU64,
     writable: bool,
-    /// Writes through this open that were not taken, or of which nobody knows: its close is no end then, for what is there would be
-    /// taken for all.
+    /// Writes through this open that failed or whose outcome is unknown. If there are any, the close does not end the
+    /// input, because partial input would pass for complete.
     unconfirmed_writes: Arc<AtomicU64>,
 }
 
@@ -72,7 +73,7 @@ impl Handle for JobInputHandle {
         let length = data.len();
         if length > WRITE_BYTES_MAX {
             self.unconfirmed_writes.fetch_add(1, Ordering::SeqCst);
-            let message = format!("invalid write: {length} bytes at once, and {WRITE_BYTES_MAX} are the most");
+            let message = format!("invalid write: {length} bytes exceed the limit of {WRITE_BYTES_MAX} per write");
             return Completion::Now(self.open.record_error(Err(Refusal::invalid(message))));
         }
         if length == 0 {
@@ -102,7 +103,7 @@ impl Drop for JobInputHandle {
     }
 }
 
-/// `jobs/ID/out` and `err`: from the beginning on, until the attempt has ended.
+/// `jobs/ID/out` and `err`: the output from its start until the attempt ends.
 pub(crate) fn output(
     request: &RequestContext<'_>,
     mode: OpenMode,
@@ -113,20 +114,20 @@ pub(crate) fn output(
     Ok(Arc::new(JobOutputHandle(Arc::new(OutputReader { open, mode, which, source }))))
 }
 
-/// An output, and how far it was read.
+/// An output and its read offset.
 type OutputCursor = (Box<dyn JobOutput>, u64);
 
-/// Where its output comes from.
+/// Where the job's output is read from.
 enum OutputSource {
-    /// It never had any.
+    /// The job has no output.
     Empty,
-    /// From this host; None while somebody reads.
+    /// On this node; `None` while a read is in progress.
     Local(Mutex<Option<OutputCursor>>),
-    /// From another node.
+    /// On another node.
     Remote(Arc<dyn Handle>),
 }
 
-/// Has an attempt of the job begun, as far as the log knows?
+/// Whether an attempt of the job has started, according to the replicated state.
 fn has_started(job: &Job) -> bool {
     match job.state {
         JobState::Assigned => false,
@@ -143,7 +144,7 @@ struct OutputReader {
 }
 
 impl OutputReader {
-    /// Waits until an attempt has begun; None: none has, and nobody wants to wait.
+    /// Waits for an attempt to start and opens its output. Returns `None` for a non-blocking read if none has started.
     async fn source(&self) -> Result<Option<&OutputSource>, Refusal> {
         if self.mode.nonblock && !self.source.initialized() && self.wait_for_start().now_or_never().is_none() {
             return Ok(None);
@@ -155,7 +156,7 @@ impl OutputReader {
         self.open.server.state().job(JobId(self.open.object)).cloned().ok_or_else(gone)
     }
 
-    /// The job, once an attempt of it has begun.
+    /// Waits for an attempt to start and returns the job.
     async fn wait_for_start(&self) -> Result<Arc<Job>, Refusal> {
         let server = &self.open.server;
         let mut changes = server.engine().changes();
@@ -167,9 +168,9 @@ impl OutputReader {
             }
             tokio::select! {
                 changed = changes.changed() => {
-                    changed.map_err(|_closed| Refusal::again("interrupted: the node is going down"))?;
+                    changed.map_err(|_closed| Refusal::again("interrupted: the node is shutting down"))?;
                 }
-                // The first who knows is the host itself.
+                // The local agent knows of the start before it is committed.
                 () = server.host().job_started(job.id, job.attempt) => return Ok(job),
             }
         }

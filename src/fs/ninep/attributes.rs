@@ -1,4 +1,4 @@
-//! Attributes: getattr, setattr, statfs, readlink.
+//! The 9P2000.L attribute messages: getattr, setattr, statfs and readlink.
 
 use super::session::{NinepSession, RequestError, Responder, frontend_error, qid};
 use crate::fs::core::tree::{CreateKind, FileKind, QidInfo, Stat};
@@ -6,7 +6,7 @@ use crate::ninep::linux::{self, Attributes, getattr, setattr};
 use crate::ninep::{IO_HEADER_BYTES, Reply};
 use crate::text::Code;
 
-/// The best size for reads and writes, in bytes: the longest text that one write may hold.
+/// The preferred I/O size: the longest text that one write may hold.
 const BLOCK_BYTES: u32 = crate::text::attrs::TEXT_BYTES_MAX as u32;
 
 impl NinepSession {
@@ -24,7 +24,7 @@ impl NinepSession {
         responder.send(&Reply::Getattr { valid, qid: qid(QidInfo::of(&stat)), attributes: attributes(&stat) })
     }
 
-    /// A truncation is what `>` does and is the tree's to take; times that come with it mean nothing. All else is refused.
+    /// Passes a truncation, as done by `>`, to the tree and ignores the times sent with it. Rejects all other changes.
     pub(super) fn setattr(
         &mut self,
         fid: u32,
@@ -45,7 +45,7 @@ impl NinepSession {
         responder.send(&Reply::Setattr {})
     }
 
-    /// A tree that is made as it is read has no blocks and no inodes to run out of.
+    /// The tree is synthetic, so all block and inode counts are zero.
     pub(super) fn statfs(&mut self, fid: u32, responder: &mut Responder<'_>) -> Result<(), RequestError> {
         self.fids.get(fid)?;
         responder.send(&Reply::Statfs {
@@ -70,7 +70,7 @@ impl NinepSession {
         if target.len() > self.data_max() {
             return Err(frontend_error(
                 Code::NameTooLong,
-                format!("invalid link: its target is beyond msize - {IO_HEADER_BYTES}"),
+                format!("invalid link: its target is longer than msize - {IO_HEADER_BYTES}"),
             ));
         }
         responder.send(&Reply::Readlink { target: &target })

@@ -1,4 +1,4 @@
-//! From an accepted connection to a session: who is it, and may they come in? Whoever may not is named in the trace, with the
+//! Authentication and admission: turns an accepted connection into a session. Each rejected peer is logged with the
 //! reason.
 
 use super::connection::{Connection, ConnectionEnd};
@@ -22,10 +22,10 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 
-/// The first bytes of a TLS handshake: the type of the record, and the major version.
+/// The first bytes of a TLS handshake: the record type and the major version.
 const TLS_PREFIX: [u8; 2] = [0x16, 0x03];
 
-/// What a certificate proves.
+/// The credential that a certificate proves.
 pub(super) fn credential(cert: &CertInfo) -> Credential {
     let CertInfo { name, node, serial, issued_ms, purpose, .. } = cert.clone();
     match purpose {
@@ -34,7 +34,7 @@ pub(super) fn credential(cert: &CertInfo) -> Credential {
     }
 }
 
-/// Where everybody comes in, by whatever listener.
+/// Authenticates and admits the connections of all listeners.
 pub(super) struct Authenticator {
     tree: Arc<dyn Tree>,
     guest_uids: Option<Range<u32>>,
@@ -47,13 +47,15 @@ impl Authenticator {
         Authenticator { tree, guest_uids, sessions, handshakes: HandshakeLimiter::default() }
     }
 
-    /// Serves a connection to its end.
+    /// Serves a connection until it ends.
     pub async fn serve(&self, accepted: Accepted) {
         let guest_uids = self.guest_uids.clone();
         match accepted {
             Accepted::Unix(stream) => match Peer::of_unix(&stream, guest_uids) {
                 Ok(peer) => self.serve_peer(stream, peer).await,
-                Err(error) => log_refusal("unix", &format!("the kernel does not say who that is: {error}")),
+                Err(error) => {
+                    log_refusal("unix", &format!("cannot get the peer's credentials from the kernel: {error}"))
+                }
             },
             Accepted::Loopback(stream, address) => {
                 configure_socket(&stream, address);
@@ -76,13 +78,13 @@ impl Authenticator {
         }
     }
 
-    /// Serves whoever has proved to hold this certificate.
+    /// Serves a peer that has authenticated with this certificate.
     pub async fn serve_certified(&self, stream: impl AsyncRead + AsyncWrite + Unpin, cert: CertInfo, from: SocketAddr) {
         let peer = Peer::of_certificate(from, credential(&cert));
         until_expired(&cert, self.serve_peer(stream, peer)).await;
     }
 
-    /// Serves a channel that leads to one place alone.
+    /// Serves a private point-to-point channel.
     pub async fn serve_channel(&self, stream: impl AsyncRead + AsyncWrite + Unpin) {
         let from = "channel".to_owned();
         self.serve_peer(stream, Peer { credential: Credential::Unknown, auth_method: "channel", from }).await;
@@ -94,7 +96,7 @@ impl Authenticator {
         from: SocketAddr,
         acceptor: &tls::Acceptor,
     ) -> Result<(impl AsyncRead + AsyncWrite + Unpin + use<>, CertInfo), String> {
-        let timed_out = |_elapsed| format!("it has not proved who it is within {} s", HANDSHAKE_TIMEOUT.as_secs());
+        let timed_out = |_elapsed| format!("the TLS handshake did not finish within {} s", HANDSHAKE_TIMEOUT.as_secs());
         let handshake = async { timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream)).await.map_err(timed_out)? };
         self.handshakes.admit(from).run(handshake).await
     }
@@ -116,8 +118,8 @@ impl Authenticator {
         }
     }
 
-    /// First in, then looked at again: whoever watches for what changes sees all who are in, so that a change between the two
-    /// looks is missed by neither.
+    /// Registers the connection first and checks the identity again afterwards. The revocation watcher sees every
+    /// registered connection, so a concurrent change is caught either there or here.
     fn register(&self, peer: &Peer) -> Result<SessionGuard, String> {
         let identity = peer.connection_identity(&*self.tree);
         let slot = self.sessions.register(identity.clone()).map_err(|refusal| refusal.message)?;
@@ -125,7 +127,7 @@ impl Authenticator {
         if peer.connection_identity(&*self.tree) == identity {
             Ok(slot)
         } else {
-            Err("busy: who that is has just changed; connect again".to_owned())
+            Err("busy: the peer's user changed while it was connecting; connect again".to_owned())
         }
     }
 }
@@ -134,7 +136,7 @@ fn log_end(from: &str, end: &ConnectionEnd) {
     match end {
         ConnectionEnd::Protocol(broken) => log_refusal(from, &format!("{broken}{}", hint(broken))),
         ConnectionEnd::VersionTimeout => log_refusal(from, &end.to_string()),
-        ConnectionEnd::Closed | ConnectionEnd::Socket(_) => tracing::debug!(%from, %end, "a 9P connection has ended"),
+        ConnectionEnd::Closed | ConnectionEnd::Socket(_) => tracing::debug!(%from, %end, "a 9P connection ended"),
     }
 }
 
@@ -144,7 +146,7 @@ fn log_refusal(from: &str, why: &str) {
 
 fn configure_socket(stream: &TcpStream, peer: SocketAddr) {
     if let Err(error) = sockets::configure(stream) {
-        tracing::debug!(%peer, %error, "a connection is not looked after");
+        tracing::debug!(%peer, %error, "cannot set the socket options of a connection");
     }
 }
 
@@ -155,39 +157,41 @@ async fn loopback_peer(
 ) -> Result<Peer, String> {
     let local = stream.local_addr().map_err(|error| error.to_string())?;
     if !address.ip().to_canonical().is_loopback() {
-        return Err("it does not come from loopback, where alone plain TCP is served".to_owned());
+        return Err("the peer is not on loopback, and plain TCP is served only there".to_owned());
     }
     let looked_up = tokio::task::spawn_blocking(move || Peer::of_loopback(address, local, guest_uids)).await;
-    let unknown = |error| format!("the kernel does not say who that is: {error}");
+    let unknown = |error| format!("cannot get the peer's credentials from the kernel: {error}");
     let peer = looked_up.map_err(|error| unknown(error.to_string()))?.map_err(|error| unknown(error.to_string()))?;
-    // Of one that was reset meanwhile, somebody else may have the port by now, who was found in its place; what it has sent could still be read.
-    stream.peer_addr().map_err(|_reset| "it was gone before it was known who it was".to_owned())?;
+    // If the connection was reset meanwhile, the lookup may have found a new owner of the port, while the old peer's
+    // data is still readable.
+    stream.peer_addr().map_err(|_reset| "the peer disconnected before it was identified".to_owned())?;
     Ok(peer)
 }
 
-/// What the client was probably trying, where it can be told from the bytes.
+/// A guess at the client's mistake, from the bytes that it sent.
 fn hint(broken: &ProtocolError) -> &'static str {
     match broken {
         ProtocolError::Malformed(Malformed::Size { size, .. }) if size.to_le_bytes().starts_with(&TLS_PREFIX) => {
-            "; it looks like TLS, which is spoken on listeners of tls! alone"
+            "; it looks like TLS, which only tls! listeners accept"
         }
         _ => "",
     }
 }
 
-/// A connection lasts no longer than the certificate by which it came in.
+/// Runs the connection until it ends or its certificate expires.
 async fn until_expired(cert: &CertInfo, connection: impl Future<Output = ()>) {
     let now_ms = match system_millis() {
         Ok(now_ms) => now_ms,
         Err(error) => {
-            return log_refusal(&cert.name, &format!("whether the certificate is valid can't be told: {error}"));
+            return log_refusal(&cert.name, &format!("cannot check whether the certificate is valid: {error}"));
         }
     };
     let left_ms = cert.expires_ms.saturating_sub(now_ms);
     tokio::select! {
         () = connection => {}
         () = sleep(Duration::from_millis(left_ms)) => {
-            tracing::warn!(user = %cert.name, serial = %cert.serial, "a connection was closed: its certificate has expired");
+            tracing::warn!(user = %cert.name, serial = %cert.serial,
+                "a connection was closed: its certificate has expired");
         }
     }
 }

@@ -1,6 +1,8 @@
-//! One connection: moves bytes between a socket and a session, in one task, so that a message costs no hand-over.
+//! The I/O loop of one 9P connection. A single task moves bytes between the socket and the session, so a message needs
+//! no handoff between tasks.
 //!
-//! Backpressure: while much is unsent, nothing more is read, handled, or fetched from what has become ready.
+//! Backpressure: while too much output is unsent, no requests are read or handled and no completed replies are
+//! collected.
 
 use super::limits::{DRAIN_TIMEOUT, FIRST_MESSAGE_TIMEOUT, UNSENT_BYTES_MAX};
 use super::session::{NinepSession, ProtocolError};
@@ -14,22 +16,20 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::task::yield_now;
 use tokio::time::timeout;
 
-/// So long a client that always wants something keeps a thread from everybody else, and then it is their turn.
+/// How long a continuously busy connection may run before it yields the thread.
 const TIME_SLICE: Duration = Duration::from_millis(1);
 
-/// Why a connection has ended.
+/// Why a connection ended.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ConnectionEnd {
-    /// The client closed it.
     #[error("the client closed it")]
     Closed,
-    /// The client did not keep to the protocol.
+    /// The client violated the protocol.
     #[error(transparent)]
     Protocol(#[from] ProtocolError),
-    /// No version was agreed on in time.
-    #[error("no version was agreed on within {} s", FIRST_MESSAGE_TIMEOUT.as_secs())]
+    /// Version negotiation did not finish in time.
+    #[error("no version was negotiated within {} s", FIRST_MESSAGE_TIMEOUT.as_secs())]
     VersionTimeout,
-    /// The socket failed.
     #[error("the socket failed: {0}")]
     Socket(#[from] io::Error),
 }
@@ -40,7 +40,6 @@ impl From<Malformed> for ConnectionEnd {
     }
 }
 
-/// A connection.
 pub(super) struct Connection<S> {
     stream: S,
     input: FrameReader,
@@ -49,12 +48,11 @@ pub(super) struct Connection<S> {
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
-    /// A connection over this stream.
     pub fn new(stream: S, session: NinepSession) -> Self {
         Connection { stream, input: FrameReader::default(), output: FrameWriter::default(), session }
     }
 
-    /// Serves it until it ends.
+    /// Serves the connection until it ends.
     pub async fn run(mut self) -> ConnectionEnd {
         let negotiated = timeout(FIRST_MESSAGE_TIMEOUT, self.serve_while(|session| !session.is_negotiated())).await;
         let end = match negotiated {
@@ -66,7 +64,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             },
         };
         if matches!(end, ConnectionEnd::Closed) {
-            // The client has said its last; it may still read the answers.
+            // The client has closed its sending side but may still read the replies.
             let _ = timeout(DRAIN_TIMEOUT, poll_fn(|context| self.poll_drain(context))).await;
         }
         end
@@ -88,7 +86,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
                 self.poll_progress(context)
             })
             .await?;
-            // It has waited, and others had their turn.
+            // The task was suspended, so a new time slice starts.
             if polls > 1 {
                 slice_start = Instant::now();
             }
@@ -100,7 +98,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         self.output.len() < UNSENT_BYTES_MAX
     }
 
-    /// Handles the next message if it is whole and there is room for its answer.
+    /// Handles the next message if it is complete and the output has room. Returns whether it did.
     fn handle_next(&mut self) -> Result<bool, ConnectionEnd> {
         if !self.has_output_room() {
             return Ok(false);
@@ -112,14 +110,14 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         Ok(true)
     }
 
-    /// Answers what has become ready, sends, receives: whatever can be done; pending if nothing can.
+    /// Collects completed replies, sends and receives. Pending if none of these makes progress.
     fn poll_progress(&mut self, context: &mut Context<'_>) -> Poll<Result<(), ConnectionEnd>> {
         let mut progressed = !self.has_output_room();
-        // Requests that waited for one commit end together: their answers leave in one piece.
+        // Requests that waited for the same commit complete together, so their replies go out in one write.
         while self.has_output_room() && self.session.poll_pending(&mut self.output, context)?.is_ready() {
             progressed = true;
         }
-        // What can't be sent now wakes us when it can; there may be other things to do until then.
+        // A blocked send registers a wakeup; other work may be possible meanwhile.
         let _all_sent = self.output.poll_send_all(&mut self.stream, context)?.is_ready();
         if !self.has_output_room() {
             return Poll::Pending;

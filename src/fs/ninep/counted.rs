@@ -1,4 +1,4 @@
-//! A stream whose bytes are counted, each way.
+//! A stream wrapper that counts the bytes sent and received.
 
 use crate::fs::access::sessions::SessionInfo;
 use std::io::{self, IoSlice};
@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-/// The stream, and where it is counted.
+/// Adds its byte counts to `session`.
 pub(super) struct CountingStream<S> {
     pub stream: S,
     pub session: Arc<SessionInfo>,

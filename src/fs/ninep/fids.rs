@@ -1,4 +1,4 @@
-//! The fids of one session: what a client's numbers stand for.
+//! The fid table of one session.
 
 use super::limits::FIDS_MAX;
 use super::session::{RequestError, frontend_error};
@@ -8,54 +8,50 @@ use std::collections::HashMap;
 use std::collections::hash_map::Entry;
 use std::sync::Arc;
 
-/// What a fid stands for.
+/// The state of a fid.
 pub(super) struct Fid {
-    /// Who attached.
+    /// The user who attached.
     pub caller: Arc<Caller>,
-    /// Where it attached: `..` leads no further up.
+    /// The attach point, above which `..` does not lead.
     pub root: QidPath,
-    /// Where it is.
+    /// The file that the fid refers to.
     pub qid_path: QidPath,
-    /// What is there.
     pub kind: FileKind,
-    /// Whether and how it is open.
+    /// `None` until it is opened.
     pub open: Option<OpenFid>,
-    /// Requests that wait on it.
+    /// The number of pending requests on this fid.
     pub pending: u32,
 }
 
-/// How far a directory was read by Tread; Treaddir carries the cookie itself.
+/// The position of a directory that is read with Tread. Treaddir carries its own cookie.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct DirCursor {
-    /// The offset with which the next read goes on.
+    /// The offset that the next read must have.
     pub offset: u64,
-    /// The cookie of the last entry before it.
+    /// The cookie of the last entry returned.
     pub after: u64,
 }
 
-/// An open fid.
+/// The state of an open fid.
 pub(super) enum OpenFid {
-    /// A directory: it is read anew each time.
+    /// Entries are listed from the current state at each read.
     Directory(DirCursor),
-    /// A file.
     File {
-        /// Its handle.
         handle: Arc<dyn Handle>,
-        /// How it was opened.
         mode: OpenMode,
-        /// A write must not have been cut.
+        /// Writes are commands, so a write that the client split must be rejected.
         commands: bool,
     },
 }
 
 impl Fid {
-    /// The same place, not open.
+    /// A new, unopened fid for the same file.
     pub fn clone_unopened(&self) -> Fid {
         let caller = self.caller.clone();
         Fid { caller, root: self.root, qid_path: self.qid_path, kind: self.kind, open: None, pending: 0 }
     }
 
-    /// It, if it is a directory.
+    /// Fails unless the fid is a directory.
     pub fn directory(&self) -> Result<&Fid, RequestError> {
         match self.kind {
             FileKind::Directory => Ok(self),
@@ -64,27 +60,24 @@ impl Fid {
     }
 }
 
-/// The table.
 #[derive(Default)]
 pub(super) struct FidTable {
     table: HashMap<u32, Fid>,
 }
 
 impl FidTable {
-    /// The fid with this number.
     pub fn get(&self, number: u32) -> Result<&Fid, RequestError> {
         self.table.get(&number).ok_or_else(|| unknown_fid(number))
     }
 
-    /// The fid with this number, to be changed.
     pub fn get_mut(&mut self, number: u32) -> Result<&mut Fid, RequestError> {
         self.table.get_mut(&number).ok_or_else(|| unknown_fid(number))
     }
 
-    /// May this number be given to a new fid?
+    /// Checks that a new fid with this number may be created.
     pub fn check_free(&self, number: u32) -> Result<(), RequestError> {
         if number == crate::ninep::NOFID {
-            Err(frontend_error(Code::Invalid, "invalid fid: NOFID stands for none"))
+            Err(frontend_error(Code::Invalid, "invalid fid: NOFID is reserved"))
         } else if self.table.contains_key(&number) {
             Err(frontend_error(
                 Code::Invalid,
@@ -93,24 +86,22 @@ impl FidTable {
         } else if self.table.len() >= FIDS_MAX {
             Err(frontend_error(
                 Code::NoSpace,
-                format!("no space: this connection has {FIDS_MAX} fids, which is the most"),
+                format!("no space: this connection has reached the limit of {FIDS_MAX} fids"),
             ))
         } else {
             Ok(())
         }
     }
 
-    /// Gives a number to a fid; what had it before is dropped.
+    /// Inserts a fid, dropping any previous one with this number.
     pub fn insert(&mut self, number: u32, fid: Fid) {
         self.table.insert(number, fid);
     }
 
-    /// How many there are.
     pub fn len(&self) -> usize {
         self.table.len()
     }
 
-    /// Takes a fid out.
     pub fn remove(&mut self, number: u32) -> Result<Fid, RequestError> {
         match self.table.entry(number) {
             Entry::Occupied(entry) => Ok(entry.remove()),
@@ -118,7 +109,7 @@ impl FidTable {
         }
     }
 
-    /// A request that waited on this fid has ended.
+    /// Records that a pending request on this fid has completed.
     pub fn finish_request(&mut self, number: u32) {
         if let Some(fid) = self.table.get_mut(&number) {
             fid.pending = fid.pending.saturating_sub(1);

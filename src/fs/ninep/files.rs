@@ -1,4 +1,4 @@
-//! Opening, reading, writing, listing and removing: what is done with a fid once it stands for a place.
+//! The 9P file operations: open, read, write, readdir and remove.
 
 use super::fids::{DirCursor, Fid, OpenFid};
 use super::session::{NinepSession, RequestError, Responder, check_name, frontend_error, qid, qid_kind};
@@ -11,12 +11,12 @@ use bytes::{Bytes, BytesMut};
 use futures::FutureExt;
 use std::sync::Arc;
 
-/// The cookies of the records `.` and `..`, which a tree doesn't list: the last ones that Linux's signed offsets have, so
-/// that all others are the tree's.
+/// The cookies of `.` and `..`, which the tree does not list. They are the largest values of Linux's signed offsets,
+/// which leaves all others to the tree.
 const DOT: u64 = i64::MAX.unsigned_abs() - 1;
 const DOT_DOT: u64 = i64::MAX.unsigned_abs();
 
-/// A wait on an open file, which stays open for it.
+/// Wraps a pending operation so that it keeps its file open until it completes.
 fn keep_open_during<T: Send + 'static>(
     handle: Arc<dyn Handle>,
     wait: futures::future::BoxFuture<'static, Result<T, Refusal>>,
@@ -35,7 +35,7 @@ impl NinepSession {
         responder.send(&Reply::Lopen { qid, iounit })
     }
 
-    /// Opens a fid; the answer is what the reply holds: its qid, and the most data in one message.
+    /// Opens a fid and returns its qid and iounit.
     pub(super) fn open_fid(
         &mut self,
         number: u32,
@@ -60,7 +60,7 @@ impl NinepSession {
             }
             FileKind::File | FileKind::Stream => {
                 if mode.truncate && !mode.write {
-                    // open(5): that needs the right to write as well.
+                    // open(5): truncation requires write permission.
                     self.tree.truncate(&fid.caller, fid.qid_path, 0)?;
                 }
                 let OpenedFile { handle, commands, .. } = self.tree.open(&fid.caller, fid.qid_path, mode)?;
@@ -127,13 +127,13 @@ impl NinepSession {
         }
     }
 
-    /// What was written is committed when Rwrite is sent: there is nothing left to do.
+    /// A no-op: data is already committed when Rwrite is sent.
     pub(super) fn fsync(&mut self, fid: u32, responder: &mut Responder<'_>) -> Result<(), RequestError> {
         self.fids.get(fid)?;
         responder.send(&Reply::Fsync {})
     }
 
-    /// Whole records only; the offset of each is the cookie with which the next Treaddir goes on.
+    /// Returns only whole records. Each record's offset is the cookie from which the next Treaddir continues.
     pub(super) fn readdir(
         &mut self,
         number: u32,
@@ -167,7 +167,7 @@ impl NinepSession {
         }
         let ReaddirRecords { mut bytes, full, .. } = records;
         if full && bytes.is_empty() {
-            return Err(frontend_error(Code::Invalid, format!("invalid count {count}: the next record is longer")));
+            return Err(frontend_error(Code::Invalid, format!("invalid count {count}: too small for the next record")));
         }
         let data = bytes.split().freeze();
         self.scratch = bytes;
@@ -186,7 +186,7 @@ impl NinepSession {
         if flags & !linux::AT_REMOVEDIR != 0 {
             return Err(frontend_error(
                 Code::Invalid,
-                format!("invalid flags {flags:#x}: AT_REMOVEDIR is the only one"),
+                format!("invalid flags {flags:#x}: only AT_REMOVEDIR is supported"),
             ));
         }
         self.check_can_defer(RequestKind::Unlinkat)?;
@@ -202,7 +202,7 @@ impl NinepSession {
         }
     }
 
-    /// remove(5): the fid is gone afterwards, even if the file is not.
+    /// remove(5): the fid is clunked even if the removal fails.
     pub(super) fn remove(&mut self, number: u32, responder: &mut Responder<'_>) -> Result<(), RequestError> {
         let fid = self.remove_fid(number)?;
         if fid.qid_path == fid.root {
@@ -223,7 +223,7 @@ impl NinepSession {
     }
 }
 
-/// An open file: its handle, how it was opened, and whether commands are written to it.
+/// The handle and mode of an open file, and whether writes to it are commands.
 fn open_file_of(fid: &Fid, number: u32) -> Result<(&Arc<dyn Handle>, OpenMode, bool), RequestError> {
     match &fid.open {
         Some(OpenFid::File { handle, mode, commands }) => Ok((handle, *mode, *commands)),
@@ -232,11 +232,12 @@ fn open_file_of(fid: &Fid, number: u32) -> Result<(&Arc<dyn Handle>, OpenMode, b
     }
 }
 
-/// A client cuts what is longer than a message; the rest of the last line would be taken for a command of its own.
+/// The error for a split write. A client splits data that exceeds one message, and the rest of the last line would be
+/// parsed as a separate command.
 fn split_write_message(length: usize) -> String {
     format!(
-        "the write is too long: it fills a message of {length} bytes and does not end with a line, so that more must follow, \
-         but each write takes effect for itself; write less at once, or mount with a larger msize"
+        "the write is too long: it fills a message of {length} bytes and ends mid-line, but each write must hold \
+         complete commands; write less at once, or mount with a larger msize"
     )
 }
 
@@ -248,7 +249,7 @@ struct ReaddirRecords {
 }
 
 impl ReaddirRecords {
-    /// Appends a record if it fits; false when no more do.
+    /// Appends a record if it fits. Returns false once the buffer is full.
     fn push(&mut self, qid_path: QidPath, kind: FileKind, cookie: u64, name: &str) -> bool {
         let qid = Qid { kind: qid_kind(kind), version: 0, path: qid_path.0 };
         let record = ninep::DirEntry { qid, offset: cookie, kind: dirent_kind(kind), name };

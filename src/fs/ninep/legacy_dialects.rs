@@ -1,4 +1,4 @@
-//! What 9P2000 and 9P2000.u ask in their own way: Topen, Tcreate, Tstat, Twstat, and Tread of a directory.
+//! The messages specific to 9P2000 and 9P2000.u: Topen, Tcreate, Tstat, Twstat, and Tread of a directory.
 
 use super::fids::{DirCursor, Fid, OpenFid};
 use super::session::{NinepSession, RequestError, Responder, check_name, frontend_error, qid};
@@ -10,7 +10,7 @@ use crate::ninep::{Dialect, Extended, NumericId, Reply, Stat};
 use crate::text::{Code, Refusal};
 use bytes::{Bytes, BytesMut};
 
-/// The name of what was attached to: stat(5).
+/// The name of the attach point; see stat(5).
 const ROOT_NAME: &str = "/";
 
 impl NinepSession {
@@ -20,7 +20,7 @@ impl NinepSession {
         responder.send(&Reply::Open { qid, iounit })
     }
 
-    /// What is made and how is in `perm`; nothing can be. The fid stays what it was.
+    /// Always fails, with an error that depends on the file type in `perm`. The fid is unchanged.
     pub(super) fn create(&mut self, number: u32, name: &str, perm: u32) -> Result<(), RequestError> {
         let fid = self.fids.get(number)?;
         if fid.open.is_some() {
@@ -53,13 +53,14 @@ impl NinepSession {
         if fid.qid_path == fid.root { Ok(ROOT_NAME.to_owned()) } else { self.tree.name(&fid.caller, fid.qid_path) }
     }
 
-    /// The directory of a fid's file; of the root, itself.
+    /// The directory that contains a fid's file. The root is its own parent.
     pub(super) fn parent_of(&self, fid: &Fid) -> Result<QidPath, Refusal> {
         if fid.qid_path == fid.root { Ok(fid.qid_path) } else { self.tree.walk(&fid.caller, fid.qid_path, "..") }
     }
 
-    /// A truncation is what `>` does and is the tree's to take; the times that Linux sends with it mean nothing. A record
-    /// that touches nothing is an fsync: what was written is committed already. All else is refused, and nothing done.
+    /// Passes a truncation, as done by `>`, to the tree and ignores the times that Linux sends with it. A record that
+    /// changes nothing is an fsync, which is a no-op because writes are already committed. Any other change is rejected
+    /// without effect.
     pub(super) fn wstat(
         &mut self,
         number: u32,
@@ -92,8 +93,8 @@ impl NinepSession {
         Ok(self.tree.refuse_create(&fid.caller, dir, name, creation).into())
     }
 
-    /// Whole records only. It begins at 0 or goes on where the last read has ended, as read(5) has it, so that one place is
-    /// all there is to remember: objects that come and go meanwhile shift nothing.
+    /// Returns only whole records. As read(5) requires, a read starts at 0 or continues from the previous one, so one
+    /// cursor suffices. Objects created or deleted meanwhile do not shift it.
     pub(super) fn read_directory(
         &mut self,
         number: u32,
@@ -117,7 +118,7 @@ impl NinepSession {
         responder.send_read(data, capacity)
     }
 
-    /// Appends the records from `offset` for which there is room; the answer is the cookie of the last.
+    /// Appends the records from `offset` that fit, and returns the cookie of the last one.
     fn list_stats(
         &self,
         number: u32,
@@ -131,13 +132,15 @@ impl NinepSession {
             _ if offset == 0 => 0,
             Some(OpenFid::Directory(cursor)) if cursor.offset == offset => cursor.after,
             _ => {
-                let message = format!("invalid offset {offset}: a directory is read from 0, or on from the last read");
+                let message = format!(
+                    "invalid offset {offset}: a directory read must start at 0 or continue from the previous read"
+                );
                 return Err(frontend_error(Code::Invalid, message));
             }
         };
         let mut full = false;
         self.tree.readdir(&fid.caller, fid.qid_path, after, &mut |entry| {
-            // Who is gone since the listing began to be made is not in it.
+            // Skip entries that were removed after the listing started.
             if (entry.kind != FileKind::Link || dialect != Dialect::Plain)
                 && let Ok(stat) = self.tree.stat(&fid.caller, entry.qid_path)
                 && let Ok(target) = link_target(&*self.tree, fid, &stat)
@@ -151,13 +154,16 @@ impl NinepSession {
             !full
         })?;
         if full && bytes.is_empty() {
-            return Err(frontend_error(Code::Invalid, format!("invalid count {capacity}: the next record is longer")));
+            return Err(frontend_error(
+                Code::Invalid,
+                format!("invalid count {capacity}: too small for the next record"),
+            ));
         }
         Ok(after)
     }
 }
 
-/// A link's target; of anything else, nothing.
+/// A link's target; empty for other files.
 fn link_target(tree: &dyn Tree, fid: &Fid, stat: &tree::Stat) -> Result<String, Refusal> {
     match stat.kind {
         FileKind::Link => tree.readlink(&fid.caller, stat.qid_path),
@@ -196,10 +202,10 @@ fn open_mode(dialect: Dialect, mode: u8) -> Result<OpenMode, RequestError> {
     let known = open::ACCESS | open::TRUNCATE | open::CLOSE_ON_EXEC | open::REMOVE_ON_CLOSE;
     let known = if dialect == Dialect::U { known | open::APPEND } else { known };
     if mode & !known != 0 {
-        return Err(frontend_error(Code::Invalid, format!("invalid mode {mode:#x}: it has bits that no open has")));
+        return Err(frontend_error(Code::Invalid, format!("invalid mode {mode:#x}: it has unknown bits")));
     }
     if mode & open::REMOVE_ON_CLOSE != 0 {
-        return Err(frontend_error(Code::NotPermitted, "no permission: nothing here is removed by closing it"));
+        return Err(frontend_error(Code::NotPermitted, "no permission: remove-on-close is not supported"));
     }
     let (read, write) = match mode & open::ACCESS {
         open::READ => (true, false),

@@ -1,30 +1,30 @@
-//! The limits of the 9P server. Each bounds what one client, or all together, can take from the others.
+//! The limits of the 9P server. Each bounds the resources that one client, or all clients together, can use.
 
 use crate::fs::access::sessions::{NODES_CONNECTIONS_MAX, USERS_CONNECTIONS_MAX};
 use std::time::Duration;
 
-/// Connections to one server at a time, those among them of which it is not known yet whose they are. Each costs a file descriptor and some KiB;
-/// more than this is no use of one node.
+/// Concurrent connections per server, including those not yet authenticated. Each costs a file descriptor and a few
+/// KiB; one node has no use for more.
 pub const CONNECTIONS_MAX: usize = USERS_CONNECTIONS_MAX + NODES_CONNECTIONS_MAX;
 
-/// Fids of one connection at a time: a kernel's client holds one for each cached name and each open file.
+/// Fids per connection. The kernel client holds one for each cached name and each open file.
 pub const FIDS_MAX: usize = 16 * 1024;
 
-/// Requests of one connection that wait for their answers at a time, such as blocked reads.
+/// Pending requests per connection, such as blocked reads.
 pub const PENDING_REQUESTS_MAX: usize = 4096;
 
-/// The data of all writes of one connection that wait for their answers, in bytes: sixteen of the longest messages.
+/// Total data of the pending writes of one connection: sixteen messages of the maximum size.
 pub const PENDING_WRITE_BYTES_MAX: usize = 16 * 1024 * 1024;
 
-/// While a client has this much to read from us, in bytes, its further requests are left in the socket, and answers that
-/// have become ready are not fetched. One message may go beyond it.
+/// While this much output is unsent, further requests stay in the socket and completed replies are not collected. One
+/// message may exceed it.
 pub const UNSENT_BYTES_MAX: usize = 256 * 1024;
 
-/// How long a connection may last before its first Tversion is here: nobody holds a place without speaking 9P.
+/// The time allowed for the first Tversion, so that a client cannot hold a slot without speaking 9P.
 pub const FIRST_MESSAGE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How long the answers to the last requests of a client that has closed its sending side may take to send.
+/// The time allowed to send the remaining replies after a client has closed its sending side.
 pub const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long it is waited before the next accept(2) when the machine has no descriptor or memory left for one.
+/// The delay before retrying accept(2) when the host is out of descriptors or memory.
 pub const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(200);

@@ -1,4 +1,4 @@
-//! Where the server listens: unix sockets, TLS, TCP on loopback; and, where it is told to, TCP that proves nothing.
+//! The 9P listeners: unix sockets, TLS, loopback TCP and, if configured, unauthenticated TCP.
 
 use crate::ninep::identity::IdentityError;
 use crate::ninep::tls;
@@ -11,68 +11,57 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
 
-/// Anybody on this machine may connect to the socket: who they are is known by their uid, and what they may do is the
-/// tree's to say. Who wants it closed puts it into a folder that is closed.
+/// Any local user may connect: the uid identifies the peer and the tree enforces permissions. To restrict access, put
+/// the socket in a restricted directory.
 const SOCKET_MODE: u32 = 0o666;
 
-/// How long a live server may take to take a connection before its socket is believed to be in use all the same.
+/// The timeout for probing an existing socket. If it expires, the socket is assumed to be in use.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Why it can't listen there.
+/// Why a listener could not be bound.
 #[derive(Debug, thiserror::Error)]
 pub enum ListenError {
-    /// Somebody else does.
+    /// The address is in use.
     #[error("busy: another server listens on {0}; stop it, or listen somewhere else")]
     InUse(Dial),
-    /// There is something that is no socket.
+    /// The path exists and is not a socket.
     #[error("{0} exists and is not a socket; remove it, or listen somewhere else")]
     NotASocket(Dial),
-    /// Plain TCP is for this machine alone.
+    /// Plain TCP is allowed only on loopback.
     #[error(
         "not permitted: {dial} is {address}, and plain TCP is served on loopback only, such as tcp!127.0.0.1!564; \
-         listen on tls!HOST!PORT, or, for everybody to read and nobody to write, with --insecure-listen"
+         listen on tls!HOST!PORT, or use --insecure-listen for anonymous read-only access"
     )]
     NotLoopback {
-        /// Where it should have listened.
         dial: Dial,
-        /// What that is.
+        /// The address that it resolved to.
         address: SocketAddr,
     },
     /// Only plain TCP can be insecure.
-    #[error("invalid insecure listener {0}: only a tcp! dial string can be one; the others know who is there")]
+    #[error("invalid insecure listener {0}: it must be a tcp! dial string; the other kinds always authenticate")]
     NotInsecure(Dial),
-    /// TLS without an identity.
+    /// The TLS identity could not be loaded.
     #[error("can't listen on {dial}: {source}")]
-    Identity {
-        /// Where.
-        dial: Dial,
-        /// What is wrong with it.
-        source: IdentityError,
-    },
-    /// The host has no address.
+    Identity { dial: Dial, source: IdentityError },
+    /// The host name resolves to no address.
     #[error("not found: {0} has no address")]
     NoAddress(Dial),
-    /// The kernel refused.
+    /// A system call failed.
     #[error("can't listen on {dial}: {source}")]
-    Io {
-        /// Where.
-        dial: Dial,
-        /// What it said.
-        source: io::Error,
-    },
+    Io { dial: Dial, source: io::Error },
 }
 
-/// A place where the server listens.
+/// A bound listening socket.
 pub(super) enum Listener {
-    /// Plain TCP of this machine alone: the kernel knows who is there.
+    /// Plain TCP on loopback. The kernel identifies the peer.
     Loopback(TcpListener),
-    /// Plain TCP of which nothing is believed.
+    /// Plain TCP without authentication.
     Insecure(TcpListener),
     Tls(TcpListener, tls::Acceptor),
     Unix(UnixListener, SocketFile),
 }
 
-/// A stream that was accepted.
+/// An accepted stream.
 pub(super) enum Accepted {
     Loopback(TcpStream, SocketAddr),
     Insecure(TcpStream, SocketAddr),
@@ -81,7 +70,7 @@ pub(super) enum Accepted {
 }
 
 impl Listener {
-    /// Listens there; `acceptor` is asked for where TLS is spoken.
+    /// Binds a listener. `acceptor` is called only for TLS.
     pub async fn bind(
         dial: &Dial,
         acceptor: impl FnOnce() -> Result<tls::Acceptor, IdentityError>,
@@ -103,13 +92,13 @@ impl Listener {
         }
     }
 
-    /// Listens on plain TCP, wherever that is.
+    /// Binds unauthenticated plain TCP on any address.
     pub async fn bind_insecure(dial: &Dial) -> Result<Listener, ListenError> {
         let Dial::Tcp { host, port } = dial else { return Err(ListenError::NotInsecure(dial.clone())) };
         bind_tcp(dial, &resolve(dial, host, *port).await?).await.map(Listener::Insecure)
     }
 
-    /// Where it really listens: port 0 has become a port.
+    /// The bound address, with port 0 resolved.
     pub fn dial(&self) -> io::Result<Dial> {
         let host_port = |listener: &TcpListener| listener.local_addr().map(|at| (at.ip().to_string(), at.port()));
         Ok(match self {
@@ -144,7 +133,7 @@ impl Listener {
     }
 }
 
-/// The addresses of a dial string; `*` is every one of this machine, of both families where there are both.
+/// Resolves a dial string. `*` means all local addresses, IPv6 and IPv4.
 async fn resolve(dial: &Dial, host: &str, port: u16) -> Result<Vec<SocketAddr>, ListenError> {
     if host == ANY_HOST {
         return Ok(vec![(Ipv6Addr::UNSPECIFIED, port).into(), (Ipv4Addr::UNSPECIFIED, port).into()]);
@@ -154,7 +143,7 @@ async fn resolve(dial: &Dial, host: &str, port: u16) -> Result<Vec<SocketAddr>, 
     if found.is_empty() { Err(ListenError::NoAddress(dial.clone())) } else { Ok(found) }
 }
 
-/// Listens on the first of the addresses that this machine has.
+/// Binds the first of the addresses that works.
 async fn bind_tcp(dial: &Dial, addresses: &[SocketAddr]) -> Result<TcpListener, ListenError> {
     TcpListener::bind(addresses).await.map_err(|source| match source.kind() {
         io::ErrorKind::AddrInUse => ListenError::InUse(dial.clone()),
@@ -177,7 +166,7 @@ async fn bind_unix(dial: &Dial, path: &Path) -> Result<Listener, ListenError> {
     Ok(Listener::Unix(listener, file))
 }
 
-/// Removes a socket at which nobody listens any more, such as a killed server leaves.
+/// Removes a socket that has no listener, as left by a killed server.
 async fn clear_stale(dial: &Dial, path: &Path) -> Result<(), ListenError> {
     let io_error = |source| ListenError::Io { dial: dial.clone(), source };
     match std::fs::symlink_metadata(path) {
@@ -191,14 +180,14 @@ async fn clear_stale(dial: &Dial, path: &Path) -> Result<(), ListenError> {
             std::fs::remove_file(path).map_err(io_error)
         }
         Ok(Err(error)) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        // Full of others' connections, slow, or there: alive.
+        // A timeout, a successful connect or a full backlog all mean that a server is alive.
         Err(_) | Ok(Ok(_)) => Err(ListenError::InUse(dial.clone())),
         Ok(Err(error)) if error.kind() == io::ErrorKind::WouldBlock => Err(ListenError::InUse(dial.clone())),
         Ok(Err(error)) => Err(io_error(error)),
     }
 }
 
-/// The file of a unix socket: removed when the listener goes, unless another's has taken its place.
+/// The file of a unix socket. It is removed on drop, unless another file has replaced it.
 pub(super) struct SocketFile {
     path: PathBuf,
     /// Device and inode.

@@ -1,10 +1,7 @@
-//! The 9P server, in three dialects: the tree over unix sockets, TLS and TCP. Knows `tree`, `sessions`, `ninep` and `text`.
+//! The 9P server: serves the tree in 9P2000, 9P2000.u and 9P2000.L over unix sockets, TLS and TCP.
 //!
-//! - [`listener`], [`peer`], [`sock_diag`], [`authenticator`]: where it listens, who is at the other end, and whether they may come in
-//! - [`connection`], over a [`counted`] stream: bytes in, bytes out, backpressure
-//! - [`session`]: messages; `fids` is its table, `waiting` holds what can't be answered at once
-//! - `files`, `attributes`: what the messages do; `plain` those that 9P2000.L has not
-//! - [`limits`]: what is bounded
+//! A [`Listener`] accepts a stream, and [`Authenticator`] identifies and admits the peer. A `Connection` then moves
+//! bytes with backpressure, and its session handles the messages. [`limits`] lists the resource bounds.
 
 mod attributes;
 mod auth;
@@ -41,32 +38,32 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, TryAcquireError};
 use tokio::task::{JoinError, JoinSet};
 use tokio_util::sync::CancellationToken;
 
-/// What the server has to be told.
+/// Configuration of the 9P server.
 #[derive(Debug, Clone, Default)]
 pub struct ServerOptions {
-    /// The uids under which guests run on this machine, if they are theirs alone; whoever has one is nobody. None: they run
-    /// as somebody whose word counts, so that over TCP nobody is believed.
+    /// The uid range reserved for guests on this host. Peers with these uids are anonymous. `None` if guests run under
+    /// a trusted uid, in which case all TCP peers are anonymous.
     pub guest_uids: Option<Range<u32>>,
-    /// Where plain TCP is served although nothing is known of who is there: everybody is nobody.
+    /// Addresses that serve unauthenticated plain TCP. All their peers are anonymous.
     pub insecure: Vec<Dial>,
-    /// The node's identity, for TLS.
+    /// The path of the node's TLS identity.
     pub identity: PathBuf,
-    /// Where connections are entered.
+    /// The registry of connections.
     pub sessions: Arc<Sessions>,
 }
 
-/// Serves the one stream that there is, to its end: a channel at whose other end somebody is who may do everything.
+/// Serves a single stream until it ends, without authentication. The peer must be fully trusted.
 pub async fn serve_channel(tree: Arc<dyn Tree>, stream: impl AsyncRead + AsyncWrite + Unpin) {
     Authenticator::new(tree, None, Arc::default()).serve_channel(stream).await;
 }
 
-/// A 9P server that has its sockets, but takes no connections yet.
+/// A 9P server that is bound to its sockets but not yet accepting connections.
 pub struct Server {
     listeners: Vec<Listener>,
     dispatcher: NinepDispatcher,
 }
 
-/// Where connections are served whose handshake was done elsewhere.
+/// Serves connections whose TLS handshake was done by another listener.
 #[derive(Clone)]
 pub struct NinepDispatcher {
     tree: Arc<dyn Tree>,
@@ -74,15 +71,15 @@ pub struct NinepDispatcher {
     slots: ConnectionSlots,
 }
 
-/// The places for connections, of all listeners together.
+/// The connection slots shared by all listeners.
 #[derive(Clone)]
 struct ConnectionSlots {
     all: Arc<Semaphore>,
-    /// How many of them users can have.
+    /// The share of the slots available to users.
     users: Arc<Semaphore>,
 }
 
-/// A connection's place, given back when it is dropped; a user's is one of the users', too.
+/// A connection's slot, released on drop. A user's connection also holds a permit from the users' share.
 type ConnectionSlot = (OwnedSemaphorePermit, Option<OwnedSemaphorePermit>);
 
 impl ConnectionSlots {
@@ -91,33 +88,30 @@ impl ConnectionSlots {
         ConnectionSlots { all: Arc::new(all), users: Arc::new(users) }
     }
 
-    /// One for a user, whoever that is.
+    /// Takes a slot for a user's connection.
     fn for_user(&self) -> Result<ConnectionSlot, TryAcquireError> {
         let users = self.users.clone().try_acquire_owned()?;
         Ok((self.all.clone().try_acquire_owned()?, Some(users)))
     }
 
-    /// One for a node of the cluster.
+    /// Takes a slot for a node's connection.
     fn for_node(&self) -> Result<ConnectionSlot, TryAcquireError> {
         Ok((self.all.clone().try_acquire_owned()?, None))
     }
 }
 
 impl NinepDispatcher {
-    /// May the holder of a certificate come in? The error is a sentence.
-    ///
-    /// # Errors
-    /// Why not.
+    /// Checks whether a certificate's holder may connect. The error is a message for the peer.
     pub fn admit(&self, cert: &CertInfo) -> Result<(), String> {
         self.tree.admit(&auth::credential(cert)).map_err(|refusal| refusal.message)
     }
 
-    /// Serves a connection to its end.
+    /// Serves a connection until it ends.
     pub async fn serve(&self, stream: impl AsyncRead + AsyncWrite + Unpin, cert: CertInfo, from: SocketAddr) {
         let is_node = cert.purpose == CertPurpose::Node;
         let slot = if is_node { self.slots.for_node() } else { self.slots.for_user() };
         let Ok(_slot) = slot else {
-            tracing::warn!(%from, "a connection was refused: all places are taken");
+            tracing::warn!(%from, "a connection was refused: all connection slots are in use");
             return;
         };
         self.authenticator.serve_certified(stream, cert, from).await;
@@ -125,10 +119,7 @@ impl NinepDispatcher {
 }
 
 impl Server {
-    /// Takes the sockets. Stale ones of unix are taken over.
-    ///
-    /// # Errors
-    /// The first that can't be had; then none is kept.
+    /// Binds all listeners, replacing stale unix sockets. If one fails, none is kept.
     pub async fn bind(tree: Arc<dyn Tree>, dials: &[Dial], options: ServerOptions) -> Result<Server, ListenError> {
         let mut listeners = Vec::with_capacity(dials.len() + options.insecure.len());
         for dial in dials {
@@ -142,20 +133,17 @@ impl Server {
         Ok(Server { listeners, dispatcher: NinepDispatcher { tree, authenticator, slots: ConnectionSlots::new() } })
     }
 
-    /// Where it listens, with the ports that the kernel chose.
-    ///
-    /// # Errors
-    /// The kernel does not say.
+    /// The bound addresses, including the ports that the kernel chose.
     pub fn dials(&self) -> io::Result<Vec<Dial>> {
         self.listeners.iter().map(Listener::dial).collect()
     }
 
-    /// For connections that come in elsewhere.
+    /// A handle for serving connections accepted by another listener.
     pub fn dispatcher(&self) -> NinepDispatcher {
         self.dispatcher.clone()
     }
 
-    /// Serves until `stop`; then ends all connections and removes its sockets.
+    /// Serves until `stop`, then closes all connections and removes the unix sockets.
     pub async fn serve(self, stop: CancellationToken) {
         let NinepDispatcher { authenticator, slots, .. } = self.dispatcher;
         let mut acceptors = JoinSet::new();
@@ -167,14 +155,14 @@ impl Server {
     }
 }
 
-/// Reads the node's identity, anew for each listener. Whoever has a certificate is asked about at the tree.
+/// Builds a TLS acceptor that asks the tree to admit each certificate. The node's identity is reread for each listener.
 fn tls_acceptor(tree: &Arc<dyn Tree>, options: &ServerOptions) -> Result<tls::Acceptor, IdentityError> {
     let tree = tree.clone();
     let admit = move |cert: &_| tree.admit(&auth::credential(cert)).map_err(|refusal| refusal.message);
     tls::Acceptor::new(&Identity::read(&options.identity)?, Arc::new(admit))
 }
 
-/// One listener and its connections.
+/// The accept loop of one listener, which owns its connections.
 struct AcceptLoop {
     listener: Listener,
     authenticator: Arc<Authenticator>,
@@ -191,7 +179,7 @@ impl AcceptLoop {
                 accepted = self.listener.accept() => match accepted {
                     Ok(accepted) => self.serve(accepted, &mut connections),
                     Err(error) => {
-                        tracing::warn!(%error, "no connection could be accepted");
+                        tracing::warn!(%error, "cannot accept a connection");
                         tokio::time::sleep(limits::ACCEPT_RETRY_DELAY).await;
                     }
                 },
@@ -202,7 +190,10 @@ impl AcceptLoop {
 
     fn serve(&self, accepted: Accepted, connections: &mut JoinSet<()>) {
         let Ok(slot) = self.slots.for_user() else {
-            tracing::warn!("a connection was refused: users have {} already", USERS_CONNECTIONS_MAX);
+            tracing::warn!(
+                "a connection was refused: the limit of {} user connections is reached",
+                USERS_CONNECTIONS_MAX
+            );
             return;
         };
         let authenticator = self.authenticator.clone();
@@ -213,11 +204,11 @@ impl AcceptLoop {
     }
 }
 
-/// A panic ends its own connection, and no other.
+/// A panic ends only its own connection.
 fn log_panic(ended: Result<(), JoinError>) {
     if let Err(error) = ended
         && error.is_panic()
     {
-        tracing::error!(%error, "a 9P connection has panicked, and was closed");
+        tracing::error!(%error, "a 9P connection panicked and was closed");
     }
 }

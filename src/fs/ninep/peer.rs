@@ -1,4 +1,4 @@
-//! Who is at the other end of a connection: as the kernel knows them, or as their certificate says.
+//! Peer identification, from kernel credentials or a TLS certificate.
 
 use super::sock_diag;
 use crate::fs::access::sessions::ConnectionIdentity;
@@ -9,19 +9,18 @@ use std::net::SocketAddr;
 use std::ops::Range;
 use tokio::net::UnixStream;
 
-/// Who is there.
+/// The other end of a connection.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Peer {
-    /// What is known of them.
     pub credential: Credential,
-    /// How they were recognised, for `/me`.
+    /// The authentication method, shown in `/me`.
     pub auth_method: &'static str,
-    /// Where they are.
+    /// The peer's address or pid.
     pub from: String,
 }
 
 impl Peer {
-    /// The process at the other end of a unix socket, unless it is a guest's.
+    /// Identifies the process at the other end of a unix socket. A guest's uid is anonymous.
     pub fn of_unix(stream: &UnixStream, guest_uids: Option<Range<u32>>) -> io::Result<Peer> {
         let found = stream.peer_cred()?;
         let credential = unless_guest(found.uid(), guest_uids.as_ref());
@@ -29,8 +28,8 @@ impl Peer {
         Ok(Peer { credential, auth_method: "unix socket uid", from })
     }
 
-    /// The process at the other end of a loopback connection. A guest reaches the host's loopback through its own QEMU, so
-    /// that uids are believed only where guests have their own, and those are nobody's.
+    /// Identifies the process at the other end of a loopback connection. A guest reaches the host's loopback through
+    /// its own QEMU, so uids are trusted only if guests have a separate range, and those uids are anonymous.
     pub fn of_loopback(peer: SocketAddr, local: SocketAddr, guest_uids: Option<Range<u32>>) -> io::Result<Peer> {
         let from = peer.to_string();
         let Some(guests) = guest_uids else {
@@ -41,27 +40,27 @@ impl Peer {
         Ok(Peer { credential, auth_method: "loopback TCP uid", from })
     }
 
-    /// Whoever is at the other end of a connection that proves nothing.
+    /// The anonymous peer of an unauthenticated connection.
     pub fn of_insecure(peer: SocketAddr) -> Peer {
         let from = peer.to_string();
         Peer { credential: Credential::Unknown, auth_method: "insecure TCP, unknown", from }
     }
 
-    /// Whoever has the key of a certificate.
+    /// A peer authenticated by a certificate.
     pub fn of_certificate(peer: SocketAddr, credential: Credential) -> Peer {
         let auth_method = if matches!(credential, Credential::Node { .. }) { AUTH_BY_NODE } else { "TLS certificate" };
         Peer { credential, auth_method, from: peer.to_string() }
     }
 
-    /// As whom they come in, to be counted.
+    /// The identity under which the connection is registered and counted.
     pub fn connection_identity(&self, tree: &dyn Tree) -> ConnectionIdentity {
         let user = self.caller(tree, "").user;
         let Peer { credential, auth_method, from } = self.clone();
         ConnectionIdentity { user, credential, auth_method, from }
     }
 
-    /// Who that is to the tree, when they attach as `uname` and `n_uname`. Only a node's word for it counts, and root's for a user of this machine:
-    /// what root has mounted Linux uses for everybody, and says for whom.
+    /// The caller for an attach with `uname` and `n_uname`. Only a node may choose the user name, and only root may
+    /// choose a local uid: Linux uses root's mount for all users and attaches once for each.
     pub fn caller_as(&self, tree: &dyn Tree, dialect: &'static str, (uname, n_uname): (&str, NumericId)) -> Caller {
         let credential = match &self.credential {
             Credential::Node { name, number, .. } => {
@@ -73,13 +72,14 @@ impl Peer {
         Peer { credential, ..self.clone() }.caller(tree, dialect)
     }
 
-    /// The user for whom a node asks, if there is none of that name: to take him for nobody would last as long as the connection.
+    /// The user name in a node's attach, if no such user is known. Treating that user as anonymous would persist for
+    /// the whole connection.
     pub fn unknown_user<'u>(&self, uname: &'u str, caller: &Caller) -> Option<&'u str> {
         let is_node = matches!(self.credential, Credential::Node { .. });
         Some(uname).filter(|uname| is_node && !uname.is_empty() && *uname != caller.user)
     }
 
-    /// Who that is to the tree.
+    /// The caller that the peer's own credential maps to.
     pub fn caller(&self, tree: &dyn Tree, dialect: &'static str) -> Caller {
         Caller { from: self.from.clone(), ..tree.caller(&self.credential, self.auth_method, dialect) }
     }
@@ -102,8 +102,8 @@ mod tests {
         let uid = rustix::process::getuid().as_raw();
         let credential_with = |guests| Peer::of_loopback(theirs, ours, guests).unwrap().credential;
         assert_eq!(credential_with(Some(uid.saturating_sub(1)..uid + 1)), Credential::Unknown, "a guest");
-        assert_eq!(credential_with(None), Credential::Unknown, "guests that can't be told from others");
+        assert_eq!(credential_with(None), Credential::Unknown, "guests without a separate uid range");
         assert_eq!(credential_with(Some(uid + 1..uid + 100)), Credential::Uid(uid));
-        assert_eq!(Peer::of_insecure(theirs).credential, Credential::Unknown, "from loopback, too");
+        assert_eq!(Peer::of_insecure(theirs).credential, Credential::Unknown, "even from loopback");
     }
 }

@@ -1,5 +1,5 @@
-//! One client's session: version, attach, walk, and which function answers which request. What may wait is put aside in
-//! [`PendingRequests`]; everything else is answered in the order of arrival.
+//! One client's 9P session: version, attach, walk and request dispatch. Requests that block are deferred to
+//! [`PendingRequests`]; all others are answered in arrival order.
 
 use super::fids::{Fid, FidTable};
 use super::peer::Peer;
@@ -17,26 +17,24 @@ use futures::future::Aborted;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
-/// The target of the trace, in which every message is a line as `9pserve -D` of plan9port prints it.
+/// The tracing target that logs each message on one line, in the format of plan9port's `9pserve -D`.
 const TRACE: &str = "blixard::ninep::trace";
 
-/// The most bytes of a sentence in an Rerror: it fits into every message, and clients cut it at 128 (ERRMAX) or 256.
+/// Maximum length of the message in an Rerror. It fits any msize; clients truncate it at 128 (ERRMAX) or 256.
 const ERROR_BYTES_MAX: usize = 1024;
 
-/// The types of the two replies that carry data.
+/// The message types of the two replies that carry data.
 const RREAD: u8 = 117;
 const RREADDIR: u8 = 41;
 
-/// The type of the message with which a session begins.
 const TVERSION: u8 = 100;
-/// The type of a message that names files.
 const TWALK: u8 = 110;
 
-/// Why a request is refused.
+/// Why a request failed.
 pub(super) enum RequestError {
-    /// The tree refused, and has noted it.
+    /// An error from the tree, which has already recorded it in `/err`.
     Tree(Refusal),
-    /// The front refuses, and has to note it.
+    /// An error from this frontend, which still has to record it.
     Frontend(Refusal),
 }
 
@@ -46,48 +44,46 @@ impl From<Refusal> for RequestError {
     }
 }
 
-/// A refusal of the front itself.
 pub(super) fn frontend_error(code: Code, message: impl Into<String>) -> RequestError {
     RequestError::Frontend(Refusal::new(code, message))
 }
 
-/// Why a connection is ended by the server.
+/// A protocol violation that makes the server close the connection.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ProtocolError {
-    /// What arrives can't be understood any more.
+    /// The input can no longer be decoded.
     #[error(transparent)]
     Malformed(#[from] Malformed),
-    /// Something else came before an agreement on the version.
-    #[error("invalid session: message type {0} came before a version was agreed on")]
+    /// A message arrived before version negotiation.
+    #[error("invalid session: message type {0} arrived before version negotiation")]
     NoVersion(u8),
-    /// An answer could not be told from another's.
-    #[error("invalid message: its tag {0} is that of a request which is not answered yet")]
+    /// Two replies would have the same tag.
+    #[error("invalid message: tag {0} is in use by a pending request")]
     TagInUse(u16),
 }
 
-/// What Tversion settles.
+/// The result of Tversion.
 #[derive(Debug, Clone, Copy)]
 struct Negotiated {
     dialect: Dialect,
     msize: u32,
 }
 
-/// A session.
 pub(super) struct NinepSession {
     pub(super) tree: Arc<dyn Tree>,
     peer: Peer,
-    /// Where it is counted.
+    /// This connection's entry in the session registry, with its counters.
     info: Arc<SessionInfo>,
-    /// Agreed on by Tversion; no session before that.
+    /// `None` until Tversion succeeds.
     negotiated: Option<Negotiated>,
-    /// Who attached last; whose `/err` is told of refusals that belong to no fid.
+    /// The last user to attach. The frontend's own errors are recorded in this user's `/err`.
     caller: Option<Arc<Caller>>,
     pub(super) fids: FidTable,
     pending: PendingRequests,
     pub(super) scratch: BytesMut,
 }
 
-/// Where the answer to one request goes.
+/// Sends the reply to one request.
 pub(super) struct Responder<'a> {
     pub dialect: Dialect,
     pub tag: u16,
@@ -95,7 +91,6 @@ pub(super) struct Responder<'a> {
 }
 
 impl Responder<'_> {
-    /// Sends this answer.
     pub fn send(&mut self, reply: &Reply<'_>) -> Result<(), RequestError> {
         self.reply(reply).map_err(|e| frontend_error(Code::Fault, e.to_string()))
     }
@@ -107,7 +102,7 @@ impl Responder<'_> {
         self.output.reply(self.dialect, self.tag, reply)
     }
 
-    /// Rread, of at most `count` bytes. Long data is not copied.
+    /// Sends an Rread of at most `count` bytes. Large data is not copied.
     pub fn send_read(&mut self, mut data: Bytes, count: usize) -> Result<(), RequestError> {
         data.truncate(count);
         if is_tracing() {
@@ -116,7 +111,7 @@ impl Responder<'_> {
         self.output.data(RREAD, self.tag, data).map_err(|e| frontend_error(Code::Fault, e.to_string()))
     }
 
-    /// Rreaddir.
+    /// Sends an Rreaddir.
     pub fn send_readdir(&mut self, data: Bytes) -> Result<(), RequestError> {
         if is_tracing() {
             trace(&print::reply(self.dialect, self.tag, &Reply::Readdir { data: Data(&data) }));
@@ -124,13 +119,13 @@ impl Responder<'_> {
         self.output.data(RREADDIR, self.tag, data).map_err(|e| frontend_error(Code::Fault, e.to_string()))
     }
 
-    /// Rwrite.
+    /// Sends an Rwrite.
     pub fn send_write(&mut self, count: usize) -> Result<(), RequestError> {
         self.send(&Reply::Write { count: u32::try_from(count).unwrap_or(u32::MAX) })
     }
 }
 
-/// Are messages to be printed? It is asked once a message, and costs a load while they are not.
+/// Whether message tracing is enabled. Called once per message; costs one load when it is off.
 fn is_tracing() -> bool {
     tracing::enabled!(target: TRACE, tracing::Level::TRACE)
 }
@@ -140,38 +135,36 @@ fn trace(line: &dyn std::fmt::Display) {
 }
 
 impl NinepSession {
-    /// A session in which nothing has been said.
     pub fn new(tree: Arc<dyn Tree>, peer: Peer, info: Arc<SessionInfo>) -> Self {
         let (fids, pending, scratch) = (FidTable::default(), PendingRequests::default(), BytesMut::new());
         NinepSession { tree, peer, info, negotiated: None, caller: None, fids, pending, scratch }
     }
 
-    /// A message was handled.
+    /// Updates the session's counters after a message.
     pub fn update_stats(&self) {
         self.info.record_request(self.fids.len(), self.pending.len());
     }
 
-    /// Has a version been agreed on?
     pub fn is_negotiated(&self) -> bool {
         self.negotiated.is_some()
     }
 
-    /// What is spoken. Before anything was agreed on: the dialect in which every Tversion can be read.
+    /// The negotiated dialect. Before negotiation it is plain 9P2000, which can decode any Tversion.
     pub(super) fn dialect(&self) -> Dialect {
         self.negotiated.map_or(Dialect::Plain, |negotiated| negotiated.dialect)
     }
 
-    /// The longest message that may come.
+    /// The largest message that is accepted.
     pub fn size_max(&self) -> u32 {
         self.negotiated.map_or(MSIZE_MIN, |negotiated| negotiated.msize)
     }
 
-    /// The most data in one message.
+    /// The largest payload of one message.
     pub(super) fn data_max(&self) -> usize {
         usize::try_from(self.size_max().saturating_sub(crate::ninep::IO_HEADER_BYTES)).unwrap_or(usize::MAX)
     }
 
-    /// Answers one message, or puts it aside.
+    /// Replies to one message, or defers it.
     pub fn handle(&mut self, header: Header, body: &[u8], output: &mut FrameWriter) -> Result<(), ProtocolError> {
         let tag = header.tag;
         let dialect = match self.negotiated {
@@ -197,14 +190,13 @@ impl NinepSession {
             Err(malformed @ Malformed::UnknownType { .. }) => {
                 Err(frontend_error(Code::Unsupported, malformed.to_string()))
             }
-            // As over any other front: there is no file of such a name.
+            // As on the other frontends, such a name is simply not found.
             Err(Malformed::NotUtf8) if header.kind == TWALK => {
-                let not_found =
-                    frontend_error(Code::NotFound, "the name was not found: it is not UTF-8, as all names here are");
+                let not_found = frontend_error(Code::NotFound, "the name was not found: it is not UTF-8");
                 Err(canonical_not_found(not_found, dialect))
             }
             Err(malformed) => Err(frontend_error(Code::Invalid, malformed.to_string())),
-            Ok(_) if tag == NOTAG => Err(frontend_error(Code::Invalid, "invalid tag: NOTAG is for Tversion alone")),
+            Ok(_) if tag == NOTAG => Err(frontend_error(Code::Invalid, "invalid tag: NOTAG is only for Tversion")),
             Ok(request) => self.dispatch(request, &mut responder),
         };
         match result {
@@ -217,7 +209,7 @@ impl NinepSession {
         use Request::*;
         match request {
             Version { .. } => Ok(()),
-            // ENOENT is what diod's programs take for "not required"; Linux asks nobody.
+            // diod's clients read ENOENT as "no authentication required". Linux never sends Tauth.
             Auth { .. } => {
                 Err(frontend_error(Code::NotFound, "not found: authentication is not required; attach without an afid"))
             }
@@ -243,7 +235,7 @@ impl NinepSession {
             Mknod { dfid, name, .. } => self.refuse_create(dfid, name, CreateKind::Special),
             Rename { dfid, name, .. } => self.refuse_create(dfid, name, CreateKind::Rename),
             Renameat { newdirfid, newname, .. } => self.refuse_create(newdirfid, newname, CreateKind::Rename),
-            // Linux takes EOPNOTSUPP for "no such attributes here", and says nothing of it to ls or cp.
+            // Linux reads EOPNOTSUPP as "no extended attributes", and ls and cp do not report it.
             Xattrwalk { fid, .. } | Xattrcreate { fid, .. } => self.unsupported(fid, "extended attributes"),
             Lock { fid, .. } | Getlock { fid, .. } => self.unsupported(fid, "locks"),
             Open { fid, mode } => self.open(fid, mode, responder),
@@ -253,13 +245,14 @@ impl NinepSession {
         }
     }
 
-    /// Answers with an errno or a sentence, and puts the sentence where the client's user can read it.
+    /// Replies with an errno or an error message, depending on the dialect, and makes sure that the message is in the
+    /// user's `/err`.
     fn send_error(&self, failure: RequestError, responder: &mut Responder<'_>) -> Result<(), Malformed> {
         let refusal = match failure {
             RequestError::Tree(refusal) => refusal,
             RequestError::Frontend(refusal) => {
-                // A wrong fid is a mistake of the client, and no news to its user; or it asked for several things at once, and
-                // what comes after the first that failed fails, too.
+                // EBADF is not recorded. It is either a client bug or a follow-on failure of a pipelined request, and
+                // of no use to the user.
                 if let Some(caller) = self.caller.as_ref().filter(|_| refusal.code != Code::BadFile) {
                     self.tree.record_error(caller, &refusal);
                 }
@@ -277,7 +270,7 @@ impl NinepSession {
         }
     }
 
-    /// Tversion begins a session anew, whatever was before: version(5).
+    /// Tversion resets the session; see version(5).
     fn version(
         &mut self,
         requested_msize: u32,
@@ -293,7 +286,7 @@ impl NinepSession {
         };
         if requested_msize < MSIZE_MIN {
             return self.send_error(
-                frontend_error(Code::Invalid, format!("invalid msize {requested_msize}: {MSIZE_MIN} is the least")),
+                frontend_error(Code::Invalid, format!("invalid msize {requested_msize}: the minimum is {MSIZE_MIN}")),
                 &mut responder,
             );
         }
@@ -302,7 +295,8 @@ impl NinepSession {
         responder.reply(&Reply::Version { msize, version: dialect.name() })
     }
 
-    /// Who the user is was settled by the connection; [`Peer::caller_as`] says whose word counts for `uname` and `n_uname`.
+    /// The connection's credential determines the user. See [`Peer::caller_as`] for when `uname` and `n_uname` are
+    /// honoured.
     fn attach(
         &mut self,
         fid: u32,
@@ -322,7 +316,7 @@ impl NinepSession {
         if let Some(user) = self.peer.unknown_user(attach_as.0, &caller) {
             return Err(frontend_error(
                 Code::Again,
-                format!("user '{user}' is not known here yet, or not any more; ask again"),
+                format!("user '{user}' is not known on this node, or not yet; try again"),
             ));
         }
         self.caller = Some(caller.clone());
@@ -338,8 +332,8 @@ impl NinepSession {
         responder.send(&Reply::Attach { qid })
     }
 
-    /// walk(5). An open directory may be walked from, but only to another fid: Linux 5.11 to 6.0 needs it, and QEMU's
-    /// server allows it as well.
+    /// walk(5). Walking from an open directory is allowed, but only to a different fid: Linux 5.11 to 6.0 needs this,
+    /// and QEMU's server allows it too.
     fn walk(
         &mut self,
         fid: u32,
@@ -353,7 +347,7 @@ impl NinepSession {
         } else if from.open.is_some() {
             return Err(frontend_error(
                 Code::Busy,
-                format!("invalid walk: fid {fid} is open, and can't stand for something else"),
+                format!("invalid walk: fid {fid} is open, so newfid must be a different fid"),
             ));
         }
         let mut at = from.clone_unopened();
@@ -375,13 +369,13 @@ impl NinepSession {
         responder.send(&Reply::Walk { qids })
     }
 
-    /// One name further.
+    /// Walks one name.
     fn walk_one(&self, at: &mut Fid, name: &str) -> Result<Qid, RequestError> {
         at.directory()?;
         check_name(name)?;
         let mut found = self.lookup(at, name)?;
         if found.kind == FileKind::Link && self.dialect() == Dialect::Plain {
-            // 9P2000 has no links: the name stands for what it leads to.
+            // 9P2000 has no symbolic links, so the server follows the link.
             let target = self.tree.readlink(&at.caller, found.qid_path)?;
             for name in target.split('/') {
                 found = self.lookup(at, name)?;
@@ -392,7 +386,7 @@ impl NinepSession {
         Ok(qid(found))
     }
 
-    /// What is at a name; `..` leads no further up than what was attached to.
+    /// Looks up a name. `..` does not lead above the attach point.
     fn lookup(&self, at: &Fid, name: &str) -> Result<QidInfo, Refusal> {
         let up = name == "..";
         let qid_path =
@@ -405,7 +399,7 @@ impl NinepSession {
         responder.send(&Reply::Clunk {})
     }
 
-    /// Takes a fid out of the table; what waits on it is told.
+    /// Removes a fid from the table and cancels its pending reads.
     pub(super) fn remove_fid(&mut self, number: u32) -> Result<Fid, RequestError> {
         let fid = self.fids.remove(number)?;
         if fid.pending > 0 {
@@ -414,13 +408,13 @@ impl NinepSession {
         Ok(fid)
     }
 
-    /// flush(5): the answer comes when the old request is cancelled, or at once if there is none. What may change something is not cancelled:
-    /// the client is to hear what came of it, and hears that first.
+    /// flush(5). The reply is sent once the old request has ended, or immediately if there is none. A request with side
+    /// effects is not cancelled: the client must learn its outcome, so its reply precedes the Rflush.
     fn flush(&mut self, oldtag: u16, responder: &mut Responder<'_>) -> Result<(), RequestError> {
         if self.pending.flush(oldtag, responder.tag) { Ok(()) } else { responder.send(&Reply::Flush {}) }
     }
 
-    /// Puts a request aside until its work is done.
+    /// Defers a request until its future completes.
     pub(super) fn defer(
         &mut self,
         tag: u16,
@@ -435,12 +429,12 @@ impl NinepSession {
         Ok(())
     }
 
-    /// May a request such as this be put aside, should it have to be?
+    /// Checks that the limits allow this request to be deferred, in case it blocks.
     pub(super) fn check_can_defer(&self, kind: RequestKind) -> Result<(), RequestError> {
         self.pending.check_capacity(kind).map_err(RequestError::Frontend)
     }
 
-    /// Answers the next request that was put aside and has ended.
+    /// Replies to the next deferred request that has ended.
     pub fn poll_pending(&mut self, output: &mut FrameWriter, context: &mut Context<'_>) -> Poll<Result<(), Malformed>> {
         self.pending.poll_completed(context).map(|completed| self.complete(completed, output))
     }
@@ -478,8 +472,8 @@ impl NinepSession {
     }
 }
 
-/// A name that is not there. In 9P2000 a sentence is all that a client has to tell it from other failures: Linux, which makes
-/// files where it finds none, knows a few sentences by heart, and this is one of them.
+/// Rewrites a not-found error for plain 9P2000, which has no errno. Linux maps a few fixed strings to errnos, this one
+/// among them, and needs ENOENT before it tries to create a file.
 fn canonical_not_found(failure: RequestError, dialect: Dialect) -> RequestError {
     match failure {
         RequestError::Tree(refusal) | RequestError::Frontend(refusal)
@@ -491,12 +485,12 @@ fn canonical_not_found(failure: RequestError, dialect: Dialect) -> RequestError 
     }
 }
 
-/// What no name in a message may be; everything else is the tree's to judge.
+/// Rejects names that the protocol forbids. The tree validates the rest.
 pub(super) fn check_name(name: &str) -> Result<(), RequestError> {
     if name.is_empty() || name == "." {
         return Err(frontend_error(
             Code::Invalid,
-            format!("invalid name '{name}': '..' or a name in the directory is needed"),
+            format!("invalid name '{name}': expected '..' or the name of a directory entry"),
         ));
     }
     if name.contains(['/', '\0']) {
@@ -506,18 +500,16 @@ pub(super) fn check_name(name: &str) -> Result<(), RequestError> {
         let limit = linux::NAME_MAX;
         return Err(frontend_error(
             Code::NameTooLong,
-            format!("invalid name: it has {} bytes, and {limit} is the most", name.len()),
+            format!("invalid name: it has {} bytes; the limit is {limit}", name.len()),
         ));
     }
     Ok(())
 }
 
-/// A place's qid.
 pub(super) fn qid(identity: QidInfo) -> Qid {
     Qid { kind: qid_kind(identity.kind), version: identity.version, path: identity.qid_path.0 }
 }
 
-/// The kind of a qid.
 pub(super) fn qid_kind(kind: FileKind) -> u8 {
     match kind {
         FileKind::Directory => Qid::DIRECTORY,

@@ -1,4 +1,5 @@
-//! Whose socket is at the other end of a loopback connection: sock_diag(7), which answers about one connection without listing all.
+//! Finds the uid at the other end of a loopback connection with sock_diag(7), which can query one connection without
+//! listing all.
 
 use netlink_packet_core::{NLM_F_REQUEST, NetlinkHeader, NetlinkMessage, NetlinkPayload};
 use netlink_packet_sock_diag::SockDiagMessage;
@@ -12,15 +13,15 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-/// The kernel answers while the question is being sent; it is not waited for longer than this.
+/// A safety limit: the kernel normally responds during the send.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
-/// The answer about one socket, in bytes, with room to spare.
+/// Buffer size for the response about one socket, with room to spare.
 const RESPONSE_BYTES_MAX: usize = 4096;
-/// Any socket that has these addresses (INET_DIAG_NOCOOKIE).
+/// INET_DIAG_NOCOOKIE: match any socket with these addresses.
 const NO_COOKIE: [u8; 8] = [0xff; 8];
 
-/// The uid of the socket that is bound to `local` and connected to `remote`; none if there is none. What is left of a closed
-/// one has uid 0 and no inode, and is nobody's.
+/// The uid of the socket bound to `local` and connected to `remote`, if there is one. The remnant of a closed socket
+/// has uid 0 and no inode, and has no owner.
 pub(super) fn owner(local: SocketAddr, remote: SocketAddr) -> io::Result<Option<u32>> {
     let netlink = socket_with(AddressFamily::NETLINK, SocketType::DGRAM, SocketFlags::CLOEXEC, Some(SOCK_DIAG))?;
     set_socket_timeout(&netlink, Timeout::Recv, Some(RESPONSE_TIMEOUT))?;
@@ -29,24 +30,25 @@ pub(super) fn owner(local: SocketAddr, remote: SocketAddr) -> io::Result<Option<
     match response.payload {
         NetlinkPayload::InnerMessage(SockDiagMessage::InetResponse(found)) => {
             let header = found.header;
-            // One that says no more may still read what it is answered.
+            // A half-closed socket still has an inode, and may still read replies.
             Ok((header.inode != 0).then_some(header.uid))
         }
         NetlinkPayload::Error(error) => match error.to_io() {
             error if error.kind() == io::ErrorKind::NotFound => Ok(None),
             error => Err(error),
         },
-        _ => Err(io::Error::new(io::ErrorKind::InvalidData, "the kernel's answer is not about a socket")),
+        _ => Err(io::Error::new(io::ErrorKind::InvalidData, "unexpected sock_diag response from the kernel")),
     }
 }
 
-/// The message that asks. An IPv4 connection may have been made by an IPv6 socket; the kernel finds both by IPv4 addresses.
+/// Encodes the request. An IPv6 socket may carry an IPv4 connection; the kernel finds both kinds by their IPv4
+/// addresses.
 fn encode_request(local: SocketAddr, remote: SocketAddr) -> io::Result<Vec<u8>> {
     let (source_address, destination_address) = (local.ip().to_canonical(), remote.ip().to_canonical());
     let family = match (source_address, destination_address) {
         (IpAddr::V4(_), IpAddr::V4(_)) => AF_INET,
         (IpAddr::V6(_), IpAddr::V6(_)) => AF_INET6,
-        _ => return Err(io::Error::new(io::ErrorKind::InvalidInput, "the two addresses are of two kinds")),
+        _ => return Err(io::Error::new(io::ErrorKind::InvalidInput, "the two addresses are of different families")),
     };
     let socket_id = SocketId {
         source_port: local.port(),
@@ -104,7 +106,7 @@ mod tests {
         let (accepted, peer) = listener.accept().unwrap();
         let server = accepted.local_addr().unwrap();
         client.shutdown(std::net::Shutdown::Write).unwrap();
-        assert_eq!(owner(peer, server).unwrap(), Some(own_uid()), "it has said all, and still reads");
+        assert_eq!(owner(peer, server).unwrap(), Some(own_uid()), "a half-closed socket still has an owner");
         drop(client);
         assert_eq!(owner(peer, server).unwrap(), None, "the client has closed it");
         assert_eq!(owner("127.0.0.1:1".parse().unwrap(), server).unwrap(), None);

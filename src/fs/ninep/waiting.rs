@@ -1,4 +1,4 @@
-//! The requests of one session that wait for their answers: each a future under its tag, dropped to cancel it.
+//! The pending requests of one 9P session. Each is a future keyed by its tag, and is cancelled by dropping it.
 
 use super::limits::{PENDING_REQUESTS_MAX, PENDING_WRITE_BYTES_MAX};
 use crate::text::{Code, Refusal};
@@ -9,46 +9,40 @@ use std::collections::HashMap;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
-/// What a request that waited comes to.
+/// The result of a pending request.
 pub(super) enum RequestResult {
-    /// A read's bytes.
     Read(Bytes),
-    /// How much a write took.
+    /// The number of bytes written.
     Wrote(usize),
-    /// Something was removed.
     Removed,
 }
 
-/// The work behind a request that waits.
 pub(super) type RequestFuture = BoxFuture<'static, Result<RequestResult, Refusal>>;
 
-/// Which request waits.
+/// The type of a pending request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum RequestKind {
-    /// Tread, for so many bytes at most.
     Read {
-        /// The most bytes.
+        /// The number of bytes requested.
         count: usize,
     },
-    /// Twrite, of so many bytes.
     Write {
-        /// The bytes.
+        /// The length of the data.
         count: usize,
     },
-    /// Tremove.
     Remove,
-    /// Tunlinkat.
     Unlinkat,
 }
 
-/// A request that has ended: answered, or cancelled.
+/// A request that has finished or was cancelled.
 pub(super) struct CompletedRequest {
     pub tag: u16,
     pub kind: RequestKind,
-    /// The fid that it ran on, unless that was clunked meanwhile.
+    /// The request's fid, unless it was clunked meanwhile.
     pub fid: Option<u32>,
     pub result: Result<Result<RequestResult, Refusal>, Aborted>,
-    /// The tags of the Tflushes that were to cancel it, in order: they are answered behind it, or alone if it was cancelled.
+    /// The tags of the Tflushes for this request, in order. Their replies follow the request's reply, or replace it if
+    /// the request was cancelled.
     pub flushes: Vec<u16>,
 }
 
@@ -73,47 +67,43 @@ impl Future for TaggedFuture {
     }
 }
 
-/// All that waits.
 #[derive(Default)]
 pub(super) struct PendingRequests {
     tasks: FuturesUnordered<TaggedFuture>,
     requests: HashMap<u16, PendingRequest>,
-    /// The Tflushes that are not answered yet, each with the request that it cancels.
+    /// Maps the tag of each unanswered Tflush to the tag of its request.
     flushes: HashMap<u16, u16>,
-    /// The data of all writes among them.
+    /// The total data of the pending writes.
     write_bytes: usize,
 }
 
 impl PendingRequests {
-    /// Is there a request under this tag, or a Tflush that is not answered yet?
+    /// Whether a pending request or Tflush has this tag.
     pub fn has(&self, tag: u16) -> bool {
         self.requests.contains_key(&tag) || self.flushes.contains_key(&tag)
     }
 
-    /// How many requests wait.
     pub fn len(&self) -> usize {
         self.requests.len()
     }
 
-    /// May another request wait?
-    ///
-    /// # Errors
-    /// EAGAIN: there are too many, or they hold too much.
+    /// Fails with EAGAIN if another request would exceed the limit on pending requests or on their data.
     pub fn check_capacity(&self, kind: RequestKind) -> Result<(), Refusal> {
         if self.requests.len() >= PENDING_REQUESTS_MAX {
             let message =
-                format!("busy: {PENDING_REQUESTS_MAX} requests of this connection wait already, which is the most");
+                format!("busy: this connection has reached the limit of {PENDING_REQUESTS_MAX} pending requests");
             return Err(Refusal::new(Code::Again, message));
         }
         match kind {
-            RequestKind::Write { count } if self.write_bytes + count > PENDING_WRITE_BYTES_MAX => {
-                Err(Refusal::new(Code::Again, "busy: earlier writes of this connection wait; write again after them"))
-            }
+            RequestKind::Write { count } if self.write_bytes + count > PENDING_WRITE_BYTES_MAX => Err(Refusal::new(
+                Code::Again,
+                "busy: too much write data is pending on this connection; retry after the earlier writes",
+            )),
             _ => Ok(()),
         }
     }
 
-    /// Keeps a request until it ends. The tag is free.
+    /// Adds a request. The tag must be free.
     pub fn add(&mut self, tag: u16, kind: RequestKind, fid: Option<u32>, work: RequestFuture) {
         let (cancel, registration) = AbortHandle::new_pair();
         self.tasks.push(TaggedFuture { tag, work: Abortable::new(work, registration) });
@@ -123,8 +113,8 @@ impl PendingRequests {
         }
     }
 
-    /// Cancels the request `old`, if there is one and it changes nothing; it ends with `flush` among its flushes. A flush of a flush is
-    /// answered behind it.
+    /// Attaches the Tflush `flush` to the request `old`, and cancels that request if it is a read. Returns false if
+    /// there is no such request. A flush of a flush is answered after it.
     pub fn flush(&mut self, old: u16, flush: u16) -> bool {
         let target = self.flushes.get(&old).copied().unwrap_or(old);
         let Some(request) = self.requests.get_mut(&target) else { return false };
@@ -136,7 +126,7 @@ impl PendingRequests {
         true
     }
 
-    /// The fid is gone: its reads end, its writes go on.
+    /// Cancels the reads of a clunked fid. Its writes continue.
     pub fn on_clunk(&mut self, fid: u32) {
         for request in self.requests.values_mut().filter(|r| r.fid == Some(fid)) {
             request.fid = None;
@@ -146,7 +136,7 @@ impl PendingRequests {
         }
     }
 
-    /// The next request that has ended; pending while none has, or none waits.
+    /// The next request that has ended. Pending if there is none, also when no request is left.
     pub fn poll_completed(&mut self, context: &mut Context<'_>) -> Poll<CompletedRequest> {
         while let Some((tag, result)) = ready!(self.tasks.poll_next_unpin(context)) {
             let Some(PendingRequest { kind, fid, flushes, .. }) = self.requests.remove(&tag) else { continue };

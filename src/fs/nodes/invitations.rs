@@ -1,5 +1,5 @@
-//! `/nodes/new`: an invitation is written, the token is read back on the same open. The token is nowhere else: the cluster keeps the
-//! hash of its secret alone.
+//! `/nodes/new`: write an invitation, then read the join token from the same open. The token is not stored; the cluster
+//! keeps only the hash of its secret.
 
 use crate::engine::state::{Command, NodeRole};
 use crate::fs::core::handles::OpenContext;
@@ -11,31 +11,32 @@ use crate::text::{Refusal, attrs, duration};
 use bytes::Bytes;
 use std::sync::Arc;
 
-/// How long an invitation is open unless it is said, in milliseconds.
+/// How long an invitation is valid by default.
 const DEFAULT_EXPIRY_MS: u64 = 3_600_000;
 
-const USAGE: &str = "# Write attr=value here, for one machine; read the token back on the same open file, and start that machine with\n\
+const USAGE: &str = "# Write attr=value here to invite one host; read the token back from the same open file, and start that host \
+     with\n\
      #     blixard serve --join TOKEN --advertise HOST\n\
-     # role=voter   voter (has the log, and a vote), learner (has the log) or worker (follows it); three or five voters are usual\n\
-     # expires=1h   how long the token is good, at most 168h; it works once\n";
+     # role=voter   voter (replicates the log and votes), learner (does not vote) or worker (only follows the log); \
+     three or five voters are usual\n\
+     # expires=1h   how long the token is valid, at most 168h; it can be used once\n";
 
 struct InvitationHandle {
     open: OpenContext,
     reply: ReplyBuffer,
 }
 
-/// Opens it.
 pub(crate) fn open(request: &RequestContext<'_>, _mode: OpenMode) -> Result<Arc<dyn Handle>, Refusal> {
     Ok(Arc::new(InvitationHandle { open: OpenContext::of(request), reply: ReplyBuffer::default() }))
 }
 
 impl InvitationHandle {
-    /// The command, and the token that goes with it.
+    /// Parses a write into its line number, the command and the matching token.
     fn parse(&self, data: &[u8]) -> Result<(usize, Command, String), Refusal> {
         let lines = attrs::parse_lines(data)?;
         let [line] = lines.as_slice() else {
             return Err(Refusal::invalid(
-                "invalid text: one line is one invitation; reading this file shows what it takes",
+                "invalid text: write exactly one line per invitation; read this file for its usage",
             ));
         };
         let attributes = Attributes::new(&line.attrs, &["role", "expires"], "nodes/new")?;

@@ -1,6 +1,8 @@
-//! `/nodes/NAME/work`: the log as it goes on, for a worker, which has none of its own. A record a line, in order, from wherever `from=SEQ`
-//! says; where the records before have been cut, the snapshot first. For nodes and admins: there is nothing in it that is not in the tree, but
-//! everything at once.
+//! `/nodes/NAME/work`: the replication feed for workers, which have no log of their own.
+//!
+//! It streams one record per line, in order, starting at `from=SEQ`. If those records have been compacted, the snapshot
+//! comes first. Only nodes and admins may read it: it holds nothing that the tree does not, but exposes all of it at
+//! once.
 
 use crate::engine::Engine;
 use crate::engine::log::feed::{FeedResponse, SnapshotReader, encode_records};
@@ -11,10 +13,9 @@ use crate::text::Refusal;
 use futures::future::BoxFuture;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-/// Records that are made into text at once.
+/// The maximum number of records formatted per chunk.
 const RECORDS_MAX: usize = 256;
 
-/// Opens it.
 pub(crate) fn open(request: &RequestContext<'_>, mode: OpenMode) -> Result<Arc<dyn Handle>, Refusal> {
     let feed = Arc::new(LogFeedSource { engine: request.server.engine().clone(), snapshot: Mutex::default() });
     let source = Box::new(move |range: StreamPosition| -> BoxFuture<'static, _> {
@@ -26,7 +27,7 @@ pub(crate) fn open(request: &RequestContext<'_>, mode: OpenMode) -> Result<Arc<d
 
 struct LogFeedSource {
     engine: Engine,
-    /// The one that is being told.
+    /// The snapshot being sent.
     snapshot: Mutex<Option<Arc<SnapshotReader>>>,
 }
 
@@ -37,8 +38,9 @@ impl LogFeedSource {
 
     async fn next_chunk(&self, range: StreamPosition) -> Result<StreamChunk, Refusal> {
         if range.part > 0 {
-            // None: the stream was set back meanwhile, and nobody reads this any more.
-            let reader = self.snapshot().clone().ok_or_else(|| Refusal::again("interrupted: it goes on elsewhere"))?;
+            // None: the stream was rewound meanwhile, so this chunk has no reader.
+            let reader =
+                self.snapshot().clone().ok_or_else(|| Refusal::again("interrupted: the stream was repositioned"))?;
             return self.snapshot_chunk(&reader, range).await;
         }
         self.snapshot().take();

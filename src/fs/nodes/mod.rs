@@ -1,4 +1,4 @@
-//! `/nodes`: the machines of the cluster.
+//! `/nodes`: the hosts of the cluster.
 
 mod invitations;
 mod log_feed;
@@ -19,52 +19,47 @@ use crate::text::{Code, Refusal, duration, log_filter, percent, size};
 use std::sync::Arc;
 
 static FILES: &[FileDef] = &[
-    FileDef { number: 1, name: "list", content: FileContent::Live(list), help: "one line a node" },
+    FileDef { number: 1, name: "list", content: FileContent::Live(list), help: "one line per node" },
     FileDef {
         number: 2,
         name: "new",
         content: FileContent::Stream(invitations::open, Some(Operation::Administer)),
-        help: "write an invitation, read the token with which one machine joins",
+        help: "write an invitation, read the token that lets one host join",
     },
 ];
 
 static OBJECT_FILES: &[FileDef] = &[
-    FileDef { number: 1, name: "ctl", content: FileContent::Ctl(VERBS), help: "verbs; reading it shows them" },
+    FileDef { number: 1, name: "ctl", content: FileContent::Ctl(VERBS), help: "control verbs; read it to list them" },
     FileDef {
         number: 2,
         name: "status",
         content: FileContent::Live(status),
-        help: "key value lines: what the host can do, what is missing, the tasks",
+        help: "key value lines: the host's capabilities, missing features and tasks",
     },
     FileDef {
         number: 3,
         name: "events",
         content: FileContent::Stream(events::open_node, Some(Operation::Read)),
-        help: "live: one line an event of the node",
+        help: "live: one line per event of the node",
     },
-    FileDef {
-        number: 4,
-        name: "sessions",
-        content: FileContent::Stream(sessions, None),
-        help: "who is connected to it over 9P",
-    },
+    FileDef { number: 4, name: "sessions", content: FileContent::Stream(sessions, None), help: "its 9P connections" },
     FileDef {
         number: 5,
         name: "work",
         content: FileContent::AdminOnly(log_feed::open, true),
-        help: "the log as it goes on, for a node that is no part of Raft: one line a record",
+        help: "the live log feed for a worker node, which is not in Raft: one line per record",
     },
     FileDef {
         number: 6,
         name: "spec",
         content: FileContent::Text(render::spec),
-        help: "what was set: labels and ratios, as `set` takes it",
+        help: "its labels and ratios, in the syntax of `set`",
     },
     FileDef {
         number: 7,
         name: "json",
         content: FileContent::Live(render::json),
-        help: "what all nodes know of it as a JSON object",
+        help: "its replicated state as a JSON object",
     },
     FileDef {
         number: 8,
@@ -100,7 +95,7 @@ pub(super) static KIND: KindTable = KindTable {
     delete: |_, _| None,
 };
 
-/// A verb that is a command for the log.
+/// Defines a verb that submits a `NodeVerb` command.
 macro_rules! verb {
     ($name:literal, $verb:expr, $help:literal) => {
         Verb {
@@ -116,33 +111,29 @@ macro_rules! verb {
 }
 
 static VERBS: &[Verb] = &[
-    verb!("promote", NodeVerb::Promote, "it is to vote"),
-    verb!("demote", NodeVerb::Demote, "it is to have the log, and no vote"),
-    verb!(
-        "cordon",
-        NodeVerb::Cordon,
-        "it takes no more VMs, and begins none again that has ended; those that run there stay"
-    ),
-    verb!("drain", NodeVerb::Drain, "it takes no more VMs, and those that are there are moved away, one at a time"),
-    verb!("undrain", NodeVerb::Undrain, "it takes VMs again; ends a cordon and a drain"),
-    verb!("uncordon", NodeVerb::Undrain, "the same"),
-    verb!("leave", NodeVerb::Leave, "drain it, and then it is no member any more"),
-    verb!("remove", NodeVerb::Remove, "it is no member any more; refused while VMs are placed there"),
+    verb!("promote", NodeVerb::Promote, "make this node a voter"),
+    verb!("demote", NodeVerb::Demote, "make this node a learner: it replicates the log but does not vote"),
+    verb!("cordon", NodeVerb::Cordon, "place no more VMs here and restart none that has ended; running VMs stay"),
+    verb!("drain", NodeVerb::Drain, "place no more VMs here and move the existing ones away, one at a time"),
+    verb!("undrain", NodeVerb::Undrain, "accept VMs again; ends a cordon or a drain"),
+    verb!("uncordon", NodeVerb::Undrain, "same as undrain"),
+    verb!("leave", NodeVerb::Leave, "drain this node, then remove it from the cluster"),
+    verb!("remove", NodeVerb::Remove, "remove this node from the cluster; fails while VMs are placed on it"),
     verb!(
         "forget",
         NodeVerb::Forget,
-        "remove it though VMs are there: the machine is gone for good, and its disks with it"
+        "remove this node even if it has VMs: the host and its disks are permanently gone"
     ),
     Verb {
         name: "set",
         attributes: &["labels", "memory-ratio", "cpu-ratio", "disk-ratio", "version", "id"],
-        help: "labels=ssd,rack:3; how much of what it has is promised: memory-ratio=150% cpu-ratio=400% disk-ratio=200%",
+        help: "labels=ssd,rack:3; overcommit ratios: memory-ratio=150% cpu-ratio=400% disk-ratio=200%",
         action: VerbAction::Command(set),
     },
     Verb {
         name: "trace",
         attributes: &["level"],
-        help: "how much is traced: level=info, level=debug, level=blixard::fs=debug",
+        help: "set the log filter: level=info, level=debug, level=blixard::fs=debug",
         action: TRACE,
     },
 ];
@@ -155,14 +146,14 @@ fn set(request: &RequestContext<'_>, attributes: &Attributes<'_>) -> Result<Comm
         disk_percent: attributes.parsed("disk-ratio", percent::parse)?,
     };
     if changes == NodeChanges::default() {
-        return Err(Refusal::invalid("invalid set: there is no attribute to change; reading ctl shows which can be"));
+        return Err(Refusal::invalid("invalid set: no attribute was given; read ctl for the list"));
     }
     Ok(Command::NodeSet { node: NodeId(request.object), changes, conditions: attributes.conditions()? })
 }
 
 const TRACE: VerbAction = VerbAction::Local(|asked, attributes| {
     if asked.object != asked.server.node().0 {
-        let sentence = "another node's trace is changed there: write this to its own tree";
+        let sentence = "a node's log filter can be changed only through that node's own tree";
         return Err(Refusal::new(Code::HostDown, sentence));
     }
     let missing = || Refusal::invalid("invalid trace: level= is missing, as in trace level=debug");
@@ -217,7 +208,7 @@ fn status(request: &RequestContext<'_>) -> Result<String, Refusal> {
     }
     let jobs = request.state.jobs_on(node.id).count();
     if jobs > 0 && matches!(node.schedule, NodeScheduleState::Draining | NodeScheduleState::Leaving) {
-        text = text.line("stays", format!("jobs, {jobs} of them: their end is waited for"));
+        text = text.line("stays", format!("jobs, {jobs} of them: waiting for them to end"));
     }
     if node.id == request.server.node() {
         let health = request.server.engine().health();
@@ -234,7 +225,7 @@ fn status(request: &RequestContext<'_>) -> Result<String, Refusal> {
     Ok(text.print())
 }
 
-/// What it is, as far as anybody knows: up, down after a clean end, or lost.
+/// The node's last known state: up, down after a clean shutdown, or lost.
 pub(super) fn liveness(node: &Node) -> &'static str {
     match (node.lease.expired, node.up) {
         (true, _) => "lost",
@@ -271,7 +262,7 @@ fn list(request: &RequestContext<'_>) -> Result<String, Refusal> {
     Ok(table.print())
 }
 
-/// Each node knows its own.
+/// Sessions are local to each node, so the open is forwarded to it.
 fn sessions(request: &RequestContext<'_>, mode: OpenMode) -> Result<Arc<dyn Handle>, Refusal> {
     if let Some(forwarded) = forward::open_node_file(request, "sessions", mode)? {
         return Ok(forwarded);

@@ -1,4 +1,4 @@
-//! A node as text: `spec` and `json`.
+//! Renders a node's `spec` and `json`.
 
 use super::{liveness, node};
 use crate::fs::core::table::RequestContext;
@@ -16,7 +16,7 @@ pub(crate) fn spec(request: &RequestContext<'_>) -> Result<String, Refusal> {
     Ok(format!("{}\n", words.join(" ")))
 }
 
-/// Sizes in bytes, ratios in hundredths.
+/// Sizes are in bytes, ratios in percent.
 pub(crate) fn json(request: &RequestContext<'_>) -> Result<String, Refusal> {
     let node = node(request)?;
     let allocated = request.state.allocated(node.id);

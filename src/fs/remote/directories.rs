@@ -1,4 +1,5 @@
-//! Open directories: read in pieces larger than the kernel's, since each costs a journey.
+//! Open directories of a remote tree. They are read ahead in larger chunks than the kernel requests, because each read
+//! costs a round trip.
 
 use super::link::RemoteSession;
 use super::{RemoteError, RemoteShared, RequestEffect};
@@ -10,16 +11,15 @@ use crate::text::{Code, Refusal};
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-/// The most directories that are open at once.
+/// Maximum number of open directories.
 const OPEN_MAX: usize = 16 * 1024;
-/// How much of a directory is asked for at once, in bytes.
+/// The size of one Treaddir.
 const CHUNK_BYTES: u32 = 32 * 1024;
 
-/// An open directory.
 pub(super) struct OpenDirectory {
     session: u64,
     file: Arc<ClientFile>,
-    /// What was read last, and how many of it the kernel has got.
+    /// The entries of the last chunk, and how many of them the kernel has received.
     chunk: Arc<Mutex<(Vec<ListedEntry>, usize)>>,
 }
 
@@ -35,7 +35,7 @@ struct DirectoryTable {
     last_fh: u64,
 }
 
-/// The open directories, by number.
+/// The open directories, keyed by file handle.
 #[derive(Default)]
 pub(super) struct OpenDirectories(Mutex<DirectoryTable>);
 
@@ -59,7 +59,7 @@ impl OpenDirectories {
         self.table().open.get(&fh).cloned()
     }
 
-    /// The same directory over another connection.
+    /// Replaces a directory that was reopened on a new connection.
     fn replace(&self, fh: u64, directory: OpenDirectory) {
         let mut table = self.table();
         let before = table.open.get_mut(&fh).map(|open| std::mem::replace(open, directory));
@@ -78,7 +78,7 @@ impl OpenDirectory {
         self.chunk.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Puts what was read ahead and comes after this offset; false: nothing does.
+    /// Fills the listing with the buffered entries after `offset`. Returns false if there are none.
     fn fill_from_buffer(
         &self,
         session: &RemoteSession,
@@ -89,7 +89,7 @@ impl OpenDirectory {
         let (entries, delivered) = &mut *chunk;
         let before = delivered.checked_sub(1).and_then(|last| entries.get(last)).map(|entry| entry.offset);
         if before != Some(offset) {
-            // It was read from elsewhere meanwhile.
+            // The reader has seeked.
             match entries.iter().position(|entry| entry.offset == offset) {
                 Some(at) if offset != 0 => *delivered = at + 1,
                 _ => return Ok(false),
@@ -105,7 +105,7 @@ impl OpenDirectory {
         Ok(*delivered > first)
     }
 
-    /// Puts entries after this offset, asking for more of them if there are none here.
+    /// Fills the listing with the entries after `offset`, fetching a chunk if none is buffered.
     async fn list(
         &self,
         session: &RemoteSession,
@@ -157,7 +157,7 @@ impl RemoteShared {
         let not_open = || Refusal::new(Code::BadFile, "not open");
         let mut directory = self.directories.get(fh).ok_or_else(not_open)?;
         if directory.session != session.number() {
-            // Offsets are the server's for ever, so that reading goes on where it was.
+            // The server's offsets are stable across connections, so reading resumes where it was.
             let reopened = self.with_retry(|session| self.open_for_listing(session, inode)).await?;
             self.directories.replace(fh, reopened.clone());
             (session, directory) = (self.link.session().await?, reopened);

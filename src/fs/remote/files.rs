@@ -1,5 +1,5 @@
-//! Open files. After the connection was lost a file is opened anew when it is used next; what can't go on where it was says so
-//! once, with EIO.
+//! Open files of a remote tree. After a connection loss a file is reopened at its next use. If it cannot resume where
+//! it was, one read fails with EIO.
 
 use super::link::RemoteSession;
 use super::{GETATTR_MASK, OpenAttributes, RemoteError, RemoteShared, RequestEffect, attributes};
@@ -13,24 +13,24 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-/// How much of a text is fetched together with its open, in bytes: all of most files here.
+/// How much of a file is prefetched with its open. This covers most files entirely.
 const PREFETCH_BYTES: u32 = 8 * 1024;
-/// How long the answer to a read of what is no stream may take.
+/// The read timeout for files that are not streams.
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The open file of one connection.
+/// The file as opened on one connection.
 struct SessionFile {
     session: u64,
     file: Arc<ClientFile>,
-    /// That the connection was lost has been said.
+    /// The loss of this connection has been reported to the reader.
     loss_reported: bool,
 }
 
-/// What was fetched together with the open, and is given to who reads on from the start; once, since what is read later is to be
-/// what is there later.
+/// Data prefetched with the open. It serves one sequential read from the start, because later reads must see current
+/// data.
 enum Prefetched {
     Text(Bytes),
-    /// All of it was read, up to here.
+    /// All of it has been read; the file ends at this offset.
     End(u64),
     Empty,
 }
@@ -40,20 +40,19 @@ struct RemoteFile {
     inode: u64,
     mode: OpenMode,
     stream: bool,
-    /// The version of the text that was opened.
+    /// The qid version at the open.
     version: u32,
     current: Mutex<SessionFile>,
     prefetched: Mutex<Prefetched>,
-    /// Something was written through this open.
+    /// Data has been written through this open.
     written: AtomicBool,
-    /// Something was read of this stream.
+    /// The stream has been read through this open.
     was_read: AtomicBool,
-    /// A write has opened it anew, and whoever reads it has not been told.
+    /// A write reopened the file, and the gap has not been reported to the reader.
     unreported_gap: AtomicBool,
     error_replay: ErrorReplay,
 }
 
-/// An open file of a remote tree.
 pub(super) struct RemoteHandle(Arc<RemoteFile>);
 
 fn flags(mode: OpenMode) -> u32 {
@@ -70,10 +69,9 @@ fn flags(mode: OpenMode) -> u32 {
 }
 
 fn gap_error() -> Refusal {
-    Refusal::fault("the connection was lost, and what is read now does not follow what was read before")
+    Refusal::fault("the connection was lost; further data would not continue the data already read")
 }
 
-/// Opens the file.
 pub(super) async fn open(shared: Arc<RemoteShared>, inode: u64, mode: OpenMode) -> Result<OpenedFile, Refusal> {
     let stream = shared.inodes.is_stream(inode);
     let open_on = |session: Arc<RemoteSession>| open_and_prefetch(&shared, session, inode, mode, stream);
@@ -125,7 +123,7 @@ impl RemoteFile {
         self.prefetched.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The next part of what was fetched with the open, if this is who reads it.
+    /// Serves a read from the prefetched data, if it is the expected sequential read.
     fn take_prefetched(&self, offset: u64, count: usize) -> Option<Bytes> {
         let mut prefetched = self.prefetched();
         match std::mem::replace(&mut *prefetched, Prefetched::Empty) {
@@ -141,21 +139,21 @@ impl RemoteFile {
         }
     }
 
-    /// The file over this connection, if it is open there.
+    /// The file, if it is open on this connection.
     fn file_on(&self, session: &RemoteSession) -> Option<Arc<ClientFile>> {
         let current = self.current();
         (current.session == session.number()).then(|| current.file.clone())
     }
 
-    /// That the connection was lost is to be said now.
+    /// Marks the connection loss as reported. Returns true the first time.
     fn mark_loss_reported(&self) -> bool {
         !std::mem::replace(&mut self.current().loss_reported, true)
     }
 
-    /// Opens it over this connection.
+    /// Reopens the file on this connection.
     async fn reopen(&self, session: &RemoteSession, offset: u64) -> Result<Arc<ClientFile>, RemoteError> {
         let fid = self.shared.fid(session, self.inode).await?;
-        // What is written next goes behind what was.
+        // Further writes must append to the earlier ones.
         let append = self.mode.append || self.written.load(Ordering::SeqCst);
         let mode = OpenMode { truncate: false, append, ..self.mode };
         let file = Arc::new(fid.open(flags(mode)).await?);
@@ -201,7 +199,7 @@ impl RemoteFile {
         })
     }
 
-    /// Writes, once: what was sent over a connection that is lost may have been done.
+    /// Writes without retrying: a write sent on a lost connection may have taken effect.
     async fn write(&self, offset: u64, data: &[u8]) -> Result<usize, Refusal> {
         let write = |session: Arc<RemoteSession>| async move {
             let file = match self.file_on(&session) {

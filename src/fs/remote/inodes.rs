@@ -1,19 +1,20 @@
-//! What the kernel remembers: each inode with the way to it, and for some of them a fid. The kernel bounds it: what it forgets goes.
+//! The inode table of a remote mount: each inode's parent and name, and a cached fid for some. The kernel bounds its
+//! size, as an entry is removed when the kernel forgets it.
 
 use crate::ninep::client::Fid;
 use std::collections::{HashMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-/// The most fids that are kept for what is not open. The kernel may remember more inodes than a server lets one connection have
-/// fids; what has none is walked to by its path.
+/// Maximum number of cached fids, not counting open files. The kernel may hold more inodes than the server allows fids
+/// per connection, so an inode without one is reached by walking its path.
 const FIDS_MAX: usize = 4096;
-/// The deepest path. A server whose directories go in a circle has no deeper one.
+/// Maximum path depth, which guards against a server with a directory cycle.
 const PATH_DEPTH_MAX: usize = 1024;
 
 struct Inode {
     parent: u64,
     name: Box<str>,
-    /// How often the kernel has looked it up and not forgotten.
+    /// The kernel's lookup count.
     lookups: u64,
     stream: bool,
     fid: Option<CachedFid>,
@@ -22,24 +23,24 @@ struct Inode {
 struct CachedFid {
     session: u64,
     fid: Arc<Fid>,
-    /// Tells it from others that the inode has had.
+    /// Distinguishes this fid from the inode's earlier ones.
     generation: u64,
 }
 
 #[derive(Default)]
 struct InodeTable {
     inodes: HashMap<u64, Inode>,
-    /// Inodes with a fid, by stamp, the oldest first. Those whose stamp is another by now have one further behind.
+    /// The eviction queue of (inode, generation), oldest first. An entry with an outdated generation has a newer one
+    /// further back.
     eviction_queue: VecDeque<(u64, u64)>,
     last_generation: u64,
 }
 
-/// The table.
 #[derive(Default)]
 pub(super) struct Inodes(Mutex<InodeTable>);
 
 impl InodeTable {
-    /// Keeps a fid; what it is in the place of, and what is too old, is handed back to be dropped outside the lock.
+    /// Caches a fid. Returns the replaced and the evicted fid, so that they are dropped outside the lock.
     fn cache_fid(&mut self, ino: u64, session: u64, fid: Arc<Fid>) -> [Option<CachedFid>; 2] {
         self.last_generation += 1;
         let generation = self.last_generation;
@@ -60,7 +61,7 @@ impl Inodes {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The kernel is about to learn that this name of a directory is this inode.
+    /// Records a lookup that is about to be returned to the kernel.
     pub(super) fn record_lookup(&self, ino: u64, entry: (u64, &str), (session, fid): (u64, Arc<Fid>), stream: bool) {
         let (parent, name) = entry;
         let mut table = self.table();
@@ -81,25 +82,25 @@ impl Inodes {
         drop(dropped);
     }
 
-    /// Keeps a fid that was walked to anew.
+    /// Caches a fid obtained by walking the inode's path.
     pub(super) fn cache_fid(&self, ino: u64, session: u64, fid: Arc<Fid>) {
         let dropped = self.table().cache_fid(ino, session, fid);
         drop(dropped);
     }
 
-    /// Its fid over this connection, if it has one.
+    /// The inode's cached fid on this connection.
     pub(super) fn fid(&self, ino: u64, session: u64) -> Option<Arc<Fid>> {
         let table = self.table();
         let cached = table.inodes.get(&ino)?.fid.as_ref()?;
         (cached.session == session).then(|| cached.fid.clone())
     }
 
-    /// Do offsets mean nothing to it?
+    /// Whether the file ignores offsets.
     pub(super) fn is_stream(&self, ino: u64) -> bool {
         self.table().inodes.get(&ino).is_some_and(|inode| inode.stream)
     }
 
-    /// The names from the root to it.
+    /// The path components from the root.
     pub(super) fn path(&self, ino: u64) -> Option<Vec<Box<str>>> {
         let table = self.table();
         let (mut names, mut at) = (Vec::new(), ino);
@@ -115,7 +116,7 @@ impl Inodes {
         Some(names)
     }
 
-    /// The kernel forgets so many lookups.
+    /// Decrements the lookup count, and removes the inode at zero.
     pub(super) fn forget(&self, ino: u64, lookups: u64) {
         let mut table = self.table();
         let Some(inode) = table.inodes.get_mut(&ino) else { return };

@@ -1,4 +1,4 @@
-//! The connection to the server, made anew when it is lost: at once, and then after pauses that grow.
+//! The connection to the server, with automatic reconnection: immediately at first, then with exponential backoff.
 
 use super::{GetattrReply, RemoteError};
 use crate::fs::fuse::ROOT_INODE;
@@ -10,28 +10,28 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-/// The pause before the second attempt; each further one is twice as long.
+/// The delay before the second attempt. It doubles after each failure.
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(50);
-/// The longest pause: whoever starts the server again does not wait for longer.
+/// The longest delay, which bounds how long the mount takes to notice a restarted server.
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(2);
 
-/// One connection.
+/// One 9P connection.
 pub(super) struct RemoteSession {
     client: Client,
     root: Arc<Fid>,
-    /// Counts the connections.
+    /// Incremented at each reconnect.
     number: u64,
     root_path: u64,
-    /// The server knows our own bits of getattr.
+    /// Whether the server supports Blixard's extra getattr bits.
     hints: bool,
 }
 
-/// What the server tells of a file to who asks for it.
+/// A file's properties from Blixard's extra getattr bits.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct FileHints {
-    /// Offsets mean nothing.
+    /// The file ignores offsets.
     pub stream: bool,
-    /// Its name never means another file.
+    /// The name never refers to another file, so the entry may be cached.
     pub cacheable: bool,
 }
 
@@ -40,7 +40,7 @@ impl RemoteSession {
         let client = Client::connect_with(dial, options).await?;
         let root = Arc::new(client.root());
         let stat = root.getattr(super::GETATTR_MASK).await?;
-        // A root is no stream: who says so repeats what it does not know.
+        // A root is never a stream, so a server that sets this bit is echoing bits that it does not know.
         let hints = stat.valid & getattr::STREAM == 0;
         Ok(RemoteSession { client, root, number, root_path: stat.qid.path, hints })
     }
@@ -62,12 +62,12 @@ impl RemoteSession {
         FileHints { stream: has(getattr::STREAM), cacheable: has(getattr::STABLE_NAME) }
     }
 
-    /// The inode of a qid.path. The kernel wants the root to be 1; another server's may be something else, and changes places.
+    /// Maps a qid.path to an inode number. FUSE requires the root to be 1, so a different root path is swapped with 1.
     pub(super) fn inode(&self, path: u64) -> Result<u64, RemoteError> {
         match path {
             path if path == self.root_path => Ok(ROOT_INODE),
             ROOT_INODE => Ok(self.root_path),
-            0 => Err(ClientError::Protocol("a file has the qid.path 0, which no inode may have".into()).into()),
+            0 => Err(ClientError::Protocol("a file has qid.path 0, which is not a valid inode number".into()).into()),
             path => Ok(path),
         }
     }
@@ -75,15 +75,14 @@ impl RemoteSession {
 
 #[derive(Clone)]
 enum LinkState {
-    /// Connected.
     Up(Arc<RemoteSession>),
-    /// The connection was lost a moment ago, and the first attempt at the next one is under way.
+    /// The connection was just lost, and the first reconnect attempt is in progress.
     Reconnecting,
-    /// It failed, for this reason.
+    /// The last attempt failed with this error.
     Down(Arc<str>),
 }
 
-/// The way to a server. Dropped, it is given up.
+/// A self-reconnecting link to a server. Dropping it stops the reconnects.
 pub struct ServerLink {
     state: watch::Receiver<LinkState>,
     data_bytes_max: u32,
@@ -91,10 +90,7 @@ pub struct ServerLink {
 }
 
 impl ServerLink {
-    /// Connects, and stays connected.
-    ///
-    /// # Errors
-    /// The server can't be used.
+    /// Connects, and spawns the task that reconnects. Fails if the first attempt does.
     pub async fn connect(dial: Dial, options: ClientOptions) -> Result<ServerLink, ClientError> {
         let session = Arc::new(RemoteSession::connect(&dial, &options, 1).await?);
         let data_bytes_max = session.data_bytes_max();
@@ -105,12 +101,12 @@ impl ServerLink {
         Ok(ServerLink { state, data_bytes_max, _reconnector: stop.drop_guard() })
     }
 
-    /// The most data that a message of the first connection held.
+    /// The largest payload of a message on the first connection.
     pub(super) fn data_bytes_max(&self) -> u32 {
         self.data_bytes_max
     }
 
-    /// The connection; that it is made is waited for only while the first attempt lasts.
+    /// The current connection. After a loss, it waits only for the first reconnect attempt.
     pub(super) async fn session(&self) -> Result<Arc<RemoteSession>, Refusal> {
         if let LinkState::Up(session) = &*self.state.borrow() {
             return Ok(session.clone());
@@ -118,7 +114,7 @@ impl ServerLink {
         self.wait_for_session(|_| true).await
     }
 
-    /// The connection after this one, which was lost.
+    /// The connection that replaces a lost one.
     pub(super) async fn next_session(&self, lost: &RemoteSession) -> Result<Arc<RemoteSession>, Refusal> {
         self.wait_for_session(|session| session.number != lost.number).await
     }
@@ -134,7 +130,7 @@ impl ServerLink {
         match settled.await.map(|state| state.clone()) {
             Ok(LinkState::Up(session)) => Ok(session),
             Ok(LinkState::Down(why)) => Err(down(&why)),
-            Ok(LinkState::Reconnecting) | Err(_) => Err(down("the mount ends")),
+            Ok(LinkState::Reconnecting) | Err(_) => Err(down("the mount is shutting down")),
         }
     }
 }
@@ -149,7 +145,7 @@ impl Reconnector {
     async fn run(self, mut session: Arc<RemoteSession>) {
         loop {
             session.client.closed().await;
-            tracing::warn!(server = %self.dial, "the connection is lost");
+            tracing::warn!(server = %self.dial, "lost the connection");
             self.state.send_replace(LinkState::Reconnecting);
             session = self.connect(session.number + 1).await;
             tracing::info!(server = %self.dial, "connected again");
@@ -165,7 +161,7 @@ impl Reconnector {
                 Err(error) => {
                     let why: Arc<str> = error.to_string().into();
                     if last_logged.replace(why.clone()).as_ref() != Some(&why) {
-                        tracing::warn!(server = %self.dial, %why, "no connection; it is tried again");
+                        tracing::warn!(server = %self.dial, %why, "cannot connect; retrying");
                     }
                     self.state.send_replace(LinkState::Down(why));
                 }

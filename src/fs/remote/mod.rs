@@ -1,11 +1,10 @@
-//! A remote tree as something to mount: what the kernel asks is asked of a 9P2000.L server. Knows `fuse`, `tree`, `ninep`, `text`.
+//! A FUSE-to-9P2000.L proxy, which mounts the tree of a remote server.
 //!
-//! An inode is a qid.path. What is lost with a connection is found again by path on the next one:
+//! An inode number is a qid.path. After a reconnect, fids are recovered by walking their paths.
 //!
-//! - harmless requests are asked again; those that change something are not, and answer ETIMEDOUT: the outcome is unknown
-//! - while there is no server every request fails at once with EHOSTDOWN
-//! - `link.rs`: the connection, made anew when it is lost
-//! - `inodes.rs`: what the kernel remembers; `files.rs`, `directories.rs`: what is open
+//! - Read-only requests are retried on the new connection.
+//! - Requests with side effects are not: they fail with ETIMEDOUT, because their outcome is unknown.
+//! - While the server is unreachable, every request fails immediately with EHOSTDOWN.
 
 mod directories;
 mod files;
@@ -27,14 +26,14 @@ use std::convert::Infallible;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-/// What is asked about every file.
+/// The getattr mask used for every file.
 const GETATTR_MASK: u64 = getattr::BASIC | getattr::STREAM | getattr::STABLE_NAME;
 
-/// For how long attributes that came with an open answer a stat(2): for what a program needs from its open to its fstat, and for
-/// less than a commit takes, so that who has seen a write return sees it.
+/// How long the attributes fetched with an open may serve a stat(2). Long enough for a program's fstat after its open,
+/// but shorter than a commit, so that a completed write is always visible.
 const OPEN_ATTRIBUTES_TTL: Duration = Duration::from_micros(200);
 
-/// A remote tree.
+/// A mountable remote tree.
 #[derive(Clone)]
 pub struct RemoteTree(Arc<RemoteShared>);
 
@@ -42,18 +41,17 @@ struct RemoteShared {
     link: ServerLink,
     inodes: Inodes,
     directories: OpenDirectories,
-    /// What the last open has brought along.
+    /// The attributes fetched with the last open.
     open_attributes: Mutex<Option<OpenAttributes>>,
 }
 
-/// Attributes as they were at an open, for the fstat(2) that most programs begin with.
+/// Attributes cached at an open, for the fstat(2) that most programs call next.
 #[derive(Clone, Copy)]
 struct OpenAttributes {
     attributes: Attributes,
     at: Instant,
 }
 
-/// Why a request fails.
 #[derive(Debug, thiserror::Error)]
 enum RemoteError {
     #[error(transparent)]
@@ -62,7 +60,7 @@ enum RemoteError {
     Refusal(#[from] Refusal),
 }
 
-/// What a request does, for what is said when its outcome is unknown.
+/// Whether a request has side effects, which determines the errno when its outcome is unknown.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum RequestEffect {
     ReadOnly,
@@ -70,7 +68,7 @@ enum RequestEffect {
 }
 
 impl RemoteError {
-    /// The connection has ended under it.
+    /// Whether the connection ended during the request.
     fn is_connection_loss(&self) -> bool {
         matches!(self, RemoteError::Client(ClientError::Closed(_) | ClientError::Lost(_)))
     }
@@ -110,7 +108,7 @@ fn attributes(inode: u64, stat: &GetattrReply) -> Attributes {
 }
 
 impl RemoteShared {
-    /// The fid that stands for an inode over this connection; it is walked to if it has none.
+    /// The fid of an inode on this connection, walking to it if necessary.
     async fn fid(&self, session: &RemoteSession, inode: u64) -> Result<Arc<Fid>, RemoteError> {
         if inode == ROOT_INODE {
             return Ok(session.root());
@@ -125,7 +123,7 @@ impl RemoteShared {
             let (next, last) = fid.walk(&chunk).await?;
             (fid, qid) = (Arc::new(next), last);
         }
-        // The name may be another's by now.
+        // The name may refer to a different file by now.
         let Some(Qid { path, .. }) = qid else { return Err(gone()) };
         if session.inode(path)? != inode {
             return Err(gone());
@@ -138,13 +136,13 @@ impl RemoteShared {
         self.open_attributes.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// What an open has brought along a moment ago; once.
+    /// Takes the attributes cached by an open of this inode, if they are fresh. They are used only once.
     fn take_open_attributes(&self, inode: u64) -> Option<Attributes> {
         let opened = self.open_attributes().take_if(|opened| opened.attributes.inode == inode)?;
         (opened.at.elapsed() < OPEN_ATTRIBUTES_TTL).then_some(opened.attributes)
     }
 
-    /// Does what is harmless, and does it again when the connection was lost under it.
+    /// Runs a read-only request, retrying once if the connection is lost.
     async fn with_retry<T, F>(&self, act: impl Fn(Arc<RemoteSession>) -> F) -> Result<T, Refusal>
     where
         F: Future<Output = Result<T, RemoteError>>,
@@ -154,12 +152,12 @@ impl RemoteShared {
             Err(trouble) if trouble.is_connection_loss() => trouble,
             other => return other.map_err(|trouble| trouble.into_refusal(RequestEffect::ReadOnly)),
         };
-        tracing::debug!(%trouble, "asked again over the next connection");
+        tracing::debug!(%trouble, "retrying on the next connection");
         let session = self.link.next_session(&session).await?;
         act(session).await.map_err(|trouble| trouble.into_refusal(RequestEffect::ReadOnly))
     }
 
-    /// Does what changes something, once.
+    /// Runs a request with side effects, without retrying.
     async fn without_retry<T, F>(&self, act: impl FnOnce(Arc<RemoteSession>) -> F) -> Result<T, Refusal>
     where
         F: Future<Output = Result<T, RemoteError>>,
@@ -178,7 +176,7 @@ impl RemoteShared {
         let (fid, stat) = parent.walk_and_getattr(name, GETATTR_MASK).await?;
         let inode = session.inode(stat.qid.path)?;
         let hints = session.hints(&stat);
-        // No wait after this: the lookup counts from here on.
+        // No await after this point: the lookup is counted, so it must not be cancelled.
         self.inodes.record_lookup(inode, (directory, name), (session.number(), Arc::new(fid)), hints.stream);
         Ok(LookupEntry { attributes: attributes(inode, &stat), cacheable: hints.cacheable })
     }
@@ -218,20 +216,19 @@ impl RemoteShared {
 }
 
 impl RemoteTree {
-    /// The tree that this link leads to.
     pub fn new(link: ServerLink) -> RemoteTree {
         let (inodes, directories, open_attributes) = (Inodes::default(), OpenDirectories::default(), Mutex::default());
         RemoteTree(Arc::new(RemoteShared { link, inodes, directories, open_attributes }))
     }
 
-    /// Where the kernel is to cut writes, in bytes: as the local mount does, or so that one which does not fit into a message
-    /// comes with at least a byte too many, and is refused whole.
+    /// The size at which the kernel should split writes: the same as for a local mount, or such that a write too large
+    /// for one message arrives at least one byte too long and is rejected as a whole.
     pub fn write_bytes_max(&self) -> u32 {
         let data_max = self.0.link.data_bytes_max();
         (data_max.next_multiple_of(PAGE_BYTES) + PAGE_BYTES).min(WRITE_BYTES_MAX)
     }
 
-    /// An answer that comes when this has been done.
+    /// Wraps an async operation as a deferred result.
     fn deferred<T, F>(&self, act: impl FnOnce(Arc<RemoteShared>) -> F) -> Completion<T>
     where
         F: Future<Output = Result<T, Refusal>> + Send + 'static,
@@ -296,7 +293,7 @@ impl Mountable for RemoteTree {
         })
     }
 
-    /// Times alone are taken here where the file can be written, and mean nothing, as on a local mount.
+    /// A time-only change is accepted on writable files and ignored, as on a local mount.
     fn truncate(&self, _uid: u32, inode: u64, size: Option<u64>) -> Completion<Attributes> {
         self.deferred(move |shared| async move {
             if let Some(size) = size {
@@ -320,7 +317,7 @@ impl Mountable for RemoteTree {
         };
         self.deferred(move |shared| async move {
             shared.without_retry(|session| shared.create(session, (directory, &name), made)).await?;
-            Err(Refusal::not_permitted("not permitted: the server would do what no tree of Blixard does"))
+            Err(Refusal::not_permitted("not permitted: the server accepted an operation that a Blixard tree rejects"))
         })
     }
 
@@ -339,8 +336,8 @@ impl Mountable for RemoteTree {
         })
     }
 
-    /// What this front refuses itself is no news to the server's `/err`.
+    /// This frontend's own errors are logged locally, not sent to the server's `/err`.
     fn record_error(&self, _uid: u32, refusal: &Refusal) {
-        tracing::warn!(%refusal, "refused here");
+        tracing::warn!(%refusal, "the mount rejected a request");
     }
 }

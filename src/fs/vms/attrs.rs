@@ -1,4 +1,4 @@
-//! The attributes of a VM: what `new` and `set` take.
+//! Parses the VM attributes of `vms/new` and of the verbs `set` and `address`.
 
 use crate::engine::state::vm::constraints::parse_labels;
 use crate::engine::state::{
@@ -12,10 +12,10 @@ use crate::text::{Attr, Refusal, attrs::shown, duration, name, size, ssh_key};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-/// The default memory of a VM of a disk image: stock distributions do not boot in the default of kernel images.
+/// The default memory of a VM with a disk image. Stock distributions do not boot with the default for kernel images.
 const DISK_IMAGE_MEMORY_BYTES: u64 = 1 << 30;
 
-/// What `new` takes.
+/// The attributes accepted by `new`.
 pub(crate) const ATTRIBUTES: &[&str] = &[
     "name",
     "image",
@@ -40,7 +40,7 @@ pub(crate) const ATTRIBUTES: &[&str] = &[
     "publish",
     "id",
 ];
-/// What `set` takes.
+/// The attributes accepted by `set`.
 pub(crate) const SETTABLE: &[&str] = &[
     "name",
     "image",
@@ -64,35 +64,36 @@ pub(crate) const SETTABLE: &[&str] = &[
     "id",
 ];
 
-/// What reading `vms/new` shows.
+/// The usage text of `vms/new`.
 pub(crate) fn usage(state: &State) -> String {
     let spec = VmSpec::default();
     let images: Vec<&str> = state.images().map(|i| i.name.as_str()).collect();
     let images = if images.is_empty() { "none yet".to_owned() } else { images.join(" ") };
     format!(
-        "# Write attr=value here, one VM a line; read its number back on the same open file.\n\
+        "# Write attr=value here, one VM per line; read its number back from the same open file.\n\
          # name=NAME        letters a-z, digits, '.' and '-'; unique; default: none\n\
-         # image=IMAGE      required; there are: {images}\n\
+         # image=IMAGE      required; available: {images}\n\
          # cpus={}           1 to 64\n\
          # memory={}     32M to 1T; default with a disk image: {}\n\
          # disk=SIZE        the root disk of a disk image (default: the image's size); a data disk of a kernel image\n\
-         # pool={DEFAULT_POOL}     where its address comes from: ipam/list\n\
-         # ip=ADDRESS       one of that pool; default: the lowest free one\n\
+         # pool={DEFAULT_POOL}     the address pool; see ipam/list\n\
+         # ip=ADDRESS       an address in that pool; default: the lowest free one\n\
          # restart={}  never, on-failure, always\n\
          # grace={}        how long a stop waits for the guest\n\
-         # ha={}          when its node is lost: stay, or restart on another one (not with disk=)\n\
-         # node=NODE        only there; default: anywhere\n\
+         # ha={}          if its node is lost: stay, or restart on another one (not with disk=)\n\
+         # node=NODE        run only on this node; default: any\n\
          # arch=ARCH        only on nodes of this architecture\n\
          # labels=A,B       only on nodes that have all of these labels\n\
-         # affinity=NAME    where the others are that have this name here\n\
-         # anti-affinity=NAME  not where another is that has this name here\n\
-         # place={}     among the nodes that will do: spread or pack\n\
-         # priority={}       0 to 9: who goes first when several wait for room\n\
+         # affinity=NAME    on the same node as the other VMs with this affinity\n\
+         # anti-affinity=NAME  not on the same node as another VM with this anti-affinity\n\
+         # place={}     how to choose among eligible nodes: spread or pack\n\
+         # priority={}       0 to 9: the order among VMs that wait for capacity\n\
          # firmware=KIND    bios or uefi, for a disk image; default: the image's\n\
          # cdrom=IMAGE      attach an ISO image\n\
          # ssh-key=KEY      a public key that cloud-init authorises; repeatable\n\
          # publish=[ADDRESS:]HOSTPORT:GUESTPORT[/udp]  forward a host port to the guest; repeatable\n\
-         # id=KEY           writing the same again within a day gives the first one's number, also if that was deleted\n",
+         # id=KEY           idempotency key: repeating the write within a day returns the first VM's number, even if \
+         it was deleted\n",
         spec.cpus,
         size::print(spec.memory_bytes),
         size::print(DISK_IMAGE_MEMORY_BYTES),
@@ -106,7 +107,7 @@ pub(crate) fn usage(state: &State) -> String {
 
 fn parse_address(text: &str) -> Result<IpAddr, Refusal> {
     text.parse().map_err(|_| {
-        Refusal::invalid(format!("invalid address '{}': an address is as 10.42.0.7 or fd00::7", shown(text)))
+        Refusal::invalid(format!("invalid address '{}': expected an address such as 10.42.0.7 or fd00::7", shown(text)))
     })
 }
 
@@ -114,7 +115,7 @@ fn parse_name(text: &str) -> Result<String, Refusal> {
     name::check(text).map(|()| text.to_owned())
 }
 
-/// An empty name removes what it names.
+/// Parses a name. An empty one clears the attribute.
 fn name_or_empty(text: &str) -> Result<String, Refusal> {
     if text.is_empty() { Ok(String::new()) } else { parse_name(text) }
 }
@@ -135,13 +136,13 @@ fn ssh_keys(attributes: &Attributes<'_>) -> Result<Vec<String>, Refusal> {
     Ok(keys)
 }
 
-/// A line of `new`.
+/// Parses a line written to `new`.
 pub(crate) fn new(request: &RequestContext<'_>, attrs: &[Attr], _mode: OpenMode) -> Result<Command, Refusal> {
     let attributes = Attributes::new(attrs, ATTRIBUTES, "vms/new")?;
     let (default, name) = (VmSpec::default(), attributes.parsed("name", parse_name)?);
     let image = attributes
         .parsed("image", parse_name)?
-        .ok_or_else(|| Refusal::invalid("invalid VM: image= is missing; reading vms/new shows which there are"))?;
+        .ok_or_else(|| Refusal::invalid("invalid VM: image= is missing; read vms/new for the available images"))?;
     let is_disk_image = request.state.image_named(&image).is_some_and(|image| image.disk.is_some());
     let default_memory = if is_disk_image { DISK_IMAGE_MEMORY_BYTES } else { default.memory_bytes };
     let spec = VmSpec {
@@ -166,7 +167,7 @@ pub(crate) fn new(request: &RequestContext<'_>, attrs: &[Attr], _mode: OpenMode)
     Ok(Command::VmNew { name, spec, key: attributes.text("id").map(str::to_owned) })
 }
 
-/// An empty text is no constraint.
+/// An empty value clears the constraint.
 fn constraints(attributes: &Attributes<'_>) -> Result<ConstraintChanges, Refusal> {
     let named = |key| attributes.parsed(key, name_or_empty);
     Ok(ConstraintChanges {
@@ -178,12 +179,12 @@ fn constraints(attributes: &Attributes<'_>) -> Result<ConstraintChanges, Refusal
     })
 }
 
-/// The attributes of `address`.
+/// Parses the verb `address`.
 pub(super) fn address_verb(attributes: &Attributes<'_>) -> Result<VmVerb, Refusal> {
     Ok(VmVerb::Address { pool: attributes.parsed("pool", parse_name)?, ip: attributes.parsed("ip", parse_address)? })
 }
 
-/// The attributes of `set`.
+/// Parses the verb `set`.
 pub(crate) fn set(attributes: &Attributes<'_>) -> Result<VmVerb, Refusal> {
     let changes = SpecChanges {
         image: attributes.parsed("image", parse_name)?,
@@ -202,7 +203,7 @@ pub(crate) fn set(attributes: &Attributes<'_>) -> Result<VmVerb, Refusal> {
     };
     let name = attributes.parsed("name", name_or_empty)?;
     if changes == SpecChanges::default() && name.is_none() {
-        return Err(Refusal::invalid("invalid set: there is no attribute to change; reading ctl shows which can be"));
+        return Err(Refusal::invalid("invalid set: no attribute was given; read ctl for the list"));
     }
     Ok(VmVerb::Set { name, changes })
 }

@@ -1,4 +1,4 @@
-//! `vms/ID/console`: the serial console, both ways at once through one open.
+//! `vms/ID/console`: the serial console, full duplex through one open.
 
 use crate::engine::hypervisor::Console;
 use crate::engine::state::VmId;
@@ -15,10 +15,10 @@ use tokio::sync::broadcast::error::{RecvError, TryRecvError};
 use tokio::sync::{OnceCell, broadcast, mpsc};
 use tokio::time::timeout;
 
-/// How long a guest may take to read what was typed before.
+/// How long a write waits for the guest to consume earlier input.
 const INPUT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Opens it; the machine is asked for it at the first use.
+/// Opens the file. The console is attached at the first read or write.
 pub(crate) fn open(request: &RequestContext<'_>, mode: OpenMode) -> Result<Arc<dyn Handle>, Refusal> {
     if let Some(forwarded) = forward::open_vm_file(request, "console", mode, None)? {
         return Ok(forwarded);
@@ -26,17 +26,16 @@ pub(crate) fn open(request: &RequestContext<'_>, mode: OpenMode) -> Result<Arc<d
     Ok(Arc::new(ConsoleHandle { shared: Arc::new(ConsoleShared::new(OpenContext::of(request), mode.nonblock)) }))
 }
 
-/// The line to the machine.
+/// The connection to the VM's console.
 struct ConsoleConnection {
     input: mpsc::Sender<Bytes>,
-    /// None while somebody reads.
+    /// `None` while a read is in progress.
     output: Mutex<Option<ConsoleOutput>>,
 }
 
-/// What the machine prints.
 struct ConsoleOutput {
     chunks: broadcast::Receiver<Bytes>,
-    /// Of the last piece, not read yet.
+    /// The unread remainder of the last chunk.
     rest: Bytes,
 }
 
@@ -74,10 +73,9 @@ impl ConsoleShared {
 
     async fn write(&self, data: Bytes) -> Result<usize, Refusal> {
         let (connection, length) = (self.connection().await?, data.len());
-        let gone = |_closed| Refusal::busy("busy with nothing: the machine is not running any more");
-        // Others may want to write, and the kernel lets one at a time.
-        let timed_out =
-            |_| Refusal::again("busy: the guest reads nothing of what was typed before; nothing was written");
+        let gone = |_closed| Refusal::busy("busy: the vm is no longer running");
+        // The kernel allows one write at a time, so an unbounded wait would block other writers.
+        let timed_out = |_| Refusal::again("busy: the guest is not reading earlier input; nothing was written");
         timeout(INPUT_TIMEOUT, connection.input.send(data)).await.map_err(timed_out)?.map_err(gone)?;
         Ok(length)
     }
@@ -105,7 +103,8 @@ impl Handle for ConsoleHandle {
 }
 
 impl ConsoleOutput {
-    /// Up to `count` bytes of what there is; none at the machine's end. A piece may have a few, and whoever is far away would get one a round trip.
+    /// Returns up to `count` available bytes, or none once the VM has exited. Queued chunks are coalesced: a chunk may
+    /// hold only a few bytes, and a remote reader would otherwise need a round trip for each.
     async fn read(&mut self, count: usize, nonblock: bool) -> Bytes {
         if self.rest.is_empty() {
             self.rest = self.next(nonblock).await;
@@ -123,7 +122,7 @@ impl ConsoleOutput {
     }
 
     async fn next(&mut self, nonblock: bool) -> Bytes {
-        let lost = |n: u64| Bytes::from(format!("\n# lost: {n} pieces of output; vms/ID/log has them\n"));
+        let lost = |n: u64| Bytes::from(format!("\n# lost: {n} chunks of output; see vms/ID/log\n"));
         if nonblock {
             return match self.chunks.try_recv() {
                 Ok(chunk) => chunk,

@@ -22,7 +22,7 @@ static FILES: &[FileDef] = &[
         content: FileContent::New(&CLONE_FILE),
         help: "write attributes, read the new VM's number",
     },
-    FileDef { number: 2, name: "list", content: FileContent::Listing(&render::LIST), help: "one line a VM" },
+    FileDef { number: 2, name: "list", content: FileContent::Listing(&render::LIST), help: "one line per VM" },
     FileDef {
         number: 3,
         name: "json",
@@ -33,7 +33,7 @@ static FILES: &[FileDef] = &[
         number: 4,
         name: "events",
         content: FileContent::Stream(events::open_all_vms, Some(Operation::Read)),
-        help: "live: one line an event of a VM",
+        help: "live: one line per VM event",
     },
 ];
 
@@ -44,14 +44,14 @@ static CLONE_FILE: CloneFile = CloneFile {
 };
 
 static OBJECT_FILES: &[FileDef] = &[
-    FileDef { number: 1, name: "ctl", content: FileContent::Ctl(VERBS), help: "verbs; reading it shows them" },
+    FileDef { number: 1, name: "ctl", content: FileContent::Ctl(VERBS), help: "control verbs; read it to list them" },
     FileDef { number: 2, name: "status", content: FileContent::Text(render::status), help: "key value lines" },
     FileDef { number: 3, name: "state", content: FileContent::Text(render::state), help: "the actual state, one word" },
     FileDef {
         number: 4,
         name: "spec",
         content: FileContent::Text(render::spec),
-        help: "what was asked for, as `new` takes it",
+        help: "the VM's attributes, in the syntax of `new`",
     },
     FileDef {
         number: 5,
@@ -63,13 +63,13 @@ static OBJECT_FILES: &[FileDef] = &[
         number: 6,
         name: "events",
         content: FileContent::Stream(events::open_vm, Some(Operation::Read)),
-        help: "what has happened to it, then live",
+        help: "its past events, then live ones",
     },
     FileDef {
         number: 7,
         name: "wait",
         content: FileContent::Stream(streams::wait, None),
-        help: "blocks until it has settled; then its state",
+        help: "blocks until the VM has settled, then gives its state",
     },
     FileDef {
         number: 8,
@@ -82,13 +82,13 @@ static OBJECT_FILES: &[FileDef] = &[
         number: 10,
         name: "why",
         content: FileContent::Live(render::why),
-        help: "why it is where it is, or nowhere: what each node has against it",
+        help: "explains its placement: why each node is or is not suitable",
     },
     FileDef {
         number: 11,
         name: "stats",
         content: FileContent::Stream(stats::open_vm, None),
-        help: "what its machine has used: CPU, memory, disk, network",
+        help: "its resource usage: CPU, memory, disk, network",
     },
     FileDef {
         number: 12,
@@ -144,19 +144,19 @@ static VERBS: &[Verb] = &[
     Verb {
         name: "start",
         attributes: CONDITIONS,
-        help: "let it run",
+        help: "start the VM",
         action: VerbAction::Command(|a, at| verb(a, at, VmVerb::Start)),
     },
     Verb {
         name: "stop",
         attributes: &["grace", "version", "id"],
-        help: "ask the guest to power off; after the grace time it is ended",
+        help: "ask the guest to power off; kill it after the grace period",
         action: VerbAction::Command(stop),
     },
     Verb {
         name: "kill",
         attributes: CONDITIONS,
-        help: "end it at once",
+        help: "stop it immediately",
         action: VerbAction::Command(|a, at| verb(a, at, VmVerb::Kill)),
     },
     Verb {
@@ -174,13 +174,13 @@ static VERBS: &[Verb] = &[
     Verb {
         name: "resume",
         attributes: CONDITIONS,
-        help: "let its CPUs run again",
+        help: "resume its CPUs",
         action: VerbAction::Command(|a, at| verb(a, at, VmVerb::Resume)),
     },
     Verb {
         name: "delete",
         attributes: CONDITIONS,
-        help: "remove it with its disk; not while it runs",
+        help: "remove the VM and its disk; fails while it is running",
         action: VerbAction::Command(|a, at| verb(a, at, VmVerb::Delete)),
     },
     Verb {
@@ -194,7 +194,7 @@ static VERBS: &[Verb] = &[
     Verb {
         name: "address",
         attributes: &["pool", "ip", "version", "id"],
-        help: "another address, of another pool if that is said; not while it runs",
+        help: "assign a different address, optionally from another pool; fails while it is running",
         action: VerbAction::Command(|asked, attributes| verb(asked, attributes, attrs::address_verb(attributes)?)),
     },
 ];
@@ -207,7 +207,7 @@ fn stop(request: &RequestContext<'_>, attributes: &Attributes<'_>) -> Result<Com
     let grace_ms = attributes.parsed("grace", duration::parse)?;
     let max_ms = *crate::engine::state::vm::spec::GRACE_MS.end();
     if grace_ms.is_some_and(|ms| ms > max_ms) {
-        return Err(Refusal::invalid(format!("invalid grace=: {} is the most", duration::print(max_ms))));
+        return Err(Refusal::invalid(format!("invalid grace=: the limit is {}", duration::print(max_ms))));
     }
     verb(request, attributes, VmVerb::Stop { grace_ms })
 }

@@ -1,4 +1,4 @@
-//! A VM as text: `status`, `spec`, `json`, a line of `list`.
+//! Renders a VM as text: `status`, `spec`, `why`, `json` and its row in `list`.
 
 use crate::engine::state::{State, Vm, VmId, VmSpec};
 use crate::fs::core::listing::{Listing, ListingFormat};
@@ -6,7 +6,7 @@ use crate::fs::core::table::RequestContext;
 use crate::text::{Refusal, duration, kv::KeyValues, size, time::rfc3339};
 use serde_json::{Value, json};
 
-/// The VM that is asked for.
+/// The VM that the request refers to.
 pub(crate) fn vm<'a>(request: &'a RequestContext<'_>) -> Result<&'a Vm, Refusal> {
     request.state.vm(VmId(request.object)).map(AsRef::as_ref).ok_or_else(crate::fs::core::tree::gone)
 }
@@ -15,12 +15,12 @@ fn node_name<'a>(state: &'a State, vm: &Vm) -> Option<&'a str> {
     vm.node.and_then(|id| state.node(id)).map(|n| n.name.as_str())
 }
 
-/// The node that has its disk, if that is on its way.
+/// The source node of a disk move in progress.
 fn disk_from<'a>(state: &'a State, vm: &Vm) -> Option<&'a str> {
     vm.disk_move.and_then(|disk| state.node(disk.from)).map(|node| node.name.as_str())
 }
 
-/// What was set since it began to run, and counts from its next start.
+/// The spec changes made since the VM started, which take effect at its next start.
 fn next_start(vm: &Vm) -> Option<String> {
     let (current, next) = (vm.effective_spec(), &vm.spec);
     let changes = [
@@ -98,7 +98,7 @@ pub(crate) fn state(request: &RequestContext<'_>) -> Result<String, Refusal> {
     Ok(format!("{}\n", vm(request)?.actual))
 }
 
-/// It changes with the nodes, and not with the VM.
+/// The `why` file. Its text can change with the nodes while the VM does not.
 pub(crate) fn why(request: &RequestContext<'_>) -> Result<String, Refusal> {
     Ok(request.state.explain_vm(vm(request)?))
 }

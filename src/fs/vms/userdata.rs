@@ -24,9 +24,9 @@ use tokio_util::sync::CancellationToken;
 
 /// How long an operation waits for an earlier writer to close the file and for its commit.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
-/// The most closed files that wait for their commit.
+/// The maximum number of closed files awaiting their commit.
 const QUEUED_MAX: usize = 1_024;
-/// The most commits in progress.
+/// The maximum number of commits in progress.
 const CONCURRENT_MAX: usize = 64;
 
 /// The lock on one VM's user data. It holds the error of the last close, until a `start` has reported it.

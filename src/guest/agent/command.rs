@@ -1,4 +1,4 @@
-//! A command in the guest: its processes, what it reads and prints, and how it has ended.
+//! A command running in the guest: its processes, standard streams and exit status.
 
 use super::output_buffer::GuestOutputBuffer;
 use super::session::Session;
@@ -23,7 +23,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 use wait4::{ResUse, Wait4};
 
-/// What a command finds in its environment unless it says otherwise.
+/// The default environment, which a command can override.
 const DEFAULT_ENV: &[(&str, &str)] = &[
     ("PATH", "/usr/local/bin:/usr/bin:/bin:/usr/local/sbin:/usr/sbin:/sbin"),
     ("TMPDIR", "/tmp"),
@@ -33,21 +33,22 @@ const DEFAULT_ENV: &[(&str, &str)] = &[
     ("LANG", "C.UTF-8"),
 ];
 
-/// By this variable the processes of a command are known, whatever group or session they have made for themselves.
+/// The environment variable that identifies a command's processes, even if they have created their own process group or
+/// session.
 const MARKER_VARIABLE: &str = "BLIXARD_COMMAND";
-/// How often processes are looked for that were made while others were ended.
+/// The maximum number of scans for processes that were forked while others were being killed.
 const KILL_SCANS_MAX: usize = 64;
 
 /// The processes of a command.
 #[derive(Debug, Clone)]
 struct JobProcesses {
     group: Pid,
-    /// The variable and its value, which no other command has.
+    /// The `NAME=VALUE` environment entry that is unique to this command.
     marker: String,
 }
 
 impl JobProcesses {
-    /// Those that are not in its group any more. What has ended has no environment.
+    /// The processes that have left the command's process group. Zombies have no environment and so are not listed.
     fn escaped(&self) -> Vec<Pid> {
         let is_marked = |path: PathBuf| {
             let environment = std::fs::read(path.join("environ")).unwrap_or_default();
@@ -59,7 +60,7 @@ impl JobProcesses {
         all.filter(|pid| getpgid(Some(*pid)).is_ok_and(|group| group != self.group)).collect()
     }
 
-    /// Whoever has ended just now does not hear it.
+    /// Errors are ignored: a process may have just exited.
     fn signal(&self, signal: Signal) {
         let _ = killpg(self.group, signal);
         for pid in self.escaped() {
@@ -67,7 +68,7 @@ impl JobProcesses {
         }
     }
 
-    /// All of them. Who was killed makes no others: when nobody new is found there will be none.
+    /// Kills all processes. A killed process cannot fork, so the first scan that finds no new process is the last.
     fn kill_all(&self) {
         let _ = killpg(self.group, Signal::SIGKILL);
         let mut killed = BTreeSet::new();
@@ -83,15 +84,14 @@ impl JobProcesses {
     }
 }
 
-/// What a command reads.
+/// A command's stdin.
 #[derive(Debug, Default)]
 struct CommandStdin {
-    /// None: it takes no more.
+    /// None once stdin is closed.
     pipe: Option<pipe::Sender>,
     written_bytes: u64,
 }
 
-/// A command.
 #[derive(Debug)]
 pub(super) struct GuestCommand {
     input: Mutex<CommandStdin>,
@@ -117,7 +117,7 @@ enum GuestCommandKind {
 }
 
 impl GuestCommand {
-    /// Starts it. One that can't be started is one that has ended.
+    /// Starts a job. A job that fails to start is returned as already exited.
     pub(super) fn start(spec: &GuestCommandSpec) -> GuestCommand {
         let outputs = [Arc::<GuestOutputBuffer>::default(), Arc::<GuestOutputBuffer>::default()];
         let (exit_sender, ended) = watch::channel(None);
@@ -147,7 +147,6 @@ impl GuestCommand {
         GuestCommand { input: Mutex::new(CommandStdin { pipe: input, written_bytes: 0 }), outputs, kind, ended }
     }
 
-    /// Starts an exec session.
     pub(super) fn start_session(spec: &SessionSpec) -> io::Result<GuestCommand> {
         let outputs = [Arc::<GuestOutputBuffer>::default(), Arc::<GuestOutputBuffer>::default()];
         let (session, child, input) = Session::start(spec, &outputs)?;
@@ -166,7 +165,7 @@ impl GuestCommand {
         Ok(GuestCommand { input, outputs, kind: GuestCommandKind::Session(session), ended })
     }
 
-    /// Gives it what belongs at this offset. What it had before is passed over.
+    /// Writes to stdin at `offset`, skipping bytes that were already written.
     pub(super) async fn write_stdin(&self, offset: u64, bytes: &[u8]) -> Result<usize, Refusal> {
         let GuestCommandKind::Session(session) = &self.kind else { return self.write_input(offset, bytes).await };
         // A daemon may hold the pipe open and never read it.
@@ -181,12 +180,15 @@ impl GuestCommand {
         let mut input = self.input.lock().await;
         let skip = usize::try_from(input.written_bytes.saturating_sub(offset)).unwrap_or(usize::MAX);
         if offset > input.written_bytes {
-            return Err(Refusal::invalid(format!("invalid offset: it has taken {} bytes", input.written_bytes)));
+            return Err(Refusal::invalid(format!(
+                "invalid offset: only {} bytes have been written",
+                input.written_bytes
+            )));
         }
         let mut rest = bytes.get(skip..).unwrap_or_default();
         while !rest.is_empty() {
             let pipe = input.pipe.as_ref().ok_or_else(input_closed)?;
-            // Counted piece by piece: whoever stops waiting may go on where it was.
+            // Count every partial write, so that a cancelled write can be resumed.
             match pipe.writable().await.and_then(|()| pipe.try_write(rest)) {
                 Ok(written) => {
                     input.written_bytes += written as u64;
@@ -199,12 +201,12 @@ impl GuestCommand {
         Ok(bytes.len())
     }
 
-    /// What was fed was all.
+    /// Closes stdin.
     pub(super) async fn close_stdin(&self) {
         self.input.lock().await.pipe = None;
     }
 
-    /// To all of its processes, if there are any.
+    /// Signals all of the command's remaining processes.
     pub(super) fn signal(&self, signal: Signal) {
         match (&self.kind, rustix::process::Signal::from_named_raw(signal as i32)) {
             (GuestCommandKind::Job { processes, .. }, _) if self.ended.borrow().is_none() => processes.signal(signal),
@@ -213,7 +215,7 @@ impl GuestCommand {
         }
     }
 
-    /// Changes the size of its terminal.
+    /// Resizes the session's terminal.
     pub(super) fn resize(&self, size: WindowSize) -> Result<(), Refusal> {
         let GuestCommandKind::Session(session) = &self.kind else {
             return Err(Refusal::invalid("invalid verb for a job"));
@@ -221,7 +223,7 @@ impl GuestCommand {
         session.resize(size).map_err(|error| Refusal::invalid(format!("invalid resize: {error}")))
     }
 
-    /// The host has abandoned it: a job is killed, a session is hung up.
+    /// Kills a job or hangs up a session that the host has abandoned.
     pub(super) fn abandon(&self) {
         match &self.kind {
             GuestCommandKind::Session(session) => session.hang_up(),
@@ -232,12 +234,12 @@ impl GuestCommand {
     pub(super) async fn ended(&self) -> Result<GuestExit, Refusal> {
         let mut ended = self.ended.clone();
         let known = ended.wait_for(Option::is_some).await.ok().and_then(|ended| ended.clone());
-        known.ok_or_else(|| Refusal::fault("how it has ended is not known"))
+        known.ok_or_else(|| Refusal::fault("the exit status is unknown"))
     }
 }
 
 fn input_closed() -> Refusal {
-    Refusal::new(Code::BadFile, "the command reads no more")
+    Refusal::new(Code::BadFile, "the command's stdin is closed")
 }
 
 struct SpawnedJob {
@@ -251,7 +253,7 @@ impl SpawnedJob {
     fn spawn(spec: &GuestCommandSpec) -> io::Result<SpawnedJob> {
         static SPAWN_COUNT: AtomicU64 = AtomicU64::new(0);
         create_work_dir(spec)?;
-        let (program, args) = spec.argv.split_first().ok_or_else(|| io::Error::other("there is no program"))?;
+        let (program, args) = spec.argv.split_first().ok_or_else(|| io::Error::other("no program was given"))?;
         let mut process = Process::new(program);
         process.args(args).env_clear().envs(DEFAULT_ENV.iter().copied()).env("HOME", &spec.dir);
         let number = format!("{}-{}", std::process::id(), SPAWN_COUNT.fetch_add(1, Ordering::Relaxed));
@@ -277,15 +279,15 @@ fn receiver(pipe: OwnedFd) -> io::Result<pipe::Receiver> {
     pipe::Receiver::from_owned_fd(pipe)
 }
 
-/// The folder in which it begins; with a size of its own it is in memory, and no other command's.
+/// Creates the working directory. With a size limit it is a tmpfs private to the job.
 fn create_work_dir(spec: &GuestCommandSpec) -> io::Result<()> {
     let dir = Path::new(&spec.dir);
     std::fs::create_dir_all(dir)?;
     let device = |path: &Path| std::fs::metadata(path).map(|metadata| metadata.dev());
-    // The next command of the same job finds it mounted. What an image has there is no job's, and is not seen.
+    // A later command of the same job finds it already mounted. The mount hides any files that the image has there.
     let is_mounted = device(dir)? != device(dir.parent().unwrap_or(dir))?;
     if let Some(bytes) = spec.disk_bytes.filter(|_| !is_mounted) {
-        // It goes with the conversation: `CommandTable::end`.
+        // Unmounted when the connection closes, in `GuestTree::shut_down`.
         let options = std::ffi::CString::new(format!("mode=0755,size={}", bytes.max(1)))?;
         let flags = rustix::mount::MountFlags::NOSUID | rustix::mount::MountFlags::NODEV;
         rustix::mount::mount("tmpfs", dir, "tmpfs", flags, options.as_c_str())?;
@@ -293,7 +295,7 @@ fn create_work_dir(spec: &GuestCommandSpec) -> io::Result<()> {
     Ok(())
 }
 
-/// When its first process has ended, the others are ended, too.
+/// Waits for the main process to exit, kills the remaining processes and publishes the exit status.
 async fn watch_exit(
     child: Child,
     processes: JobProcesses,
@@ -330,10 +332,12 @@ fn exit_reason(status: &io::Result<ExitStatus>) -> GuestExitReason {
             .or(status.signal().and_then(byte).map(GuestExitReason::Signal)),
         Err(_) => None,
     };
-    reason.unwrap_or_else(|| GuestExitReason::SpawnFailed(format!("the guest's kernel says of its end: {status:?}")))
+    reason.unwrap_or_else(|| {
+        GuestExitReason::SpawnFailed(format!("unexpected wait status from the guest kernel: {status:?}"))
+    })
 }
 
-/// Waits for its end without a thread, of which a guest that is full of processes has none to give.
+/// Waits for the child without a thread, because a guest at its process limit cannot create one.
 async fn reap(mut child: Child) -> io::Result<ResUse> {
     let mut sigchld = signal(SignalKind::child())?;
     loop {
@@ -344,7 +348,7 @@ async fn reap(mut child: Child) -> io::Result<ResUse> {
     }
 }
 
-/// So many processes the kernel has ended so far for want of memory; 0 if it does not say.
+/// The number of processes killed by the OOM killer since boot, or 0 if the kernel does not report it.
 fn oom_kill_count() -> u64 {
     let counters = std::fs::read_to_string("/proc/vmstat").unwrap_or_default();
     counters.lines().find_map(|line| line.strip_prefix("oom_kill ")?.parse().ok()).unwrap_or(0)

@@ -1,6 +1,7 @@
-//! `blixard-guest`: runs the host's commands in a guest, as root of it. One thread; its memory is bounded by what it keeps of outputs.
+//! The guest agent, `blixard-guest`: runs the host's commands as root in a guest. It is single-threaded, and the output
+//! buffers bound its memory use.
 //!
-//! No job outlives its conversation. Daemons that an exec session started do.
+//! No job outlives its connection to the host. Daemons started by an exec session do.
 
 mod cloud_init;
 mod command;
@@ -22,12 +23,11 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 use tree::GuestTree;
 
-/// So often it is looked for channels, over some seconds.
+/// How many times to scan for new channels. The scans span a few seconds.
 const PORT_SCANS_MAX: u32 = 100;
-/// The pause between two looks.
 const PORT_SCAN_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Serves the host until the guest ends.
+/// Serves the host until the guest shuts down.
 pub fn run() -> ExitCode {
     if let Some(code) = leader::run_if_requested() {
         return code;
@@ -40,15 +40,15 @@ pub fn run() -> ExitCode {
         Ok(runtime) => runtime.block_on(serve()),
         Err(error) => error,
     };
-    // On the console; if that can't be written, there is nobody to tell.
+    // stderr is the console. If that write fails, there is nowhere else to report the error.
     let _ = writeln!(io::stderr(), "blixard-guest: {fatal_error}");
     ExitCode::FAILURE
 }
 
-/// Each channel by itself. Returns what made it impossible to go on.
+/// Serves each channel in its own task. Returns the first fatal error.
 async fn serve() -> io::Error {
     let (mut known, mut channels) = (BTreeSet::new(), JoinSet::new());
-    // The kernel gives them their names one by one, after it has loaded their driver, and tells nobody.
+    // The kernel names the ports one at a time after loading their driver, and sends no notification.
     for _ in 0..PORT_SCANS_MAX {
         let ports = match VirtioPort::open_new(&mut known) {
             Ok(ports) => ports,
@@ -62,18 +62,18 @@ async fn serve() -> io::Error {
     }
     match channels.join_next().await {
         Some(joined) => joined.unwrap_or_else(io::Error::other),
-        None => io::Error::other("there is no channel to the host"),
+        None => io::Error::other("no channel to the host was found"),
     }
 }
 
-/// One conversation after the other.
+/// Serves successive host connections on one port.
 async fn serve_port(port: VirtioPort) -> io::Error {
     loop {
         let stream = match port.connected().await {
             Ok(stream) => stream,
             Err(error) => return error,
         };
-        // A host that goes before it has greeted is followed by the next.
+        // If the host disconnects before the handshake, wait for the next connection.
         if let Ok(stream) = handshake::accept(stream).await {
             let tree = GuestTree::default();
             serve_channel(Arc::new(tree.clone()), stream).await;
@@ -115,8 +115,8 @@ mod tests {
         };
         tokio::select! {
             () = client => {}
-            () = channel => panic!("the channel has ended"),
-            () = server => panic!("the guest has ended"),
+            () = channel => panic!("the channel closed"),
+            () = server => panic!("the guest agent stopped"),
         }
     }
 }

@@ -1,4 +1,5 @@
-//! What a command prints, kept until the host has it: a window on a stream. A command whose output nobody takes waits, as at a pipe.
+//! A command's output buffer: a sliding window that keeps output until the host has acknowledged it. A command whose
+//! output is not read blocks, as on a pipe.
 
 use crate::text::{Code, Refusal};
 use bytes::{Buf, Bytes, BytesMut};
@@ -8,27 +9,27 @@ use tokio::net::unix::pipe::Receiver;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-/// So much is kept of each output, in bytes.
+/// The capacity of each buffer.
 const WINDOW_BYTES: usize = 256 << 10;
-/// So much is taken from the pipe at once, in bytes: what it holds.
+/// The size of one read from the pipe, equal to the pipe's capacity.
 const CHUNK_BYTES: usize = 64 << 10;
 /// An upper bound on the output that a pseudo-terminal buffers, in bytes. FIONREAD reports only part of it.
 const TERMINAL_BUFFER_BYTES: u64 = 128 << 10;
 
 #[derive(Debug, Default)]
 struct OutputWindow {
-    /// Where in the stream it begins.
+    /// The stream offset of the first buffered byte.
     start_offset: u64,
     bytes: BytesMut,
-    /// Nothing follows.
+    /// No more output follows.
     ended: bool,
 }
 
-/// One output of a command.
+/// One output stream of a command.
 #[derive(Debug, Default)]
 pub(super) struct GuestOutputBuffer {
     window: Mutex<OutputWindow>,
-    /// Counts the changes of the window, whoever makes them.
+    /// Incremented on every change to the window, by the writer or the reader.
     changed: watch::Sender<u64>,
 }
 
@@ -41,12 +42,12 @@ impl GuestOutputBuffer {
         self.changed.send_modify(|count| *count = count.wrapping_add(1));
     }
 
-    /// Takes all that the command prints, until nobody can print any more, or its first process is `exited`: then what the pipe still has
-    /// belongs to it, and no more.
+    /// Buffers output until the pipe's last writer closes it or the main process has `exited`. After the exit, only
+    /// data already in the pipe is read.
     pub(super) async fn fill_from(&self, pipe: &Receiver, exited: CancellationToken) {
         let mut chunk = vec![0; CHUNK_BYTES];
         let mut changes = self.changed.subscribe();
-        // Limits the reads after `exited`: a daemon may go on writing for ever.
+        // Limits the reads after the exit: a daemon may keep writing forever.
         let mut remaining: Option<u64> = None;
         while remaining != Some(0) {
             if remaining.is_none() && exited.is_cancelled() {
@@ -54,12 +55,12 @@ impl GuestOutputBuffer {
             }
             changes.borrow_and_update();
             if self.window().bytes.len() + CHUNK_BYTES > WINDOW_BYTES {
-                // The sender is `self`: it does not go.
+                // Cannot fail: `self` owns the sender.
                 let _ = changes.changed().await;
                 continue;
             }
             let read = match pipe.try_read(&mut chunk) {
-                // The runtime may not have heard yet that there is something: the pipe itself says so.
+                // The runtime may not have seen the readiness event yet, so read the pipe directly.
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock && exited.is_cancelled() => {
                     rustix::io::read(pipe, &mut chunk).unwrap_or(0)
                 }
@@ -82,13 +83,14 @@ impl GuestOutputBuffer {
         self.finish();
     }
 
-    /// Nothing follows.
+    /// Marks the end of the output.
     pub(super) fn finish(&self) {
         self.window().ended = true;
         self.notify_changed();
     }
 
-    /// At most so many bytes from this offset on, when there are some; nothing: that was all. Who asks has all that came before.
+    /// Waits for output at `offset` and returns at most `count` bytes; empty means end of output. The read acknowledges
+    /// and frees everything before `offset`.
     pub(super) async fn read(&self, offset: u64, count: usize) -> Result<Bytes, Refusal> {
         let mut changes = self.changed.subscribe();
         loop {
@@ -98,10 +100,10 @@ impl GuestOutputBuffer {
                 let Some(acknowledged) =
                     offset.checked_sub(window.start_offset).and_then(|acknowledged| usize::try_from(acknowledged).ok())
                 else {
-                    return Err(Refusal::new(Code::Stale, "what was printed there is not here any more: it was taken"));
+                    return Err(Refusal::new(Code::Stale, "the output at this offset was already read and discarded"));
                 };
                 if acknowledged > window.bytes.len() {
-                    return Err(Refusal::invalid("invalid offset: so much was not printed yet"));
+                    return Err(Refusal::invalid("invalid offset: it is past the end of the output"));
                 }
                 window.bytes.advance(acknowledged);
                 window.start_offset = offset;

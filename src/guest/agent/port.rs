@@ -1,5 +1,5 @@
-//! The virtio-serial port. Linux lets one process open it, reads nothing (0) while no host is connected, and wakes who waits for events when
-//! that changes.
+//! The guest's end of a virtio-serial port. Linux lets only one process open it, returns 0 from reads while no host is
+//! connected, and wakes pollers when the connection state changes.
 
 use crate::guest::CHANNEL_NAME_PREFIX;
 use rustix::event::epoll::{self, CreateFlags, EventData, EventFlags};
@@ -15,14 +15,14 @@ use std::task::{Context, Poll, ready};
 use tokio::io::unix::AsyncFd;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-/// Where the kernel tells the names of ports.
+/// The sysfs directory that holds the port names.
 const PORTS_SYSFS_DIR: &str = "/sys/class/virtio-ports";
 
-/// The port to the host.
+/// A port to the host.
 pub(super) struct VirtioPort(Arc<File>);
 
 impl VirtioPort {
-    /// Those that are for this agent, and are not known yet.
+    /// Opens the agent's ports that are not yet in `known`, and adds them to it.
     pub(super) fn open_new(known: &mut BTreeSet<PathBuf>) -> io::Result<Vec<VirtioPort>> {
         let devices = std::fs::read_dir(PORTS_SYSFS_DIR)?.flatten().filter_map(|entry| device(&entry.path()));
         devices.filter(|device| known.insert(device.clone())).map(|device| VirtioPort::open(&device)).collect()
@@ -38,7 +38,7 @@ impl VirtioPort {
     pub(super) async fn connected(&self) -> io::Result<HostConnection> {
         let port = self.0.clone();
         tokio::task::spawn_blocking(move || wait_for_host(&port)).await.map_err(io::Error::other)??;
-        #[expect(deprecated, reason = "deprecated for types whose descriptor may be another's; a file's is its own")]
+        #[expect(deprecated, reason = "deprecated for types that may not own their descriptor; a File owns it")]
         AsyncFd::new(self.0.clone()).map(HostConnection)
     }
 }
@@ -54,7 +54,7 @@ fn has_host(port: &File) -> io::Result<bool> {
     Ok(!state.iter().any(|state| state.revents().contains(PollFlags::HUP)))
 }
 
-/// Only changes wake (EPOLLET): a port without a host is always ready, for its end.
+/// Edge-triggered (EPOLLET), because a port without a host always polls as ready (hangup).
 fn wait_for_host(port: &File) -> io::Result<()> {
     let changes = epoll::create(CreateFlags::CLOEXEC)?;
     epoll::add(&changes, port, EventData::new_u64(0), EventFlags::IN | EventFlags::OUT | EventFlags::ET)?;
@@ -70,7 +70,7 @@ fn wait_for_host(port: &File) -> io::Result<()> {
     }
 }
 
-/// The port while one host is there.
+/// The port's byte stream for the duration of one host connection.
 pub(super) struct HostConnection(AsyncFd<Arc<File>>);
 
 impl AsyncRead for HostConnection {
@@ -92,7 +92,8 @@ impl AsyncWrite for HostConnection {
         loop {
             let mut guard = ready!(self.0.poll_write_ready(context))?;
             let written = guard.try_io(|port| match port.get_ref().as_ref().write(bytes) {
-                // To Linux nobody at the other end is a reason to wait. What was to be said to who has gone need not be said.
+                // Linux returns EAGAIN when no host is connected. Fail instead: the data was meant for the host that
+                // disconnected.
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock && !has_host(port.get_ref())? => {
                     Err(io::ErrorKind::BrokenPipe.into())
                 }

@@ -1,4 +1,4 @@
-//! What the host asks of the guest as a whole.
+//! The verbs of the guest's `/ctl`: ping, power off and set the clock.
 
 use crate::text::Refusal;
 use crate::text::attrs::shown;
@@ -8,7 +8,7 @@ use std::path::Path;
 use std::time::Duration;
 use tokio::process::Command;
 
-/// So long the answer has to get out before the machine goes.
+/// Time for the response to reach the host before the guest powers off.
 const POWER_OFF_DELAY: Duration = Duration::from_millis(50);
 
 /// The command that asks the init system for a shutdown. None if there is no init system.
@@ -22,7 +22,7 @@ fn shutdown_command() -> Option<(&'static str, &'static [&'static str])> {
     }
 }
 
-/// If this fails, the host kills the machine at the end of its grace period.
+/// If this fails, the host kills the VM at the end of its grace period.
 async fn power_off() {
     tokio::time::sleep(POWER_OFF_DELAY).await;
     match shutdown_command() {
@@ -39,12 +39,10 @@ async fn power_off() {
     }
 }
 
-/// A verb of `/ctl`.
-///
-/// # Errors
-/// It is not known, or the kernel refuses.
+/// Executes a verb written to `/ctl`.
 pub(super) fn run_verb(verb: &str) -> Result<(), Refusal> {
-    let kernel_error = |error: rustix::io::Errno| Refusal::fault(format!("the guest's kernel refuses: {error}"));
+    let kernel_error =
+        |error: rustix::io::Errno| Refusal::fault(format!("the guest kernel returned an error: {error}"));
     match verb.split_once(' ').unwrap_or((verb, "")) {
         ("ping", "") => Ok(()),
         ("poweroff", "") => {
@@ -52,10 +50,11 @@ pub(super) fn run_verb(verb: &str) -> Result<(), Refusal> {
             Ok(())
         }
         ("clock", ms) => {
-            let ms: i64 = ms.parse().map_err(|_| Refusal::invalid("invalid clock: milliseconds since 1970"))?;
+            let ms: i64 =
+                ms.parse().map_err(|_| Refusal::invalid("invalid clock: expected milliseconds since 1970"))?;
             let now = Timespec { tv_sec: ms / 1_000, tv_nsec: ms % 1_000 * 1_000_000 };
             clock_settime(ClockId::Realtime, now).map_err(kernel_error)
         }
-        _ => Err(Refusal::invalid(format!("invalid verb '{}': ping, poweroff, clock MS", shown(verb)))),
+        _ => Err(Refusal::invalid(format!("invalid verb '{}': expected ping, poweroff or clock MS", shown(verb)))),
     }
 }

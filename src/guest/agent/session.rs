@@ -25,7 +25,6 @@ const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin
 /// The size of one read of discarded output, in bytes.
 const DISCARD_BYTES: usize = 4096;
 
-/// A started session.
 #[derive(Debug)]
 pub(super) struct Session {
     leader: Pid,

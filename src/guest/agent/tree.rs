@@ -1,4 +1,4 @@
-//! The tree that the agent serves: one table of files (`guest/mod.rs` shows it).
+//! The file tree that the guest agent serves, defined by one table. [`crate::guest`] documents the files.
 
 use super::command::GuestCommand;
 use crate::fs::core::tree::{
@@ -16,10 +16,9 @@ use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-/// Commands that are known at a time, ended or not.
+/// The maximum number of commands tracked at a time, running or exited.
 const COMMANDS_MAX: usize = 64;
 
-/// What a file is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum GuestFile {
     Dir,
@@ -33,14 +32,14 @@ enum GuestFile {
     Wait,
 }
 
-/// A file of the tree: its number, the number of its folder, its name.
+/// A file of the tree: its row id, its parent's row id, its name and its type.
 struct GuestFileRow(u64, u64, &'static str, GuestFile);
 
 const ROOT: u64 = 1;
 const EXEC: u64 = 3;
-/// The folder of a command; below it everything has the command's number beside its own.
+/// The row of a command's directory. Its qid path and those of its files also encode the command's number.
 const COMMAND: u64 = 5;
-/// A place is a row's number, and a command's number times this.
+/// A qid path is the row id plus the command's number times this.
 const ROWS_MAX: u64 = 16;
 
 const ROWS: &[GuestFileRow] = &[
@@ -57,12 +56,12 @@ const ROWS: &[GuestFileRow] = &[
     GuestFileRow(11, EXEC, "session", GuestFile::NewSession),
 ];
 
-/// The commands of a conversation, by number.
+/// The commands of one host connection, by number.
 #[derive(Debug, Default)]
 struct CommandTable {
     last_number: u64,
     by_number: BTreeMap<u64, Arc<GuestCommand>>,
-    /// Folders that are theirs alone.
+    /// The commands' private tmpfs mounts.
     tmpfs_dirs: BTreeSet<PathBuf>,
 }
 
@@ -70,14 +69,13 @@ impl CommandTable {
     /// Checks the limit and allocates a number.
     fn next_number(&mut self) -> Result<u64, Refusal> {
         if self.by_number.len() >= COMMANDS_MAX {
-            return Err(Refusal::no_space(format!("no capacity: {COMMANDS_MAX} commands are the most")));
+            return Err(Refusal::no_space(format!("no capacity: the limit is {COMMANDS_MAX} commands")));
         }
         self.last_number += 1;
         Ok(self.last_number)
     }
 }
 
-/// The tree.
 #[derive(Debug, Clone, Default)]
 pub(super) struct GuestTree(Arc<Mutex<CommandTable>>);
 
@@ -86,7 +84,7 @@ impl GuestTree {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The row of a place, and the number of the command that it is about, 0 for none.
+    /// Decodes a qid path into its row and its command number (0 for none).
     fn find(&self, qid_path: QidPath) -> Result<(&'static GuestFileRow, u64), Refusal> {
         let (number, row) = (qid_path.0 / ROWS_MAX, qid_path.0 % ROWS_MAX);
         let exists = number == 0 || self.commands().by_number.contains_key(&number);
@@ -100,7 +98,7 @@ impl GuestTree {
         self.commands().by_number.get(&number).cloned().ok_or_else(gone)
     }
 
-    /// Starts what a line asks for.
+    /// Starts the job that `line` describes and returns its number.
     fn start(&self, line: &str) -> Result<u64, Refusal> {
         let spec = GuestCommandSpec::parse(line)?;
         let mut commands = self.commands();
@@ -127,12 +125,12 @@ impl GuestTree {
         }
     }
 
-    /// The conversation is over: jobs are killed and sessions are hung up.
+    /// Cleans up after the connection has closed: kills jobs, hangs up sessions and unmounts their directories.
     pub(super) fn shut_down(&self) {
         let commands = std::mem::take(&mut *self.commands());
         commands.by_number.values().for_each(|command| command.abandon());
         for directory in commands.tmpfs_dirs {
-            // Whoever is dying in it may take a moment.
+            // Unmount lazily: killed processes may still be using it.
             let _ = rustix::mount::unmount(&directory, rustix::mount::UnmountFlags::DETACH);
             let _ = std::fs::remove_dir(&directory);
         }
@@ -143,22 +141,26 @@ impl GuestTree {
         match verb.split_once(' ').unwrap_or((&verb, "")) {
             ("signal", signal) => {
                 let known = signal.parse().ok().and_then(|signal: i32| Signal::try_from(signal).ok());
-                command.signal(known.ok_or_else(|| Refusal::invalid("invalid signal: it is a number, as 15"))?);
+                command.signal(known.ok_or_else(|| Refusal::invalid("invalid signal: expected a number, such as 15"))?);
             }
             ("resize", size) => command.resize(size.parse()?)?,
             ("end", "") => command.close_stdin().await,
-            _ => return Err(Refusal::invalid(format!("invalid verb '{}': signal N, resize SIZE, end", shown(&verb)))),
+            _ => {
+                return Err(Refusal::invalid(format!(
+                    "invalid verb '{}': expected signal N, resize SIZE or end",
+                    shown(&verb)
+                )));
+            }
         }
         Ok(())
     }
 }
 
-/// An open file.
 struct GuestFileHandle {
     tree: GuestTree,
     file: GuestFile,
     number: u64,
-    /// `new`: the number that is to be read.
+    /// `new` and `session`: the command number that the next read returns.
     reply: Arc<Mutex<String>>,
     /// `wait`: whether its line was read.
     status_read: AtomicBool,
@@ -177,7 +179,7 @@ impl GuestFileHandle {
         *self.reply.lock().unwrap_or_else(PoisonError::into_inner) = format!("{number}\n");
     }
 
-    /// What `new` has to say, once.
+    /// Returns the pending reply, once.
     fn take_reply(&self) -> Completion<Bytes> {
         let mut reply = self.reply.lock().unwrap_or_else(PoisonError::into_inner);
         Completion::Now(Ok(Bytes::from(std::mem::take(&mut *reply))))
@@ -193,7 +195,7 @@ impl Handle for GuestFileHandle {
         let command = match self.file {
             GuestFile::New | GuestFile::NewSession => return self.take_reply(),
             GuestFile::Out | GuestFile::Err | GuestFile::Wait => self.tree.command(self.number),
-            _ => return Completion::Now(Err(Refusal::new(Code::BadFile, "invalid use: this is written"))),
+            _ => return Completion::Now(Err(Refusal::new(Code::BadFile, "invalid use: this file is write-only"))),
         };
         let command = match command {
             Ok(command) => command,
@@ -231,14 +233,14 @@ impl Handle for GuestFileHandle {
             GuestFile::Ctl => {
                 Completion::Now(text(&data).and_then(|verb| super::power::run_verb(&verb)).map(|()| length))
             }
-            _ => Completion::Now(Err(Refusal::new(Code::BadFile, "invalid use: this is read"))),
+            _ => Completion::Now(Err(Refusal::new(Code::BadFile, "invalid use: this file is read-only"))),
         }
     }
 }
 
 impl Tree for GuestTree {
     fn caller(&self, _: &Credential, authenticated_by: &'static str, dialect: &'static str) -> Caller {
-        // There is one channel, and the host is at its other end.
+        // The only possible client is the host at the other end of the channel.
         Caller { uid: Some(0), user: "host".to_owned(), authenticated_by, dialect, from: String::new() }
     }
 
@@ -301,7 +303,7 @@ impl Tree for GuestTree {
     }
 
     fn readlink(&self, _: &Caller, _: QidPath) -> Result<String, Refusal> {
-        Err(Refusal::invalid("invalid use: there are no links here"))
+        Err(Refusal::invalid("invalid use: this tree has no symbolic links"))
     }
 
     fn open(&self, _: &Caller, qid_path: QidPath, _: OpenMode) -> Result<OpenedFile, Refusal> {
@@ -319,7 +321,10 @@ impl Tree for GuestTree {
     }
 
     fn remove(&self, _: &Caller, _: QidPath, _: &str, _: bool) -> Completion<()> {
-        Completion::Now(Err(Refusal::new(Code::NotPermitted, "nothing is removed here: it ends with its conversation")))
+        Completion::Now(Err(Refusal::new(
+            Code::NotPermitted,
+            "files cannot be removed: they disappear when the connection closes",
+        )))
     }
 
     fn truncate(&self, _: &Caller, _: QidPath, _: u64) -> Result<(), Refusal> {
@@ -327,10 +332,10 @@ impl Tree for GuestTree {
     }
 
     fn refuse_create(&self, _: &Caller, _: QidPath, _: &str, _: CreateKind) -> Refusal {
-        Refusal::new(Code::NotPermitted, "nothing is made here: write to exec/new")
+        Refusal::new(Code::NotPermitted, "files cannot be created: write to exec/new")
     }
 
     fn record_error(&self, _: &Caller, _: &Refusal) {
-        // The host has the errno, and its own log.
+        // Nothing to record: the host receives the errno and has its own log.
     }
 }

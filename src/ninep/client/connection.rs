@@ -1,9 +1,9 @@
-//! The lower half of the client: requests and answers by tag over one stream, cancelled with Tflush when nobody waits for
-//! them any more.
+//! The client's request multiplexer: matches replies to requests by tag over one stream, and sends Tflush for abandoned
+//! requests.
 //!
-//! Who asks puts the request into the output under a short lock and sends as much as the stream takes at once; the driver, a
-//! task, sends the rest and receives. An answer comes back over a channel of its own. A tag stays taken until its answer, or
-//! the Rflush, is here.
+//! A caller appends its request to the output under a short lock and writes as much as the stream accepts without
+//! blocking. The driver task writes the rest and reads the replies, each of which returns on its own channel. A tag
+//! stays allocated until its reply or its Rflush arrives.
 
 use super::ClientError;
 use crate::ninep::frame::{FrameReader, FrameWriter};
@@ -22,50 +22,51 @@ use tokio::sync::{Semaphore, oneshot};
 use tokio::time::{Instant, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
-/// Requests at a time. Whoever comes later waits for a tag.
+/// The maximum number of requests in flight. Further callers wait for a tag.
 const REQUESTS_MAX: u16 = 1024;
-/// Of them, those that may wait for as long as they like: the others are for what is answered soon.
+/// How many of them may have no timeout. The remaining tags are kept for quick requests.
 const UNTIMED_REQUESTS_MAX: usize = 960;
-/// The Tflush of the request with tag T has the tag T + this.
+/// The Tflush for tag T uses the tag T plus this.
 const FLUSH_TAG_OFFSET: u16 = 0x4000;
-/// The Tversion of the beginning.
+/// The tag of the initial Tversion.
 const VERSION_TAG: u16 = crate::ninep::NOTAG;
-/// The most fids for whose Tclunk there is no tag: a server that leaves so many requests without an answer is given up.
+/// The maximum number of fids waiting for a tag for their Tclunk. Beyond it the server is considered unresponsive and
+/// the connection is closed.
 const CLUNKS_MAX: usize = 16 * 1024;
 
-/// A reply that has arrived.
+/// A received reply, not yet decoded.
 pub(super) struct RawReply {
     kind: u8,
     body: Bytes,
 }
 
 impl RawReply {
-    /// The reply.
+    /// Decodes the reply.
     pub fn reply(&self) -> Result<Reply<'_>, ClientError> {
         match Reply::decode(Dialect::L, self.kind, &self.body) {
-            // A server that speaks no .L answers a Tversion which it refuses as 9P2000 has it.
+            // A server without 9P2000.L rejects Tversion with a 9P2000 Rerror.
             Err(Malformed::UnknownType { .. }) => Ok(Reply::decode(Dialect::Plain, self.kind, &self.body)?),
             decoded => Ok(decoded?),
         }
     }
 
-    /// The part of the body that `data`, which was decoded from it, stands for.
+    /// Returns `data`, which must borrow from the body, as `Bytes` without copying.
     pub fn slice(&self, data: &[u8]) -> Bytes {
         self.body.slice_ref(data)
     }
 }
 
-/// One request's place.
+/// The state of an allocated tag.
 enum TagSlot {
-    /// Somebody waits, until then at most; the answer is None if it did not come in time.
+    /// A caller waits for the reply, until the deadline if there is one. It receives None on timeout.
     Waiting(oneshot::Sender<Option<RawReply>>, Option<Instant>),
-    /// Nobody does any more: a Tflush was sent.
+    /// The request was abandoned and a Tflush was sent.
     Flushed,
-    /// A Tclunk that nobody waits for.
+    /// A Tclunk whose reply is ignored.
     Clunk,
 }
 
-/// Where requests go.
+/// The write half of the stream.
 type Sink = Box<dyn AsyncWrite + Send + Unpin>;
 
 struct MuxState {
@@ -73,32 +74,32 @@ struct MuxState {
     output: FrameWriter,
     slots: HashMap<u16, TagSlot>,
     free_tags: Vec<u16>,
-    /// Fids that nobody uses any more, and for whose Tclunk there was no tag.
+    /// Dropped fids that wait for a free tag for their Tclunk.
     to_clunk: Vec<u32>,
     driver: Option<Waker>,
-    /// No requests any more: the client was dropped, or the stream has ended for this reason.
+    /// The reason that the connection is closed: the client was dropped or the stream ended.
     closed: Option<String>,
     msize: u32,
     next_fid: u32,
-    /// When the driver looks for requests whose time is over: not after the first deadline. One timer for all of them, which stays
-    /// when its request is answered, so that a request costs none.
+    /// When the driver next checks for timeouts, no later than the earliest deadline. One timer serves all requests and
+    /// is not cancelled by a reply, so most requests need no timer operation.
     timer_deadline: Option<Instant>,
 }
 
-/// The shared half of a connection.
+/// The state of a connection, shared by the callers and the driver.
 pub(super) struct Connection {
     state: Mutex<MuxState>,
     /// One permit for each free tag.
     tags: Semaphore,
-    /// For those that wait for as long as they like.
+    /// Limits the requests that have no timeout.
     untimed: Semaphore,
     disconnected: CancellationToken,
-    /// Every message is printed to the standard error.
+    /// Print every message to stderr.
     print_messages: bool,
 }
 
 impl Connection {
-    /// A connection over this stream, whose driver runs until [`Connection::close`].
+    /// Creates a connection over `stream`. Its driver runs until [`Connection::close`].
     pub fn start(
         stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
         msize: u32,
@@ -128,17 +129,17 @@ impl Connection {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// What Rversion said.
+    /// Sets the msize that Rversion negotiated.
     pub fn set_msize(&self, msize: u32) {
         self.state().msize = msize;
     }
 
-    /// The most data in one message.
+    /// The maximum payload of one message.
     pub fn data_max(&self) -> u32 {
         self.state().msize.saturating_sub(crate::ninep::IO_HEADER_BYTES)
     }
 
-    /// A number that no fid has had.
+    /// Allocates a fid number. Numbers are not reused until the counter wraps.
     pub fn new_fid(&self) -> u32 {
         let mut state = self.state();
         let number = state.next_fid;
@@ -146,7 +147,7 @@ impl Connection {
         number
     }
 
-    /// Asks, and waits for the answer, as long as `limit` says if it is given. Dropping the future cancels the request.
+    /// Sends a request and waits for its reply, for at most `limit` if given. Dropping the future cancels the request.
     pub async fn call(
         self: &Arc<Self>,
         limit: Option<Duration>,
@@ -156,7 +157,7 @@ impl Connection {
         response
     }
 
-    /// Asks for several things at once, which the server does in this order, and waits for all answers.
+    /// Pipelines several requests, which the server executes in order, and waits for all replies.
     pub async fn call_all<const N: usize>(
         self: &Arc<Self>,
         limit: Option<Duration>,
@@ -167,7 +168,7 @@ impl Connection {
             None => Some(self.untimed.acquire_many(count).await.map_err(|_| self.closed_error())?),
             Some(_) => None,
         };
-        // The permits come back with the tags.
+        // The permits are returned when the tags are freed.
         match (self.tags.try_acquire_many(count), limit) {
             (Ok(permits), _) => permits.forget(),
             (Err(_), None) => self.tags.acquire_many(count).await.map_err(|_| self.closed_error())?.forget(),
@@ -188,12 +189,11 @@ impl Connection {
         Ok(responses.map(|entry| entry.unwrap_or_else(|_| Err(self.closed_error()))))
     }
 
-    /// Resolves when the connection has ended.
+    /// Resolves when the connection has closed.
     pub async fn disconnected(&self) {
         self.disconnected.cancelled().await;
     }
 
-    /// Why it has ended.
     fn close_reason(&self) -> String {
         self.state().closed.clone().unwrap_or_default()
     }
@@ -222,7 +222,7 @@ impl Connection {
         Ok(in_flight)
     }
 
-    /// Puts a request into the output, under a tag for which there is a permit.
+    /// Allocates a tag and appends the request to the output. The caller must hold a permit for the tag.
     fn enqueue(&self, state: &mut MuxState, request: &Request<'_>, slot: TagSlot) -> Result<u16, Malformed> {
         let tag = match request {
             Request::Version { .. } => VERSION_TAG,
@@ -240,7 +240,7 @@ impl Connection {
 
     fn print(&self, line: &dyn std::fmt::Display) {
         if self.print_messages {
-            // If that can't be written, there is nobody who reads it.
+            // Debug output is best effort.
             let _ = writeln!(std::io::stderr(), "{line}");
         }
     }
@@ -258,12 +258,13 @@ impl Connection {
         }
     }
 
-    /// Forgets a fid, without waiting for the answer.
+    /// Clunks a fid without waiting for the reply.
     pub fn clunk_later(&self, fid: u32) {
         self.clunk(fid, MuxState::send);
     }
 
-    /// The same for one whose close means nothing to anybody: it goes with what its task asks next, if that is at once.
+    /// Like [`Connection::clunk_later`], for a fid whose close has no side effects. The Tclunk is batched with the
+    /// task's next request if that follows at once.
     pub fn clunk_with_next(&self, fid: u32) {
         self.clunk(fid, |state| state.driver.iter().for_each(Waker::wake_by_ref));
     }
@@ -274,7 +275,7 @@ impl Connection {
             state.to_clunk.push(fid);
         }
         if state.to_clunk.len() > CLUNKS_MAX {
-            self.close_locked(state, "the server answers nothing any more");
+            self.close_locked(state, "the server stopped responding");
         } else {
             send(&mut state);
         }
@@ -283,14 +284,14 @@ impl Connection {
     fn try_clunk(&self, state: &mut MuxState, fid: u32) -> bool {
         let Ok(permit) = self.tags.try_acquire() else { return false };
         permit.forget();
-        // A Tclunk is too short to fail.
+        // A Tclunk is too short to fail encoding.
         self.enqueue(state, &Request::Clunk { fid }, TagSlot::Clunk).is_ok()
     }
 
-    /// Nobody waits for this request any more.
+    /// Flushes an abandoned request.
     fn cancel(&self, tag: u16) {
         let mut state = self.state();
-        // It may have been answered a moment ago, and its tag may be another's by now, who does wait.
+        // The reply may have just arrived, and the tag may now belong to a request that is still awaited.
         if !matches!(state.slots.get(&tag), Some(TagSlot::Waiting(sender, _)) if sender.is_closed())
             || tag == VERSION_TAG
         {
@@ -303,12 +304,12 @@ impl Connection {
     fn flush(&self, state: &mut MuxState, tag: u16) {
         state.slots.insert(tag, TagSlot::Flushed);
         let (tag, flush) = (tag + FLUSH_TAG_OFFSET, Request::Flush { oldtag: tag });
-        // A Tflush is too short to fail.
+        // A Tflush is too short to fail encoding.
         let _ = state.output.request(Dialect::L, tag, &flush);
         self.print(&print::request(Dialect::L, tag, &flush));
     }
 
-    /// Ends what has waited for too long.
+    /// Times out and flushes the requests that are past their deadline.
     fn expire_overdue(&self, now: Instant) {
         let mut state = self.state();
         let (mut overdue, mut next) = (Vec::new(), None);
@@ -323,7 +324,7 @@ impl Connection {
         }
         for tag in overdue {
             if let Some(TagSlot::Waiting(sender, _)) = state.slots.remove(&tag) {
-                // Nobody receives it if its request was dropped a moment ago.
+                // Fails if the request was just dropped.
                 let _ = sender.send(None);
                 self.flush(&mut state, tag);
             }
@@ -332,9 +333,8 @@ impl Connection {
         state.send();
     }
 
-    /// Ends the connection.
     pub fn close(&self) {
-        self.close_with("it was closed here");
+        self.close_with("the client closed it");
     }
 
     fn close_with(&self, reason: &str) {
@@ -347,9 +347,9 @@ impl Connection {
         if let Some(driver) = state.driver.take() {
             driver.wake();
         }
-        // Dropping the senders tells everybody who waits, outside the lock.
+        // Dropping the senders wakes all waiting callers, so do it outside the lock.
         let slots = std::mem::take(&mut state.slots);
-        // Files that are still open keep their half of it, but not the socket.
+        // Open files keep the connection object alive, but must not keep the socket open.
         state.sink = Box::new(tokio::io::sink());
         drop(state);
         drop(slots);
@@ -381,7 +381,7 @@ impl Connection {
         self.state().timer_deadline
     }
 
-    /// Sends and receives until the stream ends; says why it did.
+    /// Sends and receives until the stream ends, and returns the reason.
     fn poll_drive(
         &self,
         source: &mut (impl AsyncRead + Unpin),
@@ -410,19 +410,19 @@ impl Connection {
             if self.print_messages {
                 self.print_reply(header, body);
             }
-            // The answer to a Tflush frees the tag of what it cancelled.
+            // An Rflush frees the tag of the flushed request.
             let flushed = header.tag.checked_sub(FLUSH_TAG_OFFSET).filter(|tag| *tag < REQUESTS_MAX);
             let tag = flushed.unwrap_or(header.tag);
             let was_flush = flushed.is_some();
             match state.slots.remove(&tag) {
-                // It was answered before the Tflush came to the server.
+                // The server replied before it received the Tflush.
                 Some(TagSlot::Flushed) if !was_flush => {
                     state.slots.insert(tag, TagSlot::Flushed);
                 }
                 Some(TagSlot::Flushed) => self.free_tag(&mut state, tag),
                 Some(_) | None if was_flush => return Err(ProtocolViolation::UnknownTag(header.tag)),
                 Some(TagSlot::Waiting(sender, _)) => {
-                    // Nobody receives it if its request was dropped a moment ago; `cancel` then finds no slot.
+                    // Fails if the request was just dropped; `cancel` then finds no slot.
                     let _ = sender.send(Some(RawReply { kind: header.kind, body: Bytes::copy_from_slice(body) }));
                     self.free_tag(&mut state, tag);
                 }
@@ -443,27 +443,27 @@ impl Connection {
     }
 }
 
-/// What the server must not send.
+/// A protocol violation by the server.
 #[derive(Debug, thiserror::Error)]
 enum ProtocolViolation {
-    #[error("the server does not keep to the protocol: {0}")]
+    #[error("the server violated the protocol: {0}")]
     Malformed(#[from] Malformed),
-    #[error("the server does not keep to the protocol: it answers what nobody has asked, with the tag {0}")]
+    #[error("the server violated the protocol: it sent a reply with the unknown tag {0}")]
     UnknownTag(u16),
 }
 
 impl MuxState {
-    /// Sends what the stream takes at once. The driver hears when it takes more.
+    /// Writes as much as the stream accepts without blocking. The driver is woken when it accepts more.
     fn send(&mut self) {
-        // Before its first turn there is nobody to be told.
+        // The driver has not been polled yet. Its first poll sends the output.
         let Some(driver) = self.driver.clone() else { return };
         if self.poll_send_all(&mut Context::from_waker(&driver)).is_ready() {
-            // The driver meets the same, and ends.
+            // The driver will hit the same error and close the connection.
             driver.wake();
         }
     }
 
-    /// The driver is to look for what is overdue by then.
+    /// Ensures that the driver checks for timeouts no later than `deadline`.
     fn arm_timer(&mut self, deadline: Option<Instant>) {
         let Some(deadline) = deadline else { return };
         if self.timer_deadline.is_none_or(|at| deadline < at) {
@@ -474,7 +474,7 @@ impl MuxState {
         }
     }
 
-    /// Sends until nothing is left; ready with the reason if that can't be done any more.
+    /// Sends all pending output. Ready, with the reason, only if the connection has closed or failed.
     fn poll_send_all(&mut self, context: &mut Context<'_>) -> Poll<String> {
         if let Some(reason) = &self.closed {
             return Poll::Ready(reason.clone());
@@ -489,10 +489,10 @@ impl MuxState {
     }
 }
 
-/// A request that somebody waits for; dropped before it is answered, it is cancelled.
+/// A request in flight. Dropping it before the reply cancels it.
 struct InFlightRequest {
     connection: Arc<Connection>,
-    /// Its tag, if it could be sent.
+    /// The request's tag, or the error from encoding it.
     tag: Result<u16, Malformed>,
     completed: bool,
     receiver: oneshot::Receiver<Option<RawReply>>,
@@ -509,7 +509,7 @@ impl InFlightRequest {
         let response = response.ok_or_else(|| ClientError::TimedOut(limit.unwrap_or_default()))?;
         match response.reply()? {
             Reply::Lerror { ecode } => Err(ClientError::Refused { errno: i32::try_from(ecode).unwrap_or(i32::MAX) }),
-            Reply::Error { ename, .. } => Err(ClientError::Protocol(format!("the server said: {ename}"))),
+            Reply::Error { ename, .. } => Err(ClientError::Protocol(format!("the server replied: {ename}"))),
             _ => Ok(response),
         }
     }

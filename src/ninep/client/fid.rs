@@ -1,4 +1,4 @@
-//! A fid, and what can be asked about the file that it stands for.
+//! A client fid and the operations on its file.
 
 use super::connection::{Connection, RawReply};
 use super::file::{ClientFile, OpenPrefetch};
@@ -9,11 +9,11 @@ use crate::ninep::{Data, Dialect, List, Qid, Reply, Request};
 use bytes::{Bytes, BytesMut};
 use std::sync::Arc;
 
-/// A fid of ours. Dropped, it is clunked.
+/// A client fid. It is clunked on drop.
 pub struct Fid {
     pub(super) connection: Arc<Connection>,
     pub(super) number: u32,
-    /// The server may know it, and it is to be clunked.
+    /// The fid may exist on the server, so it must be clunked.
     pub(super) needs_clunk: bool,
 }
 
@@ -25,73 +25,64 @@ impl Drop for Fid {
     }
 }
 
-/// What the server tells of a file.
+/// The contents of an Rgetattr.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct GetattrReply {
-    /// Which file.
     pub qid: Qid,
-    /// Which of the attributes are there, and what else was asked for: bits of [`crate::ninep::linux::getattr`].
+    /// The valid attributes and any extra flags: bits from [`crate::ninep::linux::getattr`].
     pub valid: u64,
-    /// The attributes.
     pub attributes: Attributes,
 }
 
-/// A directory's entry.
+/// A directory entry.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ListedEntry {
-    /// Its name.
     pub name: String,
-    /// Which file.
     pub qid: Qid,
-    /// Reading goes on after it at this offset.
+    /// The offset at which to continue reading after this entry.
     pub offset: u64,
 }
 
 impl ListedEntry {
-    /// What it takes of memory.
+    /// The entry's memory use.
     pub(super) fn memory_bytes(&self) -> usize {
         size_of::<ListedEntry>() + self.name.len()
     }
 }
 
-/// What statfs(2) shows of the server's file system.
+/// The statfs(2) result for the server's file system.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct StatfsReply {
-    /// Bytes in a block.
     pub block_bytes: u32,
-    /// Blocks.
     pub blocks: u64,
-    /// Free ones.
     pub blocks_free: u64,
-    /// Those that are free for everybody.
+    /// Free blocks available to unprivileged users.
     pub blocks_available: u64,
-    /// Inodes.
+    /// The number of inodes.
     pub files: u64,
-    /// Free ones.
     pub files_free: u64,
-    /// The longest name, in bytes.
     pub name_bytes_max: u32,
 }
 
-/// What is to be made, or to be made of what there is.
+/// The operation that [`Fid::try_create`] attempts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CreateOperation {
-    /// A file, which would be open then: creat(2).
+    /// Create and open a file, like creat(2).
     File,
-    /// A directory.
+    /// Create a directory.
     Directory,
-    /// A symbolic link.
+    /// Create a symbolic link.
     Link,
-    /// A special file.
+    /// Create a special file, like mknod(2).
     Special,
-    /// Something that is renamed.
+    /// Rename an entry.
     Rename,
-    /// What is there, with other permissions.
+    /// Change the permission bits.
     Chmod,
 }
 
 impl Fid {
-    /// A fid that stands for nothing yet.
+    /// Allocates a fid number that is not yet bound to a file.
     pub(super) fn new_unbound(&self) -> Fid {
         Fid { connection: self.connection.clone(), number: self.connection.new_fid(), needs_clunk: false }
     }
@@ -104,28 +95,25 @@ impl Fid {
         self.connection.call(Some(MUTATION_TIMEOUT), request).await
     }
 
-    /// One Twalk, of at most 16 names, to a fresh fid.
+    /// Sends one Twalk of at most 16 names to the unbound fid `to`.
     pub(super) async fn walk_to(&self, to: &mut Fid, names: &[&str]) -> Result<Vec<Qid>, ClientError> {
         let mut scratch = BytesMut::new();
         let request = walk_request(self.number, to.number, names, &mut scratch)?;
-        // Until the answer is here, and if it never comes, the server may know the fid.
+        // Until the reply arrives, and if it never does, the fid may exist on the server.
         to.needs_clunk = true;
         let walked = decode_walk(self.call(&request).await, names.len());
         to.needs_clunk = newfid_may_exist(&walked, names.len());
         walked
     }
 
-    /// The same, to itself.
+    /// Sends one Twalk that moves this fid itself.
     pub(super) async fn walk_in_place(&self, names: &[&str]) -> Result<Vec<Qid>, ClientError> {
         let mut scratch = BytesMut::new();
         let request = walk_request(self.number, self.number, names, &mut scratch)?;
         decode_walk(self.call(&request).await, names.len())
     }
 
-    /// The file that these names lead to, at most 16.
-    ///
-    /// # Errors
-    /// As for every request. A name but the first one is not there: ENOENT.
+    /// Walks at most 16 names to a new fid. A partial walk fails with ENOENT.
     pub async fn walk(&self, names: &[&str]) -> Result<(Fid, Option<Qid>), ClientError> {
         const ENOENT: i32 = 2;
         let mut to = self.new_unbound();
@@ -133,18 +121,12 @@ impl Fid {
         if to.needs_clunk { Ok((to, qids.last().copied())) } else { Err(ClientError::Refused { errno: ENOENT }) }
     }
 
-    /// What the server tells of the file; `mask` says what is wanted.
-    ///
-    /// # Errors
-    /// As for every request.
+    /// Fetches the attributes selected by `mask`.
     pub async fn getattr(&self, mask: u64) -> Result<GetattrReply, ClientError> {
         decode_getattr(self.call(&Request::Getattr { fid: self.number, request_mask: mask }).await)
     }
 
-    /// The file with this name in a directory, and what the server tells of it, for one journey.
-    ///
-    /// # Errors
-    /// As for every request.
+    /// Walks to `name` in this directory and fetches its attributes, in one round trip.
     pub async fn walk_and_getattr(&self, name: &str, mask: u64) -> Result<(Fid, GetattrReply), ClientError> {
         let (mut to, mut scratch) = (self.new_unbound(), BytesMut::new());
         let twalk = walk_request(self.number, to.number, &[name], &mut scratch)?;
@@ -157,16 +139,13 @@ impl Fid {
         Ok((to, decode_getattr(getattr_response)?))
     }
 
-    /// Opens the file under this very fid, which spares a walk and a clunk.
+    /// Opens this fid itself, which saves a walk and a clunk.
     pub(super) async fn into_file(self, flags: u32) -> Result<ClientFile, ClientError> {
         check_opened(self.call(&Request::Lopen { fid: self.number, flags }).await)?;
         Ok(ClientFile::new(self))
     }
 
-    /// Opens the file under a fid of its own, with the flags of [`crate::ninep::linux::open`].
-    ///
-    /// # Errors
-    /// As for every request.
+    /// Opens the file on a new fid, with flags from [`crate::ninep::linux::open`].
     pub async fn open(&self, flags: u32) -> Result<ClientFile, ClientError> {
         let (mut to, mut scratch) = (self.new_unbound(), BytesMut::new());
         let twalk = walk_request(self.number, to.number, &[], &mut scratch)?;
@@ -180,10 +159,7 @@ impl Fid {
         Ok(ClientFile::new(to))
     }
 
-    /// The same for reading, with what the server tells of the file then, and the first bytes of it.
-    ///
-    /// # Errors
-    /// As for every request.
+    /// Like [`Fid::open`], and prefetches the file's first bytes and its attributes in the same round trip.
     pub async fn open_and_read(
         &self,
         flags: u32,
@@ -208,8 +184,8 @@ impl Fid {
         ))
     }
 
-    /// The first bytes of the file that these names lead to, at most 16, for one journey, however long it takes. None: they lead to a link, or not
-    /// all the way; nothing was read.
+    /// Walks at most 16 names and reads the file's first bytes, in one round trip and without a timeout. Returns None,
+    /// having read nothing, if the walk is partial or ends at a symbolic link.
     pub(super) async fn walk_and_read(&self, names: &[&str]) -> Result<Option<Bytes>, ClientError> {
         let (mut to, mut scratch) = (self.new_unbound(), BytesMut::new());
         let (fid, count) = (to.number, self.connection.data_max());
@@ -228,10 +204,8 @@ impl Fid {
         super::file::decode_read(read, count).map(Some)
     }
 
-    /// The entries after the one with this offset (0: from the start) of a directory that is open under this fid; none: the end.
-    ///
-    /// # Errors
-    /// As for every request.
+    /// Reads entries of the directory that is open on this fid, from `offset` (0 is the start). An empty result means
+    /// the end.
     pub async fn list(&self, offset: u64, count: u32) -> Result<Vec<ListedEntry>, ClientError> {
         let response = self.call(&Request::Readdir { fid: self.number, offset, count }).await?;
         let reply = response.reply()?;
@@ -240,17 +214,14 @@ impl Fid {
         while !cursor.is_empty() {
             let DirEntry { qid, offset, name, .. } = DirEntry::get(Dialect::L, &mut cursor)?;
             if name.is_empty() || name.contains(['/', '\0']) {
-                return Err(ClientError::Protocol("a name in a directory is none".into()));
+                return Err(ClientError::Protocol("a directory entry has a malformed name".into()));
             }
             entries.push(ListedEntry { name: name.to_owned(), qid, offset });
         }
         Ok(entries)
     }
 
-    /// The target of a link.
-    ///
-    /// # Errors
-    /// As for every request.
+    /// The target of a symbolic link.
     pub async fn readlink(&self) -> Result<String, ClientError> {
         let response = self.call(&Request::Readlink { fid: self.number }).await?;
         match response.reply()? {
@@ -259,10 +230,7 @@ impl Fid {
         }
     }
 
-    /// Removes a name of a directory: one of a directory as rmdir(2), else as unlink(2).
-    ///
-    /// # Errors
-    /// As for every request.
+    /// Removes an entry of this directory, like rmdir(2) if `is_directory` and like unlink(2) otherwise.
     pub async fn remove(&self, name: &str, is_directory: bool) -> Result<(), ClientError> {
         let flags = if is_directory { AT_REMOVEDIR } else { 0 };
         let response = self.call_mutating(&Request::Unlinkat { dirfid: self.number, name, flags }).await?;
@@ -272,10 +240,7 @@ impl Fid {
         }
     }
 
-    /// Gives the file this size.
-    ///
-    /// # Errors
-    /// As for every request.
+    /// Sets the file's size.
     pub async fn truncate(&self, size: u64) -> Result<(), ClientError> {
         self.setattr(setattr::SIZE, 0, size).await
     }
@@ -301,10 +266,7 @@ impl Fid {
         }
     }
 
-    /// Tries to make something with this name in a directory, under a fid that is given up again.
-    ///
-    /// # Errors
-    /// As for every request.
+    /// Attempts `operation` on `name` in this directory. A created file is closed again at once.
     pub async fn try_create(&self, name: &str, operation: CreateOperation) -> Result<(), ClientError> {
         let (fid, gid) = (self.number, rustix::process::getegid().as_raw());
         let request = match operation {
@@ -324,10 +286,7 @@ impl Fid {
         self.call_mutating(&request).await.map(drop)
     }
 
-    /// What statfs(2) shows.
-    ///
-    /// # Errors
-    /// As for every request.
+    /// Fetches the statfs(2) result.
     pub async fn statfs(&self) -> Result<StatfsReply, ClientError> {
         let response = self.call(&Request::Statfs { fid: self.number }).await?;
         match response.reply()? {
@@ -355,7 +314,7 @@ fn walk_request<'a>(
     Ok(Request::Walk { fid, newfid, names })
 }
 
-/// The qids of an Rwalk to so many names.
+/// The qids of the Rwalk for a walk of `names_len` names.
 fn decode_walk(response: Result<RawReply, ClientError>, names_len: usize) -> Result<Vec<Qid>, ClientError> {
     let response = response?;
     match response.reply()? {
@@ -364,7 +323,7 @@ fn decode_walk(response: Result<RawReply, ClientError>, names_len: usize) -> Res
     }
 }
 
-/// May the server know the fid that was to be walked to?
+/// Whether the walk's newfid may exist on the server.
 fn newfid_may_exist(walked: &Result<Vec<Qid>, ClientError>, names: usize) -> bool {
     match walked {
         Ok(qids) => qids.len() == names,

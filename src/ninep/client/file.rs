@@ -1,4 +1,4 @@
-//! An open file.
+//! An open file of the 9P client.
 
 use super::connection::RawReply;
 use super::fid::{Fid, GetattrReply};
@@ -10,31 +10,31 @@ use futures::future::BoxFuture;
 use std::time::Duration;
 use tokio::sync::Mutex;
 
-/// An open file. Dropped, it is closed.
+/// An open file. It is closed on drop.
 pub struct ClientFile {
-    /// Before the fid: what is asked of that is cancelled before it goes.
+    /// Declared before `fid`, so that a pending read is cancelled before the fid is clunked.
     stream_read: Mutex<StreamRead>,
     fid: Fid,
 }
 
-/// How a stream is read on.
+/// The state of [`ClientFile::read_stream`] between calls.
 #[derive(Default)]
 struct StreamRead {
     in_flight: Option<BoxFuture<'static, Result<Bytes, ClientError>>>,
-    /// What has come, and did not fit.
+    /// Received bytes that did not fit the caller's count.
     leftover: Bytes,
 }
 
-/// What was fetched together with an open.
+/// The data prefetched with an open.
 #[derive(Debug, Clone)]
 pub struct OpenPrefetch {
-    /// What the server told of the file.
+    /// The file's attributes.
     pub getattr: GetattrReply,
-    /// Its first bytes.
+    /// The file's first bytes.
     pub data: Bytes,
 }
 
-/// The data of an Rread, of at most so many bytes.
+/// The data of an Rread, which must not exceed `count` bytes.
 pub(super) fn decode_read(response: Result<RawReply, ClientError>, count: u32) -> Result<Bytes, ClientError> {
     let response = response?;
     match response.reply()? {
@@ -43,12 +43,12 @@ pub(super) fn decode_read(response: Result<RawReply, ClientError>, count: u32) -
     }
 }
 
-/// Is it the Rwrite for all of so many bytes?
+/// Checks that the reply is an Rwrite for all `length` bytes.
 fn check_written(response: Result<RawReply, ClientError>, length: usize) -> Result<(), ClientError> {
     let response = response?;
     match response.reply()? {
         Reply::Write { count } if count as usize == length => Ok(()),
-        Reply::Write { count } => Err(ClientError::Protocol(format!("it took {count} bytes of {length}"))),
+        Reply::Write { count } => Err(ClientError::Protocol(format!("it wrote only {count} of {length} bytes"))),
         other => Err(unexpected(&other)),
     }
 }
@@ -58,11 +58,8 @@ impl ClientFile {
         ClientFile { stream_read: Mutex::default(), fid }
     }
 
-    /// The next bytes of a stream, as [`ClientFile::read_some`]. Dropping the future cancels nothing: what the server gives meanwhile is out of the stream, and the
-    /// next read gets it.
-    ///
-    /// # Errors
-    /// As for every request.
+    /// A cancel-safe [`ClientFile::read_some`] for streams. Dropping the future leaves the request in flight, because
+    /// the server consumes the bytes that it sends. The next call returns them.
     pub async fn read_stream(&self, offset: u64, count: u32, limit: Option<Duration>) -> Result<Bytes, ClientError> {
         let mut reading = self.stream_read.lock().await;
         if reading.leftover.is_empty() {
@@ -82,11 +79,8 @@ impl ClientFile {
         Ok(reading.leftover.split_to(count))
     }
 
-    /// Some bytes from `offset`, `count` at most; none at the end. Without a limit it may wait for as long as the file has
-    /// nothing to say: dropping the future cancels it.
-    ///
-    /// # Errors
-    /// As for every request.
+    /// Reads at most `count` bytes at `offset`; empty means end of file. Without a `limit` it blocks until the file has
+    /// data. Dropping the future cancels the read.
     pub async fn read_some(&self, offset: u64, count: u32, limit: Option<Duration>) -> Result<Bytes, ClientError> {
         let count = count.min(self.fid.connection.data_max());
         decode_read(
@@ -95,18 +89,12 @@ impl ClientFile {
         )
     }
 
-    /// The same, as many as a message holds, and however long it takes.
-    ///
-    /// # Errors
-    /// As for every request.
+    /// Reads up to one message's payload, without a timeout.
     pub async fn read(&self, offset: u64) -> Result<Bytes, ClientError> {
         self.read_some(offset, u32::MAX, None).await
     }
 
-    /// All that there is to read, of a file that has an end.
-    ///
-    /// # Errors
-    /// As for every request; more than [`TEXT_BYTES_MAX`] bytes.
+    /// Reads to the end of the file. Fails beyond [`TEXT_BYTES_MAX`].
     pub async fn read_all(&self) -> Result<Vec<u8>, ClientError> {
         let mut text = Vec::new();
         loop {
@@ -115,29 +103,26 @@ impl ClientFile {
                 return Ok(text);
             }
             if text.len() + chunk.len() > TEXT_BYTES_MAX {
-                return Err(ClientError::TooLong(format!("the file has more than {TEXT_BYTES_MAX} bytes")));
+                return Err(ClientError::TooLong(format!("the file exceeds the limit of {TEXT_BYTES_MAX} bytes")));
             }
             text.extend_from_slice(&chunk);
         }
     }
 
-    /// The most bytes that one write takes.
+    /// The maximum size of one write, in bytes.
     pub fn write_max(&self) -> usize {
         self.fid.connection.data_max() as usize
     }
 
-    /// Writes all of `data` in one message, so that the server takes it as one transaction, or refuses.
+    /// Writes all of `data` in one message, so that the server accepts or refuses it as one transaction.
     ///
     /// # Errors
-    /// As for every request; more data than a message holds; fewer bytes taken than given.
+    /// Also fails if `data` exceeds [`ClientFile::write_max`], and on a short write.
     pub async fn write(&self, offset: u64, data: &[u8]) -> Result<(), ClientError> {
         self.write_with_timeout(Some(MUTATION_TIMEOUT), offset, data).await
     }
 
-    /// The same, however long it takes if there is no limit: dropping the future cancels it.
-    ///
-    /// # Errors
-    /// As [`ClientFile::write`].
+    /// Like [`ClientFile::write`], with this timeout or none. Dropping the future cancels the write.
     pub async fn write_with_timeout(
         &self,
         limit: Option<Duration>,
@@ -148,10 +133,8 @@ impl ClientFile {
         check_written(self.fid.connection.call(limit, &request).await, data.len())
     }
 
-    /// Writes to a file that answers, as a clone file of blixard's does, and reads the answer, for one journey: as much of it as a message holds.
-    ///
-    /// # Errors
-    /// As [`ClientFile::write`].
+    /// Writes `request` and reads the response, up to one message's payload, in one round trip. For request-response
+    /// files, such as Blixard's clone files.
     pub async fn write_and_read(&self, request: &[u8]) -> Result<Bytes, ClientError> {
         let (connection, count) = (&self.fid.connection, self.fid.connection.data_max());
         let (twrite, reading) =
@@ -159,7 +142,7 @@ impl ClientFile {
         let [written, read] = connection.call_all(Some(MUTATION_TIMEOUT), [&twrite, &reading]).await?;
         check_written(written, request.len())?;
         match decode_read(read, count)? {
-            // 9P promises no order among requests that are on their way together: the read may have come first.
+            // 9P does not order concurrent requests, so the read may have run before the write.
             reply if reply.is_empty() => self.read_some(0, count, Some(REQUEST_TIMEOUT)).await,
             reply => Ok(reply),
         }
@@ -168,16 +151,13 @@ impl ClientFile {
     fn write_request<'d>(&self, offset: u64, data: &'d [u8]) -> Result<Request<'d>, ClientError> {
         let max_bytes = self.write_max();
         if data.len() > max_bytes {
-            let message = format!("{} bytes are too long for one write; {max_bytes} is the most", data.len());
+            let message = format!("{} bytes are too long for one write; the limit is {max_bytes}", data.len());
             return Err(ClientError::TooLong(message));
         }
         Ok(Request::Write { fid: self.fid.number, offset, data: Data(data) })
     }
 
-    /// The entries of a directory: see [`Fid::list`].
-    ///
-    /// # Errors
-    /// As for every request.
+    /// Reads directory entries; see [`Fid::list`].
     pub async fn list(&self, offset: u64, count: u32) -> Result<Vec<super::ListedEntry>, ClientError> {
         self.fid.list(offset, count).await
     }

@@ -1,11 +1,12 @@
-//! A client of 9P2000.L over unix sockets, TCP and TLS: many requests at a time, each given up when its future is dropped (a read is
-//! cancelled then, a change may still be made), each but a read with a deadline.
-
+//! A multiplexing 9P2000.L client over Unix sockets, TCP and TLS.
 //!
-//! - `connection`: requests and answers by tag
-//! - `fid`: what can be asked about one file; `file`: an open one
-//! - `path`: from a path to a fid
-//! - here: connecting, and what is done by path
+//! Dropping a request's future flushes the request: a read is cancelled, but a mutation may still take effect. Every
+//! request except a blocking read or write has a timeout.
+
+//! - `connection`: matches replies to requests by tag
+//! - `fid`: operations on one file; `file`: operations on an open file
+//! - `path`: resolves a path to a fid
+//! - this module: connecting, and operations by path
 
 mod connection;
 mod fid;
@@ -31,73 +32,54 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpStream, UnixStream};
 use tokio::time::timeout;
 
-/// The msize that is asked for, in bytes: what Linux asks for.
+/// The msize to request, in bytes; the same as Linux requests.
 const MSIZE: u32 = 128 * 1024;
-/// How long a connection and its Tversion and Tattach may take.
+/// The timeout for connecting, including Tversion and Tattach.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long any request but a read or a change may take: the server answers them at once.
+/// The timeout for requests that the server answers at once: all but reads and mutations.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a change may take. It waits for its commit, for which the server has a shorter deadline.
+/// The timeout for mutations, which wait for their commit. The server's own commit timeout is shorter.
 const MUTATION_TIMEOUT: Duration = Duration::from_secs(30);
-/// The most bytes of a directory that [`Client::list`] takes.
+/// The largest directory listing that [`Client::list`] accepts.
 const LIST_BYTES_MAX: usize = 64 * 1024 * 1024;
-/// The fid of the root.
 const ROOT_FID: u32 = 0;
-/// The longest text that [`Client::read_all`] takes, in bytes.
+/// The largest file that [`Client::read_all`] accepts.
 pub const TEXT_BYTES_MAX: usize = 64 * 1024 * 1024;
 
-/// Why something could not be done.
+/// An error from the 9P client.
 #[derive(Debug, thiserror::Error)]
 pub enum ClientError {
-    /// Nobody answers there.
+    /// The socket could not be connected.
     #[error("no server answers at {dial}: {source}")]
-    Unreachable {
-        /// Where.
-        dial: Dial,
-        /// What the kernel says.
-        source: io::Error,
-    },
-    /// TLS could not be agreed on.
-    #[error("can't connect to {dial}: {reason}")]
-    TlsHandshake {
-        /// Where.
-        dial: Dial,
-        /// Why.
-        reason: String,
-    },
-    /// Who we are is not known.
+    Unreachable { dial: Dial, source: io::Error },
+    /// The TLS handshake failed.
+    #[error("cannot connect to {dial}: {reason}")]
+    TlsHandshake { dial: Dial, reason: String },
+    /// The client's TLS identity could not be loaded.
     #[error(transparent)]
     Identity(#[from] IdentityError),
-    /// The connection has ended; the request was not sent.
-    #[error("the connection to the server has ended: {0}")]
+    /// The connection was already closed; the request was not sent.
+    #[error("the connection to the server is closed: {0}")]
     Closed(String),
-    /// The connection has ended before the answer; what was asked for may have been done.
-    #[error("the connection to the server has ended without an answer: {0}")]
+    /// The connection closed before the reply; the request may have taken effect.
+    #[error("the connection to the server closed before its reply: {0}")]
     Lost(String),
-    /// The server refused.
+    /// The server returned an errno.
     #[error("{}", errno_text(*.errno))]
-    Refused {
-        /// Linux's errno.
-        errno: i32,
-    },
-    /// The server refused, and said why.
+    Refused { errno: i32 },
+    /// The server returned an errno with an error message.
     #[error("{message}")]
-    Explained {
-        /// Linux's errno.
-        errno: i32,
-        /// Its sentence.
-        message: String,
-    },
-    /// It took too long. What was asked for may have been done, or be done yet.
-    #[error("the server gave no answer within {} s", .0.as_secs())]
+    Explained { errno: i32, message: String },
+    /// The request timed out. It may have taken effect, or may still do so.
+    #[error("the server did not reply within {} s", .0.as_secs())]
     TimedOut(Duration),
-    /// The server does not speak 9P2000.L.
-    #[error("the server does not speak {VERSION_L}: it answered with the version '{0}'")]
+    /// The server does not support 9P2000.L.
+    #[error("the server does not support {VERSION_L}: it replied with version '{0}'")]
     UnsupportedVersion(String),
-    /// The server said what can't be.
-    #[error("the server does not keep to the protocol: {0}")]
+    /// The server violated the protocol.
+    #[error("the server violated the protocol: {0}")]
     Protocol(String),
-    /// What was asked for does not fit into a message.
+    /// The request or its result exceeds a size limit.
     #[error("invalid request: {0}")]
     TooLong(String),
 }
@@ -108,28 +90,28 @@ impl From<Malformed> for ClientError {
     }
 }
 
-/// What strerror(3) says of it.
+/// The strerror(3) text of `errno`.
 fn errno_text(errno: i32) -> String {
     let text = io::Error::from_raw_os_error(errno).to_string();
     text.split_once(" (os error").map_or(text.as_str(), |(text, _)| text).to_owned()
 }
 
-/// How to connect.
+/// Connection options.
 #[derive(Debug, Clone, Default)]
 pub struct ClientOptions {
-    /// What the server calls the part of the tree to attach to; empty: all of it.
+    /// The subtree to attach to; empty for the whole tree.
     pub aname: String,
-    /// Who we are over TLS; none: the usual identity.
+    /// The TLS identity to use; None for the default one.
     pub identity: Option<PathBuf>,
-    /// Whom we ask for, of a server that takes our word for it, as nodes do of each other.
+    /// The user to act for. Only a server that trusts the client honours it, as nodes do for each other.
     pub uname: String,
-    /// Print every message to the standard error, as fcall(3) has it.
+    /// Print every message to stderr in the format of fcall(3).
     pub print_messages: bool,
-    /// Nodes that are not taken for the server, over TLS.
+    /// Removed nodes, whose TLS server certificates are rejected.
     pub removed: RevokedNodes,
 }
 
-/// A connection to a server, attached to its root. When it is dropped, everything that was opened over it is closed.
+/// A connection to a server, attached to its root. Dropping it closes every file opened through it.
 pub struct Client {
     connection: Arc<Connection>,
 }
@@ -147,36 +129,24 @@ async fn connect_tcp(host: &str, port: u16) -> io::Result<TcpStream> {
 }
 
 impl Client {
-    /// Connects and attaches.
-    ///
-    /// # Errors
-    /// Nobody answers, or not as a 9P2000.L server does.
+    /// Connects and attaches to the whole tree.
     pub async fn connect(dial: &Dial) -> Result<Client, ClientError> {
         Client::connect_to(dial, "").await
     }
 
-    /// Connects and attaches to the part of the tree that the server calls so.
-    ///
-    /// # Errors
-    /// As [`Client::connect`].
+    /// Connects and attaches to the subtree `aname`.
     pub async fn connect_to(dial: &Dial, aname: &str) -> Result<Client, ClientError> {
         Client::connect_with(dial, &ClientOptions { aname: aname.to_owned(), ..ClientOptions::default() }).await
     }
 
-    /// The same, over TLS as this identity; none: the usual one.
-    ///
-    /// # Errors
-    /// As [`Client::connect_with`].
+    /// Like [`Client::connect_to`], with this TLS identity; None for the default one.
     pub async fn connect_as(dial: &Dial, aname: &str, identity: Option<&Path>) -> Result<Client, ClientError> {
         let identity = identity.map(Path::to_owned);
         Client::connect_with(dial, &ClientOptions { aname: aname.to_owned(), identity, ..ClientOptions::default() })
             .await
     }
 
-    /// Connects and attaches in this way.
-    ///
-    /// # Errors
-    /// As [`Client::connect`], and what is wrong with the identity or with the server's.
+    /// Connects and attaches with these options.
     pub async fn connect_with(dial: &Dial, options: &ClientOptions) -> Result<Client, ClientError> {
         with_timeout(CONNECT_TIMEOUT, async {
             let unreachable = |source| ClientError::Unreachable { dial: dial.clone(), source };
@@ -205,10 +175,7 @@ impl Client {
         .await
     }
 
-    /// Attaches over a stream that is there, with messages of at most `msize` bytes.
-    ///
-    /// # Errors
-    /// At its other end is no 9P2000.L server.
+    /// Attaches over an existing stream, with messages of at most `msize` bytes.
     pub async fn from_stream(
         stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
         msize: u32,
@@ -218,17 +185,17 @@ impl Client {
         Ok(client)
     }
 
-    /// Resolves when the connection has ended.
+    /// Resolves when the connection has closed.
     pub async fn closed(&self) {
         self.connection.disconnected().await;
     }
 
-    /// The most data that one message holds.
+    /// The maximum payload of one message.
     pub fn data_bytes_max(&self) -> u32 {
         self.connection.data_max()
     }
 
-    /// The root.
+    /// The fid of the attach root.
     pub fn root(&self) -> Fid {
         Fid { connection: self.connection.clone(), number: ROOT_FID, needs_clunk: false }
     }
@@ -240,12 +207,12 @@ impl Client {
                 self.connection.set_msize(msize);
             }
             Reply::Version { version: VERSION_L, msize } => {
-                return Err(ClientError::Protocol(format!("its msize is {msize}")));
+                return Err(ClientError::Protocol(format!("unacceptable msize {msize}")));
             }
             Reply::Version { version, .. } => return Err(ClientError::UnsupportedVersion(version.to_owned())),
             other => return Err(unexpected(&other)),
         }
-        // Who we are by the kernel counts, where the server can ask it; other servers believe this.
+        // A server that can read the socket's peer credentials uses those. Other servers trust this uid.
         let n_uname = NumericId(rustix::process::geteuid().as_raw());
         let attach = Request::Attach { fid: ROOT_FID, afid: NOFID, uname, aname, n_uname };
         let response = self.connection.call(None, &attach).await?;
@@ -255,27 +222,19 @@ impl Client {
         }
     }
 
-    /// What stat(2) says of a path.
-    ///
-    /// # Errors
-    /// As for every request.
+    /// The attributes of `path`, as from stat(2).
     pub async fn stat(&self, path: &str, follow: Follow) -> Result<Attributes, ClientError> {
         let resolved = self.walk(path, follow).await?;
         Ok(resolved.fid.getattr(getattr::BASIC).await?.attributes)
     }
 
-    /// Opens a file with the flags of [`open`], following links.
-    ///
-    /// # Errors
-    /// As for every request.
+    /// Opens a file with flags from [`open`], following symbolic links.
     pub async fn open(&self, path: &str, flags: u32) -> Result<ClientFile, ClientError> {
         self.walk(path, Follow::Last).await?.fid.into_file(flags).await
     }
 
-    /// The entries of a directory but `.` and `..`, in the server's order.
-    ///
-    /// # Errors
-    /// As for every request; a directory without end.
+    /// The entries of a directory except `.` and `..`, in the server's order. Fails if the listing exceeds
+    /// `LIST_BYTES_MAX`.
     pub async fn list(&self, path: &str) -> Result<Vec<ListedEntry>, ClientError> {
         let directory = self.open(path, open::READ_ONLY | open::DIRECTORY).await?;
         let (mut entries, mut offset, mut bytes) = (Vec::new(), 0, 0);
@@ -285,49 +244,39 @@ impl Client {
             offset = last.offset;
             bytes += batch.iter().map(ListedEntry::memory_bytes).sum::<usize>();
             if bytes > LIST_BYTES_MAX {
-                return Err(ClientError::TooLong(format!("the directory has more than {LIST_BYTES_MAX} bytes")));
+                return Err(ClientError::TooLong(format!("the directory exceeds the limit of {LIST_BYTES_MAX} bytes")));
             }
             entries.extend(batch.into_iter().filter(|entry| !matches!(entry.name.as_str(), "." | "..")));
         }
     }
 
-    /// The whole of a file that has an end.
-    ///
-    /// # Errors
-    /// As for every request; a file of more than [`TEXT_BYTES_MAX`] bytes.
+    /// Reads a whole file. Fails if it exceeds [`TEXT_BYTES_MAX`].
     pub async fn read_all(&self, path: &str) -> Result<Vec<u8>, ClientError> {
         self.open(path, open::READ_ONLY).await?.read_all().await
     }
 
-    /// Removes a path: a directory as rmdir(2), everything else as unlink(2). A link stands for what it leads to.
-    ///
-    /// # Errors
-    /// As for every request.
+    /// Removes a directory like rmdir(2), and anything else like unlink(2). For a symbolic link, the target is removed.
     pub async fn remove(&self, path: &str) -> Result<(), ClientError> {
         let resolved = self.walk(path, Follow::Last).await?;
         let Some((name, parent)) = resolved.names.split_last() else {
-            return Err(ClientError::TooLong("the root can't be removed".into()));
+            return Err(ClientError::TooLong("the root cannot be removed".into()));
         };
         let directory = self.walk_names(parent).await?;
         directory.fid.remove(name, resolved.qid.kind == Qid::DIRECTORY).await
     }
 
-    /// The target of a link.
-    ///
-    /// # Errors
-    /// As for every request.
+    /// The target of a symbolic link.
     pub async fn readlink(&self, path: &str) -> Result<String, ClientError> {
         self.walk(path, Follow::NotLast).await?.fid.readlink().await
     }
 }
 
-/// Is it a directory, by its mode?
 pub fn is_directory(attributes: &Attributes) -> bool {
     attributes.mode & mode::TYPE == mode::DIRECTORY
 }
 
 fn unexpected(reply: &Reply<'_>) -> ClientError {
-    ClientError::Protocol(format!("R{} is not the answer to what was asked", reply.name().to_lowercase()))
+    ClientError::Protocol(format!("R{} does not match the request", reply.name().to_lowercase()))
 }
 
 async fn with_timeout<T>(

@@ -1,34 +1,34 @@
-//! From a path to a fid: walks of any length, and symbolic links, which a 9P server leaves to its clients.
+//! Path resolution: walks of any length, and symbolic links, which 9P leaves to the client.
 
 use super::{Client, ClientError, Fid};
 use crate::ninep::linux::open;
 use crate::ninep::{Qid, WALK_NAMES_MAX};
 use bytes::Bytes;
 
-/// Links in one path; more is taken for a circle, as Linux does with 40.
+/// The maximum number of links followed in one path. More fail with ELOOP, as on Linux (whose limit is 40).
 const LINKS_MAX: usize = 16;
 
-/// What is done with a link at the end of a path.
+/// Whether to follow a symbolic link at the end of a path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Follow {
-    /// It stands for what it leads to.
+    /// Follow it, like stat(2).
     Last,
-    /// It stands for itself.
+    /// Return the link itself, like lstat(2).
     NotLast,
 }
 
-/// What a path led to.
+/// A resolved path.
 pub(super) struct ResolvedPath {
     pub fid: Fid,
     pub qid: Qid,
-    /// The names from the root to it, without links unless it is one.
+    /// The names from the root to the file. Only the last can be a link.
     pub names: Vec<String>,
 }
 
-/// How far a walk came.
+/// The result of a possibly partial walk.
 struct WalkProgress {
     fid: Option<Fid>,
-    /// One for each name that was reached.
+    /// One qid for each name that was walked.
     qids: Vec<Qid>,
 }
 
@@ -52,11 +52,8 @@ impl Client {
         Err(ClientError::Refused { errno: ELOOP })
     }
 
-    /// Opens a file for reading, following links, and reads its first bytes, however long that takes: dropping the future cancels it. Where the
-    /// path has no link that is one journey, and not three.
-    ///
-    /// # Errors
-    /// As for every request.
+    /// Opens a file, following links, and reads its first bytes without a timeout. Dropping the future cancels the
+    /// read. A path without links takes one round trip instead of three.
     pub async fn read_first(&self, path: &str) -> Result<Bytes, ClientError> {
         let names: Vec<&str> = components(path).collect();
         if names.len() <= WALK_NAMES_MAX
@@ -67,7 +64,7 @@ impl Client {
         self.open(path, open::READ_ONLY).await?.read(0).await
     }
 
-    /// Walks to names in which there are no links.
+    /// Walks a path that contains no links.
     pub(super) async fn walk_names(&self, names: &[String]) -> Result<ResolvedPath, ClientError> {
         let reached = self.walk_partial(names).await?;
         match (reached.fid, reached.qids.last().copied()) {
@@ -79,19 +76,21 @@ impl Client {
         }
     }
 
-    /// The names with the link that the first `count` of them lead to replaced by its target, which is relative to where the
-    /// link is.
+    /// Replaces the link at the first `count` names with its target. A relative target is resolved against the link's
+    /// directory.
     async fn replace_link(&self, names: Vec<String>, count: usize) -> Result<Vec<String>, ClientError> {
         let (before, after) = names.split_at_checked(count).unwrap_or((&names, &[]));
         let link = self.walk_partial(before).await?;
-        let fid = link.fid.ok_or_else(|| ClientError::Protocol("a link has gone while it was read".into()))?;
+        let fid = link
+            .fid
+            .ok_or_else(|| ClientError::Protocol("a symbolic link disappeared while it was being read".into()))?;
         let target = fid.readlink().await?;
         let parent = before.split_last().map(|(_, parent)| parent).unwrap_or_default();
         let parent = if target.starts_with('/') { &[] } else { parent };
         Ok(parent.iter().cloned().chain(components(&target).map(str::to_owned)).chain(after.iter().cloned()).collect())
     }
 
-    /// A partial walk says how far it came, but not why: asking for the next name alone does.
+    /// Returns the error of a partial walk. Rwalk does not carry one, so this walks the failing name on its own.
     async fn walk_error(&self, names: &[String], reached: usize) -> Result<ResolvedPath, ClientError> {
         let start = self.walk_partial(names.get(..reached).unwrap_or_default()).await?;
         let next = names.get(reached..).and_then(|rest| rest.split_first()).map(|(next, _)| next.as_str());
@@ -99,7 +98,7 @@ impl Client {
             let mut further = fid.new_unbound();
             fid.walk_to(&mut further, &[next]).await?;
         }
-        Err(ClientError::Protocol("a walk that failed does not fail any more".into()))
+        Err(ClientError::Protocol("a failed walk succeeded when it was repeated".into()))
     }
 
     async fn walk_partial(&self, names: &[String]) -> Result<WalkProgress, ClientError> {
@@ -112,7 +111,7 @@ impl Client {
             let step =
                 if fid.needs_clunk { fid.walk_in_place(&chunk).await } else { root.walk_to(&mut fid, &chunk).await };
             let reached = match step {
-                // An error is about the first name: the walk before it got as far as it got.
+                // The error concerns this chunk's first name, so the whole walk is partial.
                 Err(ClientError::Refused { .. }) if !qids.is_empty() => return Ok(WalkProgress { fid: None, qids }),
                 other => other?,
             };
@@ -128,7 +127,7 @@ impl Client {
     }
 }
 
-/// The names in a path.
+/// The components of a path, without empty ones and `.`.
 fn components(path: &str) -> impl Iterator<Item = &str> {
     path.split('/').filter(|name| !matches!(*name, "" | "."))
 }

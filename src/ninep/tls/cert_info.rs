@@ -1,4 +1,4 @@
-//! What a certificate says of who holds it: the name, the number, the dates, what it is for.
+//! Certificate parsing: the subject's name, the serial number, the validity period and the purpose.
 
 use crate::text::time::rfc3339;
 use std::net::IpAddr;
@@ -7,14 +7,14 @@ use x509_parser::extensions::GeneralName;
 use x509_parser::oid_registry::OID_X509_SERIALNUMBER;
 use x509_parser::prelude::FromDer;
 
-/// What a certificate is for.
+/// The purpose of a certificate, from its extended key usage.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CertPurpose {
-    /// A user shows it to nodes (extended key usage: clientAuth alone).
+    /// Authenticates a user to nodes (clientAuth only).
     User,
-    /// A node shows it to users and other nodes (serverAuth as well).
+    /// Authenticates a node to users and other nodes (serverAuth as well).
     Node,
-    /// Something else, such as signing others.
+    /// Any other purpose, such as signing certificates.
     Other,
 }
 
@@ -28,32 +28,29 @@ impl std::fmt::Display for CertPurpose {
     }
 }
 
-/// Who holds a certificate.
+/// The fields of a certificate that Blixard uses.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CertInfo {
-    /// Their common name.
+    /// The subject's common name.
     pub name: String,
-    /// The node's number, if it is a node's: another may have its name by now.
+    /// The node id, in a node certificate. Unlike the name, it is never reused by another node.
     pub node: Option<u64>,
-    /// The certificate's number, in lower hexadecimal digits.
+    /// The serial number, in lowercase hexadecimal.
     pub serial: String,
-    /// From when it is valid, milliseconds since the epoch.
+    /// The start of the validity period, since the Unix epoch.
     pub issued_ms: u64,
-    /// Until when it is valid, milliseconds since the epoch.
+    /// The end of the validity period, since the Unix epoch.
     pub expires_ms: u64,
-    /// What it is for.
     pub purpose: CertPurpose,
-    /// The names and addresses that it is for.
+    /// The subject alternative names: DNS names and IP addresses.
     pub hosts: Vec<String>,
 }
 
 impl CertInfo {
-    /// The holder of this certificate, whoever has signed it.
-    ///
-    /// # Errors
-    /// Why the bytes are no certificate of ours, as a sentence.
+    /// Parses a DER certificate without verifying its signature.
     pub fn from_der(der: &[u8]) -> Result<CertInfo, String> {
-        let (_, certificate) = X509Certificate::from_der(der).map_err(|error| format!("it can't be read: {error}"))?;
+        let (_, certificate) =
+            X509Certificate::from_der(der).map_err(|error| format!("it cannot be parsed: {error}"))?;
         let name = certificate.subject().iter_common_name().next().and_then(|name| name.as_str().ok());
         let subject_serial = certificate.subject().iter_by_oid(&OID_X509_SERIALNUMBER).next();
         let milliseconds = |seconds: i64| u64::try_from(seconds).unwrap_or(0).saturating_mul(1000);
@@ -69,30 +66,24 @@ impl CertInfo {
         })
     }
 
-    /// Is it for this?
-    ///
-    /// # Errors
-    /// What it is for, as a sentence.
+    /// Fails with a message unless the certificate has the `wanted` purpose.
     pub fn check_purpose(&self, wanted: CertPurpose) -> Result<(), String> {
         if self.purpose == wanted {
             return Ok(());
         }
         let actual = match self.purpose {
-            CertPurpose::User => "a user's",
-            CertPurpose::Node => "a node's",
-            CertPurpose::Other => "neither a user's nor a node's",
+            CertPurpose::User => "a user certificate",
+            CertPurpose::Node => "a node certificate",
+            CertPurpose::Other => "a certificate of another type",
         };
-        Err(format!("it is {actual}, of '{}', and a {wanted}'s is needed", self.name))
+        Err(format!("it is {actual} for '{}', but a {wanted} certificate is required", self.name))
     }
 
-    /// Is it valid at this time?
-    ///
-    /// # Errors
-    /// From or until when it is, as a sentence.
+    /// Fails with a message unless the certificate is valid at `now_ms`.
     pub fn check_time(&self, now_ms: u64) -> Result<(), String> {
         if now_ms < self.issued_ms {
             let (from, now) = (rfc3339(self.issued_ms), rfc3339(now_ms));
-            Err(format!("it is not valid before {from}, and by this machine's clock it is {now}"))
+            Err(format!("it is not valid before {from}, and the local clock shows {now}"))
         } else if now_ms > self.expires_ms {
             Err(format!("it expired at {}", rfc3339(self.expires_ms)))
         } else {
@@ -101,7 +92,7 @@ impl CertInfo {
     }
 }
 
-/// Without the zero that keeps a DER integer positive.
+/// Formats a serial number without the leading zero byte that keeps a DER integer positive.
 fn serial(raw: &[u8]) -> String {
     let digits = match raw {
         [0, rest @ ..] if !rest.is_empty() => rest,

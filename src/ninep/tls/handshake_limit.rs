@@ -1,11 +1,12 @@
-//! Connections that have yet to prove who they are. Whoever reaches the port can make as many as they like: so there are only so many at a time, and
-//! one makes way for the next: the oldest of those from the place that has most.
+//! A limit on concurrent TLS handshakes.
+//!
+//! Any peer that reaches the port can open unlimited unauthenticated connections. At the limit, a new handshake evicts
+//! the oldest one of the source that has the most.
 
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio_util::sync::CancellationToken;
 
-/// At a time.
 const HANDSHAKES_MAX: usize = 128;
 
 #[derive(Debug)]
@@ -15,11 +16,11 @@ struct PendingHandshake {
     evicted: CancellationToken,
 }
 
-/// Those that there are, the oldest first.
+/// The handshakes in progress, oldest first.
 #[derive(Debug, Clone, Default)]
 pub struct HandshakeLimiter(Arc<Mutex<Vec<PendingHandshake>>>);
 
-/// One of them; dropped, it is over.
+/// The slot of one handshake, released on drop.
 #[derive(Debug)]
 pub struct HandshakeSlot {
     limiter: HandshakeLimiter,
@@ -27,7 +28,7 @@ pub struct HandshakeSlot {
     evicted: CancellationToken,
 }
 
-/// An IPv4 address, or the network of an IPv6 one: a machine has all of its addresses there.
+/// The IPv4 address, or the /64 of an IPv6 address, since one host can use all addresses in it.
 fn source_key(address: SocketAddr) -> IpAddr {
     match address.ip().to_canonical() {
         IpAddr::V6(ip) => Ipv6Addr::from(u128::from(ip) >> 64 << 64).into(),
@@ -40,7 +41,7 @@ impl HandshakeLimiter {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// One more. If there are too many another one is told to end.
+    /// Registers a handshake, evicting another if the limit is exceeded.
     pub fn admit(&self, from: SocketAddr) -> HandshakeSlot {
         let (source, evicted) = (source_key(from), CancellationToken::new());
         let mut slots = self.lock();
@@ -49,7 +50,7 @@ impl HandshakeLimiter {
         if slots.len() > HANDSHAKES_MAX {
             let count_from_source =
                 |slot: &PendingHandshake| slots.iter().filter(|other| other.source == slot.source).count();
-            // Of those that have as many the first is found last.
+            // `max_by_key` returns the last maximum, so reversing picks the oldest on a tie.
             let victim = (0..slots.len()).rev().max_by_key(|index| slots.get(*index).map_or(0, count_from_source));
             if let Some(index) = victim {
                 slots.remove(index).evicted.cancel();
@@ -60,12 +61,9 @@ impl HandshakeLimiter {
 }
 
 impl HandshakeSlot {
-    /// Does it, unless it has to make way.
-    ///
-    /// # Errors
-    /// It had to: a sentence.
+    /// Runs `handshake`, and fails with a message if this slot is evicted first.
     pub async fn run<T>(&self, handshake: impl Future<Output = Result<T, String>>) -> Result<T, String> {
-        let eviction_error = || Err("so many others came that it made way before it had proved who it is".to_owned());
+        let eviction_error = || Err("the handshake was aborted because too many others are in progress".to_owned());
         self.evicted.run_until_cancelled(handshake).await.unwrap_or_else(eviction_error)
     }
 }
@@ -88,7 +86,7 @@ mod tests {
         let honest = admit("192.0.2.1");
         let idle: Vec<HandshakeSlot> = (0..HANDSHAKES_MAX * 2).map(|n| admit(&format!("[2001:db8::{n:x}]"))).collect();
         assert_eq!(admit("192.0.2.2").run(ready(Ok(7))).await, Ok(7));
-        assert_eq!(honest.run(ready(Ok(8))).await, Ok(8), "the oldest of all");
+        assert_eq!(honest.run(ready(Ok(8))).await, Ok(8), "the oldest handshake survives");
         assert!(idle[0].run(pending::<Result<(), String>>()).await.is_err());
         assert_eq!(idle.last().unwrap().run(ready(Ok(9))).await, Ok(9));
         assert_eq!(handshakes.lock().len(), HANDSHAKES_MAX - 1);

@@ -1,8 +1,9 @@
-//! TLS for 9P: who one is (an [`Identity`]), and what the other side's certificate says (a [`CertInfo`]).
+//! Mutual TLS for 9P and peer connections. The local side is an [`Identity`], and the peer's certificate is parsed into
+//! a [`CertInfo`].
 //!
-//! Only TLS 1.3, only certificates of the cluster's own authority, on both sides. A certificate is either a user's (its common
-//! name is the user) or a node's (its alternative names are the hosts); neither passes for the other. Sessions are never
-//! resumed, so that each connection shows its certificate anew.
+//! Both sides accept only TLS 1.3 and certificates from the cluster's own CA. A certificate is either a user's (its
+//! common name is the user) or a node's (its alternative names are the hosts), and neither is accepted as the other.
+//! Session resumption is disabled, so every connection presents its certificate.
 
 pub mod cert_info;
 pub mod handshake_limit;
@@ -31,10 +32,10 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio_rustls::{TlsAcceptor, TlsConnector, client, server};
 
-/// How long a TLS handshake may take: three round trips on the worst of lines.
+/// The TLS handshake timeout: enough for three round trips on a very slow link.
 pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Whether the holder of a certificate, which is otherwise right, may come in; if not, why.
+/// Decides whether to admit a client with an otherwise valid certificate. The error is the reason for rejecting it.
 pub type AdmissionCheck = Arc<dyn Fn(&CertInfo) -> Result<(), String> + Send + Sync>;
 
 fn provider() -> Arc<CryptoProvider> {
@@ -49,7 +50,7 @@ fn roots(identity: &Identity) -> Result<Arc<RootCertStore>, IdentityError> {
     Ok(Arc::new(roots))
 }
 
-/// What all servers have in common.
+/// The configuration that both acceptors share.
 fn server_config(
     identity: &Identity,
     verifier: ClusterClientVerifier,
@@ -67,15 +68,12 @@ fn server_config(
     Ok(config)
 }
 
-/// The server's half.
+/// A TLS acceptor for user connections.
 #[derive(Clone)]
 pub struct Acceptor(TlsAcceptor);
 
 impl Acceptor {
-    /// For a node's identity.
-    ///
-    /// # Errors
-    /// It is not a node's, or can't be used.
+    /// Fails unless `identity` is a usable node identity.
     pub fn new(identity: &Identity, admit: AdmissionCheck) -> Result<Acceptor, IdentityError> {
         let ca_verifier = WebPkiClientVerifier::builder_with_provider(roots(identity)?, provider());
         let ca_verifier = ca_verifier.build().map_err(|error| identity.unusable(&error))?;
@@ -84,40 +82,34 @@ impl Acceptor {
         Ok(Acceptor(TlsAcceptor::from(Arc::new(config))))
     }
 
-    /// The handshake, and whose certificate the client has shown. It has no deadline of its own.
-    ///
-    /// # Errors
-    /// Why the client is not let in, as a sentence.
+    /// Performs the handshake and returns the client's certificate, or the reason for rejecting it. The caller must
+    /// apply a timeout.
     pub async fn accept<S>(&self, stream: S) -> Result<(server::TlsStream<S>, CertInfo), String>
     where
         S: AsyncRead + AsyncWrite + Unpin,
     {
         let stream = self.0.accept(stream).await.map_err(|error| describe_handshake_error(&error, "client"))?;
         let end_entity = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
-        let cert_info = CertInfo::from_der(end_entity.ok_or("the client has shown no certificate")?)?;
+        let cert_info = CertInfo::from_der(end_entity.ok_or("the client presented no certificate")?)?;
         Ok((stream, cert_info))
     }
 }
 
-/// The stream of a client's side.
 pub type ClientStream = client::TlsStream<TcpStream>;
-/// The stream of a server's side.
 pub type ServerStream = server::TlsStream<TcpStream>;
 
-/// The server's half where nodes come in as well as users, each connection for a protocol that it names (ALPN).
+/// A TLS acceptor for both nodes and users. Each connection selects its protocol with ALPN.
 #[derive(Clone)]
 pub struct PeerAcceptor(TlsAcceptor);
 
 impl PeerAcceptor {
-    /// For a node's identity. Whoever shows no certificate gets through the handshake, too: they may have a protocol for it.
-    ///
-    /// # Errors
-    /// It is not a node's, or can't be used.
+    /// Fails unless `identity` is a usable node identity. Clients without a certificate also complete the handshake,
+    /// because the join protocol needs none.
     pub fn new(identity: &Identity, admit: AdmissionCheck, protocols: &[&[u8]]) -> Result<PeerAcceptor, IdentityError> {
         let ca_verifier = WebPkiClientVerifier::builder_with_provider(roots(identity)?, provider());
         let ca_verifier = ca_verifier.allow_unauthenticated().build().map_err(|error| identity.unusable(&error))?;
         let verifier = ClusterClientVerifier { ca_verifier, admit, purposes: &[CertPurpose::User, CertPurpose::Node] };
-        // With the authority's, for those who know it by its hash alone.
+        // Include the CA certificate, for joining nodes that know only its hash.
         let mut chain = identity.chain();
         chain.extend(identity.authorities().iter().cloned());
         let mut config = server_config(identity, verifier, chain)?;
@@ -125,10 +117,8 @@ impl PeerAcceptor {
         Ok(PeerAcceptor(TlsAcceptor::from(Arc::new(config))))
     }
 
-    /// The handshake: whose certificate the client has shown, if any, and the protocol. It has no deadline of its own.
-    ///
-    /// # Errors
-    /// Why the client is not let in, as a sentence.
+    /// Performs the handshake and returns the client's certificate and the ALPN protocol, if any, or the reason for
+    /// rejecting the client. The caller must apply a timeout.
     pub async fn accept(&self, stream: TcpStream) -> Result<(ServerStream, Option<CertInfo>, Option<Vec<u8>>), String> {
         let stream = self.0.accept(stream).await.map_err(|error| describe_handshake_error(&error, "client"))?;
         let connection = stream.get_ref().1;
@@ -142,10 +132,7 @@ impl PeerAcceptor {
     }
 }
 
-/// As [`connect`], for a protocol of [`PeerAcceptor`]'s.
-///
-/// # Errors
-/// Why not, as a sentence.
+/// Like [`connect`], with one of the ALPN protocols of a [`PeerAcceptor`].
 pub async fn connect_with_protocol<S>(
     identity: &Identity,
     host: &str,
@@ -160,10 +147,7 @@ where
     reject_removed_node(identity, client_handshake(config, host, stream).await?)
 }
 
-/// Connects without an identity, to a server whose authority's certificate has this SHA-256.
-///
-/// # Errors
-/// Why not, as a sentence.
+/// Connects without a client certificate to a server whose CA certificate has this SHA-256.
 pub async fn connect_pinned<S>(
     authority_sha256: [u8; 32],
     host: &str,
@@ -187,19 +171,19 @@ async fn client_handshake<S>(config: ClientConfig, host: &str, stream: S) -> Res
 where
     S: AsyncRead + AsyncWrite + Unpin,
 {
-    let name = ServerName::try_from(host.to_owned()).map_err(|_| format!("'{host}' is no host's name or address"))?;
+    let name = ServerName::try_from(host.to_owned()).map_err(|_| format!("'{host}' is not a host name or address"))?;
     TlsConnector::from(Arc::new(config))
         .connect(name, stream)
         .await
         .map_err(|error| describe_handshake_error(&error, "server"))
 }
 
-/// The SHA-256 of the first authority's certificate of an identity, by which others know it.
+/// The SHA-256 of the identity's first CA certificate, which joining nodes pin.
 pub fn authority_sha256(identity: &Identity) -> Option<[u8; 32]> {
     identity.authorities().first().map(|authority| Sha256::digest(authority).into())
 }
 
-/// Believes the authority whose certificate has this hash, if the server shows it along with its own.
+/// Trusts the CA whose certificate has this hash. The server must include that certificate in its chain.
 #[derive(Debug)]
 struct PinnedCaVerifier {
     authority_sha256: [u8; 32],
@@ -233,7 +217,7 @@ impl ServerCertVerifier for PinnedCaVerifier {
         _end_entity: &CertificateDer<'_>,
         _signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        Err(Error::General("TLS 1.2 is not spoken here".to_owned()))
+        Err(Error::General("TLS 1.2 is not supported".to_owned()))
     }
 
     fn verify_tls13_signature(
@@ -250,10 +234,7 @@ impl ServerCertVerifier for PinnedCaVerifier {
     }
 }
 
-/// Connects as this identity, to a server whose certificate must be for `host`. It has no deadline of its own.
-///
-/// # Errors
-/// Why not, as a sentence.
+/// Connects as `identity` to a server whose certificate must be valid for `host`. The caller must apply a timeout.
 pub async fn connect<S>(identity: &Identity, host: &str, stream: S) -> Result<client::TlsStream<S>, String>
 where
     S: AsyncRead + AsyncWrite + Unpin,
@@ -262,27 +243,28 @@ where
     reject_removed_node(identity, client_handshake(config, host, stream).await?)
 }
 
-/// A machine that is replaced leaves its address to the next one, and has a certificate for it still.
+/// Rejects a removed node's certificate. Its replacement may have the same address, for which the old certificate is
+/// still valid.
 fn reject_removed_node<S>(identity: &Identity, stream: client::TlsStream<S>) -> Result<client::TlsStream<S>, String> {
     let end_entity = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
-    let server = CertInfo::from_der(end_entity.ok_or("the server has shown no certificate")?)?;
+    let server = CertInfo::from_der(end_entity.ok_or("the server presented no certificate")?)?;
     if identity.revoked_nodes().contains(&server) {
         return Err(format!(
-            "the server's certificate is not taken: it is of a node '{}' that was removed",
+            "the server's certificate was rejected: it belongs to node '{}', which was removed",
             server.name
         ));
     }
     Ok(stream)
 }
 
-/// What the end of a connection was, as a sentence. In TLS 1.3 a server looks at the client's certificate when the client has done
-/// its part, so that a refusal comes with the first read.
+/// Describes the error that ended a connection. In TLS 1.3 the server checks the client's certificate after the client
+/// has finished its handshake, so a rejection surfaces on the first read.
 pub fn describe_disconnect(error: &io::Error) -> String {
     let tls = error.get_ref().and_then(|inner| inner.downcast_ref::<Error>());
     match tls {
         Some(Error::AlertReceived(alert)) => format!(
-            "the server has refused this identity ({alert:?}): it may have been revoked, be out of date, or be another \
-             cluster's; the server's trace says which"
+            "the server rejected this identity ({alert:?}): it may be revoked, expired or from another cluster; see \
+             the server's log"
         ),
         _ => error.to_string(),
     }
@@ -297,11 +279,11 @@ fn client_config(identity: &Identity) -> Result<ClientConfig, IdentityError> {
         .map_err(|error| identity.unusable(&error))
 }
 
-/// Lets in who has a certificate of the authority for one of these purposes, and is still welcome.
+/// Accepts a client certificate that the CA signed, that has one of `purposes` and that `admit` allows.
 struct ClusterClientVerifier {
     ca_verifier: Arc<dyn ClientCertVerifier>,
     admit: AdmissionCheck,
-    /// In the order in which the first is told to whoever has none of them.
+    /// The accepted purposes. The rejection message always asks for a user certificate.
     purposes: &'static [CertPurpose],
 }
 
@@ -311,7 +293,7 @@ impl fmt::Debug for ClusterClientVerifier {
     }
 }
 
-/// A reason of our own for not taking a certificate.
+/// An application-level reason for rejecting a certificate.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 struct NotAdmitted(String);
@@ -366,7 +348,7 @@ impl ClientCertVerifier for ClusterClientVerifier {
     }
 }
 
-/// What went wrong in a handshake, for people; `other` is the side that is not ours.
+/// Describes a handshake error for humans. `other` names the remote side: "client" or "server".
 fn describe_handshake_error(error: &io::Error, other: &str) -> String {
     let Some(tls) = error.get_ref().and_then(|inner| inner.downcast_ref::<Error>()) else {
         return match error.kind() {
@@ -375,15 +357,15 @@ fn describe_handshake_error(error: &io::Error, other: &str) -> String {
         };
     };
     match tls {
-        Error::NoCertificatesPresented => format!("the {other} has shown no certificate"),
+        Error::NoCertificatesPresented => format!("the {other} presented no certificate"),
         Error::InvalidCertificate(reason) => {
-            format!("the {other}'s certificate is not taken: {}", describe_certificate_error(reason))
+            format!("the {other}'s certificate was rejected: {}", describe_certificate_error(reason))
         }
         Error::InvalidMessage(_) => {
-            format!("what came from the {other} is not TLS: is plain 9P spoken there, as to a tcp! dial string?")
+            format!("the {other} sent data that is not TLS: is it using plain 9P, as with a tcp! dial string?")
         }
-        Error::AlertReceived(alert) => format!("the {other} has refused: {alert:?}"),
-        Error::PeerIncompatible(_) => format!("the {other} does not speak TLS 1.3 as it is spoken here: {tls}"),
+        Error::AlertReceived(alert) => format!("the {other} refused the connection: {alert:?}"),
+        Error::PeerIncompatible(_) => format!("the {other} does not support this TLS 1.3 configuration: {tls}"),
         other => other.to_string(),
     }
 }
@@ -393,24 +375,24 @@ fn describe_certificate_error(reason: &CertificateError) -> String {
     match reason {
         CertificateError::ExpiredContext { not_after, .. } => format!("it expired at {}", date(not_after)),
         CertificateError::NotValidYetContext { time, not_before } => {
-            format!("it is not valid before {}, and by this machine's clock it is {}", date(not_before), date(time))
+            format!("it is not valid before {}, and the local clock shows {}", date(not_before), date(time))
         }
         CertificateError::UnknownIssuer | CertificateError::BadSignature => {
-            "it is not signed by this cluster's authority".to_owned()
+            "it is not signed by this cluster's CA".to_owned()
         }
         CertificateError::NotValidForNameContext { expected, presented } => {
             let names: Vec<&str> = presented.iter().map(|name| bare_name(name)).collect();
-            format!("it is not for {}, only for {}", expected.to_str(), names.join(", "))
+            format!("it is not valid for {}, only for {}", expected.to_str(), names.join(", "))
         }
         CertificateError::InvalidPurpose | CertificateError::InvalidPurposeContext { .. } => {
-            "it was issued for another purpose: a user's is no node's".to_owned()
+            "it was issued for another purpose: user and node certificates are not interchangeable".to_owned()
         }
         CertificateError::Other(other) => other.to_string(),
         other => other.to_string(),
     }
 }
 
-/// A name as webpki shows it, `DnsName("alpha")` or `IpAddress(10.0.0.1)`, without what is around it.
+/// Extracts the name from webpki's `DnsName("alpha")` or `IpAddress(10.0.0.1)`.
 fn bare_name(presented: &str) -> &str {
     let inner = presented.split_once('(').and_then(|(_, rest)| rest.strip_suffix(')'));
     inner.unwrap_or(presented).trim_matches('"')

@@ -1,26 +1,25 @@
-//! The nodes that were removed from the cluster: their certificates are signed and in date, and are taken by no node. Knows [`CertInfo`].
+//! The revocation list of removed nodes. Their certificates are still signed and unexpired, but no node accepts them.
 
 use super::cert_info::CertInfo;
 use arc_swap::ArcSwap;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-/// Their numbers, which are never given twice. A clone is the same list.
+/// The ids of removed nodes, which are never reused. Clones share the set.
 #[derive(Debug, Clone, Default)]
 pub struct RevokedNodes(Arc<ArcSwap<BTreeSet<u64>>>);
 
 impl RevokedNodes {
-    /// These.
     pub fn new(nodes: BTreeSet<u64>) -> RevokedNodes {
         RevokedNodes(Arc::new(ArcSwap::from_pointee(nodes)))
     }
 
-    /// These from now on.
+    /// Replaces the set.
     pub fn set(&self, nodes: BTreeSet<u64>) {
         self.0.store(Arc::new(nodes));
     }
 
-    /// Is this the certificate of one of them?
+    /// Whether the certificate belongs to a removed node.
     pub fn contains(&self, cert_info: &CertInfo) -> bool {
         cert_info.node.is_some_and(|node| self.0.load().contains(&node))
     }

@@ -1,6 +1,7 @@
-//! A node without its tree: the real engine over a log in memory, the real agent and supervisor, and a [`FakeHost`] below.
+//! Test fixture: a node without its tree. It has the real engine on an in-memory log, and the real agent and supervisor
+//! on a [`FakeHost`].
 //!
-//! Time is tokio's, and stands still but for what waits for it.
+//! Time is tokio's paused clock.
 
 use super::world::FakeHost;
 use blixard::engine::adapters::{
@@ -24,17 +25,16 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// More than any chain of retries takes, in the time of the test.
+/// Longer than any chain of retries, in simulated time.
 const TEST_TIMEOUT: Duration = Duration::from_secs(4 * 3600);
-/// When the world begins, in milliseconds since 1970.
+/// The start of simulated time, in Unix milliseconds.
 const START_MS: u64 = 1_800_000_000_000;
-/// Longer than what could not be given back waits for its next try.
+/// Longer than the delay before a failed cleanup is retried.
 pub const CLEANUP_RETRY_WAIT: Duration = Duration::from_secs(31);
 
-/// What leases have here.
 const LEASE: expiry::LeaseOptions = expiry::LeaseOptions { length_ms: 10_000, drift_percent: 20, grace_ms: 2_000 };
 
-/// The runtime's clock, which tests turn on.
+/// A boot clock that follows tokio's clock, which tests advance.
 struct RuntimeClock(Instant);
 
 impl BootClock for RuntimeClock {
@@ -46,9 +46,9 @@ impl BootClock for RuntimeClock {
 pub struct Fixture {
     pub host: FakeHost,
     pub jobs: SimulatedAdapter,
-    /// So many calls by which its attempts are taken back and removed fail.
+    /// How many of the next `adopt` and `remove` calls fail.
     pub adapter_failures: Arc<AtomicU64>,
-    /// So many attempts can't be begun.
+    /// How many of the next `start` calls fail.
     pub start_failures: Arc<AtomicU64>,
     pub log: MemoryLog,
     pub engine: Engine,
@@ -62,7 +62,7 @@ pub fn root() -> Principal {
 }
 
 impl Fixture {
-    /// A node that is up.
+    /// Starts a node.
     pub async fn new() -> Fixture {
         let dir = tempfile::tempdir().unwrap();
         let tiny = dir.path().join("images/tiny");
@@ -104,7 +104,7 @@ impl Fixture {
         self.try_start_agent().await.unwrap();
     }
 
-    /// The log may not take it.
+    /// Fails if the log rejects the agent's first write.
     pub async fn try_start_agent(&mut self) -> Result<(), AgentError> {
         let options = AgentOptions {
             node: NodeId(1),
@@ -132,12 +132,12 @@ impl Fixture {
         Ok(())
     }
 
-    /// The agent is gone from one moment to the next, as if its process had been killed.
+    /// Drops the agent abruptly, as if its process had been killed.
     pub async fn crash_agent(&mut self) {
         let before = tokio::runtime::Handle::current().metrics().num_alive_tasks();
         self.agent = None;
         self.supervisor = Supervisor::new();
-        // What was aborted is dropped when its turn comes.
+        // Aborted tasks are only dropped when they are next scheduled.
         for _ in 0..before {
             tokio::task::yield_now().await;
         }
@@ -145,7 +145,7 @@ impl Fixture {
 
     pub async fn stop_agent(&mut self) {
         self.supervisor.stop().await;
-        // The log may not take it.
+        // The log may reject the write.
         let _ = self.agent.take().unwrap().report_down().await;
     }
 
@@ -174,7 +174,7 @@ impl Fixture {
         self.send(vm, VmVerb::Stop { grace_ms: None }).await.unwrap();
     }
 
-    /// The VM, when it has become like this.
+    /// Waits until the VM satisfies `predicate`, and returns it.
     pub async fn wait_until(&self, id: VmId, description: &str, predicate: impl Fn(&Vm) -> bool) -> Arc<Vm> {
         let mut changes = self.engine.changes();
         let seen = async {
@@ -183,7 +183,7 @@ impl Fixture {
                 match self.engine.state().vm(id) {
                     Some(vm) if predicate(vm) => return vm.clone(),
                     Some(_) => changes.changed().await.unwrap(),
-                    None => panic!("vm {id} is gone, and not {description}"),
+                    None => panic!("vm {id} was deleted before it was {description}"),
                 }
             }
         };
@@ -202,12 +202,12 @@ impl Fixture {
         self.wait_until(id, &actual.to_string(), |vm| vm.actual == actual).await
     }
 
-    /// Until the VM is no more.
+    /// Waits until the VM has been deleted.
     pub async fn wait_until_deleted(&self, id: VmId) {
         let mut changes = self.engine.changes();
         let gone = changes.wait_for(|_| self.engine.state().vm(id).is_none());
         let in_time = tokio::time::timeout(TEST_TIMEOUT, gone).await.is_ok();
-        assert!(in_time, "vm {id} is still there: {:?} {:#?}", self.engine.state().vm(id), self.status());
+        assert!(in_time, "vm {id} still exists: {:?} {:#?}", self.engine.state().vm(id), self.status());
     }
 
     pub fn vm(&self, id: VmId) -> Arc<Vm> {
@@ -218,7 +218,7 @@ impl Fixture {
         self.agent.as_ref().map(LocalHost::status).unwrap_or_default()
     }
 
-    /// What the node's status lists as left over, without why: processes without their number.
+    /// The leftovers in the node's status, without their reasons and pids.
     pub fn leftovers(&self) -> BTreeSet<String> {
         let named = |line: &str| {
             let (description, _reason) = line.split_once(": ").unwrap();
@@ -230,22 +230,22 @@ impl Fixture {
         self.status().iter().filter(|(key, _)| key == "leftover").map(|(_, line)| named(line)).collect()
     }
 
-    /// Nothing is left of the VM that is no more.
+    /// Asserts that a deleted VM has left nothing behind.
     pub fn assert_clean(&self, vm: VmId, context: &str) {
         assert_eq!(self.host.resources(vm.0), BTreeSet::new(), "{context}: {:?}", self.host.calls());
         assert_eq!(self.host.disk_count(vm.0), 0, "{context}: disks");
         assert_eq!(self.leftovers(), BTreeSet::new(), "{context}");
-        assert!(!self.dir.path().join("data/vms").join(vm.to_string()).exists(), "{context}: its folder");
+        assert!(!self.dir.path().join("data/vms").join(vm.to_string()).exists(), "{context}: directory remains");
         let machines = ("machines".to_owned(), self.host.simulated.run_dirs().len().to_string());
         assert!(self.status().contains(&machines), "{context}: {:?}", self.status());
         let state = self.engine.state();
         let pool = state.ipam().pool("default").unwrap();
-        assert!(pool.leases().all(|(_, lease)| lease.holder != vm.0), "{context}: its lease");
+        assert!(pool.leases().all(|(_, lease)| lease.holder != vm.0), "{context}: IP lease remains");
         assert_eq!(self.host.violations(), Vec::<String>::new(), "{context}");
     }
 }
 
-/// A VM with everything that a VM can have, which is not started by itself.
+/// A VM that uses every kind of resource and is never restarted automatically.
 pub fn spec() -> VmSpec {
     VmSpec { disk_bytes: Some(1 << 20), restart: RestartPolicy::Never, grace_ms: 5_000, ..VmSpec::default() }
 }
@@ -254,14 +254,15 @@ pub async fn advance(time: Duration) {
     tokio::time::sleep(time).await;
 }
 
-/// Takes its time, and fails as often as it is to. It outlives the agent, as a real one does, and so its attempts have folders.
+/// An adapter that yields and injects failures. Like a real one it outlives the agent, so its attempts have
+/// directories.
 struct FaultyAdapter {
     inner: SimulatedAdapter,
     failures: Arc<AtomicU64>,
     start_failures: Arc<AtomicU64>,
 }
 
-/// Takes one of those that are left.
+/// Fails and decrements the counter, unless it is zero.
 fn inject_failure(remaining: &AtomicU64) -> Result<(), AdapterError> {
     match remaining.fetch_update(Ordering::SeqCst, Ordering::SeqCst, |remaining| remaining.checked_sub(1)) {
         Ok(_) => Err(AdapterError::Failed("it does not work now".to_owned())),

@@ -1,4 +1,4 @@
-//! Guests that crash, and hypervisors that hang, fail and lie.
+//! Crashing guests, and hypervisors that hang, fail or report false results.
 
 use super::bed::{Fixture, advance, root, spec};
 use super::world::Fault;
@@ -9,7 +9,7 @@ use blixard::engine::state::{ActualState, Command, DesiredState, RestartPolicy, 
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Timers have a resolution of a millisecond, and some follow one another.
+/// Timers have 1 ms resolution, and several may run in sequence.
 const SLACK: Duration = Duration::from_millis(20);
 
 fn spec_with_restart(restart: RestartPolicy) -> VmSpec {
@@ -33,7 +33,7 @@ fn crash(fixture: &Fixture, vm: VmId) {
     simulate_exit(fixture, vm, VmExit::Crashed("the guest's kernel has panicked; start it".to_owned()));
 }
 
-/// How long something takes, by the test's clock.
+/// Asserts that `future` takes `expected` in simulated time, within `SLACK`.
 async fn assert_duration(future: impl Future, expected: Duration, of: &str) {
     let started = Instant::now();
     future.await;
@@ -50,17 +50,17 @@ async fn crash_loop_backs_off_and_gives_up() {
         let observed = fixture.wait_for_state(vm, ActualState::Failed).await;
         assert_eq!((observed.failures, observed.error.as_deref().unwrap().contains("panicked")), (failures, true));
         let pause_ms = (RETRY_FIRST_MS << (failures - 1)).min(RETRY_MAX_MS);
-        let again = fixture.wait_until(vm, "ready again", |vm| vm.guest_ready);
+        let again = fixture.wait_until(vm, "ready after the restart", |vm| vm.guest_ready);
         assert_duration(again, Duration::from_millis(pause_ms), &format!("after {failures} failures")).await;
     }
     crash(&fixture, vm);
     let observed =
-        fixture.wait_until(vm, "failed for good", |vm| vm.is_settled() && vm.actual == ActualState::Failed).await;
+        fixture.wait_until(vm, "permanently failed", |vm| vm.is_settled() && vm.actual == ActualState::Failed).await;
     assert_eq!((observed.failures, observed.desired), (FAILURES_MAX, DesiredState::Running));
     advance(Duration::from_secs(3600)).await;
     assert_eq!(fixture.host.launches(vm.0), usize::try_from(FAILURES_MAX).unwrap());
     assert_eq!((fixture.host.resources(vm.0).len(), fixture.leftovers().len()), (0, 0));
-    // A user's start counts anew, and so does one that has run for long.
+    // A manual start resets the failure count, and so does a long stable run.
     fixture.start(vm).await;
     fixture.wait_until(vm, "ready", |vm| vm.guest_ready && vm.failures == 0).await;
     crash(&fixture, vm);
@@ -95,7 +95,7 @@ async fn exited_vm_follows_its_restart_policy() {
             _ => RETRY_FIRST_MS,
         };
         let generation = 1 + u64::from(expected == ActualState::Running);
-        let settled = fixture.wait_until(vm, "as it should be", |vm| {
+        let settled = fixture.wait_until(vm, "in the expected state", |vm| {
             vm.actual == expected
                 && vm.generation == generation
                 && (vm.is_settled() || expected != ActualState::Running)
@@ -114,10 +114,10 @@ async fn guest_ignoring_power_off_is_killed_after_the_grace_period() {
     let grace = Duration::from_millis(spec().grace_ms);
     for (hangs, victim, fault) in [
         (true, "", Fault::FailBefore),
-        // The hypervisor does not answer, says so, or lies.
+        // The hypervisor hangs, or falsely reports success.
         (true, "power down", Fault::Hang),
         (true, "power down", Fault::FalseSuccess),
-        // Its channel breaks, before and while it is asked.
+        // The guest channel breaks before and during the request.
         (true, "guest ready", Fault::FailBefore),
     ] {
         fixture.host.simulated.set_behaviour(Behaviour { hangs, ..Behaviour::default() });
@@ -129,7 +129,7 @@ async fn guest_ignoring_power_off_is_killed_after_the_grace_period() {
         let of = format!("'{victim}' {fault:?}");
         assert_duration(fixture.wait_for_state(vm, ActualState::Stopped), grace, &of).await;
         assert_eq!(fixture.host.resources(vm.0).len(), 0, "{of}");
-        // A kill does not wait, also not in the middle of a stop.
+        // A kill is immediate, even during a stop.
         fixture.start(vm).await;
         fixture.wait_for_state(vm, ActualState::Running).await;
         fixture.stop(vm).await;
@@ -156,7 +156,7 @@ async fn hung_launch_times_out_and_can_be_stopped() {
         fixture.stop(vm).await;
         assert_duration(fixture.wait_for_state(vm, ActualState::Stopped), Duration::ZERO, "a stop").await;
         assert_eq!((fixture.host.resources(vm.0).len(), fixture.leftovers().len()), (0, 0));
-        // A restart in the middle begins anew.
+        // A restart during the launch starts over.
         fixture.start(vm).await;
         advance(Duration::from_secs(1)).await;
         fixture.host.heal();
@@ -172,13 +172,13 @@ async fn failed_kill_is_retried_and_blocks_the_next_start() {
     let fixture = Fixture::new().await;
     for fault in [Fault::FailBefore, Fault::Hang, Fault::FalseSuccess] {
         let of = format!("{fault:?}");
-        // By the hypervisor it can't, by the host it can.
+        // The kill fails through the hypervisor but succeeds through the host.
         fixture.host.set_rule(move |_, name| (name == "kill").then_some(fault));
         let vm = start_vm(&fixture, spec_with_restart(RestartPolicy::OnFailure)).await;
         fixture.send(vm, VmVerb::Kill).await.unwrap();
         fixture.wait_for_state(vm, ActualState::Stopped).await;
         assert_eq!((fixture.host.resources(vm.0).len(), fixture.leftovers().len()), (0, 0), "{of}");
-        // Nobody can.
+        // Both ways fail.
         fixture.start(vm).await;
         fixture.wait_until(vm, "ready", |vm| vm.guest_ready).await;
         fixture.host.set_rule(move |_, name| match name {
@@ -189,9 +189,9 @@ async fn failed_kill_is_retried_and_blocks_the_next_start() {
         });
         fixture.send(vm, VmVerb::Restart).await.unwrap();
         fixture.send(vm, VmVerb::Kill).await.unwrap();
-        let observed = fixture.wait_until(vm, "in trouble", |vm| vm.error.is_some()).await;
+        let observed = fixture.wait_until(vm, "reporting an error", |vm| vm.error.is_some()).await;
         assert!(observed.error.as_deref().unwrap().contains("can't be ended: injected"), "{of}: {observed:?}");
-        // A start takes its place, and waits.
+        // A start supersedes the kill and waits for the old process.
         fixture.start(vm).await;
         advance(Duration::from_secs(3600)).await;
         assert_eq!((fixture.host.run_dirs(vm.0).len(), fixture.vm(vm).actual), (1, ActualState::Stopping), "{of}");
@@ -205,28 +205,28 @@ async fn failed_kill_is_retried_and_blocks_the_next_start() {
 #[tokio::test(start_paused = true)]
 async fn failed_pause_is_retried_and_the_vm_survives() {
     let fixture = Fixture::new().await;
-    // Whoever is late has done it in the end, or has not.
+    // A call that fails or times out may or may not have taken effect.
     for fault in [Fault::FailBefore, Fault::FailAfter, Fault::Hang] {
         let of = format!("{fault:?}");
         let vm = start_vm(&fixture, spec_with_restart(RestartPolicy::OnFailure)).await;
         let pause_fault = move |_: usize, name: &str| (name == "pause").then_some(fault);
         fixture.host.set_rule(pause_fault);
         fixture.send(vm, VmVerb::Pause).await.unwrap();
-        let observed = fixture.wait_until(vm, "in trouble", |vm| vm.error.is_some()).await;
+        let observed = fixture.wait_until(vm, "reporting an error", |vm| vm.error.is_some()).await;
         assert!(observed.error.as_deref().unwrap().contains("can't be paused yet"), "{of}: {observed:?}");
         advance(Duration::from_secs(3600)).await;
         assert_eq!(fixture.vm(vm).actual, ActualState::Running, "{of}");
-        // What it was told before may have been done: it is not taken for running because it was never said to be paused.
+        // The pause may have taken effect, so the agent must resume the VM although it never reported it paused.
         fixture.send(vm, VmVerb::Resume).await.unwrap();
-        let observed = fixture.wait_until(vm, "out of trouble", |vm| vm.error.is_none()).await;
+        let observed = fixture.wait_until(vm, "free of errors", |vm| vm.error.is_none()).await;
         assert_eq!(observed.actual, ActualState::Running, "{of}");
         assert!(!fixture.host.is_paused(observed.pid.unwrap()), "{of}");
         fixture.send(vm, VmVerb::Pause).await.unwrap();
-        fixture.wait_until(vm, "in trouble", |vm| vm.error.is_some()).await;
+        fixture.wait_until(vm, "reporting an error", |vm| vm.error.is_some()).await;
         fixture.host.heal();
         let observed = fixture.wait_for_state(vm, ActualState::Paused).await;
         assert_eq!((observed.error.clone(), observed.generation, fixture.host.launches(vm.0)), (None, 1, 1), "{of}");
-        // Nobody has to wait for it who wants it gone.
+        // A kill does not wait for the pending pause.
         fixture.send(vm, VmVerb::Resume).await.unwrap();
         fixture.wait_for_state(vm, ActualState::Running).await;
         fixture.host.set_rule(pause_fault);
@@ -255,7 +255,7 @@ async fn failed_power_off_request_is_retried() {
     assert_eq!(fixture.host.violations(), Vec::<String>::new());
 }
 
-/// Who says that a machine has ended, or is gone, while it runs, can't make the agent start a second one.
+/// A false report that a running VM has exited or vanished must not make the agent start a second process.
 #[tokio::test(start_paused = true)]
 async fn false_exit_report_never_starts_a_second_process() {
     let mut fixture = Fixture::new().await;
@@ -272,7 +272,7 @@ async fn false_exit_report_never_starts_a_second_process() {
         advance(Duration::from_secs(60)).await;
         fixture.crash_agent().await;
         fixture.start_agent().await;
-        fixture.wait_until(vm, "running in the end", |vm| vm.is_settled() && vm.actual == ActualState::Running).await;
+        fixture.wait_until(vm, "eventually running", |vm| vm.is_settled() && vm.actual == ActualState::Running).await;
         advance(Duration::from_secs(600)).await;
         assert_eq!((fixture.host.run_dirs(vm.0).len(), fixture.leftovers().len()), (1, 0), "{victim}");
         assert_eq!(fixture.vm(vm).actual, ActualState::Running, "{victim}");
@@ -281,7 +281,7 @@ async fn false_exit_report_never_starts_a_second_process() {
     assert_eq!(fixture.host.violations(), Vec::<String>::new());
 }
 
-/// A launch that fails and leaves its process, written down or not, which can't be ended: the next start has to wait for that.
+/// A failed launch leaves an unkillable process, recorded or not. The next start must wait for it to exit.
 #[tokio::test(start_paused = true)]
 async fn process_left_by_a_failed_launch_blocks_the_next_start() {
     let mut fixture = Fixture::new().await;
@@ -303,7 +303,7 @@ async fn process_left_by_a_failed_launch_blocks_the_next_start() {
                 fixture.wait_until(vm, "failed", |vm| vm.is_settled() && vm.actual == ActualState::Failed).await;
             assert!(observed.error.as_deref().unwrap().contains("can't be ended"), "{run}: {observed:?}");
             assert!(fixture.leftovers().contains(&process), "{run}: {:?}", fixture.leftovers());
-            // The next life has the list of this one.
+            // The leftover list survives an agent restart.
             fixture.stop_agent().await;
             fixture.start_agent().await;
         }
@@ -316,7 +316,7 @@ async fn process_left_by_a_failed_launch_blocks_the_next_start() {
     }
 }
 
-/// One that may be started on another node must not be said to have failed before nothing of it runs here.
+/// A VM that can be rescheduled must not be reported failed while a process of it may run here.
 #[tokio::test(start_paused = true)]
 async fn movable_vm_is_not_failed_while_its_process_may_run() {
     let fixture = Fixture::new().await;
@@ -327,7 +327,7 @@ async fn movable_vm_is_not_failed_while_its_process_may_run() {
         _ => None,
     });
     fixture.start(vm).await;
-    let observed = fixture.wait_until(vm, "in trouble", |vm| vm.error.is_some()).await;
+    let observed = fixture.wait_until(vm, "reporting an error", |vm| vm.error.is_some()).await;
     assert!(observed.error.as_deref().unwrap().contains("can't be ended"), "{observed:?}");
     advance(Duration::from_secs(600)).await;
     assert_eq!((fixture.vm(vm).actual, fixture.host.run_dirs(vm.0).len()), (ActualState::Starting, 1));
@@ -336,7 +336,7 @@ async fn movable_vm_is_not_failed_while_its_process_may_run() {
     assert_eq!(fixture.host.run_dirs(vm.0).len(), 0);
 }
 
-/// Nor has one ended whose start was cut off because it is to stop, while what was begun can't be ended.
+/// A VM whose start was interrupted by a stop is not reported stopped while its process cannot be killed.
 #[tokio::test(start_paused = true)]
 async fn interrupted_start_is_not_stopped_while_its_process_may_run() {
     let mut fixture = Fixture::new().await;
@@ -350,11 +350,11 @@ async fn interrupted_start_is_not_stopped_while_its_process_may_run() {
     advance(Duration::from_secs(1)).await;
     assert_eq!((fixture.vm(vm).actual, fixture.host.run_dirs(vm.0).len()), (ActualState::Starting, 1));
     fixture.send(vm, VmVerb::Kill).await.unwrap();
-    let observed = fixture.wait_until(vm, "in trouble", |vm| vm.error.is_some()).await;
+    let observed = fixture.wait_until(vm, "reporting an error", |vm| vm.error.is_some()).await;
     assert!(observed.error.as_deref().unwrap().contains("can't be ended"), "{observed:?}");
     advance(Duration::from_secs(600)).await;
     assert_eq!((fixture.vm(vm).actual, fixture.host.run_dirs(vm.0).len()), (ActualState::Stopping, 1));
-    // Nor does the next life of the agent take it for ended.
+    // The same holds after an agent restart.
     fixture.crash_agent().await;
     fixture.start_agent().await;
     advance(Duration::from_secs(600)).await;
@@ -364,7 +364,7 @@ async fn interrupted_start_is_not_stopped_while_its_process_may_run() {
     assert_eq!(fixture.host.run_dirs(vm.0).len(), 0);
 }
 
-/// A pool that is made anew gets a bridge anew: the old one would have the same addresses.
+/// A recreated pool gets a new bridge, so the old one, which has the same addresses, must be removed.
 #[tokio::test(start_paused = true)]
 async fn deleting_a_pool_removes_its_bridge() {
     let fixture = Fixture::new().await;
@@ -384,8 +384,8 @@ async fn deleting_a_pool_removes_its_bridge() {
     fixture.wait_for_state(vm, ActualState::Stopped).await;
     fixture.send(vm, VmVerb::Delete).await.unwrap();
     fixture.wait_until_deleted(vm).await;
-    assert_eq!(fixture.host.bridges(), used, "it stays for the next vm of the pool");
-    // The host refuses once: it is left over, and tried again.
+    assert_eq!(fixture.host.bridges(), used, "the bridge stays for the pool's next vm");
+    // The first removal fails: the bridge becomes a leftover and is retried.
     let mut refuses = 1;
     fixture.host.set_rule(move |_, name| {
         let refused = name == "remove bridge" && refuses > 0;
@@ -399,7 +399,7 @@ async fn deleting_a_pool_removes_its_bridge() {
     assert_eq!((fixture.host.bridges().len(), fixture.leftovers().len()), (0, 0));
 }
 
-/// An image that is gone is known no more, unless a VM is made from it; then it is known that this node does not have it.
+/// A removed image is forgotten unless a VM uses it. In that case it is recorded as missing from this node.
 #[tokio::test(start_paused = true)]
 async fn removed_images_are_forgotten_or_marked_missing() {
     let mut fixture = Fixture::new().await;
@@ -431,7 +431,7 @@ async fn removed_images_are_forgotten_or_marked_missing() {
     assert!(missing.iter().any(|reason| reason.contains("Not-A-Name")), "{missing:?}");
 }
 
-/// A machine that does not answer at once is no reason to end its guest.
+/// A slow response during adoption is no reason to kill the guest.
 #[tokio::test(start_paused = true)]
 async fn vm_survives_slow_adoption() {
     let mut fixture = Fixture::new().await;
@@ -449,7 +449,7 @@ async fn vm_survives_slow_adoption() {
     fixture.wait_for_state(vm, ActualState::Stopped).await;
 }
 
-/// A record that can't be read at this moment is read later: only one that is damaged says nothing.
+/// A read error is retried. Only a corrupt record is treated as absent.
 #[tokio::test(start_paused = true)]
 async fn transient_record_read_error_does_not_kill_the_vm() {
     let mut fixture = Fixture::new().await;
@@ -457,7 +457,7 @@ async fn transient_record_read_error_does_not_kill_the_vm() {
     fixture.crash_agent().await;
     let record = fixture.dir.path().join(format!("data/vms/{vm}/record"));
     let aside = record.with_extension("aside");
-    // EISDIR, as good as any other error of the disk.
+    // EISDIR stands in for any disk error.
     std::fs::rename(&record, &aside).unwrap();
     std::fs::create_dir(&record).unwrap();
     fixture.start_agent().await;
@@ -472,7 +472,7 @@ async fn transient_record_read_error_does_not_kill_the_vm() {
     fixture.wait_for_state(vm, ActualState::Stopped).await;
 }
 
-/// How a machine ended is known although the agent dies before it has told anybody.
+/// The exit cause survives an agent crash that comes before it is reported.
 #[tokio::test(start_paused = true)]
 async fn unreported_power_off_is_reported_after_agent_restart() {
     let mut fixture = Fixture::new().await;
@@ -488,16 +488,16 @@ async fn unreported_power_off_is_reported_after_agent_restart() {
     assert_eq!((fixture.vm(vm).desired, fixture.host.launches(vm.0)), (DesiredState::Stopped, 1));
 }
 
-/// Nothing of a VM is given to others while a process of it may be there.
+/// A VM's resources are not released while a process of it may exist.
 #[tokio::test(start_paused = true)]
 async fn vm_is_not_released_before_its_process_exits() {
     let mut fixture = Fixture::new().await;
     let vm = start_vm(&fixture, spec()).await;
     fixture.crash_agent().await;
-    // Its machine can neither be taken back nor be ended.
+    // The VM can be neither adopted nor killed.
     fixture.host.set_rule(|_, name| matches!(name, "adopt" | "end process" | "kill").then_some(Fault::FailBefore));
     fixture.start_agent().await;
-    let observed = fixture.wait_until(vm, "in trouble", |vm| vm.error.is_some()).await;
+    let observed = fixture.wait_until(vm, "reporting an error", |vm| vm.error.is_some()).await;
     assert!(observed.error.as_deref().unwrap().contains("asked again"), "{observed:?}");
     advance(Duration::from_secs(600)).await;
     assert_eq!(
@@ -508,7 +508,7 @@ async fn vm_is_not_released_before_its_process_exits() {
     fixture.send(vm, VmVerb::Kill).await.unwrap();
     let kill_failed =
         |vm: &blixard::engine::state::Vm| vm.error.as_deref().is_some_and(|error| error.contains("can't be ended"));
-    fixture.wait_until(vm, "in worse trouble", kill_failed).await;
+    fixture.wait_until(vm, "reporting a failed kill", kill_failed).await;
     advance(Duration::from_secs(600)).await;
     assert_eq!((fixture.vm(vm).actual, fixture.host.run_dirs(vm.0).len()), (ActualState::Stopping, 1));
     assert!(fixture.leftovers().contains(&format!("process of vm {vm}")));
@@ -519,7 +519,7 @@ async fn vm_is_not_released_before_its_process_exits() {
     fixture.assert_clean(vm, "at the end");
 }
 
-/// As after a `forget` that was taken back: its node kept the disk, which nobody else had.
+/// As after an undone `forget`: the node still has the only copy of the disk.
 #[tokio::test(start_paused = true)]
 async fn deleting_an_unassigned_vm_removes_its_local_files() {
     let fixture = Fixture::new().await;
@@ -531,5 +531,5 @@ async fn deleting_an_unassigned_vm_removes_its_local_files() {
     fixture.send(vm, VmVerb::Delete).await.unwrap();
     fixture.wait_until_deleted(vm).await;
     advance(Duration::from_secs(1)).await;
-    fixture.assert_clean(vm, "a vm that was taken off");
+    fixture.assert_clean(vm, "an unassigned vm");
 }

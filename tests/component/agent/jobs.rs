@@ -1,4 +1,4 @@
-//! Jobs on one host, whose agent is cut off at any moment.
+//! Jobs on one host, with the agent crashing at arbitrary points.
 
 use super::bed::{Fixture, advance, root};
 use blixard::engine::adapters::OutputStream;
@@ -91,7 +91,7 @@ async fn short_job_reports_start_and_exit_in_one_entry() {
         let before = fixture.engine.state().seq();
         let id = fixture.new_job(spec(line)).await;
         let job = fixture.wait_for_job(id, JobState::Succeeded).await;
-        let Events::Some(events) = fixture.engine.events_after(before, 100) else { panic!("events are lost") };
+        let Events::Some(events) = fixture.engine.events_after(before, 100) else { panic!("events were lost") };
         let is_start =
             |event: &&Event| event.subject == Subject::Job(id) && matches!(event.kind, EventKind::Running { .. });
         let starts: Vec<bool> = events.iter().filter(is_start).map(|event| event.seq == job.changed_seq).collect();
@@ -141,7 +141,7 @@ async fn cancel_while_the_agent_is_down_applies_after_restart() {
     assert_eq!(
         (fixture.get_job(id).state, fixture.jobs.running().len()),
         (JobState::Running, 1),
-        "nobody is there to end it"
+        "no agent is running to stop it"
     );
     fixture.start_agent().await;
     fixture.wait_for_job(id, JobState::Cancelled).await;
@@ -185,7 +185,7 @@ async fn host_crash_retries_or_fails_the_job_per_on_lost() {
     assert_eq!((fixture.jobs.starts_of(again.0), fixture.jobs.starts_of(once.0)), (2, 1));
 }
 
-/// At every point at which the agent waits.
+/// Crashes the agent at each of its await points.
 #[tokio::test(start_paused = true)]
 async fn job_runs_exactly_once_wherever_the_agent_crashes() {
     let mut fixture = Fixture::new().await;
@@ -199,7 +199,7 @@ async fn job_runs_exactly_once_wherever_the_agent_crashes() {
         fixture.start_agent().await;
         let state = if line == "exit 3" { JobState::Failed } else { JobState::Succeeded };
         let job = fixture.wait_for_job(id, state).await;
-        assert_eq!((job.attempt, fixture.jobs.starts_of(id.0)), (1, 1), "{line} cut off after {point}");
+        assert_eq!((job.attempt, fixture.jobs.starts_of(id.0)), (1, 1), "{line}: crash at point {point}");
         fixture.send_job(id, JobVerb::Delete).await;
     }
     advance(Duration::from_secs(1)).await;
@@ -244,7 +244,7 @@ async fn schedule_creates_one_run_per_interval_and_merges_missed_runs() {
         let late = run.created.millis() - (now + index * 600_000);
         assert!(late < 1_000 && run.owner == fixture.get_job(id).owner, "{index}: {late} ms late");
     }
-    // Nobody is there for three hours: those that were missed are one.
+    // The agent is down for three hours. The missed runs collapse into one.
     fixture.crash_agent().await;
     advance(Duration::from_secs(3 * 3_600)).await;
     assert_eq!(created(&fixture).len(), 6);
@@ -254,7 +254,7 @@ async fn schedule_creates_one_run_per_interval_and_merges_missed_runs() {
     assert_eq!(fixture.get_job(id).runs.as_ref().unwrap().created, 7);
     fixture.send_job(id, JobVerb::Cancel).await;
     advance(Duration::from_secs(3_600)).await;
-    assert_eq!(created(&fixture).len(), 7, "a cancelled schedule makes no more");
+    assert_eq!(created(&fixture).len(), 7, "a cancelled schedule creates no more runs");
     fixture.engine.state().check().unwrap();
 }
 
@@ -277,7 +277,7 @@ async fn long_runs_follow_the_overlap_policy() {
             advance(Duration::from_secs(1)).await;
             peak = peak.max(concurrent(id));
         }
-        // As many as this host has CPUs for.
+        // Limited by the host's CPU count.
         assert_eq!(peak, together.min(fixture.engine.state().node(NodeId(1)).unwrap().cpus as usize));
         let created = fixture.get_job(id).runs.as_ref().unwrap().created;
         assert!(runs.contains(&created), "{created} in two minutes with overlap={overlap}");
@@ -292,7 +292,7 @@ async fn attempt_declared_lost_is_killed_and_keeps_its_output() {
     let id = fixture.new_job(JobSpec { on_lost: OnLost::Fail, input: InputMode::Open, ..spec("cat") }).await;
     fixture.write_stdin(id, b"so far", false).await;
     fixture.wait_for_job(id, JobState::Running).await;
-    // A node that is alone renews no lease by itself.
+    // A single node does not renew its lease automatically.
     let renew = async |fixture: &Fixture, counter| {
         let renewal = Command::LeaseRenew { counter, length_ms: 10_000, claim: fixture.engine.claim() };
         fixture.engine.submit(Principal::Agent, vec![renewal]).await.unwrap();
@@ -315,7 +315,7 @@ async fn attempt_declared_lost_is_killed_and_keeps_its_output() {
         assert_eq!(reply, [Reply::Done]);
         let job = fixture.wait_for_job(id, JobState::Failed).await;
         if !agent_is_up {
-            assert_eq!(fixture.jobs.running().len(), 1, "nobody is there to end it");
+            assert_eq!(fixture.jobs.running().len(), 1, "no agent is running to stop it");
             fixture.start_agent().await;
         }
         advance(Duration::from_secs(1)).await;
@@ -365,7 +365,7 @@ async fn failing_adapter_is_disabled_without_failing_jobs() {
     assert!(fixture.status().iter().any(|(key, reason)| key == "missing" && reason.contains("has failed too often")));
     let job = fixture.wait_for_job(id, JobState::Succeeded).await;
     assert_eq!((job.failures, job.losses, fixture.jobs.starts_of(id.0)), (0, 5, 1));
-    // Each of the two that were let through first has failed, and closed it for twice as long.
+    // Both trial attempts failed, and each doubled the time for which the adapter is disabled.
     assert!((70..75).contains(&started.elapsed().as_secs()), "{:?}", started.elapsed());
     assert_eq!(offers().broken, []);
 }

@@ -1,6 +1,6 @@
-//! The agent dies and comes back at random moments, in the middle of whatever it does, while VMs are told all kinds of things.
+//! Randomized test: the agent crashes and restarts at arbitrary points while VMs receive random verbs.
 //!
-//! A seed says everything: it is printed, and shown when a run fails.
+//! The seed determines the whole run. It is printed, and shown on failure.
 
 use super::bed::{Fixture, advance, spec};
 use super::world::Fault;
@@ -33,8 +33,8 @@ impl Random {
     }
 }
 
-/// Calls take their time, before and after they have an effect, some processes are not written down, and, if `fails`, some
-/// calls fail.
+/// A fault rule that delays calls before or after their effect and leaves some processes unrecorded. With `fails`, some
+/// calls also fail.
 fn random_faults(seed: u64, fails: bool) -> impl FnMut(usize, &str) -> Option<Fault> + Send {
     let mut random = Random(seed ^ 0x5eed);
     move |_, name| match random.below(if fails { 24 } else { 20 }) {
@@ -51,11 +51,11 @@ fn random_faults(seed: u64, fails: bool) -> impl FnMut(usize, &str) -> Option<Fa
 struct Scenario {
     fixture: Fixture,
     random: Random,
-    /// Do guests crash, and calls fail?
+    /// Whether guests crash and host calls fail.
     crashes: bool,
-    /// Does the log?
+    /// Whether log appends fail.
     log_fails: bool,
-    /// How often each VM has had a reason to be launched.
+    /// The maximum number of legitimate launches of each VM.
     allowed_launches: BTreeMap<VmId, usize>,
     restarts: usize,
 }
@@ -118,7 +118,7 @@ impl Scenario {
             _ => VmVerb::Delete,
         };
         let is_start = matches!(verb, VmVerb::Start | VmVerb::Restart);
-        // A refusal is an answer as well: the state machine's own tests are about those.
+        // A refusal is acceptable here; the state machine's tests cover refusals.
         let result = self.fixture.send(vm, verb).await.map_err(|refusal| refusal.code);
         if matches!(result, Ok(()) | Err(Code::TimedOut)) && is_start {
             *self.allowed_launches.entry(vm).or_default() += 1;
@@ -134,13 +134,13 @@ impl Scenario {
         *self.allowed_launches.entry(VmId(vm)).or_default() += 1;
     }
 
-    /// What is desired is so, and nothing else is.
+    /// Asserts that the actual state has converged to the desired state.
     async fn check(&self, context: &str) {
         let fixture = &self.fixture;
-        // What has just happened is seen by now, however slow everything is.
+        // Long enough for the agent to notice recent events despite the delays.
         advance(Duration::from_secs(60)).await;
         if self.crashes {
-            // And what was left over is given back.
+            // Let the leftovers be cleaned up.
             fixture.host.heal();
             advance(Duration::from_secs(600)).await;
         }
@@ -171,9 +171,9 @@ impl Scenario {
                 self.crashes || fixture.host.launches(vm.id.0) <= allowed_launches,
                 "{context}: launched without a reason: {vm:?}"
             );
-            assert!(self.crashes || (vm.failures == 0 && vm.error.is_none()), "{context}: nothing had failed: {vm:?}");
+            assert!(self.crashes || (vm.failures == 0 && vm.error.is_none()), "{context}: unexpected failure: {vm:?}");
         }
-        // A guest that crashes while nobody is there to see that it was started is started again as it was to be.
+        // If a guest crashes before the agent has observed its start, the same generation is launched again.
         let violations = fixture
             .host
             .violations()
@@ -210,8 +210,8 @@ async fn agent_converges_after_random_crashes() {
         scenario.fixture.stop_agent().await;
         scenario.fixture.engine.close().await;
     }
-    println!("{SEEDS} seeds, {restarts} lives, {launches} launches");
-    assert!(restarts > 500 && launches > 500, "{restarts} lives, {launches} launches");
+    println!("{SEEDS} seeds, {restarts} restarts, {launches} launches");
+    assert!(restarts > 500 && launches > 500, "{restarts} restarts, {launches} launches");
 }
 
 #[tokio::test(start_paused = true)]
@@ -224,8 +224,8 @@ async fn shutdown_does_not_wait_for_a_pending_lease_renewal() {
     let appends = fixture.log.appends();
     fixture.log.inject((0..100).map(|_| LogFault::LoseRequest));
     advance(Duration::from_secs(4)).await;
-    assert!(fixture.log.appends() > appends, "a renewal is on its way");
+    assert!(fixture.log.appends() > appends, "a renewal is in flight");
     let requested = tokio::time::Instant::now();
     fixture.supervisor.stop().await;
-    assert_eq!(requested.elapsed(), Duration::ZERO, "by the runtime's clock");
+    assert_eq!(requested.elapsed(), Duration::ZERO, "in simulated time");
 }

@@ -6,9 +6,9 @@ use std::sync::Arc;
 use std::time::Instant;
 
 const VMS: u64 = 2_000;
-/// Who write at once, each to a VM of their own.
+/// Concurrent writers, each with its own VM.
 const WRITERS: u64 = 16;
-/// How often each starts and kills it.
+/// How often each writer starts and kills its VM.
 const ROUNDS: u64 = 30;
 
 async fn send_to_all(fixture: &Fixture, verb: VmVerb, done: impl Fn(&State) -> bool) {
@@ -19,7 +19,7 @@ async fn send_to_all(fixture: &Fixture, verb: VmVerb, done: impl Fn(&State) -> b
     changes.wait_for(|_| done(&fixture.engine.state())).await.unwrap();
 }
 
-/// With the clock of the wall, as all of them together take longer than a paused clock would wait for the engine.
+/// Uses real time: so many VMs take longer than a paused clock would wait for the engine.
 #[tokio::test]
 async fn two_thousand_vms_start_stop_and_delete_concurrently() {
     let fixture = Fixture::new().await;
@@ -42,8 +42,8 @@ async fn two_thousand_vms_start_stop_and_delete_concurrently() {
     .await;
     println!("stopped after {:?}", started.elapsed());
     send_to_all(&fixture, VmVerb::Delete, |state| state.vms().next().is_none()).await;
-    println!("gone after {:?}", started.elapsed());
-    // The last actors see that their VMs are gone, and end.
+    println!("deleted after {:?}", started.elapsed());
+    // Wait for the last actors to notice the deletions and exit.
     while tasks() > tasks_before {
         tokio::task::yield_now().await;
     }
@@ -60,7 +60,8 @@ async fn two_thousand_vms_start_stop_and_delete_concurrently() {
     assert_eq!(fixture.engine.state().ipam().pool("default").unwrap().leases().len(), 0);
 }
 
-/// On several threads, with nothing that waits: whoever changes a VM while its actor is about to end must find it, or make another.
+/// Multi-threaded and without delays. A verb sent while the VM's actor is exiting must reach that actor or start a new
+/// one.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn verbs_racing_with_actor_exit_are_not_lost() {
     let fixture = Arc::new(Fixture::new().await);
@@ -70,7 +71,7 @@ async fn verbs_racing_with_actor_exit_are_not_lost() {
         let fixture = fixture.clone();
         tokio::spawn(async move {
             for round in 0..ROUNDS {
-                // Waiting for the end or not, the next verb comes when the actor has nothing to do any more, or almost.
+                // With or without this wait, the next verb arrives when the actor is idle or nearly so.
                 fixture.start(VmId(vm)).await;
                 if round % 2 == 0 {
                     fixture.wait_for_state(VmId(vm), ActualState::Running).await;

@@ -1,7 +1,7 @@
-//! The agent under injected faults: the real engine, agent and supervisor, over a simulated hypervisor and a host that fails as
-//! it is told to.
+//! Fault-injection tests for the agent: the real engine, agent and supervisor on a simulated hypervisor and host.
 //!
-//! Time is paused and goes on only when everything waits for it: delays cost nothing, and no test looks at a clock on a wall.
+//! Time is paused and advances only when all tasks are waiting, so delays cost nothing and tests do not depend on the
+//! wall clock.
 
 mod bed;
 mod guests;

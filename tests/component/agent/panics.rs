@@ -1,4 +1,5 @@
-//! An actor that panics is started again and harms nobody; one that does so again and again is given up, and its VM says so.
+//! Actor panics. A panicking actor is restarted without affecting others. After repeated panics it is abandoned, and
+//! its VM reports the error.
 
 use super::bed::{CLEANUP_RETRY_WAIT, Fixture, advance, spec};
 use super::world::Fault;
@@ -13,7 +14,7 @@ fn task_lines(fixture: &Fixture) -> Vec<String> {
     fixture.status().into_iter().filter(|(key, _)| key == "task").map(|(_, line)| line).collect()
 }
 
-/// Another VM that runs, and must not notice.
+/// Starts another VM, which must not be affected.
 async fn neighbour(fixture: &Fixture) -> (blixard::engine::state::VmId, u32) {
     let vm = fixture.new_vm(spec()).await;
     fixture.start(vm).await;
@@ -43,7 +44,7 @@ async fn vm_survives_a_panic_at_any_step() {
         if n > calls {
             break;
         }
-        // So far apart that no actor is given up for its forerunners' sake.
+        // Leave the restart window, so that earlier panics do not count against the next actor.
         advance(RestartPolicy::ACTOR.window).await;
     }
     let observed = fixture.vm(other);
@@ -55,7 +56,7 @@ async fn vm_survives_a_panic_at_any_step() {
 async fn repeatedly_panicking_actor_is_abandoned_and_reported() {
     let fixture = Fixture::new().await;
     let (other, pid) = neighbour(&fixture).await;
-    // Whatever it does first, with a machine or without.
+    // Panic in the first call, both with and without a running VM.
     for (victim, verb) in [("launch", VmVerb::Start), ("pause", VmVerb::Pause), ("power down", VmVerb::Restart)] {
         let vm = fixture.new_vm(spec()).await;
         if victim != "launch" {
@@ -71,7 +72,7 @@ async fn repeatedly_panicking_actor_is_abandoned_and_reported() {
         assert_eq!(hits, RestartPolicy::ACTOR.restarts_max + 1, "{victim}");
         let lines = task_lines(&fixture).join("\n");
         assert!(lines.contains("given up: it panicked: injected into"), "{lines}");
-        // It stays down: nothing is tried again until somebody wants something else.
+        // The actor stays down until the desired state changes.
         advance(CLEANUP_RETRY_WAIT).await;
         assert_eq!(fixture.host.calls().iter().filter(|name| *name == victim).count(), hits, "{victim}");
         fixture.host.heal();
@@ -91,7 +92,7 @@ async fn repeatedly_panicking_actor_is_abandoned_and_reported() {
     assert_eq!((observed.actual, observed.generation, observed.pid), (ActualState::Running, 1, Some(pid)));
 }
 
-/// What is wanted while the last actor is about to fail was never tried: it is not taken for what failed.
+/// A verb that arrives just before the final panic was never attempted, and must not be treated as the one that failed.
 #[tokio::test(start_paused = true)]
 async fn verb_sent_during_the_final_panic_is_executed() {
     let fixture = Fixture::new().await;
@@ -113,7 +114,7 @@ async fn verb_sent_during_the_final_panic_is_executed() {
     fixture.wait_for_state(vm, ActualState::Stopped).await;
 }
 
-/// A start that was cut off by a panic is cleared up by whoever comes next, also if that is not to start anything.
+/// The next actor cleans up a start that a panic interrupted, even if it has nothing to start.
 #[tokio::test(start_paused = true)]
 async fn resources_left_by_a_panic_are_released() {
     let fixture = Fixture::new().await;
@@ -132,7 +133,7 @@ async fn resources_left_by_a_panic_are_released() {
     }
 }
 
-/// A machine that ended while its actor was down is not there any more, for nobody.
+/// A VM process that exits while its actor is down is no longer tracked.
 #[tokio::test(start_paused = true)]
 async fn vm_exiting_while_its_actor_is_down_is_forgotten() {
     let fixture = Fixture::new().await;

@@ -1,13 +1,13 @@
-//! Every step of a start, a stop and a delete fails in turn, and every step of the way back: nothing is lost from sight.
+//! Fails each step of start, stop and delete in turn, and each rollback step. No resource may leak untracked.
 //!
-//! The steps are counted, not listed: a new one is met like the others.
+//! Steps are addressed by number, so new ones are covered automatically.
 
 use super::bed::{CLEANUP_RETRY_WAIT, Fixture, advance, spec};
 use super::world::Fault;
 use blixard::engine::state::{ActualState, Vm, VmId, VmVerb};
 use std::collections::BTreeSet;
 
-/// The n-th call fails, and the m-th, if that is another. The host does not lie: nobody could tell.
+/// Fails calls `n` and `m`. Calls that create resources never report false success, which would be undetectable.
 fn fail_calls(n: usize, first: Fault, m: usize, second: Fault) -> impl FnMut(usize, &str) -> Option<Fault> {
     move |number, name| match number {
         _ if first == Fault::FalseSuccess && name.starts_with("make") => None,
@@ -17,12 +17,12 @@ fn fail_calls(n: usize, first: Fault, m: usize, second: Fault) -> impl FnMut(usi
     }
 }
 
-/// Starts a VM under a rule that is set; what comes of it must be as promised. The number of calls until it was settled.
+/// Starts a VM under the current fault rule and checks the outcome. Returns the number of calls made until it settled.
 async fn start_and_check(fixture: &Fixture, vm: VmId, context: &str) -> usize {
     fixture.start(vm).await;
     let held = || fixture.host.resources(vm.0);
-    // Its machine may have ended since it was said to run: that is told when the way back is over. With an error it is one that is said to
-    // have ended, whose process can't be ended yet.
+    // The process may have exited since it was reported running; that is reported after the rollback. Running with an
+    // error means that the hypervisor reported an exit but the process cannot be killed yet.
     let is_settled =
         |vm: &Vm| vm.is_settled() && (vm.actual != ActualState::Running || held().len() == 3 || vm.error.is_some());
     let observed = fixture.wait_until(vm, "settled", is_settled).await;
@@ -32,16 +32,16 @@ async fn start_and_check(fixture: &Fixture, vm: VmId, context: &str) -> usize {
     }
     assert_eq!(observed.actual, ActualState::Failed, "{context}");
     let error = observed.error.as_deref().unwrap_or_default();
-    assert!(error.contains("start"), "{context}: what to do? {error}");
+    assert!(error.contains("start"), "{context}: the error suggests no remedy: {error}");
     let listed = fixture.leftovers();
     assert!(held.is_subset(&listed), "{context}: {held:?} is held, and {listed:?} listed");
     calls
 }
 
-/// All is well again: what was left over goes away, also while the VM is started and lives on; then it is deleted.
+/// Clears the faults and checks that leftovers are cleaned up, even while the VM runs again. Then deletes the VM.
 async fn recover_and_delete(fixture: &Fixture, vm: VmId, wait_first: bool, context: &str) {
     fixture.host.heal();
-    // One that is said to have ended, and whose process can't be ended: it fails once that is possible.
+    // A VM reported as exited whose process could not be killed fails once the kill succeeds.
     let will_fail = fixture.vm(vm).actual == ActualState::Running && fixture.vm(vm).error.is_some();
     if wait_first || will_fail {
         advance(CLEANUP_RETRY_WAIT).await;
@@ -52,7 +52,7 @@ async fn recover_and_delete(fixture: &Fixture, vm: VmId, wait_first: bool, conte
     }
     fixture.start(vm).await;
     fixture.wait_for_state(vm, ActualState::Running).await;
-    // What a start uses again is not given back beneath it.
+    // Cleanup must not release resources that the new start reuses.
     advance(CLEANUP_RETRY_WAIT).await;
     assert_eq!(fixture.leftovers(), BTreeSet::new(), "{context}: while it runs");
     assert_eq!(fixture.host.resources(vm.0).len(), 3, "{context}: while it runs");
@@ -97,7 +97,7 @@ async fn every_start_and_rollback_step_may_fail() {
         }
     }
     println!("{runs} starts, up to {steps} calls each");
-    assert!(steps > 5, "a start has more steps than {steps}");
+    assert!(steps > 5, "a start should have more than {steps} steps");
     assert_eq!(fixture.host.resource_count(), 0);
 }
 
@@ -122,11 +122,11 @@ async fn hung_start_step_times_out() {
     }
 }
 
-/// What can go wrong with the files of a VM, and how that is mended.
+/// File system errors during a start, and recovery from them.
 #[tokio::test(start_paused = true)]
 async fn start_with_unwritable_files_fails_cleanly() {
     let fixture = Fixture::new().await;
-    // A file where a folder is to be, and files that lead nowhere: that stops root as well.
+    // A file in place of a directory, and a dangling symlink: these fail even for root.
     for blocked in ["", "record.new"] {
         let vm = fixture.new_vm(spec()).await;
         let vm_dir = fixture.dir.path().join("data/vms").join(vm.to_string());
@@ -151,7 +151,7 @@ async fn start_with_unwritable_files_fails_cleanly() {
         }
         recover_and_delete(&fixture, vm, true, &format!("'{blocked}' blocked")).await;
     }
-    // An image that is gone can't come back by itself.
+    // A missing image is not retried automatically.
     let vm = fixture.new_vm(spec()).await;
     let (image, moved) = (fixture.dir.path().join("images/tiny"), fixture.dir.path().join("away"));
     std::fs::rename(&image, &moved).unwrap();
@@ -160,10 +160,10 @@ async fn start_with_unwritable_files_fails_cleanly() {
     assert!(observed.error.as_deref().unwrap().contains("the image 'tiny' is not on this node"));
     assert_eq!(observed.retry_at_ms, None);
     std::fs::rename(&moved, &image).unwrap();
-    recover_and_delete(&fixture, vm, true, "image away").await;
+    recover_and_delete(&fixture, vm, true, "image missing").await;
 }
 
-/// Stops a running VM, starts it again, stops and deletes it: the n-th kind of call that this takes fails so many times.
+/// Starts, stops and deletes a VM while each kind of call fails a given number of times.
 #[tokio::test(start_paused = true)]
 async fn every_stop_and_delete_step_may_fail_repeatedly() {
     let fixture = Fixture::new().await;
@@ -191,7 +191,7 @@ async fn every_stop_and_delete_step_may_fail_repeatedly() {
             });
             fixture.stop(vm).await;
             fixture.wait_for_state(vm, ActualState::Stopped).await;
-            assert_eq!(fixture.host.run_dirs(vm.0).len(), 0, "{context}: stopped, and runs");
+            assert_eq!(fixture.host.run_dirs(vm.0).len(), 0, "{context}: reported stopped but still running");
             let (held, listed) = (fixture.host.resources(vm.0), fixture.leftovers());
             if fault != Fault::FalseSuccess {
                 assert!(held.is_subset(&listed), "{context}: {held:?} is held, and {listed:?} listed");
@@ -199,7 +199,7 @@ async fn every_stop_and_delete_step_may_fail_repeatedly() {
             fixture.send(vm, VmVerb::Delete).await.unwrap();
             fixture.wait_until_deleted(vm).await;
             let calls = fixture.host.calls();
-            // A call that says that it is done can't be caught lying, but by those who look.
+            // A false success can only be detected by inspecting the host.
             if fault != Fault::FalseSuccess {
                 fixture.assert_clean(vm, &context);
             }

@@ -1,4 +1,4 @@
-//! A host whose every call can be told to fail, and which knows what it has given out.
+//! Fake host and hypervisor with fault injection on every call. Tracks the resources that it has allocated.
 
 use async_trait::async_trait;
 use blixard::engine::host::disks::DiskChunks;
@@ -16,28 +16,27 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-/// What becomes of a call.
+/// A fault injected into one call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fault {
-    /// It fails, and nothing has happened.
+    /// Fails without taking effect.
     FailBefore,
-    /// It does what was asked, and says that it failed.
+    /// Takes effect but reports failure.
     FailAfter,
-    /// It never returns.
+    /// Never returns.
     Hang,
-    /// It panics.
     Panic,
-    /// It takes so long, and panics.
+    /// Panics after a delay.
     LatePanic(Duration),
-    /// It says that it is done, and nothing has happened.
+    /// Reports success without taking effect.
     FalseSuccess,
-    /// It takes so long.
+    /// Takes effect after a delay.
     Slow(Duration),
-    /// It is done, and says so only so much later.
+    /// Takes effect at once but returns after a delay.
     SlowReply(Duration),
 }
 
-/// Which fault meets a call: its number (from 1, since the rule was set) and its name, without the VM.
+/// Chooses the fault for a call from its number (from 1, since the rule was set) and its name, which omits the VM.
 pub type FaultRule = Box<dyn FnMut(usize, &str) -> Option<Fault> + Send>;
 
 #[derive(Default)]
@@ -53,7 +52,7 @@ struct FakeHostState {
     violations: Vec<String>,
 }
 
-/// The host and its hypervisor. A clone is the same one.
+/// The fake host and its hypervisor. Clones share state.
 #[derive(Clone, Default)]
 pub struct FakeHost {
     shared: Arc<Mutex<FakeHostState>>,
@@ -65,14 +64,14 @@ impl FakeHost {
         self.shared.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
     }
 
-    /// From now on this rule holds, and calls are counted anew.
+    /// Installs a fault rule and resets the call log.
     pub fn set_rule(&self, rule: impl FnMut(usize, &str) -> Option<Fault> + Send + 'static) {
         let rule: FaultRule = Box::new(rule);
         let mut shared = self.shared();
         (shared.rule, shared.calls) = (Some(rule), Vec::new());
     }
 
-    /// Nothing fails any more.
+    /// Stops injecting faults.
     pub fn heal(&self) {
         self.set_rule(|_, _| None);
     }
@@ -82,7 +81,7 @@ impl FakeHost {
         self.shared().calls.clone()
     }
 
-    /// What the VM holds, in the words of the list of leftovers, its disk aside.
+    /// The VM's resources other than its disk, named as in the leftover list.
     pub fn resources(&self, vm: u64) -> BTreeSet<String> {
         let shared = self.shared();
         let mut held = BTreeSet::new();
@@ -93,23 +92,23 @@ impl FakeHost {
         held
     }
 
-    /// The VM's disks.
+    /// The number of disks that the VM has.
     pub fn disk_count(&self, vm: u64) -> usize {
         self.shared().disks.iter().filter(|path| path.parent().and_then(dir_number) == Some(vm)).count()
     }
 
-    /// Everything that is held by anybody.
+    /// The number of resources held by all VMs.
     pub fn resource_count(&self) -> usize {
         let shared = self.shared();
         shared.taps.len() + shared.cgroups.len() + shared.disks.len() + self.simulated.run_dirs().len()
     }
 
-    /// The run folders of the VM's machines.
+    /// The run directories of the VM's processes.
     pub fn run_dirs(&self, vm: u64) -> Vec<PathBuf> {
         self.simulated.run_dirs().into_iter().filter(|dir| dir.parent().and_then(dir_number) == Some(vm)).collect()
     }
 
-    /// Are the CPUs of this process stopped, whatever was said of them?
+    /// Whether the process's vCPUs are really paused, regardless of the reported state.
     pub fn is_paused(&self, pid: u32) -> bool {
         self.shared().paused.contains(&pid)
     }
@@ -119,12 +118,12 @@ impl FakeHost {
         self.shared().bridges.clone()
     }
 
-    /// How many machines were launched for the VM.
+    /// How many processes were launched for the VM.
     pub fn launches(&self, vm: u64) -> usize {
         self.shared().launches.iter().filter(|((of, _), _)| *of == vm).map(|(_, count)| count).sum()
     }
 
-    /// What must never be: two machines of one VM, one generation launched twice.
+    /// Invariant violations: two processes for one VM, or one generation launched twice.
     pub fn violations(&self) -> Vec<String> {
         self.shared().violations.clone()
     }
@@ -154,7 +153,7 @@ impl FakeHost {
         fault
     }
 
-    /// A call: the effect, and the fault that meets it.
+    /// Runs `effect`, subject to the fault that the rule chooses for this call.
     async fn call<T, E>(
         &self,
         name: &str,
@@ -188,7 +187,7 @@ impl FakeHost {
         }
     }
 
-    /// One that does not wait.
+    /// The synchronous variant of `call`.
     fn call_sync<T>(&self, name: &str, effect: impl FnOnce() -> T) -> Result<T, HostError> {
         match self.next_fault(name) {
             Some(Fault::FailBefore | Fault::Hang) => Err(HostError(format!("injected before {name}"))),
@@ -219,7 +218,7 @@ impl FakeHost {
     }
 }
 
-/// The number that a folder is named by.
+/// Parses a directory's name as a number.
 fn dir_number(dir: &Path) -> Option<u64> {
     dir.file_name()?.to_str()?.parse().ok()
 }
@@ -341,7 +340,7 @@ impl Hypervisor for FakeHost {
         machine: &LaunchSpec,
         spawned: SpawnCallback<'_>,
     ) -> Result<Arc<dyn Instance>, HypervisorError> {
-        // Called as soon as there is a process.
+        // Called as soon as the process exists.
         let on_spawn = |record: &VmProcessId| {
             self.record_launch(machine);
             match self.next_fault("record the process") {

@@ -1,6 +1,7 @@
-//! What was acknowledged stays, whatever happens to the process, the disk and the files; or the start is refused with advice.
+//! Log durability. After a crash or file corruption, either every acknowledged write is present or the start is refused
+//! with advice.
 //!
-//! The store runs in child processes: this test binary itself, told by an environment variable what to do.
+//! The store runs in child processes: this test binary, controlled by an environment variable.
 
 use blixard::engine::log::{LogError, RaftLog, RaftMember, RaftOptions};
 use blixard::engine::state::{Command as Verb, NodeId, Principal, Role};
@@ -14,11 +15,11 @@ use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// What the child is to do: `MODE FOLDER`.
+/// The child's task, as `MODE DIR`.
 const CHILD_ENV: &str = "BLIXARD_DURABILITY_CHILD";
-/// So often that a test of some thousand entries sees many.
+/// Frequent enough that a test with a few thousand entries sees many snapshots.
 const SNAPSHOT_EVERY: u64 = 300;
-/// In Raft's entries, each of which holds what up to sixteen writers have submitted together.
+/// In Raft entries, each of which batches the submissions of up to sixteen writers.
 const RAFT_LOG_KEEP: u64 = 10;
 
 async fn open_engine(dir: &Path, accept_loss: bool) -> Result<(Engine, DataDir), LogError> {
@@ -28,7 +29,7 @@ async fn open_engine(dir: &Path, accept_loss: bool) -> Result<(Engine, DataDir),
     let options = EngineOptions {
         audit_dir: Some(data.path().join("audit")),
         snapshot_every_records: SNAPSHOT_EVERY,
-        // Longer than any machine is busy with other tests.
+        // Long enough for a host loaded with other tests.
         submit_timeout: Duration::from_secs(60),
         ..EngineOptions::default()
     };
@@ -51,22 +52,22 @@ fn user(name: &str) -> Vec<Verb> {
     vec![Verb::UserSet { name: name.to_owned(), role: Role::Operator, uid: None }]
 }
 
-/// The child's side: not a test of anything when nobody gives an order.
+/// Child process entry point. Does nothing in a normal test run.
 #[tokio::test(flavor = "multi_thread")]
 async fn child() {
     let Ok(task) = std::env::var(CHILD_ENV) else { return };
-    // The test harness has begun a line.
+    // Terminate the line that the test harness has started.
     println!();
     let (mode, dir) = task.split_once(' ').unwrap();
     match mode {
         "write" => write(Path::new(dir)).await,
         "check" => check(Path::new(dir), false).await,
         "check-accept" => check(Path::new(dir), true).await,
-        other => panic!("no such order: {other}"),
+        other => panic!("unknown mode: {other}"),
     }
 }
 
-/// Sixteen writers, until somebody kills us. A line for each acknowledged entry.
+/// Runs sixteen writers until killed. Prints a line for each acknowledged entry.
 async fn write(dir: &Path) {
     let (engine, data) = open_engine(dir, false).await.unwrap();
     if engine.state().seq() == 0 {
@@ -85,7 +86,7 @@ async fn write(dir: &Path) {
     futures::future::join_all(writers.collect::<Vec<_>>()).await;
 }
 
-/// Opens what is there and says what it is: the users, one a line, or why not.
+/// Opens the store and prints its users, one per line, or the reason why it cannot be opened.
 async fn check(dir: &Path, accept_loss: bool) {
     let (engine, _data) = match open_engine(dir, accept_loss).await {
         Ok(opened) => opened,
@@ -101,7 +102,7 @@ async fn check(dir: &Path, accept_loss: bool) {
     }
     writeln!(out, "seq {} hash {:?}", state.seq(), state.hash()).unwrap();
     drop(out);
-    // It must be able to go on as well.
+    // The store must also accept new writes.
     engine.submit(Principal::User("root".into()), user("afterwards")).await.unwrap();
     let _all = audited_users(&engine).await;
     engine.close().await;
@@ -117,13 +118,13 @@ fn spawn(mode: &str, dir: &Path) -> Child {
         .unwrap()
 }
 
-/// What a child found.
+/// The output of a checking child.
 #[derive(Debug)]
 struct CheckReport {
     users: BTreeSet<String>,
     summary: String,
     refusal: Option<String>,
-    /// How it ended: after a summary or a refusal, or by itself.
+    /// The exit status and stderr.
     exit: String,
 }
 
@@ -162,11 +163,11 @@ fn write_and_kill(dir: &Path, count: usize) -> Vec<String> {
     let status = child.wait().unwrap();
     let mut text = String::new();
     std::io::Read::read_to_string(&mut stderr, &mut text).unwrap();
-    assert_eq!(status.signal(), Some(9), "the child ended by itself: {text}");
+    assert_eq!(status.signal(), Some(9), "the child exited by itself: {text}");
     acknowledged
 }
 
-/// The names in the audit trail, as often as they are there.
+/// The created user names in the audit log, including duplicates.
 async fn audited_users(engine: &Engine) -> Vec<String> {
     let mut names = Vec::new();
     let (mut after, mut expected) = (0, 1);
@@ -175,7 +176,7 @@ async fn audited_users(engine: &Engine) -> Vec<String> {
         let Some(last) = page.lines.last() else { return names };
         for line in &page.lines {
             let seq: u64 = line.split(' ').next().unwrap().parse().unwrap();
-            assert_eq!(seq, expected, "a gap or a repetition in the trail");
+            assert_eq!(seq, expected, "gap or duplicate in the audit log");
             expected += 1;
             if line.contains(" result=created:") {
                 names.extend(line.split_once("users/").map(|(_, rest)| rest.split(' ').next().unwrap().to_owned()));
@@ -196,11 +197,11 @@ async fn acknowledged_writes_survive_a_kill_exactly_once() {
     let state = engine.state();
     let users: BTreeSet<String> = state.users().map(|user| user.name.clone()).collect();
     for name in &acknowledged {
-        assert!(users.contains(name), "{name} was acknowledged and is gone");
+        assert!(users.contains(name), "{name} was acknowledged but lost");
     }
     let audit = audited_users(&engine).await;
     let unique: BTreeSet<&String> = audit.iter().collect();
-    assert_eq!(unique.len(), audit.len(), "something took effect twice");
+    assert_eq!(unique.len(), audit.len(), "a write was applied twice");
     assert!(acknowledged.iter().all(|name| unique.contains(name)));
     assert!(users.len() >= acknowledged.len());
     engine.close().await;
@@ -232,17 +233,17 @@ fn files(dir: &Path, filter: impl Fn(&Path) -> bool + Copy) -> Vec<PathBuf> {
     found
 }
 
-/// Up to where a file has something in it: the store's files are longer than what is in them.
+/// The length without trailing zeros. The store preallocates its files.
 fn used_len(bytes: &[u8]) -> usize {
     bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1)
 }
 
-/// A reproducible choice of places.
+/// `count` deterministic offsets spread over `length`.
 fn offsets(length: usize, count: usize) -> impl Iterator<Item = usize> {
     (0..count).map(move |n| (n * 2 + 1) * length / (count * 2) + n * 7 % 5)
 }
 
-/// Flips one byte each at `count` places of the files, and looks what a start makes of it.
+/// Flips a bit at `count` offsets in each matching file, one at a time, and checks the next start.
 fn flip_and_check(filter: impl Fn(&Path) -> bool + Copy, count: usize, entries: usize) {
     let dir = tempfile::tempdir().unwrap();
     let mut acknowledged = write_and_kill(dir.path(), entries);
@@ -258,7 +259,7 @@ fn flip_and_check(filter: impl Fn(&Path) -> bool + Copy, count: usize, entries: 
     let mark = std::fs::read(dir.path().join("log/mark")).unwrap();
     let watermark_seq = u64::from_le_bytes(mark[8..16].try_into().unwrap());
     let damaged_files = files(dir.path(), filter);
-    assert!(!damaged_files.is_empty(), "there is no such file");
+    assert!(!damaged_files.is_empty(), "no file matches");
     let (mut recovered, mut refused) = (0, 0);
     for file in damaged_files {
         let bytes = std::fs::read(&file).unwrap();
@@ -273,14 +274,14 @@ fn flip_and_check(filter: impl Fn(&Path) -> bool + Copy, count: usize, entries: 
             let context = format!("byte {offset} of {}: {:?} {}", file.display(), after.refusal, after.exit);
             match &after.refusal {
                 None => {
-                    assert_ne!(after.summary, "", "it said nothing after {context}");
+                    assert_ne!(after.summary, "", "no output after {context}");
                     let same = after.summary == before.summary;
-                    // The last entries may have been on the disk and not yet acknowledged: these may go.
+                    // Trailing entries that were on disk but not yet acknowledged may be lost.
                     let acknowledged_intact =
                         after.seq() >= watermark_seq && acknowledged.iter().all(|name| after.users.contains(name));
                     assert!(
                         same || (acknowledged_intact && after.seq() < before.seq()),
-                        "a silent difference after {context}"
+                        "undetected corruption after {context}"
                     );
                     recovered += 1;
                 }
@@ -316,7 +317,7 @@ fn truncated_log_opens_only_with_accept_loss() {
     let copied = tempfile::tempdir().unwrap();
     copy_dir(dir.path(), copied.path());
     let later = write_and_kill(dir.path(), 200);
-    // The store as it was, beside the mark as it is: a disk that forgot, or a backup put back by halves.
+    // Combine the old store with the current watermark, as after lost disk writes or a partial restore.
     let mark = std::fs::read(dir.path().join("log/mark")).unwrap();
     std::fs::remove_dir_all(dir.path().join("log")).unwrap();
     copy_dir(&copied.path().join("log"), &dir.path().join("log"));
@@ -327,7 +328,7 @@ fn truncated_log_opens_only_with_accept_loss() {
     assert_eq!(accepted.refusal, None, "{accepted:?}");
     assert!(earlier.iter().all(|name| accepted.users.contains(name)));
     assert!(!later.iter().any(|name| accepted.users.contains(name)));
-    // From now on as usual, and with a trail that fits.
+    // Later starts are normal, and the audit log is consistent.
     let again = run_check("check", dir.path());
     assert_eq!(again.refusal, None, "{again:?}");
     assert!(again.users.contains("afterwards"));

@@ -1,4 +1,4 @@
-//! The log of several members in one process: the messages go from one to the other by hand, and can be held up.
+//! A Raft log with several members in one process, on an in-memory transport that can delay and drop messages.
 
 use async_trait::async_trait;
 use blixard::engine::log::forward::{LeaderRequest, LeaderResponse, MemberTransport, RequestOrigin};
@@ -12,19 +12,19 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use tempfile::TempDir;
 
-/// How long anything may take that takes some elections.
+/// Long enough for several elections.
 const TEST_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// What is between them.
+/// The in-memory network.
 #[derive(Default)]
 struct Network {
     handlers: Mutex<BTreeMap<u64, RaftRpcHandler>>,
     logs: Mutex<BTreeMap<u64, Arc<RaftLog>>>,
-    /// Nothing comes from these, or to them.
+    /// Partitioned members, which can neither send nor receive.
     partitioned: Mutex<BTreeSet<u64>>,
-    /// How long a message takes.
+    /// The latency of each message.
     delay: Duration,
-    /// No message passes while somebody has it for himself.
+    /// No message is delivered while the write lock is held.
     gate: tokio::sync::RwLock<()>,
 }
 
@@ -35,7 +35,7 @@ impl Network {
     }
 }
 
-/// The ways of one of them.
+/// One member's transport.
 struct MemoryTransport(Arc<Network>, u64);
 
 #[async_trait]
@@ -73,9 +73,9 @@ struct Fixture {
 }
 
 impl Fixture {
-    /// The first one founds the cluster, the others come in; all of them vote.
+    /// Bootstraps the first member, then adds the others as voters.
     async fn new(voters: u64) -> Fixture {
-        // Slow enough that a busy host is no reason for an election.
+        // Slow enough that a loaded host does not trigger elections.
         Fixture::with_timing(voters, Duration::from_millis(500), Duration::ZERO).await
     }
 
@@ -126,7 +126,7 @@ impl Fixture {
         self.net.logs.lock().unwrap()[&raft].clone()
     }
 
-    /// The one that leads, as those that are not cut off know it.
+    /// Waits for a leader with a quorum among the connected members.
     async fn leader(&self) -> u64 {
         let mut leader_id = 0;
         wait_for("a leader", || {
@@ -145,10 +145,8 @@ impl Fixture {
 
     async fn promote(&self, raft: u64) {
         let leader = self.log(self.leader().await);
-        wait_for("a learner that has nearly all", || {
-            leader.membership().is_some_and(|all| all.caught_up.contains(&raft))
-        })
-        .await;
+        wait_for("the learner to catch up", || leader.membership().is_some_and(|all| all.caught_up.contains(&raft)))
+            .await;
         leader.change_members(MemberChange::Promote(raft)).await.unwrap();
     }
 }
@@ -156,7 +154,7 @@ impl Fixture {
 async fn wait_for(what: &str, mut condition: impl FnMut() -> bool) {
     let started = Instant::now();
     while !condition() {
-        assert!(started.elapsed() < TEST_TIMEOUT, "{what} did not come about");
+        assert!(started.elapsed() < TEST_TIMEOUT, "timed out waiting for {what}");
         tokio::time::sleep(Duration::from_millis(2)).await;
     }
 }
@@ -203,14 +201,14 @@ async fn member_behind_the_compacted_log_installs_a_snapshot() {
     let others: Vec<u64> = (1..=3).filter(|raft| *raft != lagging).collect();
     for raft in &others {
         let log = fixture.log(*raft);
-        wait_for("that it has all", || log.health().lag == 0).await;
+        wait_for("the member to catch up", || log.health().lag == 0).await;
         assert_eq!(log.newest().await.unwrap(), 100);
         let state = Snapshot { seq: 90, bytes: Bytes::from_static(b"the state") };
         log.save_snapshot(state).await.unwrap();
         let started = Instant::now();
         while log.read(0, 1).await.is_ok() {
             log.compact(90).await.unwrap();
-            assert!(started.elapsed() < TEST_TIMEOUT, "nothing was cut");
+            assert!(started.elapsed() < TEST_TIMEOUT, "the log was not compacted");
             tokio::time::sleep(Duration::from_millis(2)).await;
         }
     }
@@ -222,7 +220,7 @@ async fn member_behind_the_compacted_log_installs_a_snapshot() {
             committed.receive(&mut received, 100).await;
         }
     };
-    tokio::time::timeout(TEST_TIMEOUT, notified).await.expect("it is not told of what it lacks");
+    tokio::time::timeout(TEST_TIMEOUT, notified).await.expect("the member was not notified of the new records");
     let log = fixture.log(lagging);
     assert!(log.read(0, 1).await.is_err());
     assert_eq!(log.snapshot().await.unwrap().unwrap().bytes, &b"the state"[..]);
@@ -241,30 +239,35 @@ async fn leadership_is_stable_under_high_latency() {
     assert_eq!((fixture.leader().await, fixture.log(leader_id).health().term), (leader_id, term));
 }
 
-/// A change of the members is two entries, and the second is written by whoever has asked for the change.
+/// A joint-consensus change takes two entries, and the requester writes the second.
 #[tokio::test(flavor = "multi_thread")]
 async fn next_leader_finishes_an_interrupted_membership_change() {
     let mut fixture = Fixture::new(3).await;
     fixture.start(4).await;
     let leader_id = fixture.leader().await;
     let leader = fixture.log(leader_id);
-    wait_for("a learner that has nearly all", || leader.membership().is_some_and(|all| all.caught_up.contains(&4)))
-        .await;
+    wait_for("the learner to catch up", || leader.membership().is_some_and(|all| all.caught_up.contains(&4))).await;
     let held = fixture.net.gate.write().await;
-    // Whoever has asked is gone before he could write the second.
+    // Cancel the request before it can write the second entry.
     tokio::select! {
-        changed = leader.change_members(MemberChange::Promote(4)) => panic!("with nobody's word: {changed:?}"),
-        () = wait_for("the first half", || leader.membership().is_none()) => {}
+        changed = leader.change_members(MemberChange::Promote(4)) => panic!(
+            "the change finished without any replies: {changed:?}"),
+        () = wait_for("the joint configuration", || leader.membership().is_none()) => {}
     }
     drop(held);
-    wait_for("that it is committed", || leader.is_in_joint_consensus()).await;
+    wait_for("the joint configuration to commit", || leader.is_in_joint_consensus()).await;
     fixture.net.partitioned.lock().unwrap().insert(leader_id);
     let next = fixture.log(fixture.leader().await);
-    wait_for("that it knows", || next.is_in_joint_consensus() || next.membership().is_some()).await;
+    wait_for("the new leader to learn the configuration", || {
+        next.is_in_joint_consensus() || next.membership().is_some()
+    })
+    .await;
     assert!(next.is_in_joint_consensus() && next.membership().is_none(), "{:?}", next.membership());
     next.change_members(MemberChange::Finish).await.unwrap();
-    wait_for("that it is done", || next.membership().is_some_and(|all| all.voters == BTreeSet::from([1, 2, 3, 4])))
-        .await;
+    wait_for("the final configuration", || {
+        next.membership().is_some_and(|all| all.voters == BTreeSet::from([1, 2, 3, 4]))
+    })
+    .await;
     assert!(!next.is_in_joint_consensus());
 }
 
@@ -272,19 +275,19 @@ async fn next_leader_finishes_an_interrupted_membership_change() {
 async fn partitioned_member_reports_no_quorum() {
     let mut fixture = Fixture::new(3).await;
     let isolated = 1 + fixture.leader().await % 3;
-    wait_for("that all are well", || fixture.log(isolated).health().quorum).await;
+    wait_for("a quorum", || fixture.log(isolated).health().quorum).await;
     fixture.net.partitioned.lock().unwrap().insert(isolated);
-    wait_for("that it notices", || !fixture.log(isolated).health().quorum).await;
-    // Nor does it think so when it begins anew, with the vote that it gave.
+    wait_for("the loss of the quorum", || !fixture.log(isolated).health().quorum).await;
+    // After a restart, its stored vote does not make it assume a leader either.
     fixture.stop(isolated).await;
     let late = tokio::time::timeout(Duration::from_secs(2), fixture.try_start(isolated)).await;
-    assert!(late.is_err(), "it has begun without a leader");
+    assert!(late.is_err(), "the log opened without a leader");
     fixture.net.partitioned.lock().unwrap().clear();
     fixture.start(isolated).await;
-    wait_for("that it is well again", || fixture.log(isolated).health().quorum).await;
+    wait_for("the quorum to return", || fixture.log(isolated).health().quorum).await;
 }
 
-/// The kernel has said that it was on the disk, and it was not: in the middle of the log there are the zeros that were there before.
+/// Simulates a lost write: the disk acknowledged a page in the middle of the log, but it still holds zeros.
 #[tokio::test(flavor = "multi_thread")]
 async fn member_with_lost_disk_writes_refuses_to_start() {
     let mut fixture = Fixture::new(3).await;
@@ -295,10 +298,10 @@ async fn member_with_lost_disk_writes_refuses_to_start() {
     let log = fixture.log(victim);
     let late = tokio::time::Instant::now() + TEST_TIMEOUT;
     while log.read(599, 1).await.unwrap().is_empty() {
-        assert!(tokio::time::Instant::now() < late, "the last record does not come");
+        assert!(tokio::time::Instant::now() < late, "the last record did not arrive");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
-    // Only then all is on its disk, and no mark is set before that.
+    // Only after the stop is everything on disk, and the watermark may not be set earlier.
     fixture.stop(victim).await;
     log.store_watermark(blixard::engine::log::Watermark { seq: 600, ..Default::default() }).unwrap();
     drop(log);

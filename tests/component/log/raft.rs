@@ -1,4 +1,4 @@
-//! The log in Raft by itself: what it promises to the engine.
+//! The single-member Raft log and its guarantees to the engine.
 
 use blixard::engine::log::{
     AppendError, CommitReceiver, Log, LogError, RaftLog, RaftMember, RaftOptions, Record, Snapshot, Watermark,
@@ -23,7 +23,7 @@ async fn receive(committed: &mut CommitReceiver, count: usize) -> Vec<Record> {
     let mut records = Vec::new();
     while records.len() < count {
         let received = tokio::time::timeout(Duration::from_secs(20), committed.receive(&mut records, count)).await;
-        assert!(received.expect("records come in time"));
+        assert!(received.expect("records arrive in time"));
     }
     records
 }
@@ -49,7 +49,7 @@ async fn appends_are_ordered_and_survive_a_restart() {
     log.close().await;
 }
 
-/// The files of the log, or its snapshots, the oldest first.
+/// The segment or snapshot files, oldest first.
 fn files(dir: &Path, part: &str) -> Vec<PathBuf> {
     let mut files: Vec<PathBuf> =
         std::fs::read_dir(dir.join(part)).unwrap().map(|entry| entry.unwrap().path()).collect();
@@ -64,7 +64,7 @@ fn flip_bit(file: &Path, offset: usize) {
 }
 
 fn snapshot(seq: u64, size: usize) -> Snapshot {
-    // Bytes that don't compress, so that there are several parts.
+    // Incompressible bytes, so that the snapshot has several parts.
     let mut state = seq.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;
     let random = std::iter::repeat_with(|| {
         state ^= state << 13;
@@ -83,7 +83,7 @@ async fn newest_intact_snapshot_is_used_and_two_are_kept() {
     for chunk in 0..60 {
         log.append((chunk * 200 + 1..=(chunk + 1) * 200).map(bytes).collect()).await.unwrap();
     }
-    // The last one ends in the midst of what was appended together.
+    // The last snapshot ends in the middle of a batch.
     for seq in [3_000, 6_000, 9_100] {
         log.save_snapshot(snapshot(seq, 3 << 20)).await.unwrap();
         assert_eq!(log.snapshot().await.unwrap(), Some(snapshot(seq, 3 << 20)));
@@ -92,7 +92,7 @@ async fn newest_intact_snapshot_is_used_and_two_are_kept() {
     assert_eq!(kept.len(), 2, "{kept:?}");
     log.close().await;
     drop(log);
-    // Torn: the newest is altered, then there is none.
+    // Corrupt the newest snapshot, then the other one.
     flip_bit(&kept[1], 1000);
     let (log, _committed) = open(dir.path()).await;
     assert_eq!(log.snapshot().await.unwrap().map(|snapshot| snapshot.seq), Some(6_000));
@@ -121,13 +121,13 @@ async fn segments_covered_by_a_snapshot_are_removed() {
     assert_eq!(log.read(0, 1).await.unwrap().len(), 1, "there is no snapshot yet");
     log.save_snapshot(snapshot(390, 1000)).await.unwrap();
     let started = std::time::Instant::now();
-    // The newest, the one before, and the next one, which is being made.
+    // The current segment, the previous one, and the preallocated next one.
     while files(dir.path(), "raft").len() > 3 {
         log.compact(390).await.unwrap();
         assert!(started.elapsed() < Duration::from_secs(20), "{:?}", files(dir.path(), "raft"));
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
-    assert!(log.read(5, 1).await.is_err(), "what was cut is not silently left out");
+    assert!(log.read(5, 1).await.is_err(), "reading compacted records is an error");
     assert_eq!(log.read(390, 1).await.unwrap(), vec![Record { seq: 391, bytes: large(391) }]);
     log.close().await;
     drop(log);
@@ -146,7 +146,7 @@ async fn appends_after_an_accepted_loss_are_durable() {
         let options = RaftOptions { accept_loss, ..RaftOptions::default() };
         RaftLog::open(dir.path(), &RaftMember::standalone(1), options).await
     };
-    // The first frame of the only file, then one in the midst.
+    // The first frame of the only segment, then one in the middle.
     for offset in [5, 400] {
         let (log, _committed) = open(false).await.unwrap();
         log.append((1..=100).map(bytes).collect()).await.unwrap();
@@ -186,7 +186,7 @@ async fn corruption_covered_by_a_snapshot_is_harmless() {
     log.append(vec![bytes(401)]).await.unwrap();
     log.close().await;
     drop(log);
-    // What no snapshot has is another matter.
+    // Corruption after the snapshot is fatal.
     flip_bit(files(dir.path(), "raft").last().unwrap(), 1_000);
     let error = RaftLog::open(dir.path(), &RaftMember::standalone(1), RaftOptions::default()).await.unwrap_err();
     assert!(matches!(error, LogError::Damaged { .. }), "{error}");
@@ -252,7 +252,7 @@ async fn watermark_survives_a_restart_and_a_bad_one_is_refused() {
     drop(log);
     let (log, _committed) = open(dir.path()).await;
     assert_eq!(log.watermark_at_open(), Some(watermark(8)));
-    // No log can do without what was on its disk.
+    // A log that ends before its watermark is refused.
     log.store_watermark(watermark(9)).unwrap();
     log.close().await;
     drop(log);
@@ -278,7 +278,7 @@ async fn watermark_survives_a_restart_and_a_bad_one_is_refused() {
     log.close().await;
 }
 
-/// A first start that was killed between making its mark and writing it, or a power cut that took what it had written.
+/// The first start was killed between creating and writing the watermark file, or a power cut lost the write.
 #[tokio::test(flavor = "multi_thread")]
 async fn torn_first_watermark_is_ignored() {
     for torn in [&b""[..], &b"blxmark2\0\0"[..], &[0; 40][..]] {
@@ -289,7 +289,7 @@ async fn torn_first_watermark_is_ignored() {
         log.store_watermark(watermark(1)).unwrap();
         log.close().await;
         drop(log);
-        // Beside a log it is damage.
+        // Next to an existing log, the same file counts as corruption.
         std::fs::write(dir.path().join("mark"), torn).unwrap();
         let error = RaftLog::open(dir.path(), &RaftMember::standalone(1), RaftOptions::default())
             .await
@@ -297,25 +297,25 @@ async fn torn_first_watermark_is_ignored() {
             .to_string();
         assert!(error.contains("checksum"), "{error}");
     }
-    // A whole record that is wrong was written once: the log that it belonged to is gone.
+    // A full-length record with a bad checksum was once written, so its log is missing.
     let dir = tempfile::tempdir().unwrap();
     std::fs::write(dir.path().join("mark"), [7; 40]).unwrap();
     let error =
         RaftLog::open(dir.path(), &RaftMember::standalone(1), RaftOptions::default()).await.unwrap_err().to_string();
     assert!(error.contains("checksum"), "{error}");
-    // One of another version is whole: nobody must think that this log is damaged, and make it anew.
+    // A watermark of another version must not be reported as corruption, or the log would be recreated.
     std::fs::write(dir.path().join("mark"), b"blxmark1 and what it had to say then").unwrap();
     let error = RaftLog::open(dir.path(), &RaftMember::standalone(1), RaftOptions::default()).await.unwrap_err();
     assert!(matches!(&error, LogError::Version { .. }), "{error}");
 }
 
-/// A small file system of its own, for root only.
+/// A small tmpfs. Requires root.
 struct SmallDisk(tempfile::TempDir);
 
 impl SmallDisk {
     fn new(size: &str) -> Option<SmallDisk> {
         if !rustix::process::geteuid().is_root() {
-            eprintln!("skipped: only root can mount a small disk");
+            eprintln!("skipped: mounting a tmpfs requires root");
             return None;
         }
         let dir = tempfile::tempdir().unwrap();
@@ -325,7 +325,7 @@ impl SmallDisk {
             .status()
             .unwrap();
         if !mounted.success() {
-            eprintln!("skipped: this machine does not let root mount a tmpfs");
+            eprintln!("skipped: this host does not allow mounting a tmpfs");
             return None;
         }
         Some(SmallDisk(dir))
@@ -354,7 +354,7 @@ async fn full_disk_rejects_writes_until_space_is_freed() {
     assert_eq!(log.read(0, 5).await.unwrap().len(), 2);
     log.close().await;
     drop(log);
-    // And it does not even start while the disk is full.
+    // The log also refuses to open while the disk is full.
     std::fs::write(&ballast, vec![1_u8; 80 << 20]).ok();
     let error = RaftLog::open(&dir, &RaftMember::standalone(1), options.clone()).await.unwrap_err().to_string();
     assert!(error.contains("no space"), "{error}");
@@ -364,7 +364,7 @@ async fn full_disk_rejects_writes_until_space_is_freed() {
     log.close().await;
 }
 
-/// A node of a cluster can't refuse what comes from the others.
+/// A cluster member cannot reject replicated entries, so a write can fail.
 #[tokio::test(flavor = "multi_thread")]
 async fn write_error_is_fatal_and_the_log_recovers_on_reopen() {
     let Some(disk) = SmallDisk::new("8m") else { return };
@@ -383,7 +383,7 @@ async fn write_error_is_fatal_and_the_log_recovers_on_reopen() {
     };
     assert!(acknowledged > 10 && matches!(error, AppendError::Fatal(_)), "{acknowledged} {error:?}");
     assert!(log.health().fatal_error.is_some());
-    // Whoever applies it hears of the end.
+    // The consumer sees the end of the feed.
     let mut records = Vec::new();
     let drain = async { while committed.receive(&mut records, 1000).await {} };
     tokio::time::timeout(Duration::from_secs(20), drain).await.unwrap();

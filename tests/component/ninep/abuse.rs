@@ -1,4 +1,4 @@
-//! What no client should send, and what must come of it: the right error or a closed connection, and no harm to others.
+//! Misbehaving clients get the right error or a closed connection, and do not affect other clients.
 
 use super::raw::{RawClient, TestServer, encoded, wait_for};
 use super::toy::README;
@@ -16,7 +16,7 @@ const ENOENT: i32 = 2;
 const ENOSPC: i32 = 28;
 const EOPNOTSUPP: i32 = 95;
 
-/// A message of any type with any body and a true size.
+/// A message with any type and body, and a correct size field.
 fn message(kind: u8, tag: u16, body: &[u8]) -> Vec<u8> {
     let mut bytes = Vec::new();
     bytes.put_u32_le(7 + body.len() as u32);
@@ -39,7 +39,7 @@ fn invalid_size_closes_the_connection() {
         let raw = &mut server.session_with_msize(8192);
         raw.send_bytes(&u32::to_le_bytes(size));
         assert!(raw.is_closed(), "{size}");
-        // Before a version is agreed on, too.
+        // Also before version negotiation.
         let raw = &mut server.connect();
         raw.send_bytes(&u32::to_le_bytes(size));
         assert!(raw.is_closed(), "{size}");
@@ -68,9 +68,9 @@ fn invalid_counts_are_rejected() {
     for (count, names) in [(1, &b""[..]), (1, b"\xff\xffab"), (2, b"\x03\x00dir"), (17, &[0; 34]), (u16::MAX, b"")] {
         assert_eq!(errno(110, &walk(count, names)), EINVAL, "{count} names in {names:?}");
     }
-    assert_eq!(errno(110, &walk(1, b"\x02\x00\xff\xfe")), ENOENT, "no file's name is not UTF-8");
+    assert_eq!(errno(110, &walk(1, b"\x02\x00\xff\xfe")), ENOENT, "a name that is not UTF-8 matches no file");
     assert_eq!(errno(120, b""), EINVAL, "no body");
-    assert_eq!(errno(120, &[0; 5]), EINVAL, "too much of it");
+    assert_eq!(errno(120, &[0; 5]), EINVAL, "trailing bytes");
     for kind in [0, 6, 7, 98, 99, 106, 107, 112, 124, 126, 255] {
         assert_eq!(errno(kind, &[0; 20]), EOPNOTSUPP, "type {kind}");
     }
@@ -93,7 +93,7 @@ fn fids_are_limited() {
     let mut scratch = BytesMut::new();
     let names = List::of(&[], &mut scratch).unwrap();
     let clone = |newfid| Request::Walk { fid: 0, newfid, names };
-    // In slices, so that the answers fit into the socket while nobody reads them.
+    // Send in batches, so that the unread replies fit in the socket buffer.
     let all: Vec<u32> = (1..FIDS_MAX as u32).collect();
     for slice in all.chunks(512) {
         let bytes: Vec<u8> = slice.iter().flat_map(|fid| encoded(1, &clone(*fid))).collect();
@@ -120,7 +120,7 @@ fn waiting_requests_are_limited() {
     assert_eq!(one_more.errno(), Some(EAGAIN));
     assert_eq!(raw.rpc(60_000, &Request::Flush { oldtag: 17 }).reply(), Reply::Flush {});
     raw.send(17, &Request::Read { fid: 1, offset: 0, count: 1 });
-    wait_for("all wait", || server.toy.waiting.load(Ordering::SeqCst) == PENDING_REQUESTS_MAX);
+    wait_for("all reads to block", || server.toy.waiting.load(Ordering::SeqCst) == PENDING_REQUESTS_MAX);
     assert_eq!(raw.rpc(60_000, &Request::Clunk { fid: 0 }).reply(), Reply::Clunk {});
 }
 
@@ -141,7 +141,7 @@ fn waiting_writes_are_limited() {
         assert!(matches!(raw.receive().reply(), Reply::Write { .. }));
     }
     raw.send(600, &Request::Write { fid: 1, offset: 0, data: Data(&data) });
-    wait_for("it waits", || server.toy.waiting.load(Ordering::SeqCst) == 1);
+    wait_for("the write to block", || server.toy.waiting.load(Ordering::SeqCst) == 1);
 }
 
 /// Resident memory of this process, in bytes.
@@ -157,7 +157,7 @@ fn client_that_does_not_read_causes_no_memory_growth() {
     raw.open(1, &["fresh"], open::READ_ONLY);
     raw.stream.set_nonblocking(true).unwrap();
     let before = resident_bytes();
-    // Requests for far more than there is room for, until the server takes no more of them.
+    // Request far more data than the buffers hold, until the server stops reading.
     let request = encoded(3, &Request::Read { fid: 1, offset: 0, count: 60_000 });
     let (mut sent, mut refused) = (0, 0);
     while refused < 50 {
@@ -170,11 +170,11 @@ fn client_that_does_not_read_causes_no_memory_growth() {
         }
     }
     let requested = sent / request.len() * 60_000;
-    assert!(requested > 32 * UNSENT_BYTES_MAX, "only {requested} bytes were asked for");
+    assert!(requested > 32 * UNSENT_BYTES_MAX, "only {requested} bytes were requested");
     let grown = resident_bytes().saturating_sub(before);
-    assert!(grown < 4 << 20, "{grown} bytes more, with {requested} asked for");
+    assert!(grown < 4 << 20, "memory grew by {grown} bytes with {requested} requested");
     assert_still_serves(&server);
-    // When the client reads at last, everything comes.
+    // Once the client reads, all replies arrive.
     raw.stream.set_nonblocking(false).unwrap();
     let rest = &request[sent % request.len()..];
     let mut writer = raw.stream.try_clone().unwrap();
@@ -196,12 +196,12 @@ fn panic_closes_only_its_connection() {
     assert!(raw.is_closed());
     assert_eq!(others.errno(&Request::Statfs { fid: 0 }), 0);
     assert_still_serves(&server);
-    wait_for("its files are closed", || server.toy.open.load(Ordering::SeqCst) == 0);
+    wait_for("the files to close", || server.toy.open.load(Ordering::SeqCst) == 0);
 }
 
-/// Sends bytes, then closes the sending side, and reads to the end.
+/// Sends bytes, shuts down the write side, and reads to EOF.
 fn send_and_expect_close<S: Read + Write>(raw: &mut RawClient<S>, bytes: &[u8], close: impl Fn(&S)) {
-    // A server that has closed already is right too.
+    // The server may have closed the connection already.
     let _ = raw.stream.write_all(bytes);
     close(&raw.stream);
     assert!(raw.is_closed());
@@ -216,7 +216,7 @@ fn server_survives_garbage_and_corrupt_messages() {
     let strategy = (prop::collection::vec(any::<u8>(), 0..300), prop::collection::vec(broken, 1..20));
     let mut runner = TestRunner::new(Config { cases: 200, failure_persistence: None, ..Config::default() });
     let close = |stream: &std::os::unix::net::UnixStream| {
-        // It may be closed by the server already.
+        // The server may have closed the connection already.
         let _ = stream.shutdown(std::net::Shutdown::Write);
     };
     runner
@@ -235,7 +235,7 @@ fn server_survives_garbage_and_corrupt_messages() {
         })
         .unwrap();
     assert_still_serves(&server);
-    wait_for("all is closed", || server.toy.open.load(Ordering::SeqCst) == 0);
+    wait_for("all files to close", || server.toy.open.load(Ordering::SeqCst) == 0);
 }
 
 #[test]
@@ -284,5 +284,5 @@ fn five_hundred_connections_are_served() {
         assert_eq!(raw.rpc(3, &Request::Read { fid: 1, offset: 0, count: 100 }).data(), README);
     }
     drop(all);
-    wait_for("all is closed", || server.toy.open.load(Ordering::SeqCst) == 0);
+    wait_for("all files to close", || server.toy.open.load(Ordering::SeqCst) == 0);
 }

@@ -1,4 +1,4 @@
-//! The command line's verbs, as they are typed, against the toy tree.
+//! The CLI's file commands against the toy tree.
 
 use super::raw::{TestServer, wait_for};
 use super::toy::README;
@@ -17,14 +17,14 @@ fn run(server: &TestServer, arguments: &[&str]) -> Output {
     blixard(server, arguments).output().unwrap()
 }
 
-/// What it prints.
+/// Runs a command that must succeed, and returns its stdout.
 fn stdout_of(server: &TestServer, arguments: &[&str]) -> String {
     let output = run(server, arguments);
     assert!(output.status.success(), "{arguments:?}: {}", String::from_utf8_lossy(&output.stderr));
     String::from_utf8(output.stdout).unwrap()
 }
 
-/// What it says when it fails.
+/// Runs a command that must fail, and returns its stderr.
 fn stderr_of(server: &TestServer, arguments: &[&str]) -> String {
     let output = run(server, arguments);
     assert_eq!((output.status.code(), output.stdout.len()), (Some(1), 0), "{arguments:?}");
@@ -33,7 +33,7 @@ fn stderr_of(server: &TestServer, arguments: &[&str]) -> String {
 
 fn with_input(server: &TestServer, arguments: &[&str], input: &[u8]) -> Output {
     let mut child = blixard(server, arguments).stdin(Stdio::piped()).spawn().unwrap();
-    // It may refuse before it has read everything.
+    // The command may fail before reading all its input.
     let _ = child.stdin.take().unwrap().write_all(input);
     child.wait_with_output().unwrap()
 }
@@ -109,7 +109,7 @@ fn missing_server_is_reported_with_advice() {
 
 fn wait(mut child: Child) -> Option<i32> {
     let mut code = None;
-    wait_for("the command ends", || {
+    wait_for("the command to exit", || {
         code = child.try_wait().unwrap().map(|status| status.code());
         code.is_some()
     });
@@ -124,18 +124,18 @@ fn cat_streams_output_and_exits_when_its_pipe_closes() {
     let mut lines = BufReader::new(cat.stdout.take().unwrap());
     let mut line = String::new();
     for _ in 0..2 {
-        wait_for("it waits", is_blocked);
+        wait_for("the read to block", is_blocked);
         server.toy.release();
         lines.read_line(&mut line).unwrap();
     }
     assert_eq!(line, "released\nreleased\n");
-    wait_for("it waits", is_blocked);
-    // The pipe's reader goes while nothing comes: there is no write that could fail.
+    wait_for("the read to block", is_blocked);
+    // Close the pipe while the stream is idle, so that no write can fail with EPIPE.
     drop(lines);
     let mut error = cat.stderr.take().unwrap();
     assert_eq!(wait(cat), Some(141));
     let mut stderr = String::new();
     error.read_to_string(&mut stderr).unwrap();
     assert_eq!(stderr, "");
-    wait_for("its read is cancelled", || server.toy.waiting.load(Ordering::SeqCst) == 0);
+    wait_for("the read to be cancelled", || server.toy.waiting.load(Ordering::SeqCst) == 0);
 }

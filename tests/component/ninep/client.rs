@@ -1,4 +1,4 @@
-//! Our own client against our own server.
+//! Blixard's 9P client against its own server.
 
 use super::raw::{TEST_TIMEOUT, TestServer, wait_for};
 use super::toy::{MANY_COUNT, README, big};
@@ -65,7 +65,7 @@ async fn single_round_trip_read_returns_the_data_and_clunks() {
         () = eventually(&is_blocked) => {}
     }
     eventually(&|| (open(), waiting()) == (0, 0)).await;
-    // Nothing is asked after it with which its Tclunk could go.
+    // The Tclunk is sent even though no later request follows.
     assert_eq!(client.read_first("echo").await.unwrap(), "");
     eventually(&|| open() == 0).await;
 }
@@ -102,17 +102,17 @@ async fn dropping_cancels_a_read_and_closes_a_file() {
         }
     };
     tokio::time::timeout(TEST_TIMEOUT, blocked).await.unwrap();
-    // Others are not held up by it.
+    // The blocked read does not delay other requests.
     assert_eq!(client.read_all("README").await.unwrap(), README);
     drop(read);
-    // The answer to a later request comes after the flush was handled.
+    // The reply to a later request arrives after the flush has been handled.
     assert_eq!(client.read_all("README").await.unwrap(), README);
     assert_eq!(waiting(), 0);
     drop(block);
     assert_eq!(client.read_all("README").await.unwrap(), README);
     tokio::task::spawn_blocking({
         let toy = server.toy.clone();
-        move || wait_for("the files are closed", || toy.open.load(Ordering::SeqCst) == 0)
+        move || wait_for("the files to close", || toy.open.load(Ordering::SeqCst) == 0)
     })
     .await
     .unwrap();
@@ -137,7 +137,7 @@ async fn resumable_read_loses_no_data_when_dropped() {
     server.toy.release();
     let (some, more) = (block.read_stream(0, 3, None).await.unwrap(), block.read_stream(0, 100, None).await.unwrap());
     assert_eq!([&some[..], &more[..]].concat(), b"released\n");
-    // What nobody waits for any more goes with the file.
+    // An abandoned read is cancelled when the file is closed.
     let mut read = Box::pin(block.read_stream(0, 100, None));
     assert!(futures::poll!(&mut read).is_pending());
     drop(read);
@@ -168,7 +168,7 @@ async fn server_shutdown_fails_pending_and_later_requests() {
     let stopping = tokio::task::spawn_blocking({
         let toy = server.toy.clone();
         move || {
-            wait_for("the read waits", || toy.waiting.load(Ordering::SeqCst) == 1);
+            wait_for("the read to block", || toy.waiting.load(Ordering::SeqCst) == 1);
             server.stop();
             server.unix()
         }

@@ -1,4 +1,4 @@
-//! The codec: whatever bytes arrive, it never panics; whatever is encoded is decoded to the same.
+//! The 9P codec: decoding never panics, and every message round-trips.
 
 use blixard::ninep::field::{Cursor, Field, Tail};
 use blixard::ninep::linux::Attributes;
@@ -9,7 +9,7 @@ use blixard::ninep::{
 use bytes::BytesMut;
 use proptest::prelude::*;
 
-/// A number and a string that 9P2000 has no room for.
+/// Fields that plain 9P2000 lacks take their default value there.
 fn numeric(dialect: Dialect, number: u32) -> NumericId {
     if dialect == Dialect::Plain { NumericId::NONE } else { NumericId(number) }
 }
@@ -38,7 +38,7 @@ fn stat(dialect: Dialect) -> Stat<'static> {
     }
 }
 
-/// One of each request that the dialect has.
+/// One request of each type in the dialect.
 pub fn samples(dialect: Dialect) -> Vec<Request<'static>> {
     requests(dialect).into_iter().filter(|request| request.is_in(dialect)).collect()
 }
@@ -142,7 +142,7 @@ fn header_and_body(bytes: &[u8]) -> (Header, &[u8]) {
     (Header::decode(bytes).unwrap(), &bytes[7..])
 }
 
-/// Encodes, decodes, and decodes all that is shorter or longer.
+/// Round-trips a message, and checks that truncated and extended bodies are rejected.
 macro_rules! there_and_back {
     ($table:ident, $dialect:expr, $message:expr) => {{
         let (dialect, message) = ($dialect, $message);
@@ -183,7 +183,7 @@ fn every_message_round_trips_and_truncation_is_rejected() {
     }
 }
 
-/// Bytes as diod's `protocol.md`, walk(5), stat(5) and the draft of 9P2000.u lay them out, written down by hand.
+/// Literal bytes, following diod's `protocol.md`, walk(5), stat(5) and the 9P2000.u draft.
 #[test]
 fn wire_format_matches_the_specifications() {
     let encoded_as = |dialect, request: &Request<'_>| {

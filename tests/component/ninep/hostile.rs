@@ -1,4 +1,5 @@
-//! Our own client against servers that lie: each lie ends in an error, without a panic, a hang or memory that grows.
+//! Blixard's 9P client against misbehaving servers. Each violation gives an error, without a panic, a hang or memory
+//! growth.
 
 use super::raw::TEST_TIMEOUT;
 use blixard::ninep::client::{Client, ClientError};
@@ -12,7 +13,7 @@ use std::os::unix::net::{UnixListener, UnixStream};
 use std::time::Duration;
 use tokio::time::timeout;
 
-/// What a server answers to a request; None: it closes the connection. Empty: nothing.
+/// A mock server's reply to a request. `None` closes the connection; an empty reply sends nothing.
 type Responder = fn(u16, &Request<'_>) -> Option<Vec<u8>>;
 
 fn reply(tag: u16, reply: &Reply<'_>) -> Vec<u8> {
@@ -21,7 +22,7 @@ fn reply(tag: u16, reply: &Reply<'_>) -> Vec<u8> {
     bytes.to_vec()
 }
 
-/// A message with this body, whatever it is.
+/// A message with an arbitrary body.
 fn raw(kind: u8, tag: u16, body: &[u8]) -> Vec<u8> {
     let size = u32::try_from(HEADER_BYTES + body.len()).unwrap();
     [&size.to_le_bytes()[..], &[kind], &tag.to_le_bytes(), body].concat()
@@ -29,7 +30,7 @@ fn raw(kind: u8, tag: u16, body: &[u8]) -> Vec<u8> {
 
 const FILE: Qid = Qid { kind: Qid::FILE, version: 1, path: 7 };
 
-/// What an honest server with one file says.
+/// The replies of a correct server with one file.
 fn valid_reply(tag: u16, request: &Request<'_>) -> Option<Vec<u8>> {
     let mut scratch = BytesMut::new();
     Some(match request {
@@ -62,7 +63,7 @@ fn serve(mut stream: UnixStream, answers: Responder) {
     }
 }
 
-/// A server that answers so, for the one connection that is made.
+/// Starts a mock server for one connection.
 fn mock_server(answers: Responder) -> (Dial, tempfile::TempDir) {
     let dir = tempfile::tempdir().unwrap();
     let socket = dir.path().join("sock");
@@ -75,7 +76,7 @@ fn mock_server(answers: Responder) -> (Dial, tempfile::TempDir) {
     (Dial::Unix(socket), dir)
 }
 
-/// What comes of reading its file.
+/// Reads the mock server's file and returns the error.
 async fn read_error(answers: Responder) -> ClientError {
     let (dial, _dir) = mock_server(answers);
     let reading = async {
@@ -89,7 +90,7 @@ fn is_protocol_error(error: &ClientError) -> bool {
     matches!(error, ClientError::Protocol(_))
 }
 
-/// The connection ended, for a reason that says what the server did.
+/// Whether the connection was closed with an error that contains `reason`.
 fn closed_with(error: &ClientError, reason: &str) -> bool {
     matches!(error, ClientError::Lost(_) | ClientError::Closed(_)) && error.to_string().contains(reason)
 }
@@ -133,7 +134,7 @@ async fn invalid_reply_is_an_error() {
             .await
         };
     }
-    // More data than was asked for, a count that lies, a type that is another's, a body that goes on, that ends too early.
+    // Too many qids, a wrong count, a wrong or unknown type, trailing bytes, and a short body.
     let many = answers!(Request::Walk { .. } => |tag| raw(111, tag, &[&[3, 0][..], &[0; 39]].concat()));
     assert!(is_protocol_error(&many), "{many}");
     let count = answers!(Request::Read { .. } => |tag| raw(117, tag, &[0xff, 0xff, 0xff, 0xff, 1, 2]));
@@ -148,7 +149,7 @@ async fn invalid_reply_is_an_error() {
     assert!(is_protocol_error(&short), "{short}");
     let errno = answers!(Request::Read { .. } => |tag| reply(tag, &Reply::Lerror { ecode: u32::MAX }));
     assert!(matches!(errno, ClientError::Refused { .. }), "{errno}");
-    // What makes everything after it unintelligible ends the connection.
+    // Errors that break framing or tag matching close the connection.
     let tag = answers!(Request::Read { .. } => |tag| reply(tag ^ 1, &Reply::Read { data: blixard::ninep::Data(b"x") }));
     assert!(closed_with(&tag, "nobody has asked"), "{tag}");
     let flush = answers!(Request::Read { .. } => |tag| reply(tag + 0x4000, &Reply::Flush {}));
@@ -187,7 +188,7 @@ async fn endless_file_and_directory_hit_the_size_limit() {
     assert!(matches!(list, ClientError::TooLong(_)), "{list}");
 }
 
-/// Whoever waits is told at once when the connection ends, and nothing is sent any more.
+/// Pending requests fail as soon as the connection closes, and nothing more is sent.
 #[tokio::test]
 async fn disconnect_fails_pending_and_later_requests() {
     let (dial, _dir) = mock_server(|tag, request| match request {
@@ -201,7 +202,7 @@ async fn disconnect_fails_pending_and_later_requests() {
     assert!(matches!(file.write(0, b"x").await, Err(ClientError::Closed(_))));
 }
 
-/// A server that answers nothing: what is dropped is cancelled, and tags are not given to others before the answer is here.
+/// With a silent server, dropped requests are flushed, and their tags are not reused before the reply arrives.
 #[tokio::test]
 async fn unanswered_tags_are_not_reused() {
     let (dial, _dir) = mock_server(|tag, request| match request {
@@ -211,8 +212,8 @@ async fn unanswered_tags_are_not_reused() {
     let client = Client::connect(&dial).await.unwrap();
     let file = client.open("file", open::READ_ONLY).await.unwrap();
     for _ in 0..1024 {
-        assert!(timeout(Duration::from_millis(1), file.read(0)).await.is_err(), "there is no answer");
+        assert!(timeout(Duration::from_millis(1), file.read(0)).await.is_err(), "the server never replies");
     }
-    // No tag is left: not even this is sent, and it can be given up all the same.
+    // No tag is left, so this request is not sent, but it can still be cancelled.
     assert!(timeout(Duration::from_millis(100), client.open("file", open::READ_ONLY)).await.is_err());
 }

@@ -1,4 +1,4 @@
-//! What 9P2000.L alone has: Linux's open flags, Treaddir, Tgetattr, Tsetattr, and what is refused.
+//! Behaviour specific to 9P2000.L: Linux open flags, Treaddir, Tgetattr, Tsetattr, and unsupported operations.
 
 use super::raw::{Message, TestServer};
 use super::toy::MANY_COUNT;
@@ -26,7 +26,7 @@ fn open_flags() {
         raw.errno(&Request::Clunk { fid: 1 });
         errno
     };
-    assert_eq!(try_open(&["README"], open::READ_ONLY | 0o100_000), 0, "O_LARGEFILE means nothing");
+    assert_eq!(try_open(&["README"], open::READ_ONLY | 0o100_000), 0, "O_LARGEFILE is ignored");
     assert_eq!(try_open(&["README"], open::ACCESS), EINVAL);
     assert_eq!(try_open(&["README"], open::WRITE_ONLY), EACCES);
     assert_eq!(try_open(&["README"], open::DIRECTORY), ENOTDIR);
@@ -42,7 +42,7 @@ fn open_flags() {
     assert_eq!(raw.rpc(2, &Request::Read { fid: 4, offset: 0, count: 9 }).data(), b"");
 }
 
-/// The records of an Rreaddir, each whole.
+/// The records of an Rreaddir, none of which may be split.
 fn records(message: &Message) -> Vec<(String, u64, u8)> {
     let mut cursor = Cursor::new(message.data());
     let mut records = Vec::new();
@@ -69,9 +69,9 @@ fn long_directory_is_listed_with_any_count() {
         }
         let expected: Vec<_> =
             [".".into(), "..".into()].into_iter().chain((0..MANY_COUNT).map(|n| n.to_string())).collect();
-        assert_eq!(names, expected, "in pieces of {count}");
+        assert_eq!(names, expected, "in chunks of {count}");
     }
-    assert_eq!(raw.errno(&Request::Readdir { fid: 1, offset: 0, count: 24 }), EINVAL, "not even one fits");
+    assert_eq!(raw.errno(&Request::Readdir { fid: 1, offset: 0, count: 24 }), EINVAL, "no record fits");
     assert_eq!(raw.errno(&Request::Readdir { fid: 0, offset: 0, count: 100 }), EBADF, "not open");
     raw.open(2, &["README"], open::READ_ONLY);
     assert_eq!(raw.errno(&Request::Readdir { fid: 2, offset: 0, count: 100 }), ENOTDIR);
@@ -101,7 +101,7 @@ fn getattr_readlink_and_statfs() {
     assert_eq!((attributes.mode, attributes.size), (0o120_777, 3));
     assert_eq!(raw.rpc(3, &Request::Readlink { fid: 2 }).reply(), Reply::Readlink { target: "dir" });
     assert_eq!(raw.errno(&Request::Readlink { fid: 1 }), EINVAL);
-    // Our own bits, only for who asks.
+    // Blixard's extension bits are set only on request.
     raw.walk(0, 4, &["block"]);
     for (fid, stream) in [(0, 0), (1, 0), (4, getattr::STREAM)] {
         for mask in [0x3fff, getattr::BASIC | getattr::STREAM] {
@@ -157,9 +157,9 @@ fn unsupported_operations_are_refused_with_a_message() {
     ] {
         let before = server.toy.errors.lock().unwrap().len();
         assert_eq!(raw.errno(&request), errno, "{request:?}");
-        assert_eq!(server.toy.errors.lock().unwrap().len(), before + 1, "{request:?} has a sentence in /err");
+        assert_eq!(server.toy.errors.lock().unwrap().len(), before + 1, "{request:?} leaves a message in /err");
     }
-    // A wrong fid is the client program's mistake, and no news to its user.
+    // A bad fid is a bug in the client program and is not recorded in `/err`.
     let before = server.toy.errors.lock().unwrap().len();
     assert_eq!(raw.errno(&Request::Mkdir { dfid: 77, name, mode, gid }), EBADF);
     assert_eq!(server.toy.errors.lock().unwrap().len(), before);

@@ -1,4 +1,4 @@
-//! 9P: the codec, the server on a toy tree, the client, and programs that nobody here wrote.
+//! 9P tests: the codec, the server on a toy tree, the client, and third-party clients.
 
 mod abuse;
 mod cli;

@@ -1,5 +1,5 @@
-//! Random messages, and valid ones in which something was changed, in each dialect, against a live server: every answer is a
-//! message, nothing panics, and afterwards all is as it was.
+//! Fuzzes a live server with random and mutated messages in each dialect. Every reply must be well formed, nothing may
+//! panic, and nothing may leak.
 
 use super::random::Random;
 use super::raw::{Message, RawClient, TestServer, encoded_in, wait_for};
@@ -12,14 +12,14 @@ use std::net::Shutdown;
 use std::os::unix::net::UnixStream;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-/// Messages on one connection.
+/// Messages per connection.
 const BATCH: u16 = 25;
-/// How much the resident memory of this process may differ, in bytes: what an allocator keeps.
+/// The allowed growth of resident memory, which the allocator may retain.
 const MEMORY_SLACK_BYTES: usize = 4 << 20;
 
 static PANICS: AtomicUsize = AtomicUsize::new(0);
 
-/// Counts panics of the server, which ends one connection and goes on.
+/// Counts server panics, which would otherwise only close one connection.
 fn count_panics() {
     let before = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |info| {
@@ -30,12 +30,12 @@ fn count_panics() {
     }));
 }
 
-/// A message of any type, more often of one that there is, with any body; its size is true.
+/// A message with a correct size, a random body, and a random type biased towards valid ones.
 fn random_message(random: &mut Random, tag: u16) -> Vec<u8> {
     let kind = if random.below(4) == 0 { random.u64() as u8 } else { (100 + random.below(28)) as u8 };
     let kind = if random.below(3) == 0 { (8 + random.below(70)) as u8 } else { kind };
     let mut body = random.bytes(120);
-    // Numbers near to those that mean something lead further in.
+    // Small integers are more likely to be valid fids and counts, and reach deeper code.
     for _ in 0..random.below(4) {
         if let Some(at) = body.len().checked_sub(4).map(|max| random.index(max + 1)) {
             let number = random.below(12) as u32;
@@ -50,7 +50,7 @@ fn message(kind: u8, tag: u16, body: &[u8]) -> Vec<u8> {
     [&size.to_le_bytes()[..], &[kind], &tag.to_le_bytes(), body].concat()
 }
 
-/// A valid message in which something was changed.
+/// A valid message with random mutations.
 fn mutated_message(random: &mut Random, samples: &[Request<'static>], dialect: Dialect, tag: u16) -> Vec<u8> {
     let request = &samples[random.index(samples.len())];
     let mut bytes = encoded_in(dialect, tag, request).to_vec();
@@ -73,7 +73,7 @@ fn mutated_message(random: &mut Random, samples: &[Request<'static>], dialect: D
     bytes
 }
 
-/// A session that has something open of each kind.
+/// A session with one fid of each kind.
 fn prepared_session(server: &TestServer, dialect: Dialect) -> RawClient<UnixStream> {
     let mut raw = server.session_with_options(dialect, 16 * 1024);
     for (fid, name, flags) in [(1, "README", 0), (2, "echo", 2), (3, "block", 0), (4, "ctl", 1), (5, "slow", 1)] {
@@ -85,9 +85,9 @@ fn prepared_session(server: &TestServer, dialect: Dialect) -> RawClient<UnixStre
     raw
 }
 
-/// Sends it all, and reads all answers, which are counted: each is a message of the dialect that was agreed on last.
+/// Sends all bytes and returns the number of replies. Each must be valid in the most recently negotiated dialect.
 fn send_and_count_replies(raw: &mut RawClient<UnixStream>, bytes: &[u8]) -> usize {
-    // A server that has closed already is right too.
+    // The server may have closed the connection already.
     let _ = raw.stream.write_all(bytes);
     let _ = raw.stream.shutdown(Shutdown::Write);
     let mut replies = Vec::new();
@@ -99,12 +99,12 @@ fn send_and_count_replies(raw: &mut RawClient<UnixStream>, bytes: &[u8]) -> usiz
     while !rest.is_empty() {
         let Ok(Header { size, kind, tag }) = Header::decode(rest) else { break };
         assert!((HEADER_BYTES as u32..=1 << 20).contains(&size));
-        // The last may be cut, where the server has ended the connection.
+        // The last reply may be truncated if the server closed the connection.
         let Some((body, after)) = rest[HEADER_BYTES..].split_at_checked(size as usize - HEADER_BYTES) else { break };
         if let Ok(Reply::Version { version, .. }) = Reply::decode(Dialect::Plain, kind, body) {
             dialect = Dialect::negotiate(version).unwrap_or(dialect);
         } else if let Err(malformed) = Reply::decode(dialect, kind, body) {
-            // A Tversion that was refused is answered in its own dialect.
+            // A rejected Tversion is answered in the dialect that it requested.
             let is_valid = Dialect::ALL.iter().any(|other| Reply::decode(*other, kind, body).is_ok());
             assert!(is_valid, "{malformed}: {:?}", Message { dialect, kind, tag, body: body.to_vec() });
         }
@@ -123,14 +123,15 @@ fn descriptors() -> usize {
     std::fs::read_dir("/proc/self/fd").unwrap().count()
 }
 
-/// So many random messages and so many mutated ones that were answered: what ends a connection is not among them.
+/// Sends random messages, then mutated ones, until `messages` of each have been answered. Messages that close the
+/// connection do not count.
 fn fuzz(server: &TestServer, dialect: Dialect, messages: usize, source: &mut Random) {
     let samples = super::codec::samples(dialect);
     for valid in [false, true] {
         let mut answered = 0;
         while answered < messages {
             let mut one = |n| {
-                // Now and then a tag that is in use.
+                // Occasionally reuse a tag.
                 let tag = if source.below(50) == 0 { source.below(4) as u16 } else { n };
                 if valid { mutated_message(source, &samples, dialect, tag) } else { random_message(source, tag) }
             };
@@ -147,10 +148,10 @@ fn assert_no_leaks(server: &TestServer, descriptors_before: usize) {
         raw.open(1, &["README"], open::READ_ONLY);
         assert_eq!(raw.assert_ok(&Request::Read { fid: 1, offset: 0, count: 100 }).data(), README);
     }
-    wait_for("all is closed", || server.toy.open.load(Ordering::SeqCst) == 0);
-    wait_for("nothing waits", || server.toy.waiting.load(Ordering::SeqCst) == 0);
-    wait_for("no descriptor is left", || descriptors() == descriptors_before);
-    assert_eq!(PANICS.load(Ordering::SeqCst), 0, "the server has panicked");
+    wait_for("all files to close", || server.toy.open.load(Ordering::SeqCst) == 0);
+    wait_for("all requests to finish", || server.toy.waiting.load(Ordering::SeqCst) == 0);
+    wait_for("all descriptors to close", || descriptors() == descriptors_before);
+    assert_eq!(PANICS.load(Ordering::SeqCst), 0, "the server panicked");
 }
 
 #[test]

@@ -1,8 +1,8 @@
-//! The codec of rs9p, which nobody here wrote, as the oracle of ours for 9P2000.L: random messages of every type that it has
-//! are encoded by one and decoded by the other, both ways, and mean the same to both.
+//! Differential test of the 9P2000.L codec against the rs9p crate. Random messages of every type are encoded by one
+//! codec and decoded by the other, in both directions.
 //!
-//! Two faults of rs9p are left aside: it takes the count of an Rreaddir for a number of records, so that it can't read its
-//! own, and it does not know the `datasync` of Tfsync.
+//! Two rs9p defects are worked around: it reads the count of an Rreaddir as a number of records, so it cannot decode
+//! its own output, and it lacks Tfsync's `datasync` field.
 
 use super::random::Random;
 use blixard::ninep::field::{Cursor, Field};
@@ -13,7 +13,7 @@ use proptest::prelude::*;
 use rs9p::fcall::{self as theirs, FCall};
 use rs9p::serialize::{read_msg, write_msg};
 
-/// What the messages of rs9p are made of.
+/// Generators for the fields of rs9p's messages.
 trait RandomFields {
     fn data(&mut self) -> theirs::Data;
     fn qid(&mut self) -> theirs::QId;
@@ -91,7 +91,7 @@ impl RandomFields for Random {
         theirs::Flock { typ, flags, start, length, proc_id, client_id }
     }
 
-    /// A message of the nth type.
+    /// A random message of the type with this index.
     fn message(&mut self, index: usize) -> FCall {
         let r = self;
         match index {
@@ -176,7 +176,7 @@ impl RandomFields for Random {
     }
 }
 
-/// How many types [`RandomFields::message`] has: all that rs9p has but Rreaddir.
+/// The number of types that [`RandomFields::message`] generates: all of rs9p's except Rreaddir.
 const TYPE_COUNT: usize = 56;
 
 fn rs9p_qid(qid: Qid) -> theirs::QId {
@@ -187,7 +187,7 @@ fn rs9p_lock(kind: u8) -> theirs::LockType {
     theirs::LockType::from_bits_retain(kind)
 }
 
-/// What a request of ours means to rs9p.
+/// Converts a request to rs9p's representation.
 fn rs9p_request(request: &Request<'_>) -> FCall {
     let text = str::to_owned;
     match *request {
@@ -255,7 +255,7 @@ fn rs9p_request(request: &Request<'_>) -> FCall {
     }
 }
 
-/// What a reply of ours means to rs9p.
+/// Converts a reply to rs9p's representation.
 fn rs9p_reply(reply: &Reply<'_>) -> FCall {
     match *reply {
         Reply::Lerror { ecode } => FCall::RlError { ecode },
@@ -313,11 +313,11 @@ fn rs9p_reply(reply: &Reply<'_>) -> FCall {
         | Reply::Open { .. }
         | Reply::Create { .. }
         | Reply::Stat { .. }
-        | Reply::Wstat { .. } => panic!("{reply:?} is not to be compared"),
+        | Reply::Wstat { .. } => panic!("{reply:?} has no rs9p counterpart"),
     }
 }
 
-/// A message of rs9p with its size before it, which rs9p leaves to the transport.
+/// Encodes with rs9p and prepends the size, which rs9p leaves to the transport.
 fn encode_with_rs9p(tag: u16, body: &FCall) -> Vec<u8> {
     let mut bytes = vec![0; 4];
     write_msg(&mut bytes, &theirs::Msg { tag, body: body.clone() }).unwrap();
@@ -326,11 +326,11 @@ fn encode_with_rs9p(tag: u16, body: &FCall) -> Vec<u8> {
     bytes
 }
 
-/// Decodes by ours what rs9p has encoded, says what it means, and encodes it again.
+/// Decodes with Blixard's codec. Returns the tag, the message in rs9p's representation, and the re-encoded bytes.
 fn decode_and_reencode(bytes: &[u8]) -> (u16, FCall, BytesMut) {
     let Header { kind, tag, .. } = Header::decode(bytes).unwrap();
     let (body, mut reencoded) = (&bytes[HEADER_BYTES..], BytesMut::new());
-    // A T-message has an even number.
+    // T-messages have even type numbers.
     if kind % 2 == 0 {
         let request = Request::decode(Dialect::L, kind, body).unwrap();
         request.encode(Dialect::L, tag, &mut reencoded).unwrap();
@@ -372,7 +372,7 @@ proptest! {
         let message = FCall::RReadDir { data: theirs::DirEntryData::with(entries.clone()) };
         let bytes = encode_with_rs9p(1, &message);
         let Ok(Reply::Readdir { data: Data(records) }) = Reply::decode(Dialect::L, 41, &bytes[HEADER_BYTES..]) else {
-            panic!("it is not understood")
+            panic!("decoding failed")
         };
         let mut cursor = Cursor::new(records);
         let mut reencoded = BytesMut::new();
@@ -387,7 +387,7 @@ proptest! {
     }
 }
 
-/// Every type that rs9p has is among those that are compared.
+/// The comparison covers every type that rs9p knows.
 #[test]
 fn every_type_is_compared() {
     let mut random = Random(1);

@@ -1,4 +1,4 @@
-//! Where the server listens: taking over, refusing, cleaning up.
+//! The server's listening sockets: takeover, rejection, connection limits and cleanup.
 
 use super::raw::{TestServer, wait_for};
 use super::toy::ToyTree;
@@ -19,7 +19,7 @@ async fn bind(dial: &str) -> Result<Server, ListenError> {
 }
 
 fn bind_error(result: Result<Server, ListenError>) -> String {
-    result.err().expect("it is refused").to_string()
+    result.err().expect("the bind must fail").to_string()
 }
 
 #[tokio::test]
@@ -31,12 +31,12 @@ async fn a_stale_socket_is_taken_over_and_a_live_one_is_not() {
     assert_eq!(std::fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o666);
     assert!(bind_error(bind(&dial).await).starts_with("busy: another server listens on unix!"));
     drop(first);
-    assert!(!path.exists(), "removed when it ends");
-    // As a killed one leaves it.
+    assert!(!path.exists(), "the socket is removed on drop");
+    // A stale socket, as a killed server leaves it.
     drop(UnixListener::bind(&path).unwrap());
     assert!(path.exists());
     let second = bind(&dial).await.unwrap();
-    // Somebody has put their own in its place: that one stays.
+    // A socket that another process has put at the path is not removed.
     std::fs::remove_file(&path).unwrap();
     let _theirs = UnixListener::bind(&path).unwrap();
     drop(second);
@@ -78,7 +78,7 @@ fn shutdown_removes_the_socket_and_closes_connections() {
     assert!(raw.is_closed());
 }
 
-/// Time stands still while anything happens, and jumps to the next deadline when nothing does.
+/// Time is paused, and jumps to the next deadline when all tasks are idle.
 #[tokio::test(start_paused = true)]
 async fn silent_connection_times_out() {
     let dir = tempfile::tempdir().unwrap();
@@ -90,7 +90,7 @@ async fn silent_connection_times_out() {
     let mut silent = tokio::net::UnixStream::connect(&path).await.unwrap();
     assert_eq!(silent.read(&mut [0; 1]).await.unwrap(), 0);
     assert!(started.elapsed() >= FIRST_MESSAGE_TIMEOUT);
-    // Who has spoken may be silent for as long as they like.
+    // After its first message, a client may stay idle indefinitely.
     let client = Client::connect(&Dial::Unix(path)).await.unwrap();
     tokio::time::sleep(100 * FIRST_MESSAGE_TIMEOUT).await;
     client.read_all("README").await.unwrap();
@@ -102,32 +102,32 @@ async fn silent_connection_times_out() {
 fn no_user_takes_more_connections_than_remain_for_others() {
     use blixard::fs::access::sessions::USERS_CONNECTIONS_MAX;
     use blixard::fs::ninep::limits::CONNECTIONS_MAX;
-    // A descriptor for each end, in this one process.
+    // Both ends of each connection are in this process.
     let (soft, hard) = descriptor_limits();
     let needed = 2 * CONNECTIONS_MAX as u64 + 100;
     if hard.is_some_and(|hard| hard < needed) {
-        eprintln!("not run: {hard:?} descriptors are allowed here, and {needed} are needed");
+        eprintln!("skipped: the descriptor limit is {hard:?}, and {needed} are needed");
         return;
     }
     set_soft_limit(soft.max(needed), hard);
-    // Over TCP nobody is believed: whoever comes there is another user than who comes by the socket.
+    // TCP clients are unauthenticated here, so they count as a different user from Unix socket clients.
     let server = TestServer::start_with_guest_uids(None);
     let half = USERS_CONNECTIONS_MAX / 2;
     let all: Vec<_> = (0..half).map(|_| server.session_with_msize(8192)).collect();
-    assert!(is_rejected(&mut server.connect().stream), "one more of the same user");
+    assert!(is_rejected(&mut server.connect().stream), "one more connection of the same user");
     let mut others: Vec<_> = (0..half / 2).map(|_| server.connect_tcp()).collect();
     others.iter_mut().for_each(|raw| raw.handshake(8192));
-    assert!(is_rejected(&mut server.connect_tcp().stream), "one more of the other");
-    assert!(is_served(&server, CertPurpose::Node), "a node comes in all the same");
-    assert!(is_served(&server, CertPurpose::User), "and so does a third");
+    assert!(is_rejected(&mut server.connect_tcp().stream), "one more connection of the second user");
+    assert!(is_served(&server, CertPurpose::Node), "a node can still connect");
+    assert!(is_served(&server, CertPurpose::User), "a third user can still connect");
     drop((all, others));
-    wait_for("there is room again", || {
+    wait_for("a free connection slot", || {
         let mut raw = server.connect();
         raw.stream.write_all(TVERSION).is_ok() && raw.try_receive().is_ok()
     });
 }
 
-/// Whether somebody with such a certificate is answered who comes in by the door.
+/// Whether a connection with a certificate for `purpose` is served through the TLS acceptor.
 fn is_served(server: &TestServer, purpose: CertPurpose) -> bool {
     let issued_ms = blixard::util::clock::system_millis().unwrap();
     let (name, serial, expires_ms) = ("beta".to_owned(), "1".to_owned(), issued_ms + 3_600_000);
@@ -146,9 +146,9 @@ fn is_served(server: &TestServer, purpose: CertPurpose) -> bool {
 /// A Tversion.
 const TVERSION: &[u8] = b"\x15\0\0\0\x64\xff\xff\0\x20\0\0\x08\x009P2000.L";
 
-/// Nothing is said to it: it is closed at once, where others wait for a version.
+/// Whether the server closes the connection without answering Tversion.
 fn is_rejected(stream: &mut (impl Read + Write)) -> bool {
-    // It may be closed already.
+    // The connection may be closed already.
     let _ = stream.write_all(TVERSION);
     matches!(stream.read(&mut [0; 1]), Ok(0) | Err(_))
 }

@@ -1,4 +1,4 @@
-//! What 9P2000 and 9P2000.u have in their own way: Topen, Tcreate, Tstat, Twstat, and directories that are read by Tread.
+//! Behaviour specific to 9P2000 and 9P2000.u: Topen, Tcreate, Tstat, Twstat, and directory reads through Tread.
 
 use super::raw::{Message, TestServer};
 use super::toy::{MANY_COUNT, README};
@@ -70,7 +70,7 @@ fn open_modes() {
     });
 }
 
-/// Linux opens so for `>>`, in .u alone.
+/// Linux uses this mode for `>>`, in 9P2000.u only.
 #[test]
 fn append_mode_exists_only_in_9p2000_u() {
     for_each_dialect(|_, raw| {
@@ -113,7 +113,7 @@ fn stat_fields() {
         let (qid, mode) = (Qid { kind: Qid::DIRECTORY, version: 7, path: 11 }, mode::DIRECTORY | 0o755);
         let sub = Stat { qid, mode, length: 0, name: "sub", ..big };
         assert_eq!(stat_of(raw, 2).reply(), Reply::Stat { stat: CountedStat(sub) });
-        // Whatever way led to it, it has its own name.
+        // A file has its own name, whichever path led to it.
         raw.walk(2, 3, &[".."]);
         let dir = Stat { qid: Qid { path: 10, ..qid }, name: "dir", ..sub };
         assert_eq!(stat_of(raw, 3).reply(), Reply::Stat { stat: CountedStat(dir) });
@@ -142,7 +142,7 @@ fn symlinks_are_shown_in_u_and_followed_in_9p2000() {
             raw.assert_fails(&Request::Open { fid: 1, mode: open::READ }, EINVAL);
             return;
         }
-        // 9P2000 has none: the way through it ends in what it leads to, which goes by its own name.
+        // 9P2000 has no symlinks: the server follows the link and reports the target's name.
         assert_eq!((qid.kind, qid.path, stat.name, stat.mode), (Qid::DIRECTORY, 10, "dir", mode::DIRECTORY | 0o755));
         for names in [&["link", "sub", "leaf"][..], &["dir", "..", "link", "sub", "..", "sub", "leaf"]] {
             let walked = raw.walk(0, 2, names);
@@ -152,13 +152,13 @@ fn symlinks_are_shown_in_u_and_followed_in_9p2000() {
         }
         raw.open(3, &["dir", "up"], 0);
         assert_eq!(raw.assert_ok(&Request::Read { fid: 3, offset: 0, count: 100 }).data(), README, "up -> ../README");
-        // Nor does one lead out of what was attached to: `up` is not in it then.
+        // A link cannot escape the attach root, so `up` does not exist there.
         raw.attach(4, "dir");
         assert!(raw.walk(4, 5, &["up"]).is_error(2));
     });
 }
 
-/// The records of a read directory, each whole: name, kind and how many bytes it took.
+/// The name and qid type of each record of a directory read. No record may be split.
 fn records(message: &Message) -> Vec<(String, u8)> {
     let mut cursor = Cursor::new(message.data());
     let mut records = Vec::new();
@@ -184,7 +184,7 @@ fn long_directory_is_listed_with_any_count() {
                 offset += response.data().len() as u64;
                 names.extend(part.into_iter().map(|(name, _)| name));
             }
-            assert_eq!(names, (0..MANY_COUNT).map(|n| n.to_string()).collect::<Vec<_>>(), "in pieces of {count}");
+            assert_eq!(names, (0..MANY_COUNT).map(|n| n.to_string()).collect::<Vec<_>>(), "in chunks of {count}");
         }
         raw.assert_fails(&Request::Read { fid: 1, offset: 0, count: 40 }, EINVAL);
         raw.assert_fails(&Request::Read { fid: 0, offset: 0, count: 100 }, EBADF);
@@ -206,13 +206,13 @@ fn directory_offset_must_be_zero_or_continue_the_last_read() {
         for offset in [1, length - 1, length + 1, 2 * length, u64::MAX] {
             raw.assert_fails(&Request::Read { fid: 1, offset, count: 300 }, EINVAL);
         }
-        // Neither a refusal, nor a read of nothing, moves it.
+        // Neither an error nor an empty read moves the position.
         assert!(raw.assert_ok(&Request::Read { fid: 1, offset: length, count: 0 }).data().is_empty());
         assert_eq!(read(raw, 0), first);
         raw.assert_fails(&Request::Read { fid: 1, offset: length, count: 10 }, EINVAL);
         let second = read(raw, length);
         assert_ne!(records(&second), records(&first));
-        // Two fids of one directory know nothing of each other.
+        // Two fids of one directory have independent positions.
         raw.open(2, &["many"], 0);
         raw.assert_fails(&Request::Read { fid: 2, offset: length, count: 300 }, EINVAL);
         let third = read(raw, length + second.data().len() as u64);
@@ -234,16 +234,16 @@ fn listing_resumes_while_entries_are_removed() {
                 break;
             }
             names.extend(part.into_iter().map(|(name, _)| name.parse::<u64>().unwrap()));
-            // What was listed last goes, and so does what would come next; both are gone before it is gone on.
+            // Before resuming, remove the last listed entry and the next one.
             let last = *names.last().unwrap();
             server.toy.hide(last);
             server.toy.hide(last + 1);
-            assert!(round < MANY_COUNT, "it never ends");
+            assert!(round < MANY_COUNT, "the listing never ends");
         }
-        assert!(names.is_sorted_by(|a, b| a < b), "nothing comes twice");
+        assert!(names.is_sorted_by(|a, b| a < b), "no entry is listed twice");
         let hidden = server.toy.hidden();
         let missed: Vec<u64> = (0..MANY_COUNT).filter(|n| !names.contains(n) && !hidden.contains(n)).collect();
-        assert!(missed.is_empty(), "{missed:?}: nothing that was there all the time is left out");
+        assert!(missed.is_empty(), "{missed:?} existed throughout but were not listed");
     });
 }
 
@@ -314,7 +314,7 @@ fn tcreate_is_refused() {
         for name in ["", ".", "a/b"] {
             raw.assert_fails(&create(1, name, 0o644), EINVAL);
         }
-        // The fid stands for the directory still, and is not open.
+        // The fid still refers to the directory and is not open.
         raw.assert_ok(&Request::Open { fid: 1, mode: open::READ });
         raw.assert_fails(&create(1, "x", 0o644), EBUSY);
     });
@@ -328,12 +328,12 @@ fn errors_are_strings() {
         let errno = if raw.dialect == Dialect::U { 22 } else { 0 };
         let ename = "invalid command 'jump': only ok is known";
         assert_eq!(response.reply(), Reply::Error { ename, errno: Extended(errno) });
-        // However long, it fits into what clients take.
+        // A long message is truncated to a length that clients accept.
         let long = [b"x".repeat(1020), "ä".repeat(500).into_bytes()].concat();
         let response = raw.rpc(3, &Request::Write { fid: 1, offset: 0, data: Data(&long) });
         let Reply::Error { ename, .. } = response.reply() else { panic!("{response:?}") };
         assert!((1020..=1024).contains(&ename.len()), "{}", ename.len());
-        // The one that Linux, which asks for it by the very words, must know.
+        // Linux matches this exact string to get ENOENT.
         let response = raw.walk(0, 5, &["nowhere"]);
         let Reply::Error { ename, .. } = response.reply() else { panic!("{response:?}") };
         assert!(raw.dialect == Dialect::U || ename == "file not found", "{ename}");

@@ -1,11 +1,11 @@
-//! A client in Python that nobody here wrote: PyPI's p9fs, which has a codec of its own for all three dialects.
+//! Interoperability with PyPI's p9fs, a Python client with its own codec for all three dialects.
 
 use super::raw::TestServer;
 use super::toy::{MANY_COUNT, big};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-/// The interpreter that has it; `./test` makes it, else it is made here, once for all test processes.
+/// The interpreter with p9fs installed. `./test` builds it; otherwise it is built here, once for all test processes.
 fn python() -> PathBuf {
     let target = Path::new(env!("CARGO_TARGET_TMPDIR")).parent().unwrap();
     let lock = std::fs::File::create(target.join(".python.lock")).unwrap();
@@ -15,7 +15,7 @@ fn python() -> PathBuf {
     target.join("python/bin/python")
 }
 
-/// What the script shows in this version.
+/// Runs the script with this protocol version and returns its output.
 fn run_script(version: &str) -> String {
     let server = TestServer::start();
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/component/ninep/everyday.py");
@@ -31,7 +31,7 @@ fn run_script(version: &str) -> String {
     String::from_utf8(output.stdout).unwrap()
 }
 
-/// What holds in each version: `links` are what the version shows of them.
+/// The expected output. `links` is how the version lists symlinks.
 fn expected(name: &str, links: &str, refusals: [&str; 5]) -> String {
     let [nowhere, wrong, secret, remove, mkdir] = refusals;
     format!(

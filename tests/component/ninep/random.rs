@@ -1,11 +1,11 @@
-//! Numbers and strings from a seed.
+//! A seeded random generator for numbers and strings.
 
 use std::hash::{BuildHasher, RandomState};
 
 pub struct Random(pub u64);
 
 impl Random {
-    /// From the seed in BLIXARD_SEED, or from one that is printed, so that a failure can be repeated.
+    /// Seeds from `BLIXARD_SEED`, or randomly. Prints the seed so that a failure can be reproduced.
     pub fn seeded() -> Random {
         let given = std::env::var("BLIXARD_SEED").ok().map(|seed| seed.parse().expect("a number"));
         let seed = given.unwrap_or_else(|| RandomState::new().hash_one(0));

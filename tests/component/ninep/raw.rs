@@ -1,4 +1,4 @@
-//! A server on the toy tree, and a client that sends whatever bytes a test wants.
+//! Test fixture: a server on the toy tree, and a raw client that can send arbitrary bytes.
 
 use super::toy::ToyTree;
 use blixard::fs::ninep::{NinepDispatcher, Server, ServerOptions};
@@ -18,15 +18,14 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
-/// How long a test waits for what has to come, before it fails.
 pub const TEST_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A running server. Dropped, it stops.
+/// A running server, which stops on drop.
 pub struct TestServer {
     pub toy: Arc<ToyTree>,
     pub socket: PathBuf,
     pub tcp: Dial,
-    /// Where those come in whose handshake was done elsewhere.
+    /// Accepts connections whose TLS handshake was done elsewhere.
     pub acceptor: NinepDispatcher,
     stop: CancellationToken,
     thread: Option<std::thread::JoinHandle<()>>,
@@ -69,14 +68,14 @@ impl TestServer {
         }
     }
 
-    /// A connection on which nothing was said.
+    /// A new connection, before Tversion.
     pub fn connect(&self) -> RawClient<UnixStream> {
         let stream = UnixStream::connect(&self.socket).unwrap();
         stream.set_read_timeout(Some(TEST_TIMEOUT)).unwrap();
         RawClient { stream, msize: 8192, dialect: Dialect::L }
     }
 
-    /// The same over TCP.
+    /// Like `connect`, over TCP.
     pub fn connect_tcp(&self) -> RawClient<TcpStream> {
         let stream = TcpStream::connect(("127.0.0.1", self.port())).unwrap();
         stream.set_read_timeout(Some(TEST_TIMEOUT)).unwrap();
@@ -116,11 +115,11 @@ impl Drop for TestServer {
     }
 }
 
-/// Waits until something is so.
+/// Polls until `condition` holds. Panics on timeout.
 pub fn wait_for(what: &str, mut condition: impl FnMut() -> bool) {
     let deadline = std::time::Instant::now() + TEST_TIMEOUT;
     while !condition() {
-        assert!(std::time::Instant::now() < deadline, "{what} did not come about");
+        assert!(std::time::Instant::now() < deadline, "timed out waiting for {what}");
         std::thread::sleep(Duration::from_millis(2));
     }
 }
@@ -139,7 +138,7 @@ impl Message {
         Reply::decode(self.dialect, self.kind, &self.body).unwrap()
     }
 
-    /// The errno, if it is one.
+    /// The errno, if this is an error reply.
     pub fn errno(&self) -> Option<i32> {
         match self.reply() {
             Reply::Lerror { ecode } => Some(ecode as i32),
@@ -148,7 +147,8 @@ impl Message {
         }
     }
 
-    /// Is it the refusal with this errno? In 9P2000 there is none: a word in the sentence tells clients which it is.
+    /// Whether this is an error reply with `errno`. 9P2000 has no errno, so clients derive it from a keyword in the
+    /// message.
     pub fn is_error(&self, errno: i32) -> bool {
         match self.reply() {
             Reply::Lerror { ecode } => ecode as i32 == errno,
@@ -169,7 +169,7 @@ impl Message {
     }
 }
 
-/// The words by which 9pfuse and others know an errno in a sentence.
+/// The keywords from which 9pfuse and other clients derive an errno.
 fn errno_keywords(errno: i32) -> &'static [&'static str] {
     match errno {
         1 | 13 => &["permission", "permitted"],
@@ -219,7 +219,7 @@ impl<S: Read + Write> RawClient<S> {
         let mut header = [0; HEADER_BYTES];
         self.stream.read_exact(&mut header)?;
         let Header { size, kind, tag } = Header::decode(&header).unwrap();
-        assert!(size <= self.msize, "a message of {size} bytes, and {} were agreed on", self.msize);
+        assert!(size <= self.msize, "a message of {size} bytes exceeds the msize of {}", self.msize);
         let mut body = vec![0; size as usize - HEADER_BYTES];
         self.stream.read_exact(&mut body)?;
         Ok(Message { dialect: self.dialect, kind, tag, body })
@@ -232,19 +232,19 @@ impl<S: Read + Write> RawClient<S> {
         response
     }
 
-    /// The errno with which a request fails; 0: it doesn't.
+    /// The errno with which a request fails, or 0 on success.
     pub fn errno(&mut self, request: &Request<'_>) -> i32 {
         self.rpc(2, request).errno().unwrap_or(0)
     }
 
-    /// It is refused with this errno.
+    /// Asserts that the request fails with `errno`.
     #[track_caller]
     pub fn assert_fails(&mut self, request: &Request<'_>, errno: i32) {
         let response = self.rpc(2, request);
         assert!(response.is_error(errno), "{}: {request:?}: {:?}, not {errno}", self.dialect, response.reply());
     }
 
-    /// It is done.
+    /// Asserts that the request succeeds.
     #[track_caller]
     pub fn assert_ok(&mut self, request: &Request<'_>) -> Message {
         let response = self.rpc(2, request);
@@ -252,7 +252,7 @@ impl<S: Read + Write> RawClient<S> {
         response
     }
 
-    /// What fsync(2) becomes.
+    /// Sends the dialect's equivalent of fsync(2).
     pub fn fsync(&mut self, fid: u32) {
         self.assert_ok(&match self.dialect {
             Dialect::L => Request::Fsync { fid, datasync: Tail(0) },
@@ -260,7 +260,7 @@ impl<S: Read + Write> RawClient<S> {
         });
     }
 
-    /// The request that opens with these flags of .L.
+    /// The dialect's open request for these 9P2000.L flags.
     pub fn open_request(&self, fid: u32, flags: u32) -> Request<'static> {
         if self.dialect == Dialect::L {
             return Request::Lopen { fid, flags };
@@ -282,7 +282,7 @@ impl<S: Read + Write> RawClient<S> {
         self.assert_ok(&self.open_request(fid, flags));
     }
 
-    /// Is this the end? Whatever comes before it is passed over.
+    /// Whether the server has closed the connection. Discards any remaining data.
     pub fn is_closed(&mut self) -> bool {
         let mut rest = Vec::new();
         match self.stream.read_to_end(&mut rest) {

@@ -1,8 +1,9 @@
-//! Recorded sessions: the very bytes that go in and come out, in each dialect, on the toy tree. `recorded/*.txt` are
-//! read by people too: each message is a line as fcall(3) prints it, `->` what a client sends, `<-` what comes back, and
-//! below it its bytes. Both are checked, so that the text is as true as the bytes.
+//! Golden tests: the exact bytes of recorded sessions on the toy tree, in each dialect.
 //!
-//! BLIXARD_RECORD=1 writes the lines and the answers anew, from the bytes of the requests; then they are to be read again.
+//! `recorded/*.txt` also serve as documentation. Each message is a line in fcall(3) format, marked `->` for a request
+//! or `<-` for a reply, followed by its bytes. Both the line and the bytes are checked.
+//!
+//! `BLIXARD_RECORD=1` regenerates the lines and the replies from the request bytes. Review the result.
 
 use super::raw::TestServer;
 use blixard::ninep::message::HEADER_BYTES;
@@ -11,15 +12,15 @@ use std::fmt::Write as _;
 use std::io::Write as _;
 use std::path::PathBuf;
 
-/// One part of a file.
+/// One element of a recording.
 enum Part {
-    /// A line that is for people alone.
+    /// A comment or a blank line.
     Comment(String),
-    /// What a client sends.
+    /// The bytes of a request.
     Request(Vec<u8>),
-    /// Something comes back.
+    /// A reply is expected.
     Reply,
-    /// The server ends the connection.
+    /// The server closes the connection.
     Closed,
 }
 
@@ -49,7 +50,7 @@ fn parse(text: &str) -> Vec<Part> {
     parts
 }
 
-/// The bytes of a message, its header's fields apart, 32 bytes a line.
+/// Prints a message in hex, with the header fields separated and 32 bytes per line.
 fn print_bytes(bytes: &[u8], into: &mut String) {
     let hex = |bytes: &[u8]| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
     let (header, body) = bytes.split_at(HEADER_BYTES.min(bytes.len()));
@@ -59,7 +60,7 @@ fn print_bytes(bytes: &[u8], into: &mut String) {
     lines.for_each(|line| writeln!(into, "   {}", hex(line)).unwrap());
 }
 
-/// A message as fcall(3) prints it; one that can't be decoded, as what is wrong with it.
+/// Formats a message as fcall(3) does, or describes why it cannot be decoded.
 fn format_message(dialect: Dialect, bytes: &[u8]) -> String {
     let Header { kind, tag, .. } = Header::decode(bytes).unwrap();
     let body = &bytes[HEADER_BYTES..];
@@ -71,7 +72,7 @@ fn format_message(dialect: Dialect, bytes: &[u8]) -> String {
     line.unwrap_or_else(|malformed| format!("type {kind} tag {tag}: {malformed}"))
 }
 
-/// Plays a file against a server of its own; the answer is what it would be if it was written anew.
+/// Replays a recording against a new server and returns the regenerated text.
 fn replay(dialect: Dialect, parts: &[Part]) -> String {
     let server = TestServer::start();
     let mut raw = server.connect();
@@ -117,7 +118,7 @@ fn check(dialect: Dialect, name: &str) {
         assert_eq!(found.trim_end(), expected.trim_end(), "{name}:{}", n + 1);
     }
     assert_eq!(replayed.lines().count(), text.lines().count());
-    assert!(parts.iter().filter(|part| matches!(part, Part::Reply)).count() > 20, "too little is recorded");
+    assert!(parts.iter().filter(|part| matches!(part, Part::Reply)).count() > 20, "the recording is too short");
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! The rules of the protocol that hold in every dialect, one by one, with raw messages.
+//! Protocol rules that hold in every dialect, tested with raw messages.
 
 use super::raw::{Message, RawClient, TestServer, encoded_in, wait_for};
 use super::toy::{README, big};
@@ -39,7 +39,7 @@ fn msize_is_clamped() {
             assert_eq!(response.reply(), Reply::Version { msize: agreed, version: dialect.name() });
         }
         assert!(version(raw, 8191, dialect.name()).is_error(EINVAL));
-        // Nothing was agreed on, so that nothing else may come.
+        // Negotiation failed, so any other request closes the connection.
         raw.send(1, &Request::Clunk { fid: 0 });
         assert!(raw.is_closed());
     }
@@ -63,10 +63,10 @@ fn version_negotiation() {
         assert_eq!(version(raw, 65_536, requested).reply(), Reply::Version { msize: 65_536, version: agreed });
     }
     raw.send(1, &Request::Clunk { fid: 0 });
-    assert!(raw.is_closed(), "the last was not agreed on");
+    assert!(raw.is_closed(), "the last negotiation failed");
 }
 
-/// Each Tversion begins a session in the dialect that it names, whatever was spoken before.
+/// Each Tversion starts a session in the dialect that it names, regardless of the previous one.
 #[test]
 fn tversion_switches_the_dialect() {
     let server = TestServer::start();
@@ -93,7 +93,7 @@ fn tversion_resets_the_session() {
         let raw = &mut server.session_with_dialect(dialect);
         raw.open(1, &["block"], open::READ_ONLY);
         raw.send(7, &Request::Read { fid: 1, offset: 0, count: 10 });
-        wait_for("the read waits", || server.toy.waiting.load(Ordering::SeqCst) == 1);
+        wait_for("the read to block", || server.toy.waiting.load(Ordering::SeqCst) == 1);
         assert!(matches!(version(raw, 8192, dialect.name()).reply(), Reply::Version { msize: 8192, .. }));
         assert_eq!(server.toy.waiting.load(Ordering::SeqCst), 0, "its requests are cancelled");
         assert_eq!(server.toy.open.load(Ordering::SeqCst), 0, "its fids are gone");
@@ -116,10 +116,10 @@ fn attach_takes_a_subtree_and_no_authentication() {
         raw.assert_fails(&Request::Auth { afid: 1, uname: "", aname: "", n_uname: NumericId(0) }, ENOENT);
         raw.attach(1, "/dir/sub/");
         assert_eq!(qids(&raw.walk(1, 2, &["leaf"])).len(), 1);
-        // The subtree's root is as far up as it goes.
+        // `..` stops at the attach root.
         let up = qids(&raw.walk(1, 3, &["..", "..", "leaf"]));
         assert_eq!((up.len(), up[0].path), (3, 11));
-        // As the root's parent is the root.
+        // The root is its own parent.
         assert_eq!(qids(&raw.walk(0, 4, &["..", ".."]))[1].path, 1);
     }
 }
@@ -133,7 +133,7 @@ fn walk() {
         let found = qids(&raw.walk(1, 3, &["dir", "sub", "..", "sub", "leaf"]));
         assert_eq!(found.iter().map(|q| q.path).collect::<Vec<_>>(), [10, 11, 10, 11, 12]);
         assert_eq!(found.iter().map(|q| q.kind).collect::<Vec<_>>(), [0x80, 0x80, 0x80, 0x80, 0]);
-        // Partial: as far as it came, and newfid is not made.
+        // A partial walk returns the qids so far and does not create newfid.
         assert_eq!(qids(&raw.walk(0, 4, &["dir", "nowhere", "sub"])).len(), 1);
         raw.assert_fails(&Request::Clunk { fid: 4 }, EBADF);
         // A failure at the first name is an error.
@@ -144,9 +144,9 @@ fn walk() {
         assert!(raw.walk(3, 4, &["x"]).is_error(ENOTDIR));
         if dialect != Dialect::Plain {
             assert_eq!(qids(&raw.walk(0, 5, &["link"]))[0].kind, Qid::LINK);
-            assert!(raw.walk(5, 4, &["sub"]).is_error(ENOTDIR), "a server follows no links");
+            assert!(raw.walk(5, 4, &["sub"]).is_error(ENOTDIR), "the server does not follow links");
         }
-        // To itself: the fid moves, unless it is a partial walk.
+        // With newfid equal to fid, the fid moves unless the walk is partial.
         assert_eq!(qids(&raw.walk(1, 1, &["dir", "nowhere"])).len(), 1);
         assert_eq!(qids(&raw.walk(1, 1, &["dir"])).len(), 1);
         assert_eq!(qids(&raw.walk(1, 1, &["sub"])).len(), 1);
@@ -213,7 +213,7 @@ fn writes_are_not_split() {
         raw.assert_fails(&Request::Write { fid: 3, offset: 0, data: Data(b"bad") }, EINVAL);
         raw.assert_ok(&Request::Write { fid: 3, offset: 0, data: Data(b"ok") });
         raw.fsync(3);
-        // A command that fills the message may have been cut; one that ends with its line has not.
+        // A command that fills the message may have been split, unless it ends with a newline.
         let mut long = [b"ok ".as_slice(), &[b'x'; 65_536]].concat()[..65_536 - 24].to_vec();
         raw.assert_fails(&Request::Write { fid: 3, offset: 0, data: Data(&long) }, EMSGSIZE);
         raw.assert_fails(&Request::Write { fid: 3, offset: 0, data: Data(&long[1..]) }, EINVAL);
@@ -255,7 +255,7 @@ fn clunk_and_disconnect_close_open_files() {
         assert_eq!(raw.rpc(3, &Request::Clunk { fid: 1 }).reply(), Reply::Clunk {});
         assert_eq!(open(), 1);
         raw.assert_fails(&Request::Clunk { fid: 1 }, EBADF);
-        // A blocked read of a fid that is clunked is told, after the Rclunk.
+        // A blocked read on a clunked fid fails after the Rclunk.
         raw.send(5, &Request::Read { fid: 2, offset: 0, count: 10 });
         assert_eq!(raw.rpc(6, &Request::Clunk { fid: 2 }).reply(), Reply::Clunk {});
         let read = raw.receive();
@@ -263,9 +263,9 @@ fn clunk_and_disconnect_close_open_files() {
         assert_eq!(open(), 0);
         raw.open(3, &["block"], open::READ_ONLY);
         raw.send(5, &Request::Read { fid: 3, offset: 0, count: 10 });
-        wait_for("the read waits", || server.toy.waiting.load(Ordering::SeqCst) == 1);
+        wait_for("the read to block", || server.toy.waiting.load(Ordering::SeqCst) == 1);
         drop(raw);
-        wait_for("all is closed", || open() == 0 && server.toy.waiting.load(Ordering::SeqCst) == 0);
+        wait_for("all files to close", || open() == 0 && server.toy.waiting.load(Ordering::SeqCst) == 0);
     }
 }
 
@@ -300,7 +300,7 @@ fn delayed_reply_is_truncated_to_the_requested_count() {
         let raw = &mut server.session_with_dialect(dialect);
         raw.open(1, &["block"], open::READ_ONLY);
         raw.send(5, &Request::Read { fid: 1, offset: 0, count: 4 });
-        wait_for("the read waits", || server.toy.waiting.load(Ordering::SeqCst) == 1);
+        wait_for("the read to block", || server.toy.waiting.load(Ordering::SeqCst) == 1);
         server.toy.release();
         assert_eq!(raw.receive().data(), b"rele");
     }
@@ -313,17 +313,17 @@ fn flush() {
         let raw = &mut server.session_with_dialect(dialect);
         let flushed = |message: Message, tag| assert_eq!((message.tag, message.reply()), (tag, Reply::Flush {}));
         raw.open(1, &["block"], open::READ_ONLY);
-        // A blocked read: no answer to it, and its tag can be used again at once.
+        // A flushed read gets no reply, and its tag is reusable at once.
         raw.send(5, &Request::Read { fid: 1, offset: 0, count: 10 });
         flushed(raw.rpc(6, &Request::Flush { oldtag: 5 }), 6);
         assert_eq!(server.toy.waiting.load(Ordering::SeqCst), 0);
         assert!(raw.rpc(5, &Request::Clunk { fid: 77 }).is_error(EBADF));
-        // A finished one, an unknown one, itself.
+        // Flush a finished request, an unknown tag, and the flush itself.
         flushed(raw.rpc(6, &Request::Flush { oldtag: 5 }), 6);
         flushed(raw.rpc(6, &Request::Flush { oldtag: 999 }), 6);
         flushed(raw.rpc(6, &Request::Flush { oldtag: 6 }), 6);
         flushed(raw.rpc(6, &Request::Flush { oldtag: NOTAG }), 6);
-        // Two flushes of one request, and a flush of a flush, in one go: answered in order.
+        // Two flushes of one request and a flush of a flush, pipelined, are answered in order.
         let mut bytes = encoded_in(dialect, 5, &Request::Read { fid: 1, offset: 0, count: 10 });
         bytes.extend(encoded_in(dialect, 7, &Request::Flush { oldtag: 5 }));
         bytes.extend(encoded_in(dialect, 8, &Request::Flush { oldtag: 5 }));
@@ -332,17 +332,17 @@ fn flush() {
         for tag in [7, 8, 9] {
             flushed(raw.receive(), tag);
         }
-        // A write that waits is not cancelled: what came of it is said first.
+        // A pending write is not cancelled: its reply comes before the Rflush.
         raw.open(2, &["slow"], open::WRITE_ONLY);
         raw.send(5, &Request::Write { fid: 2, offset: 0, data: Data(b"x") });
         raw.send(6, &Request::Flush { oldtag: 5 });
-        wait_for("the write waits", || server.toy.waiting.load(Ordering::SeqCst) == 1);
+        wait_for("the write to block", || server.toy.waiting.load(Ordering::SeqCst) == 1);
         server.toy.release();
         assert_eq!(raw.receive().reply(), Reply::Write { count: 1 });
         flushed(raw.receive(), 6);
-        // One that has been answered before the flush came.
+        // A request that was answered before the flush arrived.
         raw.send(5, &Request::Read { fid: 1, offset: 0, count: 100 });
-        wait_for("the read waits", || server.toy.waiting.load(Ordering::SeqCst) == 1);
+        wait_for("the read to block", || server.toy.waiting.load(Ordering::SeqCst) == 1);
         server.toy.release();
         assert_eq!(raw.receive().data(), b"released\n");
         flushed(raw.rpc(6, &Request::Flush { oldtag: 5 }), 6);
@@ -358,7 +358,7 @@ fn duplicate_tag_closes_the_connection() {
         raw.send(5, &Request::Read { fid: 1, offset: 0, count: 10 });
         raw.send(5, &Request::Clunk { fid: 0 });
         assert!(raw.is_closed());
-        wait_for("all is closed", || server.toy.open.load(Ordering::SeqCst) == 0);
+        wait_for("all files to close", || server.toy.open.load(Ordering::SeqCst) == 0);
     }
 }
 
@@ -368,7 +368,7 @@ fn notag_is_only_for_tversion() {
         let server = TestServer::start();
         let raw = &mut server.session_with_dialect(dialect);
         assert!(raw.rpc(NOTAG, &Request::Clunk { fid: 0 }).is_error(EINVAL));
-        // It was not done.
+        // The clunk had no effect.
         raw.assert_ok(&Request::Clunk { fid: 0 });
     }
 }
@@ -386,7 +386,7 @@ fn caller_uid_comes_from_the_kernel() {
     raw.handshake(8192);
     raw.errno(&lock);
     assert_eq!(last_uid(&server), Some(me), "loopback TCP");
-    // Guests that can't be told from others: nobody is believed over TCP.
+    // If guests' uids cannot be distinguished from users', TCP clients are unauthenticated.
     let server = TestServer::start_with_guest_uids(None);
     let raw = &mut server.connect_tcp();
     raw.handshake(8192);
@@ -395,7 +395,7 @@ fn caller_uid_comes_from_the_kernel() {
     let raw = &mut server.session();
     raw.errno(&lock);
     assert_eq!(last_uid(&server), Some(me));
-    // A guest.
+    // A guest's uid is not trusted.
     let server = TestServer::start_with_guest_uids(Some(me..me + 1));
     let raw = &mut server.connect_tcp();
     raw.handshake(8192);

@@ -1,10 +1,10 @@
-//! Programs that nobody here wrote: those of Debian's `diod`, over both transports.
+//! Interoperability with the tools of Debian's `diod` package, over both transports.
 
 use super::raw::TestServer;
 use super::toy::{MANY_COUNT, README, big};
 use std::process::{Command, Output};
 
-/// What a tool says of the tree at `aname`.
+/// Runs a tool against the tree at `aname`.
 fn run(tool: &str, server: &str, aname: &str, arguments: &[&str]) -> Output {
     let path = format!("/usr/sbin/{tool}");
     let mut command = Command::new(&path);

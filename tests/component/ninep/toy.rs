@@ -1,16 +1,16 @@
-//! A small tree with one file for each thing that a front has to get right.
+//! A small tree with one file for each case that a frontend must handle.
 //!
-//!     /README /big            texts, of 15 bytes and 100 kB
-//!     /echo                   a stream: gives back what was last written to it
-//!     /block                  a stream whose reads wait for `ToyTree::release`
-//!     /slow                   a write to it waits for `ToyTree::release`
-//!     /ctl                    takes lines that begin with "ok", refuses all else
-//!     /secret                 not for anybody
-//!     /fresh                  a stream without an end, made anew for each read
-//!     /panic                  reading it panics
-//!     /dir/sub/leaf           depth
+//!     /README /big            regular files of 15 bytes and 100 kB
+//!     /echo                   a stream that returns the last write
+//!     /block                  a stream whose reads block until `ToyTree::release`
+//!     /slow                   a stream whose writes block until `ToyTree::release`
+//!     /ctl                    accepts lines that start with "ok" and rejects all others
+//!     /secret                 denies all access
+//!     /fresh                  an endless stream that allocates a buffer for each read
+//!     /panic                  panics when read
+//!     /dir/sub/leaf           a nested file
 //!     /link -> dir            a symbolic link
-//!     /many/0 .. /many/4999   a long directory
+//!     /many/0 .. /many/4999   a large directory
 
 use blixard::fs::core::tree::{
     Caller, Completion, CreateKind, Credential, DirEntry, FileKind, Handle, OpenMode, OpenedFile, QidPath, Stat, Tree,
@@ -60,35 +60,33 @@ const NODES: &[Node] = &[
     node(16, 10, "up", FileKind::Link, 0o777),
 ];
 
-/// What was noted for `/err`, and by whom.
+/// The messages recorded for `/err`, each with its caller's uid.
 pub type ErrorLog = Arc<Mutex<Vec<(Option<u32>, String)>>>;
 
-/// The tree, and what a test may want to know of it.
+/// The tree, with counters for tests to inspect.
 #[derive(Default)]
 pub struct ToyTree {
-    /// Open handles.
+    /// The number of open handles.
     pub open: Arc<AtomicUsize>,
-    /// Reads and writes that wait.
+    /// The number of blocked reads and writes.
     pub waiting: Arc<AtomicUsize>,
-    /// What was noted for `/err`, and by whom.
     pub errors: ErrorLog,
-    /// Those of `/many` that are not there any more.
+    /// The entries removed from `/many`.
     hidden: Mutex<BTreeSet<u64>>,
     released: Arc<watch::Sender<u64>>,
 }
 
 impl ToyTree {
-    /// Takes one out of `/many`.
+    /// Removes an entry from `/many`.
     pub fn hide(&self, number: u64) {
         self.hidden.lock().unwrap().insert(number);
     }
 
-    /// What was taken out of `/many`.
     pub fn hidden(&self) -> BTreeSet<u64> {
         self.hidden.lock().unwrap().clone()
     }
 
-    /// Ends what waits.
+    /// Completes all blocked reads and writes.
     pub fn release(&self) {
         self.released.send_modify(|n| *n += 1);
     }
@@ -112,7 +110,7 @@ impl ToyTree {
     }
 }
 
-/// What is in `/big`.
+/// The contents of `/big`.
 pub fn big() -> Vec<u8> {
     (0..100_000u32).flat_map(|i| [(i % 251) as u8]).collect()
 }
@@ -261,7 +259,7 @@ impl Drop for ToyHandle {
     }
 }
 
-/// Counts something while it lives.
+/// Increments a counter until dropped.
 struct CountGuard(Arc<AtomicUsize>);
 
 impl CountGuard {
@@ -281,7 +279,7 @@ impl ToyHandle {
     fn wait<T: Send + 'static>(&self, value: T) -> Completion<T> {
         let mut released = self.released.clone();
         released.mark_unchanged();
-        // Not before: whoever sees it wait may release it at once.
+        // Count only after marking: a test may call `release` as soon as it sees the count.
         let counted = CountGuard::new(&self.waiting);
         let wait = async move {
             let _counted = counted;

@@ -1,4 +1,4 @@
-//! The server's trace: every message a line, when its target is asked for.
+//! The server logs one line per message while its tracing target is enabled.
 
 use super::raw::{TestServer, wait_for};
 use blixard::ninep::{Dialect, Reply, Request};
@@ -6,7 +6,7 @@ use std::io::{self, Write};
 use std::sync::{Arc, Mutex};
 use tracing_subscriber::EnvFilter;
 
-/// What was traced.
+/// Captured log output.
 #[derive(Clone, Default)]
 struct CapturedLog(Arc<Mutex<Vec<u8>>>);
 
@@ -39,7 +39,7 @@ fn messages_are_traced_only_while_enabled() {
     for dialect in Dialect::ALL {
         let raw = &mut server.session_with_dialect(dialect);
         raw.rpc(4710, &Request::Clunk { fid: 4710 });
-        assert!(lines.matching("4710").is_empty(), "nobody asked for it");
+        assert!(lines.matching("4710").is_empty(), "tracing is off");
         switch.reload(EnvFilter::new("info,blixard::ninep::trace=trace")).unwrap();
         raw.rpc(4711, &Request::Clunk { fid: 0 });
         raw.send_bytes(b"\x07\0\0\0\xfe\x68\x12");
@@ -48,14 +48,14 @@ fn messages_are_traced_only_while_enabled() {
         switch.reload(EnvFilter::new("info")).unwrap();
         raw.rpc(4710, &Request::Clunk { fid: 4710 });
         let (request_line, reply_line) = ("Tclunk tag 4711 fid 0", "Rclunk tag 4711");
-        wait_for("both are traced", || lines.matching("tag 4711").len() == 2);
+        wait_for("both lines to be logged", || lines.matching("tag 4711").len() == 2);
         let ends = |line: &str, end: &str| line.ends_with(end) && line.contains("TRACE blixard::ninep::trace");
         let traced = lines.matching("tag 4711");
         assert!(ends(&traced[0], request_line) && ends(&traced[1], reply_line), "{traced:?}");
         let unknown = lines.matching("tag 4712");
         assert!(unknown[0].contains("T254 tag 4712: invalid message: there is no message type 254"), "{unknown:?}");
         assert_eq!(unknown.len(), 2);
-        assert!(lines.matching("4710").is_empty(), "nobody asked for it any more");
+        assert!(lines.matching("4710").is_empty(), "tracing is off again");
         lines.0.lock().unwrap().clear();
     }
 }

@@ -1,4 +1,5 @@
-//! The port between nodes and the lines to whoever leads, with real TLS on loopback: who is silent, and who is too many, is in nobody else's way.
+//! The peer listener and the leader client, with real TLS on loopback. Silent peers and excess connections must not
+//! block others.
 
 use blixard::cluster::ca;
 use blixard::ninep::identity::Identity;
@@ -21,14 +22,14 @@ use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 
-/// The longest question, in bytes.
+/// The maximum request size.
 const REQUEST_BYTES_MAX: u32 = 1024;
-/// What a busy machine may add to a deadline.
+/// The delay that a loaded host may add to a timeout.
 const SLACK: Duration = Duration::from_secs(6);
 
-/// A node that answers each question with itself; but for one, to which there never is an answer.
+/// A node that echoes every request except `NEVER`, which it never answers.
 struct Echo {
-    /// Cancelled when an answer that never comes is not waited for any more.
+    /// Cancelled when the handler of a `NEVER` request is dropped.
     abandoned: CancellationToken,
 }
 
@@ -71,7 +72,7 @@ impl PeerHandler for Echo {
     }
 }
 
-/// Two members, one that answers and one at whose address a machine is silent; and the lines to them.
+/// A leader client and two members: one that replies, and one whose address accepts connections but stays silent.
 struct Fixture {
     client: LeaderClient,
     address: String,
@@ -110,14 +111,14 @@ impl Fixture {
         self.client.call(raft, line, payload, REQUEST_BYTES_MAX).await
     }
 
-    /// A machine without a certificate that says nothing after the handshake.
+    /// An unauthenticated connection that stays silent after the handshake.
     async fn unauthenticated_connection(&self) -> impl AsyncRead + AsyncWrite + Unpin + use<> {
         let stream = TcpStream::connect(self.address.replace('!', ":")).await.unwrap();
         let protocol = Service::Join.protocol();
         tls::connect_pinned(self.authority_sha256, "127.0.0.1", stream, protocol).await.unwrap()
     }
 
-    /// What a machine is told that wants to join.
+    /// Sends a join request and returns the refusal.
     async fn join(&self) -> Refusal {
         let text = str::to_owned;
         let (name, address, release, request) = (text("beta"), text("beta!1"), text("1"), text(""));
@@ -139,20 +140,20 @@ async fn requests_to_a_silent_member_share_one_timeout() {
     let started = Instant::now();
     let relayed = join_all((0..100).map(|_| fixture.request(SILENT, LeaderRequestClass::Relayed, b"?")));
     let own = async {
-        // Those are on their way, or wait.
+        // Let the relayed requests start or queue first.
         tokio::time::sleep(Duration::from_millis(100)).await;
         let response = fixture.request(RESPONSIVE, LeaderRequestClass::Append, b"own").await;
         (response, started.elapsed())
     };
     let (relayed, (own, own_elapsed)) = tokio::join!(relayed, own);
     assert_eq!(own.unwrap(), b"own");
-    assert!(own_elapsed < RESPONSE_TIMEOUT, "{own_elapsed:?}: this node's own question has waited for others'");
+    assert!(own_elapsed < RESPONSE_TIMEOUT, "{own_elapsed:?}: this node's own request waited behind relayed ones");
     assert!(relayed.iter().all(|response| matches!(response, Err(LeaderCallError::NotSent(_)))), "{relayed:?}");
     assert!(started.elapsed() < RESPONSE_TIMEOUT + SLACK, "{:?}", started.elapsed());
     assert_eq!(
         fixture.request(RESPONSIVE, LeaderRequestClass::Relayed, b"again").await.unwrap(),
         b"again",
-        "another leads"
+        "relaying works with another leader"
     );
 }
 
@@ -161,7 +162,7 @@ async fn cancelled_request_fails_the_queued_ones_promptly() {
     let fixture = Fixture::new().await;
     let started = Instant::now();
     let own = Duration::from_millis(500);
-    // The first is dropped by whoever asked, before its own deadline.
+    // The caller drops the first request before its timeout.
     let ask = || fixture.request(SILENT, LeaderRequestClass::Append, b"?");
     let (first, second) = tokio::join!(biased; timeout(own, ask()), ask());
     assert!(first.is_err(), "{first:?}");
@@ -179,7 +180,7 @@ async fn abandoned_request_is_cancelled_on_the_server() {
     let (lost, read) = tokio::join!(one, other);
     assert_eq!(read.unwrap(), b"read");
     assert!(matches!(lost, Err(LeaderCallError::Lost(_))), "{lost:?}");
-    timeout(SLACK, fixture.abandoned.cancelled()).await.expect("the node still works on what nobody waits for");
+    timeout(SLACK, fixture.abandoned.cancelled()).await.expect("the abandoned request must be cancelled on the server");
     assert_eq!(fixture.request(RESPONSIVE, LeaderRequestClass::Append, b"next").await.unwrap(), b"next");
 }
 
@@ -193,18 +194,18 @@ async fn unauthenticated_connections_are_limited_and_time_out() {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
-    timeout(SLACK, full).await.expect("one stranger more has a place");
+    timeout(SLACK, full).await.expect("a join beyond the limit must be rejected");
     assert_eq!(
         fixture.request(RESPONSIVE, LeaderRequestClass::Append, b"node").await.unwrap(),
         b"node",
-        "nodes have theirs"
+        "nodes have their own slots"
     );
     tokio::time::pause();
     tokio::time::advance(HANDSHAKE_TIMEOUT).await;
     tokio::time::resume();
     for connection in &mut connections {
-        let end = timeout(SLACK, connection.read(&mut [0; 1])).await.expect("who says nothing has a place for ever");
+        let end = timeout(SLACK, connection.read(&mut [0; 1])).await.expect("a silent connection must time out");
         assert!(matches!(end, Ok(0) | Err(_)), "{end:?}");
     }
-    assert!(fixture.join().await.message.contains("nobody is let in"), "there is room again");
+    assert!(fixture.join().await.message.contains("nobody is let in"), "the slots are free again");
 }

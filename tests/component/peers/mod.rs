@@ -1,4 +1,4 @@
-//! What is between nodes, with real TLS on loopback.
+//! Node-to-node connections, with real TLS on loopback.
 
 mod lines;
 mod wires;

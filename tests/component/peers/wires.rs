@@ -1,4 +1,4 @@
-//! The way of Raft's messages, with real TLS on loopback.
+//! The Raft transport, with real TLS on loopback.
 
 use blixard::cluster::ca;
 use blixard::ninep::identity::Identity;
@@ -23,11 +23,11 @@ use tokio_util::sync::CancellationToken;
 
 const RESPONSE_BYTES_MAX: u32 = 1024;
 const TIMEOUT: Duration = Duration::from_secs(5);
-/// Says nothing for a while.
+/// A message whose reply is delayed.
 const SLOW: &[u8] = b"slow";
 const SLOW_DELAY: Duration = Duration::from_millis(200);
 
-/// A member that answers each message with itself.
+/// A member that echoes every message.
 struct Echo;
 
 impl PeerHandler for Echo {
@@ -65,7 +65,7 @@ impl PeerHandler for Echo {
     }
 }
 
-/// This node's wires to a member, and to one at whose address a machine is silent.
+/// A transport and two members: one that replies, and one whose address accepts connections but stays silent.
 struct Fixture {
     transport: RaftTransport,
     identity: Arc<Identity>,
@@ -135,9 +135,9 @@ async fn connections_are_reused() {
     let all = join_all((0..3).map(|_| fixture.request(RESPONSIVE, SLOW, TIMEOUT))).await;
     assert!(all.iter().all(|response| response.as_deref() == Ok(SLOW)), "{all:?}");
     let before = fixture.handshakes();
-    assert!((2..=3).contains(&before), "{before} for three at once");
+    assert!((2..=3).contains(&before), "{before} handshakes for three concurrent requests");
     join_all((0..2).map(|_| fixture.request(RESPONSIVE, b"again", TIMEOUT))).await;
-    assert_eq!(fixture.handshakes(), before, "they are kept");
+    assert_eq!(fixture.handshakes(), before, "connections are pooled");
 }
 
 #[tokio::test]
@@ -146,7 +146,7 @@ async fn connection_is_reusable_after_a_timeout() {
     assert_eq!(fixture.request(RESPONSIVE, b"one", TIMEOUT).await.unwrap(), b"one");
     for _ in 0..3 {
         fixture.request(RESPONSIVE, SLOW, SLOW_DELAY / 4).await.unwrap_err();
-        // In steps: on a host that stands still one long pause would end together with that of who answers.
+        // Sleep in steps: if the host stalls, one long sleep would end together with the server's delay.
         for _ in 0..20 {
             tokio::time::sleep(SLOW_DELAY / 10).await;
         }
@@ -154,9 +154,9 @@ async fn connection_is_reusable_after_a_timeout() {
     assert_eq!(
         fixture.request(RESPONSIVE, b"two", TIMEOUT).await.unwrap(),
         b"two",
-        "the answer to this, and to nothing before"
+        "the reply belongs to this request, not an earlier one"
     );
-    assert_eq!(fixture.handshakes(), 1, "a slow disk is no reason for a handshake");
+    assert_eq!(fixture.handshakes(), 1, "a slow reply does not cause a reconnect");
 }
 
 #[tokio::test]

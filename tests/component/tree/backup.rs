@@ -1,4 +1,4 @@
-//! `/backup`: what is in it, for whom it is, and that nothing else passes for one.
+//! `/backup`: its contents, who may read it, and the rejection of damaged backups.
 
 use super::harness::{Cluster, read_all, resolve};
 use blixard::engine::state::{Command, Principal, Role};
@@ -33,13 +33,13 @@ async fn backup_is_the_state_at_its_first_read() {
     let state = cluster.engine.state();
     let first = resolve(handle.read(0, 10)).await.unwrap();
     cluster.create_vm("name=later image=tiny").await;
-    // Offsets mean nothing, and what is written meanwhile is not in it.
+    // Offsets are ignored, and later writes are not included.
     let rest = read_all(&*handle).await.unwrap();
     let bytes = [&first[..], &rest].concat();
     assert_eq!(read_back(&bytes).unwrap(), *state);
     let (head, _) = backup::read(&bytes[..]).unwrap();
     assert_eq!((head.cluster.as_str(), head.seq), ("test", state.seq()));
-    assert!(resolve(handle.read(0, 10)).await.unwrap().is_empty(), "it has ended");
+    assert!(resolve(handle.read(0, 10)).await.unwrap().is_empty(), "end of file");
     let mut whole = Vec::new();
     backup::write(&state, &mut whole).unwrap();
     assert_eq!(whole, bytes);
@@ -56,7 +56,7 @@ async fn only_admins_read_backups() {
         let refusal = cluster.server.open(&caller, place, READ).err().unwrap();
         assert_eq!(refusal.code, Code::Denied, "{refusal}");
     }
-    // Who is none any more reads no further.
+    // A reader who loses the admin role cannot continue.
     let set = |role| Command::UserSet { name: "ann".into(), role, uid: Some(1001) };
     cluster.submit(set(Role::Admin)).await;
     let handle = cluster.server.open(&cluster.caller(1001), place, READ).unwrap().handle;
@@ -65,7 +65,7 @@ async fn only_admins_read_backups() {
     assert_eq!(resolve(handle.read(0, 10)).await.unwrap_err().code, Code::Denied);
 }
 
-/// So many VMs with names that can't be compressed to less than half, that a backup does not fit into what waits for its reader.
+/// Creates enough VMs with poorly compressible names that a backup overflows the buffer for its reader.
 async fn fill(cluster: &Cluster) {
     let name =
         |n: u32| -> String { Sha256::digest(n.to_be_bytes()).iter().map(|byte| format!("{byte:02x}")).collect() };
@@ -86,14 +86,14 @@ async fn concurrent_backups_are_limited() {
     }
     let fifth = open(&cluster);
     assert_eq!(resolve(fifth.read(0, 10)).await.unwrap_err().code, Code::Busy);
-    // One is read to its end, the others are closed.
+    // Read one to the end and close the others.
     let first = handles.swap_remove(0);
     assert!(read_all(&*first).await.unwrap().len() > 5 * 64 * 1024);
     handles.clear();
     for left in (0..1_000).rev() {
         match resolve(fifth.read(0, 10)).await {
             Ok(bytes) => return assert_eq!(bytes.len(), 10),
-            // Their threads have not noticed yet.
+            // Their writer threads have not noticed the close yet.
             Err(refusal) => assert!(refusal.code == Code::Busy && left > 0, "{refusal}"),
         }
         tokio::time::sleep(std::time::Duration::from_millis(5)).await;
@@ -118,7 +118,7 @@ async fn damaged_or_foreign_backups_are_rejected() {
     for foreign in [&b""[..], b"hello", b"blxsnap2", &[0; 4096]] {
         assert!(matches!(read_back(foreign), Err(BackupError::Foreign)), "{foreign:?}");
     }
-    // From another version: whole, and not taken.
+    // A backup of another format version is intact but rejected.
     let body = bytes.len() - 32;
     let mut other = bytes[..body].to_vec();
     other[10] ^= 0x40;

@@ -1,4 +1,4 @@
-//! What holds for every file of the tables, whatever is in it.
+//! Conformance: rules that hold for every file in the tree, whatever its contents.
 
 use super::harness::{Cluster, read_all, resolve, write};
 use blixard::fs::core::tree::{CreateKind, FileKind, Handle, OpenMode, QidPath, Stat, Tree};
@@ -9,7 +9,7 @@ use std::sync::Arc;
 const READ: OpenMode = OpenMode { read: true, write: false, truncate: false, append: false, nonblock: true };
 const WRITE: OpenMode = OpenMode { read: false, write: true, truncate: false, append: false, nonblock: true };
 
-/// One of everything: a VM with a name and one without, a pool, an image, users, a node.
+/// A cluster with one of everything: a named and an unnamed VM, a pool, an image, users and a node.
 async fn populated() -> Cluster {
     let cluster = Cluster::new().await;
     cluster.create_vm("name=web image=tiny memory=64M").await;
@@ -20,7 +20,7 @@ async fn populated() -> Cluster {
     cluster
 }
 
-/// Every place once, with its path, its directory and what stat says of it to root.
+/// Every entry of the tree, with its path, its directory and its stat as root.
 async fn stat_all() -> (Cluster, Vec<(String, QidPath, Stat)>) {
     let cluster = populated().await;
     let root = cluster.root();
@@ -52,7 +52,7 @@ async fn qids_are_unique_and_walk_agrees_with_readdir() {
     let (cluster, all) = stat_all().await;
     let root = cluster.root();
     let qids: BTreeMap<u64, &str> = all.iter().map(|(path, _, stat)| (stat.qid_path.0, path.as_str())).collect();
-    assert_eq!(qids.len(), all.len(), "no two have one number");
+    assert_eq!(qids.len(), all.len(), "qid paths are unique");
     assert!(!qids.contains_key(&QidPath::ROOT.0) && !qids.contains_key(&0));
     for (path, dir, stat) in &all {
         assert_eq!(cluster.server.walk(&root, *dir, name(path)).unwrap(), stat.qid_path, "{path}");
@@ -72,7 +72,7 @@ async fn qids_are_unique_and_walk_agrees_with_readdir() {
 #[tokio::test(flavor = "multi_thread")]
 async fn regular_files_have_exact_sizes_and_read_at_any_offset() {
     let (cluster, all) = stat_all().await;
-    // What the clock shows is another text each time that it is read.
+    // `/clock` changes with every read.
     let is_stable = |(path, _, stat): &&(String, QidPath, Stat)| stat.kind == FileKind::File && path != "/clock";
     for (path, _, stat) in all.iter().filter(is_stable) {
         let handle = open(&cluster, stat, READ);
@@ -89,7 +89,7 @@ async fn regular_files_have_exact_sizes_and_read_at_any_offset() {
             assert!(at(beyond, 10).await.unwrap().is_empty(), "{path} at {beyond}");
         }
         assert!(at(0, 0).await.unwrap().is_empty());
-        // An open that begins in the middle, as tail's and dd's.
+        // An open whose first read is in the middle, as with tail and dd.
         let handle = open(&cluster, stat, READ);
         let rest = resolve(handle.read(text.len() as u64 / 2, usize::MAX)).await.unwrap();
         assert_eq!(rest, text[text.len() / 2..], "{path}");
@@ -105,7 +105,7 @@ async fn streams_have_size_zero_and_end_when_nonblocking() {
     }
 }
 
-/// The mode bits tell the truth, to everybody: what they say can be written can be opened for it, and nothing else.
+/// For every user, a file can be opened for writing exactly if its mode bits allow it.
 #[tokio::test(flavor = "multi_thread")]
 async fn mode_bits_match_the_actual_access() {
     let (cluster, all) = stat_all().await;
@@ -115,7 +115,8 @@ async fn mode_bits_match_the_actual_access() {
         for (path, _, stat) in all.iter().filter(|(.., stat)| matches!(stat.kind, FileKind::File | FileKind::Stream)) {
             let mode = cluster.server.stat(&caller, stat.qid_path).unwrap().mode;
             assert_eq!(mode & 0o111, 0, "{path}");
-            // What has everything in it is for admins alone, and a disk for whoever may control its VM; all else is read by everybody.
+            // Files with the whole state are for admins only, and a disk is for users who may control its VM. All other
+            // files are world-readable.
             let is_private = path == "/backup" || path.ends_with("/work") || path.ends_with("/disk");
             let is_private = is_private || path.ends_with("/data") || path.ends_with("/userdata");
             let is_own = uid == 1001 && ["/vms/3/disk", "/vms/3/userdata"].contains(&path.as_str());
@@ -142,7 +143,7 @@ async fn mode_bits_match_the_actual_access() {
     );
     assert!(writable(1001).contains("/vms/3/ctl") && writable(1001).contains("/vms/new"));
     assert!(!writable(1001).contains("/vms/1/ctl") && !writable(1001).contains("/ipam/new"));
-    // A viewer and nobody can write only what tells a stream where to go on, and a question.
+    // A viewer or unknown user can only write stream positions and queries.
     for uid in [1002, 4_000_000_000] {
         assert!(
             writable(uid).iter().all(|path| ["events", "log"].contains(&name(path)) || *path == "/jobs/ctl"),

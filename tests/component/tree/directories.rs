@@ -1,4 +1,4 @@
-//! Directories: reading one in pieces while it changes, links, attributes.
+//! Directories: incremental reads during changes, links and attributes.
 
 use super::harness::Cluster;
 use blixard::engine::state::{Command, Role, VmSpec};
@@ -54,7 +54,7 @@ async fn cookies_stay_valid_while_objects_come_and_go() {
     }
     cluster.create_vm("image=tiny memory=64M name=m0").await;
     let rest = read_entries(&cluster, "vms", after("3"), usize::MAX);
-    assert_eq!(names(&rest), ["4", "6", "7", "m1", "m4", "m6", "m0"], "after one that is gone");
+    assert_eq!(names(&rest), ["4", "6", "7", "m1", "m4", "m6", "m0"], "resumes after a deleted entry");
     assert_eq!(names(&read_entries(&cluster, "vms", after("m3"), usize::MAX)), ["m4", "m6", "m0"]);
     assert!(read_entries(&cluster, "vms", u64::MAX, 10).is_empty());
 }
@@ -75,7 +75,7 @@ async fn names_are_symlinks_to_ids() {
     assert!(cluster.server.stat(&root, link).is_err());
     assert!(cluster.find("vms/web").is_err());
     cluster.write(&format!("vms/{id}/ctl"), "set name=db").await.unwrap();
-    assert_eq!(cluster.server.walk(&root, vms, "db").unwrap(), link, "the link's place is its object's");
+    assert_eq!(cluster.server.walk(&root, vms, "db").unwrap(), link, "the link keeps its qid across renames");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -85,7 +85,7 @@ async fn owner_mtime_and_version_follow_the_object() {
     cluster.write_as(&ann, "vms/new", "image=tiny memory=64M").await.unwrap();
     let before = cluster.stat("vms/1/status");
     assert_eq!((before.owner.as_str(), before.owner_uid), ("ann", 1001));
-    // What is of another object changes neither; what is of this one does.
+    // A change to another object affects neither mtime nor version. A change to this one does.
     cluster.create_vm("image=tiny memory=64M").await;
     assert_eq!(cluster.stat("vms/1/status"), before);
     let list = cluster.stat("vms/list");
@@ -93,9 +93,9 @@ async fn owner_mtime_and_version_follow_the_object() {
     cluster.write_as(&ann, "vms/1/ctl", "set cpus=2").await.unwrap();
     let after = cluster.stat("vms/1/status");
     assert!(after.version != before.version && after.mtime_ms >= before.mtime_ms);
-    assert_ne!(cluster.stat("vms/list").version, list.version, "a line of it has changed");
-    assert_eq!(cluster.stat("vms"), vms_dir, "the same are in it");
-    // A command that is refused, or changes nothing, changes no version.
+    assert_ne!(cluster.stat("vms/list").version, list.version, "a line of the list has changed");
+    assert_eq!(cluster.stat("vms"), vms_dir, "the directory's entries are unchanged");
+    // A rejected or no-op command does not change the version.
     cluster.write_as(&ann, "vms/1/ctl", "pause").await.unwrap_err();
     cluster.write_as(&ann, "vms/1/ctl", "set cpus=2").await.unwrap();
     assert_eq!(cluster.stat("vms/1/status"), after);
@@ -143,14 +143,14 @@ async fn ids_and_files_are_cacheable_but_names_are_not() {
         let named = entry.kind == FileKind::Link
             || ["nodes", "images", "ipam", "users", "adapters"].map(|k| cluster.find(k)).contains(&Ok(dir))
                 && entry.kind == FileKind::Directory;
-        // It is another node's as soon as the VM is there.
+        // A VM's log belongs to its node, so it changes when the VM moves.
         let moves = path.starts_with("/vms/") && path.ends_with("/log");
         assert_eq!(cluster.server.stat(&cluster.root(), entry.qid_path).unwrap().cacheable, !named && !moves, "{path}");
     }
     let place = cluster.find(&format!("vms/{id}")).unwrap();
     cluster.write(&format!("vms/{id}/ctl"), "delete").await.unwrap();
     assert_ne!(cluster.create_vm("image=tiny memory=64M name=web").await, id);
-    assert!(cluster.server.stat(&cluster.root(), place).is_err(), "what lasts is a name's meaning, not what it means");
+    assert!(cluster.server.stat(&cluster.root(), place).is_err(), "a cacheable name does not keep its object alive");
 }
 
 #[tokio::test(flavor = "multi_thread")]

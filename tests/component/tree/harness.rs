@@ -1,4 +1,4 @@
-//! A tree over a log in memory, and clients of it.
+//! Test fixture: a tree on an in-memory log, and clients for it.
 
 use crate::support::table::{Client, Refused};
 use blixard::engine::adapters::{AdapterError, JobOutput, OutputStream};
@@ -19,10 +19,10 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::sync::{broadcast, mpsc};
 
-/// Generous: nothing here should take long, whatever else the machine does.
+/// Generous, so that a loaded host does not fail a test.
 pub const TEST_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A host that is made up: one console for all machines, which the test holds the other end of.
+/// A fake host. All VMs share one console, whose other end the test holds.
 pub struct FakeHost {
     pub output: broadcast::Sender<Bytes>,
     input: mpsc::Sender<Bytes>,
@@ -47,7 +47,7 @@ impl FakeHost {
     }
 }
 
-/// An output that is complete.
+/// A job output that is already complete.
 struct FinishedOutput(Bytes);
 
 #[async_trait::async_trait]
@@ -121,7 +121,8 @@ impl LocalHost for FakeHost {
     }
 }
 
-/// A cluster of one node with root (uid 0, admin), ann (uid 1001, operator), vic (uid 1002, viewer), an image, and its tree.
+/// A cluster of one node with root (uid 0, admin), ann (uid 1001, operator), vic (uid 1002, viewer), an image, and its
+/// tree.
 pub struct Cluster {
     pub engine: Engine,
     pub server: Server,
@@ -169,17 +170,17 @@ impl Cluster {
         self.caller(0)
     }
 
-    /// A command of root's, past the tree.
+    /// Submits a command as root, bypassing the tree.
     pub async fn submit(&self, command: Command) -> Vec<Reply> {
         self.engine.submit(Principal::User("root".into()), vec![command]).await.unwrap()
     }
 
-    /// What an agent would report.
+    /// Submits a command as the agent.
     pub async fn report(&self, command: Command) {
         self.engine.submit(Principal::Agent, vec![command]).await.unwrap();
     }
 
-    /// The place at a path; links are followed.
+    /// Resolves a path, following links.
     pub fn find(&self, path: &str) -> Result<QidPath, Refusal> {
         let caller = self.root();
         path.split('/').filter(|name| !name.is_empty()).try_fold(QidPath::ROOT, |dir, name| {
@@ -199,7 +200,7 @@ impl Cluster {
         self.server.open(caller, self.find(path)?, mode)
     }
 
-    /// A file opened by root for reading and writing.
+    /// Opens a file as root for reading and writing.
     pub fn open_rw(&self, path: &str) -> Arc<dyn Handle> {
         self.open(&self.root(), path, OpenMode { read: true, write: true, ..OpenMode::default() }).unwrap().handle
     }
@@ -210,7 +211,7 @@ impl Cluster {
         String::from_utf8(read_all(&*opened.handle).await.unwrap()).unwrap()
     }
 
-    /// Root writes this in one write.
+    /// Writes the text as root, in one write.
     pub async fn write(&self, path: &str, text: &str) -> Result<(), Refusal> {
         self.write_as(&self.root(), path, text).await
     }
@@ -220,14 +221,13 @@ impl Cluster {
         write(&*opened.handle, text).await.map(|length| assert_eq!(length, text.len()))
     }
 
-    /// A new VM's number.
+    /// Creates a VM and returns its id.
     pub async fn create_vm(&self, spec: &str) -> u64 {
         let handle = self.open_rw("vms/new");
         write(&*handle, spec).await.unwrap();
         String::from_utf8(read_all(&*handle).await.unwrap()).unwrap().trim().parse().unwrap()
     }
 
-    /// All entries of a directory.
     pub fn list(&self, place: QidPath) -> Vec<DirEntry> {
         let mut entries = Vec::new();
         let mut keep = |entry| {
@@ -238,7 +238,7 @@ impl Cluster {
         entries
     }
 
-    /// Every place of the tree but the root, with its path.
+    /// Every entry of the tree except the root, with its path and directory.
     pub fn all_entries(&self) -> Vec<(String, QidPath, DirEntry)> {
         let mut found: Vec<(String, QidPath, DirEntry)> = Vec::new();
         let mut dirs = vec![(String::new(), QidPath::ROOT)];
@@ -255,15 +255,17 @@ impl Cluster {
     }
 }
 
-/// The answer, within bounded time.
+/// Waits for the result, with a timeout.
 pub async fn resolve<T>(answer: Completion<T>) -> Result<T, Refusal> {
     match answer {
         Completion::Now(result) => result,
-        Completion::Later(waiting) => tokio::time::timeout(TEST_TIMEOUT, waiting).await.expect("it answers"),
+        Completion::Later(waiting) => {
+            tokio::time::timeout(TEST_TIMEOUT, waiting).await.expect("no response within the timeout")
+        }
     }
 }
 
-/// Does the answer have to be waited for? Looks once.
+/// Whether the result is still pending after one poll.
 pub fn blocks<T>(answer: Completion<T>) -> bool {
     match answer {
         Completion::Now(_) => false,
@@ -280,7 +282,7 @@ pub async fn read_next(handle: &dyn Handle) -> String {
     String::from_utf8(resolve(handle.read(0, 1 << 16)).await.unwrap().to_vec()).unwrap()
 }
 
-/// Reads to the end, in pieces.
+/// Reads to the end, in chunks.
 pub async fn read_all(handle: &dyn Handle) -> Result<Vec<u8>, Refusal> {
     let mut all = Vec::new();
     loop {
@@ -292,7 +294,7 @@ pub async fn read_all(handle: &dyn Handle) -> Result<Vec<u8>, Refusal> {
     }
 }
 
-/// Root, at the tree itself.
+/// A `Client` that calls the tree directly, as root.
 pub struct DirectClient {
     runtime: tokio::runtime::Runtime,
     cluster: Cluster,
@@ -309,7 +311,7 @@ impl DirectClient {
         self.cluster.open(&self.cluster.root(), text(path)?, mode).map(|opened| opened.handle)
     }
 
-    /// The directory of a path's last name, and that name.
+    /// The parent directory of a path, and its last component.
     fn parent<'p>(&self, path: &'p [u8]) -> Result<(QidPath, &'p str), Refusal> {
         let path = text(path)?;
         let (dir, name) = path.rsplit_once('/').unwrap_or(("", path));
@@ -322,7 +324,7 @@ impl DirectClient {
     }
 }
 
-/// Names that are not UTF-8 are the fronts' affair: there is no file of such a name.
+/// The frontends handle names that are not UTF-8. No such file exists.
 fn text(path: &[u8]) -> Result<&str, Refusal> {
     std::str::from_utf8(path).map_err(|_| Refusal::new(Code::NotFound, "not found: this name is not UTF-8"))
 }

@@ -1,4 +1,4 @@
-//! The files of a job that wait, answer or are written in parts.
+//! A job's files that block, respond to a write, or are written in parts.
 
 use super::harness::{Cluster, TEST_TIMEOUT, read_all, read_next, resolve, write};
 use blixard::engine::state::{Command, ExitKind, InputMode, JobExit, JobId, JobReport, JobState};
@@ -38,11 +38,11 @@ async fn out_and_wait_block_unless_opened_nonblocking() {
     cluster.write("jobs/new", "cmd='echo hi'").await.unwrap();
     let root = cluster.caller(0);
     let open = |path: &str, mode| cluster.server.open(&root, cluster.find(path).unwrap(), mode).unwrap().handle;
-    assert_eq!(text(&*open("jobs/1/out", NONBLOCKING)).await, "", "it has not begun");
+    assert_eq!(text(&*open("jobs/1/out", NONBLOCKING)).await, "", "the job has not started");
     assert_eq!(text(&*open("jobs/1/wait", NONBLOCKING)).await, "");
     let (out, wait) = (open("jobs/1/out", READ), open("jobs/1/wait", READ));
     let mut reading = tokio::spawn(async move { (text(&*out).await, text(&*wait).await) });
-    assert!(tokio::time::timeout(Duration::from_millis(50), &mut reading).await.is_err(), "it has not begun");
+    assert!(tokio::time::timeout(Duration::from_millis(50), &mut reading).await.is_err(), "the job has not started");
     report(&cluster, JobReport::Started { pid: 7, adapter: "process".to_owned() }).await;
     assert_eq!(text(&*open("jobs/1/out", NONBLOCKING)).await, "out of attempt 1 of job 1\n");
     report(&cluster, ended(ExitKind::Code(0))).await;
@@ -59,7 +59,7 @@ async fn pipelined_read_of_new_returns_the_writes_response() {
     let cluster = Cluster::new().await;
     let new = cluster.open_rw("jobs/new");
     let both = |line: &'static str| (new.write(0, line.into()), tokio::spawn(resolve(new.read(0, 100))));
-    // The last is refused by the state machine, and the one before it at once.
+    // The state machine rejects the last line. The parser rejects the one before.
     for (line, number) in [("cmd=true\n", "1\n"), ("cmd=true\n", "2\n"), ("cnd=true\n", ""), ("cmd=true after=9\n", "")]
     {
         let (written, read) = both(line);
@@ -68,7 +68,7 @@ async fn pipelined_read_of_new_returns_the_writes_response() {
     }
     let (dropped, read) = both("cmd=true\n");
     drop(dropped);
-    assert_eq!(read.await.unwrap().unwrap(), "", "nobody waits for a write that is no more");
+    assert_eq!(read.await.unwrap().unwrap(), "", "a read does not wait for a cancelled write");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -84,7 +84,7 @@ async fn input_is_stored_and_ends_on_close() {
     let input = |cluster: &Cluster| cluster.engine.state().job_input(JobId(1)).cloned().unwrap();
     assert!(!input(&cluster).is_closed());
     assert_eq!(cluster.read("jobs/1/in").await, "one two three");
-    // A reader's close ends nothing.
+    // A reader's close does not end the input.
     drop(cluster.server.open(&root, place, READ).unwrap());
     drop(writer);
     let (stop, server) = (tokio_util::sync::CancellationToken::new(), cluster.server.clone());
@@ -116,7 +116,7 @@ async fn close_after_a_failed_write_does_not_end_the_input() {
     let refusal = resolve(refused.write(5, vec![0; 1 << 20].into())).await.unwrap_err();
     assert_eq!(refusal.code, blixard::text::Code::Invalid);
     drop(dropped.write(0, "nobody waits for the answer".into()));
-    // What is closed later is told later: once that is known, so are the others.
+    // Closes are processed in order, so once the last is visible, so are the others.
     drop(refused);
     drop(dropped);
     drop(whole);
@@ -200,12 +200,12 @@ async fn routes_can_be_replaced_appended_and_explained() {
     write(&*ctl, "explain memory=5G").await.unwrap();
     let explained = read_next(&*ctl).await;
     assert!(explained.contains("rule 3\n") && explained.contains("queue big\n"), "{explained}");
-    // As `cat` finds it after `echo`: each opens the file for itself.
+    // As with `cat` after `echo`, where each opens the file separately.
     let read = cluster.read("jobs/ctl").await;
     assert!(read.starts_with("# explain ") && read.ends_with(&format!("cat jobs/ctl\n{explained}")), "{read}");
     assert!(write(&*ctl, "explain colour=red").await.is_err());
     assert_eq!(read_next(&*ctl).await, "");
-    // Of one open, what follows a write goes behind it.
+    // Later writes on the same open file append.
     let opened = cluster.open(&root, "jobs/routes", replace).unwrap();
     write(&*opened.handle, "-> queue=a\n").await.unwrap();
     write(&*opened.handle, "-> queue=b\n").await.unwrap();
@@ -213,7 +213,8 @@ async fn routes_can_be_replaced_appended_and_explained() {
     let refusal = cluster.write("jobs/new", "cmd=true image=tiny").await.unwrap_err();
     assert_eq!(
         refusal.message,
-        "no capacity: no node of this cluster runs jobs with isolation=vm; isolation=process with adapter=process is offered; nodes/NAME/status says what is missing"
+        "no capacity: no node of this cluster runs jobs with isolation=vm; isolation=process with adapter=process is \
+         offered; nodes/NAME/status says what is missing"
     );
 }
 

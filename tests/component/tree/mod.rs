@@ -1,4 +1,4 @@
-//! The tree alone, over a log in memory and a host that is made up: what holds for every file, and what for each kind of it.
+//! Tests of the tree alone, on an in-memory log and a fake host: rules for every file, and for each kind of file.
 
 mod backup;
 mod conformance;

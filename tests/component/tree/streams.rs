@@ -1,4 +1,4 @@
-//! Files that wait or never end: they wake for what happens, resume where they are told, and end when they are dropped.
+//! Blocking and endless files: they wake on changes, resume at a requested position, and stop when dropped.
 
 use super::harness::{Cluster, TEST_TIMEOUT, blocks, read_all, read_next, resolve, write};
 use blixard::engine::log::worker_log::{FeedAssembler, FeedBatch, FeedLine};
@@ -13,12 +13,12 @@ fn report(vm: u64, report: VmReport) -> Command {
     Command::VmReport { vm: VmId(vm), generation: 1, report }
 }
 
-/// A read that has looked once and now waits.
+/// Starts a read and checks that it blocks.
 fn blocked_read(handle: &Arc<dyn Handle>) -> tokio::task::JoinHandle<String> {
-    let Completion::Later(mut read) = handle.read(0, 1 << 16) else { panic!("it has something already") };
-    assert!(futures::FutureExt::now_or_never(&mut read).is_none(), "it has something already");
+    let Completion::Later(mut read) = handle.read(0, 1 << 16) else { panic!("the read did not block") };
+    assert!(futures::FutureExt::now_or_never(&mut read).is_none(), "the read did not block");
     tokio::spawn(async move {
-        let bytes = tokio::time::timeout(TEST_TIMEOUT, read).await.expect("it wakes").unwrap();
+        let bytes = tokio::time::timeout(TEST_TIMEOUT, read).await.expect("the read did not wake").unwrap();
         String::from_utf8(bytes.to_vec()).unwrap()
     })
 }
@@ -33,13 +33,13 @@ async fn wait_returns_the_settled_state_then_eof() {
     let (first, second) = (open(), open());
     let (one, two) = (blocked_read(&first), blocked_read(&second));
     let also = blocked_read(&first);
-    assert_eq!(cluster.read("vms/1/wait").await, "", "who does not want to wait is told nothing");
+    assert_eq!(cluster.read("vms/1/wait").await, "", "a nonblocking read returns nothing");
     cluster.report(report(1, VmReport::Started { pid: 7 })).await;
     assert_eq!(two.await.unwrap(), "running\n");
     let mut both = [one.await.unwrap(), also.await.unwrap()];
     both.sort();
     assert_eq!(both, ["", "running\n"], "two readers of one open share one line");
-    assert_eq!(read_next(&*first).await, "", "and that was the end");
+    assert_eq!(read_next(&*first).await, "", "end of file");
     cluster.write("vms/1/ctl", "stop").await.unwrap();
     let third = open();
     let stopped = blocked_read(&third);
@@ -75,7 +75,7 @@ async fn events_arrive_live_with_their_sequence_number() {
     let line = event.await.unwrap();
     let seq = cluster.engine.state().seq();
     assert!(line.starts_with(&format!("{seq} ")) && line.ends_with('\n') && line.contains("vms/1"), "{line}");
-    // What is of no VM is not among the VMs' events.
+    // `vms/events` only has events of VMs.
     let vms = cluster.open(&cluster.root(), "vms/events", BLOCKING).unwrap().handle;
     let event = blocked_read(&vms);
     cluster.write("ipam/new", "name=lab network=10.50.0.0/24").await.unwrap();
@@ -99,7 +99,7 @@ async fn from_repositions_a_stream_under_a_blocked_reader() {
         let text = reader.await.unwrap();
         let seqs: Vec<u64> = text.lines().map(|l| l.split(' ').next().unwrap().parse().unwrap()).collect();
         assert_eq!(seqs, [before + 2, before + 3], "{file}: {text}");
-        assert!(blocks(handle.read(0, 100)), "and then live");
+        assert!(blocks(handle.read(0, 100)), "then it blocks for new events");
         write(&*handle, format!("from={}\n", before + 3)).await.unwrap();
         assert_eq!(read_next(&*handle).await.lines().count(), 1);
     }
@@ -127,16 +127,18 @@ async fn readers_of_one_open_get_each_event_once() {
     }
     let mut seqs = Vec::new();
     while !seqs.contains(&(before + 50)) {
-        seqs.push(tokio::time::timeout(TEST_TIMEOUT, received.recv()).await.expect("the last one comes").unwrap());
+        seqs.push(
+            tokio::time::timeout(TEST_TIMEOUT, received.recv()).await.expect("the last event did not arrive").unwrap(),
+        );
     }
-    // Whoever has taken something from the stream sends all of it before he ends.
+    // A reader sends everything that it has read before it can be cancelled.
     for reader in readers {
         reader.abort();
         assert!(reader.await.unwrap_err().is_cancelled());
     }
     seqs.extend(std::iter::from_fn(|| received.try_recv().ok()));
     seqs.sort_unstable();
-    assert_eq!(seqs, (before + 1..=before + 50).collect::<Vec<_>>(), "each of them once");
+    assert_eq!(seqs, (before + 1..=before + 50).collect::<Vec<_>>(), "each event exactly once");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -184,7 +186,7 @@ async fn audit_log_has_accepted_and_rejected_commands() {
     write(&*handle, format!("from={last}")).await.unwrap();
     let text = String::from_utf8(read_all(&*handle).await.unwrap()).unwrap();
     assert!(text.starts_with(&format!("{last} ")) && text.lines().count() == 1, "{text}");
-    // What has happened since the open is there for who asks again.
+    // A new `from=` also returns the entries added since the open.
     cluster.write("vms/1/ctl", "set cpus=2").await.unwrap();
     write(&*handle, format!("from={}", last + 1)).await.unwrap();
     let text = String::from_utf8(read_all(&*handle).await.unwrap()).unwrap();
@@ -209,13 +211,13 @@ async fn a_console_is_read_and_written_through_one_open() {
     assert_eq!(cluster.host.console_input.lock().unwrap().try_recv().unwrap(), "ls\n");
     cluster.host.output.send(Bytes::from_static(b"bin etc\n")).unwrap();
     assert_eq!(reader.await.unwrap(), "bin etc\n");
-    // Bytes that are no text go through as they are, and a short read loses none.
+    // Binary data passes through unchanged, and a short read loses nothing.
     cluster.host.output.send(Bytes::from_static(b"\xff\0\x1b[0m")).unwrap();
     assert_eq!(resolve(handle.read(0, 2)).await.unwrap(), &b"\xff\0"[..]);
     assert_eq!(resolve(handle.read(0, 100)).await.unwrap(), &b"\x1b[0m"[..]);
-    // A reader who goes away takes nothing with it.
+    // A cancelled read consumes nothing.
     drop(handle.read(0, 100));
-    let Completion::Later(mut read) = handle.read(0, 100) else { panic!("there is nothing yet") };
+    let Completion::Later(mut read) = handle.read(0, 100) else { panic!("the read did not block") };
     assert!(futures::FutureExt::now_or_never(&mut read).is_none());
     drop(read);
     cluster.host.output.send(Bytes::from_static(b"late\n")).unwrap();
@@ -251,7 +253,7 @@ async fn console_reports_lost_output_to_a_slow_reader() {
     assert!(text.contains("# lost: ") && text.contains("/log"), "{text}");
 }
 
-/// Lines of a stream, until one is enough.
+/// Reads lines from a stream until the last one satisfies `enough`.
 async fn lines_until(handle: &Arc<dyn Handle>, enough: impl Fn(&FeedLine) -> bool) -> Vec<FeedLine> {
     let (mut text, mut lines) = (String::new(), Vec::new());
     while !lines.last().is_some_and(&enough) {
@@ -263,7 +265,7 @@ async fn lines_until(handle: &Arc<dyn Handle>, enough: impl Fn(&FeedLine) -> boo
     lines
 }
 
-// With one thread a snapshot is made at once, and none is under way when the log is read.
+// On a single thread a snapshot completes at once, so none is in progress when the log is read.
 #[tokio::test]
 async fn work_feed_sends_a_snapshot_in_parts_then_records() {
     let cluster = Cluster::new().await;
@@ -283,20 +285,25 @@ async fn work_feed_sends_a_snapshot_in_parts_then_records() {
         cluster.engine.snapshot();
         cluster.create_vm("image=tiny memory=64M").await;
     }
-    // After the newest snapshot, that there is a record after it.
+    // Add a record after the newest snapshot.
     cluster.create_vm("image=tiny memory=64M").await;
     let mut lines = lines_until(&work().await, is_record).await;
     let at = lines.iter().position(is_record).unwrap();
     let records = lines.split_off(at);
     let mut gathering = FeedAssembler::default();
     assert!(lines.len() > 2, "{} parts", lines.len());
-    assert!(lines.into_iter().fold(false, |_, line| gathering.push(line).unwrap()), "it ends");
+    assert!(
+        lines.into_iter().fold(false, |_, line| gathering.push(line).unwrap()),
+        "the last part completes the snapshot"
+    );
     let FeedBatch::Snapshot(snapshot) = gathering.finish().unwrap() else { panic!("no snapshot") };
     assert!(matches!(&records[0], FeedLine::Record(record) if record.seq == snapshot.seq + 1));
 
-    // Who wants to know where it goes on reads one part, and goes on there.
+    // A follower can read the first part to learn the snapshot's position, and resume from there.
     let follower = work().await;
-    let Completion::Later(first) = follower.read(0, 1 << 16) else { panic!("it is loaded first") };
+    let Completion::Later(first) = follower.read(0, 1 << 16) else {
+        panic!("the read should wait for the snapshot to load")
+    };
     let first = String::from_utf8(first.await.unwrap().to_vec()).unwrap();
     assert_eq!(first.lines().count(), 1, "the first part comes alone");
     let Ok(FeedLine::Snapshot(seq, 1, ..)) = first.trim_end().parse() else { panic!("{first}") };

@@ -1,4 +1,4 @@
-//! What is read: texts that do not change under their reader, and say what the state says.
+//! Text files: their contents do not change under a reader, and match the state.
 
 use super::harness::{Cluster, read_all, resolve, write};
 use blixard::engine::state::{Command, VmId, VmReport};
@@ -18,8 +18,8 @@ async fn text_is_stable_until_reread_from_offset_zero() {
     cluster.write("vms/1/ctl", "start").await.unwrap();
     assert_eq!(at(0).await.unwrap(), "defi", "as it was at the open");
     cluster.report(report(VmReport::Started { pid: 7 })).await;
-    assert_eq!(at(4).await.unwrap(), "ned\n", "the rest of the same");
-    assert_eq!(at(0).await.unwrap(), "runn", "and anew from the start");
+    assert_eq!(at(4).await.unwrap(), "ned\n", "the rest of the same text");
+    assert_eq!(at(0).await.unwrap(), "runn", "a read at offset 0 renders it again");
     cluster.write("vms/1/ctl", "kill").await.unwrap();
     assert_eq!(at(4).await.unwrap(), "ing\n");
 }
@@ -34,7 +34,7 @@ async fn open_text_of_a_deleted_vm_can_be_read_to_the_end() {
     cluster.write("vms/1/ctl", "delete").await.unwrap();
     let text = read_all(&*handle).await.unwrap();
     assert!(text.starts_with(b"id 1\nname web\n"));
-    assert!(resolve(handle.read(0, 10)).await.is_err(), "there is nothing to make it of any more");
+    assert!(resolve(handle.read(0, 10)).await.is_err(), "a deleted VM cannot be rendered again");
     assert!(cluster.server.stat(&cluster.root(), place).is_err());
     assert!(cluster.server.open(&cluster.root(), place, mode).is_err());
 }
@@ -66,7 +66,7 @@ async fn node_shows_spec_json_and_stats() {
             "labels": ["rack:3", "ssd"], "memory_ratio": 150, "cpu_ratio": 400, "disk_ratio": 100,
         })
     );
-    // What it says is what is to be written to have it so.
+    // The spec can be written back to restore the settings.
     cluster.write("nodes/alpha/ctl", "set labels= memory-ratio=100% disk-ratio=300%").await.unwrap();
     assert_eq!(json().await["spec"]["labels"], serde_json::json!([]));
     cluster.write("nodes/alpha/ctl", &format!("set {spec}")).await.unwrap();
@@ -106,7 +106,7 @@ async fn status_and_json_agree() {
     }
     assert!(status.lines().all(|line| line.contains(' ')), "{status}");
     let json: serde_json::Value = serde_json::from_str(&cluster.read("vms/1/json").await).unwrap();
-    assert_eq!(json["memory"], serde_json::Value::Null, "what was asked for is in its spec");
+    assert_eq!(json["memory"], serde_json::Value::Null, "requested values are under spec");
     assert_eq!((json["spec"]["memory"].as_u64(), json["pid"].as_u64()), (Some(96 << 20), Some(4711)));
     let all: serde_json::Value = serde_json::from_str(&cluster.read("vms/json").await).unwrap();
     assert_eq!(all.as_array().map(Vec::len), Some(1));

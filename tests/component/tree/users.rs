@@ -1,4 +1,4 @@
-//! Who may do what to which file: the whole table, and what those see who are confined.
+//! Access control: the permissions of each user on every file, and the view of a confined user.
 
 use super::harness::{Cluster, blocks, read_all, resolve, write};
 use blixard::engine::state::{Command, Role, VmId};
@@ -9,9 +9,10 @@ use std::collections::BTreeSet;
 const READ: OpenMode = OpenMode { read: true, write: false, truncate: false, append: false, nonblock: true };
 const WRITE: OpenMode = OpenMode { read: false, write: true, truncate: false, append: false, nonblock: true };
 
-/// The file, and what these may do: the admin root, the operator ann, the viewer vic, whoever is unknown, and con, an operator
-/// who is confined to vms/1 (root's) and vms/4 (con's own); vms/3 is ann's.
-/// r: read; w: write; l: list or follow; d: delete; 0: nothing; -: it is not there. The first line that fits counts.
+/// Each path, with the access of five users: the admin root, the operator ann, the viewer vic, an unknown user, and
+/// con, an operator confined to vms/1 (root's) and vms/4 (con's own). vms/3 is ann's.
+///
+/// r: read; w: write; l: list or follow; d: delete; 0: no access; -: hidden. The first matching row applies.
 const TABLE: &str = "
 /README             r   r   r   r   r
 /version            r   r   r   r   r
@@ -138,7 +139,7 @@ fn confined(within: &[u64]) -> Command {
     Command::UserSetWithin { name: "con".into(), role: Role::Operator, uid: Some(1003), within }
 }
 
-/// Four VMs, and con.
+/// A cluster with four VMs, a job and the user con.
 async fn populated() -> Cluster {
     let cluster = Cluster::new().await;
     cluster.submit(confined(&[])).await;
@@ -172,7 +173,7 @@ async fn check_file(cluster: &Cluster, caller: &Caller, path: &str, place: QidPa
     assert_eq!(cluster.server.truncate(caller, place, 0).err().map(|r| r.code), expected('w'), "{text}");
 }
 
-/// What is not there for somebody: by no operation, even for who has the place from elsewhere.
+/// Checks that a hidden entry is not found by any operation, even with a qid obtained elsewhere.
 async fn check_absent(cluster: &Cluster, caller: &Caller, path: &str, (dir, place): (QidPath, QidPath)) {
     let (server, name) = (&cluster.server, path.rsplit('/').next().unwrap());
     let codes = [
@@ -183,7 +184,7 @@ async fn check_absent(cluster: &Cluster, caller: &Caller, path: &str, (dir, plac
         server.truncate(caller, place, 0).err().map(|r| r.code),
         server.readlink(caller, place).err().map(|r| r.code),
         server.name(caller, place).err().map(|r| r.code),
-        server.readdir(caller, place, 0, &mut |_| panic!("{path} has something")).err().map(|r| r.code),
+        server.readdir(caller, place, 0, &mut |_| panic!("{path} has entries")).err().map(|r| r.code),
         resolve(server.remove(caller, dir, name, true)).await.err().map(|r| r.code),
         resolve(server.remove(caller, dir, name, false)).await.err().map(|r| r.code),
     ];
@@ -193,7 +194,7 @@ async fn check_absent(cluster: &Cluster, caller: &Caller, path: &str, (dir, plac
         listed.push(entry.name);
         true
     };
-    // The directory may not be there either.
+    // The directory may be hidden too.
     let _ = server.readdir(caller, dir, 0, &mut keep);
     assert!(!listed.iter().any(|other| other == name), "{path} is listed for {}", caller.user);
 }
@@ -230,7 +231,7 @@ async fn permissions_of_every_file_match_the_table() {
         let row = rows
             .iter()
             .find(|row| matches_pattern(row.pattern, &path))
-            .unwrap_or_else(|| panic!("{path} is in no row"));
+            .unwrap_or_else(|| panic!("no row matches {path}"));
         assert_eq!(row.cells.len(), all_callers.len(), "{}", row.pattern);
         used.insert(row.pattern);
         for (caller, cell) in all_callers.iter().zip(&row.cells) {
@@ -239,7 +240,7 @@ async fn permissions_of_every_file_match_the_table() {
     }
     let unused: Vec<_> = rows.iter().map(|row| row.pattern).filter(|pattern| !used.contains(pattern)).collect();
     assert!(unused.is_empty(), "{unused:?}");
-    // Nobody could remove what they may not; whoever may, can.
+    // Forbidden removals were checked above. Permitted ones succeed.
     let all = cluster.all_entries().len();
     for (user, path) in [(4, "4"), (1, "3"), (0, "2")] {
         let vms = cluster.find("vms").unwrap();
@@ -265,14 +266,14 @@ async fn confined_user_sees_only_the_paths_to_their_vms() {
     assert_eq!(only(names(QidPath::ROOT, 0, 99)), ["README", "version", "err", "sync", "me", "vms"]);
     let vms = cluster.find("vms").unwrap();
     assert_eq!(only(names(vms, 0, 99)), ["1", "4", "web"]);
-    // One at a time, while the others come and go.
+    // Read one entry at a time while other VMs are created.
     let (mut one_by_one, mut after) = (Vec::new(), 0);
     while let Some((name, cookie)) = names(vms, after, 1).pop() {
         (after, _) = (cookie, one_by_one.push(name));
         cluster.create_vm("image=tiny memory=64M").await;
     }
     assert_eq!(one_by_one, ["1", "4", "web"]);
-    // What others do is not to be seen from the directory either.
+    // The directory's stat does not reveal the activity of others either.
     let before = cluster.server.stat(&con, vms).unwrap();
     cluster.create_vm("image=tiny memory=64M").await;
     assert_eq!(cluster.server.stat(&con, vms).unwrap(), before);
@@ -290,11 +291,15 @@ async fn open_files_stop_working_when_access_is_revoked() {
     let wait = cluster.open(&con, "vms/4/events", mode).unwrap().handle;
     read_all(&*status).await.unwrap();
     resolve(wait.read(0, 1 << 16)).await.unwrap();
-    assert!(blocks(wait.read(0, 100)), "there is nothing yet");
+    assert!(blocks(wait.read(0, 100)), "there are no new events");
     let blocked = wait.read(0, 100);
     cluster.submit(confined(&[2])).await;
     cluster.write("vms/4/ctl", "set cpus=3").await.unwrap();
-    assert_eq!(resolve(blocked).await.unwrap_err().code, Code::NotFound, "what came meanwhile is not told");
+    assert_eq!(
+        resolve(blocked).await.unwrap_err().code,
+        Code::NotFound,
+        "events after the revocation are not delivered"
+    );
     assert_eq!(resolve(wait.read(0, 100)).await.unwrap_err().code, Code::NotFound);
     assert_eq!(read_all(&*status).await.unwrap_err().code, Code::NotFound);
     assert_eq!(write(&*ctl, "stop").await.unwrap_err().code, Code::NotFound);
@@ -313,7 +318,7 @@ async fn user_files_confine_revoke_and_delete() {
     }
     cluster.write("users/con/ctl", "set within=''").await.unwrap();
     assert!(!cluster.read("users/con/status").await.contains("within"));
-    // Each changes what it says, and nothing that another has changed.
+    // Each `set` changes only the attributes that it names.
     cluster.write("users/con/ctl", "set role=viewer\nset uid=54321").await.unwrap();
     let text = cluster.read("users/con/status").await;
     assert!(text.contains("\nrole viewer\n") && text.contains("\nuid 54321\n"), "{text}");
@@ -327,7 +332,7 @@ async fn user_files_confine_revoke_and_delete() {
     let users = cluster.find("users").unwrap();
     resolve(cluster.server.remove(&cluster.root(), users, "con", true)).await.unwrap();
     assert_eq!(cluster.find("users/con").unwrap_err().code, Code::NotFound);
-    assert!(cluster.read("vms/4/status").await.contains("\nowner con\n"), "what was theirs stays so");
+    assert!(cluster.read("vms/4/status").await.contains("\nowner con\n"), "a deleted user's VMs keep their owner");
     let last = resolve(cluster.server.remove(&cluster.root(), users, "root", true)).await.unwrap_err();
     assert_eq!(last.code, Code::Busy, "{last}");
 }

@@ -1,4 +1,4 @@
-//! What is written: clone files, verbs, transactions, conditions, rights.
+//! Writes: clone files, verbs, transactions, conditions and permissions.
 
 use super::harness::{Cluster, read_all, read_next, resolve, write};
 use blixard::engine::state::{Command, Role};
@@ -11,10 +11,10 @@ async fn clone_file_returns_ids_on_the_same_open() {
     let handle = cluster.open_rw("vms/new");
     write(&*handle, "image=tiny memory=64M name=a\n# two\nimage=tiny memory=64M name=b").await.unwrap();
     assert_eq!(read_next(&*handle).await, "1\n2\n");
-    assert_eq!(read_next(&*handle).await, "", "and then the end");
+    assert_eq!(read_next(&*handle).await, "", "then end of file");
     write(&*handle, "image=tiny memory=64M\n").await.unwrap();
-    assert_eq!(read_next(&*handle).await, "3\n", "a write begins anew");
-    // Another open of the same file has its own answer; opened for writing alone it makes just the same.
+    assert_eq!(read_next(&*handle).await, "3\n", "each write replaces the response");
+    // Each open has its own response. A write-only open creates VMs too.
     assert!(cluster.read("vms/new").await.starts_with("# "));
     cluster.write("vms/new", "image=tiny memory=64M name=c").await.unwrap();
     assert_eq!(cluster.read("vms/c/state").await, "defined\n");
@@ -28,7 +28,7 @@ async fn rejected_write_leaves_no_id_to_read() {
     assert_eq!(read_next(&*handle).await, "");
     write(&*handle, "image=tiny").await.unwrap();
     write(&*handle, "image=tiny cpus=0").await.unwrap_err();
-    assert_eq!(read_next(&*handle).await, "", "not that of the one before");
+    assert_eq!(read_next(&*handle).await, "", "the previous response is discarded");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -42,7 +42,7 @@ async fn one_write_creates_two_thousand_vms() {
     assert_eq!(cluster.read("vms/list").await.lines().count(), 2_001);
 }
 
-/// So many that their list is made aside of what else the thread has to do.
+/// The list is large enough to be rendered off the request thread.
 #[tokio::test(flavor = "multi_thread")]
 async fn large_list_is_complete_and_limited_per_user() {
     let cluster = Cluster::new().await;
@@ -62,9 +62,9 @@ async fn large_list_is_complete_and_limited_per_user() {
     }
     assert_eq!(start_read(&ann).await.err().map(|refusal| refusal.code), Some(Code::Again));
     let other = cluster.caller(1002);
-    assert!(start_read(&other).await.is_ok(), "the limit is each user's own");
+    assert!(start_read(&other).await.is_ok(), "the limit is per user");
     handles.pop();
-    assert!(start_read(&ann).await.is_ok(), "one that was closed counts no more");
+    assert!(start_read(&ann).await.is_ok(), "a closed file no longer counts");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -78,7 +78,7 @@ async fn a_key_makes_a_repeated_write_harmless() {
     cluster.write("vms/1/ctl", "start id=k").await.unwrap();
     cluster.write("vms/1/ctl", "kill").await.unwrap();
     cluster.write("vms/1/ctl", "start id=k").await.unwrap();
-    assert!(cluster.read("vms/1/status").await.contains("desired stopped\n"), "done before, so not done again");
+    assert!(cluster.read("vms/1/status").await.contains("desired stopped\n"), "the repeated start has no effect");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -123,7 +123,7 @@ async fn role_change_applies_to_open_files() {
         assert_eq!(refusal.code, Code::Denied, "{refusal}");
     }
     assert_eq!(cluster.server.stat(&ann, cluster.find("vms/1/ctl").unwrap()).unwrap().mode, 0o444);
-    // What only this node does is asked anew as well.
+    // Permissions for node-local verbs are rechecked too.
     cluster.write("users/new", "name=bob role=admin uid=1003").await.unwrap();
     let bob = cluster.caller(1003);
     let ctl = cluster.open(&bob, "nodes/alpha/ctl", mode).unwrap().handle;
@@ -174,7 +174,7 @@ async fn users_are_created_once_and_changed_by_their_ctl() {
     assert!(status.contains("role operator\nuid 1002\n"), "{status}");
 }
 
-/// What is open was opened by whoever the uid was then.
+/// An open file belongs to the user who had the uid at the time of the open.
 #[tokio::test(flavor = "multi_thread")]
 async fn reassigned_uid_loses_its_open_files() {
     let cluster = Cluster::new().await;

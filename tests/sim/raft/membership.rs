@@ -1,11 +1,11 @@
-//! Who is a part of Raft, who votes, and who can be done without.
+//! Membership of the simulated Raft group: voters, learners, and which nodes can be lost safely.
 
 use super::Raft;
 use crate::world::World;
 use blixard::engine::state::{Command, NodeId, NodeRole, RaftChange, RaftId, RaftMembers, RaftStep};
 
 impl Raft {
-    /// Can it lose its store? All other voters have theirs, and are a majority.
+    /// Whether the node can safely lose its store: all other voters have theirs and form a majority.
     pub fn can_spare(&self, node: usize) -> bool {
         let others = || self.members.iter().enumerate().filter(|(other, member)| *other != node && member.votes);
         let intact = others().filter(|(_, member)| !(member.dead || member.store_lost || member.doomed)).count();
@@ -14,27 +14,28 @@ impl Raft {
             && (!self.members[node].votes || 2 * intact > self.voters())
     }
 
-    /// How many vote.
+    /// The number of voters.
     pub fn voters(&self) -> usize {
         self.members.iter().filter(|member| member.votes).count()
     }
 
-    /// One of the members, by a number that counts on.
+    /// The member at this index, modulo the number of members.
     pub fn nth_member(&self, index: usize) -> Option<usize> {
         let joined: Vec<usize> = (0..self.members.len()).filter(|node| self.members[*node].joined).collect();
         joined.get(index.checked_rem(joined.len())?).copied()
     }
 
-    /// How long something is on its way from one to the other and back, in milliseconds; None: it is not answered.
+    /// The round-trip time between two nodes in milliseconds, or `None` if there is no response.
     pub fn round_trip_ms(&self, world: &World, from: usize, to: usize) -> Option<u64> {
         let mut random = world.random();
         let responds = self.is_up(to) && self.network.is_connected(from, to);
-        // What is lost is sent again, as TCP does.
+        // Lost packets are retransmitted, as in TCP.
         let retransmit_ms = if random.percent(self.network.loss_percent) { 200 } else { 0 };
         responds.then(|| retransmit_ms + 2 * random.below(self.network.delay_max_ms + 1))
     }
 
-    /// Whoever leads takes the next step towards what the state wants of Raft, by the rules of a real one. What it has to tell in the log is given.
+    /// Lets the leader take one step towards the membership that the state requires, by the rules of the real leader.
+    /// Returns the command to submit, if the step needs one.
     pub fn reconcile_membership(&mut self, world: &World) -> Option<Command> {
         let leader = self.leader.filter(|leader| self.has_majority(*leader))?;
         let identity = |node: &usize| RaftId(*node as u64 + 1);
@@ -62,7 +63,7 @@ impl Raft {
         let voted = std::mem::replace(&mut self.members[node].votes, votes);
         let agrees = |node: usize| self.members[node].votes && self.has_majority(node);
         if !(0..self.members.len()).any(agrees) {
-            // Those who would have to agree are not there: who leads is held up until they are, and that is all.
+            // The new configuration has no reachable majority, so the change has to wait.
             self.members[node].votes = voted;
             return None;
         }
@@ -75,7 +76,7 @@ impl Raft {
         None
     }
 
-    /// Who votes otherwise than the state wants it.
+    /// Describes a node whose vote differs from its role in the state.
     pub fn membership_mismatch(&self, world: &World) -> Option<String> {
         let reference = world.reference();
         let wanted = |node: usize| {
@@ -87,7 +88,7 @@ impl Raft {
         Some(format!("node {} votes: {}", node + 1, self.members[node].votes))
     }
 
-    /// It is no part of Raft any more.
+    /// Removes a node from the group.
     pub fn remove(&mut self, node: usize) {
         self.wipe_store(node);
         let member = &mut self.members[node];
@@ -97,7 +98,7 @@ impl Raft {
         }
     }
 
-    /// It is a part of Raft from now on, with an empty store.
+    /// Adds a node to the group, with an empty store.
     pub fn add(&mut self, node: usize, votes: bool) {
         let member = &mut self.members[node];
         (member.joined, member.votes, member.store_lost) = (true, votes, !votes);

@@ -1,8 +1,9 @@
-//! The log that all nodes share, with what a real one does and may do to those who use it.
+//! A model of the replicated log, with the guarantees and failure modes of the real one.
 //!
-//! Not Raft itself: what it promises, and how it behaves while it keeps that. One order of operations; an operation is committed when
-//! whoever leads hears a majority. Requests and answers are lost, late, or come twice. What a leader took and could not commit is dropped, or is
-//! committed much later by another. A node lags, is cut off and has old beliefs, installs a snapshot, ends, or loses its store.
+//! This is not a Raft implementation. There is one order of operations, and an operation commits when the leader
+//! reaches a majority. Requests and responses are lost, delayed or duplicated. An append that a leader accepted but
+//! could not commit is dropped, or committed much later by another leader. A node can lag, be partitioned with a stale
+//! view of the leader, install a snapshot, crash, or lose its store.
 
 mod membership;
 
@@ -15,7 +16,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use tokio::sync::oneshot;
 
-/// What is asked of whoever leads.
 #[derive(Debug)]
 pub enum LogRequest {
     Append(Vec<Bytes>),
@@ -23,14 +23,14 @@ pub enum LogRequest {
 }
 
 pub type LeaderResponse = Result<u64, AppendError>;
-/// Where an answer will be, and how long it is waited for, in milliseconds.
+/// The receiver of a response, and its timeout in milliseconds.
 pub type PendingResponse = (oneshot::Receiver<LeaderResponse>, u64);
 
-/// So many of a hundred appends come twice.
+/// The share of appends that are duplicated.
 const DUPLICATE_PERCENT: u64 = 2;
-/// So many of a hundred appends that a leader could not commit are committed later, by another one.
+/// The share of a leader's uncommitted appends that a later leader commits.
 const LATE_COMMIT_PERCENT: u64 = 50;
-/// The latest of them, in milliseconds.
+/// The longest delay of such a commit.
 const LATE_COMMIT_MAX_MS: u64 = 40_000;
 
 struct Request {
@@ -41,58 +41,56 @@ struct Request {
 
 #[derive(Debug, Clone, Copy)]
 enum Event {
-    /// A request arrives at the node.
+    /// (request, node): the request arrives at the node.
     Arrive(u64, usize),
-    /// The leader of this term may have heard a majority by now.
+    /// (request, leader, term): the append commits if that leader still has a majority.
     Commit(u64, usize, u64),
-    /// As [`Event::Commit`]; the leader has made sure that it leads, and this was the newest record before.
+    /// Like [`Event::Commit`], for a read. The last field is the newest record when the request arrived.
     Confirm(u64, usize, u64, u64),
-    /// What was given up is committed by whoever leads.
+    /// The current leader commits an abandoned append.
     LateCommit(u64),
 }
 
-/// One node, as the log knows it.
+/// The log's view of one node.
 #[derive(Default)]
 pub struct Member {
     pub joined: bool,
-    /// It is counted in majorities, and may lead.
+    /// The node counts towards majorities and can become leader.
     pub votes: bool,
-    /// Its process runs.
+    /// The daemon is running.
     pub alive: bool,
-    /// It runs, and is stopped: nothing gets an answer from it.
+    /// The daemon is frozen and does not respond.
     pub frozen: bool,
     pub run: u64,
     pub store: Store,
     pub watermark: Option<Watermark>,
     publisher: Option<Publisher>,
-    /// Nothing is applied before.
+    /// The node applies nothing before this time.
     pub lags_until: u64,
     next_delivery: u64,
-    /// Records from this one on are announced, and can't be read before this time.
+    /// (seq, time): records from `seq` on are announced but cannot be read before `time`.
     unreadable: Option<(u64, u64)>,
-    /// Who leads, as far as it knows.
     known_leader: Option<usize>,
     last_contact: u64,
-    /// Its Raft core has ended; only a fresh store helps.
+    /// The Raft core has stopped. The node needs an empty store to recover.
     pub dead: bool,
-    /// Its host is gone for good.
+    /// The host is permanently dead.
     pub doomed: bool,
-    /// Its store is gone, and it has no other one yet.
+    /// The store is lost and not yet replaced.
     store_lost: bool,
 }
 
-/// See the module.
 pub struct Raft {
-    /// What was appended, each time together.
+    /// The committed appends, one batch each.
     ops: Vec<Arc<LogRequest>>,
-    /// The number of the newest committed record.
+    /// The sequence number of the newest committed record.
     newest: u64,
-    /// Who has less than this needs a snapshot.
+    /// A node that has applied fewer operations needs a snapshot.
     retained_from: usize,
     retention: usize,
     leader: Option<usize>,
     term: u64,
-    /// Since when the leader has heard no majority.
+    /// When the leader lost its majority.
     no_quorum_since: Option<u64>,
     elect_at: u64,
     pub members: Vec<Member>,
@@ -127,11 +125,11 @@ impl Raft {
         self.leader
     }
 
-    /// The process of a node begins: what it will see of what is committed goes there.
+    /// Registers a starting daemon and the publisher that receives its committed records.
     pub fn start_node(&mut self, node: usize, run: u64, publisher: Publisher) -> Option<Watermark> {
         let member = &mut self.members[node];
         (member.alive, member.frozen, member.run, member.known_leader) = (true, false, run, None);
-        // What was committed shortly before is replayed: it comes again.
+        // Replay the last few records, so that the node sees duplicates.
         let newest = member.store.records.len().saturating_sub(3);
         publisher.publish(member.store.records.iter().skip(newest).cloned().collect());
         member.publisher = Some(publisher);
@@ -143,13 +141,13 @@ impl Raft {
         (member.alive, member.frozen, member.publisher, member.unreadable) = (false, false, None, None);
     }
 
-    /// The node's store is gone.
+    /// Destroys the node's store.
     pub fn wipe_store(&mut self, node: usize) {
         let member = &mut self.members[node];
         (member.store, member.watermark, member.dead, member.store_lost) = (Store::default(), None, false, true);
     }
 
-    /// A node whose store is not there gets a whole one from whoever leads. False: it can't be had now.
+    /// Replaces a lost store with a copy of the leader's. Returns false if no leader is reachable.
     pub fn ensure_store(&mut self, node: usize) -> bool {
         if !self.members[node].store_lost {
             return true;
@@ -176,7 +174,7 @@ impl Raft {
         self.due.insert((at, self.last_id), event);
     }
 
-    /// Sends a question to whoever leads, as far as the node knows.
+    /// Sends a request to the leader that the node knows.
     pub fn send(
         &mut self,
         world: &World,
@@ -205,7 +203,7 @@ impl Raft {
         Ok((receiver, random.between(1_000, 5_000)))
     }
 
-    /// The answer travels back, if it can.
+    /// Sends the response, which the network may lose.
     fn respond(&mut self, world: &World, id: u64, from: usize, response: LeaderResponse) {
         let Some(request) = self.requests.get_mut(&id) else { return };
         let arrives = self.network.transmit(from, request.from, &mut world.random()).is_some();
@@ -214,7 +212,7 @@ impl Raft {
         }
     }
 
-    /// What is due happens: messages, elections, deliveries.
+    /// Processes the messages, elections and deliveries that are due.
     pub fn step(&mut self, world: &World) {
         let now = world.now();
         while let Some(entry) = self.due.first_entry().filter(|entry| entry.key().0 <= now) {
@@ -274,7 +272,7 @@ impl Raft {
         let later = now + world.random().between(1, 12);
         let leads = self.leader == Some(at);
         match &*body {
-            // One that was deposed and has not heard of it: nobody confirms.
+            // Only the real leader confirms a read. A deposed leader that is unaware of it never responds.
             LogRequest::Newest if leads => {
                 let newest = self.newest;
                 self.schedule(later, Event::Confirm(id, at, self.term, newest));
@@ -291,7 +289,8 @@ impl Raft {
         }
     }
 
-    /// Most write it before it is committed, each as what comes next there. Of what is on its way at the same time some are wrong about that.
+    /// Most nodes write the records before the commit, numbered as the next in their own log. With concurrent appends
+    /// some of these numbers are wrong.
     fn write_uncommitted(&self, world: &World, records: &[Bytes]) {
         for member in &self.members {
             let Some(publisher) = member.publisher.as_ref().filter(|_| world.random().percent(80)) else { continue };
@@ -300,7 +299,7 @@ impl Raft {
         }
     }
 
-    /// A leader has taken it, and could not commit it.
+    /// Handles an append that a leader accepted but could not commit.
     fn abandon(&mut self, world: &World, id: u64) {
         let mut random = world.random();
         let later = random.percent(LATE_COMMIT_PERCENT).then(|| random.between(200, LATE_COMMIT_MAX_MS));
@@ -318,7 +317,7 @@ impl Raft {
         self.newest += records.len() as u64;
         world.reference().on_commit(world, records);
         self.ops.push(body);
-        // The leader's own copy has it before it answers.
+        // The leader applies the append before it responds.
         if let Some(leader) = self.leader {
             self.deliver_all(world, leader);
         }
@@ -332,7 +331,8 @@ impl Raft {
                 return;
             }
             let since = *self.no_quorum_since.get_or_insert(now);
-            // One that has died is missed sooner than one that is cut off steps down.
+            // Replace the leader only after a delay. A dead leader is detected sooner than a partitioned one steps
+            // down.
             if now < since + 300 {
                 return;
             }
@@ -349,7 +349,6 @@ impl Raft {
         self.make_leader(world, next);
     }
 
-    /// From now on this one leads.
     fn make_leader(&mut self, world: &World, next: usize) {
         (self.leader, self.no_quorum_since) = (Some(next), None);
         self.term += 1;
@@ -357,13 +356,13 @@ impl Raft {
         self.deliver_all(world, next);
     }
 
-    /// Another one leads, though nothing was wrong with the last.
+    /// Forces an election although the leader is healthy.
     pub fn change_leader(&mut self, world: &World) {
         self.leader = None;
         self.elect_at = world.now() + world.random().between(0, 800);
     }
 
-    /// Who leads, as far as this node hears.
+    /// Updates the node's view of the leader.
     fn update_known_leader(&mut self, world: &World, node: usize) {
         if !self.is_up(node) {
             return;
@@ -373,7 +372,7 @@ impl Raft {
         let member = &mut self.members[node];
         match reachable {
             Some(leader) => (member.known_leader, member.last_contact) = (Some(leader), now),
-            // Who led goes on believing it; the others find out that they hear nobody.
+            // A partitioned leader still considers itself leader. Followers time out.
             None if member.known_leader != Some(node) && now > member.last_contact + 1_000 => {
                 member.known_leader = None
             }
@@ -404,7 +403,8 @@ impl Raft {
         self.deliver_some(world, node, max);
     }
 
-    /// It was away for too long: it gets the leader's snapshot, and is told up to where that is. Its Raft core may end over it.
+    /// Installs the leader's snapshot on a node that is too far behind, and announces its position. The install may
+    /// stop the node's Raft core.
     fn install_snapshot(&mut self, world: &World, node: usize, leader: usize, survives: bool) {
         let store = self.members[leader].store.clone();
         let member = &mut self.members[node];
@@ -449,7 +449,7 @@ impl Raft {
         Ok(store.records.iter().skip(skip).take(max).take_while(readable).cloned().collect())
     }
 
-    /// A node's own copy, while this is still its life.
+    /// The node's store, if `run` is still its current run.
     fn store_of(&mut self, node: usize, run: u64) -> Result<&mut Store, AppendError> {
         let member = &mut self.members[node];
         let is_current = member.run == run && member.alive && !member.dead;

@@ -1,9 +1,10 @@
-//! The machines that the tests boot.
+//! The guest images that the tests boot.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-/// The folder with the image `tiny`; `./test` makes it and names it, else it is made here, once for all test processes.
+/// The directory with the `tiny` image. `./test` builds it and sets `BLIXARD_IMAGES`; otherwise it is built here, once
+/// for all test processes.
 pub fn images() -> PathBuf {
     if let Some(images) = std::env::var_os("BLIXARD_IMAGES") {
         return images.into();
@@ -11,7 +12,7 @@ pub fn images() -> PathBuf {
     build_image("make-tiny")
 }
 
-/// The folder of the machine `peer`, which has Linux's own 9P client.
+/// The directory of the `peer` image, which has the Linux 9P client.
 #[allow(dead_code, reason = "one of the tests that share this file boots it")]
 pub fn peer() -> PathBuf {
     build_image("make-peer").join("peer")
@@ -26,13 +27,13 @@ pub fn cloud_image() -> PathBuf {
     image
 }
 
-/// Makes an image, unless it is there and up to date, in the folder for all of them.
+/// Builds an image in the shared image directory, unless it is up to date.
 fn build_image(script: &str) -> PathBuf {
     let images = Path::new(env!("CARGO_TARGET_TMPDIR")).parent().unwrap().join("images");
     std::fs::create_dir_all(&images).unwrap();
     let lock = std::fs::File::create(images.join(".lock")).unwrap();
     rustix::fs::flock(&lock, rustix::fs::FlockOperation::LockExclusive).unwrap();
-    // Once for each run of all tests: to see that it is up to date takes a second.
+    // Check only once per test run, because the check takes a second.
     let (run, stamp_file) = (std::env::var("NEXTEST_RUN_ID").ok(), images.join(format!(".{script}.run")));
     if run.is_some() && std::fs::read_to_string(&stamp_file).ok() == run {
         return images;

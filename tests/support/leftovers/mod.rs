@@ -1,8 +1,8 @@
-//! What the jobs of a node have on its host beside their folders: cgroups, and the processes in them.
+//! Finds host resources that a node leaves outside its data directory: job cgroups, their processes, and network state.
 
 use std::path::{Path, PathBuf};
 
-/// The cgroups of jobs whose node has this data folder, the inner ones first.
+/// The job cgroups of the node with this data directory, children first.
 pub fn job_cgroups(data: &Path) -> Vec<PathBuf> {
     let name = format!("{}.jobs", blixard::engine::agent::device_tag(data));
     let subdirs = |dir: &Path| -> Vec<PathBuf> {
@@ -11,7 +11,7 @@ pub fn job_cgroups(data: &Path) -> Vec<PathBuf> {
     };
     let cgroups = Path::new("/sys/fs/cgroup");
     let mut found = Vec::new();
-    // Of version 1 each controller has a hierarchy of its own.
+    // In cgroup v1 each controller has its own hierarchy.
     for base in
         subdirs(cgroups).iter().map(PathBuf::as_path).chain([cgroups]).map(|root| root.join("blixard").join(&name))
     {
@@ -23,7 +23,7 @@ pub fn job_cgroups(data: &Path) -> Vec<PathBuf> {
     found
 }
 
-/// The processes of these jobs, and those that watch over them.
+/// The processes of these jobs, including their shims.
 pub fn job_processes(data: &Path) -> Vec<u32> {
     let lists = job_cgroups(data).into_iter().map(|group| std::fs::read_to_string(group.join("cgroup.procs")));
     let mut pids: Vec<u32> = lists

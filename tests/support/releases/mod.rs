@@ -1,4 +1,4 @@
-//! The fixtures in this directory: what each release stored, by rules number. See README.md.
+//! Release fixtures: the data that each release stored, by rules number. See README.md.
 #![allow(dead_code, reason = "each test executable uses a part")]
 
 use blixard::engine::state::ENTRY_FORMAT;

@@ -1,11 +1,11 @@
-//! What can be wrong with any attribute, whatever it means: each one of each file that takes some.
+//! Generic errors, tried on every attribute of every file that accepts attributes.
 
 use super::Case;
 use super::Expected::Refused;
 use super::Operation::Write;
 use blixard::text::Code::Invalid;
 
-/// A file, what a line of it begins with, and its attributes, each with a value that is right.
+/// A file, the prefix of a line for it, and its attributes, each with a valid value.
 type AttributeFile = (&'static str, &'static str, &'static [(&'static str, &'static str)]);
 
 const ATTRIBUTE_FILES: &[AttributeFile] = &[
@@ -115,7 +115,7 @@ pub fn cases() -> Vec<Case> {
             refused(format!("{key}={value} colour=red"), "'colour'");
             refused(format!("{key}='{value}"), "not closed");
             refused(format!("{key}={value} =1"), "no attribute before '='");
-            // An empty name takes a VM's name away, an empty confinement a user's confinement.
+            // An empty value is legal here: it clears a VM's name or a user's confinement.
             if !matches!((*prefix, *key), ("set ", "name" | "within")) {
                 refused(format!("{key}="), "");
             }

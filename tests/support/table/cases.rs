@@ -1,13 +1,13 @@
-//! Attributes, verbs, lines and whole writes.
+//! Cases for attribute values, verbs, lines and whole writes.
 
 use super::Expected::{Accepted, Refused};
 use super::{Case, Operation};
 use blixard::text::Code::{self, Busy, Exists, Invalid, NoSpace, NotFound, Stale, TooLong};
 
-/// Lines that are written, the errno, and what must be said.
+/// Rows of (input, errno, text that the message must contain).
 type Rows = &'static [(&'static str, Code, &'static str)];
 
-/// What is wrong with each attribute of a VM: type, zero, negative, absurd, empty.
+/// Bad values for each VM attribute: wrong type, zero, negative, absurd or empty.
 const VM_VALUES: Rows = &[
     ("cpus=two", Invalid, "cpus=two"),
     ("cpus=''", Invalid, "cpus="),
@@ -62,7 +62,7 @@ const VM_VALUES: Rows = &[
     ("grace=99999999999999999999d", Invalid, "grace"),
 ];
 
-/// What is wrong with a line of `vms/new` as a whole.
+/// Bad lines for `vms/new`.
 const VM_LINES: Rows = &[
     ("cpus=1", Invalid, "image= is missing"),
     ("name=table-x", Invalid, "image= is missing"),
@@ -95,7 +95,7 @@ const VM_LINES: Rows = &[
     ("# nothing\r\n  \n", Invalid, "nothing in it to make"),
 ];
 
-/// What is wrong with what is written to a VM's ctl; the VM was never started.
+/// Bad writes to the ctl of a VM that was never started.
 const VM_VERBS: Rows = &[
     ("fly", Invalid, "there are: start, stop"),
     ("strat", Invalid, "did you mean 'start'?"),
@@ -142,7 +142,7 @@ const VM_VERBS: Rows = &[
     ("start\0", Invalid, "NUL"),
 ];
 
-/// The same for the other files that take something.
+/// Bad writes to the other writable files.
 const OTHERS: &[(&str, Rows)] = &[
     (
         "nodes/{node}/ctl",
@@ -232,7 +232,7 @@ const OTHERS: &[(&str, Rows)] = &[
     ("log", &[("from=then", Invalid, "whole number")]),
 ];
 
-/// What shells write: all of it is taken, and changes nothing here.
+/// Typical shell output. All of it is accepted and changes nothing here.
 const SHELL_INPUTS: &[&str] = &[
     "stop",
     "stop\n",
@@ -265,7 +265,7 @@ fn writes() -> Vec<Case> {
         write("vms/{id}/ctl", two_thousand("set cpus=2", "pause"), Busy, "line 2000"),
         write("vms/{id}/ctl", not_utf8, Invalid, "line 2, column 13"),
         write("vms/new", long_key.into_bytes(), Invalid, "1 to 128"),
-        // Two machines of one transaction want the same address: neither is made.
+        // Two VMs in one transaction request the same address, so neither is created.
         write("vms/new", b"image=tiny ip=10.42.7.7\nimage=tiny ip=10.42.7.7\n".to_vec(), Exists, "line 2"),
         write("vms/{id}/ctl", b"set memory=1T\nstart".to_vec(), NoSpace, "line 2"),
     ]

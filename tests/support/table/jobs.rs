@@ -1,4 +1,4 @@
-//! What is wrong with a job: its attributes, its lines, what is written to its files.
+//! Cases for jobs: attribute values, lines, and writes to their files.
 
 use super::Expected::{Accepted, Refused};
 use super::{Case, Operation};
@@ -90,7 +90,7 @@ const LINES: Rows = &[
     ("\n", Invalid, "nothing in it to make"),
 ];
 
-/// Of a job that waits for its time, and was made without input.
+/// For a job that waits for its start time and has no input.
 const VERBS: Rows = &[
     ("start", Invalid, "there are: go, cancel, retry, delete"),
     ("cancle", Invalid, "did you mean 'cancel'?"),
@@ -101,7 +101,7 @@ const VERBS: Rows = &[
     ("cancel\nfly", Invalid, "line 2"),
 ];
 
-/// Of the queue that nobody has to name.
+/// For the default queue.
 const QUEUE: Rows = &[
     ("set", Invalid, "it sets nothing"),
     ("set running-max", Invalid, "a value is missing"),

@@ -1,7 +1,7 @@
-//! Bad input, as one table of cases that is run over the tree itself and over every front that serves it.
+//! One table of bad-input cases, run against the tree directly and through every frontend.
 //!
-//! Each case is one operation of a shell user; what is refused must be refused with the right errno, in a sentence that helps,
-//! and must have changed nothing. `/err` must have the sentence, whatever the front.
+//! Each case is one operation of a shell user. A rejection must have the right errno and a helpful message, and must
+//! change nothing. `/err` must have the message, whatever the frontend.
 
 mod attributes;
 mod cases;
@@ -10,28 +10,26 @@ mod names;
 
 use blixard::text::Code;
 
-/// What a refusal looks like to who asked: the errno, and the sentence where the front carries one.
+/// A rejection as the caller sees it: the errno, and the message if the frontend carries one.
 pub type Refused = (i32, Option<String>);
 
-/// Somebody who has the tree: an admin of the cluster, through one of the fronts. Paths are relative to the root.
+/// A cluster admin's access to the tree through one frontend. Paths are relative to the root.
 pub trait Client {
-    /// Opens for writing alone (as `>>` does), writes all of `data` at once, closes.
+    /// Opens write-only (as `>>` does), writes all of `data` at once, and closes.
     fn write(&mut self, path: &[u8], data: &[u8]) -> Result<(), Refused>;
-    /// Opens for reading and writing, writes, and reads the answer to its end.
+    /// Opens for reading and writing, writes, and reads the whole response.
     fn ask(&mut self, path: &[u8], data: &[u8]) -> Result<Vec<u8>, Refused>;
     /// Opens for reading without blocking, and reads to the end.
     fn read(&mut self, path: &[u8]) -> Result<Vec<u8>, Refused>;
     /// rmdir (`directory`) or rm.
     fn remove(&mut self, path: &[u8], directory: bool) -> Result<(), Refused>;
-    /// mkdir.
     fn make_directory(&mut self, path: &[u8]) -> Result<(), Refused>;
-    /// creat: makes a file that is not there.
+    /// Creates a new file, as creat(2) does.
     fn create(&mut self, path: &[u8]) -> Result<(), Refused>;
-    /// Opens a file for writing, then removes this directory, then writes to what was opened.
+    /// Opens a file for writing, removes `directory`, and then writes to the open file.
     fn write_after_rmdir(&mut self, path: &[u8], directory: &[u8], data: &[u8]) -> Result<(), Refused>;
 }
 
-/// What somebody does.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Operation {
     Write,
@@ -42,25 +40,24 @@ pub enum Operation {
     Create,
 }
 
-/// What comes of it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Expected {
-    /// It is taken, and changes nothing that the lists show.
+    /// The operation succeeds and changes nothing that the lists show.
     Accepted,
-    /// It is refused with this errno, and the sentence contains this.
+    /// The operation fails with this errno, and the message contains this text.
     Refused(Code, &'static str),
 }
 
-/// One line of the table. In path and input `{id}` stands for the number of a VM that is there, `{gone}` for one that was deleted,
-/// `{ip}` for the first one's address, `{node}` for the node's name, `{me}` for the caller's, `{job}` for a job
-/// that waits for a time far away.
+/// One row of the table. The path and input may contain placeholders: `{id}` is the id of an existing VM and `{ip}` its
+/// address, `{gone}` a deleted VM, `{node}` the node's name, `{me}` the caller's name, and `{job}` a job that starts
+/// far in the future.
 #[derive(Debug, Clone)]
 pub struct Case {
     pub operation: Operation,
     pub path: Vec<u8>,
     pub input: Vec<u8>,
     pub expected: Expected,
-    /// Must the sentence be in `/err`? What is not found on the way to a file is not noted there.
+    /// Whether the message must appear in `/err`. A failed path lookup is not recorded there.
     pub in_err_file: bool,
 }
 
@@ -73,7 +70,7 @@ impl Case {
         Case { in_err_file: false, ..self }
     }
 
-    /// For messages: bounded.
+    /// A description of bounded length, for failure messages.
     fn describe(&self) -> String {
         let bounded = |bytes: &[u8]| {
             let text = String::from_utf8_lossy(bytes.get(..bytes.len().min(80)).unwrap_or_default()).into_owned();
@@ -83,11 +80,11 @@ impl Case {
     }
 }
 
-/// What the placeholders stand for.
+/// The values of the placeholders.
 struct Placeholders(Vec<(&'static [u8], Vec<u8>)>);
 
 impl Placeholders {
-    /// Makes what the cases are about.
+    /// Creates the objects that the cases refer to.
     fn prepare(client: &mut impl Client) -> Placeholders {
         let number = |response: Vec<u8>| String::from_utf8(response).unwrap().trim().to_owned().into_bytes();
         let id = number(client.ask(b"vms/new", b"name=table-web image=tiny memory=64M").unwrap());
@@ -117,7 +114,7 @@ impl Placeholders {
         self.0.iter().fold(text.to_vec(), |text, (name, value)| replaced(&text, name, value))
     }
 
-    /// Everything that a case could have changed, as text.
+    /// A text snapshot of everything that a case could have changed.
     fn snapshot(&self, client: &mut impl Client) -> String {
         let files: [&[u8]; 10] = [
             b"vms/list",
@@ -151,7 +148,7 @@ fn replaced(text: &[u8], name: &[u8], value: &[u8]) -> Vec<u8> {
     out
 }
 
-/// Runs every case, and tells of all that went otherwise at once.
+/// Runs all cases and reports all failures together.
 pub fn run(client: &mut impl Client) {
     let placeholders = Placeholders::prepare(client);
     let cases: Vec<Case> =
@@ -164,26 +161,26 @@ pub fn run(client: &mut impl Client) {
         }
         let after = placeholders.snapshot(client);
         if after != before {
-            failures.push(format!("{}\n    has changed something:\n{before}\n  is now\n{after}", case.describe()));
+            failures.push(format!("{}\n    changed the tree:\n{before}\n  is now\n{after}", case.describe()));
         }
         before = after;
     }
     let vms = client.read(b"vms/list").unwrap();
     for (file, data) in DELETED_WHILE_OPEN {
         if let Err(reason) = check_deleted(client, file, data) {
-            failures.push(format!("{data:?} to the {file} of a VM deleted since its open\n    {reason}"));
+            failures.push(format!("{data:?} to {file} of a VM that was deleted after the open\n    {reason}"));
         }
     }
-    // (Their addresses rest, which is seen in the pool.)
-    assert_eq!(client.read(b"vms/list").unwrap(), vms, "all that was made since is deleted");
+    // Compare only the list: the addresses of these VMs are in quarantine, which shows in the pool.
+    assert_eq!(client.read(b"vms/list").unwrap(), vms, "all VMs created since were deleted");
     assert!(cases.len() > 200, "the table has shrunk to {} cases", cases.len());
-    assert!(failures.is_empty(), "{} of {} cases went wrong:\n{}", failures.len(), cases.len(), failures.join("\n"));
+    assert!(failures.is_empty(), "{} of {} cases failed:\n{}", failures.len(), cases.len(), failures.join("\n"));
     client.remove(&placeholders.fill(b"vms/{id}"), true).unwrap();
     client.write(&placeholders.fill(b"jobs/{job}/ctl"), b"cancel").unwrap();
     client.remove(&placeholders.fill(b"jobs/{job}"), true).unwrap();
 }
 
-/// What is written to a VM's file that was opened before the VM was deleted.
+/// Writes to a VM's file that was opened before the VM was deleted.
 const DELETED_WHILE_OPEN: &[(&str, &str)] =
     &[("ctl", "start"), ("ctl", "set name=table-y"), ("ctl", "delete"), ("ctl", "stop\nstop"), ("events", "from=1")];
 
@@ -193,7 +190,7 @@ fn check_deleted(client: &mut impl Client, file: &str, data: &str) -> Result<(),
     let before = client.read(b"err").unwrap();
     let path = format!("{directory}/{file}");
     let Err((errno, message)) = client.write_after_rmdir(path.as_bytes(), directory.as_bytes(), data.as_bytes()) else {
-        return Err("was taken".to_owned());
+        return Err("was accepted".to_owned());
     };
     if errno != Code::NotFound.errno() {
         return Err(format!("errno {errno}: {message:?}"));
@@ -201,11 +198,11 @@ fn check_deleted(client: &mut impl Client, file: &str, data: &str) -> Result<(),
     check_err_file(client, &before, Code::NotFound, "")
 }
 
-/// Is the sentence in `/err`, and was it not there before?
+/// Checks that the message was newly added to `/err`.
 fn check_err_file(client: &mut impl Client, before: &[u8], code: Code, expected_text: &str) -> Result<(), String> {
     let err = client.read(b"err").unwrap();
     if err == before {
-        return Err("/err has nothing new".to_owned());
+        return Err("/err has no new entry".to_owned());
     }
     let err = String::from_utf8(err).unwrap();
     check_message(err.lines().last().unwrap_or_default(), code, expected_text)
@@ -225,14 +222,14 @@ fn check(client: &mut impl Client, placeholders: &Placeholders, case: &Case) -> 
     };
     let (code, expected_text) = match (case.expected, &result) {
         (Expected::Accepted, Ok(())) => return Ok(()),
-        (Expected::Accepted, Err(refused)) => return Err(format!("was refused: {refused:?}")),
-        (Expected::Refused(..), Ok(())) => return Err("was taken".to_owned()),
+        (Expected::Accepted, Err(refused)) => return Err(format!("was rejected: {refused:?}")),
+        (Expected::Refused(..), Ok(())) => return Err("was accepted".to_owned()),
         (Expected::Refused(code, expected_text), Err(_)) => (code, expected_text),
     };
     let (errno, message) = result.unwrap_err();
     let expected_text = String::from_utf8(placeholders.fill(expected_text.as_bytes())).unwrap();
     if errno != code.errno() {
-        return Err(format!("errno {errno} and not {} ({code:?}): {message:?}", code.errno()));
+        return Err(format!("errno {errno}, expected {} ({code:?}): {message:?}", code.errno()));
     }
     if let Some(message) = &message {
         check_message(message, code, &expected_text)?;
@@ -243,17 +240,17 @@ fn check(client: &mut impl Client, placeholders: &Placeholders, case: &Case) -> 
     Ok(())
 }
 
-/// Does a sentence say what it should, and in words that 9pfuse (plan9port) makes the same errno of?
+/// Checks that a message has the expected text, and the keyword from which plan9port's 9pfuse derives the same errno.
 fn check_message(message: &str, code: Code, expected_text: &str) -> Result<(), String> {
     let word = code.keyword();
     if !message.contains(word) {
-        return Err(format!("'{message}' does not have the word '{word}'"));
+        return Err(format!("'{message}' lacks the errno keyword '{word}'"));
     }
     if !message.contains(expected_text) {
-        return Err(format!("'{message}' does not say '{expected_text}'"));
+        return Err(format!("'{message}' does not contain '{expected_text}'"));
     }
     if message.len() > 1_024 || message.contains(char::is_control) {
-        return Err(format!("'{message}' is no sentence for a terminal"));
+        return Err(format!("'{message}' is too long or has control characters"));
     }
     Ok(())
 }

@@ -1,10 +1,10 @@
-//! Names: in what is written, and on the way to a file.
+//! Cases for names, in written attributes and in paths.
 
 use super::Expected::{Accepted, Refused};
 use super::{Case, Operation};
 use blixard::text::Code::{self, Denied, Exists, Invalid, IsDirectory, NotDirectory, NotFound, NotPermitted};
 
-/// A name's text as it is written, and what is said about it.
+/// Invalid names, each with text that the message must contain.
 const ILLEGAL: &[(&str, &str)] = &[
     ("''", "at least one letter"),
     (".", "begins with a letter"),
@@ -34,7 +34,7 @@ fn attribute_cases() -> Vec<Case> {
         refused("vms/new", format!("image=tiny name={name}"), expected_text);
         refused("ipam/new", format!("network=10.77.0.0/24 name={name}"), expected_text);
         refused("users/new", format!("name={name}"), expected_text);
-        // An empty name takes the name away.
+        // An empty name clears the name.
         if *name != "''" {
             refused("vms/{id}/ctl", format!("set name={name}"), expected_text);
         }
@@ -66,7 +66,7 @@ fn attribute_cases() -> Vec<Case> {
     cases
 }
 
-/// Paths that lead nowhere.
+/// Paths that do not exist.
 const MISSING_PATHS: &[&str] = &[
     "no-such",
     "vms/no-such/status",

@@ -1,4 +1,4 @@
-//! A folder with an adapter of its own, and the jobs in it.
+//! Test fixture: a temporary directory with its own adapter, and helpers that run jobs in it.
 
 use crate::support::images::images;
 use blixard::engine::adapters::{
@@ -13,26 +13,26 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-/// Longer than anything here takes on a busy machine.
+/// Longer than any step takes on a loaded host.
 pub const TEST_TIMEOUT: Duration = Duration::from_secs(300);
 
 pub const MIB: u64 = 1 << 20;
 
-/// What takes longer than anything should is a failure, and not a test that hangs.
+/// Awaits `work` with a timeout, so that a hang fails the test.
 pub async fn with_timeout<T>(work: impl Future<Output = T>) -> T {
-    tokio::time::timeout(TEST_TIMEOUT, work).await.expect("within the patience of a test")
+    tokio::time::timeout(TEST_TIMEOUT, work).await.expect("test timed out")
 }
 
 pub struct Fixture {
     dir: tempfile::TempDir,
     tag: String,
     adapter: Arc<dyn Adapter>,
-    /// What its jobs boot, if they have machines of their own.
+    /// The kernel and initrd to boot, if jobs run in VMs.
     boot: Option<JobBootImage>,
     next_job: AtomicU64,
 }
 
-/// The adapter of a folder, as each life of the daemon would have it.
+/// Creates the adapter for a directory, as each run of the daemon does.
 fn detect(dir: &Path, tag: &str, in_vms: bool) -> Result<Arc<dyn Adapter>, AdapterError> {
     let process = Arc::new(ProcessAdapter::detect(Path::new(env!("CARGO_BIN_EXE_blixard")), dir, tag)?);
     let qemu = || Arc::new(Qemu::new("qemu-system-x86_64"));
@@ -40,12 +40,12 @@ fn detect(dir: &Path, tag: &str, in_vms: bool) -> Result<Arc<dyn Adapter>, Adapt
 }
 
 impl Fixture {
-    /// None: not as root, where there is nothing to test but that it says so.
+    /// A fixture for process jobs. Without root, checks that the adapter reports this and returns `None`.
     pub fn new() -> Option<Fixture> {
         Fixture::create(None)
     }
 
-    /// Jobs with machines of their own. None: not as root.
+    /// A fixture for VM jobs. Returns `None` without root.
     pub fn with_vms() -> Option<Fixture> {
         let tiny = images().join("tiny");
         let cmdline = "quiet loglevel=4 mitigations=off cryptomgr.notests rcupdate.rcu_expedited=1".to_owned();
@@ -58,13 +58,13 @@ impl Fixture {
         let tag = format!("t{}-{}", std::process::id(), NEXT_FIXTURE.fetch_add(1, Ordering::Relaxed));
         match detect(dir.path(), &tag, boot.is_some()) {
             Ok(adapter) => {
-                // Of tests that run at once each has its own numbers, and so users.
+                // Concurrent tests use disjoint job ids, and therefore different uids.
                 let next_job = AtomicU64::new(u64::from(std::process::id()) * 1_000);
                 Some(Fixture { dir, tag, adapter, boot, next_job })
             }
             Err(error) if !rustix::process::geteuid().is_root() => {
                 assert!(matches!(error, AdapterError::Unavailable(ref reason) if reason.contains("root")), "{error}");
-                eprintln!("skipped: only root can contain processes");
+                eprintln!("skipped: sandboxing requires root");
                 None
             }
             Err(error) => panic!("{error}"),
@@ -75,20 +75,20 @@ impl Fixture {
         &*self.adapter
     }
 
-    /// Machines that wait for jobs, in this folder.
+    /// A pool of pre-booted VMs in this directory.
     pub fn pool(&self) -> PoolAdapter {
         let process = ProcessAdapter::detect(Path::new(env!("CARGO_BIN_EXE_blixard")), self.dir(), &self.tag).unwrap();
         let vm = VmAdapter::new(Arc::new(process), Arc::new(Qemu::new("qemu-system-x86_64")));
         PoolAdapter::new(Arc::new(vm), self.dir())
     }
 
-    /// What in this folder has a name that begins like this.
+    /// The entries of this directory whose names start with `prefix`.
     pub fn dirs_with_prefix(&self, prefix: &str) -> Vec<PathBuf> {
         let entries = std::fs::read_dir(self.dir()).unwrap().flatten().map(|entry| entry.path());
         entries.filter(|path| path.file_name().unwrap().to_str().unwrap().starts_with(prefix)).collect()
     }
 
-    /// Those of all orders.
+    /// The run directories of all attempts.
     pub fn run_dirs(&self) -> Vec<PathBuf> {
         let dirs =
             |parent: &Path| std::fs::read_dir(parent).into_iter().flatten().flatten().map(|e| e.path()).collect();
@@ -104,12 +104,12 @@ impl Fixture {
         &self.tag
     }
 
-    /// An adapter as another life of the daemon would have it.
+    /// A new adapter, as a restarted daemon would create it.
     pub fn restarted_adapter(&self) -> Arc<dyn Adapter> {
         detect(self.dir.path(), &self.tag, self.boot.is_some()).unwrap()
     }
 
-    /// An order for a command of the shell.
+    /// An attempt spec that runs a shell command.
     pub fn spec(&self, command: &str) -> AttemptSpec {
         let job = self.next_job.fetch_add(1, Ordering::Relaxed);
         let run_dir = self.dir.path().join(format!("{job}/1"));
@@ -139,7 +139,7 @@ impl Fixture {
         with_timeout(self.adapter.start(spec)).await.unwrap()
     }
 
-    /// Runs it to its end: that, and what it printed to both.
+    /// Runs an attempt to completion. Returns its exit, stdout and stderr.
     pub async fn run(&self, spec: &AttemptSpec) -> (AttemptExit, Vec<u8>, Vec<u8>) {
         let attempt = self.start(spec).await;
         let exit = with_timeout(attempt.ended()).await.unwrap();
@@ -148,14 +148,14 @@ impl Fixture {
         (exit, out, err)
     }
 
-    /// The same for a command that succeeds and has something to say.
+    /// Runs a command that must succeed, and returns its stdout.
     pub async fn stdout_of(&self, command: &str) -> String {
         let (exit, out, err) = self.run(&self.spec(command)).await;
         assert_eq!(exit.outcome, AttemptOutcome::Code(0), "{command}: {} {}", text(&out), text(&err));
         text(&out)
     }
 
-    /// Runs it until its time is over: with more of it each time, until that was enough for it to get so far on this host.
+    /// Runs an attempt until it times out. Retries with longer timeouts until it makes enough progress on this host.
     pub async fn run_until_timeout(
         &self,
         spec: &mut AttemptSpec,
@@ -171,10 +171,10 @@ impl Fixture {
             self.remove_and_assert_clean(spec).await;
             std::fs::create_dir(&spec.run_dir).unwrap();
         }
-        panic!("{:?} does not get so far", spec.argv);
+        panic!("{:?} made too little progress before the timeout", spec.argv);
     }
 
-    /// All that it prints, from the beginning until there will be no more.
+    /// Reads an output stream from the start to EOF.
     pub async fn read_output(&self, run_dir: &Path, which: OutputStream) -> Vec<u8> {
         with_timeout(async {
             let mut output = self.adapter.output(run_dir, which).await.unwrap();
@@ -190,14 +190,14 @@ impl Fixture {
         .await
     }
 
-    /// Waits until it has printed this, and no more.
+    /// Waits until stdout starts with `expected`.
     pub async fn expect_stdout(&self, run_dir: &Path, expected: &str) {
         with_timeout(async {
             let mut output = self.adapter.output(run_dir, OutputStream::Out).await.unwrap();
             let mut all = Vec::new();
             while all.len() < expected.len() {
                 let chunk = output.read(all.len() as u64, expected.len() - all.len()).await.unwrap();
-                assert!(!chunk.is_empty(), "it has ended after '{}'", text(&all));
+                assert!(!chunk.is_empty(), "output ended after '{}'", text(&all));
                 all.extend_from_slice(&chunk);
             }
             assert_eq!(text(&all), expected);
@@ -205,27 +205,27 @@ impl Fixture {
         .await;
     }
 
-    /// The cgroups that there are.
+    /// The names of the existing job cgroups.
     pub fn cgroups(&self) -> Vec<String> {
         CgroupTree::detect(&format!("{}.jobs", self.tag)).unwrap().list()
     }
 
-    /// A file of a job's cgroup.
+    /// Reads a file in a job's cgroup.
     pub fn read_cgroup_file(&self, spec: &AttemptSpec, file: &str) -> String {
         let groups = CgroupTree::detect(&format!("{}.jobs", self.tag)).unwrap();
         let dirs = groups.dirs(&format!("{}-{}", spec.job, spec.attempt));
         dirs.iter().find_map(|dir| std::fs::read_to_string(dir.join(file)).ok()).unwrap()
     }
 
-    /// The processes of a job, by its user.
+    /// The processes of a job, found by its uid.
     pub fn processes(&self, spec: &AttemptSpec) -> Vec<u32> {
         processes_of(blixard::engine::host::job_uid(spec.job))
     }
 
-    /// Removes it, after which nothing is left.
+    /// Removes the attempt and asserts that nothing remains.
     pub async fn remove_and_assert_clean(&self, spec: &AttemptSpec) {
         with_timeout(self.adapter.remove(&spec.run_dir)).await.unwrap();
-        with_timeout(self.adapter.remove(&spec.run_dir)).await.expect("what is gone is no error");
+        with_timeout(self.adapter.remove(&spec.run_dir)).await.expect("removal is idempotent");
         assert!(!spec.run_dir.exists());
         assert_eq!(self.processes(spec), Vec::<u32>::new());
         let group = format!("{}-{}", spec.job, spec.attempt);
@@ -236,17 +236,17 @@ impl Fixture {
 }
 
 impl Drop for Fixture {
-    /// Jobs outlive whoever started them, also a test.
+    /// Removes all attempts, which would otherwise outlive the test.
     fn drop(&mut self) {
         let run_dirs = self.run_dirs();
         let remove = async {
             for run_dir in run_dirs.iter().filter(|path| path.join("plan").exists()) {
-                // A failure is the test's to find.
+                // Reporting a failed removal is left to the test.
                 let _ = tokio::time::timeout(TEST_TIMEOUT, self.adapter.remove(run_dir)).await;
             }
         };
         let clear = || tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(remove);
-        // A thread of its own: a runtime can't be waited for within another one.
+        // Use a separate thread: one runtime cannot be blocked on inside another.
         std::thread::scope(|threads| drop(threads.spawn(clear).join()));
     }
 }
@@ -255,8 +255,8 @@ pub fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }
 
-/// The processes of a user that run. One without memory has ended, though it may still be there: the first of a namespace stays until all others
-/// were waited for, and whose parent was killed waits for the host's init.
+/// The live processes of a user. A process without memory has exited, though it may still be listed: a PID namespace's
+/// init stays until all others are reaped, and an orphan waits for the host's init.
 pub fn processes_of(uid: u32) -> Vec<u32> {
     let owned = |path: &PathBuf| {
         let status = std::fs::read_to_string(path.join("status")).unwrap_or_default();

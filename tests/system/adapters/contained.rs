@@ -1,4 +1,4 @@
-//! What jobs can't do.
+//! Sandbox tests: resource limits and isolation from the host and from other jobs.
 
 use super::bed::{Fixture, MIB, text, with_timeout};
 use blixard::engine::adapters::AttemptOutcome;
@@ -11,12 +11,12 @@ use std::os::unix::net::{SocketAddr, UnixListener};
 async fn fork_bomb_hits_the_pid_limit_and_dies_with_the_job() {
     let Some(fixture) = Fixture::new() else { return };
     let mut spec = fixture.spec("f() { f | f & }; f & exec sleep 1000");
-    // So that this is not what it runs out of.
+    // Enough memory that the pid limit is reached first.
     spec.memory_bytes = 1_024 * MIB;
     let attempt = fixture.start(&spec).await;
     assert_eq!(fixture.read_cgroup_file(&spec, "pids.max"), "512\n");
     with_timeout(async {
-        // The kernel counts the forks that it has refused.
+        // The kernel counts rejected forks.
         while fixture.read_cgroup_file(&spec, "pids.events").starts_with("max 0") {
             tokio::time::sleep(std::time::Duration::from_millis(10)).await;
         }
@@ -37,7 +37,7 @@ async fn oom_kill_is_reported() {
     assert_eq!((&exit.outcome, exit.out_of_memory), (&AttemptOutcome::Signal(9), true), "{exit:?}");
     let peak = exit.memory_peak_bytes.unwrap();
     assert!((30 * MIB..=33 * MIB).contains(&peak), "{exit:?}");
-    // So is who fills /tmp, which is memory, too; and a shell goes on when what it started was killed.
+    // Filling /tmp counts as memory use too. The shell continues when its child is killed.
     let mut spec = fixture.spec("head -c 100000000 /dev/zero > /tmp/x; echo $?");
     (spec.memory_bytes, spec.disk_bytes) = (32 * MIB, MIB);
     let (exit, out, err) = fixture.run(&spec).await;
@@ -58,7 +58,10 @@ async fn work_dir_has_a_size_limit_separate_from_memory() {
     assert_eq!(text(&out), format!("1\n{}\nfull\ny\n", 24 * MIB));
     assert_eq!((exit.outcome, exit.out_of_memory), (AttemptOutcome::Code(0), false));
     // The number of files is bounded as well.
-    let mut spec = fixture.spec("i=0; while mkdir $i 2>/dev/null; do i=$((i+1)); [ $i -lt 70000 ] || break; done; echo $i > /dev/null; [ $i -lt 70000 ] && echo bounded; rm -r *");
+    let mut spec = fixture.spec(
+        "i=0; while mkdir $i 2>/dev/null; do i=$((i+1)); [ $i -lt 70000 ] || break; done; echo $i > /dev/null; [ $i \
+         -lt 70000 ] && echo bounded; rm -r *",
+    );
     spec.argv = [
         "/usr/bin/perl",
         "-e",
@@ -101,13 +104,13 @@ async fn host_files_and_processes_are_hidden() {
             [root, rest.split_whitespace().map(str::to_owned).collect()].concat()
         }
     );
-    // Nobody's processes but its own, of which init is the first.
+    // Only the job's own processes are visible, with init as pid 1.
     let pids = fixture.stdout_of(
         "ls /proc | grep -c '^[0-9]'; cat /proc/1/comm; ls /proc/1/cwd /proc/1/fd 2>&1; kill -9 1; kill -9 -1; true",
     );
     let seen = pids.await;
     let (count, rest) = seen.split_once('\n').unwrap();
-    // The pipe's two may not be there yet, or not any more.
+    // The two processes of the pipeline may not have started yet, or may have exited.
     assert!((2..=5).contains(&count.parse::<u32>().unwrap()) && rest.starts_with("blixard\n"), "{seen}");
     assert_eq!(seen.matches("Permission denied").count(), 2, "{seen}");
 }
@@ -127,8 +130,8 @@ async fn job_can_write_only_to_its_own_directories() {
         "x\nx\nx\nx\n"
     );
     assert!(!std::path::Path::new(&format!("/tmp/{own}")).exists());
-    let refused = "mount -t tmpfs x /tmp || unshare -Ur true || unshare -m true || chroot / true || mknod n c 1 3 || \
-                   [ $(nice -n -5 nice) != 0 ] || dmesg || hostname x || date -s 2000-01-01 || chown 0 /work || echo all";
+    let refused = "mount -t tmpfs x /tmp || unshare -Ur true || unshare -m true || chroot / true || mknod n c 1 3 || [ $(nice \
+         -n -5 nice) != 0 ] || dmesg || hostname x || date -s 2000-01-01 || chown 0 /work || echo all";
     let (_, out, err) = fixture.run(&fixture.spec(refused)).await;
     assert!(text(&out).ends_with("all\n"), "{} {}", text(&out), text(&err));
 }
@@ -147,10 +150,10 @@ async fn job_has_no_privileges_and_cannot_gain_any() {
     }
     expected.extend(["NoNewPrivs:", "1", "Seccomp:", "2"]);
     assert_eq!(words, expected);
-    // It ignores no signal, whatever the daemon does; 32 and 33 are the C library's own, and left as they are.
+    // The job inherits no ignored signals from the daemon. Signals 32 and 33 belong to libc and are left alone.
     let ignored = fixture.stdout_of("sed -n 's/^SigIgn:\\t//p' /proc/self/status").await;
     assert_eq!(u64::from_str_radix(ignored.trim(), 16).unwrap() & !0x1_8000_0000, 0, "{ignored}");
-    // Programs that would make it root are there, and do nothing: su asks nobody, and mount may not.
+    // Setuid programs are visible but grant no privileges.
     let setuid = fixture
         .stdout_of("find /usr/bin -perm -4000 -type f | head -n 1; cp /bin/sh sh; chmod 4755 sh; ./sh -p -c 'id -u'")
         .await;
@@ -164,7 +167,7 @@ async fn job_has_no_privileges_and_cannot_gain_any() {
     }
 }
 
-/// In perl, which every Debian has: connects, and says what came of it.
+/// A command that connects to `to` and prints the result. Uses Perl, which every Debian has.
 fn connect(to: &str) -> String {
     format!(
         "perl -MIO::Socket -e 'print IO::Socket::INET->new(PeerAddr => \"{to}\", Timeout => 2) ? \"open\" : \"$!\"'"
@@ -179,18 +182,19 @@ async fn job_without_network_reaches_only_its_own_loopback() {
     assert_eq!(
         fixture.stdout_of(&connect(&format!("127.0.0.1:{port}"))).await,
         "Connection refused",
-        "that is its own"
+        "the job has its own loopback"
     );
     assert_eq!(fixture.stdout_of(&connect("192.0.2.1:80")).await, "Network is unreachable");
     assert_eq!(fixture.stdout_of("ls /proc/sys/net/ipv4/conf").await, "all\ndefault\nlo\n");
     let itself = "perl -MIO::Socket -e '$l = IO::Socket::INET->new(LocalAddr => \"127.0.0.1\", Listen => 1); \
                   print IO::Socket::INET->new(PeerAddr => \"127.0.0.1\", PeerPort => $l->sockport) ? \"open\" : $!'";
     assert_eq!(fixture.stdout_of(itself).await, "open", "its own loopback works");
-    // Nor by names that are in no folder, nor by sockets that are of no network.
+    // Abstract Unix sockets and non-IP socket families are blocked too.
     let name = format!("blixard-test-{}", std::process::id());
     let _abstract = UnixListener::bind_addr(&SocketAddr::from_abstract_name(&name).unwrap()).unwrap();
     let by_name = format!(
-        "perl -MSocket -e 'socket($s, AF_UNIX, SOCK_STREAM, 0); print connect($s, pack_sockaddr_un(\"\\0{name}\")) ? \"open\" : $!'"
+        "perl -MSocket -e 'socket($s, AF_UNIX, SOCK_STREAM, 0); print connect($s, pack_sockaddr_un(\"\\0{name}\")) ? \
+         \"open\" : $!'"
     );
     assert_eq!(fixture.stdout_of(&by_name).await, "Connection refused");
     for family in [40, 38, 17] {
@@ -199,14 +203,15 @@ async fn job_without_network_reaches_only_its_own_loopback() {
     }
 }
 
-/// One that a job has left may be another one's later, if nobody can see that.
+/// A network namespace may be reused by a later job, but only if the reuse cannot be observed.
 #[tokio::test]
 async fn each_job_gets_a_clean_private_network_namespace() {
     let Some(fixture) = Fixture::new() else { return };
     let counters = "sed -n 's/^ *lo: *//p' /proc/net/dev | tr -s ' '";
-    // All at once at the same port: those that send something, and those that send nothing.
-    let listen_command = "perl -MIO::Socket -e '$| = 1; $l = IO::Socket::INET->new(LocalAddr => \"127.0.0.1:7777\", Listen => 1) or die $!; \
-                   IO::Socket::INET->new(PeerAddr => \"127.0.0.1:7777\") or die $! if $ARGV[0]; print \"listens\\n\"; <STDIN>'";
+    // All jobs listen on the same port at once. Half of them send traffic.
+    let listen_command = "perl -MIO::Socket -e '$| = 1; $l = IO::Socket::INET->new(LocalAddr => \"127.0.0.1:7777\", Listen => 1) or \
+         die $!; IO::Socket::INET->new(PeerAddr => \"127.0.0.1:7777\") or die $! if $ARGV[0]; print \"listens\\n\"; \
+         <STDIN>'";
     let zero_counters = format!("{}\n", ["0"; 16].join(" "));
     for _ in 0..3 {
         let mut specs: Vec<_> =
@@ -235,7 +240,7 @@ async fn job_with_network_shares_the_host_network() {
     spec.network = true;
     let (_, out, err) = fixture.run(&spec).await;
     assert_eq!(text(&out), "open", "{}", text(&err));
-    // It is still nobody there.
+    // The job is still unprivileged.
     let mut spec = fixture.spec("cat /etc/resolv.conf; ls /root");
     spec.network = true;
     let (_, out, err) = fixture.run(&spec).await;
@@ -262,6 +267,6 @@ async fn job_inherits_no_file_descriptors() {
     let Some(fixture) = Fixture::new() else { return };
     let secret = std::fs::File::create(fixture.dir().join("secret")).unwrap();
     rustix::io::fcntl_setfd(&secret, rustix::io::FdFlags::empty()).unwrap();
-    // The last is the folder that is listed.
+    // The last descriptor is the directory being listed.
     assert_eq!(fixture.stdout_of("ls /proc/self/fd").await, "0\n1\n2\n3\n");
 }

@@ -1,4 +1,4 @@
-//! How jobs begin and end, and how that is told.
+//! Job start, termination and exit reporting.
 
 use super::bed::{Fixture, MIB, text, with_timeout};
 use blixard::engine::adapters::{AdapterError, AttemptOutcome, OutputStream};
@@ -11,7 +11,7 @@ async fn exit_codes_and_signals_are_reported_exactly() {
         ("exit 0", AttemptOutcome::Code(0)),
         ("exit 7", AttemptOutcome::Code(7)),
         ("exit 255", AttemptOutcome::Code(255)),
-        // What a shell says of a signal is no signal.
+        // A shell's 128+n exit code is not reported as a signal.
         ("exit 137", AttemptOutcome::Code(137)),
         ("kill -KILL $$", AttemptOutcome::Signal(9)),
         ("kill -TERM $$", AttemptOutcome::Signal(15)),
@@ -36,7 +36,7 @@ async fn exit_codes_and_signals_are_reported_exactly() {
 async fn probe_succeeds_and_leaves_nothing() {
     let Some(fixture) = Fixture::new() else { return };
     with_timeout(fixture.adapter().probe()).await.unwrap();
-    assert_eq!(std::fs::read_dir(fixture.dir()).unwrap().count(), 0, "nothing is left of it");
+    assert_eq!(std::fs::read_dir(fixture.dir()).unwrap().count(), 0, "the probe leaves nothing behind");
     assert_eq!(fixture.adapter().name(), "process");
 }
 
@@ -83,11 +83,11 @@ async fn invalid_specs_are_rejected() {
             other => panic!("{word}: {:?}", other.map(|_| "started")),
         }
     }
-    // Nothing was started in the folder.
+    // The rejected specs started nothing in the directory.
     assert!(with_timeout(fixture.adapter().adopt(&good.run_dir)).await.unwrap().is_none());
     let (exit, ..) = fixture.run(&good).await;
     assert_eq!(exit.outcome, AttemptOutcome::Code(0));
-    // And now something was.
+    // A second start in the same directory fails.
     match with_timeout(fixture.adapter().start(&good)).await {
         Err(AdapterError::Failed(reason)) => assert!(reason.contains("before"), "{reason}"),
         other => panic!("{:?}", other.map(|_| "started")),
@@ -106,7 +106,7 @@ async fn resource_usage_is_reported() {
     assert_eq!(text(&out), "20000000\n");
     assert!(exit.cpu_ms >= 50 && exit.cpu_ms < 60_000, "{exit:?}");
     let peak = exit.memory_peak_bytes.unwrap();
-    assert!((20 * MIB..128 * MIB).contains(&peak), "tail keeps all of it: {exit:?}");
+    assert!((20 * MIB..128 * MIB).contains(&peak), "tail buffers all its input: {exit:?}");
 }
 
 #[tokio::test]
@@ -119,9 +119,22 @@ async fn job_gets_its_environment_uid_and_hostname() {
     let (_, out, _) = fixture.run(&spec).await;
     let (out, job, uid) = (text(&out), spec.job, blixard::engine::host::job_uid(spec.job));
     let expected = format!(
-        "BLIXARD_ATTEMPT=7\nBLIXARD_DUE=1766284200\nBLIXARD_INDEX=3\nBLIXARD_JOB={job}\nCOLOUR=blue green\nHOME=/work\nLANG=C\nLOGNAME=job\n\
-         PATH=/usr/local/bin:/usr/bin:/bin:/usr/local/sbin:/usr/sbin:/sbin\nPWD=/work\nSHELL=/bin/sh\nTMPDIR=/tmp\nUSER=job\n\
-         {uid}\njob-{job}\n/work\n"
+        "BLIXARD_ATTEMPT=7\n\
+         BLIXARD_DUE=1766284200\n\
+         BLIXARD_INDEX=3\n\
+         BLIXARD_JOB={job}\n\
+         COLOUR=blue green\n\
+         HOME=/work\n\
+         LANG=C\n\
+         LOGNAME=job\n\
+         PATH=/usr/local/bin:/usr/bin:/bin:/usr/local/sbin:/usr/sbin:/sbin\n\
+         PWD=/work\n\
+         SHELL=/bin/sh\n\
+         TMPDIR=/tmp\n\
+         USER=job\n\
+         {uid}\n\
+         job-{job}\n\
+         /work\n"
     );
     assert_eq!(out, expected);
 }
@@ -152,13 +165,13 @@ async fn job_ignoring_sigterm_is_killed_after_the_grace_period() {
     fixture.expect_stdout(&spec.run_dir, "ready\n").await;
     with_timeout(attempt.cancel(60_000)).await.unwrap();
     tokio::time::sleep(Duration::from_millis(200)).await;
-    assert!(!fixture.processes(&spec).is_empty(), "it has its time");
-    // The shorter one counts, and the longer one afterwards does not.
+    assert!(!fixture.processes(&spec).is_empty(), "still within the grace period");
+    // The shortest grace period wins, even if a longer one follows.
     with_timeout(attempt.cancel(200)).await.unwrap();
     with_timeout(attempt.cancel(60_000)).await.unwrap();
     assert_eq!(with_timeout(attempt.ended()).await.unwrap().outcome, AttemptOutcome::Cancelled);
     assert_eq!(fixture.processes(&spec), Vec::<u32>::new());
-    with_timeout(attempt.cancel(0)).await.expect("what has ended is no error");
+    with_timeout(attempt.cancel(0)).await.expect("cancelling a finished attempt succeeds");
     assert_eq!(attempt.pid(), None);
     fixture.remove_and_assert_clean(&spec).await;
 }
@@ -166,9 +179,9 @@ async fn job_ignoring_sigterm_is_killed_after_the_grace_period() {
 #[tokio::test]
 async fn descendants_die_with_the_job() {
     let Some(fixture) = Fixture::new() else { return };
-    // Away from its session, its parents and its streams, as a daemon does it.
-    let daemons = "for i in 1 2 3; do setsid sh -c 'trap \"\" TERM HUP; sleep 1000 & sleep 1000' </dev/null >/dev/null 2>&1 & done; \
-                   setsid setsid sleep 1000 & sleep 0.2; echo started";
+    // Detach from the session, the parent and the standard streams, as a daemon does.
+    let daemons = "for i in 1 2 3; do setsid sh -c 'trap \"\" TERM HUP; sleep 1000 & sleep 1000' </dev/null >/dev/null 2>&1 & \
+         done; setsid setsid sleep 1000 & sleep 0.2; echo started";
     let spec = fixture.spec(daemons);
     let (exit, out, _) = fixture.run(&spec).await;
     assert_eq!((exit.outcome, text(&out).as_str()), (AttemptOutcome::Code(0), "started\n"));
@@ -196,7 +209,7 @@ async fn exit_wakes_all_waiters_and_a_running_job_can_be_removed() {
     fixture.start(&spec).await;
     fixture.remove_and_assert_clean(&spec).await;
     let mut output = fixture.adapter().output(&spec.run_dir, OutputStream::Out).await.unwrap();
-    assert_eq!(with_timeout(output.read(0, 10)).await.unwrap(), "", "nothing was ever printed there");
+    assert_eq!(with_timeout(output.read(0, 10)).await.unwrap(), "", "a removed attempt has no output");
 }
 
 #[tokio::test]
@@ -211,17 +224,13 @@ async fn output_files_are_collected() {
     assert_eq!(std::fs::read_to_string(files.join("made/x/b")).unwrap(), "out\n");
     let metadata = std::fs::metadata(files.join("made/x/b")).unwrap();
     use std::os::unix::fs::MetadataExt;
-    assert_eq!(
-        (metadata.uid(), metadata.mode() & 0o7777),
-        (0, 0o755),
-        "root's, without what would make a program root's"
-    );
+    assert_eq!((metadata.uid(), metadata.mode() & 0o7777), (0, 0o755), "owned by root, without the setuid bit");
     assert_eq!(std::fs::read_link(files.join("made/link")).unwrap().to_str(), Some("/etc/shadow"));
     assert!(!spec.run_dir.join("files.new").exists());
     fixture.remove_and_assert_clean(&spec).await;
 }
 
-/// A small disk, of which the half is the host's own.
+/// Uses a small file system, half of which is reserved for the host.
 #[tokio::test]
 async fn job_output_does_not_fill_the_host_disk() {
     let Some(fixture) = Fixture::new() else { return };
@@ -236,7 +245,7 @@ async fn job_output_does_not_fill_the_host_disk() {
     rustix::mount::mount("tmpfs", &spec.run_dir, "tmpfs", flags, Some(c"size=8M")).unwrap();
     let (second, truncated, _) = fixture.run(&spec).await;
     for dir in fixture.run_dirs() {
-        // All but the folder itself, which can't be removed under its mount.
+        // Removes everything except the directory itself, which is a mount point.
         with_timeout(fixture.adapter().remove(&dir)).await.unwrap_err();
         rustix::mount::unmount(&dir, rustix::mount::UnmountFlags::DETACH).unwrap();
     }

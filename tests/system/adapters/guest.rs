@@ -1,5 +1,4 @@
-//! Jobs that have a machine of their own: real guests. What holds for processes holds for them, and what they do to their machine is nobody
-//! else's business.
+//! Jobs in real VMs: they behave like process jobs, and any damage stays inside the guest.
 
 use super::bed::{Fixture, MIB, text, with_timeout};
 use blixard::engine::adapters::{Adapter, AdapterError, AttemptOutcome, OutputStream};
@@ -11,19 +10,26 @@ use tokio_util::sync::CancellationToken;
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn it_runs_as_any_other_job_does() {
     let Some(fixture) = Fixture::with_vms() else { return };
-    let mut spec = fixture.spec("dd if=/dev/zero of=/dev/null bs=20M count=2 2>/dev/null; echo out $A $BLIXARD_JOB; echo err >&2; pwd; uname -r >&2; exit 7");
+    let mut spec = fixture.spec(
+        "dd if=/dev/zero of=/dev/null bs=20M count=2 2>/dev/null; echo out $A $BLIXARD_JOB; echo err >&2; pwd; uname \
+         -r >&2; exit 7",
+    );
     spec.env = vec![("A".into(), "it's \n two lines".into())];
     let (exit, out, err) = fixture.run(&spec).await;
     let host = rustix::system::uname().release().to_string_lossy().into_owned();
     assert_eq!(exit.outcome, AttemptOutcome::Code(7), "{exit:?} {}", text(&err));
     assert_eq!(text(&out), format!("out it's two lines {}\n/work\n", spec.job));
-    assert!(text(&err).starts_with("err\n") && !text(&err).contains(&host), "a kernel of its own: {}", text(&err));
-    // What dd has used, and not QEMU.
+    assert!(
+        text(&err).starts_with("err\n") && !text(&err).contains(&host),
+        "the job runs its own kernel: {}",
+        text(&err)
+    );
+    // The usage is that of dd, not of QEMU.
     assert!(exit.cpu_ms > 0 && (19 * MIB..24 * MIB).contains(&exit.memory_peak_bytes.unwrap()), "{exit:?}");
     fixture.remove_and_assert_clean(&spec).await;
 }
 
-/// Whoever looks after it may change while it boots, reads and prints.
+/// The daemon may restart while the guest boots, reads or writes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn io_is_lossless_across_daemon_restarts() {
     let Some(fixture) = Fixture::with_vms() else { return };
@@ -36,7 +42,7 @@ async fn io_is_lossless_across_daemon_restarts() {
     assert_eq!(with_timeout(attempt.feed(0, &all[..half])).await.unwrap(), half as u64);
     let attempt = with_timeout(fixture.restarted_adapter().adopt(&spec.run_dir)).await.unwrap().unwrap();
     assert_eq!(with_timeout(attempt.input_accepted()).await.unwrap(), half as u64);
-    // What it has already is passed over; a gap is refused.
+    // Input that was already delivered is skipped; a gap is rejected.
     assert_eq!(with_timeout(attempt.feed(10, &all[10..])).await.unwrap(), all.len() as u64);
     let gap = with_timeout(attempt.feed(all.len() as u64 + 1, b"x")).await;
     assert_eq!(gap, Err(AdapterError::InputGap(all.len() as u64)));
@@ -73,7 +79,7 @@ mod slow {
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn damage_is_confined_to_the_vm() {
         let Some(fixture) = Fixture::with_vms() else { return };
-        // A fork bomb. It is lit when the machine is up, and has some seconds: a guest in which it rages tells of nothing any more.
+        // A fork bomb, started after boot and left for a few seconds. The guest stops responding meanwhile.
         let mut spec = fixture.spec("f() { f | f & }; echo on; read lit; f & while :; do :; done");
         spec.input = true;
         let attempt = fixture.start(&spec).await;
@@ -84,10 +90,10 @@ mod slow {
         let exit = with_timeout(attempt.ended()).await.unwrap();
         assert!(exit.outcome == AttemptOutcome::Cancelled || exit.out_of_memory, "{exit:?}");
         fixture.remove_and_assert_clean(&spec).await;
-        // All of its memory.
+        // Exhaust the guest's memory.
         let (exit, ..) = fixture.run(&fixture.spec("exec tail /dev/zero")).await;
         assert_eq!((&exit.outcome, exit.out_of_memory), (&AttemptOutcome::Signal(9), true), "{exit:?}");
-        // Its disk; a file of the host's; the host's network.
+        // Fill the disk, read a host file, and connect to the host.
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let port = listener.local_addr().unwrap().port();
         let secret = fixture.dir().join("secret");
@@ -104,7 +110,7 @@ mod slow {
             "{}",
             text(&err)
         );
-        // Whoever ends the whole machine has ended the job.
+        // Resetting the VM ends the job.
         let (exit, ..) = fixture.run(&fixture.spec("echo b > /proc/sysrq-trigger; sleep 100")).await;
         assert!(
             matches!(&exit.outcome, AttemptOutcome::NotStarted(reason) if reason.contains("while the job ran")),
@@ -142,7 +148,7 @@ mod slow {
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn failure_to_collect_files_is_reported() {
         let Some(fixture) = Fixture::with_vms() else { return };
-        // More complaints than a pipe holds.
+        // More error output than a pipe holds.
         let devices =
             fixture.spec("i=0; while [ $i -lt 1500 ]; do mknod device-$i c 1 3; i=$((i+1)); done; echo 1 > a");
         let holes = fixture.spec("truncate -s 100G hole");
@@ -154,7 +160,7 @@ mod slow {
     }
 }
 
-/// A machine that waits is used once, and those that are not used go with the daemon.
+/// Each pre-booted VM runs one job. Unused ones stop with the daemon.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn pre_booted_vms_are_used_once() {
     let Some(fixture) = Fixture::with_vms() else { return };
@@ -188,11 +194,15 @@ async fn pre_booted_vms_are_used_once() {
     assert_eq!(
         (exit.outcome, exit.out_truncated),
         (AttemptOutcome::Code(5), true),
-        "its own limits hold, and not those of who waited"
+        "the job's limits apply, not the pre-booted VM's"
     );
     second.extend(fixture.read_output(&spec.run_dir, OutputStream::Out).await);
-    assert_ne!(second[..30], fixture.read_output(&first.run_dir, OutputStream::Out).await[..30], "another machine");
-    // A daemon that ends in order leaves none.
+    assert_ne!(
+        second[..30],
+        fixture.read_output(&first.run_dir, OutputStream::Out).await[..30],
+        "each job gets a different VM"
+    );
+    // A clean shutdown leaves no pre-booted VMs.
     wait_for_idle_vms(2).await;
     stop.cancel();
     with_timeout(pool_task).await.unwrap();
@@ -209,15 +219,16 @@ async fn start_failures_report_the_cause() {
     spec.argv = vec!["/no/such/program".into()];
     let (exit, ..) = fixture.run(&spec).await;
     assert!(
-        matches!(&exit.outcome, AttemptOutcome::NotStarted(reason) if reason.contains("/no/such/program: No such file")),
+        matches!(&exit.outcome, AttemptOutcome::NotStarted(reason) if reason.contains(
+            "/no/such/program: No such file")),
         "{exit:?}"
     );
-    // A kernel that is none.
+    // An invalid kernel.
     let mut spec = fixture.spec("true");
     spec.boot.as_mut().unwrap().kernel = "/etc/hostname".into();
     let (exit, ..) = fixture.run(&spec).await;
     assert!(matches!(&exit.outcome, AttemptOutcome::HostFault(reason) if reason.contains("QEMU says")), "{exit:?}");
-    // Nothing to boot, and too little to boot in.
+    // Too little memory to boot, then no image.
     let mut spec = fixture.spec("true");
     spec.memory_bytes = 32 * MIB;
     assert!(
@@ -244,7 +255,7 @@ async fn output_files_are_collected() {
     fixture.remove_and_assert_clean(&spec).await;
 }
 
-/// Its pipe is full, and stays so.
+/// The job's stdin pipe fills up and stays full.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn job_with_full_stdin_can_be_adopted_and_cancelled() {
     let Some(fixture) = Fixture::with_vms() else { return };
@@ -253,7 +264,7 @@ async fn job_with_full_stdin_can_be_adopted_and_cancelled() {
     let attempt = fixture.start(&spec).await;
     fixture.expect_stdout(&spec.run_dir, "on\n").await;
     let fed = tokio::time::timeout(Duration::from_secs(5), attempt.feed(0, &vec![0; 4 << 20])).await;
-    assert!(fed.is_err(), "it has room for all: {fed:?}");
+    assert!(fed.is_err(), "the write should have blocked: {fed:?}");
     let attempt = with_timeout(fixture.restarted_adapter().adopt(&spec.run_dir)).await.unwrap().unwrap();
     with_timeout(attempt.cancel(0)).await.unwrap();
     assert_eq!(with_timeout(attempt.ended()).await.unwrap().outcome, AttemptOutcome::Cancelled);

@@ -1,4 +1,4 @@
-//! Jobs and the lives of the daemon: it may be killed at any time, and so may the shim.
+//! Jobs across daemon restarts. The daemon and the shim may each be killed at any time.
 
 use super::bed::{Fixture, processes_of, text, with_timeout};
 use blixard::engine::adapters::{Adapter, AdapterError, AttemptOutcome, AttemptSpec, OutputStream, ProcessAdapter};
@@ -10,7 +10,8 @@ use std::process::{Child, Command, Stdio};
 
 const DAEMON_ENV: &str = "BLIXARD_TEST_DAEMON";
 
-/// Started as a process of its own (below), this is a daemon that starts a job, feeds it, and is killed. Else it has nothing to do.
+/// Child process entry point: acts as a daemon that starts a job and feeds it until killed. Does nothing in a normal
+/// test run.
 #[tokio::test]
 async fn a_daemon_to_be_killed() {
     let Some(spec) = std::env::var_os(DAEMON_ENV) else { return };
@@ -20,7 +21,7 @@ async fn a_daemon_to_be_killed() {
     let adapter = ProcessAdapter::detect(Path::new(env!("CARGO_BIN_EXE_blixard")), dir, &tag).unwrap();
     let attempt = adapter.start(&spec).await.unwrap();
     std::fs::write(dir.join("started"), "").unwrap();
-    // More than the job reads, and more than a pipe holds: it is killed in the middle.
+    // More than the job reads or a pipe holds, so the kill comes in the middle of the write.
     let _ = attempt.feed(0, &b"line of input\n".repeat(100_000)).await;
     std::future::pending::<()>().await;
 }
@@ -29,7 +30,7 @@ fn spawn_daemon(fixture: &Fixture, spec: &AttemptSpec) -> Child {
     spawn_child(fixture, "lives::a_daemon_to_be_killed", spec)
 }
 
-/// Another process, which does what this test does when it is told to.
+/// Runs `test` in a child process and passes it `input` in a JSON file.
 fn spawn_child(fixture: &Fixture, test: &str, input: &impl serde::Serialize) -> Child {
     let path = fixture.dir().join("told");
     std::fs::write(&path, serde_json::to_vec(input).unwrap()).unwrap();
@@ -49,9 +50,9 @@ fn shim_pid(spec: &AttemptSpec) -> Pid {
     Pid::from_raw(shim["pid"].as_i64().unwrap() as i32).unwrap()
 }
 
-/// The process of which all shims of a daemon are copies.
+/// The pid of the zygote from which a daemon forks its shims.
 fn zygote_pid(spec: &AttemptSpec) -> u32 {
-    parent(shim_pid(spec).as_raw_pid().try_into().unwrap()).unwrap().expect("the shim runs")
+    parent(shim_pid(spec).as_raw_pid().try_into().unwrap()).unwrap().expect("the shim is running")
 }
 
 async fn wait_for_exit(pid: u32) {
@@ -82,7 +83,7 @@ async fn job_survives_a_daemon_crash_without_data_loss() {
     wait_for_path(fixture.dir().join("started")).await;
     fixture.expect_stdout(&spec.run_dir, "begun\n").await;
     with_timeout(async {
-        // It has filled the pipe, and waits in the middle of a piece.
+        // The daemon has filled the pipe and is blocked in the middle of a chunk.
         let observer = fixture.adapter().adopt(&spec.run_dir).await.unwrap().unwrap();
         while observer.input_accepted().await.unwrap() < 65_536 {
             tokio::time::sleep(std::time::Duration::from_millis(5)).await;
@@ -95,10 +96,10 @@ async fn job_survives_a_daemon_crash_without_data_loss() {
     wait_for_exit(zygote).await;
 
     let second_adapter = fixture.restarted_adapter();
-    let attempt = with_timeout(second_adapter.adopt(&spec.run_dir)).await.unwrap().expect("it runs");
-    let pid = attempt.pid().expect("it runs");
+    let attempt = with_timeout(second_adapter.adopt(&spec.run_dir)).await.unwrap().expect("the job is running");
+    let pid = attempt.pid().expect("the job is running");
     std::fs::write(format!("/proc/{pid}/root/tmp/go"), "").unwrap();
-    // It goes on from what was taken: each byte is read once.
+    // Resume at the accepted offset: each byte is read once.
     let all = b"line of input\n".repeat(100_000);
     let accepted = with_timeout(attempt.input_accepted()).await.unwrap();
     assert!((65_536..all.len() as u64).contains(&accepted), "{accepted}");
@@ -124,7 +125,7 @@ async fn timeout_while_the_daemon_is_down_is_reported_after_restart() {
     wait_for_path(fixture.dir().join("started")).await;
     first_daemon.kill().unwrap();
     first_daemon.wait().unwrap();
-    // While there is no daemon.
+    // The timeout fires while no daemon runs.
     wait_for_path(spec.run_dir.join("exit")).await;
     assert_eq!(processes_of(job_uid(spec.job)), Vec::<u32>::new());
     let next = fixture.restarted_adapter();
@@ -151,7 +152,7 @@ async fn two_daemons_can_adopt_the_same_attempt() {
         attempts.push(with_timeout(adapter.adopt(&spec.run_dir)).await.unwrap().unwrap());
     }
     assert!(attempts.iter().all(|attempt| attempt.pid().is_some()));
-    // Both feed the same: it is read once, whoever comes first.
+    // Both adapters feed the same bytes. The job reads them once.
     let all = "0123456789".repeat(30_000);
     let fed = attempts.iter().map(|attempt| with_timeout(attempt.feed(0, all.as_bytes())));
     for accepted in futures::future::join_all(fed).await {
@@ -180,7 +181,7 @@ async fn killing_the_shim_kills_the_job_and_reports_it_lost() {
         let attempt = fixture.start(&spec).await;
         fixture.expect_stdout(&spec.run_dir, "ready\n").await;
         kill_process(shim_pid(&spec), Signal::KILL).unwrap();
-        // Who awaits it, and who comes later, hear the same.
+        // The original handle and a later adopter get the same result.
         let attempt = if readopt {
             with_timeout(fixture.restarted_adapter().adopt(&spec.run_dir)).await.unwrap().unwrap()
         } else {
@@ -192,7 +193,7 @@ async fn killing_the_shim_kills_the_job_and_reports_it_lost() {
             "{exit:?}"
         );
         assert_eq!(exit.out_bytes, 6);
-        assert_eq!(fixture.processes(&spec), Vec::<u32>::new(), "nothing of it runs when that is said");
+        assert_eq!(fixture.processes(&spec), Vec::<u32>::new(), "no process remains once the loss is reported");
         let later = with_timeout(fixture.adapter().adopt(&spec.run_dir)).await.unwrap().unwrap();
         assert_eq!(with_timeout(later.ended()).await.unwrap(), exit);
         assert_eq!(text(&fixture.read_output(&spec.run_dir, OutputStream::Out).await), "ready\n");
@@ -211,13 +212,13 @@ async fn shims_share_a_zygote_and_survive_its_death() {
     let killed = zygote_pid(first);
     kill_process(Pid::from_raw(killed.try_into().unwrap()).unwrap(), Signal::KILL).unwrap();
     wait_for_exit(killed).await;
-    assert_eq!(fixture.run(third).await.0.outcome, AttemptOutcome::Code(5), "there is another one");
+    assert_eq!(fixture.run(third).await.0.outcome, AttemptOutcome::Code(5), "a new zygote is started");
     for (attempt, code) in [(one, 3), (other, 4)] {
         with_timeout(attempt.end_input()).await.unwrap();
         assert_eq!(
             with_timeout(attempt.ended()).await.unwrap().outcome,
             AttemptOutcome::Code(code),
-            "what it had made goes on"
+            "existing shims keep running"
         );
     }
     for spec in &specs {
@@ -242,7 +243,7 @@ async fn unstarted_attempt_is_not_adopted() {
     assert!(with_timeout(fixture.adapter().adopt(&spec.run_dir)).await.unwrap().is_none());
     assert!(with_timeout(fixture.adapter().adopt(&fixture.dir().join("nowhere"))).await.unwrap().is_none());
     with_timeout(fixture.adapter().remove(&fixture.dir().join("nowhere"))).await.unwrap();
-    // A daemon that was killed between the plan and the shim.
+    // Simulate a daemon killed after writing the plan but before starting the shim.
     let attempt = fixture.start(&spec).await;
     with_timeout(attempt.ended()).await.unwrap();
     for name in ["exit", "socket", "shim"] {
@@ -258,7 +259,7 @@ async fn job_from_a_previous_boot_is_lost() {
     let spec = fixture.spec("echo 1");
     let attempt = fixture.start(&spec).await;
     with_timeout(attempt.ended()).await.unwrap();
-    // As a host leaves it that fell while the job ran.
+    // Simulate a host crash while the job was running.
     std::fs::remove_file(spec.run_dir.join("exit")).unwrap();
     let plan = std::fs::read_to_string(spec.run_dir.join("plan")).unwrap();
     let boot = blixard::engine::host::process::boot_id().unwrap();
@@ -273,7 +274,7 @@ async fn job_from_a_previous_boot_is_lost() {
 async fn failed_start_reports_the_cause_and_leaves_nothing() {
     let Some(fixture) = Fixture::new() else { return };
     let spec = fixture.spec("true");
-    // Its shim can't write down who it is.
+    // Make the shim fail to write its pid file.
     std::fs::write(spec.run_dir.join("shim"), "").unwrap();
     match with_timeout(fixture.adapter().start(&spec)).await {
         Err(AdapterError::Failed(reason)) => assert!(reason.contains("can't be contained: shim"), "{reason}"),
@@ -304,13 +305,13 @@ mod slow {
     const JOBS: usize = 150;
     const CONCURRENCY: usize = 12;
 
-    /// What a life of the daemon does: takes back what was started, starts what was not, and awaits them all.
+    /// Acts like one run of the daemon: adopts started attempts, starts the others, and waits for all.
     async fn run_all(adapter: &dyn Adapter, specs: &[AttemptSpec]) -> Vec<AttemptOutcome> {
         let one = |spec: AttemptSpec| async move {
             let attempt = match adapter.adopt(&spec.run_dir).await.unwrap() {
                 Some(attempt) => attempt,
                 None => {
-                    // What a former life had begun to make.
+                    // Clear a partial start left by a previous run.
                     adapter.remove(&spec.run_dir).await.unwrap();
                     std::fs::create_dir_all(&spec.run_dir).unwrap();
                     adapter.start(&spec).await.unwrap()
@@ -331,7 +332,7 @@ mod slow {
         run_all(&adapter, &specs).await;
     }
 
-    /// Each job's code and each byte are right, however often the daemon is killed.
+    /// Every exit code and output byte is correct, however often the daemon is killed.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn many_jobs_survive_repeated_daemon_kills() {
         let Some(fixture) = Fixture::new() else { return };

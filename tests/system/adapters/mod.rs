@@ -1,4 +1,4 @@
-//! Jobs that are processes of this host: real ones, as root. What they may and may not do, and what is left of them.
+//! Job adapter tests with real processes and guests, run as root: isolation, I/O, exit status and cleanup.
 
 mod bed;
 mod contained;

@@ -1,10 +1,10 @@
-//! What jobs read and print.
+//! Job stdin, stdout and stderr.
 
 use super::bed::{Fixture, MIB, text, with_timeout};
 use blixard::engine::adapters::{AdapterError, AttemptOutcome, OutputStream};
 use std::time::Duration;
 
-/// Bytes that look like nothing, the same each time.
+/// Deterministic pseudo-random bytes.
 fn noise(count: usize) -> Vec<u8> {
     let mut state = 0x9e37_79b9_7f4a_7c15_u64;
     let next = || {
@@ -25,7 +25,7 @@ async fn stdout_and_stderr_are_stored_exactly() {
     let attempt = fixture.start(&spec).await;
     with_timeout(attempt.feed(0, &[&a[..], &b[..]].concat())).await.unwrap();
     with_timeout(attempt.end_input()).await.unwrap();
-    // Read while they are written.
+    // Read both streams while they are being written.
     let (out, err) = tokio::join!(
         fixture.read_output(&spec.run_dir, OutputStream::Out),
         fixture.read_output(&spec.run_dir, OutputStream::Err)
@@ -34,7 +34,7 @@ async fn stdout_and_stderr_are_stored_exactly() {
     let exit = with_timeout(attempt.ended()).await.unwrap();
     assert_eq!((exit.outcome, exit.out_truncated, exit.err_truncated), (AttemptOutcome::Code(0), false, false));
     assert_eq!((exit.out_bytes, exit.err_bytes), (a.len() as u64, b.len() as u64));
-    // And again afterwards, from the middle.
+    // Read again after the exit, from an offset.
     let mut output = fixture.adapter().output(&spec.run_dir, OutputStream::Err).await.unwrap();
     assert_eq!(with_timeout(output.read(12_345, 100)).await.unwrap(), b[12_345..12_445]);
     assert_eq!(with_timeout(output.read(b.len() as u64 + 1, 100)).await.unwrap(), "");
@@ -46,7 +46,7 @@ async fn endless_output_is_truncated() {
     let Some(fixture) = Fixture::new() else { return };
     let mut spec = fixture.spec("yes & yes no >&2; wait");
     spec.output_bytes_max = 100_000;
-    // Both go on after the cut.
+    // Both streams keep being written after truncation.
     let (exit, out, err) =
         fixture.run_until_timeout(&mut spec, |exit| exit.out_bytes.min(exit.err_bytes) > 200_000).await;
     for (printed, bytes, word) in [(out, exit.out_bytes, "y\n"), (err, exit.err_bytes, "no\n")] {
@@ -81,7 +81,7 @@ async fn stdin_is_delivered_exactly_once_and_can_be_closed() {
     let all = noise(3 * MIB as usize + 1);
     let mut accepted = 0;
     for chunk in all.chunks(200_000) {
-        // What is fed twice is read once.
+        // Input that is fed twice is read once.
         with_timeout(attempt.feed(accepted, chunk)).await.unwrap();
         let again = with_timeout(attempt.feed(accepted, chunk)).await.unwrap();
         accepted += chunk.len() as u64;
@@ -106,7 +106,7 @@ fn sha256_hex(bytes: &[u8]) -> String {
 #[tokio::test]
 async fn feed_blocks_on_a_full_pipe_and_fails_when_stdin_closes() {
     let Some(fixture) = Fixture::new() else { return };
-    // It reads 10 bytes when it is told to, closes its input, and goes on.
+    // On cue, the job reads 10 bytes, closes stdin and keeps running.
     let mut spec = fixture.spec("echo ready; while [ ! -e go ]; do sleep 0.01; done; head -c 10; exec <&-; sleep 60");
     spec.input = true;
     let attempt = fixture.start(&spec).await;
@@ -116,7 +116,7 @@ async fn feed_blocks_on_a_full_pipe_and_fails_when_stdin_closes() {
         let (attempt, fed) = (attempt.clone(), fed.clone());
         tokio::spawn(async move { attempt.feed(0, &fed).await })
     };
-    // A pipe is full after 64 KiB; whoever asks is answered meanwhile.
+    // The pipe is full after 64 KiB. Other requests are still answered.
     let full = with_timeout(async {
         loop {
             match attempt.input_accepted().await.unwrap() {
@@ -161,7 +161,7 @@ async fn new_output_wakes_all_readers() {
             .push(tokio::spawn(async move { (output.read(0, 6).await.unwrap(), output.read(6, 100).await.unwrap()) }));
     }
     tokio::time::sleep(Duration::from_millis(50)).await;
-    assert!(readers.iter().all(|reader| !reader.is_finished()), "there is nothing yet");
+    assert!(readers.iter().all(|reader| !reader.is_finished()), "no output yet");
     with_timeout(attempt.feed(0, b"1\n")).await.unwrap();
     fixture.expect_stdout(&spec.run_dir, "got 1\n").await;
     with_timeout(attempt.feed(2, b"2\n")).await.unwrap();
@@ -189,7 +189,7 @@ async fn excess_readers_are_rejected_without_affecting_others() {
     }
     with_timeout(attempt.cancel(0)).await.unwrap();
     while let Some(read) = with_timeout(readers.join_next()).await {
-        assert_eq!(read.unwrap().unwrap(), "", "it is complete");
+        assert_eq!(read.unwrap().unwrap(), "", "EOF");
     }
     assert_eq!(with_timeout(attempt.ended()).await.unwrap().outcome, AttemptOutcome::Cancelled);
 }

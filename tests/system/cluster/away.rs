@@ -1,19 +1,20 @@
-//! A node that was away for longer than the log is kept comes back by itself, with a snapshot of what the others have.
+//! Snapshot catch-up: a node that was down for longer than the log is retained recovers on its own.
 
 use super::lab::{Lab, NAMES, Node, await_convergence, await_voters, cluster_with_config, leader, wait_for};
 use super::states::check_states;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-/// Three voters that keep so many commits.
+/// Three voters whose logs retain `commits` commits.
 fn cluster_with_retention(lab: &Lab, commits: u64) -> Vec<Node> {
     cluster_with_config(&format!("[limits]\nlog_keep = {commits}\n"), "simulated", lab, 3)
 }
 
-/// Who writes through a node: together they share what each commit costs.
+/// Concurrent writers per node. They share commits through group commit.
 const WRITERS: usize = 4;
 
-/// Writes through these nodes, for so long and so many times in all: how many were acknowledged.
+/// Writes through `nodes` for at least `min_duration` and until `writes` writes are acknowledged. Returns the
+/// acknowledged count.
 fn write_through(nodes: &[&Node], min_duration: Duration, writes: u64) -> u64 {
     let (started, acknowledged, stop) = (Instant::now(), AtomicU64::new(0), AtomicBool::new(false));
     std::thread::scope(|scope| {
@@ -27,7 +28,7 @@ fn write_through(nodes: &[&Node], min_duration: Duration, writes: u64) -> u64 {
                     if stop.load(Ordering::Relaxed) {
                         return;
                     }
-                    // Each changes something.
+                    // Alternate the value so that every write changes the state.
                     let written = node.write(&path, &format!("set cpus={}\n", 1 + n % 2));
                     acknowledged.fetch_add(u64::from(written.is_ok()), Ordering::Relaxed);
                 }
@@ -37,7 +38,7 @@ fn write_through(nodes: &[&Node], min_duration: Duration, writes: u64) -> u64 {
         while (started.elapsed() < min_duration || acknowledged.load(Ordering::Relaxed) < writes) && !timed_out() {
             std::thread::sleep(Duration::from_millis(100));
         }
-        // Whatever came of it: the writers are waited for.
+        // Stop the writers even after a timeout, because the scope joins them.
         stop.store(true, Ordering::Relaxed);
     });
     let acknowledged = acknowledged.into_inner();
@@ -45,10 +46,10 @@ fn write_through(nodes: &[&Node], min_duration: Duration, writes: u64) -> u64 {
     acknowledged
 }
 
-/// Has a node forget what its log has before its newest snapshots.
+/// Makes a node compact its log up to its newest snapshots.
 fn compact_log(node: &Node) {
     let expand = |path: &str| path.replace("NAME", NAMES[node.index]);
-    wait_for("a log that is cut", || {
+    wait_for("log compaction", || {
         for priority in [3, 7] {
             let written = node.write(&expand("vms/of-NAME-1/ctl"), &format!("set priority={priority}\n"));
             assert!(written.is_ok(), "{}", node.read("err"));
@@ -58,7 +59,7 @@ fn compact_log(node: &Node) {
     });
 }
 
-/// A follower ends, the others go on, and it is started again.
+/// Kills a follower, writes through the others, and restarts it.
 fn check_catch_up(keep: u64, min_duration: Duration) {
     let lab = Lab::new(3);
     let mut nodes = cluster_with_retention(&lab, keep);
@@ -67,20 +68,20 @@ fn check_catch_up(keep: u64, min_duration: Duration) {
     let old_raft_id = nodes[follower].value(&status, "raft-id").unwrap();
     nodes[follower].kill();
     let others: Vec<&Node> = nodes.iter().filter(|node| node.index != follower).collect();
-    // All that write may share each commit.
+    // In the worst case all writers share every commit.
     let acknowledged = write_through(&others, min_duration, keep * (2 * WRITERS as u64 + 1));
     others.iter().for_each(|node| compact_log(node));
     let started = Instant::now();
     nodes[follower].start(&[]);
-    wait_for("that it is back", || nodes[follower].try_read("sync").is_ok());
+    wait_for("the follower to recover", || nodes[follower].try_read("sync").is_ok());
     await_convergence(&nodes);
     await_voters(&nodes, 3);
     let elapsed = started.elapsed();
-    println!("{acknowledged} writes meanwhile; back after {elapsed:?}");
+    println!("{acknowledged} writes during the outage; recovered in {elapsed:?}");
     let feed_start = nodes[follower].request(&format!("nodes/{}/work", NAMES[follower]), "from=1\n");
-    assert!(feed_start.starts_with("snapshot "), "the log had everything: nothing was tested: {feed_start}");
-    assert_eq!(nodes[follower].value(&status, "raft-id").unwrap(), old_raft_id, "it is who it was");
-    assert!(nodes[follower].write("users/new", "name=after\n").is_ok(), "it takes part");
+    assert!(feed_start.starts_with("snapshot "), "the log was not compacted, so no snapshot was needed: {feed_start}");
+    assert_eq!(nodes[follower].value(&status, "raft-id").unwrap(), old_raft_id, "the Raft id is unchanged");
+    assert!(nodes[follower].write("users/new", "name=after\n").is_ok(), "the follower accepts writes");
     check_states(&lab, &nodes);
 }
 
@@ -93,7 +94,7 @@ mod slow {
     }
 }
 
-/// The long form: seven minutes.
+/// The long variant, about seven minutes.
 mod soak {
     use super::*;
 

@@ -1,4 +1,4 @@
-//! Clients that make jobs, and what they were told of each: their own record, with which every node is compared in the end.
+//! Clients that create jobs and record each outcome. Every node is checked against these records at the end.
 
 use super::lab::{NAMES, Node, await_convergence, wait_for};
 use rustix::io::Errno;
@@ -11,13 +11,15 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-/// Between two writes of a client. The nodes are to have something of the machine, too, and of three clients one mostly has a write under way.
+/// The pause between a client's writes. It leaves CPU time for the nodes, while one of three clients usually has a
+/// write in flight.
 const PAUSE: Duration = Duration::from_millis(20);
-/// It may have been done or not: the node does not know, or died before it could say. With any other error nothing was done.
+/// Errors that leave the outcome unknown: the node does not know it, or died before replying. Any other error means
+/// that the write had no effect.
 const UNKNOWN_OUTCOME: [Errno; 6] =
     [Errno::TIMEDOUT, Errno::IO, Errno::NOTCONN, Errno::CONNABORTED, Errno::NODEV, Errno::INTR];
 
-/// What clients have been told. What they were refused is not in it, and must be nowhere.
+/// The outcomes that a client has observed. Rejected writes are not listed and must not appear on any node.
 #[derive(Default)]
 pub struct WriteOutcomes {
     pub acknowledged: BTreeSet<String>,
@@ -25,11 +27,12 @@ pub struct WriteOutcomes {
 }
 
 impl WriteOutcomes {
-    /// Makes a job for another day, in one write(2). Its command is this name, and it has neither a name nor a key of its own: nothing but the log
-    /// keeps one from being made twice. True: it was acknowledged.
+    /// Creates a job scheduled for the next day, in one write(2). Returns whether it was acknowledged.
+    ///
+    /// `name` becomes the job's command. The job has no name or idempotency key, so only the log prevents duplicates.
     fn create_job(&mut self, new: &Path, name: String) -> bool {
         let line = format!("at=24h argv={name}\n");
-        // Nothing is done by an open.
+        // A failed open has no effect.
         let Ok(mut file) = File::options().write(true).open(new) else { return false };
         match file.write(line.as_bytes()) {
             Ok(count) => {
@@ -46,7 +49,7 @@ impl WriteOutcomes {
     }
 }
 
-/// Makes so many jobs through one node, or tries to.
+/// Tries to create `count` jobs through one node.
 pub fn write_jobs(node: &Node, client: &str, count: usize) -> WriteOutcomes {
     let (mut record, new) = (WriteOutcomes::default(), node.path("jobs/new"));
     for n in 0..count {
@@ -57,7 +60,7 @@ pub fn write_jobs(node: &Node, client: &str, count: usize) -> WriteOutcomes {
     record
 }
 
-/// Each acknowledged one is there, on every node, and made once; what is there was acknowledged, or is one of the unknown.
+/// Asserts that every node has each acknowledged job exactly once, and no other job unless its outcome was unknown.
 pub fn check_jobs(nodes: &[Node], records: &[WriteOutcomes]) {
     await_convergence(nodes);
     let acknowledged: BTreeSet<&String> = records.iter().flat_map(|r| &r.acknowledged).collect();
@@ -67,16 +70,16 @@ pub fn check_jobs(nodes: &[Node], records: &[WriteOutcomes]) {
         let commands = list.lines().skip(1).filter_map(|line| line.split_whitespace().next_back());
         let present: Vec<String> = commands.map(str::to_owned).collect();
         let unique: BTreeSet<&String> = present.iter().collect();
-        assert_eq!(unique.len(), present.len(), "{}: made twice", NAMES[node.index]);
+        assert_eq!(unique.len(), present.len(), "{}: duplicate jobs", NAMES[node.index]);
         let lost: Vec<_> = acknowledged.difference(&unique).collect();
         assert!(lost.is_empty(), "{}: lost {lost:?}", NAMES[node.index]);
         let unexpected: Vec<_> =
             unique.iter().filter(|n| !acknowledged.contains(*n) && !unknown.contains(*n)).collect();
-        assert!(unexpected.is_empty(), "{}: refused, and made all the same: {unexpected:?}", NAMES[node.index]);
+        assert!(unexpected.is_empty(), "{}: created despite a refusal: {unexpected:?}", NAMES[node.index]);
     }
 }
 
-/// One that writes through one node, whatever happens to that.
+/// A client that keeps writing through one node, whatever happens to the node.
 struct Client {
     acknowledged: Arc<AtomicUsize>,
     thread: JoinHandle<WriteOutcomes>,
@@ -106,7 +109,7 @@ impl Client {
     }
 }
 
-/// A client at each node. They are at work until the end, so that whatever happens meanwhile happens to writes.
+/// One client per node. They write throughout the test, so that every fault hits writes in flight.
 pub struct Writers {
     stop: Arc<AtomicBool>,
     clients: Vec<Client>,
@@ -124,7 +127,7 @@ impl Writers {
         self.clients.iter().map(Client::acknowledged).sum()
     }
 
-    /// Waits until so many more have been acknowledged through each of these nodes.
+    /// Waits until `count` more writes have been acknowledged through each of these nodes.
     pub fn await_more(&self, count: usize, through: &[usize]) {
         let now = |index: &usize| self.clients[*index].acknowledged();
         let before: Vec<usize> = through.iter().map(now).collect();
@@ -133,7 +136,7 @@ impl Writers {
         });
     }
 
-    /// What each has been told.
+    /// Stops the clients and returns their outcomes.
     pub fn finish(mut self) -> Vec<WriteOutcomes> {
         self.stop.store(true, Ordering::Relaxed);
         std::mem::take(&mut self.clients).into_iter().map(|client| client.thread.join().unwrap()).collect()
@@ -141,7 +144,7 @@ impl Writers {
 }
 
 impl Drop for Writers {
-    /// Also when something else has failed.
+    /// Stops the clients if the test fails.
     fn drop(&mut self) {
         self.stop.store(true, Ordering::Relaxed);
     }

@@ -1,17 +1,16 @@
-//! Machines whose clocks are wrong, by minutes and by hours, and are set while they run: no lease depends on the time of day, nothing is
-//! lost, and whoever is off says so.
+//! Clock skew: wall clocks are off by minutes or hours and jump at run time. Leases and writes are unaffected, and
+//! skewed nodes warn.
 
 use super::lab::{Lab, NAMES, Node, await_convergence, await_voters, wait_for};
 
-/// Leases that are over soon.
 const SHORT_LEASE: &str = "[lease]\nlength = \"5s\"\ndrift = \"20%\"\ngrace = \"1s\"\n";
 const MINUTE: i64 = 60;
 const HOUR: i64 = 60 * MINUTE;
 
-/// Sets the time of day of a machine: so many seconds from the right one.
+/// Sets a node's wall clock to `seconds` from the true time.
 fn set_clock(node: &mut Node, seconds: i64) {
     let file = node.data().with_file_name("clock");
-    // Put in its place in one step: it is read at any time.
+    // Replace the file atomically, since it may be read at any time.
     std::fs::write(file.with_extension("new"), format!("{seconds:+}\n")).unwrap();
     std::fs::rename(file.with_extension("new"), &file).unwrap();
     node.clocks.wall = Some(file);
@@ -26,7 +25,7 @@ fn skewed_node(lab: &Lab, index: usize, seconds: i64) -> Node {
     node
 }
 
-/// How far a node says that its clock is from the leader's, in seconds; None: it leads, or has not asked yet.
+/// The node's reported clock offset from the leader, in seconds. `None` if it is the leader or has not measured yet.
 fn offset(node: &Node) -> Option<f64> {
     let text = node.value(&format!("nodes/{}/status", NAMES[node.index]), "clock-offset")?;
     let (offset, error) = text.split_once(" within ").unwrap();
@@ -35,9 +34,9 @@ fn offset(node: &Node) -> Option<f64> {
     Some(offset)
 }
 
-/// What they say fits the clocks that they have.
+/// Waits until the reported offsets match the configured skews.
 fn await_offsets(nodes: &[Node], seconds: &[i64]) {
-    wait_for("what they say of their clocks", || {
+    wait_for("matching clock offsets", || {
         let reported: Vec<Option<f64>> = nodes.iter().map(offset).collect();
         let leaders: Vec<usize> = (0..nodes.len()).filter(|index| reported[*index].is_none()).collect();
         let [leader_index] = leaders[..] else { return false };
@@ -52,14 +51,14 @@ fn await_offsets(nodes: &[Node], seconds: &[i64]) {
     }
 }
 
-/// Everybody writes, and for some leases nobody takes anybody for lost.
+/// Writes through every node, and checks that no node is declared lost for longer than a lease.
 fn assert_healthy(nodes: &[Node], round: &str) {
     for node in nodes {
         for n in 0..5 {
             node.write("users/new", &format!("name={round}-{}-{n}\n", NAMES[node.index])).unwrap();
         }
     }
-    // Longer than a lease is waited for.
+    // Longer than the lease expiry timeout.
     std::thread::sleep(std::time::Duration::from_secs(8));
     await_convergence(nodes);
     for node in nodes {
@@ -79,7 +78,7 @@ fn leases_and_writes_do_not_depend_on_the_wall_clock() {
     let mut clocks = [0, 5 * HOUR, -40 * MINUTE];
     let mut nodes: Vec<Node> =
         clocks.iter().enumerate().map(|(index, seconds)| skewed_node(&lab, index, *seconds)).collect();
-    // What leases are counted by is another one on each machine, too.
+    // The boot clock, which leases use, also differs on each host.
     nodes[1].clocks.boot = Some(1_000_000);
     nodes[2].clocks.boot = Some(50_000);
     nodes[0].bootstrap();
@@ -95,14 +94,14 @@ fn leases_and_writes_do_not_depend_on_the_wall_clock() {
     assert_eq!(nodes[2].read(&format!("vms/{id}/wait")), "running\n");
     assert_healthy(&nodes, "first");
 
-    // They are set, forwards and back.
+    // Step the clocks forwards and backwards.
     clocks = [-MINUTE, -30 * MINUTE, 9 * 24 * HOUR];
     nodes.iter_mut().zip(clocks).for_each(|(node, seconds)| set_clock(node, seconds));
     await_offsets(&nodes, &clocks);
     assert_healthy(&nodes, "second");
-    assert_eq!(nodes[0].value("vms/web/status", "generation").unwrap(), "1", "it ran on");
+    assert_eq!(nodes[0].value("vms/web/status", "generation").unwrap(), "1", "the vm was not restarted");
 
-    // A machine before the time of the certificates that it gets is told so, and is no half of a node.
+    // A host whose clock is before its certificate's validity period gets a clear error and does not half-join.
     let mut delta = skewed_node(&lab, 3, -3 * HOUR);
     let (token, address) = (nodes[0].token("voter"), delta.address());
     let arguments = ["--name", NAMES[3], "--join", &token, "--advertise", &address];

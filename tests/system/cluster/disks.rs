@@ -1,4 +1,5 @@
-//! Disks that are full, hang or fail: the others go on, who can't says so, and is back by itself when the disk is.
+//! Full, hung and failing disks. The other nodes keep working; the affected node reports the fault and recovers with
+//! its disk.
 
 use super::lab::{Lab, NAMES, Node, await_convergence, form_cluster, leader, wait_for};
 use super::states::check_states;
@@ -6,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-/// How long a disk hangs: several elections.
+/// How long a disk hangs: several election timeouts.
 const HANG_DURATION: Duration = Duration::from_secs(5);
 
 fn run(program: &str, arguments: &[&str]) {
@@ -14,7 +15,7 @@ fn run(program: &str, arguments: &[&str]) {
     assert!(output.status.success(), "{program} {arguments:?}: {}", String::from_utf8_lossy(&output.stderr));
 }
 
-/// A file system of its own for the data folder of a machine.
+/// A dedicated file system for a node's data directory.
 struct Disk {
     dir: PathBuf,
     frozen: bool,
@@ -29,12 +30,12 @@ impl Disk {
         Disk { dir, frozen: false }
     }
 
-    /// In memory, of so many MiB.
+    /// A tmpfs of `mib` MiB.
     fn tmpfs(node: &Node, mib: u64) -> Disk {
         Disk::mount(node, &["-t", "tmpfs", "-o", &format!("size={mib}m"), "tmpfs"])
     }
 
-    /// One that can be frozen: ext4 in a file.
+    /// A loop-mounted ext4, which can be frozen.
     fn loop_mounted(node: &Node, file: &Path) -> Disk {
         let file = file.to_str().unwrap();
         run("truncate", &["-s", "512M", file]);
@@ -42,7 +43,7 @@ impl Disk {
         Disk::mount(node, &["-o", "loop", file])
     }
 
-    /// Leaves so many MiB free.
+    /// Fills the disk until `free_mib` MiB remain.
     fn fill(&self, free_mib: u64) {
         let stats = rustix::fs::statvfs(&self.dir).unwrap();
         let free = stats.f_bavail * stats.f_frsize;
@@ -54,7 +55,7 @@ impl Disk {
         std::fs::remove_file(self.dir.join("ballast")).unwrap();
     }
 
-    /// From now on whoever writes there waits.
+    /// Blocks all writes until `thaw`.
     fn freeze(&mut self) {
         run("fsfreeze", &["-f", self.dir.to_str().unwrap()]);
         self.frozen = true;
@@ -75,7 +76,7 @@ impl Drop for Disk {
     }
 }
 
-/// Makes users through a node, and says which were acknowledged.
+/// Creates users through a node. Returns the acknowledged names.
 fn write_users(node: &Node, client: &str, count: usize) -> Vec<String> {
     let names = (0..count).map(|n| format!("{client}-{n}"));
     names.filter(|name| node.write("users/new", &format!("name={name}\n")).is_ok()).collect()
@@ -90,7 +91,7 @@ fn check_users(nodes: &[Node], names: &[String]) {
     }
 }
 
-/// What is below, of a full disk on this node.
+/// Fills the victim's disk in two stages, checking its behaviour and recovery. Returns the acknowledged users.
 fn check_full_disk(nodes: &[Node], disk: &Disk, victim: usize, round: u32) -> Vec<String> {
     let (node, other) = (&nodes[victim], &nodes[(victim + 1) % 3]);
     let (name, log_offset) = (NAMES[victim], node.log_text().len());
@@ -105,25 +106,29 @@ fn check_full_disk(nodes: &[Node], disk: &Disk, victim: usize, round: u32) -> Ve
         );
     }
     let mut acknowledged = write_users(other, &format!("little{round}"), 10);
-    assert_eq!(acknowledged.len(), 10, "through the others all goes on");
-    // Longer than its lease is waited for, which is 14 s.
+    assert_eq!(acknowledged.len(), 10, "writes through the other nodes succeed");
+    // Longer than the lease expiry timeout of 14 s.
     std::thread::sleep(Duration::from_secs(16));
-    assert_eq!(other.value(&format!("nodes/{name}/status"), "state").as_deref(), Some("up"), "it has a say itself");
+    assert_eq!(
+        other.value(&format!("nodes/{name}/status"), "state").as_deref(),
+        Some("up"),
+        "the node can still renew its lease"
+    );
     disk.free_space();
-    wait_for("that it takes writes again", || node.write("users/new", &format!("name=again-{round}\n")).is_ok());
+    wait_for("the node to accept writes again", || node.write("users/new", &format!("name=again-{round}\n")).is_ok());
     assert_eq!(node.value("status", "disk-full"), None);
 
-    // Hardly any room: it ends, and others lead if it did.
+    // With almost no space the node shuts down, and another takes over if it was the leader.
     disk.fill(8);
-    wait_for("that it waits for room", || {
+    wait_for("the node to pause for lack of space", || {
         let _ = other.write("users/new", &format!("name=so-that-something-comes-to-{round}\n"));
         node.log_text()[log_offset..].contains("this node waits for room on its disk")
     });
-    wait_for("that the others go on", || other.try_read("sync").is_ok());
+    wait_for("the other nodes to sync", || other.try_read("sync").is_ok());
     acknowledged.extend(write_users(other, &format!("none{round}"), 50));
     assert!(acknowledged.len() >= 59, "{}", acknowledged.len());
     disk.free_space();
-    wait_for("that it is back", || node.try_read("sync").is_ok());
+    wait_for("the node to recover", || node.try_read("sync").is_ok());
     acknowledged.extend(write_users(node, &format!("back{round}"), 5));
     check_users(nodes, &acknowledged);
     acknowledged
@@ -159,17 +164,17 @@ fn hung_disk_affects_only_its_node() {
         let started = Instant::now();
         let written = write_users(&nodes[other], &format!("{role}-hangs"), 100);
         assert!(written.len() >= 99, "{role}: {} were acknowledged", written.len());
-        assert!(nodes[victim].read("status").contains("seq "), "reads go on");
+        assert!(nodes[victim].read("status").contains("seq "), "reads still work");
         std::thread::sleep(HANG_DURATION.saturating_sub(started.elapsed()));
         disks[victim].thaw();
         acknowledged.extend(written);
-        wait_for("that it is back", || nodes[victim].try_read("sync").is_ok());
+        wait_for("the node to recover", || nodes[victim].try_read("sync").is_ok());
         acknowledged.extend(write_users(&nodes[victim], &format!("{role}-after"), 5));
         check_users(&nodes, &acknowledged);
     }
 }
 
-/// No warning comes before it, as it does before a full disk: Raft itself ends.
+/// Unlike a full disk, a write error comes without warning and stops Raft itself.
 #[test]
 fn node_with_an_unwritable_log_reports_it_and_recovers() {
     let lab = Lab::new(3);
@@ -182,19 +187,19 @@ fn node_with_an_unwritable_log_reports_it_and_recovers() {
         let index = (leader(&nodes) + after_leader) % 3;
         let (victim, other) = (&nodes[index], &nodes[(index + 1) % 3]);
         let (log, log_offset) = (victim.data().join("log/raft"), victim.log_text().len());
-        // ext4 refuses writes to an immutable file also to who has it open.
+        // ext4 rejects writes to an immutable file even through open descriptors.
         run("chattr", &["-R", "+i", log.to_str().unwrap()]);
         acknowledged.extend(write_users(victim, &format!("{role}-itself"), 1));
-        // The second time it has found that it still can't.
-        wait_for("that it begins anew", || victim.log_text()[log_offset..].matches("starting anew").count() >= 2);
+        // The second restart shows that the node retried and failed again.
+        wait_for("two restarts", || victim.log_text()[log_offset..].matches("starting anew").count() >= 2);
         let message = victim.log_text().split_off(log_offset);
         assert!(message.contains("the log has ended") && message.contains("Operation not permitted"), "{message}");
-        wait_for("that the others go on", || other.try_read("sync").is_ok());
+        wait_for("the other nodes to sync", || other.try_read("sync").is_ok());
         let written = write_users(other, &format!("{role}-fails"), 20);
         assert!(written.len() >= 19, "{role}: {written:?}");
         acknowledged.extend(written);
         run("chattr", &["-R", "-i", log.to_str().unwrap()]);
-        wait_for("that it is back", || victim.try_read("sync").is_ok());
+        wait_for("the node to recover", || victim.try_read("sync").is_ok());
         check_users(&nodes, &acknowledged);
     }
     check_states(&lab, &nodes);

@@ -1,4 +1,4 @@
-//! Machines die and are cut off: nothing that was acknowledged is lost, nothing happens twice, and who can't know says so.
+//! Crashes and partitions: no acknowledged write is lost or duplicated, and unknown outcomes are reported as unknown.
 
 use super::clients::{Writers, check_jobs, write_jobs};
 use super::lab::{Lab, NAMES, Node, await_convergence, cluster, leader, wait_for};
@@ -7,7 +7,7 @@ use std::io::Write;
 use std::os::unix::fs::OpenOptionsExt;
 use std::time::{Duration, Instant};
 
-/// What became of a write may be unknown if it was under way when one died, and of no other.
+/// Only writes in flight during a kill may have an unknown outcome.
 #[test]
 fn killing_the_leader_loses_no_write() {
     const KILLS: usize = 4;
@@ -24,15 +24,17 @@ fn killing_the_leader_loses_no_write() {
     writers.await_more(5, &[0, 1, 2]);
     let records = writers.finish();
     let unknown: usize = records.iter().map(|record| record.unknown.len()).sum();
-    assert!(unknown <= KILLS * nodes.len(), "{unknown} writes of unknown outcome, which is more than were under way");
+    assert!(unknown <= KILLS * nodes.len(), "{unknown} writes of unknown outcome, more than were in flight");
     check_jobs(&nodes, &records);
 }
 
-/// Asks for what only a node knows that was just cut off: over a connection that was good, and when nobody has missed that node yet.
+/// Asserts that a read forwarded to a just-partitioned node fails with EHOSTDOWN. The connection was healthy, and the
+/// node has not been declared lost yet.
 fn assert_host_down(node: &Node, path: &str) {
     let (path, (sender, receiver)) = (node.path(path), std::sync::mpsc::channel());
     std::thread::spawn(move || sender.send(std::fs::read(path)));
-    let read = receiver.recv_timeout(Duration::from_secs(30)).expect("an answer, though that node gives none");
+    let read =
+        receiver.recv_timeout(Duration::from_secs(30)).expect("the read returns although the owner is unreachable");
     let error = read.unwrap_err();
     assert_eq!(error.raw_os_error(), Some(rustix::io::Errno::HOSTDOWN.raw_os_error()), "{error}");
 }
@@ -51,15 +53,16 @@ fn partitioned_node_reports_no_quorum_and_serves_reads() {
     await_convergence(&nodes);
     lab.partition(&[isolated]);
     assert_host_down(&nodes[others[0]], "vms/there/log");
-    wait_for("that it notices", || nodes[isolated].value("status", "quorum").unwrap() == "no");
-    assert_eq!(nodes[isolated].value("vms/seen/status", "state").unwrap(), "defined", "reads go on");
+    wait_for("the node to notice the lost quorum", || nodes[isolated].value("status", "quorum").unwrap() == "no");
+    assert_eq!(nodes[isolated].value("vms/seen/status", "state").unwrap(), "defined", "reads still work");
     let started = Instant::now();
     let refused = nodes[isolated].write("users/new", "name=minority\n").unwrap_err();
     let errno = refused.raw_os_error();
     let expected = [rustix::io::Errno::AGAIN, rustix::io::Errno::TIMEDOUT].map(|e| Some(e.raw_os_error()));
     assert!(expected.contains(&errno), "{refused}");
-    assert!(nodes[isolated].try_read("sync").is_err(), "it can't know");
-    // Go makes each file one that does not wait, and hears of no poll(2) that would end an EAGAIN; Python writes again when it closes.
+    assert!(nodes[isolated].try_read("sync").is_err(), "sync needs a quorum");
+    // Go opens every file non-blocking and would never get a poll(2) wakeup after EAGAIN. Python repeats the write on
+    // close.
     let flags = i32::try_from(rustix::fs::OFlags::NONBLOCK.bits()).unwrap();
     let file = std::fs::File::options().write(true).custom_flags(flags).open(nodes[isolated].path("users/new"));
     let mut file = file.unwrap();
@@ -70,7 +73,7 @@ fn partitioned_node_reports_no_quorum_and_serves_reads() {
     wait_for("another leader", || nodes[others[0]].accepts_write("majority"));
     wait_for("a quorum", || nodes[others[1]].value("status", "quorum").unwrap() == "yes");
     lab.heal();
-    wait_for("that it is back", || {
+    wait_for("the node to recover", || {
         nodes[isolated].value("status", "quorum").unwrap() == "yes" && nodes[isolated].try_read("sync").is_ok()
     });
     assert!(nodes[isolated].read("users/list").contains("majority"));
@@ -89,7 +92,7 @@ fn one_way_partition_does_not_block_other_nodes() {
         let outcomes = write_jobs(&nodes[other], &format!("w{}{}", pair.0, pair.1), 10);
         assert!(!outcomes.acknowledged.is_empty());
         lab.heal();
-        wait_for("that all are back", || nodes.iter().all(|node| node.try_read("sync").is_ok()));
+        wait_for("all nodes to recover", || nodes.iter().all(|node| node.try_read("sync").is_ok()));
         records.push(outcomes);
         check_jobs(&nodes, &records);
     }
@@ -100,7 +103,7 @@ fn frozen_leader_catches_up() {
     freeze_leader(Duration::ZERO);
 }
 
-/// The leader is stopped, for this long at least, while the others go on.
+/// Freezes the leader for at least `min_duration` while the others continue.
 fn freeze_leader(min_duration: Duration) {
     let lab = Lab::new(3);
     let nodes = cluster(&lab, 3);
@@ -112,7 +115,7 @@ fn freeze_leader(min_duration: Duration) {
     let outcomes = write_jobs(&nodes[other], "s", 50);
     std::thread::sleep(min_duration.saturating_sub(started.elapsed()));
     nodes[leader_index].signal(Signal::CONT);
-    wait_for("that it is back", || nodes[leader_index].try_read("sync").is_ok());
+    wait_for("the node to recover", || nodes[leader_index].try_read("sync").is_ok());
     assert!(nodes[leader_index].read("users/list").contains("meanwhile"));
     check_jobs(&nodes, &[outcomes]);
 }
@@ -120,7 +123,8 @@ fn freeze_leader(min_duration: Duration) {
 mod slow {
     use super::*;
 
-    /// Who was told that it is not known, or that nothing was done, may have done it elsewhere by the time the lines are back.
+    /// A client that saw an unknown outcome or a rejection may have repeated the write elsewhere before the partition
+    /// heals.
     #[test]
     fn failed_writes_do_not_apply_after_the_partition_heals() {
         let lab = Lab::new(3);
@@ -134,7 +138,7 @@ mod slow {
         });
         assert_eq!(nodes[isolated].value("status", "quorum").unwrap(), "no");
         lab.heal();
-        wait_for("that it is back", || write("later").is_ok());
+        wait_for("the node to recover", || write("later").is_ok());
         await_convergence(&nodes);
         let list = nodes[isolated].read("users/list");
         assert!(!["first", "second", "third"].iter().any(|name| list.contains(name)), "{list}");
@@ -146,28 +150,27 @@ mod soak {
     use super::*;
     use crate::cluster::states::check_states;
 
-    /// Longer than any lease, and than TCP waits before it sends again.
+    /// Longer than any lease and than TCP's retransmission timeout.
     #[test]
     fn leader_frozen_for_a_minute_catches_up() {
         freeze_leader(Duration::from_secs(60));
     }
 
-    /// What can happen to a machine.
     #[derive(Debug, Clone, Copy)]
     enum Fault {
         Killed,
         Frozen,
         Partitioned,
-        /// One of the others hears nothing of it.
+        /// Its packets to one other node are dropped.
         OneWayPartition,
-        /// Cut off, and back, and cut off.
+        /// Repeatedly partitioned and reconnected.
         Flapping,
     }
 
     const FAULTS: [Fault; 5] =
         [Fault::Killed, Fault::Frozen, Fault::Partitioned, Fault::OneWayPartition, Fault::Flapping];
 
-    /// It happens for so long, and is over.
+    /// Injects a fault for `duration`, then undoes it.
     fn inject(lab: &Lab, node: &mut Node, fault: Fault, duration: Duration) {
         let started = Instant::now();
         match fault {
@@ -192,7 +195,7 @@ mod soak {
         }
     }
 
-    /// A client writes through each node the whole time, also through the one that something happens to.
+    /// A client writes through each node throughout, including the faulty one.
     #[test]
     fn a_thousand_acknowledged_writes_under_random_faults() {
         let lab = Lab::new(3);
@@ -209,7 +212,7 @@ mod soak {
         writers.await_more(5, &[0, 1, 2]);
         for round in 1.. {
             let victim = usize::try_from(below(3)).unwrap();
-            // Now and then for longer than a write waits for its outcome, which is ten seconds.
+            // Occasionally exceed the write timeout of ten seconds.
             let duration_ms = if below(8) == 0 { 12_000 } else { 200 + below(1_800) };
             let fault = FAULTS[round % FAULTS.len()];
             println!("{round}: {} {fault:?} for {duration_ms} ms", NAMES[victim]);

@@ -1,4 +1,4 @@
-//! How a cluster comes to be, and everything that can be wrong with it: a clear sentence, and nothing half done.
+//! Cluster bootstrap and join. Every failure gives a clear error and leaves no partial state.
 
 use super::lab::{Lab, NAMES, Node, await_convergence, await_voters, cluster, leader, wait_for};
 use rustix::process::Signal;
@@ -11,7 +11,7 @@ fn three_nodes_serve_one_tree() {
     let id = alpha.new_object("vms/new", "name=web image=tiny").unwrap();
     beta.read("sync");
     beta.write(&format!("vms/{id}/ctl"), "start\n").unwrap();
-    assert_eq!(beta.value(&format!("vms/{id}/status"), "desired").unwrap(), "running", "who wrote sees it");
+    assert_eq!(beta.value(&format!("vms/{id}/status"), "desired").unwrap(), "running", "read-your-writes");
     gamma.read("sync");
     assert_eq!(gamma.read(&format!("vms/{id}/wait")), "running\n");
     assert_eq!(gamma.value("vms/web/status", "state").unwrap(), "running");
@@ -23,12 +23,12 @@ fn three_nodes_serve_one_tree() {
     for file in std::fs::read_dir(alpha.path("nodes/beta")).unwrap() {
         file.unwrap().metadata().unwrap();
     }
-    assert!(alpha.read("nodes/beta/sessions").starts_with("id "), "who is connected there is asked of it");
+    assert!(alpha.read("nodes/beta/sessions").starts_with("id "), "the read is forwarded to beta");
     nodes[0].blixard(&["write", "vms/web/ctl", "stop"]);
     let seen = nodes[2].blixard(&["cat", "--sync", "vms/web/status"]);
     assert!(seen.contains("\ndesired stopped\n"), "{seen}");
     await_convergence(&nodes);
-    // Users come in at the port where nodes do.
+    // Users connect on the same port as peers.
     alpha.blixard(&["new", "users", "name=ann", "role=operator"]);
     let identity = lab.dir().join("ann.pem");
     alpha.blixard(&["ca", "issue", "ann", "--out", identity.to_str().unwrap()]);
@@ -46,7 +46,7 @@ fn cluster_recovers_from_a_full_restart() {
     for round in 0..4 {
         match round % 2 {
             0 => nodes.iter_mut().for_each(Node::kill),
-            // One after the other: the last ones have no quorum to take their leave of.
+            // Stop them in turn: the last ones have no quorum to record their shutdown.
             _ => nodes.iter_mut().for_each(Node::stop),
         }
         nodes.iter_mut().for_each(|node| node.spawn(&[]));
@@ -55,13 +55,13 @@ fn cluster_recovers_from_a_full_restart() {
             assert_eq!(node.value("vms/kept/status", "state").unwrap(), "defined");
             let status = format!("nodes/{}/status", NAMES[node.index]);
             let raft = node.value(&status, "raft-id").unwrap();
-            assert_eq!(raft, (node.index + 1).to_string(), "nothing was lost, so nobody begins anew");
+            assert_eq!(raft, (node.index + 1).to_string(), "no store was lost, so no node gets a new Raft id");
         }
         await_convergence(&nodes);
     }
 }
 
-/// Of two neither can do without the other, so that no entry can say first where the one is by now.
+/// Two voters need each other for a quorum, so the new address cannot be committed before they reconnect.
 #[test]
 fn member_is_found_at_its_new_address() {
     let lab = Lab::new(2);
@@ -82,7 +82,7 @@ fn member_can_correct_a_wrong_advertised_address() {
     let address = nodes[index].address();
     nodes[index].stop();
     nodes[index].spawn(&["--advertise", "nowhere.invalid"]);
-    wait_for("that it waits", || {
+    wait_for("the unreachable address warning", || {
         nodes[index].log_text().contains("they can't reach this node where it says that it is")
     });
     nodes[index].signal(Signal::KILL);
@@ -91,7 +91,7 @@ fn member_can_correct_a_wrong_advertised_address() {
     await_convergence(&nodes);
 }
 
-/// It is a member from then on, and a part of Raft when it has started, which it may never do.
+/// A node is a member once it has joined, but enters Raft only when it starts, which may never happen.
 #[test]
 fn member_that_never_started_does_not_block_the_cluster() {
     let lab = Lab::new(2);
@@ -157,7 +157,7 @@ fn token_is_bound_to_its_cluster_and_expires() {
     beta.blixard(&["cluster", "init", "other", "--node", "beta", "--advertise", &beta.address()]);
     beta.start(&[]);
     let join = |token: &str| gamma.start_error(&["--name", "gamma", "--join", token, "--advertise", &gamma.address()]);
-    // alpha's token, at the place where beta is: the addresses in it are alpha's, so beta takes that address.
+    // Present alpha's token to beta. The token holds alpha's address, so beta takes over that address.
     let token = alpha.token("voter");
     alpha.kill();
     lab.move_address(0, 1);
@@ -170,10 +170,10 @@ fn token_is_bound_to_its_cluster_and_expires() {
     let own = beta.start_error(&["--join", "-"]);
     assert!(own.contains("has begun the cluster 'other' itself") && !own.contains("start it again"), "{own}");
     beta.start(&["--listen", "tls!*!5640"]);
-    // The switch takes a moment to learn where the address is now.
-    wait_for("another authority's refusal", || join(&token).contains("not signed by this cluster's authority"));
+    // The switch needs a moment to learn the address's new port.
+    wait_for("a certificate authority mismatch", || join(&token).contains("not signed by this cluster's authority"));
     let short = beta.new_object("nodes/new", "expires=1s").unwrap();
-    // There is nothing to wait for: it is the cluster's clock that passes it.
+    // There is no event to wait for: the token expires by the cluster's clock.
     std::thread::sleep(std::time::Duration::from_millis(1_500));
     let late = join(&short);
     assert!(late.contains("has expired"), "{late}");
@@ -184,7 +184,7 @@ fn token_is_bound_to_its_cluster_and_expires() {
         assert_eq!(error.raw_os_error(), Some(rustix::io::Errno::INVAL.raw_os_error()), "{line}");
         assert!(beta.read("err").lines().last().unwrap().contains(reason), "{line}: {}", beta.read("err"));
     }
-    assert!(beta.read("nodes/new").starts_with("# Write attr=value here"), "reading makes nothing");
+    assert!(beta.read("nodes/new").starts_with("# Write attr=value here"), "a read creates nothing");
 }
 
 #[test]
@@ -200,17 +200,17 @@ fn learner_replicates_but_does_not_vote_until_promoted() {
     assert_eq!((raft_role(&beta), alpha.value("status", "raft-voters").unwrap()), ("learner".into(), "1".into()));
     beta.new_object("vms/new", "name=b image=tiny").unwrap();
     beta.write("nodes/beta/ctl", "promote\n").unwrap();
-    wait_for("its vote", || alpha.value("status", "raft-voters").unwrap() == "2");
+    wait_for("the promotion", || alpha.value("status", "raft-voters").unwrap() == "2");
     assert!(alpha.read("status").contains("warning an even number of voters"));
     beta.write("nodes/beta/ctl", "demote\n").unwrap();
-    wait_for("its end as a voter", || alpha.value("status", "raft-voters").unwrap() == "1");
+    wait_for("the demotion", || alpha.value("status", "raft-voters").unwrap() == "1");
     let last = alpha.write("nodes/alpha/ctl", "demote\n").unwrap_err();
     assert_eq!(last.raw_os_error(), Some(rustix::io::Errno::BUSY.raw_os_error()));
     assert!(alpha.read("err").contains("busy being the last voter"));
     assert_eq!(leader(&[alpha, beta]), 0);
 }
 
-/// Who joined to learn, or to work, can move too, and whoever votes can let others in.
+/// Learners and workers can change address too, and any voter can admit new nodes.
 #[test]
 fn cluster_does_not_depend_on_its_bootstrap_node() {
     let lab = Lab::new(4);
@@ -224,12 +224,12 @@ fn cluster_does_not_depend_on_its_bootstrap_node() {
         node.stop();
         node.start(&["--advertise", &address]);
         let status = format!("nodes/{}/status", NAMES[node.index]);
-        wait_for("its address", || alpha.value(&status, "address").unwrap() == address);
+        wait_for("the new address", || alpha.value(&status, "address").unwrap() == address);
     }
-    assert!(!beta.data().join("ca/ca.key").exists(), "who only learns lets nobody in");
+    assert!(!beta.data().join("ca/ca.key").exists(), "a learner has no CA key");
     beta.write("nodes/beta/ctl", "promote\n").unwrap();
-    wait_for("the authority's key", || beta.data().join("ca/ca.key").exists());
-    wait_for("its vote", || alpha.value("status", "raft-voters").unwrap() == "2");
+    wait_for("the CA key", || beta.data().join("ca/ca.key").exists());
+    wait_for("the promotion", || alpha.value("status", "raft-voters").unwrap() == "2");
     beta.write("nodes/alpha/ctl", "leave\n").unwrap();
     alpha.await_exit();
     delta.join(beta);

@@ -1,4 +1,4 @@
-//! Imported images in a cluster: nodes fetch what they lack from each other.
+//! Imported images in a cluster: nodes fetch missing images from each other.
 
 use super::lab::{Lab, Node, cluster, wait_for};
 use std::os::unix::fs::FileExt;
@@ -36,7 +36,7 @@ fn a_fetch_is_verified_resumed_and_does_not_hold_up_a_stop() {
     alpha.write("vms/web/ctl", "stop\n").unwrap();
     assert_eq!(alpha.read("vms/web/wait"), "stopped\n");
 
-    // Only a fetch that resumes behind the damage can succeed.
+    // Only a fetch that resumes past the corrupt bytes can succeed.
     let partial = beta.data().join("blobs/partial").join(blob(gamma).file_name().unwrap());
     nodes[1].kill();
     std::fs::write(partial, &iso[..100_000]).unwrap();
@@ -56,12 +56,12 @@ fn a_node_that_leaves_hands_over_the_last_copy() {
     beta.blixard(&["image", "import", "grub", GRUB]);
     assert_eq!(holders(alpha), "beta");
     alpha.write("nodes/beta/ctl", "leave\n").unwrap();
-    wait_for("the leave", || !alpha.path("nodes/beta/status").exists());
+    wait_for("the node to leave", || !alpha.path("nodes/beta/status").exists());
     assert_eq!(holders(alpha), "alpha");
     let file = blob(alpha);
     assert!(std::fs::read(&file).unwrap() == std::fs::read(GRUB).unwrap());
     alpha.blixard(&["image", "rm", "grub"]);
-    wait_for("the space", || !file.exists());
+    wait_for("the blob's removal", || !file.exists());
 }
 
 mod guest {

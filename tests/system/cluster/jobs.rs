@@ -1,4 +1,4 @@
-//! Jobs in a cluster: made on one node, run on another, read on the third; what becomes of them when their node dies, or is drained.
+//! Jobs in a cluster: created, run and read on different nodes, and their fate when a node dies or is drained.
 
 use super::lab::{Lab, NAMES, Node, cluster_with_config, wait_for};
 use crate::support::leftovers::{job_cgroups, job_processes};
@@ -8,10 +8,11 @@ use std::io::{BufRead, BufReader, Read, Write};
 use std::path::PathBuf;
 use std::process::Stdio;
 
-/// So that nobody waits long for a node that is lost.
+/// A short lease, so that a dead node is declared lost quickly.
 const SHORT_LEASE: &str = "[lease]\nlength = \"6s\"\ndrift = \"20%\"\ngrace = \"1s\"\n";
 
-/// Ends what runs of jobs when the test is over, however that was. It is to be made before the nodes, which could begin them again.
+/// Kills remaining job processes when the test ends. Create it before the nodes, so that it is dropped after them: they
+/// could restart the jobs.
 pub struct JobCleanup(Vec<PathBuf>);
 
 impl JobCleanup {
@@ -27,7 +28,7 @@ impl Drop for JobCleanup {
                 let pid = i32::try_from(pid).ok().and_then(Pid::from_raw).unwrap();
                 let _ = kill_process(pid, Signal::KILL);
             }
-            wait_for("that its processes are gone", || job_processes(data).is_empty());
+            wait_for("the job processes to exit", || job_processes(data).is_empty());
             job_cgroups(data).iter().for_each(|group| drop(std::fs::remove_dir(group)));
         }
     }
@@ -38,7 +39,7 @@ pub fn final_state(node: &Node, id: &str) -> String {
     node.read(&format!("jobs/{id}/wait")).trim().to_owned()
 }
 
-/// Makes a job, and waits until it has printed a first line there.
+/// Creates a job through `creator` and waits until its first line can be read through `reader`.
 pub fn start_job(creator: &Node, reader: &Node, line: &str, first: &str) -> String {
     let id = creator.new_object("jobs/new", line).unwrap();
     reader.read("sync");
@@ -72,7 +73,7 @@ fn job_is_created_run_and_read_on_three_different_nodes() {
         input.write_all(format!("{n}\n").as_bytes()).unwrap();
         let mut line = String::new();
         out.read_line(&mut line).unwrap();
-        assert_eq!(line, format!("got {n}\n"), "while it runs");
+        assert_eq!(line, format!("got {n}\n"), "output streams while the job runs");
     }
     assert_eq!(node_of(gamma, &id).as_deref(), Some("beta"));
     gamma.write(&format!("jobs/{id}/ctl"), "go\n").unwrap();
@@ -83,18 +84,22 @@ fn job_is_created_run_and_read_on_three_different_nodes() {
         assert_eq!(node.value(&format!("jobs/{id}/result"), "exit").as_deref(), Some("code 5"));
         assert_eq!(node.blixard(&["logs", &id]), "got 0\ngot 1\ngot 2\n");
     }
-    // Cancelled from afar.
+    // Cancel through another node.
     let id = start_job(gamma, alpha, "cmd='echo on; sleep 1000' node=beta in=none", "on");
     alpha.blixard(&["cancel", &id]);
     assert_eq!(final_state(gamma, &id), "cancelled");
-    wait_for("that it is gone", || job_processes(beta.data()).is_empty());
-    // What it has printed is on its node.
+    wait_for("the job processes to exit", || job_processes(beta.data()).is_empty());
+    // Output is stored only on the job's node.
     nodes[1].kill();
     let [alpha, _, gamma] = &nodes[..] else { panic!() };
     for node in [alpha, gamma] {
         let error = std::fs::read(node.path(&format!("jobs/{id}/out"))).unwrap_err();
         assert!(is_errno(&error, Errno::HOSTDOWN), "{error}");
-        assert_eq!(node.value(&format!("jobs/{id}/result"), "exit").as_deref(), Some("ended"), "that is in the log");
+        assert_eq!(
+            node.value(&format!("jobs/{id}/result"), "exit").as_deref(),
+            Some("ended"),
+            "the result is replicated"
+        );
     }
     nodes[1].start(&[]);
     nodes[0].read("sync");
@@ -124,7 +129,7 @@ fn job_on_a_lost_node_is_retried_elsewhere_or_fails() {
     let lab = Lab::new(3);
     let _cleanup = JobCleanup::new(&lab);
     let mut nodes = cluster_with_config(SHORT_LEASE, "qemu", &lab, 3);
-    // All to beta, as long as it is the only one that takes any.
+    // Cordon the others so that all jobs go to beta.
     [0, 2].iter().for_each(|index| nodes[0].write(&format!("nodes/{}/ctl", NAMES[*index]), "cordon\n").unwrap());
     let script = "echo \"try $BLIXARD_ATTEMPT\"; read -r word; echo \"$word\"";
     let create = |on_lost: &str| {
@@ -139,7 +144,7 @@ fn job_on_a_lost_node_is_retried_elsewhere_or_fails() {
     let mut line = String::new();
     reading.read_line(&mut line).unwrap();
     nodes[1].kill();
-    // Whoever reads there hears of it.
+    // A blocked reader gets an error.
     let error = reading.read_line(&mut line).unwrap_err();
     assert!(is_errno(&error, Errno::HOSTDOWN), "{error}");
     assert_eq!(final_state(&nodes[2], &once), "failed");
@@ -150,19 +155,20 @@ fn job_on_a_lost_node_is_retried_elsewhere_or_fails() {
         status.contains("state running\n") && status.contains("\nattempt 2\n")
     });
     assert_ne!(node_of(&nodes[0], &again).unwrap(), "beta");
-    // It reads what it is given from its beginning, as the first did.
+    // The new attempt reads its input from the start, like the first.
     nodes[0].write(&format!("jobs/{again}/in"), "word\n").unwrap();
     nodes[0].write(&format!("jobs/{again}/ctl"), "go\n").unwrap();
     assert_eq!(final_state(&nodes[2], &again), "succeeded");
     assert_eq!(nodes[2].read(&format!("jobs/{again}/out")), "try 2\nword\n");
     let status = nodes[2].read(&format!("jobs/{again}/status"));
     assert!(status.contains("\nattempt 2\n") && status.contains("\nlosses 1\n"), "{status}");
-    // Its daemon was away and nobody else could reach the machine: what runs there is ended when it is back, and changes nothing.
+    // The lost attempts kept running while beta's daemon was down. They are killed when it returns, and do not affect
+    // the results.
     let dir = nodes[1].data().join(format!("jobs/{again}-1-process"));
     assert!(dir.is_dir());
     nodes[1].start(&[]);
-    wait_for("that what was given up is ended", || job_processes(nodes[1].data()).is_empty());
-    wait_for("that its folder is gone", || !dir.exists());
+    wait_for("the lost attempts to be killed", || job_processes(nodes[1].data()).is_empty());
+    wait_for("the removal of the attempt's directory", || !dir.exists());
     for node in &nodes {
         assert_eq!(
             (final_state(node, &again), final_state(node, &once)),
@@ -183,7 +189,7 @@ fn draining_node_finishes_its_jobs_and_gets_no_new_ones() {
     alpha.write("nodes/beta/ctl", "drain\n").unwrap();
     let schedule = |node: &Node| node.value("nodes/beta/status", "schedule").unwrap();
     assert_eq!(schedule(alpha), "draining");
-    // Neither one that has nowhere else to go nor one that has.
+    // The node gets no new jobs, whether or not they can run elsewhere.
     let waiting = alpha.new_object("jobs/new", "cmd='echo at last' node=beta in=none").unwrap();
     let free = alpha.new_object("jobs/new", "cmd='echo elsewhere' in=none").unwrap();
     assert_eq!(final_state(gamma, &free), "succeeded");
@@ -195,7 +201,7 @@ fn draining_node_finishes_its_jobs_and_gets_no_new_ones() {
         alpha.read(&format!("jobs/{waiting}/why"))
     );
     for id in [&id, &other] {
-        assert_eq!(schedule(alpha), "draining", "it waits for its jobs");
+        assert_eq!(schedule(alpha), "draining", "the drain waits for running jobs");
         alpha.write(&format!("jobs/{id}/in"), "word\n").unwrap();
         alpha.write(&format!("jobs/{id}/ctl"), "go\n").unwrap();
         assert_eq!(final_state(gamma, id), "succeeded");

@@ -1,4 +1,4 @@
-//! A lab: machines in network namespaces around a switch, which can be told what not to carry.
+//! Cluster fixture: hosts in network namespaces around a switch that can drop traffic.
 
 use rustix::process::{Pid, Signal, kill_process};
 use std::io::{BufRead, BufReader, Read, Write};
@@ -7,7 +7,7 @@ use std::process::{Child, Command, Output, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
-/// How long anything that ends by itself may take on a busy machine before the test gives up on it.
+/// The limit for any wait, long enough for a loaded host.
 pub const TEST_TIMEOUT: Duration = Duration::from_secs(300);
 pub const NAMES: [&str; 5] = ["alpha", "beta", "gamma", "delta", "eps"];
 
@@ -20,16 +20,16 @@ fn ip(line: &str) {
     assert!(output.status.success(), "ip {line}: {}", String::from_utf8_lossy(&output.stderr));
 }
 
-/// Waits until something is so.
+/// Polls until `condition` holds. Panics on timeout.
 pub fn wait_for(what: &str, mut condition: impl FnMut() -> bool) {
     let deadline = Instant::now() + TEST_TIMEOUT;
     while !condition() {
-        assert!(Instant::now() < deadline, "{what} did not come about");
+        assert!(Instant::now() < deadline, "timed out waiting for {what}");
         std::thread::sleep(Duration::from_millis(20));
     }
 }
 
-/// The switch and the machines.
+/// The switch and the hosts.
 pub struct Lab {
     dir: tempfile::TempDir,
     tag: String,
@@ -37,7 +37,7 @@ pub struct Lab {
 }
 
 impl Lab {
-    /// So many machines that can all reach each other.
+    /// Creates fully connected hosts.
     pub fn new(hosts: usize) -> Lab {
         static NEXT_LAB: AtomicU32 = AtomicU32::new(0);
         let tag = format!("bx{}x{}", std::process::id(), NEXT_LAB.fetch_add(1, Ordering::Relaxed));
@@ -84,12 +84,12 @@ impl Lab {
         assert!(output.status.success(), "{rules}: {}", String::from_utf8_lossy(&output.stderr));
     }
 
-    /// The switch carries everything.
+    /// Removes all partitions.
     pub fn heal(&self) {
         self.nft("add table bridge lab\ndelete table bridge lab\n");
     }
 
-    /// The switch drops what goes from these to those.
+    /// Drops traffic for each `(from, to)` pair, replacing earlier rules.
     pub fn drop_traffic(&self, pairs: &[(usize, usize)]) {
         let mut rules = String::from(
             "add table bridge lab\ndelete table bridge lab\nadd table bridge lab\n\
@@ -101,16 +101,16 @@ impl Lab {
         self.nft(&rules);
     }
 
-    /// The machine `to` gets the address of the machine `from`, besides its own, and `from` has it no more.
+    /// Moves the address of host `from` to host `to`, which also keeps its own.
     pub fn move_address(&self, from: usize, to: usize) {
         let address = format!("10.98.0.{}/24", from + 1);
         ip(&format!("-n {} address delete {address} dev eth0", self.namespace(from)));
         ip(&format!("-n {} address add {address} dev eth0", self.namespace(to)));
-        // Nobody is to remember where it was.
+        // Flush stale ARP entries.
         (0..self.hosts).for_each(|index| ip(&format!("-n {} neigh flush all", self.namespace(index))));
     }
 
-    /// Cuts these off from all others.
+    /// Partitions these hosts from all others.
     pub fn partition(&self, isolated: &[usize]) {
         let apart = |a: usize, b: usize| isolated.contains(&a) != isolated.contains(&b);
         let all = (0..self.hosts).flat_map(|a| (0..self.hosts).map(move |b| (a, b)));
@@ -127,17 +127,17 @@ impl Drop for Lab {
     }
 }
 
-/// How the clocks of a machine differ.
+/// A host's clock offsets.
 #[derive(Debug, Clone, Default)]
 pub struct ClockOffsets {
-    /// The time of day, by libfaketime: a file with seconds, which may change while a process runs.
+    /// A libfaketime file with the wall clock offset in seconds. It may change while the process runs.
     pub wall: Option<PathBuf>,
-    /// The clocks that count from the start of the host, in seconds, by a time namespace.
+    /// The offset of the boot and monotonic clocks in seconds, applied with a time namespace.
     pub boot: Option<u64>,
 }
 
 impl ClockOffsets {
-    /// For what the command starts.
+    /// Adds the wrappers that apply the offsets to the program that follows.
     fn wrap(&self, command: &mut Command) {
         if let Some(seconds) = self.boot {
             command.args([
@@ -153,24 +153,23 @@ impl ClockOffsets {
         let found = std::fs::read_dir("/usr/lib").unwrap().flatten();
         let mut found = found.map(|dir| dir.path().join("faketime/libfaketimeMT.so.1"));
         let library = found.find(|file| file.exists()).expect("Debian's package faketime is needed");
-        // Told to none but the daemon: each process that loads it leaves files behind when it becomes another program.
+        // Preload it for the daemon only: each process that loads it leaves files behind on exec.
         command.arg("env").arg(format!("LD_PRELOAD={}", library.display()));
         command.arg(format!("FAKETIME_TIMESTAMP_FILE={}", file.display()));
-        // The time of day alone, looked up at each question.
+        // Fake only the wall clock, and reread the file on every call.
         command.args(["FAKETIME_DONT_FAKE_MONOTONIC=1", "FAKETIME_NO_CACHE=1", "NO_FAKE_STAT=1"]);
     }
 }
 
-/// A node on a machine of the lab.
+/// A node on one of the lab's hosts.
 pub struct Node {
     pub index: usize,
-    /// qemu, or simulated.
+    /// `qemu` or `simulated`.
     pub hypervisor: &'static str,
-    /// What each start is told besides.
+    /// Extra arguments for every start.
     pub flags: Vec<String>,
-    /// How its clocks differ from the machine's.
     pub clocks: ClockOffsets,
-    /// What is started as its daemon.
+    /// The daemon's binary.
     pub program: PathBuf,
     data: PathBuf,
     mount: PathBuf,
@@ -180,7 +179,7 @@ pub struct Node {
 }
 
 impl Node {
-    /// A machine with nothing on it yet.
+    /// A host with no data yet.
     pub fn new(lab: &Lab, index: usize) -> Node {
         let dir = lab.dir().join(NAMES[index]);
         std::fs::create_dir(&dir).unwrap();
@@ -206,7 +205,7 @@ impl Node {
         format!("10.98.0.{}", self.index + 1)
     }
 
-    /// blixard on this machine.
+    /// A `blixard` command that runs on this host.
     pub fn command(&self, arguments: &[&str]) -> Command {
         self.command_of(Path::new(env!("CARGO_BIN_EXE_blixard")), arguments)
     }
@@ -221,11 +220,11 @@ impl Node {
         command
     }
 
-    /// What a verb of the command line prints.
+    /// Runs a CLI command that must succeed, and returns its stdout.
     pub fn blixard(&self, arguments: &[&str]) -> String {
         let output = self.command(arguments).output().unwrap();
         let text_read = String::from_utf8_lossy(&output.stderr);
-        assert!(output.status.success(), "{arguments:?}: {text_read}\ntrace:\n{}", self.log_text());
+        assert!(output.status.success(), "{arguments:?}: {text_read}\nlog:\n{}", self.log_text());
         String::from_utf8(output.stdout).unwrap()
     }
 
@@ -240,62 +239,62 @@ impl Node {
         command
     }
 
-    /// Starts it, and waits until its tree is there.
+    /// Starts the daemon and waits until its tree is mounted.
     pub fn start(&mut self, arguments: &[&str]) {
         self.spawn(arguments);
         self.await_ready();
     }
 
-    /// Starts it and waits for nothing.
+    /// Starts the daemon without waiting.
     pub fn spawn(&mut self, arguments: &[&str]) {
         assert!(self.process.is_none());
         let log_file = std::fs::File::options().create(true).append(true).open(&self.log_file).unwrap();
         self.process = Some(self.serve(arguments).stdout(Stdio::piped()).stderr(log_file).spawn().unwrap());
     }
 
-    /// Waits until it says that it is ready.
+    /// Waits for the daemon's ready line.
     pub fn await_ready(&mut self) {
         let output = self.process.as_mut().unwrap().stdout.take().unwrap();
         let mut text_read = String::new();
         BufReader::new(output).read_line(&mut text_read).unwrap();
         if !text_read.starts_with("ready") {
             let exit = self.process.as_mut().unwrap().try_wait();
-            panic!("{} did not start ({text_read:?}, {exit:?}); its trace:\n{}", NAMES[self.index], self.log_text());
+            panic!("{} did not start ({text_read:?}, {exit:?}); log:\n{}", NAMES[self.index], self.log_text());
         }
     }
 
-    /// What it says when it can't be started.
+    /// Runs a daemon that must fail to start, and returns its stderr.
     pub fn start_error(&self, arguments: &[&str]) -> String {
         let output = self.serve(arguments).output().unwrap();
-        assert!(!output.status.success(), "it was started");
+        assert!(!output.status.success(), "the daemon should have failed to start");
         String::from_utf8(output.stderr).unwrap()
     }
 
-    /// SIGKILL. Its mount is dead then, and is taken away, as a start would.
+    /// Sends SIGKILL and unmounts the dead mount, as the next start would.
     pub fn kill(&mut self) {
         let mut child = self.process.take().unwrap();
         child.kill().unwrap();
         child.wait().unwrap();
         if self.clocks.wall.is_some() {
-            // One that is killed leaves what libfaketime has made for it.
+            // A killed process leaves libfaketime's shared memory behind.
             let left = ["faketime_shm", "sem.faketime_sem"].map(|name| format!("/dev/shm/{name}_{}", child.id()));
             left.into_iter().for_each(|file| drop(std::fs::remove_file(file)));
         }
         run("umount", &["-l", self.mount.to_str().unwrap()]);
     }
 
-    /// SIGTERM, and its exit must be clean.
+    /// Sends SIGTERM and asserts a clean exit.
     pub fn stop(&mut self) {
         let mut child = self.process.take().unwrap();
         kill_process(Pid::from_child(&child), Signal::TERM).unwrap();
         let status = child.wait().unwrap();
-        assert!(status.success(), "{}: {status}; its trace:\n{}", NAMES[self.index], self.log_text());
+        assert!(status.success(), "{}: {status}; log:\n{}", NAMES[self.index], self.log_text());
     }
 
-    /// Waits for an end of its own accord, and gives the trace.
+    /// Waits for the daemon to exit by itself, and returns its log.
     pub fn await_exit(&mut self) -> String {
         let mut child = self.process.take().unwrap();
-        wait_for("its end", || child.try_wait().unwrap().is_some());
+        wait_for("the daemon to exit", || child.try_wait().unwrap().is_some());
         self.log_text()
     }
 
@@ -311,41 +310,41 @@ impl Node {
         std::fs::read_to_string(&self.log_file).unwrap_or_default()
     }
 
-    /// Where a file of the tree is.
+    /// The path of a tree file under the mount point.
     pub fn path(&self, path: &str) -> PathBuf {
         self.mount.join(path)
     }
 
-    /// The state in which a VM has settled, when this node has heard of it.
+    /// Syncs, then waits for a VM to settle and returns its state.
     pub fn settled_state(&self, id: &str) -> String {
         self.read("sync");
         self.read(&format!("vms/{id}/wait")).trim().to_owned()
     }
 
-    /// Reads a file of the tree; an error is given as text.
     pub fn try_read(&self, path: &str) -> Result<String, String> {
         std::fs::read_to_string(self.mount.join(path)).map_err(|error| error.to_string())
     }
 
     pub fn read(&self, path: &str) -> String {
         let read = self.try_read(path);
-        read.unwrap_or_else(|e| panic!("{}: {path}: {e}; trace:\n{}", NAMES[self.index], self.log_text()))
+        read.unwrap_or_else(|e| panic!("{}: {path}: {e}; log:\n{}", NAMES[self.index], self.log_text()))
     }
 
-    /// Writes to a file of the tree, in one write(2).
+    /// Writes to a tree file in one write(2).
     pub fn write(&self, path: &str, text: &str) -> std::io::Result<()> {
         let mut file = std::fs::File::options().write(true).open(self.mount.join(path))?;
         assert_eq!(file.write(text.as_bytes())?, text.len());
         Ok(())
     }
 
-    /// Does the cluster take a write through this node? An earlier try that had no answer may have made the user.
+    /// Whether the cluster accepts a write through this node. EEXIST counts, since an earlier unanswered attempt may
+    /// have created the user.
     pub fn accepts_write(&self, name: &str) -> bool {
         let refused = self.write("users/new", &format!("name={name}\n")).err();
         refused.is_none_or(|error| error.kind() == std::io::ErrorKind::AlreadyExists)
     }
 
-    /// What a file that blocks has first when this was written to it.
+    /// Writes a request to a streaming file and returns the first chunk of the response.
     pub fn request(&self, path: &str, text: &str) -> String {
         let mut file = std::fs::File::options().read(true).write(true).open(self.mount.join(path)).unwrap();
         file.write_all(text.as_bytes()).unwrap();
@@ -354,7 +353,7 @@ impl Node {
         String::from_utf8_lossy(&part[..count]).into_owned()
     }
 
-    /// Writes to a clone file, and gives the answer.
+    /// Writes to a clone file and returns the response.
     pub fn new_object(&self, path: &str, line: &str) -> std::io::Result<String> {
         let mut file = std::fs::File::options().read(true).write(true).open(self.mount.join(path))?;
         file.write_all(format!("{line}\n").as_bytes())?;
@@ -363,7 +362,7 @@ impl Node {
         Ok(answer.trim().to_owned())
     }
 
-    /// Types a line at a console, and reads until it has printed `until`.
+    /// Types a line at a console and reads until `until` appears.
     pub fn type_at_console(&self, path: &str, text: &str, until: &str) {
         let (sender, receiver) = std::sync::mpsc::channel();
         let (path, wanted) = (self.mount.join(path), until.to_owned());
@@ -383,7 +382,7 @@ impl Node {
         receiver.recv_timeout(TEST_TIMEOUT).unwrap().unwrap();
     }
 
-    /// A value of a `key value` file.
+    /// Looks up a key in a `key value` file.
     pub fn value(&self, path: &str, key: &str) -> Option<String> {
         let text = self.try_read(path).ok()?;
         text.lines().find_map(|line| line.strip_prefix(key)?.strip_prefix(' ').map(|value| value.trim().to_owned()))
@@ -393,7 +392,7 @@ impl Node {
         self.blixard(&["cluster", "invite", "--role", role]).trim().to_owned()
     }
 
-    /// Joins by the invitation of another.
+    /// Joins as a voter, with a token from `inviter`.
     pub fn join(&mut self, inviter: &Node) {
         self.join_as(inviter, "voter");
     }
@@ -403,7 +402,7 @@ impl Node {
         self.start(&["--name", NAMES[self.index], "--join", &token, "--advertise", &address]);
     }
 
-    /// Begins the cluster `lab` here, and starts.
+    /// Bootstraps the cluster `lab` here and starts the daemon.
     pub fn bootstrap(&mut self) {
         let init = ["cluster", "init", "lab", "--node", NAMES[self.index], "--advertise", &self.address()];
         self.blixard(&init.map(|word| word));
@@ -414,32 +413,32 @@ impl Node {
 impl Drop for Node {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            eprintln!("trace of {}:\n{}", NAMES[self.index], self.log_text());
+            eprintln!("log of {}:\n{}", NAMES[self.index], self.log_text());
         }
         if self.process.is_some() {
-            // Whatever state it is in.
+            // The daemon may be frozen.
             self.signal(Signal::CONT);
             self.kill();
         }
         crate::support::leftovers::remove_network(&self.data);
-        // What its fences looked at is in memory, and not below its folder.
+        // The fence deadline file is on a tmpfs, outside the data directory.
         if let Ok(file) = std::fs::read_link(self.data.join("deadline")) {
             let _ = std::fs::remove_file(file);
         }
     }
 }
 
-/// Nodes that form one cluster, all of them voters, once they are.
+/// Forms a cluster of `count` voters with the simulated hypervisor.
 pub fn cluster(lab: &Lab, count: usize) -> Vec<Node> {
     cluster_with_hypervisor("simulated", lab, count)
 }
 
-/// The same with this hypervisor.
+/// Like `cluster`, with the given hypervisor.
 pub fn cluster_with_hypervisor(hypervisor: &'static str, lab: &Lab, count: usize) -> Vec<Node> {
     form_cluster(new_nodes(hypervisor, lab, count))
 }
 
-/// The same with this configuration.
+/// Like `cluster_with_hypervisor`, with a configuration file.
 pub fn cluster_with_config(config: &str, hypervisor: &'static str, lab: &Lab, count: usize) -> Vec<Node> {
     let file = lab.dir().join("config.toml");
     std::fs::write(&file, config).unwrap();
@@ -448,14 +447,13 @@ pub fn cluster_with_config(config: &str, hypervisor: &'static str, lab: &Lab, co
     form_cluster(nodes)
 }
 
-/// Machines with nothing on them yet.
 fn new_nodes(hypervisor: &'static str, lab: &Lab, count: usize) -> Vec<Node> {
     let mut nodes: Vec<Node> = (0..count).map(|index| Node::new(lab, index)).collect();
     nodes.iter_mut().for_each(|node| node.hypervisor = hypervisor);
     nodes
 }
 
-/// Makes a cluster of these, all of them voters.
+/// Forms a cluster in which all these nodes are voters.
 pub fn form_cluster(mut nodes: Vec<Node>) -> Vec<Node> {
     nodes[0].bootstrap();
     for index in 1..nodes.len() {
@@ -466,14 +464,14 @@ pub fn form_cluster(mut nodes: Vec<Node>) -> Vec<Node> {
     nodes
 }
 
-/// Waits until Raft itself has so many voters, as its leader sees it.
+/// Waits until the Raft leader reports `count` voters.
 pub fn await_voters(nodes: &[Node], count: usize) {
     wait_for("the voters", || {
         nodes.iter().any(|node| node.value("status", "raft-voters").is_some_and(|voters| voters == count.to_string()))
     });
 }
 
-/// The position of the node that leads.
+/// The index of the leader.
 pub fn leader(nodes: &[Node]) -> usize {
     let mut found = None;
     wait_for("a leader", || {
@@ -486,7 +484,7 @@ pub fn leader(nodes: &[Node]) -> usize {
     found.unwrap()
 }
 
-/// Waits until all that run are at the same record, and have decided the same.
+/// Waits until all running nodes have the same sequence number and state hash.
 pub fn await_convergence(nodes: &[Node]) {
     let position = |node: &Node| {
         let status = node.try_read("status").ok()?;
@@ -501,7 +499,7 @@ pub fn await_convergence(nodes: &[Node]) {
             return;
         }
         last.clone_from(&positions);
-        assert!(Instant::now() < deadline, "they don't come to the same: {last:?}");
+        assert!(Instant::now() < deadline, "the nodes did not converge: {last:?}");
         std::thread::sleep(Duration::from_millis(50));
     }
 }

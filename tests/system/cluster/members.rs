@@ -1,4 +1,4 @@
-//! Who goes and who comes back: removal, a store that is lost, and what is refused because the others could not go on.
+//! Membership changes: removal, rejoining after a lost store, and changes rejected because they would lose the quorum.
 
 use super::lab::{Lab, NAMES, Node, await_convergence, await_voters, cluster, cluster_with_config, leader, wait_for};
 use rustix::io::Errno;
@@ -25,14 +25,14 @@ fn removed_node_can_rejoin() {
     nodes[0].read("sync");
     assert!(!nodes[0].read("nodes/list").contains("gamma"));
     assert!(nodes[2].start_error(&[]).contains("belongs to no cluster yet"));
-    // Its folder can join again: the store of its old identity, and the authority, were set aside.
+    // The data directory can join again: the old store and CA files were set aside.
     assert!(nodes[2].data().join("log.removed").is_dir());
     let (others, gamma) = nodes.split_at_mut(2);
     gamma[0].join(&others[1]);
     await_voters(&nodes, 3);
     nodes[0].read("sync");
-    assert_eq!(nodes[0].value("nodes/gamma/status", "id").unwrap(), "4", "a number is never used again");
-    // Whoever has kept what the first gamma was known by is not taken for the second.
+    assert_eq!(nodes[0].value("nodes/gamma/status", "id").unwrap(), "4", "node ids are never reused");
+    // The old gamma's certificate is not accepted for the new gamma.
     let dial = format!("tls!{}", nodes[0].address());
     let as_node = |identity: &Path| {
         let line = ["--at", &dial, "--identity", identity.to_str().unwrap(), "cat", "status"];
@@ -44,7 +44,8 @@ fn removed_node_can_rejoin() {
     await_convergence(&nodes);
 }
 
-/// Its folder is found again, and started at the address that its successor has, while the only voter left waits for a majority.
+/// A removed node's old data directory is started at its successor's address, while the only other voter is waiting for
+/// a quorum.
 #[test]
 fn removed_node_is_rejected_before_the_log_is_open() {
     let lab = Lab::new(2);
@@ -82,7 +83,7 @@ fn cluster_continues_after_the_leader_is_removed() {
     await_convergence(&remaining);
 }
 
-/// Whoever replaces a machine need not know how long Raft takes to do without the old one.
+/// An operator who replaces a host need not know how long Raft takes to remove the old one.
 #[test]
 fn join_waits_for_the_name_of_a_leaving_node() {
     let lab = Lab::new(3);
@@ -107,27 +108,27 @@ fn join_waits_for_the_name_of_a_leaving_node() {
     assert_eq!(new.value("nodes/beta/status", "id").unwrap(), "3");
 }
 
-/// Nobody tells it: it has to ask.
+/// The node is not notified and has to ask its peers.
 #[test]
 fn node_removed_while_down_discovers_its_removal() {
     let lab = Lab::new(3);
     let mut nodes = cluster(&lab, 3);
     let removed = "this node has been removed from the cluster";
     nodes[2].kill();
-    wait_for("that it is noticed", || nodes[0].value("nodes/gamma/status", "state").unwrap() == "lost");
+    wait_for("gamma to be declared lost", || nodes[0].value("nodes/gamma/status", "state").unwrap() == "lost");
     nodes[0].write("nodes/gamma/ctl", "remove\n").unwrap();
     await_voters(&nodes[..2], 2);
     nodes[2].spawn(&[]);
     let log_text = nodes[2].await_exit();
     assert!(log_text.contains(removed), "{log_text}");
-    // Its disk is gone, and a new machine has its name; then the old disk is found.
+    // Its disk is lost and a new host takes its name. Then the old disk reappears.
     let (old, data) = (nodes[2].data().with_file_name("old"), nodes[2].data().to_owned());
     let (others, gamma) = nodes.split_at_mut(2);
     gamma[0].join(&others[1]);
     await_voters(&nodes, 3);
     nodes[2].kill();
     std::fs::rename(&data, &old).unwrap();
-    wait_for("that it is noticed", || nodes[0].value("nodes/gamma/status", "state").unwrap() == "lost");
+    wait_for("gamma to be declared lost", || nodes[0].value("nodes/gamma/status", "state").unwrap() == "lost");
     nodes[0].write("nodes/gamma/ctl", "forget\n").unwrap();
     let (others, gamma) = nodes.split_at_mut(2);
     gamma[0].join(&others[0]);
@@ -142,9 +143,9 @@ fn node_removed_while_down_discovers_its_removal() {
     std::fs::rename(&new, &data).unwrap();
     nodes[2].start(&[]);
     await_convergence(&nodes);
-    // And one that runs, and was cut off.
+    // A running node that was removed during a partition.
     lab.partition(&[2]);
-    wait_for("that it is noticed", || nodes[0].value("nodes/gamma/status", "state").unwrap() == "lost");
+    wait_for("gamma to be declared lost", || nodes[0].value("nodes/gamma/status", "state").unwrap() == "lost");
     nodes[0].write("nodes/gamma/ctl", "remove\n").unwrap();
     await_voters(&nodes[..2], 2);
     lab.heal();
@@ -153,7 +154,7 @@ fn node_removed_while_down_discovers_its_removal() {
     assert!(log_text[before..].contains(removed), "{log_text}");
 }
 
-/// Whom Raft counts ends only when it does so no more.
+/// A removed voter exits only once it is out of the Raft configuration.
 #[test]
 fn two_of_three_voters_can_be_removed_at_once() {
     let lab = Lab::new(3);
@@ -200,7 +201,7 @@ fn change_that_would_lose_the_quorum_is_refused() {
     let owner = nodes[0].value(&format!("vms/{id}/status"), "node").unwrap();
     assert_refused(&nodes[0], &format!("nodes/{owner}/ctl"), "remove\n", Errno::BUSY, "drain it first");
     nodes[2].kill();
-    wait_for("that it is noticed", || nodes[0].value("nodes/gamma/status", "state").unwrap() == "lost");
+    wait_for("gamma to be declared lost", || nodes[0].value("nodes/gamma/status", "state").unwrap() == "lost");
     assert_eq!(nodes[0].value("status", "nodes").unwrap(), "2 up of 3");
     assert_refused(
         &nodes[0],
@@ -209,14 +210,13 @@ fn change_that_would_lose_the_quorum_is_refused() {
         Errno::BUSY,
         "which is no majority; bring back, or remove, gamma",
     );
-    // The dead one may go: the others are a majority without it.
+    // The dead node can be removed: the others form a majority without it.
     if owner != "gamma" {
         nodes[0].write("nodes/gamma/ctl", "remove\n").unwrap();
         await_voters(&nodes, 2);
     }
 }
 
-/// What has happened to a node's log.
 #[derive(Clone, Copy)]
 enum Damage {
     RaftStore,
@@ -224,7 +224,7 @@ enum Damage {
     FlippedBit,
 }
 
-/// Takes what this node's Raft has stored away, or the whole folder, or alters a byte near its beginning.
+/// Deletes the node's Raft store or its whole log directory, or flips a bit near the start of the log.
 fn damage(node: &Node, kind: Damage) {
     let log = node.data().join("log");
     match kind {
@@ -241,10 +241,10 @@ fn damage(node: &Node, kind: Damage) {
     std::fs::write(&first, bytes).unwrap();
 }
 
-/// It has a new identity, and a vote. Until then Raft may count the one that is lost.
+/// Waits until the node votes under its new identity. Until then Raft may still count the old one.
 fn await_voter(nodes: &[Node], index: usize) {
     let role = || nodes[index].value(&format!("nodes/{}/status", NAMES[index]), "raft-role").unwrap();
-    wait_for("that it votes again", || matches!(&*role(), "follower" | "leader"));
+    wait_for("the node to vote again", || matches!(&*role(), "follower" | "leader"));
     await_voters(nodes, nodes.len());
     await_convergence(nodes);
 }
@@ -262,12 +262,13 @@ fn node_with_a_lost_or_corrupt_store_rejoins_with_a_new_id() {
         nodes[other].new_object("vms/new", "image=tiny").unwrap();
         damage(&nodes[index], kind);
         nodes[index].start(&[]);
-        wait_for("an identity that it never had", || raft(&nodes).parse::<u64>().unwrap() > before);
+        wait_for("a new Raft id", || raft(&nodes).parse::<u64>().unwrap() > before);
         await_voter(&nodes, index);
     }
 }
 
-/// The old identity may have voted: that it does no more has to be decided by a majority that counts it, and one of three is none.
+/// The old identity may have voted. Retiring it needs a majority of the configuration that includes it, and one of
+/// three is not enough.
 #[test]
 fn rejoin_with_an_empty_store_waits_for_a_majority() {
     let lab = Lab::new(3);
@@ -276,22 +277,22 @@ fn rejoin_with_an_empty_store_waits_for_a_majority() {
     nodes[2].kill();
     damage(&nodes[2], Damage::RaftStore);
     nodes[2].spawn(&[]);
-    wait_for("that it says what it waits for", || {
+    wait_for("the log line about the missing majority", || {
         nodes[2].log_text().contains("no majority of the others answers: waiting for them")
     });
     let raft = |nodes: &[Node]| nodes[0].value("nodes/gamma/status", "raft-id").unwrap();
     assert_eq!(raft(&nodes), "3");
     let member = std::fs::read_to_string(nodes[2].data().join("member.toml")).unwrap();
     assert!(member.contains("\nraft = 3\n"), "{member}");
-    assert!(!nodes[2].data().join("log/raft").exists(), "it has begun nothing");
+    assert!(!nodes[2].data().join("log/raft").exists(), "no new store was created");
     nodes[1].start(&[]);
     nodes[2].await_ready();
     nodes[0].read("sync");
-    assert_eq!(raft(&nodes), "4", "one new identity, however often it has asked");
+    assert_eq!(raft(&nodes), "4", "exactly one new Raft id despite the retries");
     await_voter(&nodes, 2);
 }
 
-/// The files of the one that was away don't name the other.
+/// The returning node's files do not mention the new leader.
 #[test]
 fn returning_node_follows_a_leader_that_joined_meanwhile() {
     let lab = Lab::new(4);

@@ -1,4 +1,4 @@
-//! Real clusters: several blixards, each in a network namespace of its own, with the real store between them.
+//! Cluster tests: several real daemons, each in its own network namespace, replicating through Raft.
 
 mod away;
 mod clients;

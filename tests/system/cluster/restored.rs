@@ -1,10 +1,10 @@
-//! A cluster that begins again from a backup is one that others join, and whose log need not go back to its beginning.
+//! Restoring a cluster from a backup. Other nodes can join it, although its log does not start at the first entry.
 
 use super::lab::{Lab, NAMES, Node, await_convergence, await_voters, leader, wait_for};
 
-/// Has the log cut on the node that leads, so that whoever comes next gets the snapshot first.
+/// Compacts the leader's log, so that the next node to connect receives a snapshot first.
 fn compact_log(nodes: &[Node]) {
-    wait_for("a log that is cut", || {
+    wait_for("log compaction", || {
         let index = leader(nodes);
         let leader_node = nodes.iter().find(|node| node.index == index).unwrap();
         leader_node.write("vms/1/ctl", "set priority=7\n").unwrap();
@@ -32,17 +32,17 @@ fn members_and_workers_join_a_restored_cluster_by_snapshot() {
     std::fs::write(&backup, std::fs::read(old[0].path("backup")).unwrap()).unwrap();
     old.iter_mut().for_each(Node::kill);
 
-    // Another machine begins anew from it.
+    // Restore on another host.
     let mut first = Node::new(&lab, 2);
     let address = first.address();
     let output = first.blixard(&["restore", backup.to_str().unwrap(), "--node", NAMES[2], "--advertise", &address]);
     assert!(output.contains("begins again"), "{output}");
     first.start(&[]);
-    assert!(seq(&first) > backup_seq, "numbers go on");
+    assert!(seq(&first) > backup_seq, "sequence numbers continue");
     let mut nodes = vec![first];
     compact_log(&nodes);
 
-    // A member that joins is given the state and not the whole log, and so is a worker.
+    // A joining member receives a snapshot, and so does a worker.
     let mut second = Node::new(&lab, 3);
     second.join(&nodes[0]);
     nodes.push(second);
@@ -54,12 +54,16 @@ fn members_and_workers_join_a_restored_cluster_by_snapshot() {
     await_convergence(&nodes);
     for node in &nodes {
         assert_eq!(node.read("vms/list").lines().count(), 21, "{}", node.read("vms/list"));
-        assert_eq!(node.value("vms/vm-3/status", "state").unwrap(), "failed", "nobody knows what became of it");
+        assert_eq!(
+            node.value("vms/vm-3/status", "state").unwrap(),
+            "failed",
+            "the fate of a running vm is unknown after a restore"
+        );
         let list = node.read("nodes/list");
         assert!(list.lines().count() == 4 && !list.contains("alpha"), "{list}");
     }
 
-    // They are a cluster like any other, the worker too.
+    // The restored cluster works normally, including the worker.
     for index in 0..3 {
         let node = format!("image=tiny node={} name=new-{index}", NAMES[nodes[index].index]);
         let id = nodes[(index + 1) % 3].new_object("vms/new", &node).unwrap();
@@ -69,21 +73,21 @@ fn members_and_workers_join_a_restored_cluster_by_snapshot() {
     }
     await_convergence(&nodes);
 
-    // What was a node of the old one is none here.
+    // Certificates of the old cluster are rejected.
     let identity = old[0].data().join("ca/node.pem");
     let dial = format!("tls!{}!5640", nodes[0].address());
     let line = ["--at", &dial, "--identity", identity.to_str().unwrap(), "cat", "status"];
     let refused = old[0].command(&line).output().unwrap();
     assert!(!refused.status.success(), "{refused:?}");
 
-    // The worker finds its way back, also when the log was cut while it was away.
+    // The worker catches up even if the log was compacted while it was down.
     nodes[2].kill();
     compact_log(&nodes);
     nodes[2].start(&[]);
     await_convergence(&nodes);
 }
 
-/// Two of three are lost for good. The last one has no leader any more, and all that it had on its disk.
+/// Two of three nodes are lost permanently. The survivor has no leader, but its data directory is complete.
 #[test]
 fn last_surviving_node_can_seed_a_new_cluster() {
     let lab = Lab::new(3);
@@ -93,7 +97,7 @@ fn last_surviving_node_can_seed_a_new_cluster() {
     nodes[2].new_object("vms/new", "name=last image=tiny").unwrap();
     await_convergence(&nodes);
     let running = nodes[2].command(&["restore", nodes[2].data().to_str().unwrap(), "--check"]).output().unwrap();
-    assert!(!running.status.success(), "a node uses it");
+    assert!(!running.status.success(), "the data directory is in use");
     let other = nodes[2].command(&["restore", lab.dir().to_str().unwrap(), "--check"]).output().unwrap();
     assert!(String::from_utf8_lossy(&other.stderr).contains("there is no log in"), "{other:?}");
     nodes.iter_mut().for_each(Node::kill);

@@ -1,13 +1,15 @@
-//! Whether nodes have the same state. `state-hash` does not show all of it: that is over what was decided, and comes along with a snapshot.
+//! Full state comparison between nodes. `state-hash` is not enough: it covers only the apply results, and is copied
+//! with a snapshot.
 
 use super::lab::{Lab, Node, wait_for};
 use std::collections::BTreeSet;
 
-/// What each node has is whole, with every invariant of the state, and the same to the last byte: a backup is made of a node's own state.
+/// Asserts that every node's state satisfies all invariants and is byte-identical. Uses backups, which each node makes
+/// from its own state.
 pub fn check_states(lab: &Lab, nodes: &[Node]) {
     let (file, mut backups) = (lab.dir().join("backup"), Vec::<Vec<u8>>::new());
-    // Leases are renewed meanwhile: it may take some tries until all are of one entry.
-    wait_for("backups of one entry", || {
+    // Lease renewals keep advancing the log, so it may take several tries to get backups at the same entry.
+    wait_for("backups at the same entry", || {
         backups = nodes.iter().map(|node| std::fs::read(node.path("backup")).unwrap()).collect();
         let mut found = BTreeSet::new();
         for (node, backup) in nodes.iter().zip(&backups) {
@@ -18,5 +20,5 @@ pub fn check_states(lab: &Lab, nodes: &[Node]) {
         }
         found.len() == 1
     });
-    assert!(backups.iter().all(|backup| *backup == backups[0]), "they have come to different states");
+    assert!(backups.iter().all(|backup| *backup == backups[0]), "the nodes' states differ");
 }

@@ -1,4 +1,4 @@
-//! Machines that are not part of Raft: they run VMs, serve the tree, and turn to another member when theirs is gone.
+//! Workers: nodes outside Raft that run VMs, serve the tree, and switch to another member when theirs fails.
 
 use super::lab::{Lab, NAMES, await_convergence, await_voters, cluster, wait_for};
 use rustix::io::Errno;
@@ -16,13 +16,13 @@ fn worker_runs_vms_and_survives_the_member_it_follows() {
     nodes[1].read("sync");
     assert_eq!(nodes[1].value(&format!("nodes/{name}/status"), "role").unwrap(), "worker");
     assert_eq!(nodes[3].value(&format!("nodes/{name}/status"), "raft-role").unwrap(), "worker");
-    assert!(!nodes[3].data().join("log").exists(), "it has no log");
+    assert!(!nodes[3].data().join("log").exists(), "a worker stores no log");
     for verb in ["promote\n", "demote\n"] {
         let error = nodes[0].write(&format!("nodes/{name}/ctl"), verb).unwrap_err();
         assert_eq!(error.raw_os_error(), Some(Errno::BUSY.raw_os_error()));
     }
 
-    // A VM there, started from a member, and one that is written on the worker's own tree.
+    // Start VMs on the worker, one through a member and one through the worker's own tree.
     let run = |nodes: &[super::lab::Node], index: usize| {
         let id = nodes[index].new_object("vms/new", &format!("image=tiny node={name}")).unwrap();
         nodes[index].write(&format!("vms/{id}/ctl"), "start\n").unwrap();
@@ -34,7 +34,7 @@ fn worker_runs_vms_and_survives_the_member_it_follows() {
     await_convergence(&nodes);
     assert_eq!(nodes[3].value(&format!("vms/{first}/status"), "node").unwrap(), name);
 
-    // One member after the other dies and comes back: whichever it follows is among them.
+    // Kill and restart each member in turn. One of them feeds the worker.
     for index in 0..3 {
         nodes[index].kill();
         let third = run(&nodes, 3);
@@ -44,24 +44,30 @@ fn worker_runs_vms_and_survives_the_member_it_follows() {
         await_convergence(&nodes);
     }
     for id in [&first, &second] {
-        assert_eq!(nodes[0].value(&format!("vms/{id}/status"), "generation").unwrap(), "1", "its machines ran on");
+        assert_eq!(
+            nodes[0].value(&format!("vms/{id}/status"), "generation").unwrap(),
+            "1",
+            "the vms were not restarted"
+        );
     }
 
-    // Itself dies and comes back, and finds out what it has missed.
+    // The worker restarts and catches up.
     nodes[3].kill();
     nodes[0].write(&format!("vms/{first}/ctl"), "kill\n").unwrap();
     nodes[3].start(&[]);
     assert_eq!(nodes[3].read(&format!("vms/{first}/wait")), "stopped\n");
     await_convergence(&nodes);
 
-    // Cut off it goes on reading, and says that nothing can be written.
+    // A partitioned worker serves reads and rejects writes.
     lab.partition(&[3]);
-    wait_for("that it notices", || nodes[3].value("status", "quorum").is_some_and(|quorum| quorum == "no"));
+    wait_for("the worker to notice the lost quorum", || {
+        nodes[3].value("status", "quorum").is_some_and(|quorum| quorum == "no")
+    });
     assert!(nodes[3].value("status", "age").is_some(), "{}", nodes[3].read("status"));
     let error = nodes[3].new_object("vms/new", "image=tiny").unwrap_err();
     assert!([Errno::AGAIN, Errno::TIMEDOUT].map(|e| Some(e.raw_os_error())).contains(&error.raw_os_error()), "{error}");
     lab.heal();
-    wait_for("that it is back", || nodes[3].value("status", "quorum").is_some_and(|quorum| quorum == "yes"));
+    wait_for("the worker to recover", || nodes[3].value("status", "quorum").is_some_and(|quorum| quorum == "yes"));
     await_convergence(&nodes);
     nodes[0].write(&format!("vms/{second}/ctl"), "kill\n").unwrap();
     assert_eq!(nodes[0].read(&format!("vms/{second}/wait")), "stopped\n");

@@ -1,4 +1,4 @@
-//! One list of promises for every hypervisor: QEMU with real guests, and the simulated one, which has to be like it.
+//! Hypervisor conformance tests, run against QEMU with real guests and against the simulated hypervisor.
 
 mod guest;
 
@@ -12,7 +12,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-/// Longer than anything here takes on a busy machine.
+/// Longer than any step takes on a loaded host.
 const TEST_TIMEOUT: Duration = Duration::from_secs(300);
 
 struct Fixture {
@@ -79,7 +79,7 @@ impl Fixture {
 }
 
 impl Drop for Fixture {
-    /// Ends what a failed test leaves running.
+    /// Kills the processes that a failed test leaves.
     fn drop(&mut self) {
         for (pid, _) in blixard::engine::host::process::processes_with_cwd_below(self.dir.path()).unwrap() {
             let pid = rustix::process::Pid::from_raw(pid as i32).unwrap();
@@ -89,7 +89,9 @@ impl Drop for Fixture {
 }
 
 async fn with_timeout<T>(what: &str, future: impl Future<Output = T>) -> T {
-    tokio::time::timeout(TEST_TIMEOUT, future).await.unwrap_or_else(|_| panic!("{what}: not within {TEST_TIMEOUT:?}"))
+    tokio::time::timeout(TEST_TIMEOUT, future)
+        .await
+        .unwrap_or_else(|_| panic!("{what}: timed out after {TEST_TIMEOUT:?}"))
 }
 
 async fn check_lifecycle(hypervisor: &dyn Hypervisor) {
@@ -117,7 +119,7 @@ async fn check_adopt_and_kill(hypervisor: &dyn Hypervisor) {
     let fixture = Fixture::new();
     let machine = fixture.machine(1);
     drop(fixture.launch(hypervisor, &machine).await.unwrap());
-    // The machine goes on without us, and is taken back: by its record, or, if that was not written, by its folder.
+    // The VM keeps running without a handle. It is adopted by its record or, if none was written, by its directory.
     let vms = fixture.dir.path().join("vms");
     assert_eq!(hypervisor.orphans(&vms, std::slice::from_ref(&machine.run_dir)).await.unwrap(), []);
     assert_eq!(hypervisor.orphans(&vms, &[]).await.unwrap(), [(fixture.record(), machine.run_dir.clone())]);

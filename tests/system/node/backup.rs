@@ -1,4 +1,4 @@
-//! A backup out of a real node, and the cluster that begins from it.
+//! Backing up a real node, and restoring a cluster from the backup.
 
 use super::support::{Node, simulated};
 use std::os::unix::fs::PermissionsExt;
@@ -19,7 +19,7 @@ fn seq(node: &Node) -> u64 {
     node.value("status", "seq").unwrap().parse().unwrap()
 }
 
-/// A node with something of everything, and a backup of it.
+/// A node with objects of each kind, and its backup.
 fn node_with_backup() -> (Node, Vec<u8>) {
     let node = simulated();
     let running = node.new_vm("name=runs image=tiny memory=64M disk=64M").unwrap();
@@ -56,7 +56,7 @@ fn cluster_is_restored_from_a_backup() {
     let (limits, images) = (limits.to_str().unwrap(), super::support::images());
     let mut new =
         Node::unstarted(&["--hypervisor", "simulated", "--images", images.to_str().unwrap(), "--config", limits]);
-    // Somebody may have the old authority's key: what is left of it is not gone on with.
+    // The old CA key may be compromised, so leftover CA files are not reused.
     let key = |data: &Path| std::fs::read(data.join("ca/ca.key")).unwrap();
     std::fs::create_dir_all(new.data().join("ca")).unwrap();
     for file in ["ca.key", "ca.pem", "issued"] {
@@ -72,7 +72,7 @@ fn cluster_is_restored_from_a_backup() {
     );
     assert_eq!(std::fs::metadata(new.data()).unwrap().permissions().mode() & 0o777, 0o700);
     new.start();
-    assert!(seq(&new) > old_seq, "sequence numbers go on");
+    assert!(seq(&new) > old_seq, "sequence numbers continue");
     let nodes = new.read("nodes/list");
     assert!(nodes.lines().count() == 2 && nodes.contains("omega"), "{nodes}");
     assert_eq!(new.value("vms/runs/status", "state").unwrap(), "failed");
@@ -85,10 +85,10 @@ fn cluster_is_restored_from_a_backup() {
     assert_eq!(new.value("vms/stopped/status", "state").unwrap(), "stopped");
     assert_eq!(new.value("vms/never/status", "state").unwrap(), "defined");
     assert!(new.read("users/list").contains("ann") && new.read("ipam/list").contains("lab"));
-    assert_eq!(new.new_vm("image=tiny").unwrap(), 4, "numbers are never used again");
+    assert_eq!(new.new_vm("image=tiny").unwrap(), 4, "ids are never reused");
     new.write("vms/runs/ctl", "start\n").unwrap();
     assert_eq!(new.wait(1), "running");
-    // It is a cluster like any other: it is found again, and can be backed up.
+    // The restored cluster works normally: it restarts and can be backed up.
     new.stop();
     new.start();
     assert_eq!(new.value("vms/4/status", "state").unwrap(), "defined");
@@ -127,6 +127,6 @@ fn failed_restore_leaves_nothing() {
     let output = restore(&file, &node.data(), &[]);
     assert!(!output.status.success() && output_text(&output).contains("already"), "{}", output_text(&output));
     node.start();
-    assert_eq!(node.value("vms/runs/status", "name").unwrap(), "runs", "what was there is as it was");
+    assert_eq!(node.value("vms/runs/status", "name").unwrap(), "runs", "the existing data is unchanged");
     node.stop();
 }

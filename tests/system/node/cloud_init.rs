@@ -1,4 +1,4 @@
-//! `vms/ID/userdata` and the cloud-init seed, which is read back from a simulated machine's run directory.
+//! `vms/ID/userdata` and the cloud-init seed, which is read back from a simulated VM's run directory.
 
 use super::launch::{fails, succeeds};
 use super::support::{Node, images};
@@ -18,7 +18,7 @@ fn node_with(arguments: &[&str]) -> Node {
     node
 }
 
-/// The same, with the VM `web`, which has not been started.
+/// A simulated node with the VM `web`, which has not been started.
 fn node_with_vm() -> Node {
     let node = node_with(&[]);
     node.new_vm("name=web image=cloud").unwrap();

@@ -1,4 +1,4 @@
-//! Many 9P clients of one node, and clients that nobody wishes for: what they cost it, and what the others notice.
+//! Many 9P clients and misbehaving clients on one node: their memory cost and their effect on others.
 
 use super::support::{Node, TEST_TIMEOUT_S, simulated};
 use blixard::ninep::{Dialect, Header, List, NOFID, NONUNAME, NOTAG, Reply, Request, linux::open};
@@ -8,17 +8,17 @@ use std::os::unix::net::UnixStream;
 use std::time::{Duration, Instant};
 
 const KIB: u64 = 1024;
-/// What one connection may cost, in bytes.
+/// The memory budget per connection.
 const CONNECTION_BYTES_MAX: u64 = 64 * KIB;
-/// What one fid may cost, in bytes.
+/// The memory budget per fid.
 const FID_BYTES_MAX: u64 = 4 * KIB;
-/// What may be missing when all is over: pages that the allocator keeps for the next.
+/// Memory that the allocator may retain after everything is closed.
 const SLACK_BYTES: u64 = 16 * 1024 * KIB;
 
 const STATUS: &[&str] = &["vms", "1", "status"];
 const EVENTS: &[&str] = &["vms", "1", "events"];
 
-/// A client: fid 0 is the root.
+/// A raw 9P client. Fid 0 is the root.
 struct Client(UnixStream);
 
 impl Client {
@@ -35,7 +35,7 @@ impl Client {
         self.0.write_all(&encoded(tag, request)).unwrap();
     }
 
-    /// The type, the tag and the rest of the next answer.
+    /// The type, tag and body of the next reply.
     fn receive(&mut self) -> (u8, u16, Vec<u8>) {
         let mut header = [0; 7];
         self.0.read_exact(&mut header).unwrap();
@@ -57,7 +57,7 @@ impl Client {
         body
     }
 
-    /// All at once, and then their answers, each of which must be yes.
+    /// Pipelines a batch and asserts that every request succeeds.
     fn rpc_batch(&mut self, batch: &Batch) {
         self.0.write_all(&batch.bytes).unwrap();
         for _ in 0..batch.count {
@@ -76,7 +76,7 @@ impl Client {
         self.rpc(1, &Request::Lopen { fid, flags: open::READ_ONLY });
     }
 
-    /// Walk, open, read, clunk: what everybody does.
+    /// A typical access: walk, open, read, clunk.
     fn read_status(&mut self) {
         self.open(99_999, STATUS);
         let text = self.rpc(1, &Request::Read { fid: 99_999, offset: 0, count: 4096 });
@@ -85,7 +85,7 @@ impl Client {
     }
 }
 
-/// Requests of one kind: on a busy machine a million round trips take ten minutes.
+/// Pipelined requests of one type. On a loaded host, a million round trips would take ten minutes.
 #[derive(Default)]
 struct Batch {
     bytes: BytesMut,
@@ -106,7 +106,7 @@ fn encoded(tag: u16, request: &Request<'_>) -> BytesMut {
     bytes
 }
 
-/// A node with one machine, and one client that has looked at it.
+/// A node with one VM, and a client that has read its status.
 fn node_with_vm() -> (Node, Client) {
     let node = simulated();
     node.new_vm("image=tiny memory=64M").unwrap();
@@ -115,7 +115,7 @@ fn node_with_vm() -> (Node, Client) {
     (node, client)
 }
 
-/// Descriptors for so many connections, for this process alone: the node finds its own way from the usual 1024.
+/// Raises this process's descriptor limit for `connections`. The node raises its own from the usual 1024.
 fn raise_descriptor_limit(connections: u64) -> bool {
     use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
     let maximum = getrlimit(Resource::Nofile).maximum;
@@ -123,11 +123,11 @@ fn raise_descriptor_limit(connections: u64) -> bool {
     maximum.is_none_or(|m| m > connections + 100) && setrlimit(Resource::Nofile, Rlimit { current, maximum }).is_ok()
 }
 
-/// Waits until something is so of the node.
+/// Polls until `condition` holds. Panics on timeout.
 fn wait_for(node: &Node, what: &str, condition: impl Fn(&Node) -> bool) {
     let deadline = Instant::now() + Duration::from_secs(TEST_TIMEOUT_S);
     while !condition(node) {
-        assert!(Instant::now() < deadline, "{what} did not come about: {} bytes resident", node.resident_bytes());
+        assert!(Instant::now() < deadline, "timed out waiting for {what}: {} bytes resident", node.resident_bytes());
         std::thread::sleep(Duration::from_millis(10));
     }
 }
@@ -161,20 +161,20 @@ mod slow {
     fn a_thousand_connections_with_a_hundred_fids_each() {
         let (node, mut client) = node_with_vm();
         if !raise_descriptor_limit(CONNECTIONS) {
-            eprintln!("not run: too few descriptors are allowed here");
+            eprintln!("skipped: the descriptor limit is too low");
             return;
         }
         let descriptors = node.descriptors();
         let (connections, fids) = measure_round(&node);
         let each = (connections / CONNECTIONS, fids / CONNECTIONS / u64::from(FIDS));
-        eprintln!("{} bytes a connection, {} bytes a fid", each.0, each.1);
-        assert!(each.0 < CONNECTION_BYTES_MAX && each.1 < FID_BYTES_MAX, "{each:?} bytes a connection and a fid");
+        eprintln!("{} bytes per connection, {} bytes per fid", each.0, each.1);
+        assert!(each.0 < CONNECTION_BYTES_MAX && each.1 < FID_BYTES_MAX, "{each:?} bytes per connection and per fid");
         client.read_status();
-        // The allocator gives back little of what lay in small pieces, and has a heap for each of several threads; later crowds find
-        // room in them. What they leave is less than one of them holds: had each left a sixth of itself, it would be more.
+        // The allocator returns few small allocations to the kernel and keeps several per-thread heaps, which later
+        // rounds reuse. Total growth must stay below the cost of one round, so a leak of a sixth per round fails.
         const ROUNDS: u32 = 6;
         let resident_when_idle = || {
-            wait_for(&node, "all is closed", |node| node.descriptors() <= descriptors);
+            wait_for(&node, "all connections to close", |node| node.descriptors() <= descriptors);
             node.resident_bytes()
         };
         let first = resident_when_idle();
@@ -184,7 +184,7 @@ mod slow {
         });
         assert!(
             later < first + connections + fids,
-            "{later} bytes after {ROUNDS} more crowds, {first} after the first"
+            "{later} bytes after {ROUNDS} more rounds, {first} after the first"
         );
         client.read_status();
     }
@@ -200,18 +200,18 @@ mod slow {
             .for_each(|fid| if fid > u32::from(READS) { client.walk(fid, STATUS) } else { client.open(fid, EVENTS) });
         for tag in 1..=READS {
             let fid = tag.into();
-            // What was before is there at once; then it waits.
+            // Past events are returned at once. The next read blocks.
             client.rpc(tag, &Request::Read { fid, offset: 0, count: 4096 });
             client.send(tag, &Request::Read { fid, offset: 0, count: 4096 });
         }
-        // Answered behind them.
+        // The reply shows that the server has received the reads.
         client.rpc(READS + 1, &Request::Statfs { fid: 0 });
         others.read_status();
         let each = node.resident_bytes().saturating_sub(resident) / u64::from(FIDS);
-        eprintln!("{each} bytes a fid");
-        assert!(each < FID_BYTES_MAX, "{each} bytes a fid");
+        eprintln!("{each} bytes per fid");
+        assert!(each < FID_BYTES_MAX, "{each} bytes per fid");
 
-        // A third is flushed, a third loses its fid, a third gets what it waits for.
+        // A third of the reads are flushed, a third lose their fid, and a third get an event.
         for tag in 1..=READS / 3 {
             client.rpc(READS + 1, &Request::Flush { oldtag: tag });
         }
@@ -232,11 +232,11 @@ mod slow {
         completed.sort_unstable();
         assert_eq!(completed, (READS / 3 * 2 + 1..=READS).collect::<Vec<_>>());
         drop(client);
-        wait_for(&node, "the memory is given back", |node| node.resident_bytes() < resident + SLACK_BYTES);
+        wait_for(&node, "the memory to be released", |node| node.resident_bytes() < resident + SLACK_BYTES);
         others.read_status();
     }
 
-    /// How often the client looks while this lasts.
+    /// Counts the status reads that the client completes in `time`.
     fn count_reads(client: &mut Client, time: Duration) -> u32 {
         let end = Instant::now() + time;
         let mut count = 0;
@@ -247,7 +247,7 @@ mod slow {
         count
     }
 
-    /// One that asks for all it can get and reads nothing of it, until the server takes no more.
+    /// A client that sends requests without reading replies, until the server stops reading.
     fn non_reading_client(node: &Node) -> Client {
         let mut client = Client::attach(node);
         client.open(1, &["README"]);
@@ -258,7 +258,7 @@ mod slow {
         client
     }
 
-    /// One that sends a message a byte at a time, until it is told to stop.
+    /// A client that sends one byte per second until stopped.
     fn trickling_client(node: &Node, stop: std::sync::mpsc::Receiver<()>) -> std::thread::JoinHandle<()> {
         let mut client = Client::attach(node);
         std::thread::spawn(move || {
@@ -278,16 +278,16 @@ mod slow {
         let window = Duration::from_millis(400);
         let mut ratios = Vec::new();
         let resident = node.resident_bytes();
-        // In turn, so that whatever else the machine does hits both, and until it has done so three times.
+        // Alternate the measurements so that background load affects both. Three good rounds are required.
         while ratios.iter().filter(|ratio| **ratio > 0.5).count() < 3 {
-            assert!(ratios.len() < 12, "looks beside them, to those alone: {ratios:?}");
+            assert!(ratios.len() < 12, "throughput with slow clients, relative to without: {ratios:?}");
             let alone = count_reads(&mut client, window);
             let (done, stop) = std::sync::mpsc::channel();
             let (stalled, trickling) = (non_reading_client(&node), trickling_client(&node, stop));
             ratios.push(f64::from(count_reads(&mut client, window)) / f64::from(alone));
             let grown = node.resident_bytes().saturating_sub(resident);
-            // What the allocator takes at a time is some MiB.
-            assert!(grown < 16 * 1024 * KIB, "{grown} bytes more");
+            // The allocator grows in steps of several MiB.
+            assert!(grown < 16 * 1024 * KIB, "memory grew by {grown} bytes");
             drop((stalled, done));
             trickling.join().unwrap();
         }

@@ -1,4 +1,4 @@
-//! The real tree in 9P2000 and 9P2000.u: it is the tree of the mount, in the words of the dialect.
+//! The real tree over 9P2000 and 9P2000.u matches the FUSE mount.
 
 use super::fronts::{all_entries, is_volatile, populated_node};
 use super::support::Node;
@@ -17,13 +17,13 @@ const MSIZE: u32 = 8192;
 const ROOT: u32 = 0;
 const FID: u32 = 1;
 
-/// A client that asks one thing after the other.
+/// A synchronous 9P client.
 struct Client {
     stream: UnixStream,
     dialect: Dialect,
 }
 
-/// What Stat holds, on its own.
+/// An owned copy of a `Stat`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct OwnedStat {
     name: String,
@@ -59,7 +59,7 @@ impl Client {
         client
     }
 
-    /// The body of the answer, or the sentence of an Rerror.
+    /// Returns the reply's body, or the message of an Rerror.
     fn rpc(&mut self, request: &Request<'_>) -> Result<Vec<u8>, String> {
         let tag = if matches!(request, Request::Version { .. }) { NOTAG } else { 1 };
         let mut bytes = BytesMut::new();
@@ -79,7 +79,7 @@ impl Client {
         }
     }
 
-    /// Walks from the root, does it, and clunks.
+    /// Walks from the root to `path`, runs `act`, and clunks.
     fn with_fid<T>(&mut self, path: &Path, act: impl FnOnce(&mut Client) -> T) -> Result<T, String> {
         let names: Vec<&str> = path.iter().map(|name| name.to_str().unwrap()).collect();
         let mut scratch = BytesMut::new();
@@ -100,7 +100,7 @@ impl Client {
         OwnedStat::from_stat(&stat.0)
     }
 
-    /// All that is read, so many bytes at a time at most.
+    /// Reads a whole file, at most `count` bytes at a time.
     fn read(&mut self, path: &Path, count: u32) -> Vec<u8> {
         let dialect = self.dialect;
         let all = |client: &mut Client| {
@@ -124,7 +124,7 @@ impl Client {
         let mut listed = BTreeMap::new();
         while !cursor.is_empty() {
             let actual = OwnedStat::from_stat(&Stat::get(self.dialect, &mut cursor).unwrap());
-            assert!(listed.insert(actual.name.clone(), actual).is_none(), "a name comes once");
+            assert!(listed.insert(actual.name.clone(), actual).is_none(), "duplicate name");
         }
         listed
     }
@@ -167,7 +167,7 @@ fn legacy_dialects_show_the_same_tree_as_the_mount() {
             for path in children.iter().filter(|path| !is_volatile(path)) {
                 let name = path.file_name().unwrap().to_str().unwrap();
                 let (listed, stat) = (client.list(path.parent().unwrap(), MSIZE)[name].clone(), client.stat(path));
-                assert_eq!(OwnedStat { length: stat.length, ..listed }, stat, "a listing shows what stat does");
+                assert_eq!(OwnedStat { length: stat.length, ..listed }, stat, "the listing matches stat");
             }
         }
     }
@@ -188,7 +188,7 @@ fn names_resolve_to_objects() {
     assert_eq!(web, unix.list(Path::new("vms"), MSIZE)["web"]);
 }
 
-/// Linux sends what all users do over the connection of whoever has mounted, and says for whom.
+/// Linux sends all users' requests over the mounting user's connection, with each uid in Tattach.
 #[test]
 fn each_user_of_a_root_mount_keeps_their_own_identity() {
     let node = populated_node();
@@ -222,7 +222,7 @@ fn commands_and_refusals() {
         assert!(created.unwrap_err().contains("no permission for mkdir 'vms2'"));
         let me = String::from_utf8(client.read(Path::new("me"), MSIZE)).unwrap();
         assert!(me.lines().any(|line| line.starts_with("dialect") && line.ends_with(dialect.name())), "{me}");
-        // The clone file: a number comes back on the same fid.
+        // The clone file returns the new id on the same fid.
         let number = client.with_fid(Path::new("vms/new"), |client| {
             client.rpc(&Request::Open { fid: FID, mode: open::READ_WRITE }).unwrap();
             client.rpc(&Request::Write { fid: FID, offset: 0, data: Data(b"image=tiny memory=64M\n") }).unwrap();
@@ -231,7 +231,7 @@ fn commands_and_refusals() {
         });
         let object = format!("vms/{}", number.unwrap().trim());
         assert_eq!(client.stat(Path::new(&object)).name, Path::new(&object).file_name().unwrap().to_str().unwrap());
-        // rm -r of it: its files stay, its directory goes.
+        // As in `rm -r`: removing a file fails, but removing the directory deletes the object.
         let remove = |client: &mut Client, path: &str| {
             let mut scratch = BytesMut::new();
             let names: Vec<&str> = path.split('/').collect();

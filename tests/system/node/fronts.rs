@@ -1,4 +1,4 @@
-//! What holds for every file of the tree, over a real mount and over 9P at once: both fronts show one tree.
+//! Properties of every file in the tree, checked over FUSE and 9P. Both frontends must show the same tree.
 
 use super::support::{Node, simulated};
 use super::tables::{FuseClient, NinePClient};
@@ -13,14 +13,14 @@ use std::os::unix::fs::{DirEntryExt, FileExt, MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-/// A path relative to the mount, and what stat says of it; links are not followed.
+/// A path relative to the mount, and its lstat result.
 pub type TreeEntry = (PathBuf, Metadata);
 
-/// What tells of the moment, of who asks, or of what was asked before; and, of a node, of who asks anything.
+/// Files whose contents depend on the time, the caller or earlier requests. The second list applies under `nodes/`.
 const VOLATILE: &[&str] = &["clock", "me", "err", "log", "sync"];
 const VOLATILE_NODE_FILES: &[&str] = &["sessions", "stats"];
 
-/// One of everything: a VM that runs, one that never did, one that was deleted, a pool, users.
+/// A node with one of everything: a running VM, one never started, a deleted one, a pool and users.
 pub fn populated_node() -> Node {
     let node = simulated();
     let id = node.new_vm("name=web image=tiny memory=64M").unwrap();
@@ -50,7 +50,7 @@ fn find(mount: &Path, dir: &Path, found: &mut Vec<TreeEntry>) {
     }
 }
 
-/// Everything below the mount, as find(1) meets it.
+/// Every path under the mount, in find(1) order.
 pub fn all_entries(node: &Node) -> Vec<TreeEntry> {
     let mut found = Vec::new();
     find(&node.mount(), Path::new(""), &mut found);
@@ -75,7 +75,7 @@ fn name(path: &Path) -> &[u8] {
     path.as_os_str().as_bytes()
 }
 
-/// Are the names a directory has over 9P those it has over FUSE, with the same kinds and numbers?
+/// Asserts that 9P and FUSE list the same names, types and inode numbers in a directory.
 fn assert_same_listing(client: &mut NinePClient, found: &[TreeEntry], dir: &Path) {
     let kind = |stat: &Metadata| match stat.file_type() {
         t if t.is_dir() => 4,
@@ -86,13 +86,13 @@ fn assert_same_listing(client: &mut NinePClient, found: &[TreeEntry], dir: &Path
     let over_fuse: BTreeMap<_, _> = children
         .map(|(path, stat)| (path.file_name().unwrap().as_bytes().to_vec(), (stat.ino(), kind(stat))))
         .collect();
-    // Whole, and an entry or two at a time.
+    // In one read, then an entry or two at a time.
     for count in [8_192, 96] {
         let listed = client.list(name(dir), count);
         let length = listed.len();
         let over_9p: BTreeMap<_, _> = listed.into_iter().map(|(path, kind, name)| (name, (path, kind))).collect();
-        assert_eq!(over_9p.len(), length, "{dir:?}: a name comes once");
-        assert_eq!(over_9p, over_fuse, "{dir:?} in pieces of {count}");
+        assert_eq!(over_9p.len(), length, "{dir:?}: duplicate name");
+        assert_eq!(over_9p, over_fuse, "{dir:?} in chunks of {count}");
     }
 }
 
@@ -111,11 +111,11 @@ fn fuse_and_9p_list_and_stat_the_same_tree() {
         } else if !is_volatile(path) {
             assert_eq!(over_9p.size, stat.size(), "{path:?}");
         }
-        // `find` and `grep -r` meet each thing once.
-        assert_eq!(seen.insert(stat.ino(), path), None, "{path:?} has the number of another");
+        // Inode numbers are unique, so `find` and `grep -r` visit each file once.
+        assert_eq!(seen.insert(stat.ino(), path), None, "{path:?} has a duplicate inode number");
     }
     assert!(found.iter().any(|(path, stat)| path == Path::new("vms/web") && stat.is_symlink()));
-    assert!(!found.iter().any(|(path, _)| path.starts_with("vms/3")), "what was deleted is not listed");
+    assert!(!found.iter().any(|(path, _)| path.starts_with("vms/3")), "a deleted vm is not listed");
 }
 
 #[test]
@@ -126,7 +126,7 @@ fn every_file_reads_the_same_by_any_method() {
         let needs_another_state = path.ends_with("console") || path.ends_with("disk");
         let (over_fuse, over_9p) = (fuse.read(name(&path)), client.read(name(&path)));
         let Ok(text) = over_fuse else {
-            // The console of what does not run has nothing to give, nor the disk of what does; both fronts say so alike.
+            // A stopped VM's console and a running VM's disk cannot be read. Both frontends return the same error.
             assert!(needs_another_state, "{path:?}: {over_fuse:?}");
             assert_eq!((over_fuse.unwrap_err().0, over_9p.unwrap_err().0), (16, 16), "{path:?}");
             continue;
@@ -164,7 +164,7 @@ fn root_can_open_for_writing_exactly_the_writable_files() {
     }
 }
 
-/// Runs a shell line as this user of the host, with the mount for its folder.
+/// Runs a shell command as `uid`, in the mount.
 fn shell_as(node: &Node, uid: u32, line: &str) -> String {
     let output = Command::new("setpriv")
         .args([&format!("--reuid={uid}"), "--regid=65534", "--clear-groups", "sh", "-c", line])
@@ -176,7 +176,7 @@ fn shell_as(node: &Node, uid: u32, line: &str) -> String {
     String::from_utf8(output.stdout).unwrap()
 }
 
-/// The mode bits are those of who asks, and an open agrees with them, whoever it is.
+/// Mode bits are computed for the caller, and open(2) agrees with them for every user.
 #[test]
 fn modes_match_each_users_access() {
     let node = populated_node();
@@ -193,7 +193,7 @@ fn modes_match_each_users_access() {
         assert!(seen.lines().count() > 50, "{seen}");
         for line in seen.lines() {
             let [mode, opened, path] = line.split(' ').collect::<Vec<_>>()[..] else { panic!("{line}") };
-            // What has everything in it is for admins and nodes, and a disk for whoever may control its VM.
+            // Files with the whole state are for admins and nodes only. A disk is for users who may control its VM.
             let is_others_disk = path.ends_with("/disk") && !(uid == ann && path == her_disk);
             let is_private = path == "./backup" || path.ends_with("/work") || is_others_disk;
             let is_own_vm = uid == ann && path.starts_with(&format!("./vms/{}/", anns.display()));
@@ -220,7 +220,7 @@ fn is_time(word: &str) -> bool {
     digits == "0000-00-00T00:00:00.000Z"
 }
 
-/// `key value`, each key once, in words that never need quoting.
+/// Checks `key value` lines: unique keys that never need quoting.
 fn check_key_values(path: &Path, text: &str) {
     let mut keys = Vec::new();
     for line in text.lines() {
@@ -230,14 +230,14 @@ fn check_key_values(path: &Path, text: &str) {
         assert!(!value.is_empty(), "{path:?}: {line:?}");
         let timed = ["time", "created", "changed", "started", "retry"].contains(&key);
         assert!(!timed || is_time(value), "{path:?}: {line:?}");
-        // A node may lack several things.
+        // A node may have several `missing` lines.
         assert!(!keys.contains(&key) || key == "missing" || path.starts_with("nodes"), "{path:?}: {key} twice");
         keys.push(key);
     }
     assert!(!keys.is_empty(), "{path:?}");
 }
 
-/// A heading, and below it as many words a line as it has.
+/// Checks a table: every row has as many words as the heading.
 fn check_table(path: &Path, text: &str) {
     let mut lines = text.lines();
     let heading: Vec<&str> = lines.next().unwrap().split_whitespace().collect();
@@ -261,9 +261,9 @@ fn every_file_follows_its_format() {
     node.write("vms/1/ctl", "fly").unwrap_err();
     let mut checked = 0;
     for (path, _) in files(all_entries(&node)) {
-        // What was never started has no console.
+        // A VM that was never started has no console.
         let Ok(bytes) = fuse.read(name(&path)) else { continue };
-        // The one file that is no text.
+        // The only binary file.
         if path == Path::new("backup") {
             continue;
         }
@@ -290,13 +290,13 @@ fn every_file_follows_its_format() {
             "wait" if path.starts_with("images") => assert_eq!(text, "ready\n"),
             "wait" => assert!(["running\n", "defined\n"].contains(&text.as_str()), "{path:?}: {text}"),
             "ready" => assert!(["ready\n", "defined\n"].contains(&text.as_str()), "{path:?}: {text}"),
-            // Where and why, then what each node says to it.
+            // The placement and its reason, then one indented line per node.
             "why" => assert!(text.contains(": ") && text.lines().skip(1).all(|l| l.starts_with("    ")), "{text}"),
             "work" => assert!(text.lines().all(|line| line.parse::<FeedLine>().is_ok()), "{text}"),
-            "routes" => assert_eq!(text, "", "none are written"),
-            "disk" => assert_eq!(text, "", "what is simulated has none"),
+            "routes" => assert_eq!(text, "", "no routes are configured"),
+            "disk" => assert_eq!(text, "", "a simulated vm has no disk"),
             "README" | "log" | "console" => {}
-            other => panic!("{other}: what shape has it? {text}"),
+            other => panic!("{other}: no format check for this file: {text}"),
         }
     }
     assert!(checked > 50, "{checked}");
@@ -316,16 +316,16 @@ fn the_readme_names_every_file() {
             ["jobs", "queues", _, file] => format!("/jobs/queues/NAME/{file}"),
             [kind, _, file] => format!("/{kind}/{object}/{file}"),
             [kind, _, directory, file] => format!("/{kind}/{object}/{directory}/{file}"),
-            _ => panic!("{path:?} is deeper than the README goes"),
+            _ => panic!("{path:?} is nested deeper than the README describes"),
         };
         let is_correct = readme.lines().any(|line| {
             line.split_once(' ').is_some_and(|(word, help)| word == documented_path && !help.trim().is_empty())
         });
-        assert!(is_correct, "README does not tell of {documented_path}");
+        assert!(is_correct, "the README does not describe {documented_path}");
     }
 }
 
-/// A spec is what `new` takes: copied into it, it makes a twin.
+/// `new` accepts the contents of `spec` and creates an identical VM.
 #[test]
 fn spec_written_to_new_creates_an_identical_vm() {
     let node = populated_node();

@@ -1,4 +1,4 @@
-//! The tree over FUSE as the kernel's users meet it: blocked readers, signals, dead mounts, everyday programs.
+//! The FUSE mount as programs use it: blocked readers, signals, dead mounts and common tools.
 
 use super::support::{Node, TEST_TIMEOUT_S, await_exit, simulated};
 use rustix::process::{Pid, PidfdFlags, Signal, kill_process, pidfd_open};
@@ -11,15 +11,15 @@ fn blocked_cat(node: &Node, path: &str) -> Child {
     blocked_cat_at(&node.mount().join(path))
 }
 
-/// A `cat` of a file that blocks; it has opened the file and waits when this returns.
+/// Starts `cat` on a blocking file, and returns once it is blocked in read(2).
 pub fn blocked_cat_at(path: &Path) -> Child {
     let mut child = Command::new("cat").arg(path).stdout(Stdio::piped()).spawn().unwrap();
-    // The kernel shows where a process waits; there is no event for "is now blocked in a read".
+    // There is no event for "blocked in a read", so poll the process's wait channel.
     for _ in 0..TEST_TIMEOUT_S * 100 {
         let proc_file =
             |name: &str| std::fs::read_to_string(format!("/proc/{}/{name}", child.id())).unwrap_or_default();
         let is_file = |fd: std::fs::DirEntry| fd.path().read_link().is_ok_and(|to| to.file_name() == path.file_name());
-        // It waits at the same place while it opens the file.
+        // The wait channel is the same during open(2), so also check that the file is open.
         let is_open = std::fs::read_dir(format!("/proc/{}/fd", child.id())).unwrap().flatten().any(is_file);
         let (reads, at) = (proc_file("syscall").starts_with("0 "), proc_file("wchan"));
         if is_open && reads && (at.contains("fuse") || at.contains("request_wait")) {
@@ -38,11 +38,11 @@ pub fn assert_dies_from(mut child: Child, signal: Signal) {
     let handle = pidfd_open(pid, PidfdFlags::empty()).unwrap();
     kill_process(pid, signal).unwrap();
     await_exit(&handle);
-    let status = child.try_wait().unwrap().unwrap_or_else(|| panic!("still there after {signal:?}"));
+    let status = child.try_wait().unwrap().unwrap_or_else(|| panic!("still running after {signal:?}"));
     assert_eq!(status.signal(), Some(signal.as_raw()));
 }
 
-/// They are not written out for a stat, which says 0 then; whoever reads on to their end finds it.
+/// Large lists are not rendered for a stat, which reports size 0. Reading to EOF still works.
 #[test]
 fn large_lists_can_be_read_to_eof() {
     let node = simulated();
@@ -50,7 +50,7 @@ fn large_lists_can_be_read_to_eof() {
     assert_eq!(std::fs::metadata(node.mount().join("vms/json")).unwrap().len(), 0);
     assert_eq!(node.read("vms/list").lines().count(), 5_002);
     assert_eq!(node.read("vms/json").lines().count(), 5_001);
-    // Though it is made as it is read, it is of one moment; and of another one from its beginning.
+    // The text is generated lazily from one snapshot. Rewinding takes a new snapshot.
     let (mut file, mut text) = (std::fs::File::open(node.mount().join("vms/json")).unwrap(), vec![0; 100]);
     let count = |text: &[u8]| serde_json::from_slice::<Vec<serde_json::Value>>(text).unwrap().len();
     file.read_exact(&mut text).unwrap();
@@ -65,8 +65,8 @@ fn large_lists_can_be_read_to_eof() {
 fn blocked_readers_are_interruptible_and_do_not_block_others() {
     let node = simulated();
     let readers: Vec<Child> = (0..100).map(|_| blocked_cat(&node, "events")).collect();
-    assert!(node.read("status").contains("nodes 1 up of 1"), "others are served");
-    assert_eq!(node.new_vm("image=tiny").unwrap(), 1, "and can write");
+    assert!(node.read("status").contains("nodes 1 up of 1"), "other clients can read");
+    assert_eq!(node.new_vm("image=tiny").unwrap(), 1, "other clients can write");
     for (n, reader) in readers.into_iter().enumerate() {
         assert_dies_from(reader, if n % 2 == 0 { Signal::INT } else { Signal::KILL });
     }
@@ -87,7 +87,7 @@ fn an_interrupted_wait_can_be_read_again() {
     assert_eq!(node.wait(id), "running");
 }
 
-/// Whoever is told EINTR does it again, as Python does, and would have two.
+/// A client that gets EINTR retries, as Python does, which would run the command twice.
 #[test]
 fn signals_do_not_duplicate_commands() {
     let node = simulated();
@@ -123,13 +123,13 @@ fn clean_shutdown_unmounts_a_busy_mount() {
     let mut inside = Command::new("sleep").arg("1000").current_dir(node.mount().join("vms")).spawn().unwrap();
     let reader = blocked_cat(&node, "events");
     node.stop();
-    assert_eq!(std::fs::read_dir(node.mount()).unwrap().count(), 0, "the folder beneath is bare");
+    assert_eq!(std::fs::read_dir(node.mount()).unwrap().count(), 0, "the mount point is empty");
     let mode = std::os::unix::fs::PermissionsExt::mode(&std::fs::metadata(node.mount()).unwrap().permissions());
-    assert_eq!(mode & 0o777, 0o555, "and nothing lands in it");
+    assert_eq!(mode & 0o777, 0o555, "the mount point is read-only");
     inside.kill().unwrap();
     inside.wait().unwrap();
     drop(reader.wait_with_output().unwrap());
-    // Root writes where nobody may, and that keeps no node from starting.
+    // Root can write to the read-only mount point. A stray file there must not prevent a start.
     let stray = node.mount().join("ctl");
     std::fs::write(&stray, "snapshot\n").unwrap();
     node.start();
@@ -184,14 +184,14 @@ fn common_tools_work() {
     };
     assert_eq!(run("ls vms | grep -c vm-"), "3");
     assert!(run("ls -lR . | wc -l").parse::<u32>().unwrap() > 40);
-    assert_eq!(run("find vms -name status | wc -l"), "3", "each object once, links aside");
+    assert_eq!(run("find vms -name status | wc -l"), "3", "each object appears once, since links are not followed");
     assert_eq!(
         run("timeout 60 grep -rl 'image tiny' . | sort | tr '\\n' ' '"),
         "./vms/1/status ./vms/2/status ./vms/3/status"
     );
     assert_eq!(run("wc -c < vms/1/status"), run("cat vms/1/status | wc -c"));
     assert_eq!(run("tail -n 1 vms/list | cut -c 1"), "3");
-    assert_eq!(run("cp vms/1/spec vms/new && ls vms | grep -cE '^[0-9]+$'"), "4", "a twin");
+    assert_eq!(run("cp vms/1/spec vms/new && ls vms | grep -cE '^[0-9]+$'"), "4", "a copy is created");
     assert_eq!(run("echo start | tee vms/1/ctl > /dev/null && cat vms/1/wait"), "running");
     assert_eq!(run("echo kill | dd of=vms/1/ctl bs=64k 2>/dev/null && cat vms/1/wait"), "stopped");
     assert_eq!(run("echo start >> vms/1/ctl && cat vms/1/wait"), "running");
@@ -219,15 +219,14 @@ fn common_tools_work() {
     }
 }
 
-/// What a shell line says, and whether it succeeded.
+/// Runs a shell command. Returns whether it succeeded, and its combined output.
 fn run_shell(node: &Node, line: &str) -> (bool, String) {
     let output = node.shell("bash", line);
     let text = [output.stdout, output.stderr].concat();
     (output.status.success(), String::from_utf8_lossy(&text).trim().to_owned())
 }
 
-/// The kernel may remember the way to a number; it must not take it for being there.
-/// The ways in which editors save a file: in its place, by a new file beside it, with a copy of the old one kept.
+/// Covers the ways in which editors save: in place, through a new file, and with a backup copy.
 #[test]
 fn editor_save_is_refused_with_advice_and_changes_nothing() {
     let node = simulated();
@@ -267,7 +266,7 @@ fn deleted_vm_is_gone_for_every_program() {
     };
     let inside = std::fs::File::open(mount.join(&dir)).unwrap();
     let status = std::fs::File::open(mount.join(&dir).join("status")).unwrap();
-    // The kernel has met all of it.
+    // Fill the kernel's dentry cache, which must not keep a deleted VM visible.
     for line in ["ls -l VM vms/web/", "cat VM/status VM/spec", "find VM", "[ -e VM/ctl ]", "cd VM"] {
         let (line, (succeeded, message)) = run(line);
         assert!(succeeded, "{line}: {message}");
@@ -312,7 +311,11 @@ fn deleted_vm_is_gone_for_every_program() {
     let (line, (succeeded, message)) = run("mkdir VM");
     assert!(!succeeded && message.contains("not permitted"), "not \"exists\": {line}: {message}");
     for file in [&inside, &status] {
-        assert_eq!(file.metadata().unwrap_err().kind(), std::io::ErrorKind::NotFound, "an open one, too");
+        assert_eq!(
+            file.metadata().unwrap_err().kind(),
+            std::io::ErrorKind::NotFound,
+            "fstat of an open file fails too"
+        );
     }
     for path in [&dir, "vms/web", &format!("{dir}/status"), &format!("{dir}/wait")] {
         let error = std::fs::File::open(mount.join(path)).unwrap_err();
@@ -346,20 +349,20 @@ fn reassigned_name_resolves_to_the_new_object_at_once() {
         assert!(!node.mount().join("ipam/lab/status").exists());
         inode
     };
-    assert_ne!(lab("10.60.0.0/24"), lab("10.61.0.0/24"), "the same name, another pool");
+    assert_ne!(lab("10.60.0.0/24"), lab("10.61.0.0/24"), "a recreated pool has a new inode");
 }
 
 #[test]
 fn modes_follow_the_callers_current_role() {
     let node = simulated();
     let id = node.new_vm("image=tiny").unwrap();
-    // As a user of the host that the cluster learns to know while the kernel remembers the way.
+    // Run as a host user whose role changes while the kernel has the path cached.
     let run_as_user = |line: &str| {
         let line = line.replace("CTL", &format!("vms/{id}/ctl"));
         run_shell(&node, &format!("setpriv --reuid 54321 --regid 54321 --clear-groups bash -c '{line}'"))
     };
     let test = |expected: bool| {
-        assert!(run_shell(&node, &format!("test -w vms/{id}/ctl")).0, "root always may");
+        assert!(run_shell(&node, &format!("test -w vms/{id}/ctl")).0, "root always has access");
         for line in ["test -w CTL", "echo start > CTL", "echo start >> CTL"] {
             let (succeeded, message) = run_as_user(line);
             assert_eq!(succeeded, expected, "{line}: {message}");
@@ -374,8 +377,8 @@ fn modes_follow_the_callers_current_role() {
     test(false);
 }
 
-/// What costs no request: a close, since a write has said what there is to say, and the way to what can't change its name. A server
-/// that is stopped shows it.
+/// Neither a close (the write has already reported any error) nor a lookup of an immutable name needs a FUSE request.
+/// Both must work while the server is frozen.
 #[test]
 fn close_and_cached_lookup_need_no_request() {
     use rustix::fs::{Mode, OFlags};
@@ -384,7 +387,7 @@ fn close_and_cached_lookup_need_no_request() {
     let ctl = node.mount().join(format!("vms/{id}/ctl"));
     let open = || std::fs::File::options().write(true).open(&ctl).unwrap();
     let (first, second) = (open(), open());
-    // The kernel asks once, and learns from the answer.
+    // The kernel sends one flush, and learns from the reply not to send more.
     drop(first);
     let (sender, done) = std::sync::mpsc::channel();
     node.signal(Signal::STOP);
@@ -396,10 +399,14 @@ fn close_and_cached_lookup_need_no_request() {
     let outcome = done.recv_timeout(std::time::Duration::from_secs(TEST_TIMEOUT_S));
     node.signal(Signal::CONT);
     assert_eq!(outcome, Ok(true));
-    assert_eq!(open().write(b"dance\n").unwrap_err().kind(), std::io::ErrorKind::InvalidInput, "said by the write");
+    assert_eq!(
+        open().write(b"dance\n").unwrap_err().kind(),
+        std::io::ErrorKind::InvalidInput,
+        "the write reports the error"
+    );
 }
 
-/// The kernel cuts a long write into requests by the pages that it touches.
+/// The kernel splits a long write into requests at page boundaries.
 #[test]
 fn write_is_accepted_or_rejected_as_a_whole() {
     const WRITE_BYTES_MAX: usize = 64 * 1024;
@@ -430,7 +437,7 @@ fn write_is_accepted_or_rejected_as_a_whole() {
     }
 }
 
-/// stdio's buffer ends where it likes, and each write takes effect for itself.
+/// stdio flushes in the middle of a line, and each write is a separate command.
 #[test]
 fn lines_split_by_stdio_create_nothing() {
     let node = simulated();

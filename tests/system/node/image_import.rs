@@ -20,7 +20,7 @@ fn output(node: &Node, script: &str) -> (bool, String, String) {
     (output.status.success(), text(output.stdout), text(output.stderr))
 }
 
-/// Runs a script in the tree, with `$F` as a directory for files, and returns what it printed.
+/// Runs a script in the tree, with `$F` as a directory for files, and returns its stdout.
 #[track_caller]
 fn run(node: &Node, script: &str) -> String {
     let (success, stdout, stderr) = output(node, script);

@@ -1,4 +1,4 @@
-//! SIGKILL at random moments: what was acknowledged is there, what runs is what should, and no guest was disturbed.
+//! SIGKILL of the daemon at random times: acknowledged writes survive, the right VMs run, and no guest is disturbed.
 
 use super::support::{Node, Random};
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,34 +16,34 @@ enum Op {
     Delete,
 }
 
-/// What one client knows of the one VM that it plays with.
+/// A client's model of its VM.
 #[derive(Debug, Clone, Default)]
 struct VmModel {
-    /// Its number, if its creation was acknowledged and its deletion was not.
+    /// The VM's id, if its creation was acknowledged and its deletion was not.
     id: Option<u64>,
-    /// Numbers whose deletion was acknowledged.
+    /// Ids whose deletion was acknowledged.
     deleted: Vec<u64>,
     /// The last acknowledged start or stop.
     desired: Option<&'static str>,
-    /// What was under way when the node died: it may have happened or not.
+    /// The operation in flight when the node died. It may or may not have taken effect.
     pending: Option<Op>,
-    /// (pid, generation), seen running and settled, and nothing asked of it since.
+    /// The pid and generation when last seen settled and running, if no disruptive command was sent since.
     settled: Option<(String, String)>,
-    /// Commands that were acknowledged.
+    /// The number of acknowledged commands.
     acknowledged: u64,
 }
 
-/// One client: plays with the VM `name` until the node dies.
+/// A client that sends random commands to the VM `name` until the node dies.
 struct Client {
     name: String,
-    /// Once its VM runs, it asks for nothing that would disturb it.
+    /// Once its VM runs, the client sends nothing that would disturb it.
     keeps_running: bool,
     mount: PathBuf,
     model: VmModel,
     random: Random,
 }
 
-/// The node is gone, as the kernel says it of a FUSE mount; anything else is an answer.
+/// Whether this is an error that the kernel returns for a dead FUSE mount. Any other error is a reply from the node.
 fn is_daemon_gone(error: &std::io::Error) -> bool {
     use rustix::io::Errno;
     let errno = error.raw_os_error().map(Errno::from_raw_os_error);
@@ -59,14 +59,14 @@ impl Client {
     fn create(&self) -> std::io::Result<u64> {
         use std::io::{Read, Write};
         let mut file = std::fs::File::options().read(true).write(true).open(self.mount.join("vms/new"))?;
-        // One write: `writeln!` would make several of it.
+        // Use one write: `writeln!` would issue several.
         file.write_all(format!("name={} image=tiny memory=128M grace=1s\n", self.name).as_bytes())?;
         let mut response = String::new();
         file.read_to_string(&mut response)?;
         Ok(response.trim().parse().unwrap())
     }
 
-    /// Plays until the node is gone.
+    /// Sends commands until the node dies or `stop` is set.
     fn run(&mut self, stop: &AtomicBool) {
         self.model.pending = None;
         while !stop.load(Ordering::Relaxed) {
@@ -93,12 +93,12 @@ impl Client {
         }
     }
 
-    /// Has its VM run, before anybody is killed.
+    /// Gets the VM running before the first kill.
     fn start_vm(&mut self) {
         self.apply(Op::Create).unwrap();
         self.apply(Op::Start).unwrap();
         self.settle(self.model.id.unwrap()).unwrap();
-        assert!(self.model.settled.is_some(), "{} does not run", self.name);
+        assert!(self.model.settled.is_some(), "{} is not running", self.name);
     }
 
     fn settle(&mut self, id: u64) -> std::io::Result<()> {
@@ -116,7 +116,7 @@ impl Client {
             self.model.desired = Some("stopped");
             return Ok(());
         };
-        // A start of what runs changes nothing, so it must not disturb the guest either.
+        // Starting a running VM is a no-op and must not disturb the guest.
         if op != Op::Start {
             self.model.settled = None;
         }
@@ -142,7 +142,7 @@ fn value(text: &str, key: &str) -> String {
     found.unwrap_or_default().trim().to_owned()
 }
 
-/// After a restart: nothing that was acknowledged is lost; what was under way happened whole or not at all.
+/// After a restart, checks that no acknowledged command is lost and that the pending one applied atomically.
 fn check_acknowledged(node: &Node, client: &mut Client) {
     let model = &mut client.model;
     let link = std::fs::read_link(node.mount().join("vms").join(&client.name)).ok();
@@ -154,7 +154,7 @@ fn check_acknowledged(node: &Node, client: &mut Client) {
             model.id = None;
         }
         (None, Some(found), Some(Op::Create)) => {
-            assert!(!model.deleted.contains(&found), "number {found} was used again");
+            assert!(!model.deleted.contains(&found), "id {found} was reused");
             (model.id, model.desired) = (Some(found), Some("stopped"));
         }
         (None, None, _) => {}
@@ -169,12 +169,13 @@ fn check_acknowledged(node: &Node, client: &mut Client) {
         Some(Op::Stop | Op::Kill) => vec![model.desired.unwrap(), "stopped"],
         _ => vec![model.desired.unwrap()],
     };
-    assert!(allowed.contains(&desired.as_str()), "{}: desired {desired}, but {allowed:?} were asked for", client.name);
+    assert!(allowed.contains(&desired.as_str()), "{}: desired {desired}, but expected one of {allowed:?}", client.name);
     model.desired = allowed.into_iter().find(|a| *a == desired);
 }
 
-/// Once all has settled: the tree, the processes and the leases say the same. Gives how many guests ran before and were not disturbed;
-/// those that run now are watched from here on.
+/// Once everything has settled, checks that the tree, the processes and the IP leases agree.
+///
+/// Returns the number of guests that kept running undisturbed. Records the running ones for the next check.
 fn check_agreement(node: &Node, clients: &mut [Client]) -> u32 {
     let mut undisturbed = 0;
     let mut running = BTreeSet::new();
@@ -213,7 +214,7 @@ fn check_agreement(node: &Node, clients: &mut [Client]) -> u32 {
     undisturbed
 }
 
-/// Kills the node again while it starts, at a moment within the time that its last start took. Was that before it was ready?
+/// Kills the node at a random time during startup. Returns whether that was before it became ready.
 fn kill_during_startup(node: &mut Node, random: &mut Random, startup_time: Duration) -> bool {
     let delay = Duration::from_millis(random.below(u64::try_from(startup_time.as_millis()).unwrap().max(1)));
     let mut child = node.spawn();
@@ -228,7 +229,7 @@ fn kill_during_startup(node: &mut Node, random: &mut Random, startup_time: Durat
 /// Kills the node `times` times under load and checks everything after each restart.
 fn kill_at_random_moments(times: u32) {
     let seed = std::env::var("BLIXARD_SEED").ok().and_then(|s| s.parse().ok()).unwrap_or(u64::from(std::process::id()));
-    println!("BLIXARD_SEED={seed} plays the same choices again");
+    println!("BLIXARD_SEED={seed} repeats these choices");
     let mut random = Random(seed);
     let mut node = Node::qemu();
     let mut clients: Vec<Client> = (0..4)
@@ -253,7 +254,7 @@ fn kill_at_random_moments(times: u32) {
                 let stop = &stop;
                 scope.spawn(move || client.run(stop));
             }
-            // The moment of the kill is what is random here; nothing is waited for.
+            // This sleep randomizes the time of the kill; it does not wait for anything.
             std::thread::sleep(Duration::from_millis(random.below(900)));
             node.kill();
             stop.store(true, Ordering::Relaxed);
@@ -283,7 +284,10 @@ fn kill_at_random_moments(times: u32) {
     let acknowledged: u64 = clients.iter().map(|c| c.model.acknowledged).sum();
     assert!(undisturbed >= times, "only {undisturbed} running guests were watched through {times} kills");
     assert!(times < 10 || early > 0, "no start was killed before it was ready");
-    assert!(acknowledged > u64::from(times), "only {acknowledged} commands were acknowledged: that proves nothing");
+    assert!(
+        acknowledged > u64::from(times),
+        "only {acknowledged} commands were acknowledged, too few to prove anything"
+    );
 }
 
 mod guest {

@@ -1,5 +1,5 @@
-//! Linux's own 9P client: Debian's kernel in a machine of its own mounts the tree through QEMU's user network, and everyday use is
-//! typed at its console. `tests/transcripts/linux/*.sh` say what, and what is to be seen.
+//! The Linux kernel's 9P client. A Debian guest mounts the tree through QEMU's user network and runs the transcripts in
+//! `tests/transcripts/linux/` at its console.
 
 use super::support::Node;
 use super::transcripts::{Step, check_output, load_steps, to_script};
@@ -8,7 +8,7 @@ use std::io::{Read, Write};
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-/// A version, as mount(8) is told it, and the transcripts that hold for it.
+/// A protocol version, as a mount(8) option, and the transcripts that apply to it.
 struct Version {
     name: &'static str,
     transcripts: &'static [&'static str],
@@ -20,10 +20,10 @@ const VERSIONS: &[Version] = &[
     Version { name: "9p2000", transcripts: &["everyday.sh", "plain.sh"] },
 ];
 
-/// What the transcripts use beside Debian's programs.
+/// Shell functions for the transcripts.
 ///
-/// `blocked PID` waits until a process has a read that is not answered; `announce` says so of the `cat` in front of the console, at
-/// which the test presses ^C.
+/// `blocked PID` waits until a process is blocked in a 9P read. `announce` waits for the foreground `cat` to block,
+/// then prompts the test to press ^C.
 const HELPERS: &str = r"
 stty -echo -onlcr
 waits() { grep -qs '^0 ' /proc/$1/syscall && grep -qs p9_client_rpc /proc/$1/wchan; }
@@ -32,38 +32,37 @@ announce() { until reader=$(pidof cat); do :; done; blocked $reader; echo 'press
 mounted() { mkdir -p /n/$1; mount -t 9p -o trans=tcp,port=$port,version=$1$2 10.0.2.2 /n/$1; cd /n/$1; }
 ";
 
-/// The machine's command line: what makes it boot fast under emulation, and ends QEMU when it reboots.
+/// A kernel command line that boots quickly under emulation and makes QEMU exit on reboot.
 fn kernel_arguments() -> String {
     let cpu = std::fs::read_to_string("/proc/cpuinfo").unwrap();
     let mhz = cpu.lines().find_map(|l| l.strip_prefix("cpu MHz")?.split_once(": ")).unwrap().1;
     let khz = (mhz.parse::<f64>().unwrap() * 1e3) as u64;
     format!(
-        "console=ttyS0 acpi=off tsc_early_khz={khz} lpj=4000000 tsc=reliable no_timer_check quiet loglevel=0 mitigations=off \
-         random.trust_cpu=on cryptomgr.notests audit=0 apparmor=0 ipv6.disable=1 rcupdate.rcu_expedited=1 \
-         8250.nr_uarts=1 panic=-1 reboot=t"
+        "console=ttyS0 acpi=off tsc_early_khz={khz} lpj=4000000 tsc=reliable no_timer_check quiet loglevel=0 \
+         mitigations=off random.trust_cpu=on cryptomgr.notests audit=0 apparmor=0 ipv6.disable=1 \
+         rcupdate.rcu_expedited=1 8250.nr_uarts=1 panic=-1 reboot=t"
     )
 }
 
-/// Whose a script is.
+/// How the guest runs the script.
 #[derive(Debug, Clone, Copy)]
 pub enum ScriptMode {
-    /// Somebody's at the console.
+    /// As a user at the console.
     Console,
-    /// That of process 1, which ends the machine.
+    /// As pid 1, which must shut the guest down.
     Init,
 }
 
-/// A machine that is booted for a script.
+/// A guest that is booted to run a script.
 pub struct ScriptVm {
-    /// How the script runs.
     pub mode: ScriptMode,
-    /// Its memory.
     pub memory_mib: u32,
-    /// An archive of files that it has beside its own.
+    /// A cpio archive of extra files.
     pub files: Vec<u8>,
 }
 
-/// The initrd with one more file in it, and these: archives may follow each other (Linux's Documentation/driver-api/early-userspace).
+/// The initrd with the script and `files` appended. cpio archives may be concatenated (Linux's
+/// Documentation/driver-api/early-userspace).
 fn initrd(dir: &Path, (name, script): (&str, &str), files: &[u8]) -> std::path::PathBuf {
     std::fs::write(dir.join(name), script).unwrap();
     let mut packer = Command::new("cpio")
@@ -85,7 +84,7 @@ fn initrd(dir: &Path, (name, script): (&str, &str), files: &[u8]) -> std::path::
 }
 
 impl ScriptVm {
-    /// Boots it; the answer is what its console showed. Where it shows `press ^C`, that is done.
+    /// Boots the guest and returns its console output. Sends ^C whenever the console shows `press ^C`.
     pub fn boot(&self, script: &str) -> String {
         let dir = tempfile::tempdir().unwrap();
         let name = match self.mode {
@@ -117,12 +116,11 @@ impl ScriptVm {
         }
         let status = qemu.wait().unwrap();
         let console = String::from_utf8_lossy(&console).into_owned();
-        assert!(status.success(), "the machine ended with {status}:\n{console}");
+        assert!(status.success(), "QEMU exited with {status}:\n{console}");
         console
     }
 }
 
-/// A port that is free.
 fn free_port() -> u16 {
     std::net::TcpListener::bind(("127.0.0.1", 0)).unwrap().local_addr().unwrap().port()
 }

@@ -1,11 +1,12 @@
-//! A node on a machine of its own: Debian's kernel, with cgroups of version 2 as Debian sets them up, and systemd. What runs the tests may have
-//! version 1, where other files say the same and the kernel is less strict.
+//! A node inside a Debian guest, with cgroup v2 and systemd. The test host may have cgroup v1, which has different
+//! files and looser rules.
 
 use super::linux::{ScriptMode, ScriptVm};
 use crate::support::images::images;
 use std::process::Command;
 
-/// Makes the archive's files the whole machine, as a boot does: jobs are shut in by pivot_root(2), which a first root does not allow.
+/// Moves the archive's files to a real root, as a boot does. The sandbox uses pivot_root(2), which fails on the
+/// initramfs.
 const SWITCH_ROOT: &str = r"
 mkdir -p /mnt
 mount -t tmpfs -o size=75% root /mnt
@@ -21,7 +22,7 @@ for folder in dev proc sys; do mount --move /$folder $folder; done
 mount --move . /
 ";
 
-/// What is typed at a machine without systemd.
+/// The commands for a guest without systemd.
 const JOBS: &str = r#"
 export PATH=/usr/bin HOME=/root
 mount -t cgroup2 cgroup2 /sys/fs/cgroup
@@ -42,7 +43,7 @@ while ls -d /sys/fs/cgroup/blixard/*.jobs/*-* > /tmp/groups 2> /tmp/none; do sle
 echo 'no group of a job is left'
 "#;
 
-/// systemd becomes process 1, and does what is in /node when it has started the machine.
+/// Makes systemd pid 1. It runs /node once the guest is up.
 const SYSTEMD: &str = r#"
 # Else it would enable whatever there is.
 echo 0123456789abcdef0123456789abcdef > etc/machine-id
@@ -61,7 +62,7 @@ END
 exec chroot . /usr/lib/systemd/systemd
 "#;
 
-/// The service as README.md has it, through whatever happens to services.
+/// Takes the README's systemd service through a start, a kill, a stop and a reboot.
 const SERVICE: &str = r#"
 export PATH=/usr/local/bin:/usr/bin HOME=/root
 exec > /dev/console 2>&1 < /dev/null
@@ -98,7 +99,7 @@ cat $tree/jobs/$job/wait $tree/jobs/$job/out; grep exit $tree/jobs/$job/result
 systemctl reboot
 "#;
 
-/// Boots it; the answer is what its console showed. `extra_files` is what is to be packed besides.
+/// Boots the guest and returns its console output. `extra_files` are added to the archive.
 fn boot(extra_files: &[&str], init: &str, commands: &str, mode: ScriptMode) -> String {
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/system/node/machine.sh");
     let packed = Command::new(script).arg(env!("CARGO_BIN_EXE_blixard")).args(extra_files).output().unwrap();

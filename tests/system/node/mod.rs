@@ -1,4 +1,4 @@
-//! A whole node as its users meet it: the built binary, real FUSE mounts, real 9P clients, real guests under QEMU.
+//! End-to-end tests of one node: the built binary, FUSE mounts, 9P clients and QEMU guests.
 
 mod backup;
 mod cloud_init;

@@ -1,4 +1,4 @@
-//! `blixard mount`: a node's tree over our own 9P client, as the kernel's users meet it there.
+//! `blixard mount`: a node's tree mounted with FUSE through Blixard's own 9P client.
 
 use super::fuse::{assert_dies_from, blocked_cat_at};
 use super::secure::{SecureNode, poll_until};
@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{UnixListener, UnixStream};
 
-/// A running `blixard mount` of a node.
+/// A running `blixard mount` process.
 pub struct RemoteMount {
     dir: tempfile::TempDir,
     identity: Option<PathBuf>,
@@ -66,7 +66,7 @@ impl RemoteMount {
         std::fs::read_to_string(self.log_path()).unwrap()
     }
 
-    /// The mounted tree.
+    /// The mount point.
     pub fn path(&self) -> PathBuf {
         self.dir.path().join("mnt")
     }
@@ -89,14 +89,14 @@ impl RemoteMount {
         file.write_all(format!("{line}\n").as_bytes())?;
         let mut response = String::new();
         file.read_to_string(&mut response)?;
-        Ok(response.trim().parse().unwrap_or_else(|_| panic!("new answered {response:?}")))
+        Ok(response.trim().parse().unwrap_or_else(|_| panic!("new returned {response:?}")))
     }
 
     fn shell(&self, line: &str) -> Output {
         Command::new("bash").args(["-c", line]).current_dir(self.path()).stdin(Stdio::null()).output().unwrap()
     }
 
-    /// What a shell line prints; it must succeed.
+    /// Runs a shell command that must succeed, and returns its stdout.
     fn stdout_of(&self, line: &str) -> String {
         let output = self.shell(line);
         let (out, err) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
@@ -104,19 +104,19 @@ impl RemoteMount {
         out.trim().to_owned()
     }
 
-    /// Sends a signal and waits for the end.
+    /// Sends a signal and waits for the exit.
     fn stop_with(&mut self, signal: Signal) -> std::process::ExitStatus {
         let mut child = self.process.take().unwrap();
         kill_process(Pid::from_child(&child), signal).unwrap();
         child.wait().unwrap()
     }
 
-    /// Waits until the connection is there again.
+    /// Waits until the mount has reconnected.
     fn wait_for_reconnect(&self) {
         let deadline = Instant::now() + Duration::from_secs(TEST_TIMEOUT_S);
         while let Err(error) = self.read("version") {
             assert_eq!(error.raw_os_error(), Some(Errno::HOSTDOWN.raw_os_error()), "{error}");
-            assert!(Instant::now() < deadline, "the mount does not come back; {}", self.log_text());
+            assert!(Instant::now() < deadline, "the mount did not reconnect; {}", self.log_text());
             std::thread::sleep(Duration::from_millis(20));
         }
     }
@@ -146,14 +146,14 @@ fn common_tools_work_on_a_remote_mount() {
     }
     assert_eq!(sh("ls vms | grep -c vm-"), "3");
     assert!(sh("ls -lR . | wc -l").parse::<u32>().unwrap() > 40);
-    assert_eq!(sh("find vms -name status | wc -l"), "3", "each object once, links aside");
+    assert_eq!(sh("find vms -name status | wc -l"), "3", "each object appears once, since links are not followed");
     assert_eq!(
         sh("timeout 60 grep -rl 'image tiny' . | sort | tr '\\n' ' '"),
         "./vms/1/status ./vms/2/status ./vms/3/status"
     );
     assert_eq!(sh("wc -c < vms/1/status"), sh("cat vms/1/status | wc -c"));
     assert_eq!(sh("tail -n 1 vms/list | cut -c 1"), "3");
-    assert_eq!(sh("cp vms/1/spec vms/new && ls vms | grep -cE '^[0-9]+$'"), "4", "a twin");
+    assert_eq!(sh("cp vms/1/spec vms/new && ls vms | grep -cE '^[0-9]+$'"), "4", "a copy is created");
     assert_eq!(sh("echo start | tee vms/1/ctl > /dev/null && cat vms/1/wait"), "running");
     assert_eq!(sh("echo kill | dd of=vms/1/ctl bs=64k 2>/dev/null && cat vms/1/wait"), "stopped");
     assert_eq!(sh("echo start >> vms/1/ctl && cat vms/1/wait"), "running");
@@ -171,7 +171,7 @@ fn common_tools_work_on_a_remote_mount() {
     assert!(sh("cat sync").parse::<u64>().unwrap() > 5);
     assert!(sh("timeout 5 cat log | grep -c vms/new").parse::<u32>().unwrap() >= 6);
     assert_eq!(sh("rmdir vms/7 && ls vms | grep -c '^7$' || true"), "0");
-    // The write is not held up by the read that waits on the same descriptor.
+    // A blocked read does not delay a write on the same descriptor.
     assert_ne!(sh("exec 3<>events; timeout 60 head -c 3 <&3 & sleep 0.2; echo from=1 >&3; wait"), "");
     for refused in [
         "mkdir vms/x",
@@ -187,7 +187,7 @@ fn common_tools_work_on_a_remote_mount() {
         assert!(!remote.shell(refused).status.success(), "{refused}");
     }
     remote.shell("echo fly > vms/1/ctl");
-    assert!(sh("tail -n 1 err").contains("there are: start, stop"), "the sentence comes through");
+    assert!(sh("tail -n 1 err").contains("there are: start, stop"), "the error message is passed through");
     assert!(sh("cat me").contains("dialect 9P2000.L"), "{}", sh("cat me"));
 }
 
@@ -199,7 +199,7 @@ fn local_and_remote_mounts_show_the_same_tree() {
     let list = "find . -printf '%P %y %i %m %s %n %l\\n' | sort";
     let local = node.shell("bash", list);
     let local = String::from_utf8(local.stdout).unwrap();
-    // What nothing dates differs from one look to the next.
+    // Skip files whose contents change between reads.
     let stable = |text: &str| {
         let volatile = ["clock ", "me ", "err ", "nodes/"];
         text.lines().filter(|l| !volatile.iter().any(|m| l.starts_with(m))).map(str::to_owned).collect::<Vec<_>>()
@@ -230,8 +230,8 @@ fn names_are_not_cached() {
         assert_eq!(errno(remote.read("ipam/lab/status")), Errno::NOENT);
         inode
     };
-    assert_ne!(lab("10.60.0.0/24"), lab("10.61.0.0/24"), "the same name, another pool");
-    // What was open when it went.
+    assert_ne!(lab("10.60.0.0/24"), lab("10.61.0.0/24"), "a recreated pool has a new inode");
+    // A file that is open when its VM is deleted.
     let status = std::fs::File::open(remote.join(&format!("vms/{one}/status"))).unwrap();
     remote.read(&format!("vms/{one}/status")).unwrap();
     node.delete(one);
@@ -245,8 +245,8 @@ fn blocked_readers_are_interruptible_and_do_not_block_others() {
     let node = simulated();
     let remote = RemoteMount::of_node(&node);
     let readers: Vec<Child> = (0..100).map(|_| blocked_cat_at(&remote.join("events"))).collect();
-    assert!(remote.read("status").unwrap().contains("nodes 1 up of 1"), "others are served");
-    assert_eq!(remote.new_vm("image=tiny").unwrap(), 1, "and can write");
+    assert!(remote.read("status").unwrap().contains("nodes 1 up of 1"), "other clients can read");
+    assert_eq!(remote.new_vm("image=tiny").unwrap(), 1, "other clients can write");
     for (n, reader) in readers.into_iter().enumerate() {
         assert_dies_from(reader, if n % 2 == 0 { Signal::INT } else { Signal::KILL });
     }
@@ -272,7 +272,7 @@ fn a_hundred_readers_and_two_mounts_at_once() {
     });
 }
 
-/// The same as on a local mount: whatever the kernel cuts, a text that is too long is refused whole.
+/// As on a local mount, an oversized write is rejected as a whole, however the kernel splits it.
 #[test]
 fn remote_write_is_accepted_or_rejected_as_a_whole() {
     const WRITE_BYTES_MAX: usize = 64 * 1024;
@@ -319,7 +319,7 @@ fn the_mount_survives_its_server() {
         assert_eq!(errno(remote.read(path)), Errno::HOSTDOWN, "{path}");
     }
     assert_eq!(errno(remote.write("vms/1/ctl", "start\n")), Errno::HOSTDOWN);
-    assert_eq!(errno(ctl.write(b"start\n")), Errno::HOSTDOWN, "nothing was done, and that is known");
+    assert_eq!(errno(ctl.write(b"start\n")), Errno::HOSTDOWN, "the write definitely had no effect");
     assert_eq!(errno(std::fs::read_dir(&inside)), Errno::HOSTDOWN);
     node.start();
     remote.wait_for_reconnect();
@@ -329,8 +329,8 @@ fn the_mount_survives_its_server() {
     ctl.write_all(b"start\n").unwrap();
     assert_eq!(remote.read("vms/1/wait").unwrap(), "running\n");
     assert!(std::fs::read_dir(&inside).unwrap().count() > 8);
-    assert_eq!(errno(events.read(&mut [0; 64])), Errno::IO, "a stream that was cut says so");
-    // Once: from now on it is a new one.
+    assert_eq!(errno(events.read(&mut [0; 64])), Errno::IO, "an interrupted stream reports an error");
+    // The error is reported once; the next read starts a new stream.
     std::thread::scope(|scope| {
         let reads = scope.spawn(|| {
             let mut text = [0; 4096];
@@ -344,7 +344,8 @@ fn the_mount_survives_its_server() {
     });
 }
 
-/// Carries one connection after the other on to a server, as soon as there is one. Once it is deaf no answer comes back, until the next connection.
+/// Proxies one connection at a time to the server, waiting for it to come up. Once `drop_replies` is set, replies are
+/// discarded until the next connection.
 async fn proxy(listener: UnixListener, server: PathBuf, drop_replies: Arc<AtomicBool>) {
     while let Ok((client, _)) = listener.accept().await {
         drop_replies.store(false, Ordering::SeqCst);
@@ -371,7 +372,8 @@ async fn proxy(listener: UnixListener, server: PathBuf, drop_replies: Arc<Atomic
     }
 }
 
-/// The server ends when it has done what was written, and before it could say so. Without names: a second VM of one name would be refused.
+/// The server dies after applying a write but before replying. The VMs have no names, since a duplicate name would be
+/// refused anyway.
 #[tokio::test(flavor = "multi_thread")]
 async fn writes_in_flight_take_effect_at_most_once() {
     const NEW: &str = "image=tiny memory=32M\n";
@@ -386,9 +388,9 @@ async fn writes_in_flight_take_effect_at_most_once() {
         acknowledged += 1;
         let mut new = std::fs::File::options().write(true).open(remote.join("vms/new")).unwrap();
         drop_replies.store(true, Ordering::SeqCst);
-        // One at a time: of one file the kernel lets the next write wait for the last.
+        // One write at a time: the kernel serializes writes to one file.
         let writer = std::thread::spawn(move || new.write(NEW.as_bytes()));
-        poll_until("that it is done", || created(&node) > acknowledged + unknown);
+        poll_until("the write to be applied", || created(&node) > acknowledged + unknown);
         node.kill();
         node.start();
         match writer.join().unwrap() {
@@ -401,7 +403,7 @@ async fn writes_in_flight_take_effect_at_most_once() {
         remote.wait_for_reconnect();
         let created = created(&node);
         let possible = acknowledged..=acknowledged + unknown;
-        assert!(possible.contains(&created), "{created} were made, and {possible:?} can be");
+        assert!(possible.contains(&created), "{created} vms were created, expected {possible:?}");
     }
 }
 
@@ -429,7 +431,7 @@ mod slow {
         drop(frozen);
         assert_eq!((read, write), (Errno::HOSTDOWN, Errno::TIMEDOUT));
         remote.wait_for_reconnect();
-        // Its outcome was unknown; the server has taken it since or never will.
+        // The outcome was unknown. By now the server has applied the write, or never will.
         assert!(["1", "2"].contains(&node.value("vms/1/status", "cpus").unwrap().as_str()));
         remote.write("vms/1/ctl", "set cpus=3\n").unwrap();
         assert_eq!(node.value("vms/1/status", "cpus").as_deref(), Some("3"));
@@ -443,7 +445,7 @@ fn mount_exits_cleanly_and_takes_over_a_dead_mount() {
     let mut inside = Command::new("sleep").arg("1000").current_dir(remote.join("vms")).spawn().unwrap();
     let reader = blocked_cat_at(&remote.join("events"));
     assert!(remote.stop_with(Signal::INT).success());
-    assert_eq!(std::fs::read_dir(remote.path()).unwrap().count(), 0, "the folder beneath is bare");
+    assert_eq!(std::fs::read_dir(remote.path()).unwrap().count(), 0, "the mount point is empty");
     drop(reader.wait_with_output().unwrap());
     inside.kill().unwrap();
     inside.wait().unwrap();
@@ -477,10 +479,10 @@ fn bad_mount_point_or_server_is_reported() {
     assert!(text.contains("no server answers at unix!/nowhere/sock"), "{text}");
     let text = printed(&["mount", "/nowhere", free]);
     assert!(text.contains("a dial string is as"), "{text}");
-    assert!(!Path::new(free).exists(), "nothing was made for what can't be mounted");
+    assert!(!Path::new(free).exists(), "a failed mount creates no directory");
 }
 
-/// Over TLS the certificate says who it is, on every machine; when it is revoked the mount is nobody's.
+/// Over TLS the certificate identifies the user. Once it is revoked, the mount loses access.
 #[test]
 fn tls_mount_acts_as_its_certificates_user() {
     let secure = SecureNode::start();
@@ -500,12 +502,12 @@ fn tls_mount_acts_as_its_certificates_user() {
     let blocked = blocked_cat_at(&viewer.join("events"));
     std::fs::remove_dir(remote.join("users/vic")).unwrap();
     assert!(!blocked.wait_with_output().unwrap().status.success());
-    poll_until("the session ends", || viewer.read("me").is_err());
+    poll_until("the session to close", || viewer.read("me").is_err());
     assert_eq!(errno(viewer.read("me")), Errno::HOSTDOWN, "{}", viewer.log_text());
     assert!(remote.read("status").is_ok());
 }
 
-/// Without a dial string it is the server of `--at`, or of BLIXARD; and nobody but who has mounted it gets in.
+/// Without a dial string, the server comes from `--at` or `BLIXARD`. Only the mounting user has access.
 #[test]
 fn mount_is_private_to_its_user() {
     let node = simulated();

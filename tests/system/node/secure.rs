@@ -1,4 +1,4 @@
-//! A node that serves everything at once: the mount, unix sockets, TLS, plain TCP on loopback, and TCP that proves nothing.
+//! Test fixture: a node with every kind of listener: FUSE, Unix sockets, TLS, loopback TCP and unauthenticated TCP.
 
 use super::support::{Node, TEST_TIMEOUT_S, init_cluster};
 use blixard::ninep::client::{Client, ClientError};
@@ -10,17 +10,17 @@ use std::time::{Duration, Instant};
 
 pub struct SecureNode {
     pub node: Node,
-    /// A loopback address of this test's own.
+    /// A loopback address unique to this test.
     pub host: String,
 }
 
-/// No two tests run in one process at a time, so that none listens where another does.
+/// Derived from the pid. Each test has its own process, so addresses do not collide.
 fn unique_address() -> String {
     let [_, a, b, c] = std::process::id().to_be_bytes();
     format!("127.{}.{b}.{c}", 64 + a % 64)
 }
 
-/// `blixard ca`.
+/// Runs `blixard ca`.
 pub fn ca(data: &Path, arguments: &[&str]) -> Output {
     Command::new(env!("CARGO_BIN_EXE_blixard"))
         .arg("ca")
@@ -44,11 +44,11 @@ pub fn ca_error(data: &Path, arguments: &[&str]) -> String {
     String::from_utf8(output.stderr).unwrap()
 }
 
-/// Waits until something is so.
+/// Polls until `condition` holds. Panics on timeout.
 pub fn poll_until(what: &str, mut condition: impl FnMut() -> bool) {
     let deadline = Instant::now() + Duration::from_secs(TEST_TIMEOUT_S);
     while !condition() {
-        assert!(Instant::now() < deadline, "{what} did not come about");
+        assert!(Instant::now() < deadline, "timed out waiting for {what}");
         std::thread::sleep(Duration::from_millis(5));
     }
 }
@@ -60,9 +60,9 @@ impl SecureNode {
         let (tls, tcp, insecure) = (listen("tls!HOST!5640"), listen("tcp!HOST!5641"), listen("tcp!HOST!5642"));
         let images = super::support::images().to_str().unwrap().to_owned();
         let node = Node::prepared(|dir| {
-            // Other nodes would come in elsewhere: here it is about those who are none.
+            // Peers get a separate port, since these tests are about other clients.
             init_cluster(&dir.join("data"), &["--advertise", &format!("{host}!5639")]);
-            // Other users of the machine come to the socket and to the mount.
+            // Other host users need access to the socket and the mount.
             std::fs::set_permissions(dir, PermissionsExt::from_mode(0o755)).unwrap();
             let open = format!("unix!{}/sock", dir.display());
             let arguments = ["--hypervisor", "simulated", "--images", &images, "--listen", &tls, "--listen", &tcp];
@@ -88,20 +88,20 @@ impl SecureNode {
         format!("tcp!{}!5642", self.host)
     }
 
-    /// A new identity of this user.
+    /// Issues a new identity file for a user.
     pub fn issue(&self, name: &str) -> PathBuf {
         let path = self.node.dir().join(format!("{name}.pem"));
         ca_stdout(&self.node.data(), &["issue", name, "--out", path.to_str().unwrap()]);
         path
     }
 
-    /// A client as this identity.
+    /// Connects over TLS with this identity.
     pub async fn client(&self, identity: &Path) -> Result<Client, ClientError> {
         let dial: Dial = self.tls().parse().unwrap();
         Client::connect_as(&dial, "", Some(identity)).await
     }
 
-    /// The command line, as this user of the machine.
+    /// Runs the CLI as `uid`.
     pub fn blixard_as(&self, uid: u32, dial: &str, identity: Option<&Path>, arguments: &[&str]) -> Output {
         let mut command = Command::new("setpriv");
         command.args([&format!("--reuid={uid}"), "--regid=65534", "--clear-groups", env!("CARGO_BIN_EXE_blixard")]);
@@ -110,11 +110,11 @@ impl SecureNode {
         command.output().unwrap()
     }
 
-    /// Waits until the trace has this.
+    /// Waits until the daemon's log contains `what`.
     pub fn wait_for_log(&self, what: &str) {
         let deadline = Instant::now() + Duration::from_secs(TEST_TIMEOUT_S);
         while !self.node.log_text().contains(what) {
-            assert!(Instant::now() < deadline, "the trace has no {what:?}:\n{}", self.node.log_text());
+            assert!(Instant::now() < deadline, "the log has no {what:?}:\n{}", self.node.log_text());
             std::thread::sleep(Duration::from_millis(5));
         }
     }

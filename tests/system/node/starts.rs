@@ -1,4 +1,4 @@
-//! A start that is not wanted any more, at whatever moment: it ends cleanly, and the next one finds everything.
+//! Daemon startup: interruption at any time, readiness notification, image discovery, and stale disks.
 
 use super::secure::poll_until;
 use super::support::{Node, TEST_TIMEOUT_S, await_exit, simulated};
@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus};
 use std::time::{Duration, Instant};
 
-/// Sends it a signal, and waits for its end with the suite's patience.
+/// Sends a signal and waits for the exit, with a timeout.
 fn stop_with(mut child: Child, signal: Signal) -> ExitStatus {
     let pid = Pid::from_child(&child);
     let handle = pidfd_open(pid, PidfdFlags::empty()).unwrap();
@@ -16,7 +16,7 @@ fn stop_with(mut child: Child, signal: Signal) -> ExitStatus {
     await_exit(&handle);
     if child.try_wait().unwrap().is_none() {
         child.kill().unwrap();
-        panic!("it goes on after {signal:?}");
+        panic!("still running after {signal:?}");
     }
     child.wait().unwrap()
 }
@@ -24,12 +24,12 @@ fn stop_with(mut child: Child, signal: Signal) -> ExitStatus {
 fn wait_for_path(path: &Path) {
     let deadline = Instant::now() + Duration::from_secs(TEST_TIMEOUT_S);
     while !path.exists() {
-        assert!(Instant::now() < deadline, "{} does not come", path.display());
+        assert!(Instant::now() < deadline, "timed out waiting for {}", path.display());
         std::thread::sleep(Duration::from_millis(5));
     }
 }
 
-/// An image of a terabyte keeps a start busy for an hour.
+/// Hashing a 1 TiB image would keep startup busy for an hour.
 #[test]
 fn signal_interrupts_a_slow_startup() {
     let images = tempfile::tempdir().unwrap();
@@ -42,12 +42,12 @@ fn signal_interrupts_a_slow_startup() {
         let child = node.spawn();
         wait_for_path(&node.data().join("vms"));
         let status = stop_with(child, signal);
-        assert!(status.success(), "{signal:?}: {status}; its trace:\n{}", node.log_text());
+        assert!(status.success(), "{signal:?}: {status}; log:\n{}", node.log_text());
         std::fs::remove_dir(node.data().join("vms")).unwrap();
     }
 }
 
-/// As sd_notify(3) has it: what systemd starts after this finds the tree.
+/// sd_notify(3): units that systemd starts after the notification find the tree mounted.
 #[test]
 fn readiness_is_notified_once_the_tree_is_mounted() {
     let node = Node::unstarted(&["--hypervisor", "simulated"]);
@@ -71,9 +71,9 @@ fn startup_interrupted_at_any_time_loses_nothing() {
         let child = node.spawn();
         std::thread::sleep(Duration::from_millis(delay_ms));
         let status = stop_with(child, Signal::TERM);
-        // So early that nothing listens yet, the signal itself ends it.
+        // Before the handler is installed, the signal itself terminates the process.
         let early = std::os::unix::process::ExitStatusExt::signal(&status) == Some(Signal::TERM.as_raw());
-        assert!(status.success() || early, "after {delay_ms} ms: {status}; its trace:\n{}", node.log_text());
+        assert!(status.success() || early, "after {delay_ms} ms: {status}; log:\n{}", node.log_text());
     }
     node.start();
     assert_eq!(node.read(&format!("vms/{id}/state")), "defined\n");
@@ -91,15 +91,15 @@ fn new_images_are_discovered_promptly() {
     poll_until("the image", || node.read("images/list").contains("late"));
     node.new_vm("image=late").unwrap();
     assert!(node.shell("sh", &format!("cp -r {images}/late {images}/other && rm -r {images}/late")).status.success());
-    poll_until("the other one", || node.read("images/list").contains("other"));
-    assert!(node.read("vms/1/why").contains("late"), "nobody has it any more");
+    poll_until("the second image", || node.read("images/list").contains("other"));
+    assert!(node.read("vms/1/why").contains("late"), "no node has the image any more");
     let _mounted = TmpfsMount::over(dir.path());
-    poll_until("that it has none", || !node.read("images/list").contains("other"));
+    poll_until("the images to disappear", || !node.read("images/list").contains("other"));
     assert!(node.shell("sh", &format!("cp -r {}/tiny {images}/far", build_images().display())).status.success());
-    poll_until("one on what was mounted", || node.read("images/list").contains("far"));
+    poll_until("an image on the new mount", || node.read("images/list").contains("far"));
 }
 
-/// An empty file system over a folder, as a share that comes late.
+/// An empty file system mounted over a directory, like a network share that appears late.
 struct TmpfsMount(PathBuf);
 
 impl TmpfsMount {
@@ -116,7 +116,7 @@ impl Drop for TmpfsMount {
     }
 }
 
-/// As after a log that has lost its end, or a backup in its place.
+/// This happens after the log loses its tail or is replaced by a backup.
 #[test]
 fn stale_disk_with_the_same_vm_id_is_set_aside() {
     let node = simulated();
@@ -131,7 +131,7 @@ fn stale_disk_with_the_same_vm_id_is_set_aside() {
     assert_eq!((aside.unwrap().as_str(), vms.join("1/disk.qcow2").exists()), ("of somebody else", false));
 }
 
-/// A backup was older than the disk, which has moved meanwhile.
+/// The restored backup is older than the disk, which has since been moved.
 #[test]
 fn disk_newer_than_the_log_is_kept() {
     let node = simulated();
@@ -150,13 +150,13 @@ fn disk_newer_than_the_log_is_kept() {
     std::fs::write(&owner_file, mark.replace(" 0 0", " 0 7")).unwrap();
     run();
     assert_eq!(std::fs::read_to_string(&disk).unwrap(), "what it had last");
-    // One that was to be a copy, and never counted.
+    // An incoming copy that was never committed is discarded.
     std::fs::write(&owner_file, mark.replace(" 0 0", " 0 7 coming")).unwrap();
     run();
     assert!(!disk.exists());
 }
 
-/// The same number, and no disk of its own.
+/// The new VM has the same id as the disk's owner, but no disk itself.
 #[test]
 fn deleting_a_diskless_vm_keeps_a_stale_disk() {
     let mut node = simulated();
@@ -178,7 +178,7 @@ fn deleting_a_diskless_vm_keeps_a_stale_disk() {
     assert_eq!(node.wait(id), "stopped");
     node.delete(id);
     assert!(is_kept("1"));
-    // One of which the log knows nothing; what says that there was a disk is elsewhere.
+    // A VM that the log does not know. The marker that it had a disk is stored elsewhere.
     write_stale_disk("2");
     std::fs::create_dir_all(node.data().join("disks")).unwrap();
     std::fs::write(node.data().join("disks/2"), "").unwrap();

@@ -1,4 +1,4 @@
-//! A real node for the tests: the built binary, its data in a folder that goes away, its tree on a FUSE mount.
+//! Test fixture: a real node, run from the built binary, with a temporary data directory and a FUSE mount.
 
 pub use crate::support::images::images;
 use crate::support::leftovers::{job_cgroups, job_processes};
@@ -9,13 +9,13 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-/// How long anything that ends by itself may take on a busy machine, in seconds, before the test gives up on it.
+/// The limit for any wait, in seconds, long enough for a loaded host.
 pub const TEST_TIMEOUT_S: u64 = 300;
 
-/// One entry for each network device of this namespace. /sys/class/net shows the namespace in which /sys was mounted.
+/// One entry per network device of this namespace. /sys/class/net would show the namespace in which /sys was mounted.
 const DEVICES: &str = "/proc/sys/net/ipv4/conf";
 
-/// `blixard cluster init` in this data folder.
+/// Runs `blixard cluster init` in this data directory.
 pub fn init_cluster(data: &Path, arguments: &[&str]) {
     let mut command = Command::new(env!("CARGO_BIN_EXE_blixard"));
     let command = command.args(["cluster", "init", "lab", "--data", data.to_str().unwrap()]).args(arguments);
@@ -23,11 +23,10 @@ pub fn init_cluster(data: &Path, arguments: &[&str]) {
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
 }
 
-/// SplitMix64 (Steele, Lea, Flood 2014): a few lines, and a seed that replays the choices.
+/// SplitMix64 (Steele, Lea, Flood 2014), a small seeded generator.
 pub struct Random(pub u64);
 
 impl Random {
-    /// Less than `bound`.
     pub fn below(&mut self, bound: u64) -> u64 {
         self.0 = self.0.wrapping_add(0x9E37_79B9_7F4A_7C15);
         let z = (self.0 ^ (self.0 >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
@@ -36,12 +35,12 @@ impl Random {
     }
 }
 
-/// A node of its own: data, mount and socket below one folder.
+/// A node whose data, mount and socket are under one temporary directory.
 pub struct Node {
     dir: tempfile::TempDir,
     arguments: Vec<String>,
     process: Option<Child>,
-    /// Further environment variables of the daemon.
+    /// Extra environment variables for the daemon.
     pub environment: Vec<(&'static str, String)>,
 }
 
@@ -52,14 +51,15 @@ impl Node {
         Node::with_args(&["--hypervisor", "qemu", "--images", images.to_str().unwrap()])
     }
 
-    /// Starts a node with these further arguments.
+    /// Starts a node with extra arguments.
     pub fn with_args(arguments: &[&str]) -> Node {
         let mut node = Node::unstarted(arguments);
         node.start();
         node
     }
 
-    /// Starts a node with what `prepare` says once it has been told the folder, in which `data` is to be the node's data.
+    /// Starts a node with the arguments that `prepare` returns. `prepare` gets the node's directory, whose `data`
+    /// subdirectory will hold its data.
     pub fn prepared(prepare: impl FnOnce(&Path) -> Vec<String>) -> Node {
         let dir = tempfile::Builder::new().prefix("n").tempdir().unwrap();
         let arguments = prepare(dir.path());
@@ -68,61 +68,61 @@ impl Node {
         node
     }
 
-    /// A node that is to be started with these further arguments.
+    /// A node with extra arguments that has not been started.
     pub fn unstarted(arguments: &[&str]) -> Node {
         let dir = tempfile::Builder::new().prefix("n").tempdir().unwrap();
         let arguments = arguments.iter().map(|a| (*a).to_owned()).collect();
         Node { dir, arguments, process: None, environment: Vec::new() }
     }
 
-    /// The folder with everything of the node.
+    /// The directory that holds all of the node's files.
     pub fn dir(&self) -> &Path {
         self.dir.path()
     }
 
-    /// The data folder.
+    /// The data directory.
     pub fn data(&self) -> PathBuf {
         self.dir.path().join("data")
     }
 
-    /// The mounted tree.
+    /// The mount point.
     pub fn mount(&self) -> PathBuf {
         self.dir.path().join("mnt")
     }
 
-    /// The dial string of its unix socket.
+    /// The dial string of the Unix socket.
     pub fn dial(&self) -> String {
         format!("unix!{}/sock", self.data().display())
     }
 
-    /// Where its trace goes.
+    /// The daemon's log file.
     pub fn log_path(&self) -> PathBuf {
         self.dir.path().join("trace")
     }
 
-    /// Starts the daemon and waits until the tree is there.
+    /// Starts the daemon and waits until the tree is mounted.
     pub fn start(&mut self) {
         assert!(self.process.is_none());
         let mut child = self.spawn();
         let mut first_line = String::new();
         BufReader::new(child.stdout.take().unwrap()).read_line(&mut first_line).unwrap();
         self.process = Some(child);
-        assert!(first_line.starts_with("ready"), "the node did not start; its trace:\n{}", self.log_text());
+        assert!(first_line.starts_with("ready"), "the node did not start; log:\n{}", self.log_text());
     }
 
-    /// Begins a cluster of this node alone, unless there is one.
+    /// Bootstraps a single-node cluster, unless one exists.
     pub fn ensure_cluster(&self, arguments: &[&str]) {
         if !self.data().join("member.toml").exists() {
             init_cluster(&self.data(), arguments);
         }
     }
 
-    /// Starts the daemon and waits for nothing; whoever calls this ends it.
+    /// Starts the daemon without waiting. The caller must stop it.
     pub fn spawn(&self) -> Child {
         self.command().spawn().unwrap()
     }
 
-    /// The daemon, not started.
+    /// The command that starts the daemon.
     pub fn command(&self) -> Command {
         self.ensure_cluster(&[]);
         let log_file = std::fs::File::options().create(true).append(true).open(self.log_path()).unwrap();
@@ -137,46 +137,45 @@ impl Node {
         command
     }
 
-    /// SIGKILL, as when the machine's memory runs out.
+    /// Sends SIGKILL, as the OOM killer would.
     pub fn kill(&mut self) {
         let mut child = self.process.take().unwrap();
         child.kill().unwrap();
         child.wait().unwrap();
     }
 
-    /// SIGTERM, and its exit must be clean.
+    /// Sends SIGTERM and asserts a clean exit.
     pub fn stop(&mut self) {
         let mut child = self.process.take().unwrap();
         kill_process(Pid::from_child(&child), Signal::TERM).unwrap();
         let status = child.wait().unwrap();
-        assert!(status.success(), "the node ended with {status}; its trace:\n{}", self.log_text());
+        assert!(status.success(), "the node exited with {status}; log:\n{}", self.log_text());
     }
 
-    /// Sends the daemon a signal.
     pub fn signal(&self, signal: Signal) {
         kill_process(Pid::from_child(self.process.as_ref().unwrap()), signal).unwrap();
     }
 
-    /// The child of the daemon's that is `blixard VERB`.
+    /// The pid of the daemon's child `blixard VERB`.
     pub fn child_pid(&self, verb: &str) -> Pid {
         let daemon = self.process.as_ref().unwrap().id().to_string();
         let found = Command::new("pgrep").args(["-P", &daemon, "-f", &format!("blixard {verb}$")]).output().unwrap();
         Pid::from_raw(String::from_utf8(found.stdout).unwrap().trim().parse().unwrap()).unwrap()
     }
 
-    /// What of it is in memory, in bytes.
+    /// The daemon's resident memory.
     pub fn resident_bytes(&self) -> u64 {
         let path = format!("/proc/{}/statm", self.process.as_ref().unwrap().id());
         let pages: u64 = std::fs::read_to_string(path).unwrap().split(' ').nth(1).unwrap().parse().unwrap();
         pages * rustix::param::page_size() as u64
     }
 
-    /// How many descriptors it has.
+    /// The number of the daemon's open descriptors.
     pub fn descriptors(&self) -> usize {
         std::fs::read_dir(format!("/proc/{}/fd", self.process.as_ref().unwrap().id())).unwrap().count()
     }
 
-    /// Stops the daemon, until what is given back is dropped: when this returns, none of its threads runs any more.
+    /// Freezes the daemon until the guard is dropped. All its threads have stopped when this returns.
     pub fn freeze(&self) -> FreezeGuard<'_> {
         self.signal(Signal::STOP);
         let frozen = FreezeGuard(self);
@@ -192,7 +191,7 @@ impl Node {
         frozen
     }
 
-    /// What the daemon wrote to stderr.
+    /// The daemon's stderr so far.
     pub fn log_text(&self) -> String {
         std::fs::read_to_string(self.log_path()).unwrap_or_default()
     }
@@ -200,10 +199,10 @@ impl Node {
     /// Reads a file of the tree.
     pub fn read(&self, path: &str) -> String {
         let at = self.mount().join(path);
-        std::fs::read_to_string(&at).unwrap_or_else(|e| panic!("reading {path}: {e}; trace:\n{}", self.log_text()))
+        std::fs::read_to_string(&at).unwrap_or_else(|e| panic!("reading {path}: {e}; log:\n{}", self.log_text()))
     }
 
-    /// Writes to a file of the tree, in one write(2).
+    /// Writes to a tree file in one write(2).
     pub fn write(&self, path: &str, text: &str) -> std::io::Result<()> {
         let mut file = std::fs::File::options().write(true).open(self.mount().join(path))?;
         let n = file.write(text.as_bytes())?;
@@ -211,37 +210,35 @@ impl Node {
         Ok(())
     }
 
-    /// Makes a VM and gives its number.
+    /// Creates a VM and returns its id.
     pub fn new_vm(&self, line: &str) -> std::io::Result<u64> {
         let mut file = std::fs::File::options().read(true).write(true).open(self.mount().join("vms/new"))?;
         file.write_all(format!("{line}\n").as_bytes())?;
         let mut response = String::new();
         file.read_to_string(&mut response)?;
-        Ok(response.trim().parse().unwrap_or_else(|_| panic!("new answered {response:?}")))
+        Ok(response.trim().parse().unwrap_or_else(|_| panic!("new returned {response:?}")))
     }
 
-    /// A value of a `key value` file.
+    /// Looks up a key in a `key value` file.
     pub fn value(&self, path: &str, key: &str) -> Option<String> {
         let text = self.read(path);
         text.lines().find_map(|l| l.strip_prefix(key)?.strip_prefix(' ').map(|v| v.trim().to_owned()))
     }
 
-    /// The VM's `wait` file: blocks until it has settled.
+    /// Reads the VM's `wait` file, which blocks until the VM has settled.
     pub fn wait(&self, id: u64) -> String {
         let (sender, receiver) = std::sync::mpsc::channel();
         let path = self.mount().join(format!("vms/{id}/wait"));
         std::thread::spawn(move || sender.send(std::fs::read_to_string(path)));
         match receiver.recv_timeout(Duration::from_secs(TEST_TIMEOUT_S)) {
             Ok(text) => text.unwrap_or_else(|e| panic!("vms/{id}/wait: {e}")).trim().to_owned(),
-            Err(_) => panic!(
-                "vm {id} does not settle; {}\ntrace:\n{}",
-                self.read(&format!("vms/{id}/status")),
-                self.log_text()
-            ),
+            Err(_) => {
+                panic!("vm {id} did not settle; {}\nlog:\n{}", self.read(&format!("vms/{id}/status")), self.log_text())
+            }
         }
     }
 
-    /// Waits until a VM that was deleted is gone.
+    /// Waits until a deleted VM is gone.
     pub fn wait_gone(&self, id: u64) {
         match std::fs::read_to_string(self.mount().join(format!("vms/{id}/wait"))) {
             Ok(state) => assert_eq!(state.trim(), "deleted"),
@@ -249,7 +246,7 @@ impl Node {
         }
     }
 
-    /// Deletes a VM, and waits until nothing of it is left.
+    /// Deletes a VM and waits until it is gone.
     pub fn delete(&self, id: u64) {
         let mut wait = std::fs::File::open(self.mount().join(format!("vms/{id}/wait"))).unwrap();
         self.write(&format!("vms/{id}/ctl"), "delete\n").unwrap();
@@ -272,12 +269,12 @@ impl Node {
             other => {
                 let vm = stream.strip_suffix("/events").filter(|dir| dir.starts_with("vms/"));
                 let console = vm.map(|vm| self.read(&format!("{vm}/log"))).unwrap_or_default();
-                panic!("{stream} has no {what:?} ({other:?}); trace:\n{}\nconsole:\n{console}", self.log_text())
+                panic!("{stream} has no {what:?} ({other:?}); log:\n{}\nconsole:\n{console}", self.log_text())
             }
         }
     }
 
-    /// Types a line at the console of a machine, and waits until it has printed `until`.
+    /// Types a line at a VM's console and waits until `until` appears.
     pub fn type_at_console(&self, id: u64, line: &str, until: &str) {
         let console = self.mount().join(format!("vms/{id}/console"));
         let mut console = std::fs::File::options().read(true).write(true).open(console).unwrap();
@@ -298,7 +295,7 @@ impl Node {
         assert!(seen.is_ok(), "the console has no {until:?}; log:\n{}", self.read(&format!("vms/{id}/log")));
     }
 
-    /// The machines' processes of this node: (pid, VM number), found by the folder in their command line.
+    /// The pid and VM id of this node's QEMU processes, found by the directory in their command line.
     pub fn qemu_processes(&self) -> Vec<(u32, u64)> {
         let below = format!("{}/vms/", self.data().display());
         let mut found = Vec::new();
@@ -316,7 +313,7 @@ impl Node {
         found
     }
 
-    /// What the host has of this node beside its processes: bridges, taps and cgroups, as paths.
+    /// The paths of this node's bridges, taps and cgroups.
     pub fn host_objects(&self) -> Vec<PathBuf> {
         let tag = blixard::engine::agent::device_tag(&self.data());
         let below = |dir: PathBuf| -> Vec<PathBuf> {
@@ -333,17 +330,17 @@ impl Node {
         found
     }
 
-    /// The processes of this node's jobs, and those that watch over them.
+    /// The processes of this node's jobs, including their shims.
     pub fn job_processes(&self) -> Vec<u32> {
         job_processes(&self.data())
     }
 
-    /// Runs a shell line with the tree as working folder and `blixard` on the path.
+    /// Runs a shell command in the mount, with `blixard` on the path.
     pub fn shell(&self, shell: &str, line: &str) -> std::process::Output {
         self.shell_with(shell, line, &[])
     }
 
-    /// The same, with these variables.
+    /// Like `shell`, with extra environment variables.
     pub fn shell_with(&self, shell: &str, line: &str, variables: &[(&str, &str)]) -> std::process::Output {
         let binary = Path::new(env!("CARGO_BIN_EXE_blixard")).parent().unwrap();
         let path = format!("{}:{}", binary.display(), std::env::var("PATH").unwrap());
@@ -359,7 +356,7 @@ impl Node {
     }
 }
 
-/// A daemon that is stopped.
+/// Resumes a frozen daemon on drop.
 pub struct FreezeGuard<'a>(&'a Node);
 
 impl Drop for FreezeGuard<'_> {
@@ -369,7 +366,7 @@ impl Drop for FreezeGuard<'_> {
 }
 
 impl Drop for Node {
-    /// Leaves no process and no mount, whatever happened.
+    /// Removes all processes, mounts and host resources, even after a failure.
     fn drop(&mut self) {
         if let Some(mut child) = self.process.take() {
             let _ = kill_process(Pid::from_child(&child), Signal::TERM);
@@ -380,7 +377,7 @@ impl Drop for Node {
         }
         self.job_processes().into_iter().for_each(kill_and_wait);
         crate::support::leftovers::remove_network(&self.data());
-        // What its fences looked at is in memory, and not below its folder.
+        // The fence deadline file is on a tmpfs, outside the node's directory.
         if let Ok(file) = std::fs::read_link(self.data().join("deadline")) {
             let _ = std::fs::remove_file(file);
         }
@@ -389,22 +386,22 @@ impl Drop for Node {
             if object.starts_with(DEVICES) {
                 let _ = Command::new("ip").args(["link", "delete"]).arg(object.file_name().unwrap()).output();
             } else {
-                // A fence ends after its machine.
+                // A fence exits after its VM, so the removal may need retries.
                 let _ = blixard::engine::host::cgroups::remove_with_retry(|| std::fs::remove_dir(&object));
             }
         }
     }
 }
 
-/// A node whose machines are simulated.
+/// A node with the simulated hypervisor.
 pub fn simulated() -> Node {
-    // A host of a real size: the simulated one has no end.
+    // Set realistic limits: the simulated host has none.
     let limits = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/system/node/small.toml");
     let (limits, images) = (limits.to_str().unwrap(), images());
     Node::with_args(&["--hypervisor", "simulated", "--images", images.to_str().unwrap(), "--config", limits])
 }
 
-/// SIGKILL by pid, and waits until the process is gone.
+/// Kills a process and waits until it has exited.
 pub fn kill_and_wait(pid: u32) {
     let Some(pid) = i32::try_from(pid).ok().and_then(Pid::from_raw) else { return };
     let Ok(handle) = rustix::process::pidfd_open(pid, rustix::process::PidfdFlags::empty()) else { return };
@@ -412,7 +409,7 @@ pub fn kill_and_wait(pid: u32) {
     await_exit(&handle);
 }
 
-/// Waits until the process behind a pidfd is gone.
+/// Waits until the process behind a pidfd has exited.
 pub fn await_exit(handle: &OwnedFd) {
     use rustix::event::{PollFd, PollFlags, Timespec, poll};
     let timeout = Timespec { tv_sec: TEST_TIMEOUT_S as i64, tv_nsec: 0 };

@@ -1,4 +1,4 @@
-//! The table of bad input over a real mount and over 9P, by two clients that believe nothing of the server's own code.
+//! Runs the bad-input table over FUSE and 9P, with two clients that share no code with the server.
 
 use super::support::simulated;
 use crate::support::table::{Client, Refused, run};
@@ -10,10 +10,10 @@ use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 
 fn to_refused(error: std::io::Error) -> Refused {
-    (error.raw_os_error().unwrap_or_else(|| panic!("{error} is no errno")), None)
+    (error.raw_os_error().unwrap_or_else(|| panic!("{error} has no errno")), None)
 }
 
-/// Somebody in a shell at the mount.
+/// A client that uses ordinary system calls on the mount.
 pub struct FuseClient(pub PathBuf);
 
 impl FuseClient {
@@ -71,7 +71,7 @@ impl Client for FuseClient {
     }
 }
 
-/// 9P2000.L by hand (diod's protocol.md), so that nothing of the server's own codec is believed.
+/// A handwritten 9P2000.L client (after diod's protocol.md), independent of the server's codec.
 pub struct NinePClient {
     stream: UnixStream,
 }
@@ -104,7 +104,7 @@ impl NinePClient {
         client
     }
 
-    /// One request of this type, and its reply's body, or the errno of Rlerror.
+    /// Sends one request. Returns the reply's body, or the errno of an Rlerror.
     fn ask(&mut self, kind: u8, parts: &[Vec<u8>]) -> Result<Vec<u8>, i32> {
         let body = parts.concat();
         let size = encode_u32(u32::try_from(body.len() + 7).unwrap());
@@ -128,7 +128,7 @@ impl NinePClient {
         self.ask(120, &[encode_u32(FID)]).unwrap();
     }
 
-    /// `FID` stands for the path then. Name by name, and through links, as Linux does it.
+    /// Walks `FID` to the path one name at a time, following links, as Linux does.
     fn walk(&mut self, path: &[u8]) -> Result<(), i32> {
         self.ask(110, &[encode_u32(ROOT), encode_u32(FID), vec![0, 0]])?;
         let mut names: Vec<Vec<u8>> =
@@ -146,7 +146,7 @@ impl NinePClient {
         Ok(())
     }
 
-    /// Opens, does it, and clunks whatever came of it.
+    /// Opens the path, runs `act`, and clunks regardless of the result.
     fn with_open<T>(
         &mut self,
         path: &[u8],
@@ -179,7 +179,7 @@ impl NinePClient {
         }
     }
 
-    /// A request about a name in a directory; its fid is clunked.
+    /// Sends a request about a name in its parent directory, then clunks the directory's fid.
     fn in_parent(&mut self, path: &[u8], kind: u8, parts: impl FnOnce(&[u8]) -> Vec<Vec<u8>>) -> Result<(), Refused> {
         let slash = path.iter().rposition(|b| *b == b'/');
         let (dir, name) = slash.map_or((&b""[..], path), |at| (&path[..at], &path[at + 1..]));
@@ -190,7 +190,7 @@ impl NinePClient {
     }
 }
 
-/// What 9P tells of a file: Tgetattr, and the qid that Twalk gave.
+/// Fields of an Rgetattr.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Attributes {
     pub qid_path: u64,
@@ -199,16 +199,16 @@ pub struct Attributes {
     pub size: u64,
 }
 
-/// An entry of Treaddir: the qid's path, DT_DIR and so on, the name.
+/// A Treaddir entry: the qid path, the `DT_*` type and the name.
 pub type Entry = (u64, u8, Vec<u8>);
 
 fn bytes_at<const N: usize>(bytes: &[u8], at: usize) -> [u8; N] {
     bytes[at..at + N].try_into().unwrap()
 }
 
-/// What a client needs beside the table: it looks at everything.
+/// Extra operations for the tests that inspect the whole tree.
 impl NinePClient {
-    /// Of the thing itself: a link at the end of the path is not followed.
+    /// Like lstat(2): a final link is not followed.
     pub fn attributes(&mut self, path: &[u8]) -> Attributes {
         self.walk(path).unwrap();
         let all = 0x3fff_u64.to_le_bytes().to_vec();
@@ -222,12 +222,12 @@ impl NinePClient {
         }
     }
 
-    /// May it be opened for writing?
+    /// Tries to open the path for writing.
     pub fn opens_for_writing(&mut self, path: &[u8]) -> Result<(), i32> {
         self.with_open(path, 1, |_| Ok(())).map_err(|(errno, _)| errno)
     }
 
-    /// All entries of a directory but `.` and `..`, asked for in pieces of `count` bytes.
+    /// All entries of a directory except `.` and `..`, read in chunks of `count` bytes.
     pub fn list(&mut self, path: &[u8], count: u32) -> Vec<Entry> {
         let (mut entries, mut offset) = (Vec::new(), 0_u64);
         let listed = self.with_open(path, 0, |client| {
@@ -250,7 +250,7 @@ impl NinePClient {
         entries
     }
 
-    /// The whole of a finite file, read byte by byte, backwards.
+    /// Reads a finite file byte by byte, backwards.
     pub fn bytes_backwards(&mut self, path: &[u8], size: u64) -> Vec<u8> {
         let read = self.with_open(path, 0, |client| {
             let mut bytes = Vec::new();
@@ -280,7 +280,7 @@ impl Client for NinePClient {
     }
 
     fn remove(&mut self, path: &[u8], directory: bool) -> Result<(), Refused> {
-        // As Linux does: what it removes, it has walked to.
+        // As Linux does, walk to the entry before removing it.
         self.walk(path).map_err(|errno| (errno, None))?;
         self.clunk();
         let flags = if directory { 0x200 } else { 0 };

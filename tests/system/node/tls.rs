@@ -1,4 +1,5 @@
-//! Certificates over TLS: the right one comes in, every wrong one is refused with its reason in the trace, and nothing hangs.
+//! TLS client certificates: a valid one is accepted, each invalid one is rejected with a logged reason, and nothing
+//! hangs.
 
 use super::secure::{SecureNode, ca_error, ca_stdout};
 use super::support::{TEST_TIMEOUT_S, init_cluster};
@@ -25,7 +26,7 @@ const TEST_TIMEOUT: Duration = Duration::from_secs(TEST_TIMEOUT_S);
 /// A Tversion.
 const TVERSION: &[u8] = b"\x15\0\0\0\x64\xff\xff\0\x20\0\0\x08\x009P2000.L";
 
-/// A certificate, and its key.
+/// A certificate and its key.
 type ClientCert = (CertificateDer<'static>, PrivateKeyDer<'static>);
 
 fn read_pem(path: &Path) -> ClientCert {
@@ -33,13 +34,13 @@ fn read_pem(path: &Path) -> ClientCert {
     (CertificateDer::from_pem_slice(&text).unwrap(), PrivateKeyDer::from_pem_slice(&text).unwrap())
 }
 
-/// The authority of the node.
+/// The node's CA.
 fn cluster_ca(secure: &SecureNode) -> Issuer<'static, KeyPair> {
     let read = |file: &str| std::fs::read_to_string(secure.node.data().join("ca").join(file)).unwrap();
     Issuer::from_ca_cert_pem(&read("ca.pem"), KeyPair::from_pem(&read("ca.key")).unwrap()).unwrap()
 }
 
-/// Another authority that calls itself like the node's.
+/// A different CA with the same subject name.
 fn foreign_ca(secure: &SecureNode) -> Issuer<'static, KeyPair> {
     let text = std::fs::read(secure.node.data().join("ca/ca.pem")).unwrap();
     let (_, own) = x509_parser::parse_x509_certificate(&CertificateDer::from_pem_slice(&text).unwrap())
@@ -52,7 +53,7 @@ fn foreign_ca(secure: &SecureNode) -> Issuer<'static, KeyPair> {
     Issuer::new(params, KeyPair::generate().unwrap())
 }
 
-/// A certificate for ann, valid in these years.
+/// Issues a certificate for ann, valid between these years.
 fn issue_cert(
     issuer: &Issuer<'static, KeyPair>,
     purposes: &[ExtendedKeyUsagePurpose],
@@ -68,7 +69,7 @@ fn issue_cert(
     (certificate.der().clone(), PrivateKeyDer::from_pem_slice(key.serialize_pem().as_bytes()).unwrap())
 }
 
-/// How a client that shows this connects.
+/// A TLS connector that presents this certificate.
 fn connector(secure: &SecureNode, cert: Option<&ClientCert>) -> (TlsConnector, ServerName<'static>) {
     let mut roots = RootCertStore::empty();
     let text = std::fs::read(secure.node.data().join("ca/ca.pem")).unwrap();
@@ -83,7 +84,7 @@ fn connector(secure: &SecureNode, cert: Option<&ClientCert>) -> (TlsConnector, S
     (TlsConnector::from(Arc::new(config)), ServerName::try_from(secure.host.clone()).unwrap())
 }
 
-/// Does the server speak 9P to whoever shows this? It has to say so, or to end it.
+/// Whether the server answers Tversion for this certificate. It must either reply or close the connection.
 async fn is_accepted(secure: &SecureNode, cert: Option<&ClientCert>, port: u16) -> bool {
     let (connector, name) = connector(secure, cert);
     let attempt = async {
@@ -94,14 +95,14 @@ async fn is_accepted(secure: &SecureNode, cert: Option<&ClientCert>, port: u16) 
         stream.read_exact(&mut reply).await?;
         Ok::<_, std::io::Error>(reply[4] == 101)
     };
-    timeout(TEST_TIMEOUT, attempt).await.expect("the server says something or ends it").unwrap_or(false)
+    timeout(TEST_TIMEOUT, attempt).await.expect("the server replies or closes the connection").unwrap_or(false)
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn invalid_certificates_are_rejected_with_a_reason() {
     let secure = SecureNode::start();
     secure.node.write("users/new", "name=ann role=operator").unwrap();
-    // Who says nothing waits for the deadline of the handshake meanwhile.
+    // A silent client runs into the handshake timeout meanwhile.
     let mut silent = TcpStream::connect((secure.host.as_str(), 5640)).await.unwrap();
     let client = [ExtendedKeyUsagePurpose::ClientAuth];
     let both = [ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
@@ -133,17 +134,20 @@ async fn invalid_certificates_are_rejected_with_a_reason() {
         let mut plain = TcpStream::connect((secure.host.as_str(), 5640)).await.unwrap();
         plain.write_all(bytes).await.unwrap();
         let mut response = Vec::new();
-        // An alert may come before the end, which may be a reset.
-        let _ = timeout(TEST_TIMEOUT, plain.read_to_end(&mut response)).await.expect("it is closed");
+        // An alert may precede the close, which may be a reset.
+        let _ = timeout(TEST_TIMEOUT, plain.read_to_end(&mut response)).await.expect("the connection is closed");
         assert!(response.len() < 8, "{response:?}");
     }
     secure.wait_for_log("what came from the client is not TLS");
-    assert_eq!(timeout(TEST_TIMEOUT, silent.read(&mut [0; 1])).await.expect("it is closed").unwrap_or(0), 0);
+    assert_eq!(
+        timeout(TEST_TIMEOUT, silent.read(&mut [0; 1])).await.expect("the connection is closed").unwrap_or(0),
+        0
+    );
     secure.wait_for_log("it has not proved who it is within 10 s");
-    assert!(is_accepted(&secure, Some(&valid), 5640).await, "and all the same the right one comes in");
+    assert!(is_accepted(&secure, Some(&valid), 5640).await, "the valid certificate is still accepted");
 }
 
-/// However much waits in the server, in TLS and in the sockets, all of it comes in the end.
+/// All replies arrive, however much is buffered in the server, in TLS and in the sockets.
 #[tokio::test(flavor = "multi_thread")]
 async fn all_replies_arrive_after_backpressure() {
     let secure = SecureNode::start();
@@ -163,11 +167,11 @@ async fn all_replies_arrive_after_backpressure() {
     for tag in 0..reads {
         encode(tag, Request::Read { fid: 1, offset: 0, count: 60_000 });
     }
-    // Nobody reads until the server takes no more: its socket is full then.
+    // Do not read until the server stops accepting requests, which means that its socket is full.
     let writing = tokio::spawn(async move { writer.write_all(&bytes).await.map(|()| writer) });
     let row = |node: &super::support::Node| super::users::sessions(node).into_iter().find(|row| row[1] == "ann");
     let mut before = None;
-    super::secure::poll_until("the server is held up", || {
+    super::secure::poll_until("the server to stall", || {
         let now = row(&secure.node).map(|row| (row[8].clone(), row[11].clone()));
         let is_stalled = now.is_some() && now == before && now.as_ref().is_some_and(|(requests, _)| requests != "0");
         before = now;
@@ -179,9 +183,9 @@ async fn all_replies_arrive_after_backpressure() {
             let size = reader.read_u32_le().await.unwrap();
             let mut rest = vec![0; size as usize - 4];
             reader.read_exact(&mut rest).await.unwrap();
-            assert_ne!(rest[0], 7, "an error");
+            assert_ne!(rest[0], 7, "unexpected Rlerror");
         };
-        timeout(TEST_TIMEOUT, reading).await.unwrap_or_else(|_| panic!("answer {response} does not come"));
+        timeout(TEST_TIMEOUT, reading).await.unwrap_or_else(|_| panic!("reply {response} did not arrive"));
     }
     writing.await.unwrap().unwrap();
 }
@@ -217,7 +221,7 @@ fn bad_identity_file_gives_a_specific_error() {
     assert!(hosts.iter().all(|host| node.cert_info().hosts.iter().any(|h| h == host)), "{:?}", node.cert_info());
     let issue = ["issue", "ann", "--out", path.to_str().unwrap()];
     ca_stdout(&data, &issue);
-    assert!(ca_error(&data, &issue).contains("ann.pem: File exists"), "nothing is written over");
+    assert!(ca_error(&data, &issue).contains("ann.pem: File exists"), "an existing file is not overwritten");
     assert!(ca_error(&data, &["issue", "Ann"]).contains("invalid name 'Ann'"));
     let list = ca_stdout(&data, &["list"]);
     assert_eq!(list.lines().filter(|line| line.contains("  user  ann")).count(), 2, "{list}");
@@ -249,12 +253,12 @@ fn bad_identity_file_gives_a_specific_error() {
     assert!(ca_error(&data, &["revoke", "ann", "xyz"]).contains("invalid serial number 'xyz'"));
     let issued = std::fs::read_to_string(data.join("ca/issued")).unwrap();
     let own = issued.lines().find(|line| line.contains(" node ")).unwrap().split(' ').next().unwrap();
-    assert!(ca_error(&data, &["revoke", "ann", own]).contains("shows those of 'ann'"), "it is the node's");
+    assert!(ca_error(&data, &["revoke", "ann", own]).contains("shows those of 'ann'"), "the serial is the node's");
     let unknown = if own.starts_with('0') { "1" } else { "0" };
-    assert!(ca_error(&data, &["revoke", "node", unknown]).contains("invalid serial number"), "it is none of them");
+    assert!(ca_error(&data, &["revoke", "node", unknown]).contains("invalid serial number"), "the serial is unknown");
 }
 
-/// What has expired is told with its date, before anything is sent.
+/// An expired identity is reported with its date before anything is sent.
 #[test]
 fn expired_identity_reports_its_expiry_date() {
     let dir = tempfile::tempdir().unwrap();

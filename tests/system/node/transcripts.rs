@@ -1,37 +1,37 @@
-//! `tests/transcripts/*.sh`: what a person types and what they see, run in every shell that Debian's users have.
+//! Runs the shell transcripts in `tests/transcripts/` (commands and their expected output) in bash, dash and zsh.
 
 use super::support::Node;
 use std::path::Path;
 
-/// One typed line and what is to come back.
+/// One command and its expected output.
 pub struct Step {
     pub command: String,
     expected: Vec<String>,
 }
 
-/// What stands between the answers to two lines.
+/// Separates the outputs of consecutive commands.
 const MARKER: &str = "--8<--";
 
-/// The lines of a file below tests/transcripts.
+/// Parses a transcript file under tests/transcripts.
 pub fn load_steps(name: &str) -> Vec<Step> {
     let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/transcripts").join(name);
     parse_steps(&std::fs::read_to_string(file).unwrap())
 }
 
-/// The lines of a text.
+/// Parses a transcript.
 pub fn parse_steps(text: &str) -> Vec<Step> {
     let mut steps: Vec<Step> = Vec::new();
     for line in text.lines().filter(|l| !l.starts_with('#') && !l.is_empty()) {
         match (line.strip_prefix("$ "), steps.last_mut()) {
             (Some(command), _) => steps.push(Step { command: command.to_owned(), expected: Vec::new() }),
             (None, Some(step)) => step.expected.push(line.to_owned()),
-            (None, None) => panic!("a transcript begins with a line that is typed, not {line:?}"),
+            (None, None) => panic!("a transcript must start with a command, not {line:?}"),
         }
     }
     steps
 }
 
-/// `...` stands for anything: within a line, or, alone on a line, for any lines.
+/// `...` is a wildcard. Within a line it matches any text; alone on a line it matches any number of lines.
 fn matches(expected: &[String], actual: &[&str]) -> bool {
     match expected.split_first() {
         None => actual.is_empty(),
@@ -57,12 +57,12 @@ fn line_matches(expected: &str, actual: &str) -> bool {
     rest.is_empty()
 }
 
-/// All lines as one script for one shell, as they would go to it by hand; a marker tells the answers apart.
+/// Joins all commands into one script, with a marker after each.
 pub fn to_script(steps: &[Step]) -> String {
     steps.iter().map(|s| format!("{}\necho '{MARKER}'\n", s.command)).collect()
 }
 
-/// Is what the script printed what the steps expect? `context` goes with what is wrong.
+/// Asserts that the script's output matches the steps. `context` is added to failure messages.
 pub fn check_output(steps: &[Step], stdout: &str, context: &dyn Fn() -> String) {
     let lines: Vec<&str> = stdout.lines().collect();
     let outputs: Vec<&[&str]> = lines.split(|l| *l == MARKER).collect();
@@ -75,22 +75,22 @@ pub fn check_output(steps: &[Step], stdout: &str, context: &dyn Fn() -> String) 
             context()
         );
     }
-    assert!(outputs.len() > steps.len(), "it ended early: {stdout}{}", context());
+    assert!(outputs.len() > steps.len(), "the script ended early: {stdout}{}", context());
 }
 
-/// Types a transcript into a shell, and looks at what it says.
+/// Runs a transcript in a shell and checks its output.
 pub fn run_transcript(node: &Node, shell: &str, name: &str) {
     let steps = load_steps(name);
     let output = node.shell(shell, &to_script(&steps));
     let (stdout, errors) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
-    let context = || format!("{shell}, {name}; stderr: {errors}\ntrace:\n{}", node.log_text());
+    let context = || format!("{shell}, {name}; stderr: {errors}\nlog:\n{}", node.log_text());
     check_output(&steps, &stdout, &context);
 }
 
 mod guest {
     use super::*;
 
-    /// The lines of README.md that a reader types into the other shell.
+    /// Runs the README's commands for the second shell.
     #[test]
     fn what_the_readme_shows() {
         let text = std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("README.md")).unwrap();

@@ -1,4 +1,4 @@
-//! Users over every front: what a viewer may not, what is revoked while it waits, what those see who are confined.
+//! Access control over every frontend: viewer limits, revocation during a blocked read, and confinement.
 
 use super::secure::{SecureNode, ca_stdout, poll_until};
 use super::support::Node;
@@ -12,7 +12,7 @@ const ENOENT: i32 = 2;
 const VIEWER_UID: u32 = 54_322;
 const CONFINED_UID: u32 = 54_325;
 
-/// The errno with which the server refused.
+/// The errno with which the server refused a request.
 fn refused_errno<T>(result: Result<T, ClientError>) -> i32 {
     match result.map(drop) {
         Err(ClientError::Refused { errno }) => errno,
@@ -24,7 +24,7 @@ fn output_text(output: &Output) -> String {
     [&output.stdout[..], &output.stderr[..]].concat().iter().map(|b| char::from(*b)).collect()
 }
 
-/// A VM, and a viewer with an identity.
+/// A node with a VM and a viewer.
 fn node_with_viewer() -> SecureNode {
     let secure = SecureNode::start();
     secure.node.new_vm("name=web image=tiny memory=64M").unwrap();
@@ -68,8 +68,12 @@ async fn viewer_cannot_start_a_vm_over_any_frontend() {
     assert!(over_tls.read_all("me").await.unwrap().starts_with(b"user vic\nrole viewer\n"));
     assert_eq!(refused_errno(over_tls.open("vms/1/ctl", open::WRITE_ONLY).await), EACCES);
     let insecure = Client::connect(&secure.insecure().parse().unwrap()).await.unwrap();
-    assert_eq!(refused_errno(insecure.open("vms/1/ctl", open::WRITE_ONLY).await), EACCES, "root is nobody there");
-    // With the role everything is as it should be, at once and over the same connection.
+    assert_eq!(
+        refused_errno(insecure.open("vms/1/ctl", open::WRITE_ONLY).await),
+        EACCES,
+        "root is unauthenticated on an insecure listener"
+    );
+    // A role change takes effect at once, on the same connection.
     assert_eq!(secure.node.read("vms/1/status"), vm);
     secure.node.write("users/vic/ctl", "set role=admin").unwrap();
     let ctl = over_tls.open("vms/1/ctl", open::WRITE_ONLY).await.unwrap();
@@ -78,10 +82,10 @@ async fn viewer_cannot_start_a_vm_over_any_frontend() {
     let log = secure.node.read("log");
     assert!(log.lines().any(|line| line.contains(" user=vic ") && line.contains("vms/1 start")), "{log}");
     secure.node.write("users/vic/ctl", "set role=viewer").unwrap();
-    assert_eq!(refused_errno(ctl.write(0, b"stop\n").await), EACCES, "what was open is no way round");
+    assert_eq!(refused_errno(ctl.write(0, b"stop\n").await), EACCES, "an open file does not bypass the role change");
 }
 
-/// The words of each line of `nodes/NAME/sessions`.
+/// The rows of `nodes/NAME/sessions`, split into words.
 pub fn sessions(node: &Node) -> Vec<Vec<String>> {
     let list = std::fs::read_dir(node.mount().join("nodes")).unwrap().flatten().find(|e| e.path().is_dir()).unwrap();
     let text = std::fs::read_to_string(list.path().join("sessions")).unwrap();
@@ -117,7 +121,7 @@ async fn sessions_lists_connected_clients() {
     assert!(at("from").starts_with(&format!("{}:", secure.host)) || at("from").starts_with("127."), "{row:?}");
     assert!(number("fids") >= 1 && number("requests") >= 6 && number("bytes-in") > 100 && number("bytes-out") > 100);
     drop(client);
-    poll_until("it is gone from the list", || !sessions(&secure.node).iter().any(|row| row[1] == "vic"));
+    poll_until("the session to disappear", || !sessions(&secure.node).iter().any(|row| row[1] == "vic"));
 }
 
 #[test]
@@ -134,17 +138,17 @@ fn revoking_a_certificate_aborts_its_blocked_reads() {
     };
     let blocked = cat("events");
     let waiting = 7;
-    poll_until("it waits", || sessions(&secure.node).iter().any(|row| row[1] == "vic" && row[waiting] == "1"));
+    poll_until("the read to block", || sessions(&secure.node).iter().any(|row| row[1] == "vic" && row[waiting] == "1"));
     ca_stdout(&secure.node.data(), &["revoke", "vic"]);
     let ended = blocked.wait_with_output().unwrap();
     assert!(!ended.status.success() && output_text(&ended).contains("the connection to the server has ended"));
     secure.wait_for_log("a connection was closed");
     secure.wait_for_log("of user 'vic' is revoked");
-    assert!(!cat("me").wait_with_output().unwrap().status.success(), "and it comes in no more");
+    assert!(!cat("me").wait_with_output().unwrap().status.success(), "the revoked certificate cannot reconnect");
     let again = secure.node.dir().join("again.pem");
     ca_stdout(&secure.node.data(), &["issue", "vic", "--out", again.to_str().unwrap()]);
     let output = secure.blixard_as(0, &secure.tls(), Some(&again), &["cat", "me"]);
-    assert!(output_text(&output).starts_with("user vic\n"), "a new one does: {}", output_text(&output));
+    assert!(output_text(&output).starts_with("user vic\n"), "a new certificate works: {}", output_text(&output));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -154,7 +158,7 @@ async fn deleting_a_user_or_changing_its_uid_disconnects_it() {
     let events = client.open("events", open::READ_ONLY).await.unwrap();
     let waiting = tokio::spawn(async move {
         loop {
-            // What happened to her is the last that she is told.
+            // The user's own deletion is the last event that the user receives.
             if let Err(error) = events.read(0).await {
                 return error;
             }
@@ -166,7 +170,7 @@ async fn deleting_a_user_or_changing_its_uid_disconnects_it() {
     let ended = waiting.await.unwrap();
     assert!(matches!(ended, ClientError::Closed(_) | ClientError::Lost(_)), "{ended:?}");
     secure.wait_for_log("there is no user 'vic'");
-    // By uid, over the socket.
+    // A user identified by uid on the Unix socket.
     let root = Client::connect(&secure.unix().parse().unwrap()).await.unwrap();
     let events = root.open("events", open::READ_ONLY).await.unwrap();
     let waiting = tokio::spawn(async move { while events.read(0).await.is_ok() {} });
@@ -176,7 +180,7 @@ async fn deleting_a_user_or_changing_its_uid_disconnects_it() {
     secure.wait_for_log("user 'root' is 'none' by now");
 }
 
-/// The names of a directory, by the command line.
+/// Lists a directory through the CLI.
 fn list_dir(secure: &SecureNode, dial: &str, identity: Option<&Path>, path: &str) -> String {
     output_text(&secure.blixard_as(CONFINED_UID, dial, identity, &["ls", path])).replace('\n', " ")
 }
@@ -202,7 +206,7 @@ async fn confined_user_sees_only_its_subtree_over_any_frontend() {
             .unwrap();
         output_text(&output).replace('\n', " ")
     };
-    // Root has looked at all of it before: what the kernel remembers of that shows nobody else anything.
+    // Root reads first, to check that the kernel's cache reveals nothing to other users.
     std::fs::read_to_string(secure.node.mount().join("vms/2/status")).unwrap();
     assert_eq!(by_mount("ls"), "README err me sync version vms ");
     assert_eq!(by_mount("ls vms"), "1 web ");
@@ -222,7 +226,7 @@ async fn confined_user_sees_only_its_subtree_over_any_frontend() {
     let dial = secure.tls().parse().unwrap();
     let outside = Client::connect_as(&dial, "vms/2", Some(&identity)).await.map(drop);
     assert!(matches!(outside, Err(ClientError::Refused { errno: ENOENT })), "{outside:?}");
-    // Another confinement ends the connection: what is open shows what was.
+    // Changing the confinement closes the connection, because open files reflect the old one.
     let events = client.open("vms/1/events", open::READ_ONLY).await.unwrap();
     let waiting = tokio::spawn(async move { while events.read(0).await.is_ok() {} });
     secure.node.write("users/con/ctl", "set within=vms/2").unwrap();
@@ -231,7 +235,7 @@ async fn confined_user_sees_only_its_subtree_over_any_frontend() {
     assert_eq!(by_mount("ls vms"), "2 hidden ");
 }
 
-/// In a network of its own, with an address that is not loopback.
+/// Runs in a private network namespace with a non-loopback address.
 #[test]
 fn network_writes_require_a_certificate() {
     let dir = tempfile::Builder::new().prefix("n").tempdir().unwrap();
@@ -278,7 +282,8 @@ fn network_writes_require_a_certificate() {
     assert!(transcript.contains("\nbob ") && !transcript.contains("\neve "), "{transcript}");
 }
 
-/// Types the commands of a text in their order. What serves is there already, and has its authority; alpha is where it listens.
+/// Runs a document's example commands in order. The node and its CA already exist, and `alpha` is replaced by the
+/// node's address.
 fn run_examples(document: &str) -> (SecureNode, String) {
     let secure = SecureNode::start();
     let commands = document.lines().filter_map(|line| line.strip_prefix("    "));
@@ -291,7 +296,10 @@ fn run_examples(document: &str) -> (SecureNode, String) {
     let output = secure.node.shell_with("bash", &script, &variables);
     let transcript = output_text(&output);
     assert!(output.status.success(), "{script}\n{transcript}");
-    assert!(secure.node.read("users/ann/status").contains("\nrevoked "), "the last that was done to her: {transcript}");
+    assert!(
+        secure.node.read("users/ann/status").contains("\nrevoked "),
+        "the examples end by revoking ann: {transcript}"
+    );
     (secure, transcript)
 }
 

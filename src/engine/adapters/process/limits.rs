@@ -1,62 +1,62 @@
-//! The limits of a job that is a process, in one place, each with its reason.
+//! The limits of process jobs, each with its reason.
 
 use rustix::process::Resource;
 use std::time::Duration;
 
-/// Processes and threads of a job: what a build uses, and far from what a host has.
+/// Processes and threads per job: enough for a build, and far below the host's limit.
 pub const TASKS_MAX: u64 = 512;
-/// The least memory of a job, in bytes: a shell and what it starts.
+/// Enough for a shell and its children.
 pub const MEMORY_BYTES_MIN: u64 = 4 << 20;
-/// The most that a job may keep in its work folder, in bytes. The folder lies in memory while the job runs, beside what the job itself may
-/// have: as much is taken from the host.
+/// The largest working directory. It is held in memory while the job runs, in addition to the job's memory limit.
 pub const DISK_BYTES_MAX: u64 = 4 << 30;
-/// Files and folders in the work folder, and as many in /tmp: each takes memory of the kernel's.
+/// Inodes in the working directory, and separately in /tmp. Each uses kernel memory.
 pub const FILES_MAX: u64 = 65_536;
-/// Folders in each other that are kept of the work folder: whoever makes more wants to see us fall.
+/// The deepest nesting that is saved from the working directory. Deeper trees are assumed to be hostile.
 pub const FILES_DEPTH_MAX: usize = 64;
-/// Bytes of arguments and variables together: below what the kernel takes for a new program (execve(2): a quarter of the stack's 8 MiB).
+/// The total size of arguments and variables: below the kernel's limit (execve(2): a quarter of the 8 MiB stack).
 pub const ARGUMENT_BYTES_MAX: usize = 1 << 20;
-/// Bytes of one argument or variable: the kernel's own limit (execve(2): 32 pages).
+/// The size of one argument or variable: the kernel's limit (execve(2): 32 pages).
 pub const ONE_ARGUMENT_BYTES_MAX: usize = 131_071;
 
-/// Bytes in the job's root beside its mounts: some small files of /etc.
+/// The size of the job's root file system without its mounts. It holds a few small files in /etc.
 pub(super) const ROOT_BYTES: u64 = 1 << 20;
-/// Files and folders there.
+/// Inodes in the job's root file system.
 pub(super) const ROOT_FILES: u64 = 256;
-/// Connections to a shim at once.
+/// Concurrent connections to a shim.
 pub(super) const CONNECTIONS_MAX: usize = 64;
-/// Those that wait for output: some are always left to feed, cancel and look.
+/// Connections that wait for output. The rest stay available for input, cancellation and queries.
 pub(super) const FOLLOWERS_MAX: usize = 48;
-/// Bytes on the host's disk that no job gets: the cluster's log may lie there, and ends without room. Of a small disk it is the half.
+/// Disk space that jobs may not use, because the Raft log may share the disk and fails when it is full. At most half of
+/// a small disk is reserved.
 pub(super) const RESERVE_BYTES: u64 = 512 << 20;
-/// And so many files, if it has a number of them.
+/// Inodes reserved likewise, if the file system limits them.
 pub(super) const RESERVE_FILES: u64 = 10_000;
-/// Bytes of a kept file between two looks at the room on the disk.
+/// Bytes of a file copied between two checks of free space.
 pub(super) const SPACE_CHECK_BYTES: u64 = 16 << 20;
-/// Bytes that are moved at once.
+/// The I/O buffer size.
 pub(super) const CHUNK_BYTES: usize = 64 << 10;
-/// The longest sentence about what went wrong at a start, in bytes.
+/// The longest error message about a failed start.
 pub(super) const ERROR_BYTES_MAX: usize = 4 << 10;
-/// So much is remembered of the names of files that have several, in bytes.
+/// Memory for remembering the paths of files with hard links.
 pub(super) const HARD_LINK_BYTES_MAX: usize = 1 << 20;
-/// Sentences about files that could not be kept.
+/// The number of messages about files that could not be saved.
 pub(super) const COPY_ERRORS_MAX: usize = 8;
 
-/// How long a start may take on a busy host.
+/// Long enough for a start on a busy host.
 pub(super) const START_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long a shim may take to answer what it knows.
+/// The timeout of a shim request that does not wait for the job.
 pub(super) const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long what was killed may take to be gone.
+/// The time that killed processes may take to exit.
 pub(super) const KILL_TIMEOUT: Duration = Duration::from_secs(10);
-/// How often a connection to a shim may end before its end is believed to be something else.
+/// How often a live shim may close our connection before that counts as an error.
 pub(super) const RECONNECTS_MAX: u32 = 3;
 
-/// What else a job may take of the kernel, by setrlimit(2): what it begins with, and how far it may raise it. Whatever the daemon has.
+/// The job's soft and hard setrlimit(2) limits, in place of the daemon's own.
 pub(super) const RLIMITS: &[(Resource, u64, u64)] = &[
-    // No dump: it would lie in the work folder. And not 0, which counts for files only: 1 says that none goes to a program of the host
-    // either (core(5)), which would be root there.
+    // No core dumps: they would land in the working directory. A limit of 0 applies only to files; 1 also disables
+    // piping to the host's handler (core(5)), which runs as root.
     (Resource::Core, 1, 1),
-    // As a login has them.
+    // The usual limits of a login session.
     (Resource::Nofile, 1_024, 65_536),
     (Resource::Memlock, 8 << 20, 8 << 20),
     (Resource::Stack, 8 << 20, 8 << 20),

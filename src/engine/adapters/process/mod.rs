@@ -1,8 +1,8 @@
-//! `isolation=process`: a job is a command on this host, contained (`docs/process-jobs.md` says how far).
+//! The process adapter (`isolation=process`): it runs a job as a sandboxed command on this host.
 //!
-//! The daemon writes a plan into the run folder and has a shim made there (`nursery.rs`), which is the job's parent from then on (`shim.rs`). All that
-//! the daemon knows of a running job it asks the shim, by the socket in the run folder; what has ended is read from the files that the shim
-//! left. So a daemon that was killed knows as much after its next start as it did before.
+//! The daemon writes a plan into the run directory and asks the zygote to fork a shim, which becomes the job's parent.
+//! The daemon queries a running job through the shim's socket in the run directory, and reads the result of an ended
+//! job from the files that the shim leaves. A restarted daemon therefore loses no information.
 
 mod daemon;
 pub mod limits;
@@ -36,20 +36,20 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use tokio::sync::OnceCell;
 use tokio_util::sync::CancellationToken;
 
-/// What the names of folders in which it is tried out begin with.
+/// The name prefix of the run directories of probe jobs.
 const PROBE_PREFIX: &str = "probe-";
 /// The cgroup of all shims.
 const SHIMS_CGROUP: &str = "shims";
 
-/// Keeps a process that has no job yet. Without it, or without this daemon, that ends.
+/// Keeps alive a warm VM that has no job yet. The VM exits when this is dropped or the daemon dies.
 #[derive(Debug)]
 pub(super) struct WarmVmGuard {
     _connection: UnixStream,
 }
 
 impl WarmVmGuard {
-    /// At a socket that has no shim yet: what is said waits there, and is the first that the shim hears. So there is no moment in which the daemon
-    /// could die and leave a machine that nobody holds.
+    /// Connects before the shim exists. The request is queued, and is the first that the shim reads, so the daemon
+    /// cannot die at a moment that would leak the VM.
     fn connect(socket: &Path) -> io::Result<WarmVmGuard> {
         let mut connection = UnixStream::connect(socket)?;
         connection.write_all(format!("{}\n", ShimRequest::Hold).as_bytes())?;
@@ -57,37 +57,35 @@ impl WarmVmGuard {
     }
 }
 
-/// Commands on this host.
+/// The adapter that runs jobs as sandboxed processes.
 #[derive(Debug)]
 pub struct ProcessAdapter {
     zygote: Arc<Zygote>,
     dir: PathBuf,
-    /// So often it was tried out.
+    /// The number of probes so far.
     probes: AtomicU64,
-    /// It has worked.
+    /// Set after the first successful probe.
     probe_passed: OnceCell<()>,
     groups: Arc<CgroupTree>,
 }
 
 impl ProcessAdapter {
-    /// With what this host has. `program` is blixard's own; `dir` is where the run folders of jobs are, and where it tries itself out, in
-    /// folders whose names begin with `probe-`; `tag` tells what is made for this data folder from another's, as in
-    /// [`crate::engine::host::HostParts::detect`].
+    /// Detects the host's support for sandboxing; the error names the missing prerequisite.
     ///
-    /// # Errors
-    /// Jobs can't be contained here: what is missing.
+    /// `program` is the blixard executable. `dir` holds the run directories of jobs and of probes (`probe-*`). `tag`
+    /// distinguishes this data directory's resources from another's, as in [`crate::engine::host::HostParts::detect`].
     pub fn detect(program: &Path, dir: &Path, tag: &str) -> Result<ProcessAdapter, AdapterError> {
         let groups = Arc::new(detect_cgroups(tag).map_err(AdapterError::Unavailable)?);
         let (zygote, dir) = (Arc::new(Zygote::new(program)), dir.to_owned());
         Ok(ProcessAdapter { zygote, dir, probes: AtomicU64::new(0), probe_passed: OnceCell::new(), groups })
     }
 
-    /// What the job takes of the host's memory at most, in bytes: its work folder lies there, too, while it runs.
+    /// The most host memory that the job can use. It includes the working directory, which is a tmpfs.
     pub fn memory_bytes(spec: &AttemptSpec) -> u64 {
         spec.memory_bytes.saturating_add(spec.disk_bytes)
     }
 
-    /// A job that does nothing, as no other is numbered.
+    /// The spec of a no-op job, with a number that no real job has.
     fn probe_spec(&self) -> AttemptSpec {
         let attempt = (u64::from(daemon_run_id()) << 32) | self.probes.fetch_add(1, Ordering::Relaxed);
         AttemptSpec {
@@ -111,7 +109,7 @@ impl ProcessAdapter {
         }
     }
 
-    /// What a daemon that was killed while it tried itself out has left.
+    /// Removes probes left by a daemon that was killed while probing.
     async fn clear_probes(&self) -> Result<(), AdapterError> {
         let unreadable = |error: io::Error| run_dir_error(&self.dir, error);
         let entries = match std::fs::read_dir(&self.dir) {
@@ -122,7 +120,7 @@ impl ProcessAdapter {
             let entry = entry.map_err(unreadable)?;
             let attempt =
                 entry.file_name().to_str().and_then(|name| name.strip_prefix(PROBE_PREFIX)?.parse::<u64>().ok());
-            // One of this life may be at work.
+            // A probe of this run of the daemon may be in progress.
             let is_own = attempt.is_none_or(|attempt| attempt >> 32 == u64::from(daemon_run_id()));
             if !is_own {
                 self.remove(&entry.path()).await?;
@@ -138,10 +136,12 @@ impl ProcessAdapter {
         created.map_err(|error| AdapterError::Unavailable(run_dir_error(&spec.run_dir, error).to_string()))?;
         let outcome = self.run_probe_job(&spec).await;
         let removed = self.remove(&spec.run_dir).await;
-        outcome.and(removed).map_err(|error| AdapterError::Unavailable(format!("jobs can't run as processes: {error}")))
+        outcome
+            .and(removed)
+            .map_err(|error| AdapterError::Unavailable(format!("cannot run jobs as processes: {error}")))
     }
 
-    /// Runs it to its end.
+    /// Runs the probe job to completion.
     async fn run_probe_job(&self, spec: &AttemptSpec) -> Result<(), AdapterError> {
         let exit = self.start(spec).await?.ended().await?;
         if exit.outcome == AttemptOutcome::Code(0) {
@@ -149,10 +149,11 @@ impl ProcessAdapter {
         }
         let stderr = self.output(&spec.run_dir, OutputStream::Err).await?.read(0, 512).await?;
         let stderr = String::from_utf8_lossy(&stderr).into_owned();
-        Err(AdapterError::Failed(format!("a job that does nothing ended with {:?}: {stderr}", exit.outcome)))
+        Err(AdapterError::Failed(format!("the probe job ended with {:?}: {stderr}", exit.outcome)))
     }
 
-    /// A machine that waits for a job in this folder: it is there until `WarmVmGuard` is dropped, or [`ProcessAdapter::hand_over`] has given it one.
+    /// Starts a warm VM in the spec's directory. It lives until the returned guard is dropped or
+    /// [`ProcessAdapter::hand_over`] gives it a job.
     pub(super) async fn start_warm_vm(
         &self,
         spec: &AttemptSpec,
@@ -163,7 +164,7 @@ impl ProcessAdapter {
         Ok(held)
     }
 
-    /// Moves what is held into the run folder of an order, whose time begins.
+    /// Moves a warm VM into a job's run directory and starts the job's timeout.
     pub(super) async fn hand_over(
         &self,
         held: WarmVmGuard,
@@ -179,7 +180,7 @@ impl ProcessAdapter {
         result
     }
 
-    /// Starts it, as a command of this host or, with a machine, as that.
+    /// Starts the attempt as a sandboxed command or, if `machine` is given, as a VM.
     pub(super) async fn start_attempt(
         &self,
         spec: &AttemptSpec,
@@ -189,13 +190,13 @@ impl ProcessAdapter {
         let (started, ()) = self.launch(spec, machine, |_socket| Ok(())).await?;
         match started.start_confirmation(START_TIMEOUT).await {
             Ok(()) => Ok(Arc::new(started)),
-            // A machine is told later what it is for.
+            // A VM receives its job later, so the job cannot have started.
             Err(error) if is_vm => Err(error),
             Err(error) => Err(started.abort_start(error).await),
         }
     }
 
-    /// Has a shim made. `before_shim` is done with its socket before there is one.
+    /// Starts a shim. `before_shim` is called with the socket's path before the shim exists.
     async fn launch<T: Send + 'static>(
         &self,
         spec: &AttemptSpec,
@@ -224,21 +225,23 @@ impl ProcessAdapter {
     }
 }
 
-/// Or what is missing: a sentence.
+/// Detects the cgroup hierarchies; the error names the missing prerequisite.
 fn detect_cgroups(tag: &str) -> Result<CgroupTree, String> {
     if !rustix::process::geteuid().is_root() {
-        let why = "not running as root: jobs can't have users and namespaces of their own; run blixard as root";
+        let why = "not running as root: jobs need their own users and namespaces; run blixard as root";
         return Err(why.to_owned());
     }
     let groups =
-        CgroupTree::detect(&format!("{tag}.jobs")).map_err(|error| format!("jobs can't be limited: {error}"))?;
+        CgroupTree::detect(&format!("{tag}.jobs")).map_err(|error| format!("cannot limit job resources: {error}"))?;
     match groups.missing_controllers().as_slice() {
         [] => Ok(groups),
-        lacking => Err(format!("jobs can't be limited: this host has no cgroup controller {}", lacking.join(", "))),
+        lacking => {
+            Err(format!("cannot limit job resources: this host has no cgroup controller {}", lacking.join(", ")))
+        }
     }
 }
 
-/// All of a start that blocks: the plan, the cgroups, the socket, the shim's process.
+/// The blocking part of a start: writes the plan, creates the cgroups and the socket, and forks the shim.
 fn launch<T>(
     zygote: &Zygote,
     groups: &CgroupTree,
@@ -251,7 +254,7 @@ fn launch<T>(
     let dir = plan::open(run_dir).map_err(to_error)?;
     match plan::write_in_place(dir.as_fd(), PLAN, plan) {
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
-            return Err(run_dir_error(run_dir, "something was started in this folder before"));
+            return Err(run_dir_error(run_dir, "this run directory was already used"));
         }
         written => written.map_err(to_error)?,
     }
@@ -264,11 +267,11 @@ fn launch<T>(
         cpus: Some(spec.cpus),
         weight: spec.cpus,
     };
-    // The shims' own is removed only when there is no other.
+    // Create the job's cgroup first: the shims' cgroup is removed only when no other exists.
     let created =
         groups.create(&plan.group, &limits).and_then(|_| groups.create(SHIMS_CGROUP, &CgroupLimits::default()));
     created.map_err(|error| AdapterError::Failed(error.to_string()))?;
-    // The folder's path may be longer than a socket's may be.
+    // The directory's path may exceed the length limit of a socket path.
     let socket = PathBuf::from(format!("/proc/self/fd/{}/{SOCKET}", dir.as_raw_fd()));
     let listener = UnixListener::bind(&socket).map_err(to_error)?;
     let done = before_shim(&socket).map_err(to_error)?;
@@ -279,33 +282,33 @@ fn launch<T>(
 fn validate_spec(spec: &AttemptSpec) -> Result<(), AdapterError> {
     let refuse = |why: String| Err(AdapterError::Refused(why));
     if spec.argv.first().is_none_or(String::is_empty) {
-        return refuse("there is no program to run: say cmd= or argv=".to_owned());
+        return refuse("no program to run: give cmd= or argv=".to_owned());
     }
     let variables = spec.variables();
     if let Some((name, _)) = variables.iter().find(|(name, _)| name.is_empty() || name.contains('=')) {
-        return refuse(format!("'{name}' can't be the name of a variable"));
+        return refuse(format!("'{name}' is not a legal variable name"));
     }
     let mut total = 0_usize;
     let words = spec.argv.iter().map(String::len).chain(variables.iter().map(|(n, v)| n.len() + v.len() + 1));
     for length in words {
         if length > ONE_ARGUMENT_BYTES_MAX {
-            return refuse(format!("an argument or variable has more than {ONE_ARGUMENT_BYTES_MAX} bytes"));
+            return refuse(format!("an argument or variable exceeds the limit of {ONE_ARGUMENT_BYTES_MAX} bytes"));
         }
         total = total.saturating_add(length);
     }
     if total > ARGUMENT_BYTES_MAX {
-        return refuse(format!("arguments and variables have more than {ARGUMENT_BYTES_MAX} bytes together"));
+        return refuse(format!("the arguments and variables exceed the total limit of {ARGUMENT_BYTES_MAX} bytes"));
     }
     if spec.argv.iter().chain(variables.iter().flat_map(|(n, v)| [n, v])).any(|word| word.contains('\0')) {
-        return refuse("an argument or variable has a NUL byte in it".to_owned());
+        return refuse("an argument or variable contains a NUL byte".to_owned());
     }
     if spec.cpus == 0 || spec.memory_bytes < MEMORY_BYTES_MIN {
-        return refuse(format!("a job has at least 1 CPU and {} MiB of memory", MEMORY_BYTES_MIN >> 20));
+        return refuse(format!("a job needs at least 1 CPU and {} MiB of memory", MEMORY_BYTES_MIN >> 20));
     }
     if spec.disk_bytes > DISK_BYTES_MAX {
         let max_gib = DISK_BYTES_MAX >> 30;
         return refuse(format!(
-            "disk= is at most {max_gib}G for isolation=process: the files lie in memory while it runs"
+            "disk= is limited to {max_gib}G for isolation=process, because the files are held in memory"
         ));
     }
     Ok(())
@@ -317,7 +320,7 @@ impl Adapter for ProcessAdapter {
         "process"
     }
 
-    /// Once it has worked it is not tried again: others whose jobs are processes, too, ask as well.
+    /// A success is cached, because other adapters that are built on this one probe it too.
     async fn probe(&self) -> Result<(), AdapterError> {
         self.probe_passed.get_or_try_init(|| self.run_probe()).await.copied()
     }
@@ -334,7 +337,7 @@ impl Adapter for ProcessAdapter {
         if !started.is_alive().await? && !started.may_have_started()? {
             return Ok(None);
         }
-        // How it has begun, or not, its end tells, too.
+        // If the shim is gone, `ended` reports whether and how the job started.
         match started.start_confirmation(START_TIMEOUT).await {
             Ok(()) => {}
             Err(error) if started.is_alive().await? => return Err(error),
@@ -350,7 +353,7 @@ impl Adapter for ProcessAdapter {
             let started = ProcessAttempt::new(run_dir, plan.clone(), groups.clone());
             started.terminate().await?;
             daemon::leftover::kill_cgroup(&plan).await.map_err(AdapterError::Failed)?;
-            // Of what follows each step is short: one thread is asked for all of it.
+            // The remaining steps are short, so run them in one blocking task.
             let dir = run_dir.to_owned();
             let removed = blocking::run(move || {
                 groups.remove(&plan.group).map_err(|error| AdapterError::Failed(error.to_string()))?;
@@ -362,12 +365,12 @@ impl Adapter for ProcessAdapter {
         daemon::leftover::remove_tree(run_dir.to_owned()).await.map_err(to_error)
     }
 
-    /// Results may be kept for longer than the daemon lives: the shims' group is not to wait for their removal.
+    /// Removes the shims' cgroup at shutdown, since job results may be retained for longer than the daemon runs.
     async fn run_background(&self, stop: CancellationToken) {
         stop.cancelled().await;
         let groups = self.groups.clone();
         if let Err(why) = blocking::run(move || groups.remove_if_alone(SHIMS_CGROUP)).await {
-            tracing::warn!(why, "the shims' cgroup is left for the next start");
+            tracing::warn!(why, "cannot remove the shims' cgroup; leaving it for the next start");
         }
     }
 

@@ -1,4 +1,5 @@
-//! What lies in a run folder: the plan that a shim is told, and how it went. Each is there as a whole, or not at all.
+//! The JSON files in a run directory: the shim's plan and the attempt's outcome. A partly written file is treated as
+//! absent.
 
 use super::super::{AttemptExit, AttemptOutcome, AttemptSpec};
 use rustix::fs::{AtFlags, Mode, OFlags, linkat, openat, unlinkat};
@@ -9,71 +10,70 @@ use std::os::fd::{AsFd, BorrowedFd};
 use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 
-/// What is to be done.
+/// Holds the [`ShimPlan`].
 pub(super) const PLAN: &str = "plan";
-/// The shim's socket: who can connect to it knows that the shim lives, or is about to.
+/// The shim's socket. If it accepts connections, the shim is running or about to start.
 pub(super) const SOCKET: &str = "socket";
-/// The shim's process.
+/// Identifies the shim's process.
 pub(super) const SHIM: &str = "shim";
-/// How the job ended.
+/// Holds the job's [`AttemptExit`].
 pub(super) const EXIT: &str = "exit";
-/// Why it was never started, where that is no fault of the job's.
+/// Holds the error message if a fault of the host prevented the start.
 pub(super) const FAULT: &str = "fault";
-/// The work folder as it is being written after the end.
+/// The copy of the working directory while it is being saved.
 pub(super) const FILES_NEW: &str = "files.new";
 
-/// The largest of these files, in bytes: a plan holds the job's arguments and variables.
+/// The size limit of these files. A plan includes the job's arguments and environment.
 const FILE_BYTES_MAX: u64 = 4 << 20;
-/// So many most of them have at most.
+/// Enough for most of these files.
 const FILE_BYTES_USUAL: usize = 2 << 10;
 
-/// What a shim is told.
+/// The instructions for a shim.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct ShimPlan {
-    /// The order.
     pub(super) order: AttemptSpec,
-    /// The uid, and gid, of the job.
+    /// The job's uid, which is also its gid.
     pub(super) uid: u32,
     /// The name of the job's cgroup.
     pub(super) group: String,
-    /// The folders of the job's cgroup.
+    /// The directories of the job's cgroup, one per hierarchy.
     pub(super) cgroups: Vec<PathBuf>,
-    /// The folders of the shim's cgroup.
+    /// The directories of the shim's cgroup.
     pub(super) shim_cgroups: Vec<PathBuf>,
-    /// In which life of the host it was made.
+    /// The host's boot ID when the plan was written.
     pub(super) boot_id: String,
-    /// What runs instead of the job's command, if that is in a machine.
+    /// The process to run in place of the job's command, if the job runs in a VM.
     pub(super) machine: Option<VmProcessSpec>,
 }
 
-/// A process of the host in which a job's command runs, as in a machine of its own.
+/// The host process that runs a job in a VM.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(in crate::engine::adapters) struct VmProcessSpec {
-    /// Words of blixard's own command line: the job's process is this very program.
+    /// The arguments for blixard itself, which is executed as this process.
     pub(in crate::engine::adapters) arguments: Vec<String>,
-    /// Files of the host that it reads, and their names in `/image`.
+    /// The host files that it reads, each with its name in `/image`.
     pub(in crate::engine::adapters) files: Vec<(PathBuf, String)>,
-    /// A device that it uses, and the group that may.
+    /// A device that it uses, and the gid that grants access to it.
     pub(in crate::engine::adapters) device: Option<(PathBuf, u32)>,
-    /// A socket of the host that it talks with, as `/image/channel`. Whoever is at its other end may have put anything in its place.
+    /// A host socket to mount at `/image/channel`. The socket's owner is untrusted and may have replaced it with
+    /// anything.
     pub(in crate::engine::adapters) socket: Option<PathBuf>,
-    /// What it takes of the host's memory beside the job's, in bytes.
+    /// Its memory overhead in addition to the job's memory.
     pub(in crate::engine::adapters) memory_bytes: u64,
 }
 
-/// Which process the shim is.
+/// Identifies the shim's process.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct ShimIdentity {
-    /// Its number.
     pub(super) pid: u32,
     /// Field 22 of /proc/PID/stat.
     pub(super) start_ticks: u64,
 }
 
-/// Writes a file that was not there before; one that is there keeps what it has, and is an error (`AlreadyExists`).
+/// Atomically creates a file. An existing file is left unchanged, and the error is `AlreadyExists`.
 ///
-/// It is not synced. What is lost when the host falls is the end of a job that nobody was told of yet, and then the job is lost with
-/// it: what the cluster knows is in its log. Half a file is none: it can't be read as what it is to be.
+/// The file is not synced. A host crash can lose only an outcome that has not been reported yet, and the attempt then
+/// counts as lost; the cluster's record is the log. A truncated file fails to parse and is treated as absent.
 pub(super) fn write<T: Serialize>(dir: BorrowedFd<'_>, name: &str, value: &T) -> io::Result<()> {
     let text = serde_json::to_vec(value)?;
     let temp_name = format!("{name}.{}", std::process::id());
@@ -86,14 +86,15 @@ pub(super) fn write<T: Serialize>(dir: BorrowedFd<'_>, name: &str, value: &T) ->
     written
 }
 
-/// The same for a file that nobody reads before he is told to: who finds half of it comes after its writer was killed.
+/// Like [`write`], but not atomic. Use it for a file that is read only after its writer has announced it: a partial
+/// file is then seen only if the writer was killed.
 pub(super) fn write_in_place<T: Serialize>(dir: BorrowedFd<'_>, name: &str, value: &T) -> io::Result<()> {
     let text = serde_json::to_vec(value)?;
     let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
     File::from(openat(dir, name, flags, Mode::RUSR | Mode::WUSR)?).write_all(&text)
 }
 
-/// Reads one; None: it is not there, or says nothing.
+/// Reads a file; `None` if it is missing or does not parse.
 pub(super) fn read<T: DeserializeOwned>(dir: &Path, name: &str) -> io::Result<Option<T>> {
     let path = dir.join(name);
     let mut text = Vec::with_capacity(FILE_BYTES_USUAL);
@@ -107,29 +108,29 @@ pub(super) fn read<T: DeserializeOwned>(dir: &Path, name: &str) -> io::Result<Op
     }
 }
 
-/// Opens a run folder.
+/// Opens a run directory.
 pub(super) fn open(dir: &Path) -> io::Result<File> {
     let flags = OFlags::DIRECTORY | OFlags::RDONLY | OFlags::CLOEXEC;
     rustix::fs::open(dir, flags, Mode::empty()).map(File::from).map_err(io::Error::from)
 }
 
-/// How it went, if that is known.
+/// The recorded outcome, if any.
 pub(super) fn read_exit(dir: &Path) -> io::Result<Option<AttemptExit>> {
     read(dir, EXIT)
 }
 
-/// Writes down how it went, unless that is known already; gives what is.
+/// Records the outcome unless one is recorded already, and returns the recorded one.
 pub(super) fn record_exit(dir: &Path, exit: &AttemptExit) -> io::Result<AttemptExit> {
     match write(open(dir)?.as_fd(), EXIT, exit) {
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
-            // One that says nothing was cut off by a fall of the host.
+            // An unparsable file was truncated by a host crash.
             self::read_exit(dir).map(|recorded| recorded.unwrap_or_else(|| exit.clone()))
         }
         written => written.map(|()| exit.clone()),
     }
 }
 
-/// The end of one that has no figures.
+/// An exit record with no resource usage.
 pub(super) fn exit_without_stats(outcome: AttemptOutcome, started_ms: u64) -> AttemptExit {
     AttemptExit {
         outcome,
@@ -146,7 +147,7 @@ pub(super) fn exit_without_stats(outcome: AttemptOutcome, started_ms: u64) -> At
     }
 }
 
-/// Milliseconds since 1970 by the wall clock.
+/// The wall clock, in milliseconds since the Unix epoch.
 pub(super) fn now_ms() -> u64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
@@ -164,7 +165,7 @@ mod tests {
         assert_eq!(record_exit(dir.path(), &first).unwrap(), first);
         assert_eq!(record_exit(dir.path(), &exit_without_stats(AttemptOutcome::Cancelled, 6)).unwrap(), first);
         assert_eq!(read_exit(dir.path()).unwrap(), Some(first));
-        assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 1, "nothing else is left");
+        assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 1, "no temporary file is left");
     }
 
     #[test]

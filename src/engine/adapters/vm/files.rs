@@ -1,4 +1,5 @@
-//! The job's folder, which is in its guest: what is there at the end comes out, by tar(1) on both sides of the channel, in the sandbox of the job.
+//! Copies a job's working directory out of its guest when the job ends. tar(1) runs in the guest and in the job's
+//! sandbox on the host.
 
 use super::GUEST_WORK_DIR;
 use crate::guest::client::{GuestClient, GuestCommandHandle};
@@ -9,26 +10,23 @@ use std::process::Stdio;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::process::{Child, ChildStderr, ChildStdin, Command};
 
-/// What an archive may have beside the bytes of its files: a header and a filled block for each of the 65,536 that a job may have.
+/// The allowance for tar overhead: a header and a padding block for each of a job's 65,536 files.
 const HEADERS_BYTES_MAX: u64 = 64 << 20;
-/// So much of what tar(1) says here is kept, in bytes: it says something of each file.
+/// How much of tar's stderr is kept. It may print a message for every file.
 const STDERR_BYTES_MAX: usize = 1 << 10;
 
-/// What is in the guest's folder is in the sandbox's when this returns, and nothing else.
-///
-/// # Errors
-/// Not all of it: a sentence.
+/// Replaces the contents of the sandbox's working directory with those of the guest's. Fails if the copy is incomplete.
 pub(super) async fn fetch(guest: &GuestClient, job: &GuestCommandSpec) -> Result<(), String> {
-    let failure = |reason: String| format!("the job's files can't be taken out of its machine: {reason}");
+    let failure = |reason: String| format!("cannot copy the job's files out of its VM: {reason}");
     clear_work_dir().map_err(|error| failure(error.to_string()))?;
     let request =
         GuestCommandSpec { argv: to_argv(&["tar", "-c", "."]), has_stdin: false, env: Vec::new(), ..job.clone() };
     let running = guest.start(&request).await.map_err(|error| failure(error.to_string()))?;
-    // Whoever they belong to in there, here they are the job's.
+    // The files belong to the job's user here, whoever owns them in the guest.
     let mut tar =
         spawn_tar(&["-x", "-C", GUEST_WORK_DIR, "--no-same-owner"]).map_err(|error| failure(error.to_string()))?;
     let bytes_max = job.disk_bytes.unwrap_or(u64::MAX).saturating_add(HEADERS_BYTES_MAX);
-    // All at the same time: neither tar(1) goes on when nobody reads what it says.
+    // Read all streams concurrently: either tar blocks if its stderr is not drained.
     let transfer = async { tokio::try_join!(unpack(&running, tar.stdin.take(), bytes_max), guest_stderr(&running)) };
     let (transferred, stderr_text) = tokio::join!(transfer, local_stderr(tar.stderr.take()));
     let status = tar.wait().await.map_err(|error| failure(error.to_string()))?;
@@ -44,21 +42,22 @@ pub(super) async fn fetch(guest: &GuestClient, job: &GuestCommandSpec) -> Result
     }
 }
 
-/// Gives tar(1) the archive that is printed in the guest, which may be without an end: there a hole takes no room, and here it is read.
+/// Pipes the guest's archive into the local tar. The size is limited, because holes take no space in the guest but are
+/// archived as zeros.
 async fn unpack(running: &GuestCommandHandle, into: Option<ChildStdin>, bytes_max: u64) -> Result<(), ClientError> {
     let Some(mut into) = into else { return Ok(()) };
     let mut offset = 0_u64;
     while let chunk @ [_, ..] = &*running.read_stdout(offset).await? {
         offset = offset.saturating_add(chunk.len() as u64);
         if offset > bytes_max {
-            return Err(ClientError::Protocol("they are larger than disk=, holes included".to_owned()));
+            return Err(ClientError::Protocol("they exceed disk=, including holes".to_owned()));
         }
         into.write_all(chunk).await.map_err(closed_error)?;
     }
     Ok(())
 }
 
-/// The beginning of what it says in the guest, when it has said all.
+/// Drains the stderr of the guest's tar and returns its start.
 async fn guest_stderr(running: &GuestCommandHandle) -> Result<String, ClientError> {
     let (mut offset, mut stderr_text) = (0_u64, Vec::new());
     while let chunk @ [_, ..] = &*running.read_stderr(offset).await? {
@@ -68,10 +67,10 @@ async fn guest_stderr(running: &GuestCommandHandle) -> Result<String, ClientErro
     Ok(String::from_utf8_lossy(&stderr_text).trim().to_owned())
 }
 
-/// The beginning of what it says, when it has said all.
+/// Drains the stderr of the local tar and returns its start.
 async fn local_stderr(stderr: Option<ChildStderr>) -> String {
     let (Some(mut stderr), mut stderr_text) = (stderr, Vec::new()) else { return String::new() };
-    // What can't be read is not told.
+    // A read error only shortens the message.
     let _ = (&mut stderr).take(STDERR_BYTES_MAX as u64).read_to_end(&mut stderr_text).await;
     let _ = tokio::io::copy(&mut stderr, &mut tokio::io::sink()).await;
     String::from_utf8_lossy(&stderr_text).trim().to_owned()

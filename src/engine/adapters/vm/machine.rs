@@ -1,13 +1,13 @@
-//! `blixard machine`: a job that is a machine, as its shim sees it. It starts QEMU, and is to the shim what the job's command is to the
-//! guest: it reads and prints what that does, hears SIGTERM for it, and ends as it does.
+//! The VM runner (`blixard machine`): the host process of a job that runs in a VM. It starts QEMU and acts as a proxy
+//! for the command in the guest. It relays input, output and SIGTERM, and exits with the command's status.
 //!
 //! ```text
 //!   shim ── pipes ── this ──┬── QEMU ── guest ── blixard-guest ── the command
 //!                           └────── channel (9P) ──────┘
 //! ```
 //!
-//! The first line of its input is the command (`guest/ask.rs`), so that a machine can boot before anybody knows what for. It runs as the job's
-//! user in the job's sandbox: what breaks out of the guest is there, and no further.
+//! The exec request is the first line of its input, so a VM can boot before its job is known. It runs as the job's user
+//! in the job's sandbox, which also confines any code that escapes from the guest.
 
 use super::files;
 use crate::engine::adapters::AttemptOutcome;
@@ -28,28 +28,28 @@ use tokio::process::{Child, Command};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::time::timeout;
 
-/// How long a machine may take until its guest answers: an emulated one on a busy host.
+/// The time for the guest agent to respond: enough for an emulated VM on a busy host.
 const BOOT_TIMEOUT: Duration = Duration::from_secs(90);
-/// So much of what the guest's kernel said last is shown when it never answers, in bytes.
+/// How much of the end of the console is included in an error message.
 const CONSOLE_BYTES_MAX: usize = 2_048;
-/// The longest first line, in bytes: what a guest takes.
+/// The longest exec request that a guest accepts.
 const REQUEST_BYTES_MAX: u64 = 64 << 10;
-/// The channel to a machine that is visited, in the job's sandbox.
+/// The socket of a shared VM, inside the job's sandbox.
 const CHANNEL: &str = "/image/channel";
-/// SIGTERM's number, in every Linux.
+/// The same on every Linux architecture.
 const SIGTERM: u8 = 15;
-/// So much of the input is taken at once, in bytes.
+/// The size of one read.
 const CHUNK_BYTES: usize = 32 << 10;
 
-/// Runs the job in a machine: the one that `command` starts, which is QEMU's, or without one in the machine at the other end of the sandbox's
-/// channel.
+/// Runs the job in the VM that the QEMU `command` starts or, if that is empty, in the shared VM behind the sandbox's
+/// socket.
 pub fn run(command: &[OsString]) -> ExitCode {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(|error| RunnerError::Host(error.to_string()));
     let ended = runtime.and_then(|runtime| runtime.block_on(run_job(command)));
     let (mut report, code) = match ended {
         Ok(done) => done,
-        // Of a command that had ended nothing more can go wrong.
+        // A failure after the command has exited does not change its outcome.
         Err(_) if let earlier @ VmExitReport { unforced_exit: Some(_), .. } = VmExitReport::read() => (earlier, 0),
         Err(RunnerError::Host(reason)) => (VmExitReport { host_fault: Some(reason), ..VmExitReport::default() }, 1),
         Err(RunnerError::Refused(reason)) => (VmExitReport { refused: Some(reason), ..VmExitReport::default() }, 1),
@@ -59,10 +59,10 @@ pub fn run(command: &[OsString]) -> ExitCode {
     ExitCode::from(code)
 }
 
-/// How the command has ended, and the exit code for it.
+/// The command's exit report, and the exit code for this process.
 type RunnerExit = (VmExitReport, u8);
 
-/// `stop_request`: somebody has told it to end.
+/// `stop_request` means that the command was told to stop.
 fn exit_report(GuestExit { reason: how, out_of_memory, usage, .. }: GuestExit, stop_request: bool) -> RunnerExit {
     let usage = usage.map(|usage| (usage.cpu_ms, usage.memory_peak_bytes));
     let said = VmExitReport { out_of_memory, usage, ..VmExitReport::default() };
@@ -79,13 +79,13 @@ fn exit_report(GuestExit { reason: how, out_of_memory, usage, .. }: GuestExit, s
     }
 }
 
-/// What became of a command that has no end.
+/// A failure that leaves the command without an exit status.
 enum RunnerError {
-    /// There was no machine for it: another host may have one.
+    /// The host could not provide a VM; another host may.
     Host(String),
-    /// It never ran, or its machine was its alone and has failed.
+    /// The command never ran, or its dedicated VM failed.
     Refused(String),
-    /// The machine that it visited has gone.
+    /// Its shared VM went away.
     Lost(String),
 }
 
@@ -100,67 +100,68 @@ async fn run_job(command: &[OsString]) -> Result<RunnerExit, RunnerError> {
     );
     let request = tokio::select! {
         request = read_request(&mut input) => request?,
-        _ = sigterm.recv() => return Err(RunnerError::Refused("it was told to end before it had begun".to_owned())),
+        _ = sigterm.recv() => return Err(RunnerError::Refused("the job was stopped before it started".to_owned())),
         status = vm.wait_for_exit() => {
-            return Err(RunnerError::Host(vm.describe_failure(&format!("its process has ended ({status})")).await));
+            return Err(RunnerError::Host(vm.describe_failure(&format!("QEMU exited ({status})")).await));
         }
     };
     tokio::select! {
         ended = run_command(&guest, &request, input, &mut sigterm) => match ended {
             Ok(ended) => Ok(ended),
-            // It is there, and would say the same the next time.
+            // The guest is alive, and would refuse a retry too.
             Err(error @ (ClientError::Refused { .. } | ClientError::Explained { .. })) => {
-                Err(RunnerError::Refused(format!("the guest refuses the job: {error}")))
+                Err(RunnerError::Refused(format!("the guest refused the job: {error}")))
             }
-            Err(error) if is_shared => Err(RunnerError::Lost(format!("its VM has gone while the job ran: {error}"))),
+            Err(error) if is_shared => Err(RunnerError::Lost(format!(
+                "the VM went away while the job was running: {error}"))),
             Err(error) => {
-                Err(RunnerError::Refused(vm.describe_failure(&format!("it has failed while the job ran ({error})")).await))
+                Err(RunnerError::Refused(vm.describe_failure(&format!(
+                    "it failed while the job was running ({error})")).await))
             }
         },
         status = vm.wait_for_exit() => {
-            Err(RunnerError::Refused(vm.describe_failure(&format!("its process has ended while the job ran ({status})")).await))
+            Err(RunnerError::Refused(vm.describe_failure(&format!(
+                "QEMU exited while the job was running ({status})")).await))
         }
-        // One that is visited may be paused, for as long as its owner likes.
+        // A shared VM's owner may pause it indefinitely.
         () = guest.wait_until_unresponsive(), if !is_shared => {
-            Err(RunnerError::Refused(vm.describe_failure("its guest has stopped answering while the job ran").await))
+            Err(RunnerError::Refused(vm.describe_failure(
+                "the guest stopped responding while the job was running").await))
         }
     }
 }
 
-/// What the command is: the first line of the input.
+/// Reads the exec request from the first line of input.
 async fn read_request(input: &mut BufReader<pipe::Receiver>) -> Result<GuestCommandSpec, RunnerError> {
     let mut line = String::new();
     input.take(REQUEST_BYTES_MAX).read_line(&mut line).await.map_err(|error| RunnerError::Host(error.to_string()))?;
     GuestCommandSpec::parse(line.trim_end_matches('\n')).map_err(|refusal| RunnerError::Refused(refusal.message))
 }
 
-/// A machine whose guest answers.
-///
-/// # Errors
-/// There is none: a sentence.
+/// Boots the VM or connects to the shared one, and waits for the guest agent's handshake.
 async fn connect_guest(command: &[OsString], sigterm: &mut Signal) -> Result<(JobVm, GuestClient), String> {
     let (mut vm, stream) = if command.is_empty() {
         let stream = UnixStream::connect(CHANNEL).await;
-        let stream = stream.map_err(|error| format!("the VM's channel for jobs can't be had: {error}"))?;
+        let stream = stream.map_err(|error| format!("cannot connect to the VM's job channel: {error}"))?;
         (JobVm { qemu: None, console: Vec::new() }, stream)
     } else {
-        spawn_qemu(command).map_err(|error| format!("QEMU can't be started: {error}"))?
+        spawn_qemu(command).map_err(|error| format!("cannot start QEMU: {error}"))?
     };
     let is_shared = vm.qemu.is_none();
-    // Another job may have the channel of a machine that is visited, for as long as it runs.
+    // Another job may occupy a shared VM's channel for as long as it runs.
     let boot_timeout = if is_shared { Duration::MAX } else { BOOT_TIMEOUT };
     tokio::select! {
         handshake = timeout(boot_timeout, GuestClient::connect(stream, is_shared)) => match handshake {
             Ok(Ok(guest)) => Ok((vm, guest)),
             Ok(Err(error)) => Err(vm.describe_failure(&error.to_string()).await),
-            Err(_elapsed) => Err(vm.describe_failure("its guest does not answer").await),
+            Err(_elapsed) => Err(vm.describe_failure("the guest does not respond").await),
         },
-        status = vm.wait_for_exit() => Err(vm.describe_failure(&format!("its process has ended ({status})")).await),
-        _ = sigterm.recv() => Err("it was told to end before its machine was up".to_owned()),
+        status = vm.wait_for_exit() => Err(vm.describe_failure(&format!("QEMU exited ({status})")).await),
+        _ = sigterm.recv() => Err("the job was stopped before its VM was up".to_owned()),
     }
 }
 
-/// The command, from its start to its end.
+/// Runs the command to completion and fetches its files.
 async fn run_command(
     guest: &GuestClient,
     request: &GuestCommandSpec,
@@ -172,7 +173,7 @@ async fn run_command(
     let stop_request = async {
         while sigterm.recv().await.is_some() {
             got_sigterm.store(true, Ordering::Relaxed);
-            // One that can't hear it is ended with its machine, when its grace time is over.
+            // If the signal is not delivered, the VM is killed after the grace period.
             let _ = running.signal(SIGTERM).await;
         }
     };
@@ -181,8 +182,8 @@ async fn run_command(
         let leaves_files = ended.leaves_files;
         let (mut report, code) = exit_report(ended, got_sigterm.load(Ordering::Relaxed));
         if leaves_files {
-            // Its time may be over before all is here, or its machine may fail.
-            report.files_lost = vec!["the job's machine was gone before all its files were fetched".to_owned()];
+            // Write a provisional report: the job may time out, or the VM may fail, during the copy.
+            report.files_lost = vec!["the job's VM stopped before all its files were copied".to_owned()];
             report.write();
             report.files_lost = files::fetch(guest, request).await.err().into_iter().collect();
         }
@@ -190,17 +191,17 @@ async fn run_command(
     };
     tokio::select! {
         ended = ended => ended,
-        () = stop_request => Err(ClientError::Closed("nobody can tell it to end any more".to_owned())),
+        () = stop_request => Err(ClientError::Closed("the SIGTERM listener closed".to_owned())),
     }
 }
 
-/// Moves what the command reads and prints, until it has ended and all is printed.
+/// Relays the command's input and output until it has exited and its output is drained.
 async fn relay_streams(
     running: &GuestCommandHandle,
     input: BufReader<pipe::Receiver>,
 ) -> Result<GuestExit, ClientError> {
     let fed = async {
-        // That it reads no more is its own business; the pipe is closed then, which tells whoever feeds it.
+        // The command may stop reading. That closes the pipe, which the writer notices.
         let _ = relay_input(running, input).await;
         std::future::pending::<()>().await
     };
@@ -211,7 +212,7 @@ async fn relay_streams(
     };
     tokio::select! {
         ended = ended => ended,
-        () = fed => Err(ClientError::Closed("the input has ended twice".to_owned())),
+        () = fed => Err(ClientError::Closed("the input relay ended unexpectedly".to_owned())),
     }
 }
 
@@ -246,15 +247,15 @@ fn duplicate_fd(fd: std::os::fd::BorrowedFd<'_>) -> io::Result<OwnedFd> {
     fd.try_clone_to_owned()
 }
 
-/// QEMU's process, unless it is somebody else's, and what the guest's kernel has said.
+/// The QEMU process, which is `None` for a shared VM, and the end of the guest's console output.
 struct JobVm {
     qemu: Option<Child>,
     console: Vec<u8>,
 }
 
-/// The channel is its standard input, the guest's console its standard output.
+/// Starts QEMU, with the guest channel as its stdin and the console as its stdout.
 fn spawn_qemu(command: &[OsString]) -> io::Result<(JobVm, UnixStream)> {
-    let (program, arguments) = command.split_first().ok_or_else(|| io::Error::other("there is no command"))?;
+    let (program, arguments) = command.split_first().ok_or_else(|| io::Error::other("the QEMU command is empty"))?;
     let (ours, theirs) = std::os::unix::net::UnixStream::pair()?;
     ours.set_nonblocking(true)?;
     let mut qemu = Command::new(program);
@@ -263,7 +264,7 @@ fn spawn_qemu(command: &[OsString]) -> io::Result<(JobVm, UnixStream)> {
 }
 
 impl JobVm {
-    /// Reads the console while it waits: a pipe that is full would stop the guest.
+    /// Waits for QEMU to exit. Drains the console meanwhile, because a full pipe would block the guest.
     async fn wait_for_exit(&mut self) -> String {
         let Some(qemu) = &mut self.qemu else { return std::future::pending().await };
         let mut chunk = vec![0; CHUNK_BYTES];
@@ -278,7 +279,7 @@ impl JobVm {
         qemu.wait().await.map_or_else(|error| error.to_string(), |status: ExitStatus| status.to_string())
     }
 
-    /// A sentence with all that is known.
+    /// Kills QEMU and builds an error message that includes its stderr and the console.
     async fn describe_failure(&mut self, cause: &str) -> String {
         let mut errors = Vec::new();
         if let Some(qemu) = &mut self.qemu {
@@ -290,8 +291,8 @@ impl JobVm {
         }
         let said = |bytes: &[u8]| String::from_utf8_lossy(bytes).split_whitespace().collect::<Vec<_>>().join(" ");
         let (errors, console) = (said(&errors), said(&self.console));
-        let errors = if errors.is_empty() { String::new() } else { format!("; QEMU says: {errors}") };
-        let console = if console.is_empty() { String::new() } else { format!("; its kernel said last: {console}") };
-        format!("the job's machine can't be used: {cause}{errors}{console}")
+        let errors = if errors.is_empty() { String::new() } else { format!("; QEMU's stderr: {errors}") };
+        let console = if console.is_empty() { String::new() } else { format!("; last console output: {console}") };
+        format!("the job's VM is unusable: {cause}{errors}{console}")
     }
 }

@@ -1,9 +1,9 @@
-//! `isolation=vm`: a job's command runs in a machine that is there for it alone.
+//! The VM adapter (`isolation=vm`): it runs a job in a dedicated VM.
 //!
-//! To this host it is a job like others: a process in a sandbox (`process/`), with a shim that outlives the daemon, keeps what it prints, looks
-//! at the clock and at its limits, and knows its end. Only that this process is `blixard machine` (`machine.rs`), which boots QEMU and has the
-//! command run by the guest's agent. So whatever breaks out of the guest is in the sandbox of a job, with a user of its own and, unless the job
-//! has asked for one, no network.
+//! On the host this is an ordinary process job: it is sandboxed, and its shim stores the output, enforces the limits
+//! and records the outcome. The process is `blixard machine`, which boots QEMU and runs the command through the guest
+//! agent. Code that escapes from the guest is therefore still in a job's sandbox, with its own user and, unless the job
+//! asked for one, no network.
 
 mod files;
 pub mod machine;
@@ -26,16 +26,17 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
-/// The command, as the guest takes it: the first line of what the machine reads. In the run folder.
+/// The file in the run directory that holds the exec request for the guest. It is sent as the first line of input to
+/// `blixard machine`.
 const REQUEST_FILE: &str = "ask";
-/// Where a command begins in its guest.
+/// The command's working directory in the guest.
 const GUEST_WORK_DIR: &str = "/work";
-/// The least memory of a guest, in bytes: a kernel, its modules and the agent.
+/// Enough guest memory for a kernel, its modules and the agent.
 pub const MEMORY_BYTES_MIN: u64 = 96 << 20;
-/// What QEMU takes beside the guest's memory, in bytes: its own, and the code that it makes of the guest's when it emulates.
+/// QEMU's memory in addition to the guest's: its own, and the translation cache when it emulates.
 const OVERHEAD_BYTES: u64 = (128 + TCG_CACHE_MIB) << 20;
 
-/// Commands in machines of their own.
+/// The adapter that runs each job in a dedicated VM.
 #[derive(Debug)]
 pub struct VmAdapter {
     process: Arc<ProcessAdapter>,
@@ -43,20 +44,19 @@ pub struct VmAdapter {
 }
 
 impl VmAdapter {
-    /// With the sandboxes of `process`, and this QEMU.
     pub fn new(process: Arc<ProcessAdapter>, qemu: Arc<Qemu>) -> VmAdapter {
         VmAdapter { process, qemu }
     }
 
-    /// What it boots, if it is an order for a machine.
+    /// Validates the spec for a VM and returns its boot image.
     fn check<'o>(&self, spec: &'o AttemptSpec) -> Result<&'o JobBootImage, AdapterError> {
         let Some(boot) = &spec.boot else {
-            return Err(AdapterError::Refused("there is nothing to boot its machine from: say image=".to_owned()));
+            return Err(AdapterError::Refused("a job in a VM needs an image to boot: give image=".to_owned()));
         };
         if spec.memory_bytes < MEMORY_BYTES_MIN {
             let min_mib = MEMORY_BYTES_MIN >> 20;
             return Err(AdapterError::Refused(format!(
-                "memory= is at least {min_mib}M in a machine: a kernel is in it, too"
+                "memory= must be at least {min_mib}M in a VM, to hold the guest kernel"
             )));
         }
         Ok(boot)
@@ -79,7 +79,7 @@ impl VmAdapter {
     }
 }
 
-/// What the guest is asked.
+/// The exec request for the guest.
 fn exec_request(spec: &AttemptSpec) -> GuestCommandSpec {
     GuestCommandSpec {
         argv: spec.argv.clone(),
@@ -103,9 +103,7 @@ impl Adapter for VmAdapter {
     async fn probe(&self) -> Result<(), AdapterError> {
         self.process.probe().await?;
         let version = command::run(self.qemu.binary(), &["--version"]).await;
-        version
-            .map(drop)
-            .map_err(|error| AdapterError::Unavailable(format!("jobs can't have machines of their own: {error}")))
+        version.map(drop).map_err(|error| AdapterError::Unavailable(format!("cannot run jobs in VMs: {error}")))
     }
 
     async fn start(&self, spec: &AttemptSpec) -> Result<Arc<dyn Attempt>, AdapterError> {
@@ -122,7 +120,7 @@ impl Adapter for VmAdapter {
 
     async fn adopt(&self, run_dir: &Path) -> Result<Option<Arc<dyn Attempt>>, AdapterError> {
         match self.process.adopt(run_dir).await? {
-            // Whoever started it may have been cut off before the machine was told what for.
+            // The daemon that started it may have died before sending the exec request.
             Some(attempt) => VmAttempt::send_request(attempt, run_dir, None).await.map(Some),
             None => Ok(None),
         }
@@ -137,12 +135,12 @@ impl Adapter for VmAdapter {
     }
 }
 
-/// A machine that was told what it is for. That was the beginning of its input, which the job never sees.
+/// An attempt whose input starts with the exec request. This wrapper hides the request from the job's input offsets.
 struct VmAttempt {
     attempt: Arc<dyn Attempt>,
-    /// How long that was, in bytes.
+    /// The length of the request.
     request_bytes: u64,
-    /// Its channel to a machine that it visits.
+    /// Its channel to a shared VM.
     _channel: Option<ChannelClaim>,
 }
 
@@ -155,13 +153,13 @@ impl VmAttempt {
         let line = std::fs::read(run_dir.join(REQUEST_FILE)).map_err(|error| request_file_error(run_dir, &error))?;
         let vm_attempt = VmAttempt { attempt, request_bytes: line.len() as u64, _channel: channel };
         let sent = match vm_attempt.attempt.input_accepted().await {
-            // It was told before. Fed again, it would wait for a job that does not read.
+            // The request was sent before. Feeding it again could block on a job that does not read.
             Ok(accepted) if accepted >= vm_attempt.request_bytes => Ok(accepted),
             Ok(_) => vm_attempt.attempt.feed(0, &line).await,
             Err(error) => Err(error),
         };
         match sent {
-            // The errors: it has ended, or will say itself why it could not begin.
+            // On these errors the process has exited, or will itself report why it could not start.
             Ok(_) | Err(AdapterError::Ended | AdapterError::InputClosed(_)) => {}
             Err(error) => return Err(AdapterError::Indeterminate(error.to_string())),
         }

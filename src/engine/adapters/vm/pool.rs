@@ -1,8 +1,8 @@
-//! `isolation=pool`: machines that have booted before anybody knows what for. A job gets one that is there, runs in it alone, and its end is the
-//! machine's; when none is there it boots one, as with `isolation=vm`.
+//! The warm pool adapter (`isolation=pool`). A job takes a VM that has already booted, uses it alone, and the VM ends
+//! with the job. If none is ready, the job boots one as with `isolation=vm`.
 //!
-//! A machine of a size is kept warm from the first job that wanted one until some time after the last. One that waits belongs to this life of
-//! the daemon: its shim ends it when the daemon is gone, however that went.
+//! VMs of a shape are kept warm from the first job that needs one until some time after the last. A warm VM belongs to
+//! this run of the daemon: its shim stops it when the daemon exits for any reason.
 
 use super::{REQUEST_FILE, VmAdapter, exec_request, request_file_error};
 use crate::engine::adapters::process::WarmVmGuard;
@@ -20,22 +20,22 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-/// What the folders of machines that wait begin with.
+/// The name prefix of warm VMs' directories.
 const WARM_PREFIX: &str = "warm-";
-/// So many of a size wait.
+/// The number of warm VMs per shape.
 const WARM_PER_SHAPE: usize = 2;
-/// So much memory all of them have together, in bytes: it is promised to nobody else, and comes out of what a host keeps for itself.
+/// The total guest memory of all warm VMs. The scheduler does not account for it; it comes out of the host's reserve.
 const POOL_BYTES_MAX: u64 = 1 << 30;
-/// How long machines of a size are kept after the last job that wanted one.
+/// How long a shape is kept warm after the last job that needed it.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
-/// The pause after one that could not be started.
+/// The delay after a failure to start a warm VM.
 const RETRY_DELAY: Duration = Duration::from_secs(30);
 
-/// What makes a machine fit for a job.
+/// The properties in which a warm VM must match a job.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct WarmVmShape {
     boot: JobBootImage,
-    /// How long the kernel and the initrd are, and since when: an image can be replaced.
+    /// The size and mtime of the kernel and the initrd, since an image can be replaced.
     files: [Option<(u64, SystemTime)>; 2],
     cpus: u32,
     memory_bytes: u64,
@@ -54,7 +54,7 @@ impl WarmVmShape {
     }
 }
 
-/// A machine that waits.
+/// A booted VM that waits for a job.
 #[derive(Debug)]
 struct WarmVm {
     shape: WarmVmShape,
@@ -64,15 +64,15 @@ struct WarmVm {
 
 #[derive(Debug, Default)]
 struct WarmPoolState {
-    /// The sizes that were wanted, and until when they are kept.
+    /// The shapes in demand, each with its expiry.
     shapes: Vec<(WarmVmShape, Instant)>,
     warm: Vec<WarmVm>,
-    /// Counts the machines that were started to wait.
+    /// The number of warm VMs started so far.
     started_count: u64,
 }
 
 impl WarmPoolState {
-    /// A size of which one more is to wait.
+    /// A shape that needs another warm VM and fits in the memory limit.
     fn shape_to_fill(&self) -> Option<WarmVmShape> {
         let bytes: u64 = self.warm.iter().map(|warm| warm.shape.memory_bytes).sum();
         let count_of = |shape: &WarmVmShape| self.warm.iter().filter(|warm| warm.shape == *shape).count();
@@ -82,12 +82,12 @@ impl WarmPoolState {
         self.shapes.iter().map(|(shape, _)| shape).find(fits).cloned()
     }
 
-    /// What is lacking, and when the next size is kept no longer.
+    /// The next shape to start, and the next expiry.
     fn next_work(&self) -> (Option<WarmVmShape>, Option<Instant>) {
         (self.shape_to_fill(), self.shapes.iter().map(|(_, until)| *until).min())
     }
 
-    /// Those whose time is over.
+    /// Removes and returns the VMs whose shape has expired.
     fn take_expired(&mut self, now: Instant) -> Vec<WarmVm> {
         self.shapes.retain(|(_, until)| *until > now);
         let shapes = &self.shapes;
@@ -95,7 +95,7 @@ impl WarmPoolState {
     }
 }
 
-/// Machines that wait for jobs.
+/// The adapter that runs jobs in warm VMs.
 #[derive(Debug)]
 pub struct PoolAdapter {
     vm: Arc<VmAdapter>,
@@ -105,8 +105,7 @@ pub struct PoolAdapter {
 }
 
 impl PoolAdapter {
-    /// With the machines of `vm`. `dir` is where the run folders of jobs are: those of machines that wait are there, too, and their names
-    /// begin with `warm-`.
+    /// `dir` holds the run directories of jobs and of warm VMs (`warm-*`).
     pub fn new(vm: Arc<VmAdapter>, dir: &Path) -> PoolAdapter {
         PoolAdapter { vm, dir: dir.to_owned(), state: Mutex::default(), changed: Notify::new() }
     }
@@ -115,17 +114,17 @@ impl PoolAdapter {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// How many wait.
+    /// The number of warm VMs.
     pub fn warm_count(&self) -> usize {
         self.state().warm.len()
     }
 
-    /// One that fits, if there is one; and more of them are wanted.
+    /// Takes a matching VM, if there is one, and records the demand for its shape.
     fn take(&self, shape: &WarmVmShape) -> Option<WarmVm> {
         let mut state = self.state();
-        // Those of an image that is not the same any more go.
+        // Drop shapes whose image has been replaced.
         state.shapes.retain(|(known, _)| known != shape && (known.boot != shape.boot || known.files == shape.files));
-        // The last that was wanted is the first to be made.
+        // The most recently requested shape is refilled first.
         state.shapes.insert(0, (shape.clone(), Instant::now() + IDLE_TIMEOUT));
         let found = state.warm.iter().position(|warm| warm.shape == *shape);
         let taken = found.map(|at| state.warm.swap_remove(at));
@@ -156,7 +155,7 @@ impl PoolAdapter {
         let created = std::fs::DirBuilder::new().recursive(true).mode(0o700).create(&run_dir);
         created.map_err(|error| request_file_error(&run_dir, &error))?;
         let spec = AttemptSpec {
-            // As no job is numbered, so that it has a user and a cgroup of its own.
+            // A number that no real job has, so that the VM gets its own user and cgroup.
             job: u64::MAX - ((u64::from(run_id) << 24) | number),
             attempt: 0,
             index: None,
@@ -190,12 +189,12 @@ impl PoolAdapter {
     async fn discard(&self, warm: WarmVm) {
         drop(warm.guard);
         if let Err(error) = self.vm.remove(&warm.run_dir).await {
-            // The next start tries it again.
-            tracing::warn!(%error, "a machine that waited for a job can't be removed");
+            // The next start of the daemon retries this.
+            tracing::warn!(%error, "cannot remove a warm VM");
         }
     }
 
-    /// What a daemon that was killed has left of machines that waited. They ended with it.
+    /// Removes the directories of warm VMs left by a killed daemon. The VMs exited with it.
     async fn remove_stale(&self) -> Result<(), AdapterError> {
         let entries = match std::fs::read_dir(&self.dir) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
@@ -232,7 +231,7 @@ impl Adapter for PoolAdapter {
                 Err(error @ AdapterError::Indeterminate(_)) => return Err(error),
                 Ok(attempt) => return Ok(attempt),
                 Err(error) => {
-                    tracing::debug!(%error, "a machine that waited can't be used");
+                    tracing::debug!(%error, "cannot use a warm VM");
                     self.vm.remove(&spec.run_dir).await?;
                     let created = std::fs::DirBuilder::new().mode(0o700).create(&spec.run_dir);
                     created.map_err(|error| request_file_error(&spec.run_dir, &error))?;
@@ -265,7 +264,7 @@ impl Adapter for PoolAdapter {
                 Some(shape) => match self.start_warm(shape).await {
                     Ok(()) => continue,
                     Err(error) => {
-                        tracing::warn!(%error, "no machine can be kept ready for jobs");
+                        tracing::warn!(%error, "cannot start a warm VM");
                         Some(Instant::now() + RETRY_DELAY)
                     }
                 },

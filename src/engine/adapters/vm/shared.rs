@@ -1,7 +1,7 @@
-//! `isolation=shared`: a job's command runs in a machine that is there anyhow, beside what else runs in it.
+//! The shared VM adapter (`isolation=shared`): it runs a job in an existing VM, alongside that VM's other work.
 //!
-//! Its process on the host is `blixard machine` as well, only that it starts no machine and talks with the guest of one that runs, over one of
-//! the channels that each machine has for that. When that process ends, however it does, the guest ends the command.
+//! The host process is also `blixard machine`, but it starts no QEMU. It connects to one of the job channels that every
+//! VM has. When that process exits for any reason, the guest agent kills the command.
 
 use super::{REQUEST_FILE, VmAttempt, exec_request, request_file_error};
 use crate::engine::adapters::process::{ProcessAdapter, VmProcessSpec};
@@ -12,20 +12,20 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
-/// In the run folder: which channel of which machine its attempt has.
+/// The file in the run directory that holds the path of the attempt's channel.
 const CHANNEL_FILE: &str = "visit";
 
-/// The channels that attempts have. Two that have the same one wait for each other, so that a mistake here costs time and nothing else.
+/// The number of attempts on each channel. Attempts that share a channel take turns, so a wrong count only costs time.
 type ChannelCounts = Arc<Mutex<BTreeMap<PathBuf, usize>>>;
 
-/// Commands in machines that run.
+/// The adapter that runs jobs in existing VMs.
 #[derive(Debug)]
 pub struct SharedVmAdapter {
     process: Arc<ProcessAdapter>,
     channel_counts: ChannelCounts,
 }
 
-/// A channel, for as long as somebody looks after its attempt.
+/// Counts as one use of a channel for as long as the attempt's handle exists.
 #[derive(Debug)]
 pub(super) struct ChannelClaim {
     socket: PathBuf,
@@ -50,12 +50,11 @@ impl Drop for ChannelClaim {
 }
 
 impl SharedVmAdapter {
-    /// With the sandboxes of `process`.
     pub fn new(process: Arc<ProcessAdapter>) -> SharedVmAdapter {
         SharedVmAdapter { process, channel_counts: ChannelCounts::default() }
     }
 
-    /// The channel of this machine that the fewest have.
+    /// Claims the least used channel of this VM.
     fn claim_channel(&self, vm: &Path) -> Option<ChannelClaim> {
         let socket = {
             let counts = self.channel_counts.lock().unwrap_or_else(PoisonError::into_inner);
@@ -78,7 +77,7 @@ impl Adapter for SharedVmAdapter {
 
     async fn start(&self, spec: &AttemptSpec) -> Result<Arc<dyn Attempt>, AdapterError> {
         let Some(channel) = spec.shared_vm_dir.as_ref().and_then(|vm| self.claim_channel(vm)) else {
-            return Err(AdapterError::Refused("there is no machine for it to run in: say vm=".to_owned()));
+            return Err(AdapterError::Refused("a shared job needs a VM to run in: give vm=".to_owned()));
         };
         let mut request = exec_request(spec);
         request.dir = format!("{}/{}-{}", request.dir, spec.job, spec.attempt);

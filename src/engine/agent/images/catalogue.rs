@@ -24,7 +24,6 @@ pub struct CatalogueEntry {
     checksums: &'static str,
 }
 
-/// All entries.
 pub const CATALOGUE: &[CatalogueEntry] = &[
     CatalogueEntry {
         name: "debian-12",

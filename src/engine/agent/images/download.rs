@@ -80,7 +80,7 @@ fn redirect(attempt: Attempt<'_>) -> Action {
     }
 }
 
-/// Checks the addresses that are connected to, so that a name cannot lead around the guard.
+/// Checks the resolved addresses, so that a host name cannot bypass the guard.
 struct GuardedResolver;
 
 impl Resolve for GuardedResolver {
@@ -93,7 +93,7 @@ impl Resolve for GuardedResolver {
     }
 }
 
-/// reqwest's own message names no cause.
+/// Includes the error's causes, which reqwest's own message omits.
 fn failed(url: &str, error: reqwest::Error) -> Refusal {
     let error = error.without_url();
     let causes = std::iter::successors(Some(&error as &dyn Error), |&error| error.source());

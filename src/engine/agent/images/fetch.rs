@@ -1,5 +1,5 @@
-//! Fetches an image from the nodes that have it. A fetch resumes after the bytes that are already here, and the copy
-//! counts only when its hash is right.
+//! Fetches an image from the nodes that have it. A fetch resumes after the bytes that are already here, and the copy is
+//! used only if its hash matches.
 
 use super::import::storage_error;
 use super::store::ImageStore;

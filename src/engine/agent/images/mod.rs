@@ -34,17 +34,18 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, UNIX_EPOCH};
 use tokio::sync::Semaphore;
 
-/// So many threads may wait for the folder's disk, which may be a network's and never answer.
+/// The most threads that may block on the images directory, which may be on an unresponsive network file system.
 const READERS_MAX: usize = 8;
-/// How long reading what an image says of itself may take.
+/// The timeout for reading an image's manifest.
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long looking through all images may come to nothing new: those that have changed are read whole, which takes what it takes.
+/// A scan fails if it makes no progress for this long. It has no overall timeout, because changed images are read in
+/// full.
 const SCAN_STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The most ignored files that get a warning.
 const WARNINGS_MAX: usize = 16;
 
-/// What `image.toml` says: paths are relative to its folder.
+/// The contents of `image.toml`. Paths are relative to its directory.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct ImageManifest {
@@ -54,7 +55,7 @@ struct ImageManifest {
     cmdline: String,
 }
 
-/// An image as it is registered.
+/// A kernel image that a scan found.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct ScannedImage {
     pub(super) name: String,
@@ -62,10 +63,10 @@ pub(super) struct ScannedImage {
     pub(super) sha256: String,
 }
 
-/// Every image that was found, and what is wrong with those that can't be used.
+/// The usable images, and a message for each unusable one.
 type ScanResult = (Vec<ScannedImage>, Vec<String>);
 
-/// The folder of the images. A clone is the same one.
+/// The directory of kernel images. Clones share the same state.
 #[derive(Debug, Clone)]
 pub(super) struct KernelImages {
     dir: Arc<Path>,
@@ -90,7 +91,7 @@ impl KernelImages {
         *warnings = ignored;
     }
 
-    /// How an image is booted. What can't be read now may be there in a moment.
+    /// Reads an image's boot parameters. Read errors are transient, because the file may appear shortly.
     pub(super) async fn read(&self, image: &str) -> Result<JobBootImage, HypervisorError> {
         let (dir, name) = (self.dir.clone(), image.to_owned());
         let read = self.run_blocking(READ_TIMEOUT, move || read(&dir, &name)).await;
@@ -98,10 +99,7 @@ impl KernelImages {
         Ok(JobBootImage { kernel: dir.join(file.kernel), initrd: dir.join(file.initrd), cmdline: file.cmdline })
     }
 
-    /// Looks through all of them; `data_dir` has what is known of them from before.
-    ///
-    /// # Errors
-    /// The folder does not answer: a sentence.
+    /// Scans all images, using the hash cache in `data_dir`. Fails if the directory stops responding.
     pub(super) async fn scan(&self, data_dir: &Path) -> Result<ScanResult, String> {
         let (images, data_dir) = (self.clone(), data_dir.to_owned());
         let progress = Arc::new(AtomicU64::new(0));
@@ -122,10 +120,7 @@ impl KernelImages {
         }
     }
 
-    /// `watch` hears of all that change from now on.
-    ///
-    /// # Errors
-    /// A sentence.
+    /// Adds inotify watches, so that `watch` sees all later changes.
     pub(super) async fn watch(&self, watch: &Arc<ImagesWatch>) -> Result<(), String> {
         let (dir, watch) = (self.dir.clone(), watch.clone());
         let watched = self.run_blocking(READ_TIMEOUT, move || watch.add_watches(&dir)).await?;
@@ -133,7 +128,7 @@ impl KernelImages {
     }
 
     fn timeout_message(&self, time: Duration) -> String {
-        format!("the folder of the images {} has not answered within {}s", self.dir.display(), time.as_secs())
+        format!("the images directory {} did not respond within {}s", self.dir.display(), time.as_secs())
     }
 
     async fn run_blocking<T: Send + 'static>(
@@ -157,19 +152,19 @@ fn read(images: &Path, image: &str) -> Result<(ImageManifest, PathBuf), Hypervis
     let dir = images.join(image);
     let file = dir.join("image.toml");
     let text = std::fs::read_to_string(&file).map_err(|e| match e.kind() {
-        // Whoever replaces it may not be done.
+        // The image may be in the middle of being replaced.
         io::ErrorKind::NotFound => HypervisorError::Transient(format!(
-            "the image '{image}' is not on this node: {}: {e}; ./run --setup makes 'tiny'",
+            "the image '{image}' is not on this node: {}: {e}; ./run --setup builds 'tiny'",
             file.display()
         )),
-        _ => HypervisorError::Transient(format!("the image '{image}' can't be read: {}: {e}", file.display())),
+        _ => HypervisorError::Transient(format!("the image '{image}' cannot be read: {}: {e}", file.display())),
     })?;
     let faults = |e: toml::de::Error| HypervisorError::Permanent(format!("{}: {}", file.display(), e.message()));
     let parsed: ImageManifest = toml::from_str(&text).map_err(faults)?;
     Ok((parsed, dir))
 }
 
-/// A file's hash is remembered under its size and time: an image has many megabytes, and seldom changes.
+/// File hashes, cached by size and mtime: images are large and rarely change.
 #[derive(Debug, Default, Serialize, Deserialize)]
 struct HashCache(BTreeMap<PathBuf, (u64, u128, String)>);
 
@@ -207,7 +202,7 @@ fn ignored_files(images: &Path) -> Vec<String> {
     files.iter().take(WARNINGS_MAX).map(warning).collect()
 }
 
-/// `progress` counts what was read.
+/// `progress` is incremented for each file and chunk read.
 fn scan(images: &Path, data_dir: &Path, progress: &AtomicU64) -> ScanResult {
     let cache = data_dir.join("image-hashes");
     let mut hashes: HashCache =
@@ -216,27 +211,27 @@ fn scan(images: &Path, data_dir: &Path, progress: &AtomicU64) -> ScanResult {
     let entries = match std::fs::read_dir(images) {
         Ok(entries) => entries,
         Err(error) => {
-            return (found, vec![format!("no images: {}: {error}; ./run --setup makes 'tiny'", images.display())]);
+            return (found, vec![format!("no images: {}: {error}; ./run --setup builds 'tiny'", images.display())]);
         }
     };
     for name in entries.flatten().filter_map(|e| e.file_name().into_string().ok()) {
         let path = images.join(&name);
         if name.starts_with('.') || !path.is_dir() {
-            // The disk that it leads to may come yet.
+            // A dangling symlink is a fault: its target's disk may be mounted later.
             let dangling = path.read_link().ok().filter(|_| !path.exists() && !name.starts_with('.'));
             faults.extend(
                 dangling.map(|target| {
-                    format!("the image '{name}' can't be used: there is nothing at {}", target.display())
+                    format!("the image '{name}' cannot be used: there is nothing at {}", target.display())
                 }),
             );
             continue;
         }
         match hash(images, &name, &mut hashes, progress) {
             Ok(image) => found.push(image),
-            Err(reason) => faults.push(format!("the image '{name}' can't be used: {reason}")),
+            Err(reason) => faults.push(format!("the image '{name}' cannot be used: {reason}")),
         }
     }
-    // Without the cache the next start takes longer, that is all.
+    // Losing the cache only slows down the next start.
     let _ = serde_json::to_vec(&hashes).map_err(io::Error::from).and_then(|text| std::fs::write(&cache, text));
     found.sort_by(|a, b| a.name.cmp(&b.name));
     (found, faults)
@@ -251,9 +246,9 @@ fn hash(images: &Path, image: &str, hashes: &mut HashCache, progress: &AtomicU64
         let (size, hash) = hashes.size_and_hash(&path, progress).map_err(|e| format!("{}: {e}", path.display()))?;
         let is_world_readable =
             std::fs::metadata(&path).is_ok_and(|metadata| metadata.permissions().mode() & 0o004 != 0);
-        // Theirs are ordinary users' processes, if we may choose. This file we read for them.
+        // A root daemon runs VMs as unprivileged users. The manifest is exempt, because the daemon reads it itself.
         if !is_world_readable && part != Path::new("image.toml") && rustix::process::geteuid().is_root() {
-            return Err(format!("machines can't read {0}: chmod a+r {0}", path.display()));
+            return Err(format!("VMs cannot read {0}: chmod a+r {0}", path.display()));
         }
         size_bytes += size;
         hasher.update(hash);
@@ -284,14 +279,14 @@ mod tests {
         std::os::unix::fs::symlink("/nowhere/debian", dir.path().join(".new")).unwrap();
         let (found, mut faults) = scan(dir.path(), dir.path(), &AtomicU64::new(0));
         faults.sort();
-        assert_eq!(faults.first().unwrap(), "the image 'debian' can't be used: there is nothing at /nowhere/debian");
+        assert_eq!(faults.first().unwrap(), "the image 'debian' cannot be used: there is nothing at /nowhere/debian");
         if rustix::process::geteuid().is_root() {
             assert_eq!((found.len(), faults.len()), (1, 2), "{faults:?}");
             assert!(faults[1].ends_with(&format!("chmod a+r {}", dir.path().join("own/k").display())), "{faults:?}");
         }
     }
 
-    /// Whoever opens a pipe that nobody writes to waits, as with a network's disk whose other end is gone.
+    /// Opening a FIFO that has no writer blocks, like a network file system whose server is gone.
     #[tokio::test(flavor = "multi_thread")]
     async fn an_unresponsive_directory_blocks_a_bounded_number_of_threads() {
         let dir = tempfile::tempdir().unwrap();
@@ -309,10 +304,10 @@ mod tests {
                 read(&path, "dead")
             };
             let message = images.run_blocking(timeout, read).await.unwrap_err();
-            assert!(message.contains("has not answered"), "{message}");
+            assert!(message.contains("did not respond"), "{message}");
         }
         assert!(blocked.load(Ordering::Relaxed) <= READERS_MAX);
-        // Its other end is there again.
+        // The server comes back.
         drop(std::fs::OpenOptions::new().write(true).open(&pipe).unwrap());
         std::fs::remove_file(&pipe).unwrap();
         std::fs::write(&pipe, "kernel = 'k'\ninitrd = 'i'\n").unwrap();

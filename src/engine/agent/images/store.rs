@@ -37,7 +37,6 @@ pub type PeerReader = Arc<dyn Fn(NodeId, String, u64) -> BoxStream<'static, Resu
 /// How much of an import's source has arrived.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct ImportProgress {
-    /// The bytes received.
     pub received_bytes: u64,
     /// The size of the source, if it is known.
     pub total_bytes: Option<u64>,

@@ -14,7 +14,7 @@ use tokio::sync::mpsc;
 /// Writes that wait for the disk, of at most 1 MiB each. They let the client send while the node hashes.
 const QUEUED_WRITES_MAX: usize = 8;
 
-/// What both ends of an upload know.
+/// State shared by both ends of an upload.
 #[derive(Debug, Default)]
 struct UploadStatus {
     /// The writer closed the file. Without this, the end of the queue is an interruption.

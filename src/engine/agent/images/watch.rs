@@ -1,5 +1,7 @@
-//! Tells when images have come, changed or gone. By inotify(7), which does not hear of what another machine does on a disk that both have, nor of a
-//! file system that is mounted over what it looks at; that the kernel tells by /proc/self/mountinfo (proc(5)).
+//! Watches the images directory with inotify(7).
+//!
+//! inotify misses changes that another host makes on a shared file system. It also misses a mount over the watched
+//! directory, which is detected by polling /proc/self/mountinfo (proc(5)).
 
 use rustix::fs::inotify::{self, CreateFlags, WatchFlags};
 use rustix::io::Errno;
@@ -10,19 +12,19 @@ use std::sync::{Mutex, PoisonError};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 
-/// The folder of the images, and those in it.
+/// A watch on the images directory and its subdirectories.
 #[derive(Debug)]
 pub(in crate::engine::agent) struct ImagesWatch {
     events: AsyncFd<OwnedFd>,
     mounts: AsyncFd<OwnedFd>,
-    /// The folder that was looked at last, and the mount that it was on.
+    /// The watched directory, and the ID of the mount that it was on.
     watched: Mutex<(PathBuf, Option<String>)>,
 }
 
-/// The number of the mount that a folder is on, by the text of /proc/self/mountinfo: to ask the folder itself may take for ever.
+/// The ID of the mount that contains `dir`, from the text of /proc/self/mountinfo. A stat of the directory could hang.
 fn mount_of(dir: &Path, mounts: &str) -> Option<String> {
     let depth = |line: &&str| {
-        // Of the last ones that are as deep, the last is on top.
+        // The deepest mount point wins. Among equally deep ones, the last is on top.
         let escaped = line.split(' ').nth(4).unwrap_or_default();
         let point = ["040", "011", "012", "134"].iter().zip([" ", "\t", "\n", "\\"]);
         let point = point.fold(escaped.to_owned(), |point, (code, plain)| point.replace(&format!("\\{code}"), plain));
@@ -40,12 +42,12 @@ impl ImagesWatch {
     pub(in crate::engine::agent) fn new() -> io::Result<ImagesWatch> {
         let events = inotify::init(CreateFlags::NONBLOCK | CreateFlags::CLOEXEC)?;
         let mounts = std::fs::File::open("/proc/self/mountinfo")?.into();
-        #[expect(deprecated, reason = "deprecated for types whose descriptor may be another's; these own theirs")]
+        #[expect(deprecated, reason = "deprecated for types that may not own their descriptor; these do")]
         let (events, mounts) = (AsyncFd::new(events)?, AsyncFd::with_interest(mounts, Interest::PRIORITY)?);
         Ok(ImagesWatch { events, mounts, watched: Mutex::default() })
     }
 
-    /// Hears of this folder and of those in it from now on. Those that it heard of already it goes on with.
+    /// Watches the directory and its subdirectories. Existing watches stay in place.
     pub(super) fn add_watches(&self, images: &Path) -> io::Result<()> {
         let changes = WatchFlags::CREATE | WatchFlags::DELETE | WatchFlags::MOVE | WatchFlags::MODIFY;
         let self_changes = WatchFlags::MOVE_SELF | WatchFlags::DELETE_SELF;
@@ -53,11 +55,11 @@ impl ImagesWatch {
         let mount = mount_of(&dir, &mounts()?);
         *self.watched.lock().unwrap_or_else(PoisonError::into_inner) = (dir, mount);
         inotify::add_watch(self.events.get_ref(), images, changes | self_changes | WatchFlags::ONLYDIR)?;
-        // Those with a dot are none yet.
+        // Hidden directories are not images yet.
         let is_image = |entry: &std::fs::DirEntry| !entry.file_name().as_encoded_bytes().starts_with(b".");
         for entry in std::fs::read_dir(images)?.flatten().filter(is_image) {
             match inotify::add_watch(self.events.get_ref(), entry.path(), changes | WatchFlags::ONLYDIR) {
-                // No folder, or none any more.
+                // Not a directory, or already removed.
                 Ok(_) | Err(Errno::NOTDIR | Errno::NOENT) => {}
                 Err(error) => return Err(error.into()),
             }
@@ -65,7 +67,7 @@ impl ImagesWatch {
         Ok(())
     }
 
-    /// Returns when something has changed.
+    /// Waits for a change to the directory or its mount.
     pub(in crate::engine::agent) async fn next_event(&self) -> io::Result<()> {
         tokio::select! {
             changed = self.changed() => changed,
@@ -73,7 +75,7 @@ impl ImagesWatch {
         }
     }
 
-    /// Returns when the folder is on another mount than it was.
+    /// Waits until the directory is on a different mount.
     async fn remounted(&self) -> io::Result<()> {
         loop {
             let (dir, previous) = self.watched.lock().unwrap_or_else(PoisonError::into_inner).clone();

@@ -1,5 +1,5 @@
-//! One job: begins its attempt here or takes it back, gives it what it is to read, ends it when it is told to, says how it ended, and
-//! clears up what is no more wanted of it. It can be cut off at any point and begun again.
+//! The per-job actor. It starts or adopts the attempt, feeds its input, cancels it on request, reports its exit, and
+//! removes obsolete attempts. It can be interrupted at any point and restarted.
 
 use super::{JobsShared, RunningGuard, files};
 use crate::engine::adapters::registry::{AdapterRegistry, StartedAttempt};
@@ -15,21 +15,22 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
-/// The longest that is said of files which could not be kept, in bytes.
+/// The longest message about output files that could not be kept.
 const LOST_MESSAGE_BYTES_MAX: usize = 1 << 10;
 
-/// That an attempt has begun is told so long after: of one that is over by then one entry tells both, and a commit is spared.
+/// The delay before a start is reported. A short attempt then reports its start and exit in one entry, which saves a
+/// commit.
 const START_REPORT_DELAY: Duration = Duration::from_millis(10);
 
-// What would be refused here is refused when it is asked for.
+// The spec is validated against the adapter's limit, so a job that is too small is rejected at submission.
 const _: () = assert!(vm::MEMORY_BYTES_MIN == VM_JOB_MEMORY_BYTES_MIN);
 
-/// What an actor that has done its work is to do.
+/// What to do after the actor finishes a pass.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum PassOutcome {
-    /// Nothing, unless its job has one for this host again.
+    /// Exit, unless the job has a new attempt for this host.
     Done,
-    /// The job has gone on without the attempt that was here.
+    /// The job has moved on from this attempt: run another pass.
     Recheck,
 }
 
@@ -44,7 +45,7 @@ impl JobActor {
         JobActor { shared, id, changed }
     }
 
-    /// Until nothing is to be done here, or something else is; an attempt that runs goes on beyond `stop`.
+    /// Runs one pass. A running attempt is not stopped by `stop`.
     pub(super) async fn run(&self, stop: CancellationToken) -> Result<PassOutcome, String> {
         tokio::select! {
             () = stop.cancelled() => Ok(PassOutcome::Done),
@@ -65,7 +66,7 @@ impl JobActor {
         }
     }
 
-    /// Its attempt here was given up for lost: it ends, and what it has printed stays.
+    /// Stops an attempt that was declared lost, and keeps its output.
     async fn stop_lost_attempt(&self, job: &Job) -> Result<PassOutcome, String> {
         if injected(Mutant::JobGoesOn) {
             return Ok(PassOutcome::Done);
@@ -85,10 +86,10 @@ impl JobActor {
     async fn run_attempt(&self, job: &Job) -> Result<PassOutcome, String> {
         let adapters = &self.shared.adapters;
         let found = match adapters.adopt(self.id.0, job.attempt).await {
-            // This host could run it when it got it, and can't look after it any more.
+            // The adapter that started the attempt is no longer available.
             Err(AdapterError::Unavailable(reason)) => {
                 return self
-                    .report(job.attempt, JobReport::Lost { message: format!("it is out of reach: {reason}") })
+                    .report(job.attempt, JobReport::Lost { message: format!("it is unreachable: {reason}") })
                     .await;
             }
             found => found.map_err(|error| error.to_string())?,
@@ -100,12 +101,13 @@ impl JobActor {
         match (found, job.state) {
             (Some(launched), _) => self.supervise(&launched, job).await,
             (None, JobState::Assigned) => {
-                // A former life may have been cut off between what it wrote down and the process: nothing has run, and it is in the way.
+                // A previous run may have died between writing the record and spawning the process. Nothing ran, but
+                // the record would block the start.
                 remove_attempts(adapters, self.id, None).await?;
                 self.start(job).await
             }
             (None, _) => {
-                let message = "nothing is left of it on its node".to_owned();
+                let message = "no trace of it is left on its node".to_owned();
                 self.report(job.attempt, JobReport::Lost { message }).await
             }
         }
@@ -113,14 +115,14 @@ impl JobActor {
 
     async fn start(&self, job: &Job) -> Result<PassOutcome, String> {
         let refused = |message: String, may_retry| JobReport::Refused { message, may_retry };
-        // It may have been told to end, or be elsewhere, while the adapter looked.
+        // The job may have been cancelled or moved while the adapter was searching for it.
         let current = self.shared.engine.state().job(self.id).cloned();
         let Some(job) = current.filter(|now| self.shared.is_active_here(now) && now.attempt == job.attempt) else {
             return Ok(PassOutcome::Recheck);
         };
         let job = &*job;
         if job.stop_reason.is_some() {
-            return self.report(job.attempt, refused("it was told to end before it had begun".to_owned(), true)).await;
+            return self.report(job.attempt, refused("it was cancelled before it started".to_owned(), true)).await;
         }
         let started = match self.attempt_spec(job).await {
             Ok(attempt_spec) => {
@@ -132,7 +134,8 @@ impl JobActor {
         match started {
             Ok(launched) => self.supervise(&launched, job).await,
             Err(error) => {
-                // It may have begun: whoever finds nothing of it, after an end of this process, must not begin it.
+                // The attempt may have started. Record that first, so that a restarted daemon that finds no trace of it
+                // does not start it again.
                 if matches!(error, AdapterError::Indeterminate(_)) {
                     let launched = JobReport::Started { pid: 0, adapter: String::new() };
                     if self.report(job.attempt, launched).await? == PassOutcome::Recheck {
@@ -140,7 +143,7 @@ impl JobActor {
                     }
                 }
                 let cleared = remove_attempts(&self.shared.adapters, self.id, None).await;
-                cleared.map_err(|cleanup_error| format!("{error}; and then: {cleanup_error}"))?;
+                cleared.map_err(|cleanup_error| format!("{error}; cleanup also failed: {cleanup_error}"))?;
                 let report = match error {
                     AdapterError::Refused(message) => refused(message, false),
                     error @ AdapterError::Indeterminate(_) => JobReport::Lost { message: error.to_string() },
@@ -151,7 +154,7 @@ impl JobActor {
         }
     }
 
-    /// The error is a sentence.
+    /// Builds the attempt spec for the adapter.
     async fn attempt_spec(&self, job: &Job) -> Result<AttemptSpec, String> {
         let spec = &job.spec;
         let boot = match boot_image(spec) {
@@ -179,7 +182,7 @@ impl JobActor {
         })
     }
 
-    /// From its begin to its end. That it runs is told while it does, or with its end.
+    /// Supervises the attempt until it exits. The start is reported while it runs, or together with the exit.
     async fn supervise(
         &self,
         StartedAttempt { attempt, adapter }: &StartedAttempt,
@@ -209,27 +212,27 @@ impl JobActor {
             never = launched => never?,
             moved = self.forward_cancel(attempt, number) => return moved.map(|()| PassOutcome::Recheck),
         };
-        // A VM that does not answer says nothing of what jobs are run with.
+        // An unresponsive VM is no evidence about the adapter's health.
         if job.spec.vm.is_none() {
             let boot_key = boot_image(&job.spec).map(|image| (image.to_owned(), job.spec.memory_bytes, job.spec.cpus));
             self.shared.adapters.record_outcome(adapter, &exit.outcome, boot_key);
         }
-        // However soon it has ended, that it has begun is said before.
+        // The start is always reported before the exit, however short the run.
         let start_unreported =
             self.shared.engine.state().job(self.id).is_some_and(|job| job.state == JobState::Assigned);
         self.report_all(number, start_unreported.then(started).into_iter().chain([self.final_report(exit)]).collect())
             .await
     }
 
-    /// What is to be said of this end.
     fn final_report(&self, exit: AttemptExit) -> JobReport {
         if exit.outcome == AttemptOutcome::Cancelled && self.has_truncated_archive() {
-            let message = "its files are no whole tar archive: in= has ended before the archive's end".to_owned();
+            let message =
+                "its files are not a complete tar archive: the input ended before the end of the archive".to_owned();
             return JobReport::Refused { message, may_retry: false };
         }
         if exit.outcome == AttemptOutcome::Cancelled && !self.is_cancel_requested() {
-            // A former life ended it, since it did not say in time that it had begun.
-            return JobReport::Lost { message: "its node ended it, not knowing whether it had begun".to_owned() };
+            // A previous run cancelled it, because it did not confirm its start in time.
+            return JobReport::Lost { message: "its node killed it, not knowing whether it had started".to_owned() };
         }
         exit_report(exit)
     }
@@ -238,7 +241,8 @@ impl JobActor {
         self.shared.engine.state().job(self.id).is_none_or(|job| job.stop_reason.is_some())
     }
 
-    /// What is to be in its folder has ended in the middle, as when whoever wrote it was killed. tar(1) does not notice it between two files.
+    /// Did the `in=files` archive end early, for example because its writer was killed? tar(1) does not notice
+    /// truncation between two files.
     fn has_truncated_archive(&self) -> bool {
         let state = self.shared.engine.state();
         let input = state.job_input(self.id).filter(|input| input.is_closed());
@@ -246,7 +250,7 @@ impl JobActor {
         is_archive && input.is_some_and(|input| !files::is_complete(&input.chunks_from(0).collect::<Vec<_>>().concat()))
     }
 
-    /// Ends the attempt when that is wanted; returns when it is not wanted here any more.
+    /// Cancels the attempt on request. Returns when it is no longer the job's active attempt on this node.
     async fn forward_cancel(&self, attempt: &dyn Attempt, number: u64) -> Result<(), String> {
         let is_ending = |job: &Arc<Job>| job.stop_reason.is_some();
         let mut cancelled =
@@ -265,11 +269,11 @@ impl JobActor {
         }
     }
 
-    /// Gives it what it is to read, as it comes.
+    /// Feeds the job's input to the attempt as it arrives.
     async fn feed(&self, attempt: &dyn Attempt, number: u64) -> Result<(), String> {
         let mut changes = self.shared.engine.changes();
         let failed = |error: AdapterError| match error {
-            // It reads no more, which is its own business.
+            // A job is free to stop reading its input.
             AdapterError::Ended | AdapterError::InputClosed(_) => None,
             error => Some(Err(error.to_string())),
         };
@@ -291,7 +295,7 @@ impl JobActor {
             drop(state);
             let done = match next {
                 Some(bytes) => attempt.feed(consumed, &bytes).await.map(|now| consumed = now),
-                // It waits for more, so that its command does not begin.
+                // Cancel while tar is still waiting for input, so that the command never starts.
                 None if closed && self.has_truncated_archive() => {
                     return attempt.cancel(0).await.or_else(|error| failed(error).unwrap_or(Ok(())));
                 }
@@ -309,7 +313,7 @@ impl JobActor {
         }
     }
 
-    /// Reports. A refusal says that the job has gone on without this attempt: it is looked at anew.
+    /// Submits a report. A rejection means that the job has moved on from this attempt, and needs another pass.
     async fn report(&self, attempt: u64, report: JobReport) -> Result<PassOutcome, String> {
         self.report_all(attempt, vec![report]).await
     }
@@ -323,7 +327,7 @@ impl JobActor {
     }
 }
 
-/// Ends and removes each attempt but this one.
+/// Kills and removes every attempt except `keep`.
 pub(super) async fn remove_attempts(adapters: &AdapterRegistry, job: JobId, keep: Option<u64>) -> Result<(), String> {
     for attempt in adapters.attempts(job.0).into_iter().filter(|attempt| Some(*attempt) != keep) {
         adapters.remove(job.0, attempt).await.map_err(|error| format!("attempt {attempt} of job {job}: {error}"))?;
@@ -331,12 +335,12 @@ pub(super) async fn remove_attempts(adapters: &AdapterRegistry, job: JobId, keep
     Ok(())
 }
 
-/// The image that it boots. A process sees its node's own files, and boots nothing.
+/// The image that the job boots. A process job uses the node's own files and boots nothing.
 fn boot_image(spec: &JobSpec) -> Option<&str> {
     spec.image.as_deref().filter(|_| spec.isolation != Isolation::Process)
 }
 
-/// What is run: with `in=files` its folder is unpacked first, by the tar(1) of wherever that is.
+/// The command to run. With `in=files`, it first unpacks the input with the tar(1) of the job's environment.
 fn argv_of(spec: &JobSpec) -> Vec<String> {
     let unpack_prefix = ["/bin/sh", "-c", "tar -xof - && exec \"$@\" </dev/null", "sh"].map(str::to_owned);
     let prefix = unpack_prefix.into_iter().filter(|_| spec.input == InputMode::Files);
@@ -368,7 +372,7 @@ fn exit_report(exit: AttemptExit) -> JobReport {
     }
 }
 
-/// In one line, and not too long for the log: the names of files are in it.
+/// Joins the messages into one line, truncated for the log because they contain file names.
 fn lost_files_message(messages: &[String]) -> Option<Arc<str>> {
     let all = messages.join("; ").replace(char::is_control, " ");
     let end = all.floor_char_boundary(LOST_MESSAGE_BYTES_MAX);

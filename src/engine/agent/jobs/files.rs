@@ -1,15 +1,15 @@
-//! What a job has left in its work folder, as a tar archive that is made as it is read.
+//! Streams a job's working directory as a tar archive.
 
 use std::fs::File;
 use std::io::{self, Read, Write};
 use std::os::fd::AsRawFd;
 use std::path::{Path, PathBuf};
 
-/// The most archives that are read from one node at a time: each has a thread.
+/// The most archives read from one node concurrently. Each needs a thread.
 pub(super) const ARCHIVES_MAX: usize = 16;
 
-/// Writes all that is in the folder: what nobody changes any more. No link is followed, holes stay holes, and whose the files were on this
-/// host is not said. A folder that is not there has nothing in it.
+/// Archives a directory that is no longer being modified. Symlinks are not followed, holes are preserved, and host
+/// ownership is omitted. A missing directory gives an empty archive.
 pub(super) fn pack(dir: &Path, into: impl Write) -> io::Result<()> {
     let mut archive = tar::Builder::new(into);
     archive.follow_symlinks(false);
@@ -21,8 +21,8 @@ pub(super) fn pack(dir: &Path, into: impl Write) -> io::Result<()> {
     archive.into_inner().map(drop)
 }
 
-/// One entry after the other, whose names are not gathered first: a job may have made them many and long. Its folders may be too deep for a path,
-/// so that each is reached by the one above it.
+/// Streams the entries without collecting their names, which may be many and long. Each directory is opened relative to
+/// its parent, because the tree may be deeper than `PATH_MAX`.
 fn pack_dir(archive: &mut tar::Builder<impl Write>, dir: &File, name: &Path) -> io::Result<()> {
     let fd_path = PathBuf::from(format!("/proc/self/fd/{}", dir.as_raw_fd()));
     for entry in std::fs::read_dir(&fd_path)? {
@@ -38,9 +38,9 @@ fn pack_dir(archive: &mut tar::Builder<impl Write>, dir: &File, name: &Path) -> 
     Ok(())
 }
 
-/// Does this archive have its end in it, two blocks of nothing? Whoever wrote it may have been cut off.
+/// Does the archive include its end marker of zero blocks? Its writer may have been interrupted.
 pub(super) fn is_complete(archive: &[u8]) -> bool {
-    // Who comes to what is put behind it has not found its end.
+    // Append a sentinel header: a reader that reaches it has not seen an end marker.
     let mut sentinel = tar::Header::new_ustar();
     sentinel.set_size(0);
     sentinel.set_cksum();
@@ -105,14 +105,14 @@ mod tests {
     #[test]
     fn a_truncated_archive_is_incomplete() {
         let from = tempfile::tempdir().unwrap();
-        // The last blocks of a file may be as the end of an archive is.
+        // A file's trailing zeros can look like the end marker.
         for (name, bytes) in [("a", 700), ("b", 2_048), (&*"long".repeat(40), 0), ("c", 1)] {
             std::fs::write(from.path().join(name), vec![0; bytes]).unwrap();
         }
         let mut packed = Vec::new();
         pack(from.path(), &mut packed).unwrap();
         assert!(is_complete(&packed) && is_complete(&[&*packed, &[0; 9_000]].concat()));
-        // One block of nothing is enough to see that all is there.
+        // One zero block is enough to show that the archive is complete.
         let end = packed.len() - 512;
         for length in (0..end).step_by(128) {
             assert!(!is_complete(&packed[..length]), "{length} of {}", packed.len());

@@ -1,8 +1,5 @@
-//! The jobs of one host: an actor for each that is assigned to it or runs here, and for each of which something here is to go.
-//!
-//! - `actor.rs`: one job: begins its attempt or takes it back, feeds it, ends it, says how it ended
-//! - `files.rs`: what a job has left, as an archive
-//! - `due.rs`: tells the log when time has come for a job
+//! The job runner of one host. It has an actor for each job that is assigned here, runs here, or has files here to
+//! clean up.
 
 mod actor;
 mod files;
@@ -30,17 +27,16 @@ use std::time::Duration;
 use tokio::sync::{Notify, Semaphore, watch};
 use tokio_util::sync::CancellationToken;
 
-/// Each job that is let into a VM has a channel there.
+/// Each job admitted to a VM needs its own channel to the guest.
 const _: () = assert!(JOBS_PER_VM_MAX == EXEC_SLOTS);
 
-/// The pause before it is tried again to give up a job whose actor has failed too often; it doubles each time, up to the second of these.
+/// The delay before giving up on a job is retried, after its actor has failed too often. It doubles up to
+/// [`GIVE_UP_BACKOFF_MAX`].
 const GIVE_UP_BACKOFF_MIN: Duration = Duration::from_millis(500);
 const GIVE_UP_BACKOFF_MAX: Duration = Duration::from_secs(30);
 
-/// Ends all jobs below this folder, and removes what is left of them. `missing`: why there are no other adapters, in sentences.
-///
-/// # Errors
-/// One does not end: a sentence.
+/// Kills all jobs under `dir` and removes their files. `missing` explains why other adapters are unavailable, for the
+/// error message.
 pub(super) async fn terminate_all(
     dir: &Path,
     adapters: Vec<Arc<dyn Adapter>>,
@@ -51,13 +47,16 @@ pub(super) async fn terminate_all(
     for job in adapters.jobs() {
         remove_attempts(&adapters, JobId(job), None).await?;
         if !adapters.attempts(job).is_empty() {
-            return Err(format!("job {job} was begun with what this host has not now: {}", missing.join("; ")));
+            return Err(format!(
+                "job {job} was started with an adapter that this host no longer has: {}",
+                missing.join("; ")
+            ));
         }
     }
     Ok(())
 }
 
-/// What all parts share.
+/// State shared by the job runner's tasks and actors.
 struct JobsShared {
     engine: Engine,
     node: NodeId,
@@ -65,14 +64,14 @@ struct JobsShared {
     images: KernelImages,
     vm_records: VmRecords,
     supervisor: WeakSupervisor,
-    /// Places for those that read archives.
+    /// Limits the number of concurrent archive readers.
     archive_slots: Arc<Semaphore>,
-    /// The jobs that have an actor, and how it is woken.
+    /// The jobs that have an actor, each with its wakeup.
     actors: Mutex<HashMap<JobId, Arc<Notify>>>,
     actors_created: AtomicU64,
     /// The attempts that run here.
     running: watch::Sender<HashMap<JobId, u64>>,
-    /// What was looked at last, for what changes.
+    /// The last state that was processed, for finding changed jobs.
     known: Mutex<Arc<State>>,
 }
 
@@ -85,36 +84,36 @@ impl JobsShared {
         self.actors.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The run folder of a VM's machine, if it is here.
+    /// The run directory of a VM, if it is on this node.
     fn run_dir(&self, vm: VmId) -> Option<PathBuf> {
         let state = self.engine.state();
         let vm = state.vm(vm).filter(|vm| vm.node == Some(self.node))?;
         Some(self.vm_records.run_dir(vm.id.0, vm.generation))
     }
 
-    /// Is the job to be begun, watched or ended here?
+    /// Must the job be started, supervised or stopped here?
     fn is_active_here(&self, job: &Job) -> bool {
         job.is_active() && job.node == Some(self.node)
     }
 
-    /// Is its last attempt here, and was given up for lost? What has ended in any other way was seen to end, here.
+    /// Was the job's last attempt placed here and declared lost? Any other outcome means that this node saw it exit.
     fn is_lost_here(&self, job: &Job) -> bool {
         !job.is_active() && job.node == Some(self.node) && job.exit.is_none()
     }
 
-    /// Is what this host has of a job what is to stay: its last attempt, which was here?
+    /// The attempt whose files this host should keep: the job's last, if it was placed here.
     fn attempt_to_keep(&self, job: Option<&Arc<Job>>) -> Option<u64> {
         job.filter(|job| job.node == Some(self.node)).map(|job| job.attempt)
     }
 
-    /// All in one entry.
+    /// Submits the reports as one entry.
     async fn report(&self, job: JobId, attempt: u64, reports: Vec<JobReport>) -> Result<(), Refusal> {
         let commands = reports.into_iter().map(|report| Command::JobReport { job, attempt, report });
         super::report(&self.engine, &commands.collect::<Vec<_>>()).await
     }
 }
 
-/// An attempt that runs here, as long as it is there.
+/// Lists an attempt as running here until dropped.
 struct RunningGuard<'s>(&'s JobsShared, JobId);
 
 impl<'s> RunningGuard<'s> {
@@ -128,7 +127,7 @@ impl<'s> RunningGuard<'s> {
 
 impl Drop for RunningGuard<'_> {
     fn drop(&mut self) {
-        // Nobody waits for an end here.
+        // Waiters only watch for starts, so do not wake them.
         self.0.running.send_if_modified(|running| {
             running.remove(&self.1);
             false
@@ -136,12 +135,12 @@ impl Drop for RunningGuard<'_> {
     }
 }
 
-/// The jobs of this host. A clone is the same.
+/// A handle to this host's job runner. Clones share the same state.
 #[derive(Clone)]
 pub(super) struct JobRunner(Arc<JobsShared>);
 
 impl JobRunner {
-    /// Finds out whether jobs can be run here, says so, takes back those that run, and starts the tasks.
+    /// Probes and reports the available adapters, adopts running jobs, and starts the tasks.
     pub(super) async fn start(
         engine: &Engine,
         options: &AgentOptions,
@@ -172,14 +171,16 @@ impl JobRunner {
         Ok(jobs)
     }
 
-    /// An actor for each job that is here, and for whatever a former life has left, unless it is the result of a job that has ended.
+    /// Starts an actor for each job placed here and for everything that a previous run left, except the results of
+    /// finished jobs.
     fn adopt_all(&self) -> Result<(), String> {
         let state = self.0.engine.state();
         let mut ids = self.0.adapters.jobs();
         ids.extend(state.jobs_on(self.0.node).map(|job| job.id.0));
         for id in ids {
             let job = state.job(JobId(id));
-            // A job that the log has not, or has no more, has nothing here: after a loss another one will have its number.
+            // Files of a job that is not in the state must go: after log entries are lost, another job will reuse its
+            // number.
             let should_check = job.is_some() || !injected(Mutant::JobFolderStays);
             let is_finished = job.is_some_and(|job| {
                 !job.is_active() && !self.0.is_lost_here(job) && self.0.adapters.attempts(id) == [job.attempt]
@@ -193,7 +194,7 @@ impl JobRunner {
     }
 
     fn start_tasks(&self, supervisor: &Supervisor) -> Result<(), String> {
-        // Weak: the tasks hang in the supervisor, which is part of what is shared.
+        // A weak reference, because the supervisor owns the tasks and the shared state refers to the supervisor.
         let weak = Arc::downgrade(&self.0);
         supervisor.start("jobs", RestartPolicy::VITAL, move |stop| {
             let shared = weak.upgrade();
@@ -218,7 +219,7 @@ impl JobRunner {
         supervisor.start("jobs-due", RestartPolicy::VITAL, move |stop| timer::run_timer(engine.clone(), node, stop))
     }
 
-    /// What an attempt prints here; None: there is nothing of it.
+    /// An attempt's output, or `None` if this node has none.
     pub(super) async fn output(
         &self,
         job: JobId,
@@ -226,20 +227,20 @@ impl JobRunner {
         stream: OutputStream,
     ) -> Result<Option<Box<dyn JobOutput>>, Refusal> {
         let output = self.0.adapters.output(job.0, attempt, stream).await;
-        output.map_err(|reason| Refusal::fault(format!("what job {job} has printed can't be read here now: {reason}")))
+        output.map_err(|reason| Refusal::fault(format!("cannot read the output of job {job} now: {reason}")))
     }
 
-    /// What an attempt has left in its work folder here; None: there is nothing of it.
+    /// Streams an archive of an attempt's working directory, or returns `None` if this node does not have it.
     pub(super) fn files(&self, job: JobId, attempt: u64) -> Result<Option<ChunkReader>, Refusal> {
         let Some(run_dir) = self.0.adapters.run_dir(job.0, attempt) else { return Ok(None) };
         let slot = self.0.archive_slots.clone().try_acquire_owned().map_err(|_full| {
             let limit = files::ARCHIVES_MAX;
-            Refusal::again(format!("interrupted: {limit} archives are read from this node already; try again"))
+            Refusal::again(format!("interrupted: {limit} archives are already being read from this node; try again"))
         })?;
         Ok(Some(ChunkReader::spawn(slot, move |out| files::pack(&run_dir.join(SAVED_FILES), out))))
     }
 
-    /// Resolves when this attempt runs here.
+    /// Waits until this attempt is running here.
     pub(super) async fn wait_until_running(&self, job: JobId, attempt: u64) {
         let mut running = self.0.running.subscribe();
         if running.wait_for(|running| running.get(&job) == Some(&attempt)).await.is_err() {
@@ -255,13 +256,14 @@ impl JobRunner {
         let lines = lines.chain([("jobs-here", self.0.actors().len().to_string())]);
         let missing = self.0.adapters.missing().iter().map(|reason| ("missing", reason.clone()));
         let broken = offer.broken.into_iter().map(|(adapter, reason)| {
-            ("missing", format!("the adapter {adapter} has failed too often, and is tried again later: {reason}"))
+            ("missing", format!("the adapter {adapter} has failed too often, and will be retried later: {reason}"))
         });
         lines.chain(missing).chain(broken).map(|(key, value)| (key.to_owned(), value)).collect()
     }
 }
 
-/// Says what jobs can be run with here, if the log has it otherwise; while a node is there that could not read that, nothing.
+/// Reports this node's adapters if the state differs. Skipped while the cluster's entry format is too old for the
+/// command.
 async fn report_adapters(shared: &JobsShared, state: &State) {
     let AdapterAvailability { adapters, broken } = shared.adapters.watch_availability().borrow().clone();
     let is_current = state.node(shared.node).is_none_or(|node| {
@@ -273,7 +275,7 @@ async fn report_adapters(shared: &JobsShared, state: &State) {
         return;
     }
     if let Err(refusal) = shared.engine.submit(Principal::Agent, vec![command]).await {
-        tracing::warn!(%refusal, "it can't be said yet what jobs can be run with here");
+        tracing::warn!(%refusal, "cannot report this node's adapters yet");
     }
 }
 
@@ -284,10 +286,10 @@ async fn watch_jobs(shared: &Arc<JobsShared>, stop: &CancellationToken) -> Resul
         offers.borrow_and_update();
         let state = shared.engine.state();
         report_adapters(shared, &state).await;
-        // What was seen stays so when this task begins anew: nobody else looks at what is no more.
+        // `known` outlives a restart of this task, which would otherwise miss the jobs deleted meanwhile.
         let known = shared.known().clone();
         for (before, now) in state.jobs_changed_since(&known) {
-            // Much may have happened at once: another attempt, which was here, too, and is over.
+            // Several changes may be coalesced: another attempt may also have run and finished here.
             let previously_kept = shared.attempt_to_keep(before);
             let needs_cleanup = previously_kept.is_some() && shared.attempt_to_keep(now) != previously_kept;
             let was_active = before.is_some_and(|job| shared.is_active_here(job));
@@ -309,7 +311,7 @@ async fn watch_jobs(shared: &Arc<JobsShared>, stop: &CancellationToken) -> Resul
     }
 }
 
-/// Has the job's actor look again, or starts it: a job has one at a time.
+/// Wakes the job's actor, or starts one. A job has at most one actor.
 fn wake(shared: &Arc<JobsShared>, id: JobId) -> Result<(), String> {
     let changed = match shared.actors().entry(id) {
         Entry::Occupied(actor) => {
@@ -330,7 +332,8 @@ fn start_actor(shared: &Arc<JobsShared>, id: JobId, changed: Arc<Notify>) -> Res
             let Some(shared) = shared else { return Ok(()) };
             loop {
                 let next = JobActor::new(shared.clone(), id, changed.clone()).run(stop.clone()).await?;
-                // Under the lock that `wake` takes: a change either finds this actor, and then it looks again, or finds that there is none.
+                // Hold the lock that `wake` takes, so that a change either wakes this actor or finds none and starts
+                // one.
                 let mut actors = shared.actors();
                 let active = shared.engine.state().job(id).is_some_and(|job| shared.is_active_here(job));
                 let woken = changed.notified().now_or_never().is_some();
@@ -341,7 +344,7 @@ fn start_actor(shared: &Arc<JobsShared>, id: JobId, changed: Arc<Notify>) -> Res
             }
         }
     };
-    // A name of its own for each: the last one's may not be quite gone.
+    // Each task gets a unique name, because its predecessor may not have finished exiting.
     let task = format!("job/{id}/{}", shared.actors_created.fetch_add(1, Ordering::Relaxed));
     let (weak, name) = (Arc::downgrade(shared), task.clone());
     let on_give_up = move |failure: String| async move {
@@ -356,13 +359,14 @@ fn start_actor(shared: &Arc<JobsShared>, id: JobId, changed: Arc<Notify>) -> Res
     started
 }
 
-/// The job's actor has failed too often: its attempt is ended here, and given up for lost. Until that is done the job has no other actor.
+/// Kills the attempt and reports it lost, after the job's actor has failed too often. The job gets no new actor until
+/// this finishes.
 async fn give_up(shared: &Arc<JobsShared>, id: JobId, task: &str, failure: String) {
-    tracing::error!(job = %id, failure, "its task failed again and again");
+    tracing::error!(job = %id, failure, "the job's task failed repeatedly");
     let mut delay = GIVE_UP_BACKOFF_MIN;
     while let Err(reason) = kill_and_report_lost(shared, id, &failure).await {
-        // It may run: nobody else may begin it.
-        tracing::error!(job = %id, reason, "can't be given up yet");
+        // The attempt may still be running, so it must not be restarted elsewhere yet.
+        tracing::error!(job = %id, reason, "cannot give up on the job yet");
         tokio::time::sleep(delay).await;
         delay = (delay * 2).min(GIVE_UP_BACKOFF_MAX);
     }
@@ -370,28 +374,30 @@ async fn give_up(shared: &Arc<JobsShared>, id: JobId, task: &str, failure: Strin
     let woken = actors.remove(&id).is_some_and(|changed| changed.notified().now_or_never().is_some());
     drop(actors);
     if woken && let Err(reason) = wake(shared, id) {
-        tracing::error!(job = %id, reason, "has no task any more");
+        tracing::error!(job = %id, reason, "cannot start a new task for the job");
     }
-    // The last thing that is done here: this is that task, and it is gone with its name.
+    // This must come last: the caller is that task, and forgetting the name ends it.
     shared.supervisor.upgrade().iter().for_each(|supervisor| supervisor.forget(task));
 }
 
 async fn kill_and_report_lost(shared: &JobsShared, id: JobId, failure: &str) -> Result<(), String> {
     let job = shared.engine.state().job(id).cloned();
-    // One that was given up for lost may run: to end it is what has failed. What it has printed goes with it.
+    // An attempt that was declared lost may still be running, since stopping it is what failed. Remove it, with its
+    // output.
     let keep = shared.attempt_to_keep(job.as_ref().filter(|job| !shared.is_lost_here(job)));
     let Some(job) = job.filter(|job| shared.is_active_here(job)) else {
         return remove_attempts(&shared.adapters, id, keep).await;
     };
     let submit = async |report| match shared.report(id, job.attempt, vec![report]).await {
-        // The job has gone on without this attempt.
+        // The job has moved on from this attempt.
         Ok(()) | Err(Refusal { code: Code::Stale | Code::Denied | Code::NotFound, .. }) => Ok(()),
         Err(refusal) => Err(refusal.to_string()),
     };
-    // It may have begun. Whoever finds nothing of it, after an end of this process, must not take it for one that has not.
+    // The attempt may have started. Record that first, so that a restarted daemon that finds no trace of it does not
+    // start it again.
     if job.state == JobState::Assigned {
         submit(JobReport::Started { pid: 0, adapter: String::new() }).await?;
     }
     remove_attempts(&shared.adapters, id, None).await?;
-    submit(JobReport::Lost { message: format!("its task on this node failed again and again: {failure}") }).await
+    submit(JobReport::Lost { message: format!("its task on this node failed repeatedly: {failure}") }).await
 }

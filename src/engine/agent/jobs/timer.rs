@@ -1,5 +1,7 @@
-//! Tells the log when time has come for a job: each voter says so by its own clock, and the cluster's time is what most of them say. What
-//! a schedule makes then is told with it.
+//! The job timer: submits an entry when a job's deadline or schedule is due.
+//!
+//! Each voter submits by its own clock, and cluster time follows the majority. The runs that a schedule produces are
+//! submitted in the same entry.
 
 use crate::engine::Engine;
 use crate::engine::state::job::schedule::DueRuns;
@@ -8,35 +10,36 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-/// How soon the same is said again, if time has not come: for the cluster, as the others' clocks are behind, or for this node, whose clock was
-/// set back.
+/// The delay before the same deadline is handled again if it has still not passed: for the cluster, because other
+/// clocks are behind, or for this node, because its clock was set back.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
-/// The most schedules that are told of at once.
+/// The most schedules handled in one entry.
 const SCHEDULES_MAX: usize = 64;
 
-/// What is due next: when, whether that has come for the cluster, and the first job.
+/// The next deadline: its time, whether cluster time has reached it, and the first job that is due.
 type NextDeadline = (u64, bool, Option<JobId>);
 
-/// Until `stop`.
+/// Runs the timer until `stop`.
 pub(super) async fn run_timer(engine: Engine, node: NodeId, stop: CancellationToken) -> Result<(), String> {
     let mut changes = engine.coalesced_changes();
-    // For what it was looked, and until when that is enough; other things may be due in between.
+    // Recently handled deadlines, each with the time before which it is not retried. Other deadlines may fire
+    // meanwhile.
     let mut handled: Vec<(NextDeadline, Instant)> = Vec::new();
     loop {
         changes.mark_seen();
         let state = engine.state();
-        // Whoever does not vote has no say in what time it is.
+        // Only voters' clocks count towards cluster time.
         let is_voter = state.node(node).is_some_and(|node| node.role == NodeRole::Voter);
         let scheduled = state.scheduled().next().map(|(ms, _)| ms);
         let next = state.next_due_ms().into_iter().chain(scheduled).min().filter(|_| is_voter);
-        // What a schedule makes is said when time has come for the cluster, which is often with the entry that was just submitted.
+        // A schedule's runs are submitted once cluster time reaches it, often as a result of the entry just submitted.
         let next = next.map(|due| (due, due <= state.now().millis(), state.next_due_job()));
         drop(state);
         let now = engine.time().map_err(|error| error.to_string())?.millis();
         handled.retain(|(_, until)| *until > Instant::now());
         let wait = next.map(|next| {
             let remaining = Duration::from_millis(next.0.saturating_sub(now));
-            // However much else is committed meanwhile, and however near it seems to a clock that stands still.
+            // Keep the retry delay, even if other entries commit or a stopped clock makes the deadline look imminent.
             let retry_in = handled.iter().find(|(at, _)| *at == next).map(|(_, until)| *until - Instant::now());
             remaining.max(retry_in.unwrap_or_default())
         });
@@ -50,7 +53,7 @@ pub(super) async fn run_timer(engine: Engine, node: NodeId, stop: CancellationTo
                 }
                 let commands = due_commands(&engine.state());
                 if let Err(refusal) = engine.submit(Principal::Agent, commands).await {
-                    tracing::debug!(%refusal, "it can't be said that time has come for a job");
+                    tracing::debug!(%refusal, "cannot report that a job is due");
                 }
             }
             changed = changes.changed() => if changed.is_err() { return Ok(()) },
@@ -58,7 +61,7 @@ pub(super) async fn run_timer(engine: Engine, node: NodeId, stop: CancellationTo
     }
 }
 
-/// What is to be said now. Schedules go by the cluster's time: by this node's clock, which may be wrong, they would run early for all.
+/// The commands to submit now. Schedules use cluster time: a wrong local clock must not run them early.
 fn due_commands(state: &State) -> Vec<Command> {
     let now = state.now().millis();
     let scheduled = state.scheduled().take_while(|(ms, _)| *ms <= now).take(SCHEDULES_MAX);

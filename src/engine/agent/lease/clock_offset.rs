@@ -1,4 +1,5 @@
-//! How far this host's time of day is from that of the node that leads: for people, since nothing is decided by it.
+//! Clock offset: how far this host's wall clock is from the leader's. It is only shown to operators; no decision
+//! depends on it.
 
 use crate::engine::Engine;
 use crate::engine::host::fence_deadline::LeaseTerm;
@@ -9,17 +10,16 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-/// A measurement.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct ClockOffset {
-    /// So many milliseconds this host's clock is ahead; behind, if it is less than none.
+    /// How far this host's clock is ahead. Negative if it is behind.
     ahead_ms: i64,
-    /// By so many milliseconds it can be wrong: half of what the question took, and what both clocks leave out.
+    /// The measurement's uncertainty: half the round trip, plus the rounding of both clocks.
     error_ms: u64,
 }
 
 impl ClockOffset {
-    /// The leader's clock showed `leader_ms` at some moment of `round_trip`, at the end of which ours showed `own_ms`.
+    /// The leader's clock read `leader_ms` at some point during the round trip, and ours read `own_ms` at its end.
     fn from_round_trip(leader_ms: u64, own_ms: u64, round_trip: Duration) -> ClockOffset {
         let half_ms = u64::try_from(round_trip.as_millis() / 2).unwrap_or(u64::MAX);
         let signed = |ms: u64| i64::try_from(ms).unwrap_or(i64::MAX);
@@ -27,13 +27,15 @@ impl ClockOffset {
         ClockOffset { ahead_ms, error_ms: half_ms.saturating_add(2) }
     }
 
-    /// What is to be done about it, if something is.
+    /// A warning, if the offset exceeds the tolerated drift.
     pub(crate) fn warning(self) -> Option<String> {
         let (offset_ms, limit_ms) = (self.ahead_ms.unsigned_abs(), self.error_ms.saturating_add(DRIFT_MAX_MS));
         let direction = if self.ahead_ms > 0 { "ahead of" } else { "behind" };
         (offset_ms > limit_ms).then(|| {
             let amount = seconds(offset_ms);
-            format!("this machine's clock is {direction} that of the node that leads by {amount}: see which is wrong, and set it right")
+            format!(
+                "this host's clock is {direction} the leader's by {amount}: check which one is wrong, and correct it"
+            )
         })
     }
 }
@@ -49,7 +51,7 @@ fn seconds(ms: u64) -> String {
     format!("{}.{:03}s", ms / 1_000, ms % 1_000)
 }
 
-/// Measures it after each renewal of this node's lease, until `stop`: what was found last is in `latest`.
+/// Measures the offset after each renewal of this node's lease and publishes it to `latest`, until `stop`.
 pub(crate) async fn measure(
     engine: Engine,
     mut renewals: watch::Receiver<LeaseTerm>,
@@ -59,7 +61,7 @@ pub(crate) async fn measure(
     loop {
         tokio::select! {
             () = stop.cancelled() => return Ok(()),
-            renewed = renewals.changed() => renewed.map_err(|_| "nobody holds the lease".to_owned())?,
+            renewed = renewals.changed() => renewed.map_err(|_| "the lease holder is gone".to_owned())?,
         }
         let started = Instant::now();
         let leader = tokio::select! {
@@ -69,7 +71,7 @@ pub(crate) async fn measure(
         let round_trip = started.elapsed();
         latest.send_replace(match (leader, system_millis()) {
             (Ok(Some(leader_ms)), Ok(own_ms)) => Some(ClockOffset::from_round_trip(leader_ms, own_ms, round_trip)),
-            // It leads itself, or nobody can tell.
+            // This node is the leader, or a clock could not be read.
             _ => None,
         });
     }
@@ -84,10 +86,15 @@ mod tests {
         let offset = ClockOffset::from_round_trip(1_000_000, 4_600_020, Duration::from_millis(40));
         assert_eq!(offset, ClockOffset { ahead_ms: 3_600_000, error_ms: 22 });
         assert_eq!(offset.to_string(), "+3600.000s within 0.022s");
-        assert!(offset.warning().unwrap().contains("ahead of that of the node that leads by 3600.000s"));
+        assert!(offset.warning().unwrap().contains("ahead of the leader's by 3600.000s"));
         let offset = ClockOffset::from_round_trip(1_000_300, 1_000_001, Duration::from_millis(3));
         assert_eq!(offset.to_string(), "-0.300s within 0.003s");
         assert_eq!(offset.warning(), None);
-        assert!(ClockOffset::from_round_trip(10_000, 1, Duration::ZERO).warning().unwrap().contains("is behind that"));
+        assert!(
+            ClockOffset::from_round_trip(10_000, 1, Duration::ZERO)
+                .warning()
+                .unwrap()
+                .contains("is behind the leader's")
+        );
     }
 }

@@ -1,8 +1,10 @@
-//! The leases of the other nodes, by which they say that they are there: how it is noticed that one is not. `holder.rs` has our own.
+//! Lease expiry: the failure detector for other nodes. This node's own lease is renewed by
+//! [`Holder`](super::holder::Holder).
 //!
-//! No time of day is in it. The holder counts its length from before it submitted the renewal. Who watches counts from when it applied
-//! the renewal, which is later, and waits longer by what clocks may drift and a grace: so a lease is never over for the others
-//! before it is over for its holder. Whose host is suspended meanwhile waits longer still.
+//! No wall clock is involved. The holder measures the lease from before it submitted the renewal. An observer measures
+//! from when it applied the renewal, which is later, and adds a drift allowance and a grace period. A lease therefore
+//! never expires for other nodes before it expires for its holder. An observer whose host is suspended waits longer
+//! still.
 
 use crate::engine::Engine;
 use crate::engine::log::Role;
@@ -13,34 +15,34 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-/// The pause after something that the log did not take.
+/// The delay before an expiry is submitted again.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 
-/// How leases are set. What is safe is checked where it is configured.
+/// Lease settings. The configuration checks that they are safe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LeaseOptions {
-    /// How long this node's lease lasts, in milliseconds.
+    /// The length of this node's lease.
     pub length_ms: u64,
-    /// By how much the clocks of two machines may differ in speed, in hundredths.
+    /// The largest tolerated difference in clock rate between two hosts.
     pub drift_percent: u32,
-    /// And this is waited besides, in milliseconds, before another one's lease is taken for over.
+    /// Extra time to wait before another node's lease is declared expired.
     pub grace_ms: u64,
 }
 
 impl LeaseOptions {
-    /// For how long others wait until a lease of this length is over.
+    /// How long observers wait before they expire a lease of this length.
     fn expiry_delay(self, length_ms: u64) -> Duration {
         let drift_ms = length_ms.saturating_mul(u64::from(self.drift_percent)).div_ceil(100);
         Duration::from_millis(length_ms.saturating_add(drift_ms).saturating_add(self.grace_ms))
     }
 }
 
-/// When the renewals of other nodes were seen.
+/// The latest renewal counter of each other node, and when it was first observed.
 #[derive(Debug, Default)]
 struct ObservedRenewals(BTreeMap<NodeId, (u64, Instant)>);
 
 impl ObservedRenewals {
-    /// Looks at all leases, and says of whom one is over, and when the next one will be.
+    /// Records new renewals. Returns the expired leases and the time of the next expiry.
     fn scan(
         &mut self,
         state: &State,
@@ -64,7 +66,7 @@ impl ObservedRenewals {
             } else {
                 options.expiry_delay(length_ms)
             };
-            // One that is too long for the clock is never over.
+            // A lease that overflows the clock never expires.
             let Some(end) = observed.1.checked_add(delay) else { continue };
             if end <= now {
                 overdue.push((node.id, counter));
@@ -76,7 +78,7 @@ impl ObservedRenewals {
     }
 }
 
-/// Watches the leases of the others until `stop`; the node that leads the log says when one is over.
+/// Watches other nodes' leases until `stop`. Only the leader submits expiries.
 pub(crate) async fn watch(
     engine: Engine,
     this_node: NodeId,
@@ -92,10 +94,10 @@ pub(crate) async fn watch(
         for (node, counter) in overdue.iter().filter(|_| should_expire) {
             let expire = Command::LeaseExpire { node: *node, counter: *counter };
             if let Err(refusal) = engine.submit(Principal::Agent, vec![expire]).await {
-                tracing::warn!(%node, %refusal, "that a lease is over could not be said; it is tried again");
+                tracing::warn!(%node, %refusal, "cannot report an expired lease; retrying");
             }
         }
-        // What the log did not take is said again. Where another leads there is nothing to do: when this node comes to lead, the others'
+        // The leader retries rejected expiries. A follower has nothing to do: if it becomes the leader, other nodes'
         // renewals wake it.
         let next = if should_expire { Some(Instant::now() + RETRY_DELAY) } else { next };
         tokio::select! {
@@ -153,7 +155,11 @@ mod tests {
         let mut state = two_nodes();
         let (mut observed, start) = (ObservedRenewals::default(), Instant::now());
         let at = |ms: u64| start + Duration::from_millis(ms);
-        assert_eq!(observed.scan(&state, NodeId(1), OPTIONS, at(0)), (vec![], None), "it never had one");
+        assert_eq!(
+            observed.scan(&state, NodeId(1), OPTIONS, at(0)),
+            (vec![], None),
+            "a node that never had a lease cannot expire"
+        );
         apply(
             &mut state,
             2,
@@ -174,11 +180,11 @@ mod tests {
         assert!(!state.node(NodeId(2)).unwrap().lease.expired, "it was renewed meanwhile");
         apply(&mut state, 1, Principal::Agent, Command::LeaseExpire { node: NodeId(2), counter: 2 });
         assert!(state.node(NodeId(2)).unwrap().lease.expired);
-        assert_eq!(observed.scan(&state, NodeId(1), OPTIONS, at(99_000)), (vec![], None), "once is enough");
+        assert_eq!(observed.scan(&state, NodeId(1), OPTIONS, at(99_000)), (vec![], None), "a lease expires only once");
         assert_eq!(
             observed.scan(&state, NodeId(2), OPTIONS, at(99_000)),
             (vec![], None),
-            "its own is not its business"
+            "a node does not watch its own lease"
         );
     }
 

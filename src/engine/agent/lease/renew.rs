@@ -1,7 +1,8 @@
-//! This node's own lease: renewed through the log, and told to the fences of its machines.
+//! Lease renewal: renews this node's lease through the log, and publishes the deadline to its VMs' fences.
 //!
-//! The holder counts on CLOCK_BOOTTIME from before it submitted the renewal, and what it tells the fences is never shorter lived than what
-//! it tells the others: a renewal covers what the fences have been told before, also if leases have become shorter since.
+//! The deadline is measured on `CLOCK_BOOTTIME` from before the renewal was submitted, so the fences fire before other
+//! nodes consider the lease expired. A renewal always covers the deadline that the fences already have, even if the
+//! lease length has been reduced since.
 
 use super::expiry::LeaseOptions;
 use crate::engine::Engine;
@@ -18,31 +19,30 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-/// Renewals within one length: two may be lost.
+/// Renewals per lease length, so that two can be lost.
 const RENEWALS_PER_LEASE: u32 = 3;
-/// The pause after a renewal that was not taken.
+/// The delay after a failed renewal.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
-/// A millisecond in nanoseconds.
 const NS_PER_MS: u64 = 1_000_000;
 
-/// The lease of this node.
+/// The holder of this node's lease.
 pub(crate) struct LeaseHolder {
     length_ms: u64,
     clock: Arc<dyn BootClock>,
     data_dir: PathBuf,
     deadline_dir: DeadlineDir,
-    /// There once a machine was to be fenced here.
+    /// Created when the first fenced VM starts here.
     file: Mutex<Option<DeadlineFile>>,
-    /// What was acknowledged last.
+    /// The latest acknowledged term.
     term: watch::Sender<LeaseTerm>,
-    /// Are there machines here that depend on it?
+    /// Whether any VM here depends on the lease.
     is_required: watch::Sender<bool>,
-    /// Nothing here depends on it any more, nor will.
+    /// Cancelled once no VM here depends on the lease or ever will again.
     given_up: CancellationToken,
 }
 
 impl LeaseHolder {
-    /// Goes on with what a former life has told the fences, if the host was not started anew since.
+    /// Resumes from the deadline that a previous run published, unless the host has rebooted since.
     pub(crate) fn open(data_dir: &Path, host: &HostParts, options: LeaseOptions) -> Result<LeaseHolder, HostError> {
         let file = DeadlineFile::find(data_dir, &host.deadlines)?;
         let term = file.as_ref().map(DeadlineFile::term).unwrap_or_default();
@@ -58,23 +58,23 @@ impl LeaseHolder {
         })
     }
 
-    /// A machine here depends on it: a node that is alone renews it, too, from here on.
+    /// Records that a VM depends on the lease. From then on, even a single-node cluster renews it.
     pub(crate) fn require(&self) {
         self.is_required.send_if_modified(|is_required| !std::mem::replace(is_required, true));
     }
 
-    /// It is renewed no more, so that others begin soon what was here.
+    /// Stops renewing, so that other nodes can take over this node's VMs soon.
     pub(crate) fn give_up(&self) {
         self.given_up.cancel();
     }
 
-    /// Which unbroken chain of leases this is. Whoever asks before it looks at the state knows that what it finds there was not
-    /// decided before this chain began: the renewal that began it is in the state.
+    /// The lease epoch, which identifies an unbroken chain of renewals. State read after this call includes the renewal
+    /// that started the epoch, so it is no older than the epoch.
     pub(crate) fn lease_epoch(&self) -> u64 {
         self.term.borrow().epoch
     }
 
-    /// Is there a lease that lasts for a while? With less than half of one left a machine would hardly come up before it ends.
+    /// Is at least half of the lease left? With less, a VM could barely start before it expires.
     pub(crate) fn is_held(&self) -> bool {
         self.has_time_left(*self.term.borrow())
     }
@@ -83,18 +83,18 @@ impl LeaseHolder {
         term.expires_ns >= self.clock.now_ns().saturating_add(self.length_ms * NS_PER_MS / 2)
     }
 
-    /// What was acknowledged last; wakes at each renewal.
+    /// Watches the latest acknowledged term, which changes at each renewal.
     pub(crate) fn renewals(&self) -> watch::Receiver<LeaseTerm> {
         self.term.subscribe()
     }
 
-    /// Returns when there is one.
+    /// Waits until the lease is held.
     pub(crate) async fn wait_until_held(&self) {
-        // It does not fail: the sender is our own.
+        // Cannot fail: `self` owns the sender.
         let _ = self.term.subscribe().wait_for(|term| self.has_time_left(*term)).await;
     }
 
-    /// The fence of a machine that it was decided to start in this tenure.
+    /// The fence for a VM whose start was decided in this lease epoch.
     pub(crate) fn fence(&self, lease_epoch: u64) -> Result<FenceSpec, HostError> {
         let mut file = self.file();
         let term = *self.term.borrow();
@@ -105,7 +105,7 @@ impl LeaseHolder {
         Ok(FenceSpec { deadline: file.insert(deadline_file).path().to_owned(), lease_epoch })
     }
 
-    /// Does this fence look at our deadline? One that a former life has lost is renewed by nobody.
+    /// Does this fence watch our deadline file? A file that a previous run lost is never renewed.
     pub(crate) fn governs(&self, fence: &FenceSpec) -> bool {
         self.file().as_ref().is_some_and(|file| file.path() == fence.deadline)
     }
@@ -114,27 +114,28 @@ impl LeaseHolder {
         self.file.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// How long the lease is to be that is renewed now, in milliseconds: at least as long as what the fences know.
+    /// The length of the next renewal. It must cover the deadline that the fences already have.
     fn next_length_ms(&self, now_ns: u64) -> u64 {
         let published_ns = self.term.borrow().expires_ns.saturating_sub(now_ns);
         self.length_ms.max(published_ns.div_ceil(NS_PER_MS))
     }
 
-    /// A renewal was acknowledged that lasts until then.
+    /// Publishes the deadline of an acknowledged renewal.
     fn publish(&self, ends_ns: u64) {
-        // Held over both: whoever makes the file has the newest term.
+        // Hold the lock across both updates, so that a file created concurrently gets the newest term.
         let mut file = self.file();
         let term = self.term.borrow().renewed(ends_ns, self.clock.now_ns());
         if let Some(deadline_file) = file.as_mut()
             && let Err(error) = deadline_file.write(term)
         {
-            tracing::error!(file = %deadline_file.path().display(), %error, "fences can't be told that the lease goes on");
+            tracing::error!(file = %deadline_file.path().display(), %error,
+                "cannot publish the renewed deadline to the fences");
             return;
         }
         self.term.send_replace(term);
     }
 
-    /// Renews it until `stop`. A node that is alone, and has no machine that depends on it, needs none.
+    /// Renews the lease until `stop`. A single node with no fenced VMs needs no lease.
     pub(crate) async fn run(&self, engine: Engine, node: NodeId, stop: CancellationToken) -> Result<(), String> {
         let renewing = async {
             match self.given_up.run_until_cancelled(self.renew_loop(engine, node)).await {
@@ -142,7 +143,8 @@ impl LeaseHolder {
                 None => std::future::pending().await,
             }
         };
-        // A renewal on its way is not waited for: should it come through, others wait for longer than the fences, which is safe.
+        // Do not wait for a renewal in flight. If it commits, other nodes wait longer than the fences do, which is
+        // safe.
         stop.run_until_cancelled(renewing).await.unwrap_or(Ok(()))
     }
 
@@ -153,7 +155,7 @@ impl LeaseHolder {
             let Some(lease) = renewable(&engine.state(), node, required) else {
                 tokio::select! {
                     changed = changes.changed() => changed?,
-                    changed = is_required.changed() => changed.map_err(|_| "nobody holds the lease".to_owned())?,
+                    changed = is_required.changed() => changed.map_err(|_| "the lease holder is gone".to_owned())?,
                 }
                 continue;
             };
@@ -162,7 +164,7 @@ impl LeaseHolder {
         }
     }
 
-    /// Renews it once, and gives the pause until the next time.
+    /// Renews the lease once, and returns the delay until the next renewal.
     async fn renew(&self, engine: &Engine, counter: u64) -> Duration {
         let (started, started_ns) = (Instant::now(), self.clock.now_ns());
         let length_ms = self.next_length_ms(started_ns);
@@ -175,17 +177,17 @@ impl LeaseHolder {
                 self.publish(started_ns.saturating_add(length_ms * NS_PER_MS));
                 (Duration::from_millis(self.length_ms) / RENEWALS_PER_LEASE).saturating_sub(started.elapsed())
             }
-            // An earlier one came through late.
+            // An earlier renewal committed late.
             Err(refusal) if refusal.code == Code::Stale => Duration::ZERO,
             Err(refusal) => {
-                tracing::warn!(%refusal, "the lease could not be renewed; it is tried again");
+                tracing::warn!(%refusal, "lease renewal failed; retrying");
                 RETRY_DELAY.min(Duration::from_millis(self.length_ms) / RENEWALS_PER_LEASE)
             }
         }
     }
 }
 
-/// The lease, if this node is one of several, or is to have one anyway.
+/// This node's lease, if it needs renewing: the cluster has several nodes, or a VM depends on it.
 fn renewable(state: &State, node: NodeId, is_required: bool) -> Option<Lease> {
     state.node(node).filter(|_| is_required || state.nodes().len() > 1).map(|node| node.lease)
 }

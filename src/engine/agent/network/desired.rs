@@ -1,4 +1,4 @@
-//! Derives this host's desired network from the replicated state, in time proportional to what has changed.
+//! Derives this host's desired network from the replicated state, in time proportional to the size of the change.
 
 use crate::engine::agent::vm::start::mac;
 use crate::engine::host::net::{Guest, HostNames, Pool, Port, Topology, Transport};

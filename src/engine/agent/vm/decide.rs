@@ -1,65 +1,51 @@
-//! Which step an actor takes: a pure function of what is desired and of what it sees.
+//! The VM actor's decision function: a pure mapping from desired and observed state to the next step.
 
 use crate::engine::hypervisor::{VcpuState, VmExit};
 use crate::engine::state::{ActualState, DesiredState, Vm, VmReport};
 use crate::util::mutants::{Mutant, injected};
 
-/// What the actor holds.
+/// The state of the VM's process, as the actor observes it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum ObservedVm {
     /// No process.
     Absent,
-    /// The process of a start.
-    Alive {
-        /// Which start.
-        generation: u64,
-        /// Its CPUs.
-        running: VcpuState,
-        /// Whether it has been asked to power off.
-        stop_phase: StopPhase,
-    },
-    /// The process of a start has ended, and this was not reported yet.
-    Exited {
-        /// Which start.
-        generation: u64,
-        /// How.
-        exit: VmExit,
-    },
+    /// A live process.
+    Alive { generation: u64, running: VcpuState, stop_phase: StopPhase },
+    /// The process has exited, and the exit has not been reported yet.
+    Exited { generation: u64, exit: VmExit },
 }
 
-/// How far an end has come.
+/// How far a stop has progressed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum StopPhase {
-    /// Not asked.
     NotRequested,
-    /// Asked, and there is still time.
+    /// Power-off was requested, and the grace period is running.
     PowerDown,
-    /// Asked, and its time is over.
+    /// The grace period, or the wait after a kill, has expired.
     Overdue,
-    /// Killed.
+    /// A kill was sent.
     Kill,
 }
 
-/// One step.
+/// The actor's next action.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum VmStep {
     /// Start this generation.
     Start,
     /// Ask the guest to power off.
     PowerDown,
-    /// End the process.
+    /// Kill the process.
     Kill,
-    /// Stop the CPUs.
+    /// Pause the vCPUs.
     Pause,
-    /// Let the CPUs run.
+    /// Resume the vCPUs.
     Resume,
-    /// Give back what the ended machine held, and report this of its generation, if the VM is still at it.
+    /// Release the exited process's resources. There is a report only if the VM is still at that generation.
     Release(Option<VmReport>),
-    /// Report.
     Report(VmReport),
-    /// Remove everything of the VM, then report it.
+    /// Remove all of the VM's files and resources, then report it.
     Remove,
-    /// Bring its disk here, then report it.
+    /// Fetch the VM's disk from another node, then report it.
     FetchDisk,
     /// Grow the root disk of the running VM to this size, then report it.
     GrowDisk(u64),
@@ -67,18 +53,18 @@ pub(crate) enum VmStep {
     Wait,
     /// Nothing to do until the retry is due.
     Retry,
-    /// Nothing to do, and nothing to watch: the actor ends.
+    /// Nothing to do or watch: the actor exits.
     Finish,
-    /// It is not this node's any more: nothing of it may stay here.
+    /// The VM no longer belongs to this node: clean it up here.
     Abandon,
 }
 
-/// The step. `pid` is the process that is held, if one is; `is_local`: is the VM placed on this node? `has_lease`: does this node have its lease?
+/// Chooses the next step. `pid` is the owned process, if any. `is_local` is whether the VM is placed on this node.
 pub(crate) fn decide(vm: &Vm, observed: &ObservedVm, pid: u32, is_local: bool, has_lease: bool) -> VmStep {
     match observed {
         ObservedVm::Absent if !is_local => VmStep::Abandon,
         ObservedVm::Exited { .. } if !is_local => VmStep::Release(None),
-        // It may run elsewhere by now.
+        // The VM may already be running elsewhere.
         ObservedVm::Alive { stop_phase, .. } if !is_local => stop_step(*stop_phase, true),
         ObservedVm::Exited { generation, exit } => {
             VmStep::Release((*generation == vm.generation).then(|| exit_report(vm, exit)))
@@ -94,7 +80,8 @@ pub(crate) fn decide(vm: &Vm, observed: &ObservedVm, pid: u32, is_local: bool, h
     }
 }
 
-/// How long the end of this generation's machine may take: one that has to make way for the next has the spec's, until a user says otherwise.
+/// The grace period for stopping this generation. A generation that is being replaced gets the spec's grace period,
+/// unless a user stops the VM.
 pub(crate) fn grace_ms(vm: &Vm, generation: u64) -> u64 {
     if vm.generation == generation || vm.actual == ActualState::Stopping { vm.stop_grace_ms } else { vm.spec.grace_ms }
 }
@@ -112,7 +99,7 @@ fn exit_report(vm: &Vm, exit: &VmExit) -> VmReport {
     }
 }
 
-/// The way to an end: ask, wait, kill.
+/// The stop sequence: request power-off, wait, kill.
 fn stop_step(stop_phase: StopPhase, force: bool) -> VmStep {
     match stop_phase {
         StopPhase::Kill => VmStep::Wait,
@@ -126,7 +113,7 @@ fn stop_step(stop_phase: StopPhase, force: bool) -> VmStep {
 fn decide_with_process(vm: &Vm, running: VcpuState, stop_phase: StopPhase, pid: u32) -> VmStep {
     match vm.actual {
         ActualState::Stopping => stop_step(stop_phase, vm.stop_grace_ms == 0),
-        // It did not obey.
+        // A forced stop is already in progress.
         _ if matches!(stop_phase, StopPhase::Kill | StopPhase::Overdue) => stop_step(stop_phase, true),
         ActualState::Starting => VmStep::Report(VmReport::Started { pid }),
         ActualState::Running | ActualState::Paused => match (vm.desired, running, vm.actual) {
@@ -136,7 +123,7 @@ fn decide_with_process(vm: &Vm, running: VcpuState, stop_phase: StopPhase, pid: 
             (DesiredState::Running, VcpuState::Running, ActualState::Paused) => VmStep::Report(VmReport::Resumed),
             _ => vm.disk_to_grow().map_or(VmStep::Wait, VmStep::GrowDisk),
         },
-        // A process for which there should be none.
+        // No process should exist in these states.
         ActualState::Defined
         | ActualState::Stopped
         | ActualState::Failed
@@ -147,16 +134,17 @@ fn decide_with_process(vm: &Vm, running: VcpuState, stop_phase: StopPhase, pid: 
 
 fn decide_without_process(vm: &Vm, has_lease: bool) -> VmStep {
     match vm.actual {
-        // It needs it to begin, and is to have it also if it rests.
+        // The disk is needed for a start, and is also moved while the VM is stopped.
         ActualState::Starting | ActualState::Stopped | ActualState::Failed if vm.disk_move.is_some() => {
             VmStep::FetchDisk
         }
         ActualState::Starting | ActualState::Deleting if vm.is_disk_being_written() => VmStep::Wait,
-        // Its fence would not let it begin, and that is nobody's failure.
+        // The fence would prevent the start. Waiting for the lease does not count as a failure.
         ActualState::Starting if vm.fenced && !has_lease => VmStep::Wait,
         ActualState::Starting => VmStep::Start,
         ActualState::Running | ActualState::Paused => VmStep::Report(VmReport::Failed {
-            message: "its process is gone, and nobody saw it end: the host's log may say more; start it".to_owned(),
+            message: "its process is gone and no exit status was recorded: check the host's log, then start it"
+                .to_owned(),
             may_retry: true,
         }),
         ActualState::Stopping => VmStep::Report(VmReport::Ended),

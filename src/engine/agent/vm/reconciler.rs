@@ -1,5 +1,5 @@
-//! Wakes the actor of each VM that has changed, and makes one where there is none. At the start it also finds what former lives
-//! left behind and belongs to nothing.
+//! The VM reconciler: wakes or starts the actor of each VM that has changed. At startup it also removes the orphans
+//! that previous runs left.
 
 use super::actor::{START_ANEW, VmActor};
 use super::disk::{DISK, creation_marker, is_superseded};
@@ -18,26 +18,26 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
-/// Who looks after a VM.
+/// The status of a VM's actor.
 pub(crate) enum ActorSlot {
-    /// An actor, which is woken so.
+    /// The actor is running, and this wakes it.
     Running(Arc<Notify>),
-    /// None: the last one failed too often, when this was wanted. Something else to do is worth another try.
+    /// The actor failed too often. It is restarted only when the VM's goal changes.
     GivenUp {
-        /// Its name.
+        /// The name of its task.
         task: String,
-        /// What it was to do.
+        /// The goal that it failed at.
         goal: VmGoal,
     },
 }
 
-/// What changes when something else is wanted of a VM here.
+/// The fields of a VM whose change gives its actor something new to do.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct VmGoal {
     desired: DesiredState,
     generation: u64,
     stop_grace_ms: u64,
-    /// It is to end, or to vanish.
+    /// The VM is being stopped or deleted.
     is_ending: bool,
     node: Option<NodeId>,
     disk: Option<DiskMove>,
@@ -51,16 +51,16 @@ impl VmGoal {
     }
 }
 
-/// Is there something for an actor to do or to watch?
+/// Does an actor have anything to do or watch?
 fn needs_actor(shared: &AgentShared, vm: &Vm) -> bool {
     let is_retried = vm.actual == ActualState::Failed && vm.retry_at_ms.is_some();
     let needs = vm.is_active() || vm.actual == ActualState::Deleting || is_retried || vm.disk_move.is_some();
     needs && vm.node == Some(shared.options.node)
 }
 
-/// Starts the tasks: one that follows the log, one that comes back to what is left over.
+/// Starts two tasks: one watches the state, and one retries the release of leftovers.
 pub(crate) fn start(shared: &Arc<AgentShared>) -> Result<(), String> {
-    // Weak: the tasks hang in the supervisor, which is part of what is shared.
+    // A weak reference, because the supervisor owns the tasks and the shared state refers to the supervisor.
     let weak = Arc::downgrade(shared);
     let follow = move |stop: CancellationToken| {
         let shared = weak.upgrade();
@@ -106,7 +106,8 @@ async fn follow(shared: &Arc<AgentShared>, stop: &CancellationToken) -> Result<(
                         on_vm_left(shared, vm.id)?;
                     }
                 }
-                // An actor that is still there looks again and ends. And it may have been taken off this node, which kept what only it had.
+                // A running actor notices the deletion and exits. The VM may also have left this node earlier, leaving
+                // its only disk here.
                 (Some(vm), None) => {
                     on_vm_deleted(shared, vm.id);
                     if shared.records.vm_dir(vm.id.0).exists() {
@@ -127,7 +128,7 @@ async fn follow(shared: &Arc<AgentShared>, stop: &CancellationToken) -> Result<(
     }
 }
 
-/// The pools that are no more: nothing had an address of them, so nothing hangs on their bridges.
+/// The deleted pools. They had no allocated addresses, so their bridges have no ports.
 fn deleted_pools(before: &State, now: &State) -> Vec<u64> {
     if before.directory(ObjectKind::Pool).members == now.directory(ObjectKind::Pool).members {
         return Vec::new();
@@ -140,7 +141,7 @@ fn actors(shared: &AgentShared) -> MutexGuard<'_, HashMap<VmId, ActorSlot>> {
     shared.actors.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// For a VM that is no more.
+/// Handles the deletion of a VM.
 fn on_vm_deleted(shared: &AgentShared, id: VmId) {
     let mut actors = actors(shared);
     match actors.get(&id) {
@@ -150,7 +151,7 @@ fn on_vm_deleted(shared: &AgentShared, id: VmId) {
     }
 }
 
-/// For a VM that was taken off this node: an actor clears up what is left of it.
+/// Starts an actor to clean up after a VM that has left this node.
 fn on_vm_left(shared: &Arc<AgentShared>, id: VmId) -> Result<(), String> {
     let mut actors = actors(shared);
     match actors.get(&id) {
@@ -199,7 +200,8 @@ fn start_actor(shared: &Arc<AgentShared>, id: VmId) -> Result<(), String> {
                 let goal = shared.engine.state().vm(id).map(|vm| VmGoal::of(vm));
                 *task_goal.lock().unwrap_or_else(PoisonError::into_inner) = goal;
                 VmActor::new(shared.clone(), id, changed.clone()).run(stop.clone()).await?;
-                // Under the lock that `wake` takes: a change either finds this actor, or finds that there is none.
+                // Hold the lock that `wake` takes, so that a change either wakes this actor or finds none and starts
+                // one.
                 let mut actors = actors(&shared);
                 let state = shared.engine.state();
                 if stop.is_cancelled() || !state.vm(id).is_some_and(|vm| needs_actor(&shared, vm)) {
@@ -209,7 +211,7 @@ fn start_actor(shared: &Arc<AgentShared>, id: VmId) -> Result<(), String> {
             }
         }
     };
-    // A name of its own for each: the last one's may not be quite gone.
+    // Each task gets a unique name, because its predecessor may not have finished exiting.
     let index = shared.actors_created.fetch_add(1, Ordering::Relaxed);
     let task = format!("vm/{id}/{index}");
     let (weak, name) = (Arc::downgrade(shared), task.clone());
@@ -226,18 +228,18 @@ fn start_actor(shared: &Arc<AgentShared>, id: VmId) -> Result<(), String> {
     started
 }
 
-/// The VM's actor has failed too often. Its machine, if there is one, goes on, and the VM's status says so. What the last one had
-/// when it began counts as tried; what has come since does not, and gets an actor.
+/// Handles an actor that has failed too often. The VM keeps running, and its status shows the failure. If the goal has
+/// changed since the actor's last pass started, a new actor is started instead.
 async fn give_up(shared: &Arc<AgentShared>, id: VmId, given_up: Option<ActorSlot>, failure: String) {
     match given_up {
         Some(given_up) => drop(actors(shared).insert(id, given_up)),
-        // It began when the VM was no more.
+        // The VM had already been deleted when the actor started.
         None => drop(actors(shared).remove(&id)),
     }
     let state = shared.engine.state();
     let Some(vm) = state.vm(id) else { return on_vm_deleted(shared, id) };
     if let Err(reason) = wake(shared, vm) {
-        tracing::error!(vm = %id, reason, "has no task any more");
+        tracing::error!(vm = %id, reason, "cannot start a new task for the vm");
     }
     if matches!(actors(shared).get(&id), Some(ActorSlot::Running(_))) {
         return;
@@ -245,16 +247,16 @@ async fn give_up(shared: &Arc<AgentShared>, id: VmId, given_up: Option<ActorSlot
     let generation = vm.generation;
     drop(state);
     let message = format!(
-        "its task failed again and again and was given up: {failure}; \
-         to have it tried again, kill the vm (or start it, if it does not run){START_ANEW}"
+        "its task failed repeatedly and was given up: {failure}; to retry, kill the vm (or start it, if it is not \
+         running){START_ANEW}"
     );
     let report = VmReport::Trouble { message };
     if let Err(refusal) = shared.report(Command::VmReport { vm: id, generation, report }).await {
-        tracing::error!(vm = %id, %refusal, "can't be told that it has no task any more");
+        tracing::error!(vm = %id, %refusal, "cannot report that the vm's task was given up");
     }
 }
 
-/// Ends and gives back what belongs to nothing, and starts an actor wherever a former life left something.
+/// Kills and releases orphans, and starts an actor for each VM that a previous run left a record of.
 pub(crate) async fn clean_up_orphans(shared: &Arc<AgentShared>) -> Result<(), AgentError> {
     let state = shared.engine.state();
     let vms_dir = shared.records.root().to_owned();
@@ -269,34 +271,35 @@ pub(crate) async fn clean_up_orphans(shared: &Arc<AgentShared>) -> Result<(), Ag
                 recorded.insert(vm);
             }
             Ok(_) => {}
-            // Its actor tries again; until then what runs is nobody's prey.
+            // The actor retries the read. Until then, the VM's processes must not be killed as orphans.
             Err(error) if is_local(vm) && !is_corrupt(&error) => {
-                tracing::warn!(vm, %error, "its record can't be read now");
+                tracing::warn!(vm, %error, "cannot read the vm's record now");
                 known.extend(shared.records.run_dirs(vm));
                 recorded.insert(vm);
             }
-            Err(error) => tracing::warn!(vm, %error, "its record is damaged; whatever runs is an orphan"),
+            Err(error) => tracing::warn!(vm, %error, "the record is corrupt; treating the vm's processes as orphans"),
         }
     }
-    // What stays is listed as left over.
+    // Processes that survive are listed as leftovers.
     kill_orphans(&*shared.hypervisor, &shared.host, &shared.leftovers, &vms_dir, &known).await?;
-    // The next VMs will have these numbers.
+    // Future VMs will be given these numbers.
     let unknown = |vm: &u64| state.vm(VmId(*vm)).is_none() && !state.vm_ever_existed(VmId(*vm));
     for vm in shared.records.vms().map_err(failed)?.into_iter().filter(unknown) {
         if shared.records.vm_dir(vm).join(DISK).exists() {
             remove_if_exists(&creation_marker(shared, vm)).map_err(failed)?;
             let aside = set_aside(&shared.records, vm).map_err(failed)?;
-            tracing::warn!(vm, aside = %aside.display(), "there was a disk of a vm that the log does not know; it is set aside");
+            tracing::warn!(vm, aside = %aside.display(),
+                "found the disk of a vm that is not in the log; moved it aside");
         }
     }
     let is_garbage = |vm: &u64| match state.vm(VmId(*vm)) {
-        // What only this node has of it stays.
+        // Keep the only copy of a disk.
         Some(vm) => vm.node != Some(shared.options.node) && (vm.is_diskless() || is_superseded(shared, vm)),
         None => state.vm_ever_existed(VmId(*vm)),
     };
     for vm in shared.records.vms().map_err(failed)?.into_iter().filter(is_garbage) {
         if let Err(reason) = remove(shared, vm).await {
-            tracing::warn!(vm, reason, "of a vm that is no more, or not here");
+            tracing::warn!(vm, reason, "cleanup of a deleted or moved vm failed");
         }
     }
     let taps = shared.host.net.taps().await?;

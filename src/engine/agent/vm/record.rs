@@ -1,32 +1,32 @@
-//! What this host knows of its machines beside the log: one record a VM, written before its process is made.
+//! Local VM records: host state that is not in the log. Each VM has one, written before its process is spawned.
 //!
-//! `DATA/vms/ID/record` is replaced as a whole. It need not survive a power cut, which no process survives either, so it is not
-//! synced; it does survive the daemon.
+//! `DATA/vms/ID/record` is replaced atomically. It must survive a daemon restart but not a power failure, which kills
+//! the processes too, so it is not synced.
 
 use crate::engine::hypervisor::{LaunchSpec, VmExit, VmProcessId};
 use serde::{Deserialize, Serialize};
 use std::io;
 use std::path::{Path, PathBuf};
 
-/// The machine that was started last, and its process once there was one.
+/// The configuration of the VM's last start, and its process once spawned.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct VmRecord {
     pub(crate) machine: LaunchSpec,
     pub(crate) process: Option<VmProcessId>,
-    /// How it ended, written down before the process goes, and gone with the record when the log knows it.
+    /// The exit status. It is saved before the process is discarded, and removed with the record once it is in the log.
     pub(crate) exit: Option<VmExit>,
 }
 
-/// The folder of all machines.
+/// The directory that holds all VMs' directories.
 #[derive(Debug, Clone)]
 pub(crate) struct VmRecords(PathBuf);
 
-/// Is it that a record says nothing, rather than that it can't be read now?
+/// Is the record corrupt, rather than temporarily unreadable?
 pub(super) fn is_corrupt(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof)
 }
 
-/// As remove_file(3), but one that is not there is no error.
+/// Like [`std::fs::remove_file`], but a missing file is not an error.
 pub(crate) fn remove_if_exists(file: &Path) -> io::Result<()> {
     match std::fs::remove_file(file) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
@@ -35,7 +35,7 @@ pub(crate) fn remove_if_exists(file: &Path) -> io::Result<()> {
 }
 
 impl VmRecords {
-    /// Below the data folder; made if need be. Guests' processes pass through it on the way to their own folders.
+    /// Opens `DATA/vms`, creating it if needed. VM processes traverse it to reach their own directories.
     pub(crate) fn open(data_dir: &Path) -> io::Result<VmRecords> {
         let vms = data_dir.join("vms");
         std::fs::create_dir_all(&vms)?;
@@ -57,7 +57,7 @@ impl VmRecords {
         self.vm_dir(vm).join(generation.to_string())
     }
 
-    /// The VMs that have a folder here.
+    /// The VMs that have a directory here.
     pub(crate) fn vms(&self) -> io::Result<Vec<u64>> {
         let mut vms = Vec::new();
         for entry in std::fs::read_dir(&self.0)? {
@@ -67,17 +67,14 @@ impl VmRecords {
         Ok(vms)
     }
 
-    /// The record of a VM; None if it has none.
     pub(crate) fn read(&self, vm: u64) -> io::Result<Option<VmRecord>> {
         match std::fs::read(self.vm_dir(vm).join("record")) {
             Ok(text) => serde_json::from_slice(&text).map(Some).map_err(io::Error::from),
-            // Where no folder is, no record is.
             Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => Ok(None),
             Err(error) => Err(error),
         }
     }
 
-    /// Replaces the record.
     pub(crate) fn write(&self, record: &VmRecord) -> io::Result<()> {
         let dir = self.vm_dir(record.machine.vm);
         let new = dir.join("record.new");
@@ -85,12 +82,12 @@ impl VmRecords {
         std::fs::rename(new, dir.join("record"))
     }
 
-    /// Removes the record: there is no process any more.
+    /// Removes the record, once the process is gone.
     pub(crate) fn remove(&self, vm: u64) -> io::Result<()> {
         remove_if_exists(&self.vm_dir(vm).join("record"))
     }
 
-    /// The run folders of a VM, oldest first.
+    /// The run directories of a VM, oldest first.
     pub(crate) fn run_dirs(&self, vm: u64) -> Vec<PathBuf> {
         let entries = std::fs::read_dir(self.vm_dir(vm)).into_iter().flatten().flatten();
         let mut generations: Vec<u64> = entries.filter_map(|e| e.file_name().to_str()?.parse().ok()).collect();

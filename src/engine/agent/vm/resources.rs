@@ -1,7 +1,7 @@
-//! What a machine holds on its host, each with the way to give it back; and the guard that does so when a start fails.
+//! Host resources held by a VM, their release, and the guard that rolls back a failed start.
 //!
-//! A resource is data, so that what could not be given back can be written down, shown, and tried again, also by the
-//! next life of this process. Giving back is idempotent.
+//! A resource is plain data, so one that could not be released can be saved, shown and retried, even by a later run of
+//! the daemon. Release is idempotent.
 
 use crate::engine::host::{HostError, HostParts};
 use crate::engine::hypervisor::VmProcessId;
@@ -15,31 +15,28 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::Semaphore;
 
-/// How long the host may take to take a resource back: longer than any of its own deadlines.
+/// The timeout for releasing a resource. It is longer than the host's own timeouts.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Something that a machine holds.
+/// A host resource.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Resource {
-    /// A folder with all that is in it.
+    /// A directory and its contents.
     Folder(PathBuf),
     /// The VM's cgroups.
     Cgroup(u64),
     /// The VM's tap.
     Tap(u64),
-    /// A disk.
     Disk(PathBuf),
     /// A pool's bridge.
     Bridge(u64),
-    /// A process of the VM. While there is one, no other may be started.
+    /// A process of the VM. While it exists, no other may be started.
     Process {
-        /// The VM.
         vm: u64,
-        /// The process's number.
         pid: u32,
-        /// When it started.
+        /// The process's start time, which guards against PID reuse.
         start_ticks: u64,
-        /// In which life of the host.
+        /// The host boot that it started in.
         boot_id: String,
     },
 }
@@ -47,7 +44,7 @@ pub enum Resource {
 impl fmt::Display for Resource {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Resource::Folder(path) => write!(f, "folder {}", path.display()),
+            Resource::Folder(path) => write!(f, "directory {}", path.display()),
             Resource::Cgroup(vm) => write!(f, "cgroup of vm {vm}"),
             Resource::Tap(vm) => write!(f, "tap of vm {vm}"),
             Resource::Disk(path) => write!(f, "disk {}", path.display()),
@@ -58,19 +55,15 @@ impl fmt::Display for Resource {
 }
 
 impl Resource {
-    /// A machine's process.
     pub(crate) fn process(vm: u64, record: &VmProcessId) -> Resource {
         let VmProcessId { pid, start_ticks, boot_id } = record.clone();
         Resource::Process { vm, pid, start_ticks, boot_id }
     }
 
-    /// Gives it back.
-    ///
-    /// # Errors
-    /// The host refuses, or takes too long.
+    /// Releases the resource, within [`RELEASE_TIMEOUT`].
     pub async fn release(&self, host: &HostParts) -> Result<(), HostError> {
         let released = tokio::time::timeout(RELEASE_TIMEOUT, self.release_inner(host)).await;
-        released.unwrap_or_else(|_| Err(HostError(format!("not done within {}s", RELEASE_TIMEOUT.as_secs()))))
+        released.unwrap_or_else(|_| Err(HostError(format!("timed out after {}s", RELEASE_TIMEOUT.as_secs()))))
     }
 
     async fn release_inner(&self, host: &HostParts) -> Result<(), HostError> {
@@ -93,27 +86,25 @@ impl Resource {
     }
 }
 
-/// What could not be given back: written down in `DATA/leftovers`, tried again from time to time.
+/// Resources that could not be released. They are saved in `DATA/leftovers` and retried periodically.
 #[derive(Debug)]
 pub struct Leftovers {
     file: PathBuf,
     list: Mutex<Vec<(Resource, String)>>,
-    /// Whoever has it may give back what is listed.
+    /// Held while a listed resource is released.
     release_lock: Semaphore,
 }
 
 impl Leftovers {
-    /// Those that the file lists. One that is no list is put by: whoever starts looks at the host itself as well.
-    ///
-    /// # Errors
-    /// The file can't be read.
+    /// Loads the list. A corrupt file is moved aside, which is safe because startup also scans the host itself.
     pub fn open(data_dir: &Path) -> io::Result<Leftovers> {
         let file = data_dir.join("leftovers");
         let list = match std::fs::read(&file) {
             Ok(text) => match serde_json::from_slice(&text) {
                 Ok(list) => list,
                 Err(error) => {
-                    tracing::error!(file = %file.display(), %error, "the list of what is left over is damaged, and is put by");
+                    tracing::error!(file = %file.display(), %error,
+                        "the list of leftovers is corrupt; moving it aside");
                     std::fs::rename(&file, file.with_extension("damaged"))?;
                     Vec::new()
                 }
@@ -131,21 +122,21 @@ impl Leftovers {
             .map_err(io::Error::from)
             .and_then(|text| atomic_file::replace(&self.file, 0o600, &text));
         if let Err(error) = written {
-            tracing::error!(file = %self.file.display(), %error, "what is left over can't be written down");
+            tracing::error!(file = %self.file.display(), %error, "cannot save the list of leftovers");
         }
     }
 
     fn add(&self, resource: &Resource, error: &HostError) {
-        tracing::warn!(%resource, %error, "could not be given back; it will be tried again");
+        tracing::warn!(%resource, %error, "cannot release the resource; will retry");
         self.change(|list| {
             list.retain(|(r, _)| r != resource);
             list.push((resource.clone(), error.to_string()));
         });
     }
 
-    /// Gives a resource back; one that can't be is noted. True: it is gone.
+    /// Releases a resource, or lists it on failure. Returns true if it was released.
     pub async fn release(&self, resource: &Resource, host: &HostParts) -> bool {
-        // Of two who try at once, the one that fails late would note what the other has given back.
+        // Without the lock, a late failure could list a resource that a concurrent call has released.
         let _permit = if self.contains(resource) { Some(self.release_lock.acquire().await) } else { None };
         self.release_locked(resource, host).await
     }
@@ -173,18 +164,18 @@ impl Leftovers {
         }
     }
 
-    /// Tries all again.
+    /// Retries the release of every listed resource.
     pub async fn retry(&self, host: &HostParts) {
         for (resource, _) in self.list() {
             let _permit = self.release_lock.acquire().await;
-            // It may have found a new use since the list was read.
+            // It may have been claimed since the list was read.
             if self.contains(&resource) {
                 self.release_locked(&resource, host).await;
             }
         }
     }
 
-    /// What is listed is to be used again: it is not left over any more, and nobody is about to give it back.
+    /// Takes a resource off the list for reuse, after any release in progress has finished.
     pub(crate) async fn claim(&self, resource: &Resource) {
         if self.contains(resource) {
             let _permit = self.release_lock.acquire().await;
@@ -192,13 +183,13 @@ impl Leftovers {
         }
     }
 
-    /// The processes of a VM that could not be ended.
+    /// The processes of a VM that could not be killed.
     pub(super) fn processes_of(&self, id: u64) -> Vec<Resource> {
         let of_vm = |r: &&Resource| matches!(r, Resource::Process { vm, .. } if *vm == id);
         self.lock().iter().map(|(r, _)| r).filter(of_vm).cloned().collect()
     }
 
-    /// All of them, with why.
+    /// All leftovers, each with its last error.
     pub fn list(&self) -> Vec<(Resource, String)> {
         self.lock().clone()
     }
@@ -208,8 +199,8 @@ impl Leftovers {
     }
 }
 
-/// Holds what a start has acquired so far. [`StartGuard::keep`] ends its duty; else [`StartGuard::undo`] gives everything back, the last
-/// first. A start that is cut off without either is cleared up by whoever finds its record.
+/// Tracks the resources that a start has acquired. [`StartGuard::keep`] commits them, and [`StartGuard::undo`] releases
+/// them in reverse order. If neither is called, they are cleaned up later from the VM's record.
 pub(crate) struct StartGuard<'h> {
     host: &'h HostParts,
     leftovers: &'h Leftovers,
@@ -221,7 +212,7 @@ impl<'h> StartGuard<'h> {
         StartGuard { host, leftovers, held: Vec::new() }
     }
 
-    /// From here on this resource may be there: said before it is acquired, since an acquisition may fail half-way.
+    /// Tracks a resource. Call this before acquiring it, because acquisition can fail halfway.
     pub(crate) async fn track(&mut self, resource: Resource) {
         self.leftovers.claim(&resource).await;
         self.held.push(resource);

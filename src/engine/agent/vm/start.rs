@@ -1,4 +1,4 @@
-//! From a VM to a running machine: what is acquired, in order, each with its way back.
+//! The VM start sequence: acquires resources in order, each with its undo. Also the matching teardown.
 
 use super::actor::BEFORE_IT_IS_GONE;
 use super::boot::{self, BootSource};
@@ -19,10 +19,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// How long a start may take, in all: longer than the deadlines of its parts that matter, together.
+/// The overall timeout for a start. It is longer than the sum of the relevant steps' own timeouts.
 const START_TIMEOUT: Duration = Duration::from_secs(180);
 
-/// How often it is looked for processes of a VM that no record names: a fence makes one, and is found with it the next time.
+/// The most scans for processes that are in no record. A fence may spawn one during a scan, and the next scan finds it.
 const ORPHAN_SCANS_MAX: u32 = 8;
 
 fn io_failed(resource: impl std::fmt::Display) -> impl FnOnce(io::Error) -> HypervisorError {
@@ -30,30 +30,30 @@ fn io_failed(resource: impl std::fmt::Display) -> impl FnOnce(io::Error) -> Hype
 }
 
 fn host_failed(resource: impl std::fmt::Display) -> impl FnOnce(HostError) -> HypervisorError {
-    move |e| HypervisorError::Transient(format!("{resource} could not be made: {e}; mend that, then start it"))
+    move |e| HypervisorError::Transient(format!("cannot create {resource}: {e}; fix that, then start the vm"))
 }
 
-/// What a start needs to know.
+/// The inputs of a start, taken from the replicated state.
 pub(crate) struct StartPlan {
-    /// All of it but what its image says.
+    /// The VM's configuration, except for the parts that come from its image.
     machine: LaunchSpec,
     source: BootSource,
     network: Option<Network>,
     disk_bytes: Option<u64>,
-    /// Which disk it is to have.
+    /// The disk that the VM must use.
     disk_label: disk::DiskLabel,
     seed: Option<Seed>,
 }
 
-/// Starts the planned generation. On an error everything is given back, or listed as left over.
-/// None: `cancelled` came first; what was acquired is given back just the same.
+/// Starts the planned generation. Returns `None` if `cancelled` resolves first. On failure or cancellation, every
+/// resource is released or listed as a leftover.
 pub(crate) async fn start(
     shared: &AgentShared,
     plan: StartPlan,
     cancelled: impl Future<Output = ()>,
 ) -> Result<Option<(u64, Arc<dyn Instance>)>, HypervisorError> {
     let (vm, generation) = (plan.machine.vm, plan.machine.generation);
-    // There is a record if a start that failed could not find out what it had left.
+    // A record exists if a failed start could not determine which processes it left.
     let scope = if shared.records.read(vm).is_ok_and(|record| record.is_none()) {
         SearchScope::Known
     } else {
@@ -73,18 +73,19 @@ pub(crate) async fn start(
         Ok(Some(Err(error))) => Some(error),
         Ok(None) => None,
         Err(_elapsed) => Some(HypervisorError::Transient(format!(
-            "it had not started within {}s; see what keeps the host busy, then start it",
+            "it did not start within {}s; check why the host is busy, then start it again",
             START_TIMEOUT.as_secs()
         ))),
     };
-    // The process first: the rest is in its use. A launch that was cut off may have made one that nobody knows.
+    // Kill the process first, because it uses the other resources. An interrupted launch may have spawned one that is
+    // not recorded.
     let process = shared.records.read(vm).ok().flatten().and_then(|record| record.process);
     let killed = kill_processes(shared, vm, process.as_ref(), SearchScope::Everywhere).await;
     guard.undo().await;
     if let Err(reason) = &killed {
-        tracing::error!(vm, reason, "the process of a start that failed can't be ended");
+        tracing::error!(vm, reason, "cannot kill the process of a failed start");
     }
-    // What is not listed as left over is found again by the record.
+    // Otherwise keep the record: it is the only way to find a process that is not listed as a leftover.
     if killed.is_ok() || !shared.leftovers.processes_of(vm).is_empty() {
         remove_record(shared, vm);
     }
@@ -99,7 +100,7 @@ async fn acquire(
     let StartPlan { mut machine, source, network, disk_bytes, disk_label, seed } = plan;
     machine.boot = source.resolve(shared, machine.vm).await?;
     create_run_dir(shared, &machine, guard).await?;
-    // From here on a next life knows what this start may have left.
+    // From here on, a later run of the daemon can find anything that this start leaves behind.
     write_record(shared, &machine, None).map_err(io_failed("the record"))?;
     machine.cgroups = create_cgroups(shared, &machine, guard).await?;
     create_tap(shared, network.as_ref(), &mut machine, guard).await?;
@@ -117,7 +118,7 @@ async fn acquire(
     shared.hypervisor.launch(&machine, &spawned).await
 }
 
-/// What the VM's generation is to be made of. `lease_epoch`: that of this node's lease from before the state was looked at.
+/// Plans the start of the VM's current generation. `lease_epoch` must have been read before `state`.
 pub(super) fn plan(
     shared: &AgentShared,
     state: &State,
@@ -159,13 +160,13 @@ pub(super) fn plan(
     Ok(StartPlan { machine, source, network, disk_bytes, disk_label, seed: Seed::of(vm) })
 }
 
-/// 52:54:00 is QEMU's part of the addresses that everybody may give; the rest is the VM's number.
+/// QEMU's locally administered prefix 52:54:00, followed by the low 24 bits of the VM's number.
 pub(crate) fn mac(vm: u64) -> String {
     let [.., a, b, c] = vm.to_be_bytes();
     format!("52:54:00:{a:02x}:{b:02x}:{c:02x}")
 }
 
-/// A name-based UUID of version 8 (RFC 9562): the same for one VM of one cluster wherever and whenever it runs.
+/// A name-based version 8 UUID (RFC 9562). It is stable for a given VM of a given cluster.
 fn uuid(cluster: &str, vm: u64) -> String {
     let hash: [u8; 32] =
         Sha256::new().chain_update(cluster).chain_update([0]).chain_update(vm.to_be_bytes()).finalize().into();
@@ -178,13 +179,13 @@ fn uuid(cluster: &str, vm: u64) -> String {
     format!("{}-{}-{}-{}-{}", part(0, 8), part(8, 12), part(12, 16), part(16, 20), part(20, 32))
 }
 
-/// The folder of a VM that is here, or is to be.
+/// Creates the VM's directory if needed, and returns its path.
 pub(super) async fn claim_vm_dir(shared: &AgentShared, vm: u64) -> io::Result<PathBuf> {
     let of_vm = shared.records.vm_dir(vm);
-    // What could not be removed when the VM was taken off this node is in use again.
+    // The directory may be a leftover from when the VM last left this node.
     shared.leftovers.claim(&Resource::Folder(of_vm.clone())).await;
     std::fs::create_dir_all(&of_vm)?;
-    // The guest's uid passes through on the way to its disk; what else is in here it can't read.
+    // The VM's uid can traverse the directory to reach its disk, but cannot list it.
     std::fs::set_permissions(&of_vm, PermissionsExt::from_mode(0o711))?;
     Ok(of_vm)
 }
@@ -196,7 +197,7 @@ async fn create_run_dir(
 ) -> Result<(), HypervisorError> {
     let failed = |path: &std::path::Path| io_failed(path.display().to_string());
     claim_vm_dir(shared, machine.vm).await.map_err(failed(&shared.records.vm_dir(machine.vm)))?;
-    // Earlier generations' folders were kept for their console's sake; the last one may say why there is another.
+    // Keep only the previous generation's directory: its console log may explain the restart.
     let (same, earlier): (Vec<_>, Vec<_>) =
         shared.records.run_dirs(machine.vm).into_iter().partition(|dir| *dir == machine.run_dir);
     for dir in same.iter().chain(earlier.iter().rev().skip(1)) {
@@ -232,17 +233,17 @@ async fn create_tap(
     crate::engine::agent::network::prepare(shared, machine.vm).await
 }
 
-/// Where processes of a VM are looked for.
+/// Where to search for a VM's processes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum SearchScope {
-    /// Those that are known: the one that is given, and those left over.
+    /// Only the given process and the listed leftovers.
     Known,
-    /// And those that no record names.
+    /// Also scan the host for processes that are in no record.
     Everywhere,
 }
 
-/// Ends every process of a VM. The error, a sentence, names one that can't be ended; it is listed as left over, and nothing may be
-/// started in its stead.
+/// Kills every process of a VM. The error names one that survives. It is listed as a leftover, and no replacement may
+/// be started.
 pub(super) async fn kill_processes(
     shared: &AgentShared,
     vm: u64,
@@ -253,7 +254,7 @@ pub(super) async fn kill_processes(
     found.extend(known.map(|record| Resource::process(vm, record)));
     let AgentShared { hypervisor, host, leftovers, .. } = shared;
     let mut survivor = kill_all(host, leftovers, found).await;
-    // A fence is in no record: what its machine held is free when it is gone, too.
+    // A fence process is in no record, and the VM's resources are free only once it is gone too.
     let fenced = || shared.records.read(vm).is_ok_and(|record| record.is_some_and(|r| r.machine.fence.is_some()));
     if scope == SearchScope::Everywhere || fenced() {
         let unrecorded = kill_orphans(&**hypervisor, host, leftovers, &shared.records.vm_dir(vm), &[]).await;
@@ -262,12 +263,10 @@ pub(super) async fn kill_processes(
     let Some(process) = survivor else { return Ok(()) };
     let reason =
         shared.leftovers.list().into_iter().find(|(r, _)| *r == process).map(|(_, reason)| reason).unwrap_or_default();
-    Err(format!(
-        "{process} can't be ended: {reason}; it is tried again, and the vm can't be started{BEFORE_IT_IS_GONE}"
-    ))
+    Err(format!("{process} cannot be killed: {reason}; retrying, and the vm cannot be started{BEFORE_IT_IS_GONE}"))
 }
 
-/// Ends these processes; gives one that stays.
+/// Kills these processes. Returns a survivor, if any.
 async fn kill_all(host: &HostParts, leftovers: &Leftovers, mut processes: Vec<Resource>) -> Option<Resource> {
     processes.sort();
     processes.dedup();
@@ -280,8 +279,8 @@ async fn kill_all(host: &HostParts, leftovers: &Leftovers, mut processes: Vec<Re
     survivor
 }
 
-/// Ends the machines below a folder, fences among them, that are not known. It looks until it finds nothing more: a fence may have been
-/// about to start its machine. Gives one that stays.
+/// Kills the VM and fence processes under `root` whose run directory is not in `known`. Scans until none is found,
+/// because a fence may be about to spawn its VM. Returns a survivor, if any.
 pub(crate) async fn kill_orphans(
     hypervisor: &dyn Hypervisor,
     host: &HostParts,
@@ -296,8 +295,8 @@ pub(crate) async fn kill_orphans(
         }
         let of_vm = |run_dir: &Path| run_dir.parent().and_then(|p| p.file_name()?.to_str()?.parse().ok());
         let processes = found.iter().map(|(record, run_dir)| {
-            tracing::warn!(pid = record.pid, run_dir = %run_dir.display(), "a process that no record names is ended");
-            // The folder is DATA/vms/ID/GENERATION.
+            tracing::warn!(pid = record.pid, run_dir = %run_dir.display(), "killing a process that is in no record");
+            // The run directory is DATA/vms/ID/GENERATION.
             Resource::process(of_vm(run_dir).unwrap_or(0), record)
         });
         if let Some(survivor) = kill_all(host, leftovers, processes.collect()).await {
@@ -305,26 +304,26 @@ pub(crate) async fn kill_orphans(
         }
     }
     Err(HypervisorError::Transient(format!(
-        "below {} more processes are started than can be ended: see what starts them",
+        "processes under {} are starting faster than they can be killed: find out what starts them",
         root.display()
     )))
 }
 
 pub(super) fn remove_record(shared: &AgentShared, vm: u64) {
     if let Err(error) = shared.records.remove(vm) {
-        tracing::warn!(vm, %error, "the record can't be removed; the next start will find that nothing runs");
+        tracing::warn!(vm, %error, "cannot remove the record; the next start will find that nothing is running");
     }
 }
 
-/// Gives back what a machine held whose process is gone, and forgets it. Its console's log and its disk stay. False: something is
-/// left over.
+/// Releases the resources of a VM whose process is gone, and removes its record. Its console log and disk are kept.
+/// Returns false if anything is left over.
 pub(crate) async fn release(shared: &AgentShared, vm: u64) -> bool {
     let released = release_resources(shared, vm).await;
     remove_record(shared, vm);
     released
 }
 
-/// As [`release`], but the record stays.
+/// Like [`release`], but keeps the record.
 pub(super) async fn release_resources(shared: &AgentShared, vm: u64) -> bool {
     seed::remove(&shared.records, vm);
     let cgroup = shared.leftovers.release(&Resource::Cgroup(vm), &shared.host).await;
@@ -332,26 +331,25 @@ pub(super) async fn release_resources(shared: &AgentShared, vm: u64) -> bool {
     cgroup && tap
 }
 
-/// Removes everything of a VM.
-///
-/// # Errors
-/// Something is left over, and listed: a sentence.
+/// Removes all of a VM's processes, resources and files. Anything that cannot be removed is listed as a leftover.
 pub(crate) async fn remove(shared: &AgentShared, vm: u64) -> Result<(), String> {
-    // Its disk and its address are its own as long as it runs.
+    // Kill first: the disk and the address are in use while the VM runs.
     kill_processes(shared, vm, None, SearchScope::Known).await?;
     let released = release(shared, vm).await;
     let of_vm = shared.records.vm_dir(vm);
     if let Some(vm) = shared.engine.state().vm(VmId(vm)) {
         let preserved = disk::preserve_foreign_disk(shared, vm);
-        preserved.map_err(|error| format!("another vm's disk in {} can't be set aside: {error}", of_vm.display()))?;
+        preserved
+            .map_err(|error| format!("another vm's disk in {} cannot be moved aside: {error}", of_vm.display()))?;
     }
     let disk = shared.leftovers.release(&Resource::Disk(of_vm.join(DISK)), &shared.host).await;
     let dir = shared.leftovers.release(&Resource::Folder(of_vm), &shared.host).await;
-    remove_if_exists(&creation_marker(shared, vm)).map_err(|error| format!("the mark of its disk: {error}"))?;
+    remove_if_exists(&creation_marker(shared, vm))
+        .map_err(|error| format!("cannot remove the disk's creation marker: {error}"))?;
     if released && disk && dir {
         return Ok(());
     }
-    Err("not all of it could be removed; it is tried again, and the status of its node lists what is left".to_owned())
+    Err("some of its resources could not be removed; retrying, and its node's status lists the leftovers".to_owned())
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Writable disks: qcow2 files in the VM's folder, which stay from start to start and go with the VM.
+//! Writable disks: qcow2 files in the VM's directory. They persist across starts and are deleted with the VM.
 
 pub mod qcow2;
 
@@ -17,7 +17,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use tokio::io::{AsyncSeekExt, AsyncWriteExt};
 
-/// A disk as it comes, in order.
+/// A disk's contents as an ordered stream of chunks.
 pub type DiskChunks = BoxStream<'static, Result<Bytes, HostError>>;
 
 /// The image that an overlay's header names.
@@ -29,10 +29,10 @@ pub struct Backing {
     pub format: String,
 }
 
-/// Makes and removes disks.
+/// Creates, transfers and removes disks.
 #[async_trait]
 pub trait Disks: Send + Sync + 'static {
-    /// Makes a disk of this size. One that is there grows to it, if it is smaller. `owner` (uid, gid) is to be able to use it.
+    /// Creates a disk of this size, or grows an existing smaller one. `owner` is the uid and gid that will use it.
     async fn create(&self, path: &Path, bytes: u64, owner: Option<(u32, u32)>) -> Result<(), HostError>;
     /// Like [`Disks::create`], but a new disk is a copy-on-write overlay of an image.
     async fn create_overlay(
@@ -48,17 +48,16 @@ pub trait Disks: Send + Sync + 'static {
     fn is_overlay(&self, _path: &Path) -> Result<bool, HostError> {
         Ok(false)
     }
-    /// Writes one that comes from another node. Until it is whole, and on the disk, it has another name. False: nothing came, since there was none.
+    /// Stores a disk streamed from another node. It has a temporary name until it is complete and synced. Returns false
+    /// if the stream was empty, which means that there was no disk.
     async fn receive(&self, path: &Path, chunks: DiskChunks, owner: Option<(u32, u32)>) -> Result<bool, HostError>;
-    /// Opens it, to be read; None: there is none.
+    /// Opens a disk for reading, or returns `None` if it does not exist.
     fn open(&self, path: &Path) -> Result<Option<Box<dyn Read + Send>>, HostError>;
-    /// Is it there?
     fn exists(&self, path: &Path) -> Result<bool, HostError>;
-    /// Removes it, with all that is on it.
     async fn remove(&self, path: &Path) -> Result<(), HostError>;
 }
 
-/// For machines that are simulated: nothing is on their disks.
+/// For simulated VMs, whose disks hold no data.
 #[derive(Debug, Clone, Copy)]
 pub struct NoDisks;
 
@@ -85,11 +84,11 @@ impl Disks for NoDisks {
     }
 }
 
-/// So much of the file system stays free of disks that come from elsewhere, in bytes: a node whose disk is full steps aside.
+/// The free space that incoming disks must leave on the file system. A node whose disk is full steps aside.
 const RESERVED_FREE_BYTES: u64 = 1 << 30;
 /// How much a resize may add to a file, in bytes: twice the largest L1 table that QEMU allows.
 const RESIZE_METADATA_BYTES_MAX: u64 = 64 << 20;
-/// After so many bytes it is looked again whether there is room.
+/// Free space is checked again after this many bytes.
 const SPACE_CHECK_INTERVAL_BYTES: u64 = 64 << 20;
 
 fn free_bytes(path: &Path) -> Result<u64, HostError> {
@@ -107,14 +106,14 @@ fn check_free_space(path: &Path) -> Result<(), HostError> {
     if free < RESERVED_FREE_BYTES + SPACE_CHECK_INTERVAL_BYTES {
         let (free, reserved) = (size::print(free), size::print(RESERVED_FREE_BYTES));
         return Err(HostError(format!(
-            "{free} are free in {}, and {reserved} stay free there: make room",
+            "only {free} are free in {}, and {reserved} are reserved: free some space",
             path.display()
         )));
     }
     Ok(())
 }
 
-/// Writes what comes into a new file, holes where there is nothing but zeros, and has it on the disk; gives its size in bytes.
+/// Writes the stream to a new file, with holes for all-zero chunks, and syncs it. Returns its size.
 pub(crate) async fn write_sparse<E: From<HostError>>(
     path: &Path,
     mut chunks: BoxStream<'_, Result<Bytes, E>>,
@@ -134,14 +133,14 @@ pub(crate) async fn write_sparse<E: From<HostError>>(
         }
         size += chunk.len() as u64;
     }
-    // What was written last may have failed, and only this says so.
+    // Only the flush reports a failure of the last write.
     file.flush().await.map_err(io)?;
     file.set_len(size).await.map_err(io)?;
     file.sync_all().await.map_err(io)?;
     Ok(size)
 }
 
-/// By qemu-img.
+/// Disks managed with qemu-img.
 #[derive(Debug, Clone, Copy)]
 pub struct QemuImg;
 
@@ -166,7 +165,7 @@ async fn create_qcow2(
     backing: Option<&Backing>,
     owner: Option<(u32, u32)>,
 ) -> Result<(), HostError> {
-    // Under another name until it is whole: a half-made disk is never taken for a disk.
+    // Use a temporary name, so that a partial file is never mistaken for a disk.
     let (partial, bytes) = (path.with_extension("partial"), bytes.to_string());
     let mut arguments = vec!["create", "-q", "-f", "qcow2"];
     if let Some(Backing { name, format }) = backing {
@@ -199,7 +198,7 @@ async fn grow(path: &Path, bytes: u64, owner: Option<(u32, u32)>) -> Result<(), 
 #[async_trait]
 impl Disks for QemuImg {
     fn exists(&self, path: &Path) -> Result<bool, HostError> {
-        // One that can't be looked at is there, and is somebody's.
+        // A failed stat is an error, not absence: the disk may exist and hold data.
         path.try_exists().map_err(|e| HostError::io(path.display(), e))
     }
 
@@ -230,7 +229,7 @@ impl Disks for QemuImg {
         let io = |error: io::Error| HostError::io(partial.display(), error);
         let written = write_sparse(&partial, chunks).await;
         if written.is_err() {
-            // It may be what has filled the disk.
+            // The partial file may have filled the file system.
             let _best_effort = std::fs::remove_file(&partial);
         }
         let size = written?;
@@ -240,7 +239,7 @@ impl Disks for QemuImg {
         }
         set_owner(&partial, owner).map_err(io)?;
         std::fs::rename(&partial, path).map_err(io)?;
-        // The node that had it removes it when this is said: the name has to last.
+        // The rename must be durable, because the source node deletes its copy once this is reported.
         let dir = path.parent().unwrap_or(path);
         File::open(dir).and_then(|dir| dir.sync_all()).map_err(io)?;
         Ok(true)
@@ -256,7 +255,7 @@ impl Disks for QemuImg {
 
     async fn remove(&self, path: &Path) -> Result<(), HostError> {
         let files = [path.with_extension("partial"), path.to_owned()];
-        // A large one takes its time.
+        // Unlinking a large file is slow.
         let removing = tokio::task::spawn_blocking(move || {
             files.into_iter().try_for_each(|file| match std::fs::remove_file(&file) {
                 Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(HostError::io(file.display(), error)),
@@ -279,7 +278,7 @@ mod tests {
         let disk = dir.path().join("disk.qcow2");
         let bytes = [vec![7_u8; 70_000], vec![0; 900_000], vec![9; 3], vec![0; 200_000]].concat();
         let chunks = |count: usize| bytes.chunks(65_536).take(count).map(|chunk| Ok(Bytes::copy_from_slice(chunk)));
-        let fails = || Err(HostError("the line is cut".to_owned()));
+        let fails = || Err(HostError("the connection was lost".to_owned()));
         let half: Vec<Result<Bytes, HostError>> = chunks(5).chain([fails()]).collect();
         assert!(QemuImg.receive(&disk, stream::iter(half).boxed(), None).await.is_err());
         assert!(QemuImg.open(&disk).unwrap().is_none());
@@ -288,7 +287,7 @@ mod tests {
         let mut found = Vec::new();
         QemuImg.open(&disk).unwrap().unwrap().read_to_end(&mut found).unwrap();
         assert!(found == bytes);
-        assert!(std::fs::metadata(&disk).unwrap().blocks() * 512 < 400_000, "what is empty takes no space");
+        assert!(std::fs::metadata(&disk).unwrap().blocks() * 512 < 400_000, "zero chunks must become holes");
         let other = dir.path().join("other.qcow2");
         assert!(!QemuImg.receive(&other, stream::empty().boxed(), None).await.unwrap());
         assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 1);
@@ -317,7 +316,7 @@ mod tests {
             sizes.push(header(&disk).unwrap().unwrap().virtual_bytes >> 20);
         }
         assert_eq!(sizes, [8, 64, 64]);
-        // Whatever a machine has made of its disk, the host follows it nowhere.
+        // The host must not follow a reference that a VM has written into its disk's header.
         let other = dir.path().join("other");
         let options = format!("data_file={}", other.display());
         run("qemu-img", &["create", "-q", "-f", "qcow2", "-o", &options, disk.to_str().unwrap(), "8M"]).await.unwrap();

@@ -60,7 +60,7 @@ pub fn backing_name(path: &Path) -> Option<String> {
     String::from_utf8(name).ok()
 }
 
-/// Checks the header of a file that is to replace a disk of this size. None stands for a file that is not qcow2.
+/// Checks the header of an upload that will replace a disk of this size. `None` stands for a file that is not qcow2.
 ///
 /// # Errors
 /// EINVAL: it is not qcow2, needs other files, or is too large.

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use tokio::sync::Mutex;
 
 /// The remedy for a pool whose network the host already uses.
-const USE_ANOTHER_POOL: &str = "make another pool, with a network of its own, and give the VM an 'address' there";
+const USE_ANOTHER_POOL: &str = "create another pool with a different network, and give the VM an 'address' there";
 
 /// The bridges and taps of one node.
 #[derive(Debug)]
@@ -104,7 +104,7 @@ fn create_bridge(names: &Names, network: &Network) -> Result<u32, HostError> {
     // The anti-spoofing rules protect the link-local address that follows from the MAC.
     configure(&format!("ipv6/conf/{bridge}/addr_gen_mode"), "0", "guests can impersonate the IPv6 router")?;
     // The host answers ARP for guests of the pool that it reaches by a route.
-    configure(&format!("ipv4/conf/{bridge}/proxy_arp"), "1", "guests here reach none on other nodes")?;
+    configure(&format!("ipv4/conf/{bridge}/proxy_arp"), "1", "guests here cannot reach guests on other nodes")?;
     if let Some((gateway, prefix)) = network.gateway {
         let address = IpNetwork::new(gateway, prefix).map_err(|error| HostError(error.to_string()))?;
         check_addresses(address)?;

@@ -1,10 +1,10 @@
 //! Guest networking on one host: a bridge per pool, a tap per VM, and the services around them.
 //!
-//! - `bridges.rs`: the devices, through `links.rs` (rtnetlink) and `tap.rs`; `names.rs`: their names
-//! - `services.rs`: reconciles everything below with a [`Topology`]
-//! - `ruleset.rs`: the nftables rules, as a pure function; `firewall.rs` loads them
-//! - `sysctl.rs`: forwarding; `ports.rs`, `conntrack.rs`: published ports; `dnsmasq.rs`: DHCP and DNS
-//! - `netlink.rs`: raw netlink, for notifications and conntrack
+//! - `bridges`: the devices, through `links` (rtnetlink) and `tap`; `names`: their names
+//! - `services`: reconciles everything below with a [`Topology`]
+//! - `ruleset`: the nftables rules, as a pure function; `firewall` loads them
+//! - `sysctl`: forwarding; `ports`, `conntrack`: published ports; `dnsmasq`: DHCP and DNS
+//! - `netlink`: raw netlink, for notifications and conntrack
 
 mod bridges;
 mod conntrack;
@@ -31,27 +31,26 @@ use super::HostError;
 use async_trait::async_trait;
 use std::net::IpAddr;
 
-/// The network that a tap is put into.
+/// The network that a tap is attached to.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Network {
     /// The pool's number.
     pub pool: u64,
-    /// The router's address with its prefix length: the bridge has it.
+    /// The router's address and prefix length, which are assigned to the bridge.
     pub gateway: Option<(IpAddr, u8)>,
     /// The address of the guest behind the tap.
     pub guest: Option<IpAddr>,
 }
 
-/// Taps and what they hang on.
+/// Manages taps and their bridges.
 #[async_trait]
 pub trait Net: Send + Sync + 'static {
-    /// Makes the VM's tap on the network's bridge, owned by `uid`, and gives its name; None: there are no taps here.
+    /// Creates the VM's tap on the network's bridge, owned by `uid`. Returns its name, or `None` if this host has no
+    /// taps.
     async fn create_tap(&self, vm: u64, network: &Network, uid: Option<u32>) -> Result<Option<String>, HostError>;
-    /// Removes the VM's tap.
     async fn remove_tap(&self, vm: u64) -> Result<(), HostError>;
-    /// The VMs for which there are taps.
+    /// The VMs that have taps.
     async fn taps(&self) -> Result<Vec<u64>, HostError>;
-    /// Removes a pool's bridge.
     async fn remove_bridge(&self, pool: u64) -> Result<(), HostError>;
     /// Removes the bridges of deleted pools, and all bridges if none has a port.
     async fn prune_bridges(&self, pools: &[u64]) -> Result<(), HostError>;
@@ -59,7 +58,7 @@ pub trait Net: Send + Sync + 'static {
     fn describe(&self) -> String;
 }
 
-/// A host where we may not make taps: QEMU's own user network.
+/// QEMU's user-mode networking, for a host where taps cannot be created.
 #[derive(Debug, Clone, Copy)]
 pub struct UserNet;
 

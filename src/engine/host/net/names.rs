@@ -17,7 +17,6 @@ pub struct Names {
 }
 
 impl Names {
-    /// The names for this tag.
     pub fn new(tag: &str) -> Names {
         Names { tag: tag.to_owned() }
     }

@@ -15,9 +15,7 @@ use std::os::fd::OwnedFd;
 /// A transport protocol.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Transport {
-    /// TCP.
     Tcp,
-    /// UDP.
     Udp,
 }
 
@@ -35,9 +33,7 @@ impl fmt::Display for Transport {
 pub struct Port {
     /// The host side. The unspecified address stands for all of the host's addresses in that family.
     pub host: SocketAddr,
-    /// The port in the guest.
     pub guest_port: u16,
-    /// TCP or UDP.
     pub transport: Transport,
 }
 
@@ -80,9 +76,6 @@ impl Port {
     }
 
     /// Checks that the port can be forwarded to an address like `guest`. Pure.
-    ///
-    /// # Errors
-    /// [`PortError::Unroutable`].
     pub fn check_family(&self, guest: IpAddr) -> Result<(), PortError> {
         let address = self.host.ip();
         if address.is_ipv4() != guest.is_ipv4() || address == Ipv6Addr::LOCALHOST {
@@ -92,9 +85,6 @@ impl Port {
     }
 
     /// Binds a socket that keeps other programs off the port until it is closed. It never accepts a connection.
-    ///
-    /// # Errors
-    /// See [`PortError`].
     pub fn reserve(&self) -> Result<OwnedFd, PortError> {
         self.bind().map_err(|errno| match errno {
             Errno::ADDRINUSE => PortError::InUse(*self),

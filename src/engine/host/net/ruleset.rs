@@ -8,7 +8,7 @@ use super::sysctl::EnabledForwarding;
 use super::topology::{Guest, Topology};
 use std::net::{IpAddr, SocketAddr};
 
-/// What the rules depend on.
+/// The inputs of the rules.
 pub(super) struct Ruleset<'a> {
     pub(super) names: &'a Names,
     pub(super) topology: &'a Topology,

@@ -109,10 +109,7 @@ impl Services {
         self.servers.update(&Topology::default(), &HostNames::default()).await;
     }
 
-    /// Removes everything.
-    ///
-    /// # Errors
-    /// A table or a setting is left.
+    /// Removes everything. Fails if a table or a setting is left behind.
     pub async fn clear(&mut self) -> Result<(), HostError> {
         let Report { warnings, .. } = self.apply(&Topology::default(), &HostNames::default()).await;
         if warnings.is_empty() { Ok(()) } else { Err(HostError(warnings.join("; "))) }

@@ -160,7 +160,7 @@ impl Sysctls {
         self.save()
     }
 
-    /// Makes the planned settings. The rules that restrict them must be loaded.
+    /// Writes the planned settings. The rules that restrict them must already be loaded.
     pub(super) fn apply(&mut self, plan: &SysctlPlan) -> Result<(), HostError> {
         let before = self.journal.originals.clone();
         for (setting, _) in plan.values.iter().filter(|(setting, _)| !before.contains_key(setting)) {

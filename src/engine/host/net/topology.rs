@@ -17,7 +17,6 @@ pub struct Topology {
 /// A pool and its services.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Pool {
-    /// Its network.
     pub network: IpNetwork,
     /// The bridge's address. DHCP and DNS need one.
     pub gateway: Option<IpAddr>,
@@ -36,11 +35,11 @@ pub struct Pool {
 pub struct Guest {
     /// The id of its pool.
     pub pool: u64,
-    /// Its MAC, with colons.
+    /// The MAC address, with colons.
     pub mac: String,
-    /// Its leased address.
+    /// The leased address.
     pub address: IpAddr,
-    /// Its published ports.
+    /// The published ports.
     pub ports: Vec<Port>,
 }
 

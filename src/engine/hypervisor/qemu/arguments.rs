@@ -1,4 +1,4 @@
-//! QEMU's command line: the fewest devices, and nothing that it may do beyond them.
+//! Builds QEMU's command line, with a minimal set of devices and privileges.
 
 use super::drives::{self, INITRD_FD, KERNEL_FD};
 use super::{Accelerator, EXEC_SLOTS, JobVmSpec, files};
@@ -8,25 +8,25 @@ use crate::guest::CHANNEL_NAME_PREFIX;
 use ipnetwork::{IpNetwork, Ipv4Network, Ipv6Network};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-/// Descriptors that the process is started with (`launch.rs`): two listening sockets. `drives.rs` has the rest.
+/// Descriptors of the two listening sockets that QEMU inherits. The `drives` module defines the others.
 pub(super) const MONITOR_FD: u32 = 0;
 pub(super) const CHANNEL_FD: u32 = 5;
 
 /// The alias of the newest machine type. A VM is pinned to the versioned type behind it.
 pub(super) const MACHINE_ALIAS: &str = "q35";
 
-/// What QEMU keeps of the code that it makes of the guest's, in MiB, at the most. By itself it takes up to 1 GiB, for which its cgroup has no room.
+/// The limit on TCG's translation cache. The default of up to 1 GiB would not fit in the VM's cgroup.
 pub const TCG_CACHE_MIB: u64 = 128;
 
-/// The arguments after the program's name. Paths are relative to the run folder or descriptors: the process may not be able
-/// to enter the folders above.
+/// The arguments after the program name. Files are given as descriptors or relative to the run directory, because the
+/// process may lack access to the parent directories.
 pub(super) fn arguments(spec: &LaunchSpec, accelerator: Accelerator) -> Vec<String> {
     let mut args = ArgList(Vec::new());
     args.add("-name", format!("{VM_NAME_PREFIX}{}", escape(&spec.run_dir.display().to_string())));
     args.add("-uuid", spec.uuid.clone());
     args.base(accelerator, spec.memory_bytes, spec.cpus);
     args.board(spec.machine_type.as_deref().unwrap_or(MACHINE_ALIAS), &drives::machine_properties(spec));
-    // A guest that goes off leaves its process, so that the reason is known whenever somebody looks; its reset is a reboot.
+    // QEMU stays alive after a power-off or panic, so that the daemon can query the reason later. A reset reboots.
     args.add("-action", "reboot=reset,shutdown=pause,panic=pause");
     args.boot(spec, accelerator);
     args.add("-chardev", format!("socket,id=monitor,fd={MONITOR_FD},server=on,wait=off"));
@@ -34,7 +34,7 @@ pub(super) fn arguments(spec: &LaunchSpec, accelerator: Accelerator) -> Vec<Stri
     args.add("-chardev", format!("pipe,id=console,path={}", files::CONSOLE));
     args.add("-serial", "chardev:console");
     args.add("-chardev", format!("socket,id=channel,fd={CHANNEL_FD},server=on,wait=off"));
-    // Port 0 is for a console.
+    // Port 0 is reserved for a console.
     args.add("-device", format!("virtio-serial-pci,max_ports={}", 2 + EXEC_SLOTS));
     args.add("-device", format!("virtserialport,chardev=channel,name={CHANNEL_NAME_PREFIX}0"));
     for number in 1..=EXEC_SLOTS {
@@ -48,10 +48,10 @@ pub(super) fn arguments(spec: &LaunchSpec, accelerator: Accelerator) -> Vec<Stri
             Some(tap) => args.add("-netdev", super::network::tap(tap, accelerator)),
             None => args.add("-netdev", user_network(nic)),
         };
-        // Without an option ROM: nobody boots from it.
+        // No option ROM: network boot is not used.
         args.add("-device", format!("virtio-net-pci,netdev=net,mac={},romfile=", nic.mac));
     }
-    // By this a guest's kernel says that it has panicked.
+    // The guest kernel reports panics through this device.
     args.add("-device", "pvpanic-pci");
     // Guests name devices by PCI slot, so a new device goes after the existing ones.
     args.add("-device", "virtio-rng-pci");
@@ -67,19 +67,19 @@ pub(super) fn for_kvm_probe() -> Vec<String> {
     args.0
 }
 
-/// A machine for one job. Its files are in its sandbox.
+/// The arguments of a single-job VM. Its files are in the job's sandbox.
 pub(super) fn for_job(job: &JobVmSpec, accelerator: Accelerator) -> Vec<String> {
     let mut args = ArgList(Vec::new());
     args.base(accelerator, job.memory_bytes, job.cpus).board(MACHINE_ALIAS, "sata=off").flag("-no-reboot");
     args.add("-kernel", job.kernel).add("-initrd", job.initrd);
-    // A kernel that can't go on ends its machine, and so the job.
+    // With `panic=-1`, a kernel panic stops the VM and so ends the job.
     let mut kernel_args = format!("console=ttyS0 {} panic=-1 blixard.job", tuned_cmdline(job.cmdline, accelerator));
     args.add("-chardev", "socket,id=channel,fd=0");
     args.add("-device", "virtio-serial-pci,max_ports=2");
     args.add("-device", format!("virtserialport,chardev=channel,name={CHANNEL_NAME_PREFIX}0"));
     args.add("-chardev", "file,id=console,path=/dev/fd/1").add("-serial", "chardev:console");
     if job.network {
-        // QEMU's own network, as it lays it out when nothing is said.
+        // User-mode networking with QEMU's default addresses.
         args.add("-netdev", "user,id=net").add("-device", "virtio-net-pci,netdev=net,romfile=");
         kernel_args.push_str(" blixard.ip=10.0.2.15/24 blixard.gw=10.0.2.2 blixard.dns=10.0.2.3");
     }
@@ -87,8 +87,9 @@ pub(super) fn for_job(job: &JobVmSpec, accelerator: Accelerator) -> Vec<String> 
     args.0
 }
 
-/// QEMU's user network, given the guest's own network, so that its address and its gateway mean there what they mean on a bridge.
-/// A network too small for the four addresses that QEMU wants in it stays QEMU's own: the guest is then alone.
+/// Configures user-mode networking with the guest's own subnet, so that its address and gateway are the same as on a
+/// bridge. If the subnet is too small for the four addresses that QEMU needs, QEMU's default subnet is used and the
+/// guest has no connectivity.
 fn user_network(nic: &Nic) -> String {
     let networks = user_networks(nic).into_iter().map(|(guest, host, dns)| {
         let (net, prefix) = (guest.network(), guest.prefix());
@@ -100,7 +101,7 @@ fn user_network(nic: &Nic) -> String {
     std::iter::once("user,id=net".to_owned()).chain(networks).collect()
 }
 
-/// The guest's address in each network that is large enough, its gateway and QEMU's name server there.
+/// The guest, gateway and DNS server addresses of each subnet that is large enough.
 fn user_networks(nic: &Nic) -> Vec<(IpNetwork, IpAddr, IpAddr)> {
     let gateway_of = |network: IpNetwork| nic.gateways.iter().find(|g| network.contains(**g)).copied();
     let network = |(address, prefix): &(IpAddr, u8)| {
@@ -118,14 +119,14 @@ fn user_networks(nic: &Nic) -> Vec<(IpNetwork, IpAddr, IpAddr)> {
     nic.addresses.iter().filter_map(network).collect()
 }
 
-/// An address for QEMU's own name server: the last one that is neither the guest's nor its gateway's.
+/// An address for QEMU's DNS server: the last one in the subnet that neither the guest nor the gateway has.
 fn spare_v4(guest_network: Ipv4Network, gateway: Ipv4Addr) -> Ipv4Addr {
     let last = u32::from(guest_network.broadcast());
     let free = |a: &Ipv4Addr| *a != guest_network.ip() && *a != gateway;
     (1..=3).map(|back| Ipv4Addr::from(last.wrapping_sub(back))).find(free).unwrap_or(gateway)
 }
 
-/// As [`spare_v4`].
+/// The IPv6 version of [`spare_v4`].
 fn spare_v6(guest_network: Ipv6Network, gateway: Ipv6Addr) -> Ipv6Addr {
     let last = u128::from(guest_network.broadcast());
     let free = |a: &Ipv6Addr| *a != guest_network.ip() && *a != gateway;
@@ -186,7 +187,7 @@ impl ArgList {
     }
 }
 
-/// A comma within a value of QEMU's is written twice.
+/// Escapes a QEMU option value by doubling its commas.
 fn escape(value: &str) -> String {
     value.replace(',', ",,")
 }
@@ -204,7 +205,8 @@ fn kernel_arguments(spec: &LaunchSpec, cmdline: &str, accelerator: Accelerator) 
     kernel_args.join(" ")
 }
 
-/// The image's own, and what the kernel would otherwise measure, slowly, against timers that emulation makes worse.
+/// The image's kernel arguments. Under TCG, adds presets that skip the kernel's timer calibration, which is slow and
+/// inaccurate under emulation.
 fn tuned_cmdline(cmdline: &str, accelerator: Accelerator) -> String {
     if accelerator == Accelerator::Kvm {
         return cmdline.to_owned();
@@ -213,8 +215,8 @@ fn tuned_cmdline(cmdline: &str, accelerator: Accelerator) -> String {
     format!("{cmdline} no_timer_check{}", clock.unwrap_or_default())
 }
 
-/// The rate of the host's time stamp counter, which QEMU's emulation hands through. /proc/cpuinfo has it only where the clock
-/// never changes: in a virtual machine. Elsewhere it shows the momentary clock of the core, and there KVM is used anyway.
+/// The host's TSC frequency, which TCG passes through to the guest. /proc/cpuinfo shows it only if the host is itself a
+/// VM with a constant clock. On bare metal it shows the core's current frequency, but KVM is used there anyway.
 fn steady_tsc_khz() -> Option<u64> {
     let info = std::fs::read_to_string("/proc/cpuinfo").ok()?;
     let value = |key: &str| info.lines().find(|l| l.starts_with(key)).and_then(|l| l.split_once(": ")).map(|(_, v)| v);
@@ -274,7 +276,7 @@ mod tests {
         assert!(args.contains("guest=/a,,b/1 "), "{args}");
         assert!(args.contains(r#""filename":"../di,sk""#), "{args}");
         assert!(args.contains("blixard.ip=10.42.0.2/16 blixard.gw=10.42.0.1"), "{args}");
-        assert!(!args.contains("tsc_early_khz"), "only for emulation: {args}");
+        assert!(!args.contains("tsc_early_khz"), "only needed under TCG: {args}");
     }
 
     #[test]

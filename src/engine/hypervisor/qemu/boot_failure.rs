@@ -25,7 +25,7 @@ const BIOS_STARTED_DISK: &str = "Booting from Hard Disk...";
 /// OVMF falls back to its shell, or prints a message if it was built without one.
 const UEFI_GAVE_UP: [&str; 2] = ["\"EFI Internal Shell\" from Fv(", "BdsDxe: No bootable option or device was found"];
 
-/// What the console output since the last reset shows.
+/// The boot progress that the console output since the last reset shows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum BootProgress {
     /// Nothing wrong so far.
@@ -84,7 +84,7 @@ impl BootWatch {
         }
     }
 
-    /// Follows the boot whose output begins at `start`. None: it got past the firmware, or the console is gone.
+    /// Follows the boot whose output starts at `start`. None if it got past the firmware, or the console is gone.
     async fn watch_boot(&mut self, start: u64) -> Option<&'static str> {
         loop {
             self.output = self.output.resubscribe();

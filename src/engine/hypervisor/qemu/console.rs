@@ -1,10 +1,10 @@
-//! The serial console: live to any number of readers, and its past in a file of bounded size.
+//! The serial console: live output for any number of readers, and history in a file of bounded size.
 //!
-//! QEMU writes what the guest prints to the file, and to nothing else; we follow the file. So a guest never waits for us, whether we are slow,
-//! stopped or away. What is typed goes through a named pipe.
+//! QEMU writes the guest's output only to the file, and the daemon tails it. The guest therefore never blocks on a
+//! daemon that is slow, frozen or down. Input goes through a FIFO.
 //!
-//! Whenever the file has grown by a part of what is kept, the blocks before that are given back (a hole): nothing is lost between, as it
-//! would be by rewriting the file. While we are away nobody punches: a guest that chatters then fills as much as it says.
+//! Each time the file has grown by a fraction of the limit, older blocks are freed by punching a hole. Unlike rewriting
+//! the file, this cannot lose concurrent output. While the daemon is down, the file grows without limit.
 
 use super::file_watch::{FileWatcher, WatchedFile};
 use super::files;
@@ -20,16 +20,15 @@ use tokio::net::unix::pipe;
 use tokio::sync::{broadcast, mpsc};
 use tokio_util::task::AbortOnDropHandle;
 
-/// Pieces of output that a slow reader may be behind, of [`CHUNK_BYTES_MAX`] at the most.
+/// How many chunks of output a slow reader may lag behind.
 const OUTPUT_CHUNKS_MAX: usize = 4096;
-/// A piece of output, in bytes.
 const CHUNK_BYTES_MAX: usize = 4096;
-/// Pieces typed and not yet taken by the guest.
+/// How many chunks of input may wait for the guest.
 const INPUT_CHUNKS_MAX: usize = 16;
-/// The file is trimmed after so much output, in bytes.
+/// The file is trimmed after this much output.
 const TRIM_EVERY_BYTES: u64 = CONSOLE_LOG_BYTES_MAX / 4;
 
-/// Makes the two files of a console, for this user. Before the folder is that user's.
+/// Creates the console's two files for `owner`. Must be called before the directory is handed to that user.
 pub(super) fn create_files(run_dir: &Path, owner: Option<(u32, u32)>) -> io::Result<()> {
     let (pending_input, log) = (run_dir.join(files::CONSOLE_INPUT), run_dir.join(files::CONSOLE_LOG));
     mkfifoat(CWD, &pending_input, Mode::RUSR | Mode::WUSR)?;
@@ -47,7 +46,7 @@ pub(super) struct SerialConsole {
 }
 
 impl SerialConsole {
-    /// To that of the machine which runs in this folder.
+    /// Connects to the console of the VM in this run directory.
     pub(super) fn new(watcher: &FileWatcher, run_dir: &Path) -> io::Result<SerialConsole> {
         let fifo =
             files::open_as(&run_dir.join(files::CONSOLE_INPUT), File::options().write(true), FileTypeExt::is_fifo)?;
@@ -57,7 +56,7 @@ impl SerialConsole {
         let mut log = ConsoleTail::open(watcher, run_dir.join(files::CONSOLE_LOG), output.clone())?;
         let task = tokio::spawn(async move {
             tokio::select! {
-                Err(error) = log.follow() => tracing::warn!(%error, "a console can't be read any more"),
+                Err(error) = log.follow() => tracing::warn!(%error, "cannot read a console any longer"),
                 () = forward_input(fifo, pending_input) => {}
             }
         });
@@ -72,7 +71,7 @@ impl SerialConsole {
     }
 }
 
-/// Until the machine is gone.
+/// Forwards input to the FIFO until QEMU closes it.
 async fn forward_input(mut fifo: pipe::Sender, mut pending_input: mpsc::Receiver<Bytes>) {
     loop {
         let chunk = tokio::select! {
@@ -85,7 +84,7 @@ async fn forward_input(mut fifo: pipe::Sender, mut pending_input: mpsc::Receiver
     }
 }
 
-/// The log, and how far its readers have it.
+/// Tails the console log and broadcasts new output.
 struct ConsoleTail {
     path: PathBuf,
     file: File,
@@ -95,7 +94,7 @@ struct ConsoleTail {
 }
 
 impl ConsoleTail {
-    /// At its end.
+    /// Starts at the end of the file.
     fn open(watcher: &FileWatcher, path: PathBuf, output: broadcast::Sender<Bytes>) -> io::Result<ConsoleTail> {
         let (file, watched) = (files::open(&path, File::options().read(true))?, watcher.watch_file(&path)?);
         Ok(ConsoleTail { offset: file.metadata()?.len(), path, file, watched, output })
@@ -114,7 +113,7 @@ impl ConsoleTail {
         }
     }
 
-    /// What is new, and no more of it than is kept.
+    /// Broadcasts new output, at most the last [`CONSOLE_LOG_BYTES_MAX`] bytes of it.
     fn broadcast_new(&mut self) -> io::Result<()> {
         let length = self.file.metadata()?.len();
         self.offset = self.offset.max(length.saturating_sub(CONSOLE_LOG_BYTES_MAX));
@@ -122,7 +121,7 @@ impl ConsoleTail {
             let mut chunk = vec![0; usize::try_from(length - self.offset).unwrap_or(usize::MAX).min(CHUNK_BYTES_MAX)];
             self.file.read_exact_at(&mut chunk, self.offset)?;
             self.offset += chunk.len() as u64;
-            // Nobody reading is no fault.
+            // Sending fails only if there are no readers.
             let _ = self.output.send(chunk.into());
         }
         Ok(())
@@ -130,15 +129,16 @@ impl ConsoleTail {
 }
 
 impl Drop for ConsoleTail {
-    /// A machine's end may be known before its last words are.
+    /// Flushes the final output: the VM's exit may be noticed before that is read.
     fn drop(&mut self) {
         if let Err(error) = self.broadcast_new() {
-            tracing::debug!(%error, "the last of a console can't be read");
+            tracing::debug!(%error, "cannot read the final console output");
         }
     }
 }
 
-/// The last [`CONSOLE_LOG_BYTES_MAX`] bytes of output, from the beginning of a line if anything is left out.
+/// The last [`CONSOLE_LOG_BYTES_MAX`] bytes of output. If older output is omitted, the result starts at a line
+/// boundary.
 pub(super) fn read_history(log: &Path) -> io::Result<Vec<u8>> {
     let mut file = match files::open(log, File::options().read(true)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
@@ -197,7 +197,7 @@ mod tests {
         assert!(text.len() as u64 <= CONSOLE_LOG_BYTES_MAX && text.len() as u64 > CONSOLE_LOG_BYTES_MAX - 200);
         assert!(text.starts_with(b"xxx") && text.ends_with(b"x\n"), "whole lines");
         file.write_all(b"more\n").unwrap();
-        assert!(read_history(&log).unwrap().ends_with(b"x\nmore\n"), "what comes after a trim is kept");
+        assert!(read_history(&log).unwrap().ends_with(b"x\nmore\n"), "output after a trim is kept");
     }
 
     #[test]
@@ -216,7 +216,7 @@ mod tests {
         std::fs::hard_link(&secret, &log).unwrap();
         assert_rejected("a hard link");
         rustix::fs::mknodat(rustix::fs::CWD, &log, rustix::fs::FileType::Fifo, 0o600.into(), 0).unwrap();
-        assert_rejected("a pipe, which would never open");
-        assert_eq!(std::fs::metadata(&secret).unwrap().blocks(), before, "no hole in what is not the machine's");
+        assert_rejected("a FIFO, which would block the open");
+        assert_eq!(std::fs::metadata(&secret).unwrap().blocks(), before, "the link's target is not trimmed");
     }
 }

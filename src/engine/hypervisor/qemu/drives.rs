@@ -35,7 +35,7 @@ pub(super) fn inherited_files(spec: &LaunchSpec) -> Vec<(u32, &Path)> {
     files.filter_map(|(fd, path)| Some((fd, path?.as_path()))).collect()
 }
 
-/// What the drives add to `-machine`.
+/// The `-machine` properties that the drives need.
 pub(super) fn machine_properties(spec: &LaunchSpec) -> String {
     let sata = if cdrom_fds(spec).is_empty() { "off" } else { "on" };
     let flash = if uefi_vars(spec).is_some() { ",pflash0=uefi-code,pflash1=uefi-vars" } else { "" };

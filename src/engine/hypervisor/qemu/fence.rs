@@ -1,5 +1,5 @@
-//! A machine's fence (`engine/host/fence.rs`) as its daemon sees it: how it is started around the machine's command, what it says of that,
-//! and how it is found again.
+//! The daemon's side of a VM's fence process: wraps the QEMU command in it, reads its start report, and finds it again
+//! after a daemon restart.
 
 use super::launch::open_process;
 use super::{record_of, vm_processes_in};
@@ -15,29 +15,31 @@ use std::time::Duration;
 use tokio::io::AsyncReadExt;
 use tokio::net::unix::pipe;
 
-/// How long a fence may take to say that it has started its machine.
+/// How long a fence may take to report that it has started the VM.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(30);
-/// What one that has ended said before is there, and is heard of so soon.
+/// How long to wait for the report of a fence that has exited. If there is one, it is already in the pipe.
 const EXITED_REPORT_TIMEOUT: Duration = Duration::from_millis(100);
-/// How long a fence may take to be gone when its machine is: it writes one small file.
+/// How long a fence may take to exit after its VM. It only writes one small file.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// In the environment: what the allocator has beforehand for a busy node would be twice what a fence needs in all, and a fence's is never paged out.
+/// An environment variable that turns off mimalloc's eager commit. That memory would be twice a fence's total need, and
+/// a fence's memory is never paged out.
 pub(super) const LOW_MEMORY_ENV: (&str, &str) = ("MIMALLOC_ARENA_EAGER_COMMIT", "0");
 
-/// What makes the command that follows end with its parent. The kernel forgets the signal when a process changes its user, so setpriv(1)
-/// asks for it after that; and a parent that died before it was asked for is another one now (prctl(2), PR_SET_PDEATHSIG).
+/// setpriv(1) arguments that make the following command die with its parent (prctl(2), PR_SET_PDEATHSIG). The kernel
+/// clears the signal on a change of user, so setpriv sets it afterwards. The script then checks that the parent did not
+/// die before that.
 pub(super) fn die_with_parent_args() -> [String; 6] {
     let script = format!("[ \"$PPID\" = \"${PARENT_VARIABLE}\" ] || exit; unset {PARENT_VARIABLE}; exec \"$@\"");
     let [option, signal, shell, script_flag, name] = ["--pdeathsig", "KILL", "/bin/sh", "-c", "sh"].map(str::to_owned);
     [option, signal, shell, script_flag, script, name]
 }
 
-/// Becomes the fence. Signals that are meant for a daemon and what belongs to it (a terminal that is closed, ^C) are not for the fence,
-/// and nor is what whoever started the daemon has left open.
+/// A script that execs the fence. It ignores signals aimed at the daemon's process group (hangup, ^C), and closes
+/// descriptors inherited from the daemon's parent.
 const EXEC_FENCE_SCRIPT: &str = "trap '' HUP INT TERM; exec 3>&- 4>&- 5>&- 6>&- 7>&- 8>&- 9>&-; exec \"$@\"";
 
-/// The command of a machine with its fence around.
+/// Wraps a VM's command in a fence.
 pub(super) fn wrap_command(
     blixard: Option<&Path>,
     vm: &LaunchSpec,
@@ -45,7 +47,7 @@ pub(super) fn wrap_command(
     command: Vec<OsString>,
 ) -> Result<Vec<OsString>, HypervisorError> {
     let (Some(blixard), Some(fence)) = (blixard, &vm.fence) else {
-        let message = "there is no program for fences here, and so no ha=restart: set ha=stay";
+        let message = "ha=restart needs the fence program, which this node lacks: set ha=stay";
         return Err(HypervisorError::Permanent(message.to_owned()));
     };
     let mut args: Vec<OsString> = ["/bin/sh", "-c", EXEC_FENCE_SCRIPT, "sh", "setsid"].map(OsString::from).into();
@@ -57,7 +59,7 @@ pub(super) fn wrap_command(
     Ok(args)
 }
 
-/// A pipe with a name, beside the run folder and not in it, which is the guest's.
+/// The FIFO for the fence's start report. It is beside the run directory, not inside, because the VM's user owns that.
 pub(super) struct FenceReportPipe {
     path: PathBuf,
     receiver: pipe::Receiver,
@@ -72,20 +74,24 @@ impl FenceReportPipe {
                 _ => {}
             }
             rustix::fs::mknodat(CWD, &path, FileType::Fifo, Mode::RUSR | Mode::WUSR, 0)?;
-            // Held for writing, too, it does not end before anybody has written.
+            // Opened for writing too, so that reads do not see EOF before the fence has opened it.
             pipe::OpenOptions::new().read_write(true).open_receiver(&path)
         };
         let receiver = create().map_err(|e| HypervisorError::Transient(format!("{}: {e}", path.display())))?;
         Ok(FenceReportPipe { path, receiver })
     }
 
-    /// What the fence says has become of the machine: which process it is. `fence`: None if it has ended before it could be held.
+    /// Reads the fence's report and returns the identity of the VM's process. `fence` is None if the fence exited
+    /// before its pidfd could be opened.
     pub(super) async fn read_report(mut self, fence: Option<&Process>) -> Result<VmProcessId, HypervisorError> {
         let read = async {
             let mut line = Vec::new();
             while line.last() != Some(&b'\n') && line.len() < STATUS_BYTES_MAX {
                 line.push(
-                    self.receiver.read_u8().await.map_err(|e| HypervisorError::Transient(format!("its fence: {e}")))?,
+                    self.receiver
+                        .read_u8()
+                        .await
+                        .map_err(|e| HypervisorError::Transient(format!("cannot read from its fence: {e}")))?,
                 );
             }
             Ok(String::from_utf8_lossy(&line).trim_end().to_owned())
@@ -101,12 +107,12 @@ impl FenceReportPipe {
                 biased;
                 line = read => line,
                 () = exited => Err(HypervisorError::Transient(
-                    "its fence ended at once; is the program of this node still there?".to_owned(),
+                    "its fence exited immediately; is this node's binary still installed?".to_owned(),
                 )),
             }
         };
         let timed_out =
-            || HypervisorError::Transient(format!("its fence said nothing for {}s", REPORT_TIMEOUT.as_secs()));
+            || HypervisorError::Transient(format!("its fence did not report within {}s", REPORT_TIMEOUT.as_secs()));
         let line = tokio::time::timeout(REPORT_TIMEOUT, report).await.unwrap_or_else(|_| Err(timed_out()))?;
         match FenceStatus::parse(&line) {
             Some(FenceStatus::Started { pid, start_ticks }) => {
@@ -118,19 +124,21 @@ impl FenceReportPipe {
             Some(FenceStatus::Failed(reason)) => {
                 Err(HypervisorError::Transient(format!("its fence could not start it: {reason}")))
             }
-            None => Err(HypervisorError::Transient(format!("its fence said '{}'", line.escape_debug()))),
+            None => {
+                Err(HypervisorError::Transient(format!("unexpected report from its fence: '{}'", line.escape_debug())))
+            }
         }
     }
 }
 
 impl Drop for FenceReportPipe {
     fn drop(&mut self) {
-        // What is left here is made anew by the next start.
+        // If this fails, the next start replaces the FIFO.
         let _ = std::fs::remove_file(&self.path);
     }
 }
 
-/// The fence of a machine that runs.
+/// The fence of a running VM.
 #[derive(Debug)]
 pub(super) struct FenceProcess {
     process: Process,
@@ -138,14 +146,14 @@ pub(super) struct FenceProcess {
 }
 
 impl FenceProcess {
-    /// The parent of a machine's process, if that is a fence.
+    /// The parent of a VM's process, if that is a fence.
     pub(super) fn parent_of(vm: &Process, run_dir: &Path) -> Result<Option<FenceProcess>, HypervisorError> {
         let pid = vm.pid();
         let to_error = |e: io::Error| HypervisorError::Transient(format!("the parent of process {pid}: {e}"));
         let Some(parent_pid) = parent(pid).map_err(to_error)? else { return Ok(None) };
         let Some(record) = record_of(parent_pid)? else { return Ok(None) };
         let process = open_process(&record)?;
-        // Looked at once it is held: the number can't have changed hands unseen.
+        // Check after opening the pidfd, so that pid reuse cannot go unnoticed.
         let is_parent = parent(pid).map_err(to_error)? == Some(parent_pid);
         let is_fence = is_fence(parent_pid).map_err(to_error)? == Some(true);
         Ok((is_parent && is_fence).then(|| FenceProcess { process, run_dir: run_dir.to_owned() }))
@@ -155,21 +163,21 @@ impl FenceProcess {
         self.process.exited().await;
     }
 
-    /// Waits for its end, which is the machine's.
+    /// Waits, with a timeout, for the fence to exit after its VM.
     pub(super) async fn wait_for_exit(&self) {
         if tokio::time::timeout(EXIT_TIMEOUT, self.exited()).await.is_err() {
-            tracing::warn!(fence = self.process.pid(), "a fence does not end with its machine");
+            tracing::warn!(fence = self.process.pid(), "a fence did not exit with its VM");
         }
     }
 
-    /// Of a machine that has ended: was it its fence that did it?
+    /// Whether the fence killed the VM. Call only after the VM has exited.
     pub(super) async fn killed_vm(&self) -> bool {
         self.wait_for_exit().await;
         was_fenced(&self.run_dir)
     }
 }
 
-/// Waits until no fence works in this folder any more, so that it is known whether it has ended its machine.
+/// Waits for the fences in this run directory to exit, so that they have recorded whether they killed their VM.
 pub(super) async fn wait_for_fences(run_dir: &Path) -> Result<(), HypervisorError> {
     for (record, _) in vm_processes_in(run_dir)?.into_iter().filter(|(_, fence)| *fence != Some(false)) {
         match open_process(&record) {

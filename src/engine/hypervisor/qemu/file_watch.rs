@@ -1,4 +1,5 @@
-//! Which of the files that machines write have grown, by one inotify(7) for all: a user has few. Knows nothing of what is in them.
+//! Watches the VMs' output files for growth. All files share one inotify(7) instance, because instances are limited per
+//! user.
 
 use rustix::fs::inotify::{self, CreateFlags, ReadFlags, Reader, WatchFlags};
 use rustix::io::Errno;
@@ -14,16 +15,16 @@ use tokio::io::unix::AsyncFd;
 use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
 
-/// The pause after something has grown, in which more gathers: a serial port writes byte by byte.
+/// The delay after a batch of events, during which more output accumulates. A serial port writes one byte at a time.
 const BATCH_DELAY: Duration = Duration::from_millis(10);
-/// Events that are read at a time: as many as the kernel keeps, unless it is told otherwise.
+/// The most events read in one batch: the kernel's default queue length.
 const EVENTS_MAX: usize = 16_384;
 
-/// The files of all machines. Nothing is asked of the kernel before the first.
+/// Watches the files of all VMs. The inotify instance is created on first use.
 #[derive(Debug, Default)]
 pub(super) struct FileWatcher(Mutex<Option<Arc<InotifyTask>>>);
 
-/// One of them.
+/// One watched file.
 #[derive(Debug)]
 pub(super) struct WatchedFile {
     grown: watch::Receiver<()>,
@@ -39,12 +40,12 @@ struct InotifyTask {
 #[derive(Debug)]
 struct InotifyWatches {
     events: AsyncFd<OwnedFd>,
-    /// By the number of their watch, until they are deleted.
+    /// Keyed by watch descriptor. An entry is removed when its file is deleted.
     watched: Mutex<BTreeMap<i32, watch::Sender<()>>>,
 }
 
 impl FileWatcher {
-    /// Watches this file from now on.
+    /// Starts watching a file.
     pub(super) fn watch_file(&self, path: &Path) -> io::Result<WatchedFile> {
         let inotify_task = match &mut *self.0.lock().unwrap_or_else(PoisonError::into_inner) {
             Some(inotify_task) => inotify_task.clone(),
@@ -55,7 +56,7 @@ impl FileWatcher {
 }
 
 impl WatchedFile {
-    /// Waits until it may have grown since this returned last. False: it is deleted.
+    /// Waits until the file may have grown since the last call. Returns false if it was deleted.
     pub(super) async fn changed(&mut self) -> bool {
         self.grown.changed().await.is_ok()
     }
@@ -64,12 +65,12 @@ impl WatchedFile {
 impl InotifyTask {
     fn new() -> io::Result<InotifyTask> {
         let events = inotify::init(CreateFlags::NONBLOCK | CreateFlags::CLOEXEC)?;
-        #[expect(deprecated, reason = "deprecated for types whose descriptor may be another's; this one owns its own")]
+        #[expect(deprecated, reason = "deprecated for types that may not own their descriptor; this one does")]
         let files = Arc::new(InotifyWatches { events: AsyncFd::new(events)?, watched: Mutex::default() });
         let task_files = files.clone();
         let task = tokio::spawn(async move {
             let Err(error) = task_files.dispatch_forever().await;
-            tracing::error!(%error, "nobody sees any more what machines write");
+            tracing::error!(%error, "cannot watch VM output files any longer");
             task_files.watched().clear();
         });
         Ok(InotifyTask { files, _task: AbortOnDropHandle::new(task) })
@@ -83,7 +84,7 @@ impl InotifyWatches {
 
     fn add(&self, path: &Path) -> io::Result<watch::Receiver<()>> {
         let mut watched = self.watched();
-        // The folder is its machine's own user's, who may put a link in its place.
+        // The VM's user owns the directory and could replace the file with a symbolic link.
         let descriptor = inotify::add_watch(&self.events, path, WatchFlags::MODIFY | WatchFlags::DONT_FOLLOW)?;
         Ok(watched.entry(descriptor).or_default().subscribe())
     }
@@ -100,7 +101,7 @@ impl InotifyWatches {
         }
     }
 
-    /// Passes on what the kernel has to say.
+    /// Reads pending inotify events and wakes their watchers.
     fn dispatch(&self) -> Result<(), Errno> {
         let mut buffer = [MaybeUninit::uninit(); 4_096];
         let (mut reader, mut watched) = (Reader::new(&self.events, &mut buffer), self.watched());

@@ -1,4 +1,4 @@
-//! The channel to the agent in the guest: there as soon as that has answered, and found again by each life of the daemon.
+//! The connection to the guest agent. It is ready once the agent has responded. Each run of the daemon reconnects.
 
 use super::files;
 use super::launch::connect;
@@ -10,37 +10,37 @@ use std::time::Duration;
 use tokio::sync::{Notify, watch};
 use tokio_util::task::AbortOnDropHandle;
 
-/// The pause before a guest is met again: one that comes and goes takes no more of this host.
+/// The delay before reconnecting. It limits the load that a flapping guest puts on the host.
 const RECONNECT_DELAY: Duration = Duration::from_millis(200);
-/// So long a guest is not listened to that has talked nonsense.
+/// The delay after a failed connection or handshake.
 const FAILURE_DELAY: Duration = Duration::from_secs(5);
 
-/// The host's end.
+/// The host's end of the channel.
 #[derive(Debug)]
 pub(super) struct GuestChannel {
     guest: watch::Receiver<Option<Arc<GuestClient>>>,
-    /// How often a guest that had answered has begun anew.
+    /// How often the guest has reset while its agent was connected.
     resets: watch::Receiver<u32>,
     reset: Arc<Notify>,
     _task: AbortOnDropHandle<()>,
 }
 
 impl GuestChannel {
-    /// By the socket in this run folder.
+    /// Connects through the socket in this run directory.
     pub(super) fn new(dir: OwnedFd) -> GuestChannel {
         let (current, guest) = watch::channel(None);
         let (reset_count, resets) = watch::channel(0);
         let reset = Arc::new(Notify::new());
         let reset_signal = reset.clone();
         let task = tokio::spawn(async move {
-            // Until nobody listens there any more: a guest that has started anew is met anew.
+            // Reconnect after each guest restart, until QEMU no longer listens on the socket.
             loop {
                 let stream = match connect(&dir, files::CHANNEL).await {
                     Err(HypervisorError::Gone) => return,
                     stream => stream.map_err(|error| error.to_string()),
                 };
                 let guest = match stream {
-                    // Whoever was here before may have been cut off in the middle of a message.
+                    // The previous connection may have been cut in the middle of a message.
                     Ok(stream) => GuestClient::connect(stream, true).await.map_err(|error| error.to_string()),
                     Err(why) => Err(why),
                 };
@@ -58,7 +58,7 @@ impl GuestChannel {
                         tokio::time::sleep(RECONNECT_DELAY).await;
                     }
                     Err(why) => {
-                        tracing::debug!(why, "a guest's agent can't be talked with");
+                        tracing::debug!(why, "cannot connect to a guest agent");
                         tokio::time::sleep(FAILURE_DELAY).await;
                     }
                 }
@@ -67,34 +67,34 @@ impl GuestChannel {
         GuestChannel { guest, resets, reset, _task: AbortOnDropHandle::new(task) }
     }
 
-    /// Whom to tell that the guest has reset itself: who has answered is not there any more, though nothing has closed the channel.
+    /// Notify this when the guest resets. A reset ends the guest agent without closing the channel.
     pub(super) fn reset(&self) -> Arc<Notify> {
         self.reset.clone()
     }
 
-    /// Resolves when a guest that had answered has reset itself more than so many times: how often.
+    /// Resolves with the reset count once it exceeds `seen`.
     pub(super) async fn wait_for_reset(&self, seen: u32) -> u32 {
         let counted = self.resets.clone().wait_for(|count| *count > seen).await.map(|count| *count);
         match counted {
             Ok(count) => count,
-            // The channel has ended, and the machine will.
+            // The channel is closed, so the VM is about to exit.
             Err(_) => std::future::pending().await,
         }
     }
 
-    /// Has the guest answered?
+    /// Whether the guest agent is connected.
     pub(super) fn is_ready(&self) -> bool {
         self.guest.borrow().is_some()
     }
 
-    /// Resolves when the guest has answered.
+    /// Resolves when the guest agent is connected.
     pub(super) async fn guest(&self) -> Result<Arc<GuestClient>, HypervisorError> {
         let mut guest = self.guest.clone();
         let current = guest.wait_for(Option::is_some).await.map_err(|_| HypervisorError::Gone)?;
         current.clone().ok_or(HypervisorError::Gone)
     }
 
-    /// Tells the guest's agent something.
+    /// Sends a command to the guest agent and waits for the acknowledgement.
     pub(super) async fn send_command(&self, verb: &str, timeout: Duration) -> Result<(), HypervisorError> {
         let request =
             async { self.guest().await?.write_ctl(verb).await.map_err(|e| HypervisorError::Transient(e.to_string())) };

@@ -1,4 +1,4 @@
-//! One running machine.
+//! A running QEMU VM.
 
 use super::boot_failure::BootWatch;
 use super::console::SerialConsole;
@@ -22,12 +22,12 @@ use std::time::Duration;
 use tokio::sync::{Notify, broadcast, watch};
 use tokio_util::task::AbortOnDropHandle;
 
-/// How long the guest's agent may take to say that it does what it is told. Then the power button has to do.
+/// How long the guest agent may take to acknowledge `poweroff`, before the ACPI power button is used.
 const POWEROFF_ACK_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long a process whose guest went off may take to end by itself; then it is killed.
+/// How long QEMU may take to exit after `quit`, before it is killed.
 const QUIT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A machine's processes and connections, as they were found.
+/// The processes and connections of a VM that was just launched or adopted.
 pub(super) struct InstanceParts {
     pub(super) record: VmProcessId,
     pub(super) run_dir: PathBuf,
@@ -37,13 +37,13 @@ pub(super) struct InstanceParts {
     pub(super) process: Process,
     pub(super) fence: Option<FenceProcess>,
     pub(super) monitor: Monitor,
-    /// A machine that has none runs all the same.
+    /// The VM keeps running even if its console cannot be opened.
     pub(super) console: Result<SerialConsole, HypervisorError>,
     pub(super) stderr_trimmer: AbortOnDropHandle<()>,
     pub(super) channel: GuestChannel,
 }
 
-/// A process, its three connections, and who watches for its end.
+/// A QEMU process, its connections (QMP, console, guest channel), and the task that watches for its exit.
 #[derive(Debug)]
 pub(super) struct QemuInstance {
     record: VmProcessId,
@@ -72,7 +72,7 @@ impl QemuInstance {
             stderr_trimmer: _stderr_trimmer,
             channel,
         } = parts;
-        // Listening before asking: an end between the two is seen by one of them.
+        // Subscribe before querying, so that a shutdown in between is not missed.
         let events = monitor.events();
         let initial_exit = terminal_exit(&status(&monitor).await?);
         let (process, monitor, killed) = (Arc::new(process), Arc::new(monitor), Arc::new(AtomicBool::new(false)));
@@ -105,13 +105,13 @@ impl QemuInstance {
     }
 }
 
-/// QEMU's word for what the machine is doing.
+/// QEMU's run state, from `query-status`.
 async fn status(monitor: &Monitor) -> Result<String, HypervisorError> {
     let output = monitor.execute("query-status").await?;
     Ok(output.get("status").and_then(serde_json::Value::as_str).unwrap_or_default().to_owned())
 }
 
-/// The sum of what QEMU says of each disk.
+/// Sums the counters of all disks in a `query-blockstats` response.
 fn sum_disk_stats(output: &serde_json::Value) -> DiskStats {
     let entries = output.as_array().map(Vec::as_slice).unwrap_or_default();
     let sum = |key: &str| {
@@ -127,7 +127,8 @@ fn sum_disk_stats(output: &serde_json::Value) -> DiskStats {
     }
 }
 
-/// Has the kernel ended a process of these cgroups for want of memory? Both versions say so in a line, in files of their own (cgroups(7)).
+/// Whether the OOM killer has killed a process in these cgroups. Cgroup v1 and v2 count this in different files
+/// (cgroups(7)).
 fn ran_out_of_memory(cgroups: &[PathBuf]) -> bool {
     let read = |file: PathBuf| std::fs::read_to_string(file).unwrap_or_default();
     let killed =
@@ -137,23 +138,25 @@ fn ran_out_of_memory(cgroups: &[PathBuf]) -> bool {
 }
 
 fn panicked() -> VmExit {
-    VmExit::Crashed("the guest's kernel has panicked: the end of its log says why".to_owned())
+    VmExit::Crashed("the guest kernel panicked: see the end of the VM's log".to_owned())
 }
 
-/// What a machine came to that will never run again, though its process is there.
+/// Maps a terminal QEMU run state to an exit. In these states the process is alive, but the guest will never run again.
 fn terminal_exit(status: &str) -> Option<VmExit> {
     match status {
         "shutdown" => Some(VmExit::PoweredOff),
         "guest-panicked" => Some(panicked()),
         "internal-error" => Some(VmExit::Crashed(
-            "QEMU stopped the guest for an error of its own or of KVM: what it did can't be run here; see the log"
+            "QEMU stopped the guest after an internal QEMU or KVM error: this host cannot run the guest's code; see \
+             the log"
                 .to_owned(),
         )),
         _ => None,
     }
 }
 
-/// Until the machine is no more. A guest that went off leaves its process to us.
+/// Waits until the VM has stopped. If the guest powered off or panicked, the process is still alive and must be
+/// discarded.
 async fn watch_exit(
     process: Arc<Process>,
     fence: Option<Arc<FenceProcess>>,
@@ -174,9 +177,9 @@ async fn watch_exit(
         tokio::select! {
             () = process.exited() => break,
             () = &mut fence_exited => {
-                // The kernel has seen to that already, unless the process has told it not to.
+                // The parent-death signal has already killed it, unless the process cleared that signal.
                 if let Err(error) = process.kill() {
-                    tracing::error!(pid = process.pid(), %error, "its fence is gone, and it can't be killed");
+                    tracing::error!(pid = process.pid(), %error, "cannot kill a VM whose fence has exited");
                 }
                 process.exited().await;
                 break;
@@ -188,13 +191,13 @@ async fn watch_exit(
                     tracing::info!(run_dir = %run_dir.display(), "the guest has reset itself");
                     reset.notify_waiters();
                 }
-                // Lost events, or stopped CPUs: ask for what.
+                // The CPUs stopped or events were lost: query the run state.
                 Ok(QmpEvent::Stopped) | Err(broadcast::error::RecvError::Lagged(_)) => {
                     if let Some(exit) = status(&monitor).await.ok().and_then(|status| terminal_exit(&status)) {
                         return exit;
                     }
                 }
-                // A closed monitor: the process is ending.
+                // A closed QMP connection means that the process is exiting.
                 Err(broadcast::error::RecvError::Closed) => {
                     process.exited().await;
                     break;
@@ -211,10 +214,12 @@ async fn watch_exit(
         return VmExit::Killed;
     }
     let reason = if ran_out_of_memory(&cgroups) {
-        "was ended by the kernel for want of memory: the host has too little, or QEMU took more than its cgroup may; the host's log says which".to_owned()
+        "was killed by the OOM killer: the host is short of memory, or QEMU exceeded its cgroup limit; see the \
+         host's kernel log"
+            .to_owned()
     } else {
-        let output = stderr_tail(&run_dir).unwrap_or_else(|| "it said nothing".to_owned());
-        format!("ended by itself or was killed from outside: {output}")
+        let output = stderr_tail(&run_dir).unwrap_or_else(|| "no error output".to_owned());
+        format!("exited unexpectedly or was killed externally: {output}")
     };
     VmExit::Crashed(format!("QEMU (process {}) {reason}", process.pid()))
 }
@@ -242,7 +247,7 @@ impl Instance for QemuInstance {
     }
 
     async fn power_down(&self) -> Result<(), HypervisorError> {
-        // A stopped CPU hears neither.
+        // A paused guest reacts to neither the agent command nor ACPI.
         self.resume().await?;
         if self.channel.is_ready() && self.channel.send_command("poweroff", POWEROFF_ACK_TIMEOUT).await.is_ok() {
             return Ok(());
@@ -258,22 +263,22 @@ impl Instance for QemuInstance {
     async fn exited(&self) -> VmExit {
         let mut exit = self.exit.clone();
         let reported = exit.wait_for(Option::is_some).await.ok().and_then(|exit| exit.clone());
-        // The watcher lives as long as we do.
-        reported.unwrap_or_else(|| VmExit::Crashed("nobody watched its end".to_owned()))
+        // Not expected: the watcher task lives as long as `self`.
+        reported.unwrap_or_else(|| VmExit::Crashed("the task that watched for its exit has ended".to_owned()))
     }
 
     async fn discard(&self) {
         let quit = async {
-            // It may be gone already, or hang; the deadline is for both.
+            // QEMU may have exited already, or may hang. The timeout covers both.
             let _ = self.monitor.execute("quit").await;
             self.process.exited().await;
         };
         if tokio::time::timeout(QUIT_TIMEOUT, quit).await.is_err()
             && let Err(error) = self.process.kill()
         {
-            tracing::warn!(pid = self.record.pid, %error, "does not quit and can't be killed");
+            tracing::warn!(pid = self.record.pid, %error, "QEMU did not quit and cannot be killed");
         }
-        // Whoever waits for it takes it off the kernel's list of processes.
+        // Waiting for the fence also reaps it.
         if let Some(fence) = &self.fence {
             fence.wait_for_exit().await;
         }

@@ -1,9 +1,10 @@
-//! From a machine to a process whose monitor answers, and back to one that runs already.
+//! Launches a QEMU process, and attaches to a running one.
 //!
-//! The sockets are made here and handed down as descriptors: who connects is queued by the kernel from the first moment on, so
-//! nothing has to be waited for but the monitor's greeting. A shell opens the files to boot, then becomes `setsid`, `setpriv`
-//! and QEMU in turn: one process, one pid, and no descriptor that a process started at the same moment might inherit. With a fence
-//! (`fence.rs`) that shell is the fence's child.
+//! The daemon creates the listening sockets and passes them as descriptors. The kernel queues connections from the
+//! start, so the only thing to wait for is the QMP greeting.
+//!
+//! A shell opens the boot files and then execs `setsid`, `setpriv` and QEMU in turn. The pid stays the same, and no
+//! concurrently spawned process can inherit those descriptors. For a fenced VM, that shell is a child of the fence.
 
 use super::arguments::{CHANNEL_FD, arguments};
 use super::console::{self, SerialConsole};
@@ -31,14 +32,13 @@ use std::process::{Command, Stdio};
 use std::sync::Arc;
 use tokio::net::UnixStream;
 
-/// How much of what QEMU complained about goes into a sentence, in bytes.
+/// How much of QEMU's stderr goes into an error message.
 const STDERR_BYTES_MAX: u64 = 400;
 
-/// What is run for a machine.
+/// The programs that a launch runs.
 pub(super) struct Programs<'p> {
-    /// QEMU's binary.
     pub(super) qemu: &'p str,
-    /// A blixard, for fences.
+    /// The blixard binary that runs fences.
     pub(super) fence: Option<&'p Path>,
 }
 
@@ -53,8 +53,7 @@ pub(super) async fn launch(
     blocking::run(move || prepare_boot(&owned_spec)).await.map_err(HypervisorError::Transient)??;
     let pipe = spec.fence.as_ref().map(|_| FenceReportPipe::create(&spec.run_dir)).transpose()?;
     let mut command = command(programs, accelerator, spec, pipe.as_ref())?;
-    let mut child =
-        command.spawn().map_err(|e| HypervisorError::Transient(format!("no process could be started: {e}")))?;
+    let mut child = command.spawn().map_err(|e| HypervisorError::Transient(format!("cannot spawn a process: {e}")))?;
     let pid = child.id();
     let found = record_of(pid).and_then(|record| match record {
         Some(record) => open_process(&record).map(|process| (record, process)),
@@ -63,9 +62,9 @@ pub(super) async fn launch(
     let (record, process) = match found {
         Ok(found) => found,
         Err(error) => {
-            // It is our child, so its number is its own until we have looked.
+            // The pid cannot be reused until we have reaped the child.
             let reaped = child.kill().and_then(|()| child.wait());
-            reaped.map_err(|e| HypervisorError::Transient(format!("process {pid} can't be ended: {e}")))?;
+            reaped.map_err(|e| HypervisorError::Transient(format!("cannot kill process {pid}: {e}")))?;
             let error = match pipe.filter(|_| error == HypervisorError::Gone) {
                 Some(pipe) => pipe.read_report(None).await.err().unwrap_or(error),
                 None => error,
@@ -73,7 +72,7 @@ pub(super) async fn launch(
             return Err(explain_early_exit(error, programs.qemu, spec));
         }
     };
-    // The fence, if there is one, comes first: while it is there it may make the other.
+    // On failure the fence, if any, is killed first, because it could still spawn QEMU.
     let mut processes = vec![process];
     let launched = async {
         let record = match pipe {
@@ -84,7 +83,7 @@ pub(super) async fn launch(
             }
             None => record,
         };
-        // Before it is written down: whoever finds the record takes the machine as it is.
+        // Join before writing the record: adoption does not repeat this step.
         if spec.fence.is_none() {
             join_cgroups(spec, pid)?;
         }
@@ -101,7 +100,7 @@ pub(super) async fn launch(
                 let killed = process.kill();
                 process.exited().await;
                 let pid = process.pid();
-                killed.map_err(|e| HypervisorError::Transient(format!("process {pid} can't be ended: {e}")))?;
+                killed.map_err(|e| HypervisorError::Transient(format!("cannot kill process {pid}: {e}")))?;
             }
             Err(explain_early_exit(error, programs.qemu, spec))
         }
@@ -109,7 +108,7 @@ pub(super) async fn launch(
     }
 }
 
-/// A fence does so itself, before it starts the machine.
+/// Only for unfenced VMs. A fence joins the cgroups itself, before it starts the VM.
 fn join_cgroups(spec: &LaunchSpec, pid: u32) -> Result<(), HypervisorError> {
     for cgroup in &spec.cgroups {
         let file = cgroup.join("cgroup.procs");
@@ -119,18 +118,18 @@ fn join_cgroups(spec: &LaunchSpec, pid: u32) -> Result<(), HypervisorError> {
     Ok(())
 }
 
-/// Of a process that was gone as soon as it was there: what it complained about.
+/// If the process exited right after it started, replaces `Gone` with an error derived from its stderr.
 fn explain_early_exit(error: HypervisorError, binary: &str, spec: &LaunchSpec) -> HypervisorError {
     if error == HypervisorError::Gone {
         classify_stderr(
-            &stderr_tail(&spec.run_dir).unwrap_or_else(|| format!("{binary} ended at once and said nothing")),
+            &stderr_tail(&spec.run_dir).unwrap_or_else(|| format!("{binary} exited immediately without output")),
         )
     } else {
         error
     }
 }
 
-/// Connects to a machine that runs.
+/// Connects to a running VM.
 pub(super) async fn attach(
     watcher: &FileWatcher,
     spec: &LaunchSpec,
@@ -141,9 +140,9 @@ pub(super) async fn attach(
     }
     let process = open_process(record)?;
     let fence = match spec.fence.is_some().then(|| FenceProcess::parent_of(&process, &spec.run_dir)).transpose()? {
-        // Nothing would end it in time: it must not run.
+        // Without a fence nothing would stop the VM when the lease expires, so it must not run.
         Some(None) => {
-            tracing::warn!(pid = record.pid, "a machine that is to have a fence has none, and is ended");
+            tracing::warn!(pid = record.pid, "killing a VM whose fence is missing");
             process.kill().map_err(|e| HypervisorError::Transient(format!("process {}: {e}", record.pid)))?;
             process.exited().await;
             return Err(HypervisorError::Gone);
@@ -158,7 +157,7 @@ pub(super) async fn attach(
     }
     let console = SerialConsole::new(watcher, &spec.run_dir).map_err(|error| console_error(&spec.run_dir, &error));
     if let Err(error) = &console {
-        tracing::warn!(vm = spec.vm, %error, "it runs without a console, and its log may grow");
+        tracing::warn!(vm = spec.vm, %error, "the VM runs without a console, and its log may keep growing");
     }
     let stderr_trimmer = stderr::spawn_trimmer(watcher, &spec.run_dir);
     let channel = GuestChannel::new(dir);
@@ -180,7 +179,7 @@ pub(super) async fn attach(
 }
 
 fn console_error(run_dir: &Path, error: &io::Error) -> HypervisorError {
-    HypervisorError::Transient(format!("the console in {}: {error}", run_dir.display()))
+    HypervisorError::Transient(format!("cannot open the console in {}: {error}", run_dir.display()))
 }
 
 pub(super) fn open_process(record: &VmProcessId) -> Result<Process, HypervisorError> {
@@ -191,7 +190,7 @@ pub(super) fn open_process(record: &VmProcessId) -> Result<Process, HypervisorEr
     }
 }
 
-/// The run folder as a descriptor: paths through it are short, and a socket's may have 107 bytes at most.
+/// Opens the run directory. Socket paths are limited to 107 bytes, and paths through this descriptor are short.
 fn open_run_dir(run_dir: &Path) -> Result<OwnedFd, HypervisorError> {
     use rustix::fs::{Mode, OFlags};
     rustix::fs::open(run_dir, OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())
@@ -205,24 +204,25 @@ fn short_path(dir: &OwnedFd, file: &str) -> String {
 pub(super) async fn connect(dir: &OwnedFd, file: &str) -> Result<UnixStream, HypervisorError> {
     UnixStream::connect(short_path(dir, file)).await.map_err(|error| match error.kind() {
         io::ErrorKind::ConnectionRefused | io::ErrorKind::NotFound => HypervisorError::Gone,
-        _ => HypervisorError::Transient(format!("the machine's socket {file}: {error}")),
+        _ => HypervisorError::Transient(format!("cannot connect to the VM's socket {file}: {error}")),
     })
 }
 
-/// A listening socket that QEMU is to be handed.
+/// Creates a listening socket for QEMU to inherit.
 fn listen(dir: &OwnedFd, run_dir: &Path, file: &str) -> Result<Stdio, HypervisorError> {
     let failed = |error: io::Error| match error.kind() {
         io::ErrorKind::AddrInUse => HypervisorError::Permanent(format!(
-            "the socket {} is in use: another machine, or what is left of one, has it; delete the file if nothing uses it",
+            "the socket {} is in use by another VM or left over from one; delete the file if nothing uses it",
             run_dir.join(file).display()
         )),
-        _ => HypervisorError::Transient(format!("the socket {}: {error}", run_dir.join(file).display())),
+        _ => HypervisorError::Transient(format!("cannot listen on {}: {error}", run_dir.join(file).display())),
     };
     let listener = UnixListener::bind(short_path(dir, file)).map_err(failed)?;
     Ok(Stdio::from(OwnedFd::from(listener)))
 }
 
-/// The command of a machine, and of its fence, which has the same sockets until it has handed them on.
+/// Builds the VM's command, wrapped in its fence if it has one. The fence holds the sockets until it has passed them
+/// on.
 fn command(
     programs: &Programs<'_>,
     accelerator: Accelerator,
@@ -258,7 +258,7 @@ fn command(
     Ok(command)
 }
 
-/// The process works in its run folder and makes files there.
+/// Gives the run directory to the VM's user: QEMU runs in it and creates files there.
 fn chown_run_dir(run_dir: &Path, uid: u32, gid: u32) -> Result<(), HypervisorError> {
     let failed = |e: io::Error| HypervisorError::Transient(format!("{}: {e}", run_dir.display()));
     std::os::unix::fs::chown(run_dir, Some(uid), Some(gid)).map_err(failed)?;
@@ -291,29 +291,29 @@ fn prepare_boot(spec: &LaunchSpec) -> Result<(), HypervisorError> {
 fn open_image_file(file: &Path) -> Result<std::fs::File, HypervisorError> {
     std::fs::File::open(file).map_err(|e| match e.kind() {
         io::ErrorKind::NotFound => HypervisorError::Permanent(format!(
-            "the image is incomplete: {}: {e}; make it anew (./run --setup makes 'tiny')",
+            "the image is incomplete: {}: {e}; rebuild it (./run --setup builds 'tiny')",
             file.display()
         )),
-        _ => HypervisorError::Transient(format!("the image can't be read: {}: {e}", file.display())),
+        _ => HypervisorError::Transient(format!("cannot read the image {}: {e}", file.display())),
     })
 }
 
-/// An ELF file, or a bzImage ("HdrS" at 0x202, Linux's Documentation/arch/x86/boot.rst).
+/// Checks that the kernel is an ELF file or a bzImage ("HdrS" at 0x202, Linux's Documentation/arch/x86/boot.rst).
 fn check_kernel(kernel: &Path) -> Result<(), HypervisorError> {
     let mut file = open_image_file(kernel)?;
     let mut head = Vec::new();
     let read = file.by_ref().take(0x206).read_to_end(&mut head);
-    read.map_err(|e| HypervisorError::Permanent(format!("the kernel {}: {e}", kernel.display())))?;
+    read.map_err(|e| HypervisorError::Permanent(format!("cannot read the kernel {}: {e}", kernel.display())))?;
     if head.starts_with(b"\x7fELF") || head.get(0x202..).is_some_and(|magic| magic == b"HdrS") {
         return Ok(());
     }
     Err(HypervisorError::Permanent(format!(
-        "the kernel {} is neither an ELF file nor a bzImage: the image is bad, make it anew",
+        "the kernel {} is neither an ELF file nor a bzImage: rebuild the image",
         kernel.display()
     )))
 }
 
-/// The end of what QEMU wrote to stderr, if it did.
+/// The end of QEMU's stderr, on one line. None if it is empty or unreadable.
 pub(super) fn stderr_tail(run_dir: &Path) -> Option<String> {
     let mut text = Vec::new();
     let opened = files::open(&run_dir.join(files::STDERR), std::fs::File::options().read(true));
@@ -326,19 +326,19 @@ pub(super) fn stderr_tail(run_dir: &Path) -> Option<String> {
     read.ok().map(|_| stderr).filter(|stderr| !stderr.is_empty())
 }
 
-/// What to do about a complaint.
+/// Turns the stderr of a failed launch into an error with a remedy.
 fn classify_stderr(stderr: &str) -> HypervisorError {
     let has = |part: &str| stderr.contains(part);
     if has("Cannot allocate memory") || has("cannot set up guest memory") {
         return HypervisorError::Transient(format!(
-            "the host has not enough memory: {stderr}; stop another VM or give it less memory"
+            "the host does not have enough memory: {stderr}; stop another VM or give this one less memory"
         ));
     }
     let is_missing = has("No such file or directory") && (has("setpriv") || has("setsid") || has("exec"));
-    // A shell that may not look everywhere says so rather than that it has found nothing.
+    // A shell that cannot search some PATH directory reports "Permission denied" instead of "not found".
     if is_missing || has("not found") || has("exec: ") && has("Permission denied") {
         return HypervisorError::Permanent(format!(
-            "QEMU can't be run: {stderr}; apt-get install {}",
+            "cannot run QEMU: {stderr}; apt-get install {}",
             package("qemu-system-x86_64")
         ));
     }
@@ -349,7 +349,7 @@ fn classify_stderr(stderr: &str) -> HypervisorError {
         ));
     }
     if has("Device or resource busy") || has("could not configure /dev/net/tun") {
-        return HypervisorError::Transient(format!("the tap is busy or not ours: {stderr}"));
+        return HypervisorError::Transient(format!("the tap device is busy or belongs to another user: {stderr}"));
     }
-    HypervisorError::Transient(format!("QEMU could not start the machine: {stderr}"))
+    HypervisorError::Transient(format!("QEMU could not start the VM: {stderr}"))
 }

@@ -1,10 +1,11 @@
-//! QEMU: one process a machine, in its own session, which outlives us.
+//! The QEMU hypervisor. Each VM is one process in its own session, which outlives the daemon.
 //!
-//! - `arguments.rs`: the command line; `drives.rs`: its block devices; `firmware.rs`: UEFI
-//! - `launch.rs`: from a [`LaunchSpec`] to a process whose monitor answers; `fence.rs`: with a fence around it
-//! - `instance.rs`: a running one; `boot_failure.rs`: detects an unbootable disk
-//! - `monitor.rs` (QMP), `channel.rs`: its sockets; `console.rs`, `complaints.rs`: what it prints, into files that `growth.rs` watches
-//! - `probe.rs`: what works on this host
+//! - `arguments`, `drives`, `firmware`: the command line, its block devices, and UEFI
+//! - `launch`: turns a [`LaunchSpec`] into a process that responds to QMP; `fence` wraps it in a fence
+//! - `instance`: a running VM; `boot_failure` detects an unbootable disk
+//! - `qmp`, `guest_channel`: the VM's sockets
+//! - `console`, `stderr`: the VM's output, written to files that `file_watch` watches
+//! - `probe`: the capabilities of this host
 
 mod arguments;
 mod boot_failure;
@@ -30,12 +31,12 @@ use async_trait::async_trait;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 
-/// Which accelerator machines run with.
+/// The accelerator that VMs run with.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Accelerator {
-    /// The kernel's.
+    /// Hardware virtualisation.
     Kvm,
-    /// QEMU's own emulation.
+    /// QEMU's software emulation.
     Tcg,
 }
 
@@ -43,9 +44,9 @@ pub enum Accelerator {
 #[derive(Debug)]
 pub struct Qemu {
     binary: String,
-    /// The program whose `fence` is the parent of fenced machines.
+    /// The binary whose `fence` subcommand runs as the parent of fenced VMs.
     fence_binary: Option<PathBuf>,
-    /// What the last probe found; TCG, which always works, before the first.
+    /// Set by the first probe. Until then TCG is used, which always works.
     accelerator: OnceLock<Accelerator>,
     /// The versioned type behind the machine alias, once a probe has found it.
     machine_type: OnceLock<String>,
@@ -53,7 +54,7 @@ pub struct Qemu {
 }
 
 impl Qemu {
-    /// QEMU by the name or path of its binary, as `qemu-system-x86_64`.
+    /// `binary` is a name or a path, such as `qemu-system-x86_64`.
     pub fn new(binary: impl Into<String>) -> Qemu {
         Qemu {
             binary: binary.into(),
@@ -64,26 +65,26 @@ impl Qemu {
         }
     }
 
-    /// With this program, a blixard, for fences; without one machines that are to be fenced can't be started.
+    /// Sets the blixard binary that runs fences. Without one, VMs that need a fence cannot start.
     #[must_use]
     pub fn with_fence_binary(self, blixard: PathBuf) -> Qemu {
         Qemu { fence_binary: Some(blixard), ..self }
     }
 
-    /// Its name or path.
+    /// The name or path of the QEMU binary.
     pub fn binary(&self) -> &str {
         &self.binary
     }
 
-    /// The command of a machine for one job, which is started in a sandbox of the job's. Its standard input is the channel to its guest, its
-    /// standard output the guest's console.
+    /// The command line of a single-job VM, to be run in the job's sandbox. Its standard input is the guest channel,
+    /// and its standard output is the guest's console.
     pub fn job_command(&self, job: &JobVmSpec<'_>) -> Vec<String> {
-        // Whoever asks all of a job to end means the command in the guest, which hears of it by its channel.
+        // A SIGTERM to the job's processes is meant for the command in the guest, which receives it over the channel.
         let command = ["env", "--block-signal=TERM", &self.binary].map(str::to_owned);
         command.into_iter().chain(arguments::for_job(job, self.accelerator())).collect()
     }
 
-    /// KVM's device and the group that may use it, if machines use it.
+    /// The KVM device and the group that may use it, if VMs use KVM.
     pub fn kvm(&self) -> Option<(&'static Path, u32)> {
         probe::kvm_group()
             .filter(|_| self.accelerator() == Accelerator::Kvm)
@@ -95,34 +96,33 @@ impl Qemu {
     }
 }
 
-/// So many jobs can run in a machine at a time, beside what else runs there.
+/// How many jobs can exec in one running VM at a time.
 pub const EXEC_SLOTS: usize = 4;
 
-/// The socket by which a job talks with the guest of a machine that runs: one of [`EXEC_SLOTS`], counted from 0. Whoever is at its other end may put
-/// anything in its place.
+/// The socket through which a job talks to the guest of a running VM. `number` is below [`EXEC_SLOTS`]. The VM's user
+/// can replace the socket with any other file.
 pub fn exec_socket(run_dir: &Path, number: usize) -> PathBuf {
     run_dir.join(format!("{}{}", files::EXEC_SOCKET, number + 1))
 }
 
-/// A machine for one job: a guest that is there for its command alone.
+/// The settings of a VM that exists only to run one job's command.
 #[derive(Debug, Clone, Copy)]
 pub struct JobVmSpec<'a> {
-    /// Virtual CPUs.
     pub cpus: u32,
-    /// Memory of the guest, in bytes, in whole MiB.
+    /// Guest memory, a multiple of 1 MiB.
     pub memory_bytes: u64,
     /// The kernel's path, as QEMU sees it.
     pub kernel: &'a str,
-    /// The initrd's.
+    /// The initrd's path, as QEMU sees it.
     pub initrd: &'a str,
-    /// The kernel's words, as the image has them.
+    /// The image's kernel arguments.
     pub cmdline: &'a str,
-    /// Is there a network card? What it reaches is what QEMU reaches.
+    /// Whether the VM has a network card. The guest can reach any address that QEMU can.
     pub network: bool,
 }
 
-/// What a program is started through so that it runs as this user, with nothing that we may do beyond it: setpriv(1). KVM's device
-/// is its group's on most hosts, so the process is in that.
+/// The setpriv(1) prefix that runs a program as this user, without any of the daemon's privileges. With KVM the process
+/// joins the group of the KVM device, which most hosts require.
 fn setpriv_prefix((uid, gid): (u32, u32), accelerator: Accelerator) -> Vec<String> {
     let groups = match (accelerator, probe::kvm_group()) {
         (Accelerator::Kvm, Some(group)) => format!("--groups={group}"),
@@ -133,19 +133,19 @@ fn setpriv_prefix((uid, gid): (u32, u32), accelerator: Accelerator) -> Vec<Strin
     std::iter::once("setpriv".to_owned()).chain(fixed).chain(ids).collect()
 }
 
-/// Files in a machine's run folder. The folder is the guest's own user's, who may put anything in their place.
+/// Files in a VM's run directory. The VM's user owns the directory and can replace them with anything.
 mod files {
     use rustix::fs::{FallocateFlags, fallocate};
     use std::io;
     use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
     use std::path::Path;
 
-    /// Opens one of them: a file of that folder alone, and not what a link or a pipe leads to.
+    /// Opens a regular file. Rejects symbolic links, hard links and FIFOs.
     pub fn open(path: &Path, options: &mut std::fs::OpenOptions) -> io::Result<std::fs::File> {
         open_as(path, options, std::fs::FileType::is_file)
     }
 
-    /// The same of a file of this kind.
+    /// Like [`open`], for the file type that `has_type` accepts.
     pub fn open_as(
         path: &Path,
         options: &mut std::fs::OpenOptions,
@@ -158,10 +158,11 @@ mod files {
         if has_type(&metadata.file_type()) && metadata.nlink() == 1 {
             return Ok(file);
         }
-        Err(io::Error::other(format!("{} is not a file of this machine alone", path.display())))
+        Err(io::Error::other(format!("{} has the wrong file type or is hard-linked", path.display())))
     }
 
-    /// Gives back the blocks of all but the last so many bytes of a file that QEMU writes. Its size stays: QEMU writes on behind it.
+    /// Frees the blocks of all but the last `kept_bytes` of a file by punching a hole. The size is unchanged, so QEMU
+    /// keeps writing at its offset.
     pub fn trim(path: &Path, kept_bytes: u64) {
         let punch = || -> io::Result<()> {
             let file = open(path, std::fs::File::options().write(true))?;
@@ -173,19 +174,19 @@ mod files {
         };
         match punch() {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                tracing::warn!(file = %path.display(), %error, "it can't be trimmed and will grow");
+                tracing::warn!(file = %path.display(), %error, "cannot trim the file; it will keep growing");
             }
             _ => {}
         }
     }
 
     pub const MONITOR: &str = "qmp";
-    /// QEMU is told this name, and opens the next two (`-chardev pipe`).
+    /// The path given to `-chardev pipe`, from which QEMU derives the next two names.
     pub const CONSOLE: &str = "console";
     pub const CONSOLE_INPUT: &str = "console.in";
     pub const CONSOLE_LOG: &str = "console.out";
     pub const CHANNEL: &str = "channel";
-    /// With a number: a channel for a job that runs in the machine.
+    /// The prefix of the numbered sockets for jobs that exec in the VM.
     pub const EXEC_SOCKET: &str = "visit";
     pub const STDERR: &str = "errors";
 }
@@ -206,7 +207,7 @@ impl Hypervisor for Qemu {
         if let Some(machine_type) = machine_type {
             self.machine_type.get_or_init(|| machine_type);
         }
-        // Machines that run keep what they were started with; a later probe changes nothing for this process's life.
+        // Running VMs keep their accelerator, so a later probe does not change it until the daemon restarts.
         let _ = self.accelerator.set(accelerator);
         capabilities
     }
@@ -244,7 +245,7 @@ impl Hypervisor for Qemu {
     }
 }
 
-/// What names this process for ever; None: it has ended.
+/// The identity of the process with this pid. None if it has exited.
 fn record_of(pid: u32) -> Result<Option<VmProcessId>, HypervisorError> {
     let to_error = |e: &dyn std::fmt::Display| HypervisorError::Transient(format!("process {pid}: {e}"));
     let ticks = start_ticks(pid).map_err(|e| to_error(&e))?;
@@ -252,16 +253,18 @@ fn record_of(pid: u32) -> Result<Option<VmProcessId>, HypervisorError> {
     Ok(ticks.map(|start_ticks| VmProcessId { pid, start_ticks, boot_id }))
 }
 
-/// Machines and their fences, and what is about to become one. Others may work there, too: somebody who looks around in a shell.
+/// The VM and fence processes below `dir`, including those that have not exec'd yet. Other processes there, such as an
+/// operator's shell, are left out.
 fn vm_processes_below(dir: &Path) -> Result<Vec<(u32, PathBuf)>, HypervisorError> {
-    let to_error = |e: std::io::Error| HypervisorError::Transient(format!("the processes in /proc can't be read: {e}"));
+    let to_error = |e: std::io::Error| HypervisorError::Transient(format!("cannot read the processes in /proc: {e}"));
     let mut found = processes_with_cwd_below(dir).map_err(to_error)?;
     let mut scan_error = None;
     found.retain(|(pid, _)| is_vm_or_fence(*pid).unwrap_or_else(|e| scan_error.replace(e).is_some()));
     scan_error.map_or(Ok(found), |e| Err(to_error(e)))
 }
 
-/// The processes that work in this folder, and whether each is a fence; None: it is ending, and that can't be seen any more.
+/// The processes in this run directory, and whether each is a fence. None means that it is exiting and can no longer be
+/// classified.
 fn vm_processes_in(run_dir: &Path) -> Result<Vec<(VmProcessId, Option<bool>)>, HypervisorError> {
     let mut found = Vec::new();
     for (pid, _) in
@@ -274,13 +277,13 @@ fn vm_processes_in(run_dir: &Path) -> Result<Vec<(VmProcessId, Option<bool>)>, H
     Ok(found)
 }
 
-/// The process that works in this folder: a machine whose start was cut off before its record was written.
+/// Finds the process of a VM whose launch was interrupted before its record was written.
 fn find_unrecorded(run_dir: &Path) -> Result<Option<VmProcessId>, HypervisorError> {
     let found = vm_processes_in(run_dir)?;
     let vm = found.iter().find(|(_, fence)| *fence == Some(false)).map(|(record, _)| record.clone());
     if vm.is_none() && found.iter().any(|(_, fence)| *fence == Some(true)) {
         return Err(HypervisorError::Transient(
-            "its fence is there, and the machine is not yet, or not any more".to_owned(),
+            "its fence is running, but QEMU has not started yet or has already exited".to_owned(),
         ));
     }
     Ok(vm)

@@ -1,4 +1,4 @@
-//! What works on this host: is QEMU there, and does KVM really run a machine?
+//! Probes the host: whether QEMU is installed, and whether KVM can really run a VM.
 
 use super::arguments::{MACHINE_ALIAS, for_kvm_probe};
 use super::{Accelerator, setpriv_prefix};
@@ -11,22 +11,21 @@ use std::time::Duration;
 use tokio::io::AsyncWriteExt;
 use tokio::process::Command;
 
-/// How long the attempt with KVM may take. A working one needs a tenth of a second; of a host that has just been booted and is busy much more, and
-/// without KVM its machines would be slow until the next start.
+/// How long the KVM test may take. It usually needs 0.1 s, but far longer on a busy host that has just booted. A false
+/// negative would leave VMs emulated until the daemon restarts.
 const KVM_PROBE_TIMEOUT: Duration = Duration::from_secs(60);
-/// The only architecture of guests.
+/// The only supported guest architecture.
 const GUEST_ARCH: &str = "x86_64";
 /// How much of QEMU's error output goes into a warning, in characters.
 const STDERR_CHARS_MAX: usize = 400;
-/// KVM's device.
 pub(super) const KVM: &str = "/dev/kvm";
-/// What the kernel has below this if KVM runs on the processor's own virtualisation. Others that offer the device (pvm) run
-/// the firmware of a machine, and stop at instructions of usual kernels.
+/// One of these modules is loaded if KVM uses hardware virtualisation. Other providers of /dev/kvm (pvm) run the
+/// firmware, but fail on instructions that ordinary kernels use.
 const HARDWARE_KVM_MODULES: [&str; 2] = ["/sys/module/kvm_intel", "/sys/module/kvm_amd"];
-/// What the host keeps of its memory for itself: a part of 8.
+/// The host keeps 1/8 of its memory for itself.
 const HOST_MEMORY_DIVISOR: u64 = 8;
 
-/// The group that may use KVM's device.
+/// The group that may use the KVM device.
 pub(super) fn kvm_group() -> Option<u32> {
     const GROUP_READ_WRITE: u32 = 0o060;
     let metadata = std::fs::metadata(KVM).ok()?;
@@ -77,18 +76,18 @@ fn resolve_alias(list: &str) -> Option<&str> {
     Some(line.split_once("(alias of ")?.1.split_once(')')?.0)
 }
 
-/// "QEMU 7.2.22" of "QEMU emulator version 7.2.22 (Debian ...)".
+/// Shortens "QEMU emulator version 7.2.22 (Debian ...)" to "QEMU 7.2.22".
 fn version(output: &str) -> String {
     let number = output.split_whitespace().skip_while(|w| *w != "version").nth(1).unwrap_or("of unknown version");
     format!("QEMU {number}")
 }
 
-/// The presence of /dev/kvm proves nothing: it may be there and not be able to run a usual CPU, or not for this user. So a machine
-/// without memory worth mentioning is made as guests' are, with its CPU, and ended.
+/// /dev/kvm may exist and yet be unable to run an ordinary CPU model, or be inaccessible to this user. So this starts
+/// and stops a tiny VM with the same CPU model and user as real guests.
 async fn kvm_works(binary: &str, run_as: Option<(u32, u32)>) -> Result<(), String> {
     std::fs::metadata(KVM).map_err(|e| format!("{KVM}: {e}"))?;
     if !HARDWARE_KVM_MODULES.iter().any(|module| Path::new(module).exists()) {
-        return Err(format!("{KVM} is there, but not by the processor's own virtualisation (kvm_intel or kvm_amd)"));
+        return Err(format!("{KVM} is present, but not backed by hardware virtualisation (kvm_intel or kvm_amd)"));
     }
     try_kvm(binary, run_as).await
 }
@@ -102,7 +101,7 @@ async fn try_kvm(binary: &str, run_as: Option<(u32, u32)>) -> Result<(), String>
     let attempt = async {
         let mut child = command.spawn()?;
         if let Some(mut stdin) = child.stdin.take() {
-            // A process that has ended already is told by its status.
+            // If the process has already exited, its exit status reports the failure.
             let _ = stdin
                 .write_all(b"{\"execute\":\"qmp_capabilities\"}{\"execute\":\"cont\"}{\"execute\":\"quit\"}\n")
                 .await;
@@ -115,12 +114,10 @@ async fn try_kvm(binary: &str, run_as: Option<(u32, u32)>) -> Result<(), String>
         Ok(Ok(output)) => {
             let stderr = String::from_utf8_lossy(&output.stderr).trim().replace('\n', "; ");
             let stderr: String = stderr.chars().take(STDERR_CHARS_MAX).collect();
-            Err(format!("{KVM} is there, but a test VM ended with {}: {stderr}", output.status))
+            Err(format!("{KVM} is present, but a test VM ended with {}: {stderr}", output.status))
         }
-        Ok(Err(error)) => Err(format!("a machine with KVM could not be tried: {error}")),
-        Err(_elapsed) => {
-            Err(format!("{KVM} is there, but a machine made with it hung for {}s", KVM_PROBE_TIMEOUT.as_secs()))
-        }
+        Ok(Err(error)) => Err(format!("cannot start a test VM with KVM: {error}")),
+        Err(_elapsed) => Err(format!("{KVM} is present, but a test VM hung for {}s", KVM_PROBE_TIMEOUT.as_secs())),
     }
 }
 
@@ -128,7 +125,7 @@ fn memory_for_guests() -> u64 {
     let info = std::fs::read_to_string("/proc/meminfo").unwrap_or_default();
     let total = info.lines().find_map(|l| l.strip_prefix("MemTotal:")?.trim().strip_suffix(" kB")?.parse::<u64>().ok());
     let total_bytes = total.unwrap_or(0).saturating_mul(1024);
-    // In whole units of what a VM may have.
+    // Round down to whole MiB, the unit of VM memory.
     (total_bytes - total_bytes / HOST_MEMORY_DIVISOR) >> 20 << 20
 }
 

@@ -1,7 +1,7 @@
-//! QMP, QEMU's monitor protocol (docs/interop/qmp-spec): JSON lines over a unix socket.
+//! A client for QMP, the QEMU Machine Protocol (QEMU's docs/interop/qmp-spec): JSON lines over a Unix socket.
 //!
-//! One task owns the connection. Calls and their answers go through it by number; events go to whoever listens. A call that
-//! is given up leaves nothing behind, and an event that we don't know is passed over.
+//! One task owns the connection. It matches responses to commands by id and broadcasts events. Cancelled calls are
+//! cleaned up, and unknown events are ignored.
 
 use crate::engine::hypervisor::HypervisorError;
 use serde_json::{Value, json};
@@ -12,11 +12,11 @@ use tokio::net::UnixStream;
 use tokio::sync::{broadcast, mpsc, oneshot};
 use tokio_util::task::AbortOnDropHandle;
 
-/// How long QEMU may take to answer a command: its main loop is never busy for long.
+/// How long QEMU may take to respond to a command. Its main loop is never busy for long.
 pub(super) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
-/// The longest message from QEMU, in bytes; the largest of those we ask for is far below.
+/// The longest message accepted from QEMU. The responses to our commands are far smaller.
 const MESSAGE_BYTES_MAX: usize = 1 << 20;
-/// Calls under way and events not yet looked at: a handful at most, one actor uses a monitor.
+/// The capacity of the call and event queues. Only one actor uses a monitor, so they hold a few items at most.
 const QUEUE_MAX: usize = 64;
 
 type QmpResult = Result<Value, String>;
@@ -27,7 +27,7 @@ struct QmpCall {
     reply: oneshot::Sender<QmpResult>,
 }
 
-/// A connection to a monitor.
+/// A QMP connection.
 #[derive(Debug)]
 pub(super) struct Monitor {
     calls: mpsc::Sender<QmpCall>,
@@ -35,28 +35,30 @@ pub(super) struct Monitor {
     _task: AbortOnDropHandle<()>,
 }
 
-/// What we listen to.
+/// The QMP events that the daemon handles.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum QmpEvent {
     /// The guest powered itself off.
     GuestShutdown,
-    /// The guest reset itself: it starts anew.
+    /// The guest rebooted.
     GuestReset,
-    /// The guest's kernel can't go on.
+    /// The guest kernel panicked.
     GuestPanicked,
-    /// Its CPUs were stopped, by whatever.
+    /// The CPUs were stopped, for any reason.
     Stopped,
 }
 
 impl Monitor {
-    /// Waits for the greeting and agrees on capabilities.
+    /// Waits for the greeting and negotiates capabilities.
     pub(super) async fn connect(stream: UnixStream) -> Result<Monitor, HypervisorError> {
         let (reader, writer) = stream.into_split();
         let mut reader = BufReader::new(reader);
         let greeting = tokio::time::timeout(RESPONSE_TIMEOUT, read_message(&mut reader)).await;
-        let greeting = greeting.map_err(|_| timeout_error("its greeting"))?.ok_or(HypervisorError::Gone)?;
+        let greeting = greeting.map_err(|_| timeout_error("the connection attempt"))?.ok_or(HypervisorError::Gone)?;
         if greeting.get("QMP").is_none() {
-            return Err(HypervisorError::Transient(format!("QEMU's monitor greets with {greeting}, which is no QMP")));
+            return Err(HypervisorError::Transient(format!(
+                "QEMU's monitor sent {greeting}, which is not a QMP greeting"
+            )));
         }
         let (calls, call_queue) = mpsc::channel(QUEUE_MAX);
         let (events, _) = broadcast::channel(QUEUE_MAX);
@@ -85,17 +87,18 @@ impl Monitor {
         }
     }
 
-    /// Events from now on.
+    /// Subscribes to future events.
     pub(super) fn events(&self) -> broadcast::Receiver<QmpEvent> {
         self.events.subscribe()
     }
 }
 
 fn timeout_error(operation: &str) -> HypervisorError {
-    HypervisorError::Transient(format!("QEMU hangs: no answer to {operation} within {}s", RESPONSE_TIMEOUT.as_secs()))
+    HypervisorError::Transient(format!("QEMU hangs: no response to {operation} within {}s", RESPONSE_TIMEOUT.as_secs()))
 }
 
-/// The next message; None at the end, at what is no JSON, and at what is too long: the connection is of no use then.
+/// Reads the next message. Returns None on EOF, malformed JSON or an oversized message; the connection is then
+/// unusable.
 async fn read_message(reader: &mut (impl AsyncBufRead + Unpin)) -> Option<Value> {
     let mut line = Vec::new();
     loop {
@@ -113,7 +116,7 @@ async fn read_message(reader: &mut (impl AsyncBufRead + Unpin)) -> Option<Value>
     }
 }
 
-/// Owns the connection until it or the monitor ends.
+/// Runs the connection until it closes or the [`Monitor`] is dropped.
 async fn serve(
     mut reader: impl AsyncBufRead + Unpin,
     mut writer: impl AsyncWriteExt + Unpin,
@@ -123,7 +126,7 @@ async fn serve(
     let mut pending: BTreeMap<u64, oneshot::Sender<QmpResult>> = BTreeMap::new();
     let mut last_id = 0;
     let (messages, mut read) = mpsc::channel(QUEUE_MAX);
-    // Reading a message is not cancellable half-way, so it has a loop of its own; both end together.
+    // Reading a message is not cancel safe, so it runs in its own loop. Both loops end together.
     let reading = async {
         while let Some(message) = read_message(&mut reader).await {
             if messages.send(message).await.is_err() {
@@ -172,7 +175,7 @@ fn dispatch(
             "STOP" => QmpEvent::Stopped,
             _ => return,
         };
-        // Nobody listening is no fault.
+        // Sending fails only if there are no subscribers.
         let _ = events.send(event);
         return;
     }
@@ -181,7 +184,7 @@ fn dispatch(
         (Some(value), _) => Ok(value.clone()),
         (None, description) => Err(description.unwrap_or("no reason given").to_owned()),
     };
-    // Who asked may have given up.
+    // The caller may have given up.
     let _ = reply.send(result);
 }
 
@@ -189,7 +192,7 @@ fn dispatch(
 mod tests {
     use super::*;
 
-    /// A monitor that says `script` for each line it gets, after the greeting.
+    /// A fake QEMU that sends the greeting, then responds to each line with the next item of `script`.
     async fn fake_qemu(script: &'static [&'static str]) -> Result<Monitor, HypervisorError> {
         let (ours, theirs) = UnixStream::pair().unwrap();
         tokio::spawn(async move {

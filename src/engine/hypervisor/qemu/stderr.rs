@@ -1,7 +1,7 @@
-//! What QEMU complains of on its standard error: kept for whoever asks why a machine has ended, and bounded. A guest can have it complain as
-//! often as it likes, and has no right to the host's disk.
+//! Limits the size of QEMU's stderr file, which is kept to explain why a VM exited. A guest can make QEMU print errors
+//! at will, and must not be able to fill the host's disk.
 //!
-//! As with the console's log, nobody looks while we are away.
+//! Like the console log, the file is not trimmed while the daemon is down.
 
 use super::file_watch::FileWatcher;
 use super::files;
@@ -9,25 +9,27 @@ use std::path::Path;
 use std::time::Duration;
 use tokio_util::task::AbortOnDropHandle;
 
-/// So much of each file stays on the disk, in bytes.
+/// How much of each file stays on disk.
 const KEPT_BYTES: u64 = 256 * 1024;
-/// The pause between two looks at files that grow without end.
+/// The minimum interval between two trims of a growing file.
 const TRIM_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Bounds the file of the machine in this run folder, until it is deleted or what is returned is dropped.
+/// Keeps trimming the stderr file in this run directory, until the file is deleted or the handle is dropped.
 pub(super) fn spawn_trimmer(watcher: &FileWatcher, run_dir: &Path) -> AbortOnDropHandle<()> {
     let path = run_dir.join(files::STDERR);
     let file = watcher.watch_file(&path);
     AbortOnDropHandle::new(tokio::spawn(async move {
-        // It may have grown while nobody looked.
+        // The file may have grown while the daemon was down.
         files::trim(&path, KEPT_BYTES);
         let mut file = match file {
             Ok(file) => file,
-            Err(error) => return tracing::warn!(file = %path.display(), %error, "can't be watched, and may grow"),
+            Err(error) => {
+                return tracing::warn!(file = %path.display(), %error, "cannot watch the file; it may keep growing");
+            }
         };
         let mut trimmed_at = None;
         while file.changed().await {
-            // To trim it is a change, too, of which the kernel tells.
+            // Trimming causes an inotify event too, so trim only if the length has changed.
             let length = std::fs::symlink_metadata(&path).map(|file| file.len()).ok();
             if std::mem::replace(&mut trimmed_at, length) != length {
                 files::trim(&path, KEPT_BYTES);
@@ -58,13 +60,13 @@ mod tests {
         };
         write_errors();
         let trimmer = spawn_trimmer(&FileWatcher::default(), dir.path());
-        timeout(Duration::from_secs(60), wait_until_small()).await.expect("what was there before");
+        timeout(Duration::from_secs(60), wait_until_small()).await.expect("existing output is trimmed");
         for _ in 0..2 {
             write_errors();
-            timeout(Duration::from_secs(60), wait_until_small()).await.expect("what came later");
+            timeout(Duration::from_secs(60), wait_until_small()).await.expect("later output is trimmed");
         }
         drop(file);
         std::fs::remove_file(&path).unwrap();
-        timeout(Duration::from_secs(60), trimmer).await.expect("a machine that is gone").unwrap();
+        timeout(Duration::from_secs(60), trimmer).await.expect("the task ends when the file is deleted").unwrap();
     }
 }

@@ -1,5 +1,7 @@
-//! openraft's own tests of what it stores in, over our files. Those that have the state machine make a snapshot are missing: here the engine does; and so
-//! is one that leaves out an entry, which is refused here.
+//! Runs openraft's storage conformance suite against our store.
+//!
+//! The tests in which the state machine builds a snapshot are omitted, because the engine does that here. So is one
+//! that leaves a gap in the log, which our store rejects.
 
 use super::state_machine::{RaftSequencer, SequencerShared};
 use super::store::RaftStore;

@@ -1,10 +1,11 @@
-//! What openraft's errors mean for an append.
+//! Maps openraft's errors to [`AppendError`].
 
 use super::types::RaftTypes;
 use crate::engine::log::AppendError;
 use openraft::errors::{ClientWriteError, LinearizableReadError, RaftError};
 
-/// Of a write. Only what was refused before it was in the log will never be there: an entry that was taken back here may be another node's by now.
+/// A write has certainly failed only if it was rejected before it entered the log. An entry that was discarded here may
+/// survive on another node.
 pub(super) fn from_write_error(error: RaftError<RaftTypes, ClientWriteError<RaftTypes>>) -> AppendError {
     let message = error.to_string();
     match error {
@@ -14,7 +15,7 @@ pub(super) fn from_write_error(error: RaftError<RaftTypes, ClientWriteError<Raft
     }
 }
 
-/// Of a read, which has changed nothing.
+/// A read changes nothing, so its outcome is never unknown.
 pub(super) fn from_read_error(error: RaftError<RaftTypes, LinearizableReadError<RaftTypes>>) -> AppendError {
     let message = error.to_string();
     match error {

@@ -1,8 +1,10 @@
-//! The files of Raft's log: how they are called, and what they say at a start.
+//! The segment files of the Raft log: naming, and recovery at startup.
 //!
-//! Each is written to its end, after which there are zeros, and the next one is begun, which may be there before, all zeros; one whose entries are all in
-//! a snapshot is removed. Only the end of the newest can be unfinished. What is damaged is refused: a member of a cluster that has forgotten what it once
-//! had could take a majority's word back.
+//! Segments are written in order. The unused tail of a segment is zeros, and the next segment may be preallocated as
+//! all zeros. A segment is deleted once a snapshot covers all its entries.
+//!
+//! Only the tail of the newest segment can be torn. Any other damage is an error, because a member that forgets
+//! acknowledged entries could undo a majority's commit.
 
 use super::frame::{self, SegmentFrame, SegmentFrameError};
 use super::index::{EntryIndex, FrameLocation, next_index};
@@ -16,46 +18,45 @@ use std::io::{self, Read, Write};
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
-/// The folder of the files, in that of the log.
+/// The directory of the segments, inside the log's directory.
 pub(super) const DIR: &str = "raft";
-/// What their names end with.
 const EXTENSION: &str = "log";
-/// A file as long as this is followed by another one.
+/// A new segment is started when the current one reaches this size.
 pub(super) const SEGMENT_BYTES: u32 = 16 << 20;
-/// The files that may have had something on its way to the disk when the process ended: the newest, the one before, and one that was made in advance.
+/// How many segments may have had unsynced writes when the process exited: the current, the previous and a preallocated
+/// one.
 const UNSYNCED_SEGMENTS_MAX: usize = 3;
 
-/// A file that is there.
+/// A segment on disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct LogSegment {
     pub(super) number: u64,
-    /// The last entry before it.
+    /// The last entry before this segment.
     pub(super) before: Option<LogId>,
 }
 
-/// What was found.
+/// The result of reading all segments.
 #[derive(Default)]
 pub(super) struct RecoveredSegments {
     pub(super) index: EntryIndex,
-    /// The oldest first; there is one at least.
+    /// Oldest first. There is at least one.
     pub(super) segments: VecDeque<LogSegment>,
-    /// How long the newest is.
+    /// The bytes in use in the newest segment.
     pub(super) length: u32,
-    /// There was none before.
+    /// The log was just created.
     pub(super) is_new: bool,
 }
 
-/// Where a file is.
 pub(super) fn path(dir: &Path, number: u64) -> PathBuf {
     dir.join(format!("{number:016}.{EXTENSION}"))
 }
 
-/// Makes a file for frames, which must not be there yet.
+/// Creates a segment file. Fails if it exists.
 pub(super) fn create(path: &Path) -> io::Result<File> {
     OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)
 }
 
-/// The numbers of the files, in order.
+/// The numbers of the segments, in ascending order.
 fn segment_numbers(dir: &Path) -> io::Result<Vec<u64>> {
     let mut numbers = Vec::new();
     for entry in std::fs::read_dir(dir)? {
@@ -67,7 +68,7 @@ fn segment_numbers(dir: &Path) -> io::Result<Vec<u64>> {
     Ok(numbers)
 }
 
-/// Begins a log whose next entry is the one after `last`, and that has voted so.
+/// Creates a log with this vote, whose first entry will follow `last`.
 pub(super) fn initialize(
     dir: &Path,
     number: u64,
@@ -92,8 +93,10 @@ pub(super) fn initialize(
     Ok(RecoveredSegments { index, segments, length: u32::try_from(bytes.len()).unwrap_or(u32::MAX), is_new: true })
 }
 
-/// Reads all files; there are none yet if this is the first start. `covered`: entries up to this one are in a snapshot. `accept_loss`: what is damaged
-/// ends the log, and is set aside.
+/// Reads all segments, or creates the first one if there are none.
+///
+/// A snapshot covers the entries up to `covered`. With `accept_loss`, the log is truncated at the first damage and the
+/// rest is set aside.
 pub(super) fn read(dir: &Path, covered: Option<LogId>, accept_loss: bool) -> Result<RecoveredSegments, LogError> {
     let mut numbers = segment_numbers(dir).map_err(failed(dir))?;
     for number in numbers.iter().rev().take(UNSYNCED_SEGMENTS_MAX) {
@@ -107,7 +110,7 @@ pub(super) fn read(dir: &Path, covered: Option<LogId>, accept_loss: bool) -> Res
         }
         numbers.pop();
         if numbers.is_empty() && newest > 1 && !accept_loss {
-            return Err(damaged(&path, "it is empty, and those before it are missing"));
+            return Err(damaged(&path, "the file is empty, and the files before it are missing"));
         }
         std::fs::remove_file(&path).map_err(failed(&path))?;
     }
@@ -118,7 +121,7 @@ pub(super) fn read(dir: &Path, covered: Option<LogId>, accept_loss: bool) -> Res
         let later = numbers.get(position + 1..).unwrap_or_default();
         let (valid_bytes, end) = match read_segment(&bytes, number, &mut recovered) {
             (valid_bytes, SegmentEnd::Clean | SegmentEnd::Torn) if !is_complete => {
-                (valid_bytes, SegmentEnd::Damaged(format!("the disk can't read it from byte {} on", bytes.len())))
+                (valid_bytes, SegmentEnd::Damaged(format!("I/O error when reading at byte {}", bytes.len())))
             }
             read => read,
         };
@@ -128,23 +131,23 @@ pub(super) fn read(dir: &Path, covered: Option<LogId>, accept_loss: bool) -> Res
                 zero_range(&path, valid_bytes, bytes.len()).map_err(failed(&path))?;
                 continue;
             }
-            SegmentEnd::Torn => "it ends too soon".to_owned(),
+            SegmentEnd::Torn => "the file is truncated".to_owned(),
             SegmentEnd::Damaged(what) => what,
         };
         let is_covered = |last: LogId| last.index() < next_index(covered.as_ref());
         if later.first().and_then(|next| entry_before(&self::path(dir, *next))).is_some_and(is_covered) {
-            tracing::warn!(path = %path.display(), what, "the log begins after this: a snapshot has what was in it");
+            tracing::warn!(path = %path.display(), what, "skipping a damaged file: a snapshot covers its entries");
             let obsolete = std::mem::take(&mut recovered).segments;
             remove(dir, &obsolete, number).map_err(failed(&path))?;
         } else if accept_loss {
-            tracing::warn!(path = %path.display(), what, "the log ends here: loss was accepted");
+            tracing::warn!(path = %path.display(), what, "truncating the log here because of --accept-loss");
             set_aside(&path, (&bytes, is_complete), valid_bytes).map_err(failed(&path))?;
             for number in later {
                 let path = self::path(dir, *number);
                 std::fs::rename(&path, path.with_extension("lost")).map_err(failed(&path))?;
             }
             if valid_bytes == 0 {
-                // Nothing can follow in a file without its first frame: the next write begins it anew.
+                // Frames cannot be added to a segment without a header, so make the next write start a new one.
                 std::fs::remove_file(&path).map_err(failed(&path))?;
                 recovered.segments.pop_back();
                 recovered.length = SEGMENT_BYTES;
@@ -157,9 +160,11 @@ pub(super) fn read(dir: &Path, covered: Option<LogId>, accept_loss: bool) -> Res
     if recovered.segments.is_empty() { initialize(dir, 1, None, None) } else { Ok(recovered) }
 }
 
-/// Has what is read be what a power cut would leave. Raft tells a leader who asks again that it has what is here, without another write, and in the page
-/// cache there can be more than on the disk: what was written when the process ended, and what the disk has refused, which the kernel does not
-/// try to write again (Rebello 2020, "Can Applications Recover from fsync Failures?").
+/// Syncs a segment and drops it from the page cache, so that reads return only durable data.
+///
+/// When a leader resends entries that are already here, Raft acknowledges them without writing again. The page cache
+/// can hold more than the disk: unsynced writes of the previous process, and pages whose writeback failed, which the
+/// kernel does not retry (Rebello 2020, "Can Applications Recover from fsync Failures?").
 fn sync_and_evict(path: &Path) -> io::Result<()> {
     let file = File::open(path)?;
     file.sync_all()?;
@@ -167,13 +172,13 @@ fn sync_and_evict(path: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Is its first frame there? Nothing in it was acknowledged otherwise.
+/// Whether the segment's first frame was written. If not, nothing in the segment was acknowledged.
 fn has_header(path: &Path) -> io::Result<bool> {
     let (bytes, is_complete) = read_until_eio(path)?;
     Ok(!is_complete || !matches!(frame::decode(&bytes, 0), Err(SegmentFrameError::Torn)))
 }
 
-/// What is in a file up to where the disk can't read it any more, which is damage as any other; and whether that is all.
+/// Reads a file up to the first EIO, which counts as damage. Also returns whether the whole file was read.
 fn read_until_eio(path: &Path) -> io::Result<(Vec<u8>, bool)> {
     let mut bytes = Vec::new();
     match File::open(path)?.read_to_end(&mut bytes) {
@@ -182,7 +187,7 @@ fn read_until_eio(path: &Path) -> io::Result<(Vec<u8>, bool)> {
     }
 }
 
-/// The last entry before a file.
+/// The last entry before a segment, according to its header.
 fn entry_before(path: &Path) -> Option<LogId> {
     match frame::decode(&std::fs::read(path).ok()?, 0) {
         Ok((SegmentFrame::Head { last, .. }, _)) => last,
@@ -190,7 +195,7 @@ fn entry_before(path: &Path) -> Option<LogId> {
     }
 }
 
-/// Removes what nobody needs, but for the one that is damaged, which is kept for whoever wants to look.
+/// Deletes obsolete segments. The damaged one is renamed instead, for inspection.
 fn remove(dir: &Path, obsolete: &VecDeque<LogSegment>, damaged: u64) -> io::Result<()> {
     for file in obsolete {
         let path = path(dir, file.number);
@@ -203,19 +208,20 @@ fn remove(dir: &Path, obsolete: &VecDeque<LogSegment>, damaged: u64) -> io::Resu
     Ok(())
 }
 
-/// How what is in a file ends.
+/// How a segment's contents end.
 enum SegmentEnd {
     Clean,
     Torn,
     Damaged(String),
 }
 
-/// Each byte is as the next one, and the first is 0: 16 MiB compared with themselves, which is much faster than one byte after the other.
+/// Whether all bytes are zero. Comparing the slice with itself shifted by one is much faster on 16 MiB than a loop over
+/// the bytes.
 fn is_zeros(bytes: &[u8]) -> bool {
     bytes.split_first().is_none_or(|(first, rest)| *first == 0 && bytes.get(..rest.len()) == Some(rest))
 }
 
-/// Takes what is in a file; gives up to where it is good.
+/// Adds a segment's frames to the index. Returns the length of the valid prefix and how it ends.
 fn read_segment(bytes: &[u8], number: u64, recovered: &mut RecoveredSegments) -> (usize, SegmentEnd) {
     recovered.segments.push_back(LogSegment { number, before: recovered.index.last });
     recovered.length = 0;
@@ -225,11 +231,11 @@ fn read_segment(bytes: &[u8], number: u64, recovered: &mut RecoveredSegments) ->
             Ok(taken) => taken,
             Err(SegmentFrameError::Torn) => return (offset, SegmentEnd::Torn),
             Err(SegmentFrameError::Damaged) => {
-                return (offset, SegmentEnd::Damaged(format!("what is at byte {offset} was altered")));
+                return (offset, SegmentEnd::Damaged(format!("the frame at byte {offset} is corrupt")));
             }
         };
         if (offset == 0) != matches!(frame, SegmentFrame::Head { .. }) {
-            return (offset, SegmentEnd::Damaged(format!("what is at byte {offset} belongs elsewhere")));
+            return (offset, SegmentEnd::Damaged(format!("the frame at byte {offset} is out of place")));
         }
         let location = FrameLocation { segment: number, offset: recovered.length, size };
         if let Err(what) = recovered.index.apply(&frame, location) {
@@ -244,14 +250,15 @@ fn read_segment(bytes: &[u8], number: u64, recovered: &mut RecoveredSegments) ->
     (offset, SegmentEnd::Clean)
 }
 
-/// What is there from one place to the other was never finished, or is given up.
+/// Overwrites a torn or abandoned range with zeros.
 fn zero_range(path: &Path, from: usize, to: usize) -> io::Result<()> {
     let file = OpenOptions::new().write(true).open(path)?;
     file.write_all_at(&vec![0; to.saturating_sub(from)], from as u64)?;
     file.sync_all()
 }
 
-/// Keeps what is damaged beside the log, for whoever wants to look, and of the log what is good. `is_complete`: nothing of it is unreadable.
+/// Keeps the damaged segment under another name for inspection, and leaves only its valid prefix in the log.
+/// `is_complete` is false if part of the file is unreadable.
 fn set_aside(path: &Path, (bytes, is_complete): (&[u8], bool), valid_bytes: usize) -> io::Result<()> {
     let aside = path.with_extension("damaged");
     if is_complete {
@@ -270,7 +277,7 @@ mod tests {
 
     #[test]
     fn eio_counts_as_damage_but_a_missing_file_does_not() {
-        // Its first page is never mapped, and to read it is EIO.
+        // The first page is never mapped, so reading it fails with EIO.
         assert_eq!(read_until_eio(Path::new("/proc/self/mem")).unwrap(), (Vec::new(), false));
         assert!(has_header(Path::new("/proc/self/mem")).unwrap());
         assert_eq!(read_until_eio(Path::new("/nowhere")).unwrap_err().kind(), io::ErrorKind::NotFound);

@@ -1,38 +1,42 @@
-//! One thing after the other in the files of Raft's log, and how it is told what a power cut has left unfinished from what was altered since.
+//! The frame format of the Raft log's segments, and how a torn write is distinguished from corruption.
 //!
-//! A frame is the length of what is in it, the checksum (CRC-32) of that, the checksum of these eight bytes, each in four bytes, the lowest
-//! first, and then what is in it. What was never finished ends too soon, or has a hole where a sector of the disk was not written; it was
-//! not acknowledged, since only what is on the disk is. Anything else that does not fit was whole once.
+//! A frame starts with three little-endian u32s: the body's length, the body's CRC-32, and the CRC-32 of those eight
+//! bytes. The body follows.
+//!
+//! A torn frame is either truncated or has a run of zeros where a sector was not written. It was never acknowledged,
+//! because only durable frames are. Any other mismatch is corruption of a complete frame.
 
 use super::types::{Entry, LogId, Vote};
 use serde::{Deserialize, Serialize};
 use std::io;
 
 const HEADER_BYTES: usize = 12;
-/// What a disk writes at once, in bytes, at the least.
+/// The smallest unit that a disk writes atomically.
 const SECTOR_BYTES: usize = 512;
 
-/// What is in the files. Numbers of variants are on disks: new ones come last.
+/// The body of a frame. Variant indices are stored on disk, so add new variants at the end.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(super) enum SegmentFrame {
-    /// The first of each file: the vote by then, and the last entry before.
-    Head { vote: Option<Vote>, last: Option<LogId> },
-    /// For whom this node has voted.
+    /// The first frame of each segment: the current vote and the last entry before the segment.
+    Head {
+        vote: Option<Vote>,
+        last: Option<LogId>,
+    },
+    /// This node's vote.
     Vote(Vote),
-    /// An entry.
     Entry(Entry),
-    /// Entries after this one were never committed, and are none any more.
+    /// The entries after this one were never committed and are discarded.
     Truncated(Option<LogId>),
     /// Entries up to this one are in a snapshot.
     Purged(LogId),
 }
 
-/// Adds a frame; gives its size.
+/// Appends an encoded frame to `into` and returns its size.
 pub(super) fn encode(into: &mut Vec<u8>, frame: &SegmentFrame) -> io::Result<u32> {
     let offset = into.len();
     into.extend([0; HEADER_BYTES]);
     *into = postcard::to_extend(frame, std::mem::take(into)).map_err(io::Error::other)?;
-    let too_long = || io::Error::other("too much for one frame");
+    let too_long = || io::Error::other("the frame is too large");
     let (header, body) =
         into.get_mut(offset..).and_then(<[u8]>::split_first_chunk_mut::<HEADER_BYTES>).ok_or_else(too_long)?;
     let size = u32::try_from(HEADER_BYTES + body.len()).map_err(|_| too_long())?;
@@ -47,16 +51,16 @@ fn header_for(length: u32, checksum: u32) -> [u8; HEADER_BYTES] {
     [a, b, c, d, e, f, g, h, i, j, k, l]
 }
 
-/// Why there is no frame.
+/// Why a frame cannot be decoded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum SegmentFrameError {
-    /// Its writing was cut short.
+    /// The write was interrupted.
     Torn,
-    /// It was whole once.
+    /// The frame was complete, and was corrupted later.
     Damaged,
 }
 
-/// The frame with which `bytes` begin, which are at this place of a file; and its size.
+/// Decodes the frame at the start of `bytes`, which are at `offset` in their file. Also returns the frame's size.
 pub(super) fn decode(bytes: &[u8], offset: usize) -> Result<(SegmentFrame, u32), SegmentFrameError> {
     let (header, rest) = bytes.split_first_chunk::<HEADER_BYTES>().ok_or(SegmentFrameError::Torn)?;
     let [a, b, c, d, e, f, g, h, ..] = *header;
@@ -76,7 +80,7 @@ pub(super) fn decode(bytes: &[u8], offset: usize) -> Result<(SegmentFrame, u32),
     Ok((frame, length + HEADER_BYTES as u32))
 }
 
-/// Is there nothing but zeros in a sector's share of it?
+/// Whether the part of `bytes` in any one sector is all zeros.
 fn has_hole(bytes: &[u8], offset: usize) -> bool {
     let (first, rest) = bytes.split_at_checked(SECTOR_BYTES - offset % SECTOR_BYTES).unwrap_or((bytes, &[]));
     std::iter::once(first).chain(rest.chunks(SECTOR_BYTES)).any(|part| part.iter().all(|byte| *byte == 0))
@@ -101,7 +105,7 @@ mod tests {
         bytes
     }
 
-    /// How many frames there are, and why no more.
+    /// The number of valid frames, and the error that follows them.
     fn count(bytes: &[u8]) -> (usize, Option<SegmentFrameError>) {
         let (mut offset, mut frames) = (0, 0);
         while offset < bytes.len() {
@@ -122,7 +126,7 @@ mod tests {
             let (frames, error) = count(&whole[..length]);
             assert!(frames < 3 && error != Some(SegmentFrameError::Damaged), "after {length} bytes");
         }
-        // The file is as long as it should be, and a sector has not come to the disk.
+        // The file has its full length, but one sector did not reach the disk.
         let mut holed = whole.clone();
         holed[512..1024].fill(0);
         assert_eq!(count(&holed), (1, Some(SegmentFrameError::Torn)));

@@ -1,34 +1,32 @@
-//! Where the entries of Raft's log are in its files. What the files say in order makes it, at a start as while they are written.
+//! The in-memory index of the Raft log: where each entry is in the segments. It is built by applying the frames in
+//! order, both at startup and as they are written.
 
 use super::frame::SegmentFrame;
 use super::types::{LogId, Vote};
 use std::collections::VecDeque;
 
-/// Where a frame is.
+/// The location of a frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct FrameLocation {
-    /// The number of its file.
+    /// The segment number.
     pub(super) segment: u64,
-    /// Its first byte.
     pub(super) offset: u32,
-    /// Its size in bytes.
+    /// In bytes.
     pub(super) size: u32,
 }
 
-/// See the module.
 #[derive(Debug, Default)]
 pub(super) struct EntryIndex {
     pub(super) vote: Option<Vote>,
-    /// The last entry that is not there any more, because a snapshot has it.
+    /// The last entry that was purged because a snapshot covers it.
     pub(super) purged: Option<LogId>,
-    /// The last entry.
     pub(super) last: Option<LogId>,
-    /// The index of the oldest entry that is there, or will be.
+    /// The index of the oldest stored entry, or of the next one if there is none.
     first: u64,
     locations: VecDeque<FrameLocation>,
 }
 
-/// The index after an entry's, or of the first one.
+/// The index that follows an entry, or 0 for None.
 pub(super) fn next_index(id: Option<&LogId>) -> u64 {
     id.map_or(0, |id| id.index() + 1)
 }
@@ -38,24 +36,21 @@ fn to_usize(number: u64) -> usize {
 }
 
 impl EntryIndex {
-    /// Where the entries from this index on are, as many as there are before the other one.
+    /// The locations of the stored entries in `from..to`.
     pub(super) fn locations(&self, from: u64, to: u64) -> impl Iterator<Item = FrameLocation> {
         let skipped = to_usize(from.saturating_sub(self.first));
         let wanted = to_usize(to.saturating_sub(from.max(self.first)));
         self.locations.iter().skip(skipped).take(wanted).copied()
     }
 
-    /// What a frame says.
-    ///
-    /// # Errors
-    /// It does not follow what is there: a sentence.
+    /// Applies a frame. Fails if it does not continue the log.
     pub(super) fn apply(&mut self, frame: &SegmentFrame, location: FrameLocation) -> Result<(), String> {
         match frame {
             SegmentFrame::Head { vote, last } if self.locations.is_empty() && self.last.is_none() => {
                 (self.vote, self.purged, self.last, self.first) = (*vote, *last, *last, next_index(last.as_ref()));
             }
             SegmentFrame::Head { last, .. } if *last != self.last => {
-                return Err(format!("file {} does not go on where the one before it ends", location.segment));
+                return Err(format!("file {} does not continue where the previous file ends", location.segment));
             }
             SegmentFrame::Head { .. } => {}
             SegmentFrame::Vote(vote) => self.vote = Some(*vote),
@@ -64,7 +59,7 @@ impl EntryIndex {
                 match &self.last {
                     None => self.first = id.index(),
                     Some(last) if id.index() == last.index() + 1 => {}
-                    Some(last) => return Err(format!("entry {} of Raft is missing", last.index() + 1)),
+                    Some(last) => return Err(format!("Raft entry {} is missing", last.index() + 1)),
                 }
                 self.locations.push_back(location);
                 self.last = Some(id);
@@ -75,7 +70,7 @@ impl EntryIndex {
                     return Ok(());
                 }
                 if next < self.first {
-                    // What was purged later was written anew in between.
+                    // The truncation reaches into deleted segments. Those entries were rewritten, and purged later.
                     (self.purged, self.first) = (*last, next);
                 }
                 self.locations.truncate(to_usize(next - self.first));
@@ -142,7 +137,7 @@ mod tests {
         let entries = [entry(1, 0), entry(1, 1), entry(1, 2)];
         let index = build(&[&entries[..], &[purged(1)]].concat()).unwrap();
         assert_eq!((index.first, next_index(index.last.as_ref()), offsets(&index, 0, 9)), (2, 3, vec![2]));
-        // A snapshot of the others goes further than what is here.
+        // A snapshot from another node can be ahead of the local log.
         let index = build(&[&entries[..], &[purged(7), entry(1, 8)]].concat()).unwrap();
         assert_eq!((index.first, next_index(index.last.as_ref()), offsets(&index, 0, 9)), (8, 9, vec![4]));
     }
@@ -152,7 +147,7 @@ mod tests {
         let head = SegmentFrame::Head { vote: None, last: Some(id(1, 5)) };
         let index = build(&[head.clone(), entry(1, 6)]).unwrap();
         assert_eq!((index.first, next_index(index.last.as_ref())), (6, 7));
-        // An entry of the file before was taken back here, and was purged later under its new leader.
+        // Entries of the previous segment were truncated here, then rewritten by a new leader and purged.
         let frames =
             [head, SegmentFrame::Truncated(Some(id(1, 3))), entry(2, 4), entry(2, 5), SegmentFrame::Purged(id(2, 4))];
         let index = build(&frames).unwrap();

@@ -1,4 +1,5 @@
-//! To whom an append goes: to this node's own Raft if it leads, else to the node that does, which is asked anew as soon as Raft has another leader.
+//! Routes requests to the leader: to the local Raft if this node leads, otherwise to the remote leader. Rejected
+//! requests are retried, so they follow a change of leader.
 
 use super::types::RecordBatch;
 use super::{RaftLog, errors, members};
@@ -10,15 +11,15 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::time::{Instant, timeout};
 
-/// How long it is waited for a leader before an append is refused: some elections.
+/// How long to wait for a leader before rejecting a request: several elections.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(5);
-/// The pause before whoever leads is asked again, when that one has said that it does not.
+/// The delay before retrying a request that was not carried out, for example by a former leader.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 /// How long a commit may take before its outcome counts as unknown.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl RaftLog {
-    /// Asks whoever leads, as often as it takes to find one that does.
+    /// Sends a request to the leader, and retries until a leader accepts it or the timeout expires.
     pub(super) async fn send_to_leader(
         &self,
         request: LeaderRequest,
@@ -30,7 +31,7 @@ impl RaftLog {
                 Some(leader) if leader == self.own_id => self.execute_as_leader(&request).await,
                 Some(leader) => match &self.transport {
                     Some(transport) => transport.forward(leader, &request, origin).await,
-                    None => Err(AppendError::NotDone("there is no way to the node that leads".to_owned())),
+                    None => Err(AppendError::NotDone("no connection to the leader".to_owned())),
                 },
                 None => Err(AppendError::NotDone("no quorum: there is no leader".to_owned())),
             };
@@ -48,10 +49,10 @@ impl RaftLog {
         self.raft.metrics().borrow_watched().current_leader
     }
 
-    /// Does it, if this node leads.
+    /// Executes a request, if this node is the leader.
     async fn execute_as_leader(&self, request: &LeaderRequest) -> Result<LeaderResponse, AppendError> {
         if self.leader() != Some(self.own_id) {
-            return Ok(LeaderResponse::NotDone("this node does not lead".to_owned()));
+            return Ok(LeaderResponse::NotDone("this node is not the leader".to_owned()));
         }
         match request {
             LeaderRequest::Append(records) => self.append_local(records).await.map(|()| LeaderResponse::Appended),
@@ -63,11 +64,13 @@ impl RaftLog {
             LeaderRequest::Enter(raft_id) => {
                 members::change(&self.raft, super::MemberChange::Add(*raft_id)).await.map(|()| LeaderResponse::Appended)
             }
-            LeaderRequest::Relayed(_) => Ok(LeaderResponse::NotDone("this is asked of the leader itself".to_owned())),
+            LeaderRequest::Relayed(_) => {
+                Ok(LeaderResponse::NotDone("a relayed request cannot be executed directly".to_owned()))
+            }
         }
     }
 
-    /// Appends to this node's own Raft.
+    /// Appends through the local Raft.
     async fn append_local(&self, records: &[bytes::Bytes]) -> Result<(), AppendError> {
         if records.is_empty() {
             return Ok(());
@@ -80,15 +83,16 @@ impl RaftLog {
         }
     }
 
-    /// The number of the newest record, once a majority has said after this that this node leads, and everything from before is applied here.
+    /// The newest sequence number, by ReadIndex: a majority confirms this node's leadership, and all earlier entries
+    /// are applied first.
     async fn newest_local(&self) -> Result<u64, AppendError> {
         match timeout(COMMIT_TIMEOUT, self.raft.ensure_linearizable(ReadPolicy::ReadIndex)).await {
             Ok(read) => read.map(|_| self.shared.numbers().newest()).map_err(errors::from_read_error),
-            Err(_elapsed) => Err(AppendError::NotDone("no majority of the cluster has answered".to_owned())),
+            Err(_elapsed) => Err(AppendError::NotDone("no response from a majority of the cluster".to_owned())),
         }
     }
 
-    /// Answers another node.
+    /// Handles a request from another node.
     pub async fn handle_request(&self, request: LeaderRequest) -> LeaderResponse {
         let response = match request {
             LeaderRequest::Relayed(request) => match *request {
@@ -101,15 +105,17 @@ impl RaftLog {
                     Ok(Some(millis)) => Ok(LeaderResponse::Clock(millis)),
                     Err(error) => Err(error),
                 },
-                // It would be carried round and round.
-                LeaderRequest::Relayed(_) => Ok(LeaderResponse::NotDone("a question is relayed once".to_owned())),
+                // Relaying it again could cause a loop.
+                LeaderRequest::Relayed(_) => {
+                    Ok(LeaderResponse::NotDone("a request can be relayed only once".to_owned()))
+                }
             },
             request => self.execute_as_leader(&request).await,
         };
         response.unwrap_or_else(LeaderResponse::from)
     }
 
-    /// The leader's clock, if that is another node. Asked once: a measurement that took long is of no use.
+    /// The leader's clock, if the leader is another node. There is no retry, because a slow measurement is useless.
     pub(super) async fn remote_leader_clock(&self) -> Result<Option<u64>, AppendError> {
         let no_leader = || AppendError::NotDone("no quorum: there is no leader".to_owned());
         let leader = self.leader().ok_or_else(no_leader)?;
@@ -123,8 +129,11 @@ impl RaftLog {
         }
     }
 
-    /// One question for all who come while one is on its way: theirs must begin after they came, because only then its answer counts
-    /// what was committed before that. One at a time: with two, each is shared by fewer (docs/decisions.md has figures).
+    /// Batches linearizable reads: all callers that arrive while one request is in flight share the next one. A caller
+    /// cannot use a request that started before it arrived, because that could miss a commit.
+    ///
+    /// Only one request is in flight at a time. With two, each would be shared by fewer callers (see the measurements
+    /// in docs/decisions.md).
     pub(super) async fn newest_batched(&self) -> Result<u64, AppendError> {
         let started_before_arrival = self.reads_started.load(Ordering::SeqCst);
         let mut last = self.last_read.lock().await;

@@ -1,7 +1,7 @@
-//! Who is in Raft: how it is, and the changes of it that its leader makes.
+//! Raft membership: its current status, and the changes that the leader makes.
 //!
-//! An identity in Raft is used once: a node that begins with a fresh store gets a new one, because the old one may have voted
-//! for what the fresh store has not.
+//! A Raft id is never reused. A node that rejoins with an empty store gets a new id, because the old one may have cast
+//! votes and acknowledged entries that the new store lacks.
 
 use super::network::RaftRpcHandler;
 use super::state_machine::RaftSequencer;
@@ -13,31 +13,28 @@ use openraft::{ChangeMembers, Instant, Raft, RaftMetrics, ServerState};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// How long a change of the membership may take: two commits, and until the others have what was before.
+/// How long a membership change may take: two commits, plus the time for followers to catch up.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(60);
-/// A leader that a majority has not answered for so many heartbeats does not know whether it still leads, nor does one who has not heard it: two of
-/// the longest elections.
+/// After this many heartbeats (two maximum election timeouts) without contact, quorum counts as lost. Contact means an
+/// acknowledgement from a majority on the leader, and a message from the leader on other nodes.
 const QUORUM_TIMEOUT_HEARTBEATS: u32 = 2 * ELECTION_TIMEOUT_HEARTBEATS.1;
-/// A learner that has all but so many entries is near enough to vote.
+/// A learner that lags by at most this many entries may be promoted.
 const CAUGHT_UP_LAG_MAX: u64 = 1_000;
 
-/// The members as this node knows them.
+/// The Raft membership as this node knows it.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct RaftMembership {
-    /// Those with a vote.
     pub voters: BTreeSet<u64>,
-    /// Those without.
     pub learners: BTreeSet<u64>,
-    /// Learners that have nearly everything; only the leader knows.
+    /// The learners that have nearly caught up. Only the leader knows them.
     pub caught_up: BTreeSet<u64>,
 }
 
-/// Its figures, as they are at this moment.
+/// A copy of openraft's current metrics.
 pub(super) fn metrics(raft: &Raft<RaftTypes, RaftSequencer>) -> RaftMetrics<RaftTypes> {
     raft.metrics().borrow_watched().clone()
 }
 
-/// How it is.
 pub(super) fn health(metrics: &RaftMetrics<RaftTypes>, heartbeat: Duration, rpc_handler: &RaftRpcHandler) -> Health {
     let role = match metrics.state {
         ServerState::Leader => Role::Leader,
@@ -47,7 +44,7 @@ pub(super) fn health(metrics: &RaftMetrics<RaftTypes>, heartbeat: Duration, rpc_
     };
     let acked = || metrics.last_quorum_acked.is_some_and(|at| at.elapsed() <= heartbeat * QUORUM_TIMEOUT_HEARTBEATS);
     let quorum = match role {
-        // Who only learns has no say.
+        // Learners do not count towards the quorum.
         Role::Leader => metrics.membership_config.voter_ids().count() == 1 || acked(),
         _ => {
             metrics.current_leader.is_some()
@@ -60,30 +57,32 @@ pub(super) fn health(metrics: &RaftMetrics<RaftTypes>, heartbeat: Duration, rpc_
         term: metrics.current_term,
         leader: metrics.current_leader,
         quorum,
-        // While they change both the old ones and the new ones must agree: it is done when there are no old ones any more, and a majority knows that.
+        // During joint consensus, report the old voter set. The change is complete only when the new set alone is
+        // committed.
         voters: metrics.committed_membership_config.membership().get_joint_config().first().map_or(0, BTreeSet::len),
         lag: metrics.last_log_index.unwrap_or(0).saturating_sub(applied),
         fatal_error: metrics.running_state.as_ref().err().map(ToString::to_string),
     }
 }
 
-/// Is it a member?
+/// Whether this Raft id is a voter or a learner.
 pub(super) fn is_raft_member(metrics: &RaftMetrics<RaftTypes>, raft: u64) -> bool {
     metrics.membership_config.nodes().any(|(id, ())| *id == raft)
 }
 
-/// Is there one member alone?
+/// Whether there is exactly one member.
 pub(super) fn has_single_member(metrics: &RaftMetrics<RaftTypes>) -> bool {
     metrics.membership_config.nodes().count() == 1
 }
 
-/// Has a change of the members been made half-way, and is that committed? Those before and those after must agree then, each.
+/// Whether a joint configuration is committed and not yet left. Commits then need a majority of both the old and the
+/// new voters.
 pub(super) fn is_in_joint_consensus(metrics: &RaftMetrics<RaftTypes>) -> bool {
     let (members, committed) = (&metrics.membership_config, &metrics.committed_membership_config);
     members == committed && members.membership().get_joint_config().len() > 1
 }
 
-/// The members; None: a change of them is under way.
+/// The membership. None while a change is in progress.
 pub(super) fn membership(metrics: &RaftMetrics<RaftTypes>) -> Option<RaftMembership> {
     if metrics.membership_config != metrics.committed_membership_config || is_in_joint_consensus(metrics) {
         return None;
@@ -106,19 +105,19 @@ pub(super) fn membership(metrics: &RaftMetrics<RaftTypes>) -> Option<RaftMembers
 /// A change of the membership.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum MemberChange {
-    /// It gets the log, and has no vote.
+    /// Adds a learner.
     Add(u64),
-    /// A learner gets a vote.
+    /// Makes a learner a voter.
     Promote(u64),
-    /// A voter loses its vote and stays.
+    /// Makes a voter a learner.
     Demote(u64),
-    /// It is no member any more.
+    /// Removes a voter or a learner.
     Remove(u64),
-    /// The second half of a change whose leader has ended after the first one.
+    /// Leaves joint consensus, after a leader stopped in the middle of a change.
     Finish,
 }
 
-/// Makes a change: this node must be the leader.
+/// Changes the membership. This node must be the leader.
 pub(super) async fn change(raft: &Raft<RaftTypes, RaftSequencer>, change: MemberChange) -> Result<(), AppendError> {
     let is_voter = |id| metrics(raft).membership_config.voter_ids().any(|voter| voter == id);
     let (members, retain) = match change {
@@ -131,6 +130,6 @@ pub(super) async fn change(raft: &Raft<RaftTypes, RaftSequencer>, change: Member
     };
     match tokio::time::timeout(CHANGE_TIMEOUT, raft.change_membership(members, retain)).await {
         Ok(changed) => changed.map(drop).map_err(errors::from_write_error),
-        Err(_elapsed) => Err(AppendError::Unknown(format!("no answer within {} s", CHANGE_TIMEOUT.as_secs()))),
+        Err(_elapsed) => Err(AppendError::Unknown(format!("no response within {} s", CHANGE_TIMEOUT.as_secs()))),
     }
 }

@@ -1,9 +1,13 @@
-//! The log in Raft: openraft decides, files of our own keep what it has decided.
+//! The Raft log: openraft provides consensus, on top of our own storage.
 //!
-//! The only room that knows openraft, and the one where its errors end ([`errors`]). Raft's entries are in files that are only appended to ([`frame`],
-//! [`files`], [`index`], [`writer`], [`store`]); the records in them are numbered as they are committed ([`numbers`], [`machine`]), and
-//! told of before ([`writes`]); snapshots are each node's own ([`snapshots`]); what is there at a start is found in [`start`]. Beside that: what members say to each other ([`network`]), the one that leads ([`lead`]), who they are ([`members`]), the
-//! mark by which a loss is noticed ([`mark`]), and room on the disk ([`space`]).
+//! Only this module depends on openraft, and openraft's errors do not leave it ([`errors`]).
+//!
+//! - Storage: entries are in append-only segment files ([`frame`], [`files`], [`index`], [`writer`], [`store`]). Each
+//!   node takes its own [`snapshots`]. [`start`] recovers both at startup.
+//! - Records get their sequence numbers when they are committed ([`numbers`], [`machine`]), and are sent for
+//!   speculative apply before that ([`writes`]).
+//! - Cluster: RPCs between members ([`network`]), routing to the leader ([`lead`]) and membership ([`members`]).
+//! - Safeguards: the watermark that detects lost records ([`mark`]) and the disk space reserve ([`space`]).
 
 mod leader_routing;
 mod precommit_feed;
@@ -56,62 +60,63 @@ use store::RaftStore;
 use types::{LogId, RaftTypes};
 use watermark::WatermarkFile;
 
-/// What to do when the log can't be believed.
+/// The remedy for a damaged log.
 const DAMAGE_REMEDY: &str =
-    "put back a backup of the data folder, or start once with --accept-loss to go on with what is left";
-/// Heartbeats without one from the leader after which another one is elected: at least, and at the most.
+    "restore a backup of the data directory, or start once with --accept-loss to continue with the remaining records";
+/// The minimum and maximum election timeout, in heartbeat intervals.
 const ELECTION_TIMEOUT_HEARTBEATS: (u32, u32) = (3, 6);
-/// Entries on their way to the disk, or to another node, at a time: each has up to a few hundred records.
+/// The most entries in one disk write or replication RPC. Each entry holds up to a few hundred records.
 const BATCH_ENTRIES_MAX: u64 = 64;
-/// How often a member that waits for the others says so.
+/// How often a node that is waiting at startup logs a warning.
 const WAIT_WARNING_INTERVAL: Duration = Duration::from_secs(10);
-/// The pause before the others are asked again to let this node in.
+/// The delay between requests to join Raft.
 const JOIN_RETRY_DELAY: Duration = Duration::from_millis(500);
-/// How long it may take to hand over to another leader before this one ends.
+/// How long a leadership transfer may take before this node shuts down anyway.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
-/// So many bytes of the log are kept behind a snapshot at the most, for nodes that are away: they are read at each start.
+/// The most log that is retained behind a snapshot for lagging nodes. It is read at every start.
 const RETAINED_BYTES_MAX: u64 = 512 << 20;
 
-/// Who this node is in Raft, and whom it may ask to be let in.
+/// This node's Raft identity and its connections to the other members.
 #[derive(Clone)]
 pub struct RaftMember {
-    /// Its identity in Raft. The first node of a cluster is 1, and a log is begun by that one alone.
+    /// The Raft id. The first node of a cluster has id 1, and only that node initializes the log.
     pub raft_id: u64,
-    /// Others, for a node that is yet to be let in.
+    /// The members to ask, if this node has yet to join.
     pub others: Vec<u64>,
-    /// The way to them; None: this node is alone.
+    /// The transport to other members. None for a standalone node.
     pub transport: Option<Arc<dyn MemberTransport>>,
-    /// What hears them.
+    /// Handles RPCs from other members.
     pub rpc_handler: RaftRpcHandler,
 }
 
 impl RaftMember {
-    /// The only one.
+    /// A standalone node.
     pub fn standalone(raft_id: u64) -> RaftMember {
         RaftMember { raft_id, others: Vec::new(), transport: None, rpc_handler: RaftRpcHandler::default() }
     }
 }
 
-/// How the log is opened.
 #[derive(Debug, Clone)]
 pub struct RaftOptions {
-    /// Go on even if the log has lost what was acknowledged; the old mark, and what is damaged, are put aside.
+    /// Continue even if acknowledged records are lost. The old watermark and the damaged files are set aside.
     pub accept_loss: bool,
-    /// Nobody else has a copy: what is lost here is lost, and nobody is waited for.
+    /// No other node has a copy: lost records cannot be recovered, and startup does not wait for peers.
     pub standalone: bool,
-    /// What users write is refused while fewer bytes are free; see [`DISK_RESERVE_BYTES`].
+    /// User writes are rejected while fewer bytes are free; see [`DISK_RESERVE_BYTES`].
     pub disk_reserve_bytes: u64,
-    /// How often the leader is heard, which is also how long the way to another member and back may take. It is the same on all of them.
+    /// The leader's heartbeat interval, which also bounds the round trip between members. It must be the same on all
+    /// members.
     pub heartbeat: Duration,
-    /// Entries of Raft that are kept behind a snapshot: a node that was away and is no further behind than this needs no snapshot.
+    /// How many Raft entries are retained behind a snapshot. A node that lags by no more than this catches up without a
+    /// snapshot.
     pub raft_log_keep: u64,
     /// Refuses a log with an unsupported snapshot or record before Raft starts and writes to it.
     pub formats: Option<Arc<dyn FormatCheck>>,
 }
 
-/// Some minutes of a busy cluster.
+/// A few minutes of writes on a busy cluster.
 const RAFT_LOG_KEEP: u64 = 100_000;
-/// A dead leader is replaced in less than a second.
+/// Short enough that a failed leader is replaced in under a second.
 const HEARTBEAT: Duration = Duration::from_millis(100);
 
 impl Default for RaftOptions {
@@ -127,7 +132,7 @@ impl Default for RaftOptions {
     }
 }
 
-/// The log of one node.
+/// One node's Raft log.
 pub struct RaftLog {
     raft: Raft<RaftTypes, RaftSequencer>,
     own_id: u64,
@@ -138,9 +143,10 @@ pub struct RaftLog {
     dir: PathBuf,
     mark: WatermarkFile,
     options: RaftOptions,
-    /// Linearizable reads that were begun.
+    /// The number of linearizable reads started.
     reads_started: AtomicU64,
-    /// The last of them, and what came of it. Whoever reads holds it until the answer is there, and those who wait share that.
+    /// The number and result of the latest read. The lock is held until the response arrives, and waiters share the
+    /// result.
     last_read: tokio::sync::Mutex<(u64, Result<u64, AppendError>)>,
 }
 
@@ -159,12 +165,13 @@ fn damaged(path: &Path, detail: impl Into<String>) -> LogError {
 }
 
 impl RaftLog {
-    /// Opens the log in `dir`, which is made if need be.
+    /// Opens the log in `dir`, creating the directory if necessary.
     ///
-    /// When it returns for a node alone, everything that the log has is committed and can be read; of a cluster, a leader is known.
+    /// On a standalone node, all stored records are committed and readable when this returns. In a cluster, a leader is
+    /// known.
     ///
     /// # Errors
-    /// What is stored is damaged, or can't be had.
+    /// The stored log is damaged or inaccessible.
     pub async fn open(
         dir: &Path,
         member: &RaftMember,
@@ -172,7 +179,8 @@ impl RaftLog {
     ) -> Result<(RaftLog, CommitReceiver), LogError> {
         let dir = create_private_dir(dir)?;
         space::check(&dir, options.disk_reserve_bytes).map_err(LogError::Failed)?;
-        // A member of a cluster never goes on with less than it has said that it has: it begins anew, as another one.
+        // A cluster member must never continue with fewer entries than it has acknowledged. It rejoins under a new Raft
+        // id instead.
         let accept_loss = options.accept_loss && options.standalone;
         let watermark_file = WatermarkFile::open(&dir, !log_exists(&dir), accept_loss)?;
         let (publisher, committed) = committed::channel(QUEUED_APPENDS_MAX);
@@ -219,7 +227,7 @@ impl RaftLog {
     }
 
     async fn bootstrap_or_join(&self, others: &[u64]) -> Result<(), LogError> {
-        let unusable = |error: &dyn std::fmt::Display| LogError::Failed(format!("Raft can't start: {error}"));
+        let unusable = |error: &dyn std::fmt::Display| LogError::Failed(format!("cannot start Raft: {error}"));
         if self.options.standalone {
             if !self.raft.is_initialized().await.map_err(|error| unusable(&error))? {
                 let initialized = self.raft.initialize(BTreeSet::from([self.own_id])).await;
@@ -231,22 +239,23 @@ impl RaftLog {
             outcome = self.await_leader() => outcome?,
             never = self.request_join(others) => match never {},
         }
-        // The others may never have come in: then all that there is is here, too, and nobody is left from whom more could come.
+        // If no other node ever joined, this node has the whole log and must apply it before continuing.
         if self.is_sole_replica() { self.await_applied().await } else { Ok(()) }
     }
 
-    /// Until everything that the log has is committed and can be read, however much that is.
+    /// Waits, without a timeout, until all stored records are committed and readable.
     async fn await_applied(&self) -> Result<(), LogError> {
         loop {
             match self.raft.wait_for_recovery(Some(WAIT_WARNING_INTERVAL)).await {
                 Ok(_applied) => return Ok(()),
-                Err(WaitError::Timeout(..)) => tracing::warn!("the log is long, and still being read"),
+                Err(WaitError::Timeout(..)) => tracing::warn!("still reading a long log"),
                 Err(ended @ WaitError::ShuttingDown) => return Err(LogError::Failed(ended.to_string())),
             }
         }
     }
 
-    /// Until there is a leader that counts this node, however long that takes. The one that it followed before it ended may be gone.
+    /// Waits, without a timeout, until there is a live leader and this node is a member. The leader from before the
+    /// restart may be gone.
     async fn await_leader(&self) -> Result<(), LogError> {
         let mut waited = Duration::ZERO;
         let is_member = |metrics: &RaftMetrics<RaftTypes>| members::is_raft_member(metrics, self.own_id);
@@ -260,7 +269,7 @@ impl RaftLog {
                 wait.metrics(follows, "a leader").await
             };
             let outcome = tokio::select! {
-                outcome = wait.metrics(leads, "to lead") => outcome,
+                outcome = wait.metrics(leads, "this node to become leader") => outcome,
                 outcome = follows => outcome,
             };
             match outcome {
@@ -271,12 +280,13 @@ impl RaftLog {
             waited += WAIT_WARNING_INTERVAL;
             tracing::warn!(
                 waited_s = waited.as_secs(),
-                "waiting for the others: no majority of the voters is there, or they can't reach this node where it says that it is (--advertise)"
+                "waiting for the other members: a majority of the voters is down, or they cannot reach this node at \
+                 its advertised address (--advertise)"
             );
         }
     }
 
-    /// Asks the others to be let in, as long as Raft does not count this node.
+    /// Keeps asking the other members to add this node, while it is not a Raft member.
     async fn request_join(&self, others: &[u64]) -> std::convert::Infallible {
         loop {
             let is_member = members::is_raft_member(&members::metrics(&self.raft), self.own_id);
@@ -286,45 +296,42 @@ impl RaftLog {
                 let response = forward.forward(*other, &request, RequestOrigin::Own).await;
                 match response.and_then(LeaderResponse::into_result) {
                     Ok(_) => break,
-                    Err(error) => tracing::debug!(other, %error, "not let in"),
+                    Err(error) => tracing::debug!(other, %error, "request to join Raft failed"),
                 }
             }
             tokio::time::sleep(JOIN_RETRY_DELAY).await;
         }
     }
 
-    /// The members of Raft, as this node knows them; None: a change of them is not yet committed.
+    /// The Raft membership as this node knows it. None while a change is in progress.
     pub fn membership(&self) -> Option<RaftMembership> {
         members::membership(&members::metrics(&self.raft))
     }
 
-    /// Has a leader ended half-way through a change of the members? Then [`MemberChange::Finish`] is due.
+    /// Whether a leader stopped in the middle of a joint consensus change. If so, [`MemberChange::Finish`] is needed.
     pub fn is_in_joint_consensus(&self) -> bool {
         members::is_in_joint_consensus(&members::metrics(&self.raft))
     }
 
-    /// Makes a change of the membership; this node must be the leader.
+    /// Changes the membership. This node must be the leader.
     ///
     /// # Errors
-    /// It was not made, or it is not known; look at [`RaftLog::membership`].
+    /// The change failed or its outcome is unknown; check [`RaftLog::membership`].
     pub async fn change_members(&self, change: MemberChange) -> Result<(), AppendError> {
         members::change(&self.raft, change).await
     }
 
-    /// The secret of the cluster's members, for a node that joins.
-    ///
-    /// # Errors
-    /// The file can't be read.
+    /// The secret that the members share, for a joining node.
     pub fn secret(&self) -> Result<String, LogError> {
         secret::read_hex(&self.dir)
     }
 
-    /// How much room there is for it.
+    /// How much disk space is left for the log.
     pub fn disk_space(&self) -> LogDiskSpace {
         LogDiskSpace::measure(&self.dir, self.options.disk_reserve_bytes)
     }
 
-    /// So much that the log itself goes on.
+    /// Fails if there is too little disk space even for the log's own writes.
     fn check_space(&self) -> Result<(), AppendError> {
         match self.disk_space() {
             LogDiskSpace::Critical(reason) => Err(AppendError::Full(reason)),
@@ -336,22 +343,23 @@ impl RaftLog {
         damaged(&self.dir, error.to_string())
     }
 
-    /// What a snapshot of the state after this record is of.
+    /// Builds the Raft metadata for a snapshot.
     async fn snapshot_metadata(&self, snapshot: &Snapshot) -> Result<SnapshotMetadata, AppendError> {
         let not_done = |reason: String| AppendError::NotDone(reason);
         let position = {
             let mut numbers = self.shared.numbers();
             numbers.last_within(snapshot.seq).map(|position| (position, numbers.members_at(position.index)))
         };
-        let nothing = || not_done("nothing was applied since the last".to_owned());
+        let nothing = || not_done("no records were applied since the last snapshot".to_owned());
         let (EntrySpan { index, end, .. }, members) = position.ok_or_else(nothing)?;
         let entries = self.store.entries(index, index + 1, 0).await.map_err(|error| not_done(error.to_string()))?;
         let last = entries.first().map(RaftEntry::log_id);
-        let last = Some(last.ok_or_else(|| not_done("the log was cut in this moment".to_owned()))?);
+        let last = Some(last.ok_or_else(|| not_done("the log was compacted concurrently".to_owned()))?);
         Ok(SnapshotMetadata { last, records: end, members, seq: snapshot.seq, size: snapshot.bytes.len() as u64 })
     }
 
-    /// If this node leads, hands over to the member that has most: nobody has to wait for an election when it ends.
+    /// If this node is the leader, transfers leadership to the most up-to-date voter, so that shutting down causes no
+    /// election delay.
     pub async fn transfer_leadership(&self) {
         let metrics = members::metrics(&self.raft);
         if metrics.current_leader != Some(self.own_id) {
@@ -359,7 +367,7 @@ impl RaftLog {
         }
         let voters: BTreeSet<u64> =
             metrics.membership_config.voter_ids().filter(|voter| *voter != self.own_id).collect();
-        // One that is there, and of those the one with most.
+        // Prefer a reachable voter, then the one with the longest log.
         let last_ack =
             |id: &u64| metrics.heartbeat.as_ref().and_then(|last_ack| last_ack.get(id)?.map(|at| at.elapsed()));
         let is_reachable =
@@ -370,7 +378,7 @@ impl RaftLog {
         if self.raft.trigger().transfer_leader(*next).await.is_ok() {
             let other = |metrics: &RaftMetrics<RaftTypes>| metrics.current_leader.is_some_and(|id| id != self.own_id);
             let transferred = self.raft.wait(Some(TRANSFER_TIMEOUT)).metrics(other, "another leader").await;
-            tracing::info!(next, in_time = transferred.is_ok(), "handed over to another leader");
+            tracing::info!(next, in_time = transferred.is_ok(), "transferred leadership");
         }
     }
 }
@@ -384,13 +392,13 @@ fn config(heartbeat: Duration) -> Config {
         election_timeout_max: ms(heartbeat * ELECTION_TIMEOUT_HEARTBEATS.1),
         max_payload_entries: BATCH_ENTRIES_MAX,
         max_append_entries: Some(BATCH_ENTRIES_MAX),
-        // A snapshot goes to whom the log has not what he lacks, and to nobody else.
+        // Send a snapshot only if the entries that a node needs have been purged.
         replication_lag_threshold: u64::MAX,
-        // The engine says when there is one, and what of the log may go then.
+        // The engine decides when to take a snapshot and purge the log.
         snapshot_policy: SnapshotPolicy::Never,
         max_in_snapshot_log_to_keep: u64::MAX,
         enable_pre_vote: Some(true),
-        // What this node had applied it knows again from whoever leads.
+        // After a restart, this node learns the commit point again from the current leader.
         enable_leader_restore: Some(false),
         backoff: "100ms 200ms ..1s".to_owned(),
         ..Config::default()
@@ -409,11 +417,13 @@ impl Log for RaftLog {
     }
 
     async fn read(&self, after: u64, max: usize) -> Result<Vec<Record>, LogError> {
-        let gone = |up_to| LogError::Failed(format!("records up to {up_to} have been cut; {after} is before that"));
+        let gone = |up_to| {
+            LogError::Failed(format!("cannot read after record {after}: records up to {up_to} have been compacted"))
+        };
         let mut records: Vec<Record> = Vec::new();
         while records.len() < max {
             let reached = records.last().map_or(after, |last| last.seq);
-            // At once: what comes after what is applied may never be committed.
+            // Read both under one lock: entries after the applied one may never be committed.
             let (position, applied) = {
                 let numbers = self.shared.numbers();
                 (numbers.with_record_after(reached), numbers.applied.map_or(0, |applied| applied.index()))
@@ -424,7 +434,7 @@ impl Log for RaftLog {
                 entries => entries.map_err(|error| self.damaged(&error))?,
             };
             if entries.first().is_none_or(|first| RaftEntry::log_id(first).index() != index) {
-                // It was purged in this moment.
+                // The entry was purged concurrently.
                 return Err(gone(before));
             }
             for entry in entries {
@@ -451,7 +461,7 @@ impl Log for RaftLog {
         let dir = self.dir.join(snapshots::DIR);
         let saving = move || {
             let packed = PackedSnapshot::new(metadata, &snapshot.bytes)?;
-            // For this the reserve is there: the log can be cut afterwards.
+            // A snapshot may use the disk reserve, because it allows the log to be compacted.
             space::check_for(&dir, packed.size()).map_err(std::io::Error::other)?;
             snapshots::save(&dir, &packed)
         };
@@ -465,7 +475,7 @@ impl Log for RaftLog {
     async fn compact(&self, up_to: u64) -> Result<(), AppendError> {
         let Some(index) = self.shared.numbers().covered_by(up_to) else { return Ok(()) };
         let applied = self.shared.numbers().applied.map_or(0, |applied| applied.index());
-        // For those who are away more is kept than this node needs.
+        // Retain more than this node needs, for lagging nodes.
         let retained_after = applied.saturating_sub(self.options.raft_log_keep);
         let oldest = self.store.last_entry_before_tail(RETAINED_BYTES_MAX).map_or(0, |last| last.index());
         let up_to = index.min(retained_after.max(oldest));
@@ -476,7 +486,8 @@ impl Log for RaftLog {
         Ok(())
     }
 
-    /// What a majority has is committed, and this disk may not have it yet: then a later mark is the next one.
+    /// A majority can commit a record before this node's disk has it. In that case skip this watermark; a later one
+    /// replaces it.
     fn store_watermark(&self, watermark: Watermark) -> Result<(), LogError> {
         let position = self.shared.numbers().with_record_after(watermark.seq.saturating_sub(1)).ok().flatten();
         if position.is_some_and(|position| !self.store.is_on_disk(position.index)) {
@@ -515,7 +526,7 @@ impl Log for RaftLog {
 
     async fn close(&self) {
         if self.raft.shutdown().await.is_err() {
-            tracing::warn!("Raft did not end cleanly");
+            tracing::warn!("Raft did not shut down cleanly");
         }
         self.store.close().await;
     }

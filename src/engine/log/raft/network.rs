@@ -1,7 +1,9 @@
-//! What members of Raft say to each other, and how they answer. The way to another node is somebody else's: see [`MemberTransport`].
+//! Raft RPCs between members: the messages, the client and the handler. The transport is provided by
+//! [`MemberTransport`].
 //!
-//! A message begins with the cluster's secret and the identity that is meant: a machine that is no member can't speak for one, and a node that has
-//! another identity by now does not answer for the old one, whose log it has not.
+//! Each message starts with the cluster's secret and the recipient's Raft id. The secret keeps non-members from
+//! impersonating a member. The id keeps a node that has rejoined from responding for its old id, whose log it no longer
+//! has.
 
 use super::snapshots::{self, PackedSnapshot, SnapshotSource};
 use super::state_machine::RaftSequencer;
@@ -22,17 +24,18 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
 
-/// The secret of a cluster's members.
+/// The length of the secret that the members share.
 pub(super) const SECRET_BYTES: usize = 32;
-/// The longest message: an append of many entries, or one of the largest, and what its encoding adds.
+/// The largest message: an append of many entries or of one maximal entry, plus encoding overhead.
 pub const MESSAGE_BYTES_MAX: u32 = 8 << 20;
 /// Bytes of a snapshot in one message.
 const SNAPSHOT_CHUNK_BYTES: usize = 1 << 20;
-/// The largest snapshot that is taken from another node, packed, in bytes.
+/// The largest compressed snapshot accepted from another node.
 const SNAPSHOT_BYTES_MAX: usize = 1 << 30;
-/// How long entries may take until they are on the other node's disk. openraft's own figure is that of a heartbeat, which a disk can take longer than.
+/// How long the other node may take to make entries durable. openraft's default is one heartbeat interval, which a disk
+/// can exceed.
 const APPEND_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long it may take to take up a whole snapshot.
+/// How long installing a snapshot may take.
 const INSTALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Serialize, Deserialize)]
@@ -41,9 +44,9 @@ enum RaftRequest {
     Vote(VoteRequest<RaftTypes>),
     PreVote(VoteRequest<RaftTypes>),
     Transfer(TransferLeaderRequest<RaftTypes>),
-    /// What follows so many bytes of a snapshot.
+    /// A snapshot chunk and its byte offset.
     SnapshotChunk(u64, #[serde(with = "serde_bytes")] Vec<u8>),
-    /// That was all of it.
+    /// All chunks are sent: install the snapshot.
     Install(Vote),
 }
 
@@ -54,22 +57,23 @@ enum RaftResponse {
     Transfer(TransferLeaderResponse<RaftTypes>),
     ChunkReceived,
     Installed(SnapshotResponse<RaftTypes>),
-    /// Why there is no answer.
+    /// The request failed with this error.
     Refused(String),
 }
 
-/// What hears a member's messages: there before the log is open, since that needs the others.
+/// Handles Raft RPCs from other members. It is created before the log is opened, because opening needs to receive RPCs.
 #[derive(Clone, Default)]
 pub struct RaftRpcHandler(Arc<OnceLock<RaftRpcServer>>, LeaderContact);
 
-/// When a leader that this node follows was heard last.
+/// When this node last accepted an append or heartbeat from a leader.
 type LeaderContact = Arc<watch::Sender<Option<Instant>>>;
 
 struct RaftRpcServer {
     secret: [u8; SECRET_BYTES],
     own_id: u64,
     raft: Raft<RaftTypes, RaftSequencer>,
-    /// What has come of a snapshot, and when the last of it came; None: none comes, or it has been taken up.
+    /// The arrival time of the last snapshot chunk, and the data received so far. The time is None if no transfer or
+    /// install is in progress.
     chunks: Mutex<(Option<Instant>, Vec<u8>)>,
     leader_contact: LeaderContact,
 }
@@ -85,7 +89,8 @@ impl RaftRpcHandler {
         });
     }
 
-    /// Has a leader been heard so lately? Of one that is gone, or can't be reached, Raft's figures go on to say that it leads.
+    /// Whether a leader has been in contact within `time`. openraft's metrics keep naming a leader that is down or
+    /// unreachable.
     pub(super) fn had_leader_contact_within(&self, time: Duration) -> bool {
         self.1.borrow().is_some_and(|at| at.elapsed() <= time)
     }
@@ -96,19 +101,19 @@ impl RaftRpcHandler {
         self.0.get().and_then(arrived).is_some_and(|arrived| arrived.elapsed() <= INSTALL_TIMEOUT)
     }
 
-    /// Until a leader is heard, if none has been.
+    /// Waits for the first contact from a leader.
     pub(super) async fn await_leader(&self) {
         let mut contact = self.1.subscribe();
-        // It can't end: the other end is here.
+        // Cannot fail: `self` holds the sender.
         let _contact = contact.wait_for(Option::is_some).await;
     }
 
-    /// Answers a message of another member; None: it is not to be answered, or not yet.
+    /// Handles a message from another member. Returns None if the message is rejected or the log is not open yet.
     pub async fn handle(&self, message: &[u8]) -> Option<Vec<u8>> {
         let server = self.0.get()?;
         let (secret, rest) = message.split_first_chunk::<SECRET_BYTES>()?;
         let (recipient, rest) = rest.split_first_chunk::<8>()?;
-        // In the same time whichever byte is wrong.
+        // Compare in constant time.
         let differs = secret.iter().zip(server.secret).fold(0, |differs, (one, other)| differs | (one ^ other));
         if differs != 0 || u64::from_le_bytes(*recipient) != server.own_id {
             return None;
@@ -120,7 +125,7 @@ impl RaftRpcHandler {
 }
 
 impl RaftRpcServer {
-    /// Whoever has sent parts of a snapshot, and sends no more, has gone.
+    /// Discards a partial snapshot whose sender has stopped sending.
     fn discard_stale_chunks(&self) {
         let (arrived, chunks) = &mut *self.chunks.lock().unwrap_or_else(PoisonError::into_inner);
         if arrived.is_some_and(|arrived| arrived.elapsed() > INSTALL_TIMEOUT) {
@@ -146,7 +151,7 @@ impl RaftRpcServer {
             }
             RaftRequest::SnapshotChunk(offset, bytes) => {
                 let (arrived, chunks) = &mut *self.chunks.lock().unwrap_or_else(PoisonError::into_inner);
-                // One that is empty only asks whether anybody is here.
+                // An empty chunk is only a reachability probe.
                 if !bytes.is_empty() {
                     *arrived = Some(Instant::now());
                 }
@@ -155,7 +160,7 @@ impl RaftRpcServer {
                 }
                 if chunks.len() as u64 != offset || chunks.len() + bytes.len() > SNAPSHOT_BYTES_MAX {
                     *chunks = Vec::new();
-                    return Err("a part of a snapshot does not follow what has come".to_owned());
+                    return Err("a snapshot chunk does not follow the previous one".to_owned());
                 }
                 chunks.extend(bytes);
                 RaftResponse::ChunkReceived
@@ -179,17 +184,17 @@ fn error_message(error: impl std::fmt::Display) -> String {
     error.to_string()
 }
 
-/// Makes the ways to the others.
+/// Creates the RPC clients for other members.
 #[derive(Clone)]
 pub(super) struct RaftClientFactory {
     pub(super) secret: [u8; SECRET_BYTES],
-    /// Where this node's snapshots are.
+    /// This node's snapshot directory.
     pub(super) snapshot_dir: Arc<PathBuf>,
-    /// None: this node is alone.
+    /// None for a standalone node.
     pub(super) transport: Option<Arc<dyn MemberTransport>>,
 }
 
-/// The way to one of them.
+/// The RPC client for one member.
 pub(super) struct RaftClient {
     target: u64,
     network: RaftClientFactory,
@@ -209,35 +214,36 @@ fn unreachable(reason: impl ToString) -> RPCError<RaftTypes> {
 
 impl RaftClient {
     async fn call(&self, message: &RaftRequest, timeout: Duration) -> Result<RaftResponse, RPCError<RaftTypes>> {
-        let transport = self.network.transport.as_ref().ok_or_else(|| unreachable("this node is alone"))?;
+        let transport = self.network.transport.as_ref().ok_or_else(|| unreachable("this node is standalone"))?;
         let head = [self.network.secret.as_slice(), &self.target.to_le_bytes()].concat();
         let bytes = postcard::to_extend(message, head).map_err(|error| unreachable(error.to_string()))?;
         let response = transport.send_raft(self.target, bytes, timeout).await.map_err(unreachable)?;
         match postcard::from_bytes(&response) {
             Ok(RaftResponse::Refused(reason)) => Err(unreachable(reason)),
             Ok(response) => Ok(response),
-            Err(error) => Err(unreachable(format!("invalid answer: {error}"))),
+            Err(error) => Err(unreachable(format!("invalid response: {error}"))),
         }
     }
 
-    /// Sends the newest snapshot, or the one that was given if it is not on the disk.
+    /// Sends the newest snapshot on disk, or the given one if it is in memory.
     async fn send_snapshot(
         &self,
         vote: Vote,
         snapshot: SnapshotSource,
     ) -> Result<SnapshotResponse<RaftTypes>, RPCError<RaftTypes>> {
-        // Who is away costs no more than this.
+        // Probe first, to avoid loading the snapshot for an unreachable node.
         self.call(&RaftRequest::SnapshotChunk(0, Vec::new()), APPEND_TIMEOUT).await?;
         let dir = self.network.snapshot_dir.clone();
         let reading = tokio::task::spawn_blocking(move || match snapshot {
             SnapshotSource::Received(packed) => Ok(Some(packed)),
-            // Not an older one, if that is damaged: openraft takes the other node to have all of it.
+            // Never fall back to an older snapshot if the newest is damaged: openraft would assume that the peer has
+            // the newer one.
             SnapshotSource::Local(metadata) => {
                 snapshots::newest(&dir).map(|newest| newest.filter(|packed| packed.metadata.last >= metadata.last))
             }
         });
         let packed = reading.await.map_err(|error| unreachable(error.to_string()))?.ok().flatten();
-        let packed = packed.ok_or_else(|| unreachable("there is no whole snapshot"))?;
+        let packed = packed.ok_or_else(|| unreachable("there is no intact snapshot"))?;
         let mut offset = 0;
         for chunk in packed.bytes.chunks(SNAPSHOT_CHUNK_BYTES) {
             self.call(&RaftRequest::SnapshotChunk(offset, chunk.to_vec()), APPEND_TIMEOUT).await?;
@@ -250,9 +256,9 @@ impl RaftClient {
     }
 }
 
-/// It has answered something else.
+/// The error for a response that does not match its request.
 fn unexpected_response() -> RPCError<RaftTypes> {
-    RPCError::Network(NetworkError::from_string("an answer to something else"))
+    RPCError::Network(NetworkError::from_string("unexpected response type"))
 }
 
 impl RaftNetworkV2<RaftTypes> for RaftClient {
@@ -324,7 +330,7 @@ mod tests {
     use crate::engine::log::Log;
     use bytes::Bytes;
 
-    /// What it says would depose the leader.
+    /// The message would depose the leader if it were accepted.
     #[tokio::test(flavor = "multi_thread")]
     async fn a_message_with_a_wrong_secret_is_ignored() {
         let (dir, member) = (tempfile::tempdir().unwrap(), RaftMember::standalone(1));

@@ -1,4 +1,4 @@
-//! What is being written is told to whoever applies it, so that they can begin before it is committed.
+//! The pre-commit feed: sends records to the applier while they are being written, for speculative apply.
 
 use super::index::next_index;
 use super::state_machine::SequencerShared;
@@ -7,10 +7,9 @@ use crate::engine::log::committed::PrecommitSender;
 use openraft::EntryPayload;
 use openraft::entry::RaftEntry;
 
-/// With more entries on their way than this the disks are not what is waited for.
+/// With more entries in flight than this, the disks are not the bottleneck, so speculation does not help.
 const IN_FLIGHT_MAX: usize = 16;
 
-/// See the module.
 #[derive(Debug, Clone)]
 pub(super) struct PrecommitFeed {
     pub(super) shared: SequencerShared,
@@ -18,7 +17,8 @@ pub(super) struct PrecommitFeed {
 }
 
 impl PrecommitFeed {
-    /// These are the last entries of the log, of which so many are new. Their records are numbered as if all before them were to be committed.
+    /// Sends the records of the last `new` of `entries`, which are the tail of the log. They are numbered as if all
+    /// earlier entries will be committed.
     pub(super) fn send<'e>(&self, entries: impl DoubleEndedIterator<Item = &'e Entry>, new: usize) {
         let (next, mut records) = {
             let numbers = self.shared.numbers();

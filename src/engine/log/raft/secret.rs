@@ -1,23 +1,21 @@
-//! The secret of a cluster's members, the same on all of them: made at the first start of a cluster, readable by nobody else.
+//! The secret shared by a cluster's members. It is generated when the cluster is bootstrapped, and its file is readable
+//! only by its owner.
 
 use super::network::SECRET_BYTES;
 use crate::engine::log::LogError;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::Path;
 
-/// Its file, in the folder of the log.
+/// The file name, in the log's directory.
 const FILE: &str = "secret";
 
-/// Keeps the one that a cluster has given to this node, in hexadecimal, in the folder of the log.
-///
-/// # Errors
-/// The system's.
+/// Stores the hex-encoded secret that this node received from the cluster in the log's directory.
 pub fn store(dir: &Path, text: &str) -> std::io::Result<()> {
     std::fs::DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
     crate::util::atomic_file::replace(&dir.join(FILE), 0o600, format!("{text}\n").as_bytes())
 }
 
-/// In hexadecimal.
+/// Reads the hex-encoded secret, generating one if there is none.
 pub(super) fn read_hex(dir: &Path) -> Result<String, LogError> {
     let path = dir.join(FILE);
     let failed = |error: std::io::Error| LogError::Failed(format!("{}: {error}", path.display()));
@@ -35,8 +33,8 @@ pub(super) fn read(dir: &Path) -> Result<[u8; SECRET_BYTES], LogError> {
     let secret = bytes.and_then(|bytes| bytes.try_into().ok()).filter(|_| text.len() == 2 * SECRET_BYTES);
     secret.ok_or_else(|| {
         LogError::Failed(format!(
-            "{} is invalid: it should be {} hexadecimal digits, the same on all nodes: copy it from another one; of a node alone \
-             remove it, and a new one is made",
+            "{} is invalid: it must hold {} hexadecimal digits, the same on all nodes: copy it from another node; on \
+             a standalone node, remove it to generate a new one",
             dir.join(FILE).display(),
             2 * SECRET_BYTES
         ))
@@ -45,8 +43,8 @@ pub(super) fn read(dir: &Path) -> Result<[u8; SECRET_BYTES], LogError> {
 
 fn random_hex() -> Result<String, LogError> {
     let mut bytes = [0_u8; SECRET_BYTES];
-    // Requests of up to 256 bytes are never cut short once the kernel's pool is ready (getrandom(2)).
+    // Requests of up to 256 bytes never return short once the kernel's pool is initialized (getrandom(2)).
     rustix::rand::getrandom(&mut bytes, rustix::rand::GetRandomFlags::empty())
-        .map_err(|error| LogError::Failed(format!("no random bytes from the kernel: {error}")))?;
+        .map_err(|error| LogError::Failed(format!("cannot get random bytes from the kernel: {error}")))?;
     Ok(bytes.iter().map(|byte| format!("{byte:02x}")).collect())
 }

@@ -1,24 +1,24 @@
-//! Which record is in which entry of Raft's log: records are counted from 1 without gaps, and an entry has as many as were appended together,
-//! or none.
+//! Maps record sequence numbers to Raft entries. Records are numbered from 1 without gaps. An entry holds the records
+//! of one append, or none.
 
 use super::index::next_index;
 use super::types::{LogId, StoredMembership};
 use std::collections::VecDeque;
 
-/// What this node has applied.
+/// Covers the entries that this node has applied.
 #[derive(Debug, Default)]
 pub(super) struct SeqIndex {
-    /// The last entry that is applied.
+    /// The last applied entry.
     pub(super) applied: Option<LogId>,
-    /// The index of the first entry in `ends`, and how many records there are before it.
+    /// The Raft index of the first entry in `ends`, and the number of records before it.
     first: (u64, u64),
-    /// How many records there are up to the end of each entry.
+    /// For each entry, the number of records up to its end.
     ends: VecDeque<u64>,
-    /// Who was a member from which entry on, the oldest first: what a snapshot may be of, and later.
+    /// The memberships, oldest first, starting with the oldest one that a future snapshot may need.
     members: VecDeque<StoredMembership>,
 }
 
-/// An entry, and how many records there are before it and up to its end.
+/// An entry's Raft index, and the number of records before it and up to its end.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct EntrySpan {
     pub(super) index: u64,
@@ -27,34 +27,34 @@ pub(super) struct EntrySpan {
 }
 
 impl SeqIndex {
-    /// How many records there are.
+    /// The newest sequence number.
     pub(super) fn newest(&self) -> u64 {
         self.ends.back().copied().unwrap_or(self.first.1)
     }
 
-    /// The members now.
+    /// The current membership.
     pub(super) fn members(&self) -> StoredMembership {
         self.members.back().cloned().unwrap_or_default()
     }
 
-    /// An entry was applied, with so many records.
+    /// Adds an applied entry that holds `records` records.
     pub(super) fn add(&mut self, id: LogId, records: u64) {
         self.applied = Some(id);
         self.ends.push_back(self.newest() + records);
     }
 
-    /// From an entry on there are other members.
+    /// Adds an applied membership change.
     pub(super) fn change_members(&mut self, members: StoredMembership) {
         self.members.push_back(members);
     }
 
-    /// Goes on after a snapshot of everything up to this entry, which are so many records.
+    /// Restarts the index after a snapshot that ends at the entry `last` and covers `records` records.
     pub(super) fn reset_to_snapshot(&mut self, last: Option<LogId>, records: u64, members: StoredMembership) {
         let first = (next_index(last.as_ref()), records);
         *self = SeqIndex { applied: last, first, ends: VecDeque::new(), members: [members].into() };
     }
 
-    /// Entries up to this one are not asked for any more.
+    /// Drops the entries up to this Raft index.
     pub(super) fn drop_up_to(&mut self, up_to: u64) {
         while self.first.0 <= up_to
             && let Some(end) = self.ends.pop_front()
@@ -69,10 +69,10 @@ impl SeqIndex {
         Some(EntrySpan { index: self.first.0 + position as u64, before, end })
     }
 
-    /// The entry with the record after this one. None: there is none yet.
+    /// The entry that holds the record after this one. None if that record does not exist yet.
     ///
     /// # Errors
-    /// It is not there any more: the last record that is gone.
+    /// The record was dropped. The error is the last dropped sequence number.
     pub(super) fn with_record_after(&self, record: u64) -> Result<Option<EntrySpan>, u64> {
         if record < self.first.1 {
             return Err(self.first.1);
@@ -80,8 +80,9 @@ impl SeqIndex {
         Ok(self.span_at(self.ends.partition_point(|end| *end <= record)))
     }
 
-    /// The entry by whose end there are so many records, or else the last one before it: the same whatever comes later. None: it is not there any more,
-    /// or the snapshot ends there from which the numbers go on.
+    /// The first entry that ends exactly at sequence number `records`, or else the last one that ends before it. Later
+    /// entries never change the result. None if the entry was dropped, or is the end of the snapshot at which the index
+    /// starts.
     pub(super) fn last_within(&self, records: u64) -> Option<EntrySpan> {
         if records <= self.first.1 {
             return None;
@@ -91,13 +92,13 @@ impl SeqIndex {
         exact.or_else(|| self.span_at(position.checked_sub(1)?))
     }
 
-    /// The index of the last entry that is in a snapshot of so many records, whole. None: it is not there any more.
+    /// The Raft index of the last entry that a snapshot of `records` records fully covers. None if it was dropped.
     pub(super) fn covered_by(&self, records: u64) -> Option<u64> {
         let snapshot_end = || self.first.0.checked_sub(1).filter(|_| records >= self.first.1);
         self.last_within(records).map(|within| within.index).or_else(snapshot_end)
     }
 
-    /// The members by this entry; earlier ones are not asked for any more.
+    /// The membership in effect at this entry. Drops earlier memberships.
     pub(super) fn members_at(&mut self, index: u64) -> StoredMembership {
         let is_in_effect =
             |members: &StoredMembership| members.log_id().as_ref().is_none_or(|since| since.index() <= index);
@@ -122,7 +123,7 @@ mod tests {
     #[test]
     fn each_record_maps_to_its_entry() {
         let mut seq_index = SeqIndex::default();
-        // The members, a blank, then records.
+        // A membership entry, a blank entry, then records.
         for (index, records) in [0, 0, 3, 1, 0, 2].into_iter().enumerate() {
             seq_index.add(id(index as u64), records);
         }
@@ -143,7 +144,7 @@ mod tests {
         assert_eq!((seq_index.last_within(3), seq_index.newest()), (None, 6));
         seq_index.reset_to_snapshot(Some(id(9)), 20, StoredMembership::default());
         seq_index.add(id(10), 0);
-        assert_eq!(seq_index.last_within(20), None, "what follows is not in the snapshot");
+        assert_eq!(seq_index.last_within(20), None, "later entries are not in the snapshot");
         assert_eq!([19, 20].map(|records| seq_index.covered_by(records)), [None, Some(9)]);
         seq_index.add(id(11), 1);
         assert_eq!((found(&seq_index, 19), found(&seq_index, 20)), (Err(20), Ok(Some((11, 20)))));

@@ -1,7 +1,8 @@
-//! Snapshots on the disk: each node keeps those of its own, and the newest is what a node gets that was away for too long.
+//! Snapshot files. Each node takes its own snapshots, and the leader sends its newest one to a node that lags too far
+//! behind.
 //!
-//! A file is a checksum (XXH3), then what the snapshot is of, then the state, compressed. Two are kept: if the newest is damaged one day, the
-//! one before and the log after it still give the state.
+//! A file holds an XXH3 checksum, the metadata and the compressed state. Two snapshots are kept: if the newest is
+//! damaged, the state can be rebuilt from the previous one and the log after it.
 
 use super::types::{LogId, StoredMembership};
 use crate::engine::log::{SNAPSHOT_HEAD_BYTES, STATE_BYTES_MAX, Snapshot};
@@ -12,35 +13,35 @@ use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 use xxhash_rust::xxh3::xxh3_128;
 
-/// The folder, in that of the log.
+/// The snapshot directory, inside the log's directory.
 pub(super) const DIR: &str = "snapshots";
 const RETAINED_SNAPSHOTS: usize = 2;
-/// What the names of damaged ones end with.
+/// The file extension of damaged snapshots.
 const DAMAGED_EXTENSION: &str = "damaged";
-/// zstd's own default: more gains little on this data.
+/// zstd's default. Higher levels gain little on this data.
 const COMPRESSION_LEVEL: i32 = 3;
 const HASH_BYTES: usize = size_of::<u128>();
 
-/// What a snapshot is of.
+/// A snapshot's position in the Raft log.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct SnapshotMetadata {
-    /// The last entry of Raft that is in it, whole.
+    /// The last Raft entry that the snapshot fully covers.
     pub(super) last: Option<LogId>,
-    /// How many records there are up to that.
+    /// The number of records up to the end of that entry.
     pub(super) records: u64,
     pub(super) members: StoredMembership,
-    /// The last record that is in the state; it may be in the midst of the next entry.
+    /// The last record in the state. It may be in the middle of the next entry.
     pub(super) seq: u64,
-    /// The state's size, in bytes.
+    /// The uncompressed size of the state, in bytes.
     pub(super) size: u64,
 }
 
-/// What openraft is given for a snapshot, and gives back.
+/// The snapshot data type that is exchanged with openraft.
 #[derive(Debug, Clone)]
 pub(super) enum SnapshotSource {
-    /// The newest on this node's disk.
+    /// The newest snapshot on this node's disk.
     Local(SnapshotMetadata),
-    /// One that has come from another node.
+    /// A snapshot received from another node.
     Received(PackedSnapshot),
 }
 
@@ -52,7 +53,7 @@ impl SnapshotSource {
     }
 }
 
-/// A snapshot as it is on the disk and on its way to another node.
+/// A snapshot in the form that is stored on disk and sent to other nodes.
 #[derive(Debug, Clone)]
 pub(super) struct PackedSnapshot {
     pub(super) metadata: SnapshotMetadata,
@@ -64,16 +65,16 @@ fn checksum(bytes: &[u8]) -> [u8; HASH_BYTES] {
 }
 
 fn invalid_snapshot(problem: &str) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, format!("a snapshot is of no use: {problem}"))
+    io::Error::new(io::ErrorKind::InvalidData, format!("unusable snapshot: {problem}"))
 }
 
 impl PackedSnapshot {
-    /// Packs a state. Takes its time.
+    /// Compresses a state. Slow: call it on a blocking thread.
     pub(super) fn new(metadata: SnapshotMetadata, state: &[u8]) -> io::Result<PackedSnapshot> {
         if metadata.size > STATE_BYTES_MAX {
-            // Nobody would unpack it, and the log must not be cut behind it.
+            // It could not be unpacked again, so the log must not be compacted up to it.
             return Err(invalid_snapshot(&format!(
-                "the state has {} bytes, and {STATE_BYTES_MAX} are the most",
+                "the state has {} bytes, which exceeds the limit of {STATE_BYTES_MAX}",
                 metadata.size
             )));
         }
@@ -87,7 +88,7 @@ impl PackedSnapshot {
         Ok(PackedSnapshot { metadata, bytes: bytes.into() })
     }
 
-    /// What was on a disk, or has come from another node.
+    /// Verifies and parses a snapshot read from disk or received from another node.
     pub(super) fn parse(bytes: Bytes) -> io::Result<PackedSnapshot> {
         let (hash, rest) =
             bytes.split_first_chunk::<HASH_BYTES>().ok_or_else(|| invalid_snapshot("it is too short"))?;
@@ -98,7 +99,7 @@ impl PackedSnapshot {
         Ok(PackedSnapshot { metadata, bytes })
     }
 
-    /// How long its file is, in bytes.
+    /// The file size, in bytes.
     pub(super) fn size(&self) -> u64 {
         self.bytes.len() as u64
     }
@@ -110,14 +111,13 @@ impl PackedSnapshot {
         Ok(state)
     }
 
-    /// The first bytes of the state.
+    /// Decompresses only the first [`SNAPSHOT_HEAD_BYTES`] of the state.
     pub(super) fn unpack_head(&self) -> io::Result<Snapshot> {
         let mut head = Vec::new();
         zstd::Decoder::new(self.compressed()?)?.take(SNAPSHOT_HEAD_BYTES).read_to_end(&mut head)?;
         Ok(Snapshot { seq: self.metadata.seq, bytes: head.into() })
     }
 
-    /// The state.
     pub(super) fn unpack(&self) -> io::Result<Snapshot> {
         let state = self.compressed()?;
         let size = usize::try_from(self.metadata.size.min(STATE_BYTES_MAX)).map_err(io::Error::other)?;
@@ -133,7 +133,7 @@ fn path(dir: &Path, seq: u64) -> PathBuf {
     dir.join(format!("{seq:016}"))
 }
 
-/// Those that are there, the newest first, by their last records.
+/// The sequence numbers of the stored snapshots, newest first.
 fn list(dir: &Path) -> io::Result<Vec<u64>> {
     let mut seqs = Vec::new();
     for entry in std::fs::read_dir(dir)? {
@@ -143,14 +143,14 @@ fn list(dir: &Path) -> io::Result<Vec<u64>> {
     Ok(seqs)
 }
 
-/// The newest that is whole. One that is damaged is none of those that are kept, and stays for whoever wants to look. Takes its time.
+/// Loads the newest intact snapshot. Damaged ones are renamed for inspection and no longer count as retained. Blocking.
 pub(super) fn newest(dir: &Path) -> io::Result<Option<PackedSnapshot>> {
     for seq in list(dir)? {
         let path = path(dir, seq);
         match std::fs::read(&path).and_then(|bytes| PackedSnapshot::parse(bytes.into())) {
             Ok(packed) => return Ok(Some(packed)),
             Err(error) => {
-                tracing::warn!(path = %path.display(), %error, "a snapshot is passed over");
+                tracing::warn!(path = %path.display(), %error, "skipping an unreadable snapshot");
                 if error.kind() == io::ErrorKind::InvalidData {
                     std::fs::rename(&path, path.with_extension(DAMAGED_EXTENSION))?;
                 }
@@ -160,7 +160,7 @@ pub(super) fn newest(dir: &Path) -> io::Result<Option<PackedSnapshot>> {
     Ok(None)
 }
 
-/// Brings one to the disk, and removes those that are too many. Takes its time.
+/// Stores a snapshot durably and deletes the oldest beyond [`RETAINED_SNAPSHOTS`]. Blocking.
 pub(super) fn save(dir: &Path, packed: &PackedSnapshot) -> io::Result<()> {
     atomic_file::replace(&path(dir, packed.metadata.seq), 0o600, &packed.bytes)?;
     for old in list(dir)?.into_iter().skip(RETAINED_SNAPSHOTS) {
@@ -172,7 +172,7 @@ pub(super) fn save(dir: &Path, packed: &PackedSnapshot) -> io::Result<()> {
     Ok(())
 }
 
-/// Removes what was begun and never finished.
+/// Deletes the temporary files of interrupted saves.
 pub(super) fn remove_partial_files(dir: &Path) -> io::Result<()> {
     for entry in std::fs::read_dir(dir)? {
         let path = entry?.path();

@@ -1,24 +1,25 @@
-//! Room on the disk. A log that can't be written any more is the end of Raft on this node, so writes are refused while less than a reserve is
-//! free.
+//! Disk space checks. A failed log write is fatal to Raft on this node, so writes are rejected while less than a
+//! reserve is free.
 
 use rustix::thread::CapabilitySet;
 use std::path::Path;
 use std::sync::LazyLock;
 
-/// How much must stay free: a snapshot beside the two that are kept, and what others write to the same disk between our look and our write.
+/// How much must stay free: enough for a third snapshot beside the two that are kept, and for other programs' writes
+/// between our check and our write.
 pub const DISK_RESERVE_BYTES: u64 = 128 * 1024 * 1024;
 
-/// With less than this left a member ends before its log does: room for what comes from the others until it has ended.
+/// Below this, a member shuts down before a log write can fail. It leaves space for the entries that are replicated
+/// until the shutdown.
 const DISK_CRITICAL_BYTES: u64 = 48 * 1024 * 1024;
 
-/// How much room there is for the log. The sentences are for people.
+/// How much disk space is left for the log. The strings are messages for the user.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum LogDiskSpace {
-    /// Enough.
     Enough,
-    /// Less than the reserve: what users want is not written through this node.
+    /// Less than the reserve: this node rejects user writes.
     Low(String),
-    /// So little that what comes from the others may not fit.
+    /// So little that replicated entries may not fit.
     Critical(String),
 }
 
@@ -32,7 +33,7 @@ impl LogDiskSpace {
         }
     }
 
-    /// What to tell people, if there is not enough.
+    /// The message for the user, if space is short.
     pub fn shortage_message(self) -> Option<String> {
         match self {
             LogDiskSpace::Enough => None,
@@ -41,16 +42,17 @@ impl LogDiskSpace {
     }
 }
 
-/// Is there room for a file of so many bytes beside what the log itself needs? The error is a sentence.
+/// Checks that a file of `bytes` fits in addition to the log's own minimum.
 pub(super) fn check_for(dir: &Path, bytes: u64) -> Result<(), String> {
     check(dir, DISK_CRITICAL_BYTES.saturating_add(bytes))
 }
 
-/// Bytes that are free for the log. The error is a sentence.
+/// The free space available to the log.
 ///
-/// ext4 keeps a twentieth for root. Guests and jobs, which may fill the rest, don't have it, so that what ends or deletes them can be written still.
+/// ext4 reserves 5% for root. Guests and jobs may fill the rest but cannot use that part, so the entries that stop or
+/// delete them can still be written.
 fn free_bytes(dir: &Path) -> Result<u64, String> {
-    /// Of ext2 and its successors (statfs(2)).
+    /// The magic number of ext2, ext3 and ext4 (statfs(2)).
     const EXT_SUPER_MAGIC: i64 = 0xef53;
     let stats = rustix::fs::statfs(dir).map_err(|error| format!("{}: {error}", dir.display()))?;
     let may_use_reserved = stats.f_type == EXT_SUPER_MAGIC && *IS_HOST_ROOT;
@@ -58,7 +60,7 @@ fn free_bytes(dir: &Path) -> Result<u64, String> {
     Ok(blocks.saturating_mul(u64::try_from(stats.f_frsize).unwrap_or_default()))
 }
 
-/// In a user namespace root is nobody to the file system.
+/// Root in a user namespace cannot use the file system's reserved blocks.
 static IS_HOST_ROOT: LazyLock<bool> = LazyLock::new(|| {
     let may = rustix::thread::capabilities(None);
     let maps_all = std::fs::read_to_string("/proc/self/uid_map").unwrap_or_default();
@@ -66,7 +68,7 @@ static IS_HOST_ROOT: LazyLock<bool> = LazyLock::new(|| {
         && maps_all.split_whitespace().eq(["0", "0", "4294967295"])
 });
 
-/// Is there room for writes? The error is a sentence.
+/// Checks that at least `reserve_bytes` are free.
 pub fn check(dir: &Path, reserve_bytes: u64) -> Result<(), String> {
     match free_bytes(dir)? {
         free if free >= reserve_bytes => Ok(()),
@@ -77,7 +79,8 @@ pub fn check(dir: &Path, reserve_bytes: u64) -> Result<(), String> {
 fn no_space_message(dir: &Path, free_bytes: u64, reserve_bytes: u64) -> String {
     const MIB: u64 = 1024 * 1024;
     format!(
-        "no space left for the log: {} MiB are free where {} is, and {} MiB must be; free some, and writes go on",
+        "no space left for the log: {} MiB are free on the file system of {}, and {} MiB are required; writes resume \
+         once space is freed",
         free_bytes / MIB,
         dir.display(),
         reserve_bytes.div_ceil(MIB)

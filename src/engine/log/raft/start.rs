@@ -1,4 +1,4 @@
-//! What a log begins with: what is on the disk, or a snapshot.
+//! Log startup: recovers the log on disk, or creates a new log from a snapshot.
 
 use super::files::{self, RecoveredSegments};
 use super::snapshots::{self, PackedSnapshot, SnapshotMetadata};
@@ -16,11 +16,11 @@ use std::fs::File;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
-/// What to do when there is nothing to go on with.
-const UNRECOVERABLE_REMEDY: &str =
-    "nothing is left with which the log could go on: put back a backup of the data folder";
+/// The remedy when the log cannot be recovered at all.
+const UNRECOVERABLE_REMEDY: &str = "the log cannot be recovered: restore a backup of the data directory";
 
-/// Opens what is in the folder of the log, which is made if need be; also gives what the newest snapshot is of.
+/// Opens the store in the log's directory, creating its subdirectories if necessary. Also returns the newest snapshot's
+/// metadata.
 pub(super) async fn open(
     dir: &Path,
     watermark_file: &WatermarkFile,
@@ -39,10 +39,10 @@ pub(super) async fn open(
     }
     let newest = newest.map(|packed| packed.metadata);
     if recovered.is_new && watermark_file.at_open().is_some_and(|watermark| watermark.seq > 0) {
-        return Err(damaged(&segments_dir, "the log is gone"));
+        return Err(damaged(&segments_dir, "its files are missing"));
     }
     let store = RaftStore::open(&segments_dir, recovered).map_err(failed(&segments_dir))?;
-    // Before it votes, or tells anybody what it has.
+    // Check before this node votes or reports its log to other members.
     if let Err(error) = check_end(&store, &segments_dir, newest.as_ref(), watermark_file, standalone, formats).await {
         store.close().await;
         return Err(error);
@@ -54,7 +54,7 @@ fn unsupported(path: &Path, detail: String) -> LogError {
     LogError::Version { path: path.display().to_string(), detail }
 }
 
-/// What the mark says was on the disk once. The same pass checks the format of each record.
+/// Checks that the log reaches the watermark. The same pass checks the format of each record.
 async fn check_end(
     store: &RaftStore,
     segments_dir: &Path,
@@ -74,7 +74,7 @@ async fn check_end(
     let records = store.scan_records(last, before, check_formats).await;
     supported.map_err(|detail| unsupported(segments_dir, detail))?;
     let records = records.map_err(|error| damaged(segments_dir, error.to_string()))?;
-    // A snapshot of another node's may end in the midst of an entry that was yet to come, and will.
+    // A snapshot from another node may end in the middle of an entry that has yet to be replicated here.
     if records >= watermark_seq || (!standalone && newest.is_some_and(|metadata| metadata.seq >= watermark_seq)) {
         return Ok(());
     }
@@ -84,14 +84,14 @@ async fn check_end(
     ))
 }
 
-/// What is on the disk: the log, and the newest whole snapshot. They must go on from one another.
+/// Reads the segments and the newest intact snapshot, and checks that there is no gap between them.
 fn read_from_disk(
     segments_dir: &Path,
     snapshots_dir: &Path,
     accept_loss: bool,
 ) -> Result<(RecoveredSegments, Option<PackedSnapshot>), LogError> {
     snapshots::remove_partial_files(snapshots_dir).map_err(failed(snapshots_dir))?;
-    // That they have their names is on the disk, too, before anything is removed for it.
+    // Make the directory entries durable before any file is deleted because of them.
     for dir in [snapshots_dir, segments_dir] {
         File::open(dir).and_then(|dir| dir.sync_all()).map_err(failed(dir))?;
     }
@@ -99,7 +99,7 @@ fn read_from_disk(
     let last = newest.as_ref().and_then(|packed| packed.metadata.last);
     let recovered = files::read(segments_dir, last, accept_loss)?;
     if recovered.index.purged > last {
-        let detail = "the snapshot is damaged after which the log goes on".to_owned();
+        let detail = "the snapshot that precedes the log is damaged".to_owned();
         return Err(LogError::Damaged {
             path: snapshots_dir.display().to_string(),
             detail,
@@ -109,34 +109,34 @@ fn read_from_disk(
     Ok((recovered, newest))
 }
 
-/// Makes a folder for its owner alone, and says where it really is.
+/// Creates a directory with mode 0700 and returns its canonical path.
 pub(super) fn create_private_dir(dir: &Path) -> Result<PathBuf, LogError> {
     let created = std::fs::DirBuilder::new().recursive(true).mode(0o700).create(dir);
     created.and_then(|()| dir.canonicalize()).map_err(failed(dir))
 }
 
-/// Is there a log in this folder?
+/// Whether this directory holds a log.
 pub fn log_exists(dir: &Path) -> bool {
     dir.join(files::DIR).exists()
 }
 
-/// What a log has that no node uses any more.
+/// The contents of a log that no node is using.
 #[derive(Debug)]
 pub struct OfflineLog {
-    /// Its newest snapshot.
+    /// The newest snapshot.
     pub snapshot: Option<Snapshot>,
-    /// The records after it. Those that were never committed are among them: nobody is left who could tell.
+    /// The records after the snapshot. They may include uncommitted ones, which cannot be identified without a running
+    /// cluster.
     pub records: Vec<Record>,
-    /// Term and index of Raft's last entry: of several nodes the one with the greatest has all that was acknowledged, if any has.
+    /// The term and index of the last Raft entry. Among several nodes, the one with the greatest value has all
+    /// acknowledged records, if any of them does.
     pub last: (u64, u64),
-    /// How far its node had acknowledged it. None if a loss was accepted.
+    /// How far the node had acknowledged the log. None if loss was accepted.
     pub watermark: Option<Watermark>,
 }
 
-/// Reads a log that no node uses any more. `accept_loss`: what is left of a damaged one.
-///
-/// # Errors
-/// There is no log, or it is damaged.
+/// Reads a log that no node is using. Fails if it is missing or damaged; with `accept_loss`, returns the intact part of
+/// a damaged one.
 pub async fn read_offline(dir: &Path, accept_loss: bool) -> Result<OfflineLog, LogError> {
     let watermark_file = WatermarkFile::open(dir, false, accept_loss)?;
     let (store, newest) = open(dir, &watermark_file, accept_loss, false, None).await?;
@@ -158,21 +158,18 @@ pub async fn read_offline(dir: &Path, accept_loss: bool) -> Result<OfflineLog, L
     })
 }
 
-/// What a log is made of, in its folder: what is set aside when a node begins with a fresh one.
+/// The names in the log's directory that are set aside when a node rejoins with an empty store.
 pub const LOG_FILE_NAMES: [&str; 3] = [files::DIR, snapshots::DIR, watermark::FILE];
 
-/// Begins a log in this folder whose first record is the one after a snapshot, and whose only member is this one. `chain` is that of the hashes up
-/// to there.
-///
-/// # Errors
-/// There is one already, or the disk refused.
+/// Creates a single-member log that continues after `snapshot`. `chain` is the hash of the records up to the snapshot.
+/// Fails if the directory already holds a log.
 pub fn create_from_snapshot(dir: &Path, raft_id: u64, snapshot: &Snapshot, chain: ChainHash) -> Result<(), LogError> {
     if log_exists(dir) {
-        return Err(LogError::Failed(format!("{} has a log already", dir.display())));
+        return Err(LogError::Failed(format!("{} already has a log", dir.display())));
     }
     let (segments_dir, snapshots_dir) =
         (create_private_dir(&dir.join(files::DIR))?, create_private_dir(&dir.join(snapshots::DIR))?);
-    // As if this member had led once, and everything from then were in the snapshot.
+    // Make it look as if this member had been the leader for one term, all of which is in the snapshot.
     let leader = LeaderIdOf::<RaftTypes>::new(1, raft_id).to_committed();
     let last = Some(LogId::new(leader, 0));
     let voters = Membership::new_with_defaults(vec![BTreeSet::from([raft_id])], []);

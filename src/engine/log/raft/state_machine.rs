@@ -1,4 +1,5 @@
-//! What openraft takes for the state machine: it numbers the records that are committed and passes them on. The state is the engine's.
+//! The state machine that openraft sees. It only assigns sequence numbers to committed records and publishes them; the
+//! engine owns the real state.
 
 use super::seq_index::SeqIndex;
 use super::snapshots::{self, SnapshotMetadata, SnapshotSource};
@@ -14,26 +15,26 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-/// Shared with those who read the log.
+/// The state shared between the state machine and the log's readers.
 #[derive(Debug, Clone, Default)]
 pub(super) struct SequencerShared {
     numbers: Arc<Mutex<SeqIndex>>,
-    /// What the newest snapshot on the disk is of.
+    /// The metadata of the newest snapshot on disk.
     newest_snapshot: Arc<Mutex<Option<SnapshotMetadata>>>,
 }
 
 impl SequencerShared {
-    /// Nothing is applied yet; this is what the newest snapshot on the disk is of.
+    /// Starts with nothing applied. `newest` describes the newest snapshot on disk.
     pub(super) fn new(newest: Option<SnapshotMetadata>) -> SequencerShared {
         SequencerShared { numbers: Arc::default(), newest_snapshot: Arc::new(Mutex::new(newest)) }
     }
 
-    /// Nothing between lock and unlock can panic half-way through a change.
+    /// Poisoning is ignored: no code can panic in the middle of a change.
     pub(super) fn numbers(&self) -> MutexGuard<'_, SeqIndex> {
         self.numbers.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// There is another snapshot on the disk: the newest counts, whichever was written last.
+    /// Records that a snapshot was saved. The one with the highest sequence number wins, regardless of write order.
     pub(super) fn record_snapshot(&self, metadata: SnapshotMetadata) {
         let mut newest = self.newest_snapshot.lock().unwrap_or_else(PoisonError::into_inner);
         if newest.as_ref().is_none_or(|newest| newest.seq <= metadata.seq) {
@@ -47,11 +48,10 @@ impl SequencerShared {
     }
 }
 
-/// See the module.
 #[derive(Debug, Clone)]
 pub(super) struct RaftSequencer {
     pub(super) shared: SequencerShared,
-    /// Where the snapshots are.
+    /// The snapshot directory.
     pub(super) snapshot_dir: Arc<PathBuf>,
     pub(super) publisher: Publisher,
 }
@@ -60,16 +60,15 @@ impl RaftSequencer {
     fn apply_entry(&self, entry: Entry) -> io::Result<u64> {
         let id = entry.log_id();
         let mut numbers = self.shared.numbers();
-        let invalid = |problem: &str| {
-            io::Error::new(io::ErrorKind::InvalidData, format!("entry {} of Raft {problem}", id.index()))
-        };
+        let invalid =
+            |problem: &str| io::Error::new(io::ErrorKind::InvalidData, format!("Raft entry {} {problem}", id.index()));
         if numbers.applied.is_some_and(|last| id.index() != last.index() + 1) {
-            return Err(invalid("does not follow the last one"));
+            return Err(invalid("does not follow the last applied entry"));
         }
         let records = match entry.payload {
             EntryPayload::Blank => Vec::new(),
             EntryPayload::Normal(records) => {
-                records.split(numbers.newest()).ok_or_else(|| invalid("has records that can't be read"))?
+                records.split(numbers.newest()).ok_or_else(|| invalid("has malformed records"))?
             }
             EntryPayload::Membership(members) => {
                 numbers.change_members(StoredMembership::new(Some(id), members));
@@ -84,7 +83,7 @@ impl RaftSequencer {
     }
 }
 
-/// A snapshot as openraft has it.
+/// Wraps a snapshot in openraft's type.
 pub(super) fn to_openraft_snapshot(snapshot: SnapshotSource) -> SnapshotOf<RaftTypes, SnapshotSource> {
     let SnapshotMetadata { last, members, .. } = snapshot.metadata();
     let (last_log_id, last_membership) = (*last, members.clone());
@@ -117,8 +116,8 @@ impl RaftStateMachine<RaftTypes> for RaftSequencer {
         self.clone()
     }
 
-    /// At a start, and from another node when this one was away for too long: what follows is told of again, and whoever applies it sees that
-    /// something is missing.
+    /// Called at startup, and when a lagging node receives a snapshot from the leader. Publishing continues after the
+    /// snapshot, and the applier notices the gap.
     async fn install_snapshot(
         &mut self,
         _meta: &SnapshotMetaOf<RaftTypes>,
@@ -150,7 +149,7 @@ impl RaftStateMachine<RaftTypes> for RaftSequencer {
 impl RaftSnapshotBuilder<RaftTypes> for RaftSequencer {
     type SnapshotData = SnapshotSource;
 
-    /// The engine makes them, when it finds that one is due: here the newest is looked up.
+    /// Only returns the newest snapshot. The engine decides when to build one.
     async fn build_snapshot(&mut self) -> io::Result<SnapshotOf<RaftTypes, SnapshotSource>> {
         self.shared.newest_snapshot().ok_or_else(|| io::Error::new(io::ErrorKind::NotFound, "there is no snapshot yet"))
     }

@@ -1,4 +1,5 @@
-//! Raft's log as openraft uses it: written by a thread of its own, the newest entries in memory, the others in the files.
+//! openraft's log storage. A dedicated thread writes the segments. The newest entries are cached in memory, and older
+//! ones are read from the files.
 
 use super::files::{self, LogSegment, RecoveredSegments, SEGMENT_BYTES};
 use super::frame::{self, SegmentFrame};
@@ -20,24 +21,24 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::oneshot;
 
-/// The newest entries, which others are about to be sent, are in memory: so many bytes of them.
+/// The size of the cache of recent entries, which are about to be replicated.
 const CACHE_BYTES_MAX: usize = 8 << 20;
-/// What an entry takes beside its records, in bytes, about.
+/// The approximate size of an entry without its records.
 const ENTRY_OVERHEAD_BYTES: usize = 64;
-/// What is sent to another node at once, in bytes of entries, at the most; one entry may be longer.
+/// The most entry bytes sent to another node at once. A single entry may be larger.
 pub(super) const SEND_BYTES_MAX: u32 = 2 << 20;
 
 struct StoreState {
     index: EntryIndex,
     segments: VecDeque<LogSegment>,
-    /// How long the newest file is, with what is on its way there.
+    /// The length of the newest segment, including queued writes.
     length: u32,
     cache: EntryCache,
-    /// Jobs that were given to the thread.
+    /// The number of write jobs submitted to the writer thread.
     jobs_submitted: u64,
 }
 
-/// The end of the log, without gaps; each entry with the job that writes it.
+/// The contiguous tail of the log. Each entry has the number of the job that writes it.
 #[derive(Default)]
 struct EntryCache {
     entries: VecDeque<(u64, Entry)>,
@@ -49,7 +50,7 @@ fn entry_size(entry: &Entry) -> usize {
 }
 
 impl EntryCache {
-    /// Adds one; forgets the oldest that are too many and can be read from the files.
+    /// Adds an entry. If the cache is over its limit, evicts the oldest entries that are already on disk.
     fn push(&mut self, job: u64, entry: Entry, written: u64) {
         self.bytes += entry_size(&entry);
         self.entries.push_back((job, entry));
@@ -70,24 +71,24 @@ impl EntryCache {
         }
     }
 
-    /// The index of the oldest one.
+    /// The index of the oldest cached entry.
     fn first(&self) -> Option<u64> {
         self.entries.front().map(|(_, entry)| entry.log_id().index())
     }
 }
 
-/// A handle; a clone is the same log.
+/// A handle to the log. Clones share it.
 #[derive(Clone)]
 pub(super) struct RaftStore {
     dir: Arc<PathBuf>,
     state: Arc<Mutex<StoreState>>,
     jobs: WriterHandle,
-    /// Who is told of what is written.
+    /// Receives appended entries for speculative apply.
     precommit_feed: Option<PrecommitFeed>,
 }
 
 impl RaftStore {
-    /// Goes on with what was found in the folder.
+    /// Opens the store on the recovered segments.
     pub(super) fn open(dir: &Path, recovered: RecoveredSegments) -> io::Result<RaftStore> {
         let RecoveredSegments { index, segments, length, .. } = recovered;
         let newest = segments.back().map_or(1, |file| file.number);
@@ -96,18 +97,18 @@ impl RaftStore {
         Ok(RaftStore { dir: Arc::new(dir.to_owned()), state: Arc::new(Mutex::new(log)), jobs, precommit_feed: None })
     }
 
-    /// The same log, which tells of what it writes.
+    /// Attaches a feed that receives entries as they are written.
     pub(super) fn precommit_feed(self, feed: PrecommitFeed) -> RaftStore {
         RaftStore { precommit_feed: Some(feed), ..self }
     }
 
-    /// Nothing between lock and unlock can panic half-way through a change.
+    /// Poisoning is ignored: no code can panic in the middle of a change.
     fn state(&self) -> MutexGuard<'_, StoreState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Has these written, after what was to be written before. Raft's core alone writes, one thing after the other: those of two at once would come in any
-    /// order.
+    /// Queues frames behind all earlier writes. Only Raft's core calls this, one call at a time; concurrent calls could
+    /// be reordered.
     async fn write(&self, frames: Vec<SegmentFrame>, done: WriteCompletion) -> io::Result<()> {
         let jobs = self.state().prepare(frames, done, self.jobs.1.load(Ordering::Acquire))?;
         for job in jobs {
@@ -116,13 +117,13 @@ impl RaftStore {
         Ok(())
     }
 
-    /// As many of the entries from one index on, before the other one, as there are, up to so many bytes, but one at least.
+    /// The stored entries in `from..to`, limited to `bytes_max` but including at least one.
     pub(super) async fn entries(&self, from: u64, to: u64, bytes_max: u32) -> io::Result<Vec<Entry>> {
         let (locations, newest) = {
             let log = self.state();
             let first = log.cache.first().unwrap_or(u64::MAX);
             let skipped = from.saturating_sub(first);
-            // Skipped before anything else: a deque knows where its nth is.
+            // Skip before any other adapter, so that the deque can do it in constant time.
             let newest = log.cache.entries.iter().skip(usize::try_from(skipped).unwrap_or(usize::MAX));
             let newest = newest.map(|(_, entry)| entry).take_while(|entry| entry.log_id().index() < to);
             let mut bytes = 0;
@@ -147,13 +148,13 @@ impl RaftStore {
         Ok(entries)
     }
 
-    /// The last entry, and the last that was purged.
+    /// The last entry and the last purged entry.
     pub(super) fn last_and_purged(&self) -> (Option<LogId>, Option<LogId>) {
         let log = self.state();
         (log.index.last, log.index.purged)
     }
 
-    /// Is this entry on the disk, with all before it?
+    /// Whether this entry and all earlier ones are durable.
     pub(super) fn is_on_disk(&self, index: u64) -> bool {
         let log = self.state();
         let position = log.cache.first().and_then(|first| usize::try_from(index.checked_sub(first)?).ok());
@@ -161,7 +162,8 @@ impl RaftStore {
         written_by.is_none_or(|job| job <= self.jobs.1.load(Ordering::Acquire))
     }
 
-    /// How many records there are, after a snapshot of so many of them up to this entry; `consume` is given those after it.
+    /// Passes the records after the entry `last` to `consume`, and returns the total number of records. `before` is the
+    /// number of records up to `last`.
     pub(super) async fn scan_records(
         &self,
         last: Option<LogId>,
@@ -177,21 +179,21 @@ impl RaftStore {
             at += entries.len() as u64;
             for entry in entries {
                 let openraft::EntryPayload::Normal(joined) = &entry.payload else { continue };
-                let split = joined.split(records).ok_or_else(|| io::Error::other("an entry has no records in it"))?;
+                let split = joined.split(records).ok_or_else(|| io::Error::other("an entry has malformed records"))?;
                 records += split.len() as u64;
                 consume(split);
             }
         }
     }
 
-    /// The last entry before the newest files that take so many bytes together; None: there are no more.
+    /// The last entry before the newest segments that total about `bytes`. None if the log is not that long.
     pub(super) fn last_entry_before_tail(&self, bytes: u64) -> Option<LogId> {
         let log = self.state();
         let kept = usize::try_from(bytes / u64::from(SEGMENT_BYTES)).unwrap_or(usize::MAX);
         log.segments.iter().rev().nth(kept)?.before
     }
 
-    /// After a loss that was accepted, the vote is for no earlier term than what is left.
+    /// After an accepted loss, raises the vote to at least the term of the last remaining entry.
     pub(super) async fn raise_vote(&self, covered: Option<LogId>, own_id: u64) -> io::Result<()> {
         let (last, vote) = {
             let index = &self.state().index;
@@ -202,7 +204,7 @@ impl RaftStore {
         if vote.is_some_and(|vote| vote >= least) { Ok(()) } else { self.clone().save_vote(&least).await }
     }
 
-    /// Ends the thread that writes, once it has written everything.
+    /// Stops the writer thread after it has written everything.
     pub(super) async fn close(&self) {
         let (stopped_sender, end) = oneshot::channel();
         if self.jobs.0.send(WriterJob::Stop(stopped_sender)).await.is_ok() {
@@ -211,7 +213,7 @@ impl RaftStore {
     }
 }
 
-/// Those that come before there are too many bytes; the first one always.
+/// Takes items while the running total `bytes` stays within `limit`. The very first item is always taken.
 fn take_up_to<T>(limit: u32, bytes: &mut u32, items: impl Iterator<Item = T>, size: impl Fn(&T) -> u32) -> Vec<T> {
     let mut taken = Vec::new();
     for item in items {
@@ -225,7 +227,7 @@ fn take_up_to<T>(limit: u32, bytes: &mut u32, items: impl Iterator<Item = T>, si
     taken
 }
 
-/// Reads entries from the files: neighbours at once.
+/// Reads entries from the segments, with one read for each adjacent run.
 fn read_entries(dir: &Path, locations: &[FrameLocation]) -> io::Result<Vec<Entry>> {
     let mut entries = Vec::with_capacity(locations.len());
     for run in locations.chunk_by(|item, next| item.segment == next.segment && item.offset + item.size == next.offset) {
@@ -240,7 +242,7 @@ fn read_entries(dir: &Path, locations: &[FrameLocation]) -> io::Result<Vec<Entry
             match frame::decode(rest, location.offset as usize) {
                 Ok((SegmentFrame::Entry(entry), _)) => entries.push(entry),
                 _ => {
-                    let message = format!("{}: what is at byte {} was altered", path.display(), location.offset);
+                    let message = format!("{}: the frame at byte {} is corrupt", path.display(), location.offset);
                     return Err(io::Error::new(io::ErrorKind::InvalidData, message));
                 }
             }
@@ -251,7 +253,8 @@ fn read_entries(dir: &Path, locations: &[FrameLocation]) -> io::Result<Vec<Entry
 }
 
 impl StoreState {
-    /// Notes what is to be written, and gives what the thread has to do for it. `written` jobs are done.
+    /// Updates the in-memory state for `frames` and returns the jobs for the writer thread. `written` is the number of
+    /// completed jobs.
     fn prepare(
         &mut self,
         frames: Vec<SegmentFrame>,
@@ -322,7 +325,7 @@ impl RaftLogReader<RaftTypes> for RaftStore {
         self.entries(from, to, u32::MAX).await
     }
 
-    /// In pieces: after a start it is all that was committed since the last snapshot.
+    /// Reads in chunks: after a start, the range covers everything committed since the last snapshot.
     async fn entries_stream<RB>(&mut self, range: RB) -> impl Stream<Item = io::Result<Entry>> + OptionalSend
     where
         RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
@@ -371,7 +374,7 @@ impl RaftLogStorage<RaftTypes> for RaftStore {
         let frames: Vec<SegmentFrame> = entries.into_iter().map(SegmentFrame::Entry).collect();
         let new = frames.len();
         self.write(frames, WriteCompletion::Raft(callback)).await?;
-        // While the disk is at work.
+        // Speculative apply overlaps with the disk write.
         if let Some(feed) = &self.precommit_feed {
             feed.send(self.state().cache.entries.iter().map(|(_, entry)| entry), new);
         }
@@ -398,14 +401,14 @@ mod tests {
 
     #[derive(Debug, Clone)]
     enum Step {
-        /// So many entries, of so many bytes.
+        /// The number of entries and the size of each.
         Append(usize, usize),
-        /// So many of the last ones were never committed.
+        /// Discards this many of the newest entries.
         Truncate(u64),
-        /// All but so many are in a snapshot.
+        /// Purges all but this many entries.
         Purge(u64),
         Vote,
-        /// The process ends and begins again.
+        /// Closes and reopens the store.
         Restart,
     }
 
@@ -420,7 +423,7 @@ mod tests {
         proptest::collection::vec(step, 1..25)
     }
 
-    /// What should be there.
+    /// The expected contents of the store.
     #[derive(Debug, Clone, Default, PartialEq)]
     struct Model {
         term: u64,
@@ -434,7 +437,7 @@ mod tests {
             self.entries.last().map(RaftEntry::log_id).or(self.purged)
         }
 
-        /// Changes it; gives what is to be written.
+        /// Applies a step to the model and returns the frames to write.
         fn apply(&mut self, step: &Step) -> Vec<SegmentFrame> {
             match step {
                 Step::Append(count, size) => {
@@ -483,11 +486,11 @@ mod tests {
         Model { term, vote, purged: state.last_purged_log_id, entries }
     }
 
-    /// The newest file that is begun, and up to where there is something in it.
+    /// The newest non-empty segment, and the length of its non-zero prefix.
     fn newest_segment(dir: &Path) -> (PathBuf, usize) {
         let files = std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
         let used = |path: PathBuf| {
-            // One that nobody needs may go at this moment.
+            // An obsolete segment may be deleted concurrently.
             let bytes = std::fs::read(&path).ok()?;
             let zeros = [0; 4096];
             let end =
@@ -498,7 +501,8 @@ mod tests {
         files.filter_map(used).max().unwrap()
     }
 
-    /// Does the steps, each durable; the power fails while the last is written, of which so much of a thousand comes to the disk.
+    /// Runs the steps, each durably. Then simulates a power failure in which only `written` thousandths of the last
+    /// step reached the disk.
     async fn run(steps: Vec<Step>, written: usize) {
         let dir = tempfile::tempdir().unwrap();
         let (mut store, mut model) = (open(dir.path()), Model::default());
@@ -527,7 +531,7 @@ mod tests {
         if cut == length {
             assert_eq!(recovered, model);
         } else {
-            // What was there before the last step, and of its entries the first ones.
+            // Expect the state before the last step, plus a prefix of that step's entries.
             let is_prefix =
                 |of: &Model| recovered.entries == of.entries[..recovered.entries.len().min(of.entries.len())];
             assert!(recovered.entries.len() >= before.entries.len().min(model.entries.len()));

@@ -1,4 +1,4 @@
-//! What Raft orders here: records that are appended together, and its own business beside them.
+//! The openraft type configuration, and the entry payload: the records of one append.
 
 use crate::engine::log::Record;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use std::fmt;
 
 openraft::declare_raft_types!(
-    /// The types that openraft is told.
+    /// The type configuration for openraft.
     pub RaftTypes:
         D = RecordBatch,
         R = u64,
@@ -16,21 +16,20 @@ openraft::declare_raft_types!(
         AsyncRuntime = openraft_rt_tokio::TokioRuntime,
 );
 
-/// The place of an entry in Raft's log: its index, and who led when it was written.
+/// Identifies a Raft entry by its index and the leader that wrote it.
 pub(super) type LogId = LogIdOf<RaftTypes>;
 pub(super) type Vote = VoteOf<RaftTypes>;
 pub(super) type StoredMembership = StoredMembershipOf<RaftTypes>;
-/// An entry of Raft's log.
 pub(super) type Entry = <RaftTypes as openraft::RaftTypeConfig>::Entry;
 
-/// Records that are one entry, as one piece of bytes: each with its length before it, in four bytes, the lowest first.
+/// The records of one entry in a single buffer. Each is prefixed with its length as a little-endian u32.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RecordBatch(Bytes);
 
 const LENGTH_BYTES: usize = size_of::<u32>();
 
 impl RecordBatch {
-    /// The records as one piece. None: one is longer than can be.
+    /// Concatenates records. None if one is too long for the length prefix.
     pub(super) fn join(records: &[Bytes]) -> Option<RecordBatch> {
         let size = records.iter().map(|record| LENGTH_BYTES + record.len()).sum();
         let mut joined = BytesMut::with_capacity(size);
@@ -41,7 +40,7 @@ impl RecordBatch {
         Some(RecordBatch(joined.freeze()))
     }
 
-    /// The records again, numbered on from `after`; they share the memory. None: this was never joined.
+    /// Splits the buffer into records numbered from `after + 1`, without copying. None if it is malformed.
     pub(super) fn split(&self, after: u64) -> Option<Vec<Record>> {
         let mut rest = self.0.clone();
         let mut records = Vec::new();
@@ -58,7 +57,7 @@ impl RecordBatch {
         Some(records)
     }
 
-    /// How many records there are. None: this was never joined.
+    /// The number of records. None if the buffer is malformed.
     pub(super) fn count(&self) -> Option<u64> {
         let (mut rest, mut count) = (self.0.as_ref(), 0);
         while let Some((length, more)) = rest.split_first_chunk::<LENGTH_BYTES>() {
@@ -68,7 +67,7 @@ impl RecordBatch {
         rest.is_empty().then_some(count)
     }
 
-    /// Its size in bytes.
+    /// In bytes.
     pub(super) fn size(&self) -> usize {
         self.0.len()
     }

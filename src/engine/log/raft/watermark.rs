@@ -1,8 +1,9 @@
-//! The mark: how far this node has acknowledged, and has it on its disk, kept beside the log, so that a log that lost its end is noticed.
+//! The durable watermark: how far this node has stored and acknowledged the log. It is kept beside the log to detect a
+//! lost tail.
 //!
-//! One fixed-size record, overwritten in place before anything is acknowledged: that survives the process's death. It is
-//! brought to the disk by a task of its own, at most [`SYNC_INTERVAL`] later: after a power cut the mark may be that old, which can
-//! only make it notice less, never accuse falsely.
+//! The file is one fixed-size record. It is overwritten in place before each acknowledgement, so it survives a process
+//! crash. A background task syncs it at most [`SYNC_INTERVAL`] later. After a power failure it may be that stale, which
+//! can hide a loss but never causes a false alarm.
 //!
 //! ```text
 //! "blxmark2" seq[8] chain[16] checksum[8]               the first release reads only this one
@@ -21,10 +22,10 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio_util::task::AbortOnDropHandle;
 
-/// How long a mark may be in the page cache only.
+/// How long a watermark may stay unsynced.
 const SYNC_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Its file, in the folder of the log.
+/// The file name, in the log's directory.
 pub(super) const FILE: &str = "mark";
 const MAGIC_WITHOUT_DIGEST: &[u8] = b"blxmark2";
 const MAGIC_WITH_DIGEST: &[u8] = b"blxmark3";
@@ -33,7 +34,7 @@ const CHECKSUM_BYTES: usize = 8;
 const SIZE_WITHOUT_DIGEST: usize = 8 + 8 + size_of::<ChainHash>() + CHECKSUM_BYTES;
 const SIZE_WITH_DIGEST: usize = SIZE_WITHOUT_DIGEST + size_of::<ChainHash>();
 
-/// The open mark file.
+/// The open watermark file.
 #[derive(Debug)]
 pub(super) struct WatermarkFile {
     file: Arc<File>,
@@ -45,7 +46,8 @@ pub(super) struct WatermarkFile {
 }
 
 impl WatermarkFile {
-    /// Opens or makes the mark. `fresh`: the log is new, so there need be none. `accept_loss`: an old one is put aside.
+    /// Opens or creates the file. If `fresh`, the log is new and the file may be missing. With `accept_loss`, an
+    /// existing file is set aside.
     pub(super) fn open(dir: &Path, fresh: bool, accept_loss: bool) -> Result<WatermarkFile, LogError> {
         let path = dir.join(FILE);
         if accept_loss && path.exists() {
@@ -54,7 +56,7 @@ impl WatermarkFile {
         let at_open = match read(&path)? {
             StoredWatermark::Valid(watermark) => Some(watermark),
             StoredWatermark::Missing if fresh || accept_loss => None,
-            // The first start died while it wrote its first mark: nothing was acknowledged by then.
+            // The first start crashed while writing the initial watermark, before anything was acknowledged.
             StoredWatermark::Torn if fresh => None,
             StoredWatermark::Missing => return Err(unreadable(&path, "it is missing")),
             StoredWatermark::Torn | StoredWatermark::Corrupt => return Err(unreadable(&path, "its checksum is wrong")),
@@ -70,16 +72,16 @@ impl WatermarkFile {
         Ok(WatermarkFile { file, at_open, is_extended, changed, _syncing: syncing })
     }
 
-    /// The mark that was there; None when the log is new.
+    /// The watermark that was stored at open. None if the log is new.
     pub(super) fn at_open(&self) -> Option<Watermark> {
         self.at_open
     }
 
-    /// Overwrites the mark.
+    /// Overwrites the watermark.
     pub(super) fn set(&self, watermark: Watermark) -> Result<(), LogError> {
         self.extend_for(watermark)
             .and_then(|()| write(&self.file, watermark))
-            .map_err(|error| LogError::Failed(format!("the mark can't be written: {error}")))?;
+            .map_err(|error| LogError::Failed(format!("cannot write the watermark: {error}")))?;
         self.changed.notify_one();
         Ok(())
     }
@@ -96,7 +98,7 @@ impl WatermarkFile {
     }
 }
 
-/// Makes the mark of a log that begins with this record.
+/// Creates the watermark file of a log that starts at this record.
 pub(super) fn create(dir: &Path, watermark: Watermark) -> Result<(), LogError> {
     let path = dir.join(FILE);
     let created = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&path);
@@ -107,7 +109,7 @@ pub(super) fn create(dir: &Path, watermark: Watermark) -> Result<(), LogError> {
 
 enum StoredWatermark {
     Missing,
-    /// No whole mark was ever written: it is short, or a hole that a power cut left.
+    /// No complete watermark was ever written: the file is short, or all zeros after a power failure.
     Torn,
     Corrupt,
     Valid(Watermark),
@@ -122,7 +124,7 @@ fn read(path: &Path) -> Result<StoredWatermark, LogError> {
     // Any other byte in the place of the version is damage.
     let has_version = bytes.strip_prefix(MAGIC_PREFIX).and_then(<[u8]>::first).is_some_and(u8::is_ascii_digit);
     if has_version && !bytes.starts_with(MAGIC_WITHOUT_DIGEST) && !bytes.starts_with(MAGIC_WITH_DIGEST) {
-        let detail = format!("{} has a format that is not known here", path.display());
+        let detail = format!("{} has an unknown format", path.display());
         return Err(LogError::Version { path: path.parent().unwrap_or(path).display().to_string(), detail });
     }
     let torn = bytes.len() < SIZE_WITHOUT_DIGEST || bytes.iter().all(|byte| *byte == 0);
@@ -159,22 +161,22 @@ fn write(file: &File, watermark: Watermark) -> std::io::Result<()> {
     file.write_all_at(&encode(watermark), 0)
 }
 
-/// Brings marks to the disk, many at once.
+/// Syncs the file in the background, once for many updates.
 async fn sync_loop(file: Arc<File>, changed: Arc<Notify>) {
     loop {
         changed.notified().await;
-        // Marks come by the thousand a second; the disk gets one of them each second.
+        // There can be thousands of updates per second; sync only once per interval.
         tokio::time::sleep(SYNC_INTERVAL).await;
         let file = file.clone();
         match tokio::task::spawn_blocking(move || file.sync_data()).await {
             Ok(Ok(())) => {}
-            Ok(Err(error)) => tracing::warn!(%error, "the log's mark did not reach the disk"),
+            Ok(Err(error)) => tracing::warn!(%error, "cannot sync the log's watermark"),
             Err(_runtime_shut_down) => return,
         }
     }
 }
 
-/// Keeps the old mark beside the new one, for whoever wants to know what was lost.
+/// Renames the old watermark file, so that an operator can find out how much was lost.
 fn set_aside(path: &Path) -> Result<(), LogError> {
     let aside = (1..=u32::MAX)
         .map(|number| PathBuf::from(format!("{}.lost-{number}", path.display())))
@@ -188,7 +190,7 @@ fn set_aside(path: &Path) -> Result<(), LogError> {
 fn unreadable(path: &Path, detail: &str) -> LogError {
     LogError::Damaged {
         path: path.display().to_string(),
-        detail: format!("the mark can't be relied on: {detail}, so nobody can tell whether the log is whole"),
+        detail: format!("the watermark is unusable: {detail}, so the log cannot be checked for lost records"),
         advice: super::DAMAGE_REMEDY.to_owned(),
     }
 }

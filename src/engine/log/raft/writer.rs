@@ -1,9 +1,11 @@
-//! The thread that writes Raft's log: what comes while it waits for the disk is written together next time, with one wait for all.
+//! The thread that writes the Raft log. Writes that arrive during an fsync are batched and share the next one.
 //!
-//! What is written goes over zeros that are on the disk already: a file that grows costs the file system a commit of its own, which takes as long as ours
-//! and twice its processor. So that nobody waits for the zeros either, the next file is made before it is needed, as etcd does.
+//! Frames overwrite preallocated zeros, because growing a file needs a file system journal commit that takes as long as
+//! our own write and twice the CPU time. As in etcd, the next segment is preallocated in advance, so that no write
+//! waits for the zeros.
 //!
-//! After an error nothing is written any more: what the kernel has not brought to the disk once it may say to have brought there the next time.
+//! After any error nothing more is written: once an fsync has failed, the kernel may report success for the next one
+//! without having written the data.
 
 use super::files::{self, SEGMENT_BYTES};
 use super::types::RaftTypes;
@@ -18,23 +20,23 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread::Builder;
 use tokio::sync::{mpsc, oneshot};
 
-/// Writes on their way at a time: Raft waits for more of them.
+/// The most queued jobs. Beyond this Raft waits.
 const JOBS_MAX: usize = 1024;
 
-/// What is kept of the memory for frames, in bytes.
+/// The capacity that the frame buffer keeps between batches.
 const BUFFER_RETAINED_BYTES: usize = 1 << 20;
 
-/// So many zeros are written at once, in bytes.
+/// Zeros are written in chunks of this size.
 const ZERO_CHUNK_BYTES: usize = 256 << 10;
 static ZERO_CHUNK: [u8; ZERO_CHUNK_BYTES] = [0; ZERO_CHUNK_BYTES];
-/// And so often after each write at the most: after a start there may be much to make up for.
+/// The most chunks preallocated after one batch. After a start there may be a large backlog.
 const ZERO_CHUNKS_MAX: usize = 4;
 
-/// Who is told that it is on the disk.
+/// The party to notify when a write is durable.
 pub(super) enum WriteCompletion {
     Raft(IOFlushed<RaftTypes>),
     Channel(oneshot::Sender<io::Result<()>>),
-    /// It is there before whatever comes next.
+    /// No notification. The write is still durable before any later one.
     Ignore,
 }
 
@@ -48,32 +50,32 @@ impl WriteCompletion {
     }
 }
 
-/// What is to be done, in this order.
+/// A job for the writer thread. Jobs run in order.
 pub(super) enum WriterJob {
-    /// Frames, for the end of the newest file.
+    /// Appends frames to the newest segment.
     Write(Vec<u8>, WriteCompletion),
-    /// The file with this number, from now on the newest.
+    /// Switches to a new segment with this number.
     StartSegment(u64),
-    /// The file with this number, which nobody needs any more.
+    /// Deletes the obsolete segment with this number.
     RemoveSegment(u64),
-    /// The end of the thread.
+    /// Stops the thread.
     Stop(oneshot::Sender<()>),
 }
 
-/// Where jobs go; the number of those that have been written, by which it is known what can be read from the files.
+/// The job queue, and the number of completed write jobs, which shows which entries can be read from the files.
 pub(super) type WriterHandle = (mpsc::Sender<WriterJob>, Arc<AtomicU64>);
 
-/// The next file, which is being made.
+/// The next segment, while it is being preallocated.
 struct NextSegment {
     file: File,
-    /// So many are written, in bytes.
+    /// The bytes of zeros written so far.
     zeros: u64,
-    /// There is no room for more, say. What is wrong will be known when it is needed.
+    /// Preallocation failed, for example on a full disk. A lasting error resurfaces when the segment is used.
     failed: bool,
 }
 
 impl NextSegment {
-    /// Writes so many more, and does not wait for the disk.
+    /// Writes one more chunk of zeros and starts writeback without waiting for it.
     fn grow(&mut self) {
         self.failed = self.file.write_all_at(&ZERO_CHUNK, self.zeros).is_err();
         if !self.failed {
@@ -87,20 +89,20 @@ struct SegmentWriter {
     dir: PathBuf,
     number: u64,
     file: File,
-    /// Where the next frame goes.
+    /// The offset of the next frame.
     offset: u64,
-    /// Up to there are zeros after that; None: there is no room for any.
+    /// The end of the preallocated zeros. None if preallocation failed.
     zeros: Option<u64>,
     next: Option<NextSegment>,
     written: Arc<AtomicU64>,
-    /// Frames that are to be written together, and who waits for them.
+    /// The frames of the current batch, and their completions.
     frames: Vec<u8>,
     waiting: Vec<WriteCompletion>,
     failed: Option<String>,
 }
 
-/// Starts the thread, which goes on at this place of the newest file, after which there are zeros alone. It ends when it is told to, or when nobody can tell
-/// it anything any more.
+/// Starts the thread. It continues at `offset` in the newest segment, which must hold only zeros from there on. The
+/// thread exits on [`WriterJob::Stop`], or when all senders are dropped.
 pub(super) fn start(dir: &Path, number: u64, offset: u64) -> io::Result<WriterHandle> {
     let file = OpenOptions::new().write(true).open(files::path(dir, number))?;
     let zeros = Some(file.metadata()?.len());
@@ -146,7 +148,7 @@ impl SegmentWriter {
             self.waiting.push(done);
             return;
         }
-        // What is in a file that goes is also in what was to be written before: that is on the disk first.
+        // Flush first: a segment may be deleted only after the frames that make it obsolete are durable.
         self.flush();
         if self.failed.is_some() {
             return;
@@ -172,7 +174,8 @@ impl SegmentWriter {
         Ok(())
     }
 
-    /// Has the next file grow as this one is filled. Made at once it keeps the disk from everybody for a fifth of a second.
+    /// Preallocates the next segment at the rate at which this one fills. Doing it all at once would stall the disk for
+    /// 200 ms.
     fn preallocate(&mut self) {
         if self.next.is_none() {
             let file = files::create(&files::path(&self.dir, self.number + 1)).ok();
@@ -187,7 +190,7 @@ impl SegmentWriter {
         }
     }
 
-    /// Whoever opens the log next makes it anew.
+    /// Deletes the preallocated segment. It is recreated after the log is next opened.
     fn remove_next(&mut self) {
         if self.next.take().is_some() {
             let _ignored = std::fs::remove_file(files::path(&self.dir, self.number + 1));
@@ -206,7 +209,7 @@ impl SegmentWriter {
         Ok(())
     }
 
-    /// Brings what has come to the disk, and says so.
+    /// Writes and syncs the current batch, and notifies its completions.
     fn flush(&mut self) {
         if self.waiting.is_empty() {
             return;
@@ -241,7 +244,7 @@ impl SegmentWriter {
 mod tests {
     use super::*;
 
-    /// The null device takes every write, and is no disk that could be waited for: EINVAL (fsync(2)).
+    /// /dev/null accepts every write, but fsync fails on it with EINVAL (fsync(2)).
     #[test]
     fn a_write_is_not_acknowledged_before_fsync_succeeds() {
         let dir = tempfile::tempdir().unwrap();

@@ -1,4 +1,4 @@
-//! Commands: what can be asked of the state machine, by users and by the agents.
+//! Commands: the inputs of the state machine, submitted by users and agents.
 
 mod text;
 
@@ -15,371 +15,274 @@ use serde::{Deserialize, Serialize};
 use std::fmt::Display;
 use std::net::IpAddr;
 
-/// One command. The order and the names of variants and fields are stored: add at the end, and rename nothing.
+/// One command. The order and serde names of variants and fields are part of the stored format: only append, and never
+/// change a serde name.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Command {
-    /// The first entry of a cluster: its name, its first node (number 1) and its first admin.
+    /// Bootstraps a cluster with its name, its first node (ID 1) and its first admin.
     Init {
-        /// The cluster's name.
         cluster: String,
-        /// The first node's name.
         node: String,
-        /// The first admin's name.
         admin: String,
-        /// The first admin's uid on the node.
         admin_uid: u32,
-        /// The rules that the cluster starts with. None in clusters of the first release.
+        /// The initial rules number. None in clusters created by the first release.
         #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
         rules: Option<u8>,
     },
-    /// A node's process has started: what its host offers.
+    /// A node's daemon has started and reports its host's resources.
     NodeUp {
-        /// The host's /proc/sys/kernel/random/boot_id: VMs of an earlier host boot are gone.
+        /// The host's /proc/sys/kernel/random/boot_id. VMs started under another boot ID are gone.
         host_boot: String,
         /// `qemu` or `simulated`.
         hypervisor: String,
-        /// Memory that guests may have there, in bytes.
+        /// Memory available to guests.
         memory_bytes: u64,
-        /// CPUs of the host.
         cpus: u32,
-        /// Virtual CPUs that all guests there may have together; None: no limit.
+        /// Limit on the total vCPUs of the node's guests; None means no limit.
         vcpus_max: Option<u32>,
-        /// The host's architecture, as `x86_64`.
+        /// The host's architecture, such as `x86_64`.
         arch: String,
-        /// Space for guests' disks, in bytes; 0: not known.
+        /// Space available for guests' disks; 0 if unknown.
         disk_bytes: u64,
     },
-    /// A node's process is about to end cleanly.
+    /// A node's daemon is shutting down cleanly.
     NodeDown,
-    /// Makes a VM.
+    /// Creates a VM.
     VmNew {
-        /// Its name, unique among VMs.
+        /// Unique among VMs.
         name: Option<String>,
-        /// The rest of what was asked for.
         spec: VmSpec,
-        /// `id=KEY`: a repeated one gives the first one's number.
+        /// The idempotency key (`id=KEY`). A repeated request returns the original VM's ID.
         key: Option<String>,
     },
-    /// A verb on a VM.
-    Vm {
-        /// Which.
-        vm: VmId,
-        /// What.
-        verb: VmVerb,
-        /// Under which conditions.
-        conditions: Conditions,
-    },
-    /// What the agent of the VM's node saw.
+    /// Applies a ctl verb to a VM.
+    Vm { vm: VmId, verb: VmVerb, conditions: Conditions },
+    /// A report from the agent on the VM's node.
     VmReport {
-        /// Which VM.
         vm: VmId,
-        /// The generation that it is about; an old one is refused.
+        /// Reports about an older generation are rejected.
         generation: u64,
-        /// What.
         report: VmReport,
     },
-    /// The submitting node has this image.
+    /// Registers a kernel image that the submitting node has.
     ImageRegister {
         /// Unique among images.
         name: String,
-        /// Its files' size in bytes.
+        /// The total size of its files.
         size_bytes: u64,
         /// SHA-256 over its files, in hexadecimal.
         sha256: String,
     },
-    /// Forgets an image; refused while a VM uses it. Of a node's agent: that node has it no more.
-    ImageForget {
-        /// Its name.
-        name: String,
-    },
-    /// Makes a pool of addresses.
+    /// Deletes an image; rejected while a VM uses it. From an agent, it means that the agent's node no longer has the
+    /// image.
+    ImageForget { name: String },
+    /// Creates an address pool.
     PoolNew {
         /// Unique among pools.
         name: String,
-        /// The network, as `10.42.0.0/16` or `fd00::/64`.
+        /// The network, such as `10.42.0.0/16` or `fd00::/64`.
         network: ipnetwork::IpNetwork,
-        /// The router's address; never leased. None: the network's first.
+        /// The router's address, which is never leased. Defaults to the first address of the network.
         gateway: Option<IpAddr>,
-        /// Ranges never leased, first and last address of each.
+        /// Inclusive address ranges that are never leased.
         reserved: Vec<(IpAddr, IpAddr)>,
         /// Its network services.
         #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
         settings: PoolSettings,
     },
-    /// Forgets a pool; refused while it has leases.
-    PoolDelete {
-        /// Its name.
-        name: String,
-    },
-    /// Sets a user's role and uid; makes the user if there is none.
+    /// Deletes a pool; rejected while it has leases.
+    PoolDelete { name: String },
+    /// Sets a user's role and uid, creating the user if necessary.
     UserSet {
-        /// The user's name.
         name: String,
-        /// The role.
         role: super::Role,
         /// The uid on the nodes, for unix sockets and FUSE.
         uid: Option<u32>,
     },
-    /// Makes a user; refused if there is one of that name.
+    /// Creates a user; rejected if the name is taken.
     UserNew {
-        /// The user's name.
         name: String,
-        /// The role.
         role: super::Role,
         /// The uid on the nodes, for unix sockets and FUSE.
         uid: Option<u32>,
     },
-    /// As [`Command::UserNew`], for a user who is confined.
+    /// Like [`Command::UserNew`], for a confined user.
     UserNewWithin {
-        /// The user's name.
         name: String,
-        /// The role.
         role: super::Role,
-        /// The uid on the nodes.
         uid: Option<u32>,
-        /// The VMs that the user is confined to; none: not confined.
+        /// The VMs that the user is confined to; empty means unconfined.
         within: Vec<VmId>,
     },
-    /// As [`Command::UserSet`], and sets the confinement, which that leaves as it is.
+    /// Like [`Command::UserSet`], but also sets the confinement.
     UserSetWithin {
-        /// The user's name.
         name: String,
-        /// The role.
         role: super::Role,
-        /// The uid on the nodes.
         uid: Option<u32>,
-        /// The VMs that the user is confined to; none: not confined.
+        /// The VMs that the user is confined to; empty means unconfined.
         within: Vec<VmId>,
     },
-    /// Forgets a user; refused of the last admin. Objects stay with the name.
-    UserDelete {
-        /// The user's name.
-        name: String,
-    },
-    /// A certificate of a user is not taken any more.
+    /// Deletes a user; rejected for the last admin. The user's objects keep the name as their owner.
+    UserDelete { name: String },
+    /// Revokes one of a user's certificates.
     CertificateRevoke {
         /// The user's name.
         name: String,
-        /// The certificate's serial number, in lower hexadecimal digits.
+        /// The certificate's serial number, in lowercase hexadecimal.
         serial: String,
     },
-    /// A token is given out with which one machine may join.
+    /// Issues a token that lets one host join the cluster.
     InviteNew {
-        /// SHA-256 of the secret in the token. The secret itself is nowhere in the log.
+        /// SHA-256 of the token's secret. The secret itself never enters the log.
         secret_sha256: [u8; 32],
-        /// What the machine is to be.
+        /// The role of the joining node.
         role: NodeRole,
-        /// Until when, in milliseconds of the cluster's time.
+        /// The expiry, in cluster time.
         expires_ms: u64,
     },
-    /// A machine joins; submitted by the member that it talks to.
+    /// Adds a node. Submitted by the member that the joining host contacted.
     NodeJoin {
         /// SHA-256 of the secret in its token.
         secret_sha256: [u8; 32],
-        /// Its name, unique among nodes.
+        /// Unique among nodes.
         name: String,
         /// Where other nodes reach it, as `HOST!PORT`.
         address: String,
-        /// The highest format of entries that it knows.
+        /// The newest entry format that it supports.
         entry_format: u8,
-        /// The version of its blixard.
+        /// Its blixard version.
         release: String,
     },
-    /// A node has lost its store, and must never vote again under the identity that it had.
+    /// Gives a new Raft identity to a node that lost its store. The node must never vote under its old identity again.
     NodeRaftNew {
-        /// Which node.
         node: NodeId,
-        /// The identity that it had: if it has another by now, nothing changes.
+        /// The identity to replace. The command has no effect if the node already has another one.
         #[serde(rename = "was")]
         previous: RaftId,
     },
-    /// A node says where it is reached and what it knows.
+    /// A node announces its address and version.
     NodeReach {
-        /// `HOST!PORT`; empty: nobody reaches it.
+        /// `HOST!PORT`; empty if other nodes cannot reach it.
         address: String,
-        /// The highest format of entries that it knows.
+        /// The newest entry format that it supports.
         entry_format: u8,
-        /// The version of its blixard.
+        /// Its blixard version.
         release: String,
     },
-    /// A verb on a node.
-    Node {
-        /// Which.
-        node: NodeId,
-        /// What.
-        verb: NodeVerb,
-        /// Under which conditions.
-        conditions: Conditions,
-    },
-    /// A node says that it is there: its lease begins anew.
+    /// Applies a ctl verb to a node.
+    Node { node: NodeId, verb: NodeVerb, conditions: Conditions },
+    /// Renews the submitting node's lease.
     LeaseRenew {
-        /// One more than the last one's.
+        /// One more than the counter of the previous renewal.
         counter: u64,
-        /// How long the lease is, in milliseconds.
         length_ms: u64,
-        /// What the node has.
+        /// The node's consistency checksum.
         claim: ConsistencyChecksum,
     },
-    /// Somebody has waited for a node's renewal for longer than its lease can last.
+    /// Expires a node's lease. The submitter has waited for a renewal for longer than the lease can last.
     LeaseExpire {
-        /// Which node.
         node: NodeId,
-        /// The counter of the renewal since which it was waited: after a newer one nothing changes.
+        /// The counter of the last renewal that the submitter saw. The command has no effect after a newer renewal.
         counter: u64,
     },
-    /// Changes what a node is called by, and how much of it is promised.
-    NodeSet {
-        /// Which.
-        node: NodeId,
-        /// What.
-        changes: NodeChanges,
-        /// Under which conditions.
-        conditions: Conditions,
-    },
-    /// Makes a job.
+    /// Changes a node's labels and overcommit ratios.
+    NodeSet { node: NodeId, changes: NodeChanges, conditions: Conditions },
+    /// Creates a job.
     JobNew {
-        /// What was asked for.
         #[serde(rename = "ask")]
         request: Box<JobRequest>,
-        /// `id=KEY`: a repeated one gives the first one's number.
+        /// The idempotency key (`id=KEY`). A repeated request returns the original job's ID.
         key: Option<String>,
     },
-    /// A verb on a job.
-    Job {
-        /// Which.
-        job: JobId,
-        /// What.
-        verb: JobVerb,
-        /// Under which conditions.
-        conditions: Conditions,
-    },
-    /// More to read for a job.
+    /// Applies a ctl verb to a job.
+    Job { job: JobId, verb: JobVerb, conditions: Conditions },
+    /// Appends to a job's input.
     JobInput {
-        /// Which.
         job: JobId,
-        /// The bytes; they go after those that are there.
         #[serde(with = "serde_bytes")]
         bytes: Vec<u8>,
-        /// That was all.
+        /// Closes the input after these bytes.
         end: bool,
     },
-    /// What the agent of the job's node saw.
+    /// A report from the agent on the job's node.
     JobReport {
-        /// Which job.
         job: JobId,
-        /// The attempt that it is about; another one is refused.
+        /// Reports about any attempt but the current one are rejected.
         attempt: u64,
-        /// What.
         report: JobReport,
     },
-    /// Time has come: what it brings follows at the end of each entry, and this one has nothing else.
+    /// A timer tick. Due job timers are processed at the end of every entry, so this command itself does nothing.
     JobsDue,
-    /// Writes the rules by which jobs are routed.
+    /// Writes the job routing rules.
     Routes {
-        /// One rule a line.
+        /// One rule per line.
         text: String,
-        /// They go behind those that are there, instead of in their place.
+        /// Appends to the existing rules instead of replacing them.
         add: bool,
     },
-    /// What the schedule of a job makes now. It comes with the entry: what is due when depends on a database of time zones, which need not
-    /// be the same on all nodes.
+    /// Creates the due runs of a recurring job. The submitter computes the times, because they depend on the time zone
+    /// database, which may differ between nodes.
     JobRuns {
-        /// Which.
         job: JobId,
-        /// The job's version as the submitter has it: if it has another one by now, nothing changes. The end of the last run may have come in
-        /// between, so that what that held back is due.
+        /// The job's version as the submitter saw it. The command has no effect if the version has changed: the
+        /// previous run may have finished in between, which makes the runs that it held back due.
         version: u64,
-        /// The times for which jobs are to be made now, in milliseconds since the Unix epoch; none: all that was due is left out.
+        /// The scheduled times to create jobs for, in milliseconds since the Unix epoch. Empty if all due runs are
+        /// skipped.
         runs_ms: Vec<u64>,
-        /// Up to where it is carried out then.
+        /// The time up to which the schedule has then been processed.
         done_ms: u64,
-        /// When it is due again.
+        /// When the next run is due.
         next_ms: Option<u64>,
     },
-    /// A verb on a queue of jobs.
-    Queue {
-        /// Its name.
-        name: String,
-        /// What.
-        verb: QueueVerb,
-    },
-    /// What the submitting node can run jobs with.
+    /// Applies a ctl verb to a job queue.
+    Queue { name: String, verb: QueueVerb },
+    /// Announces the submitting node's job adapters.
     NodeAdapters {
-        /// Their names.
+        /// The names of the usable adapters.
         adapters: Vec<String>,
-        /// Those that have failed too often, and why: they are left alone for a while.
+        /// (name, reason) of each adapter whose circuit breaker is open after repeated failures.
         broken: Vec<(String, String)>,
     },
-    /// A verb on what jobs are run with.
-    Adapter {
-        /// Its name.
-        name: String,
-        /// What.
-        verb: AdapterVerb,
-    },
-    /// Whom Raft counts: of its leader.
+    /// Applies a ctl verb to a job adapter.
+    Adapter { name: String, verb: AdapterVerb },
+    /// Records Raft's voter set. Submitted by the leader.
     Votes {
-        /// The entry that told so last: if there is a newer one by now, nothing changes.
+        /// The entry that last recorded the voters. The command has no effect if there is a newer one.
         #[serde(rename = "was")]
         previous_seq: u64,
-        /// Those with a vote.
         voters: Vec<RaftId>,
-        /// It is getting one.
+        /// The member that is being promoted to voter.
         next: Option<RaftId>,
     },
-    /// Changes what is said of a user, and nothing that somebody else has changed meanwhile. Since format 16.
+    /// Changes only the given attributes of a user, so that concurrent changes to the others survive. Since format 16.
     UserChange {
-        /// The user's name.
         name: String,
-        /// The role.
         role: Option<super::Role>,
-        /// The uid on the nodes.
         uid: Option<u32>,
-        /// The VMs that the user is confined to; of these none: not confined.
+        /// The VMs that the user is confined to; an empty list removes the confinement.
         within: Option<Vec<VmId>>,
     },
     /// Changes cluster settings.
-    SettingsSet {
-        /// The settings that change.
-        changes: SettingsChanges,
-    },
+    SettingsSet { changes: SettingsChanges },
     /// Changes the network services of a pool.
-    PoolSet {
-        /// The pool's name.
-        name: String,
-        /// The settings that change.
-        changes: PoolSettings,
-    },
+    PoolSet { name: String, changes: PoolSettings },
     /// Starts the import of a disk image.
-    ImageImport {
-        /// The image's name.
-        name: String,
-        /// What to import.
-        request: super::image::ImportRequest,
-    },
+    ImageImport { name: String, request: super::image::ImportRequest },
     /// Sets the expected size of an upload that was requested with `size=later`.
-    ImageSetSize {
-        /// The image's name.
-        name: String,
-        /// The size of the upload.
-        size_bytes: u64,
-    },
+    ImageSetSize { name: String, size_bytes: u64 },
     /// A node's report about an import.
     ImageReport {
-        /// The image's name.
         name: String,
         /// The import that it is about.
         attempt: u64,
-        /// What happened.
         report: super::image::ImportReport,
     },
     /// The submitting node has gained or lost its copy of an imported image.
     ImageCopy {
-        /// The image's name.
         name: String,
         /// The hash of the copy.
         sha256: String,
-        /// True if the node has it.
         present: bool,
     },
 }
@@ -473,64 +376,58 @@ impl VmReport {
     }
 }
 
-/// `version=` and `id=`.
+/// The preconditions of a command: `version=` and `id=`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Conditions {
-    /// Only if the object's version is this.
+    /// Apply the command only if the object has this version.
     pub version: Option<u64>,
-    /// Only once: a repeated one gets the first one's answer.
+    /// The idempotency key. A repeated command gets the original reply.
     pub key: Option<String>,
 }
 
 impl Conditions {
-    /// Is the object as it was thought to be?
-    ///
-    /// # Errors
-    /// ESTALE: it has another version by now.
+    /// Fails with ESTALE if the object does not have the expected version.
     pub(super) fn check_version(&self, object: impl Display, version: u64) -> Result<(), Refusal> {
         match self.version.filter(|expected| *expected != version && !injected(Mutant::VersionUnchecked)) {
             None => Ok(()),
             Some(expected) => {
-                let message = format!("version={expected} did not match: {object} has version {version} by now");
+                let message = format!("version={expected} did not match: {object} is now at version {version}");
                 Err(Refusal::stale(message))
             }
         }
     }
 }
 
-/// What can be done to a VM.
+/// The ctl verbs of a VM.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[expect(clippy::large_enum_variant, reason = "a verb lives in a Command, which VmNew makes as large anyway")]
 pub enum VmVerb {
-    /// Desired: running.
+    /// Sets the desired state to running.
     Start,
-    /// Desired: stopped, by power-down, then after `grace_ms` (None: the VM's own) by force.
-    Stop {
-        /// Milliseconds.
-        grace_ms: Option<u64>,
-    },
-    /// Desired: stopped, at once.
+    /// Sets the desired state to stopped: a power-down request, then a kill after `grace_ms` (default: the VM's own
+    /// grace period).
+    Stop { grace_ms: Option<u64> },
+    /// Sets the desired state to stopped, with no grace period.
     Kill,
-    /// A new generation of a running VM.
+    /// Starts a new generation of a running VM.
     Restart,
-    /// Desired: paused.
+    /// Sets the desired state to paused.
     Pause,
-    /// Desired: running, of a paused one.
+    /// Sets the desired state of a paused VM to running.
     Resume,
-    /// No longer there; refused while it runs.
+    /// Deletes the VM; rejected while it runs.
     Delete,
-    /// Changes attributes; what needs a restart takes effect at the next start.
+    /// Changes attributes. Those that need a restart take effect at the next start.
     Set {
-        /// `name=`; an empty one removes the name.
+        /// `name=`; an empty string removes the name.
         name: Option<String>,
-        /// The spec's attributes that change.
         changes: super::SpecChanges,
     },
-    /// Another address; refused while it runs. Since format 16.
+    /// Changes the VM's address; rejected while it runs. Since format 16.
     Address {
-        /// Of this pool; None: of the one that it is in.
+        /// Defaults to the VM's current pool.
         pool: Option<String>,
-        /// This one; None: the lowest free one.
+        /// Defaults to the lowest free address.
         ip: Option<std::net::IpAddr>,
     },
     /// Replaces the cloud-init user data.
@@ -542,115 +439,110 @@ pub enum VmVerb {
     PlaceDisk,
 }
 
-/// What an agent saw of a VM, always of one generation.
+/// An agent's report about one generation of a VM.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum VmReport {
-    /// The process runs and the control socket answers.
+    /// The process is running and its control socket responds.
     Started {
-        /// The process, for people to look at.
+        /// For display only.
         pid: u32,
     },
-    /// The guest has answered.
+    /// The guest has responded.
     GuestReady,
-    /// The CPUs are stopped.
+    /// The vCPUs are paused.
     Paused,
-    /// The CPUs run again.
+    /// The vCPUs are running again.
     Resumed,
-    /// It could not be started, or crashed. What was acquired has been given back, or is listed in the node's status.
+    /// The VM failed to start or crashed. Its resources have been released, or are listed in the node's status.
     Failed {
-        /// What happened and what to do.
+        /// The cause and the remedy.
         #[serde(rename = "sentence")]
         message: String,
-        /// False: it can't work until somebody changes something.
+        /// False if retrying cannot help until the user changes something.
         may_retry: bool,
     },
     /// The guest powered itself off.
     PoweredOff,
-    /// It is gone because we ended it.
+    /// The agent stopped the VM.
     Ended,
-    /// `retry` is due: the agent's timer ran out.
+    /// The agent's retry timer has expired.
     RetryDue,
-    /// Everything of a VM in `deleting` is gone from the node.
+    /// All resources of a VM in `deleting` have been removed from the node.
     Removed,
-    /// Something worth a line in `error` and `events` that changes no state.
+    /// A problem that is shown in `error` and `events` but does not change the VM's state.
     Trouble {
-        /// What; empty: it is over.
+        /// Empty if the problem has cleared.
         #[serde(rename = "sentence")]
         message: String,
     },
-    /// Its fence has ended it, since the node could not renew its lease.
+    /// The VM was killed by its fence because the node could not renew its lease.
     Fenced,
-    /// The guest, which had answered, has reset itself and boots anew.
+    /// The guest, which had been ready, has reset itself and is rebooting.
     GuestReset,
-    /// The disk, which another node has, can't be copied yet.
+    /// The disk cannot yet be copied from the node that has it.
     DiskLate {
-        /// Which copy it is to be.
+        /// The number of the disk copy being created.
         copy: u64,
-        /// Why, in a sentence.
         #[serde(rename = "why")]
         reason: String,
     },
-    /// The node has the whole disk, which another one had.
+    /// The disk has been copied completely from another node.
     DiskHere {
-        /// Which copy it is.
+        /// The number of the disk copy.
         copy: u64,
     },
     /// The guest reported how far cloud-init got.
     CloudInit(CloudInit),
     /// The root disk of the running VM has grown.
     DiskGrown {
-        /// Its size now.
+        /// The new size.
         bytes: u64,
     },
     /// A write to the disk has started or ended. It comes from the node that has the disk, for any generation.
     DiskWrite(super::DiskWrite),
 }
 
-/// What can be done to a job.
+/// The ctl verbs of a job.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum JobVerb {
-    /// Its input has ended.
+    /// Closes the job's input.
     Go,
-    /// It is to end.
     Cancel,
-    /// It begins once more, after its end without success.
+    /// Runs an unsuccessful job again.
     Retry,
-    /// No longer there; refused before its end.
+    /// Deletes the job; rejected until it has finished.
     Delete,
 }
 
-/// What an agent saw of a job, always of one attempt.
+/// An agent's report about one attempt of a job.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum JobReport {
-    /// Its process runs.
+    /// The process is running.
     Started {
-        /// For people to look at.
+        /// For display only.
         pid: u32,
-        /// What it runs with.
         adapter: String,
     },
-    /// It has ended.
-    Ended {
-        /// How.
-        exit: JobExit,
-    },
-    /// It could not be begun. Nothing is left of it.
+    /// The process has exited.
+    Ended { exit: JobExit },
+    /// The attempt could not be started and left nothing behind.
     Refused {
-        /// Why, and what to do.
+        /// The cause and the remedy.
         #[serde(rename = "sentence")]
         message: String,
-        /// False: it can't work until somebody changes something.
+        /// False if retrying cannot help until the user changes something.
         may_retry: bool,
     },
-    /// Its node could not begin it, by no fault of the job's: it may be another one's turn. Nothing is left of it.
+    /// A problem with the node, not the job, prevented the start, so another node may run it. The attempt left nothing
+    /// behind.
     Returned {
-        /// What is wrong there.
+        /// The node's problem.
         #[serde(rename = "sentence")]
         message: String,
     },
-    /// It was begun, and what became of it can't be found out. Nothing of it runs.
+    /// The attempt was started, but its outcome cannot be determined. None of its processes is running.
     Lost {
-        /// How that is known.
+        /// How the loss was detected.
         #[serde(rename = "sentence")]
         message: String,
     },

@@ -1,4 +1,4 @@
-//! A command as text, for the audit trail: as its user might have written it, the object first.
+//! Formats commands for the audit trail: the object's path, then the command as a user would write it.
 
 use crate::engine::state::{
     Command, Conditions, ConstraintChanges, Constraints, NodeChanges, NodeVerb, VmId, VmReport, VmVerb,
@@ -118,7 +118,7 @@ impl fmt::Display for Command {
                 quoted_attr(f, "id", key.as_deref())
             }
             Command::Job { job, verb, conditions } => write!(f, "jobs/{job} {verb}{conditions}"),
-            // What is in it is the job's alone.
+            // The input is private to the job.
             Command::JobInput { job, bytes, end } => write!(f, "jobs/{job} input bytes={} end={end}", bytes.len()),
             Command::JobReport { job, attempt, report } => write!(f, "jobs/{job} report attempt={attempt} {report}"),
             Command::JobsDue => f.write_str("jobs due"),
@@ -149,7 +149,7 @@ fn pool_settings(f: &mut fmt::Formatter<'_>, settings: &PoolSettings) -> fmt::Re
     all.into_iter().try_for_each(|(key, value)| unquoted_attr(f, key, value.map(yes_no::print)))
 }
 
-/// VMs as `within=` has them.
+/// Formats VMs as the value of `within=`.
 fn vm_paths(vms: &[VmId]) -> String {
     vms.iter().map(|id| format!("vms/{id}")).collect::<Vec<_>>().join(",")
 }
@@ -158,12 +158,12 @@ fn quoted_attr(f: &mut fmt::Formatter<'_>, key: &str, value: Option<&str>) -> fm
     value.map_or(Ok(()), |value| write!(f, " {key}={}", quote(value)))
 }
 
-/// A value that never needs quotes.
+/// Writes an attribute whose value never needs quoting.
 fn unquoted_attr(f: &mut fmt::Formatter<'_>, key: &str, value: Option<impl fmt::Display>) -> fmt::Result {
     value.map_or(Ok(()), |value| write!(f, " {key}={value}"))
 }
 
-/// As `spec` shows it: one line, every attribute, in the form that `new` takes.
+/// The contents of `spec`: every attribute on one line, in the syntax of `new`.
 impl fmt::Display for crate::engine::state::VmSpec {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "image={} cpus={} memory={}", quote(&self.image), self.cpus, size::print(self.memory_bytes))?;
@@ -293,7 +293,7 @@ impl fmt::Display for VmReport {
     }
 }
 
-/// What was said, in the form that `new` takes.
+/// The requested attributes, in the syntax of `new`.
 impl fmt::Display for crate::engine::state::JobRequest {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (spec, list) = (&self.spec, |words: &[String]| Some(words.join(",")).filter(|list| !list.is_empty()));
@@ -331,7 +331,7 @@ impl fmt::Display for crate::engine::state::JobRequest {
     }
 }
 
-/// As `spec` shows it: one line, every attribute, in the form that `new` takes.
+/// The contents of `spec`: every attribute on one line, in the syntax of `new`.
 impl fmt::Display for crate::engine::state::JobSpec {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         crate::engine::state::JobRequest::from(self.clone()).fmt(f)

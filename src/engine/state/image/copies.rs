@@ -1,4 +1,4 @@
-//! The copies of imported images: which nodes have one, which need one, and what happens when a node goes away.
+//! Replicas of imported images: which nodes have a copy, which need one, and the effect of removing a node.
 
 use super::{Image, ImportStatus};
 use crate::engine::state::apply::Transaction;

@@ -51,7 +51,6 @@ pub enum ImageSource {
 /// The attributes of `images/new`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ImportRequest {
-    /// Where the bytes come from.
     pub source: ImageSource,
     /// The expected SHA-256 of the source, before decompression.
     pub sha256: Option<String>,
@@ -63,7 +62,6 @@ pub struct ImportRequest {
     pub firmware: Firmware,
 }
 
-/// How far an import is.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ImportStatus {
     /// No node has started it.
@@ -73,10 +71,7 @@ pub enum ImportStatus {
     /// At least one node has the image.
     Ready,
     /// The import failed, or every copy was lost.
-    Failed {
-        /// Why.
-        reason: Arc<str>,
-    },
+    Failed { reason: Arc<str> },
 }
 
 /// The latest import of an image.
@@ -84,13 +79,11 @@ pub enum ImportStatus {
 pub struct Import {
     /// The user who may write, replace and delete the image, beside admins.
     pub owner: String,
-    /// What was requested.
     pub request: ImportRequest,
     /// The entry that requested it. Reports about earlier imports of the name are refused.
     pub attempt: u64,
     /// The node that does the work.
     pub node: NodeId,
-    /// How far it is.
     pub status: ImportStatus,
 }
 
@@ -103,14 +96,10 @@ pub enum ImportReport {
     Ready {
         /// The stored file.
         disk: DiskImage,
-        /// Its size.
         size_bytes: u64,
     },
     /// The import failed and left nothing on the node.
-    Failed {
-        /// Why.
-        reason: String,
-    },
+    Failed { reason: String },
 }
 
 impl Import {
@@ -130,7 +119,7 @@ impl Image {
         }
     }
 
-    /// The reason why it has failed.
+    /// The reason for the failure, if it has failed.
     pub fn failure(&self) -> Option<&str> {
         match &self.import.as_ref()?.status {
             ImportStatus::Failed { reason } => Some(reason),
@@ -211,7 +200,6 @@ fn check_url_length(url: &str) -> Result<(), Refusal> {
 }
 
 impl State {
-    /// An image by number.
     pub fn image(&self, id: ImageId) -> Option<&Image> {
         self.images.values().find(|image| image.id == id)
     }
@@ -380,7 +368,7 @@ impl Transaction<'_> {
     }
 }
 
-/// A URL as it is shown: its query may hold a signature.
+/// Strips the query and fragment from a URL for display, because they may hold a signature.
 pub fn public_url(url: &str) -> &str {
     url.split(['?', '#']).next().unwrap_or(url)
 }

@@ -1,4 +1,4 @@
-//! The image: what a VM boots from.
+//! Images that VMs boot from.
 
 mod copies;
 mod import;
@@ -15,31 +15,28 @@ use crate::util::clock::HybridTime;
 use imbl::{OrdMap, OrdSet};
 use serde::{Deserialize, Serialize};
 
-/// The most images of a cluster.
+/// The most images in a cluster.
 pub const IMAGES_MAX: usize = 4_096;
-/// The digits of a SHA-256.
+/// The length of a SHA-256 in hexadecimal.
 const SHA256_DIGITS: usize = 64;
 
-/// Something to boot from: a kernel image in the images directory of some nodes, or an imported disk image.
+/// A boot image: a kernel image in the images directory of some nodes, or an imported disk image.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Image {
-    /// Its number.
     pub id: ImageId,
     /// Unique among images.
     pub name: String,
-    /// Its files' size in bytes.
+    /// The total size of its files.
     pub size_bytes: u64,
-    /// SHA-256 over its files, in hexadecimal, as the last node has it that registered it.
+    /// SHA-256 over its files in hexadecimal, as most recently registered.
     pub sha256: String,
     /// The nodes that have its files.
     pub nodes: OrdSet<NodeId>,
-    /// Those of them that have other files under this name, with their SHA-256 and size: older ones, while it is replaced on one node after the
-    /// other, or by mistake.
+    /// The nodes that have different files under this name, with their SHA-256 and size. This happens while an image is
+    /// replaced node by node, or by mistake.
     #[serde(rename = "others")]
     pub mismatched: OrdMap<NodeId, (String, u64)>,
-    /// When it was registered.
     pub created: HybridTime,
-    /// When it last changed.
     pub changed: HybridTime,
     /// The entry that last changed it.
     pub changed_seq: u64,
@@ -64,7 +61,7 @@ words!(
 );
 
 words!(
-    /// `firmware=`: what boots a disk image.
+    /// `firmware=`: the firmware that boots a disk image.
     #[derive(Default)]
     Firmware: "firmware" {
         /// SeaBIOS.
@@ -80,7 +77,6 @@ words!(
 pub struct DiskImage {
     /// The SHA-256 of the file in hexadecimal, which is its name in the blob store.
     pub sha256: String,
-    /// The file's format.
     pub format: DiskFormat,
     /// The size of the disk as a guest sees it.
     pub virtual_bytes: u64,
@@ -94,17 +90,17 @@ impl Image {
         self.nodes.contains(&node) || self.disk.is_some() && !self.nodes.is_empty()
     }
 
-    /// The SHA-256 of the files that a node has under this name; None: it has none.
+    /// The SHA-256 of the files that a node has under this name, if any.
     pub fn sha256_on(&self, node: NodeId) -> Option<&str> {
         let newest = self.nodes.contains(&node).then_some(self.sha256.as_str());
         self.mismatched.get(&node).map(|(hash, _)| hash.as_str()).or(newest)
     }
 
-    /// What it is when this node has it no more.
+    /// Returns the image with this node's copy removed.
     fn without_node(&self, node: NodeId) -> Image {
         let (nodes, mismatched) = (self.nodes.without(&node), self.mismatched.without(&node));
         let mut image = Image { nodes, mismatched, ..self.clone() };
-        // The newest files are gone with it.
+        // The node had the only copy of the newest version, so fall back to another version.
         if image.mismatched.len() == image.nodes.len()
             && let Some((hash, size_bytes)) = image.mismatched.values().next().cloned()
         {
@@ -114,7 +110,7 @@ impl Image {
         image
     }
 
-    /// Those that have other files than these.
+    /// The nodes whose files do not have this hash.
     fn copies_differing_from(&self, sha256: &str) -> OrdMap<NodeId, (String, u64)> {
         let copy_on =
             |id: &NodeId| self.mismatched.get(id).cloned().unwrap_or_else(|| (self.sha256.clone(), self.size_bytes));
@@ -126,7 +122,7 @@ impl Transaction<'_> {
     pub(super) fn image_register(&mut self, image_name: &str, size_bytes: u64, sha256: &str) -> Result<Reply, Refusal> {
         name::check(image_name)?;
         if sha256.len() != SHA256_DIGITS || !sha256.bytes().all(|b| b.is_ascii_hexdigit()) {
-            return Err(Refusal::invalid(format!("invalid sha256: it has {SHA256_DIGITS} hexadecimal digits")));
+            return Err(Refusal::invalid(format!("invalid sha256: it must have {SHA256_DIGITS} hexadecimal digits")));
         }
         let existing = self.state.images.get(image_name).cloned();
         if existing.as_ref().is_some_and(|image| image.import.is_some()) {
@@ -137,12 +133,12 @@ impl Transaction<'_> {
             return Ok(Reply::Unchanged);
         }
         if existing.is_none() && self.state.images.len() >= IMAGES_MAX {
-            return Err(Refusal::no_space(format!("no capacity: {IMAGES_MAX} images are the most")));
+            return Err(Refusal::no_space(format!("no capacity: the limit is {IMAGES_MAX} images")));
         }
         let id = existing.as_ref().map_or(ImageId(self.state.last_image + 1), |i| i.id);
         self.state.last_image = self.state.last_image.max(id.0);
         let now = self.state.now;
-        // The newest counts.
+        // The latest registration defines the image.
         let mismatched =
             existing.as_ref().map(|image| image.without_node(node).copies_differing_from(sha256)).unwrap_or_default();
         let image = Image {
@@ -162,12 +158,12 @@ impl Transaction<'_> {
         let (event, reply) =
             if existing.is_some() { (EventKind::Set, Reply::Done) } else { (EventKind::Created, Reply::Created(id.0)) };
         self.event(Subject::Image(image_name.into()), event);
-        // Those that wait may wait for a node with this image.
+        // A waiting VM or job may need a node with this image.
         self.capacity_freed();
         Ok(reply)
     }
 
-    /// A node has its files no more. It is forgotten when nobody has them, and no VM wants them.
+    /// The submitting node no longer has the image. The image is deleted once no node has it and no VM uses it.
     pub(super) fn image_removed_from_node(&mut self, image_name: &str) -> Result<Reply, Refusal> {
         let (node, now, seq) = (self.node, self.state.now, self.seq);
         let missing = || Refusal::not_found(format!("image '{}' was not found", shown(image_name)));
@@ -184,7 +180,7 @@ impl Transaction<'_> {
         Ok(Reply::Done)
     }
 
-    /// A node that is no member has no images.
+    /// Removes a node that leaves the cluster from all images.
     pub(super) fn remove_node_from_images(&mut self, node: NodeId) {
         self.lose_image_copies(node);
         let names: Vec<String> =

@@ -1,7 +1,7 @@
-//! What jobs can be run with: which adapter serves which isolation, which ones each node offers, and which somebody has switched off.
+//! Job adapters: which adapters provide each isolation level, which ones each node offers, and which are disabled.
 //!
-//! An adapter is there from the first time that a node names it. What a node's breaker has opened, and what is switched off, gets no new
-//! attempt; those that run go on.
+//! An adapter exists from the first time that a node announces it. An adapter that is disabled, or whose circuit
+//! breaker is open on a node, gets no new attempts; running attempts continue.
 
 use crate::engine::state::apply::Transaction;
 use crate::engine::state::event::{EVENT_MESSAGE_BYTES_MAX, truncate_message};
@@ -15,142 +15,135 @@ use serde::{Deserialize, Serialize};
 use std::ops::Bound;
 use std::sync::Arc;
 
-/// The most adapters of one node.
+/// The most adapters on one node.
 pub const ADAPTERS_MAX: usize = 32;
 
-/// The adapters that can run jobs of an isolation: the one that is made for it, and those that can stand in for it, in this order.
+/// The adapters that provide an isolation level: the preferred one first, then the fallbacks.
 fn adapters_for(isolation: Isolation) -> &'static [&'static str] {
     match isolation {
         Isolation::Vm => &["vm"],
         Isolation::Pool => &["pool", "vm"],
         Isolation::Shared => &["shared"],
-        // The second one is that of nodes whose machines are simulated.
+        // `simulated` is offered by nodes with the simulated hypervisor.
         Isolation::Process => &["process", "simulated"],
     }
 }
 
-/// The isolations that an adapter can serve.
+/// The isolation levels that an adapter provides.
 pub fn isolations_of(adapter: &str) -> impl Iterator<Item = Isolation> {
     Isolation::ALL.iter().copied().filter(move |isolation| adapters_for(*isolation).contains(&adapter))
 }
 
 impl JobSpec {
-    /// The adapters that may run it, the best one first.
+    /// The adapters that may run this job, in order of preference.
     pub fn adapters(&self) -> impl Iterator<Item = &'static str> {
         let wanted = |name: &&str| self.adapter.as_ref().is_none_or(|wanted| wanted == *name);
         adapters_for(self.isolation).iter().copied().filter(wanted)
     }
 }
 
-/// An adapter that its node leaves alone for a while.
+/// An adapter whose circuit breaker is open on a node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BrokenAdapter {
-    /// Its name.
     pub adapter: String,
-    /// What went wrong, a sentence.
     #[serde(rename = "why")]
     pub reason: Arc<str>,
-    /// Since when.
     pub since: HybridTime,
 }
 
-/// What a node offers to run jobs with.
+/// The job adapters of one node.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AdapterOffers {
-    /// The names of those that can be used.
+    /// The names of the usable adapters.
     pub adapters: Vec<String>,
-    /// Those that have failed too often.
+    /// The adapters that have failed too often.
     pub broken: Vec<BrokenAdapter>,
-    /// Those that are switched off on this node, sorted.
+    /// The adapters disabled on this node, sorted.
     #[serde(rename = "off")]
     pub disabled: Vec<String>,
 }
 
 impl AdapterOffers {
-    /// Does it have one of this name, whether it can be used now or not?
+    /// True if the node has this adapter, usable or not.
     fn has(&self, adapter: &str) -> bool {
         self.adapters.iter().chain(self.broken.iter().map(|broken| &broken.adapter)).any(|name| name == adapter)
     }
 }
 
-/// An adapter that was named.
+/// The cluster-wide record of an adapter that a node has announced.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AdapterRecord {
-    /// Its name.
     pub name: Arc<str>,
-    /// Is it switched off on all nodes?
+    /// Disabled on all nodes.
     #[serde(rename = "off")]
     pub disabled: bool,
-    /// When it last changed.
     pub changed: HybridTime,
     /// The entry that last changed it.
     pub changed_seq: u64,
 }
 
-/// What can be done to an adapter.
+/// The ctl verbs of an adapter.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum AdapterVerb {
-    /// No new attempt with it.
+    /// Stops new attempts from using the adapter.
     Disable {
-        /// On this node; None: on all, and on those that come.
+        /// None means all nodes, including those that join later.
         node: Option<String>,
     },
-    /// Attempts with it again.
     Enable {
-        /// On this node; None: on all.
+        /// None means all nodes.
         node: Option<String>,
     },
 }
 
 impl State {
-    /// An adapter by number.
     pub fn adapter(&self, number: u64) -> Option<&AdapterRecord> {
         self.jobs.adapters.get(&number)
     }
 
-    /// The number of an adapter.
+    /// Looks up an adapter's ID.
     pub fn adapter_named(&self, name: &str) -> Option<u64> {
         self.jobs.adapters.iter().find(|(_, record)| &*record.name == name).map(|(number, _)| *number)
     }
 
-    /// The adapters with a number greater than `after`, by number.
+    /// The adapters with an ID greater than `after`, in ID order.
     pub fn adapters_after(&self, after: u64) -> impl Iterator<Item = (u64, &AdapterRecord)> {
         self.jobs.adapters.range((Bound::Excluded(after), Bound::Unbounded)).map(|(number, record)| (*number, record))
     }
 
-    /// How many attempts run with an adapter.
+    /// The number of attempts running with an adapter.
     pub fn attempts_running_with(&self, adapter: &str) -> usize {
         let placed = self.jobs.placed.iter().filter_map(|(_, id)| self.job(*id));
         placed.filter(|job| job.adapter.as_deref() == Some(adapter)).count()
     }
 
-    /// Is it switched off there?
+    /// True if the adapter is disabled on this node or on all nodes.
     fn is_adapter_disabled(&self, node: &Node, adapter: &str) -> bool {
         let everywhere = self.jobs.adapters.values().any(|record| record.disabled && &*record.name == adapter);
         everywhere || node.offers.disabled.iter().any(|disabled| disabled == adapter)
     }
 
-    /// The adapters with which a node may begin such a job, the best one first: those that are not switched off.
+    /// The job's adapters that are not disabled on this node, in order of preference.
     pub fn adapters_on(&self, node: NodeId, spec: &JobSpec) -> Vec<&'static str> {
         let Some(node) = self.node(node) else { return Vec::new() };
         spec.adapters().filter(|adapter| !self.is_adapter_disabled(node, adapter)).collect()
     }
 
-    /// Can a node begin such a job now?
+    /// True if the node has a usable, enabled adapter for the job.
     pub(crate) fn has_usable_adapter(&self, node: &Node, spec: &JobSpec) -> bool {
         spec.adapters()
             .any(|name| node.offers.adapters.iter().any(|has| has == name) && !self.is_adapter_disabled(node, name))
     }
 
-    /// Does a node have what such jobs need, though it may not work now?
+    /// True if the node has an adapter for the job, even one that is currently broken or disabled.
     pub(crate) fn has_adapter(node: &Node, spec: &JobSpec) -> bool {
         spec.adapters().any(|name| node.offers.has(name))
     }
 
-    /// Is there a node, up or not, that has what such jobs need?
+    /// Checks that some node, up or down, has an adapter for the job.
     ///
     /// # Errors
-    /// ENOSPC: none; which isolations there are.
+    /// ENOSPC, with a list of the available isolation levels.
     pub(crate) fn check_adapter_offered(&self, spec: &JobSpec) -> Result<(), Refusal> {
         if self.nodes.values().any(|node| State::has_adapter(node, spec)) {
             return Ok(());
@@ -168,18 +161,19 @@ impl State {
         let available =
             if offers.is_empty() { "none is offered".to_owned() } else { offers.join(", ") + " is offered" };
         Err(Refusal::no_space(format!(
-            "no capacity: no node of this cluster runs jobs with {wanted}; {available}; nodes/NAME/status says what is missing"
+            "no capacity: no node of this cluster runs jobs with {wanted}; {available}; nodes/NAME/status says what \
+             is missing"
         )))
     }
 }
 
 impl Transaction<'_> {
-    /// Its agent says what its host can run jobs with, and what it leaves alone for a while, with the reason.
+    /// Records the usable and the broken adapters that the submitting node announces.
     pub(crate) fn node_adapters(&mut self, adapters: &[String], broken: &[(String, String)]) -> Result<Reply, Refusal> {
         let names = || adapters.iter().chain(broken.iter().map(|(adapter, _)| adapter));
         names().try_for_each(|adapter| name::check(adapter))?;
         if names().count() > ADAPTERS_MAX {
-            return Err(Refusal::invalid(format!("invalid adapters: {ADAPTERS_MAX} are the most of one node")));
+            return Err(Refusal::invalid(format!("invalid adapters: the limit is {ADAPTERS_MAX} per node")));
         }
         let Some(node) = self.state.node(self.node).cloned() else { return Ok(Reply::Unchanged) };
         let before = |adapter: &str| node.offers.broken.iter().find(|broken| broken.adapter == adapter);
@@ -207,7 +201,7 @@ impl Transaction<'_> {
         })
     }
 
-    /// Changes an adapter, which is there from now on if it was not.
+    /// Changes an adapter's record, creating it if necessary.
     fn change_adapter(&mut self, adapter_name: &str, event: EventKind, change: impl FnOnce(&mut AdapterRecord)) {
         let adapters = &mut self.state.jobs.adapters;
         let known = adapters.iter().find(|(_, record)| &*record.name == adapter_name).map(|(number, _)| *number);
@@ -236,8 +230,7 @@ impl Transaction<'_> {
             AdapterVerb::Enable { node } => (false, node),
         };
         if node_name.is_some() && was_disabled && !disabled {
-            let message =
-                format!("busy: the adapter {adapter_name} is switched off on all nodes: enable it without node=");
+            let message = format!("busy: adapter {adapter_name} is disabled on all nodes; enable it without node=");
             return Err(Refusal::busy(message));
         }
         let differs = |node: &&Node| node.offers.disabled.iter().any(|name| name == adapter_name) != disabled;
@@ -247,7 +240,7 @@ impl Transaction<'_> {
                 let node = self.state.node_named(name).ok_or_else(missing)?;
                 Some(node).filter(differs).map(|node| node.id).into_iter().collect()
             }
-            // What is off everywhere needs no word at each node, and what is on again is on at each.
+            // A cluster-wide disable needs no per-node flags. A cluster-wide enable clears them all.
             None if disabled => Vec::new(),
             None => self.state.nodes().filter(differs).map(|node| node.id).collect(),
         };

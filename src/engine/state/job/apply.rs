@@ -1,7 +1,8 @@
-//! Commands about jobs, with what they touch beside the job itself: who waits for whom, whose turn it is, what time brings, what is promised
-//! on nodes.
+//! Applies job commands, and maintains the job indexes: dependencies, ready queues, timers and allocated node
+//! resources.
 //!
-//! What follows from an entry is decided at its end, by [`Transaction::settle_jobs`], in bounded portions, as for VMs (`moves.rs`).
+//! The consequences of an entry are processed at its end by [`Transaction::settle_jobs`], in bounded batches, as they
+//! are for VMs.
 
 use super::input::JobInput;
 use super::quota::{JobQuotaUsage, RetainedInputs};
@@ -24,59 +25,59 @@ use serde::{Deserialize, Serialize};
 use std::ops::Bound;
 use std::sync::Arc;
 
-/// Jobs that are looked at in one entry for one purpose.
+/// The most jobs that one entry processes in each phase of [`Transaction::settle_jobs`].
 const JOB_BATCH_MAX: usize = 256;
-/// How often in one entry a queue is asked that has not looked at all of its jobs, of which it looks at some each time.
+/// How often one entry resumes an incomplete scan of the ready queues. Each scan examines a bounded number of jobs.
 const RESCANS_MAX: u32 = 3;
-/// When a queue that has not looked at all of its jobs goes on, in milliseconds.
+/// The delay before unfinished scheduling work continues in another entry.
 const RESCAN_DELAY_MS: u64 = 50;
 
-/// All jobs.
+/// All jobs and their indexes.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Jobs {
     pub(crate) all: OrdMap<JobId, Arc<Job>>,
     pub(crate) last: u64,
     pub(crate) inputs: OrdMap<JobId, JobInput>,
-    /// Those that are ready, and those that have a node.
+    /// The ready jobs, and the counts of active ones.
     pub(crate) queue: ReadyQueues,
-    /// The queues that are named, by number.
+    /// The queue registry, by ID.
     pub(crate) queues: OrdMap<u64, QueueRecord>,
-    /// The number of the newest: none is given twice.
+    /// The highest queue ID so far. IDs are never reused.
     pub(crate) last_queue: u64,
     pub(crate) queue_numbers: OrdMap<Arc<str>, u64>,
-    /// What jobs were ever run with, by number.
+    /// Every adapter that a node has ever announced, by ID.
     pub(crate) adapters: OrdMap<u64, AdapterRecord>,
-    /// Those that have failed as often as they may, by queue.
+    /// Dead-letter jobs, by queue.
     pub(crate) dead: OrdSet<(Arc<str>, JobId)>,
-    /// Those of each node.
+    /// Active jobs, by node.
     pub(crate) placed: OrdSet<(NodeId, JobId)>,
-    /// When time brings something, and to which.
+    /// Job timers: (cluster time, job).
     pub(crate) due: OrdSet<(u64, JobId)>,
-    /// When the schedules of jobs are due, and of which.
+    /// The next check of each recurring job: (cluster time, job).
     pub(crate) scheduled: OrdSet<(u64, JobId)>,
-    /// Who is waited for, and by whom.
+    /// (dependency, dependent) pairs.
     #[serde(rename = "awaited")]
     pub(crate) dependents: OrdSet<(JobId, JobId)>,
-    /// Those that have ended and whose end those that wait for it have not all heard of.
+    /// Finished jobs whose dependents have not all been notified yet.
     #[serde(rename = "telling")]
     pub(crate) notifying: OrdSet<JobId>,
-    /// CPUs that jobs have on each node.
+    /// The CPUs allocated to jobs on each node.
     pub(crate) cpus: OrdMap<NodeId, u64>,
-    /// When a queue may begin the next one, in milliseconds of the cluster's time.
+    /// The cluster time at which the scheduler must run again even if nothing changes.
     pub(crate) wait_until_ms: Option<u64>,
-    /// Room that is kept for a job that smaller ones would pass for ever, or for a VM.
+    /// Capacity reserved for a job or VM that smaller jobs would otherwise starve.
     #[serde(rename = "kept")]
     pub(crate) reservation: Option<CapacityReservation>,
-    /// Not before this is such room looked for again, in milliseconds of the cluster's time.
+    /// The earliest cluster time of the next search for a reservation.
     #[serde(rename = "look_for_room_ms")]
     pub(crate) next_reservation_search_ms: u64,
-    /// What is being done to all jobs of a queue.
+    /// Bulk operations on whole queues that are in progress.
     #[serde(rename = "sweeps")]
     pub(crate) bulk_ops: OrdMap<(Arc<str>, QueueBulkOp), BulkCursor>,
-    /// What those of each user have of the room that all share.
+    /// Quota usage per user.
     #[serde(rename = "shares")]
     pub(crate) usage_by_user: OrdMap<Arc<str>, JobQuotaUsage>,
-    /// And what all have.
+    /// The total quota usage.
     #[serde(rename = "all_shares")]
     pub(crate) total_usage: JobQuotaUsage,
     #[serde(rename = "kept_inputs")]
@@ -84,33 +85,33 @@ pub(crate) struct Jobs {
 }
 
 impl State {
-    /// A job.
     pub fn job(&self, id: JobId) -> Option<&Arc<Job>> {
         self.jobs.all.get(&id)
     }
 
-    /// All jobs, by number.
+    /// All jobs, in ID order.
     pub fn jobs(&self) -> impl ExactSizeIterator<Item = &Arc<Job>> + DoubleEndedIterator {
         self.jobs.all.values()
     }
 
-    /// The jobs with a number greater than `after`, by number.
+    /// The jobs with an ID greater than `after`, in ID order.
     pub fn jobs_after(&self, after: JobId) -> impl Iterator<Item = &Arc<Job>> {
         self.jobs.all.range((Bound::Excluded(after), Bound::Unbounded)).map(|(_, job)| job)
     }
 
-    /// Is, or was, there a job of this number?
+    /// True if a job with this ID exists or once existed.
     pub fn job_ever_existed(&self, id: JobId) -> bool {
         (1..=self.jobs.last).contains(&id.0)
     }
 
-    /// The jobs that are assigned to a node, or run there, by number.
+    /// The jobs that are assigned to or running on a node, in ID order.
     pub fn jobs_on(&self, node: NodeId) -> impl Iterator<Item = &Arc<Job>> {
         let placed = self.jobs.placed.range((node, JobId(0))..=(node, JobId(u64::MAX)));
         placed.filter_map(|(_, job)| self.jobs.all.get(job))
     }
 
-    /// What is not the same job in `older`: (before, now) of each, in no particular order. It costs as much as has changed.
+    /// The jobs that differ from `older`, as (before, after) in no particular order. The cost is proportional to the
+    /// changes.
     pub fn jobs_changed_since<'a>(&'a self, older: &'a State) -> impl Iterator<Item = JobDiff<'a>> {
         older.jobs.all.diff(&self.jobs.all).map(|item| match item {
             imbl::ordmap::DiffItem::Add(_, job) => (None, Some(job)),
@@ -119,20 +120,20 @@ impl State {
         })
     }
 
-    /// What a job is given to read; None: nothing, and nothing comes.
+    /// None if the job takes no input, or its input has been deleted.
     pub fn job_input(&self, id: JobId) -> Option<&JobInput> {
         self.jobs.inputs.get(&id)
     }
 
-    /// When the next entry brings some job something, in milliseconds of the cluster's time.
+    /// The cluster time at which jobs next need an entry in order to make progress.
     pub fn next_due_ms(&self) -> Option<u64> {
         let first = self.jobs.due.get_min().map(|(ms, _)| *ms);
-        // One entry tells so many of the ends of others; the rest hear of them with the next one.
+        // One entry notifies a limited number of dependents; the rest need another entry at once.
         let notifying = (!self.jobs.notifying.is_empty()).then(|| self.now.millis());
         first.into_iter().chain(self.jobs.wait_until_ms).chain(notifying).min()
     }
 
-    /// To which job time brings something next: many may be due at once, of which one entry sees to some.
+    /// The job with the earliest timer. Many may be due together, and one entry handles only some of them.
     pub fn next_due_job(&self) -> Option<JobId> {
         self.jobs.due.get_min().map(|(_, id)| *id)
     }
@@ -142,7 +143,7 @@ impl State {
     }
 }
 
-/// A job before and after; None: it was not there, or is no more.
+/// A job before and after a change; None where it does not exist.
 pub type JobDiff<'a> = (Option<&'a Arc<Job>>, Option<&'a Arc<Job>>);
 
 impl Transaction<'_> {
@@ -175,19 +176,21 @@ impl Transaction<'_> {
         Ok(Reply::Created(id.0))
     }
 
-    /// One that others are to wait for.
+    /// Looks up and validates a dependency.
     pub(super) fn dependency_job(&self, id: JobId, when: DependencyCondition) -> Result<&Arc<Job>, Refusal> {
-        let missing = || Refusal::not_found(format!("job {id} was not found, so that none can be after it"));
+        let missing = || Refusal::not_found(format!("job {id} was not found, so it cannot be used in after="));
         let job = self.state.job(id).ok_or_else(missing)?;
         if job.spec.schedule.is_some() && when == DependencyCondition::AllOk {
             return Err(Refusal::invalid(format!(
-                "invalid after={id}: that is a schedule, which never succeeds; name one of the jobs that it makes, or say when=any-end"
+                "invalid after={id}: that job is a schedule, which never succeeds; name one of its runs, or use \
+                 when=any-end"
             )));
         }
         Ok(job)
     }
 
-    /// How many of those that a job waits for have not ended, or did not succeed, and one that did not.
+    /// Registers a new job's dependencies. Returns the number of unfinished ones, plus one if any did not succeed, and
+    /// the first that did not.
     pub(super) fn register_dependencies(&mut self, id: JobId, spec: &JobSpec) -> Result<(u32, Option<JobId>), Refusal> {
         let (mut unmet, mut failed) = (0, None);
         for dependency in &spec.after {
@@ -203,7 +206,7 @@ impl Transaction<'_> {
         Ok((unmet + u32::from(failed.is_some()), failed))
     }
 
-    /// Stores one that has just been made. `failed`: one that it waits for has ended without success.
+    /// Stores a new job. `failed` is a dependency that has already finished without success.
     pub(super) fn insert_job(&mut self, job: Job, failed: Option<JobId>) {
         let id = job.id;
         self.put_job(job, EventKind::Created);
@@ -214,7 +217,7 @@ impl Transaction<'_> {
         }
     }
 
-    /// The number of the next job, if there is room for it in its queue.
+    /// Allocates a job ID if the queue has capacity.
     pub(super) fn new_job_id(&mut self, queue: &str, owner: &str) -> Result<JobId, Refusal> {
         self.state.jobs.queue.check_admission(queue, owner, 1)?;
         self.ensure_queue(queue)?;
@@ -222,7 +225,7 @@ impl Transaction<'_> {
         Ok(JobId(self.state.jobs.last))
     }
 
-    /// The routes as they are written, or more of them.
+    /// Replaces the routing rules, or appends to them.
     pub(crate) fn routes_write(&mut self, text: &str, add: bool) -> Result<Reply, Refusal> {
         let routes = &self.state.routes;
         let written = if add { routes.appended(text)? } else { routes.replaced(text)? };
@@ -239,9 +242,9 @@ impl Transaction<'_> {
         match self.state.job(id) {
             Some(job) => Ok(Job::clone(job)),
             None if self.state.job_ever_existed(id) => {
-                Err(Refusal::not_found(format!("job {id} was not found: it has been deleted, or its time is over")))
+                Err(Refusal::not_found(format!("job {id} was not found: it has been deleted or has expired")))
             }
-            None => Err(Refusal::not_found(format!("job {id} was not found: there never was one"))),
+            None => Err(Refusal::not_found(format!("job {id} was not found: no job has ever had this ID"))),
         }
     }
 
@@ -267,10 +270,10 @@ impl Transaction<'_> {
         Ok(self.apply_job_change(job, change))
     }
 
-    /// Those that wait for it hear of its end before it is anything else.
+    /// A finished job must not change until all its dependents have been notified of its outcome.
     pub(super) fn check_dependents_notified(&self, id: JobId) -> Result<(), Refusal> {
         if self.state.jobs.notifying.contains(&id) {
-            let message = format!("job {id} is busy: those that wait for it are being told; try again");
+            let message = format!("job {id} is busy: its dependents are being notified; try again");
             return Err(Refusal::busy(message));
         }
         Ok(())
@@ -281,7 +284,7 @@ impl Transaction<'_> {
         job.delete()
     }
 
-    /// Once more: it waits for those that have not ended, and hears of the others no more.
+    /// Retries a job. It waits for its unfinished dependencies and ignores the finished ones.
     pub(crate) fn retry_job(&mut self, job: &mut Job) -> Result<JobChange, Refusal> {
         job.array_parent().map_or(Ok(()), |array| self.check_dependents_notified(array))?;
         let was = job.state;
@@ -290,13 +293,13 @@ impl Transaction<'_> {
         Ok(change)
     }
 
-    /// As [`Transaction::retry_job`], but for the array that it is of.
+    /// Like [`Transaction::retry_job`], but does not update the array parent.
     pub(super) fn retry_without_parent(&mut self, job: &mut Job) -> Result<JobChange, Refusal> {
         self.check_dependents_notified(job.id)?;
         self.check_isolation(&job.spec)?;
         if job.spec.input != InputMode::None && self.state.job_input(job.id).is_none() && job.state.may_be_retried() {
             let message = format!(
-                "job {} can't be tried again (busy): what it was given to read had to make room for others; make a new one",
+                "job {} cannot be retried (busy): its input was evicted to make space for other jobs; create a new job",
                 job.id
             );
             return Err(Refusal::busy(message));
@@ -304,7 +307,8 @@ impl Transaction<'_> {
         self.check_input_quota_for_retry(job)?;
         let is_unfinished = |id: &&JobId| self.state.job(**id).is_some_and(|job| !job.state.is_final());
         let (unfinished, ended): (Vec<JobId>, Vec<JobId>) = job.spec.after.iter().partition(is_unfinished);
-        // How one has ended that had its chance is not asked: whoever tries again knows. But of a chain the first comes first.
+        // The outcome of a dependency that ran is ignored, because the user who retries knows it. A cancelled chain
+        // must be retried in order, however.
         let never_started = |id: &&JobId| {
             self.state
                 .job(**id)
@@ -315,7 +319,8 @@ impl Transaction<'_> {
             && job.state.may_be_retried()
         {
             return Err(Refusal::busy(format!(
-                "job {} can't be tried again yet (busy): job {first}, which it comes after, was cancelled before it began; retry that one first",
+                "job {} cannot be retried yet (busy): its dependency, job {first}, was cancelled before it started; \
+                 retry that job first",
                 job.id
             )));
         }
@@ -333,7 +338,7 @@ impl Transaction<'_> {
             return Err(Refusal::denied(format!("no permission: job {id} is not on node {}", self.node)));
         }
         if attempt != job.attempt && !injected(Mutant::JobAttempt) {
-            let message = format!("job {id} is at attempt {}, and the report is about {attempt}", job.attempt);
+            let message = format!("job {id} is at attempt {}, but the report is about attempt {attempt}", job.attempt);
             return Err(Refusal::stale(message));
         }
         let change = job.report(report, self.state.now, self.seq);
@@ -349,7 +354,7 @@ impl Transaction<'_> {
         Reply::Done
     }
 
-    /// Stores a changed job, with all that follows from the change.
+    /// Stores a changed job, emits its event and updates all indexes.
     pub(super) fn put_job(&mut self, mut job: Job, event: EventKind) {
         let (now, old) = (self.state.now, self.state.jobs.all.get(&job.id).cloned());
         job.version += 1;
@@ -360,7 +365,7 @@ impl Transaction<'_> {
             self.touch_members(ObjectKind::Job);
             self.adjust_queue_job_count(&job.spec.queue, |jobs| jobs.saturating_add(1));
             self.state.jobs.charge_quota(&job.owner, JobQuotaUsage::of(&job.spec, 1));
-            // One copy of the name for all jobs of a user.
+            // Intern the owner's name.
             if let Some((name, _)) = self.state.jobs.usage_by_user.get_key_value(&job.owner) {
                 job.owner = name.clone();
             }
@@ -374,7 +379,7 @@ impl Transaction<'_> {
         }
         let has_ended = job.state.is_final() && !was_final;
         if has_ended {
-            // It waits for nobody any more.
+            // It no longer waits for its dependencies.
             for dependency in &job.spec.after {
                 self.state.jobs.dependents.remove(&(*dependency, job.id));
             }
@@ -424,7 +429,8 @@ impl Transaction<'_> {
         self.enqueue(old, new);
     }
 
-    /// Puts a job where it belongs in its queue. What has begun, its queue has begun.
+    /// Updates the ready queues and the dead-letter index. Starting a job needs no update, because the queue has
+    /// already popped it.
     fn enqueue(&mut self, old: Option<&Job>, new: Option<&Job>) {
         let (now_ms, jobs) = (self.state.now.millis(), &mut self.state.jobs);
         let dead =
@@ -458,18 +464,18 @@ impl Transaction<'_> {
         };
     }
 
-    /// Those that wait for this one.
+    /// The jobs that wait for this one.
     fn dependents_of(&self, id: JobId) -> impl Iterator<Item = JobId> {
         self.state.jobs.dependents.range((id, JobId(0))..=(id, JobId(u64::MAX))).map(|(_, dependents)| *dependents)
     }
 
-    /// There may be room for jobs now where there was none.
+    /// Notifies the ready queues that capacity may have become available.
     pub(crate) fn job_capacity_freed(&mut self) {
         let now_ms = self.state.now.millis();
         self.state.jobs.queue.capacity_freed(now_ms);
     }
 
-    /// Each job of a node of which nobody knows any more what became of it.
+    /// Marks every active attempt on a node as lost.
     pub(crate) fn mark_jobs_lost(&mut self, node: NodeId, message: &str) {
         let active: Vec<Arc<Job>> = self.state.jobs_on(node).filter(|job| job.is_active()).cloned().collect();
         for job in active {
@@ -479,7 +485,7 @@ impl Transaction<'_> {
         }
     }
 
-    /// What follows from what has happened, and from the time.
+    /// Processes the consequences of the entry's commands and of elapsed time.
     pub(crate) fn settle_jobs(&mut self) {
         self.fire_job_timers();
         self.notify_dependents();
@@ -494,7 +500,8 @@ impl Transaction<'_> {
         let now = self.state.now;
         let jobs = &self.state.jobs;
         let due_ids = jobs.due.iter().take_while(|(ms, _)| *ms <= now.millis()).map(|(_, id)| *id);
-        // Those of whose end somebody is to hear stay until then. With keep=0s, too, there is a state in which it has ended.
+        // A job does not expire until its dependents are notified, nor in the entry that finished it, so its final
+        // state is observable even with keep=0s.
         let has_just_ended =
             |id| jobs.all.get(&id).is_some_and(|job| job.state.is_final() && job.changed_seq == self.seq);
         let is_retained = |id: &JobId| jobs.notifying.contains(id) || has_just_ended(*id);
@@ -508,7 +515,7 @@ impl Transaction<'_> {
 
     fn notify_dependents(&mut self) {
         let mut left = JOB_BATCH_MAX;
-        // Who hears of it may end by that, and has others who wait.
+        // A notified job may finish as a result, and have dependents of its own.
         while let Some(id) = self.state.jobs.notifying.get_min().copied().filter(|_| left > 0) {
             let Some(ended) = self.state.job(id).map(|job| job.state) else {
                 self.state.jobs.notifying.remove(&id);
@@ -531,7 +538,7 @@ impl Transaction<'_> {
         }
     }
 
-    /// Gives nodes to those that are ready, in the turns of their queues, as far as there is room.
+    /// Assigns ready jobs to nodes in queue order while there is capacity.
     fn assign_ready(&mut self) {
         self.revalidate_reservation();
         let mut starved = Vec::new();
@@ -540,7 +547,8 @@ impl Transaction<'_> {
         self.state.jobs.wait_until_ms = until_ms.into_iter().chain(self.state.next_reservation_check_ms()).min();
     }
 
-    /// Returns when there is something to do even if nothing happens. `starved`: those for which there was no room, though they have waited for long.
+    /// Returns the time at which to run again even if nothing changes. Appends to `starved` the jobs that did not fit
+    /// although they have waited a long time.
     fn dispatch_ready(&mut self, starved: &mut Vec<Arc<Job>>) -> Option<u64> {
         let mut rescans = 0;
         for _ in 0..JOB_BATCH_MAX {
@@ -563,8 +571,8 @@ impl Transaction<'_> {
                 PopResult::Again => break,
             }
         }
-        // There is more to look at than one entry may: it is gone on with at the next one, so soon that nobody has to wait for it, and not so
-        // soon that there are no other entries.
+        // More work remains than one entry may do. The delay is short enough to go unnoticed, and long enough to let
+        // other entries through.
         Some(self.rescan_at_ms())
     }
 

@@ -1,7 +1,8 @@
-//! Arrays: `count=N` makes one job that stands for N others. These have the numbers after its own, an index each, and are jobs as all are.
+//! Job arrays. `count=N` creates a parent job and N members. The members are ordinary jobs with an index, and their IDs
+//! follow the parent's.
 //!
-//! The one that stands for them never has a node. It is pending until all of them have ended, and has succeeded if they have: so whoever waits
-//! for it waits for all. What is said to it is said to each of them.
+//! The parent never runs on a node. It is pending until all members have finished and succeeds if they all did, so
+//! waiting for the parent waits for the whole array. A verb written to the parent applies to every member.
 
 use super::{Job, JobChange, JobState};
 use crate::engine::state::apply::Transaction;
@@ -11,19 +12,17 @@ use serde::{Deserialize, Serialize};
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
-/// How many one line may make. They are made by one entry, and no other is applied meanwhile.
+/// The allowed array sizes. One entry creates all members, and no other entry can be applied meanwhile.
 pub const ARRAY_SIZE_RANGE: RangeInclusive<u32> = 1..=1_000;
-/// How many waits for other jobs the members of an array may have together, for the same reason.
+/// The most dependencies of all members of an array combined, for the same reason.
 pub const ARRAY_DEPENDENCIES_MAX: usize = 16_384;
 
-/// Those that a job stands for.
+/// An array parent's counts of its members.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ArrayCounts {
-    /// How many there are: their numbers follow its own.
     pub count: u32,
-    /// How many have ended without success, but for those that were cancelled.
+    /// Members that finished without success, excluding cancelled ones.
     pub failed: u32,
-    /// How many were cancelled.
     pub cancelled: u32,
 }
 
@@ -46,29 +45,29 @@ impl ArrayCounts {
 }
 
 impl Job {
-    /// The numbers of those that it stands for; none if it is no array.
+    /// The IDs of an array's members; empty for any other job.
     pub fn members(&self) -> impl Iterator<Item = JobId> + use<> {
         let count = self.array.map_or(0, |members| u64::from(members.count));
         (self.id.0 + 1..=self.id.0 + count).map(JobId)
     }
 
-    /// The job that stands for it and others; None: it is of no array. It was made just before the first of them.
+    /// The parent of an array member. Its ID directly precedes the first member's.
     pub fn array_parent(&self) -> Option<JobId> {
         self.index.map(|index| JobId(self.id.0.saturating_sub(u64::from(index) + 1)))
     }
 
-    /// One of those that it stands for was cancelled, with itself.
+    /// Counts a member that was cancelled together with this parent.
     pub(crate) fn count_cancelled(&mut self) {
         self.array.iter_mut().for_each(|members| members.add_outcome(JobState::Cancelled));
     }
 
-    /// It waits for so many of those that it stands for.
+    /// Makes the parent pending again until `unmet` members have finished.
     fn wait_again(&mut self, members: ArrayCounts, unmet: u32) {
         (self.state, self.unmet_deps, self.array) = (JobState::Pending, unmet, Some(members));
         (self.error, self.stop_reason) = (None, None);
     }
 
-    /// One of those that it stands for has ended so.
+    /// Records that a member has finished in this state.
     pub(super) fn member_ended(&mut self, state: JobState) -> JobChange {
         let Some(members) = self.array.as_mut().filter(|_| self.state == JobState::Pending && self.unmet_deps > 0)
         else {
@@ -92,25 +91,28 @@ impl Job {
 }
 
 impl JobSpec {
-    /// Can there be so many of it?
+    /// Validates `count=`.
     pub(crate) fn check_count(&self) -> Result<(), Refusal> {
         let Some(count) = self.count else { return Ok(()) };
         crate::engine::state::vm::spec::check_range("count", count, &ARRAY_SIZE_RANGE, |count| count.to_string())?;
         if self.input != InputMode::None || self.schedule.is_some() {
-            return Err(Refusal::invalid("invalid count=: in= and every= are of one job"));
+            return Err(Refusal::invalid("invalid count=: it cannot be combined with in= or every="));
         }
         if self.after.len().saturating_mul(usize::try_from(count).unwrap_or(usize::MAX)) > ARRAY_DEPENDENCIES_MAX {
             let message = format!(
-                "invalid count=: each would wait for all of after=, which is more than {ARRAY_DEPENDENCIES_MAX}"
+                "invalid count=: every member would depend on every job in after=, which exceeds the limit of \
+                 {ARRAY_DEPENDENCIES_MAX}"
             );
-            return Err(Refusal::invalid(format!("{message} waits: let one job wait for these, and the array for it")));
+            return Err(Refusal::invalid(format!(
+                "{message} dependencies; let one job wait for them, and the array for that job"
+            )));
         }
         Ok(())
     }
 }
 
 impl State {
-    /// The jobs of an array that are there, by number.
+    /// The members that have not been deleted, in ID order.
     fn existing_members(&self, array: &Job) -> Vec<Arc<Job>> {
         let parent = |job: &&Arc<Job>| job.array_parent() == Some(array.id);
         array.members().filter_map(|id| self.job(id)).filter(parent).cloned().collect()
@@ -118,13 +120,13 @@ impl State {
 }
 
 impl Transaction<'_> {
-    /// One for all, and each of them. `job`: the one, as any other is made.
+    /// Creates an array. `job` becomes the parent.
     pub(super) fn array_new(&mut self, job: Job, count: u32) -> Result<Reply, Refusal> {
         self.state.jobs.queue.check_admission(&job.spec.queue, &job.owner, count.into())?;
-        // One that waits for many is as much work as many.
+        // Each dependency costs as much as one job change.
         let dependencies = job.spec.after.len().max(1);
         self.charge_job_changes(usize::try_from(count).unwrap_or(usize::MAX).saturating_mul(dependencies))?;
-        // While it is not there itself: its jobs would wait for it, and it for them.
+        // Check dependencies before the parent exists, or the members could depend on it and form a cycle.
         job.spec.after.iter().try_for_each(|awaited| self.dependency_job(*awaited, job.spec.when).map(drop))?;
         let spec = Arc::new(JobSpec { count: None, ..JobSpec::clone(&job.spec) });
         let array = Some(ArrayCounts { count, failed: 0, cancelled: 0 });
@@ -143,7 +145,7 @@ impl Transaction<'_> {
         Ok(Reply::Created(parent.0))
     }
 
-    /// Does this to each job of an array; what can't be done to one is left.
+    /// Applies a change to every member, skipping those that reject it.
     pub(super) fn change_each_member(
         &mut self,
         array: &Job,
@@ -153,10 +155,11 @@ impl Transaction<'_> {
         self.change_each_job(ids, change)
     }
 
-    /// Each that has not succeeded once more, and the one that stands for them waits again. Those that are gone stay counted as they ended.
+    /// Retries every unsuccessful member and makes the parent pending again. Deleted members keep their counted
+    /// outcome.
     pub(super) fn retry_array(&mut self, array: &mut Job) -> Result<JobChange, Refusal> {
         if !array.state.is_final() || array.state == JobState::Succeeded {
-            // The sentences are those of any other.
+            // Fails with the same error as for an ordinary job.
             return array.retry(0, self.state.now);
         }
         self.check_dependents_notified(array.id)?;
@@ -168,14 +171,15 @@ impl Transaction<'_> {
         existing.iter().filter(ended).for_each(|job| members.add_outcome(job.state));
         let unfinished: Vec<JobId> = existing.iter().filter(|job| !job.state.is_final()).map(|job| job.id).collect();
         if unfinished.is_empty() {
-            return Err(Refusal::busy(format!("none of the jobs of {} can be tried again (busy)", array.id)));
+            return Err(Refusal::busy(format!("no job of array {} can be retried (busy)", array.id)));
         }
         self.state.jobs.dependents.extend(unfinished.iter().map(|job| (*job, array.id)));
         array.wait_again(members, u32::try_from(unfinished.len()).unwrap_or(u32::MAX));
         Ok(JobChange::Changed(EventKind::Set))
     }
 
-    /// One that had ended, with this state, begins once more: the one that stands for it waits for it again, also if it has ended.
+    /// Makes the parent wait again for a retried member that had finished in `previous_state`, even if the parent has
+    /// finished.
     pub(super) fn reopen_array_parent(&mut self, job: &Job, previous_state: JobState) {
         let Some(array) = job.array_parent().and_then(|parent| self.state.job(parent)).cloned() else { return };
         let (mut array, mut members) = (Job::clone(&array), array.array.unwrap_or_default());

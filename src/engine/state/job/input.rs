@@ -1,4 +1,5 @@
-//! What jobs read: the bytes written to `in`, kept with the job, so that each attempt reads the same, on whatever node.
+//! Job input: the bytes written to `in`. They are replicated with the job, so every attempt on any node reads the same
+//! input.
 
 use super::quota::JobQuotaUsage;
 use super::{Job, JobChange};
@@ -10,10 +11,10 @@ use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
 use std::sync::Arc;
 
-/// The most that one job can be given to read, in bytes. What is larger is a file for it.
+/// The input limit of one job. Larger input must be passed as a file.
 pub const INPUT_BYTES_MAX: u64 = 1 << 20;
 
-/// What a job is given to read.
+/// A job's standard input.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JobInput {
     #[serde(rename = "pieces")]
@@ -23,22 +24,20 @@ pub struct JobInput {
 }
 
 impl JobInput {
-    /// How much there is, in bytes.
+    /// The length in bytes.
     pub fn len(&self) -> u64 {
         self.bytes
     }
 
-    /// Is there nothing?
     pub fn is_empty(&self) -> bool {
         self.bytes == 0
     }
 
-    /// Does no more come?
     pub fn is_closed(&self) -> bool {
         self.closed
     }
 
-    /// What comes after so many bytes, in pieces.
+    /// The chunks from `offset` on.
     pub fn chunks_from(&self, offset: u64) -> impl Iterator<Item = &[u8]> {
         let mut skipped = usize::try_from(offset).unwrap_or(usize::MAX);
         self.chunks.iter().filter_map(move |chunk| {
@@ -64,7 +63,6 @@ impl JobInput {
 }
 
 impl Transaction<'_> {
-    /// No more comes.
     pub(super) fn close_input(&mut self, job: &Job) -> JobChange {
         match self.state.jobs.inputs.get_mut(&job.id) {
             Some(input) if !input.is_closed() && !job.state.is_final() => {
@@ -75,7 +73,7 @@ impl Transaction<'_> {
         }
     }
 
-    /// Whoever tells a job in somebody's VM something tells it to the VM: they must still be allowed to.
+    /// Controlling a job that runs inside an existing VM also controls that VM, so the user must still have that right.
     pub(super) fn check_target_vm_access(&self, job: &Job) -> Result<(), Refusal> {
         match job.spec.vm.filter(|vm| self.state.vm(*vm).is_some()) {
             Some(vm) => self.check_permission(AccessTarget::Vm(vm), Operation::Control, format_args!("vms/{vm}")),
@@ -83,33 +81,33 @@ impl Transaction<'_> {
         }
     }
 
-    /// More to read for a job; `end`: and that was all.
+    /// Appends to a job's input, and closes it if `end` is set.
     pub(crate) fn job_input(&mut self, id: JobId, bytes: &[u8], end: bool) -> Result<Reply, Refusal> {
         let job = self.existing_job(id)?;
         self.check_permission(AccessTarget::Job(id), Operation::Control, format_args!("job {id}"))?;
         self.check_target_vm_access(&job)?;
         if job.state.is_final() {
-            return Err(Refusal::busy(format!("job {id} has ended and is busy with nothing: it reads no more")));
+            return Err(Refusal::busy(format!("job {id} cannot accept input (busy): it has finished")));
         }
         let Some(mut input) = self.state.jobs.inputs.get(&id).cloned() else {
             return Err(Refusal::invalid(format!(
-                "invalid write: job {id} was made without input; make one with in=open"
+                "invalid write: job {id} was created without input; create a job with in=open"
             )));
         };
         if input.is_closed() {
             if bytes.is_empty() {
                 return Ok(Reply::Unchanged);
             }
-            return Err(Refusal::busy(format!("job {id} is busy: its input has ended already")));
+            return Err(Refusal::busy(format!("job {id} is busy: its input is already closed")));
         }
         let added_bytes = bytes.len() as u64;
         if input.len() + added_bytes > INPUT_BYTES_MAX {
             return Err(Refusal::no_space(format!(
-                "no capacity: a job is given {} KiB to read at most; what is larger is a file for it",
+                "no capacity: input exceeds the limit of {} KiB; pass larger input as a file",
                 INPUT_BYTES_MAX >> 10
             )));
         }
-        // The end of it is always taken.
+        // Closing the input needs no quota and always succeeds.
         if added_bytes > 0 {
             self.reserve_input_space(&job.owner, added_bytes)?;
         }

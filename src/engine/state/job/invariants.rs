@@ -1,48 +1,51 @@
-//! What must hold of jobs and of their indexes, whatever has happened: for the tests and the simulator.
+//! Invariants of jobs and their indexes, checked by the tests and the simulator.
 
 use crate::engine::state::invariants::changed;
 use crate::engine::state::{Job, JobId, JobState, NodeId, State};
 use imbl::OrdMap;
 
 impl State {
-    /// What must hold of jobs, after a state in which it held.
+    /// Checks the jobs that changed since `before`, which is assumed to be valid.
     pub(crate) fn check_jobs(&self, before: &State) -> Result<(), String> {
         let jobs = &self.jobs;
         for (id, job) in changed(&jobs.all, &before.jobs.all) {
             let rules = [
-                (*id == job.id && (1..=jobs.last).contains(&id.0), "its number is counted"),
-                (!job.is_active() || job.node.is_some(), "what is assigned has a node"),
-                (!job.is_active() || job.node.is_some_and(|node| self.nodes.contains_key(&node)), "its node exists"),
-                (!job.is_active() || job.attempt > 0, "attempts are counted"),
+                (*id == job.id && (1..=jobs.last).contains(&id.0), "a job's ID matches its key and has been allocated"),
+                (!job.is_active() || job.node.is_some(), "an active job has a node"),
+                (
+                    !job.is_active() || job.node.is_some_and(|node| self.nodes.contains_key(&node)),
+                    "an active job's node exists",
+                ),
+                (!job.is_active() || job.attempt > 0, "an active job has an attempt number"),
                 (
                     job.stop_reason.is_none() || job.is_active() || job.state.is_final(),
-                    "only what may run is told to end",
+                    "only an active or finished job has a stop reason",
                 ),
                 (
                     job.state != JobState::Ready || (job.unmet_deps == 0 && job.not_before_ms.is_none()),
-                    "nothing holds what is ready",
+                    "a ready job is not blocked",
                 ),
+                (job.not_before_ms.is_none() || job.state == JobState::Pending, "only a pending job has a start time"),
                 (
-                    job.not_before_ms.is_none() || job.state == JobState::Pending,
-                    "only what is pending waits for its time",
+                    job.unmet_deps == 0 || job.state == JobState::Pending,
+                    "only a pending job has unfinished dependencies",
                 ),
-                (job.unmet_deps == 0 || job.state == JobState::Pending, "only what is pending waits for others"),
                 (
                     job.array.is_none()
                         || job.state.is_final()
                         || (job.state == JobState::Pending && job.unmet_deps > 0),
-                    "what stands for others waits for them",
+                    "an unfinished array parent waits for a member",
                 ),
                 (
                     job.array
                         .is_none_or(|members| job.unmet_deps + members.failed + members.cancelled <= members.count),
-                    "its jobs are counted",
+                    "an array's counts do not exceed its size",
                 ),
                 (job.failures <= job.spec.retries + 1, "it is tried as often as it may"),
                 (job.spec.check().is_ok(), "its spec is within bounds"),
                 (
                     job.changed_seq <= self.seq && job.changed <= self.now && job.created <= job.changed,
-                    "its times are past",
+                    "its timestamps are not in the future",
                 ),
             ];
             if let Some((_, rule)) = rules.iter().find(|(holds, _)| !holds) {
@@ -52,7 +55,7 @@ impl State {
         Ok(())
     }
 
-    /// Are the jobs where they are looked for?
+    /// Checks that every index agrees with the jobs.
     pub(crate) fn check_job_indexes(&self) -> Result<(), String> {
         let jobs = &self.jobs;
         let all_jobs = || jobs.all.values();
@@ -72,11 +75,11 @@ impl State {
         let rules = [
             (
                 all_jobs().all(|job| jobs.queue.is_waiting(job.id.0) == (job.state == JobState::Ready)),
-                "those that are ready wait in their queues",
+                "exactly the ready jobs are queued",
             ),
             (
                 all_jobs().all(|job| jobs.queue.is_running(job.id.0) == job.is_active()),
-                "those that have a node are counted",
+                "exactly the active jobs are counted as running",
             ),
             (
                 (jobs.queue.waiting(), jobs.queue.running())
@@ -84,12 +87,12 @@ impl State {
                         all_jobs().filter(|job| job.state == JobState::Ready).count(),
                         all_jobs().filter(|job| job.is_active()).count(),
                     ),
-                "nobody else waits or is counted",
+                "the queues hold no other jobs",
             ),
             (
                 all_jobs()
                     .all(|job| jobs.dead.contains(&(job.spec.queue.as_ref().into(), job.id)) == job.is_dead_letter()),
-                "the dead are known",
+                "the dead-letter index matches the jobs",
             ),
             (
                 jobs.queues
@@ -97,37 +100,37 @@ impl State {
                     .filter(|record| record.jobs > 0)
                     .map(|record| (&*record.name, record.jobs))
                     .eq(per_queue.values().copied()),
-                "jobs are counted in their queues",
+                "the per-queue job counts match the jobs",
             ),
             (
                 jobs.due == all_jobs().filter_map(|job| Some((job.due_ms()?, job.id))).collect(),
-                "what time brings is known",
+                "the timer index matches the jobs",
             ),
             (
                 jobs.placed == all_jobs().filter_map(|job| Some((job.allocation()?.0, job.id))).collect(),
-                "those of each node are known",
+                "the per-node index matches the jobs",
             ),
             (
                 jobs.scheduled == all_jobs().filter_map(|job| Some((job.scheduled_ms()?, job.id))).collect(),
-                "schedules are known",
+                "the schedule index matches the jobs",
             ),
-            (jobs.cpus == cpus, "CPUs are those that jobs have"),
-            (jobs.dependents.iter().all(is_valid_dependency), "who is waited for is waited for"),
+            (jobs.cpus == cpus, "the allocated CPUs match the jobs"),
+            (jobs.dependents.iter().all(is_valid_dependency), "the dependency index matches the jobs"),
             (
                 jobs.notifying.iter().all(|id| self.job(*id).is_some_and(|job| job.state.is_final())),
-                "only of ends is told",
+                "only finished jobs have dependents left to notify",
             ),
             (
                 jobs.inputs.iter().all(|(id, input)| jobs.all.contains_key(id) && input.is_length_consistent()),
-                "inputs are of jobs",
+                "every input belongs to a job and has the recorded length",
             ),
             (
                 jobs.reservation.as_ref().is_none_or(|reservation| self.is_holder_waiting(reservation)),
-                "room is kept for one that waits",
+                "the reservation belongs to a waiting job",
             ),
             (
                 jobs.recompute_usage() == (jobs.usage_by_user.clone(), jobs.total_usage, jobs.retained_inputs.clone()),
-                "what the jobs of each user have is counted",
+                "the per-user quota usage matches the jobs",
             ),
         ];
         match rules.iter().find(|(holds, _)| !holds) {

@@ -1,24 +1,29 @@
-//! The job: a command that runs to its end once, and what becomes of it.
+//! The job state machine. A job is a command that runs to completion.
 //!
 //! ```text
-//!              its time has come,            a node       Started
-//!              all it waits for have ended   has room              code 0
-//!   pending ─────────────────────▶ ready ─────────▶ assigned ─────▶ running ─────▶ succeeded
-//!      ▲                                               │               │
-//!      │   failed, or its node was lost: the next try  │               │ no try is left:
-//!      └───────────────────────────────────────────────┴───────────────┤
-//!                                                                      └─────▶ failed (there was one), dead (there were several),
-//!   cancel: pending, ready ─▶ cancelled;  assigned, running: told to           timed-out (the last, or its deadline), cancelled
-//!   end, and cancelled when they have.  retry: failed, dead, timed-out, cancelled ─▶ pending.  delete: those and succeeded ─▶ gone
+//!            start time reached,      a node has        Started
+//!            dependencies finished    capacity                         code 0
+//!   pending ──────────────────▶ ready ────────▶ assigned ─────▶ running ─────▶ succeeded
+//!      ▲                                           │               │
+//!      │   failed, or its node was lost: retry     │               │
+//!      └───────────────────────────────────────────┴───────────────┤ no retries left
+//!                                                                  ▼
+//!                                   failed (retries=0), dead (after several attempts),
+//!                                   timed-out (last attempt or deadline), cancelled
+//!
+//!   cancel: pending, ready ─▶ cancelled; assigned, running ─▶ cancelled once the attempt has stopped
+//!   retry:  failed, dead, timed-out, cancelled ─▶ pending
+//!   delete: any final state ─▶ removed
 //! ```
 //!
-//! Each try is an attempt with a number. A report about another attempt is refused, and so is one from another node: whoever was given up
-//! for lost can't say what became of the job.
+//! Attempts are numbered. Reports about another attempt or from another node are rejected, so a node that was declared
+//! lost cannot decide the job's outcome.
 //!
-//! What a job is promised: with `on-lost=retry` it runs at least once, and ends; with `retries=0 on-lost=fail` at most once. The attempt is
-//! written down before its process is made, and one that was written down and of which nothing is found counts as lost.
+//! Delivery guarantees: with `on-lost=retry` a job runs at least once and terminates; with `retries=0 on-lost=fail` it
+//! runs at most once. An attempt is recorded before its process is created, and a recorded attempt that left no trace
+//! counts as lost.
 //!
-//! Every pair of a state and what can happen to it is in this table, which the tests walk:
+//! This table has every pair of state and input, and the tests check each:
 //! ```text
 #![doc = include_str!("transitions.txt")]
 //! ```
@@ -45,66 +50,61 @@ use crate::util::mutants::{Mutant, injected};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
-/// The longest pause before a retry, in milliseconds.
+/// The longest delay before a retry, excluding jitter.
 pub const BACKOFF_MAX_MS: u64 = 600_000;
-/// How often a job may be lost with its node, or not be begun there by no fault of its own; then it is dead.
+/// How many attempts may be lost or returned through a node's fault before the job is dead.
 pub const LOSSES_MAX: u32 = 10;
 
 words!(
-    /// What is of a job.
     JobState: "state" {
-        /// It waits: for its time, for other jobs, for the pause before its next try.
+        /// Waiting for its start time, its dependencies or a retry backoff.
         Pending = "pending",
-        /// It waits for its turn, and for a node with room.
+        /// Queued for a node with capacity.
         Ready = "ready",
-        /// It has a node, which is to begin it.
+        /// Assigned to a node, which has yet to start it.
         Assigned = "assigned",
-        /// It runs.
         Running = "running",
-        /// It has ended with code 0.
+        /// Exited with code 0.
         Succeeded = "succeeded",
-        /// It has failed, and there was no other try.
+        /// Failed and was not retried.
         Failed = "failed",
-        /// Somebody has ended it, or it waited for one that did not succeed.
+        /// Cancelled by a user or because a dependency did not succeed.
         Cancelled = "cancelled",
-        /// It took too long.
+        /// Exceeded its timeout or deadline.
         TimedOut = "timed-out",
-        /// It has failed, as often as it may.
+        /// Exhausted its retries.
         Dead = "dead",
     }
 );
 
 impl JobState {
-    /// Has it ended otherwise than well?
+    /// True if the job finished without success.
     pub fn may_be_retried(self) -> bool {
         self.is_final() && self != JobState::Succeeded
     }
 
-    /// Is this its end?
     pub fn is_final(self) -> bool {
         !matches!(self, JobState::Pending | JobState::Ready | JobState::Assigned | JobState::Running)
     }
 }
 
-/// Why a job that has a node is to end.
+/// Why an assigned or running job must stop.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum JobStopReason {
-    /// Somebody has said so.
     Cancelled,
-    /// Its deadline has passed.
     Deadline,
 }
 
-/// How the process of an attempt has ended.
+/// How an attempt's process terminated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ExitKind {
-    /// By itself, with this code.
+    /// It exited with this code.
     Code(u8),
-    /// By this signal, which nobody here has sent.
+    /// It was killed by a signal that Blixard did not send.
     Signal(u8),
-    /// Its time was over.
+    /// It exceeded its timeout.
     TimedOut,
-    /// It was told to.
+    /// It was stopped on request.
     Ended,
 }
 
@@ -120,118 +120,108 @@ impl std::fmt::Display for ExitKind {
     }
 }
 
-/// What an attempt came to. Times are of its node's clock.
+/// The result of an attempt. Times are from its node's clock.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JobExit {
-    /// How it has ended.
     pub how: ExitKind,
-    /// The kernel ended it, or a part of it, since it wanted more memory than it may have.
+    /// The kernel killed one or more of its processes for exceeding the memory limit.
     pub out_of_memory: bool,
-    /// What its processes used of the CPUs, in milliseconds.
+    /// The CPU time of all its processes.
     pub cpu_ms: u64,
-    /// The most memory that they had at a time, in bytes; 0: not known.
+    /// 0 if unknown.
     pub memory_peak_bytes: u64,
-    /// When it began, in milliseconds since the epoch.
+    /// Milliseconds since the Unix epoch.
     pub started_ms: u64,
-    /// When it had ended.
     pub ended_ms: u64,
-    /// What it wrote to stdout, in bytes, with what was not kept.
+    /// Bytes written to stdout, including any that were discarded.
     pub out_bytes: u64,
-    /// The same of stderr.
+    /// Bytes written to stderr, including any that were discarded.
     pub err_bytes: u64,
-    /// What of its folder could not be kept, and why.
+    /// Describes the files of its working directory that could not be saved, and why.
     pub files_lost: Option<Arc<str>>,
 }
 
-/// How far a schedule is carried out.
+/// The progress of a recurring job's schedule.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RunProgress {
-    /// All that was due until then is made or left out, in milliseconds of the cluster's time.
+    /// All runs due up to this cluster time have been created or skipped.
     pub done_ms: u64,
-    /// When the next one is due. None: never again, or when the last one has ended.
+    /// When the next run is due. None if there is none, or if it waits for the previous run to finish.
     pub next_ms: Option<u64>,
-    /// The last job that was made.
+    /// The most recently created run.
     pub last: Option<JobId>,
-    /// How many were made.
+    /// The number of runs created.
     #[serde(rename = "made")]
     pub created: u64,
-    /// What was asked for, without its command and variables, which are in the job: each that is made is routed anew.
+    /// The original request, kept because each run is routed separately. The command and environment are omitted, since
+    /// the job's spec has them.
     #[serde(rename = "ask")]
     pub request: Arc<JobRequest>,
 }
 
-/// A job.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Job {
-    /// Its number.
     pub id: JobId,
-    /// What it is, as the routes made it of what was asked for.
+    /// The request after routing.
     pub spec: Arc<JobSpec>,
-    /// The rule that did.
+    /// The routing rule that matched.
     pub rule: Option<Arc<MatchedRule>>,
-    /// Who made it.
     pub owner: Arc<str>,
-    /// What is.
     pub state: JobState,
-    /// To end, since this.
+    /// Set when the current attempt has been asked to stop.
     #[serde(rename = "ending")]
     pub stop_reason: Option<JobStopReason>,
-    /// Counts the attempts that were given to a node; 0 before the first.
+    /// The number of attempts assigned to a node so far.
     pub attempt: u64,
-    /// Counts the changes of this object; `version=` compares it.
+    /// Incremented by every change; `version=` is compared with it.
     pub version: u64,
-    /// Where its current attempt is, or its last one was.
+    /// The node of the current or last attempt.
     pub node: Option<NodeId>,
-    /// Tries that have failed since it was made, or since `retry`.
+    /// Failed attempts since creation or the last `retry`.
     pub failures: u32,
-    /// How often it was lost with its node in that time, or could not be begun there by no fault of its own.
+    /// Attempts lost or returned through a node's fault since creation or the last `retry`.
     pub losses: u32,
-    /// How many of those that it waits for have not ended.
+    /// The number of unfinished dependencies.
     #[serde(rename = "unmet")]
     pub unmet_deps: u32,
-    /// Not before this, in milliseconds of the cluster's time.
+    /// The earliest start, in cluster time.
     pub not_before_ms: Option<u64>,
-    /// With a schedule: how far it is carried out.
+    /// Set for a recurring job.
     pub runs: Option<Arc<RunProgress>>,
-    /// The job whose schedule has made it.
+    /// The recurring job that created this one.
     pub run_of: Option<JobId>,
-    /// For what time of the schedule, in milliseconds since the Unix epoch.
+    /// The scheduled time of this run, in milliseconds since the Unix epoch.
     pub run_for_ms: Option<u64>,
-    /// Those that it stands for.
+    /// Set for an array's parent job.
     pub array: Option<ArrayCounts>,
-    /// Which of an array it is, from 0 on.
+    /// The zero-based index of an array member.
     pub index: Option<u32>,
-    /// The process on its node, for people to look at.
+    /// The process on its node, for display only.
     pub pid: Option<u32>,
-    /// What its last attempt runs with, or ran.
+    /// The adapter of the current or last attempt.
     pub adapter: Option<Arc<str>>,
-    /// What the last attempt came to.
+    /// The result of the last attempt.
     pub exit: Option<Arc<JobExit>>,
-    /// What was wrong with it, a whole sentence.
+    /// The last error message.
     pub error: Option<Arc<str>>,
-    /// When it was made.
     pub created: HybridTime,
-    /// When it last changed.
     pub changed: HybridTime,
     /// The entry that last changed it.
     pub changed_seq: u64,
-    /// Its last events.
     pub history: History,
 }
 
-/// What a verb or a report leads to.
+/// The effect of a verb or report on a job.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum JobChange {
-    /// It was so already.
     Unchanged,
-    /// It is so now.
+    /// The job changed; store it and emit this event.
     Changed(EventKind),
-    /// It is to vanish.
     Remove,
 }
 
 impl Job {
-    /// One that has just been made. `unmet_deps`: how many of those that it waits for have not ended.
+    /// `unmet_deps` is the number of unfinished dependencies.
     pub(super) fn new(
         id: JobId,
         spec: impl Into<Arc<JobSpec>>,
@@ -279,27 +269,28 @@ impl Job {
         self.unmet_deps == 0 && self.not_before_ms.is_none() && self.spec.schedule.is_none()
     }
 
-    /// May a node have a process of it?
+    /// True if a node may have a process for this job.
     pub fn is_active(&self) -> bool {
         matches!(self.state, JobState::Assigned | JobState::Running)
     }
 
-    /// Has it been tried as often as it may, more than once, and in vain?
+    /// True if the job was retried and has exhausted its retries.
     pub fn is_dead_letter(&self) -> bool {
         let exhausted = self.spec.retries > 0 && self.failures > self.spec.retries;
         self.state == JobState::Dead || (self.state == JobState::TimedOut && exhausted)
     }
 
-    /// Its last events, oldest first, at most [`super::HISTORY_MAX`].
+    /// Its most recent events, oldest first; at most [`super::HISTORY_MAX`].
     pub fn events(&self) -> impl Iterator<Item = Event> {
         let subject = Subject::Job(self.id);
         self.history.iter().map(move |(seq, at, kind)| Event { seq, at, subject: subject.clone(), kind })
     }
 
-    /// When time will bring something, in milliseconds of the cluster's time: the end of its pause, its deadline, the end of its result.
+    /// The cluster time of the job's next timer: its start time or end of backoff, its deadline, or the expiry of its
+    /// result.
     pub fn due_ms(&self) -> Option<u64> {
         match self.state {
-            // What time brings, it brings to those that it stands for.
+            // An array's members have the timers.
             JobState::Pending if self.array.is_some() => None,
             JobState::Pending => self.not_before_ms.into_iter().chain(self.spec.deadline_ms).min(),
             JobState::Ready => self.spec.deadline_ms,
@@ -309,7 +300,7 @@ impl Job {
         }
     }
 
-    /// That time has come.
+    /// Handles the timer from [`Job::due_ms`].
     pub(super) fn on_timer(&mut self, now: HybridTime) -> JobChange {
         let is_due = |ms: Option<u64>| ms.is_some_and(|ms| ms <= now.millis());
         if self.state.is_final() {
@@ -328,7 +319,7 @@ impl Job {
         self.ready_if_unblocked()
     }
 
-    /// One that it waits for has ended, with success or not.
+    /// Records that a dependency has finished.
     pub(super) fn dependency_finished(&mut self, dependency: JobId, succeeded: bool) -> JobChange {
         if self.state != JobState::Pending || self.unmet_deps == 0 {
             return JobChange::Unchanged;
@@ -336,7 +327,7 @@ impl Job {
         self.unmet_deps -= 1;
         if !succeeded && self.spec.when == DependencyCondition::AllOk && !injected(Mutant::JobAfterFailed) {
             self.error = Some(truncate_message(
-                &format!("job {dependency}, for which it waited, did not succeed; when=any-end would not mind"),
+                &format!("its dependency, job {dependency}, did not succeed; use when=any-end to run regardless"),
                 ERROR_BYTES_MAX,
             ));
             self.unmet_deps = 0;
@@ -345,7 +336,7 @@ impl Job {
         self.ready_if_unblocked()
     }
 
-    /// Out of `pending`, if nothing holds it any more.
+    /// Moves the job from `pending` to `ready` if nothing blocks it.
     fn ready_if_unblocked(&mut self) -> JobChange {
         if self.state != JobState::Pending || !self.is_unblocked() {
             return JobChange::Changed(EventKind::Set);
@@ -354,7 +345,7 @@ impl Job {
         JobChange::Changed(EventKind::Ready)
     }
 
-    /// It has a node.
+    /// Starts a new attempt on a node.
     pub(super) fn assign(&mut self, node: NodeId) -> EventKind {
         self.attempt += 1;
         (self.state, self.node, self.pid, self.exit) = (JobState::Assigned, Some(node), None, None);
@@ -362,7 +353,7 @@ impl Job {
         EventKind::Starting { generation: self.attempt }
     }
 
-    /// There is no place for it any more.
+    /// Fails a job that can no longer be placed on any node.
     pub(super) fn fail_unplaceable(&mut self, message: &str) -> EventKind {
         self.set_error(message);
         self.enter_final_state(JobState::Failed)
@@ -376,8 +367,8 @@ impl Job {
         match self.state {
             JobState::Pending | JobState::Ready => {
                 if reason == JobStopReason::Deadline {
-                    let start = if self.attempt > 0 { "its next try had begun" } else { "it had begun" };
-                    let last = self.error.take().map(|last| format!("; the last one: {last}")).unwrap_or_default();
+                    let start = if self.attempt > 0 { "its next attempt started" } else { "it started" };
+                    let last = self.error.take().map(|last| format!("; last error: {last}")).unwrap_or_default();
                     self.set_error(&format!("its deadline passed before {start}{last}"));
                 }
                 self.finish(final_state_for(reason))
@@ -390,17 +381,19 @@ impl Job {
         }
     }
 
-    /// Once more, as if it had just been made. `unmet`: how many of those that it waits for have not ended; how the others ended is not asked.
+    /// Resets the job to its initial state. `unmet` is the number of unfinished dependencies; the outcome of the
+    /// finished ones is ignored.
     pub(super) fn retry(&mut self, unmet: u32, now: HybridTime) -> Result<JobChange, Refusal> {
         match self.state {
-            JobState::Succeeded => {
-                Err(Refusal::busy(format!("job {} has succeeded and is busy with nothing: make a new one", self.id)))
-            }
+            JobState::Succeeded => Err(Refusal::busy(format!(
+                "job {} cannot be retried (busy): it has succeeded; create a new job",
+                self.id
+            ))),
             state if !state.is_final() => {
-                Err(Refusal::busy(format!("job {} is {state} and busy with that: wait for it, or cancel it", self.id)))
+                Err(Refusal::busy(format!("job {} is busy: it is {state}; wait for it or cancel it", self.id)))
             }
             _ if self.spec.deadline_ms.is_some_and(|deadline| deadline <= now.millis()) => Err(Refusal::busy(format!(
-                "job {} can't be tried again (busy): its deadline has passed; make a new one",
+                "job {} cannot be retried (busy): its deadline has passed; create a new job",
                 self.id
             ))),
             _ => {
@@ -417,10 +410,10 @@ impl Job {
         if self.state.is_final() {
             return Ok(JobChange::Remove);
         }
-        Err(Refusal::busy(format!("job {} is {} and so it is busy: cancel it first", self.id, self.state)))
+        Err(Refusal::busy(format!("job {} is busy: it is {}; cancel it first", self.id, self.state)))
     }
 
-    /// What its node says of the current attempt. `seed`: a number that is this entry's alone, for the pause.
+    /// Applies a report about the current attempt. `seed` is unique to the entry and determines the backoff jitter.
     pub(super) fn report(&mut self, report: &JobReport, now: HybridTime, seed: u64) -> JobChange {
         let accepts_reports = self.is_active() || (injected(Mutant::JobGivenUp) && !self.state.is_final());
         if !accepts_reports {
@@ -437,7 +430,7 @@ impl Job {
                 self.exit = Some(Arc::new(exit.clone()));
                 match exit.how {
                     ExitKind::Code(0) => self.finish(JobState::Succeeded),
-                    ExitKind::TimedOut => self.fail("it took longer than its timeout", JobState::TimedOut, now, seed),
+                    ExitKind::TimedOut => self.fail("it exceeded its timeout", JobState::TimedOut, now, seed),
                     how => self.fail(&exit_message(how, exit.out_of_memory), JobState::Failed, now, seed),
                 }
             }
@@ -451,7 +444,7 @@ impl Job {
         }
     }
 
-    /// Nobody knows what became of its attempt.
+    /// Handles an attempt whose outcome is unknown.
     pub(super) fn attempt_lost(&mut self, message: &str, now: HybridTime, seed: u64) -> JobChange {
         if !self.is_active() {
             return JobChange::Unchanged;
@@ -466,7 +459,7 @@ impl Job {
         self.retry_after_loss(message, now, seed)
     }
 
-    /// Nothing of it has run: that another node begins it is no second time.
+    /// Handles an attempt that never ran, so starting it elsewhere keeps the at-most-once guarantee.
     fn attempt_returned(&mut self, message: &str, now: HybridTime, seed: u64) -> JobChange {
         self.set_error(message);
         match self.stop_reason {
@@ -475,7 +468,7 @@ impl Job {
         }
     }
 
-    /// Its node is the reason that it has to begin once more.
+    /// Retries after a failure of the node, which counts against [`LOSSES_MAX`] instead of `retries=`.
     fn retry_after_loss(&mut self, message: &str, now: HybridTime, seed: u64) -> JobChange {
         self.losses = self.losses.saturating_add(1);
         if self.losses > LOSSES_MAX {
@@ -484,12 +477,12 @@ impl Job {
         self.back_off(self.losses, now, seed, message)
     }
 
-    /// The attempt has failed: the next one, or the end.
+    /// Handles a failed attempt: schedules a retry or finishes the job.
     fn fail(&mut self, message: &str, last: JobState, now: HybridTime, seed: u64) -> JobChange {
         self.set_error(message);
         if let Some(reason) = self.stop_reason {
             if reason == JobStopReason::Deadline {
-                self.set_error("its deadline passed while it ran");
+                self.set_error("its deadline passed while it was running");
             }
             return self.finish(final_state_for(reason));
         }
@@ -502,7 +495,7 @@ impl Job {
 
     fn back_off(&mut self, count: u32, now: HybridTime, seed: u64, message: &str) -> JobChange {
         let doubled = self.spec.backoff_ms.saturating_mul(1 << count.saturating_sub(1).min(20)).min(BACKOFF_MAX_MS);
-        // Up to a quarter more, so that those that failed together are not tried together.
+        // Add up to 25% jitter so that jobs that failed together are not retried together.
         let delay_ms = doubled + mix64(seed ^ self.id.0) % (doubled / 4 + 1);
         (self.state, self.pid) = (JobState::Pending, None);
         self.not_before_ms = Some(now.millis().saturating_add(delay_ms));
@@ -541,16 +534,16 @@ fn final_state_for(reason: JobStopReason) -> JobState {
 }
 
 fn exit_message(how: ExitKind, out_of_memory: bool) -> String {
-    let memory = if out_of_memory { ": it wanted more memory than memory= gives it" } else { "" };
+    let memory = if out_of_memory { ": it exceeded the limit set by memory=" } else { "" };
     match how {
-        ExitKind::Code(code) => format!("it ended with code {code}{memory}"),
-        ExitKind::Signal(signal) => format!("it was ended by signal {signal}{memory}"),
-        ExitKind::TimedOut => "it took longer than its timeout".to_owned(),
-        ExitKind::Ended => "it was ended".to_owned(),
+        ExitKind::Code(code) => format!("it exited with code {code}{memory}"),
+        ExitKind::Signal(signal) => format!("it was killed by signal {signal}{memory}"),
+        ExitKind::TimedOut => "it exceeded its timeout".to_owned(),
+        ExitKind::Ended => "it was stopped".to_owned(),
     }
 }
 
-/// All bits of a number depend on all bits of this one: splitmix64's last steps (Steele 2014).
+/// The splitmix64 finalizer (Steele 2014): every output bit depends on every input bit.
 fn mix64(number: u64) -> u64 {
     let number = (number ^ (number >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     let number = (number ^ (number >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
@@ -558,7 +551,7 @@ fn mix64(number: u64) -> u64 {
 }
 
 impl Job {
-    /// What was due of its schedule before, while there was none, is not made up for.
+    /// Restarts the schedule at `now`, without catching up on missed runs.
     fn schedule_from(&mut self, now: HybridTime) {
         let now_ms = now.millis();
         let restart = |runs: &Arc<RunProgress>| {
@@ -567,7 +560,8 @@ impl Job {
         self.runs = self.runs.as_ref().map(restart);
     }
 
-    /// It is in a backup of another cluster: nobody knows what became of it there. A schedule goes on from now on.
+    /// Adjusts a job restored from another cluster's backup. An unfinished job is cancelled because its outcome there
+    /// is unknown; a recurring job continues from now.
     pub(super) fn reset_after_restore(&mut self, now: HybridTime) -> EventKind {
         self.node = None;
         if self.state.is_final() {
@@ -577,7 +571,7 @@ impl Job {
             self.schedule_from(now);
             return EventKind::Set;
         }
-        self.set_error("it had not ended when the backup was made, which is of another cluster: retry begins it here");
+        self.set_error("it was unfinished in the backup that this cluster was restored from; use retry to run it here");
         self.stop_reason = None;
         self.enter_final_state(JobState::Cancelled)
     }

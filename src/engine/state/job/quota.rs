@@ -1,7 +1,8 @@
-//! What each user's jobs have of the room that those of all users share, which is the memory of every node.
+//! Per-user job quotas. Jobs are part of the replicated state, so all users share one budget: the memory of every node.
 //!
-//! The rule is that of the buffers in a switch (Choudhury and Hahne, "Dynamic queue length thresholds for shared-memory packet switches", 1998,
-//! with alpha = 1): nobody has more than what is left. So one user alone has half, two have a third each, and whoever comes later finds some.
+//! The limit is a dynamic threshold, as for switch buffers (Choudhury and Hahne, "Dynamic queue length thresholds for
+//! shared-memory packet switches", 1998, with alpha = 1): no user may hold more than remains free. One user gets at
+//! most half, two get a third each, and a newcomer always finds some capacity.
 
 use super::Job;
 use super::apply::Jobs;
@@ -14,26 +15,27 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// The most jobs of a cluster, those whose result is kept among them.
+/// The most jobs in a cluster, including finished ones that are still retained.
 pub const JOBS_MAX: u64 = 2_000_000;
-/// The most that the commands and variables of all jobs have together, in bytes. Those of an array share theirs in memory, but not in a
-/// snapshot.
+/// The limit on the total size of all jobs' commands and environments. Members of an array share theirs in memory, but
+/// not in a snapshot.
 pub const SPEC_BYTES_MAX: u64 = 256 << 20;
-/// The most that all jobs together can be given to read, in bytes, what is kept of those that have ended among it.
+/// The limit on the total input of all jobs, including the retained input of finished ones.
 pub const INPUTS_BYTES_MAX: u64 = 256 << 20;
 
-/// What the jobs of one user have, or those of all.
+/// The quota used by one user's jobs, or by all jobs.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct JobQuotaUsage {
     pub(crate) jobs: u64,
     /// See [`JobSpec::quota_bytes`].
     #[serde(rename = "said_bytes")]
     pub(super) spec_bytes: u64,
-    /// What those read that have not ended.
+    /// The input of unfinished jobs.
     pub(super) input_bytes: u64,
 }
 
-/// What is kept of jobs that have ended, in case that they are tried again. It takes nothing of anybody's share, and goes when there is need for room.
+/// The input of finished jobs, retained in case they are retried. It counts against no user's quota and is evicted when
+/// the space is needed.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct RetainedInputs {
     jobs: OrdSet<JobId>,
@@ -41,12 +43,11 @@ pub(crate) struct RetainedInputs {
 }
 
 impl JobQuotaUsage {
-    /// Of one job that says this, so often.
+    /// The usage of `count` jobs with this spec, excluding input.
     pub(crate) fn of(spec: &JobSpec, count: u64) -> JobQuotaUsage {
         JobQuotaUsage { jobs: count, spec_bytes: spec.quota_bytes().saturating_mul(count), input_bytes: 0 }
     }
 
-    /// Of so many bytes to read.
     pub(crate) fn input(bytes: u64) -> JobQuotaUsage {
         JobQuotaUsage { input_bytes: bytes, ..JobQuotaUsage::default() }
     }
@@ -68,27 +69,27 @@ impl JobQuotaUsage {
     }
 }
 
-/// Would a user have more than is left, if he had `own` of what all have together?
+/// True if a user's usage `own`, which is included in `all`, exceeds the amount that remains free.
 fn exceeds_quota(own: u64, all: u64, limit: u64) -> bool {
     own.saturating_add(all) > limit
 }
 
-/// `resource`: of what he would have `own`.
+/// The error for an exceeded quota. `resource` follows the amount in the message.
 fn quota_error(resource: &str, (own, all, limit): (u64, u64, u64), print: fn(u64) -> String, advice: &str) -> Refusal {
     let allowed = limit.saturating_sub(all.saturating_sub(own)) / 2;
     let (own, allowed) = (print(own), print(allowed));
     Refusal::no_space(format!(
-        "no capacity: the jobs of one user may have {allowed} {resource} beside those of others, and would have {own}: {advice}"
+        "no capacity: the jobs of one user may have {allowed} {resource} beside those of others, and would have \
+         {own}: {advice}"
     ))
 }
 
 impl Jobs {
-    /// What the jobs of this user have.
     fn usage_of(&self, owner: &str) -> JobQuotaUsage {
         self.usage_by_user.get(owner).copied().unwrap_or_default()
     }
 
-    /// Decoding gives each job a copy of its owner's name: one for all of them is enough.
+    /// Interns owner names after decoding, which gives each job its own copy.
     pub(crate) fn intern_owner_names(&mut self) {
         let ids: Vec<JobId> = self.all.keys().copied().collect();
         for id in ids {
@@ -106,24 +107,22 @@ impl Jobs {
         if own == JobQuotaUsage::default() {
             self.usage_by_user.remove(owner);
         } else if let Some(usage) = self.usage_by_user.get_mut(owner) {
-            // `insert` would replace the key too, which is the copy of the name that the user's jobs share.
+            // `insert` would also replace the key, which is the interned name that the user's jobs share.
             *usage = own;
         } else {
             self.usage_by_user.insert(owner.clone(), own);
         }
     }
 
-    /// A job of this user has so much more.
     pub(super) fn charge_quota(&mut self, owner: &Arc<str>, added: JobQuotaUsage) {
         self.change_usage(owner, |usage| usage.plus(added));
     }
 
-    /// A job of this user has so much less.
     pub(super) fn release_quota(&mut self, owner: &Arc<str>, removed: JobQuotaUsage) {
         self.change_usage(owner, |usage| usage.minus(removed));
     }
 
-    /// What a job reads is needed no more, but kept; or it is needed again.
+    /// Moves a finished job's input from its owner's quota to the retained inputs, or back when the job is retried.
     pub(super) fn update_input_retention(&mut self, job: &Job) {
         let Some(bytes) = self.inputs.get(&job.id).map(JobInput::len).filter(|bytes| *bytes > 0) else { return };
         if job.state.is_final() {
@@ -136,7 +135,7 @@ impl Jobs {
         }
     }
 
-    /// What a job reads is gone.
+    /// Deletes a job's input and releases its space.
     pub(super) fn remove_input(&mut self, id: JobId) {
         let (Some(input), Some(job)) = (self.inputs.remove(&id), self.all.get(&id).cloned()) else { return };
         if self.retained_inputs.jobs.remove(&id).is_some() {
@@ -146,7 +145,7 @@ impl Jobs {
         }
     }
 
-    /// Each user's share, that of all, and what is kept, as the jobs have them.
+    /// Recomputes the per-user usage, the total usage and the retained inputs from the jobs.
     pub(crate) fn recompute_usage(&self) -> (OrdMap<Arc<str>, JobQuotaUsage>, JobQuotaUsage, RetainedInputs) {
         let (mut per_user, mut all, mut retained) =
             (BTreeMap::<&Arc<str>, JobQuotaUsage>::new(), JobQuotaUsage::default(), RetainedInputs::default());
@@ -167,7 +166,7 @@ impl Jobs {
 }
 
 impl Transaction<'_> {
-    /// Is there room for what this user's next job says, as often as it is made?
+    /// Checks that the user's quota allows this job, including all members if it is an array.
     pub(super) fn check_quota(&self, owner: &str, spec: &JobSpec) -> Result<(), Refusal> {
         let added = JobQuotaUsage::of(spec, u64::from(spec.count.unwrap_or_default()) + 1);
         let (own, all) = (self.state.jobs.usage_of(owner).plus(added), self.state.jobs.total_usage.plus(added));
@@ -183,7 +182,7 @@ impl Transaction<'_> {
         Ok(())
     }
 
-    /// Is there room for so much more that this user's jobs read? What is kept of jobs that have ended goes for it, the oldest first.
+    /// Checks the user's quota for `bytes` more input, and evicts retained inputs, oldest first, until it fits.
     pub(super) fn reserve_input_space(&mut self, owner: &str, bytes: u64) -> Result<(), Refusal> {
         let all = self.check_input_quota(owner, bytes)?;
         while all.saturating_add(self.state.jobs.retained_inputs.bytes) > INPUTS_BYTES_MAX
@@ -194,13 +193,13 @@ impl Transaction<'_> {
         Ok(())
     }
 
-    /// Is there room in this user's share for what a job that has ended was given to read?
+    /// Checks that the owner's quota allows a finished job's input to be used again.
     pub(super) fn check_input_quota_for_retry(&self, job: &Job) -> Result<(), Refusal> {
         let Some(input) = self.state.jobs.inputs.get(&job.id).filter(|_| job.state.is_final()) else { return Ok(()) };
         self.check_input_quota(&job.owner, input.len()).map(drop)
     }
 
-    /// What all jobs would read with so much more of this user's.
+    /// Checks the user's quota for `bytes` more input, and returns the new total of all users.
     fn check_input_quota(&self, owner: &str, bytes: u64) -> Result<u64, Refusal> {
         let (jobs, added) = (&self.state.jobs, JobQuotaUsage::input(bytes));
         let (own, all) = (jobs.usage_of(owner).plus(added).input_bytes, jobs.total_usage.plus(added).input_bytes);

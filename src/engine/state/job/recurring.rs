@@ -1,4 +1,4 @@
-//! Jobs that are made again and again: what a schedule makes, once, whoever says that it is time.
+//! Recurring jobs. Each scheduled run is created exactly once, however many nodes report that it is due.
 
 use super::schedule::{CATCH_UP_RUNS_MAX, DueRuns};
 use super::{Job, JobChange, RunProgress};
@@ -11,32 +11,32 @@ use crate::util::mutants::{Mutant, injected};
 use std::sync::Arc;
 use thin_vec::ThinVec;
 
-/// How soon a schedule is looked at again whose queue, or whose user's share, was full, in milliseconds.
+/// How soon to retry a schedule whose queue or owner's quota was full.
 const FULL_RETRY_DELAY_MS: u64 = 30_000;
 
 impl State {
-    /// When the schedules are due, in milliseconds of the cluster's time, and of which jobs; the first comes first.
+    /// The (cluster time, job) of every schedule's next check, earliest first.
     pub fn scheduled(&self) -> impl Iterator<Item = (u64, JobId)> {
         self.jobs.scheduled.iter().copied()
     }
 
-    /// What the schedule of a job makes, if it is that time; with the job's version.
+    /// The job's version, and the runs of its schedule that are due at `now_ms`.
     pub fn runs_due(&self, id: JobId, now_ms: u64) -> Option<(u64, DueRuns)> {
         let job = self.job(id)?;
         let (schedule, runs) = (job.spec.schedule.as_ref()?, job.runs.as_ref()?);
-        // No more at once than there is room for, and the others when there is some again.
+        // Create only as many as the queue has capacity for; the rest follow later.
         let fits = |count: &usize| self.jobs.queue.check_admission(&job.spec.queue, &job.owner, *count as u64).is_ok();
         let capacity = (1..=CATCH_UP_RUNS_MAX).take_while(fits).count();
         Some((job.version, schedule.due(runs.done_ms, now_ms, self.is_last_run_unfinished(runs), capacity.max(1))))
     }
 
-    /// Is the last one that was made not over?
+    /// True if the most recent run has not finished.
     fn is_last_run_unfinished(&self, runs: &RunProgress) -> bool {
         let last = runs.last.and_then(|last| self.job(last)).filter(|_| !injected(Mutant::RunOverlap));
         last.is_some_and(|last| !last.state.is_final())
     }
 
-    /// The run that holds back one that is due of this job's schedule.
+    /// The unfinished run that is delaying a due run of this recurring job.
     pub fn blocking_run(&self, job: &Job) -> Option<JobId> {
         let schedule = job.spec.schedule.as_ref().filter(|schedule| schedule.forbids_overlap())?;
         let runs = job.runs.as_ref().filter(|runs| self.is_last_run_unfinished(runs))?;
@@ -46,7 +46,7 @@ impl State {
 }
 
 impl Job {
-    /// When its schedule is to be looked at.
+    /// When the job's schedule must next be checked.
     pub(crate) fn scheduled_ms(&self) -> Option<u64> {
         self.runs.as_ref().filter(|_| !self.state.is_final()).and_then(|runs| runs.next_ms)
     }
@@ -66,9 +66,11 @@ impl Transaction<'_> {
         let Some(runs) = &job.runs else { return Ok(Reply::Unchanged) };
         let from_ms = runs.done_ms;
         if runs_ms.len() > CATCH_UP_RUNS_MAX || next_ms.is_some_and(|next| next < done_ms) {
-            return Err(Refusal::invalid(format!("invalid runs of job {id}: there are too many, or time goes back")));
+            return Err(Refusal::invalid(format!(
+                "invalid runs for job {id}: there are too many, or the times are out of order"
+            )));
         }
-        // Another one has told of them already, or its clock is ahead of the cluster's.
+        // Another node has already reported these runs, or the submitter's clock is ahead of cluster time.
         if done_ms < from_ms || done_ms > self.state.now.millis() {
             return Ok(Reply::Unchanged);
         }
@@ -76,7 +78,7 @@ impl Transaction<'_> {
         if (runs_ms.len(), done_ms, next_ms) == (0, from_ms, job.scheduled_ms()) {
             return Ok(Reply::Unchanged);
         }
-        // Others have taken the room meanwhile: whoever looks again asks for fewer.
+        // The queue has filled up since the submitter checked. The next check will request fewer runs.
         let count = runs_ms.len() as u64;
         if count > 1 && self.state.jobs.queue.check_admission(&job.spec.queue, &job.owner, count).is_err() {
             return Ok(Reply::Unchanged);
@@ -85,7 +87,7 @@ impl Transaction<'_> {
         let created_before = runs.created;
         for for_ms in runs_ms {
             match self.create_run(&job, &runs.request, *for_ms) {
-                // It passes: what was due is due until then, or missed as `missed=` says.
+                // A temporary failure: the runs stay due until the retry, or are missed according to `missed=`.
                 Err(refusal) if refusal.code == Code::NoSpace && runs.created == created_before => {
                     let retry_ms = self.state.now.millis().saturating_add(FULL_RETRY_DELAY_MS);
                     let sooner = next_ms.filter(|next| *next > self.state.now.millis() && *next < retry_ms);
@@ -94,7 +96,7 @@ impl Transaction<'_> {
                         &format!("it can't make a job yet: {}", refusal.message),
                         ERROR_BYTES_MAX,
                     ));
-                    // Said once, however often it is looked.
+                    // Report the problem once, not on every retry.
                     event = if error == new_error { EventKind::Set } else { EventKind::trouble(&refusal.message) };
                     error = new_error;
                     break;
@@ -106,7 +108,7 @@ impl Transaction<'_> {
                 Err(refusal) => {
                     event = EventKind::trouble(&refusal.message);
                     error = Some(truncate_message(
-                        &format!("it could not make a job: {}", refusal.message),
+                        &format!("it failed to create a run: {}", refusal.message),
                         ERROR_BYTES_MAX,
                     ));
                 }
@@ -116,7 +118,7 @@ impl Transaction<'_> {
         Ok(Reply::Done)
     }
 
-    /// By the rules that hold now.
+    /// Creates one run, routed by the current rules.
     fn create_run(&mut self, parent: &Job, request: &JobRequest, for_ms: u64) -> Result<JobId, Refusal> {
         let route = self.state.routes.route(&request.route_query(&parent.owner)).into_result()?;
         let (argv, env) = (parent.spec.argv.clone(), parent.spec.env.clone());
@@ -127,8 +129,10 @@ impl Transaction<'_> {
         let may = |about, operation| self.state.may(&parent.owner, about, operation);
         let may_use_vm = spec.vm.is_none_or(|vm| may(AccessTarget::Vm(vm), Operation::Control));
         if !(may(AccessTarget::Cluster, Operation::Create) && may_use_vm) {
-            let message =
-                format!("no permission: user '{}', whose schedule it is, may not do this any more", parent.owner);
+            let message = format!(
+                "no permission: the schedule's owner '{}' is no longer allowed to create this job",
+                parent.owner
+            );
             return Err(Refusal::denied(message));
         }
         let id = self.new_job_id(&spec.queue, &parent.owner)?;
@@ -139,12 +143,12 @@ impl Transaction<'_> {
         Ok(id)
     }
 
-    /// The end of what a schedule has made: what it held back may come now.
+    /// Handles the end of a run, which may release runs that it was delaying.
     pub(super) fn on_run_finished(&mut self, ended: &Job) {
         let now_ms = self.state.now.millis();
         let Some(parent) = ended.run_of.and_then(|parent| self.state.job(parent)).cloned() else { return };
         let Some(runs) = parent.runs.as_ref().filter(|runs| runs.last == Some(ended.id)) else { return };
-        // It is looked at again now; whoever does finds out whether something was held back.
+        // Make the schedule due now; the next check determines whether a run was delayed.
         let next_ms = Some(runs.next_ms.map_or(now_ms, |next| next.min(now_ms)));
         let runs = RunProgress { next_ms, ..RunProgress::clone(runs) };
         self.apply_job_change(
@@ -153,7 +157,7 @@ impl Transaction<'_> {
         );
     }
 
-    /// One with a schedule. When it is due first, whoever looks at it next says: that is due now.
+    /// Stores a new recurring job. It is due for a check at once, which computes the time of the first run.
     pub(crate) fn create_recurring_job(&mut self, mut job: Job, request: &JobRequest) {
         let done_ms = self.state.now.millis();
         let spec = JobSpec { argv: Box::default(), env: ThinVec::new(), ..request.spec.clone() };

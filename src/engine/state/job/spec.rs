@@ -1,4 +1,4 @@
-//! What may be asked of a job: its attributes, their bounds and defaults.
+//! Job specs: a job's attributes, with their bounds and defaults.
 
 use super::BACKOFF_MAX_MS;
 use super::schedule::JobSchedule;
@@ -14,173 +14,165 @@ use serde::{Deserialize, Serialize};
 use std::ops::RangeInclusive;
 use thin_vec::ThinVec;
 
-/// CPUs of one job.
 pub const JOB_CPUS: RangeInclusive<u32> = 1..=64;
-/// Memory of one job, in bytes: all that its processes have together.
+/// The memory limit for all processes of a job together.
 pub const JOB_MEMORY_BYTES: RangeInclusive<u64> = 4 << 20..=1 << 40;
-/// The least memory of one that is a machine, in bytes.
+/// The minimum memory of a job that boots a VM.
 pub const VM_JOB_MEMORY_BYTES_MIN: u64 = 96 << 20;
-/// What it may write to its folder, in bytes. The folder lies in memory while it runs.
+/// The size limit of a job's working directory, which is in memory while the job runs.
 pub const JOB_DISK_BYTES: RangeInclusive<u64> = 1 << 20..=4 << 30;
-/// The longest command, all its words together, in bytes.
+/// The limit on the total length of a command's arguments.
 pub const ARGV_BYTES_MAX: usize = 16_384;
-/// The most words of a command.
+/// The most arguments in a command.
 pub const ARGV_MAX: usize = 256;
-/// The longest environment, names and values together, in bytes.
+/// The limit on the total length of the environment's names and values.
 pub const ENV_BYTES_MAX: usize = 8_192;
-/// The most variables.
+/// The most environment variables.
 pub const ENV_MAX: usize = 128;
-/// What is kept of each of its two outputs, in bytes.
+/// How much of stdout, and of stderr, is stored.
 pub const OUTPUT_BYTES: RangeInclusive<u64> = 1 << 10..=1 << 34;
-/// How long an attempt may run, in milliseconds: up to 30 days.
+/// How long an attempt may run: up to 30 days.
 pub const TIMEOUT_MS: RangeInclusive<u64> = 1..=30 * 86_400_000;
-/// How long a result stays, in milliseconds: up to a year.
+/// How long a finished job is retained: up to a year.
 pub const KEEP_MS: RangeInclusive<u64> = 0..=365 * 86_400_000;
-/// How often it is tried again after a failure.
 pub const RETRIES_MAX: u32 = 100;
-/// The pause before the first retry, in milliseconds; it doubles with each failure, up to the last of these.
+/// The delay before the first retry. It doubles with each failure, up to the top of this range.
 pub const BACKOFF_MS: RangeInclusive<u64> = 0..=BACKOFF_MAX_MS;
-/// The jobs that one may wait for.
+/// The most dependencies of one job.
 pub const AFTER_MAX: usize = 256;
-/// What it takes to know that one job waits for another, in bytes.
+/// The quota charged for each dependency.
 const DEPENDENCY_BYTES: u64 = 64;
-/// How long a cancelled job may take to end by itself, in milliseconds.
+/// How long a cancelled job may take to exit before it is killed.
 pub const JOB_GRACE_MS: RangeInclusive<u64> = 0..=600_000;
 
 words!(
-    /// `on-lost=`: what happens to a job whose node can't be heard any more, so that nobody knows what became of it.
+    /// `on-lost=`: the policy for a job whose node is lost, leaving its outcome unknown.
     #[derive(Default)]
     OnLost: "on-lost policy" {
-        /// It begins once more: it runs at least once, and may run twice.
+        /// Start it again: it runs at least once, and may run twice.
         #[default]
         Retry = "retry",
-        /// It has failed. With `retries=0` it runs at most once.
+        /// Fail it. With `retries=0` it runs at most once.
         Fail = "fail",
     }
 );
 
 words!(
-    /// `in=`: what a job does with what is written to its `in`.
+    /// `in=`: how a job uses the data written to its `in` file.
     #[derive(Default)]
     InputMode: "input" {
-        /// It has none.
+        /// The job has no input.
         #[default]
         None = "none",
-        /// It reads it.
+        /// The data is its standard input.
         Open = "open",
-        /// It is a tar archive of files, which are in its folder when its command begins. That reads nothing.
+        /// The data is a tar archive, unpacked into the working directory before the command starts. Standard input is
+        /// empty.
         Files = "files",
     }
 );
 
 words!(
-    /// `when=`: how those must have ended that a job waits for.
+    /// `when=`: the required outcome of a job's dependencies.
     #[derive(Default)]
     DependencyCondition: "condition" {
-        /// All have succeeded; if one has not, this one is cancelled.
+        /// All must succeed; otherwise the job is cancelled.
         #[default]
         AllOk = "all-ok",
-        /// All have ended, however.
+        /// All must finish, with any outcome.
         AnyEnd = "any-end",
     }
 );
 
-/// What was asked for.
+/// A job's complete attributes, after routing.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JobSpec {
-    /// The command: its program and its words. `cmd=LINE` is `/bin/sh -c LINE`.
+    /// The program and its arguments. `cmd=LINE` becomes `/bin/sh -c LINE`.
     pub argv: Box<[String]>,
-    /// Variables, sorted by name, each once.
+    /// Environment variables, sorted by name and unique.
     pub env: ThinVec<(String, String)>,
-    /// CPUs, within [`JOB_CPUS`].
+    /// Within [`JOB_CPUS`].
     pub cpus: u32,
-    /// Memory in bytes, within [`JOB_MEMORY_BYTES`].
+    /// Within [`JOB_MEMORY_BYTES`].
     pub memory_bytes: u64,
-    /// What it may write to its folder, in bytes, within [`JOB_DISK_BYTES`].
+    /// The size limit of the working directory, within [`JOB_DISK_BYTES`].
     pub disk_bytes: u64,
-    /// May it reach the network of its node?
+    /// Whether the job may use its node's network.
     pub network: bool,
-    /// What it does with what is written to `in`.
     pub input: InputMode,
-    /// What is kept of each output, in bytes, within [`OUTPUT_BYTES`].
+    /// How much of each output stream is stored, within [`OUTPUT_BYTES`].
     pub output_bytes: u64,
-    /// How long an attempt may run, in milliseconds, within [`TIMEOUT_MS`]; None: as long as it likes.
+    /// How long an attempt may run, within [`TIMEOUT_MS`]; None means no limit.
     pub timeout_ms: Option<u64>,
-    /// How long it may take to end when it is told to, in milliseconds, within [`JOB_GRACE_MS`].
+    /// How long the job may take to exit when asked to stop, within [`JOB_GRACE_MS`].
     pub grace_ms: u64,
-    /// When it must have ended, in milliseconds of the cluster's time.
+    /// The cluster time by which it must finish.
     pub deadline_ms: Option<u64>,
-    /// Not before this, in milliseconds of the cluster's time.
+    /// The earliest start, in cluster time.
     pub at_ms: Option<u64>,
-    /// When it is due again and again: it is then no job itself, but makes one each time.
+    /// Set for a recurring job, which never runs itself but creates a job for each occurrence.
     pub schedule: Option<Box<JobSchedule>>,
-    /// So many of it, within [`super::job_arrays::COUNT`], and one that stands for them all; None: it is one.
+    /// The number of array members, within [`super::job_arrays::COUNT`]; None for a single job.
     pub count: Option<u32>,
-    /// How often it is tried again after a failure, at most [`RETRIES_MAX`].
+    /// The number of retries after a failure, at most [`RETRIES_MAX`].
     pub retries: u32,
-    /// The pause before the first of these, in milliseconds, within [`BACKOFF_MS`].
+    /// The delay before the first retry, within [`BACKOFF_MS`].
     pub backoff_ms: u64,
-    /// What happens when its node is lost.
     pub on_lost: OnLost,
-    /// The jobs that it waits for: sorted, each once.
+    /// Its dependencies, sorted and unique.
     pub after: ThinVec<JobId>,
-    /// How these must have ended.
+    /// The required outcome of the dependencies.
     pub when: DependencyCondition,
-    /// Who goes first among those that are ready: the higher, at most [`PRIORITY_MAX`].
+    /// Ready jobs with a higher priority start first. At most [`PRIORITY_MAX`].
     pub priority: u8,
-    /// How long its result stays, in milliseconds, within [`KEEP_MS`].
+    /// How long the job is retained after it finishes, within [`KEEP_MS`].
     pub keep_ms: u64,
-    /// Only on nodes that have all of these labels: sorted, each once.
+    /// The labels that its node must have, sorted and unique.
     pub need: ThinVec<String>,
     /// Only on this node.
     pub node: Option<ArcStr>,
-    /// Only on these, by name; none: on all.
+    /// The nodes that its route allows; empty allows all.
     pub nodes: ThinVec<String>,
-    /// Its queue.
     pub queue: Box<str>,
-    /// What it is labelled with, for the routes: sorted, each once.
+    /// Labels for routing rules to match, sorted and unique.
     pub labels: ThinVec<String>,
     /// The image that it runs in.
     pub image: Option<ArcStr>,
-    /// What it is apart in.
     pub isolation: Isolation,
-    /// The VM in which it runs, beside others, with [`Isolation::Shared`].
+    /// The VM that it shares with other jobs, for [`Isolation::Shared`].
     pub vm: Option<VmId>,
     /// Only with this adapter.
     pub adapter: Option<ArcStr>,
 }
 
-// Each job has one, in an Arc. The allocator's next size after 256 bytes is 320, and with that a waiting job takes more than a kibibyte.
+// Every job has one spec in an `Arc`. The allocator's next size class after 256 bytes is 320, which would take a
+// waiting job over 1 KiB.
 const _: () = assert!(size_of::<JobSpec>() <= 240);
 
-/// What somebody asks for. What the routes have a say in is there only if it was said; the same fields of `spec` mean nothing then.
+/// A job as submitted, before routing. Attributes that routes can set are Some only if the user gave them; the fields
+/// of the same name in `spec` are ignored.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JobRequest {
-    /// See [`JobSpec::queue`].
     pub queue: Option<String>,
-    /// See [`JobSpec::image`].
     pub image: Option<String>,
-    /// See [`JobSpec::isolation`].
     pub isolation: Option<Isolation>,
-    /// See [`JobSpec::cpus`].
     pub cpus: Option<u32>,
-    /// See [`JobSpec::memory_bytes`].
     pub memory_bytes: Option<u64>,
-    /// See [`JobSpec::disk_bytes`].
     pub disk_bytes: Option<u64>,
-    /// See [`JobSpec::timeout_ms`].
     pub timeout_ms: Option<u64>,
-    /// `at=`, `deadline=` and `every=` in the words in which they were said: from now on is another time each time.
+    /// The original text of `at=`, `deadline=` and `every=`. Idempotency keys compare this, because a relative time
+    /// resolves differently on each submission.
     pub times: String,
-    /// Was `in=` said? Without it whoever reads the number back gets `in=open`, and others `in=none`.
+    /// True if `in=` was given. The default is `in=open` for a client that reads the job ID back, and `in=none`
+    /// otherwise.
     #[serde(rename = "says_input")]
     pub input_given: bool,
-    /// The rest.
+    /// All other attributes.
     pub spec: JobSpec,
 }
 
 impl From<JobSpec> for JobRequest {
-    /// All of it was said.
+    /// Treats every attribute as explicitly given.
     fn from(spec: JobSpec) -> JobRequest {
         JobRequest {
             input_given: true,
@@ -198,7 +190,7 @@ impl From<JobSpec> for JobRequest {
 }
 
 impl JobRequest {
-    /// As the routes are asked.
+    /// The query to match against the routing rules.
     pub fn route_query(&self, user: &str) -> RouteQuery {
         RouteQuery {
             user: user.to_owned(),
@@ -214,7 +206,7 @@ impl JobRequest {
         }
     }
 
-    /// What it gets on this route.
+    /// The spec that results from applying this route.
     pub fn routed(&self, route: &Route) -> JobSpec {
         let default = JobSpec::default();
         let mut need = [&*self.spec.need, &*route.node_labels].concat();
@@ -274,12 +266,12 @@ impl Default for JobSpec {
 }
 
 impl JobSpec {
-    /// A line for the shell as a command.
+    /// The argv that runs a shell command line.
     pub fn shell(line: &str) -> Box<[String]> {
         ["/bin/sh", "-c", line].map(str::to_owned).into()
     }
 
-    /// How long its command and its variables are, and what its waits for others take, in bytes: what is large of a job.
+    /// The size of the spec's variable-length parts, for the quota: command, environment, labels and dependencies.
     pub fn quota_bytes(&self) -> u64 {
         let variables = self.env.iter().flat_map(|(name, value)| [name, value]);
         let labels = self.labels.iter().chain(&self.need);
@@ -287,10 +279,7 @@ impl JobSpec {
         texts.saturating_add(DEPENDENCY_BYTES.saturating_mul(self.after.len() as u64))
     }
 
-    /// Are all attributes within their bounds?
-    ///
-    /// # Errors
-    /// EINVAL: which is not, and what is allowed.
+    /// Checks that all attributes are within their bounds (EINVAL).
     pub fn check(&self) -> Result<(), Refusal> {
         self.check_command()?;
         check_range("cpus", self.cpus, &JOB_CPUS, |cpus| cpus.to_string())?;
@@ -306,10 +295,10 @@ impl JobSpec {
         check_range("backoff", self.backoff_ms, &BACKOFF_MS, duration::print)?;
         check_range("keep", self.keep_ms, &KEEP_MS, duration::print)?;
         if self.after.len() > AFTER_MAX {
-            return Err(Refusal::invalid(format!("invalid after=: {AFTER_MAX} jobs are the most")));
+            return Err(Refusal::invalid(format!("invalid after=: the limit is {AFTER_MAX} jobs")));
         }
         if !self.after.is_sorted_by(|a, b| a < b) {
-            return Err(Refusal::invalid("invalid after=: they are sorted, each once"));
+            return Err(Refusal::invalid("invalid after=: the jobs must be sorted and unique"));
         }
         let named = [("node", self.node.as_deref()), ("image", self.image.as_deref()), ("queue", Some(&*self.queue))];
         for (key, name) in named.into_iter().filter_map(|(key, name)| Some((key, name?))) {
@@ -318,14 +307,12 @@ impl JobSpec {
         check_labels(&self.labels)?;
         self.check_count()?;
         if self.deadline_ms.is_some_and(|deadline| Some(deadline) <= self.at_ms) {
-            return Err(Refusal::invalid("invalid deadline=: it is over before at=, when the job may begin"));
+            return Err(Refusal::invalid("invalid deadline=: it must be later than at="));
         }
         if self.schedule.is_some()
             && (self.input != InputMode::None || !self.after.is_empty() || self.deadline_ms.is_some())
         {
-            return Err(Refusal::invalid(
-                "invalid every=: what is made again and again has no in=, after= or deadline=: these are of one job",
-            ));
+            return Err(Refusal::invalid("invalid every=: it cannot be combined with in=, after= or deadline="));
         }
         check_labels(&self.need).map_err(|refusal| Refusal::invalid(refusal.message.replace("labels=", "need=")))
     }
@@ -333,59 +320,61 @@ impl JobSpec {
     fn check_command(&self) -> Result<(), Refusal> {
         let bytes: usize = self.argv.iter().map(|word| word.len() + 1).sum();
         if self.argv.first().is_none_or(String::is_empty) {
-            return Err(Refusal::invalid("invalid job: cmd= is missing, as in cmd='sort | uniq -c'; or argv="));
+            return Err(Refusal::invalid(
+                "invalid job: cmd= is missing; give cmd='sort | uniq -c', for example, or argv=",
+            ));
         }
         if self.argv.len() > ARGV_MAX || bytes > ARGV_BYTES_MAX {
             return Err(Refusal::invalid(format!(
-                "invalid command: it has {} words and {bytes} bytes, and {ARGV_MAX} and {ARGV_BYTES_MAX} are the most; give it \
-                 what is long as input",
+                "invalid command: it has {} arguments and {bytes} bytes, and the limits are {ARGV_MAX} and \
+                 {ARGV_BYTES_MAX}; pass long data as input",
                 self.argv.len()
             )));
         }
         let bytes: usize = self.env.iter().map(|(name, value)| name.len() + value.len() + 2).sum();
         if self.env.len() > ENV_MAX || bytes > ENV_BYTES_MAX {
             return Err(Refusal::invalid(format!(
-                "invalid env=: it has {} variables and {bytes} bytes, and {ENV_MAX} and {ENV_BYTES_MAX} are the most",
+                "invalid env=: it has {} variables and {bytes} bytes, and the limits are {ENV_MAX} and {ENV_BYTES_MAX}",
                 self.env.len()
             )));
         }
         let has_nul = |text: &String| text.contains('\0');
         if self.argv.iter().any(has_nul) || self.env.iter().any(|(name, value)| has_nul(name) || has_nul(value)) {
-            return Err(Refusal::invalid("invalid command: a byte 0 can't be in a word or a variable"));
+            return Err(Refusal::invalid(
+                "invalid command: arguments and environment variables cannot contain a NUL byte",
+            ));
         }
         if !self.env.is_sorted_by(|(a, _), (b, _)| a < b) {
-            return Err(Refusal::invalid("invalid env=: its variables are sorted by name, each once"));
+            return Err(Refusal::invalid("invalid env=: the variables must be sorted by name and unique"));
         }
         self.env.iter().try_for_each(|(name, _)| check_variable(name))
     }
 }
 
-/// As IEEE 1003.1 has names of variables; those that tell the job who it is are not to be set.
+/// Accepts IEEE 1003.1 variable names, except the reserved `BLIXARD_` ones that describe the job.
 fn check_variable(name: &str) -> Result<(), Refusal> {
     let legal = name.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'_');
     let starts_legally = name.bytes().next().is_some_and(|b| !b.is_ascii_digit());
     if !legal || !starts_legally {
         return Err(Refusal::invalid(format!(
-            "invalid env='{}': a variable's name has letters, digits and '_', as in A=1",
+            "invalid env='{}': a variable name consists of letters, digits and '_' and cannot start with a digit, as \
+             in A=1",
             shown(name)
         )));
     }
     if name.starts_with("BLIXARD_") {
-        return Err(Refusal::invalid(format!("invalid env='{name}': BLIXARD_ is for what a job is told of itself")));
+        return Err(Refusal::invalid(format!("invalid env='{name}': the prefix BLIXARD_ is reserved")));
     }
     Ok(())
 }
 
-/// `A=1`, one a line.
-///
-/// # Errors
-/// EINVAL: a line is none, or a name comes twice.
+/// Parses one `NAME=VALUE` per line. Fails with EINVAL on a malformed line or a duplicate name.
 pub fn parse_env(text: &str) -> Result<Vec<(String, String)>, Refusal> {
     let mut env = Vec::new();
     for line in text.split('\n') {
         let Some((name, value)) = line.split_once('=') else {
             return Err(Refusal::invalid(format!(
-                "invalid env='{}': one variable a line, as in env=\"A=1\\nB=two words\"",
+                "invalid env='{}': expected one NAME=VALUE per line, as in env=\"A=1\\nB=two words\"",
                 shown(line)
             )));
         };
@@ -393,18 +382,17 @@ pub fn parse_env(text: &str) -> Result<Vec<(String, String)>, Refusal> {
     }
     env.sort();
     match env.iter().zip(env.iter().skip(1)).find(|(a, b)| a.0 == b.0) {
-        Some((duplicate, _)) => Err(Refusal::invalid(format!("invalid env=: '{}' comes twice", shown(&duplicate.0)))),
+        Some((duplicate, _)) => {
+            Err(Refusal::invalid(format!("invalid env=: '{}' is given twice", shown(&duplicate.0))))
+        }
         None => Ok(env),
     }
 }
 
-/// `3,7`: sorted, each once.
-///
-/// # Errors
-/// EINVAL: one is no number of a job.
+/// Parses a list of job IDs such as `3,7`, then sorts and deduplicates it. Fails with EINVAL on anything but job IDs.
 pub fn parse_after(text: &str) -> Result<Vec<JobId>, Refusal> {
     let number = |word: &str| {
-        let invalid = || Refusal::invalid(format!("invalid after='{}': numbers of jobs, as in 3,7", shown(word)));
+        let invalid = || Refusal::invalid(format!("invalid after='{}': expected job IDs, as in 3,7", shown(word)));
         let digits = !word.is_empty() && word.bytes().all(|b| b.is_ascii_digit());
         digits.then(|| word.parse().ok()).flatten().filter(|id| *id > 0).map(JobId).ok_or_else(invalid)
     };

@@ -13,9 +13,7 @@ pub const PORT_FORWARDS_MAX: usize = 64;
 words!(
     /// The transport protocol of a published port.
     Protocol: "protocol" {
-        /// TCP.
         Tcp = "tcp",
-        /// UDP.
         Udp = "udp",
     }
 );
@@ -25,11 +23,8 @@ words!(
 pub struct PortForward {
     /// The host address; None: every address of the host.
     pub address: Option<IpAddr>,
-    /// The port on the host.
     pub host_port: u16,
-    /// The port in the guest.
     pub guest_port: u16,
-    /// TCP or UDP.
     pub protocol: Protocol,
 }
 

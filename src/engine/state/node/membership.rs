@@ -1,7 +1,7 @@
-//! Who belongs to the cluster: invitations, machines that join, who votes, leases, and how a node goes.
+//! Cluster membership: invitations, joins, Raft roles, leases and node removal.
 //!
-//! What is decided here is what is wanted of Raft; its leader makes it so (`votes.rs`). A node's identity in Raft is given once: whoever has
-//! lost its store gets another, because the old one may have voted for what the new store has not.
+//! The state records the desired Raft membership, and the leader reconciles Raft with it. A Raft identity is never
+//! reused: a node that lost its store gets a new one, because the new store does not know how the old identity voted.
 
 use super::{NodeChanges, NodeScheduleState, OvercommitRatios, RATIO_PERCENT};
 use crate::engine::state::apply::Transaction;
@@ -16,97 +16,98 @@ use crate::text::{Refusal, name};
 use crate::util::mutants::{Mutant, injected};
 use serde::{Deserialize, Serialize};
 
-/// Invitations that are open at a time: more machines than anybody starts in an hour.
+/// The most invitations open at once; more hosts than an operator starts in an hour.
 pub const INVITES_MAX: usize = 64;
-/// How long an invitation may be open, in milliseconds: a week.
+/// The longest validity of an invitation: one week.
 pub const INVITE_MS_MAX: u64 = 7 * 24 * 3_600_000;
-/// Voters at most: with seven a cluster survives three failures, and each further one makes every commit slower.
+/// Seven voters tolerate three failures, and each additional voter slows every commit.
 pub const VOTERS_MAX: usize = 7;
-/// Nodes at most.
 pub const NODES_MAX: usize = 1_024;
-/// The longest address, in bytes: a DNS name (RFC 1035) and a port.
+/// Fits a DNS name (RFC 1035) and a port.
 pub const ADDRESS_BYTES_MAX: usize = 262;
-/// The longest release, in bytes.
+/// The longest release version string.
 pub const RELEASE_BYTES_MAX: usize = 64;
 
 words!(
-    /// What a node is to be in Raft.
+    /// A node's desired role in Raft.
     #[derive(Default)]
     NodeRole: "role" {
-        /// It votes: it has the log, and is part of every majority.
+        /// Replicates the log and counts towards the quorum.
         #[default]
         Voter = "voter",
-        /// It has the log, and no vote.
+        /// Replicates the log but does not vote.
         Learner = "learner",
-        /// It is not part of Raft: it follows the log of a member.
+        /// Is not a Raft member; follows the log of one.
         Worker = "worker",
     }
 );
 
-/// An identity in Raft: given by the cluster from 1 up, never used again.
+/// A Raft identity. The cluster allocates them from 1 and never reuses them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct RaftId(pub u64);
 
-/// By which a node says that it is there.
+/// A node's liveness lease.
 ///
-/// A lease is a length and a counter, and no time of day: its holder counts the length from before it submitted the renewal, and
-/// whoever has waited longer than that since it applied the renewal may say that it is over, if the counter is still the same.
+/// A lease has a length and a counter, and does not depend on wall-clock time. The holder measures the length from
+/// before it submitted the renewal. Another node may expire the lease after waiting longer than that since it applied
+/// the renewal, provided that the counter has not changed.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Lease {
-    /// Counts the renewals; 0: it never had one.
+    /// The number of renewals; 0 if the node has never had a lease.
     pub counter: u64,
-    /// How long it lasts, in milliseconds.
     pub length_ms: u64,
-    /// Somebody has waited for longer than it lasts.
+    /// Another node has waited out the lease and expired it.
     pub expired: bool,
 }
 
-/// Up to where a node had applied the log, and what came of it: two nodes that say something else of one entry have diverged.
+/// A consistency checksum: how far a node has applied the log, and the result. Two nodes that report different digests
+/// for the same entry have diverged.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ConsistencyChecksum {
-    /// The entry.
+    /// The last applied entry.
     pub seq: u64,
-    /// The first 8 bytes of the digest over all records up to it and what was decided about each.
+    /// The first 8 bytes of the digest over all records up to `seq` and their outcomes.
     pub digest: u64,
 }
 
-/// A machine may join with it, once.
+/// A single-use invitation to join the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Invite {
     /// SHA-256 of the secret in its token.
     pub secret_sha256: [u8; 32],
-    /// What the machine is to be.
+    /// The role of the joining node.
     pub role: NodeRole,
-    /// Until when, in milliseconds of the cluster's time.
+    /// The expiry, in cluster time.
     pub expires_ms: u64,
-    /// Who has made it: it is good as long as that is an admin.
+    /// The user who issued it. The invitation is valid only while that user is an admin.
     #[serde(rename = "by")]
     pub issuer: String,
 }
 
-/// What can be done to a node.
+/// The ctl verbs of a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum NodeVerb {
-    /// A learner is to vote.
+    /// Makes a learner a voter.
     Promote,
-    /// A voter is to have the log alone.
+    /// Makes a voter a learner.
     Demote,
-    /// It is no member any more, as soon as Raft does without its vote; refused while VMs are placed there.
+    /// Removes the node once Raft no longer counts its vote; rejected while it has VMs.
     Remove,
-    /// It takes no more VMs.
+    /// Stops new VMs from being placed on the node.
     Cordon,
-    /// And those that are there are moved away, one at a time.
+    /// Cordons the node and moves its VMs away, one at a time.
     Drain,
-    /// It takes VMs again; what has not moved stays.
+    /// Allows new VMs again and cancels any drain.
     Undrain,
-    /// It is drained, and then no member any more.
+    /// Drains the node, then removes it.
     Leave,
-    /// It is no member any more, and gone for good: what was placed there is begun elsewhere, and its disks are lost. Refused while it is there.
+    /// Removes a permanently failed node: its VMs start elsewhere and its disks are lost. Rejected while the node is
+    /// live.
     Forget,
 }
 
-/// Who joins, and with what.
+/// The fields of [`super::Command::NodeJoin`].
 pub(crate) struct NodeJoinArgs<'c> {
     pub(crate) secret_sha256: &'c [u8; 32],
     pub(crate) name: &'c str,
@@ -116,23 +117,22 @@ pub(crate) struct NodeJoinArgs<'c> {
 }
 
 impl State {
-    /// The highest format of entries that every node knows: a newer one must wait until the last node is upgraded.
+    /// The newest entry format that every node supports. A newer one cannot be used until the last node is upgraded.
     pub fn entry_format(&self) -> u8 {
         self.nodes.values().map(|node| node.entry_format).min().unwrap_or(ENTRY_FORMAT)
     }
 
-    /// The nodes that are to vote.
+    /// The nodes whose desired role is voter.
     pub fn voters(&self) -> impl Iterator<Item = &Node> {
         self.nodes.values().filter(|node| node.role == NodeRole::Voter)
     }
 
-    /// Does the secret with this hash open anything: an invitation, or the way of a machine that has joined with it and was not up yet?
+    /// True if this hash matches an invitation, or the token of a node that has joined but has not yet been up.
     pub fn knows_token(&self, secret_sha256: &[u8; 32]) -> bool {
         self.invites.values().any(|invite| invite.secret_sha256 == *secret_sha256)
             || self.nodes.values().any(|node| node.joined_with == Some(*secret_sha256))
     }
 
-    /// The node that has this identity in Raft.
     pub fn node_by_raft_id(&self, raft: RaftId) -> Option<&Node> {
         self.nodes.values().find(|node| node.raft == raft)
     }
@@ -148,16 +148,14 @@ impl Transaction<'_> {
         self.check_permission(AccessTarget::Cluster, Operation::Administer, "nodes/new")?;
         let now_ms = self.state.now.millis();
         if expires_ms <= now_ms || expires_ms > now_ms.saturating_add(INVITE_MS_MAX) {
-            return Err(Refusal::invalid(
-                "invalid expires=: an invitation is open for at least a moment and at most a week",
-            ));
+            return Err(Refusal::invalid("invalid expires=: it must be in the future and at most a week from now"));
         }
         let open = |invite: &Invite| invite.expires_ms > now_ms;
         self.state.invites =
             self.state.invites.iter().filter(|(_, i)| open(i)).map(|(id, i)| (*id, i.clone())).collect();
         if self.state.invites.len() >= INVITES_MAX {
             return Err(Refusal::no_space(format!(
-                "no capacity: {INVITES_MAX} invitations are open, which is the most; wait until they are used or expire"
+                "no capacity: the limit is {INVITES_MAX} open invitations; wait until some are used or expire"
             )));
         }
         let (id, issuer) = (self.state.last_invite + 1, self.user().to_owned());
@@ -171,7 +169,7 @@ impl Transaction<'_> {
         check_address(join.address)?;
         check_format(join.name, join.entry_format, self.state.entry_format())?;
         check_release(join.release)?;
-        // What it was told did not reach it, and it asks again.
+        // A retry of a join whose reply was lost.
         let before = self.state.nodes.values().find(|node| node.joined_with == Some(*join.secret_sha256));
         if let Some(node) =
             before.filter(|node| (node.name.as_str(), node.address.as_str()) == (join.name, join.address))
@@ -185,24 +183,25 @@ impl Transaction<'_> {
         };
         if invite.expires_ms <= now_ms {
             return Err(Refusal::denied(
-                "no permission: this token has expired; 'blixard cluster invite' makes a new one",
+                "no permission: this token has expired; create a new one with 'blixard cluster invite'",
             ));
         }
         if !self.state.may(&invite.issuer, AccessTarget::Cluster, Operation::Administer) {
             return Err(Refusal::denied(format!(
-                "no permission: user '{}', who made this token, is no admin any more; 'blixard cluster invite' makes a new one",
+                "no permission: user '{}', who issued this token, is no longer an admin; create a new one with \
+                 'blixard cluster invite'",
                 invite.issuer
             )));
         }
         if let Some(node) = self.state.node_named(join.name) {
             return Err(Refusal::exists(format!(
-                "node '{}' exists already, as number {}: join under another --name, or remove that one first if it is gone for \
-                 good; the token is still good",
+                "node '{}' exists already with ID {}: join with another --name, or first remove that node if it is \
+                 permanently gone; the token is still valid",
                 node.name, node.id
             )));
         }
         if self.state.nodes.len() >= NODES_MAX {
-            return Err(Refusal::no_space(format!("no capacity: {NODES_MAX} nodes are the most")));
+            return Err(Refusal::no_space(format!("no capacity: the limit is {NODES_MAX} nodes")));
         }
         if invite.role == NodeRole::Voter && self.state.voters().count() >= VOTERS_MAX {
             return Err(too_many_voters());
@@ -222,7 +221,7 @@ impl Transaction<'_> {
         };
         self.state.nodes.insert(node_id, node);
         self.state.timestamps.insert(node_id, now);
-        // It has submitted nothing, and what it submits begins with its first start.
+        // The node has submitted nothing yet; its first entry will come from its first run.
         self.state.submitters.insert(node_id, (0, 0));
         self.event(Subject::Node(node_id, join.name.into()), EventKind::Created);
         Ok(Reply::Created(node_id.0))
@@ -263,7 +262,8 @@ impl Transaction<'_> {
         let node = self.node_to_change(id, conditions)?;
         match verb {
             NodeVerb::Promote | NodeVerb::Demote if node.role == NodeRole::Worker => Err(Refusal::busy(format!(
-                "node '{}' is busy being a worker and has no log: remove it, and invite it as a learner",
+                "node '{}' cannot change its role (busy): a worker has no Raft log; remove it and invite it as a \
+                 learner",
                 node.name
             ))),
             NodeVerb::Promote if node.role == NodeRole::Voter => Ok(Reply::Unchanged),
@@ -276,12 +276,13 @@ impl Transaction<'_> {
             }
             NodeVerb::Remove => self.node_remove(&node),
             NodeVerb::Forget if node.is_live() => Err(Refusal::busy(format!(
-                "node '{}' is busy being there: drain and remove it, or switch it off first",
+                "node '{}' is busy: it is still up; drain and remove it, or power it off first",
                 node.name
             ))),
-            // One that was only ended has machines that go on, and fences that end them when its lease is over.
+            // If only the daemon has stopped, its VMs keep running until their fences kill them at the end of the
+            // lease.
             NodeVerb::Forget if node.lease.counter != 0 && !node.lease.expired => Err(Refusal::busy(format!(
-                "node '{}' is busy: its lease is not over yet, and what it had may run until then: try again in {} s",
+                "node '{}' is busy: its lease has not expired, so its guests may still be running; try again in {} s",
                 node.name,
                 node.lease.length_ms.div_ceil(1_000)
             ))),
@@ -291,7 +292,7 @@ impl Transaction<'_> {
                 self.change_vms_on(id, |vm| vm.node_forgotten(&node.name, seq))?;
                 self.lose_disks_of(&node)?;
                 self.lose_image_copies(id);
-                self.mark_jobs_lost(id, &format!("its node '{}' is gone for good", node.name));
+                self.mark_jobs_lost(id, &format!("its node '{}' was permanently removed", node.name));
                 self.node_remove(&node)
             }
             NodeVerb::Cordon | NodeVerb::Drain | NodeVerb::Undrain | NodeVerb::Leave => {
@@ -300,7 +301,7 @@ impl Transaction<'_> {
         }
     }
 
-    /// A node that this user may change, if it is as it was thought to be.
+    /// Returns the node after checking the user's permission and the `version=` precondition.
     fn node_to_change(&self, id: NodeId, conditions: &Conditions) -> Result<Node, Refusal> {
         let node = self.existing_node(id)?;
         self.check_permission(AccessTarget::Cluster, Operation::Administer, format_args!("nodes/{}", node.name))?;
@@ -326,7 +327,7 @@ impl Transaction<'_> {
         } else {
             self.state.draining.remove(&node.id);
         }
-        // What moves already moves on by itself.
+        // A move that is in progress completes without being tracked.
         let moving = node.moving.filter(|_| self.state.draining.contains(&node.id) || injected(Mutant::DrainGoesOn));
         self.change_node_by_id(node.id, event, |node| (node.schedule, node.moving) = (schedule, moving))
     }
@@ -348,7 +349,7 @@ impl Transaction<'_> {
         let given = [Some(ratios.memory_percent), ratios.cpus_percent, Some(ratios.disk_percent)];
         if given.into_iter().flatten().any(|ratio| !RATIO_PERCENT.contains(&ratio)) {
             let (min, max) = (RATIO_PERCENT.start(), RATIO_PERCENT.end());
-            return Err(Refusal::invalid(format!("invalid ratio: {min}% to {max}% is allowed")));
+            return Err(Refusal::invalid(format!("invalid ratio: it must be between {min}% and {max}%")));
         }
         if (&labels, ratios) == (&node.labels, node.ratios) {
             return Ok(Reply::Unchanged);
@@ -362,20 +363,20 @@ impl Transaction<'_> {
         if !placed.is_empty() {
             let advice = match node.is_live() {
                 true => "drain it first",
-                false => "if it is gone for good 'forget' it; else bring it back and drain it",
+                false => "use 'forget' if it is permanently gone; otherwise bring it back and drain it",
             };
             return Err(Refusal::busy(format!(
-                "node '{}' is busy: vms {} are there; {advice}",
+                "node '{}' is busy: it has vms {}; {advice}",
                 node.name,
                 placed.join(" ")
             )));
         }
         if self.state.jobs_on(node.id).next().is_some() {
-            return Err(Refusal::busy(format!("node '{}' is busy: jobs run there; drain it first", node.name)));
+            return Err(Refusal::busy(format!("node '{}' is busy: it is running jobs; drain it first", node.name)));
         }
         if !self.state.is_node_empty(node.id) {
             return Err(Refusal::busy(format!(
-                "node '{}' is busy giving away disks: wait until they are where their vms are",
+                "node '{}' is busy: disks are still being copied from it; wait until they have reached their new nodes",
                 node.name
             )));
         }
@@ -400,7 +401,7 @@ impl Transaction<'_> {
         Ok(Reply::Done)
     }
 
-    /// The others must be able to go on: a majority of the voters that remain has to be there.
+    /// Checks that a majority of the remaining voters is live, so that the cluster keeps its quorum.
     fn check_majority_without(&self, node: &Node) -> Result<(), Refusal> {
         if node.role != NodeRole::Voter {
             return Ok(());
@@ -410,14 +411,15 @@ impl Transaction<'_> {
         let live = others.iter().filter(|other| other.is_live()).count();
         if others.is_empty() {
             return Err(Refusal::busy(format!(
-                "node '{}' is busy being the last voter: let another one in first",
+                "node '{}' is busy: it is the last voter; add another voter first",
                 node.name
             )));
         }
         if 2 * live <= others.len() {
             let missing: Vec<&str> = others.iter().filter(|o| !o.is_live()).map(|o| o.name.as_str()).collect();
             return Err(Refusal::busy(format!(
-                "node '{}' is busy: without it {live} of {} voters would be there, which is no majority; bring back, or remove, {}",
+                "node '{}' is busy: without it only {live} of {} voters would be up, which is not a majority; bring \
+                 back or remove {}",
                 node.name,
                 others.len(),
                 missing.join(", ")
@@ -430,12 +432,13 @@ impl Transaction<'_> {
         let node = self.existing_node(self.node)?;
         if counter != node.lease.counter + 1 {
             return Err(Refusal::stale(format!(
-                "the lease of node '{}' was renewed {} times, and this would be number {counter}",
+                "the lease of node '{}' is at renewal {}, so renewal {counter} is out of sequence",
                 node.name, node.lease.counter
             )));
         }
         let lease = Lease { counter, length_ms, expired: false };
-        // A start whose agent is not up, and may never be, renews as well: it must not be given machines.
+        // A daemon renews its lease even before its agent is up, and the agent may never come up. Such a node must not
+        // be given VMs.
         let has_agent = node.up_run == self.boot;
         if node.lease.expired {
             let back = self.change_node(EventKind::Back, |node| (node.lease, node.up) = (lease, has_agent));
@@ -445,7 +448,7 @@ impl Transaction<'_> {
         if node.up && !has_agent {
             return self.change_node(EventKind::Down, |node| (node.lease, node.up) = (lease, false));
         }
-        // Not a change that anybody has to hear of: there are many each second.
+        // A plain renewal emits no event and leaves the version alone, because there are many per second.
         if let Some(node) = self.state.nodes.get_mut(&self.node) {
             node.lease = lease;
         }
@@ -459,15 +462,15 @@ impl Transaction<'_> {
             return Ok(Reply::Unchanged);
         }
         self.change_node_by_id(id, EventKind::Lost, |node| (node.lease.expired, node.up) = (true, false))?;
-        // Those that it is sure to have ended begin elsewhere, or wait.
+        // VMs that its fence is guaranteed to have killed start elsewhere, or wait for capacity.
         self.change_vms_on(id, |vm| vm.node_lost(&node.name))?;
-        self.mark_jobs_lost(id, "its node was lost: it has not renewed its lease");
+        self.mark_jobs_lost(id, "its node was lost: the node's lease expired");
         Ok(Reply::Done)
     }
 
     fn existing_node(&self, id: NodeId) -> Result<Node, Refusal> {
         let missing_error =
-            || Refusal::not_found(format!("node {id} was not found: it has been removed, or never was"));
+            || Refusal::not_found(format!("node {id} was not found: it has been removed or never existed"));
         self.state.nodes.get(&id).cloned().ok_or_else(missing_error)
     }
 
@@ -493,17 +496,17 @@ impl Transaction<'_> {
     }
 }
 
-/// The refusal of a token that opens nothing.
+/// The error for a token that matches no invitation.
 pub fn unknown_token() -> Refusal {
     Refusal::denied(
-        "no permission: this token is not known here: it was used before, has expired, or is another cluster's; \
-         'blixard cluster invite' makes a new one",
+        "no permission: unknown token: it has been used, has expired, or belongs to another cluster; create a new \
+         one with 'blixard cluster invite'",
     )
 }
 
 fn too_many_voters() -> Refusal {
     Refusal::no_space(format!(
-        "no capacity: {VOTERS_MAX} voters are the most; demote one first, or let it in as a learner"
+        "no capacity: the limit is {VOTERS_MAX} voters; demote one first, or add this node as a learner"
     ))
 }
 
@@ -515,26 +518,28 @@ fn check_address(address: &str) -> Result<(), Refusal> {
     if legal {
         return Ok(());
     }
-    Err(Refusal::invalid(format!("invalid address '{}': it is HOST!PORT, as alpha!5640", shown(address))))
+    Err(Refusal::invalid(format!("invalid address '{}': expected HOST!PORT, as in alpha!5640", shown(address))))
 }
 
 fn check_release(release: &str) -> Result<(), Refusal> {
     if release.len() <= RELEASE_BYTES_MAX {
         return Ok(());
     }
-    Err(Refusal::invalid(format!("invalid release: it has at most {RELEASE_BYTES_MAX} bytes")))
+    Err(Refusal::invalid(format!("invalid release: it exceeds the limit of {RELEASE_BYTES_MAX} bytes")))
 }
 
-/// Can a node that knows formats up to this one be among those that write `in_use`?
+/// Checks that a node supporting entry formats up to `supported` can be in a cluster that writes `in_use`.
 fn check_format(node_name: &str, supported: u8, in_use: u8) -> Result<(), Refusal> {
     if supported < in_use {
         return Err(Refusal::invalid(format!(
-            "invalid version: node '{node_name}' knows entries up to format {supported}, and this cluster writes format {in_use}: upgrade \
-             its blixard first"
+            "invalid version: node '{node_name}' supports entries up to format {supported}, but this cluster writes \
+             format {in_use}: upgrade its blixard first"
         )));
     }
     if supported < ENTRY_FORMAT_MIN {
-        return Err(Refusal::invalid(format!("invalid version: the oldest format of entries is {ENTRY_FORMAT_MIN}")));
+        return Err(Refusal::invalid(format!(
+            "invalid version: the oldest supported entry format is {ENTRY_FORMAT_MIN}"
+        )));
     }
     Ok(())
 }

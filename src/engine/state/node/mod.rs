@@ -1,4 +1,4 @@
-//! The node: a machine of the cluster, as the state machine knows it.
+//! Nodes: the state machine's record of each host in the cluster.
 
 pub mod membership;
 pub mod votes;
@@ -13,36 +13,34 @@ use crate::util::clock::HybridTime;
 use serde::{Deserialize, Serialize};
 use std::ops::RangeInclusive;
 
-/// The hypervisor of a node on which no VM can run.
+/// The hypervisor name of a node that cannot run VMs.
 pub const NO_HYPERVISOR: &str = "none";
 
-/// The longest boot_id, in bytes: a UUID in text is 36.
+/// The longest boot_id. A UUID in text takes 36 bytes.
 pub const HOST_BOOT_BYTES_MAX: usize = 64;
 
-/// The longest name of an architecture, in bytes.
 pub const ARCH_BYTES_MAX: usize = 32;
-/// Overcommitment, in hundredths of what there is.
+/// The allowed overcommit ratios.
 pub const RATIO_PERCENT: RangeInclusive<u32> = 10..=10_000;
 
 words!(
-    /// Does a node take VMs?
+    /// Whether a node accepts new VMs and jobs.
     #[derive(Default)]
     NodeScheduleState: "schedule" {
-        /// It does.
         #[default]
         Open = "open",
-        /// It takes no more, and those that are there stay.
+        /// Accepts none; existing VMs stay.
         Cordoned = "cordoned",
-        /// It takes no more, and those that are there are moved away.
+        /// Accepts none; existing VMs are being moved away.
         Draining = "draining",
-        /// It was drained, and is empty.
+        /// The drain has finished and the node is empty.
         Drained = "drained",
-        /// It is drained, and then no member any more.
+        /// Draining, and will then be removed from the cluster.
         Leaving = "leaving",
     }
 );
 
-/// Why a node takes no VMs.
+/// Why a node accepts no new VMs or jobs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Unschedulable {
     Down,
@@ -60,14 +58,14 @@ impl std::fmt::Display for Unschedulable {
     }
 }
 
-/// How much of what a node has is promised to guests, in hundredths.
+/// Overcommit ratios: the percentage of each of a node's resources that may be allocated to guests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OvercommitRatios {
-    /// Of memory, within [`RATIO_PERCENT`].
+    /// Within [`RATIO_PERCENT`].
     pub memory_percent: u32,
-    /// Virtual CPUs of a host's CPUs; None: as many as they like, or as the node's configuration says.
+    /// vCPUs relative to host CPUs. None means no limit other than the node's configured one.
     pub cpus_percent: Option<u32>,
-    /// Of the space for disks, which take what is written to them.
+    /// Disks are thin-provisioned: they occupy only the space that has been written.
     pub disk_percent: u32,
 }
 
@@ -77,81 +75,73 @@ impl Default for OvercommitRatios {
     }
 }
 
-/// What `set` changes of a node; None: as it was.
+/// Changes to a node made by `set`; None keeps a value.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeChanges {
-    /// Sorted, each once.
+    /// Sorted and unique.
     pub labels: Option<Vec<String>>,
-    /// See [`OvercommitRatios::memory_percent`].
     pub memory_percent: Option<u32>,
-    /// See [`OvercommitRatios::cpus_percent`].
     pub cpus_percent: Option<u32>,
-    /// See [`OvercommitRatios::disk_percent`].
     pub disk_percent: Option<u32>,
 }
 
-/// A machine of the cluster.
+/// A host in the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Node {
-    /// Its number.
     pub id: NodeId,
-    /// Its name, unique among nodes.
+    /// Unique among nodes.
     pub name: String,
-    /// Is its process up, as far as it has said?
+    /// Whether its daemon is up, as last reported.
     pub up: bool,
-    /// Which of the node's starts was up last: the first part of its entries' numbers.
+    /// The run of the daemon ([`super::EntryId::boot`]) that last reported `NodeUp`.
     #[serde(rename = "up_start")]
     pub up_run: u64,
     /// The host's boot_id, from its last `NodeUp`; empty before the first.
     pub host_boot: String,
     /// `qemu`, `simulated`, or [`NO_HYPERVISOR`].
     pub hypervisor: String,
-    /// Memory that guests may have there, in bytes.
+    /// Memory available to guests.
     pub memory_bytes: u64,
-    /// CPUs of the host.
+    /// The host's CPUs.
     pub cpus: u32,
-    /// Virtual CPUs that all guests there may have together; None: as many as they like, they share the host's.
+    /// Limit on the total vCPUs of its guests; None means that they share the host's CPUs without limit.
     pub vcpus_max: Option<u32>,
-    /// Its architecture, as `x86_64`.
+    /// Its architecture, such as `x86_64`.
     pub arch: String,
-    /// Space for guests' disks, in bytes; 0: it has not said.
+    /// Space available for guests' disks; 0 if not reported.
     pub disk_bytes: u64,
-    /// What VMs may ask for in `labels=`: sorted, each once.
+    /// The labels that a VM's `labels=` is matched against, sorted and unique.
     pub labels: Vec<String>,
-    /// How much of it is promised.
     pub ratios: OvercommitRatios,
-    /// What it can run jobs with.
+    /// Its job adapters.
     pub offers: AdapterOffers,
-    /// Does it take VMs and jobs?
+    /// Whether it accepts new VMs and jobs.
     pub schedule: NodeScheduleState,
-    /// The VM that a drain moves now.
+    /// The VM that its drain is currently moving.
     pub moving: Option<VmId>,
-    /// What it is to be in Raft.
+    /// Its desired role in Raft.
     pub role: NodeRole,
-    /// Its identity there.
     pub raft: RaftId,
-    /// The hash of the secret with which it joined, until it has been up: what it was told may have been lost on the way.
+    /// The hash of its join token's secret. Kept until the node is first up, so that it can retry a join whose reply
+    /// was lost.
     pub joined_with: Option<[u8; 32]>,
-    /// Where other nodes reach it, as `HOST!PORT`; empty: nobody does.
+    /// Where other nodes reach it, as `HOST!PORT`; empty if they cannot.
     pub address: String,
-    /// The highest format of entries that it knows.
+    /// The newest entry format that it supports.
     pub entry_format: u8,
-    /// The version of its blixard.
+    /// Its blixard version.
     pub release: String,
-    /// By which it says that it is there.
     pub lease: Lease,
-    /// Counts the changes of this object.
+    /// Incremented by every change.
     pub version: u64,
-    /// When it last changed.
     pub changed: HybridTime,
     /// The entry that last changed it.
     pub changed_seq: u64,
-    /// Its last events.
     pub history: History,
 }
 
 impl Node {
-    /// One that has never been up.
+    /// A node that has never been up.
     pub(super) fn new(id: NodeId, name: &str, now: HybridTime, seq: u64) -> Node {
         Node {
             id,
@@ -185,12 +175,12 @@ impl Node {
         }
     }
 
-    /// Is it there, as far as anybody knows?
+    /// True if the node is up and its lease has not expired.
     pub fn is_live(&self) -> bool {
         self.up && !self.lease.expired
     }
 
-    /// Does it take VMs, and if not, why?
+    /// Succeeds if the node accepts new VMs and jobs.
     pub(super) fn check_schedulable(&self) -> Result<(), Unschedulable> {
         match self.schedule {
             _ if self.lease.expired => Err(Unschedulable::Lost),
@@ -200,28 +190,28 @@ impl Node {
         }
     }
 
-    /// Memory that may be promised, in bytes.
+    /// The memory that may be allocated, in bytes.
     pub fn memory_for_guests(&self) -> u64 {
         scale_percent(self.memory_bytes, self.ratios.memory_percent)
     }
 
-    /// Virtual CPUs that may be promised; None: no limit.
+    /// The vCPUs that may be allocated; None means no limit.
     pub fn vcpus_for_guests(&self) -> Option<u64> {
         let by_ratio = self.ratios.cpus_percent.map(|ratio| scale_percent(u64::from(self.cpus), ratio));
         by_ratio.into_iter().chain(self.vcpus_max.map(u64::from)).min()
     }
 
-    /// CPUs that jobs may have together: those of the host, unless it is said how far they are promised.
+    /// The CPUs that may be allocated to jobs: the host's, scaled by the CPU ratio if one is set.
     pub fn cpus_for_jobs(&self) -> u64 {
         scale_percent(u64::from(self.cpus), self.ratios.cpus_percent.unwrap_or(100))
     }
 
-    /// Space for disks that may be promised, in bytes; None: it has not said what it has.
+    /// The disk space that may be allocated, in bytes; None if the node has not reported any.
     pub fn disk_for_guests(&self) -> Option<u64> {
         Some(self.disk_bytes).filter(|bytes| *bytes > 0).map(|bytes| scale_percent(bytes, self.ratios.disk_percent))
     }
 
-    /// Its last events, oldest first, at most [`super::HISTORY_MAX`].
+    /// Its most recent events, oldest first; at most [`super::HISTORY_MAX`].
     pub fn events(&self) -> impl Iterator<Item = Event> {
         let subject = Subject::Node(self.id, self.name.as_str().into());
         self.history.iter().map(move |(seq, at, kind)| Event { seq, at, subject: subject.clone(), kind })
@@ -232,7 +222,7 @@ fn scale_percent(value: u64, ratio_percent: u32) -> u64 {
     u64::try_from(u128::from(value) * u128::from(ratio_percent) / 100).unwrap_or(u64::MAX)
 }
 
-/// What a node says when it comes up.
+/// The fields of [`super::Command::NodeUp`].
 pub(super) struct NodeUpArgs<'c> {
     pub(super) host_boot: &'c str,
     pub(super) hypervisor: &'c str,
@@ -246,11 +236,13 @@ pub(super) struct NodeUpArgs<'c> {
 impl Transaction<'_> {
     pub(super) fn node_up(&mut self, report: &NodeUpArgs<'_>) -> Result<Reply, Refusal> {
         if report.host_boot.is_empty() || report.host_boot.len() > HOST_BOOT_BYTES_MAX {
-            return Err(Refusal::invalid(format!("invalid boot_id: it has 1 to {HOST_BOOT_BYTES_MAX} bytes")));
+            return Err(Refusal::invalid(format!("invalid boot_id: it must be 1 to {HOST_BOOT_BYTES_MAX} bytes long")));
         }
         name::check(report.hypervisor)?;
         if report.arch.len() > ARCH_BYTES_MAX {
-            return Err(Refusal::invalid(format!("invalid architecture: it has at most {ARCH_BYTES_MAX} bytes")));
+            return Err(Refusal::invalid(format!(
+                "invalid architecture: it exceeds the limit of {ARCH_BYTES_MAX} bytes"
+            )));
         }
         let (mut earlier_boot, run) = (String::new(), self.boot);
         let reply = self.change_node(EventKind::Up, |node| {
@@ -263,13 +255,13 @@ impl Transaction<'_> {
         })?;
         if !earlier_boot.is_empty() && earlier_boot != report.host_boot {
             self.change_vms_on(self.node, Vm::host_gone)?;
-            self.mark_jobs_lost(self.node, "its host was started anew while it ran");
+            self.mark_jobs_lost(self.node, "its host rebooted while it was running");
         }
         Ok(reply)
     }
 
     pub(super) fn node_down(&mut self) -> Result<Reply, Refusal> {
-        // Its lease may go on for a while, and says no more that there is an agent.
+        // The daemon may keep renewing its lease for a while; clearing `up_run` stops that from implying a live agent.
         self.change_node(EventKind::Down, |node| (node.up, node.up_run) = (false, 0))
     }
 

@@ -1,11 +1,13 @@
-//! Who votes in Raft, as its leader has told, and the next step by which Raft becomes what the state wants it to be.
+//! Raft membership reconciliation: the voter set recorded by the leader, and the next step that moves Raft toward the
+//! desired membership.
 //!
-//! What is wanted of a node is in the node, and changes with one entry. Raft follows later, one change at a time. A node that ended in between,
-//! because it was removed, could cost the others their majority, though by what is wanted of them they have one: of three two are removed at
-//! once, or the others have no vote yet. So a node that Raft counts is `leaving` first, and no member any more when Raft does without it.
+//! A node's desired role is stored with the node and changes in a single entry. Raft follows later, one change at a
+//! time. If a removed node shut down in between, the others could lose their quorum even though the desired membership
+//! has one: for example, two of three nodes are removed at once, or the others are not voters yet. So a node that Raft
+//! counts first becomes `leaving`, and stops being a member only when Raft no longer needs it.
 //!
-//! For that the leader tells of a vote before it gives it, and of one that it has taken before it changes anything else: who may vote is among
-//! those who were told, always.
+//! To make this safe, the leader records a promotion before making it, and records a demotion before making any other
+//! change. The recorded set therefore always includes every node that may vote.
 
 use super::membership::NODES_MAX;
 use crate::engine::state::apply::Transaction;
@@ -16,53 +18,51 @@ use imbl::OrdSet;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
-/// Whom Raft counts.
+/// The Raft voters, as last recorded by the leader.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct VoterRecord {
-    /// Those with a vote; nobody: it was never told, since there was one node alone, or one that could not read of it.
+    /// Empty if never recorded: the cluster had a single node, or a node too old to read the command.
     voters: OrdSet<RaftId>,
-    /// It is getting one.
+    /// The node that is being promoted.
     next: Option<RaftId>,
-    /// The entry that told so.
+    /// The entry that recorded this set.
     #[serde(rename = "told_seq")]
     recorded_seq: u64,
 }
 
-/// The members of Raft, as its leader knows them.
+/// The Raft membership as the leader sees it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct RaftMembers {
-    /// Those with a vote.
     pub voters: BTreeSet<RaftId>,
-    /// Those without.
     pub learners: BTreeSet<RaftId>,
-    /// Learners that have nearly everything.
+    /// Learners that have nearly caught up with the log.
     pub caught_up: BTreeSet<RaftId>,
 }
 
-/// A change of the members of Raft.
+/// A Raft membership change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RaftChange {
-    /// It gets a vote.
+    /// Make a learner a voter.
     Promote(RaftId),
-    /// It loses its vote, and has the log.
+    /// Make a voter a learner.
     Demote(RaftId),
-    /// It is none any more.
+    /// Remove the member from Raft.
     Remove(RaftId),
 }
 
-/// What the leader is to do next.
+/// The leader's next action.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum RaftStep {
-    /// To submit this.
+    /// Submit this command, which records the voter set.
     Record(Box<Command>),
-    /// To change the members of Raft.
+    /// Change the Raft membership.
     Change(RaftChange),
-    /// To look again later: a learner has not everything yet, or somebody is not there without whom there would be no majority.
+    /// Retry later: a learner has not caught up, or a node needed for the quorum is unreachable.
     Retry,
 }
 
 impl State {
-    /// The next step, if Raft is not as it should be, or not as was told.
+    /// The next step, if Raft differs from the desired membership or from the recorded voter set.
     pub fn raft_step(&self, members: &RaftMembers) -> Option<RaftStep> {
         let change = self.raft_change(members);
         let next = match change {
@@ -91,17 +91,17 @@ impl State {
         change.map(RaftStep::Change).or_else(|| is_pending().then_some(RaftStep::Retry))
     }
 
-    /// What can be changed now.
+    /// A membership change that is safe to make now.
     fn raft_change(&self, members: &RaftMembers) -> Option<RaftChange> {
         let should_vote = |raft_id: &&RaftId| self.raft_member(**raft_id).is_some_and(|node| self.should_vote(node));
         let is_reachable = |raft_id: &&RaftId| self.raft_member(**raft_id).is_some_and(Node::is_live);
         let is_gone = |raft_id: &&RaftId| self.raft_member(**raft_id).is_none();
-        // What Raft can't agree on without somebody who is away would hold up everything until that one is back.
+        // A change that needs an unreachable node for its quorum would block all commits until that node returns.
         let can_lose = |raft_id: &&RaftId| {
             let reachable = members.voters.iter().filter(|other| other != raft_id).filter(is_reachable).count();
             2 * reachable >= members.voters.len()
         };
-        // Those that are no members any more come first: a dead one counts in every majority.
+        // Remove former members first: a dead voter still counts toward the size of every quorum.
         let gone = members.voters.iter().filter(is_gone).find(can_lose).copied().map(RaftChange::Remove);
         let ready =
             |raft_id: &&RaftId| members.caught_up.contains(raft_id) && is_reachable(raft_id) && should_vote(raft_id);
@@ -113,27 +113,27 @@ impl State {
             .or_else(|| members.learners.iter().find(is_gone).copied().map(RaftChange::Remove))
     }
 
-    /// The node with this identity, if it is to be a part of Raft.
+    /// The node with this Raft id, unless it is a worker.
     fn raft_member(&self, raft_id: RaftId) -> Option<&Node> {
         self.node_by_raft_id(raft_id).filter(|node| node.role != NodeRole::Worker)
     }
 
-    /// Is it to vote? One that leaves is not, as soon as it is empty.
+    /// Whether the node should be a voter. A leaving node should not, once it is empty.
     pub(super) fn should_vote(&self, node: &Node) -> bool {
         node.role == NodeRole::Voter && !(node.schedule == NodeScheduleState::Leaving && self.is_node_empty(node.id))
     }
 
-    /// May Raft count it?
+    /// Whether Raft may be counting the node as a voter.
     pub(crate) fn votes(&self, node: &Node) -> bool {
         let VoterRecord { voters, next, recorded_seq } = &self.votes;
-        // Nobody gets a vote before that is told: until then Raft has the one that the cluster began with, and nobody else.
+        // A promotion is recorded before it is made, so until the first record the only voter is the bootstrap node.
         let is_first = self.nodes.get_min().is_some_and(|(first, _)| *first == node.id);
         let is_bootstrap_voter = *recorded_seq == 0 && is_first;
         (voters.contains(&node.raft) || *next == Some(node.raft) || is_bootstrap_voter)
             && !injected(Mutant::VoteForgotten)
     }
 
-    /// Does Raft count it, as far as is known?
+    /// Whether the node is known to be a Raft voter.
     pub(crate) fn is_known_voter(&self, node: &Node) -> bool {
         let voters = &self.votes.voters;
         match node.role {
@@ -145,7 +145,8 @@ impl State {
 }
 
 impl Transaction<'_> {
-    /// `previous_seq` is the entry that told so last, as the leader knows it: if there is a newer one, this is old.
+    /// Records the voter set. `previous_seq` is the last such entry that the leader knows of; if a newer one exists,
+    /// this command is stale and is ignored.
     pub(crate) fn record_voters(
         &mut self,
         previous_seq: u64,
@@ -157,11 +158,11 @@ impl Transaction<'_> {
         }
         let is_known = |raft_id: &RaftId| (1..=self.state.last_raft).contains(&raft_id.0);
         if voters.is_empty() || voters.len() > NODES_MAX || !voters.iter().chain(&next).all(is_known) {
-            return Err(Refusal::invalid("invalid votes: they are those of 1 to 1024 identities that were given"));
+            return Err(Refusal::invalid("invalid votes: expected 1 to 1024 raft ids that this cluster has issued"));
         }
         self.state.votes = VoterRecord { voters: voters.iter().copied().collect(), next, recorded_seq: self.seq };
         self.touch(ObjectKind::Node);
-        // Somebody who leaves may have waited for it.
+        // A leaving node may have been waiting for this.
         self.capacity_freed();
         Ok(Reply::Done)
     }

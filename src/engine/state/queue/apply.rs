@@ -1,4 +1,4 @@
-//! Commands about queues, and how they are called: a queue is there from the first time that somebody names it.
+//! Queue commands and the registry of queue names. A queue is created on first use.
 
 use super::bulk::QueueBulkOp;
 use super::dispatch::QUEUES_MAX;
@@ -14,46 +14,44 @@ use serde::{Deserialize, Serialize};
 use std::ops::Bound;
 use std::sync::Arc;
 
-/// The most jobs that one entry makes or changes as parts of arrays and queues: no other entry is applied meanwhile.
+/// The most jobs that one entry may create or change in bulk (arrays and whole queues), because no other entry can be
+/// applied meanwhile.
 pub const BULK_JOBS_MAX: usize = 16_384;
 
-/// A queue that was named.
+/// A queue's entry in the registry.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct QueueRecord {
-    /// Its name.
     pub name: Arc<str>,
-    /// When somebody last changed it.
     pub changed: HybridTime,
-    /// The entry that did.
+    /// The entry that last changed it.
     pub changed_seq: u64,
-    /// How many jobs are of this queue, with those that have ended and are kept.
+    /// The number of its jobs, including finished ones that are still retained.
     pub jobs: u64,
 }
 
 impl State {
-    /// A queue by number.
     pub fn queue(&self, number: u64) -> Option<&QueueRecord> {
         self.jobs.queues.get(&number)
     }
 
-    /// The number of a queue.
+    /// Looks up a queue's ID.
     pub fn queue_named(&self, name: &str) -> Option<u64> {
         self.jobs.queue_numbers.get(name).copied()
     }
 
-    /// The queues with a number greater than `after`, by number.
+    /// The queues with an ID greater than `after`, in ID order.
     pub fn queues_after(&self, after: u64) -> impl Iterator<Item = (u64, &QueueRecord)> {
         let range = (Bound::Excluded(after), Bound::Unbounded);
         self.jobs.queues.range(range).map(|(number, record)| (*number, record))
     }
 
-    /// The jobs of a queue that have failed more than once, and in vain, the newest first.
+    /// The queue's dead-letter jobs, newest first.
     pub fn dead_jobs(&self, name: &str) -> impl Iterator<Item = &Arc<Job>> {
         let dead = self.jobs.dead.range((Arc::from(name), JobId(0))..=(Arc::from(name), JobId(u64::MAX)));
         dead.rev().filter_map(|(_, id)| self.job(*id))
     }
 
-    /// Where a job would go, and why, in `key value` lines; and whether its queue takes it.
+    /// Explains in `key value` lines how a job would be routed, and whether its queue would reject it.
     pub fn explain_route(&self, query: &RouteQuery) -> String {
         let text = self.routes().explain(query);
         let refused = self.routes().route(query).into_result().ok().and_then(|route| {
@@ -62,13 +60,14 @@ impl State {
         refused.map_or(text.clone(), |refusal| format!("{text}rejected {}\n", refusal.message))
     }
 
-    /// What is said of a queue, in `key value` lines.
+    /// The queue's `status` file, in `key value` lines.
     pub fn queue_status(&self, name: &str) -> String {
         let dead = self.jobs.dead.range((Arc::from(name), JobId(0))..=(Arc::from(name), JobId(u64::MAX))).count();
         self.jobs.queue.status(name).line("dead", dead).print()
     }
 
-    /// The oldest queue that has no jobs, and of which nothing was set: the next job that names it makes it anew.
+    /// The oldest queue with no jobs and default settings. Evicting it loses nothing, because its next job recreates
+    /// it.
     fn evictable_queue(&self) -> Option<(u64, Arc<str>)> {
         let is_evictable = |record: &QueueRecord| {
             record.jobs == 0
@@ -79,14 +78,14 @@ impl State {
         found.map(|(number, record)| (*number, record.name.clone()))
     }
 
-    /// How many wait in a queue, and how many of its jobs have a node.
+    /// The queue's numbers of (waiting, active) jobs.
     pub fn queue_counts(&self, name: &str) -> (u64, u64) {
         self.jobs.queue.counts(name)
     }
 }
 
 impl Transaction<'_> {
-    /// A number for a queue that is named for the first time.
+    /// Returns a queue's ID, creating the queue if necessary.
     pub(crate) fn ensure_queue(&mut self, queue_name: &str) -> Result<u64, Refusal> {
         if let Some(number) = self.state.queue_named(queue_name) {
             return Ok(number);
@@ -98,7 +97,7 @@ impl Transaction<'_> {
             self.remove_queue(&name, number);
         }
         let jobs = &mut self.state.jobs;
-        // There is always room for the one that nobody has to name.
+        // The default queue is exempt from the limit.
         if jobs.queues.len() >= QUEUES_MAX && queue_name != DEFAULT_QUEUE {
             let message =
                 format!("no capacity: {QUEUES_MAX} queues are the most, and '{}' would be new", shown(queue_name));
@@ -126,7 +125,7 @@ impl Transaction<'_> {
             QueueVerb::Purge => return self.start_bulk_op(queue_name, QueueBulkOp::Purge),
             QueueVerb::Retry => return self.start_bulk_op(queue_name, QueueBulkOp::Retry),
             QueueVerb::Delete if is_new => {
-                return Err(Refusal::not_found(format!("the queue '{}' was not found", shown(queue_name))));
+                return Err(Refusal::not_found(format!("queue '{}' was not found", shown(queue_name))));
             }
             QueueVerb::Delete => return self.queue_delete(queue_name, number),
         }
@@ -140,12 +139,12 @@ impl Transaction<'_> {
         Ok(if is_new { Reply::Created(number) } else { Reply::Done })
     }
 
-    /// Gives the name back, with all that was set; the next job that names it makes it anew.
+    /// Deletes an empty queue and its settings. The next job that names it recreates it.
     fn queue_delete(&mut self, queue_name: &str, number: u64) -> Result<Reply, Refusal> {
         let jobs = self.state.queue(number).map_or(0, |record| record.jobs);
         if jobs > 0 {
             return Err(Refusal::busy(format!(
-                "the queue '{queue_name}' is busy: it still has jobs ({jobs}, with those that have ended and are kept); delete them first"
+                "queue '{queue_name}' is busy: it still has jobs ({jobs}, including finished ones); delete them first"
             )));
         }
         self.remove_queue(queue_name, number);
@@ -161,7 +160,7 @@ impl Transaction<'_> {
         self.event(Subject::Queue(queue_name.into()), EventKind::Removed);
     }
 
-    /// One more job is of this queue, or one less.
+    /// Adjusts the queue's job count.
     pub(crate) fn adjust_queue_job_count(&mut self, queue_name: &str, count: impl FnOnce(u64) -> u64) {
         if let Some(number) = self.state.queue_named(queue_name)
             && let Some(record) = self.state.jobs.queues.get_mut(&number)
@@ -170,18 +169,19 @@ impl Transaction<'_> {
         }
     }
 
-    /// So many more are made or changed.
+    /// Charges `more` job changes against the entry's limit of [`BULK_JOBS_MAX`].
     pub(crate) fn charge_job_changes(&mut self, more: usize) -> Result<(), Refusal> {
         self.jobs_changed = self.jobs_changed.saturating_add(more);
         if self.jobs_changed > BULK_JOBS_MAX {
             return Err(Refusal::no_space(format!(
-                "no capacity: {BULK_JOBS_MAX} jobs of arrays and queues are the most that one write makes or changes; write less at once"
+                "no capacity: one write may create or change at most {BULK_JOBS_MAX} jobs of arrays and queues; \
+                 split it into smaller writes"
             )));
         }
         Ok(())
     }
 
-    /// Does this to each; what can't be done to one is left.
+    /// Applies a change to each job, skipping those that reject it.
     pub(crate) fn change_each_job(
         &mut self,
         jobs: Vec<JobId>,

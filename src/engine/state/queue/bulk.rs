@@ -1,4 +1,5 @@
-//! `purge` and `retry` of a queue with more jobs than one entry may change: the rest follows entry by entry.
+//! Bulk `purge` and `retry` of a queue. If it has more jobs than one entry may change, later entries process the rest
+//! in batches.
 
 use super::apply::BULK_JOBS_MAX;
 use crate::engine::state::apply::Transaction;
@@ -7,19 +8,20 @@ use crate::text::Refusal;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
-/// So many jobs follow in one entry: others are to be applied in between.
+/// The jobs processed by each later entry. Small enough to let other entries through in between.
 const BULK_BATCH_JOBS: usize = 2_048;
 
-/// What is done to the jobs of a queue.
+/// An operation on all jobs of a queue.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) enum QueueBulkOp {
-    /// Those that wait are cancelled.
+    /// Cancel the waiting jobs.
     Purge,
-    /// Those that have failed for good begin anew.
+    /// Retry the dead-letter jobs.
     Retry,
 }
 
-/// How far it is, for those that are tried again: after this number, of all that have not changed since that entry.
+/// The progress of a bulk retry: (last job ID processed, entry that requested it). Jobs changed after that entry are
+/// skipped.
 pub(crate) type BulkCursor = (JobId, u64);
 
 impl State {
@@ -38,7 +40,7 @@ impl State {
 }
 
 impl Transaction<'_> {
-    /// All jobs that a queue has now, as many at once as one entry may change.
+    /// Starts a bulk operation on the queue's current jobs, and processes as many as one entry may change.
     pub(super) fn start_bulk_op(&mut self, queue: &str, op: QueueBulkOp) -> Result<Reply, Refusal> {
         if op == QueueBulkOp::Purge {
             self.state.jobs.bulk_ops.remove(&(Arc::from(queue), QueueBulkOp::Retry));
@@ -47,7 +49,8 @@ impl Transaction<'_> {
         self.run_bulk_batch(queue, op, (JobId(0), self.seq), BULK_JOBS_MAX)
     }
 
-    /// Goes on with what earlier entries have begun. What is too much for this one is left for the next.
+    /// Continues the bulk operations of earlier entries. A batch that exceeds this entry's limit is left for the next
+    /// one.
     pub(crate) fn continue_bulk_ops(&mut self) {
         let in_progress: Vec<_> = self.state.jobs.bulk_ops.iter().map(|(key, cursor)| (key.clone(), *cursor)).collect();
         for ((queue, op), cursor) in in_progress {
@@ -72,7 +75,7 @@ impl Transaction<'_> {
         if !is_last_batch {
             self.state.jobs.bulk_ops.insert(key, (last, cursor.1));
         } else if self.state.jobs.bulk_ops.remove(&key).is_some() {
-            // Younger ones may have been passed over with those.
+            // Newer jobs may have been skipped together with purged ones of their class.
             self.job_capacity_freed();
         }
         Ok(reply)

@@ -1,16 +1,17 @@
-//! Which job begins next: the jobs that wait, in all queues, and those that run.
+//! Weighted fair queueing across job queues: decides which waiting job starts next.
 //!
-//! Between queues in which jobs wait the starts are shared by weight: start-time fair queueing (Goyal, Vin and Cheng, 1996;
-//! the strides are those of Waldspurger and Weihl, 1995) over integers. Each queue has a pass; the least is next, and a start
-//! adds [`STRIDE`] / weight to it. A queue that comes back after it had nothing, or was at its limits, begins where the others
-//! are: what it did not use is not saved up. One whose jobs wait for room stays where it is, however much others begin elsewhere:
-//! so queues that wait for the same room take turns. It has the starts of one [`STRIDE`] from there, and is then where the others
-//! are. Within a queue: [`super::queue`].
+//! Queues with waiting jobs share the starts by weight, using start-time fair queueing (Goyal, Vin and Cheng, 1996)
+//! with the integer strides of Waldspurger and Weihl (1995). Each queue has a pass. The smallest goes next, and a start
+//! adds [`STRIDE`] / weight to it. A queue that was empty or at its limits rejoins at the current virtual time, so it
+//! cannot save up credit. A queue whose jobs wait for capacity keeps its pass however many jobs other queues start, so
+//! queues that compete for the same capacity alternate. It gets one [`STRIDE`] worth of starts from that pass, and then
+//! catches up with the virtual time. For the order within a queue, see [`super::queue`].
 //!
-//! A value as all state: a clone costs nothing, and each operation is O(log n) in the jobs, users and queues, but for
-//! [`Ready::set`] (users of a queue), [`Ready::capacity_freed`] (queues in which all were passed over) and [`Ready::pop`]
-//! ([`FIT_TESTS_MAX`] jobs at most). A queue that has used up such a go, and begun nothing, lets the others go first until one of them begins
-//! a job. Time is the cluster's, in milliseconds, and comes with each call.
+//! Like the rest of the state this is a persistent value: a clone is O(1). Each operation is O(log n) in the jobs,
+//! users and queues, except [`Ready::set`] (linear in a queue's users), [`Ready::capacity_freed`] (linear in the queues
+//! that wait for capacity) and [`Ready::pop`] (at most [`FIT_TESTS_MAX`] fit tests). A queue that exhausts the scan
+//! budget without starting a job yields to the others until one of them starts a job. Callers pass in the cluster time
+//! in milliseconds.
 
 use super::settings::{QueueChanges, QueueSettings};
 pub use super::{AGING_INTERVAL_MS, FIT_TEST_COST, FIT_TESTS_MAX, SchedulingClass};
@@ -23,119 +24,117 @@ use imbl::{OrdMap, OrdSet};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
-/// The most queues that are set or in use.
+/// The most queues that are configured or in use.
 pub const QUEUES_MAX: usize = 1_000;
-/// What each user may have waiting in a queue that is full: so great a part of its `waiting-max`.
+/// Even in a full queue, each user may have `waiting-max` divided by this many waiting jobs.
 const GUARANTEED_SHARE_DIVISOR: u64 = 100;
-/// What a start adds to the pass of a queue of weight 1. Divided by the largest weight it is still exact to 6 in 100,000.
+/// The pass increment for one start at weight 1. Divided by the largest weight, it is still accurate to 6 parts in
+/// 100,000.
 const STRIDE: u64 = 1 << 24;
 
-/// The pass of a queue after a start, where the one that was next last has come to `virtual_time`.
+/// A queue's pass after a start. On crossing a multiple of [`STRIDE`], a lagging queue catches up with `virtual_time`.
 fn pass_after_start(pass: u64, weight: u64, virtual_time: u64) -> u64 {
     let next = pass.saturating_add(STRIDE.div_ceil(weight.max(1)));
     let crosses_stride = next / STRIDE > pass / STRIDE;
     if crosses_stride { next.max(virtual_time.div_ceil(STRIDE).saturating_mul(STRIDE)) } else { next }
 }
 
-/// Where a job waits. Nothing of it is kept for each job, of which there may be a million: who takes one out says it again.
+/// Locates a waiting job. It is not stored per job, because there may be a million; the caller supplies it again on
+/// removal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct QueueKey<'p> {
-    /// The queue.
     pub queue: &'p str,
-    /// Whose it is.
+    /// The job's owner.
     pub user: &'p str,
-    /// What it wants.
     pub class: SchedulingClass,
 }
 
-/// A job that runs.
+/// The queue and owner of a running job.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct RunningJob {
     queue: Arc<str>,
     user: Arc<str>,
 }
 
-/// What [`Ready::pop`] has found.
+/// The result of [`Ready::pop`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PopResult {
-    /// This job begins: it counts as running.
+    /// Start this job. It now counts as running.
     Job(u64),
-    /// Nothing yet: there is more to look at than one go may. Pop again, with the next entry at the latest.
+    /// The scan budget ran out. Pop again, in the next entry at the latest.
     Again,
-    /// Nothing: before something changes, or this time comes (milliseconds; None: whatever the time).
+    /// No job can start until something changes, or until this time in milliseconds, if given.
     Wait(Option<u64>),
 }
 
-/// All queues.
+/// All job queues, and the scheduler that chooses among them.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReadyQueues {
     queues: OrdMap<Arc<str>, Queue>,
     waiting: OrdMap<u64, QueuePosition>,
     running: OrdMap<u64, RunningJob>,
-    /// Those with something to look at, by pass.
+    /// Queues with a job to test, by pass.
     #[serde(rename = "turns")]
     runnable: OrdSet<(u64, Arc<str>)>,
-    /// Of these, those that have used up a go since a job was last begun, and found none.
+    /// The runnable queues that have exhausted a scan budget without success since the last job start.
     #[serde(rename = "vain")]
     yielding: OrdSet<Arc<str>>,
-    /// Those that have, when their time comes.
+    /// Rate-limited queues, by the time of their next allowed start.
     #[serde(rename = "timed")]
     throttled: OrdSet<(u64, Arc<str>)>,
-    /// Those that have, when there is more room.
+    /// Queues that wait for freed capacity.
     #[serde(rename = "roomless")]
     blocked: OrdSet<Arc<str>>,
-    /// Those that could be forgotten, by pass: once the others have come as far.
+    /// Empty queues with default settings, by pass. Each is dropped once the virtual time reaches its pass.
     idle: OrdSet<(u64, Arc<str>)>,
-    /// The pass of the queue that was next last.
+    /// The highest pass at which a queue has started a job.
     virtual_time: u64,
-    /// Counts what was pushed.
+    /// The number of jobs ever enqueued.
     arrivals: u64,
-    /// Counts how often there was more room.
+    /// The number of times that capacity has been freed.
     round: u64,
 }
 
 impl ReadyQueues {
-    /// How many wait in all queues.
+    /// The number of waiting jobs in all queues.
     pub fn waiting(&self) -> usize {
         self.waiting.len()
     }
 
-    /// How many run of all queues.
+    /// The number of running jobs of all queues.
     pub fn running(&self) -> usize {
         self.running.len()
     }
 
-    /// Does this job wait?
     pub fn is_waiting(&self, job: u64) -> bool {
         self.waiting.contains_key(&job)
     }
 
-    /// Does this job run?
     pub fn is_running(&self, job: u64) -> bool {
         self.running.contains_key(&job)
     }
 
-    /// The names of the queues that are set or in use, in order.
+    /// The names of the queues that are configured or in use, sorted.
     pub fn queues(&self) -> impl Iterator<Item = &str> {
         self.queues.keys().map(|name| &**name)
     }
 
-    /// What is set of a queue; of one that is not known: the defaults.
+    /// A queue's settings; the defaults for an unknown queue.
     pub fn settings(&self, queue: &str) -> QueueSettings {
         self.queues.get(queue).map(|queue| *queue.settings()).unwrap_or_default()
     }
 
-    /// How many wait in a queue, and how many of its jobs run.
+    /// A queue's numbers of (waiting, running) jobs.
     pub fn counts(&self, queue: &str) -> (u64, u64) {
         self.queues.get(queue).map_or((0, 0), |queue| (queue.waiting(), queue.running()))
     }
 
-    /// How many of a user's jobs run of a queue.
+    /// The number of a user's running jobs in a queue.
     pub fn running_of(&self, queue: &str, user: &str) -> u64 {
         self.queues.get(queue).map_or(0, |queue| queue.running_of(user))
     }
 
-    /// What is said of a queue, in `key value` lines.
+    /// A queue's status, in `key value` lines.
     pub fn status(&self, queue: &str) -> KeyValues {
         let ((waiting, running), settings) = (self.counts(queue), self.settings(queue));
         KeyValues::new()
@@ -150,13 +149,10 @@ impl ReadyQueues {
             .optional_line("allow-isolation", settings.allowed)
     }
 
-    /// May so many more of a user's be asked to wait in this queue? Asked when jobs are made; one that was taken then is pushed whatever has
-    /// happened since.
+    /// Admission control: fails with ENOSPC unless the user may add `count` waiting jobs to this queue. It is checked
+    /// only when jobs are created; an admitted job can always be pushed later.
     ///
-    /// Nobody fills a queue for all: a hundredth of its places each user has anyway.
-    ///
-    /// # Errors
-    /// ENOSPC.
+    /// One user cannot fill a queue for the others: each is guaranteed 1% of `waiting-max`.
     pub fn check_admission(&self, queue: &str, user: &str, count: u64) -> Result<(), Refusal> {
         let (waiting, _) = self.counts(queue);
         let limit = self.settings(queue).waiting_max;
@@ -169,15 +165,15 @@ impl ReadyQueues {
                 format!("no capacity: {waiting} jobs wait in the queue '{queue}', and its waiting-max is {limit}");
             return Err(Refusal::no_space(message));
         }
-        // There is always room for the one that nobody has to name.
+        // The default queue is exempt from the limit.
         if !self.queues.contains_key(queue) && self.queues.len() >= QUEUES_MAX && queue != DEFAULT_QUEUE {
             return Err(Refusal::no_space(format!("no capacity: {QUEUES_MAX} queues are the most")));
         }
         Ok(())
     }
 
-    /// This job waits from now on; `priority` is at most [`super::constraints::PRIORITY_MAX`], and what is more counts as that.
-    /// False: it waits or runs already, and nothing has changed.
+    /// Enqueues a job. `priority` is capped at [`super::constraints::PRIORITY_MAX`]. Returns false, and changes
+    /// nothing, if the job is already waiting or running.
     pub fn push(&mut self, job: u64, key: QueueKey<'_>, priority: u8, now_ms: u64) -> bool {
         if self.is_waiting(job) || self.is_running(job) {
             return false;
@@ -190,7 +186,7 @@ impl ReadyQueues {
         true
     }
 
-    /// This job, which was pushed there, does not wait any more. False: it did not.
+    /// Removes a waiting job, given the key that it was pushed with. Returns false if it was not waiting.
     pub fn remove(&mut self, job: u64, key: QueueKey<'_>, now_ms: u64) -> bool {
         let Some(position) = self.waiting.remove(&job) else { return false };
         self.change(&self.interned_name(key.queue), now_ms, |queue| {
@@ -199,17 +195,18 @@ impl ReadyQueues {
         true
     }
 
-    /// This job does not run any more, so there may be more room. False: it did not run.
+    /// Records that a job has stopped running, which may free capacity. Returns false if it was not running.
     pub fn ended(&mut self, job: u64, now_ms: u64) -> bool {
         let Some(RunningJob { queue, user }) = self.running.remove(&job) else { return false };
-        // First: a queue that was at its limits has room at once, and is none that has waited for room.
+        // Advance the round first, so that a queue that was at its limit becomes runnable directly and is not treated
+        // as having waited for capacity.
         self.round = self.round.saturating_add(1);
         self.change(&queue, now_ms, |queue| queue.ended(&user));
         self.wake_blocked(now_ms);
         true
     }
 
-    /// What did not fit may fit now: all is looked at again.
+    /// Records that capacity may have been freed, so that skipped jobs are tested again.
     pub fn capacity_freed(&mut self, now_ms: u64) {
         self.round = self.round.saturating_add(1);
         self.wake_blocked(now_ms);
@@ -221,53 +218,53 @@ impl ReadyQueues {
         }
     }
 
-    /// Changes what is set of a queue.
+    /// Changes a queue's settings.
     pub fn set(&mut self, queue: &str, changes: &QueueChanges, now_ms: u64) {
         let settings = self.settings(queue).with_changes(changes);
         self.change(&self.interned_name(queue), now_ms, |queue| queue.set(settings, now_ms));
     }
 
-    /// None of a queue's jobs begins any more, or they do again. Those that run go on.
+    /// Pauses or resumes a queue. Running jobs continue.
     pub fn pause(&mut self, queue: &str, paused: bool, now_ms: u64) {
         let settings = QueueSettings { paused, ..self.settings(queue) };
         self.change(&self.interned_name(queue), now_ms, |queue| queue.set(settings, now_ms));
     }
 
-    /// Nothing is set of a queue any more, as if nobody had ever named it.
+    /// Resets a queue to the default settings.
     pub fn unset(&mut self, queue: &str, now_ms: u64) {
         if self.queues.contains_key(queue) {
             self.change(&self.interned_name(queue), now_ms, |queue| queue.set(QueueSettings::default(), now_ms));
         }
     }
 
-    /// None of those that wait now in a queue begins any more: they are for the caller to take out.
+    /// Prevents the jobs now waiting in a queue from starting. The caller must remove them.
     pub fn purge(&mut self, queue: &str, now_ms: u64) {
         let arrivals = self.arrivals;
         self.change(&self.interned_name(queue), now_ms, |queue| queue.purge(arrivals));
     }
 
-    /// Those that are still there of them, in no order that means anything.
+    /// The purged jobs that have not been removed yet, in no particular order.
     pub fn purged(&self, queue: &str) -> impl Iterator<Item = u64> {
         self.queues.get(queue).into_iter().flat_map(Queue::purged)
     }
 
-    /// The job that begins next: of the queue whose turn it is the first that fits.
+    /// Picks the next job to start: the first that fits, from the queue with the smallest pass.
     ///
-    /// `fits` is asked in the order of turns. Of a job that does not fit, and of others with its wishes, it is not asked again before
-    /// [`Ready::capacity_freed`].
+    /// `fits` is called in queue order. Once it rejects a job, it is not called for that job or its scheduling class
+    /// again until [`Ready::capacity_freed`].
     pub fn pop(&mut self, now_ms: u64, mut fits: impl FnMut(u64) -> bool) -> PopResult {
         while let Some((_, queue)) = self.throttled.get_min().filter(|(at_ms, _)| *at_ms <= now_ms).cloned() {
             self.change(&queue, now_ms, |_| {});
         }
         if self.runnable.is_empty() {
-            // Nobody is behind: all begin anew from where the first is.
+            // No queue is runnable, so advance the virtual time past all idle queues and let them start level.
             self.virtual_time = self.idle.get_max().map_or(0, |(pass, _)| *pass).max(self.virtual_time);
         }
         self.drop_idle();
         let (newest, mut cost) = (ScanRound { number: self.round, arrivals: self.arrivals }, 0);
         while let Some((pass, queue)) = self.next_queue() {
             let (mut scan, virtual_time) = (QueueScan::NothingFits, self.virtual_time.max(pass));
-            // Unless it finds one, or has nothing left to look at.
+            // Undone below if the queue finds a job or runs out of candidates.
             self.yielding.insert(Arc::clone(&queue));
             self.change(&queue, now_ms, |queue| {
                 scan = queue.scan(newest, &mut cost, &mut fits);
@@ -294,7 +291,7 @@ impl ReadyQueues {
         PopResult::Wait(self.throttled.get_min().map(|(at_ms, _)| *at_ms))
     }
 
-    /// The queue whose turn it is, and its pass.
+    /// The next queue to scan, with its pass.
     fn next_queue(&mut self) -> Option<(u64, Arc<str>)> {
         let not_yielding = self.runnable.iter().find(|(_, queue)| !self.yielding.contains(queue)).cloned();
         not_yielding.or_else(|| {
@@ -303,7 +300,7 @@ impl ReadyQueues {
         })
     }
 
-    /// Forgets queues of which there is nothing to remember any more.
+    /// Drops the idle queues whose pass the virtual time has reached.
     fn drop_idle(&mut self) {
         while let Some(idle) = self.idle.get_min().filter(|(pass, _)| *pass <= self.virtual_time).cloned() {
             self.idle.remove(&idle);
@@ -311,12 +308,12 @@ impl ReadyQueues {
         }
     }
 
-    /// The queue's name, as it is kept.
+    /// The interned name of a queue.
     fn interned_name(&self, queue: &str) -> Arc<str> {
         self.queues.get_key_value(queue).map_or_else(|| queue.into(), |(name, _)| Arc::clone(name))
     }
 
-    /// Changes a queue, and puts it where it then belongs.
+    /// Changes a queue, then files it in the index that matches its readiness.
     fn change(&mut self, name: &Arc<str>, now_ms: u64, change: impl FnOnce(&mut Queue)) {
         let mut queue = self.queues.remove(name).unwrap_or_default();
         let was_runnable = self.runnable.remove(&(queue.pass, Arc::clone(name))).is_some();
@@ -348,26 +345,27 @@ impl ReadyQueues {
         self.drop_idle();
     }
 
-    /// What must always hold, or what does not. For tests and debug builds: it looks at everything.
+    /// Checks the invariants and describes the first violation. This visits everything, so it is only for tests and
+    /// debug builds.
     pub fn check(&self, now_ms: u64) -> Result<(), String> {
         let (mut waiting, mut running) = (0, 0);
         for (name, queue) in &self.queues {
             queue.check().map_err(|violation| format!("queue {name}: {violation}"))?;
             (waiting, running) = (waiting + queue.waiting(), running + queue.running());
-            ensure(self.is_indexed(name, queue, now_ms), "a queue is not where it belongs")?;
+            ensure(self.is_indexed(name, queue, now_ms), "a queue is not in the index that matches its readiness")?;
         }
         ensure(waiting == self.waiting.len() as u64, "waiting jobs are miscounted")?;
         ensure(running == self.running.len() as u64, "running jobs are miscounted")?;
         let indexed = self.runnable.len() + self.throttled.len() + self.blocked.len() + self.idle.len();
-        ensure(indexed <= self.queues.len(), "a queue is in two places")?;
+        ensure(indexed <= self.queues.len(), "a queue is in two indexes")?;
         let is_runnable = |name: &Arc<str>| self.runnable.iter().any(|(_, next)| next == name);
-        ensure(self.yielding.iter().all(is_runnable), "a queue lets others go first, and has nothing to look at")
+        ensure(self.yielding.iter().all(is_runnable), "a yielding queue is not runnable")
     }
 
     fn is_indexed(&self, name: &Arc<str>, queue: &Queue, now_ms: u64) -> bool {
         let is_throttled = |at_ms: u64| self.throttled.contains(&(at_ms, Arc::clone(name)));
         match queue.readiness(self.round, now_ms) {
-            // Its time may have come since it was looked at.
+            // Its rate limit may have lapsed since it was last indexed.
             Readiness::Ready if queue.throttled_until_ms.is_some_and(|at_ms| at_ms <= now_ms) => {
                 queue.throttled_until_ms.is_some_and(is_throttled)
             }

@@ -1,17 +1,17 @@
-//! One queue: the jobs that wait in it, in their turn, and what holds them up.
+//! One job queue: a priority queue with aging, per-user limits and a rate limit.
 //!
-//! **Turn.** A job that waits gains a level of priority in each [`AGING_INTERVAL_MS`]. All jobs age alike, so of two jobs the same one
-//! is always first: the order is by the time at which each was pushed, less what its priority is worth, and never has to be
-//! made anew. A job of priority 0 is passed by no job that is pushed 9 × [`AGING_INTERVAL_MS`] after it, so none is left behind for ever by its
-//! turn; for one that needs much room at once `room.rs` keeps some. Equals go first in, first out.
+//! **Order.** A waiting job gains one priority level every [`AGING_INTERVAL_MS`]. All jobs age at the same rate, so
+//! their relative order never changes: the sort key is the enqueue time, offset by the priority. No job enqueued 9 ×
+//! [`AGING_INTERVAL_MS`] after a job of priority 0 overtakes it, so the order starves no job. Capacity reservations
+//! keep large jobs from starving. Ties are first in, first out.
 //!
-//! **Users.** Each user's jobs are a lane. What the queue offers is the first job of each lane whose user may run one more;
-//! a user at the limit costs nothing, however many jobs of theirs wait.
+//! **Users.** Each user's jobs form a lane. The candidates are the heads of the lanes whose user is below the per-user
+//! limit, so a user at the limit costs nothing, however many of their jobs wait.
 //!
-//! **What does not fit now** is passed over and set aside until there may be more room; then a round begins at the first
-//! again. Of those that want the same of a node one is looked at in a round: a thousand that fit nowhere cost as much as one. A round that has
-//! looked at many jobs is first gone on with, until it comes to one that was pushed after it began: else those at the end would never be
-//! looked at where room is freed often.
+//! **Jobs that do not fit** are skipped and set aside until capacity may have been freed, when a new round starts from
+//! the front. A round tests only one job of each scheduling class, so a thousand identical jobs that fit nowhere cost
+//! as much as one. A round that has already tested many jobs first continues until it reaches a job enqueued after it
+//! started. Otherwise jobs at the back would never be tested when capacity is freed often.
 
 pub(super) mod apply;
 pub(super) mod bulk;
@@ -26,34 +26,33 @@ use settings::QueueSettings;
 use std::ops::Bound;
 use std::sync::Arc;
 
-/// A job that waits this long gains a level of priority, in milliseconds of the cluster's time.
+/// A waiting job gains one priority level in this much cluster time.
 pub const AGING_INTERVAL_MS: u64 = 60_000;
-/// Jobs that are looked at in one go, over all queues: what is left is looked at with the next entry.
+/// The most jobs tested for fit in one scan over all queues. The rest are left for a later scan.
 pub const FIT_TESTS_MAX: u64 = 64;
-/// So many jobs are set aside unasked, or taken back, for the cost of a look at one.
+/// The cost of one fit test, in units of moving a job between the lanes and the skipped set.
 pub const FIT_TEST_COST: u64 = 16;
-/// What one go may cost, in moves.
+/// The budget of one scan, in the same units.
 pub(super) const SCAN_BUDGET: u64 = FIT_TESTS_MAX * FIT_TEST_COST;
-/// One start, in the units of the bucket that bounds the starts in a second.
+/// The tokens that one job start takes from the rate limiter.
 const TOKENS_PER_START: u64 = 1_000;
 
-/// What a job wants of a node, as a number: of two with the same either both fit, or neither.
+/// A hash of a job's placement requirements. Jobs of one class either all fit or all do not.
 pub type SchedulingClass = u64;
 
-/// Where a job stands: (milliseconds, order of arrival), the least is first.
+/// A job's sort key: (milliseconds, arrival number). The smallest is first.
 pub(super) type QueuePosition = (u64, u64);
 
-/// The turn of a job.
 pub(super) fn queue_position(pushed_ms: u64, priority: u8, arrival: u64) -> QueuePosition {
     (fully_aged_at_ms(pushed_ms, priority), arrival)
 }
 
-/// When a job of this priority is where one of the highest begins, in milliseconds: nothing that is pushed later is before it.
+/// The time at which a job has aged to the highest priority. No job enqueued after that overtakes it.
 pub(super) fn fully_aged_at_ms(pushed_ms: u64, priority: u8) -> u64 {
     pushed_ms.saturating_add(u64::from(PRIORITY_MAX.saturating_sub(priority)) * AGING_INTERVAL_MS)
 }
 
-/// A job, and whose it is.
+/// A waiting job, with its scheduling class and owner.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Candidate {
     pub(super) job: u64,
@@ -62,103 +61,98 @@ pub(super) struct Candidate {
     pub(super) user: Arc<str>,
 }
 
-/// Starts that are still free in this second: a bucket that fills with time.
+/// A token bucket that limits job starts per second.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct StartTokenBucket {
     /// In thousandths of a start.
     #[serde(rename = "filled")]
     tokens: u64,
-    /// When that was so, in milliseconds.
+    /// When the bucket was last refilled.
     at_ms: u64,
 }
 
 impl StartTokenBucket {
     fn refilled(self, per_second: u64, now_ms: u64) -> StartTokenBucket {
         let since_ms = now_ms.saturating_sub(self.at_ms);
-        // So many starts in 1,000 ms are as many thousandths in each.
+        // N starts per second are N thousandths of a start per millisecond.
         let tokens = self.tokens.saturating_add(per_second.saturating_mul(since_ms)).min(per_second * TOKENS_PER_START);
         StartTokenBucket { tokens, at_ms: self.at_ms.max(now_ms) }
     }
 
-    /// When the next start is free.
+    /// When the next start is allowed.
     fn next_start_ms(self, per_second: u64) -> u64 {
         self.at_ms.saturating_add(TOKENS_PER_START.saturating_sub(self.tokens).div_ceil(per_second))
     }
 }
 
-/// A round of looks: it begins when there may be more room.
+/// One pass over the waiting jobs, started when capacity may have been freed.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct ScanRound {
-    /// How often there was more room.
+    /// The number of times that capacity had been freed when the round started.
     pub(super) number: u64,
-    /// How many jobs had been pushed when it began.
+    /// The number of jobs that had been enqueued when the round started.
     pub(super) arrivals: u64,
 }
 
-/// What a queue says of itself.
+/// Whether a queue has a job to test.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Readiness {
-    /// It has something to look at.
     Ready,
-    /// It would have, at this time.
+    /// Rate-limited until this time.
     ThrottledUntil(u64),
-    /// It would have, if there were more room.
+    /// All its candidates have been skipped; it needs freed capacity.
     NoCapacity,
-    /// Nothing waits, or it is at its limits, or paused.
+    /// Empty, paused, or at its concurrency limits.
     Idle,
 }
 
-/// What a look at a queue has found.
+/// The result of scanning a queue.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum QueueScan {
-    /// This one is to begin.
+    /// This job fits and must be started.
     Found(Candidate),
-    /// Nothing fits.
     NothingFits,
-    /// It has looked at as many as it may.
     BudgetExhausted,
 }
 
-/// One queue.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Queue {
     settings: QueueSettings,
-    /// Its place among the queues: [`super::queues`].
+    /// Its virtual time in the fair queueing of [`super::queues`].
     pub(super) pass: u64,
-    /// The time that it waits for there.
+    /// When its rate limit next allows a start, while it is throttled.
     #[serde(rename = "at_ms")]
     pub(super) throttled_until_ms: Option<u64>,
     bucket: StartTokenBucket,
-    /// How many wait.
+    /// The number of waiting jobs.
     waiting: u64,
-    /// How many of them are whose.
     waiting_of: OrdMap<Arc<str>, u64>,
-    /// How many run, of each user who has any.
+    /// The number of running jobs of each user who has any.
     running: OrdMap<Arc<str>, u64>,
     #[serde(rename = "running_in_all")]
     running_total: u64,
-    /// The jobs of each user that are not passed over, and their wishes.
+    /// Each user's jobs that have not been skipped, with their scheduling class.
     lanes: OrdMap<(Arc<str>, QueuePosition), (u64, SchedulingClass)>,
-    /// The first of each lane whose user may run one more.
+    /// The first job of each lane whose user is below the per-user limit.
     heads: OrdMap<QueuePosition, Candidate>,
-    /// Those that did not fit when they, or others with the same wishes, were looked at.
+    /// Jobs set aside because they, or another job of their class, did not fit.
     #[serde(rename = "passed")]
     skipped: OrdMap<(SchedulingClass, QueuePosition), (u64, Arc<str>)>,
-    /// The first of those with the same wishes.
+    /// The first skipped job of each class.
     #[serde(rename = "firsts")]
     class_heads: OrdMap<QueuePosition, SchedulingClass>,
-    /// Of these, the ones until here have been looked at in this round.
+    /// The position up to which this round has tested jobs.
     #[serde(rename = "looked_until")]
     scanned_until: Option<QueuePosition>,
-    /// What this round has cost, in moves.
+    /// The scan budget that this round has used.
     cost: u64,
-    /// Others have begun a job when this queue had looked until here, and found none; and how often there had been more room by then.
+    /// The position and round number at which this queue's unsuccessful scan was interrupted by another queue starting
+    /// a job.
     resume: Option<(QueuePosition, u64)>,
-    /// It has gone on there, and begun nothing since.
+    /// The scan has resumed at that position and started no job since.
     is_resumed: bool,
-    /// Those that came up to this one are to be taken out, and don't begin any more.
+    /// Jobs up to this arrival number have been purged: they await removal and must not start.
     purged: u64,
-    /// Which round it is.
     round: ScanRound,
 }
 
@@ -183,12 +177,12 @@ impl Queue {
         self.running.get(user).copied().unwrap_or(0)
     }
 
-    /// Is there nothing to remember of it?
+    /// True if the queue has default settings and no jobs.
     pub(super) fn is_forgettable(&self) -> bool {
         self.settings == QueueSettings::default() && self.waiting == 0 && self.running_total == 0
     }
 
-    /// It costs as much as there are users with jobs in it, if it is about them.
+    /// Replaces the settings. Changing the per-user limit takes time linear in the number of users with waiting jobs.
     pub(super) fn set(&mut self, settings: QueueSettings, now_ms: u64) {
         if let (Some(before), Some(_)) = (self.settings.per_second, settings.per_second) {
             self.bucket = self.bucket.refilled(before, now_ms);
@@ -214,7 +208,7 @@ impl Queue {
         self.index_head(&new.user);
     }
 
-    /// Takes a job out that waits.
+    /// Removes a waiting job.
     pub(super) fn remove(&mut self, user: &Arc<str>, class: SchedulingClass, position: QueuePosition) {
         self.unindex_head(user);
         let removed =
@@ -248,21 +242,21 @@ impl Queue {
         self.settings.per_user_max.is_none_or(|limit| self.running_of(user) < limit) || injected(Mutant::QueueUserMax)
     }
 
-    /// The first of a user's lane.
+    /// The first job of a user's lane.
     fn head(&self, user: &Arc<str>) -> Option<(QueuePosition, Candidate)> {
         let lane = (Arc::clone(user), (0, 0))..=(Arc::clone(user), (u64::MAX, u64::MAX));
         let candidate = |(job, class): (u64, SchedulingClass)| Candidate { job, class, user: Arc::clone(user) };
         self.lanes.range(lane).next().map(|((_, position), first)| (*position, candidate(*first)))
     }
 
-    /// Before something of this user changes.
+    /// Removes the user's entry from `heads`. Call this before changing their lane or running count.
     fn unindex_head(&mut self, user: &Arc<str>) {
         if let Some((position, _)) = self.head(user) {
             self.heads.remove(&position);
         }
     }
 
-    /// After it.
+    /// Restores the user's entry in `heads` after such a change.
     fn index_head(&mut self, user: &Arc<str>) {
         if self.may_run(user)
             && let Some((position, candidate)) = self.head(user)
@@ -271,7 +265,7 @@ impl Queue {
         }
     }
 
-    /// Is there something to look at, where room has grown `round` times?
+    /// `round` is the number of times that capacity has been freed.
     pub(super) fn readiness(&self, round: u64, now_ms: u64) -> Readiness {
         let running_max = self.settings.running_max.filter(|_| !injected(Mutant::QueueRunningMax));
         let full = running_max.is_some_and(|limit| self.running_total >= limit);
@@ -291,12 +285,12 @@ impl Queue {
         }
     }
 
-    /// The first of those that were passed over, with these wishes.
+    /// The first skipped job of this class.
     fn first_skipped(&self, class: SchedulingClass) -> Option<QueuePosition> {
         self.skipped.range((class, (0, 0))..=(class, (u64::MAX, u64::MAX))).next().map(|((_, position), _)| *position)
     }
 
-    /// False: it was none of them.
+    /// Removes a job from the skipped set; returns false if it was not there.
     fn remove_skipped(&mut self, class: SchedulingClass, position: QueuePosition) -> bool {
         let removed = self.skipped.remove(&(class, position)).is_some();
         if self.class_heads.remove(&position).is_some() {
@@ -312,7 +306,7 @@ impl Queue {
         Some((*position, Candidate { job: *job, class: *class, user: Arc::clone(user) }))
     }
 
-    /// Has one with these wishes not fitted in this round?
+    /// True if a job of this class has failed to fit in this round.
     fn fits_nowhere(&self, class: SchedulingClass) -> bool {
         self.first_skipped(class).is_some_and(|first| Some(first) <= self.scanned_until)
     }
@@ -321,13 +315,14 @@ impl Queue {
         (self.scanned_until, self.cost, self.round, self.is_resumed) = (None, 0, round, false);
     }
 
-    /// Others take the room that there was before this queue has looked at all of its jobs. When there is room again it goes on here: those that
-    /// it would have looked at next had no chance yet.
+    /// Saves the scan position because another queue took the capacity before this one had tested all its jobs. When
+    /// capacity is freed again, the scan resumes here, so that the untested jobs get their chance.
     pub(super) fn resume_here(&mut self, round: u64) {
         self.resume = self.resume.or(self.scanned_until.map(|resume_at| (resume_at, round)));
     }
 
-    /// The first in turn that fits, taken out. `cost`: of this go, in moves; `newest`: the round that would begin now.
+    /// Removes and returns the first job that fits. `cost` is the budget used by this scan so far; `newest` is the
+    /// round that would start now.
     pub(super) fn scan(&mut self, newest: ScanRound, cost: &mut u64, fits: &mut impl FnMut(u64) -> bool) -> QueueScan {
         if self.round.number != newest.number {
             match self.resume {
@@ -358,13 +353,13 @@ impl Queue {
             let step_cost = if is_limited || is_known_not_to_fit || is_purged { 1 } else { FIT_TEST_COST };
             (*cost, self.cost) = (*cost + step_cost, self.cost.saturating_add(step_cost));
             if is_limited {
-                // Back into the lane, where it waits for its user.
+                // Return it to its lane, where it waits for the user to drop below the limit.
                 self.remove_skipped(candidate.class, position);
                 self.lanes.insert((candidate.user, position), (candidate.job, candidate.class));
             } else if !is_known_not_to_fit && !is_purged && fits(candidate.job) {
                 self.remove(&candidate.user, candidate.class, position);
                 if std::mem::take(&mut self.is_resumed) {
-                    // Those before it have waited for long enough.
+                    // Let the next round start from the front: the earlier jobs have waited long enough.
                     self.cost = 0;
                 }
                 return QueueScan::Found(candidate);
@@ -394,14 +389,14 @@ impl Queue {
         self.purged = arrivals;
     }
 
-    /// Those that are to be taken out, in no order that means anything.
+    /// The purged jobs that await removal, in no particular order.
     pub(super) fn purged(&self) -> impl Iterator<Item = u64> {
         let in_lanes = self.lanes.iter().map(|((_, position), (job, _))| (position, *job));
         let skipped = self.skipped.iter().map(|((_, position), (job, _))| (position, *job));
         in_lanes.chain(skipped).filter(|((_, arrival), _)| *arrival <= self.purged).map(|(_, job)| job)
     }
 
-    /// What must always hold, or what does not.
+    /// Checks the invariants and describes the first violation.
     pub(super) fn check(&self) -> Result<(), String> {
         ensure(self.waiting == (self.lanes.len() + self.skipped.len()) as u64, "waiting jobs are miscounted")?;
         ensure(self.running_total == self.running.values().sum::<u64>(), "running jobs are miscounted")?;
@@ -409,23 +404,23 @@ impl Queue {
         let users = self.lanes.keys().map(|(user, _)| user).chain(self.skipped.values().map(|(_, user)| user));
         users.for_each(|user| adjust_count(&mut waiting_of, user, 1));
         ensure(waiting_of == self.waiting_of, "a user's waiting jobs are miscounted")?;
-        ensure(self.running.values().all(|running| *running > 0), "a user with no job is kept")?;
+        ensure(self.running.values().all(|running| *running > 0), "a user with no running jobs has a count")?;
         let mut heads = OrdMap::new();
         for (user, position) in self.lanes.keys().filter(|(user, _)| self.may_run(user)) {
             heads.extend(self.head(user).filter(|(first, _)| first == position));
         }
-        ensure(heads == self.heads, "what is offered is not the first of each lane")?;
+        ensure(heads == self.heads, "the heads do not match the lanes")?;
         let mut class_heads = OrdMap::new();
         for (class, position) in
             self.skipped.keys().filter(|(class, position)| self.first_skipped(*class) == Some(*position))
         {
             class_heads.insert(*position, *class);
         }
-        ensure(class_heads == self.class_heads, "not the first of each kind is looked at")
+        ensure(class_heads == self.class_heads, "the index of each class's first skipped job is wrong")
     }
 }
 
-/// So many more of a user's, or fewer. Who has none is not kept.
+/// Adds `delta` to a user's count, and removes the entry at zero.
 fn adjust_count(all: &mut OrdMap<Arc<str>, u64>, user: &Arc<str>, delta: i64) {
     match all.get(user).copied().unwrap_or(0).saturating_add_signed(delta) {
         0 => all.remove(user),

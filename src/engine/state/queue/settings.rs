@@ -1,4 +1,4 @@
-//! What may be set of a queue, and how it is written to `jobs/queues/NAME/ctl`.
+//! Queue settings, and their syntax in `jobs/queues/NAME/ctl`.
 
 use crate::engine::state::Isolation;
 use crate::engine::state::vm::constraints::PRIORITY_MAX;
@@ -8,26 +8,24 @@ use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::ops::RangeInclusive;
 
-/// Jobs that a queue may run at once, in all and of one user, where it is limited.
+/// The allowed values of `running-max=` and `per-user-max=`.
 pub const RUNNING_RANGE: RangeInclusive<u64> = 1..=1_000_000;
-/// Jobs that may begin in a second, where it is limited.
+/// The allowed values of `per-second=`.
 pub const PER_SECOND_RANGE: RangeInclusive<u64> = 1..=10_000;
-/// The weight of a queue beside others.
+/// The allowed values of `weight=`.
 pub const WEIGHT_RANGE: RangeInclusive<u64> = 1..=1_000;
-/// Jobs that may wait in a queue.
+/// The allowed values of `waiting-max=`.
 pub const WAITING_RANGE: RangeInclusive<u64> = 1..=1_000_000;
-/// Jobs that may wait in a queue of which nothing else is said.
 pub const WAITING_MAX_DEFAULT: u64 = 100_000;
-/// The priority of a job that says nothing.
 pub const PRIORITY_DEFAULT: u8 = PRIORITY_MAX / 2 + 1;
 
-/// What takes a limit away.
+/// The value that removes a limit.
 const NO_LIMIT: &str = "none";
-/// The attributes that `set` takes.
+/// The attributes that `set` accepts.
 pub const SETTABLE: &[&str] =
     &["running-max", "per-user-max", "per-second", "weight", "waiting-max", "allow-isolation"];
 
-/// Some of the ways in which jobs run.
+/// A set of isolation levels.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct IsolationSet(u8);
 
@@ -46,7 +44,7 @@ impl IsolationSet {
     }
 }
 
-/// As they are written, with commas between them.
+/// A comma-separated list.
 impl fmt::Display for IsolationSet {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut separator = "";
@@ -58,22 +56,21 @@ impl fmt::Display for IsolationSet {
     }
 }
 
-/// What is set of a queue.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct QueueSettings {
-    /// Jobs that run at once, within [`RUNNING_RANGE`]; None: any number.
+    /// The most concurrent jobs, within [`RUNNING_RANGE`]; None means no limit.
     pub running_max: Option<u64>,
-    /// Jobs of one user that run at once, within [`RUNNING_RANGE`]; None: any number.
+    /// The most concurrent jobs of one user, within [`RUNNING_RANGE`]; None means no limit.
     pub per_user_max: Option<u64>,
-    /// Jobs that begin in a second, within [`PER_SECOND_RANGE`]: so many at once, and as many in each second after; None: any number.
+    /// The rate and burst size of job starts, within [`PER_SECOND_RANGE`]; None means no limit.
     pub per_second: Option<u64>,
-    /// Its share beside other queues in which jobs wait, within [`WEIGHT_RANGE`].
+    /// Its share of job starts relative to other queues with waiting jobs, within [`WEIGHT_RANGE`].
     pub weight: u64,
-    /// Jobs that may wait, within [`WAITING_RANGE`].
+    /// The most waiting jobs, within [`WAITING_RANGE`].
     pub waiting_max: u64,
-    /// How its jobs may run; None: in any way.
+    /// The isolation levels that its jobs may use; None allows all.
     pub allowed: Option<IsolationSet>,
-    /// None of its jobs begins.
+    /// A paused queue starts no jobs.
     pub paused: bool,
 }
 
@@ -91,49 +88,37 @@ impl Default for QueueSettings {
     }
 }
 
-/// What `set` changes; the outer None: as it was, the inner one: no limit.
+/// Changes to [`QueueSettings`] made by `set`. An outer None keeps a value; an inner None removes a limit.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct QueueChanges {
-    /// See [`QueueSettings::running_max`].
     #[serde(with = "crate::engine::state::nested_option")]
     pub running_max: Option<Option<u64>>,
-    /// See [`QueueSettings::per_user_max`].
     #[serde(with = "crate::engine::state::nested_option")]
     pub per_user_max: Option<Option<u64>>,
-    /// See [`QueueSettings::per_second`].
     #[serde(with = "crate::engine::state::nested_option")]
     pub per_second: Option<Option<u64>>,
-    /// See [`QueueSettings::weight`].
     pub weight: Option<u64>,
-    /// See [`QueueSettings::waiting_max`].
     pub waiting_max: Option<u64>,
-    /// See [`QueueSettings::allowed`].
     #[serde(with = "crate::engine::state::nested_option")]
     pub allowed: Option<Option<IsolationSet>>,
 }
 
-/// What is asked of a queue.
+/// The ctl verbs of a queue.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum QueueVerb {
     /// `set running-max=10 ...`
     Set(QueueChanges),
-    /// `pause`
     Pause,
-    /// `resume`
     Resume,
-    /// `purge`
+    /// Cancels the waiting jobs.
     Purge,
-    /// `retry`
+    /// Retries the dead-letter jobs.
     Retry,
-    /// `delete`
     Delete,
 }
 
 impl QueueChanges {
-    /// What `set` takes.
-    ///
-    /// # Errors
-    /// EINVAL: what is wrong, and what would be right.
+    /// Parses the attributes of `set` (EINVAL).
     pub fn parse(attrs: &[Attr]) -> Result<QueueChanges, Refusal> {
         check_no_duplicates(attrs)?;
         let mut changes = QueueChanges::default();
@@ -157,7 +142,10 @@ impl QueueChanges {
             }
         }
         if changes == QueueChanges::default() {
-            return Err(Refusal::invalid(format!("invalid set: it sets nothing; there are {}", SETTABLE.join(", "))));
+            return Err(Refusal::invalid(format!(
+                "invalid set: no attribute was given; expected one or more of {}",
+                SETTABLE.join(", ")
+            )));
         }
         Ok(changes)
     }
@@ -175,24 +163,21 @@ fn number(key: &str, text: &str, range: RangeInclusive<u64>) -> Result<u64, Refu
     let digits = !text.is_empty() && text.bytes().all(|b| b.is_ascii_digit());
     let number = digits.then(|| text.parse().ok()).flatten().filter(|number| range.contains(number));
     let (min, max) = (range.start(), range.end());
-    number.ok_or_else(|| Refusal::invalid(format!("invalid {key}={}: {min} to {max} is allowed", shown(text))))
+    number.ok_or_else(|| Refusal::invalid(format!("invalid {key}={}: it must be between {min} and {max}", shown(text))))
 }
 
 impl QueueSettings {
-    /// May a job of this queue run so?
-    ///
-    /// # Errors
-    /// EACCES: no, and how it may.
+    /// Fails with EACCES if the queue does not allow this isolation level.
     pub fn check_isolation(&self, queue: &str, level: Isolation) -> Result<(), Refusal> {
         match self.allowed.filter(|allowed| !allowed.has(level)) {
             Some(allowed) => Err(Refusal::denied(format!(
-                "no permission for isolation={level} in the queue '{queue}': it has allow-isolation={allowed}"
+                "no permission for isolation={level} in queue '{queue}': it has allow-isolation={allowed}"
             ))),
             None => Ok(()),
         }
     }
 
-    /// With these changes.
+    /// Returns a copy with the changes applied.
     #[must_use]
     pub fn with_changes(&self, changes: &QueueChanges) -> QueueSettings {
         QueueSettings {
@@ -207,7 +192,7 @@ impl QueueSettings {
     }
 }
 
-/// As `set` takes it.
+/// In the syntax of `set`.
 impl fmt::Display for QueueChanges {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let limit =
@@ -226,7 +211,7 @@ impl fmt::Display for QueueChanges {
     }
 }
 
-/// As it is written to `ctl`.
+/// In the syntax of `ctl`.
 impl fmt::Display for QueueVerb {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {

@@ -1,10 +1,10 @@
-//! The routing rules of jobs (`jobs/routes`): which queue, which isolation, which nodes a job gets, or why it is refused.
+//! The job routing table (`jobs/routes`), which assigns each job a queue, an isolation level and nodes, or rejects it.
 //!
-//! One rule a line, the first whose conditions all hold is the one. The text is kept as it was written, comments too:
-//! what is read is what was written. A rule is called by the number of its line, so `sed -n 3p jobs/routes` shows rule 3.
+//! There is one rule per line, and the first rule whose conditions all hold wins. The text is stored verbatim, comments
+//! included, so it reads back as written. Rules are identified by line number: `sed -n 3p jobs/routes` shows rule 3.
 //!
-//! `rule.rs` has what a rule is and does, `rule_text.rs` how it is written. Pure; imported by whoever makes jobs and by
-//! the tree.
+//! [`RoutingRule`] evaluates a rule and [`rule_text`] parses one. All of it is pure, and is used both by job creation
+//! and by the file tree.
 
 pub mod rule;
 mod syntax;
@@ -16,16 +16,16 @@ use rule::{Isolation, RoutingRule, RuleLimits};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
-/// The most rules: a job that is made looks at each of them at worst.
+/// Creating a job evaluates every rule in the worst case.
 pub const RULES_MAX: usize = 1_000;
-/// The longest line of the rules, in bytes.
+/// The longest line.
 pub const RULE_BYTES_MAX: usize = 4 * 1024;
-/// The longest text of rules, in bytes: what is read can be written again in one write.
+/// The limit on the whole text, so that it can always be written back in one write.
 pub const ROUTES_BYTES_MAX: usize = TEXT_BYTES_MAX;
-/// The queue of a job that nobody gave another one.
+/// The queue of a job for which neither the request nor a rule names one.
 pub const DEFAULT_QUEUE: &str = "default";
 
-/// All rules. A clone costs nothing.
+/// All routing rules. Cheap to clone.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Routes {
     version: u64,
@@ -33,96 +33,78 @@ pub struct Routes {
     rules: Arc<[NumberedRule]>,
 }
 
-/// A rule, and where it stands in the text.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct NumberedRule {
-    /// The number of its line, from 1.
+    /// The line number, from 1.
     line: u32,
     rule: RoutingRule,
 }
 
-/// What is asked for a job. None: the job says nothing about it.
+/// The attributes of a job request that rules can match. None means that the request does not set the attribute.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct RouteQuery {
-    /// Whose job it is.
+    /// The job's owner.
     pub user: String,
-    /// The queue that it asks for.
     pub queue: Option<String>,
-    /// What it is labelled with.
     pub labels: Vec<String>,
-    /// The image that it asks for.
     pub image: Option<String>,
-    /// Virtual CPUs.
     pub cpus: Option<u32>,
-    /// Memory in bytes.
     pub memory_bytes: Option<u64>,
-    /// Disk in bytes.
     pub disk_bytes: Option<u64>,
-    /// The isolation that it asks for.
     pub isolation: Option<Isolation>,
-    /// How many of an array; None is 1.
+    /// The array size; None counts as 1.
     pub count: Option<u32>,
-    /// How long it may run, in milliseconds.
     pub timeout_ms: Option<u64>,
 }
 
-/// What a job gets.
+/// The result of routing an accepted job.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Route {
-    /// The rule that says so; None: none matched.
+    /// The rule that matched, if any.
     pub rule: Option<MatchedRule>,
-    /// Its queue.
     pub queue: String,
-    /// Its isolation.
     pub isolation: Isolation,
-    /// The adapter that executes it; None: one that can.
+    /// The adapter to run it with; None allows any suitable one.
     pub adapter: Option<String>,
-    /// The nodes that will do, by name; none: all.
+    /// The names of the allowed nodes; empty allows all.
     pub nodes: Vec<String>,
-    /// Labels that its node must have, all of them.
+    /// Its node must have all of these labels.
     pub node_labels: Vec<String>,
-    /// Its image: its own, else the rule's default.
+    /// As requested, or else the rule's default.
     pub image: Option<String>,
-    /// Virtual CPUs: its own, else the rule's default.
+    /// As requested, or else the rule's default.
     pub cpus: Option<u32>,
-    /// Memory in bytes: its own, else the rule's default.
+    /// As requested, or else the rule's default.
     pub memory_bytes: Option<u64>,
-    /// Disk in bytes: its own, else the rule's default.
+    /// As requested, or else the rule's default.
     pub disk_bytes: Option<u64>,
-    /// How long it may run, in milliseconds: its own, else the rule's default, else the rule's limit.
+    /// As requested, or else the rule's default, or else the rule's limit.
     pub timeout_ms: Option<u64>,
-    /// The rule's limits, for what is still None: see [`Route::cpus_or`] and its like.
+    /// The rule's limits, which cap the built-in defaults of fields that are still None; see [`Route::cpus_or`].
     pub limits: RuleLimits,
 }
 
 /// The rule that matched.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MatchedRule {
-    /// The number of its line, from 1.
+    /// The line number, from 1.
     pub line: u32,
-    /// The line.
+    /// The text of the line.
     pub text: String,
 }
 
-/// Where a job goes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum RoutingDecision {
-    /// There.
     Accepted(Box<Route>),
-    /// Nowhere.
     Rejected {
-        /// The rule that says so.
         rule: MatchedRule,
-        /// Why, for whoever wanted the job.
+        /// The reason shown to the submitter.
         message: String,
     },
 }
 
 impl RoutingDecision {
-    /// The route, or the refusal that the job's writer gets.
-    ///
-    /// # Errors
-    /// EACCES with the rule's number and its sentence.
+    /// Converts a rejection to EACCES, with the rule's line number and message.
     pub fn into_result(self) -> Result<Route, Refusal> {
         match self {
             RoutingDecision::Accepted(route) => Ok(*route),
@@ -134,17 +116,17 @@ impl RoutingDecision {
 }
 
 impl Route {
-    /// Virtual CPUs, where `built_in` is what a job has that says nothing; never over the rule's limit.
+    /// The job's vCPUs. If unset, the `built_in` default capped at the rule's limit.
     pub fn cpus_or(&self, built_in: u32) -> u32 {
         self.cpus.unwrap_or_else(|| built_in.min(self.limits.cpus.unwrap_or(u32::MAX)))
     }
 
-    /// Memory in bytes, likewise.
+    /// Like [`Route::cpus_or`], for memory.
     pub fn memory_bytes_or(&self, built_in: u64) -> u64 {
         self.memory_bytes.unwrap_or_else(|| built_in.min(self.limits.memory_bytes.unwrap_or(u64::MAX)))
     }
 
-    /// Disk in bytes, likewise.
+    /// Like [`Route::cpus_or`], for disk space.
     pub fn disk_bytes_or(&self, built_in: u64) -> u64 {
         self.disk_bytes.unwrap_or_else(|| built_in.min(self.limits.disk_bytes.unwrap_or(u64::MAX)))
     }
@@ -166,40 +148,39 @@ impl Route {
 }
 
 impl Routes {
-    /// Counts the changes of the text; 0: it was never written.
+    /// Incremented whenever the text changes; 0 if it has never been written.
     pub fn version(&self) -> u64 {
         self.version
     }
 
-    /// The text, as it was written.
+    /// The text, as written.
     pub fn text(&self) -> &str {
         &self.text
     }
 
-    /// How many rules there are.
+    /// The number of rules.
     pub fn len(&self) -> usize {
         self.rules.len()
     }
 
-    /// Is there none?
     pub fn is_empty(&self) -> bool {
         self.rules.is_empty()
     }
 
-    /// These rules, and no others: what `>` does. The same text is the same version.
+    /// Replaces all rules, as `>` does. Identical text keeps the version.
     ///
     /// # Errors
-    /// EINVAL: the number of the first bad line, what is wrong with it and what would be right; EMSGSIZE, ENOSPC: beyond
-    /// [`ROUTES_BYTES_MAX`], [`RULES_MAX`].
+    /// EINVAL for the first invalid line, with its number; EMSGSIZE beyond [`ROUTES_BYTES_MAX`]; ENOSPC beyond
+    /// [`RULES_MAX`].
     pub fn replaced(&self, text: &str) -> Result<Routes, Refusal> {
         check_bytes(text.len())?;
         self.changed(text.to_owned(), parse_rules(text, 0)?)
     }
 
-    /// These rules behind those that are there: what `>>` does. Nothing written is the same version.
+    /// Appends rules, as `>>` does. Empty text keeps the version.
     ///
     /// # Errors
-    /// As [`Routes::replaced`]; lines are counted from the first of `text`.
+    /// As for [`Routes::replaced`], with line numbers relative to `text`.
     pub fn appended(&self, text: &str) -> Result<Routes, Refusal> {
         let separator = if self.text.is_empty() || self.text.ends_with('\n') || text.is_empty() { "" } else { "\n" };
         let before = [&*self.text, separator].concat();
@@ -211,14 +192,14 @@ impl Routes {
 
     fn changed(&self, text: String, rules: Vec<NumberedRule>) -> Result<Routes, Refusal> {
         if rules.len() > RULES_MAX {
-            let message = format!("no capacity: {} rules together, and {RULES_MAX} are the most", rules.len());
+            let message = format!("no capacity: there would be {} rules, and the limit is {RULES_MAX}", rules.len());
             return Err(Refusal::no_space(message));
         }
         let version = if *text == *self.text { self.version } else { self.version.saturating_add(1) };
         Ok(Routes { version, text: text.into(), rules: rules.into() })
     }
 
-    /// Where this job goes. It costs at most a look at each rule.
+    /// Routes a job, evaluating each rule at most once.
     pub fn route(&self, query: &RouteQuery) -> RoutingDecision {
         match self.rules.iter().find(|numbered| numbered.rule.matches(query)) {
             None => RoutingRule::fallback().decide(query, None),
@@ -226,8 +207,8 @@ impl Routes {
         }
     }
 
-    /// Where this job would go, and why, in `key value` lines: the rule and what it gives, then of each rule before it the
-    /// first condition that does not hold.
+    /// Explains a job's route in `key value` lines: the matching rule and its result, then the first failing condition
+    /// of each earlier rule.
     pub fn explain(&self, query: &RouteQuery) -> String {
         let text = KeyValues::new().line("asked", query);
         let text = match self.route(query) {
@@ -258,18 +239,18 @@ fn check_bytes(bytes: usize) -> Result<(), Refusal> {
     if bytes <= ROUTES_BYTES_MAX {
         return Ok(());
     }
-    let message = format!("the rules are too long: {bytes} bytes together, and {ROUTES_BYTES_MAX} are the most");
+    let message = format!("the rules are too long: {bytes} bytes exceed the limit of {ROUTES_BYTES_MAX}");
     Err(Refusal::new(Code::TooLong, message))
 }
 
-/// The rules of a text whose first line has `before` lines before it.
+/// Parses rules, numbering the lines as if `before` lines preceded them.
 fn parse_rules(text: &str, before: usize) -> Result<Vec<NumberedRule>, Refusal> {
     let mut rules = Vec::new();
     for (index, line) in text.split('\n').enumerate() {
         let line = line.strip_suffix('\r').unwrap_or(line);
         let with_line_number = |r: Refusal| Refusal::new(r.code, format!("line {}, {}", index + 1, r.message));
         if let Some(rule) = syntax::parse(line).map_err(with_line_number)? {
-            // No text has as many lines: a longer one is refused.
+            // Cannot overflow: the text's length is limited.
             let line = u32::try_from(before + index + 1).unwrap_or(u32::MAX);
             rules.push(NumberedRule { line, rule });
         }
@@ -277,7 +258,7 @@ fn parse_rules(text: &str, before: usize) -> Result<Vec<NumberedRule>, Refusal> 
     Ok(rules)
 }
 
-/// The question as it might have been written into `jobs/new`, and who asks.
+/// The user, then the attributes in the syntax of `jobs/new`.
 impl std::fmt::Display for RouteQuery {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "user={}", quote(&self.user))?;

@@ -1,7 +1,7 @@
-//! One routing rule: the conditions that must all hold, and what then becomes of the job.
+//! One routing rule: conditions that must all hold, and the actions to apply to a matching job.
 //!
-//! A condition looks at what the job says, and not at what it would get: `memory>=4G` does not hold for a job that says
-//! nothing of memory. `memory=` (nothing behind it) holds for that one alone.
+//! Conditions test the request as submitted, before any defaults: `memory>=4G` does not match a job that sets no
+//! memory. `memory=` with an empty value matches exactly those jobs.
 
 use super::{DEFAULT_QUEUE, MatchedRule, Route, RouteQuery, RoutingDecision};
 use crate::engine::state::keyword_enum::words;
@@ -11,53 +11,49 @@ use serde::{Deserialize, Serialize};
 use std::fmt;
 
 words!(
-    /// `isolation=`: what a job is apart in from the host and from other jobs.
+    /// `isolation=`: how a job is isolated from the host and from other jobs.
     Isolation: "isolation" {
-        /// A microVM of its own, made for each attempt.
+        /// A dedicated microVM, created for each attempt.
         Vm = "vm",
-        /// A warm microVM out of a pool, used once and thrown away.
+        /// A warm microVM from a pool, used once and discarded.
         Pool = "pool",
-        /// A VM that lives long, and that jobs share.
+        /// A long-lived VM that jobs share.
         Shared = "shared",
-        /// A process of the host, in namespaces and a cgroup of its own.
+        /// A host process with its own namespaces and cgroup.
         Process = "process",
     }
 );
 
 words!(
-    /// What a condition compares as words.
+    /// The request attributes that conditions match as text.
     TextAttribute: "condition" {
-        /// Whose job it is.
+        /// The job's owner.
         User = "user",
-        /// The queue that it asks for.
         Queue = "queue",
-        /// The image that it asks for.
         Image = "image",
-        /// The isolation that it asks for.
         Isolation = "isolation",
     }
 );
 
 words!(
-    /// What a condition compares as a number.
+    /// The request attributes that conditions compare as numbers.
     NumericAttribute: "condition" {
-        /// Virtual CPUs.
         Cpus = "cpus",
-        /// Bytes of memory.
+        /// In bytes.
         Memory = "memory",
-        /// Bytes of disk.
+        /// In bytes.
         Disk = "disk",
-        /// How many of an array.
+        /// The array size.
         Count = "count",
-        /// Milliseconds that it may run.
+        /// In milliseconds.
         Timeout = "timeout",
     }
 );
 
-/// What is compared with a number.
+/// A test of a numeric attribute.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Comparison {
-    /// `memory=`: the job says nothing of it.
+    /// `memory=`: the request does not set it.
     #[serde(rename = "Unsaid")]
     Unset,
     /// `memory=4G`.
@@ -68,18 +64,19 @@ pub(crate) enum Comparison {
     AtMost(u64),
 }
 
-/// What must hold.
+/// One condition of a rule.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum RuleCondition {
-    /// `user=ann,b*`: one of the patterns fits; `user!=...`: none does. An empty pattern fits what is not said.
+    /// `user=ann,b*`: some pattern matches. `user!=...`: none does. An empty pattern matches an unset attribute.
     Word { word: TextAttribute, not: bool, patterns: Vec<String> },
-    /// `labels=gpu,rack:*`: each pattern fits one of the labels; `labels!=...`: no pattern fits any. `labels=`: it has none.
+    /// `labels=gpu,rack:*`: every pattern matches some label. `labels!=...`: no pattern matches any. `labels=`: the job
+    /// has no labels.
     Labels { not: bool, patterns: Vec<String> },
     /// `memory>=4G`.
     Number { number: NumericAttribute, comparison: Comparison },
 }
 
-/// What a job gets where neither it nor an action says anything.
+/// Values for attributes that neither the request nor another action sets.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct RuleDefaults {
     pub(crate) queue: Option<String>,
@@ -91,22 +88,18 @@ pub(crate) struct RuleDefaults {
     pub(crate) timeout_ms: Option<u64>,
 }
 
-/// What is the most that a job may ask for.
+/// Upper bounds on a job's request.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RuleLimits {
-    /// Virtual CPUs.
     pub cpus: Option<u32>,
-    /// Memory in bytes.
     pub memory_bytes: Option<u64>,
-    /// Disk in bytes.
     pub disk_bytes: Option<u64>,
-    /// How long it may run, in milliseconds.
     pub timeout_ms: Option<u64>,
-    /// How many of an array.
+    /// The array size.
     pub count: Option<u32>,
 }
 
-/// What becomes of the job.
+/// The effect of a rule on a matching job.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct RuleActions {
     pub(crate) queue: Option<String>,
@@ -116,13 +109,13 @@ pub(crate) struct RuleActions {
     pub(crate) node_labels: Vec<String>,
     pub(crate) defaults: RuleDefaults,
     pub(crate) limits: RuleLimits,
-    /// None: all of them.
+    /// The allowed isolation levels; empty allows all.
     pub(crate) allowed: Vec<Isolation>,
-    /// It is refused with this sentence, and nothing else is said.
+    /// Rejects the job with this message. Excludes all other actions.
     pub(super) reject: Option<String>,
 }
 
-/// One line of the rules.
+/// One line of the routing table.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct RoutingRule {
     pub(crate) conditions: Vec<RuleCondition>,
@@ -130,27 +123,27 @@ pub(crate) struct RoutingRule {
 }
 
 impl RoutingRule {
-    /// What holds where no rule does.
+    /// The rule that applies when none matches.
     pub(super) fn fallback() -> RoutingRule {
         RoutingRule::default()
     }
 
-    /// Do all of its conditions hold?
+    /// True if all conditions hold.
     pub(crate) fn matches(&self, query: &RouteQuery) -> bool {
         self.conditions.iter().all(|condition| condition.holds(query))
     }
 
-    /// The first of its conditions that does not hold.
+    /// The first condition that does not hold.
     pub(crate) fn first_failing_condition(&self, query: &RouteQuery) -> Option<&RuleCondition> {
         self.conditions.iter().find(|condition| !condition.holds(query))
     }
 
-    /// What becomes of a job for which it holds.
+    /// Applies the rule to a matching job.
     pub(crate) fn decide(&self, query: &RouteQuery, rule: Option<MatchedRule>) -> RoutingDecision {
         let route = self.route(query, rule);
         match (self.rejection_reason(&route, query), route.rule.clone()) {
             (Some(message), Some(rule)) => RoutingDecision::Rejected { rule, message },
-            // Where no rule is there is nothing to object to.
+            // The fallback rule never rejects a job.
             _ => RoutingDecision::Accepted(Box::new(route)),
         }
     }
@@ -173,13 +166,13 @@ impl RoutingRule {
             cpus: query.cpus.or(defaults.cpus),
             memory_bytes: query.memory_bytes.or(defaults.memory_bytes),
             disk_bytes: query.disk_bytes.or(defaults.disk_bytes),
-            // What may run for ever is more than any limit: so the limit is what it gets.
+            // No timeout would exceed any limit, so default to the limit.
             timeout_ms: query.timeout_ms.or(defaults.timeout_ms).or(limits.timeout_ms),
             limits: limits.clone(),
         }
     }
 
-    /// Why the job can't have what it would get, as a sentence.
+    /// The reason to reject the job, if the rule does not allow this route.
     fn rejection_reason(&self, route: &Route, query: &RouteQuery) -> Option<String> {
         let (actions, limits) = (&self.actions, &self.actions.limits);
         if actions.reject.is_some() {
@@ -187,7 +180,7 @@ impl RoutingRule {
         }
         if !actions.allowed.is_empty() && !actions.allowed.contains(&route.isolation) {
             let (given, allowed) = (route.isolation, list(&actions.allowed));
-            return Some(format!("isolation={given} is not among what it allows: allow-isolation={allowed}"));
+            return Some(format!("isolation={given} is not allowed: the rule has allow-isolation={allowed}"));
         }
         let cpus = limit_violation("cpus", route.cpus.map(u64::from), limits.cpus.map(u64::from), |n| n.to_string());
         let memory = || limit_violation("memory", route.memory_bytes, limits.memory_bytes, size::print);
@@ -201,10 +194,10 @@ impl RoutingRule {
 
 fn limit_violation(key: &str, given: Option<u64>, limit: Option<u64>, print: fn(u64) -> String) -> Option<String> {
     let (given, limit) = (given?, limit?);
-    (given > limit).then(|| format!("{key}={} is more than max-{key}={}", print(given), print(limit)))
+    (given > limit).then(|| format!("{key}={} exceeds max-{key}={}", print(given), print(limit)))
 }
 
-/// With commas between them.
+/// Joins the items with commas.
 pub(crate) fn list(items: &[impl ToString]) -> String {
     items.iter().map(ToString::to_string).collect::<Vec<_>>().join(",")
 }
@@ -262,8 +255,8 @@ fn matches_any_label(pattern: &str, labels: &[String]) -> bool {
     if pattern.is_empty() { labels.is_empty() } else { labels.iter().any(|label| glob_matches(pattern, label)) }
 }
 
-/// Does the pattern fit the whole text? `*` stands for any letters, or none. Each piece is looked for once, from left to
-/// right: the first place where one fits leaves the most for those after it.
+/// Matches a glob against the whole text; `*` matches any sequence of characters. No backtracking is needed, because
+/// the leftmost match of each segment leaves the most text for the following ones.
 pub(crate) fn glob_matches(pattern: &str, text: &str) -> bool {
     let Some((head, rest)) = pattern.split_once('*') else { return pattern == text };
     let Some(mut text) = text.strip_prefix(head) else { return false };
@@ -310,7 +303,7 @@ impl NumericAttribute {
     }
 }
 
-/// As [`quote`], but nothing at all where there is nothing: `image=`.
+/// Like [`quote`], but leaves an empty value unquoted: `image=`.
 fn quote_value(value: &str) -> std::borrow::Cow<'_, str> {
     if value.is_empty() { value.into() } else { quote(value) }
 }

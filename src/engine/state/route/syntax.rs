@@ -1,7 +1,8 @@
-//! How a routing rule is written: `user=ann image=debian-* memory>=4G -> queue=big isolation=vm`.
+//! The parser for routing rules: `user=ann image=debian-* memory>=4G -> queue=big isolation=vm`.
 //!
-//! The words are those of all text of the tree; `->` alone parts conditions from actions. `memory>=4G` needs no grammar of
-//! its own: it is the attribute `memory>` with the value `4G`. A line of blanks or of comment is no rule.
+//! Words follow the attribute syntax used throughout the tree, and a lone `->` separates conditions from actions.
+//! `memory>=4G` needs no extra grammar: it is the attribute `memory>` with the value `4G`. Blank lines and comments are
+//! ignored.
 
 use super::RULE_BYTES_MAX;
 use super::rule::{
@@ -12,12 +13,12 @@ use crate::text::attrs::{Attr, check_no_duplicates, parse_words, shown};
 use crate::text::{Refusal, duration, name, size, unknown};
 use std::str::FromStr;
 
-/// What separates the two sides.
+/// Separates conditions from actions.
 const ARROW: &str = "->";
-/// What a condition can be about.
+/// The keys of conditions.
 const CONDITIONS: &[&str] =
     &["user", "queue", "labels", "image", "cpus", "memory", "disk", "isolation", "count", "timeout"];
-/// What an action can be.
+/// The keys of actions.
 const ACTIONS: &[&str] = &[
     "queue",
     "isolation",
@@ -39,19 +40,20 @@ const ACTIONS: &[&str] = &[
     "allow-isolation",
     "reject",
 ];
-/// The most nodes that a rule names.
+/// The most nodes in one `nodes=` action.
 const NODES_MAX: usize = 64;
 
-/// The rule of a line without its newline; None for a blank line and for a comment.
+/// Parses one line, given without its newline. Returns None for a blank line or a comment.
 ///
 /// # Errors
-/// EINVAL with the column: what is wrong, and what would be right.
+/// EINVAL, with the column.
 pub(crate) fn parse(line: &str) -> Result<Option<RoutingRule>, Refusal> {
     if line.len() > RULE_BYTES_MAX {
-        let message = format!("column 1: invalid rule: it has {} bytes, and {RULE_BYTES_MAX} are the most", line.len());
+        let message =
+            format!("column 1: invalid rule: its length of {} bytes exceeds the limit of {RULE_BYTES_MAX}", line.len());
         return Err(Refusal::invalid(message));
     }
-    // Also in comments: who reads the rules has a terminal.
+    // This includes comments, because the rules are displayed on terminals.
     if let Some(column) = line.chars().position(|c| c.is_control() && c != '\t') {
         return Err(Refusal::invalid(format!("column {}: invalid rule: it has a control character", column + 1)));
     }
@@ -61,12 +63,11 @@ pub(crate) fn parse(line: &str) -> Result<Option<RoutingRule>, Refusal> {
     let mut sides = words.split(is_arrow);
     let (Some(conditions), Some(actions), None) = (sides.next(), sides.next(), sides.next()) else {
         let message =
-            "invalid rule: one '->' stands between its conditions and its actions, as in user=ann -> queue=big";
+            "invalid rule: expected exactly one '->' between conditions and actions, as in user=ann -> queue=big";
         return Err(invalid_at(first, message));
     };
     if actions.is_empty() {
-        let message =
-            "invalid rule: it does nothing; write default-queue=default behind '->' to leave jobs as they are";
+        let message = "invalid rule: it has no action; write default-queue=default after '->' to leave jobs unchanged";
         return Err(invalid_at(first, message));
     }
     check_no_duplicates(conditions)?;
@@ -91,11 +92,11 @@ fn with_column(word: &Attr, refusal: Refusal) -> Refusal {
     Refusal::new(refusal.code, format!("column {}: {}", word.column, refusal.message))
 }
 
-/// The value of a word that is known.
+/// The value of a word whose key is known. `kind` is "condition" or "action".
 fn required_value<'w>(word: &'w Attr, kind: &str) -> Result<&'w str, Refusal> {
     let key = &word.key;
     if word.secret {
-        return Err(Refusal::invalid(format!("invalid {kind} '!{key}': it is no secret, so write it without '!'")));
+        return Err(Refusal::invalid(format!("invalid {kind} '!{key}': it is not a secret, so write it without '!'")));
     }
     let missing = || Refusal::invalid(format!("invalid {kind} '{key}': a value is missing, as in {key}=VALUE"));
     word.value.as_deref().ok_or_else(missing)
@@ -113,7 +114,9 @@ fn parse_condition(word: &Attr) -> Result<RuleCondition, Refusal> {
     let number = NumericAttribute::from_str(key).ok();
     if let (Some(sign @ ('<' | '>')), None) | (Some(sign @ '!'), Some(_)) = (sign, number) {
         let signs = if number.is_some() { "'=', '>=' or '<='" } else { "'=' or '!='" };
-        return Err(Refusal::invalid(format!("invalid condition '{key}{sign}=': {key} is compared with {signs}")));
+        return Err(Refusal::invalid(format!(
+            "invalid condition '{key}{sign}=': {key} can only be compared with {signs}"
+        )));
     }
     let negated = sign == Some('!');
     if let Some(number) = number {
@@ -129,11 +132,13 @@ fn parse_condition(word: &Attr) -> Result<RuleCondition, Refusal> {
 
 fn unknown_condition(key: &str) -> Refusal {
     if ACTIONS.contains(&key) {
-        return Refusal::invalid(format!("invalid condition '{key}': it is an action, and stands behind '->'"));
+        return Refusal::invalid(format!("invalid condition '{key}': it is an action and belongs after '->'"));
     }
     if let Some((before, _)) = key.split_once(['<', '>']).filter(|(before, _)| CONDITIONS.contains(before)) {
         let key = shown(key);
-        return Refusal::invalid(format!("invalid condition '{key}': {before} is compared with '=', '>=' or '<='"));
+        return Refusal::invalid(format!(
+            "invalid condition '{key}': {before} can only be compared with '=', '>=' or '<='"
+        ));
     }
     unknown("condition", key, CONDITIONS)
 }
@@ -155,18 +160,18 @@ fn parse_comparison(number: NumericAttribute, sign: Option<char>, text: &str) ->
     })
 }
 
-/// Can anything be called what this pattern fits?
+/// Rejects a pattern that can never match. `pattern_count` is the length of its list.
 fn check_pattern(key: &str, pattern: &str, pattern_count: usize) -> Result<(), Refusal> {
     let labels = key == "labels";
     let legal =
         |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit() || b".-*".contains(&b) || (labels && b"_:".contains(&b));
     let invalid = |reason: &str| Err(Refusal::invalid(format!("invalid {key}='{}': {reason}", shown(pattern))));
     match pattern {
-        "" if key == "user" => invalid("each job has a user; leave the condition out for all of them"),
-        "" if labels && pattern_count > 1 => invalid("nothing stands between two commas"),
+        "" if key == "user" => invalid("every job has a user; omit the condition to match all users"),
+        "" if labels && pattern_count > 1 => invalid("the list has an empty element"),
         "" => Ok(()),
         _ if !pattern.bytes().all(legal) => {
-            invalid("it has a letter that none has; there are a-z, 0-9, '.', '-', and '*' for any")
+            invalid("a pattern may contain only a-z, 0-9, '.', '-' and the wildcard '*'")
         }
         _ if key == "isolation" && !pattern.contains('*') => Isolation::from_str(pattern).map(|_| ()),
         _ => Ok(()),
@@ -177,11 +182,11 @@ fn with_key(key: impl std::fmt::Display, refusal: &Refusal) -> Refusal {
     Refusal::new(refusal.code, format!("{key}: {}", refusal.message))
 }
 
-/// A whole number above 0.
+/// Parses a positive integer.
 fn parse_positive(key: impl std::fmt::Display, text: &str) -> Result<u64, Refusal> {
     let digits = !text.is_empty() && text.bytes().all(|b| b.is_ascii_digit());
     let number = digits.then(|| text.parse::<u32>().ok()).flatten().filter(|number| *number > 0);
-    let invalid = || Refusal::invalid(format!("invalid {key}={}: it is a whole number of 1 or more", shown(text)));
+    let invalid = || Refusal::invalid(format!("invalid {key}={}: expected a positive integer", shown(text)));
     number.map(u64::from).ok_or_else(invalid)
 }
 
@@ -226,22 +231,26 @@ fn unknown_action(key: &str) -> Refusal {
     let bare_key = key.trim_end_matches(['!', '<', '>']);
     match CONDITIONS.contains(&bare_key) {
         true if ACTIONS.contains(&bare_key) => {
-            Refusal::invalid(format!("invalid action '{}=': an action sets, with '=' alone", shown(key)))
+            Refusal::invalid(format!("invalid action '{}=': an action takes a plain '='", shown(key)))
         }
-        true => Refusal::invalid(format!("invalid action '{bare_key}': it is a condition, and stands before '->'")),
+        true => Refusal::invalid(format!("invalid action '{bare_key}': it is a condition and belongs before '->'")),
         false => unknown("action", key, ACTIONS),
     }
 }
 
-/// Nothing would do with none of it: whoever wants that says so.
+/// Rejects zero, which no job could satisfy; `reject=` is the explicit way to do that.
 fn require_nonzero(key: &str, text: &str, value: u64) -> Result<Option<u64>, Refusal> {
-    let zero_error =
-        || Refusal::invalid(format!("invalid {key}={}: it is more than nothing; reject= refuses all", shown(text)));
+    let zero_error = || {
+        Refusal::invalid(format!(
+            "invalid {key}={}: it must be greater than zero; use reject= to refuse all jobs",
+            shown(text)
+        ))
+    };
     (value > 0).then_some(Some(value)).ok_or_else(zero_error)
 }
 
 fn require_nonempty<T>(key: &str, items: Vec<T>) -> Result<Vec<T>, Refusal> {
-    if items.is_empty() { Err(Refusal::invalid(format!("invalid {key}=: it names none"))) } else { Ok(items) }
+    if items.is_empty() { Err(Refusal::invalid(format!("invalid {key}=: the list is empty"))) } else { Ok(items) }
 }
 
 impl RuleActions {
@@ -249,7 +258,7 @@ impl RuleActions {
         let names: Vec<String> = text.split(',').filter(|name| !name.is_empty()).map(str::to_owned).collect();
         names.iter().try_for_each(|node| name::check(node).map_err(|r| with_key("nodes", &r)))?;
         if names.len() > NODES_MAX {
-            let message = format!("invalid nodes=: {NODES_MAX} are the most; give them a label and use labels=");
+            let message = format!("invalid nodes=: the limit is {NODES_MAX} nodes; give them a label and use labels=");
             return Err(Refusal::invalid(message));
         }
         self.nodes = require_nonempty("nodes", names)?;
@@ -265,20 +274,18 @@ impl RuleActions {
 
     fn reject(&mut self, text: &str) -> Result<(), Refusal> {
         if text.trim().is_empty() || text.contains(char::is_control) {
-            return Err(Refusal::invalid(
-                "invalid reject=: it is a sentence on one line, as in reject='ask ann first'",
-            ));
+            return Err(Refusal::invalid("invalid reject=: expected a one-line message, as in reject='ask ann first'"));
         }
         self.reject = Some(text.to_owned());
         Ok(())
     }
 }
 
-/// Do the actions of a rule go together?
+/// Checks that a rule's actions are consistent with each other.
 fn check_actions(actions: &RuleActions, words: usize) -> Result<(), Refusal> {
     let RuleActions { defaults, limits, .. } = actions;
     if actions.reject.is_some() && words > 1 {
-        return Err(Refusal::invalid("invalid rule: what is rejected gets nothing else; leave out the other actions"));
+        return Err(Refusal::invalid("invalid rule: reject= cannot be combined with other actions"));
     }
     for (key, is_redundant) in [
         ("queue", actions.queue.is_some() && defaults.queue.is_some()),
@@ -286,7 +293,7 @@ fn check_actions(actions: &RuleActions, words: usize) -> Result<(), Refusal> {
     ] {
         if is_redundant {
             return Err(Refusal::invalid(format!(
-                "invalid rule: {key}= is set for all, so default-{key}= says nothing"
+                "invalid rule: {key}= applies to every job, so default-{key}= has no effect"
             )));
         }
     }
@@ -294,7 +301,7 @@ fn check_actions(actions: &RuleActions, words: usize) -> Result<(), Refusal> {
     if let Some(level) = level.filter(|level| !actions.allowed.is_empty() && !actions.allowed.contains(level)) {
         let allowed = list(&actions.allowed);
         let message =
-            format!("invalid rule: it sets isolation={level}, and allow-isolation={allowed} does not allow it");
+            format!("invalid rule: it sets isolation={level}, which allow-isolation={allowed} does not allow");
         return Err(Refusal::invalid(message));
     }
     for (key, default, limit) in [
@@ -304,7 +311,7 @@ fn check_actions(actions: &RuleActions, words: usize) -> Result<(), Refusal> {
         ("timeout", defaults.timeout_ms, limits.timeout_ms),
     ] {
         if default > limit && limit.is_some() {
-            return Err(Refusal::invalid(format!("invalid rule: default-{key}= is more than max-{key}=")));
+            return Err(Refusal::invalid(format!("invalid rule: default-{key}= exceeds max-{key}=")));
         }
     }
     Ok(())

@@ -1,4 +1,5 @@
-//! What a node has against a guest, a VM or a job: found without a word being written, since most are only counted.
+//! Scheduler filter reasons: why a node cannot take a VM or job. They are formatted only on demand, because most are
+//! just counted.
 
 use super::job_placement::JOBS_PER_VM_MAX;
 use super::reservation::ReservationHolder;
@@ -6,34 +7,34 @@ use crate::engine::state::node::Unschedulable;
 use crate::engine::state::{Isolation, VmId};
 use crate::text::size;
 
-/// Why a node will not do.
+/// Why a node is not eligible.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum FilterReason<'a> {
     Unschedulable(Unschedulable),
     Architecture {
         requested: &'a str,
     },
-    /// No VM can run there.
+    /// The node cannot run VMs.
     Hypervisor,
     Image(&'a str),
     Label(&'a str),
     Affinity(&'a str),
     AntiAffinity(&'a str),
-    /// Another is asked for.
+    /// `node=` names a different node.
     OtherNode(&'a str),
-    /// The route of a job leads elsewhere.
+    /// The job's route excludes the node.
     Route,
-    /// It has no adapter for such jobs.
+    /// The node has no adapter for this isolation level.
     Isolation(Isolation),
-    /// It does not have this VM, or the VM takes no job now.
+    /// The job's target VM is not on the node, or cannot accept a job now.
     Guest(VmId),
-    /// It has one, which has failed too often, or is switched off.
+    /// The node's adapter for this isolation level is broken or disabled.
     AdapterUnavailable(Isolation),
     Memory {
         requested: u64,
         remaining: u64,
     },
-    /// A job's folder lies in memory, too.
+    /// A job's working directory is in memory too.
     MemoryWithWorkDir {
         requested: u64,
         remaining: u64,
@@ -46,54 +47,57 @@ pub(crate) enum FilterReason<'a> {
         requested: u64,
         remaining: u64,
     },
-    /// What becomes free there is kept for somebody else.
+    /// The node's freed capacity is reserved for another VM or job.
     Reserved(ReservationHolder),
 }
 
 impl FilterReason<'_> {
-    /// A clause, as it follows others.
+    /// Formats the reason as a clause that can be joined with others.
     pub(crate) fn describe(&self, node: &str) -> String {
         let print = |bytes: &u64| size::print(*bytes);
         match self {
             FilterReason::Unschedulable(reason) => format!("{node} is {reason}"),
-            FilterReason::Architecture { requested } => format!("{node} has another architecture than {requested}"),
-            FilterReason::Hypervisor => format!("{node} can run no VM; nodes/{node}/status says why"),
+            FilterReason::Architecture { requested } => format!("{node} does not have the architecture {requested}"),
+            FilterReason::Hypervisor => format!("{node} cannot run VMs (see nodes/{node}/status)"),
             FilterReason::Image(image) => format!("{node} does not have the image {image}"),
             FilterReason::Label(label) => format!("{node} has no label {label}"),
-            FilterReason::Affinity(name) => format!("{node} is not where the others of affinity {name} are"),
-            FilterReason::AntiAffinity(name) => format!("{node} has another of anti-affinity {name}"),
-            FilterReason::OtherNode(wanted) => format!("{node} is not {wanted}, for which it asks"),
-            FilterReason::Route => format!("{node} is none of those to which its route leads"),
+            FilterReason::Affinity(name) => format!("{node} does not host the other VMs of affinity group {name}"),
+            FilterReason::AntiAffinity(name) => format!("{node} already hosts a VM of anti-affinity group {name}"),
+            FilterReason::OtherNode(wanted) => format!("{node} is not the requested node {wanted}"),
+            FilterReason::Route => format!("{node} is excluded by its route"),
             FilterReason::Isolation(isolation) => {
-                format!("{node} can't run jobs with isolation={isolation}; nodes/{node}/status says why")
+                format!("{node} cannot run jobs with isolation={isolation} (see nodes/{node}/status)")
             }
             FilterReason::Guest(vm) => {
-                format!("{node} has no vm {vm} whose guest answers and has fewer than {JOBS_PER_VM_MAX} jobs")
+                format!(
+                    "{node} cannot run it in vm {vm}, which must be on that node, be ready and have fewer than \
+                     {JOBS_PER_VM_MAX} jobs"
+                )
             }
             FilterReason::AdapterUnavailable(isolation) => {
-                format!("{node} begins no job with isolation={isolation} for now; adapters/*/status says why")
+                format!("{node} is not starting jobs with isolation={isolation} at the moment (see adapters/*/status)")
             }
             FilterReason::Memory { requested, remaining } => {
-                format!("it wants {} of memory, and {node} has {} left", print(requested), print(remaining))
+                format!("it needs {} of memory, and {node} has {} left", print(requested), print(remaining))
             }
             FilterReason::MemoryWithWorkDir { requested, remaining } => {
                 format!(
-                    "it wants {} of memory for itself and its folder, and {node} has {} left",
+                    "it needs {} of memory including its working directory, and {node} has {} left",
                     print(requested),
                     print(remaining)
                 )
             }
             FilterReason::Cpus { requested, remaining } => {
-                format!("it wants {requested} virtual CPUs, and {node} has {remaining} left")
+                format!("it needs {requested} virtual CPUs, and {node} has {remaining} left")
             }
             FilterReason::Disk { requested, remaining } => {
-                format!("it wants a disk of {}, and {node} has {} left for disks", print(requested), print(remaining))
+                format!("it needs a disk of {}, and {node} has {} left for disks", print(requested), print(remaining))
             }
             FilterReason::Reserved(ReservationHolder::Job(job)) => {
-                format!("{node} keeps what becomes free for job {job}, which was passed by smaller ones for long")
+                format!("{node} reserves freed capacity for job {job}, which smaller jobs have been overtaking")
             }
             FilterReason::Reserved(ReservationHolder::Vm(vm)) => {
-                format!("{node} keeps what becomes free for vm {vm}, which has no room yet")
+                format!("{node} reserves freed capacity for vm {vm}, which does not fit yet")
             }
         }
     }

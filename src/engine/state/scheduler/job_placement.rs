@@ -1,4 +1,5 @@
-//! Which node a job goes to, and why it has none. Pure: the same state gives the same answer on every node.
+//! Job placement: chooses a job's node, or explains why there is none. It is a pure function of the state, so all nodes
+//! agree.
 
 use super::filter_reason::FilterReason;
 use super::reservation::ReservationHolder;
@@ -12,16 +13,16 @@ use crate::text::{Refusal, size};
 use sha2::{Digest, Sha256};
 use std::cmp::Reverse;
 
-/// So many jobs run in a VM at a time: each has a channel to its guest.
+/// The most concurrent jobs in one VM. Each needs its own channel to the guest.
 pub const JOBS_PER_VM_MAX: usize = 4;
 
-/// The memory that a job takes of its node, in bytes: its folder lies there, too.
+/// The node memory that a job uses, including its working directory, which is in memory.
 fn node_memory_bytes(spec: &JobSpec) -> u64 {
     spec.memory_bytes.saturating_add(spec.disk_bytes)
 }
 
 impl JobSpec {
-    /// What it takes of its node: nothing in a VM, which has it.
+    /// The resources that the job allocates on its node. A job inside an existing VM uses the VM's and allocates none.
     pub(crate) fn resources(&self) -> Allocation {
         match self.vm {
             Some(_) => Allocation::default(),
@@ -29,7 +30,7 @@ impl JobSpec {
         }
     }
 
-    /// All that [`State::job_filter_reason`] looks at, as a number.
+    /// The job's scheduling class: a hash of every field that [`State::job_filter_reason`] reads.
     pub(crate) fn scheduling_class(&self) -> SchedulingClass {
         let texts = [&self.node, &self.image, &self.adapter].map(|text| text.as_deref().unwrap_or_default());
         let lists = [&self.nodes, &self.need].into_iter().flat_map(|list| list.iter().map(String::as_str).chain([""]));
@@ -48,45 +49,45 @@ impl JobSpec {
     }
 }
 
-/// What becomes of a job whose turn it is.
+/// The scheduler's decision about the job at the head of a queue.
 pub(crate) enum JobPlacement {
-    /// It begins on this node.
+    /// Start it on this node.
     Start(NodeId),
-    /// It can't begin any more, anywhere: a sentence.
+    /// It can never start on any node, for this reason.
     Unplaceable(String),
 }
 
 impl Job {
-    /// Where it waits when it is ready.
+    /// Where the job is queued while it is ready.
     pub(crate) fn queue_key(&self) -> QueueKey<'_> {
         QueueKey { queue: &self.spec.queue, user: &self.owner, class: self.spec.scheduling_class() }
     }
 
-    /// What it holds of its node.
+    /// The node and resources allocated to an active job.
     pub(crate) fn allocation(&self) -> Option<(NodeId, Allocation)> {
         self.node.filter(|_| self.is_active()).map(|node| (node, self.spec.resources()))
     }
 }
 
 impl Vm {
-    /// Does its guest answer, and can jobs begin in it?
+    /// True if the VM is running and its guest is ready, so that jobs can start in it.
     pub(crate) fn accepts_jobs(&self) -> bool {
         self.guest_ready && self.actual == ActualState::Running
     }
 }
 
 impl State {
-    /// Why a ready job has no node: what its queue and each node has against it, a line each; for people.
+    /// Explains why a ready job has no node: one line for its queue's limits, and one for each node.
     pub fn explain_job(&self, job: &Job) -> String {
         let describe = |node: &Node| match self.job_filter_reason(node, &job.spec) {
             Some(filter_reason) => format!("{}\n", filter_reason.describe(&node.name)),
-            None => format!("{} will do\n", node.name),
+            None => format!("{} is eligible\n", node.name),
         };
         let queue =
             self.queue_limit_reason(job).or_else(|| self.queue_rate_reason(job)).map(|reason| format!("{reason}\n"));
         let reservation = self
             .reserved_node(ReservationHolder::Job(job.id))
-            .map(|node| format!("{} keeps what becomes free for it\n", node.name));
+            .map(|node| format!("{} reserves freed capacity for it\n", node.name));
         queue.into_iter().chain(reservation).chain(self.nodes.values().map(describe)).collect()
     }
 
@@ -97,29 +98,29 @@ impl State {
             return Some(format!("its queue '{queue}' is paused"));
         }
         if let Some(limit) = settings.running_max.filter(|limit| running >= *limit) {
-            return Some(format!("its queue '{queue}' runs {running} jobs, and {limit} are the most at once"));
+            return Some(format!("its queue '{queue}' is running {running} jobs, and its limit is {limit}"));
         }
         let (user_running, owner) = (queues.running_of(queue, &job.owner), &job.owner);
         let limit = settings.per_user_max.filter(|limit| user_running >= *limit)?;
         Some(format!(
-            "its queue '{queue}' runs {user_running} jobs of {owner}, and {limit} are the most at once of a user"
+            "its queue '{queue}' is running {user_running} jobs of {owner}, and its per-user limit is {limit}"
         ))
     }
 
-    /// What makes it wait for a moment, whatever becomes free.
+    /// Describes the queue's rate limit, which delays a job regardless of capacity.
     fn queue_rate_reason(&self, job: &Job) -> Option<String> {
         let queue = &job.spec.queue;
         let per_second = self.jobs.queue.settings(queue).per_second?;
-        Some(format!("its queue '{queue}' begins {per_second} jobs a second at the most"))
+        Some(format!("its queue '{queue}' starts at most {per_second} jobs per second"))
     }
 
-    /// CPUs of a node that jobs don't have, once they have given so many back.
+    /// The node's CPUs that are not allocated to jobs, assuming that `released` CPUs are freed.
     fn free_cpus(&self, node: &Node, released: u64) -> u64 {
         let allocated = self.jobs.cpus.get(&node.id).copied().unwrap_or_default();
         node.cpus_for_jobs().saturating_sub(allocated.saturating_sub(released))
     }
 
-    /// Is the VM there, and can a job begin in it?
+    /// True if the VM is on this node and can accept another job.
     fn vm_has_job_slot(&self, vm: VmId, node: NodeId) -> bool {
         let jobs = || self.jobs_on(node).filter(|job| job.spec.vm == Some(vm)).count();
         self.vm(vm).is_some_and(|vm| vm.node == Some(node) && vm.accepts_jobs()) && jobs() < JOBS_PER_VM_MAX
@@ -141,7 +142,7 @@ impl State {
         if !self.has_usable_adapter(node, spec) {
             return Some(FilterReason::AdapterUnavailable(spec.isolation));
         }
-        // A process sees its node's own files, and boots nothing.
+        // A process job uses the node's own files and boots no image.
         let image = spec.image.as_deref().filter(|_| spec.isolation != Isolation::Process);
         let has_image = |image: &&str| {
             self.images.get(*image).is_some_and(|known| known.import.is_none() && known.nodes.contains(&node.id))
@@ -153,14 +154,14 @@ impl State {
             return Some(FilterReason::Label(label));
         }
         if let Some(vm) = spec.vm {
-            // What it takes is the VM's.
+            // The job uses the VM's resources.
             return (!self.vm_has_job_slot(vm, node.id)).then_some(FilterReason::Guest(vm));
         }
         let shortage = self.job_shortage(node, spec.resources(), Allocation::default());
         shortage.or_else(|| self.blocking_reservation(node, spec).map(FilterReason::Reserved))
     }
 
-    /// What there would be too little of for jobs that want so much, once this is given back.
+    /// The resource that the node would lack for `jobs`, assuming that `released` is freed.
     pub(super) fn job_shortage<'s>(
         &self,
         node: &Node,
@@ -176,28 +177,29 @@ impl State {
         (requested > bytes).then_some(FilterReason::MemoryWithWorkDir { requested, remaining: bytes })
     }
 
-    /// None: it waits on.
+    /// Decides a ready job's placement. None means that it keeps waiting.
     pub(crate) fn place_job(&self, job: &Job) -> Option<JobPlacement> {
-        // It may have waited for long.
+        // The owner's rights may have changed while the job was queued.
         if !self.may(&job.owner, AccessTarget::Cluster, Operation::Create) {
-            let reason = format!("user '{}', whose job it is, may begin none any more", job.owner);
+            let reason = format!("its owner '{}' is no longer allowed to start jobs", job.owner);
             return Some(JobPlacement::Unplaceable(reason));
         }
         match job.spec.vm {
-            // No other ever gets its number.
+            // VM IDs are never reused.
             Some(vm) if self.vm(vm).is_none() => {
-                Some(JobPlacement::Unplaceable(format!("vm {vm}, in which it was to run, is gone")))
+                Some(JobPlacement::Unplaceable(format!("its target vm {vm} has been deleted")))
             }
             Some(vm) if !self.may(&job.owner, AccessTarget::Vm(vm), Operation::Control) => {
-                let reason = format!("user '{}' may not use vm {vm} any more, in which it was to run", job.owner);
+                let reason = format!("user '{}' is no longer allowed to use its target vm {vm}", job.owner);
                 Some(JobPlacement::Unplaceable(reason))
             }
             _ => self.choose_job_node(job).map(JobPlacement::Start),
         }
     }
 
-    /// The node for a job: the one with the most free CPUs, then memory; the lowest number among equals. One that could not begin it, or was lost with
-    /// it, only if no other will do; and when that has happened again, the next one by number, so that it comes to each of them.
+    /// Picks the eligible node with the most free CPUs, then the most free memory, then the lowest ID. After one lost
+    /// or returned attempt, that attempt's node is the last choice. After more, nodes are tried round-robin by ID so
+    /// that each gets a turn.
     fn choose_job_node(&self, job: &Job) -> Option<NodeId> {
         let eligible = self.nodes.values().filter(|node| self.job_filter_reason(node, &job.spec).is_none());
         let last = job.node.filter(|_| job.losses > 0);
@@ -212,32 +214,32 @@ impl State {
 }
 
 impl Transaction<'_> {
-    /// A job in a machine needs one to boot, and room for its kernel.
+    /// A job that boots a VM needs an image and enough memory for a kernel.
     fn check_job_image(&self, spec: &JobSpec) -> Result<(), Refusal> {
         let boots_vm = matches!(spec.isolation, Isolation::Vm | Isolation::Pool);
         if boots_vm && spec.memory_bytes < VM_JOB_MEMORY_BYTES_MIN {
             let (given, minimum) = (size::print(spec.memory_bytes), size::print(VM_JOB_MEMORY_BYTES_MIN));
             return Err(Refusal::invalid(format!(
-                "invalid memory={given}: a job with isolation={} has at least {minimum}: a kernel is in it, too",
+                "invalid memory={given}: a job with isolation={} needs at least {minimum} because it boots a kernel",
                 spec.isolation
             )));
         }
         match &spec.image {
             Some(image) => self.check_image(image),
             None if boots_vm => Err(Refusal::invalid(format!(
-                "invalid job: image= is missing, which isolation={} boots; images/list shows them",
+                "invalid job: isolation={} requires image=; see images/list",
                 spec.isolation
             ))),
             None => Ok(()),
         }
     }
 
-    /// Does its queue take a job that runs so?
+    /// Checks that the job's queue allows its isolation level.
     pub(crate) fn check_isolation(&self, spec: &JobSpec) -> Result<(), Refusal> {
         self.state.jobs.queue.settings(&spec.queue).check_isolation(&spec.queue, spec.isolation)
     }
 
-    /// Is there what it asks to run in, and may it?
+    /// Checks that the job's isolation, adapter, image and VM exist and are allowed.
     pub(crate) fn check_job_environment(&self, spec: &JobSpec) -> Result<(), Refusal> {
         self.check_isolation(spec)?;
         spec.image
@@ -248,11 +250,10 @@ impl Transaction<'_> {
         self.check_job_image(spec)?;
         match (spec.vm, spec.isolation == Isolation::Shared) {
             (None, false) => Ok(()),
-            (None, true) => Err(Refusal::invalid("invalid job: vm= is missing, which isolation=shared runs in")),
-            (Some(_), false) => Err(Refusal::invalid(format!(
-                "invalid job: vm= is for isolation=shared, and it has {}",
-                spec.isolation
-            ))),
+            (None, true) => Err(Refusal::invalid("invalid job: isolation=shared requires vm=")),
+            (Some(_), false) => {
+                Err(Refusal::invalid(format!("invalid job: vm= requires isolation=shared, not {}", spec.isolation)))
+            }
             (Some(vm), true) if self.state.vm(vm).is_none() => {
                 Err(Refusal::not_found(format!("vm {vm} was not found")))
             }
@@ -265,7 +266,7 @@ impl Transaction<'_> {
 mod tests {
     use super::*;
 
-    /// What a node is looked at for makes another kind of job, and nothing else does.
+    /// Exactly the fields that affect placement change the scheduling class.
     #[test]
     fn scheduling_class_depends_only_on_placement_fields() {
         let text = || Some("x".to_owned());
@@ -281,7 +282,7 @@ mod tests {
             JobSpec { vm: Some(VmId(1)), ..JobSpec::default() },
             JobSpec { cpus: JobSpec::default().cpus + 1, ..JobSpec::default() },
             JobSpec { memory_bytes: JobSpec::default().memory_bytes + 1, ..JobSpec::default() },
-            // Both are memory of its node.
+            // Memory and disk are summed, so use a different increment.
             JobSpec { disk_bytes: JobSpec::default().disk_bytes + 2, ..JobSpec::default() },
         ];
         let classes: std::collections::BTreeSet<SchedulingClass> =

@@ -1,10 +1,10 @@
-//! VMs that change their node: of a node that is lost, of one that is drained, and those that wait for room.
+//! VM rescheduling: moving VMs off lost and draining nodes, and placing VMs that wait for capacity.
 //!
-//! What follows from an entry is decided at its end, by [`Transaction::settle`], in bounded portions: an entry never costs more than looking at
-//! so many VMs, and what is left is gone on with at the next one. Renewals of leases see to it that there always is one.
+//! [`Transaction::settle`] processes the consequences of an entry at its end, in bounded batches. Each entry examines a
+//! limited number of VMs and leaves the rest to the next entry; lease renewals guarantee that there is one.
 //!
-//! A drain moves one VM at a time, so that what several machines do together goes on meanwhile: room is kept for it elsewhere, it ends, it
-//! begins there, and only when it runs, or has failed to, the next one follows.
+//! A drain moves one VM at a time, so that a service spread over several VMs stays available. It reserves capacity on
+//! another node, stops the VM and starts it there. The next VM follows only when this one is running or has failed.
 
 use super::vm_placement::{VmPlacement, place, place_on_current_node, wait_order};
 use crate::engine::state::apply::Transaction;
@@ -18,60 +18,60 @@ use serde::{Deserialize, Serialize};
 use std::ops::Bound;
 use std::sync::Arc;
 
-/// VMs that are looked at in one entry for one purpose.
+/// The most VMs that one entry examines in each phase.
 const VM_BATCH_MAX: usize = 256;
 
-/// VMs of which one may have room kept, of those that are looked at in an entry.
+/// The most VMs that each scan proposes as candidates for a reservation.
 const RESERVATION_CANDIDATES_MAX: usize = 8;
 
-/// How far the look for room has come.
+/// The progress of the scan over waiting VMs.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct WaitingScan {
-    /// It goes on after this one; None: it is at its end.
+    /// The scan resumes after this key; None if it has finished.
     after: Option<(u8, VmId)>,
-    /// There is more room than when it began: it is to begin again.
+    /// Capacity has been freed since the scan started, so another scan is needed.
     #[serde(rename = "again")]
     capacity_freed: bool,
-    /// Not before this is room looked for that could be kept for one, in milliseconds of the cluster's time.
+    /// The earliest cluster time of the next search for a VM reservation.
     #[serde(rename = "for_room_ms")]
     pub(super) next_reservation_search_ms: u64,
 }
 
-/// What becomes of a VM that is to begin and for which there is no room.
+/// How to handle a VM that should start but does not fit on any node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum OnNoCapacity {
-    /// Whoever asked for it is told.
+    /// Reject the request.
     Refuse,
-    /// It was to run anyway: it waits.
+    /// Queue the VM, whose desired state is already running.
     Wait,
 }
 
-/// VMs of which a node's status says why they stay.
+/// The most VMs for which a node's status explains why a drain cannot move them.
 const DRAIN_BLOCKERS_MAX: usize = 8;
 
 impl Vm {
-    /// Can it be stopped and started elsewhere now? What is on its way to an end is not moved.
+    /// True if the VM can be stopped and started elsewhere now. One that is already stopping is not moved.
     pub(super) fn may_move(&self) -> bool {
         matches!(self.actual, ActualState::Starting | ActualState::Running | ActualState::Paused)
     }
 
-    /// It is to end where it is, and to begin on another node.
+    /// Stops the VM in order to start it on `node`, where capacity is reserved.
     pub(super) fn move_to(&mut self, node: NodeId, node_name: &str) -> EventKind {
         (self.actual, self.stop_grace_ms, self.reserved) = (ActualState::Stopping, self.spec.grace_ms, Some(node));
         EventKind::Moving(node_name.into())
     }
 
-    /// It is off a node that is to be empty; nothing of it runs.
+    /// Unassigns a stopped VM from a draining node.
     pub(super) fn unassign(&mut self) -> EventKind {
         self.node = None;
         self.placement_reason =
-            Some("it was taken off its node, which is to be empty: its next start finds another one".into());
+            Some("it was unassigned because its node was drained; its next start chooses another node".into());
         EventKind::Unassigned
     }
 }
 
 impl State {
-    /// Does this node give away the disks that it has? It is to be empty, and there to be asked for them.
+    /// True if disks are to be copied off this node: it is being emptied, and is live so that it can serve them.
     pub(super) fn is_evacuating_disks(&self, id: NodeId) -> bool {
         let is_emptying = |node: &Node| {
             matches!(
@@ -82,31 +82,33 @@ impl State {
         self.nodes.get(&id).is_some_and(|node| node.is_live() && is_emptying(node))
     }
 
-    /// The VMs whose disks are on their way from this node.
+    /// The VMs whose disks are being copied from this node.
     fn outgoing_disks(&self, id: NodeId) -> impl Iterator<Item = &Arc<Vm>> {
         let leaving = self.disks_leaving.range((id, VmId(0))..=(id, VmId(u64::MAX)));
         leaving.filter_map(|(_, vm)| self.vms.get(vm))
     }
 
-    /// A VM whose disk can't be copied from there: until it can, none that runs is stopped to see whether its disk can.
+    /// A VM whose disk cannot be copied from this node. Until that is resolved, no running VM with a disk is stopped,
+    /// because its copy would probably fail too.
     fn stalled_disk_copy(&self, id: NodeId) -> Option<VmId> {
         self.outgoing_disks(id).find(|vm| vm.disk_copy_error.is_some()).map(|vm| vm.id)
     }
 
-    /// Where a VM of a node that is to be empty can go. One that rests goes where it could begin; if it could nowhere, where its disk fits.
+    /// Chooses a new node for a VM on a draining node. A stopped VM goes where it could start, or failing that, where
+    /// its disk fits.
     fn place_elsewhere(&self, vm: &Vm, from: NodeId) -> Result<VmPlacement, Refusal> {
         let placed = place(self, vm, Some(from));
         if vm.is_stopped() { placed.or_else(|_nowhere| place(self, &vm.as_disk_only(), Some(from))) } else { placed }
     }
 
-    /// Is nothing on this node, nor on its way from there?
+    /// True if the node has no VMs, no jobs and no outgoing disk copies.
     pub(crate) fn is_node_empty(&self, id: NodeId) -> bool {
         self.vms_on(id).next().is_none()
             && self.outgoing_disks(id).next().is_none()
             && self.jobs_on(id).next().is_none()
     }
 
-    /// What a drain of a node can't move now, and why, for people: a few of them.
+    /// A few of the VMs that the node's drain cannot move now, each with the reason.
     pub fn drain_blockers(&self, node: &Node) -> Vec<(VmId, String)> {
         if !self.draining.contains(&node.id) {
             return Vec::new();
@@ -115,27 +117,27 @@ impl State {
         let stalled = self.stalled_disk_copy(node.id);
         let blocker = |vm: &Arc<Vm>| match self.place_elsewhere(vm, node.id) {
             Ok(_) if !vm.is_diskless() && self.needs_new_node(vm) => stalled
-                .map(|stalled| (vm.id, format!("the disk of vm {stalled} can't be copied yet, which goes first"))),
+                .map(|stalled| (vm.id, format!("waiting for the disk of vm {stalled}, which cannot be copied yet"))),
             Err(refusal) if self.needs_new_node(vm) => Some((vm.id, refusal.message)),
             _ => None,
         };
         node_vms.take(VM_BATCH_MAX).filter_map(blocker).take(DRAIN_BLOCKERS_MAX).collect()
     }
 
-    /// Is a drain to take it elsewhere? What rests and has no disk needs no other place.
+    /// True if a drain must find the VM a new node. A stopped VM without a disk needs none.
     fn needs_new_node(&self, vm: &Vm) -> bool {
         vm.may_move() || vm.is_stopped() && !vm.is_diskless()
     }
 }
 
 impl Transaction<'_> {
-    /// There may be room now where there was none.
+    /// Records that capacity may have become available, so that waiting VMs and jobs are reconsidered.
     pub(crate) fn capacity_freed(&mut self) {
         self.state.reschedule_scan.capacity_freed = true;
         self.job_capacity_freed();
     }
 
-    /// What follows from what has happened.
+    /// Processes the consequences of the entry's commands.
     pub(crate) fn settle(&mut self) -> Result<(), Refusal> {
         self.settle_vms()?;
         self.settle_jobs();
@@ -154,7 +156,7 @@ impl Transaction<'_> {
         for id in self.state.draining.clone().into_iter().chain(cancelled) {
             has_more |= self.advance_drain(id, capacity_freed, &mut to_move)?;
         }
-        // Those that don't run come first.
+        // VMs that are not running take precedence.
         let unplaced: Vec<Arc<Vm>> = self.place_waiting().into_iter().chain(to_move).collect();
         self.reserve_for_vms(&unplaced);
         if has_more {
@@ -163,7 +165,7 @@ impl Transaction<'_> {
         Ok(())
     }
 
-    /// Begins those that wait and for which there is room. Gives some of the others, if room may be kept for one.
+    /// Starts the waiting VMs that fit. If a reservation is possible, returns some of the others as candidates for it.
     fn place_waiting(&mut self) -> Vec<Arc<Vm>> {
         let mut after = match &self.state.reschedule_scan {
             WaitingScan { after: Some(after), .. } => Bound::Excluded(*after),
@@ -174,7 +176,7 @@ impl Transaction<'_> {
             self.state.reschedule_scan.capacity_freed = false;
         }
         let next: Vec<_> = self.state.waiting.range((after, Bound::Unbounded)).take(VM_BATCH_MAX).copied().collect();
-        // Of one image, whoever wants as much as one without constraints for whom there was no room has none either.
+        // Once an unconstrained VM does not fit, skip VMs with the same image that need at least as much.
         let (mut no_fit, mut unplaced): (Option<Arc<Vm>>, Vec<Arc<Vm>>) = (None, Vec::new());
         let can_reserve = self.state.may_reserve_for_vms();
         for key in &next {
@@ -207,8 +209,8 @@ impl Transaction<'_> {
         unplaced
     }
 
-    /// A step of a drain, if it is time for one. True: there is more to do with the next entry, whatever that is. `unplaced`: VMs that could be moved
-    /// if there were room.
+    /// Advances a drain by one step if one is due. Returns true if the next entry must continue it. Appends to
+    /// `unplaced` the VMs that lack only capacity to be moved.
     fn advance_drain(
         &mut self,
         id: NodeId,
@@ -240,8 +242,8 @@ impl Transaction<'_> {
         Ok(has_more)
     }
 
-    /// Is a move over: it runs elsewhere, or came to an end? Where it was to begin may be gone, and its disk may not let itself be copied: nobody waits for
-    /// that.
+    /// True if a move is over: the VM is running elsewhere or has stopped. The drain does not wait for a target node
+    /// that is down or a disk that cannot be copied.
     fn is_move_over(&self, moving: VmId, from: NodeId) -> bool {
         let is_live = |id: NodeId| self.state.nodes.get(&id).is_some_and(Node::is_live);
         self.state.vms.get(&moving).is_none_or(|vm| match vm.actual {
@@ -260,11 +262,11 @@ impl Transaction<'_> {
         }
     }
 
-    /// The first that can be moved to somewhere; else some that could if there were room.
+    /// The first VM that can be moved, with its new node. Otherwise, some VMs that lack only capacity.
     fn next_to_move(&self, id: NodeId) -> Result<(Arc<Vm>, VmPlacement), Vec<Arc<Vm>>> {
         let stays =
             |vm: &Vm| self.state.node(id).is_some_and(|node| vm.spec.constraints.node.as_ref() == Some(&node.name));
-        // Whoever asks for the same gets the same answer; groups are each owner's own.
+        // VMs with the same spec get the same result. The owner matters because affinity groups are per owner.
         let mut no_fit: Vec<&Arc<Vm>> = Vec::new();
         let is_stalled = self.state.stalled_disk_copy(id).is_some();
         let is_movable =
@@ -288,7 +290,7 @@ impl Transaction<'_> {
         Err(lack_capacity.take(RESERVATION_CANDIDATES_MAX).cloned().collect())
     }
 
-    /// Those that don't run, and of which nothing is only here. True: there may be more.
+    /// Unassigns stopped VMs that have no disk on this node. Returns true if there may be more.
     fn unassign_stopped_vms(&mut self, id: NodeId) -> bool {
         let is_unassignable = |vm: &&Arc<Vm>| vm.is_diskless() && vm.is_stopped();
         let stopped: Vec<Arc<Vm>> = self.state.vms_on(id).filter(is_unassignable).take(VM_BATCH_MAX).cloned().collect();
@@ -301,7 +303,7 @@ impl Transaction<'_> {
     }
 
     fn finish_drain(&mut self, id: NodeId) -> Result<(), Refusal> {
-        // Jobs are not moved: their end is waited for.
+        // Jobs are not moved; the drain waits for them to finish.
         if !self.state.is_node_empty(id) || self.state.image_to_hand_over(id).is_some() {
             return Ok(());
         }
@@ -311,7 +313,7 @@ impl Transaction<'_> {
             NodeScheduleState::Draining => {
                 self.change_node_by_id(id, EventKind::Drained, |node| node.schedule = NodeScheduleState::Drained)?
             }
-            // If the others can't go on without it, it stays, empty, and may be removed later.
+            // If the cluster would lose its quorum, the node stays as drained and can be removed later.
             NodeScheduleState::Leaving => match self.node_remove(&node) {
                 Ok(reply) => reply,
                 Err(refusal) => {
@@ -324,7 +326,7 @@ impl Transaction<'_> {
         Ok(())
     }
 
-    /// Something has become of a node, and so of each of its VMs.
+    /// Applies a change to every VM on a node, after the node's own state has changed.
     pub(crate) fn change_vms_on(
         &mut self,
         id: NodeId,
@@ -336,10 +338,11 @@ impl Transaction<'_> {
             let change = transition(&mut vm);
             (vm, change)
         });
-        // Where one begins goes by the others of its group: those that are none there any more come first.
+        // Placement depends on the other members of a VM's groups, so first apply the changes that remove members from
+        // the node.
         let (to_start, others): (Vec<_>, Vec<_>) =
             changed.partition(|(_, change)| matches!(change, VmTransition::Start));
-        // And then those that can't begin there again, so that nobody stays for their sake.
+        // Then start the VMs that must leave the node, so that their affinity does not keep others there.
         let is_schedulable = self.state.node(id).is_some_and(|node| node.check_schedulable().is_ok());
         let stays = |vm: &Vm| place(self.state, vm, None).is_ok_and(|placed| placed.node == id);
         let (to_leave, to_start): (Vec<_>, Vec<_>) = to_start
@@ -351,7 +354,7 @@ impl Transaction<'_> {
         Ok(())
     }
 
-    /// This node is gone for good, and with it the disks that were on their way from there.
+    /// Marks the disks that were being copied from a forgotten node as lost.
     pub(crate) fn lose_disks_of(&mut self, node: &Node) -> Result<(), Refusal> {
         let lost: Vec<Arc<Vm>> = self.state.outgoing_disks(node.id).cloned().collect();
         for vm in lost {
@@ -362,8 +365,8 @@ impl Transaction<'_> {
         Ok(())
     }
 
-    /// Nothing is moved to this node any more. All VMs are looked at: what is on its way goes on when its drain was cancelled, and is in no
-    /// index then. Nodes go seldom.
+    /// Cancels all moves to this node. This scans every VM, because a move whose drain was cancelled continues but is
+    /// in no index. Node removal is rare.
     pub(crate) fn cancel_moves_to(&mut self, id: NodeId) {
         let reserved = |vm: &&Arc<Vm>| vm.reserved == Some(id);
         let moving: Vec<Arc<Vm>> = self.state.vms.values().filter(reserved).cloned().collect();
@@ -372,7 +375,7 @@ impl Transaction<'_> {
         }
     }
 
-    /// The next generation.
+    /// Places a VM and starts its next generation.
     pub(crate) fn start_vm(&mut self, mut vm: Vm, on_no_capacity: OnNoCapacity) -> Result<(), Refusal> {
         vm.reset_failures_if_stable(self.state.now);
         match (place(self.state, &vm, None), on_no_capacity) {
@@ -386,7 +389,7 @@ impl Transaction<'_> {
         Ok(())
     }
 
-    /// The next generation where this one is.
+    /// Starts a VM's next generation on its current node.
     pub(crate) fn restart_vm_in_place(&mut self, vm: Vm) -> Result<(), Refusal> {
         let placed = place_on_current_node(self.state, &vm)?;
         self.start_vm_on(vm, &placed, true);
@@ -398,7 +401,7 @@ impl Transaction<'_> {
         self.store_vm(vm, event);
     }
 
-    /// Who waits, who is where, and whose disk is on its way.
+    /// Updates the indexes of waiting VMs, VMs by node and outgoing disk copies.
     pub(crate) fn index_placement(&mut self, old: Option<&Vm>, new: Option<&Vm>) {
         let waits = |vm: Option<&Vm>| vm.filter(|vm| vm.actual == ActualState::Waiting).map(wait_order);
         update_index(&mut self.state.waiting, waits(old), waits(new));
@@ -409,7 +412,7 @@ impl Transaction<'_> {
     }
 }
 
-/// Takes one out of an index and puts the other in, if they are not the same: most changes of a VM change neither index.
+/// Replaces `old` with `new` in an index. Does nothing if they are equal, which is the common case.
 pub(crate) fn update_index<T: Ord + Clone>(index: &mut OrdSet<T>, old: Option<T>, new: Option<T>) {
     if old == new {
         return;

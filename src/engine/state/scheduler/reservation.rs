@@ -1,9 +1,12 @@
-//! Room that is kept for a VM that has none, or for a job that wants much of a node at once, and that smaller jobs would pass for ever.
+//! Capacity reservations, for a VM that does not fit or for a large job that smaller jobs would starve.
 //!
-//! It is kept on one node at a time in the whole cluster, for one of them: where there will be enough first, by when the jobs that run there must
-//! have ended. Until then others begin there only if both fit; all other room is for whoever fits. So do batch schedulers (EASY: Lifka, 1995).
-//! A VM was to run already: it comes before any job, has room kept at once, and until it has begun no job begins there. VMs don't ask whether room is
-//! kept: if one takes it, whoever waits is given another.
+//! The cluster has at most one reservation. It is on the node that will have enough capacity first, judging by when its
+//! running jobs must end. Until then, another job may start on that node only if both fit; other nodes are unaffected.
+//! This is EASY backfilling from batch schedulers (Lifka, 1995).
+//!
+//! A VM should already be running, so it takes precedence over jobs: it gets a reservation at once, and no job starts
+//! on that node until the VM has. VM placement ignores reservations; if a VM takes reserved capacity, the holder gets a
+//! new reservation.
 
 use super::filter_reason::FilterReason;
 use crate::engine::state::apply::Transaction;
@@ -14,36 +17,33 @@ use crate::engine::state::{ActualState, Allocation, JobId, JobSpec, Node, NodeId
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
-/// Room is kept for so long at the most, in milliseconds, and a job without `timeout=` counts as one that ends within that time; after it as one
-/// that stays.
+/// How far ahead a reservation looks. A job without `timeout=` is assumed to end within this time, and after that to
+/// run indefinitely.
 const RESERVATION_HORIZON_MS: u64 = 3_600_000;
-/// So long it may take until a job is gone whose time is over.
+/// The time allowed for cleaning up a job after its timeout and grace period.
 const JOB_CLEANUP_MS: u64 = 60_000;
-/// How often room is looked for, or looked after: it costs a look at all jobs that run.
+/// How often a reservation is searched for or revalidated, which requires a scan of all running jobs.
 const RESERVATION_CHECK_INTERVAL_MS: u64 = 10_000;
 
-/// For whom room is kept.
+/// The VM or job that a reservation is for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum ReservationHolder {
-    /// A VM that is to run, or that a drain is to move.
+    /// A VM that is waiting to start, or that a drain needs to move.
     Vm(VmId),
-    /// A job that is ready.
     Job(JobId),
 }
 
-/// What is kept.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct CapacityReservation {
     #[serde(rename = "who")]
     pub(crate) holder: ReservationHolder,
-    /// Jobs of this queue who want the same may begin there: whose turn it is among them is for the queue to say.
+    /// Any job of this queue and scheduling class may use the reservation; the queue decides their order.
     #[serde(rename = "kind")]
     class: Option<(Arc<str>, SchedulingClass)>,
-    /// What it wants.
     #[serde(rename = "wants")]
     requested: Allocation,
     node: NodeId,
-    /// By then it has begun, or the room is given back.
+    /// The reservation is released if the holder has not started by then.
     until_ms: u64,
 }
 
@@ -53,20 +53,21 @@ impl CapacityReservation {
     }
 }
 
-/// What jobs hold of a node, and by when they are gone, in that order.
+/// The (latest end time, allocation) of a node's jobs, earliest first.
 type ReleaseTimeline = Vec<(u64, Allocation)>;
 
 fn total_allocation<'e>(releases: impl IntoIterator<Item = &'e (u64, Allocation)>) -> Allocation {
     releases.into_iter().fold(Allocation::default(), |sum, (_, held)| sum.plus(*held))
 }
 
-/// Where it fits first of these nodes, once so much has ended, and by when. None: nowhere for sure.
+/// The earliest time at which enough jobs will have ended on one of these nodes, and that node. None if no node is
+/// guaranteed to have capacity.
 fn earliest_fit<'n>(
     releases: impl Iterator<Item = &'n (&'n Node, ReleaseTimeline)>,
     fits: impl Fn(&Node, Allocation) -> bool,
 ) -> Option<(u64, NodeId)> {
     let by_ms = |(node, releases): &'n (&Node, ReleaseTimeline)| {
-        // Most often there is not enough even then: that is soon known.
+        // Fast path: usually it does not fit even after all the jobs have ended.
         if !fits(node, total_allocation(releases)) {
             return None;
         }
@@ -81,7 +82,8 @@ fn earliest_fit<'n>(
 }
 
 impl Job {
-    /// By when its attempt is gone, in milliseconds of the cluster's time. None: not soon enough to wait for.
+    /// The cluster time by which the attempt will have released its resources. None if that is too far off or already
+    /// overdue.
     fn released_by_ms(&self, now_ms: u64) -> Option<u64> {
         let lasts_ms =
             if self.stop_reason.is_some() { 0 } else { self.spec.timeout_ms.unwrap_or(RESERVATION_HORIZON_MS) };
@@ -94,14 +96,14 @@ impl Job {
 }
 
 impl State {
-    /// For whom this node's room is kept, if there is not enough for this job beside it.
+    /// The holder of a reservation on this node that keeps the job from starting there.
     pub(super) fn blocking_reservation(&self, node: &Node, spec: &JobSpec) -> Option<ReservationHolder> {
         let reservation = self
             .jobs
             .reservation
             .as_ref()
             .filter(|reservation| reservation.node == node.id && !reservation.is_for(spec))?;
-        // A VM is not to wait until all must have ended that run there.
+        // Jobs may backfill only around another job. A VM must not be made to wait until the reservation's deadline.
         if let ReservationHolder::Job(_) = reservation.holder {
             let released = total_allocation(
                 self.release_timeline(node).iter().take_while(|(released_ms, _)| *released_ms <= reservation.until_ms),
@@ -111,12 +113,12 @@ impl State {
         Some(reservation.holder)
     }
 
-    /// The node that keeps its room for this one.
+    /// The node on which `holder` has a reservation.
     pub(super) fn reserved_node(&self, holder: ReservationHolder) -> Option<&Node> {
         self.nodes.get(&self.jobs.reservation.as_ref().filter(|reservation| reservation.holder == holder)?.node)
     }
 
-    /// When what is kept is to be looked after, in milliseconds of the cluster's time.
+    /// The cluster time at which the reservation must next be revalidated.
     pub(crate) fn next_reservation_check_ms(&self) -> Option<u64> {
         self.jobs.reservation.as_ref().map(|reservation| reservation.until_ms.min(self.jobs.next_reservation_search_ms))
     }
@@ -133,15 +135,15 @@ impl State {
         self.nodes.values().map(|node| (node, self.release_timeline(node))).collect()
     }
 
-    /// Was this job, which fits nowhere now, passed for so long that room may be kept for it? All that comes is behind it, and has been for as
-    /// long as a level of priority is worth.
+    /// True if a job that does not fit may get a reservation: it has been at the highest priority for a further aging
+    /// interval, no reservation exists, and a search is due.
     pub(crate) fn is_starved(&self, job: &Job) -> bool {
         let (jobs, now_ms) = (&self.jobs, self.now.millis());
         let starved_ms = now_ms.saturating_sub(fully_aged_at_ms(job.changed.millis(), job.spec.priority));
         jobs.reservation.is_none() && starved_ms >= AGING_INTERVAL_MS && now_ms >= jobs.next_reservation_search_ms
     }
 
-    /// The room to keep for a job, with the ends on each node. None: there will be none for sure.
+    /// Finds a reservation for a job. None if no node is guaranteed to have capacity.
     fn find_job_reservation(&self, job: &Job, releases: &[(&Node, ReleaseTimeline)]) -> Option<CapacityReservation> {
         let (spec, requested) = (&job.spec, job.spec.resources());
         let lacks_capacity = |node: &Node| {
@@ -157,7 +159,7 @@ impl State {
         Some(CapacityReservation { holder: ReservationHolder::Job(job.id), class, requested, node, until_ms })
     }
 
-    /// The same for a VM.
+    /// Finds a reservation for a VM.
     fn find_vm_reservation(&self, vm: &Vm, releases: &[(&Node, ReleaseTimeline)]) -> Option<CapacityReservation> {
         let requested = Allocation { memory_bytes: vm.spec.memory_bytes, cpus: vm.spec.cpus.into(), disk_bytes: 0 };
         let releases = releases.iter().filter(|(node, _)| self.lacks_only_capacity_on(node, vm));
@@ -165,37 +167,38 @@ impl State {
         Some(CapacityReservation { holder: ReservationHolder::Vm(vm.id), class: None, requested, node, until_ms })
     }
 
-    /// Could this VM begin on a node, if that will do? One that a drain is to move can anywhere else, and one with a disk only if it is given away.
+    /// True if the VM could move to or start on this node, filters aside. A drained VM must leave its node, and a VM
+    /// with a disk can change nodes only if the disk is being evacuated.
     fn may_move_to(&self, node: &Node, vm: &Vm) -> bool {
         let disk_allows = vm.disk_node().is_none_or(|at| at == node.id || self.is_evacuating_disks(at));
         disk_allows && (vm.node != Some(node.id) || vm.actual == ActualState::Waiting)
     }
 
-    /// Is room all that this VM lacks on a node?
+    /// True if only memory or CPUs keep the VM off this node.
     fn lacks_only_capacity_on(&self, node: &Node, vm: &Vm) -> bool {
         self.may_move_to(node, vm)
             && matches!(self.vm_filter_reason(node, vm), Some(FilterReason::Memory { .. } | FilterReason::Cpus { .. }))
     }
 
-    /// Is there a node where it is?
+    /// True if only memory or CPUs keep the VM off some node.
     pub(super) fn lacks_only_capacity(&self, vm: &Vm) -> bool {
         self.nodes.values().any(|node| self.lacks_only_capacity_on(node, vm))
     }
 
-    /// Has no VM room kept, and is it time to look for some?
+    /// True if no VM has a reservation and a search is due.
     pub(super) fn may_reserve_for_vms(&self) -> bool {
         let is_for_vm = |reservation: &CapacityReservation| matches!(reservation.holder, ReservationHolder::Vm(_));
         !self.jobs.reservation.as_ref().is_some_and(is_for_vm)
             && self.now.millis() >= self.reschedule_scan.next_reservation_search_ms
     }
 
-    /// Is the VM to begin somewhere, or to be moved, as soon as there is room?
+    /// True if the VM will be started or moved as soon as there is capacity.
     fn awaits_capacity(&self, vm: &Vm) -> bool {
         let is_drained = || vm.node.is_some_and(|node| self.draining.contains(&node)) && vm.may_move();
         vm.actual == ActualState::Waiting || is_drained()
     }
 
-    /// Does it still wait for whom this room is kept?
+    /// True if the reservation's holder is still waiting.
     pub(crate) fn is_holder_waiting(&self, reservation: &CapacityReservation) -> bool {
         match reservation.holder {
             ReservationHolder::Job(job) => self.jobs.queue.is_waiting(job.0),
@@ -203,7 +206,7 @@ impl State {
         }
     }
 
-    /// Can it still come to what it is kept for?
+    /// True if the reservation can still lead to its holder starting.
     fn is_reservation_viable(&self, reservation: &CapacityReservation) -> bool {
         let Some(node) = self.nodes.get(&reservation.node) else { return false };
         let released = || total_allocation(&self.release_timeline(node));
@@ -214,7 +217,7 @@ impl State {
             }),
             ReservationHolder::Job(job) => {
                 self.job(job).is_some_and(|job| match self.job_filter_reason(node, &job.spec) {
-                    // All is there: if its queue is at its limits, others may have it.
+                    // The job fits, but if its queue is at a limit, let other jobs use the capacity.
                     None => self.queue_limit_reason(job).is_none(),
                     Some(FilterReason::Cpus { .. } | FilterReason::MemoryWithWorkDir { .. }) => {
                         self.job_shortage(node, reservation.requested, released()).is_none()
@@ -227,7 +230,7 @@ impl State {
 }
 
 impl Transaction<'_> {
-    /// Keeps room for the first of these VMs for which there will be some.
+    /// Makes a reservation for the first of these VMs that is guaranteed to fit eventually.
     pub(super) fn reserve_for_vms(&mut self, unplaced: &[Arc<Vm>]) {
         if unplaced.is_empty() {
             return;
@@ -241,7 +244,7 @@ impl Transaction<'_> {
         }
     }
 
-    /// Keeps room for the first of these for which there is some.
+    /// Makes a reservation for the first of these jobs that is guaranteed to fit eventually.
     pub(crate) fn reserve_for_jobs(&mut self, starved: &[Arc<Job>]) {
         if !starved.is_empty() {
             let releases = self.state.release_timelines();
@@ -256,7 +259,7 @@ impl Transaction<'_> {
             self.state.now.millis().saturating_add(RESERVATION_CHECK_INTERVAL_MS);
     }
 
-    /// Gives the room back if nobody waits for it any more, or can have it.
+    /// Releases the reservation if it has expired, or if its holder no longer needs it or cannot use it.
     pub(crate) fn revalidate_reservation(&mut self) {
         let Some(reservation) = &self.state.jobs.reservation else { return };
         let (state, now_ms) = (&*self.state, self.state.now.millis());
@@ -276,7 +279,8 @@ impl Transaction<'_> {
         }
     }
 
-    /// This one begins there: was the room kept for it, or for one that wants the same?
+    /// Releases the reservation if the job that is starting is its holder, or is of the holder's queue and class and
+    /// starts on the reserved node.
     pub(crate) fn consume_reservation(&mut self, job: &Job, node: NodeId) {
         let is_for = |reservation: &CapacityReservation| {
             reservation.holder == ReservationHolder::Job(job.id)

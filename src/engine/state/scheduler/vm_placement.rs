@@ -1,7 +1,8 @@
-//! Which node a VM goes to, and why. Pure: the same state gives the same answer on every node.
+//! VM placement: chooses a VM's node and explains the choice. It is a pure function of the state, so all nodes agree.
 //!
-//! Of all nodes those will do that have no [`FilterReason`]. Among them the one is taken where room is kept for the VM, else where it was
-//! before (its image is read there, its console's log is there), else by `place=`; the lowest number among equals.
+//! A node is eligible if there is no [`FilterReason`] against it. Among eligible nodes, the order of preference is: the
+//! node with a reservation for the VM; its previous node, which has its image cached and its console log; the choice of
+//! the `place=` policy. Ties go to the lowest ID.
 
 use super::filter_reason::FilterReason;
 use super::reservation::ReservationHolder;
@@ -16,19 +17,17 @@ use std::cmp::Reverse;
 use std::fmt::Write;
 use std::sync::Arc;
 
-/// Nodes that a sentence names.
+/// The most nodes named in an error message.
 const NODES_NAMED_MAX: usize = 5;
 
-/// What of a node is promised to guests: memory and CPUs to those that may have a process, or will again without anybody asking; space
-/// to every disk.
+/// Resources allocated on a node. Memory and CPUs are allocated to guests that may have a process or will be restarted
+/// automatically; disk space is allocated to every disk.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Allocation {
-    /// Memory, in bytes.
     #[serde(rename = "bytes")]
     pub memory_bytes: u64,
     /// Virtual CPUs.
     pub cpus: u64,
-    /// Disks, in bytes.
     pub disk_bytes: u64,
 }
 
@@ -50,13 +49,13 @@ impl Allocation {
     }
 }
 
-/// An owner, and a name that VMs of that owner share in `affinity=` or `anti-affinity=`. Were it everybody's, one user could keep the VMs of others
-/// from starting.
+/// An affinity or anti-affinity group, identified by owner and name. Groups are per owner, or one user could keep
+/// another's VMs from starting.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) enum AffinityGroup {
-    /// They want to be together.
+    /// `affinity=`.
     Together(Arc<str>, String),
-    /// They want to be apart.
+    /// `anti-affinity=`.
     Apart(Arc<str>, String),
 }
 
@@ -69,23 +68,23 @@ impl AffinityGroup {
         Some(AffinityGroup::Apart(vm.owner.clone(), vm.spec.constraints.anti_affinity.clone()?))
     }
 
-    /// Those of a VM.
+    /// The groups that a VM belongs to.
     pub(crate) fn of(vm: &Vm) -> impl Iterator<Item = AffinityGroup> {
         AffinityGroup::together(vm).into_iter().chain(AffinityGroup::apart(vm))
     }
 }
 
-/// A node for a VM.
+/// A placement decision.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct VmPlacement {
     pub(crate) node: NodeId,
-    /// A clause, for people.
+    /// A human-readable clause that explains the choice.
     pub(crate) reason: String,
 }
 
 impl State {
-    /// What is left of a node for this VM, once others have given so much back: (memory, virtual CPUs, space for disks); what the VM itself has
-    /// there is room for it.
+    /// The (memory, vCPUs, disk space) that a node has free for this VM, assuming that `released` is freed. The VM's
+    /// own allocation counts as free.
     fn free_for_vm(&self, node: &Node, vm: &Vm, released: Allocation) -> (u64, u64, u64) {
         let own = vm.allocations().filter(|(id, _)| *id == node.id).fold(released, |sum, (_, own)| sum.plus(own));
         let (bytes, cpus, disk_bytes) = self.free_capacity_given(node, self.allocated(node.id).minus(own));
@@ -102,7 +101,7 @@ impl State {
         node.memory_for_guests().div_ceil(129).next_multiple_of(UNIT_BYTES)
     }
 
-    /// What is left of a node: (memory, virtual CPUs, space for disks).
+    /// A node's unallocated (memory, vCPUs, disk space).
     pub(super) fn free_capacity(&self, node: &Node) -> (u64, u64, u64) {
         self.free_capacity_given(node, self.allocated(node.id))
     }
@@ -120,7 +119,7 @@ impl State {
             return Some(FilterReason::Unschedulable(unschedulable));
         }
         let constraints = &vm.spec.constraints;
-        // Of one that is tied to a node by its disk.
+        // Only applies to a VM whose disk pins it to a different node.
         if let Some(name) = constraints.node.as_ref().filter(|name| **name != node.name) {
             return Some(FilterReason::OtherNode(name));
         }
@@ -144,7 +143,7 @@ impl State {
         self.vm_shortage(node, vm, Allocation::default())
     }
 
-    /// What it needs and the node does not have, or will have too little of when others have given so much back.
+    /// The image or resource that the node lacks for the VM, assuming that `released` is freed.
     pub(super) fn vm_shortage<'v>(&self, node: &Node, vm: &'v Vm, released: Allocation) -> Option<FilterReason<'v>> {
         if node.hypervisor == NO_HYPERVISOR {
             return Some(FilterReason::Hypervisor);
@@ -161,24 +160,26 @@ impl State {
         if cpus < requested_cpus {
             return Some(FilterReason::Cpus { requested: requested_cpus, remaining: cpus });
         }
-        // One that is there already has its room, also if no more is promised by now.
+        // A disk that is already on the node keeps its space, even if the node's limit has since been lowered.
         if disk_bytes < requested_disk && vm.node != Some(node.id) && vm.disk_node() != Some(node.id) {
             return Some(FilterReason::Disk { requested: requested_disk, remaining: disk_bytes });
         }
         None
     }
 
-    /// May the VM's disk become this large where it is?
+    /// Checks that the VM's disk can be resized on its current node.
     ///
     /// # Errors
-    /// EINVAL: it would shrink. ENOSPC: its node has no space for it.
+    /// EINVAL if it would shrink; ENOSPC if the node lacks the space.
     pub(crate) fn check_disk_resize(&self, vm: &Vm, wanted: Option<u64>) -> Result<(), Refusal> {
         let (current, requested) = (vm.spec.disk_bytes.unwrap_or_default(), wanted.unwrap_or_default());
         if requested < current {
             let (current, requested) = (size::print(current), size::print(requested));
-            return Err(Refusal::invalid(format!("invalid disk={requested}: it has {current}, and a disk only grows")));
+            return Err(Refusal::invalid(format!(
+                "invalid disk={requested}: the disk is already {current} and cannot shrink"
+            )));
         }
-        // One that is added is made where there is room.
+        // A new disk is not checked here, because it is created on a node that has space.
         let node = vm.node.and_then(|id| self.nodes.get(&id)).filter(|_| current > 0 && requested > current);
         let remaining = |node: &Node| self.free_for_vm(node, vm, Allocation::default()).2;
         match node.map(|node| (node, remaining(node))).filter(|(_, remaining)| *remaining < requested) {
@@ -189,15 +190,16 @@ impl State {
         }
     }
 
-    /// How many others of a group there are on a node.
+    /// The number of the group's members on a node, excluding `vm`.
     fn other_members_on(&self, group: &AffinityGroup, node: NodeId, vm: &Vm) -> u64 {
         let all = self.groups.get(group).and_then(|nodes| nodes.get(&node)).copied().unwrap_or_default();
-        // By what is stored: that is what was counted.
+        // Subtract the stored version of the VM, which is the one that was counted.
         let own = self.vms.get(&vm.id).filter(|stored| AffinityGroup::of(stored).any(|of| of == *group));
         all.saturating_sub(own.map_or(0, |own| own.group_nodes().filter(|id| *id == node).count() as u64))
     }
 
-    /// Are the others of an affinity here, or nowhere that counts? Those on a node that takes nobody don't: it is to be left.
+    /// True if the affinity group's other members are on this node, or on no schedulable node. Members on an
+    /// unschedulable node are ignored, because they are expected to leave it.
     fn is_with_group(&self, node: &Node, vm: &Vm, group: &AffinityGroup) -> bool {
         let Some(nodes) = self.groups.get(group) else { return true };
         let counts = |id: NodeId| {
@@ -207,7 +209,8 @@ impl State {
         counts(node.id) || !nodes.keys().any(|id| counts(*id))
     }
 
-    /// The nodes that are looked at: all, or the one that a VM is tied to. What is to be empty ties nobody.
+    /// The node that the VM's disk pins it to, if any, and the candidate nodes. A disk on a node that is being emptied
+    /// does not pin its VM.
     fn candidates<'s>(&'s self, vm: &'s Vm) -> (Option<NodeId>, Box<dyn Iterator<Item = &'s Node> + 's>) {
         let pinned = vm.disk_node().filter(|at| !self.is_evacuating_disks(*at));
         match (pinned, &vm.spec.constraints.node) {
@@ -217,26 +220,26 @@ impl State {
         }
     }
 
-    /// What each node has against a VM, a line each, and where it is and why: for people.
+    /// Explains the VM's current placement, followed by one line for each candidate node.
     pub fn explain_vm(&self, vm: &Vm) -> String {
         let mut text = String::new();
         let at = vm.node.and_then(|id| self.nodes.get(&id)).map_or("nowhere", |node| &node.name);
         let _ = writeln!(text, "{at}: {}", vm.placement_reason.as_deref().unwrap_or("it was never started"));
         if let Some(node) = self.reserved_node(ReservationHolder::Vm(vm.id)) {
-            let _ = writeln!(text, "    {} keeps what becomes free for it", node.name);
+            let _ = writeln!(text, "    {} reserves freed capacity for it", node.name);
         }
         let (pinned, candidates) = self.candidates(vm);
         for node in candidates {
             let filter_reason = self.vm_filter_reason(node, vm).map(|filter_reason| filter_reason.describe(&node.name));
             let (bytes, ..) = self.free_for_vm(node, vm, Allocation::default());
             let line = filter_reason
-                .unwrap_or_else(|| format!("{} will do: {} of memory left", node.name, size::print(bytes)));
+                .unwrap_or_else(|| format!("{} is eligible: {} of memory left", node.name, size::print(bytes)));
             let _ = writeln!(text, "    {line}");
         }
         match (pinned, &vm.spec.constraints.node) {
             (Some(_), _) => text.push_str("    no other node: its disk is there\n"),
             (None, Some(name)) => {
-                let _ = writeln!(text, "    no other node: it asks for node={name}");
+                let _ = writeln!(text, "    no other node: it requires node={name}");
             }
             (None, None) => {}
         }
@@ -244,10 +247,10 @@ impl State {
     }
 }
 
-/// The node for the next generation of a VM, other than `excluded`.
+/// Chooses the node for a VM's next generation, other than `excluded`.
 ///
 /// # Errors
-/// ENOSPC: what each node has against it, with figures.
+/// ENOSPC, with the reason for each node.
 pub(crate) fn place(state: &State, vm: &Vm, excluded: Option<NodeId>) -> Result<VmPlacement, Refusal> {
     let (pinned, candidates) = state.candidates(vm);
     let (mut eligible, mut filter_reasons, mut considered) = (Vec::new(), Vec::new(), 0_usize);
@@ -270,21 +273,21 @@ pub(crate) fn place(state: &State, vm: &Vm, excluded: Option<NodeId>) -> Result<
     let node = preferred.map_or(best.id, |node| node.id);
     let reason = match (pinned, &vm.spec.constraints.node, preferred) {
         (Some(_), ..) => "its disk is there".to_owned(),
-        (None, Some(name), _) => format!("it asks for node={name}"),
+        (None, Some(name), _) => format!("it requires node={name}"),
         (None, None, Some(_)) if vm.reserved == Some(node) => "it was moved there".to_owned(),
-        (None, None, Some(_)) => "it was there before".to_owned(),
-        _ if eligible.len() == 1 => format!("the only one of {considered} that will do"),
-        _ => format!("the {which} free memory of the {} of {considered} that will do", eligible.len()),
+        (None, None, Some(_)) => "it is the VM's previous node".to_owned(),
+        _ if eligible.len() == 1 => format!("the only eligible node of {considered}"),
+        _ => format!("the {which} free memory among {} eligible nodes of {considered}", eligible.len()),
     };
     Ok(VmPlacement { node, reason })
 }
 
-/// Whether the next generation of a VM can be where this one is.
+/// Checks that a VM's next generation can start on its current node.
 ///
 /// # Errors
-/// ENOSPC: its node is not there, or has no room for what it wants by now.
+/// ENOSPC if the node is down or lost, or cannot fit the VM's current spec.
 pub(super) fn place_on_current_node(state: &State, vm: &Vm) -> Result<VmPlacement, Refusal> {
-    let gone = || Refusal::fault(format!("vm {} is active and on no node", vm.id));
+    let gone = || Refusal::fault(format!("vm {} is active but has no node", vm.id));
     let node = vm.node.and_then(|id| state.nodes.get(&id)).ok_or_else(gone)?;
     let unschedulable = node
         .check_schedulable()
@@ -299,16 +302,16 @@ pub(super) fn place_on_current_node(state: &State, vm: &Vm) -> Result<VmPlacemen
     }
 }
 
-/// `is_pinned`: only the node that has its disk was asked.
+/// The ENOSPC error of a failed placement. `is_pinned` means that only the node with the VM's disk was considered.
 fn no_capacity_error(vm: &Vm, filter_reasons: &[(&Node, FilterReason)], considered: usize, is_pinned: bool) -> Refusal {
     let mut clauses: Vec<String> =
         filter_reasons.iter().map(|(node, filter_reason)| filter_reason.describe(&node.name)).collect();
     match (&vm.spec.constraints.node, considered) {
-        (_, 0) if is_pinned => clauses.push("its node is not there to be asked for its disk".to_owned()),
-        (Some(name), 0) => clauses.push(format!("it asks for node={name}, and no other node has that name")),
+        (_, 0) if is_pinned => clauses.push("the node that has its disk is not available".to_owned()),
+        (Some(name), 0) => clauses.push(format!("it requires node={name}, and no other node has that name")),
         (None, 0) => clauses.push("there is no other node".to_owned()),
         (_, considered) if considered > filter_reasons.len() => {
-            clauses.push(format!("and {} more will not do", considered - filter_reasons.len()))
+            clauses.push(format!("and {} more are not eligible", considered - filter_reasons.len()))
         }
         _ => {}
     }
@@ -317,14 +320,15 @@ fn no_capacity_error(vm: &Vm, filter_reasons: &[(&Node, FilterReason)], consider
 }
 
 impl Vm {
-    /// The nodes where it counts as one of its groups: where it may have a process, and where room is kept for it.
+    /// The nodes on which the VM counts as a member of its groups: where it may have a process, and where it has a
+    /// reservation.
     pub(crate) fn group_nodes(&self) -> impl Iterator<Item = NodeId> {
         let here = self.node.filter(|_| self.allocated_bytes > 0);
         here.into_iter().chain(self.reserved)
     }
 }
 
-/// In which order VMs wait: the higher priority first, then the lower number.
+/// The sort key of waiting VMs: highest priority first, then lowest ID.
 pub(crate) fn wait_order(vm: &Vm) -> (u8, VmId) {
     (u8::MAX - vm.spec.priority, vm.id)
 }
@@ -338,7 +342,7 @@ mod tests {
 
     const GIB: u64 = 1 << 30;
 
-    /// Nodes 1 and up, each (is it up, its memory, what of it is promised), in GiB.
+    /// A state with nodes numbered from 1, each given as (is up, memory in GiB, allocated GiB).
     fn nodes(nodes: &[(bool, u64, u64)]) -> State {
         let mut state = State::new();
         for (id, (up, memory, allocated)) in (1..).map(NodeId).zip(nodes) {
@@ -393,10 +397,10 @@ mod tests {
         assert_eq!(chosen_node(&nodes(&[(true, 4, 0), (true, 8, 2), (true, 8, 2)]), &vm(1)), Ok(2));
         assert_eq!(chosen_node(&nodes(&[(true, 4, 0), (false, 64, 0), (true, 8, 7)]), &vm(4)), Ok(1));
         let full = chosen_node(&nodes(&[(true, 4, 1), (false, 4, 9)]), &vm(4)).unwrap_err();
-        assert_eq!(full, "no capacity: it wants 4G of memory, and n1 has 3G left; n2 is down");
+        assert_eq!(full, "no capacity: it needs 4G of memory, and n1 has 3G left; n2 is down");
         assert_eq!(chosen_node(&State::new(), &vm(1)).unwrap_err(), "no capacity: there is no other node");
         let many = chosen_node(&nodes(&[(false, 1, 0); 9]), &vm(1)).unwrap_err();
-        assert!(many.ends_with("; n5 is down; and 4 more will not do"), "{many}");
+        assert!(many.ends_with("; n5 is down; and 4 more are not eligible"), "{many}");
     }
 
     #[test]
@@ -404,7 +408,7 @@ mod tests {
         let under = |rules, gib| State { rules, ..nodes(&[(true, gib, 64)]) };
         assert_eq!(chosen_node(&under(None, 128), &vm(64)), Ok(1));
         let full = chosen_node(&under(Some(RULES_DISK_IMAGES), 128), &vm(64)).unwrap_err();
-        assert!(full.contains("it wants 64G of memory"), "{full}");
+        assert!(full.contains("it needs 64G of memory"), "{full}");
         assert_eq!(chosen_node(&under(Some(RULES_DISK_IMAGES), 129), &vm(64)), Ok(1));
     }
 
@@ -425,10 +429,10 @@ mod tests {
         assert_eq!(chosen_node(&limited(None), &requested(500)), Ok(1));
         assert_eq!(chosen_node(&limited(Some(4)), &requested(1)), Ok(1));
         let full = chosen_node(&limited(Some(4)), &requested(2)).unwrap_err();
-        assert_eq!(full, "no capacity: it wants 2 virtual CPUs, and n1 has 1 left");
+        assert_eq!(full, "no capacity: it needs 2 virtual CPUs, and n1 has 1 left");
         let own = Vm { node: Some(NodeId(1)), allocated_bytes: GIB, allocated_cpus: 1, ..requested(2) };
-        assert_eq!(chosen_node(&limited(Some(4)), &own), Ok(1), "its own are room for it");
-        // One with less memory and a CPU to spare is better than one with none.
+        assert_eq!(chosen_node(&limited(Some(4)), &own), Ok(1), "its own allocation counts as free");
+        // A node with less memory and a free vCPU wins over one with no free vCPU.
         let two = map_nodes(nodes(&[(true, 64, 4), (true, 8, 0)]), |node| node.vcpus_max = Some(4));
         assert_eq!(chosen_node(&two, &requested(1)), Ok(2));
     }
@@ -443,17 +447,17 @@ mod tests {
         };
         assert_eq!(
             chosen_node(&ratio(100, None), &vm(2)).unwrap_err(),
-            "no capacity: it wants 2G of memory, and n1 has 1G left"
+            "no capacity: it needs 2G of memory, and n1 has 1G left"
         );
         assert_eq!(chosen_node(&ratio(150, None), &vm(2)), Ok(1));
         assert!(
             chosen_node(&ratio(150, Some(150)), &vm(2))
                 .unwrap_err()
-                .contains("it wants 1 virtual CPUs, and n1 has 0 left")
+                .contains("it needs 1 virtual CPUs, and n1 has 0 left")
         );
         assert_eq!(chosen_node(&ratio(150, Some(200)), &vm(2)), Ok(1));
         let disk = with_spec(vm(1), |spec| spec.disk_bytes = Some(5 * GIB));
-        let full = "no capacity: it wants a disk of 5G, and n1 has 4G left for disks";
+        let full = "no capacity: it needs a disk of 5G, and n1 has 4G left for disks";
         assert_eq!(chosen_node(&ratio(150, None), &disk).unwrap_err(), full);
     }
 
@@ -462,18 +466,22 @@ mod tests {
         let state = nodes(&[(true, 4, 3), (true, 64, 0), (false, 4, 0)]);
         let there = |node, gib| Vm { node: Some(NodeId(node)), ..vm(gib) };
         let pinned = |node, gib| with_spec(there(node, gib), |spec| spec.disk_bytes = Some(1 << 20));
-        assert_eq!(chosen_node(&state, &there(1, 1)), Ok(1), "it stays where it was, if there is room");
+        assert_eq!(chosen_node(&state, &there(1, 1)), Ok(1), "it stays on its previous node if it fits");
         assert_eq!(chosen_node(&state, &there(1, 2)), Ok(2));
         assert_eq!(chosen_node(&state, &there(3, 1)), Ok(2));
         assert_eq!(chosen_node(&state, &pinned(1, 1)), Ok(1));
         let full = chosen_node(&state, &pinned(1, 2)).unwrap_err();
-        assert_eq!(full, "no capacity: it wants 2G of memory, and n1 has 1G left, and its disk is there");
+        assert_eq!(full, "no capacity: it needs 2G of memory, and n1 has 1G left, and its disk is there");
         assert_eq!(chosen_node(&state, &pinned(3, 1)).unwrap_err(), "no capacity: n3 is down, and its disk is there");
         let mut less = map_nodes(state.clone(), |node| node.disk_bytes = 1 << 20);
         less.allocated.insert(NodeId(1), Allocation { memory_bytes: 0, cpus: 0, disk_bytes: 2 << 20 });
-        assert_eq!(chosen_node(&less, &pinned(1, 1)), Ok(1), "it has its disk, though more is promised than there is");
+        assert_eq!(
+            chosen_node(&less, &pinned(1, 1)),
+            Ok(1),
+            "an existing disk keeps its space on an overcommitted node"
+        );
         let preferred = Vm { reserved: Some(NodeId(2)), ..there(1, 1) };
-        assert_eq!(chosen_node(&state, &preferred), Ok(2), "where room is kept for it");
+        assert_eq!(chosen_node(&state, &preferred), Ok(2), "it goes to the node with its reservation");
     }
 
     #[test]
@@ -487,7 +495,7 @@ mod tests {
         let named = |name| constrained(Constraints { node: text(name), ..Constraints::default() });
         assert_eq!(chosen_node(&state, &named("n1")), Ok(1));
         let nowhere = chosen_node(&state, &named("n9")).unwrap_err();
-        assert_eq!(nowhere, "no capacity: it asks for node=n9, and no other node has that name");
+        assert_eq!(nowhere, "no capacity: it requires node=n9, and no other node has that name");
         assert_eq!(
             chosen_node(&state, &constrained(Constraints { arch: text("x86_64"), ..Constraints::default() })),
             Ok(2)
@@ -520,7 +528,7 @@ mod tests {
         assert_eq!(
             (chosen_node(&state, &together), chosen_node(&state, &apart)),
             (Ok(2), Ok(2)),
-            "the first goes anywhere"
+            "the first member of a group can go anywhere"
         );
         let here = |node| [(NodeId(node), 1_u64)].into_iter().collect();
         state.groups.insert(AffinityGroup::Together("ann".into(), "db".to_owned()), here(1));
@@ -531,6 +539,6 @@ mod tests {
                 node.schedule = NodeScheduleState::Draining;
             }
         });
-        assert_eq!(chosen_node(&remaining, &together), Ok(2), "those on a node that is left behind don't hold it back");
+        assert_eq!(chosen_node(&remaining, &together), Ok(2), "members on a draining node are ignored");
     }
 }

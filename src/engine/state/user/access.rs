@@ -1,4 +1,4 @@
-//! What narrows a user: the VMs that they are confined to, and the certificates of theirs that are not taken any more.
+//! Access restrictions of users: confinement to a set of VMs, and revoked certificates.
 
 use crate::engine::state::apply::Transaction;
 use crate::engine::state::{EventKind, JobId, Reply, Role, State, Subject, User, VmId};
@@ -7,51 +7,51 @@ use crate::text::attrs::shown;
 use crate::util::clock::HybridTime;
 use serde::{Deserialize, Serialize};
 
-/// The most VMs that a user is confined to: each `ls` looks at all of them, and whoever has more is better not confined.
+/// The most VMs that a user can be confined to. Each `ls` checks all of them, and confinement is the wrong tool for
+/// more.
 pub const CONFINED_VMS_MAX: usize = 64;
-/// The most certificates of one user that are revoked; beyond it the user is deleted and made anew.
+/// The most revoked certificates per user. Beyond that, the user must be deleted and recreated.
 pub const REVOKED_MAX: usize = 256;
-/// The longest serial number of a certificate, in hexadecimal digits (RFC 5280: 20 bytes).
+/// The longest certificate serial number, in hexadecimal digits (RFC 5280: 20 bytes).
 pub const SERIAL_DIGITS_MAX: usize = 40;
-/// The most names that something is kept of: those of users, and those that users have had.
+/// The most user names with an access record, including those of deleted users.
 pub const ACCESS_RECORDS_MAX: usize = 131_072;
 
-/// What is kept beside a user, by name. It outlives the user: who has the name next does not have its certificates.
+/// The access restrictions of a user name. The record outlives the user, so that old certificates do not work for a
+/// later user with the same name.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UserAccess {
-    /// The VMs that they are confined to, by number; none: they are not confined.
+    /// The VMs that the user is confined to, in id order. Empty if the user is not confined.
     pub within: Vec<VmId>,
-    /// The serial numbers of the certificates that are revoked, the oldest first.
+    /// The serial numbers of revoked certificates, oldest first.
     pub revoked: Vec<String>,
-    /// What was issued before this was issued for an earlier user of the name.
+    /// Certificates issued before this time belong to an earlier user with this name.
     pub issued_from: HybridTime,
 }
 
-/// What an operation is about.
+/// The object that an operation acts on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AccessTarget {
-    /// The cluster, or what belongs to it: nodes, images, pools, users.
+    /// The cluster, or its nodes, images, pools or users.
     Cluster,
-    /// A VM.
     Vm(VmId),
-    /// A job.
     Job(JobId),
     /// An image. Only an imported one has an owner.
     Image(crate::engine::state::ImageId),
 }
 
 impl State {
-    /// What is kept beside the user of this name, if anything.
+    /// The access record of this user name, if there is one.
     pub fn access(&self, user: &str) -> Option<&UserAccess> {
         self.access.get(user)
     }
 
-    /// The VMs that a user is confined to; None: they are not confined.
+    /// The VMs that a user is confined to. None if the user is not confined.
     pub fn confined_vms(&self, user: &str) -> Option<&[VmId]> {
         self.access.get(user).map(|access| access.within.as_slice()).filter(|within| !within.is_empty())
     }
 
-    /// Is this inside of what the user is confined to?
+    /// Whether the user's confinement, if any, allows access to this object.
     pub fn confinement_allows(&self, user: &str, target: AccessTarget) -> bool {
         match (self.confined_vms(user), target) {
             (None, _) => true,
@@ -60,15 +60,12 @@ impl State {
         }
     }
 
-    /// May whoever has this certificate, which the authority has signed, come in as this user?
-    ///
-    /// # Errors
-    /// EACCES with the reason.
+    /// Checks that a certificate signed by the cluster's CA may log in as this user. Fails with EACCES and the reason.
     pub fn check_user_certificate(&self, name: &str, serial: &str, issued_ms: u64) -> Result<(), Refusal> {
         let (access, known, name) = (self.access.get(name), self.users.contains_key(name), shown(name));
         if !known {
             let message =
-                format!("no permission: there is no user '{name}'; an admin makes one by writing to users/new");
+                format!("no permission: there is no user '{name}'; an admin can create one by writing to users/new");
             return Err(Refusal::denied(message));
         }
         let Some(access) = access else { return Ok(()) };
@@ -79,39 +76,49 @@ impl State {
         }
         if issued_ms < access.issued_from.millis() {
             return Err(Refusal::denied(format!(
-                "no permission: the certificate {serial} was issued for an earlier user '{name}', who was deleted; issue a \
-                 new one"
+                "no permission: the certificate {serial} was issued for an earlier user '{name}', who was deleted; \
+                 issue a new one"
             )));
         }
         Ok(())
     }
 
-    /// What must hold of what is kept beside users.
+    /// Checks the invariants of the access records.
     pub(crate) fn check_access(&self) -> Result<(), String> {
         for (name, access) in &self.access {
             let user = self.users.get(name);
             let confined = !access.within.is_empty();
             let rules = [
+                (access.within.is_sorted_by(|a, b| a < b), "a user's confinement list is sorted and has no duplicates"),
                 (
-                    access.within.is_sorted_by(|a, b| a < b),
-                    "the VMs that a user is confined to are in order, each once",
+                    access.within.iter().all(|id| (1..=self.last_vm).contains(&id.0)),
+                    "a user is confined only to VMs that have existed",
                 ),
-                (access.within.iter().all(|id| (1..=self.last_vm).contains(&id.0)), "and have been there"),
-                (access.within.len() <= CONFINED_VMS_MAX && access.revoked.len() <= REVOKED_MAX, "they are bounded"),
-                (user.is_some() || (!confined && access.revoked.is_empty()), "nobody is not narrowed"),
+                (
+                    access.within.len() <= CONFINED_VMS_MAX && access.revoked.len() <= REVOKED_MAX,
+                    "the confinement and revocation lists are bounded",
+                ),
+                (
+                    user.is_some() || (!confined && access.revoked.is_empty()),
+                    "a deleted user has no confinement or revocations",
+                ),
                 (!confined || user.is_some_and(|u| u.role != Role::Admin), "no admin is confined"),
-                (access.issued_from <= self.now, "its times are past"),
+                (access.issued_from <= self.now, "its timestamp is not in the future"),
             ];
             if let Some((_, rule)) = rules.iter().find(|(holds, _)| !holds) {
                 return Err(format!("broken: {rule}: access of {name}"));
             }
         }
-        if self.access.len() > ACCESS_RECORDS_MAX { Err("broken: access is bounded".to_owned()) } else { Ok(()) }
+        if self.access.len() > ACCESS_RECORDS_MAX {
+            Err("broken: the number of access records is bounded".to_owned())
+        } else {
+            Ok(())
+        }
     }
 }
 
 impl Transaction<'_> {
-    /// Makes or changes a user together with their confinement.
+    /// Creates or updates a user together with the user's confinement.
     pub(crate) fn user_upsert_confined(
         &mut self,
         name: &str,
@@ -125,19 +132,19 @@ impl Transaction<'_> {
         within.dedup();
         if within.len() > CONFINED_VMS_MAX {
             return Err(Refusal::no_space(format!(
-                "no capacity: a user is confined to {CONFINED_VMS_MAX} VMs at most"
+                "no capacity: a user can be confined to at most {CONFINED_VMS_MAX} VMs"
             )));
         }
         if let Some(id) = within.iter().find(|id| !self.state.vms.contains_key(*id)) {
-            return Err(Refusal::not_found(format!("vm {id} was not found, so nobody can be confined to it")));
+            return Err(Refusal::not_found(format!("vm {id} was not found, so no user can be confined to it")));
         }
         if role == Role::Admin && !within.is_empty() {
-            return Err(Refusal::invalid("invalid within=: an admin can't be confined; give another role"));
+            return Err(Refusal::invalid("invalid within=: an admin cannot be confined; choose another role"));
         }
         let mut access = self.state.access.get(name).cloned().unwrap_or_default();
         let is_same = access.within == within;
         access.within = within;
-        // First, so that a role of admin is looked at with the confinement that it is to have.
+        // Store the confinement first, so that a change to the admin role is checked against the new confinement.
         self.store_access(name, access)?;
         let reply = if is_new { self.user_new(name, role, uid)? } else { self.user_set(name, role, uid)? };
         match reply {
@@ -183,8 +190,8 @@ impl Transaction<'_> {
         let is_digit = |b: u8| b.is_ascii_digit() || (b'a'..=b'f').contains(&b);
         if serial.is_empty() || serial.len() > SERIAL_DIGITS_MAX || !serial.bytes().all(is_digit) {
             return Err(Refusal::invalid(format!(
-                "invalid cert='{}': it is the serial number, as 'blixard ca list' shows it: up to {SERIAL_DIGITS_MAX} \
-                 hexadecimal digits",
+                "invalid cert='{}': expected a serial number as shown by 'blixard ca list', up to \
+                 {SERIAL_DIGITS_MAX} hexadecimal digits",
                 shown(serial)
             )));
         }
@@ -194,8 +201,8 @@ impl Transaction<'_> {
         }
         if access.revoked.len() >= REVOKED_MAX {
             return Err(Refusal::no_space(format!(
-                "no capacity: {REVOKED_MAX} certificates of a user are revoked at most; delete the user, which ends all, \
-                 and make a new one"
+                "no capacity: a user can have at most {REVOKED_MAX} revoked certificates; delete the user, which \
+                 revokes all of them, and create the user again"
             )));
         }
         access.revoked.push(serial.to_owned());
@@ -209,20 +216,22 @@ impl Transaction<'_> {
         self.state.users.get(name).cloned().ok_or_else(missing)
     }
 
-    /// What says nothing is not kept.
+    /// Stores an access record, or removes it if it is empty.
     fn store_access(&mut self, name: &str, access: UserAccess) -> Result<(), Refusal> {
         if access == UserAccess::default() {
             self.state.access.remove(name);
             return Ok(());
         }
         if self.state.access.len() >= ACCESS_RECORDS_MAX && !self.state.access.contains_key(name) {
-            return Err(Refusal::no_space(format!("no capacity: {ACCESS_RECORDS_MAX} names are remembered at most")));
+            return Err(Refusal::no_space(format!(
+                "no capacity: at most {ACCESS_RECORDS_MAX} user names can have access records"
+            )));
         }
         self.state.access.insert(name.to_owned(), access);
         Ok(())
     }
 
-    /// Something of the user has changed that is kept beside them.
+    /// Marks the user as changed after a change to the access record.
     fn touch_user(&mut self, name: &str) {
         if let Some(user) = self.state.users.get_mut(name) {
             (user.changed, user.changed_seq) = (self.state.now, self.seq);

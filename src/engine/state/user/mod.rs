@@ -1,4 +1,4 @@
-//! The user, and what a role may do.
+//! Users, roles and the authorization check.
 
 pub mod access;
 
@@ -10,56 +10,52 @@ use crate::text::{Refusal, name};
 use crate::util::clock::HybridTime;
 use serde::{Deserialize, Serialize};
 
-/// The name of whoever the cluster doesn't know: may read what all may read.
+/// The user name of unknown clients, who may read only public files.
 pub const ANONYMOUS_USER: &str = "none";
 
 words!(
-    /// What a user may do; each role may do what the ones before it may.
+    /// Each role includes the rights of the roles before it.
     Role: "role" {
-        /// Read what all may read.
+        /// May read public files.
         Viewer = "viewer",
-        /// Make objects, and change their own.
+        /// May create objects and change their own.
         Operator = "operator",
-        /// Everything.
+        /// May do everything.
         Admin = "admin",
     }
 );
 
-/// The most users of a cluster.
 pub const USERS_MAX: usize = 65_536;
 
-/// What somebody wants to do.
+/// The kinds of access that are authorized.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Operation {
-    /// Read what all may read.
+    /// Read public files.
     Read,
-    /// Make an object.
+    /// Create an object.
     Create,
     /// Change an object.
     Control,
-    /// Change what belongs to the cluster: nodes, images, pools, users.
+    /// Change cluster-wide objects: nodes, images, pools and users.
     Administer,
 }
 
-/// Somebody whom the cluster knows.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct User {
-    /// Their number.
     pub id: UserId,
     /// Unique among users.
     pub name: String,
-    /// What they may do.
     pub role: Role,
     /// Their uid on the nodes.
     pub uid: Option<u32>,
-    /// When they last changed.
     pub changed: HybridTime,
     /// The entry that last changed them.
     pub changed_seq: u64,
 }
 
 impl State {
-    /// May this user do this to that? The mode bits are made by this, and `apply` asks it again.
+    /// True if the user may perform the operation on the object. File modes are derived from this, and `apply` checks
+    /// it again.
     pub fn may(&self, user: &str, about: AccessTarget, operation: Operation) -> bool {
         if !self.confinement_allows(user, about) {
             return false;
@@ -85,7 +81,7 @@ impl Transaction<'_> {
         name::check(user_name)?;
         if self.state.users.contains_key(user_name) {
             return Err(Refusal::exists(format!(
-                "the user '{user_name}' exists already; users/{user_name}/ctl changes it"
+                "user '{user_name}' exists already; use users/{user_name}/ctl to change it"
             )));
         }
         self.user_set(user_name, role, uid)
@@ -94,11 +90,14 @@ impl Transaction<'_> {
     pub(super) fn user_set(&mut self, user_name: &str, role: Role, uid: Option<u32>) -> Result<Reply, Refusal> {
         name::check(user_name)?;
         if user_name == ANONYMOUS_USER {
-            let message = format!("invalid name '{ANONYMOUS_USER}': it stands for whoever the cluster doesn't know");
+            let message = format!("invalid name '{ANONYMOUS_USER}': it is reserved for unknown users");
             return Err(Refusal::invalid(message));
         }
         if let Some(other) = uid.and_then(|uid| self.state.user_with_uid(uid)).filter(|u| u.name != user_name) {
-            return Err(Refusal::exists(format!("the uid exists already: it is user '{}'s", shown(&other.name))));
+            return Err(Refusal::exists(format!(
+                "the uid exists already: it belongs to user '{}'",
+                shown(&other.name)
+            )));
         }
         let existing = self.state.users.get(user_name).cloned();
         if existing.as_ref().is_some_and(|u| u.role == role && u.uid == uid) {
@@ -109,11 +108,12 @@ impl Transaction<'_> {
         }
         if role == Role::Admin && self.state.confined_vms(user_name).is_some() {
             return Err(Refusal::invalid(format!(
-                "invalid role=admin: user '{user_name}' is confined; set role=admin within= lifts that"
+                "invalid role=admin: user '{user_name}' is confined; use 'set role=admin within=' to lift the \
+                 confinement"
             )));
         }
         if existing.is_none() && self.state.users.len() >= USERS_MAX {
-            return Err(Refusal::no_space(format!("no capacity: {USERS_MAX} users are the most")));
+            return Err(Refusal::no_space(format!("no capacity: the limit is {USERS_MAX} users")));
         }
         let id = existing.as_ref().map_or(UserId(self.state.last_user + 1), |u| u.id);
         self.state.last_user = self.state.last_user.max(id.0);
@@ -132,11 +132,11 @@ impl Transaction<'_> {
         Ok(reply)
     }
 
-    /// A cluster always has somebody who may do everything, and whom its nodes know without a certificate.
+    /// A cluster must keep an admin with a uid, whom its nodes can authenticate without a certificate.
     pub(super) fn check_not_last_admin(&self, user: &User) -> Result<(), Refusal> {
         let is_admin = |u: &User| u.role == Role::Admin && u.uid.is_some();
         if is_admin(user) && self.state.users.values().filter(|u| is_admin(u)).count() == 1 {
-            let message = "is busy being the last admin with a uid: make another one first";
+            let message = "is busy: it is the last admin with a uid; create another one first";
             return Err(Refusal::busy(format!("user '{}' {message}", user.name)));
         }
         Ok(())

@@ -1,4 +1,5 @@
-//! Commands about VMs, with what they touch beside the VM itself: names, leases, promises of memory.
+//! Applies VM commands and maintains the state derived from VMs: the name index, address leases and allocated
+//! resources.
 
 use super::VmTransition;
 use crate::engine::state::apply::Transaction;
@@ -14,9 +15,9 @@ use crate::util::mutants::{Mutant, injected};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-/// The most VMs of a cluster.
+/// Maximum number of VMs in a cluster.
 pub const VMS_MAX: usize = 1_000_000;
-/// How many names a sentence lists.
+/// Maximum number of names listed in an error message.
 const LISTED_MAX: usize = 8;
 
 impl Transaction<'_> {
@@ -29,10 +30,10 @@ impl Transaction<'_> {
         self.check_image(&spec.image)?;
         let (spec, boot) = self.state.resolve_boot(spec)?;
         self.state.check_boot(&spec, boot.as_ref())?;
-        // The image's defaults have bounds too.
+        // The defaults taken from the image must be within bounds too.
         spec.check()?;
         if self.state.vms.len() >= VMS_MAX {
-            return Err(Refusal::no_space(format!("no capacity: {VMS_MAX} VMs are the most")));
+            return Err(Refusal::no_space(format!("no capacity: the limit of {VMS_MAX} VMs is reached")));
         }
         let id = VmId(self.state.last_vm + 1);
         self.state.check_ports_free(id, &spec.publish)?;
@@ -45,12 +46,12 @@ impl Transaction<'_> {
         Ok(Reply::Created(id.0))
     }
 
-    /// Is this name legal, and free for this VM?
+    /// Checks that the name is valid and that no other VM has it.
     fn check_vm_name(&self, vm_name: &str, for_vm: Option<VmId>) -> Result<(), Refusal> {
         name::check(vm_name)?;
         match self.state.vm_names.get(vm_name) {
             Some(id) if Some(*id) != for_vm => {
-                Err(Refusal::exists(format!("the name '{vm_name}' exists already: vms/{id} has it")))
+                Err(Refusal::exists(format!("the name '{vm_name}' already exists: it is used by vms/{id}")))
             }
             _ => Ok(()),
         }
@@ -64,8 +65,8 @@ impl Transaction<'_> {
         let hint = nearest(image, &known).map(|near| format!("did you mean '{near}'? ")).unwrap_or_default();
         let more = if known.len() > LISTED_MAX { ", ..." } else { "" };
         let available = match known.as_slice() {
-            [] => "there are none".to_owned(),
-            some => format!("there are: {}{more}", some.get(..LISTED_MAX).unwrap_or(some).join(", ")),
+            [] => "there are no images".to_owned(),
+            some => format!("available images: {}{more}", some.get(..LISTED_MAX).unwrap_or(some).join(", ")),
         };
         Err(Refusal::not_found(format!("image '{}' was not found: {hint}{available}", shown(image))))
     }
@@ -76,7 +77,7 @@ impl Transaction<'_> {
             None if id.0 != 0 && id.0 <= self.state.last_vm => {
                 Err(Refusal::not_found(format!("vm {id} was not found: it has been deleted")))
             }
-            None => Err(Refusal::not_found(format!("vm {id} was not found: there never was one"))),
+            None => Err(Refusal::not_found(format!("vm {id} was not found: it never existed"))),
         }
     }
 
@@ -124,7 +125,7 @@ impl Transaction<'_> {
         self.state.check_service_ports(changes.publish.as_deref().unwrap_or_default())?;
         if vm.disk_move.is_some() && spec.disk_bytes != vm.spec.disk_bytes {
             return Err(Refusal::busy(format!(
-                "vm {} is busy: its disk is on its way to another node; wait for it",
+                "vm {} is busy: its disk is being moved to another node; wait for the move to finish",
                 vm.id
             )));
         }
@@ -137,7 +138,7 @@ impl Transaction<'_> {
 
     fn vm_address(&mut self, vm: &mut Vm, pool: Option<&str>, ip: Option<IpAddr>) -> Result<VmTransition, Refusal> {
         let matches_current = pool.is_none_or(|pool| pool == vm.spec.pool()) && ip.is_none_or(|ip| vm.ip == Some(ip));
-        // Whoever names nothing wants another one.
+        // A request with neither pool nor address asks for a different address.
         if matches_current && (pool, ip) != (None, None) && vm.actual != ActualState::Deleting {
             if ip.is_none_or(|ip| vm.spec.ip == Some(ip)) {
                 return Ok(VmTransition::Unchanged);
@@ -148,7 +149,7 @@ impl Transaction<'_> {
         vm.check_not_active("its address can be changed")?;
         let pool = pool.map_or_else(|| vm.spec.pool.clone(), |pool| Some(pool.to_owned()));
         let spec = VmSpec { pool, ip, ..VmSpec::clone(&vm.spec) };
-        // The old one goes into quarantine, and is not what it gets.
+        // The old address is quarantined, so it is not allocated again here.
         self.state.ipam.release_holder(vm.id.0, self.state.now, self.seq);
         vm.ip = Some(self.state.ipam.allocate(spec.pool(), vm.id.0, ip, self.state.now, self.seq)?);
         vm.spec = Arc::new(spec);
@@ -166,7 +167,8 @@ impl Transaction<'_> {
             return Err(Refusal::denied(format!("no permission: vm {id} is not placed on node {}", self.node)));
         }
         if generation != vm.generation && !injected(Mutant::Generation) {
-            let message = format!("vm {id} is at generation {}, and the report is about {generation}", vm.generation);
+            let message =
+                format!("vm {id} is at generation {}, but the report is for generation {generation}", vm.generation);
             return Err(Refusal::stale(message));
         }
         let change = vm.report(report, self.state.now)?;
@@ -189,7 +191,7 @@ impl Transaction<'_> {
         Ok(Reply::Done)
     }
 
-    /// Stores a changed VM, with all that follows from the change.
+    /// Stores a changed VM, updates the indexes and records the event.
     pub(crate) fn store_vm(&mut self, mut vm: Vm, event_kind: EventKind) {
         let (now, old) = (self.state.now, self.state.vms.get(&vm.id).cloned());
         if vm.accepts_jobs() && !old.as_ref().is_some_and(|old| old.accepts_jobs()) {
@@ -215,7 +217,8 @@ impl Transaction<'_> {
             self.update_vm_allocation(Some(&old), None);
             self.index_vm_groups(Some(&old), None);
         }
-        // Jobs that were to run in it are looked at once more: they never will. And a drain may have waited for this.
+        // Wake the scheduler: jobs that target this VM can never run now, and a drain may have been waiting for the
+        // removal.
         self.capacity_freed();
         self.state.ipam.release_holder(vm.id.0, self.state.now, self.seq);
         self.touch(ObjectKind::Pool);
@@ -235,7 +238,7 @@ impl Transaction<'_> {
         self.touch_members(ObjectKind::Vm);
     }
 
-    /// Takes back what the VM was promised before, and promises what it is to have now.
+    /// Releases the VM's old resource allocation and records the new one.
     fn update_vm_allocation(&mut self, old: Option<&Vm>, new: Option<&Vm>) {
         let holds =
             |vm: Option<&Vm>| -> Vec<(NodeId, Allocation)> { vm.into_iter().flat_map(Vm::allocations).collect() };
@@ -261,7 +264,7 @@ impl Transaction<'_> {
         };
     }
 
-    /// Where the VMs of each group are.
+    /// Updates the per-node VM counts of the placement groups.
     fn index_vm_groups(&mut self, old: Option<&Vm>, new: Option<&Vm>) {
         let memberships = |vm: Option<&Vm>| -> Vec<(AffinityGroup, NodeId)> {
             let groups = |vm: &Vm| -> Vec<_> {
@@ -270,7 +273,7 @@ impl Transaction<'_> {
             vm.map(groups).unwrap_or_default()
         };
         let (before, now) = (memberships(old), memberships(new));
-        // A VM that waits may have been set so that other nodes will do.
+        // A changed spec may make more nodes eligible for a waiting VM.
         let spec_changed = old.zip(new).is_some_and(|(old, new)| old.spec != new.spec);
         if before != now || spec_changed {
             self.capacity_freed();

@@ -22,10 +22,9 @@ words!(
     }
 );
 
-/// What the guest reported about cloud-init.
+/// The guest's cloud-init report.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CloudInit {
-    /// How far it got.
     pub status: CloudInitStatus,
     /// Its error messages on one line; empty if there are none.
     pub errors: Arc<str>,
@@ -50,10 +49,7 @@ impl Vm {
         self.cloud_init.as_ref().filter(|report| self.is_active() || report.status != CloudInitStatus::Running)
     }
 
-    /// Checks that the VM can have user data.
-    ///
-    /// # Errors
-    /// EINVAL for a VM of a kernel image.
+    /// Fails with EINVAL for a VM of a kernel image, which cannot have user data.
     pub fn check_takes_userdata(&self) -> Result<(), Refusal> {
         if self.boot.is_some() {
             return Ok(());

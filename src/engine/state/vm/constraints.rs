@@ -1,4 +1,4 @@
-//! Where a VM may be: what its spec says of nodes and of other VMs, and how it chooses among those that are left.
+//! Placement constraints and policy: which nodes may run a VM, and how one of them is chosen.
 
 use crate::engine::state::keyword_enum::words;
 use crate::text::attrs::{all_bytes, shown};
@@ -6,58 +6,49 @@ use crate::text::{Refusal, name};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
-/// Labels of one node, or wanted by one VM.
+/// The most labels that a node may have or a VM may require.
 pub const LABELS_MAX: usize = 16;
-/// The highest priority.
 pub const PRIORITY_MAX: u8 = 9;
 
 words!(
-    /// `place=`: which of the nodes that will do.
+    /// `place=`: how to choose among the eligible nodes.
     #[derive(Default)]
     PlacementPolicy: "placement" {
-        /// The one with the most free memory: what fails with a node is as little as can be.
+        /// The node with the most free memory, which minimizes the impact of a node failure.
         #[default]
         Spread = "spread",
-        /// The one with the least free memory that has room: large VMs find room for longer.
+        /// The node with the least free memory that still fits, which keeps capacity free for large VMs.
         Pack = "pack",
     }
 );
 
-/// Which nodes will do. All of it must hold; nothing said is no constraint.
+/// Restrictions on a VM's node. All must hold; an unset field allows any node.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Constraints {
-    /// `node=`: this one alone, by name.
+    /// `node=`: only the node with this name.
     pub node: Option<String>,
-    /// `arch=`: only nodes of this architecture, as `x86_64`.
+    /// `arch=`: only nodes of this architecture, such as `x86_64`.
     pub arch: Option<String>,
     /// `labels=`: only nodes that have all of these.
     pub labels: Arc<[String]>,
-    /// `affinity=NAME`: on the node where the others are that have the same name here.
+    /// `affinity=NAME`: on the same node as the other VMs of this group.
     pub affinity: Option<String>,
-    /// `anti-affinity=NAME`: on a node where no other is that has the same name here.
+    /// `anti-affinity=NAME`: on a node with no other VM of this group.
     pub anti_affinity: Option<String>,
 }
 
-/// What `set` changes of them; None: as it was, empty: no constraint any more.
+/// Changes to [`Constraints`] made by `set`. None keeps a constraint; an empty value removes it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ConstraintChanges {
-    /// See [`Constraints::node`].
     pub node: Option<String>,
-    /// See [`Constraints::arch`].
     pub arch: Option<String>,
-    /// See [`Constraints::labels`].
     pub labels: Option<Arc<[String]>>,
-    /// See [`Constraints::affinity`].
     pub affinity: Option<String>,
-    /// See [`Constraints::anti_affinity`].
     pub anti_affinity: Option<String>,
 }
 
 impl Constraints {
-    /// Is all of it well formed? Whether such nodes exist is another matter: they may join tomorrow.
-    ///
-    /// # Errors
-    /// EINVAL: which is not.
+    /// Validates the syntax (EINVAL). Matching nodes need not exist, because they may join later.
     pub fn check(&self) -> Result<(), Refusal> {
         for (key, value) in [
             ("node", &self.node),
@@ -73,7 +64,7 @@ impl Constraints {
         check_labels(&self.labels)
     }
 
-    /// With these changes.
+    /// Returns a copy with the changes applied.
     #[must_use]
     pub fn with_changes(&self, changes: &ConstraintChanges) -> Constraints {
         let changed = |old: &Option<String>, new: &Option<String>| match new {
@@ -90,10 +81,11 @@ impl Constraints {
     }
 }
 
-/// Labels in the order and the form in which they are kept: sorted, each once. `ssd,rack:3`; an empty text is none.
+/// Parses a list such as `ssd,rack:3` into its stored form: sorted and without duplicates. An empty string has no
+/// labels.
 ///
 /// # Errors
-/// EINVAL: one is not well formed, or there are too many.
+/// EINVAL if a label is malformed or there are too many.
 pub fn parse_labels(text: &str) -> Result<Vec<String>, Refusal> {
     let mut labels: Vec<String> = text.split(',').filter(|label| !label.is_empty()).map(str::to_owned).collect();
     labels.sort_unstable();
@@ -102,16 +94,14 @@ pub fn parse_labels(text: &str) -> Result<Vec<String>, Refusal> {
     Ok(labels)
 }
 
-/// At most [`LABELS_MAX`], sorted, each once, each of letters, digits, `.`, `-`, `_` and `:`.
-///
-/// # Errors
-/// EINVAL.
+/// Checks that there are at most [`LABELS_MAX`] labels, sorted and unique, made of letters, digits, `.`, `-`, `_` and
+/// `:`.
 pub(crate) fn check_labels(labels: &[String]) -> Result<(), Refusal> {
     if labels.len() > LABELS_MAX {
-        return Err(Refusal::invalid(format!("invalid labels=: {LABELS_MAX} are the most")));
+        return Err(Refusal::invalid(format!("invalid labels=: the limit is {LABELS_MAX} labels")));
     }
     if !labels.is_sorted_by(|a, b| a < b) {
-        return Err(Refusal::invalid("invalid labels=: they are sorted, each once"));
+        return Err(Refusal::invalid("invalid labels=: they must be sorted and unique"));
     }
     labels.iter().try_for_each(|label| check_label(label))
 }
@@ -122,7 +112,7 @@ fn check_label(label: &str) -> Result<(), Refusal> {
         return Ok(());
     }
     Err(Refusal::invalid(format!(
-        "invalid label '{}': it has 1 to 63 of a-z, 0-9, '.', '-', '_' and ':', as in ssd or rack:3",
+        "invalid label '{}': use 1 to 63 characters from a-z, 0-9, '.', '-', '_' and ':', as in ssd or rack:3",
         shown(label)
     )))
 }

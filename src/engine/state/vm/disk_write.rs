@@ -28,7 +28,6 @@ words!(
 /// The last write to a VM's disk.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DiskWrite {
-    /// How far it got.
     pub status: DiskWriteStatus,
     /// Why it failed; empty otherwise.
     pub error: Arc<str>,

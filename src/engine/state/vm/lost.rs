@@ -1,17 +1,19 @@
-//! What becomes of a VM when its host was booted anew, or its node is lost, heard again, or gone for good.
+//! VM transitions on node failure: the host rebooted, or the node is lost, has returned, or is permanently gone.
 
 use super::{ActualState, DesiredState, DiskId, ERROR_BYTES_MAX, Vm, VmTransition};
 use crate::engine::state::RestartPolicy;
 use crate::engine::state::event::{EventKind, truncate_message};
 use crate::util::mutants::{Mutant, injected};
 
-/// What is said of a VM whose node is lost.
+/// The error of a VM on a lost node. `node_back` compares the stored error with this text, so a change to it affects
+/// replicated state.
 fn node_lost_message(node: &str) -> String {
     format!("its node '{node}' is lost: nobody knows whether it runs there, and this is the last that was heard of it")
 }
 
 impl Vm {
-    /// The host was booted anew: whatever process there was is gone, and what was given up for a fault of the host's may run now.
+    /// The host rebooted. Any QEMU process is gone, and a VM that ran out of retries is started again, because the
+    /// fault may have been the host's.
     pub(in crate::engine::state) fn host_gone(&mut self) -> VmTransition {
         let retries_exhausted = self.actual == ActualState::Failed && self.retry_at_ms.is_none();
         if retries_exhausted && self.spec.restart != RestartPolicy::Never {
@@ -21,17 +23,17 @@ impl Vm {
         if self.is_active() { self.ended() } else { VmTransition::Unchanged }
     }
 
-    /// Its node is lost. If that is sure to have ended it, or has said so, it is to begin elsewhere, or is no more. Of the others it says that nobody
-    /// knows.
+    /// The node is lost. A VM that is known to be down (it was fenced, or was reported as failed) is rescheduled or
+    /// ended. Any other active VM gets an error stating that its state is unknown.
     pub(in crate::engine::state) fn node_lost(&mut self, node_name: &str) -> VmTransition {
         let awaits_retry = self.actual == ActualState::Failed && self.retry_at_ms.is_some();
-        // It can't have begun there: its disk is elsewhere.
+        // The VM cannot have started on the lost node, because its disk is still on another one.
         if self.cancel_disk_move() {
             if self.actual == ActualState::Deleting {
                 return VmTransition::Changed(EventKind::Deleting);
             }
             let cancel_message =
-                || format!("its disk was on its way to node '{node_name}', which is lost: it stays where it is");
+                || format!("its disk was being moved to node '{node_name}', which is lost; the move is cancelled");
             return if awaits_retry || self.is_active() {
                 self.ended()
             } else {
@@ -50,7 +52,7 @@ impl Vm {
         VmTransition::Changed(EventKind::trouble(&message))
     }
 
-    /// Its node is heard again.
+    /// The node is reachable again.
     pub(in crate::engine::state) fn node_back(&mut self, node_name: &str) -> VmTransition {
         match self.error.take_if(|error| **error == *node_lost_message(node_name)) {
             Some(_) => VmTransition::Changed(EventKind::trouble("")),
@@ -58,12 +60,12 @@ impl Vm {
         }
     }
 
-    /// Whoever runs the cluster says that its node is gone for good, with all that it had.
+    /// An operator has declared the node and all its data permanently gone.
     pub(in crate::engine::state) fn node_forgotten(&mut self, node_name: &str, seq: u64) -> VmTransition {
         let source_node = self.disk_move.map(|disk| disk.from);
         let was_lost = !self.is_diskless() && source_node.is_none();
         self.node_back(node_name);
-        // It has failed for good, and nobody has asked for another start.
+        // The VM has failed permanently and no new start was requested.
         let failed_permanently = self.actual == ActualState::Failed && self.retry_at_ms.is_none();
         self.vacate_node();
         self.node = source_node;
@@ -76,14 +78,17 @@ impl Vm {
         if was_lost { self.disk_lost(node_name, seq) } else { self.ended() }
     }
 
-    /// The only disk that counted is gone with this node, by the entry `seq`. Nothing of it runs: that would need the disk.
+    /// Entry `seq` removed the node with the only valid copy of the disk. The VM cannot be running, as it needs that
+    /// disk.
     pub(in crate::engine::state) fn disk_lost(&mut self, node_name: &str, seq: u64) -> VmTransition {
         (self.disk, self.disk_move, self.disk_copy_error) = (DiskId { since: seq, copy: 0 }, None, None);
         self.abandon_disk_write();
         if self.actual == ActualState::Deleting {
             return VmTransition::Changed(EventKind::Deleting);
         }
-        let message = format!("its disk was on node '{node_name}', which is gone for good: a start makes an empty one");
+        let message = format!(
+            "its disk was on node '{node_name}', which is permanently gone; starting the vm creates an empty disk"
+        );
         self.error = Some(truncate_message(&message, ERROR_BYTES_MAX));
         self.desired = DesiredState::Stopped;
         self.ended()

@@ -1,4 +1,4 @@
-//! The VM: what is desired of it, what it actually does, and how one follows the other.
+//! The VM state machine: desired state, actual state, and the transitions between them.
 //!
 //! ```text
 //!              start                 Started              pause, Paused
@@ -13,15 +13,17 @@
 //!      └──────────────────────────────────────────────┘   (desired running: starting, next generation)
 //!
 //!   delete: defined ─▶ gone;  stopped, failed ─▶ deleting ─Removed─▶ gone;  else EBUSY
-//!
-//!   waiting: it is to run, nothing of it runs, and no node has room: whatever would have begun a generation without a user ends here,
-//!   and it is begun as soon as there is room. It is the state of those whose node is lost, too, if their node is sure to have ended them.
 //! ```
 //!
-//! Verbs set what is desired, the agent's reports say what is. Each start has a generation, and a report about another
-//! generation is refused: the agent ends what is left of an older one before it begins, and says nothing of that.
+//! A VM is `waiting` if it should run but no node has capacity. Any automatic start that finds no node leads to this
+//! state, and the VM starts as soon as there is capacity. This includes a VM of a lost node, once its fence is
+//! guaranteed to have killed it.
 //!
-//! Every pair of a state and what can happen to it is in this table, which the tests walk:
+//! Verbs set the desired state, and the agent's reports set the actual state. Each start has a generation number, and
+//! reports about another generation are rejected. The agent kills any process of an older generation before it starts a
+//! new one, and does not report that.
+//!
+//! This table has every pair of state and input, and the tests check each:
 //! ```text
 #![doc = include_str!("transitions.txt")]
 //! ```
@@ -50,54 +52,48 @@ use serde::{Deserialize, Serialize};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-/// Failures in a row after which a VM with `restart=on-failure` is no longer started by itself.
+/// The consecutive failures after which a VM with `restart=on-failure` is no longer restarted.
 pub const FAILURES_MAX: u32 = 10;
-/// The pause before the first retry, in milliseconds; it doubles with each failure.
+/// The delay before the first retry. It doubles with each failure.
 pub const RETRY_FIRST_MS: u64 = 1_000;
-/// The longest pause before a retry, in milliseconds.
+/// The longest delay before a retry.
 pub const RETRY_MAX_MS: u64 = 60_000;
-/// A VM that ran for so many milliseconds has worked: the failures before that don't count any more. Ten of the longest
-/// pauses; a guest that crashes whenever it has come up is not taken for one that works.
+/// The uptime that resets a VM's failure count. It is ten times the longest retry delay, so a guest that crashes soon
+/// after every boot does not count as healthy.
 pub const STABLE_UPTIME_MS: u64 = 600_000;
-/// A guest that powers itself off sooner than this after its start, in milliseconds, has failed in the eyes of
-/// `restart=always`: else one that can't boot would be started as fast as the machine can.
+/// Under `restart=always`, a power-off sooner than this after the start counts as a failure. Otherwise a guest that
+/// cannot boot would restart in a tight loop.
 pub const EARLY_POWER_OFF_MS: u64 = 10_000;
-/// The longest error sentence that is kept, in bytes.
+/// The longest error message that is stored.
 pub const ERROR_BYTES_MAX: usize = 1_024;
 
 words!(
-    /// What the user wants.
+    /// The state that the user has requested.
     DesiredState: "desired state" {
-        /// Running.
         Running = "running",
-        /// There, CPUs stopped.
         Paused = "paused",
-        /// Not running.
         Stopped = "stopped",
-        /// Gone.
         Deleted = "deleted",
     }
 );
 words!(
-    /// What is, as far as the agents have reported.
+    /// The state according to the agents' reports.
     ActualState: "state" {
         /// Never started.
         Defined = "defined",
-        /// The agent is at work on it.
+        /// The agent is starting it.
         Starting = "starting",
-        /// It runs.
         Running = "running",
-        /// It is there, CPUs stopped.
+        /// Its process exists, with the vCPUs paused.
         Paused = "paused",
-        /// The agent is ending it.
+        /// The agent is stopping it.
         Stopping = "stopping",
-        /// It ran and doesn't any more.
         Stopped = "stopped",
-        /// It could not be started or crashed; `error` says why.
+        /// It failed to start or crashed; `error` has the reason.
         Failed = "failed",
-        /// The agent is clearing up what is left of it.
+        /// The agent is removing its resources.
         Deleting = "deleting",
-        /// It is to run, and no node has room for it; `why` says what is wanting.
+        /// It should run, but no node can take it; `why` has the reason.
         Waiting = "waiting",
     }
 );
@@ -105,73 +101,66 @@ words!(
 /// A virtual machine.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Vm {
-    /// Its number.
     pub id: VmId,
-    /// Its name, unique among VMs.
+    /// Unique among VMs.
     pub name: Option<Arc<str>>,
-    /// What was asked for.
     pub spec: Arc<VmSpec>,
-    /// What it was begun with, if it was set otherwise since: some of that counts from its next start.
+    /// The spec that the current generation was started with, if `spec` has changed since. Some changes apply only from
+    /// the next start.
     #[serde(rename = "begun_with")]
     pub started_spec: Option<Arc<VmSpec>>,
-    /// Who made it.
     pub owner: Arc<str>,
-    /// What the user wants.
     pub desired: DesiredState,
-    /// What is.
     pub actual: ActualState,
-    /// Counts the starts; 0 before the first.
+    /// The number of starts so far.
     pub generation: u64,
-    /// Counts the changes of this object; `version=` compares it.
+    /// Incremented by every change; `version=` is compared with it.
     pub version: u64,
-    /// Where it is placed, or was last; None: nowhere, because it was never started, waits, or was taken off its node.
+    /// Its current or last node. None if it was never started, is waiting, or was unassigned by a drain.
     pub node: Option<NodeId>,
-    /// Which disk it has, if it has one.
+    /// Identifies its current disk, if it has one.
     pub disk: DiskId,
-    /// Its disk is not on its node yet: it can't begin.
+    /// Set while its disk is being copied to its node. It cannot boot until then.
     pub disk_move: Option<DiskMove>,
-    /// Why its disk can't be copied yet, a whole sentence; None: it can, or is there.
+    /// Why its disk cannot be copied yet, if the copy is stalled.
     #[serde(rename = "disk_trouble")]
     pub disk_copy_error: Option<Arc<str>>,
-    /// Where it goes when it has ended where it is: room is kept for it there.
+    /// The node that it moves to once it has stopped. Capacity is reserved there.
     pub reserved: Option<NodeId>,
-    /// Why it is where it is, or nowhere; None before its first start.
+    /// Why it is on its node, or has none. None before its first start.
     #[serde(rename = "why")]
     pub placement_reason: Option<Arc<str>>,
-    /// Memory promised to it there, in bytes; 0 when it holds none.
+    /// The memory allocated to it on its node; 0 if none.
     #[serde(rename = "promised_bytes")]
     pub allocated_bytes: u64,
-    /// Virtual CPUs promised to it there; 0 when it holds none.
+    /// The vCPUs allocated to it on its node; 0 if none.
     #[serde(rename = "promised_cpus")]
     pub allocated_cpus: u32,
-    /// Was its generation begun under `ha=restart`? Its node ends it when it can't renew its lease; what the spec says by now counts
-    /// from the next start.
+    /// True if this generation was started with `ha=restart`, so that its node kills it on failing to renew the lease.
+    /// Changing `ha=` takes effect at the next start.
     pub fenced: bool,
-    /// May there still be a process of an earlier generation that was not fenced?
+    /// True if a process of an earlier, unfenced generation may still exist.
     pub unfenced_before: bool,
-    /// Its address, leased from `new` to the end of `delete`.
+    /// Its address, leased from creation until the deletion is complete.
     pub ip: Option<IpAddr>,
-    /// The process on its node, for people to look at.
+    /// The process on its node, for display only.
     pub pid: Option<u32>,
-    /// Since when it runs.
+    /// When its current process started.
     pub started: Option<HybridTime>,
-    /// Has the guest answered in this generation?
+    /// True if the guest has responded in this generation.
     pub guest_ready: bool,
-    /// The last error, a whole sentence.
+    /// The last error message.
     pub error: Option<Arc<str>>,
-    /// Failures in a row.
+    /// Consecutive failures.
     pub failures: u32,
-    /// When the next try is due, in milliseconds of the cluster's time; the owning agent keeps the timer.
+    /// When the next retry is due, in cluster time. Its node's agent runs the timer.
     pub retry_at_ms: Option<u64>,
-    /// How long the current stop may take before it is by force, in milliseconds; 0: at once.
+    /// The grace period of the current stop; 0 kills immediately.
     pub stop_grace_ms: u64,
-    /// When it was made.
     pub created: HybridTime,
-    /// When it last changed.
     pub changed: HybridTime,
     /// The entry that last changed it.
     pub changed_seq: u64,
-    /// Its last events.
     pub history: History,
     /// The disk image that it boots from, pinned when it was created. None for a kernel image.
     #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
@@ -179,7 +168,7 @@ pub struct Vm {
     /// Its cloud-init user data. It may hold secrets: only the `userdata` file shows it.
     #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
     pub userdata: Option<Arc<str>>,
-    /// What the guest reported about cloud-init in this generation.
+    /// The guest's cloud-init report for this generation.
     #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
     pub cloud_init: Option<CloudInit>,
     /// The last write to `vms/ID/disk`.
@@ -187,18 +176,16 @@ pub struct Vm {
     pub disk_write: Option<DiskWrite>,
 }
 
-/// What a verb or a report leads to.
+/// The effect of a verb or report on a VM.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum VmTransition {
-    /// It was so already.
     Unchanged,
-    /// It is so now.
+    /// The VM changed; store it and emit this event.
     Changed(EventKind),
-    /// The next generation is to begin: place it.
+    /// Place the VM and start its next generation.
     Start,
-    /// The next generation is to begin where this one is, after its end.
+    /// Replace the current generation with a new one on the same node.
     Restart,
-    /// It is to vanish.
     Remove,
 }
 
@@ -207,7 +194,7 @@ fn busy(message: String) -> Result<VmTransition, Refusal> {
 }
 
 impl Vm {
-    /// One that was never started.
+    /// A VM that has never been started.
     pub(super) fn new(id: VmId, name: Option<&str>, spec: &VmSpec, owner: &str, ip: IpAddr, now: HybridTime) -> Vm {
         Vm {
             id,
@@ -248,7 +235,7 @@ impl Vm {
         }
     }
 
-    /// Is it as it was asked to be, or failed with no retry due? `wait` waits for this.
+    /// True if it is in its desired state, or has failed with no retry pending. Reading `wait` blocks until then.
     pub fn is_settled(&self) -> bool {
         match (self.desired, self.actual) {
             _ if self.is_disk_being_written() => false,
@@ -259,12 +246,12 @@ impl Vm {
         }
     }
 
-    /// What it runs with; if it does not run, what it will.
+    /// The spec that it is running with, or will next start with if it is not running.
     pub fn effective_spec(&self) -> &VmSpec {
         self.started_spec.as_ref().filter(|_| self.is_active()).unwrap_or(&self.spec)
     }
 
-    /// Is there, or may there be, a process of it?
+    /// True if it has, or may have, a process.
     pub fn is_active(&self) -> bool {
         matches!(
             self.actual,
@@ -272,13 +259,13 @@ impl Vm {
         )
     }
 
-    /// Its last events, oldest first, at most [`super::HISTORY_MAX`].
+    /// Its most recent events, oldest first; at most [`super::HISTORY_MAX`].
     pub fn events(&self) -> impl Iterator<Item = Event> {
         let subject = Subject::Vm(self.id);
         self.history.iter().map(move |(seq, at, action)| Event { seq, at, subject: subject.clone(), kind: action })
     }
 
-    /// `vm 42 (web)`.
+    /// How messages refer to it: `vm 42 (web)`.
     pub(super) fn display_name(&self) -> String {
         match &self.name {
             Some(name) => format!("vm {} ({name})", self.id),
@@ -289,7 +276,8 @@ impl Vm {
     pub(super) fn start(&mut self) -> Result<VmTransition, Refusal> {
         match self.actual {
             ActualState::Defined | ActualState::Stopped | ActualState::Failed => Ok(self.start_by_user()),
-            // What starts or runs goes on; what is paused is resumed; what is being ended is started again after its end.
+            // A starting or running VM is unaffected, a paused one resumes, and a stopping one starts again once it has
+            // stopped.
             ActualState::Starting
             | ActualState::Running
             | ActualState::Paused
@@ -299,7 +287,7 @@ impl Vm {
         }
     }
 
-    /// `grace_ms`: 0 is a kill.
+    /// A `grace_ms` of 0 kills it.
     pub(super) fn stop(&mut self, grace_ms: u64) -> Result<VmTransition, Refusal> {
         match self.actual {
             ActualState::Starting | ActualState::Running | ActualState::Paused => {
@@ -331,13 +319,13 @@ impl Vm {
                 Ok(VmTransition::Restart)
             }
             ActualState::Stopping => {
-                busy(format!("{} is stopping and busy: wait for it, then start it", self.display_name()))
+                busy(format!("{} is busy: it is stopping; wait for that, then start it", self.display_name()))
             }
             ActualState::Defined | ActualState::Stopped | ActualState::Failed => {
-                busy(format!("{} is {}, so it can't be restarted (busy): start it", self.display_name(), self.actual))
+                busy(format!("{} cannot be restarted (busy): it is {}; use start", self.display_name(), self.actual))
             }
             ActualState::Waiting => {
-                busy(format!("{} is waiting and busy with that: it starts when there is room", self.display_name()))
+                busy(format!("{} is busy: it is waiting, and will start when there is capacity", self.display_name()))
             }
             ActualState::Deleting => self.being_deleted(),
         }
@@ -349,9 +337,7 @@ impl Vm {
                 Ok(self.set_desired(DesiredState::Paused))
             }
             ActualState::Deleting => self.being_deleted(),
-            actual => {
-                busy(format!("{} is {actual} and can't be paused (busy): only a running one can", self.display_name()))
-            }
+            actual => busy(format!("{} cannot be paused (busy): it is {actual}, not running", self.display_name())),
         }
     }
 
@@ -361,15 +347,13 @@ impl Vm {
                 Ok(self.set_desired(DesiredState::Running))
             }
             ActualState::Deleting => self.being_deleted(),
-            actual => {
-                busy(format!("{} is {actual} and can't be resumed (busy): only a paused one can", self.display_name()))
-            }
+            actual => busy(format!("{} cannot be resumed (busy): it is {actual}, not paused", self.display_name())),
         }
     }
 
     pub(super) fn delete(&mut self) -> Result<VmTransition, Refusal> {
         match self.actual {
-            // No node has anything of it.
+            // It has no resources on any node.
             ActualState::Defined => Ok(VmTransition::Remove),
             ActualState::Stopped | ActualState::Failed if self.node.is_none() => Ok(VmTransition::Remove),
             ActualState::Stopped | ActualState::Failed => {
@@ -379,11 +363,11 @@ impl Vm {
                 Ok(VmTransition::Changed(EventKind::Deleting))
             }
             ActualState::Deleting => Ok(VmTransition::Unchanged),
-            actual => busy(format!("{} is {actual} and so it is busy: stop it first", self.display_name())),
+            actual => busy(format!("{} is busy: it is {actual}; stop it first", self.display_name())),
         }
     }
 
-    /// Takes a name and a spec that have been checked. What the machine is made of takes effect at its next start.
+    /// Stores a validated name and spec. Changes to the virtual hardware take effect at the next start.
     pub(super) fn set(&mut self, name: Option<Arc<str>>, spec: Arc<VmSpec>) -> Result<VmTransition, Refusal> {
         if self.actual == ActualState::Deleting {
             return self.being_deleted();
@@ -402,13 +386,14 @@ impl Vm {
         Ok(VmTransition::Changed(EventKind::Set))
     }
 
-    /// What the agent of its node saw of the current generation.
+    /// Applies an agent's report about the current generation.
     pub(super) fn report(&mut self, report: &VmReport, now: HybridTime) -> Result<VmTransition, Refusal> {
         let generation = self.generation;
         match (report, self.actual) {
-            (VmReport::Started { .. }, _) if self.disk_move.is_some() => {
-                Err(Refusal::invalid(format!("invalid report: the disk of {} is not there yet", self.display_name())))
-            }
+            (VmReport::Started { .. }, _) if self.disk_move.is_some() => Err(Refusal::invalid(format!(
+                "invalid report: the disk of {} has not arrived yet",
+                self.display_name()
+            ))),
             (VmReport::DiskLate { copy, reason }, _) => {
                 Ok(self.disk_copy_stalled(*copy, reason).map_or(VmTransition::Unchanged, VmTransition::Changed))
             }
@@ -419,7 +404,7 @@ impl Vm {
             (VmReport::CloudInit(report), _) => Ok(self.cloud_init_reported(report)),
             (VmReport::Started { pid }, ActualState::Starting) => {
                 (self.actual, self.pid, self.started) = (ActualState::Running, Some(*pid), Some(now));
-                // Its node ends what is left of earlier ones before it starts another.
+                // The agent kills the processes of earlier generations before it starts a new one.
                 self.unfenced_before = false;
                 Ok(VmTransition::Changed(EventKind::Running { generation }))
             }
@@ -448,42 +433,42 @@ impl Vm {
                 Ok(self.powered_off(now))
             }
             (VmReport::Ended, ActualState::Starting | ActualState::Running | ActualState::Paused) => {
-                Ok(self.fail("its process was ended, and nobody had asked for that here; start it", true, now))
+                Ok(self.fail("its process was stopped unexpectedly; start it again", true, now))
             }
             (
                 VmReport::Failed { message, may_retry },
                 ActualState::Starting | ActualState::Running | ActualState::Paused,
             ) => Ok(self.fail(message, *may_retry, now)),
             (VmReport::Fenced, ActualState::Stopping) => Ok(self.ended()),
-            // Whoever sets ha=restart has asked for this: it is no failure, and restart= is not asked.
+            // `ha=restart` requests this, so it is not a failure and `restart=` does not apply.
             (VmReport::Fenced, ActualState::Starting | ActualState::Running | ActualState::Paused) => Ok(self.ended()),
             (VmReport::RetryDue, ActualState::Failed) if self.retry_at_ms.is_some() => Ok(VmTransition::Start),
             (VmReport::Removed, ActualState::Deleting) => Ok(VmTransition::Remove),
             (VmReport::Removed, actual) => {
                 let message =
-                    format!("invalid report: {} is {actual} and can't have been removed", self.display_name());
+                    format!("invalid report: {} is {actual}, so it cannot have been removed", self.display_name());
                 Err(Refusal::invalid(message))
             }
             (VmReport::Trouble { message }, _) if message.is_empty() && self.error.is_none() => {
                 Ok(VmTransition::Unchanged)
             }
-            // A failure stays explained.
+            // Keep the error that explains a failure.
             (VmReport::Trouble { message }, ActualState::Failed) if message.is_empty() => Ok(VmTransition::Unchanged),
             (VmReport::Trouble { message }, _) => {
                 self.error = Some(truncate_message(message, ERROR_BYTES_MAX)).filter(|message| !message.is_empty());
                 Ok(VmTransition::Changed(EventKind::trouble(message)))
             }
-            // It says what is known already, or what a later event has overtaken.
+            // The report is a duplicate, or a later event has superseded it.
             _ => Ok(VmTransition::Unchanged),
         }
     }
 
-    /// Is there nothing of it that only its node has?
+    /// True if it has no disk, and so no data that exists on only one node.
     pub fn is_diskless(&self) -> bool {
         self.spec.disk_bytes.is_none()
     }
 
-    /// What it holds, and where.
+    /// Its allocations: on its node, on the source of a disk copy, and on the node that it is moving to.
     pub(super) fn allocations(&self) -> impl Iterator<Item = (NodeId, Allocation)> {
         let compute =
             Allocation { memory_bytes: self.allocated_bytes, cpus: u64::from(self.allocated_cpus), disk_bytes: 0 };
@@ -500,7 +485,7 @@ impl Vm {
             .filter(|(_, allocation)| *allocation != Allocation::default())
     }
 
-    /// It holds no memory and no CPUs of a node any more.
+    /// Releases its memory and CPUs.
     fn release_resources(&mut self) {
         if injected(Mutant::PromiseKept) {
             return;
@@ -508,7 +493,7 @@ impl Vm {
         (self.allocated_bytes, self.allocated_cpus) = (0, 0);
     }
 
-    /// It is to run, and there is no room.
+    /// Puts a VM that should run, but does not fit, into `waiting`.
     pub(super) fn enter_waiting(&mut self, reason: &str) -> EventKind {
         self.vacate_node();
         self.actual = ActualState::Waiting;
@@ -516,7 +501,7 @@ impl Vm {
         EventKind::Waiting(truncate_message(reason, EVENT_MESSAGE_BYTES_MAX))
     }
 
-    /// Nothing of it runs; what only its node has ties it to that.
+    /// Resets the runtime state of a VM that has no process. It keeps its node only if it has a disk there.
     fn vacate_node(&mut self) {
         self.release_resources();
         (self.pid, self.started, self.guest_ready, self.retry_at_ms) = (None, None, false, None);
@@ -527,7 +512,8 @@ impl Vm {
         }
     }
 
-    /// A generation begins on this node, by the entry `seq`. `is_restart`: one that may still run there, and is ended first.
+    /// Starts a generation on this node in the entry `seq`. `is_restart` means that the previous generation may still
+    /// be running there and is killed first.
     pub(super) fn start_generation(&mut self, node: NodeId, reason: &str, is_restart: bool, seq: u64) -> EventKind {
         self.assign_node(node, seq);
         self.generation += 1;
@@ -542,7 +528,7 @@ impl Vm {
         EventKind::Starting { generation: self.generation }
     }
 
-    /// Its process is gone, or never came, and nobody had asked for that.
+    /// Records that its process exited unexpectedly or could not be started.
     pub(super) fn fail(&mut self, message: &str, may_retry: bool, now: HybridTime) -> VmTransition {
         self.reset_failures_if_stable(now);
         self.failures = self.failures.saturating_add(1);
@@ -555,7 +541,7 @@ impl Vm {
             RestartPolicy::Always => true,
         };
         if self.spec.restart == RestartPolicy::OnFailure && may_retry && is_exhausted {
-            let message = format!("given up after {FAILURES_MAX} failures in a row: {message}");
+            let message = format!("gave up after {FAILURES_MAX} failures in a row: {message}");
             self.error = Some(truncate_message(&message, ERROR_BYTES_MAX));
         }
         let delay_ms = RETRY_FIRST_MS.saturating_mul(1 << self.failures.saturating_sub(1).min(16)).min(RETRY_MAX_MS);
@@ -566,14 +552,14 @@ impl Vm {
         VmTransition::Changed(EventKind::failed(message))
     }
 
-    /// What was before it ran for a while doesn't count.
+    /// Resets the failure count if it has run for at least [`STABLE_UPTIME_MS`].
     pub(super) fn reset_failures_if_stable(&mut self, now: HybridTime) {
         if self.uptime_ms(now).is_some_and(|ms| ms >= STABLE_UPTIME_MS) {
             self.failures = 0;
         }
     }
 
-    /// A user wants it to begin: what was before doesn't count.
+    /// An explicit start by a user, which clears earlier failures.
     fn start_by_user(&mut self) -> VmTransition {
         (self.desired, self.failures, self.error) = (DesiredState::Running, 0, None);
         VmTransition::Start
@@ -592,24 +578,25 @@ impl Vm {
         })
     }
 
-    /// It has been without a disk, and gets one where it begins next.
+    /// Prepares a diskless VM to get a disk, which is created on the node of its next start.
     pub(super) fn add_disk(&mut self) -> Result<(), Refusal> {
-        self.check_not_active("it can be given a disk")?;
+        self.check_not_active("a disk can be added")?;
         if self.actual == ActualState::Waiting || self.retry_at_ms.is_some() {
-            let message = format!("vm {} is busy waiting to be started: stop it, and give it a disk then", self.id);
+            let message = format!("vm {} is busy: it is waiting to be started; stop it before adding a disk", self.id);
             return Err(Refusal::busy(message));
         }
         (self.node, self.placement_reason) = (None, None);
         Ok(())
     }
 
-    /// Is there no machine of it? `action`: what can be done when there is none.
+    /// Checks that the VM has no process. `action` is a clause for the error message, such as "a disk can be added".
     pub(super) fn check_not_active(&self, action: &str) -> Result<(), Refusal> {
         if self.actual == ActualState::Deleting {
             return self.being_deleted().map(drop);
         }
         if self.is_active() {
-            let message = format!("vm {} is busy being {}: {action} when it is off", self.id, self.actual);
+            let message =
+                format!("vm {} is busy: it is {}, and {action} only when it is stopped", self.id, self.actual);
             return Err(Refusal::busy(message));
         }
         Ok(())
@@ -627,11 +614,11 @@ impl Vm {
         }
         match self.uptime_ms(now) {
             Some(ms) if ms >= EARLY_POWER_OFF_MS => VmTransition::Start,
-            _ => self.fail("the guest powered itself off as soon as it was started", true, now),
+            _ => self.fail("the guest powered itself off right after it started", true, now),
         }
     }
 
-    /// Its process is gone, as was asked for; or whoever asks for another one gets it.
+    /// Handles an expected exit: the VM becomes `stopped`, or starts its next generation if it should be running.
     fn ended(&mut self) -> VmTransition {
         if matches!(self.desired, DesiredState::Running | DesiredState::Paused) {
             return VmTransition::Start;

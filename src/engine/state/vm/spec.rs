@@ -1,4 +1,4 @@
-//! What may be asked of a VM: its attributes, their bounds and defaults.
+//! VM specs: a VM's attributes, with their bounds and defaults.
 
 use super::constraints::{ConstraintChanges, Constraints, PRIORITY_MAX, PlacementPolicy};
 use crate::engine::state::keyword_enum::words;
@@ -11,47 +11,42 @@ use serde::{Deserialize, Serialize};
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
 
-/// Virtual CPUs of one VM.
 pub const CPUS: RangeInclusive<u32> = 1..=64;
-/// Guest memory, in bytes.
 pub const MEMORY_BYTES: RangeInclusive<u64> = 32 << 20..=1 << 40;
-/// A data disk, in bytes.
 pub const DISK_BYTES: RangeInclusive<u64> = 1 << 20..=16 << 40;
-/// How long a stop may wait for the guest, in milliseconds.
+/// How long a stop may wait for the guest to power off.
 pub const GRACE_MS: RangeInclusive<u64> = 0..=3_600_000;
-/// The unit of guest memory and disks, in bytes.
+/// The granularity of guest memory and disk sizes.
 pub const UNIT_BYTES: u64 = 1 << 20;
 /// The most SSH keys of one VM.
 pub const SSH_KEYS_MAX: usize = 32;
 
-/// What was asked for.
+/// A VM's requested configuration.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VmSpec {
     /// The image's name.
     pub image: String,
     /// Virtual CPUs, within [`CPUS`].
     pub cpus: u32,
-    /// Guest memory in bytes, within [`MEMORY_BYTES`], a multiple of [`UNIT_BYTES`].
+    /// Within [`MEMORY_BYTES`], and a multiple of [`UNIT_BYTES`].
     pub memory_bytes: u64,
-    /// The size of the root disk of a disk image, or of the data disk of a kernel image: within [`DISK_BYTES`], a multiple of [`UNIT_BYTES`].
+    /// The size of the root disk of a disk image, or of the data disk of a kernel image: within [`DISK_BYTES`], a
+    /// multiple of [`UNIT_BYTES`].
     pub disk_bytes: Option<u64>,
-    /// The pool that its address comes from; None: [`super::DEFAULT_POOL`].
+    /// The pool that its address comes from; defaults to [`super::DEFAULT_POOL`].
     pub pool: Option<String>,
     /// A static address in that pool.
     pub ip: Option<IpAddr>,
-    /// What to do when it ends by itself.
     pub restart: RestartPolicy,
-    /// How long a stop waits for the guest before it is by force, in milliseconds, within [`GRACE_MS`].
+    /// How long a stop waits for the guest before killing it, within [`GRACE_MS`].
     pub grace_ms: u64,
-    /// What happens to it when its node is lost.
     pub ha: HaPolicy,
-    /// Which nodes will do.
     pub constraints: Constraints,
-    /// Which of them.
     pub place: PlacementPolicy,
-    /// Who goes first when several wait for room: the higher, at most [`PRIORITY_MAX`].
+    /// Among VMs that wait for capacity, a higher priority starts first. At most [`PRIORITY_MAX`].
     pub priority: u8,
-    /// What boots a disk image. None for a kernel image, and in a command for the image's default.
+    /// The firmware that boots a disk image. None for a kernel image; in a command, None also selects the image's
+    /// default.
     #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
     pub firmware: Option<Firmware>,
     /// The name of an ISO image to attach.
@@ -65,36 +60,37 @@ pub struct VmSpec {
     pub publish: Vec<PortForward>,
 }
 
-/// What `set` changes; None: as it was. What the machine is made of takes effect at the next start.
+/// Changes to a [`VmSpec`] made by `set`; None keeps a value. Changes to the virtual hardware take effect at the next
+/// start.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SpecChanges {
-    /// See [`VmSpec::image`]; at the next start.
+    /// Takes effect at the next start.
     pub image: Option<String>,
-    /// See [`VmSpec::cpus`]; at the next start.
+    /// Takes effect at the next start.
     pub cpus: Option<u32>,
-    /// See [`VmSpec::memory_bytes`]; at the next start.
+    /// Takes effect at the next start.
     pub memory_bytes: Option<u64>,
-    /// See [`VmSpec::disk_bytes`]. It only grows: a root disk at once, a data disk at the next start.
+    /// Can only grow: a root disk immediately, a data disk at the next start.
     pub disk_bytes: Option<u64>,
-    /// See [`VmSpec::restart`]; at once.
+    /// Takes effect immediately.
     pub restart: Option<RestartPolicy>,
-    /// See [`VmSpec::grace_ms`]; at once.
+    /// Takes effect immediately.
     pub grace_ms: Option<u64>,
-    /// See [`VmSpec::ha`]; at the next start.
+    /// Takes effect at the next start.
     pub ha: Option<HaPolicy>,
-    /// See [`VmSpec::constraints`]; at the next start.
+    /// Take effect at the next start.
     pub constraints: ConstraintChanges,
-    /// See [`VmSpec::place`]; at the next start.
+    /// Takes effect at the next start.
     pub place: Option<PlacementPolicy>,
-    /// See [`VmSpec::priority`]; at once.
+    /// Takes effect immediately.
     pub priority: Option<u8>,
-    /// See [`VmSpec::firmware`]; at the next start.
+    /// Takes effect at the next start.
     #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
     pub firmware: Option<Firmware>,
-    /// See [`VmSpec::cdrom`]; at the next start. An empty name removes it.
+    /// Takes effect at the next start. An empty name removes the CD-ROM.
     #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
     pub cdrom: Option<String>,
-    /// See [`VmSpec::publish`]; replaces the whole list.
+    /// Replaces the whole list.
     #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
     pub publish: Option<Vec<PortForward>>,
 }
@@ -116,27 +112,27 @@ fn newest_rules<const N: usize>(attributes: [(bool, u8); N]) -> u8 {
 }
 
 words!(
-    /// `restart=`: what happens when a VM that should run has ended.
+    /// `restart=`: the policy for a VM that exits while it should be running.
     #[derive(Default)]
     RestartPolicy: "restart policy" {
         /// It stays `failed` or `stopped`.
         Never = "never",
-        /// A crash starts it again, with a growing pause; its own power-off stops it.
+        /// Restart after a crash, with exponential backoff. A guest that powers itself off stays stopped.
         #[default]
         OnFailure = "on-failure",
-        /// It is started again whatever ended it, unless a user stopped it.
+        /// Restart after any exit, unless a user stopped it.
         Always = "always",
     }
 );
 
 words!(
-    /// `ha=`: what happens to a VM whose node can't be heard any more.
+    /// `ha=`: the policy for a VM whose node is lost.
     #[derive(Default)]
     HaPolicy: "ha policy" {
-        /// It runs on wherever it is, and is started nowhere else before its node says that it has ended.
+        /// It keeps running, and is not started elsewhere until its node reports that it has stopped.
         #[default]
         Stay = "stay",
-        /// Its node ends it when it can't renew its lease, and it is started on another one.
+        /// Its node kills it on failing to renew the lease, and it is started on another node.
         Restart = "restart",
     }
 );
@@ -165,10 +161,7 @@ impl Default for VmSpec {
 }
 
 impl VmSpec {
-    /// Are all attributes within their bounds?
-    ///
-    /// # Errors
-    /// EINVAL: which is not, and what is allowed.
+    /// Checks that all attributes are within their bounds (EINVAL).
     pub fn check(&self) -> Result<(), Refusal> {
         name::check(&self.image).map_err(|r| Refusal::invalid(format!("image: {}", r.message)))?;
         name::check(self.pool()).map_err(|r| Refusal::invalid(format!("pool: {}", r.message)))?;
@@ -178,7 +171,8 @@ impl VmSpec {
             check_bytes("disk", disk_bytes, &DISK_BYTES)?;
             if self.ha == HaPolicy::Restart {
                 return Err(Refusal::invalid(
-                    "invalid ha=restart: a disk is on one node and can't be had elsewhere when that is lost; leave out disk=, or ha=",
+                    "invalid ha=restart: a disk is stored on one node and is unavailable if that node is lost; leave \
+                     out disk= or ha=",
                 ));
             }
         }
@@ -215,20 +209,16 @@ impl VmSpec {
         ])
     }
 
-    /// Is this grace within [`GRACE_MS`]?
-    ///
-    /// # Errors
-    /// EINVAL: what is allowed.
+    /// Checks that a grace period is within [`GRACE_MS`] (EINVAL).
     pub fn check_grace(grace_ms: u64) -> Result<(), Refusal> {
         check_range("grace", grace_ms, &GRACE_MS, duration::print)
     }
 
-    /// The pool's name.
     pub fn pool(&self) -> &str {
         self.pool.as_deref().unwrap_or(crate::engine::state::DEFAULT_POOL)
     }
 
-    /// With these changes.
+    /// Returns a copy with the changes applied.
     #[must_use]
     pub fn with_changes(&self, changes: &SpecChanges) -> VmSpec {
         VmSpec {
@@ -268,10 +258,7 @@ fn check_bytes(key: &str, bytes: u64, range: &RangeInclusive<u64>) -> Result<(),
     Err(Refusal::invalid(format!("invalid {key}={given}: it must be a multiple of {unit}")))
 }
 
-/// Is a value within its bounds? `print`: as people write it.
-///
-/// # Errors
-/// EINVAL: what is allowed.
+/// Checks that a value is within its bounds (EINVAL). `print` formats values for the error message.
 pub(crate) fn check_range<T: PartialOrd + Copy>(
     key: &str,
     value: T,
@@ -282,5 +269,5 @@ pub(crate) fn check_range<T: PartialOrd + Copy>(
         return Ok(());
     }
     let (given, min, max) = (print(value), print(*range.start()), print(*range.end()));
-    Err(Refusal::invalid(format!("invalid {key}={given}: {min} to {max} is allowed")))
+    Err(Refusal::invalid(format!("invalid {key}={given}: it must be between {min} and {max}")))
 }

@@ -1,5 +1,5 @@
-//! The audit trail's files: `FIRST.log` is the current one, `FIRST.log.zst` are older ones, FIRST the number of the first line
-//! that is or may be in it. The oldest go when they are too old, or all are too many bytes.
+//! The audit trail's segment files. `FIRST.log` is the current one and `FIRST.log.zst` are older ones, where FIRST is
+//! the lowest entry number that the file can hold. The oldest are deleted when they exceed the age or total size limit.
 
 use super::line;
 use crate::util::atomic_file;
@@ -11,27 +11,29 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-/// The current file is closed and compressed when it has so many bytes.
+/// The current file is closed and compressed at this size.
 pub(super) const FILE_BYTES_MAX: u64 = 16 * 1024 * 1024;
-/// So much of it gathers before it goes to the disk.
+/// Writeback is started each time this much has been appended.
 const WRITEBACK_BYTES: u64 = 256 * 1024;
-/// All files together: the oldest go beyond this.
+/// The size limit for all compressed files together.
 const TOTAL_BYTES_MAX: u64 = 1024 * 1024 * 1024;
-/// Files are kept so long at least, if there is room.
+/// Files are kept at least this long, within the size limit.
 const AGE_MAX: Duration = Duration::from_secs(90 * 24 * 3600);
-/// The fastest: text packs well at any level.
+/// The fastest level: text compresses well at any level.
 const COMPRESSION_LEVEL: i32 = 1;
-/// How far who packs gives way to others: far, but not so far that the next file is full before on a busy machine.
+/// The compression thread's nice value: low priority, but high enough to finish before the next file fills on a busy
+/// host.
 const COMPRESSION_NICE: i32 = 10;
-/// More than the longest line: 64 KiB of commands and one more command, all of it quotes to be doubled, and a reason.
+/// More than the longest line: 64 KiB of commands plus one more command, all of it quotes that are doubled, and a
+/// reason.
 const LINE_BYTES_MAX: u64 = 1024 * 1024;
 
-/// The trail being written.
+/// Appends to the current segment, and rotates it.
 pub(super) struct SegmentWriter {
     dir: PathBuf,
     current: File,
     current_bytes: u64,
-    /// So many of them are on the disk, or on their way.
+    /// How many bytes of the current file are on disk or under writeback.
     writeback_offset: u64,
     file_bytes_max: u64,
     /// The number of the last line.
@@ -40,14 +42,14 @@ pub(super) struct SegmentWriter {
 }
 
 impl SegmentWriter {
-    /// Opens the trail; a line that was cut off at the end is taken away.
+    /// Opens the trail, and truncates a torn last line.
     pub(super) fn open(dir: &Path, file_bytes_max: u64) -> std::io::Result<SegmentWriter> {
         std::fs::DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
         drop_oldest(dir, TOTAL_BYTES_MAX)?;
         let files = list(dir)?;
         let (path, newest) = match files.last() {
             Some(file) if !file.compressed => (file.path.clone(), repair(file)?),
-            // It ended between compressing one file and making the next.
+            // The daemon stopped between compressing one file and creating the next.
             Some(file) => {
                 let newest = last_seq(file)?;
                 (path_of(dir, newest + 1), newest)
@@ -60,12 +62,12 @@ impl SegmentWriter {
         Ok(SegmentWriter { dir, current, current_bytes, writeback_offset, file_bytes_max, newest, compressor })
     }
 
-    /// The number of the last line; 0 if there is none.
+    /// The number of the last line, or 0 if there is none.
     pub(super) fn newest(&self) -> u64 {
         self.newest
     }
 
-    /// Adds lines, each with its newline, up to the number `newest`.
+    /// Appends newline-terminated lines, which cover the entries up to `newest`.
     pub(super) fn append(&mut self, lines: &str, newest: u64) -> std::io::Result<()> {
         self.current.write_all(lines.as_bytes())?;
         self.current_bytes += lines.len() as u64;
@@ -81,7 +83,7 @@ impl SegmentWriter {
         if self.current_bytes >= self.file_bytes_max { self.rotate() } else { Ok(()) }
     }
 
-    /// Puts lines above `upto` aside, into files named `.lost`: the log has lost those entries, and will use their numbers again.
+    /// Moves the lines after `upto` into `.lost` files. The log has lost those entries, and will reuse their numbers.
     pub(super) fn rewind(&mut self, upto: u64) -> std::io::Result<()> {
         self.compressor.finish();
         let (kept, lost): (Vec<_>, Vec<_>) = list(&self.dir)?.into_iter().partition(|file| file.first <= upto);
@@ -106,12 +108,11 @@ impl SegmentWriter {
         Ok(())
     }
 
-    /// Brings all to the disk.
     pub(super) fn sync(&self) -> std::io::Result<()> {
         self.current.sync_data()
     }
 
-    /// Begins a new file, and has the old one packed.
+    /// Starts a new file, and compresses the old one in the background.
     fn rotate(&mut self) -> std::io::Result<()> {
         self.current.sync_all()?;
         self.compressor.finish();
@@ -127,30 +128,29 @@ impl SegmentWriter {
     }
 }
 
-/// Older files that are being packed, on a thread of its own: lines are written meanwhile, and the processor is first of all for others. What can't be
-/// packed is with the next one.
+/// A low-priority thread that compresses old segments while writing continues. A file that fails is retried at the next
+/// rotation.
 #[derive(Default)]
 struct Compressor(Option<JoinHandle<()>>);
 
 impl Compressor {
     fn start(task: impl FnOnce() -> std::io::Result<()> + Send + 'static) -> Compressor {
-        let warn = |error: std::io::Error| tracing::warn!(%error, "a file of the audit trail is not packed yet");
+        let warn = |error: std::io::Error| tracing::warn!(%error, "cannot compress an audit file yet");
         let task = move || {
-            // Of this thread alone (setpriority(2)); that it can't be set is no reason not to pack.
+            // This affects only the calling thread (setpriority(2)). A failure is harmless.
             let _best_effort = rustix::process::setpriority_process(None, COMPRESSION_NICE);
             task().unwrap_or_else(warn);
         };
         Compressor(std::thread::Builder::new().name("audit-pack".to_owned()).spawn(task).map_err(warn).ok())
     }
 
-    /// Waits for its end.
     fn finish(&mut self) {
         let _panicked = self.0.take().map(JoinHandle::join);
     }
 }
 
 impl Drop for Compressor {
-    /// Whoever opens the trail next finds nobody else at work there.
+    /// Joins the thread, so that the trail is not being modified when it is next opened.
     fn drop(&mut self) {
         self.finish();
     }
@@ -180,7 +180,7 @@ fn write_lines(path: &Path, lines: &[String]) -> std::io::Result<()> {
     file.sync_all()
 }
 
-/// The files in order. Of a file that is there twice (packing was interrupted) the plain one counts.
+/// The segments in order. If interrupted compression left both forms of a file, the uncompressed one is used.
 fn list(dir: &Path) -> std::io::Result<Vec<Segment>> {
     let mut files = Vec::new();
     for entry in std::fs::read_dir(dir)? {
@@ -195,7 +195,8 @@ fn list(dir: &Path) -> std::io::Result<Vec<Segment>> {
     Ok(files)
 }
 
-/// As [`list`], beside whoever packs: a file that is replaced while the folder is read may be seen under neither name.
+/// Like [`list`], but repeats until the result is stable. A file that is replaced by compression during a listing may
+/// appear under neither name.
 fn list_stable(dir: &Path) -> std::io::Result<Vec<Segment>> {
     let mut before = list(dir)?;
     loop {
@@ -207,14 +208,14 @@ fn list_stable(dir: &Path) -> std::io::Result<Vec<Segment>> {
     }
 }
 
-/// Cuts what is after the last whole line off a plain file, and gives that line's number.
+/// Truncates an uncompressed file after its last complete line, and returns that line's number.
 fn repair(file: &Segment) -> std::io::Result<u64> {
     let mut reader = BufReader::new(File::open(&file.path)?);
     let (mut complete, mut newest) = (0_u64, file.first.saturating_sub(1));
     let mut line = String::new();
     loop {
         line.clear();
-        // A power cut can leave zeros or worse: what isn't text ends the trail as well.
+        // A power failure can leave zeros or garbage, so invalid text also ends the trail.
         match reader.by_ref().take(LINE_BYTES_MAX).read_line(&mut line) {
             Ok(size) if size > 0 && line.ends_with('\n') => {
                 match line::seq(&line) {
@@ -229,7 +230,8 @@ fn repair(file: &Segment) -> std::io::Result<u64> {
     }
     let length = std::fs::metadata(&file.path)?.len();
     if length > complete {
-        tracing::warn!(path = %file.path.display(), bytes = length - complete, "an unfinished line at the end of the audit trail is taken away");
+        tracing::warn!(path = %file.path.display(), bytes = length - complete,
+            "truncating an incomplete line at the end of the audit trail");
         OpenOptions::new().write(true).open(&file.path)?.set_len(complete)?;
     }
     Ok(newest)
@@ -243,10 +245,10 @@ fn last_seq(file: &Segment) -> std::io::Result<u64> {
     Ok(newest)
 }
 
-/// A file's whole lines, unpacked as they are read.
+/// Streams a file's complete lines, decompressing if needed.
 fn lines_of(file: &Segment) -> std::io::Result<LineStream> {
     let (plain, compressed) = match File::open(&file.path) {
-        // It was packed in this moment.
+        // The file has just been compressed.
         Err(error) if error.kind() == std::io::ErrorKind::NotFound && !file.compressed => {
             (File::open(compressed_path(&file.path))?, true)
         }
@@ -256,12 +258,12 @@ fn lines_of(file: &Segment) -> std::io::Result<LineStream> {
         let decoder = zstd::stream::read::Decoder::new(plain)?;
         return Ok(Box::new(BufReader::new(decoder).lines()));
     }
-    // The last line may be on its way; up to its newline only.
+    // The last line may be partly written, so stop at the last newline.
     let complete = complete_bytes(&plain)?;
     Ok(Box::new(BufReader::new(plain.take(complete)).lines()))
 }
 
-/// How many bytes of a file that is being written end with a newline.
+/// The length of a file up to and including its last newline.
 fn complete_bytes(mut file: &File) -> std::io::Result<u64> {
     let length = file.seek(SeekFrom::End(0))?;
     let tail = length.min(LINE_BYTES_MAX);
@@ -277,7 +279,7 @@ fn compressed_path(plain: &Path) -> PathBuf {
     plain.with_extension("log.zst")
 }
 
-/// Replaces a plain file by a packed one, so that one of the two is whole at any moment.
+/// Replaces a file with its compressed form. One of the two is complete at all times.
 fn compress(path: &Path) -> std::io::Result<()> {
     let compressed = compressed_path(path);
     let temporary = compressed.with_extension("zst.new");
@@ -288,8 +290,10 @@ fn compress(path: &Path) -> std::io::Result<()> {
     std::fs::remove_file(path)
 }
 
-/// Lets the oldest packed files go until all together are within the bounds. Their age is counted up to the earlier of the times at which the last
-/// two were packed, and not up to now: a host that boots with its clock years ahead must not take all for old.
+/// Deletes the oldest compressed files until the rest are within the size and age limits.
+///
+/// Age is measured from the earlier of the last two compression times, not from now. A host that boots with its clock
+/// years ahead must not delete everything.
 fn drop_oldest(dir: &Path, bytes_max: u64) -> std::io::Result<()> {
     let mut files = Vec::new();
     for file in list(dir)?.into_iter().filter(|file| file.compressed) {
@@ -309,17 +313,16 @@ fn drop_oldest(dir: &Path, bytes_max: u64) -> std::io::Result<()> {
     Ok(())
 }
 
-/// The lines of a file.
 type LineStream = Box<dyn Iterator<Item = std::io::Result<String>> + Send>;
 
-/// Where whoever has read last has left off: a file that was begun anew for each piece would be read a thousand times.
+/// The position of the last read. Without it, paging through a file would reread it from the start for every page.
 #[derive(Default)]
 pub(super) struct ReadCursor(Mutex<Option<CursorPosition>>);
 
 struct CursorPosition {
-    /// What was read began after this entry.
+    /// The page started after this entry.
     after: u64,
-    /// That, in case that not all of it was of use.
+    /// The page, kept in case the reader consumed only part of it.
     page: Vec<String>,
     rest: LineStream,
 }
@@ -335,7 +338,8 @@ impl ReadCursor {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The first lines after this entry, `max` at the most, and those that follow them in their file, if that is known.
+    /// Resumes after `seq`, if that is within the cached page. Returns at most `max` cached lines and the rest of their
+    /// file.
     fn resume_after(&self, seq: u64, max: usize) -> Option<(Vec<String>, LineStream)> {
         let upto = |line: &String| line::last_covered_seq(line).unwrap_or_default();
         let is_hit = |position: &mut CursorPosition| {
@@ -348,15 +352,15 @@ impl ReadCursor {
     }
 }
 
-/// Up to `max` lines after `seq`, and the number of the first line that there still is.
+/// Returns the number of the oldest retained line, and up to `max` lines after `seq`.
 pub(super) fn read_after(dir: &Path, cursor: &ReadCursor, seq: u64, max: usize) -> std::io::Result<(u64, Vec<String>)> {
     let files = list_stable(dir)?;
     let first_seq = files.first().map_or(1, |file| file.first);
-    // The last file that begins at or before the wanted line, and all later ones.
+    // Read the last file that starts at or before the wanted line, and all later ones.
     let start = files.partition_point(|file| file.first <= seq + 1).saturating_sub(1);
     let (found, known) = cursor.resume_after(seq, max).map(|(read, rest)| (read, Ok(rest))).unzip();
     let mut found: Vec<String> = found.unwrap_or_default();
-    // What comes after that file, or was added to it since, is found from its beginning.
+    // When the cached stream ends, read the files from the start to find later or newly appended lines.
     for lines in known.into_iter().chain(files.iter().skip(start).map(lines_of)) {
         let mut lines = lines?;
         let last = found.last().and_then(|line| line::last_covered_seq(line)).unwrap_or(seq);
@@ -399,7 +403,7 @@ mod tests {
             let (_, lines) = read_after(dir.path(), &cursor, after, max).unwrap();
             lines.iter().map(|line| line::last_covered_seq(line).unwrap()).collect::<Vec<u64>>()
         };
-        // Not all of a piece is of use to everybody, some go back, and more is written meanwhile.
+        // Readers consume partial pages and seek backwards, and more lines are appended meanwhile.
         for after in [0, 7, 12, 20, 18, 3, 25, 40, 55, 59, 60] {
             assert_eq!(resumed(after, 10), numbers(dir.path(), after, 10), "{after}");
         }
@@ -407,7 +411,7 @@ mod tests {
         assert_eq!((resumed(58, 3), resumed(61, 3), resumed(64, 3)), (vec![59, 60, 61], vec![62, 63, 64], vec![]));
     }
 
-    /// Whoever looks for an entry there is to know that it may have been.
+    /// A reader must be able to tell that an entry's line is missing, rather than that the entry never existed.
     #[test]
     fn missing_lines_are_noted() {
         let dir = tempfile::tempdir().unwrap();
@@ -497,7 +501,7 @@ mod tests {
         let all = compressed();
         assert!(all.len() > 2);
         let now = std::time::SystemTime::now();
-        // So many of the newest were packed now, and the others long ago.
+        // The newest `new` files were compressed now, and the others long ago.
         for (new, retained) in [(0, all.len()), (1, all.len()), (2, 2)] {
             for (index, file) in all.iter().rev().enumerate() {
                 File::open(&file.path)

@@ -1,4 +1,4 @@
-//! One line of the audit trail.
+//! The format of an audit line.
 
 use crate::engine::state::{Command, Principal, Reply};
 use crate::engine::storage::replica::AppliedRecord;
@@ -6,13 +6,13 @@ use crate::text::attrs::{escape_from, quote};
 use crate::text::time::rfc3339;
 use std::fmt::{self, Write};
 
-/// A transaction's commands go into its line until they have so many bytes; the rest is counted.
+/// A transaction's commands are written out until they reach this size. The rest are only counted.
 const COMMANDS_TEXT_MAX: usize = 64 * 1024;
 
-/// Adds `SEQ TIME user=U node=N id=N.B.N result=R [reason=S] command=C`, without the newline. An entry that was appended twice has two
-/// lines, the second with `result=repeated`: every number of the log is in the trail.
+/// Appends `SEQ TIME user=U node=N id=N.B.N result=R [reason=S] command=C`, without a newline. An entry that was
+/// appended twice has two lines, the second with `result=repeated`, so that every sequence number appears in the trail.
 pub(super) fn add(lines: &mut String, step: &AppliedRecord) {
-    // Into a String nothing can fail.
+    // Writing to a `String` cannot fail.
     let _infallible = write(lines, step);
 }
 
@@ -63,7 +63,7 @@ pub(super) fn has_other_result(line: &str, step: &AppliedRecord) -> bool {
     rest.starts_with(" result=") && rest.split_whitespace().next() != Some(result.trim_start())
 }
 
-/// All commands, `; ` between them, bounded.
+/// Writes the commands separated by `; `, up to [`COMMANDS_TEXT_MAX`].
 fn write_commands(lines: &mut String, commands: &[Command]) -> fmt::Result {
     let start = lines.len();
     for (done, command) in commands.iter().enumerate() {
@@ -76,10 +76,10 @@ fn write_commands(lines: &mut String, commands: &[Command]) -> fmt::Result {
     Ok(())
 }
 
-/// How a note begins that says which lines are missing.
+/// The prefix of a note about missing lines.
 pub(super) const MISSING_PREFIX: &str = "# there are no lines for the entries ";
 
-/// The last entry of which a line tells, or a note. None for what is neither.
+/// The last entry that a line or note covers, or `None` if the text is neither.
 pub(super) fn last_covered_seq(line: &str) -> Option<u64> {
     match line.strip_prefix(MISSING_PREFIX) {
         Some(missing) => missing.rsplit(' ').next()?.parse().ok(),
@@ -87,7 +87,7 @@ pub(super) fn last_covered_seq(line: &str) -> Option<u64> {
     }
 }
 
-/// The number that a line begins with; None for notes and for what is no line.
+/// The number that a line starts with, or `None` for a note or malformed text.
 pub(super) fn seq(line: &str) -> Option<u64> {
     line.split_once(' ')?.0.parse().ok()
 }

@@ -1,10 +1,12 @@
-//! The audit trail: every applied entry, accepted or refused, as a line. It outlives the log's records, which a snapshot makes
-//! superfluous.
+//! The audit trail: one line for every applied entry, accepted or rejected. It outlives the log's records, which are
+//! compacted after a snapshot.
 //!
-//! Written beside the applier, not by it: lines go through a bounded channel to a scribe that writes what has gathered. They are made where
-//! the entries were applied, which go at once: a thousand small pieces of memory that lie about for some milliseconds, and are given back by another
-//! thread, cost more than the lines. The trail goes on after a restart without gaps or repetitions, since no snapshot is stored before the trail has
-//! what is in it.
+//! The applier formats the lines and sends them through a bounded channel to a writer, which batches them. Formatting
+//! happens in the applier so that the entries can be freed at once: keeping thousands of small allocations for
+//! milliseconds and freeing them on another thread costs more than formatting.
+//!
+//! The trail continues after a restart without gaps or duplicates, because a snapshot is stored only after the trail
+//! has all its entries.
 
 mod files;
 mod line;
@@ -21,29 +23,30 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot, watch};
 
-/// Batches of lines, as the applier makes them, that may wait to be written. When the disk is slower than that, the applier waits: a trail
-/// with holes would be none. One writer's are of one line each: room for the second that a busy disk may take.
+/// The most batches of lines queued for writing. If the disk is slower, the applier waits, because the trail must have
+/// no gaps. With a single client each batch is one line, so this covers a disk stall of about a second.
 const QUEUED_BATCHES_MAX: usize = 512;
-/// So many are written at once.
+/// The most queued batches per write.
 const BATCH_MAX: usize = 32;
-/// The pause after that, in which more gather: a thread that is woken for each commit takes more of the processor than what it writes.
+/// The pause after a write, to let batches accumulate. Waking the thread for every commit costs more CPU than the
+/// writing.
 const WRITE_LINGER: Duration = Duration::from_millis(5);
-/// Room for nearly every line, in bytes.
+/// The buffer space reserved per line. Nearly all lines fit.
 const LINE_BYTES_TYPICAL: usize = 384;
-/// Lines kept in memory where there is no folder: with a memory log, in tests and the simulator.
+/// The most lines kept when there is no directory: with a memory log, in tests and in the simulator.
 const MEMORY_LINES_MAX: usize = 10_000;
 
-/// A piece of the trail.
+/// A page of the audit trail.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AuditLines {
     /// The number of the first entry that the trail still has.
     pub first_seq: u64,
-    /// Each begins with the entry's number, but notes, which say for which entries there are none; no newline.
+    /// Lines without their newlines. Each starts with its entry's number, except for notes about missing entries.
     pub lines: Vec<String>,
 }
 
 impl AuditLines {
-    /// The last entry of which a line tells.
+    /// The last entry that a line or note covers.
     pub fn last_seq_of(line: &str) -> Option<u64> {
         line::last_covered_seq(line)
     }
@@ -59,21 +62,21 @@ pub(crate) struct AuditBatch {
 
 enum AuditMessage {
     Lines(AuditBatch),
-    /// The log has lost what comes after this entry.
+    /// The log has lost the entries after this one.
     Rewind(u64),
-    /// Answer when all before it is on the disk.
+    /// Reply once all earlier lines are durable.
     Sync(oneshot::Sender<()>),
 }
 
-/// The applier's end.
+/// The applier's handle to the trail.
 #[derive(Debug, Clone)]
 pub(crate) struct AuditRecorder {
     messages: mpsc::Sender<AuditMessage>,
-    /// What the trail had when it was opened: what is replayed up to there is in it.
+    /// The trail's last entry when it was opened. Replayed entries up to this one are already in it.
     written_at_open: u64,
 }
 
-/// The readers' end.
+/// The readers' handle to the trail.
 #[derive(Debug, Clone)]
 pub(crate) struct AuditReader {
     store: Arc<AuditStore>,
@@ -86,7 +89,7 @@ enum AuditStore {
     Memory(Mutex<VecDeque<(u64, String)>>),
 }
 
-/// The writer's part.
+/// The task that writes the trail.
 pub(crate) struct AuditWriter {
     messages: mpsc::Receiver<AuditMessage>,
     store: Arc<AuditStore>,
@@ -94,7 +97,7 @@ pub(crate) struct AuditWriter {
     written: watch::Sender<u64>,
 }
 
-/// Opens the trail in a folder, or in memory.
+/// Opens the trail in a directory, or in memory.
 pub(crate) fn open(dir: Option<&Path>) -> std::io::Result<(AuditRecorder, AuditReader, AuditWriter)> {
     let writer = dir.map(|dir| SegmentWriter::open(dir, files::FILE_BYTES_MAX)).transpose()?;
     let already_written = writer.as_ref().map_or(0, SegmentWriter::newest);
@@ -113,7 +116,7 @@ pub(crate) fn open(dir: Option<&Path>) -> std::io::Result<(AuditRecorder, AuditR
 }
 
 impl AuditRecorder {
-    /// Hands lines to the scribe; waits only if the disk is far behind.
+    /// Queues lines for writing. Waits only if the disk is far behind.
     pub(crate) async fn record(&self, lines: Option<AuditBatch>) -> Result<(), String> {
         match lines {
             Some(lines) => {
@@ -123,7 +126,7 @@ impl AuditRecorder {
         }
     }
 
-    /// Of those that the trail has not yet; None: it has all.
+    /// Formats the steps that are not in the trail yet. Returns `None` if there are none.
     pub(crate) fn format_steps(&self, steps: &[AppliedRecord]) -> Option<AuditBatch> {
         let already_written = steps.iter().take_while(|step| step.seq <= self.written_at_open).count();
         let new = steps.get(already_written..).unwrap_or_default();
@@ -136,7 +139,8 @@ impl AuditRecorder {
         Some(AuditBatch { first, last, text })
     }
 
-    /// The log ends at `seq`: what the trail has beyond was lost by the log, and is put aside.
+    /// Aligns the trail with a log that ends at `seq`. Later lines describe entries that the log has lost, and are
+    /// moved aside.
     pub(crate) async fn rewind_to(&mut self, seq: u64) -> Result<(), String> {
         if self.written_at_open <= seq {
             return Ok(());
@@ -145,7 +149,7 @@ impl AuditRecorder {
         self.messages.send(AuditMessage::Rewind(seq)).await.map_err(|_ended| WRITER_STOPPED.to_owned())
     }
 
-    /// Returns when everything recorded before is on the disk.
+    /// Waits until all lines recorded so far are durable.
     pub(crate) async fn sync(&self) -> Result<(), String> {
         let (done, synced) = oneshot::channel();
         self.messages.send(AuditMessage::Sync(done)).await.map_err(|_ended| WRITER_STOPPED.to_owned())?;
@@ -153,20 +157,19 @@ impl AuditRecorder {
     }
 }
 
-const WRITER_STOPPED: &str = "the audit trail can't be written any more";
+const WRITER_STOPPED: &str = "the audit trail can no longer be written";
 
-/// A lease that was renewed: tens of thousands a day that say nothing but that all is well.
+/// Is this a successful lease renewal? There are tens of thousands a day, and they are not audited.
 fn is_renewal(step: &AppliedRecord) -> bool {
     let renewal = |command: &Command| matches!(command, Command::LeaseRenew { .. });
     step.outcome.is_ok() && step.entry.commands.iter().all(renewal)
 }
 
 impl AuditWriter {
-    /// Writes until there is no recorder left; the future gives how it ended. Files are written on a thread of its own: it lasts as long as
-    /// the engine, and the runtime's pool is for what ends. Memory keeps nobody waiting.
+    /// Writes until the last recorder is dropped, and returns a future of the result.
     ///
-    /// # Errors
-    /// There is no thread.
+    /// Files are written on a dedicated thread, because it lives as long as the engine and the blocking pool is for
+    /// finite work. The memory store never blocks, so it runs as a task. Fails if the thread cannot be spawned.
     pub(crate) fn start(self) -> std::io::Result<BoxFuture<'static, Result<(), String>>> {
         if self.writer.is_none() {
             return Ok(Box::pin(self.run_in_memory()));
@@ -203,7 +206,7 @@ impl AuditWriter {
             match message {
                 AuditMessage::Lines(new) => self.add(&mut lines, &mut newest, &new),
                 AuditMessage::Rewind(upto) => {
-                    // Comes before anything else: there are no lines to write yet.
+                    // A rewind is always the first message, so no lines are buffered yet.
                     if let Some(writer) = &mut self.writer {
                         writer.rewind(upto)?;
                     }
@@ -225,7 +228,7 @@ impl AuditWriter {
         Ok(())
     }
 
-    /// Adds lines to those that are to be written, and says so if some are missing before them.
+    /// Buffers lines for writing, preceded by a note if there is a gap before them.
     fn add(&self, lines: &mut String, newest: &mut u64, new: &AuditBatch) {
         match &*self.store {
             AuditStore::Dir(..) => {
@@ -257,7 +260,7 @@ impl AuditReader {
         })
     }
 
-    /// Up to `max` lines after `seq`, once the trail has the entry `applied`.
+    /// Reads up to `max` lines after `seq`, once the trail includes the entry `applied`.
     pub(crate) async fn read_after(&self, seq: u64, max: usize, applied: u64) -> Result<AuditLines, String> {
         let mut written = self.written.clone();
         written.wait_for(|newest| *newest >= applied).await.map_err(|_ended| WRITER_STOPPED.to_owned())?;

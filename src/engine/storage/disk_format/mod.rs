@@ -41,10 +41,7 @@ const UNSUPPORTED: &[(usize, &[u8], &str)] = &[
     (0, b"# Disk DescriptorFile", "a vmdk descriptor that names other files; convert it to a single file first"),
 ];
 
-/// Detects the format of a file and checks that the file is complete and self-contained, as far as its headers tell.
-///
-/// # Errors
-/// It is not an image, or it cannot be used.
+/// Detects the format of a file and checks that the file is complete and self-contained, as far as its headers show.
 pub fn inspect(path: &Path) -> Result<DetectedFormat, String> {
     let file = File::open(path).map_err(unreadable)?;
     let len = file.metadata().map_err(unreadable)?.len();
@@ -111,7 +108,7 @@ fn iso_bytes(head: &[u8]) -> u64 {
     little_endian(head, ISO_DESCRIPTOR + 80, 4) * little_endian(head, ISO_DESCRIPTOR + 128, 2)
 }
 
-/// A raw disk has no signature, so this refuses what cannot be one.
+/// A raw disk has no signature, so this only rejects files that cannot be one.
 fn check_raw(head: &[u8], len: u64) -> Result<(), String> {
     const FORMATS: &str = "expected qcow2, raw, ISO, vmdk, vhdx or vdi, plain or in gz, xz or zstd";
     if len == 0 {

@@ -1,5 +1,5 @@
-//! `vms/ID/disk`: what a VM has on its disk, as a qcow2 file, while it is off. Users who may control the VM read a
-//! self-contained file and can write one back. The node that the VM moves to reads the transfer form.
+//! `vms/ID/disk`: the disk of a stopped VM as a qcow2 file. Users who may control the VM read a self-contained file and
+//! can write one back. The node that the VM moves to reads the transfer form.
 
 mod write;
 
@@ -17,40 +17,44 @@ use tokio::sync::Mutex;
 
 struct DiskReadHandle {
     open: OpenContext,
-    /// None until the first read: whoever only opens it costs nothing.
+    /// Created at the first read, so that an open alone costs nothing.
     reading: Arc<Mutex<Option<DiskRead>>>,
 }
 
 struct DiskRead {
-    /// None: the VM has none yet.
+    /// `None` if the VM has no disk yet.
     reader: Option<ChunkReader>,
     version: DiskVersion,
 }
 
-/// What can only change when the VM runs.
+/// Identifies the disk's contents, which can change only when the VM runs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct DiskVersion {
     disk: DiskId,
-    /// None: it is on its way to the VM's node, and none can begin without it.
+    /// `None` while the disk is being moved to the VM's node: no generation can start without it.
     generation: Option<u64>,
 }
 
 impl DiskVersion {
-    /// Of a VM that writes nothing now.
+    /// Fails if the disk may be being written.
     fn of(vm: &Vm) -> Result<DiskVersion, Refusal> {
         let generation = Some(vm.generation).filter(|_| vm.disk_move.is_none());
         if generation.is_some() && vm.is_active() {
             let (id, actual) = (vm.id, vm.actual);
-            return Err(Refusal::busy(format!("vm {id} is {actual}, and busy with its disk: stop it, then read it")));
+            return Err(Refusal::busy(format!(
+                "vm {id} is {actual} and its disk is busy: stop the vm before reading it"
+            )));
         }
         if vm.is_disk_being_written() {
-            return Err(Refusal::busy(format!("vm {} is busy: its disk is being written; wait for that", vm.id)));
+            return Err(Refusal::busy(format!(
+                "vm {} is busy: its disk is being written; wait for the write to finish",
+                vm.id
+            )));
         }
         Ok(DiskVersion { disk: vm.disk, generation })
     }
 }
 
-/// Opens it.
 pub(crate) fn open(request: &RequestContext<'_>, mode: OpenMode) -> Result<Arc<dyn Handle>, Refusal> {
     if mode.write {
         return Ok(write::open(request, mode));
@@ -80,10 +84,10 @@ async fn read(open: &OpenContext, reading: &mut Option<DiskRead>, count: usize) 
         Some(reader) => reader.read(count).await.map_err(Refusal::again)?,
         None => Bytes::new(),
     };
-    // What was read ahead is as old as the reading.
+    // Compare with the version at the first read, because read-ahead data may be that old.
     if current_version()? != reading.version {
         return Err(Refusal::again(
-            "interrupted: the vm was started meanwhile, and what was read is not whole: begin anew",
+            "interrupted: the vm was started during the read, so the data is incomplete; read it again",
         ));
     }
     Ok(bytes)

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use std::sync::Arc;
 use tokio::sync::Mutex;
 
-/// The most data in one write to another node, in bytes: well within a 9P message.
+/// Maximum size of one write to another node: well within a 9P message.
 const CHUNK_BYTES_MAX: usize = 64 << 10;
 
 struct DiskWriter {
@@ -72,7 +72,7 @@ impl UploadSink {
         }
     }
 
-    /// Fills a hole that the writer seeked over, as cp does with a sparse file. The node limits the total length.
+    /// Fills a hole that the writer skipped, as cp does with a sparse file. The node limits the total length.
     async fn write_zeros(&self, mut count: u64) -> Result<(), Refusal> {
         static ZEROS: [u8; CHUNK_BYTES_MAX] = [0; CHUNK_BYTES_MAX];
         while count > 0 {

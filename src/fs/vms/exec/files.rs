@@ -155,7 +155,7 @@ impl Handle for RemoteInput {
 impl Drop for RemoteInput {
     fn drop(&mut self) {
         if !*self.written.get_mut() {
-            // The write has a deadline, and notes its own failure in /err.
+            // The write has a deadline, and records its own failure in /err.
             self.runtime.spawn(self.remote.write(0, Bytes::new()).resolve());
         }
     }

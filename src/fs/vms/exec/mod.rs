@@ -1,11 +1,7 @@
 //! `vms/ID/exec`: commands in a guest.
 //!
-//! A write to `new` starts a session, which is a directory `N` until nothing has used it for its linger time. Sessions
+//! A write to `new` starts a session, which is a directory `N` until it has been unused for its linger time. Sessions
 //! exist only in the memory of the node that runs the VM, and only their creator sees them. Other nodes forward opens.
-//!
-//! - `new.rs`: the clone file; `request.rs`: the line that it accepts
-//! - `files.rs`: the files of a session; `ctl.rs`: its verbs
-//! - `session.rs`: a session and its task; `registry.rs`: numbers and limits
 
 mod ctl;
 mod files;
@@ -44,7 +40,7 @@ static SESSION_FILES: &[FileDef] = &[
         number: 18,
         name: "ctl",
         content: FileContent::Stream(files::open_ctl, Some(Operation::Control)),
-        help: "signal, resize, eof, close; reading it shows them",
+        help: "verbs: signal, resize, eof, close; read it for their usage",
     },
     FileDef {
         number: 19,
@@ -81,7 +77,7 @@ fn find(scope: &MemberScope<'_>, name: &str) -> Option<u64> {
     name.parse().ok().filter(|number| member_name(scope, *number).is_some_and(|found| found == name))
 }
 
-/// A look-up cannot wait for another node. So for a VM that runs elsewhere every number resolves, and the first read or
+/// A lookup cannot wait for another node. So for a VM that runs elsewhere every number resolves, and the first read or
 /// write finds out whether the session exists.
 fn member_name(scope: &MemberScope<'_>, number: u64) -> Option<String> {
     let vm = scope.state.vm(VmId(scope.object))?;

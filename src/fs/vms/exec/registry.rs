@@ -14,7 +14,6 @@ const SESSIONS_PER_VM_MAX: usize = 32;
 
 type Key = (VmId, u64);
 
-/// The registry.
 pub(crate) struct ExecSessions {
     table: Arc<Mutex<Table>>,
     /// For work that a close causes: FUSE closes files on threads outside the runtime.

@@ -40,7 +40,6 @@ pub(super) struct Cursor {
     buffered: Bytes,
 }
 
-/// A session.
 pub(super) struct HostExecSession {
     user: String,
     pub(super) command: GuestCommandHandle,
@@ -203,7 +202,8 @@ impl HostExecSession {
         cursor.clone().lock_owned().await
     }
 
-    /// Reads on in an output. Cancelling this loses nothing, because the guest keeps data until a later offset is read.
+    /// Reads the next data of an output. Cancelling this loses nothing, because the guest keeps data until a later
+    /// offset is read.
     pub(super) async fn read(&self, output: ExecOutput, cursor: &mut Cursor, count: usize) -> Result<Bytes, Refusal> {
         if cursor.buffered.is_empty() {
             let fetch = async {

@@ -1,4 +1,5 @@
-//! README's first example, with a Debian cloud image. A boot under emulation takes minutes, so one test checks everything.
+//! README's first example, with a Debian cloud image. A boot under emulation takes minutes, so one test checks
+//! everything.
 
 use crate::cluster::lab::{Lab, Node, cluster_with_config, wait_for};
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
@@ -8,7 +9,7 @@ use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
-/// The second machine of the lab plays the outside. It has no route to the guests.
+/// The lab's second host acts as the outside world. It has no route to the guests.
 const OUTSIDE: usize = 1;
 const OUTSIDE_ADDRESS: &str = "10.98.0.2";
 
@@ -108,7 +109,7 @@ impl Web {
         std::fs::write(&sent, &bytes).unwrap();
         self.node.blixard(&["cp", &sent, "web:/root/copy"]);
         self.node.blixard(&["cp", "web:/root/copy", &received]);
-        assert!(std::fs::read(received).unwrap() == bytes, "the file changed on its way");
+        assert!(std::fs::read(received).unwrap() == bytes, "the file was corrupted in transit");
     }
 
     fn outlives_the_daemon(&mut self, lab: &Lab) {

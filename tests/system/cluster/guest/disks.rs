@@ -1,8 +1,8 @@
-//! Disks of real guests: they go along when their node is to be empty, and can be read.
+//! Disks of real guests: they move with their VMs in a drain, and can be read through the tree.
 
 use crate::cluster::lab::{Lab, cluster_with_hypervisor, wait_for};
 
-/// What is on a disk of QEMU's, which begins with this.
+/// The qcow2 magic number.
 const QCOW2_MAGIC: &[u8] = b"QFI\xfb";
 
 #[test]
@@ -39,9 +39,9 @@ fn drain_moves_disks_with_their_vms() {
     });
     for id in [&stopped, &running] {
         assert_eq!(alpha.value(&format!("vms/{id}/status"), "node").as_deref(), Some("alpha"));
-        wait_for("its folder", || !beta.data().join("vms").join(id).exists());
+        wait_for("the removal of the vm's directory", || !beta.data().join("vms").join(id).exists());
     }
-    assert!(disk("vms/rests/disk").unwrap() == before, "not a byte is another one");
+    assert!(disk("vms/rests/disk").unwrap() == before, "the disk is byte-identical");
     beta.read("sync");
     assert_eq!(beta.read("vms/runs/wait"), "running\n");
     alpha.write("vms/rests/ctl", "start\n").unwrap();

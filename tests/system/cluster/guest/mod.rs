@@ -1,4 +1,4 @@
-//! A real guest in a real cluster: what only the node knows on which it runs is read and written on another.
+//! Real guests in a cluster. Files that only the owner node can serve are read and written through other nodes.
 
 use super::lab::{Lab, NAMES, TEST_TIMEOUT, cluster_with_hypervisor, wait_for};
 use rustix::process::{Pid, Signal};
@@ -24,18 +24,18 @@ fn owner_only_files_are_forwarded() {
     let other = 1 - owner;
     wait_for("the guest", || nodes[other].value("vms/web/status", "guest").is_some_and(|guest| guest == "ready"));
     let ready = |log: &str| log.contains("blixard: ready");
-    wait_for("the ready line, on both", || {
+    wait_for("the ready line on both nodes", || {
         ready(&nodes[other].read("vms/web/log")) && ready(&nodes[owner].read("vms/web/log"))
     });
     nodes[other].type_at_console("vms/web/console", "echo from-$((40+2))-afar\n", "from-42-afar");
 
-    // Whether anybody is there or not, that is asked.
+    // Send some packets, whether or not the address answers.
     let ip = nodes[other].value("vms/web/status", "ip").unwrap();
     let (network, _) = ip.rsplit_once('.').unwrap();
     let ping = format!("ping -c 1 -w 2 {network}.250; echo asked-$((40+2))\n");
     nodes[other].type_at_console("vms/web/console", &ping, "asked-42");
 
-    // What it has used, as its node counts it, and how busy that node is.
+    // The VM's and the node's stats, as measured by the owner.
     let number = |text: Option<String>| blixard::text::size::parse(&text.unwrap_or_default()).unwrap();
     for index in [owner, other] {
         let stat = |key: &str| nodes[index].value("vms/web/stats", key);
@@ -60,7 +60,7 @@ fn owner_only_files_are_forwarded() {
     assert_eq!(nodes[owner].value(&format!("nodes/{elsewhere}/stats"), "machines").as_deref(), Some("0"));
     wait_for("a quorum", || nodes[owner].value(&format!("nodes/{elsewhere}/stats"), "quorum").unwrap() == "yes");
 
-    // With the rights of who asks: a viewer reads, and does not type.
+    // Forwarded requests use the caller's role: a viewer can read but not type.
     nodes[owner].blixard(&["new", "users", "name=eve", "role=viewer"]);
     let identity = lab.dir().join("eve.pem");
     nodes[0].blixard(&["ca", "issue", "eve", "--out", identity.to_str().unwrap()]);
@@ -71,7 +71,7 @@ fn owner_only_files_are_forwarded() {
     let typed = nodes[owner].command(&[&as_eve[..], &["write", "vms/web/console", "x"]].concat()).output().unwrap();
     assert!(!typed.status.success() && String::from_utf8_lossy(&typed.stderr).contains("no permission"), "{typed:?}");
 
-    // Its machine runs on when its daemon dies, and nobody waits for ever for who is gone.
+    // The VM survives its daemon, and forwarded reads fail promptly.
     nodes[owner].kill();
     let started = Instant::now();
     let error = nodes[other].try_read("vms/web/log").unwrap_err();
@@ -89,7 +89,7 @@ fn owner_only_files_are_forwarded() {
     nodes.iter_mut().for_each(|node| drop(node.await_exit()));
 }
 
-/// A node is emptied: its guest is stopped there and started on the other one, and nothing of it stays behind.
+/// A drain stops the guest, starts it on the other node, and leaves nothing behind.
 #[test]
 fn a_drained_node_ends_up_empty() {
     let lab = Lab::new(2);
@@ -102,10 +102,10 @@ fn a_drained_node_ends_up_empty() {
     assert_eq!(alpha.value("vms/web/status", "why").unwrap(), "it asks for node=beta");
     wait_for("the guest", || alpha.value("vms/web/status", "guest").is_some_and(|guest| guest == "ready"));
     alpha.write("nodes/beta/ctl", "drain\n").unwrap();
-    wait_for("why it stays", || {
+    wait_for("the reason why the vm stays", || {
         alpha.value("nodes/beta/status", "stays").is_some_and(|reason| reason.contains("node=beta"))
     });
-    assert_eq!(alpha.value("vms/web/status", "state").unwrap(), "running", "nobody is stopped who has nowhere to go");
+    assert_eq!(alpha.value("vms/web/status", "state").unwrap(), "running", "a vm with no target node is not stopped");
     alpha.write("vms/web/ctl", "set node=\n").unwrap();
     wait_for("the move", || alpha.value("vms/web/status", "node").is_some_and(|node| node == "alpha"));
     beta.read("sync");
@@ -114,14 +114,14 @@ fn a_drained_node_ends_up_empty() {
         alpha.value("nodes/beta/status", "schedule").is_some_and(|schedule| schedule == "drained")
     });
     assert_eq!(alpha.value("nodes/beta/status", "vms").unwrap(), "0");
-    wait_for("its folder", || !beta.data().join("vms").join(&id).exists());
-    wait_for("the guest, once more", || beta.value("vms/web/status", "guest").is_some_and(|guest| guest == "ready"));
-    wait_for("its log, which is asked of alpha now", || beta.read("vms/web/log").contains("blixard: ready"));
+    wait_for("the removal of the vm's directory", || !beta.data().join("vms").join(&id).exists());
+    wait_for("the restarted guest", || beta.value("vms/web/status", "guest").is_some_and(|guest| guest == "ready"));
+    wait_for("the log, now forwarded to alpha", || beta.read("vms/web/log").contains("blixard: ready"));
     beta.write("vms/web/ctl", "kill\n").unwrap();
     assert_eq!(beta.read(&format!("vms/{id}/wait")), "stopped\n");
 }
 
-/// Its VM has begun elsewhere by then: nobody may find it twice.
+/// The VM has been restarted elsewhere by then and must not run twice.
 #[test]
 fn forgotten_node_kills_its_workloads_when_it_returns() {
     let lab = Lab::new(3);
@@ -138,35 +138,35 @@ fn forgotten_node_kills_its_workloads_when_it_returns() {
     nodes[2].read("sync");
     let pid = |path: &str| nodes[0].value(path, "pid").unwrap();
     let pids = [pid("vms/web/status"), pid(&format!("jobs/{job}/status"))];
-    // One that has ended, and that nobody has asked about yet, has no command line.
+    // A zombie has no command line.
     let is_running = |pid: &&String| std::fs::read(format!("/proc/{pid}/cmdline")).is_ok_and(|line| !line.is_empty());
     nodes[2].kill();
-    wait_for("that it is given up", || nodes[0].write("nodes/gamma/ctl", "forget\n").is_ok());
+    wait_for("the node to be forgotten", || nodes[0].write("nodes/gamma/ctl", "forget\n").is_ok());
     nodes[0].write(&format!("vms/{id}/ctl"), "start\n").unwrap();
     assert_eq!(nodes[0].read(&format!("vms/{id}/wait")), "running\n");
-    assert_eq!(pids.iter().filter(is_running).count(), 2, "nobody was there to end them");
+    assert_eq!(pids.iter().filter(is_running).count(), 2, "no daemon was running to kill them");
     nodes[2].spawn(&[]);
     let log = nodes[2].await_exit();
     assert!(log.contains("removed from the cluster, and what ran here of it has ended"), "{log}");
     assert_eq!(pids.iter().filter(is_running).count(), 0, "{log}");
-    // Its disk stays for whoever wants it, and is not what the next VM of this number finds.
+    // The disk is set aside, so that a later VM with the same id does not inherit it.
     let vms = nodes[2].data().join("vms");
     assert!(vms.join(format!("{id}.removed-1/disk.qcow2")).exists() && !vms.join(&id).exists());
     let (others, gamma) = nodes.split_at_mut(2);
     gamma[0].join(&others[1]);
-    wait_for("its line in the trail", || gamma[0].read("log").contains("forget"));
+    wait_for("the audit line", || gamma[0].read("log").contains("forget"));
     others[0].write("vms/web/ctl", "kill\n").unwrap();
     assert_eq!(others[0].read(&format!("vms/{id}/wait")), "stopped\n");
 }
 
-/// The command lines of processes that name this folder.
+/// The command lines of processes that mention `dir`.
 fn processes_of(dir: &std::path::Path) -> Vec<String> {
     let entries = std::fs::read_dir("/proc").unwrap().flatten();
     let lines = entries.filter_map(|entry| std::fs::read_to_string(entry.path().join("cmdline")).ok());
     lines.filter(|line| line.contains(dir.to_str().unwrap())).collect()
 }
 
-/// What `./run --cluster 3` does when everything is built.
+/// Runs the script that `./run --cluster 3` runs after the build.
 struct ClusterScript {
     dir: tempfile::TempDir,
     name: String,
@@ -184,7 +184,7 @@ impl ClusterScript {
         command
     }
 
-    /// Until it says that everything is there.
+    /// Starts the script and waits until it reports that the cluster is up.
     fn start(&mut self) {
         let transcript = self.dir.path().join("said");
         let file = std::fs::File::create(&transcript).unwrap();
@@ -197,7 +197,7 @@ impl ClusterScript {
         });
     }
 
-    /// As Ctrl-C does.
+    /// Stops the script, as Ctrl-C does.
     fn stop(&mut self) {
         if let Some(mut process) = self.process.take() {
             rustix::process::kill_process(Pid::from_child(&process), Signal::TERM).unwrap();
@@ -213,7 +213,7 @@ impl ClusterScript {
 impl Drop for ClusterScript {
     fn drop(&mut self) {
         self.stop();
-        // What its nodes' fences looked at is in memory, and not below its folder.
+        // The nodes' fence deadline files are on a tmpfs, outside the test's directory.
         let nodes = std::fs::read_dir(self.dir.path().join("lab")).into_iter().flatten().flatten();
         for file in nodes.filter_map(|node| std::fs::read_link(node.path().join("deadline")).ok()) {
             let _gone = std::fs::remove_file(file);
@@ -223,7 +223,7 @@ impl Drop for ClusterScript {
     }
 }
 
-/// The lines of README.md that a reader types beside `./run --cluster 3`, with this test's folders in the place of the machine's.
+/// Runs the README's commands for `./run --cluster 3`, with this test's directories substituted.
 #[test]
 fn what_the_readme_shows() {
     let (dir, name) = (tempfile::Builder::new().prefix("c").tempdir().unwrap(), format!("bx{}r", std::process::id()));
@@ -247,12 +247,12 @@ fn what_the_readme_shows() {
     );
     let status = script.read("beta/vms/web/status");
     assert!(status.contains("\ncpus 2\n") && !status.contains("\nnode alpha\n"), "{status}");
-    // The one that ran before was ended on its node, though nobody was there any more to do it.
+    // The old process was killed on its node, although that node's daemon was gone.
     let old_vms_dir = script.dir.path().join("lab/alpha/vms");
     assert_eq!(processes_of(&old_vms_dir), Vec::<String>::new());
     script.stop();
     script.start();
-    wait_for("that what it had is gone", || !old_vms_dir.join("1").exists());
+    wait_for("the cleanup on the old node", || !old_vms_dir.join("1").exists());
     std::fs::write(script.dir.path().join("n/beta/vms/web/ctl"), "kill\n").unwrap();
     assert_eq!(script.read("beta/vms/web/wait"), "stopped\n");
 }

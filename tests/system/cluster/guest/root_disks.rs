@@ -39,7 +39,7 @@ fn overlay_moves_with_uefi_vars_and_is_restored_via_another_node() {
     assert_eq!(alpha.value("vms/web/status", "node").as_deref(), Some("alpha"));
     assert!(file(alpha, "efivars.fd") == variables);
     assert!(file(alpha, "disk.qcow2")[8..16] != [0; 8], "it is still an overlay");
-    wait_for("the old copy to go", || !beta.data().join("vms").join(&id).exists());
+    wait_for("the removal of the old copy", || !beta.data().join("vms").join(&id).exists());
 
     ctl(beta, "stop grace=1h", "stopped");
     let mut backup = std::fs::read(beta.path("vms/web/disk")).unwrap();

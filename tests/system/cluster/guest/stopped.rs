@@ -1,6 +1,7 @@
-//! An owner that is stopped (SIGSTOP) or cut off for longer than its lease: its machine begins elsewhere, and there never are two that run.
+//! VM failover. When the owner is frozen (SIGSTOP) or partitioned for longer than its lease, the VM restarts elsewhere
+//! and never runs twice.
 //!
-//! The network namespaces of a lab have one list of processes between them, so that whoever looks at it sees the machines of all nodes.
+//! The lab's network namespaces share one process table, so one scan sees the VMs of all nodes.
 
 use crate::cluster::lab::{Lab, NAMES, Node, await_convergence, cluster_with_config, wait_for};
 use blixard::engine::host::fence_deadline::{open, read};
@@ -14,24 +15,23 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-/// A lease that is over soon: the others wait for eight seconds.
+/// A short lease: the other nodes wait eight seconds.
 const SHORT_LEASE: &str = "[lease]\nlength = \"6s\"\ndrift = \"10%\"\ngrace = \"1s\"\n";
-/// What of that comes after the lease itself, for clocks of another speed and as grace, in milliseconds; less what a time service may do meanwhile. It
-/// is more than either of them.
+/// The wait after the lease itself: the drift allowance plus the grace period, less possible NTP slew. The result
+/// exceeds either allowance alone.
 const EXPIRY_MARGIN_MS: u64 = 600 + 1_000 - 450;
-/// A look at all processes takes some milliseconds, and this comes after it.
+/// The pause between scans, each of which takes a few milliseconds.
 const SCAN_INTERVAL: Duration = Duration::from_millis(2);
 
-/// A machine's process.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct QemuProcess {
     pid: i32,
     uuid: String,
-    /// Stopped by a signal, or killed and about to go: it is there, and does nothing.
+    /// Stopped by a signal, or killed and exiting: the process exists but cannot run.
     stopped: bool,
 }
 
-/// The machines of this lab that have a process now.
+/// The QEMU processes whose command line mentions `dir`.
 fn qemu_processes(dir: &str) -> Vec<QemuProcess> {
     let mut found = Vec::new();
     for entry in std::fs::read_dir("/proc").unwrap().flatten() {
@@ -39,7 +39,7 @@ fn qemu_processes(dir: &str) -> Vec<QemuProcess> {
         let line = std::fs::read(entry.path().join("cmdline")).unwrap_or_default();
         let line = String::from_utf8_lossy(&line).into_owned();
         let words: Vec<&str> = line.split('\0').collect();
-        // Its fence and what it is started by have the same words, behind another program.
+        // The fence and the launcher have the same arguments but a different program.
         if !words[0].contains("qemu-system") || !line.contains(dir) {
             continue;
         }
@@ -50,8 +50,8 @@ fn qemu_processes(dir: &str) -> Vec<QemuProcess> {
     found
 }
 
-/// Is it stopped, or about to go? proc(5): the kernel's flags have PF_EXITING (4) and PF_SIGNALED (0x400) then, and a SIGKILL that it has not taken
-/// yet is among its pending signals.
+/// Whether a process is stopped or dying. By proc(5), a dying process has PF_EXITING (4) or PF_SIGNALED (0x400) in its
+/// flags, or a pending SIGKILL.
 fn is_stopped(process: &Path) -> bool {
     let stat = std::fs::read_to_string(process.join("stat")).unwrap_or_default();
     let fields: Vec<&str> = stat.rsplit(") ").next().unwrap_or_default().split(' ').collect();
@@ -63,23 +63,22 @@ fn is_stopped(process: &Path) -> bool {
     matches!(fields[0], "T" | "Z" | "X") || flags & 0x404 != 0 || is_killed
 }
 
-/// Looks for machines all the time.
+/// Scans for QEMU processes continuously.
 struct Scanner {
     stop: std::sync::Arc<AtomicBool>,
     thread: JoinHandle<ScanResults>,
 }
 
-/// What a watch has seen.
 #[derive(Debug, Default)]
 struct ScanResults {
     scans: u64,
     pids: BTreeSet<i32>,
-    /// Looks with more than one process of one uuid.
+    /// Scans that found several processes with one uuid.
     duplicates: Vec<Vec<QemuProcess>>,
 }
 
 impl ScanResults {
-    /// Of these looks, those in which more than one of them could do something.
+    /// The scans in which more than one of the duplicates could run.
     fn running_duplicates(&self) -> Vec<&Vec<QemuProcess>> {
         self.duplicates.iter().filter(|scan| scan.iter().filter(|qemu| !qemu.stopped).count() > 1).collect()
     }
@@ -112,10 +111,10 @@ impl Scanner {
     }
 }
 
-/// Three nodes, and a guest on one of them.
+/// Three nodes, one of which runs a guest.
 struct Fixture {
     nodes: Vec<Node>,
-    /// Where the guest is at first.
+    /// The node that initially runs the guest.
     owner: usize,
     /// Another node.
     other: usize,
@@ -138,18 +137,18 @@ impl Fixture {
     }
 
     fn await_failover(&self) {
-        wait_for("the machine, elsewhere", || {
+        wait_for("the vm to run on another node", || {
             let elsewhere = self.vm_status("node").is_some_and(|node| node != NAMES[self.owner]);
             elsewhere && self.vm_status("state").as_deref() == Some("running")
         });
         assert_eq!(self.vm_status("generation").unwrap(), "2");
     }
 
-    /// The owner's lease was over for the others later than for itself, by all that is configured.
+    /// Asserts that the cluster expired the lease later than the owner did, by the configured margin.
     fn assert_expiry_margin(&self) {
         let term = read(&open(&self.nodes[self.owner].data().join("deadline")).unwrap()).unwrap();
         let ended_ms = system_millis().unwrap() - (HostClock.now_ns() - term.expires_ns) / 1_000_000;
-        // By the entry's own stamp: the cluster's time, which `status` shows, is behind by as much as most voters have been silent.
+        // Use the entry's timestamp: the cluster time in `status` lags for as long as most voters have been silent.
         let other = &self.nodes[self.other];
         let owner = other.value(&format!("nodes/{}/status", NAMES[self.owner]), "id").unwrap();
         let (log, expiry) = (other.read("log"), format!("result=done command='node {owner} lease expire"));
@@ -157,29 +156,29 @@ impl Fixture {
         let lost = line.split(' ').nth(1).unwrap().to_owned();
         assert!(
             lost >= rfc3339(ended_ms + EXPIRY_MARGIN_MS),
-            "it ended at {}, and was lost at {lost}",
+            "the lease ended at {} and was expired at {lost}",
             rfc3339(ended_ms)
         );
     }
 
-    /// The owner has said that the VM is another's by now.
+    /// Asserts that the owner has logged that the VM moved.
     fn assert_owner_logged_move(&self) {
         let (vm, message) = (format!("vm={}", self.id), "its machine has ended here, and the vm is another node's");
         let trace = self.nodes[self.owner].log_text();
         assert!(trace.lines().any(|line| line.contains(&vm) && line.contains(message)), "{trace}");
     }
 
-    /// The owner goes on, and finds out that the VM is another's by now.
+    /// Waits until the old owner has rejoined and cleaned up.
     fn await_owner_cleanup(&self) {
         let owner = &self.nodes[self.owner];
-        wait_for("that it is back", || owner.try_read("sync").is_ok());
-        wait_for("that it clears up", || !owner.data().join("vms").join(&self.id).exists());
+        wait_for("the owner to recover", || owner.try_read("sync").is_ok());
+        wait_for("the owner to clean up", || !owner.data().join("vms").join(&self.id).exists());
         let dir = owner.data().to_str().unwrap().to_owned();
-        assert_eq!(qemu_processes(&dir), [], "nothing of it runs there");
+        assert_eq!(qemu_processes(&dir), [], "no process remains on the old owner");
         let trace = owner.log_text();
         assert!(!trace.contains(" ERROR "), "{trace}");
         let status = format!("nodes/{}/status", NAMES[self.owner]);
-        wait_for("that it is not lost any more", || owner.value(&status, "state").is_some_and(|state| state == "up"));
+        wait_for("the owner to be up", || owner.value(&status, "state").is_some_and(|state| state == "up"));
         assert_eq!(owner.value(&status, "machines").unwrap(), "0");
         await_convergence(&self.nodes);
     }
@@ -191,7 +190,7 @@ impl Fixture {
     }
 }
 
-/// An owner goes away, and comes back when its machine runs elsewhere.
+/// Takes the owner away, and brings it back once the VM runs elsewhere. Asserts that the VM never had two processes.
 fn check_failover(disconnect: fn(&Lab, &Node), reconnect: fn(&Lab, &Node)) -> (Lab, Fixture) {
     let lab = Lab::new(3);
     let fixture = Fixture::new(&lab);
@@ -203,7 +202,7 @@ fn check_failover(disconnect: fn(&Lab, &Node), reconnect: fn(&Lab, &Node)) -> (L
     fixture.await_owner_cleanup();
     fixture.kill_vm();
     let results = scanner.finish();
-    assert!(results.scans > 100 && results.pids.len() == 2, "{} looks, {:?}", results.scans, results.pids);
+    assert!(results.scans > 100 && results.pids.len() == 2, "{} scans, {:?}", results.scans, results.pids);
     assert!(results.duplicates.is_empty(), "{:?}", results.duplicates);
     (lab, fixture)
 }
@@ -214,14 +213,14 @@ fn vm_never_runs_twice_when_the_owner_is_frozen() {
     fixture.assert_owner_logged_move();
 }
 
-/// Its daemon is there, and ends its machine in time, of itself.
+/// The daemon is running and kills its VM in time by itself.
 #[test]
 fn vm_never_runs_twice_when_the_owner_is_partitioned() {
     let (_lab, _fixture) = check_failover(|lab, owner| lab.partition(&[owner.index]), |lab, _| lab.heal());
 }
 
-/// When whoever stops the daemon stops the fence and its machine as well, nobody is there to end it: it is there beside its successor,
-/// and does nothing. Its fence ends it as soon as it goes on.
+/// If the fence and the VM are frozen with the daemon, nothing can kill the VM, so it exists, frozen, beside its
+/// replacement. The fence kills it as soon as it resumes.
 #[test]
 fn vm_frozen_with_its_fence_is_killed_when_the_fence_resumes() {
     let lab = Lab::new(3);
@@ -233,19 +232,21 @@ fn vm_frozen_with_its_fence_is_killed_when_the_fence_resumes() {
     assert_eq!(
         rustix::process::getpgid(Pid::from_raw(qemu.pid)).unwrap(),
         group,
-        "the machine is of its fence's group"
+        "QEMU is in its fence's process group"
     );
     let scanner = Scanner::start(&lab);
     fixture.nodes[fixture.owner].signal(Signal::STOP);
     kill_process_group(group, Signal::STOP).unwrap();
     fixture.await_failover();
     kill_process(fence, Signal::CONT).unwrap();
-    wait_for("its end", || qemu_processes(lab.dir().to_str().unwrap()).iter().all(|found| found.pid != qemu.pid));
+    wait_for("the old process to exit", || {
+        qemu_processes(lab.dir().to_str().unwrap()).iter().all(|found| found.pid != qemu.pid)
+    });
     fixture.nodes[fixture.owner].signal(Signal::CONT);
     fixture.await_owner_cleanup();
     fixture.assert_owner_logged_move();
     fixture.kill_vm();
     let results = scanner.finish();
-    assert!(results.pids.len() == 2 && !results.duplicates.is_empty(), "it was to be there, and stopped: {results:?}");
+    assert!(results.pids.len() == 2 && !results.duplicates.is_empty(), "expected a frozen duplicate: {results:?}");
     assert!(results.running_duplicates().is_empty(), "{:?}", results.running_duplicates());
 }

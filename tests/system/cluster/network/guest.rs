@@ -63,7 +63,7 @@ fn a_guest_has_every_service_and_keeps_its_flows_when_the_daemon_dies() {
     let mut flows = [outbound, public(7007).unwrap(), host.connect("127.0.0.1:7007").unwrap()];
 
     node.kill();
-    wait_for("the end of dnsmasq", || host.dnsmasqs().is_empty());
+    wait_for("dnsmasq to exit", || host.dnsmasqs().is_empty());
     flows.iter_mut().for_each(assert_echoes);
     node.start(&[]);
     wait_for("dnsmasq", || !host.dnsmasqs().is_empty());

@@ -1,4 +1,4 @@
-//! Guest networking. The host is machine 0 of a lab, and "the outside" is machine 1.
+//! Guest networking. The host is machine 0 of a lab, and the outside world is machine 1.
 
 mod guest;
 mod services;

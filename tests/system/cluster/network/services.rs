@@ -107,7 +107,7 @@ impl Fixture {
         assert_eq!(self.try_apply(), Report::default());
     }
 
-    /// Makes passes, each only when the services ask for one, until the condition holds.
+    /// Reconciles whenever the services report a disturbance, until the condition holds.
     fn repair_until(&mut self, condition: impl Fn(&Fixture) -> bool) {
         while !condition(self) {
             self.runtime

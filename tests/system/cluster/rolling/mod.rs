@@ -1,5 +1,5 @@
-//! A cluster of an older release is upgraded node by node while it is written to: what the older one can't read is refused until the last one is
-//! replaced, and nothing is lost. An older one does not get into a cluster of the newer release.
+//! Rolling upgrade under write load. Commands in the new format are refused until the last node is upgraded, and no
+//! write is lost. An old node cannot join an upgraded cluster.
 
 use super::lab::{Lab, NAMES, Node, await_convergence, await_voters, form_cluster, wait_for};
 use blixard::engine::state::{ENTRY_FORMAT, STATE_FORMAT, STATE_FORMAT_MIN};
@@ -10,10 +10,10 @@ use tokio_util::sync::CancellationToken;
 
 mod soak;
 
-/// Needs the newest rules.
+/// A command that needs the newest entry format.
 const NEW_VM: &str = "name=published image=tiny publish=18080:80\n";
 
-/// The program that stands for the older release: Cargo builds it with the tests.
+/// The stand-in for the older release, which Cargo builds with the tests.
 fn older_binary() -> PathBuf {
     let test = std::env::current_exe().unwrap();
     let program = test.parent().and_then(|deps| deps.parent()).unwrap().join("examples/older");
@@ -21,7 +21,7 @@ fn older_binary() -> PathBuf {
     program
 }
 
-/// Asks for what only the newer format has, on each node: nobody takes it while one can't read it.
+/// Asserts that every node refuses a new-format command while one of the `old` nodes cannot read it.
 fn assert_new_format_refused(nodes: &[Node], old: &[&str]) {
     for node in nodes {
         let refused = node.write("vms/new", NEW_VM).unwrap_err();
@@ -37,7 +37,7 @@ fn assert_new_format_refused(nodes: &[Node], old: &[&str]) {
     }
 }
 
-/// Makes users through a node until it is told to stop: those that were acknowledged.
+/// Creates users through a node until cancelled. Returns the acknowledged names.
 fn write_users(node: &Node, client: &str, stop: &CancellationToken, count: &AtomicUsize) -> Vec<String> {
     let mut acknowledged = Vec::new();
     for n in 0.. {
@@ -86,16 +86,16 @@ fn rolling_upgrade_loses_no_write() {
                 .collect();
             replaced.stop();
             for warning in ["that this node goes down", "commands still on their way"] {
-                assert!(!replaced.log_text().contains(warning), "it has not said goodbye");
+                assert!(!replaced.log_text().contains(warning), "the shutdown was not clean");
             }
-            // It is down, and lost as soon as its lease is over.
+            // The node is down, and becomes lost when its lease expires.
             let down = |node: &Node| node.value(&format!("nodes/{name}/status"), "state").unwrap() != "up";
-            wait_for("that the others know it to be gone", || before.iter().chain(after.iter()).all(down));
+            wait_for("the other nodes to see the node as down", || before.iter().chain(after.iter()).all(down));
             let so_far = count.load(Ordering::Relaxed);
-            wait_for("writes without it", || count.load(Ordering::Relaxed) > so_far + 10);
+            wait_for("writes while the node is down", || count.load(Ordering::Relaxed) > so_far + 10);
             replaced.program = env!("CARGO_BIN_EXE_blixard").into();
             replaced.start(&[]);
-            wait_for("that it is back", || replaced.try_read("sync").is_ok());
+            wait_for("the node to recover", || replaced.try_read("sync").is_ok());
             drop(writing);
             acknowledged.extend(writers.into_iter().flat_map(|writer| writer.join().unwrap()));
         });
@@ -104,7 +104,7 @@ fn rolling_upgrade_loses_no_write() {
     assert_eq!(formats(&nodes), [&*newest; 3]);
     nodes[1].write("vms/new", NEW_VM).unwrap();
     await_convergence(&nodes);
-    // There is no way back, and who tries it loses nothing.
+    // A downgrade is refused and changes nothing.
     nodes[2].stop();
     nodes[2].program = older_binary();
     let refused = nodes[2].start_error(&[]);
@@ -112,9 +112,13 @@ fn rolling_upgrade_loses_no_write() {
     nodes[2].program = env!("CARGO_BIN_EXE_blixard").into();
     nodes[2].start(&[]);
     await_convergence(&nodes);
-    assert_eq!(nodes[0].value(&format!("nodes/{}/status", NAMES[2]), "raft-id").unwrap(), "3", "its store is the same");
+    assert_eq!(
+        nodes[0].value(&format!("nodes/{}/status", NAMES[2]), "raft-id").unwrap(),
+        "3",
+        "the store is unchanged"
+    );
     for node in &nodes {
-        assert!(node.read("vms/published/spec").contains("publish=18080:80"), "all have taken it");
+        assert!(node.read("vms/published/spec").contains("publish=18080:80"), "every node has applied the command");
         check_users(node, &acknowledged);
     }
 }
@@ -139,7 +143,7 @@ fn old_and_new_nodes_join_a_mixed_cluster() {
     assert_new_format_refused(&nodes, &["alpha", "gamma"]);
 }
 
-/// It would stop at the first entry, or the first snapshot, that it can't read.
+/// Such a node would stop at the first entry or snapshot that it cannot read.
 #[test]
 fn node_with_an_incompatible_format_cannot_join() {
     let lab = Lab::new(2);
@@ -161,7 +165,7 @@ fn node_with_an_incompatible_format_cannot_join() {
         assert!(!beta.data().join("member.toml").exists(), "half joined: {message}");
     }
     assert!(!alpha.read("nodes/list").contains("beta"));
-    // Upgraded, it gets in with the same token.
+    // After the upgrade, the same token works.
     beta.program = env!("CARGO_BIN_EXE_blixard").into();
     beta.start(&join_args);
     await_voters(&[alpha, beta], 2);

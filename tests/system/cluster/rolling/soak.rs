@@ -33,7 +33,7 @@ impl Drop for Guests {
 /// Three voters, set up by the previous release alone.
 fn old_cluster(lab: &Lab, previous: &Path) -> Vec<Node> {
     let config = lab.dir().join("config.toml");
-    // A node is down for less than its lease, also on a busy machine.
+    // The lease outlasts a node's downtime, even on a loaded host.
     std::fs::write(&config, "[lease]\nlength = \"120s\"\n").unwrap();
     let mut nodes: Vec<Node> = (0..3).map(|index| Node::new(lab, index)).collect();
     for node in &mut nodes {
@@ -50,7 +50,7 @@ fn old_cluster(lab: &Lab, previous: &Path) -> Vec<Node> {
     nodes
 }
 
-/// Starts a VM named after a node there, and sets a shell variable in it that a reboot would lose.
+/// Starts a VM on `node`, named after it, and sets a shell variable that a reboot would lose.
 fn start_guest(node: &Node, attributes: &str, guests: &mut Guests) {
     let name = NAMES[node.index];
     let id =

@@ -1,4 +1,4 @@
-//! A machine with a fence: it lives as long as the deadline is in the future, whoever else is stopped or killed.
+//! Fenced VMs: a VM runs only while its deadline is in the future, whichever other process is stopped or killed.
 
 use super::*;
 use blixard::engine::host::fence_deadline::{DeadlineDir, DeadlineFile, LeaseTerm, was_fenced};
@@ -10,14 +10,14 @@ use std::process::{Command, Stdio};
 
 const SECOND_NS: u64 = 1_000_000_000;
 
-/// A bed with a deadline.
+/// A fixture with a deadline file.
 struct FencedFixture {
     fixture: Fixture,
     deadline: DeadlineFile,
 }
 
 impl FencedFixture {
-    /// The lease is over in so many seconds.
+    /// The lease expires in `ends_in_s` seconds.
     fn new(ends_in_s: u64) -> FencedFixture {
         let fixture = Fixture::new();
         let term = LeaseTerm { epoch: 1, expires_ns: HostClock.now_ns() + ends_in_s * SECOND_NS };
@@ -36,7 +36,7 @@ impl FencedFixture {
         expires_ns
     }
 
-    /// The processes of the machine, sorted.
+    /// The pids of the VM and its fence, sorted.
     fn processes(&self) -> Vec<u32> {
         let mut pids: Vec<u32> =
             processes_with_cwd_below(self.fixture.dir.path()).unwrap().into_iter().map(|(pid, _)| pid).collect();
@@ -72,13 +72,13 @@ mod slow {
         let mut pids = vec![fence_of(&*instance), instance.record().pid];
         pids.sort_unstable();
         assert_eq!(fenced.processes(), pids);
-        // It is renewed before it is over: the fence sees that when the first one would have been.
+        // Renew before expiry. The fence notices the renewal at the original deadline.
         let first = fenced.deadline.term().expires_ns;
         let ends_ns = fenced.renew_for(33);
         HostClock.sleep_until(first + SECOND_NS / 2).await;
         assert_eq!(instance.vcpu_state().await, Ok(VcpuState::Running));
-        assert_eq!(with_timeout("its end", instance.exited()).await, VmExit::Fenced);
-        assert!(HostClock.now_ns() >= ends_ns, "it was ended too early");
+        assert_eq!(with_timeout("the exit", instance.exited()).await, VmExit::Fenced);
+        assert!(HostClock.now_ns() >= ends_ns, "the vm was fenced too early");
         assert!(was_fenced(&machine.run_dir));
         assert_eq!(fenced.processes(), Vec::<u32>::new());
         assert!(matches!(qemu.adopt(&machine, Some(&fenced.fixture.record())).await, Err(HypervisorError::Gone)));
@@ -91,9 +91,9 @@ async fn vm_is_fenced_without_a_daemon_and_the_cause_is_recorded() {
     let machine = fenced.machine(3);
     drop(fenced.fixture.launch(&qemu, &machine).await.unwrap());
     HostClock.sleep_until(fenced.deadline.term().expires_ns).await;
-    // Whoever comes at this very moment hears of the end, or sees it.
+    // An adoption at this moment finds the VM either gone or about to be fenced.
     match qemu.adopt(&machine, Some(&fenced.fixture.record())).await {
-        Ok(instance) => assert_eq!(with_timeout("its end", instance.exited()).await, VmExit::Fenced),
+        Ok(instance) => assert_eq!(with_timeout("the exit", instance.exited()).await, VmExit::Fenced),
         Err(error) => assert_eq!(error, HypervisorError::Gone),
     }
     assert!(was_fenced(&machine.run_dir));
@@ -105,9 +105,9 @@ async fn vm_is_fenced_without_a_daemon_and_the_cause_is_recorded() {
 async fn launch_without_a_valid_deadline_starts_nothing() {
     let (fenced, qemu) = (FencedFixture::new(600), qemu());
     let refused = async |qemu: &Qemu, generation: u64, deadline: PathBuf, lease_epoch: u64| {
-        let spawned = |_: &VmProcessId| panic!("there is a process");
+        let spawned = |_: &VmProcessId| panic!("no process may be spawned");
         let machine = LaunchSpec { fence: Some(FenceSpec { deadline, lease_epoch }), ..fenced.machine(generation) };
-        let error = qemu.launch(&machine, &spawned).await.err().expect("it must be refused");
+        let error = qemu.launch(&machine, &spawned).await.err().expect("the launch must fail");
         assert!(fenced.processes().is_empty(), "{error}");
         error
     };
@@ -143,7 +143,7 @@ async fn killing_the_fence_kills_the_vm() {
     let (fenced, qemu) = (FencedFixture::new(600), qemu());
     let instance = fenced.fixture.launch(&qemu, &fenced.machine(1)).await.unwrap();
     signal(fence_of(&*instance), Signal::KILL);
-    let exit = with_timeout("its end", instance.exited()).await;
+    let exit = with_timeout("the exit", instance.exited()).await;
     assert!(matches!(&exit, VmExit::Crashed(reason) if reason.contains("killed from outside")), "{exit:?}");
     assert_eq!(fenced.processes(), Vec::<u32>::new());
     assert!(!was_fenced(&fenced.machine(1).run_dir));
@@ -163,7 +163,7 @@ async fn adoption_distinguishes_the_vm_from_its_fence() {
     assert_eq!(instance.record(), fenced.fixture.record());
     instance.kill().await.unwrap();
     assert_eq!(with_timeout("killed", instance.exited()).await, VmExit::Killed);
-    assert_eq!(qemu.orphans(&vms, &[]).await.unwrap(), [], "its fence ends with it");
+    assert_eq!(qemu.orphans(&vms, &[]).await.unwrap(), [], "the fence exits with the vm");
 }
 
 #[tokio::test]
@@ -180,7 +180,7 @@ async fn vm_missing_its_fence_is_not_adopted() {
 async fn new_lease_epoch_does_not_save_vms_of_the_old_one() {
     let (mut fenced, qemu) = (FencedFixture::new(8), qemu());
     let instance = fenced.fixture.launch(&qemu, &fenced.machine(1)).await.unwrap();
-    // The whole host hangs, as seen by the fence: it comes to look when there is a lease again.
+    // To the fence this looks like a host freeze: by the time it runs again, there is a new lease.
     let fence = fence_of(&*instance);
     signal(fence, Signal::STOP);
     HostClock.sleep_until(fenced.deadline.term().expires_ns).await;
@@ -188,7 +188,7 @@ async fn new_lease_epoch_does_not_save_vms_of_the_old_one() {
     let renewed = fenced.deadline.term().renewed(now_ns + 600 * SECOND_NS, now_ns);
     fenced.deadline.write(renewed).unwrap();
     signal(fence, Signal::CONT);
-    assert_eq!(with_timeout("its end", instance.exited()).await, VmExit::Fenced);
+    assert_eq!(with_timeout("the exit", instance.exited()).await, VmExit::Fenced);
 }
 
 #[tokio::test]
@@ -202,8 +202,8 @@ async fn fence_is_small_ignores_signals_and_is_safe_from_the_guest_uid() {
     }
     let proc_file = |file: &str| std::fs::read_to_string(format!("/proc/{fence}/{file}")).unwrap();
     let session = proc_file("stat").rsplit_once(')').unwrap().1.split_whitespace().nth(3).unwrap().to_owned();
-    assert_eq!(session, fence.to_string(), "it leads a session of its own");
-    // Above 9 are those that the test itself was started with.
+    assert_eq!(session, fence.to_string(), "the fence is a session leader");
+    // Descriptors above 9 are inherited from the test's own parent.
     let mut descriptors: Vec<_> = (0..10)
         .filter_map(|fd| std::fs::read_link(format!("/proc/{fence}/fd/{fd}")).ok())
         .map(|to| to.display().to_string())
@@ -220,9 +220,9 @@ async fn fence_is_small_ignores_signals_and_is_safe_from_the_guest_uid() {
         let line = status.lines().find_map(|line| line.strip_prefix(key)).unwrap().to_owned();
         line.trim_end_matches("kB").trim_matches([':', ' ', '\t']).parse().unwrap()
     };
-    assert!(kb("RssAnon") < 4 << 10, "{} kB are its own", kb("RssAnon"));
+    assert!(kb("RssAnon") < 4 << 10, "{} kB of anonymous memory", kb("RssAnon"));
 
-    // What the guest's user may do to it.
+    // The guest's uid can neither signal the fence nor access the deadline file.
     if let Some((uid, gid)) = machine.run_as {
         let deadline = machine.fence.as_ref().unwrap().deadline.clone();
         let script = format!("kill -KILL {fence}; kill -STOP {fence}; echo > {0}; cat {0}; rm {0}", deadline.display());
@@ -234,7 +234,7 @@ async fn fence_is_small_ignores_signals_and_is_safe_from_the_guest_uid() {
         assert_eq!(std::fs::read(&deadline).unwrap(), before);
     }
     assert_eq!(instance.vcpu_state().await, Ok(VcpuState::Running));
-    assert!(proc_file("stat").contains(") S "), "it waits");
+    assert!(proc_file("stat").contains(") S "), "the fence is sleeping");
     instance.kill().await.unwrap();
     assert_eq!(with_timeout("killed", instance.exited()).await, VmExit::Killed);
 }

@@ -24,7 +24,7 @@ enum Firmware {
 async fn machine(fixture: &Fixture, firmware: Firmware, image: &Path, format: ImageFormat) -> LaunchSpec {
     let machine = fixture.machine(1);
     let disk = machine.run_dir.with_file_name("disk.qcow2");
-    // QEMU must open the image that it is given, whatever the header says.
+    // QEMU must open the image that it is given, regardless of the backing file in the header.
     let backing = Backing { name: "missing".to_owned(), format: "raw".to_owned() };
     match format {
         ImageFormat::Iso => QemuImg.create(&disk, 8 << 20, machine.run_as).await.unwrap(),

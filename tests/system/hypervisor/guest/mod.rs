@@ -5,12 +5,12 @@ use super::*;
 mod fence;
 mod firmware;
 
-/// By the agent in the guest: how the line has ended, and what it printed.
+/// Runs a shell command through the guest agent. Returns its exit status and stdout.
 async fn run(instance: &dyn Instance, line: &str) -> (GuestExitReason, String) {
     let argv = ["/bin/sh", "-c", line].map(str::to_owned).into();
     let request = GuestCommandSpec { argv, dir: "/".to_owned(), ..GuestCommandSpec::default() };
     let running = async {
-        // A guest that has just gone may be there for a moment yet.
+        // After a reboot, the old connection may linger for a moment.
         loop {
             if let Ok(running) = instance.guest().await.unwrap().start(&request).await {
                 return running;
@@ -26,7 +26,7 @@ async fn run(instance: &dyn Instance, line: &str) -> (GuestExitReason, String) {
         }
         output.extend_from_slice(&chunk);
     }
-    (with_timeout("the end", running.wait()).await.unwrap().reason, String::from_utf8(output).unwrap())
+    (with_timeout("the exit", running.wait()).await.unwrap().reason, String::from_utf8(output).unwrap())
 }
 
 fn qemu() -> Qemu {
@@ -53,12 +53,12 @@ async fn a_guest_answers_prints_and_types() {
     assert_eq!(status, GuestExitReason::Code(3), "{output}");
     assert!(output.contains("10.42.0.7/16"), "{output}");
     let (status, output) = run(&*instance, "ping -c 1 -w 30 10.42.0.1").await;
-    assert_eq!(status, GuestExitReason::Code(0), "its gateway answers: {output}");
+    assert_eq!(status, GuestExitReason::Code(0), "the gateway responds: {output}");
 
     let mut console = instance.console().await.unwrap();
     console.input.send("\necho typed-$((40 + 2))\n".into()).await.unwrap();
     let mut seen = String::new();
-    with_timeout("the shell's answer", async {
+    with_timeout("the shell's output", async {
         while !seen.contains("typed-42") {
             seen.push_str(&String::from_utf8_lossy(&console.output.recv().await.unwrap()));
         }
@@ -67,7 +67,7 @@ async fn a_guest_answers_prints_and_types() {
     let log = String::from_utf8_lossy(&qemu.console_log(&machine.run_dir).unwrap()).into_owned();
     assert!(log.contains("Linux version") && log.contains("blixard: ready"), "{log}");
 
-    // Its own power-off is known as such, and its reset is none.
+    // A guest reset is not an exit, but a guest power-off is.
     let record = instance.record();
     console.input.send("reboot -f\n".into()).await.unwrap();
     let mut boots = 1;
@@ -80,7 +80,7 @@ async fn a_guest_answers_prints_and_types() {
     .await;
     assert_eq!(instance.vcpu_state().await, Ok(VcpuState::Running));
     assert_eq!(instance.record(), record);
-    // The agent of the new boot is met, too, over the channel on which the old one was cut off.
+    // The new boot's agent is reached over the channel on which the old one was interrupted.
     let (status, output) = run(&*instance, "cat").await;
     assert_eq!((status, output.as_str()), (GuestExitReason::Code(0), ""));
     console.input.send("poweroff -f\n".into()).await.unwrap();
@@ -97,13 +97,13 @@ async fn power_off_without_a_daemon_is_reported_on_adoption() {
     console.input.send("echo typed-$((40 + 2)); sleep 1; poweroff -f\n".into()).await.unwrap();
     let mut seen = String::new();
     while !seen.contains("typed-42") {
-        seen.push_str(&String::from_utf8_lossy(&with_timeout("it is heard", console.output.recv()).await.unwrap()));
+        seen.push_str(&String::from_utf8_lossy(&with_timeout("console output", console.output.recv()).await.unwrap()));
     }
     drop((instance, console));
-    // The guest goes off while no daemon is connected; its process stays and tells.
+    // The guest powers off while no daemon is connected. QEMU stays, so that it can report this.
     tokio::time::sleep(Duration::from_secs(3)).await;
     for _ in 0..2 {
-        // Whoever has heard of it may die before it is told further: the process waits until it is discarded.
+        // A daemon may crash before recording the exit, so QEMU waits until it is discarded.
         let instance = qemu.adopt(&machine, Some(&fixture.record())).await.unwrap();
         assert_eq!(with_timeout("off", instance.exited()).await, VmExit::PoweredOff);
     }
@@ -118,16 +118,15 @@ async fn external_kill_is_reported_as_a_crash() {
     let instance = fixture.launch(&qemu, &fixture.machine(1)).await.unwrap();
     let pid = rustix::process::Pid::from_raw(instance.record().pid as i32).unwrap();
     rustix::process::kill_process(pid, rustix::process::Signal::KILL).unwrap();
-    assert!(
-        matches!(with_timeout("gone", instance.exited()).await, VmExit::Crashed(reason) if reason.contains("killed from outside"))
-    );
+    assert!(matches!(with_timeout("gone", instance.exited()).await, VmExit::Crashed(reason) if reason.contains(
+            "killed from outside")));
 }
 
 #[tokio::test]
 async fn failed_launch_reports_the_cause_and_leaves_nothing() {
     let fixture = Fixture::new();
     let refused = async |binary: &str, machine: &LaunchSpec| {
-        let error = fixture.launch(&Qemu::new(binary), machine).await.err().expect("it must be refused");
+        let error = fixture.launch(&Qemu::new(binary), machine).await.err().expect("the launch must fail");
         assert_eq!(
             blixard::engine::host::process::processes_with_cwd_below(fixture.dir.path()).unwrap(),
             [],

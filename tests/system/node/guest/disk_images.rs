@@ -1,4 +1,4 @@
-//! VMs of disk images on one node: the overlay, growing it, exporting it and writing it back.
+//! Disk-image VMs on one node: the overlay, and growing, exporting and restoring it.
 
 use super::wait_for_console;
 use crate::node::support::{Node, TEST_TIMEOUT_S};
@@ -38,7 +38,7 @@ fn ctl(node: &Node, id: u64, line: &str, state: &str) {
     assert_eq!(node.wait(id), state, "{}", node.read(&format!("vms/{id}/status")));
 }
 
-/// Starts the VM, checks what the guest finds on its disk, and stops it by ACPI.
+/// Starts the VM, checks the boot count and disk size that the guest prints, and stops it through ACPI.
 #[track_caller]
 fn boot(node: &Node, id: u64, count: u16, disk_mib: u16) {
     ctl(node, id, "start", "running");

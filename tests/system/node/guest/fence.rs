@@ -1,5 +1,5 @@
-//! What becomes of a guest when its daemon can't renew the node's lease: with `ha=restart` it is over when the lease is, with `ha=stay`
-//! nothing happens to it.
+//! Guests when the daemon cannot renew the node's lease. With `ha=restart` a guest is killed at expiry; with `ha=stay`
+//! it keeps running.
 
 use crate::node::secure::poll_until;
 use crate::node::support::{Node, images};
@@ -8,7 +8,7 @@ use blixard::engine::host::process::parent;
 use blixard::engine::host::{BootClock, HostClock};
 use rustix::process::Signal;
 
-/// A node whose lease is short, with a guest that is fenced and one that stays.
+/// A node with a short lease, one fenced guest and one unfenced guest.
 struct Fixture {
     node: Node,
     fenced: u64,
@@ -40,21 +40,21 @@ impl Fixture {
         read(&open(&self.node.data().join("deadline")).unwrap()).unwrap()
     }
 
-    /// The fenced guest ends when the lease does, and not before; the other one runs on.
+    /// Asserts that the fenced guest is killed at lease expiry and not before, and that the other keeps running.
     fn assert_fenced_at_expiry(&self, initial: LeaseTerm) {
         let unfenced = self.pid(self.unfenced);
         assert!(unfenced.is_some());
-        poll_until("the fenced guest's end", || self.pid(self.fenced).is_none());
+        poll_until("the fenced guest to exit", || self.pid(self.fenced).is_none());
         let (now_ns, term) = (HostClock.now_ns(), self.term());
-        assert!(now_ns >= term.expires_ns, "it was ended {} ns before its time", term.expires_ns - now_ns);
+        assert!(now_ns >= term.expires_ns, "fenced {} ns too early", term.expires_ns - now_ns);
         assert_eq!(term.epoch, initial.epoch);
-        assert_eq!(self.pid(self.unfenced), unfenced, "the other one runs on");
+        assert_eq!(self.pid(self.unfenced), unfenced, "the unfenced guest keeps running");
     }
 
-    /// It is started anew, and that is no failure.
+    /// Asserts that the fenced guest is restarted without counting as a failure.
     fn assert_restarted(&self) {
         let status = |key: &str| self.node.value(&format!("vms/{}/status", self.fenced), key);
-        poll_until("another generation", || status("generation").as_deref() == Some("2"));
+        poll_until("the next generation", || status("generation").as_deref() == Some("2"));
         assert_eq!(self.node.wait(self.fenced), "running");
         assert!(self.pid(self.fenced).is_some());
         self.node.wait_line(&format!("vms/{}/events", self.fenced), "ended by its fence");
@@ -94,10 +94,10 @@ fn guest_survives_a_quick_daemon_restart() {
         let before = fixture.term();
         poll_until("a renewal", || fixture.term().expires_ns > before.expires_ns);
     }
-    poll_until("the end of what former lives had got", || HostClock.now_ns() > old_deadline_ns + 1_000_000_000);
+    poll_until("the leases of previous daemon runs to expire", || HostClock.now_ns() > old_deadline_ns + 1_000_000_000);
     assert_eq!(fixture.term().epoch, initial.epoch);
     assert_eq!(fixture.pid(fixture.fenced), pid);
-    // Its fence is not taken for it: what is asked for reaches the machine, and nothing of it stays.
+    // The fence is not mistaken for the VM: a stop reaches QEMU and leaves nothing behind.
     fixture.node.write(&format!("vms/{}/ctl", fixture.fenced), "stop\n").unwrap();
     assert_eq!(fixture.node.wait(fixture.fenced), "stopped");
     assert_eq!(fixture.pid(fixture.fenced), None);
@@ -116,6 +116,6 @@ fn guest_dies_with_its_fence_and_is_retried() {
     rustix::process::kill_process(pid, Signal::KILL).unwrap();
     fixture.node.wait_line(&format!("vms/{}/events", fixture.fenced), "killed from outside");
     let generation = || fixture.node.value(&format!("vms/{}/status", fixture.fenced), "generation");
-    poll_until("another generation", || generation().as_deref() == Some("2"));
+    poll_until("the next generation", || generation().as_deref() == Some("2"));
     assert_eq!(fixture.node.wait(fixture.fenced), "running");
 }

@@ -1,4 +1,4 @@
-//! Real guests: a Debian kernel under QEMU, one process each.
+//! Real guests: a Debian kernel under QEMU, one process per VM.
 
 use super::support::{Node, TEST_TIMEOUT_S, images};
 use blixard::engine::host::GUEST_UID_BASE;
@@ -12,7 +12,7 @@ mod access;
 mod disk_images;
 mod fence;
 
-/// The console's log, when this is in it.
+/// Waits until the console log contains `wanted`, and returns the log.
 fn wait_for_console(node: &Node, id: u64, wanted: &str) -> String {
     let deadline = Instant::now() + Duration::from_secs(TEST_TIMEOUT_S);
     loop {
@@ -44,18 +44,21 @@ mod slow {
         let processes = node.qemu_processes();
         assert_eq!(processes.iter().map(|(_, vm)| *vm).collect::<BTreeSet<_>>(), ids.iter().copied().collect());
         let status = |id: &u64, key: &str| node.value(&format!("vms/{id}/status"), key);
-        assert_eq!(ids.iter().filter_map(|id| status(id, "ip")).collect::<BTreeSet<_>>().len(), 8, "an address twice");
+        assert_eq!(ids.iter().filter_map(|id| status(id, "ip")).collect::<BTreeSet<_>>().len(), 8, "duplicate address");
         for id in &ids {
             let pid: u32 = status(id, "pid").unwrap().parse().unwrap();
-            assert!(processes.contains(&(pid, *id)), "vm {id}: status says pid {pid}, the host has {processes:?}");
-            // Whoever breaks out of a guest is nobody on its host, and has no right to the next guest.
+            assert!(
+                processes.contains(&(pid, *id)),
+                "vm {id}: status reports pid {pid}, but the host has {processes:?}"
+            );
+            // Each QEMU runs unprivileged under its own uid, so an escape reaches neither the host nor other guests.
             let own = GUEST_UID_BASE + u32::try_from(*id).unwrap();
             let uids = format!("Uid:\t{own}\t{own}\t{own}\t{own}\n");
             let process = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
             for line in [uids.as_str(), "CapEff:\t0000000000000000\n", "NoNewPrivs:\t1\n", "Seccomp:\t2\n"] {
                 assert!(process.contains(line), "vm {id} has no {line:?}:\n{process}");
             }
-            // The guest answers when it is ready, and prints it besides: which of the two comes first nobody has promised.
+            // The agent's ready message and the console's ready line may come in either order.
             let log = wait_for_console(&node, *id, "blixard: ready");
             let ip = status(id, "ip").unwrap();
             assert!(log.contains(&ip), "vm {id}: its console does not show its own address {ip}:\n{log}");
@@ -72,7 +75,7 @@ mod slow {
         let left: Vec<_> = std::fs::read_dir(node.data().join("vms")).unwrap().map(|e| e.unwrap().path()).collect();
         assert!(left.is_empty(), "files left: {left:?}");
         assert_eq!(node.read("ipam/default/leases").lines().filter(|l| l.contains("vm")).count(), 0, "leases are left");
-        // The pool's bridge stays for the next VM, until the node ends.
+        // The pool's bridge stays for the next VM until the node stops.
         let mut left = node.host_objects();
         left.retain(|path| !path.to_string_lossy().ends_with("-p1"));
         assert_eq!(left, Vec::<std::path::PathBuf>::new(), "a tap or a cgroup is left");
@@ -92,7 +95,7 @@ fn console_output_is_logged_once_while_the_daemon_is_frozen() {
     node.wait_line(&format!("vms/{id}/events"), "guest ready");
     node.type_at_console(id, "echo on-$((40 + 2)); sleep 2; seq 5000; echo end-$((40 + 2))", "on-42");
     let (frozen, file) = (node.freeze(), node.data().join(format!("vms/{id}/1/console.out")));
-    super::secure::poll_until("its last line", || std::fs::read_to_string(&file).unwrap().contains("end-42"));
+    super::secure::poll_until("the last console line", || std::fs::read_to_string(&file).unwrap().contains("end-42"));
     drop(frozen);
     let log = node.read(&format!("vms/{id}/log")).replace('\r', "");
     assert!(log.contains(&(1..=5000).map(|line| format!("{line}\n")).collect::<String>()), "{log}");
@@ -121,7 +124,8 @@ fn disk_contents_survive_a_stop() {
     node.delete(id);
 }
 
-/// systemd's answer is the only thing here that is not real: tests/system/node/machine.rs has the real one, where a guest would boot for minutes.
+/// systemd's answer is the only thing here that is not real: tests/system/node/machine.rs has the real one, where a
+/// guest would boot for minutes.
 #[test]
 fn host_shutdown_powers_guests_off() {
     let mut node = Node::qemu();
@@ -143,7 +147,7 @@ fn host_shutdown_powers_guests_off() {
     let log_text = node.log_text();
     assert!(log_text.contains("exit=PoweredOff"), "{log_text}");
 
-    // Nobody has stopped it: it is to run.
+    // The desired state is still running, so the VM restarts.
     node.start();
     node.wait_line(&format!("vms/{id}/events"), "guest ready generation 2");
 }
@@ -151,7 +155,7 @@ fn host_shutdown_powers_guests_off() {
 #[test]
 fn stop_during_boot_powers_the_guest_off() {
     let node = Node::qemu();
-    // Its grace is longer than this test's patience.
+    // The grace period exceeds the test timeout.
     let id = node.new_vm("image=tiny memory=128M grace=1h").unwrap();
     node.write(&format!("vms/{id}/ctl"), "start\n").unwrap();
     assert_eq!(node.wait(id), "running");
@@ -163,7 +167,7 @@ fn stop_during_boot_powers_the_guest_off() {
 #[test]
 fn rebooting_guest_is_silent_and_still_obeys_a_stop() {
     let node = Node::qemu();
-    // Longer than this test's patience.
+    // The grace period exceeds the test timeout.
     let id = node.new_vm("image=tiny memory=128M grace=1h").unwrap();
     let (ctl, ready) = (format!("vms/{id}/ctl"), format!("vms/{id}/ready"));
     node.write(&ctl, "start\n").unwrap();
@@ -204,13 +208,13 @@ fn guest_clock_is_correct_after_a_pause() {
 #[test]
 fn kill_overrides_a_restart_and_a_panic_is_a_crash() {
     let node = Node::qemu();
-    // Longer than this test's patience.
+    // The grace period exceeds the test timeout.
     let id = node.new_vm("image=tiny memory=128M grace=1h restart=never").unwrap();
     let send = |verb: &str| node.write(&format!("vms/{id}/ctl"), &format!("{verb}\n")).unwrap();
     send("start");
     assert_eq!(node.wait(id), "running");
     node.wait_line(&format!("vms/{id}/events"), "guest ready generation 1");
-    // Nobody there hears it power off any more.
+    // The guest now ignores power-off requests.
     node.type_at_console(id, "killall -STOP blixard-guest acpid; echo deaf-$((40 + 2))", "deaf-42");
     send("restart");
     send("kill");
@@ -253,7 +257,7 @@ fn a_stopped_node_leaves_no_device_behind() {
     let id = node.new_vm("image=tiny memory=128M").unwrap();
     node.write(&format!("vms/{id}/ctl"), "start\n").unwrap();
     assert_eq!(node.wait(id), "running");
-    assert!(node.host_objects().len() >= 2, "a tap and its bridge, a cgroup");
+    assert!(node.host_objects().len() >= 2, "expected a tap, a bridge and a cgroup");
     node.write(&format!("vms/{id}/ctl"), "kill\n").unwrap();
     assert_eq!(node.wait(id), "stopped");
     node.delete(id);
@@ -274,7 +278,7 @@ fn a_guest_outlives_the_daemon() {
         assert_eq!(node.qemu_processes(), processes, "the guest must not notice");
         node.start();
         assert_eq!(node.qemu_processes(), processes);
-        assert_eq!(node.read("vms/web/status"), status, "the same tree");
+        assert_eq!(node.read("vms/web/status"), status, "the status is unchanged");
         assert_eq!(node.wait(id), "running");
     }
     node.write("vms/web/ctl", "stop\n").unwrap();
@@ -282,7 +286,7 @@ fn a_guest_outlives_the_daemon() {
     assert_eq!(node.qemu_processes(), []);
 }
 
-/// The copy has records of the machine as if it were its own, and a disk to which the guest does not write.
+/// The copy has the VM's process records, but not the disk to which the guest writes.
 #[test]
 fn copied_data_dir_is_refused_and_the_guest_keeps_running() {
     let mut node = Node::qemu();
@@ -296,7 +300,7 @@ fn copied_data_dir_is_refused_and_the_guest_keeps_running() {
     let mut refused = copy.spawn();
     let mut stdout = String::new();
     BufReader::new(refused.stdout.take().unwrap()).read_line(&mut stdout).unwrap();
-    // One that is not refused would go on.
+    // A daemon that was not refused would keep running.
     refused.kill().unwrap();
     refused.wait().unwrap();
     let (log_text, reason) = (copy.log_text(), format!("vm {id} runs on with its disk in {}", node.data().display()));
@@ -304,7 +308,8 @@ fn copied_data_dir_is_refused_and_the_guest_keeps_running() {
     assert_eq!((processes.len(), node.qemu_processes()), (1, processes));
 }
 
-/// What an ordinary user types; $B is the program, $IMAGES the images. The user is Debian's `daemon`: fusermount3 wants one with a name.
+/// A session of an unprivileged user. `$B` is the binary and `$IMAGES` the image directory. The user is Debian's
+/// `daemon`, because fusermount3 needs a user with a name.
 const UNPRIVILEGED_SCRIPT: &str = r#"
 set -eu
 "$B" cluster init lab --data "$HOME/data" > /dev/null
@@ -332,7 +337,7 @@ echo delete > vms/$id/ctl
 cd /
 "#;
 
-/// A message of 9P2000.L as printf(1) is told it, in octal.
+/// A 9P2000.L message as octal escapes for printf(1).
 fn message(kind: u8, tag: u16, fields: &[&[u8]]) -> String {
     let body = fields.concat();
     let size = u32::try_from(7 + body.len()).unwrap();
@@ -344,7 +349,7 @@ fn string(text: &str) -> Vec<u8> {
     [&u16::try_from(text.len()).unwrap().to_le_bytes()[..], text.as_bytes()].concat()
 }
 
-/// Version, attach, walk to `path`, open with these flags and read: what a client says all at once.
+/// A pipelined version, attach, walk to `path`, open with `flags`, and read.
 fn read_requests(path: &[&str], flags: u32) -> String {
     let number = |n: u32| n.to_le_bytes();
     let (root, fid, nofid) = (number(0), number(1), number(u32::MAX));
@@ -365,7 +370,7 @@ fn hexadecimal(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// Ends the machines below a folder, which outlive a node that is not told to stop them: a test that fails leaves none.
+/// Kills the VMs under a directory on drop. They outlive their node, so a failed test would leave them running.
 struct KillVmsOnDrop(std::path::PathBuf);
 
 impl Drop for KillVmsOnDrop {
@@ -375,7 +380,6 @@ impl Drop for KillVmsOnDrop {
     }
 }
 
-/// A port that is free now.
 fn free_port() -> u16 {
     std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port()
 }
@@ -385,7 +389,7 @@ fn unprivileged_node_works_and_its_guest_is_unauthenticated() {
     let home = tempfile::Builder::new().prefix("plain").tempdir().unwrap();
     let _cleanup = KillVmsOnDrop(home.path().to_owned());
     let at = |name: &str| home.path().join(name).display().to_string();
-    // The program, the images and a device that all may open, each where the user can get at it, in a mount namespace of its own.
+    // In a private mount namespace, make the binary, the images and /dev/fuse accessible to the user.
     let script = format!(
         "set -eu; chmod 755 {home}; touch {B} {fuse}; mkdir {images} {user}
          mount --bind {built} {B}; mount --bind {made} {images}
@@ -415,10 +419,13 @@ fn unprivileged_node_works_and_its_guest_is_unauthenticated() {
     assert!(stdout.starts_with("running\nguest ready\n") && stdout.ends_with("stopped\n"), "{stdout}\n{stderr}");
     assert!(stdout.contains("missing not running as root: guests have no cgroups and no taps"), "{stdout}");
     assert!(stdout.contains("guest-uid 1\n") && stdout.contains("network user\n"), "{stdout}");
-    // The guest says that it is root, and its QEMU has the uid of the node's own admin.
+    // The guest claims to be root, and its QEMU runs under the uid of the node's admin.
     let replies: Vec<&str> = stdout.lines().filter(|line| line.contains("=host-42")).collect();
-    let [me, new] = replies[..] else { panic!("the guest did not ask twice: {stdout}") };
-    assert!([me, new].iter().all(|reply| reply.contains(&hexadecimal(b"9P2000.L"))), "it reached its host: {stdout}");
+    let [me, new] = replies[..] else { panic!("expected two replies: {stdout}") };
+    assert!(
+        [me, new].iter().all(|reply| reply.contains(&hexadecimal(b"9P2000.L"))),
+        "the guest reached its host: {stdout}"
+    );
     assert!(me.contains(&hexadecimal(b"user none\nrole none\n")), "{stdout}");
     let denied = hexadecimal(&[11, 0, 0, 0, 7, 3, 0, 13, 0, 0, 0]);
     assert!(new.contains(&denied), "Tlopen for writing is EACCES: {stdout}");

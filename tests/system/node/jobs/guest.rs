@@ -1,4 +1,4 @@
-//! Jobs with machines of their own, on a real daemon: real guests.
+//! Jobs in real VMs, on a real daemon.
 
 use super::{
     assert_no_job_resources, delete_jobs_and_assert_clean, final_state, job_stdout, new_job, parse_number, read_text,
@@ -9,7 +9,7 @@ use rustix::process::{Signal, kill_process};
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// The folders of machines that wait for jobs.
+/// The directories of pre-booted VMs.
 fn warm_dirs(node: &Node) -> Vec<PathBuf> {
     let entries = std::fs::read_dir(node.data().join("jobs")).unwrap().flatten();
     entries.filter(|entry| entry.file_name().to_str().unwrap().starts_with("warm-")).map(|entry| entry.path()).collect()
@@ -38,7 +38,8 @@ fn job_runs_in_its_own_vm() {
     assert!(status.contains("\nisolation vm\n") && status.contains("\nimage tiny\n"), "{status}");
     assert!(read_text(&node, &format!("jobs/{id}/result")).contains("\nexit code 4\n"));
 
-    let files = "d=$(mktemp -d); echo there > $d/file; blixard run 'cat file; pwd' --files $d image=tiny memory=128M -f; rm -r $d";
+    let files = "d=$(mktemp -d); echo there > $d/file; blixard run 'cat file; pwd' --files $d image=tiny memory=128M -f; rm \
+         -r $d";
     assert_eq!(String::from_utf8_lossy(&node.shell("sh", files).stdout), "there\n/work\n");
     delete_jobs_and_assert_clean(&node);
 }
@@ -51,53 +52,53 @@ fn several_jobs_run_in_an_existing_vm() {
     assert!(read_text(&node, &format!("jobs/{waiting}/why")).contains(&format!("has no vm {vm} whose guest answers")));
     node.write(&format!("vms/{vm}/ctl"), "start\n").unwrap();
     wait_for(&node, "the guest", || node.value("vms/web/status", "guest").as_deref() == Some("ready"));
-    // Two at a time, each with a folder of its own, and what one leaves in the machine the other sees.
+    // Two jobs run at once. Each has its own work directory, but they share the VM's file system.
     let other = new_job(
         &node,
         &format!("cmd='echo 7 > /seen; pwd; ls -A; touch left; setsid sleep 1000 & exec sleep 1000' vm={vm} in=none"),
     );
-    wait_for(&node, "the folder of the other", || stdout_so_far(&node, other).starts_with("/work/"));
+    wait_for(&node, "the other job's work directory", || stdout_so_far(&node, other).starts_with("/work/"));
     let third = new_job(&node, "cmd='cat /seen' vm=web in=none");
     assert_eq!((final_state(&node, third), job_stdout(&node, third)), ("succeeded".to_owned(), "7\n".to_owned()));
     let result = read_text(&node, &format!("jobs/{third}/result"));
     assert!(result.contains("\ncpu ") && result.contains("\nmemory-peak "), "{result}");
-    // It goes on without the daemon, and ends by its input.
+    // The job survives a daemon restart and finishes at the end of its input.
     node.kill();
     node.start();
     node.write(&format!("jobs/{waiting}/in"), "read\n").unwrap();
     assert_eq!(final_state(&node, waiting), "succeeded");
     assert!(job_stdout(&node, waiting).ends_with("out\nread\n"), "{}", job_stdout(&node, waiting));
     assert_eq!(read_text(&node, &format!("jobs/{waiting}/err")).lines().last(), Some("err"));
-    // One that is told to end ends, and nothing of it is left in there; one whose VM goes is lost.
+    // A cancelled job leaves nothing in the guest. A job whose VM stops is lost.
     node.write(&format!("jobs/{other}/ctl"), "cancel\n").unwrap();
     assert_eq!(final_state(&node, other), "cancelled");
     let probe = new_job(&node, "cmd='ls /work; ps | grep \"[s]leep 1000\"; true' vm=web in=none");
     assert_eq!(final_state(&node, probe), "succeeded");
-    assert_eq!(job_stdout(&node, probe), format!("{probe}-1\n"), "there is nothing but its own folder");
-    // An agent that is killed has a successor.
+    assert_eq!(job_stdout(&node, probe), format!("{probe}-1\n"), "only the job's own directory remains");
+    // A killed guest agent is respawned.
     node.type_at_console(vm, "killall -KILL blixard-guest; echo killed-$((40 + 2))", "killed-42");
     let lost = new_job(&node, "cmd='echo on; exec sleep 1000' vm=web in=none retries=0 on-lost=fail");
-    wait_for(&node, "that it runs", || stdout_so_far(&node, lost) == "on\n");
+    wait_for(&node, "the job to start", || stdout_so_far(&node, lost) == "on\n");
     node.write(&format!("vms/{vm}/ctl"), "kill\n").unwrap();
     assert_eq!(final_state(&node, lost), "failed");
     assert!(read_text(&node, &format!("jobs/{lost}/status")).contains("its VM has gone"));
     node.wait(vm);
     node.delete(vm);
-    // The network that VMs share stays; of the jobs nothing does.
+    // The VMs' shared network stays, but nothing of the jobs does.
     for id in [waiting, other, third, probe, lost] {
         std::fs::remove_dir(node.mount().join(format!("jobs/{id}"))).unwrap();
     }
-    wait_for(&node, "that nothing of a job is left", || {
+    wait_for(&node, "the cleanup of all jobs", || {
         std::fs::read_dir(node.data().join("jobs")).unwrap().next().is_none() && node.job_processes().is_empty()
     });
 }
 
-/// What it has printed so far.
+/// The job's stdout so far.
 fn stdout_so_far(node: &Node, id: u64) -> String {
     String::from_utf8(node.shell("sh", &format!("blixard logs {id}")).stdout).unwrap()
 }
 
-/// So many jobs in machines, and SIGKILLs of the daemon: each byte and each code is right, and nothing is left.
+/// Runs VM jobs while repeatedly killing the daemon. Checks all output and exit codes, and that nothing is left.
 fn run_jobs_with_kills(jobs: u64, pause_ms: u64) {
     let mut node = Node::qemu();
     let mut random = Random(u64::from(std::process::id()));
@@ -117,7 +118,7 @@ fn run_jobs_with_kills(jobs: u64, pause_ms: u64) {
     };
     let mut kills = 0;
     while ended(&node) < jobs {
-        // The moment of the kill is what is random here; nothing is waited for.
+        // This sleep randomizes the time of the kill; it does not wait for anything.
         std::thread::sleep(Duration::from_millis(pause_ms / 2 + random.below(pause_ms)));
         node.kill();
         kills += 1;
@@ -131,19 +132,19 @@ fn run_jobs_with_kills(jobs: u64, pause_ms: u64) {
         let (code, lines): (u64, String) = (codes[n], (n..=n + 3000).map(|line| format!("{line}\n")).collect());
         let result = read_text(&node, &format!("jobs/{id}/result"));
         assert!(result.contains(&format!("\nexit code {code}\n")), "{id}: {result}");
-        // The one moment at which a kill costs an attempt; nothing of that has run.
+        // The only window in which a kill costs an attempt. That attempt has not run anything.
         let events = node.shell("sh", &format!("sed -E '/ (succeeded|failed)/q' jobs/{id}/events")).stdout;
         let interrupted =
             String::from_utf8(events).unwrap().matches("the daemon went while it gave the job its machine").count();
         let attempt = format!("\nattempt {}\n", 1 + interrupted);
-        assert!(result.contains(&attempt), "it was lost, and run again: {}", node.log_text());
+        assert!(result.contains(&attempt), "the job was lost and rerun: {}", node.log_text());
         assert!(job_stdout(&node, id) == lines, "{id}: {result}");
         assert_eq!(read_text(&node, &format!("jobs/{id}/err")), format!("{n}\n"));
     }
     restart_and_assert_clean(&mut node);
 }
 
-/// What waits for jobs goes when the daemon ends.
+/// Restarts the daemon to discard pre-booted VMs, then asserts that nothing is left.
 fn restart_and_assert_clean(node: &mut Node) {
     node.stop();
     node.start();
@@ -159,7 +160,7 @@ mod slow {
         run_jobs_with_kills(8, 4_000);
     }
 
-    /// The shim is made when the daemon is dead already, of what that has handed over.
+    /// The zygote forks the shim after the daemon has died, from a request that was already sent.
     #[test]
     fn warm_vm_started_after_its_daemon_died_exits() {
         let mut node = Node::qemu();
@@ -167,12 +168,12 @@ mod slow {
         kill_process(zygote, Signal::STOP).unwrap();
         new_job(&node, "cmd=true image=tiny isolation=pool memory=128M");
         let has = |node: &Node, name: &str| warm_dirs(node).iter().any(|dir| dir.join(name).exists());
-        wait_for(&node, "a machine that is asked for", || has(&node, "socket"));
-        // To hand it over is the next thing that the daemon does, and nothing shows it.
+        wait_for(&node, "the request for a pre-booted vm", || has(&node, "socket"));
+        // The daemon sends the request next, and there is no event to wait for.
         std::thread::sleep(Duration::from_secs(2));
         node.kill();
         kill_process(zygote, Signal::CONT).unwrap();
-        wait_for(&node, "its end", || has(&node, "exit"));
+        wait_for(&node, "the pre-booted vm to exit", || has(&node, "exit"));
         node.start();
         final_state(&node, 1);
         restart_and_assert_clean(&mut node);
@@ -190,17 +191,17 @@ mod slow {
             job_stdout(node, id)
         };
         let first = run(&node);
-        wait_for(&node, "machines that wait", || warm_count(&node) == 2);
-        assert_ne!(run(&node), first, "each has its own");
-        wait_for(&node, "machines that wait", || warm_count(&node) == 2);
+        wait_for(&node, "pre-booted vms", || warm_count(&node) == 2);
+        assert_ne!(run(&node), first, "each job gets a different vm");
+        wait_for(&node, "pre-booted vms", || warm_count(&node) == 2);
         node.kill();
-        wait_for(&node, "the end of all machines", || node.job_processes().is_empty());
+        wait_for(&node, "all vms to exit", || node.job_processes().is_empty());
         node.start();
-        wait_for(&node, "that nothing is left of them", || warm_count(&node) == 0);
+        wait_for(&node, "the cleanup of the pre-booted vms", || warm_count(&node) == 0);
         delete_jobs_and_assert_clean(&node);
-        // A daemon that ends in order takes them along, and all that there was of them.
+        // A clean shutdown stops the pre-booted VMs and removes their files.
         run(&node);
-        wait_for(&node, "machines that wait", || warm_count(&node) == 2);
+        wait_for(&node, "pre-booted vms", || warm_count(&node) == 2);
         node.stop();
         assert_eq!((warm_count(&node), node.job_processes().len()), (0, 0));
         node.start();

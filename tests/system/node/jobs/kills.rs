@@ -1,4 +1,4 @@
-//! SIGKILL of the daemon around jobs: each byte that they print and each code that they end with is there afterwards.
+//! Jobs across a SIGKILL of the daemon: all output and exit codes are preserved.
 
 use super::{
     delete_jobs_and_assert_clean, final_state, job_stdout, new_job, next_line, read_bytes, read_text, spawn_cli,
@@ -9,12 +9,12 @@ use rustix::process::{Signal, kill_process};
 use std::io::{BufReader, Write};
 use std::os::unix::net::UnixStream;
 
-/// A file of the tree for writing.
+/// Opens a tree file for writing.
 fn open_for_write(node: &Node, path: &str) -> std::fs::File {
     std::fs::File::options().write(true).open(node.mount().join(path)).unwrap()
 }
 
-/// A job that has printed `begun`, and goes on when it is told something.
+/// Starts a job that prints `begun`, waits for a line of input, and then runs `then`.
 fn start_job(node: &Node, then: &str) -> u64 {
     let id = new_job(node, &format!("cmd='echo begun; read -r word; {then}' in=open on-lost=fail"));
     let mut stdout = BufReader::new(std::fs::File::open(node.mount().join(format!("jobs/{id}/out"))).unwrap());
@@ -50,7 +50,7 @@ fn running_jobs_survive_and_are_adopted() {
     delete_jobs_and_assert_clean(&node);
 }
 
-/// The kernel can't say where such a process is.
+/// The kernel cannot report the working directory of such a process.
 #[test]
 fn job_with_a_cwd_beyond_path_max_does_not_block_startup() {
     let mut node = Node::qemu();
@@ -74,14 +74,14 @@ fn job_with_a_cwd_beyond_path_max_does_not_block_startup() {
 #[test]
 fn exit_while_the_daemon_is_down_is_reported() {
     let mut node = Node::qemu();
-    // What it was told might be in the log only when the daemon dies, and not with the job: it goes on by itself.
+    // The job must proceed without input: input might only be in the log, not yet delivered, when the daemon dies.
     let line = "echo begun; sleep 2; head -c 200000 /dev/zero | tr \"\\\\0\" x; echo lost >&2; exit 9";
     let id = new_job(&node, &format!("cmd='{line}' in=none on-lost=fail"));
     let mut stdout = BufReader::new(std::fs::File::open(node.mount().join(format!("jobs/{id}/out"))).unwrap());
     assert_eq!(next_line(&mut stdout), "begun\n");
     drop(stdout);
     node.kill();
-    wait_for(&node, "its end", || node.job_processes().is_empty());
+    wait_for(&node, "the job to exit", || node.job_processes().is_empty());
     node.start();
     assert_eq!(final_state(&node, id), "failed");
     assert_eq!(node.value(&format!("jobs/{id}/result"), "exit").as_deref(), Some("code 9"));
@@ -98,11 +98,12 @@ fn cancel_survives_an_immediate_daemon_crash() {
     node.kill();
     node.start();
     assert_eq!(final_state(&node, id), "cancelled");
-    wait_for(&node, "that it is gone", || node.job_processes().is_empty());
+    wait_for(&node, "the job to exit", || node.job_processes().is_empty());
     delete_jobs_and_assert_clean(&node);
 }
 
-/// What was acknowledged is there, what was not may be; who goes on from there has given the job each byte once.
+/// Acknowledged input is kept, and unacknowledged input may be. A client that resumes from there delivers each byte
+/// once.
 #[test]
 fn input_resumes_after_a_daemon_crash() {
     let mut node = Node::qemu();
@@ -111,7 +112,7 @@ fn input_resumes_after_a_daemon_crash() {
     let path = format!("jobs/{id}/in");
     let (mut acknowledged, mut open) = (0, Vec::new());
     for (round, part) in words.chunks(10_000).enumerate() {
-        // A close is the end: it stays open, or the daemon is killed before it is closed.
+        // A close would end the input, so keep the file open or kill the daemon first.
         let mut input = open_for_write(&node, &path);
         input.write_all(part).unwrap();
         open.push(input);
@@ -121,7 +122,7 @@ fn input_resumes_after_a_daemon_crash() {
             open.clear();
             node.start();
         }
-        assert!(read_bytes(&node, &path) == words[..acknowledged], "what was acknowledged is kept");
+        assert!(read_bytes(&node, &path) == words[..acknowledged], "acknowledged input is kept");
     }
     node.write(&format!("jobs/{id}/ctl"), "go\n").unwrap();
     assert_eq!(final_state(&node, id), "succeeded");
@@ -129,18 +130,18 @@ fn input_resumes_after_a_daemon_crash() {
     delete_jobs_and_assert_clean(&node);
 }
 
-/// A node that is stopped, as for an update, lets go of all that is open; that is nobody's close.
+/// A clean shutdown, as for an upgrade, drops all open files. That must not count as a client's close.
 #[test]
 fn node_shutdown_does_not_close_job_input() {
     let mut node = Node::qemu();
     let mut writer = spawn_cli(&node, &["run", "cat", "--stdin", "--follow"]);
     writer.stdin.as_mut().unwrap().write_all(b"one\n").unwrap();
-    // Without a reader it would cancel the job.
+    // Without a reader, the CLI would cancel the job.
     let mut stdout = BufReader::new(writer.stdout.take().unwrap());
     assert_eq!(next_line(&mut stdout), "one\n");
     let mounted_input = open_for_write(&node, "jobs/1/in");
     node.stop();
-    assert!(!writer.wait().unwrap().success(), "it hears of it");
+    assert!(!writer.wait().unwrap().success(), "the client reports the shutdown");
     drop(mounted_input);
     node.start();
     assert_eq!(node.read("jobs/1/state"), "running\n");
@@ -150,7 +151,7 @@ fn node_shutdown_does_not_close_job_input() {
     delete_jobs_and_assert_clean(&node);
 }
 
-/// Between the number and the process: it begins after the next start.
+/// A job that was created but not yet started runs after the restart.
 #[test]
 fn job_created_just_before_a_crash_runs() {
     let mut node = Node::qemu();
@@ -166,12 +167,12 @@ fn job_created_just_before_a_crash_runs() {
         assert_eq!(final_state(&node, retried), if round == 0 { "succeeded" } else { "failed" });
         assert_eq!(node.value(&format!("jobs/{retried}/result"), "exit").unwrap(), format!("code {round}"));
         assert_eq!(job_stdout(&node, retried), format!("{round}\n"));
-        // At most once: it has run, or it was lost, and nobody has tried again.
+        // At most once: the job either ran, or was lost and not retried.
         let (state, status) = (final_state(&node, once), node.read(&format!("jobs/{once}/status")));
         assert!(status.contains("\nattempt 1\n"), "{status}");
         match &*state {
             "succeeded" => assert_eq!(job_stdout(&node, once), format!("once {round}\n")),
-            // Its process may have begun or not: nobody was there to see it.
+            // It is unknown whether the process started.
             "failed" => assert!(status.contains("\nerror ") && !status.contains("\nexit "), "{status}"),
             other => panic!("{other}: {status}"),
         }
@@ -179,20 +180,20 @@ fn job_created_just_before_a_crash_runs() {
     delete_jobs_and_assert_clean(&node);
 }
 
-/// The daemon dies when it has written down what is to be begun, and before there is a process: nothing has run, so it is begun.
+/// The daemon dies after writing the plan but before a process exists. Nothing has run, so the attempt is started.
 #[test]
 fn recorded_attempt_without_a_process_is_started() {
     let mut node = Node::qemu();
     for on_lost in ["retry", "fail"] {
-        // It makes the shims, and will not make this one.
+        // Freeze the zygote so that it does not fork this job's shim.
         let zygote = node.child_pid("shim");
         kill_process(zygote, Signal::STOP).unwrap();
         let id = new_job(&node, &format!("cmd='echo begun' in=none on-lost={on_lost}"));
         let socket = node.data().join(format!("jobs/{id}-1-process/socket"));
-        wait_for(&node, "that it is written down", || socket.exists());
+        wait_for(&node, "the attempt's socket", || socket.exists());
         node.kill();
         kill_process(zygote, Signal::KILL).unwrap();
-        wait_for(&node, "that nobody has its socket", || UnixStream::connect(&socket).is_err());
+        wait_for(&node, "the socket to close", || UnixStream::connect(&socket).is_err());
         node.start();
         assert_eq!(final_state(&node, id), "succeeded", "{}", node.read(&format!("jobs/{id}/status")));
         assert_eq!(node.value(&format!("jobs/{id}/result"), "attempt").as_deref(), Some("1"));

@@ -1,4 +1,4 @@
-//! Many jobs, and SIGKILLs of the daemon at random moments: each byte and each code is what it must be, and nothing is left.
+//! Many jobs with random SIGKILLs of the daemon: all output and exit codes are correct, and nothing is left behind.
 
 use super::{delete_jobs_and_assert_clean, wait_for};
 use crate::node::support::{Node, Random};
@@ -8,13 +8,13 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Condvar, Mutex};
 use std::time::{Duration, Instant};
 
-/// The most that a job prints or reads, in bytes.
+/// The maximum size of a job's input or output.
 const BYTES_MAX: u64 = 256 << 10;
-/// Clients that have jobs at the same time, and how many each has at a time.
+/// The number of concurrent clients, and of concurrent jobs per client.
 const CLIENTS: u64 = 4;
 const JOBS_PER_CLIENT: u64 = 6;
 
-/// What C's rand was in 1989 (ANSI X3.159, 4.10.2.2), as long words: what a job prints can be told without running it.
+/// The example `rand` of C89 (ANSI X3.159, 4.10.2.2) as 32-bit words, so that a job's output can be predicted.
 fn random_bytes(seed: u64, bytes: u64) -> Vec<u8> {
     let mut x = seed & 0x7fff_ffff;
     let words = (0..bytes.div_ceil(4)).flat_map(|_| {
@@ -24,12 +24,12 @@ fn random_bytes(seed: u64, bytes: u64) -> Vec<u8> {
     words.take(usize::try_from(bytes).unwrap()).collect()
 }
 
-/// The same in perl.
+/// The same generator in Perl.
 const RANDOM_BYTES_PERL: &str = r#"($x, $n) = @ARGV; $s = ""; while (length($s) < $n) { $x = ($x * 1103515245 + 12345) & 0x7fffffff; $s .= pack("V", $x) } print substr($s, 0, $n)"#;
 
-/// What one job is, and what is to come of it.
+/// A job and its expected results.
 struct JobPlan {
-    /// With a key, so that it is made once, however often it is asked for.
+    /// Has an idempotency key, so that retries create the job once.
     line: String,
     input: Option<Vec<u8>>,
     out: Vec<u8>,
@@ -62,14 +62,14 @@ impl JobPlan {
         }
     }
 
-    /// With the program in a variable, so that it needs no quotes.
+    /// The line with the Perl program in a variable, which avoids nested quoting.
     fn line(&self) -> String {
         let program = RANDOM_BYTES_PERL.replace('\\', "\\\\").replace('\'', "''");
         self.line.replacen(" id=", &format!(" env='P={program}' id="), 1)
     }
 }
 
-/// Lets clients wait for the daemon's next life.
+/// Counts daemon starts, so that clients can wait for the next one.
 #[derive(Default)]
 struct DaemonRuns {
     count: Mutex<u64>,
@@ -87,7 +87,7 @@ impl DaemonRuns {
     }
 }
 
-/// Is this what is seen of a daemon that was killed?
+/// Whether this error means that the daemon was killed.
 fn is_daemon_gone(error: &std::io::Error) -> bool {
     use rustix::io::Errno;
     let errno = error.raw_os_error().map(Errno::from_raw_os_error);
@@ -100,7 +100,7 @@ struct Client<'a> {
 }
 
 impl Client<'_> {
-    /// As often as the daemon dies.
+    /// Retries `act` after each daemon restart.
     fn retry<T>(&self, what: &str, mut act: impl FnMut() -> std::io::Result<T>) -> T {
         loop {
             let run = self.runs.current();
@@ -110,7 +110,7 @@ impl Client<'_> {
                     let timeout = Duration::from_secs(crate::node::support::TEST_TIMEOUT_S);
                     let count = self.runs.count.lock().unwrap();
                     let (_count, wait) = self.runs.next.wait_timeout_while(count, timeout, |now| *now == run).unwrap();
-                    assert!(!wait.timed_out(), "{what}: {error}, and no other life began");
+                    assert!(!wait.timed_out(), "{what}: {error}, and the daemon did not restart");
                 }
                 Err(error) => panic!("{what}: {error}"),
             }
@@ -124,26 +124,30 @@ impl Client<'_> {
             file.write_all(line.as_bytes())?;
             let mut response = String::new();
             file.read_to_string(&mut response)?;
-            Ok(response.trim().parse().unwrap_or_else(|_| panic!("{line} was answered by {response:?}")))
+            Ok(response.trim().parse().unwrap_or_else(|_| panic!("{line} returned {response:?}")))
         })
     }
 
-    /// Goes on where it was cut off: reading `in` tells what was taken.
+    /// Resumes after an interruption: reading `in` returns the accepted bytes.
     fn feed(&self, id: u64, input: &[u8]) {
         let path = self.mount.join(format!("jobs/{id}/in"));
         self.retry("in", || {
             let accepted = std::fs::read(&path)?;
-            assert!(input.starts_with(&accepted), "job {id} was given {} bytes that nobody wrote", accepted.len());
+            assert!(
+                input.starts_with(&accepted),
+                "the {} input bytes of job {id} differ from those written",
+                accepted.len()
+            );
             let mut file = std::fs::File::options().write(true).open(&path)?;
             for part in input[accepted.len()..].chunks(20_000) {
-                // A write that was cut off is not repeated, but looked at anew.
+                // An interrupted write is not repeated blindly; the retry reads `in` again.
                 let written = file.write(part)?;
                 assert_eq!(written, part.len());
             }
             Ok(())
         });
         let ctl = self.mount.join(format!("jobs/{id}/ctl"));
-        // It may have ended: then it has read all.
+        // The job may have finished already, in which case it has read all its input.
         self.retry("go", || std::fs::File::options().write(true).open(&ctl)?.write_all(b"go\n"));
     }
 
@@ -158,7 +162,7 @@ impl Client<'_> {
         let context = || format!("job {id}, {}: {result}", plan.line);
         assert_eq!(state, if plan.code == 0 { &b"succeeded\n"[..] } else { b"failed\n" }, "{}", context());
         assert!(result.contains(&format!("\nexit code {}\n", plan.code)), "{}", context());
-        assert!(result.contains("\nattempt 1\n"), "it was lost, and run again: {}", context());
+        assert!(result.contains("\nattempt 1\n"), "the job was lost and rerun: {}", context());
         for (name, expected) in [("out", &plan.out), ("err", &plan.err)] {
             let actual = self.read(id, name);
             assert!(actual == *expected, "{name}: {} bytes instead of {}: {}", actual.len(), expected.len(), context());
@@ -181,10 +185,10 @@ impl Client<'_> {
     }
 }
 
-/// So many jobs, and a SIGKILL about every `pause`.
+/// Runs `jobs` jobs and kills the daemon about every `pause`.
 fn run_jobs_with_kills(jobs: u64, pause: Duration) {
     let seed = std::env::var("BLIXARD_SEED").ok().and_then(|s| s.parse().ok()).unwrap_or(u64::from(std::process::id()));
-    println!("BLIXARD_SEED={seed} plays the same choices again");
+    println!("BLIXARD_SEED={seed} repeats these choices");
     let mut random = Random(seed);
     let plans: Vec<Vec<JobPlan>> = (0..CLIENTS)
         .map(|client| {
@@ -206,7 +210,7 @@ fn run_jobs_with_kills(jobs: u64, pause: Duration) {
             })
             .collect();
         while !clients.iter().all(|client| client.is_finished()) {
-            // The moment of the kill is what is random here; nothing is waited for.
+            // This sleep randomizes the time of the kill; it does not wait for anything.
             let pause_ms = u64::try_from(pause.as_millis()).unwrap();
             std::thread::sleep(Duration::from_millis(pause_ms / 2 + random.below(pause_ms)));
             node.kill();
@@ -218,9 +222,9 @@ fn run_jobs_with_kills(jobs: u64, pause: Duration) {
     });
     println!("{} jobs, {kills} kills, {:?}", done.load(Ordering::Relaxed), started.elapsed());
     assert_eq!(done.into_inner() as u64, jobs);
-    assert!(kills > 1, "nobody was killed: that proves nothing");
-    assert_eq!(node.read("jobs/list").lines().count() as u64, 1 + jobs, "each was made once");
-    wait_for(&node, "that no process of a job is left", || node.job_processes().is_empty());
+    assert!(kills > 1, "too few kills to prove anything");
+    assert_eq!(node.read("jobs/list").lines().count() as u64, 1 + jobs, "each job was created once");
+    wait_for(&node, "all job processes to exit", || node.job_processes().is_empty());
     delete_jobs_and_assert_clean(&node);
 }
 

@@ -1,4 +1,4 @@
-//! Jobs as their users meet them: a real daemon, real processes, over the mount and over 9P.
+//! End-to-end job tests: a real daemon and real processes, over FUSE and 9P.
 
 mod contained;
 mod guest;
@@ -13,23 +13,23 @@ use std::io::{BufRead, BufReader, Read, Write};
 use std::process::{Child, Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
-/// Waits until something is so that nothing tells of.
+/// Polls until `condition` holds. Panics with the daemon's log on timeout.
 fn wait_for(node: &Node, what: &str, mut condition: impl FnMut() -> bool) {
     let deadline = Instant::now() + Duration::from_secs(TEST_TIMEOUT_S);
     while !condition() {
-        assert!(Instant::now() < deadline, "{what} did not come about; trace:\n{}", node.log_text());
+        assert!(Instant::now() < deadline, "timed out waiting for {what}; log:\n{}", node.log_text());
         std::thread::sleep(Duration::from_millis(20));
     }
 }
 
-/// What of a job's files can be read to its end within the patience of a test.
+/// Reads a job's file to EOF, with a timeout.
 fn read_bytes(node: &Node, path: &str) -> Vec<u8> {
     let (sender, receiver) = std::sync::mpsc::channel();
     let at = node.mount().join(path);
     std::thread::spawn(move || sender.send(std::fs::read(at)));
     match receiver.recv_timeout(Duration::from_secs(TEST_TIMEOUT_S)) {
-        Ok(read) => read.unwrap_or_else(|error| panic!("{path}: {error}; trace:\n{}", node.log_text())),
-        Err(_) => panic!("{path} does not end; {}\ntrace:\n{}", node.read("jobs/list"), node.log_text()),
+        Ok(read) => read.unwrap_or_else(|error| panic!("{path}: {error}; log:\n{}", node.log_text())),
+        Err(_) => panic!("no EOF on {path}; {}\nlog:\n{}", node.read("jobs/list"), node.log_text()),
     }
 }
 
@@ -37,16 +37,16 @@ fn read_text(node: &Node, path: &str) -> String {
     String::from_utf8_lossy(&read_bytes(node, path)).into_owned()
 }
 
-/// Makes a job, and gives its number.
+/// Creates a job and returns its id.
 fn new_job(node: &Node, line: &str) -> u64 {
     let mut file = std::fs::File::options().read(true).write(true).open(node.mount().join("jobs/new")).unwrap();
     file.write_all(format!("{line}\n").as_bytes()).unwrap_or_else(|e| panic!("{line}: {e}: {}", node.read("err")));
     let mut response = String::new();
     file.read_to_string(&mut response).unwrap();
-    response.trim().parse().unwrap_or_else(|_| panic!("new answered {response:?}"))
+    response.trim().parse().unwrap_or_else(|_| panic!("new returned {response:?}"))
 }
 
-/// The state in which a job ends.
+/// Waits for a job and returns its final state.
 fn final_state(node: &Node, id: u64) -> String {
     read_text(node, &format!("jobs/{id}/wait")).trim().to_owned()
 }
@@ -55,13 +55,13 @@ fn job_stdout(node: &Node, id: u64) -> String {
     read_text(node, &format!("jobs/{id}/out"))
 }
 
-/// Deletes each job; then nothing is left of any: no process, cgroup, folder, nor promise.
+/// Deletes all jobs, then asserts that no process, cgroup, directory or allocation remains.
 fn delete_jobs_and_assert_clean(node: &Node) {
     let ids: Vec<u64> =
         node.read("jobs/list").lines().skip(1).map(|l| parse_number(l.split_whitespace().next().unwrap())).collect();
     for id in ids {
         if !node.mount().join(format!("jobs/{id}")).exists() {
-            // It was one of an array, and went with it.
+            // An array element that was deleted with its array.
             continue;
         }
         let _ = node.write(&format!("jobs/{id}/ctl"), "cancel\n");
@@ -72,22 +72,22 @@ fn delete_jobs_and_assert_clean(node: &Node) {
 }
 
 fn parse_number(text: &str) -> u64 {
-    text.parse().unwrap_or_else(|_| panic!("{text:?} is no number"))
+    text.parse().unwrap_or_else(|_| panic!("{text:?} is not a number"))
 }
 
-/// What there is on the host, and what is promised, when there is no job any more.
+/// Asserts that no host resource or allocation of any job remains.
 fn assert_no_job_resources(node: &Node) {
     let dirs = || std::fs::read_dir(node.data().join("jobs")).unwrap().flatten().map(|e| e.path()).collect::<Vec<_>>();
-    wait_for(node, &format!("that nothing of a job is left in {:?}", dirs()), || dirs().is_empty());
-    wait_for(node, "that no process of a job is left", || node.job_processes().is_empty());
+    wait_for(node, &format!("the removal of {:?}", dirs()), || dirs().is_empty());
+    wait_for(node, "all job processes to exit", || node.job_processes().is_empty());
     let objects = || node.host_objects();
-    wait_for(node, &format!("that nothing is left of {:?}", objects()), || objects().is_empty());
+    wait_for(node, &format!("the removal of {:?}", objects()), || objects().is_empty());
     let mounts = std::fs::read_to_string("/proc/mounts").unwrap();
     assert!(!mounts.contains(node.data().to_str().unwrap()), "{mounts}");
     let name = node.read("nodes/list").lines().nth(1).unwrap().split_whitespace().next().unwrap().to_owned();
     let json: serde_json::Value = serde_json::from_str(&node.read(&format!("nodes/{name}/json"))).unwrap();
     assert_eq!((json["memory_promised"].as_u64(), json["vcpus_promised"].as_u64()), (Some(0), Some(0)), "{json}");
-    wait_for(node, "that no task of a job is left", || {
+    wait_for(node, "all job tasks to finish", || {
         node.value(&format!("nodes/{name}/status"), "jobs-here").as_deref() == Some("0")
     });
 }
@@ -120,7 +120,7 @@ fn job_transcript_passes_over_9p() {
     delete_jobs_and_assert_clean(&node);
 }
 
-/// The command line, as somebody who looks on starts it.
+/// Spawns the CLI with piped standard streams.
 fn spawn_cli(node: &Node, arguments: &[&str]) -> Child {
     Command::new(env!("CARGO_BIN_EXE_blixard"))
         .args(arguments)
@@ -136,7 +136,6 @@ fn lossy_text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }
 
-/// The next line that it prints.
 fn next_line(output: &mut impl BufRead) -> String {
     let mut line = String::new();
     output.read_line(&mut line).unwrap();
@@ -162,12 +161,16 @@ fn ctrl_c_cancels_a_followed_job_and_shows_its_final_output() {
 fn terminating_the_cli_cancels_the_job_it_follows_or_feeds() {
     let node = Node::qemu();
     let mut fed = spawn_cli(&node, &["run", "cat; echo that was all", "-i"]);
-    // It stays open: to wait for a child closes its own.
+    // Take stdin so that it stays open: `wait` would close it.
     let mut input = fed.stdin.take().unwrap();
     input.write_all(b"the first half\n").unwrap();
     assert_eq!(next_line(&mut BufReader::new(fed.stdout.take().unwrap())), "1\n");
     kill_process(Pid::from_child(&fed), Signal::TERM).unwrap();
-    assert_eq!((fed.wait().unwrap().code(), &*final_state(&node, 1)), (Some(130), "cancelled"), "half is not all");
+    assert_eq!(
+        (fed.wait().unwrap().code(), &*final_state(&node, 1)),
+        (Some(130), "cancelled"),
+        "partial input must not count as complete"
+    );
     drop(input);
     let piped = node.shell("sh", "blixard run 'while :; do echo on; sleep 0.1; done' -f | head -n 1");
     assert_eq!((&*lossy_text(&piped.stdout), &*final_state(&node, 2)), ("on\n", "cancelled"));
@@ -202,7 +205,7 @@ fn follow_exits_with_the_job_despite_unread_input() {
     let stdin = open.stdin.take().unwrap();
     let mut transcript = String::new();
     open.stdout.take().unwrap().read_to_string(&mut transcript).unwrap();
-    assert_eq!((&*transcript, open.wait().unwrap().code()), ("hi\n", Some(3)), "nothing was typed, and nothing ended");
+    assert_eq!((&*transcript, open.wait().unwrap().code()), ("hi\n", Some(3)), "stdin was neither written nor closed");
     drop(stdin);
     let head = node.shell("sh", "seq 1 1000 | blixard run 'head -n 1' -i -f");
     assert_eq!((String::from_utf8_lossy(&head.stdout), head.status.code()), ("1\n".into(), Some(0)));
@@ -215,7 +218,7 @@ fn oversized_input_cancels_the_job() {
     let oversized = node.shell("sh", "head -c 2M /dev/zero | blixard run 'wc -c' -i -f");
     let transcript = String::from_utf8_lossy(&oversized.stderr);
     assert!(transcript.contains("a job is given 1024 KiB to read at most"), "{transcript}");
-    assert_eq!(oversized.status.code(), Some(125), "none of the codes of a job");
+    assert_eq!(oversized.status.code(), Some(125), "the code is distinct from a job's");
     assert_eq!(final_state(&node, 1), "cancelled");
     assert_eq!(job_stdout(&node, 1), "");
     delete_jobs_and_assert_clean(&node);
@@ -234,8 +237,8 @@ fn partial_input_resumes_by_idempotency_key() {
     let status = node.mount().join("jobs/2/status");
     let has_partial_input =
         || std::fs::read_to_string(&status).is_ok_and(|status| status.contains("\ninput 2 so far\n"));
-    wait_for(&node, "what it was given", has_partial_input);
-    // Who goes down has ended nobody's input.
+    wait_for(&node, "the partial input", has_partial_input);
+    // A daemon crash does not close the job's input.
     node.kill();
     drop(input);
     cut.wait().unwrap();
@@ -253,7 +256,7 @@ fn cli_exits_on_sigterm_while_its_stdout_is_blocked() {
     let mut child = spawn_cli(&node, &["run", "yes", "-f"]);
     let mut transcript = BufReader::new(child.stdout.take().unwrap());
     assert_eq!(next_line(&mut transcript), "y\n");
-    // By then it has more to say than the pipe takes.
+    // By then the client has more output than the pipe holds.
     wait_for(&node, "enough output", || node.shell("sh", "blixard logs 1").stdout.len() > 1 << 20);
     kill_process(Pid::from_child(&child), Signal::TERM).unwrap();
     assert_eq!((child.wait().unwrap().code(), &*final_state(&node, 1)), (Some(130), "cancelled"));
@@ -275,15 +278,15 @@ fn input_directory_is_delivered_completely_or_not_at_all() {
     assert_eq!((final_state(&node, 2), job_stdout(&node, 2)), ("cancelled".to_owned(), String::new()));
     let none = node.shell("sh", "blixard run true --files /nowhere");
     assert!(none.status.code() == Some(1) && transcript(none).contains("No such file"));
-    assert_eq!(new_job(&node, "cmd=true in=none"), 3, "there was no other job");
+    assert_eq!(new_job(&node, "cmd=true in=none"), 3, "the failed command created no job");
     assert_eq!(final_state(&node, 3), "succeeded");
-    // Cut off between two files, where tar(1) sees no fault.
+    // An archive truncated between two files, which tar(1) would accept.
     let cut = new_job(&node, "cmd='echo never' in=files");
     let archive = node.shell("sh", "d=$(mktemp -d) && echo 1 > $d/a && tar -C $d -c a; rm -r $d").stdout;
     std::fs::write(node.mount().join(format!("jobs/{cut}/in")), &archive[..1_024]).unwrap();
     assert_eq!((final_state(&node, cut), job_stdout(&node, cut)), ("failed".to_owned(), String::new()));
     assert!(node.read(&format!("jobs/{cut}/result")).contains("no whole tar archive"));
-    // What can't be kept is told.
+    // A file that cannot be collected is reported.
     let pipe = new_job(&node, "cmd='mkfifo p'");
     assert_eq!(final_state(&node, pipe), "succeeded");
     let result = node.read(&format!("jobs/{pipe}/result"));
@@ -309,13 +312,13 @@ fn all_readers_see_output_while_the_job_runs() {
         );
         let so_far: String = (0..=n).map(|n| format!("got {n}\n")).collect();
         let now = node.shell("sh", &format!("blixard logs {id}"));
-        assert_eq!(String::from_utf8_lossy(&now.stdout), so_far, "who does not want to wait");
+        assert_eq!(String::from_utf8_lossy(&now.stdout), so_far, "a reader that does not follow");
     }
     drop(input);
     assert_eq!(final_state(&node, id), "succeeded");
     assert_eq!([next_line(&mut one), next_line(&mut other), next_line(&mut third)], ["", "", ""]);
     assert!(logs.wait().unwrap().success());
-    assert_eq!(job_stdout(&node, id), "got 0\ngot 1\ngot 2\n", "who comes later sees the same");
+    assert_eq!(job_stdout(&node, id), "got 0\ngot 1\ngot 2\n", "a later reader sees the same output");
     delete_jobs_and_assert_clean(&node);
 }
 
@@ -339,7 +342,7 @@ fn expired_job_is_removed_completely() {
     let mut gone = 0;
     while gone < ids.len() {
         let line = next_line(&mut events);
-        assert!(!line.is_empty(), "the events ended");
+        assert!(!line.is_empty(), "the event stream ended");
         gone += usize::from(line.ends_with(" removed\n"));
     }
     assert_eq!(node.read("jobs/list").lines().count(), 1);

@@ -1,4 +1,4 @@
-//! What README.md and docs/jobs.md show is typed, and comes out as it is shown.
+//! Runs the job examples in README.md and docs/jobs.md and checks their output.
 
 use super::{delete_jobs_and_assert_clean, read_text};
 use crate::node::support::Node;
@@ -9,7 +9,7 @@ fn read_repo_file(file: &str) -> String {
     std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join(file)).unwrap()
 }
 
-/// The lines of a text that are typed, or come back.
+/// The indented example lines of a Markdown text: commands and their output.
 fn example_lines(text: &str) -> String {
     text.lines().filter_map(|line| line.strip_prefix("    ")).map(|line| format!("{line}\n")).collect()
 }

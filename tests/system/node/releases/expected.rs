@@ -1,4 +1,4 @@
-//! Compares a node's tree with what a release showed. Every old key and value must be there; keys may be added.
+//! Compares a node's tree with a release's recorded tree. Every old key and value must be present; keys may be added.
 
 use crate::node::support::Node;
 use crate::support::releases::Release;
@@ -85,7 +85,7 @@ fn name(file: &str) -> &str {
     file.rsplit('/').next().unwrap()
 }
 
-/// What the node shows for an expected file. Some of those describe a file of the tree without being a copy of it.
+/// The node's current contents for an expected file. Some expected files are digests or listings, not copies.
 fn current_contents(node: &Node, file: &str, old: &[u8]) -> Vec<u8> {
     let path = node.mount().join(file);
     let read = |path: &Path| std::fs::read(path).unwrap_or_else(|error| panic!("{file}: {error}"));

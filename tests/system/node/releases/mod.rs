@@ -1,4 +1,4 @@
-//! The two compatibility promises: what a release stored still opens, and what it offered is still there.
+//! Compatibility with earlier releases: their stored data still opens, and their interface still exists.
 
 mod expected;
 
@@ -16,10 +16,10 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
 
 const BLIXARD: &str = env!("CARGO_BIN_EXE_blixard");
-/// Where the format of the state is in a snapshot.
+/// The offset of the state format number in a snapshot.
 const SNAPSHOT_FORMAT_BYTE: usize = 40;
 
-/// A node, not started, whose clock shows the time at which the fixture was made. So its jobs never expire.
+/// An unstarted node whose clock is set to the fixture's creation time, so that its jobs never expire.
 fn node_at_time_of(expected: &Expected) -> Node {
     let mut node = Node::unstarted(&["--hypervisor", "qemu", "--images", images().to_str().unwrap()]);
     let libraries = std::fs::read_dir("/usr/lib").unwrap().flatten();

@@ -1,4 +1,5 @@
-//! A job that was started, as the daemon sees it: it asks the job's shim, and when that is gone, it reads what the shim has left.
+//! The daemon's handle to a started attempt. It queries the shim while that runs, and reads the shim's files
+//! afterwards.
 
 use super::leftover;
 use crate::engine::adapters::process::limits::{RECONNECTS_MAX, REPLY_TIMEOUT};
@@ -20,11 +21,11 @@ pub(crate) struct ProcessAttempt {
     run_dir: PathBuf,
     plan: ShimPlan,
     groups: Arc<CgroupTree>,
-    /// 0: not known, or gone.
+    /// 0 if the process is unknown or has exited.
     pid: AtomicU32,
-    /// The connection by which it is fed; one feeds at a time.
+    /// The connection for sending input. The lock serializes writers.
     input_link: Mutex<Option<ShimClient>>,
-    /// The connection by which it was asked how it began: its end is awaited there, too.
+    /// The connection on which the start was confirmed. It is reused to wait for the shim's exit.
     start_confirmation: Mutex<Option<ShimClient>>,
     exit: OnceCell<AttemptExit>,
 }
@@ -43,7 +44,7 @@ impl ProcessAttempt {
         }
     }
 
-    /// Waits until its shim has started the job, or has not.
+    /// Waits until the shim has started the job or failed to.
     pub(crate) async fn start_confirmation(&self, timeout: Duration) -> Result<(), AdapterError> {
         if let Some((link, ShimReply::Job(pid))) = self.request_with_timeout(timeout, ShimRequest::Job).await? {
             self.pid.store(pid.unwrap_or(0), Ordering::Relaxed);
@@ -51,15 +52,15 @@ impl ProcessAttempt {
             return Ok(());
         }
         match plan::read::<String>(&self.run_dir, FAULT).map_err(|error| run_dir_error(&self.run_dir, error))? {
-            Some(message) => Err(AdapterError::Failed(format!("the job can't be contained: {message}"))),
-            // It has ended already, or its end will say what is known of it.
+            Some(message) => Err(AdapterError::Failed(format!("cannot sandbox the job: {message}"))),
+            // The job has already ended; `ended` reports the outcome.
             None if self.may_have_started()? => Ok(()),
-            None => Err(run_dir_error(&self.run_dir, "the job's shim has ended before there was a job")),
+            None => Err(run_dir_error(&self.run_dir, "the job's shim exited before starting the job")),
         }
     }
 
-    /// It has not said in time that it has begun: ends whatever there is of it, and gives the error if it is sure that it never did, else
-    /// [`AdapterError::Indeterminate`].
+    /// Kills an attempt whose start was not confirmed. Returns `error` if the job certainly never started, and
+    /// [`AdapterError::Indeterminate`] otherwise.
     pub(crate) async fn abort_start(&self, error: AdapterError) -> AdapterError {
         let never_started = match self.terminate().await {
             Ok(()) => self.had_no_job().await,
@@ -68,27 +69,29 @@ impl ProcessAttempt {
         match never_started {
             Ok(true) => error,
             Ok(false) => AdapterError::Indeterminate(error.to_string()),
-            Err(cleanup_error) => AdapterError::Indeterminate(format!("{error}; and then: {cleanup_error}")),
+            Err(cleanup_error) => AdapterError::Indeterminate(format!("{error}; cleanup also failed: {cleanup_error}")),
         }
     }
 
-    /// Of one that has ended: was there never a process of the job?
+    /// For an ended attempt: true if the job's process never existed.
     async fn had_no_job(&self) -> Result<bool, AdapterError> {
         let to_error = |error: std::io::Error| run_dir_error(&self.run_dir, error);
         if let Some(exit) = plan::read_exit(&self.run_dir).map_err(to_error)? {
             return Ok(matches!(exit.outcome, AttemptOutcome::NotStarted(_)));
         }
-        // Without a shim there was no job, and one that could not begin it has said so. One that has had no time yet may still begin it.
+        // There was no job if the shim reported a fault or never existed. A live shim that has not recorded itself yet
+        // may still start it.
         Ok(plan::read::<String>(&self.run_dir, FAULT).map_err(to_error)?.is_some()
             || (!self.is_alive().await? && self.shim()?.is_none()))
     }
 
-    /// Is there a shim?
+    /// True if the shim's socket accepts connections.
     pub(crate) async fn is_alive(&self) -> Result<bool, AdapterError> {
         Ok(ShimClient::connect(&self.run_dir).await?.is_some())
     }
 
-    /// Has there been a shim? It writes down who it is before there is a job. A host that fell may have lost that; then there may have been one.
+    /// True if a shim may have existed. A shim records its identity before it starts the job. A host crash can lose
+    /// that record, so this is always true after a reboot.
     pub(crate) fn may_have_started(&self) -> Result<bool, AdapterError> {
         for name in [SHIM, FAULT, EXIT] {
             if self.run_dir.join(name).try_exists().map_err(|error| run_dir_error(&self.run_dir, error))? {
@@ -98,7 +101,7 @@ impl ProcessAttempt {
         Ok(boot_id().map_err(|error| run_dir_error(&self.run_dir, error))? != self.plan.boot_id)
     }
 
-    /// Ends what runs of it, and returns when its shim's process is gone: one that does not obey is killed.
+    /// Kills the attempt and waits for the shim to exit. An unresponsive shim is killed.
     pub(crate) async fn terminate(&self) -> Result<(), AdapterError> {
         let graceful = async {
             let link = self.request_with_timeout(REPLY_TIMEOUT, ShimRequest::Cancel { grace_ms: 0 }).await?;
@@ -121,7 +124,7 @@ impl ProcessAttempt {
         plan::read::<ShimIdentity>(&self.run_dir, SHIM).map_err(|error| run_dir_error(&self.run_dir, error))
     }
 
-    /// The process itself goes a moment after its socket.
+    /// Waits for the shim's process, which exits shortly after closing its socket.
     async fn wait_for_shim_exit(&self) -> Result<(), AdapterError> {
         let Some(shim) = self.shim()? else { return Ok(()) };
         if boot_id().map_err(|error| run_dir_error(&self.run_dir, error))? != self.plan.boot_id {
@@ -135,7 +138,7 @@ impl ProcessAttempt {
         Ok(())
     }
 
-    /// The answer, and the connection on which it came. None: the shim is gone.
+    /// Sends a request on a new connection and returns the connection with the reply; `None` if the shim is gone.
     async fn request_with_timeout(
         &self,
         timeout: Duration,
@@ -147,7 +150,7 @@ impl ProcessAttempt {
             Ok(reply.map(|reply| (link, reply)))
         };
         let timed_out =
-            |_| run_dir_error(&self.run_dir, format!("the job's shim does not answer within {}s", timeout.as_secs()));
+            |_| run_dir_error(&self.run_dir, format!("the job's shim did not respond within {}s", timeout.as_secs()));
         tokio::time::timeout(timeout, exchange).await.map_err(timed_out)?
     }
 
@@ -156,13 +159,10 @@ impl ProcessAttempt {
     }
 
     fn unexpected_reply(&self, reply: ShimReply) -> AdapterError {
-        run_dir_error(&self.run_dir, format!("the job's shim answered '{reply}'"))
+        run_dir_error(&self.run_dir, format!("unexpected reply from the job's shim: '{reply}'"))
     }
 
-    /// Its time begins now, as this order has it.
-    ///
-    /// # Errors
-    /// It has ended.
+    /// Starts the job's timeout, with the limits of this spec. Fails if the shim has exited.
     pub(crate) async fn start_timeout(&self, spec: &AttemptSpec) -> Result<(), AdapterError> {
         let (grace_ms, output_bytes_max) = (spec.grace_ms, spec.output_bytes_max);
         let request = ShimRequest::Begin { timeout_ms: spec.timeout_ms.unwrap_or(0), grace_ms, output_bytes_max };
@@ -173,9 +173,9 @@ impl ProcessAttempt {
         }
     }
 
-    /// One piece of the input. Gives what the job has taken.
+    /// Sends one chunk of input and returns the total number of bytes accepted.
     async fn feed_chunk(&self, link: &mut Option<ShimClient>, offset: u64, bytes: &[u8]) -> Result<u64, AdapterError> {
-        // Out of its place while it is used: who drops this call must not leave an answer to the next.
+        // Take the connection out while in use, so that a dropped call cannot leave its reply for the next one.
         let mut connection = match link.take() {
             Some(link) => link,
             None => ShimClient::connect(&self.run_dir).await?.ok_or(AdapterError::Ended)?,
@@ -192,7 +192,7 @@ impl ProcessAttempt {
         }
     }
 
-    /// Waits for the shim's end, and finds out how it went.
+    /// Waits for the shim to exit and determines the outcome.
     async fn wait_for_exit(&self) -> Result<AttemptExit, AdapterError> {
         let mut start_link = self.start_confirmation.lock().await.take();
         for connects in 0.. {
@@ -203,19 +203,22 @@ impl ProcessAttempt {
             match link {
                 None => break,
                 Some(_) if connects == RECONNECTS_MAX => {
-                    return Err(run_dir_error(&self.run_dir, "the job's shim ends its connections, and does not end"));
+                    return Err(run_dir_error(
+                        &self.run_dir,
+                        "the job's shim keeps closing connections but does not exit",
+                    ));
                 }
                 Some(link) => link.closed().await,
             }
         }
         let exit = match plan::read_exit(&self.run_dir).map_err(|error| run_dir_error(&self.run_dir, error))? {
-            // Its shim has cleared up, or is about to.
+            // The shim has cleaned up, or is about to.
             Some(exit) => exit,
             None => {
                 let exit = self.record_lost().await?;
-                // What can't be removed now is removed with the attempt, or that says why not.
+                // Removing the attempt retries this and reports any failure.
                 if let Err(error) = leftover::remove_cgroup(&self.groups, &self.plan).await {
-                    tracing::warn!(job = self.plan.order.job, %error, "a job has ended, and its cgroup is still there");
+                    tracing::warn!(job = self.plan.order.job, %error, "cannot remove the cgroup of an ended job");
                 }
                 exit
             }
@@ -225,16 +228,16 @@ impl ProcessAttempt {
         Ok(exit)
     }
 
-    /// Its shim went without a word. What still runs of it is ended before that is said.
+    /// Records the outcome for a shim that exited without writing one. Kills any remaining processes first.
     async fn record_lost(&self) -> Result<AttemptExit, AdapterError> {
         let fault: Option<String> =
             plan::read(&self.run_dir, FAULT).map_err(|error| run_dir_error(&self.run_dir, error))?;
         let current_boot_id = boot_id().map_err(|error| run_dir_error(&self.run_dir, error))?;
         let how = match fault {
-            Some(message) => AttemptOutcome::HostFault(format!("the job can't be contained: {message}")),
-            None if current_boot_id != self.plan.boot_id => AttemptOutcome::Lost(
-                "the host was started anew while the job ran, or before it was told how it ended".to_owned(),
-            ),
+            Some(message) => AttemptOutcome::HostFault(format!("cannot sandbox the job: {message}")),
+            None if current_boot_id != self.plan.boot_id => {
+                AttemptOutcome::Lost("the host rebooted before the job's result was recorded".to_owned())
+            }
             None => {
                 AttemptOutcome::Lost("the job's shim was killed, and the job with it; see the host's log".to_owned())
             }
@@ -280,7 +283,7 @@ impl Attempt for ProcessAttempt {
 
     async fn end_input(&self) -> Result<(), AdapterError> {
         match self.send_request(ShimRequest::EndInput).await? {
-            // What has ended reads no more.
+            // A job that has ended needs no EOF.
             Some(ShimReply::Taken(_)) | None => Ok(()),
             Some(other) => Err(self.unexpected_reply(other)),
         }

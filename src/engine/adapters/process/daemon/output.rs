@@ -1,5 +1,5 @@
-//! What a job prints, as its shim has written it down. Who is at the end asks the shim to say when there is more; who is refused knows that
-//! there is no more, since there is no shim.
+//! Reads a job's output from the file that its shim writes. At the end of the file, the reader asks the shim to reply
+//! when there is more. A refused connection means that the shim is gone and the output is complete.
 
 use crate::engine::adapters::process::limits::CHUNK_BYTES;
 use crate::engine::adapters::process::shim::client::{ShimClient, run_dir_error};
@@ -18,7 +18,7 @@ pub(crate) struct ShimOutputReader {
     run_dir: PathBuf,
     stream: OutputStream,
     file: Option<Arc<File>>,
-    /// The shim is gone: what is in the file is all.
+    /// The shim is gone, so the file will not grow.
     complete: bool,
 }
 
@@ -32,7 +32,7 @@ impl ShimOutputReader {
             Some(file) => file.clone(),
             None => match File::open(self.run_dir.join(self.stream.name())) {
                 Ok(file) => self.file.insert(Arc::new(file)).clone(),
-                // The job has printed nothing so far.
+                // The job has no output yet.
                 Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Bytes::new()),
                 Err(error) => return Err(error),
             },
@@ -47,21 +47,23 @@ impl ShimOutputReader {
         .map_err(io::Error::other)?
     }
 
-    /// Returns when there is more than that, or no more to come.
+    /// Waits until the output is longer than `offset` or is complete.
     async fn wait(&mut self, offset: u64) -> Result<(), AdapterError> {
-        // A connection for each time: the shim has few places, and whoever reads may have paused for good.
+        // Use a new connection for each wait: the shim allows few connections, and a reader may stall indefinitely.
         let Some(mut link) = ShimClient::connect(&self.run_dir).await? else {
             self.complete = true;
             return Ok(());
         };
         let request = ShimRequest::More { which: self.stream, offset };
         match link.request(request, &[]).await.map_err(|error| run_dir_error(&self.run_dir, error))? {
-            // The last: asked again, it is refused.
+            // `None`: the shim is gone, and the next connection will be refused.
             Some(ShimReply::More(_)) | None => {}
             Some(ShimReply::Busy) => {
-                return Err(AdapterError::Failed("too many read the job's output: try again".to_owned()));
+                return Err(AdapterError::Failed("too many readers of the job's output; try again".to_owned()));
             }
-            Some(other) => return Err(run_dir_error(&self.run_dir, format!("the job's shim answered '{other}'"))),
+            Some(other) => {
+                return Err(run_dir_error(&self.run_dir, format!("unexpected reply from the job's shim: '{other}'")));
+            }
         }
         Ok(())
     }
@@ -74,7 +76,7 @@ impl JobOutput for ShimOutputReader {
             return Ok(Bytes::new());
         }
         loop {
-            // Looked at before the file is: what is there then is all.
+            // Read the flag before the file, so that the final output is not missed.
             let complete = self.complete;
             let bytes = self.read_now(offset, count).await?;
             if complete || !bytes.is_empty() {

@@ -1,4 +1,5 @@
-//! A job's cgroup as its shim has it: held open, since the shim leaves the root in which its folders have names.
+//! The shim's handle to a job's cgroup. The directories are held open, because their paths are unreachable once the
+//! shim changes its root.
 
 use crate::engine::host::cgroups::remove_with_retry;
 use rustix::fs::{AtFlags, Mode, OFlags, openat, unlinkat};
@@ -8,22 +9,22 @@ use std::io::{self, Read, Write};
 use std::os::fd::OwnedFd;
 use std::path::PathBuf;
 
-/// The longest of the files that are read, in bytes.
+/// The read limit for a cgroup file.
 const FILE_BYTES_MAX: u64 = 16 << 10;
-/// So many most of them have at most.
+/// Enough for most cgroup files.
 const FILE_BYTES_USUAL: usize = 1 << 10;
 
-/// What all of a cgroup has used.
+/// The total resource usage of a cgroup.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct CgroupUsage {
     pub(crate) cpu_ms: u64,
-    /// None: the kernel does not say.
+    /// `None` if the kernel does not report it.
     pub(crate) memory_peak_bytes: Option<u64>,
-    /// So many of its processes were killed because its memory was used up.
+    /// The number of processes killed by the OOM killer.
     pub(crate) oom_kills: u64,
 }
 
-/// One folder in each hierarchy.
+/// One open directory per hierarchy.
 #[derive(Debug)]
 pub(crate) struct Cgroup(Vec<OwnedFd>);
 
@@ -36,10 +37,11 @@ impl Cgroup {
         dirs.iter().map(open).collect::<io::Result<_>>().map(Cgroup)
     }
 
-    /// The file of each folder to which a process of one thread writes `0` to go into it.
+    /// Opens, in each hierarchy, the file to which a single-threaded process writes `0` to join the cgroup.
     ///
-    /// In v1 that is `tasks`, for one thread: the kernel makes no other wait for that. `cgroup.procs` is for a process with all its threads, for which
-    /// it waits until every CPU has seen that none is being made: 10 ms and more. v2 has no other.
+    /// In v1 this is `tasks`, which moves one thread without blocking others. `cgroup.procs` moves a whole process, and
+    /// waits until every CPU has seen that no thread is being created, which takes 10 ms or more. v2 has only
+    /// `cgroup.procs`.
     pub(crate) fn open_join_files(&self) -> io::Result<Vec<File>> {
         let open = |dir: &OwnedFd, name| openat(dir, name, OFlags::WRONLY | OFlags::CLOEXEC, Mode::empty());
         let join_file = |dir: &OwnedFd| match open(dir, "tasks") {
@@ -49,12 +51,12 @@ impl Cgroup {
         self.0.iter().map(|dir| join_file(dir).map(File::from).map_err(io::Error::from)).collect()
     }
 
-    /// This process goes into it.
+    /// Moves this process into the cgroup.
     pub(crate) fn join(&self) -> io::Result<()> {
         self.open_join_files()?.iter_mut().try_for_each(|join_file| join_file.write_all(b"0"))
     }
 
-    /// Removes it, by the name of its folders. What can't be removed is the daemon's to remove, with the attempt.
+    /// Removes the cgroup, whose directories are called `name`. On failure, the daemon removes it with the attempt.
     pub(crate) fn remove(self, name: &str) {
         let path_from_self = format!("../{name}");
         for dir in &self.0 {
@@ -62,11 +64,11 @@ impl Cgroup {
         }
     }
 
-    /// Where the kernel says nothing, nothing is known.
+    /// Counters that the kernel does not report are zero or `None`.
     pub(crate) fn usage(&self) -> CgroupUsage {
         let number = |name: &str| self.read_file(name).and_then(|text| text.trim().parse::<u64>().ok());
         let line = |name: &str, key: &str| self.read_file(name).and_then(|text| keyed_value(&text, key));
-        // Only v2 has all in one hierarchy.
+        // Only v2 has all controllers in one hierarchy.
         let (cpu_ms, memory_peak_bytes, oom_kills) = if self.0.len() == 1 {
             let cpu_ms = line("cpu.stat", "usage_usec").map(|us| us / 1_000);
             (cpu_ms, number("memory.peak"), line("memory.events", "oom_kill"))
@@ -77,7 +79,7 @@ impl Cgroup {
         CgroupUsage { cpu_ms: cpu_ms.unwrap_or(0), memory_peak_bytes, oom_kills: oom_kills.unwrap_or(0) }
     }
 
-    /// The text of a file in the first hierarchy that has it.
+    /// Reads a file from the first hierarchy that has it.
     fn read_file(&self, name: &str) -> Option<String> {
         let open = |dir: &OwnedFd| openat(dir, name, OFlags::RDONLY | OFlags::CLOEXEC, Mode::empty()).ok();
         let mut text = String::with_capacity(FILE_BYTES_USUAL);
@@ -86,7 +88,7 @@ impl Cgroup {
     }
 }
 
-/// Of the line `KEY NUMBER`.
+/// The number in the line `KEY NUMBER`.
 fn keyed_value(text: &str, key: &str) -> Option<u64> {
     text.lines().find_map(|line| line.strip_prefix(key)?.strip_prefix(' ')?.parse().ok())
 }
@@ -95,7 +97,7 @@ fn keyed_value(text: &str, key: &str) -> Option<u64> {
 mod tests {
     use super::*;
 
-    /// Of hierarchies with these files each.
+    /// The usage of fake hierarchies with these files.
     fn usage(hierarchies: &[&[(&str, &str)]]) -> CgroupUsage {
         let dir = tempfile::tempdir().unwrap();
         let dirs: Vec<_> = (0..hierarchies.len()).map(|number| dir.path().join(number.to_string())).collect();

@@ -1,4 +1,4 @@
-//! How a process becomes the job: into its cgroup, out of root's rights, and into its program.
+//! The final steps of a job's process: join the cgroup, drop root privileges, and exec the program.
 
 use super::WORK_DIR;
 use super::fork::reset_sigpipe;
@@ -17,7 +17,7 @@ use std::fs::File;
 use std::io::{self, Write};
 use std::os::fd::OwnedFd;
 
-/// What a job finds in its environment unless it sets it itself.
+/// The default environment, which the job's own variables override.
 const DEFAULT_ENV: &[(&str, &str)] = &[
     ("PATH", "/usr/local/bin:/usr/bin:/bin:/usr/local/sbin:/usr/sbin:/sbin"),
     ("HOME", WORK_DIR),
@@ -28,32 +28,32 @@ const DEFAULT_ENV: &[(&str, &str)] = &[
     ("LANG", "C.UTF-8"),
 ];
 
-/// What is handed to the process that becomes the job.
+/// The inputs of the child process that execs the job.
 pub(crate) struct ExecContext<'s> {
     pub(crate) plan: &'s ShimPlan,
     pub(crate) program: Program,
     /// Its standard input, output and error.
     pub(crate) streams: [OwnedFd; 3],
-    /// By which it goes into each of its cgroups.
+    /// The files to write to in order to join each of its cgroups.
     pub(crate) cgroup_files: Vec<File>,
     pub(crate) filter: &'s SyscallFilter,
 }
 
-/// Why there is no job.
+/// The reason that the job did not start.
 #[derive(Debug)]
 pub(crate) enum ExecFailure {
-    /// Its program can't be started.
+    /// The exec failed.
     Program(io::Error),
-    /// It could not be contained.
+    /// Setting up the sandbox failed.
     Sandbox(io::Error),
 }
 
-/// The job's program, or blixard itself as its machine.
+/// The program to exec: the job's own or, for a VM, blixard itself.
 pub(crate) fn program(plan: &ShimPlan) -> io::Result<Program> {
     let mut variables: BTreeMap<String, String> =
         DEFAULT_ENV.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
     if let Some(machine) = &plan.machine {
-        // Whatever of the host is in sight: the kernel knows which program this is (proc(5)).
+        // This path works whichever host files are visible in the sandbox (proc(5)).
         let argv = [&["/proc/self/exe".to_owned()], machine.arguments.as_slice()].concat();
         return Program::new(&argv, &variables);
     }
@@ -61,7 +61,7 @@ pub(crate) fn program(plan: &ShimPlan) -> io::Result<Program> {
     Program::new(&plan.order.argv, &variables)
 }
 
-/// Becomes the job. Comes back only if that fails.
+/// Enters the sandbox and execs the job. Returns only on failure.
 pub(crate) fn exec_job(context: &ExecContext<'_>) -> ExecFailure {
     match enter_sandbox(context) {
         Err(error) => ExecFailure::Sandbox(error),
@@ -73,10 +73,10 @@ fn enter_sandbox(context: &ExecContext<'_>) -> io::Result<()> {
     let ExecContext { plan, streams: [input, output, errors], cgroup_files, filter, .. } = context;
     rustix::process::setsid()?;
     for mut join_file in cgroup_files {
-        // 0 is who writes it.
+        // 0 means the writing process.
         join_file.write_all(b"0").map_err(with_context("the cgroup"))?;
     }
-    // So that its own is the root of what it sees.
+    // Make the job's cgroup the root of its view.
     unshare(CloneFlags::CLONE_NEWCGROUP).map_err(with_context("a cgroup namespace"))?;
     rustix::stdio::dup2_stdin(input)?;
     rustix::stdio::dup2_stdout(output)?;
@@ -87,15 +87,15 @@ fn enter_sandbox(context: &ExecContext<'_>) -> io::Result<()> {
     rustix::process::chdir(WORK_DIR).map_err(with_context(WORK_DIR))?;
     SigSet::empty().thread_set_mask()?;
     reset_sigpipe()?;
-    // The last: it forbids some of what was needed so far.
-    filter.install().map_err(with_context("the filter of system calls"))
+    // This comes last, because it forbids calls that the steps above need.
+    filter.install().map_err(with_context("the seccomp filter"))
 }
 
-/// What no job may have is given up long before there is one, by the process that all others are copies of: no program that they become gets more
-/// rights than they have, or may take more of the kernel.
+/// Sets resource limits, empties the capability bounding set and sets no_new_privs. The zygote does this in advance;
+/// every job inherits the restrictions, and no exec can lift them.
 pub(crate) fn restrict_privileges() -> io::Result<()> {
     for (resource, soft, hard) in limits::RLIMITS {
-        // Root in a container may not have the right to raise a limit.
+        // Root in a container may not be allowed to raise a limit.
         let hard = getrlimit(*resource).maximum.map_or(*hard, |current_max| current_max.min(*hard));
         let limit = Rlimit { current: Some(hard.min(*soft)), maximum: Some(hard) };
         setrlimit(*resource, limit).map_err(with_context("a limit"))?;
@@ -103,7 +103,7 @@ pub(crate) fn restrict_privileges() -> io::Result<()> {
     for bit in 0..u64::BITS {
         match remove_capability_from_bounding_set(CapabilitySet::from_bits_retain(1 << bit)) {
             Ok(()) => {}
-            // Those above the last one that the kernel knows are no capabilities.
+            // Past the last capability that the kernel knows.
             Err(rustix::io::Errno::INVAL) => break,
             Err(error) => return Err(with_context("a capability")(error)),
         }
@@ -112,14 +112,14 @@ pub(crate) fn restrict_privileges() -> io::Result<()> {
     forbid_other_architectures()
 }
 
-/// The uid and gid, no group beside but this one, and no capability.
+/// Sets the uid, the gid and at most one supplementary group, and drops all capabilities.
 fn switch_user(uid: u32, extra_group: Option<u32>) -> io::Result<()> {
     let (user, group) = (rustix::process::Uid::from_raw(uid), rustix::process::Gid::from_raw(uid));
     let extra_group: Vec<_> = extra_group.map(rustix::process::Gid::from_raw).into_iter().collect();
     set_thread_groups(&extra_group)?;
     set_thread_res_gid(group, group, group)?;
     set_thread_res_uid(user, user, user)?;
-    // With the last uid that is root's the kernel takes the capabilities away (capabilities(7)), but for those that a program would inherit.
+    // Giving up the last root uid clears all capability sets except the inheritable one (capabilities(7)).
     let none = CapabilitySet::empty();
     let sets = rustix::thread::CapabilitySets { effective: none, permitted: none, inheritable: none };
     rustix::thread::set_capabilities(None, sets)?;

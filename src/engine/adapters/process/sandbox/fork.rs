@@ -1,7 +1,8 @@
-//! All that needs `unsafe`: a process that becomes two, and how each of them ends or becomes a program.
+//! The sandbox's `unsafe` code: fork, vfork-style clone, `_exit` and signal dispositions.
 //!
-//! fork(2) copies only the thread that calls it. In a process of several threads another one may hold a lock at that moment, which
-//! nobody would ever open in the copy. So a fork costs a proof that there is one thread; who has it makes no other.
+//! fork(2) copies only the calling thread, so a lock held by another thread would stay locked in the child forever.
+//! Forking therefore requires a proof that the process is single-threaded. The holder of that proof must not start
+//! threads.
 
 use nix::libc;
 use nix::sys::signal::{SigHandler, Signal};
@@ -12,69 +13,71 @@ use std::io;
 use std::mem::MaybeUninit;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-/// The proof that this process has one thread. Made before anything that a thread could be made by.
+/// Proof that this process is single-threaded. Create it before running any code that could start a thread.
 #[derive(Debug)]
 pub(crate) struct SingleThreaded {
-    /// For [`vfork`].
+    /// The child's stack in [`vfork`].
     stack: Box<[MaybeUninit<u8>]>,
 }
 
 impl SingleThreaded {
-    /// # Errors
-    /// There are more, or it can't be found out.
+    /// Fails if the process has several threads or /proc is unreadable.
     pub(crate) fn verify() -> io::Result<SingleThreaded> {
         match std::fs::read_dir("/proc/self/task")?.count() {
             1 => Ok(SingleThreaded { stack: Box::new_uninit_slice(STACK_BYTES) }),
-            threads => Err(io::Error::other(format!("a process of {threads} threads can't be forked"))),
+            threads => Err(io::Error::other(format!("cannot fork a process that has {threads} threads"))),
         }
     }
 }
 
-/// Who one is after a fork.
+/// The result of a fork.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Forked {
-    /// The new process.
     Child,
-    /// The old one, with the new one's number.
+    /// Holds the child's PID.
     Parent(Pid),
 }
 
-/// Becomes two. The child ends with [`exit_with`], so that it never goes on as its parent.
+/// Forks. The child must exit through [`exit_with`], so that it never returns into its parent's code.
 pub(crate) fn fork(_proof: &SingleThreaded) -> io::Result<Forked> {
-    // SAFETY: fork(2) is safe to call in a process of one thread: no other one can hold a lock (of the allocator, of the standard library)
-    // which stays closed in the child, and all that the parent may do the child may do. `SingleThreaded` has been counted by the kernel, and
-    // what has it, `shim.rs`, starts no thread: it is a process of its own without a runtime.
+    // SAFETY: fork(2) is safe in a single-threaded process: no other thread can hold a lock (of the allocator or the
+    // standard library) that would stay locked in the child, so the child may do anything that the parent may.
+    // `SingleThreaded` was checked against the kernel's thread count, and its holder, the shim, is a separate process
+    // that has no runtime and starts no threads.
     #[allow(unsafe_code)]
     let forked = unsafe { nix::unistd::fork() };
     match forked {
         Ok(ForkResult::Child) => Ok(Forked::Child),
         Ok(ForkResult::Parent { child }) => {
-            let child = Pid::from_raw(child.as_raw()).ok_or_else(|| io::Error::other("a child without a number"))?;
+            let child = Pid::from_raw(child.as_raw()).ok_or_else(|| io::Error::other("fork returned no child PID"))?;
             Ok(Forked::Parent(child))
         }
         Err(error) => Err(error.into()),
     }
 }
 
-/// Does this, and ends the process with its code, whatever comes. Nothing is done after it: what a copy would clear up is its parent's, and to
-/// touch it costs more than the rest of the end.
+/// Runs `work` and exits with its return value, or with 1 on a panic. Nothing is cleaned up: the resources belong to
+/// the parent, and touching their pages would cost more than the rest of the exit.
 pub(crate) fn exit_with(work: impl FnOnce() -> i32) -> ! {
     let code = catch_unwind(AssertUnwindSafe(work)).unwrap_or(1);
-    // SAFETY: _exit(2) can always be called. It runs no handler, and no output waits in this process: it prints nothing.
+    // SAFETY: _exit(2) is always safe to call. It runs no handlers, and this process has no buffered output, since it
+    // prints nothing.
     #[allow(unsafe_code)]
     unsafe {
         libc::_exit(code)
     }
 }
 
-/// What the stack of [`vfork`] has, in bytes: for some calls of the kernel and their errors.
+/// The stack size for [`vfork`]: enough for a few system calls and their error handling.
 const STACK_BYTES: usize = 256 << 10;
 
-/// Does this in a new process, which has this one's memory instead of a copy until it has become a program or has ended. This one waits for
-/// that, and sees what was written there. What was allocated and not freed when the program began stays so.
+/// Runs `work` in a child that shares this process's memory, as with vfork(2). The parent is suspended until the child
+/// execs or exits, and then sees the child's writes. Memory that the child has allocated at the time of the exec is
+/// leaked.
 pub(crate) fn vfork(proof: &mut SingleThreaded, mut work: impl FnMut()) -> io::Result<Pid> {
     extern "C" fn child_main<W: FnMut()>(work: *mut c_void) -> c_int {
-        // SAFETY: `start` gives a pointer to its own `W`, which nobody else uses until this process is gone from its memory.
+        // SAFETY: `start` passes a pointer to its own `W`, which nothing else uses until this process has execed or
+        // exited.
         #[allow(unsafe_code)]
         let work = unsafe { &mut *work.cast::<W>() };
         c_int::from(catch_unwind(AssertUnwindSafe(work)).is_err())
@@ -84,10 +87,11 @@ pub(crate) fn vfork(proof: &mut SingleThreaded, mut work: impl FnMut()) -> io::R
     }
     let (top, entry) = (proof.stack.as_mut_ptr_range().end, entry(&work));
     let flags = libc::CLONE_VM | libc::CLONE_VFORK | libc::SIGCHLD;
-    // SAFETY: with CLONE_VFORK this thread, which is the only one (`SingleThreaded`), stands still as long as the other process uses its memory, as if
-    // it had called `begin` itself. That has a stack of its own, aligned by clone(3), which nobody else has (`&mut`); it never returns into this
-    // function's frames, since clone(3) ends the process behind it; and what it changes of descriptors, signals and rights is its own, since
-    // neither CLONE_FILES nor CLONE_SIGHAND nor CLONE_FS is asked for.
+    // SAFETY: CLONE_VFORK suspends this thread, the only one (`SingleThreaded`), for as long as the child uses its
+    // memory, as if it had called `child_main` itself. The child has its own stack, aligned by clone(3) and exclusively
+    // borrowed (`&mut`). It never returns into this function's frames, because clone(3) exits the process when
+    // `child_main` returns. Its changes to descriptors, signals and credentials are private, because CLONE_FILES,
+    // CLONE_SIGHAND and CLONE_FS are not set.
     #[allow(unsafe_code)]
     let pid = unsafe { libc::clone(entry, top.cast(), flags, (&raw mut work).cast()) };
     match Pid::from_raw(pid) {
@@ -96,9 +100,10 @@ pub(crate) fn vfork(proof: &mut SingleThreaded, mut work: impl FnMut()) -> io::R
     }
 }
 
-/// A broken pipe ends this process, as programs expect it. Rust's own begin with ignoring it, and what is ignored stays so in the next program.
+/// Restores the default action of SIGPIPE, which programs expect. The Rust runtime ignores the signal, and that setting
+/// would survive exec.
 pub(super) fn reset_sigpipe() -> io::Result<()> {
-    // SAFETY: no function is given that could be called at a wrong moment.
+    // SAFETY: no handler function is installed.
     #[allow(unsafe_code)]
     unsafe { nix::sys::signal::signal(Signal::SIGPIPE, SigHandler::SigDfl) }?;
     Ok(())

@@ -1,6 +1,6 @@
-//! What a job has of its own: namespaces, a copy of the root that all jobs have (`root.rs`), and in it its folders and who it is.
+//! Sets up a job's sandbox: its namespaces, a copy of the template root, its private directories and its /etc files.
 //!
-//! What the shim needs of the host it holds open: it is in there, too.
+//! The shim enters the sandbox too, so it must hold open everything that it needs from the host.
 
 pub(super) mod cgroup;
 pub(super) mod exec;
@@ -22,20 +22,18 @@ use std::io;
 use std::os::fd::OwnedFd;
 use std::path::Path;
 
-/// Where the job's work folder is.
+/// The job's working directory.
 pub(super) const WORK_DIR: &str = "/work";
 
-/// Namespaces of one's own beside that of processes, in which this one is the first, and the job's root. Gives the work folder.
-///
-/// # Errors
-/// The kernel refuses.
+/// Enters the job's namespaces and root, and returns its open working directory. This process is already PID 1 of the
+/// job's PID namespace.
 pub(super) fn enter(plan: &ShimPlan, prebuilt: Prebuilt) -> io::Result<OwnedFd> {
-    // While the host's files are in sight.
+    // Read these while the host's files are still reachable.
     let etc = etc_files(plan);
     match prebuilt.network {
         _ if plan.order.network => {}
-        Some(network) => setns(network, CloneFlags::CLONE_NEWNET).map_err(with_context("a network"))?,
-        None => network::enter_new().map_err(with_context("a network"))?,
+        Some(network) => setns(network, CloneFlags::CLONE_NEWNET).map_err(with_context("the network namespace"))?,
+        None => network::enter_new().map_err(with_context("the network namespace"))?,
     }
     let private_namespaces = CloneFlags::CLONE_NEWNS | CloneFlags::CLONE_NEWIPC | CloneFlags::CLONE_NEWUTS;
     match (&plan.machine, prebuilt.root) {
@@ -58,7 +56,7 @@ fn host_name(plan: &ShimPlan) -> String {
     format!("job-{}", plan.order.job)
 }
 
-/// What is the job's own in /etc.
+/// The per-job files of /etc.
 fn etc_files(plan: &ShimPlan) -> Vec<(&'static str, Vec<u8>)> {
     let (uid, name) = (plan.uid, host_name(plan));
     let passwd = format!(
@@ -85,7 +83,7 @@ fn mount_job_dirs(plan: &ShimPlan, etc: &[(&str, Vec<u8>)]) -> io::Result<()> {
     mount("proc", "/proc", "proc", BASE_MOUNT_FLAGS | MountFlags::NOEXEC, None).map_err(with_context("/proc"))?;
     let (order, uid) = (&plan.order, plan.uid);
     mount_tmpfs("/tmp", &format!("mode=1777,size={},nr_inodes={}", order.memory_bytes, limits::FILES_MAX))?;
-    // Without a size there would be no limit, and 0 is none.
+    // A size of 0 would mean unlimited.
     let disk_bytes = order.disk_bytes.max(1);
     mount_tmpfs(WORK_DIR, &format!("mode=0700,uid={uid},gid={uid},size={disk_bytes},nr_inodes={}", limits::FILES_MAX))
 }

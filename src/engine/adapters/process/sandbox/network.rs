@@ -1,22 +1,22 @@
-//! A network of a job's own: a namespace with a loopback, and nothing else.
+//! A job's private network namespace, which has only a loopback device.
 
 use nix::sched::{CloneFlags, unshare};
 use rustix::net::netlink::SocketAddrNetlink;
 use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, recv, sendto, socket_with};
 use std::io;
 
-/// This process is in a new one from now on.
+/// Moves this process into a new network namespace.
 pub(super) fn enter_new() -> io::Result<()> {
     unshare(CloneFlags::CLONE_NEWNET)?;
     start_loopback()
 }
 
-/// Nothing was ever sent in the one of this process. What can't be found out was.
+/// True if this process's network namespace has never carried traffic. False if that cannot be determined.
 pub(super) fn is_unused() -> bool {
     std::fs::read_to_string("/proc/self/net/dev").is_ok_and(|devices| has_zero_counters(&devices))
 }
 
-/// Of /proc/net/dev: two lines of titles, and one of figures for each device.
+/// Parses /proc/net/dev: two header lines, then one line of counters per device.
 fn has_zero_counters(devices: &str) -> bool {
     let mut counters = devices.lines().skip(2).map(|line| line.split_once(':').map_or("", |(_, counters)| counters));
     let all_zero =
@@ -24,25 +24,25 @@ fn has_zero_counters(devices: &str) -> bool {
     counters.next().is_some_and(all_zero) && counters.next().is_none()
 }
 
-/// `ip link set lo up`, as rtnetlink(7) has it: a header and an ifinfomsg, 32 bytes in all.
+/// `ip link set lo up` over rtnetlink(7): a header and an ifinfomsg, 32 bytes in all.
 fn start_loopback() -> io::Result<()> {
     const NEW_LINK: u16 = 16;
     const REQUEST_AND_ACK: u16 = 1 | 4;
     const LOOPBACK: i32 = 1;
     const UP: u32 = 1;
-    // Without a protocol it is NETLINK_ROUTE, which is 0.
+    // The default protocol, 0, is NETLINK_ROUTE.
     let kernel = socket_with(AddressFamily::NETLINK, SocketType::RAW, SocketFlags::CLOEXEC, None)?;
     let mut message = Vec::with_capacity(32);
     message.extend_from_slice(&32_u32.to_ne_bytes());
     message.extend_from_slice(&NEW_LINK.to_ne_bytes());
     message.extend_from_slice(&REQUEST_AND_ACK.to_ne_bytes());
-    // The sequence and our address; then the family, a gap and the device's kind: whatever they are.
+    // The sequence number and port ID, then the family, padding and device type. All may be zero.
     message.extend_from_slice(&[0; 12]);
     message.extend_from_slice(&LOOPBACK.to_ne_bytes());
     message.extend_from_slice(&UP.to_ne_bytes());
     message.extend_from_slice(&UP.to_ne_bytes());
     sendto(&kernel, &message, SendFlags::empty(), &SocketAddrNetlink::new(0, 0))?;
-    // The answer is an error's number after its header, 0 if there is none, negative else.
+    // After its header, the reply has 0 or a negative errno.
     let mut reply = [0_u8; 128];
     recv(&kernel, reply.as_mut_slice(), RecvFlags::empty())?;
     let code: [u8; 4] = reply.get(16..20).and_then(|code| code.try_into().ok()).unwrap_or([0xff; 4]);

@@ -1,10 +1,11 @@
-//! What is made before there is a job for it: the root of which each job has a copy, and networks.
+//! Prebuilt namespaces, which the zygote holds open to speed up job starts: a template root file system and a pool of
+//! network namespaces.
 //!
-//! Both are namespaces that the nursery holds open. A root is good until the host's mounts, or what was copied of its files, are others.
+//! The root is valid until the host's mounts or the copied files change.
 //!
-//! A network costs the kernel more than a millisecond, so one that its job has left as it was is given to another job when all of the first
-//! one's processes are gone. A job has no right to change a network; what it can leave there are connections that the kernel still knows, and
-//! for them it must have sent something, which the network's only device has counted.
+//! Creating a network namespace takes more than a millisecond, so an unused one is recycled once all processes of its
+//! job are gone. A job has no privilege to reconfigure it. It can leave only connection state behind, and that requires
+//! traffic, which shows in the counters of the only device.
 
 use super::fork::{Forked, SingleThreaded, fork};
 use super::network;
@@ -20,32 +21,32 @@ use std::io;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::rc::Rc;
 
-/// So many networks are known here at most, lent or not. When there are more jobs at once, the others make their own.
+/// The size of the pool, including namespaces in use. Further concurrent jobs create their own.
 const NETWORKS_MAX: usize = 16;
 
-/// What a shim is handed of it. What is not there it makes itself, or finds out why that can't be.
+/// The prebuilt resources for one shim. The shim creates any that are missing, and reports the error if it cannot.
 #[derive(Debug)]
 pub(crate) struct Prebuilt {
     pub(crate) root: Option<Rc<OwnedFd>>,
     pub(crate) network: Option<OwnedFd>,
-    /// The host's /proc, which is out of sight from the root.
+    /// The host's /proc, which is not reachable from the new root.
     pub(crate) proc: Rc<File>,
     pub(crate) filter: Rc<SyscallFilter>,
 }
 
-/// What there is.
+/// The zygote's cache of namespaces.
 #[derive(Debug)]
 pub(crate) struct NamespaceCache {
     host: HostNamespaces,
     root: Option<(Rc<OwnedFd>, RootVersion)>,
     networks: Vec<OwnedFd>,
-    /// Those of shims that run.
+    /// The network namespaces in use, by shim.
     in_use: HashMap<Pid, OwnedFd>,
     proc: Rc<File>,
     filter: Rc<SyscallFilter>,
 }
 
-/// Where this process is at home.
+/// The zygote's original root and namespaces, to return to.
 #[derive(Debug)]
 struct HostNamespaces {
     root: File,
@@ -67,10 +68,7 @@ impl NamespaceCache {
         Ok(NamespaceCache { host, root: None, networks: Vec::new(), in_use: HashMap::new(), proc, filter })
     }
 
-    /// For the next job.
-    ///
-    /// # Errors
-    /// This process is not at home any more.
+    /// The resources for the next job. Fails only if this process cannot return to its original namespaces.
     pub(crate) fn take_prebuilt(&mut self) -> io::Result<Prebuilt> {
         let network = match self.networks.pop() {
             None if self.in_use.len() < NETWORKS_MAX => self.host.make_network()?.ok(),
@@ -84,10 +82,8 @@ impl NamespaceCache {
         Ok(Prebuilt { root, network, proc: self.proc.clone(), filter: self.filter.clone() })
     }
 
-    /// Becomes two, of which the new one is the first process of a pid namespace.
-    ///
-    /// # Errors
-    /// This process is not at home any more. Within: there is no other process.
+    /// Forks a child that is PID 1 of a new PID namespace. The inner error is a failed fork. The outer error means that
+    /// this process cannot return to its original namespace.
     pub(crate) fn fork_as_init(&self, single_threaded: &SingleThreaded) -> io::Result<io::Result<Forked>> {
         let forked = unshare(CloneFlags::CLONE_NEWPID).map_err(io::Error::from).and_then(|()| fork(single_threaded));
         if !matches!(forked, Ok(Forked::Child)) {
@@ -96,8 +92,8 @@ impl NamespaceCache {
         Ok(forked)
     }
 
-    /// In a copy of this process, which has no use for it and ends without looking at it again. It is not freed: that would cost more, since a
-    /// copy's memory is copied where it is written to.
+    /// Closes the cache's descriptors in a forked child, which must not use or drop the cache afterwards. The memory is
+    /// not freed, since that would trigger copy-on-write faults.
     pub(crate) fn close(&self) {
         let host =
             [&self.host.root, &self.host.mounts, &self.host.network, &self.host.pid_namespace].map(File::as_raw_fd);
@@ -107,20 +103,18 @@ impl NamespaceCache {
         }
     }
 
-    /// The host's mounts are others.
+    /// Call this when the host's mounts have changed.
     pub(crate) fn invalidate_root(&mut self) {
         self.root = None;
     }
 
-    /// This shim has it.
+    /// Records that this shim uses the network namespace.
     pub(crate) fn mark_in_use(&mut self, shim: Pid, prebuilt: Prebuilt) {
         self.in_use.extend(prebuilt.network.map(|network| (shim, network)));
     }
 
-    /// This shim has ended, and whether it has seen the end of all that could reach the network.
-    ///
-    /// # Errors
-    /// This process is not at home any more.
+    /// Recycles an exited shim's network namespace if it is unused. `all_ended` means that no process can still reach
+    /// it. Fails only if this process cannot return to its original namespace.
     pub(crate) fn recycle(&mut self, shim: Pid, all_ended: bool) -> io::Result<()> {
         let Some(network) = self.in_use.remove(&shim).filter(|_| all_ended) else { return Ok(()) };
         if self.host.is_unused(&network)? {
@@ -133,12 +127,12 @@ impl NamespaceCache {
 impl HostNamespaces {
     fn make_root(&self) -> io::Result<io::Result<OwnedFd>> {
         let created = unshare(CloneFlags::CLONE_NEWNS).map_err(io::Error::from).and_then(|()| {
-            // The new one's: once the root is made, nothing of /proc is in sight.
+            // Open the new namespace first: /proc is not reachable once the root is built.
             let created = open_mount_namespace()?;
             rootfs::build(None).map(|()| OwnedFd::from(created))
         });
         setns(&self.mounts, CloneFlags::CLONE_NEWNS)?;
-        // That led to the namespace's root, which need not be the one that this process has.
+        // setns moved us to the namespace's root, which may differ from this process's original root.
         fchdir(&self.root)?;
         chroot(".")?;
         Ok(created)

@@ -1,4 +1,4 @@
-//! A program with its words and variables, as the kernel wants them: made before there is the process that becomes it.
+//! An execvp(3) whose paths, arguments and environment are prepared before the fork.
 
 use nix::errno::Errno;
 use nix::unistd::execve;
@@ -6,28 +6,26 @@ use std::collections::BTreeMap;
 use std::ffi::{CString, NulError};
 use std::io;
 
-/// Who reads a script that does not say it itself (execvp(3)).
+/// Runs a script that has no `#!` line, as in execvp(3).
 const SHELL: &std::ffi::CStr = c"/bin/sh";
 
 pub(crate) struct Program {
-    /// Where it may be, in the order in which it is looked for.
+    /// The paths to try, in order.
     candidates: Vec<CString>,
     argv: Vec<CString>,
     env: Vec<CString>,
 }
 
 impl Program {
-    /// By its path, or by its name in the PATH that it has itself.
-    ///
-    /// # Errors
-    /// There is no word, or one has a NUL in it.
+    /// Resolves a program by its path, or by its name in the PATH of `env`. Fails if `argv` is empty or a string
+    /// contains a NUL.
     pub(crate) fn new(argv: &[String], env: &BTreeMap<String, String>) -> io::Result<Program> {
-        let name = argv.first().ok_or_else(|| io::Error::other("there is no program"))?;
+        let name = argv.first().ok_or_else(|| io::Error::other("no program to run"))?;
         let candidates = if name.contains('/') {
             vec![name.clone()]
         } else {
             let path = env.get("PATH").map_or("", String::as_str);
-            // An empty one is the working folder.
+            // An empty entry means the working directory.
             path.split(':').map(|dir| if dir.is_empty() { name.clone() } else { format!("{dir}/{name}") }).collect()
         };
         let to_c_strings =
@@ -39,7 +37,7 @@ impl Program {
         })
     }
 
-    /// Comes back only if it can't be started.
+    /// Replaces this process with the program. Returns only on failure.
     pub(super) fn execute(&self) -> io::Error {
         let mut errno = Errno::ENOENT;
         for candidate in &self.candidates {
@@ -50,7 +48,7 @@ impl Program {
             }
             match error {
                 Errno::ENOENT | Errno::ENOTDIR => {}
-                // There may be one behind it that may be started.
+                // A later candidate may be executable.
                 Errno::EACCES => errno = error,
                 error => return error.into(),
             }

@@ -1,8 +1,8 @@
-//! What every job sees of the host: a root put together from what a command needs, and nothing else.
+//! The sandbox's root file system: only the parts of the host that a command needs.
 //!
-//! It is made once, in a mount namespace that the nursery keeps (`ready.rs`): each job gets a copy of that, with its own folders in it
-//! (`sandbox.rs`). A job in a machine has one of its own, since it sees more. There is no mount to remove afterwards: the kernel takes all of
-//! it down with the last who can see it.
+//! It is built once, in a mount namespace that the zygote holds. Each job gets a copy, with its private directories
+//! mounted on top. A job in a VM needs more files and builds its own. No unmounting is needed: the kernel removes the
+//! mounts with the namespace.
 
 use crate::engine::adapters::process::limits;
 use crate::engine::adapters::process::plan::VmProcessSpec;
@@ -17,34 +17,31 @@ use std::os::fd::AsRawFd;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 
-/// What is linked or mounted from the host's root as it is there, for reading.
+/// Entries of the host's root that are mounted read-only, or recreated if they are symbolic links.
 const PROGRAMS: &[&str] = &["usr", "bin", "sbin", "lib", "lib32", "lib64", "libx32"];
-/// What is mounted from /etc, for reading, if it is there: nothing in it is a secret.
+/// Entries of /etc that are mounted read-only if they exist. They contain no secrets.
 const ETC_MOUNTED: &[&str] = &["ld.so.cache", "alternatives", "ssl/certs", "ca-certificates"];
-/// What is copied from /etc, if it is there.
+/// Files that are copied from /etc if they exist.
 const ETC_COPIED: &[&str] = &["nsswitch.conf", "protocols", "services", "host.conf", "gai.conf", "timezone"];
-/// Which time zone it is, if that is said by a link.
+/// The time zone, which is passed on if it is a symbolic link.
 const LOCALTIME: &str = "/etc/localtime";
-/// What each job has in /etc of its own, and where that is: the folder there is empty until there is a job.
+/// The per-job files of /etc. They are links into the directory below, which is empty in the template.
 const ETC_PER_JOB: &[&str] = &["passwd", "group", "hostname", "hosts", "resolv.conf"];
 pub(super) const JOB_ETC_DIR: &str = "/etc/job";
-/// The longest file that is copied from /etc, in bytes.
+/// The size limit of a file copied from /etc.
 const ETC_BYTES_MAX: u64 = 64 << 10;
-/// The devices of a job: none has anything of the host's behind it.
+/// The job's devices. None gives access to the host.
 const DEVICES: &[&str] = &["null", "zero", "full", "random", "urandom"];
-/// Where a job finds the socket of the machine that it visits, in its root.
+/// The socket of a shared VM, relative to the job's root.
 const CHANNEL: &str = "image/channel";
-/// Where it is put together. Each host has this folder, and nothing in it is needed for that.
+/// The mount point on which the root is built. It exists on every host, and the build needs nothing in it.
 const BUILD_DIR: &str = "/sys";
 
 pub(super) const BASE_MOUNT_FLAGS: MountFlags = MountFlags::NOSUID.union(MountFlags::NODEV);
 
-/// Makes it in the mount namespace of this process, which is its own, and moves in.
-///
-/// # Errors
-/// The kernel refuses.
+/// Builds the root and pivots into it. This process must already have its own mount namespace.
 pub(crate) fn build(machine: Option<&VmProcessSpec>) -> io::Result<()> {
-    // Nothing that is mounted from here on is seen by others.
+    // Do not propagate the following mounts.
     mount_change("/", MountPropagationFlags::PRIVATE | MountPropagationFlags::REC).map_err(with_context("/"))?;
     let options = format!("mode=0755,size={},nr_inodes={}", limits::ROOT_BYTES, limits::ROOT_FILES);
     mount_tmpfs(BUILD_DIR, &options)?;
@@ -60,17 +57,17 @@ pub(crate) fn build(machine: Option<&VmProcessSpec>) -> io::Result<()> {
     }
     symlink("/tmp", "var/tmp").map_err(with_context("var/tmp"))?;
     rustix::process::pivot_root(".", ".").map_err(with_context("the new root"))?;
-    // The old root lies over the new one now (pivot_root(2)).
+    // The old root is now stacked on top of the new one (pivot_root(2)).
     unmount(".", UnmountFlags::DETACH).map_err(with_context("the old root"))?;
     rustix::process::chdir("/").map_err(with_context("/"))?;
     remount_read_only("/")
 }
 
-/// Of each file or folder, where it is and when it was changed last; None: it is not there.
+/// The device, inode and ctime of each source path; `None` if it is missing.
 pub(crate) type RootVersion = Vec<Option<[i64; 4]>>;
 
-/// What of the host it was made from, as far as a change there is not seen in it: two that are equal are of the same. What is mounted or linked is
-/// another one only if its folder was changed.
+/// A fingerprint of the host files whose changes would not show through in a built root. A mounted or linked entry can
+/// be replaced only by changing its parent directory.
 pub(super) fn current_version() -> RootVersion {
     let dirs = ["/", "/etc", "/etc/ssl"].map(PathBuf::from);
     let found = dirs.into_iter().chain(ETC_COPIED.iter().map(|name| etc_path(name))).map(std::fs::metadata);
@@ -83,7 +80,7 @@ fn etc_path(name: &str) -> PathBuf {
     Path::new("/etc").join(name)
 }
 
-/// The error says what it is about.
+/// Adds context to an error.
 pub(crate) fn with_context<E: Into<io::Error>>(context: impl std::fmt::Display) -> impl FnOnce(E) -> io::Error {
     move |error| {
         let error = error.into();
@@ -96,18 +93,18 @@ pub(super) fn mount_tmpfs(at: &str, options: &str) -> io::Result<()> {
     mount("tmpfs", at, "tmpfs", BASE_MOUNT_FLAGS, options.as_c_str()).map_err(with_context(at))
 }
 
-/// What is mounted there can't be written to any more.
+/// Remounts a mount read-only.
 pub(super) fn remount_read_only(at: &str) -> io::Result<()> {
     mount_remount(at, MountFlags::BIND | MountFlags::RDONLY | BASE_MOUNT_FLAGS, "").map_err(with_context(at))
 }
 
-/// For all to read. The umask is 0 (`nursery.rs`).
+/// Creates a world-readable file. The zygote has set the umask to 0.
 pub(crate) fn write(path: &str, text: &[u8]) -> io::Result<()> {
     let file = File::options().write(true).create_new(true).mode(0o644).open(path);
     file.and_then(|mut file| file.write_all(text)).map_err(with_context(path))
 }
 
-/// None: it is not there, or not what is meant.
+/// Reads up to [`ETC_BYTES_MAX`] of a file; `None` on any error.
 pub(super) fn read_small_file(path: &Path) -> Option<Vec<u8>> {
     let mut text = Vec::new();
     let read = File::open(path).and_then(|file| file.take(ETC_BYTES_MAX).read_to_end(&mut text));
@@ -192,7 +189,7 @@ fn bind_device(host: &Path, name: &str) -> io::Result<()> {
     mount_bind(host, at.as_str()).map_err(with_context(host.display()))
 }
 
-/// What the job's machine boots from, and its device.
+/// Mounts the boot files, socket and device of the job's VM.
 fn add_image(machine: &VmProcessSpec) -> io::Result<()> {
     make_dir("image")?;
     for (host, name) in &machine.files {
@@ -209,13 +206,14 @@ fn add_image(machine: &VmProcessSpec) -> io::Result<()> {
     }
 }
 
-/// A socket of another user's, for the job's to connect to. On the host nobody gets to it but through its folder.
+/// Mounts another user's socket so that the job can connect to it. On the host it is still protected by its directory's
+/// mode.
 fn bind_socket(host: &Path) -> io::Result<()> {
     let found = rustix::fs::open(host, OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty())?;
     if !FileType::from_raw_mode(rustix::fs::fstat(&found)?.st_mode).is_socket() {
-        return Err(io::Error::other("this is no socket"));
+        return Err(io::Error::other("not a socket"));
     }
-    // By what is held, not by its name, which may mean something else by now.
+    // Use the open descriptor, since the path may have been replaced.
     let fd_path = format!("/proc/self/fd/{}", found.as_raw_fd());
     std::fs::set_permissions(&fd_path, Permissions::from_mode(0o666))?;
     write(CHANNEL, b"")?;

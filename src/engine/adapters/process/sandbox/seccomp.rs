@@ -1,14 +1,14 @@
-//! System calls that a job is refused: those by which a user without any right reaches parts of the kernel that have been broken again
-//! and again, and those by which it would get a namespace in which it has every right.
+//! The seccomp filter for jobs. It denies system calls that expose often-exploited kernel code to unprivileged users,
+//! and those that would create a namespace in which the job is privileged.
 //!
-//! A list of what is forbidden, and not of what is allowed: a job may be any program. What needs a capability is refused to a job anyhow.
+//! It is a denylist, because a job can be any program. Calls that need a capability fail anyway.
 
 use nix::libc;
 use seccompiler::{BpfProgram, SeccompAction, SeccompFilter, TargetArch, apply_filter, sock_filter};
 use std::collections::BTreeMap;
 use std::io;
 
-/// Refused with EPERM, whatever the arguments.
+/// Denied with EPERM, whatever the arguments.
 const FORBIDDEN: &[i64] = &[
     libc::SYS_unshare,
     libc::SYS_setns,
@@ -33,23 +33,26 @@ const FORBIDDEN: &[i64] = &[
     libc::SYS_io_uring_register,
 ];
 
-/// Sockets that a job may have. Others are of no network namespace (vsock(7): the hypervisor would be near), or seldom looked at; and what waits in those
-/// of netlink(7) is in nobody's cgroup: a job of a few MiB could take all of the host's memory. The C library does without them.
+/// The allowed socket families. Others are not confined by a network namespace (vsock(7) reaches the hypervisor) or are
+/// rarely audited. netlink(7) buffers are charged to no cgroup, so a job limited to a few MiB could exhaust the host's
+/// memory. The C library works without them.
 const ALLOWED_FAMILIES: &[i32] = &[libc::AF_UNIX, libc::AF_INET, libc::AF_INET6];
 
-/// Calls of the x32 ABI begin here, with the same effects. No processor but x86 has any.
+/// The first system call number of the x32 ABI, which duplicates the native calls. Only x86 has it.
 const X32_SYSCALL_BIT: u32 = 0x4000_0000;
 
-/// Where a filter finds what it looks at: the call's number, and the half of its first argument in which all is that is asked here (seccomp(2)).
+/// Offsets in `seccomp_data` (seccomp(2)): the call's number, and the low half of its first argument, which has all the
+/// bits that we test.
 const NUMBER_OFFSET: u32 = 0;
 const FIRST_ARGUMENT_OFFSET: u32 = if cfg!(target_endian = "little") { 16 } else { 20 };
 
-/// Programs for other processors, whose calls have other numbers, are killed from here on: a process that starts none of them does not notice.
+/// Installs a filter that kills programs of other architectures, whose system call numbers differ. Native programs are
+/// unaffected.
 ///
-/// It also keeps the kernel from making room for the code of each job's filter anew, where it has no other.
+/// On a host with no other filters, this one also saves the kernel from reallocating code memory for each job's filter.
 ///
 /// # Errors
-/// This processor is not known, or the kernel has no such filters.
+/// The architecture is unknown, or the kernel lacks seccomp filters.
 pub(super) fn forbid_other_architectures() -> io::Result<()> {
     let architecture = TargetArch::try_from(std::env::consts::ARCH).map_err(io::Error::other)?;
     let filter = SeccompFilter::new(BTreeMap::new(), SeccompAction::Allow, SeccompAction::Trap, architecture);
@@ -57,16 +60,15 @@ pub(super) fn forbid_other_architectures() -> io::Result<()> {
     apply_filter(&program).map_err(io::Error::other)
 }
 
-/// What refuses them, as the kernel wants it: made once, and not for each job.
+/// The compiled filter, built once for all jobs.
 ///
-/// The kernel asks each new filter about every call that there is, to know what is always allowed. So a call is found by halves in here: one after the
-/// other that took a quarter of a millisecond of each job's start.
+/// The kernel evaluates each new filter for every system call, to cache those that are always allowed. The filter
+/// therefore uses a binary search; a linear one added a quarter of a millisecond to each job's start.
 #[derive(Debug)]
 pub(crate) struct SyscallFilter(BpfProgram);
 
 impl SyscallFilter {
-    /// # Errors
-    /// It can't be so long.
+    /// Fails if a branch is too long for a BPF jump.
     pub(crate) fn new() -> io::Result<SyscallFilter> {
         let mut program = vec![load(NUMBER_OFFSET)];
         program.extend(when(libc::BPF_JGE, X32_SYSCALL_BIT, &[refuse(libc::ENOSYS)])?);
@@ -75,16 +77,13 @@ impl SyscallFilter {
         Ok(SyscallFilter(program))
     }
 
-    /// From here on they are refused to this process and to all that it makes.
-    ///
-    /// # Errors
-    /// The kernel has no such filters.
+    /// Applies the filter to this process and its descendants. Fails if the kernel lacks seccomp filters.
     pub(super) fn install(&self) -> io::Result<()> {
         apply_filter(&self.0).map_err(io::Error::other)
     }
 }
 
-/// By number, what is said of each that is not just allowed.
+/// The BPF code for each system call that is not unconditionally allowed, by number.
 fn syscall_rules() -> io::Result<BTreeMap<u32, BpfProgram>> {
     let mut clone = vec![load(FIRST_ARGUMENT_OFFSET)];
     clone.extend(when(libc::BPF_JSET, libc::CLONE_NEWUSER.unsigned_abs(), &[refuse(libc::EPERM)])?);
@@ -95,7 +94,7 @@ fn syscall_rules() -> io::Result<BTreeMap<u32, BpfProgram>> {
     }
     socket.push(refuse(libc::EPERM));
     let refused = FORBIDDEN.iter().map(|call| (*call, vec![refuse(libc::EPERM)]));
-    // Who finds that there is no clone3 takes clone, whose flags can be looked at.
+    // On ENOSYS for clone3, callers fall back to clone, whose flags the filter can inspect.
     let others = [
         (libc::SYS_clone, clone),
         (libc::SYS_socketpair, socket.clone()),
@@ -115,7 +114,7 @@ fn binary_search(calls: &[(u32, BpfProgram)]) -> io::Result<BpfProgram> {
     Ok(program)
 }
 
-/// Does this if what was loaded compares so; else goes on behind it.
+/// Runs `then` if the comparison with the loaded value holds, and skips it otherwise.
 fn when(comparison: u32, operand: u32, then: &[sock_filter]) -> io::Result<BpfProgram> {
     let skip = u8::try_from(then.len()).map_err(io::Error::other)?;
     let compare = sock_filter { jf: skip, ..instruction(libc::BPF_JMP | comparison | libc::BPF_K, operand) };
@@ -134,7 +133,7 @@ fn refuse(errno: i32) -> sock_filter {
     instruction(libc::BPF_RET | libc::BPF_K, SeccompAction::Errno(errno.unsigned_abs()).into())
 }
 
-/// The codes of all steps are below 256 (linux/bpf_common.h).
+/// All opcodes are below 256 (linux/bpf_common.h).
 fn instruction(code: u32, k: u32) -> sock_filter {
     sock_filter { code: code as u16, jt: 0, jf: 0, k }
 }
@@ -143,7 +142,7 @@ fn instruction(code: u32, k: u32) -> sock_filter {
 mod tests {
     use super::*;
 
-    /// What the kernel would say, and after how many steps.
+    /// Interprets the program. Returns its action and the number of instructions executed.
     fn interpret(program: &[sock_filter], number: u32, argument: u32) -> (u32, usize) {
         let (mut at, mut loaded) = (0, 0);
         let mut steps = 0;

@@ -1,4 +1,4 @@
-//! An output as it is kept: up to its limit, and then a line that says how much more there was.
+//! Size-capped job output. Output beyond the limit is discarded, and a final line reports how much.
 
 use super::files::check_free_space;
 use crate::engine::adapters::OutputStream;
@@ -8,8 +8,8 @@ use std::io::{self, Write};
 use std::os::fd::OwnedFd;
 use std::rc::Rc;
 
-/// The file of an output in the run folder. It is made with its first byte: most jobs have nothing for one of the two, and to make a file costs more
-/// than to write to it.
+/// An output file in the run directory. It is created on the first write, because most jobs leave one of the two
+/// streams empty and creating a file costs more than writing to it.
 #[derive(Debug)]
 pub(crate) struct OutputFile {
     run_dir: Rc<OwnedFd>,
@@ -38,14 +38,14 @@ impl Write for OutputFile {
     }
 }
 
-/// Takes all that a job prints, and keeps the beginning.
+/// Consumes all of a job's output and stores the first `bytes_max` bytes.
 #[derive(Debug)]
 pub(crate) struct CappedOutput<W> {
     into: W,
     bytes_max: u64,
     stored_bytes: u64,
     total_bytes: u64,
-    /// It can't be written to any more, as when the host's disk is full.
+    /// A write has failed, for example on a full disk, so nothing more is stored.
     broken: bool,
 }
 
@@ -54,7 +54,7 @@ impl<W: Write> CappedOutput<W> {
         CappedOutput { into, bytes_max, stored_bytes: 0, total_bytes: 0, broken: false }
     }
 
-    /// The next that the job has printed.
+    /// Appends the next output, up to the limit.
     pub(crate) fn append(&mut self, bytes: &[u8]) {
         self.total_bytes = self.total_bytes.saturating_add(u64::try_from(bytes.len()).unwrap_or(u64::MAX));
         let room = usize::try_from(self.bytes_max - self.stored_bytes).unwrap_or(usize::MAX);
@@ -66,27 +66,27 @@ impl<W: Write> CappedOutput<W> {
                     rest = rest.get(written..).unwrap_or_default();
                 }
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-                // A gap in the middle would be worse than a cut.
+                // Truncation is better than a gap in the middle.
                 Ok(_) | Err(_) => self.broken = true,
             }
         }
     }
 
-    /// From now on so much is kept.
+    /// Changes the limit. Output that is already stored stays.
     pub(crate) fn set_limit(&mut self, bytes_max: u64) {
         self.bytes_max = bytes_max.max(self.stored_bytes);
     }
 
-    /// How long it is, as far as it is kept.
+    /// The number of bytes stored.
     pub(crate) fn stored_bytes(&self) -> u64 {
         self.stored_bytes
     }
 
-    /// There is no more: marks where it was cut. Gives how much there was, and whether not all of it is kept.
+    /// Appends the truncation marker if needed. Returns the total size of the output and whether it was truncated.
     pub(crate) fn finish(&mut self) -> (u64, bool) {
         let discarded = self.total_bytes - self.stored_bytes;
         if discarded > 0 {
-            // On a full disk there is no mark; the exit says it, too.
+            // On a full disk the marker is lost, but the exit record also reports the truncation.
             let _ = self.into.write_all(truncation_marker(discarded).as_bytes());
         }
         (self.total_bytes, discarded > 0)
@@ -94,7 +94,7 @@ impl<W: Write> CappedOutput<W> {
 }
 
 impl CappedOutput<OutputFile> {
-    /// The same, as long as there is room on the host's disk.
+    /// Like [`CappedOutput::append`], but stops storing when the host's disk is nearly full.
     pub(super) fn append_if_space(&mut self, bytes: &[u8]) {
         if self.stored_bytes < self.bytes_max && check_free_space(&self.into.run_dir, bytes.len() as u64).is_err() {
             self.set_limit(0);
@@ -103,7 +103,7 @@ impl CappedOutput<OutputFile> {
     }
 }
 
-/// The line at the end of an output of which so much was cut.
+/// The last line of an output from which `bytes` were discarded.
 fn truncation_marker(bytes: u64) -> String {
     format!("\n# cut: {bytes} bytes more\n")
 }
@@ -113,7 +113,7 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    /// A disk with so much room, that takes so much at once.
+    /// A fake disk with a limited capacity and short writes.
     struct FakeDisk {
         data: Vec<u8>,
         room: usize,
@@ -145,7 +145,7 @@ mod tests {
             let mut kept = CappedOutput::new(FakeDisk { data: Vec::new(), room: usize::MAX, at_once }, bytes_max);
             for piece in &pieces {
                 kept.append(piece);
-                prop_assert_eq!(kept.stored_bytes() as usize, kept.into.data.len(), "a reader may have what is there");
+                prop_assert_eq!(kept.stored_bytes() as usize, kept.into.data.len(), "the reported length is readable");
             }
             let length = all.len().min(bytes_max as usize);
             prop_assert_eq!(kept.stored_bytes() as usize, length);
@@ -168,7 +168,7 @@ mod tests {
             let length = all.len().min(room);
             prop_assert_eq!(kept.stored_bytes() as usize, length);
             prop_assert_eq!(kept.finish(), (all.len() as u64, length < all.len()));
-            prop_assert_eq!(&kept.into.data[..length], &all[..length], "nothing is left out in the middle");
+            prop_assert_eq!(&kept.into.data[..length], &all[..length], "there is no gap in the middle");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The daemon's end of a connection to a shim.
+//! The shim client: the daemon's end of a connection to a shim.
 
 use super::protocol::{LINE_BYTES_MAX, ShimReply, ShimRequest};
 use crate::engine::adapters::AdapterError;
@@ -13,31 +13,28 @@ use std::path::Path;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::UnixStream;
 
-/// A connection. An answer that was not waited for ends it: drop it then.
+/// A connection to a shim. It must be dropped if a request is abandoned before its reply.
 #[derive(Debug)]
 pub(crate) struct ShimClient(BufReader<UnixStream>);
 
 impl ShimClient {
-    /// Connects to the shim of this run folder; None: there is none any more, and there will be none.
-    ///
-    /// # Errors
-    /// It can't be found out.
+    /// Connects to the shim of this run directory. `None` means that the shim is gone for good.
     pub(crate) async fn connect(run_dir: &Path) -> Result<Option<ShimClient>, AdapterError> {
         let dir = match plan::open(run_dir) {
             Err(error) if error.kind() == NotFound => return Ok(None),
             dir => dir.map_err(|error| run_dir_error(run_dir, error))?,
         };
-        // The folder's path may be longer than a socket's may be.
+        // The directory's path may exceed the length limit of a socket path.
         let path = format!("/proc/self/fd/{}/{SOCKET}", dir.as_raw_fd());
         match UnixStream::connect(path).await {
             Ok(stream) => Ok(Some(ShimClient(BufReader::with_capacity(LINE_BYTES_MAX, stream)))),
-            // The last: the shim went while this connection waited to be taken.
+            // ConnectionReset: the shim exited before accepting this connection.
             Err(error) if matches!(error.kind(), NotFound | ConnectionRefused | ConnectionReset) => Ok(None),
             Err(error) => Err(run_dir_error(run_dir, error)),
         }
     }
 
-    /// Asks, and gives the answer. None: the shim is gone.
+    /// Sends a request and reads the reply; `None` if the shim is gone.
     pub(crate) async fn request(&mut self, request: ShimRequest, bytes: &[u8]) -> io::Result<Option<ShimReply>> {
         let mut message = format!("{request}\n").into_bytes();
         message.extend_from_slice(bytes);
@@ -50,18 +47,20 @@ impl ShimClient {
             match self.0.read_u8().await {
                 Ok(b'\n') => break,
                 Ok(byte) if line.len() < LINE_BYTES_MAX => line.push(byte),
-                Ok(_) => return Err(io::Error::other("a shim's answer is too long")),
+                Ok(_) => return Err(io::Error::other("the shim's reply is too long")),
                 Err(error) if is_gone(&error) => return Ok(None),
                 Err(error) => return Err(error),
             }
         }
         let line = String::from_utf8_lossy(&line);
-        ShimReply::parse(&line).map(Some).ok_or_else(|| io::Error::other(format!("a shim answered '{line}'")))
+        ShimReply::parse(&line)
+            .map(Some)
+            .ok_or_else(|| io::Error::other(format!("unexpected reply from the shim: '{line}'")))
     }
 
-    /// Resolves when the shim is gone, or has given this connection up. Nothing is asked meanwhile.
+    /// Waits until the shim exits or closes this connection.
     pub(crate) async fn closed(mut self) {
-        // Whatever comes is no end, and nothing comes unasked.
+        // The shim sends nothing unsolicited; ignore any data.
         while self.0.read_u8().await.is_ok() {}
     }
 }
@@ -70,7 +69,7 @@ fn is_gone(error: &io::Error) -> bool {
     matches!(error.kind(), BrokenPipe | ConnectionReset | UnexpectedEof)
 }
 
-/// What went wrong with the shim of a run folder.
+/// An [`AdapterError::Failed`] that names the run directory.
 pub(crate) fn run_dir_error(run_dir: &Path, error: impl std::fmt::Display) -> AdapterError {
     AdapterError::Failed(format!("{}: {error}", run_dir.display()))
 }

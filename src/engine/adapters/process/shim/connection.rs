@@ -1,5 +1,5 @@
-//! One connection to a shim: what has come of a request, and what it waits for. Bounded: a line, and what is fed at once. Who asks waits for the
-//! answer before asking again.
+//! The shim's side of one connection: its receive buffer and its pending request. The buffer holds at most one line and
+//! one chunk of input. A client waits for each reply before sending the next request.
 
 use super::protocol::{FEED_BYTES_MAX, LINE_BYTES_MAX, ShimReply, ShimRequest};
 use crate::engine::adapters::OutputStream;
@@ -10,31 +10,31 @@ use std::mem::MaybeUninit;
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
 
-/// So much is taken from a connection before others are looked at, in bytes.
+/// The most that is read from one connection before the others get a turn.
 const READ_BYTES_MAX: usize = 16 << 10;
 
-/// What an answer waits for.
+/// The condition that a deferred reply waits for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum DeferredReply {
-    /// The job's pipe is to take so many bytes, which are here, and belong there in its input.
+    /// The job's pipe accepts the `count` buffered bytes, which belong at `offset` of its input.
     Feed { offset: u64, count: usize },
-    /// The output is to be longer than that.
+    /// The output grows beyond `offset`.
     More { which: OutputStream, offset: u64 },
-    /// The job's time is to begin.
+    /// The job's clock starts.
     ClockStart,
 }
 
 #[derive(Debug)]
 pub(crate) struct ShimConnection {
     stream: UnixStream,
-    /// What has come and is not done yet.
+    /// Bytes received and not yet consumed.
     buffer: Vec<u8>,
     pending: Option<DeferredReply>,
     closed: bool,
 }
 
 impl ShimConnection {
-    /// None: it is gone already.
+    /// `None` if the connection is already unusable.
     pub(crate) fn new(stream: UnixStream) -> Option<ShimConnection> {
         stream.set_nonblocking(true).ok()?;
         Some(ShimConnection { stream, buffer: Vec::new(), pending: None, closed: false })
@@ -60,7 +60,7 @@ impl ShimConnection {
         matches!(self.pending, Some(DeferredReply::More { .. }))
     }
 
-    /// Whoever is at its other end is to say that the job's time begins.
+    /// True if the client holds this shim until a `begin` request arrives.
     pub(crate) fn is_holding(&self) -> bool {
         matches!(self.pending, Some(DeferredReply::ClockStart))
     }
@@ -69,7 +69,8 @@ impl ShimConnection {
         self.pending = Some(pending);
     }
 
-    /// Takes what has come, by way of `scratch`. What is not fed yet when its feeder goes is not fed: it is not counted as taken.
+    /// Reads available bytes through `scratch`. If a client hangs up, its unwritten input is dropped and not counted as
+    /// accepted.
     pub(super) fn receive(&mut self, flags: PollFlags, scratch: &mut [MaybeUninit<u8>]) {
         if self.has_pending() {
             self.closed |= flags.intersects(PollFlags::HUP | PollFlags::ERR);
@@ -84,7 +85,7 @@ impl ShimConnection {
         }
     }
 
-    /// The next request that is there as a whole; Some(None): it is not known.
+    /// The next complete request; `Some(None)` if it is unknown.
     pub(crate) fn next_request(&mut self) -> Option<Option<ShimRequest>> {
         if self.closed || self.has_pending() {
             return None;
@@ -106,7 +107,7 @@ impl ShimConnection {
         Some(request)
     }
 
-    /// Gives the job's pipe what it takes of what is fed here; `accepted` is what it has so far. Gives what it has then.
+    /// Writes as much buffered input as the pipe accepts. `accepted` is the job's total so far; returns the new total.
     pub(crate) fn feed(&mut self, pipe: &OwnedFd, accepted: u64) -> Result<u64, Errno> {
         let Some(DeferredReply::Feed { offset, count }) = self.pending else { return Ok(accepted) };
         let already_written = usize::try_from(accepted.saturating_sub(offset)).unwrap_or(usize::MAX).min(count);
@@ -128,7 +129,7 @@ impl ShimConnection {
         }
     }
 
-    /// Answers what was asked last. Who does not read answers is given up.
+    /// Replies to the last request. A client that does not read its replies is disconnected.
     pub(crate) fn send_reply(&mut self, reply: ShimReply) {
         if let Some(DeferredReply::Feed { count, .. }) = self.pending.take() {
             self.buffer.drain(..count.min(self.buffer.len()));

@@ -1,5 +1,5 @@
-//! The shim's one loop: moves what the job prints and reads, looks at the clock, and answers on the socket, until the job's first process
-//! has ended.
+//! The shim's event loop. It moves the job's input and output, enforces deadlines and serves the socket until the job's
+//! main process exits.
 
 use super::capped_output::{CappedOutput, OutputFile};
 use super::connection::{DeferredReply, ShimConnection};
@@ -20,47 +20,47 @@ use std::io;
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixListener;
 
-/// The job's first process.
+/// The job's main process.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct MainProcess {
-    /// As it is numbered in the job.
+    /// Its PID in the job's namespace.
     pub(crate) pid: Pid,
-    /// As the host counts it.
+    /// Its PID on the host.
     pub(super) host_pid: u32,
 }
 
-/// Our ends of the job's streams.
+/// The shim's ends of the job's pipes.
 pub(crate) struct ShimStreams {
     pub(crate) input: Option<OwnedFd>,
-    /// Standard output and error, and where they go.
+    /// The stdout and stderr pipes, each with its destination.
     pub(super) outputs: [(OwnedFd, CappedOutput<OutputFile>); 2],
 }
 
-/// One of the job's outputs.
+/// The job's stdout or stderr.
 struct OutputPipe {
     which: OutputStream,
-    /// None: it is at its end.
+    /// `None` after EOF.
     pipe: Option<OwnedFd>,
     output: CappedOutput<OutputFile>,
 }
 
-/// The job's input.
+/// The job's stdin.
 struct InputPipe {
-    /// None: it takes no more.
+    /// `None` once closed.
     pipe: Option<OwnedFd>,
     accepted_bytes: u64,
-    /// It is to be closed when nobody feeds it any more.
+    /// Close the pipe when no feed is pending.
     eof_requested: bool,
 }
 
-/// When the job is to be ended, on the clock that goes on while the host sleeps.
+/// The job's deadlines, on `CLOCK_BOOTTIME`, which keeps counting while the host is suspended.
 struct Deadlines {
     timer: OwnedFd,
-    /// Its time is over then; and so long it has from then on.
+    /// The time of the timeout in nanoseconds, and the grace period in milliseconds.
     timeout: Option<(u64, u64)>,
-    /// All of it is killed then.
+    /// When to send SIGKILL.
     kill_ns: Option<u64>,
-    /// It was asked to end, because of this.
+    /// The reason that the job was told to stop, if it was.
     stop_reason: Option<AttemptOutcome>,
 }
 
@@ -72,13 +72,15 @@ pub(crate) struct ShimLoop {
     outputs: [OutputPipe; 2],
     deadlines: Deadlines,
     connections: Vec<ShimConnection>,
-    /// Room for what is read; empty between two reads. No more of it is touched than has come: each page that a shim writes to is a fault.
+    /// The read buffer, empty between reads. It is left uninitialized, because each page that a shim touches costs a
+    /// page fault.
     chunk: Vec<u8>,
-    /// When its time began, if that was said.
+    /// When the `begin` request arrived, if it did.
     clock_started_ms: Option<u64>,
 }
 
-/// What there is to wait for. The order is that in which it is looked at: what ends the job by itself comes before what would end it.
+/// The event sources, in the order in which they are handled. A job's own exit takes precedence over events that would
+/// stop it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum EventSource {
     Children,
@@ -93,7 +95,7 @@ enum EventSource {
 const NS_PER_MS: u64 = 1_000_000;
 
 impl ShimLoop {
-    /// `timeout` is so long, and so long again between SIGTERM and SIGKILL, in milliseconds from now.
+    /// `timeout` is the time limit from now and the grace period between SIGTERM and SIGKILL, both in milliseconds.
     pub(crate) fn new(
         listener: UnixListener,
         children: ChildReaper,
@@ -122,12 +124,12 @@ impl ShimLoop {
         })
     }
 
-    /// When its time began, in milliseconds since 1970, if that was later than its start.
+    /// When the job's clock was started, in milliseconds since the Unix epoch, if that was after the process started.
     pub(super) fn clock_started_ms(&self) -> Option<u64> {
         self.clock_started_ms
     }
 
-    /// Returns when the job's first process has ended, with how it did, and why it was asked to, if it was.
+    /// Runs until the job's main process exits. Returns its status and, if it was told to stop, the reason.
     pub(super) fn run_until_exit(&mut self) -> io::Result<(WaitStatus, Option<AttemptOutcome>)> {
         loop {
             for (source, flags) in self.wait()? {
@@ -147,7 +149,7 @@ impl ShimLoop {
                 }
             }
             if self.connections.iter().any(|connection| connection.is_holding() && !connection.is_open()) {
-                let reason = "the daemon went while it gave the job its machine".to_owned();
+                let reason = "the daemon exited while handing the VM to the job".to_owned();
                 self.deadlines.stop_with_grace(0, AttemptOutcome::Lost(reason))?;
             }
             self.connections.retain(ShimConnection::is_open);
@@ -155,13 +157,13 @@ impl ShimLoop {
         }
     }
 
-    /// What is left in the pipes is kept; nobody of the job can write to them any more. Gives of each how much there was, and whether it was
-    /// cut.
+    /// Drains the pipes after all the job's processes have exited. Returns each output's total size and whether it was
+    /// truncated.
     pub(super) fn finish(&mut self) -> [(u64, bool); 2] {
         let chunk = &mut self.chunk;
         self.outputs.each_mut().map(|stream| {
-            // No more than there is now, so this ends also if somebody outside of the job was given its other end. After a splice(2) it can be more than the
-            // pipe's size.
+            // Read only the bytes present now, so that this ends even if the write end was passed outside the job.
+            // After a splice(2) they can exceed the pipe's capacity.
             let available = stream.pipe.as_ref().and_then(|pipe| rustix::io::ioctl_fionread(pipe).ok()).unwrap_or(0);
             let mut left = usize::try_from(available).unwrap_or(usize::MAX);
             while left > 0 {
@@ -184,7 +186,7 @@ impl ShimLoop {
         sources.extend(self.input.pipe.iter().map(|pipe| (EventSource::Input, PollFd::new(pipe, wanted))));
         sources.push((EventSource::Timer, PollFd::new(&self.deadlines.timer, PollFlags::IN)));
         for (index, connection) in self.connections.iter().enumerate() {
-            // Who waits for an answer is not listened to, but heard when it goes.
+            // While a reply is pending, watch the connection only for hangup.
             let wanted = if connection.has_pending() { PollFlags::empty() } else { PollFlags::IN };
             sources.push((EventSource::Connection(index), PollFd::new(connection.stream(), wanted)));
         }
@@ -193,7 +195,7 @@ impl ShimLoop {
         }
         let (sources, mut fds): (Vec<_>, Vec<_>) = sources.into_iter().unzip();
         match poll(&mut fds, None) {
-            // It was stopped, and goes on.
+            // The shim was stopped and continued.
             Err(Errno::INTR) => return Ok(Vec::new()),
             polled => drop(polled?),
         }
@@ -216,7 +218,7 @@ impl ShimLoop {
         Ok(())
     }
 
-    /// Gives the job what is fed, as much as its pipe takes.
+    /// Writes as much pending input as the job's pipe accepts.
     fn feed(&mut self, flags: PollFlags) {
         let reader_is_gone = flags.intersects(PollFlags::ERR | PollFlags::NVAL);
         let feeder = self.connections.iter_mut().find(|connection| connection.is_feeding());
@@ -225,7 +227,7 @@ impl ShimLoop {
             match connection.feed(pipe, self.input.accepted_bytes) {
                 Ok(accepted) => self.input.accepted_bytes = accepted,
                 Err(Errno::AGAIN | Errno::INTR) => {}
-                // The job has closed it.
+                // The job has closed its input.
                 Err(_) => self.input.pipe = None,
             }
         } else if reader_is_gone {
@@ -241,7 +243,7 @@ impl ShimLoop {
     }
 
     fn accept(&mut self) {
-        // One that went away again, or a lack of descriptors: whoever is there is met the next time.
+        // The client is gone, or descriptors are exhausted. A waiting client is retried in the next iteration.
         if let Ok((stream, _)) = self.listener.accept() {
             self.connections.extend(ShimConnection::new(stream));
         }
@@ -264,7 +266,7 @@ impl ShimLoop {
         }
     }
 
-    /// None: the answer comes later.
+    /// Handles a request. Returns `None` if the reply is deferred.
     fn handle_request(&mut self, index: usize, request: ShimRequest) -> io::Result<Option<ShimReply>> {
         Ok(match request {
             ShimRequest::Job => Some(ShimReply::Job(Some(self.job.host_pid))),
@@ -326,7 +328,7 @@ impl ShimLoop {
 }
 
 impl OutputPipe {
-    /// The next that is there. 0: it is at its end.
+    /// Reads and stores the next chunk. Returns 0 at EOF.
     fn read_chunk(&mut self, chunk: &mut Vec<u8>) -> Result<usize, Errno> {
         let Some(pipe) = &self.pipe else { return Ok(0) };
         let count = rustix::io::read(pipe, spare_capacity(chunk))?;
@@ -347,7 +349,7 @@ impl InputPipe {
 }
 
 impl Deadlines {
-    /// The timer has gone off: is it time?
+    /// Handles the deadlines that have passed.
     fn on_timer(&mut self) -> io::Result<()> {
         let now_ns = HostClock.now_ns();
         if self.kill_ns.is_some_and(|kill_ns| kill_ns <= now_ns) {
@@ -360,11 +362,11 @@ impl Deadlines {
             self.timeout = None;
             self.stop_with_grace(grace_ms, AttemptOutcome::TimedOut)?;
         }
-        // Set anew it is not readable any more.
+        // Rearming also clears the timer's readiness.
         self.arm()
     }
 
-    /// Asks all of it to end, and sees to it that it does. The first cause counts; of the times the earliest.
+    /// Sends SIGTERM and schedules SIGKILL. The first reason and the earliest deadline win.
     fn stop_with_grace(&mut self, grace_ms: u64, reason: AttemptOutcome) -> io::Result<()> {
         let at_ns = deadline_ns(grace_ms);
         self.kill_ns = Some(self.kill_ns.map_or(at_ns, |before_ns| before_ns.min(at_ns)));
@@ -376,7 +378,7 @@ impl Deadlines {
     fn arm(&mut self) -> io::Result<()> {
         const NS_PER_SECOND: u64 = 1_000_000_000;
         let next_ns = self.timeout.map(|(timeout_ns, _)| timeout_ns).into_iter().chain(self.kill_ns).min();
-        // 0 would stop it.
+        // 0 would disarm the timer.
         let at_ns = next_ns.map_or(0, |next_ns| next_ns.max(1));
         let seconds = i64::try_from(at_ns / NS_PER_SECOND).unwrap_or(i64::MAX);
         let at = Timespec { tv_sec: seconds, tv_nsec: i64::try_from(at_ns % NS_PER_SECOND).unwrap_or(0) };
@@ -386,7 +388,7 @@ impl Deadlines {
     }
 }
 
-/// So long from now, on the boot clock.
+/// The boot clock's time, in nanoseconds, `after_ms` from now.
 fn deadline_ns(after_ms: u64) -> u64 {
     HostClock.now_ns().saturating_add(after_ms.saturating_mul(NS_PER_MS))
 }

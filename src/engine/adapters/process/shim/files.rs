@@ -1,7 +1,7 @@
-//! A job's files: out of its work folder when nothing of it runs any more.
+//! Copies a job's files out of its working directory after all its processes have exited.
 //!
-//! What comes out was made by the job, which may have meant to harm: no link is followed, nothing but files, folders and links is taken, no
-//! bit of a mode but those of reading, writing and executing, and the depth is bounded. Holes stay holes.
+//! The files are untrusted. Symbolic links are not followed, only regular files, directories and links are copied, only
+//! permission bits are kept, and the depth is limited. Sparse files stay sparse.
 
 use crate::engine::adapters::process::limits;
 use rustix::fs::{
@@ -18,22 +18,21 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
-/// One copy.
+/// The state of one recursive copy.
 pub(crate) struct TreeCopy<'c> {
-    /// Whose the copies are.
+    /// The uid and gid of the copies.
     owner: u32,
     into: BorrowedFd<'c>,
-    /// Files with several names, and the first one that each has in the copy: as with the job, it takes room once.
+    /// The first copied path of each inode that has several hard links, so that its data is stored only once.
     hard_links: HashMap<u64, PathBuf>,
-    /// The names in there, in bytes.
+    /// The total length of those paths.
     hard_link_bytes: usize,
     errors: CopyErrors,
 }
 
-/// What could not be copied: sentences, the first few.
+/// Messages about the first few files that could not be copied.
 pub(crate) type CopyErrors = Vec<String>;
 
-/// Is there anything in the folder?
 pub(crate) fn is_empty(dir: BorrowedFd<'_>) -> io::Result<bool> {
     let mut entries = Dir::read_from(dir)?;
     Ok(!entries.any(|entry| entry.is_ok_and(|e| !is_dots(e.file_name()))))
@@ -43,23 +42,21 @@ fn is_dots(name: &CStr) -> bool {
     matches!(name.to_bytes(), b"." | b"..")
 }
 
-/// Is there room for so much on the disk where this is?
-///
-/// # Errors
-/// No more than what the host keeps for itself.
+/// Checks that the file system has `bytes` free in addition to the host's reserve of space and inodes.
 pub(super) fn check_free_space(fd: impl AsFd, bytes: u64) -> io::Result<()> {
     let disk = fstatvfs(fd)?;
     let reserve = limits::RESERVE_BYTES.min(disk.f_blocks.saturating_mul(disk.f_frsize) / 2);
-    // Some file systems don't count files, and have 0 of them.
+    // Some file systems have no inode limit and report 0.
     let files_reserve = limits::RESERVE_FILES.min(disk.f_files / 2);
     if disk.f_bavail.saturating_mul(disk.f_frsize) < reserve.saturating_add(bytes) || disk.f_favail < files_reserve {
-        return Err(io::Error::new(io::ErrorKind::StorageFull, "there is no room for it on its host's disk"));
+        return Err(io::Error::new(io::ErrorKind::StorageFull, "not enough free space on the host's disk"));
     }
     Ok(())
 }
 
 impl TreeCopy<'_> {
-    /// Copies what is in one folder, of one file system, into another, which is empty. Goes on behind what can't be copied.
+    /// Copies the contents of a directory, which must be on one file system, into an empty one. Skips entries that
+    /// fail.
     pub(crate) fn run(owner: u32, from: BorrowedFd<'_>, into: BorrowedFd<'_>) -> CopyErrors {
         let mut copy =
             TreeCopy { owner, into, hard_links: HashMap::new(), hard_link_bytes: 0, errors: CopyErrors::new() };
@@ -105,9 +102,9 @@ impl TreeCopy<'_> {
         match FileType::from_raw_mode(stat.st_mode) {
             FileType::RegularFile if stat.st_nlink > 1 => match self.hard_links.get(&stat.st_ino) {
                 Some(first) => Ok(linkat(self.into, first, into, name, AtFlags::empty())?),
-                // Copied once for each name, they might take more room than there is.
+                // A separate copy for each link could exhaust the disk.
                 None if self.hard_link_bytes >= limits::HARD_LINK_BYTES_MAX => {
-                    Err(io::Error::other("it has several names, and too many others have, too"))
+                    Err(io::Error::other("too many files have hard links"))
                 }
                 None => {
                     self.copy_file(from, into, name, &stat)?;
@@ -123,7 +120,7 @@ impl TreeCopy<'_> {
                 Ok(chownat(into, name, owner, group, AtFlags::SYMLINK_NOFOLLOW)?)
             }
             FileType::Directory if depth >= limits::FILES_DEPTH_MAX => {
-                Err(io::Error::other(format!("more than {} folders in each other", limits::FILES_DEPTH_MAX)))
+                Err(io::Error::other(format!("directories are nested more than {} deep", limits::FILES_DEPTH_MAX)))
             }
             FileType::Directory => {
                 let flags = OFlags::DIRECTORY | OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
@@ -133,7 +130,7 @@ impl TreeCopy<'_> {
                 self.copy_dir(inner.as_fd(), copy.as_fd(), path, depth + 1);
                 self.set_owner_and_mode(&copy, &stat)
             }
-            _ => Err(io::Error::other("neither a file nor a folder nor a link")),
+            _ => Err(io::Error::other("not a regular file, directory or link")),
         }
     }
 
@@ -179,7 +176,7 @@ impl TreeCopy<'_> {
     }
 }
 
-/// Where the next bytes of the file are that are no hole; None: there are none.
+/// The next data extent at or after `at`; `None` if only a hole remains.
 fn next_data(file: &OwnedFd, at: u64) -> Result<Option<(u64, u64)>, Errno> {
     let start = match seek(file, SeekFrom::Data(at)) {
         Err(Errno::NXIO) => return Ok(None),
@@ -213,7 +210,7 @@ mod tests {
         hole.write_all_at(b"end", 1 << 40).unwrap();
         rustix::fs::mknodat(rustix::fs::CWD, a.join("pipe"), FileType::Fifo, Mode::RUSR, 0).unwrap();
         assert!(!is_empty(File::open(a).unwrap().as_fd()).unwrap());
-        assert_eq!(copy(a, b), ["pipe: neither a file nor a folder nor a link"]);
+        assert_eq!(copy(a, b), ["pipe: not a regular file, directory or link"]);
         assert_eq!(std::fs::read(b.join("x/y/text")).unwrap(), b"hello");
         assert_eq!(std::fs::metadata(b.join("x/y/text")).unwrap().permissions().mode() & 0o7777, 0o751);
         assert_eq!(std::fs::read_link(b.join("x/link")).unwrap(), Path::new("/etc/shadow"));

@@ -1,7 +1,7 @@
-//! The shim as the first process of its job's pid namespace: whoever's parent has ended is its child, and when it is gone the kernel has ended
-//! all others (pid_namespaces(7)).
+//! The shim's duties as init (PID 1) of the job's PID namespace. It reaps orphans, and when it exits the kernel kills
+//! all other processes in the namespace (pid_namespaces(7)).
 //!
-//! It is root, and so nobody in there can signal it or look into it.
+//! It runs as root, so the job can neither signal nor inspect it.
 
 use nix::errno::Errno;
 use nix::sys::signal::{SigSet, Signal, kill};
@@ -10,10 +10,10 @@ use rustix::process::{Pid, WaitOptions, WaitStatus, wait};
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd};
 
-/// Hears of the ends of this process's children: readable when there is one. The signal for that is blocked from then on, in copies of this process,
-/// too, which hear of their own here.
+/// A signalfd that becomes readable when a child exits. SIGCHLD stays blocked, also in forks of this process, which
+/// read their own signals from the same descriptor.
 ///
-/// And of SIGTERM, by which a host that shuts down asks all to end: the first process of a namespace would not heed it otherwise.
+/// It also receives SIGTERM, which the host sends at shutdown and which a namespace's init would otherwise ignore.
 pub(crate) struct ChildReaper(SignalFd);
 
 impl ChildReaper {
@@ -23,14 +23,12 @@ impl ChildReaper {
         Ok(ChildReaper(SignalFd::with_flags(&signals, SfdFlags::SFD_NONBLOCK | SfdFlags::SFD_CLOEXEC)?))
     }
 
-    /// Waits for all that have ended, and says how.
-    ///
-    /// # Errors
-    /// This process is to end.
+    /// Reaps all exited children and returns their statuses. Fails if SIGTERM was received; the process should then
+    /// exit.
     pub(super) fn reap(&self) -> io::Result<Vec<(Pid, WaitStatus)>> {
         while let Some(signal) = self.0.read_signal()? {
             if signal.ssi_signo == Signal::SIGTERM as u32 {
-                return Err(io::Error::other("it was told to end"));
+                return Err(io::Error::other("received SIGTERM"));
             }
         }
         wait_all(WaitOptions::NOHANG)
@@ -43,36 +41,36 @@ impl AsFd for ChildReaper {
     }
 }
 
-/// SIGTERM to all others of the namespace. Who is stopped is to hear it, too.
+/// Sends SIGTERM to all other processes in the namespace, and SIGCONT so that stopped ones handle it.
 pub(super) fn terminate_all() -> io::Result<()> {
     signal_all(Signal::SIGTERM)?;
     signal_all(Signal::SIGCONT)
 }
 
-/// SIGKILL to all others of the namespace: nobody of them can make another one after that.
+/// Sends SIGKILL to all other processes in the namespace. None of them can fork after that.
 pub(super) fn kill_all() -> io::Result<()> {
     signal_all(Signal::SIGKILL)
 }
 
-/// The same, and returns when they are gone.
+/// Like [`kill_all`], and reaps them.
 pub(super) fn kill_and_reap_all() -> io::Result<()> {
     kill_all()?;
     wait_all(WaitOptions::empty()).map(drop)
 }
 
 fn signal_all(signal: Signal) -> io::Result<()> {
-    // Of another one all would be all of the host.
+    // From any other process, kill(-1) would signal the whole host.
     if std::process::id() != 1 {
-        return Err(io::Error::other("this process is not the first of its namespace"));
+        return Err(io::Error::other("this process is not PID 1 of its namespace"));
     }
     match kill(nix::unistd::Pid::from_raw(-1), signal) {
-        // There is no other.
+        // ESRCH: there are no other processes.
         Ok(()) | Err(Errno::ESRCH) => Ok(()),
         Err(error) => Err(error.into()),
     }
 }
 
-/// Waits for children until there is none, or none for which it need not be waited.
+/// Reaps children until none remain or, with NOHANG, until none has exited.
 fn wait_all(options: WaitOptions) -> io::Result<Vec<(Pid, WaitStatus)>> {
     let mut all = Vec::new();
     loop {

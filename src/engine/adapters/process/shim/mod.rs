@@ -1,15 +1,15 @@
-//! The parent of a job's processes, which `blixard shim` makes (`nursery.rs`). It outlives the daemon: it keeps what the job prints, ends it when
-//! its time is over, and writes down how it ended.
+//! The shim: the parent of a job's processes, forked by the zygote (`blixard shim`). It outlives the daemon, stores the
+//! job's output, enforces the timeout and records the outcome.
 //!
 //! ```text
-//!   daemon ── starts ──► shim (1 in the job's pid namespace: when it is gone, so are all others)
-//!      ▲                  │ └──► job (2; the shim is its parent, and so hears its exact end)
-//!      └──── socket ──────┘       └──► whatever it starts; those whose parents end go to the shim
+//!   daemon ── starts ──► shim (PID 1 in the job's namespace: its exit kills all others)
+//!      ▲                  │ └──► job (PID 2; the shim is its parent and gets its exact status)
+//!      └──── socket ──────┘       └──► descendants; orphans are reparented to the shim
 //! ```
 //!
-//! A process of one thread, without a runtime. It is root, and so the job can neither signal it nor look into it. The socket came from the daemon,
-//! listening: from the moment it is there, who can connect knows that there is a shim or will be one, and who is refused knows that there is none
-//! any more. Its end is the end of all connections.
+//! The shim is single-threaded and has no async runtime. It runs as root, so the job can neither signal nor inspect it.
+//! The daemon creates the listening socket. So a successful connection means that the shim is running or about to
+//! start, and a refused one means that it is gone. Its exit closes all connections.
 
 mod capped_output;
 pub(super) mod client;
@@ -50,28 +50,28 @@ use std::rc::Rc;
 use vm_exit::VmExitReport;
 use zygote::{CLEAN_EXIT, ShimResources};
 
-/// Makes shims until there is no daemon any more. Standard input is the connection to it.
+/// The entry point of `blixard shim`: runs the zygote. Standard input is the connection to the daemon.
 pub fn run() -> ExitCode {
     match zygote::run(shim_main) {
         Ok(()) => ExitCode::SUCCESS,
-        // The daemon finds out with the next job, and starts another one.
+        // The daemon notices at the next job and starts a new zygote.
         Err(_) => ExitCode::FAILURE,
     }
 }
 
-/// Runs the plan of this run folder, and stays until nothing of the job runs any more.
+/// The shim's main function: runs the plan in the run directory until all the job's processes have exited.
 fn shim_main(single_threaded: &mut SingleThreaded, resources: ShimResources) -> i32 {
     match supervise(single_threaded, resources) {
         Ok(true) => CLEAN_EXIT,
-        // An error: nothing could be written down, and the job is found lost.
+        // On an error nothing was recorded, and the daemon reports the job as lost.
         Ok(false) | Err(_) => !CLEAN_EXIT,
     }
 }
 
-/// True: all of it has ended, and could reach nobody else.
+/// Returns true if all the job's processes have exited and had no channel to any outside process.
 fn supervise(single_threaded: &mut SingleThreaded, resources: ShimResources) -> io::Result<bool> {
     let ShimResources { run_dir, socket, prebuilt, children } = resources;
-    // Open until all is written down: who finds it closed reads what is there.
+    // Keep it open until the outcome is recorded: a client that finds it closed reads the files.
     let listener = UnixListener::from(socket);
     let run_dir = Rc::new(run_dir);
     match start_job(single_threaded, &run_dir, &listener, prebuilt, children) {
@@ -80,12 +80,12 @@ fn supervise(single_threaded: &mut SingleThreaded, resources: ShimResources) -> 
             let result = running.run_to_completion();
             let is_clean = result.is_ok() && running.plan.machine.is_none();
             let exit = result.unwrap_or_else(|error| {
-                // If this fails, too, all of it goes with the shim.
+                // If this fails too, the shim's exit kills them.
                 let _ = init::kill_and_reap_all();
                 plan::exit_without_stats(AttemptOutcome::Lost(format!("the job's shim failed: {error}")), started_ms)
             });
             let written = plan::write(run_dir.as_fd(), EXIT, &exit);
-            // First this, then the connections: who asks anew when they end is refused at once.
+            // Close the listener before the connections, so that a client that reconnects is refused at once.
             drop(listener);
             let SupervisedJob { cgroup, plan, event_loop, .. } = *running;
             drop(event_loop);
@@ -97,14 +97,14 @@ fn supervise(single_threaded: &mut SingleThreaded, resources: ShimResources) -> 
     }
 }
 
-/// What has become of the start.
+/// The result of starting the job.
 enum StartResult {
     Started(Box<SupervisedJob>),
-    /// Its program can't be started.
+    /// The program could not be executed.
     ExecFailed(AttemptExit),
 }
 
-/// A job with its shim around.
+/// The shim's state while the job runs.
 struct SupervisedJob {
     plan: ShimPlan,
     run_dir: Rc<OwnedFd>,
@@ -123,11 +123,12 @@ fn start_job(
 ) -> io::Result<StartResult> {
     listener.set_nonblocking(true)?;
     rustix::process::fchdir(run_dir)?;
-    let plan: ShimPlan = plan::read(Path::new("."), plan::PLAN)?.ok_or_else(|| io::Error::other("there is no plan"))?;
+    let plan: ShimPlan =
+        plan::read(Path::new("."), plan::PLAN)?.ok_or_else(|| io::Error::other("the plan is missing"))?;
     rustix::process::setsid()?;
     Cgroup::open(&plan.shim_cgroups)?.join()?;
     let pid = host_pid(&prebuilt.proc)?;
-    let start_ticks = start_ticks(pid)?.ok_or_else(|| io::Error::other("/proc does not know this process"))?;
+    let start_ticks = start_ticks(pid)?.ok_or_else(|| io::Error::other("this process is not in /proc"))?;
     plan::write_in_place(run_dir.as_fd(), SHIM, &plan::ShimIdentity { pid, start_ticks })
         .map_err(with_context(SHIM))?;
     let cgroup = Cgroup::open(&plan.cgroups)?;
@@ -186,16 +187,16 @@ fn start_job(
     }
 }
 
-/// This process, as the host counts it.
+/// This process's PID on the host.
 fn host_pid(proc: &File) -> io::Result<u32> {
     let myself = readlinkat(proc, "self", Vec::new())?;
     let pid = myself.to_str().ok().and_then(|pid| pid.parse().ok());
-    pid.ok_or_else(|| io::Error::other("/proc does not know this process"))
+    pid.ok_or_else(|| io::Error::other("this process is not in /proc"))
 }
 
-/// The ends of the job's streams.
+/// Both ends of the job's standard streams.
 struct StdioPipes {
-    /// The job's own.
+    /// The job's ends.
     job: [OwnedFd; 3],
     input: Option<OwnedFd>,
     out: OwnedFd,
@@ -216,30 +217,30 @@ impl StdioPipes {
     }
 }
 
-/// A pipe that is the job's user's, who may open it anew: `echo x > /dev/stderr`.
+/// A pipe owned by the job's user, so that the job can reopen it, as in `echo x > /dev/stderr`.
 fn job_owned_pipe(uid: u32) -> io::Result<(OwnedFd, OwnedFd)> {
     let (read, write) = pipe_with(PipeFlags::CLOEXEC)?;
-    // Both ends are of one file.
+    // Both ends share one inode.
     fchown(&read, Some(Uid::from_raw(uid)), Some(Gid::from_raw(uid)))?;
     Ok((read, write))
 }
 
-/// An end at which nothing is waited for. The other end is not concerned (pipe(2)).
+/// Makes the shim's end non-blocking. The other end is unaffected (pipe(2)).
 fn nonblocking(end: OwnedFd) -> io::Result<OwnedFd> {
     fcntl_setfl(&end, OFlags::NONBLOCK)?;
     Ok(end)
 }
 
-/// How a process ended by itself.
+/// Converts a wait status.
 fn outcome_of(status: WaitStatus) -> AttemptOutcome {
     let byte = |number: i32| u8::try_from(number).ok();
     let code = status.exit_status().and_then(byte).map(AttemptOutcome::Code);
     code.or_else(|| status.terminating_signal().and_then(byte).map(AttemptOutcome::Signal))
-        .unwrap_or_else(|| AttemptOutcome::Lost(format!("the kernel says of its end: {status:?}")))
+        .unwrap_or_else(|| AttemptOutcome::Lost(format!("unexpected wait status: {status:?}")))
 }
 
 impl SupervisedJob {
-    /// Until nothing of it runs any more.
+    /// Serves the job until all its processes have exited, and returns the outcome.
     fn run_to_completion(&mut self) -> io::Result<AttemptExit> {
         let (status, stop_reason) = self.event_loop.run_until_exit()?;
         let ended_ms = plan::now_ms();
@@ -254,7 +255,7 @@ impl SupervisedJob {
         let out_of_memory = usage.oom_kills > 0 || vm_exit.out_of_memory;
         let (cpu_ms, memory_peak_bytes) = match vm_exit.usage {
             Some((cpu_ms, memory_peak_bytes)) => (cpu_ms, Some(memory_peak_bytes)),
-            // Here was only who carried its streams.
+            // This cgroup held only the process that relayed the job's streams.
             None if self.plan.order.shared_vm_dir.is_some() => (0, None),
             None => (usage.cpu_ms, usage.memory_peak_bytes),
         };
@@ -273,7 +274,8 @@ impl SupervisedJob {
         })
     }
 
-    /// The work folder goes with the last process that can see it.
+    /// Copies the working directory, which disappears with the mount namespace, into the run directory. Returns error
+    /// messages.
     fn save_files(&self) -> Vec<String> {
         let output = files::is_empty(self.work_dir.as_fd()).and_then(|empty| {
             if empty {
@@ -286,6 +288,6 @@ impl SupervisedJob {
             renameat(&self.run_dir, FILES_NEW, &self.run_dir, SAVED_FILES)?;
             Ok(errors)
         });
-        output.unwrap_or_else(|error| vec![format!("the job's files: {error}")])
+        output.unwrap_or_else(|error| vec![format!("cannot save the job's files: {error}")])
     }
 }

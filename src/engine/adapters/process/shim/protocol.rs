@@ -1,35 +1,34 @@
-//! What is said on a shim's socket: a line asks, and a line answers. Numbers are decimal.
+//! The shim protocol: one line per request and one per reply. Numbers are decimal.
 //!
-//! A later daemon talks with the shims of an earlier one: what is here keeps its meaning, and what a shim does not know it answers with
-//! `what`.
+//! A newer daemon must work with the shims of an older one, so existing messages never change meaning. A shim replies
+//! `what` to a request that it does not know.
 
 use crate::engine::adapters::OutputStream;
 use std::fmt;
 
-/// The longest line, in bytes, with its end.
+/// The longest line, including its newline.
 pub(super) const LINE_BYTES_MAX: usize = 80;
-/// The most that is fed at once, in bytes: what a pipe holds.
+/// The largest chunk of input in one request: the capacity of a pipe.
 pub(crate) const FEED_BYTES_MAX: usize = 64 << 10;
 
-/// What a shim is asked.
+/// A request to a shim.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ShimRequest {
-    /// Which process is the job's first?
+    /// Get the PID of the job's main process.
     Job,
-    /// How much of its input has the job taken?
+    /// Get the number of input bytes that the job has accepted.
     Taken,
-    /// So many bytes follow the line; they belong there in the job's input.
+    /// `count` bytes follow the line, for `offset` of the job's input.
     Feed { offset: u64, count: usize },
-    /// The input ends with what was fed.
+    /// Close the input after the bytes sent so far.
     EndInput,
-    /// End it, and give it so long.
+    /// Stop the job with this grace period.
     Cancel { grace_ms: u64 },
-    /// Say when this output is longer than that.
+    /// Reply when this output is longer than `offset`.
     More { which: OutputStream, offset: u64 },
-    /// Say when its time has begun. If this connection ends before that, nobody wants the job any more.
+    /// Reply when the job's clock has started. If this connection closes first, stop the job.
     Hold,
-    /// Its time begins now. It may run so long, 0 for as long as it likes, has so long when it is told to end, and so much of each output is
-    /// kept.
+    /// Start the job's clock, with this timeout (0 for none), grace period and limit per output.
     Begin { timeout_ms: u64, grace_ms: u64, output_bytes_max: u64 },
 }
 
@@ -51,7 +50,7 @@ impl fmt::Display for ShimRequest {
 }
 
 impl ShimRequest {
-    /// From the line, without its end. None: it is not known here, or too much is fed at once.
+    /// Parses a line without its newline. `None` for an unknown request or an oversized feed.
     pub(crate) fn parse(line: &str) -> Option<ShimRequest> {
         let words: Vec<&str> = line.split(' ').collect();
         match *words.as_slice() {
@@ -78,24 +77,23 @@ impl ShimRequest {
     }
 }
 
-/// What it answers.
+/// A shim's reply.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ShimReply {
-    /// The job's first process, as the host counts; none: there is no job any more.
+    /// The host PID of the job's main process; `None` if the job is gone.
     Job(Option<u32>),
-    /// The job has taken so much of its input.
+    /// The number of input bytes accepted so far.
     Taken(u64),
-    /// It has taken so much, and takes no more.
+    /// The input was closed after this many bytes.
     Closed(u64),
-    /// It has taken so much, and what was fed begins after that.
+    /// The feed's offset is beyond this many accepted bytes.
     Gap(u64),
-    /// It is done.
     Done,
-    /// The output is so long now.
+    /// The output's current length.
     More(u64),
-    /// Too many wait for more already.
+    /// Too many clients are waiting for output.
     Busy,
-    /// What was asked is not known here.
+    /// The request is unknown.
     Unknown,
 }
 
@@ -115,7 +113,7 @@ impl fmt::Display for ShimReply {
 }
 
 impl ShimReply {
-    /// From the line, without its end.
+    /// Parses a line without its newline.
     pub(crate) fn parse(line: &str) -> Option<ShimReply> {
         let (word, number) = line.split_once(' ').unwrap_or((line, ""));
         let bytes = number.parse::<u64>();

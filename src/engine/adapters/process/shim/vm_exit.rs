@@ -1,7 +1,8 @@
-//! What the exit of a process can't say: a machine leaves it to its shim in a file of their sandbox.
+//! The exit report of a VM job: details that an exit status cannot carry. The VM's process writes it to a file in the
+//! sandbox, and the shim reads it.
 //!
-//! Whoever breaks out of the guest may write there, too. So it is read like anything from a job: not through links, and not without a limit;
-//! and nothing in it is more than words about this job.
+//! A guest that escapes its VM can write the file too, so it is untrusted: it is read with a size limit and without
+//! following links, and it affects only this job's result.
 
 use crate::engine::adapters::AttemptOutcome;
 use rustix::fs::{Mode, OFlags};
@@ -9,38 +10,39 @@ use serde::{Deserialize, Serialize};
 use std::fs::File;
 use std::io::Read;
 
-/// In the sandbox of the job.
+/// The path inside the job's sandbox.
 const PATH: &str = "/tmp/.verdict";
-/// The longest, in bytes.
+/// The size limit of the file.
 const BYTES_MAX: u64 = 64 << 10;
-/// The longest sentence in it, in bytes: of all that there may be, each letter may take six.
+/// The limit of one message. All messages must fit in the file even if JSON escapes each byte as six.
 const MESSAGE_BYTES_MAX: usize = 4 << 10;
 
-/// What became of the command.
+/// The outcome of a command that ran in a VM.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct VmExitReport {
-    /// It never ran, by no fault of its own: a sentence. Another host may begin it.
+    /// The error message if a fault of the host prevented the start. Another host may run the job.
     pub host_fault: Option<String>,
-    /// It never ran, or its machine has failed: a sentence.
+    /// The error message if the command could not be started or its VM failed.
     pub refused: Option<String>,
-    /// Nobody knows how it has ended: a sentence.
+    /// The error message if the outcome is unknown.
     pub lost: Option<String>,
-    /// The signal that has ended it.
+    /// The signal that killed the command.
     pub signal: Option<u8>,
-    /// It had ended like this before anybody told it to: whatever was too late after that was not the command.
+    /// The outcome, if the command exited before it was told to stop. A later timeout or cancellation is then not the
+    /// command's.
     #[serde(rename = "by_itself")]
     pub unforced_exit: Option<AttemptOutcome>,
-    /// The guest's kernel ended processes for want of memory.
+    /// The guest's OOM killer killed a process.
     pub out_of_memory: bool,
-    /// What the command has used, as its guest says: time on CPUs in milliseconds, and memory in bytes.
+    /// The command's CPU time in milliseconds and peak memory in bytes, as reported by the guest.
     #[serde(rename = "used")]
     pub usage: Option<(u64, u64)>,
-    /// What of the job's folder could not be kept.
+    /// Messages about files of the working directory that could not be saved.
     pub files_lost: Vec<String>,
 }
 
 impl VmExitReport {
-    /// Without it the job's end is what its process says.
+    /// Writes the report. On failure, the job's outcome is the process's exit status.
     pub(crate) fn write(&mut self) {
         let messages = [&mut self.host_fault, &mut self.refused, &mut self.lost].into_iter().flatten();
         for message in messages.chain(&mut self.files_lost) {
@@ -49,14 +51,14 @@ impl VmExitReport {
         let _ = serde_json::to_vec(self).map_err(std::io::Error::from).and_then(|text| std::fs::write(PATH, text));
     }
 
-    /// How it had ended before it was told to.
+    /// The outcome, if the command exited before it was told to stop.
     pub(super) fn unforced_exit(&self) -> Option<AttemptOutcome> {
         self.unforced_exit
             .clone()
             .filter(|outcome| matches!(outcome, AttemptOutcome::Code(_) | AttemptOutcome::Signal(_)))
     }
 
-    /// How it has ended, if its process can't say that.
+    /// The outcome, if the process's exit status cannot express it.
     pub(crate) fn outcome(&self) -> Option<AttemptOutcome> {
         let host_fault = self.host_fault.clone().map(AttemptOutcome::HostFault);
         let refused = || self.refused.clone().map(AttemptOutcome::NotStarted);
@@ -64,7 +66,7 @@ impl VmExitReport {
         host_fault.or_else(refused).or_else(lost).or_else(|| self.signal.map(AttemptOutcome::Signal))
     }
 
-    /// What is there; nothing, if there is nothing that makes sense.
+    /// Reads the report. A missing or malformed one is empty.
     pub(crate) fn read() -> VmExitReport {
         let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
         let mut text = Vec::new();

@@ -1,12 +1,12 @@
-//! Where shims come from: a process of blixard's that is started once, and becomes two for each job.
+//! The zygote (fork server): a blixard process that is started once and forks a shim for each job.
 //!
-//! To start a program as large as blixard takes longer than all else that a job costs: its loader has some 100,000 addresses to write. So the
-//! daemon starts it once (`blixard shim`), and for each job hands it the run folder and the socket; the copy that it makes of itself is the job's
-//! shim (`shim.rs`).
+//! Executing a binary as large as blixard costs more than all the rest of a job's start, because the loader applies
+//! about 100,000 relocations. So the daemon executes it once (`blixard shim`) and sends it each job's run directory and
+//! socket.
 //!
-//! The nursery ends when the daemon's end of their connection is closed: with the daemon, however that ends. Its shims go on. Until a shim has its
-//! socket the message has it, and then the nursery: if that is killed nobody has it any more, so who connects is refused and knows that there
-//! is no shim.
+//! The zygote exits when the daemon's end of their connection closes, however the daemon exits. Its shims keep running.
+//! Until a shim exists, its listening socket is held only by the message in flight and then by the zygote. If the
+//! zygote is killed the socket closes, so a client's connection is refused and it knows that there is no shim.
 
 use super::init::ChildReaper;
 use crate::engine::adapters::process::limits::START_TIMEOUT;
@@ -33,39 +33,38 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::sync::{Mutex, PoisonError};
 
-/// What is handed over for a job: its run folder, and its socket, which listens.
+/// The descriptors sent for each job: its run directory and its listening socket.
 const FDS_PER_JOB: usize = 2;
 
-/// How a shim ends that has seen the end of all processes of its job, and has handed nothing of theirs to anybody.
+/// The exit code of a shim whose job's processes have all exited and cannot have passed descriptors outside the
+/// sandbox.
 pub(super) const CLEAN_EXIT: i32 = 0;
 
-/// Memory as it is needed, and not at once for what may come: else the allocator (mimalloc) has three huge pages from the start, which each copy
-/// takes apart when it first writes to them. A job's program is not told of it.
+/// Makes mimalloc commit memory lazily. Otherwise it starts with three huge pages, which each fork has to split on its
+/// first write. Jobs do not inherit this variable.
 const ALLOCATOR_ENV: (&str, &str) = ("MIMALLOC_ARENA_EAGER_COMMIT", "0");
 
-/// The daemon's end.
+/// The daemon's handle to the zygote.
 #[derive(Debug)]
 pub(crate) struct Zygote {
     program: PathBuf,
-    /// None: none has been needed yet.
+    /// The connection to the zygote; `None` until its first use.
     connection: Mutex<Option<OwnedFd>>,
 }
 
 impl Zygote {
-    /// `program` is blixard's own.
+    /// `program` is the blixard executable.
     pub(crate) fn new(program: &Path) -> Zygote {
         Zygote { program: program.to_owned(), connection: Mutex::default() }
     }
 
-    /// A shim for this run folder, with this socket. Blocks while the nursery has too much to do, and for [`START_TIMEOUT`] at most.
-    ///
-    /// # Errors
-    /// There is no shim, and will be none.
+    /// Requests a shim for this run directory and socket. Blocks while the zygote is overloaded, for at most
+    /// [`START_TIMEOUT`]. After an error, no shim will be started.
     pub(crate) fn start_shim(&self, run_dir: BorrowedFd<'_>, socket: BorrowedFd<'_>) -> io::Result<()> {
         let fds = [run_dir, socket];
         let mut connection = self.connection.lock().unwrap_or_else(PoisonError::into_inner);
         match connection.as_ref().map(|connection| send_fds(connection, &fds)) {
-            // The first, or somebody has ended the last one.
+            // There is no zygote yet, or it was killed.
             None | Some(Err(Errno::PIPE | Errno::CONNRESET)) => {}
             Some(fds) => return Ok(fds?),
         }
@@ -77,13 +76,13 @@ impl Zygote {
 }
 
 fn spawn_zygote(program: &Path) -> io::Result<OwnedFd> {
-    // Of packets: each is there as a whole, or not at all.
+    // SEQPACKET delivers each request completely or not at all.
     let (ours, theirs) = socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None)?;
     set_socket_timeout(&ours, Timeout::Send, Some(START_TIMEOUT))?;
     let mut command = tokio::process::Command::new(program);
     command.arg("shim").env_clear().envs([ALLOCATOR_ENV]).current_dir("/");
     command.stdin(Stdio::from(theirs)).stdout(Stdio::null()).stderr(Stdio::null());
-    // It is not waited for here: the runtime takes note of its end, if this daemon lives to see it.
+    // Do not wait for the child: the runtime reaps it if it exits before the daemon.
     command.spawn().map(|_child| ours)
 }
 
@@ -91,11 +90,11 @@ fn send_fds(connection: &OwnedFd, fds: &[BorrowedFd<'_>; FDS_PER_JOB]) -> Result
     let mut space = [MaybeUninit::uninit(); cmsg_space!(ScmRights(FDS_PER_JOB))];
     let mut control = SendAncillaryBuffer::new(&mut space);
     control.push(SendAncillaryMessage::ScmRights(fds));
-    // A packet of nothing would be taken for the end.
+    // An empty packet would look like EOF.
     sendmsg(connection, &[IoSlice::new(b"j")], &mut control, SendFlags::NOSIGNAL).map(drop)
 }
 
-/// The next that is handed over; None: there is no daemon any more.
+/// Receives the next job's descriptors; `None` if the daemon is gone.
 fn receive_fds(daemon: &OwnedFd) -> io::Result<Option<[OwnedFd; FDS_PER_JOB]>> {
     let mut space = [MaybeUninit::uninit(); cmsg_space!(ScmRights(FDS_PER_JOB))];
     let mut control = RecvAncillaryBuffer::new(&mut space);
@@ -109,27 +108,27 @@ fn receive_fds(daemon: &OwnedFd) -> io::Result<Option<[OwnedFd; FDS_PER_JOB]>> {
         _ => None,
     });
     let fds: Vec<OwnedFd> = fds.flatten().collect();
-    fds.try_into().map(Some).map_err(|_few| io::Error::other("no descriptor is free"))
+    fds.try_into().map(Some).map_err(|_few| io::Error::other("out of file descriptors"))
 }
 
-/// What a shim has from the nursery.
+/// The resources that a shim inherits from the zygote.
 pub(crate) struct ShimResources {
     pub(crate) run_dir: OwnedFd,
-    /// It listens.
+    /// The listening socket.
     pub(crate) socket: OwnedFd,
     pub(crate) prebuilt: Prebuilt,
-    /// Its own.
+    /// After the fork, this reports the shim's own children.
     pub(super) children: ChildReaper,
 }
 
-/// The nursery itself: makes shims until there is no daemon any more. Standard input is its end of the connection. `shim` is what a shim does:
-/// its code is [`CLEAN_EXIT`], or another one.
+/// The zygote's main loop: forks shims until the daemon is gone. Standard input is the connection to the daemon. `shim`
+/// is the shim's main function and returns its exit code, such as [`CLEAN_EXIT`].
 pub(crate) fn run(shim: fn(&mut SingleThreaded, ShimResources) -> i32) -> io::Result<()> {
     let mut single_threaded = SingleThreaded::verify()?;
     close_inherited_fds()?;
-    // What a terminal tells the daemon is not for this process.
+    // Do not receive signals from the daemon's terminal.
     rustix::process::setsid()?;
-    // What a shim makes says itself who may what.
+    // Shims set file modes explicitly.
     rustix::process::umask(Mode::empty());
     restrict_privileges()?;
     let daemon = rustix::io::fcntl_dupfd_cloexec(rustix::stdio::stdin(), 3)?;
@@ -141,7 +140,7 @@ pub(crate) fn run(shim: fn(&mut SingleThreaded, ShimResources) -> i32) -> io::Re
         let mut poll_fds = [
             PollFd::new(&daemon, PollFlags::IN),
             PollFd::new(&children, PollFlags::IN),
-            // There are others than at the last look (proc(5)).
+            // Signals a change of the mount table (proc(5)).
             PollFd::new(&mounts, PollFlags::PRI),
         ];
         match poll(&mut poll_fds, None) {
@@ -169,15 +168,15 @@ pub(crate) fn run(shim: fn(&mut SingleThreaded, ShimResources) -> i32) -> io::Re
                 drop((daemon, mounts));
                 exit_with(|| shim(&mut single_threaded, ShimResources { run_dir, socket, prebuilt, children }))
             }
-            // Nobody will take the socket: why is written down before it is let go of.
+            // No shim will serve the socket. Record the reason before closing it.
             Err(error) => {
-                let _ = plan::write(run_dir.as_fd(), FAULT, &format!("no process can be made: {error}"));
+                let _ = plan::write(run_dir.as_fd(), FAULT, &format!("cannot fork: {error}"));
             }
         }
     }
 }
 
-/// Standard input, output and error are nothing from now on.
+/// Redirects standard input, output and error to /dev/null.
 fn redirect_stdio_to_null() -> io::Result<()> {
     let null = File::options().read(true).write(true).open("/dev/null")?;
     rustix::stdio::dup2_stdin(&null)?;
@@ -186,12 +185,12 @@ fn redirect_stdio_to_null() -> io::Result<()> {
     Ok(())
 }
 
-/// Whatever the daemon was started with and has left open: the jobs would have it, too.
+/// Closes descriptors inherited from the daemon, which would otherwise leak into jobs.
 fn close_inherited_fds() -> io::Result<()> {
     let number = |entry: io::Result<DirEntry>| entry.ok()?.file_name().to_str()?.parse::<RawFd>().ok();
     let open: Vec<RawFd> = std::fs::read_dir("/proc/self/fd")?.filter_map(number).collect();
     for fd in open.into_iter().filter(|fd| *fd > 2) {
-        // The folder's own is closed by now.
+        // The descriptor of the directory listing is already closed.
         let _ = nix::unistd::close(fd);
     }
     Ok(())

@@ -1,4 +1,5 @@
-//! What an actor does first: it finds out what a former life of the daemon has left of its VM, and takes it back or ends it.
+//! Adoption: an actor's first step. It finds the VM process left by a previous run of the daemon, and adopts or kills
+//! it.
 
 use super::condition::{ASKED_AGAIN, TRIED_AGAIN};
 use super::{VM_RETRY_DELAY, VmActor, with_timeout};
@@ -12,9 +13,9 @@ use std::sync::Arc;
 use tokio_util::sync::CancellationToken;
 
 impl VmActor {
-    /// Takes back what a former life started, or clears up what is left of it.
+    /// Adopts the process that a previous run started, or cleans up after it.
     pub(super) async fn recover(&mut self, stop: &CancellationToken) -> Result<(), String> {
-        // A former actor may have held a machine, and did not see its end.
+        // A previous actor may have died while it owned an instance.
         self.shared.instances().remove(&self.id);
         if injected(Mutant::RecordIgnored) {
             return Ok(());
@@ -22,8 +23,9 @@ impl VmActor {
         let read = loop {
             match self.shared.records.read(self.id.0) {
                 Err(error) if !is_corrupt(&error) => {
-                    // Want of a descriptor or of luck with the disk: its guest may be in the best of health.
-                    self.set_condition(format!("its record can't be read: {error}{TRIED_AGAIN}")).await?;
+                    // A transient error, such as running out of descriptors or a disk failure. The guest may be
+                    // healthy.
+                    self.set_condition(format!("its record cannot be read: {error}{TRIED_AGAIN}")).await?;
                     if self.wait_to_retry(stop).await {
                         return Ok(());
                     }
@@ -32,9 +34,9 @@ impl VmActor {
             }
         };
         let (process, scope) = match read {
-            // A start looks for itself.
+            // The start checks for leftover processes itself.
             Ok(None) if self.is_starting_here() => return Ok(()),
-            // One that was cut off may have left a process that could not be ended.
+            // An interrupted start may have left a process that could not be killed.
             Ok(None) => return self.ensure_terminated(None, SearchScope::Known, stop).await.map(drop),
             Ok(Some(record)) => match self.adopt(&record, stop).await? {
                 Some(scope) => {
@@ -46,29 +48,31 @@ impl VmActor {
                 None => return Ok(()),
             },
             Err(error) => {
-                tracing::warn!(vm = %self.id, %error, "its record is damaged, so what runs is ended");
+                tracing::warn!(vm = %self.id, %error, "the record is corrupt; killing the vm's processes");
                 (None, SearchScope::Everywhere)
             }
         };
-        // How it ended is to be reported before it is forgotten.
+        // Keep the record until the exit has been reported.
         if self.ensure_terminated(process.as_ref(), scope, stop).await? && self.unreported_exit.is_none() {
             release(&self.shared, self.id.0).await;
         }
         Ok(())
     }
 
-    /// Takes back the machine of a record. Some: it can't be, and what there is of it is to be ended. A machine that does not
-    /// answer is left alone and asked again, as long as it is wanted: its guest may be in the best of health.
+    /// Adopts the process in a record. Returns `Some` with the search scope if adoption is impossible and any remains
+    /// must be killed.
+    ///
+    /// An unresponsive VM is left running and retried for as long as it should run, because its guest may be healthy.
     async fn adopt(&mut self, record: &VmRecord, stop: &CancellationToken) -> Result<Option<SearchScope>, String> {
         let VmRecord { machine, process, .. } = record;
         if machine.fence.as_ref().is_some_and(|fence| !self.shared.lease.governs(fence)) {
-            tracing::warn!(vm = %self.id, "its fence looks at a deadline that is not this node's, so it is ended");
+            tracing::warn!(vm = %self.id, "the vm's fence watches a deadline that is not this node's; killing it");
             return Ok(Some(SearchScope::Everywhere));
         }
         loop {
             let reason = match with_timeout(self.shared.hypervisor.adopt(machine, process.as_ref())).await {
                 Ok(instance) => {
-                    tracing::info!(vm = %self.id, generation = machine.generation, "taken back");
+                    tracing::info!(vm = %self.id, generation = machine.generation, "adopted");
                     self.take_ownership(machine.generation, instance).await;
                     self.clear_condition().await?;
                     return Ok(None);
@@ -77,17 +81,17 @@ impl VmActor {
                 Err(error) => error.to_string(),
             };
             if !self.should_keep_running(machine.generation) {
-                tracing::warn!(vm = %self.id, reason, "its machine can't be taken back and is ended");
+                tracing::warn!(vm = %self.id, reason, "cannot adopt the vm's process; killing it");
                 return Ok(Some(SearchScope::Everywhere));
             }
-            self.set_condition(format!("its machine does not let itself be taken back: {reason}{ASKED_AGAIN}")).await?;
+            self.set_condition(format!("its process cannot be adopted: {reason}{ASKED_AGAIN}")).await?;
             if self.wait_to_retry(stop).await {
                 return Ok(None);
             }
         }
     }
 
-    /// Until it is worth another try; true: the actor is to end.
+    /// Waits for the retry delay or a change to the VM. Returns true if the actor must stop.
     pub(super) async fn wait_to_retry(&self, stop: &CancellationToken) -> bool {
         tokio::select! {
             () = stop.cancelled() => return true,
@@ -97,7 +101,7 @@ impl VmActor {
         false
     }
 
-    /// Is it to be started next?
+    /// Is the VM about to start on this node?
     fn is_starting_here(&self) -> bool {
         let state = self.shared.engine.state();
         state
@@ -105,7 +109,7 @@ impl VmActor {
             .is_some_and(|vm| vm.actual == ActualState::Starting && vm.node == Some(self.shared.options.node))
     }
 
-    /// Is this generation to go on?
+    /// Should this generation keep running on this node?
     fn should_keep_running(&self, generation: u64) -> bool {
         let state = self.shared.engine.state();
         let is_active =

@@ -9,7 +9,8 @@ use std::sync::Arc;
 use tokio_util::task::AbortOnDropHandle;
 
 impl VmActor {
-    /// Starts following the guest's current boot, unless that has been done. A restarted daemon asks the guest again.
+    /// Starts following cloud-init in the guest's current boot, unless already doing so. A restarted daemon queries the
+    /// guest again.
     pub(super) fn follow_cloud_init(&mut self, vm: &Vm) {
         let Some(owned) = &mut self.owned else { return };
         if vm.boot.is_some() && vm.guest_ready && owned.generation == vm.generation && owned.cloud_init.is_none() {
@@ -39,7 +40,7 @@ impl CloudInitFollower {
         let guest = match self.instance.guest().await {
             Ok(guest) => guest,
             Err(HypervisorError::Gone) => return Ok(()),
-            // A simulated machine has no guest.
+            // A simulated VM has no guest.
             Err(HypervisorError::Permanent(_)) => {
                 self.report(&CloudInitProgress::Absent).await;
                 return Ok(());
@@ -66,7 +67,7 @@ impl CloudInitFollower {
         let report = VmReport::CloudInit(CloudInit::new(status, &errors));
         let command = Command::VmReport { vm: self.vm, generation: self.generation, report };
         if let Err(refusal) = self.shared.report(command).await {
-            tracing::debug!(vm = %self.vm, %refusal, "the cloud-init report came after the end of its run");
+            tracing::debug!(vm = %self.vm, %refusal, "the cloud-init report arrived after its run had ended");
         }
     }
 }

@@ -1,4 +1,5 @@
-//! What is said in a VM's `error` while something lasts, and taken back when it is over. It is known by how it ends, also by the daemon's next life.
+//! What is said in a VM's `error` while something lasts, and taken back when it is over. It is known by how it ends,
+//! also by the daemon's next life.
 
 use super::VmActor;
 use crate::engine::agent::images::STARTS_WITH_IMAGE;
@@ -17,7 +18,7 @@ pub(crate) const START_ANEW: &str = ", or start the node anew";
 const PASSES: [&str; 5] = [ASKED_AGAIN, TRIED_AGAIN, BEFORE_IT_IS_GONE, START_ANEW, STARTS_WITH_IMAGE];
 
 impl VmActor {
-    /// A line in the VM's `error`, unless it is there already. Empty: there is none.
+    /// Sets the VM's `error`, unless it already has this message. An empty message clears it.
     pub(super) async fn set_condition(&self, message: String) -> Result<(), String> {
         let state = self.shared.engine.state();
         let is_unchanged = |vm: &Vm| vm.error.as_deref().unwrap_or_default() == message;
@@ -27,7 +28,7 @@ impl VmActor {
         self.report(generation, VmReport::Trouble { message }).await
     }
 
-    /// It does again what it is told, or is gone: what was said of that is taken back.
+    /// Clears the VM's `error` if it describes a transient condition.
     pub(super) async fn clear_condition(&self) -> Result<(), String> {
         let state = self.shared.engine.state();
         let is_transient = |error: &Arc<str>| PASSES.iter().any(|end| error.ends_with(end));

@@ -8,11 +8,12 @@ use crate::engine::state::{ActualState, DiskMove, Vm, VmReport};
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
-/// The first pause before another try, and the longest: the other node may not have heard yet that it is to give the disk.
+/// The initial and maximum retry delay. The source node may not have applied the entry that authorizes the transfer
+/// yet.
 const FETCH_BACKOFF: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(30));
 
 impl VmActor {
-    /// Brings the disk here, for as long as it is wanted.
+    /// Fetches the disk from another node, retrying until it arrives or the move is cancelled.
     pub(super) async fn fetch_disk(&mut self, vm: &Vm, stop: &CancellationToken) -> Result<(), String> {
         let Some(disk_move) = vm.disk_move else { return Ok(()) };
         let is_cancelled = |vm: &Vm| {
@@ -23,10 +24,10 @@ impl VmActor {
             () = self.wait_until(is_cancelled) => return Ok(()),
             fetched = self.fetch_with_retry(vm, disk_move) => fetched?,
         }
-        // It may have been started anew meanwhile.
+        // The VM may have been restarted meanwhile.
         let generation = self.shared.engine.state().vm(self.id).map_or(vm.generation, |vm| vm.generation);
         self.report(generation, VmReport::DiskHere { copy: disk_move.copy }).await?;
-        disk::confirm(&self.shared, self.id).map_err(|error| format!("the mark of its disk: {error}"))
+        disk::confirm(&self.shared, self.id).map_err(|error| format!("cannot confirm the disk marker: {error}"))
     }
 
     /// Grows the root disk. After a failure it pauses, and the actor decides again.
@@ -51,10 +52,10 @@ impl VmActor {
     async fn fetch_with_retry(&self, vm: &Vm, disk_move: DiskMove) -> Result<(), String> {
         let (mut delay, delay_max) = FETCH_BACKOFF;
         while let Err(reason) = disk::fetch(&self.shared, vm, disk_move).await {
-            tracing::info!(vm = %self.id, from = %disk_move.from, reason, "its disk can't be brought here yet");
+            tracing::info!(vm = %self.id, from = %disk_move.from, reason, "disk fetch failed; retrying");
             if delay >= Duration::from_secs(1) {
                 let reason = format!(
-                    "{reason}; it is tried again; to have it run where its disk is, undrain that node, stop the vm, and start it"
+                    "{reason}; retrying; to run the vm where its disk is, undrain that node, then stop and start the vm"
                 );
                 let generation = self.shared.engine.state().vm(self.id).map_or(vm.generation, |vm| vm.generation);
                 self.report(generation, VmReport::DiskLate { copy: disk_move.copy, reason }).await?;

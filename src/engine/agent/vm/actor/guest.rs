@@ -1,15 +1,14 @@
-//! What the guest's own agent says, and is told.
+//! The actor's interaction with the guest agent: readiness, resets and setting the clock.
 
 use super::{VmActor, grace_ms, sleep_until, with_timeout};
 use crate::engine::hypervisor::{HypervisorError, Instance};
 use crate::engine::state::{Vm, VmReport};
 use std::time::Duration;
 
-/// How long a guest may take to hear what time it is.
 const SET_CLOCK_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl VmActor {
-    /// It boots anew, and has forgotten what it was asked.
+    /// Handles a guest reboot, which loses any pending power-off request.
     pub(super) async fn on_guest_reset(&mut self, vm: &Vm, resets: u32) -> Result<(), String> {
         let Some(owned) = &mut self.owned else { return Ok(()) };
         (owned.resets, owned.power_down_received, owned.cloud_init) = (resets, false, None);
@@ -22,7 +21,7 @@ impl VmActor {
     pub(super) async fn on_guest_ready(&mut self, ready: Result<(), HypervisorError>) -> Result<(), String> {
         let Some(owned) = &mut self.owned else { return Ok(()) };
         if ready.is_err() {
-            // The channel is gone, and so will be the machine; a guest that breaks its channel has none.
+            // Either the VM is exiting or the guest broke its channel. In both cases, stop reading it.
             owned.guest_lost = true;
             return Ok(());
         }
@@ -34,19 +33,19 @@ impl VmActor {
         if !needs_resend {
             return Ok(());
         }
-        // A guest that was asked to power off while it still booted has not heard it: it is asked again.
+        // A guest that was still booting missed the power-off request, so send it again.
         let resent = tokio::select! {
             resent = with_timeout(instance.power_down()) => resent,
             () = sleep_until(deadline) => Ok(()),
             () = self.wait_until(|vm| grace_ms(vm, generation) < grace) => Ok(()),
         };
         if let Err(error) = resent {
-            tracing::debug!(vm = %self.id, %error, "can't be asked again to power off; its grace goes on");
+            tracing::debug!(vm = %self.id, %error, "cannot resend the power-off request; the grace period continues");
         }
         Ok(())
     }
 
-    /// A machine's clock has stood still while it was paused.
+    /// Sets the guest's clock, which did not advance while the VM was paused.
     pub(super) async fn set_clock(&self, instance: &dyn Instance) {
         let Ok(now) = self.shared.engine.time() else { return };
         let request = async {
@@ -54,8 +53,8 @@ impl VmActor {
             guest.write_ctl(&format!("clock {}", now.millis())).await.map_err(|error| error.to_string())
         };
         let result = tokio::time::timeout(SET_CLOCK_TIMEOUT, request).await;
-        if let Err(error) = result.unwrap_or_else(|_| Err("it does not answer".to_owned())) {
-            tracing::debug!(vm = %self.id, error, "the guest's clock can't be set");
+        if let Err(error) = result.unwrap_or_else(|_| Err("the guest did not respond".to_owned())) {
+            tracing::debug!(vm = %self.id, error, "cannot set the guest's clock");
         }
     }
 }

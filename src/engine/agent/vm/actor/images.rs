@@ -6,7 +6,7 @@ use crate::engine::state::{ActualState, State, Vm, VmReport};
 use tokio_util::sync::CancellationToken;
 
 impl VmActor {
-    /// Waits until this node has the VM's images, or the start is called off. The wait has no deadline.
+    /// Waits until this node has the VM's images, or the start is cancelled. The wait has no deadline.
     pub(super) async fn await_images(&self, vm: &Vm, stop: &CancellationToken) -> Result<(), String> {
         let mut changes = self.shared.engine.coalesced_changes();
         let mut announced = None;

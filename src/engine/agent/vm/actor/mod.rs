@@ -1,7 +1,8 @@
-//! One VM: looks at what is desired and at what it sees, does one step, reports, and waits for the next change of either.
+//! The per-VM actor: a reconciliation loop. It compares desired and observed state, performs one step, reports, and
+//! waits for either to change.
 //!
-//! Level-triggered: it can die at any point and be started again. Its first deed is always to find out whether a process of its VM
-//! runs that a former life left.
+//! It is level-triggered, so it can die at any point and be restarted. It always starts by checking whether a previous
+//! run left a process of its VM.
 
 mod adopt;
 mod cloud_init;
@@ -30,35 +31,34 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
-/// How long a hypervisor may take to do what it is told: longer than its own deadlines.
+/// The timeout for a hypervisor call. It is longer than the hypervisor's own timeouts.
 const HYPERVISOR_TIMEOUT: Duration = Duration::from_secs(30);
-/// A machine that is still there so long after it was killed is killed again.
+/// A VM that still exists this long after a kill is killed again.
 const KILL_TIMEOUT: Duration = Duration::from_secs(10);
-/// How soon a machine that does not answer is asked again: a busy host's machines are late.
+/// The delay before an unresponsive VM is tried again. VMs on a loaded host respond slowly.
 pub(crate) const VM_RETRY_DELAY: Duration = Duration::from_secs(5);
-/// How long a hypervisor may take to end a process whose guest went off: longer than its own deadline.
+/// The timeout for terminating a process whose guest has powered off. It is longer than the hypervisor's own timeout.
 const DISCARD_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// What is said of a machine that its fence has ended.
-const FENCED_MESSAGE: &str = "ended by its fence: this node could not renew its lease in time";
+/// The error shown for a VM that was killed by its fence.
+const FENCED_MESSAGE: &str = "killed by its fence: this node could not renew its lease in time";
 
-/// A machine that an actor holds.
+/// The VM instance that an actor owns.
 struct OwnedVm {
     generation: u64,
     instance: Arc<dyn Instance>,
     running: VcpuState,
     stop_phase: StopPhase,
-    /// When its time to power off, or to be gone after it was killed, is over.
+    /// When the grace period, or the wait after a kill, expires.
     deadline: Option<Instant>,
-    /// It said that it was asked to power off when this was its grace.
+    /// The grace period from which `deadline` was computed.
     grace_ms: u64,
-    /// The guest was there when it was asked to power off.
+    /// The guest was up when it was asked to power off, so it received the request.
     power_down_received: bool,
-    /// How often its guest has reset itself.
+    /// How many times the guest has reset itself.
     resets: u32,
-    /// Whether it was told to end at once.
     killed: bool,
-    /// The guest's channel is broken: it is not listened to any more.
+    /// The guest channel is broken and is no longer read.
     guest_lost: bool,
     /// The task that follows cloud-init in the current boot.
     cloud_init: Option<AbortOnDropHandle<()>>,
@@ -83,18 +83,18 @@ impl OwnedVm {
         }
     }
 
-    /// Is there a time by which it is to be gone?
+    /// Is a stop in progress, with a deadline?
     fn is_stopping(&self) -> bool {
         matches!(self.stop_phase, StopPhase::PowerDown | StopPhase::Kill)
     }
 
-    /// Was it asked to power off while the guest still booted, or did so again?
+    /// Was the power-off request sent while the guest was booting or rebooting?
     fn needs_power_down_resend(&self) -> bool {
         self.stop_phase == StopPhase::PowerDown && !self.power_down_received
     }
 }
 
-/// What the CPUs of this generation are to do, if it is to go on here.
+/// The desired vCPU state, or `None` if this generation should not keep running.
 fn desired_run_state(vm: Option<&Vm>, generation: u64) -> Option<VcpuState> {
     let vm = vm.filter(|vm| vm.generation == generation)?;
     match (vm.actual, vm.desired) {
@@ -104,10 +104,11 @@ fn desired_run_state(vm: Option<&Vm>, generation: u64) -> Option<VcpuState> {
     }
 }
 
-/// What the hypervisor says, if it says so in time.
+/// Applies [`HYPERVISOR_TIMEOUT`] to a hypervisor call.
 async fn with_timeout<T>(call: impl Future<Output = Result<T, HypervisorError>>) -> Result<T, HypervisorError> {
-    let timed_out =
-        || HypervisorError::Transient(format!("the hypervisor hangs: {}s are over", HYPERVISOR_TIMEOUT.as_secs()));
+    let timed_out = || {
+        HypervisorError::Transient(format!("the hypervisor did not respond within {}s", HYPERVISOR_TIMEOUT.as_secs()))
+    };
     tokio::time::timeout(HYPERVISOR_TIMEOUT, call).await.unwrap_or_else(|_| Err(timed_out()))
 }
 
@@ -117,7 +118,7 @@ pub(crate) struct VmActor {
     id: VmId,
     changed: Arc<Notify>,
     owned: Option<OwnedVm>,
-    /// How a machine ended of which a former life could not report it: its generation, and how.
+    /// The generation and exit of a VM process whose exit a previous run did not report.
     unreported_exit: Option<Box<(u64, VmExit)>>,
 }
 
@@ -126,14 +127,14 @@ impl VmActor {
         VmActor { shared, id, changed, owned: None, unreported_exit: None }
     }
 
-    /// Until there is nothing to do and nothing to watch.
+    /// Runs until there is nothing left to do or watch.
     pub(crate) async fn run(mut self, stop: CancellationToken) -> Result<(), String> {
         Box::pin(self.recover(&stop)).await?;
         loop {
             if stop.is_cancelled() {
                 return Ok(());
             }
-            // Before the state: what is decided by it is then not older than the lease.
+            // Read the epoch before the state, so that decisions are based on state no older than the lease.
             let lease_epoch = self.shared.lease.lease_epoch();
             let state = self.shared.engine.state();
             let Some(vm) = state.vm(self.id).cloned() else {
@@ -143,7 +144,7 @@ impl VmActor {
                 VmStep::Finish => return Ok(()),
                 VmStep::Abandon => return Box::pin(self.abandon(&stop)).await,
                 VmStep::Wait | VmStep::Retry => {
-                    // The state must not be kept while waiting: it would keep every object of it.
+                    // Do not hold the state while waiting: it would keep all its objects alive.
                     drop(state);
                     self.wait(&vm, &stop).await?;
                 }
@@ -178,7 +179,7 @@ impl VmActor {
             return decide(vm, &ObservedVm::Exited { generation, exit: VmExit::clone(exit) }, pid, is_local, has_lease);
         }
         if owned.stop_phase == StopPhase::PowerDown {
-            // A later stop may have shortened the grace.
+            // A later stop may have shortened the grace period.
             let grace_ms = grace_ms(vm, generation);
             if let Some(at) = &mut owned.deadline
                 && grace_ms < owned.grace_ms
@@ -199,7 +200,7 @@ impl VmActor {
         )
     }
 
-    /// Waits until no process of the VM is left. False: we are to stop before that.
+    /// Kills the VM's processes and waits until none is left. Returns false if cancelled first.
     async fn ensure_terminated(
         &self,
         process: Option<&VmProcessId>,
@@ -230,9 +231,9 @@ impl VmActor {
         let should_pause = self.shared.engine.state().vm(self.id).is_some_and(|vm| vm.desired == DesiredState::Paused);
         let running = match with_timeout(instance.vcpu_state()).await {
             Ok(running) => running,
-            // Its end will be seen.
+            // The exit will be observed next.
             Err(HypervisorError::Gone) => VcpuState::Running,
-            // One that does not say is told what to do, whatever it does.
+            // The state is unknown: assume the opposite of the desired one, so that the command is always sent.
             Err(_) if should_pause => VcpuState::Running,
             Err(_) => VcpuState::Paused,
         };
@@ -277,23 +278,25 @@ impl VmActor {
                 self.take_ownership(generation, instance).await;
                 self.report(vm.generation, VmReport::Started { pid }).await
             }
-            // What was cut off may be there still, and whoever sees nothing of it would report that it has ended.
+            // The cancelled start may have left a process. Kill it, or the next step would report an exit while it
+            // still runs.
             Ok(None) => self.clean_up_failed_start(stop).await.map(drop),
             Err(HypervisorError::NoLease) => {
-                // It is begun again when there is a lease, if it is to begin here then.
-                tracing::info!(vm = %self.id, generation = vm.generation, "the lease was over before it was started");
+                // The start is retried once the lease is held, if the VM is still placed here.
+                tracing::info!(vm = %self.id, generation = vm.generation, "the lease expired before the vm started");
                 self.clean_up_failed_start(stop).await.map(drop)
             }
             Err(error) => {
                 let may_retry = !matches!(error, HypervisorError::Permanent(_));
                 let message = match error {
                     HypervisorError::Gone => {
-                        "the machine was gone as soon as it had started; see its log, then start it".to_owned()
+                        "the vm exited immediately after starting; check its log, then start it again".to_owned()
                     }
                     other => other.to_string(),
                 };
-                tracing::warn!(vm = %self.id, generation = vm.generation, %message, "could not be started");
-                // Once this is said, it may be begun on another node; what is tied to this one asks first what is left.
+                tracing::warn!(vm = %self.id, generation = vm.generation, %message, "failed to start");
+                // After this report a movable VM may start on another node. A VM tied to this node checks for leftovers
+                // at its next start.
                 if vm.is_diskless() && !self.clean_up_failed_start(stop).await? {
                     return Ok(());
                 }
@@ -302,7 +305,7 @@ impl VmActor {
         }
     }
 
-    /// Waits until nothing runs of a start that came to nothing. False: we are to stop before that.
+    /// Kills any process left by a failed start and removes the record. Returns false if cancelled first.
     async fn clean_up_failed_start(&self, stop: &CancellationToken) -> Result<bool, String> {
         let ended = self.ensure_terminated(None, SearchScope::Everywhere, stop).await?;
         if ended {
@@ -311,7 +314,7 @@ impl VmActor {
         Ok(ended)
     }
 
-    /// Until the VM, as it is desired and known, is like this, or is no more.
+    /// Waits until the VM satisfies `predicate` in the replicated state, or is deleted.
     async fn wait_until(&self, predicate: impl Fn(&Vm) -> bool) {
         while self.shared.engine.state().vm(self.id).is_some_and(|vm| !predicate(vm)) {
             self.changed.notified().await;
@@ -331,7 +334,7 @@ impl VmActor {
             while let Err(error) = with_timeout(instance.power_down()).await
                 && error != HypervisorError::Gone
             {
-                tracing::warn!(vm = %id, %error, "can't be asked to power off; it is asked again until its grace is over");
+                tracing::warn!(vm = %id, %error, "power-off request failed; retrying until the grace period expires");
                 tokio::time::sleep(VM_RETRY_DELAY).await;
             }
         };
@@ -339,13 +342,13 @@ impl VmActor {
             () = request => {}
             _exit = watched.exited() => {}
             () = sleep_until(deadline) => {}
-            // It is wanted sooner.
+            // The grace period was shortened.
             () = self.wait_until(|vm| grace_ms(vm, generation) < grace) => {}
         }
         Ok(())
     }
 
-    /// By the hypervisor; if that does not help, by the host.
+    /// Kills the VM through the hypervisor, falling back to killing its processes on the host.
     async fn kill(&mut self) -> Result<(), String> {
         let Some(owned) = &mut self.owned else { return Ok(()) };
         let already_killed = owned.killed;
@@ -353,7 +356,8 @@ impl VmActor {
         let instance = owned.instance.clone();
         let result = with_timeout(instance.kill()).await;
         if already_killed || !matches!(result, Ok(()) | Err(HypervisorError::Gone)) {
-            tracing::error!(vm = %self.id, ?result, "its hypervisor can't kill it; the host is to do it");
+            tracing::error!(vm = %self.id, ?result,
+                "the hypervisor cannot kill the vm; killing its processes directly");
             let record = instance.record();
             if let Err(message) = kill_processes(&self.shared, self.id.0, Some(&record), SearchScope::Known).await {
                 self.set_condition(message).await?;
@@ -365,15 +369,14 @@ impl VmActor {
         Ok(())
     }
 
-    /// The machine that is held has ended like this.
     fn set_exited(&mut self, exit: VmExit) {
         if let Some(owned) = &mut self.owned {
             owned.exit = Some(Box::new(exit));
         }
     }
 
-    /// Stops the CPUs or lets them run, whichever is wanted. A hypervisor that does not answer is asked until it does: it may be writing
-    /// out the guest's disks, and what it was told before it may still do.
+    /// Pauses or resumes the vCPUs to match the desired state. An unresponsive hypervisor is retried until it responds:
+    /// it may be flushing the guest's disks, and may still execute an earlier command.
     async fn set_running(&mut self, stop: &CancellationToken) -> Result<(), String> {
         loop {
             let Some(owned) = &self.owned else { return Ok(()) };
@@ -390,7 +393,7 @@ impl VmActor {
             };
             let result = tokio::select! {
                 biased;
-                // What has gone off is neither paused nor resumed.
+                // A VM that has exited is neither paused nor resumed.
                 exit = instance.exited() => {
                     self.set_exited(exit);
                     return Ok(());
@@ -412,23 +415,23 @@ impl VmActor {
                 return Ok(());
             }
             let verb = if wanted == VcpuState::Paused { "paused" } else { "resumed" };
-            self.set_condition(format!("it can't be {verb} yet: {error}{ASKED_AGAIN}")).await?;
+            self.set_condition(format!("it cannot be {verb} yet: {error}{ASKED_AGAIN}")).await?;
             if self.wait_to_retry(stop).await {
                 return Ok(());
             }
         }
     }
 
-    /// The machine has ended: what it held is given back. How it ended is kept until the log has it.
+    /// Releases the resources of a VM that has exited. The exit status stays in the record until the report commits.
     async fn release(&mut self, vm: &Vm, report: Option<VmReport>, stop: &CancellationToken) -> Result<(), String> {
         let mut record = None;
         if let Some(owned) = &self.owned {
             record = Some(owned.instance.record());
             self.save_exit(owned);
-            // What does not end in time is ended by the host.
+            // On timeout, the process is killed below.
             let _ = tokio::time::timeout(DISCARD_TIMEOUT, owned.instance.discard()).await;
         }
-        // Whatever the hypervisor says: a machine whose process is there must never have a successor.
+        // Do not rely on the hypervisor: a successor must never start while the old process exists.
         if !self.ensure_terminated(record.as_ref(), SearchScope::Known, stop).await? {
             return Ok(());
         }
@@ -446,30 +449,31 @@ impl VmActor {
         Ok(())
     }
 
-    /// Was the VM begun on another node while this one could not be heard, or removed?
+    /// Was the VM deleted, or started on another node while this one was unreachable?
     fn is_elsewhere(&self) -> bool {
         self.shared.engine.state().vm(self.id).is_none_or(|vm| vm.node != Some(self.shared.options.node))
     }
 
-    /// Says so when a machine has ended that was not this node's any more.
+    /// Logs the exit of a VM that no longer belongs to this node.
     fn log_if_elsewhere(&self) {
         if self.is_elsewhere() {
-            tracing::info!(vm = %self.id, "its machine has ended here, and the vm is another node's by now, or no more");
+            tracing::info!(vm = %self.id,
+                "the process has exited here; the vm has since moved to another node or been deleted");
         }
     }
 
-    /// Writes down how the machine ended, since nobody can be asked when its process is gone.
+    /// Saves the exit status in the record, because it cannot be queried once the process is gone.
     fn save_exit(&self, owned: &OwnedVm) {
         let saved = self.shared.records.read(self.id.0).and_then(|record| match record {
             Some(record) => self.shared.records.write(&VmRecord { exit: owned.exit.as_deref().cloned(), ..record }),
             None => Ok(()),
         });
         if let Err(error) = saved {
-            tracing::warn!(vm = %self.id, %error, "how it ended can't be written down; it is only reported");
+            tracing::warn!(vm = %self.id, %error, "cannot save the exit status; only reporting it");
         }
     }
 
-    /// The VM is to vanish; it does when nothing of it is left, since its address is free for others then.
+    /// Deletes the VM. Removal is reported only when nothing of it is left, because that frees its address for reuse.
     async fn remove(&mut self, vm: &Vm, stop: &CancellationToken) -> Result<(), String> {
         let Err(message) = remove(&self.shared, self.id.0).await else {
             return self.report(vm.generation, VmReport::Removed).await;
@@ -482,23 +486,24 @@ impl VmActor {
         Ok(())
     }
 
-    /// Tells the log. What it refuses as too late is looked at again.
+    /// Submits a report. A report rejected as stale is not an error: the actor decides again.
     async fn report(&self, generation: u64, report: VmReport) -> Result<(), String> {
         let command = Command::VmReport { vm: self.id, generation, report };
         match self.shared.report(command).await {
             Ok(()) | Err(Refusal { code: Code::Stale | Code::NotFound, .. }) => Ok(()),
-            // Whoever stood still reports of what is another node's by now.
+            // A node that was frozen may report on a VM that has since moved.
             Err(Refusal { code: Code::Denied, .. }) if self.is_elsewhere() => Ok(()),
             Err(refusal) => Err(format!("a report was refused: {refusal}")),
         }
     }
 
-    /// Until the VM changes, its machine ends or answers, or a deadline passes. What is done then is boxed: the waiting is long.
+    /// Waits until the VM changes, its process exits, its guest responds or a deadline passes. The handlers are boxed
+    /// to keep this long-lived future small.
     async fn wait(&mut self, vm: &Vm, stop: &CancellationToken) -> Result<(), String> {
         self.follow_cloud_init(vm);
         let now = Instant::now();
         let retry = vm.retry_at_ms.filter(|_| self.owned.is_none()).map(|at_ms| {
-            // Counted from the failure by this host's own clock: nobody else's clock matters.
+            // Measured from the failure on this host's monotonic clock, so that other nodes' clocks do not matter.
             now + Duration::from_millis(at_ms.saturating_sub(vm.changed.millis()))
         });
         if self.owned.is_none() && vm.fenced && vm.actual == ActualState::Starting {
@@ -535,7 +540,7 @@ impl VmActor {
         }
     }
 
-    /// Until the VM changes, or may begin.
+    /// Waits until the VM changes or the lease is held.
     async fn wait_for_lease(&self, stop: &CancellationToken) -> Result<(), String> {
         tokio::select! {
             () = self.changed.notified() => {}
@@ -545,7 +550,7 @@ impl VmActor {
         Ok(())
     }
 
-    /// The VM is no more, or is another node's: nothing of it may stay but a disk that others don't have.
+    /// Cleans up a VM that was deleted or moved to another node. Only a disk that no other node has is kept.
     async fn abandon(&mut self, stop: &CancellationToken) -> Result<(), String> {
         if let Some(owned) = self.owned.take() {
             self.shared.instances().remove(&self.id);
@@ -555,7 +560,7 @@ impl VmActor {
             self.log_if_elsewhere();
         }
         let state = self.shared.engine.state();
-        // What only this node has of it stays, also if the others think that this node is gone for good.
+        // Keep the only copy of a disk, even if the cluster considers this node permanently gone.
         let keep_disk =
             |vm: &Arc<Vm>| !vm.is_diskless() && !is_superseded(&self.shared, vm) && !injected(Mutant::DiskLeft);
         let keep_disk = state.vm(self.id).is_some_and(keep_disk);
@@ -563,7 +568,7 @@ impl VmActor {
         if keep_disk {
             release(&self.shared, self.id.0).await;
         } else if let Err(reason) = remove(&self.shared, self.id.0).await {
-            tracing::warn!(vm = %self.id, reason, "of a vm that is no more, or not here");
+            tracing::warn!(vm = %self.id, reason, "cleanup of a deleted or moved vm failed");
         }
         Ok(())
     }
@@ -587,7 +592,7 @@ async fn sleep_until(deadline: Option<Instant>) {
 mod tests {
     use super::*;
 
-    /// A hundred thousand machines on one host are a hundred thousand of these, almost all of them waiting.
+    /// A host with 100,000 VMs has 100,000 of these futures, almost all of them idle.
     const ACTOR_BYTES_MAX: usize = 1_024;
 
     fn future_size<F: Future>(_: impl FnOnce(VmActor, CancellationToken) -> F) -> usize {

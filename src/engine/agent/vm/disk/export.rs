@@ -17,12 +17,12 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-/// How the name of a flattened copy in a VM's directory starts.
+/// The file name prefix of a flattened copy in a VM's directory.
 const EXPORT_PREFIX: &str = "disk.export-";
-/// The time limit for flattening, besides one second per MiB of the disk.
+/// The base timeout for flattening. One second is added per MiB of the disk.
 const BASE_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// The disk, to be read from its beginning. None: it is the data disk of a VM that never ran.
+/// Streams the whole disk. Returns `None` for the data disk of a VM that never ran.
 pub(super) async fn export(shared: &AgentShared, id: VmId) -> Result<Option<ChunkReader>, Refusal> {
     let (permit, disk) = (admit_reader(shared, id)?, shared.records.vm_dir(id.0).join(DISK));
     let vm = shared.engine.state().vm(id).cloned().ok_or_else(|| Refusal::not_found("the VM was not found"))?;
@@ -37,7 +37,7 @@ pub(super) async fn export(shared: &AgentShared, id: VmId) -> Result<Option<Chun
     }
 }
 
-/// Merges the overlay and its image into a file without a name. qemu-img cannot write qcow2 to a pipe.
+/// Merges the overlay and its image into an unlinked file. qemu-img cannot write qcow2 to a pipe.
 async fn flatten(shared: &AgentShared, vm: &Vm, image: &DiskImage, disk: &Path) -> Result<File, Refusal> {
     let (base, owner) = (image_path(shared, image), shared.host.guest_ids(vm.id.0));
     if !base.exists() {
@@ -77,7 +77,7 @@ fn backing_chain(format: DiskFormat) -> Value {
     json!({"driver": "qcow2", "file": file("/overlay"), "backing": image})
 }
 
-/// The name of a flattened copy. It is removed on drop.
+/// The path of a flattened copy. The file is unlinked on drop.
 struct FlattenedCopy(PathBuf);
 
 impl FlattenedCopy {

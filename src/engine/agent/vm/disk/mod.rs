@@ -1,4 +1,4 @@
-//! The disk of a VM on this host: whose it is, and which, and how it comes here from the node that has it.
+//! VM disks on this host: ownership labels, creation, and transfer from another node.
 
 mod export;
 mod transfer;
@@ -29,24 +29,26 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use tokio::sync::OwnedSemaphorePermit;
 
-/// A VM's disk, in its folder.
+/// The disk file, in the VM's directory.
 pub(crate) const DISK: &str = "disk.qcow2";
-/// Beside it: whose it is, and which.
+/// The file next to the disk that holds its [`DiskLabel`].
 pub(crate) const DISK_LABEL: &str = "disk.of";
-/// Disks that are read from this node at once.
+/// The most disks that can be read from this node concurrently.
 pub(crate) const DISK_READERS_MAX: usize = 4;
 
-/// Reads a VM's disk on the node that has it, from its beginning to its end: the top knows the way.
+/// Streams a VM's whole disk from the node that has it. The daemon's wiring supplies it.
 pub type OpenRemoteDisk = Arc<dyn Fn(NodeId, VmId) -> BoxStream<'static, Result<Bytes, Refusal>> + Send + Sync>;
 
-/// What is written beside a disk. The VM's number alone may be another one's, which a log knew that has lost its end, or that a backup has taken the
-/// place of; and a node may have one that does not count any more.
+/// Identifies a disk's VM and which copy it is.
+///
+/// The VM's number is not enough: it can be reused after the log loses its tail or is restored from a backup. A node
+/// may also hold an obsolete copy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct DiskLabel {
-    /// When the VM was made.
+    /// The VM's creation timestamp.
     vm_created: u64,
     disk: DiskId,
-    /// It is a copy that counts only if the log says so.
+    /// The disk is an incoming copy, which is valid only once the log confirms it.
     is_incoming: bool,
 }
 
@@ -55,7 +57,7 @@ impl DiskLabel {
         DiskLabel { vm_created: vm.created.0, disk: vm.disk, is_incoming: false }
     }
 
-    /// As it is written; None: by nobody here.
+    /// Parses the `Display` form. Returns `None` if the text is malformed.
     fn parse(text: &str) -> Option<DiskLabel> {
         let mut words = text.split(' ');
         let mut number = || words.next()?.parse().ok();
@@ -63,14 +65,14 @@ impl DiskLabel {
         Some(DiskLabel { vm_created, disk, is_incoming: words.next().is_some() })
     }
 
-    /// Is this the disk that the VM is to have? One that is newer than the log knows was brought here after a backup was restored, and is what that one
-    /// had last.
+    /// Is this the disk that the VM should use? A confirmed copy that is newer than the log knows also matches: it was
+    /// moved here after the restored backup was taken, and holds the VM's latest data.
     fn is_valid_for(&self, wanted: &DiskLabel) -> bool {
         let (own, other) = ((self.disk.since, self.disk.copy), (wanted.disk.since, wanted.disk.copy));
         self.vm_created == wanted.vm_created && (own == other || own > other && !self.is_incoming)
     }
 
-    /// Is it only what the VM's disk was copied from, or was to be a copy of it?
+    /// Is this an older copy of the current disk, or an incoming copy that was abandoned?
     fn is_superseded(&self, current: &DiskLabel) -> bool {
         let is_same = (self.vm_created, self.disk.since) == (current.vm_created, current.disk.since);
         is_same && (self.disk.copy < current.disk.copy || self.is_incoming && self.disk.copy != current.disk.copy)
@@ -84,7 +86,8 @@ impl fmt::Display for DiskLabel {
     }
 }
 
-/// A file that says that the VM's disk was made: elsewhere than the disk, whose file system may be missing.
+/// The marker file that records that the VM's disk was created. It is kept apart from the disk, whose file system may
+/// be unmounted.
 pub(super) fn creation_marker(shared: &AgentShared, vm: u64) -> PathBuf {
     disk_markers_dir(&shared.options.data_dir).join(vm.to_string())
 }
@@ -94,12 +97,12 @@ fn mark_created(shared: &AgentShared, vm: u64) -> io::Result<()> {
     std::fs::create_dir_all(mark.parent().unwrap_or(&mark)).and_then(|()| std::fs::write(&mark, ""))
 }
 
-/// What is written beside the disk in this folder.
+/// The owner of the disk in a VM's directory, according to its label.
 enum DiskOwner {
-    /// Nothing: it was brought back by hand, or there is none.
+    /// There is no label: the disk was restored by hand, or does not exist.
     Unlabelled,
     Known(DiskLabel),
-    /// Nothing that was written here.
+    /// The label is malformed.
     Malformed,
 }
 
@@ -112,14 +115,14 @@ fn read_owner(dir: &Path) -> io::Result<DiskOwner> {
     }
 }
 
-/// Sets the disk aside that is in a VM's folder, if there is one: whose data that is nobody knows here.
+/// Moves any disk out of the VM's directory. It is not deleted, because its owner is unknown.
 fn set_disk_aside(shared: &AgentShared, vm: u64) -> io::Result<()> {
     let dir = shared.records.vm_dir(vm);
     let path = dir.join(DISK);
     if !path.try_exists()? {
         return Ok(());
     }
-    // Whatever happens next, this VM has had none.
+    // Remove the marker first: whatever happens next, this VM has had no disk here.
     remove_if_exists(&creation_marker(shared, vm))?;
     let aside = unused_aside_path(&dir)?;
     std::fs::create_dir(&aside)?;
@@ -127,11 +130,11 @@ fn set_disk_aside(shared: &AgentShared, vm: u64) -> io::Result<()> {
         std::fs::rename(dir.join(name), aside.join(name))?;
     }
     std::fs::rename(path, aside.join(DISK))?;
-    tracing::warn!(vm, aside = %aside.display(), "there was another disk in its folder; it is set aside");
+    tracing::warn!(vm, aside = %aside.display(), "the vm's directory held a foreign disk; moved it aside");
     Ok(())
 }
 
-/// Before what is there of a VM is removed: the disk of another one is set aside.
+/// Moves aside a disk that belongs to another VM. Call this before removing the VM's files.
 pub(super) fn preserve_foreign_disk(shared: &AgentShared, vm: &Vm) -> io::Result<()> {
     match read_owner(&shared.records.vm_dir(vm.id.0))? {
         DiskOwner::Known(mark) if mark.vm_created == vm.created.0 => Ok(()),
@@ -144,7 +147,7 @@ fn write_label(shared: &AgentShared, vm: u64, mark: DiskLabel) -> io::Result<()>
     atomic_file::replace(&shared.records.vm_dir(vm).join(DISK_LABEL), 0o644, mark.to_string().as_bytes())
 }
 
-/// Writes beside a disk whose it is, once. Another one is set aside.
+/// Labels the disk as this VM's, unless it already is. A foreign disk is moved aside first.
 fn claim(shared: &AgentShared, vm: u64, wanted: DiskLabel) -> io::Result<()> {
     match read_owner(&shared.records.vm_dir(vm))? {
         DiskOwner::Known(mark) if mark == wanted => return Ok(()),
@@ -155,10 +158,10 @@ fn claim(shared: &AgentShared, vm: u64, wanted: DiskLabel) -> io::Result<()> {
     write_label(shared, vm, wanted)
 }
 
-/// Makes the disk of a machine that is to begin, if it has none, or a smaller one. It stays when the start fails: it has the user's data.
+/// Creates the disk of a VM that is about to start, or grows it if it is too small. The disk holds user data, so it is
+/// kept if the start fails.
 ///
-/// # Errors
-/// What the host says; or it was made and is gone, which no other try mends: then `Ok(Some)` says so in a sentence.
+/// Returns `Ok(Some(message))` if the disk was created earlier and is now missing, which a retry cannot fix.
 pub(super) async fn ensure_created(
     shared: &AgentShared,
     (bytes, mark): (Option<u64>, DiskLabel),
@@ -175,27 +178,26 @@ pub(super) async fn ensure_created(
         Some(backing) => shared.host.disks.create_overlay(path, bytes, &backing, machine.run_as).await?,
         None => shared.host.disks.create(path, bytes, machine.run_as).await?,
     }
-    mark_created(shared, machine.vm).map_err(|error| HostError::io("the note that it was made", error))?;
+    mark_created(shared, machine.vm).map_err(|error| HostError::io("the disk's creation marker", error))?;
     Ok(None)
 }
 
-/// Some: the disk was made here and is gone, with what to do, in a sentence.
+/// Returns a message with the remedy if the disk was created here and is now missing.
 fn missing_disk_message(shared: &AgentShared, vm: u64) -> Result<Option<String>, HostError> {
     let (path, mark) = (shared.records.vm_dir(vm).join(DISK), creation_marker(shared, vm));
     if !mark.exists() || shared.host.disks.exists(&path)? {
         return Ok(None);
     }
     Ok(Some(format!(
-        "its disk {} is gone: is its file system mounted? Bring it back, then start it; if it is lost, remove {} first, and a start makes an empty one",
+        "its disk {} is gone: is its file system mounted? Restore it, then start the vm; if it is lost, remove {} \
+         first, and the next start creates an empty disk",
         path.display(),
         mark.display()
     )))
 }
 
-/// Brings the disk of a VM here from the node that has it. What is half here counts for nothing, and neither does the copy before the log says so.
-///
-/// # Errors
-/// A sentence.
+/// Fetches a VM's disk from the node that has it. A partial copy is discarded, and a complete one is valid only once
+/// the log confirms it.
 pub(crate) async fn fetch(shared: &AgentShared, vm: &Vm, disk: DiskMove) -> Result<(), String> {
     let dir = shared.records.vm_dir(vm.id.0);
     let path = dir.join(DISK);
@@ -209,10 +211,10 @@ pub(crate) async fn fetch(shared: &AgentShared, vm: &Vm, disk: DiskMove) -> Resu
             set_disk_aside(shared, vm.id.0).map_err(io)?;
         }
         shared.host.disks.remove(&path).await.map_err(|error| error.to_string())?;
-        // From here on whatever is there under the disk's own name is this copy, whole.
+        // From here on, a file under the disk's final name is this copy, complete.
         write_label(shared, vm.id.0, mark).map_err(io)?;
     } else if shared.host.disks.exists(&path).map_err(|error| error.to_string())? {
-        // A former life has brought it, and could not say so.
+        // A previous run fetched it but did not report it.
         return Ok(());
     }
     let chunks = (shared.options.open_remote_disk)(disk.from, vm.id)
@@ -228,7 +230,7 @@ pub(crate) async fn fetch(shared: &AgentShared, vm: &Vm, disk: DiskMove) -> Resu
     Ok(())
 }
 
-/// The log has it that the copy here is the disk that counts.
+/// Clears the label's incoming flag, once the log has confirmed this node's copy.
 pub(super) fn confirm(shared: &AgentShared, vm: VmId) -> io::Result<()> {
     let mark = shared.engine.state().vm(vm).map(|vm| DiskLabel::of(vm));
     let is_here = |mark: &DiskLabel| -> io::Result<bool> {
@@ -241,7 +243,7 @@ pub(super) fn confirm(shared: &AgentShared, vm: VmId) -> io::Result<()> {
     }
 }
 
-/// Is what this node has of a VM's disk only what it was copied from, or was to be a copy? While the log does not know where the disk is, nothing is.
+/// Is this node's copy of the disk obsolete or abandoned? Always false while the log does not know where the disk is.
 pub(super) fn is_superseded(shared: &AgentShared, vm: &Vm) -> bool {
     let owner = read_owner(&shared.records.vm_dir(vm.id.0));
     vm.disk_node().is_some() && matches!(owner, Ok(DiskOwner::Known(mark)) if mark.is_superseded(&DiskLabel::of(vm)))
@@ -258,7 +260,7 @@ impl VmDisks for Agent {
     }
 }
 
-/// At startup: ends the writes and exports that the previous run left unfinished.
+/// At startup: cleans up the writes and exports that the previous run left unfinished.
 pub(crate) async fn recover(shared: &AgentShared) -> io::Result<()> {
     write_back::recover_all(shared).await;
     for vm in shared.records.vms()? {
@@ -269,10 +271,10 @@ pub(crate) async fn recover(shared: &AgentShared) -> io::Result<()> {
 }
 
 fn unreadable(vm: VmId, error: impl fmt::Display) -> Refusal {
-    Refusal::fault(format!("the disk of vm {vm} can't be read: {error}"))
+    Refusal::fault(format!("the disk of vm {vm} cannot be read: {error}"))
 }
 
-/// A VM's disk as another node receives it (see `transfer.rs`); None: it was never made.
+/// Streams a VM's disk in the [`transfer`] format. Returns `None` if it was never created.
 pub(crate) fn read_for_move(shared: &AgentShared, vm: VmId) -> Result<Option<ChunkReader>, Refusal> {
     let (permit, directory) = (admit_reader(shared, vm)?, shared.records.vm_dir(vm.0));
     let companions = match shared.engine.state().vm(vm).is_some_and(|vm| vm.boot.is_some()) {
@@ -298,11 +300,12 @@ fn admit_reader(shared: &AgentShared, vm: VmId) -> Result<OwnedSemaphorePermit, 
     match read_owner(&shared.records.vm_dir(vm.0)) {
         Ok(DiskOwner::Known(known)) if is_own(known) => {}
         Ok(DiskOwner::Unlabelled) => {}
-        // Another one's is not for whoever may read this one's.
+        // Permission to read this VM's disk must not expose another VM's.
         Ok(DiskOwner::Known(_) | DiskOwner::Malformed) => {
             let dir = shared.records.vm_dir(vm.0);
             return Err(Refusal::busy(format!(
-                "vm {vm} is busy with a disk in {} that is not its own, by {DISK_LABEL}: put its own there, or start it, which sets that one aside",
+                "vm {vm} is busy: the disk in {} is not its own, according to {DISK_LABEL}; put the right disk \
+                 there, or start the vm, which moves this one aside",
                 dir.display()
             )));
         }
@@ -311,10 +314,12 @@ fn admit_reader(shared: &AgentShared, vm: VmId) -> Result<OwnedSemaphorePermit, 
     drop(state);
     if let Some(process) = shared.leftovers.processes_of(vm.0).first() {
         return Err(Refusal::busy(format!(
-            "the disk of vm {vm} is busy: {process} can't be ended, and may write to it"
+            "the disk of vm {vm} is busy: {process} cannot be killed, and may write to it"
         )));
     }
     shared.disk_read_slots.clone().try_acquire_owned().map_err(|_full| {
-        Refusal::again(format!("interrupted: {DISK_READERS_MAX} disks are read from this node already; try again"))
+        Refusal::again(format!(
+            "interrupted: {DISK_READERS_MAX} disks are already being read from this node; try again"
+        ))
     })
 }

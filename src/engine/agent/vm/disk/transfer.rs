@@ -1,7 +1,7 @@
-//! The form in which the root disk of a disk-image VM moves between nodes.
+//! The transfer format for moving the root disk of a disk-image VM between nodes.
 //!
-//! The overlay moves as it is, because the other node has the image too. Before it come the files of
-//! [`COMPANION_FILES`], each as a big-endian 32-bit length and that many bytes. Length 0 means that there is none.
+//! The overlay is sent unchanged, because the other node has the image too. It is preceded by the [`COMPANION_FILES`],
+//! each as a big-endian 32-bit length and that many bytes. Length 0 means that the file does not exist.
 
 use crate::engine::agent::vm::boot::{MACHINE_TYPE, UEFI_VARS};
 use crate::engine::agent::vm::record::remove_if_exists;

@@ -1,7 +1,7 @@
-//! Replacing a stopped VM's disk with an uploaded qcow2 file, all or nothing.
+//! Atomic replacement of a stopped VM's disk with an uploaded qcow2 file.
 //!
-//! The upload file is created before the write is reported. It goes away when it is renamed to the disk, or after the
-//! failure is reported. So after a crash its presence tells the outcome.
+//! The upload file is created before the write is reported. It disappears when it is renamed to the disk, or after the
+//! failure is reported. After a crash, its presence therefore shows the outcome.
 
 use super::{DISK, DiskLabel, claim, mark_created};
 use crate::engine::agent::AgentShared;
@@ -33,7 +33,7 @@ const UPLOAD: &str = "disk.upload";
 /// A writer that sends nothing for this long is cut off: a start of the VM may be waiting for it.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A write that has not started yet: its data, and where to answer whether it may start.
+/// A write that has not started yet: its data, and the channel for the admission result.
 type PendingWrite = (UploadReceiver, oneshot::Sender<Result<(), Refusal>>);
 
 /// Gives each VM's upload file to one task at a time. The log alone does not: a task cleans up after its last report.
@@ -184,7 +184,7 @@ pub(super) fn remove_upload(shared: &AgentShared, vm: VmId) {
     }
 }
 
-/// Reports the outcome of a write that was cut off.
+/// Reports the outcome of an interrupted write.
 async fn recover(shared: &AgentShared, vm: VmId) {
     let was_renamed = !upload_path(shared, vm).exists() && shared.records.vm_dir(vm.0).join(DISK).exists();
     let outcome = match was_renamed {
@@ -194,7 +194,7 @@ async fn recover(shared: &AgentShared, vm: VmId) {
     finish(shared, vm, outcome).await;
 }
 
-/// At startup: ends the writes of the previous run.
+/// At startup: reports the outcome of the previous run's unfinished writes.
 pub(super) async fn recover_all(shared: &AgentShared) {
     let state = shared.engine.state();
     for vm in state.vms().filter(|vm| vm.is_disk_being_written() && vm.disk_node() == Some(shared.options.node)) {

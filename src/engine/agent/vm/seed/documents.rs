@@ -1,4 +1,5 @@
-//! The text files of a NoCloud seed. Those that cloud-init parses as YAML are written as JSON, which quotes every value.
+//! The text files of a NoCloud seed. Those that cloud-init parses as YAML are written as JSON, which quotes every
+//! value.
 
 use crate::engine::hypervisor::Nic;
 use serde_json::{Value, json};

@@ -42,7 +42,7 @@ impl Seed {
         })
     }
 
-    /// Writes the seed into the machine's run directory and returns its path. The machine's NIC must be final.
+    /// Writes the seed into the VM's run directory and returns its path. The NIC's configuration must be final.
     pub(crate) async fn write(self, machine: &LaunchSpec, agent: &GuestAgent) -> io::Result<PathBuf> {
         let nic = machine.nic.as_ref();
         let mut files: Vec<(&str, Vec<u8>)> = vec![

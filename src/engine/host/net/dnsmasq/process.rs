@@ -32,7 +32,7 @@ pub(super) struct Dnsmasq {
 }
 
 impl Dnsmasq {
-    /// Starts it, and waits until it serves.
+    /// Starts dnsmasq and waits until it is serving.
     pub(super) async fn start(arguments: &[String], capabilities: &str) -> Result<Dnsmasq, HostError> {
         let spawned = spawn(command(arguments, capabilities)?).await;
         let (mut child, _parent) = spawned.map_err(|error| HostError::io("cannot run setpriv for dnsmasq", error))?;
@@ -44,7 +44,7 @@ impl Dnsmasq {
         Ok(Dnsmasq { child, _parent, _logger: AbortOnDropHandle::new(logger) })
     }
 
-    /// Makes it read its hosts files again.
+    /// Makes dnsmasq reread its hosts files.
     pub(super) fn reload(&self) {
         self.signal(Signal::HUP);
     }

@@ -44,7 +44,7 @@ fn streams_statuses_and_signals_pass_through() {
     kill_process(Pid::from_child(&child), Signal::INT).unwrap();
     assert_eq!(child.wait().unwrap().code(), Some(9));
 
-    // A client that dies hangs up its command.
+    // The command gets SIGHUP when its client dies.
     let mut child = spawn(&f, "trap 'touch /tmp/hangup; exit' HUP; echo started; while :; do sleep 1; done");
     child.kill().unwrap();
     child.wait().unwrap();

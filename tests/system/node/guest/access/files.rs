@@ -24,7 +24,7 @@ fn a_shell_runs_commands_through_the_files() {
     f.ok(r#"echo "cmd='sleep 1000' linger=300ms" > $EXEC/new"#);
     f.wait_for_no_sessions();
 
-    // A session is private to its user, and only those who control the VM can start one.
+    // A session is private to its user, and only users who control the VM can start one.
     f.node.write("users/new", "name=ann role=admin uid=54321\nname=vic role=viewer uid=54322\n").unwrap();
     std::fs::set_permissions(f.node.dir(), PermissionsExt::from_mode(0o755)).unwrap();
     let number = f.ok("blixard new vms/web/exec cmd='echo started; exec sleep 1000' linger=1h");
@@ -39,7 +39,7 @@ fn a_shell_runs_commands_through_the_files() {
         "started\n143\n"
     );
 
-    // That session has delivered its status, so it makes room for the last of these.
+    // That session has delivered its status, so it is evicted for the last of these.
     f.ok("for i in $(seq 32); do echo 'arg=sleep arg=1000 linger=1h' > $EXEC/new; done");
     f.fails("blixard exec web true", 125, "limit of 32 exec sessions");
 

@@ -1,4 +1,4 @@
-//! `exec`, `cp`, `console` and the files below `vms/ID/exec`, against the real `tiny` guest. Each test boots it once.
+//! `exec`, `cp`, `console` and the files under `vms/ID/exec`, against the real `tiny` guest. Each test boots it once.
 
 mod copy;
 mod exec;
