@@ -8,7 +8,7 @@ use blixard::cluster::ca;
 use blixard::cluster::restore;
 use blixard::config::{self, Config};
 use blixard::engine::adapters::process::shim;
-use blixard::engine::adapters::vm::machine;
+use blixard::engine::adapters::vm::runner;
 use blixard::engine::host::fence;
 use blixard::serve;
 use blixard::text::Refusal;
@@ -182,7 +182,7 @@ fn main() -> ExitCode {
         Command::Verb(verb) => return cli::run(&args.at, &verb),
         Command::Fence(fence_args) => return fence::run(&fence_args.into()),
         Command::Shim => return shim::run(),
-        Command::Machine { command, .. } => return machine::run(&command),
+        Command::Machine { command, .. } => return runner::run(&command),
         Command::Serve { flags, accept_loss, join, advertise } => {
             let start = serve::StartOptions { accept_loss, join, advertise, ..serve::StartOptions::default() };
             match load_config(flags).map(|config| serve::serve(&config, &start)) {

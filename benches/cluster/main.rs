@@ -14,15 +14,15 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, clippy::indexing_slicing)]
 
 mod etcd;
-mod gaps;
+mod failover;
 #[path = "../../tests/system/cluster/lab.rs"]
 #[expect(dead_code, reason = "the tests use all of it")]
 mod lab;
 mod load;
-mod rest;
 #[path = "../../tests/support/mod.rs"]
 mod support;
 mod tree;
+mod usage;
 
 use etcd::Etcd;
 use lab::{Lab, NAMES};
@@ -159,7 +159,7 @@ fn failover(options: &Options, lab: &Lab, tree: &mut BlixardCluster, etcd: &mut 
             let through = (leader_index + 1) % 3;
             let pid = Pid::from_raw(tree.nodes[leader_index].pid() as i32).unwrap();
             let end = || kill_process(pid, signal).unwrap();
-            let (gap, rejected) = gaps::measure_outage(tree, &lab.namespace(through), through, end);
+            let (gap, rejected) = failover::measure_outage(tree, &lab.namespace(through), through, end);
             ours.push(gap.as_secs_f64());
             refused.0 += rejected;
             tree.restart(leader_index, signal);
@@ -167,7 +167,7 @@ fn failover(options: &Options, lab: &Lab, tree: &mut BlixardCluster, etcd: &mut 
             let through = (leader_index + 1) % 3;
             let pid = Pid::from_raw(etcd.pid(leader_index) as i32).unwrap();
             let end = || kill_process(pid, signal).unwrap();
-            let (gap, rejected) = gaps::measure_outage(etcd, &lab.namespace(through), through, end);
+            let (gap, rejected) = failover::measure_outage(etcd, &lab.namespace(through), through, end);
             theirs.push(gap.as_secs_f64());
             refused.1 += rejected;
             etcd.kill(leader_index, signal);
@@ -192,14 +192,14 @@ const PARTS: [(&str, &str); 3] = [("raft log", "log/raft"), ("snapshots", "log/s
 fn usage(tree: &BlixardCluster, etcd: &Etcd) -> Vec<(String, Usage)> {
     let ours = (0..3).map(|at| {
         let node = &tree.nodes[at];
-        let parts = PARTS.map(|(label, dir)| (label, rest::written_kib(&node.data().join(dir))));
+        let parts = PARTS.map(|(label, dir)| (label, usage::written_kib(&node.data().join(dir))));
         let entries = node.value("status", "seq").unwrap().parse().unwrap();
-        let all = [("memory", rest::rss_kib(node.pid())), ("disk", rest::disk_kib(node.data()))];
+        let all = [("memory", usage::rss_kib(node.pid())), ("disk", usage::disk_kib(node.data()))];
         let sizes = all.into_iter().chain(parts).chain([("entries", entries)]).collect();
         (format!("blixard {}", NAMES[at]), sizes)
     });
     let theirs = (0..3).map(|at| {
-        let sizes = vec![("memory", rest::rss_kib(etcd.pid(at))), ("disk", rest::disk_kib(etcd.data_dir(at)))];
+        let sizes = vec![("memory", usage::rss_kib(etcd.pid(at))), ("disk", usage::disk_kib(etcd.data_dir(at)))];
         (format!("etcd {at}"), sizes)
     });
     ours.chain(theirs).collect()

@@ -3,7 +3,7 @@
 //! It records which attempts started and which are running, independently of any report. End times come from the
 //! submitter's intended behaviour, not from the adapter under test.
 
-use crate::joblog::JobRecord;
+use crate::job_oracle::JobRecord;
 use crate::world::World;
 use blixard::engine::adapters::AttemptSpec;
 use blixard::engine::state::{NodeId, OnLost, State};

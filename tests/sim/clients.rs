@@ -1,9 +1,9 @@
 //! Simulated clients: random operations on the tree, with each outcome recorded in the history.
 
+use crate::constraints;
 use crate::history::{ClientOutcome, OperationId};
-use crate::linear::OperationKind;
-use crate::tree::Client;
-use crate::wishes;
+use crate::linearizability::OperationKind;
+use crate::tree_client::Client;
 use crate::world::World;
 use blixard::text::{Code, Refusal, duration};
 use std::collections::BTreeMap;
@@ -154,7 +154,7 @@ impl SimClient {
         let (memory, wishes) = {
             let nodes: Vec<String> = (0..self.world.nodes).map(|index| self.world.name_of(index)).collect();
             let mut random = self.world.random();
-            (wishes::memory(&mut random), wishes::for_new_vm(&mut random, &nodes))
+            (constraints::memory(&mut random), constraints::for_new_vm(&mut random, &nodes))
         };
         let text = format!("image=tiny memory={memory} restart={restart} ha={ha}{disk}{wishes} grace={token}ms{key}");
         self.world.history().submit(token, format!("vms/new {text}"), keyed);
@@ -190,7 +190,7 @@ impl SimClient {
             let Some(vm_id) = random.pick(&vm_ids).copied() else { return };
             let verbs = ["start", "start", "start", "stop", "kill", "restart", "pause", "resume", "delete", "set"];
             match random.pick(&verbs).copied().unwrap_or_default() {
-                "set" => (vm_id, wishes::set_for_vm(&mut random)),
+                "set" => (vm_id, constraints::set_for_vm(&mut random)),
                 verb => (vm_id, verb.to_owned()),
             }
         };
@@ -208,7 +208,7 @@ impl SimClient {
                 ["drain", "drain", "cordon", "undrain", "undrain", "demote", "promote", "promote", "set", "set", "set"];
             let node = self.world.name_of(random.index(self.world.nodes));
             match random.pick(&verbs).copied().unwrap_or_default() {
-                "set" => (node, wishes::set_for_node(&mut random)),
+                "set" => (node, constraints::set_for_node(&mut random)),
                 verb => (node, verb.to_owned()),
             }
         };

@@ -1,7 +1,7 @@
 //! Ground truth for VM disks on all hosts. Each disk records its last writer, so that a VM starting from stale data is
 //! detected.
 
-use crate::steward::id_of;
+use crate::operator::id_of;
 use crate::world::World;
 use async_trait::async_trait;
 use blixard::engine::agent::OpenRemoteDisk;

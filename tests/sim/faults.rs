@@ -1,8 +1,8 @@
 //! The fault schedule. Each seed enables a random subset of fault kinds (swarm testing), so that combinations that are
 //! rare in a full mix become common.
 
-use crate::machines::FaultRates;
 use crate::run::Simulation;
+use crate::vm_processes::FaultRates;
 use std::collections::BTreeMap;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

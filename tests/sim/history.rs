@@ -1,6 +1,6 @@
 //! Client history: the operations that clients issued and the responses they received.
 
-use crate::linear::{OPERATIONS_MAX, Operation, OperationKind, is_linearizable};
+use crate::linearizability::{OPERATIONS_MAX, Operation, OperationKind, is_linearizable};
 use crate::reference::Effect;
 use blixard::text::{Code, Refusal};
 use std::collections::BTreeMap;

@@ -1,7 +1,7 @@
 //! Simulated hypervisor and process table of one host. Calls fail, hang or return false results at the host's current
 //! fault rates.
 
-use crate::machines::{VmProcess, boot_id, power_off};
+use crate::vm_processes::{VmProcess, boot_id, power_off};
 use crate::world::World;
 use async_trait::async_trait;
 use blixard::engine::host::{HostError, Processes};

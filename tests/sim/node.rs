@@ -1,14 +1,14 @@
 //! A simulated node: the real engine, agent and tree on a single-threaded runtime with its own clock. A crash drops the
 //! runtime, which cancels every task at its current await point.
 
+use crate::adapter::FaultyAdapter;
 use crate::clients::SimClient;
 use crate::disks::{self, HostDisks};
 use crate::hypervisor::SimHypervisor;
-use crate::queues::QueueClient;
-use crate::runner::FaultyAdapter;
-use crate::simlog::SimLog;
-use crate::submitters::JobClient;
-use crate::tree::Client;
+use crate::job_client::JobClient;
+use crate::log::SimLog;
+use crate::queue_client::QueueClient;
+use crate::tree_client::Client;
 use crate::upstream::SimUpstream;
 use crate::world::World;
 use blixard::engine::adapters::SimulatedAdapter;

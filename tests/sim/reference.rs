@@ -2,10 +2,10 @@
 //! that every node must reach.
 
 use crate::attempts::token_in;
-use crate::joblog::JobOracle;
-use crate::placed::PlacementOracle;
-use crate::queuelog::QueueOracle;
-use crate::timetable::ScheduleOracle;
+use crate::job_oracle::JobOracle;
+use crate::placement_oracle::PlacementOracle;
+use crate::queue_oracle::QueueOracle;
+use crate::schedule_oracle::ScheduleOracle;
 use crate::world::World;
 use blixard::engine::state::{Command, Entry, Event, JobId, NodeId, Outcome, Reply, State, VmId};
 use blixard::engine::{Engine, Events};

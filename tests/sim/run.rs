@@ -4,9 +4,10 @@
 use crate::clocks::HostClocks;
 use crate::faults::FaultSchedule;
 use crate::node::{DaemonExit, Node};
-use crate::rest::{self, JobFinisher};
-use crate::steward::{Operator, id_of};
-use crate::tree::ANN;
+use crate::operator::{Operator, id_of};
+use crate::settle;
+use crate::settle::JobFinisher;
+use crate::tree_client::ANN;
 use crate::world::World;
 use blixard::engine::state::{
     ActualState, Command, Conditions, ENTRY_FORMAT, NodeRole, NodeScheduleState, NodeVerb, Principal, Reply, Role,
@@ -418,7 +419,7 @@ impl Simulation {
         if let Some(late) = self.world.raft().membership_mismatch(&self.world) {
             return Some(late);
         }
-        rest::unsettled(self)
+        settle::unsettled(self)
     }
 
     /// Undrains all nodes.
@@ -460,7 +461,7 @@ impl Simulation {
 
     /// Checks the output and input of jobs.
     fn check_jobs(&mut self) -> Result<(), BoxError> {
-        let pending = rest::check_results(self);
+        let pending = settle::check_results(self);
         self.run_until("told what jobs have printed", 30_000, |_| pending.load(Ordering::Relaxed) == 0)?;
         let reference = self.world.reference();
         let inputs = self.world.inputs();

@@ -1,6 +1,6 @@
 //! Scale simulation: measures the time and memory that a large cluster needs to start all VMs, fail over and drain.
 
-use crate::reporters::LightWorkers;
+use crate::light_workers::LightWorkers;
 use crate::run::Simulation;
 use crate::world::{World, WorldConfig};
 use blixard::engine::Engine;

@@ -1,38 +1,38 @@
 //! Deterministic simulator: runs a whole cluster in one process, on simulated time, from one seed.
 #![allow(clippy::indexing_slicing, clippy::panic)]
 
+mod adapter;
 mod attempts;
 mod clients;
 mod clocks;
+mod constraints;
 mod disks;
 mod driver;
 mod faults;
 mod history;
 mod hypervisor;
-mod joblog;
-mod linear;
-mod machines;
+mod job_client;
+mod job_oracle;
+mod light_workers;
+mod linearizability;
+mod log;
 mod network;
 mod node;
-mod placed;
-mod queuelog;
-mod queues;
+mod operator;
+mod placement_oracle;
+mod queue_client;
+mod queue_oracle;
 mod raft;
 mod random;
 mod reference;
-mod reporters;
-mod rest;
 mod run;
-mod runner;
 mod scale;
-mod simlog;
-mod steward;
+mod schedule_oracle;
+mod settle;
 mod store;
-mod submitters;
-mod timetable;
-mod tree;
+mod tree_client;
 mod upstream;
-mod wishes;
+mod vm_processes;
 mod world;
 
 use blixard::util::mutants::{Mutant, inject};
@@ -113,7 +113,7 @@ fn dispatch(arguments: &Arguments) -> Result<bool, BoxError> {
     if let Some(seed) = arguments.seed {
         return run_seed(seed, mutant, arguments);
     }
-    linear::self_test()?;
+    linearizability::self_test()?;
     if arguments.mutants {
         return check_all_mutants(arguments.first);
     }

@@ -1,8 +1,8 @@
 //! A worker's simulated connection to the members. It follows one member's log and switches to another when that one
 //! goes silent. It carries the real feed text, subject to the faults of the simulated network.
 
+use crate::log::SimLog;
 use crate::raft::LogRequest;
-use crate::simlog::SimLog;
 use crate::world::World;
 use async_trait::async_trait;
 use blixard::engine::log::feed::{FeedResponse, ReplicationFeed, encode_records};

@@ -3,11 +3,11 @@
 use crate::attempts::Attempts;
 use crate::disks::DiskModel;
 use crate::history::History;
-use crate::machines::{MEMORY_BYTES, VmProcesses};
+use crate::job_client::InputHistory;
 use crate::raft::Raft;
 use crate::random::Random;
 use crate::reference::Reference;
-use crate::submitters::InputHistory;
+use crate::vm_processes::{MEMORY_BYTES, VmProcesses};
 use sha2::{Digest, Sha256};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};

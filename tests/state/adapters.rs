@@ -2,7 +2,7 @@
 
 use super::cluster::{Cluster, NODE, node_up, node_verb, user};
 use super::jobs::{cluster, ended, job_spec, job_verb, started};
-use super::moves::{join, submit_from};
+use crate::reschedule::{join, submit_from};
 use blixard::engine::state::{
     AdapterVerb, Allocation, Command, ExitKind, Isolation, JobId, JobReport, JobSpec, JobState, JobVerb, NodeId,
     NodeVerb, OnLost, Principal, Reply,

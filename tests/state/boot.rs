@@ -1,7 +1,7 @@
 //! VMs of disk images: their attributes, growing the root disk, and writing a disk back.
 
 use super::cluster::{Cluster, NODE, new_vm, node_verb, spec, user, verb};
-use super::moves::{node_of, node_report, placed_at, submit_from, three_nodes};
+use crate::reschedule::{node_of, node_report, placed_at, submit_from, three_nodes};
 use blixard::engine::state::image::{ImportReport, ImportRequest};
 use blixard::engine::state::{
     ActualState, Command, DiskFormat, DiskImage, DiskWrite, DiskWriteStatus, Firmware, HaPolicy, NodeVerb, Principal,

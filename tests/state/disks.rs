@@ -1,7 +1,7 @@
 //! Moving disks off a drained node. Exactly one copy is authoritative at any time.
 
 use super::cluster::{Cluster, node_verb, user};
-use super::moves::{expire_lease, node_of, node_report, placed_at, quarter_spec, submit_from, three_nodes};
+use crate::reschedule::{expire_lease, node_of, node_report, placed_at, quarter_spec, submit_from, three_nodes};
 use blixard::engine::state::{
     ActualState, Command, NodeId, NodeScheduleState, NodeVerb, Reply, VmReport, VmSpec, VmVerb,
 };

@@ -1,7 +1,7 @@
 //! Imported images: permissions, which node runs the import, and the handling of the last copy.
 
 use super::cluster::{Cluster, image, new_vm, node_verb, spec, user};
-use super::moves::{expire_lease, submit_from, three_nodes};
+use crate::reschedule::{expire_lease, submit_from, three_nodes};
 use blixard::engine::state::image::{ImageSource, ImportReport, ImportRequest};
 use blixard::engine::state::restore::FirstNode;
 use blixard::engine::state::{

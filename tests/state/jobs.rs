@@ -1,9 +1,9 @@
 //! Jobs: the transition table, dependencies, timers, ordering, capacity and input.
 
 use super::cluster::{Cluster, NODE, image, node_up, node_verb, user};
-use super::moves::{join, submit_from};
 use super::table::{Cells, columns, job_sections, rows};
 use super::transitions::errno;
+use crate::reschedule::{join, submit_from};
 use blixard::engine::state::job::schedule::{DueRuns, JobSchedule, MissedPolicy, OverlapPolicy};
 use blixard::engine::state::queue::dispatch::QUEUES_MAX;
 use blixard::engine::state::{
@@ -637,7 +637,7 @@ fn lost_jobs_retry_or_fail_and_late_reports_have_no_effect() {
 fn a_node_is_drained_when_its_jobs_have_ended() {
     let mut cluster = cluster();
     let job = cluster.create_job(job_spec());
-    super::moves::join(&mut cluster, "beta");
+    crate::reschedule::join(&mut cluster, "beta");
     cluster.first_node_verb(NodeVerb::Drain);
     let schedule = |cluster: &Cluster| cluster.state.node(NODE).unwrap().schedule.to_string();
     assert_eq!(schedule(&cluster), "draining");
@@ -731,7 +731,7 @@ fn only_its_owner_and_admins_change_a_job() {
         Code::Denied
     );
     let other = Command::JobReport { job: JobId(job), attempt: 1, report: started() };
-    super::moves::join(&mut cluster, "beta");
+    crate::reschedule::join(&mut cluster, "beta");
     let mut entry = cluster.entry(Principal::Agent, vec![other]);
     entry.id = blixard::engine::state::EntryId { node: NodeId(2), boot: 9, n: 1 };
     assert_eq!(cluster.apply(entry).unwrap_err().code, Code::Denied, "the job is not on the reporting node");

@@ -2,8 +2,8 @@
 //! encoding.
 
 use super::cluster::{Cluster, NODE, spec, user};
-use super::play::check_against_model;
 use super::steps::Step;
+use crate::model_check::check_against_model;
 use blixard::engine::state::{DecodeError, Entry, EntryId, STATE_FORMAT, State, VmVerb};
 use proptest::prelude::*;
 use proptest::test_runner::FileFailurePersistence;

@@ -71,7 +71,7 @@ pub fn apply_column(cluster: &mut Cluster, vm: u64, column: &str) -> Result<Repl
         "removed" => cluster.report(vm, VmReport::Removed),
         "trouble" => cluster.report(vm, VmReport::Trouble { message: "the disk is slow".to_owned() }),
         "drain" => {
-            super::moves::join(cluster, "beta");
+            crate::reschedule::join(cluster, "beta");
             cluster.submit(user("root"), node_verb(1, NodeVerb::Drain))
         }
         "cordon" => cluster.submit(user("root"), node_verb(1, NodeVerb::Cordon)),

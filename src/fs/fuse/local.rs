@@ -1,6 +1,6 @@
 //! Implements [`Mountable`] for the tree of this process. Inode numbers are the tree's qid paths.
 
-use super::mounted::{Attributes, LookupEntry, Mountable, ReaddirBuffer, StatFs};
+use super::mountable::{Attributes, LookupEntry, Mountable, ReaddirBuffer, StatFs};
 use super::operations::BLOCK_BYTES;
 use crate::fs::core::tree::{
     Caller, Completion, CreateKind, Credential, FileKind, OpenMode, OpenedFile, QidPath, Stat, Tree,

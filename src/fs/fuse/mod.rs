@@ -6,15 +6,15 @@
 //!
 //! [`Mountable`] is the interface to the mounted tree, and [`LocalTree`] implements it for the tree of this process.
 
+mod blocked;
 mod files;
 mod local;
-mod mounted;
+mod mountable;
 mod mountpoint;
 mod operations;
-mod waiting;
 
 pub use local::LocalTree;
-pub use mounted::{Attributes, LookupEntry, Mountable, ROOT_INODE, ReaddirBuffer, StatFs};
+pub use mountable::{Attributes, LookupEntry, Mountable, ROOT_INODE, ReaddirBuffer, StatFs};
 
 use operations::FuseFrontend;
 use polyfuse::{KernelConfig, Session};

@@ -1,8 +1,8 @@
 //! FUSE request dispatch: translates each kernel request into an operation on the mounted tree.
 
+use super::blocked::BlockedRequests;
 use super::files::FileTable;
-use super::mounted::{Attributes, LookupEntry, Mountable, ReaddirBuffer};
-use super::waiting::BlockedRequests;
+use super::mountable::{Attributes, LookupEntry, Mountable, ReaddirBuffer};
 use crate::fs::core::tree::{Completion, CreateKind, OpenMode, OpenedFile};
 use crate::text::{Code, Refusal};
 use async_task::Runnable;

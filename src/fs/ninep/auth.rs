@@ -2,7 +2,7 @@
 //! reason.
 
 use super::connection::{Connection, ConnectionEnd};
-use super::counted::CountingStream;
+use super::counting_stream::CountingStream;
 use super::listener::Accepted;
 use super::peer::Peer;
 use super::session::{NinepSession, ProtocolError};

@@ -1,8 +1,8 @@
 //! The 9P file operations: open, read, write, readdir and remove.
 
 use super::fids::{DirCursor, Fid, OpenFid};
+use super::pending::{RequestFuture, RequestKind, RequestResult};
 use super::session::{NinepSession, RequestError, Responder, check_name, frontend_error, qid, qid_kind};
-use super::waiting::{RequestFuture, RequestKind, RequestResult};
 use crate::fs::core::tree::{Completion, DirEntry, FileKind, Handle, OpenMode, OpenedFile, QidPath};
 use crate::ninep::field::Field;
 use crate::ninep::{self, Dialect, Qid, Reply, linux};

@@ -6,16 +6,16 @@
 mod attributes;
 mod auth;
 mod connection;
-mod counted;
+mod counting_stream;
 mod fids;
 mod files;
 mod legacy_dialects;
 pub mod limits;
 mod listener;
 mod peer;
+mod pending;
 mod session;
 mod sock_diag;
-mod waiting;
 
 pub use listener::ListenError;
 

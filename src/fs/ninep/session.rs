@@ -3,7 +3,7 @@
 
 use super::fids::{Fid, FidTable};
 use super::peer::Peer;
-use super::waiting::{CompletedRequest, PendingRequests, RequestKind, RequestResult};
+use super::pending::{CompletedRequest, PendingRequests, RequestKind, RequestResult};
 use crate::fs::access::sessions::SessionInfo;
 use crate::fs::core::tree::{Caller, CreateKind, FileKind, QidInfo, QidPath, Tree};
 use crate::ninep::frame::FrameWriter;
@@ -420,7 +420,7 @@ impl NinepSession {
         tag: u16,
         kind: RequestKind,
         fid: Option<u32>,
-        work: super::waiting::RequestFuture,
+        work: super::pending::RequestFuture,
     ) -> Result<(), RequestError> {
         if let Some(number) = fid {
             self.fids.get_mut(number)?.pending += 1;

@@ -1,6 +1,6 @@
 //! Jobs on one host, with the agent crashing at arbitrary points.
 
-use super::bed::{Fixture, advance, root};
+use super::fixture::{Fixture, advance, root};
 use blixard::engine::adapters::OutputStream;
 use blixard::engine::state::job::schedule::{JobSchedule, MissedPolicy, OverlapPolicy};
 use blixard::engine::state::{

@@ -3,11 +3,11 @@
 //! Time is paused and advances only when all tasks are waiting, so delays cost nothing and tests do not depend on the
 //! wall clock.
 
-mod bed;
-mod guests;
+mod fake_host;
+mod fixture;
 mod jobs;
-mod lives;
-mod many;
 mod panics;
-mod steps;
-mod world;
+mod restarts;
+mod scale;
+mod step_failures;
+mod vm_faults;

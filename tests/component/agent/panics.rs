@@ -1,8 +1,8 @@
 //! Actor panics. A panicking actor is restarted without affecting others. After repeated panics it is abandoned, and
 //! its VM reports the error.
 
-use super::bed::{CLEANUP_RETRY_WAIT, Fixture, advance, spec};
-use super::world::Fault;
+use super::fake_host::Fault;
+use super::fixture::{CLEANUP_RETRY_WAIT, Fixture, advance, spec};
 use blixard::engine::agent::RestartPolicy;
 use blixard::engine::hypervisor::VmExit;
 use blixard::engine::state::{ActualState, VmVerb};

@@ -1,7 +1,7 @@
 //! The CLI's file commands against the toy tree.
 
-use super::raw::{TestServer, wait_for};
-use super::toy::README;
+use super::fixture::{TestServer, wait_for};
+use super::toy_tree::README;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::process::{Child, Command, Output, Stdio};
 use std::sync::atomic::Ordering;

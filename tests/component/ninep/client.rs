@@ -1,7 +1,7 @@
 //! Blixard's 9P client against its own server.
 
-use super::raw::{TEST_TIMEOUT, TestServer, wait_for};
-use super::toy::{MANY_COUNT, README, big};
+use super::fixture::{TEST_TIMEOUT, TestServer, wait_for};
+use super::toy_tree::{MANY_COUNT, README, big};
 use blixard::ninep::client::{Client, ClientError, Follow, is_directory};
 use blixard::ninep::linux::open;
 use std::sync::atomic::Ordering;

@@ -1,20 +1,20 @@
 //! 9P tests: the codec, the server on a toy tree, the client, and third-party clients.
 
-mod abuse;
+mod bad_clients;
+mod bad_servers;
 mod cli;
 mod client;
 mod codec;
-mod hostile;
-mod linux;
-mod mutations;
+mod dialect_l;
+mod diod;
+mod fixture;
+mod fuzz;
+mod legacy_dialects;
+mod listeners;
 mod oracle;
-mod places;
-mod plain;
+mod protocol;
 mod python;
 mod random;
-mod raw;
 mod recorded;
-mod rules;
-mod tools;
-mod toy;
+mod toy_tree;
 mod trace;

@@ -1,7 +1,7 @@
 //! Interoperability with PyPI's p9fs, a Python client with its own codec for all three dialects.
 
-use super::raw::TestServer;
-use super::toy::{MANY_COUNT, big};
+use super::fixture::TestServer;
+use super::toy_tree::{MANY_COUNT, big};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 

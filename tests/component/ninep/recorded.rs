@@ -5,7 +5,7 @@
 //!
 //! `BLIXARD_RECORD=1` regenerates the lines and the replies from the request bytes. Review the result.
 
-use super::raw::TestServer;
+use super::fixture::TestServer;
 use blixard::ninep::message::HEADER_BYTES;
 use blixard::ninep::{Dialect, Header, Reply, Request, print};
 use std::fmt::Write as _;

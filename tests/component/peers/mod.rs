@@ -1,4 +1,4 @@
 //! Node-to-node connections, with real TLS on loopback.
 
-mod lines;
-mod wires;
+mod leader_client;
+mod raft_transport;

@@ -1,6 +1,6 @@
 //! Jobs in real VMs: they behave like process jobs, and any damage stays inside the guest.
 
-use super::bed::{Fixture, MIB, text, with_timeout};
+use super::fixture::{Fixture, MIB, text, with_timeout};
 use blixard::engine::adapters::{Adapter, AdapterError, AttemptOutcome, OutputStream};
 use std::net::TcpListener;
 use std::sync::Arc;

@@ -1,8 +1,8 @@
 //! Job adapter tests with real processes and guests, run as root: isolation, I/O, exit status and cleanup.
 
-mod bed;
-mod contained;
-mod ends;
+mod daemon_restart;
+mod fixture;
 mod guest;
-mod lives;
+mod lifecycle;
+mod sandbox;
 mod streams;

@@ -1,6 +1,6 @@
 //! Job stdin, stdout and stderr.
 
-use super::bed::{Fixture, MIB, text, with_timeout};
+use super::fixture::{Fixture, MIB, text, with_timeout};
 use blixard::engine::adapters::{AdapterError, AttemptOutcome, OutputStream};
 use std::time::Duration;
 

@@ -148,7 +148,7 @@ mod slow {
 /// The long forms: a minute's freeze, and a thousand acknowledged writes under random faults.
 mod soak {
     use super::*;
-    use crate::cluster::states::check_states;
+    use crate::cluster::consistency::check_states;
 
     /// Longer than any lease and than TCP's retransmission timeout.
     #[test]

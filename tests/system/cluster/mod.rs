@@ -1,18 +1,18 @@
 //! Cluster tests: several real daemons, each in its own network namespace, replicating through Raft.
 
-mod away;
 mod clients;
 mod clocks;
-mod disks;
+mod consistency;
+mod disk_faults;
 mod faults;
 mod formation;
 mod guest;
 mod image_copies;
 mod jobs;
 mod lab;
-mod members;
+mod membership;
 mod network;
-mod restored;
+mod restore;
 mod rolling;
-mod states;
+mod snapshot_catch_up;
 mod workers;

@@ -1,6 +1,6 @@
 //! Backing up a real node, and restoring a cluster from the backup.
 
-use super::support::{Node, simulated};
+use super::fixture::{Node, simulated};
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
@@ -53,7 +53,7 @@ fn cluster_is_restored_from_a_backup() {
     let (old_seq, ip) = (seq(&old), old.value("vms/runs/status", "ip").unwrap());
     old.stop();
     let limits = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/system/node/small.toml");
-    let (limits, images) = (limits.to_str().unwrap(), super::support::images());
+    let (limits, images) = (limits.to_str().unwrap(), super::fixture::images());
     let mut new =
         Node::unstarted(&["--hypervisor", "simulated", "--images", images.to_str().unwrap(), "--config", limits]);
     // The old CA key may be compromised, so leftover CA files are not reused.

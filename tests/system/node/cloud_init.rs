@@ -1,7 +1,7 @@
 //! `vms/ID/userdata` and the cloud-init seed, which is read back from a simulated VM's run directory.
 
+use super::fixture::{Node, images};
 use super::launch::{fails, succeeds};
-use super::support::{Node, images};
 use serde_json::{Value, json};
 use std::io::{Cursor, Read, Write};
 use std::os::unix::fs::MetadataExt;

@@ -1,7 +1,7 @@
 //! The real tree over 9P2000 and 9P2000.u matches the FUSE mount.
 
-use super::fronts::{all_entries, is_volatile, populated_node};
-use super::support::Node;
+use super::fixture::Node;
+use super::frontends::{all_entries, is_volatile, populated_node};
 use blixard::ninep::field::{Cursor, Field};
 use blixard::ninep::message::HEADER_BYTES;
 use blixard::ninep::stat::{mode, open};

@@ -1,6 +1,6 @@
 //! The FUSE mount as programs use it: blocked readers, signals, dead mounts and common tools.
 
-use super::support::{Node, TEST_TIMEOUT_S, await_exit, simulated};
+use super::fixture::{Node, TEST_TIMEOUT_S, await_exit, simulated};
 use rustix::process::{Pid, PidfdFlags, Signal, kill_process, pidfd_open};
 use std::collections::BTreeSet;
 use std::io::{Read, Write};
@@ -142,11 +142,11 @@ fn clean_shutdown_unmounts_a_busy_mount() {
 fn busy_or_unsuitable_mount_point_is_refused() {
     let node = simulated();
     let (dir, data) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-    super::support::init_cluster(data.path(), &[]);
+    super::fixture::init_cluster(data.path(), &[]);
     let serve = |mount: &std::path::Path| {
         let output = Command::new(env!("CARGO_BIN_EXE_blixard"))
             .args(["serve", "--hypervisor", "simulated", "--data", data.path().to_str().unwrap()])
-            .args(["--mount", mount.to_str().unwrap(), "--images", super::support::images().to_str().unwrap()])
+            .args(["--mount", mount.to_str().unwrap(), "--images", super::fixture::images().to_str().unwrap()])
             .stdin(Stdio::null())
             .output()
             .unwrap();

@@ -1,6 +1,6 @@
 //! Importing disk images on one node: every source and format, and bad input.
 
-use super::support::{Node, TEST_TIMEOUT_S, images, simulated};
+use super::fixture::{Node, TEST_TIMEOUT_S, images, simulated};
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};

@@ -1,6 +1,6 @@
 //! `launch`, `start`, `stop`, `restart` and `kill`, and `vms/ID/ip`, with a kernel image.
 
-use super::support::{Node, simulated};
+use super::fixture::{Node, simulated};
 
 /// Runs a shell line that must succeed, and returns its standard output.
 pub fn succeeds(node: &Node, line: &str) -> String {

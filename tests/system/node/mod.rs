@@ -1,24 +1,24 @@
 //! End-to-end tests of one node: the built binary, FUSE mounts, 9P clients and QEMU guests.
 
 mod backup;
+mod bad_input;
+mod client_load;
 mod cloud_init;
-mod crowd;
+mod daemon_crash;
 mod dialects;
-mod fronts;
+mod fixture;
+mod frontends;
 mod fuse;
 mod guest;
 mod image_import;
 mod jobs;
-mod kills;
+mod kernel_client;
 mod launch;
-mod linux;
-mod machine;
-mod mount;
 mod releases;
-mod secure;
-mod starts;
-mod support;
-mod tables;
+mod remote_mount;
+mod secure_node;
+mod startup;
+mod systemd;
 mod tls;
 mod transcripts;
 mod users;

@@ -1,8 +1,8 @@
 //! TLS client certificates: a valid one is accepted, each invalid one is rejected with a logged reason, and nothing
 //! hangs.
 
-use super::secure::{SecureNode, ca_error, ca_stdout};
-use super::support::{TEST_TIMEOUT_S, init_cluster};
+use super::fixture::{TEST_TIMEOUT_S, init_cluster};
+use super::secure_node::{SecureNode, ca_error, ca_stdout};
 use blixard::ninep::identity::Identity;
 use blixard::ninep::{Dialect, List, NOFID, NOTAG, NumericId, Request, tls};
 use bytes::BytesMut;
@@ -169,9 +169,9 @@ async fn all_replies_arrive_after_backpressure() {
     }
     // Do not read until the server stops accepting requests, which means that its socket is full.
     let writing = tokio::spawn(async move { writer.write_all(&bytes).await.map(|()| writer) });
-    let row = |node: &super::support::Node| super::users::sessions(node).into_iter().find(|row| row[1] == "ann");
+    let row = |node: &super::fixture::Node| super::users::sessions(node).into_iter().find(|row| row[1] == "ann");
     let mut before = None;
-    super::secure::poll_until("the server to stall", || {
+    super::secure_node::poll_until("the server to stall", || {
         let now = row(&secure.node).map(|row| (row[8].clone(), row[11].clone()));
         let is_stalled = now.is_some() && now == before && now.as_ref().is_some_and(|(requests, _)| requests != "0");
         before = now;

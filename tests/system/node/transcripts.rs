@@ -1,6 +1,6 @@
 //! Runs the shell transcripts in `tests/transcripts/` (commands and their expected output) in bash, dash and zsh.
 
-use super::support::Node;
+use super::fixture::Node;
 use std::path::Path;
 
 /// One command and its expected output.

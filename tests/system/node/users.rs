@@ -1,7 +1,7 @@
 //! Access control over every frontend: viewer limits, revocation during a blocked read, and confinement.
 
-use super::secure::{SecureNode, ca_stdout, poll_until};
-use super::support::Node;
+use super::fixture::Node;
+use super::secure_node::{SecureNode, ca_stdout, poll_until};
 use blixard::ninep::client::{Client, ClientError};
 use blixard::ninep::linux::open;
 use std::path::Path;

@@ -6,8 +6,8 @@
 //! asked for one, no network.
 
 mod files;
-pub mod machine;
 pub mod pool;
+pub mod runner;
 pub mod shared;
 
 pub use pool::PoolAdapter;

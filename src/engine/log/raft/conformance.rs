@@ -6,7 +6,7 @@
 use super::state_machine::{RaftSequencer, SequencerShared};
 use super::store::RaftStore;
 use super::types::RaftTypes;
-use super::{files, snapshots};
+use super::{segments, snapshots};
 use crate::engine::log::committed;
 use openraft::StorageError;
 use openraft::testing::log::{StoreBuilder, Suite};
@@ -20,10 +20,10 @@ type ConformanceSuite = Suite<RaftTypes, RaftStore, RaftSequencer, Builder, Temp
 impl StoreBuilder<RaftTypes, RaftStore, RaftSequencer, TempDir> for Builder {
     async fn build(&self) -> Result<(TempDir, RaftStore, RaftSequencer), StorageError<RaftTypes>> {
         let dir = tempfile::tempdir().unwrap();
-        let (entries_dir, snapshots_dir) = (dir.path().join(files::DIR), dir.path().join(snapshots::DIR));
+        let (entries_dir, snapshots_dir) = (dir.path().join(segments::DIR), dir.path().join(snapshots::DIR));
         std::fs::create_dir(&entries_dir).unwrap();
         std::fs::create_dir(&snapshots_dir).unwrap();
-        let store = RaftStore::open(&entries_dir, files::read(&entries_dir, None, false).unwrap()).unwrap();
+        let store = RaftStore::open(&entries_dir, segments::read(&entries_dir, None, false).unwrap()).unwrap();
         let (publisher, _committed) = committed::channel(1);
         Ok((
             dir,

@@ -11,6 +11,7 @@
 
 mod leader_routing;
 mod precommit_feed;
+mod segments;
 mod seq_index;
 mod state_machine;
 mod watermark;
@@ -18,7 +19,6 @@ mod watermark;
 #[cfg(test)]
 mod conformance;
 mod errors;
-mod files;
 mod frame;
 mod index;
 mod members;

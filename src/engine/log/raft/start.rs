@@ -1,6 +1,7 @@
 //! Log startup: recovers the log on disk, or creates a new log from a snapshot.
 
-use super::files::{self, RecoveredSegments};
+use super::segments;
+use super::segments::RecoveredSegments;
 use super::snapshots::{self, PackedSnapshot, SnapshotMetadata};
 use super::store::RaftStore;
 use super::types::{LogId, RaftTypes, StoredMembership, Vote};
@@ -29,7 +30,7 @@ pub(super) async fn open(
     formats: Option<&dyn FormatCheck>,
 ) -> Result<(RaftStore, Option<SnapshotMetadata>), LogError> {
     let (segments_dir, snapshots_dir) =
-        (create_private_dir(&dir.join(files::DIR))?, create_private_dir(&dir.join(snapshots::DIR))?);
+        (create_private_dir(&dir.join(segments::DIR))?, create_private_dir(&dir.join(snapshots::DIR))?);
     let owned_segments_dir = segments_dir.clone();
     let reading = tokio::task::spawn_blocking(move || read_from_disk(&owned_segments_dir, &snapshots_dir, accept_loss));
     let (recovered, newest) = reading.await.map_err(|error| LogError::Failed(error.to_string()))??;
@@ -97,7 +98,7 @@ fn read_from_disk(
     }
     let newest = snapshots::newest(snapshots_dir).map_err(failed(snapshots_dir))?;
     let last = newest.as_ref().and_then(|packed| packed.metadata.last);
-    let recovered = files::read(segments_dir, last, accept_loss)?;
+    let recovered = segments::read(segments_dir, last, accept_loss)?;
     if recovered.index.purged > last {
         let detail = "the snapshot that precedes the log is damaged".to_owned();
         return Err(LogError::Damaged {
@@ -117,7 +118,7 @@ pub(super) fn create_private_dir(dir: &Path) -> Result<PathBuf, LogError> {
 
 /// Whether this directory holds a log.
 pub fn log_exists(dir: &Path) -> bool {
-    dir.join(files::DIR).exists()
+    dir.join(segments::DIR).exists()
 }
 
 /// The contents of a log that no node is using.
@@ -159,7 +160,7 @@ pub async fn read_offline(dir: &Path, accept_loss: bool) -> Result<OfflineLog, L
 }
 
 /// The names in the log's directory that are set aside when a node rejoins with an empty store.
-pub const LOG_FILE_NAMES: [&str; 3] = [files::DIR, snapshots::DIR, watermark::FILE];
+pub const LOG_FILE_NAMES: [&str; 3] = [segments::DIR, snapshots::DIR, watermark::FILE];
 
 /// Creates a single-member log that continues after `snapshot`. `chain` is the hash of the records up to the snapshot.
 /// Fails if the directory already holds a log.
@@ -168,7 +169,7 @@ pub fn create_from_snapshot(dir: &Path, raft_id: u64, snapshot: &Snapshot, chain
         return Err(LogError::Failed(format!("{} already has a log", dir.display())));
     }
     let (segments_dir, snapshots_dir) =
-        (create_private_dir(&dir.join(files::DIR))?, create_private_dir(&dir.join(snapshots::DIR))?);
+        (create_private_dir(&dir.join(segments::DIR))?, create_private_dir(&dir.join(snapshots::DIR))?);
     // Make it look as if this member had been the leader for one term, all of which is in the snapshot.
     let leader = LeaderIdOf::<RaftTypes>::new(1, raft_id).to_committed();
     let last = Some(LogId::new(leader, 0));
@@ -179,5 +180,5 @@ pub fn create_from_snapshot(dir: &Path, raft_id: u64, snapshot: &Snapshot, chain
     let packed = PackedSnapshot::new(metadata, &snapshot.bytes).map_err(failed(&snapshots_dir))?;
     snapshots::save(&snapshots_dir, &packed).map_err(failed(&snapshots_dir))?;
     watermark::create(dir, Watermark { seq: snapshot.seq, chain, digest: None })?;
-    files::initialize(&segments_dir, 1, Some(Vote::new(1, raft_id)), last).map(drop)
+    segments::initialize(&segments_dir, 1, Some(Vote::new(1, raft_id)), last).map(drop)
 }

@@ -1,10 +1,11 @@
 //! openraft's log storage. A dedicated thread writes the segments. The newest entries are cached in memory, and older
 //! ones are read from the files.
 
-use super::files::{self, LogSegment, RecoveredSegments, SEGMENT_BYTES};
 use super::frame::{self, SegmentFrame};
 use super::index::{EntryIndex, FrameLocation};
 use super::precommit_feed::PrecommitFeed;
+use super::segments;
+use super::segments::{LogSegment, RecoveredSegments, SEGMENT_BYTES};
 use super::types::{Entry, LogId, RaftTypes, Vote};
 use super::writer::{self, WriteCompletion, WriterHandle, WriterJob};
 use crate::engine::log::Record;
@@ -232,7 +233,7 @@ fn read_entries(dir: &Path, locations: &[FrameLocation]) -> io::Result<Vec<Entry
     let mut entries = Vec::with_capacity(locations.len());
     for run in locations.chunk_by(|item, next| item.segment == next.segment && item.offset + item.size == next.offset) {
         let Some(first) = run.first() else { continue };
-        let path = files::path(dir, first.segment);
+        let path = segments::path(dir, first.segment);
         let mut file = std::fs::File::open(&path)?;
         file.seek(SeekFrom::Start(u64::from(first.offset)))?;
         let mut bytes = vec![0; run.iter().map(|location| location.size as usize).sum()];
@@ -475,7 +476,7 @@ mod tests {
     }
 
     fn open(dir: &Path) -> RaftStore {
-        RaftStore::open(dir, files::read(dir, None, false).unwrap()).unwrap()
+        RaftStore::open(dir, segments::read(dir, None, false).unwrap()).unwrap()
     }
 
     async fn read_back(store: &mut RaftStore, term: u64) -> Model {

@@ -7,7 +7,8 @@
 //! After any error nothing more is written: once an fsync has failed, the kernel may report success for the next one
 //! without having written the data.
 
-use super::files::{self, SEGMENT_BYTES};
+use super::segments;
+use super::segments::SEGMENT_BYTES;
 use super::types::RaftTypes;
 use crate::util::atomic_file;
 use openraft::storage::IOFlushed;
@@ -104,7 +105,7 @@ struct SegmentWriter {
 /// Starts the thread. It continues at `offset` in the newest segment, which must hold only zeros from there on. The
 /// thread exits on [`WriterJob::Stop`], or when all senders are dropped.
 pub(super) fn start(dir: &Path, number: u64, offset: u64) -> io::Result<WriterHandle> {
-    let file = OpenOptions::new().write(true).open(files::path(dir, number))?;
+    let file = OpenOptions::new().write(true).open(segments::path(dir, number))?;
     let zeros = Some(file.metadata()?.len());
     let written = Arc::new(AtomicU64::new(0));
     let (sender, receiver) = mpsc::channel(JOBS_MAX);
@@ -155,7 +156,7 @@ impl SegmentWriter {
         }
         let done = match job {
             WriterJob::StartSegment(number) => self.start_segment(number),
-            WriterJob::RemoveSegment(number) => std::fs::remove_file(files::path(&self.dir, number)),
+            WriterJob::RemoveSegment(number) => std::fs::remove_file(segments::path(&self.dir, number)),
             WriterJob::Write(..) | WriterJob::Stop(_) => Ok(()),
         };
         if let Err(error) = done {
@@ -166,7 +167,7 @@ impl SegmentWriter {
     fn start_segment(&mut self, number: u64) -> io::Result<()> {
         let (file, zeros) = match self.next.take() {
             Some(next) => (next.file, next.zeros),
-            None => (files::create(&files::path(&self.dir, number))?, 0),
+            None => (segments::create(&segments::path(&self.dir, number))?, 0),
         };
         file.sync_all()?;
         File::open(&self.dir)?.sync_all()?;
@@ -178,7 +179,7 @@ impl SegmentWriter {
     /// 200 ms.
     fn preallocate(&mut self) {
         if self.next.is_none() {
-            let file = files::create(&files::path(&self.dir, self.number + 1)).ok();
+            let file = segments::create(&segments::path(&self.dir, self.number + 1)).ok();
             self.next = file.map(|file| NextSegment { file, zeros: 0, failed: false });
         }
         let target = self.offset.min(u64::from(SEGMENT_BYTES));
@@ -193,7 +194,7 @@ impl SegmentWriter {
     /// Deletes the preallocated segment. It is recreated after the log is next opened.
     fn remove_next(&mut self) {
         if self.next.take().is_some() {
-            let _ignored = std::fs::remove_file(files::path(&self.dir, self.number + 1));
+            let _ignored = std::fs::remove_file(segments::path(&self.dir, self.number + 1));
         }
     }
 
@@ -248,7 +249,7 @@ mod tests {
     #[test]
     fn a_write_is_not_acknowledged_before_fsync_succeeds() {
         let dir = tempfile::tempdir().unwrap();
-        std::os::unix::fs::symlink("/dev/null", files::path(dir.path(), 1)).unwrap();
+        std::os::unix::fs::symlink("/dev/null", segments::path(dir.path(), 1)).unwrap();
         let (jobs, written) = start(dir.path(), 1, 0).unwrap();
         let (done, channel) = oneshot::channel();
         jobs.blocking_send(WriterJob::Write(b"a frame".to_vec(), WriteCompletion::Channel(done))).unwrap();

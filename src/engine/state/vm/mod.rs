@@ -34,7 +34,7 @@ mod cloud_init;
 pub mod constraints;
 mod disk;
 mod disk_write;
-mod lost;
+mod node_failure;
 pub mod spec;
 
 pub use cloud_init::{CloudInit, CloudInitStatus};

@@ -8,8 +8,8 @@ use std::time::Instant;
 mod cloud_image;
 mod disks;
 mod exec;
+mod failover;
 mod root_disks;
-mod stopped;
 
 #[test]
 fn owner_only_files_are_forwarded() {

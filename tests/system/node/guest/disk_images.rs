@@ -1,7 +1,7 @@
 //! Disk-image VMs on one node: the overlay, and growing, exporting and restoring it.
 
 use super::wait_for_console;
-use crate::node::support::{Node, TEST_TIMEOUT_S};
+use crate::node::fixture::{Node, TEST_TIMEOUT_S};
 use crate::support::boot_counter;
 use std::fs::File;
 use std::io::Write;

@@ -1,8 +1,8 @@
 //! Guests when the daemon cannot renew the node's lease. With `ha=restart` a guest is killed at expiry; with `ha=stay`
 //! it keeps running.
 
-use crate::node::secure::poll_until;
-use crate::node::support::{Node, images};
+use crate::node::fixture::{Node, images};
+use crate::node::secure_node::poll_until;
 use blixard::engine::host::fence_deadline::{LeaseTerm, open, read};
 use blixard::engine::host::process::parent;
 use blixard::engine::host::{BootClock, HostClock};

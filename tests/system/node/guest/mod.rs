@@ -1,6 +1,6 @@
 //! Real guests: a Debian kernel under QEMU, one process per VM.
 
-use super::support::{Node, TEST_TIMEOUT_S, images};
+use super::fixture::{Node, TEST_TIMEOUT_S, images};
 use blixard::engine::host::GUEST_UID_BASE;
 use rustix::process::{Pid, Signal, kill_process};
 use std::collections::BTreeSet;
@@ -95,7 +95,9 @@ fn console_output_is_logged_once_while_the_daemon_is_frozen() {
     node.wait_line(&format!("vms/{id}/events"), "guest ready");
     node.type_at_console(id, "echo on-$((40 + 2)); sleep 2; seq 5000; echo end-$((40 + 2))", "on-42");
     let (frozen, file) = (node.freeze(), node.data().join(format!("vms/{id}/1/console.out")));
-    super::secure::poll_until("the last console line", || std::fs::read_to_string(&file).unwrap().contains("end-42"));
+    super::secure_node::poll_until("the last console line", || {
+        std::fs::read_to_string(&file).unwrap().contains("end-42")
+    });
     drop(frozen);
     let log = node.read(&format!("vms/{id}/log")).replace('\r', "");
     assert!(log.contains(&(1..=5000).map(|line| format!("{line}\n")).collect::<String>()), "{log}");
@@ -376,7 +378,7 @@ struct KillVmsOnDrop(std::path::PathBuf);
 impl Drop for KillVmsOnDrop {
     fn drop(&mut self) {
         let found = blixard::engine::host::process::processes_with_cwd_below(&self.0).unwrap_or_default();
-        found.into_iter().for_each(|(pid, _)| super::support::kill_and_wait(pid));
+        found.into_iter().for_each(|(pid, _)| super::fixture::kill_and_wait(pid));
     }
 }
 

@@ -4,7 +4,7 @@ use super::{
     assert_no_job_resources, delete_jobs_and_assert_clean, final_state, job_stdout, new_job, parse_number, read_text,
     wait_for,
 };
-use crate::node::support::{Node, Random};
+use crate::node::fixture::{Node, Random};
 use rustix::process::{Signal, kill_process};
 use std::path::PathBuf;
 use std::time::Duration;

@@ -1,12 +1,12 @@
 //! End-to-end job tests: a real daemon and real processes, over FUSE and 9P.
 
-mod contained;
+mod crash_stress;
+mod daemon_crash;
+mod doc_examples;
 mod guest;
-mod kills;
-mod many;
-mod shown;
+mod sandbox;
 
-use super::support::{Node, TEST_TIMEOUT_S};
+use super::fixture::{Node, TEST_TIMEOUT_S};
 use super::transcripts::run_transcript;
 use rustix::process::{Pid, Signal, kill_process};
 use std::io::{BufRead, BufReader, Read, Write};

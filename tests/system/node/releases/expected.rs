@@ -1,6 +1,6 @@
 //! Compares a node's tree with a release's recorded tree. Every old key and value must be present; keys may be added.
 
-use crate::node::support::Node;
+use crate::node::fixture::Node;
 use crate::support::releases::Release;
 use serde_json::Value;
 use sha2::{Digest, Sha256};

@@ -2,8 +2,8 @@
 
 mod expected;
 
-use super::secure::poll_until;
-use super::support::{Node, images, simulated};
+use super::fixture::{Node, images, simulated};
+use super::secure_node::poll_until;
 use crate::support::releases;
 use crate::support::releases::Release;
 use blixard::engine::log::{Log, RaftLog, RaftMember, RaftOptions, Snapshot};

@@ -1,7 +1,7 @@
 //! `blixard cp`.
 
 use super::Fixture;
-use crate::node::secure::poll_until;
+use crate::node::secure_node::poll_until;
 use rustix::process::{Pid, Signal, kill_process};
 use std::io::Write;
 

@@ -5,8 +5,8 @@ mod exec;
 mod files;
 mod terminal;
 
-use crate::node::secure::poll_until;
-use crate::node::support::Node;
+use crate::node::fixture::Node;
+use crate::node::secure_node::poll_until;
 use std::process::{Command, Output, Stdio};
 
 /// A node with the running VM `web`, and a scratch directory.

@@ -1,7 +1,7 @@
 //! `blixard exec` and `blixard console` on a real pseudo-terminal.
 
 use super::Fixture;
-use crate::node::support::TEST_TIMEOUT_S;
+use crate::node::fixture::TEST_TIMEOUT_S;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::{Pid, Signal, kill_process};
 use rustix::pty::{OpenptFlags, ioctl_tiocgptpeer, openpt, unlockpt};

@@ -1,0 +1,203 @@
+//! Oracle for VM placement. Checks every entry that places a VM, without using any bookkeeping of the code under test.
+
+use crate::job_oracle::used_by_jobs;
+use blixard::engine::state::{ActualState, Command, Entry, Node, NodeId, NodeScheduleState, State, Vm, VmId, VmVerb};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+#[derive(Default)]
+pub struct PlacementOracle {
+    /// The memory in bytes and the vCPUs with which each VM's current generation started.
+    started_with: BTreeMap<VmId, (u64, u64)>,
+    /// Generations that were placed.
+    pub placed: u64,
+    /// Moves that a drain has started.
+    pub moves: u64,
+}
+
+/// Whether the VM has a process, or may get one again without a user request.
+fn uses_capacity(vm: &Vm) -> bool {
+    match vm.actual {
+        ActualState::Starting | ActualState::Running | ActualState::Paused | ActualState::Stopping => true,
+        ActualState::Failed => vm.retry_at_ms.is_some(),
+        _ => false,
+    }
+}
+
+fn is_at(vm: &Vm, node: NodeId) -> bool {
+    vm.reserved == Some(node) || (vm.node == Some(node) && uses_capacity(vm))
+}
+
+fn is_open(node: &Node) -> bool {
+    node.up && !node.lease.expired && node.schedule == NodeScheduleState::Open
+}
+
+/// The reason why a VM must not be placed on this node, ignoring capacity.
+fn unfit_reason(state: &State, vm: &Vm, node: &Node) -> Option<String> {
+    let constraints = &vm.spec.constraints;
+    let others = || state.vms().filter(|other| other.id != vm.id && other.owner == vm.owner);
+    let is_member = |other: &Vm, group: &str| other.spec.constraints.affinity.as_deref() == Some(group);
+    let is_anti_affine = |other: &Vm, group: &str| other.spec.constraints.anti_affinity.as_deref() == Some(group);
+    if !is_open(node) {
+        return Some("it takes none".to_owned());
+    }
+    if constraints.node.as_ref().is_some_and(|name| *name != node.name) {
+        return Some(format!("it is not {:?}", constraints.node));
+    }
+    if constraints.arch.as_ref().is_some_and(|arch| *arch != node.arch) {
+        return Some("it has another architecture".to_owned());
+    }
+    if let Some(label) = constraints.labels.iter().find(|label| !node.labels.contains(label)) {
+        return Some(format!("it has no label {label}"));
+    }
+    if !state.image_named(&vm.spec.image).is_some_and(|image| image.nodes.contains(&node.id)) {
+        return Some("it does not have the image".to_owned());
+    }
+    if let Some(group) = &constraints.anti_affinity
+        && let Some(other) = others().find(|other| is_anti_affine(other, group) && is_at(other, node.id))
+    {
+        return Some(format!("vm {} of anti-affinity {group} is there", other.id));
+    }
+    if let Some(group) = &constraints.affinity {
+        let with = |node: &Node| others().any(|other| is_member(other, group) && is_at(other, node.id));
+        if !with(node) && state.nodes().any(|other| is_open(other) && with(other)) {
+            return Some(format!("the others of affinity {group} are elsewhere"));
+        }
+    }
+    None
+}
+
+impl PlacementOracle {
+    /// The memory and CPUs in use on a node, leaving out the VM `except`.
+    fn usage(&self, state: &State, node: NodeId, except: Option<VmId>) -> (u64, u64) {
+        let (cpus, memory) = used_by_jobs(state, node);
+        let mut sum = (memory, cpus);
+        for vm in state.vms().filter(|vm| Some(vm.id) != except) {
+            if vm.node == Some(node) && uses_capacity(vm) {
+                let (memory, cpus) = self.started_with.get(&vm.id).copied().unwrap_or_default();
+                sum = (sum.0 + memory, sum.1 + cpus);
+            }
+            if vm.reserved == Some(node) {
+                sum = (sum.0 + vm.spec.memory_bytes, sum.1 + u64::from(vm.spec.cpus));
+            }
+        }
+        sum
+    }
+
+    /// Checks the placements that one entry made and returns the violations.
+    pub fn check_entry(&mut self, before: &State, after: &State, entry: &Entry) -> Vec<String> {
+        let (mut violations, mut nodes) = (Vec::new(), BTreeSet::new());
+        for (old, new) in after.vms_changed_since(before) {
+            let Some(vm) = new else {
+                self.started_with.extend(old.map(|old| (old.id, (0, 0))));
+                continue;
+            };
+            if [vm.node, vm.reserved].into_iter().flatten().any(|id| after.node(id).is_none()) {
+                violations
+                    .push(format!("vm {} is at {:?}, and to be at {:?}, which is gone", vm.id, vm.node, vm.reserved));
+            }
+            if vm.generation > old.map_or(0, |old| old.generation) {
+                self.placed += 1;
+                self.started_with.insert(vm.id, (vm.spec.memory_bytes, u64::from(vm.spec.cpus)));
+                nodes.extend(vm.node);
+                // A user restart keeps the VM on its node.
+                violations.extend(
+                    vm.node.filter(|_| !is_restarted(entry, vm.id)).and_then(|id| check_placement(after, vm, id)),
+                );
+            }
+            // The VM is stopped and its disk is moving to another node.
+            let previous_move = old.and_then(|old| old.disk_move);
+            if vm.disk_move.is_some()
+                && vm.disk_move != previous_move
+                && old.is_some_and(|old| old.generation == vm.generation)
+            {
+                self.moves += 1;
+                // Affinity only applies when the VM starts.
+                let mut without_affinity = Vm::clone(vm);
+                let constraints = &mut Arc::make_mut(&mut without_affinity.spec).constraints;
+                (constraints.affinity, constraints.anti_affinity) = (None, None);
+                violations.extend(vm.node.and_then(|id| check_placement(after, &Arc::new(without_affinity), id)));
+            }
+            if let Some(id) = vm.reserved.filter(|id| old.is_none_or(|old| old.reserved != Some(*id))) {
+                self.moves += 1;
+                nodes.insert(id);
+                violations.extend(check_placement(after, vm, id));
+                let from = vm.node.and_then(|id| after.node(id));
+                if !from.is_some_and(|node| {
+                    matches!(node.schedule, NodeScheduleState::Draining | NodeScheduleState::Leaving)
+                }) {
+                    violations.push(format!("vm {} is moved off a node that is not drained", vm.id));
+                }
+            }
+        }
+        for (old, job) in after.jobs_changed_since(before) {
+            nodes.extend(job.filter(|job| job.attempt > old.map_or(0, |old| old.attempt)).and_then(|job| job.node));
+        }
+        violations.extend(nodes.into_iter().filter_map(|id| self.check_capacity(after, id)));
+        violations
+    }
+
+    /// Checks that a node that received a VM or job is not over capacity.
+    fn check_capacity(&self, state: &State, id: NodeId) -> Option<String> {
+        let node = state.node(id)?;
+        let (memory, cpus) = self.usage(state, id, None);
+        let job_cpus = used_by_jobs(state, id).0;
+        if job_cpus > u64::from(node.cpus) {
+            return Some(format!("jobs have {job_cpus} CPUs of node {id}, which has {}", node.cpus));
+        }
+        (memory > capacity(node).0 || cpus > capacity(node).1)
+            .then(|| format!("{memory} bytes and {cpus} CPUs are taken of node {id}, which has {:?}", capacity(node)))
+    }
+
+    /// The CPUs and memory of a node that are free for a job.
+    pub fn free_for_job(&self, state: &State, node: &Node) -> (u64, u64) {
+        let (memory, cpus) = self.usage(state, node.id, None);
+        let job_cpus = u64::from(node.cpus).saturating_sub(used_by_jobs(state, node.id).0);
+        (capacity(node).1.saturating_sub(cpus).min(job_cpus), capacity(node).0.saturating_sub(memory))
+    }
+
+    /// Finds a node that could take a waiting VM.
+    pub fn find_fitting_node<'s>(&self, state: &'s State, vm: &Vm) -> Option<&'s Node> {
+        let disk_at = vm.disk_move.map(|disk| disk.from).or(vm.node).filter(|_| vm.spec.disk_bytes.is_some());
+        // A drained or leaving node hands its disks over.
+        let releases_disks = |node: &Node| {
+            let is_left = matches!(
+                node.schedule,
+                NodeScheduleState::Draining | NodeScheduleState::Leaving | NodeScheduleState::Drained
+            );
+            is_left && node.up && !node.lease.expired
+        };
+        let tied = disk_at.filter(|id| !state.node(*id).is_some_and(releases_disks));
+        state.nodes().filter(|node| tied.is_none_or(|id| id == node.id)).find(|node| {
+            let (memory, cpus) = self.usage(state, node.id, Some(vm.id));
+            unfit_reason(state, vm, node).is_none()
+                && memory + vm.spec.memory_bytes + mapping_overhead(state, node) <= capacity(node).0
+                && cpus + u64::from(vm.spec.cpus) <= capacity(node).1
+        })
+    }
+}
+
+fn check_placement(state: &State, vm: &Arc<Vm>, id: NodeId) -> Option<String> {
+    let reason = match state.node(id) {
+        Some(node) => unfit_reason(state, vm, node)?,
+        None => "it is gone".to_owned(),
+    };
+    Some(format!("vm {} is placed on node {id}: {reason}", vm.id))
+}
+
+fn is_restarted(entry: &Entry, id: VmId) -> bool {
+    let restarts = |command: &Command| matches!(command, Command::Vm { vm, verb: VmVerb::Restart, .. } if *vm == id);
+    entry.commands.iter().any(restarts)
+}
+
+/// The memory reserved on the host for the page tables of its VMs.
+fn mapping_overhead(state: &State, node: &Node) -> u64 {
+    let is_counted = state.rules() >= blixard::engine::state::rules::RULES_DISK_IMAGES;
+    if is_counted { capacity(node).0.div_ceil(129).next_multiple_of(1 << 20) } else { 0 }
+}
+
+/// The memory and CPUs available to guests.
+fn capacity(node: &Node) -> (u64, u64) {
+    let memory = u128::from(node.memory_bytes) * u128::from(node.ratios.memory_percent) / 100;
+    (memory as u64, node.vcpus_max.map_or(u64::MAX, u64::from))
+}

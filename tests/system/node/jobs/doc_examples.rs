@@ -1,0 +1,53 @@
+//! Runs the job examples in README.md and docs/jobs.md and checks their output.
+
+use super::{delete_jobs_and_assert_clean, read_text};
+use crate::node::fixture::Node;
+use crate::node::transcripts::{check_output, parse_steps, to_script};
+use std::path::Path;
+
+fn read_repo_file(file: &str) -> String {
+    std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join(file)).unwrap()
+}
+
+/// The indented example lines of a Markdown text: commands and their output.
+fn example_lines(text: &str) -> String {
+    text.lines().filter_map(|line| line.strip_prefix("    ")).map(|line| format!("{line}\n")).collect()
+}
+
+#[test]
+fn job_docs_examples_work() {
+    let docs = read_repo_file("docs/jobs.md");
+    let (_, part) = docs.split_once("## Where it runs\n").unwrap();
+    let commands = parse_steps(&example_lines(part));
+    assert!(commands.len() > 15, "{}", commands.len());
+    let node = Node::qemu();
+    let output = node.shell("bash", &to_script(&commands));
+    let errors = String::from_utf8_lossy(&output.stderr).into_owned();
+    check_output(&commands, &String::from_utf8_lossy(&output.stdout), &|| {
+        format!("{errors}\ntrace:\n{}", node.log_text())
+    });
+    delete_jobs_and_assert_clean(&node);
+}
+
+#[test]
+fn readme_job_examples_work() {
+    let readme = read_repo_file("README.md");
+    let (_, part) = readme.split_once("## Jobs\n").unwrap();
+    let commands = example_lines(part.split("\n## ").next().unwrap());
+    assert!(commands.lines().count() > 10 && commands.starts_with("cd /n/blixard/jobs\n"), "{commands}");
+    let node = Node::qemu();
+    let script = format!("set -eu\n{}", commands.replace("/n/blixard/", ""));
+    let output = node.shell("bash", &script);
+    let transcript = format!("{}{}", String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
+    assert!(output.status.success(), "{transcript}");
+    let lines = [
+        "succeeded\n      1 apple\n      2 pear\nstate succeeded\n",
+        "working\nit ended with 3\nit waits for job 3\nfirst\nsucceeded\n",
+        "on\ncancelled\n",
+        "  /etc/passwd\n",
+        "\nexit code 0\n",
+    ];
+    assert!(lines.iter().all(|part| transcript.contains(part)), "{transcript}");
+    assert_eq!(read_text(&node, "jobs/4/out"), "last\n");
+    delete_jobs_and_assert_clean(&node);
+}
