@@ -2,6 +2,7 @@
 
 pub mod added;
 pub mod atomic_file;
+pub(crate) mod backoff;
 pub(crate) mod blocking;
 pub(crate) mod chunk_stream;
 pub mod clock;
