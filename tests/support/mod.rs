@@ -5,5 +5,8 @@
 pub mod boot_counter;
 pub mod images;
 pub mod leftovers;
+pub mod random;
 pub mod releases;
+pub mod skip;
 pub mod table;
+pub mod wait;
