@@ -100,6 +100,6 @@ pub use choice::{inject, injected};
 
 /// Always false without the `mutants` feature.
 #[cfg(not(feature = "mutants"))]
-pub const fn planted(_mutant: Mutant) -> bool {
+pub const fn injected(_mutant: Mutant) -> bool {
     false
 }
