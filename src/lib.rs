@@ -1,27 +1,25 @@
-//! Blixard presents a cluster of VMs and jobs as a file tree.
+//! Blixard presents a cluster of machines as a file tree.
 //!
-//! A module may import only from modules further down this list, which `tests/architecture.rs` enforces:
+//! **The Rust items of this crate are internal.** They are public so that the program, the tests and the benchmarks can
+//! share them, and they change without notice. The interface that releases keep stable is the file tree, the command
+//! line and the configuration.
 //!
-//! - [`serve`]: `blixard serve`, the daemon that connects the other modules
-//! - [`mount`]: `blixard mount`, which mounts a remote node's tree
-//! - [`cli`]: the commands that act on a running node
-//! - [`cluster`]: bootstrapping and joining a cluster
-//! - [`restore`]: creating a new cluster from a backup
-//! - [`ca`]: the cluster's certificate authority, for users and nodes
-//! - [`config`]: typed configuration; every error names the key, the value and the allowed values
-//! - [`fs`]: the file tree, served over FUSE and 9P
-//! - [`engine`]: the replicated state machine, its log, and the agent and drivers on each host
-//! - [`guest`]: the guest agent and its protocol
-//! - [`member`]: this node's stored cluster membership
-//! - [`peers`]: node-to-node transport: one port, mutual TLS and the Raft RPCs
-//! - [`ninep`]: 9P messages and a client
-//! - [`ipam`]: address pools and leases (pure)
-//! - [`durable`]: atomic replacement of small files
-//! - [`added`]: backward-compatible fields added to stored types
-//! - [`clock`]: the hybrid logical clock
-//! - [`mutants`]: injectable bugs, for the simulator only
-//! - [`signals`]: shutdown signals
-//! - [`text`]: parsing and printing of `attr=value`, `key value`, columns, sizes, durations and refusals
+//! A module imports only from modules further down this list. docs/architecture.md has the full map, and
+//! tests/architecture.rs enforces it.
+//!
+//! - [`cli`]: the command line
+//! - [`serve`]: the daemon, which wires the modules below together
+//! - [`cluster`]: bootstrap, restore and the certificate authority
+//! - [`config`]: the typed configuration
+//! - [`peers`]: RPC between nodes, over mutual TLS
+//! - [`fs`]: the file tree, and its FUSE and 9P frontends
+//! - [`engine`]: the replicated state machine, its log, and the agent that runs VMs and jobs on each host
+//! - [`guest`]: the protocol between a host and its guests; also the guest agent, a separate program that reuses the
+//!   9P server of [`fs`]
+//! - [`ninep`]: the 9P codec and client
+//! - [`ipam`]: address pools and leases
+//! - [`util`]: clocks, atomic file writes, supervision and other building blocks
+//! - [`text`]: parsing and printing of attributes, columns, sizes, durations and errors
 
 pub mod cli;
 pub mod cluster;

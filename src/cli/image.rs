@@ -1,6 +1,8 @@
 //! `blixard image import|ls|rm`.
 
-use super::{Failure, at, cat, print, quote_attribute};
+use super::failure::{Failure, at};
+use super::files::{cat, quote_attribute};
+use super::output::print;
 use crate::ninep::client::{Client, ClientError, ClientFile};
 use crate::ninep::linux::open;
 use bytes::Bytes;

@@ -1,7 +1,9 @@
 //! The job commands: `blixard run`, `jobs`, `logs` and `cancel`.
 
+use super::failure::{Failure, at, explain, read_error_log};
+use super::files::{cat, quote_attribute};
+use super::output::{print, stdout_closed};
 use super::progress::{Spinner, record_output, with_spinner};
-use super::{Failure, at, cat, explain, print, quote_attribute, read_error_log, stdout_closed};
 use crate::ninep::client::{Client, ClientError, ClientFile};
 use crate::ninep::linux::open;
 use crate::text::Code;

@@ -2,7 +2,7 @@
 
 use super::terminal::RawMode;
 use super::{Sink, catch_all_signals, code_of, exit_code_for, vm_directory};
-use crate::cli::{Failure, at};
+use crate::cli::failure::{Failure, at};
 use crate::ninep::client::{Client, ClientFile};
 use crate::ninep::linux::open;
 use crate::text::Code;

@@ -2,21 +2,15 @@
 //! that busybox and coreutils have in common.
 
 use super::download::download;
+use super::paths::{GuestPath, is_standard_stream};
 use super::upload::upload;
 use super::{catch_all_signals, exit_code_for};
-use crate::cli::{Failure, progress};
+use crate::cli::failure::Failure;
+use crate::cli::progress;
 use crate::ninep::client::Client;
 use clap::Args;
-use std::ffi::OsStr;
-use std::io;
-use std::os::unix::ffi::OsStrExt;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::ExitCode;
-
-/// The mode bits that a copy keeps: not setuid, setgid or sticky.
-pub(super) const PERMISSION_BITS: u32 = 0o777;
-/// The mode bits that a guest may choose on the host: it cannot make a file writable for other users.
-pub(super) const DOWNLOAD_BITS: u32 = 0o755;
 
 /// The arguments of `blixard cp`.
 #[derive(Debug, Clone, Args)]
@@ -28,41 +22,6 @@ pub struct Cp {
     source: PathBuf,
     /// A local file or directory, VM:PATH, or '-' for standard output
     target: PathBuf,
-}
-
-/// A path in a guest.
-#[derive(Debug, PartialEq, Eq)]
-pub(super) struct GuestPath {
-    pub(super) vm: String,
-    /// Starts with `/` or `./`, so that no tool takes it for an option.
-    pub(super) path: String,
-}
-
-impl GuestPath {
-    /// None for a local path. As with scp, a colon counts only before the first slash.
-    fn parse(argument: &OsStr) -> Result<Option<GuestPath>, Failure> {
-        let first_component = argument.as_bytes().split(|byte| *byte == b'/').next().unwrap_or_default();
-        if !first_component.contains(&b':') {
-            return Ok(None);
-        }
-        let (vm, path) = argument.to_str().and_then(|text| text.split_once(':')).ok_or_else(|| not_utf8(argument))?;
-        let path = if path.starts_with('/') { path.to_owned() } else { format!("./{}", path.trim_start_matches("~/")) };
-        Ok(Some(GuestPath { vm: vm.to_owned(), path }))
-    }
-}
-
-pub(super) fn not_utf8(name: &OsStr) -> Failure {
-    Failure::GuestAccess(format!("invalid name {name:?}: paths in a guest must be UTF-8"))
-}
-
-/// The failure of an operation on a local file.
-pub(super) fn local(path: &Path) -> impl Fn(io::Error) -> Failure {
-    move |error| Failure::LocalFile { path: path.to_owned(), error }
-}
-
-/// True for `-` and its synonyms.
-pub(super) fn is_standard_stream(path: &Path) -> bool {
-    ["-", "/dev/stdin", "/dev/stdout"].iter().any(|name| path.as_os_str() == *name)
 }
 
 /// Copies between this host and a guest.
@@ -88,21 +47,5 @@ pub async fn copy(client: &Client, args: &Cp) -> Result<ExitCode, Failure> {
     tokio::select! {
         done = transfer => done.map(|()| ExitCode::SUCCESS),
         signal = signals.next() => Ok(exit_code_for(signal)),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_colon_before_the_first_slash_names_a_vm() {
-        let parse = |text: &str| GuestPath::parse(text.as_ref()).unwrap().map(|guest| (guest.vm, guest.path));
-        for (text, path) in [("web:/a:b", "/a:b"), ("web:-rf", "./-rf"), ("web:", "./"), ("web:~/x", "./x")] {
-            assert_eq!(parse(text), Some(("web".to_owned(), path.to_owned())));
-        }
-        for text in ["file", "-", "./web:x", "/tmp/a:b"] {
-            assert_eq!(parse(text), None);
-        }
     }
 }

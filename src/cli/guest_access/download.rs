@@ -2,10 +2,10 @@
 //! mode bit beyond the permissions.
 
 use super::Sink;
-use super::copy::{DOWNLOAD_BITS, GuestPath, PERMISSION_BITS, is_standard_stream, local};
+use super::paths::{DOWNLOAD_BITS, GuestPath, PERMISSION_BITS, is_standard_stream, local};
 use super::session::{Session, SessionFile};
 use super::unpack::unpack;
-use crate::cli::Failure;
+use crate::cli::failure::Failure;
 use crate::ninep::client::Client;
 use bytes::Bytes;
 use std::fs::{self, DirBuilder, File, Permissions};

@@ -3,7 +3,7 @@
 use super::session::{Session, attribute};
 use super::terminal::{self, RawMode};
 use super::{FATAL_SIGNALS, Sink, exit_code_for};
-use crate::cli::Failure;
+use crate::cli::failure::Failure;
 use crate::ninep::client::Client;
 use crate::util::signals::ShutdownSignals;
 use clap::Args;

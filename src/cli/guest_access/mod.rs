@@ -4,6 +4,7 @@ mod console;
 mod copy;
 mod download;
 mod exec;
+mod paths;
 mod session;
 mod terminal;
 mod unpack;
@@ -13,7 +14,7 @@ pub(super) use console::{Console, console};
 pub(super) use copy::{Cp, copy};
 pub(super) use exec::{Exec, exec};
 
-use super::{Failure, at};
+use super::failure::{Failure, at};
 use crate::ninep::client::{Client, ClientError, Follow};
 use crate::text::{Code, attrs::shown};
 use crate::util::signals::ShutdownSignals;

@@ -1,7 +1,7 @@
 //! The client of one session in `vms/ID/exec`.
 
 use super::{Sink, code_of, vm_directory};
-use crate::cli::{Failure, at};
+use crate::cli::failure::{Failure, at};
 use crate::ninep::client::{Client, ClientError, ClientFile};
 use crate::ninep::linux::open;
 use crate::text::Code;

@@ -3,7 +3,7 @@
 //! No entry can reach outside it: paths have only plain components, no symbolic link is ever followed, and no existing
 //! file is reopened. Owners and special mode bits are dropped, and device nodes and named pipes are refused.
 
-use super::copy::DOWNLOAD_BITS;
+use super::paths::DOWNLOAD_BITS;
 use std::cell::Cell;
 use std::fs::{self, File, Permissions};
 use std::io::{self, Read};

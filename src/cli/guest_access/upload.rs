@@ -1,8 +1,8 @@
 //! Copies a file or a directory into a guest.
 
-use super::copy::{GuestPath, PERMISSION_BITS, is_standard_stream, local, not_utf8};
+use super::paths::{GuestPath, PERMISSION_BITS, is_standard_stream, local, not_utf8};
 use super::session::Session;
-use crate::cli::Failure;
+use crate::cli::failure::Failure;
 use crate::ninep::client::Client;
 use std::io;
 use std::os::unix::fs::PermissionsExt;

@@ -2,7 +2,9 @@
 
 use super::wait::{self, Goal};
 use super::{Status, parse_duration, write};
-use crate::cli::{Failure, at, print, quote_attribute};
+use crate::cli::failure::{Failure, at};
+use crate::cli::files::quote_attribute;
+use crate::cli::output::print;
 use crate::ninep::client::Client;
 use crate::ninep::linux::open;
 use crate::text::{attrs::shown, userdata};

@@ -4,7 +4,7 @@ mod launch;
 mod power;
 mod wait;
 
-use super::{Failure, at, explain, read_error_log};
+use super::failure::{Failure, at, explain, read_error_log};
 use crate::ninep::client::{Client, ClientError};
 use crate::ninep::linux::open;
 use crate::text::{Code, Refusal, duration, name};

@@ -2,7 +2,8 @@
 
 use super::wait::{self, Goal};
 use super::{parse_duration, parse_vm, print_duration, write};
-use crate::cli::{Failure, print};
+use crate::cli::failure::Failure;
+use crate::cli::output::print;
 use crate::ninep::client::Client;
 use clap::Args;
 use std::io::{self, Write};

@@ -1,7 +1,8 @@
 //! Waiting for a VM: the progress line, and the explanation of a failure or a timeout.
 
 use super::Status;
-use crate::cli::{Failure, at, progress};
+use crate::cli::failure::{Failure, at};
+use crate::cli::progress;
 use crate::ninep::client::Client;
 use crate::ninep::linux::open;
 use std::time::Duration;

@@ -1,0 +1,152 @@
+//! The top level of the command line, as clap parses it. Doc comments here are the text of `--help`.
+
+use super::client::{ClientCommand, ConnectArgs};
+use crate::cluster::{bootstrap, ca, restore};
+use crate::config;
+use crate::engine::host::fence;
+use clap::{Args, Parser, Subcommand};
+use std::ffi::OsString;
+use std::path::PathBuf;
+
+/// A cluster of VMs and jobs as a file tree.
+#[derive(Debug, Parser)]
+#[command(name = "blixard", version, about, disable_help_subcommand = true)]
+pub(super) struct CommandLine {
+    #[command(flatten)]
+    pub(super) at: ConnectArgs,
+    #[command(subcommand)]
+    pub(super) command: Command,
+}
+
+#[derive(Debug, Subcommand)]
+pub(super) enum Command {
+    /// Run a node: serve the tree and run VMs until SIGINT or SIGTERM
+    Serve {
+        #[command(flatten)]
+        flags: NodeFlags,
+        /// Start even though the log has lost acknowledged commands; the damaged part is set aside
+        #[arg(long)]
+        accept_loss: bool,
+        /// Join a cluster with a token from 'blixard cluster invite'; ignored once joined. Use '-' to read the token
+        /// from the first line of stdin, which hides it from other local users
+        #[arg(long, value_name = "TOKEN")]
+        join: Option<String>,
+        /// The host name or address at which other nodes reach this one, such as alpha or 10.0.0.1!5640
+        #[arg(long, value_name = "HOST[!PORT]")]
+        advertise: Option<String>,
+    },
+    /// Bootstrap a cluster, or invite a node to one
+    #[command(subcommand)]
+    Cluster(bootstrap::ClusterCommand),
+    /// Create a new cluster from a backup, with this host as its only node
+    Restore(restore::RestoreArgs),
+    /// Mount a node's tree on a directory, for the current user only, until SIGINT or SIGTERM
+    #[command(override_usage = "blixard mount [OPTIONS] [DIAL] <DIR>")]
+    Mount {
+        /// The node, such as tls!alpha!5640 (default: that of --at), and the mount point
+        #[arg(num_args = 1..=2, required = true, value_names = ["DIAL", "DIR"])]
+        operands: Vec<String>,
+    },
+    /// Print the effective configuration, or every error in it
+    CheckConfig(NodeFlags),
+    /// Supervise a VM's process and kill it when the node's lease expires (internal)
+    #[command(hide = true)]
+    Fence(FenceArgs),
+    /// Fork a shim for each job that the node requests on stdin (internal)
+    #[command(hide = true)]
+    Shim,
+    /// Run a job in its own VM: boot the VM and run the command in it (internal)
+    #[command(hide = true)]
+    Machine {
+        /// Use the existing channel of a running VM instead of booting one
+        #[arg(long)]
+        visit: bool,
+        /// The hypervisor's command line
+        #[arg(last = true, required_unless_present = "visit")]
+        command: Vec<OsString>,
+    },
+    /// Manage the cluster's certificate authority: certificates for users and nodes
+    #[command(subcommand)]
+    Ca(ca::CaCommand),
+    #[command(flatten)]
+    Client(ClientCommand),
+}
+
+/// The arguments of `blixard fence`.
+#[derive(Debug, Args)]
+pub(super) struct FenceArgs {
+    /// The file that holds the deadline
+    #[arg(long, value_name = "FILE")]
+    deadline: PathBuf,
+    /// The lease epoch in which the VM is started
+    #[arg(long = "tenure", value_name = "NUMBER")]
+    lease_epoch: u64,
+    /// The FIFO on which the VM's status is reported
+    #[arg(long = "tell", value_name = "FIFO")]
+    status_fifo: PathBuf,
+    /// A cgroup to join, together with the VM
+    #[arg(long, value_name = "DIR")]
+    cgroup: Vec<PathBuf>,
+    /// The hypervisor's command line
+    #[arg(last = true, required = true)]
+    command: Vec<OsString>,
+}
+
+impl From<FenceArgs> for fence::FenceOptions {
+    fn from(FenceArgs { deadline, lease_epoch, status_fifo, cgroup, command }: FenceArgs) -> fence::FenceOptions {
+        fence::FenceOptions { deadline, lease_epoch, status_fifo, cgroups: cgroup, command }
+    }
+}
+
+/// Node options. A flag overrides the environment (BLIXARD_NAME, BLIXARD_DATA, ...), which overrides the configuration
+/// file.
+#[derive(Debug, Args)]
+pub(super) struct NodeFlags {
+    /// The configuration file; default: /etc/blixard.toml if it exists
+    #[arg(long, value_name = "FILE")]
+    config: Option<PathBuf>,
+    /// The node's name; default: the host name
+    #[arg(long, value_name = "NODE")]
+    name: Option<String>,
+    /// The data directory; default: /var/lib/blixard
+    #[arg(long, value_name = "DIR")]
+    data: Option<String>,
+    /// The tree's mount point; default: /n/blixard
+    #[arg(long, value_name = "DIR")]
+    mount: Option<String>,
+    /// An address to serve 9P on, such as unix!/run/blixard/sock, tls!*!5640 or tcp!127.0.0.1!564; may be repeated
+    #[arg(long, value_name = "DIAL")]
+    listen: Vec<String>,
+    /// An address to serve 9P on without authentication, such as tcp!*!564; anyone can read, and writes are refused
+    #[arg(long, value_name = "DIAL")]
+    insecure_listen: Vec<String>,
+    /// The hypervisor: qemu or simulated
+    #[arg(long, value_name = "HYPERVISOR")]
+    hypervisor: Option<String>,
+    /// The image directory; default: /var/lib/blixard/images
+    #[arg(long, value_name = "DIR")]
+    images: Option<String>,
+    /// The log filter, such as info, debug or blixard::fs=debug
+    #[arg(long, value_name = "LEVEL")]
+    trace: Option<String>,
+    /// Log in JSON
+    #[arg(long)]
+    json: bool,
+}
+
+impl From<NodeFlags> for config::ConfigFlags {
+    fn from(flags: NodeFlags) -> config::ConfigFlags {
+        config::ConfigFlags {
+            config: flags.config,
+            name: flags.name,
+            data: flags.data,
+            mount: flags.mount,
+            listen: flags.listen,
+            insecure_listen: flags.insecure_listen,
+            hypervisor: flags.hypervisor,
+            images: flags.images,
+            trace: flags.trace,
+            json: flags.json,
+        }
+    }
+}

@@ -1,0 +1,179 @@
+//! The commands that talk to a running node. They are ordinary 9P clients.
+
+use super::failure::{Failure, at, explain, read_error_log};
+use super::files::{self, WaitTimeout};
+use super::{guest_access, image, jobs, vms};
+use crate::ninep::client::{Client, ClientOptions};
+use crate::text::Dial;
+use clap::{Args, Subcommand};
+use std::io::{self, Write};
+use std::path::PathBuf;
+use std::process::ExitCode;
+
+/// The exit status after a closed pipe, as the shell reports it for SIGPIPE.
+const EXIT_PIPE_CLOSED: u8 = 128 + 13;
+
+/// Options for connecting to a node.
+#[derive(Debug, Clone, Args)]
+pub(super) struct ConnectArgs {
+    /// The node to connect to, as a dial string: unix!/run/blixard/sock, tls!alpha!5640 or tcp!127.0.0.1!564
+    #[arg(long, env = "BLIXARD", global = true, value_name = "DIAL", default_value = "unix!/run/blixard/sock")]
+    pub(super) at: Dial,
+    /// Your TLS identity file, as written by `blixard ca issue`; default: ~/.config/blixard/identity.pem
+    #[arg(long, env = "BLIXARD_IDENTITY", global = true, value_name = "FILE")]
+    identity: Option<PathBuf>,
+    /// Print every 9P message to standard error
+    #[arg(short = 'D', global = true)]
+    print_messages: bool,
+}
+
+impl ConnectArgs {
+    pub(super) fn options(&self) -> ClientOptions {
+        ClientOptions {
+            identity: self.identity.clone(),
+            print_messages: self.print_messages,
+            ..ClientOptions::default()
+        }
+    }
+}
+
+/// The commands that run against a node.
+#[derive(Debug, Clone, Subcommand)]
+pub(super) enum ClientCommand {
+    /// A command about VMs.
+    #[command(flatten)]
+    Vm(vms::VmCommand),
+    /// Create an object and print its number
+    New {
+        /// The kind of object: a directory that has a `new` file, such as vms
+        kind: String,
+        /// The object's attributes; `blixard cat KIND/new` lists them
+        #[arg(value_name = "ATTR=VALUE")]
+        attrs: Vec<String>,
+        /// Wait until the object has settled, with an optional timeout, and print its state
+        #[arg(long, value_name = "DURATION", num_args = 0..=1, require_equals = true, default_missing_value = "")]
+        wait: Option<WaitTimeout>,
+    },
+    /// List a directory
+    Ls {
+        /// Show mode, owner, size and modification time
+        #[arg(short)]
+        long: bool,
+        /// The directory or file to list
+        #[arg(default_value = "/")]
+        path: String,
+    },
+    /// Print files; streams are followed
+    Cat {
+        /// First wait until the node has applied everything committed in the cluster so far
+        #[arg(long)]
+        sync: bool,
+        /// The files to print
+        #[arg(required = true)]
+        paths: Vec<String>,
+    },
+    /// Write text to a file in a single, atomic write
+    Write {
+        /// The file to write
+        path: String,
+        /// The text; standard input if omitted or '-'
+        text: Option<String>,
+        /// Append to the file, as >> does
+        #[arg(short, long)]
+        append: bool,
+        /// Then wait until the object has settled, with an optional timeout, and print its state
+        #[arg(long, value_name = "DURATION", num_args = 0..=1, require_equals = true, default_missing_value = "")]
+        wait: Option<WaitTimeout>,
+    },
+    /// Remove an object's directory
+    Rm {
+        /// The directory to remove
+        path: String,
+    },
+    /// Run a command as root in a VM, and exit with its status
+    Exec(guest_access::Exec),
+    /// Copy a file to or from a VM
+    Cp(guest_access::Cp),
+    /// Connect the terminal to a VM's serial console; Ctrl-] detaches
+    Console(guest_access::Console),
+    /// Print the cluster's status and the list of VMs
+    Status,
+    /// Run a command as a job, and print its number or follow its output
+    Run(jobs::Run),
+    /// Import, list and delete images
+    #[command(subcommand)]
+    Image(image::ImageCommand),
+    /// List all jobs, one per line
+    Jobs,
+    /// Print a job's output
+    Logs(jobs::Logs),
+    /// Cancel jobs
+    Cancel {
+        /// The job numbers
+        #[arg(required = true)]
+        jobs: Vec<u64>,
+    },
+}
+
+/// Runs the command and reports a failure on standard error.
+pub(super) fn run(at: &ConnectArgs, verb: &ClientCommand) -> ExitCode {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(Failure::Runtime);
+    let done = runtime.and_then(|runtime| {
+        let done = runtime.block_on(connect_and_run(at, verb));
+        // Do not wait for an abandoned read of standard input.
+        runtime.shutdown_background();
+        done
+    });
+    match done {
+        Ok(code) => code,
+        Err(Failure::PipeClosed) => ExitCode::from(EXIT_PIPE_CLOSED),
+        Err(failure) => {
+            // A failure here cannot be reported. Use one write, because other processes may share standard error.
+            let _ = io::stderr().write_all(format!("blixard: {failure}\n").as_bytes());
+            // Keep our failures distinct from the exit status of the job or command.
+            match verb {
+                ClientCommand::Run(run) if run.follows() => ExitCode::from(jobs::EXIT_NEVER_RAN),
+                ClientCommand::Exec(_) => ExitCode::from(jobs::EXIT_NEVER_RAN),
+                _ => ExitCode::FAILURE,
+            }
+        }
+    }
+}
+
+async fn connect_and_run(at: &ConnectArgs, verb: &ClientCommand) -> Result<ExitCode, Failure> {
+    let client = Client::connect_with(&at.at, &at.options()).await.map_err(|error| Failure::Connect { error })?;
+    let before = read_error_log(&client).await;
+    let failure = match dispatch(&client, verb).await {
+        Err(Failure::At { path, error }) => Failure::At { path, error: explain(&client, error, before).await },
+        other => return other,
+    };
+    Err(failure)
+}
+
+async fn dispatch(client: &Client, verb: &ClientCommand) -> Result<ExitCode, Failure> {
+    let done = match verb {
+        ClientCommand::Vm(verb) => return vms::run(client, verb).await,
+        ClientCommand::Run(run) => return jobs::run(client, run).await,
+        ClientCommand::Image(command) => image::run(client, command).await,
+        ClientCommand::Exec(args) => return guest_access::exec(client, args).await,
+        ClientCommand::Cp(args) => return guest_access::copy(client, args).await,
+        ClientCommand::Console(args) => return guest_access::console(client, args).await,
+        ClientCommand::Jobs => jobs::list(client).await,
+        ClientCommand::Logs(logs) => return jobs::logs(client, logs).await,
+        ClientCommand::Cancel { jobs } => return jobs::cancel(client, jobs).await,
+        ClientCommand::New { kind, attrs, wait } => files::new(client, kind, attrs, *wait).await,
+        ClientCommand::Ls { long, path } => files::ls(client, path, *long).await,
+        ClientCommand::Cat { sync, paths } => {
+            if *sync {
+                client.read_all("sync").await.map_err(at("sync"))?;
+            }
+            files::cat(client, paths).await
+        }
+        ClientCommand::Write { path, text, append, wait } => {
+            files::write(client, path, text.as_deref(), *append, *wait).await
+        }
+        ClientCommand::Rm { path } => client.remove(path).await.map_err(at(path)),
+        ClientCommand::Status => files::status(client).await,
+    };
+    done.map(|()| ExitCode::SUCCESS)
+}

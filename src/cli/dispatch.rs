@@ -1,0 +1,108 @@
+//! Runs a parsed command line: the daemon, one of its helper processes, a command on the local data directory, or a
+//! client command.
+
+use super::args::{Command, CommandLine, NodeFlags};
+use super::client::{self, ClientCommand, ConnectArgs};
+use super::mount;
+use crate::cluster::{bootstrap, ca, restore};
+use crate::config::{self, Config};
+use crate::engine::adapters::process::shim;
+use crate::engine::adapters::vm::runner;
+use crate::engine::host::fence;
+use crate::serve;
+use crate::text::Refusal;
+use std::io::Write;
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+
+pub(super) fn run(args: CommandLine) -> ExitCode {
+    let result = match args.command {
+        Command::Client(command) => return client::run(&args.at, &command),
+        Command::Fence(fence_args) => return fence::run(&fence_args.into()),
+        Command::Shim => return shim::run(),
+        Command::Machine { command, .. } => return runner::run(&command),
+        Command::Serve { flags, accept_loss, join, advertise } => {
+            let start = serve::StartOptions { accept_loss, join, advertise, ..serve::StartOptions::default() };
+            match load_config(flags).map(|config| serve::serve(&config, &start)) {
+                Ok(Err(error)) => {
+                    print_error(&error);
+                    return error.exit_code();
+                }
+                served => served.map(|_exit| ()),
+            }
+        }
+        Command::Cluster(bootstrap::ClusterCommand::Invite { role, expires }) => {
+            let attrs = vec![format!("role={role}"), format!("expires={expires}")];
+            return client::run(&args.at, &ClientCommand::New { kind: "nodes".to_owned(), attrs, wait: None });
+        }
+        Command::Cluster(bootstrap::ClusterCommand::Init { name, first }) => {
+            let initialized = data_dir_and_name(&first).and_then(|(data_dir, node)| {
+                bootstrap::init(&name, &data_dir, &node, first.advertise.as_deref()).map_err(|error| error.to_string())
+            });
+            initialized.and_then(|text| print(&text))
+        }
+        Command::Restore(arguments) => {
+            let restored = restore::run(&arguments, data_dir_and_name).map_err(|error| error.to_string());
+            restored.and_then(|text| print(&text))
+        }
+        Command::Mount { operands } => mount_at(&args.at, &operands),
+        Command::CheckConfig(flags) => load_config(flags).and_then(|config| print(&config.print())),
+        Command::Ca(verb) => match (run_ca(&verb), verb) {
+            // Revocations are stored in the cluster's state.
+            (Ok(text), ca::CaCommand::Revoke { name, .. }) => {
+                let path = format!("users/{name}/ctl");
+                let write = ClientCommand::Write { path, text: Some(text), append: false, wait: None };
+                return client::run(&args.at, &write);
+            }
+            (result, _) => result.and_then(|text| print(&text)),
+        },
+    };
+    match result {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(message) => {
+            print_error(message);
+            ExitCode::FAILURE
+        }
+    }
+}
+
+fn mount_at(at: &ConnectArgs, operands: &[String]) -> Result<(), String> {
+    let (dial, dir) = match operands {
+        [dir] => (at.at.clone(), dir),
+        [dial, dir, ..] => (dial.parse().map_err(|refusal: Refusal| refusal.message)?, dir),
+        [] => return Err("a mount point is required".to_owned()),
+    };
+    mount::mount(&dial, at.options(), Path::new(dir)).map_err(|error| error.to_string())
+}
+
+fn run_ca(verb: &ca::CaCommand) -> Result<String, String> {
+    let options = config::ConfigFlags { data: verb.data().cloned(), ..config::ConfigFlags::default() };
+    let (data_dir, _name) = load_data_dir_and_name(options)?;
+    ca::run(verb, &data_dir).map_err(|error| error.to_string())
+}
+
+/// The configured data directory and node name.
+fn data_dir_and_name(first: &bootstrap::InitArgs) -> Result<(PathBuf, String), String> {
+    let (config, data_dir, name) = (first.config.clone(), first.data.clone(), first.node.clone());
+    load_data_dir_and_name(config::ConfigFlags { config, data: data_dir, name, ..config::ConfigFlags::default() })
+}
+
+fn load_data_dir_and_name(options: config::ConfigFlags) -> Result<(PathBuf, String), String> {
+    // A placeholder: the listen addresses do not matter here.
+    let options = config::ConfigFlags { listen: vec!["unix!/run/blixard/sock".to_owned()], ..options };
+    let config = Config::load(&options, std::env::vars_os()).map_err(|errors| errors.to_string())?;
+    Ok((config.data_dir, config.name))
+}
+
+fn load_config(flags: NodeFlags) -> Result<Config, String> {
+    Config::load(&flags.into(), std::env::vars_os()).map_err(|errors| errors.to_string())
+}
+
+fn print_error(text: impl std::fmt::Display) {
+    // If stderr cannot be written, there is nowhere else to report the error.
+    let _ = writeln!(std::io::stderr(), "blixard: {text}");
+}
+
+fn print(text: &str) -> Result<(), String> {
+    std::io::stdout().write_all(text.as_bytes()).map_err(|error| error.to_string())
+}

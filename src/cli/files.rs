@@ -1,0 +1,244 @@
+//! The generic file commands: `new`, `ls`, `cat`, `write` and `status`.
+
+use super::failure::{Failure, at};
+use super::output::{print, stdout_closed};
+use super::progress;
+use crate::ninep::client::{Client, ClientError, ClientFile, Follow, is_directory};
+use crate::ninep::linux::{Attributes, mode, open};
+use crate::ninep::{MSIZE_MAX, Qid};
+use crate::text::{Code, Refusal, attrs, duration, time, userdata};
+use futures::{StreamExt, TryStreamExt, stream};
+use std::io::{self, Read};
+use std::time::Duration;
+
+/// The number of concurrent stat requests in a long listing.
+const CONCURRENT_STATS: usize = 64;
+
+/// The timeout of `--wait`; `None` waits indefinitely.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct WaitTimeout(Option<Duration>);
+
+impl std::str::FromStr for WaitTimeout {
+    type Err = Refusal;
+
+    fn from_str(text: &str) -> Result<WaitTimeout, Refusal> {
+        match text {
+            "" => Ok(WaitTimeout(None)),
+            text => Ok(WaitTimeout(Some(Duration::from_millis(duration::parse(text)?)))),
+        }
+    }
+}
+
+pub(super) async fn new(
+    client: &Client,
+    kind: &str,
+    words: &[String],
+    wait: Option<WaitTimeout>,
+) -> Result<(), Failure> {
+    let path = format!("{kind}/new");
+    let mut line = words.iter().map(|word| quote_attribute(word)).collect::<Vec<_>>().join(" ");
+    if kind == "jobs" && wait.is_some() && !words.iter().any(|word| word.starts_with("in=")) {
+        // Otherwise the job would wait for input, and no other client knows its number yet.
+        line.push_str(" in=none");
+    }
+    line.push('\n');
+    let file = client.open(&path, open::READ_WRITE).await.map_err(at(&path))?;
+    let numbers = file.write_and_read(line.as_bytes()).await.map_err(at(&path))?;
+    print(&numbers)?;
+    let Some(wait) = wait else { return Ok(()) };
+    for number in String::from_utf8_lossy(&numbers).split_whitespace() {
+        let path = format!("{kind}/{number}/wait");
+        let file = client.open(&path, open::READ_ONLY).await.map_err(at(&path))?;
+        wait_until_settled(&file, &path, wait, &["cancelled", "deleted"]).await?;
+    }
+    Ok(())
+}
+
+/// Quotes `attr=value` in the tree's syntax. The shell has already removed its own quotes.
+pub(super) fn quote_attribute(word: &str) -> String {
+    match word.split_once('=') {
+        Some((attr, value)) => format!("{attr}={}", attrs::quote(value)),
+        None => attrs::quote(word).into_owned(),
+    }
+}
+
+/// Reads a `wait` file and prints the state. `fails` lists further states that count as a failure unless the user asked
+/// for them.
+async fn wait_until_settled(
+    file: &ClientFile,
+    path: &str,
+    WaitTimeout(limit): WaitTimeout,
+    fails: &[&str],
+) -> Result<(), Failure> {
+    let label = format!("waiting for {path}");
+    let reading = progress::with_spinner(&label, file.read(0));
+    let line = match limit {
+        None => reading.await,
+        Some(limit) => tokio::time::timeout(limit, reading).await.map_err(|_| Failure::WaitTimedOut {
+            path: path.to_owned(),
+            limit: duration::print(limit.as_millis().try_into().unwrap_or(u64::MAX)),
+        })?,
+    };
+    let line = line.map_err(at(path))?;
+    print(&line)?;
+    // The state of a VM or a job.
+    let line = String::from_utf8_lossy(&line);
+    let state = line.trim();
+    if ["failed", "dead", "timed-out"].contains(&state) || fails.contains(&state) {
+        return Err(Failure::SettledAsFailed { path: path.to_owned(), state: state.to_owned() });
+    }
+    Ok(())
+}
+
+pub(super) async fn write(
+    client: &Client,
+    path: &str,
+    text: Option<&str>,
+    append: bool,
+    wait: Option<WaitTimeout>,
+) -> Result<(), Failure> {
+    let data = match text {
+        None | Some("-") => read_stdin()?,
+        Some(text) if text.ends_with('\n') => text.as_bytes().to_vec(),
+        Some(text) => format!("{text}\n").into_bytes(),
+    };
+    if path.ends_with("/userdata") && !append {
+        // The server validates all of it at close, which cannot fail.
+        userdata::normalize(&data).map_err(|error| Failure::Vm(format!("{path}: {error}")))?;
+    }
+    let flags = open::WRITE_ONLY | if append { open::APPEND } else { open::TRUNCATE };
+    let file = client.open(path, flags).await.map_err(at(path))?;
+    if data.len() > file.write_max() {
+        return Err(Failure::TooLong(file.write_max()));
+    }
+    let dir = path.trim_end_matches('/').rsplit_once('/').map_or("", |(dir, _)| dir);
+    let wait_path = format!("{dir}/wait");
+    // Open it before the write, which may rename or delete the object. If there is no `wait` file, nothing is written.
+    let waits = match wait {
+        Some(wait) => Some((wait, client.open(&wait_path, open::READ_ONLY).await.map_err(at(&wait_path))?)),
+        None => None,
+    };
+    file.write(0, &data).await.map_err(at(path))?;
+    // Closing a job's `in` file ends its input.
+    drop(file);
+    match waits {
+        Some((wait, file)) => wait_until_settled(&file, &wait_path, wait, &[]).await,
+        None => Ok(()),
+    }
+}
+
+/// Reads standard input, up to one byte more than the largest 9P message. Longer input is refused anyway.
+fn read_stdin() -> Result<Vec<u8>, Failure> {
+    let mut text = Vec::new();
+    io::stdin().lock().take(u64::from(MSIZE_MAX) + 1).read_to_end(&mut text).map_err(Failure::Input)?;
+    Ok(text)
+}
+
+pub(super) async fn cat(client: &Client, paths: &[String]) -> Result<(), Failure> {
+    for path in paths {
+        let file = client.open(path, open::READ_ONLY).await.map_err(at(path))?;
+        tokio::select! {
+            copied = print_file(&file, path) => copied?,
+            () = stdout_closed() => return Err(Failure::PipeClosed),
+        }
+    }
+    Ok(())
+}
+
+async fn print_file(file: &ClientFile, path: &str) -> Result<(), Failure> {
+    let mut offset = 0;
+    loop {
+        let part = file.read(offset).await.map_err(at(path))?;
+        if part.is_empty() {
+            return Ok(());
+        }
+        print(&part)?;
+        offset += part.len() as u64;
+    }
+}
+
+pub(super) async fn status(client: &Client) -> Result<(), Failure> {
+    let status = client.read_all("status").await.map_err(at("status"))?;
+    let list = client.read_all("vms/list").await.map_err(at("vms/list"))?;
+    print(&status)?;
+    print(b"\n")?;
+    print(&list)
+}
+
+pub(super) async fn ls(client: &Client, path: &str, long: bool) -> Result<(), Failure> {
+    let attributes = client.stat(path, Follow::Last).await.map_err(at(path))?;
+    let (dir, names) = if is_directory(&attributes) {
+        let entries = client.list(path).await.map_err(at(path))?;
+        (path.trim_end_matches('/'), entries.into_iter().map(|entry| (entry.name, entry.qid.kind)).collect())
+    } else {
+        ("", vec![(path.to_owned(), Qid::FILE)])
+    };
+    let line = |(name, kind): (String, u8)| async move {
+        if !long {
+            return Ok(Some(format!("{name}\n")));
+        }
+        let path = if dir.is_empty() { name.clone() } else { format!("{dir}/{name}") };
+        match long_line(client, &path, &name, kind).await {
+            // The entry was removed after the directory was read.
+            Err(Failure::At { error: ClientError::Refused { errno }, .. }) if errno == Code::NotFound.errno() => {
+                Ok(None)
+            }
+            other => other.map(Some),
+        }
+    };
+    let lines: Vec<Option<String>> = stream::iter(names).map(line).buffered(CONCURRENT_STATS).try_collect().await?;
+    print(lines.into_iter().flatten().collect::<String>().as_bytes())
+}
+
+async fn long_line(client: &Client, path: &str, name: &str, kind: u8) -> Result<String, Failure> {
+    let attributes = client.stat(path, Follow::NotLast).await.map_err(at(path))?;
+    let Attributes { nlink, uid, gid, size, mtime_sec, mtime_nsec, .. } = attributes;
+    let changed = time::rfc3339(mtime_sec.saturating_mul(1000).saturating_add(mtime_nsec / 1_000_000));
+    let target = if kind == Qid::LINK {
+        format!(" -> {}", client.readlink(path).await.map_err(at(path))?)
+    } else {
+        String::new()
+    };
+    let mode = format_mode(attributes.mode);
+    Ok(format!("{mode} {nlink:>3} {uid:>5} {gid:>5} {size:>8} {changed} {name}{target}\n"))
+}
+
+/// Formats a mode as `ls -l` does.
+fn format_mode(bits: u32) -> String {
+    let kind = match bits & mode::TYPE {
+        mode::DIRECTORY => 'd',
+        mode::LINK => 'l',
+        _ => '-',
+    };
+    let permissions =
+        "rwxrwxrwx".chars().zip((0..9).rev()).map(|(letter, i)| if bits & (1 << i) == 0 { '-' } else { letter });
+    std::iter::once(kind).chain(permissions).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn arguments_are_quoted_as_attributes() {
+        let line = |words: &[&str]| words.iter().map(|w| quote_attribute(w)).collect::<Vec<_>>().join(" ");
+        assert_eq!(line(&["name=web", "cpus=2"]), "name=web cpus=2");
+        assert_eq!(line(&["cmd=it's a=b # no"]), "cmd='it''s a=b # no'");
+        assert_eq!(line(&["text=two\nlines", "x="]), "text='two\\nlines' x=''");
+        assert_eq!(line(&["!token=a b"]), "!token='a b'");
+    }
+
+    #[test]
+    fn modes_as_ls_prints_them() {
+        assert_eq!(format_mode(0o040_755), "drwxr-xr-x");
+        assert_eq!(format_mode(0o100_620), "-rw--w----");
+        assert_eq!(format_mode(0o120_777), "lrwxrwxrwx");
+    }
+
+    #[test]
+    fn wait_timeouts_are_parsed() {
+        assert_eq!("".parse(), Ok(WaitTimeout(None)));
+        assert_eq!("30s".parse(), Ok(WaitTimeout(Some(Duration::from_secs(30)))));
+        assert!("soon".parse::<WaitTimeout>().is_err());
+    }
+}
