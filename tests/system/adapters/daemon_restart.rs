@@ -266,7 +266,7 @@ async fn job_from_a_previous_boot_is_lost() {
     std::fs::write(spec.run_dir.join("plan"), plan.replace(&boot, "another")).unwrap();
     let found = with_timeout(fixture.adapter().adopt(&spec.run_dir)).await.unwrap().unwrap();
     let exit = with_timeout(found.ended()).await.unwrap();
-    assert!(matches!(&exit.outcome, AttemptOutcome::Lost(reason) if reason.contains("host")), "{exit:?}");
+    assert!(matches!(&exit.outcome, AttemptOutcome::Lost(reason) if reason.contains("host rebooted")), "{exit:?}");
     fixture.remove_and_assert_clean(&spec).await;
 }
 
@@ -277,7 +277,7 @@ async fn failed_start_reports_the_cause_and_leaves_nothing() {
     // Make the shim fail to write its pid file.
     std::fs::write(spec.run_dir.join("shim"), "").unwrap();
     match with_timeout(fixture.adapter().start(&spec)).await {
-        Err(AdapterError::Failed(reason)) => assert!(reason.contains("can't be contained: shim"), "{reason}"),
+        Err(AdapterError::Failed(reason)) => assert!(reason.contains("cannot sandbox the job: shim"), "{reason}"),
         other => panic!("{:?}", other.map(|_| "started")),
     }
     let found = with_timeout(fixture.adapter().adopt(&spec.run_dir)).await.unwrap().unwrap();

@@ -8,7 +8,7 @@ use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn it_runs_as_any_other_job_does() {
+async fn vm_job_reports_output_exit_code_and_usage() {
     let Some(fixture) = Fixture::with_vms() else { return };
     let mut spec = fixture.spec(
         "dd if=/dev/zero of=/dev/null bs=20M count=2 2>/dev/null; echo out $A $BLIXARD_JOB; echo err >&2; pwd; uname \
@@ -113,7 +113,7 @@ mod slow {
         // Resetting the VM ends the job.
         let (exit, ..) = fixture.run(&fixture.spec("echo b > /proc/sysrq-trigger; sleep 100")).await;
         assert!(
-            matches!(&exit.outcome, AttemptOutcome::NotStarted(reason) if reason.contains("while the job ran")),
+            matches!(&exit.outcome, AttemptOutcome::NotStarted(reason) if reason.contains("while the job was running")),
             "{exit:?}"
         );
     }
@@ -152,7 +152,7 @@ mod slow {
         let devices =
             fixture.spec("i=0; while [ $i -lt 1500 ]; do mknod device-$i c 1 3; i=$((i+1)); done; echo 1 > a");
         let holes = fixture.spec("truncate -s 100G hole");
-        for (spec, reason) in [(devices, "mknod"), (holes, "larger than disk=")] {
+        for (spec, reason) in [(devices, "mknod"), (holes, "exceed disk=")] {
             let (exit, _, err) = fixture.run(&spec).await;
             assert_eq!(exit.outcome, AttemptOutcome::Code(0), "{exit:?} {}", text(&err));
             assert!(matches!(&*exit.files_lost, [lost, ..] if lost.contains(reason) && lost.len() < 2_000), "{exit:?}");
@@ -227,7 +227,7 @@ async fn start_failures_report_the_cause() {
     let mut spec = fixture.spec("true");
     spec.boot.as_mut().unwrap().kernel = "/etc/hostname".into();
     let (exit, ..) = fixture.run(&spec).await;
-    assert!(matches!(&exit.outcome, AttemptOutcome::HostFault(reason) if reason.contains("QEMU says")), "{exit:?}");
+    assert!(matches!(&exit.outcome, AttemptOutcome::HostFault(reason) if reason.contains("QEMU's stderr")), "{exit:?}");
     // Too little memory to boot, then no image.
     let mut spec = fixture.spec("true");
     spec.memory_bytes = 32 * MIB;

@@ -89,7 +89,7 @@ async fn invalid_specs_are_rejected() {
     assert_eq!(exit.outcome, AttemptOutcome::Code(0));
     // A second start in the same directory fails.
     match with_timeout(fixture.adapter().start(&good)).await {
-        Err(AdapterError::Failed(reason)) => assert!(reason.contains("before"), "{reason}"),
+        Err(AdapterError::Failed(reason)) => assert!(reason.contains("already used"), "{reason}"),
         other => panic!("{:?}", other.map(|_| "started")),
     }
     let adopted = with_timeout(fixture.adapter().adopt(&good.run_dir)).await.unwrap().unwrap();
@@ -219,7 +219,7 @@ async fn output_files_are_collected() {
         .spec("mkdir -p made/x; echo out > made/x/b; ln -s /etc/shadow made/link; mkfifo p; chmod 4755 made/x/b");
     let (exit, out, err) = fixture.run(&spec).await;
     assert_eq!((exit.outcome, text(&out), text(&err)), (AttemptOutcome::Code(0), String::new(), String::new()));
-    assert_eq!(exit.files_lost, ["p: neither a file nor a folder nor a link"]);
+    assert_eq!(exit.files_lost, ["p: not a regular file, directory or link"]);
     let files = spec.run_dir.join("files");
     assert_eq!(std::fs::read_to_string(files.join("made/x/b")).unwrap(), "out\n");
     let metadata = std::fs::metadata(files.join("made/x/b")).unwrap();
@@ -250,7 +250,7 @@ async fn job_output_does_not_fill_the_host_disk() {
         rustix::mount::unmount(&dir, rustix::mount::UnmountFlags::DETACH).unwrap();
     }
     assert_eq!((exit.outcome, out.len() as u64, kept), (AttemptOutcome::Code(0), 3 * MIB, (b"1\n".to_vec(), false)));
-    assert_eq!(exit.files_lost, ["large: there is no room for it on its host's disk"]);
+    assert_eq!(exit.files_lost, ["large: not enough free space on the host's disk"]);
     assert!(
         second.out_truncated && (3 * MIB..=4 * MIB).contains(&(truncated.len() as u64)),
         "{second:?} {}",

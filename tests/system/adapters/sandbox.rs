@@ -77,7 +77,7 @@ async fn work_dir_has_a_size_limit_separate_from_memory() {
 async fn host_files_and_processes_are_hidden() {
     let Some(fixture) = Fixture::new() else { return };
     let secret = fixture.dir().join("secret");
-    std::fs::write(&secret, "the data folder").unwrap();
+    std::fs::write(&secret, "secret").unwrap();
     let job = fixture.spec("true");
     let paths =
         ["/root", "/home", "/etc/shadow", "/var/lib", "/sys", "/n", "/boot", "/mnt", "/srv", "/etc/ssl/private"];

@@ -47,7 +47,7 @@ fn await_offsets(nodes: &[Node], seconds: &[i64]) {
     });
     for node in nodes.iter().filter(|node| offset(node).is_some_and(|offset| offset.abs() > 10.0)) {
         let warning = node.value(&format!("nodes/{}/status", NAMES[node.index]), "warning").unwrap_or_default();
-        assert!(warning.contains("this machine's clock is") && warning.contains("set it right"), "{warning}");
+        assert!(warning.contains("this host's clock is") && warning.contains("correct it"), "{warning}");
     }
 }
 
@@ -106,7 +106,7 @@ fn leases_and_writes_do_not_depend_on_the_wall_clock() {
     let (token, address) = (nodes[0].token("voter"), delta.address());
     let arguments = ["--name", NAMES[3], "--join", &token, "--advertise", &address];
     let reported = delta.start_error(&arguments);
-    assert!(reported.contains("by this machine's clock it is"), "{reported}");
+    assert!(reported.contains("the local clock shows"), "{reported}");
     set_clock(&mut delta, 2 * MINUTE);
     delta.start(&arguments);
     nodes.push(delta);

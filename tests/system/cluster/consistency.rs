@@ -15,7 +15,7 @@ pub fn check_states(lab: &Lab, nodes: &[Node]) {
         for (node, backup) in nodes.iter().zip(&backups) {
             std::fs::write(&file, backup).unwrap();
             let output = node.blixard(&["restore", file.to_str().unwrap(), "--check"]);
-            assert!(output.contains("a whole backup of cluster 'lab' at entry "), "{output}");
+            assert!(output.contains("a complete backup of cluster 'lab' at entry "), "{output}");
             found.insert(output);
         }
         found.len() == 1

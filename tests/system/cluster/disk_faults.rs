@@ -122,7 +122,7 @@ fn check_full_disk(nodes: &[Node], disk: &Disk, victim: usize, round: u32) -> Ve
     disk.fill(8);
     wait_for("the node to pause for lack of space", || {
         let _ = other.write("users/new", &format!("name=so-that-something-comes-to-{round}\n"));
-        node.log_text()[log_offset..].contains("this node waits for room on its disk")
+        node.log_text()[log_offset..].contains("this node is waiting for free disk space")
     });
     wait_for("the other nodes to sync", || other.try_read("sync").is_ok());
     acknowledged.extend(write_users(other, &format!("none{round}"), 50));
@@ -191,7 +191,7 @@ fn node_with_an_unwritable_log_reports_it_and_recovers() {
         run("chattr", &["-R", "+i", log.to_str().unwrap()]);
         acknowledged.extend(write_users(victim, &format!("{role}-itself"), 1));
         // The second restart shows that the node retried and failed again.
-        wait_for("two restarts", || victim.log_text()[log_offset..].matches("starting anew").count() >= 2);
+        wait_for("two restarts", || victim.log_text()[log_offset..].matches("restarting").count() >= 2);
         let message = victim.log_text().split_off(log_offset);
         assert!(message.contains("the log has ended") && message.contains("Operation not permitted"), "{message}");
         wait_for("the other nodes to sync", || other.try_read("sync").is_ok());

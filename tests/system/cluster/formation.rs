@@ -83,7 +83,7 @@ fn member_can_correct_a_wrong_advertised_address() {
     nodes[index].stop();
     nodes[index].spawn(&["--advertise", "nowhere.invalid"]);
     wait_for("the unreachable address warning", || {
-        nodes[index].log_text().contains("they can't reach this node where it says that it is")
+        nodes[index].log_text().contains("they cannot reach this node at its advertised address")
     });
     nodes[index].signal(Signal::KILL);
     nodes[index].await_exit();
@@ -100,7 +100,7 @@ fn member_that_never_started_does_not_block_the_cluster() {
     let (token, address) = (alpha.token("voter"), beta.address());
     let join_args = ["--name", "beta", "--join", &token, "--advertise", &address];
     std::fs::create_dir_all(beta.data()).unwrap();
-    std::fs::write(beta.data().join("log"), "no folder").unwrap();
+    std::fs::write(beta.data().join("log"), "not a directory").unwrap();
     beta.start_error(&join_args);
     assert!(alpha.read("nodes/list").contains("beta"));
     for _ in 0..3 {
@@ -118,13 +118,13 @@ fn rejected_join_gives_a_reason_and_leaves_nothing() {
     let (mut alpha, mut beta, gamma) = (Node::new(&lab, 0), Node::new(&lab, 1), Node::new(&lab, 2));
     let no_cluster = beta.start_error(&[]);
     assert!(
-        no_cluster.contains("belongs to no cluster yet") && no_cluster.contains("cluster init NAME"),
+        no_cluster.contains("does not belong to a cluster yet") && no_cluster.contains("cluster init NAME"),
         "{no_cluster}"
     );
     alpha.bootstrap();
     let again = alpha.command(&["cluster", "init", "lab"]).output().unwrap();
     let again = String::from_utf8(again.stderr).unwrap();
-    assert!(again.contains("is node 'alpha' of cluster 'lab' already"), "{again}");
+    assert!(again.contains("is already node 'alpha' of cluster 'lab'"), "{again}");
 
     let join = |node: &Node, name: &str, token: &str| {
         let stderr = node.start_error(&["--name", name, "--join", token, "--advertise", &node.address()]);
@@ -134,19 +134,16 @@ fn rejected_join_gives_a_reason_and_leaves_nothing() {
     assert!(join(&beta, "beta", "blixard1.AAAA").contains("invalid token"));
     let token = alpha.token("voter");
     let missing = beta.start_error(&["--name", "beta", "--join", &token]);
-    assert!(missing.contains("--advertise HOST is missing"), "{missing}");
+    assert!(missing.contains("--advertise HOST is required"), "{missing}");
     let same = join(&beta, "alpha", &token);
-    assert!(same.contains("node 'alpha' exists already") && same.contains("the token is still good"), "{same}");
+    assert!(same.contains("node 'alpha' exists already") && same.contains("the token is still valid"), "{same}");
     lab.partition(&[0]);
     let unreachable = join(&beta, "beta", &token);
-    assert!(
-        unreachable.contains("no member of the cluster could let this machine in: 10.98.0.1!5640"),
-        "{unreachable}"
-    );
+    assert!(unreachable.contains("no member of the cluster could admit this host: 10.98.0.1!5640"), "{unreachable}");
     lab.heal();
     beta.start(&["--name", "beta", "--join", &token, "--advertise", &beta.address()]);
     let used = join(&gamma, "gamma", &token);
-    assert!(used.contains("used before") && used.contains("blixard cluster invite"), "{used}");
+    assert!(used.contains("it has been used") && used.contains("blixard cluster invite"), "{used}");
 }
 
 #[test]
@@ -164,14 +161,15 @@ fn token_is_bound_to_its_cluster_and_expires() {
     beta.stop();
     let other = beta.start_error(&["--join", &token]);
     assert!(
-        other.contains("is node 'beta' of cluster 'other' already") && other.contains("another cluster's"),
+        other.contains("is node 'beta' of cluster 'other' already")
+            && other.contains("the token is for another cluster"),
         "{other}"
     );
     let own = beta.start_error(&["--join", "-"]);
-    assert!(own.contains("has begun the cluster 'other' itself") && !own.contains("start it again"), "{own}");
+    assert!(own.contains("bootstrapped the cluster 'other'") && !own.contains("restart it"), "{own}");
     beta.start(&["--listen", "tls!*!5640"]);
     // The switch needs a moment to learn the address's new port.
-    wait_for("a certificate authority mismatch", || join(&token).contains("not signed by this cluster's authority"));
+    wait_for("a certificate authority mismatch", || join(&token).contains("not signed by this cluster's CA"));
     let short = beta.new_object("nodes/new", "expires=1s").unwrap();
     // There is no event to wait for: the token expires by the cluster's clock.
     std::thread::sleep(std::time::Duration::from_millis(1_500));
@@ -206,7 +204,7 @@ fn learner_replicates_but_does_not_vote_until_promoted() {
     wait_for("the demotion", || alpha.value("status", "raft-voters").unwrap() == "1");
     let last = alpha.write("nodes/alpha/ctl", "demote\n").unwrap_err();
     assert_eq!(last.raw_os_error(), Some(rustix::io::Errno::BUSY.raw_os_error()));
-    assert!(alpha.read("err").contains("busy being the last voter"));
+    assert!(alpha.read("err").contains("is busy: it is the last voter"));
     assert_eq!(leader(&[alpha, beta]), 0);
 }
 

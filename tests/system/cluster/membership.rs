@@ -24,7 +24,7 @@ fn removed_node_can_rejoin() {
     await_voters(&nodes, 2);
     nodes[0].read("sync");
     assert!(!nodes[0].read("nodes/list").contains("gamma"));
-    assert!(nodes[2].start_error(&[]).contains("belongs to no cluster yet"));
+    assert!(nodes[2].start_error(&[]).contains("does not belong to a cluster yet"));
     // The data directory can join again: the old store and CA files were set aside.
     assert!(nodes[2].data().join("log.removed").is_dir());
     let (others, gamma) = nodes.split_at_mut(2);
@@ -64,7 +64,7 @@ fn removed_node_is_rejected_before_the_log_is_open() {
     std::fs::rename(&old, &data).unwrap();
     let before = nodes[0].log_text().len();
     nodes.iter_mut().for_each(|node| node.spawn(&[]));
-    for message in ["the node was removed", "it is of a node 'beta' that was removed"] {
+    for message in ["the node was removed", "it belongs to node 'beta', which was removed"] {
         wait_for(message, || nodes[0].log_text()[before..].contains(message));
     }
 }
@@ -97,7 +97,7 @@ fn join_waits_for_the_name_of_a_leaving_node() {
     let join_args = ["--name", "beta", "--join", &token, "--advertise", &address];
     let message = new.start_error(&join_args);
     assert!(
-        message.contains("node 'beta' is busy leaving") && message.contains("the token is still good"),
+        message.contains("node 'beta' is busy leaving") && message.contains("the token is still valid"),
         "{message}"
     );
     new.spawn(&join_args);
@@ -208,7 +208,7 @@ fn change_that_would_lose_the_quorum_is_refused() {
         "nodes/beta/ctl",
         "demote\n",
         Errno::BUSY,
-        "which is no majority; bring back, or remove, gamma",
+        "which is not a majority; bring back or remove gamma",
     );
     // The dead node can be removed: the others form a majority without it.
     if owner != "gamma" {
@@ -278,7 +278,7 @@ fn rejoin_with_an_empty_store_waits_for_a_majority() {
     damage(&nodes[2], Damage::RaftStore);
     nodes[2].spawn(&[]);
     wait_for("the log line about the missing majority", || {
-        nodes[2].log_text().contains("no majority of the others answers: waiting for them")
+        nodes[2].log_text().contains("no majority of the other members responds; waiting for them")
     });
     let raft = |nodes: &[Node]| nodes[0].value("nodes/gamma/status", "raft-id").unwrap();
     assert_eq!(raft(&nodes), "3");

@@ -36,7 +36,7 @@ fn members_and_workers_join_a_restored_cluster_by_snapshot() {
     let mut first = Node::new(&lab, 2);
     let address = first.address();
     let output = first.blixard(&["restore", backup.to_str().unwrap(), "--node", NAMES[2], "--advertise", &address]);
-    assert!(output.contains("begins again"), "{output}");
+    assert!(output.contains("restored cluster 'lab'"), "{output}");
     first.start(&[]);
     assert!(seq(&first) > backup_seq, "sequence numbers continue");
     let mut nodes = vec![first];
@@ -105,7 +105,7 @@ fn last_surviving_node_can_seed_a_new_cluster() {
     std::fs::rename(&data, &old).unwrap();
     let address = nodes[2].address();
     let output = nodes[2].blixard(&["restore", old.to_str().unwrap(), "--node", NAMES[2], "--advertise", &address]);
-    assert!(output.contains("begins again"), "{output}");
+    assert!(output.contains("restored cluster 'lab'"), "{output}");
     nodes[2].start(&[]);
     assert_eq!(nodes[2].read("vms/list").lines().count(), 12);
     assert_eq!(nodes[2].value("vms/last/status", "state").unwrap(), "defined");

@@ -66,7 +66,7 @@ fn cluster_is_restored_from_a_backup() {
     assert!(done.status.success(), "{}", output_text(&done));
     assert_ne!(key(&new.data()), key(&old.data()));
     assert!(
-        output_text(&done).contains("begins again") && output_text(&done).contains("uid 0"),
+        output_text(&done).contains("restored cluster 'lab'") && output_text(&done).contains("uid 0"),
         "{}",
         output_text(&done)
     );
@@ -77,7 +77,7 @@ fn cluster_is_restored_from_a_backup() {
     assert!(nodes.lines().count() == 2 && nodes.contains("omega"), "{nodes}");
     assert_eq!(new.value("vms/runs/status", "state").unwrap(), "failed");
     assert!(
-        new.value("vms/runs/status", "error").unwrap().contains("its disk is there"),
+        new.value("vms/runs/status", "error").unwrap().contains("its disk is on that node"),
         "{}",
         new.read("vms/runs/status")
     );
@@ -116,7 +116,7 @@ fn failed_restore_leaves_nothing() {
     altered[backup.len() / 2] ^= 1;
     refused(&altered, "damaged");
     refused(&backup[..backup.len() - 100], "damaged");
-    refused(b"something else", "no backup of blixard's");
+    refused(b"something else", "not a blixard backup");
     std::fs::write(&file, &backup).unwrap();
     for (arguments, reason) in [(["--node", "No Name"], "invalid"), (["--advertise", "*"], "invalid address")] {
         let output = restore(&file, &data, &arguments);

@@ -154,7 +154,7 @@ fn busy_or_unsuitable_mount_point_is_refused() {
         String::from_utf8(output.stderr).unwrap()
     };
     let message = serve(&node.mount());
-    assert!(message.contains("another blixard serves its tree there"), "{message}");
+    assert!(message.contains("another blixard tree is mounted there"), "{message}");
     std::fs::write(dir.path().join("file"), "").unwrap();
     let message = serve(dir.path());
     assert!(message.contains("is not empty"), "{message}");
@@ -238,12 +238,12 @@ fn editor_save_is_refused_with_advice_and_changes_nothing() {
     };
     let (before, file) = (names(), format!("vms/{id}/spec"));
     for (line, expected) in [
-        (format!("echo image=other > {file}"), "'spec' is only read"),
-        (format!("sed -i s/64M/128M/ {file}"), "write to the files that are there"),
-        (format!("cp {file} {file}~"), "write to the files that are there"),
+        (format!("echo image=other > {file}"), "'spec' is read-only"),
+        (format!("sed -i s/64M/128M/ {file}"), "write to the existing files"),
+        (format!("cp {file} {file}~"), "write to the existing files"),
         (format!("mv {file} {file}.old"), "no permission to rename"),
         (format!("ln {file} {file}.bak"), "no permission for a link"),
-        (format!("touch vms/{id}/.spec.swp"), "write to the files that are there"),
+        (format!("touch vms/{id}/.spec.swp"), "write to the existing files"),
         (format!("chmod 600 {file}"), "owners, modes and times"),
     ] {
         let (succeeded, message) = run_shell(&node, &line);

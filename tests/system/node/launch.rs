@@ -38,7 +38,7 @@ fn one_failure_does_not_affect_the_other_vms() {
     let output = node.shell("sh", "blixard restart nosuch off web");
     let errors = String::from_utf8(output.stderr).unwrap();
     assert_eq!((output.status.code(), &output.stdout[..]), (Some(1), &b"web running\n"[..]), "{errors}");
-    assert!(errors.contains("VM 'nosuch' was not found") && errors.contains("can't be restarted"), "{errors}");
+    assert!(errors.contains("VM 'nosuch' was not found") && errors.contains("cannot be restarted"), "{errors}");
     assert!(fails(&node, "blixard stop ../nodes/alpha").contains("invalid name"));
 }
 

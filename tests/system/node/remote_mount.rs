@@ -187,7 +187,7 @@ fn common_tools_work_on_a_remote_mount() {
         assert!(!remote.shell(refused).status.success(), "{refused}");
     }
     remote.shell("echo fly > vms/1/ctl");
-    assert!(sh("tail -n 1 err").contains("there are: start, stop"), "the error message is passed through");
+    assert!(sh("tail -n 1 err").contains("expected one of: start, stop"), "the error message is passed through");
     assert!(sh("cat me").contains("dialect 9P2000.L"), "{}", sh("cat me"));
 }
 
@@ -478,7 +478,7 @@ fn bad_mount_point_or_server_is_reported() {
     let text = printed(&["mount", "unix!/nowhere/sock", free]);
     assert!(text.contains("no server answers at unix!/nowhere/sock"), "{text}");
     let text = printed(&["mount", "/nowhere", free]);
-    assert!(text.contains("a dial string is as"), "{text}");
+    assert!(text.contains("expected a form such as tcp!"), "{text}");
     assert!(!Path::new(free).exists(), "a failed mount creates no directory");
 }
 

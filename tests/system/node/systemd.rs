@@ -13,12 +13,12 @@ mount -t tmpfs -o size=75% root /mnt
 cp -a /usr /mnt
 cd /mnt
 mkdir dev etc proc root run sys tmp var
-for folder in bin lib lib64; do ln -s usr/$folder $folder; done
+for dir in bin lib lib64; do ln -s usr/$dir $dir; done
 ln -s usr/bin sbin
 cp /etc/passwd etc/passwd
 echo root:x:0: > etc/group
 cat > node
-for folder in dev proc sys; do mount --move /$folder $folder; done
+for dir in dev proc sys; do mount --move /$dir $dir; done
 mount --move . /
 ";
 
@@ -40,12 +40,12 @@ cat jobs/$job/wait; grep memory-limit jobs/$job/result
 job=$(blixard run 'trap "" TERM; echo on; sleep 1000' grace=1s)
 grep -m 1 on jobs/$job/out; blixard cancel $job; cat jobs/$job/wait
 while ls -d /sys/fs/cgroup/blixard/*.jobs/*-* > /tmp/groups 2> /tmp/none; do sleep 1; done
-echo 'no group of a job is left'
+echo 'no job cgroup is left'
 "#;
 
 /// Makes systemd pid 1. It runs /node once the guest is up.
 const SYSTEMD: &str = r#"
-# Else it would enable whatever there is.
+# Without a machine id, systemd treats this as a first boot and enables every unit.
 echo 0123456789abcdef0123456789abcdef > etc/machine-id
 units=etc/systemd/system
 mkdir -p $units/multi-user.target.wants
@@ -53,7 +53,7 @@ ln -s /usr/lib/systemd/system/multi-user.target $units/default.target
 ln -s ../typed.service $units/multi-user.target.wants
 mkdir $units/blixard.service.d
 printf '[Service]\nStandardError=file:/trace\n' > $units/blixard.service.d/trace.conf
-printf 'ExecStopPost=sh -c "grep -h goes.down /trace > /dev/console"\n' >> $units/blixard.service.d/trace.conf
+printf 'ExecStopPost=sh -c "grep -h host.is.shutting.down /trace > /dev/console"\n' >> $units/blixard.service.d/trace.conf
 cat > $units/typed.service <<'END'
 [Service]
 Type=oneshot
@@ -62,7 +62,7 @@ END
 exec chroot . /usr/lib/systemd/systemd
 "#;
 
-/// Takes the README's systemd service through a start, a kill, a stop and a reboot.
+/// Takes the systemd service of docs/operations.md through a start, a kill, a stop and a reboot.
 const SERVICE: &str = r#"
 export PATH=/usr/local/bin:/usr/bin HOME=/root
 exec > /dev/console 2>&1 < /dev/null
@@ -84,7 +84,7 @@ grep -m 1 on $tree/jobs/$job/out
 until grep -q '^pid [0-9]' $tree/jobs/$job/status; do sleep 1; done
 state first
 before=$(pids)
-# Emulated by what is emulated, it would take most of the time.
+# Under nested emulation the guest would use most of the CPU time.
 echo pause > $tree/vms/web/ctl
 kill -KILL $(systemctl show --value --property MainPID blixard)
 until [ -e $tree/status ]; do sleep 1; done
@@ -128,7 +128,7 @@ mod guest {
             "\nit ended with 3\n",
             "\nfailed\nmemory-limit reached\n",
             "\non\ncancelled\n",
-            "\nno group of a job is left\n",
+            "\nno job cgroup is left\n",
         ];
         assert_contains_all(&console, &expected);
     }
@@ -143,7 +143,7 @@ mod guest {
             "\nthey are the same\n",
             "\nfailed\non\nit read so\nexit code 5\n",
             "\nwithout a cluster: 78, 0 restarts\n",
-            "the host goes down: its guests are asked to power off guests=1\n",
+            "the host is shutting down: asking its guests to power off guests=1\n",
         ];
         assert_contains_all(&console, &expected);
     }

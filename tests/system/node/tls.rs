@@ -114,13 +114,16 @@ async fn invalid_certificates_are_rejected_with_a_reason() {
     let serial = list.lines().find(|line| line.contains("  ann  ")).unwrap().split(' ').next().unwrap();
     secure.node.write("users/ann/ctl", &format!("revoke cert={serial}")).unwrap();
     let cases: &[(Option<ClientCert>, &str)] = &[
-        (None, "the client has shown no certificate"),
-        (Some(issue_cert(&other, &client, (2020, 2100))), "it is not signed by this cluster's authority"),
+        (None, "the client presented no certificate"),
+        (Some(issue_cert(&other, &client, (2020, 2100))), "it is not signed by this cluster's CA"),
         (Some(issue_cert(&own, &client, (2020, 2021))), "it expired at 2021-01-01T00:00:00.000Z"),
         (Some(issue_cert(&own, &client, (2100, 2101))), "it is not valid before 2100-01-01T00:00:00.000Z"),
-        (Some(issue_cert(&own, &both, (2020, 2100))), "it is a node's, of 'ann', and a user's is needed"),
-        (Some(issue_cert(&own, &[], (2020, 2100))), "it is neither a user's nor a node's, of 'ann'"),
-        (Some(read_pem(&secure.node.data().join("ca/node.pem"))), "it is a node's"),
+        (
+            Some(issue_cert(&own, &both, (2020, 2100))),
+            "it is a node certificate for 'ann', but a user certificate is required",
+        ),
+        (Some(issue_cert(&own, &[], (2020, 2100))), "it is a certificate of another type for 'ann'"),
+        (Some(read_pem(&secure.node.data().join("ca/node.pem"))), "it is a node certificate"),
         (Some(read_pem(&secure.issue("nemo"))), "there is no user 'nemo'"),
         (Some(read_pem(&revoked)), &format!("the certificate {serial} of user 'ann' is revoked")),
     ];
@@ -129,7 +132,7 @@ async fn invalid_certificates_are_rejected_with_a_reason() {
         secure.wait_for_log(reason);
     }
     assert!(!is_accepted(&secure, Some(&valid), 5641).await, "TLS on a plain port");
-    secure.wait_for_log("it looks like TLS, which is spoken on listeners of tls! alone");
+    secure.wait_for_log("it looks like TLS, which only tls! listeners accept");
     for bytes in [TVERSION, b"GET / HTTP/1.1\r\n\r\n"] {
         let mut plain = TcpStream::connect((secure.host.as_str(), 5640)).await.unwrap();
         plain.write_all(bytes).await.unwrap();
@@ -138,12 +141,12 @@ async fn invalid_certificates_are_rejected_with_a_reason() {
         let _ = timeout(TEST_TIMEOUT, plain.read_to_end(&mut response)).await.expect("the connection is closed");
         assert!(response.len() < 8, "{response:?}");
     }
-    secure.wait_for_log("what came from the client is not TLS");
+    secure.wait_for_log("the client sent data that is not TLS");
     assert_eq!(
         timeout(TEST_TIMEOUT, silent.read(&mut [0; 1])).await.expect("the connection is closed").unwrap_or(0),
         0
     );
-    secure.wait_for_log("it has not proved who it is within 10 s");
+    secure.wait_for_log("the TLS handshake did not finish within 10 s");
     assert!(is_accepted(&secure, Some(&valid), 5640).await, "the valid certificate is still accepted");
 }
 
@@ -196,7 +199,7 @@ async fn client_verifies_the_server_certificate() {
     let identity = Identity::read(&secure.issue("ann")).unwrap();
     let stream = || async { TcpStream::connect((secure.host.as_str(), 5640)).await.unwrap() };
     let message = tls::connect(&identity, "beta.example", stream().await).await.err().unwrap();
-    let names = format!("it is not for beta.example, only for {}", secure.host);
+    let names = format!("it is not valid for beta.example, only for {}", secure.host);
     assert!(message.contains(&names) && message.contains("localhost"), "{message}");
     // A user of another cluster.
     let other = tempfile::tempdir().unwrap();
@@ -204,7 +207,10 @@ async fn client_verifies_the_server_certificate() {
     let path = other.path().join("ann.pem");
     ca_stdout(other.path(), &["issue", "ann", "--out", path.to_str().unwrap()]);
     let message = tls::connect(&Identity::read(&path).unwrap(), &secure.host, stream().await).await.err().unwrap();
-    assert!(message.contains("the server's certificate is not taken: it is not signed by this cluster's"), "{message}");
+    assert!(
+        message.contains("the server's certificate was rejected: it is not signed by this cluster's CA"),
+        "{message}"
+    );
 }
 
 #[test]
@@ -212,9 +218,9 @@ fn bad_identity_file_gives_a_specific_error() {
     let dir = tempfile::tempdir().unwrap();
     let (data, path) = (dir.path().join("data"), dir.path().join("ann.pem"));
     let message = |path: &Path| Identity::read(path).unwrap_err().to_string();
-    assert!(message(&path).contains("a user's by 'blixard ca issue NAME'"), "{}", message(&path));
-    assert!(ca_error(&data, &["issue", "ann"]).contains("since 'blixard cluster init'"));
-    assert!(ca_error(&data, &["list"]).contains("there is no authority's key in"));
+    assert!(message(&path).contains("'blixard ca issue NAME' a user's"), "{}", message(&path));
+    assert!(ca_error(&data, &["issue", "ann"]).contains("after 'blixard cluster init'"));
+    assert!(ca_error(&data, &["list"]).contains("CA key not found in"));
     init_cluster(&data, &["--node", "alpha", "--advertise", "alpha.example"]);
     let node = Identity::read(&data.join("ca/node.pem")).unwrap();
     let hosts = ["alpha.example", "alpha", "localhost", "127.0.0.1", "::1"];
@@ -229,7 +235,7 @@ fn bad_identity_file_gives_a_specific_error() {
     assert_eq!(std::fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
     std::fs::set_permissions(&path, mode(0o640)).unwrap();
     assert!(
-        message(&path).contains("has mode 0640, so that others can read its private key; chmod 600"),
+        message(&path).contains("has mode 0640, so other users can read its private key; chmod 600"),
         "{}",
         message(&path)
     );
@@ -248,8 +254,8 @@ fn bad_identity_file_gives_a_specific_error() {
     }
     let key = data.join("ca/ca.key");
     std::fs::set_permissions(&key, mode(0o644)).unwrap();
-    assert!(ca_error(&data, &["issue", "bob"]).contains("mode 0644, so that others can read the authority's"));
-    assert!(ca_error(&data, &["revoke", "zoe"]).contains("no certificate that is still valid was issued here"));
+    assert!(ca_error(&data, &["issue", "bob"]).contains("mode 0644, so other users can read the CA's"));
+    assert!(ca_error(&data, &["revoke", "zoe"]).contains("this node issued no unexpired certificate"));
     assert!(ca_error(&data, &["revoke", "ann", "xyz"]).contains("invalid serial number 'xyz'"));
     let issued = std::fs::read_to_string(data.join("ca/issued")).unwrap();
     let own = issued.lines().find(|line| line.contains(" node ")).unwrap().split(' ').next().unwrap();

@@ -18,6 +18,11 @@ pub fn load_steps(name: &str) -> Vec<Step> {
     parse_steps(&std::fs::read_to_string(file).unwrap())
 }
 
+/// Reads a page under docs/.
+pub fn read_doc(name: &str) -> String {
+    std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("docs").join(name)).unwrap()
+}
+
 /// Parses a transcript.
 pub fn parse_steps(text: &str) -> Vec<Step> {
     let mut steps: Vec<Step> = Vec::new();
@@ -90,10 +95,10 @@ pub fn run_transcript(node: &Node, shell: &str, name: &str) {
 mod guest {
     use super::*;
 
-    /// Runs the README's commands for the second shell.
+    /// Runs the first VM example in docs/getting-started.md.
     #[test]
-    fn what_the_readme_shows() {
-        let text = std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("README.md")).unwrap();
+    fn getting_started_vm_example_works() {
+        let text = read_doc("getting-started.md");
         let (_, after) = text.split_once("the built-in image `tiny`:\n\n").unwrap();
         let command: Vec<&str> = after.lines().map_while(|l| l.strip_prefix("    ")).collect();
         assert!(command.len() > 5 && command[0] == "cd /n/blixard", "{command:#?}");

@@ -2,6 +2,7 @@
 
 use super::fixture::Node;
 use super::secure_node::{SecureNode, ca_stdout, poll_until};
+use super::transcripts::read_doc;
 use blixard::ninep::client::{Client, ClientError};
 use blixard::ninep::linux::open;
 use std::path::Path;
@@ -141,7 +142,8 @@ fn revoking_a_certificate_aborts_its_blocked_reads() {
     poll_until("the read to block", || sessions(&secure.node).iter().any(|row| row[1] == "vic" && row[waiting] == "1"));
     ca_stdout(&secure.node.data(), &["revoke", "vic"]);
     let ended = blocked.wait_with_output().unwrap();
-    assert!(!ended.status.success() && output_text(&ended).contains("the connection to the server has ended"));
+    let reports = ["the connection to the server is closed", "the connection to the server closed before its reply"];
+    assert!(!ended.status.success() && reports.iter().any(|report| output_text(&ended).contains(report)), "{ended:?}");
     secure.wait_for_log("a connection was closed");
     secure.wait_for_log("of user 'vic' is revoked");
     assert!(!cat("me").wait_with_output().unwrap().status.success(), "the revoked certificate cannot reconnect");
@@ -177,7 +179,7 @@ async fn deleting_a_user_or_changing_its_uid_disconnects_it() {
     secure.node.write("users/new", "name=other role=admin").unwrap();
     secure.node.write("users/root/ctl", "set uid=77").unwrap();
     waiting.await.unwrap();
-    secure.wait_for_log("user 'root' is 'none' by now");
+    secure.wait_for_log("user 'root' now maps to 'none'");
 }
 
 /// Lists a directory through the CLI.
@@ -231,7 +233,7 @@ async fn confined_user_sees_only_its_subtree_over_any_frontend() {
     let waiting = tokio::spawn(async move { while events.read(0).await.is_ok() {} });
     secure.node.write("users/con/ctl", "set within=vms/2").unwrap();
     waiting.await.unwrap();
-    secure.wait_for_log("user 'con' is confined otherwise by now");
+    secure.wait_for_log("the confinement of user 'con' has changed");
     assert_eq!(by_mount("ls vms"), "2 hidden ");
 }
 
@@ -303,13 +305,11 @@ fn run_examples(document: &str) -> (SecureNode, String) {
     (secure, transcript)
 }
 
-fn read_repo_file(file: &str) -> String {
-    std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join(file)).unwrap()
-}
-
 #[test]
-fn user_docs_examples_work() {
-    let (secure, transcript) = run_examples(&read_repo_file("docs/users.md"));
+fn security_docs_examples_work() {
+    let docs = read_doc("security.md");
+    let (_, after_quick_start) = docs.split_once("## Authentication\n").unwrap();
+    let (secure, transcript) = run_examples(after_quick_start);
     for expected in ["\nuid 54321\n", "user ann\nrole viewer\n", "  user  ann  ", "beta.pem"] {
         assert!(transcript.contains(expected), "{expected}: {transcript}");
     }
@@ -317,8 +317,8 @@ fn user_docs_examples_work() {
 }
 
 #[test]
-fn readme_user_examples_work() {
-    let readme = read_repo_file("README.md");
-    let (_, part) = readme.split_once("## Who may do what\n").unwrap();
+fn security_quick_start_works() {
+    let docs = read_doc("security.md");
+    let (_, part) = docs.split_once("## Quick start\n").unwrap();
     run_examples(part.split("\n## ").next().unwrap());
 }

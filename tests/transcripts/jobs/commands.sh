@@ -9,10 +9,10 @@ apple
 pear
 0
 $ blixard run 'kill -9 $$' -f 2>&1; echo $?
-blixard: job 4: failed: it was ended by signal 9
+blixard: job 4: failed: it was killed by signal 9
 137
 $ blixard run 'sleep 1000' timeout=200ms -f 2>&1; echo $?
-blixard: job 5: timed-out: it took longer than its timeout
+blixard: job 5: timed-out: it exceeded its timeout
 124
 $ blixard run 'echo $BLIXARD_ATTEMPT; exit 9' retries=1 backoff=4s -f 2>/dev/null; echo $?
 1
@@ -48,6 +48,6 @@ $ blixard cancel 1 2>&1; echo $?
 blixard: jobs/1...
 1
 # On a terminal, the CLI shows a progress message while it waits.
-$ script -qec "blixard run 'sleep 1; echo done' --follow" /dev/null | tr '\r' '\n' | grep -o 'job [0-9]*: has printed nothing yet\|done' | sed 's/[0-9][0-9]*/N/' | uniq
-job N: has printed nothing yet
+$ script -qec "blixard run 'sleep 1; echo done' --follow" /dev/null | tr '\r' '\n' | grep -o 'job [0-9]*: no output yet\|done' | sed 's/[0-9][0-9]*/N/' | uniq
+job N: no output yet
 done

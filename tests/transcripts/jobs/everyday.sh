@@ -34,12 +34,12 @@ one
 no
 $ grep -E '^(exit|error) ' jobs/$id/status
 exit code 4
-error it ended with code 4
+error it exited with code 4
 # Invalid requests fail at the write.
 $ echo 'cmd=true timeout=soon' > jobs/new 2>/dev/null || tail -n 1 err
 ...timeout...soon...
 $ echo more > jobs/$id/in 2>/dev/null || tail -n 1 err
-...job 3 has ended...
+...job 3 cannot accept input (busy): it has finished...
 # Cancellation and timeouts.
 $ id=$(blixard new jobs cmd='trap "echo bye; exit 0" TERM; echo on; while :; do sleep 0.1; done')
 $ grep -m 1 on jobs/$id/out
@@ -51,7 +51,7 @@ bye
 $ echo 'cmd="sleep 1000" timeout=200ms' > jobs/new; cat jobs/5/wait
 timed-out
 $ grep ^error jobs/5/status
-error it took longer than its timeout
+error it exceeded its timeout
 # Retries: each attempt gets its number in the environment.
 $ echo 'cmd="echo try $BLIXARD_ATTEMPT of $BLIXARD_JOB; exit 1" retries=2 backoff=10ms' > jobs/new; cat jobs/6/wait jobs/6/out
 dead
@@ -59,7 +59,7 @@ try 3 of 6
 $ grep -E '^(attempt|failures|error) ' jobs/6/status
 attempt 3
 failures 3
-error it ended with code 1
+error it exited with code 1
 $ echo retry > jobs/6/ctl; grep -m 1 -o 'starting generation 4' jobs/6/events
 starting generation 4
 # Dependencies.
@@ -69,11 +69,11 @@ cancelled
 succeeded
 anyhow
 $ grep ^error jobs/$then/status
-error job 7, for which it waited, did not succeed; when=any-end would not mind
+error its dependency, job 7, did not succeed; use when=any-end to run regardless
 # Delayed start and limited retention.
 $ id=$(blixard run 'echo later' at=1h); cat jobs/$id/state jobs/$id/why
 pending
-it waits until ...
+waiting until ...
 $ echo cancel > jobs/$id/ctl; cat jobs/$id/wait
 cancelled
 $ id=$(blixard run 'echo soon' at=300ms); cat jobs/$id/wait jobs/$id/out

@@ -11,7 +11,7 @@ mkdir: cannot create directory 'vms/mine': Unknown error 526
 $ rm vms/$id/ctl
 rm: cannot remove 'vms/.../ctl': Unknown error 526
 $ tail -n 2 err
-...no permission for mkdir 'mine': to make one, write attributes to /vms/new
+...no permission for mkdir 'mine': to create an object, write attributes to /vms/new
 ...no permission to rm 'ctl': it belongs to its object; rmdir deletes the object
 $ rmdir vms/$name && cat vms/$id/state
 cat: vms/...: No such file or directory

@@ -1,4 +1,4 @@
-//! README's first example, with a Debian cloud image. A boot under emulation takes minutes, so one test checks
+//! The cloud image example of docs/getting-started.md. A boot under emulation takes minutes, so one test checks
 //! everything.
 
 use crate::cluster::lab::{Lab, Node, cluster_with_config, wait_for};

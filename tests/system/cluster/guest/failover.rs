@@ -163,7 +163,7 @@ impl Fixture {
 
     /// Asserts that the owner has logged that the VM moved.
     fn assert_owner_logged_move(&self) {
-        let (vm, message) = (format!("vm={}", self.id), "its machine has ended here, and the vm is another node's");
+        let (vm, message) = (format!("vm={}", self.id), "the process has exited here; the vm has since moved");
         let trace = self.nodes[self.owner].log_text();
         assert!(trace.lines().any(|line| line.contains(&vm) && line.contains(message)), "{trace}");
     }

@@ -76,7 +76,7 @@ fn owner_only_files_are_forwarded() {
     let started = Instant::now();
     let error = nodes[other].try_read("vms/web/log").unwrap_err();
     assert!(error.contains("Host is down") && started.elapsed() < TEST_TIMEOUT, "{error}");
-    assert!(nodes[other].read("err").contains(&format!("node '{owner_name}', which has it, can't be asked")));
+    assert!(nodes[other].read("err").contains(&format!("node '{owner_name}', which has the file, cannot be reached")));
     for path in ["vms/web/stats", &format!("nodes/{owner_name}/stats")] {
         let error = nodes[other].try_read(path).unwrap_err();
         assert!(error.contains("Host is down"), "{path}: {error}");
@@ -99,7 +99,7 @@ fn a_drained_node_ends_up_empty() {
     alpha.write(&format!("vms/{id}/ctl"), "start\n").unwrap();
     assert_eq!(alpha.read(&format!("vms/{id}/wait")), "running\n");
     assert_eq!(alpha.value("vms/web/status", "node").unwrap(), "beta");
-    assert_eq!(alpha.value("vms/web/status", "why").unwrap(), "it asks for node=beta");
+    assert_eq!(alpha.value("vms/web/status", "why").unwrap(), "it requires node=beta");
     wait_for("the guest", || alpha.value("vms/web/status", "guest").is_some_and(|guest| guest == "ready"));
     alpha.write("nodes/beta/ctl", "drain\n").unwrap();
     wait_for("the reason why the vm stays", || {
@@ -147,7 +147,7 @@ fn forgotten_node_kills_its_workloads_when_it_returns() {
     assert_eq!(pids.iter().filter(is_running).count(), 2, "no daemon was running to kill them");
     nodes[2].spawn(&[]);
     let log = nodes[2].await_exit();
-    assert!(log.contains("removed from the cluster, and what ran here of it has ended"), "{log}");
+    assert!(log.contains("removed from the cluster, and its VMs and jobs have been stopped"), "{log}");
     assert_eq!(pids.iter().filter(is_running).count(), 0, "{log}");
     // The disk is set aside, so that a later VM with the same id does not inherit it.
     let vms = nodes[2].data().join("vms");
@@ -223,14 +223,14 @@ impl Drop for ClusterScript {
     }
 }
 
-/// Runs the README's commands for `./run --cluster 3`, with this test's directories substituted.
+/// Runs the commands in docs/clusters.md for `./run --cluster 3`, with this test's directories substituted.
 #[test]
-fn what_the_readme_shows() {
+fn cluster_docs_example_works() {
     let (dir, name) = (tempfile::Builder::new().prefix("c").tempdir().unwrap(), format!("bx{}r", std::process::id()));
     let mut script = ClusterScript { dir, name, process: None };
     script.start();
-    let readme = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/README.md")).unwrap();
-    let (_, section) = readme.split_once("## Three machines, one tree\n").unwrap();
+    let page = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/docs/clusters.md")).unwrap();
+    let (_, section) = page.split_once("## Try it on one machine\n").unwrap();
     let (_, part) = section.split_once("In another shell (the tests type these lines):\n").unwrap();
     let typed: Vec<&str> = part.split("\n## ").next().unwrap().lines().filter_map(|l| l.strip_prefix("    ")).collect();
     assert!(typed.len() >= 8, "{typed:?}");

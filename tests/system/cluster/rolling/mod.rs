@@ -28,7 +28,7 @@ fn assert_new_format_refused(nodes: &[Node], old: &[&str]) {
         assert_eq!(refused.raw_os_error(), Some(Errno::AGAIN.raw_os_error()), "{refused}");
         let err = node.read("err");
         let message = err.lines().last().unwrap();
-        let newest = format!("can't read this command yet (format {ENTRY_FORMAT}): upgrade it first");
+        let newest = format!("cannot read this command yet (format {ENTRY_FORMAT}): upgrade it first");
         assert!(message.contains(&newest), "{message}");
         assert!(
             old.iter().any(|name| message.contains(&format!("node '{name}'"))),
@@ -85,7 +85,7 @@ fn rolling_upgrade_loses_no_write() {
                 })
                 .collect();
             replaced.stop();
-            for warning in ["that this node goes down", "commands still on their way"] {
+            for warning in ["this node's shutdown", "commands still in flight"] {
                 assert!(!replaced.log_text().contains(warning), "the shutdown was not clean");
             }
             // The node is down, and becomes lost when its lease expires.
@@ -108,7 +108,7 @@ fn rolling_upgrade_loses_no_write() {
     nodes[2].stop();
     nodes[2].program = older_binary();
     let refused = nodes[2].start_error(&[]);
-    assert!(refused.contains("is another version's") && refused.contains("nothing was changed"), "{refused}");
+    assert!(refused.contains("was written by another version") && refused.contains("nothing was changed"), "{refused}");
     nodes[2].program = env!("CARGO_BIN_EXE_blixard").into();
     nodes[2].start(&[]);
     await_convergence(&nodes);
@@ -154,9 +154,12 @@ fn node_with_an_incompatible_format_cannot_join() {
     let (entries, snapshots) = (ENTRY_FORMAT - 1, (STATE_FORMAT_MIN - 1).to_string());
     let newer = (STATE_FORMAT + 1).to_string();
     let others: [(&[&str], String); 3] = [
-        (&["--snapshots", &newer], format!("this cluster's snapshots have format {STATE_FORMAT}, and blixard ")),
-        (&[], format!("knows entries up to format {entries}, and this cluster writes format {ENTRY_FORMAT}: upgrade")),
-        (&["--snapshots", &snapshots], format!("this cluster's snapshots have format {STATE_FORMAT}, and blixard ")),
+        (&["--snapshots", &newer], format!("this cluster's snapshots have format {STATE_FORMAT}, but blixard ")),
+        (
+            &[],
+            format!("supports entries up to format {entries}, but this cluster writes format {ENTRY_FORMAT}: upgrade"),
+        ),
+        (&["--snapshots", &snapshots], format!("this cluster's snapshots have format {STATE_FORMAT}, but blixard ")),
     ];
     beta.program = older_binary();
     for (extra_args, reason) in others {

@@ -123,6 +123,7 @@ fn the_previous_release_is_upgraded_node_by_node_and_no_guest_restarts() {
     nodes[2].stop();
     nodes[2].program = previous;
     let refusal = nodes[2].start_error(&[]);
+    // The previous release's wording.
     assert!(refusal.contains("is another version's"), "{refusal}");
     nodes[2].program = current.to_owned();
     nodes[2].start(&[]);

@@ -124,13 +124,13 @@ async fn launch_without_a_valid_deadline_starts_nothing() {
         let file = fenced.fixture.dir.path().join("wrong");
         std::fs::write(&file, text).unwrap();
         let error = refused(&qemu, generation, file, 1).await;
-        assert!(error.to_string().contains("it is no deadline"), "{error}");
+        assert!(error.to_string().contains("the deadline file is malformed"), "{error}");
     }
     let error = refused(&Qemu::new("qemu-system-x86_64"), 7, deadline_path.clone(), 1).await;
     assert!(error.to_string().contains("ha=stay"), "{error}");
     let missing = Qemu::new("qemu-system-x86_64").with_fence_binary("/nowhere/blixard".into());
     let error = refused(&missing, 8, deadline_path.clone(), 1).await;
-    assert!(error.to_string().contains("its fence ended at once"), "{error}");
+    assert!(error.to_string().contains("its fence exited immediately"), "{error}");
 
     let none = Qemu::new("qemu-that-is-not-there").with_fence_binary(env!("CARGO_BIN_EXE_blixard").into());
     let error = none.launch(&fenced.machine(9), &|_: &VmProcessId| Ok(())).await.err().unwrap();
@@ -144,7 +144,7 @@ async fn killing_the_fence_kills_the_vm() {
     let instance = fenced.fixture.launch(&qemu, &fenced.machine(1)).await.unwrap();
     signal(fence_of(&*instance), Signal::KILL);
     let exit = with_timeout("the exit", instance.exited()).await;
-    assert!(matches!(&exit, VmExit::Crashed(reason) if reason.contains("killed from outside")), "{exit:?}");
+    assert!(matches!(&exit, VmExit::Crashed(reason) if reason.contains("killed externally")), "{exit:?}");
     assert_eq!(fenced.processes(), Vec::<u32>::new());
     assert!(!was_fenced(&fenced.machine(1).run_dir));
 }

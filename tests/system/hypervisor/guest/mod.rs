@@ -44,7 +44,7 @@ async fn qemu_is_adopted_and_killed() {
 }
 
 #[tokio::test]
-async fn a_guest_answers_prints_and_types() {
+async fn agent_and_console_work_across_a_reboot() {
     let (fixture, qemu) = (Fixture::new(), qemu());
     let machine = fixture.machine(1);
     let instance = fixture.launch(&qemu, &machine).await.unwrap();
@@ -119,7 +119,7 @@ async fn external_kill_is_reported_as_a_crash() {
     let pid = rustix::process::Pid::from_raw(instance.record().pid as i32).unwrap();
     rustix::process::kill_process(pid, rustix::process::Signal::KILL).unwrap();
     assert!(matches!(with_timeout("gone", instance.exited()).await, VmExit::Crashed(reason) if reason.contains(
-            "killed from outside")));
+            "killed externally")));
 }
 
 #[tokio::test]

@@ -57,7 +57,7 @@ impl Fixture {
         poll_until("the next generation", || status("generation").as_deref() == Some("2"));
         assert_eq!(self.node.wait(self.fenced), "running");
         assert!(self.pid(self.fenced).is_some());
-        self.node.wait_line(&format!("vms/{}/events", self.fenced), "ended by its fence");
+        self.node.wait_line(&format!("vms/{}/events", self.fenced), "killed by its fence");
         assert!(matches!(status("failures").as_deref(), None | Some("0")), "{:?}", status("failures"));
     }
 }
@@ -114,7 +114,7 @@ fn guest_dies_with_its_fence_and_is_retried() {
     let fence = parent(fixture.pid(fixture.fenced).unwrap()).unwrap().unwrap();
     let pid = rustix::process::Pid::from_raw(fence as i32).unwrap();
     rustix::process::kill_process(pid, Signal::KILL).unwrap();
-    fixture.node.wait_line(&format!("vms/{}/events", fixture.fenced), "killed from outside");
+    fixture.node.wait_line(&format!("vms/{}/events", fixture.fenced), "killed externally");
     let generation = || fixture.node.value(&format!("vms/{}/status", fixture.fenced), "generation");
     poll_until("the next generation", || generation().as_deref() == Some("2"));
     assert_eq!(fixture.node.wait(fixture.fenced), "running");

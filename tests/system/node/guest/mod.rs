@@ -126,8 +126,7 @@ fn disk_contents_survive_a_stop() {
     node.delete(id);
 }
 
-/// systemd's answer is the only thing here that is not real: tests/system/node/machine.rs has the real one, where a
-/// guest would boot for minutes.
+/// `systemctl` is faked. node/systemd.rs uses the real one, but there a nested guest would take minutes to boot.
 #[test]
 fn host_shutdown_powers_guests_off() {
     let mut node = Node::qemu();
@@ -226,7 +225,7 @@ fn kill_overrides_a_restart_and_a_panic_is_a_crash() {
     node.wait_line(&format!("vms/{id}/events"), "guest ready generation 3");
     node.type_at_console(id, "echo c > /proc/sysrq-trigger", "Kernel panic");
     node.wait_line(&format!("vms/{id}/events"), "failed");
-    assert!(node.value(&format!("vms/{id}/status"), "error").unwrap().contains("has panicked"));
+    assert!(node.value(&format!("vms/{id}/status"), "error").unwrap().contains("the guest kernel panicked"));
     node.delete(id);
 }
 
@@ -305,7 +304,8 @@ fn copied_data_dir_is_refused_and_the_guest_keeps_running() {
     // A daemon that was not refused would keep running.
     refused.kill().unwrap();
     refused.wait().unwrap();
-    let (log_text, reason) = (copy.log_text(), format!("vm {id} runs on with its disk in {}", node.data().display()));
+    let (log_text, reason) =
+        (copy.log_text(), format!("vm {id} is still running with its disk in {}", node.data().display()));
     assert!(stdout.is_empty() && log_text.contains(&reason), "{stdout}{log_text}");
     assert_eq!((processes.len(), node.qemu_processes()), (1, processes));
 }
@@ -325,10 +325,10 @@ echo start > vms/$id/ctl
 cat vms/$id/wait
 timeout 300 grep -m 1 -o 'guest ready' vms/$id/events
 cat nodes/*/status
-# What the guest does to its host: 9P from its console, by way of its gateway, which is the host's own loopback.
+# The guest speaks 9P to its gateway, which is the host's loopback.
 exec 4<>vms/$id/console
-for says in "$ME" "$NEW"; do
-    echo "{ printf '$says'; sleep 2; } | nc 10.42.0.1 $PORT | od -An -v -tx1 | tr -d ' \n'; echo =host-\$((40 + 2))" >&4
+for requests in "$ME" "$NEW"; do
+    echo "{ printf '$requests'; sleep 2; } | nc 10.42.0.1 $PORT | od -An -v -tx1 | tr -d ' \n'; echo =host-\$((40 + 2))" >&4
     timeout 300 sed -u '/=host-42/q' <&4
 done
 exec 4<&-

@@ -1,13 +1,8 @@
-//! Runs the job examples in README.md and docs/jobs.md and checks their output.
+//! Runs the job examples in docs/getting-started.md and docs/jobs.md and checks their output.
 
 use super::{delete_jobs_and_assert_clean, read_text};
 use crate::node::fixture::Node;
-use crate::node::transcripts::{check_output, parse_steps, to_script};
-use std::path::Path;
-
-fn read_repo_file(file: &str) -> String {
-    std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join(file)).unwrap()
-}
+use crate::node::transcripts::{check_output, parse_steps, read_doc, to_script};
 
 /// The indented example lines of a Markdown text: commands and their output.
 fn example_lines(text: &str) -> String {
@@ -16,7 +11,7 @@ fn example_lines(text: &str) -> String {
 
 #[test]
 fn job_docs_examples_work() {
-    let docs = read_repo_file("docs/jobs.md");
+    let docs = read_doc("jobs.md");
     let (_, part) = docs.split_once("## Where it runs\n").unwrap();
     let commands = parse_steps(&example_lines(part));
     assert!(commands.len() > 15, "{}", commands.len());
@@ -30,9 +25,9 @@ fn job_docs_examples_work() {
 }
 
 #[test]
-fn readme_job_examples_work() {
-    let readme = read_repo_file("README.md");
-    let (_, part) = readme.split_once("## Jobs\n").unwrap();
+fn getting_started_job_examples_work() {
+    let docs = read_doc("getting-started.md");
+    let (_, part) = docs.split_once("## Jobs\n").unwrap();
     let commands = example_lines(part.split("\n## ").next().unwrap());
     assert!(commands.lines().count() > 10 && commands.starts_with("cd /n/blixard/jobs\n"), "{commands}");
     let node = Node::qemu();
@@ -42,7 +37,7 @@ fn readme_job_examples_work() {
     assert!(output.status.success(), "{transcript}");
     let lines = [
         "succeeded\n      1 apple\n      2 pear\nstate succeeded\n",
-        "working\nit ended with 3\nit waits for job 3\nfirst\nsucceeded\n",
+        "working\nit ended with 3\nwaiting for job 3\nfirst\nsucceeded\n",
         "on\ncancelled\n",
         "  /etc/passwd\n",
         "\nexit code 0\n",

@@ -26,7 +26,7 @@ fn job_runs_in_its_own_vm() {
     assert_eq!(refused("cmd=true image=tony\n"), 2);
     assert!(node.read("err").contains("image 'tony' was not found: did you mean 'tiny'?"), "{}", node.read("err"));
     assert_eq!(refused("cmd=true isolation=vm\n"), 22);
-    assert!(node.read("err").contains("image= is missing"), "{}", node.read("err"));
+    assert!(node.read("err").contains("isolation=vm requires image="), "{}", node.read("err"));
 
     let id = new_job(&node, "cmd='uname -r; sort; cat /etc/hostname; exit 4' image=tiny memory=128M in=open");
     node.write(&format!("jobs/{id}/in"), "pear\napple\n").unwrap();
@@ -49,7 +49,7 @@ fn several_jobs_run_in_an_existing_vm() {
     let mut node = Node::qemu();
     let vm = node.new_vm("name=web image=tiny memory=192M").unwrap();
     let waiting = new_job(&node, "cmd='cat /seen; echo out; echo err >&2; cat' vm=web in=open");
-    assert!(read_text(&node, &format!("jobs/{waiting}/why")).contains(&format!("has no vm {vm} whose guest answers")));
+    assert!(read_text(&node, &format!("jobs/{waiting}/why")).contains(&format!("cannot run it in vm {vm}")));
     node.write(&format!("vms/{vm}/ctl"), "start\n").unwrap();
     wait_for(&node, "the guest", || node.value("vms/web/status", "guest").as_deref() == Some("ready"));
     // Two jobs run at once. Each has its own work directory, but they share the VM's file system.
@@ -81,7 +81,7 @@ fn several_jobs_run_in_an_existing_vm() {
     wait_for(&node, "the job to start", || stdout_so_far(&node, lost) == "on\n");
     node.write(&format!("vms/{vm}/ctl"), "kill\n").unwrap();
     assert_eq!(final_state(&node, lost), "failed");
-    assert!(read_text(&node, &format!("jobs/{lost}/status")).contains("its VM has gone"));
+    assert!(read_text(&node, &format!("jobs/{lost}/status")).contains("the VM went away"));
     node.wait(vm);
     node.delete(vm);
     // The VMs' shared network stays, but nothing of the jobs does.
@@ -135,7 +135,7 @@ fn run_jobs_with_kills(jobs: u64, pause_ms: u64) {
         // The only window in which a kill costs an attempt. That attempt has not run anything.
         let events = node.shell("sh", &format!("sed -E '/ (succeeded|failed)/q' jobs/{id}/events")).stdout;
         let interrupted =
-            String::from_utf8(events).unwrap().matches("the daemon went while it gave the job its machine").count();
+            String::from_utf8(events).unwrap().matches("the daemon exited while handing the VM to the job").count();
         let attempt = format!("\nattempt {}\n", 1 + interrupted);
         assert!(result.contains(&attempt), "the job was lost and rerun: {}", node.log_text());
         assert!(job_stdout(&node, id) == lines, "{id}: {result}");

@@ -217,7 +217,7 @@ fn oversized_input_cancels_the_job() {
     let node = Node::qemu();
     let oversized = node.shell("sh", "head -c 2M /dev/zero | blixard run 'wc -c' -i -f");
     let transcript = String::from_utf8_lossy(&oversized.stderr);
-    assert!(transcript.contains("a job is given 1024 KiB to read at most"), "{transcript}");
+    assert!(transcript.contains("input exceeds the limit of 1024 KiB"), "{transcript}");
     assert_eq!(oversized.status.code(), Some(125), "the code is distinct from a job's");
     assert_eq!(final_state(&node, 1), "cancelled");
     assert_eq!(job_stdout(&node, 1), "");
@@ -244,7 +244,7 @@ fn partial_input_resumes_by_idempotency_key() {
     cut.wait().unwrap();
     node.start();
     let other = node.shell("sh", "seq 2 4 | blixard run 'wc -l' -i -f id=cut");
-    assert!(other.status.code() == Some(125) && lossy_text(&other.stderr).contains("job 2 was given something else"));
+    assert!(other.status.code() == Some(125) && lossy_text(&other.stderr).contains("job 2 already received different"));
     let complete = node.shell("sh", "seq 3 | blixard run 'wc -l' -i -f id=cut");
     assert_eq!((&*lossy_text(&complete.stdout), complete.status.code()), ("3\n", Some(0)));
     delete_jobs_and_assert_clean(&node);
@@ -285,12 +285,12 @@ fn input_directory_is_delivered_completely_or_not_at_all() {
     let archive = node.shell("sh", "d=$(mktemp -d) && echo 1 > $d/a && tar -C $d -c a; rm -r $d").stdout;
     std::fs::write(node.mount().join(format!("jobs/{cut}/in")), &archive[..1_024]).unwrap();
     assert_eq!((final_state(&node, cut), job_stdout(&node, cut)), ("failed".to_owned(), String::new()));
-    assert!(node.read(&format!("jobs/{cut}/result")).contains("no whole tar archive"));
+    assert!(node.read(&format!("jobs/{cut}/result")).contains("not a complete tar archive"));
     // A file that cannot be collected is reported.
     let pipe = new_job(&node, "cmd='mkfifo p'");
     assert_eq!(final_state(&node, pipe), "succeeded");
     let result = node.read(&format!("jobs/{pipe}/result"));
-    assert!(result.contains("files-lost p: neither a file nor a folder nor a link\n"), "{result}");
+    assert!(result.contains("files-lost p: not a regular file, directory or link\n"), "{result}");
     delete_jobs_and_assert_clean(&node);
 }
 

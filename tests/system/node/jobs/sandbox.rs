@@ -56,10 +56,7 @@ fn output_memory_and_disk_limits_apply() {
 
     let (_, result) = run_job(&node, "cmd='exec tail /dev/zero' memory=16M disk=1M", "failed");
     assert!(result.contains("\nmemory-limit reached\n"), "{result}");
-    assert!(
-        result.contains("\nerror it was ended by signal 9: it wanted more memory than memory= gives it\n"),
-        "{result}"
-    );
+    assert!(result.contains("\nerror it was killed by signal 9: it exceeded the limit set by memory=\n"), "{result}");
 
     let (id, result) =
         run_job(&node, "cmd='head -c 100000000 /dev/zero > file; stat -c %s file; exit 28' disk=4M", "failed");
