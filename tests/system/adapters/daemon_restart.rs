@@ -1,46 +1,71 @@
 //! Jobs across daemon restarts. The daemon and the shim may each be killed at any time.
 
 use super::fixture::{Fixture, processes_of, text, with_timeout};
+use crate::support::wait::wait_for_async;
 use blixard::engine::adapters::{Adapter, AdapterError, AttemptOutcome, AttemptSpec, OutputStream, ProcessAdapter};
 use blixard::engine::host::job_uid;
 use blixard::engine::host::process::{parent, start_ticks};
 use rustix::process::{Pid, Signal, kill_process};
+use serde::{Deserialize, Serialize};
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::Stdio;
+use tokio::process::{Child, Command};
 
+/// Set in a child process to the path of its [`Daemon`], as JSON.
 const DAEMON_ENV: &str = "BLIXARD_TEST_DAEMON";
 
-/// Child process entry point: acts as a daemon that starts a job and feeds it until killed. Does nothing in a normal
-/// test run.
-#[tokio::test]
-async fn a_daemon_to_be_killed() {
-    let Some(spec) = std::env::var_os(DAEMON_ENV) else { return };
-    let spec: AttemptSpec = serde_json::from_slice(&std::fs::read(spec).unwrap()).unwrap();
-    let dir = spec.run_dir.parent().unwrap().parent().unwrap();
-    let tag = std::fs::read_to_string(dir.join("tag")).unwrap();
-    let adapter = ProcessAdapter::detect(Path::new(env!("CARGO_BIN_EXE_blixard")), dir, &tag).unwrap();
-    let attempt = adapter.start(&spec).await.unwrap();
-    std::fs::write(dir.join("started"), "").unwrap();
-    // More than the job reads or a pipe holds, so the kill comes in the middle of the write.
-    let _ = attempt.feed(0, &b"line of input\n".repeat(100_000)).await;
-    std::future::pending::<()>().await;
+/// A daemon that a test can kill. The test runs itself again in a child process, and there takes the daemon's role.
+#[derive(Serialize, Deserialize)]
+struct Daemon {
+    dir: PathBuf,
+    tag: String,
+    specs: Vec<AttemptSpec>,
 }
 
-fn spawn_daemon(fixture: &Fixture, spec: &AttemptSpec) -> Child {
-    spawn_child(fixture, "lives::a_daemon_to_be_killed", spec)
-}
+impl Daemon {
+    /// Starts the child process, and waits until it has taken its role.
+    async fn spawn(fixture: &Fixture, specs: &[AttemptSpec]) -> Child {
+        let daemon = Daemon { dir: fixture.dir().to_owned(), tag: fixture.tag().to_owned(), specs: specs.to_vec() };
+        let path = fixture.dir().join("daemon.json");
+        std::fs::write(&path, serde_json::to_vec(&daemon).unwrap()).unwrap();
+        // libtest names each test's thread after the test.
+        let test = std::thread::current().name().unwrap().to_owned();
+        let mut child = Command::new(std::env::current_exe().unwrap())
+            .args(["--exact", &test, "--nocapture"])
+            .env(DAEMON_ENV, &path)
+            .stdout(Stdio::null())
+            .kill_on_drop(true)
+            .spawn()
+            .unwrap();
+        wait_for_async("the daemon to start", || {
+            assert_eq!(child.try_wait().unwrap(), None, "the child process of {test} exited");
+            !path.exists()
+        })
+        .await;
+        child
+    }
 
-/// Runs `test` in a child process and passes it `input` in a JSON file.
-fn spawn_child(fixture: &Fixture, test: &str, input: &impl serde::Serialize) -> Child {
-    let path = fixture.dir().join("told");
-    std::fs::write(&path, serde_json::to_vec(input).unwrap()).unwrap();
-    std::fs::write(fixture.dir().join("tag"), fixture.tag()).unwrap();
-    Command::new(std::env::current_exe().unwrap())
-        .args(["--exact", test, "--nocapture"])
-        .env(DAEMON_ENV, path)
-        .stdout(Stdio::null())
-        .spawn()
-        .unwrap()
+    /// `Some` in the child process. Removing the file tells the parent that the role is taken.
+    fn role() -> Option<Daemon> {
+        let path = std::env::var_os(DAEMON_ENV)?;
+        let daemon = serde_json::from_slice(&std::fs::read(&path).unwrap()).unwrap();
+        std::fs::remove_file(path).unwrap();
+        Some(daemon)
+    }
+
+    fn adapter(&self) -> ProcessAdapter {
+        ProcessAdapter::detect(Path::new(env!("CARGO_BIN_EXE_blixard")), &self.dir, &self.tag).unwrap()
+    }
+
+    /// Starts the first job, creates the file `started`, and feeds the job until this process is killed.
+    async fn start_and_feed(self) {
+        let adapter = self.adapter();
+        let attempt = adapter.start(&self.specs[0]).await.unwrap();
+        std::fs::write(self.dir.join("started"), "").unwrap();
+        // More than the job reads or a pipe holds, so the kill comes in the middle of the write.
+        let _ = attempt.feed(0, &b"line of input\n".repeat(100_000)).await;
+        std::future::pending().await
+    }
 }
 
 /// The shim's pid, from the file that it wrote.
@@ -56,30 +81,23 @@ fn zygote_pid(spec: &AttemptSpec) -> u32 {
 }
 
 async fn wait_for_exit(pid: u32) {
-    with_timeout(async {
-        while start_ticks(pid).unwrap().is_some() {
-            tokio::time::sleep(std::time::Duration::from_millis(5)).await;
-        }
-    })
-    .await;
+    wait_for_async(format!("process {pid} to exit"), || start_ticks(pid).unwrap().is_none()).await;
 }
 
 async fn wait_for_path(path: PathBuf) {
-    with_timeout(async {
-        while !path.exists() {
-            tokio::time::sleep(std::time::Duration::from_millis(5)).await;
-        }
-    })
-    .await;
+    wait_for_async(path.display(), || path.exists()).await;
 }
 
 #[tokio::test]
 async fn job_survives_a_daemon_crash_without_data_loss() {
+    if let Some(daemon) = Daemon::role() {
+        return daemon.start_and_feed().await;
+    }
     let Some(fixture) = Fixture::new() else { return };
     let mut spec =
         fixture.spec("echo begun; while [ ! -e /tmp/go ]; do sleep 0.02; done; sha256sum; echo to err >&2; exit 5");
     spec.input = true;
-    let mut first_daemon = spawn_daemon(&fixture, &spec);
+    let mut first_daemon = Daemon::spawn(&fixture, std::slice::from_ref(&spec)).await;
     wait_for_path(fixture.dir().join("started")).await;
     fixture.expect_stdout(&spec.run_dir, "begun\n").await;
     with_timeout(async {
@@ -91,8 +109,7 @@ async fn job_survives_a_daemon_crash_without_data_loss() {
     })
     .await;
     let zygote = zygote_pid(&spec);
-    first_daemon.kill().unwrap();
-    first_daemon.wait().unwrap();
+    first_daemon.kill().await.unwrap();
     wait_for_exit(zygote).await;
 
     let second_adapter = fixture.restarted_adapter();
@@ -118,13 +135,15 @@ async fn job_survives_a_daemon_crash_without_data_loss() {
 
 #[tokio::test]
 async fn timeout_while_the_daemon_is_down_is_reported_after_restart() {
+    if let Some(daemon) = Daemon::role() {
+        return daemon.start_and_feed().await;
+    }
     let Some(fixture) = Fixture::new() else { return };
     let mut spec = fixture.spec("trap '' TERM; echo for ever; while :; do sleep 1; done");
     (spec.timeout_ms, spec.grace_ms) = (Some(5_000), 100);
-    let mut first_daemon = spawn_daemon(&fixture, &spec);
+    let mut first_daemon = Daemon::spawn(&fixture, std::slice::from_ref(&spec)).await;
     wait_for_path(fixture.dir().join("started")).await;
-    first_daemon.kill().unwrap();
-    first_daemon.wait().unwrap();
+    first_daemon.kill().await.unwrap();
     // The timeout fires while no daemon runs.
     wait_for_path(spec.run_dir.join("exit")).await;
     assert_eq!(processes_of(job_uid(spec.job)), Vec::<u32>::new());
@@ -322,19 +341,13 @@ mod slow {
         futures::stream::iter(specs.to_vec()).map(one).buffered(CONCURRENCY).collect().await
     }
 
-    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn a_daemon_to_be_killed_again_and_again() {
-        let Some(input) = std::env::var_os(DAEMON_ENV) else { return };
-        let specs: Vec<AttemptSpec> = serde_json::from_slice(&std::fs::read(&input).unwrap()).unwrap();
-        let dir = Path::new(&input).parent().unwrap();
-        let tag = std::fs::read_to_string(dir.join("tag")).unwrap();
-        let adapter = ProcessAdapter::detect(Path::new(env!("CARGO_BIN_EXE_blixard")), dir, &tag).unwrap();
-        run_all(&adapter, &specs).await;
-    }
-
     /// Every exit code and output byte is correct, however often the daemon is killed.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn many_jobs_survive_repeated_daemon_kills() {
+        if let Some(daemon) = Daemon::role() {
+            run_all(&daemon.adapter(), &daemon.specs).await;
+            return std::future::pending().await;
+        }
         let Some(fixture) = Fixture::new() else { return };
         let specs: Vec<AttemptSpec> = (0..JOBS)
             .map(|n| {
@@ -343,13 +356,12 @@ mod slow {
             })
             .collect();
         for uptime_ms in [30, 60, 90, 150, 250, 400, 700, 1_100] {
-            let mut daemon = spawn_child(&fixture, "lives::slow::a_daemon_to_be_killed_again_and_again", &specs);
+            let mut daemon = Daemon::spawn(&fixture, &specs).await;
             tokio::time::sleep(Duration::from_millis(uptime_ms)).await;
-            daemon.kill().unwrap();
-            daemon.wait().unwrap();
+            daemon.kill().await.unwrap();
         }
         let adapter = fixture.restarted_adapter();
-        let exits = tokio::time::timeout(Duration::from_secs(100), run_all(&*adapter, &specs)).await.unwrap();
+        let exits = with_timeout(run_all(&*adapter, &specs)).await;
         for (n, (spec, how)) in specs.iter().zip(exits).enumerate() {
             assert_eq!(how, AttemptOutcome::Code((n % 200) as u8), "{n}");
             let lines: String = (n..=n + 2000).map(|line| format!("{line}\n")).collect();

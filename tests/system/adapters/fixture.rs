@@ -1,26 +1,23 @@
 //! Test fixture: a temporary directory with its own adapter, and helpers that run jobs in it.
 
 use crate::support::images::images;
+use crate::support::skip;
+use crate::support::wait::{self, TEST_TIMEOUT};
 use blixard::engine::adapters::{
     Adapter, AdapterError, Attempt, AttemptExit, AttemptOutcome, AttemptSpec, JobBootImage, OutputStream, PoolAdapter,
     ProcessAdapter, VmAdapter,
 };
 use blixard::engine::host::cgroups::CgroupTree;
 use blixard::engine::hypervisor::Qemu;
-use std::future::Future;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
-
-/// Longer than any step takes on a loaded host.
-pub const TEST_TIMEOUT: Duration = Duration::from_secs(300);
 
 pub const MIB: u64 = 1 << 20;
 
-/// Awaits `work` with a timeout, so that a hang fails the test.
-pub async fn with_timeout<T>(work: impl Future<Output = T>) -> T {
-    tokio::time::timeout(TEST_TIMEOUT, work).await.expect("test timed out")
+/// Awaits an adapter call, so that a hang fails the test.
+pub async fn with_timeout<T>(call: impl Future<Output = T>) -> T {
+    wait::with_timeout("the adapter", call).await
 }
 
 pub struct Fixture {
@@ -40,12 +37,12 @@ fn detect(dir: &Path, tag: &str, in_vms: bool) -> Result<Arc<dyn Adapter>, Adapt
 }
 
 impl Fixture {
-    /// A fixture for process jobs. Without root, checks that the adapter reports this and returns `None`.
+    /// A fixture for process jobs. Without root, checks that the adapter says so, reports a skip and returns `None`.
     pub fn new() -> Option<Fixture> {
         Fixture::create(None)
     }
 
-    /// A fixture for VM jobs. Returns `None` without root.
+    /// A fixture for VM jobs. Skips like [`Fixture::new`].
     pub fn with_vms() -> Option<Fixture> {
         let tiny = images().join("tiny");
         let cmdline = "quiet loglevel=4 mitigations=off cryptomgr.notests rcupdate.rcu_expedited=1".to_owned();
@@ -64,7 +61,7 @@ impl Fixture {
             }
             Err(error) if !rustix::process::geteuid().is_root() => {
                 assert!(matches!(error, AdapterError::Unavailable(ref reason) if reason.contains("root")), "{error}");
-                eprintln!("skipped: sandboxing requires root");
+                skip::because("sandboxing requires root");
                 None
             }
             Err(error) => panic!("{error}"),

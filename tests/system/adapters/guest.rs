@@ -1,6 +1,7 @@
 //! Jobs in real VMs: they behave like process jobs, and any damage stays inside the guest.
 
 use super::fixture::{Fixture, MIB, text, with_timeout};
+use crate::support::wait::wait_for_async;
 use blixard::engine::adapters::{Adapter, AdapterError, AttemptOutcome, OutputStream};
 use std::net::TcpListener;
 use std::sync::Arc;
@@ -177,16 +178,9 @@ async fn pre_booted_vms_are_used_once() {
     };
     let (first, exit) = run("echo 1 > /seen; cat /proc/sys/kernel/random/boot_id").await;
     assert_eq!(exit.outcome, AttemptOutcome::Code(0), "{exit:?}");
-    let wait_for_idle_vms = async |count: usize| {
-        with_timeout(async {
-            while pool.warm_count() < count {
-                tokio::time::sleep(Duration::from_millis(20)).await
-            }
-        })
-        .await
-    };
-    wait_for_idle_vms(2).await;
-    let (mut second, mut spec) = (Vec::new(), fixture.spec("cat /seen; cat /proc/sys/kernel/random/boot_id; exit 5"));
+    let wait_for_idle_vms = async || wait_for_async("two pre-booted VMs", || pool.warm_count() >= 2).await;
+    wait_for_idle_vms().await;
+    let mut spec = fixture.spec("cat /seen; cat /proc/sys/kernel/random/boot_id; exit 5");
     (spec.timeout_ms, spec.output_bytes_max) = (Some(30_000), 30);
     assert_eq!(fixture.dirs_with_prefix("warm-").len(), 2);
     let attempt = with_timeout(pool.start(&spec)).await.unwrap();
@@ -196,14 +190,14 @@ async fn pre_booted_vms_are_used_once() {
         (AttemptOutcome::Code(5), true),
         "the job's limits apply, not the pre-booted VM's"
     );
-    second.extend(fixture.read_output(&spec.run_dir, OutputStream::Out).await);
+    let second = fixture.read_output(&spec.run_dir, OutputStream::Out).await;
     assert_ne!(
         second[..30],
         fixture.read_output(&first.run_dir, OutputStream::Out).await[..30],
         "each job gets a different VM"
     );
     // A clean shutdown leaves no pre-booted VMs.
-    wait_for_idle_vms(2).await;
+    wait_for_idle_vms().await;
     stop.cancel();
     with_timeout(pool_task).await.unwrap();
     assert_eq!((pool.warm_count(), fixture.dirs_with_prefix("warm-").len()), (0, 0));

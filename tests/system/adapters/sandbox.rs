@@ -1,6 +1,7 @@
 //! Sandbox tests: resource limits and isolation from the host and from other jobs.
 
 use super::fixture::{Fixture, MIB, text, with_timeout};
+use crate::support::wait::wait_for_async;
 use blixard::engine::adapters::AttemptOutcome;
 use blixard::engine::host::job_uid;
 use std::net::TcpListener;
@@ -15,13 +16,7 @@ async fn fork_bomb_hits_the_pid_limit_and_dies_with_the_job() {
     spec.memory_bytes = 1_024 * MIB;
     let attempt = fixture.start(&spec).await;
     assert_eq!(fixture.read_cgroup_file(&spec, "pids.max"), "512\n");
-    with_timeout(async {
-        // The kernel counts rejected forks.
-        while fixture.read_cgroup_file(&spec, "pids.events").starts_with("max 0") {
-            tokio::time::sleep(std::time::Duration::from_millis(10)).await;
-        }
-    })
-    .await;
+    wait_for_async("a rejected fork", || !fixture.read_cgroup_file(&spec, "pids.events").starts_with("max 0")).await;
     with_timeout(attempt.cancel(0)).await.unwrap();
     assert_eq!(with_timeout(attempt.ended()).await.unwrap().outcome, AttemptOutcome::Cancelled);
     assert_eq!(fixture.processes(&spec), Vec::<u32>::new());
@@ -58,10 +53,7 @@ async fn work_dir_has_a_size_limit_separate_from_memory() {
     assert_eq!(text(&out), format!("1\n{}\nfull\ny\n", 24 * MIB));
     assert_eq!((exit.outcome, exit.out_of_memory), (AttemptOutcome::Code(0), false));
     // The number of files is bounded as well.
-    let mut spec = fixture.spec(
-        "i=0; while mkdir $i 2>/dev/null; do i=$((i+1)); [ $i -lt 70000 ] || break; done; echo $i > /dev/null; [ $i \
-         -lt 70000 ] && echo bounded; rm -r *",
-    );
+    let mut spec = fixture.spec("");
     spec.argv = [
         "/usr/bin/perl",
         "-e",

@@ -1,19 +1,13 @@
 //! Job stdin, stdout and stderr.
 
 use super::fixture::{Fixture, MIB, text, with_timeout};
+use crate::support::random::Random;
 use blixard::engine::adapters::{AdapterError, AttemptOutcome, OutputStream};
 use std::time::Duration;
 
-/// Deterministic pseudo-random bytes.
+/// Reproducible pseudo-random bytes.
 fn noise(count: usize) -> Vec<u8> {
-    let mut state = 0x9e37_79b9_7f4a_7c15_u64;
-    let next = || {
-        state ^= state << 13;
-        state ^= state >> 7;
-        state ^= state << 17;
-        (state >> 32) as u8
-    };
-    std::iter::repeat_with(next).take(count).collect()
+    Random(0).exact_bytes(count)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -1,6 +1,7 @@
 //! Clients that create jobs and record each outcome. Every node is checked against these records at the end.
 
-use super::lab::{NAMES, Node, await_convergence, wait_for};
+use super::lab::{NAMES, Node, await_convergence};
+use crate::support::wait::wait_for;
 use rustix::io::Errno;
 use std::collections::BTreeSet;
 use std::fs::File;

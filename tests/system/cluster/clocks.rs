@@ -1,7 +1,8 @@
 //! Clock skew: wall clocks are off by minutes or hours and jump at run time. Leases and writes are unaffected, and
 //! skewed nodes warn.
 
-use super::lab::{Lab, NAMES, Node, await_convergence, await_voters, wait_for};
+use super::lab::{Lab, NAMES, Node, await_convergence, await_voters};
+use crate::support::wait::wait_for;
 
 const SHORT_LEASE: &str = "[lease]\nlength = \"5s\"\ndrift = \"20%\"\ngrace = \"1s\"\n";
 const MINUTE: i64 = 60;

@@ -1,7 +1,8 @@
 //! Full state comparison between nodes. `state-hash` is not enough: it covers only the apply results, and is copied
 //! with a snapshot.
 
-use super::lab::{Lab, Node, wait_for};
+use super::lab::{Lab, Node};
+use crate::support::wait::wait_for;
 use std::collections::BTreeSet;
 
 /// Asserts that every node's state satisfies all invariants and is byte-identical. Uses backups, which each node makes

@@ -2,7 +2,8 @@
 //! its disk.
 
 use super::consistency::check_states;
-use super::lab::{Lab, NAMES, Node, await_convergence, form_cluster, leader, wait_for};
+use super::lab::{Lab, NAMES, Node, await_convergence, form_cluster, leader};
+use crate::support::wait::wait_for;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};

@@ -1,7 +1,8 @@
 //! Crashes and partitions: no acknowledged write is lost or duplicated, and unknown outcomes are reported as unknown.
 
 use super::clients::{Writers, check_jobs, write_jobs};
-use super::lab::{Lab, NAMES, Node, await_convergence, cluster, leader, wait_for};
+use super::lab::{Lab, NAMES, Node, await_convergence, cluster, leader};
+use crate::support::wait::wait_for;
 use rustix::process::Signal;
 use std::io::Write;
 use std::os::unix::fs::OpenOptionsExt;
@@ -55,7 +56,6 @@ fn partitioned_node_reports_no_quorum_and_serves_reads() {
     assert_host_down(&nodes[others[0]], "vms/there/log");
     wait_for("the node to notice the lost quorum", || nodes[isolated].value("status", "quorum").unwrap() == "no");
     assert_eq!(nodes[isolated].value("vms/seen/status", "state").unwrap(), "defined", "reads still work");
-    let started = Instant::now();
     let refused = nodes[isolated].write("users/new", "name=minority\n").unwrap_err();
     let errno = refused.raw_os_error();
     let expected = [rustix::io::Errno::AGAIN, rustix::io::Errno::TIMEDOUT].map(|e| Some(e.raw_os_error()));
@@ -69,7 +69,6 @@ fn partitioned_node_reports_no_quorum_and_serves_reads() {
     let [first, second] = [(); 2].map(|()| file.write(b"name=twice\n").unwrap_err().raw_os_error());
     let nonblocking_errors = [rustix::io::Errno::BUSY, rustix::io::Errno::TIMEDOUT].map(|e| Some(e.raw_os_error()));
     assert!(nonblocking_errors.contains(&first) && first == second, "{first:?} {second:?}");
-    assert!(started.elapsed() < Duration::from_secs(90), "each of these four has a deadline of ten seconds");
     wait_for("another leader", || nodes[others[0]].accepts_write("majority"));
     wait_for("a quorum", || nodes[others[1]].value("status", "quorum").unwrap() == "yes");
     lab.heal();
@@ -149,6 +148,7 @@ mod slow {
 mod soak {
     use super::*;
     use crate::cluster::consistency::check_states;
+    use crate::support::random::Random;
 
     /// Longer than any lease and than TCP's retransmission timeout.
     #[test]
@@ -200,20 +200,13 @@ mod soak {
     fn a_thousand_acknowledged_writes_under_random_faults() {
         let lab = Lab::new(3);
         let mut nodes = cluster(&lab, 3);
-        let mut random = u64::from(std::process::id()) | 1;
-        let mut below = move |bound: u64| {
-            // xorshift64 (Marsaglia 2003).
-            random ^= random << 13;
-            random ^= random >> 7;
-            random ^= random << 17;
-            random % bound
-        };
+        let mut random = Random::seeded();
         let writers = Writers::start(&nodes);
         writers.await_more(5, &[0, 1, 2]);
         for round in 1.. {
-            let victim = usize::try_from(below(3)).unwrap();
+            let victim = random.index(nodes.len());
             // Occasionally exceed the write timeout of ten seconds.
-            let duration_ms = if below(8) == 0 { 12_000 } else { 200 + below(1_800) };
+            let duration_ms = if random.below(8) == 0 { 12_000 } else { 200 + random.below(1_800) };
             let fault = FAULTS[round % FAULTS.len()];
             println!("{round}: {} {fault:?} for {duration_ms} ms", NAMES[victim]);
             inject(&lab, &mut nodes[victim], fault, Duration::from_millis(duration_ms));

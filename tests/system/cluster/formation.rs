@@ -1,6 +1,7 @@
 //! Cluster bootstrap and join. Every failure gives a clear error and leaves no partial state.
 
-use super::lab::{Lab, NAMES, Node, await_convergence, await_voters, cluster, leader, wait_for};
+use super::lab::{Lab, NAMES, Node, await_convergence, await_voters, cluster, leader};
+use crate::support::wait::wait_for;
 use rustix::process::Signal;
 
 #[test]

@@ -1,6 +1,7 @@
 //! Imported images in a cluster: nodes fetch missing images from each other.
 
-use super::lab::{Lab, Node, cluster, wait_for};
+use super::lab::{Lab, Node, cluster};
+use crate::support::wait::wait_for;
 use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 
@@ -66,7 +67,8 @@ fn a_node_that_leaves_hands_over_the_last_copy() {
 
 mod guest {
     use super::{GRUB, holders};
-    use crate::cluster::lab::{Lab, cluster_with_hypervisor, wait_for};
+    use crate::cluster::lab::{Lab, cluster_with_hypervisor};
+    use crate::support::wait::wait_for;
 
     #[test]
     fn a_vm_created_on_one_node_boots_on_another_from_an_image_imported_on_the_third() {

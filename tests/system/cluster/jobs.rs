@@ -1,7 +1,8 @@
 //! Jobs in a cluster: created, run and read on different nodes, and their fate when a node dies or is drained.
 
-use super::lab::{Lab, NAMES, Node, cluster_with_config, wait_for};
+use super::lab::{Lab, NAMES, Node, cluster_with_config};
 use crate::support::leftovers::{job_cgroups, job_processes};
+use crate::support::wait::wait_for;
 use rustix::io::Errno;
 use rustix::process::{Pid, Signal, kill_process};
 use std::io::{BufRead, BufReader, Read, Write};

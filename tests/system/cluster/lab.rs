@@ -1,14 +1,13 @@
 //! Cluster fixture: hosts in network namespaces around a switch that can drop traffic.
 
+pub use crate::support::wait::wait_for;
+use crate::support::wait::{Lazy, TEST_TIMEOUT, wait_for_some};
 use rustix::process::{Pid, Signal, kill_process};
 use std::io::{BufRead, BufReader, Read, Write};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::time::{Duration, Instant};
 
-/// The limit for any wait, long enough for a loaded host.
-pub const TEST_TIMEOUT: Duration = Duration::from_secs(300);
 pub const NAMES: [&str; 5] = ["alpha", "beta", "gamma", "delta", "eps"];
 
 fn run(program: &str, arguments: &[&str]) -> Output {
@@ -18,15 +17,6 @@ fn run(program: &str, arguments: &[&str]) -> Output {
 fn ip(line: &str) {
     let output = run("ip", &line.split_whitespace().collect::<Vec<_>>());
     assert!(output.status.success(), "ip {line}: {}", String::from_utf8_lossy(&output.stderr));
-}
-
-/// Polls until `condition` holds. Panics on timeout.
-pub fn wait_for(what: &str, mut condition: impl FnMut() -> bool) {
-    let deadline = Instant::now() + TEST_TIMEOUT;
-    while !condition() {
-        assert!(Instant::now() < deadline, "timed out waiting for {what}");
-        std::thread::sleep(Duration::from_millis(20));
-    }
 }
 
 /// The switch and the hosts.
@@ -405,7 +395,7 @@ impl Node {
     /// Bootstraps the cluster `lab` here and starts the daemon.
     pub fn bootstrap(&mut self) {
         let init = ["cluster", "init", "lab", "--node", NAMES[self.index], "--advertise", &self.address()];
-        self.blixard(&init.map(|word| word));
+        self.blixard(&init);
         self.start(&[]);
     }
 }
@@ -473,15 +463,12 @@ pub fn await_voters(nodes: &[Node], count: usize) {
 
 /// The index of the leader.
 pub fn leader(nodes: &[Node]) -> usize {
-    let mut found = None;
-    wait_for("a leader", || {
-        found = nodes.iter().filter(|node| node.process.is_some()).find_map(|node| {
+    wait_for_some("a leader", || {
+        nodes.iter().filter(|node| node.process.is_some()).find_map(|node| {
             let is_leader = node.value(&format!("nodes/{}/status", NAMES[node.index]), "raft-role")? == "leader";
             is_leader.then_some(node.index)
-        });
-        found.is_some()
-    });
-    found.unwrap()
+        })
+    })
 }
 
 /// Waits until all running nodes have the same sequence number and state hash.
@@ -491,15 +478,9 @@ pub fn await_convergence(nodes: &[Node]) {
         let field = |key: &str| status.lines().find_map(|line| line.strip_prefix(key)).map(str::to_owned);
         Some((field("seq ")?, field("state-hash ")?))
     };
-    let mut last = Vec::new();
-    let deadline = Instant::now() + TEST_TIMEOUT;
-    loop {
-        let positions: Vec<_> = nodes.iter().filter(|node| node.process.is_some()).map(position).collect();
-        if positions.iter().all(|position| position.is_some() && *position == positions[0]) {
-            return;
-        }
-        last.clone_from(&positions);
-        assert!(Instant::now() < deadline, "the nodes did not converge: {last:?}");
-        std::thread::sleep(Duration::from_millis(50));
-    }
+    let positions = || nodes.iter().filter(|node| node.process.is_some()).map(position).collect::<Vec<_>>();
+    wait_for(Lazy(|| format!("the nodes to converge: {:?}", positions())), || {
+        let positions = positions();
+        positions.iter().all(|position| position.is_some() && *position == positions[0])
+    });
 }

@@ -1,6 +1,7 @@
 //! Membership changes: removal, rejoining after a lost store, and changes rejected because they would lose the quorum.
 
-use super::lab::{Lab, NAMES, Node, await_convergence, await_voters, cluster, cluster_with_config, leader, wait_for};
+use super::lab::{Lab, NAMES, Node, await_convergence, await_voters, cluster, cluster_with_config, leader};
+use crate::support::wait::wait_for;
 use rustix::io::Errno;
 use std::path::Path;
 

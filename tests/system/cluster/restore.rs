@@ -1,6 +1,7 @@
 //! Restoring a cluster from a backup. Other nodes can join it, although its log does not start at the first entry.
 
-use super::lab::{Lab, NAMES, Node, await_convergence, await_voters, leader, wait_for};
+use super::lab::{Lab, NAMES, Node, await_convergence, await_voters, leader};
+use crate::support::wait::wait_for;
 
 /// Compacts the leader's log, so that the next node to connect receives a snapshot first.
 fn compact_log(nodes: &[Node]) {

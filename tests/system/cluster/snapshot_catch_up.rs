@@ -1,7 +1,8 @@
 //! Snapshot catch-up: a node that was down for longer than the log is retained recovers on its own.
 
 use super::consistency::check_states;
-use super::lab::{Lab, NAMES, Node, await_convergence, await_voters, cluster_with_config, leader, wait_for};
+use super::lab::{Lab, NAMES, Node, await_convergence, await_voters, cluster_with_config, leader};
+use crate::support::wait::wait_for;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 

@@ -1,6 +1,7 @@
 //! Workers: nodes outside Raft that run VMs, serve the tree, and switch to another member when theirs fails.
 
-use super::lab::{Lab, NAMES, await_convergence, await_voters, cluster, wait_for};
+use super::lab::{Lab, NAMES, await_convergence, await_voters, cluster};
+use crate::support::wait::wait_for;
 use rustix::io::Errno;
 use rustix::process::Signal;
 

@@ -3,6 +3,7 @@
 mod guest;
 
 use crate::support::images::images;
+use crate::support::wait::with_timeout;
 use blixard::engine::hypervisor::{
     Boot, Hypervisor, HypervisorError, Instance, KernelBoot, LaunchSpec, Nic, Qemu, Simulated, VcpuState, VmExit,
     VmProcessId,
@@ -10,10 +11,6 @@ use blixard::engine::hypervisor::{
 use blixard::guest::exec_protocol::{GuestCommandSpec, GuestExitReason};
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
-
-/// Longer than any step takes on a loaded host.
-const TEST_TIMEOUT: Duration = Duration::from_secs(300);
 
 struct Fixture {
     dir: tempfile::TempDir,
@@ -86,12 +83,6 @@ impl Drop for Fixture {
             let _ = rustix::process::kill_process(pid, rustix::process::Signal::KILL);
         }
     }
-}
-
-async fn with_timeout<T>(what: &str, future: impl Future<Output = T>) -> T {
-    tokio::time::timeout(TEST_TIMEOUT, future)
-        .await
-        .unwrap_or_else(|_| panic!("{what}: timed out after {TEST_TIMEOUT:?}"))
 }
 
 async fn check_lifecycle(hypervisor: &dyn Hypervisor) {

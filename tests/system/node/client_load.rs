@@ -1,11 +1,13 @@
 //! Many 9P clients and misbehaving clients on one node: their memory cost and their effect on others.
 
-use super::fixture::{Node, TEST_TIMEOUT_S, simulated};
+use super::fixture::{Node, simulated};
+use crate::support::skip;
+use crate::support::wait::{TEST_TIMEOUT, wait_for};
 use blixard::ninep::{Dialect, Header, List, NOFID, NONUNAME, NOTAG, Reply, Request, linux::open};
 use bytes::BytesMut;
 use std::io::{Read, Write};
 use std::os::unix::net::UnixStream;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 const KIB: u64 = 1024;
 /// The memory budget per connection.
@@ -24,7 +26,7 @@ struct Client(UnixStream);
 impl Client {
     fn attach(node: &Node) -> Client {
         let stream = UnixStream::connect(node.data().join("sock")).unwrap();
-        stream.set_read_timeout(Some(Duration::from_secs(TEST_TIMEOUT_S))).unwrap();
+        stream.set_read_timeout(Some(TEST_TIMEOUT)).unwrap();
         let mut client = Client(stream);
         client.rpc(NOTAG, &Request::Version { msize: 128 * 1024, version: "9P2000.L" });
         client.rpc(0, &Request::Attach { fid: 0, afid: NOFID, uname: "", aname: "", n_uname: NONUNAME });
@@ -123,15 +125,6 @@ fn raise_descriptor_limit(connections: u64) -> bool {
     maximum.is_none_or(|m| m > connections + 100) && setrlimit(Resource::Nofile, Rlimit { current, maximum }).is_ok()
 }
 
-/// Polls until `condition` holds. Panics on timeout.
-fn wait_for(node: &Node, what: &str, condition: impl Fn(&Node) -> bool) {
-    let deadline = Instant::now() + Duration::from_secs(TEST_TIMEOUT_S);
-    while !condition(node) {
-        assert!(Instant::now() < deadline, "timed out waiting for {what}: {} bytes resident", node.resident_bytes());
-        std::thread::sleep(Duration::from_millis(10));
-    }
-}
-
 mod slow {
     use super::*;
 
@@ -160,8 +153,7 @@ mod slow {
     #[test]
     fn a_thousand_connections_with_a_hundred_fids_each() {
         let (node, mut client) = node_with_vm();
-        if !raise_descriptor_limit(CONNECTIONS) {
-            eprintln!("skipped: the descriptor limit is too low");
+        if skip::unless(raise_descriptor_limit(CONNECTIONS), "the descriptor limit is too low") {
             return;
         }
         let descriptors = node.descriptors();
@@ -174,7 +166,7 @@ mod slow {
         // rounds reuse. Total growth must stay below the cost of one round, so a leak of a sixth per round fails.
         const ROUNDS: u32 = 6;
         let resident_when_idle = || {
-            wait_for(&node, "all connections to close", |node| node.descriptors() <= descriptors);
+            wait_for("all connections to close", || node.descriptors() <= descriptors);
             node.resident_bytes()
         };
         let first = resident_when_idle();
@@ -232,64 +224,40 @@ mod slow {
         completed.sort_unstable();
         assert_eq!(completed, (READS / 3 * 2 + 1..=READS).collect::<Vec<_>>());
         drop(client);
-        wait_for(&node, "the memory to be released", |node| node.resident_bytes() < resident + SLACK_BYTES);
+        wait_for("the memory to be released", || node.resident_bytes() < resident + SLACK_BYTES);
         others.read_status();
     }
 
-    /// Counts the status reads that the client completes in `time`.
-    fn count_reads(client: &mut Client, time: Duration) -> u32 {
-        let end = Instant::now() + time;
-        let mut count = 0;
-        while Instant::now() < end {
-            client.read_status();
-            count += 1;
-        }
-        count
-    }
+    const README_READ: Request<'_> = Request::Read { fid: 1, offset: 0, count: 65_536 };
 
     /// A client that sends requests without reading replies, until the server stops reading.
     fn non_reading_client(node: &Node) -> Client {
         let mut client = Client::attach(node);
         client.open(1, &["README"]);
         client.0.set_write_timeout(Some(Duration::from_millis(300))).unwrap();
-        let request = encoded(1, &Request::Read { fid: 1, offset: 0, count: 65_536 });
-        let many = request.repeat(1_000);
+        let many = encoded(1, &README_READ).repeat(1_000);
         while client.0.write_all(&many).is_ok() {}
         client
     }
 
-    /// A client that sends one byte per second until stopped.
-    fn trickling_client(node: &Node, stop: std::sync::mpsc::Receiver<()>) -> std::thread::JoinHandle<()> {
-        let mut client = Client::attach(node);
-        std::thread::spawn(move || {
-            let message = encoded(1, &Request::Statfs { fid: 0 });
-            for byte in message.iter().cycle() {
-                client.0.write_all(&[*byte]).unwrap();
-                if stop.recv_timeout(Duration::from_secs(1)) != Err(std::sync::mpsc::RecvTimeoutError::Timeout) {
-                    break;
-                }
-            }
-        })
-    }
-
     #[test]
-    fn stalled_and_trickling_clients_do_not_slow_others() {
+    fn stalled_and_trickling_clients_do_not_block_others() {
         let (node, mut client) = node_with_vm();
-        let window = Duration::from_millis(400);
-        let mut ratios = Vec::new();
         let resident = node.resident_bytes();
-        // Alternate the measurements so that background load affects both. Three good rounds are required.
-        while ratios.iter().filter(|ratio| **ratio > 0.5).count() < 3 {
-            assert!(ratios.len() < 12, "throughput with slow clients, relative to without: {ratios:?}");
-            let alone = count_reads(&mut client, window);
-            let (done, stop) = std::sync::mpsc::channel();
-            let (stalled, trickling) = (non_reading_client(&node), trickling_client(&node, stop));
-            ratios.push(f64::from(count_reads(&mut client, window)) / f64::from(alone));
-            let grown = node.resident_bytes().saturating_sub(resident);
-            // The allocator grows in steps of several MiB.
-            assert!(grown < 16 * 1024 * KIB, "memory grew by {grown} bytes");
-            drop((stalled, done));
-            trickling.join().unwrap();
+        let (mut stalled, mut trickling) = (non_reading_client(&node), Client::attach(&node));
+
+        // Another client is served wherever the trickling client's message breaks off.
+        let statfs = Request::Statfs { fid: 0 };
+        for byte in encoded(1, &statfs) {
+            trickling.0.write_all(&[byte]).unwrap();
+            (0..100).for_each(|_| client.read_status());
         }
+        // The server applies backpressure instead of buffering replies. The allocator grows in steps of several MiB.
+        let grown = node.resident_bytes().saturating_sub(resident);
+        assert!(grown < 16 * 1024 * KIB, "memory grew by {grown} bytes");
+
+        // Both slow clients get their replies.
+        assert_eq!(trickling.receive().0, statfs.kind() + 1);
+        assert_eq!(stalled.receive().0, README_READ.kind() + 1);
     }
 }

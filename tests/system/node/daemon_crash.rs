@@ -1,6 +1,7 @@
 //! SIGKILL of the daemon at random times: acknowledged writes survive, the right VMs run, and no guest is disturbed.
 
-use super::fixture::{Node, Random};
+use super::fixture::Node;
+use crate::support::random::Random;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
 use std::path::PathBuf;
@@ -228,9 +229,7 @@ fn kill_during_startup(node: &mut Node, random: &mut Random, startup_time: Durat
 
 /// Kills the node `times` times under load and checks everything after each restart.
 fn kill_at_random_moments(times: u32) {
-    let seed = std::env::var("BLIXARD_SEED").ok().and_then(|s| s.parse().ok()).unwrap_or(u64::from(std::process::id()));
-    println!("BLIXARD_SEED={seed} repeats these choices");
-    let mut random = Random(seed);
+    let mut random = Random::seeded();
     let mut node = Node::qemu();
     let mut clients: Vec<Client> = (0..4)
         .map(|i| Client {
@@ -238,7 +237,7 @@ fn kill_at_random_moments(times: u32) {
             keeps_running: i == 0,
             mount: node.mount(),
             model: VmModel::default(),
-            random: Random(seed ^ (i + 1)),
+            random: Random(random.u64()),
         })
         .collect();
     clients[0].start_vm();

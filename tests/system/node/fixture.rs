@@ -2,15 +2,12 @@
 
 pub use crate::support::images::images;
 use crate::support::leftovers::{job_cgroups, job_processes};
+use crate::support::wait::{TEST_TIMEOUT, wait_for};
 use rustix::process::{Pid, Signal, kill_process};
 use std::io::{BufRead, BufReader, Read, Write};
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::time::Duration;
-
-/// The limit for any wait, in seconds, long enough for a loaded host.
-pub const TEST_TIMEOUT_S: u64 = 300;
 
 /// One entry per network device of this namespace. /sys/class/net would show the namespace in which /sys was mounted.
 const DEVICES: &str = "/proc/sys/net/ipv4/conf";
@@ -21,18 +18,6 @@ pub fn init_cluster(data: &Path, arguments: &[&str]) {
     let command = command.args(["cluster", "init", "lab", "--data", data.to_str().unwrap()]).args(arguments);
     let output = command.stdin(Stdio::null()).output().unwrap();
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-}
-
-/// SplitMix64 (Steele, Lea, Flood 2014), a small seeded generator.
-pub struct Random(pub u64);
-
-impl Random {
-    pub fn below(&mut self, bound: u64) -> u64 {
-        self.0 = self.0.wrapping_add(0x9E37_79B9_7F4A_7C15);
-        let z = (self.0 ^ (self.0 >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
-        let z = (z ^ (z >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);
-        (z ^ (z >> 31)) % bound
-    }
 }
 
 /// A node whose data, mount and socket are under one temporary directory.
@@ -107,7 +92,7 @@ impl Node {
         let mut first_line = String::new();
         BufReader::new(child.stdout.take().unwrap()).read_line(&mut first_line).unwrap();
         self.process = Some(child);
-        assert!(first_line.starts_with("ready"), "the node did not start; log:\n{}", self.log_text());
+        assert!(first_line.starts_with("ready"), "the node did not start");
     }
 
     /// Bootstraps a single-node cluster, unless one exists.
@@ -149,7 +134,7 @@ impl Node {
         let mut child = self.process.take().unwrap();
         kill_process(Pid::from_child(&child), Signal::TERM).unwrap();
         let status = child.wait().unwrap();
-        assert!(status.success(), "the node exited with {status}; log:\n{}", self.log_text());
+        assert!(status.success(), "the node exited with {status}");
     }
 
     pub fn signal(&self, signal: Signal) {
@@ -185,9 +170,7 @@ impl Node {
             !stat.rsplit_once(')').is_none_or(|(_, rest)| rest.starts_with(" T"))
         };
         // There is no event for "all threads have stopped".
-        while std::fs::read_dir(&tasks).unwrap().any(is_running) {
-            std::thread::sleep(Duration::from_millis(1));
-        }
+        wait_for("the daemon to freeze", || !std::fs::read_dir(&tasks).unwrap().any(is_running));
         frozen
     }
 
@@ -199,7 +182,7 @@ impl Node {
     /// Reads a file of the tree.
     pub fn read(&self, path: &str) -> String {
         let at = self.mount().join(path);
-        std::fs::read_to_string(&at).unwrap_or_else(|e| panic!("reading {path}: {e}; log:\n{}", self.log_text()))
+        std::fs::read_to_string(&at).unwrap_or_else(|e| panic!("reading {path}: {e}"))
     }
 
     /// Writes to a tree file in one write(2).
@@ -230,10 +213,10 @@ impl Node {
         let (sender, receiver) = std::sync::mpsc::channel();
         let path = self.mount().join(format!("vms/{id}/wait"));
         std::thread::spawn(move || sender.send(std::fs::read_to_string(path)));
-        match receiver.recv_timeout(Duration::from_secs(TEST_TIMEOUT_S)) {
+        match receiver.recv_timeout(TEST_TIMEOUT) {
             Ok(text) => text.unwrap_or_else(|e| panic!("vms/{id}/wait: {e}")).trim().to_owned(),
             Err(_) => {
-                panic!("vm {id} did not settle; {}\nlog:\n{}", self.read(&format!("vms/{id}/status")), self.log_text())
+                panic!("vm {id} did not settle; {}", self.read(&format!("vms/{id}/status")))
             }
         }
     }
@@ -264,12 +247,12 @@ impl Node {
             let found = file.lines().map_while(Result::ok).find(|l| l.contains(&wanted));
             sender.send(found)
         });
-        match receiver.recv_timeout(Duration::from_secs(TEST_TIMEOUT_S)) {
+        match receiver.recv_timeout(TEST_TIMEOUT) {
             Ok(Some(line)) => line,
             other => {
                 let vm = stream.strip_suffix("/events").filter(|dir| dir.starts_with("vms/"));
                 let console = vm.map(|vm| self.read(&format!("{vm}/log"))).unwrap_or_default();
-                panic!("{stream} has no {what:?} ({other:?}); log:\n{}\nconsole:\n{console}", self.log_text())
+                panic!("{stream} has no {what:?} ({other:?}); console:\n{console}")
             }
         }
     }
@@ -291,7 +274,7 @@ impl Node {
             }
             let _ = sender.send(());
         });
-        let seen = receiver.recv_timeout(Duration::from_secs(TEST_TIMEOUT_S));
+        let seen = receiver.recv_timeout(TEST_TIMEOUT);
         assert!(seen.is_ok(), "the console has no {until:?}; log:\n{}", self.read(&format!("vms/{id}/log")));
     }
 
@@ -368,6 +351,9 @@ impl Drop for FreezeGuard<'_> {
 impl Drop for Node {
     /// Removes all processes, mounts and host resources, even after a failure.
     fn drop(&mut self) {
+        if std::thread::panicking() {
+            eprintln!("log of the daemon:\n{}", self.log_text());
+        }
         if let Some(mut child) = self.process.take() {
             let _ = kill_process(Pid::from_child(&child), Signal::TERM);
             let _ = child.wait();
@@ -412,6 +398,6 @@ pub fn kill_and_wait(pid: u32) {
 /// Waits until the process behind a pidfd has exited.
 pub fn await_exit(handle: &OwnedFd) {
     use rustix::event::{PollFd, PollFlags, Timespec, poll};
-    let timeout = Timespec { tv_sec: TEST_TIMEOUT_S as i64, tv_nsec: 0 };
+    let timeout = Timespec::try_from(TEST_TIMEOUT).unwrap();
     let _ = poll(&mut [PollFd::new(handle, PollFlags::IN)], Some(&timeout));
 }

@@ -1,6 +1,7 @@
 //! The FUSE mount as programs use it: blocked readers, signals, dead mounts and common tools.
 
-use super::fixture::{Node, TEST_TIMEOUT_S, await_exit, simulated};
+use super::fixture::{Node, await_exit, simulated};
+use crate::support::wait::{TEST_TIMEOUT, wait_for};
 use rustix::process::{Pid, PidfdFlags, Signal, kill_process, pidfd_open};
 use std::collections::BTreeSet;
 use std::io::{Read, Write};
@@ -13,23 +14,18 @@ fn blocked_cat(node: &Node, path: &str) -> Child {
 
 /// Starts `cat` on a blocking file, and returns once it is blocked in read(2).
 pub fn blocked_cat_at(path: &Path) -> Child {
-    let mut child = Command::new("cat").arg(path).stdout(Stdio::piped()).spawn().unwrap();
+    let child = Command::new("cat").arg(path).stdout(Stdio::piped()).spawn().unwrap();
     // There is no event for "blocked in a read", so poll the process's wait channel.
-    for _ in 0..TEST_TIMEOUT_S * 100 {
+    wait_for(format_args!("cat of {path:?} to block"), || {
         let proc_file =
             |name: &str| std::fs::read_to_string(format!("/proc/{}/{name}", child.id())).unwrap_or_default();
         let is_file = |fd: std::fs::DirEntry| fd.path().read_link().is_ok_and(|to| to.file_name() == path.file_name());
         // The wait channel is the same during open(2), so also check that the file is open.
         let is_open = std::fs::read_dir(format!("/proc/{}/fd", child.id())).unwrap().flatten().any(is_file);
         let (reads, at) = (proc_file("syscall").starts_with("0 "), proc_file("wchan"));
-        if is_open && reads && (at.contains("fuse") || at.contains("request_wait")) {
-            return child;
-        }
-        std::thread::sleep(std::time::Duration::from_millis(10));
-    }
-    child.kill().unwrap();
-    child.wait().unwrap();
-    panic!("cat of {path:?} does not block");
+        is_open && reads && (at.contains("fuse") || at.contains("request_wait"))
+    });
+    child
 }
 
 pub fn assert_dies_from(mut child: Child, signal: Signal) {
@@ -396,7 +392,7 @@ fn close_and_cached_lookup_need_no_request() {
         drop(second);
         sender.send(rustix::fs::open(ctl_path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty()).is_ok())
     });
-    let outcome = done.recv_timeout(std::time::Duration::from_secs(TEST_TIMEOUT_S));
+    let outcome = done.recv_timeout(TEST_TIMEOUT);
     node.signal(Signal::CONT);
     assert_eq!(outcome, Ok(true));
     assert_eq!(

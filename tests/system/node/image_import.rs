@@ -1,11 +1,11 @@
 //! Importing disk images on one node: every source and format, and bad input.
 
-use super::fixture::{Node, TEST_TIMEOUT_S, images, simulated};
+use super::fixture::{Node, images, simulated};
+use crate::support::wait::wait_for;
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::time::{Duration, Instant};
 
 const IPXE: &str = "/usr/lib/ipxe/ipxe.iso";
 /// Makes `$F/a.raw`, a sparse disk with data in two places and a hole at its end, and `$F/a.qcow2` from it.
@@ -42,15 +42,6 @@ fn node_with_disk() -> Node {
 
 fn status(node: &Node, image: &str, key: &str) -> String {
     node.value(&format!("images/{image}/status"), key).unwrap_or_default()
-}
-
-#[track_caller]
-fn wait_for(what: &str, mut condition: impl FnMut() -> bool) {
-    let deadline = Instant::now() + Duration::from_secs(TEST_TIMEOUT_S);
-    while !condition() {
-        assert!(Instant::now() < deadline, "timed out waiting for {what}");
-        std::thread::sleep(Duration::from_millis(20));
-    }
 }
 
 #[track_caller]

@@ -1,10 +1,11 @@
 //! `blixard mount`: a node's tree mounted with FUSE through Blixard's own 9P client.
 
 use super::bad_input::FuseClient;
-use super::fixture::{Node, TEST_TIMEOUT_S, simulated};
+use super::fixture::{Node, simulated};
 use super::fuse::{assert_dies_from, blocked_cat_at};
-use super::secure_node::{SecureNode, poll_until};
+use super::secure_node::SecureNode;
 use crate::support::table::run;
+use crate::support::wait::{Lazy, wait_for};
 use rustix::io::Errno;
 use rustix::process::{Pid, Signal, kill_process};
 use std::io::{BufRead, BufReader, Read, Write};
@@ -12,7 +13,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{UnixListener, UnixStream};
 
@@ -113,12 +114,11 @@ impl RemoteMount {
 
     /// Waits until the mount has reconnected.
     fn wait_for_reconnect(&self) {
-        let deadline = Instant::now() + Duration::from_secs(TEST_TIMEOUT_S);
-        while let Err(error) = self.read("version") {
+        wait_for(Lazy(|| format!("the mount to reconnect; log:\n{}", self.log_text())), || {
+            let Err(error) = self.read("version") else { return true };
             assert_eq!(error.raw_os_error(), Some(Errno::HOSTDOWN.raw_os_error()), "{error}");
-            assert!(Instant::now() < deadline, "the mount did not reconnect; {}", self.log_text());
-            std::thread::sleep(Duration::from_millis(20));
-        }
+            false
+        });
     }
 }
 
@@ -390,7 +390,7 @@ async fn writes_in_flight_take_effect_at_most_once() {
         drop_replies.store(true, Ordering::SeqCst);
         // One write at a time: the kernel serializes writes to one file.
         let writer = std::thread::spawn(move || new.write(NEW.as_bytes()));
-        poll_until("the write to be applied", || created(&node) > acknowledged + unknown);
+        wait_for("the write to be applied", || created(&node) > acknowledged + unknown);
         node.kill();
         node.start();
         match writer.join().unwrap() {
@@ -502,7 +502,7 @@ fn tls_mount_acts_as_its_certificates_user() {
     let blocked = blocked_cat_at(&viewer.join("events"));
     std::fs::remove_dir(remote.join("users/vic")).unwrap();
     assert!(!blocked.wait_with_output().unwrap().status.success());
-    poll_until("the session to close", || viewer.read("me").is_err());
+    wait_for("the session to close", || viewer.read("me").is_err());
     assert_eq!(errno(viewer.read("me")), Errno::HOSTDOWN, "{}", viewer.log_text());
     assert!(remote.read("status").is_ok());
 }

@@ -1,12 +1,12 @@
 //! Test fixture: a node with every kind of listener: FUSE, Unix sockets, TLS, loopback TCP and unauthenticated TCP.
 
-use super::fixture::{Node, TEST_TIMEOUT_S, init_cluster};
+use super::fixture::{Node, init_cluster};
+use crate::support::wait::wait_for;
 use blixard::ninep::client::{Client, ClientError};
 use blixard::text::Dial;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
-use std::time::{Duration, Instant};
 
 pub struct SecureNode {
     pub node: Node,
@@ -42,15 +42,6 @@ pub fn ca_error(data: &Path, arguments: &[&str]) -> String {
     let output = ca(data, arguments);
     assert_eq!(output.status.code(), Some(1), "{arguments:?}");
     String::from_utf8(output.stderr).unwrap()
-}
-
-/// Polls until `condition` holds. Panics on timeout.
-pub fn poll_until(what: &str, mut condition: impl FnMut() -> bool) {
-    let deadline = Instant::now() + Duration::from_secs(TEST_TIMEOUT_S);
-    while !condition() {
-        assert!(Instant::now() < deadline, "timed out waiting for {what}");
-        std::thread::sleep(Duration::from_millis(5));
-    }
 }
 
 impl SecureNode {
@@ -111,11 +102,8 @@ impl SecureNode {
     }
 
     /// Waits until the daemon's log contains `what`.
+    #[track_caller]
     pub fn wait_for_log(&self, what: &str) {
-        let deadline = Instant::now() + Duration::from_secs(TEST_TIMEOUT_S);
-        while !self.node.log_text().contains(what) {
-            assert!(Instant::now() < deadline, "the log has no {what:?}:\n{}", self.node.log_text());
-            std::thread::sleep(Duration::from_millis(5));
-        }
+        wait_for(format_args!("{what:?} in the log"), || self.node.log_text().contains(what));
     }
 }

@@ -1,12 +1,12 @@
 //! Daemon startup: interruption at any time, readiness notification, image discovery, and stale disks.
 
-use super::fixture::{Node, TEST_TIMEOUT_S, await_exit, simulated};
-use super::secure_node::poll_until;
+use super::fixture::{Node, await_exit, simulated};
 use crate::support::images::images as build_images;
+use crate::support::wait::{TEST_TIMEOUT, wait_for};
 use rustix::process::{Pid, PidfdFlags, Signal, kill_process, pidfd_open};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// Sends a signal and waits for the exit, with a timeout.
 fn stop_with(mut child: Child, signal: Signal) -> ExitStatus {
@@ -21,14 +21,6 @@ fn stop_with(mut child: Child, signal: Signal) -> ExitStatus {
     child.wait().unwrap()
 }
 
-fn wait_for_path(path: &Path) {
-    let deadline = Instant::now() + Duration::from_secs(TEST_TIMEOUT_S);
-    while !path.exists() {
-        assert!(Instant::now() < deadline, "timed out waiting for {}", path.display());
-        std::thread::sleep(Duration::from_millis(5));
-    }
-}
-
 /// Hashing a 1 TiB image would keep startup busy for an hour.
 #[test]
 fn signal_interrupts_a_slow_startup() {
@@ -40,7 +32,7 @@ fn signal_interrupts_a_slow_startup() {
     let node = Node::unstarted(&["--hypervisor", "simulated", "--images", images.path().to_str().unwrap()]);
     for signal in [Signal::TERM, Signal::INT] {
         let child = node.spawn();
-        wait_for_path(&node.data().join("vms"));
+        wait_for("the vms directory", || node.data().join("vms").exists());
         let status = stop_with(child, signal);
         assert!(status.success(), "{signal:?}: {status}; log:\n{}", node.log_text());
         std::fs::remove_dir(node.data().join("vms")).unwrap();
@@ -53,7 +45,7 @@ fn readiness_is_notified_once_the_tree_is_mounted() {
     let node = Node::unstarted(&["--hypervisor", "simulated"]);
     let socket = node.dir().join("notify");
     let manager = std::os::unix::net::UnixDatagram::bind(&socket).unwrap();
-    manager.set_read_timeout(Some(Duration::from_secs(TEST_TIMEOUT_S))).unwrap();
+    manager.set_read_timeout(Some(TEST_TIMEOUT)).unwrap();
     let child = node.command().env("NOTIFY_SOCKET", &socket).spawn().unwrap();
     let mut message = [0; 64];
     let length = manager.recv(&mut message);
@@ -88,15 +80,15 @@ fn new_images_are_discovered_promptly() {
     assert!(node.new_vm("image=late").is_err());
     let copy = format!("cp -r {}/tiny {images}/.late && mv {images}/.late {images}/late", build_images().display());
     assert!(node.shell("sh", &copy).status.success());
-    poll_until("the image", || node.read("images/list").contains("late"));
+    wait_for("the image", || node.read("images/list").contains("late"));
     node.new_vm("image=late").unwrap();
     assert!(node.shell("sh", &format!("cp -r {images}/late {images}/other && rm -r {images}/late")).status.success());
-    poll_until("the second image", || node.read("images/list").contains("other"));
+    wait_for("the second image", || node.read("images/list").contains("other"));
     assert!(node.read("vms/1/why").contains("late"), "no node has the image any more");
     let _mounted = TmpfsMount::over(dir.path());
-    poll_until("the images to disappear", || !node.read("images/list").contains("other"));
+    wait_for("the images to disappear", || !node.read("images/list").contains("other"));
     assert!(node.shell("sh", &format!("cp -r {}/tiny {images}/far", build_images().display())).status.success());
-    poll_until("an image on the new mount", || node.read("images/list").contains("far"));
+    wait_for("an image on the new mount", || node.read("images/list").contains("far"));
 }
 
 /// An empty file system mounted over a directory, like a network share that appears late.

@@ -1,8 +1,9 @@
 //! TLS client certificates: a valid one is accepted, each invalid one is rejected with a logged reason, and nothing
 //! hangs.
 
-use super::fixture::{TEST_TIMEOUT_S, init_cluster};
+use super::fixture::init_cluster;
 use super::secure_node::{SecureNode, ca_error, ca_stdout};
+use crate::support::wait::{TEST_TIMEOUT, wait_for};
 use blixard::ninep::identity::Identity;
 use blixard::ninep::{Dialect, List, NOFID, NOTAG, NumericId, Request, tls};
 use bytes::BytesMut;
@@ -20,8 +21,6 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
-
-const TEST_TIMEOUT: Duration = Duration::from_secs(TEST_TIMEOUT_S);
 
 /// A Tversion.
 const TVERSION: &[u8] = b"\x15\0\0\0\x64\xff\xff\0\x20\0\0\x08\x009P2000.L";
@@ -174,7 +173,7 @@ async fn all_replies_arrive_after_backpressure() {
     let writing = tokio::spawn(async move { writer.write_all(&bytes).await.map(|()| writer) });
     let row = |node: &super::fixture::Node| super::users::sessions(node).into_iter().find(|row| row[1] == "ann");
     let mut before = None;
-    super::secure_node::poll_until("the server to stall", || {
+    wait_for("the server to stall", || {
         let now = row(&secure.node).map(|row| (row[8].clone(), row[11].clone()));
         let is_stalled = now.is_some() && now == before && now.as_ref().is_some_and(|(requests, _)| requests != "0");
         before = now;

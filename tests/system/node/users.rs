@@ -1,8 +1,9 @@
 //! Access control over every frontend: viewer limits, revocation during a blocked read, and confinement.
 
 use super::fixture::Node;
-use super::secure_node::{SecureNode, ca_stdout, poll_until};
+use super::secure_node::{SecureNode, ca_stdout};
 use super::transcripts::read_doc;
+use crate::support::wait::wait_for;
 use blixard::ninep::client::{Client, ClientError};
 use blixard::ninep::linux::open;
 use std::path::Path;
@@ -122,7 +123,7 @@ async fn sessions_lists_connected_clients() {
     assert!(at("from").starts_with(&format!("{}:", secure.host)) || at("from").starts_with("127."), "{row:?}");
     assert!(number("fids") >= 1 && number("requests") >= 6 && number("bytes-in") > 100 && number("bytes-out") > 100);
     drop(client);
-    poll_until("the session to disappear", || !sessions(&secure.node).iter().any(|row| row[1] == "vic"));
+    wait_for("the session to disappear", || !sessions(&secure.node).iter().any(|row| row[1] == "vic"));
 }
 
 #[test]
@@ -139,7 +140,7 @@ fn revoking_a_certificate_aborts_its_blocked_reads() {
     };
     let blocked = cat("events");
     let waiting = 7;
-    poll_until("the read to block", || sessions(&secure.node).iter().any(|row| row[1] == "vic" && row[waiting] == "1"));
+    wait_for("the read to block", || sessions(&secure.node).iter().any(|row| row[1] == "vic" && row[waiting] == "1"));
     ca_stdout(&secure.node.data(), &["revoke", "vic"]);
     let ended = blocked.wait_with_output().unwrap();
     let reports = ["the connection to the server is closed", "the connection to the server closed before its reply"];

@@ -1,7 +1,8 @@
 //! The cloud image example of docs/getting-started.md. A boot under emulation takes minutes, so one test checks
 //! everything.
 
-use crate::cluster::lab::{Lab, Node, cluster_with_config, wait_for};
+use crate::cluster::lab::{Lab, Node, cluster_with_config};
+use crate::support::wait::{TEST_TIMEOUT, wait_for, wait_for_some};
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
@@ -92,12 +93,7 @@ impl Web {
     }
 
     fn serves_its_published_port(&self, lab: &Lab) {
-        let mut connection = None;
-        wait_for("the guest's web server", || {
-            connection = self.connect_to_published_port(lab).ok();
-            connection.is_some()
-        });
-        assert_serves_the_page(connection.unwrap());
+        assert_serves_the_page(wait_for_some("the guest's web server", || self.connect_to_published_port(lab).ok()));
     }
 
     fn runs_commands_and_copies_files(&self) {
@@ -174,7 +170,7 @@ impl Drop for Web {
 }
 
 fn assert_serves_the_page(mut connection: TcpStream) {
-    connection.set_read_timeout(Some(crate::cluster::lab::TEST_TIMEOUT)).unwrap();
+    connection.set_read_timeout(Some(TEST_TIMEOUT)).unwrap();
     connection.write_all(b"GET / HTTP/1.0\r\n\r\n").unwrap();
     let mut response = String::new();
     connection.read_to_string(&mut response).unwrap();

@@ -1,6 +1,7 @@
 //! Disks of real guests: they move with their VMs in a drain, and can be read through the tree.
 
-use crate::cluster::lab::{Lab, cluster_with_hypervisor, wait_for};
+use crate::cluster::lab::{Lab, cluster_with_hypervisor};
+use crate::support::wait::wait_for;
 
 /// The qcow2 magic number.
 const QCOW2_MAGIC: &[u8] = b"QFI\xfb";

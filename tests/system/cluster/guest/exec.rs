@@ -1,6 +1,7 @@
 //! Exec sessions through a node that does not run the VM.
 
-use crate::cluster::lab::{Lab, cluster_with_hypervisor, wait_for};
+use crate::cluster::lab::{Lab, cluster_with_hypervisor};
+use crate::support::wait::wait_for;
 use std::io::{Read, Write};
 
 #[test]

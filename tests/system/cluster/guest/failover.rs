@@ -3,7 +3,8 @@
 //!
 //! The lab's network namespaces share one process table, so one scan sees the VMs of all nodes.
 
-use crate::cluster::lab::{Lab, NAMES, Node, await_convergence, cluster_with_config, wait_for};
+use crate::cluster::lab::{Lab, NAMES, Node, await_convergence, cluster_with_config};
+use crate::support::wait::wait_for;
 use blixard::engine::host::fence_deadline::{open, read};
 use blixard::engine::host::{BootClock, HostClock};
 use blixard::text::time::rfc3339;

@@ -1,7 +1,8 @@
 //! The root disk of a disk-image VM in a cluster: it moves in a drain, and is read and written through any node.
 
-use crate::cluster::lab::{Lab, Node, cluster_with_hypervisor, wait_for};
+use crate::cluster::lab::{Lab, Node, cluster_with_hypervisor};
 use crate::support::boot_counter;
+use crate::support::wait::wait_for;
 
 fn ctl(node: &Node, line: &str, state: &str) {
     node.write("vms/web/ctl", &format!("{line}\n")).unwrap();

@@ -1,7 +1,8 @@
 //! Real guests on a real node, configured through the tree.
 
 use super::{HOST, HOST_ADDRESS, Namespace, OUTSIDE, OUTSIDE_ADDRESS, OUTSIDE_NAME, Upstream, assert_echoes, ip};
-use crate::cluster::lab::{Lab, Node, cluster_with_config, wait_for};
+use crate::cluster::lab::{Lab, Node, cluster_with_config};
+use crate::support::wait::wait_for;
 use std::io::ErrorKind;
 use std::net::TcpListener;
 use std::os::unix::fs::PermissionsExt;

@@ -3,7 +3,8 @@
 mod guest;
 mod services;
 
-use super::lab::{Lab, TEST_TIMEOUT, wait_for};
+use super::lab::Lab;
+use crate::support::wait::{TEST_TIMEOUT, wait_for};
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use std::io::{Read, Write};
 use std::net::{IpAddr, SocketAddr, TcpStream};

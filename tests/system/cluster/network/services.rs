@@ -1,7 +1,8 @@
 //! The host's network services against the real kernel, nft and dnsmasq. Namespaces on veth pairs stand in for guests.
 
 use super::{HOST, HOST_ADDRESS, Namespace, OUTSIDE, OUTSIDE_ADDRESS, OUTSIDE_NAME, Upstream, ip};
-use crate::cluster::lab::{Lab, TEST_TIMEOUT, wait_for};
+use crate::cluster::lab::Lab;
+use crate::support::wait::{TEST_TIMEOUT, wait_for};
 use blixard::engine::agent::device_tag;
 use blixard::engine::host::net::{
     Bridges, Guest, HostNames, Names, Net, Network, Pool, Port, Report, ServiceOptions, Services, Topology, Transport,

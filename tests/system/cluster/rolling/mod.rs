@@ -1,7 +1,8 @@
 //! Rolling upgrade under write load. Commands in the new format are refused until the last node is upgraded, and no
 //! write is lost. An old node cannot join an upgraded cluster.
 
-use super::lab::{Lab, NAMES, Node, await_convergence, await_voters, form_cluster, wait_for};
+use super::lab::{Lab, NAMES, Node, await_convergence, await_voters, form_cluster};
+use crate::support::wait::wait_for;
 use blixard::engine::state::{ENTRY_FORMAT, STATE_FORMAT, STATE_FORMAT_MIN};
 use rustix::io::Errno;
 use std::path::PathBuf;

@@ -3,7 +3,8 @@
 use super::{NEW_VM, check_users, write_users};
 use crate::cluster::consistency::check_states;
 use crate::cluster::jobs::{JobCleanup, final_state, start_job};
-use crate::cluster::lab::{Lab, NAMES, Node, await_convergence, await_voters, wait_for};
+use crate::cluster::lab::{Lab, NAMES, Node, await_convergence, await_voters};
+use crate::support::wait::wait_for;
 use blixard::engine::state::ENTRY_FORMAT;
 use std::path::{Path, PathBuf};
 use std::process::Command;

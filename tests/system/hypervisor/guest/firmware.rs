@@ -1,8 +1,9 @@
 //! Disk images and ISOs under SeaBIOS and UEFI.
 
 use super::qemu;
-use crate::hypervisor::{Fixture, with_timeout};
+use crate::hypervisor::Fixture;
 use crate::support::boot_counter;
+use crate::support::wait::with_timeout;
 use blixard::engine::host::disks::{Backing, Disks, QemuImg};
 use blixard::engine::hypervisor::{
     Boot, BootImage, FirmwareBoot, Hypervisor, ImageFormat, Instance, LaunchSpec, VcpuState, VmExit,

@@ -1,6 +1,7 @@
 //! The hypervisor contract on QEMU, with real guests.
 
 use super::*;
+use std::time::Duration;
 
 mod fence;
 mod firmware;

@@ -1,11 +1,11 @@
 //! Disk-image VMs on one node: the overlay, and growing, exporting and restoring it.
 
 use super::wait_for_console;
-use crate::node::fixture::{Node, TEST_TIMEOUT_S};
+use crate::node::fixture::Node;
 use crate::support::boot_counter;
+use crate::support::wait::wait_for;
 use std::fs::File;
 use std::io::Write;
-use std::time::{Duration, Instant};
 
 /// Runs a script in the tree, with `$F` as a directory for files.
 #[track_caller]
@@ -52,15 +52,6 @@ fn assert_write(node: &Node, id: u64, outcome: &str, error: &str) {
     node.wait(id);
     assert_eq!(status(node, id, "disk-write"), outcome, "{}", node.read(&format!("vms/{id}/status")));
     assert!(status(node, id, "disk-write-error").contains(error), "{}", node.read(&format!("vms/{id}/status")));
-}
-
-#[track_caller]
-fn wait_for(what: &str, condition: impl Fn() -> bool) {
-    let deadline = Instant::now() + Duration::from_secs(TEST_TIMEOUT_S);
-    while !condition() {
-        assert!(Instant::now() < deadline, "timed out waiting for {what}");
-        std::thread::sleep(Duration::from_millis(20));
-    }
 }
 
 fn disk_files(node: &Node, id: u64) -> String {

@@ -2,7 +2,7 @@
 //! it keeps running.
 
 use crate::node::fixture::{Node, images};
-use crate::node::secure_node::poll_until;
+use crate::support::wait::wait_for;
 use blixard::engine::host::fence_deadline::{LeaseTerm, open, read};
 use blixard::engine::host::process::parent;
 use blixard::engine::host::{BootClock, HostClock};
@@ -44,7 +44,7 @@ impl Fixture {
     fn assert_fenced_at_expiry(&self, initial: LeaseTerm) {
         let unfenced = self.pid(self.unfenced);
         assert!(unfenced.is_some());
-        poll_until("the fenced guest to exit", || self.pid(self.fenced).is_none());
+        wait_for("the fenced guest to exit", || self.pid(self.fenced).is_none());
         let (now_ns, term) = (HostClock.now_ns(), self.term());
         assert!(now_ns >= term.expires_ns, "fenced {} ns too early", term.expires_ns - now_ns);
         assert_eq!(term.epoch, initial.epoch);
@@ -54,7 +54,7 @@ impl Fixture {
     /// Asserts that the fenced guest is restarted without counting as a failure.
     fn assert_restarted(&self) {
         let status = |key: &str| self.node.value(&format!("vms/{}/status", self.fenced), key);
-        poll_until("the next generation", || status("generation").as_deref() == Some("2"));
+        wait_for("the next generation", || status("generation").as_deref() == Some("2"));
         assert_eq!(self.node.wait(self.fenced), "running");
         assert!(self.pid(self.fenced).is_some());
         self.node.wait_line(&format!("vms/{}/events", self.fenced), "killed by its fence");
@@ -92,9 +92,9 @@ fn guest_survives_a_quick_daemon_restart() {
         old_deadline_ns = fixture.term().expires_ns;
         fixture.node.start();
         let before = fixture.term();
-        poll_until("a renewal", || fixture.term().expires_ns > before.expires_ns);
+        wait_for("a renewal", || fixture.term().expires_ns > before.expires_ns);
     }
-    poll_until("the leases of previous daemon runs to expire", || HostClock.now_ns() > old_deadline_ns + 1_000_000_000);
+    wait_for("the leases of previous daemon runs to expire", || HostClock.now_ns() > old_deadline_ns + 1_000_000_000);
     assert_eq!(fixture.term().epoch, initial.epoch);
     assert_eq!(fixture.pid(fixture.fenced), pid);
     // The fence is not mistaken for the VM: a stop reaches QEMU and leaves nothing behind.
@@ -116,6 +116,6 @@ fn guest_dies_with_its_fence_and_is_retried() {
     rustix::process::kill_process(pid, Signal::KILL).unwrap();
     fixture.node.wait_line(&format!("vms/{}/events", fixture.fenced), "killed externally");
     let generation = || fixture.node.value(&format!("vms/{}/status", fixture.fenced), "generation");
-    poll_until("the next generation", || generation().as_deref() == Some("2"));
+    wait_for("the next generation", || generation().as_deref() == Some("2"));
     assert_eq!(fixture.node.wait(fixture.fenced), "running");
 }

@@ -1,12 +1,13 @@
 //! Real guests: a Debian kernel under QEMU, one process per VM.
 
-use super::fixture::{Node, TEST_TIMEOUT_S, images};
+use super::fixture::{Node, images};
+use crate::support::wait::{Lazy, wait_for, wait_for_some};
 use blixard::engine::host::GUEST_UID_BASE;
 use rustix::process::{Pid, Signal, kill_process};
 use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader};
 use std::process::{Command, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 mod access;
 mod disk_images;
@@ -14,15 +15,9 @@ mod fence;
 
 /// Waits until the console log contains `wanted`, and returns the log.
 fn wait_for_console(node: &Node, id: u64, wanted: &str) -> String {
-    let deadline = Instant::now() + Duration::from_secs(TEST_TIMEOUT_S);
-    loop {
-        let log = node.read(&format!("vms/{id}/log"));
-        if log.contains(wanted) {
-            return log;
-        }
-        assert!(Instant::now() < deadline, "vm {id} has not printed {wanted:?}:\n{log}");
-        std::thread::sleep(Duration::from_millis(20));
-    }
+    let log = || node.read(&format!("vms/{id}/log"));
+    let what = Lazy(|| format!("{wanted:?} on the console of vm {id}:\n{}", log()));
+    wait_for_some(what, || Some(log()).filter(|log| log.contains(wanted)))
 }
 
 mod slow {
@@ -95,9 +90,7 @@ fn console_output_is_logged_once_while_the_daemon_is_frozen() {
     node.wait_line(&format!("vms/{id}/events"), "guest ready");
     node.type_at_console(id, "echo on-$((40 + 2)); sleep 2; seq 5000; echo end-$((40 + 2))", "on-42");
     let (frozen, file) = (node.freeze(), node.data().join(format!("vms/{id}/1/console.out")));
-    super::secure_node::poll_until("the last console line", || {
-        std::fs::read_to_string(&file).unwrap().contains("end-42")
-    });
+    wait_for("the last console line", || std::fs::read_to_string(&file).unwrap().contains("end-42"));
     drop(frozen);
     let log = node.read(&format!("vms/{id}/log")).replace('\r', "");
     assert!(log.contains(&(1..=5000).map(|line| format!("{line}\n")).collect::<String>()), "{log}");

@@ -1,7 +1,9 @@
 //! Many jobs with random SIGKILLs of the daemon: all output and exit codes are correct, and nothing is left behind.
 
-use super::{delete_jobs_and_assert_clean, wait_for};
-use crate::node::fixture::{Node, Random};
+use super::delete_jobs_and_assert_clean;
+use crate::node::fixture::Node;
+use crate::support::random::Random;
+use crate::support::wait::{TEST_TIMEOUT, wait_for};
 use std::io::{Read, Write};
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -107,9 +109,9 @@ impl Client<'_> {
             match act() {
                 Ok(done) => return done,
                 Err(error) if is_daemon_gone(&error) => {
-                    let timeout = Duration::from_secs(crate::node::fixture::TEST_TIMEOUT_S);
                     let count = self.runs.count.lock().unwrap();
-                    let (_count, wait) = self.runs.next.wait_timeout_while(count, timeout, |now| *now == run).unwrap();
+                    let (_count, wait) =
+                        self.runs.next.wait_timeout_while(count, TEST_TIMEOUT, |now| *now == run).unwrap();
                     assert!(!wait.timed_out(), "{what}: {error}, and the daemon did not restart");
                 }
                 Err(error) => panic!("{what}: {error}"),
@@ -187,9 +189,7 @@ impl Client<'_> {
 
 /// Runs `jobs` jobs and kills the daemon about every `pause`.
 fn run_jobs_with_kills(jobs: u64, pause: Duration) {
-    let seed = std::env::var("BLIXARD_SEED").ok().and_then(|s| s.parse().ok()).unwrap_or(u64::from(std::process::id()));
-    println!("BLIXARD_SEED={seed} repeats these choices");
-    let mut random = Random(seed);
+    let mut random = Random::seeded();
     let plans: Vec<Vec<JobPlan>> = (0..CLIENTS)
         .map(|client| {
             (client..jobs)
@@ -224,7 +224,7 @@ fn run_jobs_with_kills(jobs: u64, pause: Duration) {
     assert_eq!(done.into_inner() as u64, jobs);
     assert!(kills > 1, "too few kills to prove anything");
     assert_eq!(node.read("jobs/list").lines().count() as u64, 1 + jobs, "each job was created once");
-    wait_for(&node, "all job processes to exit", || node.job_processes().is_empty());
+    wait_for("all job processes to exit", || node.job_processes().is_empty());
     delete_jobs_and_assert_clean(&node);
 }
 

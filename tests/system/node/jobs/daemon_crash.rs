@@ -2,9 +2,9 @@
 
 use super::{
     delete_jobs_and_assert_clean, final_state, job_stdout, new_job, next_line, read_bytes, read_text, spawn_cli,
-    wait_for,
 };
 use crate::node::fixture::Node;
+use crate::support::wait::wait_for;
 use rustix::process::{Signal, kill_process};
 use std::io::{BufReader, Write};
 use std::os::unix::net::UnixStream;
@@ -81,7 +81,7 @@ fn exit_while_the_daemon_is_down_is_reported() {
     assert_eq!(next_line(&mut stdout), "begun\n");
     drop(stdout);
     node.kill();
-    wait_for(&node, "the job to exit", || node.job_processes().is_empty());
+    wait_for("the job to exit", || node.job_processes().is_empty());
     node.start();
     assert_eq!(final_state(&node, id), "failed");
     assert_eq!(node.value(&format!("jobs/{id}/result"), "exit").as_deref(), Some("code 9"));
@@ -98,7 +98,7 @@ fn cancel_survives_an_immediate_daemon_crash() {
     node.kill();
     node.start();
     assert_eq!(final_state(&node, id), "cancelled");
-    wait_for(&node, "the job to exit", || node.job_processes().is_empty());
+    wait_for("the job to exit", || node.job_processes().is_empty());
     delete_jobs_and_assert_clean(&node);
 }
 
@@ -190,10 +190,10 @@ fn recorded_attempt_without_a_process_is_started() {
         kill_process(zygote, Signal::STOP).unwrap();
         let id = new_job(&node, &format!("cmd='echo begun' in=none on-lost={on_lost}"));
         let socket = node.data().join(format!("jobs/{id}-1-process/socket"));
-        wait_for(&node, "the attempt's socket", || socket.exists());
+        wait_for("the attempt's socket", || socket.exists());
         node.kill();
         kill_process(zygote, Signal::KILL).unwrap();
-        wait_for(&node, "the socket to close", || UnixStream::connect(&socket).is_err());
+        wait_for("the socket to close", || UnixStream::connect(&socket).is_err());
         node.start();
         assert_eq!(final_state(&node, id), "succeeded", "{}", node.read(&format!("jobs/{id}/status")));
         assert_eq!(node.value(&format!("jobs/{id}/result"), "attempt").as_deref(), Some("1"));

@@ -2,9 +2,10 @@
 
 use super::{
     assert_no_job_resources, delete_jobs_and_assert_clean, final_state, job_stdout, new_job, parse_number, read_text,
-    wait_for,
 };
-use crate::node::fixture::{Node, Random};
+use crate::node::fixture::Node;
+use crate::support::random::Random;
+use crate::support::wait::wait_for;
 use rustix::process::{Signal, kill_process};
 use std::path::PathBuf;
 use std::time::Duration;
@@ -51,13 +52,13 @@ fn several_jobs_run_in_an_existing_vm() {
     let waiting = new_job(&node, "cmd='cat /seen; echo out; echo err >&2; cat' vm=web in=open");
     assert!(read_text(&node, &format!("jobs/{waiting}/why")).contains(&format!("cannot run it in vm {vm}")));
     node.write(&format!("vms/{vm}/ctl"), "start\n").unwrap();
-    wait_for(&node, "the guest", || node.value("vms/web/status", "guest").as_deref() == Some("ready"));
+    wait_for("the guest", || node.value("vms/web/status", "guest").as_deref() == Some("ready"));
     // Two jobs run at once. Each has its own work directory, but they share the VM's file system.
     let other = new_job(
         &node,
         &format!("cmd='echo 7 > /seen; pwd; ls -A; touch left; setsid sleep 1000 & exec sleep 1000' vm={vm} in=none"),
     );
-    wait_for(&node, "the other job's work directory", || stdout_so_far(&node, other).starts_with("/work/"));
+    wait_for("the other job's work directory", || stdout_so_far(&node, other).starts_with("/work/"));
     let third = new_job(&node, "cmd='cat /seen' vm=web in=none");
     assert_eq!((final_state(&node, third), job_stdout(&node, third)), ("succeeded".to_owned(), "7\n".to_owned()));
     let result = read_text(&node, &format!("jobs/{third}/result"));
@@ -78,7 +79,7 @@ fn several_jobs_run_in_an_existing_vm() {
     // A killed guest agent is respawned.
     node.type_at_console(vm, "killall -KILL blixard-guest; echo killed-$((40 + 2))", "killed-42");
     let lost = new_job(&node, "cmd='echo on; exec sleep 1000' vm=web in=none retries=0 on-lost=fail");
-    wait_for(&node, "the job to start", || stdout_so_far(&node, lost) == "on\n");
+    wait_for("the job to start", || stdout_so_far(&node, lost) == "on\n");
     node.write(&format!("vms/{vm}/ctl"), "kill\n").unwrap();
     assert_eq!(final_state(&node, lost), "failed");
     assert!(read_text(&node, &format!("jobs/{lost}/status")).contains("the VM went away"));
@@ -88,7 +89,7 @@ fn several_jobs_run_in_an_existing_vm() {
     for id in [waiting, other, third, probe, lost] {
         std::fs::remove_dir(node.mount().join(format!("jobs/{id}"))).unwrap();
     }
-    wait_for(&node, "the cleanup of all jobs", || {
+    wait_for("the cleanup of all jobs", || {
         std::fs::read_dir(node.data().join("jobs")).unwrap().next().is_none() && node.job_processes().is_empty()
     });
 }
@@ -101,7 +102,7 @@ fn stdout_so_far(node: &Node, id: u64) -> String {
 /// Runs VM jobs while repeatedly killing the daemon. Checks all output and exit codes, and that nothing is left.
 fn run_jobs_with_kills(jobs: u64, pause_ms: u64) {
     let mut node = Node::qemu();
-    let mut random = Random(u64::from(std::process::id()));
+    let mut random = Random::seeded();
     let codes: Vec<u64> = (0..jobs).map(|_| random.below(4) * random.below(80)).collect();
     let lines = codes.iter().enumerate().map(|(n, code)| {
         let isolation = if n % 2 == 0 { "vm" } else { "pool" };
@@ -168,12 +169,12 @@ mod slow {
         kill_process(zygote, Signal::STOP).unwrap();
         new_job(&node, "cmd=true image=tiny isolation=pool memory=128M");
         let has = |node: &Node, name: &str| warm_dirs(node).iter().any(|dir| dir.join(name).exists());
-        wait_for(&node, "the request for a pre-booted vm", || has(&node, "socket"));
+        wait_for("the request for a pre-booted vm", || has(&node, "socket"));
         // The daemon sends the request next, and there is no event to wait for.
         std::thread::sleep(Duration::from_secs(2));
         node.kill();
         kill_process(zygote, Signal::CONT).unwrap();
-        wait_for(&node, "the pre-booted vm to exit", || has(&node, "exit"));
+        wait_for("the pre-booted vm to exit", || has(&node, "exit"));
         node.start();
         final_state(&node, 1);
         restart_and_assert_clean(&mut node);
@@ -191,17 +192,17 @@ mod slow {
             job_stdout(node, id)
         };
         let first = run(&node);
-        wait_for(&node, "pre-booted vms", || warm_count(&node) == 2);
+        wait_for("pre-booted vms", || warm_count(&node) == 2);
         assert_ne!(run(&node), first, "each job gets a different vm");
-        wait_for(&node, "pre-booted vms", || warm_count(&node) == 2);
+        wait_for("pre-booted vms", || warm_count(&node) == 2);
         node.kill();
-        wait_for(&node, "all vms to exit", || node.job_processes().is_empty());
+        wait_for("all vms to exit", || node.job_processes().is_empty());
         node.start();
-        wait_for(&node, "the cleanup of the pre-booted vms", || warm_count(&node) == 0);
+        wait_for("the cleanup of the pre-booted vms", || warm_count(&node) == 0);
         delete_jobs_and_assert_clean(&node);
         // A clean shutdown stops the pre-booted VMs and removes their files.
         run(&node);
-        wait_for(&node, "pre-booted vms", || warm_count(&node) == 2);
+        wait_for("pre-booted vms", || warm_count(&node) == 2);
         node.stop();
         assert_eq!((warm_count(&node), node.job_processes().len()), (0, 0));
         node.start();

@@ -6,30 +6,21 @@ mod doc_examples;
 mod guest;
 mod sandbox;
 
-use super::fixture::{Node, TEST_TIMEOUT_S};
+use super::fixture::Node;
 use super::transcripts::run_transcript;
+use crate::support::wait::{TEST_TIMEOUT, wait_for};
 use rustix::process::{Pid, Signal, kill_process};
 use std::io::{BufRead, BufReader, Read, Write};
 use std::process::{Child, Command, Output, Stdio};
-use std::time::{Duration, Instant};
-
-/// Polls until `condition` holds. Panics with the daemon's log on timeout.
-fn wait_for(node: &Node, what: &str, mut condition: impl FnMut() -> bool) {
-    let deadline = Instant::now() + Duration::from_secs(TEST_TIMEOUT_S);
-    while !condition() {
-        assert!(Instant::now() < deadline, "timed out waiting for {what}; log:\n{}", node.log_text());
-        std::thread::sleep(Duration::from_millis(20));
-    }
-}
 
 /// Reads a job's file to EOF, with a timeout.
 fn read_bytes(node: &Node, path: &str) -> Vec<u8> {
     let (sender, receiver) = std::sync::mpsc::channel();
     let at = node.mount().join(path);
     std::thread::spawn(move || sender.send(std::fs::read(at)));
-    match receiver.recv_timeout(Duration::from_secs(TEST_TIMEOUT_S)) {
-        Ok(read) => read.unwrap_or_else(|error| panic!("{path}: {error}; log:\n{}", node.log_text())),
-        Err(_) => panic!("no EOF on {path}; {}\nlog:\n{}", node.read("jobs/list"), node.log_text()),
+    match receiver.recv_timeout(TEST_TIMEOUT) {
+        Ok(read) => read.unwrap_or_else(|error| panic!("{path}: {error}")),
+        Err(_) => panic!("no EOF on {path}; {}", node.read("jobs/list")),
     }
 }
 
@@ -78,16 +69,16 @@ fn parse_number(text: &str) -> u64 {
 /// Asserts that no host resource or allocation of any job remains.
 fn assert_no_job_resources(node: &Node) {
     let dirs = || std::fs::read_dir(node.data().join("jobs")).unwrap().flatten().map(|e| e.path()).collect::<Vec<_>>();
-    wait_for(node, &format!("the removal of {:?}", dirs()), || dirs().is_empty());
-    wait_for(node, "all job processes to exit", || node.job_processes().is_empty());
+    wait_for(&format!("the removal of {:?}", dirs()), || dirs().is_empty());
+    wait_for("all job processes to exit", || node.job_processes().is_empty());
     let objects = || node.host_objects();
-    wait_for(node, &format!("the removal of {:?}", objects()), || objects().is_empty());
+    wait_for(&format!("the removal of {:?}", objects()), || objects().is_empty());
     let mounts = std::fs::read_to_string("/proc/mounts").unwrap();
     assert!(!mounts.contains(node.data().to_str().unwrap()), "{mounts}");
     let name = node.read("nodes/list").lines().nth(1).unwrap().split_whitespace().next().unwrap().to_owned();
     let json: serde_json::Value = serde_json::from_str(&node.read(&format!("nodes/{name}/json"))).unwrap();
     assert_eq!((json["memory_promised"].as_u64(), json["vcpus_promised"].as_u64()), (Some(0), Some(0)), "{json}");
-    wait_for(node, "all job tasks to finish", || {
+    wait_for("all job tasks to finish", || {
         node.value(&format!("nodes/{name}/status"), "jobs-here").as_deref() == Some("0")
     });
 }
@@ -237,7 +228,7 @@ fn partial_input_resumes_by_idempotency_key() {
     let status = node.mount().join("jobs/2/status");
     let has_partial_input =
         || std::fs::read_to_string(&status).is_ok_and(|status| status.contains("\ninput 2 so far\n"));
-    wait_for(&node, "the partial input", has_partial_input);
+    wait_for("the partial input", has_partial_input);
     // A daemon crash does not close the job's input.
     node.kill();
     drop(input);
@@ -257,7 +248,7 @@ fn cli_exits_on_sigterm_while_its_stdout_is_blocked() {
     let mut transcript = BufReader::new(child.stdout.take().unwrap());
     assert_eq!(next_line(&mut transcript), "y\n");
     // By then the client has more output than the pipe holds.
-    wait_for(&node, "enough output", || node.shell("sh", "blixard logs 1").stdout.len() > 1 << 20);
+    wait_for("enough output", || node.shell("sh", "blixard logs 1").stdout.len() > 1 << 20);
     kill_process(Pid::from_child(&child), Signal::TERM).unwrap();
     assert_eq!((child.wait().unwrap().code(), &*final_state(&node, 1)), (Some(130), "cancelled"));
     delete_jobs_and_assert_clean(&node);

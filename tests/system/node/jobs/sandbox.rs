@@ -2,6 +2,7 @@
 
 use super::{delete_jobs_and_assert_clean, final_state, job_stdout, new_job, next_line, read_bytes, read_text};
 use crate::node::fixture::Node;
+use crate::support::wait::wait_for;
 use std::io::BufReader;
 
 /// Runs a job and asserts its final state. Returns its id and result.
@@ -93,7 +94,7 @@ fn host_files_and_network_are_unreachable() {
 fn stopped_node_keeps_results_but_leaves_no_cgroup() {
     let mut node = Node::qemu();
     let (id, _) = run_job(&node, "cmd='echo kept'", "succeeded");
-    super::wait_for(&node, "the shim to exit", || node.job_processes().is_empty());
+    wait_for("the shim to exit", || node.job_processes().is_empty());
     node.stop();
     assert!(node.host_objects().is_empty(), "{:?}", node.host_objects());
     node.start();

@@ -3,9 +3,9 @@
 mod expected;
 
 use super::fixture::{Node, images, simulated};
-use super::secure_node::poll_until;
 use crate::support::releases;
 use crate::support::releases::Release;
+use crate::support::wait::wait_for;
 use blixard::engine::log::{Log, RaftLog, RaftMember, RaftOptions, Snapshot};
 use blixard::engine::state::{ENTRY_FORMAT, STATE_FORMAT};
 use expected::Expected;
@@ -63,7 +63,7 @@ fn newest_snapshot_format(node: &Node) -> u8 {
 fn await_migrated(node: &Node) {
     assert_eq!(node.value("status", "rules"), Some(ENTRY_FORMAT.to_string()));
     assert_eq!(stamp(node), Some(ENTRY_FORMAT));
-    poll_until("a snapshot in the new format", || newest_snapshot_format(node) == STATE_FORMAT);
+    wait_for("a snapshot in the new format", || newest_snapshot_format(node) == STATE_FORMAT);
 }
 
 #[test]
@@ -121,7 +121,7 @@ fn kill_while_stamping(node: &Node) {
     let mut fifo = std::fs::File::options().read(true).write(true).custom_flags(nonblocking).open(&temporary).unwrap();
     while fifo.write(&[0; 4096]).is_ok() {}
     let daemon = KillOnDrop(node.spawn());
-    poll_until("the write of the stamp", || {
+    wait_for("the write of the stamp", || {
         let descriptors = std::fs::read_dir(format!("/proc/{}/fd", daemon.0.id())).unwrap().flatten();
         let has_fifo = descriptors.filter_map(|entry| std::fs::read_link(entry.path()).ok()).any(|to| to == temporary);
         has_fifo && std::fs::read_link(format!("/proc/{}/exe", daemon.0.id())).is_ok_and(|exe| exe.ends_with("blixard"))
@@ -145,7 +145,7 @@ fn a_migration_that_is_killed_at_any_step_resumes() {
     assert_eq!((stamp(&node), snapshots(&node)), (Some(Release::FIRST.0), old_snapshots));
     // With the new stamp and watermark, and half of the new snapshot.
     let daemon = KillOnDrop(node.spawn());
-    poll_until("the new snapshot", || newest_snapshot_format(&node) == STATE_FORMAT);
+    wait_for("the new snapshot", || newest_snapshot_format(&node) == STATE_FORMAT);
     drop(daemon);
     let newest = snapshots(&node).pop_last().unwrap();
     let bytes = std::fs::read(&newest).unwrap();

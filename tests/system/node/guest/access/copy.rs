@@ -1,7 +1,7 @@
 //! `blixard cp`.
 
 use super::Fixture;
-use crate::node::secure_node::poll_until;
+use crate::support::wait::wait_for;
 use rustix::process::{Pid, Signal, kill_process};
 use std::io::Write;
 
@@ -45,7 +45,7 @@ fn files_and_directories_are_copied_whole_or_not_at_all() {
 
     f.ok("blixard exec web mkfifo /tmp/endless");
     let mut download = f.command(&["cp", "web:/tmp/endless", "back/data"]).spawn().unwrap();
-    poll_until("the download to start", || f.ok("ls -A back").contains(".blixard-cp"));
+    wait_for("the download to start", || f.ok("ls -A back").contains(".blixard-cp"));
     kill_process(Pid::from_child(&download), Signal::TERM).unwrap();
     assert_eq!(download.wait().unwrap().code(), Some(143));
     assert!(!f.ok("cmp data back/data; ls -A . back").contains(".blixard-cp"));

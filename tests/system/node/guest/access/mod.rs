@@ -6,7 +6,7 @@ mod files;
 mod terminal;
 
 use crate::node::fixture::Node;
-use crate::node::secure_node::poll_until;
+use crate::support::wait::wait_for;
 use std::process::{Command, Output, Stdio};
 
 /// A node with the running VM `web`, and a scratch directory.
@@ -61,10 +61,10 @@ impl Fixture {
 
     /// Waits until a shell line succeeds in the guest.
     fn wait_in_guest(&self, line: &str) {
-        poll_until(line, || self.command(&["exec", "web", "sh", "-c", line]).output().unwrap().status.success());
+        wait_for(line, || self.command(&["exec", "web", "sh", "-c", line]).output().unwrap().status.success());
     }
 
     fn wait_for_no_sessions(&self) {
-        poll_until("the sessions to end", || self.ok("ls $EXEC") == "new\n");
+        wait_for("the sessions to end", || self.ok("ls $EXEC") == "new\n");
     }
 }

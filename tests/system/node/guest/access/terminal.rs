@@ -1,7 +1,7 @@
 //! `blixard exec` and `blixard console` on a real pseudo-terminal.
 
 use super::Fixture;
-use crate::node::fixture::TEST_TIMEOUT_S;
+use crate::support::wait::TEST_TIMEOUT;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::{Pid, Signal, kill_process};
 use rustix::pty::{OpenptFlags, ioctl_tiocgptpeer, openpt, unlockpt};
@@ -44,7 +44,7 @@ impl Terminal {
     #[track_caller]
     fn expect(&mut self, text: &str) {
         while !self.unread.contains(text) {
-            let timeout = Timespec { tv_sec: TEST_TIMEOUT_S.try_into().unwrap(), tv_nsec: 0 };
+            let timeout = Timespec::try_from(TEST_TIMEOUT).unwrap();
             let ready = poll(&mut [PollFd::new(&self.master, PollFlags::IN)], Some(&timeout)).unwrap();
             assert_eq!(ready, 1, "no {text:?} in {:?}", self.unread);
             let mut buffer = [0; 4096];
