@@ -4,6 +4,8 @@
 export BLIXARD_STARTED=${BLIXARD_STARTED:-$EPOCHSECONDS}
 export BLIXARD_IMAGES=$TARGET/images
 export BLIXARD_CLOUD_IMAGE=$TARGET/cloud/debian.qcow2
+# As root every test can run, so a skip is a failure. An ordinary user sees the skips.
+if [ "$(id -u)" = 0 ]; then export BLIXARD_NO_SKIP=1; fi
 SIMULATOR=$TARGET/debug/examples/sim
 TEST_BINARIES=$TARGET/test-binaries.json
 
