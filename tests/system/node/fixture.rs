@@ -9,6 +9,9 @@ use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
+/// The timeout for poll(2) and for shell commands.
+pub const TEST_TIMEOUT_S: u64 = TEST_TIMEOUT.as_secs();
+
 /// One entry per network device of this namespace. /sys/class/net would show the namespace in which /sys was mounted.
 const DEVICES: &str = "/proc/sys/net/ipv4/conf";
 
@@ -398,6 +401,6 @@ pub fn kill_and_wait(pid: u32) {
 /// Waits until the process behind a pidfd has exited.
 pub fn await_exit(handle: &OwnedFd) {
     use rustix::event::{PollFd, PollFlags, Timespec, poll};
-    let timeout = Timespec::try_from(TEST_TIMEOUT).unwrap();
+    let timeout = Timespec { tv_sec: TEST_TIMEOUT_S as i64, tv_nsec: 0 };
     let _ = poll(&mut [PollFd::new(handle, PollFlags::IN)], Some(&timeout));
 }
