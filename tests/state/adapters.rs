@@ -29,7 +29,7 @@ fn broken_adapter_gets_no_jobs_until_it_recovers() {
     let job = cluster.create_job(job_spec());
     assert_eq!(cluster.job_state(job), JobState::Ready, "the job is accepted and waits");
     let reason = cluster.state.explain_job(cluster.expect_job(job));
-    assert!(reason.starts_with("alpha begins no job with isolation=process for now"), "{reason}");
+    assert!(reason.starts_with("alpha is not starting jobs with isolation=process at the moment"), "{reason}");
     let since = cluster.state.node(NODE).unwrap().offers.broken[0].since;
     cluster.advance(5_000);
     cluster.submit_ok(Principal::Agent, offers(&["vm"], &["process"]));
@@ -53,9 +53,7 @@ fn pool_job_can_run_with_the_vm_adapter() {
     assert_eq!(cluster.submit_err(user("ann"), new_job(pool())).0, Code::NoSpace);
     cluster.submit_ok(Principal::Agent, offers(&["vm"], &[]));
     assert!(cluster.submit_err(user("ann"), new_job(small)).1.contains("at least 96M"));
-    assert!(
-        cluster.submit_err(user("ann"), new_job(JobSpec { image: None, ..pool() })).1.contains("image= is missing")
-    );
+    assert!(cluster.submit_err(user("ann"), new_job(JobSpec { image: None, ..pool() })).1.contains("requires image="));
     let job = cluster.create_job(pool());
     assert_eq!(cluster.job_state(job), JobState::Assigned);
     assert_eq!(cluster.state.adapters_on(NODE, &pool()), ["pool", "vm"]);

@@ -105,7 +105,7 @@ fn arrays_are_bounded_and_created_atomically() {
     let Reply::Created(first) = cluster.submit_ok(user("ann"), new_job(array_of(1_000))) else { panic!() };
     let after = (first + 1..first + 18).map(JobId).collect();
     let (code, message) = cluster.submit_err(user("ann"), new_job(JobSpec { after, ..array_of(1_000) }));
-    assert_eq!((code, message.contains("16384 waits")), (Code::Invalid, true), "{message}");
+    assert_eq!((code, message.contains("limit of 16384 dependencies")), (Code::Invalid, true), "{message}");
     cluster.submit_ok(user("ann"), job_verb(first, JobVerb::Cancel));
     for _ in 0..4 {
         cluster.advance(1);

@@ -92,7 +92,7 @@ fn set_changes_neither_the_image_nor_ha_and_never_shrinks_the_disk() {
     assert_eq!(cluster.verb(disk, image("debian")), Ok(Reply::Unchanged));
     let ha = set(SpecChanges { ha: Some(HaPolicy::Restart), ..SpecChanges::default() });
     assert_invalid(&mut cluster, verb(disk, ha), "ha=restart");
-    assert_invalid(&mut cluster, verb(disk, set_disk(150)), "only grows");
+    assert_invalid(&mut cluster, verb(disk, set_disk(150)), "cannot shrink");
 }
 
 #[test]

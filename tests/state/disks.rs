@@ -136,7 +136,7 @@ fn failed_copy_does_not_block_diskless_vms() {
     node_report(&mut cluster, other, VmReport::Started { pid: 4 }).unwrap();
     assert_eq!(cluster.expect_vm(third).actual, ActualState::Running);
     let stays = cluster.state.drain_blockers(cluster.state.node(NodeId(2)).unwrap());
-    assert!(stays.iter().any(|(id, reason)| id.0 == third && reason.contains("can't be copied yet")), "{stays:?}");
+    assert!(stays.iter().any(|(id, reason)| id.0 == third && reason.contains("cannot be copied yet")), "{stays:?}");
     let copied = copy(&cluster, vm);
     node_report(&mut cluster, vm, VmReport::DiskHere { copy: copied }).unwrap();
     assert_eq!(cluster.expect_vm(third).actual, ActualState::Stopping);

@@ -151,7 +151,7 @@ fn version_mismatch_reports_both_versions() {
     };
     let (code, message) = cluster.submit_err(user("root"), start(7));
     assert_eq!(code, Code::Stale);
-    assert!(message.contains("version=7") && message.contains("version 1 "), "{message}");
+    assert!(message.contains("version=7") && message.ends_with("is now at version 1"), "{message}");
     cluster.submit_ok(user("root"), start(1));
     assert_eq!(cluster.submit_err(user("root"), start(1)).0, Code::Stale);
     assert_eq!(cluster.submit_ok(user("root"), start(2)), Reply::Unchanged);
@@ -174,7 +174,7 @@ fn idempotency_key_replays_the_first_reply_for_a_day() {
         assert_eq!(cluster.submit_ok(user("root"), new("web")), Reply::Created(vm + 1));
     }
     let (code, message) = cluster.submit_err(user("root"), new("db"));
-    assert_eq!((code, message.contains("another command")), (Code::Exists, true), "{message}");
+    assert_eq!((code, message.contains("a different command")), (Code::Exists, true), "{message}");
     // Idempotency keys are per user.
     assert_eq!(cluster.submit_ok(user("ann"), new("db")), Reply::Created(vm + 2));
     // A rejected command does not record its key.

@@ -288,9 +288,7 @@ fn failed_dependency_cancels_the_job_with_a_reason() {
     let third = cluster.create_job(JobSpec { after: [JobId(strict)].into(), ..job_spec() });
     cluster.job_report(first, ended(ExitKind::Code(1))).unwrap();
     assert_eq!(cluster.job_state(strict), JobState::Cancelled);
-    assert!(
-        cluster.expect_job(strict).error.as_deref().unwrap().starts_with("job 1, for which it waited, did not succeed")
-    );
+    assert!(cluster.expect_job(strict).error.as_deref().unwrap().starts_with("its dependency, job 1, did not succeed"));
     assert_eq!(cluster.job_state(lenient), JobState::Assigned);
     assert_eq!(cluster.job_state(third), JobState::Cancelled, "cancellation propagates along the chain immediately");
     // The dependency has already ended.
@@ -306,7 +304,7 @@ fn dependency_must_exist_which_rules_out_cycles() {
     let mut cluster = cluster();
     let own = JobSpec { after: [JobId(1)].into(), ..job_spec() };
     let (code, message) = cluster.submit_err(user("ann"), Command::JobNew { request: Box::new(own.into()), key: None });
-    assert_eq!((code, &*message), (Code::NotFound, "job 1 was not found, so that none can be after it"));
+    assert_eq!((code, &*message), (Code::NotFound, "job 1 was not found, so it cannot be used in after="));
     assert!(!cluster.state.job_ever_existed(JobId(1)));
 }
 
@@ -369,7 +367,15 @@ fn schedule_uses_cluster_time_and_stops_with_its_user() {
     cluster.submit_ok(user("root"), Command::UserDelete { name: "ann".to_owned() });
     cluster.advance(60_000);
     assert_eq!((create_due_runs(&mut cluster, 0), jobs(&cluster)), (Reply::Done, 4), "the owner no longer exists");
-    assert!(cluster.expect_job(of).events().last().unwrap().to_string().contains("no permission: user 'ann'"));
+    assert!(
+        cluster
+            .expect_job(of)
+            .events()
+            .last()
+            .unwrap()
+            .to_string()
+            .contains("no permission: the schedule's owner 'ann'")
+    );
 }
 
 #[test]
@@ -384,7 +390,7 @@ fn job_fails_when_its_vm_is_deleted() {
     assert_eq!(cluster.job_state(job), JobState::Ready);
     cluster.verb(vm, VmVerb::Delete).unwrap();
     assert_eq!(cluster.job_state(job), JobState::Failed);
-    assert!(cluster.expect_job(job).error.as_deref().unwrap().contains("is gone"));
+    assert!(cluster.expect_job(job).error.as_deref().unwrap().contains("has been deleted"));
 }
 
 #[test]
@@ -400,7 +406,9 @@ fn job_fails_if_its_owner_loses_access_to_the_vm() {
     cluster.submit_ok(user("root"), set_role(Role::Operator));
     cluster.report(vm, VmReport::GuestReady).unwrap();
     assert_eq!(cluster.job_state(job), JobState::Failed);
-    assert!(cluster.expect_job(job).error.as_deref().unwrap().contains("'ann' may not use vm 1 any more"));
+    assert!(
+        cluster.expect_job(job).error.as_deref().unwrap().contains("'ann' is no longer allowed to use its target vm 1")
+    );
 }
 
 #[test]
@@ -412,7 +420,14 @@ fn jobs_of_a_deleted_user_do_not_start() {
     assert_eq!(cluster.job_state(job), JobState::Ready);
     cluster.submit_ok(user("root"), queue_verb("default", QueueVerb::Resume));
     assert_eq!(cluster.job_state(job), JobState::Failed);
-    assert!(cluster.expect_job(job).error.as_deref().unwrap().contains("user 'ann', whose job it is"));
+    assert!(
+        cluster
+            .expect_job(job)
+            .error
+            .as_deref()
+            .unwrap()
+            .contains("its owner 'ann' is no longer allowed to start jobs")
+    );
 }
 
 #[test]
@@ -505,7 +520,7 @@ fn dependency_chain_is_retried_from_its_start() {
     assert_eq!(cluster.job_state(third), JobState::Cancelled);
     let (code, message) = cluster.submit_err(user("ann"), job_verb(third, JobVerb::Retry));
     assert_eq!(code, Code::Busy);
-    assert!(message.contains(&format!("job {second}, which it comes after, was cancelled before it began")));
+    assert!(message.contains(&format!("its dependency, job {second}, was cancelled before it started")));
     for job in [first, second, third] {
         cluster.submit_ok(user("ann"), job_verb(job, JobVerb::Retry));
     }
@@ -604,7 +619,7 @@ fn jobs_share_memory_with_vms_and_release_it() {
     let third = cluster.create_job(half);
     assert_eq!(cluster.job_state(third), JobState::Ready);
     let reason = cluster.state.explain_job(cluster.expect_job(third));
-    assert_eq!(reason, "it wants 2G of memory for itself and its folder, and alpha has 32M left\n");
+    assert_eq!(reason, "it needs 2G of memory including its working directory, and alpha has 32M left\n");
     let vm = cluster.create_vm(super::cluster::spec());
     assert_eq!(cluster.verb(vm, blixard::engine::state::VmVerb::Start).unwrap_err().code, Code::NoSpace);
     cluster.job_report(first, ended(ExitKind::Code(0))).unwrap();
@@ -724,7 +739,7 @@ fn only_its_owner_and_admins_change_a_job() {
     let mut cluster = cluster();
     let job = cluster.create_job(job_spec());
     let (code, message) = cluster.submit_err(user("bob"), job_verb(job, JobVerb::Cancel));
-    assert_eq!((code, message.contains("which is user 'ann's")), (Code::Denied, true), "{message}");
+    assert_eq!((code, message.contains("which belongs to user 'ann'")), (Code::Denied, true), "{message}");
     cluster.submit_ok(user("root"), job_verb(job, JobVerb::Cancel));
     assert_eq!(
         cluster.submit_err(user("eve"), Command::JobNew { request: Box::new(job_spec().into()), key: None }).0,
@@ -787,7 +802,7 @@ fn queue_limits_pause_purge_and_dead_letter_retry() {
     assert_eq!(states(&cluster), [JobState::Assigned, JobState::Ready, JobState::Ready], "one at a time");
     let reason = |cluster: &Cluster| cluster.state.explain_job(cluster.expect_job(jobs[1]));
     assert!(
-        reason(&cluster).starts_with("its queue 'slow' runs 1 jobs, and 1 are the most at once\n"),
+        reason(&cluster).starts_with("its queue 'slow' is running 1 jobs, and its limit is 1\n"),
         "{}",
         reason(&cluster)
     );
@@ -905,7 +920,7 @@ fn rate_limited_queue_resumes_on_a_timer() {
     let due = cluster.state.next_due_ms().unwrap();
     assert!(due > cluster.now_ms && due <= cluster.now_ms + 1_000, "{due}");
     let reason = cluster.state.explain_job(cluster.expect_job(jobs[1]));
-    assert!(reason.starts_with("its queue 'default' begins 1 jobs a second at the most\n"), "{reason}");
+    assert!(reason.starts_with("its queue 'default' starts at most 1 jobs per second\n"), "{reason}");
     let wait = due - cluster.now_ms;
     cluster.advance(wait);
     assert_eq!(cluster.job_state(jobs[1]), JobState::Assigned);
@@ -929,8 +944,8 @@ fn explain_names_the_reason_for_waiting() {
     let boots =
         JobSpec { isolation: Isolation::Vm, image: Some("only-there".into()), memory_bytes: 96 << 20, ..job_spec() };
     let waits = [
-        (fair(), "its queue 'fair' runs 1 jobs of ann, and 1 are the most at once of a user\n"),
-        (far, "alpha is none of those to which its route leads\n"),
+        (fair(), "its queue 'fair' is running 1 jobs of ann, and its per-user limit is 1\n"),
+        (far, "alpha is excluded by its route\n"),
         (boots, "alpha does not have the image only-there\n"),
     ];
     for (spec, expected) in waits {
@@ -947,8 +962,8 @@ fn shared_job_needs_an_existing_vm() {
     let adapters = vec!["process".to_owned(), "shared".to_owned()];
     cluster.submit_ok(Principal::Agent, Command::NodeAdapters { adapters, broken: Vec::new() });
     let cases = [
-        (Isolation::Shared, None, Code::Invalid, "vm= is missing"),
-        (Isolation::Process, Some(VmId(9)), Code::Invalid, "vm= is for isolation=shared"),
+        (Isolation::Shared, None, Code::Invalid, "isolation=shared requires vm="),
+        (Isolation::Process, Some(VmId(9)), Code::Invalid, "vm= requires isolation=shared"),
         (Isolation::Shared, Some(VmId(9)), Code::NotFound, "vm 9 was not found"),
     ];
     for (isolation, vm, code, expected) in cases {
@@ -962,10 +977,10 @@ fn shared_job_needs_an_existing_vm() {
 fn job_exit_is_described_in_its_error() {
     let mut cluster = cluster();
     let cases = [
-        (ExitKind::Code(3), "code 3", "it ended with code 3"),
-        (ExitKind::Signal(11), "signal 11", "it was ended by signal 11"),
-        (ExitKind::TimedOut, "timed out", "it took longer than its timeout"),
-        (ExitKind::Ended, "ended", "it was ended"),
+        (ExitKind::Code(3), "code 3", "it exited with code 3"),
+        (ExitKind::Signal(11), "signal 11", "it was killed by signal 11"),
+        (ExitKind::TimedOut, "timed out", "it exceeded its timeout"),
+        (ExitKind::Ended, "ended", "it was stopped"),
     ];
     for (how, short, message) in cases {
         let job = cluster.create_job(job_spec());

@@ -57,7 +57,7 @@ fn expire(node: u64, counter: u64) -> Command {
 fn token_admits_one_node() {
     let mut cluster = Cluster::new();
     let refused = |cluster: &mut Cluster, command| cluster.submit_err(Principal::Agent, command);
-    assert!(refused(&mut cluster, join_command(1, "beta")).1.contains("not known here"), "there is no invitation");
+    assert!(refused(&mut cluster, join_command(1, "beta")).1.contains("unknown token"), "there is no invitation");
     invite(&mut cluster, 1, NodeRole::Voter);
     assert_eq!(refused(&mut cluster, join_command(1, "alpha")).0, Code::Exists);
     assert_eq!(refused(&mut cluster, join_command(1, "Beta")).0, Code::Invalid);
@@ -108,7 +108,7 @@ fn tokens_expire_and_are_bounded() {
         invite(&mut cluster, secret, NodeRole::Voter);
     }
     let full = cluster.submit_err(user("root"), at(now_ms + HOUR_MS));
-    assert!(full.0 == Code::NoSpace && full.1.contains("64 invitations are open"), "{full:?}");
+    assert!(full.0 == Code::NoSpace && full.1.contains("the limit is 64 open invitations"), "{full:?}");
     cluster.now_ms += HOUR_MS;
     assert!(cluster.submit_err(Principal::Agent, join_command(7, "beta")).1.contains("has expired"));
     invite(&mut cluster, 70, NodeRole::Learner);
@@ -147,7 +147,7 @@ fn membership_changes_keep_a_live_majority() {
     submit_as_node(&mut cluster, 3, renew(1)).unwrap();
     cluster.submit_ok(Principal::Agent, expire(3, 1));
     let without = refused(&mut cluster, 2, NodeVerb::Remove);
-    assert!(without.0 == Code::Busy && without.1.contains("without it 1 of 2 voters would be there"), "{without:?}");
+    assert!(without.0 == Code::Busy && without.1.contains("without it only 1 of 2 voters would be up"), "{without:?}");
     cluster.submit_ok(user("root"), verb(3, NodeVerb::Demote));
     cluster.submit_ok(user("root"), verb(2, NodeVerb::Remove));
     assert_eq!(refused(&mut cluster, 9, NodeVerb::Promote).0, Code::NotFound);

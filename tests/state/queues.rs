@@ -208,20 +208,20 @@ fn status_shows_settings_and_counts() {
 fn invalid_changes_are_rejected() {
     let said = |line: &str| changes(line).unwrap_err().message;
     let known = "running-max, per-user-max, per-second, weight, waiting-max, allow-isolation";
-    assert_eq!(said("# nothing"), format!("invalid set: it sets nothing; there are {known}"));
+    assert_eq!(said("# nothing"), format!("invalid set: no attribute was given; expected one or more of {known}"));
     assert_eq!(
         said("wieght=3"),
         format!("invalid attribute of set 'wieght': did you mean 'weight'? there are: {known}")
     );
     assert!(said("!weight=3").starts_with("invalid attribute of set 'weight'"));
     assert_eq!(said("weight"), "invalid attribute 'weight': a value is missing, as in weight=10");
-    assert_eq!(said("weight=0"), "invalid weight=0: 1 to 1000 is allowed");
-    assert_eq!(said("weight=none"), "invalid weight=none: 1 to 1000 is allowed");
-    assert_eq!(said("weight=+3"), "invalid weight=+3: 1 to 1000 is allowed");
-    assert_eq!(said("running-max=0"), "invalid running-max=0: 1 to 1000000 is allowed, or none");
-    assert_eq!(said("per-user-max=x"), "invalid per-user-max=x: 1 to 1000000 is allowed, or none");
-    assert_eq!(said("per-second=10001"), "invalid per-second=10001: 1 to 10000 is allowed, or none");
-    assert_eq!(said("waiting-max=9999999"), "invalid waiting-max=9999999: 1 to 1000000 is allowed");
+    assert_eq!(said("weight=0"), "invalid weight=0: it must be between 1 and 1000");
+    assert_eq!(said("weight=none"), "invalid weight=none: it must be between 1 and 1000");
+    assert_eq!(said("weight=+3"), "invalid weight=+3: it must be between 1 and 1000");
+    assert_eq!(said("running-max=0"), "invalid running-max=0: it must be between 1 and 1000000, or none");
+    assert_eq!(said("per-user-max=x"), "invalid per-user-max=x: it must be between 1 and 1000000, or none");
+    assert_eq!(said("per-second=10001"), "invalid per-second=10001: it must be between 1 and 10000, or none");
+    assert_eq!(said("waiting-max=9999999"), "invalid waiting-max=9999999: it must be between 1 and 1000000");
     assert!(said("allow-isolation=vm,jail").contains("isolation 'jail'"), "{}", said("allow-isolation=vm,jail"));
     assert_eq!(changes("allow-isolation=pool,vm").unwrap().to_string(), " allow-isolation=vm,pool");
     let twice = [parse_line("weight=1").unwrap(), parse_line("weight=2").unwrap()].concat();

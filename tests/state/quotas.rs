@@ -112,7 +112,7 @@ fn retained_input_is_evicted_for_new_input() {
     let next = cluster.create_job(open);
     cluster.submit_ok(user("ann"), write_input(next, MIB));
     let (code, message) = cluster.submit_err(user("ann"), job_verb(failed[0], JobVerb::Retry));
-    assert_eq!((code, message.contains("make room")), (Code::Busy, true), "{message}");
+    assert_eq!((code, message.contains("evicted to make space")), (Code::Busy, true), "{message}");
     cluster.submit_ok(user("ann"), job_verb(failed[1], JobVerb::Retry));
     cluster.submit_ok(Principal::Agent, Command::JobsDue);
 }

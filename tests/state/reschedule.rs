@@ -423,10 +423,10 @@ fn forgetting_a_node_releases_its_vms() {
     node_report(&mut cluster, deleted, VmReport::Ended).unwrap();
     cluster.verb(deleted, VmVerb::Delete).unwrap();
     let (code, message) = cluster.submit_err(user("root"), node_verb(2, NodeVerb::Forget));
-    assert_eq!((code, message.contains("being there")), (Code::Busy, true), "{message}");
+    assert_eq!((code, message.contains("it is still up")), (Code::Busy, true), "{message}");
     submit_from(&mut cluster, 2, Command::NodeDown).unwrap();
     let (code, message) = cluster.submit_err(user("root"), node_verb(2, NodeVerb::Forget));
-    assert_eq!((code, message.contains("its lease is not over")), (Code::Busy, true), "{message}");
+    assert_eq!((code, message.contains("its lease has not expired")), (Code::Busy, true), "{message}");
     expire_lease(&mut cluster, 2);
     assert_eq!(cluster.expect_vm(free).actual, ActualState::Running, "it may still be running");
     cluster.submit_ok(user("root"), node_verb(2, NodeVerb::Forget));
@@ -476,7 +476,8 @@ fn vm_does_not_start_if_its_disk_is_on_an_excluded_node() {
     constrain(&mut cluster, vm, ConstraintChanges { node: Some("gamma".to_owned()), ..Default::default() });
     let refusal = cluster.verb(vm, VmVerb::Start).unwrap_err();
     assert!(
-        refusal.message.contains("beta is not gamma") && refusal.message.contains("its disk is there"),
+        refusal.message.contains("beta is not the requested node gamma")
+            && refusal.message.contains("its disk is there"),
         "{refusal}"
     );
 }
@@ -595,7 +596,7 @@ fn agent_step(cluster: &mut Cluster, vm: u64) {
 /// Checks that no VM waits although it fits somewhere, and that no drain stalls although it could continue.
 fn check_no_stall(state: &State) -> Result<(), TestCaseError> {
     for vm in state.vms().filter(|vm| vm.actual == ActualState::Waiting) {
-        prop_assert!(!state.explain_vm(vm).contains("will do"), "{}\n{:?}", state.explain_vm(vm), vm);
+        prop_assert!(!state.explain_vm(vm).contains("is eligible"), "{}\n{:?}", state.explain_vm(vm), vm);
     }
     for node in state.nodes().filter(|node| node.schedule == NodeScheduleState::Draining && node.moving.is_none()) {
         let runs = |vm: &Vm| matches!(vm.actual, ActualState::Running | ActualState::Starting);
@@ -605,7 +606,7 @@ fn check_no_stall(state: &State) -> Result<(), TestCaseError> {
         let movable = |vm: &&Arc<Vm>| vm.is_diskless() && runs(vm) || has_disk(vm) && (runs(vm) || is_idle(vm));
         for vm in state.vms_on(node.id).filter(movable) {
             let others = state.explain_vm(vm);
-            let fits = others.lines().any(|line| line.contains("will do") && !line.contains(&node.name));
+            let fits = others.lines().any(|line| line.contains("is eligible") && !line.contains(&node.name));
             prop_assert!(!fits, "{others}\n{vm:?}");
         }
     }

@@ -82,7 +82,7 @@ fn reservation_is_released_when_no_longer_needed() {
         };
         churn_until(&mut cluster, None, is_reserved).unwrap();
         assert!(
-            cluster.state.explain_job(cluster.expect_job(big)).starts_with("alpha keeps what becomes free for it\n")
+            cluster.state.explain_job(cluster.expect_job(big)).starts_with("alpha reserves freed capacity for it\n")
         );
         action(&mut cluster, big);
         assert!(!is_reserved(&cluster));
@@ -150,14 +150,14 @@ fn reservation_allows_backfill_and_ends_on_a_start_elsewhere() {
     advance_both(&mut cluster, 6 * MINUTE_MS);
     finish_job(&mut cluster, on_alpha[0]);
     let reason = cluster.state.explain_job(cluster.expect_job(big));
-    assert!(reason.starts_with("alpha keeps what becomes free for it\n"), "{reason}");
+    assert!(reason.starts_with("alpha reserves freed capacity for it\n"), "{reason}");
     // One CPU remains beside the three reserved.
     let of_alpha = || JobSpec { node: Some("alpha".into()), priority: 0, ..job_spec() };
     let beside: Vec<u64> = (0..2).map(|_| cluster.create_job(of_alpha())).collect();
     finish_job(&mut cluster, on_alpha[1]);
     assert_eq!((job_node(&cluster, beside[0]), cluster.job_state(beside[1])), (1, JobState::Ready));
     let reason = cluster.state.explain_job(cluster.expect_job(beside[1]));
-    assert!(reason.starts_with(&format!("alpha keeps what becomes free for job {big}")), "{reason}");
+    assert!(reason.starts_with(&format!("alpha reserves freed capacity for job {big}")), "{reason}");
     // Beta frees enough at once. The large job starts there, and alpha's reservation is released.
     on_beta[..3].iter().for_each(|job| finish_job(&mut cluster, *job));
     assert_eq!((job_node(&cluster, big), job_node(&cluster, beside[1])), (2, 1));
@@ -252,12 +252,12 @@ fn explain_names_the_holder_of_a_reservation() {
     expire_lease(&mut cluster, 2);
     finish_jobs_until(&mut cluster, |_| true);
     let explained = cluster.state.explain_vm(cluster.expect_vm(vm));
-    assert!(explained.contains("\n    alpha keeps what becomes free for it\n"), "{explained}");
+    assert!(explained.contains("\n    alpha reserves freed capacity for it\n"), "{explained}");
     let waiting = cluster.state.jobs().find(|job| job.state == JobState::Ready).unwrap();
     let reason = cluster.state.explain_job(waiting);
     assert_eq!(
         reason.lines().next(),
-        Some(&*format!("alpha keeps what becomes free for vm {vm}, which has no room yet"))
+        Some(&*format!("alpha reserves freed capacity for vm {vm}, which does not fit yet"))
     );
     cluster.verb(vm, VmVerb::Stop { grace_ms: None }).unwrap();
     assert_eq!(cluster.state.jobs_on(NodeId(1)).count(), 4, "the reservation is released");
@@ -270,7 +270,7 @@ fn drain_takes_precedence_over_jobs() {
     assert_eq!(cluster.expect_vm(vm).actual, ActualState::Running, "the VM does not fit yet");
     let moves = finish_jobs_until(&mut cluster, |cluster| cluster.expect_vm(vm).actual == ActualState::Stopping);
     assert_eq!(moves, Some(1));
-    assert_eq!(cluster.state.explain_vm(cluster.expect_vm(vm)).matches("keeps what").count(), 0);
+    assert_eq!(cluster.state.explain_vm(cluster.expect_vm(vm)).matches("reserves freed capacity").count(), 0);
 }
 
 #[test]

@@ -122,14 +122,16 @@ fn changes_are_atomic_and_versioned() {
 #[test]
 fn bad_line_is_reported_and_rejects_the_write() {
     let said = |text: &str| refusal(text).message;
-    assert!(said("-> queue=a\n\n# x\nuser=ann\n").starts_with("line 4, column 1: invalid rule: one '->'"));
+    assert!(
+        said("-> queue=a\n\n# x\nuser=ann\n").starts_with("line 4, column 1: invalid rule: expected exactly one '->'")
+    );
     assert_eq!(said("-> queue=a\n# \u{1b}[2J"), "line 2, column 3: invalid rule: it has a control character");
     assert!(said("-> queue=a\0").ends_with("control character"));
     assert!(said("-> queue=a\r\r\n").ends_with("control character"));
     let long = format!("user={} -> queue=a", "a".repeat(RULE_BYTES_MAX));
-    assert_eq!(said(&long), "line 1, column 1: invalid rule: it has 4112 bytes, and 4096 are the most");
+    assert_eq!(said(&long), "line 1, column 1: invalid rule: its length of 4112 bytes exceeds the limit of 4096");
     let nodes: Vec<String> = (0..65).map(|n| format!("n{n}")).collect();
-    assert!(said(&format!("-> nodes={}", nodes.join(","))).contains("64 are the most"));
+    assert!(said(&format!("-> nodes={}", nodes.join(","))).contains("the limit is 64 nodes"));
     // Line numbers in an error count from the start of the appended text.
     let added = routes("-> queue=a\n").appended("# x\n-> quue=b\n").unwrap_err();
     assert!(added.message.starts_with("line 2, column 4: invalid action 'quue'"), "{added}");
@@ -142,7 +144,7 @@ fn rule_count_and_size_are_bounded() {
     assert_eq!(max.len(), RULES_MAX);
     let more = max.appended(rule).unwrap_err();
     assert_eq!(more.code, Code::NoSpace);
-    assert!(more.message.contains("1001 rules together, and 1000 are the most"), "{more}");
+    assert!(more.message.contains("there would be 1001 rules, and the limit is 1000"), "{more}");
     let comments = "# 3456789\n".repeat(ROUTES_BYTES_MAX / 10);
     assert_eq!(refusal(&format!("{comments}# 3456789\n")).code, Code::TooLong);
     assert_eq!(routes(&comments).appended("# 3456789\n").unwrap_err().code, Code::TooLong);

@@ -139,44 +139,44 @@ fn unusual_clock_changes_are_handled() {
 #[test]
 fn bad_expressions_are_rejected_with_a_reason() {
     let error_of = |text: &str| Cron::parse(text, ms("2026-01-01T00:00:00Z")).unwrap_err().message;
-    let fields_hint = "it has five fields (minute, hour, day of the month, month, day of the week) and maybe a zone, as in 30 2 * \
-         * 1-5 Europe/Berlin";
+    let fields_hint = "expected five fields (minute, hour, day of the month, month, day of the week) and an optional zone, as in \
+         30 2 * * 1-5 Europe/Berlin";
     for short in ["", "* * * *", "* * * * * UTC x", "@daily UTC x"] {
         assert_eq!(error_of(short), format!("invalid cron expression '{short}': {fields_hint}"));
     }
     let field = |text: &str, reason: &str| {
-        assert_eq!(error_of(text), format!("invalid cron expression '{text}': its {reason}"))
+        assert_eq!(error_of(text), format!("invalid cron expression '{text}': the {reason}"))
     };
-    field("60 * * * *", "minute '60' is not of 0 to 59, as in 0,30 or */5");
-    field("*/0 * * * *", "minute '*/0' is not of 0 to 59, as in 0,30 or */5");
-    field("* 24 * * *", "hour '24' is not of 0 to 23, as in 2 or 8-18");
-    field("* 5-2 * * *", "hour '5-2' is not of 0 to 23, as in 2 or 8-18");
-    field("* * 0 * *", "day of the month '0' is not of 1 to 31 or L, as in 1,15");
-    field("* * * 13 *", "month '13' is not of 1 to 12 or jan to dec");
-    field(
-        "* * * * 8",
-        "day of the week '8' is not of 0 to 7 (0 and 7 are Sunday) or sun to sat, as in mon-fri or fri#2",
-    );
-    field("? * * * *", "minute '?' is not of 0 to 59, as in 0,30 or */5");
+    field("60 * * * *", "minute '60' must be 0 to 59, as in 0,30 or */5");
+    field("*/0 * * * *", "minute '*/0' must be 0 to 59, as in 0,30 or */5");
+    field("* 24 * * *", "hour '24' must be 0 to 23, as in 2 or 8-18");
+    field("* 5-2 * * *", "hour '5-2' must be 0 to 23, as in 2 or 8-18");
+    field("* * 0 * *", "day of the month '0' must be 1 to 31 or L, as in 1,15");
+    field("* * * 13 *", "month '13' must be 1 to 12 or jan to dec");
+    field("* * * * 8", "day of the week '8' must be 0 to 7 (0 and 7 are Sunday) or sun to sat, as in mon-fri or fri#2");
+    field("? * * * *", "minute '?' must be 0 to 59, as in 0,30 or */5");
     field(
         "* * * * +1",
-        "day of the week '+1' is not of 0 to 7 (0 and 7 are Sunday) or sun to sat, as in mon-fri or fri#2",
+        "day of the week '+1' must be 0 to 7 (0 and 7 are Sunday) or sun to sat, as in mon-fri or fri#2",
     );
     assert_eq!(
         error_of("@reboot"),
         "invalid cron expression '@reboot': there are @hourly, @daily, @midnight, @weekly, @monthly, @yearly, @annually"
     );
-    assert_eq!(error_of("0 0 30 2 *"), "invalid cron expression '0 0 30 2 *': it is not due once in 50 years");
-    assert!(error_of("0 * 30 2 * Europe/Berlin").ends_with("it is not due once in 50 years"));
+    assert_eq!(
+        error_of("0 0 30 2 *"),
+        "invalid cron expression '0 0 30 2 *': it does not match any time in the next 50 years"
+    );
+    assert!(error_of("0 * 30 2 * Europe/Berlin").ends_with("it does not match any time in the next 50 years"));
     assert_eq!(
         error_of("* * * * * Europe/Berln"),
-        "invalid time zone 'Europe/Berln': did you mean 'Europe/Berlin'? zones are named as in Europe/Berlin or UTC"
+        "invalid time zone 'Europe/Berln': did you mean 'Europe/Berlin'? use a name such as Europe/Berlin or UTC"
     );
     // Names that would depend on a host's files or settings.
     for host in ["posix/Europe/Berlin", "right/UTC", "localtime", "../etc/localtime", ":UTC", "CET-1CEST", "local"] {
         assert!(error_of(&format!("* * * * * {host}")).starts_with("invalid time zone"), "{host}");
     }
-    assert!(error_of(&"*".repeat(CRON_BYTES_MAX + 1)).ends_with("it has 257 bytes, and 256 are the most"));
+    assert!(error_of(&"*".repeat(CRON_BYTES_MAX + 1)).ends_with("its length of 257 bytes exceeds the limit of 256"));
 }
 
 #[test]
@@ -351,28 +351,28 @@ fn bad_schedules_are_rejected_with_a_reason() {
     };
     assert_eq!(
         error_of(Some("tomorrow"), None),
-        "invalid at=tomorrow: it is a time as 2026-12-24T18:00:00Z, or a duration from now as 10m"
+        "invalid at=tomorrow: expected a time such as 2026-12-24T18:00:00Z, or a duration from now such as 10m"
     );
     assert!(error_of(Some("2026-12-24 18:00"), None).starts_with("invalid at="));
     assert!(error_of(Some("1969-12-31T23:59:59Z"), None).starts_with("invalid at="));
     assert_eq!(
         error_of(Some("2026-06-01T10:00:00Z"), None),
-        "invalid at=2026-06-01T10:00:00.000Z: it is past, now is 2026-06-01T10:00:00.000Z"
+        "invalid at=2026-06-01T10:00:00.000Z: it is in the past; the time is now 2026-06-01T10:00:00.000Z"
     );
     assert_eq!(AHEAD_MS_MAX, 18_250 * 24 * HOUR);
-    assert_eq!(error_of(Some("18251d"), None), "invalid at=18251d: 18250d from now is the most");
-    assert!(error_of(Some("9999-01-01T00:00:00Z"), None).ends_with("18250d from now is the most"));
+    assert_eq!(error_of(Some("18251d"), None), "invalid at=18251d: it must be at most 18250d from now");
+    assert!(error_of(Some("9999-01-01T00:00:00Z"), None).ends_with("it must be at most 18250d from now"));
     assert!(error_of(Some("213503982334d"), None).starts_with("invalid at="), "overflow");
     assert_eq!(
         error_of(None, Some("10")),
-        "invalid every=10: it is an interval as 10m, or a cron expression as '30 2 * * 1-5 Europe/Berlin'"
+        "invalid every=10: expected an interval such as 10m, or a cron expression such as '30 2 * * 1-5 Europe/Berlin'"
     );
-    assert_eq!(error_of(None, Some("999ms")), "invalid every=999ms: 1s is the least");
-    assert_eq!(error_of(None, Some("18251d")), "invalid every=18251d: 18250d is the most");
+    assert_eq!(error_of(None, Some("999ms")), "invalid every=999ms: the minimum is 1s");
+    assert_eq!(error_of(None, Some("18251d")), "invalid every=18251d: the maximum is 18250d");
     assert!(error_of(None, Some("61 * * * *")).starts_with("invalid cron expression"));
     assert!(error_of(None, Some("@often")).starts_with("invalid cron expression"));
-    assert!("twice".parse::<MissedPolicy>().unwrap_err().message.ends_with("there are: skip, once, all"));
-    assert!("maybe".parse::<OverlapPolicy>().unwrap_err().message.ends_with("there are: no, yes"));
+    assert!("twice".parse::<MissedPolicy>().unwrap_err().message.ends_with("expected one of: skip, once, all"));
+    assert!("maybe".parse::<OverlapPolicy>().unwrap_err().message.ends_with("expected one of: no, yes"));
 }
 
 #[test]

@@ -149,13 +149,13 @@ fn a_node_that_is_down_takes_nothing_new() {
 fn out_of_range_attributes_are_rejected_with_the_range() {
     let mut cluster = Cluster::new();
     let invalid: [(VmSpec, Code, &str); 11] = [
-        (VmSpec { cpus: 0, ..spec() }, Code::Invalid, "1 to 64"),
-        (VmSpec { cpus: 65, ..spec() }, Code::Invalid, "1 to 64"),
-        (VmSpec { memory_bytes: 0, ..spec() }, Code::Invalid, "32M to 1T"),
-        (VmSpec { memory_bytes: 1 << 60, ..spec() }, Code::Invalid, "32M to 1T"),
+        (VmSpec { cpus: 0, ..spec() }, Code::Invalid, "between 1 and 64"),
+        (VmSpec { cpus: 65, ..spec() }, Code::Invalid, "between 1 and 64"),
+        (VmSpec { memory_bytes: 0, ..spec() }, Code::Invalid, "between 32M and 1T"),
+        (VmSpec { memory_bytes: 1 << 60, ..spec() }, Code::Invalid, "between 32M and 1T"),
         (VmSpec { memory_bytes: (64 << 20) + 1, ..spec() }, Code::Invalid, "multiple of 1M"),
-        (VmSpec { disk_bytes: Some(1), ..spec() }, Code::Invalid, "1M to 16T"),
-        (VmSpec { grace_ms: 3_600_001, ..spec() }, Code::Invalid, "0s to 1h"),
+        (VmSpec { disk_bytes: Some(1), ..spec() }, Code::Invalid, "between 1M and 16T"),
+        (VmSpec { grace_ms: 3_600_001, ..spec() }, Code::Invalid, "between 0s and 1h"),
         (VmSpec { image: "tinny".into(), ..spec() }, Code::NotFound, "did you mean 'tiny'"),
         (VmSpec { image: "../etc".into(), ..spec() }, Code::Invalid, "image: "),
         (VmSpec { image: "x".repeat(10_000), ..spec() }, Code::Invalid, "image: "),
@@ -202,7 +202,10 @@ fn disk_grows_up_to_the_free_space_of_its_node() {
     let disk = |bytes| set(None, SpecChanges { disk_bytes: Some(bytes), ..Default::default() });
     let vm = cluster.running_vm(spec());
     let refusal = cluster.verb(vm, disk(1 << 30)).unwrap_err();
-    assert!(refusal.code == Code::Busy && refusal.message.contains("given a disk when it is off"), "{refusal}");
+    assert!(
+        refusal.code == Code::Busy && refusal.message.contains("a disk can be added only when it is stopped"),
+        "{refusal}"
+    );
     cluster.verb(vm, VmVerb::Kill).unwrap();
     cluster.report(vm, VmReport::Ended).unwrap();
     cluster.verb(vm, disk(1 << 30)).unwrap();
@@ -212,7 +215,7 @@ fn disk_grows_up_to_the_free_space_of_its_node() {
     cluster.verb(vm, disk(2 << 30)).unwrap();
     assert_eq!(cluster.expect_vm(vm).effective_spec().disk_bytes, Some(1 << 30), "the disk grows at the next start");
     let refusal = cluster.verb(vm, disk(1 << 30)).unwrap_err();
-    assert!(refusal.code == Code::Invalid && refusal.message.contains("only grows"), "{refusal}");
+    assert!(refusal.code == Code::Invalid && refusal.message.contains("cannot shrink"), "{refusal}");
     let refusal = cluster.verb(vm, disk(5 << 30)).unwrap_err();
     assert!(refusal.code == Code::NoSpace && refusal.message.contains("left for disks"), "{refusal}");
     assert_eq!(cluster.expect_vm(vm).spec.disk_bytes, Some(2 << 30));
@@ -271,7 +274,7 @@ fn a_crash_loop_backs_off_and_ends() {
     assert_eq!((cluster.expect_vm(vm).failures, cluster.expect_vm(vm).generation), (10, 10));
     assert!(cluster.expect_vm(vm).is_settled());
     let error = cluster.expect_vm(vm).error.clone().unwrap();
-    assert!(error.starts_with("given up after 10 failures in a row: "), "{error}");
+    assert!(error.starts_with("gave up after 10 failures in a row: "), "{error}");
     assert_eq!(cluster.state.allocated(super::cluster::NODE).memory_bytes, 0);
     cluster.verb(vm, VmVerb::Start).unwrap();
     assert_eq!((cluster.expect_vm(vm).failures, cluster.expect_vm(vm).error.clone()), (0, None));
@@ -361,7 +364,7 @@ fn node_without_a_hypervisor_rejects_starts() {
     let mut cluster = Cluster::new();
     let constraints = Constraints { node: Some("alpha".to_owned()), ..Constraints::default() };
     let vm = cluster.create_vm(VmSpec { constraints, ..spec() });
-    assert!(cluster.state.explain_vm(cluster.expect_vm(vm)).ends_with("    no other node: it asks for node=alpha\n"));
+    assert!(cluster.state.explain_vm(cluster.expect_vm(vm)).ends_with("    no other node: it requires node=alpha\n"));
     let without = match node_up("boot-1") {
         Command::NodeUp { host_boot, memory_bytes, cpus, vcpus_max, arch, disk_bytes, .. } => {
             let hypervisor = NO_HYPERVISOR.to_owned();
@@ -371,5 +374,5 @@ fn node_without_a_hypervisor_rejects_starts() {
     };
     cluster.submit_ok(Principal::Agent, without);
     let refusal = cluster.verb(vm, VmVerb::Start).unwrap_err();
-    assert!(refusal.code == Code::NoSpace && refusal.message.contains("alpha can run no VM"), "{refusal}");
+    assert!(refusal.code == Code::NoSpace && refusal.message.contains("alpha cannot run VMs"), "{refusal}");
 }

@@ -116,10 +116,7 @@ async fn start_time_timeout_deadline_and_retention_apply() {
     let later = fixture.new_job(JobSpec { at_ms: Some(now + 3_600_000), keep_ms: 60_000, ..spec("true") }).await;
     let long = fixture.new_job(JobSpec { timeout_ms: Some(5_000), ..spec("sleep 1h") }).await;
     let late = fixture.new_job(JobSpec { deadline_ms: Some(now + 7_000), ..spec("sleep 1h") }).await;
-    assert_eq!(
-        fixture.wait_for_job(long, JobState::TimedOut).await.error.as_deref(),
-        Some("it took longer than its timeout")
-    );
+    assert_eq!(fixture.wait_for_job(long, JobState::TimedOut).await.error.as_deref(), Some("it exceeded its timeout"));
     fixture.wait_for_job(late, JobState::TimedOut).await;
     assert_eq!(fixture.get_job(later).state, JobState::Pending);
     let done = fixture.wait_for_job(later, JobState::Succeeded).await;
@@ -180,7 +177,7 @@ async fn host_crash_retries_or_fails_the_job_per_on_lost() {
     fixture.jobs.crash();
     fixture.start_agent().await;
     let failed = fixture.wait_for_job(once, JobState::Failed).await;
-    assert_eq!(failed.error.as_deref(), Some("its host has fallen while it ran"));
+    assert_eq!(failed.error.as_deref(), Some("the host crashed while the job was running"));
     assert_eq!(fixture.wait_for_job(again, JobState::Succeeded).await.losses, 1);
     assert_eq!((fixture.jobs.starts_of(again.0), fixture.jobs.starts_of(once.0)), (2, 1));
 }
@@ -333,7 +330,7 @@ async fn unadoptable_attempt_is_eventually_killed_and_failed() {
     fixture.adapter_failures.store(12, Ordering::SeqCst);
     fixture.start_agent().await;
     let job = fixture.wait_for_job(id, JobState::Failed).await;
-    assert!(job.error.as_deref().unwrap().contains("failed again and again: it does not work now"), "{job:?}");
+    assert!(job.error.as_deref().unwrap().contains("failed repeatedly: it does not work now"), "{job:?}");
     assert_eq!((fixture.jobs.starts_of(id.0), fixture.jobs.running().len()), (1, 0));
     fixture.send_job(id, JobVerb::Retry).await;
     fixture.wait_for_job(id, JobState::Running).await;

@@ -149,7 +149,7 @@ async fn hung_launch_times_out_and_can_be_stopped() {
         let vm = fixture.new_vm(spec()).await;
         fixture.start(vm).await;
         let observed = fixture.wait_for_state(vm, ActualState::Failed).await;
-        assert!(observed.error.as_deref().unwrap().contains("had not started within"), "{observed:?}");
+        assert!(observed.error.as_deref().unwrap().contains("did not start within"), "{observed:?}");
         assert_eq!((fixture.host.resources(vm.0).len(), fixture.leftovers().len()), (0, 0));
         fixture.start(vm).await;
         advance(Duration::from_secs(1)).await;
@@ -190,7 +190,7 @@ async fn failed_kill_is_retried_and_blocks_the_next_start() {
         fixture.send(vm, VmVerb::Restart).await.unwrap();
         fixture.send(vm, VmVerb::Kill).await.unwrap();
         let observed = fixture.wait_until(vm, "reporting an error", |vm| vm.error.is_some()).await;
-        assert!(observed.error.as_deref().unwrap().contains("can't be ended: injected"), "{of}: {observed:?}");
+        assert!(observed.error.as_deref().unwrap().contains("cannot be killed: injected"), "{of}: {observed:?}");
         // A start supersedes the kill and waits for the old process.
         fixture.start(vm).await;
         advance(Duration::from_secs(3600)).await;
@@ -213,7 +213,7 @@ async fn failed_pause_is_retried_and_the_vm_survives() {
         fixture.host.set_rule(pause_fault);
         fixture.send(vm, VmVerb::Pause).await.unwrap();
         let observed = fixture.wait_until(vm, "reporting an error", |vm| vm.error.is_some()).await;
-        assert!(observed.error.as_deref().unwrap().contains("can't be paused yet"), "{of}: {observed:?}");
+        assert!(observed.error.as_deref().unwrap().contains("cannot be paused yet"), "{of}: {observed:?}");
         advance(Duration::from_secs(3600)).await;
         assert_eq!(fixture.vm(vm).actual, ActualState::Running, "{of}");
         // The pause may have taken effect, so the agent must resume the VM although it never reported it paused.
@@ -301,7 +301,7 @@ async fn process_left_by_a_failed_launch_blocks_the_next_start() {
             fixture.start(vm).await;
             let observed =
                 fixture.wait_until(vm, "failed", |vm| vm.is_settled() && vm.actual == ActualState::Failed).await;
-            assert!(observed.error.as_deref().unwrap().contains("can't be ended"), "{run}: {observed:?}");
+            assert!(observed.error.as_deref().unwrap().contains("cannot be killed"), "{run}: {observed:?}");
             assert!(fixture.leftovers().contains(&process), "{run}: {:?}", fixture.leftovers());
             // The leftover list survives an agent restart.
             fixture.stop_agent().await;
@@ -328,7 +328,7 @@ async fn movable_vm_is_not_failed_while_its_process_may_run() {
     });
     fixture.start(vm).await;
     let observed = fixture.wait_until(vm, "reporting an error", |vm| vm.error.is_some()).await;
-    assert!(observed.error.as_deref().unwrap().contains("can't be ended"), "{observed:?}");
+    assert!(observed.error.as_deref().unwrap().contains("cannot be killed"), "{observed:?}");
     advance(Duration::from_secs(600)).await;
     assert_eq!((fixture.vm(vm).actual, fixture.host.run_dirs(vm.0).len()), (ActualState::Starting, 1));
     fixture.host.heal();
@@ -351,7 +351,7 @@ async fn interrupted_start_is_not_stopped_while_its_process_may_run() {
     assert_eq!((fixture.vm(vm).actual, fixture.host.run_dirs(vm.0).len()), (ActualState::Starting, 1));
     fixture.send(vm, VmVerb::Kill).await.unwrap();
     let observed = fixture.wait_until(vm, "reporting an error", |vm| vm.error.is_some()).await;
-    assert!(observed.error.as_deref().unwrap().contains("can't be ended"), "{observed:?}");
+    assert!(observed.error.as_deref().unwrap().contains("cannot be killed"), "{observed:?}");
     advance(Duration::from_secs(600)).await;
     assert_eq!((fixture.vm(vm).actual, fixture.host.run_dirs(vm.0).len()), (ActualState::Stopping, 1));
     // The same holds after an agent restart.
@@ -463,7 +463,7 @@ async fn transient_record_read_error_does_not_kill_the_vm() {
     fixture.start_agent().await;
     advance(Duration::from_secs(120)).await;
     assert_eq!((fixture.vm(vm).actual, fixture.host.launches(vm.0)), (ActualState::Running, 1));
-    assert!(fixture.vm(vm).error.as_ref().is_some_and(|error| error.contains("its record can't be read")));
+    assert!(fixture.vm(vm).error.as_ref().is_some_and(|error| error.contains("its record cannot be read")));
     std::fs::remove_dir(&record).unwrap();
     std::fs::rename(&aside, &record).unwrap();
     advance(Duration::from_secs(120)).await;
@@ -507,7 +507,7 @@ async fn vm_is_not_released_before_its_process_exits() {
     );
     fixture.send(vm, VmVerb::Kill).await.unwrap();
     let kill_failed =
-        |vm: &blixard::engine::state::Vm| vm.error.as_deref().is_some_and(|error| error.contains("can't be ended"));
+        |vm: &blixard::engine::state::Vm| vm.error.as_deref().is_some_and(|error| error.contains("cannot be killed"));
     fixture.wait_until(vm, "reporting a failed kill", kill_failed).await;
     advance(Duration::from_secs(600)).await;
     assert_eq!((fixture.vm(vm).actual, fixture.host.run_dirs(vm.0).len()), (ActualState::Stopping, 1));

@@ -218,7 +218,7 @@ async fn corrupt_entry_is_detected_and_accept_loss_keeps_the_prefix() {
     let error = open(false).await.unwrap_err();
     assert!(
         matches!(&error, LogError::Damaged { detail, advice, .. }
-        if detail.contains("altered") && advice.contains("--accept-loss")),
+        if detail.contains("is corrupt") && advice.contains("--accept-loss")),
         "{error}"
     );
     let (log, _committed) = open(true).await.unwrap();
@@ -266,7 +266,7 @@ async fn watermark_survives_a_restart_and_a_bad_one_is_refused() {
     std::fs::write(&path, &mark).unwrap();
     let error =
         RaftLog::open(dir.path(), &RaftMember::standalone(1), RaftOptions::default()).await.unwrap_err().to_string();
-    assert!(error.contains("mark") && error.contains("--accept-loss"), "{error}");
+    assert!(error.contains("watermark") && error.contains("--accept-loss"), "{error}");
     std::fs::remove_file(&path).unwrap();
     let error =
         RaftLog::open(dir.path(), &RaftMember::standalone(1), RaftOptions::default()).await.unwrap_err().to_string();

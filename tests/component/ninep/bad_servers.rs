@@ -114,7 +114,7 @@ async fn invalid_handshake_is_an_error() {
             .contains("'unknown'")
     );
     assert!(error_text(|tag, _| Some(reply(tag, &Reply::Clunk {}))).await.contains("Rclunk"));
-    assert!(error_text(|_, _| None).await.contains("ended"));
+    assert!(error_text(|_, _| None).await.contains("closed"));
     assert!(error_text(|_, _| Some(b"SSH-2.0-OpenSSH_9.2p1 Debian\r\n".to_vec())).await.contains("invalid message"));
     let attach: Responder = |tag, request| match request {
         Request::Attach { .. } => Some(reply(tag, &Reply::Clunk {})),
@@ -151,11 +151,11 @@ async fn invalid_reply_is_an_error() {
     assert!(matches!(errno, ClientError::Refused { .. }), "{errno}");
     // Errors that break framing or tag matching close the connection.
     let tag = answers!(Request::Read { .. } => |tag| reply(tag ^ 1, &Reply::Read { data: blixard::ninep::Data(b"x") }));
-    assert!(closed_with(&tag, "nobody has asked"), "{tag}");
+    assert!(closed_with(&tag, "unknown tag"), "{tag}");
     let flush = answers!(Request::Read { .. } => |tag| reply(tag + 0x4000, &Reply::Flush {}));
-    assert!(closed_with(&flush, "nobody has asked"), "{flush}");
+    assert!(closed_with(&flush, "unknown tag"), "{flush}");
     let twice = answers!(Request::Lopen { .. } => |tag| reply(tag, &Reply::Lopen { qid: FILE, iounit: 0 }).repeat(2));
-    assert!(closed_with(&twice, "nobody has asked"), "{twice}");
+    assert!(closed_with(&twice, "unknown tag"), "{twice}");
     let large = answers!(Request::Read { .. } => |tag| raw(117, tag, &vec![0; 8192]));
     assert!(closed_with(&large, "invalid message"), "{large}");
     let huge = answers!(Request::Read { .. } => |_| vec![0xff; 64]);

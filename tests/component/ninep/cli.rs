@@ -72,7 +72,7 @@ fn write_sends_one_message_and_prints_the_error_text() {
         assert!(with_input(&server, arguments, b"ok\nok\n").status.success());
         let long = with_input(&server, arguments, &vec![b'x'; 2 << 20]);
         let message = String::from_utf8(long.stderr).unwrap();
-        assert!(message.contains("more than 131048 bytes"), "{message}");
+        assert!(message.contains("exceeds the limit of 131048 bytes"), "{message}");
     }
     assert!(stderr_of(&server, &["rm", "README"]).contains("no permission: rmdir the object's directory"));
     assert_eq!(stdout_of(&server, &["rm", "link/sub"]), "");
@@ -100,11 +100,12 @@ fn missing_server_is_reported_with_advice() {
     let message = stderr_of(&server, &["--at", "unix!/nowhere/sock", "status"]);
     assert!(message.starts_with("blixard: no server answers at unix!/nowhere/sock: "), "{message}");
     assert!(
-        message.ends_with("is a node running? start one with 'blixard serve', or name another with --at or BLIXARD\n")
+        message
+            .ends_with("is a node running? start one with 'blixard serve', or select another with --at or BLIXARD\n")
     );
     let wrong = run(&server, &["--at", "/nowhere/sock", "status"]);
     assert_eq!(wrong.status.code(), Some(2));
-    assert!(String::from_utf8(wrong.stderr).unwrap().contains("a dial string is as tcp!127.0.0.1!564"));
+    assert!(String::from_utf8(wrong.stderr).unwrap().contains("expected a form such as tcp!127.0.0.1!564"));
 }
 
 fn wait(mut child: Child) -> Option<i32> {

@@ -70,7 +70,7 @@ fn everyday_use_in_9p2000_l() {
 #[test]
 fn everyday_use_in_9p2000_u() {
     let [wrong, secret, remove, mkdir] = ERROR_MESSAGES;
-    let messages = ["RpcError b'not found: it is not there any more'", wrong, secret, remove, mkdir];
+    let messages = ["RpcError b'not found: it has been removed'", wrong, secret, remove, mkdir];
     assert_eq!(run_script("9P2000.u"), expected("v9P2000u", "'link', ", messages));
 }
 

@@ -24,13 +24,13 @@ enum Part {
     Closed,
 }
 
-const END: &str = "<- the end";
+const CLOSED: &str = "<- connection closed";
 
 fn parse(text: &str) -> Vec<Part> {
     let mut parts: Vec<Part> = Vec::new();
     for line in text.lines() {
         let line = line.trim_end();
-        if line == END {
+        if line == CLOSED {
             parts.push(Part::Closed);
         } else if line.starts_with("-> ") {
             parts.push(Part::Request(Vec::new()));
@@ -96,7 +96,7 @@ fn replay(dialect: Dialect, parts: &[Part]) -> String {
             }
             Part::Closed => {
                 assert!(raw.is_closed());
-                writeln!(recorded, "{END}").unwrap();
+                writeln!(recorded, "{CLOSED}").unwrap();
                 raw = server.connect();
                 raw.dialect = dialect;
             }

@@ -180,8 +180,8 @@ async fn request_to_a_silent_member_respects_its_timeout() {
     let fixture = Fixture::new().await;
     let started = Instant::now();
     let error = fixture.request(SILENT, b"?", Duration::from_millis(100)).await.unwrap_err();
-    assert!(error.contains("no answer"), "{error}");
+    assert!(error.contains("no response"), "{error}");
     assert!(started.elapsed() < TIMEOUT, "{:?}", started.elapsed());
-    assert!(fixture.request(3, b"?", TIMEOUT).await.unwrap_err().contains("not known"));
+    assert!(fixture.request(3, b"?", TIMEOUT).await.unwrap_err().contains("not yet known"));
     assert!(started.elapsed() < TIMEOUT);
 }

@@ -98,7 +98,7 @@ async fn input_is_stored_and_ends_on_close() {
     tokio::time::timeout(TEST_TIMEOUT, closed).await.unwrap().unwrap();
     let again = cluster.server.open(&root, place, WRITE).unwrap().handle;
     let refusal = resolve(again.write(0, "four".into())).await.unwrap_err();
-    assert_eq!(refusal.message, "job 1 is busy: its input has ended already");
+    assert_eq!(refusal.message, "job 1 is busy: its input is already closed");
     stop.cancel();
     close_task.await.unwrap();
 }
@@ -167,7 +167,7 @@ async fn job_spec_round_trips() {
         (json[1]["spec"]["argv"][2].as_str(), json[1]["state"].as_str()),
         (Some("it's | a \"line\"\nof two"), Some("pending"))
     );
-    assert_eq!(cluster.read("jobs/2/why").await, "it waits for job 1\nit waits until 2029-01-01T00:00:00.000Z\n");
+    assert_eq!(cluster.read("jobs/2/why").await, "waiting for job 1\nwaiting until 2029-01-01T00:00:00.000Z\n");
     assert_eq!(cluster.engine.state().job(JobId(4)).unwrap().state, JobState::Assigned);
 }
 
@@ -246,12 +246,12 @@ async fn queues_are_a_subdirectory_of_jobs() {
         "name   waiting  running\nci     0        1\nnight  0        0\n"
     );
     for (path, text, expected_text) in [
-        ("jobs/queues/night/ctl", "set weight=0", "1 to 1000"),
+        ("jobs/queues/night/ctl", "set weight=0", "between 1 and 1000"),
         ("jobs/queues/night/ctl", "set running-max=lots", "or none"),
-        ("jobs/queues/night/ctl", "set", "sets nothing"),
-        ("jobs/queues/night/ctl", "stop", "there are: set, pause, resume, purge, retry, delete"),
+        ("jobs/queues/night/ctl", "set", "no attribute was given"),
+        ("jobs/queues/night/ctl", "stop", "expected one of: set, pause, resume, purge, retry, delete"),
         ("jobs/queues/new", "weight=3", "name= is missing"),
-        ("jobs/queues/new", "name=night", "exists already"),
+        ("jobs/queues/new", "name=night", "already exists"),
         ("jobs/queues/new", "name=Night", "Night"),
         ("jobs/new", "cmd=true queue=Night", "Night"),
     ] {
@@ -286,7 +286,7 @@ async fn adapters_list_their_nodes_and_can_be_disabled() {
         "name     enabled  running  nodes\nprocess  no       1        alpha\n"
     );
     let refusal = cluster.write("adapters/process/ctl", "enable node=alpha").await.unwrap_err();
-    assert!(refusal.message.contains("switched off on all nodes"), "{refusal}");
+    assert!(refusal.message.contains("disabled on all nodes"), "{refusal}");
     let broken = vec![("process".to_owned(), "no space left".to_owned())];
     cluster.report(Command::NodeAdapters { adapters: Vec::new(), broken }).await;
     let status = cluster.read("adapters/process/status").await;

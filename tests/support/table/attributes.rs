@@ -107,7 +107,7 @@ pub fn cases() -> Vec<Case> {
         for (key, value) in *attributes {
             refused(format!("{key}={value} {key}={value}"), "given twice");
             refused(format!("{key}={value} {key}=''"), "given twice");
-            refused(format!("!{key}={value}"), "no secret");
+            refused(format!("!{key}={value}"), "not a secret");
             // `restart` is a verb as well.
             let bare = if (*prefix, *key) == ("set ", "restart") { "'restart'" } else { "a value is missing" };
             refused((*key).to_owned(), bare);

@@ -6,23 +6,23 @@ use blixard::text::Code::{self, Denied, Exists, Invalid, IsDirectory, NotDirecto
 
 /// Invalid names, each with text that the message must contain.
 const ILLEGAL: &[(&str, &str)] = &[
-    ("''", "at least one letter"),
-    (".", "begins with a letter"),
-    ("..", "begins with a letter"),
-    ("-a", "begins with a letter"),
-    ("a/b", "has only the letters"),
-    ("../../etc/passwd", "begins with a letter"),
-    ("Web", "begins with a letter"),
-    ("wEB", "has only the letters"),
-    ("ä", "begins with a letter"),
-    ("a_b", "has only the letters"),
-    ("'a b'", "has only the letters"),
-    (r"'a\nb'", "has only the letters"),
-    ("42", "only digits would be a number"),
-    ("new", "a file beside the objects"),
-    ("list", "a file beside the objects"),
-    ("json", "a file beside the objects"),
-    ("events", "a file beside the objects"),
+    ("''", "it is empty"),
+    (".", "must start with a lowercase letter"),
+    ("..", "must start with a lowercase letter"),
+    ("-a", "must start with a lowercase letter"),
+    ("a/b", "may contain only lowercase letters"),
+    ("../../etc/passwd", "must start with a lowercase letter"),
+    ("Web", "must start with a lowercase letter"),
+    ("wEB", "may contain only lowercase letters"),
+    ("ä", "must start with a lowercase letter"),
+    ("a_b", "may contain only lowercase letters"),
+    ("'a b'", "may contain only lowercase letters"),
+    (r"'a\nb'", "may contain only lowercase letters"),
+    ("42", "only digits would be taken for an id"),
+    ("new", "it is reserved"),
+    ("list", "it is reserved"),
+    ("json", "it is reserved"),
+    ("events", "it is reserved"),
 ];
 
 fn attribute_cases() -> Vec<Case> {
@@ -43,26 +43,25 @@ fn attribute_cases() -> Vec<Case> {
     }
     let long = "a".repeat(10 * 1024);
     for path in ["vms/new", "ipam/new", "users/new"] {
-        refused(path, format!("name={long}"), "at most 63");
+        refused(path, format!("name={long}"), "the limit is 63");
     }
-    refused("vms/{id}/ctl", format!("set name={long}"), "at most 63");
+    refused("vms/{id}/ctl", format!("set name={long}"), "the limit is 63");
     refused("vms/{id}/ctl", long.clone(), "invalid verb");
     refused("vms/new", format!("{long}=1"), "invalid attribute");
-    refused("users/new", "name=none".to_owned(), "whoever the cluster doesn't know");
+    refused("users/new", "name=none".to_owned(), "reserved for unknown users");
     for (path, with) in [("vms/new", "image=tiny name"), ("vms/{id}/ctl", "set name"), ("users/new", "name")] {
         cases.push(Case::new(Operation::Write, path, format!("{with}=a\0b"), Refused(Invalid, "NUL")));
         let latin1 = [with.as_bytes(), b"=caf\xe9"].concat();
         cases.push(Case::new(Operation::Write, path, latin1, Refused(Invalid, "not UTF-8")));
     }
     let taken = [
-        ("vms/new", "image=tiny name=table-web"),
-        ("vms/new", "image=tiny name=table-a\nimage=tiny name=table-a"),
-        ("ipam/new", "name=default network=10.77.0.0/24"),
-        ("users/new", "name={me}"),
-        ("users/new", "name={me} role=viewer"),
+        ("vms/new", "image=tiny name=table-web", "the name 'table-web' already exists"),
+        ("vms/new", "image=tiny name=table-a\nimage=tiny name=table-a", "the name 'table-a' already exists"),
+        ("ipam/new", "name=default network=10.77.0.0/24", "the pool 'default' already exists"),
+        ("users/new", "name={me}", "user '{me}' exists already"),
+        ("users/new", "name={me} role=viewer", "user '{me}' exists already"),
     ];
-    cases
-        .extend(taken.map(|(path, input)| Case::new(Operation::Write, path, input, Refused(Exists, "exists already"))));
+    cases.extend(taken.map(|(path, input, text)| Case::new(Operation::Write, path, input, Refused(Exists, text))));
     cases
 }
 
@@ -124,10 +123,10 @@ fn create_and_remove_cases() -> Vec<Case> {
         refused(Operation::Mkdir, "vms/{id}/other", "other"),
         refused(Operation::Mkdir, "other", "other"),
         refused(Operation::Create, "vms/other", "vms/new"),
-        refused(Operation::Create, "vms/{id}/.status.swp", "write to the files that are there"),
+        refused(Operation::Create, "vms/{id}/.status.swp", "write to the existing files"),
         refused(Operation::Create, "ipam/other", "ipam/new"),
         refused(Operation::Create, "images/other", "images/new"),
-        refused(Operation::Create, "other", "nothing can be made here"),
+        refused(Operation::Create, "other", "nothing can be created here"),
         refused(Operation::Rm, "README", "part of the tree"),
         refused(Operation::Rm, "vms/new", "part of the tree"),
         refused(Operation::Rm, "vms/list", "part of the tree"),
@@ -143,7 +142,7 @@ fn create_and_remove_cases() -> Vec<Case> {
     cases.push(busy("images/tiny", "uses it"));
     cases.push(busy("users/{me}", "the last admin"));
     for read_only in ["README", "version", "me", "status", "vms/list", "vms/json", "vms/{id}/status", "vms/{id}/spec"] {
-        cases.push(Case::new(Operation::Write, read_only, "anything", Refused(Denied, "only read")));
+        cases.push(Case::new(Operation::Write, read_only, "anything", Refused(Denied, "is read-only")));
     }
     for (path, input) in [("vms/{id}/ctl", ""), ("vms/new", ""), ("vms/{id}/ctl", "\n"), ("vms/{id}/ctl", "# only\r\n")]
     {
