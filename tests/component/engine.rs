@@ -1,5 +1,6 @@
 //! Engine tests on an in-memory log: submit, apply, recovery, and handling of log faults.
 
+use crate::support::wait::{TEST_TIMEOUT, with_timeout};
 use async_trait::async_trait;
 use blixard::engine::log::committed::{self, CommitReceiver};
 use blixard::engine::log::{
@@ -15,9 +16,6 @@ use bytes::Bytes;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
-
-/// Long enough for a loaded host.
-const TEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 fn init() -> Vec<Command> {
     vec![Command::Init {
@@ -289,11 +287,12 @@ async fn snapshot_is_taken_on_request() {
     assert!(log.snapshot().await.unwrap().is_none(), "no snapshot is due yet");
     engine.snapshot();
     engine.submit(root(), user("bob")).await.unwrap();
-    let deadline = tokio::time::Instant::now() + TEST_TIMEOUT;
-    while log.snapshot().await.unwrap().is_none() {
-        assert!(tokio::time::Instant::now() < deadline, "no snapshot was made");
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
+    with_timeout("the snapshot", async {
+        while log.snapshot().await.unwrap().is_none() {
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+    })
+    .await;
     // The previous entry was acknowledged, but the applier may not have finished with it.
     let seq = log.snapshot().await.unwrap().unwrap().seq;
     assert!((2..=3).contains(&seq), "{seq}");

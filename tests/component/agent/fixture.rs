@@ -26,7 +26,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// Longer than any chain of retries, in simulated time.
-const TEST_TIMEOUT: Duration = Duration::from_secs(4 * 3600);
+const SIMULATED_TIMEOUT: Duration = Duration::from_secs(4 * 3600);
 /// The start of simulated time, in Unix milliseconds.
 const START_MS: u64 = 1_800_000_000_000;
 /// Longer than the delay before a failed cleanup is retried.
@@ -187,7 +187,7 @@ impl Fixture {
                 }
             }
         };
-        match tokio::time::timeout(TEST_TIMEOUT, seen).await {
+        match tokio::time::timeout(SIMULATED_TIMEOUT, seen).await {
             Ok(vm) => vm,
             Err(_) => panic!(
                 "vm {id} is not {description}: {:?}\n{:#?}\n{:?}",
@@ -206,7 +206,7 @@ impl Fixture {
     pub async fn wait_until_deleted(&self, id: VmId) {
         let mut changes = self.engine.changes();
         let gone = changes.wait_for(|_| self.engine.state().vm(id).is_none());
-        let in_time = tokio::time::timeout(TEST_TIMEOUT, gone).await.is_ok();
+        let in_time = tokio::time::timeout(SIMULATED_TIMEOUT, gone).await.is_ok();
         assert!(in_time, "vm {id} still exists: {:?} {:#?}", self.engine.state().vm(id), self.status());
     }
 

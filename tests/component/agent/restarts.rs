@@ -4,6 +4,7 @@
 
 use super::fake_host::Fault;
 use super::fixture::{Fixture, advance, spec};
+use crate::support::random::Random;
 use blixard::engine::hypervisor::VmExit;
 use blixard::engine::log::AppendError;
 use blixard::engine::log::memory::AppendFault as LogFault;
@@ -17,20 +18,8 @@ const SEEDS: u64 = 60;
 const STEPS: usize = 120;
 const VMS: u64 = 5;
 
-/// SplitMix64 (Steele, Lea, Flood, 2014).
-struct Random(u64);
-
-impl Random {
-    fn below(&mut self, limit: u64) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mixed = (self.0 ^ (self.0 >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        let mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        (mixed ^ (mixed >> 31)) % limit
-    }
-
-    fn millis(&mut self, max: u64) -> Duration {
-        Duration::from_millis(self.below(max + 1))
-    }
+fn millis(random: &mut Random, max: u64) -> Duration {
+    Duration::from_millis(random.below(max + 1))
 }
 
 /// A fault rule that delays calls before or after their effect and leaves some processes unrecorded. With `fails`, some
@@ -41,8 +30,8 @@ fn random_faults(seed: u64, fails: bool) -> impl FnMut(usize, &str) -> Option<Fa
         20 | 21 if name != "exited" => Some(Fault::FailBefore),
         22 if name != "exited" => Some(Fault::FailAfter),
         23 if name != "exited" => Some(Fault::Hang),
-        0..=4 => Some(Fault::Slow(random.millis(3_000))),
-        5..=9 => Some(Fault::SlowReply(random.millis(3_000))),
+        0..=4 => Some(Fault::Slow(millis(&mut random, 3_000))),
+        5..=9 => Some(Fault::SlowReply(millis(&mut random, 3_000))),
         10 | 11 if name == "record the process" => Some(Fault::FalseSuccess),
         _ => None,
     }
@@ -63,7 +52,7 @@ struct Scenario {
 impl Scenario {
     fn random_vm(&mut self) -> Option<VmId> {
         let vms: Vec<VmId> = self.fixture.engine.state().vms().map(|vm| vm.id).collect();
-        let index = usize::try_from(self.random.below(vms.len().max(1) as u64)).unwrap();
+        let index = self.random.index(vms.len().max(1));
         vms.get(index).copied()
     }
 
@@ -88,12 +77,12 @@ impl Scenario {
                 });
                 self.fixture.log.inject(faults.collect::<Vec<_>>());
             }
-            _ => advance(self.random.millis(4_000)).await,
+            _ => advance(millis(&mut self.random, 4_000)).await,
         }
     }
 
     async fn restart_agent(&mut self) {
-        advance(self.random.millis(2_000)).await;
+        advance(millis(&mut self.random, 2_000)).await;
         self.restarts += 1;
         while let Err(error) = self.fixture.try_start_agent().await {
             assert!(self.log_fails, "{error}");
@@ -127,7 +116,7 @@ impl Scenario {
 
     fn crash_guest(&mut self) {
         let machines = self.fixture.host.simulated.run_dirs();
-        let index = usize::try_from(self.random.below(machines.len().max(1) as u64)).unwrap();
+        let index = self.random.index(machines.len().max(1));
         let (Some(run_dir), true) = (machines.get(index), self.crashes) else { return };
         let vm = run_dir.parent().unwrap().file_name().unwrap().to_str().unwrap().parse().unwrap();
         self.fixture.host.simulated.end(run_dir, VmExit::Crashed("it crashed; start it".to_owned()));

@@ -1,5 +1,6 @@
 //! A Raft log with several members in one process, on an in-memory transport that can delay and drop messages.
 
+use crate::support::wait::{TEST_TIMEOUT, wait_for_async, with_timeout};
 use async_trait::async_trait;
 use blixard::engine::log::forward::{LeaderRequest, LeaderResponse, MemberTransport, RequestOrigin};
 use blixard::engine::log::{
@@ -9,11 +10,8 @@ use blixard::engine::log::{
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tempfile::TempDir;
-
-/// Long enough for several elections.
-const TEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The in-memory network.
 #[derive(Default)]
@@ -129,7 +127,7 @@ impl Fixture {
     /// Waits for a leader with a quorum among the connected members.
     async fn leader(&self) -> u64 {
         let mut leader_id = 0;
-        wait_for("a leader", || {
+        wait_for_async("a leader", || {
             let cut = self.net.partitioned.lock().unwrap().clone();
             let logs = self.net.logs.lock().unwrap();
             let found = logs.iter().find(|(id, log)| {
@@ -145,17 +143,11 @@ impl Fixture {
 
     async fn promote(&self, raft: u64) {
         let leader = self.log(self.leader().await);
-        wait_for("the learner to catch up", || leader.membership().is_some_and(|all| all.caught_up.contains(&raft)))
-            .await;
+        wait_for_async("the learner to catch up", || {
+            leader.membership().is_some_and(|all| all.caught_up.contains(&raft))
+        })
+        .await;
         leader.change_members(MemberChange::Promote(raft)).await.unwrap();
-    }
-}
-
-async fn wait_for(what: &str, mut condition: impl FnMut() -> bool) {
-    let started = Instant::now();
-    while !condition() {
-        assert!(started.elapsed() < TEST_TIMEOUT, "timed out waiting for {what}");
-        tokio::time::sleep(Duration::from_millis(2)).await;
     }
 }
 
@@ -201,16 +193,17 @@ async fn member_behind_the_compacted_log_installs_a_snapshot() {
     let others: Vec<u64> = (1..=3).filter(|raft| *raft != lagging).collect();
     for raft in &others {
         let log = fixture.log(*raft);
-        wait_for("the member to catch up", || log.health().lag == 0).await;
+        wait_for_async("the member to catch up", || log.health().lag == 0).await;
         assert_eq!(log.newest().await.unwrap(), 100);
         let state = Snapshot { seq: 90, bytes: Bytes::from_static(b"the state") };
         log.save_snapshot(state).await.unwrap();
-        let started = Instant::now();
-        while log.read(0, 1).await.is_ok() {
-            log.compact(90).await.unwrap();
-            assert!(started.elapsed() < TEST_TIMEOUT, "the log was not compacted");
-            tokio::time::sleep(Duration::from_millis(2)).await;
-        }
+        with_timeout("the compaction", async {
+            while log.read(0, 1).await.is_ok() {
+                log.compact(90).await.unwrap();
+                tokio::time::sleep(Duration::from_millis(2)).await;
+            }
+        })
+        .await;
     }
     fixture.start(lagging).await;
     let committed = fixture.committed.get_mut(&lagging).unwrap();
@@ -246,25 +239,26 @@ async fn next_leader_finishes_an_interrupted_membership_change() {
     fixture.start(4).await;
     let leader_id = fixture.leader().await;
     let leader = fixture.log(leader_id);
-    wait_for("the learner to catch up", || leader.membership().is_some_and(|all| all.caught_up.contains(&4))).await;
+    wait_for_async("the learner to catch up", || leader.membership().is_some_and(|all| all.caught_up.contains(&4)))
+        .await;
     let held = fixture.net.gate.write().await;
     // Cancel the request before it can write the second entry.
     tokio::select! {
         changed = leader.change_members(MemberChange::Promote(4)) => panic!(
             "the change finished without any replies: {changed:?}"),
-        () = wait_for("the joint configuration", || leader.membership().is_none()) => {}
+        () = wait_for_async("the joint configuration", || leader.membership().is_none()) => {}
     }
     drop(held);
-    wait_for("the joint configuration to commit", || leader.is_in_joint_consensus()).await;
+    wait_for_async("the joint configuration to commit", || leader.is_in_joint_consensus()).await;
     fixture.net.partitioned.lock().unwrap().insert(leader_id);
     let next = fixture.log(fixture.leader().await);
-    wait_for("the new leader to learn the configuration", || {
+    wait_for_async("the new leader to learn the configuration", || {
         next.is_in_joint_consensus() || next.membership().is_some()
     })
     .await;
     assert!(next.is_in_joint_consensus() && next.membership().is_none(), "{:?}", next.membership());
     next.change_members(MemberChange::Finish).await.unwrap();
-    wait_for("the final configuration", || {
+    wait_for_async("the final configuration", || {
         next.membership().is_some_and(|all| all.voters == BTreeSet::from([1, 2, 3, 4]))
     })
     .await;
@@ -275,16 +269,16 @@ async fn next_leader_finishes_an_interrupted_membership_change() {
 async fn partitioned_member_reports_no_quorum() {
     let mut fixture = Fixture::new(3).await;
     let isolated = 1 + fixture.leader().await % 3;
-    wait_for("a quorum", || fixture.log(isolated).health().quorum).await;
+    wait_for_async("a quorum", || fixture.log(isolated).health().quorum).await;
     fixture.net.partitioned.lock().unwrap().insert(isolated);
-    wait_for("the loss of the quorum", || !fixture.log(isolated).health().quorum).await;
+    wait_for_async("the loss of the quorum", || !fixture.log(isolated).health().quorum).await;
     // After a restart, its stored vote does not make it assume a leader either.
     fixture.stop(isolated).await;
     let late = tokio::time::timeout(Duration::from_secs(2), fixture.try_start(isolated)).await;
     assert!(late.is_err(), "the log opened without a leader");
     fixture.net.partitioned.lock().unwrap().clear();
     fixture.start(isolated).await;
-    wait_for("the quorum to return", || fixture.log(isolated).health().quorum).await;
+    wait_for_async("the quorum to return", || fixture.log(isolated).health().quorum).await;
 }
 
 /// Simulates a lost write: the disk acknowledged a page in the middle of the log, but it still holds zeros.
@@ -296,11 +290,12 @@ async fn member_with_lost_disk_writes_refuses_to_start() {
         fixture.log(fixture.leader().await).append(vec![Bytes::from(vec![7; 100]), bytes(number)]).await.unwrap();
     }
     let log = fixture.log(victim);
-    let late = tokio::time::Instant::now() + TEST_TIMEOUT;
-    while log.read(599, 1).await.unwrap().is_empty() {
-        assert!(tokio::time::Instant::now() < late, "the last record did not arrive");
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
+    with_timeout("the last record", async {
+        while log.read(599, 1).await.unwrap().is_empty() {
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+    })
+    .await;
     // Only after the stop is everything on disk, and the watermark may not be set earlier.
     fixture.stop(victim).await;
     log.store_watermark(blixard::engine::log::Watermark { seq: 600, ..Default::default() }).unwrap();

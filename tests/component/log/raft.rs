@@ -1,5 +1,8 @@
 //! The single-member Raft log and its guarantees to the engine.
 
+use crate::support::random::Random;
+use crate::support::skip;
+use crate::support::wait::{Lazy, TEST_TIMEOUT, with_timeout};
 use blixard::engine::log::{
     AppendError, CommitReceiver, Log, LogError, RaftLog, RaftMember, RaftOptions, Record, Snapshot, Watermark,
 };
@@ -22,7 +25,7 @@ fn bytes(number: u64) -> Bytes {
 async fn receive(committed: &mut CommitReceiver, count: usize) -> Vec<Record> {
     let mut records = Vec::new();
     while records.len() < count {
-        let received = tokio::time::timeout(Duration::from_secs(20), committed.receive(&mut records, count)).await;
+        let received = tokio::time::timeout(TEST_TIMEOUT, committed.receive(&mut records, count)).await;
         assert!(received.expect("records arrive in time"));
     }
     records
@@ -65,14 +68,7 @@ fn flip_bit(file: &Path, offset: usize) {
 
 fn snapshot(seq: u64, size: usize) -> Snapshot {
     // Incompressible bytes, so that the snapshot has several parts.
-    let mut state = seq.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;
-    let random = std::iter::repeat_with(|| {
-        state ^= state << 13;
-        state ^= state >> 7;
-        state ^= state << 17;
-        state.to_le_bytes()[3]
-    });
-    Snapshot { seq, bytes: random.take(size).collect() }
+    Snapshot { seq, bytes: Random(seq).exact_bytes(size).into() }
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -120,13 +116,14 @@ async fn segments_covered_by_a_snapshot_are_removed() {
     log.compact(400).await.unwrap();
     assert_eq!(log.read(0, 1).await.unwrap().len(), 1, "there is no snapshot yet");
     log.save_snapshot(snapshot(390, 1000)).await.unwrap();
-    let started = std::time::Instant::now();
     // The current segment, the previous one, and the preallocated next one.
-    while files(dir.path(), "raft").len() > 3 {
-        log.compact(390).await.unwrap();
-        assert!(started.elapsed() < Duration::from_secs(20), "{:?}", files(dir.path(), "raft"));
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
+    with_timeout(Lazy(|| format!("three files, not {:?}", files(dir.path(), "raft"))), async {
+        while files(dir.path(), "raft").len() > 3 {
+            log.compact(390).await.unwrap();
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    })
+    .await;
     assert!(log.read(5, 1).await.is_err(), "reading compacted records is an error");
     assert_eq!(log.read(390, 1).await.unwrap(), vec![Record { seq: 391, bytes: large(391) }]);
     log.close().await;
@@ -314,8 +311,7 @@ struct SmallDisk(tempfile::TempDir);
 
 impl SmallDisk {
     fn new(size: &str) -> Option<SmallDisk> {
-        if !rustix::process::geteuid().is_root() {
-            eprintln!("skipped: mounting a tmpfs requires root");
+        if skip::unless_root() {
             return None;
         }
         let dir = tempfile::tempdir().unwrap();
@@ -324,8 +320,7 @@ impl SmallDisk {
             .arg(dir.path())
             .status()
             .unwrap();
-        if !mounted.success() {
-            eprintln!("skipped: this host does not allow mounting a tmpfs");
+        if skip::unless(mounted.success(), "this host does not allow mounting a tmpfs") {
             return None;
         }
         Some(SmallDisk(dir))
@@ -386,7 +381,7 @@ async fn write_error_is_fatal_and_the_log_recovers_on_reopen() {
     // The consumer sees the end of the feed.
     let mut records = Vec::new();
     let drain = async { while committed.receive(&mut records, 1000).await {} };
-    tokio::time::timeout(Duration::from_secs(20), drain).await.unwrap();
+    tokio::time::timeout(TEST_TIMEOUT, drain).await.unwrap();
     assert!(matches!(log.append(vec![large.clone()]).await, Err(AppendError::Fatal(_))));
     log.close().await;
     drop(log);

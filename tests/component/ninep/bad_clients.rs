@@ -1,7 +1,8 @@
 //! Misbehaving clients get the right error or a closed connection, and do not affect other clients.
 
-use super::fixture::{RawClient, TestServer, encoded, wait_for};
+use super::fixture::{RawClient, TestServer, encoded};
 use super::toy_tree::README;
+use crate::support::wait::wait_for;
 use blixard::fs::ninep::limits::{FIDS_MAX, PENDING_REQUESTS_MAX, PENDING_WRITE_BYTES_MAX, UNSENT_BYTES_MAX};
 use blixard::ninep::linux::open;
 use blixard::ninep::{Data, Dialect, List, NOTAG, Reply, Request};

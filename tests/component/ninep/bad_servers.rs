@@ -1,7 +1,7 @@
 //! Blixard's 9P client against misbehaving servers. Each violation gives an error, without a panic, a hang or memory
 //! growth.
 
-use super::fixture::TEST_TIMEOUT;
+use crate::support::wait::TEST_TIMEOUT;
 use blixard::ninep::client::{Client, ClientError};
 use blixard::ninep::linux::open;
 use blixard::ninep::message::HEADER_BYTES;
@@ -183,7 +183,7 @@ async fn endless_file_and_directory_hit_the_size_limit() {
     });
     let client = Client::connect(&dial).await.unwrap();
     let both = async { (client.read_all("file").await.unwrap_err(), client.list("").await.unwrap_err()) };
-    let (text, list) = timeout(TEST_TIMEOUT * 4, both).await.expect("no hang");
+    let (text, list) = timeout(TEST_TIMEOUT, both).await.expect("no hang");
     assert!(matches!(text, ClientError::TooLong(_)), "{text}");
     assert!(matches!(list, ClientError::TooLong(_)), "{list}");
 }

@@ -1,7 +1,8 @@
 //! The CLI's file commands against the toy tree.
 
-use super::fixture::{TestServer, wait_for};
+use super::fixture::TestServer;
 use super::toy_tree::README;
+use crate::support::wait::wait_for;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::process::{Child, Command, Output, Stdio};
 use std::sync::atomic::Ordering;

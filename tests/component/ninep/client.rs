@@ -1,7 +1,8 @@
 //! Blixard's 9P client against its own server.
 
-use super::fixture::{TEST_TIMEOUT, TestServer, wait_for};
+use super::fixture::TestServer;
 use super::toy_tree::{MANY_COUNT, README, big};
+use crate::support::wait::{TEST_TIMEOUT, wait_for};
 use blixard::ninep::client::{Client, ClientError, Follow, is_directory};
 use blixard::ninep::linux::open;
 use std::sync::atomic::Ordering;

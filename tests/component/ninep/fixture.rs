@@ -1,6 +1,7 @@
 //! Test fixture: a server on the toy tree, and a raw client that can send arbitrary bytes.
 
 use super::toy_tree::ToyTree;
+use crate::support::wait::TEST_TIMEOUT;
 use blixard::fs::ninep::{NinepDispatcher, Server, ServerOptions};
 use blixard::ninep::field::Tail;
 use blixard::ninep::linux::open as flag;
@@ -15,10 +16,7 @@ use std::ops::Range;
 use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Duration;
 use tokio_util::sync::CancellationToken;
-
-pub const TEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A running server, which stops on drop.
 pub struct TestServer {
@@ -112,15 +110,6 @@ impl TestServer {
 impl Drop for TestServer {
     fn drop(&mut self) {
         self.stop();
-    }
-}
-
-/// Polls until `condition` holds. Panics on timeout.
-pub fn wait_for(what: &str, mut condition: impl FnMut() -> bool) {
-    let deadline = std::time::Instant::now() + TEST_TIMEOUT;
-    while !condition() {
-        assert!(std::time::Instant::now() < deadline, "timed out waiting for {what}");
-        std::thread::sleep(Duration::from_millis(2));
     }
 }
 

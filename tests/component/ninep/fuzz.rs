@@ -1,9 +1,10 @@
 //! Fuzzes a live server with random and mutated messages in each dialect. Every reply must be well formed, nothing may
 //! panic, and nothing may leak.
 
-use super::fixture::{Message, RawClient, TestServer, encoded_in, wait_for};
-use super::random::Random;
+use super::fixture::{Message, RawClient, TestServer, encoded_in};
 use super::toy_tree::README;
+use crate::support::random::Random;
+use crate::support::wait::wait_for;
 use blixard::ninep::linux::open;
 use blixard::ninep::message::HEADER_BYTES;
 use blixard::ninep::{Dialect, Header, Reply, Request};

@@ -1,7 +1,9 @@
 //! The server's listening sockets: takeover, rejection, connection limits and cleanup.
 
-use super::fixture::{TestServer, wait_for};
+use super::fixture::TestServer;
 use super::toy_tree::ToyTree;
+use crate::support::skip;
+use crate::support::wait::wait_for;
 use blixard::fs::ninep::limits::FIRST_MESSAGE_TIMEOUT;
 use blixard::fs::ninep::{ListenError, Server, ServerOptions};
 use blixard::ninep::client::Client;
@@ -105,8 +107,8 @@ fn no_user_takes_more_connections_than_remain_for_others() {
     // Both ends of each connection are in this process.
     let (soft, hard) = descriptor_limits();
     let needed = 2 * CONNECTIONS_MAX as u64 + 100;
-    if hard.is_some_and(|hard| hard < needed) {
-        eprintln!("skipped: the descriptor limit is {hard:?}, and {needed} are needed");
+    let is_enough = hard.is_none_or(|hard| hard >= needed);
+    if skip::unless(is_enough, format!("the descriptor limit is {hard:?}, and {needed} are needed")) {
         return;
     }
     set_soft_limit(soft.max(needed), hard);

@@ -14,7 +14,6 @@ mod listeners;
 mod oracle;
 mod protocol;
 mod python;
-mod random;
 mod recorded;
 mod toy_tree;
 mod trace;

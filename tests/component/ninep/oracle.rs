@@ -4,7 +4,7 @@
 //! Two rs9p defects are worked around: it reads the count of an Rreaddir as a number of records, so it cannot decode
 //! its own output, and it lacks Tfsync's `datasync` field.
 
-use super::random::Random;
+use crate::support::random::Random;
 use blixard::ninep::field::{Cursor, Field};
 use blixard::ninep::message::HEADER_BYTES;
 use blixard::ninep::{Data, Dialect, Header, NumericId, Qid, Reply, Request};

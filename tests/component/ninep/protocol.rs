@@ -1,7 +1,8 @@
 //! Protocol rules that hold in every dialect, tested with raw messages.
 
-use super::fixture::{Message, RawClient, TestServer, encoded_in, wait_for};
+use super::fixture::{Message, RawClient, TestServer, encoded_in};
 use super::toy_tree::{README, big};
+use crate::support::wait::wait_for;
 use blixard::ninep::linux::open;
 use blixard::ninep::{Data, Dialect, NOFID, NONUNAME, NOTAG, NumericId, Qid, Reply, Request};
 use std::collections::BTreeSet;

@@ -1,6 +1,7 @@
 //! The server logs one line per message while its tracing target is enabled.
 
-use super::fixture::{TestServer, wait_for};
+use super::fixture::TestServer;
+use crate::support::wait::wait_for;
 use blixard::ninep::{Dialect, Reply, Request};
 use std::io::{self, Write};
 use std::sync::{Arc, Mutex};

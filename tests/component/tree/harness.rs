@@ -1,6 +1,7 @@
 //! Test fixture: a tree on an in-memory log, and clients for it.
 
 use crate::support::table::{Client, Refused};
+use crate::support::wait::TEST_TIMEOUT;
 use blixard::engine::adapters::{AdapterError, JobOutput, OutputStream};
 use blixard::engine::hypervisor::Console;
 use blixard::engine::log::MemoryLog;
@@ -16,11 +17,7 @@ use blixard::util::clock::HybridClock;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
 use tokio::sync::{broadcast, mpsc};
-
-/// Generous, so that a loaded host does not fail a test.
-pub const TEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A fake host. All VMs share one console, whose other end the test holds.
 pub struct FakeHost {

@@ -1,6 +1,7 @@
 //! A job's files that block, respond to a write, or are written in parts.
 
-use super::harness::{Cluster, TEST_TIMEOUT, read_all, read_next, resolve, write};
+use super::harness::{Cluster, read_all, read_next, resolve, write};
+use crate::support::wait::TEST_TIMEOUT;
 use blixard::engine::state::{Command, ExitKind, InputMode, JobExit, JobId, JobReport, JobState};
 use blixard::fs::core::tree::{Handle, OpenMode, Tree};
 use std::time::Duration;

@@ -1,6 +1,7 @@
 //! Blocking and endless files: they wake on changes, resume at a requested position, and stop when dropped.
 
-use super::harness::{Cluster, TEST_TIMEOUT, blocks, read_all, read_next, resolve, write};
+use super::harness::{Cluster, blocks, read_all, read_next, resolve, write};
+use crate::support::wait::TEST_TIMEOUT;
 use blixard::engine::log::worker_log::{FeedAssembler, FeedBatch, FeedLine};
 use blixard::engine::state::{Command, VmId, VmReport};
 use blixard::fs::core::tree::{Completion, Handle, OpenMode};
