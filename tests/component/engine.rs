@@ -78,7 +78,8 @@ async fn close_drains_the_queue_before_stopping_the_transport() {
     assert_eq!(was_applied, Some(true));
 }
 
-#[tokio::test(flavor = "multi_thread")]
+/// On one thread the writers queue up before the appender runs, so the batches do not depend on timing.
+#[tokio::test(start_paused = true)]
 async fn concurrent_writers_share_appends_and_each_get_a_reply() {
     let (engine, log) = cluster().await;
     let before = log.appends();
@@ -93,7 +94,8 @@ async fn concurrent_writers_share_appends_and_each_get_a_reply() {
     }
     let state = engine.state();
     assert!((0..500).all(|n| state.user_named(&format!("user{n}")).is_some()));
-    assert!(log.appends() - before <= 500);
+    let appends = log.appends() - before;
+    assert!(appends <= 10, "500 writes took {appends} appends");
     assert_eq!(state.seq(), 501);
 }
 

@@ -1,18 +1,54 @@
 //! Determinism: the same log gives the same state on replay, from a snapshot, with duplicate entries and after
 //! encoding.
 
-use super::cluster::{Cluster, NODE, spec, user};
+use super::cluster::{Cluster, NODE, image, node_up, spec, user};
 use super::steps::Step;
 use crate::model_check::check_against_model;
-use blixard::engine::state::{DecodeError, Entry, EntryId, STATE_FORMAT, State, VmVerb};
+use blixard::engine::state::rules::RULES_POSITIONAL;
+use blixard::engine::state::{
+    Command, DecodeError, ENTRY_FORMAT, ENTRY_FORMAT_MIN, Entry, EntryId, Principal, Role, STATE_FORMAT,
+    STATE_FORMAT_MIN, State, VmVerb,
+};
 use proptest::prelude::*;
 use proptest::test_runner::FileFailurePersistence;
+use sha2::{Digest, Sha256};
 
 fn replay(mut state: State, entries: &[Entry]) -> State {
     for entry in entries {
         (state, _, _) = state.apply(state.seq() + 1, entry);
     }
     state
+}
+
+/// A cluster with a running VM, under the rules of the first release or of this one.
+fn sample_cluster(is_positional: bool) -> Cluster {
+    let mut cluster = Cluster::empty();
+    let rules = (!is_positional).then_some(ENTRY_FORMAT);
+    let init = Command::Init { cluster: "c".into(), node: "alpha".into(), admin: "root".into(), admin_uid: 0, rules };
+    for command in [init, node_up("boot-1"), image("tiny")] {
+        cluster.submit_ok(Principal::Agent, command);
+    }
+    cluster.submit_ok(user("root"), Command::UserSet { name: "ann".into(), role: Role::Operator, uid: Some(1) });
+    cluster.running_vm(spec());
+    cluster
+}
+
+/// Valid entries in the encoding of this format, without the format byte.
+fn entry_bodies(format: u8) -> Vec<Vec<u8>> {
+    let log = sample_cluster(format <= RULES_POSITIONAL).log;
+    // An entry is written in the oldest format that has its commands, so the bootstrap command selects the encoding.
+    let init = log[0].commands.clone();
+    let encode = |mut entry: Entry| {
+        entry.commands.extend(init.clone());
+        entry.encode().split_off(1)
+    };
+    log.into_iter().map(encode).collect()
+}
+
+/// A state's collections reserve memory for the length that they claim. Only the hash guards against a huge one.
+fn starts_a_long_length(state_format: u8, byte: u8) -> bool {
+    // A varint's continuation bit in postcard; array 32 and map 32 in MessagePack.
+    if state_format == STATE_FORMAT_MIN { byte >= 0x80 } else { matches!(byte, 0xdd | 0xdf) }
 }
 
 proptest! {
@@ -22,7 +58,10 @@ proptest! {
     })]
 
     #[test]
-    fn the_same_log_gives_the_same_state(steps in proptest::collection::vec(any::<Step>(), 1..80), cut in any::<prop::sample::Index>()) {
+    fn the_same_log_gives_the_same_state(
+        steps in proptest::collection::vec(any::<Step>(), 1..80),
+        cut in any::<prop::sample::Index>(),
+    ) {
         let cluster = check_against_model(&steps);
         let (log, state) = (&cluster.log, &cluster.state);
         let again = replay(State::new(), log);
@@ -40,7 +79,9 @@ proptest! {
         let twice: Vec<Entry> = before.iter().chain(before).chain(after).cloned().collect();
         let twice = replay(State::new(), &twice);
         // Duplicates shift the sequence numbers that objects record for their last change, but nothing else.
-        let summary = |state: &State| state.vms().map(|vm| (vm.id, vm.name.clone(), vm.actual, vm.generation, vm.version)).collect::<Vec<_>>();
+        let summary = |state: &State| {
+            state.vms().map(|vm| (vm.id, vm.name.clone(), vm.actual, vm.generation, vm.version)).collect::<Vec<_>>()
+        };
         prop_assert_eq!(summary(&twice), summary(state));
         prop_assert_eq!(twice.ipam().pools().map(|p| p.leases().len()).sum::<usize>(), state.vms().len());
 
@@ -73,10 +114,42 @@ proptest! {
         }
     }
 
+    /// The arbitrary bytes follow a valid prefix, so that they reach every depth of the decoder.
     #[test]
-    fn decoding_arbitrary_bytes_does_not_panic(bytes in proptest::collection::vec(any::<u8>(), 0..400)) {
-        let with_format: Vec<u8> = [1].into_iter().chain(bytes).collect();
-        let _refused = (State::decode(&with_format), Entry::decode(&with_format));
+    fn arbitrary_bytes_do_not_panic_an_entry_decoder(
+        (pick, cut) in any::<(prop::sample::Index, prop::sample::Index)>(),
+        tail in proptest::collection::vec(any::<u8>(), 0..400),
+    ) {
+        for format in ENTRY_FORMAT_MIN..=ENTRY_FORMAT {
+            let bodies = entry_bodies(format);
+            let body: &[u8] = pick.get::<Vec<u8>>(&bodies);
+            let decode = |body: &[u8], tail: &[u8]| Entry::decode(&[&[format][..], body, tail].concat());
+            prop_assert!(decode(body, &[]).is_ok(), "the decoder of format {} is not reached", format);
+            for prefix in [&[][..], &body[..cut.index(body.len())]] {
+                let decoded = decode(prefix, &tail);
+                prop_assert!(matches!(decoded, Ok(_) | Err(DecodeError::Damaged(_))), "{:?}", decoded);
+            }
+        }
+    }
+
+    /// As for entries, with a correct hash, which would otherwise reject the bytes before the decoder sees them.
+    #[test]
+    fn arbitrary_bytes_do_not_panic_a_state_decoder(
+        cut in any::<prop::sample::Index>(),
+        tail in proptest::collection::vec(any::<u8>(), 0..400),
+    ) {
+        for format in STATE_FORMAT_MIN..=STATE_FORMAT {
+            let state = sample_cluster(format == STATE_FORMAT_MIN).state;
+            prop_assert_eq!(state.format(), format, "this format needs a sample");
+            let mut body = Vec::new();
+            state.write_body(&mut body).unwrap();
+            let decode = |body: &[u8]| State::decode(&[&[format][..], Sha256::digest(body).as_slice(), body].concat());
+            prop_assert_eq!(decode(&body), Ok(state), "the decoder of format {} is not reached", format);
+            body.truncate(cut.index(body.len()));
+            body.extend(tail.iter().filter(|byte| !starts_a_long_length(format, **byte)));
+            let decoded = decode(&body);
+            prop_assert!(!matches!(decoded, Err(DecodeError::UnknownFormat { .. })), "{:?}", decoded);
+        }
     }
 
     #[test]

@@ -1,7 +1,8 @@
 //! Log durability. After a crash or file corruption, either every acknowledged write is present or the start is refused
 //! with advice.
 //!
-//! The store runs in child processes: this test binary, controlled by an environment variable.
+//! The store runs in child processes: they rerun the first test, which takes the child's role if an environment
+//! variable is set.
 
 use blixard::engine::log::{LogError, RaftLog, RaftMember, RaftOptions};
 use blixard::engine::state::{Command as Verb, NodeId, Principal, Role};
@@ -52,10 +53,7 @@ fn user(name: &str) -> Vec<Verb> {
     vec![Verb::UserSet { name: name.to_owned(), role: Role::Operator, uid: None }]
 }
 
-/// Child process entry point. Does nothing in a normal test run.
-#[tokio::test(flavor = "multi_thread")]
-async fn child() {
-    let Ok(task) = std::env::var(CHILD_ENV) else { return };
+async fn run_as_child(task: &str) {
     // Terminate the line that the test harness has started.
     println!();
     let (mode, dir) = task.split_once(' ').unwrap();
@@ -109,8 +107,10 @@ async fn check(dir: &Path, accept_loss: bool) {
 }
 
 fn spawn(mode: &str, dir: &Path) -> Child {
+    let path = std::any::type_name_of_val(&acknowledged_writes_survive_a_kill_exactly_once);
+    let (_crate, test) = path.split_once("::").unwrap();
     Command::new(std::env::current_exe().unwrap())
-        .args(["--exact", "child", "--nocapture", "--test-threads=1"])
+        .args(["--exact", test, "--nocapture", "--test-threads=1"])
         .env(CHILD_ENV, format!("{mode} {}", dir.display()))
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
@@ -188,6 +188,9 @@ async fn audited_users(engine: &Engine) -> Vec<String> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn acknowledged_writes_survive_a_kill_exactly_once() {
+    if let Ok(task) = std::env::var(CHILD_ENV) {
+        return run_as_child(&task).await;
+    }
     let dir = tempfile::tempdir().unwrap();
     let mut acknowledged = Vec::new();
     for round in 0..8 {

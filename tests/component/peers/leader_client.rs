@@ -1,6 +1,7 @@
 //! The peer listener and the leader client, with real TLS on loopback. Silent peers and excess connections must not
-//! block others.
+//! block others. Time is paused, so all durations are simulated.
 
+use crate::support::wait::{TEST_TIMEOUT, with_timeout};
 use blixard::cluster::ca;
 use blixard::ninep::identity::Identity;
 use blixard::ninep::tls::cert_info::CertInfo;
@@ -24,11 +25,16 @@ use tokio_util::sync::CancellationToken;
 
 /// The maximum request size.
 const REQUEST_BYTES_MAX: u32 = 1024;
-/// The delay that a loaded host may add to a timeout.
-const SLACK: Duration = Duration::from_secs(6);
+/// Tokio rounds timers up to this.
+const TICK: Duration = Duration::from_millis(1);
+/// The reply to every join request that reaches the handler.
+const JOIN_REFUSAL: &str = "no permission: this node admits no others";
 
 /// A node that echoes every request except `NEVER`, which it never answers.
+#[derive(Default)]
 struct Echo {
+    /// Cancelled when a `NEVER` request arrives.
+    received: CancellationToken,
     /// Cancelled when the handler of a `NEVER` request is dropped.
     abandoned: CancellationToken,
 }
@@ -45,10 +51,11 @@ impl PeerHandler for Echo {
     }
 
     fn handle_leader_request(&self, payload: Vec<u8>, _cert: CertInfo) -> BoxFuture<'static, Option<Vec<u8>>> {
-        let abandoned = self.abandoned.clone();
+        let (received, abandoned) = (self.received.clone(), self.abandoned.clone());
         Box::pin(async move {
             if payload == NEVER {
                 let _guard = abandoned.drop_guard();
+                received.cancel();
                 std::future::pending::<()>().await;
             }
             Some(payload)
@@ -68,7 +75,7 @@ impl PeerHandler for Echo {
     }
 
     fn handle_rpc(&self, _request: PeerRequest, _cert: Option<CertInfo>) -> BoxFuture<'static, PeerResponse> {
-        Box::pin(std::future::ready(PeerResponse::Refused(Refusal::denied("no permission: nobody is let in here"))))
+        Box::pin(std::future::ready(PeerResponse::Refused(Refusal::denied(JOIN_REFUSAL))))
     }
 }
 
@@ -78,7 +85,7 @@ struct Fixture {
     address: String,
     authority_sha256: [u8; 32],
     stop: CancellationToken,
-    abandoned: CancellationToken,
+    echo: Arc<Echo>,
     _silent: TcpListener,
     _dir: TempDir,
 }
@@ -101,14 +108,13 @@ impl Fixture {
         let stop = CancellationToken::new();
         let (address, authority_sha256) = (address(&port), tls::authority_sha256(&identity).unwrap());
         let client = LeaderClient::new(identity, peers);
-        let abandoned = CancellationToken::new();
-        let echo = Arc::new(Echo { abandoned: abandoned.clone() });
-        tokio::spawn(listener::serve(port, acceptor, echo, stop.clone()));
-        Fixture { client, address, authority_sha256, stop, abandoned, _silent: silent, _dir: dir }
+        let echo = Arc::new(Echo::default());
+        tokio::spawn(listener::serve(port, acceptor, echo.clone(), stop.clone()));
+        Fixture { client, address, authority_sha256, stop, echo, _silent: silent, _dir: dir }
     }
 
-    async fn request(&self, raft: u64, line: LeaderRequestClass, payload: &[u8]) -> Result<Vec<u8>, LeaderCallError> {
-        self.client.call(raft, line, payload, REQUEST_BYTES_MAX).await
+    async fn request(&self, raft: u64, class: LeaderRequestClass, payload: &[u8]) -> Result<Vec<u8>, LeaderCallError> {
+        self.client.call(raft, class, payload, REQUEST_BYTES_MAX).await
     }
 
     /// An unauthenticated connection that stays silent after the handshake.
@@ -118,13 +124,12 @@ impl Fixture {
         tls::connect_pinned(self.authority_sha256, "127.0.0.1", stream, protocol).await.unwrap()
     }
 
-    /// Sends a join request and returns the refusal.
-    async fn join(&self) -> Refusal {
+    async fn join_reaches_handler(&self) -> bool {
         let text = str::to_owned;
         let (name, address, release, request) = (text("beta"), text("beta!1"), text("1"), text(""));
         let payload =
             PeerRequest::Join { secret: [0; 16], name, address, entry_format: 1, state_format: 1, release, request };
-        call_join(self.authority_sha256, &self.address, &payload).await.unwrap_err()
+        call_join(self.authority_sha256, &self.address, &payload).await.unwrap_err().message.contains(JOIN_REFUSAL)
     }
 }
 
@@ -134,78 +139,82 @@ impl Drop for Fixture {
     }
 }
 
-#[tokio::test]
+/// Awaits network I/O in a test with paused time, and asserts that it waited for no timer.
+///
+/// A paused clock jumps to the next timer whenever all tasks are idle, even with data in flight. A running blocking
+/// task prevents that, so no timeout can fire here, however slow the host is.
+async fn instantly<T>(future: impl Future<Output = T>) -> T {
+    let (release, released) = std::sync::mpsc::channel::<()>();
+    let clock_hold = tokio::task::spawn_blocking(move || released.recv_timeout(TEST_TIMEOUT).is_ok());
+    let started = Instant::now();
+    let output = future.await;
+    assert_eq!(started.elapsed(), Duration::ZERO, "it waited for a timer");
+    release.send(()).unwrap();
+    assert!(clock_hold.await.unwrap());
+    output
+}
+
+#[tokio::test(start_paused = true)]
 async fn requests_to_a_silent_member_share_one_timeout() {
     let fixture = Fixture::new().await;
     let started = Instant::now();
     let relayed = join_all((0..100).map(|_| fixture.request(SILENT, LeaderRequestClass::Relayed, b"?")));
-    let own = async {
-        // Let the relayed requests start or queue first.
-        tokio::time::sleep(Duration::from_millis(100)).await;
-        let response = fixture.request(RESPONSIVE, LeaderRequestClass::Append, b"own").await;
-        (response, started.elapsed())
-    };
-    let (relayed, (own, own_elapsed)) = tokio::join!(relayed, own);
+    // This node's own request does not wait behind the relayed ones.
+    let own = instantly(fixture.request(RESPONSIVE, LeaderRequestClass::Append, b"own"));
+    let (relayed, own) = tokio::join!(biased; relayed, own);
     assert_eq!(own.unwrap(), b"own");
-    assert!(own_elapsed < RESPONSE_TIMEOUT, "{own_elapsed:?}: this node's own request waited behind relayed ones");
     assert!(relayed.iter().all(|response| matches!(response, Err(LeaderCallError::NotSent(_)))), "{relayed:?}");
-    assert!(started.elapsed() < RESPONSE_TIMEOUT + SLACK, "{:?}", started.elapsed());
-    assert_eq!(
-        fixture.request(RESPONSIVE, LeaderRequestClass::Relayed, b"again").await.unwrap(),
-        b"again",
-        "relaying works with another leader"
-    );
+    assert!(started.elapsed() <= RESPONSE_TIMEOUT + TICK, "{:?}", started.elapsed());
+    let again = instantly(fixture.request(RESPONSIVE, LeaderRequestClass::Relayed, b"again")).await;
+    assert_eq!(again.unwrap(), b"again", "relaying works with another leader");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn cancelled_request_fails_the_queued_ones_promptly() {
     let fixture = Fixture::new().await;
     let started = Instant::now();
-    let own = Duration::from_millis(500);
     // The caller drops the first request before its timeout.
-    let ask = || fixture.request(SILENT, LeaderRequestClass::Append, b"?");
-    let (first, second) = tokio::join!(biased; timeout(own, ask()), ask());
+    let cancel_after = Duration::from_millis(500);
+    let request = || fixture.request(SILENT, LeaderRequestClass::Append, b"?");
+    let (first, second) = tokio::join!(biased; timeout(cancel_after, request()), request());
     assert!(first.is_err(), "{first:?}");
     assert!(matches!(second, Err(LeaderCallError::NotSent(_))), "{second:?}");
-    assert!(started.elapsed() < RESPONSE_TIMEOUT, "{:?}", started.elapsed());
+    assert!(started.elapsed() <= cancel_after + TICK, "{:?}", started.elapsed());
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn abandoned_request_is_cancelled_on_the_server() {
     let fixture = Fixture::new().await;
-    let (one, other) = (
-        fixture.request(RESPONSIVE, LeaderRequestClass::Append, NEVER),
-        fixture.request(RESPONSIVE, LeaderRequestClass::Read, b"read"),
-    );
-    let (lost, read) = tokio::join!(one, other);
+    let started = Instant::now();
+    let read = instantly(async {
+        fixture.echo.received.cancelled().await;
+        fixture.request(RESPONSIVE, LeaderRequestClass::Read, b"read").await
+    });
+    let (lost, read) = tokio::join!(fixture.request(RESPONSIVE, LeaderRequestClass::Append, NEVER), read);
     assert_eq!(read.unwrap(), b"read");
     assert!(matches!(lost, Err(LeaderCallError::Lost(_))), "{lost:?}");
-    timeout(SLACK, fixture.abandoned.cancelled()).await.expect("the abandoned request must be cancelled on the server");
-    assert_eq!(fixture.request(RESPONSIVE, LeaderRequestClass::Append, b"next").await.unwrap(), b"next");
+    with_timeout("the server to drop the request", fixture.echo.abandoned.cancelled()).await;
+    assert!(started.elapsed() <= RESPONSE_TIMEOUT + TICK, "{:?}", started.elapsed());
+    assert_eq!(instantly(fixture.request(RESPONSIVE, LeaderRequestClass::Append, b"next")).await.unwrap(), b"next");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn unauthenticated_connections_are_limited_and_time_out() {
     let fixture = Fixture::new().await;
-    assert!(fixture.join().await.message.contains("nobody is let in"));
-    let mut connections = join_all((0..JOINS_MAX).map(|_| fixture.unauthenticated_connection())).await;
-    let full = async {
-        while fixture.join().await.message.contains("nobody is let in") {
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
-    };
-    timeout(SLACK, full).await.expect("a join beyond the limit must be rejected");
-    assert_eq!(
-        fixture.request(RESPONSIVE, LeaderRequestClass::Append, b"node").await.unwrap(),
-        b"node",
-        "nodes have their own slots"
-    );
-    tokio::time::pause();
-    tokio::time::advance(HANDSHAKE_TIMEOUT).await;
-    tokio::time::resume();
+    assert!(instantly(fixture.join_reaches_handler()).await);
+    let mut connections = instantly(join_all((0..JOINS_MAX).map(|_| fixture.unauthenticated_connection()))).await;
+    // The server may finish the last handshakes after the clients.
+    let mut admitted = 0;
+    while instantly(fixture.join_reaches_handler()).await {
+        admitted += 1;
+        assert!(admitted < 100, "a join beyond the limit must be rejected");
+    }
+    let response = instantly(fixture.request(RESPONSIVE, LeaderRequestClass::Append, b"node")).await;
+    assert_eq!(response.unwrap(), b"node", "nodes have their own slots");
+    tokio::time::advance(HANDSHAKE_TIMEOUT + TICK).await;
     for connection in &mut connections {
-        let end = timeout(SLACK, connection.read(&mut [0; 1])).await.expect("a silent connection must time out");
+        let end = instantly(connection.read(&mut [0; 1])).await;
         assert!(matches!(end, Ok(0) | Err(_)), "{end:?}");
     }
-    assert!(fixture.join().await.message.contains("nobody is let in"), "the slots are free again");
+    assert!(instantly(fixture.join_reaches_handler()).await, "the slots are free again");
 }

@@ -1,5 +1,6 @@
 //! The Raft transport, with real TLS on loopback.
 
+use crate::support::wait::TEST_TIMEOUT;
 use blixard::cluster::ca;
 use blixard::ninep::identity::Identity;
 use blixard::ninep::tls::cert_info::CertInfo;
@@ -22,7 +23,6 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 const RESPONSE_BYTES_MAX: u32 = 1024;
-const TIMEOUT: Duration = Duration::from_secs(5);
 /// A message whose reply is delayed.
 const SLOW: &[u8] = b"slow";
 const SLOW_DELAY: Duration = Duration::from_millis(200);
@@ -129,21 +129,21 @@ impl Drop for Fixture {
 async fn connections_are_reused() {
     let fixture = Fixture::new().await;
     for message in [&b"one"[..], b"", b"three"] {
-        assert_eq!(fixture.request(RESPONSIVE, message, TIMEOUT).await.unwrap(), message);
+        assert_eq!(fixture.request(RESPONSIVE, message, TEST_TIMEOUT).await.unwrap(), message);
     }
     assert_eq!(fixture.handshakes(), 1);
-    let all = join_all((0..3).map(|_| fixture.request(RESPONSIVE, SLOW, TIMEOUT))).await;
+    let all = join_all((0..3).map(|_| fixture.request(RESPONSIVE, SLOW, TEST_TIMEOUT))).await;
     assert!(all.iter().all(|response| response.as_deref() == Ok(SLOW)), "{all:?}");
     let before = fixture.handshakes();
     assert!((2..=3).contains(&before), "{before} handshakes for three concurrent requests");
-    join_all((0..2).map(|_| fixture.request(RESPONSIVE, b"again", TIMEOUT))).await;
+    join_all((0..2).map(|_| fixture.request(RESPONSIVE, b"again", TEST_TIMEOUT))).await;
     assert_eq!(fixture.handshakes(), before, "connections are pooled");
 }
 
 #[tokio::test]
 async fn connection_is_reusable_after_a_timeout() {
     let fixture = Fixture::new().await;
-    assert_eq!(fixture.request(RESPONSIVE, b"one", TIMEOUT).await.unwrap(), b"one");
+    assert_eq!(fixture.request(RESPONSIVE, b"one", TEST_TIMEOUT).await.unwrap(), b"one");
     for _ in 0..3 {
         fixture.request(RESPONSIVE, SLOW, SLOW_DELAY / 4).await.unwrap_err();
         // Sleep in steps: if the host stalls, one long sleep would end together with the server's delay.
@@ -152,7 +152,7 @@ async fn connection_is_reusable_after_a_timeout() {
         }
     }
     assert_eq!(
-        fixture.request(RESPONSIVE, b"two", TIMEOUT).await.unwrap(),
+        fixture.request(RESPONSIVE, b"two", TEST_TIMEOUT).await.unwrap(),
         b"two",
         "the reply belongs to this request, not an earlier one"
     );
@@ -162,7 +162,7 @@ async fn connection_is_reusable_after_a_timeout() {
 #[tokio::test]
 async fn closed_connection_is_replaced() {
     let mut fixture = Fixture::new().await;
-    assert_eq!(fixture.request(RESPONSIVE, b"one", TIMEOUT).await.unwrap(), b"one");
+    assert_eq!(fixture.request(RESPONSIVE, b"one", TEST_TIMEOUT).await.unwrap(), b"one");
     fixture.stop.cancel();
     let port = loop {
         match TcpListener::bind(fixture.address).await {
@@ -171,17 +171,24 @@ async fn closed_connection_is_replaced() {
         }
     };
     fixture.serve(port);
-    assert_eq!(fixture.request(RESPONSIVE, b"two", TIMEOUT).await.unwrap(), b"two");
+    assert_eq!(fixture.request(RESPONSIVE, b"two", TEST_TIMEOUT).await.unwrap(), b"two");
     assert_eq!(fixture.handshakes(), 2);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn request_to_a_silent_member_respects_its_timeout() {
     let fixture = Fixture::new().await;
     let started = Instant::now();
     let error = fixture.request(SILENT, b"?", Duration::from_millis(100)).await.unwrap_err();
     assert!(error.contains("no response"), "{error}");
-    assert!(started.elapsed() < TIMEOUT, "{:?}", started.elapsed());
-    assert!(fixture.request(3, b"?", TIMEOUT).await.unwrap_err().contains("not yet known"));
-    assert!(started.elapsed() < TIMEOUT);
+    assert!((100..=101).contains(&started.elapsed().as_millis()), "{:?} of simulated time", started.elapsed());
+}
+
+#[tokio::test(start_paused = true)]
+async fn request_to_an_unknown_member_fails_at_once() {
+    let fixture = Fixture::new().await;
+    let started = Instant::now();
+    let error = fixture.request(3, b"?", TEST_TIMEOUT).await.unwrap_err();
+    assert!(error.contains("not yet known"), "{error}");
+    assert_eq!(started.elapsed(), Duration::ZERO, "in simulated time");
 }
