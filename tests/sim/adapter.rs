@@ -98,7 +98,7 @@ impl FaultyAdapter {
         let memory_max = node.memory_bytes / 100 * u64::from(RATIO_PERCENT_MAX);
         if cpus > u64::from(node.cpus) || memory > memory_max {
             self.world.violation(format!(
-                "with job {job} {cpus} CPUs and {memory} bytes are taken by jobs on node {id}, which has {} and {}",
+                "job {job} raises job usage to {cpus} CPUs and {memory} bytes on node {id}, which has {} and {}",
                 node.cpus, memory_max
             ));
         }

@@ -91,11 +91,11 @@ impl Summary {
     }
 }
 
-/// The leading seed of each line, with the word that follows it.
+/// The leading seed of each line, with the word that follows it, if any.
 fn seeds_in(text: &str) -> impl Iterator<Item = (u64, &str)> {
     text.lines().filter_map(|line| {
         let mut words = line.split_whitespace();
-        Some((words.next()?.parse().ok()?, words.next()?))
+        Some((words.next()?.parse().ok()?, words.next().unwrap_or_default()))
     })
 }
 

@@ -131,10 +131,10 @@ impl History {
             }
             match outcome {
                 ClientOutcome::Done if effect.entries.is_empty() => {
-                    violations.push(format!("'{description}' was acknowledged and is lost"))
+                    violations.push(format!("'{description}' was acknowledged but lost"))
                 }
                 ClientOutcome::Refused if !effect.entries.is_empty() && !keyed => {
-                    violations.push(format!("'{description}' was refused and took effect: {effect:?}"));
+                    violations.push(format!("'{description}' was refused but took effect: {effect:?}"));
                 }
                 _ => {}
             }

@@ -270,12 +270,12 @@ fn check_shown(world: &World, job: u64, word: &str) {
 fn check_ended(world: &World, job: u64, word: &str) {
     let known = world.reference().jobs.record(job).map(|known| (known.removed, known.ends.clone()));
     let Some((gone, ends)) = known else {
-        world.violation(format!("job {job} is shown, and there never was one"));
+        world.violation(format!("job {job} is visible but was never created"));
         return;
     };
     let was_reached = ends.iter().any(|(_, _, state)| state.to_string() == word) || (gone && word == "deleted");
     if !was_reached {
-        world.violation(format!("job {job} is shown to be {word}, and came to {ends:?}"));
+        world.violation(format!("job {job} is shown as {word}, but its outcomes were {ends:?}"));
     }
 }
 
@@ -309,6 +309,6 @@ impl InputHistory {
         }
         let acknowledged: Vec<&str> =
             written.iter().filter(|(_, outcome)| *outcome == ClientOutcome::Done).map(|(chunk, _)| &**chunk).collect();
-        (got != acknowledged).then(|| format!("job {job} was given '{text}' to read, of {written:?}"))
+        (got != acknowledged).then(|| format!("job {job} received the input '{text}', but the writes were {written:?}"))
     }
 }

@@ -92,15 +92,15 @@ fn is_open(node: &Node) -> bool {
 /// The reason why a job must not run on this node, ignoring capacity.
 fn unfit_reason(spec: &JobSpec, node: &Node) -> Option<String> {
     if !is_open(node) {
-        return Some("it takes none".to_owned());
+        return Some("the node is not schedulable".to_owned());
     }
     if spec.node.as_ref().is_some_and(|name| *name != node.name) {
-        return Some(format!("it is not {:?}", spec.node));
+        return Some(format!("the node is not the requested {:?}", spec.node));
     }
     if node.offers.adapters.is_empty() {
-        return Some("it can run none".to_owned());
+        return Some("the node has no adapter".to_owned());
     }
-    spec.need.iter().find(|label| !node.labels.contains(label)).map(|label| format!("it has no label {label}"))
+    spec.need.iter().find(|label| !node.labels.contains(label)).map(|label| format!("the node lacks the label {label}"))
 }
 
 /// The node memory that a job uses, including its working directory.
@@ -223,7 +223,7 @@ impl JobOracle {
             (Command::JobInput { job, bytes, end }, Reply::Done) => {
                 if let Some(record) = self.records.get_mut(&job.0) {
                     if record.closed {
-                        violations.push(format!("job {job} is given more to read after the end of that"));
+                        violations.push(format!("job {job} received input after its input was closed"));
                     }
                     record.input.extend_from_slice(bytes);
                     record.closed |= end;
@@ -245,12 +245,13 @@ impl JobOracle {
                     matches!(previous, Some((number, node, _)) if number == *attempt && node == Some(entry.id.node));
                 if !is_right {
                     violations.push(format!(
-                        "a report about attempt {attempt} of job {job} by node {} is taken, which is at {previous:?}",
+                        "a report about attempt {attempt} of job {job} from node {} was accepted, but the job is at \
+                         {previous:?}",
                         entry.id.node
                     ));
                 }
                 if *reply == Reply::Done && previous.is_some_and(|(_, _, active)| !active) {
-                    violations.push(format!("a report about job {job} takes effect, which runs nowhere"));
+                    violations.push(format!("a report about job {job} took effect, but the job has no node"));
                 }
             }
             _ => {}
@@ -272,7 +273,7 @@ impl JobOracle {
             self.records.insert(new.id.0, run);
         }
         let Some(record) = self.records.get_mut(&new.id.0) else {
-            violations.push(format!("job {} is there, and nobody made it", new.id));
+            violations.push(format!("job {} exists but was never created", new.id));
             return;
         };
         let now = after.now().millis();
@@ -280,8 +281,7 @@ impl JobOracle {
             && old.state != new.state
             && !is_retried(entry, old)
         {
-            violations
-                .push(format!("job {} was {} and is {}, and nobody asked for that", new.id, old.state, new.state));
+            violations.push(format!("job {} went from {} to {} without a request", new.id, old.state, new.state));
         }
         let was_ready = old.is_some_and(|old| old.state == JobState::Ready);
         if !was_ready && (new.state == JobState::Ready || new.attempt > old.map_or(0, |old| old.attempt)) {
@@ -302,7 +302,7 @@ impl JobOracle {
             (record.not_before_ms, record.backoff_until_ms) = (now + doubled, now + doubled + doubled / 4);
             self.lost += u64::from(!failed && new.state != JobState::Succeeded);
             if !failed && !returned && record.spec.on_lost == OnLost::Fail && !new.state.is_final() {
-                violations.push(format!("job {} was lost at attempt {}, and is tried again", new.id, old.attempt));
+                violations.push(format!("job {} was lost at attempt {} but is retried", new.id, old.attempt));
             }
         }
         if new.state.is_final() && old.is_none_or(|old| old.state != new.state) {
@@ -322,10 +322,10 @@ impl JobOracle {
         self.removed += 1;
         let kept = record.ends.last().map(|(_, at, _)| at + record.spec.keep_ms);
         if !has_verb(entry, old.id, &JobVerb::Delete) && kept.is_none_or(|until| until > after.now().millis()) {
-            violations.push(format!("job {} is gone before its time: it is kept until {kept:?}", old.id));
+            violations.push(format!("job {} was purged early: it must be kept until {kept:?}", old.id));
         }
         if !old.state.is_final() {
-            violations.push(format!("job {} is gone, and was {}", old.id, old.state));
+            violations.push(format!("job {} was removed while it was {}", old.id, old.state));
         }
     }
 
@@ -333,7 +333,7 @@ impl JobOracle {
     fn on_assigned(&mut self, after: &State, job: &Job, violations: &mut Vec<String>) {
         let (id, now) = (job.id, after.now().millis());
         let Some(node) = job.node else {
-            violations.push(format!("job {id} is given to no node"));
+            violations.push(format!("job {id} was assigned without a node"));
             return;
         };
         self.assigned += 1;
@@ -348,9 +348,10 @@ impl JobOracle {
         let Some(record) = self.records.get_mut(&id.0) else { return };
         record.assigned.insert(job.attempt, node);
         record.tries += 1;
-        let mut violation = |message: String| violations.push(format!("job {id} is given to node {node}: {message}"));
+        let mut violation =
+            |message: String| violations.push(format!("job {id} was assigned to node {node}: {message}"));
         if !unmet.is_empty() {
-            violation(format!("it waits for {unmet:?}, of {:?}, which have not ended as they should", job.spec.when));
+            violation(format!("its dependencies {unmet:?} do not satisfy {:?}", job.spec.when));
         }
         if record.spec.at_ms.is_some_and(|at| now < at) {
             violation(format!("at {now}, before its at={:?}", record.spec.at_ms));
@@ -359,7 +360,7 @@ impl JobOracle {
             violation(format!("at {now}, after its deadline={:?}", record.spec.deadline_ms));
         }
         if now < record.not_before_ms {
-            violation(format!("at {now}, in the pause before its next try, which ends at {}", record.not_before_ms));
+            violation(format!("at {now}, during its retry backoff, which ends at {}", record.not_before_ms));
         }
         if record.failures > u64::from(record.spec.retries) || record.losses > LOSSES_MAX {
             violation(format!(
@@ -369,7 +370,7 @@ impl JobOracle {
         }
         match after.node(node) {
             Some(node) => unfit_reason(&job.spec, node).into_iter().for_each(&mut violation),
-            None => violation("it is gone".to_owned()),
+            None => violation("the node was removed".to_owned()),
         }
     }
 
@@ -395,7 +396,7 @@ impl JobOracle {
             return None;
         }
         let first = after.jobs().find(|other| other.state == JobState::Ready && same(other) && goes_first(other))?;
-        Some(format!("job {} has a node before job {}, whose turn it was", job.id, first.id))
+        Some(format!("job {} was assigned before job {}, which was ahead of it", job.id, first.id))
     }
 
     /// Finds a job that has not settled: it is due and unfinished although it has or could have a node, or it has
@@ -408,11 +409,13 @@ impl JobOracle {
     ) -> Option<String> {
         let now = state.now().millis();
         if let Some(node) = state.nodes().find(|node| node.is_live() && !node.offers.broken.is_empty()) {
-            return Some(format!("node {} leaves {:?} alone", node.id, node.offers.broken));
+            return Some(format!("node {} still has disabled adapters: {:?}", node.id, node.offers.broken));
         }
         let waiting: BTreeSet<JobId> = state.jobs().filter(|job| !job.state.is_final()).map(|job| job.id).collect();
         for job in state.jobs() {
-            let record = self.records.get(&job.id.0)?;
+            let Some(record) = self.records.get(&job.id.0) else {
+                return Some(format!("job {} is unknown to the oracle", job.id));
+            };
             match job.state {
                 JobState::Pending if job.spec.after.iter().any(|on| waiting.contains(on)) => {}
                 // Cluster time stalls when a majority of the clocks were set back.
@@ -429,13 +432,13 @@ impl JobOracle {
                             && memory_of(&job.spec) <= memory
                     };
                     if let Some(node) = state.nodes().find(fits) {
-                        return Some(format!("job {} is ready, and node {} would do", job.id, node.id));
+                        return Some(format!("job {} is still ready although it fits on node {}", job.id, node.id));
                     }
                 }
                 end if end.is_final() => {
                     let until = record.ends.last().map_or(0, |(_, at, _)| at + record.spec.keep_ms);
                     if now > until + 5_000 {
-                        return Some(format!("job {} is still there, and was kept until {until}; it is {now}", job.id));
+                        return Some(format!("job {} expired at {until} but still exists at {now}", job.id));
                     }
                 }
                 other => return Some(format!("job {} is {other}: {job:?}", job.id)),
@@ -458,7 +461,7 @@ fn check_final_state(record: &JobRecord, entry: &Entry, job: &Job, now: u64) -> 
         JobState::Dead => record.failures > u64::from(record.spec.retries) || record.losses > LOSSES_MAX,
         _ => record.failures + record.losses > 0,
     };
-    (!justified).then(|| format!("job {} is {}, for no reason: {record:?}", job.id, job.state))
+    (!justified).then(|| format!("job {} is {} without a cause: {record:?}", job.id, job.state))
 }
 
 /// Checks that the exit of an attempt is possible for its command.
@@ -477,6 +480,6 @@ fn check_exit(record: &JobRecord, job: &Job, how: ExitKind, attempts: &Attempts)
         ExitKind::Code(ended) if ended == code && bytes == printed as u64 => None,
         ExitKind::TimedOut if record.spec.timeout_ms.is_some() => None,
         ExitKind::Ended if job.stop_reason.is_some() => None,
-        _ => Some(format!("job {} ended with {how} and {bytes} bytes, and should with {code} and {printed}", job.id)),
+        _ => Some(format!("job {} ended with {how} and {bytes} bytes, expected {code} and {printed}", job.id)),
     }
 }

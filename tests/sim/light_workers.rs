@@ -133,9 +133,8 @@ impl LightWorker {
     }
 
     fn follow_another_if_down(&mut self, nodes: &[Node]) {
-        while nodes[self.follows].engine().is_none() {
-            self.follows = (self.follows + 1) % nodes.len();
-        }
+        let mut candidates = (0..nodes.len()).map(|offset| (self.follows + offset) % nodes.len());
+        self.follows = candidates.find(|index| nodes[*index].engine().is_some()).unwrap_or(self.follows);
     }
 }
 

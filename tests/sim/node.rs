@@ -15,8 +15,8 @@ use blixard::engine::adapters::SimulatedAdapter;
 use blixard::engine::agent::lease::expiry;
 use blixard::engine::agent::{Agent, AgentOptions, Supervisor};
 use blixard::engine::host::{BootClock, HostParts};
-use blixard::engine::log::{Log, WorkerLog, committed};
-use blixard::engine::state::{Command, ENTRY_FORMAT, NodeId, Principal};
+use blixard::engine::log::{Log, LogError, WorkerLog, committed};
+use blixard::engine::state::{Command, DecodeError, ENTRY_FORMAT, NodeId, Principal};
 use blixard::engine::{self, Engine, EngineFailure};
 use blixard::fs::Server;
 use blixard::text::Refusal;
@@ -177,7 +177,7 @@ impl Node {
             });
             Instant::now()
         });
-        self.world.trace(format_args!("node {} begins life {}", self.index + 1, self.runs));
+        self.world.trace(format_args!("node {} starts run {}", self.index + 1, self.runs));
         (self.missed_ms, self.starts_at) = (0, None);
         self.daemon = Some(DaemonRun { runtime, started, at_ms: 0, handles, seen_seq: 0, events_seq: None });
         Ok(())
@@ -237,7 +237,12 @@ impl Node {
             return;
         }
         if state.seq() < run.seen_seq {
-            self.world.violation(format!("node {} goes back from {} to {}", self.index + 1, run.seen_seq, state.seq()));
+            self.world.violation(format!(
+                "node {} went back from entry {} to entry {}",
+                self.index + 1,
+                run.seen_seq,
+                state.seq()
+            ));
         }
         run.seen_seq = state.seq();
         if self.world.config.is_large {
@@ -246,7 +251,7 @@ impl Node {
         run.events_seq = self.world.reference().compare_events(&self.world, self.index, &engine, run.events_seq);
         let digest = engine.digest_of(state.seq()).unwrap_or_default();
         let short = digest.get(..8).unwrap_or_default();
-        self.world.trace(format_args!("node {} shows {} {short}", self.index + 1, state.seq()));
+        self.world.trace(format_args!("node {} is at entry {} with hash {short}", self.index + 1, state.seq()));
         self.world.reference().compare(&self.world, self.index, &state);
     }
 }
@@ -285,7 +290,7 @@ async fn run_daemon(
     }
     let engine = match Engine::open_with(log, committed, clock, node, run, options).await {
         Ok(engine) => engine,
-        Err(error) => return failed_to_open(&world, index, &error.to_string()),
+        Err(error) => return failed_to_open(&world, index, &error),
     };
     handles.engine().replace(engine.clone());
     let supervisor = Supervisor::new();
@@ -318,16 +323,20 @@ async fn run_daemon(
     classify_failure(&world, index, &reason)
 }
 
-fn failed_to_open(world: &World, index: usize, reason: &str) -> DaemonExit {
-    world.trace(format_args!("node {} can't open its engine: {reason}", index + 1));
+fn failed_to_open(world: &World, index: usize, error: &LogError) -> DaemonExit {
+    let reason = error.to_string();
+    world.trace(format_args!("node {} cannot open its engine: {reason}", index + 1));
     // Startup correctly reports a store whose Raft core has stopped as damaged.
     if world.raft().health(index).fatal_error.is_some() {
-        return DaemonExit::Stale(reason.to_owned());
+        return DaemonExit::Stale(reason);
     }
-    if reason.contains("damaged") || reason.contains("other decisions") {
-        world.violation(format!("node {} takes its log for damaged: {reason}", index + 1));
+    // The simulated disk never alters data, and all nodes run one version. An applier that fails during startup passes
+    // on only the text of a decoding error.
+    let is_undecodable = reason.contains(&DecodeError::Damaged(String::new()).to_string());
+    if is_undecodable || matches!(error, LogError::Damaged { .. } | LogError::Version { .. }) {
+        world.violation(format!("node {} rejects its own log: {reason}", index + 1));
     }
-    DaemonExit::Restart(reason.to_owned())
+    DaemonExit::Restart(reason)
 }
 
 fn classify_failure(world: &World, index: usize, reason: &EngineFailure) -> DaemonExit {
@@ -336,11 +345,11 @@ fn classify_failure(world: &World, index: usize, reason: &EngineFailure) -> Daem
         other if world.raft().health(index).fatal_error.is_some() => DaemonExit::Stale(other.to_string()),
         EngineFailure::LogEnded(reason) => DaemonExit::Restart(reason.clone()),
         EngineFailure::Diverged(reason) => {
-            world.violation(format!("node {} takes its store for a wrong one: {reason}", index + 1));
+            world.violation(format!("node {} reports that it has diverged: {reason}", index + 1));
             DaemonExit::Stale(reason.clone())
         }
         EngineFailure::Version(reason) | EngineFailure::Other(reason) => {
-            world.violation(format!("node {} can't go on: {reason}", index + 1));
+            world.violation(format!("node {} failed: {reason}", index + 1));
             DaemonExit::Restart(reason.clone())
         }
     }

@@ -118,7 +118,7 @@ impl Operator {
                 continue;
             }
             if world.raft().members[index].votes {
-                world.violation(format!("node {} is no member any more, and has a vote", index + 1));
+                world.violation(format!("node {} was removed but is still a Raft voter", index + 1));
             }
             let at = *self.retire_at.entry(index).or_insert_with(|| now + world.random().below(REMOVAL_DELAY_MAX_MS));
             if now < at {
@@ -126,12 +126,14 @@ impl Operator {
             }
             self.retire_at.remove(&index);
             self.dead = self.dead.filter(|dead| *dead != index);
-            world.trace(format_args!("node {} is no member any more", index + 1));
+            world.trace(format_args!("node {} was removed", index + 1));
             let is_frozen = world.vms().is_frozen(index);
             let left = world.vms().running().into_iter().find(|(host, ..)| *host == index && !is_frozen);
             if let Some((_, vm, generation)) = left {
-                world
-                    .violation(format!("generation {generation} of vm {vm} runs on node {}, which is gone", index + 1));
+                world.violation(format!(
+                    "generation {generation} of vm {vm} runs on node {}, which was removed",
+                    index + 1
+                ));
             }
             simulation.retire(index);
         }
@@ -144,7 +146,7 @@ impl Operator {
             return;
         }
         let Some(leaving) = world.random().pick(&members).copied() else { return };
-        world.fault(format_args!("node {} is to leave", leaving + 1));
+        world.fault(format_args!("node {} is asked to leave", leaving + 1));
         simulation.submit_detached(root(), vec![verb(leaving, NodeVerb::Leave)]);
     }
 
@@ -160,7 +162,7 @@ impl Operator {
         if members.len() < 3 || is_needed {
             return;
         }
-        world.fault(format_args!("the host of node {} dies for good", victim + 1));
+        world.fault(format_args!("the host of node {} fails permanently", victim + 1));
         simulation.cut_power(victim, u64::MAX / 4);
         world.raft().members[victim].doomed = true;
         self.dead = Some(victim);
@@ -196,7 +198,7 @@ impl Operator {
             entry_format: ENTRY_FORMAT,
             release: "simulated".to_owned(),
         };
-        world.trace(format_args!("node {} is to join as a {role}", index + 1));
+        world.trace(format_args!("node {} is invited to join as a {role}", index + 1));
         simulation.submit_in_order(vec![(root(), vec![invite]), (Principal::Agent, vec![join])]);
     }
 }

@@ -39,29 +39,29 @@ fn unfit_reason(state: &State, vm: &Vm, node: &Node) -> Option<String> {
     let is_member = |other: &Vm, group: &str| other.spec.constraints.affinity.as_deref() == Some(group);
     let is_anti_affine = |other: &Vm, group: &str| other.spec.constraints.anti_affinity.as_deref() == Some(group);
     if !is_open(node) {
-        return Some("it takes none".to_owned());
+        return Some("the node is not schedulable".to_owned());
     }
     if constraints.node.as_ref().is_some_and(|name| *name != node.name) {
-        return Some(format!("it is not {:?}", constraints.node));
+        return Some(format!("the node is not the requested {:?}", constraints.node));
     }
     if constraints.arch.as_ref().is_some_and(|arch| *arch != node.arch) {
-        return Some("it has another architecture".to_owned());
+        return Some("the node has a different architecture".to_owned());
     }
     if let Some(label) = constraints.labels.iter().find(|label| !node.labels.contains(label)) {
-        return Some(format!("it has no label {label}"));
+        return Some(format!("the node lacks the label {label}"));
     }
     if !state.image_named(&vm.spec.image).is_some_and(|image| image.nodes.contains(&node.id)) {
-        return Some("it does not have the image".to_owned());
+        return Some("the node lacks the image".to_owned());
     }
     if let Some(group) = &constraints.anti_affinity
         && let Some(other) = others().find(|other| is_anti_affine(other, group) && is_at(other, node.id))
     {
-        return Some(format!("vm {} of anti-affinity {group} is there", other.id));
+        return Some(format!("vm {} of anti-affinity group {group} is on the node", other.id));
     }
     if let Some(group) = &constraints.affinity {
         let with = |node: &Node| others().any(|other| is_member(other, group) && is_at(other, node.id));
         if !with(node) && state.nodes().any(|other| is_open(other) && with(other)) {
-            return Some(format!("the others of affinity {group} are elsewhere"));
+            return Some(format!("the other VMs of affinity group {group} are on another node"));
         }
     }
     None
@@ -93,8 +93,10 @@ impl PlacementOracle {
                 continue;
             };
             if [vm.node, vm.reserved].into_iter().flatten().any(|id| after.node(id).is_none()) {
-                violations
-                    .push(format!("vm {} is at {:?}, and to be at {:?}, which is gone", vm.id, vm.node, vm.reserved));
+                violations.push(format!(
+                    "vm {} refers to a removed node: it is on {:?} with a reservation on {:?}",
+                    vm.id, vm.node, vm.reserved
+                ));
             }
             if vm.generation > old.map_or(0, |old| old.generation) {
                 self.placed += 1;
@@ -126,7 +128,7 @@ impl PlacementOracle {
                 if !from.is_some_and(|node| {
                     matches!(node.schedule, NodeScheduleState::Draining | NodeScheduleState::Leaving)
                 }) {
-                    violations.push(format!("vm {} is moved off a node that is not drained", vm.id));
+                    violations.push(format!("vm {} was moved off a node that is not draining", vm.id));
                 }
             }
         }
@@ -143,10 +145,11 @@ impl PlacementOracle {
         let (memory, cpus) = self.usage(state, id, None);
         let job_cpus = used_by_jobs(state, id).0;
         if job_cpus > u64::from(node.cpus) {
-            return Some(format!("jobs have {job_cpus} CPUs of node {id}, which has {}", node.cpus));
+            return Some(format!("jobs hold {job_cpus} CPUs of node {id}, which has {}", node.cpus));
         }
-        (memory > capacity(node).0 || cpus > capacity(node).1)
-            .then(|| format!("{memory} bytes and {cpus} CPUs are taken of node {id}, which has {:?}", capacity(node)))
+        (memory > capacity(node).0 || cpus > capacity(node).1).then(|| {
+            format!("{memory} bytes and {cpus} CPUs are allocated on node {id}, which has {:?}", capacity(node))
+        })
     }
 
     /// The CPUs and memory of a node that are free for a job.
@@ -180,7 +183,7 @@ impl PlacementOracle {
 fn check_placement(state: &State, vm: &Arc<Vm>, id: NodeId) -> Option<String> {
     let reason = match state.node(id) {
         Some(node) => unfit_reason(state, vm, node)?,
-        None => "it is gone".to_owned(),
+        None => "the node was removed".to_owned(),
     };
     Some(format!("vm {} is placed on node {id}: {reason}", vm.id))
 }

@@ -152,10 +152,10 @@ impl QueueOracle {
                 let job = after.job(id).filter(|_| before.job(id).is_none())?;
                 let (asked, is_in) = (request.queue.as_deref().unwrap_or(DEFAULT_QUEUE), &*job.spec.queue);
                 if is_in != asked {
-                    return Some(format!("job {id} is in queue {is_in}, and asked for {asked}"));
+                    return Some(format!("job {id} is in queue {is_in} but requested {asked}"));
                 }
                 (self.free_slots(before, is_in) == 0)
-                    .then(|| format!("job {id} is taken by queue {is_in}, which is full"))
+                    .then(|| format!("job {id} was accepted by queue {is_in}, which is full"))
             }
             (Command::Queue { name, verb }, _) => self.on_verb(before, after, name, verb),
             _ => None,
@@ -181,11 +181,11 @@ impl QueueOracle {
             QueueVerb::Retry => {
                 let may = |job: &Job| job.spec.deadline_ms.is_none_or(|deadline| deadline > now);
                 let left = jobs.find(|job| job.state == JobState::Dead && may(job) && is(job, JobState::Dead))?;
-                return Some(format!("job {} is dead, though those of queue {name} were to be tried again", left.id));
+                return Some(format!("job {} is still dead after a retry of queue {name}", left.id));
             }
             QueueVerb::Delete => {
                 *queue = Queue { last_start_ms: queue.last_start_ms, ..Queue::default() };
-                return jobs.next().map(|job| format!("queue {name} is deleted, and has job {}", job.id));
+                return jobs.next().map(|job| format!("queue {name} was deleted but still has job {}", job.id));
             }
         }
         None
@@ -196,7 +196,7 @@ impl QueueOracle {
         let [Command::JobNew { request, .. }] = entry.commands.as_slice() else { return None };
         let queue = request.queue.as_deref().unwrap_or(DEFAULT_QUEUE);
         let free_slots = self.free_slots(before, queue);
-        (free_slots > 0).then(|| format!("a job is refused by queue {queue}, which has room for {free_slots} more"))
+        (free_slots > 0).then(|| format!("a job was refused by queue {queue}, which has room for {free_slots} more"))
     }
 
     /// Checks the start of a job. Running counts only grow while an entry assigns jobs, so a limit that holds after the
@@ -205,17 +205,20 @@ impl QueueOracle {
         let (name, now) = (&job.spec.queue, after.now().millis());
         let queue = self.queues.entry(name.to_string()).or_default();
         let mut violation =
-            |message: String| violations.push(format!("job {} of queue {name} begins, {message}", job.id));
+            |message: String| violations.push(format!("job {} of queue {name} started {message}", job.id));
         if queue.paused {
-            violation("which is paused".to_owned());
+            violation("while the queue is paused".to_owned());
         }
         let running = running_in(after, name, None);
         if queue.running_max.is_some_and(|max| running > max) {
-            violation(format!("of which {running} run, with running-max={:?}", queue.running_max));
+            violation(format!("while {running} are running, with running-max={:?}", queue.running_max));
         }
         let running = running_in(after, name, Some(&job.owner));
         if queue.per_user_max.is_some_and(|max| running > max) {
-            violation(format!("of which {running} of {} run, with per-user-max={:?}", job.owner, queue.per_user_max));
+            violation(format!(
+                "while {running} of user {} are running, with per-user-max={:?}",
+                job.owner, queue.per_user_max
+            ));
         }
         if queue.per_second.is_some() {
             queue.starts_ms.push(now);
@@ -259,8 +262,8 @@ impl QueueOracle {
                 let (got, other) = (started.iter().filter(is_same_class).count(), self.queue(name));
                 if cost(got.saturating_sub(1), other) > cost(had, own) + 2.0 {
                     return Some(format!(
-                        "queue {name} of weight {} begins {got} jobs, and queue {} of weight {} {had}, where job {} \
-                         waits",
+                        "queue {name} of weight {} started {got} jobs, but queue {} of weight {} only {had}, while \
+                         job {} waits",
                         other.weight, waiter.spec.queue, own.weight, waiter.id
                     ));
                 }
@@ -292,6 +295,6 @@ impl QueueOracle {
             .iter()
             .flat_map(|(id, by_queue)| by_queue.iter().map(move |(name, count)| (id, name, count)));
         let (id, name, count) = all.into_iter().find(|(_, name, count)| **count > 2 * self.queue(name).weight + 1)?;
-        Some(format!("job {id} waits for room, and queue {name} has begun {count} of the same wishes meanwhile"))
+        Some(format!("job {id} waits for capacity while queue {name} started {count} jobs of the same class"))
     }
 }

@@ -87,7 +87,7 @@ impl Reference {
                 // A large cluster only tracks the state and skips the checks.
                 Ok(entry) if world.config.is_large => self.state = self.state.apply(self.state.seq() + 1, &entry).0,
                 Ok(entry) => self.apply_entry(world, &entry),
-                Err(error) => world.violation(format!("a committed record can't be read: {error}")),
+                Err(error) => world.violation(format!("cannot decode a committed record: {error}")),
             }
         }
     }
@@ -104,7 +104,7 @@ impl Reference {
         };
         world.trace(format_args!("{seq} {} {result}: {}", entry.id, summary(entry)));
         if self.state.now() < before.now() {
-            world.violation(format!("entry {seq}: the cluster's time goes back"));
+            world.violation(format!("entry {seq}: cluster time went backwards"));
         }
         if let Err(breach) = self.state.check_since(&before) {
             world.violation(format!("entry {seq}: {breach}"));
@@ -112,7 +112,7 @@ impl Reference {
         let position = (entry.id.boot, entry.id.n);
         let repeated = self.applied.get(&entry.id.node).is_some_and(|last| position <= *last);
         if repeated && self.state.hash() != before.hash() {
-            world.violation(format!("entry {seq}: {} takes effect though it was there before", entry.id));
+            world.violation(format!("entry {seq}: {} is a duplicate but took effect", entry.id));
         }
         if !repeated {
             self.applied.insert(entry.id.node, position);
@@ -127,7 +127,7 @@ impl Reference {
             world.violation(format!("entry {seq}: {violations}"));
         }
         if outcome.is_ok() && before.cluster().is_some() && before.node(entry.id.node).is_none() {
-            world.violation(format!("entry {seq}: {} is taken of a node that is no member", entry.id));
+            world.violation(format!("entry {seq}: {} was accepted from a node that is not a member", entry.id));
         }
         if let Ok(replies) = outcome {
             for (command, reply) in entry.commands.iter().zip(replies) {
@@ -161,8 +161,8 @@ impl Reference {
                 let known = before.vm(*vm).map(|vm| (vm.generation, vm.node));
                 if known != Some((*generation, Some(entry.id.node))) {
                     world.violation(format!(
-                        "entry {seq}: a report about generation {generation} of vm {vm} by node {} is taken; the vm \
-                         is at {known:?}",
+                        "entry {seq}: a report about generation {generation} of vm {vm} from node {} was accepted; \
+                         the vm is at {known:?}",
                         entry.id.node
                     ));
                 }
@@ -179,7 +179,7 @@ impl Reference {
                 let new = before.vm(VmId(*id)).is_none();
                 let free_at = address.and_then(|address| self.released.get(&address)).map(|at| at + QUARANTINE_MS);
                 if new && free_at.is_some_and(|free_at| self.state.now().millis() < free_at) {
-                    world.violation(format!("entry {seq}: vm {id} gets {address:?}, which is in quarantine"));
+                    world.violation(format!("entry {seq}: vm {id} was given {address:?}, which is in quarantine"));
                 }
             }
             _ => {}
@@ -197,9 +197,7 @@ impl Reference {
         *count += 1;
         if *count > 10 + 8 * (now - *since) / 1_000 {
             let elapsed_ms = now - *since;
-            world.violation(format!(
-                "node {node} has said {count} times in {elapsed_ms} ms that it is time for {due:?}"
-            ));
+            world.violation(format!("node {node} reported {count} times in {elapsed_ms} ms that {due:?} is due"));
         }
     }
 
@@ -213,8 +211,8 @@ impl Reference {
         let started = self.renewals.get(&(node, newest)).copied().unwrap_or(0);
         if now < started + length_ms * 1_000 {
             world.violation(format!(
-                "the lease {counter} of node {node} is said to be over {} ms after number {newest} of {length_ms} ms \
-                 had begun",
+                "lease {counter} of node {node} was expired only {} ms after renewal {newest} of {length_ms} ms \
+                 was sent",
                 (now - started) / 1_000
             ));
         }
@@ -233,11 +231,7 @@ impl Reference {
     /// Checks a node's state against the reference at the same entry.
     pub fn compare(&self, world: &World, node: usize, state: &State) {
         if self.states.get(&state.seq()).is_some_and(|known| known != state) {
-            world.violation(format!(
-                "node {} has another state than the log leads to at entry {}",
-                node + 1,
-                state.seq()
-            ));
+            world.violation(format!("node {} differs from the reference state at entry {}", node + 1, state.seq()));
         }
     }
 
@@ -252,7 +246,10 @@ impl Reference {
                 let start = self.events.partition_point(|event| event.seq <= from);
                 let end = self.events.partition_point(|event| event.seq <= newest);
                 if self.events.get(start..end) != Some(&reported[..]) {
-                    world.violation(format!("node {} tells other events after entry {from} than there were", node + 1));
+                    world.violation(format!(
+                        "node {} differs from the reference in its events after entry {from}",
+                        node + 1
+                    ));
                 }
                 Some(newest)
             }

@@ -166,7 +166,7 @@ impl Simulation {
                 DaemonExit::Stale(reason) => (true, reason),
                 DaemonExit::Restart(reason) => (false, reason),
             };
-            self.world.trace(format_args!("node {} has ended, its store is stale: {stale}: {reason}", index + 1));
+            self.world.trace(format_args!("node {} exited (stale store: {stale}): {reason}", index + 1));
             node.crash();
             if stale {
                 self.world.raft().wipe_store(index);
@@ -274,7 +274,7 @@ impl Simulation {
         let deadline = self.world.now() + timeout_ms;
         while !condition(self) {
             if self.world.now() > deadline {
-                return Err(format!("within {timeout_ms} ms: not {description}").into());
+                return Err(format!("timed out after {timeout_ms} ms waiting for {description}").into());
             }
             let dt_ms = self.world.random().between(2, 12);
             self.advance(dt_ms)?;
@@ -296,9 +296,9 @@ impl Simulation {
             done_flag.store(true, Ordering::Relaxed);
         });
         let is_answered = || done.load(Ordering::Relaxed);
-        self.run_until("answered", FORM_TIMEOUT_MS, |all| is_answered() || !has_engine(&all.nodes[index]))?;
+        self.run_until("a reply", FORM_TIMEOUT_MS, |all| is_answered() || !has_engine(&all.nodes[index]))?;
         if !is_answered() {
-            return Err("the node that was asked has ended".into());
+            return Err("the node exited before it replied".into());
         }
         let result = result.lock().unwrap_or_else(PoisonError::into_inner).clone();
         result.map_err(|refusal| refusal.to_string().into())
@@ -331,7 +331,7 @@ impl Simulation {
                 self.world.raft().add(index, true);
             }
             self.nodes[index].start()?;
-            self.run_until("up", FORM_TIMEOUT_MS, |all| {
+            self.run_until("the nodes to come up", FORM_TIMEOUT_MS, |all| {
                 all.world.reference().state.node_named(&name).is_some_and(|node| node.up)
             })?;
         }
@@ -373,7 +373,7 @@ impl Simulation {
                 node.starts_at = Some(now);
             }
         }
-        self.world.trace(format_args!("nothing goes wrong any more"));
+        self.world.trace(format_args!("fault injection ends"));
     }
 
     /// Describes something that has not settled yet.
@@ -387,18 +387,21 @@ impl Simulation {
             let Some(engine) = node.engine() else { return Some(format!("node {} is not up", index + 1)) };
             let node_state = engine.state();
             if node_state.seq() != state.seq() {
-                return Some(format!("node {} shows {} of {}", index + 1, node_state.seq(), state.seq()));
+                return Some(format!("node {} is at entry {} of {}", index + 1, node_state.seq(), state.seq()));
             }
             if !state.node(id_of(index)).is_some_and(|node| node.is_live()) {
-                return Some(format!("node {} is not taken for there", index + 1));
+                return Some(format!("node {} is not considered live", index + 1));
             }
         }
         if let Some(vm) = state.vms().find(|vm| !vm.is_settled() && vm.actual != ActualState::Waiting) {
-            return Some(format!("vm {} is {} and is to be {}: {:?}", vm.id, vm.actual, vm.desired, vm.error));
+            return Some(format!("vm {} is {} but should be {}: {:?}", vm.id, vm.actual, vm.desired, vm.error));
         }
         for vm in state.vms().filter(|vm| vm.actual == ActualState::Waiting) {
             if let Some(node) = reference.placements.find_fitting_node(state, vm) {
-                return Some(format!("vm {} waits, and node {} would do: {:?}", vm.id, node.id, vm.placement_reason));
+                return Some(format!(
+                    "vm {} is waiting although it fits on node {}: {:?}",
+                    vm.id, node.id, vm.placement_reason
+                ));
             }
         }
         let should = |actual: ActualState| matches!(actual, ActualState::Running | ActualState::Paused);
@@ -410,10 +413,10 @@ impl Simulation {
         let machines = self.world.vms();
         let running: BTreeSet<_> = machines.running().into_iter().collect();
         if expected != running {
-            return Some(format!("there should run {expected:?}, and there run {running:?} (node, vm, generation)"));
+            return Some(format!("expected the processes {expected:?}, found {running:?} (node, vm, generation)"));
         }
         if machines.lingering() > 0 {
-            return Some("processes linger whose guests went off".to_owned());
+            return Some("processes remain after their guests powered off".to_owned());
         }
         drop((machines, reference));
         if let Some(late) = self.world.raft().membership_mismatch(&self.world) {
@@ -445,8 +448,9 @@ impl Simulation {
             }
             // Lease renewals keep the log growing, so the cluster is only ever settled for a moment. Count those
             // moments.
-            let unsettled =
-                self.unsettled().or_else(|| (!operator.is_done()).then(|| "somebody joins or leaves".to_owned()));
+            let unsettled = self
+                .unsettled()
+                .or_else(|| (!operator.is_done()).then(|| "a node is still joining or leaving".to_owned()));
             settled = if unsettled.is_none() { settled + 1 } else { settled };
             if settled > 20 {
                 return Ok(());
@@ -462,7 +466,7 @@ impl Simulation {
     /// Checks the output and input of jobs.
     fn check_jobs(&mut self) -> Result<(), BoxError> {
         let pending = settle::check_results(self);
-        self.run_until("told what jobs have printed", 30_000, |_| pending.load(Ordering::Relaxed) == 0)?;
+        self.run_until("the output of the jobs", 30_000, |_| pending.load(Ordering::Relaxed) == 0)?;
         let reference = self.world.reference();
         let inputs = self.world.inputs();
         let violations: Vec<String> =
@@ -482,7 +486,7 @@ impl Simulation {
             let Some(engine) = node.engine() else { continue };
             let state = engine.state();
             if state.seq() == self.world.reference().seq() && state.hash() != hash {
-                self.world.violation(format!("node {} ends with another state than the log leads to", index + 1));
+                self.world.violation(format!("node {} differs from the reference state at the end", index + 1));
             }
         }
     }

@@ -296,7 +296,7 @@ impl LargeCluster {
         })?;
         let hash = self.world().reference().state.hash();
         if engines.iter().any(|engine| engine.state().hash() != hash) {
-            self.world().violation("a voter ends with another state than the log leads to".to_owned());
+            self.world().violation("a voter differs from the reference state at the end".to_owned());
         }
         Ok(())
     }

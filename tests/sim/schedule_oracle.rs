@@ -134,9 +134,7 @@ impl ScheduleOracle {
                 _ => {}
             }
         }
-        violations.extend(
-            created.keys().map(|parent| format!("jobs are made of the schedule of job {parent}, and it was not time")),
-        );
+        violations.extend(created.keys().map(|parent| format!("schedule {parent} created jobs although none was due")));
         violations
     }
 
@@ -155,9 +153,7 @@ impl ScheduleOracle {
         record.done_ms = until_ms;
         record.last = created.last().map(|job| job.id).or(record.last);
         if !is_open(before, parent) || until_ms < previous.done_ms || until_ms > now {
-            return Some(format!(
-                "the schedule of job {parent} is carried out until {until_ms}, at {now}: {previous:?}"
-            ));
+            return Some(format!("schedule {parent} was advanced to {until_ms} at {now}: {previous:?}"));
         }
         // A run that a user retried may overlap with others.
         let was_retried = |job: JobId| jobs.record(job.0).is_some_and(|known| known.retried > 0);
@@ -177,14 +173,13 @@ impl ScheduleOracle {
         let may_be_less = is_full || previous.last.is_some_and(was_retried);
         if count > expected || (count < expected && !may_be_less) {
             return Some(format!(
-                "the schedule of job {parent} makes {count} jobs until {until_ms}, and should {expected}: {previous:?}"
+                "schedule {parent} created {count} jobs up to {until_ms}, expected {expected}: {previous:?}"
             ));
         }
         let runs =
             after.jobs().filter(|job| job.run_of == Some(parent) && !job.state.is_final() && !was_retried(job.id));
         let concurrent = if created.is_empty() || previous.may_overlap { 0 } else { runs.count() };
-        (concurrent > 1)
-            .then(|| format!("{concurrent} jobs of the schedule of job {parent} are there at once: {previous:?}"))
+        (concurrent > 1).then(|| format!("{concurrent} jobs of schedule {parent} overlap: {previous:?}"))
     }
 
     /// Whether the schedule is waiting after it found its queue full.

@@ -103,7 +103,7 @@ fn find_leftover(state: &State, index: usize, dir: &Path) -> Option<String> {
         let job = name.split('-').next().and_then(|id| state.job(JobId(id.parse().ok()?)));
         let local = job.filter(|job| job.node == Some(id_of(index)));
         let is_kept = local.is_some_and(|job| name.starts_with(&format!("{}-{}-", job.id, job.attempt)));
-        (!is_kept).then(|| format!("node {} has the attempt {name}: {local:?}", index + 1))
+        (!is_kept).then(|| format!("node {} has a leftover attempt directory {name}: {local:?}", index + 1))
     })
 }
 
@@ -137,9 +137,7 @@ pub fn check_results(simulation: &Simulation) -> Arc<AtomicUsize> {
                     && out.as_ref().is_ok_and(|out| out.as_bytes() == expected);
                 if !is_right {
                     let expected = String::from_utf8_lossy(&expected);
-                    world.violation(format!(
-                        "job {id} shows {state:?}, {result:?} and {out:?}, and should {expected:?}"
-                    ));
+                    world.violation(format!("job {id} shows {state:?}, {result:?} and {out:?}, expected {expected:?}"));
                 }
             }
             pending.fetch_sub(1, Ordering::Relaxed);

@@ -113,12 +113,12 @@ impl SimUpstream {
                 // The applier sees the gap and requests the snapshot.
                 FeedBatch::Compacted(seq) | FeedBatch::Snapshot(Snapshot { seq, .. }) => {
                     self.world.upstream_switches.fetch_add(1, Ordering::Relaxed);
-                    self.world.trace(format_args!("worker {} is told of a snapshot", self.worker + 1));
+                    self.world.trace(format_args!("worker {} is referred to a snapshot", self.worker + 1));
                     *last = seq;
                 }
             }
             if last_progress.elapsed() > SILENCE_TIMEOUT {
-                return Err(format!("node {} has told nothing for a while", member + 1));
+                return Err(format!("node {} has sent nothing for too long", member + 1));
             }
         }
     }
@@ -132,7 +132,7 @@ impl SimUpstream {
                 && let Err(reason) = self.follow_one(member, &mut last, &publisher).await
             {
                 self.world.upstream_switches.fetch_add(1, Ordering::Relaxed);
-                self.world.trace(format_args!("worker {} turns to another: {reason}", self.worker + 1));
+                self.world.trace(format_args!("worker {} switches to another member: {reason}", self.worker + 1));
             }
             self.switch_member(turn);
             sleep(RETRY_DELAY).await;

@@ -156,7 +156,7 @@ impl VmProcesses {
     fn terminate(&mut self, world: &World, pid: u32, exit: VmExit) {
         let Some(machine) = self.all.remove(&pid) else { return };
         world.trace(format_args!(
-            "vm {} generation {} on node {} is gone",
+            "vm {} generation {} on node {} exited",
             machine.vm,
             machine.generation,
             machine.host + 1
@@ -202,7 +202,7 @@ impl VmProcesses {
             _ => {
                 self.fenced += 1;
                 if let Err(error) = mark_fenced(&machine.run_dir) {
-                    world.violation(format!("that a machine was fenced can't be noted: {error}"));
+                    world.violation(format!("cannot record that a VM was fenced: {error}"));
                 }
                 self.terminate(world, machine.record.pid, VmExit::Fenced);
             }
@@ -235,7 +235,7 @@ impl VmProcesses {
             next_check_ns: AtomicU64::new(0),
         });
         drop(random);
-        world.trace(format_args!("vm {} generation {} begins on node {}", machine.vm, machine.generation, host + 1));
+        world.trace(format_args!("vm {} generation {} starts on node {}", machine.vm, machine.generation, host + 1));
         self.check_unique(world, &process);
         self.all.insert(pid, process.clone());
         Some(process)

@@ -68,7 +68,7 @@ impl Raft {
             return None;
         }
         if voted != votes {
-            world.trace(format_args!("node {} votes: {votes}", node + 1));
+            world.trace(format_args!("node {} is a voter: {votes}", node + 1));
         }
         if node == leader && !votes {
             self.leader = None;
@@ -85,7 +85,7 @@ impl Raft {
         };
         let differs = |node: &usize| self.members[*node].joined && wanted(*node) != self.members[*node].votes;
         let node = (0..self.members.len()).find(differs)?;
-        Some(format!("node {} votes: {}", node + 1, self.members[node].votes))
+        Some(format!("node {} has the wrong Raft role: voter={}", node + 1, self.members[node].votes))
     }
 
     /// Removes a node from the group.

@@ -413,9 +413,9 @@ impl Raft {
             publisher.announce(member.store.newest());
         }
         world.fault(format_args!(
-            "node {} installs a snapshot, and {}",
+            "node {} installs a snapshot and {}",
             node + 1,
-            if survives { "goes on" } else { "ends" }
+            if survives { "continues" } else { "exits" }
         ));
     }
 
