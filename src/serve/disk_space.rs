@@ -3,7 +3,7 @@
 //! A member must write every replicated entry, and a full disk would make its log fail. So it stops before the disk is
 //! full and resumes when there is space again. Meanwhile the other members either have a majority or wait for it.
 
-use super::membership_sync::NodeExitReason;
+use super::error::NodeExitReason;
 use crate::engine::Engine;
 use crate::engine::log::{DISK_RESERVE_BYTES, Log, LogDiskSpace, RaftLog, check_disk_space};
 use std::path::Path;

@@ -1,6 +1,5 @@
 //! Selects the drivers that run VMs and jobs on this host, real or simulated.
 
-use super::own_executable;
 use crate::config::{self, Config};
 use crate::engine::adapters::process::ProcessAdapter;
 use crate::engine::adapters::{self, Adapter, PoolAdapter, SharedVmAdapter, VmAdapter};
@@ -8,7 +7,7 @@ use crate::engine::agent;
 use crate::engine::host::{HostClock, HostParts};
 use crate::engine::hypervisor::{Hypervisor, Qemu, Simulated};
 use std::ops::Range;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 /// QEMU's binary.
@@ -66,4 +65,13 @@ impl HostDrivers {
             }
         }
     }
+}
+
+/// The path of the running executable, even if its file has been replaced. Fences must run the same release as the
+/// daemon.
+pub(super) fn own_executable() -> PathBuf {
+    std::env::current_exe().ok().filter(|program| program.exists()).unwrap_or_else(|| {
+        let pid = std::process::id();
+        format!("/proc/{pid}/exe").into()
+    })
 }

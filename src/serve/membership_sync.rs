@@ -1,8 +1,8 @@
 //! Membership synchronization: keeps the member file in step with the state and, on the leader, reconciles Raft's
 //! membership with the state, one change at a time.
 
-use super::address_change;
-use super::address_change::{AddressOverrides, AnnounceOutcome};
+use super::address_change::{self, AddressOverrides, AnnounceOutcome};
+use super::error::NodeExitReason;
 use super::peer_service::peers_of;
 use crate::cluster::member_file::Member;
 use crate::engine::log::{Log, MemberChange, RaftLog, RaftMembership, Role};
@@ -25,15 +25,6 @@ const RETRY_DELAY: Duration = Duration::from_millis(500);
 const REMOVAL_GRACE: Duration = Duration::from_secs(1);
 /// After this long without an entry, a node checks whether it has missed any.
 const STALL_TIMEOUT: Duration = Duration::from_secs(15);
-
-/// A condition, detected by the node itself, that ends its process.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum NodeExitReason {
-    /// The node was removed from the cluster.
-    Removed,
-    /// The node cannot continue, but may after a restart: its disk is full, or it receives no entries.
-    Restart,
-}
 
 /// The membership synchronization task.
 #[derive(Clone)]
@@ -77,7 +68,9 @@ impl MembershipSync {
                     () = stop.cancelled() => return Ok(()),
                     changed = changes.changed() => changed?,
                     () = tokio::time::sleep(next.unwrap_or_default()), if next.is_some() => break,
-                    () = tokio::time::sleep(STALL_TIMEOUT), if !self.log.is_sole_replica() => self.check_stall(&mut changes).await?,
+                    () = tokio::time::sleep(STALL_TIMEOUT), if !self.log.is_sole_replica() => {
+                        self.check_stall(&mut changes).await?;
+                    }
                 }
                 // Thousands of unrelated entries may arrive per second. Without a change to the nodes, reconcile only
                 // periodically, in case the leader has changed.

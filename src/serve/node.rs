@@ -2,15 +2,18 @@
 //! deciding how the process exits.
 
 use super::cert_renewal::CaKeyFetcher;
+use super::decommission::decommission_node;
 use super::drivers::HostDrivers;
-use super::membership_sync::{MembershipSync, NodeExitReason};
+use super::enrollment::has_peers;
+use super::error::NodeExitReason;
+use super::membership_sync::MembershipSync;
 use super::peer_service::PeerService;
-use super::{ServeError, decommission_node, disk_fetch, disk_space, has_peers, stale_store};
-use crate::cluster::bootstrap;
-use crate::cluster::ca;
+use super::tasks::{NO_RESTART, start_once};
+use super::{ServeError, disk_fetch, disk_space, rejoin, shutdown};
 use crate::cluster::member_file::Member;
+use crate::cluster::{bootstrap, ca};
 use crate::config::Config;
-use crate::engine::agent::{self, Agent, AgentError, RestartPolicy, SetLogFilter, Supervisor};
+use crate::engine::agent::{self, Agent, AgentError, SetLogFilter};
 use crate::engine::log::{Log, RaftLog};
 use crate::engine::state::{Command, NodeId, Principal};
 use crate::engine::{self, Engine};
@@ -19,20 +22,11 @@ use crate::fs::fuse::{self, FuseMount};
 use crate::fs::ninep;
 use crate::text::{Code, Dial};
 use crate::util::signals::ShutdownSignals;
-use std::future::Future;
+use crate::util::supervisor::{RestartMode, RestartPolicy, Supervisor};
 use std::io::Write;
 use std::path::Path;
-use std::pin::pin;
 use std::sync::{Arc, OnceLock};
-use std::time::Duration;
 use tokio_util::sync::CancellationToken;
-
-/// The timeout for committing the node's shutdown, which is impossible without a quorum.
-const ANNOUNCE_DOWN_TIMEOUT: Duration = Duration::from_secs(3);
-/// The timeout for asking systemd whether the host is shutting down.
-const SYSTEMCTL_TIMEOUT: Duration = Duration::from_secs(5);
-/// The time allowed for the node to stop after its guests have powered off.
-const STOP_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A node whose log is open.
 pub(super) struct NodeRuntime<'n> {
@@ -46,7 +40,7 @@ pub(super) struct NodeRuntime<'n> {
     pub(super) supervisor: &'n Supervisor,
     /// Set by a task that detects a condition which must end the process.
     pub(super) exit_reason: &'n Arc<OnceLock<NodeExitReason>>,
-    /// See [`Start::entry_format`].
+    /// See [`super::StartOptions::entry_format`].
     pub(super) entry_format: u8,
 }
 
@@ -76,7 +70,7 @@ impl NodeRuntime<'_> {
         }
         match error {
             ServeError::Engine(reason @ engine::EngineFailure::Diverged(_)) => {
-                Err(stale_store(self.data_dir, reason.to_string()))
+                Err(rejoin::abandon_store(self.data_dir, reason.to_string()))
             }
             ServeError::Engine(reason @ engine::EngineFailure::LogEnded(_)) => {
                 Err(ServeError::Restart(reason.to_string()))
@@ -91,12 +85,12 @@ impl NodeRuntime<'_> {
     pub(super) async fn run(
         &self,
         peer_service: &PeerService,
-        set_trace_level: SetLogFilter,
+        set_log_filter: SetLogFilter,
         signals: &mut ShutdownSignals,
     ) -> Result<(), ServeError> {
         // A cancelled start leaves the same state as a crash, and the next start recovers from it.
         let RunningNode { agent, server, stop_sockets, fuse } = tokio::select! {
-            up = self.start(peer_service, set_trace_level) => up?,
+            up = self.start(peer_service, set_log_filter) => up?,
             result = wait_for_exit(signals, self.engine, self.supervisor) => return result,
         };
         let result = tokio::select! {
@@ -112,12 +106,7 @@ impl NodeRuntime<'_> {
         // First stop the tasks that start VMs, then clean up the resources that no VM uses.
         self.supervisor.stop_first().await;
         if result.is_ok() {
-            shut_down(&agent, signals).await;
-            match tokio::time::timeout(ANNOUNCE_DOWN_TIMEOUT, agent.shut_down_network()).await {
-                Ok(Ok(())) => {}
-                Ok(Err(error)) => tracing::warn!(%error, "cannot remove unused bridges"),
-                Err(_) => tracing::warn!("cannot remove unused bridges: timed out"),
-            }
+            shutdown::shut_down(&agent, signals).await;
         }
         result
     }
@@ -220,14 +209,9 @@ impl NodeRuntime<'_> {
     fn watch_disk_space(&self) -> Result<(), ServeError> {
         let Some(store) = self.store.cloned() else { return Ok(()) };
         let (engine, exit_reason) = (self.engine.clone(), self.exit_reason.clone());
-        let policy = RestartPolicy {
-            mode: crate::util::supervisor::RestartMode::Transient,
-            restarts_max: 0,
-            ..RestartPolicy::VITAL
-        };
         let start =
             move |stop: CancellationToken| disk_space::watch(engine.clone(), store.clone(), exit_reason.clone(), stop);
-        self.supervisor.start("room", policy, start).map_err(ServeError::Failed)
+        self.supervisor.start("room", NO_RESTART, start).map_err(ServeError::Failed)
     }
 
     /// Starts the CA key fetcher, because a node that joined as a learner may become a voter.
@@ -242,7 +226,7 @@ impl NodeRuntime<'_> {
             identity: peer_service.identity.clone(),
             peers: peer_service.peers.clone(),
         };
-        let policy = RestartPolicy { mode: crate::util::supervisor::RestartMode::Transient, ..RestartPolicy::VITAL };
+        let policy = RestartPolicy { mode: RestartMode::Transient, ..RestartPolicy::VITAL };
         let start = move |stop: CancellationToken| fetcher.clone().await_key(stop);
         self.supervisor.start("authority", policy, start).map_err(ServeError::Failed)
     }
@@ -260,67 +244,8 @@ impl NodeRuntime<'_> {
             membership_seq: peer_service.membership_seq(),
             exit_reason: self.exit_reason.clone(),
         };
-        // Restarting the task cannot fix the conditions that it reports.
-        let policy = RestartPolicy {
-            mode: crate::util::supervisor::RestartMode::Transient,
-            restarts_max: 0,
-            ..RestartPolicy::VITAL
-        };
         let start = move |stop: CancellationToken| membership_sync.clone().run(stop);
-        self.supervisor.start("members", policy, start).map_err(ServeError::Failed)
-    }
-}
-
-/// Commits the node's shutdown, and powers off its guests if the host is shutting down too.
-async fn shut_down(agent: &Agent, signals: &mut ShutdownSignals) {
-    let mut announcement = pin!(agent.report_down());
-    let requested = tokio::time::timeout(ANNOUNCE_DOWN_TIMEOUT, &mut announcement).await;
-    match &requested {
-        Ok(Ok(())) => {}
-        Ok(Err(refusal)) => tracing::warn!(%refusal, "the log refused this node's shutdown entry"),
-        Err(_) => tracing::warn!("cannot record this node's shutdown: there is no quorum"),
-    }
-    if host_is_shutting_down().await {
-        extend_stop_timeout(agent::GUEST_SHUTDOWN_TIMEOUT + STOP_TIMEOUT);
-        let keep_announcing = async {
-            if requested.is_err() {
-                let _refused = announcement.await;
-            }
-            std::future::pending().await
-        };
-        tokio::select! {
-            () = agent.power_off_guests() => {}
-            // Keep trying to commit the shutdown: the lease is still being renewed, so more work could be placed here.
-            () = keep_announcing => {}
-            // A second signal skips the wait.
-            () = signals.recv() => {}
-        }
-    }
-}
-
-/// Whether the host is shutting down. Always false without systemd.
-async fn host_is_shutting_down() -> bool {
-    let query = tokio::process::Command::new("systemctl").arg("is-system-running").kill_on_drop(true).output();
-    match tokio::time::timeout(SYSTEMCTL_TIMEOUT, query).await {
-        // Ignore the exit status, which is 1 in this state (systemctl(1)).
-        Ok(Ok(output)) => output.stdout.trim_ascii() == b"stopping",
-        Ok(Err(error)) if error.kind() == std::io::ErrorKind::NotFound => false,
-        Ok(Err(error)) => {
-            tracing::warn!(%error, "cannot ask systemctl whether the host is shutting down");
-            false
-        }
-        Err(_) => {
-            tracing::warn!("timed out asking systemctl whether the host is shutting down");
-            false
-        }
-    }
-}
-
-/// Extends the unit's stop timeout, after which systemd would kill the process.
-fn extend_stop_timeout(by: Duration) {
-    let extension_us = u32::try_from(by.as_micros()).unwrap_or(u32::MAX);
-    if let Err(error) = sd_notify::notify(&[sd_notify::NotifyState::ExtendTimeoutUsec(extension_us)]) {
-        tracing::warn!(%error, "cannot ask systemd to extend the stop timeout");
+        self.supervisor.start("members", NO_RESTART, start).map_err(ServeError::Failed)
     }
 }
 
@@ -330,32 +255,6 @@ struct RunningNode {
     server: crate::fs::Server,
     stop_sockets: CancellationToken,
     fuse: FuseMount,
-}
-
-/// Supervises a task that cannot be restarted. If it ends early, the process exits.
-pub(super) fn start_once<R>(
-    supervisor: &Supervisor,
-    name: &'static str,
-    run: impl FnOnce(CancellationToken) -> R + Send + 'static,
-) -> Result<(), ServeError>
-where
-    R: Future<Output = ()> + Send + 'static,
-{
-    let run = std::sync::Mutex::new(Some(run));
-    let start = move |supervisor_stop: CancellationToken| {
-        let run = run.lock().unwrap_or_else(std::sync::PoisonError::into_inner).take();
-        async move {
-            let Some(run) = run else { return Err(format!("{name} cannot be started twice")) };
-            run(supervisor_stop.clone()).await;
-            if supervisor_stop.is_cancelled() { Ok(()) } else { Err(format!("{name} stopped unexpectedly")) }
-        }
-    };
-    let policy = RestartPolicy {
-        mode: crate::util::supervisor::RestartMode::Transient,
-        restarts_max: 0,
-        ..RestartPolicy::VITAL
-    };
-    supervisor.start(name, policy, start).map_err(ServeError::Failed)
 }
 
 /// Starts the task that closes revoked sessions.

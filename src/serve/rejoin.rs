@@ -4,7 +4,8 @@
 //! The peers' response proves that it can: the new id is a log entry, committed by a majority of a membership that
 //! still includes the old id. The old store is set aside for inspection.
 
-use super::{ServeError, decommission_node};
+use super::ServeError;
+use super::decommission::decommission_node;
 use crate::cluster::member_file::Member;
 use crate::config::Config;
 use crate::engine::log::raft::{LOG_FILE_NAMES, log_exists, store_secret};
@@ -24,9 +25,16 @@ const ASIDE_MAX: usize = 2;
 /// The delay before asking the peers again.
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 
-/// Marks the store as unusable.
-pub(super) fn mark_store_unusable(data_dir: &Path, reason: &str) -> std::io::Result<()> {
-    std::fs::write(data_dir.join("log").join(MARKER_FILE), format!("{reason}\n"))
+/// Marks the store as unusable, so that the next start rejoins. Returns the error to exit with.
+pub(super) fn abandon_store(data_dir: &Path, reason: String) -> ServeError {
+    // A worker has no store.
+    if Member::read(data_dir).is_ok_and(|member| member.worker) {
+        return ServeError::Restart(reason);
+    }
+    match std::fs::write(data_dir.join("log").join(MARKER_FILE), format!("{reason}\n")) {
+        Ok(()) => ServeError::StaleStore(reason),
+        Err(error) => ServeError::Io("cannot mark the store as unusable", error),
+    }
 }
 
 /// Whether this node must rejoin: its store is marked unusable, or was created and is now missing.
@@ -52,7 +60,7 @@ pub(super) async fn rejoin(
         )));
     }
     let RejoinGrant { raft, peers, secret } = loop {
-        if let Some(grant) = request_raft_id((config, data_dir), member, identity, was).await? {
+        if let Some(grant) = request_raft_id(config, data_dir, member, identity, was).await? {
             break grant;
         }
         tracing::warn!(
@@ -86,7 +94,8 @@ struct RejoinGrant {
 }
 
 async fn request_raft_id(
-    (config, data_dir): (&Config, &Path),
+    config: &Config,
+    data_dir: &Path,
     member: &Member,
     identity: &Identity,
     was: u64,

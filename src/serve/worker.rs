@@ -9,10 +9,9 @@ use crate::engine::log::worker_log::{
 };
 use crate::engine::log::{AppendError, Publisher};
 use crate::ninep::client::{Client, ClientFile, ClientOptions};
-use crate::ninep::linux::open as flags;
+use crate::ninep::linux::open;
 use crate::peers::Peer;
-use crate::peers::leader_client;
-use crate::peers::leader_client::{LeaderCallError, LeaderClient};
+use crate::peers::leader_client::{LeaderCallError, LeaderClient, LeaderRequestClass};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -99,7 +98,7 @@ impl WorkerUpstream {
     /// Opens the member's feed, positioned after the record `after`.
     async fn open_feed(&self, client: &Client, after: u64, extra_flags: u32) -> Result<ClientFile, String> {
         let path = format!("nodes/{}/work", self.name);
-        let file = client.open(&path, flags::READ_WRITE | extra_flags).await.map_err(|error| error.to_string())?;
+        let file = client.open(&path, open::READ_WRITE | extra_flags).await.map_err(|error| error.to_string())?;
         seek_feed(&file, after).await?;
         Ok(file)
     }
@@ -122,7 +121,7 @@ impl WorkerUpstream {
         wants_snapshot: bool,
     ) -> Result<FeedBatch, String> {
         let client = self.cached_client(turn).await?;
-        let file = self.open_feed(&client, after, flags::NONBLOCK).await?;
+        let file = self.open_feed(&client, after, open::NONBLOCK).await?;
         let (mut collector, mut lines) = (FeedAssembler::default(), LineSplitter::default());
         let mut is_complete = false;
         while !is_complete && collector.records() < max {
@@ -151,9 +150,8 @@ impl WorkerUpstream {
         let member = self.member_for(turn).map_err(AppendError::NotDone)?;
         let bytes = postcard::to_stdvec(request).map_err(|error| AppendError::NotDone(error.to_string()))?;
         let is_read = request.is_read();
-        let line =
-            if is_read { leader_client::LeaderRequestClass::Read } else { leader_client::LeaderRequestClass::Append };
-        let error = match self.leader.call(member.raft, line, &bytes, LEADER_REQUEST_BYTES_MAX).await {
+        let class = if is_read { LeaderRequestClass::Read } else { LeaderRequestClass::Append };
+        let error = match self.leader.call(member.raft, class, &bytes, LEADER_REQUEST_BYTES_MAX).await {
             Ok(response) => {
                 return postcard::from_bytes(&response).map_err(|error| AppendError::Unknown(error.to_string()));
             }
@@ -168,7 +166,8 @@ impl WorkerUpstream {
 
     /// Whether `last` is the newest record, according to the leader, queried through the followed member.
     async fn is_caught_up(&self, last: u64) -> bool {
-        matches!(self.call_followed(&LeaderRequest::Relayed(Box::new(LeaderRequest::Newest))).await, Ok(LeaderResponse::Newest(newest)) if newest <= last)
+        let response = self.call_followed(&LeaderRequest::Relayed(Box::new(LeaderRequest::Newest))).await;
+        matches!(response, Ok(LeaderResponse::Newest(newest)) if newest <= last)
     }
 
     /// Follows one member's feed after the record `last`, until the member stops responding.

@@ -1,0 +1,103 @@
+//! The node's member file at startup: joining a cluster, and checking the options against an existing membership.
+
+use super::{ServeError, StartOptions, cert_renewal, peer_service};
+use crate::cluster::bootstrap::{self, ClusterError, Joiner};
+use crate::cluster::ca;
+use crate::cluster::member_file::{self, Member, MemberError};
+use crate::config::{Config, ConfigSource};
+use crate::engine::state::STATE_FORMAT_MIN;
+use crate::fs::fuse;
+use crate::text::Refusal;
+use std::path::Path;
+
+/// The `--join` value that means "read the token from stdin".
+const TOKEN_FROM_STDIN: &str = "-";
+
+/// Loads the member file, or joins a cluster if there is none. Also applies a change of the advertised address.
+pub(super) async fn load_or_join(config: &Config, data_dir: &Path, start: &StartOptions) -> Result<Member, ServeError> {
+    member_file::finish_set_aside(data_dir)?;
+    let mut member = match (Member::read(data_dir), &start.join) {
+        (Err(MemberError::Missing(_)), Some(token)) => return join(config, data_dir, start, token).await,
+        (member, _) => member?,
+    };
+    if let Some(token) = &start.join {
+        check_already_joined(data_dir, &member, token)?;
+    }
+    check_name(config, data_dir, &member)?;
+    if let Some(advertise) = &start.advertise {
+        change_address(data_dir, &mut member, advertise).await?;
+    }
+    Ok(member)
+}
+
+/// Whether other members hold a copy of this node's log.
+pub(super) fn has_peers(config: &Config) -> bool {
+    Member::read(&config.data_dir).is_ok_and(|member| !member.peers.is_empty())
+}
+
+async fn join(config: &Config, data_dir: &Path, start: &StartOptions, token: &str) -> Result<Member, ServeError> {
+    // Check before joining: a node that cannot serve would still count as a voter.
+    fuse::check()?;
+    let advertise = start.advertise.as_deref();
+    if let Some(Ok(address)) = advertise.map(member_file::address) {
+        // Check the port first, so that no unreachable node is added.
+        peer_service::bind(&address, &config.listen).await?;
+    }
+    let (entry_format, state_format) = (start.entry_format, STATE_FORMAT_MIN);
+    let joiner = Joiner { data_dir, name: &config.name, advertise, entry_format, state_format };
+    let token = if token == TOKEN_FROM_STDIN { read_token_from_stdin().await? } else { token.to_owned() };
+    Ok(bootstrap::join(&token, joiner).await?)
+}
+
+async fn read_token_from_stdin() -> Result<String, ServeError> {
+    let read = tokio::task::spawn_blocking(|| std::io::stdin().lines().next().transpose()).await;
+    let line = read.map_err(std::io::Error::other).and_then(|line| line);
+    Ok(line.map_err(|error| ServeError::Io("cannot read the token", error))?.unwrap_or_default().trim().to_owned())
+}
+
+/// Accepts `--join` on a node that has a cluster only if it joined the token's cluster.
+fn check_already_joined(data_dir: &Path, member: &Member, token: &str) -> Result<(), ServeError> {
+    if token != TOKEN_FROM_STDIN {
+        bootstrap::check_token(token, data_dir, member)?;
+    }
+    if member.raft == Member::FIRST_RAFT_ID {
+        let message = format!(
+            "{} bootstrapped the cluster '{}' and cannot join another: omit --join to start it; to join a cluster, \
+             use a different --data or move this directory away",
+            data_dir.display(),
+            member.cluster
+        );
+        return Err(ClusterError::Refused(Refusal::busy(message)).into());
+    }
+    Ok(())
+}
+
+/// Rejects a configured name that differs from the node's.
+fn check_name(config: &Config, data_dir: &Path, member: &Member) -> Result<(), ServeError> {
+    let source = config.source("name");
+    if source == ConfigSource::Default || config.name == member.name {
+        return Ok(());
+    }
+    let detail =
+        format!("is node '{}' of cluster '{}' and cannot become '{}'", member.name, member.cluster, config.name);
+    let message = format!("{} {detail}, as set by {source}: remove that setting", data_dir.display());
+    Err(ClusterError::Refused(Refusal::invalid(message)).into())
+}
+
+/// If `advertise` is a new address, obtains a certificate for it and records it in the member file.
+async fn change_address(data_dir: &Path, member: &mut Member, advertise: &str) -> Result<(), ServeError> {
+    let address = member_file::address(advertise).map_err(ClusterError::Refused)?;
+    if address == member.address {
+        return Ok(());
+    }
+    let hosts = bootstrap::hosts_of(&address)?;
+    if ca::has_authority_key(data_dir) {
+        ca::issue_node_identity(data_dir, bootstrap::named_node(member), &hosts).map_err(ClusterError::from)?;
+    } else {
+        let identity = peer_service::load_identity(data_dir, member)?;
+        let renewed = cert_renewal::renew_certificate(data_dir, &member.name, &address, &identity, &member.peers).await;
+        renewed.map_err(ClusterError::Refused)?;
+    }
+    member.address = address;
+    Ok(member.write(data_dir)?)
+}

@@ -1,0 +1,93 @@
+//! The reasons for which the daemon fails to start, stops or restarts.
+
+use crate::cluster::bootstrap::ClusterError;
+use crate::cluster::member_file::MemberError;
+use crate::config;
+use crate::engine::{self, agent};
+use crate::fs::{fuse, ninep};
+use crate::ninep::identity::IdentityError;
+use crate::text::Refusal;
+use std::process::ExitCode;
+
+/// EX_CONFIG of sysexits(3).
+const EXIT_NO_CLUSTER: u8 = 78;
+
+/// The reason that a node failed to start or stopped. The messages are for the operator.
+#[derive(Debug, thiserror::Error)]
+pub enum ServeError {
+    #[error("{0}")]
+    Config(#[from] config::ConfigErrors),
+    #[error(transparent)]
+    DataDir(#[from] engine::DataDirError),
+    #[error(transparent)]
+    Log(#[from] engine::log::LogError),
+    /// Bootstrapping the cluster failed.
+    #[error("cannot create the cluster: {0}")]
+    Init(Refusal),
+    #[error(transparent)]
+    Agent(#[from] agent::AgentError),
+    #[error(transparent)]
+    Listen(#[from] ninep::ListenError),
+    #[error(transparent)]
+    Mount(#[from] fuse::FuseError),
+    #[error("{0}: {1}")]
+    Io(&'static str, std::io::Error),
+    #[error(transparent)]
+    Member(#[from] MemberError),
+    #[error("{0}")]
+    Join(#[from] ClusterError),
+    /// The node's TLS identity is unusable.
+    #[error(transparent)]
+    Identity(IdentityError),
+    /// The peer port could not be bound.
+    #[error("cannot listen on port {port} for the other nodes (--advertise): {source}{}", bind_hint(source, *port))]
+    Port { port: u16, source: std::io::Error },
+    /// The log store is unusable. The next start rejoins with an empty store and catches up from the other members.
+    #[error("{0}; restarting with an empty store")]
+    StaleStore(String),
+    /// The log cannot continue in this process, but a restart can recover it.
+    #[error("{0}; restarting")]
+    Restart(String),
+    #[error("the node cannot continue: {0}; restart it; its guests keep running")]
+    Engine(engine::EngineFailure),
+    /// The node was removed from the cluster.
+    #[error(
+        "this node has been removed from the cluster, and its VMs and jobs have been stopped; to add it again, \
+         create a new invitation"
+    )]
+    Removed,
+    /// An essential task ended.
+    #[error("the node cannot continue: {0}; restart it; its guests keep running")]
+    Failed(String),
+}
+
+impl ServeError {
+    /// The process's exit status. A node without a cluster gets a distinct one, because restarting it automatically
+    /// would not help.
+    pub fn exit_code(&self) -> ExitCode {
+        match self {
+            ServeError::Removed | ServeError::Member(MemberError::Missing(_)) => ExitCode::from(EXIT_NO_CLUSTER),
+            _ => ExitCode::FAILURE,
+        }
+    }
+}
+
+/// Advice for a bind error whose remedy is not obvious.
+fn bind_hint(why: &std::io::Error, port: u16) -> String {
+    match why.kind() {
+        std::io::ErrorKind::AddrNotAvailable => format!(
+            "; this host does not have that address: if it is behind NAT, set the address to listen on, such as \
+             listen = [\"tls!*!{port}\"]"
+        ),
+        _ => String::new(),
+    }
+}
+
+/// A condition, detected by the node itself, that ends its process.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum NodeExitReason {
+    /// The node was removed from the cluster.
+    Removed,
+    /// The node cannot continue, but may after a restart: its disk is full, or it receives no entries.
+    Restart,
+}

@@ -1,0 +1,101 @@
+//! Dispatches incoming peer connections to Raft, the leader's log, the 9P server or the RPC handlers.
+
+use super::{ServiceState, rpc};
+use crate::engine::log::forward::{LEADER_REQUEST_BYTES_MAX, LeaderResponse};
+use crate::engine::log::raft::MESSAGE_BYTES_MAX;
+use crate::engine::state::NodeId;
+use crate::ninep::tls::ServerStream;
+use crate::ninep::tls::cert_info::{CertInfo, CertPurpose};
+use crate::peers::listener::PeerHandler;
+use crate::peers::rpc::{PeerRequest, PeerResponse};
+use crate::serve::forward_policy::check_forwarded;
+use futures::future::BoxFuture;
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+/// Handles incoming peer connections. Until the log is open, it serves only Raft messages.
+#[derive(Clone)]
+pub(super) struct PeerDispatcher(pub(super) Arc<ServiceState>);
+
+impl PeerDispatcher {
+    /// The admission check during the TLS handshake. The 9P server checks users; nodes are checked later, per service.
+    pub(super) fn admit(&self, cert_info: &CertInfo) -> Result<(), String> {
+        match (cert_info.purpose, self.0.ninep_acceptor.get()) {
+            (CertPurpose::User, Some(ninep_acceptor)) => ninep_acceptor.admit(cert_info),
+            (CertPurpose::User, None) => Err("the node is starting and has no tree yet; try again".to_owned()),
+            _ => Ok(()),
+        }
+    }
+
+    /// Whether the node is known to have been removed. An unknown node is not rejected: it may have just joined, and be
+    /// the one that replicates its own join entry to this node.
+    fn is_removed(&self, node: &CertInfo) -> bool {
+        let Some(number) = node.node else { return true };
+        match self.0.opened.get() {
+            Some(opened) => opened.engine.state().is_node_removed(NodeId(number)),
+            None => self.0.revoked_nodes.contains(node),
+        }
+    }
+}
+
+impl PeerHandler for PeerDispatcher {
+    fn wait_for_removal(&self, cert_info: CertInfo) -> BoxFuture<'static, ()> {
+        let (dispatcher, mut nodes) = (self.clone(), self.0.membership_seq.subscribe());
+        Box::pin(async move {
+            let is_removed = |_changed: &u64| dispatcher.is_removed(&cert_info);
+            if nodes.wait_for(is_removed).await.is_err() {
+                std::future::pending().await
+            }
+        })
+    }
+
+    fn handle_raft(&self, message: Vec<u8>) -> BoxFuture<'static, Option<Vec<u8>>> {
+        let raft_handler = self.0.raft_handler.clone();
+        Box::pin(async move { raft_handler.handle(&message).await })
+    }
+
+    fn raft_bytes_max(&self) -> u32 {
+        MESSAGE_BYTES_MAX
+    }
+
+    fn handle_leader_request(&self, peer_request: Vec<u8>, caller: CertInfo) -> BoxFuture<'static, Option<Vec<u8>>> {
+        let dispatcher = self.clone();
+        Box::pin(async move {
+            let opened = dispatcher.0.opened.get()?;
+            let response = match (postcard::from_bytes(&peer_request), &opened.store) {
+                (Ok(peer_request), Some(store)) => {
+                    match check_forwarded(&opened.engine.state(), &caller, &peer_request) {
+                        Ok(()) => store.handle_request(peer_request).await,
+                        Err(reason) => LeaderResponse::NotDone(reason),
+                    }
+                }
+                (Ok(_), None) => LeaderResponse::NotDone("a worker has no log".to_owned()),
+                (Err(error), _) => LeaderResponse::NotDone(format!(
+                    "invalid request: {error}; is the peer running another version of blixard?"
+                )),
+            };
+            postcard::to_stdvec(&response).ok()
+        })
+    }
+
+    fn leader_bytes_max(&self) -> u32 {
+        LEADER_REQUEST_BYTES_MAX
+    }
+
+    fn serve_ninep(&self, stream: ServerStream, cert_info: CertInfo, from: SocketAddr) -> BoxFuture<'static, ()> {
+        let ninep_acceptor = self.0.ninep_acceptor.get().cloned();
+        Box::pin(async move {
+            match ninep_acceptor {
+                Some(ninep_acceptor) => ninep_acceptor.serve(stream, cert_info, from).await,
+                None => tracing::warn!(%from, "a connection was refused: the node is starting and has no tree yet"),
+            }
+        })
+    }
+
+    fn handle_rpc(&self, peer_request: PeerRequest, caller: Option<CertInfo>) -> BoxFuture<'static, PeerResponse> {
+        let dispatcher = self.clone();
+        Box::pin(async move {
+            rpc::handle(&dispatcher.0, peer_request, caller.as_ref()).await.unwrap_or_else(PeerResponse::Refused)
+        })
+    }
+}

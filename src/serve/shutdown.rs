@@ -1,0 +1,71 @@
+//! The agent's part of an orderly shutdown, in cooperation with systemd.
+
+use crate::engine::agent::{self, Agent};
+use crate::util::signals::ShutdownSignals;
+use std::pin::pin;
+use std::time::Duration;
+
+/// The timeout for committing the node's shutdown, which is impossible without a quorum.
+const ANNOUNCE_DOWN_TIMEOUT: Duration = Duration::from_secs(3);
+/// The timeout for asking systemd whether the host is shutting down.
+const SYSTEMCTL_TIMEOUT: Duration = Duration::from_secs(5);
+/// The time allowed for the node to stop after its guests have powered off.
+const STOP_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Commits the node's shutdown, powers off its guests if the host is shutting down too, and removes unused bridges.
+pub(super) async fn shut_down(agent: &Agent, signals: &mut ShutdownSignals) {
+    let mut announcement = pin!(agent.report_down());
+    let requested = tokio::time::timeout(ANNOUNCE_DOWN_TIMEOUT, &mut announcement).await;
+    match &requested {
+        Ok(Ok(())) => {}
+        Ok(Err(refusal)) => tracing::warn!(%refusal, "the log refused this node's shutdown entry"),
+        Err(_) => tracing::warn!("cannot record this node's shutdown: there is no quorum"),
+    }
+    if host_is_shutting_down().await {
+        extend_stop_timeout(agent::GUEST_SHUTDOWN_TIMEOUT + STOP_TIMEOUT);
+        let keep_announcing = async {
+            if requested.is_err() {
+                let _refused = announcement.await;
+            }
+            std::future::pending().await
+        };
+        tokio::select! {
+            () = agent.power_off_guests() => {}
+            // Keep trying to commit the shutdown: the lease is still being renewed, so more work could be placed here.
+            () = keep_announcing => {}
+            // A second signal skips the wait.
+            () = signals.recv() => {}
+        }
+    }
+    match tokio::time::timeout(ANNOUNCE_DOWN_TIMEOUT, agent.shut_down_network()).await {
+        Ok(Ok(())) => {}
+        Ok(Err(error)) => tracing::warn!(%error, "cannot remove unused bridges"),
+        Err(_) => tracing::warn!("cannot remove unused bridges: timed out"),
+    }
+}
+
+/// Whether the host is shutting down. Always false without systemd.
+async fn host_is_shutting_down() -> bool {
+    let query = tokio::process::Command::new("systemctl").arg("is-system-running").kill_on_drop(true).output();
+    match tokio::time::timeout(SYSTEMCTL_TIMEOUT, query).await {
+        // Ignore the exit status, which is 1 in this state (systemctl(1)).
+        Ok(Ok(output)) => output.stdout.trim_ascii() == b"stopping",
+        Ok(Err(error)) if error.kind() == std::io::ErrorKind::NotFound => false,
+        Ok(Err(error)) => {
+            tracing::warn!(%error, "cannot ask systemctl whether the host is shutting down");
+            false
+        }
+        Err(_) => {
+            tracing::warn!("timed out asking systemctl whether the host is shutting down");
+            false
+        }
+    }
+}
+
+/// Extends the unit's stop timeout, after which systemd would kill the process.
+fn extend_stop_timeout(by: Duration) {
+    let extension_us = u32::try_from(by.as_micros()).unwrap_or(u32::MAX);
+    if let Err(error) = sd_notify::notify(&[sd_notify::NotifyState::ExtendTimeoutUsec(extension_us)]) {
+        tracing::warn!(%error, "cannot ask systemd to extend the stop timeout");
+    }
+}

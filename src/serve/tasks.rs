@@ -1,0 +1,30 @@
+//! Supervised tasks that are never restarted.
+
+use super::ServeError;
+use crate::util::supervisor::{RestartMode, RestartPolicy, Supervisor};
+use tokio_util::sync::CancellationToken;
+
+/// For a task whose failure a restart cannot fix. Its first failure ends the process.
+pub(super) const NO_RESTART: RestartPolicy =
+    RestartPolicy { mode: RestartMode::Transient, restarts_max: 0, ..RestartPolicy::VITAL };
+
+/// Supervises a task that cannot be restarted. If it ends early, the process exits.
+pub(super) fn start_once<R>(
+    supervisor: &Supervisor,
+    name: &'static str,
+    run: impl FnOnce(CancellationToken) -> R + Send + 'static,
+) -> Result<(), ServeError>
+where
+    R: Future<Output = ()> + Send + 'static,
+{
+    let run = std::sync::Mutex::new(Some(run));
+    let start = move |supervisor_stop: CancellationToken| {
+        let run = run.lock().unwrap_or_else(std::sync::PoisonError::into_inner).take();
+        async move {
+            let Some(run) = run else { return Err(format!("{name} cannot be started twice")) };
+            run(supervisor_stop.clone()).await;
+            if supervisor_stop.is_cancelled() { Ok(()) } else { Err(format!("{name} stopped unexpectedly")) }
+        }
+    };
+    supervisor.start(name, NO_RESTART, start).map_err(ServeError::Failed)
+}
