@@ -13,7 +13,7 @@ use std::os::fd::OwnedFd;
 use std::os::unix::fs::MetadataExt;
 use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command as Process, ExitStatus, Stdio};
+use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use tokio::net::unix::pipe;
@@ -254,7 +254,7 @@ impl SpawnedJob {
         static SPAWN_COUNT: AtomicU64 = AtomicU64::new(0);
         create_work_dir(spec)?;
         let (program, args) = spec.argv.split_first().ok_or_else(|| io::Error::other("no program was given"))?;
-        let mut process = Process::new(program);
+        let mut process = Command::new(program);
         process.args(args).env_clear().envs(DEFAULT_ENV.iter().copied()).env("HOME", &spec.dir);
         let number = format!("{}-{}", std::process::id(), SPAWN_COUNT.fetch_add(1, Ordering::Relaxed));
         process

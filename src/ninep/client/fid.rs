@@ -1,12 +1,11 @@
 //! A client fid and the operations on its file.
 
 use super::connection::{Connection, RawReply};
-use super::file::{ClientFile, OpenPrefetch};
 use super::{ClientError, MUTATION_TIMEOUT, REQUEST_TIMEOUT, unexpected};
 use crate::ninep::field::{Cursor, DirEntry, Field};
-use crate::ninep::linux::{AT_REMOVEDIR, Attributes, mode, open, setattr};
+use crate::ninep::linux::{AT_REMOVEDIR, Attributes, mode, setattr};
 use crate::ninep::{Data, Dialect, List, Qid, Reply, Request};
-use bytes::{Bytes, BytesMut};
+use bytes::BytesMut;
 use std::sync::Arc;
 
 /// A client fid. It is clunked on drop.
@@ -87,7 +86,7 @@ impl Fid {
         Fid { connection: self.connection.clone(), number: self.connection.new_fid(), needs_clunk: false }
     }
 
-    async fn call(&self, request: &Request<'_>) -> Result<RawReply, ClientError> {
+    pub(super) async fn call(&self, request: &Request<'_>) -> Result<RawReply, ClientError> {
         self.connection.call(Some(REQUEST_TIMEOUT), request).await
     }
 
@@ -137,71 +136,6 @@ impl Fid {
         to.needs_clunk = newfid_may_exist(&walked, 1);
         walked?;
         Ok((to, decode_getattr(getattr_response)?))
-    }
-
-    /// Opens this fid itself, which saves a walk and a clunk.
-    pub(super) async fn into_file(self, flags: u32) -> Result<ClientFile, ClientError> {
-        check_opened(self.call(&Request::Lopen { fid: self.number, flags }).await)?;
-        Ok(ClientFile::new(self))
-    }
-
-    /// Opens the file on a new fid, with flags from [`crate::ninep::linux::open`].
-    pub async fn open(&self, flags: u32) -> Result<ClientFile, ClientError> {
-        let (mut to, mut scratch) = (self.new_unbound(), BytesMut::new());
-        let twalk = walk_request(self.number, to.number, &[], &mut scratch)?;
-        let tlopen = Request::Lopen { fid: to.number, flags };
-        to.needs_clunk = true;
-        let [walked, opened] = self.connection.call_all(Some(REQUEST_TIMEOUT), [&twalk, &tlopen]).await?;
-        let walked = decode_walk(walked, 0);
-        to.needs_clunk = newfid_may_exist(&walked, 0);
-        walked?;
-        check_opened(opened)?;
-        Ok(ClientFile::new(to))
-    }
-
-    /// Like [`Fid::open`], and prefetches the file's first bytes and its attributes in the same round trip.
-    pub async fn open_and_read(
-        &self,
-        flags: u32,
-        mask: u64,
-        count: u32,
-    ) -> Result<(ClientFile, OpenPrefetch), ClientError> {
-        let (mut to, mut scratch) = (self.new_unbound(), BytesMut::new());
-        let fid = to.number;
-        let twalk = walk_request(self.number, fid, &[], &mut scratch)?;
-        let (tlopen, tread) = (Request::Lopen { fid, flags }, Request::Read { fid, offset: 0, count });
-        let tgetattr = Request::Getattr { fid, request_mask: mask };
-        to.needs_clunk = true;
-        let pipeline = self.connection.call_all(Some(REQUEST_TIMEOUT), [&twalk, &tlopen, &tread, &tgetattr]);
-        let [walked, opened, read, getattr_response] = pipeline.await?;
-        let walked = decode_walk(walked, 0);
-        to.needs_clunk = newfid_may_exist(&walked, 0);
-        walked?;
-        check_opened(opened)?;
-        Ok((
-            ClientFile::new(to),
-            OpenPrefetch { getattr: decode_getattr(getattr_response)?, data: super::file::decode_read(read, count)? },
-        ))
-    }
-
-    /// Walks at most 16 names and reads the file's first bytes, in one round trip and without a timeout. Returns None,
-    /// having read nothing, if the walk is partial or ends at a symbolic link.
-    pub(super) async fn walk_and_read(&self, names: &[&str]) -> Result<Option<Bytes>, ClientError> {
-        let (mut to, mut scratch) = (self.new_unbound(), BytesMut::new());
-        let (fid, count) = (to.number, self.connection.data_max());
-        let twalk = walk_request(self.number, fid, names, &mut scratch)?;
-        let (tlopen, tread) = (Request::Lopen { fid, flags: open::READ_ONLY }, Request::Read { fid, offset: 0, count });
-        to.needs_clunk = true;
-        let [walked, opened, read] = self.connection.call_all(None, [&twalk, &tlopen, &tread]).await?;
-        let walked = decode_walk(walked, names.len());
-        to.needs_clunk = newfid_may_exist(&walked, names.len());
-        if walked?.last().is_some_and(|qid| qid.kind == Qid::LINK) || !to.needs_clunk {
-            return Ok(None);
-        }
-        to.needs_clunk = false;
-        self.connection.clunk_with_next(fid);
-        check_opened(opened)?;
-        super::file::decode_read(read, count).map(Some)
     }
 
     /// Reads entries of the directory that is open on this fid, from `offset` (0 is the start). An empty result means
@@ -304,7 +238,7 @@ impl Fid {
     }
 }
 
-fn walk_request<'a>(
+pub(super) fn walk_request<'a>(
     fid: u32,
     newfid: u32,
     names: &[&'a str],
@@ -315,7 +249,7 @@ fn walk_request<'a>(
 }
 
 /// The qids of the Rwalk for a walk of `names_len` names.
-fn decode_walk(response: Result<RawReply, ClientError>, names_len: usize) -> Result<Vec<Qid>, ClientError> {
+pub(super) fn decode_walk(response: Result<RawReply, ClientError>, names_len: usize) -> Result<Vec<Qid>, ClientError> {
     let response = response?;
     match response.reply()? {
         Reply::Walk { qids } if qids.len() <= names_len => Ok(qids.iter().collect()),
@@ -324,7 +258,7 @@ fn decode_walk(response: Result<RawReply, ClientError>, names_len: usize) -> Res
 }
 
 /// Whether the walk's newfid may exist on the server.
-fn newfid_may_exist(walked: &Result<Vec<Qid>, ClientError>, names: usize) -> bool {
+pub(super) fn newfid_may_exist(walked: &Result<Vec<Qid>, ClientError>, names: usize) -> bool {
     match walked {
         Ok(qids) => qids.len() == names,
         Err(ClientError::Refused { .. }) => false,
@@ -332,18 +266,10 @@ fn newfid_may_exist(walked: &Result<Vec<Qid>, ClientError>, names: usize) -> boo
     }
 }
 
-fn decode_getattr(response: Result<RawReply, ClientError>) -> Result<GetattrReply, ClientError> {
+pub(super) fn decode_getattr(response: Result<RawReply, ClientError>) -> Result<GetattrReply, ClientError> {
     let response = response?;
     match response.reply()? {
         Reply::Getattr { valid, qid, attributes } => Ok(GetattrReply { qid, valid, attributes }),
-        other => Err(unexpected(&other)),
-    }
-}
-
-fn check_opened(response: Result<RawReply, ClientError>) -> Result<(), ClientError> {
-    let response = response?;
-    match response.reply()? {
-        Reply::Lopen { .. } => Ok(()),
         other => Err(unexpected(&other)),
     }
 }

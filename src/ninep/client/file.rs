@@ -1,7 +1,7 @@
 //! An open file of the 9P client.
 
 use super::connection::RawReply;
-use super::fid::{Fid, GetattrReply};
+use super::fid::{Fid, ListedEntry};
 use super::{ClientError, MUTATION_TIMEOUT, REQUEST_TIMEOUT, TEXT_BYTES_MAX, unexpected};
 use crate::ninep::{Data, Reply, Request};
 use bytes::Bytes;
@@ -23,15 +23,6 @@ struct StreamRead {
     in_flight: Option<BoxFuture<'static, Result<Bytes, ClientError>>>,
     /// Received bytes that did not fit the caller's count.
     leftover: Bytes,
-}
-
-/// The data prefetched with an open.
-#[derive(Debug, Clone)]
-pub struct OpenPrefetch {
-    /// The file's attributes.
-    pub getattr: GetattrReply,
-    /// The file's first bytes.
-    pub data: Bytes,
 }
 
 /// The data of an Rread, which must not exceed `count` bytes.
@@ -158,7 +149,7 @@ impl ClientFile {
     }
 
     /// Reads directory entries; see [`Fid::list`].
-    pub async fn list(&self, offset: u64, count: u32) -> Result<Vec<super::ListedEntry>, ClientError> {
+    pub async fn list(&self, offset: u64, count: u32) -> Result<Vec<ListedEntry>, ClientError> {
         self.fid.list(offset, count).await
     }
 }

@@ -2,19 +2,21 @@
 //!
 //! Dropping a request's future flushes the request: a read is cancelled, but a mutation may still take effect. Every
 //! request except a blocking read or write has a timeout.
-
+//!
 //! - `connection`: matches replies to requests by tag
-//! - `fid`: operations on one file; `file`: operations on an open file
+//! - `fid`: operations on one file; `opening`: opens it; `file`: operations on an open file
 //! - `path`: resolves a path to a fid
 //! - this module: connecting, and operations by path
 
 mod connection;
 mod fid;
 mod file;
+mod opening;
 mod path;
 
 pub use fid::{CreateOperation, Fid, GetattrReply, ListedEntry, StatfsReply};
-pub use file::{ClientFile, OpenPrefetch};
+pub use file::ClientFile;
+pub use opening::OpenPrefetch;
 pub use path::Follow;
 
 use super::field::Malformed;

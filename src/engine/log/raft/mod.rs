@@ -2,39 +2,38 @@
 //!
 //! Only this module depends on openraft, and openraft's errors do not leave it ([`errors`]).
 //!
-//! - Storage: entries are in append-only segment files ([`frame`], [`files`], [`index`], [`writer`], [`store`]). Each
+//! - Storage: entries are in append-only segment files ([`frame`], [`segments`], [`index`], [`writer`], [`store`]). Each
 //!   node takes its own [`snapshots`]. [`start`] recovers both at startup.
-//! - Records get their sequence numbers when they are committed ([`numbers`], [`machine`]), and are sent for
-//!   speculative apply before that ([`writes`]).
-//! - Cluster: RPCs between members ([`network`]), routing to the leader ([`lead`]) and membership ([`members`]).
-//! - Safeguards: the watermark that detects lost records ([`mark`]) and the disk space reserve ([`space`]).
-
-mod leader_routing;
-mod precommit_feed;
-mod segments;
-mod seq_index;
-mod state_machine;
-mod watermark;
+//! - Records get their sequence numbers when they are committed ([`seq_index`], [`state_machine`]), and are sent for
+//!   speculative apply before that ([`precommit_feed`]).
+//! - Cluster: RPCs between members ([`network`]), routing to the leader ([`leader_routing`]) and membership ([`members`]).
+//! - Safeguards: the watermark that detects lost records ([`watermark`]) and the disk space reserve ([`space`]).
 
 #[cfg(test)]
 mod conformance;
 mod errors;
 mod frame;
 mod index;
+mod leader_routing;
 mod members;
 mod network;
+mod precommit_feed;
 mod secret;
+mod segments;
+mod seq_index;
 mod snapshots;
 mod space;
 mod start;
+mod state_machine;
 mod store;
 mod types;
+mod watermark;
 mod writer;
 
 pub use members::{MemberChange, RaftMembership};
 pub use network::{MESSAGE_BYTES_MAX, RaftRpcHandler};
-pub use secret::store as store_secret;
-pub use space::{DISK_RESERVE_BYTES, LogDiskSpace, check as check_disk_space};
+pub use secret::store_secret;
+pub use space::{DISK_RESERVE_BYTES, LogDiskSpace, check_disk_space};
 pub use start::{LOG_FILE_NAMES, OfflineLog, create_from_snapshot, log_exists, read_offline};
 
 use super::committed::{self, CommitReceiver, QUEUED_APPENDS_MAX};
@@ -141,7 +140,7 @@ pub struct RaftLog {
     shared: SequencerShared,
     transport: Option<Arc<dyn MemberTransport>>,
     dir: PathBuf,
-    mark: WatermarkFile,
+    watermark_file: WatermarkFile,
     options: RaftOptions,
     /// The number of linearizable reads started.
     reads_started: AtomicU64,
@@ -152,7 +151,7 @@ pub struct RaftLog {
 
 impl std::fmt::Debug for RaftLog {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("RaftLog").field("folder", &self.dir).finish_non_exhaustive()
+        f.debug_struct("RaftLog").field("dir", &self.dir).finish_non_exhaustive()
     }
 }
 
@@ -178,7 +177,7 @@ impl RaftLog {
         options: RaftOptions,
     ) -> Result<(RaftLog, CommitReceiver), LogError> {
         let dir = create_private_dir(dir)?;
-        space::check(&dir, options.disk_reserve_bytes).map_err(LogError::Failed)?;
+        check_disk_space(&dir, options.disk_reserve_bytes).map_err(LogError::Failed)?;
         // A cluster member must never continue with fewer entries than it has acknowledged. It rejoins under a new Raft
         // id instead.
         let accept_loss = options.accept_loss && options.standalone;
@@ -214,7 +213,7 @@ impl RaftLog {
             shared,
             transport: member.transport.clone(),
             dir,
-            mark: watermark_file,
+            watermark_file,
             options,
             reads_started: AtomicU64::new(0),
             last_read: tokio::sync::Mutex::new((0, Ok(0))),
@@ -493,11 +492,11 @@ impl Log for RaftLog {
         if position.is_some_and(|position| !self.store.is_on_disk(position.index)) {
             return Ok(());
         }
-        self.mark.set(watermark)
+        self.watermark_file.set(watermark)
     }
 
     fn watermark_at_open(&self) -> Option<Watermark> {
-        self.mark.at_open()
+        self.watermark_file.at_open()
     }
 
     async fn newest(&self) -> Result<u64, AppendError> {

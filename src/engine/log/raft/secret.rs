@@ -3,6 +3,7 @@
 
 use super::network::SECRET_BYTES;
 use crate::engine::log::LogError;
+use crate::util::atomic_file;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::Path;
 
@@ -10,9 +11,9 @@ use std::path::Path;
 const FILE: &str = "secret";
 
 /// Stores the hex-encoded secret that this node received from the cluster in the log's directory.
-pub fn store(dir: &Path, text: &str) -> std::io::Result<()> {
+pub fn store_secret(dir: &Path, text: &str) -> std::io::Result<()> {
     std::fs::DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
-    crate::util::atomic_file::replace(&dir.join(FILE), 0o600, format!("{text}\n").as_bytes())
+    atomic_file::replace(&dir.join(FILE), 0o600, format!("{text}\n").as_bytes())
 }
 
 /// Reads the hex-encoded secret, generating one if there is none.
@@ -20,7 +21,7 @@ pub(super) fn read_hex(dir: &Path) -> Result<String, LogError> {
     let path = dir.join(FILE);
     let failed = |error: std::io::Error| LogError::Failed(format!("{}: {error}", path.display()));
     if !path.exists() {
-        store(dir, &random_hex()?).map_err(failed)?;
+        store_secret(dir, &random_hex()?).map_err(failed)?;
     }
     std::fs::read_to_string(&path).map(|text| text.trim().to_owned()).map_err(failed)
 }

@@ -44,7 +44,7 @@ impl LogDiskSpace {
 
 /// Checks that a file of `bytes` fits in addition to the log's own minimum.
 pub(super) fn check_for(dir: &Path, bytes: u64) -> Result<(), String> {
-    check(dir, DISK_CRITICAL_BYTES.saturating_add(bytes))
+    check_disk_space(dir, DISK_CRITICAL_BYTES.saturating_add(bytes))
 }
 
 /// The free space available to the log.
@@ -69,7 +69,7 @@ static IS_HOST_ROOT: LazyLock<bool> = LazyLock::new(|| {
 });
 
 /// Checks that at least `reserve_bytes` are free.
-pub fn check(dir: &Path, reserve_bytes: u64) -> Result<(), String> {
+pub fn check_disk_space(dir: &Path, reserve_bytes: u64) -> Result<(), String> {
     match free_bytes(dir)? {
         free if free >= reserve_bytes => Ok(()),
         free => Err(no_space_message(dir, free, reserve_bytes)),
