@@ -12,6 +12,7 @@ use crate::ninep::client::{Client, ClientFile, ClientOptions};
 use crate::ninep::linux::open;
 use crate::peers::Peer;
 use crate::peers::leader_client::{LeaderCallError, LeaderClient, LeaderRequestClass};
+use crate::util::backoff::Backoff;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -21,6 +22,9 @@ use tokio_util::sync::CancellationToken;
 
 /// After this long without data, the worker checks whether the member is idle or stuck.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
+/// The timeout for a member's first data. That may be a snapshot that is slow to load, or this member may lag while
+/// others do not. So the timeout starts short and doubles with each member that exceeds it.
+const FIRST_READ_TIMEOUT: Backoff = Backoff::new(IDLE_TIMEOUT, SNAPSHOT_STEP_TIMEOUT);
 /// The timeout for one step of fetching a range of the log.
 const FETCH_STEP_TIMEOUT: Duration = Duration::from_secs(5);
 /// The delay before trying another member.
@@ -171,28 +175,30 @@ impl WorkerUpstream {
     }
 
     /// Follows one member's feed after the record `last`, until the member stops responding.
-    ///
-    /// The first data may be a snapshot that is slow to load, or this member may lag while others do not. So
-    /// `first_read_timeout` starts short and doubles with each member that times out.
+    /// `timeouts` counts the members that have timed out since data last arrived.
     async fn follow_one(
         &self,
         turn: usize,
         last: &mut u64,
         publisher: &Publisher,
-        first_read_timeout: &mut Duration,
+        timeouts: &mut u32,
     ) -> Result<(), String> {
         let client = self.connect(turn).await?;
         let file = self.open_feed(&client, *last, 0).await?;
         let mut lines = LineSplitter::default();
         loop {
-            let limit = if lines.offset == 0 { *first_read_timeout } else { IDLE_TIMEOUT };
+            let limit = if lines.offset == 0 {
+                FIRST_READ_TIMEOUT.delay_after(timeouts.saturating_add(1))
+            } else {
+                IDLE_TIMEOUT
+            };
             let mut reading = std::pin::pin!(file.read(lines.offset));
             let data = loop {
                 match timeout(limit, &mut reading).await {
                     Ok(data) => break data.map_err(|error| error.to_string())?,
                     Err(_elapsed) if self.is_caught_up(*last).await => {}
                     Err(_elapsed) => {
-                        *first_read_timeout = (*first_read_timeout * 2).min(SNAPSHOT_STEP_TIMEOUT);
+                        *timeouts = timeouts.saturating_add(1);
                         return Err(format!("it has sent nothing for {} s", limit.as_secs()));
                     }
                 }
@@ -201,7 +207,7 @@ impl WorkerUpstream {
                 return Err("it closed its replication feed".to_owned());
             }
             self.connected.store(true, Ordering::SeqCst);
-            *first_read_timeout = IDLE_TIMEOUT;
+            *timeouts = 0;
             let mut records = Vec::new();
             for line in lines.push(&data)? {
                 match line {
@@ -236,12 +242,12 @@ impl WorkerUpstream {
             () = stop.cancelled() => return Ok(()),
         };
         let mut last = start_seq.ok_or("the worker's log was closed")?;
-        let mut first_read_timeout = IDLE_TIMEOUT;
+        let mut timeouts = 0;
         loop {
             let turn = self.turn();
             let mut turns = self.turn.subscribe();
             let followed = tokio::select! {
-                followed = self.follow_one(turn, &mut last, &publisher, &mut first_read_timeout) => followed,
+                followed = self.follow_one(turn, &mut last, &publisher, &mut timeouts) => followed,
                 // A failed request caused a failover. Switch at once, so that entries appended through the new member
                 // become visible quickly.
                 _turned = turns.wait_for(|now| *now != turn) => Err("it does not respond".to_owned()),

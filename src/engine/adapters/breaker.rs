@@ -11,6 +11,7 @@
 //! After a successful probe, a single fault reopens the breaker, until an attempt has run. The breaker is pure: the
 //! caller passes the time.
 
+use crate::util::backoff::Backoff;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -74,8 +75,8 @@ impl Breaker {
     }
 
     fn trip(&mut self, reason: &str, now: Instant) {
-        let pause = BACKOFF_INITIAL.saturating_mul(1 << self.openings.min(16)).min(BACKOFF_MAX);
         self.openings = self.openings.saturating_add(1);
+        let pause = Backoff::new(BACKOFF_INITIAL, BACKOFF_MAX).delay_after(self.openings);
         self.faults = FAULTS_MAX;
         self.open = Some(OpenState { until: now + pause, reason: reason.into() });
     }

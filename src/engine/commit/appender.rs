@@ -9,6 +9,7 @@ use super::pending::{PendingEntry, Waiters};
 use crate::engine::failure::EngineFailure;
 use crate::engine::log::{AppendError, BATCH_BYTES_MAX, BATCH_RECORDS_MAX, Log};
 use crate::text::Refusal;
+use crate::util::backoff::Backoff;
 use crate::util::mutants::{Mutant, injected};
 use bytes::Bytes;
 use std::collections::VecDeque;
@@ -17,10 +18,8 @@ use std::time::Duration;
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
-/// The initial delay before an append with an unknown outcome is retried.
-const RETRY_DELAY_MIN: Duration = Duration::from_millis(50);
-/// The delay doubles up to this limit, which is short compared with an election.
-const RETRY_DELAY_MAX: Duration = Duration::from_secs(1);
+/// The delay before an append with an unknown outcome is retried. Its maximum is short compared with an election.
+const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(1));
 
 const APPLIER_STOPPED: &str = "the applier has stopped";
 
@@ -62,7 +61,7 @@ impl Appender {
         }
         self.waiters.mark_sent(&mut batch);
         let Some(last) = batch.last().map(PendingEntry::n) else { return Ok(None) };
-        let mut delay = RETRY_DELAY_MIN;
+        let mut backoff = RETRY_BACKOFF;
         let mut in_doubt = false;
         loop {
             if injected(Mutant::EarlyAnswer) {
@@ -94,11 +93,10 @@ impl Appender {
             }
             // The append may commit late, which makes the retry unnecessary.
             let seen = self.applied.wait_for(|n| *n >= last);
-            if let Ok(result) = tokio::time::timeout(delay, seen).await {
+            if let Ok(result) = tokio::time::timeout(backoff.next_delay(), seen).await {
                 let ended = |_| EngineFailure::Other(APPLIER_STOPPED.to_owned());
                 return result.map(|_seen| Some(last)).map_err(ended);
             }
-            delay = (delay * 2).min(RETRY_DELAY_MAX);
         }
     }
 
