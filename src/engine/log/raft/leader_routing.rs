@@ -13,7 +13,8 @@ use tokio::time::{Instant, timeout};
 
 /// How long to wait for a leader before rejecting a request: several elections.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(5);
-/// The delay before retrying a request that was not carried out, for example by a former leader.
+/// The delay before retrying a request that a known leader did not carry out. It may be deposed or unreachable, and no
+/// event reports that it is reachable again.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 /// How long a commit may take before its outcome counts as unknown.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(3);
@@ -27,7 +28,8 @@ impl RaftLog {
     ) -> Result<u64, AppendError> {
         let deadline = Instant::now() + LEADER_TIMEOUT;
         loop {
-            let response = match self.leader() {
+            let leader = self.leader();
+            let response = match leader {
                 Some(leader) if leader == self.own_id => self.execute_as_leader(&request).await,
                 Some(leader) => match &self.transport {
                     Some(transport) => transport.forward(leader, &request, origin).await,
@@ -37,11 +39,19 @@ impl RaftLog {
             };
             match response.and_then(LeaderResponse::into_result) {
                 Err(AppendError::NotDone(_)) if Instant::now() < deadline => {
-                    tokio::time::sleep(RETRY_DELAY).await;
+                    if leader.is_some() || !self.await_election(deadline).await {
+                        tokio::time::sleep(RETRY_DELAY).await;
+                    }
                 }
                 done => return done,
             }
         }
+    }
+
+    /// Waits until a leader is known. Returns false at `deadline`, or at once if Raft has shut down.
+    async fn await_election(&self, deadline: Instant) -> bool {
+        let wait = self.raft.wait(Some(deadline.saturating_duration_since(Instant::now())));
+        wait.metrics(|metrics| metrics.current_leader.is_some(), "a leader").await.is_ok()
     }
 
     fn leader(&self) -> Option<u64> {

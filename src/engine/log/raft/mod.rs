@@ -287,12 +287,12 @@ impl RaftLog {
 
     /// Keeps asking the other members to add this node, while it is not a Raft member.
     async fn request_join(&self, others: &[u64]) -> std::convert::Infallible {
-        loop {
-            let is_member = members::is_raft_member(&members::metrics(&self.raft), self.own_id);
-            for other in others.iter().filter(|_| !is_member) {
-                let Some(forward) = &self.transport else { break };
+        let Some(transport) = &self.transport else { return std::future::pending().await };
+        let is_outside = |metrics: &RaftMetrics<RaftTypes>| !members::is_raft_member(metrics, self.own_id);
+        while self.raft.wait(None).metrics(is_outside, "this node to be outside the membership").await.is_ok() {
+            for other in others {
                 let request = LeaderRequest::Relayed(Box::new(LeaderRequest::Enter(self.own_id)));
-                let response = forward.forward(*other, &request, RequestOrigin::Own).await;
+                let response = transport.forward(*other, &request, RequestOrigin::Own).await;
                 match response.and_then(LeaderResponse::into_result) {
                     Ok(_) => break,
                     Err(error) => tracing::debug!(other, %error, "request to join Raft failed"),
@@ -300,6 +300,8 @@ impl RaftLog {
             }
             tokio::time::sleep(JOIN_RETRY_DELAY).await;
         }
+        // Raft has shut down, which `await_leader` reports.
+        std::future::pending().await
     }
 
     /// The Raft membership as this node knows it. None while a change is in progress.
