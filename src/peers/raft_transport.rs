@@ -71,12 +71,13 @@ impl RaftTransport {
         response_bytes_max: u32,
     ) -> Result<Vec<u8>, String> {
         let deadline = Instant::now() + limit;
-        let address = self.0.peers.borrow().iter().find(|peer| peer.raft == raft).map(|peer| peer.address.clone());
-        let address = address.ok_or_else(|| format!("member {raft} is not yet known to this node"))?;
-        let timed_out = |_| format!("no response from {address} within {} ms", limit.as_millis());
         let message = Arc::new(message);
         let mut is_new = false;
         loop {
+            // Look the address up each time. The pool drops connections to an address that no member has any more, so
+            // retrying the old one would reconnect without a pause until the deadline.
+            let address = self.address_of(raft)?;
+            let timed_out = |_| format!("no response from {address} within {} ms", limit.as_millis());
             let Some(connection) = self.take_idle(&address) else {
                 timeout_at(deadline, self.connecting(&address)).await.map_err(timed_out)??;
                 is_new = true;
@@ -96,6 +97,11 @@ impl RaftTransport {
                 Err(error) => return Err(format!("{address}: {error}")),
             }
         }
+    }
+
+    fn address_of(&self, raft: u64) -> Result<String, String> {
+        let address = self.0.peers.borrow().iter().find(|peer| peer.raft == raft).map(|peer| peer.address.clone());
+        address.ok_or_else(|| format!("member {raft} is not yet known to this node"))
     }
 
     /// Performs one exchange, and returns the connection to the pool on success.
