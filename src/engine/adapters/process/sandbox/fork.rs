@@ -4,6 +4,7 @@
 //! Forking therefore requires a proof that the process is single-threaded. The holder of that proof must not start
 //! threads.
 
+use nix::errno::Errno;
 use nix::libc;
 use nix::sys::signal::{SigHandler, Signal};
 use nix::unistd::ForkResult;
@@ -48,10 +49,7 @@ pub(crate) fn fork(_proof: &SingleThreaded) -> io::Result<Forked> {
     let forked = unsafe { nix::unistd::fork() };
     match forked {
         Ok(ForkResult::Child) => Ok(Forked::Child),
-        Ok(ForkResult::Parent { child }) => {
-            let child = Pid::from_raw(child.as_raw()).ok_or_else(|| io::Error::other("fork returned no child PID"))?;
-            Ok(Forked::Parent(child))
-        }
+        Ok(ForkResult::Parent { child }) => child_pid(child.as_raw()).map(Forked::Parent),
         Err(error) => Err(error.into()),
     }
 }
@@ -76,7 +74,7 @@ const STACK_BYTES: usize = 256 << 10;
 /// leaked.
 pub(crate) fn vfork(proof: &mut SingleThreaded, mut work: impl FnMut()) -> io::Result<Pid> {
     extern "C" fn child_main<W: FnMut()>(work: *mut c_void) -> c_int {
-        // SAFETY: `start` passes a pointer to its own `W`, which nothing else uses until this process has execed or
+        // SAFETY: `vfork` passes a pointer to its own `W`, which nothing else uses until this process has execed or
         // exited.
         #[allow(unsafe_code)]
         let work = unsafe { &mut *work.cast::<W>() };
@@ -94,10 +92,12 @@ pub(crate) fn vfork(proof: &mut SingleThreaded, mut work: impl FnMut()) -> io::R
     // CLONE_SIGHAND and CLONE_FS are not set.
     #[allow(unsafe_code)]
     let pid = unsafe { libc::clone(entry, top.cast(), flags, (&raw mut work).cast()) };
-    match Pid::from_raw(pid) {
-        Some(pid) if !pid.is_init() => Ok(pid),
-        _ => Err(io::Error::last_os_error()),
-    }
+    child_pid(Errno::result(pid)?)
+}
+
+/// Converts the result of a successful fork or clone. Check for errors first: [`Pid::from_raw`] does not reject -1.
+fn child_pid(raw: c_int) -> io::Result<Pid> {
+    Pid::from_raw(raw).ok_or_else(|| io::Error::other("the kernel returned no child PID"))
 }
 
 /// Restores the default action of SIGPIPE, which programs expect. The Rust runtime ignores the signal, and that setting
