@@ -292,7 +292,7 @@ mod tests {
         assert!(!data.exists());
         init("lab", &data, "alpha", Some("localhost")).unwrap();
         let again = init("lab", &data, "alpha", None).unwrap_err().to_string();
-        assert!(again.contains("is node 'alpha' of cluster 'lab' already"), "{again}");
+        assert!(again.contains("is already node 'alpha' of cluster 'lab'"), "{again}");
         let identity = Identity::read(&ca::node_identity(&data)).unwrap();
         assert!(create_token(&identity, Vec::new()).unwrap_err().message.contains("--advertise"));
         let (text, sha256) = create_token(&identity, vec!["localhost!5640".into()]).unwrap();

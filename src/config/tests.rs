@@ -161,8 +161,11 @@ fn file_errors_have_a_location_key_and_message() {
          limits.heartbeat, network.dns_upstream";
     for (text, message) in [
         ("name = 5", "b.toml:1:8: name: invalid value: found an integer, expected a name, such as \"alpha\""),
-        ("\n\n  name = 'A'", "b.toml:3:10: name: invalid name 'A': "),
-        ("name = '42'", "b.toml:1:8: name: invalid name '42': "),
+        ("\n\n  name = 'A'", "b.toml:3:10: name: invalid name 'A': it must start with a lowercase letter or a digit"),
+        (
+            "name = '42'",
+            "b.toml:1:8: name: invalid name '42': a name of only digits would be taken for an id; add a letter",
+        ),
         ("data = ''", "b.toml:1:8: data: invalid path: it is empty"),
         ("data = 'x'", "b.toml:1:8: data: invalid path 'x': paths in a configuration file must be absolute"),
         ("data = '/a'\ndata = '/b'", "b.toml:2:1: invalid TOML: duplicate key"),
@@ -190,21 +193,18 @@ fn file_errors_have_a_location_key_and_message() {
             "b.toml:1:11: listen: invalid path 's': paths in a configuration file must be absolute",
         ),
         ("listen = ['unix!/s', 'unix!/s']", "b.toml:1:10: listen: invalid dial string 'unix!/s': it is given twice"),
-        (
-            "listen = ['/s']",
-            "b.toml:1:11: listen: invalid dial string '/s': there is no '!' in it; a dial string is as ",
-        ),
+        ("listen = ['/s']", "b.toml:1:11: listen: invalid dial string '/s': it has no '!'; expected a form such as "),
         ("listen = ['tcp!127.0.0.1!65536']", "b.toml:1:11: listen: invalid dial string"),
         (
             "hypervisor = 'qemo'",
-            "b.toml:1:14: hypervisor: invalid hypervisor 'qemo': did you mean 'qemu'? there are: qemu, simulated",
+            "b.toml:1:14: hypervisor: invalid hypervisor 'qemo': did you mean 'qemu'? expected one of: qemu, simulated",
         ),
         ("trace = 'info'", "b.toml:1:9: trace: invalid value: found a string, expected the section [trace]"),
         ("[trace]\nlevel = 'inof'", "b.toml:2:9: trace.level: invalid level 'inof': did you mean 'info'?"),
         ("[trace]\njson = 'yes'", "b.toml:2:8: trace.json: invalid value: found a string, expected true or false"),
         ("limits.memory = '1M'", "b.toml:1:17: limits.memory: invalid size '1M': must be from 32M to 1P"),
         ("limits.memory = '1E'", "b.toml:1:17: limits.memory: invalid size '1E': must be from 32M to 1P"),
-        ("limits.memory = 'much'", "b.toml:1:17: limits.memory: invalid size 'much': a size is digits"),
+        ("limits.memory = 'much'", "b.toml:1:17: limits.memory: invalid size 'much': expected digits"),
         ("limits.cpus = 0", "b.toml:1:15: limits.cpus: invalid number '0': must be from 1 to 65536"),
         ("limits.cpus = -1", "b.toml:1:15: limits.cpus: invalid number '-1': must be from 1 to 65536"),
         ("limits.cpus = true", "b.toml:1:15: limits.cpus: invalid value: found a boolean, expected a number"),
@@ -288,7 +288,7 @@ fn errors_name_the_variable_or_flag() {
     let odd = [("BLIXARD_DATA".into(), OsString::from_vec(vec![b'/', 0xff]))];
     assert_eq!(Config::load(&options(), odd).unwrap_err().to_string(), "BLIXARD_DATA: invalid value: it is not UTF-8");
     let message = load_flags(|o| o.hypervisor = Some("kvm".into())).unwrap_err();
-    assert_eq!(message, "--hypervisor: hypervisor: invalid hypervisor 'kvm': there are: qemu, simulated");
+    assert_eq!(message, "--hypervisor: hypervisor: invalid hypervisor 'kvm': expected one of: qemu, simulated");
     let message = load_flags(|o| o.name = Some("a/b".into())).unwrap_err();
     assert!(message.starts_with("--name: name: invalid name 'a/b'"), "{message}");
 }
