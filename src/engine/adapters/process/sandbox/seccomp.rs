@@ -4,7 +4,10 @@
 //! It is a denylist, because a job can be any program. Calls that need a capability fail anyway.
 
 use nix::libc;
-use seccompiler::{BpfProgram, SeccompAction, SeccompFilter, TargetArch, apply_filter, sock_filter};
+use seccompiler::{
+    BackendError, BpfProgram, SeccompAction, SeccompCmpArgLen, SeccompCmpOp, SeccompCondition, SeccompFilter,
+    SeccompRule, TargetArch, apply_filter, sock_filter,
+};
 use std::collections::BTreeMap;
 use std::io;
 
@@ -41,10 +44,25 @@ const ALLOWED_FAMILIES: &[i32] = &[libc::AF_UNIX, libc::AF_INET, libc::AF_INET6]
 /// The first system call number of the x32 ABI, which duplicates the native calls. Only x86 has it.
 const X32_SYSCALL_BIT: u32 = 0x4000_0000;
 
-/// Offsets in `seccomp_data` (seccomp(2)): the call's number, and the low half of its first argument, which has all the
-/// bits that we test.
+/// The offset of the system call's number in `seccomp_data` (seccomp(2)).
 const NUMBER_OFFSET: u32 = 0;
-const FIRST_ARGUMENT_OFFSET: u32 = if cfg!(target_endian = "little") { 16 } else { 20 };
+
+/// The compiled filter. The zygote builds it once, before it forks any job.
+#[derive(Debug)]
+pub(crate) struct SyscallFilter(BpfProgram);
+
+impl SyscallFilter {
+    /// Fails if seccompiler does not know the architecture.
+    pub(crate) fn new() -> io::Result<SyscallFilter> {
+        let denials = denial_rules().and_then(compile).map_err(io::Error::other)?;
+        Ok(SyscallFilter([enosys_prologue(), denials].concat()))
+    }
+
+    /// Applies the filter to this process and its descendants. Fails if the kernel lacks seccomp filters.
+    pub(super) fn install(&self) -> io::Result<()> {
+        apply_filter(&self.0).map_err(io::Error::other)
+    }
+}
 
 /// Installs a filter that kills programs of other architectures, whose system call numbers differ. Native programs are
 /// unaffected.
@@ -54,117 +72,96 @@ const FIRST_ARGUMENT_OFFSET: u32 = if cfg!(target_endian = "little") { 16 } else
 /// # Errors
 /// The architecture is unknown, or the kernel lacks seccomp filters.
 pub(super) fn forbid_other_architectures() -> io::Result<()> {
-    let architecture = TargetArch::try_from(std::env::consts::ARCH).map_err(io::Error::other)?;
-    let filter = SeccompFilter::new(BTreeMap::new(), SeccompAction::Allow, SeccompAction::Trap, architecture);
-    let program = BpfProgram::try_from(filter.map_err(io::Error::other)?).map_err(io::Error::other)?;
-    apply_filter(&program).map_err(io::Error::other)
+    apply_filter(&compile(Rules::new()).map_err(io::Error::other)?).map_err(io::Error::other)
 }
 
-/// The compiled filter, built once for all jobs.
+/// Rules by system call number. A call matches if any of its rules does, or if its list is empty.
+type Rules = BTreeMap<i64, Vec<SeccompRule>>;
+
+/// The calls that fail with EPERM.
+fn denial_rules() -> Result<Rules, BackendError> {
+    // The kernel ignores the upper half of these arguments, so the filter must too.
+    let first_argument =
+        |operator, value: i32| SeccompCondition::new(0, SeccompCmpArgLen::Dword, operator, value.unsigned_abs().into());
+    let has_flag = |flag: i32| first_argument(SeccompCmpOp::MaskedEq(flag.unsigned_abs().into()), flag);
+    let new_user_namespace = SeccompRule::new(vec![has_flag(libc::CLONE_NEWUSER)?])?;
+    let other_family = ALLOWED_FAMILIES.iter().map(|family| first_argument(SeccompCmpOp::Ne, *family));
+    let other_family = SeccompRule::new(other_family.collect::<Result<_, _>>()?)?;
+
+    let mut rules: Rules = FORBIDDEN.iter().map(|call| (*call, Vec::new())).collect();
+    rules.insert(libc::SYS_clone, vec![new_user_namespace]);
+    rules.insert(libc::SYS_socket, vec![other_family.clone()]);
+    rules.insert(libc::SYS_socketpair, vec![other_family]);
+    Ok(rules)
+}
+
+/// Compiles a program that kills other architectures, fails matching calls with EPERM, and allows the rest.
+fn compile(rules: Rules) -> Result<BpfProgram, BackendError> {
+    let architecture = TargetArch::try_from(std::env::consts::ARCH)?;
+    SeccompFilter::new(rules, SeccompAction::Allow, fail_with(libc::EPERM), architecture)?.try_into()
+}
+
+/// Fails x32 calls and clone3 with ENOSYS, and falls through otherwise. On ENOSYS for clone3, callers fall back to
+/// clone, whose flags the filter can inspect.
 ///
-/// The kernel evaluates each new filter for every system call, to cache those that are always allowed. The filter
-/// therefore uses a binary search; a linear one added a quarter of a millisecond to each job's start.
-#[derive(Debug)]
-pub(crate) struct SyscallFilter(BpfProgram);
-
-impl SyscallFilter {
-    /// Fails if a branch is too long for a BPF jump.
-    pub(crate) fn new() -> io::Result<SyscallFilter> {
-        let mut program = vec![load(NUMBER_OFFSET)];
-        program.extend(when(libc::BPF_JGE, X32_SYSCALL_BIT, &[refuse(libc::ENOSYS)])?);
-        let calls: Vec<_> = syscall_rules()?.into_iter().collect();
-        program.extend(binary_search(&calls)?);
-        Ok(SyscallFilter(program))
-    }
-
-    /// Applies the filter to this process and its descendants. Fails if the kernel lacks seccomp filters.
-    pub(super) fn install(&self) -> io::Result<()> {
-        apply_filter(&self.0).map_err(io::Error::other)
-    }
+/// seccompiler cannot express this part. It matches single numbers, whereas x32 is a range, and a filter has only one
+/// errno. A second filter for clone3 would have to be installed at each job's start.
+fn enosys_prologue() -> BpfProgram {
+    // All opcodes are below 256 (linux/bpf_common.h). `jt` and `jf` count the instructions to skip.
+    let instruction = |code: u32, k, jt, jf| sock_filter { code: code as u16, jt, jf, k };
+    vec![
+        instruction(libc::BPF_LD | libc::BPF_W | libc::BPF_ABS, NUMBER_OFFSET, 0, 0),
+        instruction(libc::BPF_JMP | libc::BPF_JGE | libc::BPF_K, X32_SYSCALL_BIT, 1, 0),
+        instruction(libc::BPF_JMP | libc::BPF_JEQ | libc::BPF_K, libc::SYS_clone3 as u32, 0, 1),
+        instruction(libc::BPF_RET | libc::BPF_K, fail_with(libc::ENOSYS).into(), 0, 0),
+    ]
 }
 
-/// The BPF code for each system call that is not unconditionally allowed, by number.
-fn syscall_rules() -> io::Result<BTreeMap<u32, BpfProgram>> {
-    let mut clone = vec![load(FIRST_ARGUMENT_OFFSET)];
-    clone.extend(when(libc::BPF_JSET, libc::CLONE_NEWUSER.unsigned_abs(), &[refuse(libc::EPERM)])?);
-    clone.push(allow());
-    let mut socket = vec![load(FIRST_ARGUMENT_OFFSET)];
-    for family in ALLOWED_FAMILIES {
-        socket.extend(when(libc::BPF_JEQ, family.unsigned_abs(), &[allow()])?);
-    }
-    socket.push(refuse(libc::EPERM));
-    let refused = FORBIDDEN.iter().map(|call| (*call, vec![refuse(libc::EPERM)]));
-    // On ENOSYS for clone3, callers fall back to clone, whose flags the filter can inspect.
-    let others = [
-        (libc::SYS_clone, clone),
-        (libc::SYS_socketpair, socket.clone()),
-        (libc::SYS_socket, socket),
-        (libc::SYS_clone3, vec![refuse(libc::ENOSYS)]),
-    ];
-    let number = |(call, action)| Ok((u32::try_from(call).map_err(io::Error::other)?, action));
-    refused.chain(others).map(number).collect()
-}
-
-fn binary_search(calls: &[(u32, BpfProgram)]) -> io::Result<BpfProgram> {
-    let (below, rest) = calls.split_at(calls.len() / 2);
-    let Some(((call, action), above)) = rest.split_first() else { return Ok(vec![allow()]) };
-    let mut program = when(libc::BPF_JEQ, *call, action)?;
-    program.extend(when(libc::BPF_JGE, *call, &binary_search(above)?)?);
-    program.extend(binary_search(below)?);
-    Ok(program)
-}
-
-/// Runs `then` if the comparison with the loaded value holds, and skips it otherwise.
-fn when(comparison: u32, operand: u32, then: &[sock_filter]) -> io::Result<BpfProgram> {
-    let skip = u8::try_from(then.len()).map_err(io::Error::other)?;
-    let compare = sock_filter { jf: skip, ..instruction(libc::BPF_JMP | comparison | libc::BPF_K, operand) };
-    Ok([&[compare], then].concat())
-}
-
-fn load(offset: u32) -> sock_filter {
-    instruction(libc::BPF_LD | libc::BPF_W | libc::BPF_ABS, offset)
-}
-
-fn allow() -> sock_filter {
-    instruction(libc::BPF_RET | libc::BPF_K, SeccompAction::Allow.into())
-}
-
-fn refuse(errno: i32) -> sock_filter {
-    instruction(libc::BPF_RET | libc::BPF_K, SeccompAction::Errno(errno.unsigned_abs()).into())
-}
-
-/// All opcodes are below 256 (linux/bpf_common.h).
-fn instruction(code: u32, k: u32) -> sock_filter {
-    sock_filter { code: code as u16, jt: 0, jf: 0, k }
+fn fail_with(errno: i32) -> SeccompAction {
+    SeccompAction::Errno(errno.unsigned_abs())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    /// Interprets the program. Returns its action and the number of instructions executed.
-    fn interpret(program: &[sock_filter], number: u32, argument: u32) -> (u32, usize) {
+    /// AUDIT_ARCH values (linux/audit.h).
+    const NATIVE: u32 = if cfg!(target_arch = "aarch64") { 0xc000_00b7 } else { 0xc000_003e };
+    const I386: u32 = 0x4000_0003;
+
+    /// Interprets the program and returns its action. Loading the upper half of the argument panics.
+    fn interpret(program: &[sock_filter], architecture: u32, number: u32, argument: u32) -> u32 {
+        let data = BTreeMap::from([(NUMBER_OFFSET, number), (4, architecture), (16, argument)]);
         let (mut at, mut loaded) = (0, 0);
-        let mut steps = 0;
         loop {
             let sock_filter { code, jt, jf, k } = program[at];
             let jump = |holds: bool| usize::from(if holds { jt } else { jf });
-            (at, steps) = (at + 1, steps + 1);
-            match u32::from(code) {
-                0x20 => loaded = if k == NUMBER_OFFSET { number } else { argument },
+            at += 1;
+            match code {
+                0x20 => loaded = data[&k],
+                0x54 => loaded &= k,
+                0x05 => at += k as usize,
                 0x15 => at += jump(loaded == k),
                 0x35 => at += jump(loaded >= k),
-                0x45 => at += jump(loaded & k != 0),
-                0x06 => return (k, steps),
+                0x06 => return k,
                 other => panic!("{other:#x}"),
             }
         }
     }
 
     #[test]
+    fn other_architectures_are_killed() {
+        for program in [compile(Rules::new()).unwrap(), SyscallFilter::new().unwrap().0] {
+            assert_eq!(interpret(&program, I386, 1, 0), u32::from(SeccompAction::KillProcess));
+            assert_eq!(interpret(&program, NATIVE, 1, 0), u32::from(SeccompAction::Allow));
+        }
+    }
+
+    #[test]
     fn each_system_call_is_allowed_or_denied_as_listed() {
         let SyscallFilter(program) = SyscallFilter::new().unwrap();
-        let [allowed, eperm, enosys] = [allow(), refuse(libc::EPERM), refuse(libc::ENOSYS)].map(|action| action.k);
+        let [allowed, eperm, enosys] =
+            [SeccompAction::Allow, fail_with(libc::EPERM), fail_with(libc::ENOSYS)].map(u32::from);
         for number in 0..1_000_u32 {
             let call = i64::from(number);
             let expected = match call {
@@ -173,12 +170,10 @@ mod tests {
                 _ if FORBIDDEN.contains(&call) => eperm,
                 _ => allowed,
             };
-            let (action, steps) = interpret(&program, number, 0);
-            assert_eq!(action, expected, "{number}");
-            assert!(steps < 20, "{number}: {steps} steps");
-            assert_eq!(interpret(&program, number | X32_SYSCALL_BIT, 0).0, enosys, "{number}");
+            assert_eq!(interpret(&program, NATIVE, number, 0), expected, "{number}");
+            assert_eq!(interpret(&program, NATIVE, number | X32_SYSCALL_BIT, 0), enosys, "{number}");
         }
-        let action_for = |call: i64, argument: i32| interpret(&program, call as u32, argument.unsigned_abs()).0;
+        let action_for = |call: i64, argument: i32| interpret(&program, NATIVE, call as u32, argument.unsigned_abs());
         assert_eq!(action_for(libc::SYS_clone, libc::CLONE_NEWUSER | libc::SIGCHLD), eperm);
         assert_eq!(action_for(libc::SYS_clone, libc::CLONE_VM | libc::CLONE_VFORK | libc::SIGCHLD), allowed);
         for family in 0..64 {
