@@ -2,11 +2,12 @@
 //!
 //! Only this module depends on openraft, and openraft's errors do not leave it ([`errors`]).
 //!
-//! - Storage: entries are in append-only segment files ([`frame`], [`segments`], [`index`], [`writer`], [`store`]). Each
-//!   node takes its own [`snapshots`]. [`start`] recovers both at startup.
+//! - Storage: entries are in append-only segment files ([`frame`], [`segments`], [`index`], [`writer`], [`store`]).
+//!   Each node takes its own [`snapshots`]. [`start`] recovers both at startup.
 //! - Records get their sequence numbers when they are committed ([`seq_index`], [`state_machine`]), and are sent for
 //!   speculative apply before that ([`precommit_feed`]).
-//! - Cluster: RPCs between members ([`network`]), routing to the leader ([`leader_routing`]) and membership ([`members`]).
+//! - Cluster: RPCs between members ([`network`]), routing to the leader ([`leader_routing`]) and membership
+//!   ([`members`]).
 //! - Safeguards: the watermark that detects lost records ([`watermark`]) and the disk space reserve ([`space`]).
 
 #[cfg(test)]
