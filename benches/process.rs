@@ -10,9 +10,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// A bubblewrap command line that gives about the same root file system.
-const BWRAP: &str = "setpriv --reuid 2000000001 --regid 2000000001 --clear-groups bwrap --unshare-all --die-with-parent --ro-bind \
-     /usr /usr --symlink usr/bin /bin --symlink usr/lib /lib --symlink usr/lib64 /lib64 --proc /proc --dev /dev \
-     --tmpfs /tmp --tmpfs /work true";
+const BWRAP: &str = "setpriv --reuid 2000000001 --regid 2000000001 --clear-groups bwrap --unshare-all \
+     --die-with-parent --ro-bind /usr /usr --symlink usr/bin /bin --symlink usr/lib /lib --symlink usr/lib64 /lib64 \
+     --proc /proc --dev /dev --tmpfs /tmp --tmpfs /work true";
 
 fn print(label: &str, mut times: Vec<Duration>) {
     times.sort_unstable();

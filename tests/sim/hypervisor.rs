@@ -233,7 +233,9 @@ impl Instance for VmHandle {
         let false_result = VmExit::Crashed("it says so; start it".to_owned());
         tokio::select! {
             // `exited` cannot return an error, so a failed watch is reported as a kill.
-            exit = self.host.call("watching", Some(false_result), async { Ok(exit_status().await) }) => exit.unwrap_or(VmExit::Killed),
+            exit = self.host.call("watching", Some(false_result), async { Ok(exit_status().await) }) => {
+                exit.unwrap_or(VmExit::Killed)
+            }
             exit = late => exit,
         }
     }

@@ -123,7 +123,10 @@ fn reports_on(entry: &Entry, id: JobId) -> impl Iterator<Item = &JobReport> {
 
 /// Whether the entry retries this finished job, directly or through its queue.
 fn is_retried(entry: &Entry, old: &Job) -> bool {
-    let of_queue = |command: &Command| matches!(command, Command::Queue { name, verb: QueueVerb::Retry } if **name == *old.spec.queue);
+    let of_queue = |command: &Command| match command {
+        Command::Queue { name, verb: QueueVerb::Retry } => **name == *old.spec.queue,
+        _ => false,
+    };
     let has_retry = |job| has_verb(entry, job, &JobVerb::Retry);
     let (of_queue, is_array) = (entry.commands.iter().any(of_queue), old.members().next().is_some());
     has_retry(old.id) || old.members().any(has_retry) || ((old.is_dead_letter() || is_array) && of_queue)

@@ -211,7 +211,7 @@ fn invalid_changes_are_rejected() {
     assert_eq!(said("# nothing"), format!("invalid set: no attribute was given; expected one or more of {known}"));
     assert_eq!(
         said("wieght=3"),
-        format!("invalid attribute of set 'wieght': did you mean 'weight'? there are: {known}")
+        format!("invalid attribute of set 'wieght': did you mean 'weight'? expected one of: {known}")
     );
     assert!(said("!weight=3").starts_with("invalid attribute of set 'weight'"));
     assert_eq!(said("weight"), "invalid attribute 'weight': a value is missing, as in weight=10");
@@ -502,7 +502,8 @@ fn any_changes() -> impl Strategy<Value = QueueChanges> {
 
 fn any_step() -> impl Strategy<Value = Step> {
     prop_oneof![
-        6 => (0..3_usize, 0..3_usize, 0..10_u8).prop_map(|(queue, user, priority)| Step::Push { queue, user, priority }),
+        6 => (0..3_usize, 0..3_usize, 0..10_u8)
+            .prop_map(|(queue, user, priority)| Step::Push { queue, user, priority }),
         1 => (0..3_usize, 1..90_usize).prop_map(|(queue, count)| Step::PushMany { queue, count }),
         1 => any::<prop::sample::Index>().prop_map(Step::Remove),
         9 => (0..6_u64).prop_map(|capacity| Step::Pop { room: capacity }),
@@ -642,13 +643,19 @@ proptest! {
     /// Backlogged queues share starts by weight, to within one start per queue. This also bounds the wait of each
     /// queue.
     #[test]
-    fn starts_are_shared_by_weight(weights in proptest::collection::vec(1_u64..20, 2..6), rounds in 1_usize..20, slots in 1_usize..8) {
+    fn starts_are_shared_by_weight(
+        weights in proptest::collection::vec(1_u64..20, 2..6),
+        rounds in 1_usize..20,
+        slots in 1_usize..8,
+    ) {
         let mut ready = ReadyQueues::default();
         let total_weight: u64 = weights.iter().sum();
         let starts = total_weight * rounds as u64;
         for (queue, weight) in weights.iter().enumerate() {
             set(&mut ready, &format!("q{queue}"), &format!("weight={weight}"), 0);
-            (0..starts).for_each(|n| assert!(push(&mut ready, n * 10 + queue as u64, &format!("q{queue}"), "ann", 5, 0)));
+            for n in 0..starts {
+                assert!(push(&mut ready, n * 10 + queue as u64, &format!("q{queue}"), "ann", 5, 0));
+            }
         }
         let (mut served, mut running) = (vec![0_u64; weights.len()], std::collections::VecDeque::new());
         for start in 1..=starts {
@@ -675,7 +682,9 @@ proptest! {
         (0..400).for_each(|job| assert!(push(&mut ready, job, "a", "ann", 5, 0)));
         (0..idle).for_each(|_| assert!(matches!(ready.pop(0, |_| true), PopResult::Job(_))));
         (1_000..1_040).for_each(|job| assert!(push(&mut ready, job, "b", "ann", 5, 0)));
-        let next: Vec<u64> = (0..2 * (weight + 1)).map(|_| match ready.pop(0, |_| true) { PopResult::Job(job) => job, _ => 0 }).collect();
+        let next: Vec<u64> = (0..2 * (weight + 1))
+            .map(|_| match ready.pop(0, |_| true) { PopResult::Job(job) => job, _ => 0 })
+            .collect();
         let of_b = next.iter().filter(|job| **job >= 1_000).count();
         prop_assert!((1..=3).contains(&of_b), "{of_b} of {}", next.len());
     }
@@ -685,7 +694,10 @@ proptest! {
     /// A job of the lowest priority is only overtaken by jobs that arrived before it, or within nine aging steps after
     /// it.
     #[test]
-    fn low_priority_job_does_not_starve(before in 0_u64..20, arrivals in proptest::collection::vec((0..AGING_INTERVAL_MS, 0..10_u8), 1..200)) {
+    fn low_priority_job_does_not_starve(
+        before in 0_u64..20,
+        arrivals in proptest::collection::vec((0..AGING_INTERVAL_MS, 0..10_u8), 1..200),
+    ) {
         let (mut ready, mut now_ms) = (ReadyQueues::default(), 0);
         (0..before).for_each(|job| assert!(push(&mut ready, 1_000 + job, "q", "ann", 9, 0)));
         push(&mut ready, 1, "q", "bob", 0, 0);
@@ -727,7 +739,7 @@ proptest! {
             }
         }
         let out = pop_all(&mut ready, 0);
-        prop_assert_eq!(out.iter().copied().collect::<BTreeSet<_>>(), expected.keys().copied().collect::<BTreeSet<_>>());
+        prop_assert_eq!(out.iter().collect::<BTreeSet<_>>(), expected.keys().collect::<BTreeSet<_>>());
         prop_assert_eq!(out.len(), expected.len());
         for (queue, _) in QUEUES.iter().enumerate() {
             let of_queue = |job: &&u64| expected[*job].0 == queue;

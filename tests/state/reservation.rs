@@ -303,7 +303,8 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
             .prop_map(|(cpus, timeout_min, queue, priority)| Step::New { cpus, timeout_min, queue, priority }),
         4 => Just(Step::End),
         4 => (0_u64..8).prop_map(Step::Advance),
-        1 => (queue(), proptest::option::of(1_u64..4)).prop_map(|(queue, running_max)| Step::Limit { queue, running_max }),
+        1 => (queue(), proptest::option::of(1_u64..4))
+            .prop_map(|(queue, running_max)| Step::Limit { queue, running_max }),
         1 => (1_u64..3, any::<bool>()).prop_map(|(node, open)| Step::Open { node, open }),
     ];
     proptest::collection::vec(step, 1..60)
@@ -350,7 +351,9 @@ proptest! {
             limit(&mut cluster, queue, None);
         }
         let last = cluster.state.jobs().map(|job| job.id.0).max().unwrap_or(0);
-        let waiting = |cluster: &Cluster| cluster.state.jobs().filter(|job| job.id.0 <= last && !job.state.is_final()).count();
+        let waiting = |cluster: &Cluster| {
+            cluster.state.jobs().filter(|job| job.id.0 <= last && !job.state.is_final()).count()
+        };
         let mut rounds = 0;
         while waiting(&cluster) > 0 {
             rounds += 1;

@@ -322,7 +322,8 @@ proptest! {
         prop_assert_eq!(table.text(), text.as_str());
         prop_assert_eq!(&routes(table.text()), &table);
         // Appending equals writing both texts together.
-        let whole = if text.is_empty() || text.ends_with('\n') || more.is_empty() { text + &more } else { text + "\n" + &more };
+        let separator = if text.is_empty() || text.ends_with('\n') || more.is_empty() { "" } else { "\n" };
+        let whole = text + separator + &more;
         let added = table.appended(&more).unwrap();
         prop_assert_eq!(added.text(), whole.as_str());
         let written = table.replaced(&whole).unwrap();

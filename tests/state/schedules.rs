@@ -139,8 +139,8 @@ fn unusual_clock_changes_are_handled() {
 #[test]
 fn bad_expressions_are_rejected_with_a_reason() {
     let error_of = |text: &str| Cron::parse(text, ms("2026-01-01T00:00:00Z")).unwrap_err().message;
-    let fields_hint = "expected five fields (minute, hour, day of the month, month, day of the week) and an optional zone, as in \
-         30 2 * * 1-5 Europe/Berlin";
+    let fields_hint = "expected five fields (minute, hour, day of the month, month, day of the week) and an optional \
+                       zone, as in 30 2 * * 1-5 Europe/Berlin";
     for short in ["", "* * * *", "* * * * * UTC x", "@daily UTC x"] {
         assert_eq!(error_of(short), format!("invalid cron expression '{short}': {fields_hint}"));
     }
@@ -161,7 +161,8 @@ fn bad_expressions_are_rejected_with_a_reason() {
     );
     assert_eq!(
         error_of("@reboot"),
-        "invalid cron expression '@reboot': there are @hourly, @daily, @midnight, @weekly, @monthly, @yearly, @annually"
+        "invalid cron expression '@reboot': expected one of @hourly, @daily, @midnight, @weekly, @monthly, \
+         @yearly, @annually"
     );
     assert_eq!(
         error_of("0 0 30 2 *"),
@@ -266,7 +267,10 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
     #[test]
     fn due_times_match_a_minute_by_minute_scan(
-        minute in proptest::option::of(0_i8..60), hour in proptest::option::of(0_i8..5), zone in any_zone(), from in any_time()
+        minute in proptest::option::of(0_i8..60),
+        hour in proptest::option::of(0_i8..5),
+        zone in any_zone(),
+        from in any_time(),
     ) {
         let part = |part: Option<i8>| part.map_or("*".to_owned(), |n| n.to_string());
         let cron = cron(&format!("{} {} * * * {zone}", part(minute), part(hour)));
@@ -274,7 +278,9 @@ proptest! {
         let from = from / (24 * HOUR) * (24 * HOUR) + 12 * HOUR;
         let until = from + 24 * HOUR;
         let due: Vec<u64> =
-            std::iter::successors(cron.next_after(from), |last| cron.next_after(*last)).take_while(|due| *due <= until).collect();
+            std::iter::successors(cron.next_after(from), |last| cron.next_after(*last))
+                .take_while(|due| *due <= until)
+                .collect();
         let zone = TimeZoneDatabase::bundled().get(zone).unwrap();
         // Before 1900, and in some zones much later, UTC offsets had seconds.
         prop_assume!(zone.to_offset(jiff::Timestamp::from_millisecond(from as i64).unwrap()).seconds() % 60 == 0);
@@ -284,7 +290,11 @@ proptest! {
 
 proptest! {
     #[test]
-    fn next_due_time_is_strictly_later_and_skips_none(expression in any_expression(), a in any_time(), b in any_time()) {
+    fn next_due_time_is_strictly_later_and_skips_none(
+        expression in any_expression(),
+        a in any_time(),
+        b in any_time(),
+    ) {
         let Ok(cron) = Cron::parse(&expression, a) else { return Ok(()) };
         let (a, b) = (a.min(b), a.max(b));
         let (first, second) = (cron.next_after(a).unwrap(), cron.next_after(b).unwrap());
@@ -298,7 +308,10 @@ proptest! {
     }
 
     #[test]
-    fn arbitrary_text_is_accepted_or_rejected(text in "([0-9*,/#LWA-Za-z@?+ -]|mon|jan|L|W|#|UTC| \\*){0,24}", after in any_time()) {
+    fn arbitrary_text_is_accepted_or_rejected(
+        text in "([0-9*,/#LWA-Za-z@?+ -]|mon|jan|L|W|#|UTC| \\*){0,24}",
+        after in any_time(),
+    ) {
         if let Ok(cron) = Cron::parse(&text, after) {
             prop_assert!(cron.next_after(after).unwrap() > after);
             prop_assert_eq!(Cron::parse(&cron.to_string(), after), Ok(cron));
@@ -306,7 +319,10 @@ proptest! {
     }
 
     #[test]
-    fn arbitrary_fields_are_accepted_or_rejected(fields in proptest::collection::vec("[0-9*,/#LWa-f-]{1,6}", 5), after in any_time()) {
+    fn arbitrary_fields_are_accepted_or_rejected(
+        fields in proptest::collection::vec("[0-9*,/#LWa-f-]{1,6}", 5),
+        after in any_time(),
+    ) {
         if let Ok(cron) = Cron::parse(&fields.join(" "), after) {
             prop_assert!(cron.next_after(after).unwrap() > after);
         }
@@ -460,7 +476,10 @@ proptest! {
     /// With evaluations at random times, no run starts twice, early or against the policies. With `missed=all`, none is
     /// left out.
     #[test]
-    fn runs_never_start_twice_or_early(schedule in any_schedule(), steps in proptest::collection::vec((0..40 * MINUTE, any::<bool>()), 1..30)) {
+    fn runs_never_start_twice_or_early(
+        schedule in any_schedule(),
+        steps in proptest::collection::vec((0..40 * MINUTE, any::<bool>()), 1..30),
+    ) {
         let printed = schedule.to_string();
         let (mut at, mut done, mut last, mut started) = (now(), now(), now(), Vec::new());
         for (wait_ms, running) in steps {
@@ -498,7 +517,12 @@ proptest! {
     }
 
     #[test]
-    fn interval_stays_aligned(interval in 1_u64..100_000, first in 0_u64..100_000, a in 0_u64..10_000_000, b in 0_u64..10_000_000) {
+    fn interval_stays_aligned(
+        interval in 1_u64..100_000,
+        first in 0_u64..100_000,
+        a in 0_u64..10_000_000,
+        b in 0_u64..10_000_000,
+    ) {
         let (interval, first) = (interval * 1_000, now() + first);
         let printed = format!("{interval}ms");
         let schedule = schedule(Some(&rfc3339(first)), Some(&printed), MissedPolicy::All, OverlapPolicy::Yes);

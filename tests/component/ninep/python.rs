@@ -35,7 +35,8 @@ fn run_script(version: &str) -> String {
 fn expected(name: &str, links: &str, refusals: [&str; 5]) -> String {
     let [nowhere, wrong, secret, remove, mkdir] = refusals;
     format!(
-        "list ['README', 'big', 'block', 'ctl', 'dir/', 'echo', 'err', 'fresh', {links}'many/', 'panic', 'secret', 'slow']
+        "list ['README', 'big', 'block', 'ctl', 'dir/', 'echo', 'err', 'fresh', {links}'many/', 'panic', \
+'secret', 'slow']
 many {MANY_COUNT}
 info ['file', 33060, 100000]
 directory directory

@@ -228,5 +228,6 @@ async fn readme_lists_every_file_and_every_ctl_has_usage() {
             assert!(usage.starts_with("# ") && usage.lines().count() > 1, "{path}: {usage}");
         }
     }
-    assert!(readme.lines().all(|line| line.chars().count() <= 100), "it fits a terminal");
+    let too_wide: Vec<_> = readme.lines().filter(|line| line.chars().count() > 100).collect();
+    assert!(too_wide.is_empty(), "these lines do not fit a terminal: {too_wide:#?}");
 }
