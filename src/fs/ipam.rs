@@ -1,5 +1,6 @@
 //! `/ipam`: address pools and their leases.
 
+use super::core::qid::kind;
 use super::core::table::{CloneFile, FileContent, FileDef, KindTable, ObjectMeta, RequestContext};
 use super::core::tree::OpenMode;
 use super::core::verbs::{Attributes, Verb, VerbAction};
@@ -31,11 +32,12 @@ fn by_id(state: &State, id: u64) -> Option<&Pool> {
 }
 
 pub(super) static KIND: KindTable = KindTable {
-    number: 3,
+    number: kind::IPAM,
     name: "ipam",
     parent: None,
     files: FILES,
     object_files: OBJECT_FILES,
+    subdirectories: &[],
     numbered: false,
     find: |state, name| state.ipam().pool(name).map(Pool::id),
     object: |state, id| {

@@ -8,7 +8,6 @@
 pub mod access;
 mod backup;
 pub mod core;
-mod errors;
 mod forward;
 pub mod fuse;
 mod images;
@@ -22,3 +21,23 @@ mod users;
 mod vms;
 
 pub use core::server::Server;
+
+use crate::engine::state::NodeId;
+use crate::engine::{Engine, LocalHost};
+use core::server::Extension;
+use jobs::explain::ExplainCache;
+use std::path::PathBuf;
+use std::sync::Arc;
+use vms::exec::ExecSessions;
+use vms::userdata::Drafts;
+
+impl Server {
+    /// Creates the tree that this node serves.
+    ///
+    /// `identity` is the path of the node's TLS identity, used to forward requests to other nodes.
+    pub fn new(engine: Engine, host: Arc<dyn LocalHost>, node: NodeId, identity: PathBuf) -> Server {
+        let extensions: Vec<Arc<dyn Extension>> =
+            vec![Arc::new(ExecSessions::new()), Arc::new(Drafts::default()), Arc::new(ExplainCache::default())];
+        Server::with_layout(&root::LAYOUT, extensions, engine, host, node, identity)
+    }
+}

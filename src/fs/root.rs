@@ -1,25 +1,28 @@
 //! `/`: the cluster-wide files and the directories of the object kinds.
 
-use super::core::table::{FileContent, FileDef, KindTable, RequestContext};
+use super::core::table::{FileContent, FileDef, Layout, RequestContext};
 use super::core::verbs::{Attributes, LocalAction, Verb, VerbAction};
 use super::core::{events, streams};
+use super::{backup, images, ipam, jobs, nodes, users, vms};
 use crate::engine::log::Role;
 use crate::engine::state::{ActualState, Command, ENTRY_FORMAT, Operation, RaftId, STATE_FORMAT, SettingsChanges};
 use crate::text::{Refusal, duration, kv::KeyValues, time::rfc3339, yes_no};
 
-/// The kind directories, in listing order.
-pub(super) static KINDS: &[&KindTable] = &[
-    &super::vms::KIND,
-    &super::nodes::KIND,
-    &super::ipam::KIND,
-    &super::images::KIND,
-    &super::users::KIND,
-    &super::jobs::KIND,
-    &super::jobs::queues::KIND,
-    &super::jobs::adapters::KIND,
-];
+pub(super) static LAYOUT: Layout = Layout {
+    files: FILES,
+    kinds: &[
+        &vms::KIND,
+        &nodes::KIND,
+        &ipam::KIND,
+        &images::KIND,
+        &users::KIND,
+        &jobs::KIND,
+        &jobs::queues::KIND,
+        &jobs::adapters::KIND,
+    ],
+};
 
-pub(super) static FILES: &[FileDef] = &[
+static FILES: &[FileDef] = &[
     FileDef { number: 1, name: "README", content: FileContent::Live(readme), help: "how to use this tree" },
     FileDef { number: 2, name: "version", content: FileContent::Live(version), help: "blixard's version" },
     FileDef { number: 3, name: "status", content: FileContent::Live(status), help: "the cluster in a few lines" },
@@ -57,7 +60,7 @@ pub(super) static FILES: &[FileDef] = &[
     FileDef {
         number: 10,
         name: "backup",
-        content: FileContent::AdminOnly(super::backup::open, false),
+        content: FileContent::AdminOnly(backup::open, false),
         help: "read it to get a consistent backup of the whole state",
     },
     FileDef { number: 11, name: "ctl", content: FileContent::Ctl(VERBS), help: "cluster verbs; read it for them" },
@@ -119,22 +122,9 @@ fn readme(_request: &RequestContext<'_>) -> Result<String, Refusal> {
          Verbs of VMs, jobs and nodes take version=N (only if status shows that version) and id=KEY (apply only \
          once).\n\n",
     );
-    let mut section = |dir: &str, files: &[FileDef]| {
-        for file in files {
-            text.push_str(&format!("{:<22} {}\n", format!("{dir}/{}", file.name), file.help));
-        }
-    };
-    section("", FILES);
-    for kind in KINDS {
-        let parent = kind.parent.and_then(|parent| KINDS.iter().find(|kind| kind.number == parent));
-        let dir = format!("{}/{}", parent.map(|parent| format!("/{}", parent.name)).unwrap_or_default(), kind.name);
-        section(&dir, kind.files);
-        let object = if kind.numbered { "ID" } else { "NAME" };
-        section(&format!("{dir}/{object}"), kind.object_files);
-        for directory in super::core::subdirectories::of_kind(kind.number) {
-            let path = format!("{dir}/{object}/{}", directory.name);
-            section(&path, directory.files);
-            section(&format!("{path}/{}", directory.member_label), directory.member_files);
+    for directory in LAYOUT.directories() {
+        for file in directory.files {
+            text.push_str(&format!("{:<22} {}\n", format!("{}/{}", directory.path, file.name), file.help));
         }
     }
     Ok(text)
@@ -198,9 +188,27 @@ fn me(request: &RequestContext<'_>) -> Result<String, Refusal> {
         .line("user", &caller.user)
         .line("role", role)
         .optional_line("uid", caller.uid)
-        .optional_line("within", super::users::within(request.state, &caller.user))
+        .optional_line("within", users::within(request.state, &caller.user))
         .line("authenticated-by", caller.authenticated_by)
         .optional_line("from", Some(&caller.from).filter(|from| !from.is_empty()))
         .line("dialect", caller.dialect);
     Ok(text.print())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::collections::BTreeSet;
+
+    #[test]
+    fn no_file_number_is_used_twice_within_an_object() {
+        for kind in LAYOUT.kinds {
+            let mut numbers: Vec<u8> = kind.object_files.iter().map(|file| file.number).collect();
+            for directory in kind.subdirectories {
+                numbers.push(directory.number);
+                numbers.extend(directory.files.iter().chain(directory.member_files).map(|file| file.number));
+            }
+            assert_eq!(numbers.iter().collect::<BTreeSet<_>>().len(), numbers.len(), "{}", kind.name);
+        }
+    }
 }

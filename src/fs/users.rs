@@ -1,5 +1,6 @@
 //! `/users`: the users and their permissions.
 
+use super::core::qid::kind;
 use super::core::table::{CloneFile, FileContent, FileDef, KindTable, ObjectMeta, RequestContext};
 use super::core::tree::OpenMode;
 use super::core::verbs::{Attributes, Verb, VerbAction};
@@ -24,11 +25,12 @@ static OBJECT_FILES: &[FileDef] = &[
 ];
 
 pub(super) static KIND: KindTable = KindTable {
-    number: 5,
+    number: kind::USERS,
     name: "users",
     parent: None,
     files: FILES,
     object_files: OBJECT_FILES,
+    subdirectories: &[],
     numbered: false,
     find: |state, name| state.user_named(name).map(|u| u.id.0),
     object: |state, id| {

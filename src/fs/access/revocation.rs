@@ -38,7 +38,7 @@ impl Server {
                 self.sessions().terminate_matching(user_reason);
                 let is_deleted = |id, name: &str| current.user_named(name).is_none_or(|user| user.id != id);
                 let deleted = previous.users().filter(|user| is_deleted(user.id, &user.name));
-                deleted.for_each(|user| self.forget_errors(&user.name));
+                deleted.for_each(|user| self.forget_user(&user.name));
                 node_check_at.get_or_insert_with(|| Instant::now() + REMOVED_NODE_GRACE);
             }
             previous = current;
@@ -46,7 +46,9 @@ impl Server {
                 changed = changes.changed() => if changed.is_err() { return },
                 () = sleep_until(node_check_at.unwrap_or_else(Instant::now)), if node_check_at.is_some() => {
                     node_check_at = None;
-                    let node_reason = |session: &SessionInfo| self.revocation_reason(&previous, &previous, session).filter(|_| is_node(session));
+                    let node_reason = |session: &SessionInfo| {
+                        self.revocation_reason(&previous, &previous, session).filter(|_| is_node(session))
+                    };
                     self.sessions().terminate_matching(node_reason);
                 }
             }

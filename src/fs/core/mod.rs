@@ -1,19 +1,31 @@
-//! The machinery that all directories share: the `Tree` interface, file tables, qids, handles and streams.
+//! The machinery that all directories share. It names none of them: [`server::Server`] is given their tables.
+//!
+//! [`tree`] is the interface that the frontends serve, and `dispatch` implements it with one module per operation:
+//! `walk`, `stat`, `readdir`, `open` and `remove`. Each starts by turning a qid path into table rows (`resolve`). The
+//! remaining modules are the handles of open files, and their parts.
 
-mod directories;
+mod command_files;
+mod dispatch;
 pub(super) mod error_replay;
 pub(super) mod events;
 pub(super) mod exclusive;
 pub(super) mod handles;
 pub(super) mod listing;
 mod on_close;
+mod open;
+pub(super) mod permissions;
 pub(super) mod qid;
+mod readdir;
+mod recent_errors;
+mod remove;
 pub(super) mod reply_buffer;
+mod resolve;
 pub(super) mod server;
-pub(super) mod stats;
+mod stat;
 pub(super) mod streams;
-pub(super) mod subdirectories;
 pub(super) mod table;
 mod text_cache;
+mod text_files;
 pub mod tree;
 pub(super) mod verbs;
+mod walk;

@@ -4,6 +4,7 @@
 use crate::engine::Engine;
 use crate::engine::state::{Command, Principal};
 use crate::text::Code;
+use crate::util::backoff::Backoff;
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -15,11 +16,11 @@ use tokio_util::sync::CancellationToken;
 const QUEUE_MAX: usize = 65_536;
 /// Commands submitted concurrently.
 const BATCH_MAX: usize = 64;
-/// The delay after a transient failure.
-const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// The delays after transient failures. No single event ends them all: the cause may be a lost quorum or a full disk.
+const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(1));
 
 #[derive(Debug, Default)]
-pub(crate) struct OnCloseQueue {
+pub(super) struct OnCloseQueue {
     queue: Mutex<VecDeque<(Principal, Command)>>,
     queued: Notify,
     shutting_down: AtomicBool,
@@ -31,15 +32,15 @@ impl OnCloseQueue {
     }
 
     /// Ignores further commands. Handles dropped during shutdown must not count as closed by their users.
-    pub(crate) fn shut_down(&self) {
+    pub(super) fn shut_down(&self) {
         self.shutting_down.store(true, Ordering::SeqCst);
     }
 
-    pub(crate) fn is_shutting_down(&self) -> bool {
+    pub(super) fn is_shutting_down(&self) -> bool {
         self.shutting_down.load(Ordering::SeqCst)
     }
 
-    pub(crate) fn push(&self, by: Principal, command: Command) {
+    pub(super) fn push(&self, by: Principal, command: Command) {
         if self.is_shutting_down() {
             return;
         }
@@ -54,7 +55,8 @@ impl OnCloseQueue {
     }
 
     /// Submits queued commands until `stop`.
-    pub(crate) async fn run(&self, engine: &Engine, stop: CancellationToken) {
+    pub(super) async fn run(&self, engine: &Engine, stop: CancellationToken) {
+        let mut backoff = RETRY_BACKOFF;
         loop {
             let batch: Vec<(Principal, Command)> = {
                 let mut queue = self.queue();
@@ -82,9 +84,11 @@ impl OnCloseQueue {
             }
             if retry {
                 tokio::select! {
-                    () = tokio::time::sleep(RETRY_DELAY) => {}
+                    () = tokio::time::sleep(backoff.next_delay()) => {}
                     () = stop.cancelled() => return,
                 }
+            } else {
+                backoff.reset();
             }
         }
     }

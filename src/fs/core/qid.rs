@@ -16,6 +16,18 @@
 
 use super::tree::QidPath;
 
+/// The numbers of the kinds of object. They must never change or be reused.
+pub(crate) mod kind {
+    pub(crate) const VMS: u8 = 1;
+    pub(crate) const NODES: u8 = 2;
+    pub(crate) const IPAM: u8 = 3;
+    pub(crate) const IMAGES: u8 = 4;
+    pub(crate) const USERS: u8 = 5;
+    pub(crate) const JOBS: u8 = 6;
+    pub(crate) const QUEUES: u8 = 7;
+    pub(crate) const ADAPTERS: u8 = 8;
+}
+
 /// The root's kind.
 pub(crate) const ROOT: u8 = 0;
 /// The file number of the link with an object's name.
@@ -27,7 +39,7 @@ const MEMBER_FLAG: u8 = 1 << 6;
 /// The width of the object id in a member's path.
 const PARENT_BITS: u32 = 28;
 /// The highest id of an object that can have members.
-pub(super) const PARENT_MAX: u64 = (1 << PARENT_BITS) - 1;
+const PARENT_MAX: u64 = (1 << PARENT_BITS) - 1;
 /// The highest member number.
 pub(crate) const MEMBER_MAX: u64 = OBJECT_MASK >> PARENT_BITS;
 
@@ -48,6 +60,17 @@ impl QidParts {
     /// The path of an object's file, or of the object's directory if `file` is 0.
     pub(crate) fn new(kind: u8, file: u8, object: u64) -> QidParts {
         QidParts { kind, file, object, member: 0 }
+    }
+
+    /// Whether the path refers to an object or lies in one.
+    pub(super) fn is_in_object(self) -> bool {
+        self.kind != ROOT && self.object != 0
+    }
+
+    /// The path of a member of this subdirectory; `None` if the numbers do not fit.
+    pub(super) fn member_path(self, member: u64) -> Option<QidPath> {
+        let fits = self.object <= PARENT_MAX && (1..=MEMBER_MAX).contains(&member);
+        fits.then(|| QidParts { member, ..self }.pack())
     }
 
     pub(crate) fn unpack(qid_path: QidPath) -> QidParts {

@@ -1,6 +1,7 @@
 //! The types of the static directory tables. A file is one row, and each kind of object has a table of files.
 
 use super::listing::Listing;
+use super::qid::QidParts;
 use super::server::Server;
 use super::tree::{self, Caller, Handle, OpenMode};
 use super::verbs::Verb;
@@ -9,13 +10,61 @@ use crate::text::Refusal;
 use crate::util::clock::HybridTime;
 use std::sync::Arc;
 
+/// The tables of a whole tree.
+pub(crate) struct Layout {
+    /// The files of the root directory.
+    pub(crate) files: &'static [FileDef],
+    /// The kinds of object, in listing order.
+    pub(crate) kinds: &'static [&'static KindTable],
+}
+
+impl Layout {
+    pub(crate) fn kind(&self, number: u8) -> Option<&'static KindTable> {
+        self.kinds.iter().copied().find(|kind| kind.number == number)
+    }
+
+    /// The kinds whose directories are in the directory of the kind `parent`, or with `None` in the root.
+    pub(crate) fn kinds_in(&self, parent: Option<u8>) -> impl Iterator<Item = &'static KindTable> {
+        self.kinds.iter().copied().filter(move |kind| kind.parent == parent)
+    }
+
+    /// Every directory, in listing order.
+    pub(crate) fn directories(&self) -> Vec<Directory> {
+        let mut all = vec![Directory { path: String::new(), owner: None, files: self.files }];
+        for kind in self.kinds {
+            let parent = kind.parent.and_then(|parent| self.kind(parent)).map(|parent| format!("/{}", parent.name));
+            let path = format!("{}/{}", parent.unwrap_or_default(), kind.name);
+            let object = format!("{path}/{}", if kind.numbered { "ID" } else { "NAME" });
+            let owner = Some(kind.number);
+            all.push(Directory { path, owner: None, files: kind.files });
+            all.push(Directory { path: object.clone(), owner, files: kind.object_files });
+            for subdirectory in kind.subdirectories {
+                let path = format!("{object}/{}", subdirectory.name);
+                let member = format!("{path}/{}", subdirectory.member_label);
+                all.push(Directory { path, owner, files: subdirectory.files });
+                all.push(Directory { path: member, owner, files: subdirectory.member_files });
+            }
+        }
+        all
+    }
+}
+
+/// A directory, as the documentation shows it.
+pub(crate) struct Directory {
+    /// The path with placeholders, such as `/vms/ID`. It is empty for the root.
+    pub(crate) path: String,
+    /// The kind of the object that the files belong to; `None` if they belong to the cluster.
+    pub(crate) owner: Option<u8>,
+    pub(crate) files: &'static [FileDef],
+}
+
 /// One row of a directory's table.
 pub(crate) struct FileDef {
     /// The file's number in qid paths. It must never change or be reused.
     pub(crate) number: u8,
     pub(crate) name: &'static str,
     pub(crate) content: FileContent,
-    /// A one-line description for the README.
+    /// A one-line description for the README and the reference.
     pub(crate) help: &'static str,
 }
 
@@ -33,6 +82,31 @@ impl FileDef {
             | FileContent::NodeLocal(_)
             | FileContent::Ctl(_)
             | FileContent::Replaceable(_) => tree::FileKind::File,
+        }
+    }
+
+    /// The right needed to read the file; `None` if it is enough to see it. Nodes may read all files.
+    pub(crate) fn read_right(&self) -> Option<Operation> {
+        match self.content {
+            FileContent::AdminOnly(..) => Some(Operation::Administer),
+            FileContent::Restricted(_) | FileContent::Blob(_) => Some(Operation::Control),
+            _ => None,
+        }
+    }
+
+    /// The right needed to write the file; `None` if it is read-only.
+    pub(crate) fn write_right(&self, in_object: bool) -> Option<Operation> {
+        match &self.content {
+            FileContent::Text(_) | FileContent::Listing(_) | FileContent::Live(_) | FileContent::NodeLocal(_) => None,
+            FileContent::AdminOnly(_, false) => None,
+            FileContent::Restricted(_) => Some(Operation::Control),
+            FileContent::AdminOnly(_, true) => Some(Operation::Administer),
+            FileContent::Ctl(_) if in_object => Some(Operation::Control),
+            FileContent::Ctl(_) => Some(Operation::Administer),
+            FileContent::Replaceable(file) => Some(file.right),
+            FileContent::New(file) => Some(file.right),
+            FileContent::Blob(_) => Some(Operation::Control),
+            FileContent::Stream(_, right) => *right,
         }
     }
 }
@@ -106,9 +180,16 @@ pub(crate) struct RequestContext<'a> {
     pub(crate) member: u64,
 }
 
+impl<'a> RequestContext<'a> {
+    pub(super) fn new(server: &'a Server, state: &'a Arc<State>, caller: &'a Caller, parts: QidParts) -> Self {
+        let object = if parts.is_in_object() { parts.object } else { 0 };
+        RequestContext { server, state, caller, object, member: parts.member }
+    }
+}
+
 /// The table of one kind of object, and of its directory.
 pub(crate) struct KindTable {
-    /// The kind's number in qid paths. It must never change.
+    /// The kind's number in qid paths, from [`kind`](super::qid::kind).
     pub(crate) number: u8,
     pub(crate) name: &'static str,
     /// The number of the kind whose directory contains this one; `None` for the root.
@@ -117,6 +198,8 @@ pub(crate) struct KindTable {
     pub(crate) files: &'static [FileDef],
     /// The files of each object.
     pub(crate) object_files: &'static [FileDef],
+    /// The directories inside each object, ordered by number.
+    pub(crate) subdirectories: &'static [&'static Subdirectory],
     /// Whether object directories are named by id, with a link for the name. Otherwise they are named by name.
     pub(crate) numbered: bool,
     /// Looks up an object's id by name.
@@ -131,6 +214,50 @@ pub(crate) struct KindTable {
     pub(crate) entity: ObjectKind,
     /// The command that implements rmdir of an object; `None` if it is not supported.
     pub(crate) delete: fn(&State, u64) -> Option<Command>,
+}
+
+impl KindTable {
+    /// The subdirectory that a qid path of this kind refers to or lies in.
+    pub(super) fn subdirectory_at(&self, parts: QidParts) -> Option<&'static Subdirectory> {
+        self.subdirectories.iter().copied().filter(|_| parts.object != 0).find(|directory| {
+            let mut files = directory.files.iter().chain(directory.member_files);
+            directory.number == parts.file || files.any(|file| file.number == parts.file)
+        })
+    }
+}
+
+/// The table of a directory inside an object, such as `vms/ID/exec`. It has fixed files and a changing set of members.
+/// A member is a directory with fixed files of its own. All these files share one range of numbers with the files of the
+/// object.
+pub(crate) struct Subdirectory {
+    /// Its file number, which its members' directories have too.
+    pub(crate) number: u8,
+    pub(crate) name: &'static str,
+    pub(crate) files: &'static [FileDef],
+    /// The placeholder for a member's name in the README.
+    pub(crate) member_label: &'static str,
+    pub(crate) member_files: &'static [FileDef],
+    /// The numbers and names of the members that the caller sees, ordered by number.
+    pub(crate) members: fn(&MemberScope<'_>) -> Vec<(u64, String)>,
+    /// The number of the member with this name.
+    pub(crate) find: fn(&MemberScope<'_>, &str) -> Option<u64>,
+    /// The name of the member with this number, if the caller sees it.
+    pub(crate) member_name: fn(&MemberScope<'_>, u64) -> Option<String>,
+}
+
+impl Subdirectory {
+    /// The files of the subdirectory or of a member, whichever `parts` lies in.
+    pub(super) fn files_at(&self, parts: QidParts) -> &'static [FileDef] {
+        if parts.member == 0 { self.files } else { self.member_files }
+    }
+}
+
+/// The context of a member lookup.
+pub(crate) struct MemberScope<'a> {
+    pub(crate) server: &'a Server,
+    pub(crate) state: &'a State,
+    pub(crate) caller: &'a Caller,
+    pub(crate) object: u64,
 }
 
 /// An iterator over object ids and names.

@@ -1,14 +1,7 @@
 //! A cache of rendered texts. One read of a file needs its text several times (for the size, then the bytes), and many
 //! clients read the same files.
 
-use super::handles::render;
-use super::qid::QidParts;
-use super::server::Server;
-use super::table::{FileContent, FileDef, RequestContext};
 use super::tree::QidPath;
-use crate::engine::state::State;
-use crate::fs::root::KINDS;
-use crate::text::Refusal;
 use bytes::Bytes;
 use std::sync::{Mutex, PoisonError};
 
@@ -25,7 +18,7 @@ const SHORT_SLOTS: usize = 512;
 /// A file, the sequence number of the last change to its objects, and its text.
 type CachedText = (QidPath, u64, Bytes);
 
-pub(crate) struct TextCache {
+pub(super) struct TextCache {
     long: Mutex<Vec<CachedText>>,
     short: Box<[Mutex<Option<CachedText>>]>,
 }
@@ -49,7 +42,7 @@ impl TextCache {
     }
 
     /// The cached text of a file at this sequence number.
-    pub(crate) fn get(&self, qid_path: QidPath, seq: u64) -> Option<Bytes> {
+    pub(super) fn get(&self, qid_path: QidPath, seq: u64) -> Option<Bytes> {
         if let Some(slot) = self.short(qid_path) {
             let cached = slot.lock().unwrap_or_else(PoisonError::into_inner);
             if let Some((.., text)) = cached.as_ref().filter(|entry| has_key(entry, qid_path, seq)) {
@@ -61,7 +54,7 @@ impl TextCache {
     }
 
     /// Caches a text, unless a newer one of the same file is cached.
-    pub(crate) fn insert(&self, qid_path: QidPath, seq: u64, text: &Bytes) {
+    pub(super) fn insert(&self, qid_path: QidPath, seq: u64, text: &Bytes) {
         if text.len() > BYTES_MAX {
             return;
         }
@@ -81,39 +74,6 @@ impl TextCache {
         cached.retain(|(p, ..)| *p != qid_path);
         cached.insert(0, (qid_path, seq, text.clone()));
         cached.truncate(LONG_SLOTS);
-    }
-}
-
-impl Server {
-    /// The sequence number that versions a text: that of the last change to its objects. `None` if the text depends on
-    /// more than those.
-    pub(super) fn text_version(state: &State, qid_path: QidPath, file: &FileDef) -> Option<u64> {
-        let parts = QidParts::unpack(qid_path);
-        let kind = KINDS
-            .iter()
-            .find(|k| k.number == parts.kind)
-            .filter(|_| matches!(file.content, FileContent::Text(_) | FileContent::Listing(_)))?;
-        match parts.object {
-            0 => Some(state.directory(kind.entity).objects.seq),
-            id => (kind.object)(state, id).map(|object| object.changed_seq),
-        }
-    }
-
-    /// The text of a finite file, from the cache if possible.
-    pub(super) fn text_of(
-        &self,
-        request: &RequestContext<'_>,
-        qid_path: QidPath,
-        file: &'static FileDef,
-    ) -> Result<Bytes, Refusal> {
-        // An unversioned text is rendered each time.
-        let Some(seq) = Server::text_version(request.state, qid_path, file) else { return render(file, request) };
-        if let Some(text) = self.text_cache().get(qid_path, seq) {
-            return Ok(text);
-        }
-        let text = render(file, request)?;
-        self.text_cache().insert(qid_path, seq, &text);
-        Ok(text)
     }
 }
 

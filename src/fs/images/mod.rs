@@ -3,6 +3,7 @@
 mod data;
 mod new;
 
+use super::core::qid::kind;
 use super::core::streams;
 use super::core::table::{FileContent, FileDef, KindTable, ObjectMeta, RequestContext};
 use super::core::tree::{Handle, OpenMode};
@@ -44,11 +45,12 @@ fn by_id(state: &State, id: u64) -> Option<&Image> {
 }
 
 pub(super) static KIND: KindTable = KindTable {
-    number: 4,
+    number: kind::IMAGES,
     name: "images",
     parent: None,
     files: FILES,
     object_files: OBJECT_FILES,
+    subdirectories: &[],
     numbered: false,
     find: |state, name| state.image_named(name).map(|i| i.id.0),
     object: |state, id| {

@@ -2,6 +2,7 @@
 
 use crate::engine::state::job::adapters::isolations_of;
 use crate::engine::state::{AdapterRecord, AdapterVerb, Command, Node, ObjectKind, State};
+use crate::fs::core::qid::kind;
 use crate::fs::core::table::{FileContent, FileDef, KindTable, ObjectMeta, RequestContext};
 use crate::fs::core::tree::gone;
 use crate::fs::core::verbs::{Verb, VerbAction};
@@ -21,11 +22,12 @@ static OBJECT_FILES: &[FileDef] = &[
 ];
 
 pub(crate) static KIND: KindTable = KindTable {
-    number: 8,
+    number: kind::ADAPTERS,
     name: "adapters",
     parent: None,
     files: FILES,
     object_files: OBJECT_FILES,
+    subdirectories: &[],
     numbered: false,
     find: State::adapter_named,
     object: |state, number| {

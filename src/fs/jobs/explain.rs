@@ -1,6 +1,7 @@
 //! Each user's last reply from `jobs/ctl`, so that it can be read back after the file is reopened.
 
 use crate::fs::access::per_user::PerUser;
+use crate::fs::core::server::Extension;
 use crate::fs::core::tree::Caller;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
@@ -20,18 +21,19 @@ impl ExplainCache {
 
     /// Replaces the user's reply. An oversized reply clears it, so that the previous one is not mistaken for the new
     /// one.
-    pub(crate) fn store(&self, caller: &Caller, reply: &str) {
+    pub(super) fn store(&self, caller: &Caller, reply: &str) {
         let fits = reply.len() <= BYTES_MAX;
         *self.lock().touch(caller) = if fits { reply.to_owned() } else { String::new() };
     }
 
     /// The user's last reply; empty if there is none.
-    pub(crate) fn last_reply(&self, caller: &Caller) -> String {
+    pub(super) fn last_reply(&self, caller: &Caller) -> String {
         self.lock().get(caller).cloned().unwrap_or_default()
     }
+}
 
-    /// See [`PerUser::forget`].
-    pub(crate) fn forget(&self, user: &str) {
+impl Extension for ExplainCache {
+    fn forget_user(&self, user: &str) {
         self.lock().forget(user);
     }
 }

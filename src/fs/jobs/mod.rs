@@ -10,6 +10,7 @@ mod routes;
 mod streams;
 
 use super::core::events;
+use super::core::qid::kind;
 use super::core::table::{CloneFile, FileContent, FileDef, KindTable, ObjectMeta, ReplaceableFile, RequestContext};
 use super::core::verbs::{Attributes, Verb, VerbAction};
 use crate::engine::adapters::OutputStream;
@@ -125,11 +126,12 @@ static OBJECT_FILES: &[FileDef] = &[
 ];
 
 pub(super) static KIND: KindTable = KindTable {
-    number: 6,
+    number: kind::JOBS,
     name: "jobs",
     parent: None,
     files: FILES,
     object_files: OBJECT_FILES,
+    subdirectories: &[],
     numbered: true,
     find: |_, _| None,
     object: |state, id| {

@@ -2,6 +2,7 @@
 
 use crate::engine::state::queue::settings::SETTABLE;
 use crate::engine::state::{Command, ObjectKind, Operation, QueueChanges, QueueVerb, State};
+use crate::fs::core::qid::kind;
 use crate::fs::core::table::{CloneFile, FileContent, FileDef, KindTable, ObjectMeta, RequestContext};
 use crate::fs::core::tree::{OpenMode, gone};
 use crate::fs::core::verbs::{Attributes, Verb, VerbAction};
@@ -36,11 +37,12 @@ static OBJECT_FILES: &[FileDef] = &[
 ];
 
 pub(crate) static KIND: KindTable = KindTable {
-    number: 7,
+    number: kind::QUEUES,
     name: "queues",
-    parent: Some(super::KIND.number),
+    parent: Some(kind::JOBS),
     files: FILES,
     object_files: OBJECT_FILES,
+    subdirectories: &[],
     numbered: false,
     find: State::queue_named,
     object: |state, number| {

@@ -1,5 +1,6 @@
 //! `jobs/ctl`: a dry run of job routing, which explains where a job would go without creating it.
 
+use super::explain::ExplainCache;
 use crate::fs::core::handles::OpenContext;
 use crate::fs::core::reply_buffer::ReplyBuffer;
 use crate::fs::core::table::RequestContext;
@@ -15,12 +16,14 @@ const USAGE: &str = "# explain ATTR=VALUE ...   attributes as for jobs/new: show
 const LINES_MAX: usize = 16;
 
 pub(crate) fn open(request: &RequestContext<'_>, mode: OpenMode) -> Result<Arc<dyn Handle>, Refusal> {
-    Ok(Arc::new(ExplainHandle { open: OpenContext::of(request), mode, reply: ReplyBuffer::default() }))
+    let replies = request.server.extension()?;
+    Ok(Arc::new(ExplainHandle { open: OpenContext::of(request), mode, replies, reply: ReplyBuffer::default() }))
 }
 
 struct ExplainHandle {
     open: OpenContext,
     mode: OpenMode,
+    replies: Arc<ExplainCache>,
     reply: ReplyBuffer,
 }
 
@@ -54,17 +57,16 @@ impl ExplainHandle {
 impl Handle for ExplainHandle {
     fn read(&self, _offset: u64, count: usize) -> Completion<Bytes> {
         // A reply to a write on an earlier open, as with two shell commands, is shown below the usage.
-        let usage =
-            || Bytes::from(format!("{USAGE}{}", self.open.server.explain_cache().last_reply(&self.open.caller)));
+        let usage = || Bytes::from(format!("{USAGE}{}", self.replies.last_reply(&self.open.caller)));
         self.reply.read(count, usage)
     }
 
     fn write(&self, _offset: u64, data: Bytes) -> Completion<usize> {
         // After a rejected write there must be no reply to read.
         self.reply.set(String::new());
-        self.open.server.explain_cache().store(&self.open.caller, "");
+        self.replies.store(&self.open.caller, "");
         Completion::Now(self.open.record_error(self.explain(&data)).map(|text| {
-            self.open.server.explain_cache().store(&self.open.caller, &text);
+            self.replies.store(&self.open.caller, &text);
             self.reply.set(text);
             data.len()
         }))

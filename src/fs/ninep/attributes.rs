@@ -1,6 +1,8 @@
 //! The 9P2000.L attribute messages: getattr, setattr, statfs and readlink.
 
-use super::session::{NinepSession, RequestError, Responder, frontend_error, qid};
+use super::error::{RequestError, frontend_error};
+use super::responder::{Responder, qid};
+use super::session::NinepSession;
 use crate::fs::core::tree::{CreateKind, FileKind, QidInfo, Stat};
 use crate::ninep::linux::{self, Attributes, getattr, setattr};
 use crate::ninep::{IO_HEADER_BYTES, Reply};

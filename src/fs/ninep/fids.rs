@@ -1,7 +1,7 @@
 //! The fid table of one session.
 
+use super::error::{RequestError, frontend_error};
 use super::limits::FIDS_MAX;
-use super::session::{RequestError, frontend_error};
 use crate::fs::core::tree::{Caller, FileKind, Handle, OpenMode, QidPath};
 use crate::text::Code;
 use std::collections::HashMap;

@@ -1,8 +1,11 @@
 //! The 9P file operations: open, read, write, readdir and remove.
 
+use super::error::{RequestError, frontend_error};
 use super::fids::{DirCursor, Fid, OpenFid};
 use super::pending::{RequestFuture, RequestKind, RequestResult};
-use super::session::{NinepSession, RequestError, Responder, check_name, frontend_error, qid, qid_kind};
+use super::responder::{Responder, qid, qid_kind};
+use super::session::NinepSession;
+use super::walk::check_name;
 use crate::fs::core::tree::{Completion, DirEntry, FileKind, Handle, OpenMode, OpenedFile, QidPath};
 use crate::ninep::field::Field;
 use crate::ninep::{self, Dialect, Qid, Reply, linux};

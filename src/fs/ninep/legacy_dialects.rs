@@ -1,7 +1,10 @@
 //! The messages specific to 9P2000 and 9P2000.u: Topen, Tcreate, Tstat, Twstat, and Tread of a directory.
 
+use super::error::{RequestError, frontend_error};
 use super::fids::{DirCursor, Fid, OpenFid};
-use super::session::{NinepSession, RequestError, Responder, check_name, frontend_error, qid};
+use super::responder::{Responder, qid};
+use super::session::NinepSession;
+use super::walk::check_name;
 use crate::fs::core::tree;
 use crate::fs::core::tree::{CreateKind, FileKind, OpenMode, QidInfo, QidPath, Tree};
 use crate::ninep::field::Field;

@@ -7,6 +7,8 @@ mod attributes;
 mod auth;
 mod connection;
 mod counting_stream;
+mod deferred;
+mod error;
 mod fids;
 mod files;
 mod legacy_dialects;
@@ -14,13 +16,14 @@ pub mod limits;
 mod listener;
 mod peer;
 mod pending;
+mod responder;
 mod session;
 mod sock_diag;
+mod walk;
 
 pub use listener::ListenError;
 
-use super::access::sessions::Sessions;
-use super::access::sessions::USERS_CONNECTIONS_MAX;
+use super::access::sessions::{Sessions, USERS_CONNECTIONS_MAX};
 use super::core::tree::Tree;
 use crate::ninep::identity::{Identity, IdentityError};
 use crate::ninep::tls;

@@ -3,12 +3,14 @@
 mod invitations;
 mod log_feed;
 mod render;
+mod stats;
 
+use super::core::qid::kind;
 use super::core::server::Server;
 use super::core::table::{FileContent, FileDef, KindTable, ObjectMeta, RequestContext};
 use super::core::tree::{Handle, OpenMode};
 use super::core::verbs::{Attributes, Verb, VerbAction};
-use super::core::{events, stats, streams};
+use super::core::{events, streams};
 use super::forward;
 use crate::engine::state::vm::constraints::parse_labels;
 use crate::engine::state::{Command, Node, NodeChanges, NodeId, NodeScheduleState, NodeVerb, ObjectKind, Operation};
@@ -64,17 +66,18 @@ static OBJECT_FILES: &[FileDef] = &[
     FileDef {
         number: 8,
         name: "stats",
-        content: FileContent::Stream(stats::open_node, None),
+        content: FileContent::Stream(stats::open, None),
         help: "how busy its host is: load, memory, disk",
     },
 ];
 
 pub(super) static KIND: KindTable = KindTable {
-    number: 2,
+    number: kind::NODES,
     name: "nodes",
     parent: None,
     files: FILES,
     object_files: OBJECT_FILES,
+    subdirectories: &[],
     numbered: false,
     find: |state, name| state.node_named(name).map(|n| n.id.0),
     object: |state, id| {

@@ -7,11 +7,13 @@ pub(super) mod exec;
 mod ip;
 mod publish;
 mod render;
+mod stats;
 pub(super) mod userdata;
 
+use super::core::qid::kind;
 use super::core::table::{CloneFile, FileContent, FileDef, KindTable, ObjectMeta, RequestContext};
 use super::core::verbs::{Attributes, Verb, VerbAction};
-use super::core::{events, stats, streams};
+use super::core::{events, streams};
 use crate::engine::state::{Command, Conditions, ObjectKind, Operation, VmId, VmVerb};
 use crate::text::{Refusal, duration};
 
@@ -87,7 +89,7 @@ static OBJECT_FILES: &[FileDef] = &[
     FileDef {
         number: 11,
         name: "stats",
-        content: FileContent::Stream(stats::open_vm, None),
+        content: FileContent::Stream(stats::open, None),
         help: "its resource usage: CPU, memory, disk, network",
     },
     FileDef {
@@ -112,11 +114,12 @@ static OBJECT_FILES: &[FileDef] = &[
 ];
 
 pub(super) static KIND: KindTable = KindTable {
-    number: 1,
+    number: kind::VMS,
     name: "vms",
     parent: None,
     files: FILES,
     object_files: OBJECT_FILES,
+    subdirectories: &[&exec::DIRECTORY],
     numbered: true,
     find: |state, name| state.vm_named(name).map(|vm| vm.id.0),
     object: |state, id| {

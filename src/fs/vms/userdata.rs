@@ -6,7 +6,7 @@
 
 use crate::engine::state::{Command, Conditions, Principal, State, VmId, VmVerb};
 use crate::fs::core::handles::{OpenContext, not_open_for};
-use crate::fs::core::server::Server;
+use crate::fs::core::server::{Extension, Server};
 use crate::fs::core::table::RequestContext;
 use crate::fs::core::tree::{Caller, Completion, Handle, OpenMode, gone};
 use crate::text::{Refusal, userdata};
@@ -47,9 +47,19 @@ impl Default for Drafts {
     }
 }
 
+impl Extension for Drafts {
+    fn run<'a>(&'a self, server: &'a Server, stop: CancellationToken) -> BoxFuture<'a, ()> {
+        self.commit_closed(server, stop).boxed()
+    }
+
+    fn before_submit<'a>(&'a self, commands: &'a [(usize, Command)]) -> BoxFuture<'a, Result<(), Refusal>> {
+        self.before_start(commands).boxed()
+    }
+}
+
 impl Drafts {
     /// Commits the drafts of closed files, until `stop`.
-    pub(crate) async fn run(&self, server: &Server, stop: CancellationToken) {
+    async fn commit_closed(&self, server: &Server, stop: CancellationToken) {
         let mut to_commit = self.to_commit.lock().await;
         let mut commits = FuturesUnordered::new();
         loop {
@@ -59,6 +69,23 @@ impl Drafts {
                 () = stop.cancelled() => return,
             }
         }
+    }
+
+    /// Waits until the user data that was written to the VMs that these commands start has been committed.
+    ///
+    /// # Errors
+    /// EBUSY if a file is still open for writing. The error of a failed close, once.
+    async fn before_start(&self, commands: &[(usize, Command)]) -> Result<(), Refusal> {
+        for (_, command) in commands {
+            let Command::Vm { vm, verb: VmVerb::Start | VmVerb::Restart, .. } = command else { continue };
+            let Some(lock) = self.existing_lock(*vm) else { continue };
+            let mut close_error = timeout(LOCK_TIMEOUT, lock.lock()).await.map_err(|_| still_open(*vm))?;
+            if let Some(error) = close_error.take() {
+                let advice = "write userdata again, or repeat the command to use the previous user data";
+                return Err(Refusal::new(error.code, format!("VM {vm} was not started: {error}; {advice}")));
+            }
+        }
+        Ok(())
     }
 
     fn existing_lock(&self, vm: VmId) -> Option<Lock> {
@@ -72,23 +99,6 @@ impl Drafts {
         locks.retain(|vm, lock| Arc::strong_count(lock) > 1 || has_error(lock) && state.vm(*vm).is_some());
         locks.entry(vm).or_default().clone()
     }
-}
-
-/// Waits until the user data that was written to the VMs that these commands start has been committed.
-///
-/// # Errors
-/// EBUSY if a file is still open for writing. The error of a failed close, once.
-pub(crate) async fn before_start(open: &OpenContext, commands: &[(usize, Command)]) -> Result<(), Refusal> {
-    for (_, command) in commands {
-        let Command::Vm { vm, verb: VmVerb::Start | VmVerb::Restart, .. } = command else { continue };
-        let Some(lock) = open.server.userdata().existing_lock(*vm) else { continue };
-        let mut close_error = timeout(LOCK_TIMEOUT, lock.lock()).await.map_err(|_| still_open(*vm))?;
-        if let Some(error) = close_error.take() {
-            let advice = "write userdata again, or repeat the command to use the previous user data";
-            return Err(Refusal::new(error.code, format!("VM {vm} was not started: {error}; {advice}")));
-        }
-    }
-    Ok(())
 }
 
 fn still_open(vm: VmId) -> Refusal {
@@ -112,9 +122,9 @@ struct Draft {
 }
 
 impl Draft {
-    fn new(request: &RequestContext<'_>, mode: OpenMode) -> Draft {
+    fn new(request: &RequestContext<'_>, drafts: &Drafts, mode: OpenMode) -> Draft {
         let vm = VmId(request.object);
-        let lock = request.server.userdata().lock_for_writing(request.state, vm);
+        let lock = drafts.lock_for_writing(request.state, vm);
         let mut lock = maybe_done(tokio::task::unconstrained(lock.lock_owned()).boxed());
         // The first poll joins the lock's queue, so drafts are committed in the order of their opens.
         (&mut lock).now_or_never();
@@ -152,7 +162,7 @@ impl Draft {
     }
 
     /// Validates at once, so that `err` has the error as soon as possible, and queues the commit.
-    fn close(mut self, server: &Server) {
+    fn close(mut self, server: &Server, drafts: &Drafts) {
         if self.write_error.is_some() || server.is_shutting_down() {
             return;
         }
@@ -161,7 +171,7 @@ impl Draft {
             Some(Err(error)) => self.finish(server, Err(error)),
             Some(Ok(text)) => {
                 self.contents = Some(text.into_bytes());
-                if let Err(full) = server.userdata().closed.try_send(self) {
+                if let Err(full) = drafts.closed.try_send(self) {
                     let error = Refusal::again("userdata was not saved: too many commits are waiting");
                     full.into_inner().finish(server, Err(error));
                 }
@@ -193,10 +203,12 @@ impl Draft {
 }
 
 pub(super) fn open(request: &RequestContext<'_>, mode: OpenMode) -> Result<Arc<dyn Handle>, Refusal> {
-    let draft = Mutex::new(mode.write.then(|| Draft::new(request, mode)));
+    let drafts = request.server.extension::<Drafts>()?;
+    let draft = Mutex::new(mode.write.then(|| Draft::new(request, &drafts, mode)));
     Ok(Arc::new(UserdataHandle(Arc::new(OpenFile {
         open: OpenContext::of(request),
         mode,
+        drafts,
         unread: Mutex::default(),
         draft,
     }))))
@@ -207,6 +219,7 @@ struct UserdataHandle(Arc<OpenFile>);
 struct OpenFile {
     open: OpenContext,
     mode: OpenMode,
+    drafts: Arc<Drafts>,
     /// The rest of the text that the first read found.
     unread: Mutex<Option<Bytes>>,
     draft: Mutex<Option<Draft>>,
@@ -224,7 +237,7 @@ impl OpenFile {
 
     async fn committed_text(&self) -> Result<Bytes, Refusal> {
         let (server, vm) = (&self.open.server, VmId(self.open.object));
-        if let Some(lock) = server.userdata().existing_lock(vm).filter(|_| !self.mode.write) {
+        if let Some(lock) = self.drafts.existing_lock(vm).filter(|_| !self.mode.write) {
             // A writer that keeps the file open does not block readers: they get the previous text.
             drop(timeout(LOCK_TIMEOUT, lock.lock()).await);
         }
@@ -241,7 +254,7 @@ impl OpenFile {
 impl Drop for OpenFile {
     fn drop(&mut self) {
         if let Some(draft) = self.draft.get_mut().take() {
-            draft.close(&self.open.server);
+            draft.close(&self.open.server, &self.drafts);
         }
     }
 }

@@ -6,7 +6,7 @@ mod write;
 use crate::engine::ChunkReader;
 use crate::engine::state::{DiskId, Vm, VmId};
 use crate::fs::core::handles::{OpenContext, not_open_for};
-use crate::fs::core::server::is_node;
+use crate::fs::core::permissions::is_node;
 use crate::fs::core::table::RequestContext;
 use crate::fs::core::tree::{Completion, Handle, OpenMode, gone};
 use crate::fs::forward;

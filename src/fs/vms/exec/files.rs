@@ -1,6 +1,7 @@
 //! The open files of a session: `ctl`, `in`, `out`, `err` and `wait`.
 
 use super::ctl::{self, Verb};
+use super::registry::ExecSessions;
 use super::request::InputMode;
 use super::session::{Cursor, ExecOutput, SessionRef};
 use crate::engine::state::VmId;
@@ -46,7 +47,7 @@ pub(super) fn open_wait(request: &RequestContext<'_>, mode: OpenMode) -> OpenRes
 }
 
 fn open(request: &RequestContext<'_>, mode: OpenMode, name: &str, role: SessionFileRole) -> OpenResult {
-    let sessions = request.server.exec_sessions();
+    let sessions = request.server.extension::<ExecSessions>()?;
     if let Some(remote) = forward::open_vm_file(request, &format!("exec/{}/{name}", request.member), mode, None)? {
         return Ok(match (role, sessions.runtime.clone()) {
             (SessionFileRole::In, Some(runtime)) if mode.write => {

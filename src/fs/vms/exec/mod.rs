@@ -13,11 +13,9 @@ mod session;
 pub(crate) use registry::ExecSessions;
 
 use crate::engine::state::{AccessTarget, ActualState, Operation, VmId};
-use crate::fs::core::subdirectories::{MemberScope, Subdirectory};
-use crate::fs::core::table::{FileContent, FileDef};
+use crate::fs::core::table::{FileContent, FileDef, MemberScope, Subdirectory};
 
-pub(crate) static DIRECTORY: Subdirectory = Subdirectory {
-    kind: super::KIND.number,
+pub(super) static DIRECTORY: Subdirectory = Subdirectory {
     number: 16,
     name: "exec",
     files: FILES,
@@ -69,7 +67,8 @@ static SESSION_FILES: &[FileDef] = &[
 ];
 
 fn members(scope: &MemberScope<'_>) -> Vec<(u64, String)> {
-    let numbers = scope.server.exec_sessions().numbers(VmId(scope.object), &scope.caller.user);
+    let Ok(sessions) = scope.server.extension::<ExecSessions>() else { return Vec::new() };
+    let numbers = sessions.numbers(VmId(scope.object), &scope.caller.user);
     numbers.into_iter().filter_map(|number| Some((number, member_name(scope, number)?))).collect()
 }
 
@@ -85,7 +84,7 @@ fn member_name(scope: &MemberScope<'_>, number: u64) -> Option<String> {
         Some(node) if node != scope.server.node() => {
             matches!(vm.actual, ActualState::Running | ActualState::Paused | ActualState::Stopping)
         }
-        _ => scope.server.exec_sessions().get(vm.id, number, &scope.caller.user).is_some(),
+        _ => scope.server.extension::<ExecSessions>().ok()?.get(vm.id, number, &scope.caller.user).is_some(),
     };
     (exists && scope.state.may(&scope.caller.user, AccessTarget::Vm(vm.id), Operation::Control))
         .then(|| number.to_string())

@@ -1,6 +1,6 @@
 //! `vms/ID/exec/new`: the clone file that starts sessions.
 
-use super::registry::too_many;
+use super::registry::{ExecSessions, too_many};
 use super::request::{ExecRequest, USAGE};
 use super::session::{HostExecSession, SessionRef, guest_failure};
 use crate::engine::state::{ActualState, State, VmId};
@@ -84,7 +84,7 @@ fn check_ready(state: &State, id: VmId) -> Result<(), Refusal> {
 }
 
 async fn start_local(open: &OpenContext, vm: VmId, request: &ExecRequest) -> Result<(String, Started), Refusal> {
-    let slot = open.server.exec_sessions().reserve(vm)?;
+    let slot = open.server.extension::<ExecSessions>()?.reserve(vm)?;
     let guest = open.server.host().guest(vm).await?;
     let (command, lease) = guest.start_session(&request.spec).await.map_err(|error| match error {
         ClientError::Refused { errno } if errno == Code::NotFound.errno() => agent_too_old(vm),
@@ -94,7 +94,8 @@ async fn start_local(open: &OpenContext, vm: VmId, request: &ExecRequest) -> Res
     // Arguments may contain secrets.
     let program = request.spec.argv.first();
     tracing::info!(%vm, session = number, user = open.caller.user, ?program, "started an exec session");
-    let session = HostExecSession::spawn(slot, open.caller.user.clone(), request, command, lease);
+    let session =
+        HostExecSession::spawn(open.caller.user.clone(), request, command, lease, |session| slot.publish(session));
     Ok((format!("{number}\n"), Started::Local { _session: session }))
 }
 

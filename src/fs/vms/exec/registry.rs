@@ -3,6 +3,7 @@
 use super::session::HostExecSession;
 use crate::engine::state::VmId;
 use crate::fs::core::qid::MEMBER_MAX;
+use crate::fs::core::server::Extension;
 use crate::text::Refusal;
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -91,14 +92,17 @@ impl ExecSessions {
     }
 }
 
+impl Extension for ExecSessions {}
+
 impl Slot {
     pub(super) fn number(&self) -> u64 {
         self.key.1
     }
 
     /// Makes the started session visible.
-    pub(super) fn publish(&self, session: Arc<HostExecSession>) {
+    pub(super) fn publish(self, session: Arc<HostExecSession>) -> Slot {
         lock(&self.table).sessions.insert(self.key, Some(session));
+        self
     }
 }
 

@@ -1,6 +1,5 @@
 //! The host's side of one exec session, and the task that ends it.
 
-use super::registry::Slot;
 use super::request::{ExecRequest, InputMode};
 use crate::guest::client::{GuestCommandHandle, SessionLease};
 use crate::guest::exec_protocol::GuestExitReason;
@@ -94,13 +93,14 @@ pub(super) fn guest_failure(error: &ClientError) -> Refusal {
 }
 
 impl HostExecSession {
-    /// Publishes a command that the guest has started, and spawns the task that ends the session.
-    pub(super) fn spawn(
-        slot: Slot,
+    /// Creates the session of a command that the guest has started, and spawns the task that ends it. `publish` makes
+    /// the session visible, and returns a guard that is dropped at its end.
+    pub(super) fn spawn<G: Send + 'static>(
         user: String,
         request: &ExecRequest,
         command: GuestCommandHandle,
         lease: SessionLease,
+        publish: impl FnOnce(Arc<HostExecSession>) -> G,
     ) -> SessionRef {
         let (sender, queue) = mpsc::channel(QUEUED_WRITES_MAX);
         let session = Arc::new(HostExecSession {
@@ -118,11 +118,11 @@ impl HostExecSession {
             failure: OnceLock::new(),
         });
         let reference = SessionRef::new(session.clone());
-        slot.publish(session.clone());
+        let published = publish(session.clone());
         let linger = request.linger;
         tokio::spawn(async move {
             // Released however this task ends.
-            let _resources = (slot, lease, session.closed.clone().drop_guard());
+            let _resources = (published, lease, session.closed.clone().drop_guard());
             tokio::select! {
                 () = session.closed.cancelled() => {}
                 () = session.unused_for(linger) => {}

@@ -1,0 +1,83 @@
+//! The [`Tree`] implementation of [`Server`]. Each operation of any size has a module of its own.
+
+use super::qid::QidParts;
+use super::resolve::Resolved;
+use super::server::Server;
+use super::tree::{
+    Caller, Completion, CreateKind, Credential, DirEntry, OpenMode, OpenedFile, QidInfo, QidPath, Stat, Tree, gone,
+};
+use super::{open, permissions, readdir, remove, stat, walk};
+use crate::text::Refusal;
+
+impl Tree for Server {
+    fn caller(&self, credential: &Credential, authenticated_by: &'static str, dialect: &'static str) -> Caller {
+        permissions::caller(&self.state(), credential, authenticated_by, dialect)
+    }
+
+    fn admit(&self, credential: &Credential) -> Result<(), Refusal> {
+        permissions::admit(&self.state(), credential)
+    }
+
+    fn walk(&self, caller: &Caller, dir: QidPath, name: &str) -> Result<QidPath, Refusal> {
+        walk::walk(self, caller, dir, name)
+    }
+
+    fn name(&self, caller: &Caller, qid_path: QidPath) -> Result<String, Refusal> {
+        let state = self.state();
+        Ok(match self.resolve(&state, caller, qid_path)? {
+            Resolved::Root => "/".to_owned(),
+            Resolved::KindDir(kind) => kind.name.to_owned(),
+            Resolved::KindFile(_, file) | Resolved::File(file, ..) => file.name.to_owned(),
+            Resolved::Subdirectory(directory, _, member) => member.unwrap_or_else(|| directory.name.to_owned()),
+            Resolved::Object(kind, _) if kind.numbered => QidParts::unpack(qid_path).object.to_string(),
+            Resolved::Object(_, object) | Resolved::Link(object) => object.name.ok_or_else(gone)?,
+        })
+    }
+
+    fn stat(&self, caller: &Caller, qid_path: QidPath) -> Result<Stat, Refusal> {
+        stat::stat(self, caller, qid_path)
+    }
+
+    fn qid_info(&self, caller: &Caller, qid_path: QidPath) -> Result<QidInfo, Refusal> {
+        stat::qid_info(self, caller, qid_path)
+    }
+
+    fn readdir(
+        &self,
+        caller: &Caller,
+        dir: QidPath,
+        after: u64,
+        visit: &mut dyn FnMut(DirEntry) -> bool,
+    ) -> Result<(), Refusal> {
+        readdir::readdir(self, caller, dir, after, visit)
+    }
+
+    fn readlink(&self, caller: &Caller, qid_path: QidPath) -> Result<String, Refusal> {
+        match self.resolve(&self.state(), caller, qid_path)? {
+            Resolved::Link(_) => Ok(QidParts::unpack(qid_path).object.to_string()),
+            _ => Err(Refusal::invalid("invalid path: this is not a link")),
+        }
+    }
+
+    fn open(&self, caller: &Caller, qid_path: QidPath, mode: OpenMode) -> Result<OpenedFile, Refusal> {
+        open::open(self, caller, qid_path, mode)
+    }
+
+    fn remove(&self, caller: &Caller, dir: QidPath, name: &str, directory: bool) -> Completion<()> {
+        remove::remove(self, caller, dir, name, directory)
+    }
+
+    fn truncate(&self, caller: &Caller, qid_path: QidPath, size: u64) -> Result<(), Refusal> {
+        open::truncate(self, caller, qid_path, size)
+    }
+
+    fn refuse_create(&self, caller: &Caller, dir: QidPath, name: &str, creation: CreateKind) -> Refusal {
+        let refusal = remove::creation_error(self, caller, dir, name, creation);
+        self.record_error_for(caller, &refusal);
+        refusal
+    }
+
+    fn record_error(&self, caller: &Caller, refusal: &Refusal) {
+        self.record_error_for(caller, refusal);
+    }
+}

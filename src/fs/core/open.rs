@@ -1,0 +1,140 @@
+//! Opening a file: chooses the handle for its contents, and wraps it in the checks that all open files share.
+
+use super::command_files::{CloneHandle, CtlHandle, ReplaceableHandle};
+use super::error_replay::ErrorReplay;
+use super::handles::{OpenContext, not_open_for};
+use super::permissions::{check_open, check_write, recheck_read, recheck_write};
+use super::qid::QidParts;
+use super::resolve::Resolved;
+use super::server::Server;
+use super::table::{FileContent, FileDef, RequestContext};
+use super::text_files::TextHandle;
+use super::tree::{Caller, Completion, FileKind, Handle, OpenMode, OpenedFile, QidPath};
+use crate::engine::state::{AccessTarget, Operation};
+use crate::fs::access::open_quota::QuotaGuard;
+use crate::fs::forward;
+use crate::text::{Code, Refusal};
+use bytes::Bytes;
+use std::sync::Arc;
+
+pub(super) fn open(server: &Server, caller: &Caller, qid_path: QidPath, mode: OpenMode) -> Result<OpenedFile, Refusal> {
+    let state = server.state();
+    let file = match server.resolve(&state, caller, qid_path)? {
+        Resolved::KindFile(_, file) | Resolved::File(file, _) => file,
+        Resolved::Link(_) => return Err(Refusal::invalid("invalid path: this is a link")),
+        _ => return Err(Refusal::new(Code::IsDirectory, "invalid open: this is a directory")),
+    };
+    check_open(server, &state, caller, file, qid_path, mode)?;
+    let request = RequestContext::new(server, &state, caller, QidParts::unpack(qid_path));
+    let quota = acquire_quota(&request)?.map(Arc::new);
+    let opened = open_unguarded(&request, qid_path, file, mode, quota.as_ref())?;
+    let (handle, open, error_replay) = (opened.handle, OpenContext::of(&request), Arc::default());
+    let handle = Arc::new(GuardedHandle { handle, open, file, qid_path, mode, _quota: quota, error_replay });
+    Ok(OpenedFile { handle, ..opened })
+}
+
+/// Only a blob has a size to change. For other files this just checks the permission, so that `O_TRUNC` works.
+pub(super) fn truncate(server: &Server, caller: &Caller, qid_path: QidPath, size: u64) -> Result<(), Refusal> {
+    let state = server.state();
+    let (Resolved::KindFile(_, file) | Resolved::File(file, _)) = server.resolve(&state, caller, qid_path)? else {
+        return Err(Refusal::new(Code::IsDirectory, "invalid truncation: this is a directory"));
+    };
+    check_write(server, &state, caller, file, qid_path)?;
+    if let FileContent::Blob(blob) = file.content {
+        (blob.truncate)(&RequestContext::new(server, &state, caller, QidParts::unpack(qid_path)), size);
+    }
+    Ok(())
+}
+
+fn open_unguarded(
+    request: &RequestContext<'_>,
+    qid_path: QidPath,
+    file: &'static FileDef,
+    mode: OpenMode,
+    quota: Option<&Arc<QuotaGuard>>,
+) -> Result<OpenedFile, Refusal> {
+    if let FileContent::NodeLocal(_) = file.content
+        && let Some(handle) = forward::open_vm_file(request, file.name, mode, forward::READ_TIMEOUT)?
+    {
+        return Ok(OpenedFile { handle, stream: true, commands: false });
+    }
+    let text = || TextHandle::new(request, qid_path, file, quota.cloned());
+    let handle: Arc<dyn Handle> = match &file.content {
+        FileContent::Text(_) | FileContent::Listing(_) | FileContent::Live(_) | FileContent::NodeLocal(_) => {
+            Arc::new(text())
+        }
+        FileContent::Blob(blob) => (blob.open)(request, mode)?,
+        FileContent::Ctl(verbs) => Arc::new(CtlHandle::new(text(), verbs)),
+        FileContent::Replaceable(definition) => Arc::new(ReplaceableHandle::new(text(), definition, mode)),
+        FileContent::New(clone_file) => Arc::new(CloneHandle::new(OpenContext::of(request), clone_file, mode)),
+        FileContent::Stream(stream, _) | FileContent::AdminOnly(stream, _) | FileContent::Restricted(stream) => {
+            stream(request, mode)?
+        }
+    };
+    // cp(1) seeks over the holes of a sparse file.
+    let stream = file.kind() == FileKind::Stream && !(mode.write && matches!(file.content, FileContent::Restricted(_)));
+    let commands = matches!(file.content, FileContent::New(_) | FileContent::Ctl(_) | FileContent::Replaceable(_));
+    Ok(OpenedFile { handle, stream, commands })
+}
+
+/// Charges an open to the user's quota. Admins are exempt.
+fn acquire_quota(request: &RequestContext<'_>) -> Result<Option<QuotaGuard>, Refusal> {
+    if request.state.may(&request.caller.user, AccessTarget::Cluster, Operation::Administer) {
+        return Ok(None);
+    }
+    let quota = request.server.open_quota().acquire(request.caller);
+    quota.map(Some).inspect_err(|refusal| request.server.record_error_for(request.caller, refusal))
+}
+
+/// Wraps every handle. Enforces the open mode, and rechecks visibility on each read and permission on each write.
+struct GuardedHandle {
+    handle: Arc<dyn Handle>,
+    open: OpenContext,
+    file: &'static FileDef,
+    qid_path: QidPath,
+    mode: OpenMode,
+    /// Holds a slot of the user's open file quota until the close.
+    _quota: Option<Arc<QuotaGuard>>,
+    error_replay: Arc<ErrorReplay>,
+}
+
+impl Handle for GuardedHandle {
+    fn read(&self, offset: u64, count: usize) -> Completion<Bytes> {
+        if !self.mode.read {
+            return Completion::Now(Err(not_open_for("reading")));
+        }
+        if let Err(refusal) = recheck_read(&self.open.server, &self.open.caller, self.file, self.qid_path) {
+            return Completion::Now(Err(refusal));
+        }
+        match self.handle.read(offset, count) {
+            Completion::Now(data) => Completion::Now(data),
+            Completion::Later(wait) => {
+                let (open, file, qid_path) = (self.open.clone(), self.file, self.qid_path);
+                // Permissions may have changed during the wait.
+                Completion::Later(Box::pin(async move {
+                    let data = wait.await?;
+                    recheck_read(&open.server, &open.caller, file, qid_path).map(|()| data)
+                }))
+            }
+        }
+    }
+
+    fn write(&self, offset: u64, data: Bytes) -> Completion<usize> {
+        if !self.mode.write {
+            return Completion::Now(self.open.record_error(Err(not_open_for("writing"))));
+        }
+        if let Err(refusal) = recheck_write(&self.open.server, &self.open.caller, self.qid_path) {
+            return Completion::Now(Err(refusal));
+        }
+        if let Some(refusal) = self.error_replay.replay(&data) {
+            return Completion::Now(Err(refusal));
+        }
+        let error_replay = self.error_replay.clone();
+        match self.handle.write(offset, data.clone()) {
+            Completion::Now(written) => Completion::Now(error_replay.record(&data, written)),
+            Completion::Later(writing) => {
+                Completion::Later(Box::pin(async move { error_replay.record(&data, writing.await) }))
+            }
+        }
+    }
+}

@@ -1,0 +1,155 @@
+//! Authorization: maps credentials to users, and checks a user's rights against those that a file needs. Each refusal is
+//! recorded in the caller's `/err`.
+
+use super::qid::QidParts;
+use super::resolve::Resolved;
+use super::server::Server;
+use super::table::{FileContent, FileDef};
+use super::tree::{AUTH_BY_NODE, Caller, Credential, OpenMode, QidPath};
+use crate::engine::state::{ANONYMOUS_USER, State};
+use crate::fs::access::confinement::{access_target, check_visible};
+use crate::text::{Code, Refusal};
+
+/// Checks that the holder of a credential may connect.
+pub(super) fn admit(state: &State, credential: &Credential) -> Result<(), Refusal> {
+    match credential {
+        Credential::Certificate { name, serial, issued_ms } => state.check_user_certificate(name, serial, *issued_ms),
+        Credential::Node { name, number, .. } if state.node_for_certificate(name, *number).is_none() => {
+            Err(Refusal::denied(format!("no permission: node '{name}' is not a member of this cluster")))
+        }
+        Credential::Uid(_) | Credential::Node { .. } | Credential::Unknown => Ok(()),
+    }
+}
+
+/// The caller that a credential stands for. An unknown one is anonymous.
+pub(super) fn caller(
+    state: &State,
+    credential: &Credential,
+    authenticated_by: &'static str,
+    dialect: &'static str,
+) -> Caller {
+    let (uid, user) = match credential {
+        Credential::Uid(uid) => (Some(*uid), state.user_with_uid(*uid)),
+        Credential::Certificate { name, serial, issued_ms } => {
+            let admitted = state.check_user_certificate(name, serial, *issued_ms).is_ok();
+            (None, state.user_named(name).filter(|_| admitted))
+        }
+        // A member node vouches for the user: nodes trust each other fully.
+        Credential::Node { name, number, user } => {
+            (None, state.user_named(user).filter(|_| state.node_for_certificate(name, *number).is_some()))
+        }
+        Credential::Unknown => (None, None),
+    };
+    let user = user.map_or(ANONYMOUS_USER, |u| u.name.as_str()).to_owned();
+    Caller { uid, user, authenticated_by, dialect, from: String::new() }
+}
+
+/// Whether the caller is another node acting on its own behalf.
+pub(in crate::fs) fn is_node(caller: &Caller) -> bool {
+    caller.authenticated_by == AUTH_BY_NODE && caller.user == ANONYMOUS_USER
+}
+
+/// The permission bits that reflect the caller's access to a file.
+pub(super) fn mode(state: &State, caller: &Caller, file: &FileDef, qid_path: QidPath) -> u32 {
+    let read = if may_read(state, caller, file, qid_path) { 0o444 } else { 0 };
+    read | if may_write(state, caller, file, qid_path) { 0o222 } else { 0 }
+}
+
+/// Checks against the current state that the caller may write the file.
+pub(super) fn recheck_write(server: &Server, caller: &Caller, qid_path: QidPath) -> Result<(), Refusal> {
+    let state = server.state();
+    let checked = match server.resolve(&state, caller, qid_path) {
+        Ok(Resolved::KindFile(_, file) | Resolved::File(file, ..)) => {
+            return check_write(server, &state, caller, file, qid_path);
+        }
+        Ok(_) => Err(Refusal::new(Code::IsDirectory, "invalid write: this is a directory")),
+        Err(refusal) => Err(refusal),
+    };
+    checked.inspect_err(|refusal| server.record_error_for(caller, refusal))
+}
+
+/// Checks that an open file is still visible to and readable by the caller.
+pub(super) fn recheck_read(server: &Server, caller: &Caller, file: &FileDef, qid_path: QidPath) -> Result<(), Refusal> {
+    let state = server.state();
+    check_visible(&state, caller, qid_path)?;
+    check_read(server, &state, caller, file, qid_path)
+}
+
+pub(super) fn check_open(
+    server: &Server,
+    state: &State,
+    caller: &Caller,
+    file: &FileDef,
+    qid_path: QidPath,
+    open_mode: OpenMode,
+) -> Result<(), Refusal> {
+    if open_mode.read {
+        check_read(server, state, caller, file, qid_path)?;
+    }
+    if open_mode.write { check_write(server, state, caller, file, qid_path) } else { Ok(()) }
+}
+
+fn check_read(
+    server: &Server,
+    state: &State,
+    caller: &Caller,
+    file: &FileDef,
+    qid_path: QidPath,
+) -> Result<(), Refusal> {
+    if may_read(state, caller, file, qid_path) {
+        return Ok(());
+    }
+    let message = match file.content {
+        FileContent::Restricted(_) | FileContent::Blob(_) => format!(
+            "no permission to read '{}': it needs the right to control the object, which user '{}' lacks (see /me)",
+            file.name, caller.user
+        ),
+        _ => format!(
+            "no permission to read '{}': it is for admins and nodes, and user '{}' is neither (see /me)",
+            file.name, caller.user
+        ),
+    };
+    let refusal = Refusal::denied(message);
+    server.record_error_for(caller, &refusal);
+    Err(refusal)
+}
+
+pub(super) fn check_write(
+    server: &Server,
+    state: &State,
+    caller: &Caller,
+    file: &FileDef,
+    qid_path: QidPath,
+) -> Result<(), Refusal> {
+    if may_write(state, caller, file, qid_path) {
+        return Ok(());
+    }
+    let message = match &file.content {
+        FileContent::Text(_)
+        | FileContent::Listing(_)
+        | FileContent::Live(_)
+        | FileContent::NodeLocal(_)
+        | FileContent::AdminOnly(_, false)
+        | FileContent::Stream(_, None) => {
+            format!("no permission: '{}' is read-only", file.name)
+        }
+        _ => format!("no permission to write '{}': user '{}' lacks the right (see /me)", file.name, caller.user),
+    };
+    let refusal = Refusal::denied(message);
+    server.record_error_for(caller, &refusal);
+    Err(refusal)
+}
+
+/// Whether the caller may read a file that is visible to them.
+fn may_read(state: &State, caller: &Caller, file: &FileDef, qid_path: QidPath) -> bool {
+    file.read_right().is_none_or(|right| is_node(caller) || state.may(&caller.user, access_target(qid_path), right))
+}
+
+fn may_write(state: &State, caller: &Caller, file: &FileDef, qid_path: QidPath) -> bool {
+    // The only files that a node may write on its own behalf.
+    if matches!(file.content, FileContent::AdminOnly(_, true)) {
+        return may_read(state, caller, file, qid_path);
+    }
+    let right = file.write_right(QidParts::unpack(qid_path).is_in_object());
+    right.is_some_and(|right| state.may(&caller.user, access_target(qid_path), right))
+}

@@ -1,0 +1,93 @@
+//! Unlink and rmdir, and the errors for attempts to create or rename files.
+
+use super::qid::QidParts;
+use super::resolve::Resolved;
+use super::server::Server;
+use super::tree::{Caller, Completion, CreateKind, QidPath};
+use super::walk::walk;
+use crate::engine::state::{Command, Principal};
+use crate::text::{Code, Refusal, attrs::shown};
+
+pub(super) fn remove(server: &Server, caller: &Caller, dir: QidPath, name: &str, directory: bool) -> Completion<()> {
+    let (server, caller) = (server.clone(), caller.clone());
+    match removal_command(&server, &caller, dir, name, directory) {
+        Err(refusal) => {
+            server.record_error_for(&caller, &refusal);
+            Completion::Now(Err(refusal))
+        }
+        Ok(command) => Completion::Later(Box::pin(async move {
+            let done = server.engine().submit(Principal::User(caller.user.clone()), vec![command]).await;
+            done.map(drop).inspect_err(|refusal| server.record_error_for(&caller, refusal))
+        })),
+    }
+}
+
+/// The command that implements an unlink or rmdir.
+fn removal_command(
+    server: &Server,
+    caller: &Caller,
+    dir: QidPath,
+    name: &str,
+    directory: bool,
+) -> Result<Command, Refusal> {
+    let (state, qid_path) = (server.state(), walk(server, caller, dir, name)?);
+    let not_permitted = |message: String| Err(Refusal::not_permitted(message));
+    match (server.resolve(&state, caller, qid_path)?, directory) {
+        (Resolved::Object(kind, _), true) => match (kind.delete)(&state, QidParts::unpack(qid_path).object) {
+            Some(command) => Ok(command),
+            None => not_permitted(format!(
+                "no permission for rmdir: objects in /{} cannot be deleted with rmdir",
+                kind.name
+            )),
+        },
+        (Resolved::Object(..) | Resolved::Subdirectory(..) | Resolved::KindDir(_) | Resolved::Root, false) => {
+            Err(Refusal::new(Code::IsDirectory, "invalid rm: this is a directory; rmdir deletes an object"))
+        }
+        (Resolved::Link(_), false) => not_permitted(format!(
+            "no permission to rm '{}': it is an object's name; write `set name=` to its ctl to remove the name, \
+                 or rmdir the numbered directory to delete the object",
+            shown(name)
+        )),
+        (Resolved::File(_, Some(_)), false) => not_permitted(format!(
+            "no permission to rm '{}': it belongs to its object; rmdir deletes the object",
+            shown(name)
+        )),
+        (Resolved::File(..) | Resolved::KindFile(..) | Resolved::Link(_), true) => {
+            Err(Refusal::new(Code::NotDirectory, "invalid rmdir: this is not a directory"))
+        }
+        _ => not_permitted(format!("no permission to remove '{}': it is part of the tree", shown(name))),
+    }
+}
+
+/// The error for an attempt to create a file, with a hint at the supported way.
+pub(super) fn creation_error(
+    server: &Server,
+    caller: &Caller,
+    dir: QidPath,
+    name: &str,
+    creation: CreateKind,
+) -> Refusal {
+    let hint = match server.resolve(&server.state(), caller, dir) {
+        Ok(Resolved::KindDir(kind)) if kind.files.iter().any(|f| f.name == "new") => {
+            format!("to create an object, write attributes to /{}/new", kind.name)
+        }
+        _ => "nothing can be created here".to_owned(),
+    };
+    let name = shown(name);
+    Refusal::not_permitted(match creation {
+        CreateKind::File => {
+            format!("no permission to create the file '{name}': {hint}; write to the existing files")
+        }
+        CreateKind::Directory => format!("no permission for mkdir '{name}': {hint}"),
+        CreateKind::Link => {
+            format!("no permission for a link '{name}': names are set with `set name=` in an object's ctl")
+        }
+        CreateKind::Special => format!("no permission for a special file '{name}': {hint}"),
+        CreateKind::Rename => {
+            format!("no permission to rename to '{name}': write `set name=` to the object's ctl instead")
+        }
+        CreateKind::Attributes => {
+            "no permission: owners, modes and times in this tree are derived from the cluster state".to_owned()
+        }
+    })
+}

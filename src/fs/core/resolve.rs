@@ -1,0 +1,66 @@
+//! Resolution of a qid path to the table rows and the object that it refers to.
+
+use super::qid::{LINK, QidParts, ROOT};
+use super::server::Server;
+use super::table::{FileDef, KindTable, MemberScope, ObjectMeta, Subdirectory};
+use super::tree::{Caller, QidPath, gone};
+use crate::engine::state::State;
+use crate::fs::access::confinement::check_visible;
+use crate::text::Refusal;
+
+/// The entry that a qid path resolves to.
+pub(super) enum Resolved {
+    Root,
+    /// A kind's directory.
+    KindDir(&'static KindTable),
+    /// An object's directory.
+    Object(&'static KindTable, ObjectMeta),
+    /// A subdirectory of an object; with a name, the directory of one of its members.
+    Subdirectory(&'static Subdirectory, ObjectMeta, Option<String>),
+    /// The link with an object's name.
+    Link(ObjectMeta),
+    /// A file in a kind's directory.
+    KindFile(&'static KindTable, &'static FileDef),
+    /// A file of the root, or of this object.
+    File(&'static FileDef, Option<ObjectMeta>),
+}
+
+impl Server {
+    /// Resolves a qid path, as seen by this caller.
+    pub(super) fn resolve(&self, state: &State, caller: &Caller, qid_path: QidPath) -> Result<Resolved, Refusal> {
+        check_visible(state, caller, qid_path)?;
+        let parts = QidParts::unpack(qid_path);
+        let file_of = |files: &'static [FileDef]| files.iter().find(|f| f.number == parts.file).ok_or_else(gone);
+        if parts.kind == ROOT {
+            return match parts.file {
+                0 => Ok(Resolved::Root),
+                _ => Ok(Resolved::File(file_of(self.layout().files)?, None)),
+            };
+        }
+        let kind = self.layout().kind(parts.kind).ok_or_else(gone)?;
+        if parts.object == 0 {
+            return match parts.file {
+                0 => Ok(Resolved::KindDir(kind)),
+                _ => Ok(Resolved::KindFile(kind, file_of(kind.files)?)),
+            };
+        }
+        let object = (kind.object)(state, parts.object).ok_or_else(gone)?;
+        if let Some(directory) = kind.subdirectory_at(parts) {
+            let scope = MemberScope { server: self, state, caller, object: parts.object };
+            let member = match parts.member {
+                0 => None,
+                member => Some((directory.member_name)(&scope, member).ok_or_else(gone)?),
+            };
+            if parts.file == directory.number {
+                return Ok(Resolved::Subdirectory(directory, object, member));
+            }
+            return Ok(Resolved::File(file_of(directory.files_at(parts))?, Some(object)));
+        }
+        match parts.file {
+            0 => Ok(Resolved::Object(kind, object)),
+            LINK if kind.numbered && object.name.is_some() => Ok(Resolved::Link(object)),
+            LINK => Err(gone()),
+            _ => Ok(Resolved::File(file_of(kind.object_files)?, Some(object))),
+        }
+    }
+}

@@ -1,0 +1,143 @@
+//! File attributes: type, mode, owner, size and version.
+
+use super::qid::QidParts;
+use super::resolve::Resolved;
+use super::server::Server;
+use super::table::{FileContent, FileDef, ObjectMeta, RequestContext};
+use super::tree::{Caller, FileKind, QidInfo, QidPath, Stat};
+use super::{permissions, text_files};
+use crate::engine::state::{LastChange, State};
+use crate::fs::access::confinement::{self, is_visible};
+use crate::fs::forward;
+use crate::text::Refusal;
+use bytes::Bytes;
+use std::hash::{DefaultHasher, Hasher};
+
+/// A stat that ignores the contents and, for a file, its table row.
+type BaseStat = (Stat, Option<&'static FileDef>);
+
+pub(super) fn stat(server: &Server, caller: &Caller, qid_path: QidPath) -> Result<Stat, Refusal> {
+    let state = server.state();
+    let request = RequestContext::new(server, &state, caller, QidParts::unpack(qid_path));
+    match base_stat(server, &state, caller, qid_path)? {
+        (stat, Some(file)) => file_stat(&request, qid_path, file, stat),
+        (stat, None) => Ok(stat),
+    }
+}
+
+/// Cheaper than [`stat`]: it renders a text only if the version depends on it.
+pub(super) fn qid_info(server: &Server, caller: &Caller, qid_path: QidPath) -> Result<QidInfo, Refusal> {
+    let state = server.state();
+    let (stat, file) = base_stat(server, &state, caller, qid_path)?;
+    let Some(file) = file else { return Ok(QidInfo::of(&stat)) };
+    match file.content {
+        FileContent::Live(_) | FileContent::NodeLocal(_) | FileContent::Replaceable(_) => {
+            let request = RequestContext::new(server, &state, caller, QidParts::unpack(qid_path));
+            Ok(QidInfo::of(&file_stat(&request, qid_path, file, stat)?))
+        }
+        _ => Ok(QidInfo { kind: file.kind(), ..QidInfo::of(&stat) }),
+    }
+}
+
+/// The part of a stat that does not depend on the file's contents.
+fn base_stat(server: &Server, state: &State, caller: &Caller, qid_path: QidPath) -> Result<BaseStat, Refusal> {
+    let base = Stat {
+        qid_path,
+        kind: FileKind::Directory,
+        mode: 0o555,
+        size: 0,
+        version: qid_version(state.seq()),
+        mtime_ms: state.now().millis(),
+        owner: "root".to_owned(),
+        owner_uid: 0,
+        group_gid: 0,
+        nlink: 2,
+        cacheable: true,
+    };
+    let touched =
+        |last: LastChange, base: Stat| Stat { version: qid_version(last.seq), mtime_ms: last.at.millis(), ..base };
+    let of = |object: &ObjectMeta, base: Stat| Stat {
+        version: qid_version(object.changed_seq),
+        mtime_ms: object.changed.millis(),
+        owner: object.owner.clone().unwrap_or_else(|| "root".to_owned()),
+        owner_uid: uid_of(state, object.owner.as_deref()),
+        ..base
+    };
+    Ok(match server.resolve(state, caller, qid_path)? {
+        Resolved::Root => {
+            let top_level = server.layout().kinds_in(None);
+            let kinds =
+                top_level.filter(|k| is_visible(state, &caller.user, QidParts::new(k.number, 0, 0).pack())).count();
+            (Stat { nlink: 2 + u32::try_from(kinds).unwrap_or(0), ..base }, None)
+        }
+        Resolved::KindDir(kind) => {
+            let visible =
+                state.confined_vms(&caller.user).map(|within| confinement::last_visible_change(state, within));
+            (touched(visible.unwrap_or(state.directory(kind.entity).members), base), None)
+        }
+        Resolved::KindFile(kind, file) => {
+            let mode = permissions::mode(state, caller, file, qid_path);
+            (touched(state.directory(kind.entity).objects, Stat { mode, ..base }), Some(file))
+        }
+        // Ids are never reused, but names are.
+        Resolved::Object(kind, object) => {
+            let nlink = 2 + u32::try_from(kind.subdirectories.len()).unwrap_or(0);
+            (Stat { cacheable: kind.numbered, nlink, ..of(&object, base) }, None)
+        }
+        Resolved::Subdirectory(_, object, member) => (Stat { cacheable: member.is_none(), ..of(&object, base) }, None),
+        Resolved::Link(object) => {
+            let size = QidParts::unpack(qid_path).object.to_string().len() as u64;
+            (Stat { kind: FileKind::Link, mode: 0o777, size, nlink: 1, cacheable: false, ..of(&object, base) }, None)
+        }
+        Resolved::File(file, object) => {
+            let mode = permissions::mode(state, caller, file, qid_path);
+            // The file changes between a forwarded stream and a local text when the VM moves.
+            let cacheable = !matches!(file.content, FileContent::NodeLocal(_));
+            let stat = Stat { mode, cacheable, ..base };
+            let versioned = match &object {
+                Some(object) => of(object, stat),
+                None => stat,
+            };
+            (versioned, Some(file))
+        }
+    })
+}
+
+/// Completes a file's stat from its contents. A text without a sequence number uses its hash as the version.
+fn file_stat(
+    request: &RequestContext<'_>,
+    qid_path: QidPath,
+    file: &'static FileDef,
+    versioned: Stat,
+) -> Result<Stat, Refusal> {
+    let finite = |text: &Bytes| (FileKind::File, text.len() as u64);
+    let ((kind, size), version) = match &file.content {
+        FileContent::New(_) | FileContent::Stream(..) | FileContent::AdminOnly(..) | FileContent::Restricted(_) => {
+            ((FileKind::Stream, 0), versioned.version)
+        }
+        FileContent::Blob(blob) => ((FileKind::File, (blob.size)(request)), versioned.version),
+        FileContent::NodeLocal(_) if forward::vm_is_remote(request) => ((FileKind::Stream, 0), versioned.version),
+        // `ls -l` must not wait for a hundred thousand objects to be rendered and then discarded.
+        FileContent::Listing(listing) if listing.is_long(request.state) => ((FileKind::File, 0), versioned.version),
+        FileContent::Text(_) | FileContent::Listing(_) | FileContent::Ctl(_) => {
+            (finite(&text_files::text_of(request, qid_path, file)?), versioned.version)
+        }
+        FileContent::Live(_) | FileContent::NodeLocal(_) | FileContent::Replaceable(_) => {
+            let text = text_files::text_of(request, qid_path, file)?;
+            let mut hasher = DefaultHasher::new();
+            hasher.write(&text);
+            (finite(&text), qid_version(hasher.finish()))
+        }
+    };
+    Ok(Stat { kind, size, version, nlink: 1, ..versioned })
+}
+
+fn uid_of(state: &State, user: Option<&str>) -> u32 {
+    // The cluster's own objects are shown as root's.
+    user.and_then(|name| state.user_named(name)).and_then(|u| u.uid).unwrap_or(0)
+}
+
+/// Truncates a version to the 32 bits of a qid.
+fn qid_version(of: u64) -> u32 {
+    u32::try_from(of & u64::from(u32::MAX)).unwrap_or(0)
+}

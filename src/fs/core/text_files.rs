@@ -1,0 +1,159 @@
+//! Files that hold a finite text: rendering, through the cache where possible, and their handle.
+
+use super::handles::{OpenContext, not_open_for, slice};
+use super::listing::PagedListing;
+use super::qid::QidParts;
+use super::server::Server;
+use super::table::{FileContent, FileDef, RequestContext};
+use super::tree::{Completion, Handle, QidPath};
+use super::verbs::usage;
+use crate::engine::state::State;
+use crate::fs::access::open_quota::QuotaGuard;
+use crate::text::Refusal;
+use bytes::Bytes;
+use std::sync::{Arc, Mutex, PoisonError};
+use tokio::runtime::{Handle as Runtime, RuntimeFlavor};
+
+/// A finite text, rendered at the first read from the state at the open. A later read at offset 0 renders it again if
+/// it may have changed.
+pub(super) struct TextHandle {
+    pub(super) open: OpenContext,
+    qid_path: QidPath,
+    file: &'static FileDef,
+    text: Mutex<RenderedText>,
+    /// The quota charged for the text; `None` for an admin.
+    quota: Option<Arc<QuotaGuard>>,
+}
+
+/// A handle's text, before and after rendering.
+enum RenderedText {
+    Unrendered(Arc<State>),
+    /// The text, with the sequence number that versions it, if there is one.
+    Whole(Option<u64>, Bytes),
+    Paged(Box<PagedListing>),
+}
+
+impl TextHandle {
+    pub(super) fn new(
+        request: &RequestContext<'_>,
+        qid_path: QidPath,
+        file: &'static FileDef,
+        quota: Option<Arc<QuotaGuard>>,
+    ) -> TextHandle {
+        let text = Mutex::new(RenderedText::Unrendered(request.state.clone()));
+        TextHandle { open: OpenContext::of(request), qid_path, file, text, quota }
+    }
+
+    /// Renders the text from this state.
+    fn render_from(&self, state: Arc<State>) -> Result<RenderedText, Refusal> {
+        if let FileContent::Listing(listing) = self.file.content
+            && listing.is_long(&state)
+        {
+            self.charge(PagedListing::QUOTA_BYTES)?;
+            return Ok(RenderedText::Paged(Box::new(PagedListing::new(listing, state))));
+        }
+        let text = text_of(&self.open.request(&state), self.qid_path, self.file)?;
+        self.charge(text.len())?;
+        Ok(RenderedText::Whole(text_version(&self.open.server, &state, self.qid_path, self.file), text))
+    }
+
+    fn charge(&self, bytes: usize) -> Result<(), Refusal> {
+        self.open.record_error(self.quota.as_ref().map_or(Ok(()), |quota| quota.charge(bytes)))
+    }
+
+    /// The replacement for the current text, if a read at `offset` calls for one.
+    fn refreshed(&self, rendered: &RenderedText, offset: u64) -> Result<Option<RenderedText>, Refusal> {
+        let now = || self.open.server.state();
+        let is_current = |seq: u64| Some(seq) == text_version(&self.open.server, &now(), self.qid_path, self.file);
+        match rendered {
+            RenderedText::Unrendered(_) => Ok(None),
+            RenderedText::Whole(Some(seq), _) if offset > 0 || is_current(*seq) => Ok(None),
+            _ if offset == 0 => self.render_from(now()).map(Some),
+            // A VM's log grows. A reader at the end, such as `tail -f`, gets the new data, unless the start of the log
+            // has been dropped meanwhile.
+            RenderedText::Whole(_, read)
+                if matches!(self.file.content, FileContent::NodeLocal(_)) && offset == read.len() as u64 =>
+            {
+                Ok(Some(self.render_from(now())?)
+                    .filter(|new| matches!(new, RenderedText::Whole(_, text) if text.starts_with(read))))
+            }
+            _ => Ok(None),
+        }
+    }
+
+    fn read_at(&self, offset: u64, count: usize) -> Result<Bytes, Refusal> {
+        let mut rendered = self.text.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(newer) = self.refreshed(&rendered, offset)? {
+            *rendered = newer;
+        }
+        loop {
+            match &mut *rendered {
+                RenderedText::Unrendered(state) => *rendered = self.render_from(state.clone())?,
+                RenderedText::Whole(_, text) => return Ok(slice(text, offset, count)),
+                RenderedText::Paged(pages) => return Ok(run_blocking(|| pages.read(offset, count))),
+            }
+        }
+    }
+}
+
+impl Handle for TextHandle {
+    fn read(&self, offset: u64, count: usize) -> Completion<Bytes> {
+        Completion::Now(self.read_at(offset, count))
+    }
+
+    fn write(&self, _offset: u64, _data: Bytes) -> Completion<usize> {
+        Completion::Now(Err(not_open_for("writing")))
+    }
+}
+
+/// The text of a finite file, from the cache if possible.
+pub(super) fn text_of(
+    request: &RequestContext<'_>,
+    qid_path: QidPath,
+    file: &'static FileDef,
+) -> Result<Bytes, Refusal> {
+    // An unversioned text is rendered each time.
+    let Some(seq) = text_version(request.server, request.state, qid_path, file) else { return render(file, request) };
+    if let Some(text) = request.server.text_cache().get(qid_path, seq) {
+        return Ok(text);
+    }
+    let text = render(file, request)?;
+    request.server.text_cache().insert(qid_path, seq, &text);
+    Ok(text)
+}
+
+/// The sequence number that versions a text: that of the last change to its objects. `None` if the text depends on
+/// more than those.
+fn text_version(server: &Server, state: &State, qid_path: QidPath, file: &FileDef) -> Option<u64> {
+    let parts = QidParts::unpack(qid_path);
+    let kind = server
+        .layout()
+        .kind(parts.kind)
+        .filter(|_| matches!(file.content, FileContent::Text(_) | FileContent::Listing(_)))?;
+    match parts.object {
+        0 => Some(state.directory(kind.entity).objects.seq),
+        id => (kind.object)(state, id).map(|object| object.changed_seq),
+    }
+}
+
+/// Renders a finite file.
+fn render(file: &FileDef, request: &RequestContext<'_>) -> Result<Bytes, Refusal> {
+    match &file.content {
+        FileContent::Text(text) | FileContent::Live(text) | FileContent::NodeLocal(text) => {
+            text(request).map(Bytes::from)
+        }
+        FileContent::Listing(listing) => Ok(listing.whole(request.state).into()),
+        FileContent::Blob(_) => Ok(Bytes::new()),
+        FileContent::Ctl(verbs) => Ok(usage(verbs)),
+        FileContent::Replaceable(definition) => Ok((definition.text)(request.state).into()),
+        FileContent::New(_) | FileContent::Stream(..) | FileContent::AdminOnly(..) | FileContent::Restricted(_) => {
+            Ok(Bytes::new())
+        }
+    }
+}
+
+/// Runs slow work, handing this thread's other tasks, including commits, to another worker.
+fn run_blocking<T>(work: impl FnOnce() -> T) -> T {
+    let runtime = Runtime::try_current().map(|runtime| runtime.runtime_flavor());
+    if matches!(runtime, Ok(RuntimeFlavor::MultiThread)) { tokio::task::block_in_place(work) } else { work() }
+}

@@ -1,0 +1,66 @@
+//! A session's side of requests that block: deferring them, flushing them, and replying when they end.
+
+use super::error::{RequestError, frontend_error};
+use super::pending::{CompletedRequest, RequestFuture, RequestKind, RequestResult};
+use super::responder::Responder;
+use super::session::NinepSession;
+use crate::ninep::frame::FrameWriter;
+use crate::ninep::{Malformed, Reply};
+use crate::text::Code;
+use futures::future::Aborted;
+use std::task::{Context, Poll};
+
+impl NinepSession {
+    /// flush(5). The reply is sent once the old request has ended, or immediately if there is none. A request with side
+    /// effects is not cancelled: the client must learn its outcome, so its reply precedes the Rflush.
+    pub(super) fn flush(&mut self, oldtag: u16, responder: &mut Responder<'_>) -> Result<(), RequestError> {
+        if self.pending.flush(oldtag, responder.tag) { Ok(()) } else { responder.send(&Reply::Flush {}) }
+    }
+
+    /// Defers a request until its future completes.
+    pub(super) fn defer(
+        &mut self,
+        tag: u16,
+        kind: RequestKind,
+        fid: Option<u32>,
+        work: RequestFuture,
+    ) -> Result<(), RequestError> {
+        if let Some(number) = fid {
+            self.fids.get_mut(number)?.pending += 1;
+        }
+        self.pending.add(tag, kind, fid, work);
+        Ok(())
+    }
+
+    /// Checks that the limits allow this request to be deferred, in case it blocks.
+    pub(super) fn check_can_defer(&self, kind: RequestKind) -> Result<(), RequestError> {
+        self.pending.check_capacity(kind).map_err(RequestError::Frontend)
+    }
+
+    /// Replies to the next deferred request that has ended.
+    pub fn poll_pending(&mut self, output: &mut FrameWriter, context: &mut Context<'_>) -> Poll<Result<(), Malformed>> {
+        self.pending.poll_completed(context).map(|completed| self.complete(completed, output))
+    }
+
+    fn complete(&mut self, completed: CompletedRequest, output: &mut FrameWriter) -> Result<(), Malformed> {
+        if let Some(number) = completed.fid {
+            self.fids.finish_request(number);
+        }
+        let mut responder = Responder { dialect: self.dialect(), tag: completed.tag, output };
+        let result = match (completed.kind, completed.result) {
+            (_, Err(Aborted)) if !completed.flushes.is_empty() => Ok(()),
+            (_, Err(Aborted)) => Err(frontend_error(Code::Interrupted, "interrupted: the fid was clunked")),
+            (_, Ok(Err(refusal))) => Err(RequestError::Tree(refusal)),
+            (RequestKind::Read { count }, Ok(Ok(RequestResult::Read(data)))) => responder.send_read(data, count),
+            (_, Ok(Ok(RequestResult::Read(data)))) => responder.send_read(data, 0),
+            (_, Ok(Ok(RequestResult::Wrote(count)))) => responder.send_write(count),
+            (RequestKind::Unlinkat, Ok(Ok(RequestResult::Removed))) => responder.send(&Reply::Unlinkat {}),
+            (_, Ok(Ok(RequestResult::Removed))) => responder.send(&Reply::Remove {}),
+        };
+        result.or_else(|failure| self.send_error(failure, &mut responder))?;
+        completed.flushes.into_iter().try_for_each(|flush| {
+            responder.tag = flush;
+            responder.reply(&Reply::Flush {})
+        })
+    }
+}
