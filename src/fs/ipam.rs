@@ -10,7 +10,7 @@ use crate::text::{Attr, Refusal, attrs::shown, columns::Table, kv::KeyValues, na
 use std::net::IpAddr;
 
 static FILES: &[FileDef] = &[
-    FileDef { number: 1, name: "list", content: FileContent::Text(list), help: "pools: name, network, used, size" },
+    FileDef { number: 1, name: "list", content: FileContent::Text(list), help: "one line per address pool" },
     FileDef {
         number: 2,
         name: "new",
@@ -23,7 +23,12 @@ static CLONE_FILE: CloneFile = CloneFile { right: Operation::Administer, command
 
 static OBJECT_FILES: &[FileDef] = &[
     FileDef { number: 1, name: "ctl", content: FileContent::Ctl(VERBS), help: "control verbs; read it to list them" },
-    FileDef { number: 2, name: "status", content: FileContent::Text(status), help: "key value lines" },
+    FileDef {
+        number: 2,
+        name: "status",
+        content: FileContent::Text(status),
+        help: "the pool's network and services, as `key value` lines",
+    },
     FileDef { number: 3, name: "leases", content: FileContent::Text(leases), help: "one line per lease" },
 ];
 
@@ -68,7 +73,7 @@ static VERBS: &[Verb] = &[
         name: "delete",
         attributes: &[],
         help: "remove the pool; fails while it has leases",
-        action: VerbAction::Command(|asked, _| Ok(Command::PoolDelete { name: pool(asked)?.name().to_owned() })),
+        action: VerbAction::Command(|request, _| Ok(Command::PoolDelete { name: pool(request)?.name().to_owned() })),
     },
     Verb {
         name: "set",

@@ -15,6 +15,7 @@ mod ipam;
 mod jobs;
 pub mod ninep;
 mod nodes;
+pub mod reference;
 pub mod remote;
 mod root;
 mod users;

@@ -24,19 +24,29 @@ pub(super) static LAYOUT: Layout = Layout {
 
 static FILES: &[FileDef] = &[
     FileDef { number: 1, name: "README", content: FileContent::Live(readme), help: "how to use this tree" },
-    FileDef { number: 2, name: "version", content: FileContent::Live(version), help: "blixard's version" },
-    FileDef { number: 3, name: "status", content: FileContent::Live(status), help: "the cluster in a few lines" },
+    FileDef {
+        number: 2,
+        name: "version",
+        content: FileContent::Live(version),
+        help: "this node's release, and its entry and state formats",
+    },
+    FileDef {
+        number: 3,
+        name: "status",
+        content: FileContent::Live(status),
+        help: "a summary of the cluster: nodes, leader, quorum and object counts",
+    },
     FileDef {
         number: 4,
         name: "events",
         content: FileContent::Stream(events::open_all, Some(Operation::Read)),
-        help: "live: one line per event, from now on",
+        help: "live events, one per line; write from=SEQ to resume",
     },
     FileDef {
         number: 5,
         name: "log",
         content: FileContent::Stream(events::open_log, Some(Operation::Read)),
-        help: "the audit trail: every command, accepted or refused",
+        help: "the audit trail: every command, accepted or refused; write from=SEQ to seek",
     },
     FileDef {
         number: 6,
@@ -50,7 +60,12 @@ static FILES: &[FileDef] = &[
         content: FileContent::Stream(streams::sync, None),
         help: "a read barrier: gives the sequence number up to which this tree is current",
     },
-    FileDef { number: 8, name: "clock", content: FileContent::Live(clock), help: "the hybrid logical clock" },
+    FileDef {
+        number: 8,
+        name: "clock",
+        content: FileContent::Live(clock),
+        help: "this node's hybrid logical clock, and the time of the newest entry",
+    },
     FileDef {
         number: 9,
         name: "me",
@@ -63,7 +78,12 @@ static FILES: &[FileDef] = &[
         content: FileContent::AdminOnly(backup::open, false),
         help: "read it to get a consistent backup of the whole state",
     },
-    FileDef { number: 11, name: "ctl", content: FileContent::Ctl(VERBS), help: "cluster verbs; read it for them" },
+    FileDef {
+        number: 11,
+        name: "ctl",
+        content: FileContent::Ctl(VERBS),
+        help: "cluster-wide verbs; read it to list them",
+    },
 ];
 
 /// The cluster-wide verbs. All other administration goes through the ctl files of nodes and users.

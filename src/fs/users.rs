@@ -21,7 +21,12 @@ static CLONE_FILE: CloneFile = CloneFile { right: Operation::Administer, command
 
 static OBJECT_FILES: &[FileDef] = &[
     FileDef { number: 1, name: "ctl", content: FileContent::Ctl(VERBS), help: "control verbs; read it to list them" },
-    FileDef { number: 2, name: "status", content: FileContent::Text(status), help: "key value lines" },
+    FileDef {
+        number: 2,
+        name: "status",
+        content: FileContent::Text(status),
+        help: "the user's role, uid and confinement, as `key value` lines",
+    },
 ];
 
 pub(super) static KIND: KindTable = KindTable {
@@ -57,10 +62,10 @@ static VERBS: &[Verb] = &[
         attributes: &["role", "uid", "within"],
         help: "change the role, the uid, or the VMs that the user is confined to: within=vms/1,vms/2, or within='' for \
              none",
-        action: VerbAction::Command(|asked, attributes| {
-            let name = user(asked)?.name.clone();
+        action: VerbAction::Command(|request, attributes| {
+            let name = user(request)?.name.clone();
             let (role, uid) = (attributes.parsed("role", str::parse)?, attributes.number("uid")?);
-            let within = attributes.parsed("within", |text| parse_within(asked.state, text))?;
+            let within = attributes.parsed("within", |text| parse_within(request.state, text))?;
             if role.is_none() && uid.is_none() && within.is_none() {
                 return Err(Refusal::invalid("invalid set: give at least one of role, uid and within"));
             }
@@ -71,18 +76,18 @@ static VERBS: &[Verb] = &[
         name: "revoke",
         attributes: &["cert"],
         help: "revoke the certificate cert=SERIAL and close the connections that use it",
-        action: VerbAction::Command(|asked, attributes| {
+        action: VerbAction::Command(|request, attributes| {
             let missing =
                 || Refusal::invalid("invalid revoke: cert= is missing; 'blixard ca list' shows the serial numbers");
             let serial = attributes.text("cert").ok_or_else(missing)?.to_lowercase();
-            Ok(Command::CertificateRevoke { name: user(asked)?.name.clone(), serial })
+            Ok(Command::CertificateRevoke { name: user(request)?.name.clone(), serial })
         }),
     },
     Verb {
         name: "delete",
         attributes: &[],
-        help: "delete the user and close their connections; their objects stay, and pass to the next user with this name",
-        action: VerbAction::Command(|asked, _| Ok(Command::UserDelete { name: user(asked)?.name.clone() })),
+        help: "delete the user and close their connections; their objects pass to the next user with this name",
+        action: VerbAction::Command(|request, _| Ok(Command::UserDelete { name: user(request)?.name.clone() })),
     },
 ];
 

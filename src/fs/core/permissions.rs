@@ -1,5 +1,5 @@
-//! Authorization: maps credentials to users, and checks a user's rights against those that a file needs. Each refusal is
-//! recorded in the caller's `/err`.
+//! Authorization: maps credentials to users, and checks a user's rights against those that a file needs. Each refusal
+//! is recorded in the caller's `/err`.
 
 use super::qid::QidParts;
 use super::resolve::Resolved;
@@ -146,7 +146,7 @@ fn may_read(state: &State, caller: &Caller, file: &FileDef, qid_path: QidPath) -
 }
 
 fn may_write(state: &State, caller: &Caller, file: &FileDef, qid_path: QidPath) -> bool {
-    // The only files that a node may write on its own behalf.
+    // Nodes may write these too, although they have no role.
     if matches!(file.content, FileContent::AdminOnly(_, true)) {
         return may_read(state, caller, file, qid_path);
     }

@@ -45,7 +45,7 @@ fn removal_command(
         }
         (Resolved::Link(_), false) => not_permitted(format!(
             "no permission to rm '{}': it is an object's name; write `set name=` to its ctl to remove the name, \
-                 or rmdir the numbered directory to delete the object",
+             or rmdir the numbered directory to delete the object",
             shown(name)
         )),
         (Resolved::File(_, Some(_)), false) => not_permitted(format!(

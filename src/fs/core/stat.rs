@@ -54,9 +54,9 @@ fn base_stat(server: &Server, state: &State, caller: &Caller, qid_path: QidPath)
         nlink: 2,
         cacheable: true,
     };
-    let touched =
+    let with_change =
         |last: LastChange, base: Stat| Stat { version: qid_version(last.seq), mtime_ms: last.at.millis(), ..base };
-    let of = |object: &ObjectMeta, base: Stat| Stat {
+    let of_object = |object: &ObjectMeta, base: Stat| Stat {
         version: qid_version(object.changed_seq),
         mtime_ms: object.changed.millis(),
         owner: object.owner.clone().unwrap_or_else(|| "root".to_owned()),
@@ -73,21 +73,33 @@ fn base_stat(server: &Server, state: &State, caller: &Caller, qid_path: QidPath)
         Resolved::KindDir(kind) => {
             let visible =
                 state.confined_vms(&caller.user).map(|within| confinement::last_visible_change(state, within));
-            (touched(visible.unwrap_or(state.directory(kind.entity).members), base), None)
+            (with_change(visible.unwrap_or(state.directory(kind.entity).members), base), None)
         }
         Resolved::KindFile(kind, file) => {
             let mode = permissions::mode(state, caller, file, qid_path);
-            (touched(state.directory(kind.entity).objects, Stat { mode, ..base }), Some(file))
+            (with_change(state.directory(kind.entity).objects, Stat { mode, ..base }), Some(file))
         }
         // Ids are never reused, but names are.
         Resolved::Object(kind, object) => {
             let nlink = 2 + u32::try_from(kind.subdirectories.len()).unwrap_or(0);
-            (Stat { cacheable: kind.numbered, nlink, ..of(&object, base) }, None)
+            (Stat { cacheable: kind.numbered, nlink, ..of_object(&object, base) }, None)
         }
-        Resolved::Subdirectory(_, object, member) => (Stat { cacheable: member.is_none(), ..of(&object, base) }, None),
+        Resolved::Subdirectory(_, object, member) => {
+            (Stat { cacheable: member.is_none(), ..of_object(&object, base) }, None)
+        }
         Resolved::Link(object) => {
             let size = QidParts::unpack(qid_path).object.to_string().len() as u64;
-            (Stat { kind: FileKind::Link, mode: 0o777, size, nlink: 1, cacheable: false, ..of(&object, base) }, None)
+            (
+                Stat {
+                    kind: FileKind::Link,
+                    mode: 0o777,
+                    size,
+                    nlink: 1,
+                    cacheable: false,
+                    ..of_object(&object, base)
+                },
+                None,
+            )
         }
         Resolved::File(file, object) => {
             let mode = permissions::mode(state, caller, file, qid_path);
@@ -95,7 +107,7 @@ fn base_stat(server: &Server, state: &State, caller: &Caller, qid_path: QidPath)
             let cacheable = !matches!(file.content, FileContent::NodeLocal(_));
             let stat = Stat { mode, cacheable, ..base };
             let versioned = match &object {
-                Some(object) => of(object, stat),
+                Some(object) => of_object(object, stat),
                 None => stat,
             };
             (versioned, Some(file))
@@ -138,6 +150,6 @@ fn uid_of(state: &State, user: Option<&str>) -> u32 {
 }
 
 /// Truncates a version to the 32 bits of a qid.
-fn qid_version(of: u64) -> u32 {
-    u32::try_from(of & u64::from(u32::MAX)).unwrap_or(0)
+fn qid_version(version: u64) -> u32 {
+    u32::try_from(version & u64::from(u32::MAX)).unwrap_or(0)
 }

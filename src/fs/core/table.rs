@@ -227,8 +227,8 @@ impl KindTable {
 }
 
 /// The table of a directory inside an object, such as `vms/ID/exec`. It has fixed files and a changing set of members.
-/// A member is a directory with fixed files of its own. All these files share one range of numbers with the files of the
-/// object.
+/// A member is a directory with fixed files of its own. All these files share one range of numbers with the files of
+/// the object.
 pub(crate) struct Subdirectory {
     /// Its file number, which its members' directories have too.
     pub(crate) number: u8,

@@ -25,18 +25,23 @@ static FILES: &[FileDef] = &[
 
 static OBJECT_FILES: &[FileDef] = &[
     FileDef { number: 1, name: "ctl", content: FileContent::Ctl(VERBS), help: "control verbs; read it to list them" },
-    FileDef { number: 2, name: "status", content: FileContent::Live(status), help: "key value lines" },
+    FileDef {
+        number: 2,
+        name: "status",
+        content: FileContent::Live(status),
+        help: "its state, size and other details, as `key value` lines",
+    },
     FileDef {
         number: 3,
         name: "data",
         content: FileContent::Blob(&data::DATA),
-        help: "an imported image's file; copy it here",
+        help: "the file of an imported image; write it to upload, read it to export",
     },
     FileDef {
         number: 4,
         name: "wait",
         content: FileContent::Stream(wait, None),
-        help: "blocks during the import; then ready or failed",
+        help: "blocks until the import has ended, then gives `ready` or `failed`",
     },
 ];
 
@@ -78,7 +83,7 @@ static VERBS: &[Verb] = &[
         name: "delete",
         attributes: &[],
         help: "delete it unless a VM uses it; the files of a kernel image stay, and the next scan finds them again",
-        action: VerbAction::Command(|asked, _| Ok(Command::ImageForget { name: image(asked)?.name.clone() })),
+        action: VerbAction::Command(|request, _| Ok(Command::ImageForget { name: image(request)?.name.clone() })),
     },
     Verb {
         name: "set",

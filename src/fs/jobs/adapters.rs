@@ -17,7 +17,7 @@ static OBJECT_FILES: &[FileDef] = &[
         number: 2,
         name: "status",
         content: FileContent::Live(status),
-        help: "key value lines: the nodes that offer it, where it is disabled or broken, and running jobs",
+        help: "the nodes that offer it, where it is disabled or broken, and its number of running jobs",
     },
 ];
 
@@ -31,11 +31,11 @@ pub(crate) static KIND: KindTable = KindTable {
     numbered: false,
     find: State::adapter_named,
     object: |state, number| {
-        let mark = state.adapter(number)?;
-        let (changed, changed_seq) = (mark.changed, mark.changed_seq);
-        Some(ObjectMeta { name: Some(mark.name.to_string()), owner: None, changed, changed_seq })
+        let record = state.adapter(number)?;
+        let (changed, changed_seq) = (record.changed, record.changed_seq);
+        Some(ObjectMeta { name: Some(record.name.to_string()), owner: None, changed, changed_seq })
     },
-    after: |state, after| Box::new(state.adapters_after(after).map(|(number, mark)| (number, Some(&*mark.name)))),
+    after: |state, after| Box::new(state.adapters_after(after).map(|(number, record)| (number, Some(&*record.name)))),
     linked_after: |_, _| Box::new(std::iter::empty()),
     entity: ObjectKind::Adapter,
     delete: |_, _| None,
@@ -46,16 +46,16 @@ static VERBS: &[Verb] = &[
         name: "disable",
         attributes: &["node"],
         help: "stop starting jobs with it, on one node or on all; running jobs continue",
-        action: VerbAction::Command(|asked, attributes| {
-            verb(asked, AdapterVerb::Disable { node: attributes.parsed("node", parse_name)? })
+        action: VerbAction::Command(|request, attributes| {
+            verb(request, AdapterVerb::Disable { node: attributes.parsed("node", parse_name)? })
         }),
     },
     Verb {
         name: "enable",
         attributes: &["node"],
         help: "allow it to start jobs again",
-        action: VerbAction::Command(|asked, attributes| {
-            verb(asked, AdapterVerb::Enable { node: attributes.parsed("node", parse_name)? })
+        action: VerbAction::Command(|request, attributes| {
+            verb(request, AdapterVerb::Enable { node: attributes.parsed("node", parse_name)? })
         }),
     },
 ];
@@ -64,12 +64,12 @@ fn parse_name(text: &str) -> Result<String, Refusal> {
     name::check(text).map(|()| text.to_owned())
 }
 
-fn mark<'a>(request: &'a RequestContext<'_>) -> Result<&'a AdapterRecord, Refusal> {
+fn record<'a>(request: &'a RequestContext<'_>) -> Result<&'a AdapterRecord, Refusal> {
     request.state.adapter(request.object).ok_or_else(gone)
 }
 
 fn verb(request: &RequestContext<'_>, verb: AdapterVerb) -> Result<Command, Refusal> {
-    Ok(Command::Adapter { name: mark(request)?.name.to_string(), verb })
+    Ok(Command::Adapter { name: record(request)?.name.to_string(), verb })
 }
 
 /// The comma-separated names of the nodes that match `predicate`.
@@ -83,21 +83,21 @@ fn nodes_offering(state: &State, adapter: &str) -> String {
 }
 
 fn status(request: &RequestContext<'_>) -> Result<String, Refusal> {
-    let (mark, state) = (mark(request)?, request.state);
+    let (record, state) = (record(request)?, request.state);
     let non_empty = |names: String| Some(names).filter(|names| !names.is_empty());
-    let isolations: Vec<String> = isolations_of(&mark.name).map(|isolation| isolation.to_string()).collect();
+    let isolations: Vec<String> = isolations_of(&record.name).map(|isolation| isolation.to_string()).collect();
     let text = KeyValues::new()
-        .line("name", &mark.name)
-        .line("enabled", if mark.disabled { "no" } else { "yes" })
+        .line("name", &record.name)
+        .line("enabled", if record.disabled { "no" } else { "yes" })
         .optional_line("isolation", non_empty(isolations.join(",")))
-        .optional_line("nodes", non_empty(nodes_offering(state, &mark.name)))
+        .optional_line("nodes", non_empty(nodes_offering(state, &record.name)))
         .optional_line(
             "disabled-on",
-            non_empty(node_names(state, |node| node.offers.disabled.iter().any(|name| **name == *mark.name))),
+            non_empty(node_names(state, |node| node.offers.disabled.iter().any(|name| **name == *record.name))),
         )
-        .line("running", state.attempts_running_with(&mark.name));
+        .line("running", state.attempts_running_with(&record.name));
     let broken = state.nodes().flat_map(|node| node.offers.broken.iter().map(move |broken| (node, broken)));
-    let broken = broken.filter(|(_, broken)| *broken.adapter == *mark.name);
+    let broken = broken.filter(|(_, broken)| *broken.adapter == *record.name);
     let text = broken.fold(text, |text, (node, broken)| {
         text.line("broken", format!("{} since {}: {}", node.name, rfc3339(broken.since.millis()), broken.reason))
     });
@@ -106,10 +106,10 @@ fn status(request: &RequestContext<'_>) -> Result<String, Refusal> {
 
 fn list(request: &RequestContext<'_>) -> Result<String, Refusal> {
     let mut table = Table::new(&["name", "enabled", "running", "nodes"]);
-    for (_, mark) in request.state.adapters_after(0) {
-        let enabled = if mark.disabled { "no" } else { "yes" }.to_owned();
-        let running = request.state.attempts_running_with(&mark.name).to_string();
-        table.row([mark.name.to_string(), enabled, running, nodes_offering(request.state, &mark.name)]);
+    for (_, record) in request.state.adapters_after(0) {
+        let enabled = if record.disabled { "no" } else { "yes" }.to_owned();
+        let running = request.state.attempts_running_with(&record.name).to_string();
+        table.row([record.name.to_string(), enabled, running, nodes_offering(request.state, &record.name)]);
     }
     Ok(table.print())
 }

@@ -9,6 +9,8 @@ mod render;
 mod routes;
 mod streams;
 
+pub(super) use routes::USAGE as CTL_USAGE;
+
 use super::core::events;
 use super::core::qid::kind;
 use super::core::table::{CloneFile, FileContent, FileDef, KindTable, ObjectMeta, ReplaceableFile, RequestContext};
@@ -35,7 +37,7 @@ static FILES: &[FileDef] = &[
         number: 4,
         name: "events",
         content: FileContent::Stream(events::open_all_jobs, Some(Operation::Read)),
-        help: "live: one line per job event",
+        help: "live events of all jobs; write from=SEQ to resume",
     },
     FileDef {
         number: 5,
@@ -61,7 +63,12 @@ static CLONE_FILE: CloneFile = CloneFile { right: Operation::Create, command: at
 
 static OBJECT_FILES: &[FileDef] = &[
     FileDef { number: 1, name: "ctl", content: FileContent::Ctl(VERBS), help: "control verbs; read it to list them" },
-    FileDef { number: 2, name: "status", content: FileContent::Text(render::status), help: "key value lines" },
+    FileDef {
+        number: 2,
+        name: "status",
+        content: FileContent::Text(render::status),
+        help: "its state, node and other details, as `key value` lines",
+    },
     FileDef { number: 3, name: "state", content: FileContent::Text(render::state), help: "its state, one word" },
     FileDef {
         number: 4,
@@ -91,19 +98,19 @@ static OBJECT_FILES: &[FileDef] = &[
         number: 8,
         name: "in",
         content: FileContent::Stream(streams::input, Some(Operation::Control)),
-        help: "its input: write it here; closing the file ends it",
+        help: "its stdin; closing the file ends the input",
     },
     FileDef {
         number: 9,
         name: "out",
-        content: FileContent::Stream(|asked, how| streams::output(asked, how, OutputStream::Out), None),
+        content: FileContent::Stream(|request, mode| streams::output(request, mode, OutputStream::Out), None),
         help: "its stdout, from the start until the job ends",
     },
     FileDef {
         number: 10,
         name: "err",
-        content: FileContent::Stream(|asked, how| streams::output(asked, how, OutputStream::Err), None),
-        help: "its stderr, likewise",
+        content: FileContent::Stream(|request, mode| streams::output(request, mode, OutputStream::Err), None),
+        help: "its stderr, from the start until the job ends",
     },
     FileDef {
         number: 11,
@@ -115,7 +122,7 @@ static OBJECT_FILES: &[FileDef] = &[
         number: 12,
         name: "why",
         content: FileContent::Live(render::why),
-        help: "why it is waiting; if for a node, why each node is unsuitable",
+        help: "explains what it is waiting for, and why each node is unsuitable",
     },
     FileDef {
         number: 13,
@@ -160,25 +167,25 @@ static VERBS: &[Verb] = &[
         name: "go",
         attributes: CONDITIONS,
         help: "mark its input as complete",
-        action: VerbAction::Command(|asked, attributes| verb(asked, attributes, JobVerb::Go)),
+        action: VerbAction::Command(|request, attributes| verb(request, attributes, JobVerb::Go)),
     },
     Verb {
         name: "cancel",
         attributes: CONDITIONS,
         help: "stop it: SIGTERM to all its processes, SIGKILL after the grace period",
-        action: VerbAction::Command(|asked, attributes| verb(asked, attributes, JobVerb::Cancel)),
+        action: VerbAction::Command(|request, attributes| verb(request, attributes, JobVerb::Cancel)),
     },
     Verb {
         name: "retry",
         attributes: CONDITIONS,
         help: "run it again after it has ended unsuccessfully",
-        action: VerbAction::Command(|asked, attributes| verb(asked, attributes, JobVerb::Retry)),
+        action: VerbAction::Command(|request, attributes| verb(request, attributes, JobVerb::Retry)),
     },
     Verb {
         name: "delete",
         attributes: CONDITIONS,
         help: "remove the job and its output; it must have ended",
-        action: VerbAction::Command(|asked, attributes| verb(asked, attributes, JobVerb::Delete)),
+        action: VerbAction::Command(|request, attributes| verb(request, attributes, JobVerb::Delete)),
     },
 ];
 

@@ -26,7 +26,7 @@ static OBJECT_FILES: &[FileDef] = &[
         number: 2,
         name: "status",
         content: FileContent::Live(status),
-        help: "key value lines: limits and waiting jobs",
+        help: "its limits and waiting jobs, as `key value` lines",
     },
     FileDef {
         number: 3,
@@ -46,15 +46,15 @@ pub(crate) static KIND: KindTable = KindTable {
     numbered: false,
     find: State::queue_named,
     object: |state, number| {
-        let mark = state.queue(number)?;
-        let (changed, changed_seq) = (mark.changed, mark.changed_seq);
-        Some(ObjectMeta { name: Some(mark.name.to_string()), owner: None, changed, changed_seq })
+        let record = state.queue(number)?;
+        let (changed, changed_seq) = (record.changed, record.changed_seq);
+        Some(ObjectMeta { name: Some(record.name.to_string()), owner: None, changed, changed_seq })
     },
-    after: |state, after| Box::new(state.queues_after(after).map(|(number, mark)| (number, Some(&*mark.name)))),
+    after: |state, after| Box::new(state.queues_after(after).map(|(number, record)| (number, Some(&*record.name)))),
     linked_after: |_, _| Box::new(std::iter::empty()),
     entity: ObjectKind::Queue,
     delete: |state, number| {
-        state.queue(number).map(|mark| Command::Queue { name: mark.name.to_string(), verb: QueueVerb::Delete })
+        state.queue(number).map(|record| Command::Queue { name: record.name.to_string(), verb: QueueVerb::Delete })
     },
 };
 
@@ -63,44 +63,44 @@ static VERBS: &[Verb] = &[
         name: "set",
         attributes: SETTABLE,
         help: "set its limits (none: no limit) and its weight relative to other queues",
-        action: VerbAction::Command(|asked, attributes| {
-            verb(asked, QueueVerb::Set(QueueChanges::parse(attributes.all())?))
+        action: VerbAction::Command(|request, attributes| {
+            verb(request, QueueVerb::Set(QueueChanges::parse(attributes.all())?))
         }),
     },
     Verb {
         name: "pause",
         attributes: &[],
         help: "stop starting its jobs; running jobs continue",
-        action: VerbAction::Command(|asked, _| verb(asked, QueueVerb::Pause)),
+        action: VerbAction::Command(|request, _| verb(request, QueueVerb::Pause)),
     },
     Verb {
         name: "resume",
         attributes: &[],
         help: "allow its jobs to start again",
-        action: VerbAction::Command(|asked, _| verb(asked, QueueVerb::Resume)),
+        action: VerbAction::Command(|request, _| verb(request, QueueVerb::Resume)),
     },
     Verb {
         name: "purge",
         attributes: &[],
         help: "cancel its ready jobs, 16384 at a time",
-        action: VerbAction::Command(|asked, _| verb(asked, QueueVerb::Purge)),
+        action: VerbAction::Command(|request, _| verb(request, QueueVerb::Purge)),
     },
     Verb {
         name: "retry",
         attributes: &[],
         help: "rerun its dead jobs and those whose every attempt timed out, 16384 at a time",
-        action: VerbAction::Command(|asked, _| verb(asked, QueueVerb::Retry)),
+        action: VerbAction::Command(|request, _| verb(request, QueueVerb::Retry)),
     },
     Verb {
         name: "delete",
         attributes: &[],
         help: "delete the queue if it has no jobs left",
-        action: VerbAction::Command(|asked, _| verb(asked, QueueVerb::Delete)),
+        action: VerbAction::Command(|request, _| verb(request, QueueVerb::Delete)),
     },
 ];
 
 fn queue_name(request: &RequestContext<'_>) -> Result<String, Refusal> {
-    request.state.queue(request.object).map(|mark| mark.name.to_string()).ok_or_else(gone)
+    request.state.queue(request.object).map(|record| record.name.to_string()).ok_or_else(gone)
 }
 
 fn verb(request: &RequestContext<'_>, verb: QueueVerb) -> Result<Command, Refusal> {
@@ -158,9 +158,9 @@ fn dead(request: &RequestContext<'_>) -> Result<String, Refusal> {
 
 fn list(request: &RequestContext<'_>) -> Result<String, Refusal> {
     let mut table = Table::new(&["name", "waiting", "running"]);
-    for (_, mark) in request.state.queues_after(0) {
-        let (waiting, running) = request.state.queue_counts(&mark.name);
-        table.row([mark.name.to_string(), waiting.to_string(), running.to_string()]);
+    for (_, record) in request.state.queues_after(0) {
+        let (waiting, running) = request.state.queue_counts(&record.name);
+        table.row([record.name.to_string(), waiting.to_string(), running.to_string()]);
     }
     Ok(table.print())
 }

@@ -9,8 +9,9 @@ use crate::text::{Refusal, attrs, unknown};
 use bytes::Bytes;
 use std::sync::Arc;
 
-const USAGE: &str = "# explain ATTR=VALUE ...   attributes as for jobs/new: show where your job would be routed, and why\n\
-     #                          read the last reply here: echo explain memory=4G > jobs/ctl; cat jobs/ctl\n";
+pub(in crate::fs) const USAGE: &str = "\
+# explain ATTR=VALUE ...   attributes as for jobs/new: show where your job would be routed, and why\n\
+#                          read the last reply here: echo explain memory=4G > jobs/ctl; cat jobs/ctl\n";
 
 /// Maximum number of lines per write. Each line's explanation is buffered until it is read.
 const LINES_MAX: usize = 16;

@@ -14,12 +14,13 @@ use std::sync::Arc;
 /// How long an invitation is valid by default.
 const DEFAULT_EXPIRY_MS: u64 = 3_600_000;
 
-const USAGE: &str = "# Write attr=value here to invite one host; read the token back from the same open file, and start that host \
-     with\n\
-     #     blixard serve --join TOKEN --advertise HOST\n\
-     # role=voter   voter (replicates the log and votes), learner (does not vote) or worker (only follows the log); \
-     three or five voters are usual\n\
-     # expires=1h   how long the token is valid, at most 168h; it can be used once\n";
+pub(in crate::fs) const USAGE: &str = "\
+# Write attr=value here to invite one host; read the token back from the same open file, and start that host with
+#     blixard serve --join TOKEN --advertise HOST
+# role=voter   voter (replicates the log and votes), learner (does not vote) or worker (only follows the log);
+#              three or five voters are usual
+# expires=1h   how long the token is valid, at most 168h; it can be used once
+";
 
 struct InvitationHandle {
     open: OpenContext,

@@ -5,6 +5,8 @@ mod log_feed;
 mod render;
 mod stats;
 
+pub(super) use invitations::USAGE as NEW_USAGE;
+
 use super::core::qid::kind;
 use super::core::server::Server;
 use super::core::table::{FileContent, FileDef, KindTable, ObjectMeta, RequestContext};
@@ -36,20 +38,20 @@ static OBJECT_FILES: &[FileDef] = &[
         number: 2,
         name: "status",
         content: FileContent::Live(status),
-        help: "key value lines: the host's capabilities, missing features and tasks",
+        help: "its role, lease, capacity, missing features and tasks, as `key value` lines",
     },
     FileDef {
         number: 3,
         name: "events",
         content: FileContent::Stream(events::open_node, Some(Operation::Read)),
-        help: "live: one line per event of the node",
+        help: "its past events, then live ones",
     },
     FileDef { number: 4, name: "sessions", content: FileContent::Stream(sessions, None), help: "its 9P connections" },
     FileDef {
         number: 5,
         name: "work",
         content: FileContent::AdminOnly(log_feed::open, true),
-        help: "the live log feed for a worker node, which is not in Raft: one line per record",
+        help: "internal: the log feed that a worker node follows, one line per record",
     },
     FileDef {
         number: 6,
@@ -67,7 +69,7 @@ static OBJECT_FILES: &[FileDef] = &[
         number: 8,
         name: "stats",
         content: FileContent::Stream(stats::open, None),
-        help: "how busy its host is: load, memory, disk",
+        help: "its host's resource usage: load, memory, disk",
     },
 ];
 
@@ -130,7 +132,7 @@ static VERBS: &[Verb] = &[
     Verb {
         name: "set",
         attributes: &["labels", "memory-ratio", "cpu-ratio", "disk-ratio", "version", "id"],
-        help: "labels=ssd,rack:3; overcommit ratios: memory-ratio=150% cpu-ratio=400% disk-ratio=200%",
+        help: "change its labels or overcommit ratios, as in labels=ssd,rack:3 memory-ratio=150% cpu-ratio=400%",
         action: VerbAction::Command(set),
     },
     Verb {
@@ -154,15 +156,15 @@ fn set(request: &RequestContext<'_>, attributes: &Attributes<'_>) -> Result<Comm
     Ok(Command::NodeSet { node: NodeId(request.object), changes, conditions: attributes.conditions()? })
 }
 
-const TRACE: VerbAction = VerbAction::Local(|asked, attributes| {
-    if asked.object != asked.server.node().0 {
-        let sentence = "a node's log filter can be changed only through that node's own tree";
-        return Err(Refusal::new(Code::HostDown, sentence));
+const TRACE: VerbAction = VerbAction::Local(|request, attributes| {
+    if request.object != request.server.node().0 {
+        let message = "a node's log filter can be changed only through that node's own tree";
+        return Err(Refusal::new(Code::HostDown, message));
     }
     let missing = || Refusal::invalid("invalid trace: level= is missing, as in trace level=debug");
     let level = attributes.text("level").ok_or_else(missing)?.to_owned();
     log_filter::check(&level)?;
-    let server = asked.server.clone();
+    let server = request.server.clone();
     Ok(Box::new(move || server.host().set_log_filter(&level)))
 });
 

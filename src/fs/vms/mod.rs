@@ -35,19 +35,24 @@ static FILES: &[FileDef] = &[
         number: 4,
         name: "events",
         content: FileContent::Stream(events::open_all_vms, Some(Operation::Read)),
-        help: "live: one line per VM event",
+        help: "live events of all VMs; write from=SEQ to resume",
     },
 ];
 
 static CLONE_FILE: CloneFile = CloneFile {
     right: Operation::Create,
-    command: |asked, attrs, how| publish::checked(asked, attrs::new(asked, attrs, how)?),
+    command: |request, attrs, mode| publish::checked(request, attrs::new(request, attrs, mode)?),
     usage: attrs::usage,
 };
 
 static OBJECT_FILES: &[FileDef] = &[
     FileDef { number: 1, name: "ctl", content: FileContent::Ctl(VERBS), help: "control verbs; read it to list them" },
-    FileDef { number: 2, name: "status", content: FileContent::Text(render::status), help: "key value lines" },
+    FileDef {
+        number: 2,
+        name: "status",
+        content: FileContent::Text(render::status),
+        help: "its state, node and other details, as `key value` lines",
+    },
     FileDef { number: 3, name: "state", content: FileContent::Text(render::state), help: "the actual state, one word" },
     FileDef {
         number: 4,
@@ -96,7 +101,7 @@ static OBJECT_FILES: &[FileDef] = &[
         number: 12,
         name: "ready",
         content: FileContent::Stream(streams::ready, None),
-        help: "blocks until the guest answers and cloud-init has finished; then `ready`",
+        help: "blocks until the guest answers and cloud-init has finished, then gives `ready`",
     },
     FileDef {
         number: 13,
@@ -110,7 +115,7 @@ static OBJECT_FILES: &[FileDef] = &[
         content: FileContent::Restricted(userdata::open),
         help: "cloud-init user data, #cloud-config or a script; saved at close",
     },
-    FileDef { number: 15, name: "ip", content: FileContent::Text(ip::text), help: "its address" },
+    FileDef { number: 15, name: "ip", content: FileContent::Text(ip::text), help: "its IP address" },
 ];
 
 pub(super) static KIND: KindTable = KindTable {
@@ -148,7 +153,7 @@ static VERBS: &[Verb] = &[
         name: "start",
         attributes: CONDITIONS,
         help: "start the VM",
-        action: VerbAction::Command(|a, at| verb(a, at, VmVerb::Start)),
+        action: VerbAction::Command(|request, attributes| verb(request, attributes, VmVerb::Start)),
     },
     Verb {
         name: "stop",
@@ -159,46 +164,46 @@ static VERBS: &[Verb] = &[
     Verb {
         name: "kill",
         attributes: CONDITIONS,
-        help: "stop it immediately",
-        action: VerbAction::Command(|a, at| verb(a, at, VmVerb::Kill)),
+        help: "stop it immediately, without asking the guest",
+        action: VerbAction::Command(|request, attributes| verb(request, attributes, VmVerb::Kill)),
     },
     Verb {
         name: "restart",
         attributes: CONDITIONS,
         help: "stop it and start it again",
-        action: VerbAction::Command(|a, at| verb(a, at, VmVerb::Restart)),
+        action: VerbAction::Command(|request, attributes| verb(request, attributes, VmVerb::Restart)),
     },
     Verb {
         name: "pause",
         attributes: CONDITIONS,
-        help: "stop its CPUs",
-        action: VerbAction::Command(|a, at| verb(a, at, VmVerb::Pause)),
+        help: "suspend its CPUs; it keeps its memory",
+        action: VerbAction::Command(|request, attributes| verb(request, attributes, VmVerb::Pause)),
     },
     Verb {
         name: "resume",
         attributes: CONDITIONS,
         help: "resume its CPUs",
-        action: VerbAction::Command(|a, at| verb(a, at, VmVerb::Resume)),
+        action: VerbAction::Command(|request, attributes| verb(request, attributes, VmVerb::Resume)),
     },
     Verb {
         name: "delete",
         attributes: CONDITIONS,
         help: "remove the VM and its disk; fails while it is running",
-        action: VerbAction::Command(|a, at| verb(a, at, VmVerb::Delete)),
+        action: VerbAction::Command(|request, attributes| verb(request, attributes, VmVerb::Delete)),
     },
     Verb {
         name: "set",
         attributes: attrs::SETTABLE,
         help: "change attributes; image, cpus and memory take effect at the next start",
-        action: VerbAction::Command(|asked, attributes| {
-            publish::checked(asked, verb(asked, attributes, attrs::set(attributes)?)?)
+        action: VerbAction::Command(|request, attributes| {
+            publish::checked(request, verb(request, attributes, attrs::set(attributes)?)?)
         }),
     },
     Verb {
         name: "address",
         attributes: &["pool", "ip", "version", "id"],
         help: "assign a different address, optionally from another pool; fails while it is running",
-        action: VerbAction::Command(|asked, attributes| verb(asked, attributes, attrs::address_verb(attributes)?)),
+        action: VerbAction::Command(|request, attributes| verb(request, attributes, attrs::address_verb(attributes)?)),
     },
 ];
 

@@ -14,6 +14,7 @@ mod image_import;
 mod jobs;
 mod kernel_client;
 mod launch;
+mod reference;
 mod releases;
 mod remote_mount;
 mod secure_node;

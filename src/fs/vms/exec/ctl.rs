@@ -6,9 +6,9 @@ use crate::text::Refusal;
 use crate::text::attrs::{self, shown};
 
 /// The text that a read of `ctl` returns.
-pub(super) const USAGE: &str = "\
+pub(in crate::fs) const USAGE: &str = "\
 # Write one of these verbs.
-signal NAME          # signal the command's process group: HUP, INT, QUIT, KILL, USR1, USR2, TERM, CONT, STOP or a number
+signal NAME          # signal its process group: HUP, INT, QUIT, KILL, USR1, USR2, TERM, CONT, STOP or a number
 resize COLUMNSxROWS  # change the size of the terminal
 eof                  # end the command's input
 close                # hang up the command and remove the session

@@ -10,7 +10,9 @@ mod registry;
 mod request;
 mod session;
 
-pub(crate) use registry::ExecSessions;
+pub(in crate::fs) use ctl::USAGE as CTL_USAGE;
+pub(in crate::fs) use registry::ExecSessions;
+pub(in crate::fs) use request::USAGE as NEW_USAGE;
 
 use crate::engine::state::{AccessTarget, ActualState, Operation, VmId};
 use crate::fs::core::table::{FileContent, FileDef, MemberScope, Subdirectory};
@@ -50,19 +52,19 @@ static SESSION_FILES: &[FileDef] = &[
         number: 20,
         name: "out",
         content: FileContent::Restricted(files::open_out),
-        help: "its standard output, read once",
+        help: "its standard output; reading consumes it",
     },
     FileDef {
         number: 21,
         name: "err",
         content: FileContent::Restricted(files::open_err),
-        help: "its standard error, read once",
+        help: "its standard error; reading consumes it",
     },
     FileDef {
         number: 22,
         name: "wait",
         content: FileContent::Restricted(files::open_wait),
-        help: "blocks until it has exited; then its exit status",
+        help: "blocks until it has exited, then gives its exit status",
     },
 ];
 

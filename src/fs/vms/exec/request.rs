@@ -12,7 +12,7 @@ const ATTRIBUTES: &[&str] = &["cmd", "arg", "env", "cwd", "tty", "in", "linger"]
 const REPEATABLE: &[&str] = &["arg", "env"];
 
 /// The text that a read of `new` returns before the first write.
-pub(super) const USAGE: &str = "\
+pub(in crate::fs) const USAGE: &str = "\
 # Write one line to run a command as root in the guest, then read the session's number from the same open file.
 cmd=LINE          # a line for /bin/sh; or:
 arg=WORD          # the program, then each argument (repeatable)

@@ -1,0 +1,86 @@
+//! A description of every file in the tree, taken from the tables. docs/reference.md is generated from it.
+
+use super::core::qid::kind;
+use super::core::table::{Directory, FileContent, FileDef};
+use super::{jobs, nodes, root, vms};
+use crate::engine::state::{Operation, State};
+
+/// The usage texts of the files that parse their own writes, and so have none in their table rows.
+const OTHER_USAGE: &[(&str, &str)] = &[
+    ("/vms/ID/exec/new", vms::exec::NEW_USAGE),
+    ("/vms/ID/exec/N/ctl", vms::exec::CTL_USAGE),
+    ("/nodes/new", nodes::NEW_USAGE),
+    ("/jobs/ctl", jobs::CTL_USAGE),
+];
+
+/// The description of a file.
+#[derive(Debug)]
+pub struct FileDoc {
+    /// The path of its directory, with placeholders, such as `/vms/ID`. It is empty for the root.
+    pub directory: String,
+    pub name: &'static str,
+    pub help: &'static str,
+    /// Who may read it: `anyone`, `operator`, `owner` or `admin`.
+    pub readers: &'static str,
+    /// Who may write it; `None` if it is read-only.
+    pub writers: Option<&'static str>,
+    /// The verbs of a ctl file.
+    pub verbs: Vec<VerbDoc>,
+    /// The text that explains what to write, for a file that has no table of verbs.
+    pub usage: Option<String>,
+}
+
+/// The description of a ctl file's verb.
+#[derive(Debug)]
+pub struct VerbDoc {
+    pub name: &'static str,
+    pub attributes: &'static [&'static str],
+    pub help: &'static str,
+}
+
+/// Describes all files, in listing order.
+pub fn files() -> Vec<FileDoc> {
+    let directories = root::LAYOUT.directories();
+    directories.iter().flat_map(|directory| directory.files.iter().map(|file| describe(directory, file))).collect()
+}
+
+fn describe(directory: &Directory, file: &FileDef) -> FileDoc {
+    let path = format!("{}/{}", directory.path, file.name);
+    let verbs = if let FileContent::Ctl(verbs) = file.content { verbs } else { &[] };
+    let usage = match file.content {
+        FileContent::New(clone_file) => Some((clone_file.usage)(&State::new())),
+        _ => OTHER_USAGE.iter().find(|(other, _)| *other == path).map(|(_, usage)| (*usage).to_owned()),
+    };
+    FileDoc {
+        directory: directory.path.clone(),
+        name: file.name,
+        help: file.help,
+        readers: holders(file.read_right().unwrap_or(Operation::Read), directory),
+        writers: file.write_right(directory.owner.is_some()).map(|right| holders(right, directory)),
+        verbs: verbs
+            .iter()
+            .map(|verb| VerbDoc { name: verb.name, attributes: verb.attributes, help: verb.help })
+            .collect(),
+        usage,
+    }
+}
+
+/// The least privileged users who have a right in this directory; see [`State::may`].
+fn holders(right: Operation, directory: &Directory) -> &'static str {
+    match (right, directory.owner) {
+        (Operation::Read, _) => "anyone",
+        (Operation::Create, _) => "operator",
+        (Operation::Control, Some(kind::VMS | kind::JOBS | kind::IMAGES)) => "owner",
+        (Operation::Control | Operation::Administer, _) => "admin",
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn every_new_and_ctl_file_is_explained() {
+        for file in super::files().iter().filter(|file| matches!(file.name, "new" | "ctl")) {
+            assert!(file.usage.is_some() || !file.verbs.is_empty(), "{}/{}", file.directory, file.name);
+        }
+    }
+}
