@@ -4,7 +4,7 @@
 //! backslash, and the quote itself is `''` or `\"`. A word without `=` is a verb or a flag. `!attr=value` marks a
 //! secret.
 
-use super::Refusal;
+use super::{Code, Refusal};
 use std::borrow::Cow;
 use std::collections::BTreeSet;
 
@@ -17,7 +17,8 @@ const BUFFER_BYTES: usize = 4096;
 /// The initial capacity for the words of a line. Few lines have more.
 const WORDS_CAPACITY: usize = 8;
 
-/// The attributes that a line may give more than once.
+/// The attributes that a line may give more than once. Lines are parsed before their attribute table is known; the
+/// tests of each table check that its repeatable rows are listed here.
 const REPEATABLE: &[&str] = &["ssh-key", "publish"];
 
 /// One word of a line.
@@ -51,7 +52,7 @@ pub fn parse_lines(text: &[u8]) -> Result<Vec<AttrLine>, Refusal> {
     if text.len() > TEXT_BYTES_MAX {
         let message =
             format!("the text is too long: {} bytes exceed the limit of {TEXT_BYTES_MAX} per write", text.len());
-        return Err(Refusal::new(super::Code::TooLong, message));
+        return Err(Refusal::new(Code::TooLong, message));
     }
     check_not_split(text)?;
     let text = utf8(text)?;
@@ -79,7 +80,7 @@ pub fn check_not_split(text: &[u8]) -> Result<(), Refusal> {
          it in one write: ... | dd bs=64k iflag=fullblock of=FILE",
         text.len()
     );
-    Err(Refusal::new(super::Code::TooLong, message))
+    Err(Refusal::new(Code::TooLong, message))
 }
 
 /// Rejects control characters. If the text is printed to a terminal later, they could hide the preceding text.
@@ -343,14 +344,14 @@ mod tests {
         assert_eq!(outcome(b"!start"), "line 1, column 1: invalid word: '!' marks a secret, as !attr=value");
         assert_eq!(outcome(b"a=1 '' b"), "line 1, column 5: invalid word: it is empty");
         assert_eq!(outcome(b"a='\\t'"), r"line 1, column 4: invalid escape: within single quotes, use \n or \\");
-        assert_eq!(parse_lines(&vec![b'#'; TEXT_BYTES_MAX + 1]).unwrap_err().code, super::super::Code::TooLong);
+        assert_eq!(parse_lines(&vec![b'#'; TEXT_BYTES_MAX + 1]).unwrap_err().code, Code::TooLong);
     }
 
     #[test]
     fn a_line_split_by_a_buffer_is_rejected() {
         let text = "start\n".repeat(2_000);
         for cut in [4096, 8192] {
-            assert_eq!(parse_lines(&text.as_bytes()[..cut]).unwrap_err().code, super::super::Code::TooLong);
+            assert_eq!(parse_lines(&text.as_bytes()[..cut]).unwrap_err().code, Code::TooLong);
             assert!(parse_lines(&text.as_bytes()[..cut - 1]).is_ok());
         }
         assert!(parse_lines(&[b'\n'; 8192]).is_ok());

@@ -1,5 +1,6 @@
 //! Parsing and printing of the tree's text formats. Every module uses this one, and it depends on no other.
 
+pub mod attr_table;
 pub mod attrs;
 pub mod columns;
 pub mod dial;

@@ -3,12 +3,13 @@
 use crate::engine::state::{Job, JobExit, JobId, JobInput, JobState, JobStopReason, State};
 use crate::fs::core::listing::{Listing, ListingFormat};
 use crate::fs::core::table::RequestContext;
+use crate::fs::core::tree::gone;
 use crate::text::{Refusal, duration, kv::KeyValues, size, time::rfc3339};
 use serde_json::{Value, json};
 
 /// The job that the request refers to.
 pub(crate) fn job<'a>(request: &'a RequestContext<'_>) -> Result<&'a Job, Refusal> {
-    request.state.job(JobId(request.object)).map(AsRef::as_ref).ok_or_else(crate::fs::core::tree::gone)
+    request.state.job(JobId(request.object)).map(AsRef::as_ref).ok_or_else(gone)
 }
 
 /// For a job in an existing VM, only the guest knows the resource usage, and it may not have reported it.
@@ -22,10 +23,7 @@ fn node_name<'a>(state: &'a State, job: &Job) -> Option<&'a str> {
 
 /// The command as shown to users.
 pub(crate) fn command(job: &Job) -> String {
-    match &*job.spec.argv {
-        [sh, c, line] if sh == "/bin/sh" && c == "-c" => line.clone(),
-        words => words.join(" "),
-    }
+    job.spec.command_text()
 }
 
 /// The input's size, marked if more may follow.
@@ -144,45 +142,9 @@ pub(crate) fn why(request: &RequestContext<'_>) -> Result<String, Refusal> {
     })
 }
 
-fn spec_json(job: &Job) -> Value {
-    let spec = &job.spec;
-    json!({
-        "argv": spec.argv,
-        "env": spec.env,
-        "queue": spec.queue,
-        "labels": spec.labels,
-        "image": spec.image,
-        "isolation": spec.isolation.to_string(),
-        "vm": spec.vm,
-        "adapter": spec.adapter,
-        "nodes": spec.nodes,
-        "cpus": spec.cpus,
-        "memory": spec.memory_bytes,
-        "disk": spec.disk_bytes,
-        "output": spec.output_bytes,
-        "network": spec.network,
-        "in": spec.input.to_string(),
-        "timeout_ms": spec.timeout_ms,
-        "grace_ms": spec.grace_ms,
-        "deadline": spec.deadline_ms.map(rfc3339),
-        "at": spec.at_ms.map(rfc3339),
-        "count": spec.count,
-        "schedule": spec.schedule.as_ref().map(ToString::to_string),
-        "retries": spec.retries,
-        "backoff_ms": spec.backoff_ms,
-        "on_lost": spec.on_lost.to_string(),
-        "after": spec.after,
-        "when": spec.when.to_string(),
-        "priority": spec.priority,
-        "keep_ms": spec.keep_ms,
-        "need": spec.need,
-        "node": spec.node,
-    })
-}
-
 fn json_of(state: &State, job: &Job) -> Value {
     let runs = job.runs.as_deref().filter(|_| !job.state.is_final());
-    json!({
+    let mut json = json!({
         "id": job.id.0,
         "state": job.state.to_string(),
         "ending": termination_reason(job).is_some(),
@@ -223,8 +185,12 @@ fn json_of(state: &State, job: &Job) -> Value {
             "err": exit.err_bytes,
             "files_lost": exit.files_lost.as_deref(),
         })),
-        "spec": spec_json(job),
-    })
+    });
+    // `json!` would copy the whole object.
+    if let Some(object) = json.as_object_mut() {
+        object.insert("spec".to_owned(), job.spec.to_json());
+    }
+    json
 }
 
 pub(crate) fn json(request: &RequestContext<'_>) -> Result<String, Refusal> {

@@ -3,12 +3,13 @@
 use crate::engine::state::{State, Vm, VmId, VmSpec};
 use crate::fs::core::listing::{Listing, ListingFormat};
 use crate::fs::core::table::RequestContext;
+use crate::fs::core::tree::gone;
 use crate::text::{Refusal, duration, kv::KeyValues, size, time::rfc3339};
 use serde_json::{Value, json};
 
 /// The VM that the request refers to.
 pub(crate) fn vm<'a>(request: &'a RequestContext<'_>) -> Result<&'a Vm, Refusal> {
-    request.state.vm(VmId(request.object)).map(AsRef::as_ref).ok_or_else(crate::fs::core::tree::gone)
+    request.state.vm(VmId(request.object)).map(AsRef::as_ref).ok_or_else(gone)
 }
 
 fn node_name<'a>(state: &'a State, vm: &Vm) -> Option<&'a str> {
@@ -20,29 +21,13 @@ fn disk_from<'a>(state: &'a State, vm: &Vm) -> Option<&'a str> {
     vm.disk_move.and_then(|disk| state.node(disk.from)).map(|node| node.name.as_str())
 }
 
-/// The spec changes made since the VM started, which take effect at its next start.
-fn next_start(vm: &Vm) -> Option<String> {
-    let (current, next) = (vm.effective_spec(), &vm.spec);
-    let changes = [
-        (current.image != next.image).then(|| format!("image={}", next.image)),
-        (current.cpus != next.cpus).then(|| format!("cpus={}", next.cpus)),
-        (current.memory_bytes != next.memory_bytes).then(|| format!("memory={}", size::print(next.memory_bytes))),
-        (current.disk_bytes != next.disk_bytes)
-            .then(|| format!("disk={}", size::print(next.disk_bytes.unwrap_or_default()))),
-        (current.ha != next.ha).then(|| format!("ha={}", next.ha)),
-        next.firmware.filter(|_| current.firmware != next.firmware).map(|firmware| format!("firmware={firmware}")),
-        (current.cdrom != next.cdrom).then(|| format!("cdrom={}", next.cdrom.as_deref().unwrap_or_default())),
-    ];
-    let changes: Vec<String> = changes.into_iter().flatten().collect();
-    (!changes.is_empty()).then(|| changes.join(" "))
-}
-
 fn disk_write_error(vm: &Vm) -> Option<&str> {
     vm.disk_write.as_ref().map(|write| &*write.error).filter(|error| !error.is_empty())
 }
 
-fn published(spec: &VmSpec) -> Vec<String> {
-    spec.publish.iter().map(ToString::to_string).collect()
+fn published(spec: &VmSpec) -> Option<String> {
+    let ports: Vec<String> = spec.publish.iter().map(ToString::to_string).collect();
+    (!ports.is_empty()).then(|| ports.join(" "))
 }
 
 pub(crate) fn status(request: &RequestContext<'_>) -> Result<String, Refusal> {
@@ -78,10 +63,10 @@ pub(crate) fn status(request: &RequestContext<'_>) -> Result<String, Refusal> {
         .optional_line("cdrom", current.cdrom.as_deref())
         .line("cpus", current.cpus)
         .line("memory", size::print(current.memory_bytes))
-        .optional_line("next-start", next_start(vm))
+        .optional_line("next-start", current.pending_changes(&vm.spec))
         .optional_line("disk", current.disk_bytes.map(size::print))
         .line("pool", vm.spec.pool())
-        .optional_line("publish", Some(published(&vm.spec).join(" ")).filter(|ports| !ports.is_empty()))
+        .optional_line("publish", published(&vm.spec))
         .line("restart", vm.spec.restart)
         .line("grace", duration::print(vm.spec.grace_ms))
         .line("ha", current.ha)
@@ -108,12 +93,12 @@ pub(crate) fn spec(request: &RequestContext<'_>) -> Result<String, Refusal> {
 }
 
 fn running_spec_json(current: &VmSpec) -> Value {
-    json!({ "image": current.image, "cpus": current.cpus, "memory": current.memory_bytes, "ha": current.ha.to_string() })
+    let VmSpec { image, cpus, memory_bytes, ha, .. } = current;
+    json!({ "image": image, "cpus": cpus, "memory": memory_bytes, "ha": ha.to_string() })
 }
 
 fn json_of(state: &State, vm: &Vm) -> Value {
-    let constraints = &vm.spec.constraints;
-    json!({
+    let mut json = json!({
         "id": vm.id.0,
         "name": vm.name,
         "state": vm.actual.to_string(),
@@ -134,35 +119,18 @@ fn json_of(state: &State, vm: &Vm) -> Value {
         "machine": vm.is_active().then(|| running_spec_json(vm.effective_spec())),
         "generation": vm.generation,
         "version": vm.version,
-        "spec": {
-            "image": vm.spec.image,
-            "cpus": vm.spec.cpus,
-            "memory": vm.spec.memory_bytes,
-            "disk": vm.spec.disk_bytes,
-            "pool": vm.spec.pool(),
-            "ip": vm.spec.ip,
-            "restart": vm.spec.restart.to_string(),
-            "grace_ms": vm.spec.grace_ms,
-            "ha": vm.spec.ha.to_string(),
-            "node": constraints.node,
-            "arch": constraints.arch,
-            "labels": constraints.labels,
-            "affinity": constraints.affinity,
-            "anti_affinity": constraints.anti_affinity,
-            "place": vm.spec.place.to_string(),
-            "priority": vm.spec.priority,
-            "firmware": vm.spec.firmware.map(|firmware| firmware.to_string()),
-            "cdrom": vm.spec.cdrom,
-            "ssh_keys": vm.spec.ssh_keys,
-            "publish": published(&vm.spec),
-        },
         "owner": vm.owner,
         "created": rfc3339(vm.created.millis()),
         "changed": rfc3339(vm.changed.millis()),
         "failures": vm.failures,
         "retry": vm.retry_at_ms.map(rfc3339),
         "error": vm.error.as_deref(),
-    })
+    });
+    // `json!` would copy the whole object.
+    if let Some(object) = json.as_object_mut() {
+        object.insert("spec".to_owned(), vm.spec.to_json());
+    }
+    json
 }
 
 pub(crate) fn json(request: &RequestContext<'_>) -> Result<String, Refusal> {

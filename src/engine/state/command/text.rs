@@ -1,7 +1,7 @@
 //! Formats commands for the audit trail: the object's path, then the command as a user would write it.
 
 use crate::engine::state::{
-    Command, Conditions, ConstraintChanges, Constraints, NodeChanges, NodeVerb, VmId, VmReport, VmVerb,
+    AdapterVerb, Command, Conditions, JobReport, JobVerb, NodeChanges, NodeVerb, VmId, VmReport, VmVerb,
 };
 use crate::ipam::PoolSettings;
 use crate::text::{attrs::quote, duration, percent, size, time::rfc3339, yes_no};
@@ -113,8 +113,8 @@ impl fmt::Display for Command {
             }
             Command::LeaseExpire { node, counter } => write!(f, "node {node} lease expire counter={counter}"),
             Command::NodeSet { node, changes, conditions } => write!(f, "node {node} set{changes}{conditions}"),
-            Command::JobNew { request: ask, key } => {
-                write!(f, "jobs/new {ask}")?;
+            Command::JobNew { request, key } => {
+                write!(f, "jobs/new {request}")?;
                 quoted_attr(f, "id", key.as_deref())
             }
             Command::Job { job, verb, conditions } => write!(f, "jobs/{job} {verb}{conditions}"),
@@ -163,32 +163,6 @@ fn unquoted_attr(f: &mut fmt::Formatter<'_>, key: &str, value: Option<impl fmt::
     value.map_or(Ok(()), |value| write!(f, " {key}={value}"))
 }
 
-/// The contents of `spec`: every attribute on one line, in the syntax of `new`.
-impl fmt::Display for crate::engine::state::VmSpec {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "image={} cpus={} memory={}", quote(&self.image), self.cpus, size::print(self.memory_bytes))?;
-        if let Some(disk_bytes) = self.disk_bytes {
-            write!(f, " disk={}", size::print(disk_bytes))?;
-        }
-        quoted_attr(f, "pool", self.pool.as_deref())?;
-        if let Some(ip) = self.ip {
-            write!(f, " ip={ip}")?;
-        }
-        write!(f, " restart={} grace={} ha={}", self.restart, duration::print(self.grace_ms), self.ha)?;
-        let Constraints { node, arch, labels, affinity, anti_affinity } = &self.constraints;
-        quoted_attr(f, "node", node.as_deref())?;
-        quoted_attr(f, "arch", arch.as_deref())?;
-        quoted_attr(f, "labels", Some(labels.join(",")).filter(|labels| !labels.is_empty()).as_deref())?;
-        quoted_attr(f, "affinity", affinity.as_deref())?;
-        quoted_attr(f, "anti-affinity", anti_affinity.as_deref())?;
-        write!(f, " place={} priority={}", self.place, self.priority)?;
-        unquoted_attr(f, "firmware", self.firmware)?;
-        quoted_attr(f, "cdrom", self.cdrom.as_deref())?;
-        self.publish.iter().try_for_each(|forward| write!(f, " publish={forward}"))?;
-        self.ssh_keys.iter().try_for_each(|key| quoted_attr(f, "ssh-key", Some(key)))
-    }
-}
-
 impl fmt::Display for VmVerb {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -208,27 +182,7 @@ impl fmt::Display for VmVerb {
             VmVerb::Set { name, changes } => {
                 f.write_str("set")?;
                 quoted_attr(f, "name", name.as_deref())?;
-                quoted_attr(f, "image", changes.image.as_deref())?;
-                unquoted_attr(f, "cpus", changes.cpus)?;
-                unquoted_attr(f, "memory", changes.memory_bytes.map(size::print))?;
-                unquoted_attr(f, "disk", changes.disk_bytes.map(size::print))?;
-                unquoted_attr(f, "restart", changes.restart)?;
-                unquoted_attr(f, "grace", changes.grace_ms.map(duration::print))?;
-                unquoted_attr(f, "ha", changes.ha)?;
-                let ConstraintChanges { node, arch, labels, affinity, anti_affinity } = &changes.constraints;
-                quoted_attr(f, "node", node.as_deref())?;
-                quoted_attr(f, "arch", arch.as_deref())?;
-                quoted_attr(f, "labels", labels.as_ref().map(|labels| labels.join(",")).as_deref())?;
-                quoted_attr(f, "affinity", affinity.as_deref())?;
-                quoted_attr(f, "anti-affinity", anti_affinity.as_deref())?;
-                unquoted_attr(f, "place", changes.place)?;
-                unquoted_attr(f, "priority", changes.priority)?;
-                unquoted_attr(f, "firmware", changes.firmware)?;
-                quoted_attr(f, "cdrom", changes.cdrom.as_deref())?;
-                match changes.publish.as_deref() {
-                    Some([]) => quoted_attr(f, "publish", Some("")),
-                    forwards => forwards.into_iter().flatten().try_for_each(|forward| write!(f, " publish={forward}")),
-                }
+                write!(f, "{changes}")
             }
             // The text may hold secrets.
             VmVerb::Userdata { text } => write!(f, "userdata bytes={}", text.len()),
@@ -293,85 +247,40 @@ impl fmt::Display for VmReport {
     }
 }
 
-/// The requested attributes, in the syntax of `new`.
-impl fmt::Display for crate::engine::state::JobRequest {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (spec, list) = (&self.spec, |words: &[String]| Some(words.join(",")).filter(|list| !list.is_empty()));
-        match &*spec.argv {
-            [sh, c, line] if sh == "/bin/sh" && c == "-c" => write!(f, "cmd={}", quote(line))?,
-            words => write!(f, "argv={}", quote(&words.join("\n")))?,
-        }
-        let env: Vec<String> = spec.env.iter().map(|(name, value)| format!("{name}={value}")).collect();
-        quoted_attr(f, "env", Some(env.join("\n")).filter(|env| !env.is_empty()).as_deref())?;
-        quoted_attr(f, "queue", self.queue.as_deref())?;
-        quoted_attr(f, "labels", list(&spec.labels).as_deref())?;
-        quoted_attr(f, "image", self.image.as_deref())?;
-        unquoted_attr(f, "vm", self.spec.vm)?;
-        unquoted_attr(f, "isolation", self.isolation)?;
-        unquoted_attr(f, "cpus", self.cpus)?;
-        unquoted_attr(f, "memory", self.memory_bytes.map(size::print))?;
-        unquoted_attr(f, "disk", self.disk_bytes.map(size::print))?;
-        write!(f, " output={}", size::print(spec.output_bytes))?;
-        write!(f, " network={}", if spec.network { "yes" } else { "no" })?;
-        write!(f, " in={}", spec.input)?;
-        unquoted_attr(f, "timeout", self.timeout_ms.map(duration::print))?;
-        write!(f, " grace={}", duration::print(spec.grace_ms))?;
-        unquoted_attr(f, "deadline", spec.deadline_ms.map(rfc3339))?;
-        match &spec.schedule {
-            Some(schedule) => write!(f, " {schedule}")?,
-            None => unquoted_attr(f, "at", spec.at_ms.map(rfc3339))?,
-        }
-        unquoted_attr(f, "count", spec.count)?;
-        write!(f, " retries={} backoff={} on-lost={}", spec.retries, duration::print(spec.backoff_ms), spec.on_lost)?;
-        let after: Vec<String> = spec.after.iter().map(|id| id.to_string()).collect();
-        quoted_attr(f, "after", list(&after).as_deref())?;
-        write!(f, " when={} priority={} keep={}", spec.when, spec.priority, duration::print(spec.keep_ms))?;
-        quoted_attr(f, "need", list(&spec.need).as_deref())?;
-        quoted_attr(f, "node", spec.node.as_deref())
-    }
-}
-
-/// The contents of `spec`: every attribute on one line, in the syntax of `new`.
-impl fmt::Display for crate::engine::state::JobSpec {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        crate::engine::state::JobRequest::from(self.clone()).fmt(f)
-    }
-}
-
-impl fmt::Display for crate::engine::state::JobVerb {
+impl fmt::Display for JobVerb {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            crate::engine::state::JobVerb::Go => "go",
-            crate::engine::state::JobVerb::Cancel => "cancel",
-            crate::engine::state::JobVerb::Retry => "retry",
-            crate::engine::state::JobVerb::Delete => "delete",
+            JobVerb::Go => "go",
+            JobVerb::Cancel => "cancel",
+            JobVerb::Retry => "retry",
+            JobVerb::Delete => "delete",
         })
     }
 }
 
-impl fmt::Display for crate::engine::state::AdapterVerb {
+impl fmt::Display for AdapterVerb {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (verb, node) = match self {
-            crate::engine::state::AdapterVerb::Disable { node } => ("disable", node),
-            crate::engine::state::AdapterVerb::Enable { node } => ("enable", node),
+            AdapterVerb::Disable { node } => ("disable", node),
+            AdapterVerb::Enable { node } => ("enable", node),
         };
         f.write_str(verb)?;
         quoted_attr(f, "node", node.as_deref())
     }
 }
 
-impl fmt::Display for crate::engine::state::JobReport {
+impl fmt::Display for JobReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            crate::engine::state::JobReport::Started { pid, adapter } => {
+            JobReport::Started { pid, adapter } => {
                 write!(f, "started pid={pid} adapter={}", quote(adapter))
             }
-            crate::engine::state::JobReport::Returned { message } => write!(f, "returned why={}", quote(message)),
-            crate::engine::state::JobReport::Ended { exit } => write!(f, "ended how={}", quote(&exit.how.to_string())),
-            crate::engine::state::JobReport::Refused { message, may_retry } => {
+            JobReport::Returned { message } => write!(f, "returned why={}", quote(message)),
+            JobReport::Ended { exit } => write!(f, "ended how={}", quote(&exit.how.to_string())),
+            JobReport::Refused { message, may_retry } => {
                 write!(f, "refused retry={may_retry} why={}", quote(message))
             }
-            crate::engine::state::JobReport::Lost { message } => write!(f, "lost why={}", quote(message)),
+            JobReport::Lost { message } => write!(f, "lost why={}", quote(message)),
         }
     }
 }

@@ -1,9 +1,14 @@
 //! Placement constraints and policy: which nodes may run a VM, and how one of them is chosen.
 
 use crate::engine::state::keyword_enum::words;
+use crate::text::Refusal;
+use crate::text::attr_table::spec_and_changes;
+use crate::text::attr_table::syntax::{Form, Printer, Syntax, Word};
 use crate::text::attrs::{all_bytes, shown};
-use crate::text::{Refusal, name};
 use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use std::fmt;
+use std::ops::Deref;
 use std::sync::Arc;
 
 /// The most labels that a node may have or a VM may require.
@@ -22,62 +27,75 @@ words!(
     }
 );
 
-/// Restrictions on a VM's node. All must hold; an unset field allows any node.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Constraints {
-    /// `node=`: only the node with this name.
-    pub node: Option<String>,
-    /// `arch=`: only nodes of this architecture, such as `x86_64`.
-    pub arch: Option<String>,
-    /// `labels=`: only nodes that have all of these.
-    pub labels: Arc<[String]>,
-    /// `affinity=NAME`: on the same node as the other VMs of this group.
-    pub affinity: Option<String>,
-    /// `anti-affinity=NAME`: on a node with no other VM of this group.
-    pub anti_affinity: Option<String>,
-}
-
-/// Changes to [`Constraints`] made by `set`. None keeps a constraint; an empty value removes it.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ConstraintChanges {
-    pub node: Option<String>,
-    pub arch: Option<String>,
-    pub labels: Option<Arc<[String]>>,
-    pub affinity: Option<String>,
-    pub anti_affinity: Option<String>,
-}
-
-impl Constraints {
-    /// Validates the syntax (EINVAL). Matching nodes need not exist, because they may join later.
-    pub fn check(&self) -> Result<(), Refusal> {
-        for (key, value) in [
-            ("node", &self.node),
-            ("arch", &self.arch),
-            ("affinity", &self.affinity),
-            ("anti-affinity", &self.anti_affinity),
-        ] {
-            if let Some(value) = value {
-                let check = if key == "arch" { check_label } else { name::check };
-                check(value).map_err(|refusal| Refusal::invalid(format!("{key}: {}", refusal.message)))?;
-            }
-        }
-        check_labels(&self.labels)
+spec_and_changes! {
+    /// Restrictions on a VM's node. All must hold; an unset field allows any node. Matching nodes need not
+    /// exist, because they may join later.
+    #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+    pub struct Constraints {
+        /// `node=`: only the node with this name.
+        pub node: Option<String> = None => Option<String>,
+        /// `arch=`: only nodes of this architecture, such as `x86_64`.
+        pub arch: Option<String> = None => Option<String>,
+        /// `labels=`: only nodes that have all of these.
+        pub labels: Arc<[String]> = Arc::default() => Option<Arc<[String]>>,
+        /// `affinity=NAME`: on the same node as the other VMs of this group.
+        pub affinity: Option<String> = None => Option<String>,
+        /// `anti-affinity=NAME`: on a node with no other VM of this group.
+        pub anti_affinity: Option<String> = None => Option<String>,
     }
 
-    /// Returns a copy with the changes applied.
-    #[must_use]
-    pub fn with_changes(&self, changes: &ConstraintChanges) -> Constraints {
-        let changed = |old: &Option<String>, new: &Option<String>| match new {
-            None => old.clone(),
-            Some(new) => Some(new.clone()).filter(|new| !new.is_empty()),
-        };
-        Constraints {
-            node: changed(&self.node, &changes.node),
-            arch: changed(&self.arch, &changes.arch),
-            labels: changes.labels.clone().unwrap_or_else(|| self.labels.clone()),
-            affinity: changed(&self.affinity, &changes.affinity),
-            anti_affinity: changed(&self.anti_affinity, &changes.anti_affinity),
-        }
+    /// Changes to [`Constraints`] made by `set`. None keeps a constraint; an empty value removes it.
+    #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+    pub struct ConstraintChanges { .. }
+}
+
+/// The syntax of a single label, such as an architecture.
+pub(super) struct Label;
+
+impl Syntax<String> for Label {
+    fn form(&self) -> Form {
+        Form::new("LABEL")
+    }
+
+    fn parse(&self, word: Word<'_>) -> Result<String, Refusal> {
+        Ok(word.text.to_owned())
+    }
+
+    fn check(&self, name: &str, label: &String) -> Result<(), Refusal> {
+        check_label(label).map_err(|refusal| Refusal::invalid(format!("{name}: {}", refusal.message)))
+    }
+
+    fn print(&self, label: &String, line: &mut Printer<'_>) -> fmt::Result {
+        line.text(label)
+    }
+
+    fn json(&self, label: &String) -> Value {
+        label.as_str().into()
+    }
+}
+
+/// The syntax of a list of labels, in any list type.
+pub(crate) struct Labels;
+
+impl<T: Deref<Target = [String]> + From<Vec<String>>> Syntax<T> for Labels {
+    fn form(&self) -> Form {
+        Form::list("LABEL,...", LABELS_MAX)
+    }
+
+    fn parse(&self, word: Word<'_>) -> Result<T, Refusal> {
+        word.parse_with(parse_labels).map(T::from)
+    }
+
+    fn check(&self, name: &str, labels: &T) -> Result<(), Refusal> {
+        check_label_list(name, labels)
+    }
+
+    fn print(&self, labels: &T, line: &mut Printer<'_>) -> fmt::Result {
+        line.list(labels, ",")
+    }
+
+    fn json(&self, labels: &T) -> Value {
+        Value::from(&**labels)
     }
 }
 
@@ -97,11 +115,15 @@ pub fn parse_labels(text: &str) -> Result<Vec<String>, Refusal> {
 /// Checks that there are at most [`LABELS_MAX`] labels, sorted and unique, made of letters, digits, `.`, `-`, `_` and
 /// `:`.
 pub(crate) fn check_labels(labels: &[String]) -> Result<(), Refusal> {
+    check_label_list("labels", labels)
+}
+
+fn check_label_list(name: &str, labels: &[String]) -> Result<(), Refusal> {
     if labels.len() > LABELS_MAX {
-        return Err(Refusal::invalid(format!("invalid labels=: the limit is {LABELS_MAX} labels")));
+        return Err(Refusal::invalid(format!("invalid {name}=: the limit is {LABELS_MAX} labels")));
     }
     if !labels.is_sorted_by(|a, b| a < b) {
-        return Err(Refusal::invalid("invalid labels=: they must be sorted and unique"));
+        return Err(Refusal::invalid(format!("invalid {name}=: they must be sorted and unique")));
     }
     labels.iter().try_for_each(|label| check_label(label))
 }
@@ -128,16 +150,5 @@ mod tests {
         assert!(parse_labels("SSD").unwrap_err().message.contains("a-z"));
         let many: Vec<String> = (0..=LABELS_MAX).map(|n| format!("l{n}")).collect();
         assert!(parse_labels(&many.join(",")).is_err());
-    }
-
-    #[test]
-    fn an_empty_value_removes_a_constraint() {
-        let text = |text: &str| Some(text.to_owned());
-        let before = Constraints { node: text("a"), affinity: text("db"), ..Constraints::default() };
-        let after =
-            before.with_changes(&ConstraintChanges { node: text(""), arch: text("x86_64"), ..Default::default() });
-        assert_eq!(after, Constraints { arch: text("x86_64"), affinity: text("db"), ..Constraints::default() });
-        assert!(after.check().is_ok());
-        assert!(Constraints { node: text("A b"), ..Constraints::default() }.check().is_err());
     }
 }

@@ -1,0 +1,217 @@
+//! The kinds of value that only job attributes have.
+
+use crate::engine::state::JobId;
+use crate::text::Refusal;
+use crate::text::attr_table::syntax::{Form, Printer, Syntax, Word};
+use crate::text::attrs::shown;
+use serde_json::{Value, json};
+use std::fmt;
+use thin_vec::ThinVec;
+
+/// The limit on the total length of a command's arguments.
+const ARGV_BYTES_MAX: usize = 16_384;
+/// The most arguments in a command.
+const ARGV_MAX: usize = 256;
+/// The limit on the total length of the environment's names and values.
+const ENV_BYTES_MAX: usize = 8_192;
+/// The most environment variables.
+const ENV_MAX: usize = 128;
+/// The most dependencies of one job.
+const AFTER_MAX: usize = 256;
+
+/// The argv that runs a shell command line.
+pub(super) fn shell_argv(line: &str) -> Box<[String]> {
+    ["/bin/sh", "-c", line].map(str::to_owned).into()
+}
+
+/// The inverse of [`shell_argv`].
+pub(super) fn shell_line(argv: &[String]) -> Option<&str> {
+    match argv {
+        [sh, c, line] if sh == "/bin/sh" && c == "-c" => Some(line),
+        _ => None,
+    }
+}
+
+/// A command as a line for the shell. [`Argv`] checks it, and prints all other commands.
+pub(super) struct ShellLine;
+
+impl Syntax<Box<[String]>> for ShellLine {
+    fn form(&self) -> Form {
+        Form::new("LINE")
+    }
+
+    fn parse(&self, word: Word<'_>) -> Result<Box<[String]>, Refusal> {
+        Ok(shell_argv(word.text))
+    }
+
+    fn print(&self, argv: &Box<[String]>, line: &mut Printer<'_>) -> fmt::Result {
+        shell_line(argv).map_or(Ok(()), |command| line.text(command))
+    }
+
+    fn json(&self, argv: &Box<[String]>) -> Value {
+        shell_line(argv).into()
+    }
+}
+
+/// A command as one argument per line.
+pub(super) struct Argv;
+
+impl Syntax<Box<[String]>> for Argv {
+    fn form(&self) -> Form {
+        Form::new("WORDS")
+    }
+
+    fn parse(&self, word: Word<'_>) -> Result<Box<[String]>, Refusal> {
+        Ok(word.text.split('\n').map(str::to_owned).collect())
+    }
+
+    fn check(&self, _name: &str, argv: &Box<[String]>) -> Result<(), Refusal> {
+        let bytes: usize = argv.iter().map(|word| word.len() + 1).sum();
+        if argv.first().is_none_or(String::is_empty) {
+            return Err(Refusal::invalid(
+                "invalid job: cmd= is missing; give cmd='sort | uniq -c', for example, or argv=",
+            ));
+        }
+        if argv.len() > ARGV_MAX || bytes > ARGV_BYTES_MAX {
+            return Err(Refusal::invalid(format!(
+                "invalid command: it has {} arguments and {bytes} bytes, and the limits are {ARGV_MAX} and \
+                 {ARGV_BYTES_MAX}; pass long data as input",
+                argv.len()
+            )));
+        }
+        argv.iter().try_for_each(|word| check_no_nul(word))
+    }
+
+    fn print(&self, argv: &Box<[String]>, line: &mut Printer<'_>) -> fmt::Result {
+        if shell_line(argv).is_some() { Ok(()) } else { line.text(&argv.join("\n")) }
+    }
+
+    fn json(&self, argv: &Box<[String]>) -> Value {
+        json!(argv)
+    }
+}
+
+/// Environment variables, one `NAME=VALUE` per line.
+pub(super) struct Environment;
+
+impl Syntax<ThinVec<(String, String)>> for Environment {
+    fn form(&self) -> Form {
+        Form::list("VARIABLES", ENV_MAX)
+    }
+
+    fn parse(&self, word: Word<'_>) -> Result<ThinVec<(String, String)>, Refusal> {
+        word.parse_with(parse_env).map(ThinVec::from)
+    }
+
+    fn check(&self, _name: &str, env: &ThinVec<(String, String)>) -> Result<(), Refusal> {
+        let bytes: usize = env.iter().map(|(name, value)| name.len() + value.len() + 2).sum();
+        if env.len() > ENV_MAX || bytes > ENV_BYTES_MAX {
+            return Err(Refusal::invalid(format!(
+                "invalid env=: it has {} variables and {bytes} bytes, and the limits are {ENV_MAX} and {ENV_BYTES_MAX}",
+                env.len()
+            )));
+        }
+        env.iter().try_for_each(|(name, value)| check_no_nul(name).and_then(|()| check_no_nul(value)))?;
+        if !env.is_sorted_by(|(a, _), (b, _)| a < b) {
+            return Err(Refusal::invalid("invalid env=: the variables must be sorted by name and unique"));
+        }
+        env.iter().try_for_each(|(name, _)| check_variable(name))
+    }
+
+    fn print(&self, env: &ThinVec<(String, String)>, line: &mut Printer<'_>) -> fmt::Result {
+        line.list(&env.iter().map(|(name, value)| format!("{name}={value}")).collect::<Vec<_>>(), "\n")
+    }
+
+    fn json(&self, env: &ThinVec<(String, String)>) -> Value {
+        json!(env)
+    }
+}
+
+/// The IDs of the jobs that a job waits for.
+pub(super) struct Dependencies;
+
+impl Syntax<ThinVec<JobId>> for Dependencies {
+    fn form(&self) -> Form {
+        Form::list("JOB,...", AFTER_MAX)
+    }
+
+    fn parse(&self, word: Word<'_>) -> Result<ThinVec<JobId>, Refusal> {
+        word.parse_with(parse_after).map(ThinVec::from)
+    }
+
+    fn check(&self, _name: &str, jobs: &ThinVec<JobId>) -> Result<(), Refusal> {
+        if jobs.len() > AFTER_MAX {
+            return Err(Refusal::invalid(format!("invalid after=: the limit is {AFTER_MAX} jobs")));
+        }
+        if !jobs.is_sorted_by(|a, b| a < b) {
+            return Err(Refusal::invalid("invalid after=: the jobs must be sorted and unique"));
+        }
+        Ok(())
+    }
+
+    fn print(&self, jobs: &ThinVec<JobId>, line: &mut Printer<'_>) -> fmt::Result {
+        line.list(&jobs.iter().map(JobId::to_string).collect::<Vec<_>>(), ",")
+    }
+
+    fn json(&self, jobs: &ThinVec<JobId>) -> Value {
+        json!(jobs)
+    }
+}
+
+fn check_no_nul(text: &str) -> Result<(), Refusal> {
+    if text.contains('\0') {
+        return Err(Refusal::invalid("invalid command: arguments and environment variables cannot contain a NUL byte"));
+    }
+    Ok(())
+}
+
+/// Accepts IEEE 1003.1 variable names, except the reserved `BLIXARD_` ones that describe the job.
+fn check_variable(name: &str) -> Result<(), Refusal> {
+    let legal = name.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'_');
+    let starts_legally = name.bytes().next().is_some_and(|b| !b.is_ascii_digit());
+    if !legal || !starts_legally {
+        return Err(Refusal::invalid(format!(
+            "invalid env='{}': a variable name consists of letters, digits and '_' and cannot start with a digit, as \
+             in A=1",
+            shown(name)
+        )));
+    }
+    if name.starts_with("BLIXARD_") {
+        return Err(Refusal::invalid(format!("invalid env='{name}': the prefix BLIXARD_ is reserved")));
+    }
+    Ok(())
+}
+
+/// Parses one `NAME=VALUE` per line. Fails with EINVAL on a malformed line or a duplicate name.
+fn parse_env(text: &str) -> Result<Vec<(String, String)>, Refusal> {
+    let mut env = Vec::new();
+    for line in text.split('\n') {
+        let Some((name, value)) = line.split_once('=') else {
+            return Err(Refusal::invalid(format!(
+                "invalid env='{}': expected one NAME=VALUE per line, as in env=\"A=1\\nB=two words\"",
+                shown(line)
+            )));
+        };
+        env.push((name.to_owned(), value.to_owned()));
+    }
+    env.sort();
+    match env.iter().zip(env.iter().skip(1)).find(|(a, b)| a.0 == b.0) {
+        Some((duplicate, _)) => {
+            Err(Refusal::invalid(format!("invalid env=: '{}' is given twice", shown(&duplicate.0))))
+        }
+        None => Ok(env),
+    }
+}
+
+/// Parses a list of job IDs such as `3,7`, then sorts and deduplicates it. Fails with EINVAL on anything but job IDs.
+fn parse_after(text: &str) -> Result<Vec<JobId>, Refusal> {
+    let number = |word: &str| {
+        let invalid = || Refusal::invalid(format!("invalid after='{}': expected job IDs, as in 3,7", shown(word)));
+        let digits = !word.is_empty() && word.bytes().all(|b| b.is_ascii_digit());
+        digits.then(|| word.parse().ok()).flatten().filter(|id| *id > 0).map(JobId).ok_or_else(invalid)
+    };
+    let mut jobs = text.split(',').map(number).collect::<Result<Vec<_>, _>>()?;
+    jobs.sort_unstable();
+    jobs.dedup();
+    Ok(jobs)
+}

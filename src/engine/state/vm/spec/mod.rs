@@ -1,0 +1,173 @@
+//! VM specs. An attribute is a field here, with its default, and a row in `table.rs`.
+
+mod syntax;
+mod table;
+#[cfg(test)]
+mod tests;
+
+use super::constraints::{ConstraintChanges, Constraints, PlacementPolicy};
+use crate::engine::state::keyword_enum::words;
+use crate::engine::state::{DEFAULT_POOL, ENTRY_FORMAT_MIN, Firmware, PortForward};
+pub(crate) use crate::text::attr_table::syntax::check_range;
+use crate::text::attr_table::{Table, spec_and_changes};
+use crate::text::{Refusal, duration};
+use crate::util::added;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use std::fmt;
+use std::net::IpAddr;
+use std::ops::RangeInclusive;
+
+const CPUS: RangeInclusive<u32> = 1..=64;
+const MEMORY_BYTES: RangeInclusive<u64> = 32 << 20..=1 << 40;
+const DISK_BYTES: RangeInclusive<u64> = 1 << 20..=16 << 40;
+/// How long a stop may wait for the guest to power off.
+pub const GRACE_MS: RangeInclusive<u64> = 0..=3_600_000;
+/// The granularity of guest memory and disk sizes.
+pub const UNIT_BYTES: u64 = 1 << 20;
+/// The default memory of a VM with a disk image. Stock distributions do not boot with the default for kernel images.
+pub const DISK_IMAGE_MEMORY_BYTES: u64 = 1 << 30;
+
+// Both structs are stored, so a field is never renamed, removed or moved. `=> Type` is the field in `SpecChanges`.
+spec_and_changes! {
+    /// A VM's requested configuration.
+    #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+    pub struct VmSpec {
+        /// The image's name.
+        pub image: String = "tiny".to_owned() => Option<String>,
+        pub cpus: u32 = 1 => Option<u32>,
+        pub memory_bytes: u64 = 256 << 20 => Option<u64>,
+        /// The size of the root disk of a disk image, or of the data disk of a kernel image.
+        pub disk_bytes: Option<u64> = None => Option<u64>,
+        /// The pool that its address comes from; defaults to [`DEFAULT_POOL`].
+        pub pool: Option<String> = None,
+        /// A static address in that pool.
+        pub ip: Option<IpAddr> = None,
+        pub restart: RestartPolicy = RestartPolicy::default() => Option<RestartPolicy>,
+        /// How long a stop waits for the guest before killing it.
+        pub grace_ms: u64 = 30_000 => Option<u64>,
+        pub ha: HaPolicy = HaPolicy::default() => Option<HaPolicy>,
+        pub constraints: Constraints = Constraints::default() => ConstraintChanges,
+        pub place: PlacementPolicy = PlacementPolicy::default() => Option<PlacementPolicy>,
+        /// Among VMs that wait for capacity, a higher priority starts first.
+        pub priority: u8 = 5 => Option<u8>,
+        /// The firmware that boots a disk image. None for a kernel image; in a command, None also selects the
+        /// image's default.
+        #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+        pub firmware: Option<Firmware> = None => Option<Firmware>,
+        /// The name of an ISO image to attach.
+        #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+        pub cdrom: Option<String> = None => Option<String>,
+        /// Public keys that cloud-init authorises for the default user.
+        #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+        pub ssh_keys: Vec<String> = Vec::new(),
+        /// Host ports that are forwarded to the guest.
+        #[serde(default, skip_serializing_if = "added::is_default", with = "added")]
+        pub publish: Vec<PortForward> = Vec::new() => Option<Vec<PortForward>>,
+    }
+
+    /// Changes to a [`VmSpec`] made by `set`. None keeps a value, and an empty string removes it.
+    #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+    pub struct SpecChanges { .. }
+}
+
+impl VmSpec {
+    /// The attributes of `vms/new` and of the verb `set`.
+    pub const ATTRIBUTES: Table<VmSpec, SpecChanges> = Table(table::ROWS);
+
+    /// Checks that all attributes are within their bounds and compatible with each other (EINVAL).
+    pub fn check(&self) -> Result<(), Refusal> {
+        VmSpec::ATTRIBUTES.check(self)?;
+        if self.disk_bytes.is_some() && self.ha == HaPolicy::Restart {
+            return Err(Refusal::invalid(
+                "invalid ha=restart: a disk is stored on one node and is unavailable if that node is lost; leave out \
+                 disk= or ha=",
+            ));
+        }
+        Ok(())
+    }
+
+    /// Checks that a grace period is within [`GRACE_MS`] (EINVAL).
+    pub fn check_grace(grace_ms: u64) -> Result<(), Refusal> {
+        check_range("grace", grace_ms, &GRACE_MS, duration::print)
+    }
+
+    /// The rules that this spec needs.
+    pub(crate) fn since(&self) -> u8 {
+        VmSpec::ATTRIBUTES.since(self, ENTRY_FORMAT_MIN)
+    }
+
+    pub fn pool(&self) -> &str {
+        self.pool.as_deref().unwrap_or(DEFAULT_POOL)
+    }
+
+    /// Returns a copy with the changes applied.
+    #[must_use]
+    pub fn with_changes(&self, changes: &SpecChanges) -> VmSpec {
+        let mut spec = self.clone();
+        VmSpec::ATTRIBUTES.apply(&mut spec, changes);
+        spec
+    }
+
+    /// The attributes of `next` that a VM running with this spec gets at its next start, if any.
+    pub(crate) fn pending_changes(&self, next: &VmSpec) -> Option<String> {
+        let mut text = String::new();
+        VmSpec::ATTRIBUTES.print_pending(self, next, &mut text).ok()?;
+        Some(text).filter(|text| !text.is_empty())
+    }
+
+    /// The `spec` object of a VM's `json`.
+    pub(crate) fn to_json(&self) -> Value {
+        let mut object = VmSpec::ATTRIBUTES.json(self);
+        // Unlike the text, the JSON also names the default pool.
+        object.insert("pool".to_owned(), self.pool().into());
+        Value::Object(object)
+    }
+}
+
+/// The contents of `spec`: every attribute on one line, in the syntax of `new`.
+impl fmt::Display for VmSpec {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        VmSpec::ATTRIBUTES.print(self, f)
+    }
+}
+
+impl SpecChanges {
+    /// The rules that these changes need.
+    pub(crate) fn since(&self) -> u8 {
+        VmSpec::ATTRIBUTES.given_since(self, ENTRY_FORMAT_MIN)
+    }
+}
+
+/// The attributes of `set`, each after a space.
+impl fmt::Display for SpecChanges {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        VmSpec::ATTRIBUTES.print_changes(self, f)
+    }
+}
+
+words!(
+    /// `restart=`: the policy for a VM that exits while it should be running.
+    #[derive(Default)]
+    RestartPolicy: "restart policy" {
+        /// It stays `failed` or `stopped`.
+        Never = "never",
+        /// Restart after a crash, with exponential backoff. A guest that powers itself off stays stopped.
+        #[default]
+        OnFailure = "on-failure",
+        /// Restart after any exit, unless a user stopped it.
+        Always = "always",
+    }
+);
+
+words!(
+    /// `ha=`: the policy for a VM whose node is lost.
+    #[derive(Default)]
+    HaPolicy: "ha policy" {
+        /// It keeps running, and is not started elsewhere until its node reports that it has stopped.
+        #[default]
+        Stay = "stay",
+        /// Its node kills it on failing to renew the lease, and it is started on another node.
+        Restart = "restart",
+    }
+);

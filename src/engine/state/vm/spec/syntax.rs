@@ -1,0 +1,89 @@
+//! The kinds of value that only VM attributes have.
+
+use crate::engine::state::network::{PORT_FORWARDS_MAX, PortForward};
+use crate::text::attr_table::syntax::{Form, Printer, Syntax, Word};
+use crate::text::{Refusal, ssh_key};
+use serde_json::Value;
+use std::fmt;
+
+/// The most SSH keys of one VM.
+const SSH_KEYS_MAX: usize = 32;
+
+/// Public keys. A value may be a whole authorized_keys file.
+pub(super) struct SshKeys;
+
+impl Syntax<Vec<String>> for SshKeys {
+    fn form(&self) -> Form {
+        Form { is_repeatable: true, ..Form::list("PUBLIC-KEY", SSH_KEYS_MAX) }
+    }
+
+    fn parse(&self, word: Word<'_>) -> Result<Vec<String>, Refusal> {
+        let lines = word.text.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with('#'));
+        let keys: Vec<String> = lines.map(str::to_owned).collect();
+        // An empty value comes from `ssh-key="$(cat FILE)"` with a missing file, and would lock the user out.
+        if keys.is_empty() {
+            ssh_key::check("")?;
+        }
+        Ok(keys)
+    }
+
+    fn merge(&self, keys: &mut Vec<String>, more: Vec<String>) {
+        keys.extend(more);
+    }
+
+    fn check(&self, name: &str, keys: &Vec<String>) -> Result<(), Refusal> {
+        check_count(name, keys.len(), SSH_KEYS_MAX)?;
+        keys.iter().try_for_each(|key| ssh_key::check(key))
+    }
+
+    fn print(&self, keys: &Vec<String>, line: &mut Printer<'_>) -> fmt::Result {
+        keys.iter().try_for_each(|key| line.text(key))
+    }
+
+    fn json(&self, keys: &Vec<String>) -> Value {
+        keys.as_slice().into()
+    }
+}
+
+/// Port forwards, one per value. An empty value adds none, so `set publish=` removes them all.
+pub(super) struct PortForwards;
+
+impl Syntax<Vec<PortForward>> for PortForwards {
+    fn form(&self) -> Form {
+        Form { is_repeatable: true, ..Form::list("[ADDRESS:]HOSTPORT:GUESTPORT[/udp]", PORT_FORWARDS_MAX) }
+    }
+
+    fn parse(&self, word: Word<'_>) -> Result<Vec<PortForward>, Refusal> {
+        Ok(if word.text.is_empty() { Vec::new() } else { vec![word.parse_with(str::parse)?] })
+    }
+
+    fn merge(&self, forwards: &mut Vec<PortForward>, more: Vec<PortForward>) {
+        forwards.extend(more);
+    }
+
+    fn check(&self, name: &str, forwards: &Vec<PortForward>) -> Result<(), Refusal> {
+        check_count(name, forwards.len(), PORT_FORWARDS_MAX)?;
+        for (position, forward) in forwards.iter().enumerate() {
+            if let Some(earlier) = forwards.iter().take(position).find(|earlier| earlier.conflicts_with(forward)) {
+                let message = format!("invalid {name}={forward}: {name}={earlier} has the same host port");
+                return Err(Refusal::invalid(message));
+            }
+        }
+        Ok(())
+    }
+
+    fn print(&self, forwards: &Vec<PortForward>, line: &mut Printer<'_>) -> fmt::Result {
+        forwards.iter().try_for_each(|forward| line.value(forward))
+    }
+
+    fn json(&self, forwards: &Vec<PortForward>) -> Value {
+        forwards.iter().map(ToString::to_string).collect()
+    }
+}
+
+fn check_count(name: &str, count: usize, limit: usize) -> Result<(), Refusal> {
+    if count <= limit {
+        return Ok(());
+    }
+    Err(Refusal::invalid(format!("invalid {name}=: it is given {count} times, and the limit is {limit}")))
+}

@@ -1,0 +1,98 @@
+//! The table of VM attributes.
+
+use super::syntax::{PortForwards, SshKeys};
+use super::{CPUS, DISK_BYTES, GRACE_MS, HaPolicy, MEMORY_BYTES, RestartPolicy, SpecChanges, UNIT_BYTES, VmSpec};
+use crate::engine::state::rules::RULES_DISK_IMAGES;
+use crate::engine::state::vm::constraints::{Label, Labels, PRIORITY_MAX, PlacementPolicy};
+use crate::engine::state::{DEFAULT_POOL, Firmware};
+use crate::text::attr_table::syntax::{Address, Duration, Keyword, Name, Number, Size};
+use crate::text::attr_table::{Attribute, Given, Optional, OrEmpty, Storage, bind, row};
+
+/// A field that only `new` takes.
+macro_rules! fixed {
+    ($($field:ident).+, $syntax:expr) => {
+        Storage::Fixed(bind!(VmSpec, $($field).+, $syntax))
+    };
+}
+
+/// A field that `set` takes too. `Clearable` is an `Optional` string that `set` removes with an empty value; with
+/// `OrEmpty` inside, `new` accepts the empty value too.
+macro_rules! settable {
+    ($($field:ident).+, Clearable($syntax:expr)) => {
+        settable!(@ $($field).+, Optional($syntax), OrEmpty($syntax), |new| (!new.is_empty()).then(|| new.clone()))
+    };
+    ($($field:ident).+, Optional($syntax:expr)) => {
+        settable!(@ $($field).+, Optional($syntax), $syntax, |new| Some(Clone::clone(new)))
+    };
+    ($($field:ident).+, $syntax:expr) => {
+        settable!(@ $($field).+, $syntax, $syntax, |new| Clone::clone(new))
+    };
+    (@ $($field:ident).+, $in_spec:expr, $in_changes:expr, |$new:ident| $value:expr) => {
+        Storage::<VmSpec, SpecChanges>::Settable {
+            spec: bind!(VmSpec, $($field).+, $in_spec),
+            change: bind!(SpecChanges, $($field).+, Given($in_changes)),
+            apply: |spec, changes| {
+                if let Some($new) = &changes.$($field).+ {
+                    spec.$($field).+ = $value;
+                }
+            },
+        }
+    };
+}
+
+/// All attributes, in the order in which `spec` and the audit trail print them.
+pub(super) const ROWS: &[Attribute<VmSpec, SpecChanges>] = &[
+    row("name", Storage::External { form: "NAME", is_settable: true }, "letters a-z, digits, '.' and '-'; unique"),
+    row("image", settable!(image, Name), "the image to boot; required").without_default().at_next_start(),
+    row("cpus", settable!(cpus, Number(CPUS)), "virtual CPUs").at_next_start(),
+    row("memory", settable!(memory_bytes, Size { range: MEMORY_BYTES, unit: UNIT_BYTES }), "guest memory")
+        .default_text("256M, or 1G with a disk image")
+        .at_next_start(),
+    row(
+        "disk",
+        settable!(disk_bytes, Optional(Size { range: DISK_BYTES, unit: UNIT_BYTES })),
+        "the root disk of a disk image, or a data disk for a kernel image; it can only grow",
+    )
+    .default_text("the size of a disk image, else none")
+    .at_next_start(),
+    row("pool", fixed!(pool, Optional(Name)), "the address pool; see ipam/list").default_text(DEFAULT_POOL),
+    row("ip", fixed!(ip, Optional(Address)), "an address in that pool").default_text("the lowest free one"),
+    row("restart", settable!(restart, Keyword(RestartPolicy::WORDS)), "when to restart it after it exits"),
+    row("grace", settable!(grace_ms, Duration(GRACE_MS)), "how long a stop waits for the guest").json_key("grace_ms"),
+    row(
+        "ha",
+        settable!(ha, Keyword(HaPolicy::WORDS)),
+        "if its node is lost: stay, or restart on another one (not with disk=)",
+    )
+    .at_next_start(),
+    row("node", settable!(constraints.node, Clearable(OrEmpty(Name))), "run only on this node"),
+    row("arch", settable!(constraints.arch, Clearable(Label)), "run only on nodes of this architecture"),
+    row("labels", settable!(constraints.labels, Labels), "run only on nodes that have all of these labels"),
+    row(
+        "affinity",
+        settable!(constraints.affinity, Clearable(OrEmpty(Name))),
+        "run on the same node as the other VMs with this affinity",
+    ),
+    row(
+        "anti-affinity",
+        settable!(constraints.anti_affinity, Clearable(OrEmpty(Name))),
+        "never run on the same node as another VM with this anti-affinity",
+    )
+    .json_key("anti_affinity"),
+    row("place", settable!(place, Keyword(PlacementPolicy::WORDS)), "how to choose among the eligible nodes"),
+    row("priority", settable!(priority, Number(0..=PRIORITY_MAX)), "the order among VMs that wait for capacity"),
+    row("firmware", settable!(firmware, Optional(Keyword(Firmware::WORDS))), "the firmware that boots a disk image")
+        .since(RULES_DISK_IMAGES)
+        .default_text("the image's")
+        .at_next_start(),
+    row("cdrom", settable!(cdrom, Clearable(Name)), "an ISO image to attach").since(RULES_DISK_IMAGES).at_next_start(),
+    row("publish", settable!(publish, PortForwards), "forward a host port to the guest").since(RULES_DISK_IMAGES),
+    row("ssh-key", fixed!(ssh_keys, SshKeys), "an SSH key that cloud-init authorises")
+        .since(RULES_DISK_IMAGES)
+        .json_key("ssh_keys"),
+    row(
+        "id",
+        Storage::External { form: "KEY", is_settable: false },
+        "idempotency key; repeating the write within a day returns the first VM's number, even if it was deleted",
+    ),
+];

@@ -1,0 +1,118 @@
+use super::*;
+use crate::text::attr_table::testing::SSH_KEY;
+use crate::text::attrs::parse_line;
+use serde_json::json;
+
+const TABLE: Table<VmSpec, SpecChanges> = VmSpec::ATTRIBUTES;
+
+fn spec(line: &str) -> VmSpec {
+    let mut spec = VmSpec::default();
+    TABLE.parse(&mut spec, &parse_line(line).unwrap()).unwrap();
+    spec
+}
+
+fn changes(line: &str) -> SpecChanges {
+    let mut changes = SpecChanges::default();
+    TABLE.parse_given(&mut changes, &parse_line(line).unwrap()).unwrap();
+    changes
+}
+
+#[test]
+fn every_field_has_a_row() {
+    let (spec, changes) = TABLE.with_every_attribute();
+    let without_row = [spec.fields_at_default(), spec.constraints.fields_at_default()].concat();
+    assert!(without_row.is_empty(), "add rows to table.rs for {without_row:?}");
+    let not_settable = [changes.fields_at_default(), changes.constraints.fields_at_default()].concat();
+    assert!(not_settable.is_empty(), "the rows for {not_settable:?} must be settable!");
+}
+
+#[test]
+fn the_table_is_well_formed() {
+    TABLE.assert_well_formed();
+}
+
+#[test]
+fn every_row_round_trips() {
+    TABLE.assert_rows_round_trip(&[]);
+    let (full, changed) = TABLE.with_every_attribute();
+    assert_eq!(spec(&full.to_string()), full);
+    assert_eq!(changes(&changed.to_string()), changed);
+}
+
+#[test]
+fn bounds_are_enforced() {
+    TABLE.assert_bounds_are_enforced();
+    VmSpec::default().check().unwrap();
+    for line in ["memory=32769K", "arch=X", "disk=1G ha=restart", "publish=80:80 publish=80:81", "ssh-key=x"] {
+        assert!(spec(line).check().is_err(), "{line}");
+    }
+}
+
+#[test]
+fn set_has_the_same_effect_as_new() {
+    let settable: Vec<&str> = TABLE.docs().iter().filter(|doc| doc.is_settable).map(|doc| doc.name).collect();
+    for attrs in TABLE.samples().iter().filter(|attrs| settable.contains(&attrs[0].key.as_str())) {
+        let (mut spec, mut changes) = (VmSpec::default(), SpecChanges::default());
+        TABLE.parse(&mut spec, attrs).unwrap();
+        TABLE.parse_given(&mut changes, attrs).unwrap();
+        assert_eq!(VmSpec::default().with_changes(&changes), spec);
+    }
+}
+
+#[test]
+fn exactly_the_attributes_that_the_first_release_cannot_store_need_newer_rules() {
+    for attrs in TABLE.samples() {
+        let (mut spec, mut changes) = (VmSpec::default(), SpecChanges::default());
+        TABLE.parse(&mut spec, &attrs).unwrap();
+        TABLE.parse_given(&mut changes, &attrs).unwrap();
+        assert_eq!(spec.since() == ENTRY_FORMAT_MIN, postcard::to_stdvec(&spec).is_ok(), "{attrs:?}");
+        assert_eq!(changes.since() == ENTRY_FORMAT_MIN, postcard::to_stdvec(&changes).is_ok(), "{attrs:?}");
+    }
+}
+
+#[test]
+fn an_empty_value_clears_an_attribute() {
+    let line = " node='' arch='' labels='' affinity='' anti-affinity='' cdrom='' publish=''";
+    let before = spec("node=a arch=b labels=c affinity=d anti-affinity=e cdrom=f publish=80:80");
+    assert_eq!(before.with_changes(&changes(line)), VmSpec::default());
+    assert_eq!(before.with_changes(&SpecChanges::default()), before);
+    assert_eq!(changes(line).to_string(), line);
+    assert_eq!(spec(&line.replace("cdrom=''", "")), VmSpec::default());
+    TABLE.parse(&mut VmSpec::default(), &parse_line("cdrom=''").unwrap()).unwrap_err();
+}
+
+#[test]
+fn released_attributes_keep_their_order_and_json() {
+    let line = format!(
+        "image=debian cpus=2 memory=1G disk=8G pool=lan ip=10.0.0.7 restart=always grace=1m ha=stay node=a \
+         arch=x86_64 labels=gpu,ssd affinity=b anti-affinity=c place=pack priority=7 firmware=uefi cdrom=d \
+         publish=80:80 publish=53:53/udp ssh-key='{SSH_KEY}'"
+    );
+    assert!(spec(&line).to_string().starts_with(&line), "{}", spec(&line));
+    let expected = json!({
+        "image": "debian", "cpus": 2, "memory": 1_u64 << 30, "disk": 8_u64 << 30, "pool": "lan", "ip": "10.0.0.7",
+        "restart": "always", "grace_ms": 60_000, "ha": "stay", "node": "a", "arch": "x86_64", "labels": ["gpu", "ssd"],
+        "affinity": "b", "anti_affinity": "c", "place": "pack", "priority": 7, "firmware": "uefi", "cdrom": "d",
+        "publish": ["80:80", "53:53/udp"], "ssh_keys": [SSH_KEY],
+    });
+    let json = spec(&line).to_json();
+    for (key, value) in expected.as_object().unwrap() {
+        assert_eq!(json.get(key), Some(value), "{key}");
+    }
+    assert_eq!(VmSpec::default().to_json()["pool"], "default");
+}
+
+#[test]
+fn pending_changes_list_only_the_virtual_hardware() {
+    let (current, next) = (spec("cdrom=a"), spec("cpus=2 priority=1 firmware=uefi"));
+    assert_eq!(current.pending_changes(&next).as_deref(), Some("cpus=2 firmware=uefi cdrom="));
+    assert_eq!(current.pending_changes(&spec("cdrom=a priority=1")), None);
+}
+
+#[test]
+fn the_documented_default_memory_is_the_real_one() {
+    let print = crate::text::size::print;
+    let (kernel, disk) = (print(VmSpec::default().memory_bytes), print(DISK_IMAGE_MEMORY_BYTES));
+    let doc = TABLE.docs().into_iter().find(|doc| doc.name == "memory").unwrap();
+    assert_eq!(doc.default, Some(format!("{kernel}, or {disk} with a disk image")));
+}
