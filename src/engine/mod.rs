@@ -21,7 +21,8 @@ pub use handle::{Engine, EngineOptions};
 pub use local::guest_access::GuestAccess;
 pub use local::port_check::PortCheck;
 pub use storage::audit::AuditLines;
-pub use storage::data_dir::{DataDir, DataDirError, lock_data_dir};
+pub use storage::data_dir::{DataDir, lock_data_dir};
+pub use storage::data_dir_error::DataDirError;
 pub use storage::format_stamp::FormatStamp;
 pub use storage::replica::{SupportedFormats, first_snapshot};
 

@@ -2,16 +2,16 @@
 //! have restarted elsewhere with the same addresses.
 
 use super::jobs;
-use super::vm::disk::DISK_LABEL;
-use super::vm::record::{VmRecords, remove_if_exists};
+use super::vm::disk::set_aside;
+use super::vm::record::VmRecords;
 use super::vm::resources::{Leftovers, Resource};
-use super::vm::start::kill_orphans;
+use super::vm::teardown::kill_orphans;
 use super::{AgentError, disk_markers_dir};
 use crate::engine::adapters::Adapter;
 use crate::engine::host::HostParts;
+use crate::engine::host::files::ignore_missing;
 use crate::engine::hypervisor::Hypervisor;
-use std::io;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 
 /// Kills all jobs and VMs of this data directory and releases their resources. The VMs' data is kept, in directories
@@ -47,24 +47,5 @@ pub async fn decommission(
     // A VM with the same number in another cluster must not find this data. Move each directory separately, because
     // their parent may be a mount point.
     records.vms().and_then(|vms| vms.into_iter().try_for_each(|vm| set_aside(&records, vm).map(drop))).map_err(io)?;
-    match std::fs::remove_dir_all(disk_markers_dir(data_dir)) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(io(error)),
-        _ => Ok(()),
-    }
-}
-
-/// Moves a VM's directory aside, and returns its new path.
-pub(super) fn set_aside(records: &VmRecords, vm: u64) -> io::Result<PathBuf> {
-    let dir = records.vm_dir(vm);
-    let aside = unused_aside_path(&dir)?;
-    std::fs::rename(&dir, &aside)?;
-    // Remove the label, so that an operator can deliberately restore the disk to another VM.
-    remove_if_exists(&aside.join(DISK_LABEL))?;
-    Ok(aside)
-}
-
-/// The first unused name of the form `NUMBER.removed-N` next to a VM's directory.
-pub(super) fn unused_aside_path(dir: &Path) -> io::Result<PathBuf> {
-    let mut asides = (1..=u64::MAX).map(|index| dir.with_extension(format!("removed-{index}")));
-    asides.find(|aside| !aside.exists()).ok_or_else(|| io::ErrorKind::AlreadyExists.into())
+    ignore_missing(std::fs::remove_dir_all(disk_markers_dir(data_dir))).map_err(io)
 }

@@ -20,7 +20,7 @@ impl Agent {
         let state = self.0.engine.state();
         let grace = |vm: &VmId| Duration::from_millis(state.vm(*vm).map_or(0, |vm| vm.spec.grace_ms));
         let is_fenced = |vm: &VmId| state.vm(*vm).is_some_and(|vm| vm.fenced);
-        let guests: Vec<_> = self.0.instances().iter().map(|(vm, instance)| (*vm, instance.clone())).collect();
+        let guests = self.0.instances.all();
         tracing::info!(guests = guests.len(), "the host is shutting down: asking its guests to power off");
         let (fenced, others): (Vec<_>, Vec<_>) = guests.into_iter().partition(|(vm, _)| is_fenced(vm));
         let power_off_all = |guests: Vec<(VmId, Arc<dyn Instance>)>| {

@@ -1,8 +1,7 @@
 //! The node agent: reconciles this host with the desired state, and reports the actual state to the log.
 //!
-//! - VMs: the reconciler wakes one [`Actor`](actor::Actor) per changed VM. The actor picks a step with a pure function,
-//!   performs it and reports. Starting a VM acquires its disk, images, cloud-init seed and host resources; stopping it
-//!   releases them.
+//! - VMs: the reconciler wakes one actor per changed VM. The actor picks a step with a pure function, performs it and
+//!   reports. Starting a VM acquires its disk, images, cloud-init seed and host resources; stopping it releases them.
 //! - Jobs: runs the attempts that are placed on this node.
 //! - Images: imports, fetches and registers the images of this host.
 //! - Leases: renews this node's lease, on which its fenced VMs depend, and expires those of other nodes.
@@ -13,36 +12,46 @@
 //!
 //! The [`Supervisor`] restarts tasks that fail.
 
+mod condition;
 mod copy_detection;
 mod decommission;
+mod error;
 mod host_shutdown;
 mod images;
+mod instances;
 mod jobs;
 pub mod lease;
 mod network;
+mod options;
+mod report;
 mod stats;
 mod vm;
 
-pub use crate::util::supervisor::{RestartPolicy, Supervisor, WeakSupervisor};
+pub use crate::util::supervisor::{RestartPolicy, Supervisor};
 pub use copy_detection::check_origin;
 pub use decommission::decommission;
+pub use error::AgentError;
 pub use host_shutdown::GUEST_SHUTDOWN_TIMEOUT;
 pub use images::{ImageStore, ImportProgress, PeerReader, Upload, catalogue, parse_url};
+pub use options::{AgentOptions, CreateJoinToken, SetLogFilter};
 pub use vm::disk::OpenRemoteDisk;
 pub use vm::resources::{Leftovers, Resource};
 
 use super::ChunkReader;
 use super::Engine;
 use super::LocalHost;
-use super::adapters::{Adapter, JobOutput, OutputStream};
+use super::adapters::{JobOutput, OutputStream};
 use super::host::{HostError, HostParts};
-use super::hypervisor::{Capabilities, Console, Hypervisor, HypervisorError, Instance};
+use super::hypervisor::{Capabilities, Console, Hypervisor, HypervisorError};
 use super::state::node::NO_HYPERVISOR;
-use super::state::{Command, JobId, NodeId, Principal, State, VmId};
-use crate::text::{Code, Refusal};
+use super::state::{Command, JobId, Principal, State, VmId};
+use super::storage::blobs::hex;
+use crate::text::Refusal;
+use crate::util::supervisor::WeakSupervisor;
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use images::{ImagesWatch, KernelImages};
+use images::{KernelImages, scan_images};
+use instances::Instances;
 use jobs::JobRunner;
 use lease::clock_offset::ClockOffset;
 use lease::renew::LeaseHolder;
@@ -53,98 +62,17 @@ use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use tokio::sync::{Semaphore, watch};
-use tokio_util::sync::CancellationToken;
 use vm::reconciler::ActorSlot;
 use vm::record::VmRecords;
 use vm::seed::GuestAgent;
 
-/// The initial delay before a failed report is retried. It doubles up to [`REPORT_BACKOFF_MAX`].
-const REPORT_BACKOFF_MIN: Duration = Duration::from_millis(100);
 /// The delay before a failed host operation is retried. The host gives no notification when a busy resource is freed.
 const HOST_RETRY_DELAY: Duration = Duration::from_secs(30);
-/// The images directory is rescanned once it has not changed for this long.
-const IMAGES_DEBOUNCE: Duration = Duration::from_secs(2);
-/// The longest that continuous changes can postpone a rescan.
-const IMAGES_DEBOUNCE_MAX: Duration = Duration::from_secs(60);
-const REPORT_BACKOFF_MAX: Duration = Duration::from_secs(5);
-
-/// Why the agent failed to start.
-#[derive(Debug, thiserror::Error)]
-pub enum AgentError {
-    /// An I/O error in the data directory.
-    #[error("{0}: {1}")]
-    Io(PathBuf, std::io::Error),
-    #[error(transparent)]
-    Host(#[from] HostError),
-    #[error(transparent)]
-    Hypervisor(#[from] HypervisorError),
-    /// The log rejected the `NodeUp` report.
-    #[error("cannot report that this node is up: {0}")]
-    Refused(Refusal),
-    /// A task could not be started.
-    #[error("{0}")]
-    Task(String),
-    /// The data directory was copied or moved while a VM was running.
-    #[error(
-        "vm {vm} is still running with its disk in {dir}, from which this data directory was copied or moved: the \
-         guest's writes would be lost; restore that directory, start blixard with it, and stop its VMs before moving \
-         it", dir = .dir.display()
-    )]
-    DataDirMoved {
-        vm: u64,
-        /// The original data directory.
-        dir: PathBuf,
-    },
-    /// The data directory comes from another host, where a VM may still be running.
-    #[error(
-        "vm {vm} may still be running on the host that this data directory came from ({previous_host} in \
-         /sys/class/dmi/id/product_uuid): stop its VMs there, or power that host off permanently; then remove {file} \
-         and start again", file = .file.display()
-    )]
-    OtherHost {
-        vm: u64,
-        /// The product UUID of the other host.
-        previous_host: String,
-        /// The file that records which host the directory belongs to.
-        file: PathBuf,
-    },
-}
-
-/// Changes the log filter. It is a callback because `main` owns the tracing subscriber.
-pub type SetLogFilter = Arc<dyn Fn(&str) -> Result<(), Refusal> + Send + Sync>;
-
-/// Creates a single-use join token, and returns it with the SHA-256 of its secret. The daemon's wiring supplies it.
-pub type CreateJoinToken = Arc<dyn Fn() -> Result<(String, [u8; 32]), Refusal> + Send + Sync>;
-
-/// The agent's configuration.
-#[derive(Clone)]
-pub struct AgentOptions {
-    pub node: NodeId,
-    /// The data directory.
-    pub data_dir: PathBuf,
-    /// The images directory.
-    pub images_dir: PathBuf,
-    /// The `blixard-guest` executable for cloud-init seeds.
-    pub guest_agent: PathBuf,
-    /// Total memory available to guests. `None` uses the amount that the hypervisor detects.
-    pub memory_bytes: Option<u64>,
-    /// Total vCPUs available to guests. `None` means no limit.
-    pub cpus: Option<u32>,
-    /// Settings for renewing this node's lease and expiring those of other nodes.
-    pub lease: lease::expiry::LeaseOptions,
-    pub set_log_filter: SetLogFilter,
-    pub create_join_token: CreateJoinToken,
-    pub open_remote_disk: OpenRemoteDisk,
-    /// The adapters available for running jobs.
-    pub adapters: Vec<Arc<dyn Adapter>>,
-    /// One message per unavailable adapter, with the reason.
-    pub adapters_missing: Vec<String>,
-}
 
 /// A short tag that distinguishes this data directory's network devices from those of other daemons on the same host.
 pub fn device_tag(data_dir: &Path) -> String {
     use std::os::unix::ffi::OsStrExt;
-    let hash = images::hex(&Sha256::digest(data_dir.as_os_str().as_bytes()));
+    let hash = hex(&Sha256::digest(data_dir.as_os_str().as_bytes()));
     hash.chars().take(5).collect()
 }
 
@@ -186,35 +114,7 @@ struct AgentShared {
     /// Limits the number of concurrent disk readers.
     disk_read_slots: Arc<Semaphore>,
     disk_writes: vm::disk::WriteLocks,
-    /// The running VMs, for console access.
-    instances: Mutex<HashMap<VmId, Arc<dyn Instance>>>,
-}
-
-/// Submits the commands as one entry. Reports are idempotent, so transient errors are retried until the entry commits.
-/// Any other refusal is returned.
-async fn report(engine: &Engine, commands: &[Command]) -> Result<(), Refusal> {
-    report_with_retry(engine, commands, |code| matches!(code, Code::Again | Code::TimedOut | Code::NoSpace)).await
-}
-
-/// Like [`report`], but retries only the codes that `is_transient` accepts.
-async fn report_with_retry(
-    engine: &Engine,
-    commands: &[Command],
-    is_transient: fn(Code) -> bool,
-) -> Result<(), Refusal> {
-    let mut delay = REPORT_BACKOFF_MIN;
-    loop {
-        match engine.submit(Principal::Agent, commands.to_vec()).await {
-            Ok(_replies) => return Ok(()),
-            Err(refusal) if is_transient(refusal.code) => {
-                let command = commands.last().map(tracing::field::display);
-                tracing::warn!(command, %refusal, "report failed; retrying");
-                tokio::time::sleep(delay).await;
-                delay = (delay * 2).min(REPORT_BACKOFF_MAX);
-            }
-            Err(refusal) => return Err(refusal),
-        }
-    }
+    instances: Instances,
 }
 
 fn pool_ids(state: &State) -> Vec<u64> {
@@ -223,11 +123,7 @@ fn pool_ids(state: &State) -> Vec<u64> {
 
 impl AgentShared {
     async fn report(&self, command: Command) -> Result<(), Refusal> {
-        report(&self.engine, &[command]).await
-    }
-
-    fn instances(&self) -> std::sync::MutexGuard<'_, HashMap<VmId, Arc<dyn Instance>>> {
-        self.instances.lock().unwrap_or_else(PoisonError::into_inner)
+        report::report(&self.engine, &[command]).await
     }
 
     fn image_faults(&self) -> std::sync::MutexGuard<'_, Vec<String>> {
@@ -253,8 +149,8 @@ impl Agent {
             move |error| AgentError::Io(path, error)
         };
         // Leases come first: VMs that are already running may depend on them.
-        let lease = start_leases(&engine, &host, &supervisor, &options)?;
-        let clock_offset = start_clock_offset(&engine, &lease, &supervisor)?;
+        let lease = lease::start(&engine, &host, &supervisor, &options)?;
+        let clock_offset = lease::start_clock_offset(&engine, &lease, &supervisor)?;
         let records = VmRecords::open(&options.data_dir).map_err(io(&options.data_dir.join("vms")))?;
         let leftovers = Leftovers::open(&options.data_dir).map_err(io(&options.data_dir.join("leftovers")))?;
         let host_boot = host.processes.boot_id()?;
@@ -293,7 +189,7 @@ impl Agent {
             actors_created: AtomicU64::new(0),
             disk_read_slots: Arc::new(Semaphore::new(vm::disk::DISK_READERS_MAX)),
             disk_writes: vm::disk::WriteLocks::default(),
-            instances: Mutex::default(),
+            instances: Instances::default(),
         }));
         agent.0.guest_agent.check().await;
         network::start(&agent.0).map_err(AgentError::Task)?;
@@ -301,57 +197,6 @@ impl Agent {
         vm::disk::recover(&agent.0).await.map_err(io(agent.0.records.root()))?;
         vm::reconciler::start(&agent.0).map_err(AgentError::Task)?;
         Ok(agent)
-    }
-
-    /// Watches the images directory until `stop`, registering new or changed images and unregistering removed ones.
-    ///
-    /// Never fails: problems appear in the node's `status`.
-    pub async fn watch_images(self, stop: CancellationToken) -> Result<(), String> {
-        let watching = async {
-            loop {
-                let Err(reason) = self.watch_images_dir().await;
-                self.rescan_images().await;
-                // The directory may still be created, or reappear.
-                let fault = format!("changes to the images directory are detected late: {reason}");
-                self.0.image_faults().push(fault);
-                tokio::time::sleep(HOST_RETRY_DELAY).await;
-            }
-        };
-        tokio::select! {
-            () = watching => {}
-            () = stop.cancelled() => {}
-        }
-        Ok(())
-    }
-
-    async fn watch_images_dir(&self) -> Result<std::convert::Infallible, String> {
-        let watch = Arc::new(ImagesWatch::new().map_err(|error| error.to_string())?);
-        loop {
-            self.0.images.watch(&watch).await?;
-            // Also scan on the first pass: images may have changed since the scan at startup.
-            self.rescan_images().await;
-            // A fault can clear without an inotify event, for example when a disk returns or a file becomes readable.
-            let has_faults = !self.0.image_faults().is_empty();
-            tokio::select! {
-                event = watch.next_event() => event.map_err(|error| error.to_string())?,
-                () = tokio::time::sleep(HOST_RETRY_DELAY), if has_faults => continue,
-            }
-            // Debounce until a copy in progress has finished, and add watches for new subdirectories meanwhile.
-            let deadline = tokio::time::Instant::now() + IMAGES_DEBOUNCE_MAX;
-            while tokio::time::Instant::now() < deadline
-                && let Ok(event) = tokio::time::timeout(IMAGES_DEBOUNCE, watch.next_event()).await
-            {
-                event.map_err(|error| error.to_string())?;
-                self.0.images.watch(&watch).await?;
-            }
-        }
-    }
-
-    async fn rescan_images(&self) {
-        let AgentShared { images, engine, options, .. } = &*self.0;
-        let faults = scan_images(engine, images, options).await;
-        *self.0.image_faults() = faults;
-        self.0.guest_agent.check().await;
     }
 
     /// Reports that the node is going down and accepts no more work, retrying until the entry commits. VMs keep
@@ -373,82 +218,6 @@ impl Agent {
     }
 }
 
-/// Starts the tasks that renew this node's lease and expire those of other nodes.
-fn start_leases(
-    engine: &Engine,
-    host: &HostParts,
-    supervisor: &Supervisor,
-    options: &AgentOptions,
-) -> Result<Arc<LeaseHolder>, AgentError> {
-    let AgentOptions { node, lease: lease_options, .. } = *options;
-    let holder = Arc::new(LeaseHolder::open(&options.data_dir, host, lease_options)?);
-    if engine.state().vms_on(node).any(|vm| vm.fenced && vm.is_active()) {
-        holder.require();
-    }
-    let (task_holder, task_engine) = (holder.clone(), engine.clone());
-    let renew = move |stop| {
-        let (task_holder, task_engine) = (task_holder.clone(), task_engine.clone());
-        async move { task_holder.run(task_engine, node, stop).await }
-    };
-    supervisor.start("lease", RestartPolicy::VITAL, renew).map_err(AgentError::Task)?;
-    let task_engine = engine.clone();
-    let watch = move |stop| lease::expiry::watch(task_engine.clone(), node, lease_options, stop);
-    supervisor.start("lease-watch", RestartPolicy::VITAL, watch).map_err(AgentError::Task)?;
-    Ok(holder)
-}
-
-/// Starts the task that measures the clock offset at each lease renewal.
-fn start_clock_offset(
-    engine: &Engine,
-    lease: &Arc<LeaseHolder>,
-    supervisor: &Supervisor,
-) -> Result<watch::Receiver<Option<ClockOffset>>, AgentError> {
-    let (found, clock_offset) = watch::channel(None);
-    let (task_engine, lease) = (engine.clone(), lease.clone());
-    let measure = move |stop| lease::clock_offset::measure(task_engine.clone(), lease.renewals(), found.clone(), stop);
-    supervisor.start("clock-offset", RestartPolicy::VITAL, measure).map_err(AgentError::Task)?;
-    Ok(clock_offset)
-}
-
-/// Scans the images directory and updates the log to match. Returns one message per problem.
-async fn scan_images(engine: &Engine, images: &KernelImages, options: &AgentOptions) -> Vec<String> {
-    match images.scan(&options.data_dir).await {
-        Ok((found, scan_faults)) => [scan_faults, register_images(engine, options.node, found).await].concat(),
-        Err(reason) => vec![reason],
-    }
-}
-
-/// Registers this host's images and unregisters those that are gone. A refusal concerns only that image, so it is
-/// returned as a message and does not stop the agent.
-async fn register_images(engine: &Engine, node: NodeId, found: Vec<images::ScannedImage>) -> Vec<String> {
-    let state = engine.state();
-    let is_present = |name: &str| found.iter().any(|image| image.name == name);
-    let gone = state
-        .images()
-        .filter(|image| image.import.is_none() && image.nodes.contains(&node) && !is_present(&image.name));
-    let gone = gone.map(|image| image.name.clone());
-    let is_known = |image: &images::ScannedImage| {
-        state.image_named(&image.name).and_then(|known| known.sha256_on(node)) == Some(image.sha256.as_str())
-    };
-    let mut commands: Vec<(String, Command)> =
-        gone.map(|name| (format!("the image '{name}' is no longer present"), Command::ImageForget { name })).collect();
-    let changed: Vec<images::ScannedImage> = found.iter().filter(|image| !is_known(image)).cloned().collect();
-    drop(state);
-    commands.extend(changed.into_iter().map(|images::ScannedImage { name, size_bytes, sha256 }| {
-        (format!("the image '{name}' cannot be used"), Command::ImageRegister { name, size_bytes, sha256 })
-    }));
-    let mut faults = Vec::new();
-    for (context, command) in commands {
-        // `NoSpace` is not retried here: the cluster's image limit is not transient.
-        let commands = [command];
-        let registered = report_with_retry(engine, &commands, |code| matches!(code, Code::Again | Code::TimedOut));
-        if let Err(refusal) = registered.await {
-            faults.push(format!("{context}: {refusal}"));
-        }
-    }
-    faults
-}
-
 impl LocalHost for Agent {
     fn console_log(&self, vm: VmId) -> Result<Bytes, Refusal> {
         let unreadable = |e| Refusal::fault(format!("cannot read the console log: {e}"));
@@ -460,7 +229,7 @@ impl LocalHost for Agent {
     }
 
     fn console(&self, vm: VmId) -> BoxFuture<'static, Result<Console, Refusal>> {
-        let instance = self.0.instances().get(&vm).cloned();
+        let instance = self.0.instances.get(vm);
         Box::pin(async move {
             let not_running = || Refusal::busy(format!("console busy: vm {vm} is not running; start it"));
             instance.ok_or_else(not_running)?.console().await.map_err(|error| match error {
@@ -523,7 +292,7 @@ impl LocalHost for Agent {
             offset.warning().into_iter().for_each(|warning| line("warning", warning));
         }
         shared.network.warnings().into_iter().for_each(|warning| line("warning", warning));
-        line("machines", shared.instances().len().to_string());
+        line("machines", shared.instances.count().to_string());
         shared.jobs.status().into_iter().for_each(|(key, value)| line(&key, value));
         let image_faults = shared.image_faults().clone();
         for missing in shared.capabilities.warnings.iter().chain(&shared.host.missing) {

@@ -24,7 +24,7 @@ fn fault(error: impl std::fmt::Display) -> Refusal {
 /// A VM's stats, or `running no` if it is not running here.
 pub(super) async fn of_vm(shared: &AgentShared, vm: VmId) -> Result<StatLines, Refusal> {
     let not_running = || vec![("running", "no".to_owned())];
-    let Some(instance) = shared.instances().get(&vm).cloned() else { return Ok(not_running()) };
+    let Some(instance) = shared.instances.get(vm) else { return Ok(not_running()) };
     let response = tokio::time::timeout(STATS_TIMEOUT, instance.stats()).await;
     let timed_out = |_| Refusal::timed_out(format!("the hypervisor of vm {vm} did not respond"));
     let VmStats { process, disks } = match response.map_err(timed_out)? {
@@ -78,6 +78,6 @@ pub(super) fn of_host(shared: &AgentShared) -> Result<StatLines, Refusal> {
         ("memory-available", size::print(host.available_bytes)),
         ("disk", bytes(disk.f_blocks)),
         ("disk-free", bytes(disk.f_bavail)),
-        ("machines", shared.instances().len().to_string()),
+        ("machines", shared.instances.count().to_string()),
     ])
 }

@@ -3,10 +3,13 @@
 //! Uses cgroup v2 if it has the controllers, and otherwise the mounted v1 hierarchies.
 
 use super::HostError;
+use super::files::ignore_missing;
+use crate::util::backoff::Backoff;
 use std::fs::File;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 /// QEMU's memory allowance on top of the guest's: its code, device models and, under emulation, translated code.
 const QEMU_OVERHEAD_BYTES: u64 = 1 << 30;
@@ -68,8 +71,7 @@ pub struct CgroupLimits {
 
 /// Attempts to remove a cgroup whose last process is still exiting. They take 0.4 s in total.
 const REMOVE_ATTEMPTS: u32 = 13;
-/// The delay after the first attempt. It doubles each time.
-const REMOVE_BACKOFF_MIN: std::time::Duration = std::time::Duration::from_micros(100);
+const REMOVE_BACKOFF: Backoff = Backoff::new(Duration::from_micros(100), Duration::from_millis(250));
 /// Attempts to recreate the parent directory that all nodes on a host share.
 const CREATE_BASE_ATTEMPTS: u32 = 16;
 const MOUNT: &str = "/sys/fs/cgroup";
@@ -106,14 +108,14 @@ fn remove_group(dir: &Path) -> io::Result<()> {
 /// only after its last context switch, and v1 gives no notification.
 pub fn remove_with_retry(remove: impl Fn() -> io::Result<()>) -> io::Result<()> {
     for attempt in 1..REMOVE_ATTEMPTS {
-        match ignore_not_found(remove()) {
+        match ignore_missing(remove()) {
             Err(error) if error.kind() == io::ErrorKind::ResourceBusy => {
-                std::thread::sleep(REMOVE_BACKOFF_MIN * (1 << (attempt - 1)));
+                std::thread::sleep(REMOVE_BACKOFF.delay_after(attempt));
             }
             removed => return removed,
         }
     }
-    ignore_not_found(remove())
+    ignore_missing(remove())
 }
 
 impl CgroupTree {
@@ -253,7 +255,7 @@ impl CgroupTree {
     /// Removes the base directories if they are empty. The kernel refuses otherwise.
     fn remove_bases(&self, bases_exist: &mut bool) {
         for base in &self.bases {
-            if ignore_not_found(std::fs::remove_dir(base)).is_ok() {
+            if ignore_missing(std::fs::remove_dir(base)).is_ok() {
                 *bases_exist = false;
                 // This fails if other nodes on this host still use the parent.
                 let _ = base.parent().map(std::fs::remove_dir);
@@ -287,7 +289,7 @@ fn weight(multiple: u32, version: u8) -> (&'static str, String) {
 /// Writes a control file if it exists. The host may lack its controller, or swap accounting.
 fn write_control(path: &Path, value: &str) -> Result<(), HostError> {
     let written = File::options().write(true).open(path).and_then(|mut file| file.write_all(value.as_bytes()));
-    ignore_not_found(written).map_err(|error| HostError::io(path.display(), error))
+    ignore_missing(written).map_err(|error| HostError::io(path.display(), error))
 }
 
 impl CgroupLimits {
@@ -318,13 +320,6 @@ impl CgroupLimits {
             files.push(weight(self.weight, version));
         }
         files
-    }
-}
-
-fn ignore_not_found(result: io::Result<()>) -> io::Result<()> {
-    match result {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        other => other,
     }
 }
 

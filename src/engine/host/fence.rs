@@ -1,8 +1,8 @@
 //! `blixard fence`: a watchdog that is the parent of one VM's process, and kills it when the node's lease expires.
 //!
 //! It is a separate process, so that a stopped, killed or hung daemon cannot leave a VM running while other nodes
-//! restart it. The daemon starts it with the VM's command as arguments, and keeps the [`deadline`] file up to date. The
-//! fence rereads that file whenever its timer fires.
+//! restart it. The daemon starts it with the VM's command as arguments, and keeps the [`fence_deadline`] file up to
+//! date. The fence rereads that file whenever its timer fires.
 //!
 //! Any problem with the file kills the VM. So does the death of the fence, because the command sets SIGKILL as its
 //! parent-death signal.
@@ -12,7 +12,7 @@
 use super::clock::{BootClock, HostClock};
 use super::fence_deadline;
 use super::fence_deadline::LeaseTerm;
-use super::process::{is_gone, start_ticks};
+use super::process::start_ticks;
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::fs::OFlags;
 use rustix::io::Errno;
@@ -93,48 +93,6 @@ impl FenceStatus {
             _ => None,
         }
     }
-}
-
-/// Is this process a fence? A fence's child also counts until it execs. Returns `None` if the process has exited.
-pub fn is_fence(pid: u32) -> io::Result<Option<bool>> {
-    // An exited process has an empty command line.
-    let line = command_line(pid)?.filter(|line| !line.is_empty());
-    Ok(line.map(|line| runs_fence(&line)))
-}
-
-/// The NUL-terminated arguments of a process, or `None` if it does not exist.
-fn command_line(pid: u32) -> io::Result<Option<Vec<u8>>> {
-    match std::fs::read(format!("/proc/{pid}/cmdline")) {
-        Err(error) if is_gone(&error) => Ok(None),
-        line => line.map(Some),
-    }
-}
-
-fn runs_fence(line: &[u8]) -> bool {
-    line.split(|byte| *byte == 0).nth(1) == Some(b"fence")
-}
-
-/// The prefix of a VM's name in its command line. The run directory follows it.
-pub const VM_NAME_PREFIX: &str = "guest=";
-
-/// Is this process one of our VMs or a fence, judging by its command line? An exiting process has none and might be
-/// either, so it counts.
-pub fn is_vm_or_fence(pid: u32) -> io::Result<bool> {
-    let Some(line) = command_line(pid)? else { return Ok(false) };
-    let is_vm = || line.split(|byte| *byte == 0).any(|word| word.starts_with(VM_NAME_PREFIX.as_bytes()));
-    Ok(line.is_empty() || runs_fence(&line) || is_vm())
-}
-
-/// The run directory named in this process's command line, or `None` if it is not a VM.
-pub fn run_dir_by_name(pid: u32) -> io::Result<Option<PathBuf>> {
-    Ok(command_line(pid)?.and_then(|line| parse_run_dir(&line)))
-}
-
-fn parse_run_dir(line: &[u8]) -> Option<PathBuf> {
-    let name = line.split(|byte| *byte == 0).find_map(|word| word.strip_prefix(VM_NAME_PREFIX.as_bytes()))?;
-    // Commas in the value are doubled. The first single comma ends it.
-    let name = String::from_utf8_lossy(name).replace(",,", "\0");
-    name.split(',').next().map(|dir| dir.replace('\0', ",").into())
 }
 
 /// Starts the VM and supervises it until it exits or is killed.
@@ -330,12 +288,5 @@ mod tests {
             assert_eq!(FenceStatus::parse(line), None, "{line}");
         }
         assert_eq!(FenceStatus::Failed("two\nlines".into()).to_string(), "failed two lines");
-    }
-
-    #[test]
-    fn the_run_directory_is_parsed_from_the_vm_name() {
-        let line = b"/bin/qemu\0-name\0guest=/a,,b/vms/7/1,debug-threads=on\0-uuid\0u";
-        assert_eq!(parse_run_dir(line), Some("/a,b/vms/7/1".into()));
-        assert_eq!(parse_run_dir(b"sh\0-c\0true"), None);
     }
 }

@@ -9,9 +9,12 @@ pub mod command;
 pub mod disks;
 pub mod fence;
 pub mod fence_deadline;
+pub(crate) mod files;
 pub mod net;
+mod parent_thread;
 pub mod process;
 pub mod sandbox;
+pub(crate) mod sparse;
 pub mod stats;
 
 pub use cgroups::{CgroupLimits, CgroupTree, Cgroups, HostCgroups, NoCgroups};
@@ -78,43 +81,31 @@ impl HostParts {
     /// Detects this host's capabilities. `tag`, of at most 6 characters, distinguishes this data directory's devices
     /// from other daemons'.
     pub async fn detect(tag: &str, dns_upstream: &[SocketAddr]) -> HostParts {
-        let mut missing = Vec::new();
-        let (disks, processes) = (Arc::new(QemuImg), Arc::new(HostProcesses));
-        let (clock, deadlines) = (Arc::new(HostClock), DeadlineDir::of_host());
+        let mut host = HostParts {
+            services: ServiceMode::UserMode,
+            disks: Arc::new(QemuImg),
+            deadlines: DeadlineDir::of_host(),
+            ..HostParts::none(Arc::new(HostProcesses))
+        };
         if !rustix::process::geteuid().is_root() {
-            missing.push(
-                "not running as root: guests have no cgroups and no taps, and run as the current user".to_owned(),
-            );
-            let (cgroups, net, services) = (Arc::new(NoCgroups), Arc::new(UserNet), ServiceMode::UserMode);
-            return HostParts {
-                processes,
-                cgroups,
-                net,
-                services,
-                disks,
-                clock,
-                deadlines,
-                guest_uid_base: None,
-                missing,
-            };
+            let missing = "not running as root: guests have no cgroups and no taps, and run as the current user";
+            host.missing.push(missing.to_owned());
+            return host;
         }
-        let cgroups: Arc<dyn Cgroups> = match HostCgroups::detect(tag) {
-            Ok(cgroups) => Arc::new(cgroups),
-            Err(error) => {
-                missing.push(format!("guests have no cgroups: {error}"));
-                Arc::new(NoCgroups)
+        host.guest_uid_base = Some(GUEST_UID_BASE);
+        match HostCgroups::detect(tag) {
+            Ok(cgroups) => host.cgroups = Arc::new(cgroups),
+            Err(error) => host.missing.push(format!("guests have no cgroups: {error}")),
+        }
+        match Bridges::detect(tag).await {
+            Ok(bridges) => {
+                let options = net::ServiceOptions { names: net::Names::new(tag), dns_upstream: dns_upstream.to_vec() };
+                host.net = Arc::new(bridges);
+                host.services = ServiceMode::Bridged(options);
             }
-        };
-        let options = net::ServiceOptions { names: net::Names::new(tag), dns_upstream: dns_upstream.to_vec() };
-        let (net, services): (Arc<dyn Net>, _) = match Bridges::detect(tag).await {
-            Ok(bridges) => (Arc::new(bridges), ServiceMode::Bridged(options)),
-            Err(error) => {
-                missing.push(format!("guests use QEMU's user network instead of taps: {error}"));
-                (Arc::new(UserNet), ServiceMode::UserMode)
-            }
-        };
-        let guest_uid_base = Some(GUEST_UID_BASE);
-        HostParts { processes, cgroups, net, services, disks, clock, deadlines, guest_uid_base, missing }
+            Err(error) => host.missing.push(format!("guests use QEMU's user network instead of taps: {error}")),
+        }
+        host
     }
 
     /// A host with no real resources, for simulated VMs and their simulated processes.

@@ -3,13 +3,13 @@
 //! The program gets its own mount, network, IPC and pid namespaces. Its root has the host's programs and libraries,
 //! read-only, and the files that are named. An ordinary user needs unprivileged user namespaces for this.
 
-use super::HostError;
+use super::parent_thread::{self, ParentThread};
+use std::io;
 use std::path::Path;
 use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::process::{Child, ChildStdout, Command};
-use tokio::sync::oneshot;
 
 /// The address space of the program. qemu-img's threads reserve far more than they use.
 const ADDRESS_SPACE_BYTES: u64 = 2 << 30;
@@ -51,41 +51,49 @@ pub struct Sandbox<'a> {
     pub timeout: Duration,
 }
 
+/// Why a sandboxed program did not succeed.
+#[derive(Debug, thiserror::Error)]
+pub enum SandboxError {
+    #[error("cannot run {program}: {error}")]
+    Io { program: String, error: io::Error },
+    #[error("cannot sandbox {program}, which needs root or user namespaces: {stderr}")]
+    Setup { program: String, stderr: String },
+    #[error("{program} timed out after {}s", .timeout.as_secs())]
+    TimedOut { program: String, timeout: Duration },
+    /// The program reached the size limit of [`Sandbox::output`].
+    #[error("{program} exceeded its output limit: {stderr}")]
+    OutputTooLarge { program: String, stderr: String },
+    #[error("{program} failed ({status}): {stderr}")]
+    Failed { program: String, status: ExitStatus, stderr: String },
+}
+
 /// A running program. Dropping it kills all of its processes.
 #[derive(Debug)]
 pub struct Sandboxed {
     program: String,
     child: Child,
-    /// Holds the thread that is the program's parent.
-    _parent: oneshot::Sender<()>,
+    _parent: ParentThread,
 }
 
 impl Sandbox<'_> {
     /// Runs a program to completion and returns its standard output. Fails if the program fails or times out.
-    pub async fn run(&self, program: &str, arguments: &[&str]) -> Result<Vec<u8>, HostError> {
+    pub async fn run(&self, program: &str, arguments: &[&str]) -> Result<Vec<u8>, SandboxError> {
         let run = async {
             let (process, stdout) = self.spawn(program, arguments).await?;
             let (output, ended) = tokio::join!(read_prefix(Some(stdout), OUTPUT_BYTES_MAX), process.wait());
             ended.map(|()| output)
         };
-        let timed_out = |_| Err(HostError(format!("{program} timed out after {}s", self.timeout.as_secs())));
+        let timed_out = |_| Err(SandboxError::TimedOut { program: program.to_owned(), timeout: self.timeout });
         tokio::time::timeout(self.timeout, run).await.unwrap_or_else(timed_out)
     }
 
     /// Starts a program. The caller reads its standard output, calls [`Sandboxed::wait`] meanwhile and sets a deadline.
-    pub async fn spawn(&self, program: &str, arguments: &[&str]) -> Result<(Sandboxed, ChildStdout), HostError> {
+    pub async fn spawn(&self, program: &str, arguments: &[&str]) -> Result<(Sandboxed, ChildStdout), SandboxError> {
         let mut command = self.command();
         command.arg(program).args(arguments);
-        let ((started, child), (parent, dropped)) = (oneshot::channel(), oneshot::channel::<()>());
-        // The parent-death signal is sent when the parent thread exits, so that thread must outlive the program.
-        tokio::task::spawn_blocking(move || {
-            if started.send(command.spawn()).is_ok() {
-                let _dropped = dropped.blocking_recv();
-            }
-        });
-        let failed = |error: &dyn std::fmt::Display| HostError(format!("cannot start {program}: {error}"));
-        let mut child = child.await.map_err(|error| failed(&error))?.map_err(|error| failed(&error))?;
-        let stdout = child.stdout.take().ok_or_else(|| failed(&"it has no standard output"))?;
+        let failed = |error| SandboxError::Io { program: program.to_owned(), error };
+        let (mut child, parent) = parent_thread::spawn(command).await.map_err(failed)?;
+        let stdout = child.stdout.take().ok_or_else(|| failed(io::Error::other("it has no standard output")))?;
         Ok((Sandboxed { program: program.to_owned(), child, _parent: parent }, stdout))
     }
 
@@ -117,19 +125,24 @@ impl Sandbox<'_> {
 
 impl Sandboxed {
     /// Waits for the program to exit. If it failed, the error includes the start of its standard error.
-    pub async fn wait(mut self) -> Result<(), HostError> {
+    pub async fn wait(mut self) -> Result<(), SandboxError> {
         let stderr = read_prefix(self.child.stderr.take(), STDERR_BYTES_MAX).await;
-        let status = self.child.wait().await.map_err(|error| HostError::io(&self.program, error))?;
-        if status.success() { Ok(()) } else { Err(failure(&self.program, status, &String::from_utf8_lossy(&stderr))) }
+        let status =
+            self.child.wait().await.map_err(|error| SandboxError::Io { program: self.program.clone(), error })?;
+        if status.success() { Ok(()) } else { Err(classify(self.program, status, &String::from_utf8_lossy(&stderr))) }
     }
 }
 
-fn failure(program: &str, status: ExitStatus, stderr: &str) -> HostError {
+/// Other programs report the cause only as text. The sandbox's empty environment keeps that text in English.
+fn classify(program: String, status: ExitStatus, stderr: &str) -> SandboxError {
     let stderr = stderr.split_whitespace().collect::<Vec<_>>().join(" ");
     if status.code() == Some(EXIT_SETUP) || stderr.starts_with("unshare:") {
-        return HostError(format!("cannot sandbox {program}, which needs root or user namespaces: {stderr}"));
+        SandboxError::Setup { program, stderr }
+    } else if stderr.contains("File too large") {
+        SandboxError::OutputTooLarge { program, stderr }
+    } else {
+        SandboxError::Failed { program, status, stderr }
     }
-    HostError(format!("{program} failed ({status}): {stderr}"))
 }
 
 /// Reads a pipe to EOF and returns the first `bytes_max` bytes. A read error ends it early; the exit status decides the
@@ -149,6 +162,15 @@ mod tests {
     use super::*;
     use std::os::unix::fs::PermissionsExt;
 
+    #[test]
+    fn failures_are_classified() {
+        use std::os::unix::process::ExitStatusExt;
+        let exited = |code: i32, stderr| classify("qemu-img".to_owned(), ExitStatus::from_raw(code << 8), stderr);
+        assert!(matches!(exited(EXIT_SETUP, "mount: denied"), SandboxError::Setup { .. }));
+        assert!(matches!(exited(1, "error while writing: File too large"), SandboxError::OutputTooLarge { .. }));
+        assert!(matches!(exited(1, "Image is corrupt"), SandboxError::Failed { .. }));
+    }
+
     #[tokio::test(flavor = "multi_thread")]
     async fn a_program_sees_only_its_files_and_is_limited() {
         let directory = tempfile::tempdir().unwrap();
@@ -161,11 +183,11 @@ mod tests {
         let (inputs, timeout) = ([("input", input.as_path())], Duration::from_secs(300));
         let sandbox = Sandbox { run_as, inputs: &inputs, output: Some((&output, 1_000)), timeout };
         assert_eq!(sandbox.run("cat", &["/input"]).await.unwrap(), b"text");
-        assert!(sandbox.run("cat", &[other.to_str().unwrap()]).await.unwrap_err().0.contains("No such file"));
-        assert!(sandbox.run("cp", &["/output", "/input"]).await.unwrap_err().0.contains("Read-only"));
+        assert!(sandbox.run("cat", &[other.to_str().unwrap()]).await.unwrap_err().to_string().contains("No such file"));
+        assert!(sandbox.run("cp", &["/output", "/input"]).await.unwrap_err().to_string().contains("Read-only"));
         sandbox.run("truncate", &["-s", "1000", "/output"]).await.unwrap();
         sandbox.run("truncate", &["-s", "1001", "/output"]).await.unwrap_err();
         let short_timeout = Sandbox { timeout: Duration::from_secs(1), ..sandbox };
-        assert!(short_timeout.run("sleep", &["1000"]).await.unwrap_err().0.contains("timed out"));
+        assert!(short_timeout.run("sleep", &["1000"]).await.unwrap_err().to_string().contains("timed out"));
     }
 }

@@ -2,4 +2,5 @@
 
 pub(super) mod guest_access;
 pub(super) mod port_check;
+pub mod upload;
 pub mod vm_disks;

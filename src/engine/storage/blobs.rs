@@ -9,26 +9,24 @@
 //! A [`BlobWriter`] hashes what it writes and becomes a [`StagedBlob`], which can be inspected and then committed or
 //! dropped. The store does not know who uses a blob: [`Blobs::collect`] is given the hashes to keep.
 
+use crate::engine::host::files::{ignore_missing, remove_if_exists};
+use crate::engine::host::sparse::{self, SparseWriter};
 use crate::engine::log::DISK_RESERVE_BYTES;
-use crate::util::atomic_file;
 use crate::util::blocking;
 use bytes::Bytes;
 use sha2::{Digest, Sha256};
 use std::collections::BTreeSet;
 use std::fs::{self, File, Permissions};
 use std::io::{self, Read};
-use std::os::unix::fs::{FileExt, PermissionsExt};
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
 /// Blobs leave this much of the file system free, so that the log can still be written.
 pub const RESERVE_BYTES: u64 = 4 * DISK_RESERVE_BYTES;
-/// After this much data a writer starts writeback and checks the free space again.
-const FLUSH_BYTES: u64 = 16 << 20;
-/// A block of zeros of this size becomes a hole.
-const BLOCK_BYTES: usize = 64 << 10;
-static ZEROS: [u8; BLOCK_BYTES] = [0; BLOCK_BYTES];
+/// A partial blob is hashed in parts of this size.
+const HASH_PART_BYTES: u64 = 1 << 20;
 
 const BLOBS: &str = "blobs";
 const PARTIAL: &str = "partial";
@@ -69,7 +67,7 @@ impl Blobs {
 
     /// The number of bytes that may still be written.
     pub fn available_bytes(&self) -> io::Result<u64> {
-        available_bytes(&File::open(&self.directory)?)
+        sparse::usable_bytes(&File::open(&self.directory)?, RESERVE_BYTES)
     }
 
     /// Creates an empty file that is removed when it is dropped.
@@ -93,9 +91,9 @@ impl Blobs {
         let file = File::options().read(true).write(true).create(true).truncate(false).open(&path)?;
         let mut writer = BlobWriter::new(TempFile { path, file: Arc::new(file), keep: true });
         loop {
-            let before = writer.len;
+            let before = writer.size_bytes();
             writer = writer.blocking(BlobWriter::hash_existing).await?;
-            if writer.len == before {
+            if writer.size_bytes() == before {
                 return Ok(writer);
             }
         }
@@ -130,7 +128,7 @@ impl Blobs {
             }
         }
         drop(pins);
-        garbage.into_iter().try_for_each(|path| ignore_missing(fs::remove_file(path)))
+        garbage.into_iter().try_for_each(|path| remove_if_exists(&path))
     }
 
     fn temp_path(&self) -> PathBuf {
@@ -161,7 +159,7 @@ impl Drop for TempFile {
         if self.keep {
             return;
         }
-        if let Err(error) = ignore_missing(fs::remove_file(&self.path)) {
+        if let Err(error) = remove_if_exists(&self.path) {
             tracing::warn!(path = %self.path.display(), %error, "cannot remove a temporary file");
         }
         // The last close frees the blocks, which can take seconds.
@@ -175,23 +173,20 @@ impl Drop for TempFile {
 /// Writes a sparse file and hashes it.
 #[derive(Debug)]
 pub struct BlobWriter {
+    /// Dropped before `temp`, which closes the file off the runtime's threads.
+    output: SparseWriter,
     temp: TempFile,
     hasher: Sha256,
-    len: u64,
-    /// The offset up to which writeback was started.
-    flushed: u64,
-    /// The data that may be written before the free space is checked again.
-    allowance: u64,
 }
 
 impl BlobWriter {
     fn new(temp: TempFile) -> BlobWriter {
-        BlobWriter { temp, hasher: Sha256::new(), len: 0, flushed: 0, allowance: 0 }
+        BlobWriter { output: SparseWriter::new(temp.file.clone(), RESERVE_BYTES), temp, hasher: Sha256::new() }
     }
 
     /// The size of the blob so far.
     pub fn size_bytes(&self) -> u64 {
-        self.len
+        self.output.size_bytes()
     }
 
     /// Appends data.
@@ -199,26 +194,30 @@ impl BlobWriter {
     /// # Errors
     /// The write fails. [`io::ErrorKind::StorageFull`] if it would use the reserve.
     pub async fn append(self, data: Bytes) -> io::Result<BlobWriter> {
-        self.blocking(move |writer| data.chunks(BLOCK_BYTES).try_for_each(|block| writer.write_block(block))).await
+        self.blocking(move |writer| {
+            writer.hasher.update(&data);
+            writer.output.append(&data)
+        })
+        .await
     }
 
     /// Appends a hole that ends at `len`, unless the blob is that long already.
     pub async fn extend_to(mut self, len: u64) -> io::Result<BlobWriter> {
-        while self.len < len {
-            let count = usize::try_from(len - self.len).unwrap_or(BLOCK_BYTES).min(BLOCK_BYTES);
-            self = self.append(Bytes::from_static(&ZEROS).slice(..count)).await?;
+        while self.size_bytes() < len {
+            let zeros = sparse::zeros(len - self.size_bytes());
+            self = self.append(zeros).await?;
         }
         Ok(self)
     }
 
     /// Ends the blob. The file is removed unless it is committed, or was resumed and has the expected hash.
     pub fn finish(self) -> io::Result<StagedBlob> {
-        let BlobWriter { mut temp, hasher, len, .. } = self;
+        let BlobWriter { output, mut temp, hasher } = self;
         let sha256 = hex(&hasher.finalize());
         temp.keep &= temp.path.ends_with(&sha256);
-        temp.file.set_len(len)?;
+        let size_bytes = output.finish()?;
         temp.file.set_permissions(Permissions::from_mode(0o444))?;
-        Ok(StagedBlob { temp, sha256, size_bytes: len })
+        Ok(StagedBlob { temp, sha256, size_bytes })
     }
 
     async fn blocking(
@@ -228,33 +227,12 @@ impl BlobWriter {
         blocking::run(move || work(&mut self).map(|()| self)).await.map_err(io::Error::other)?
     }
 
-    fn write_block(&mut self, block: &[u8]) -> io::Result<()> {
-        self.hasher.update(block);
-        if !ZEROS.starts_with(block) {
-            self.reserve(block.len() as u64)?;
-            self.temp.file.write_all_at(block, self.len)?;
-        }
-        self.len += block.len() as u64;
-        Ok(())
-    }
-
-    fn reserve(&mut self, bytes: u64) -> io::Result<()> {
-        if self.allowance < bytes {
-            // Dirty pages that pile up until the final sync would stall the log's own syncs.
-            atomic_file::start_writeback(&self.temp.file, self.flushed, self.len - self.flushed);
-            self.flushed = self.len;
-            self.allowance = available_bytes(&self.temp.file)?.min(FLUSH_BYTES);
-        }
-        self.allowance = self.allowance.checked_sub(bytes).ok_or(io::ErrorKind::StorageFull)?;
-        Ok(())
-    }
-
     /// Hashes the next part of a partial file.
     fn hash_existing(&mut self) -> io::Result<()> {
         let mut part = Vec::new();
-        (&*self.temp.file).take(FLUSH_BYTES / 16).read_to_end(&mut part)?;
+        (&*self.temp.file).take(HASH_PART_BYTES).read_to_end(&mut part)?;
         self.hasher.update(&part);
-        self.len += part.len() as u64;
+        self.output.skip(part.len() as u64);
         Ok(())
     }
 }
@@ -280,17 +258,8 @@ pub fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-fn available_bytes(file: &File) -> io::Result<u64> {
-    let stats = rustix::fs::fstatvfs(file)?;
-    Ok(stats.f_bavail.saturating_mul(stats.f_frsize).saturating_sub(RESERVE_BYTES))
-}
-
 async fn sync(file: Arc<File>) -> io::Result<()> {
     blocking::run(move || file.sync_all()).await.map_err(io::Error::other)?
-}
-
-fn ignore_missing(result: io::Result<()>) -> io::Result<()> {
-    result.or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) })
 }
 
 #[cfg(test)]

@@ -4,7 +4,7 @@
 //! It is checked before anything else in the directory is opened. It is raised before any other part of the node sees
 //! the new rules, so it also covers the local files that those rules allow. A directory of the first release has none.
 
-use super::data_dir::DataDirError;
+use super::data_dir_error::DataDirError;
 use crate::engine::state::ENTRY_FORMAT;
 use crate::engine::state::rules::RULES_POSITIONAL;
 use crate::text::attrs::shown;

@@ -4,7 +4,7 @@ pub(super) mod audit;
 pub mod backup;
 pub mod blobs;
 pub(super) mod data_dir;
-pub mod disk_format;
+pub(super) mod data_dir_error;
 pub(super) mod format_stamp;
 pub(super) mod replica;
 pub(super) mod saved_events;

@@ -1,15 +1,10 @@
-//! The catalogue of vendors' cloud images, and their checksum files.
+//! The catalogue of vendors' cloud images.
 
+use super::checksum::Checksum;
 use super::download;
-use super::import::{Source, storage_error};
-use crate::engine::storage::blobs::{StagedBlob, hex};
+use super::source::Source;
 use crate::text::Refusal;
 use crate::text::attrs::shown;
-use crate::util::blocking;
-use sha2::{Digest, Sha512};
-use std::fs::File;
-use std::io::{self, Read};
-use std::path::Path;
 
 /// A vendor's image for x86-64.
 #[derive(Debug)]
@@ -62,13 +57,6 @@ pub const CATALOGUE: &[CatalogueEntry] = &[
     },
 ];
 
-/// A hash in lower-case hexadecimal.
-#[derive(Debug, PartialEq, Eq)]
-pub(super) enum Checksum {
-    Sha256(String),
-    Sha512(String),
-}
-
 /// The names of all entries, for messages.
 pub fn names() -> String {
     CATALOGUE.iter().map(|entry| entry.name).collect::<Vec<_>>().join(", ")
@@ -94,70 +82,5 @@ impl CatalogueEntry {
             Refusal::invalid(format!("invalid checksum file {}: it does not list {}", url(self.checksums), self.file))
         })?;
         Ok(Source { checksum: Some(checksum), ..download::open(&url(self.file)).await? })
-    }
-}
-
-impl Checksum {
-    /// Reads lines of the forms `HASH  FILE`, `HASH *FILE` and `SHA256 (FILE) = HASH`, or a file with only a hash.
-    fn find(text: &str, file: &str) -> Option<Checksum> {
-        let of_line = |line: &str| match line.split_whitespace().collect::<Vec<_>>().as_slice() {
-            [hash, name] if name.trim_start_matches('*') == file => Checksum::parse(hash),
-            [_, name, "=", hash] if name.trim_matches(['(', ')']) == file => Checksum::parse(hash),
-            _ => None,
-        };
-        text.lines().find_map(of_line).or_else(|| Checksum::parse(text.trim()))
-    }
-
-    fn parse(hash: &str) -> Option<Checksum> {
-        match hash.len() {
-            _ if !hash.bytes().all(|digit| digit.is_ascii_hexdigit()) => None,
-            64 => Some(Checksum::Sha256(hash.to_ascii_lowercase())),
-            128 => Some(Checksum::Sha512(hash.to_ascii_lowercase())),
-            _ => None,
-        }
-    }
-
-    pub(super) async fn verify(&self, blob: &StagedBlob) -> Result<(), Refusal> {
-        let (expected, actual) = match self {
-            Checksum::Sha256(expected) => (expected, blob.sha256.clone()),
-            Checksum::Sha512(expected) => {
-                let path = blob.path().to_owned();
-                let hash = blocking::run(move || sha512(&path)).await.map_err(Refusal::fault)?;
-                (expected, hash.map_err(storage_error)?)
-            }
-        };
-        if *expected == actual {
-            return Ok(());
-        }
-        Err(Refusal::invalid(format!("invalid image: its hash is {actual}, but the checksum file has {expected}")))
-    }
-}
-
-fn sha512(path: &Path) -> io::Result<String> {
-    let (mut file, mut hasher, mut buffer) = (File::open(path)?, Sha512::new(), vec![0; 1 << 20]);
-    loop {
-        let count = file.read(&mut buffer)?;
-        match buffer.get(..count) {
-            None | Some([]) => return Ok(hex(&hasher.finalize())),
-            Some(part) => hasher.update(part),
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn checksum_files_of_each_style_are_read() {
-        let (short, long, other) = ("a".repeat(64), "B".repeat(128), "c".repeat(64));
-        let find = |text: String| Checksum::find(&text, "x.img");
-        let (sha256, sha512) = (Some(Checksum::Sha256(short.clone())), Some(Checksum::Sha512("b".repeat(128))));
-        assert_eq!(find(format!("{other}  x.img.json\n{long}  x.img\n")), sha512);
-        assert_eq!(find(format!("{short} *x.img\r\n")), sha256);
-        assert_eq!(find(format!("Hash: SHA256\n\n# x.img: 5 bytes\nSHA256 (x.img) = {short}\n")), sha256);
-        assert_eq!(find(format!("{long}\n")), sha512);
-        assert_eq!(find(format!("{other}  y.img\n")), None);
-        assert_eq!(find("<html>x.img</html>".to_owned()), None);
     }
 }

@@ -1,6 +1,6 @@
 //! Downloads over HTTP and HTTPS, with timeouts, a redirect limit, and a guard against metadata services.
 
-use super::import::{Chunk, Source};
+use super::source::{Chunk, Source};
 use crate::engine::state::image::public_url;
 use crate::text::Refusal;
 use crate::text::attrs::shown;

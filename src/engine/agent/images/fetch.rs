@@ -1,30 +1,22 @@
 //! Fetches an image from the nodes that have it. A fetch resumes after the bytes that are already here, and the copy is
 //! used only if its hash matches.
 
-use super::import::storage_error;
+use super::error::storage_error;
 use super::store::ImageStore;
-use crate::engine::agent::report;
+use crate::engine::agent::condition::Condition;
+use crate::engine::agent::report::report;
 use crate::engine::state::{ActualState, Command, Image, NodeId, VmReport};
 use crate::engine::storage::blobs::{BlobPin, BlobWriter};
 use crate::text::Refusal;
+use crate::util::backoff::Backoff;
 use futures::TryStreamExt;
 use std::time::Duration;
 
-/// The first delay before a retry. It doubles up to [`RETRY_DELAY_MAX`].
-const RETRY_DELAY: Duration = Duration::from_millis(250);
-const RETRY_DELAY_MAX: Duration = Duration::from_secs(15);
-
-/// Ends the message of a VM that waits for an image. The VM's actor clears the message by it.
-pub(in crate::engine::agent) const STARTS_WITH_IMAGE: &str = "; the VM starts when the image has arrived";
-
-/// The message of a VM that waits for an image.
-pub(in crate::engine::agent) fn waiting_message(image: &str, detail: &str) -> String {
-    format!("waiting for image '{image}', {detail}{STARTS_WITH_IMAGE}")
-}
+const FETCH_BACKOFF: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(15));
 
 /// Tries until this node has the image. The reconciler aborts it when the image is no longer wanted.
 pub(super) async fn run(store: &ImageStore, name: &str, sha256: &str) {
-    let mut delay = RETRY_DELAY;
+    let mut backoff = FETCH_BACKOFF;
     for round in 0.. {
         let Some(image) = store.engine.state().image_named(name).cloned() else { return };
         match fetch(store, &image, round).await {
@@ -40,8 +32,7 @@ pub(super) async fn run(store: &ImageStore, name: &str, sha256: &str) {
                 update_waiting_vms(store, name, &refusal).await;
             }
         }
-        tokio::time::sleep(delay).await;
-        delay = (delay * 2).min(RETRY_DELAY_MAX);
+        tokio::time::sleep(backoff.next_delay()).await;
     }
 }
 
@@ -80,7 +71,7 @@ async fn copy(store: &ImageStore, image: &Image, node: NodeId, mut writer: BlobW
 }
 
 async fn update_waiting_vms(store: &ImageStore, image: &str, refusal: &Refusal) {
-    let message = waiting_message(image, &format!("which cannot be fetched yet: {refusal}"));
+    let message = Condition::ImageFetchFailed { image: image.to_owned(), reason: refusal.to_string() }.to_string();
     let state = store.engine.state();
     let waiting = state.vms_on(store.node).filter(|vm| vm.actual == ActualState::Starting && vm.uses_image(image));
     let reports: Vec<Command> = waiting

@@ -1,38 +1,22 @@
 //! One import on this node: claim it, receive the source, verify it, unpack it, store it and report the outcome.
 
-use super::catalogue::{self, Checksum};
+use super::catalogue;
+use super::error::storage_error;
+use super::source::{Chunk, Source};
 use super::store::{ImageStore, ImportId, ImportProgress};
 use super::upload::UploadInput;
 use super::{download, unpack};
-use crate::engine::agent::report;
+use crate::engine::agent::report::report;
 use crate::engine::state::image::{IMAGE_BYTES_MAX, ImageSource, ImportReport, ImportRequest, ImportStatus};
 use crate::engine::state::{Command, DiskImage};
-use crate::engine::storage::blobs::{BlobPin, RESERVE_BYTES, StagedBlob};
+use crate::engine::storage::blobs::{BlobPin, StagedBlob};
 use crate::text::{Refusal, duration, size};
-use bytes::Bytes;
-use futures::stream::{BoxStream, TryStreamExt};
-use std::io;
+use futures::stream::TryStreamExt;
 use std::time::Duration;
 
 /// An upload fails if no data arrives for this long. A download has a shorter timeout of its own.
 const IDLE_TIMEOUT_MS: u64 = 10 * 60 * 1_000;
 const IDLE_TIMEOUT: Duration = Duration::from_millis(IDLE_TIMEOUT_MS);
-
-/// Part of a source. An empty one only extends the source to its offset.
-#[derive(Debug)]
-pub(super) struct Chunk {
-    pub(super) offset: u64,
-    pub(super) data: Bytes,
-}
-
-/// The bytes of an image as they arrive.
-pub(super) struct Source {
-    pub(super) chunks: BoxStream<'static, Result<Chunk, Refusal>>,
-    /// The size that a server has announced.
-    pub(super) total_bytes: Option<u64>,
-    /// The vendor's checksum.
-    pub(super) checksum: Option<Checksum>,
-}
 
 struct Importer<'s> {
     store: &'s ImageStore,
@@ -72,17 +56,6 @@ pub(super) async fn expire_upload(store: &ImageStore, id: ImportId) {
 
 fn idle() -> Refusal {
     Refusal::again(format!("no data arrived for {}", duration::print(IDLE_TIMEOUT_MS)))
-}
-
-/// Explains an error of the blob store.
-pub(super) fn storage_error(error: io::Error) -> Refusal {
-    match error.kind() {
-        io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => Refusal::no_space(format!(
-            "no space left for the image in the node's data directory, where {} must stay free",
-            size::print(RESERVE_BYTES)
-        )),
-        _ => Refusal::fault(format!("cannot store the image: {error}")),
-    }
 }
 
 impl Importer<'_> {

@@ -1,30 +1,21 @@
-//! The imported images of this node: a reconciler that runs imports, fetches copies and collects garbage.
-//!
-//! It is level-triggered. Each pass derives the wanted tasks from the state, starts the missing ones and aborts the
-//! rest. An import that the state shows as running here without a task was cut off by a restart, and is failed.
+//! The imported images of this node: their blobs, and the uploads and imports in progress.
 
-use super::upload::UploadInput;
-use super::{fetch, import};
+use super::upload::{self, Upload, UploadInput};
 use crate::engine::Engine;
-use crate::engine::agent::report;
-use crate::engine::agent::vm::disk::DISK;
-use crate::engine::host::disks::qcow2;
 use crate::engine::state::image::{ImageSource, ImportStatus};
-use crate::engine::state::{Command, Image, ImageId, NodeId, ObjectKind, State};
+use crate::engine::state::{Image, ImageId, NodeId};
 use crate::engine::storage::blobs::Blobs;
 use crate::text::Refusal;
 use crate::util::blocking;
 use bytes::Bytes;
 use futures::stream::BoxStream;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::{Notify, Semaphore};
-use tokio::task::{AbortHandle, JoinSet};
-use tokio_util::sync::CancellationToken;
 
 /// Imports that a node runs at once. Each may hold a few MiB of buffers and a sandboxed program. Others wait.
 const IMPORTS_MAX: usize = 8;
@@ -57,23 +48,12 @@ impl ImportId {
     }
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-enum ImageTask {
-    Import(ImportId),
-    /// Fails an upload that never starts.
-    ExpireUpload(ImportId),
-    Fetch {
-        name: String,
-        sha256: String,
-    },
-}
-
 /// The imported images of this node.
 pub struct ImageStore {
     pub(super) engine: Engine,
     pub(super) node: NodeId,
     pub(super) blobs: Blobs,
-    vms_dir: PathBuf,
+    pub(super) vms_dir: PathBuf,
     pub(super) sandbox_ids: Option<(u32, u32)>,
     pub(super) read_peer: PeerReader,
     pub(super) import_slots: Semaphore,
@@ -110,6 +90,37 @@ impl ImageStore {
         })
     }
 
+    /// Starts the upload of an image.
+    ///
+    /// # Errors
+    /// EBUSY: the image does not wait for one.
+    pub fn start_upload(&self, image: &Image) -> Result<Upload, Refusal> {
+        let name = &image.name;
+        let busy = |reason: &str| Refusal::busy(format!("image '{name}' is busy: {reason}"));
+        let (Some(id), Some(import)) = (ImportId::active(image), &image.import) else {
+            return Err(busy(match image.failure() {
+                Some(_) => "its import has failed; write its name to images/new to try again",
+                None => "it is ready and cannot be changed; import the file under another name",
+            }));
+        };
+        let mut uploads = self.uploads();
+        let is_pending = import.status == ImportStatus::Pending && import.request.source == ImageSource::Upload;
+        if !is_pending || uploads.contains_key(&id) {
+            return Err(busy("another import is writing it"));
+        }
+        let (upload, input) = upload::channel();
+        uploads.insert(id, input);
+        self.wake.notify_one();
+        Ok(upload)
+    }
+
+    /// Makes the upload of an image at least this long.
+    pub fn truncate_upload(&self, image: ImageId, bytes: u64) {
+        for (_, input) in self.uploads().iter().filter(|(id, _)| id.image == image) {
+            input.extend_to(bytes);
+        }
+    }
+
     /// The progress of an import that runs on this node.
     pub fn progress(&self, image: &Image) -> Option<ImportProgress> {
         self.all_progress().get(&ImportId::active(image)?).copied()
@@ -128,133 +139,6 @@ impl ImageStore {
             io::Result::Ok(Bytes::from(bytes))
         });
         read.await.map_err(Refusal::fault)?.map_err(|error| Refusal::fault(format!("cannot read the image: {error}")))
-    }
-
-    /// Reconciles until `stop`.
-    ///
-    /// # Errors
-    /// The engine has ended, or a task has panicked.
-    pub async fn run(self: Arc<Self>, stop: CancellationToken) -> Result<(), String> {
-        let (mut tasks, mut running) = (JoinSet::new(), BTreeMap::new());
-        let mut changes = self.engine.coalesced_changes();
-        let mut swept_at = None;
-        loop {
-            changes.mark_seen();
-            self.start_and_abort(&mut tasks, &mut running);
-            let changed_at = Some(self.engine.state().directory(ObjectKind::Image).objects.seq);
-            if std::mem::replace(&mut swept_at, changed_at) != changed_at {
-                stop.run_until_cancelled(self.sweep()).await;
-            }
-            tokio::select! {
-                () = stop.cancelled() => return Ok(()),
-                () = self.wake.notified() => {}
-                changed = changes.changed() => changed?,
-                Some(ended) = tasks.join_next_with_id() => {
-                    let id = match ended {
-                        Ok((id, ())) => id,
-                        Err(error) if error.is_cancelled() => error.id(),
-                        Err(error) => return Err(error.to_string()),
-                    };
-                    running.retain(|_, task| task.id() != id);
-                    swept_at = None;
-                }
-            }
-        }
-    }
-
-    fn start_and_abort(self: &Arc<Self>, tasks: &mut JoinSet<()>, running: &mut BTreeMap<ImageTask, AbortHandle>) {
-        let wanted = self.wanted_tasks();
-        running.iter().filter(|(task, _)| !wanted.contains(task)).for_each(|(_, handle)| handle.abort());
-        for task in wanted {
-            running.entry(task).or_insert_with_key(|task| tasks.spawn(self.clone().run_task(task.clone())));
-        }
-    }
-
-    async fn run_task(self: Arc<Self>, task: ImageTask) {
-        match task {
-            ImageTask::Import(id) => import::run(&self, id).await,
-            ImageTask::ExpireUpload(id) => import::expire_upload(&self, id).await,
-            ImageTask::Fetch { name, sha256 } => fetch::run(&self, &name, &sha256).await,
-        }
-    }
-
-    fn wanted_tasks(&self) -> BTreeSet<ImageTask> {
-        // The lock comes first, so that the state is at least as new as every upload.
-        let mut uploads = self.uploads();
-        let state = self.engine.state();
-        let imports = state.images().filter_map(|image| self.import_task(image, &uploads));
-        let wanted: BTreeSet<ImageTask> = imports.chain(self.fetch_tasks(&state)).collect();
-        uploads.retain(|id, _| wanted.contains(&ImageTask::Import(*id)));
-        self.all_progress().retain(|id, _| wanted.contains(&ImageTask::Import(*id)));
-        wanted
-    }
-
-    fn import_task(&self, image: &Image, uploads: &BTreeMap<ImportId, UploadInput>) -> Option<ImageTask> {
-        let (id, import) = (ImportId::active(image)?, image.import.as_ref()?);
-        let awaits_upload = import.status == ImportStatus::Pending && import.request.source == ImageSource::Upload;
-        match awaits_upload {
-            true if uploads.contains_key(&id) => Some(ImageTask::Import(id)),
-            true => (import.node == self.node).then_some(ImageTask::ExpireUpload(id)),
-            false => (import.node == self.node).then_some(ImageTask::Import(id)),
-        }
-    }
-
-    /// The images that this node lacks and that its VMs use, that a drain hands to it, or whose file it has found.
-    fn fetch_tasks(&self, state: &State) -> Vec<ImageTask> {
-        let lacks = |image: &&Image| image.disk.is_some() && !image.nodes.contains(&self.node);
-        let is_wanted = |image: &&Image| match image.nodes.is_empty() {
-            true => image.failure().is_some() && self.blobs.path(&image.sha256).exists(),
-            false => {
-                state.image_handover_target(image) == Some(self.node)
-                    || state.vms_on(self.node).any(|vm| vm.uses_image(&image.name))
-            }
-        };
-        let task = |image: &Image| ImageTask::Fetch { name: image.name.clone(), sha256: image.sha256.clone() };
-        // Images with the same content share a file, so they are fetched one after the other.
-        let by_content = state.images().filter(lacks).filter(is_wanted).map(|image| (&image.sha256, image));
-        by_content.collect::<BTreeMap<_, _>>().into_values().map(task).collect()
-    }
-
-    /// Removes the blobs that no image and no disk refers to, and reports copies whose files are gone.
-    async fn sweep(self: &Arc<Self>) {
-        let store = self.clone();
-        let lost = blocking::run(move || {
-            let collected = store.bases_of_disks().and_then(|mut live| {
-                store.blobs.collect(|| {
-                    live.extend(store.engine.state().images().filter_map(|i| Some(i.disk.as_ref()?.sha256.clone())));
-                    live
-                })
-            });
-            if let Err(error) = collected {
-                tracing::warn!(%error, "cannot remove unused blobs");
-            }
-            store.lost_copies()
-        });
-        for command in lost.await.unwrap_or_default() {
-            tracing::warn!(%command, "the file of an image is missing");
-            if let Err(refusal) = report(&self.engine, &[command]).await {
-                tracing::debug!(%refusal, "the image has changed meanwhile");
-            }
-        }
-    }
-
-    /// The blobs under the overlays on this node. The state does not know the disks that were set aside when the node
-    /// left a cluster or lost part of its log, and they are unreadable without their base.
-    fn bases_of_disks(&self) -> io::Result<BTreeSet<String>> {
-        let mut bases = BTreeSet::new();
-        for directory in std::fs::read_dir(&self.vms_dir)? {
-            let backing = qcow2::backing_name(&directory?.path().join(DISK));
-            bases.extend(backing.as_deref().and_then(|name| name.rsplit('/').next()).map(str::to_owned));
-        }
-        Ok(bases)
-    }
-
-    fn lost_copies(&self) -> Vec<Command> {
-        let state = self.engine.state();
-        let here = state.images().filter(|image| image.disk.is_some() && image.nodes.contains(&self.node));
-        here.filter(|image| self.blobs.path(&image.sha256).try_exists().is_ok_and(|exists| !exists))
-            .map(|image| Command::ImageCopy { name: image.name.clone(), sha256: image.sha256.clone(), present: false })
-            .collect()
     }
 
     pub(super) fn uploads(&self) -> MutexGuard<'_, BTreeMap<ImportId, UploadInput>> {

@@ -2,13 +2,13 @@
 //!
 //! The programs that do this run in a sandbox. Their output is as untrusted as their input and is inspected again.
 
-use super::import::storage_error;
+use super::error::storage_error;
 use super::store::ImageStore;
-use crate::engine::host::sandbox::Sandbox;
+use crate::engine::host::disks::format::{self, DetectedFormat};
+use crate::engine::host::sandbox::{Sandbox, SandboxError};
 use crate::engine::state::DiskFormat;
 use crate::engine::state::image::IMAGE_BYTES_MAX;
 use crate::engine::storage::blobs::StagedBlob;
-use crate::engine::storage::disk_format::{self, DetectedFormat};
 use crate::text::Refusal;
 use crate::util::blocking;
 use bytes::BytesMut;
@@ -53,7 +53,7 @@ pub(super) async fn unpack(store: &ImageStore, mut blob: StagedBlob) -> Result<(
 
 async fn inspect(blob: &StagedBlob) -> Result<DetectedFormat, Refusal> {
     let path = blob.path().to_owned();
-    blocking::run(move || disk_format::inspect(&path)).await.map_err(Refusal::fault)?.map_err(invalid)
+    blocking::run(move || format::inspect(&path)).await.map_err(Refusal::fault)?.map_err(invalid)
 }
 
 fn sandbox<'a>(store: &ImageStore, inputs: &'a [(&'a str, &'a Path)], input_bytes: u64) -> Sandbox<'a> {
@@ -76,7 +76,8 @@ async fn decompress(store: &ImageStore, blob: &StagedBlob, program: &str) -> Res
     let inputs = [("input", blob.path())];
     let sandbox = sandbox(store, &inputs, blob.size_bytes);
     let run = async {
-        let (process, stdout) = sandbox.spawn(program, &["-dcq", "/input"]).await.map_err(|e| Refusal::fault(e.0))?;
+        let (process, stdout) =
+            sandbox.spawn(program, &["-dcq", "/input"]).await.map_err(|e| Refusal::fault(e.to_string()))?;
         let exit = async { process.wait().await.map_err(invalid) };
         tokio::try_join!(stage(store, stdout, expansion_limit(blob)), exit).map(|(output, ())| output)
     };
@@ -126,10 +127,10 @@ async fn convert(store: &ImageStore, blob: StagedBlob, format: &str) -> Result<S
     let (available, limit) = (store.blobs.available_bytes().map_err(storage_error)?, expansion_limit(&blob));
     let sandbox = Sandbox { output: Some((output.path(), available.min(limit))), ..sandbox };
     let converted = sandbox.run("qemu-img", &["convert", "-f", format, "-O", "qcow2", "/input", "/output"]).await;
-    converted.map_err(|error| match error.0.contains("File too large") {
-        true if available < limit => storage_error(io::ErrorKind::StorageFull.into()),
-        true => bomb(limit),
-        false => invalid(error),
+    converted.map_err(|error| match error {
+        SandboxError::OutputTooLarge { .. } if available < limit => storage_error(io::ErrorKind::StorageFull.into()),
+        SandboxError::OutputTooLarge { .. } => bomb(limit),
+        other => invalid(other),
     })?;
     drop(blob);
     stage(store, tokio::fs::File::open(output.path()).await.map_err(storage_error)?, limit).await

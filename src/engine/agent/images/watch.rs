@@ -14,7 +14,7 @@ use tokio::io::unix::AsyncFd;
 
 /// A watch on the images directory and its subdirectories.
 #[derive(Debug)]
-pub(in crate::engine::agent) struct ImagesWatch {
+pub(super) struct ImagesWatch {
     events: AsyncFd<OwnedFd>,
     mounts: AsyncFd<OwnedFd>,
     /// The watched directory, and the ID of the mount that it was on.
@@ -39,7 +39,7 @@ fn mounts() -> io::Result<String> {
 }
 
 impl ImagesWatch {
-    pub(in crate::engine::agent) fn new() -> io::Result<ImagesWatch> {
+    pub(super) fn new() -> io::Result<ImagesWatch> {
         let events = inotify::init(CreateFlags::NONBLOCK | CreateFlags::CLOEXEC)?;
         let mounts = std::fs::File::open("/proc/self/mountinfo")?.into();
         #[expect(deprecated, reason = "deprecated for types that may not own their descriptor; these do")]
@@ -68,7 +68,7 @@ impl ImagesWatch {
     }
 
     /// Waits for a change to the directory or its mount.
-    pub(in crate::engine::agent) async fn next_event(&self) -> io::Result<()> {
+    pub(super) async fn next_event(&self) -> io::Result<()> {
         tokio::select! {
             changed = self.changed() => changed,
             mounted = self.remounted() => mounted,

@@ -1,5 +1,6 @@
 //! Streams a job's working directory as a tar archive.
 
+use crate::engine::adapters::process::limits::FILES_DEPTH_MAX;
 use std::fs::File;
 use std::io::{self, Read, Write};
 use std::os::fd::AsRawFd;
@@ -10,27 +11,33 @@ pub(super) const ARCHIVES_MAX: usize = 16;
 
 /// Archives a directory that is no longer being modified. Symlinks are not followed, holes are preserved, and host
 /// ownership is omitted. A missing directory gives an empty archive.
+///
+/// Fails on directories nested more than [`FILES_DEPTH_MAX`] deep, which the shim never saves. Each level costs a stack
+/// frame and two descriptors.
 pub(super) fn pack(dir: &Path, into: impl Write) -> io::Result<()> {
     let mut archive = tar::Builder::new(into);
     archive.follow_symlinks(false);
     archive.mode(tar::HeaderMode::Deterministic);
     match File::open(dir) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-        dir => pack_dir(&mut archive, &dir?, Path::new(""))?,
+        dir => pack_dir(&mut archive, &dir?, Path::new(""), 0)?,
     }
     archive.into_inner().map(drop)
 }
 
 /// Streams the entries without collecting their names, which may be many and long. Each directory is opened relative to
 /// its parent, because the tree may be deeper than `PATH_MAX`.
-fn pack_dir(archive: &mut tar::Builder<impl Write>, dir: &File, name: &Path) -> io::Result<()> {
+fn pack_dir(archive: &mut tar::Builder<impl Write>, dir: &File, name: &Path, depth: usize) -> io::Result<()> {
+    if depth > FILES_DEPTH_MAX {
+        return Err(io::Error::other(format!("directories are nested more than {FILES_DEPTH_MAX} deep")));
+    }
     let fd_path = PathBuf::from(format!("/proc/self/fd/{}", dir.as_raw_fd()));
     for entry in std::fs::read_dir(&fd_path)? {
         let entry = entry?;
         let (path, name) = (entry.path(), name.join(entry.file_name()));
         if entry.file_type()?.is_dir() {
             archive.append_dir(&name, &path)?;
-            pack_dir(archive, &File::open(&path)?, &name)?;
+            pack_dir(archive, &File::open(&path)?, &name, depth + 1)?;
         } else {
             archive.append_path_with_name(&path, &name)?;
         }
@@ -100,6 +107,19 @@ mod tests {
         let mut archive = tar::Archive::new(&*packed);
         let deepest = archive.entries().unwrap().last().unwrap().unwrap().path().unwrap().components().count();
         assert_eq!(deepest, 20);
+    }
+
+    #[test]
+    fn nesting_is_limited() {
+        let from = tempfile::tempdir().unwrap();
+        let deepest = from.path().join("d/".repeat(FILES_DEPTH_MAX));
+        std::fs::create_dir_all(&deepest).unwrap();
+        std::fs::write(deepest.join("file"), "").unwrap();
+        let mut packed = Vec::new();
+        pack(from.path(), &mut packed).unwrap();
+        assert_eq!(tar::Archive::new(&*packed).entries().unwrap().count(), FILES_DEPTH_MAX + 1);
+        std::fs::create_dir(deepest.join("d")).unwrap();
+        assert!(pack(from.path(), io::sink()).unwrap_err().to_string().contains("nested more than"));
     }
 
     #[test]

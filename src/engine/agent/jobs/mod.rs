@@ -7,15 +7,16 @@ mod timer;
 
 use super::images::KernelImages;
 use super::vm::record::VmRecords;
-use super::{AgentError, AgentOptions, Supervisor};
+use super::{AgentError, AgentOptions};
 use crate::engine::adapters::registry::AdapterAvailability;
 use crate::engine::adapters::{Adapter, AdapterRegistry, JobOutput, OutputStream, SAVED_FILES};
 use crate::engine::hypervisor::qemu::EXEC_SLOTS;
 use crate::engine::state::{Command, JOBS_PER_VM_MAX, Job, JobId, JobReport, JobState, NodeId, Principal, State, VmId};
 use crate::engine::{ChunkReader, Engine};
 use crate::text::{Code, Refusal};
+use crate::util::backoff::Backoff;
 use crate::util::mutants::{Mutant, injected};
-use crate::util::supervisor::{RestartPolicy, WeakSupervisor};
+use crate::util::supervisor::{RestartPolicy, Supervisor, WeakSupervisor};
 use actor::{JobActor, PassOutcome, remove_attempts};
 use futures::FutureExt;
 use std::collections::HashMap;
@@ -30,10 +31,8 @@ use tokio_util::sync::CancellationToken;
 /// Each job admitted to a VM needs its own channel to the guest.
 const _: () = assert!(JOBS_PER_VM_MAX == EXEC_SLOTS);
 
-/// The delay before giving up on a job is retried, after its actor has failed too often. It doubles up to
-/// [`GIVE_UP_BACKOFF_MAX`].
-const GIVE_UP_BACKOFF_MIN: Duration = Duration::from_millis(500);
-const GIVE_UP_BACKOFF_MAX: Duration = Duration::from_secs(30);
+/// The delays between attempts to give up on a job whose actor has failed too often.
+const GIVE_UP_BACKOFF: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(30));
 
 /// Kills all jobs under `dir` and removes their files. `missing` explains why other adapters are unavailable, for the
 /// error message.
@@ -109,7 +108,7 @@ impl JobsShared {
     /// Submits the reports as one entry.
     async fn report(&self, job: JobId, attempt: u64, reports: Vec<JobReport>) -> Result<(), Refusal> {
         let commands = reports.into_iter().map(|report| Command::JobReport { job, attempt, report });
-        super::report(&self.engine, &commands.collect::<Vec<_>>()).await
+        super::report::report(&self.engine, &commands.collect::<Vec<_>>()).await
     }
 }
 
@@ -363,12 +362,11 @@ fn start_actor(shared: &Arc<JobsShared>, id: JobId, changed: Arc<Notify>) -> Res
 /// this finishes.
 async fn give_up(shared: &Arc<JobsShared>, id: JobId, task: &str, failure: String) {
     tracing::error!(job = %id, failure, "the job's task failed repeatedly");
-    let mut delay = GIVE_UP_BACKOFF_MIN;
+    let mut backoff = GIVE_UP_BACKOFF;
     while let Err(reason) = kill_and_report_lost(shared, id, &failure).await {
         // The attempt may still be running, so it must not be restarted elsewhere yet.
         tracing::error!(job = %id, reason, "cannot give up on the job yet");
-        tokio::time::sleep(delay).await;
-        delay = (delay * 2).min(GIVE_UP_BACKOFF_MAX);
+        tokio::time::sleep(backoff.next_delay()).await;
     }
     let mut actors = shared.actors();
     let woken = actors.remove(&id).is_some_and(|changed| changed.notified().now_or_never().is_some());

@@ -6,7 +6,7 @@
 mod desired;
 mod user_mode;
 
-use super::{AgentOptions, AgentShared, RestartPolicy};
+use super::{AgentOptions, AgentShared};
 use crate::engine::PortCheck;
 use crate::engine::host::net::{DOMAIN, PortError, Report, ServiceMode, Services};
 use crate::engine::host::{HostError, HostParts};
@@ -14,6 +14,8 @@ use crate::engine::hypervisor::{HypervisorError, Nic};
 use crate::engine::state::{PortForward, State, VmId};
 use crate::ipam::Pool;
 use crate::text::{Code, Refusal};
+use crate::util::backoff::Backoff;
+use crate::util::supervisor::RestartPolicy;
 use desired::DesiredNetwork;
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -27,9 +29,7 @@ use user_mode::UserMode;
 
 /// The shortest interval between repairs, so that fighting another program cannot occupy a core.
 const REPAIR_INTERVAL: Duration = Duration::from_millis(100);
-/// The delay before a failed pass is retried. It doubles up to [`RETRY_DELAY_MAX`].
-const RETRY_DELAY_MIN: Duration = Duration::from_millis(250);
-const RETRY_DELAY_MAX: Duration = Duration::from_secs(30);
+const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(30));
 
 /// The network services of this host's guests.
 pub(super) struct GuestNetwork {
@@ -150,12 +150,14 @@ async fn follow(shared: &AgentShared) -> Result<(), String> {
     let Some(reconciler) = &shared.network.reconciler else { return Ok(()) };
     let mut reconciler = reconciler.lock().await;
     let (mut changes, mut requests) = (shared.engine.coalesced_changes(), shared.network.requests.subscribe());
-    let mut retry_delay = RETRY_DELAY_MIN;
+    let mut backoff = RETRY_BACKOFF;
     loop {
         reconciler.pass(shared).await;
         let (finished, failed) = (Instant::now(), !shared.network.status.borrow().report.warnings.is_empty());
-        let retry_at = finished + retry_delay;
-        retry_delay = if failed { (retry_delay * 2).min(RETRY_DELAY_MAX) } else { RETRY_DELAY_MIN };
+        let retry_at = finished + backoff.next_delay();
+        if !failed {
+            backoff.reset();
+        }
         loop {
             tokio::select! {
                 changed = changes.changed() => {

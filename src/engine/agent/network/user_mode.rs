@@ -16,7 +16,7 @@ impl UserMode {
         self.0.retain(|vm, _| topology.guests.contains_key(vm));
         let mut updates = Vec::new();
         for (vm, guest) in &topology.guests {
-            let Some(instance) = shared.instances().get(&VmId(*vm)).cloned() else { continue };
+            let Some(instance) = shared.instances.get(VmId(*vm)) else { continue };
             let wanted = (instance.record(), guest.ports.clone());
             if self.0.get(vm) != Some(&wanted) {
                 self.0.remove(vm);

@@ -8,22 +8,13 @@ use crate::guest::client::GuestClient;
 use crate::text::Refusal;
 use futures::future::BoxFuture;
 use std::sync::Arc;
-use std::time::Duration;
-
-/// A restarted daemon serves the tree before it has adopted its running VMs, and adoption raises no event.
-const ADOPTION_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 impl GuestAccess for Agent {
     fn guest(&self, vm: VmId) -> BoxFuture<'static, Result<Arc<GuestClient>, Refusal>> {
         let shared = self.0.clone();
         Box::pin(async move {
-            let instance = loop {
-                let instance = shared.instances().get(&vm).cloned();
-                match instance {
-                    Some(instance) => break instance,
-                    None => tokio::time::sleep(ADOPTION_POLL_INTERVAL).await,
-                }
-            };
+            // A restarted daemon serves the tree before it has adopted its running VMs.
+            let instance = shared.instances.wait_for(vm).await;
             instance.guest().await.map_err(|error| match error {
                 HypervisorError::Gone => Refusal::busy(format!("busy: VM {vm} has stopped")),
                 other => Refusal::fault(other.to_string()),

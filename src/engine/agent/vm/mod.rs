@@ -3,6 +3,7 @@
 pub(super) mod actor;
 mod boot;
 mod decide;
+mod directory;
 pub(super) mod disk;
 mod guest_access;
 pub(super) mod reconciler;
@@ -10,3 +11,4 @@ pub(super) mod record;
 pub(super) mod resources;
 pub(super) mod seed;
 pub(super) mod start;
+pub(super) mod teardown;

@@ -1,13 +1,14 @@
 //! The VM reconciler: wakes or starts the actor of each VM that has changed. At startup it also removes the orphans
 //! that previous runs left.
 
-use super::actor::{START_ANEW, VmActor};
-use super::disk::{DISK, creation_marker, is_superseded};
-use super::record::{is_corrupt, remove_if_exists};
+use super::actor::VmActor;
+use super::disk::{DISK, creation_marker, is_superseded, set_aside};
+use super::record::is_corrupt;
 use super::resources::Resource;
-use super::start::{kill_orphans, release, remove};
-use crate::engine::agent::decommission::set_aside;
-use crate::engine::agent::{AgentError, AgentShared, HOST_RETRY_DELAY};
+use super::teardown::{kill_orphans, release, remove};
+use crate::engine::agent::condition::Condition;
+use crate::engine::agent::{AgentError, AgentShared, HOST_RETRY_DELAY, pool_ids};
+use crate::engine::host::files::remove_if_exists;
 use crate::engine::state::{
     ActualState, Command, DesiredState, DiskMove, NodeId, ObjectKind, State, Vm, VmId, VmReport,
 };
@@ -79,10 +80,14 @@ pub(crate) fn start(shared: &Arc<AgentShared>) -> Result<(), String> {
         async move {
             let Some(shared) = shared else { return Ok(()) };
             loop {
-                tokio::select! {
-                    () = stop.cancelled() => return Ok(()),
-                    () = tokio::time::sleep(HOST_RETRY_DELAY) => shared.leftovers.retry(&shared.host).await,
+                let retry_due = async {
+                    shared.leftovers.wait_until_any().await;
+                    tokio::time::sleep(HOST_RETRY_DELAY).await;
+                };
+                if stop.run_until_cancelled(retry_due).await.is_none() {
+                    return Ok(());
                 }
+                shared.leftovers.retry(&shared.host).await;
             }
         }
     };
@@ -246,11 +251,7 @@ async fn give_up(shared: &Arc<AgentShared>, id: VmId, given_up: Option<ActorSlot
     }
     let generation = vm.generation;
     drop(state);
-    let message = format!(
-        "its task failed repeatedly and was given up: {failure}; to retry, kill the vm (or start it, if it is not \
-         running){START_ANEW}"
-    );
-    let report = VmReport::Trouble { message };
+    let report = VmReport::Trouble { message: Condition::ActorGivenUp { reason: failure }.to_string() };
     if let Err(refusal) = shared.report(Command::VmReport { vm: id, generation, report }).await {
         tracing::error!(vm = %id, %refusal, "cannot report that the vm's task was given up");
     }
@@ -307,7 +308,7 @@ pub(crate) async fn clean_up_orphans(shared: &Arc<AgentShared>) -> Result<(), Ag
         release(shared, vm).await;
     }
     shared.leftovers.retry(&shared.host).await;
-    shared.host.net.prune_bridges(&crate::engine::agent::pool_ids(&state)).await?;
+    shared.host.net.prune_bridges(&pool_ids(&state)).await?;
     for vm in recorded {
         start_actor(shared, VmId(vm)).map_err(AgentError::Task)?;
     }

@@ -3,6 +3,7 @@
 //! `DATA/vms/ID/record` is replaced atomically. It must survive a daemon restart but not a power failure, which kills
 //! the processes too, so it is not synced.
 
+use crate::engine::host::files::remove_if_exists;
 use crate::engine::hypervisor::{LaunchSpec, VmExit, VmProcessId};
 use serde::{Deserialize, Serialize};
 use std::io;
@@ -24,14 +25,6 @@ pub(crate) struct VmRecords(PathBuf);
 /// Is the record corrupt, rather than temporarily unreadable?
 pub(super) fn is_corrupt(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof)
-}
-
-/// Like [`std::fs::remove_file`], but a missing file is not an error.
-pub(crate) fn remove_if_exists(file: &Path) -> io::Result<()> {
-    match std::fs::remove_file(file) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-        _ => Ok(()),
-    }
 }
 
 impl VmRecords {

@@ -3,17 +3,19 @@
 //! A resource is plain data, so one that could not be released can be saved, shown and retried, even by a later run of
 //! the daemon. Release is idempotent.
 
+use crate::engine::host::files::ignore_missing;
 use crate::engine::host::{HostError, HostParts};
 use crate::engine::hypervisor::VmProcessId;
 use crate::util::atomic_file;
 use crate::util::blocking;
+use futures::stream::{FuturesUnordered, StreamExt};
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
-use tokio::sync::Semaphore;
+use tokio::sync::{Notify, Semaphore};
 
 /// The timeout for releasing a resource. It is longer than the host's own timeouts.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -70,10 +72,8 @@ impl Resource {
         match self {
             Resource::Folder(path) => {
                 let dir = path.clone();
-                match blocking::run(move || std::fs::remove_dir_all(dir)).await.map_err(HostError)? {
-                    Err(error) if error.kind() != io::ErrorKind::NotFound => Err(HostError::io(path.display(), error)),
-                    _ => Ok(()),
-                }
+                let removed = blocking::run(move || std::fs::remove_dir_all(dir)).await.map_err(HostError)?;
+                ignore_missing(removed).map_err(|error| HostError::io(path.display(), error))
             }
             Resource::Cgroup(vm) => host.cgroups.remove(*vm),
             Resource::Tap(vm) => host.net.remove_tap(*vm).await,
@@ -93,6 +93,7 @@ pub struct Leftovers {
     list: Mutex<Vec<(Resource, String)>>,
     /// Held while a listed resource is released.
     release_lock: Semaphore,
+    added: Notify,
 }
 
 impl Leftovers {
@@ -112,7 +113,7 @@ impl Leftovers {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
             Err(error) => return Err(error),
         };
-        Ok(Leftovers { file, list: Mutex::new(list), release_lock: Semaphore::new(1) })
+        Ok(Leftovers { file, list: Mutex::new(list), release_lock: Semaphore::new(1), added: Notify::new() })
     }
 
     fn change(&self, change: impl FnOnce(&mut Vec<(Resource, String)>)) {
@@ -132,6 +133,7 @@ impl Leftovers {
             list.retain(|(r, _)| r != resource);
             list.push((resource.clone(), error.to_string()));
         });
+        self.added.notify_one();
     }
 
     /// Releases a resource, or lists it on failure. Returns true if it was released.
@@ -161,6 +163,28 @@ impl Leftovers {
     fn unlist(&self, resource: &Resource) {
         if self.contains(resource) {
             self.change(|list| list.retain(|(r, _)| r != resource));
+        }
+    }
+
+    /// Waits until the list is not empty. Only one task may wait.
+    pub(super) async fn wait_until_any(&self) {
+        while self.lock().is_empty() {
+            self.added.notified().await;
+        }
+    }
+
+    /// Waits until one of the VM's listed processes is gone. Never resolves if there is none.
+    pub(super) async fn wait_for_exit(&self, vm: u64, host: &HostParts) {
+        let processes = self.processes_of(vm);
+        let exits = processes.iter().filter_map(|process| match process {
+            Resource::Process { pid, start_ticks, boot_id, .. } => {
+                Some(host.processes.exited(*pid, *start_ticks, boot_id))
+            }
+            _ => None,
+        });
+        let mut exits: FuturesUnordered<_> = exits.collect();
+        if exits.next().await.is_none() {
+            std::future::pending().await
         }
     }
 

@@ -1,29 +1,25 @@
-//! The VM start sequence: acquires resources in order, each with its undo. Also the matching teardown.
+//! The VM start sequence: acquires resources in order, each with its undo.
 
-use super::actor::BEFORE_IT_IS_GONE;
 use super::boot::{self, BootSource};
-use super::disk;
-use super::disk::{DISK, creation_marker};
-use super::record::{VmRecord, remove_if_exists};
-use super::resources::{Leftovers, Resource, StartGuard};
-use super::seed::{self, Seed};
-use crate::engine::agent::AgentShared;
-use crate::engine::agent::images::hex;
-use crate::engine::host::{HostError, HostParts, Network};
-use crate::engine::hypervisor::{Boot, Hypervisor, HypervisorError, Instance, LaunchSpec, Nic, VmProcessId};
-use crate::engine::state::{State, Vm, VmId};
+use super::directory::claim_vm_dir;
+use super::disk::{self, DISK};
+use super::record::VmRecord;
+use super::resources::{Resource, StartGuard};
+use super::seed::Seed;
+use super::teardown::{SearchScope, kill_processes, remove_record};
+use crate::engine::agent::{AgentShared, network};
+use crate::engine::host::{HostError, Network};
+use crate::engine::hypervisor::{Boot, HypervisorError, Instance, LaunchSpec, Nic, VmProcessId};
+use crate::engine::state::{State, Vm};
+use crate::engine::storage::blobs::hex;
 use sha2::{Digest, Sha256};
 use std::io;
-use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
-use std::path::{Path, PathBuf};
+use std::os::unix::fs::DirBuilderExt;
 use std::sync::Arc;
 use std::time::Duration;
 
 /// The overall timeout for a start. It is longer than the sum of the relevant steps' own timeouts.
 const START_TIMEOUT: Duration = Duration::from_secs(180);
-
-/// The most scans for processes that are in no record. A fence may spawn one during a scan, and the next scan finds it.
-const ORPHAN_SCANS_MAX: u32 = 8;
 
 fn io_failed(resource: impl std::fmt::Display) -> impl FnOnce(io::Error) -> HypervisorError {
     move |e| host_failed(resource)(HostError(e.to_string()))
@@ -131,7 +127,7 @@ pub(super) fn plan(
         mac: mac(vm.id.0),
         addresses: vec![(address, pool.network().prefix())],
         gateways: pool.gateway().into_iter().collect(),
-        ..crate::engine::agent::network::resolver(shared, state, pool)
+        ..network::resolver(shared, state, pool)
     });
     let network = pool.map(|pool| Network {
         pool: pool.id(),
@@ -179,17 +175,6 @@ fn uuid(cluster: &str, vm: u64) -> String {
     format!("{}-{}-{}-{}-{}", part(0, 8), part(8, 12), part(12, 16), part(16, 20), part(20, 32))
 }
 
-/// Creates the VM's directory if needed, and returns its path.
-pub(super) async fn claim_vm_dir(shared: &AgentShared, vm: u64) -> io::Result<PathBuf> {
-    let of_vm = shared.records.vm_dir(vm);
-    // The directory may be a leftover from when the VM last left this node.
-    shared.leftovers.claim(&Resource::Folder(of_vm.clone())).await;
-    std::fs::create_dir_all(&of_vm)?;
-    // The VM's uid can traverse the directory to reach its disk, but cannot list it.
-    std::fs::set_permissions(&of_vm, PermissionsExt::from_mode(0o711))?;
-    Ok(of_vm)
-}
-
 async fn create_run_dir(
     shared: &AgentShared,
     machine: &LaunchSpec,
@@ -230,126 +215,7 @@ async fn create_tap(
     guard.track(Resource::Tap(machine.vm)).await;
     let owner = machine.run_as.map(|(uid, _)| uid);
     nic.tap = shared.host.net.create_tap(machine.vm, network, owner).await.map_err(host_failed("its tap"))?;
-    crate::engine::agent::network::prepare(shared, machine.vm).await
-}
-
-/// Where to search for a VM's processes.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum SearchScope {
-    /// Only the given process and the listed leftovers.
-    Known,
-    /// Also scan the host for processes that are in no record.
-    Everywhere,
-}
-
-/// Kills every process of a VM. The error names one that survives. It is listed as a leftover, and no replacement may
-/// be started.
-pub(super) async fn kill_processes(
-    shared: &AgentShared,
-    vm: u64,
-    known: Option<&VmProcessId>,
-    scope: SearchScope,
-) -> Result<(), String> {
-    let mut found = shared.leftovers.processes_of(vm);
-    found.extend(known.map(|record| Resource::process(vm, record)));
-    let AgentShared { hypervisor, host, leftovers, .. } = shared;
-    let mut survivor = kill_all(host, leftovers, found).await;
-    // A fence process is in no record, and the VM's resources are free only once it is gone too.
-    let fenced = || shared.records.read(vm).is_ok_and(|record| record.is_some_and(|r| r.machine.fence.is_some()));
-    if scope == SearchScope::Everywhere || fenced() {
-        let unrecorded = kill_orphans(&**hypervisor, host, leftovers, &shared.records.vm_dir(vm), &[]).await;
-        survivor = survivor.or(unrecorded.map_err(|e| e.to_string())?);
-    }
-    let Some(process) = survivor else { return Ok(()) };
-    let reason =
-        shared.leftovers.list().into_iter().find(|(r, _)| *r == process).map(|(_, reason)| reason).unwrap_or_default();
-    Err(format!("{process} cannot be killed: {reason}; retrying, and the vm cannot be started{BEFORE_IT_IS_GONE}"))
-}
-
-/// Kills these processes. Returns a survivor, if any.
-async fn kill_all(host: &HostParts, leftovers: &Leftovers, mut processes: Vec<Resource>) -> Option<Resource> {
-    processes.sort();
-    processes.dedup();
-    let mut survivor = None;
-    for process in processes {
-        if !leftovers.release(&process, host).await {
-            survivor = Some(process);
-        }
-    }
-    survivor
-}
-
-/// Kills the VM and fence processes under `root` whose run directory is not in `known`. Scans until none is found,
-/// because a fence may be about to spawn its VM. Returns a survivor, if any.
-pub(crate) async fn kill_orphans(
-    hypervisor: &dyn Hypervisor,
-    host: &HostParts,
-    leftovers: &Leftovers,
-    root: &Path,
-    known: &[PathBuf],
-) -> Result<Option<Resource>, HypervisorError> {
-    for _ in 0..ORPHAN_SCANS_MAX {
-        let found = hypervisor.orphans(root, known).await?;
-        if found.is_empty() {
-            return Ok(None);
-        }
-        let of_vm = |run_dir: &Path| run_dir.parent().and_then(|p| p.file_name()?.to_str()?.parse().ok());
-        let processes = found.iter().map(|(record, run_dir)| {
-            tracing::warn!(pid = record.pid, run_dir = %run_dir.display(), "killing a process that is in no record");
-            // The run directory is DATA/vms/ID/GENERATION.
-            Resource::process(of_vm(run_dir).unwrap_or(0), record)
-        });
-        if let Some(survivor) = kill_all(host, leftovers, processes.collect()).await {
-            return Ok(Some(survivor));
-        }
-    }
-    Err(HypervisorError::Transient(format!(
-        "processes under {} are starting faster than they can be killed: find out what starts them",
-        root.display()
-    )))
-}
-
-pub(super) fn remove_record(shared: &AgentShared, vm: u64) {
-    if let Err(error) = shared.records.remove(vm) {
-        tracing::warn!(vm, %error, "cannot remove the record; the next start will find that nothing is running");
-    }
-}
-
-/// Releases the resources of a VM whose process is gone, and removes its record. Its console log and disk are kept.
-/// Returns false if anything is left over.
-pub(crate) async fn release(shared: &AgentShared, vm: u64) -> bool {
-    let released = release_resources(shared, vm).await;
-    remove_record(shared, vm);
-    released
-}
-
-/// Like [`release`], but keeps the record.
-pub(super) async fn release_resources(shared: &AgentShared, vm: u64) -> bool {
-    seed::remove(&shared.records, vm);
-    let cgroup = shared.leftovers.release(&Resource::Cgroup(vm), &shared.host).await;
-    let tap = shared.leftovers.release(&Resource::Tap(vm), &shared.host).await;
-    cgroup && tap
-}
-
-/// Removes all of a VM's processes, resources and files. Anything that cannot be removed is listed as a leftover.
-pub(crate) async fn remove(shared: &AgentShared, vm: u64) -> Result<(), String> {
-    // Kill first: the disk and the address are in use while the VM runs.
-    kill_processes(shared, vm, None, SearchScope::Known).await?;
-    let released = release(shared, vm).await;
-    let of_vm = shared.records.vm_dir(vm);
-    if let Some(vm) = shared.engine.state().vm(VmId(vm)) {
-        let preserved = disk::preserve_foreign_disk(shared, vm);
-        preserved
-            .map_err(|error| format!("another vm's disk in {} cannot be moved aside: {error}", of_vm.display()))?;
-    }
-    let disk = shared.leftovers.release(&Resource::Disk(of_vm.join(DISK)), &shared.host).await;
-    let dir = shared.leftovers.release(&Resource::Folder(of_vm), &shared.host).await;
-    remove_if_exists(&creation_marker(shared, vm))
-        .map_err(|error| format!("cannot remove the disk's creation marker: {error}"))?;
-    if released && disk && dir {
-        return Ok(());
-    }
-    Err("some of its resources could not be removed; retrying, and its node's status lists the leftovers".to_owned())
+    network::prepare(shared, machine.vm).await
 }
 
 #[cfg(test)]

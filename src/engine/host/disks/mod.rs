@@ -1,21 +1,25 @@
 //! Writable disks: qcow2 files in the VM's directory. They persist across starts and are deleted with the VM.
 
+pub(crate) mod format;
 pub mod qcow2;
 
 use super::HostError;
 use super::command::{PROGRAM_TIMEOUT, run};
+use super::files::remove_if_exists;
 use super::sandbox::Sandbox;
+use super::sparse::{self, SparseWriter};
 use crate::text::size;
+use crate::util::blocking;
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures::TryStreamExt;
 use futures::stream::BoxStream;
 use qcow2::Header;
 use std::fs::File;
-use std::io::{self, Read, SeekFrom};
+use std::io::{self, Read};
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
-use tokio::io::{AsyncSeekExt, AsyncWriteExt};
+use std::sync::Arc;
 
 /// A disk's contents as an ordered stream of chunks.
 pub type DiskChunks = BoxStream<'static, Result<Bytes, HostError>>;
@@ -84,60 +88,39 @@ impl Disks for NoDisks {
     }
 }
 
-/// The free space that incoming disks must leave on the file system. A node whose disk is full steps aside.
+/// The free space that incoming disks must leave on the file system. A node cannot write its log to a full disk.
 const RESERVED_FREE_BYTES: u64 = 1 << 30;
 /// How much a resize may add to a file, in bytes: twice the largest L1 table that QEMU allows.
 const RESIZE_METADATA_BYTES_MAX: u64 = 64 << 20;
-/// Free space is checked again after this many bytes.
-const SPACE_CHECK_INTERVAL_BYTES: u64 = 64 << 20;
-
-fn free_bytes(path: &Path) -> Result<u64, HostError> {
-    let stat = rustix::fs::statvfs(path).map_err(|error| HostError::io(path.display(), error))?;
-    Ok(stat.f_bavail.saturating_mul(stat.f_frsize))
-}
 
 /// How much a copy of a disk may take on the file system of this file.
-pub(crate) fn usable_bytes(path: &Path) -> Result<u64, HostError> {
-    Ok(free_bytes(path)?.saturating_sub(RESERVED_FREE_BYTES))
+pub(crate) fn usable_bytes(path: &Path) -> io::Result<u64> {
+    sparse::usable_bytes(&File::open(path)?, RESERVED_FREE_BYTES)
 }
 
-fn check_free_space(path: &Path) -> Result<(), HostError> {
-    let free = free_bytes(path)?;
-    if free < RESERVED_FREE_BYTES + SPACE_CHECK_INTERVAL_BYTES {
-        let (free, reserved) = (size::print(free), size::print(RESERVED_FREE_BYTES));
-        return Err(HostError(format!(
-            "only {free} are free in {}, and {reserved} are reserved: free some space",
-            path.display()
-        )));
-    }
-    Ok(())
-}
-
-/// Writes the stream to a new file, with holes for all-zero chunks, and syncs it. Returns its size.
+/// Writes the stream to a new sparse file and syncs it. Returns its size.
 pub(crate) async fn write_sparse<E: From<HostError>>(
     path: &Path,
     mut chunks: BoxStream<'_, Result<Bytes, E>>,
 ) -> Result<u64, E> {
-    let io = |error: io::Error| HostError::io(path.display(), error);
-    let mut file = tokio::fs::File::create(path).await.map_err(io)?;
-    let (mut size, mut next_check) = (0, 0);
+    let failed = |error| write_error(path, error);
+    let created = path.to_owned();
+    let file = Arc::new(blocking::run(move || File::create(created)).await.map_err(HostError)?.map_err(failed)?);
+    let mut writer = SparseWriter::new(file.clone(), RESERVED_FREE_BYTES);
     while let Some(chunk) = chunks.try_next().await? {
-        if next_check <= size {
-            next_check = size + SPACE_CHECK_INTERVAL_BYTES;
-            check_free_space(path)?;
-        }
-        if chunk.iter().all(|byte| *byte == 0) {
-            file.seek(SeekFrom::Current(chunk.len().try_into().unwrap_or(i64::MAX))).await.map_err(io)?;
-        } else {
-            file.write_all(&chunk).await.map_err(io)?;
-        }
-        size += chunk.len() as u64;
+        let appended = blocking::run(move || writer.append(&chunk).map(|()| writer));
+        writer = appended.await.map_err(HostError)?.map_err(failed)?;
     }
-    // Only the flush reports a failure of the last write.
-    file.flush().await.map_err(io)?;
-    file.set_len(size).await.map_err(io)?;
-    file.sync_all().await.map_err(io)?;
-    Ok(size)
+    let synced = blocking::run(move || writer.finish().and_then(|size| file.sync_all().map(|()| size)));
+    Ok(synced.await.map_err(HostError)?.map_err(failed)?)
+}
+
+fn write_error(path: &Path, error: io::Error) -> HostError {
+    if error.kind() != io::ErrorKind::StorageFull {
+        return HostError::io(path.display(), error);
+    }
+    let reserved = size::print(RESERVED_FREE_BYTES);
+    HostError(format!("no space left for {}, and {reserved} are reserved: free some space", path.display()))
 }
 
 /// Disks managed with qemu-img.
@@ -192,7 +175,8 @@ async fn grow(path: &Path, bytes: u64, owner: Option<(u32, u32)>) -> Result<(), 
     }
     let length = std::fs::metadata(path).map_err(|error| HostError::io(path.display(), error))?.len();
     let output = Some((path, length + RESIZE_METADATA_BYTES_MAX));
-    Sandbox { run_as: owner, inputs: &[], output, timeout: PROGRAM_TIMEOUT }.run("qemu-img", &arguments).await.map(drop)
+    let sandbox = Sandbox { run_as: owner, inputs: &[], output, timeout: PROGRAM_TIMEOUT };
+    sandbox.run("qemu-img", &arguments).await.map(drop).map_err(|error| HostError(error.to_string()))
 }
 
 #[async_trait]
@@ -257,10 +241,9 @@ impl Disks for QemuImg {
         let files = [path.with_extension("partial"), path.to_owned()];
         // Unlinking a large file is slow.
         let removing = tokio::task::spawn_blocking(move || {
-            files.into_iter().try_for_each(|file| match std::fs::remove_file(&file) {
-                Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(HostError::io(file.display(), error)),
-                _ => Ok(()),
-            })
+            files
+                .iter()
+                .try_for_each(|file| remove_if_exists(file).map_err(|error| HostError::io(file.display(), error)))
         });
         removing.await.map_err(|error| HostError(error.to_string()))?
     }
@@ -301,8 +284,8 @@ mod tests {
         for bytes in [8 << 20, 64 << 20] {
             QemuImg.create_overlay(&disk, bytes, &backing, None).await.unwrap();
             assert_eq!(qcow2::backing_name(&disk).as_deref(), Some("missing"));
-            let expected = Header { virtual_bytes: bytes, has_backing_file: true, has_data_file: false };
-            assert_eq!(header(&disk).unwrap(), Some(expected));
+            let header = header(&disk).unwrap().unwrap();
+            assert_eq!((header.virtual_bytes, header.has_backing_file, header.has_data_file), (bytes, true, false));
         }
     }
 

@@ -9,11 +9,15 @@ use std::path::Path;
 /// The bytes at the start of a file that [`Header::parse`] needs.
 pub const HEADER_BYTES: usize = 80;
 
-const MAGIC: &[u8] = b"QFI\xfb";
+pub(super) const MAGIC: &[u8] = b"QFI\xfb";
 const BACKING_NAME_BYTES_MAX: u32 = 1_023;
-const EXTERNAL_DATA_FILE: u64 = 1 << 2;
 
-/// The header fields that decide how a disk may be opened.
+// Incompatible features.
+const CORRUPT: u64 = 1 << 1;
+const EXTERNAL_DATA_FILE: u64 = 1 << 2;
+const EXTENDED_L2: u64 = 1 << 4;
+
+/// The fields of a header. They are not validated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Header {
     /// The size of the disk as a guest sees it.
@@ -22,19 +26,39 @@ pub struct Header {
     pub has_backing_file: bool,
     /// True if it keeps its data in another file.
     pub has_data_file: bool,
+    pub(super) version: u32,
+    pub(super) is_encrypted: bool,
+    pub(super) is_corrupt: bool,
+    pub(super) has_extended_l2: bool,
+    pub(super) cluster_bits: u32,
+    pub(super) l1_offset: u64,
+    pub(super) l1_entries: u32,
+    pub(super) refcount_offset: u64,
+    pub(super) refcount_clusters: u32,
 }
 
 impl Header {
     /// None if the bytes do not start a qcow2 file.
     pub fn parse(bytes: &[u8]) -> Option<Header> {
         let bytes = bytes.get(..HEADER_BYTES).filter(|bytes| bytes.starts_with(MAGIC))?;
-        let number = |at: usize| bytes.get(at..)?.first_chunk().copied().map(u64::from_be_bytes);
+        let u32_at = |at: usize| bytes.get(at..)?.first_chunk().copied().map(u32::from_be_bytes);
+        let u64_at = |at: usize| bytes.get(at..)?.first_chunk().copied().map(u64::from_be_bytes);
+        let version = u32_at(4)?;
         // Version 2 has no feature bits.
-        let features = if bytes.get(4..8)? == [0, 0, 0, 2] { 0 } else { number(72)? };
+        let features = if version == 2 { 0 } else { u64_at(72)? };
         Some(Header {
-            virtual_bytes: number(24)?,
-            has_backing_file: number(8)? != 0,
+            virtual_bytes: u64_at(24)?,
+            has_backing_file: u64_at(8)? != 0,
             has_data_file: features & EXTERNAL_DATA_FILE != 0,
+            version,
+            is_encrypted: u32_at(32)? != 0,
+            is_corrupt: features & CORRUPT != 0,
+            has_extended_l2: features & EXTENDED_L2 != 0,
+            cluster_bits: u32_at(20)?,
+            l1_offset: u64_at(40)?,
+            l1_entries: u32_at(36)?,
+            refcount_offset: u64_at(48)?,
+            refcount_clusters: u32_at(56)?,
         })
     }
 

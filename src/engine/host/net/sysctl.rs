@@ -8,6 +8,7 @@ use super::names::{DEVICE_PREFIX, Names};
 use super::netlink::Subscription;
 use super::topology::Topology;
 use crate::engine::host::HostError;
+use crate::engine::host::files::ignore_missing;
 use crate::engine::host::process::boot_id;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -31,10 +32,7 @@ pub(super) fn write(setting: &str, value: &str) -> io::Result<()> {
     if read(setting).as_deref() == Some(value) {
         return Ok(());
     }
-    match std::fs::write(Path::new(ROOT).join(setting), value) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        written => written,
-    }
+    ignore_missing(std::fs::write(Path::new(ROOT).join(setting), value))
 }
 
 pub(super) fn failed(setting: &str, error: &io::Error) -> HostError {

@@ -2,7 +2,7 @@
 
 use super::drives::{self, INITRD_FD, KERNEL_FD};
 use super::{Accelerator, EXEC_SLOTS, JobVmSpec, files};
-use crate::engine::host::fence::VM_NAME_PREFIX;
+use crate::engine::host::process::command_line::VM_NAME_PREFIX;
 use crate::engine::hypervisor::{Boot, LaunchSpec, Nic};
 use crate::guest::CHANNEL_NAME_PREFIX;
 use ipnetwork::{IpNetwork, Ipv4Network, Ipv6Network};
@@ -245,7 +245,8 @@ mod tests {
         assert_eq!(user_network(&nic(&[("10.42.0.7", 16)], &["10.42.0.1"])), v4);
         let crowded = "user,id=net,net=10.0.0.0/29,host=10.0.0.6,dhcpstart=10.0.0.5,dns=10.0.0.4";
         assert_eq!(user_network(&nic(&[("10.0.0.5", 29)], &["10.0.0.6"])), crowded);
-        let v6 = "user,id=net,ipv6-prefix=fd00:1::,ipv6-prefixlen=64,ipv6-host=fd00:1::1,ipv6-dns=fd00:1::ffff:ffff:ffff:fffe";
+        let v6 = "user,id=net,ipv6-prefix=fd00:1::,ipv6-prefixlen=64,ipv6-host=fd00:1::1,\
+                  ipv6-dns=fd00:1::ffff:ffff:ffff:fffe";
         assert_eq!(user_network(&nic(&[("fd00:1::2", 64)], &["fd00:1::1"])), v6);
         assert_eq!(user_network(&nic(&[("10.0.0.1", 31)], &["10.0.0.0"])), "user,id=net");
         assert_eq!(user_network(&nic(&[("10.0.0.5", 24)], &[])), "user,id=net");

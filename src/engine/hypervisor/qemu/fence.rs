@@ -1,10 +1,11 @@
 //! The daemon's side of a VM's fence process: wraps the QEMU command in it, reads its start report, and finds it again
 //! after a daemon restart.
 
-use super::launch::open_process;
-use super::{record_of, vm_processes_in};
-use crate::engine::host::fence::{FenceStatus, PARENT_VARIABLE, STATUS_BYTES_MAX, is_fence};
+use super::processes::{open_process, record_of, vm_processes_in};
+use crate::engine::host::fence::{FenceStatus, PARENT_VARIABLE, STATUS_BYTES_MAX};
 use crate::engine::host::fence_deadline::was_fenced;
+use crate::engine::host::files::remove_if_exists;
+use crate::engine::host::process::command_line::is_fence;
 use crate::engine::host::process::{Process, boot_id, parent};
 use crate::engine::hypervisor::{HypervisorError, LaunchSpec, VmProcessId};
 use rustix::fs::{CWD, FileType, Mode};
@@ -69,10 +70,7 @@ impl FenceReportPipe {
     pub(super) fn create(run_dir: &Path) -> Result<FenceReportPipe, HypervisorError> {
         let path = run_dir.with_file_name("told");
         let create = || {
-            match std::fs::remove_file(&path) {
-                Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-                _ => {}
-            }
+            remove_if_exists(&path)?;
             rustix::fs::mknodat(CWD, &path, FileType::Fifo, Mode::RUSR | Mode::WUSR, 0)?;
             // Opened for writing too, so that reads do not see EOF before the fence has opened it.
             pipe::OpenOptions::new().read_write(true).open_receiver(&path)

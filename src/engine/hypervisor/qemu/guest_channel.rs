@@ -1,7 +1,7 @@
 //! The connection to the guest agent. It is ready once the agent has responded. Each run of the daemon reconnects.
 
 use super::files;
-use super::launch::connect;
+use super::sockets::connect;
 use crate::engine::hypervisor::HypervisorError;
 use crate::guest::client::GuestClient;
 use std::os::fd::OwnedFd;

@@ -5,8 +5,9 @@ use super::console::SerialConsole;
 use super::drives::DISK_NODE;
 use super::fence::FenceProcess;
 use super::guest_channel::GuestChannel;
-use super::launch::stderr_tail;
 use super::qmp::{Monitor, QmpEvent};
+use super::stderr;
+use crate::engine::host::net::Port;
 use crate::engine::host::process::Process;
 use crate::engine::host::stats::of_process;
 use crate::engine::hypervisor::{
@@ -218,7 +219,7 @@ async fn watch_exit(
          host's kernel log"
             .to_owned()
     } else {
-        let output = stderr_tail(&run_dir).unwrap_or_else(|| "no error output".to_owned());
+        let output = stderr::tail(&run_dir).unwrap_or_else(|| "no error output".to_owned());
         format!("exited unexpectedly or was killed externally: {output}")
     };
     VmExit::Crashed(format!("QEMU (process {}) {reason}", process.pid()))
@@ -312,7 +313,7 @@ impl Instance for QemuInstance {
         }
     }
 
-    async fn forward_ports(&self, ports: &[crate::engine::host::net::Port]) -> Result<(), HypervisorError> {
+    async fn forward_ports(&self, ports: &[Port]) -> Result<(), HypervisorError> {
         super::network::forward_ports(&self.monitor, ports).await
     }
 
@@ -333,7 +334,11 @@ mod tests {
 
     #[test]
     fn disk_stats_are_summed() {
-        let disk = |bytes: u64| serde_json::json!({"device": "d", "stats": {"rd_bytes": bytes, "rd_operations": 2, "wr_bytes": 1, "wr_operations": 1, "failed_wr_operations": 3}});
+        let disk = |bytes: u64| {
+            json!({"device": "d", "stats": {
+                "rd_bytes": bytes, "rd_operations": 2, "wr_bytes": 1, "wr_operations": 1, "failed_wr_operations": 3,
+            }})
+        };
         let output = serde_json::json!([disk(512), disk(1024), {"device": "empty"}]);
         let expected = DiskStats { reads: 4, read_bytes: 1536, writes: 2, written_bytes: 2, errors: 6 };
         assert_eq!(sum_disk_stats(&output), expected);

@@ -14,26 +14,22 @@ use super::file_watch::FileWatcher;
 use super::firmware::prepare_uefi;
 use super::guest_channel::GuestChannel;
 use super::instance::{InstanceParts, QemuInstance};
+use super::processes::{open_process, record_of};
 use super::qmp::Monitor;
-use super::{Accelerator, files, record_of, setpriv_prefix, stderr};
+use super::sockets::{connect, listen, open_run_dir};
+use super::{Accelerator, files, setpriv_prefix, stderr};
 use crate::engine::host::command::package;
-use crate::engine::host::process::{Process, boot_id};
+use crate::engine::host::process::boot_id;
 use crate::engine::hypervisor::{
     Boot, HypervisorError, Instance, LaunchSpec, SpawnCallback, VmProcessId, record_write_error,
 };
 use crate::util::blocking;
 use std::ffi::OsString;
-use std::io::{self, Read, Seek, SeekFrom};
-use std::os::fd::{AsRawFd, OwnedFd};
+use std::io::{self, Read};
 use std::os::unix::fs::PermissionsExt;
-use std::os::unix::net::UnixListener;
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::sync::Arc;
-use tokio::net::UnixStream;
-
-/// How much of QEMU's stderr goes into an error message.
-const STDERR_BYTES_MAX: u64 = 400;
 
 /// The programs that a launch runs.
 pub(super) struct Programs<'p> {
@@ -122,7 +118,7 @@ fn join_cgroups(spec: &LaunchSpec, pid: u32) -> Result<(), HypervisorError> {
 fn explain_early_exit(error: HypervisorError, binary: &str, spec: &LaunchSpec) -> HypervisorError {
     if error == HypervisorError::Gone {
         classify_stderr(
-            &stderr_tail(&spec.run_dir).unwrap_or_else(|| format!("{binary} exited immediately without output")),
+            &stderr::tail(&spec.run_dir).unwrap_or_else(|| format!("{binary} exited immediately without output")),
         )
     } else {
         error
@@ -180,45 +176,6 @@ pub(super) async fn attach(
 
 fn console_error(run_dir: &Path, error: &io::Error) -> HypervisorError {
     HypervisorError::Transient(format!("cannot open the console in {}: {error}", run_dir.display()))
-}
-
-pub(super) fn open_process(record: &VmProcessId) -> Result<Process, HypervisorError> {
-    match Process::open(record.pid, record.start_ticks) {
-        Ok(Some(process)) => Ok(process),
-        Ok(None) => Err(HypervisorError::Gone),
-        Err(error) => Err(HypervisorError::Transient(format!("process {}: {error}", record.pid))),
-    }
-}
-
-/// Opens the run directory. Socket paths are limited to 107 bytes, and paths through this descriptor are short.
-fn open_run_dir(run_dir: &Path) -> Result<OwnedFd, HypervisorError> {
-    use rustix::fs::{Mode, OFlags};
-    rustix::fs::open(run_dir, OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())
-        .map_err(|e| HypervisorError::Transient(format!("{}: {e}", run_dir.display())))
-}
-
-fn short_path(dir: &OwnedFd, file: &str) -> String {
-    format!("/proc/self/fd/{}/{file}", dir.as_raw_fd())
-}
-
-pub(super) async fn connect(dir: &OwnedFd, file: &str) -> Result<UnixStream, HypervisorError> {
-    UnixStream::connect(short_path(dir, file)).await.map_err(|error| match error.kind() {
-        io::ErrorKind::ConnectionRefused | io::ErrorKind::NotFound => HypervisorError::Gone,
-        _ => HypervisorError::Transient(format!("cannot connect to the VM's socket {file}: {error}")),
-    })
-}
-
-/// Creates a listening socket for QEMU to inherit.
-fn listen(dir: &OwnedFd, run_dir: &Path, file: &str) -> Result<Stdio, HypervisorError> {
-    let failed = |error: io::Error| match error.kind() {
-        io::ErrorKind::AddrInUse => HypervisorError::Permanent(format!(
-            "the socket {} is in use by another VM or left over from one; delete the file if nothing uses it",
-            run_dir.join(file).display()
-        )),
-        _ => HypervisorError::Transient(format!("cannot listen on {}: {error}", run_dir.join(file).display())),
-    };
-    let listener = UnixListener::bind(short_path(dir, file)).map_err(failed)?;
-    Ok(Stdio::from(OwnedFd::from(listener)))
 }
 
 /// Builds the VM's command, wrapped in its fence if it has one. The fence holds the sockets until it has passed them
@@ -311,19 +268,6 @@ fn check_kernel(kernel: &Path) -> Result<(), HypervisorError> {
         "the kernel {} is neither an ELF file nor a bzImage: rebuild the image",
         kernel.display()
     )))
-}
-
-/// The end of QEMU's stderr, on one line. None if it is empty or unreadable.
-pub(super) fn stderr_tail(run_dir: &Path) -> Option<String> {
-    let mut text = Vec::new();
-    let opened = files::open(&run_dir.join(files::STDERR), std::fs::File::options().read(true));
-    let read = opened.and_then(|mut file| {
-        let skip = file.metadata()?.len().saturating_sub(STDERR_BYTES_MAX);
-        file.seek(SeekFrom::Start(skip))?;
-        file.take(STDERR_BYTES_MAX).read_to_end(&mut text)
-    });
-    let stderr = String::from_utf8_lossy(&text).trim().replace('\n', "; ");
-    read.ok().map(|_| stderr).filter(|stderr| !stderr.is_empty())
 }
 
 /// Turns the stderr of a failed launch into an error with a remedy.

@@ -1,7 +1,7 @@
 //! QEMU's network backends: vhost-net for taps, and port forwards for user-mode networking.
 
 use super::qmp::Monitor;
-use super::{Accelerator, probe};
+use super::{Accelerator, kvm};
 use crate::engine::host::net::{Port, Transport};
 use crate::engine::hypervisor::HypervisorError;
 use serde_json::json;
@@ -20,7 +20,7 @@ pub(super) fn tap(name: &str, accelerator: Accelerator) -> String {
 /// Opening the device loads its module, and fails if the kernel has none.
 fn has_vhost_net() -> bool {
     let device = std::fs::File::options().read(true).write(true).open(VHOST_NET).and_then(|file| file.metadata());
-    device.is_ok_and(|device| guest_may_open(device.mode(), device.gid(), probe::kvm_group()))
+    device.is_ok_and(|device| guest_may_open(device.mode(), device.gid(), kvm::kvm_group()))
 }
 
 /// A guest's QEMU owns no file, and its only supplementary group is that of /dev/kvm.

@@ -1,10 +1,10 @@
 //! Probes the host: whether QEMU is installed, and whether KVM can really run a VM.
 
 use super::arguments::{MACHINE_ALIAS, for_kvm_probe};
+use super::kvm::KVM;
 use super::{Accelerator, setpriv_prefix};
 use crate::engine::host::command::{package, run};
 use crate::engine::hypervisor::Capabilities;
-use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
@@ -18,19 +18,11 @@ const KVM_PROBE_TIMEOUT: Duration = Duration::from_secs(60);
 const GUEST_ARCH: &str = "x86_64";
 /// How much of QEMU's error output goes into a warning, in characters.
 const STDERR_CHARS_MAX: usize = 400;
-pub(super) const KVM: &str = "/dev/kvm";
 /// One of these modules is loaded if KVM uses hardware virtualisation. Other providers of /dev/kvm (pvm) run the
 /// firmware, but fail on instructions that ordinary kernels use.
 const HARDWARE_KVM_MODULES: [&str; 2] = ["/sys/module/kvm_intel", "/sys/module/kvm_amd"];
 /// The host keeps 1/8 of its memory for itself.
 const HOST_MEMORY_DIVISOR: u64 = 8;
-
-/// The group that may use the KVM device.
-pub(super) fn kvm_group() -> Option<u32> {
-    const GROUP_READ_WRITE: u32 = 0o060;
-    let metadata = std::fs::metadata(KVM).ok()?;
-    (metadata.mode() & GROUP_READ_WRITE == GROUP_READ_WRITE).then(|| metadata.gid())
-}
 
 pub(super) async fn probe(binary: &str, run_as: Option<(u32, u32)>) -> (Accelerator, Capabilities) {
     let mut capabilities = Capabilities { memory_bytes: memory_for_guests(), ..Capabilities::default() };

@@ -1,14 +1,17 @@
-//! Limits the size of QEMU's stderr file, which is kept to explain why a VM exited. A guest can make QEMU print errors
-//! at will, and must not be able to fill the host's disk.
+//! QEMU's stderr file, which is kept to explain why a VM exited. Its size is limited: a guest can make QEMU print
+//! errors at will, and must not be able to fill the host's disk.
 //!
 //! Like the console log, the file is not trimmed while the daemon is down.
 
 use super::file_watch::FileWatcher;
 use super::files;
+use std::io::{Read, Seek, SeekFrom};
 use std::path::Path;
 use std::time::Duration;
 use tokio_util::task::AbortOnDropHandle;
 
+/// How much of QEMU's stderr goes into an error message.
+const TAIL_BYTES_MAX: u64 = 400;
 /// How much of each file stays on disk.
 const KEPT_BYTES: u64 = 256 * 1024;
 /// The minimum interval between two trims of a growing file.
@@ -37,6 +40,19 @@ pub(super) fn spawn_trimmer(watcher: &FileWatcher, run_dir: &Path) -> AbortOnDro
             tokio::time::sleep(TRIM_INTERVAL).await;
         }
     }))
+}
+
+/// The end of QEMU's stderr, on one line. None if it is empty or unreadable.
+pub(super) fn tail(run_dir: &Path) -> Option<String> {
+    let mut text = Vec::new();
+    let opened = files::open(&run_dir.join(files::STDERR), std::fs::File::options().read(true));
+    let read = opened.and_then(|mut file| {
+        let skip = file.metadata()?.len().saturating_sub(TAIL_BYTES_MAX);
+        file.seek(SeekFrom::Start(skip))?;
+        file.take(TAIL_BYTES_MAX).read_to_end(&mut text)
+    });
+    let stderr = String::from_utf8_lossy(&text).trim().replace('\n', "; ");
+    read.ok().map(|_| stderr).filter(|stderr| !stderr.is_empty())
 }
 
 #[cfg(test)]

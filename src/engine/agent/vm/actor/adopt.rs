@@ -1,10 +1,10 @@
 //! Adoption: an actor's first step. It finds the VM process left by a previous run of the daemon, and adopts or kills
 //! it.
 
-use super::condition::{ASKED_AGAIN, TRIED_AGAIN};
-use super::{VM_RETRY_DELAY, VmActor, with_timeout};
+use super::{VmActor, with_timeout};
+use crate::engine::agent::condition::Condition;
 use crate::engine::agent::vm::record::{VmRecord, is_corrupt};
-use crate::engine::agent::vm::start::{SearchScope, release};
+use crate::engine::agent::vm::teardown::{SearchScope, release};
 use crate::engine::host::fence_deadline::was_fenced;
 use crate::engine::hypervisor::{HypervisorError, VmExit};
 use crate::engine::state::{ActualState, Vm};
@@ -16,7 +16,7 @@ impl VmActor {
     /// Adopts the process that a previous run started, or cleans up after it.
     pub(super) async fn recover(&mut self, stop: &CancellationToken) -> Result<(), String> {
         // A previous actor may have died while it owned an instance.
-        self.shared.instances().remove(&self.id);
+        self.shared.instances.remove(self.id);
         if injected(Mutant::RecordIgnored) {
             return Ok(());
         }
@@ -25,7 +25,7 @@ impl VmActor {
                 Err(error) if !is_corrupt(&error) => {
                     // A transient error, such as running out of descriptors or a disk failure. The guest may be
                     // healthy.
-                    self.set_condition(format!("its record cannot be read: {error}{TRIED_AGAIN}")).await?;
+                    self.set_condition(Condition::RecordUnreadable { reason: error.to_string() }).await?;
                     if self.wait_to_retry(stop).await {
                         return Ok(());
                     }
@@ -84,21 +84,11 @@ impl VmActor {
                 tracing::warn!(vm = %self.id, reason, "cannot adopt the vm's process; killing it");
                 return Ok(Some(SearchScope::Everywhere));
             }
-            self.set_condition(format!("its process cannot be adopted: {reason}{ASKED_AGAIN}")).await?;
+            self.set_condition(Condition::AdoptionFailed { reason }).await?;
             if self.wait_to_retry(stop).await {
                 return Ok(None);
             }
         }
-    }
-
-    /// Waits for the retry delay or a change to the VM. Returns true if the actor must stop.
-    pub(super) async fn wait_to_retry(&self, stop: &CancellationToken) -> bool {
-        tokio::select! {
-            () = stop.cancelled() => return true,
-            () = self.changed.notified() => {}
-            () = tokio::time::sleep(VM_RETRY_DELAY) => {}
-        }
-        false
     }
 
     /// Is the VM about to start on this node?

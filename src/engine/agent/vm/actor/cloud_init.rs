@@ -5,8 +5,12 @@ use crate::engine::agent::AgentShared;
 use crate::engine::hypervisor::{HypervisorError, Instance};
 use crate::engine::state::{CloudInit, CloudInitStatus, Command, Vm, VmId, VmReport};
 use crate::guest::cloud_init::{CloudInitProgress, CloudInitWatch};
+use crate::util::backoff::Backoff;
 use std::sync::Arc;
+use std::time::Duration;
 use tokio_util::task::AbortOnDropHandle;
+
+const RECONNECT_BACKOFF: Backoff = Backoff::new(VM_RETRY_DELAY, Duration::from_secs(60));
 
 impl VmActor {
     /// Starts following cloud-init in the guest's current boot, unless already doing so. A restarted daemon queries the
@@ -30,9 +34,10 @@ struct CloudInitFollower {
 
 impl CloudInitFollower {
     async fn run(self) {
+        let mut backoff = RECONNECT_BACKOFF;
         while let Err(error) = self.follow().await {
             tracing::debug!(vm = %self.vm, error, "lost the guest agent while waiting for cloud-init; retrying");
-            tokio::time::sleep(VM_RETRY_DELAY).await;
+            tokio::time::sleep(backoff.next_delay()).await;
         }
     }
 

@@ -1,16 +1,16 @@
 //! An actor's steps for a VM's disk: fetching it from another node, and growing it while the VM runs.
 
-use super::condition::TRIED_AGAIN;
 use super::{VmActor, with_timeout};
+use crate::engine::agent::condition::Condition;
 use crate::engine::agent::vm::disk;
 use crate::engine::hypervisor::HypervisorError;
 use crate::engine::state::{ActualState, DiskMove, Vm, VmReport};
+use crate::util::backoff::Backoff;
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
-/// The initial and maximum retry delay. The source node may not have applied the entry that authorizes the transfer
-/// yet.
-const FETCH_BACKOFF: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(30));
+/// The first retries are quick, because the source node may not have applied the entry that authorizes the transfer.
+const FETCH_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(30));
 
 impl VmActor {
     /// Fetches the disk from another node, retrying until it arrives or the move is cancelled.
@@ -40,7 +40,7 @@ impl VmActor {
                 return self.clear_condition().await;
             }
             Err(HypervisorError::Gone) => {}
-            Err(error) => self.set_condition(format!("its disk cannot be grown: {error}{TRIED_AGAIN}")).await?,
+            Err(error) => self.set_condition(Condition::GrowFailed { reason: error.to_string() }).await?,
         }
         tokio::select! {
             exit = instance.exited() => self.set_exited(exit),
@@ -50,9 +50,10 @@ impl VmActor {
     }
 
     async fn fetch_with_retry(&self, vm: &Vm, disk_move: DiskMove) -> Result<(), String> {
-        let (mut delay, delay_max) = FETCH_BACKOFF;
+        let mut backoff = FETCH_BACKOFF;
         while let Err(reason) = disk::fetch(&self.shared, vm, disk_move).await {
             tracing::info!(vm = %self.id, from = %disk_move.from, reason, "disk fetch failed; retrying");
+            let delay = backoff.next_delay();
             if delay >= Duration::from_secs(1) {
                 let reason = format!(
                     "{reason}; retrying; to run the vm where its disk is, undrain that node, then stop and start the vm"
@@ -61,7 +62,6 @@ impl VmActor {
                 self.report(generation, VmReport::DiskLate { copy: disk_move.copy, reason }).await?;
             }
             tokio::time::sleep(delay).await;
-            delay = (delay * 2).min(delay_max);
         }
         Ok(())
     }

@@ -1,6 +1,7 @@
 //! The actor's interaction with the guest agent: readiness, resets and setting the clock.
 
-use super::{VmActor, grace_ms, sleep_until, with_timeout};
+use super::{VmActor, sleep_until, with_timeout};
+use crate::engine::agent::vm::decide::grace_ms;
 use crate::engine::hypervisor::{HypervisorError, Instance};
 use crate::engine::state::{Vm, VmReport};
 use std::time::Duration;

@@ -1,7 +1,7 @@
 //! A VM whose image is not on this node yet. The image store fetches it; the actor only waits.
 
 use super::VmActor;
-use crate::engine::agent::images::waiting_message;
+use crate::engine::agent::condition::Condition;
 use crate::engine::state::{ActualState, State, Vm, VmReport};
 use tokio_util::sync::CancellationToken;
 
@@ -20,7 +20,7 @@ impl VmActor {
                 return self.report(vm.generation, VmReport::Failed { message, may_retry: false }).await;
             }
             if announced.as_ref() != Some(&image) {
-                self.set_condition(waiting_message(&image, "which this node is fetching")).await?;
+                self.set_condition(Condition::FetchingImage { image: image.clone() }).await?;
                 announced = Some(image);
             }
             tokio::select! {

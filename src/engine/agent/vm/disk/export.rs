@@ -4,10 +4,10 @@ use super::{DISK, admit_reader, stream_file, unreadable};
 use crate::engine::ChunkReader;
 use crate::engine::agent::AgentShared;
 use crate::engine::agent::vm::boot::image_path;
-use crate::engine::agent::vm::record::remove_if_exists;
 use crate::engine::host::disks::qcow2::Header;
 use crate::engine::host::disks::{set_owner, usable_bytes};
-use crate::engine::host::sandbox::Sandbox;
+use crate::engine::host::files::remove_if_exists;
+use crate::engine::host::sandbox::{Sandbox, SandboxError};
 use crate::engine::state::{DiskFormat, DiskImage, Vm, VmId};
 use crate::text::Refusal;
 use serde_json::{Value, json};
@@ -59,7 +59,7 @@ async fn flatten(shared: &AgentShared, vm: &Vm, image: &DiskImage, disk: &Path) 
     let source = format!("json:{}", backing_chain(image.format));
     match sandbox.run("qemu-img", &["convert", "-O", "qcow2", &source, "/output"]).await {
         Ok(_) => File::open(&output.0).map_err(|error| unreadable(vm.id, error)),
-        Err(error) if error.0.contains("File too large") => Err(Refusal::no_space(format!(
+        Err(SandboxError::OutputTooLarge { .. }) => Err(Refusal::no_space(format!(
             "no capacity: exporting the disk of vm {} needs free space for a full copy on its node",
             vm.id
         ))),

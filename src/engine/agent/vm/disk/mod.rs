@@ -6,14 +6,14 @@ mod write_back;
 
 pub(crate) use write_back::WriteLocks;
 
-use super::record::remove_if_exists;
+use super::directory::{claim_vm_dir, unused_aside_path};
+use super::record::VmRecords;
 use super::resources::Resource;
-use super::start::claim_vm_dir;
 use crate::engine::ChunkReader;
-use crate::engine::agent::decommission::unused_aside_path;
 use crate::engine::agent::{Agent, AgentShared, disk_markers_dir};
 use crate::engine::host::HostError;
 use crate::engine::host::disks::Backing;
+use crate::engine::host::files::remove_if_exists;
 use crate::engine::hypervisor::LaunchSpec;
 use crate::engine::local::vm_disks::{DiskUpload, VmDisks};
 use crate::engine::state::{DiskId, DiskMove, NodeId, Vm, VmId};
@@ -32,7 +32,7 @@ use tokio::sync::OwnedSemaphorePermit;
 /// The disk file, in the VM's directory.
 pub(crate) const DISK: &str = "disk.qcow2";
 /// The file next to the disk that holds its [`DiskLabel`].
-pub(crate) const DISK_LABEL: &str = "disk.of";
+const DISK_LABEL: &str = "disk.of";
 /// The most disks that can be read from this node concurrently.
 pub(crate) const DISK_READERS_MAX: usize = 4;
 
@@ -113,6 +113,16 @@ fn read_owner(dir: &Path) -> io::Result<DiskOwner> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(DiskOwner::Unlabelled),
         Err(error) => Err(error),
     }
+}
+
+/// Moves a VM's directory aside, and returns its new path.
+pub(in crate::engine::agent) fn set_aside(records: &VmRecords, vm: u64) -> io::Result<PathBuf> {
+    let dir = records.vm_dir(vm);
+    let aside = unused_aside_path(&dir)?;
+    std::fs::rename(&dir, &aside)?;
+    // Remove the label, so that an operator can deliberately restore the disk to another VM.
+    remove_if_exists(&aside.join(DISK_LABEL))?;
+    Ok(aside)
 }
 
 /// Moves any disk out of the VM's directory. It is not deleted, because its owner is unknown.

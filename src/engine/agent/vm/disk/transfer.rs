@@ -4,9 +4,9 @@
 //! each as a big-endian 32-bit length and that many bytes. Length 0 means that the file does not exist.
 
 use crate::engine::agent::vm::boot::{MACHINE_TYPE, UEFI_VARS};
-use crate::engine::agent::vm::record::remove_if_exists;
 use crate::engine::host::HostError;
 use crate::engine::host::disks::DiskChunks;
+use crate::engine::host::files::remove_if_exists;
 use crate::util::atomic_file;
 use bytes::{Buf, BytesMut};
 use futures::{StreamExt, TryStreamExt, stream};

@@ -5,15 +5,16 @@
 
 use super::{DISK, DiskLabel, claim, mark_created};
 use crate::engine::agent::AgentShared;
-use crate::engine::agent::vm::record::remove_if_exists;
+use crate::engine::agent::vm::directory::claim_vm_dir;
 use crate::engine::agent::vm::resources::Resource;
-use crate::engine::agent::vm::start::claim_vm_dir;
 use crate::engine::host::HostError;
+use crate::engine::host::disks::format::qcow2_check;
 use crate::engine::host::disks::qcow2::{Header, check_upload_header};
 use crate::engine::host::disks::{set_owner, write_sparse};
-use crate::engine::local::vm_disks::{DiskUpload, UploadReceiver};
+use crate::engine::host::files::remove_if_exists;
+use crate::engine::local::upload::{self, UploadReceiver};
+use crate::engine::local::vm_disks::DiskUpload;
 use crate::engine::state::{Command, DiskWrite, DiskWriteStatus, Principal, VmId, VmReport};
-use crate::engine::storage::disk_format::qcow2;
 use crate::text::{Code, Refusal, size};
 use crate::util::blocking;
 use crate::util::supervisor::RestartPolicy;
@@ -30,11 +31,13 @@ use tokio_util::sync::CancellationToken;
 
 /// The upload, in the VM's directory.
 const UPLOAD: &str = "disk.upload";
+/// The writes that may wait for the host's disk.
+const QUEUED_WRITES_MAX: usize = 4;
 /// A writer that sends nothing for this long is cut off: a start of the VM may be waiting for it.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A write that has not started yet: its data, and the channel for the admission result.
-type PendingWrite = (UploadReceiver, oneshot::Sender<Result<(), Refusal>>);
+type PendingWrite = (UploadReceiver<Bytes>, oneshot::Sender<Result<(), Refusal>>);
 
 /// Gives each VM's upload file to one task at a time. The log alone does not: a task cleans up after its last report.
 #[derive(Default)]
@@ -59,8 +62,9 @@ fn upload_path(shared: &AgentShared, vm: VmId) -> PathBuf {
 
 /// Starts a write. It runs in its own task, because it outlives the close of the file.
 pub(super) async fn start(shared: &Arc<AgentShared>, vm: VmId) -> Result<DiskUpload, Refusal> {
-    let going_down = || Refusal::again("interrupted: the node is going down");
-    let ((upload, data), (started, has_started)) = (DiskUpload::channel(), oneshot::channel());
+    let going_down = || Refusal::again("interrupted: the node is shutting down");
+    let ((upload, data), (started, has_started)) =
+        (upload::channel(QUEUED_WRITES_MAX, going_down()), oneshot::channel());
     let (weak, pending) = (Arc::downgrade(shared), Mutex::new(Some((data, started))));
     let task = move |stop: CancellationToken| {
         let (shared, pending) = (weak.upgrade(), pending.lock().unwrap_or_else(PoisonError::into_inner).take());
@@ -98,7 +102,8 @@ async fn run(shared: &AgentShared, vm: VmId, pending: Option<PendingWrite>) {
         Ok(()) => DiskWrite::new(DiskWriteStatus::Done),
         Err(refusal) => {
             let outcome = DiskWrite::failed(&refusal.message);
-            data.fail(refusal);
+            data.failure().set(refusal);
+            drop(data);
             outcome
         }
     };
@@ -120,7 +125,7 @@ async fn admit(shared: &AgentShared, vm: VmId) -> Result<(), Refusal> {
     shared.engine.submit(Principal::Agent, vec![report(vm, DiskWrite::new(DiskWriteStatus::Writing))]).await.map(drop)
 }
 
-async fn receive_and_commit(shared: &AgentShared, id: VmId, data: &mut UploadReceiver) -> Result<(), Refusal> {
+async fn receive_and_commit(shared: &AgentShared, id: VmId, data: &mut UploadReceiver<Bytes>) -> Result<(), Refusal> {
     let vm = shared.engine.state().vm(id).cloned().ok_or_else(|| Refusal::not_found("the VM was not found"))?;
     let (upload, disk_bytes) = (upload_path(shared, id), vm.spec.disk_bytes.unwrap_or_default());
     let chunks = stream::try_unfold((data, 0), |(data, received)| async move {
@@ -133,7 +138,7 @@ async fn receive_and_commit(shared: &AgentShared, id: VmId, data: &mut UploadRec
     write_sparse(&upload, chunks.boxed()).await.map_err(|WriteError(refusal)| refusal)?;
     check_upload_header(Header::read(&upload).map_err(io_error)?, disk_bytes)?;
     let file = File::open(&upload).map_err(io_error)?;
-    let complete = blocking::run(move || qcow2::check(&file)).await.map_err(io_error)?;
+    let complete = blocking::run(move || qcow2_check::check(&file)).await.map_err(io_error)?;
     complete.map_err(|problem| Refusal::invalid(format!("invalid disk: {problem}")))?;
     set_owner(&upload, shared.host.guest_ids(id.0)).map_err(io_error)?;
 
@@ -157,7 +162,11 @@ impl From<HostError> for WriteError {
     }
 }
 
-async fn next_chunk(data: &mut UploadReceiver, received: u64, disk_bytes: u64) -> Result<Option<Bytes>, Refusal> {
+async fn next_chunk(
+    data: &mut UploadReceiver<Bytes>,
+    received: u64,
+    disk_bytes: u64,
+) -> Result<Option<Bytes>, Refusal> {
     let idle = |_| Refusal::again(format!("interrupted: no data came for {}s", IDLE_TIMEOUT.as_secs()));
     let chunk = tokio::time::timeout(IDLE_TIMEOUT, data.next()).await.map_err(idle)?;
     // qcow2 metadata takes up to 1/32 of the data, with the smallest clusters.

@@ -7,7 +7,8 @@ mod guest_agent;
 
 pub(crate) use guest_agent::GuestAgent;
 
-use super::record::{VmRecords, remove_if_exists};
+use super::record::VmRecords;
+use crate::engine::host::files::remove_if_exists;
 use crate::engine::hypervisor::LaunchSpec;
 use crate::engine::state::Vm;
 use crate::util::blocking;

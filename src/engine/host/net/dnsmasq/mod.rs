@@ -11,6 +11,7 @@ use super::links;
 use super::names::Names;
 use super::topology::{Guest, HostNames, Pool, Topology};
 use crate::engine::host::HostError;
+use crate::engine::host::files::ignore_missing;
 use process::Dnsmasq;
 use std::collections::BTreeMap;
 use std::io;
@@ -156,9 +157,7 @@ impl Servers {
 
     fn remove_files(&mut self) {
         self.names_version = None;
-        if let Err(error) = std::fs::remove_dir_all(self.names.run_dir())
-            && error.kind() != io::ErrorKind::NotFound
-        {
+        if let Err(error) = ignore_missing(std::fs::remove_dir_all(self.names.run_dir())) {
             tracing::warn!(directory = %self.names.run_dir().display(), %error, "cannot remove dnsmasq's files");
         }
     }

@@ -1,11 +1,10 @@
 //! One dnsmasq process: unprivileged, and terminated by the kernel when the daemon dies.
 
+use crate::engine::host::parent_thread::{self, ParentThread};
 use crate::engine::host::{GUEST_UID_BASE, HostError};
 use rustix::process::{Pid, Signal, kill_process};
-use std::io;
 use std::path::PathBuf;
 use std::process::Stdio;
-use std::sync::mpsc;
 use std::time::Duration;
 use tokio::io::{AsyncBufReadExt, BufReader, Split};
 use tokio::process::{Child, ChildStderr, Command};
@@ -26,15 +25,14 @@ type Log = Split<BufReader<ChildStderr>>;
 #[derive(Debug)]
 pub(super) struct Dnsmasq {
     child: Child,
-    /// Keeps the parent thread alive; see [`spawn`].
-    _parent: mpsc::Sender<()>,
+    _parent: ParentThread,
     _logger: AbortOnDropHandle<()>,
 }
 
 impl Dnsmasq {
     /// Starts dnsmasq and waits until it is serving.
     pub(super) async fn start(arguments: &[String], capabilities: &str) -> Result<Dnsmasq, HostError> {
-        let spawned = spawn(command(arguments, capabilities)?).await;
+        let spawned = parent_thread::spawn(command(arguments, capabilities)?).await;
         let (mut child, _parent) = spawned.map_err(|error| HostError::io("cannot run setpriv for dnsmasq", error))?;
         let stderr = child.stderr.take().ok_or_else(|| HostError("dnsmasq has no stderr".to_owned()))?;
         let mut log = BufReader::new(stderr).split(b'\n');
@@ -87,20 +85,6 @@ fn find_dnsmasq() -> Result<PathBuf, HostError> {
     let path = std::env::var_os("PATH").unwrap_or_default();
     let found = std::env::split_paths(&path).map(|directory| directory.join("dnsmasq")).find(|file| file.is_file());
     found.ok_or_else(|| HostError("dnsmasq was not found: apt-get install dnsmasq-base".to_owned()))
-}
-
-/// Spawns from a new thread that lives until the returned sender is dropped. The parent-death signal is sent when the
-/// spawning thread exits, and the runtime's threads come and go.
-async fn spawn(mut command: Command) -> io::Result<(Child, mpsc::Sender<()>)> {
-    let (keep_alive, dropped) = mpsc::channel();
-    let (spawned, child) = tokio::sync::oneshot::channel();
-    let runtime = tokio::runtime::Handle::current();
-    std::thread::Builder::new().name("dnsmasq-parent".to_owned()).spawn(move || {
-        let _context = runtime.enter();
-        drop(spawned.send(command.spawn()));
-        let _ = dropped.recv();
-    })?;
-    Ok((child.await.map_err(io::Error::other)??, keep_alive))
 }
 
 async fn await_start(log: &mut Log) -> Result<(), HostError> {

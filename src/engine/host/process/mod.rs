@@ -1,9 +1,11 @@
 //! Process handles based on pidfd: identify a process despite pid reuse, wait for its exit without polling /proc, and
 //! kill it.
 
-use super::fence::run_dir_by_name;
+pub(crate) mod command_line;
+
 use super::{GUEST_UID_BASE, GUEST_UIDS, HostError};
 use async_trait::async_trait;
+use command_line::run_dir_by_name;
 use rustix::io::Errno;
 use rustix::process::{Pid, PidfdFlags, Signal, WaitId, WaitIdOptions, pidfd_open, pidfd_send_signal, waitid};
 use std::io;
@@ -129,6 +131,11 @@ pub trait Processes: Send + Sync + 'static {
     /// Kills the process with this pid, start time and boot id, and waits for it to exit.
     async fn kill(&self, pid: u32, start_ticks: u64, boot: &str) -> Result<(), HostError>;
 
+    /// Resolves when that process is gone. Never resolves if it cannot be watched.
+    async fn exited(&self, _pid: u32, _start_ticks: u64, _boot: &str) {
+        std::future::pending().await
+    }
+
     /// The host's current boot id. A simulation overrides it to simulate reboots.
     fn boot_id(&self) -> Result<String, HostError> {
         boot_id()
@@ -152,6 +159,14 @@ impl Processes for HostProcesses {
         tokio::time::timeout(KILL_TIMEOUT, process.exited()).await.map_err(|_| {
             HostError(format!("process {pid} was killed but has not exited after {}s", KILL_TIMEOUT.as_secs()))
         })
+    }
+
+    async fn exited(&self, pid: u32, start_ticks: u64, boot: &str) {
+        match (boot_id(), Process::open(pid, start_ticks)) {
+            (Ok(current), Ok(Some(process))) if current == boot => process.exited().await,
+            (Ok(_), Ok(_)) => {}
+            _ => std::future::pending().await,
+        }
     }
 }
 
@@ -221,6 +236,18 @@ mod tests {
         assert_eq!(parse_start_ticks("7 (x) S 1"), None, "truncated");
         assert_eq!(parent(own).unwrap(), Some(std::os::unix::process::parent_id()));
         assert_eq!(parent(gone).unwrap(), None);
+    }
+
+    #[tokio::test]
+    async fn exited_resolves_only_when_the_process_is_gone() {
+        use futures::FutureExt;
+        let mut child = tokio::process::Command::new("cat").stdin(std::process::Stdio::piped()).spawn().unwrap();
+        let (pid, boot) = (child.id().unwrap(), boot_id().unwrap());
+        let mut exited = HostProcesses.exited(pid, start_ticks(pid).unwrap().unwrap(), &boot);
+        assert!((&mut exited).now_or_never().is_none());
+        drop(child.stdin.take());
+        exited.await;
+        assert_eq!(start_ticks(pid).unwrap(), None);
     }
 
     /// Simulates a container whose root lacks CAP_SYS_PTRACE.

@@ -3,8 +3,9 @@
 //! The files are untrusted. These checks only read, in bounded memory and in time proportional to the file's size.
 //! The errors are messages for the user.
 
-pub mod qcow2;
+pub(crate) mod qcow2_check;
 
+use super::qcow2;
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
@@ -17,7 +18,7 @@ const HEAD_BYTES: u64 = 36_864;
 
 /// A format that can be imported.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum DetectedFormat {
+pub(crate) enum DetectedFormat {
     /// qcow2, self-contained.
     Qcow2,
     /// A raw disk.
@@ -42,7 +43,7 @@ const UNSUPPORTED: &[(usize, &[u8], &str)] = &[
 ];
 
 /// Detects the format of a file and checks that the file is complete and self-contained, as far as its headers show.
-pub fn inspect(path: &Path) -> Result<DetectedFormat, String> {
+pub(crate) fn inspect(path: &Path) -> Result<DetectedFormat, String> {
     let file = File::open(path).map_err(unreadable)?;
     let len = file.metadata().map_err(unreadable)?.len();
     let head = read_at(&file, 0, len.min(HEAD_BYTES))?;
@@ -51,7 +52,7 @@ pub fn inspect(path: &Path) -> Result<DetectedFormat, String> {
     if let Some((_, program)) = compressions.into_iter().find(|(magic, _)| has(0, magic)) {
         Ok(DetectedFormat::Compressed(program))
     } else if has(0, qcow2::MAGIC) {
-        qcow2::check(&file).map(|_| DetectedFormat::Qcow2)
+        qcow2_check::check(&file).map(|_| DetectedFormat::Qcow2)
     } else if has(0, b"KDMV") {
         check_vmdk(&head).map(|()| DetectedFormat::Foreign("vmdk"))
     } else if has(0, b"vhdxfile") {

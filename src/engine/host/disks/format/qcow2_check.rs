@@ -1,9 +1,8 @@
 //! Checks that a qcow2 file is self-contained and complete. QEMU reads zeros beyond the end of a truncated one.
 
 use super::{SECTOR_BYTES, check_length, read_at, unreadable};
+use crate::engine::host::disks::qcow2::Header;
 use std::fs::File;
-
-pub(super) const MAGIC: &[u8] = b"QFI\xfb";
 
 /// The header of version 3. No usable file of version 2 is shorter.
 const HEADER_BYTES: u64 = 104;
@@ -11,11 +10,6 @@ const HEADER_BYTES: u64 = 104;
 const L1_BYTES_MAX: u64 = 32 << 20;
 /// The L1 table is read in parts of this size.
 const L1_PART_BYTES: u64 = 64 << 10;
-
-// Incompatible features.
-const CORRUPT: u64 = 1 << 1;
-const EXTERNAL_DATA: u64 = 1 << 2;
-const EXTENDED_L2: u64 = 1 << 4;
 
 // Table entries.
 const OFFSET: u64 = 0x00ff_ffff_ffff_fe00;
@@ -34,33 +28,31 @@ struct Layout<'f> {
 ///
 /// # Errors
 /// The file is not qcow2, names another file, is encrypted, corrupt or truncated.
-pub fn check(file: &File) -> Result<u64, String> {
+pub(crate) fn check(file: &File) -> Result<u64, String> {
     let len = file.metadata().map_err(unreadable)?.len();
     check_length(HEADER_BYTES, len, "qcow2")?;
-    let header = read_at(file, 0, HEADER_BYTES)?;
-    let field = |offset, width| big_endian(&header, offset, width);
-    let (version, cluster_bits, l1_bytes) = (field(4, 4), field(20, 4), field(36, 4) * 8);
-    let features = if version == 3 { field(72, 8) } else { 0 };
+    let header = Header::parse(&read_at(file, 0, HEADER_BYTES)?).filter(|header| (2..=3).contains(&header.version));
+    let header = header.ok_or("the qcow2 image is not qcow2 of version 2 or 3")?;
+    let (cluster_bits, l1_bytes) = (u64::from(header.cluster_bits), u64::from(header.l1_entries) * 8);
     let faults = [
-        (!header.starts_with(MAGIC) || !(2..=3).contains(&version), "is not qcow2 of version 2 or 3"),
-        (field(8, 8) != 0, "has a backing file; flatten it with qemu-img convert first"),
-        (features & EXTERNAL_DATA != 0, "has an external data file; flatten it with qemu-img convert first"),
-        (field(32, 4) != 0, "is encrypted"),
-        (features & CORRUPT != 0 || !(9..=21).contains(&cluster_bits) || l1_bytes > L1_BYTES_MAX, "is corrupt"),
+        (header.has_backing_file, "has a backing file; flatten it with qemu-img convert first"),
+        (header.has_data_file, "has an external data file; flatten it with qemu-img convert first"),
+        (header.is_encrypted, "is encrypted"),
+        (header.is_corrupt || !(9..=21).contains(&cluster_bits) || l1_bytes > L1_BYTES_MAX, "is corrupt"),
     ];
     if let Some((_, fault)) = faults.iter().find(|(found, _)| *found) {
         return Err(format!("the qcow2 image {fault}"));
     }
-    let extended_l2 = features & EXTENDED_L2 != 0;
-    let layout = Layout { file, len, virtual_bytes: field(24, 8), cluster_bits, extended_l2 };
-    layout.contains(field(48, 8), field(56, 4) << cluster_bits)?;
-    layout.check_l1(field(40, 8), l1_bytes)?;
+    let Header { virtual_bytes, has_extended_l2: extended_l2, .. } = header;
+    let layout = Layout { file, len, virtual_bytes, cluster_bits, extended_l2 };
+    layout.contains(header.refcount_offset, u64::from(header.refcount_clusters) << cluster_bits)?;
+    layout.check_l1(header.l1_offset, l1_bytes)?;
     Ok(layout.virtual_bytes)
 }
 
-fn big_endian(bytes: &[u8], offset: usize, width: usize) -> u64 {
-    let field = bytes.get(offset..offset + width).unwrap_or_default();
-    field.iter().fold(0, |number, byte| number << 8 | u64::from(*byte))
+/// The first 64 bits of a table entry.
+fn descriptor(entry: &[u8]) -> u64 {
+    entry.first_chunk().copied().map_or(0, u64::from_be_bytes)
 }
 
 impl Layout<'_> {
@@ -79,7 +71,7 @@ impl Layout<'_> {
         let mut tables_left = self.len >> self.cluster_bits;
         for start in (0..bytes.div_ceil(L1_PART_BYTES)).map(|part| part * L1_PART_BYTES) {
             let part = read_at(self.file, offset + start, L1_PART_BYTES.min(bytes - start))?;
-            let tables = (start / 8..).zip(part.chunks(8).map(|entry| big_endian(entry, 0, 8) & OFFSET));
+            let tables = (start / 8..).zip(part.chunks(8).map(|entry| descriptor(entry) & OFFSET));
             for (index, table) in tables.filter(|(_, table)| *table != 0) {
                 self.check_l2(table, index.saturating_mul(guest_bytes_per_table))?;
                 tables_left = tables_left.checked_sub(1).ok_or("the qcow2 image is corrupt")?;
@@ -93,7 +85,7 @@ impl Layout<'_> {
         self.contains(offset, cluster_bytes)?;
         let table = read_at(self.file, offset, cluster_bytes)?;
         let mut guest_bytes_left = self.virtual_bytes.saturating_sub(guest_offset);
-        for entry in table.chunks(self.l2_entry_bytes()).map(|entry| big_endian(entry, 0, 8)) {
+        for entry in table.chunks(self.l2_entry_bytes()).map(descriptor) {
             if entry & COMPRESSED != 0 {
                 // The count is of the sectors after the first. The last one may be partial.
                 let offset_bits = 70 - self.cluster_bits;

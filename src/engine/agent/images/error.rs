@@ -1,0 +1,15 @@
+//! Refusals for failures of the blob store.
+
+use crate::engine::storage::blobs::RESERVE_BYTES;
+use crate::text::{Refusal, size};
+use std::io;
+
+pub(super) fn storage_error(error: io::Error) -> Refusal {
+    match error.kind() {
+        io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => Refusal::no_space(format!(
+            "no space left for the image in the node's data directory, where {} must stay free",
+            size::print(RESERVE_BYTES)
+        )),
+        _ => Refusal::fault(format!("cannot store the image: {error}")),
+    }
+}

@@ -1,0 +1,40 @@
+//! The agent's configuration, and the callbacks that the daemon supplies.
+
+use super::lease::expiry::LeaseOptions;
+use super::vm::disk::OpenRemoteDisk;
+use crate::engine::adapters::Adapter;
+use crate::engine::state::NodeId;
+use crate::text::Refusal;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+/// The agent's configuration.
+#[derive(Clone)]
+pub struct AgentOptions {
+    pub node: NodeId,
+    /// The data directory.
+    pub data_dir: PathBuf,
+    /// The images directory.
+    pub images_dir: PathBuf,
+    /// The `blixard-guest` executable for cloud-init seeds.
+    pub guest_agent: PathBuf,
+    /// Total memory available to guests. `None` uses the amount that the hypervisor detects.
+    pub memory_bytes: Option<u64>,
+    /// Total vCPUs available to guests. `None` means no limit.
+    pub cpus: Option<u32>,
+    /// Settings for renewing this node's lease and expiring those of other nodes.
+    pub lease: LeaseOptions,
+    pub set_log_filter: SetLogFilter,
+    pub create_join_token: CreateJoinToken,
+    pub open_remote_disk: OpenRemoteDisk,
+    /// The adapters available for running jobs.
+    pub adapters: Vec<Arc<dyn Adapter>>,
+    /// One message per unavailable adapter, with the reason.
+    pub adapters_missing: Vec<String>,
+}
+
+/// Changes the log filter. It is a callback because `main` owns the tracing subscriber.
+pub type SetLogFilter = Arc<dyn Fn(&str) -> Result<(), Refusal> + Send + Sync>;
+
+/// Creates a single-use join token, and returns it with the SHA-256 of its secret. The daemon's wiring supplies it.
+pub type CreateJoinToken = Arc<dyn Fn() -> Result<(String, [u8; 32]), Refusal> + Send + Sync>;

@@ -1,0 +1,88 @@
+//! An actor's steps for starting a VM.
+
+use super::owned::OwnedVm;
+use super::{VmActor, with_timeout};
+use crate::engine::agent::network;
+use crate::engine::agent::vm::start::{plan, start};
+use crate::engine::agent::vm::teardown::{SearchScope, remove_record};
+use crate::engine::hypervisor::{HypervisorError, Instance, VcpuState};
+use crate::engine::state::{ActualState, DesiredState, State, Vm, VmReport};
+use std::sync::Arc;
+use tokio_util::sync::CancellationToken;
+
+impl VmActor {
+    pub(super) async fn start(
+        &mut self,
+        state: Arc<State>,
+        vm: &Vm,
+        lease_epoch: u64,
+        stop: &CancellationToken,
+    ) -> Result<(), String> {
+        let planned = plan(&self.shared, &state, vm, lease_epoch);
+        drop(state);
+        let started = match planned {
+            Ok(plan) => {
+                let generation = vm.generation;
+                let cancelled =
+                    self.wait_until(move |vm| vm.generation != generation || vm.actual != ActualState::Starting);
+                start(&self.shared, plan, cancelled).await
+            }
+            Err(error) => Err(error),
+        };
+        match started {
+            Ok(Some((generation, instance))) => {
+                let pid = instance.record().pid;
+                self.take_ownership(generation, instance).await;
+                self.report(vm.generation, VmReport::Started { pid }).await
+            }
+            // The cancelled start may have left a process. Kill it, or the next step would report an exit while it
+            // still runs.
+            Ok(None) => self.clean_up_failed_start(stop).await.map(drop),
+            Err(HypervisorError::NoLease) => {
+                // The start is retried once the lease is held, if the VM is still placed here.
+                tracing::info!(vm = %self.id, generation = vm.generation, "the lease expired before the vm started");
+                self.clean_up_failed_start(stop).await.map(drop)
+            }
+            Err(error) => {
+                let may_retry = !matches!(error, HypervisorError::Permanent(_));
+                let message = match error {
+                    HypervisorError::Gone => {
+                        "the vm exited immediately after starting; check its log, then start it again".to_owned()
+                    }
+                    other => other.to_string(),
+                };
+                tracing::warn!(vm = %self.id, generation = vm.generation, %message, "failed to start");
+                // After this report a movable VM may start on another node. A VM tied to this node checks for leftovers
+                // at its next start.
+                if vm.is_diskless() && !self.clean_up_failed_start(stop).await? {
+                    return Ok(());
+                }
+                self.report(vm.generation, VmReport::Failed { message, may_retry }).await
+            }
+        }
+    }
+
+    pub(super) async fn take_ownership(&mut self, generation: u64, instance: Arc<dyn Instance>) {
+        self.shared.instances.insert(self.id, instance.clone());
+        network::instance_added(&self.shared);
+        let should_pause = self.shared.engine.state().vm(self.id).is_some_and(|vm| vm.desired == DesiredState::Paused);
+        let running = match with_timeout(instance.vcpu_state()).await {
+            Ok(running) => running,
+            // The exit will be observed next.
+            Err(HypervisorError::Gone) => VcpuState::Running,
+            // The state is unknown: assume the opposite of the desired one, so that the command is always sent.
+            Err(_) if should_pause => VcpuState::Running,
+            Err(_) => VcpuState::Paused,
+        };
+        self.owned = Some(OwnedVm::new(generation, instance, running));
+    }
+
+    /// Kills any process left by a failed start and removes the record. Returns false if cancelled first.
+    async fn clean_up_failed_start(&self, stop: &CancellationToken) -> Result<bool, String> {
+        let ended = self.ensure_terminated(None, SearchScope::Everywhere, stop).await?;
+        if ended {
+            remove_record(&self.shared, self.id.0);
+        }
+        Ok(ended)
+    }
+}

@@ -1,0 +1,58 @@
+//! The state that an actor keeps about the VM process that it owns.
+
+use crate::engine::agent::vm::decide::StopPhase;
+use crate::engine::hypervisor::{Instance, VcpuState, VmExit};
+use std::sync::Arc;
+use tokio::time::Instant;
+use tokio_util::task::AbortOnDropHandle;
+
+/// The VM instance that an actor owns.
+pub(super) struct OwnedVm {
+    pub(super) generation: u64,
+    pub(super) instance: Arc<dyn Instance>,
+    pub(super) running: VcpuState,
+    pub(super) stop_phase: StopPhase,
+    /// When the grace period, or the wait after a kill, expires.
+    pub(super) deadline: Option<Instant>,
+    /// The grace period from which `deadline` was computed.
+    pub(super) grace_ms: u64,
+    /// The guest was up when it was asked to power off, so it received the request.
+    pub(super) power_down_received: bool,
+    /// How many times the guest has reset itself.
+    pub(super) resets: u32,
+    pub(super) killed: bool,
+    /// The guest channel is broken and is no longer read.
+    pub(super) guest_lost: bool,
+    /// The task that follows cloud-init in the current boot.
+    pub(super) cloud_init: Option<AbortOnDropHandle<()>>,
+    pub(super) exit: Option<Box<VmExit>>,
+}
+
+impl OwnedVm {
+    pub(super) fn new(generation: u64, instance: Arc<dyn Instance>, running: VcpuState) -> OwnedVm {
+        OwnedVm {
+            generation,
+            instance,
+            running,
+            stop_phase: StopPhase::NotRequested,
+            deadline: None,
+            grace_ms: 0,
+            power_down_received: false,
+            resets: 0,
+            killed: false,
+            guest_lost: false,
+            cloud_init: None,
+            exit: None,
+        }
+    }
+
+    /// Is a stop in progress, with a deadline?
+    pub(super) fn is_stopping(&self) -> bool {
+        matches!(self.stop_phase, StopPhase::PowerDown | StopPhase::Kill)
+    }
+
+    /// Was the power-off request sent while the guest was booting or rebooting?
+    pub(super) fn needs_power_down_resend(&self) -> bool {
+        self.stop_phase == StopPhase::PowerDown && !self.power_down_received
+    }
+}

@@ -1,0 +1,127 @@
+//! An actor's steps for a running VM: power off, kill, pause and resume.
+
+use super::{HYPERVISOR_TIMEOUT, VM_RETRY_DELAY, VmActor, sleep_until, with_timeout};
+use crate::engine::agent::condition::Condition;
+use crate::engine::agent::vm::decide::{StopPhase, grace_ms};
+use crate::engine::agent::vm::teardown::{SearchScope, kill_processes};
+use crate::engine::hypervisor::{HypervisorError, VcpuState};
+use crate::engine::state::{ActualState, DesiredState, Vm};
+use futures::FutureExt;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+
+/// A VM that still exists this long after a kill is killed again.
+const KILL_TIMEOUT: Duration = Duration::from_secs(10);
+
+impl VmActor {
+    pub(super) async fn power_down(&mut self, vm: &Vm) -> Result<(), String> {
+        let Some(owned) = &mut self.owned else { return Ok(()) };
+        let (generation, grace) = (owned.generation, grace_ms(vm, owned.generation));
+        owned.grace_ms = grace;
+        owned.deadline = Instant::now().checked_add(Duration::from_millis(grace));
+        owned.stop_phase = StopPhase::PowerDown;
+        owned.power_down_received = owned.instance.guest_ready().now_or_never().is_some();
+        let (instance, watched) = (owned.instance.clone(), owned.instance.clone());
+        let (deadline, id) = (owned.deadline, self.id);
+        let request = async {
+            while let Err(error) = with_timeout(instance.power_down()).await
+                && error != HypervisorError::Gone
+            {
+                tracing::warn!(vm = %id, %error, "power-off request failed; retrying until the grace period expires");
+                tokio::time::sleep(VM_RETRY_DELAY).await;
+            }
+        };
+        tokio::select! {
+            () = request => {}
+            _exit = watched.exited() => {}
+            () = sleep_until(deadline) => {}
+            // The grace period was shortened.
+            () = self.wait_until(|vm| grace_ms(vm, generation) < grace) => {}
+        }
+        Ok(())
+    }
+
+    /// Kills the VM through the hypervisor, falling back to killing its processes on the host.
+    pub(super) async fn kill(&mut self) -> Result<(), String> {
+        let Some(owned) = &mut self.owned else { return Ok(()) };
+        let already_killed = owned.killed;
+        (owned.stop_phase, owned.killed) = (StopPhase::Kill, true);
+        let instance = owned.instance.clone();
+        let result = with_timeout(instance.kill()).await;
+        if already_killed || !matches!(result, Ok(()) | Err(HypervisorError::Gone)) {
+            tracing::error!(vm = %self.id, ?result,
+                "the hypervisor cannot kill the vm; killing its processes directly");
+            let record = instance.record();
+            if let Err(message) = kill_processes(&self.shared, self.id.0, Some(&record), SearchScope::Known).await {
+                self.set_error(message).await?;
+            }
+        }
+        if let Some(owned) = &mut self.owned {
+            owned.deadline = Instant::now().checked_add(KILL_TIMEOUT);
+        }
+        Ok(())
+    }
+
+    /// Pauses or resumes the vCPUs to match the desired state. An unresponsive hypervisor is retried until it responds:
+    /// it may be flushing the guest's disks, and may still execute an earlier command.
+    pub(super) async fn set_running(&mut self, stop: &CancellationToken) -> Result<(), String> {
+        loop {
+            let Some(owned) = &self.owned else { return Ok(()) };
+            let (instance, generation) = (owned.instance.clone(), owned.generation);
+            let Some(wanted) = desired_run_state(self.shared.engine.state().vm(self.id).map(Arc::as_ref), generation)
+            else {
+                return Ok(());
+            };
+            let command = async {
+                match wanted {
+                    VcpuState::Running => instance.resume().await,
+                    VcpuState::Paused => instance.pause().await,
+                }
+            };
+            let result = tokio::select! {
+                biased;
+                // A VM that has exited is neither paused nor resumed.
+                exit = instance.exited() => {
+                    self.set_exited(exit);
+                    return Ok(());
+                }
+                result = with_timeout(command) => result,
+                () = self.wait_until(|vm| desired_run_state(Some(vm), generation) != Some(wanted)) => continue,
+            };
+            let Err(error) = result else {
+                self.owned.iter_mut().for_each(|owned| owned.running = wanted);
+                if wanted == VcpuState::Running {
+                    Box::pin(self.set_clock(&*instance)).await;
+                }
+                return self.clear_condition().await;
+            };
+            if error == HypervisorError::Gone
+                && let Ok(exit) = tokio::time::timeout(HYPERVISOR_TIMEOUT, instance.exited()).await
+            {
+                self.set_exited(exit);
+                return Ok(());
+            }
+            let reason = error.to_string();
+            let condition = match wanted {
+                VcpuState::Paused => Condition::PauseFailed { reason },
+                VcpuState::Running => Condition::ResumeFailed { reason },
+            };
+            self.set_condition(condition).await?;
+            if self.wait_to_retry(stop).await {
+                return Ok(());
+            }
+        }
+    }
+}
+
+/// The desired vCPU state, or `None` if this generation should not keep running.
+fn desired_run_state(vm: Option<&Vm>, generation: u64) -> Option<VcpuState> {
+    let vm = vm.filter(|vm| vm.generation == generation)?;
+    match (vm.actual, vm.desired) {
+        (ActualState::Running | ActualState::Paused, DesiredState::Paused) => Some(VcpuState::Paused),
+        (ActualState::Running | ActualState::Paused, DesiredState::Running) => Some(VcpuState::Running),
+        _ => None,
+    }
+}

@@ -1,0 +1,134 @@
+//! The inverse of a start: kills a VM's processes, releases its resources and removes its files.
+
+use super::disk::{self, DISK, creation_marker};
+use super::resources::{Leftovers, Resource};
+use super::seed;
+use crate::engine::agent::AgentShared;
+use crate::engine::agent::condition::Condition;
+use crate::engine::host::HostParts;
+use crate::engine::host::files::remove_if_exists;
+use crate::engine::hypervisor::{Hypervisor, HypervisorError, VmProcessId};
+use crate::engine::state::VmId;
+use std::path::{Path, PathBuf};
+
+/// The most scans for processes that are in no record. A fence may spawn one during a scan, and the next scan finds it.
+const ORPHAN_SCANS_MAX: u32 = 8;
+
+/// Where to search for a VM's processes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum SearchScope {
+    /// Only the given process and the listed leftovers.
+    Known,
+    /// Also scan the host for processes that are in no record.
+    Everywhere,
+}
+
+/// Kills every process of a VM. The error names one that survives. It is listed as a leftover, and no replacement may
+/// be started.
+pub(super) async fn kill_processes(
+    shared: &AgentShared,
+    vm: u64,
+    known: Option<&VmProcessId>,
+    scope: SearchScope,
+) -> Result<(), String> {
+    let mut found = shared.leftovers.processes_of(vm);
+    found.extend(known.map(|record| Resource::process(vm, record)));
+    let AgentShared { hypervisor, host, leftovers, .. } = shared;
+    let mut survivor = kill_all(host, leftovers, found).await;
+    // A fence process is in no record, and the VM's resources are free only once it is gone too.
+    let fenced = || shared.records.read(vm).is_ok_and(|record| record.is_some_and(|r| r.machine.fence.is_some()));
+    if scope == SearchScope::Everywhere || fenced() {
+        let unrecorded = kill_orphans(&**hypervisor, host, leftovers, &shared.records.vm_dir(vm), &[]).await;
+        survivor = survivor.or(unrecorded.map_err(|e| e.to_string())?);
+    }
+    let Some(process) = survivor else { return Ok(()) };
+    let reason =
+        shared.leftovers.list().into_iter().find(|(r, _)| *r == process).map(|(_, reason)| reason).unwrap_or_default();
+    Err(Condition::KillFailed { process: process.to_string(), reason }.to_string())
+}
+
+/// Kills these processes. Returns a survivor, if any.
+async fn kill_all(host: &HostParts, leftovers: &Leftovers, mut processes: Vec<Resource>) -> Option<Resource> {
+    processes.sort();
+    processes.dedup();
+    let mut survivor = None;
+    for process in processes {
+        if !leftovers.release(&process, host).await {
+            survivor = Some(process);
+        }
+    }
+    survivor
+}
+
+/// Kills the VM and fence processes under `root` whose run directory is not in `known`. Scans until none is found,
+/// because a fence may be about to spawn its VM. Returns a survivor, if any.
+pub(crate) async fn kill_orphans(
+    hypervisor: &dyn Hypervisor,
+    host: &HostParts,
+    leftovers: &Leftovers,
+    root: &Path,
+    known: &[PathBuf],
+) -> Result<Option<Resource>, HypervisorError> {
+    for _ in 0..ORPHAN_SCANS_MAX {
+        let found = hypervisor.orphans(root, known).await?;
+        if found.is_empty() {
+            return Ok(None);
+        }
+        let of_vm = |run_dir: &Path| run_dir.parent().and_then(|p| p.file_name()?.to_str()?.parse().ok());
+        let processes = found.iter().map(|(record, run_dir)| {
+            tracing::warn!(pid = record.pid, run_dir = %run_dir.display(), "killing a process that is in no record");
+            // The run directory is DATA/vms/ID/GENERATION.
+            Resource::process(of_vm(run_dir).unwrap_or(0), record)
+        });
+        if let Some(survivor) = kill_all(host, leftovers, processes.collect()).await {
+            return Ok(Some(survivor));
+        }
+    }
+    Err(HypervisorError::Transient(format!(
+        "processes under {} are starting faster than they can be killed: find out what starts them",
+        root.display()
+    )))
+}
+
+pub(super) fn remove_record(shared: &AgentShared, vm: u64) {
+    if let Err(error) = shared.records.remove(vm) {
+        tracing::warn!(vm, %error, "cannot remove the record; the next start will find that nothing is running");
+    }
+}
+
+/// Releases the resources of a VM whose process is gone, and removes its record. Its console log and disk are kept.
+/// Returns false if anything is left over.
+pub(crate) async fn release(shared: &AgentShared, vm: u64) -> bool {
+    let released = release_resources(shared, vm).await;
+    remove_record(shared, vm);
+    released
+}
+
+/// Like [`release`], but keeps the record.
+pub(super) async fn release_resources(shared: &AgentShared, vm: u64) -> bool {
+    seed::remove(&shared.records, vm);
+    let cgroup = shared.leftovers.release(&Resource::Cgroup(vm), &shared.host).await;
+    let tap = shared.leftovers.release(&Resource::Tap(vm), &shared.host).await;
+    cgroup && tap
+}
+
+/// Removes all of a VM's processes, resources and files. Anything that cannot be removed is listed as a leftover.
+pub(crate) async fn remove(shared: &AgentShared, vm: u64) -> Result<(), String> {
+    // Kill first: the disk and the address are in use while the VM runs.
+    kill_processes(shared, vm, None, SearchScope::Known).await?;
+    let released = release(shared, vm).await;
+    let of_vm = shared.records.vm_dir(vm);
+    if let Some(vm) = shared.engine.state().vm(VmId(vm)) {
+        let preserved = disk::preserve_foreign_disk(shared, vm);
+        preserved
+            .map_err(|error| format!("another vm's disk in {} cannot be moved aside: {error}", of_vm.display()))?;
+    }
+    let disk = shared.leftovers.release(&Resource::Disk(of_vm.join(DISK)), &shared.host).await;
+    let dir = shared.leftovers.release(&Resource::Folder(of_vm), &shared.host).await;
+    remove_if_exists(&creation_marker(shared, vm))
+        .map_err(|error| format!("cannot remove the disk's creation marker: {error}"))?;
+    if released && disk && dir {
+        return Ok(());
+    }
+    Err("some of its resources could not be removed; retrying, and its node's status lists the leftovers".to_owned())
+}

@@ -1,0 +1,77 @@
+//! The bounded queue between an open file and the task that stores its data. If the task fails, the next write returns
+//! the reason.
+
+use crate::text::Refusal;
+use std::sync::{Arc, OnceLock};
+use tokio::sync::mpsc;
+
+/// `interrupted` is the error of a write after the receiver was dropped without a reason.
+pub(crate) fn channel<T>(writes_max: usize, interrupted: Refusal) -> (UploadSender<T>, UploadReceiver<T>) {
+    let ((sender, receiver), failure) = (mpsc::channel(writes_max), UploadFailure::default());
+    (UploadSender { queue: sender, failure: failure.clone(), interrupted }, UploadReceiver { queue: receiver, failure })
+}
+
+/// The writing end. Dropping it ends the data.
+#[derive(Debug)]
+pub struct UploadSender<T> {
+    queue: mpsc::Sender<T>,
+    failure: UploadFailure,
+    interrupted: Refusal,
+}
+
+impl<T> UploadSender<T> {
+    /// Queues a write.
+    ///
+    /// # Errors
+    /// The upload has failed, possibly because of earlier data.
+    pub async fn write(&self, data: T) -> Result<(), Refusal> {
+        self.queue.send(data).await.map_err(|_closed| self.failure.0.get().unwrap_or(&self.interrupted).clone())
+    }
+}
+
+#[derive(Debug)]
+pub(crate) struct UploadReceiver<T> {
+    queue: mpsc::Receiver<T>,
+    failure: UploadFailure,
+}
+
+impl<T> UploadReceiver<T> {
+    /// The next write; None at the end.
+    pub(crate) async fn next(&mut self) -> Option<T> {
+        self.queue.recv().await
+    }
+
+    pub(crate) fn failure(&self) -> UploadFailure {
+        self.failure.clone()
+    }
+}
+
+/// The reason why an upload failed.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct UploadFailure(Arc<OnceLock<Refusal>>);
+
+impl UploadFailure {
+    /// Sets the error of later writes, unless one is set. Call it before the receiver is dropped.
+    pub(crate) fn set(&self, refusal: Refusal) {
+        self.0.get_or_init(|| refusal);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_write_after_the_receiver_is_gone_returns_the_reason() {
+        for (reason, expected) in [(None, Refusal::again("gone")), (Some("full"), Refusal::no_space("full"))] {
+            let (sender, mut receiver) = channel(1, Refusal::again("gone"));
+            sender.write(1).await.unwrap();
+            assert_eq!(receiver.next().await, Some(1));
+            if let Some(reason) = reason {
+                receiver.failure().set(Refusal::no_space(reason));
+            }
+            drop(receiver);
+            assert_eq!(sender.write(2).await, Err(expected));
+        }
+    }
+}
